@@ -144,7 +144,9 @@ func (*handshakes) HandleRPC(context.Context, stats.RPCStats) {}
 
 // NewStream opens a stream to the current coordinator. If the stream fails, the next stream may go to another
 // coordinator.
-func (l *leaderConn) NewStream(ctx context.Context, desc *grpc.StreamDesc, method string, options ...grpc.CallOption) (grpc.ClientStream, error) {
+func (l *leaderConn) NewStream(
+	ctx context.Context, desc *grpc.StreamDesc, method string, options ...grpc.CallOption,
+) (grpc.ClientStream, error) {
 	conn, address := l.current()
 	stream, err := conn.NewStream(ctx, desc, method, options...)
 	if err != nil {

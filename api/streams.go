@@ -19,7 +19,13 @@ const fullRetries = 6
 // receive opens a stream and calls the function take for each message, until take returns false or the stream
 // ends. It reopens the stream if the connection breaks. It also reopens the stream after an error of code Full, at
 // most whenFull times in a row.
-func receive[M any](ctx context.Context, c *Client, whenFull int, open func(context.Context) (grpc.ServerStreamingClient[M], error), take func(*M) bool) error {
+func receive[M any](
+	ctx context.Context,
+	c *Client,
+	whenFull int,
+	open func(context.Context) (grpc.ServerStreamingClient[M], error),
+	take func(*M) bool,
+) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	connected := false

@@ -148,7 +148,13 @@ func (c *Client) sendPieces(ctx context.Context, encoded []byte) (*pb.SubmitJobR
 	if err != nil {
 		return nil, err
 	}
-	return &pb.SubmitJobResponse{Job: r.Job, Existed: r.Existed, Retry: r.Retry, Forgotten: r.Forgotten, ChangesIgnored: r.ChangesIgnored}, nil
+	return &pb.SubmitJobResponse{
+		Job:            r.Job,
+		Existed:        r.Existed,
+		Retry:          r.Retry,
+		Forgotten:      r.Forgotten,
+		ChangesIgnored: r.ChangesIgnored,
+	}, nil
 }
 
 // traced adds the trace context of ctx to the call's metadata, so that the job joins the

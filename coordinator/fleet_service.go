@@ -103,7 +103,9 @@ func (s *fleetService) cordon(ctx context.Context, selector *pb.WorkerSelector, 
 }
 
 // order applies an operator's request to the selected workers, and returns their new views.
-func (s *fleetService) order(ctx context.Context, selector *pb.WorkerSelector, step func(*leader, []plan.WorkerID) error) ([]*pb.Worker, error) {
+func (s *fleetService) order(
+	ctx context.Context, selector *pb.WorkerSelector, step func(*leader, []plan.WorkerID) error,
+) ([]*pb.Worker, error) {
 	if err := checkSelector(selector); err != nil {
 		return nil, err
 	}

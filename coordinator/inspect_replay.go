@@ -179,7 +179,16 @@ func (r *replay) lease(at plan.Range) *workpb.Lease {
 		skip++
 	}
 	timeout := r.job.StepLimits().OfBatches(r.job.StagePlan(at.Stage)).GetTimeout()
-	return &workpb.Lease{Fence: &workpb.Fence{}, Kind: plan.KindProcess, Range: at.Proto(), Batch: 1, Attempt: 1, Slots: 1, MaySkip: skip, Timeout: timeout}
+	return &workpb.Lease{
+		Fence:   &workpb.Fence{},
+		Kind:    plan.KindProcess,
+		Range:   at.Proto(),
+		Batch:   1,
+		Attempt: 1,
+		Slots:   1,
+		MaySkip: skip,
+		Timeout: timeout,
+	}
 }
 
 // maxReplayed is the maximum number of files in a batch that a user selects for replay.
@@ -227,7 +236,12 @@ func (s sourceFiles) splits(ctx context.Context, at *pb.Range) (splits []*workpb
 		}
 		end := start + f.GetExtent()
 		if end > at.GetFrom() {
-			splits = append(splits, &workpb.Split{Fragment: i, From: max(at.GetFrom()-start, 0), To: min(at.GetTo(), end) - start, Source: f})
+			splits = append(splits, &workpb.Split{
+				Fragment: i,
+				From:     max(at.GetFrom()-start, 0),
+				To:       min(at.GetTo(), end) - start,
+				Source:   f,
+			})
 		}
 		if len(splits) > maxReplayed {
 			return nil, rpc.Errorf(api.Invalid, "at most %d files are replayed in one go: name fewer", maxReplayed)

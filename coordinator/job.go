@@ -132,7 +132,14 @@ func (j *job) context(stage int, sj, old *state.Job) (c *workpb.JobContext, body
 		j.spec = wire.Spec(sj.Spec)
 	}
 	j.learnUploads(sj)
-	c = &workpb.JobContext{Job: uint64(j.id), JobId: j.name, Spec: j.spec, PlanOnly: sj.PlanOnly, Uploads: j.uploads, Retry: sj.RetryNumber()}
+	c = &workpb.JobContext{
+		Job:      uint64(j.id),
+		JobId:    j.name,
+		Spec:     j.spec,
+		PlanOnly: sj.PlanOnly,
+		Uploads:  j.uploads,
+		Retry:    sj.RetryNumber(),
+	}
 	c.Repair = sj.Repair()
 	c.Commits = sj.Commits
 	if keepsNamedFiles(sj, j.spec) {

@@ -125,7 +125,10 @@ func confirmationOf(sj *state.Job, r *pb.ConfirmResultRequest) (*confirmation, e
 	case d.GetOwner() != user || d.GetMarker().GetId() != bookmark.NamedID(user, wire.Spec(sj.Spec).GetBookmark()):
 		return nil, rpc.Errorf(api.Forbidden, "a worker has planned job %s with another bookmark: tell an operator", r.GetId())
 	}
-	c := &confirmation{draft: d, result: bookmark.Result{Receipt: r.GetReceipt(), Retriable: sj.Retriable(), FailedValues: failedValues(sj)}}
+	c := &confirmation{
+		draft:  d,
+		result: bookmark.Result{Receipt: r.GetReceipt(), Retriable: sj.Retriable(), FailedValues: failedValues(sj)},
+	}
 	for n, g := range sj.Stages[:sj.ResultStage()] {
 		for _, x := range g.Done.List {
 			if sj.AwaitsClient(n) && x.Value != nil {

@@ -132,7 +132,11 @@ func (s *jobService) SubmitLargeJob(stream pb.JobService_SubmitLargeJobServer) e
 			return err
 		}
 		return stream.SendAndClose(&pb.SubmitLargeJobResponse{
-			Job: response.Job, Existed: response.Existed, Retry: response.Retry, Forgotten: response.Forgotten, ChangesIgnored: response.ChangesIgnored,
+			Job:            response.Job,
+			Existed:        response.Existed,
+			Retry:          response.Retry,
+			Forgotten:      response.Forgotten,
+			ChangesIgnored: response.ChangesIgnored,
 		})
 	})
 }
@@ -213,7 +217,8 @@ func checkSubmission(r *pb.SubmitJobRequest, inProcessWorker bool) error {
 	if d := r.GetKeepFor(); d != nil && (d.CheckValid() != nil || d.AsDuration() < 0 || d.AsDuration() > maxKeep) {
 		return rpc.Errorf(api.Invalid, "the retention time is %s; it must be from 0s to %s (--keep, or keep_for)", jobspec.FormatDuration(d.AsDuration()), jobspec.FormatDuration(maxKeep))
 	}
-	if by := r.GetFinishBy(); by != nil && (by.CheckValid() != nil || by.AsTime().Before(time.Unix(0, 0)) || time.Until(by.AsTime()) > maxKeep) {
+	if by := r.GetFinishBy(); by != nil &&
+		(by.CheckValid() != nil || by.AsTime().Before(time.Unix(0, 0)) || time.Until(by.AsTime()) > maxKeep) {
 		return rpc.Errorf(api.Invalid, "the finish time is %s; it must be within 10 years (--finish-by)", by.AsTime().Format(time.RFC3339))
 	}
 	if r.GetSpec() == nil {

@@ -38,7 +38,9 @@ func (s *subscriber) wait(ctx context.Context) error {
 // serveCall does. The subscriber is registered before the owner goroutine serves any call from these parts. The
 // stream counts against the caller's share of the given budget. If that budget is l.readers, the stream also
 // delays the job's expiry, unless it is a stale read.
-func (l *leader) subscribe(stream context.Context, id plan.JobID, budget *admission.Budget, parts ...func(context.Context, *subscriber) error) error {
+func (l *leader) subscribe(
+	stream context.Context, id plan.JobID, budget *admission.Budget, parts ...func(context.Context, *subscriber) error,
+) error {
 	caller := admission.Caller(stream)
 	if !budget.Try(caller, 1) {
 		return budget.Full()

@@ -47,7 +47,8 @@ func checkUploads(files []*pb.Upload, most int64) error {
 			return rpc.Errorf(api.Invalid, "the SHA-256 of %s has %d bytes; it must have %d", f.GetPath(), len(f.GetSha256()), sha256.Size)
 		case f.GetProgram() && !filepath.IsLocal(f.GetName()):
 			return rpc.Errorf(api.Invalid, "%s can't be uploaded for programs: its name %q leads out of the folder that they run in", f.GetPath(), f.GetName())
-		case f.GetSizeBytes() < 0, same > i, same > 0 && (files[same-1].GetSameAs() > 0 || files[same-1].GetSizeBytes() != f.GetSizeBytes()):
+		case f.GetSizeBytes() < 0, same > i,
+			same > 0 && (files[same-1].GetSameAs() > 0 || files[same-1].GetSizeBytes() != f.GetSizeBytes()):
 			return rpc.Errorf(api.Invalid, "the upload of %s is invalid: it declares %d bytes and the same content as upload %d", f.GetPath(), f.GetSizeBytes(), same-1)
 		case same == 0 && f.GetSizeBytes() > left:
 			return rpc.Errorf(api.Invalid, "the files to be uploaded are larger than the %d bytes that a job may have (the coordinator's --max-upload): "+

@@ -42,9 +42,22 @@ type letterPart struct {
 }
 
 // letters streams a job's dead letters.
-func (l *leader) letters(ctx context.Context, id plan.JobID, request *pb.ReadDeadLettersRequest, deliver func(*pb.ReadDeadLettersResponse) error) error {
+func (l *leader) letters(
+	ctx context.Context,
+	id plan.JobID,
+	request *pb.ReadDeadLettersRequest,
+	deliver func(*pb.ReadDeadLettersResponse) error,
+) error {
 	from := plan.Position(max(request.GetFrom(), 0))
-	r := &letterReading{l: l, id: id, version: request.Version, from: from, at: from, deliver: deliver, waiting: &pb.ReadDeadLettersResponse{}}
+	r := &letterReading{
+		l:       l,
+		id:      id,
+		version: request.Version,
+		from:    from,
+		at:      from,
+		deliver: deliver,
+		waiting: &pb.ReadDeadLettersResponse{},
+	}
 	r.buffer = l.c.newFrameBuffer(ctx)
 	defer r.buffer.close()
 	parts, err := askJob(ctx, l, id, func(sj *state.Job) ([]letterPart, error) {

@@ -108,8 +108,11 @@ func (l *leader) session(ctx context.Context, stream sessionStream) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	s := &session{
-		worker: plan.WorkerID(a.GetWorker()), number: plan.SessionID(a.GetSession()), end: cancel, leaseSigner: l.c.leaseSigner(ctx, a.GetWorker()),
-		box: newOutbox(l.c.config.SessionQueue), known: make(knownJobs), intro: introOf(ctx, a),
+		worker:      plan.WorkerID(a.GetWorker()),
+		number:      plan.SessionID(a.GetSession()),
+		end:         cancel,
+		leaseSigner: l.c.leaseSigner(ctx, a.GetWorker()),
+		box:         newOutbox(l.c.config.SessionQueue), known: make(knownJobs), intro: introOf(ctx, a),
 	}
 	l.dropUnsigned(s, first)
 	e := wire.Attached(a)
@@ -215,8 +218,12 @@ func (l *leader) attached(e ledger.Attached) {
 	k.intro = s.intro
 	s.probe = l.c.storeProbe()
 	answer := &workpb.Attached{
-		Version: l.c.config.Version, Protocol: protocol.Version, Term: uint64(e.Term), Lease: durationpb.New(e.Lease), Heartbeat: durationpb.New(e.Heartbeat),
-		Store: l.c.config.StoreURL, StoreProbe: s.probe, StorePrivate: l.c.config.PrivateStore,
+		Version:   l.c.config.Version,
+		Protocol:  protocol.Version,
+		Term:      uint64(e.Term),
+		Lease:     durationpb.New(e.Lease),
+		Heartbeat: durationpb.New(e.Heartbeat),
+		Store:     l.c.config.StoreURL, StoreProbe: s.probe, StorePrivate: l.c.config.PrivateStore,
 	}
 	for _, f := range e.Keep {
 		answer.Keep = append(answer.Keep, f.Proto())

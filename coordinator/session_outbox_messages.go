@@ -11,7 +11,8 @@ import (
 
 // countItems returns the number of items in a message.
 func countItems(m *workpb.SessionResponse) int {
-	n := len(m.Jobs) + len(m.Grants) + len(m.Acks) + len(m.Revokes) + len(m.EndedJobs) + len(m.StoppedJobs) + len(m.Permits) + len(m.EndedStages)
+	n := len(m.Jobs) + len(m.Grants) + len(m.Acks) + len(m.Revokes) +
+		len(m.EndedJobs) + len(m.StoppedJobs) + len(m.Permits) + len(m.EndedStages)
 	// The whole DropHeld list counts as one item, because it may be longer than the queue's limit.
 	n += len(m.HandOver)
 	if len(m.DropHeld) > 0 {

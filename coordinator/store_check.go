@@ -199,7 +199,10 @@ func neededUploads(ctx context.Context, s store.Store, job *state.Job) (objects 
 	}
 	listed, err := overflow.NewReader(s).Context(ctx, &workpb.JobContext{Uploads: wire.Uploads(job.Uploads), Overflow: job.StoredSpec()})
 	for _, i := range usedUploads(listed.GetUploads()) {
-		objects = append(objects, &workpb.Output{Object: output.UploadName(uint64(job.ID), i), ObjectBytes: output.UploadObjectBytes(listed.Uploads[i].GetSizeBytes())})
+		objects = append(objects, &workpb.Output{
+			Object:      output.UploadName(uint64(job.ID), i),
+			ObjectBytes: output.UploadObjectBytes(listed.Uploads[i].GetSizeBytes()),
+		})
 	}
 	return objects, err
 }

@@ -68,7 +68,8 @@ func accountFor(method string) account {
 	switch method {
 	case pb.JobService_UploadFile_FullMethodName:
 		return uploads
-	case reflectionpb.ServerReflection_ServerReflectionInfo_FullMethodName, reflectionalphapb.ServerReflection_ServerReflectionInfo_FullMethodName:
+	case reflectionpb.ServerReflection_ServerReflectionInfo_FullMethodName,
+		reflectionalphapb.ServerReflection_ServerReflectionInfo_FullMethodName:
 		return reflections
 	}
 	return calls

@@ -58,7 +58,12 @@ func (g *Gate) unary(name string, handle grpc.MethodHandler) grpc.MethodHandler 
 		in, done := g.newReader(ctx, name)
 		defer done()
 		out := &outbound{gate: g, caller: in.caller}
-		answer, err := handle(server, context.WithValue(ctx, outboundKey{}, out), func(m any) error { request = m; return in.read(receive, m) }, next)
+		answer, err := handle(
+			server,
+			context.WithValue(ctx, outboundKey{}, out),
+			func(m any) error { request = m; return in.read(receive, m) },
+			next,
+		)
 		if changing[name] {
 			g.audit(ctx, name, request, answer, err)
 		}

@@ -68,7 +68,12 @@ func (l *Ledger) abandon(batch *batch) {
 
 // logStart records in the log that a batch that may run only once has been leased.
 func (l *Ledger) logStart(lease *lease) {
-	l.record(&facts.RangeStarted{Range: lease.batch.rangeOf().Proto(), Worker: string(lease.worker.Worker), Incarnation: lease.worker.Incarnation, Fence: lease.fence.Proto()})
+	l.record(&facts.RangeStarted{
+		Range:       lease.batch.rangeOf().Proto(),
+		Worker:      string(lease.worker.Worker),
+		Incarnation: lease.worker.Incarnation,
+		Fence:       lease.fence.Proto(),
+	})
 }
 
 // inheritStarts collects the attempts of a job whose start an earlier leader has logged.

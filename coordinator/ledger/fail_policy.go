@@ -136,7 +136,13 @@ func (l *Ledger) fail(lease *lease, e attemptError, took time.Duration) {
 	case e.class == plan.ClassNoRoom:
 		l.decide(batch, e.class, false)
 	case !counted || stage.breaker.until == 0:
-		l.logFailure(batch, &facts.RangeFailed{Fence: e.fence.Proto(), Class: e.class, Detail: e.failure, Spends: spends, CallRetries: e.callRetries})
+		l.logFailure(batch, &facts.RangeFailed{
+			Fence:       e.fence.Proto(),
+			Class:       e.class,
+			Detail:      e.failure,
+			Spends:      spends,
+			CallRetries: e.callRetries,
+		})
 		l.decide(batch, e.class, spends)
 	// The breaker is open, so retry the batch without spending an attempt. The phase is checked because the
 	// breaker may have failed the job.
@@ -300,7 +306,8 @@ func (l *Ledger) recallWaiting(worker *workers.Worker, reason string) {
 // exclude bars a worker from the batch that has just failed on it, or from the batch's whole stage.
 func (l *Ledger) exclude(batch *batch, worker *workers.Worker, e attemptError) {
 	row := failures[e.class]
-	x := exclusion{worker: worker.Worker, pool: l.poolOf(worker), incarnation: worker.Incarnation, until: plan.Never, class: e.class, reason: e.reason,
+	x := exclusion{worker: worker.Worker, pool: l.poolOf(worker), incarnation: worker.Incarnation, until: plan.Never, class: e.class,
+		reason: e.reason,
 		causes: e.failure.GetNotes()}
 	switch row.excludes {
 	case fromBatch:
@@ -357,7 +364,13 @@ func (l *Ledger) failJobBy(batch *batch, reason string, causes ...*pb.Note) {
 	}
 	stage := batch.stage
 	last := &batch.lastErr
-	fault := &facts.Fault{Class: last.class, Reason: reason, Causes: causes, Detail: last.failure, Spent: batch.spent >= stage.attempts() || stage.job.overBudget()}
+	fault := &facts.Fault{
+		Class:  last.class,
+		Reason: reason,
+		Causes: causes,
+		Detail: last.failure,
+		Spent:  batch.spent >= stage.attempts() || stage.job.overBudget(),
+	}
 	// The job has no retries, so don't report that its retries are used up. The extra call was not a retry.
 	if batch.lastCall && stage.calls().GetRetries() == 0 {
 		fault.Spent = false

@@ -36,7 +36,13 @@ func (batch *batch) hasRetry(p *workpb.PostponedRetry) bool {
 func (l *Ledger) postpone(batch *batch, e attemptError, p *workpb.PostponedRetry) {
 	// Record the error without a worker, because no worker is blamed while the record has retries left.
 	batch.lastErr = attemptError{class: e.class, failure: e.failure, reason: e.reason, attempt: e.attempt}
-	l.record(&facts.RangeFailed{Range: batch.rangeOf().Proto(), Fence: e.fence.Proto(), Class: e.class, CallRetries: e.callRetries, Postponed: p})
+	l.record(&facts.RangeFailed{
+		Range:       batch.rangeOf().Proto(),
+		Fence:       e.fence.Proto(),
+		Class:       e.class,
+		CallRetries: e.callRetries,
+		Postponed:   p,
+	})
 	batch.retryLogged = l.state.Facts
 	l.awaitRetry(batch, p)
 }

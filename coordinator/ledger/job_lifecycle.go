@@ -226,7 +226,16 @@ func (l *Ledger) startJob(sj *state.Job) *job {
 // same bounds. If the stage reads too many outputs, beginStage first sets up merges of those outputs.
 func (l *Ledger) beginStage(job *job, index int) {
 	durable := job.Stages[index]
-	stage := &stage{job: job, index: index, opens: index, role: roleOf(job.Job, index), durable: durable, plan: job.StagePlan(index), requiredFacts: l.state.Facts, permits: map[uint32]int{}}
+	stage := &stage{
+		job:           job,
+		index:         index,
+		opens:         index,
+		role:          roleOf(job.Job, index),
+		durable:       durable,
+		plan:          job.StagePlan(index),
+		requiredFacts: l.state.Facts,
+		permits:       map[uint32]int{},
+	}
 	stage.pace.guess(float64(durable.Done.Size), durable.Elapsed)
 	from, merges := l.merges(stage)
 	switch {

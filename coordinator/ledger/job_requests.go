@@ -13,7 +13,13 @@ import (
 
 func (l *Ledger) jobSubmitted(e JobSubmitted) *Answer {
 	added := &facts.JobAdded{
-		At: int64(l.now), Key: e.Key, TemporaryKey: e.TemporaryKey, Settings: e.Settings, Spec: e.Spec, PlanOnly: e.PlanOnly, Uploads: e.Uploads,
+		At:           int64(l.now),
+		Key:          e.Key,
+		TemporaryKey: e.TemporaryKey,
+		Settings:     e.Settings,
+		Spec:         e.Spec,
+		PlanOnly:     e.PlanOnly,
+		Uploads:      e.Uploads,
 	}
 	if k := l.state.Key(e.Settings.User, e.Key); e.Key != "" && k != nil {
 		return l.answerKnown(e, k)
@@ -289,7 +295,8 @@ func (l *Ledger) prune() {
 	users := []keeper{}
 	unread := 0
 	for _, job := range l.state.Jobs {
-		if user := (keeper{job.Settings.User, job.KeptByBookmark() || job.AwaitsRetry()}); job.Phase.Over() && !l.pinned(job.Settings) && !job.Reading {
+		if user := (keeper{job.Settings.User, job.KeptByBookmark() || job.AwaitsRetry()}); job.Phase.Over() && !l.pinned(job.Settings) &&
+			!job.Reading {
 			if len(ended[user]) == 0 {
 				users = append(users, user)
 			}

@@ -32,7 +32,11 @@ var endings = [...]struct {
 	revokes bool
 	class   plan.Class
 }{
-	lost: {class: plan.ClassExpired}, expired: {true, plan.ClassExpired}, stuck: {true, plan.ClassKilledTime}, superseded: {revokes: true}, preempted: {revokes: true},
+	lost:       {class: plan.ClassExpired},
+	expired:    {true, plan.ClassExpired},
+	stuck:      {true, plan.ClassKilledTime},
+	superseded: {revokes: true},
+	preempted:  {revokes: true},
 }
 
 // end is the only function that ends a lease. It also decides what happens to the lease's batch. The exception is

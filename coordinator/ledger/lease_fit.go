@@ -43,7 +43,12 @@ func (l *Ledger) stageBlocked(stage *stage) why.Reason {
 		return why.Reason{Kind: why.Delay, For: due.Sub(l.now)}
 	}
 	if l.breakerBlocks(stage) {
-		return why.Reason{Kind: why.Alike, Name: stage.breaker.reason, N: len(stage.breaker.failed.List), For: max(stage.breaker.until.Sub(l.now), 0)}
+		return why.Reason{
+			Kind: why.Alike,
+			Name: stage.breaker.reason,
+			N:    len(stage.breaker.failed.List),
+			For:  max(stage.breaker.until.Sub(l.now), 0),
+		}
 	}
 	return l.awaitsRoom(stage)
 }
@@ -252,7 +257,14 @@ func (l *Ledger) cutFor(stage *stage, worker *workers.Worker, from, to plan.Posi
 
 // askFor collects the values that package cut needs to size a stage's next batch for a worker of the given speed.
 func (l *Ledger) askFor(stage *stage, speed float64) cut.Ask {
-	ask := cut.Ask{Left: stage.free.Size, Slots: l.slotsFor(stage), Speed: speed, Most: stage.durable.Most, Shared: stage.input.Shared, Costly: stage.wasRecut || stage.runsUsersCode()}
+	ask := cut.Ask{
+		Left:   stage.free.Size,
+		Slots:  l.slotsFor(stage),
+		Speed:  speed,
+		Most:   stage.durable.Most,
+		Shared: stage.input.Shared,
+		Costly: stage.wasRecut || stage.runsUsersCode(),
+	}
 	// Raise the size limit to the largest successful batch. If such a batch fitted into memory, the earlier
 	// failure was caused by a record and not by the batch size.
 	if ask.Most > 0 {

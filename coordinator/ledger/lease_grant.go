@@ -274,7 +274,16 @@ func (l *Ledger) bytesOf(batch *batch) int64 {
 
 // assign creates a lease, and charges it to its worker, job and user.
 func (l *Ledger) assign(batch *batch, worker *workers.Worker, fence plan.Fence, slots int) *lease {
-	lease := &lease{fence: fence, batch: batch, kind: batch.kind, worker: worker, granted: l.now, slots: slots, limit: l.timeout(batch), callFor: l.callFor(batch)}
+	lease := &lease{
+		fence:   fence,
+		batch:   batch,
+		kind:    batch.kind,
+		worker:  worker,
+		granted: l.now,
+		slots:   slots,
+		limit:   l.timeout(batch),
+		callFor: l.callFor(batch),
+	}
 	if lease.isSlotSharer() {
 		lease.running = true
 		lease.began = l.now
@@ -338,7 +347,10 @@ func (l *Ledger) describe(lease *lease) *workpb.Lease {
 		Fence: lease.fence.Proto(), Kind: batch.kind, Range: batch.rangeOf().Proto(), Batch: batch.number, Attempt: batch.tries,
 		Timeout: plan.Limit(l.timeout(batch)), Slots: uint32(lease.slots), Gpus: uint64(lease.gpus), MayRestart: batch.mayRestart(),
 		CallFor: plan.Limit(lease.callFor), Guest: lease.isSlotSharer(), LastCall: batch.lastCall, MaySkipRuns: batch.maySkipRuns(),
-		MayRelease: lease.mayReturnRecords(), MayPostpone: batch.mayPostpone(), FirstRetry: batch.firstRetry, MayHold: job.MayHold(stage.index),
+		MayRelease:  lease.mayReturnRecords(),
+		MayPostpone: batch.mayPostpone(),
+		FirstRetry:  batch.firstRetry,
+		MayHold:     job.MayHold(stage.index),
 	}
 	if bad, may := uint64(job.badRecords()), stage.maxBad(nil); bad < may {
 		d.MaySkip = may - bad

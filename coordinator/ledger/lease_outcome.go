@@ -109,7 +109,11 @@ func (l *Ledger) batchFailed(lease *lease, o *workpb.Outcome) {
 		l.restart(lease, o, &facts.JobRestarted{Cause: &pb.Failure{Widenings: o.Failure.Widenings}})
 	default:
 		l.end(lease, reported, "")
-		l.fail(lease, attemptError{class: o.Class, failure: o.Failure, reason: reasonOf(o.Failure), fence: lease.fence, callRetries: o.CallRetries}, lease.slotTime(elapsed))
+		l.fail(
+			lease,
+			attemptError{class: o.Class, failure: o.Failure, reason: reasonOf(o.Failure), fence: lease.fence, callRetries: o.CallRetries},
+			lease.slotTime(elapsed),
+		)
 	}
 }
 
@@ -292,7 +296,9 @@ func (l *Ledger) succeeded(stage *stage, lease *lease, worker *workers.Worker, o
 	if lease != nil {
 		stage.pace.learn(worker, plan.Position(o.Range.To-o.Range.From), ownTimeOf(o), linkTime(o.LinkWait))
 		stage.meter.Reported(o)
-		stage.meter.Done(lease.measured(plan.Position(o.Range.To), o.Counters.GetRecordsIn(), max(ownTimeOf(o)-o.RetryTime.AsDuration(), 0)))
+		stage.meter.Done(lease.measured(
+			plan.Position(o.Range.To), o.Counters.GetRecordsIn(), max(ownTimeOf(o)-o.RetryTime.AsDuration(), 0),
+		))
 		stage.worked += workTime(o)
 		stage.onSharedLink += min(sharedLinkTime(o.LinkWait), workTime(o))
 		if stage.sizedByCalls() {
@@ -344,7 +350,8 @@ func (job *job) whyFatal(o *workpb.Outcome) string {
 // tooManyWith checks whether an outcome's bad records take the job over its limit. If so, it returns a note that
 // explains the failure. Otherwise it returns nil.
 func (job *job) tooManyWith(o *workpb.Outcome) *pb.Note {
-	if bad := job.badRecords() + o.Counters.GetRecordsSkipped(); bad > 0 && uint64(bad) > job.stageAt(int(o.Range.Stage)).maxBad(o) && !job.ExcusesRuns() {
+	if bad := job.badRecords() + o.Counters.GetRecordsSkipped(); bad > 0 &&
+		uint64(bad) > job.stageAt(int(o.Range.Stage)).maxBad(o) && !job.ExcusesRuns() {
 		return tooMany(bad, job.MaxBad())
 	}
 	return nil

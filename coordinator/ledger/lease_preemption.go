@@ -87,7 +87,9 @@ func (l *Ledger) mustYield(lease *lease, s *share) bool {
 }
 
 func (l *Ledger) compareVictims(a, b *lease) int {
-	return cmp.Or(cmp.Compare(l.preemptAfter(a), l.preemptAfter(b)), cmp.Compare(b.batch.stage.job.user.running, a.batch.stage.job.user.running),
+	return cmp.Or(cmp.Compare(l.preemptAfter(a), l.preemptAfter(b)), cmp.Compare(
+		b.batch.stage.job.user.running, a.batch.stage.job.user.running,
+	),
 		cmp.Compare(b.fence.Term, a.fence.Term), cmp.Compare(b.fence.Lease, a.fence.Lease))
 }
 

@@ -10,7 +10,11 @@ import (
 
 // updateCrowded updates the worker's membership in l.crowded, the list of workers that have queued leases.
 func (l *Ledger) updateCrowded(worker *workers.Worker) {
-	i, in := slices.BinarySearchFunc(l.crowded, worker, func(a, b *workers.Worker) int { return strings.Compare(string(a.Worker), string(b.Worker)) })
+	i, in := slices.BinarySearchFunc(
+		l.crowded,
+		worker,
+		func(a, b *workers.Worker) int { return strings.Compare(string(a.Worker), string(b.Worker)) },
+	)
 	switch waits := worker.Taken > worker.Slots; {
 	case waits && !in:
 		l.crowded = slices.Insert(l.crowded, i, worker)

@@ -91,9 +91,15 @@ func New(cfg Config, s *state.State, log plan.LogID, term plan.Term, wall plan.T
 	at := startTime(s, wall)
 	l := &Ledger{
 		cfg: cfg, state: s, log: log, term: term, now: at, expiry: plan.Never,
-		fleet: workers.New(cfg.Fleet), loads: map[*workers.Worker]*workerLoad{}, awaited: map[plan.WorkerID]bool{}, awaitBy: at.Add(cfg.Grace),
-		jobs: map[plan.JobID]*job{}, users: map[string]*user{}, leases: map[plan.Fence]*lease{}, findings: map[plan.JobID]slow.Findings{},
-		groups: map[string]*group{}, excluding: map[plan.JobID]bool{}, memory: newMemoryUse(0), readers: map[plan.JobID]int{},
+		fleet:    workers.New(cfg.Fleet),
+		loads:    map[*workers.Worker]*workerLoad{},
+		awaited:  map[plan.WorkerID]bool{},
+		awaitBy:  at.Add(cfg.Grace),
+		jobs:     map[plan.JobID]*job{},
+		users:    map[string]*user{},
+		leases:   map[plan.Fence]*lease{},
+		findings: map[plan.JobID]slow.Findings{},
+		groups:   map[string]*group{}, excluding: map[plan.JobID]bool{}, memory: newMemoryUse(0), readers: map[plan.JobID]int{},
 	}
 	l.timers.less = timer.before
 	l.candidates.less = l.servedBefore
@@ -163,7 +169,11 @@ func (l *Ledger) begin(at plan.Time, seed uint64) {
 	clear(l.decision.Orders)
 	clear(l.decision.Promises)
 	// Reuse the slices, except for Facts, which the log still uses.
-	l.decision = Decision{Orders: append(l.decision.Orders[:0], l.initial.Orders...), Promises: append(l.decision.Promises[:0], l.initial.Promises...), Facts: l.initial.Facts}
+	l.decision = Decision{
+		Orders:   append(l.decision.Orders[:0], l.initial.Orders...),
+		Promises: append(l.decision.Promises[:0], l.initial.Promises...),
+		Facts:    l.initial.Facts,
+	}
 	l.initial = Decision{}
 	l.changed = 0
 	// A step that comes much later than its timer means that the leader was suspended. Use max because a timer may

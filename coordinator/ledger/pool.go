@@ -198,7 +198,10 @@ func (l *Ledger) takeSample(worker *workers.Worker) {
 // worker, but the pool's machines may have changed since that worker left. So the model is assumed to meet the
 // stage's needs, unless the last worker has been attached at some time since the job began.
 func (l *Ledger) newWorker(p *pool, stage *stage) *workers.Worker {
-	worker := &workers.Worker{Speed: 1, Hello: workers.Hello{Labels: p.labels, Slots: unknownSize, GPUs: unknownSize, Processors: stage.group.processors}}
+	worker := &workers.Worker{
+		Speed: 1,
+		Hello: workers.Hello{Labels: p.labels, Slots: unknownSize, GPUs: unknownSize, Processors: stage.group.processors},
+	}
 	if p.declaresGPUs() {
 		worker.GPUs = p.gpus()
 	}

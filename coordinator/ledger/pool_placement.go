@@ -58,7 +58,13 @@ func (l *Ledger) Wanted(kind *pb.WorkerKind, at plan.Time) (slots, count int) {
 // place computes a placement for the wanted leases of all jobs. It skips pools that currently fail to start
 // workers, except for the pool that is asking.
 func (l *Ledger) place(pools []*pool, asking *pool, at plan.Time) *placement {
-	m := &placement{l: l, attached: map[*workers.Worker]*bin{}, open: map[*group][]*bin{}, slots: map[*user]int{}, detours: map[*pool]detour{}}
+	m := &placement{
+		l:        l,
+		attached: map[*workers.Worker]*bin{},
+		open:     map[*group][]*bin{},
+		slots:    map[*user]int{},
+		detours:  map[*pool]detour{},
+	}
 	for worker := range l.loads {
 		if worker.Attached {
 			m.attached[worker] = &bin{worker: worker}

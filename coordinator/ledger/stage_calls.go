@@ -149,7 +149,11 @@ func (l *Ledger) refuseStop(lease *lease, worker *workers.Worker, o *workpb.Outc
 	const reason = "the worker has ended a batch early, which its stage doesn't allow"
 	l.promise(Acknowledge{worker.Worker, worker.Session, plan.FenceOf(o.Fence), reason})
 	if lease != nil {
-		l.batchFailed(lease, &workpb.Outcome{Class: plan.ClassRetryable, Failure: &pb.Failure{Message: reason, ExitStatus: -1}, Elapsed: o.Elapsed})
+		l.batchFailed(lease, &workpb.Outcome{
+			Class:   plan.ClassRetryable,
+			Failure: &pb.Failure{Message: reason, ExitStatus: -1},
+			Elapsed: o.Elapsed,
+		})
 	}
 }
 
@@ -227,7 +231,14 @@ func (l *Ledger) callFailed(batch *batch, worker *workers.Worker, e attemptError
 	l.remember(batch, e)
 	batch.lastErr = e
 	l.totals.countFailure(e.class)
-	l.logFailure(batch, &facts.RangeFailed{Fence: e.fence.Proto(), Class: e.class, Detail: e.failure, Spends: true, Call: true, CallRetries: e.callRetries})
+	l.logFailure(batch, &facts.RangeFailed{
+		Fence:       e.fence.Proto(),
+		Class:       e.class,
+		Detail:      e.failure,
+		Spends:      true,
+		Call:        true,
+		CallRetries: e.callRetries,
+	})
 	if batch.ran || batch.stage.job.overBudget() {
 		l.giveUpCall(batch)
 	} else {

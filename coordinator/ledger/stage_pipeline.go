@@ -56,7 +56,11 @@ func (stage *stage) consumer() *stage {
 // beginFlow sets up a stage of a pipeline.
 func (l *Ledger) beginFlow(begun *stage) {
 	anyStage := &stage{job: begun.job, plan: &workpb.StagePlan{}}
-	begun.flow = flow{width: begun.durable.Width, anyGroup: l.acquireGroup(anyStage), warmWorkers: warmWorkers{most: map[plan.WorkerID]int{}}}
+	begun.flow = flow{
+		width:       begun.durable.Width,
+		anyGroup:    l.acquireGroup(anyStage),
+		warmWorkers: warmWorkers{most: map[plan.WorkerID]int{}},
+	}
 	if begun.isFed() {
 		l.grow(begun)
 	}
@@ -175,7 +179,8 @@ func (l *Ledger) feedable(stage, consumer *stage) plan.Position {
 	next := consumer.durable
 	size := consumer.flow.queueSize
 	tooMuch := func(bytes float64, outputs int) bool {
-		return bytes >= max(float64(l.cfg.UnreadBytes), heldQueues*size*consumer.flow.recordBytes) || outputs >= unorderedLead*l.cfg.UnreadOutputs
+		return bytes >= max(float64(l.cfg.UnreadBytes), heldQueues*size*consumer.flow.recordBytes) ||
+			outputs >= unorderedLead*l.cfg.UnreadOutputs
 	}
 	queueIsHeld := tooMuch(float64(next.Queued())*consumer.flow.recordBytes, len(next.Queue.List)-next.Queue.After(next.Front))
 	isStarting := l.now < stage.flow.startUpEnd && stage.job.Stages[stage.job.PipelineEnd(stage.index)].Batches == 0

@@ -31,7 +31,8 @@ func (l *Ledger) recut(stage *stage) {
 	var costly []*batch
 	var positions plan.Position
 	for _, span := range stage.batches.List {
-		if batch := span.Value; l.isCostly(batch) && l.batchEnd(stage, batch.from, batch.to, ask)-batch.from <= (batch.to-batch.from)/leastParts {
+		if batch := span.Value; l.isCostly(batch) &&
+			l.batchEnd(stage, batch.from, batch.to, ask)-batch.from <= (batch.to-batch.from)/leastParts {
 			costly = append(costly, batch)
 			positions = positions + batch.to - batch.from
 		}

@@ -142,7 +142,12 @@ func (l *Ledger) Explain(id plan.JobID) (reasons []why.Reason) {
 		reasons = append(reasons, why.Reason{Kind: why.Leased, N: job.leases})
 	}
 	if n := stage.index; n > 0 && job.awaitsInputs(n+1) {
-		reasons = append(reasons, why.Reason{Kind: why.Later, Name: plan.Label(stage.job.Plan, n+1), N: int(stage.durable.Done.Size), M: int(stage.durable.Width)})
+		reasons = append(reasons, why.Reason{
+			Kind: why.Later,
+			Name: plan.Label(stage.job.Plan, n+1),
+			N:    int(stage.durable.Done.Size),
+			M:    int(stage.durable.Width),
+		})
 	}
 	return reasons
 }

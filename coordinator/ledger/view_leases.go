@@ -27,8 +27,18 @@ func (l *Ledger) viewLeases(leases []*lease, limit int, at plan.Time) []why.Leas
 		// Estimate how much longer the lease will wait for a network link.
 		onLink := max(usual-batch.ownEstimate(lease.worker)-linkTime(lease.link.wait), 0)
 		list[i] = why.Lease{
-			Fence: lease.fence, Worker: lease.worker.Worker, Kind: batch.kind, Range: batch.rangeOf(), Batch: batch.number, Attempt: batch.tries, SlowRecord: lease.slowRecord,
-			Age: max(at, l.now).Sub(lease.granted), Usual: usual, Left: l.timeLeft(lease) + onLink, Waits: lease.waits(), Read: lease.read,
+			Fence:      lease.fence,
+			Worker:     lease.worker.Worker,
+			Kind:       batch.kind,
+			Range:      batch.rangeOf(),
+			Batch:      batch.number,
+			Attempt:    batch.tries,
+			SlowRecord: lease.slowRecord,
+			Age:        max(at, l.now).Sub(lease.granted),
+			Usual:      usual,
+			Left:       l.timeLeft(lease) + onLink,
+			Waits:      lease.waits(),
+			Read:       lease.read,
 		}
 		if batch.kind == plan.KindProcess && batch.stage.scans() {
 			list[i].Ends = batch.stage.layout.Ends(batch.from, batch.to)

@@ -81,7 +81,15 @@ func (l *Ledger) meterSlots(stage *stage) {
 
 // measured returns a lease's measurements in the form that package slow uses.
 func (lease *lease) measured(to plan.Position, records int64, took plan.Duration) slow.Batch {
-	b := slow.Batch{Number: lease.batch.number, Worker: lease.worker.Worker, From: lease.batch.from, To: to, Slots: lease.slots, Records: records, Took: took}
+	b := slow.Batch{
+		Number:  lease.batch.number,
+		Worker:  lease.worker.Worker,
+		From:    lease.batch.from,
+		To:      to,
+		Slots:   lease.slots,
+		Records: records,
+		Took:    took,
+	}
 	b.Input = cmp.Or(lease.report.GetInput(), lease.attempt.Input())
 	b.OnLink = linkTime(lease.link.wait)
 	for _, call := range lease.report.GetCalls() {

@@ -57,7 +57,8 @@ func (g *group) missing(worker *workers.Worker) why.Reason {
 		return why.Reason{Kind: why.LacksGPUs, Name: why.Count(n, "GPU", "GPUs")}
 	}
 	for _, want := range g.processors {
-		if !slices.Contains(worker.Processors, want) && !(strings.HasPrefix(want, program) && slices.Contains(worker.Processors, anyProgram)) {
+		if !slices.Contains(worker.Processors, want) &&
+			!(strings.HasPrefix(want, program) && slices.Contains(worker.Processors, anyProgram)) {
 			return why.Reason{Kind: why.LacksProcessor, Name: want}
 		}
 	}

@@ -33,7 +33,9 @@ func (s *Server) limitConnections() []grpc.ServerOption {
 	limited := connlimit.Listen(s.listener, min(files/8, maxHandshakes), files/2, s.config.Logger)
 	s.listener = limited
 	memory, workers := s.coordinator.Limits()
-	return []grpc.ServerOption{grpc.StatsHandler(connections{limited, int(min(memory/connectionBytes, math.MaxInt32)), workers * workerConnections})}
+	return []grpc.ServerOption{
+		grpc.StatsHandler(connections{limited, int(min(memory/connectionBytes, math.MaxInt32)), workers * workerConnections}),
+	}
 }
 
 // connections is a gRPC stats handler. It tells the listener when gRPC has finished a handshake or closed a

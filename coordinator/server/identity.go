@@ -72,7 +72,13 @@ func (s *identityService) CreateToken(ctx context.Context, r *pb.CreateTokenRequ
 	if err != nil {
 		return nil, api.AsError(err)
 	}
-	spec := identity.TokenSpec{Name: r.GetName(), Groups: r.GetGroups(), Valid: r.GetValid().AsDuration(), GossipKeys: keys, Addresses: s.server.coordinators()}
+	spec := identity.TokenSpec{
+		Name:       r.GetName(),
+		Groups:     r.GetGroups(),
+		Valid:      r.GetValid().AsDuration(),
+		GossipKeys: keys,
+		Addresses:  s.server.coordinators(),
+	}
 	for _, role := range r.GetRoles() {
 		spec.Roles = append(spec.Roles, identity.Role(role))
 	}

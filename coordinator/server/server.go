@@ -245,7 +245,9 @@ func (s *Server) secure() ([]grpc.ServerOption, []grpc.DialOption, *identity.Sig
 		if s.config.Insecure {
 			return nil, nil, nil, nil
 		}
-		return []grpc.ServerOption{grpc.Creds(identity.SameUser())}, []grpc.DialOption{grpc.WithTransportCredentials(identity.SameUser())}, nil, nil
+		return []grpc.ServerOption{grpc.Creds(identity.SameUser())}, []grpc.DialOption{
+			grpc.WithTransportCredentials(identity.SameUser()),
+		}, nil, nil
 	}
 	s.renewOwn()
 	reloader, err := identity.Open(s.config.TLS)
@@ -327,7 +329,10 @@ func (s *Server) ownFolder() error {
 func (s *Server) join(addresses []string) (err error) {
 	s.gossip, err = gossip.Start(context.Background(), gossip.Config{
 		Name: s.self.name, Incarnation: s.self.incarnation, Role: gossip.Coordinator, Join: s.config.Join,
-		Bind: s.config.Gossip, Advertise: gossip.HostOf(s.config.Advertise), KeyFile: s.config.GossipKeyFile, Profile: s.config.GossipProfile,
+		Bind:      s.config.Gossip,
+		Advertise: gossip.HostOf(s.config.Advertise),
+		KeyFile:   s.config.GossipKeyFile,
+		Profile:   s.config.GossipProfile,
 		Addresses: addresses, Version: s.config.Version, Logger: s.config.Logger, SameUser: !s.config.TLS.Set() && !s.config.Insecure,
 	})
 	if err != nil {

@@ -28,18 +28,27 @@ func clipStream(s *pb.StreamStatus) *pb.StreamStatus {
 	clipped := &pb.StreamStatus{
 		Lag: clipDuration(s.Lag, math.MaxInt64), Target: clipDuration(s.Target, math.MaxInt64),
 		Watermark: validTime(s.Watermark), HeldBackBy: protocol.Clip(s.HeldBackBy, protocol.MaxProgressBytes),
-		LateRecords: min(max(s.LateRecords, 0), maxFigure), Checkpoint: validTime(s.Checkpoint), EpochRecords: clipFloat(s.EpochRecords, maxFigure),
-		EpochTime: clipDuration(s.EpochTime, math.MaxInt64), EpochDelay: clipDuration(s.EpochDelay, math.MaxInt64),
+		LateRecords:  min(max(s.LateRecords, 0), maxFigure),
+		Checkpoint:   validTime(s.Checkpoint),
+		EpochRecords: clipFloat(s.EpochRecords, maxFigure),
+		EpochTime:    clipDuration(s.EpochTime, math.MaxInt64), EpochDelay: clipDuration(s.EpochDelay, math.MaxInt64),
 		WantedSlots: s.WantedSlots, Executors: s.Executors, Limit: known(s.Limit),
 		BadRecords: min(max(s.BadRecords, 0), maxFigure), Notes: protocol.ClipNotes(s.Notes, maxStreamNotes),
 	}
 	for _, p := range s.Partitions[:min(len(s.Partitions), maxStreamPartitions)] {
 		clipped.Partitions = append(clipped.Partitions, &pb.StreamPartition{
-			Name: protocol.Clip(p.Name, protocol.MaxProgressBytes), Backlog: max(p.Backlog, 0), EventTime: validTime(p.EventTime), Idle: p.Idle,
+			Name:      protocol.Clip(p.Name, protocol.MaxProgressBytes),
+			Backlog:   max(p.Backlog, 0),
+			EventTime: validTime(p.EventTime),
+			Idle:      p.Idle,
 		})
 	}
 	for _, w := range s.Windows[:min(len(s.Windows), maxStreamWindows)] {
-		clipped.Windows = append(clipped.Windows, &pb.ClosedWindow{Start: validTime(w.Start), Closed: validTime(w.Closed), Rows: max(w.Rows, 0)})
+		clipped.Windows = append(clipped.Windows, &pb.ClosedWindow{
+			Start:  validTime(w.Start),
+			Closed: validTime(w.Closed),
+			Rows:   max(w.Rows, 0),
+		})
 	}
 	return clipped
 }

@@ -53,7 +53,11 @@ func Attached(a *workpb.Attach) ledger.WorkerAttached {
 		Zone:        a.GetZone(),
 		TimeLeft:    timeLeft,
 		Supervisor:  a.GetSupervisor(),
-		Crash:       workers.Crash{Count: crash.GetCount(), Reason: protocol.Clip(crash.GetReason(), maxCrashBytes), Deliberate: crash.GetDeliberate()},
+		Crash: workers.Crash{
+			Count:      crash.GetCount(),
+			Reason:     protocol.Clip(crash.GetReason(), maxCrashBytes),
+			Deliberate: crash.GetDeliberate(),
+		},
 	}}
 }
 
@@ -76,8 +80,9 @@ func Events(worker plan.WorkerID, session plan.SessionID, r *workpb.SessionReque
 		for i, p := range h.Progress {
 			h.Progress[i] = &workpb.Progress{
 				Fence: plan.FenceOf(p.Fence).Proto(), Records: p.Records, Bytes: p.Bytes,
-				Status: protocol.Clip(p.Status, protocol.MaxProgressBytes), SlowRecord: protocol.Clip(p.SlowRecord, protocol.MaxProgressBytes),
-				ShareDone: clipFloat(p.ShareDone, 1), Stream: clipStream(p.Stream),
+				Status:     protocol.Clip(p.Status, protocol.MaxProgressBytes),
+				SlowRecord: protocol.Clip(p.SlowRecord, protocol.MaxProgressBytes),
+				ShareDone:  clipFloat(p.ShareDone, 1), Stream: clipStream(p.Stream),
 				Input: protocol.Clip(p.Input, protocol.MaxProgressBytes), Call: protocol.ClipItem(p.Call),
 				Programs: protocol.ClipPrograms(p.Programs), ReleasedFrom: p.ReleasedFrom, LinkWait: clipLinkWait(p.LinkWait, maxTimeLeft),
 			}
@@ -105,7 +110,13 @@ func Events(worker plan.WorkerID, session plan.SessionID, r *workpb.SessionReque
 		})
 	}
 	for _, p := range r.GetPermits()[:min(len(r.GetPermits()), maxCredit)] {
-		events = append(events, ledger.PermitsAsked{Worker: worker, Session: session, Job: plan.JobID(p.GetJob()), Step: p.GetStep(), Calls: int(max(p.GetCalls(), 1))})
+		events = append(events, ledger.PermitsAsked{
+			Worker:  worker,
+			Session: session,
+			Job:     plan.JobID(p.GetJob()),
+			Step:    p.GetStep(),
+			Calls:   int(max(p.GetCalls(), 1)),
+		})
 	}
 	return events
 }
@@ -290,7 +301,8 @@ func checkPlan(o *workpb.Outcome) error {
 	}
 	unknownMode := func(r *workpb.Read) bool { return known(r.Mode) != r.Mode }
 	for _, s := range o.Plan.Stages {
-		if known(s.Input) != s.Input || known(s.Output) != s.Output || known(s.Cut.GetRule()) != s.Cut.GetRule() || slices.ContainsFunc(s.Reads, unknownMode) {
+		if known(s.Input) != s.Input || known(s.Output) != s.Output ||
+			known(s.Cut.GetRule()) != s.Cut.GetRule() || slices.ContainsFunc(s.Reads, unknownMode) {
 			return fmt.Errorf("stage %s has an input, output or cut that is not known: the worker that planned it is newer than its coordinator", s.Name)
 		}
 	}

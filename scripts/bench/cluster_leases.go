@@ -93,7 +93,9 @@ func measureLeases(c *cluster, err error) (p leaseCost, _ error) {
 	time.Sleep(leaseTime)
 	leasesAfter, ticksAfter, err2 := c.usage()
 	leased := float64(leasesAfter - leases)
-	return leaseCost{leased / time.Since(began).Seconds(), float64(ticksAfter-ticks) / ticksPerSecond * 1e6 / leased}, errors.Join(err1, err2)
+	return leaseCost{
+		leased / time.Since(began).Seconds(), float64(ticksAfter-ticks) / ticksPerSecond * 1e6 / leased,
+	}, errors.Join(err1, err2)
 }
 
 // usage returns the number of finished leases, and the total CPU time of the coordinator and the

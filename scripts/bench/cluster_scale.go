@@ -88,7 +88,11 @@ func (s *simulation) run(b *bench) error {
 	group.Go(func() error { return coord.Run(ctx) })
 	var measured bool
 	for i := range s.workers {
-		stream := &memoryStream{ctx: ctx, requests: make(chan *workpb.SessionRequest, 64), responses: make(chan *workpb.SessionResponse, 64)}
+		stream := &memoryStream{
+			ctx:       ctx,
+			requests:  make(chan *workpb.SessionRequest, 64),
+			responses: make(chan *workpb.SessionResponse, 64),
+		}
 		group.Go(func() error { return coord.WorkerService().Session(stream) })
 		group.Go(func() error { return s.work("w"+strconv.Itoa(i), stream) })
 	}

@@ -122,7 +122,14 @@ func measure(cmd *exec.Cmd) (measured, error) {
 		return measured{}, fmt.Errorf("%s: %w\n%s", strings.Join(cmd.Args, " "), err, errs.String())
 	}
 	state := cmd.ProcessState
-	return measured{time.Since(start), state.UserTime() + state.SystemTime(), state.SysUsage().(*syscall.Rusage).Maxrss << 10, out.String(), 0, errs.String()}, nil
+	return measured{
+		time.Since(start),
+		state.UserTime() + state.SystemTime(),
+		state.SysUsage().(*syscall.Rusage).Maxrss << 10,
+		out.String(),
+		0,
+		errs.String(),
+	}, nil
 }
 
 // median returns the median wall time.

@@ -102,7 +102,9 @@ func (b *bench) adjacent() error {
 	}{{"plain", 8, 20}, {"plain", 8, 30}, {"waits", 64, 20}} {
 		fast := strings.Repeat("0\n", 30_000)
 		slow := strings.Repeat(fmt.Sprintln(c.seconds), c.slots)
-		if err := errors.Join(os.WriteFile(module, []byte(sleepingModule), 0o600), os.WriteFile(input, []byte(fast+slow+fast), 0o600)); err != nil {
+		if err := errors.Join(
+			os.WriteFile(module, []byte(sleepingModule), 0o600), os.WriteFile(input, []byte(fast+slow+fast), 0o600),
+		); err != nil {
 			return err
 		}
 		run, err := measure(exec.Command(b.program("millrace"), "run", "-q", "-j", strconv.Itoa(c.slots), "--format", "lines", "--python", module+":"+c.function, input))

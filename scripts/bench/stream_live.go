@@ -139,7 +139,8 @@ func message(id, bytes int, at time.Time) []byte {
 // produce sends n messages to a Kafka topic as fast as it can. If n is 0, it sends f.rate messages per
 // second until ctx ends.
 func produce(ctx context.Context, broker, to string, f flow, n int) error {
-	client, err := kgo.NewClient(kgo.SeedBrokers(broker), kgo.DefaultProduceTopic(to), kgo.ProducerLinger(time.Millisecond), kgo.MaxBufferedRecords(100_000),
+	client, err := kgo.NewClient(kgo.SeedBrokers(broker), kgo.DefaultProduceTopic(to), kgo.ProducerLinger(time.Millisecond),
+		kgo.MaxBufferedRecords(100_000),
 		kgo.MetadataMinAge(100*time.Millisecond)) // the topic was just created, so refresh metadata quickly
 	if err != nil {
 		return err
@@ -163,7 +164,9 @@ func produce(ctx context.Context, broker, to string, f flow, n int) error {
 
 // measureFlow runs the workload f against the process that the function begin starts. It prints that
 // process's latency, CPU use and memory.
-func (b *bench) measureFlow(broker string, f flow, name string, begin func(broker string, f flow, in, out string) (*exec.Cmd, error)) error {
+func (b *bench) measureFlow(
+	broker string, f flow, name string, begin func(broker string, f flow, in, out string) (*exec.Cmd, error),
+) error {
 	in := "in-" + name
 	out := "out-" + name
 	if err := createTopic(broker, in); err != nil {

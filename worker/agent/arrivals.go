@@ -25,7 +25,9 @@ type lastArrival = atomic.Pointer[time.Time]
 // NewClient is like grpc.NewClient, but records arrivals on the connection. Use it in Config.Dial.
 func (a *Arrivals) NewClient(target string, creds credentials.TransportCredentials, options ...grpc.DialOption) (_ Conn, err error) {
 	c := &watchedClient{any: &a.any}
-	c.ClientConn, err = grpc.NewClient(target, append([]grpc.DialOption{grpc.WithTransportCredentials(watchedCreds{creds, c})}, options...)...)
+	c.ClientConn, err = grpc.NewClient(
+		target, append([]grpc.DialOption{grpc.WithTransportCredentials(watchedCreds{creds, c})}, options...)...,
+	)
 	return c, err
 }
 

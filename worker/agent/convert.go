@@ -88,8 +88,14 @@ func (a *Agent) encodeAttach(attach *session.Attach) *workpb.Attach {
 	}
 	return &workpb.Attach{
 		Worker: c.Name, Session: uint64(attach.Session), Incarnation: c.Incarnation, Protocol: protocol.Version, Version: c.Version,
-		Slots: uint32(c.Slots), Cores: uint32(c.Cores), Gpus: uint32(len(c.GPUs)), MemoryBytes: c.MemoryBytes, Labels: c.Labels, Host: c.Host, Zone: c.Zone,
-		Processors: a.processors(), DataRoots: c.Roots.All(), Jobs: a.jobs(),
+		Slots:       uint32(c.Slots),
+		Cores:       uint32(c.Cores),
+		Gpus:        uint32(len(c.GPUs)),
+		MemoryBytes: c.MemoryBytes,
+		Labels:      c.Labels,
+		Host:        c.Host,
+		Zone:        c.Zone,
+		Processors:  a.processors(), DataRoots: c.Roots.All(), Jobs: a.jobs(),
 		ReadsPrivateStore: a.private.readable.Load(), TimeLeft: left,
 		Leases: mapped(attach.Leases, func(held session.Held) *workpb.HeldLease {
 			r := held.Lease.Work.(*running)

@@ -59,7 +59,9 @@ func (a *Agent) follow(job *workpb.JobContext, step *workpb.StreamStep) processo
 			}
 			return a.makeStep(job, step)
 		},
-		SnapshotTable: func(ctx context.Context, attempt *processor.Attempt, step *workpb.Step, t *workpb.Table, to processor.Output) error {
+		SnapshotTable: func(
+			ctx context.Context, attempt *processor.Attempt, step *workpb.Step, t *workpb.Table, to processor.Output,
+		) error {
 			return (&withTables{agent: a, job: job, planned: step}).snapshot(ctx, attempt, t, to)
 		},
 		Grow: func(ctx context.Context, columns []*workpb.Column) (*workpb.StreamStep, error) {
@@ -85,12 +87,22 @@ func (a *Agent) input(of *pb.JobSpec, acceptsInputs bool) (sources.Source, error
 		return a.config.Console.Input, nil
 	case s.GetKafka() != nil:
 		text := s.GetFormat() == pb.Format_FORMAT_LINES || s.GetFormat() == pb.Format_FORMAT_CSV
-		topics := &sources.Kafka{Network: a.config.Network, Of: s.GetKafka(), JSON: !text, SkipGaps: s.GetOnGap() == pb.Gap_GAP_SKIP, Ends: ends, AcceptsInputs: acceptsInputs}
+		topics := &sources.Kafka{
+			Network:       a.config.Network,
+			Of:            s.GetKafka(),
+			JSON:          !text,
+			SkipGaps:      s.GetOnGap() == pb.Gap_GAP_SKIP,
+			Ends:          ends,
+			AcceptsInputs: acceptsInputs,
+		}
 		topics.Newest = s.GetSince() != nil
 		if len(s.GetFiles()) == 0 {
 			return topics, nil
 		}
-		return &sources.Backfill{Past: &sources.Files{Source: s, Roots: a.config.Roots, Ends: true, AcceptsInputs: acceptsInputs}, Live: topics}, nil
+		return &sources.Backfill{
+			Past: &sources.Files{Source: s, Roots: a.config.Roots, Ends: true, AcceptsInputs: acceptsInputs},
+			Live: topics,
+		}, nil
 	case len(s.GetFiles()) > 0:
 		return &sources.Files{Source: s, Roots: a.config.Roots, Ends: ends, AcceptsInputs: acceptsInputs}, nil
 	}

@@ -161,7 +161,8 @@ func (l *link) take() *workpb.SessionRequest {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	next := l.unsent
-	if next.Attach == nil && next.Credit == nil && next.Heartbeat == nil && !next.Drain && len(next.Outcomes)+len(next.Permits)+len(next.HandedOver) == 0 {
+	if next.Attach == nil && next.Credit == nil && next.Heartbeat == nil &&
+		!next.Drain && len(next.Outcomes)+len(next.Permits)+len(next.HandedOver) == 0 {
 		return nil
 	}
 	l.unsent = &workpb.SessionRequest{}

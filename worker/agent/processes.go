@@ -65,7 +65,13 @@ type pooledStep struct {
 
 // Step returns the processor for a step of a job's stage. It calls makeStep for each process.
 func (p *processPool) Step(job *workpb.JobContext, planned *workpb.Step, makeStep func(gpus []string) processor.Step) processor.Step {
-	s := &pooledStep{pool: p, job: job, cpus: int(planned.GetNeeds().GetCpus()), share: needs.Share(planned.GetNeeds().GetMilliGpus()), make: makeStep}
+	s := &pooledStep{
+		pool:  p,
+		job:   job,
+		cpus:  int(planned.GetNeeds().GetCpus()),
+		share: needs.Share(planned.GetNeeds().GetMilliGpus()),
+		make:  makeStep,
+	}
 	if sum := needs.Of(job.GetStage()); needs.IsWarm(planned) {
 		s.slots = float64(sum.Slots(p.slots)) / float64(max(sum.Warm, 1))
 	}

@@ -31,7 +31,13 @@ import (
 // Replay runs one batch as a worker with this config would. It passes the outcome and the output to the function
 // take. It never writes to config.Store. If the job has a sink, the output is the content of the sink's files. If
 // letter is not nil, the batch consists only of that dead letter's record.
-func Replay(ctx context.Context, config Config, batch *workpb.GetBatchResponse, letter *pb.DeadLetter, take func(*workpb.Outcome, []processor.Part) error) error {
+func Replay(
+	ctx context.Context,
+	config Config,
+	batch *workpb.GetBatchResponse,
+	letter *pb.DeadLetter,
+	take func(*workpb.Outcome, []processor.Part) error,
+) error {
 	config = config.withDefaults()
 	if err := config.Check(); err != nil {
 		return err
@@ -52,7 +58,12 @@ func Replay(ctx context.Context, config Config, batch *workpb.GetBatchResponse, 
 	return errors.Join(err, a.runner.Close(), a.engine.Close(), a.store.Close(), folder.Close())
 }
 
-func (a *Agent) replay(ctx context.Context, batch *workpb.GetBatchResponse, letter *pb.DeadLetter, take func(*workpb.Outcome, []processor.Part) error) error {
+func (a *Agent) replay(
+	ctx context.Context,
+	batch *workpb.GetBatchResponse,
+	letter *pb.DeadLetter,
+	take func(*workpb.Outcome, []processor.Part) error,
+) error {
 	job := batch.GetContext()
 	lease := batch.GetLease()
 	if bookmark.HasValues(job.GetPlan().GetBookmark()) && lease.GetRange().GetStage() == 1 {
@@ -121,7 +132,8 @@ func (a *Agent) readLetter(ctx context.Context, job *workpb.JobContext, lease *w
 		lease.Splits = []*workpb.Split{{From: at, To: at + 1, Source: source}}
 		return nil
 	}
-	if ownBatch := letter.GetAttempts() > 0; ownBatch && (source.GetUnit() == workpb.Unit_UNIT_RECORDS || isUploaded(job, source) || a.isUnchanged(ctx, source)) {
+	if ownBatch := letter.GetAttempts() > 0; ownBatch &&
+		(source.GetUnit() == workpb.Unit_UNIT_RECORDS || isUploaded(job, source) || a.isUnchanged(ctx, source)) {
 		return nil
 	}
 	switch as := plan.GetFormat(); {
@@ -147,7 +159,9 @@ func (a *Agent) isUnchanged(ctx context.Context, f *workpb.Fragment) bool {
 }
 
 func isUploaded(job *workpb.JobContext, f *workpb.Fragment) bool {
-	return slices.ContainsFunc(job.GetUploads(), func(u *pb.Upload) bool { return !u.GetProgram() && u.GetPath() == source.Stored(f).GetPath() })
+	return slices.ContainsFunc(job.GetUploads(), func(u *pb.Upload) bool {
+		return !u.GetProgram() && u.GetPath() == source.Stored(f).GetPath()
+	})
 }
 
 // headOf returns the CSV header to put before a dead letter's record in a file of its own. It returns nil for a

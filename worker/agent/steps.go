@@ -171,7 +171,11 @@ func (a *Agent) makeProcessor(job *workpb.JobContext, step *workpb.Step) (proces
 		}
 		return format.NewEncodeStep(p.Encode), nil
 	case *workpb.Step_Replan:
-		return planner.Replan{Step: p.Replan, Job: job, Deps: func(ctx context.Context) planner.Deps { return a.plannerDeps(a.runner.Uploads.Of(ctx, job)) }}, nil
+		return planner.Replan{
+			Step: p.Replan,
+			Job:  job,
+			Deps: func(ctx context.Context) planner.Deps { return a.plannerDeps(a.runner.Uploads.Of(ctx, job)) },
+		}, nil
 	case *workpb.Step_Repeat:
 		return planner.RoundEnd{Step: p.Repeat}, nil
 	case *workpb.Step_Stream:

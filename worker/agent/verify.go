@@ -63,7 +63,12 @@ func (a *Agent) verifyContext(ctx context.Context, job *workpb.JobContext) (*sou
 			return v.scope, nil
 		}
 	}
-	deps := planner.Deps{Roots: a.config.Roots, Network: a.config.Network, Queries: a.engine.Planner, Uploads: a.runner.Uploads.Of(ctx, job)}
+	deps := planner.Deps{
+		Roots:   a.config.Roots,
+		Network: a.config.Network,
+		Queries: a.engine.Planner,
+		Uploads: a.runner.Uploads.Of(ctx, job),
+	}
 	if err := planner.Verify(ctx, job, deps); err != nil {
 		return nil, err
 	}

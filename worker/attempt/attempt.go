@@ -276,7 +276,14 @@ func (r *Runner) checkTemp(ctx context.Context, err error, generation int) error
 	return errors.Join(err, fault)
 }
 
-func (r *Runner) dispatch(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.Files, live *Live, outcome *workpb.Outcome) (err error) {
+func (r *Runner) dispatch(
+	ctx context.Context,
+	lease *workpb.Lease,
+	job *workpb.JobContext,
+	files *uploads.Files,
+	live *Live,
+	outcome *workpb.Outcome,
+) (err error) {
 	if ctx.Err() != nil {
 		return context.Cause(ctx) // the attempt was cancelled before it began
 	}
@@ -351,7 +358,14 @@ func checkPlan(plan *workpb.Plan) error {
 }
 
 // process runs the steps of a stage over the lease's input.
-func (r *Runner) process(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.Files, live *Live, outcome *workpb.Outcome) error {
+func (r *Runner) process(
+	ctx context.Context,
+	lease *workpb.Lease,
+	job *workpb.JobContext,
+	files *uploads.Files,
+	live *Live,
+	outcome *workpb.Outcome,
+) error {
 	outcome.Input = protocol.Clip(inputOf(lease.GetSplits(), givenName), protocol.MaxProgressBytes)
 	live.setInput(outcome.Input)
 	stage, err := r.stage(lease, job)
@@ -416,7 +430,10 @@ func (r *Runner) process(ctx context.Context, lease *workpb.Lease, job *workpb.J
 // finished output may be visible at once.
 func (b *batch) finish(ctx context.Context, err error, out writer, name string, headed bool) error {
 	if err == nil {
-		err = cmp.Or(b.live.tooManySkipped(b.lease.GetMaySkip()), planner.CheckLaterTables(ctx, b.job.GetStage(), b.attempt.Position == 0, b.runner.Roots))
+		err = cmp.Or(
+			b.live.tooManySkipped(b.lease.GetMaySkip()),
+			planner.CheckLaterTables(ctx, b.job.GetStage(), b.attempt.Position == 0, b.runner.Roots),
+		)
 	}
 	if err != nil || b.stoppedAtStart() {
 		out.Abandon()
@@ -469,7 +486,11 @@ func (b *batch) countOutput(out writer, headed bool) {
 		}
 	}
 	if b.job.GetStage().GetCut().GetSerial() {
-		outcome.Counters = &pb.Counters{RecordsOut: live.sinkRecords.Load(), BytesOut: live.sinkBytes.Load(), FilesOut: live.sinkFiles.Load()}
+		outcome.Counters = &pb.Counters{
+			RecordsOut: live.sinkRecords.Load(),
+			BytesOut:   live.sinkBytes.Load(),
+			FilesOut:   live.sinkFiles.Load(),
+		}
 	}
 }
 

@@ -21,7 +21,9 @@ import (
 
 // bisect finds where a failed batch can be split. If the batch can't be split further, the outcome names the record
 // that remains.
-func (r *Runner) bisect(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.Files, outcome *workpb.Outcome) error {
+func (r *Runner) bisect(
+	ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.Files, outcome *workpb.Outcome,
+) error {
 	var bad *pb.BadRecord
 	if named := lease.GetFailure().GetBadRecords(); len(named) > 0 {
 		bad = named[0]
@@ -116,7 +118,14 @@ func (r *Runner) records(ctx context.Context, lease *workpb.Lease, job *workpb.J
 }
 
 // setAside turns the records of a failed batch into dead letters.
-func (r *Runner) setAside(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.Files, live *Live, outcome *workpb.Outcome) error {
+func (r *Runner) setAside(
+	ctx context.Context,
+	lease *workpb.Lease,
+	job *workpb.JobContext,
+	files *uploads.Files,
+	live *Live,
+	outcome *workpb.Outcome,
+) error {
 	failure := lease.GetFailure()
 	cause := proto.CloneOf(failure)
 	if cause != nil {
@@ -182,6 +191,10 @@ func badRecord(record source.Record, failure *pb.Failure) *pb.BadRecord {
 		}
 	}
 	return protocol.ClipBadRecord(&pb.BadRecord{
-		File: record.File, Offset: record.Offset, Record: format.Excerpt(record.Start, protocol.MaxBadRecordBytes), Reason: reason, Output: failure.GetOutput(),
+		File:   record.File,
+		Offset: record.Offset,
+		Record: format.Excerpt(record.Start, protocol.MaxBadRecordBytes),
+		Reason: reason,
+		Output: failure.GetOutput(),
 	})
 }

@@ -33,7 +33,8 @@ func (r *Runner) withEdits(ctx context.Context, lease *workpb.Lease, job *workpb
 			return nil
 		case counted, plan.GetFormat() == pb.Format_FORMAT_FILES:
 		// These leases report no positions within the file, so the split can simply take the file's new size.
-		case whole && lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS && job.GetStage().GetCalls() == nil, whole && failedOnFile(lease, job):
+		case whole && lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS && job.GetStage().GetCalls() == nil,
+			whole && failedOnFile(lease, job):
 			f.Extent = max(now.GetSizeBytes(), 1)
 			s.To = max(now.GetSizeBytes(), 1)
 		default:

@@ -20,7 +20,8 @@ func (r *Runner) storeFiles(ctx context.Context, lease *workpb.Lease, job *workp
 			return err
 		}
 	}
-	small := len(plan.GetFragments()) <= protocol.MaxInlineFiles && proto.Size(&workpb.Plan{Fragments: plan.GetFragments()}) <= overflow.InlineBytes
+	small := len(plan.GetFragments()) <= protocol.MaxInlineFiles &&
+		proto.Size(&workpb.Plan{Fragments: plan.GetFragments()}) <= overflow.InlineBytes
 	if small || !job.GetMayListFiles() {
 		return nil
 	}

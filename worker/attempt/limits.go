@@ -115,7 +115,10 @@ func (c *calling) withOwnRules(links []chain.Link, all jobspec.StepLimits) []cha
 		if isRun := step.GetCommand() != nil; !jobspec.SameRetries(own, first) || isRun != protocol.CallsProgram(stage) {
 			retries = int(jobspec.CallRetries(own.Retries, isRun))
 		}
-		links[i].Step = adapted{links[i].Step, func(a *processor.Attempt) { a.Calls = a.Calls.WithLimits(retries, own.GetTimeout().AsDuration()) }}
+		links[i].Step = adapted{
+			links[i].Step,
+			func(a *processor.Attempt) { a.Calls = a.Calls.WithLimits(retries, own.GetTimeout().AsDuration()) },
+		}
 	}
 	return links
 }

@@ -13,7 +13,14 @@ import (
 
 // merge combines a lease's inputs into one output. If the inputs are sorted by key, it merges them in key order.
 // Otherwise it runs the stage's combine step on them.
-func (r *Runner) merge(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.Files, live *Live, outcome *workpb.Outcome) (err error) {
+func (r *Runner) merge(
+	ctx context.Context,
+	lease *workpb.Lease,
+	job *workpb.JobContext,
+	files *uploads.Files,
+	live *Live,
+	outcome *workpb.Outcome,
+) (err error) {
 	if job.GetStage().GetOutput() != workpb.OutputKind_OUTPUT_KIND_KEYED {
 		return r.process(ctx, lease, job, files, live, outcome)
 	}

@@ -59,7 +59,12 @@ func (list valueRecords) Bisect(context.Context, []*workpb.Split, *pb.BadRecord)
 // Each calls f for each record. It passes the file and the offset at which the planner has found the record.
 func (list valueRecords) Each(_ context.Context, _ []*workpb.Split, most int, f func(source.Record) error) error {
 	for _, v := range list {
-		if err := f(source.Record{File: v.File, Offset: v.Offset, Start: v.Record[:min(len(v.Record), most)], Size: int64(len(v.Record))}); err != nil {
+		if err := f(source.Record{
+			File:   v.File,
+			Offset: v.Offset,
+			Start:  v.Record[:min(len(v.Record), most)],
+			Size:   int64(len(v.Record)),
+		}); err != nil {
 			return err
 		}
 	}

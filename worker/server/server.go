@@ -140,8 +140,13 @@ func (s *Server) makeAgent() (err error) {
 	s.agent, err = agent.New(agent.Config{
 		Name: c.Name, Slots: c.Slots, MemoryBytes: c.MemoryBytes, TempDir: c.TempDir, TempBytes: c.TempBytes,
 		Labels: c.Labels, Host: c.Host, Zone: c.Zone, Version: c.Version, Incarnation: s.incarnation, Network: s.network,
-		Roots: s.roots, AllowCommands: command.Allowed(c.AllowCommands).WithShells(), Owner: c.Owner, Programs: &programs, Functions: c.Functions, DrainWithin: c.DrainWithin,
-		Dial: s.dial, OpenStore: c.OpenStore, Logger: c.Logger, Supervisor: c.Supervisor, GPUs: gpus, PythonEnvs: c.PythonEnvs,
+		Roots:         s.roots,
+		AllowCommands: command.Allowed(c.AllowCommands).WithShells(),
+		Owner:         c.Owner,
+		Programs:      &programs,
+		Functions:     c.Functions,
+		DrainWithin:   c.DrainWithin,
+		Dial:          s.dial, OpenStore: c.OpenStore, Logger: c.Logger, Supervisor: c.Supervisor, GPUs: gpus, PythonEnvs: c.PythonEnvs,
 		IdleExit: c.IdleExit, Until: c.Until, OnlyFor: c.OnlyFor, Exchange: s.exchange(),
 	})
 	return err

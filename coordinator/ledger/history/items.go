@@ -52,7 +52,12 @@ type item struct {
 }
 
 func ofCall(m *pb.Item) item {
-	return item{label: label{name: m.Name, file: m.File, offset: m.Offset, isRecord: true}, attempts: m.Attempts, took: m.Time.AsDuration(), err: m.Error}
+	return item{
+		label:    label{name: m.Name, file: m.File, offset: m.Offset, isRecord: true},
+		attempts: m.Attempts,
+		took:     m.Time.AsDuration(),
+		err:      m.Error,
+	}
 }
 
 func ofBadRecord(b *pb.BadRecord) item {
@@ -184,7 +189,11 @@ func (a *Attempt) item(at plan.Time) item {
 func (c *History) Unfinished(x Running, o *workpb.Outcome, reason string, at plan.Time) {
 	it := x.item(at)
 	if ownsBatch := x.Range.To-x.Range.From == 1 || c.job.Phase.Over(); !ownsBatch || o != nil {
-		it = item{label: label{name: cmp.Or(o.GetInput(), x.input)}, attempts: 1, took: cmp.Or(o.GetElapsed().AsDuration(), at.Sub(x.began))}
+		it = item{
+			label:    label{name: cmp.Or(o.GetInput(), x.input)},
+			attempts: 1,
+			took:     cmp.Or(o.GetElapsed().AsDuration(), at.Sub(x.began)),
+		}
 	}
 	if bad := o.GetFailure().GetBadRecords(); len(bad) == 1 && o.Class == plan.ClassFatal {
 		if call := failedCall(o, bad[0]); call != nil {

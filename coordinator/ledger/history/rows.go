@@ -179,7 +179,13 @@ func (r *row) spans() (list []*pb.Span) {
 			if c.starts == 0 && last.GetAttempts() > 1 {
 				last.Attempts--
 			}
-			last = &pb.Span{From: uint32(i), To: uint32(i + 1), Stage: uint32(c.stage), Outcome: pb.SpanOutcome(c.outcome), Attempts: max(c.starts, 1)}
+			last = &pb.Span{
+				From:     uint32(i),
+				To:       uint32(i + 1),
+				Stage:    uint32(c.stage),
+				Outcome:  pb.SpanOutcome(c.outcome),
+				Attempts: max(c.starts, 1),
+			}
 			list = append(list, last)
 		}
 	}

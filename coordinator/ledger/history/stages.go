@@ -71,7 +71,13 @@ func (c *History) shownStages() []int {
 func (c *History) stageStats(running []Running, at plan.Time) (list []*pb.StageStats) {
 	for _, n := range c.shownStages() {
 		g, s := c.job.Stages[n], c.peek(n)
-		m := &pb.StageStats{Index: uint32(n), Name: stageName(c.job.Plan, n), Reads: readStages(c.job.Plan, n), Done: g.Complete(), Batches: g.Total().Batches}
+		m := &pb.StageStats{
+			Index:   uint32(n),
+			Name:    stageName(c.job.Plan, n),
+			Reads:   readStages(c.job.Plan, n),
+			Done:    g.Complete(),
+			Batches: g.Total().Batches,
+		}
 		m.Counters = plan.Add(nil, g.Total().Sum)
 		if m.Counters != nil {
 			// the job's status already has their totals

@@ -204,7 +204,13 @@ func (c *History) unreported(a *Attempt, at plan.Time) float64 {
 }
 
 func (s sample) proto(length time.Duration) *pb.JobSample {
-	m := &pb.JobSample{Batches: s.batches, LagSeconds: s.lag, BatchRecords: s.epochRecords, BatchSeconds: s.epochSeconds, DelaySeconds: s.epochDelay}
+	m := &pb.JobSample{
+		Batches:      s.batches,
+		LagSeconds:   s.lag,
+		BatchRecords: s.epochRecords,
+		BatchSeconds: s.epochSeconds,
+		DelaySeconds: s.epochDelay,
+	}
 	if n := float32(s.batches); n > 0 {
 		m.BatchRecords = float32(s.batchRecords) / n
 		m.BatchSeconds = seconds(s.batchTime) / n

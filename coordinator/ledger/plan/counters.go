@@ -28,7 +28,8 @@ func Add(sum, c *pb.Counters) *pb.Counters {
 	sum.FilesOut += c.FilesOut
 	AddCustom(sum, c.Custom)
 	sum.Notes = note.Gather(sum.Notes, c.Notes...)
-	if sum.RecordsIn|sum.BytesIn|sum.RecordsOut|sum.BytesOut|sum.RecordsSkipped|sum.RecordsRepeated|sum.FilesOut == 0 && len(sum.Custom)+len(sum.Notes) == 0 {
+	if sum.RecordsIn|sum.BytesIn|sum.RecordsOut|sum.BytesOut|sum.RecordsSkipped|sum.RecordsRepeated|sum.FilesOut == 0 &&
+		len(sum.Custom)+len(sum.Notes) == 0 {
 		return nil
 	}
 	return sum
@@ -70,13 +71,29 @@ func SlotTimeOf(m *pb.SlotTime) SlotTime {
 	if m == nil {
 		return SlotTime{}
 	}
-	return SlotTime{m.Useful.AsDuration(), m.Retried.AsDuration(), m.Bisected.AsDuration(), m.Raced.AsDuration(), m.Refused.AsDuration(), m.Idle.AsDuration(), m.Link.AsDuration()}
+	return SlotTime{
+		m.Useful.AsDuration(),
+		m.Retried.AsDuration(),
+		m.Bisected.AsDuration(),
+		m.Raced.AsDuration(),
+		m.Refused.AsDuration(),
+		m.Idle.AsDuration(),
+		m.Link.AsDuration(),
+	}
 }
 
 // Proto converts t to a new protobuf message.
 func (t SlotTime) Proto() *pb.SlotTime {
 	d := durationpb.New
-	return &pb.SlotTime{Useful: d(t.Useful), Retried: d(t.Retried), Bisected: d(t.Bisected), Raced: d(t.Speculated), Refused: d(t.Refused), Idle: d(t.Idle), Link: Limit(t.Link)}
+	return &pb.SlotTime{
+		Useful:   d(t.Useful),
+		Retried:  d(t.Retried),
+		Bisected: d(t.Bisected),
+		Raced:    d(t.Speculated),
+		Refused:  d(t.Refused),
+		Idle:     d(t.Idle),
+		Link:     Limit(t.Link),
+	}
 }
 
 // Add adds o to t.

@@ -284,7 +284,13 @@ func (stage *Stage) join(i int) {
 	case !mayGrow(a) || !mayGrow(b):
 		return
 	default:
-		list[i].Value = &workpb.Output{Kind: a.Kind, Bytes: a.Bytes + b.Bytes, Records: a.Records + b.Records, Count: a.Count + b.Count, Data: append(a.Data, b.Data...)}
+		list[i].Value = &workpb.Output{
+			Kind:    a.Kind,
+			Bytes:   a.Bytes + b.Bytes,
+			Records: a.Records + b.Records,
+			Count:   a.Count + b.Count,
+			Data:    append(a.Data, b.Data...),
+		}
 	}
 	stage.extend(i)
 }

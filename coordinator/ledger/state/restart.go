@@ -44,8 +44,10 @@ func (job *Job) restart(f *facts.JobRestarted, requiredFacts uint64) error {
 		ID: job.ID, Key: job.Key, Settings: job.Settings, Spec: job.Spec, Uploads: job.Uploads, Paused: job.Paused,
 		Submitted: job.Submitted, Reopened: job.Reopened, Rested: job.Rested, Pauses: job.Pauses, Replanned: job.Replanned,
 		Retries: job.Retries, EarlierRetries: job.Retries, Repeats: job.Repeats, Time: spent, Reading: job.Reading, LastRead: job.LastRead,
-		RestartedBy: cmp.Or(f.Cause, job.RestartedBy), LostHolder: cmp.Or(f.LostHolder, job.LostHolder), RestartedAt: job.Plan.GetSnapshots(),
-		Numbered: f.Numbered, RequiredFacts: requiredFacts, SupersededBy: job.SupersededBy,
+		RestartedBy: cmp.Or(f.Cause, job.RestartedBy),
+		LostHolder:  cmp.Or(f.LostHolder, job.LostHolder),
+		RestartedAt: job.Plan.GetSnapshots(),
+		Numbered:    f.Numbered, RequiredFacts: requiredFacts, SupersededBy: job.SupersededBy,
 		Phase: PhasePlanning, Stages: []*Stage{{Width: 1, HandedOut: 1}},
 	}
 	return nil

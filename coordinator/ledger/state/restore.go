@@ -44,7 +44,15 @@ func Restore(snapshot []byte) (*State, error) {
 func termFrom(m *facts.Term) Term { return Term{Number: plan.Term(m.Number), Facts: m.Facts} }
 
 func keyFrom(m *facts.Key) *Key {
-	return &Key{Name: m.Name, User: m.User, Job: plan.JobID(m.Job), Gone: plan.Time(m.Gone), Temporary: m.Temporary, Identity: m.Identity, Complete: m.Complete}
+	return &Key{
+		Name:      m.Name,
+		User:      m.User,
+		Job:       plan.JobID(m.Job),
+		Gone:      plan.Time(m.Gone),
+		Temporary: m.Temporary,
+		Identity:  m.Identity,
+		Complete:  m.Complete,
+	}
 }
 
 func certifiedFrom(m *facts.Certified) Certified {
@@ -164,7 +172,13 @@ func (r *restorer) stage(m *facts.Stage) *Stage {
 }
 
 func countsFrom(m *facts.Stage) Counts {
-	return Counts{Sum: m.GetSum(), AsideSum: m.GetAsideSum(), Batches: m.GetBatches(), Merges: m.GetMerges(), Elapsed: plan.Duration(m.GetElapsed())}
+	return Counts{
+		Sum:      m.GetSum(),
+		AsideSum: m.GetAsideSum(),
+		Batches:  m.GetBatches(),
+		Merges:   m.GetMerges(),
+		Elapsed:  plan.Duration(m.GetElapsed()),
+	}
 }
 
 var errColumns = errors.New("the lists that describe its ranges differ in length")
@@ -215,7 +229,15 @@ func spansFrom[T any](r *restorer, bounds []int64) (s cut.Spans[T]) {
 
 func failuresFrom(list []*facts.FailedRange) (s cut.Spans[Failure]) {
 	for _, m := range list {
-		f := Failure{Spent: m.Spent, Reported: convert(m.Reported, plan.FenceOf), Class: m.Class, Detail: m.Detail, Isolated: m.Isolated, Calls: m.Calls, Postponed: m.Postponed}
+		f := Failure{
+			Spent:     m.Spent,
+			Reported:  convert(m.Reported, plan.FenceOf),
+			Class:     m.Class,
+			Detail:    m.Detail,
+			Isolated:  m.Isolated,
+			Calls:     m.Calls,
+			Postponed: m.Postponed,
+		}
 		s.Put(plan.Position(m.From), plan.Position(m.To), f)
 	}
 	return s

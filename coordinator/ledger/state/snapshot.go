@@ -36,7 +36,15 @@ func (s *State) Freeze() (snapshot func() []byte) {
 func (t Term) stored() *facts.Term { return &facts.Term{Number: uint64(t.Number), Facts: t.Facts} }
 
 func (k *Key) stored() *facts.Key {
-	return &facts.Key{Name: k.Name, User: k.User, Job: uint64(k.Job), Gone: int64(k.Gone), Temporary: k.Temporary, Identity: k.Identity, Complete: k.Complete}
+	return &facts.Key{
+		Name:      k.Name,
+		User:      k.User,
+		Job:       uint64(k.Job),
+		Gone:      int64(k.Gone),
+		Temporary: k.Temporary,
+		Identity:  k.Identity,
+		Complete:  k.Complete,
+	}
 }
 
 func (c Certified) stored() *facts.Certified {
@@ -169,7 +177,12 @@ func storedFailure(x cut.Span[Failure]) *facts.FailedRange {
 	f := x.Value
 	return &facts.FailedRange{
 		From: int64(x.From), To: int64(x.To),
-		Spent: f.Spent, Reported: convert(f.Reported, plan.Fence.Proto), Class: f.Class, Detail: f.Detail, Isolated: f.Isolated, Calls: f.Calls,
+		Spent:     f.Spent,
+		Reported:  convert(f.Reported, plan.Fence.Proto),
+		Class:     f.Class,
+		Detail:    f.Detail,
+		Isolated:  f.Isolated,
+		Calls:     f.Calls,
 		Postponed: f.Postponed,
 	}
 }

@@ -288,7 +288,11 @@ func (job *Job) StoredSpec() *workpb.Overflow {
 	if o == nil {
 		return nil
 	}
-	return &workpb.Overflow{Object: output.OverflowName(output.JobPrefix(uint64(job.ID)), o.Sha256), ObjectBytes: o.ObjectBytes, Sha256: o.Sha256}
+	return &workpb.Overflow{
+		Object:      output.OverflowName(output.JobPrefix(uint64(job.ID)), o.Sha256),
+		ObjectBytes: o.ObjectBytes,
+		Sha256:      o.Sha256,
+	}
 }
 
 // MaxBad returns how many bad records the job may set aside.

@@ -7,6 +7,14 @@ func (a *app) adminCommand() *cobra.Command {
 		Use: "admin", Short: "Manage keys, tokens, bans, the store and the coordinators", Args: noSubcommand,
 		RunE: func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
 	}
-	cmd.AddCommand(a.certsCommand(), a.tokenCommand(), a.banCommand(), a.unbanCommand(), a.coordinatorsCommand(), a.storeCommand(), a.finishCommand())
+	cmd.AddCommand(
+		a.certsCommand(),
+		a.tokenCommand(),
+		a.banCommand(),
+		a.unbanCommand(),
+		a.coordinatorsCommand(),
+		a.storeCommand(),
+		a.finishCommand(),
+	)
 	return cmd
 }

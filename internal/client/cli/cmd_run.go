@@ -246,7 +246,14 @@ func (a *app) run(ctx context.Context, job *newJob, o *runOptions) (err error) {
 	if mayContinue := o.Key != "" || job.Spec.GetIncremental() || o.Retries != nil; o.IfChanged != "" && !mayContinue {
 		return usage("--if-changed needs an earlier run to compare with: add --key NAME, or leave it out")
 	}
-	o.Resources = &recordpb.Resources{Slots: int32(o.Slots), MemoryBytes: o.MemoryBytes, Hosts: o.hosts, GpuDevices: o.gpuDevices, ExchangePort: o.exchangePort, Files: o.Files}
+	o.Resources = &recordpb.Resources{
+		Slots:        int32(o.Slots),
+		MemoryBytes:  o.MemoryBytes,
+		Hosts:        o.hosts,
+		GpuDevices:   o.gpuDevices,
+		ExchangePort: o.exchangePort,
+		Files:        o.Files,
+	}
 	o.OutputFile = job.report.file
 	o.FilledTimeZone = job.LocalTimeZone
 	o.Definitions = runner.DefinitionsIn(job.Files...)

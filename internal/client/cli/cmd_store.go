@@ -66,7 +66,9 @@ func (a *app) storeCommand() *cobra.Command {
 
 // storeSubcommand returns a command that takes one argument: a store's folder or URL. The command
 // calls openStore, and passes the opened store to the run function.
-func storeSubcommand(openStore func(context.Context, string) (store.Store, error), run func(context.Context, store.Store) error) *cobra.Command {
+func storeSubcommand(
+	openStore func(context.Context, string) (store.Store, error), run func(context.Context, store.Store) error,
+) *cobra.Command {
 	return &cobra.Command{
 		Args: exactlyOne("which store? Give the coordinator's --store folder or URL"),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -176,7 +178,18 @@ type findingJSON struct {
 }
 
 func newStoreJSON(r log.Report, runs, bookmarks int) storeJSON {
-	v := storeJSON{r.Log.String(), uint64(r.Term), r.Leader, uint64(r.Last), r.Entries, r.Snapshots, r.Readable, runs, bookmarks, []findingJSON{}}
+	v := storeJSON{
+		r.Log.String(),
+		uint64(r.Term),
+		r.Leader,
+		uint64(r.Last),
+		r.Entries,
+		r.Snapshots,
+		r.Readable,
+		runs,
+		bookmarks,
+		[]findingJSON{},
+	}
 	for _, f := range r.Findings {
 		v.Findings = append(v.Findings, findingJSON(f))
 	}

@@ -47,7 +47,12 @@ Keys and jump hosts come from ~/.ssh/config.`,
 // openSSHLauncher returns a launcher for the hosts. It fails unless at least one host works.
 func (a *app) openSSHLauncher(ctx context.Context, hosts []ssh.Host, o *upOptions, site poolSite) (*ssh.Launcher, error) {
 	report := func(s ssh.Status) { fmt.Fprintln(a.stderr, time.Now().Format(time.TimeOnly), s) }
-	launcher, err := ssh.NewLauncher(ssh.Config{Hosts: hosts, DataRoots: o.worker.DataRoots, Report: report, Logger: site.logger}, site.conn.dialLeader)
+	launcher, err := ssh.NewLauncher(ssh.Config{
+		Hosts:     hosts,
+		DataRoots: o.worker.DataRoots,
+		Report:    report,
+		Logger:    site.logger,
+	}, site.conn.dialLeader)
 	if err != nil {
 		return nil, failed(err)
 	}

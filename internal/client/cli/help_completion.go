@@ -78,7 +78,9 @@ func (a *app) addCompletions(cmd *cobra.Command) {
 // completeNames fetches candidates for tab completion, and returns those that start with the typed
 // text. It leaves out names that are already in args or are unsafe in a shell. Errors are ignored,
 // because printing one would garble the line that the user is typing.
-func (a *app) completeNames(cmd *cobra.Command, source nameSource, args []string, typed string) ([]cobra.Completion, cobra.ShellCompDirective) {
+func (a *app) completeNames(
+	cmd *cobra.Command, source nameSource, args []string, typed string,
+) ([]cobra.Completion, cobra.ShellCompDirective) {
 	const directive = cobra.ShellCompDirectiveNoFileComp | cobra.ShellCompDirectiveKeepOrder
 	names, err := a.fetchNames(cmd, source)
 	if err != nil {

@@ -217,8 +217,10 @@ func (r *reporter) runnerOptions() runner.Options {
 	hasEvents := r.app.events.path != ""
 	return runner.Options{
 		Emit: r.handle, Output: r.out, Stdin: r.app.stdin, Explain: r.options.explain, Analyzed: r.analyzer(), Observe: r.observe,
-		Explained:   func(plan *workpb.ExplainJobResponse) { r.plan = plan },
-		WantWaiting: hasEvents || r.shouldExplainWaiting(), WantProgramOutput: hasEvents || r.page != nil || r.showsProgramOutput(), WantDeadLetters: hasEvents || r.deadLetters != nil,
+		Explained:         func(plan *workpb.ExplainJobResponse) { r.plan = plan },
+		WantWaiting:       hasEvents || r.shouldExplainWaiting(),
+		WantProgramOutput: hasEvents || r.page != nil || r.showsProgramOutput(),
+		WantDeadLetters:   hasEvents || r.deadLetters != nil,
 	}
 }
 
@@ -411,7 +413,8 @@ func (r *reporter) leavesInput() bool {
 		return r.earlierBad || job.GetBookmark().GetLeavesInput()
 	}
 	waiting := []*note.Kind{note.ChangedFiles, note.GrownFiles, note.ChangedInTotals, note.MoreFiles}
-	return job.GetBookmark().GetLeavesInput() && slices.ContainsFunc(waiting, func(k *note.Kind) bool { return k.In(job.GetNotes()) != nil })
+	return job.GetBookmark().GetLeavesInput() &&
+		slices.ContainsFunc(waiting, func(k *note.Kind) bool { return k.In(job.GetNotes()) != nil })
 }
 
 // printOutcome prints the job's plan if --explain is set. Otherwise it prints the job's failure and
@@ -511,7 +514,8 @@ func (r *reporter) retryHints() (hints []*pb.Note) {
 		}
 	}
 	class := job.GetFailureClass()
-	if lacksFile := class == pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE || class == pb.OutcomeClass_OUTCOME_CLASS_UNABLE; lacksFile && !api.HasResult(job) {
+	if lacksFile := class == pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE ||
+		class == pb.OutcomeClass_OUTCOME_CLASS_UNABLE; lacksFile && !api.HasResult(job) {
 		hints = append(hints, note.ClientHint.New("message", "if a file that the job needs can't be put back, start a new job; one with --key needs another key"))
 	}
 	return hints

@@ -229,11 +229,16 @@ func readsAny(ctx context.Context, spec *pb.JobSpec, bucket string, matches func
 			}
 			// Expand each pattern separately, so that an invalid one doesn't hide the matches of the
 			// others. Errors are ignored here, because the job reports them when it starts.
-			found, _ := source.ListNames(ctx, &pb.Source{Folder: s.GetFolder(), Files: []string{pattern}, Hidden: s.GetHidden()}, source.Options{Uncommitted: true})
+			found, _ := source.ListNames(
+				ctx,
+				&pb.Source{Folder: s.GetFolder(), Files: []string{pattern}, Hidden: s.GetHidden()},
+				source.Options{Uncommitted: true},
+			)
 			return slices.ContainsFunc(found, func(f *workpb.Fragment) bool { return matches(f.GetPath()) })
 		})
 	}
-	return includes(spec.GetSource()) || slices.ContainsFunc(catalog.Tables(ctx, spec), func(t *workpb.Table) bool { return includes(t.GetSource()) })
+	return includes(spec.GetSource()) ||
+		slices.ContainsFunc(catalog.Tables(ctx, spec), func(t *workpb.Table) bool { return includes(t.GetSource()) })
 }
 
 // allows reports whether the file at path may be replaced.

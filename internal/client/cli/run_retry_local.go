@@ -16,7 +16,9 @@ import (
 
 // retryLocal continues a local run in this process. If the user gave no value for a resource limit, it uses the
 // value from the previous run.
-func (a *app) retryLocal(ctx context.Context, rec *record.Record, changes *pb.RetryJobRequest, o *runOptions, report *reportOptions) (err error) {
+func (a *app) retryLocal(
+	ctx context.Context, rec *record.Record, changes *pb.RetryJobRequest, o *runOptions, report *reportOptions,
+) (err error) {
 	if cmp.Or(o.IfChanged, runner.Keep) != runner.Keep {
 		return usage("a retry keeps the finished batches, so --if-changed can only be keep: to start again, use millrace run")
 	}

@@ -119,7 +119,12 @@ func newOwnCoordinator(o *upOptions, folder clusterFolder, logger *slog.Logger) 
 		host = "127.0.0.1"
 	}
 	machine, _ := os.Hostname()
-	return s, clusterAddresses{Machine: machine, Local: net.JoinHostPort(host, portOf(s.ListenAddr())), Advertised: s.Addr(), GossipPort: portOf(s.GossipAddr())}, nil
+	return s, clusterAddresses{
+		Machine:    machine,
+		Local:      net.JoinHostPort(host, portOf(s.ListenAddr())),
+		Advertised: s.Addr(),
+		GossipPort: portOf(s.GossipAddr()),
+	}, nil
 }
 
 // portOf returns the port of HOST:PORT.

@@ -82,8 +82,19 @@ func (a *app) runHost(ctx context.Context, c server.Config, s childSettings) err
 			grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(protocol.MaxMessageBytes)))
 	}
 	err = runner.RunHost(ctx, agent.Config{
-		Name: c.Name, Host: c.Name, Slots: c.Slots, MemoryBytes: c.MemoryBytes, TempDir: c.TempDir, TempBytes: c.TempBytes, GPUs: gpus, Dial: dial,
-		Version: c.Version, Functions: c.Functions, Supervisor: c.Supervisor, Logger: c.Logger, Exchange: holder.Network{Listen: c.ExchangeAddress()},
+		Name:        c.Name,
+		Host:        c.Name,
+		Slots:       c.Slots,
+		MemoryBytes: c.MemoryBytes,
+		TempDir:     c.TempDir,
+		TempBytes:   c.TempBytes,
+		GPUs:        gpus,
+		Dial:        dial,
+		Version:     c.Version,
+		Functions:   c.Functions,
+		Supervisor:  c.Supervisor,
+		Logger:      c.Logger,
+		Exchange:    holder.Network{Listen: c.ExchangeAddress()},
 	})
 	// The worker was stopped. Return an error, so that the user's machine reassigns the worker's batches at once.
 	if ctx.Err() != nil {

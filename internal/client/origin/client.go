@@ -71,7 +71,11 @@ func (c *Client) Stat(ctx context.Context, path string) (bucket.Object, error) {
 	defer linkwait.On(ctx, linkwait.Origin)()
 	answer, err := c.stub.StatFile(ctx, &originpb.StatFileRequest{Path: path})
 	file := answer.GetFile()
-	return bucket.Object{Key: path, Size: file.GetSizeBytes(), Modified: time.Unix(0, file.GetModifiedUnixNanos())}, requestError(ctx, path, err)
+	return bucket.Object{
+		Key:      path,
+		Size:     file.GetSizeBytes(),
+		Modified: time.Unix(0, file.GetModifiedUnixNanos()),
+	}, requestError(ctx, path, err)
 }
 
 // Read implements roots.Origin.

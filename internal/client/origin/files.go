@@ -26,7 +26,12 @@ const chunkBytes = 256 << 10
 
 // Describe returns the current version of a file.
 func Describe(path string, info fs.FileInfo) *originpb.File {
-	return &originpb.File{Path: path, SizeBytes: info.Size(), ModifiedUnixNanos: info.ModTime().UnixNano(), Executable: info.Mode()&0o100 != 0}
+	return &originpb.File{
+		Path:              path,
+		SizeBytes:         info.Size(),
+		ModifiedUnixNanos: info.ModTime().UnixNano(),
+		Executable:        info.Mode()&0o100 != 0,
+	}
 }
 
 // open opens a file if it belongs to the job.

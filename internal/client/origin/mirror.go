@@ -112,7 +112,8 @@ func (c *Client) fetch(ctx context.Context, file *originpb.File) (*originpb.File
 		return nil, err
 	}
 	_, err = io.Copy(to, from)
-	if err = cmp.Or(err, to.Close(), os.Chtimes(path, time.Time{}, time.Unix(0, file.GetModifiedUnixNanos()))); err == nil && from.executable {
+	if err = cmp.Or(err, to.Close(), os.Chtimes(path, time.Time{}, time.Unix(0, file.GetModifiedUnixNanos()))); err == nil &&
+		from.executable {
 		// Wait for any fork in progress. A child that was forked during the copy keeps the file open for writing
 		// until its exec, and the file can't be executed until then.
 		syscall.ForkLock.RLock()
@@ -248,7 +249,8 @@ func removeOldKept(temp string) {
 			continue
 		}
 		path := filepath.Join(temp, entry.Name())
-		if info, err := entry.Info(); err == nil && time.Since(info.ModTime()) > keptDays*24*time.Hour && private.CheckOwner(path, info) == nil {
+		if info, err := entry.Info(); err == nil && time.Since(info.ModTime()) > keptDays*24*time.Hour &&
+			private.CheckOwner(path, info) == nil {
 			_ = os.RemoveAll(path) // if this fails, the next run tries again
 		}
 	}

@@ -109,7 +109,10 @@ func Start(config Config, c *coordinator.Coordinator, objects store.Store) (_ *S
 
 func newServer(config Config, c *coordinator.Coordinator, objects store.Store) *Server {
 	s := &Server{
-		config: config, coordinator: c, searches: semaphore.NewWeighted(int64(runtime.GOMAXPROCS(0))), authority: sync.OnceValues(identity.NewThrowaway),
+		config:      config,
+		coordinator: c,
+		searches:    semaphore.NewWeighted(int64(runtime.GOMAXPROCS(0))),
+		authority:   sync.OnceValues(identity.NewThrowaway),
 	}
 	for i, h := range config.Hosts {
 		s.hosts = append(s.hosts, &host{Host: h, worker: h.ShortName(i)})

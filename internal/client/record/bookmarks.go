@@ -96,7 +96,8 @@ func (r *Record) isAwaited(ctx context.Context) bool {
 		return false
 	}
 	state, err := bookmark.Load(ctx, r.store.objects, r.AwaitedBy)
-	return err != nil || slices.ContainsFunc(state.GetDone().GetKeptJobs(), func(job *bookmarkpb.KeptJob) bool { return job.GetJobId() == r.id() })
+	return err != nil ||
+		slices.ContainsFunc(state.GetDone().GetKeptJobs(), func(job *bookmarkpb.KeptJob) bool { return job.GetJobId() == r.id() })
 }
 
 // leftPendingCommit reports whether the job may have died while it was committing its bookmark. The next run must

@@ -119,7 +119,9 @@ func (v *viewer) Invoke(ctx context.Context, method string, request, reply any, 
 }
 
 // NewStream implements grpc.ClientConnInterface.
-func (v *viewer) NewStream(ctx context.Context, desc *grpc.StreamDesc, method string, options ...grpc.CallOption) (grpc.ClientStream, error) {
+func (v *viewer) NewStream(
+	ctx context.Context, desc *grpc.StreamDesc, method string, options ...grpc.CallOption,
+) (grpc.ClientStream, error) {
 	switch r := v.record; {
 	case !v.hasLog:
 		return nil, v.errNoLog()

@@ -45,7 +45,9 @@ func (c *liveConn) Invoke(ctx context.Context, method string, request, reply any
 
 // NewStream implements grpc.ClientConnInterface. It needn't handle a stream that breaks later, because api.Client
 // then opens a new stream.
-func (c *liveConn) NewStream(ctx context.Context, desc *grpc.StreamDesc, method string, options ...grpc.CallOption) (grpc.ClientStream, error) {
+func (c *liveConn) NewStream(
+	ctx context.Context, desc *grpc.StreamDesc, method string, options ...grpc.CallOption,
+) (grpc.ClientStream, error) {
 	if stream, err := c.process.NewStream(ctx, desc, method, options...); status.Code(err) != codes.Unavailable {
 		return stream, err
 	}

@@ -28,7 +28,13 @@ func (u *uploadList) addAttachments(spec *pb.JobSpec) error {
 		if err != nil {
 			return invalid("the attachment of a Python module: %v", err)
 		}
-		u.add(&pb.Upload{Path: path, Name: filepath.Base(path), SizeBytes: info.Size(), ModifiedUnixNanos: info.ModTime().UnixNano(), Program: true})
+		u.add(&pb.Upload{
+			Path:              path,
+			Name:              filepath.Base(path),
+			SizeBytes:         info.Size(),
+			ModifiedUnixNanos: info.ModTime().UnixNano(),
+			Program:           true,
+		})
 	}
 	return nil
 }

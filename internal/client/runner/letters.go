@@ -47,7 +47,10 @@ func (r *run) emitAllLetters(calls context.Context, job *pb.Job) error {
 func (r *run) emitNewLetters(calls context.Context, job *pb.Job) error {
 	calls, cancel := context.WithCancel(calls)
 	defer cancel()
-	pages, err := pb.NewJobServiceClient(r.client.Conn()).ReadDeadLetters(calls, &pb.ReadDeadLettersRequest{Id: job.GetId(), From: r.letters.next})
+	pages, err := pb.NewJobServiceClient(r.client.Conn()).ReadDeadLetters(calls, &pb.ReadDeadLettersRequest{
+		Id:   job.GetId(),
+		From: r.letters.next,
+	})
 	for err == nil {
 		var page *pb.ReadDeadLettersResponse
 		page, err = pages.Recv()

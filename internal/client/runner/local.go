@@ -112,7 +112,11 @@ func (r *run) runLocal(ctx context.Context, local Local) error {
 	case local.Retries != nil:
 		return r.runReopened(ctx, local)
 	case r.Explain, r.isDry, local.Revise != nil:
-		return r.runEmbedded(ctx, local, func(ctx context.Context, config embedded.Config) error { return r.runUnrecorded(ctx, local, config) })
+		return r.runEmbedded(
+			ctx,
+			local,
+			func(ctx context.Context, config embedded.Config) error { return r.runUnrecorded(ctx, local, config) },
+		)
 	}
 	return r.runRecorded(ctx, local)
 }
@@ -169,8 +173,13 @@ func (r *run) runIn(ctx context.Context, local Local, folder string, runOn runFu
 		return err
 	}
 	config := embedded.Config{
-		Slots: local.Slots, MemoryBytes: local.MemoryBytes, Folder: folder, Labels: r.spec.GetLabels(), GPUs: local.GPUs, Hosts: len(local.Hosts),
-		Functions: local.Functions, Version: local.Version, Logger: local.Logger, Resumable: local.isDurable(),
+		Slots:       local.Slots,
+		MemoryBytes: local.MemoryBytes,
+		Folder:      folder,
+		Labels:      r.spec.GetLabels(),
+		GPUs:        local.GPUs,
+		Hosts:       len(local.Hosts),
+		Functions:   local.Functions, Version: local.Version, Logger: local.Logger, Resumable: local.isDurable(),
 		WarmSQL: slices.ContainsFunc(jobspec.Stages(r.spec), func(s *pb.Stage) bool { return s.GetSql() != "" }),
 	}
 	if r.spec.GetFollow() != nil || r.isDry {
@@ -274,7 +283,12 @@ func (r *run) runRevised(ctx, calls context.Context, revise func(*workpb.Explain
 // console connects a stream or a dry run to standard input and to r.Output. An interruption makes a stream write
 // its finished results and a checkpoint.
 func (r *run) console(ctx context.Context, local Local) *agent.Console {
-	c := &agent.Console{Results: &sink.Console{To: r.Output, Format: r.spec.GetSink().GetFormat()}, Stop: ctx.Done(), DryRun: r.isDry, DryRunOf: local.DryRunOf}
+	c := &agent.Console{
+		Results:  &sink.Console{To: r.Output, Format: r.spec.GetSink().GetFormat()},
+		Stop:     ctx.Done(),
+		DryRun:   r.isDry,
+		DryRunOf: local.DryRunOf,
+	}
 	if r.spec.GetSource().GetStdin() {
 		c.Input = sources.NewPipe(r.Stdin)
 	}

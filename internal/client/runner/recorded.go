@@ -123,7 +123,11 @@ func (r *run) newHeader(local Local) *recordpb.Header {
 		// or to a pipe.
 		spec.Sink = nil
 	}
-	h.Identity = jobspec.IdentityOf(&pb.SubmitJobRequest{Spec: spec, LocalTimeZone: local.FilledTimeZone, RealPaths: jobspec.RealPaths(spec)})
+	h.Identity = jobspec.IdentityOf(&pb.SubmitJobRequest{
+		Spec:          spec,
+		LocalTimeZone: local.FilledTimeZone,
+		RealPaths:     jobspec.RealPaths(spec),
+	})
 	h.Output.File = local.OutputFile
 	if r.Output.CanReset() {
 		jobspec.SetOutputFile(h.Identity, absolute(h.WorkDir, local.OutputFile))
@@ -341,7 +345,8 @@ func (c *recording) end(ctx context.Context, e record.Ending) error {
 	c.latest.Store(job)
 	c.summary.Local.Record = job.GetId()
 	c.summary.Local.Resumable = job.Retriable && h.Key != ""
-	if losesWork := !h.Complete && !job.Retriable && job.GetStats().GetBatchesDone() > 0; losesWork && !job.GetFollows() && !c.pipeIsClosed() {
+	if losesWork := !h.Complete && !job.Retriable && job.GetStats().GetBatchesDone() > 0; losesWork && !job.GetFollows() &&
+		!c.pipeIsClosed() {
 		c.hintf("this run can't be retried, because %s", h.Obstacle)
 	}
 	return err

@@ -317,7 +317,8 @@ func (c *recording) goOn(ctx, calls context.Context) error {
 		c.latest.Store(retry.GetJob())
 	}
 	c.announce(retry)
-	if hasRuns := jobspec.HasRuns(c.spec, jobspec.RunsPerFile) || jobspec.HasRuns(c.spec, jobspec.RunsPerRecord); hasRuns && wasInterrupted(job) {
+	if hasRuns := jobspec.HasRuns(c.spec, jobspec.RunsPerFile) ||
+		jobspec.HasRuns(c.spec, jobspec.RunsPerRecord); hasRuns && wasInterrupted(job) {
 		c.hintf("interrupted runs start again; very short runs, and runs for -o FOLDER/, share batches, so the last finished ones may run again too")
 	}
 	defer c.cancelOnInterrupt(ctx, calls)()

@@ -53,7 +53,10 @@ func (r *run) noteChanges(job *pb.Job) {
 }
 
 func isAboutWriting(n *pb.Note) bool {
-	return slices.ContainsFunc([]*note.Kind{note.ChangedOnWrite, note.MoreColumns, note.Misnamed, note.FileMissing}, func(k *note.Kind) bool { return k.Is(n) })
+	return slices.ContainsFunc(
+		[]*note.Kind{note.ChangedOnWrite, note.MoreColumns, note.Misnamed, note.FileMissing},
+		func(k *note.Kind) bool { return k.Is(n) },
+	)
 }
 
 // maxTold is roughly how many emitted notices a run remembers, to avoid emitting them twice.

@@ -71,7 +71,9 @@ func JobTable(jobs []*pb.Job, now time.Time) *Table {
 			retries = Grouped(stats.GetRetries())
 			elapsed = Duration(stats.GetElapsed().AsDuration())
 		}
-		t.Add(job.GetId(), cmp.Or(job.GetName(), job.GetTitle()), job.GetUser(), JobState(job), percent(stats), batches, records, retries, elapsed,
+		t.Add(job.GetId(), cmp.Or(
+			job.GetName(), job.GetTitle(),
+		), job.GetUser(), JobState(job), percent(stats), batches, records, retries, elapsed,
 			ago(job.GetSubmitted().AsTime(), now))
 	}
 	return t

@@ -107,7 +107,8 @@ func batchesLine(stage *workpb.StagePlan) string {
 		return "in one batch"
 	case stage.GetFeeds():
 		return cutLine(stage) + ", at the same time as the next stage"
-	case scans(stage) || stage.GetInput() == workpb.StageInput_STAGE_INPUT_RECORDS || stage.GetCut().GetRule() == workpb.CutRule_CUT_RULE_BATCHES:
+	case scans(stage) || stage.GetInput() == workpb.StageInput_STAGE_INPUT_RECORDS ||
+		stage.GetCut().GetRule() == workpb.CutRule_CUT_RULE_BATCHES:
 		return cutLine(stage)
 	}
 	return "in batches by size, of " + Count(int64(stage.GetPartitions()), "partition", "partitions")

@@ -130,7 +130,8 @@ func inspectAll(ctx context.Context, inspect inspectFunc, request *pb.InspectReq
 	if err != nil {
 		return nil, err
 	}
-	if len(got.Jobs) != len(request.Jobs) || len(got.JobLists) != len(request.JobLists) || len(got.WorkerLists) != len(request.WorkerLists) {
+	if len(got.Jobs) != len(request.Jobs) || len(got.JobLists) != len(request.JobLists) ||
+		len(got.WorkerLists) != len(request.WorkerLists) {
 		return nil, errors.New("the coordinator's answer is incomplete")
 	}
 	return got, nil

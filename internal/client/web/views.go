@@ -59,7 +59,9 @@ func (s *Site) home(r *http.Request) (page.View, *pb.Overview, error) {
 func (s *Site) cluster(r *http.Request) (page.View, *pb.Overview, error) {
 	f := filterOf(r)
 	state, _ := jobspec.ParseEnum(pb.WorkerState(0).Descriptor(), f.State)
-	got, err := s.poller.ask(r.Context(), &pb.InspectRequest{WorkerLists: []*pb.WorkerFilter{{Search: f.Search, State: pb.WorkerState(state), Skip: uint32(f.Skip)}}})
+	got, err := s.poller.ask(r.Context(), &pb.InspectRequest{
+		WorkerLists: []*pb.WorkerFilter{{Search: f.Search, State: pb.WorkerState(state), Skip: uint32(f.Skip)}},
+	})
 	if err != nil {
 		return nil, nil, err
 	}
@@ -68,7 +70,9 @@ func (s *Site) cluster(r *http.Request) (page.View, *pb.Overview, error) {
 
 func (s *Site) badRecords(r *http.Request) (page.View, *pb.Overview, error) {
 	f := filterOf(r)
-	got, err := s.poller.ask(r.Context(), &pb.InspectRequest{JobLists: []*pb.ListJobsRequest{{Limit: page.BadJobs, Search: f.Search, WithBadRecords: true, Skip: uint32(f.Skip)}}})
+	got, err := s.poller.ask(r.Context(), &pb.InspectRequest{
+		JobLists: []*pb.ListJobsRequest{{Limit: page.BadJobs, Search: f.Search, WithBadRecords: true, Skip: uint32(f.Skip)}},
+	})
 	if err != nil {
 		return nil, nil, err
 	}

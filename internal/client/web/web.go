@@ -119,7 +119,11 @@ func (s *Site) fail(w http.ResponseWriter, r *http.Request, title string, err er
 	case api.Forbidden:
 		status = http.StatusForbidden
 	}
-	send(w, r, status, s.frame(nil), page.Problem{Title: title, Text: err.Error(), Temporary: r.Method == http.MethodGet && status >= http.StatusInternalServerError})
+	send(w, r, status, s.frame(nil), page.Problem{
+		Title:     title,
+		Text:      err.Error(),
+		Temporary: r.Method == http.MethodGet && status >= http.StatusInternalServerError,
+	})
 }
 
 const htmlType = "text/html; charset=utf-8"

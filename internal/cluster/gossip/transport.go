@@ -31,7 +31,14 @@ type transport struct {
 // newTransport starts to receive on the ports.
 func newTransport(ctx context.Context, ports *Ports, sameUser bool, warnings *slog.Logger) *transport {
 	open, stop := context.WithCancel(context.Background())
-	t := &transport{ports: ports, sameUser: sameUser, ctx: ctx, packets: make(chan *memberlist.Packet), streams: make(chan net.Conn), stop: stop}
+	t := &transport{
+		ports:    ports,
+		sameUser: sameUser,
+		ctx:      ctx,
+		packets:  make(chan *memberlist.Packet),
+		streams:  make(chan net.Conn),
+		stop:     stop,
+	}
 	t.receivers.Go(func() { t.receivePackets(open.Done()) })
 	t.receivers.Go(func() { t.acceptStreams(open.Done(), warnings) })
 	return t

@@ -48,7 +48,13 @@ func Join(settings any) (*Child, error) {
 		return nil, fmt.Errorf("%s is set, but no supervisor answers: %w", childVariable, err)
 	}
 	setUpChild(b.Name)
-	c := &Child{Supervisor: b.Supervisor, Crash: b.Crash, Drain: make(chan struct{}), Stop: make(chan struct{}), reports: inherit(reportsFD)}
+	c := &Child{
+		Supervisor: b.Supervisor,
+		Crash:      b.Crash,
+		Drain:      make(chan struct{}),
+		Stop:       make(chan struct{}),
+		reports:    inherit(reportsFD),
+	}
 	for i := range b.Files {
 		c.Files = append(c.Files, inherit(firstFileFD+i))
 	}

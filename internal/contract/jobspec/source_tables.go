@@ -14,7 +14,8 @@ import (
 // becomes the source.
 func HasInput(spec *pb.JobSpec) bool {
 	s := spec.GetSource()
-	return len(s.GetFiles()) > 0 || s.GetStdin() || len(s.GetRecords()) > 0 || s.GetRange() != nil || len(s.GetLists()) > 0 || s.GetKafka() != nil
+	return len(s.GetFiles()) > 0 || s.GetStdin() || len(s.GetRecords()) > 0 ||
+		s.GetRange() != nil || len(s.GetLists()) > 0 || s.GetKafka() != nil
 }
 
 // LacksInput reports whether a job needs an input but has none. It gives a query the benefit of the doubt: only

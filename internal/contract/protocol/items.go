@@ -38,5 +38,8 @@ var ItemStates = []pb.ItemState{
 
 // CompareItems orders items by their state. Within a state, slower items come first.
 func CompareItems(a, b *pb.Item) int {
-	return cmp.Or(slices.Index(ItemStates, a.State)-slices.Index(ItemStates, b.State), cmp.Compare(b.Time.AsDuration(), a.Time.AsDuration()))
+	return cmp.Or(
+		slices.Index(ItemStates, a.State)-slices.Index(ItemStates, b.State),
+		cmp.Compare(b.Time.AsDuration(), a.Time.AsDuration()),
+	)
 }

@@ -48,7 +48,9 @@ func ClipPrograms(programs []*pb.RunningProgram) (clipped []*pb.RunningProgram) 
 	}
 	for _, p := range slices.Concat(waiting, others)[:min(len(programs), MaxPrograms)] {
 		clipped = append(clipped, &pb.RunningProgram{
-			Input: Clip(p.GetInput(), MaxProgressBytes), Line: Clip(p.GetLine(), MaxProgressBytes), AwaitedChild: Clip(p.GetAwaitedChild(), MaxProgressBytes),
+			Input:        Clip(p.GetInput(), MaxProgressBytes),
+			Line:         Clip(p.GetLine(), MaxProgressBytes),
+			AwaitedChild: Clip(p.GetAwaitedChild(), MaxProgressBytes),
 		})
 	}
 	return clipped

@@ -87,5 +87,6 @@ const (
 
 // Unsuccessful reports whether an attempt has ended without finishing its batch.
 func Unsuccessful(c pb.OutcomeClass) bool {
-	return c != pb.OutcomeClass_OUTCOME_CLASS_UNSPECIFIED && c != pb.OutcomeClass_OUTCOME_CLASS_DONE && c != pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS
+	return c != pb.OutcomeClass_OUTCOME_CLASS_UNSPECIFIED &&
+		c != pb.OutcomeClass_OUTCOME_CLASS_DONE && c != pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS
 }

@@ -33,8 +33,12 @@ func Restartable(spec *pb.JobSpec) bool {
 func clipWidenings(list []*pb.Widening) (clipped []*pb.Widening) {
 	for _, w := range list[:min(len(list), maxWidenings)] {
 		c := &pb.Widening{
-			Column: Clip(w.GetColumn(), maxWidenedNameBytes), Guessed: Clip(w.GetGuessed(), maxWidenedTypeBytes), Wider: Clip(w.GetWider(), maxWidenedTypeBytes),
-			Value: Clip(w.GetValue(), maxWidenedValueBytes), File: Clip(w.GetFile(), maxWidenedFileBytes), Table: Clip(w.GetTable(), maxWidenedTableBytes),
+			Column:     Clip(w.GetColumn(), maxWidenedNameBytes),
+			Guessed:    Clip(w.GetGuessed(), maxWidenedTypeBytes),
+			Wider:      Clip(w.GetWider(), maxWidenedTypeBytes),
+			Value:      Clip(w.GetValue(), maxWidenedValueBytes),
+			File:       Clip(w.GetFile(), maxWidenedFileBytes),
+			Table:      Clip(w.GetTable(), maxWidenedTableBytes),
 			TimeFormat: Clip(w.GetTimeFormat(), maxWidenedValueBytes),
 		}
 		if c.Column == w.GetColumn() && c.Wider == w.GetWider() && c.Wider != "" {

@@ -65,7 +65,10 @@ func inlineStrings(out []inlineString, ends []int32, text []byte) bool {
 			rest = append(make([]byte, 0, maxInline), rest...)[:maxInline]
 		}
 		mask := inlineMasks[size]
-		out[i] = inlineString{uint64(size) | uint64(binary.LittleEndian.Uint32(rest))<<32&mask[0], binary.LittleEndian.Uint64(rest[4:]) & mask[1]}
+		out[i] = inlineString{
+			uint64(size) | uint64(binary.LittleEndian.Uint32(rest))<<32&mask[0],
+			binary.LittleEndian.Uint64(rest[4:]) & mask[1],
+		}
 	}
 	return true
 }

@@ -27,7 +27,8 @@ const maxIntervalMicros = math.MaxInt64 / 1000
 func checkIntervals(chunk bindings.DataChunk, schema *arrow.Schema) error {
 	for i := range schema.NumFields() {
 		f := schema.Field(i)
-		if format.AnyField(f, isInterval) && overflows(bindings.DataChunkGetVector(chunk, bindings.IdxT(i)), f.Type, bindings.DataChunkGetSize(chunk)) {
+		if format.AnyField(f, isInterval) &&
+			overflows(bindings.DataChunkGetVector(chunk, bindings.IdxT(i)), f.Type, bindings.DataChunkGetSize(chunk)) {
 			return processor.Fatal("the column %q has an interval of more than 2562047 hours, which Arrow can't hold: cast it to VARCHAR", f.Name)
 		}
 	}

@@ -69,7 +69,9 @@ func NewStream(ctx context.Context, records processor.Records) (*Stream, error) 
 // NewProjectedStream returns a stream that produces only the columns that its query reads. When the query starts,
 // the stream calls the given function with the indexes of these columns in the schema. The function must return
 // records that have just these columns.
-func NewProjectedStream(ctx context.Context, schema *arrow.Schema, project func(ctx context.Context, columns []int) processor.Records) *Stream {
+func NewProjectedStream(
+	ctx context.Context, schema *arrow.Schema, project func(ctx context.Context, columns []int) processor.Records,
+) *Stream {
 	s := &Stream{schema: schema, project: project}
 	s.ctx, s.cancel = context.WithCancel(ctx)
 	return s

@@ -209,7 +209,10 @@ func (b *Batch) fetchBlock(ctx context.Context, p remotePart, block []group, r R
 	}
 	return []processor.Part{{
 		Name: p.Name, Given: p.Given, Folders: p.Folders, FromRow: from, ToRow: to, Whole: to-from == e.rowsBefore(math.MaxInt64),
-		Path: func() (string, error) { return e.path, nil }, Check: func() error { return nil }, Floats: e.floats, Lake: e.renumbered(p.Lake),
+		Path:   func() (string, error) { return e.path, nil },
+		Check:  func() error { return nil },
+		Floats: e.floats,
+		Lake:   e.renumbered(p.Lake),
 	}}, nil
 }
 

@@ -36,7 +36,12 @@ func (f *Footer) mayMatch(g *decodedGroup, c *workpb.Condition) bool {
 		}
 		s := g.chunks[at].statistics
 		least, most := f.leaves[at].compare(s, test)
-		return workpb.Statistics{Least: least, Most: most, HasNulls: s.nulls == nil || *s.nulls != 0, HasValues: s.nulls == nil || *s.nulls != g.rows}
+		return workpb.Statistics{
+			Least:     least,
+			Most:      most,
+			HasNulls:  s.nulls == nil || *s.nulls != 0,
+			HasValues: s.nulls == nil || *s.nulls != g.rows,
+		}
 	})
 }
 

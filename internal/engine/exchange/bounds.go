@@ -260,7 +260,10 @@ func (h *hashes) divide(read int, s Share) (sections []section) {
 		if h.repeats(read, p) {
 			add(before, after)
 		} else {
-			add(bound{before.key, portion(own.weight(p), s.From, s.Partitions)}, bound{before.key, portion(own.weight(p), s.To, s.Partitions)})
+			add(
+				bound{before.key, portion(own.weight(p), s.From, s.Partitions)},
+				bound{before.key, portion(own.weight(p), s.To, s.Partitions)},
+			)
 		}
 	}
 	add(low, high)

@@ -87,7 +87,9 @@ func (g *grouper) flush() error {
 	rows := array.RecordToStructArray(array.NewRecordBatch(arrow.NewSchema(all.Schema().Fields()[:n], nil), all.Columns()[:n], g.count))
 	offsets := memory.NewBufferBytes(arrow.GetBytes(append(slices.Clone(g.starts), g.count)))
 	field := arrow.Field{Name: "group", Type: arrow.LargeListOf(rows.DataType())}
-	groups := array.MakeFromData(array.NewData(field.Type, len(g.starts), []*memory.Buffer{nil, offsets}, []arrow.ArrayData{rows.Data()}, 0, 0))
+	groups := array.MakeFromData(array.NewData(
+		field.Type, len(g.starts), []*memory.Buffer{nil, offsets}, []arrow.ArrayData{rows.Data()}, 0, 0,
+	))
 	return g.out.WriteRecords(array.NewRecordBatch(arrow.NewSchema([]arrow.Field{field}, nil), []arrow.Array{groups}, int64(groups.Len())))
 }
 

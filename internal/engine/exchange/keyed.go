@@ -98,7 +98,13 @@ func (k keyRange) segments(outputs []*workpb.Output, indexes [][]index) (segment
 					return
 				}
 				if open == nil || open.low != low || open.high != high {
-					segments = append(segments, segment{span: span{of: o}, head: x.head, skip: offset - cmp.Or(covered.to, offset), low: low, high: high})
+					segments = append(segments, segment{
+						span: span{of: o},
+						head: x.head,
+						skip: offset - cmp.Or(covered.to, offset),
+						low:  low,
+						high: high,
+					})
 					open = &segments[len(segments)-1]
 				}
 				open.extend(offset, offset+b.stored)
@@ -141,7 +147,9 @@ var outputEnd = output.Append(nil)
 
 // yieldSegment yields the records of a segment that lie within the range, without their keys. It reports whether
 // the caller should continue.
-func (k keyRange) yieldSegment(ctx context.Context, from store.Store, s segment, all io.Reader, yield func(arrow.RecordBatch, error) bool) bool {
+func (k keyRange) yieldSegment(
+	ctx context.Context, from store.Store, s segment, all io.Reader, yield func(arrow.RecordBatch, error) bool,
+) bool {
 	open := func(ctx context.Context) (*output.Reader, error) {
 		_, err := io.CopyN(io.Discard, all, s.skip)
 		whole := io.MultiReader(bytes.NewReader(s.head), io.LimitReader(all, s.to-s.from), bytes.NewReader(outputEnd))

@@ -28,7 +28,9 @@ const (
 
 // Merge merges keyed outputs into a single output that is sorted by key. Records with equal keys keep their order.
 // Merge holds about one frame of each input in memory, and calls progress for each frame that it writes.
-func Merge(ctx context.Context, in store.Store, name string, outputs []*workpb.Output, progress func(records, bytes int64)) (*workpb.Output, error) {
+func Merge(
+	ctx context.Context, in store.Store, name string, outputs []*workpb.Output, progress func(records, bytes int64),
+) (*workpb.Output, error) {
 	size, rows := totals(outputs)
 	m := &merger{to: Create(ctx, in, name, workpb.OutputKind_OUTPUT_KIND_KEYED), progress: progress}
 	m.to.index.blockBytes = size / mergedBlocks

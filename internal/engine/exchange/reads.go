@@ -333,7 +333,13 @@ func joinedPart(from store.Store, outputs []*workpb.Output) processor.Part {
 
 // yieldOutput yields the records of an output or a pack, reading the bytes from content. It reports whether the
 // caller should continue.
-func yieldOutput(ctx context.Context, from store.Store, o *workpb.Output, content io.Reader, yield func(arrow.RecordBatch, error) bool) bool {
+func yieldOutput(
+	ctx context.Context,
+	from store.Store,
+	o *workpb.Output,
+	content io.Reader,
+	yield func(arrow.RecordBatch, error) bool,
+) bool {
 	yieldAll := func(one *output.Reader) bool {
 		for batch, err := range records(ctx, o, func(context.Context) (*output.Reader, error) { return one, nil }) {
 			if !yield(batch, err) || err != nil {

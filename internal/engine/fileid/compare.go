@@ -190,7 +190,13 @@ func (m *matcher) matchContents(known []*bookmarkpb.KnownFile, doubtful []int) e
 		} else if k != nil {
 			lacksMiddle := MiddleBytes(c.read.GetBytes()) > 0 && c.read.GetMiddle() == 0
 			mayBeEdited := c.kind == Unchanged && !c.unpacked && k.GetVersion() != f.Version
-			m.assign(c.file, Match{Kind: c.kind, Known: k, Renamed: k.GetPath() != f.Path, Unpacked: c.unpacked, Sampled: lacksMiddle && mayBeEdited})
+			m.assign(c.file, Match{
+				Kind:     c.kind,
+				Known:    k,
+				Renamed:  k.GetPath() != f.Path,
+				Unpacked: c.unpacked,
+				Sampled:  lacksMiddle && mayBeEdited,
+			})
 		}
 	}
 	return nil

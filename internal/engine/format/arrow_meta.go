@@ -114,7 +114,10 @@ func (c *arrowChecker) checkFooter(data []byte, read func(offset int64) (*ipc.Me
 	const blockBytes = 24
 	f := rootTable(data)
 	c.checkSchema(f.child(footerSchema))
-	for field, want := range map[int]ipc.MessageType{footerDictionaries: ipc.MessageDictionaryBatch, footerBatches: ipc.MessageRecordBatch} {
+	for field, want := range map[int]ipc.MessageType{
+		footerDictionaries: ipc.MessageDictionaryBatch,
+		footerBatches:      ipc.MessageRecordBatch,
+	} {
 		for _, at := range f.vector(field, blockBytes) {
 			m, err := read(f.GetInt64(at))
 			if err != nil {

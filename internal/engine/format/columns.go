@@ -53,13 +53,18 @@ func SchemaOf(columns []*workpb.Column) *arrow.Schema {
 	return Marked(arrow.NewSchema(fields, nil), columns)
 }
 
-func widened[From int8 | int16 | int32 | int64 | uint8 | uint16 | uint32 | float32 | float64, To int64 | float64](col arrow.Array) func(int) To {
+func widened[From int8 | int16 | int32 | int64 | uint8 | uint16 | uint32 | float32 | float64, To int64 | float64](
+	col arrow.Array,
+) func(int) To {
 	values := arrow.GetValues[From](col.Data(), 1)
 	return func(row int) To { return To(values[row]) }
 }
 
 var integers = map[arrow.Type]func(arrow.Array) func(int) int64{
-	arrow.INT8: widened[int8, int64], arrow.INT16: widened[int16, int64], arrow.INT32: widened[int32, int64], arrow.INT64: widened[int64, int64],
+	arrow.INT8:  widened[int8, int64],
+	arrow.INT16: widened[int16, int64],
+	arrow.INT32: widened[int32, int64],
+	arrow.INT64: widened[int64, int64],
 	arrow.UINT8: widened[uint8, int64], arrow.UINT16: widened[uint16, int64], arrow.UINT32: widened[uint32, int64],
 }
 

@@ -161,7 +161,12 @@ type column struct {
 func columnsOf(batch arrow.RecordBatch, s style) []column {
 	columns := make([]column, batch.NumCols())
 	for k, col := range batch.Columns() {
-		columns[k] = column{values: col, text: fieldText(col, batch.Schema().Field(k), s), nulls: col.NullN() > 0 || col.DataType().ID() == arrow.NULL, quotes: mayNeedQuotes(col.DataType())}
+		columns[k] = column{
+			values: col,
+			text:   fieldText(col, batch.Schema().Field(k), s),
+			nulls:  col.NullN() > 0 || col.DataType().ID() == arrow.NULL,
+			quotes: mayNeedQuotes(col.DataType()),
+		}
 	}
 	return columns
 }
@@ -242,7 +247,12 @@ func newCSVEncoder(w io.Writer, schema *arrow.Schema, o EncoderOptions) *rowEnco
 		for _, f := range schema.Fields() {
 			names = append(names, f.Name)
 		}
-		e.buf = (&reader.Dialect{Format: reader.CSV, Delimiter: string([]byte{d.delimiter}), Quote: '"', Escape: o.Escape}).AppendRecord(e.buf, names)
+		e.buf = (&reader.Dialect{
+			Format:    reader.CSV,
+			Delimiter: string([]byte{d.delimiter}),
+			Quote:     '"',
+			Escape:    o.Escape,
+		}).AppendRecord(e.buf, names)
 	}
 	return e
 }

@@ -231,7 +231,12 @@ func (e *parquetEncoder) encodeRowGroup(batches []arrow.RecordBatch) (*rowGroupF
 			}
 		}
 	}
-	w, err := pqarrow.NewFileWriter(e.schema, out, parquet.NewWriterProperties(properties...), pqarrow.NewArrowWriterProperties(pqarrow.WithStoreSchema()))
+	w, err := pqarrow.NewFileWriter(
+		e.schema,
+		out,
+		parquet.NewWriterProperties(properties...),
+		pqarrow.NewArrowWriterProperties(pqarrow.WithStoreSchema()),
+	)
 	if err == nil && table.NumRows() > 0 {
 		err = w.NewRowGroupChecked()
 		for k := 0; k < len(columns) && err == nil; k++ {
@@ -248,7 +253,8 @@ func (e *parquetEncoder) encodeRowGroup(batches []arrow.RecordBatch) (*rowGroupF
 // NaN, because the statistics omit NaN, so readers would skip those rows. They are also unsafe for intervals,
 // which have no order in Parquet.
 func hasOrder(field arrow.Field, column *arrow.Chunked) bool {
-	return !AnyField(field, isInterval) && !slices.ContainsFunc(column.Chunks(), func(chunk arrow.Array) bool { return anyValues(chunk, hasNaN) })
+	return !AnyField(field, isInterval) &&
+		!slices.ContainsFunc(column.Chunks(), func(chunk arrow.Array) bool { return anyValues(chunk, hasNaN) })
 }
 
 func isInterval(f arrow.Field) bool {

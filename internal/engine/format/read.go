@@ -162,7 +162,9 @@ func (r Request) chunks(ctx context.Context, in processor.Input, dialect *reader
 
 // Blocks reads the text of a part as blocks of whole records. It calls buffer to get the memory for each block. A
 // record that is too long causes a failure of class FATAL. The argument envelope is passed to Part.Fetch.
-func Blocks(ctx context.Context, part processor.Part, dialect *reader.Dialect, buffer func() []byte, envelope ...string) iter.Seq2[reader.Block, error] {
+func Blocks(
+	ctx context.Context, part processor.Part, dialect *reader.Dialect, buffer func() []byte, envelope ...string,
+) iter.Seq2[reader.Block, error] {
 	if part.Fetch != nil {
 		return fetchedBlocks(ctx, part, dialect.MaxRecord, envelope, buffer)
 	}

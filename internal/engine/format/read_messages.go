@@ -48,7 +48,9 @@ func EnvelopeOf(columns []*workpb.Column) (names []string) {
 }
 
 // fetchedBlocks is like Blocks, for a part whose messages must still be fetched from Kafka.
-func fetchedBlocks(ctx context.Context, part processor.Part, maxRecord int64, envelope []string, buffer func() []byte) iter.Seq2[reader.Block, error] {
+func fetchedBlocks(
+	ctx context.Context, part processor.Part, maxRecord int64, envelope []string, buffer func() []byte,
+) iter.Seq2[reader.Block, error] {
 	return func(yield func(reader.Block, error) bool) {
 		for got, err := range part.Fetch(ctx, envelope) {
 			if i := slices.IndexFunc(got.Messages, func(m reader.Message) bool { return int64(m.Bytes-1) > maxRecord }); i >= 0 {
@@ -68,7 +70,13 @@ func fetchedBlocks(ctx context.Context, part processor.Part, maxRecord int64, en
 
 // messageBlocks is like Blocks, for the text of fetched messages. It reports whether the consumer wants more
 // blocks.
-func messageBlocks(ctx context.Context, text io.Reader, messages []reader.Message, buffer func() []byte, yield func(reader.Block, error) bool) bool {
+func messageBlocks(
+	ctx context.Context,
+	text io.Reader,
+	messages []reader.Message,
+	buffer func() []byte,
+	yield func(reader.Block, error) bool,
+) bool {
 	for len(messages) > 0 {
 		memory := buffer()
 		n := 1

@@ -73,7 +73,9 @@ const copyBytes = 128 << 10
 var copyBuffers = sync.Pool{New: func() any { return new([copyBytes]byte) }}
 
 // copyText writes the text of all parts, and reports whether the last line lacks a line end.
-func copyText(ctx context.Context, a *processor.Attempt, in processor.Input, want pb.Format, header bool, to io.Writer) (unfinished bool, err error) {
+func copyText(
+	ctx context.Context, a *processor.Attempt, in processor.Input, want pb.Format, header bool, to io.Writer,
+) (unfinished bool, err error) {
 	dialect, err := DialectOf(in)
 	if err != nil {
 		return false, err

@@ -17,7 +17,15 @@ import (
 // already consists of records, the step copies them.
 func NewReadStep(step *workpb.ReadStep) processor.Step {
 	return processor.StepFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
-		r := Request{Columns: step.GetColumns(), Members: step.GetMembers(), TimeZone: a.TimeZone, Threads: a.Threads, Skip: a.Skip, Count: a.Read, Note: a.Note}
+		r := Request{
+			Columns:  step.GetColumns(),
+			Members:  step.GetMembers(),
+			TimeZone: a.TimeZone,
+			Threads:  a.Threads,
+			Skip:     a.Skip,
+			Count:    a.Read,
+			Note:     a.Note,
+		}
 		if in.Format == pb.Format_FORMAT_ARROW {
 			return writeAll(InputRecords(ctx, a, in), out)
 		} else if !step.GetProgram() {

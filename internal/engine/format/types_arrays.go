@@ -139,5 +139,7 @@ func castToArrays(ctx context.Context, c array.ListLike, to *arrow.FixedSizeList
 	if err != nil {
 		return nil, err
 	}
-	return array.MakeFromData(array.NewData(to, c.Len(), []*memory.Buffer{memory.NewBufferBytes(valid)}, []arrow.ArrayData{all.Data()}, c.NullN(), 0)), nil
+	return array.MakeFromData(array.NewData(
+		to, c.Len(), []*memory.Buffer{memory.NewBufferBytes(valid)}, []arrow.ArrayData{all.Data()}, c.NullN(), 0,
+	)), nil
 }

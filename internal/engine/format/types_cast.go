@@ -63,7 +63,8 @@ func Cast(ctx context.Context, col arrow.Array, to arrow.DataType) (arrow.Array,
 			return mapRows(c, to, c.Value), nil
 		}
 	case *arrow.ListType, *arrow.MapType, *arrow.LargeListType, *arrow.FixedSizeListType:
-		if to.ID() == arrow.LIST && slices.Contains([]arrow.Type{arrow.FIXED_SIZE_LIST, arrow.LIST_VIEW, arrow.LARGE_LIST_VIEW}, col.DataType().ID()) {
+		if to.ID() == arrow.LIST &&
+			slices.Contains([]arrow.Type{arrow.FIXED_SIZE_LIST, arrow.LIST_VIEW, arrow.LARGE_LIST_VIEW}, col.DataType().ID()) {
 			return castToLists(ctx, col.(array.ListLike), to.(*arrow.ListType))
 		}
 		if col.DataType().ID() == to.ID() && FixedSize(col.DataType()) == FixedSize(to) {

@@ -104,7 +104,12 @@ func (r *Rules) fetchToken(ctx context.Context, key tokenKey, endpoint Access) (
 	client := r.Client(OAuth, tokenTimeout)
 	defer client.CloseIdleConnections()
 	ctx = context.WithValue(ctx, oauth2.HTTPClient, &http.Client{Transport: transport{client}, CheckRedirect: stayHere})
-	config := clientcredentials.Config{ClientID: key.ClientID, ClientSecret: key.secret, TokenURL: key.URL, Scopes: strings.Fields(key.Scope)}
+	config := clientcredentials.Config{
+		ClientID:     key.ClientID,
+		ClientSecret: key.secret,
+		TokenURL:     key.URL,
+		Scopes:       strings.Fields(key.Scope),
+	}
 	asked := time.Now()
 	got, err := config.Token(ctx)
 	if refusal, is := errors.AsType[*oauth2.RetrieveError](err); is {

@@ -36,7 +36,9 @@ const (
 // Read yields the wanted rows of one snapshot, with the planned columns and in the given time zone. The rows of a
 // view or a query keep their order. The function tell receives notes, and may be nil. A Table can be read only
 // once.
-func (t *Table) Read(ctx context.Context, planned []*workpb.Column, zone string, wanted *workpb.PostgresRead, tell func(*pb.Note)) processor.Records {
+func (t *Table) Read(
+	ctx context.Context, planned []*workpb.Column, zone string, wanted *workpb.PostgresRead, tell func(*pb.Note),
+) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		ctx, cancel := context.WithCancel(ctx)
 		defer cancel()

@@ -254,7 +254,11 @@ func addInterval(to array.Builder, v []byte) error {
 	if micros > math.MaxInt64/1000 || micros < math.MinInt64/1000 {
 		return errors.New("an interval of more than 2.5 million hours")
 	}
-	to.(*array.MonthDayNanoIntervalBuilder).Append(arrow.MonthDayNanoInterval{Months: int32Of(v[12:]), Days: int32Of(v[8:]), Nanoseconds: 1000 * micros})
+	to.(*array.MonthDayNanoIntervalBuilder).Append(arrow.MonthDayNanoInterval{
+		Months:      int32Of(v[12:]),
+		Days:        int32Of(v[8:]),
+		Nanoseconds: 1000 * micros,
+	})
 	return nil
 }
 

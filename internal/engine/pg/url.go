@@ -41,7 +41,9 @@ func configOf(rules *network.Rules, text string, reads bool) (*pgx.ConnConfig, e
 	_, parameters, _ := strings.Cut(text, "?")
 	// Escape each +, because PostgreSQL doesn't read it as a space.
 	query, badQuery := url.ParseQuery(strings.ReplaceAll(parameters, "+", "%2B"))
-	config, err := pgx.ParseConfigWithOptions(text, pgx.ParseConfigOptions{ParseConfigOptions: pgconn.ParseConfigOptions{ConnStringAllowedKeys: urlParameters}})
+	config, err := pgx.ParseConfigWithOptions(text, pgx.ParseConfigOptions{
+		ParseConfigOptions: pgconn.ParseConfigOptions{ConnStringAllowedKeys: urlParameters},
+	})
 	if cmp.Or(badQuery, err) != nil {
 		return nil, processor.Fatal("%s; a worker accepts only the parameters %s", badURL, strings.Join(urlParameters, ", "))
 	}
@@ -57,7 +59,10 @@ func applyRules(rules *network.Rules, config *pgx.ConnConfig, reads bool) error 
 	var first string
 	var tries []*pgconn.FallbackConfig
 	var refusal error
-	for i, try := range append([]*pgconn.FallbackConfig{{Host: config.Host, Port: config.Port, TLSConfig: config.TLSConfig}}, config.Fallbacks...) {
+	for i, try := range append(
+		[]*pgconn.FallbackConfig{{Host: config.Host, Port: config.Port, TLSConfig: config.TLSConfig}},
+		config.Fallbacks...,
+	) {
 		_, address := pgconn.NetworkAddress(try.Host, try.Port)
 		access, err := rules.Access(network.Postgres, address)
 		if err == nil && reads {

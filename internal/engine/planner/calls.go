@@ -59,8 +59,10 @@ func (b *builder) prepareCalls(how caller) error {
 	if calls == nil {
 		divisible := direct && !b.isOneBatch()
 		calls = &workpb.Calls{
-			Step: uint32(len(stage.GetSteps())), MayStop: divisible && !how.wholeBatch, Retries: jobspec.CallRetries(jobspec.LimitsOf(b.spec, b.last.stage).Retries, how.program),
-			Shared: how.shared, Timed: true, OneCall: how.oneCall,
+			Step:    uint32(len(stage.GetSteps())),
+			MayStop: divisible && !how.wholeBatch,
+			Retries: jobspec.CallRetries(jobspec.LimitsOf(b.spec, b.last.stage).Retries, how.program),
+			Shared:  how.shared, Timed: true, OneCall: how.oneCall,
 		}
 		stage.Calls, b.numbered = calls, b.numbered || how.numbered && scansInput(stage)
 	}

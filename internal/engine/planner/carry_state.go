@@ -75,7 +75,9 @@ func (p *planner) timeZone() string {
 // describeState returns the bookmark's description of the state that the current stage's query carries over
 // between runs. The result typed names the numeric input columns for which a wider type may change the query's
 // answer.
-func (b *builder) describeState(ctx context.Context, d *derive.Derivation, c *derive.Carried) (_ *bookmarkpb.CarriedQuery, typed []string, _ error) {
+func (b *builder) describeState(
+	ctx context.Context, d *derive.Derivation, c *derive.Carried,
+) (_ *bookmarkpb.CarriedQuery, typed []string, _ error) {
 	on := &derive.Dependence{}
 	stages := []*pb.Stage{{Processor: &pb.Stage_Sql{Sql: c.Source}}}
 	err := on.Add(ctx, b.queries, c.Source, d.BatchColumns, bound.Copied)

@@ -291,7 +291,15 @@ func (p *planner) adopt(columns []reader.Column) {
 func guessedColumns(columns []reader.Column) []*workpb.Column {
 	list := make([]*workpb.Column, len(columns))
 	for i, c := range columns {
-		list[i] = &workpb.Column{Name: c.Name, Type: c.Type, Guessed: true, Empty: c.Empty, Whole: c.Source == reader.Record, Versions: c.Versions, OrderGuessed: c.OrderGuessed}
+		list[i] = &workpb.Column{
+			Name:         c.Name,
+			Type:         c.Type,
+			Guessed:      true,
+			Empty:        c.Empty,
+			Whole:        c.Source == reader.Record,
+			Versions:     c.Versions,
+			OrderGuessed: c.OrderGuessed,
+		}
 		if c.Source == reader.Field && c.Key != c.Name {
 			list[i].Member = &c.Key
 		}

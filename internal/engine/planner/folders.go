@@ -180,7 +180,9 @@ func leftOutNote(left, all int) *pb.Note {
 
 // filterFiles splits files into those that pass a condition on their names and folder columns, and those that
 // don't. If evaluating the condition causes an error, all files are kept.
-func (p *planner) filterFiles(ctx context.Context, fragments []*workpb.Fragment, folders []*workpb.Column, condition string, now int64) (kept, others []*workpb.Fragment) {
+func (p *planner) filterFiles(
+	ctx context.Context, fragments []*workpb.Fragment, folders []*workpb.Column, condition string, now int64,
+) (kept, others []*workpb.Fragment) {
 	rows := make([]string, len(fragments))
 	const index = `"file/index"` // can't clash with a folder column, whose name has no slash
 	columns := folders

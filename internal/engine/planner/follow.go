@@ -131,8 +131,13 @@ func (p *planner) useSample(ctx context.Context, path string, rename func(string
 	of := p.spec.GetSource()
 	p.copySpec()
 	p.spec.Source = &pb.Source{
-		Files: []string{path}, Format: of.GetFormat(), Csv: of.GetCsv(), MaxRecordBytes: of.MaxRecordBytes, Encoding: of.GetEncoding(), Types: of.GetTypes(),
-		RecordStart: of.GetRecordStart(), AllText: of.GetAllText(), IgnoreErrors: of.GetIgnoreErrors(),
+		Files:          []string{path},
+		Format:         of.GetFormat(),
+		Csv:            of.GetCsv(),
+		MaxRecordBytes: of.MaxRecordBytes,
+		Encoding:       of.GetEncoding(),
+		Types:          of.GetTypes(),
+		RecordStart:    of.GetRecordStart(), AllText: of.GetAllText(), IgnoreErrors: of.GetIgnoreErrors(),
 		HivePartitioning: of.HivePartitioning, Filename: of.GetFilename(),
 	}
 	files := p.existingFiles(ctx, of)
@@ -227,7 +232,11 @@ func (p *planner) existingFiles(ctx context.Context, of *pb.Source) (all []*work
 // whose types are guessed.
 func (p *planner) followedFolders() (columns []*workpb.Column) {
 	for _, c := range p.folders {
-		columns = append(columns, &workpb.Column{Name: c.GetName(), Type: c.GetType(), Guessed: format.Find(p.declaredFolders, c.GetName()) == nil})
+		columns = append(columns, &workpb.Column{
+			Name:    c.GetName(),
+			Type:    c.GetType(),
+			Guessed: format.Find(p.declaredFolders, c.GetName()) == nil,
+		})
 	}
 	return columns
 }
@@ -298,7 +307,8 @@ func (b *builder) streamStage() *workpb.StagePlan {
 		step.Kept = b.kept
 		step.Keys = uint32(b.groups.Keys)
 		step.Window = b.window
-		step.Changes = b.spec.GetFollow().GetResults() == pb.Results_RESULTS_CHANGES || b.window == nil && b.spec.GetFollow().GetResults() != pb.Results_RESULTS_FINAL
+		step.Changes = b.spec.GetFollow().GetResults() == pb.Results_RESULTS_CHANGES ||
+			b.window == nil && b.spec.GetFollow().GetResults() != pb.Results_RESULTS_FINAL
 		stage.Reason = "a window's groups are emitted when the window closes"
 		if step.Changes {
 			stage.Reason = "groups are emitted whenever they change"

@@ -58,7 +58,8 @@ func (p *planner) findDialect(ctx context.Context) (bool, error) {
 		return false, err
 	}
 	p.plan.Format = sniffed.Format
-	if hasRecords := formats.Of(sniffed.Format).Text && !sniffed.Documents && sniffed.Packed == nil; !hasRecords || sniffed.Format != pb.Format_FORMAT_CSV {
+	if hasRecords := formats.Of(sniffed.Format).Text && !sniffed.Documents &&
+		sniffed.Packed == nil; !hasRecords || sniffed.Format != pb.Format_FORMAT_CSV {
 		return hasRecords, nil
 	}
 	given, err := p.givenCSV()

@@ -221,9 +221,10 @@ func (p *planner) listValues(ctx context.Context, stage *pb.Stage, lister *comma
 	for i, f := range p.plan.GetFragments() {
 		splits = append(splits, &workpb.Split{Fragment: uint32(i), To: f.GetExtent(), Source: f})
 	}
-	a := &processor.Attempt{TimeZone: p.spec.GetTimeZone(), Threads: 1, Read: func(int64, int64) {}, Skip: func(bad *processor.BadRecord) error {
-		return processor.Fatal("%s has a record that can't be read, so correct or remove it: %s", bad.File, bad.Reason)
-	}}
+	a := &processor.Attempt{TimeZone: p.spec.GetTimeZone(), Threads: 1, Read: func(int64, int64) {},
+		Skip: func(bad *processor.BadRecord) error {
+			return processor.Fatal("%s has a record that can't be read, so correct or remove it: %s", bad.File, bad.Reason)
+		}}
 	return chain.Run(ctx, a, append(links, chain.Link{Step: processor.StepFunc(lister.Run)}), p.reader().Input(splits), nil)
 }
 

@@ -61,7 +61,12 @@ func (b *builder) scansOf(ctx context.Context, d *derive.Derivation) (_ bound.Sc
 	if d.ReadsClock {
 		now = b.clock()
 	}
-	plan, _ := b.queries.Optimized(ctx, &workpb.SqlStep{Query: d.Whole, Columns: d.BatchColumns, Tables: b.tablesIn(d.Whole), NowUnixMicros: now})
+	plan, _ := b.queries.Optimized(ctx, &workpb.SqlStep{
+		Query:         d.Whole,
+		Columns:       d.BatchColumns,
+		Tables:        b.tablesIn(d.Whole),
+		NowUnixMicros: now,
+	})
 	scans, _ := bound.ReadScans(plan)
 	return scans, now
 }

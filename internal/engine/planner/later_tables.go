@@ -57,7 +57,11 @@ func listingOf(t *workpb.Table, files []*workpb.Fragment) *workpb.ListedTable {
 	for _, f := range files {
 		fmt.Fprintln(sum, f.GetPath(), f.GetSizeBytes(), f.GetModifiedUnixNanos())
 	}
-	return &workpb.ListedTable{Table: &workpb.Table{Name: t.GetName(), Source: t.GetSource()}, Files: int64(len(files)), Digest: sum.Sum(nil)}
+	return &workpb.ListedTable{
+		Table:  &workpb.Table{Name: t.GetName(), Source: t.GetSource()},
+		Files:  int64(len(files)),
+		Digest: sum.Sum(nil),
+	}
 }
 
 // CheckLaterTables fails if a table of a later stage has changed. Call it after each batch. Large tables are listed

@@ -194,7 +194,12 @@ func (b *builder) checkFormat(want pb.Format) error {
 // planFiles decides how the folder's new files are written and named.
 func (b *builder) planFiles(ctx context.Context, want pb.Format) (err error) {
 	to := b.spec.GetSink()
-	step := &workpb.EncodeStep{Format: want, Header: want == pb.Format_FORMAT_CSV, PartitionBy: to.GetFiles().GetPartitionBy(), Parquet: to.GetParquet()}
+	step := &workpb.EncodeStep{
+		Format:      want,
+		Header:      want == pb.Format_FORMAT_CSV,
+		PartitionBy: to.GetFiles().GetPartitionBy(),
+		Parquet:     to.GetParquet(),
+	}
 	b.plan.FileEncoding = step
 	name := to.GetFiles().GetName()
 	if name == "" {

@@ -43,7 +43,9 @@ func (p *planner) nameFiles(ctx context.Context) error {
 	files := p.plan.GetFragments()
 	if p.hasPlaceholder("{dir}") {
 		named := source.InputsOf(p.spec.GetSource(), files, p.source).Real
-		p.plan.InputFolder = cmp.Or(p.increment.selected().GetDirFolder(), sink.CommonFolder(slices.Values(slices.Sorted(maps.Keys(named)))))
+		p.plan.InputFolder = cmp.Or(
+			p.increment.selected().GetDirFolder(), sink.CommonFolder(slices.Values(slices.Sorted(maps.Keys(named)))),
+		)
 	}
 	if !p.hasFilePerInput() {
 		return nil
@@ -171,7 +173,10 @@ func (p *planner) nameRuns(ctx context.Context, s *pb.Stage) error {
 		// Skip a faulty value. Its run will fail, so it needs no output name.
 		if v.Fault == "" {
 			values := placeholder.Values{Whole: v.Whole, Columns: v.Columns, Number: v.Number}
-			outputs = append(outputs, sink.Named{Name: placeholder.Names(lister.Columns).OutputName(p.outputName(), values), Item: values.Describe()})
+			outputs = append(outputs, sink.Named{
+				Name: placeholder.Names(lister.Columns).OutputName(p.outputName(), values),
+				Item: values.Describe(),
+			})
 		}
 		if len(outputs) > jobspec.MaxFragments {
 			return processor.Fatal("a job can name at most %d output files: divide the input", jobspec.MaxFragments)

@@ -29,7 +29,12 @@ func (b *builder) otherPartitions(ctx context.Context, want pb.Format) (lake str
 	if isDecided := namesFiles || fitsOwnFolder || b.passesText(want); isDecided || own == "" {
 		return "", nil
 	}
-	survey := source.Survey{Roots: b.deps.Roots, Folder: lake, Adds: true, Replaced: func(name string) bool { return strings.HasPrefix(name, own) }}
+	survey := source.Survey{
+		Roots:    b.deps.Roots,
+		Folder:   lake,
+		Adds:     true,
+		Replaced: func(name string) bool { return strings.HasPrefix(name, own) },
+	}
 	held, _ := survey.Look(ctx) // ignore errors: the job needs no access to the parent folder
 	if held == nil || len(held.PartitionBy) < len(columns) || !slices.EqualFunc(held.PartitionBy[:len(columns)], columns, sqlname.Equal) {
 		return "", nil

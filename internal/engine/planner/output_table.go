@@ -74,7 +74,11 @@ func (p *planner) lookAtTable(ctx context.Context, to *table.Table) (err error) 
 func (b *builder) planTable(ctx context.Context) (err error) {
 	to := b.spec.GetSink()
 	planned := b.plan.GetOutputTable()
-	b.plan.FileEncoding = &workpb.EncodeStep{Format: pb.Format_FORMAT_PARQUET, PartitionBy: to.GetFiles().GetPartitionBy(), Parquet: to.GetParquet()}
+	b.plan.FileEncoding = &workpb.EncodeStep{
+		Format:      pb.Format_FORMAT_PARQUET,
+		PartitionBy: to.GetFiles().GetPartitionBy(),
+		Parquet:     to.GetParquet(),
+	}
 	if err := cmp.Or(b.chooseCodec(b.plan.FileEncoding), b.table(ctx, nil)); err != nil {
 		return err
 	}

@@ -36,7 +36,8 @@ func callsPythonBySpeed(s *workpb.StagePlan) bool {
 	if s.GetCalls() == nil || s.GetRuns() != nil || !mayEndEarly(s) {
 		return false
 	}
-	return s.GetCut().GetRule().IsLate() && slices.ContainsFunc(s.GetSteps(), func(step *workpb.Step) bool { return step.GetPython() != nil })
+	return s.GetCut().GetRule().IsLate() &&
+		slices.ContainsFunc(s.GetSteps(), func(step *workpb.Step) bool { return step.GetPython() != nil })
 }
 
 // onlyNextReads reports whether the next stage is the only reader of the given stage's outputs, and reads nothing

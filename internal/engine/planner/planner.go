@@ -84,7 +84,9 @@ type Deps struct {
 	Begin func(ctx context.Context, of *pb.JobSpec) (*Beginning, error)
 	// EarlierStream returns the plan that a stream's earlier job has stored in the bookmark. Workers set it to
 	// stream.Earlier.
-	EarlierStream func(context.Context, store.Store, *bookmark.Draft, sink.Sink) (_ *workpb.Plan, canLoad func(*workpb.StreamStep) bool, _ error)
+	EarlierStream func(
+		context.Context, store.Store, *bookmark.Draft, sink.Sink,
+	) (_ *workpb.Plan, canLoad func(*workpb.StreamStep) bool, _ error)
 	// DryRun means that a stream ends with the existing data, and that a webhook's requests are only printed.
 	DryRun bool
 	// DryRunOf is the real job whose commands this dry run prints, or nil. The real job determines which inputs
@@ -116,8 +118,21 @@ func newPlanner(job *workpb.JobContext, deps Deps) *planner {
 		deps.Queries = sql.OpenPlanner
 	}
 	p := &planner{
-		job: job, spec: job.GetSpec(), before: job.GetPlan(), widenings: job.GetWidenings(), planOnly: job.GetPlanOnly(), deps: deps, plan: &workpb.Plan{Encoding: job.GetSpec().GetSource().GetEncoding()},
-		source:    source.Options{Roots: deps.Roots, Network: deps.Network, Uploads: deps.Uploads, Threads: deps.Threads, TempDir: deps.TempDir, MaxCopyBytes: deps.TempBytes},
+		job:       job,
+		spec:      job.GetSpec(),
+		before:    job.GetPlan(),
+		widenings: job.GetWidenings(),
+		planOnly:  job.GetPlanOnly(),
+		deps:      deps,
+		plan:      &workpb.Plan{Encoding: job.GetSpec().GetSource().GetEncoding()},
+		source: source.Options{
+			Roots:        deps.Roots,
+			Network:      deps.Network,
+			Uploads:      deps.Uploads,
+			Threads:      deps.Threads,
+			TempDir:      deps.TempDir,
+			MaxCopyBytes: deps.TempBytes,
+		},
 		described: map[*workpb.Table]*planner{}, listings: map[*workpb.Table]*workpb.ListedTable{},
 	}
 	p.source.Note = p.addNote
@@ -156,7 +171,8 @@ func planDetail(text string) *pb.Note { return note.PlanDetail.New("detail", tex
 
 func (p *planner) run(ctx context.Context) (*workpb.Plan, error) {
 	plan, err := p.runOnce(ctx)
-	if failed, _ := errors.AsType[*processor.Failure](err); p.holdsBack() && (failed == nil || failed.Class == pb.OutcomeClass_OUTCOME_CLASS_FATAL) {
+	if failed, _ := errors.AsType[*processor.Failure](err); p.holdsBack() &&
+		(failed == nil || failed.Class == pb.OutcomeClass_OUTCOME_CLASS_FATAL) {
 		// Plan again with more objects, because the query may name a column that only the held-back objects have.
 		return p.withMoreObjects().run(ctx)
 	} else if failed != nil {
@@ -370,7 +386,9 @@ func (p *planner) make(ctx context.Context) (err error) {
 			return err
 		}
 	}
-	for _, step := range []func(context.Context) error{p.findOutputTable, p.finishCommits, p.openBookmark, p.openIncrement, p.findTables, p.checkDefinition} {
+	for _, step := range []func(context.Context) error{
+		p.findOutputTable, p.finishCommits, p.openBookmark, p.openIncrement, p.findTables, p.checkDefinition,
+	} {
 		if err := step(ctx); err != nil {
 			return err
 		}

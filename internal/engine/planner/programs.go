@@ -270,7 +270,11 @@ func (b *builder) addPython(ctx context.Context, s *pb.Stage) error {
 		out = flow{format: pb.Format_FORMAT_JSON}
 	}
 	arguments := b.flow.shownColumns()
-	b.add(&workpb.Step{JobStage: b.numberOf(s), Needs: needs.OfSpec(s), Processor: &workpb.Step_Python{Python: step}}, jobspec.PythonProcessor(step.GetOptions()), out)
+	b.add(
+		&workpb.Step{JobStage: b.numberOf(s), Needs: needs.OfSpec(s), Processor: &workpb.Step_Python{Python: step}},
+		jobspec.PythonProcessor(step.GetOptions()),
+		out,
+	)
 	if jobspec.KeepsRecords(step.GetOptions()) {
 		b.addPassage(keptPassage(step.GetOptions(), arguments))
 	}
@@ -388,7 +392,8 @@ func (b *builder) addFunction(ctx context.Context, s *pb.Stage) error {
 	if info.Record != nil && b.mayPrintAs(pb.Format_FORMAT_JSON) {
 		b.printAs(pb.Format_FORMAT_JSON)
 	}
-	if info.Record != nil && b.flow.format != pb.Format_FORMAT_JSON || b.flow.source && (b.plan.GetDocuments() || len(b.plan.GetHeaders()) > 0) {
+	if info.Record != nil && b.flow.format != pb.Format_FORMAT_JSON ||
+		b.flow.source && (b.plan.GetDocuments() || len(b.plan.GetHeaders()) > 0) {
 		if err := b.table(ctx, info.Wants); err != nil {
 			return err
 		}
@@ -440,5 +445,9 @@ func (b *builder) exchangesValues() bool {
 }
 
 func (b *builder) phase(s *pb.Stage, p workpb.FunctionPhase) *workpb.Step {
-	return &workpb.Step{JobStage: b.numberOf(s), Needs: needs.OfSpec(s), Processor: &workpb.Step_Function{Function: &workpb.FunctionStep{Name: s.GetFunction(), Phase: p}}}
+	return &workpb.Step{
+		JobStage:  b.numberOf(s),
+		Needs:     needs.OfSpec(s),
+		Processor: &workpb.Step_Function{Function: &workpb.FunctionStep{Name: s.GetFunction(), Phase: p}},
+	}
 }

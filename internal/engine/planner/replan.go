@@ -23,10 +23,18 @@ func (b *builder) addReplan(read *workpb.Read) {
 	measured := make([]int64, b.measures())
 	copy(measured, b.measured)
 	b.begin(&workpb.StagePlan{
-		Input: workpb.StageInput_STAGE_INPUT_COLLECT, Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_ONE}, Reads: []*workpb.Read{read}, Replans: true,
-		Reason: protocol.OneBatchLabel + "if this result is large, the later stages are planned again",
+		Input:   workpb.StageInput_STAGE_INPUT_COLLECT,
+		Cut:     &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_ONE},
+		Reads:   []*workpb.Read{read},
+		Replans: true,
+		Reason:  protocol.OneBatchLabel + "if this result is large, the later stages are planned again",
 	}, b.flow)
-	step := &workpb.ReplanStep{Stage: uint32(len(b.stages)), Measured: measured, FleetSlots: uint32(b.deps.FleetSlots), SlotBytes: b.deps.SlotBytes}
+	step := &workpb.ReplanStep{
+		Stage:      uint32(len(b.stages)),
+		Measured:   measured,
+		FleetSlots: uint32(b.deps.FleetSlots),
+		SlotBytes:  b.deps.SlotBytes,
+	}
 	b.add(&workpb.Step{Processor: &workpb.Step_Replan{Replan: step}}, "sql", b.flow).Output = workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED
 }
 

@@ -96,7 +96,8 @@ func (p *planner) sourceToSniff() *pb.Source {
 func (p *planner) unpackArchives(ctx context.Context, files []*workpb.Fragment) ([]*workpb.Fragment, error) {
 	src := p.sourceToSniff()
 	options := p.source
-	takesArchives := src.GetFormat() == pb.Format_FORMAT_FILES || src.GetFormat() == pb.Format_FORMAT_WEBDATASET || jobspec.HasProgramOnSource(p.spec)
+	takesArchives := src.GetFormat() == pb.Format_FORMAT_FILES ||
+		src.GetFormat() == pb.Format_FORMAT_WEBDATASET || jobspec.HasProgramOnSource(p.spec)
 	isOther := func(f *workpb.Fragment) bool { return f.GetMember() != nil || !source.IsArchive(f.GetPath()) }
 	members, isNamed := source.MembersIn(src, files)
 	// Select named members here only for an incremental job, whose listing has whole archives (see

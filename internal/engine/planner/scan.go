@@ -77,7 +77,11 @@ func (b *builder) placeScans(ctx context.Context) error {
 		if err := b.index(ctx, source.NewReader(t.GetSource(), t.GetFiles(), options), t.GetFiles(), b.cut()); err != nil {
 			return ofTable(t, err)
 		}
-		scans = append(scans, &workpb.Scan{First: uint32(len(b.plan.GetFragments())), Count: uint32(len(fragments)), Table: withoutFragments(t)})
+		scans = append(scans, &workpb.Scan{
+			First: uint32(len(b.plan.GetFragments())),
+			Count: uint32(len(fragments)),
+			Table: withoutFragments(t),
+		})
 		b.plan.Fragments = slices.Concat(b.plan.GetFragments(), proto.CloneOf(t.GetFiles()).GetFragments())
 	}
 	// Drop the cut points from the tables that steps get as a whole, because those are never split into batches.
@@ -96,7 +100,8 @@ func (b *builder) placeScans(ctx context.Context) error {
 func pointAtScans(stages []*workpb.StagePlan, plan *workpb.Plan) {
 	for _, stage := range stages {
 		for _, scan := range plan.GetScans() {
-			if stage.GetInput() == workpb.StageInput_STAGE_INPUT_SOURCE && stage.GetScan().GetTable().GetName() == scan.GetTable().GetName() {
+			if stage.GetInput() == workpb.StageInput_STAGE_INPUT_SOURCE &&
+				stage.GetScan().GetTable().GetName() == scan.GetTable().GetName() {
 				stage.Scan = scan
 			}
 		}

@@ -34,7 +34,11 @@ func (b *builder) sortBy(ctx context.Context, keys []string, label string) error
 			return processor.Fatal("stage %s: its records can't be sorted by %s: %v", b.name, label, err)
 		}
 		b.add(&workpb.Step{Processor: &workpb.Step_Sql{Sql: keyed}}, "sql", records(columns)).Output = workpb.OutputKind_OUTPUT_KIND_KEYED
-		b.begin(b.partitioned(&workpb.Read{Stages: []uint32{uint32(len(b.stages))}, Mode: workpb.ReadMode_READ_MODE_RANGE, Key: label}), b.flow)
+		b.begin(b.partitioned(&workpb.Read{
+			Stages: []uint32{uint32(len(b.stages))},
+			Mode:   workpb.ReadMode_READ_MODE_RANGE,
+			Key:    label,
+		}), b.flow)
 	}
 	sorted := &workpb.SqlStep{Columns: columns, Query: query, Result: columns}
 	b.add(&workpb.Step{Processor: &workpb.Step_Sql{Sql: sorted}}, "sql", records(sorted.GetResult()))

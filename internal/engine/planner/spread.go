@@ -62,7 +62,9 @@ func (b *builder) relations(d *derive.Derivation) []*derive.Relation {
 		fragments := t.GetFiles().GetFragments()
 		list = append(list, &derive.Relation{
 			Name: t.GetName(), Columns: t.GetColumns(), Bytes: estimate(fragments) + b.stored[sqlname.Fold(t.GetName())].bytes,
-			Columnar: formats.Of(t.GetFiles().GetFormat()).Scanned, Whole: len(fragments) <= protocol.MaxInlineFiles, Earlier: t.GetOfStages(),
+			Columnar: formats.Of(t.GetFiles().GetFormat()).Scanned,
+			Whole:    len(fragments) <= protocol.MaxInlineFiles,
+			Earlier:  t.GetOfStages(),
 		})
 	}
 	return list
@@ -86,7 +88,9 @@ func (p *planner) large() int64 {
 // spread returns the stages that run a query with exchanges. It returns no stages if exchanges wouldn't help: on
 // one machine, over small tables, or if each record is processed independently. The result reason may then say why
 // the query runs as one batch.
-func (b *builder) spread(ctx context.Context, d *derive.Derivation, tables []*derive.Relation) (stages []*derive.Stage, reason string, err error) {
+func (b *builder) spread(
+	ctx context.Context, d *derive.Derivation, tables []*derive.Relation,
+) (stages []*derive.Stage, reason string, err error) {
 	needed := slices.ContainsFunc(tables[1:], func(t *derive.Relation) bool { return !t.Whole })
 	wanted := (b.deps.FleetSlots > 0 || b.large() == 0) && !b.isOneBatch() && bytesOf(tables) > b.large()
 	if d.Kind == derive.Direct {
@@ -143,8 +147,19 @@ func (b *builder) offerSourceAsTable(input *derive.Relation) {
 	input.Name = t.GetName()
 	input.Whole = true
 	if !slices.ContainsFunc(b.tables, func(known *workpb.Table) bool { return known.GetName() == t.GetName() }) {
-		files := &workpb.Plan{Fragments: fragments, Format: b.plan.GetFormat(), Columns: b.plan.GetColumns(), Mixed: b.plan.GetMixed(), LakeSchema: b.plan.GetLakeSchema()}
-		b.tables = append(b.tables, &workpb.Table{Name: t.GetName(), Source: t.GetSource(), Columns: b.columns, Files: proto.CloneOf(files)})
+		files := &workpb.Plan{
+			Fragments:  fragments,
+			Format:     b.plan.GetFormat(),
+			Columns:    b.plan.GetColumns(),
+			Mixed:      b.plan.GetMixed(),
+			LakeSchema: b.plan.GetLakeSchema(),
+		}
+		b.tables = append(b.tables, &workpb.Table{
+			Name:    t.GetName(),
+			Source:  t.GetSource(),
+			Columns: b.columns,
+			Files:   proto.CloneOf(files),
+		})
 	}
 }
 

@@ -190,7 +190,12 @@ func (p *planner) describeTable(ctx context.Context, t *workpb.Table) error {
 	}
 	files := &planner{
 		spec: &pb.JobSpec{TimeZone: p.spec.GetTimeZone()}, plan: t.GetFiles(), deps: p.deps, queries: p.queries, lakes: p.lakes,
-		widenings: p.widenings, tableName: t.GetName(), defaults: p.defaults, sample: tableSampleBytes, linesAs: p.linesAs, reloads: t.GetReloads(),
+		widenings: p.widenings,
+		tableName: t.GetName(),
+		defaults:  p.defaults,
+		sample:    tableSampleBytes,
+		linesAs:   p.linesAs,
+		reloads:   t.GetReloads(),
 		source: source.Options{
 			Roots: p.deps.Roots, Network: p.deps.Network, Uploads: p.deps.Uploads.Table(t), Threads: p.deps.Threads,
 			NoMembers: p.source.NoMembers, TempDir: p.deps.TempDir, MaxCopyBytes: p.deps.TempBytes,
@@ -264,7 +269,12 @@ func (p *planner) useOptions(ctx context.Context, t *workpb.Table, own *pb.Sourc
 // formatOfContent detects the format of a table's file from its content. It is for files whose name implies no
 // format, such as a pipe.
 func (p *planner) formatOfContent(ctx context.Context, src *pb.Source, f *workpb.Fragment) (pb.Format, error) {
-	plain := &pb.Source{Files: src.GetFiles(), Compression: src.GetCompression(), Encoding: src.GetEncoding(), MaxRecordBytes: src.MaxRecordBytes}
+	plain := &pb.Source{
+		Files:          src.GetFiles(),
+		Compression:    src.GetCompression(),
+		Encoding:       src.GetEncoding(),
+		MaxRecordBytes: src.MaxRecordBytes,
+	}
 	quiet := p.source
 	quiet.Note = nil
 	sniffed, err := source.Sniff(ctx, plain, []*workpb.Fragment{f}, quiet)

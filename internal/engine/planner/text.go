@@ -130,7 +130,11 @@ func (p *planner) givenCSV() (reader.Given, error) {
 			return reader.Given{}, processor.Fatal("source.csv.%s: %v", field, err)
 		}
 	}
-	d, err := format.DialectOf(processor.Input{Format: pb.Format_FORMAT_CSV, Csv: csv, MaxRecordBytes: source.MaxRecordBytes(p.spec.GetSource())})
+	d, err := format.DialectOf(processor.Input{
+		Format:         pb.Format_FORMAT_CSV,
+		Csv:            csv,
+		MaxRecordBytes: source.MaxRecordBytes(p.spec.GetSource()),
+	})
 	if err != nil {
 		return reader.Given{}, err
 	}

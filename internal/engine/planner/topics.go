@@ -102,7 +102,8 @@ func (p *planner) chooseOffsets(ctx context.Context, client *kgo.Client, done *b
 	} else if err != nil {
 		return nil, err
 	}
-	if err := kafka.Offsets(done.GetNext()).CheckTopics(src.GetKafka().GetTopics()); err != nil && !p.ifChanged(pb.IfChanged_IF_CHANGED_KEEP) {
+	if err := kafka.Offsets(done.GetNext()).CheckTopics(src.GetKafka().GetTopics()); err != nil &&
+		!p.ifChanged(pb.IfChanged_IF_CHANGED_KEEP) {
 		return nil, err
 	}
 	first, err := p.firstOffsets(ctx, client, list, done.GetNext())
@@ -131,7 +132,9 @@ func (p *planner) chooseOffsets(ctx context.Context, client *kgo.Client, done *b
 
 // firstOffsets returns the offset at which each partition starts, based on the offsets of earlier runs. A new
 // partition of a known topic starts at 0, and a new topic starts at source.since.
-func (p *planner) firstOffsets(ctx context.Context, client *kgo.Client, list []*workpb.Partition, done kafka.Offsets) (first kafka.Offsets, err error) {
+func (p *planner) firstOffsets(
+	ctx context.Context, client *kgo.Client, list []*workpb.Partition, done kafka.Offsets,
+) (first kafka.Offsets, err error) {
 	first = kafka.Offsets{}
 	if src := p.spec.GetSource(); src.GetSince() != nil {
 		if first, err = kafka.Since(ctx, client, src.GetKafka(), list, jobspec.SinceTime(src.GetSince(), time.Now())); err != nil {

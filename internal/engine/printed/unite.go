@@ -251,7 +251,12 @@ func (t *table) writeRecords(ctx context.Context, out processor.Output) error {
 		bad.Reason = "in " + run{}.describe() + ": " + bad.Cause.Error()
 		return a.Skip(bad)
 	}
-	return request.Copy(ctx, processor.Input{Format: pb.Format_FORMAT_JSON, Columns: columns, MaxRecordBytes: math.MaxInt32, Parts: []processor.Part{lines}}, out)
+	return request.Copy(ctx, processor.Input{
+		Format:         pb.Format_FORMAT_JSON,
+		Columns:        columns,
+		MaxRecordBytes: math.MaxInt32,
+		Parts:          []processor.Part{lines},
+	}, out)
 }
 
 // typedColumns returns the columns of the records. A table needs at least one column, so if there are none, it

@@ -188,7 +188,9 @@ func (d *detector) rareDelimiter(one *trial) string {
 		if last := asString(records[len(records)-1].text); delimiter == "#" && (strings.Contains(last, " #") || strings.Contains(last, "://")) {
 			continue // the # is probably part of a value, as in "Issue #7" or a URL
 		}
-		typed := slices.ContainsFunc(l.columnsBelow(l.body(), l.width), func(values []string) bool { return l.usualLook(values) != looksText })
+		typed := slices.ContainsFunc(
+			l.columnsBelow(l.body(), l.width), func(values []string) bool { return l.usualLook(values) != looksText },
+		)
 		aligned := slices.ContainsFunc(l.body(), func(r shape) bool { return strings.Contains(strings.TrimSpace(asString(r.text)), "  ") })
 		if typed || delimiter == Whitespace && aligned || !slices.Contains(proseDelimiters, delimiter) {
 			return delimiter

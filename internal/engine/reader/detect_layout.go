@@ -145,7 +145,8 @@ func (l *layout) beginsTable(records []shape, length, width int) bool {
 		return false
 	}
 	names, _ := l.Fields(records[0].text)
-	if slices.ContainsFunc(names, func(name string) bool { return l.lookOf(name) == looksNumber }) && !namesYears(names, l.columnsBelow(records, len(names))) {
+	if slices.ContainsFunc(names, func(name string) bool { return l.lookOf(name) == looksNumber }) &&
+		!namesYears(names, l.columnsBelow(records, len(names))) {
 		return false
 	}
 	header, evident := l.compareFirst(records)

@@ -73,7 +73,8 @@ func (s *jsonStep) setText(text []byte) {
 // misses a match if the step is longer than 16 bytes, or if fewer than 16 bytes of text remain.
 func (s *jsonStep) isShortAt(text []byte, at int) bool {
 	text = text[at:]
-	return len(text) >= 16 && (binary.LittleEndian.Uint64(text)&s.masks[0]^s.words[0])|(binary.LittleEndian.Uint64(text[8:])&s.masks[1]^s.words[1]) == 0
+	return len(text) >= 16 &&
+		(binary.LittleEndian.Uint64(text)&s.masks[0]^s.words[0])|(binary.LittleEndian.Uint64(text[8:])&s.masks[1]^s.words[1]) == 0
 }
 
 func newJSONObject(nodes []*jsonNode, known []string, closed bool) *jsonObject {

@@ -56,7 +56,12 @@ func (f *rawFile) Stat() (os.FileInfo, error) {
 	for {
 		err := syscall.Fstat(f.fd, &s)
 		if err == nil {
-			return &Info{Path: f.path, Bytes: s.Size, Modified: time.Unix(s.Mtim.Unix()), Folder: s.Mode&syscall.S_IFMT == syscall.S_IFDIR}, nil
+			return &Info{
+				Path:     f.path,
+				Bytes:    s.Size,
+				Modified: time.Unix(s.Mtim.Unix()),
+				Folder:   s.Mode&syscall.S_IFMT == syscall.S_IFDIR,
+			}, nil
 		}
 		if !errors.Is(err, syscall.EINTR) {
 			return nil, &fs.PathError{Op: "stat", Path: f.path, Err: err}

@@ -115,7 +115,9 @@ func (f *ProtoFile) MainName() string {
 	if len(all) == 0 {
 		return ""
 	}
-	return string(all[max(slices.IndexFunc(all, func(m protoreflect.MessageDescriptor) bool { return !isPart[m.FullName()] }), 0)].FullName())
+	return string(all[max(
+		slices.IndexFunc(all, func(m protoreflect.MessageDescriptor) bool { return !isPart[m.FullName()] }), 0,
+	)].FullName())
 }
 
 func allMessages(list protoreflect.MessageDescriptors) (all []protoreflect.MessageDescriptor) {

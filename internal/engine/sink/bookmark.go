@@ -78,12 +78,19 @@ func (b Bookmarks) place(ctx context.Context, job *workpb.JobContext, to Target,
 	if draft == nil {
 		return to.Place(ctx, list)
 	}
-	result := bookmark.Result{Changes: list.GetBookmarkChanges(), Retriable: job.GetRetriable(), FailedValues: job.GetFailedValues(), JobRetry: job.GetRetry()}
+	result := bookmark.Result{
+		Changes:      list.GetBookmarkChanges(),
+		Retriable:    job.GetRetriable(),
+		FailedValues: job.GetFailedValues(),
+		JobRetry:     job.GetRetry(),
+	}
 	return b.commit(ctx, draft, result, func(*bookmarkpb.Commit) error { return to.Place(ctx, list) })
 }
 
 // commit records a bookmark's commit as pending, calls write to change the output, and records the commit as done.
-func (b Bookmarks) commit(ctx context.Context, draft *workpb.BookmarkDraft, result bookmark.Result, write func(*bookmarkpb.Commit) error) error {
+func (b Bookmarks) commit(
+	ctx context.Context, draft *workpb.BookmarkDraft, result bookmark.Result, write func(*bookmarkpb.Commit) error,
+) error {
 	pending, err := bookmark.Begin(ctx, b.Store, draft, result)
 	if pending == nil {
 		return err
@@ -139,7 +146,11 @@ func (b Bookmarks) CommitEmpty(ctx context.Context, job *workpb.JobContext, draf
 // sink and the bookmark are copied from that job's spec.
 func outputJob(of *workpb.JobContext, id string, retry uint32) *workpb.JobContext {
 	spec := of.GetSpec()
-	return &workpb.JobContext{JobId: id, Retry: retry, Spec: &pb.JobSpec{Name: spec.GetName(), Sink: spec.GetSink(), Bookmark: spec.GetBookmark(), Incremental: true}}
+	return &workpb.JobContext{
+		JobId: id,
+		Retry: retry,
+		Spec:  &pb.JobSpec{Name: spec.GetName(), Sink: spec.GetSink(), Bookmark: spec.GetBookmark(), Incremental: true},
+	}
 }
 
 // ExplainByBookmark converts an attempt's error to a failure. If another job has taken over this job's bookmark,

@@ -44,7 +44,11 @@ func (s SavedRecords) Save(step *workpb.SaveStep) processor.StepFunc {
 		if err := cmp.Or(err, <-stored); err != nil {
 			return err
 		}
-		return bookmark.WriteChange(out, &workpb.BookmarkChange{Part: step.GetPart(), Objects: []*workpb.BookmarkObject{object}, Replaces: true})
+		return bookmark.WriteChange(out, &workpb.BookmarkChange{
+			Part:     step.GetPart(),
+			Objects:  []*workpb.BookmarkObject{object},
+			Replaces: true,
+		})
 	}
 }
 

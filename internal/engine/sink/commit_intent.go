@@ -40,7 +40,15 @@ func (f *layout) encodeIntent(list *workpb.CommitList) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	return json.Marshal(commitIntent{f.mode, f.marker, f.pattern, f.repair.mayFollow, bookmark.FormatMarker(f.draft.GetMarker()), f.replaceable, encoded})
+	return json.Marshal(commitIntent{
+		f.mode,
+		f.marker,
+		f.pattern,
+		f.repair.mayFollow,
+		bookmark.FormatMarker(f.draft.GetMarker()),
+		f.replaceable,
+		encoded,
+	})
 }
 
 // decodeIntent parses the intent of this job's commit, and returns the commit's layout and list. It fails if
@@ -67,7 +75,15 @@ func (f *layout) decodeIntent(text []byte, isInside func(string) bool) (layout, 
 			return layout{}, nil, f.forged(string(name))
 		}
 	}
-	l := layout{path: f.path, job: f.job, mode: intent.Mode, marker: intent.Marker, pattern: intent.Pattern, repair: repair{mayFollow: intent.Retriable}, replaceable: intent.Replaceable}
+	l := layout{
+		path:        f.path,
+		job:         f.job,
+		mode:        intent.Mode,
+		marker:      intent.Marker,
+		pattern:     intent.Pattern,
+		repair:      repair{mayFollow: intent.Retriable},
+		replaceable: intent.Replaceable,
+	}
 	if m := bookmark.ParseMarker(intent.Bookmark); m != nil {
 		l.draft = &workpb.BookmarkDraft{Marker: m}
 	}

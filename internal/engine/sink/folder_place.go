@@ -134,7 +134,8 @@ func (f *Folder) previous(list *workpb.CommitList) (inTheWay, rest []string) {
 	}
 	for _, raw := range list.GetRemove() {
 		name := string(raw)
-		if isOurs := strings.HasPrefix(name, SuccessMark) || strings.HasPrefix(name, stagingPrefix); isOurs || needed[strings.ToLower(name)] {
+		if isOurs := strings.HasPrefix(name, SuccessMark) ||
+			strings.HasPrefix(name, stagingPrefix); isOurs || needed[strings.ToLower(name)] {
 			inTheWay = append(inTheWay, name)
 		} else {
 			rest = append(rest, name)

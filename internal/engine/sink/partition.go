@@ -77,7 +77,12 @@ func (p *partitioner) write(ctx context.Context, batch arrow.RecordBatch) error 
 // eachRun calls take for each range [from, to) of consecutive rows that belong in the same folder. The callback's
 // argument stored is the batch as it should be written: without the partition columns, unless the existing files
 // include them. Its argument folder ends in a slash, and is valid only during the call.
-func eachRun(batch arrow.RecordBatch, partitionBy []string, o format.EncoderOptions, take func(folder []byte, stored arrow.RecordBatch, from, to int) error) error {
+func eachRun(
+	batch arrow.RecordBatch,
+	partitionBy []string,
+	o format.EncoderOptions,
+	take func(folder []byte, stored arrow.RecordBatch, from, to int) error,
+) error {
 	batch, err := o.FitPartitions(batch)
 	if err != nil {
 		return err
@@ -182,7 +187,8 @@ func (f *layout) isPartition(folder string, anySpelling bool) bool {
 	return slices.EqualFunc(strings.Split(folder, "/"), f.partitionBy, func(name, wanted string) bool {
 		column, escaped, hasValue := strings.Cut(name, "=")
 		value, ok := format.FolderText(escaped)
-		return hasValue && sqlname.Equal(column, wanted) && (anySpelling || name == string(format.AppendFolder(nil, column, []byte(value), !ok)))
+		return hasValue && sqlname.Equal(column, wanted) &&
+			(anySpelling || name == string(format.AppendFolder(nil, column, []byte(value), !ok)))
 	})
 }
 
@@ -203,7 +209,8 @@ func (f *layout) checkFolders(files []*workpb.OutputFile) error {
 // them. The argument probe is used to test whether the file system ignores case. It must be an existing path whose
 // name has lower-case letters.
 func (f *Folder) checkCase(probe string, files []*workpb.OutputFile) error {
-	if hasValues := len(f.partitionBy) > 0 || f.perRecord; !hasValues || !f.exists(filepath.Join(filepath.Dir(probe), strings.ToUpper(filepath.Base(probe)))) {
+	if hasValues := len(f.partitionBy) > 0 || f.perRecord; !hasValues ||
+		!f.exists(filepath.Join(filepath.Dir(probe), strings.ToUpper(filepath.Base(probe)))) {
 		return nil
 	}
 	spellings := map[string]string{}

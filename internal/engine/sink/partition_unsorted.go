@@ -11,7 +11,9 @@ import (
 // partitionUnsorted splits an unsorted batch by partition, and keeps the order of the rows within each partition.
 // It appends each partition's rows, without the partition columns, to an entry of the map folders. The key is the
 // folder name that a partition step would use, and ends in a slash. The caller must release the appended batches.
-func partitionUnsorted(batch arrow.RecordBatch, partitionBy []string, o format.EncoderOptions, folders map[string][]arrow.RecordBatch) error {
+func partitionUnsorted(
+	batch arrow.RecordBatch, partitionBy []string, o format.EncoderOptions, folders map[string][]arrow.RecordBatch,
+) error {
 	runs := map[string][]arrow.RecordBatch{}
 	err := eachRun(batch, partitionBy, o, func(folder []byte, stored arrow.RecordBatch, from, to int) error {
 		runs[string(folder)] = append(runs[string(folder)], stored.NewSlice(int64(from), int64(to)))

@@ -60,7 +60,8 @@ func (w namedWriter) Claim(names placeholder.Names, values placeholder.Values) e
 	f := w.folder
 	item := values.Describe()
 	w.info.Name = names.OutputName(f.pattern, values)
-	if err := cmp.Or(CheckPattern(f.pattern, placeholder.Items{Names: names}), checkName(w.info.GetName(), item)); err != nil || f.mode != skipsExisting {
+	if err := cmp.Or(CheckPattern(f.pattern, placeholder.Items{Names: names}), checkName(w.info.GetName(), item)); err != nil ||
+		f.mode != skipsExisting {
 		return err
 	}
 	// The planner has already checked that all names differ, so the name need not be reserved.

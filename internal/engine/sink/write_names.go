@@ -64,7 +64,11 @@ func (f *Folder) Existing(ctx context.Context, outputs []Named) ([]bool, error) 
 			return nil, err
 		}
 	}
-	return f.existing(ctx, outputs, func(_ context.Context, name string) (bool, error) { return f.exists(filepath.Join(f.path, name)), nil })
+	return f.existing(
+		ctx,
+		outputs,
+		func(_ context.Context, name string) (bool, error) { return f.exists(filepath.Join(f.path, name)), nil },
+	)
 }
 
 // Existing implements FileTarget.
@@ -126,7 +130,12 @@ func within(path, folder string) bool {
 // ValuesOf returns the placeholder values for an input file and its index. {dir} is relative to folder.
 func ValuesOf(input *workpb.Fragment, index int, folder string) placeholder.Values {
 	given := location.WithoutQuery(cmp.Or(input.GetName(), input.GetPath()))
-	return placeholder.Values{Whole: []string{given}, Paths: true, Dir: placeholder.DirOf(input.GetPath(), folder), Number: int64(index) + 1}
+	return placeholder.Values{
+		Whole:  []string{given},
+		Paths:  true,
+		Dir:    placeholder.DirOf(input.GetPath(), folder),
+		Number: int64(index) + 1,
+	}
 }
 
 // NameOf returns the output file for an input file. The arguments input, index and folder are as in ValuesOf.

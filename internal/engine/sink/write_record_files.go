@@ -138,7 +138,8 @@ func (r recordFiles) nameOf(names placeholder.Names, columns []string) (string, 
 func contentColumn(batch arrow.RecordBatch, names []string) (arrow.Array, error) {
 	var found []string
 	for i, column := range batch.Columns() {
-		if _, isBytes := column.(valuesOf[[]byte]); isBytes && column.DataType().ID() != arrow.FIXED_SIZE_BINARY || names[i] == source.Content {
+		if _, isBytes := column.(valuesOf[[]byte]); isBytes && column.DataType().ID() != arrow.FIXED_SIZE_BINARY ||
+			names[i] == source.Content {
 			found = append(found, names[i])
 		}
 	}

@@ -231,7 +231,11 @@ func (o Options) eachInZip(ctx context.Context, archive *workpb.Fragment, visit 
 
 func zipMember(f *zip.File) archived {
 	const encrypted, maxBytes = 1, 1 << 61 // maxBytes keeps sums of sizes from overflowing
-	a := archived{size: int64(min(f.UncompressedSize64, maxBytes)), place: &workpb.Member{Crc32: new(f.CRC32)}, isLink: f.Mode()&fs.ModeSymlink != 0}
+	a := archived{
+		size:   int64(min(f.UncompressedSize64, maxBytes)),
+		place:  &workpb.Member{Crc32: new(f.CRC32)},
+		isLink: f.Mode()&fs.ModeSymlink != 0,
+	}
 	switch {
 	case f.Flags&encrypted != 0:
 		a.refusal = "is encrypted"

@@ -71,7 +71,9 @@ func CheckUnmanaged(ctx context.Context, in *roots.Roots, folder string) error {
 		}
 	}
 	n := len(managedFormats)
-	return Options{Threads: bucket.Requests}.each(ctx, len(folders)*n, func(i int) error { return managedFormats[i%n].refuseOutput(ctx, in, folders[i/n]) })
+	return Options{Threads: bucket.Requests}.each(ctx, len(folders)*n, func(i int) error {
+		return managedFormats[i%n].refuseOutput(ctx, in, folders[i/n])
+	})
 }
 
 // refuseOutput fails if a folder is a table of this format. It ignores a folder outside the roots.

@@ -77,7 +77,12 @@ func lakeType(f *workpb.LakeField) string {
 
 // lakeFragment returns a file's fragment. Its number of records is -1 unless the log gives it.
 func lakeFragment(columns []lake.Field, file *lake.File) *workpb.Fragment {
-	f := &workpb.Fragment{Path: file.Path, SizeBytes: file.Size, Compression: pb.Compression_COMPRESSION_NONE, Lake: &workpb.LakeFile{Rows: file.Rows}}
+	f := &workpb.Fragment{
+		Path:        file.Path,
+		SizeBytes:   file.Size,
+		Compression: pb.Compression_COMPRESSION_NONE,
+		Lake:        &workpb.LakeFile{Rows: file.Rows},
+	}
 	for i, c := range columns {
 		if text, ok := file.Values[c.Name]; ok {
 			f.Lake.Values = append(f.Lake.Values, &workpb.LakeValue{Column: uint32(i), Text: text})

@@ -104,7 +104,13 @@ func (o Options) deletedRows(ctx context.Context, f *workpb.Fragment) (*roaring6
 			read = delta.Deleted
 		}
 		some, err := read(ctx, lake.In(o.Roots), lake.Deletes{
-			Kind: kind, Path: d.GetPath(), Offset: d.GetOffset(), Length: d.GetLength(), Inline: d.GetInline(), Of: d.GetOf(), Count: d.GetCount(),
+			Kind:   kind,
+			Path:   d.GetPath(),
+			Offset: d.GetOffset(),
+			Length: d.GetLength(),
+			Inline: d.GetInline(),
+			Of:     d.GetOf(),
+			Count:  d.GetCount(),
 		})
 		if err != nil {
 			return nil, cmp.Or(ctx.Err(), deletesFailed(ctx, f, d, err))

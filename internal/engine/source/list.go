@@ -92,7 +92,9 @@ func ListNames(ctx context.Context, src *pb.Source, o Options) ([]*workpb.Fragme
 
 // InlineFragment returns the single fragment of an input whose records are not in a file.
 func InlineFragment(records int64) []*workpb.Fragment {
-	return []*workpb.Fragment{{Unit: workpb.Unit_UNIT_RECORDS, Extent: max(records, 1), Records: records, Compression: pb.Compression_COMPRESSION_NONE}}
+	return []*workpb.Fragment{
+		{Unit: workpb.Unit_UNIT_RECORDS, Extent: max(records, 1), Records: records, Compression: pb.Compression_COMPRESSION_NONE},
+	}
 }
 
 // measure copies a file's size and modification time into its fragment. Until then, the fragment's extent is 0.

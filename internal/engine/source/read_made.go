@@ -34,7 +34,9 @@ func HasNoRecords(name string) bool {
 
 // openMade opens a file that a program has written, and returns it as a single part. It completes the fragment f.
 // The caller must close the file.
-func openMade(ctx context.Context, src *pb.Source, folder *lent.Folder, name string, f *workpb.Fragment) (processor.Part, io.Closer, error) {
+func openMade(
+	ctx context.Context, src *pb.Source, folder *lent.Folder, name string, f *workpb.Fragment,
+) (processor.Part, io.Closer, error) {
 	file, info, err := folder.OpenFile(name)
 	if err != nil {
 		return processor.Part{}, nil, unreadableOut(err)

@@ -49,7 +49,8 @@ func (s *sniffer) isParquetObject(f *workpb.Fragment) bool {
 		return false
 	}
 	kind := s.kindOf(f)
-	return kind.format == pb.Format_FORMAT_PARQUET && !jobspec.Compresses(kind.compression) && !jobspec.Compresses(s.source.GetCompression())
+	return kind.format == pb.Format_FORMAT_PARQUET &&
+		!jobspec.Compresses(kind.compression) && !jobspec.Compresses(s.source.GetCompression())
 }
 
 // footerOf returns the footer of a remote Parquet file; nil for any other file.

@@ -385,7 +385,11 @@ func (s *sniffer) agree() error {
 			return s.Packed
 		case s.traits[i].format != s.Format && hasContent(f):
 			return Problemf("%s: is %s, but %s is %s: name files of one format, or set --format%s",
-				s.fragments[leader].GetPath(), formats.Of(s.Format).Title, f.GetPath(), formats.Of(s.traits[i].format).Title, membersHint(f))
+				s.fragments[leader].GetPath(),
+				formats.Of(s.Format).Title,
+				f.GetPath(),
+				formats.Of(s.traits[i].format).Title,
+				membersHint(f))
 		case inline && formats.Of(s.Format).Binary():
 			return Problemf("source: inline records are text")
 		case !formats.Of(s.Format).ReadsCompressed && f.GetCompression() != pb.Compression_COMPRESSION_NONE:

@@ -103,7 +103,13 @@ func (r *Reader) confirmFormat(ctx context.Context, f *workpb.Fragment, file Fil
 		return nil
 	}
 	own := proto.CloneOf(f)
-	s := &sniffer{ctx: ctx, source: r.source, fragments: []*workpb.Fragment{own}, traits: make([]traits, 1), options: Options{opened: borrowed{file}}}
+	s := &sniffer{
+		ctx:       ctx,
+		source:    r.source,
+		fragments: []*workpb.Fragment{own},
+		traits:    make([]traits, 1),
+		options:   Options{opened: borrowed{file}},
+	}
 	s.Format = r.input.Format
 	s.anyDocument.Store(r.input.Documents)
 	const advice = "read it in a separate job, or add --union-by-name, with which planning opens every object"

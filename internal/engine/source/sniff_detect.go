@@ -51,7 +51,8 @@ func compressionOf(b []byte) pb.Compression {
 
 // IsText reports whether a file that begins with these bytes may be text. Only text files are expected to grow.
 func IsText(start []byte) bool {
-	return compressionOf(start) == pb.Compression_COMPRESSION_NONE && foreignOf(start) == nil && binaryFormat(start) == pb.Format_FORMAT_UNSPECIFIED
+	return compressionOf(start) == pb.Compression_COMPRESSION_NONE &&
+		foreignOf(start) == nil && binaryFormat(start) == pb.Format_FORMAT_UNSPECIFIED
 }
 
 // binaryFormat detects a binary format from a file's first decompressed bytes. For text, it returns the

@@ -156,7 +156,11 @@ func (s *sniffer) shapeOf(schema, recorded *arrow.Schema, keys []string) *Shape 
 	}
 	shape := &Shape{
 		Columns: columnsOf(schema), Folders: format.FolderTypes(recorded), Metadata: map[string][]string{"": format.ForeignKeys(keys)},
-		Marked: map[string]string{}, Retyped: map[string]string{}, Losses: map[string]string{}, Zones: map[string]string{}, Variants: map[string]string{},
+		Marked:   map[string]string{},
+		Retyped:  map[string]string{},
+		Losses:   map[string]string{},
+		Zones:    map[string]string{},
+		Variants: map[string]string{},
 	}
 	for i, c := range shape.Columns {
 		stored := schema.Field(i)
@@ -256,7 +260,9 @@ func (s *sniffer) remoteShape(f *workpb.Fragment, footer *excerpt.Footer) (*Shap
 }
 
 // shapeOfParquet returns the shape of a file. For a new shape, it calls empty to get Shape.Empty.
-func (s *sniffer) shapeOfParquet(f *workpb.Fragment, schema *schema.Schema, metadata metadata.KeyValueMetadata, empty func() ([]byte, error)) (_ *Shape, err error) {
+func (s *sniffer) shapeOfParquet(
+	f *workpb.Fragment, schema *schema.Schema, metadata metadata.KeyValueMetadata, empty func() ([]byte, error),
+) (_ *Shape, err error) {
 	// DuckDB selects row ranges by its virtual column file_row_number. A real column with that name hides the
 	// virtual column, so such a file can't be cut.
 	f.Whole = schema.Root().FieldIndexByName("file_row_number") >= 0

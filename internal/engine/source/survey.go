@@ -133,7 +133,9 @@ func (s Survey) describeFolder(ctx context.Context, names []string) (*Held, erro
 // describeKept calls Describe for the files that the job doesn't replace. If the job replaces every file, it
 // describes all files, but leaves the columns out of the description.
 func (s Survey) describeKept(ctx context.Context, as pb.Format, names []string) (*Held, error) {
-	if kept := slices.DeleteFunc(slices.Clone(names), func(name string) bool { return s.Replaced != nil && s.Replaced(name) }); len(kept) > 0 {
+	if kept := slices.DeleteFunc(
+		slices.Clone(names), func(name string) bool { return s.Replaced != nil && s.Replaced(name) },
+	); len(kept) > 0 {
 		return s.Describe(ctx, as, kept)
 	}
 	held, err := s.Describe(ctx, as, names)
@@ -273,7 +275,11 @@ func (h *Held) readText(ctx context.Context, src *pb.Source, o Options) error {
 // "country,2024" does.
 func (h *Held) readCSV(samples []reader.Sample, maxRecord int64) {
 	usual := string(cmp.Or(format.OptionsCalled(h.Files[0].GetName()).Delimiter, ','))
-	given := reader.Given{Dialect: reader.Dialect{Format: reader.CSV, Delimiter: usual, Quote: '"', MaxRecord: maxRecord}, HasSkip: true, HasComment: true}
+	given := reader.Given{
+		Dialect:    reader.Dialect{Format: reader.CSV, Delimiter: usual, Quote: '"', MaxRecord: maxRecord},
+		HasSkip:    true,
+		HasComment: true,
+	}
 	h.CSV = reader.DetectCSV(samples, given)
 	first, _, _ := strings.Cut(string(samples[0].Text), "\n")
 	isOneColumn := !strings.Contains(first, h.CSV.Delimiter) && h.CSV.Delimiter != reader.Whitespace

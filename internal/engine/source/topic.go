@@ -131,7 +131,14 @@ func (r *Reader) WithNotes(take func(*pb.Note)) *Reader {
 const maxGuessedBytes = 4 << 20
 
 // TextOf converts Kafka messages to records, as UTF-8 text. The decoder may be nil.
-func TextOf(ctx context.Context, src *pb.Source, d *reader.Dialect, decoder *kafka.Decoder, messages []*kgo.Record, envelope []string) (got processor.Fetched, err error) {
+func TextOf(
+	ctx context.Context,
+	src *pb.Source,
+	d *reader.Dialect,
+	decoder *kafka.Decoder,
+	messages []*kgo.Record,
+	envelope []string,
+) (got processor.Fetched, err error) {
 	encoding, err := encodingOf(src.GetEncoding())
 	if err != nil {
 		return got, err
@@ -160,7 +167,12 @@ func TextOf(ctx context.Context, src *pb.Source, d *reader.Dialect, decoder *kaf
 			got.Text = make([]byte, 0, min(len(messages)*(len(record.Text)*9/8+1), maxGuessedBytes))
 		}
 		got.Text = append(append(got.Text, record.Text...), d.Newline())
-		got.Messages = append(got.Messages, processor.Message{Bytes: len(record.Text) + 1, Position: m.Offset + 1, Envelope: string(scratch), Fault: record.Fault})
+		got.Messages = append(got.Messages, processor.Message{
+			Bytes:    len(record.Text) + 1,
+			Position: m.Offset + 1,
+			Envelope: string(scratch),
+			Fault:    record.Fault,
+		})
 	}
 	return got, nil
 }
@@ -186,7 +198,11 @@ func (r *Reader) locateMessage(ctx context.Context, s *workpb.Split, offset int6
 		return 0, 0, ErrNoPosition
 	}
 	if r.input.Format == pb.Format_FORMAT_JSON {
-		err = r.eachMessage(ctx, &workpb.Split{From: at, To: at + 1, Source: s.GetSource()}, int(r.input.MaxRecordBytes), func(record Record) error {
+		err = r.eachMessage(ctx, &workpb.Split{
+			From:   at,
+			To:     at + 1,
+			Source: s.GetSource(),
+		}, int(r.input.MaxRecordBytes), func(record Record) error {
 			if hasSeveralValues(record.Start) {
 				return ErrNoPosition
 			}

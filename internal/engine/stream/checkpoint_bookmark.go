@@ -46,7 +46,9 @@ func checkpointIn(s store.Store, d *bookmark.Draft) opener {
 //
 // Earlier fails if the output lacks results from before the checkpoint. The output's marker can't reveal missing
 // results, because the marker doesn't change while a job runs.
-func Earlier(ctx context.Context, s store.Store, d *bookmark.Draft, output sink.Sink) (_ *workpb.Plan, canLoad func(*workpb.StreamStep) bool, _ error) {
+func Earlier(
+	ctx context.Context, s store.Store, d *bookmark.Draft, output sink.Sink,
+) (_ *workpb.Plan, canLoad func(*workpb.StreamStep) bool, _ error) {
 	open := checkpointIn(s, d)
 	if open == nil {
 		return nil, nil, nil

@@ -25,7 +25,12 @@ func (k *keeper) prepares() bool { return k.first && k.job.GetWriter() != "" }
 // state, so one can continue with the other's state.
 func stateDigest(plan *workpb.StreamStep) string {
 	return digest(&workpb.StreamStep{
-		Rows: plan.GetRows(), Partial: plan.GetPartial(), Combine: plan.GetCombine(), Kept: plan.GetKept(), Keys: plan.GetKeys(), Window: plan.GetWindow(),
+		Rows:     plan.GetRows(),
+		Partial:  plan.GetPartial(),
+		Combine:  plan.GetCombine(),
+		Kept:     plan.GetKept(),
+		Keys:     plan.GetKeys(),
+		Window:   plan.GetWindow(),
 		Distinct: plan.GetDistinct(),
 	})
 }
@@ -43,7 +48,14 @@ func (k *keeper) specDigest() string {
 	source.Since = nil
 	source.OnGap = 0
 	source.Types = "" // leave the types out too; progress.fits compares them
-	return layoutDigest(k.plan) + digest(&pb.JobSpec{Source: source, Stages: s.GetStages(), Tables: s.GetTables(), TableOptions: s.GetTableOptions(), TimeZone: s.GetTimeZone(), Sink: s.GetSink()})
+	return layoutDigest(k.plan) + digest(&pb.JobSpec{
+		Source:       source,
+		Stages:       s.GetStages(),
+		Tables:       s.GetTables(),
+		TableOptions: s.GetTableOptions(),
+		TimeZone:     s.GetTimeZone(),
+		Sink:         s.GetSink(),
+	})
 }
 
 // bookmarkedDigest computes the specDigest of a stream with a bookmark.

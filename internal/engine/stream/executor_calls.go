@@ -76,7 +76,11 @@ func withCallRules(makeStep func(*workpb.Step) (processor.Step, error), spec *pb
 		}
 		limits := jobspec.AllLimits(spec).OfStep(planned)
 		retries := int(jobspec.CallRetries(limits.Retries, planned.GetCommand().GetEach()))
-		c := &callingStep{Step: made, planned: planned, rules: processor.CallRules{Retries: retries, Futile: new(atomic.Int64), Endless: true}}
+		c := &callingStep{
+			Step:    made,
+			planned: planned,
+			rules:   processor.CallRules{Retries: retries, Futile: new(atomic.Int64), Endless: true},
+		}
 		if timeout := limits.GetTimeout().AsDuration(); jobspec.TimesItsCalls(planned) {
 			c.rules.Timeout = timeout
 		} else {

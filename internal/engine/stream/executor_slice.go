@@ -140,7 +140,13 @@ type execution struct {
 }
 
 func (st *stateless) newExecution(ctx context.Context, a *processor.Attempt, s *slice) *execution {
-	e := &execution{stateless: st, slice: s, answer: &answer{high: map[string]clock.Micros{}, counters: map[string]int64{}}, ctx: ctx, a: new(*a)}
+	e := &execution{
+		stateless: st,
+		slice:     s,
+		answer:    &answer{high: map[string]clock.Micros{}, counters: map[string]int64{}},
+		ctx:       ctx,
+		a:         new(*a),
+	}
 	e.a.MaySkip = s.maySkip
 	e.a.MaySkipRuns = s.maySkip
 	e.a.Read = func(records, bytes int64) {
@@ -171,7 +177,8 @@ func (st *stateless) newExecution(ctx context.Context, a *processor.Attempt, s *
 // pastBadRecordCutoff reports whether it is pointless to keep searching for bad records. That is the case if the steps fail
 // for every record, or if this slice alone has more bad records than the job allows.
 func (e *execution) pastBadRecordCutoff() bool {
-	if most, ok := e.job.GetSpec().GetLimits().GetMaxBad().GetLimit().(*pb.BadRecordLimit_Records); ok && uint64(len(e.bad)) > most.Records {
+	if most, ok := e.job.GetSpec().GetLimits().GetMaxBad().GetLimit().(*pb.BadRecordLimit_Records); ok &&
+		uint64(len(e.bad)) > most.Records {
 		return true
 	}
 	return !e.proven && !e.worked.Load() && e.broken.Load() >= allAlike

@@ -157,7 +157,9 @@ func (e *execution) locate(pieces []sources.Piece, at processor.Mark) (after, si
 func (e *execution) forgetAfter(pieces []sources.Piece, n int64) {
 	_, rest := splitPieces(pieces, n)
 	found := len(e.bad)
-	e.bad = slices.DeleteFunc(e.bad, func(bad *processor.BadRecord) bool { return slices.ContainsFunc(rest, hasPlace(bad.File, bad.Offset)) })
+	e.bad = slices.DeleteFunc(
+		e.bad, func(bad *processor.BadRecord) bool { return slices.ContainsFunc(rest, hasPlace(bad.File, bad.Offset)) },
+	)
 	e.records = max(e.records-int64(found-len(e.bad)), 0)
 	e.bytes = n
 }

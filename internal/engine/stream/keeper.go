@@ -99,7 +99,9 @@ func newKeeper(plan *workpb.StreamStep, job *workpb.JobContext) *keeper {
 	follow := job.GetSpec().GetFollow()
 	k := &keeper{
 		progress: progress{
-			Job: job.GetJobId(), Plan: stateDigest(plan), Window: digest(&workpb.Window{Of: plan.GetWindow().GetOf(), NowUnixMicros: plan.GetWindow().GetNowUnixMicros()}),
+			Job:       job.GetJobId(),
+			Plan:      stateDigest(plan),
+			Window:    digest(&workpb.Window{Of: plan.GetWindow().GetOf(), NowUnixMicros: plan.GetWindow().GetNowUnixMicros()}),
 			Positions: sources.Positions{}, Ended: clock.Never, Since: clock.Never, HasState: len(plan.GetKept()) > 0,
 		},
 		draft:     job.GetPlan().GetBookmark(),
@@ -111,7 +113,11 @@ func newKeeper(plan *workpb.StreamStep, job *workpb.JobContext) *keeper {
 	}
 	k.crew = newCrew(k.learn)
 	k.own = &ownExecutor{steps: k.stateless}
-	k.slices = pace.Slices{Target: k.pace.Ceiling, First: firstSliceBytes(plan), OneByOne: !slices.ContainsFunc(plan.GetRows(), jobspec.TakesBatches)}
+	k.slices = pace.Slices{
+		Target:   k.pace.Ceiling,
+		First:    firstSliceBytes(plan),
+		OneByOne: !slices.ContainsFunc(plan.GetRows(), jobspec.TakesBatches),
+	}
 	k.crew.queue.Speculate = job.GetSpec().GetSpeculate()
 	k.crew.queue.Lanes = lanes(plan, job)
 	k.crew.queue.NoPrefetch = k.unordered()

@@ -357,7 +357,9 @@ func (e *execution) checkFolders() error {
 }
 
 // through runs steps over records.
-func (st *stateless) through(ctx context.Context, a *processor.Attempt, links []chain.Link, batches processor.Records, to processor.Output) error {
+func (st *stateless) through(
+	ctx context.Context, a *processor.Attempt, links []chain.Link, batches processor.Records, to processor.Output,
+) error {
 	quiet := *a
 	quiet.Read = func(int64, int64) {} // these records are not the job's input
 	in := processor.Input{

@@ -60,7 +60,13 @@ func (k *keeper) rescale(behind bool, now time.Time) (changed bool) {
 	}
 	arrived, backlog := k.buffer.Flow()
 	before := c.Wanted()
-	sample := pace.Sample{Work: c.work, Slots: slots, Arrived: arrived - c.arrived, Backlog: backlog + k.crew.queue.Unstarted(), Behind: behind}
+	sample := pace.Sample{
+		Work:    c.work,
+		Slots:   slots,
+		Arrived: arrived - c.arrived,
+		Backlog: backlog + k.crew.queue.Unstarted(),
+		Behind:  behind,
+	}
 	waits := k.crew.queue.Outage().InARow >= queue.Several
 	if !waits { // ignore the cost during an outage, because more slots wouldn't help
 		sample.Cost = k.slices.Cost(behind) / float64(atOnce)

@@ -179,7 +179,13 @@ func (ts *tables) read(ctx context.Context, a *processor.Attempt, key, version s
 	case err != nil:
 		return err
 	default:
-		ts.snapshots[key] = &snapshot{Version: version, Columns: r.table.GetColumns(), Rows: content.rows, Bytes: int64(len(content.bytes)), content: content.bytes}
+		ts.snapshots[key] = &snapshot{
+			Version: version,
+			Columns: r.table.GetColumns(),
+			Rows:    content.rows,
+			Bytes:   int64(len(content.bytes)),
+			content: content.bytes,
+		}
 	}
 	ts.unsaved = true
 	ts.unused = true

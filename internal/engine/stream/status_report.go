@@ -117,7 +117,11 @@ func (k *keeper) partitions() (list []*pb.StreamPartition) {
 	heard := k.buffer.Heard()
 	all := k.buffer.Backlogs(holder, reportedPartitions)
 	for _, b := range all {
-		p := &pb.StreamPartition{Name: k.nameOf(b.Fragment), Backlog: b.Size, Idle: !b.Quiet.IsZero() && heard.Sub(b.Quiet) >= k.clock.IdleAfter(b.Fragment)}
+		p := &pb.StreamPartition{
+			Name:    k.nameOf(b.Fragment),
+			Backlog: b.Size,
+			Idle:    !b.Quiet.IsZero() && heard.Sub(b.Quiet) >= k.clock.IdleAfter(b.Fragment),
+		}
 		if high, known := k.clock.Highs[b.Fragment]; known {
 			p.EventTime = timestampOf(high)
 		}

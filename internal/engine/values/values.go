@@ -37,7 +37,12 @@ type Selection struct {
 // runs, and `failed` lists the ranges of them that failed. See KnownValues and KeptJob for the formats.
 func NewSelection(hashes []byte, failed []int64, maxBytes int) *Selection {
 	count := len(hashes) / hashBytes
-	s := &Selection{New: &bookmarkpb.NewValues{}, room: maxBytes, done: make([]byte, 0, len(hashes)), unmatched: make(map[hash]uint32, count)}
+	s := &Selection{
+		New:       &bookmarkpb.NewValues{},
+		room:      maxBytes,
+		done:      make([]byte, 0, len(hashes)),
+		unmatched: make(map[hash]uint32, count),
+	}
 	for i := range int64(count) {
 		for len(failed) >= 2 && failed[1] <= i {
 			failed = failed[2:]
@@ -110,7 +115,13 @@ func Decode(all *bookmarkpb.NewValues, from, to int64) ([]processor.Value, error
 		if proto.Unmarshal(encoded, m) != nil || int(m.GetFile()) >= len(all.GetPaths()) {
 			return nil, processor.Fatal("the job's values are damaged: run its command again")
 		}
-		v := processor.Value{File: all.GetPaths()[m.GetFile()], Offset: m.GetOffset(), Record: m.GetRecord(), Number: m.GetNumber(), Fault: string(m.GetFault())}
+		v := processor.Value{
+			File:   all.GetPaths()[m.GetFile()],
+			Offset: m.GetOffset(),
+			Record: m.GetRecord(),
+			Number: m.GetNumber(),
+			Fault:  string(m.GetFault()),
+		}
 		for _, value := range m.GetColumns() {
 			v.Columns = append(v.Columns, string(value))
 		}

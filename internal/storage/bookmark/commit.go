@@ -139,7 +139,8 @@ func (v version) begin(d *workpb.BookmarkDraft, r Result) error {
 		return nil
 	}
 	changes := slices.Concat(d.GetChanges(), r.Changes)
-	isNext := v.GetPending() == nil && v.GetDone().GetMarker().GetTag() == d.GetBaseTag() && !slices.Contains(v.VoidTags, d.GetMarker().GetTag())
+	isNext := v.GetPending() == nil && v.GetDone().GetMarker().GetTag() == d.GetBaseTag() &&
+		!slices.Contains(v.VoidTags, d.GetMarker().GetTag())
 	isOwn := v.number == 0 || v.GetOwner() == d.GetOwner()
 	if !isNext || !isOwn || !v.has(changes...) {
 		return ErrMovedOn

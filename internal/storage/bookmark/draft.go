@@ -90,7 +90,10 @@ func (d *Draft) RetryOf(earlier *workpb.BookmarkDraft) bool {
 	d.BookmarkDraft.Kept = earlier.GetKept()
 	d.ReplaceableFiles = earlier.GetReplaceableFiles()
 	d.FollowsLaterRun = earlier.GetFollowsLaterRun() || d.GetBaseTag() != earlier.GetMarker().GetTag()
-	return slices.ContainsFunc(d.Head.GetKeptJobs(), func(job *bookmarkpb.KeptJob) bool { return job.GetTag() == earlier.GetMarker().GetTag() })
+	return slices.ContainsFunc(
+		d.Head.GetKeptJobs(),
+		func(job *bookmarkpb.KeptJob) bool { return job.GetTag() == earlier.GetMarker().GetTag() },
+	)
 }
 
 // Repeats reports whether the job was planned before, and must read the same input again. See Keep.

@@ -36,7 +36,9 @@ func (a azure) signs() bool { return a.signed }
 
 // openAzure opens a container. It finds the account, endpoint and credentials in the same way as the Azure CLI.
 func openAzure(name string, s Settings, t transport) (connector, error) {
-	options := &container.ClientOptions{ClientOptions: policy.ClientOptions{Transport: t.client(), Retry: policy.RetryOptions{MaxRetries: -1}}}
+	options := &container.ClientOptions{
+		ClientOptions: policy.ClientOptions{Transport: t.client(), Retry: policy.RetryOptions{MaxRetries: -1}},
+	}
 	connection := os.Getenv("AZURE_STORAGE_CONNECTION_STRING")
 	sameAccount := s.Account == "" || strings.Contains(connection+";", "AccountName="+s.Account+";")
 	if connection != "" && sameAccount && s.Endpoint == "" {
@@ -155,7 +157,12 @@ func azureVersion(etag *azcore.ETag) string { return unquote(string(valueOf(etag
 func azureObjects(items []*container.BlobItem) (page []Object) {
 	for _, o := range items {
 		if p := valueOf(o.Properties); !isAzureFolder(o.Metadata) {
-			page = append(page, Object{Key: valueOf(o.Name), Size: valueOf(p.ContentLength), Modified: valueOf(p.LastModified), Version: azureVersion(p.ETag)})
+			page = append(page, Object{
+				Key:      valueOf(o.Name),
+				Size:     valueOf(p.ContentLength),
+				Modified: valueOf(p.LastModified),
+				Version:  azureVersion(p.ETag),
+			})
 		}
 	}
 	return page
@@ -195,7 +202,9 @@ func (a azure) get(ctx context.Context, o Object, offset, length int64) (respons
 		options.AccessConditions = &blob.AccessConditions{ModifiedAccessConditions: &blob.ModifiedAccessConditions{IfMatch: &etag}}
 	}
 	resp, err := a.NewBlobClient(o.Key).DownloadStream(ctx, options)
-	return response{resp.Body, azureVersion(resp.ETag), valueOf(resp.ContentRange), *cmp.Or(resp.ContentLength, new(int64(-1)))}, azureFailure(err)
+	return response{
+		resp.Body, azureVersion(resp.ETag), valueOf(resp.ContentRange), *cmp.Or(resp.ContentLength, new(int64(-1))),
+	}, azureFailure(err)
 }
 
 // ifAbsent returns the condition that makes a write fail if the object already exists.

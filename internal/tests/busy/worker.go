@@ -97,7 +97,11 @@ func outcome(l *workpb.Lease) *workpb.Outcome {
 func setAside(o *workpb.Outcome) {
 	const n = protocol.MaxBadRecords
 	bad := &pb.BadRecord{File: text(500), Record: text(protocol.MaxBadRecordBytes), Reason: text(protocol.MaxReasonBytes)}
-	letter := plan.Marshal(&pb.DeadLetter{File: bad.File, Content: &pb.DeadLetter_Record{Record: text(1_000)}, Failure: &pb.Failure{Message: bad.Reason}})
+	letter := plan.Marshal(&pb.DeadLetter{
+		File:    bad.File,
+		Content: &pb.DeadLetter_Record{Record: text(1_000)},
+		Failure: &pb.Failure{Message: bad.Reason},
+	})
 	o.Class = pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS
 	o.Counters.RecordsSkipped = n
 	o.Failure = &pb.Failure{BadRecords: slices.Repeat([]*pb.BadRecord{bad}, n)}

@@ -111,7 +111,9 @@ func (t table) aggregate(r *rand.Rand) string {
 
 // query returns a random query over the whole table.
 func (t table) query(r *rand.Rand) Step {
-	shapes := []func(*rand.Rand) Step{t.filter, t.filter, t.project, t.project, t.project, t.group, t.group, t.group, t.sort, t.one, t.other}
+	shapes := []func(*rand.Rand) Step{
+		t.filter, t.filter, t.project, t.project, t.project, t.group, t.group, t.group, t.sort, t.one, t.other,
+	}
 	if t.source {
 		shapes = append(shapes, t.virtual)
 	}

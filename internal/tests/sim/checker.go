@@ -122,8 +122,13 @@ type doneRange struct {
 
 func newChecker(w *world) *checker {
 	return &checker{
-		w: w, durable: state.New(), snapshots: map[consensus.Number][]byte{}, jobs: map[plan.JobID]*jobModel{}, runs: map[plan.JobID][]*run{}, misses: map[plan.JobID]int{},
-		ran: map[plan.Fence]bool{}, reports: map[session.Fence]*workpb.Outcome{}, inputs: map[uint64][][]piece{},
+		w:         w,
+		durable:   state.New(),
+		snapshots: map[consensus.Number][]byte{},
+		jobs:      map[plan.JobID]*jobModel{},
+		runs:      map[plan.JobID][]*run{},
+		misses:    map[plan.JobID]int{},
+		ran:       map[plan.Fence]bool{}, reports: map[session.Fence]*workpb.Outcome{}, inputs: map[uint64][][]piece{},
 		grants: map[plan.Fence]grant{}, gpus: map[plan.Fence]uint64{}, preempted: map[plan.Fence]bool{}, workers: map[plan.WorkerID]bool{},
 	}
 }
@@ -308,7 +313,8 @@ func (b *checker) checkDone(j *jobModel, f *facts.RangeDone) {
 	}
 	if f.Kind == plan.KindSetAside {
 		b.checkSetAside(j, r, pieces)
-	} else if j.plan.Stages[r.Stage-1].Output != workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED && (len(pieces) != 1 || !b.hasRightInput(j, r, pieces[0])) {
+	} else if j.plan.Stages[r.Stage-1].Output != workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED &&
+		(len(pieces) != 1 || !b.hasRightInput(j, r, pieces[0])) {
 		b.fail("%v was not computed from the winning inputs: %+v", r, pieces)
 	}
 	i, _ := slices.BinarySearchFunc(t.done, r.From, func(x doneRange, at plan.Position) int { return int(x.to - at - 1) })
@@ -442,7 +448,8 @@ func (b *checker) hasRightInput(j *jobModel, r plan.Range, p piece) bool {
 		read = sumOf(j.stages[0].between(r.From-1, r.From))
 	}
 	old := b.jobs[plan.JobID(b.durable.Job(r.Job).Settings.Replaces)]
-	continues := r.From == 0 && old != nil && old.stages != nil && slices.ContainsFunc(old.stages[0].done, func(x doneRange) bool { return p.Read == sumOf(x.pieces) })
+	continues := r.From == 0 && old != nil && old.stages != nil &&
+		slices.ContainsFunc(old.stages[0].done, func(x doneRange) bool { return p.Read == sumOf(x.pieces) })
 	return (p.Read == read || continues) && int(p.From) == from && int(p.To) == to
 }
 
@@ -491,7 +498,8 @@ func (b *checker) checkEnd(id plan.JobID) {
 func (b *checker) replaced(id plan.JobID) bool {
 	writer := cmp.Or(b.durable.Job(id).Settings.Writer, uint64(id))
 	for by, j := range b.jobs {
-		if job := b.durable.Job(by); by > id && job != nil && job.Settings.Writer == writer && j.stages != nil && len(j.stages[0].done) > 0 {
+		if job := b.durable.Job(by); by > id && job != nil &&
+			job.Settings.Writer == writer && j.stages != nil && len(j.stages[0].done) > 0 {
 			return true
 		}
 	}
@@ -548,10 +556,12 @@ func (b *checker) mayFail(j *jobModel, job *state.Job) bool {
 	if j.stages == nil && len(runs) >= 2 && slices.ContainsFunc(runs, func(r *run) bool { return r.class == plan.ClassKilledTime }) {
 		return true // planning timed out
 	}
-	if failed := slices.DeleteFunc(slices.Clone(runs), func(r *run) bool { return !failing(r.class) }); hasRecords(j.plan, stage) && len(j.stages[stage-1].done) <= j.stages[stage-1].earlier && len(failed) > b.w.params.ledger.Alike {
+	if failed := slices.DeleteFunc(slices.Clone(runs), func(r *run) bool { return !failing(r.class) }); hasRecords(j.plan, stage) &&
+		len(j.stages[stage-1].done) <= j.stages[stage-1].earlier && len(failed) > b.w.params.ledger.Alike {
 		return true // many attempts failed, and none succeeded
 	}
-	return max(spent(runs, plan.KindProcess, b.w.params), spent(runs, plan.KindMerge, b.w.params)) >= b.attempts(job.ID) || s.Limits.GetRetryBudget() > 0 && len(runs) > int(s.Limits.GetRetryBudget())
+	return max(spent(runs, plan.KindProcess, b.w.params), spent(runs, plan.KindMerge, b.w.params)) >= b.attempts(job.ID) ||
+		s.Limits.GetRetryBudget() > 0 && len(runs) > int(s.Limits.GetRetryBudget())
 }
 
 // streamed reports whether the client gets rows while a stage runs.

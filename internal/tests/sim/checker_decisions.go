@@ -69,7 +69,8 @@ func (b *checker) checkExpiry(l *leader, workers []why.Worker) {
 func (b *checker) checkReplacedLink(l *leader, old *link) {
 	k := old.worker
 	gone := func(g ledger.Gossiped) bool {
-		return g.Worker == k.id && g.Incarnation == k.incarnation && (g.Opinion == pb.GossipOpinion_GOSSIP_OPINION_DEAD || g.Opinion == pb.GossipOpinion_GOSSIP_OPINION_LEFT)
+		return g.Worker == k.id && g.Incarnation == k.incarnation &&
+			(g.Opinion == pb.GossipOpinion_GOSSIP_OPINION_DEAD || g.Opinion == pb.GossipOpinion_GOSSIP_OPINION_LEFT)
 	}
 	heard := old.heard > 0 && b.w.now-old.heard < 2*b.w.params.ledger.Fleet.Heartbeat
 	if k != l.arriving.worker && k.life == old.life && heard && !slices.ContainsFunc(l.opinions, gone) {
@@ -111,7 +112,8 @@ func jobOf(f state.Fact) plan.JobID {
 // all of the job's work from the model, so the checker reports a fault if an old output is used later.
 func (b *checker) checkRestart(id plan.JobID, f *facts.JobRestarted) {
 	j := b.jobs[id]
-	hasRows := j.streamed(1+slices.IndexFunc(j.stages, func(t stageModel) bool { return !t.complete() })) || b.w.clients[j.def.number].readTo > 0
+	hasRows := j.streamed(1+slices.IndexFunc(j.stages, func(t stageModel) bool { return !t.complete() })) ||
+		b.w.clients[j.def.number].readTo > 0
 	switch mayWiden := j.def.misfit > 0 && !j.restarted && j.before == nil; {
 	case f.LostHolder != "":
 		b.checkLoss(id, f)
@@ -297,7 +299,8 @@ func (b *checker) checkStart(k *worker, a *attempt) {
 	logged := b.durable.Job(job)
 	// The lease dates from before the job was reopened.
 	before := logged != nil && a.Fence.RequiredFacts < logged.RequiredFacts
-	if j := b.jobs[job]; n > 1 && (a.plan.Stages[n-2].Commits || plan.Sends(a.plan.Stages[n-1])) && (j == nil || !j.over && !before && (len(j.stages) < n || !j.stages[n-2].complete())) {
+	if j := b.jobs[job]; n > 1 && (a.plan.Stages[n-2].Commits || plan.Sends(a.plan.Stages[n-1])) &&
+		(j == nil || !j.over && !before && (len(j.stages) < n || !j.stages[n-2].complete())) {
 		b.fail("%s commits the result of job %d before it is in the log", k.name, job)
 	}
 	again := func(r *run) bool {
@@ -306,7 +309,8 @@ func (b *checker) checkStart(k *worker, a *attempt) {
 		// The job was retried since the earlier attempt. Compare with the grant, because the retry may not be in
 		// the log yet.
 		retried := r.fence.RequiredFacts < b.grants[a.Fence].requiredFacts
-		return a.Kind != plan.KindMerge && r.kind == a.Kind && r.Stage == n && r.From < a.Range.To && a.Range.From < r.To && !gone && !retried
+		return a.Kind != plan.KindMerge && r.kind == a.Kind && r.Stage == n &&
+			r.From < a.Range.To && a.Range.From < r.To && !gone && !retried
 	}
 	lastCall := a.LastCall && !a.hasRuns()
 	needless := func(r *run) bool {

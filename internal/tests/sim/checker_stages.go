@@ -149,7 +149,8 @@ func (b *checker) reopened(j *jobModel, committed bool) {
 		b.w.note("continued send")
 		return
 	// In these cases, the retry plans the job again.
-	case j.needsHeld(), noRunSucceeded && j.plan.Stages[0].Runs != nil, len(j.scanned()) == 0 && !slices.ContainsFunc(j.stages, func(t stageModel) bool { return t.wasUndone }):
+	case j.needsHeld(), noRunSucceeded && j.plan.Stages[0].Runs != nil,
+		len(j.scanned()) == 0 && !slices.ContainsFunc(j.stages, func(t stageModel) bool { return t.wasUndone }):
 		j.stages = nil
 		return
 	case !slices.ContainsFunc(j.stages, stageModel.hasAside):
@@ -178,7 +179,11 @@ func (b *checker) reopened(j *jobModel, committed bool) {
 		} else if !scans(j.plan, i+1) || len(s.Reads) > 0 {
 			continue
 		}
-		t := stageModel{width: old[i].width, input: old[i].input, done: slices.DeleteFunc(slices.Clone(old[i].done), func(x doneRange) bool { return x.aside })}
+		t := stageModel{
+			width: old[i].width,
+			input: old[i].input,
+			done:  slices.DeleteFunc(slices.Clone(old[i].done), func(x doneRange) bool { return x.aside }),
+		}
 		t.wasUndone = old[i].wasUndone || old[i].hasAside()
 		for n := range t.done {
 			if committed && (beforeCommit == 1 || s.Output == workpb.OutputKind_OUTPUT_KIND_FILES) {
@@ -301,7 +306,8 @@ func (b *checker) checkCounters(j *jobModel, id plan.JobID) {
 				skipped += j.def.skipped[to] - j.def.skipped[from]
 			}
 		}
-		if sum := job.Stages[i+1].Sum; sum.GetRecordsIn() != int64(in) || sum.GetRecordsOut() != int64(out) || sum.GetRecordsSkipped() != int64(skipped) {
+		if sum := job.Stages[i+1].Sum; sum.GetRecordsIn() != int64(in) ||
+			sum.GetRecordsOut() != int64(out) || sum.GetRecordsSkipped() != int64(skipped) {
 			b.fail("job %d has the counters %+v, want %d in, %d out, %d skipped", id, sum, in, out, skipped)
 		}
 		bad += skipped

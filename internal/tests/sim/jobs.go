@@ -108,7 +108,9 @@ func (w *world) drawJob(n int) *jobDef {
 		records: w.pick(1, w.params.records), grows: w.chance(0.2), passing: one(w, []int{0, 10, 50, 100, 100}),
 		bad: w.maybeNumber(0.2, 1, 100), memory: w.maybeNumber(0.15, 1, 40), remote: w.chance(0.3), hidden: w.maybeNumber(0.1, 1, 3),
 		perRecord: w.between(time.Millisecond, 20*time.Millisecond), padding: w.params.padding,
-		submitAt: w.between(0, 20*time.Second), cancelAt: w.maybeDuration(0.1, 30*time.Second), pauseAt: w.maybeDuration(0.2, 20*time.Second),
+		submitAt: w.between(0, 20*time.Second),
+		cancelAt: w.maybeDuration(0.1, 30*time.Second),
+		pauseAt:  w.maybeDuration(0.2, 20*time.Second),
 	}
 	d.flaws = w.drawFlaws(d.records)
 	if w.chance(0.2) {
@@ -246,7 +248,11 @@ func (w *world) drawSettings() *facts.Settings {
 		Priority: int32(w.maybeNumber(0.5, -1, 1)), User: one(w, []string{"", "ann", "bob"}), Once: w.chance(0.2),
 		Delay: plan.Limit(w.maybeDuration(0.2, 10*time.Second)), KeepFor: plan.Limit(w.maybeDuration(0.2, 10*time.Minute)),
 		MaxAttempts: uint32(w.maybeNumber(0.3, 1, 6)), MaxBad: w.drawAllowance(),
-		Limits: &pb.Limits{Deadline: plan.Limit(w.maybeDuration(0.1, time.Minute)), RetryBudget: uint64(w.maybeNumber(0.1, 1, 20)), Concurrency: uint32(w.maybeNumber(0.2, 1, 4))},
+		Limits: &pb.Limits{
+			Deadline:    plan.Limit(w.maybeDuration(0.1, time.Minute)),
+			RetryBudget: uint64(w.maybeNumber(0.1, 1, 20)),
+			Concurrency: uint32(w.maybeNumber(0.2, 1, 4)),
+		},
 	}
 	if speculate := w.chance(0.5); w.chance(0.4) {
 		s.Speculate = &speculate
@@ -283,7 +289,13 @@ func (w *world) drawFragments(records int) (list []*workpb.Fragment) {
 // drawScan draws a stage that reads files.
 func (w *world) drawScan(d *jobDef) *workpb.StagePlan {
 	s := &workpb.StagePlan{Name: "scan", Input: workpb.StageInput_STAGE_INPUT_SOURCE, Output: workpb.OutputKind_OUTPUT_KIND_ARROW, Combine: combiner(w.chance(0.5))}
-	s.Cut = &workpb.Cut{Rule: workpb.CutRule(w.pick(0, 5)), Size: int64(w.pick(1, 30)), WholeFiles: w.chance(0.1), Seen: w.chance(0.2), MaxFiles: uint32(w.pick(0, 5))}
+	s.Cut = &workpb.Cut{
+		Rule:       workpb.CutRule(w.pick(0, 5)),
+		Size:       int64(w.pick(1, 30)),
+		WholeFiles: w.chance(0.1),
+		Seen:       w.chance(0.2),
+		MaxFiles:   uint32(w.pick(0, 5)),
+	}
 	s.Cut.LeastBytes = int64(w.maybeNumber(0.1, 1, 50)) * w.params.recordWidth
 	if s.Cut.GetRule().IsSize() {
 		s.Cut.Size *= w.params.recordWidth

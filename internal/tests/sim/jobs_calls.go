@@ -30,7 +30,13 @@ type callsDef struct {
 
 // addCalls gives a job with a linear plan a stage that calls the user's code for each record.
 func (w *world) addCalls(d *jobDef) {
-	d.calls = callsDef{slow: map[int]time.Duration{}, bad: map[int]bool{}, flaky: map[int]uint32{}, failed: map[int]bool{}, perBatch: w.maybeDuration(0.1, 300*time.Millisecond)}
+	d.calls = callsDef{
+		slow:     map[int]time.Duration{},
+		bad:      map[int]bool{},
+		flaky:    map[int]uint32{},
+		failed:   map[int]bool{},
+		perBatch: w.maybeDuration(0.1, 300*time.Millisecond),
+	}
 	d.perRecord = one(w, []time.Duration{time.Microsecond, time.Millisecond, d.perRecord})
 	// Often remove the job's other faults, so that only its calls can fail.
 	if w.chance(0.6) {
@@ -71,7 +77,9 @@ func (w *world) addCalls(d *jobDef) {
 	// Add slow records only if no record hangs. The timeout for a hanging record would stop them too.
 	if !d.hangs() {
 		for range w.maybeNumber(0.6, 1, 4) {
-			d.calls.slow[w.IntN(records)] = w.between(0, one(w, []time.Duration{time.Second, 5 * time.Second, 10 * time.Second, 2 * time.Minute}))
+			d.calls.slow[w.IntN(records)] = w.between(0, one(w, []time.Duration{
+				time.Second, 5 * time.Second, 10 * time.Second, 2 * time.Minute,
+			}))
 		}
 	}
 }
@@ -188,7 +196,10 @@ func (k *worker) callOnRecords(a *attempt) *workpb.Outcome {
 	}
 	from, to := a.records(k.w)
 	own := a.def.resultsIn(list)[from-int(a.InputsFrom) : to-int(a.InputsFrom)]
-	o := &workpb.Outcome{Class: plan.ClassDone, Counters: &pb.Counters{RecordsIn: int64(to - from), RecordsOut: int64(a.def.passed[to] - a.def.passed[from])}}
+	o := &workpb.Outcome{
+		Class:    plan.ClassDone,
+		Counters: &pb.Counters{RecordsIn: int64(to - from), RecordsOut: int64(a.def.passed[to] - a.def.passed[from])},
+	}
 	k.output(a, o, []piece{{Read: dice(own...), From: uint32(from), To: uint32(to), Attempt: a.attemptID()}})
 	return o
 }

@@ -184,7 +184,8 @@ func (j *jobModel) needsHeld() bool {
 	first := slices.IndexFunc(j.stages, func(t stageModel) bool { return !t.complete() })
 	for n := first; n >= 0 && n < len(j.stages); n++ {
 		isHeld := func(stage uint32) bool { return j.stages[stage-1].held }
-		if j.stages[n].held || slices.ContainsFunc(readsOf(j.plan, n+1), func(r *workpb.Read) bool { return slices.ContainsFunc(r.Stages, isHeld) }) {
+		if j.stages[n].held ||
+			slices.ContainsFunc(readsOf(j.plan, n+1), func(r *workpb.Read) bool { return slices.ContainsFunc(r.Stages, isHeld) }) {
 			return true
 		}
 	}

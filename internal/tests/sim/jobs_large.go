@@ -70,7 +70,14 @@ func (w *world) storeList(a *attempt, p *workpb.Plan) {
 	sum := sha256.Sum256(layout)
 	w.store.outputs[name] = layout
 	w.lists[name] = p.Fragments
-	p.FileList = &workpb.FileList{Object: name, ObjectBytes: int64(len(layout)), Sha256: sum[:], Files: int64(len(p.Fragments)), Unit: p.Fragments[0].Unit, Layout: layout}
+	p.FileList = &workpb.FileList{
+		Object:      name,
+		ObjectBytes: int64(len(layout)),
+		Sha256:      sum[:],
+		Files:       int64(len(p.Fragments)),
+		Unit:        p.Fragments[0].Unit,
+		Layout:      layout,
+	}
 	p.Fragments = nil
 }
 

@@ -85,7 +85,14 @@ func (k *worker) keep(a *attempt) {
 	p := sink.keeper
 	continues := p != nil && p.worker == k && p.lease.Range.To == a.Range.From
 	if !continues || p.lease.run.class != plan.ClassDone || p.life != k.life {
-		p = &keeper{worker: k, life: k.life, sink: sink, queue: queue.New[pending](fmt.Sprint(a.Fence)), clock: clock.New(time.Millisecond, time.Second), cut: sink.next}
+		p = &keeper{
+			worker: k,
+			life:   k.life,
+			sink:   sink,
+			queue:  queue.New[pending](fmt.Sprint(a.Fence)),
+			clock:  clock.New(time.Millisecond, time.Second),
+			cut:    sink.next,
+		}
 		p.queue.Speculate = a.def.settings.GetSpeculate()
 		p.queue.Join(true)
 		sink.begin(p)

@@ -256,7 +256,11 @@ func (c *client) retry(j *state.Job) {
 			s.MaxBad = &facts.Allowance{Records: uint64(c.def.records)}
 		}
 		e.Revision = &facts.Revision{
-			Settings: s, Spec: j.Spec, Uploads: j.Uploads, Uploading: j.Uploading || w.chance(0.3), Retries: new(cmp.Or(s.MaxAttempts, 4) - 1),
+			Settings:  s,
+			Spec:      j.Spec,
+			Uploads:   j.Uploads,
+			Uploading: j.Uploading || w.chance(0.3),
+			Retries:   new(cmp.Or(s.MaxAttempts, 4) - 1),
 		}
 	}
 	cancels := c.retries == 1 && j.Phase == state.PhaseDone && w.chance(0.4)

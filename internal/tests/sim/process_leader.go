@@ -41,7 +41,12 @@ func (c *coordinator) lead(term plan.Term) {
 	c.w.checker.checkLeaderState(c)
 	durable := c.replica.State.Facts
 	inherited := newHandover(c.replica.State, c.w.params.ledger, c.clock())
-	l := &leader{coordinator: c, term: term, ledger: ledger.New(c.w.params.ledger, c.replica.State, 1, term, c.clock()), links: map[plan.WorkerID]*link{}}
+	l := &leader{
+		coordinator: c,
+		term:        term,
+		ledger:      ledger.New(c.w.params.ledger, c.replica.State, 1, term, c.clock()),
+		links:       map[plan.WorkerID]*link{},
+	}
 	l.renewed = map[plan.WorkerID]plan.Time{}
 	l.handover = inherited
 	l.slotOwners = slotOwners{}
@@ -207,7 +212,9 @@ func (l *leader) grant(g ledger.Grant) {
 	r := plan.RangeOf(g.Lease.Range)
 	j := l.ledger.State().Job(r.Job)
 	m := work{g.Lease, plan.FenceOf(g.Lease.Fence), r, l.w.defOf(j.Spec), l.w.unlisted(j.Plan), j.RestartedBy != nil}
-	l.send(g.Worker, g.Session, session.Response{Grants: []session.Lease{{Fence: fence(m.Fence), Slots: int(m.Slots), SlotSharer: m.Guest, Work: m}}})
+	l.send(g.Worker, g.Session, session.Response{
+		Grants: []session.Lease{{Fence: fence(m.Fence), Slots: int(m.Slots), SlotSharer: m.Guest, Work: m}},
+	})
 }
 
 func fence(f plan.Fence) session.Fence {

@@ -78,7 +78,12 @@ func (k *worker) start() {
 		k.supervisor = k.incarnation<<8 | uint64(k.index)
 		k.crashes = 0
 	}
-	k.machine = session.New(session.Config{Session: session.Number(k.incarnation), Slots: k.slots, Drain: 5 * time.Second, Until: k.drawUntil()})
+	k.machine = session.New(session.Config{
+		Session: session.Number(k.incarnation),
+		Slots:   k.slots,
+		Drain:   5 * time.Second,
+		Until:   k.drawUntil(),
+	})
 	k.link = nil
 	k.attempts = nil
 	k.returnedFrom = map[plan.Fence]int64{}
@@ -195,7 +200,12 @@ func (k *worker) sendHeartbeat(e session.SendHeartbeat) {
 	b := ledger.Heartbeat{Worker: k.id, Session: plan.SessionID(e.Session), Sequence: e.Sequence}
 	for _, a := range k.attempts {
 		if e.Progress {
-			b.Progress = append(b.Progress, &workpb.Progress{Fence: a.Lease.Fence, Bytes: a.read(k.w.now), Stream: a.keeper.status(), ReleasedFrom: k.returnedFrom[a.Fence]})
+			b.Progress = append(b.Progress, &workpb.Progress{
+				Fence:        a.Lease.Fence,
+				Bytes:        a.read(k.w.now),
+				Stream:       a.keeper.status(),
+				ReleasedFrom: k.returnedFrom[a.Fence],
+			})
 		}
 	}
 	l := k.link
@@ -213,13 +223,21 @@ func (l *link) receive(m session.Message) {
 	if m.Attach != nil {
 		l.leader.arriving = l
 		hello := ledger.WorkerAttached{Hello: workers.Hello{
-			Worker: k.id, Session: n, Incarnation: k.incarnation, Slots: k.slots, GPUs: k.gpus, Labels: k.labels, Processors: append(slices.Clip(k.processors), function),
-			Supervisor: k.supervisor, Crash: workers.Crash{Count: k.crashes}, TimeLeft: m.Attach.TimeLeft,
+			Worker:      k.id,
+			Session:     n,
+			Incarnation: k.incarnation,
+			Slots:       k.slots,
+			GPUs:        k.gpus,
+			Labels:      k.labels,
+			Processors:  append(slices.Clip(k.processors), function),
+			Supervisor:  k.supervisor, Crash: workers.Crash{Count: k.crashes}, TimeLeft: m.Attach.TimeLeft,
 		}}
 		for _, h := range m.Attach.Leases {
 			x := h.Lease.Work.(work)
-			hello.Leases = append(hello.Leases, &workpb.HeldLease{Fence: x.Lease.Fence, Kind: x.Kind, Range: x.Lease.Range, Slots: x.Slots, Gpus: x.Gpus, Guest: x.Guest, Started: h.Started,
-				ReleasedFrom: k.returnedFrom[x.Fence]})
+			hello.Leases = append(hello.Leases,
+				&workpb.HeldLease{Fence: x.Lease.Fence, Kind: x.Kind, Range: x.Lease.Range, Slots: x.Slots, Gpus: x.Gpus, Guest: x.Guest,
+					Started:      h.Started,
+					ReleasedFrom: k.returnedFrom[x.Fence]})
 		}
 		c.step(hello)
 	}

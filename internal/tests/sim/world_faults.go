@@ -185,7 +185,11 @@ func (w *world) freezeLeader() {
 // spreadFalseGossip gives gossip a wrong opinion of a worker for a while.
 func (w *world) spreadFalseGossip() {
 	k := one(w, w.workers)
-	k.gossip(one(w, []pb.GossipOpinion{pb.GossipOpinion_GOSSIP_OPINION_SUSPECT, pb.GossipOpinion_GOSSIP_OPINION_DEAD, pb.GossipOpinion_GOSSIP_OPINION_ALIVE}))
+	k.gossip(one(w, []pb.GossipOpinion{
+		pb.GossipOpinion_GOSSIP_OPINION_SUSPECT,
+		pb.GossipOpinion_GOSSIP_OPINION_DEAD,
+		pb.GossipOpinion_GOSSIP_OPINION_ALIVE,
+	}))
 	w.after(w.between(0, 10*time.Second), k.correctGossip)
 }
 

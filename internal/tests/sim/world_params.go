@@ -37,8 +37,10 @@ type params struct {
 
 func (w *world) drawParams() params {
 	l := params{
-		recordWidth: one(w, []int64{1, 1, 1, 3, 1 << 22, hugeRecordWidth}), records: one(w, []int{30, 200, 200, 900}), large: one(w, []float64{0, 0.1, 1}),
-		latency: w.between(200*time.Microsecond, 20*time.Millisecond), storeLatency: w.between(time.Microsecond, 20*time.Millisecond),
+		recordWidth: one(w, []int64{1, 1, 1, 3, 1 << 22, hugeRecordWidth}),
+		records:     one(w, []int{30, 200, 200, 900}),
+		large:       one(w, []float64{0, 0.1, 1}),
+		latency:     w.between(200*time.Microsecond, 20*time.Millisecond), storeLatency: w.between(time.Microsecond, 20*time.Millisecond),
 		snapshotBytes: w.pick(0, 20_000), faultsEnd: w.between(20*time.Second, 60*time.Second),
 	}
 	if w.chance(0.03) {
@@ -78,7 +80,18 @@ func (w *world) drawParams() params {
 	if w.chance(0.3) {
 		l.wrongTakeovers = 0.1
 	}
-	for _, mean := range []*time.Duration{&l.cuts, &l.crashes, &l.freezes, &l.drains, &l.leaderCrashes, &l.leaderFreezes, &l.falseGossip, &l.cordons, &l.disks, &l.outages} {
+	for _, mean := range []*time.Duration{
+		&l.cuts,
+		&l.crashes,
+		&l.freezes,
+		&l.drains,
+		&l.leaderCrashes,
+		&l.leaderFreezes,
+		&l.falseGossip,
+		&l.cordons,
+		&l.disks,
+		&l.outages,
+	} {
 		if w.chance(0.5) {
 			*mean = w.between(3*time.Second, 40*time.Second)
 		}

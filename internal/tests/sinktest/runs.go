@@ -31,7 +31,9 @@ func Incremental(ctx context.Context, b sink.Bookmarks, to *pb.Sink) (*workpb.Jo
 func Commit(ctx context.Context, b sink.Bookmarks, job *workpb.JobContext, input []byte) error {
 	a := &processor.Attempt{Read: func(int64, int64) {}, Status: func(string) {}, Reads: []processor.Read{{}}}
 	part := processor.Part{Open: func(context.Context) (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(input)), nil }}
-	return b.Step(job, &workpb.CommitStep{Phase: workpb.CommitPhase_COMMIT_PHASE_PLACE})(ctx, a, processor.Input{Parts: []processor.Part{part}}, nil)
+	return b.Step(job, &workpb.CommitStep{
+		Phase: workpb.CommitPhase_COMMIT_PHASE_PLACE,
+	})(ctx, a, processor.Input{Parts: []processor.Part{part}}, nil)
 }
 
 // Next plans an incremental job for an output, and returns the number that the job's commit would have. If

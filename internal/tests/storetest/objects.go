@@ -52,7 +52,14 @@ func createS3(endpoint, name string) (objects, error) {
 }
 
 func (s s3Objects) put(key, content string) error {
-	_, err := s.client.PutObject(context.Background(), s.bucket, key, strings.NewReader(content), int64(len(content)), minio.PutObjectOptions{DisableContentSha256: true})
+	_, err := s.client.PutObject(
+		context.Background(),
+		s.bucket,
+		key,
+		strings.NewReader(content),
+		int64(len(content)),
+		minio.PutObjectOptions{DisableContentSha256: true},
+	)
 	return err
 }
 

@@ -128,7 +128,9 @@ func ToWrite(topic string) []Right {
 // AddUser gives a user the Password and some rights, and returns a file with the user's key and certificate.
 func (s *Secured) AddUser(ctx context.Context, user string, rights ...Right) (certificate string, err error) {
 	for _, mechanism := range []kadm.ScramMechanism{kadm.ScramSha256, kadm.ScramSha512} {
-		altered, err := s.Admin.AlterUserSCRAMs(ctx, nil, []kadm.UpsertSCRAM{{User: user, Mechanism: mechanism, Iterations: 4096, Password: Password}})
+		altered, err := s.Admin.AlterUserSCRAMs(ctx, nil, []kadm.UpsertSCRAM{
+			{User: user, Mechanism: mechanism, Iterations: 4096, Password: Password},
+		})
 		if err = cmp.Or(err, altered.Error()); err != nil {
 			return "", err
 		}

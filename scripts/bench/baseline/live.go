@@ -73,7 +73,9 @@ func live(argument string) error {
 		}
 		w.flush(emit)
 		if once {
-			if err := errors.Join(client.Flush(context.Background()), client.EndTransaction(context.Background(), kgo.TryCommit)); err != nil {
+			if err := errors.Join(
+				client.Flush(context.Background()), client.EndTransaction(context.Background(), kgo.TryCommit),
+			); err != nil {
 				return err
 			}
 		}

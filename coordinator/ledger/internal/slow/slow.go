@@ -104,7 +104,11 @@ func (all Findings) Reasons(elapsed time.Duration) (reasons []*pb.SlowReason) {
 	}
 	for _, s := range all[:min(len(all), maxReasons)] {
 		if s.cost >= max(leastCost, scale(elapsed, leastShare)) {
-			reasons = append(reasons, &pb.SlowReason{Kind: s.kind, Finding: protocol.Clip(s.worst.text, maxFindingBytes), Advice: s.worst.advice})
+			reasons = append(reasons, &pb.SlowReason{
+				Kind:    s.kind,
+				Finding: protocol.Clip(s.worst.text, maxFindingBytes),
+				Advice:  s.worst.advice,
+			})
 		}
 	}
 	return reasons

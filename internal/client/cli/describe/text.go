@@ -119,7 +119,16 @@ func (in *Input) WriteSummary(to io.Writer, width int) error {
 		{Title: "MIN"}, {Title: "MAX"}, {Title: "MEAN", Right: true, Optional: 1}, {Title: "STDDEV", Right: true, Optional: 2},
 	}}
 	for _, c := range in.summarized() {
-		table.Add(c.Name, view.Clip(c.Type, valueWidth), view.Grouped(c.Nulls), view.Grouped(c.Distinct), text(c.Min), text(c.Max), number(c.Mean), number(c.Stddev))
+		table.Add(
+			c.Name,
+			view.Clip(c.Type, valueWidth),
+			view.Grouped(c.Nulls),
+			view.Grouped(c.Distinct),
+			text(c.Min),
+			text(c.Max),
+			number(c.Mean),
+			number(c.Stddev),
+		)
 	}
 	var b strings.Builder
 	writeLabelled(&b, "records", view.Grouped(in.Records))

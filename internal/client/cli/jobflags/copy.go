@@ -32,7 +32,8 @@ func takeCopy(job *Job) error {
 		return err
 	}
 	sink := job.Spec.GetSink()
-	if choice := sink.GetFiles().GetIfExists(); choice != pb.IfExists_IF_EXISTS_UNSPECIFIED && proto.Equal(sink, &pb.Sink{Files: &pb.FileSink{IfExists: choice}}) {
+	if choice := sink.GetFiles().GetIfExists(); choice != pb.IfExists_IF_EXISTS_UNSPECIFIED &&
+		proto.Equal(sink, &pb.Sink{Files: &pb.FileSink{IfExists: choice}}) {
 		// Treat a flag such as --append as an option of the COPY statement. The combination must work, because the
 		// error for a non-empty output folder recommends such flags.
 		c.Options = append(c.Options, script.Value{Name: jobspec.ShortName(choice), Text: "true"})
@@ -164,7 +165,9 @@ func (c *copyTarget) apply(job *Job) error {
 			job.Format = ""
 		}
 		for choice, given := range map[pb.IfExists]bool{
-			pb.IfExists_IF_EXISTS_OVERWRITE: empties, pb.IfExists_IF_EXISTS_APPEND: c.appends, pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS: c.overwritesPartitions,
+			pb.IfExists_IF_EXISTS_OVERWRITE:            empties,
+			pb.IfExists_IF_EXISTS_APPEND:               c.appends,
+			pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS: c.overwritesPartitions,
 		} {
 			if given && sink.Files.IfExists != pb.IfExists_IF_EXISTS_UNSPECIFIED {
 				return errors.New("keep one of OVERWRITE, OVERWRITE_PARTITIONS and APPEND")

@@ -21,7 +21,8 @@ func (f *Flags) tableOptions() {
 		if tables[name] == nil {
 			tables[name] = formatFlags()
 		}
-		if given := tables[name].cmd.Flags().Lookup(option); given.Changed && !settings.IsRepeatable(given) && given.Value.String() != value {
+		if given := tables[name].cmd.Flags().Lookup(option); given.Changed &&
+			!settings.IsRepeatable(given) && given.Value.String() != value {
 			return false, fmt.Errorf("%s.%s is given twice, with different values", name, option)
 		}
 		return true, tables[name].cmd.Flags().Set(option, value)

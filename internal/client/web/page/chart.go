@@ -156,7 +156,11 @@ func workerChart(o *pb.Overview) chart {
 // history plots a cluster's past samples, and adds the cluster's present state as the last point.
 func (c chart) history(o *pb.Overview, read func(*pb.ClusterSample) (value float64, limit uint32)) chart {
 	samples := append(slices.Clip(o.GetHistory()), &pb.ClusterSample{
-		Time: o.GetNow(), Slots: o.GetSlots(), BusySlots: float32(o.GetBusySlots()), Workers: o.GetWorkers(), WantedWorkers: o.GetWantedWorkers(),
+		Time:          o.GetNow(),
+		Slots:         o.GetSlots(),
+		BusySlots:     float32(o.GetBusySlots()),
+		Workers:       o.GetWorkers(),
+		WantedWorkers: o.GetWantedWorkers(),
 	})
 	var values, limits []float64
 	for _, s := range samples {

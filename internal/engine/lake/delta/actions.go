@@ -142,7 +142,16 @@ func parseActions(content []byte) (actions []action, _ error) {
 
 // count returns the number of fields that are set.
 func (a action) count() (n int) {
-	for _, isSet := range []bool{a.Info != nil, a.Protocol != nil, a.Metadata != nil, a.Txn != nil, a.Domain != nil, a.Sidecar != nil, a.Add != nil, a.Remove != nil} {
+	for _, isSet := range []bool{
+		a.Info != nil,
+		a.Protocol != nil,
+		a.Metadata != nil,
+		a.Txn != nil,
+		a.Domain != nil,
+		a.Sidecar != nil,
+		a.Add != nil,
+		a.Remove != nil,
+	} {
 		if isSet {
 			n++
 		}

@@ -179,7 +179,13 @@ func (t *Table) newAdd(s *schema, file *lake.File) (*add, error) {
 		return nil, processor.Fatal("%v", err)
 	}
 	relative, _ := location.Inside(lake.Canonical(t.folder), path)
-	a := &add{Path: escape(relative), Size: file.Size, DataChange: new(true), Stats: s.formatStats(file), PartitionValues: map[string]*string{}}
+	a := &add{
+		Path:            escape(relative),
+		Size:            file.Size,
+		DataChange:      new(true),
+		Stats:           s.formatStats(file),
+		PartitionValues: map[string]*string{},
+	}
 	for _, c := range s.partitions {
 		value, ok := lookUp(file.Values, c.name)
 		if !ok {
@@ -333,7 +339,13 @@ func (d *draft) encode(s *state, now time.Time) []byte {
 	actions = append(actions, action{Txn: &txn{d.Writer, d.Epoch, &millis}})
 	for _, a := range d.removes {
 		actions = append(actions, action{Remove: &remove{
-			Path: a.Path, Deleted: &millis, DataChange: new(true), Extended: true, PartitionValues: a.PartitionValues, Size: &a.Size, Vector: a.Vector,
+			Path:            a.Path,
+			Deleted:         &millis,
+			DataChange:      new(true),
+			Extended:        true,
+			PartitionValues: a.PartitionValues,
+			Size:            &a.Size,
+			Vector:          a.Vector,
 		}})
 	}
 	for _, a := range d.adds {

@@ -124,7 +124,8 @@ func Deleted(ctx context.Context, storage lake.Storage, d lake.Deletes) (*roarin
 			return nil, err
 		}
 		encoded = framed[4 : d.Length-4]
-		if int(binary.BigEndian.Uint32(framed)) != len(encoded) || binary.BigEndian.Uint32(framed[d.Length-4:]) != crc32.ChecksumIEEE(encoded) {
+		if int(binary.BigEndian.Uint32(framed)) != len(encoded) ||
+			binary.BigEndian.Uint32(framed[d.Length-4:]) != crc32.ChecksumIEEE(encoded) {
 			return nil, damaged(errors.New("its length or its checksum is wrong"))
 		}
 	}

@@ -109,7 +109,12 @@ func readAvro[T any](content []byte, begin func(*avro.Schema) error, each func(*
 	for _, raw := range []string{"date", "time-micros", "timestamp-micros", "timestamp-nanos", "decimal", "uuid"} {
 		options = append(options, avro.CustomType{LogicalType: raw})
 	}
-	in, err := ocf.NewReader(bytes.NewReader(content), ocf.WithSchemaOpts(options...), ocf.WithDecodeOpts(avro.SkipUnknown()), ocf.WithCodec(newInflater()))
+	in, err := ocf.NewReader(
+		bytes.NewReader(content),
+		ocf.WithSchemaOpts(options...),
+		ocf.WithDecodeOpts(avro.SkipUnknown()),
+		ocf.WithCodec(newInflater()),
+	)
 	if err != nil {
 		return err
 	}
@@ -192,7 +197,13 @@ func writeAvro[T any](record object, header map[string]string, records []*T) ([]
 		metadata[key] = []byte(value)
 	}
 	var content bytes.Buffer
-	out, err := ocf.NewWriter(&content, schema, ocf.WithSchema(string(text)), ocf.WithMetadata(metadata), ocf.WithCodec(ocf.DeflateCodec(flate.BestSpeed)))
+	out, err := ocf.NewWriter(
+		&content,
+		schema,
+		ocf.WithSchema(string(text)),
+		ocf.WithMetadata(metadata),
+		ocf.WithCodec(ocf.DeflateCodec(flate.BestSpeed)),
+	)
 	if err != nil {
 		return nil, err
 	}

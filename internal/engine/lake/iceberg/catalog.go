@@ -264,7 +264,9 @@ func (c *inCatalog) explain(status int, content []byte, token string) error {
 		r.error = processor.Unable("%s: it needs a valid token with the right to use this table; %s", text, c.access.PasswordRemedy())
 	case status/100 == 3:
 		r.error = processor.Fatal("%s, and redirects are not followed: name the final address", text)
-	case status/100 == 5 || slices.Contains([]int{http.StatusNotFound, http.StatusRequestTimeout, http.StatusConflict, http.StatusTooManyRequests}, status):
+	case status/100 == 5 || slices.Contains([]int{
+		http.StatusNotFound, http.StatusRequestTimeout, http.StatusConflict, http.StatusTooManyRequests,
+	}, status):
 		r.error = errors.New(text)
 	}
 	return r

@@ -110,7 +110,14 @@ func lacksPath(group *file.RowGroupReader, column int, path string) bool {
 	return hasBounds && (path < string(s.Min()) || path > string(s.Max()))
 }
 
-func addPositions(ctx context.Context, paths *file.ByteArrayColumnChunkReader, positions *file.Int64ColumnChunkReader, count int64, of string, rows *roaring64.Bitmap) error {
+func addPositions(
+	ctx context.Context,
+	paths *file.ByteArrayColumnChunkReader,
+	positions *file.Int64ColumnChunkReader,
+	count int64,
+	of string,
+	rows *roaring64.Bitmap,
+) error {
 	const batch = 4096
 	names := make([]parquet.ByteArray, batch)
 	numbers := make([]int64, batch)

@@ -44,7 +44,12 @@ const everyPartition = ""
 
 // readDeletes reads the manifests of a snapshot's delete files.
 func (r reader) readDeletes(ctx context.Context, manifests []*manifest) (*deleteIndex, error) {
-	x := &deleteIndex{metadata: r.metadata, byPath: map[string][]deleteFile{}, byPartition: map[string][]deleteFile{}, equality: map[string]int64{}}
+	x := &deleteIndex{
+		metadata:    r.metadata,
+		byPath:      map[string][]deleteFile{},
+		byPartition: map[string][]deleteFile{},
+		equality:    map[string]int64{},
+	}
 	return x, inOrder(ctx, manifests, func(ctx context.Context, m *manifest) (files []deleteFile, err error) {
 		err = r.entries(ctx, m, func(e *entry) error {
 			if e.Status == deleted {

@@ -129,7 +129,9 @@ func (e *entry) complete(m *manifest, partitionNames []string) bool {
 }
 
 // inOrder reads several items at once, and uses the results one by one, in the order of the items.
-func inOrder[Item, Result any](ctx context.Context, items []Item, read func(context.Context, Item) ([]Result, error), use func(Result) error) error {
+func inOrder[Item, Result any](
+	ctx context.Context, items []Item, read func(context.Context, Item) ([]Result, error), use func(Result) error,
+) error {
 	type outcome struct {
 		results []Result
 		err     error

@@ -132,7 +132,9 @@ func (c *checker) shares(o *operator) (shares []share, err error) {
 		return nil, err
 	case len(shares) == 0 && c.varies(o) != "":
 		return nil, fmt.Errorf("%s %w", c.varies(o), ErrVaries)
-	case len(shares) > 0 && slices.ContainsFunc(o.groups, func(group []columnID) bool { return len(shares) > 1 || !c.within(o, shares[0], group) }):
+	case len(shares) > 0 && slices.ContainsFunc(o.groups, func(group []columnID) bool {
+		return len(shares) > 1 || !c.within(o, shares[0], group)
+	}):
 		return nil, errors.New(groupers[o.name] + " needs all records at once")
 	}
 	return shares, nil

@@ -25,7 +25,11 @@ func (p *Plan) Splittable(choice Choice) []int {
 // is hashed as NULL. If two tables are cast, such a value could miss its match in the other table.
 func (p *Plan) castTables(choice Choice) (n int) {
 	for table, key := range choice.Tables {
-		if !slices.EqualFunc(key, choice.Types, func(index int, hashed Column) bool { return sameType(p.typeOf(Column{table, index}), p.typeOf(hashed)) }) {
+		if !slices.EqualFunc(
+			key,
+			choice.Types,
+			func(index int, hashed Column) bool { return sameType(p.typeOf(Column{table, index}), p.typeOf(hashed)) },
+		) {
 			n++
 		}
 	}

@@ -81,7 +81,13 @@ func (s *spreader) extracts(ctx context.Context, query node) (extracts []*extrac
 			s.hashBy(table, d.key, d.alone)
 			table.awaitsKey = false
 		case d.Mode == hashed || !divided && !table.Whole:
-			extracts = append(extracts, &extract{division: d, ref: at.node, table: table, number: i, conditions: s.takeFilters(ctx, query, at, i)})
+			extracts = append(extracts, &extract{
+				division:   d,
+				ref:        at.node,
+				table:      table,
+				number:     i,
+				conditions: s.takeFilters(ctx, query, at, i),
+			})
 		}
 	}
 	if len(extracts) == 0 {

@@ -70,7 +70,9 @@ func (s *spreader) graphOf(j *joined, bytes []int64, limit int64) *joinGraph {
 			g.share[name] *= filterShare
 		}
 	}
-	for _, name := range slices.SortedStableFunc(slices.Values(j.tables), func(a, b string) int { return cmp.Compare(sizes[a], sizes[b]) }) {
+	for _, name := range slices.SortedStableFunc(
+		slices.Values(j.tables), func(a, b string) int { return cmp.Compare(sizes[a], sizes[b]) },
+	) {
 		limit -= sizes[name]
 		g.large[name] = limit < 0
 	}

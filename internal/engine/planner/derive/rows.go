@@ -155,7 +155,9 @@ func rowName(i, n int) string {
 	return fmt.Sprintf("__o%d", i-n)
 }
 
-func (d *deriver) rowQueries(ctx context.Context, s *spot, query string, inner, columns []*workpb.Column, m bound.Modifiers, orders []sortTerm) (*Derivation, error) {
+func (d *deriver) rowQueries(
+	ctx context.Context, s *spot, query string, inner, columns []*workpb.Column, m bound.Modifiers, orders []sortTerm,
+) (*Derivation, error) {
 	wire, err := wired(inner)
 	if err != nil {
 		return nil, unsplittable(err.Error())
@@ -173,7 +175,11 @@ func (d *deriver) rowQueries(ctx context.Context, s *spot, query string, inner, 
 		distinct = "DISTINCT "
 	}
 	restored := fmt.Sprintf("SELECT %s%s FROM batch", distinct, castList(wire, inner))
-	out := &Derivation{PartialColumns: wire, Reason: rowReason(m), merging: merging{restored: inner, byKeys: m.Distinct, fewRows: firstRows(m) >= 0}}
+	out := &Derivation{
+		PartialColumns: wire,
+		Reason:         rowReason(m),
+		merging:        merging{restored: inner, byKeys: m.Distinct, fewRows: firstRows(m) >= 0},
+	}
 	if !m.Distinct {
 		out.sortKey = orders
 		out.sortShown = shownOrder(orders, columns)

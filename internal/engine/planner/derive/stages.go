@@ -141,7 +141,14 @@ func (g *grouping) queries(ctx context.Context, top node) (*Derivation, error) {
 		Partial:        fmt.Sprintf("SELECT %s FROM (%s)", castList(made, wire), partial),
 		Combine:        fmt.Sprintf("SELECT %s FROM (%s)", castList(made, wire), g.combined(restored, keys, nil)+groupBy(len(keys))),
 		PartialColumns: wire, Reason: reason,
-		merging: merging{restored: made, grouped: partial, byKeys: len(g.keys) > 0, nested: g.countsApart(), copiesSets: g.copiesSets(), fewRows: len(keys) == 0},
+		merging: merging{
+			restored:   made,
+			grouped:    partial,
+			byKeys:     len(g.keys) > 0,
+			nested:     g.countsApart(),
+			copiesSets: g.copiesSets(),
+			fewRows:    len(keys) == 0,
+		},
 	}, err
 }
 

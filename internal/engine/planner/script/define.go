@@ -157,7 +157,9 @@ func (s *source) parameters(in span) (all []parameter) {
 	for _, one := range s.split(in, ",") {
 		assign := s.find(one, ":", "=")
 		all = append(all, parameter{
-			name: s.token(one.from).text, typ: s.oneLine(span{one.from + 1, assign}, nil), fallback: s.oneLine(span{assign + 2, one.to}, nil),
+			name:     s.token(one.from).text,
+			typ:      s.oneLine(span{one.from + 1, assign}, nil),
+			fallback: s.oneLine(span{assign + 2, one.to}, nil),
 		})
 	}
 	return all

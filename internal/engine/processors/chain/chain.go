@@ -46,7 +46,12 @@ func New(steps []*workpb.Step, make func(*workpb.Step) (processor.Step, error)) 
 		program := step.GetCommand() != nil && !step.GetCommand().GetOptions().GetWarm()
 		stops = program || stops && (step.GetSql() != nil || step.GetRead() != nil || step.GetEncode() != nil)
 		links = append(links, Link{
-			Step: made, Format: written(step), Encodes: step.GetEncode() != nil, Headed: headed(step), Stops: stops, TakesUnread: step.GetPython() != nil,
+			Step:        made,
+			Format:      written(step),
+			Encodes:     step.GetEncode() != nil,
+			Headed:      headed(step),
+			Stops:       stops,
+			TakesUnread: step.GetPython() != nil,
 		})
 	}
 	return links, nil

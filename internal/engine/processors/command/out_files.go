@@ -30,7 +30,9 @@ func (f *filler) passFile(ctx context.Context, folder *lent.Folder, name string,
 		shown = folder.Path(name)
 		fallthrough
 	case use == workpb.OutUse_OUT_USE_WHOLE_FILES:
-		src.Format, src.MaxRecordBytes = pb.Format_FORMAT_FILES, new(max(in.MaxRecordBytes, source.MaxRecordBytes(&pb.Source{Format: pb.Format_FORMAT_FILES})))
+		src.Format, src.MaxRecordBytes = pb.Format_FORMAT_FILES, new(max(
+			in.MaxRecordBytes, source.MaxRecordBytes(&pb.Source{Format: pb.Format_FORMAT_FILES}),
+		))
 	case f.step.GetOptions().GetOutputFormat() != pb.Format_FORMAT_ARROW:
 		to.reset()
 		if err := source.CopyMade(ctx, to, folder, name); err != nil {

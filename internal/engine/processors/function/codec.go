@@ -35,16 +35,27 @@ func valuesOf[V any]() (v values[V], err error) {
 	columns := []column{{name: valueName, kind: kindOf(t)}}
 	switch k := t.Kind(); {
 	case marshals && unmarshals:
-		columns[0].kind = encodedKind(t, arrow.BinaryTypes.Binary, encoding.BinaryMarshaler.MarshalBinary, encoding.BinaryUnmarshaler.UnmarshalBinary)
+		columns[0].kind = encodedKind(
+			t,
+			arrow.BinaryTypes.Binary,
+			encoding.BinaryMarshaler.MarshalBinary,
+			encoding.BinaryUnmarshaler.UnmarshalBinary,
+		)
 	case k == reflect.Struct:
 		columns, err = allColumnsOf(t)
-	case k == reflect.Func, k == reflect.Chan, k == reflect.Interface, k == reflect.UnsafePointer, k == reflect.Complex64, k == reflect.Complex128:
+	case k == reflect.Func, k == reflect.Chan, k == reflect.Interface, k == reflect.UnsafePointer,
+		k == reflect.Complex64, k == reflect.Complex128:
 		err = fmt.Errorf("a value can't be of type %v", t)
 	}
 	if err != nil {
 		return v, err
 	}
-	v.codec = sorted.Codec[V]{Fields: fieldsOf(columns), Weigh: weigherOf[V](t), Columns: toColumns[V](columns), Values: fromColumns[V](columns)}
+	v.codec = sorted.Codec[V]{
+		Fields:  fieldsOf(columns),
+		Weigh:   weigherOf[V](t),
+		Columns: toColumns[V](columns),
+		Values:  fromColumns[V](columns),
+	}
 	if n, ok := numbers[t.Kind()]; ok && n.arrow == columns[0].arrow && n.arrow.(arrow.FixedWidthDataType).Bytes() == int(t.Size()) {
 		v.codec.Columns = func(values []V) ([]arrow.Array, error) {
 			return []arrow.Array{sorted.FixedColumn(n.arrow, values)}, nil

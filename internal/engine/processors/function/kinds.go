@@ -98,7 +98,12 @@ func kindOf(t reflect.Type) kind {
 	case t.Kind() == reflect.Bool:
 		return kind{arrow: arrow.FixedWidthTypes.Boolean, append: appendPlain[bool], setter: bools}
 	case t.Kind() == reflect.String:
-		return kind{arrow.BinaryTypes.String, appendPlain[string], parsed(func(text string) (string, error) { return strings.Clone(text), nil }), true}
+		return kind{
+			arrow.BinaryTypes.String,
+			appendPlain[string],
+			parsed(func(text string) (string, error) { return strings.Clone(text), nil }),
+			true,
+		}
 	case t.Kind() == reflect.Slice && t.Elem().Kind() == reflect.Uint8:
 		return kind{arrow.BinaryTypes.Binary, appendBytes, parsed(func(text string) ([]byte, error) { return []byte(text), nil }), true}
 	}

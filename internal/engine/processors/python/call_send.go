@@ -26,10 +26,12 @@ const (
 func (t *talk) eachBlock(f func(*block) error) error {
 	ctx, cancel := context.WithCancel(t.ctx)
 	blocks := make(chan *block)
-	c := cutter{function: t.function, ctx: ctx, attempt: t.attempt, in: leftUnread(t.in), inputs: t.options.GetInputs(), unwrapsLines: t.afterProgram, emit: func(b *block) error {
-		blocks <- b
-		return context.Cause(ctx)
-	}}
+	c := cutter{function: t.function, ctx: ctx, attempt: t.attempt, in: leftUnread(t.in), inputs: t.options.GetInputs(),
+		unwrapsLines: t.afterProgram,
+		emit: func(b *block) error {
+			blocks <- b
+			return context.Cause(ctx)
+		}}
 	var readErr error
 	go func() {
 		defer close(blocks)

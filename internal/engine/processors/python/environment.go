@@ -125,5 +125,12 @@ func askLayout(interpreter string) (layout, error) {
 		return layout{}, errors.New("the program doesn't answer like Python 3")
 	}
 	names := lines[0]
-	return layout{version: names[0], prefix: names[1], basePrefix: names[2], baseExecutable: names[3], library: lines[1], sites: lines[2]}, nil
+	return layout{
+		version:        names[0],
+		prefix:         names[1],
+		basePrefix:     names[2],
+		baseExecutable: names[3],
+		library:        lines[1],
+		sites:          lines[2],
+	}, nil
 }

@@ -111,7 +111,14 @@ func newFunction(step *workpb.PythonStep, program *workpb.CommandStep, in *box.B
 		program.Argv[0] = activated(program.Argv[0])
 	}
 	path, name, _ := jobspec.SplitPython(step.GetFunction())
-	f := &function{path: path, name: name, options: step.GetOptions(), columns: step.GetColumns(), asJSON: step.GetJson(), shared: in != nil}
+	f := &function{
+		path:    path,
+		name:    name,
+		options: step.GetOptions(),
+		columns: step.GetColumns(),
+		asJSON:  step.GetJson(),
+		shared:  in != nil,
+	}
 	f.afterProgram = step.GetAfterProgram()
 	f.unused = step.GetUnused()
 	f.sandboxed = in.Sandboxed()

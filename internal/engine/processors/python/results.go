@@ -205,7 +205,10 @@ func (t *talk) columnsOf(rows []value) (columns []resultColumn, _ error) {
 			default:
 				at = len(columns)
 				index[name] = len(columns)
-				columns = append(columns, resultColumn{Field: arrow.Field{Name: strings.Clone(name)}, values: slices.Repeat([]*value{absentValue}, len(rows))})
+				columns = append(columns, resultColumn{
+					Field:  arrow.Field{Name: strings.Clone(name)},
+					values: slices.Repeat([]*value{absentValue}, len(rows)),
+				})
 			}
 			if at >= 0 && columns[at].values[row] != absentValue {
 				return nil, unwritable{fmt.Errorf("two keys of a record would be the column %q: use keys of the type str", name)}
@@ -407,7 +410,8 @@ func (t *talk) column(c resultColumn) (arrow.Field, arrow.Array, error) {
 // arrowColumn is like the method `column`, for a result that is an Arrow array. It converts the array back to the
 // input column's type only for pandas and Polars, because these libraries change types unasked.
 func (t *talk) arrowColumn(e exact, c resultColumn, given arrow.Field) (arrow.Field, arrow.Array, error) {
-	isFrame := t.options.GetFormat() == pb.PythonFormat_PYTHON_FORMAT_PANDAS || t.options.GetFormat() == pb.PythonFormat_PYTHON_FORMAT_POLARS
+	isFrame := t.options.GetFormat() == pb.PythonFormat_PYTHON_FORMAT_PANDAS ||
+		t.options.GetFormat() == pb.PythonFormat_PYTHON_FORMAT_POLARS
 	if isFrame && given.Type != nil && !sameField(given, c.Field) {
 		if field, data := e.keep(valuesOf(c.Field, c.array), given); data != nil {
 			return field, array.MakeFromData(data), nil

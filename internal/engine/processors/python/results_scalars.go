@@ -145,7 +145,8 @@ func (how fit) numbers(values []*value, f arrow.Field) arrow.ArrayData {
 	}
 	var number value
 	for _, v := range values {
-		if hasOtherDtype := v.dtype != 0 && own != 0 && v.dtype != own && !isSecondsInPolars(v.dtype, own); hasOtherDtype && how != fitEqual {
+		if hasOtherDtype := v.dtype != 0 && own != 0 && v.dtype != own &&
+			!isSecondsInPolars(v.dtype, own); hasOtherDtype && how != fitEqual {
 			return nil
 		}
 		switch {
@@ -322,7 +323,8 @@ func (how fit) timeEncoder(t arrow.DataType, width int) encoder {
 	case *arrow.MonthDayNanoIntervalType:
 		return func(to []byte, v *value) ([]byte, bool) {
 			days := v.n / daySeconds
-			return appendInt(appendInt(to, days<<32, 8), v.n%daySeconds*1e9+int64(v.nanos), 8), v.kind == kindDelta && days == int64(int32(days))
+			return appendInt(appendInt(to, days<<32, 8), v.n%daySeconds*1e9+int64(v.nanos), 8), v.kind == kindDelta &&
+				days == int64(int32(days))
 		}
 	}
 	return nil

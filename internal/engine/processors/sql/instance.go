@@ -204,7 +204,13 @@ func (i *instance) close() error { return errors.Join(i.db.Close(), os.RemoveAll
 
 // open returns a new instance of a kind.
 func (e *Engine) open(ctx context.Context, k kind, a *processor.Attempt) (*instance, error) {
-	s := duckdb.Settings{Threads: a.Threads, MemoryBytes: a.MemoryBytes, MaxTempBytes: e.opts.MaxTempBytes, TimeZone: a.TimeZone, Progress: k.tracked}
+	s := duckdb.Settings{
+		Threads:      a.Threads,
+		MemoryBytes:  a.MemoryBytes,
+		MaxTempBytes: e.opts.MaxTempBytes,
+		TimeZone:     a.TimeZone,
+		Progress:     k.tracked,
+	}
 	// Don't cache Parquet footers for a stream job, because its instance must stay usable when the files of its
 	// tables change.
 	s.KeepFooters = k.files.cacheable() && e.opts.Idle == 0

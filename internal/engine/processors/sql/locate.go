@@ -21,7 +21,8 @@ func (r *run) locate(ctx context.Context, err error) error {
 	failure, _ := errors.AsType[*processor.Failure](err)
 	// A part without a name comes from a pipe, and can't be read again.
 	piped := func(p processor.Part) bool { return p.Name == "" }
-	if failure == nil || failure.Class != pb.OutcomeClass_OUTCOME_CLASS_BAD_DATA || !r.a.Divisible || slices.ContainsFunc(r.in.Parts, piped) {
+	if failure == nil || failure.Class != pb.OutcomeClass_OUTCOME_CLASS_BAD_DATA ||
+		!r.a.Divisible || slices.ContainsFunc(r.in.Parts, piped) {
 		return err
 	}
 	quiet := *r.a

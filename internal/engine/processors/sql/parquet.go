@@ -80,7 +80,9 @@ func (r *run) needsOwnReader() bool {
 
 // hasWideDecimals reports whether DuckDB would misread one of the wanted columns of Parquet files.
 func hasWideDecimals(in processor.Input, wanted []*workpb.Column) bool {
-	return slices.ContainsFunc(in.Columns, func(c *workpb.Column) bool { return c.GetWideDecimals() && format.Find(wanted, c.GetName()) != nil })
+	return slices.ContainsFunc(in.Columns, func(c *workpb.Column) bool {
+		return c.GetWideDecimals() && format.Find(wanted, c.GetName()) != nil
+	})
 }
 
 // rowNumber is DuckDB's name for the number of a row in its file.

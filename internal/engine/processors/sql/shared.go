@@ -70,7 +70,9 @@ type sharedCopy struct {
 
 // records returns a table's records for one scan. The first scan loads the shared copy by calling `original`, and
 // concurrent scans wait until it has finished.
-func (s *sharedTables) records(ctx context.Context, t *table, columns string, original func(context.Context) processor.Records) processor.Records {
+func (s *sharedTables) records(
+	ctx context.Context, t *table, columns string, original func(context.Context) processor.Records,
+) processor.Records {
 	if !t.shared {
 		return original(ctx)
 	}

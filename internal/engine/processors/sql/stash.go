@@ -110,7 +110,10 @@ func (r *run) largeColumns(own []*workpb.Column, first arrow.RecordBatch) (group
 	all = slices.DeleteFunc(all, func(c *workpb.Column) bool { return !isTensor(c) })
 	for _, c := range all {
 		if isLargeTensor(c) || hasLargeValues(c, first) {
-			groups = append(groups, slices.DeleteFunc(slices.Clone(all), func(other *workpb.Column) bool { return other.GetName() != c.GetName() }))
+			groups = append(
+				groups,
+				slices.DeleteFunc(slices.Clone(all), func(other *workpb.Column) bool { return other.GetName() != c.GetName() }),
+			)
 		}
 	}
 	return groups
@@ -221,7 +224,9 @@ func (s *stash) close() {
 
 // withTickets moves the large values in a table's records to the stash, and replaces them with tickets. The
 // `columns` argument is a function that derives the table's columns from its first record batch.
-func (r *run) withTickets(ctx context.Context, records processor.Records, columns func(arrow.RecordBatch) ([]*workpb.Column, error)) processor.Records {
+func (r *run) withTickets(
+	ctx context.Context, records processor.Records, columns func(arrow.RecordBatch) ([]*workpb.Column, error),
+) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		var own []*workpb.Column
 		for batch, err := range records {
@@ -287,7 +292,9 @@ func (s *stash) put(ctx context.Context, column arrow.Array, row int64, to arrow
 	schema := arrow.NewSchema([]arrow.Field{{Type: to}}, nil)
 	encoded := &bytes.Buffer{}
 	stream := ipc.NewWriter(encoded, ipc.WithSchema(schema))
-	if err := errors.Join(stream.Write(array.NewRecordBatch(schema, []arrow.Array{format.Retyped(value.Data(), to)}, 1)), stream.Close()); err != nil {
+	if err := errors.Join(
+		stream.Write(array.NewRecordBatch(schema, []arrow.Array{format.Retyped(value.Data(), to)}, 1)), stream.Close(),
+	); err != nil {
 		return digest, err
 	}
 	digest = sha256.Sum256(encoded.Bytes())
@@ -360,7 +367,9 @@ func (s *stash) restore(batch arrow.RecordBatch, write func(arrow.RecordBatch) e
 
 // writeWith writes rows with some columns replaced by the given values, and releases the rows. Afterwards,
 // `values` keeps only the first array of each column.
-func writeWith(rows arrow.RecordBatch, fields []arrow.Field, values map[int][]arrow.Array, write func(arrow.RecordBatch) error) (err error) {
+func writeWith(
+	rows arrow.RecordBatch, fields []arrow.Field, values map[int][]arrow.Array, write func(arrow.RecordBatch) error,
+) (err error) {
 	defer rows.Release()
 	columns := slices.Clone(rows.Columns())
 	for i := range values {

@@ -276,7 +276,14 @@ func (r *run) tableStreams(ctx context.Context, t *table) (func() (*duckdb.Strea
 			}))
 		}, nil
 	}
-	request := format.Request{Columns: t.GetColumns(), TimeZone: r.a.TimeZone, Threads: r.a.Threads, Reuse: true, Skip: source.BadInTable(t.Table), Note: r.a.Note}
+	request := format.Request{
+		Columns:  t.GetColumns(),
+		TimeZone: r.a.TimeZone,
+		Threads:  r.a.Threads,
+		Reuse:    true,
+		Skip:     source.BadInTable(t.Table),
+		Note:     r.a.Note,
+	}
 	// Refuse unknown JSON fields, except in a stream job. Its tables may gain fields over time, as its input may.
 	if !t.GetReloads() {
 		request.Members = append(format.NamesOf(t.GetColumns()), "")
@@ -323,7 +330,8 @@ func readHeader(ctx context.Context, t *workpb.Table, in processor.Input, file *
 	file.Fields, _ = (&reader.Table{Dialect: *dialect}).Names(reader.Sample{Text: start, Whole: true})
 	for _, c := range t.GetColumns() {
 		same := func(name string) bool { return sqlname.Equal(name, c.GetName()) }
-		if err == nil && format.Find(in.Columns, c.GetName()) != nil && !t.GetSource().GetUnionByName() && !slices.ContainsFunc(file.Fields, same) {
+		if err == nil && format.Find(in.Columns, c.GetName()) != nil &&
+			!t.GetSource().GetUnionByName() && !slices.ContainsFunc(file.Fields, same) {
 			err = fmt.Errorf("the header of %s no longer has the column %q", file.Name, c.GetName())
 		}
 	}

@@ -17,7 +17,13 @@ import (
 // text runs the query over CSV, JSON or lines. It converts only the columns that the query reads.
 func (r *run) text(ctx context.Context) error {
 	request := format.Request{
-		Columns: r.columns, Members: r.q.step.GetMembers(), TimeZone: r.a.TimeZone, Threads: r.a.Threads, Skip: r.a.Skip, Count: r.a.Read, Note: r.a.Note,
+		Columns:  r.columns,
+		Members:  r.q.step.GetMembers(),
+		TimeZone: r.a.TimeZone,
+		Threads:  r.a.Threads,
+		Skip:     r.a.Skip,
+		Count:    r.a.Read,
+		Note:     r.a.Note,
 	}
 	if selected := r.selected(); selected != nil {
 		request.Columns = selected

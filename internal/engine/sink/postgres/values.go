@@ -233,7 +233,11 @@ func (r *rows) converted(column arrow.Array, name string) (values [][]byte) {
 			values = append(values, fmt.Appendf(nil, `\x%x`, column.(interface{ Value(int) []byte }).Value(row)))
 		}
 	case "jsonb":
-		batch := array.NewRecordBatch(arrow.NewSchema([]arrow.Field{{Name: name, Type: column.DataType()}}, nil), []arrow.Array{column}, int64(column.Len()))
+		batch := array.NewRecordBatch(
+			arrow.NewSchema([]arrow.Field{{Name: name, Type: column.DataType()}}, nil),
+			[]arrow.Array{column},
+			int64(column.Len()),
+		)
 		defer batch.Release()
 		start := append(format.AppendJSONString([]byte("{"), name), ':')
 		for line := range bytes.Lines(sink.JSONLines(batch, r.note)) {

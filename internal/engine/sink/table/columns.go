@@ -173,7 +173,13 @@ func toProto(fields []lake.Field) (list []*workpb.LakeField) {
 
 func fromProto(list []*workpb.LakeField) (fields []lake.Field) {
 	for _, f := range list {
-		fields = append(fields, lake.Field{Name: f.GetName(), Type: f.GetType(), Children: fromProto(f.GetChildren()), ID: f.GetId(), Required: f.GetRequired()})
+		fields = append(fields, lake.Field{
+			Name:     f.GetName(),
+			Type:     f.GetType(),
+			Children: fromProto(f.GetChildren()),
+			ID:       f.GetId(),
+			Required: f.GetRequired(),
+		})
 	}
 	return fields
 }

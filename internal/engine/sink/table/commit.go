@@ -224,7 +224,8 @@ func (t *Table) takes(c *lake.Change) bool {
 	n := len(c.Columns)
 	hasColumns := len(theirs) >= n && slices.EqualFunc(theirs[:n], c.Columns, sameField) &&
 		!slices.ContainsFunc(theirs[n:], func(f lake.Field) bool { return f.Required })
-	return hasColumns && slices.EqualFunc(c.Base.PartitionBy, c.PartitionBy, sqlname.Equal) && t.dataPath(c.Base.Folder) == t.dataPath(c.Folder)
+	return hasColumns && slices.EqualFunc(c.Base.PartitionBy, c.PartitionBy, sqlname.Equal) &&
+		t.dataPath(c.Base.Folder) == t.dataPath(c.Folder)
 }
 
 // Discard implements sink.Target. It needs no plan.

@@ -61,7 +61,8 @@ func (t *Table) proposeMarker(ctx context.Context, c *lake.Change) error {
 		return nil
 	}
 	markers, err := t.Markers(ctx)
-	if wasEmptied := len(markers.Emptied) > 0 && !d.GetStartsOver(); err != nil || wasEmptied || !proto.Equal(markers.Of(d.GetName()), d.GetFound()) {
+	if wasEmptied := len(markers.Emptied) > 0 && !d.GetStartsOver(); err != nil ||
+		wasEmptied || !proto.Equal(markers.Of(d.GetName()), d.GetFound()) {
 		return cmp.Or(err, bookmark.ErrMovedOn)
 	}
 	files := 0

@@ -132,7 +132,12 @@ func (t *Table) Describe(ctx context.Context) (_ *workpb.OutputTable, partitionB
 		return nil, nil, err
 	}
 	if s != nil {
-		return &workpb.OutputTable{Folder: s.Folder, Id: s.ID, Version: s.Version, Columns: toProto(s.Columns)}, s.PartitionBy, t.log.CheckWritable(s)
+		return &workpb.OutputTable{
+			Folder:  s.Folder,
+			Id:      s.ID,
+			Version: s.Version,
+			Columns: toProto(s.Columns),
+		}, s.PartitionBy, t.log.CheckWritable(s)
 	}
 	// A job that is only planned must change nothing, and NewFolder may create a namespace in the catalog.
 	if t.isIceberg() && t.job.GetPlanOnly() {

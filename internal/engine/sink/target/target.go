@@ -33,7 +33,13 @@ func Of(r *roots.Roots, rules *network.Rules, job *workpb.JobContext) sink.Sink 
 	case to.GetKafka() != nil:
 		return &topic.Kafka{Network: rules, To: to.GetKafka(), Job: senderOf(job), Bookmark: prefixOf(job), Ends: ends}
 	case to.GetWebhook() != nil:
-		return &webhook.Webhook{Network: rules, To: to.GetWebhook(), Name: cmp.Or(job.GetSpec().GetName(), job.GetJobId()), Job: senderOf(job), Ends: ends}
+		return &webhook.Webhook{
+			Network: rules,
+			To:      to.GetWebhook(),
+			Name:    cmp.Or(job.GetSpec().GetName(), job.GetJobId()),
+			Job:     senderOf(job),
+			Ends:    ends,
+		}
 	}
 	return nil
 }
@@ -54,7 +60,8 @@ func Discard(ctx context.Context, r *roots.Roots, rules *network.Rules, job *wor
 	if to == nil {
 		return nil
 	}
-	if _, isFolder := to.(sink.FileTarget); isFolder && job.GetPlan().GetFileEncoding() == nil && table.Detect(ctx, r, job.GetSpec().GetSink()) != 0 {
+	if _, isFolder := to.(sink.FileTarget); isFolder && job.GetPlan().GetFileEncoding() == nil &&
+		table.Detect(ctx, r, job.GetSpec().GetSink()) != 0 {
 		to = table.New(r, rules, job)
 	}
 	return to.Discard(ctx)

@@ -25,7 +25,9 @@ func (k *Kafka) checkRegistry() error {
 }
 
 // appendAvro appends a message for each row of a batch. It sets aside the rows that Avro can't hold.
-func (k *Kafka) appendAvro(ctx context.Context, messages []*kgo.Record, batch arrow.RecordBatch, keyOf func(int) []byte) ([]*kgo.Record, error) {
+func (k *Kafka) appendAvro(
+	ctx context.Context, messages []*kgo.Record, batch arrow.RecordBatch, keyOf func(int) []byte,
+) ([]*kgo.Record, error) {
 	topic := k.To.GetTopics()[0]
 	w, err := schema.NewAvroWriter(topic, batch)
 	if err != nil {

@@ -131,7 +131,10 @@ func (k *Kafka) Fence(ctx context.Context) ([]byte, error) {
 	}
 	for i := range k.clients {
 		client, err := kafka.Connect(ctx, k.Network, k.To, kgo.TransactionalID(fmt.Sprintf("millrace-%s-%d", k.Job, i)), kgo.TransactionTimeout(transactionTime),
-			kgo.ProducerLinger(0), kgo.ProducerBatchMaxBytesFn(k.batchBytes), kgo.AllowAutoTopicCreation(), kgo.RecordDeliveryTimeout(time.Minute),
+			kgo.ProducerLinger(0),
+			kgo.ProducerBatchMaxBytesFn(k.batchBytes),
+			kgo.AllowAutoTopicCreation(),
+			kgo.RecordDeliveryTimeout(time.Minute),
 			kgo.RecordPartitioner(partitioner{}))
 		if err != nil {
 			return nil, err

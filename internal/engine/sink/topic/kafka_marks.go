@@ -117,7 +117,9 @@ func (k *Kafka) last(ctx context.Context, patience time.Duration) ([]byte, error
 // level "read uncommitted", and tracks the transactions itself. With "read committed", the open transaction of one
 // frozen job would hide the later messages of all jobs.
 func (k *Kafka) scanMarks(ctx context.Context, patience time.Duration, visit func(*kgo.Record)) error {
-	reader, err := kafka.Connect(ctx, k.Network, k.To, kgo.ConsumePartitions(map[string]map[int32]kgo.Offset{marks: {0: kgo.NewOffset().AtStart()}}),
+	reader, err := kafka.Connect(ctx, k.Network, k.To, kgo.ConsumePartitions(map[string]map[int32]kgo.Offset{
+		marks: {0: kgo.NewOffset().AtStart()},
+	}),
 		kgo.FetchIsolationLevel(kgo.ReadUncommitted()), kgo.KeepControlRecords())
 	if err != nil {
 		return err

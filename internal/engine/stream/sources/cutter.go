@@ -58,7 +58,16 @@ func (c *cutter) put(ctx context.Context, records []byte, from int64) error {
 	if len(records) == 0 {
 		return nil
 	}
-	return c.to.Put(ctx, Piece{Fragment: c.id, Name: c.name, From: from, To: c.at, Columns: c.columns, Text: records, Came: time.Now(), Written: c.modified})
+	return c.to.Put(ctx, Piece{
+		Fragment: c.id,
+		Name:     c.name,
+		From:     from,
+		To:       c.at,
+		Columns:  c.columns,
+		Text:     records,
+		Came:     time.Now(),
+		Written:  c.modified,
+	})
 }
 
 // add appends more text. It returns the records that are now complete, and their position.

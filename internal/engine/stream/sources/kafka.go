@@ -151,13 +151,24 @@ func (k *Kafka) Run(ctx context.Context, text Text, from Positions, to *Buffer) 
 		return err
 	}
 	to.Hear(time.Now())
-	client, err := kafka.Connect(ctx, k.Network, k.Of, kgo.FetchMaxWait(fetchWait), kgo.FetchMaxPartitionBytes(fetchBytes), kgo.KeepControlRecords(), kgo.FetchIsolationLevel(kgo.ReadCommitted()),
+	client, err := kafka.Connect(ctx, k.Network, k.Of, kgo.FetchMaxWait(fetchWait), kgo.FetchMaxPartitionBytes(fetchBytes),
+		kgo.KeepControlRecords(),
+		kgo.FetchIsolationLevel(kgo.ReadCommitted()),
 		kgo.ConsumeResetOffset(kgo.NoResetOffset()), kgo.MetadataMinAge(metadataAge))
 	if err != nil {
 		return err
 	}
 	defer client.Close()
-	r := &consumer{Kafka: k, client: client, admin: kadm.NewClient(client), from: from, to: to, at: Positions{}, heard: Positions{}, text: text}
+	r := &consumer{
+		Kafka:  k,
+		client: client,
+		admin:  kadm.NewClient(client),
+		from:   from,
+		to:     to,
+		at:     Positions{},
+		heard:  Positions{},
+		text:   text,
+	}
 	r.decoder, err = kafka.NewDecoder(k.Network, k.Of, text.MaxRecord)
 	if err != nil {
 		return err

@@ -265,7 +265,9 @@ func (r *tailer) freeFragments() Known {
 
 // compare matches newly listed files with known files. In the result, a known file's ID is an index into the slice
 // ids. Only the first listing is checked for renames, because later a renamed file is recognized by its key.
-func (r *tailer) compare(ctx context.Context, inputs *source.Inputs, arrivals []arrival, free Known, ids []string) (*fileid.Comparison, error) {
+func (r *tailer) compare(
+	ctx context.Context, inputs *source.Inputs, arrivals []arrival, free Known, ids []string,
+) (*fileid.Comparison, error) {
 	known := &bookmarkpb.KnownFiles{}
 	if !r.started {
 		known.Inputs = free.Inputs

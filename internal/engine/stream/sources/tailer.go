@@ -82,7 +82,8 @@ func (r *tailer) look(ctx context.Context) error {
 		}
 		now := entry{fragment.GetSizeBytes(), fragment.GetModifiedUnixNanos(), ""}
 		now.key = before[fragment.GetPath()].key
-		if t := r.known[now.key]; t != nil && !t.replaced && now == before[fragment.GetPath()] && time.Since(time.Unix(0, now.modified)) > settled {
+		if t := r.known[now.key]; t != nil && !t.replaced &&
+			now == before[fragment.GetPath()] && time.Since(time.Unix(0, now.modified)) > settled {
 			seen[now.key] = true
 			r.paths[fragment.GetPath()] = now
 			t.size = now.size

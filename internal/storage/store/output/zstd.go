@@ -15,7 +15,9 @@ var encoders = sync.Pool{New: func() any {
 }}
 
 // decoder decompresses pieces. It limits its output to the capacity of the destination buffer.
-var decoder = must(zstd.NewReader(nil, zstd.WithDecoderConcurrency(0), zstd.WithDecoderMaxMemory(pieceBytes), zstd.WithDecodeAllCapLimit(true)))
+var decoder = must(zstd.NewReader(
+	nil, zstd.WithDecoderConcurrency(0), zstd.WithDecoderMaxMemory(pieceBytes), zstd.WithDecodeAllCapLimit(true),
+))
 
 // compress appends compressed content to b.
 func compress(b, content []byte) []byte {

@@ -97,8 +97,9 @@ large: ## Compare jobs over 100 MB with DuckDB, and over 40 MB with the race det
 fuzz: ## Run every fuzz target for a while (FUZZTIME=20s).
 	scripts/fuzz
 
-lint: ## Check the format, vet, staticcheck.
+lint: ## Check the format, one action per line, vet, staticcheck.
 	@test -z "$$(gofmt -l $$(git ls-files '*.go'))" || { gofmt -d $$(git ls-files '*.go'); exit 1; }
+	@go run ./scripts/lint $$(git ls-files '*.go')
 	go vet ./...
 	$(TOOL) staticcheck ./...
 

@@ -304,28 +304,38 @@ func TestEveryPackageSaysWhatItDecides(t *testing.T) {
 	}
 }
 
-// Each entry in a "Where each rule is" list names a declaration and its file, and both must exist. The file's path
-// is relative to the list's own folder, or to the repository's root.
-func TestListedRulesExist(t *testing.T) {
-	named := regexp.MustCompile(`(\w+) in ([\w/]+\.go)`)
-	unwrap := strings.NewReplacer("\n//     ", " ", "`", "")
-	for _, page := range []string{
-		"docs/architecture.md", "coordinator/doc.go", "coordinator/ledger/doc.go",
-	} {
-		_, rules, _ := strings.Cut(unwrap.Replace(read(t, page)), "Where each rule is")
-		found := named.FindAllStringSubmatch(rules, -1)
-		if len(found) == 0 {
-			t.Errorf("%s lists no rules", page)
+// A protocol's invariants name the tests, scripts and planted bugs that check them. Each of these must exist.
+func TestInvariantsNameExistingTests(t *testing.T) {
+	var tests strings.Builder
+	for _, path := range goFiles(t, ".", func(name string) bool { return strings.HasSuffix(name, "_test.go") }) {
+		tests.WriteString(read(t, path))
+	}
+	bugs := read(t, "internal/tests/sim/testdata/bugs.txt")
+	exists := map[string]func(name string) bool{
+		`\b(Test[A-Z]\w+)`: func(name string) bool { return strings.Contains(tests.String(), "func "+name+"(") },
+		`"([^"]+)"`:        func(name string) bool { return strings.Contains(bugs, name+"\n") },
+		`([\w-]+\.txt)`: func(name string) bool {
+			_, err := os.Stat("coordinator/ledger/testdata/" + name)
+			return err == nil || name == "bugs.txt"
+		},
+	}
+	protocols := 0
+	for _, p := range list(t) {
+		_, invariants, found := strings.Cut(packageComment(t, p), " Invariants")
+		if !found {
+			continue
 		}
-		for _, rule := range found {
-			name, path := rule[1], filepath.Join(filepath.Dir(page), rule[2])
-			if _, err := os.Stat(path); err != nil {
-				path = rule[2]
-			}
-			if !regexp.MustCompile(`(?m)^(func( \(.*?\))?|type|var) ` + name + `\b`).MatchString(read(t, path)) {
-				t.Errorf("%s: %s does not declare %s", page, path, name)
+		protocols++
+		for pattern, isThere := range exists {
+			for _, name := range regexp.MustCompile(pattern).FindAllStringSubmatch(invariants, -1) {
+				if !isThere(name[1]) {
+					t.Errorf("the invariants of %s name %s, which doesn't exist", p.ImportPath, name[0])
+				}
 			}
 		}
+	}
+	if protocols == 0 {
+		t.Error("no package states its invariants")
 	}
 }
 

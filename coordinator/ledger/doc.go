@@ -14,6 +14,53 @@
 //
 // This package is not part of the public API, and makes no compatibility promise.
 //
+// # Leases and fences
+//
+// A worker can die, freeze or lose its link, and the leader can't always tell which. So a batch may run twice, even at
+// the same time, but only one result may count. A lease's expiry only decides when to try again. Correctness rests on
+// the log, and on the fence ([plan.Fence]), which names one attempt and carries its required facts.
+//
+//  1. The leader grants a lease. Ordinary grants are not logged. The log has only a bound for each stage, HandedOut,
+//     up to which positions may be leased.
+//  2. Each heartbeat renews all leases of its worker. Without heartbeats, they expire.
+//  3. The worker writes its output, and reports the outcome until it is acknowledged.
+//  4. The leader accepts a success that is still needed (see whyStale). It ends the other leases of that range, and
+//     logs RangeDone.
+//  5. The leader acknowledges the outcome when that fact is durable.
+//
+// Invariants (a script is in testdata; a quoted name is a planted bug that the simulator must find, from
+// internal/tests/sim/testdata/bugs.txt):
+//
+//   - A range counts once. The first success wins, even if its lease has expired or an earlier leader granted it.
+//     expired.txt, failover.txt; "a done range may win once more".
+//   - Acknowledged work is durable. "an outcome is acknowledged before it is in the log".
+//   - A success is refused if a failover lost a fact that its lease requires, or if the job has started again since
+//     the grant. replace-lost-checkpoint.txt, restart.txt; "an attempt counts though its facts were lost".
+//   - A repeated report never costs the job a stored output, although a worker deletes an output that is refused.
+//     "a winner that is reported again is refused".
+//   - The grant of a commit waits until its required facts are durable, because a commit can't be undone. "files are
+//     committed before their list is in the log".
+//   - With --retries 0, an interrupted batch of the user's code starts again only if the user retries the job. So its
+//     start is logged before its grant is sent. Streams are exempt. norerun.txt, norerun_failover.txt; "retries: a new
+//     leader starts a batch without retries again".
+//   - A grant beyond the durable HandedOut waits for the log, so the next leader knows which positions may be leased.
+//     handed-out.txt.
+//   - Gossip alone ends no lease: the worker's session must also be broken or silent. "gossip alone makes a worker
+//     dead".
+//
+// After a crash:
+//
+//   - Of the worker, before its report arrives: its leases end when they expire, when the worker counts as dead, or
+//     when it attaches without them. Each batch is leased again if it may run twice, but repeated losses fail its job.
+//     An output's name contains its fence, so the attempts can't overwrite each other.
+//   - Of the worker, after that: the outcome counts. Only an output that the worker holds on its own disk can be lost;
+//     see package internal/engine/exchange.
+//   - Of the leader, before RangeDone is durable: workers report their leases and outcomes to the next leader, which
+//     adopts the leases that are still needed. It waits for these workers, at most for [Config.Grace], before it
+//     leases the positions below HandedOut again.
+//   - Of the leader, after that: the worker repeats the outcome if the acknowledgement was lost. The range is done
+//     already, and doesn't count again.
+//
 // # The phases of a batch
 //
 // A batch that is cut and not done is always in one phase:
@@ -63,75 +110,25 @@
 //   - postpone: to leave the retry of a failed call to a later lease.
 //   - slot owner, slot sharer: an owner is a lease with a slot. Its sharers are leases that share its process and slot.
 //   - doubt: the suspicion that a host has caused a failure. The work waits for another host.
-//   - in-process worker: the worker inside the process of `millrace run`. If there are hosts, it only plans and commits.
-//   - inline group, spill: an inline group is a series of small neighbouring outputs in the ledger's state. To spill it is to
-//     move it into an object, which is called a pack.
+//   - in-process worker: the worker inside the process of `millrace run`. If there are hosts, it only plans and
+//     commits.
+//   - inline group, spill: an inline group is a series of small neighbouring outputs in the ledger's state. To spill
+//     it is to move it into an object.
 //   - history: a job's timeline, stage times, items and errors. It is only for display, and is not logged.
 //   - item: the file or value of a call, a bad record, or else the input of a batch.
 //
-// # Where each rule is
+// # Files and subpackages
 //
-//   - May this batch run on this worker? fit in lease_fit.go.
-//   - Why is this job waiting? Explain in view_explain.go.
-//   - Why is this job slow? signs in internal/slow/signs.go, waitOf in view_slow_reasons.go.
-//   - When does a lease start and end? grant in lease_grant.go, adopt in worker_sessions.go, end in lease_endings.go.
-//   - How large is the next batch? End in cut/late.go.
-//   - How large is a batch of calls, and when does it hand records back? CallPace in cut/calls.go.
-//   - What follows a batch that ends early, or a failed call? batchStopped, callFailed in stage_calls.go.
-//   - What does a program's failed run mean for its job? failedAsRun, runsFault, stopsEarly in fail_program_runs.go.
-//   - When does a running batch lose its later records? returnRecords in lease_return_records.go.
-//   - When does a retry wait without a slot? mayPostpone, postpone in fail_postpone.go.
-//   - When does a LIMIT stop the calls? callsForLimit, enoughAt in stage_calls.go.
-//   - Which records count as repeated? withRepeats in stage_calls.go.
-//   - Which leases share a slot? needsNoSlot, grantSlotSharers in lease_slot_sharing.go.
-//   - When does a stream lose its slot? preemptsStream in stream_keepers.go.
-//   - When does a stream get an executor? lacksExecutor, fairTurns in stream_executors.go.
-//   - Which positions does a stage over records have? countRecords in state/graph.go.
-//   - When may a step with a rate make its next call? permit in job_rate_limits.go.
-//   - Which leases count against a concurrency? countedLeases in job_limits.go.
-//   - Does a worker have the cores and GPUs for a batch? worker_cores_gpus.go.
-//   - Which job keeps its loaded processes? chooseWarm in worker_idle_processes.go.
-//   - How many batches does an exchange get? batches in cut/partitions.go.
-//   - Which stages run at the same time? Open in state/open.go, chooseOf in stage_open.go.
-//   - When does a stage of a pipeline wait for the next one? feedable, queueSize in stage_pipeline.go.
-//   - Which worker gets the next batch of a model? wouldLoadAgain in worker_warm_wait.go.
-//   - When does a failure in a pipeline end its job? failAt in fail_pipeline.go.
-//   - Which outputs does a batch read? inputs in stage_inputs.go.
-//   - When are a stage's outputs deleted? dropOutputs in state/graph.go, deleteDropped in stage_inputs.go.
-//   - Which user and job get the next slot? servedBefore in lease_fair_shares.go.
-//   - Which jobs does a worker look at? acquireGroup in worker_groups.go, turns in lease_fair_shares.go.
-//   - How many batches does a job want to run at once? leasesWanted in pool_slots_wanted.go.
-//   - How many workers should a pool have? place in pool_placement.go, newWorker in pool.go.
-//   - Does a batch end before its worker's allocation? canFinish in worker_time_left.go.
-//   - Which worker is served first? Demand in workers/demand.go.
-//   - When is a batch preempted? mustYield in lease_preemption.go.
-//   - When is a slow stage cut again for idle slots? recut in stage_recut.go.
-//   - Which decisions ignore the time on a network link? ownTime in lease_link_time.go.
-//   - How long may an attempt take? timeout in lease_time_limit.go.
-//   - Does a failure cost a retry, or exclude the worker? failures in fail_policy.go.
-//   - When does a batch wait for another host? doubtHost, awaitedDoubt in fail_doubts.go.
-//   - Which hosts does a pool avoid? list in fail_bad_hosts.go.
-//   - How long does a job wait for a full disk? awaitRoom in fail_full_disk.go.
-//   - Is a failed batch retried, bisected or set aside? decide in fail_policy.go, giveUp in fail_bad_records.go.
-//   - Which batches run alone after a crash, and when does the job fail? isolate in fail_crash.go.
-//   - May a batch run twice? runsOnce in fail_no_rerun.go, speculates in lease_speculation.go.
-//   - Which stages does a retry of dead letters run? retryFrom in state/reopen.go.
-//   - Can the retry of an incremental job add its rows? canAdd in state/bookmark.go.
-//   - Which job of a bookmark runs, and which is dropped? conflictingJob, takeOverBookmark in job_bookmarks.go.
-//   - Does a failed retry keep its finished calls? suspends in job_lifecycle.go.
-//   - May a batch without retries have run under an earlier leader? settleStarts in fail_no_rerun.go.
-//   - Can a failed job continue, and from where? resumable in job_lifecycle.go, reopen in state/reopen.go.
-//   - May a job start again with wider types? MayRestart in state/restart.go.
-//   - May an output stay on its worker? MayHold in state/holders.go.
-//   - When is such an output lost? holdersUnreachable in stage_holders.go.
-//   - Is a worker dead, or quarantined? Dead in workers/worker.go, Fail in workers/worker.go.
-//   - Does this outcome count? WhyObsolete in state/ranges.go.
-//   - How are facts and snapshots stored? Encode in state/codec.go, Snapshot in state/snapshot.go.
-//   - How long is a job's timeline kept? keepHistory in view_history.go.
-//   - When does an ended job expire? expires in job_readers.go.
-//   - How long is a failed stream kept? AwaitsRetry in state/reopen.go, dropContinued in job_bookmarks.go.
-//   - Which keys are forgotten at the limit? pruneKeys in job_keys.go.
-//   - Which time does a new leader start from? startTime in clock.go.
-//   - Which state do clients see? PublicState in state/reopen.go.
-//   - Does a retry add to its output, or replace it? Repair in state/reopen.go.
+//	job_             a job's life: requests, keys, limits, restarts, results and expiry
+//	stage_           which stages are open, and their roles, inputs, merges and pipelines
+//	lease_           which batch a worker gets, and how a lease ends: outcomes, expiry, preemption, speculation
+//	fail_            what follows a failure: retries, bad records, crashes and bad hosts
+//	worker_          workers' sessions, groups, cores, GPUs and loaded processes
+//	stream_, pool_   the leases of a stream's keeper and executors; how many workers each pool should have
+//	view_            what users see: progress, explanations, history and metrics
+//	state/           the durable state, the facts that change it, and its snapshots
+//	plan/, cut/      identifiers, and checks of plans; where batches are cut, and how large they are
+//	workers/         which workers are alive, are quarantined, or can take a lease
+//	history/, why/   a job's timeline, items and errors; the wording of views and of reasons for waiting
+//	internal/slow/   why a job is slow
 package ledger

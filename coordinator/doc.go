@@ -6,31 +6,23 @@
 // One goroutine, the owner, runs the ledger. A handler decodes its request, passes a function to the owner by
 // calling ask, and encodes the answer.
 //
+// Two protocols are explained elsewhere: "The log and failover" in package
+// [github.com/millrace/millrace/coordinator/log], and "Leases and fences" in package [ledger].
+//
 // This package is not part of the public API, and makes no compatibility promise.
 //
-// # Where each rule is
+// # Files and subpackages
 //
-//   - Which parts of a lease does a worker have already? grant in leader.go, complete in
-//     worker/agent/jobs.go.
-//   - When may a grant or a promise be sent? dispatch in dispatch/dispatch.go, Settle in
-//     dispatch/dispatch.go.
-//   - Who creates an object, and where is a result deleted? remove in store_cleanup.go.
-//   - Why doesn't a standby take over? describe in leader_standby.go.
-//   - Which fields of a spec, a context or a lease go into the store? Shorten in wire/job.go, shorten
-//     in job_overflow.go.
-//   - Which parts of a worker's outcome does the coordinator keep? checkOutcome in wire/worker.go.
-//   - How much memory may one caller use? Budget in admission/budget.go.
-//   - May this caller read or change this job? allows in auth_access.go.
-//   - How is a name banned? Ban in auth_bans.go.
-//   - Was this lease signed for this worker? valid in auth_signature.go.
-//   - What does `millrace retry` rerun? reopen in job_retry.go.
-//   - What may a retry change, and who may change it? checkChange in job_revise.go.
-//   - What happens if a submission reuses a job's key? repeat in job_retry.go.
-//   - Does an incremental job continue an earlier one? continuation in job_incremental.go.
-//   - Which bookmarks may a worker reach? coversBookmark, checkBookmarkOwner in job_bookmarks.go.
-//   - When is a leader considered hung? watchOwner in leader_health.go.
-//   - May a drained leader hand over? awaitFollower in leader_handover.go.
-//   - How do outputs become one file? resultFile in result_passing.go.
-//   - How is an unordered result resumed? passUnordered in result_unordered.go, and writeEarly in
-//     internal/engine/stream/keeper_unordered.go.
+//	leader_            the owner, a leader's term, its health, standbys and handing over to one
+//	session_           workers' sessions: attaching, outgoing messages, probes and relays
+//	job_               clients' calls about jobs: submitting, uploading, watching, retrying, and bookmarks
+//	result_            sending results, dead letters and programs' logs to clients
+//	fleet_, inspect_   calls about workers and pools; a job's details, and the replay of a batch
+//	auth_              access to jobs and objects, bans, secrets, and the signatures of leases
+//	store_             the life of objects: deleting them, checking the store, and a full disk
+//	server/            the process: its store, addresses, TLS and gossip
+//	admission/         callers' roles and limits, and the audit log
+//	ledger/            scheduling and failures
+//	log/, dispatch/    durable facts, and which coordinator leads; which orders wait for the log
+//	wire/, raw/        converting messages for the ledger; encoded messages (internal/protolist/ sizes them)
 package coordinator

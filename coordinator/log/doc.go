@@ -1,0 +1,91 @@
+// Package log keeps the ledger's facts in a store, in one order that all coordinators
+// agree on, and reports whether this coordinator leads. Package consensus makes the
+// decisions, and this package carries out its orders. It doesn't know what facts mean.
+//
+// A log belongs to one goroutine, which also owns the ledger:
+//
+//	l, err := log.Open(s, log.Options{Writer: "c1"})
+//	...
+//	defer l.Close()
+//	l.Lead(0)
+//	for {
+//		select {
+//		case call := <-inbox:
+//			call(ledger) // changes it at once, and appends what changed: l.Append(facts...)
+//			waiting.push(l.Promise(), answer)
+//		case <-l.Ready():
+//		}
+//		for _, n := range l.Turn() {
+//			switch n := n.(type) {
+//			case consensus.Restored:
+//				ledger = decode(n.State)
+//			case consensus.Facts:
+//				ledger.apply(n)
+//			case consensus.Leading:
+//				ledger.lead(n.Log, n.Term)
+//			case consensus.Durable:
+//				waiting.keep(n.Mark)
+//			case consensus.Deposed:
+//				waiting.fail()
+//			}
+//		}
+//		if l.WantsSnapshot() {
+//			l.Snapshot(ledger.freeze())
+//		}
+//	}
+//
+// Facts are applied when they are appended, and promised when they are durable.
+// While one entry is being written, the next one collects facts.
+//
+// This package is not part of the public API, and makes no compatibility promise.
+//
+// # The log and failover
+//
+// Jobs must outlive their coordinator, so a standby takes over when the leader seems lost. But that leader may only be
+// frozen or cut off, and still believe that it leads. The coordinators don't vote. The store decides between them,
+// because each numbered entry can be created only once. Package [consensus] explains how that rule deposes a leader,
+// even after a lost reply or a long pause.
+//
+//  1. Every coordinator restores the newest intact snapshot, and applies the later entries to its replica of the state.
+//  2. A standby keeps reading, and watches the leader's health service. It takes over when that service stops
+//     confirming the leadership, or gossip says that the leader has left (coordinator/leader_standby.go). A wrong
+//     suspicion costs a failover, but breaks no promise.
+//  3. The candidate reads to the log's end, and creates the entry that begins its term. It leads once it has checked
+//     that this entry is not stale. Its replica becomes the state of a new ledger.
+//  4. The leader applies each fact at once, and writes the facts in entries, one entry at a time. Ordinary grants are
+//     sent without waiting. Each promise waits for an entry whose write starts after the promise was made, even if that
+//     entry is empty (package dispatch).
+//  5. From time to time, the leader saves a snapshot at a durable entry. It then deletes the older objects that the
+//     previous snapshot covers, except for the first entry of each term.
+//  6. A leader that finds its next number taken is deposed. It drops its waiting promises and its state, and returns to
+//     step 1.
+//
+// Invariants (TestSeeds is the simulation in package consensus, and a quoted name is a planted bug in that package's
+// planted_test.go; a test that is marked with * is in package coordinator):
+//
+//   - A term has at most one leader, so the fences of two leaders differ. TestSeeds, TestCandidateForATakenTermFollows.
+//   - All replicas apply the same facts in the same order. A deposed leader forgets the facts that it failed to write.
+//     TestSeeds, TestTakeOver; "a deposed leader keeps the facts that it applied".
+//   - A promise is delivered only when all earlier facts are durable. TestLeaderWithoutItsStoreIsReplaced*; "a missing
+//     entry counts as created".
+//   - A promise proves that its coordinator still led after making it, so an answer that waits for the log is never
+//     stale. TestSeeds; "a promise uses the entry that is already being written".
+//   - Deleting entries never lets a paused coordinator lead from an old state. TestStaleTermEntry; "the entries that
+//     begin terms are deleted, too", "a diverged replica leads".
+//   - A snapshot holds exactly the facts up to its entry. TestSeeds; "a snapshot is written before its entry".
+//   - A damaged entry is never skipped. A coordinator that needs the entry can't lead until it is repaired, or a
+//     snapshot covers it. TestARepairedEntryResumesTheLog. But if the store loses the newest entry, a later reader
+//     can't detect that.
+//
+// After a crash:
+//
+//   - Of a standby: nothing changes, because a standby doesn't write the log.
+//   - Of a candidate, after it has created its entry: the log has a term without facts, and a standby takes over as
+//     from any leader. A coordinator that restarts at the last leader's address takes over at once.
+//   - Of the leader, before an entry is created: the entry's facts are lost, and no promise has relied on them. Grants
+//     may have; "Leases and fences" in package ledger says what happens to these.
+//   - Of the leader, after that but before the promises are delivered: the facts count, though the callers have no
+//     answer. A worker repeats its outcome, and a submission that is repeated with its key finds the same job.
+//   - Of the leader, during step 5: the previous snapshot and all later entries remain. The deletion after a later
+//     snapshot removes the leftovers.
+package log

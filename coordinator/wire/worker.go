@@ -1,7 +1,6 @@
-// Package wire converts between the protocol's messages and the ledger. It turns requests into ledger events. It
-// limits the size of the messages from workers, because the ledger keeps these messages in memory. It also builds
-// the
-// messages that show jobs and workers to clients. The ledger decides what the events lead to.
+// Package wire converts between the protocol's messages and the ledger. It turns requests into ledger events. It limits
+// the size of the messages from workers, because the ledger keeps these messages in memory. It also builds the messages
+// that show jobs and workers to clients. The ledger decides what the events lead to.
 //
 // This package is not part of the public API, and makes no compatibility promise.
 package wire

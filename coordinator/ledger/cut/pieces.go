@@ -49,8 +49,7 @@ func (y *Layout) leastProducer(s *Sizes, a Ask) plan.Position {
 // Merges decides which keyed outputs of a stage should be merged before the exchange is read. The outputs in each
 // returned range become one output. No range overlaps the positions in the argument apart.
 //
-// The answer must not depend on the fleet, so that every leader gets the same answer. Consumers compute their
-// bounds
+// The answer must not depend on the fleet, so that every leader gets the same answer. Consumers compute their bounds
 // from the outputs, so a new leader must not merge outputs after an earlier leader has started their consumers.
 func (x Exchange) Merges(outputs []Span[*workpb.Output], apart *Set, s *Sizes) [][2]plan.Position {
 	consumers := x.Cut.GetSize()

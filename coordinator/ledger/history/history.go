@@ -1,7 +1,6 @@
-// Package history records the history of a job: its timeline, the time that each stage took, its errors, and the
-// status of its inputs (called items). The package's memory use and its cost per attempt don't depend on the
-// number
-// of batches or workers. The history is only for display: it is not logged, and no decision depends on it.
+// Package history records the history of a job: its timeline, the time that each stage took, its errors, and the status
+// of its inputs (called items). The package's memory use and its cost per attempt don't depend on the number of batches
+// or workers. The history is only for display: it is not logged, and no decision depends on it.
 //
 // This package is not part of the public API, and makes no compatibility promise.
 package history

@@ -1,5 +1,4 @@
-// Package state is the durable part of the ledger. Facts change the state in the same way on every replica that
-// reads
+// Package state is the durable part of the ledger. Facts change the state in the same way on every replica that reads
 // the log. The package checks that each fact is consistent with the state, and makes no scheduling decisions.
 //
 // This package is not part of the public API, and makes no compatibility promise.

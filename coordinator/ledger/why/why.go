@@ -1,5 +1,4 @@
-// Package why describes jobs, workers and the reasons for waiting in words that users can read. It contains only
-// the
+// Package why describes jobs, workers and the reasons for waiting in words that users can read. It contains only the
 // wording and the read-only views. The ledger finds the reasons, with the same code that it uses to grant leases.
 //
 // This package is not part of the public API, and makes no compatibility promise.

@@ -2,13 +2,11 @@
 // knows nothing about jobs.
 //
 // There are two signs of a worker's death. The first is that its session ends or falls silent. The second is that
-// gossip reports it dead, or that its port is closed. A worker that shows both signs is dead. A worker that shows
-// only
+// gossip reports it dead, or that its port is closed. A worker that shows both signs is dead. A worker that shows only
 // one sign gets no new leases, but keeps its current leases until they expire.
 //
-// There is one exception. If a worker has a supervisor and its session has ended, a report from gossip doesn't
-// count
-// as a sign, because the supervisor may be starting a new process.
+// There is one exception. If a worker has a supervisor and its session has ended, a report from gossip doesn't count as
+// a sign, because the supervisor may be starting a new process.
 //
 // This package is not part of the public API, and makes no compatibility promise.
 package workers

@@ -1,8 +1,6 @@
-// Package consensus decides which coordinator writes the log, which objects are read, and which may be deleted. It
-// is
-// pure: time and random names are arguments, and it returns store operations as orders for its caller to carry
-// out.
-// It doesn't know what facts mean, or how a store works.
+// Package consensus decides which coordinator writes the log, which objects are read, and which may be deleted. It is
+// pure: time and random names are arguments, and it returns store operations as orders for its caller to carry out. It
+// doesn't know what facts mean, or how a store works.
 //
 // Entries are numbered, and the store lets each number be created only once. The protocol builds on that:
 //   - A new leader first writes an entry that begins its term. When the old leader tries to write its next

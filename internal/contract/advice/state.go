@@ -13,10 +13,9 @@ import (
 // ForContinued returns the notes for a job that continues earlier work. There is one note for each of the job's
 // functions. It says that the function's variables were lost, because checkpoints don't include them.
 //
-// Only the function's author knows whether that matters, so --quiet normally hides the note. The note stays
-// visible
-// if the function probably keeps state, because it is a class or runs with -j 1. Cron may start an incremental job
-// every minute, so such a job gets the note only if the function is a class and also runs with -j 1.
+// Only the function's author knows whether that matters, so --quiet normally hides the note. The note stays visible if
+// the function probably keeps state, because it is a class or runs with -j 1. Cron may start an incremental job every
+// minute, so such a job gets the note only if the function is a class and also runs with -j 1.
 func ForContinued(spec *pb.JobSpec) (notes []*pb.Note) {
 	for _, s := range jobspec.Stages(spec) {
 		function := cmp.Or(s.GetPython(), s.GetFunction())

@@ -163,8 +163,7 @@ func (t *Table) current(ctx context.Context) (s *state, err error) {
 // catchUp reads the commits after a state without listing the log. It returns nil if the log must be listed.
 //
 // Log cleanup always deletes the oldest commits first. So as long as the state's own commit exists, a missing next
-// commit has simply not been written yet. If the state's commit is gone or different, the log was cleaned up, or
-// the
+// commit has simply not been written yet. If the state's commit is gone or different, the log was cleaned up, or the
 // table was recreated.
 func (t *Table) catchUp(ctx context.Context, s *state) (*state, error) {
 	var commits []*commit

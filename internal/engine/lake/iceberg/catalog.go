@@ -30,11 +30,9 @@ const (
 
 // inCatalog is a table in a REST catalog.
 //
-// Requests go only to the address in the table's URL. Of the settings that the catalog sends, only those that
-// affect
-// a request's path are used. If the catalog names other endpoints, or sends credentials for the table's files,
-// they
-// are ignored.
+// Requests go only to the address in the table's URL. Of the settings that the catalog sends, only those that affect a
+// request's path are used. If the catalog names other endpoints, or sends credentials for the table's files, they are
+// ignored.
 type inCatalog struct {
 	table
 	client    *network.Client
@@ -52,10 +50,9 @@ type routes struct{ namespaces, tables, table string }
 
 // InCatalog returns the table iceberg://HOST/NAMESPACE/TABLE of a REST catalog. It makes no connection.
 //
-// A namespace may have several levels. The URL may have the parameters warehouse, path and tls. The path is the
-// part
-// of the catalog's URI after the host. TLS is on by default, except for loopback addresses. If the address has a
-// password, it is sent as a bearer token.
+// A namespace may have several levels. The URL may have the parameters warehouse, path and tls. The path is the part of
+// the catalog's URI after the host. TLS is on by default, except for loopback addresses. If the address has a password,
+// it is sent as a bearer token.
 func InCatalog(storage lake.Storage, rules *network.Rules, tableURL string) (lake.Committer, error) {
 	to, err := url.Parse(tableURL)
 	if namesHost := err == nil && to.Scheme == "iceberg" && to.Hostname() != ""; !namesHost || to.Fragment != "" {

@@ -131,7 +131,8 @@ func (d *Dialect) closingQuote(text []byte, open int) int {
 // escapes reports whether the dialect has an escape other than the quote.
 func (d *Dialect) escapes() bool { return d.Escape != 0 && d.Escape != d.Quote }
 
-// isEscaped reports whether text[at], inside quotes, makes the next byte literal.
+// isEscaped reports whether text[at], inside quotes, makes the next byte literal. The fast path has the same rule
+// for doubled quotes, in masks.dropQuoted.
 func (d *Dialect) isEscaped(text []byte, at int) bool {
 	if at+1 == len(text) {
 		return false

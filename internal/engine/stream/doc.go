@@ -44,4 +44,19 @@
 //     must still have these records, so a stream over standard input fails instead.
 //   - Of the keeper, in step 5, before the ledger has the checkpoint: the next keeper starts from the previous one.
 //   - Of the whole job: the next job starts from the checkpoint in the bookmark, and replays up to the mark.
+//
+// # Files and subpackages
+//
+//	keeper_       the keeper's loop: cutting slices, applying epochs, closing windows, and asking for slots
+//	executor_     running the stateless steps over a slice, in this process or on another worker
+//	state_        the open groups
+//	checkpoint_   checkpoints, marks, replays and the bookmark
+//	fail_         records whose calls fail, and outages of a called service
+//	status_       what users see
+//	pace/         how long a record waits for its slice. The method nextCut applies that time
+//	clock/        the watermark
+//	queue/        the order of slices and their answers
+//	sources/      follows files, pipes and topics
+//	keyed/        the groups of a stream of changes, by their keys
+//	peer/         encodes the messages between a keeper and its executors
 package stream

@@ -92,7 +92,7 @@ func (s *streamRuns) stop(p *process, with syscall.Signal) {
 }
 
 // Both queries must write each number once. The query that counts does so only if its state survives the restarts.
-func TestAStreamGoesOn(t *testing.T) {
+func TestAStreamContinues(t *testing.T) {
 	for _, query := range []string{copyNumbers, "SELECT count(*) AS n FROM input"} {
 		t.Run(query, func(t *testing.T) {
 			s := newStreamRuns(t)
@@ -139,7 +139,7 @@ func TestAStreamIsRefusedUntilItsAdviceIsFollowed(t *testing.T) {
 	s.once(syscall.SIGINT, copyNumbers)
 }
 
-func TestAStreamGoesOnOnACluster(t *testing.T) {
+func TestAStreamContinuesOnACluster(t *testing.T) {
 	const count, other = "SELECT count(*) AS n FROM input", "SELECT count(*) + 0 AS n FROM input"
 	s := newStreamRuns(t)
 	s.cluster = s.newCluster(1)

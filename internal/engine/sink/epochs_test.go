@@ -251,7 +251,7 @@ func TestEpochsKeepMarksOfAnySize(t *testing.T) {
 	})
 }
 
-func TestAStreamGoesOnAfterAnOverwrite(t *testing.T) {
+func TestAStreamContinuesAfterAnOverwrite(t *testing.T) {
 	onBothKinds(t, func(empty func() *streamOutput) {
 		s := empty()
 		must(s.T, s.writeUpTo(2, undisturbed))

@@ -159,7 +159,7 @@ func (r racer) race(n int, arrived *sync.WaitGroup) {
 
 // The stream is killed twice. The first time, the server has not yet received the stream's first rows. The second
 // time, the server has just accepted some later rows.
-func killedStreamGoesOn(w *writer) {
+func killedStreamContinues(w *writer) {
 	if !*withKafka {
 		w.Skip("it needs -kafka")
 	}

@@ -42,7 +42,7 @@ func TestWriting(t *testing.T) {
 	t.Cleanup(func() { u.check(catalog.Close()) })
 	for name, test := range map[string]func(*writer){
 		"others_read": othersReadWhatIsWritten, "refusals": refusedWritesChangeNothing, "retries": retriesLeaveEachRowOnce, "set_back": setBackTableIsRefused,
-		"race": eightJobsCommitAtOnce, "cluster": clusterWrites, "ssh": hostsWrite, "kafka": killedStreamGoesOn,
+		"race": eightJobsCommitAtOnce, "cluster": clusterWrites, "ssh": hostsWrite, "kafka": killedStreamContinues,
 	} {
 		t.Run(name+"/delta", func(t *testing.T) { test(&writer{user: newUser(t)}) })
 		t.Run(name+"/iceberg", func(t *testing.T) {

@@ -31,7 +31,7 @@ type fort struct {
 
 func newFort(t *testing.T) fort {
 	t.Helper()
-	if out, err := exec.Command("bwrap", "--ro-bind", "/", "/", "--unshare-pid", "--proc", "/proc", "true").CombinedOutput(); err != nil {
+	if out, err := exec.Command("bwrap", "--unshare-user-try", "--ro-bind", "/", "/", "--unshare-pid", "--proc", "/proc", "true").CombinedOutput(); err != nil {
 		t.Skipf("SKIPPED: no sandbox here; Debian's bubblewrap makes them where the system allows it: %v %s", err, out)
 	}
 	dir, err := filepath.EvalSymlinks(t.TempDir())
@@ -424,5 +424,17 @@ func TestOwnFoldersBelowAMask(t *testing.T) {
 	a.TempDir = func() (string, error) { return f.dir + "/temp", nil }
 	if err := s.Run(t.Context(), &a.Attempt, texts("a\n"), out); err != nil || out.String() != "made\n" {
 		t.Errorf("got %q, %v", out, err)
+	}
+}
+
+// In a container, root usually lacks CAP_SYS_ADMIN, but may make user namespaces.
+func TestSandboxOfRootInAContainer(t *testing.T) {
+	limited := []string{"--bounding-set", "-sys_admin", "--inh-caps", "-sys_admin"}
+	if out, err := exec.Command("setpriv", append(limited, "bwrap", "--unshare-user", "--disable-userns", "--ro-bind", "/", "/", "true")...).CombinedOutput(); err != nil {
+		t.Skipf("SKIPPED: this test needs root, setpriv and bubblewrap 0.8: %v %s", err, out)
+	}
+	out, err := exec.Command("setpriv", append(limited, os.Args[0], "-test.v", "-test.run=^TestMasksOutlastTheirSandbox$")...).CombinedOutput()
+	if err != nil || !strings.Contains(string(out), "--- PASS") {
+		t.Errorf("%v: %s", err, out)
 	}
 }

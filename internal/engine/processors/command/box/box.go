@@ -123,20 +123,13 @@ func (b *Box) openSandbox() (err error) {
 	b.arrange()
 	masks := b.masks
 	b.masks = nil
-	if err := b.try(); err != nil {
+	if err := b.chooseNamespaces(); err != nil {
 		b.bwrap = ""
 		return err
 	}
 	// Add each further protection that works on this machine.
 	b.ownSockets = true
 	b.ownSockets = b.try() == nil // it fails on old kernels, and with a setuid bwrap
-	basic := b.system
-	b.system = append([]string{"--unshare-user", "--disable-userns"}, basic...)
-	if err := b.try(); err != nil {
-		b.system = basic
-		b.Logger.Warn("the sandbox can't stop programs from creating user namespaces, which expose more of the kernel",
-			"reason", err, "hint", "install bubblewrap 0.8 or later, without setuid")
-	}
 	b.masks = masks
 	if len(masks) == 0 {
 		return nil
@@ -146,6 +139,24 @@ func (b *Box) openSandbox() (err error) {
 		b.Logger.Warn("two jobs together can read the worker's keys, settings or temporary files, because these lie in a folder that programs see",
 			"reason", err, "hint", "move them to a folder such as /var/lib/millrace, or let bubblewrap run inside bubblewrap", "mounts", masks)
 	}
+	return nil
+}
+
+// chooseNamespaces forbids new user namespaces in the sandbox, if bubblewrap can do that. It fails if no sandbox
+// works at all.
+func (b *Box) chooseNamespaces() error {
+	basic := b.system
+	b.system = append([]string{"--unshare-user", "--disable-userns"}, basic...)
+	strict := b.try()
+	if strict == nil {
+		return nil
+	}
+	b.system = basic
+	if err := b.try(); err != nil {
+		return err
+	}
+	b.Logger.Warn("the sandbox can't stop programs from creating user namespaces, which expose more of the kernel",
+		"reason", strict, "hint", "install bubblewrap 0.8 or later, without setuid")
 	return nil
 }
 

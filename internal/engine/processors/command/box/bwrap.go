@@ -134,7 +134,7 @@ func (b *Box) lockMasks(needed []string) []string {
 	if len(b.masks) == 0 {
 		return []string{"bwrap"}
 	}
-	line := append([]string{"bwrap", "--dev-bind", "/", "/"}, b.masks...)
+	line := append([]string{"bwrap", "--unshare-user", "--dev-bind", "/", "/"}, b.masks...)
 	for _, path := range needed {
 		if path != "" {
 			line = append(line, "--bind", resolved(path), resolved(path))

@@ -2,8 +2,8 @@
 // open groups, and commits results to a sink. It runs the same steps as a finite job would, so both give the same
 // answers.
 //
-// Package clock computes the watermark, and package pace computes the length of an epoch. The ledger decides which
-// worker runs a stream. Each lease lasts from one checkpoint to the next.
+// Package clock computes the watermark, and package pace how long records wait for their slice. The ledger decides
+// which worker runs a stream. Each lease lasts from one checkpoint to the next.
 //
 // # A stream's epochs
 //
@@ -53,7 +53,7 @@
 //	checkpoint_   checkpoints, marks, replays and the bookmark
 //	fail_         records whose calls fail, and outages of a called service
 //	status_       what users see
-//	pace/         how long a record waits for its slice. The method nextCut applies that time
+//	pace/         how long records wait for their slice; keeper_cut.go applies that time
 //	clock/        the watermark
 //	queue/        the order of slices and their answers
 //	sources/      follows files, pipes and topics

@@ -1,4 +1,4 @@
-// Package pace derives three settings from a stream's latency target: how long to collect records for an epoch
+// Package pace derives three settings from a stream's latency target: how long to collect records for a slice
 // (Pace), the size of slices (Slices) and the number of slots (Slots). The ledger decides which slots the stream
 // gets. The package reads no clock.
 //

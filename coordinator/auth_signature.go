@@ -39,7 +39,7 @@ func (c *Coordinator) leaseSigner(ctx context.Context, worker string) leaseSigne
 // sign adds the signature to a grant.
 func (s leaseSigner) sign(lease *workpb.Lease) *workpb.Lease {
 	if s.keys != nil {
-		lease.Fence.Seal = s.sum(s.keys()[0], lease)
+		lease.Fence.Signature = s.sum(s.keys()[0], lease)
 	}
 	return lease
 }
@@ -47,7 +47,7 @@ func (s leaseSigner) sign(lease *workpb.Lease) *workpb.Lease {
 // valid reports whether a coordinator granted this lease to this worker.
 func (s leaseSigner) valid(lease leaseRef) bool {
 	return s.keys == nil || slices.ContainsFunc(s.keys(), func(key []byte) bool {
-		return hmac.Equal(lease.GetFence().GetSeal(), s.sum(key, lease))
+		return hmac.Equal(lease.GetFence().GetSignature(), s.sum(key, lease))
 	})
 }
 
@@ -56,7 +56,7 @@ func (s leaseSigner) sum(key []byte, lease leaseRef) []byte {
 	r := lease.GetRange()
 	text := make([]byte, 0, 256)
 	for _, n := range []uint64{
-		f.GetLog(), f.GetTerm(), f.GetLease(), f.GetBasis(), uint64(lease.GetKind()),
+		f.GetLog(), f.GetTerm(), f.GetLease(), f.GetRequiredFacts(), uint64(lease.GetKind()),
 		r.GetJob(), uint64(r.GetStage()), uint64(r.GetFrom()), uint64(r.GetTo()),
 		uint64(len(s.certificate)),
 	} {

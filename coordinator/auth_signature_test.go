@@ -37,7 +37,7 @@ func TestTheSignatureCoversEveryField(t *testing.T) {
 	s := leaseSigner{keysOf("key"), "cert", "w1"}
 	lease := s.sign(&workpb.Lease{Fence: &workpb.Fence{}, Range: &pb.Range{}})
 	for i, change := range []*workpb.Lease{
-		{Kind: 1}, {Fence: &workpb.Fence{Log: 1}}, {Fence: &workpb.Fence{Term: 1}}, {Fence: &workpb.Fence{Lease: 1}}, {Fence: &workpb.Fence{Basis: 1}},
+		{Kind: 1}, {Fence: &workpb.Fence{Log: 1}}, {Fence: &workpb.Fence{Term: 1}}, {Fence: &workpb.Fence{Lease: 1}}, {Fence: &workpb.Fence{RequiredFacts: 1}},
 		{Range: &pb.Range{Job: 1}}, {Range: &pb.Range{Stage: 1}}, {Range: &pb.Range{From: 1}}, {Range: &pb.Range{To: 1}},
 	} {
 		if proto.Merge(change, lease); s.valid(change) {

@@ -106,8 +106,8 @@ type found struct {
 	last   bool
 }
 
-// read writes the result of a job to a resultWriter. If a resume token is given, read skips the outputs that the
-// client already has. For an unordered result, it also records the sent ranges in the token.
+// read writes the result of a job to a resultWriter. It skips the outputs that the client already has, according
+// to the resume token. For an unordered result, it also records the sent ranges in the token.
 func (l *leader) read(ctx context.Context, id plan.JobID, from *workpb.ResumeToken, to resultWriter) error {
 	if allowsStale(ctx) {
 		secrets, err := l.askSecrets(ctx, id)
@@ -117,7 +117,7 @@ func (l *leader) read(ctx context.Context, id plan.JobID, from *workpb.ResumeTok
 		to = withheld{to, secrets}
 	}
 	r := &reading{l: l, id: id, to: to, peeks: allowsStale(ctx), buffer: l.c.newFrameBuffer(ctx)}
-	r.token = cmp.Or(from, &workpb.ResumeToken{})
+	r.token = from
 	r.version = r.token.Version
 	r.skip = r.token.Outputs
 	return l.subscribe(ctx, id, l.readers, r.run)

@@ -62,7 +62,7 @@ func TestFailingDeletionsBlockNothingAndEnd(t *testing.T) {
 		refusals := s.refusals.Load()
 		advance(time.Hour)
 		if more := s.refusals.Load() - refusals; more > 0 || w.c.routing.Load().leader.housekeeping.deleting(plan.JobID(1)) != nil {
-			t.Errorf("the deletions go on: %d more attempts", more)
+			t.Errorf("the deletions continue: %d more attempts", more)
 		}
 	})
 }

@@ -185,7 +185,7 @@ func TestADryRunChangesNothing(t *testing.T) {
 	}
 }
 
-func TestAStreamNeverCountsItsTotalsAnew(t *testing.T) {
+func TestAStreamNeverCountsItsTotalsFromZero(t *testing.T) {
 	const highest = "SELECT max(n) AS n FROM input"
 	s := newStreamRuns(t)
 	s.once(syscall.SIGINT, highest)

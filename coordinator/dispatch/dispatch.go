@@ -184,7 +184,7 @@ func (d *Dispatcher) revokeHeld(r ledger.Revoke) {
 	}
 	lease := d.held[r.Fence]
 	delete(d.held, r.Fence)
-	if !lease.Guest {
+	if !lease.SlotSharer {
 		d.refunds = append(d.refunds, ledger.CreditGranted{Worker: r.Worker, Session: r.Session, Leases: 1, Unsent: true})
 	}
 }

@@ -18,7 +18,7 @@
 //
 // A worker can die, freeze or lose its link, and the leader can't always tell which. So a batch may run twice, even at
 // the same time, but only one result may count. A lease's expiry only decides when to try again. Correctness rests on
-// the log, and on the fence ([plan.Fence]), which names one attempt and carries its required facts.
+// the log, and on the fence ([plan.Fence]), which names one attempt and counts the facts that it requires.
 //
 //  1. The leader grants a lease. Ordinary grants are not logged. The log has only a bound for each stage, HandedOut,
 //     up to which positions may be leased.
@@ -98,23 +98,16 @@
 //
 // # Terms
 //
-//   - required facts: the number of facts that a lease depends on. The lease is void if a failover loses one of them.
-//   - signature: the coordinator's HMAC on a fence. It proves the grant to a later leader.
 //   - ancestor: the original batch from which a smaller batch was split.
 //   - alone: as the only lease on a worker. A batch that may have crashed a worker is isolated: it must run alone.
 //   - recut: to stop a slow stage's few batches, and cut their ranges again for all slots.
-//   - stream slots: the slots that a worker holds for a stream between two leases of its keeper.
 //   - stage of calls: a stage with a function, or a program for each record. Its batches can stop before any
 //     record.
 //   - return records: to give back the records of a batch that wait behind a running call.
 //   - postpone: to leave the retry of a failed call to a later lease.
-//   - slot owner, slot sharer: an owner is a lease with a slot. Its sharers are leases that share its process and slot.
 //   - doubt: the suspicion that a host has caused a failure. The work waits for another host.
-//   - in-process worker: the worker inside the process of `millrace run`. If there are hosts, it only plans and
-//     commits.
 //   - inline group, spill: an inline group is a series of small neighbouring outputs in the ledger's state. To spill
 //     it is to move it into an object.
-//   - history: a job's timeline, stage times, items and errors. It is only for display, and is not logged.
 //   - item: the file or value of a call, a bad record, or else the input of a batch.
 //
 // # Files and subpackages

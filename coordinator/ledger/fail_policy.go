@@ -42,7 +42,7 @@ var failures = map[plan.Class]struct {
 	spends   bool     // the batch spends an attempt
 	certain  bool     // a retry would fail too, so the batch loses all its remaining attempts
 	free     bool     // no attempt is spent for the first MaxLost failures in a row
-	halves   bool     // the batch may be bisected
+	bisects  bool     // the batch may be bisected
 	outage   bool     // an outage can cause this failure, so the breaker counts it
 	excludes scope    // which work the worker is barred from
 	fallback fallback // what happens if all workers are excluded
@@ -53,17 +53,17 @@ var failures = map[plan.Class]struct {
 	ofHost string
 }{
 	plan.ClassUnspecified:  {},
-	plan.ClassRetryable:    {spends: true, halves: true, outage: true, excludes: fromBatch, blames: true, reason: why.Failed, ofHost: "a batch failed there"},
+	plan.ClassRetryable:    {spends: true, bisects: true, outage: true, excludes: fromBatch, blames: true, reason: why.Failed, ofHost: "a batch failed there"},
 	plan.ClassFatal:        {ends: true},
-	plan.ClassKilledMemory: {spends: true, halves: true, blames: true, reason: why.Failed, ofHost: "a batch ran out of memory there"},
-	plan.ClassKilledTime:   {spends: true, halves: true, excludes: fromBatch, blames: true, reason: why.Failed, ofHost: "a batch ran out of time there"},
-	plan.ClassKilledSignal: {spends: true, halves: true, outage: true, excludes: fromBatch, blames: true, reason: why.Failed, ofHost: "a program was killed by a signal there"},
+	plan.ClassKilledMemory: {spends: true, bisects: true, blames: true, reason: why.Failed, ofHost: "a batch ran out of memory there"},
+	plan.ClassKilledTime:   {spends: true, bisects: true, excludes: fromBatch, blames: true, reason: why.Failed, ofHost: "a batch ran out of time there"},
+	plan.ClassKilledSignal: {spends: true, bisects: true, outage: true, excludes: fromBatch, blames: true, reason: why.Failed, ofHost: "a program was killed by a signal there"},
 	plan.ClassInputGone:    {excludes: fromInput, fallback: failJob, reason: why.NoInput, ofHost: "a job's file or folder was missing, different or unreadable there"},
 	plan.ClassReturned:     {},
 	plan.ClassCancelled:    {},
 	plan.ClassNoRoom:       {excludes: fromBatch, fallback: waitRoom, reason: why.Full, ofHost: "its disk was full"},
 	plan.ClassUnable:       {excludes: fromStage, fallback: failJob, reason: why.Unable, ofHost: "it lacked a job's program, output folder or permission"},
-	plan.ClassBadData:      {spends: true, certain: true, halves: true, outage: true},
+	plan.ClassBadData:      {spends: true, certain: true, bisects: true, outage: true},
 	plan.ClassExpired:      {spends: true, free: true, excludes: fromBatch, reason: why.Failed, ofHost: "its workers died or stopped responding"},
 	plan.ClassCrashed:      {ofHost: "a worker crashed there"}, // crashes are handled by isolate
 	plan.ClassUnavailable:  {spends: true, excludes: fromBatch, blames: true, reason: why.Failed, ofHost: "it could not reach a bucket or a server"},
@@ -233,7 +233,7 @@ func (l *Ledger) decide(batch *batch, class plan.Class, spends bool) {
 		l.failJobAs(batch, note.BatchFailed.New("reason", spentReason(batch)))
 	case class == plan.ClassKilledMemory && batch.hasHalves():
 		l.split(batch, []int64{int64(batch.from+batch.to) / 2})
-	case row.halves && !batch.failedAsRun(batch.lastErr) && l.shouldBisect(batch):
+	case row.bisects && !batch.failedAsRun(batch.lastErr) && l.shouldBisect(batch):
 		l.changeKind(batch, plan.KindBisect)
 	default:
 		l.retry(batch, spends)

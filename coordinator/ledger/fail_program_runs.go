@@ -26,7 +26,7 @@ const firstRuns = 20
 // failedAsRun reports whether an error means that a run of the batch's program has failed.
 func (batch *batch) failedAsRun(e attemptError) bool {
 	// Only these classes of failure come from the program. The other classes blame the worker.
-	ofProgram := failures[e.class].halves || e.class == plan.ClassFatal
+	ofProgram := failures[e.class].bisects || e.class == plan.ClassFatal
 	return batch.stage.plan.GetRuns() != nil && e.failure.GetFailedRun() && ofProgram
 }
 

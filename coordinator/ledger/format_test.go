@@ -125,7 +125,7 @@ func (h *harness) formatGrant(o ledger.Grant) string {
 	if x.LastCall {
 		s += ", last call"
 	}
-	if x.Guest {
+	if x.SlotSharer {
 		s += ", slot sharer"
 	} else if x.Slots != 1 {
 		s += fmt.Sprintf(", %d slots", x.Slots)

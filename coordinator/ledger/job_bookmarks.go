@@ -39,7 +39,7 @@ func (l *Ledger) passOnEnd(job *job) {
 	}
 	switch next, why := l.jobs[l.conflictingJob(job.Settings)], job.Fault; {
 	case next == nil || next.Settings.Earlier != uint64(job.ID):
-	case job.Phase == state.PhaseDone || jobspec.IsHopeless(why.Class):
+	case job.Phase == state.PhaseDone || jobspec.FailedPermanently(why.Class):
 		l.requeue(next)
 		l.notifyJob(next.ID)
 	default:

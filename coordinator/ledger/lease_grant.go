@@ -346,11 +346,11 @@ func (l *Ledger) describe(lease *lease) *workpb.Lease {
 	d := &workpb.Lease{
 		Fence: lease.fence.Proto(), Kind: batch.kind, Range: batch.rangeOf().Proto(), Batch: batch.number, Attempt: batch.tries,
 		Timeout: plan.Limit(l.timeout(batch)), Slots: uint32(lease.slots), Gpus: uint64(lease.gpus), MayRestart: batch.mayRestart(),
-		CallFor: plan.Limit(lease.callFor), Guest: lease.isSlotSharer(), LastCall: batch.lastCall, MaySkipRuns: batch.maySkipRuns(),
-		MayRelease:  lease.mayReturnRecords(),
-		MayPostpone: batch.mayPostpone(),
-		FirstRetry:  batch.firstRetry,
-		MayHold:     job.MayHold(stage.index),
+		CallFor: plan.Limit(lease.callFor), SlotSharer: lease.isSlotSharer(), LastCall: batch.lastCall, MaySkipRuns: batch.maySkipRuns(),
+		MayReturnRecords: lease.mayReturnRecords(),
+		MayPostpone:      batch.mayPostpone(),
+		FirstRetry:       batch.firstRetry,
+		MayHold:          job.MayHold(stage.index),
 	}
 	if bad, may := uint64(job.badRecords()), stage.maxBad(nil); bad < may {
 		d.MaySkip = may - bad

@@ -49,7 +49,7 @@ func (l *Ledger) outcome(worker *workers.Worker, o *workpb.Outcome) {
 		return
 	}
 	if lease != nil {
-		l.returnRecords(lease, o.ReleasedFrom)
+		l.returnRecords(lease, o.ReturnedFrom)
 		l.noteLink(lease, o.LinkWait, elapsed)
 	}
 	refused := ""
@@ -58,7 +58,7 @@ func (l *Ledger) outcome(worker *workers.Worker, o *workpb.Outcome) {
 		if refused == "" && o.Output.GetHolder() != nil && !l.jobs[r.Job].MayHold(r.Stage) {
 			refused = "its output must be in the store"
 		}
-		if early := o.Stop != nil || o.ReleasedFrom > 0; refused == "" && early && !l.stageOf(r).mayStop() {
+		if early := o.Stop != nil || o.ReturnedFrom > 0; refused == "" && early && !l.stageOf(r).mayStop() {
 			l.refuseStop(lease, worker, o)
 			return
 		}

@@ -58,11 +58,11 @@ func (l *Ledger) shrink(batch *batch, at plan.Position) {
 // withoutReturned returns the outcome with its range shortened, so that it omits the positions that the worker has
 // given back.
 func withoutReturned(o *workpb.Outcome) *workpb.Outcome {
-	if o.ReleasedFrom == 0 {
+	if o.ReturnedFrom == 0 {
 		return o
 	}
 	kept := plan.Copy(o)
-	kept.Range = plan.Kept(o.Range, o.ReleasedFrom)
+	kept.Range = plan.Kept(o.Range, o.ReturnedFrom)
 	return kept
 }
 
@@ -70,7 +70,7 @@ func withoutReturned(o *workpb.Outcome) *workpb.Outcome {
 // the range that the worker still has, so that the lease can be adopted again.
 func (l *Ledger) shrinkWaiting(stage *stage, h *workpb.HeldLease) {
 	r := plan.RangeOf(h.Range)
-	at := plan.Position(h.ReleasedFrom)
+	at := plan.Position(h.ReturnedFrom)
 	if x := stage.batches.Get(r.From, r.To); x != nil && x.Value.pending() && x.Value.canEndAt(at) {
 		l.shrink(x.Value, at)
 	}

@@ -473,7 +473,7 @@ func (h *harness) attached(a args) ledger.Event {
 	for _, state := range []string{"runs", "waits"} {
 		for _, name := range a.list(state) {
 			x := h.lease(name)
-			e.Leases = append(e.Leases, &workpb.HeldLease{Fence: x.Fence, Kind: x.Kind, Range: x.Range, Slots: x.Slots, Gpus: x.Gpus, Guest: x.Guest, Started: state == "runs"})
+			e.Leases = append(e.Leases, &workpb.HeldLease{Fence: x.Fence, Kind: x.Kind, Range: x.Range, Slots: x.Slots, Gpus: x.Gpus, SlotSharer: x.SlotSharer, Started: state == "runs"})
 		}
 	}
 	for _, verb := range []string{"done", "fatal"} {

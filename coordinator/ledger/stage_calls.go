@@ -81,7 +81,7 @@ func (stage *stage) learnCalls(lease *lease, o *workpb.Outcome) {
 	stage.callPace.Learn(cut.Timing{
 		Positions: plan.Position(o.Range.To - o.Range.From), Records: o.Counters.GetRecordsIn(),
 		Calling: workTime(o) - seeking - onLink, Seeking: seeking,
-		HandedBack: o.Stop != nil && o.Stop.Failure == nil || o.ReleasedFrom > 0, CallFor: lease.callFor,
+		HandedBack: o.Stop != nil && o.Stop.Failure == nil || o.ReturnedFrom > 0, CallFor: lease.callFor,
 		Outdated: lease.granted < stage.returnedAt,
 	})
 }

@@ -98,7 +98,7 @@ func (l *Ledger) adopt(worker *workers.Worker, h *workpb.HeldLease) bool {
 		return false
 	}
 	slots := int(min(max(h.Slots, 1), uint32(worker.Slots)))
-	if h.Guest && batch.stage.shared() {
+	if h.SlotSharer && batch.stage.shared() {
 		slots = 0
 	}
 	lease := l.assign(batch, worker, fence, slots)
@@ -109,7 +109,7 @@ func (l *Ledger) adopt(worker *workers.Worker, h *workpb.HeldLease) bool {
 	lease.ranUnseen = h.Started
 	// The worker has given back part of the range. Log the start again, because the log may still have the
 	// original range.
-	if h.ReleasedFrom > 0 && batch.runsOnce() {
+	if h.ReturnedFrom > 0 && batch.runsOnce() {
 		l.logStart(lease)
 	}
 	return true
@@ -119,7 +119,7 @@ func (l *Ledger) adopt(worker *workers.Worker, h *workpb.HeldLease) bool {
 // the lease must end.
 func (l *Ledger) batchToAdopt(worker *workers.Worker, h *workpb.HeldLease) *batch {
 	fence := plan.FenceOf(h.Fence)
-	r := plan.RangeOf(plan.Kept(h.Range, h.ReleasedFrom))
+	r := plan.RangeOf(plan.Kept(h.Range, h.ReturnedFrom))
 	if h.Kind == plan.KindExecute {
 		return l.inheritedExecutor(fence, r)
 	}
@@ -290,7 +290,7 @@ func (l *Ledger) heartbeat(e Heartbeat) {
 				lease.started = true
 				continue
 			}
-			l.returnRecords(lease, p.ReleasedFrom)
+			l.returnRecords(lease, p.ReturnedFrom)
 			l.noteLink(lease, p.LinkWait, lease.age(l.now))
 			l.noteStream(lease.batch.stage, p.Stream)
 			l.meterWait(lease.batch.stage.job)

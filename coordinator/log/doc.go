@@ -61,13 +61,13 @@
 //     step 1.
 //
 // Invariants (TestSeeds is the simulation in package consensus, and a quoted name is a planted bug in that package's
-// planted_test.go; a test that is marked with * is in package coordinator):
+// planted_test.go):
 //
 //   - A term has at most one leader, so the fences of two leaders differ. TestSeeds, TestCandidateForATakenTermFollows.
 //   - All replicas apply the same facts in the same order. A deposed leader forgets the facts that it failed to write.
 //     TestSeeds, TestTakeOver; "a deposed leader keeps the facts that it applied".
-//   - A promise is delivered only when all earlier facts are durable. TestLeaderWithoutItsStoreIsReplaced*; "a missing
-//     entry counts as created".
+//   - A promise is delivered only when all earlier facts are durable. TestLeaderWithoutItsStoreIsReplaced in
+//     package coordinator; "a missing entry counts as created".
 //   - A promise proves that its coordinator still led after making it, so an answer that waits for the log is never
 //     stale. TestSeeds; "a promise uses the entry that is already being written".
 //   - Deleting entries never lets a paused coordinator lead from an old state. TestStaleTermEntry; "the entries that

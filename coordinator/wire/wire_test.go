@@ -223,7 +223,7 @@ func TestUnknownFieldsAreNotKept(t *testing.T) {
 		Class: plan.ClassDoneWithSkips, Range: &pb.Range{}, Elapsed: durationpb.New(1), Counters: &pb.Counters{},
 		Failure: &pb.Failure{}, Output: &workpb.Output{Object: output.Name(nil, nil)}, Letters: &workpb.Output{Data: output.Append(nil)},
 	}
-	p := &workpb.Progress{Fence: &workpb.Fence{Seal: make([]byte, 1000)}}
+	p := &workpb.Progress{Fence: &workpb.Fence{Signature: make([]byte, 1000)}}
 	for _, m := range []proto.Message{o.Range, o.Elapsed, o.Counters, o.Failure, o.Output, o.Letters, p} {
 		m.ProtoReflect().SetUnknown(protowire.AppendBytes(protowire.AppendTag(nil, 999, protowire.BytesType), make([]byte, 1000)))
 	}

@@ -83,7 +83,7 @@ func Events(worker plan.WorkerID, session plan.SessionID, r *workpb.SessionReque
 				SlowRecord: protocol.Clip(p.SlowRecord, protocol.MaxProgressBytes),
 				ShareDone:  clipFloat(p.ShareDone, 1), Stream: clipStream(p.Stream),
 				Input: protocol.Clip(p.Input, protocol.MaxProgressBytes), Call: protocol.ClipItem(p.Call),
-				Programs: protocol.ClipPrograms(p.Programs), ReleasedFrom: p.ReleasedFrom, LinkWait: clipLinkWait(p.LinkWait, maxTimeLeft),
+				Programs: protocol.ClipPrograms(p.Programs), ReturnedFrom: p.ReturnedFrom, LinkWait: clipLinkWait(p.LinkWait, maxTimeLeft),
 			}
 		}
 		events = append(events, ledger.Heartbeat{
@@ -211,7 +211,7 @@ const maxPause = time.Minute
 func checkStop(o *workpb.Outcome) error {
 	s := o.Stop
 	from := o.Range.GetFrom()
-	to := plan.Kept(o.Range, o.ReleasedFrom).GetTo()
+	to := plan.Kept(o.Range, o.ReturnedFrom).GetTo()
 	if p := s.Postponed; p != nil {
 		s.Postponed = &workpb.PostponedRetry{Number: p.Number, Pause: clipDuration(p.Pause, maxPause)}
 	}

@@ -60,12 +60,12 @@ func (a *Agent) attempt(r *running) {
 	defer stop()
 	ctx, traced := a.trace(ctx, r)
 	r.watched.Store(&ctx)
-	if !r.lease.GetGuest() {
+	if !r.lease.GetSlotSharer() {
 		a.busy.Add(1)
 	}
 	outcome := a.runner.Run(a.limitPlanning(ctx, r), r.lease, r.job, &r.live)
 	r.watched.Store(nil)
-	if !r.lease.GetGuest() {
+	if !r.lease.GetSlotSharer() {
 		a.busy.Add(-1)
 	}
 	if a.config.AfterAttempt != nil {

@@ -33,7 +33,7 @@ func (a *Agent) decode(r *workpb.SessionResponse) session.Response {
 
 func (a *Agent) decodeLease(lease *workpb.Lease) session.Lease {
 	return session.Lease{
-		Fence: fence(lease.GetFence()), Slots: int(lease.GetSlots()), SlotSharer: lease.GetGuest(),
+		Fence: fence(lease.GetFence()), Slots: int(lease.GetSlots()), SlotSharer: lease.GetSlotSharer(),
 		Work: &running{lease: lease, job: a.known[lease.GetRange().GetJob()].complete(lease)},
 	}
 }
@@ -102,7 +102,10 @@ func (a *Agent) encodeAttach(attach *session.Attach) *workpb.Attach {
 			lease := r.lease
 			return &workpb.HeldLease{
 				Fence: lease.GetFence(), Kind: lease.GetKind(), Range: lease.GetRange(), Gpus: lease.GetGpus(),
-				Slots: uint32(held.Lease.Slots), Started: held.Started, Guest: held.Lease.SlotSharer, ReleasedFrom: r.live.ReturnedFrom(),
+				Slots:        uint32(held.Lease.Slots),
+				Started:      held.Started,
+				SlotSharer:   held.Lease.SlotSharer,
+				ReturnedFrom: r.live.ReturnedFrom(),
 			}
 		}),
 	}

@@ -49,7 +49,7 @@ func (c *calling) run(ctx context.Context, futile *atomic.Int64, links []chain.L
 		Locate:     func(mark processor.Mark) bool { return c.locate(ctx, mark) },
 		FirstRetry: int(c.lease.GetFirstRetry()), MayPostpone: c.lease.GetMayPostpone(), PostponesLast: c.lease.GetPostponesLast(),
 	}
-	if c.lease.GetMayRelease() {
+	if c.lease.GetMayReturnRecords() {
 		rules.ReturnRecords = func(last processor.Mark) bool { return c.returnRecords(ctx, last) }
 	}
 	if c.lease.GetLastCall() {
@@ -123,7 +123,7 @@ func (c *calling) returnRecords(ctx context.Context, last processor.Mark) bool {
 		return false
 	}
 	c.last = &lastRecord{last, at}
-	c.outcome.ReleasedFrom = from
+	c.outcome.ReturnedFrom = from
 	c.live.returnedFrom.Store(from)
 	if c.live.WantsSlots != nil {
 		c.live.WantsSlots()

@@ -72,7 +72,7 @@ func (l *Live) Progress(fence *workpb.Fence) *workpb.Progress {
 	return &workpb.Progress{
 		Fence: fence, Records: records, Bytes: bytes, ShareDone: l.gauge.Load().share(records, bytes),
 		Status: l.status, SlowRecord: slow, Stream: l.streamStatus(), Input: l.input, Call: l.calls.Load().Running(),
-		Programs: protocol.ClipPrograms(programs), ReleasedFrom: l.ReturnedFrom(), LinkWait: l.linkWait(),
+		Programs: protocol.ClipPrograms(programs), ReturnedFrom: l.ReturnedFrom(), LinkWait: l.linkWait(),
 	}
 }
 

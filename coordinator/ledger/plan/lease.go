@@ -59,7 +59,7 @@ func OfWorker(c Class) bool { return c == ClassInputGone || c == ClassUnable }
 // Such a failure replaces a recorded failure that was only the worker's problem (see OfWorker).
 func Replaces(kept Class, spends bool) bool { return spends && OfWorker(kept) }
 
-// Fence is a workpb.Fence as a comparable Go value. It leaves out the field Seal, which is the coordinator's signature.
+// Fence is a workpb.Fence as a comparable Go value. It leaves out the coordinator's signature.
 type Fence struct {
 	Log           LogID
 	Term          Term
@@ -69,12 +69,12 @@ type Fence struct {
 
 // FenceOf converts a message to a Fence. It returns the zero value for nil.
 func FenceOf(m *workpb.Fence) Fence {
-	return Fence{LogID(m.GetLog()), Term(m.GetTerm()), m.GetLease(), m.GetBasis()}
+	return Fence{LogID(m.GetLog()), Term(m.GetTerm()), m.GetLease(), m.GetRequiredFacts()}
 }
 
 // Proto converts f to a new protobuf message.
 func (f Fence) Proto() *workpb.Fence {
-	return &workpb.Fence{Log: uint64(f.Log), Term: uint64(f.Term), Lease: f.Lease, Basis: f.RequiredFacts}
+	return &workpb.Fence{Log: uint64(f.Log), Term: uint64(f.Term), Lease: f.Lease, RequiredFacts: f.RequiredFacts}
 }
 
 // Range is a pb.Range as a value that can be compared. Stage 0 is planning, and stage n is the plan's

@@ -112,7 +112,7 @@ func (r *restorer) job(m *facts.Job) *Job {
 		Numbered:       m.Numbered,
 		EarlierRetries: m.EarlierRetries,
 		Rested:         plan.Duration(m.Rested),
-		RequiredFacts:  m.Basis,
+		RequiredFacts:  m.RequiredFacts,
 		Before:         r.before(m.Before),
 		Suspended:      r.before(m.Suspended),
 		SupersededBy:   plan.JobID(m.SupersededBy),

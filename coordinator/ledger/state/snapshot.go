@@ -93,7 +93,7 @@ func (job *Job) stored() *facts.Job {
 		Numbered:       job.Numbered,
 		EarlierRetries: job.EarlierRetries,
 		Rested:         int64(job.Rested),
-		Basis:          job.RequiredFacts,
+		RequiredFacts:  job.RequiredFacts,
 		Before:         job.Before.stored(),
 		Suspended:      job.Suspended.stored(),
 		SupersededBy:   uint64(job.SupersededBy),

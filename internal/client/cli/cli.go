@@ -147,7 +147,7 @@ func (a *app) main(args []string, functions []worker.Function) int {
 	if cmd.Name() == workerName && cmd.Parent() == root {
 		err = inOneLine(err)
 	}
-	return a.report(a.endReports(ctx, cmd, cmp.Or(err, help.Err())))
+	return a.report(a.endEvents(ctx, cmd, cmp.Or(err, help.Err())))
 }
 
 // forParser rewrites the arguments that the flag parser would misread.

@@ -49,11 +49,11 @@ func (a *app) openEvents(ctx context.Context, files commandFiles) error {
 	return err
 }
 
-// endReports writes the last event to the --events file. The parameter err is the error that cmd
+// endEvents writes the last event to the --events file. The parameter err is the error that cmd
 // returned.
 //
-// endReports returns err. If err is nil, it returns any error from writing the events.
-func (a *app) endReports(ctx context.Context, cmd *cobra.Command, err error) error {
+// endEvents returns err. If err is nil, it returns any error from writing the events.
+func (a *app) endEvents(ctx context.Context, cmd *cobra.Command, err error) error {
 	if err != nil && cmd.Flags().Lookup(eventsFlag) != nil {
 		// The command may have failed before it parsed the job, so the job's inputs are unknown. Treat every
 		// argument as an input file, so that writing --events can't overwrite an input.

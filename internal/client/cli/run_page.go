@@ -20,7 +20,6 @@ func (a *app) runReported(ctx context.Context, r *reporter, run func() error) er
 	}
 	r.page = &web.Run{Secrets: mask.Of(r.spec).With(mask.Own())}
 	r.out.SetPreview(&r.page.Preview)
-	r.observe = r.page.Attach
 	stop, err := a.serveRun(r)
 	if err != nil {
 		return err

@@ -46,7 +46,7 @@ func (c *recording) continueEarlier(ctx context.Context) error {
 	spec := c.spec
 	earlier := &recording{run: c.run, local: c.local, store: c.store}
 	if earlier.adoptLike(ctx, old) == nil {
-		if err := c.runEmbedded(ctx, c.local, earlier.runOn); err != nil && !isHopeless(c.latest.Load(), err) {
+		if err := c.runEmbedded(ctx, c.local, earlier.runOn); err != nil && !failedPermanently(c.latest.Load(), err) {
 			return err
 		}
 		c.closeSummary()
@@ -55,12 +55,12 @@ func (c *recording) continueEarlier(ctx context.Context) error {
 	return changeDirectory(c.header.WorkDir)
 }
 
-// isHopeless reports whether a continued earlier job has failed for a reason that wouldn't affect a new job, such
+// failedPermanently reports whether a continued earlier job has failed for a reason that wouldn't affect a new job, such
 // as changed input.
-func isHopeless(job *pb.Job, err error) bool {
+func failedPermanently(job *pb.Job, err error) bool {
 	switch api.CodeOf(err) {
 	case api.Failed:
-		return jobspec.IsHopeless(job.GetFailureClass())
+		return jobspec.FailedPermanently(job.GetFailureClass())
 	case api.Conflict, api.Invalid:
 		return !note.StartedOnce.Is(api.AsError(err).Note)
 	}

@@ -41,9 +41,9 @@ func Continues(earlier, job *workpb.JobIdentity) bool {
 	return adds && SameBookmark(earlier, job) && len(Compare(earlier, job)) == 0
 }
 
-// IsHopeless reports whether a retried earlier job (see Continues) has failed permanently, because its input, its
+// FailedPermanently reports whether a retried earlier job (see Continues) has failed permanently, because its input, its
 // bookmark or its staged output has changed. The new job then runs in its place.
-func IsHopeless(class pb.OutcomeClass) bool {
+func FailedPermanently(class pb.OutcomeClass) bool {
 	return class == pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE || class == pb.OutcomeClass_OUTCOME_CLASS_UNABLE
 }
 

@@ -117,7 +117,7 @@ func (f *bucketFolder) finish(ctx context.Context, job string) (bool, error) {
 		return false, missingIsNil(err)
 	}
 	err = commit.place(ctx)
-	if isHopeless := errors.Is(err, fs.ErrNotExist) || errors.As(err, new(*processor.Failure)); isHopeless {
+	if isPermanent := errors.Is(err, fs.ErrNotExist) || errors.As(err, new(*processor.Failure)); isPermanent {
 		return false, other.Discard(ctx)
 	}
 	return err == nil, err

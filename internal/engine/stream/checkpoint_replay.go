@@ -71,7 +71,7 @@ func (k *keeper) rebuilds() bool { return k.prepares() || k.replacedProgress != 
 // still reach.
 func (l *lease) feedReplay(ends []end, now time.Time) (missing sources.Positions) {
 	l.crew.queue.More = l.replayHasMore(ends)
-	l.endHopelessWait(false, now)
+	l.endUndecidableWait(false, now)
 	for l.crew.dispatch(now) {
 		ends = endsAfter(ends, max(l.Epoch, l.queued.Epoch))
 		if len(ends) == 0 || l.queued.NewTables && l.queued.Epoch > l.Epoch {

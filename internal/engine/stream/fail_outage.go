@@ -58,9 +58,9 @@ func (c *crew) holdRecord(e *entry, got *answer, now time.Time) {
 	e.Value.answer = got
 }
 
-// endHopelessWait stops waiting for an outage to end if no later record can show whether the held records are bad.
+// endUndecidableWait stops waiting for an outage to end if no later record can show whether the held records are bad.
 // The held records then get their last try.
-func (l *lease) endHopelessWait(inputEnded bool, now time.Time) {
+func (l *lease) endUndecidableWait(inputEnded bool, now time.Time) {
 	o := l.crew.queue.Outage()
 	waited := now.Sub(o.Since)
 	several := o.InARow >= queue.Several
@@ -109,7 +109,7 @@ func (l *lease) tellWait(o queue.Outage, reason string, now time.Time) {
 		}
 		n.status = fmt.Sprintf("it has waited for %s and keeps trying, because %s: %s", now.Sub(n.since).Round(time.Second), failed, reason)
 	case !n.since.IsZero():
-		l.show(timedNote(note.StreamGoesOn, now, "duration", now.Sub(n.since).Round(time.Second).String()))
+		l.show(timedNote(note.StreamContinues, now, "duration", now.Sub(n.since).Round(time.Second).String()))
 		*n = waitNotice{}
 	}
 }

@@ -246,7 +246,7 @@ func TestAnOutageOfFiveMinutes(t *testing.T) {
 				if after := n.asideAt[20] - back; after < 0 || after > 20*time.Second || n.refused > 400 {
 					t.Errorf("the poison record was set aside %v after the outage, and %d calls failed", after, n.refused)
 				}
-				inOrder := len(n.told) > 1 && note.StreamWaits.Is(n.told[0]) && slices.ContainsFunc(n.told, func(n *pb.Note) bool { return note.StreamGoesOn.Is(n) })
+				inOrder := len(n.told) > 1 && note.StreamWaits.Is(n.told[0]) && slices.ContainsFunc(n.told, func(n *pb.Note) bool { return note.StreamContinues.Is(n) })
 				if !inOrder || !strings.Contains(n.log, "connection refused") || !strings.Contains(n.said, "it has waited for 4m") {
 					t.Errorf("the log is:\n%s", n.log)
 				}

@@ -80,7 +80,7 @@ func (l *lease) dispatch(now time.Time) (room bool) {
 	_, _, ended, failure := l.buffer.Waiting() // ignore a failure here: the caller's loop handles it
 	due, _ := l.nextCut(now)
 	l.crew.queue.More = due.Equal(now) || ended && !due.IsZero()
-	l.endHopelessWait(ended && failure == nil, now)
+	l.endUndecidableWait(ended && failure == nil, now)
 	return l.crew.dispatch(now)
 }
 

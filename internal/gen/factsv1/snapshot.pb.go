@@ -396,7 +396,7 @@ type Job struct {
 	Numbered       uint32                 `protobuf:"varint,31,opt,name=numbered" json:"numbered,omitempty"`
 	EarlierRetries int64                  `protobuf:"varint,32,opt,name=earlier_retries,json=earlierRetries" json:"earlier_retries,omitempty"`
 	Rested         int64                  `protobuf:"varint,33,opt,name=rested" json:"rested,omitempty"`
-	Basis          uint64                 `protobuf:"varint,34,opt,name=basis" json:"basis,omitempty"`
+	RequiredFacts  uint64                 `protobuf:"varint,34,opt,name=required_facts,json=requiredFacts" json:"required_facts,omitempty"`
 	Before         *Before                `protobuf:"bytes,35,opt,name=before" json:"before,omitempty"`
 	Commits        []*workv1.Commit       `protobuf:"bytes,45,rep,name=commits" json:"commits,omitempty"`
 	Suspended      *Before                `protobuf:"bytes,46,opt,name=suspended" json:"suspended,omitempty"`
@@ -697,9 +697,9 @@ func (x *Job) GetRested() int64 {
 	return 0
 }
 
-func (x *Job) GetBasis() uint64 {
+func (x *Job) GetRequiredFacts() uint64 {
 	if x != nil {
-		return x.Basis
+		return x.RequiredFacts
 	}
 	return 0
 }
@@ -1341,7 +1341,7 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\bcomplete\x18\b \x01(\bR\bcomplete\"E\n" +
 	"\tCertified\x12\x16\n" +
 	"\x06worker\x18\x01 \x01(\tR\x06worker\x12 \n" +
-	"\vcertificate\x18\x02 \x01(\tR\vcertificate\"\xa1\f\n" +
+	"\vcertificate\x18\x02 \x01(\tR\vcertificate\"\xb2\f\n" +
 	"\x03Job\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x127\n" +
@@ -1382,8 +1382,8 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\tresumable\x18\x1e \x01(\bR\tresumable\x12\x1a\n" +
 	"\bnumbered\x18\x1f \x01(\rR\bnumbered\x12'\n" +
 	"\x0fearlier_retries\x18  \x01(\x03R\x0eearlierRetries\x12\x16\n" +
-	"\x06rested\x18! \x01(\x03R\x06rested\x12\x14\n" +
-	"\x05basis\x18\" \x01(\x04R\x05basis\x121\n" +
+	"\x06rested\x18! \x01(\x03R\x06rested\x12%\n" +
+	"\x0erequired_facts\x18\" \x01(\x04R\rrequiredFacts\x121\n" +
 	"\x06before\x18# \x01(\v2\x19.millrace.facts.v1.BeforeR\x06before\x122\n" +
 	"\acommits\x18- \x03(\v2\x18.millrace.work.v1.CommitR\acommits\x127\n" +
 	"\tsuspended\x18. \x01(\v2\x19.millrace.facts.v1.BeforeR\tsuspended\x12#\n" +

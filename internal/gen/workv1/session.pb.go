@@ -637,11 +637,11 @@ type Fence struct {
 	Lease uint64 `protobuf:"varint,3,opt,name=lease,proto3" json:"lease,omitempty"`
 	// The number of logged facts that the lease depends on. The lease is void if a failover loses any
 	// of them.
-	Basis uint64 `protobuf:"varint,4,opt,name=basis,proto3" json:"basis,omitempty"`
+	RequiredFacts uint64 `protobuf:"varint,4,opt,name=required_facts,json=requiredFacts,proto3" json:"required_facts,omitempty"`
 	// With TLS, an HMAC over the fields above, the lease's kind and range, and the names
 	// of the worker and its certificate. The worker returns it unchanged. It is set in
 	// grants, and absent in the coordinator's other messages.
-	Seal          []byte `protobuf:"bytes,5,opt,name=seal,proto3" json:"seal,omitempty"`
+	Signature     []byte `protobuf:"bytes,5,opt,name=signature,proto3" json:"signature,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -697,16 +697,16 @@ func (x *Fence) GetLease() uint64 {
 	return 0
 }
 
-func (x *Fence) GetBasis() uint64 {
+func (x *Fence) GetRequiredFacts() uint64 {
 	if x != nil {
-		return x.Basis
+		return x.RequiredFacts
 	}
 	return 0
 }
 
-func (x *Fence) GetSeal() []byte {
+func (x *Fence) GetSignature() []byte {
 	if x != nil {
-		return x.Seal
+		return x.Signature
 	}
 	return nil
 }
@@ -725,11 +725,11 @@ type HeldLease struct {
 	// The lease's processor has started.
 	Started bool `protobuf:"varint,5,opt,name=started,proto3" json:"started,omitempty"`
 	// As in Lease.
-	Guest bool `protobuf:"varint,6,opt,name=guest,proto3" json:"guest,omitempty"`
+	SlotSharer bool `protobuf:"varint,6,opt,name=slot_sharer,json=slotSharer,proto3" json:"slot_sharer,omitempty"`
 	// As in Lease.
 	Gpus uint64 `protobuf:"varint,10,opt,name=gpus,proto3" json:"gpus,omitempty"`
 	// As in Progress. After a stop, it is the first position that has had no call.
-	ReleasedFrom  int64 `protobuf:"varint,240,opt,name=released_from,json=releasedFrom,proto3" json:"released_from,omitempty"`
+	ReturnedFrom  int64 `protobuf:"varint,240,opt,name=returned_from,json=returnedFrom,proto3" json:"returned_from,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -799,9 +799,9 @@ func (x *HeldLease) GetStarted() bool {
 	return false
 }
 
-func (x *HeldLease) GetGuest() bool {
+func (x *HeldLease) GetSlotSharer() bool {
 	if x != nil {
-		return x.Guest
+		return x.SlotSharer
 	}
 	return false
 }
@@ -813,9 +813,9 @@ func (x *HeldLease) GetGpus() uint64 {
 	return 0
 }
 
-func (x *HeldLease) GetReleasedFrom() int64 {
+func (x *HeldLease) GetReturnedFrom() int64 {
 	if x != nil {
-		return x.ReleasedFrom
+		return x.ReturnedFrom
 	}
 	return 0
 }
@@ -974,7 +974,7 @@ type Progress struct {
 	Programs []*millracev1.RunningProgram `protobuf:"bytes,250,rep,name=programs,proto3" json:"programs,omitempty"`
 	// The batch makes no call from this position on, and counts as if its range ended here; 0 if it
 	// keeps its range. All later messages about the lease repeat the value.
-	ReleasedFrom int64 `protobuf:"varint,240,opt,name=released_from,json=releasedFrom,proto3" json:"released_from,omitempty"`
+	ReturnedFrom int64 `protobuf:"varint,240,opt,name=returned_from,json=returnedFrom,proto3" json:"returned_from,omitempty"`
 	// As in Outcome, so far.
 	LinkWait      *LinkWait `protobuf:"bytes,310,opt,name=link_wait,json=linkWait,proto3" json:"link_wait,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1081,9 +1081,9 @@ func (x *Progress) GetPrograms() []*millracev1.RunningProgram {
 	return nil
 }
 
-func (x *Progress) GetReleasedFrom() int64 {
+func (x *Progress) GetReturnedFrom() int64 {
 	if x != nil {
-		return x.ReleasedFrom
+		return x.ReturnedFrom
 	}
 	return 0
 }
@@ -1209,7 +1209,7 @@ type Outcome struct {
 	// The part of `elapsed` in which a network link held the attempt up; absent if none did.
 	LinkWait *LinkWait `protobuf:"bytes,310,opt,name=link_wait,json=linkWait,proto3" json:"link_wait,omitempty"`
 	// As in Progress.
-	ReleasedFrom int64 `protobuf:"varint,240,opt,name=released_from,json=releasedFrom,proto3" json:"released_from,omitempty"`
+	ReturnedFrom int64 `protobuf:"varint,240,opt,name=returned_from,json=returnedFrom,proto3" json:"returned_from,omitempty"`
 	// With the class RETURNED: the holders from which the attempt can't read. An output of the first
 	// one is not in the store either.
 	UnreachableHolders []string `protobuf:"bytes,330,rep,name=unreachable_holders,json=unreachableHolders,proto3" json:"unreachable_holders,omitempty"`
@@ -1422,9 +1422,9 @@ func (x *Outcome) GetLinkWait() *LinkWait {
 	return nil
 }
 
-func (x *Outcome) GetReleasedFrom() int64 {
+func (x *Outcome) GetReturnedFrom() int64 {
 	if x != nil {
-		return x.ReleasedFrom
+		return x.ReturnedFrom
 	}
 	return 0
 }
@@ -2569,13 +2569,13 @@ type Lease struct {
 	// For STAGE_INPUT_RECORDS: the position of the first record of `inputs`.
 	InputsFrom int64 `protobuf:"varint,21,opt,name=inputs_from,json=inputsFrom,proto3" json:"inputs_from,omitempty"`
 	// The lease takes no slot and no credit, and starts at once: see Calls.shared.
-	Guest bool `protobuf:"varint,22,opt,name=guest,proto3" json:"guest,omitempty"`
+	SlotSharer bool `protobuf:"varint,22,opt,name=slot_sharer,json=slotSharer,proto3" json:"slot_sharer,omitempty"`
 	// The batch is one record whose calls have used up their retries. It gets one more call.
 	LastCall bool `protobuf:"varint,23,opt,name=last_call,json=lastCall,proto3" json:"last_call,omitempty"`
 	// The GPUs of the lease's processes: bit n stands for the worker's GPU n.
 	Gpus uint64 `protobuf:"varint,30,opt,name=gpus,proto3" json:"gpus,omitempty"`
-	// The batch may release the records behind a slow call: see Progress.released_from.
-	MayRelease bool `protobuf:"varint,240,opt,name=may_release,json=mayRelease,proto3" json:"may_release,omitempty"`
+	// The batch may return the records behind a slow call: see Progress.returned_from.
+	MayReturnRecords bool `protobuf:"varint,240,opt,name=may_return_records,json=mayReturnRecords,proto3" json:"may_return_records,omitempty"`
 	// The batch may stop instead of pausing before a retry: see Stop.postponed.
 	MayPostpone bool `protobuf:"varint,241,opt,name=may_postpone,json=mayPostpone,proto3" json:"may_postpone,omitempty"`
 	// With may_postpone: a record's last retry is postponed even if its pause is short, because another
@@ -2773,9 +2773,9 @@ func (x *Lease) GetInputsFrom() int64 {
 	return 0
 }
 
-func (x *Lease) GetGuest() bool {
+func (x *Lease) GetSlotSharer() bool {
 	if x != nil {
-		return x.Guest
+		return x.SlotSharer
 	}
 	return false
 }
@@ -2794,9 +2794,9 @@ func (x *Lease) GetGpus() uint64 {
 	return 0
 }
 
-func (x *Lease) GetMayRelease() bool {
+func (x *Lease) GetMayReturnRecords() bool {
 	if x != nil {
-		return x.MayRelease
+		return x.MayReturnRecords
 	}
 	return false
 }
@@ -3125,23 +3125,24 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\x06reason\x18\x02 \x01(\tR\x06reason\x12\x1e\n" +
 	"\n" +
 	"deliberate\x18\x03 \x01(\bR\n" +
-	"deliberate\"m\n" +
+	"deliberate\"\x88\x01\n" +
 	"\x05Fence\x12\x10\n" +
 	"\x03log\x18\x01 \x01(\x06R\x03log\x12\x12\n" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12\x14\n" +
-	"\x05lease\x18\x03 \x01(\x04R\x05lease\x12\x14\n" +
-	"\x05basis\x18\x04 \x01(\x04R\x05basis\x12\x12\n" +
-	"\x04seal\x18\x05 \x01(\fR\x04seal\"\x90\x02\n" +
+	"\x05lease\x18\x03 \x01(\x04R\x05lease\x12%\n" +
+	"\x0erequired_facts\x18\x04 \x01(\x04R\rrequiredFacts\x12\x1c\n" +
+	"\tsignature\x18\x05 \x01(\fR\tsignature\"\x9b\x02\n" +
 	"\tHeldLease\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12*\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
 	"\x05range\x18\x03 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12\x14\n" +
 	"\x05slots\x18\x04 \x01(\rR\x05slots\x12\x18\n" +
-	"\astarted\x18\x05 \x01(\bR\astarted\x12\x14\n" +
-	"\x05guest\x18\x06 \x01(\bR\x05guest\x12\x12\n" +
+	"\astarted\x18\x05 \x01(\bR\astarted\x12\x1f\n" +
+	"\vslot_sharer\x18\x06 \x01(\bR\n" +
+	"slotSharer\x12\x12\n" +
 	"\x04gpus\x18\n" +
 	" \x01(\x04R\x04gpus\x12$\n" +
-	"\rreleased_from\x18\xf0\x01 \x01(\x03R\freleasedFrom\"Q\n" +
+	"\rreturned_from\x18\xf0\x01 \x01(\x03R\freturnedFrom\"Q\n" +
 	"\x06Credit\x12\x16\n" +
 	"\x06leases\x18\x01 \x01(\rR\x06leases\x12/\n" +
 	"\x05ahead\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x05ahead\"\xaa\x01\n" +
@@ -3164,7 +3165,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\x05input\x18\b \x01(\tR\x05input\x12%\n" +
 	"\x04call\x18\t \x01(\v2\x11.millrace.v1.ItemR\x04call\x128\n" +
 	"\bprograms\x18\xfa\x01 \x03(\v2\x1b.millrace.v1.RunningProgramR\bprograms\x12$\n" +
-	"\rreleased_from\x18\xf0\x01 \x01(\x03R\freleasedFrom\x128\n" +
+	"\rreturned_from\x18\xf0\x01 \x01(\x03R\freturnedFrom\x128\n" +
 	"\tlink_wait\x18\xb6\x02 \x01(\v2\x1a.millrace.work.v1.LinkWaitR\blinkWait\"e\n" +
 	"\bLinkWait\x12-\n" +
 	"\x04time\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x04time\x12*\n" +
@@ -3198,7 +3199,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\fcall_retries\x18\x19 \x01(\rR\vcallRetries\x12\x1c\n" +
 	"\trecovered\x18\x1a \x01(\rR\trecovered\x128\n" +
 	"\tlink_wait\x18\xb6\x02 \x01(\v2\x1a.millrace.work.v1.LinkWaitR\blinkWait\x12$\n" +
-	"\rreleased_from\x18\xf0\x01 \x01(\x03R\freleasedFrom\x120\n" +
+	"\rreturned_from\x18\xf0\x01 \x01(\x03R\freturnedFrom\x120\n" +
 	"\x13unreachable_holders\x18\xca\x02 \x03(\tR\x12unreachableHolders\"\xcb\x01\n" +
 	"\x04Stop\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12.\n" +
@@ -3294,7 +3295,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\bOverflow\x12\x16\n" +
 	"\x06object\x18\x01 \x01(\tR\x06object\x12!\n" +
 	"\fobject_bytes\x18\x02 \x01(\x03R\vobjectBytes\x12\x16\n" +
-	"\x06sha256\x18\x03 \x01(\fR\x06sha256\"\xcb\b\n" +
+	"\x06sha256\x18\x03 \x01(\fR\x06sha256\"\xe3\b\n" +
 	"\x05Lease\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12*\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
@@ -3322,12 +3323,12 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\boverflow\x18\x13 \x01(\v2\x1a.millrace.work.v1.OverflowR\boverflow\x124\n" +
 	"\bcall_for\x18\x14 \x01(\v2\x19.google.protobuf.DurationR\acallFor\x12\x1f\n" +
 	"\vinputs_from\x18\x15 \x01(\x03R\n" +
-	"inputsFrom\x12\x14\n" +
-	"\x05guest\x18\x16 \x01(\bR\x05guest\x12\x1b\n" +
+	"inputsFrom\x12\x1f\n" +
+	"\vslot_sharer\x18\x16 \x01(\bR\n" +
+	"slotSharer\x12\x1b\n" +
 	"\tlast_call\x18\x17 \x01(\bR\blastCall\x12\x12\n" +
-	"\x04gpus\x18\x1e \x01(\x04R\x04gpus\x12 \n" +
-	"\vmay_release\x18\xf0\x01 \x01(\bR\n" +
-	"mayRelease\x12\"\n" +
+	"\x04gpus\x18\x1e \x01(\x04R\x04gpus\x12-\n" +
+	"\x12may_return_records\x18\xf0\x01 \x01(\bR\x10mayReturnRecords\x12\"\n" +
 	"\fmay_postpone\x18\xf1\x01 \x01(\bR\vmayPostpone\x12&\n" +
 	"\x0epostpones_last\x18\xc0\x02 \x01(\bR\rpostponesLast\x12 \n" +
 	"\vfirst_retry\x18\xf2\x01 \x01(\rR\n" +

@@ -31,7 +31,7 @@ type LeaseProof struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The worker's name.
 	Worker string `protobuf:"bytes,1,opt,name=worker,proto3" json:"worker,omitempty"`
-	// The lease's fence, with its seal.
+	// The lease's fence, with its signature.
 	Fence *Fence `protobuf:"bytes,2,opt,name=fence,proto3" json:"fence,omitempty"`
 	// The lease's kind.
 	Kind millracev1.LeaseKind `protobuf:"varint,3,opt,name=kind,proto3,enum=millrace.v1.LeaseKind" json:"kind,omitempty"`

@@ -65,12 +65,12 @@ type model struct {
 // judge says whether a write must be accepted. The program may accept or refuse different columns and types, but
 // if it accepts them, all readers must see the right rows.
 func (m *model) judge(w *write) verdict {
-	startsAnew := len(m.shapers) == 0 || w.mode == overwrite && !m.isTable
+	startsOver := len(m.shapers) == 0 || w.mode == overwrite && !m.isTable
 	hasRows := len(m.rows) > 0
 	switch {
 	case w.mode == replacePartitions && cmp.Or(w.partitionBy, m.layout.partitionBy) == "":
 		return mustRefuse
-	case startsAnew:
+	case startsOver:
 		return mustAccept
 	case hasRows && w.mode == create && !m.hasKey:
 		return mustRefuse

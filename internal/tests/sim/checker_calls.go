@@ -116,7 +116,7 @@ func (h slotOwners) note(e ledger.Event) {
 	switch e := e.(type) {
 	case ledger.WorkerAttached:
 		for _, x := range e.Leases {
-			if !x.Guest {
+			if !x.SlotSharer {
 				h[plan.FenceOf(x.Fence)] = place{e.Worker, x.Range.Job, x.Range.Stage}
 			}
 		}
@@ -131,7 +131,7 @@ func (h slotOwners) note(e ledger.Event) {
 // lease with a slot) for the same stage.
 func (b *checker) checkSlotSharer(h slotOwners, g ledger.Grant, calls *workpb.Calls) {
 	at := place{g.Worker, g.Lease.Range.Job, g.Lease.Range.Stage}
-	if !g.Lease.Guest {
+	if !g.Lease.SlotSharer {
 		h[plan.FenceOf(g.Lease.Fence)] = at
 		return
 	}

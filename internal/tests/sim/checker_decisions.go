@@ -277,7 +277,7 @@ func (b *checker) checkResponse(k *worker, r session.Response) {
 	for _, a := range r.Acks {
 		o := b.reports[a.Fence]
 		hasResults := o != nil && o.Kind != plan.KindExecute && (o.Stop == nil || o.Stop.At > o.Range.From)
-		if hasResults && !a.Refused && plan.Succeeded(o.Class) && o.Kind != plan.KindMerge && o.Kind != plan.KindBisect && b.durable.WhyObsolete(o.Kind, plan.RangeOf(o.Range)) == "" && o.Fence.Basis >= b.durable.Job(plan.JobID(o.Range.Job)).RequiredFacts {
+		if hasResults && !a.Refused && plan.Succeeded(o.Class) && o.Kind != plan.KindMerge && o.Kind != plan.KindBisect && b.durable.WhyObsolete(o.Kind, plan.RangeOf(o.Range)) == "" && o.Fence.RequiredFacts >= b.durable.Job(plan.JobID(o.Range.Job)).RequiredFacts {
 			b.fail("%v is acknowledged before it is in the log", o.Range)
 		}
 		delete(b.reports, a.Fence)

@@ -119,7 +119,7 @@ func (l *leader) hadCredit(id plan.WorkerID, d *ledger.Decision) bool {
 	k, _ := l.ledger.Worker(id, 0)
 	return k.Credit > 0 || slices.ContainsFunc(d.Orders, func(o ledger.Order) bool {
 		g, ok := o.(ledger.Grant)
-		return ok && g.Worker == id && !g.Lease.Guest
+		return ok && g.Worker == id && !g.Lease.SlotSharer
 	})
 }
 

@@ -144,7 +144,7 @@ func (k *worker) makeCalls(a *attempt) (took time.Duration) {
 		}
 		took += time.Duration(float64(cmp.Or(d.calls.slow[r], d.perRecord)) / k.speed)
 		next := min(a.positionOf(k.w, r+1), int64(a.Range.To))
-		if late := a.CallFor.AsDuration() + lateAfter; a.MayRelease && took > late && next < int64(a.Range.To) {
+		if late := a.CallFor.AsDuration() + lateAfter; a.MayReturnRecords && took > late && next < int64(a.Range.To) {
 			a.returnsFrom = next
 			k.later(late, func() { k.returnRecords(a) })
 		}

@@ -110,7 +110,7 @@ func (b *checker) checkGPUs(l *leader, g ledger.Grant) {
 		b.fail("%v needs %d thousandths of a GPU, and gets the set %b of %d", g.Lease.Range, own, g.Lease.Gpus, w.GPUs)
 	}
 	for gpu := range mostGPUs {
-		if g.Lease.Gpus>>gpu&1 == 0 || g.Lease.Guest {
+		if g.Lease.Gpus>>gpu&1 == 0 || g.Lease.SlotSharer {
 			continue
 		}
 		used := uint32(0)

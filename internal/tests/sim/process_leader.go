@@ -213,7 +213,7 @@ func (l *leader) grant(g ledger.Grant) {
 	j := l.ledger.State().Job(r.Job)
 	m := work{g.Lease, plan.FenceOf(g.Lease.Fence), r, l.w.defOf(j.Spec), l.w.unlisted(j.Plan), j.RestartedBy != nil}
 	l.send(g.Worker, g.Session, session.Response{
-		Grants: []session.Lease{{Fence: fence(m.Fence), Slots: int(m.Slots), SlotSharer: m.Guest, Work: m}},
+		Grants: []session.Lease{{Fence: fence(m.Fence), Slots: int(m.Slots), SlotSharer: m.SlotSharer, Work: m}},
 	})
 }
 

@@ -204,7 +204,7 @@ func (k *worker) sendHeartbeat(e session.SendHeartbeat) {
 				Fence:        a.Lease.Fence,
 				Bytes:        a.read(k.w.now),
 				Stream:       a.keeper.status(),
-				ReleasedFrom: k.returnedFrom[a.Fence],
+				ReturnedFrom: k.returnedFrom[a.Fence],
 			})
 		}
 	}
@@ -235,9 +235,10 @@ func (l *link) receive(m session.Message) {
 		for _, h := range m.Attach.Leases {
 			x := h.Lease.Work.(work)
 			hello.Leases = append(hello.Leases,
-				&workpb.HeldLease{Fence: x.Lease.Fence, Kind: x.Kind, Range: x.Lease.Range, Slots: x.Slots, Gpus: x.Gpus, Guest: x.Guest,
+				&workpb.HeldLease{Fence: x.Lease.Fence, Kind: x.Kind, Range: x.Lease.Range, Slots: x.Slots, Gpus: x.Gpus,
+					SlotSharer:   x.SlotSharer,
 					Started:      h.Started,
-					ReleasedFrom: k.returnedFrom[x.Fence]})
+					ReturnedFrom: k.returnedFrom[x.Fence]})
 		}
 		c.step(hello)
 	}
@@ -319,7 +320,7 @@ func (k *worker) finish(a *attempt, o *workpb.Outcome) {
 	o.Fence = a.Lease.Fence
 	o.Kind = a.Kind
 	o.Range = a.Lease.Range
-	o.ReleasedFrom = k.returnedFrom[a.Fence]
+	o.ReturnedFrom = k.returnedFrom[a.Fence]
 	k.w.checker.reports[fence(a.Fence)] = o
 	a.run.read = a.read(k.w.now)
 	a.run.ended = k.w.now
@@ -330,7 +331,7 @@ func (k *worker) finish(a *attempt, o *workpb.Outcome) {
 	}
 	// A failure counts against the attempt's whole range, even if the attempt would have stopped early.
 	if failing(o.Class) && o.Stop == nil {
-		a.run.To = plan.Position(plan.Kept(o.Range, o.ReleasedFrom).To)
+		a.run.To = plan.Position(plan.Kept(o.Range, o.ReturnedFrom).To)
 	}
 	if o.Stop != nil {
 		k.returnedFrom[a.Fence] = max(o.Stop.At, o.Stop.FailedTo)

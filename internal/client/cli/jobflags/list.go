@@ -192,7 +192,7 @@ func (f *Flags) limits() {
 }
 
 func (f *Flags) maxBad() {
-	flag(f, "max-bad", "limits.max_bad", "N or N%", "set aside up to this many bad records or failed runs instead of failing; without this flag, the first bad record fails the job, but a program's other runs go on after a failed one; 0 stops at the first of either", parseValue[*pb.BadRecordLimit])
+	flag(f, "max-bad", "limits.max_bad", "N or N%", "set aside up to this many bad records or failed runs instead of failing; without this flag, the first bad record fails the job, but a program's other runs continue after a failed one; 0 stops at the first of either", parseValue[*pb.BadRecordLimit])
 }
 
 // AddSharing adds the flags that control how a job shares a cluster with other jobs, such as --priority.

@@ -20,7 +20,7 @@ func (d *deriver) split(ctx context.Context, root node, inputs int, result []*wo
 	plan, err := d.boundPlan(ctx, root)
 	switch input := inputNumber(root); {
 	case err != nil:
-		plan = nil // go on without the plan, because a subquery may still be splittable
+		plan = nil // continue without the plan, because a subquery may still be splittable
 	case !plan.Reads(input):
 		return nil, because(bound.ErrUnread)
 	case plan.CheckSplit(input) == nil:

@@ -12,6 +12,7 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+	"time"
 
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
@@ -26,14 +27,24 @@ type process struct {
 	stderr *bytes.Buffer
 	facts  map[string]string // the values that it printed at startup
 	ended  bool
+
+	attached chan struct{} // receives a value when a worker logs that it has attached
+}
+
+// Write collects the process's standard error.
+func (p *process) Write(text []byte) (int, error) {
+	if len(p.attached) == 0 && bytes.Contains(text, []byte("attached")) {
+		p.attached <- struct{}{}
+	}
+	return p.stderr.Write(text)
 }
 
 // serve starts a coordinator or a worker, and reads the values that it prints at startup. The process is stopped
 // when the test ends.
 func (w *world) serve(args ...string) *process {
 	w.Helper()
-	p := &process{world: w, cmd: w.command(append(args, "--json")...), stderr: &bytes.Buffer{}}
-	p.cmd.Stderr = p.stderr
+	p := &process{world: w, cmd: w.command(append(args, "--json")...), stderr: &bytes.Buffer{}, attached: make(chan struct{}, 1)}
+	p.cmd.Stderr = p
 	stdout, err := p.cmd.StdoutPipe()
 	if err != nil {
 		w.Fatal(err)
@@ -91,13 +102,12 @@ func (c *cluster) worker(name string, args ...string) *process {
 	args = withDefault(withDefault(args, "--slots", "2"), "--sandbox", "auto")
 	p := c.serve(append([]string{"worker", "--join", c.coordinator.facts["gossip"], "--name", name,
 		"--data-root", c.dir, "--temp-dir", c.temp, "--allow-command", "*"}, args...)...)
-	for {
-		for _, known := range c.workers() {
-			if known.Name == name && known.GetState() != pb.WorkerState_WORKER_STATE_UNATTACHED {
-				return p
-			}
-		}
+	select {
+	case <-p.attached:
+	case <-time.After(patience):
+		c.Fatalf("the worker %s has not attached:\n%s", name, p.wait().stderr)
 	}
+	return p
 }
 
 // ask runs a client command against the cluster.

@@ -3,14 +3,9 @@ package cli
 import (
 	"cmp"
 	"errors"
-	"fmt"
 	"io"
-	"net/http"
-	"net/http/httptest"
-	"os/exec"
 	"slices"
 	"strings"
-	"sync/atomic"
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -43,22 +38,15 @@ func (w *world) listed(args ...string) (ids []string) {
 
 func TestOnlyFailedDownloadsAreRepeated(t *testing.T) {
 	longtest.Skip(t)
-	if _, err := exec.LookPath("curl"); err != nil {
-		t.Skip(err)
-	}
 	const downloads = 600
-	broken := []string{"/n0007", "/n0300", "/n0599"}
-	var requests atomic.Int64
-	site := httptest.NewServer(http.HandlerFunc(func(to http.ResponseWriter, r *http.Request) {
-		if requests.Add(1) <= downloads && slices.Contains(broken, r.URL.Path) {
-			to.WriteHeader(http.StatusServiceUnavailable)
-		}
-		fmt.Fprintln(to, r.URL.Path[1:])
-	}))
-	defer site.Close()
-	w := newWorld(t, map[string]string{"names.txt": numbers(downloads)})
+	// The script stands in for curl, which takes ten times as long to start. It logs each request.
+	const get = `echo $1 >>requests
+case $1 in n0007 | n0300 | n0599) test -e mended || { echo "the server returned 503" >&2; exit 22; } ;; esac
+echo $1`
+	w := newWorld(t, map[string]string{"names.txt": numbers(downloads), "get.sh": get})
 	w.env = []string{noCluster}
-	w.want(w.run("", "run", "--each-line", "--command", "curl -fsS --noproxy 127.0.0.1 "+site.URL+"/{}", "names.txt", "-o", "pages.txt"), 1, "", "3 runs failed")
+	w.want(w.run("", "run", "--each-line", "--command", "sh get.sh {}", "names.txt", "-o", "pages.txt"), 1, "", "3 runs failed")
+	w.write("mended", "")
 
 	id := w.listed("--bad")[0]
 	w.shows(w.run("", "list"), 0, id, "partial", "local")
@@ -67,7 +55,7 @@ func TestOnlyFailedDownloadsAreRepeated(t *testing.T) {
 	w.want(w.run("", "retry"), 0, "", id)
 	w.want(w.run("", "retry"), 0, "", "is complete")
 	w.wantContent("pages.txt", numbers(downloads))
-	if again := requests.Load() - downloads; again != 3 {
+	if again := lineCount(w.contentOf("requests")) - downloads; again != 3 {
 		t.Errorf("the retry made %d requests", again)
 	}
 }

@@ -42,7 +42,7 @@ func TestUpKubernetesPrintsManifests(t *testing.T) {
 }
 
 func TestUpKubernetesRefuses(t *testing.T) {
-	w := newWorld(t, nil)
+	w := newInProcessWorld(t, nil)
 	for flag, message := range map[string]string{
 		"--resources=memory=512m":  "write resources like",
 		"--server=millrace":        "give the pool a --name",

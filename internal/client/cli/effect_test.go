@@ -7,7 +7,7 @@ import (
 
 func TestOptionsActOrAreRefused(t *testing.T) {
 	needSQL(t)
-	w := newWorld(t, map[string]string{"a.csv": "k\n1\n", "a.json": `{"k":1}`, "a.txt": "a\nb\nc\n"})
+	w := newInProcessWorld(t, map[string]string{"a.csv": "k\n1\n", "a.json": `{"k":1}`, "a.txt": "a\nb\nc\n"})
 	w.want(w.run("", "run", "FROM input", "a.csv", "-o", "a.parquet"), 0, "")
 	w.want(w.run("", "run", "FROM input", "a.csv", "-o", "b.parquet"), 0, "")
 	const join = "'FROM a.parquet NATURAL JOIN "

@@ -102,7 +102,7 @@ func TestNumbersForPeople(t *testing.T) {
 
 // An impossible duration, such as a negative one, is refused instead of being treated as the default.
 func TestTimesBelowNothing(t *testing.T) {
-	w := newWorld(t, books)
+	w := newInProcessWorld(t, books)
 	for _, args := range [][]string{
 		{"workers", "drain", "--within", "-5s", "w1"},
 		{"submit", "--keep", "-5s", "--command", "wc", "books"},

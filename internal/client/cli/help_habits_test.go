@@ -10,7 +10,7 @@ import (
 )
 
 func TestShellOperatorsNeedAShellOrQuotes(t *testing.T) {
-	w := newWorld(t, nil)
+	w := newInProcessWorld(t, nil)
 	for _, command := range []string{"echo {}; echo done", "cat <{} >out", "echo 'a'&&true", "echo $(basename {})"} {
 		w.want(w.runProgram(command, ":::", "a"), 2, "", "add --shell", "quote")
 	}
@@ -18,7 +18,7 @@ func TestShellOperatorsNeedAShellOrQuotes(t *testing.T) {
 }
 
 func TestHabitsOfGNUParallelGetHints(t *testing.T) {
-	w := newWorld(t, nil)
+	w := newInProcessWorld(t, nil)
 	for typed, hint := range map[string]string{
 		"-0": "xargs -0", "-P4": "--concurrency", "--halt now": "--max-bad 0", "--pipe": "--batch", "-j 200%": "cores is -j", "-X": "xargs -d",
 		"--batch-format frame": "pandas",
@@ -31,7 +31,7 @@ func TestHabitsOfGNUParallelGetHints(t *testing.T) {
 
 func TestHabitsOfDuckDBAndKubectlGetHints(t *testing.T) {
 	needSQL(t)
-	w := newWorld(t, nil)
+	w := newInProcessWorld(t, nil)
 	for typed, hint := range map[string]string{
 		"-c": "needs no flag", "-markdown": "no Markdown", "--output-format markdown": "no Markdown",
 		"-o json": "--output-format", "-o r.md": "can't write .md", "--format json": "--output-format",
@@ -44,7 +44,7 @@ func TestHabitsOfDuckDBAndKubectlGetHints(t *testing.T) {
 }
 
 func TestHabitsForOtherMachinesGetHints(t *testing.T) {
-	w := newWorld(t, nil)
+	w := newInProcessWorld(t, nil)
 	for typed, hint := range map[string]string{
 		"run -S a": "--ssh?", "run --sshloginfile f": "$(cat FILE)", "run --basefile f": "--upload-file",
 		"run --trc f": "--output-name", "run --env A": `A="$A"`, "up ssh n[1-2]": "{1..4}",
@@ -56,7 +56,7 @@ func TestHabitsForOtherMachinesGetHints(t *testing.T) {
 }
 
 func TestHabitsOfClusterManagersGetHints(t *testing.T) {
-	w := newWorld(t, nil)
+	w := newInProcessWorld(t, nil)
 	for typed, hint := range map[string]string{
 		"cancel --all": "--live", "list -w": "millrace top", "whoami": "millrace login", "squeue": "millrace list",
 		"submit --array 1-9": ":::", "submit --mem 1G": "--max-memory", "submit --dependency a": "millrace wait",

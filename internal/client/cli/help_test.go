@@ -56,7 +56,7 @@ func TestSubmitTakesTheFlagsOfRun(t *testing.T) {
 }
 
 func TestHelpTopics(t *testing.T) {
-	w := newWorld(t, nil)
+	w := newInProcessWorld(t, nil)
 	root := docsApp(t).root()
 	for _, topic := range append(slices.Clone(helpTopics), helpTopic{name: allFlagsTopic}) {
 		if cmd, _, _ := root.Find([]string{topic.name}); cmd != root {
@@ -89,7 +89,7 @@ func TestManPageHasEveryCommandAndFlag(t *testing.T) {
 }
 
 func TestHelpFitsATerminal(t *testing.T) {
-	w := newWorld(t, nil)
+	w := newInProcessWorld(t, nil)
 	for _, command := range append(commandPaths(docsApp(t).root()), "") {
 		got := w.run("", append(strings.Fields(command), "--help")...)
 		if got.status != 0 || !strings.Contains(got.stdout, "millrace") {
@@ -104,7 +104,7 @@ func TestHelpFitsATerminal(t *testing.T) {
 }
 
 func TestShortHelp(t *testing.T) {
-	w := newWorld(t, nil)
+	w := newInProcessWorld(t, nil)
 	for _, command := range append(commandPaths(docsApp(t).root()), "") {
 		got := w.run("", append(strings.Fields(command), "-h")...)
 		if got.status != 0 || lineCount(got.stdout) > maxShortHelp || strings.Contains(got.stdout, "Examples:\nCommon") {
@@ -155,7 +155,7 @@ func commandPaths(cmd *cobra.Command) []string {
 }
 
 func TestUsageErrorsSuggestAFix(t *testing.T) {
-	w := newWorld(t, books)
+	w := newInProcessWorld(t, books)
 	for _, test := range []struct {
 		args   []string
 		stderr string

@@ -21,9 +21,9 @@ func (w *world) wantHelp(help string, args ...string) {
 }
 
 func TestMistakesInCommandsNameWhatHelps(t *testing.T) {
-	// This test is not parallel, because a script can't be executed while a child process of another test holds it
+	// This test must not be parallel, because a script can't be executed while a child process of another test holds it
 	// open for writing.
-	w := newSerialWorld(t, map[string]string{
+	w := newInProcessWorld(t, map[string]string{
 		"a.txt": "one\n", "private.sh": "#!/bin/sh\ncat\n",
 		"dos.sh": "#!/bin/sh\r\ncat\r\n", "env.sh": "#!/usr/bin/env sh\r\ncat\r\n", "lost.sh": "#!/no/such/shell\n",
 	})
@@ -41,7 +41,7 @@ func TestMistakesInCommandsNameWhatHelps(t *testing.T) {
 }
 
 func TestMistakesInPathsNameWhatHelps(t *testing.T) {
-	w := newWorld(t, map[string]string{"a.txt": "one\n", "a.txt.gz": "this is plain text\n", "job.yaml": "input: a.txt\nsql: FROM input\n"})
+	w := newInProcessWorld(t, map[string]string{"a.txt": "one\n", "a.txt.gz": "this is plain text\n", "job.yaml": "input: a.txt\nsql: FROM input\n"})
 	for path, help := range map[string]string{"a.txt.gz": "--input-compression none", "s3a://b/x": "write s3://", "::::": "--each-line", "~/*.txt": "$HOME"} {
 		w.wantHelp(help, "--command", "cat", path)
 	}
@@ -52,7 +52,7 @@ func TestMistakesInPathsNameWhatHelps(t *testing.T) {
 
 func TestMistakesInQueriesNameWhatHelps(t *testing.T) {
 	needSQL(t)
-	w := newWorld(t, map[string]string{"a.csv": "id\n1\n"})
+	w := newInProcessWorld(t, map[string]string{"a.csv": "id\n1\n"})
 	w.wantHelp("customers.csv: no such file", "--sql", "FROM input JOIN 'customers.csv' USING (id)", "a.csv")
 	w.wantHelp("--table orders=FILE", "--sql", "FROM orders", "a.csv")
 	w.wantHelp("write gs://", "--sql", "FROM input, t", "--table", "t=gcs://b/t.csv", "a.csv")

@@ -92,7 +92,7 @@ func TestRetryOfRecordsWhoseFileIsGone(t *testing.T) {
 
 func TestIncrementalRunsIntoOneFile(t *testing.T) {
 	needSQL(t)
-	w := newWorld(t, map[string]string{"in/1.csv": "n\n1\n", "out/old.txt": "old\n"})
+	w := newInProcessWorld(t, map[string]string{"in/1.csv": "n\n1\n", "out/old.txt": "old\n"})
 	args := func(file string) []string {
 		return w.words("run --incremental 'FROM input' in --key " + file + " --output=" + file)
 	}

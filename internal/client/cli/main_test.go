@@ -8,6 +8,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -45,6 +46,7 @@ func TestMain(m *testing.M) {
 			worker.Map("panics", func(string, func(string)) error { panic("oh no") }),
 		)
 	}
+	os.Setenv("TZ", awkward.Zone) // for commands that run in this process; Go reads the variable only once
 	os.Exit(m.Run())
 }
 
@@ -57,6 +59,8 @@ type world struct {
 	dir  string
 	temp string
 	env  []string // more variables for the processes
+
+	inProcess bool // run starts no process; see newInProcessWorld
 }
 
 // newWorld is like newSerialWorld, and also marks the test as parallel.
@@ -110,9 +114,14 @@ func (w *world) command(args ...string) *exec.Cmd {
 	}
 	cmd := exec.CommandContext(ctx, self, args...)
 	cmd.Dir = w.dir
-	cmd.Env = append(os.Environ(), actAsMillrace+"=1", "TZ="+awkward.Zone, "TMPDIR="+w.temp, "XDG_CONFIG_HOME="+filepath.Join(w.dir, "config"), "XDG_STATE_HOME="+filepath.Join(w.dir, "state"))
-	cmd.Env = append(cmd.Env, w.env...)
+	cmd.Env = slices.Concat(os.Environ(), []string{actAsMillrace + "=1"}, w.variables())
 	return cmd
+}
+
+// variables returns the environment variables that the world sets for its commands.
+func (w *world) variables() []string {
+	config, state := filepath.Join(w.dir, "config"), filepath.Join(w.dir, "state")
+	return append([]string{"TZ=" + awkward.Zone, "TMPDIR=" + w.temp, "XDG_CONFIG_HOME=" + config, "XDG_STATE_HOME=" + state}, w.env...)
 }
 
 // outcome is a finished process's output and exit status.
@@ -121,9 +130,12 @@ type outcome struct {
 	status         int
 }
 
-// run runs a process to its end, with text on its standard input.
+// run runs a command to its end, with text on its standard input.
 func (w *world) run(stdin string, args ...string) outcome {
 	w.Helper()
+	if w.inProcess {
+		return w.call(stdin, args)
+	}
 	cmd := w.command(args...)
 	cmd.Stdin = io.MultiReader(strings.NewReader(stdin)) // MultiReader makes standard input a pipe, and not a file
 	return w.finish(cmd)

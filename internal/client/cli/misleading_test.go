@@ -6,7 +6,7 @@ import (
 )
 
 func TestUnknownNamesGetNoFarFetchedGuess(t *testing.T) {
-	w := newWorld(t, nil)
+	w := newInProcessWorld(t, nil)
 	for _, line := range []string{"run --rate", "run --cron", "run --param", "head", "sql"} {
 		if got := w.run("", strings.Fields(line)...); got.status != 2 || strings.Contains(got.stderr, "did you mean") {
 			t.Errorf("%s: %+v", line, got)

@@ -62,7 +62,6 @@ func TestInputMayGrowWhileItIsRead(t *testing.T) {
 // the note suggests, and compares the sorted output with the given lines.
 func TestNotesAboutNewFiles(t *testing.T) {
 	needSQL(t)
-	t.Parallel()
 	const (
 		rows     = "'SELECT n FROM input' in"
 		replaced = `printf 'n,d\n2,\n' >in/a.csv`
@@ -89,7 +88,7 @@ func TestNotesAboutNewFiles(t *testing.T) {
 	} {
 		for i := range max(len(c.remedies), 1) {
 			t.Run(c.kind.Name, func(t *testing.T) {
-				w := newWorld(t, map[string]string{"in/a.csv": "n,d\n1,03/04/2026\n"})
+				w := newInProcessWorld(t, map[string]string{"in/a.csv": "n,d\n1,03/04/2026\n"})
 				w.want(w.run("", w.words("run --incremental -o out/ "+c.first)...), 0, "")
 				w.change(c.change)
 				n := w.provoke(w.words("run --incremental -o out/ "+c.second), c.kind)
@@ -196,7 +195,6 @@ func TestOnlyRealRenamesAreRenames(t *testing.T) {
 // One job replaces its output, and a second job sums up that output.
 func TestASecondStepNoticesReplacedInput(t *testing.T) {
 	needSQL(t)
-	t.Parallel()
 	const rows, totals = "--incremental 'FROM input' in -o middle/", "--incremental 'SELECT k, sum(n) n FROM input GROUP BY k' in -o middle/"
 	const ordinary = "'SELECT sum(n) n FROM input' in -o middle/ --overwrite"
 	for name, c := range map[string]struct{ first, change, again string }{
@@ -209,7 +207,7 @@ func TestASecondStepNoticesReplacedInput(t *testing.T) {
 	} {
 		for remedy, want := range []string{"n\n12\n", "n\n11\n"} {
 			t.Run(name, func(t *testing.T) {
-				w := newWorld(t, map[string]string{"in/1.csv": "k,n\na,1\n"})
+				w := newInProcessWorld(t, map[string]string{"in/1.csv": "k,n\na,1\n"})
 				second := w.words("run --incremental 'SELECT sum(n) n FROM input' middle -o out/")
 				w.want(w.line("run "+c.first), 0, "")
 				w.want(w.run("", second...), 0, "")

@@ -226,10 +226,9 @@ func (w *world) follow(args []string, n *pb.Note, remedy int, want followed) {
 
 func TestNotesAndTheirRemedies(t *testing.T) {
 	needSQL(t)
-	t.Parallel()
 	for _, c := range noteCases {
 		t.Run(c.kind.Name, func(t *testing.T) {
-			w := newWorld(t, noteFiles)
+			w := newInProcessWorld(t, noteFiles)
 			if _, err := exec.LookPath("python3"); err != nil && strings.Contains(c.args, "--python") {
 				t.Skip(err)
 			}

@@ -27,7 +27,7 @@ func TestEveryFlagRepeatsOrIsRefused(t *testing.T) {
 }
 
 func TestRepeatedFlags(t *testing.T) {
-	w := newWorld(t, map[string]string{"a": "1\n"})
+	w := newInProcessWorld(t, map[string]string{"a": "1\n"})
 	for args, want := range map[string]string{
 		"run --sql x --command x --cpus 1 --cpus 2 a":                          "step 2: --cpus is given twice",
 		"run --cpus 1 --command x --cpus 2 a":                                  "--cpus is given twice, but takes one value: keep one",

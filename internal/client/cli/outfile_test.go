@@ -29,7 +29,7 @@ func (w *world) wantContent(name, want string) {
 func TestOutputFileFormats(t *testing.T) {
 	longtest.Skip(t)
 	needSQL(t)
-	w := newWorld(t, map[string]string{"in/a.csv": "k,v\nx,1\n", "in/b.csv": "k,v\ny,2\n"})
+	w := newInProcessWorld(t, map[string]string{"in/a.csv": "k,v\nx,1\n", "in/b.csv": "k,v\ny,2\n"})
 	for name, start := range map[string]string{
 		"o.parquet": "PAR1", "o.arrow": "ARROW1", "o.arrows": "\xff\xff\xff\xff", "o.csv": "k,v\n", "o.tsv": "k\tv\n",
 		"o.json": `{"k":"x"`, "o.csv.gz": "\x1f\x8b", "o.jsonl.zst": "\x28\xb5\x2f\xfd",

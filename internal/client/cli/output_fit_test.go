@@ -159,10 +159,9 @@ func (c fitCase) check(w *world, output string, fetch func() string) {
 
 func TestAddingToAFolder(t *testing.T) {
 	needSQL(t)
-	t.Parallel()
 	for name, c := range fitCases {
 		t.Run(name, func(t *testing.T) {
-			w := newWorld(t, c.files)
+			w := newInProcessWorld(t, c.files)
 			c.prepare(w)
 			before := w.filesBelow("o")
 			c.check(w, "o", func() string { return "o" })

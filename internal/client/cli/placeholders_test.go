@@ -62,7 +62,7 @@ func TestListsGiveEachCombination(t *testing.T) {
 }
 
 func TestFlagsMayFollowLists(t *testing.T) {
-	w := newWorld(t, map[string]string{"-f": ""})
+	w := newInProcessWorld(t, map[string]string{"-f": ""})
 	w.want(w.runProgram("echo", strings.Fields("::: -1 ::: a b -j4 --tag -o out.txt")...), 0, "")
 	w.wantContent("out.txt", "-1 a\t-1 a\n-1 b\t-1 b\n")
 	for _, values := range []string{"-q -v", "a -q", "-j1 -j2", "-x -j 2", "a -o", "a -o -q", "a -j 2 b", "a -j 2 ::: b", "a -f csv"} {

@@ -116,7 +116,7 @@ func TestCopy(t *testing.T) {
 
 func TestCheckParsesQueries(t *testing.T) {
 	needSQL(t)
-	w := newWorld(t, map[string]string{"job.yaml": `stages:
+	w := newInProcessWorld(t, map[string]string{"job.yaml": `stages:
   - {name: first, sql: "FROM read_csv('missing.csv', delim = ';')"}
   - sql: SELEC 1
   - repeat: {max_rounds: 2, stages: [{sql: FROM frist}], until: SELECT no_such(1)}

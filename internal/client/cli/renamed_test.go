@@ -6,7 +6,7 @@ import (
 )
 
 func TestOtherSpellingsGetHints(t *testing.T) {
-	w := newWorld(t, nil)
+	w := newInProcessWorld(t, nil)
 	for typed, hint := range map[string]string{
 		"watch -q x": "did you mean millrace get --watch?", "drain w1": "did you mean millrace workers drain?",
 		"run --batches 3": "--batch 1/N", "run --size 3": "did you mean --batch-size?", "submit --slots 2": "-j N",

@@ -61,7 +61,7 @@ func TestARetryRepairsItsFolder(t *testing.T) {
 		{incremental, byK, "abcxy"},
 	} {
 		t.Run(c.flags, func(t *testing.T) {
-			w, to := newWorld(t, nil), " -o out/"+c.layout
+			w, to := newInProcessWorld(t, nil), " -o out/"+c.layout
 			run := w.repairs(c.flags + to)
 			w.writeRow("c", "x", to)
 			run("bc", 1)
@@ -86,7 +86,7 @@ func TestAStaleRetryIsRefused(t *testing.T) {
 		{partitions, "c", partitions, "abx"},
 	} {
 		t.Run(c.flags, func(t *testing.T) {
-			w := newWorld(t, nil)
+			w := newInProcessWorld(t, nil)
 			run := w.repairs("--store s --key k -o out/ " + c.flags)
 			run(c.broken, 1)
 			// With --keep 0, this job leaves no record. Its only trace is in the output folder.

@@ -6,6 +6,7 @@ import (
 	"bufio"
 	"bytes"
 	"cmp"
+	"context"
 	"fmt"
 	"os"
 	"os/exec"
@@ -19,6 +20,7 @@ import (
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -34,6 +36,8 @@ type cluster struct {
 	env         []string // the workers' environment
 	seed        string   // the gossip address at which new workers join; by default, the coordinator's
 	members     map[string]*process
+	// canDial says that the test's own process can call the coordinator. Otherwise it runs a command for each status.
+	canDial bool
 }
 
 // newCluster starts a coordinator with the given flags. It also starts the given number of workers, named w1, w2
@@ -43,7 +47,7 @@ func (w *world) newCluster(workers int, flags ...string) *cluster {
 	if !w.isQuick && !longtest.Full() {
 		w.Skip("SKIPPED: clusters of processes run in make long")
 	}
-	c := &cluster{world: w, flags: flags, members: map[string]*process{}}
+	c := &cluster{world: w, flags: flags, members: map[string]*process{}, canDial: true}
 	ports, err := storetest.FreePorts(2) // fixed ports, so that the coordinator can be restarted on them
 	if err != nil {
 		w.Fatal(err)
@@ -165,11 +169,37 @@ func (c *cluster) decode(into proto.Message, args ...string) {
 	}
 }
 
+// callCoordinator makes one call to the coordinator, as the operator if the cluster has certificates. Tests poll this way,
+// because a command costs far more: most of its time goes into starting the program.
+func callCoordinator[T any](c *cluster, call func(context.Context, *api.Client) (T, error)) T {
+	c.Helper()
+	var options []api.DialOption
+	if len(c.list("pki")) > 0 {
+		options = append(options, api.WithPKI(c.path("pki"), "operator"))
+	}
+	client, err := api.Dial(c.server(), options...)
+	if err != nil {
+		c.Fatal(err)
+	}
+	defer client.Close()
+	ctx, cancel := context.WithTimeout(c.Context(), c.patience)
+	defer cancel()
+	answer, err := call(ctx, client)
+	if err != nil {
+		c.Fatalf("%v\n%s", err, c.logs())
+	}
+	return answer
+}
+
 // worker returns a worker's status, or nil if the coordinator doesn't know it.
 func (c *cluster) worker(name string) *pb.Worker {
 	c.Helper()
 	list := &pb.ListWorkersResponse{}
-	c.decode(list, "workers")
+	if c.canDial {
+		list = callCoordinator(c, func(ctx context.Context, client *api.Client) (*pb.ListWorkersResponse, error) { return client.Fleet(ctx) })
+	} else {
+		c.decode(list, "workers")
+	}
 	for _, w := range list.GetWorkers() {
 		if w.GetName() == name {
 			return w
@@ -185,6 +215,9 @@ func (c *cluster) workerState(name string) string {
 
 func (c *cluster) job(id string) *pb.Job {
 	c.Helper()
+	if c.canDial {
+		return callCoordinator(c, func(ctx context.Context, client *api.Client) (*pb.Job, error) { return client.Get(ctx, id) })
+	}
 	job := &pb.Job{}
 	c.decode(job, "get", id)
 	return job

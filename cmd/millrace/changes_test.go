@@ -88,13 +88,14 @@ func (c *customers) String() string {
 // copied table must equal the source table.
 func TestChangeCaptureGuide(t *testing.T) {
 	needSQL(t)
-	w := parallel(t, nil)
+	broker := parallelWithKafka(t)
+	w := place(t, nil)
 	guide, err := os.ReadFile("../../docs/guides/kafka.md")
 	commands := regexp.MustCompile(`millrace run "([^"]+)" kafka://kafka:9092/(\S+) \\\n  -o 'postgres://me@db/shop\?table=customers(\S+delete=\w+)'`).FindAllStringSubmatch(string(guide), -1)
 	if len(commands) != 2 {
 		t.Fatalf("the guide has %d commands: %v", len(commands), err)
 	}
-	broker, db := serve(t, testservers.Kafka).Address, &schema{world: w, server: serve(t, testservers.Postgres).Address, name: "public"}
+	db := &schema{world: w, server: serve(t, testservers.Postgres).Address, name: "public"}
 	if db.conn, err = pgconn.Connect(t.Context(), "postgres://postgres@"+db.server+"/postgres"); err != nil {
 		t.Fatal(err)
 	}

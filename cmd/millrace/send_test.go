@@ -19,7 +19,6 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/millrace/millrace/internal/tests/storetest"
-	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
 // outputTopic is a Kafka topic that belongs to one test. It has one partition, and a consumer that reads only
@@ -33,8 +32,7 @@ type outputTopic struct {
 
 func TestJobsWriteTopics(t *testing.T) {
 	needSQL(t)
-	t.Parallel()
-	broker := serve(t, testservers.Kafka).Address
+	broker := parallelWithKafka(t)
 	for name, test := range map[string]func(*outputTopic){
 		"steps": topicSteps, "kills": topicKills, "interrupt": topicInterrupt, "retries": topicRetries, "stream": topicStream,
 	} {

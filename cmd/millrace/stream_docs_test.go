@@ -16,8 +16,6 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
-
-	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
 // documentedQuery is a query that appears in the documentation of streams.
@@ -103,10 +101,10 @@ func produceEvents(t *testing.T, broker string) (first string) {
 // and on a cluster.
 func TestDocumentedStreamQueries(t *testing.T) {
 	needSQL(t)
-	w := parallel(t, nil)
+	broker := parallelWithKafka(t)
+	w := place(t, nil)
 	c := w.newCluster(0)
 	c.start("w1", "--slots", "2")
-	broker := serve(t, testservers.Kafka).Address
 	w.write("old/a.json", produceEvents(t, broker))
 	var queries []documentedQuery
 	for _, page := range []string{"guides/stream.md", "reference/streams.md", "reference/windows.md", "reference/topics.md"} {

@@ -12,7 +12,6 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/internal/tests/storetest"
-	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
 // numbersToParquet is a job file. The test needs a file because the option `every` has no command-line flag.
@@ -36,18 +35,18 @@ for rows in duckdb.sql(f"FROM '{folder}/**/*.parquet'").pl(), pl.from_arrow(pq.r
 // place. Then the coordinator dies during a commit.
 func TestKafkaToParquetInABucket(t *testing.T) {
 	needSQL(t)
-	w, b := parallel(t, nil), storetest.NewBucket(t, "s3")
+	broker := parallelWithKafka(t)
+	w, b := place(t, nil), storetest.NewBucket(t, "s3")
 	if exec.Command("python3", "-c", "import duckdb, polars, pyarrow").Run() != nil {
 		t.Skip("SKIPPED: Python lacks duckdb, polars or pyarrow")
 	}
-	kafka := serve(t, testservers.Kafka)
 	w.env = append(w.env, b.Env()...)
 	c := w.newCluster(0)
 	ctx, stop := context.WithCancel(t.Context())
 	defer stop()
 	produced := make(chan int, 1)
-	go func() { produced <- numbers(ctx, t, kafka.Address) }()
-	w.write("job.yaml", fmt.Sprintf(numbersToParquet, kafka.Address, b.URL("lake/clicks")))
+	go func() { produced <- numbers(ctx, t, broker) }()
+	w.write("job.yaml", fmt.Sprintf(numbersToParquet, broker, b.URL("lake/clicks")))
 	id := c.begin("job.yaml")
 
 	for i, at := range []string{"-2-staged-", "/key=k3/", "-staged-"} {
@@ -74,7 +73,7 @@ func TestKafkaToParquetInABucket(t *testing.T) {
 		return w.run("run", "-q", "SELECT count(DISTINCT id) AS n FROM input", b.URL("lake/clicks")).stdout == fmt.Sprintf("n\n%d\n", n)
 	})
 	c.run("cancel", id)
-	w.done(w.run("run", "-q", "--until=now", "FROM input", "kafka://"+kafka.Address+"/numbers",
+	w.done(w.run("run", "-q", "--until=now", "FROM input", "kafka://"+broker+"/numbers",
 		"-o", b.URL("lake/alone"), "--output-format", "parquet", "--partition-by", "key"), "")
 
 	for _, folder := range []string{"lake/clicks", "lake/alone"} {

@@ -11,6 +11,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"strings"
+	"sync"
 	"syscall"
 	"testing"
 	"time"
@@ -189,6 +190,14 @@ func TestStreamsAreExact(t *testing.T) {
 func serve(t *testing.T, start func() (*testservers.Server, error)) *testservers.Server {
 	t.Helper()
 	longtest.Skip(t)
+	s := startServer(t, start)
+	t.Cleanup(func() { s.Close() })
+	return s
+}
+
+// startServer is like serve, but the caller closes the server.
+func startServer(t *testing.T, start func() (*testservers.Server, error)) *testservers.Server {
+	t.Helper()
 	s, err := start()
 	if errors.Is(err, testservers.ErrMissing) {
 		t.Skipf("SKIPPED: %v", err)
@@ -196,8 +205,40 @@ func serve(t *testing.T, start func() (*testservers.Server, error)) *testservers
 	if err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(func() { s.Close() })
 	return s
+}
+
+// sharedBroker is the broker of parallelWithKafka.
+var sharedBroker struct {
+	sync.Mutex
+	server *testservers.Server
+	users  int // the tests that use the broker, or wait for their turn
+}
+
+// parallelWithKafka marks the test as parallel, and returns the address of a broker that it shares with other
+// tests. Each test needs its own topics. Only one of them may run jobs that write to Kafka, because a killed job's
+// open transaction delays all readers of the topic millrace-progress.
+func parallelWithKafka(t *testing.T) string {
+	t.Helper()
+	longtest.Skip(t)
+	b := &sharedBroker
+	b.users++ // no parallel test runs yet
+	t.Cleanup(func() {
+		b.Lock()
+		defer b.Unlock()
+		b.users--
+		if b.users == 0 && b.server != nil {
+			b.server.Close()
+			b.server = nil
+		}
+	})
+	t.Parallel()
+	b.Lock()
+	defer b.Unlock()
+	if b.server == nil {
+		b.server = startServer(t, testservers.Kafka)
+	}
+	return b.server.Address
 }
 
 // copied checks that a reader of committed messages finds each number exactly once in a topic.

@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/internal/tests/corpus"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // damage is a way to break a file.
@@ -53,12 +54,16 @@ func rows(n int) string {
 
 // A damaged compressed file is an error. It is never treated as a shorter file.
 func TestBrokenCompression(t *testing.T) {
+	longtest.Skip(t)
+	text := rows(60_000)
 	for ending, compress := range map[string]func(*testing.T, string) string{".gz": gzipped, ".zst": zstandard, ".bz2": bzipped} {
+		packed := ""
 		for _, damage := range []damage{cutOff, startOf, flipped, lastBytes, somethingElse} {
 			t.Run(damage.name+" "+ending, func(t *testing.T) {
-				w := parallel(t, nil)
-				w.write("good.csv", "k,v\nx,1\n")
-				w.write("bad.csv"+ending, damage.do(compress(t, rows(60_000))))
+				if packed == "" {
+					packed = compress(t, text)
+				}
+				w := parallel(t, map[string]string{"good.csv": "k,v\nx,1\n", "bad.csv" + ending: damage.do(packed)})
 				name := map[string]string{".gz": "gzip", ".zst": "zstd", ".bz2": "bzip2"}[ending]
 				said := []string{w.path("bad.csv" + ending), name, "bytes of content"}
 				w.fails(w.run("run", "--command", "wc -l", "--output", "out", "good.csv", "bad.csv"+ending), said...)
@@ -91,18 +96,19 @@ func bzipped(t *testing.T, text string) string {
 
 func TestBrokenTables(t *testing.T) {
 	needSQL(t)
+	source := parallel(t, map[string]string{"rows.csv": rows(20_000)})
 	for _, format := range []string{"parquet", "arrow"} {
+		source.convert("rows.csv", "good."+format)
+		good := source.read("good." + format)
 		for _, damage := range []damage{cutOff, startOf, lastBytes, somethingElse, flipped} {
 			t.Run(damage.name+" "+format, func(t *testing.T) {
 				if format == "arrow" && damage.name == lastBytes.name {
 					t.Skip("a stream of Arrow may end with any of two marks, or none")
 				}
-				w := parallel(t, map[string]string{"rows.csv": rows(20_000)})
-				w.convert("rows.csv", "good."+format)
 				bad := "bad." + format
-				w.write(bad, damage.do(w.read("good."+format)))
+				w := parallel(t, map[string]string{"good." + format: good, bad: damage.do(good)})
 				if format == "arrow" && damage.name == flipped.name {
-					w.write(bad, brokenOffsets(t, w.read("good.arrow")))
+					w.write(bad, brokenOffsets(t, good))
 				}
 				for _, args := range [][]string{
 					{"--sql", "SELECT max(k), max(v) FROM input"}, {"--sql", "SELECT * FROM input"}, {"--command", "wc -l"},

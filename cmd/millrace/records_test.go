@@ -10,9 +10,9 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// unsampled is the number of good records that precede a bad record. It is large enough that the planner's sample
-// of the file doesn't include the bad record.
-const unsampled = 600_000
+// unsampledBytes is the size of the good records that precede a bad record. It is large enough that the planner's
+// sample of the file doesn't include the bad record.
+const unsampledBytes = 2_400_000
 
 // badRecord is a malformed record far from the start of a file.
 type badRecord struct {
@@ -40,15 +40,16 @@ var badRecords = []badRecord{
 	{"invalid UTF-8", "a.txt", "b\xff\n", "invalid UTF-8"},
 }
 
-// good returns a valid record for a file, a query over that file, and the query's answer.
-func good(file string, n int) (record, query, answer string) {
+// good returns a valid record for a file, a query over that file, and the query's answer. The answer is a format
+// that takes the number of records.
+func good(file string) (record, query, answer string) {
 	switch file {
 	case "a.csv":
-		return "x,1\n", "SELECT count(*) AS n, sum(v) AS s, max(k) AS m FROM input", fmt.Sprintf("n,s,m\n%d,%d,x\n", n, n)
+		return "x,1\n", "SELECT count(*) AS n, sum(v) AS s, max(k) AS m FROM input", "n,s,m\n%d,%[1]d,x\n"
 	case "a.jsonl":
-		return "{\"k\":\"x\",\"v\":1}\n", "SELECT count(*) AS n, sum(v) AS s, max(k) AS m FROM input", fmt.Sprintf("n,s,m\n%d,%d,x\n", n, n)
+		return "{\"k\":\"x\",\"v\":1}\n", "SELECT count(*) AS n, sum(v) AS s, max(k) AS m FROM input", "n,s,m\n%d,%[1]d,x\n"
 	}
-	return "a line\n", "SELECT count(*) AS n, max(line) AS m FROM input", fmt.Sprintf("n,m\n%d,a line\n", n)
+	return "a line\n", "SELECT count(*) AS n, max(line) AS m FROM input", "n,m\n%d,a line\n"
 }
 
 // Each bad record fails the job, and the error gives the record's position and the reason. With --max-bad, the
@@ -58,8 +59,8 @@ func TestBadRecords(t *testing.T) {
 	for _, c := range badRecords {
 		t.Run(c.name+" in "+c.file, func(t *testing.T) {
 			w := parallel(t, nil)
-			const lead, tail = unsampled, 1000
-			record, query, answer := good(c.file, lead+tail)
+			record, query, answer := good(c.file)
+			lead, tail := unsampledBytes/len(record), 1000
 			text := ""
 			if c.file == "a.csv" {
 				text = "k,v\n"
@@ -68,10 +69,9 @@ func TestBadRecords(t *testing.T) {
 			place := fmt.Sprintf("%s at offset %d", w.path(c.file), len(text))
 			w.write(c.file, text+c.record+strings.Repeat(record, tail))
 			w.fails(w.run("run", "--sql", query, c.file), "a bad record in "+w.path(c.file), place, c.reason, "--max-bad")
-			got := w.run("run", "--max-bad", "1", "--sql", query, c.file)
-			w.want(got, 1, answer, "1 bad record was set aside", place, c.reason)
-			got = w.run("run", "--max-bad", "1", "--json", "--sql", query, c.file)
-			if s := w.summary(got.stderr).GetJob().GetStats(); s.GetCounters().GetRecordsSkipped() != 1 || s.GetRetries() != 0 {
+			got := w.run("run", "--max-bad", "1", "--events=events", "--sql", query, c.file)
+			w.want(got, 1, fmt.Sprintf(answer, lead+tail), "1 bad record was set aside", place, c.reason)
+			if s := w.lastEvent("events").GetEnd().GetJob().GetStats(); s.GetCounters().GetRecordsSkipped() != 1 || s.GetRetries() != 0 {
 				t.Errorf("%+v", s)
 			}
 		})

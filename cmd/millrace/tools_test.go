@@ -66,6 +66,16 @@ func (w *world) summary(printed string) *pb.Summary {
 	return summary
 }
 
+// lastEvent decodes the last line of a file that --events has written.
+func (w *world) lastEvent(name string) *pb.Event {
+	w.Helper()
+	event, text := &pb.Event{}, w.read(name)
+	if err := protojson.Unmarshal([]byte(text[strings.LastIndex(text, "\n{")+1:]), event); err != nil {
+		w.Fatalf("%v: %.4000s", err, text)
+	}
+	return event
+}
+
 // until reads its input to the end, and returns the text. It calls the function act once, at the first line that
 // contains the words.
 func (w *world) until(in io.Reader, words string, act func()) string {

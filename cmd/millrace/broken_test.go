@@ -54,6 +54,7 @@ func rows(n int) string {
 
 // A damaged compressed file is an error. It is never treated as a shorter file.
 func TestBrokenCompression(t *testing.T) {
+	t.Parallel()
 	longtest.Skip(t)
 	text := rows(60_000)
 	for ending, compress := range map[string]func(*testing.T, string) string{".gz": gzipped, ".zst": zstandard, ".bz2": bzipped} {
@@ -142,6 +143,7 @@ func TestEmptyTables(t *testing.T) {
 
 // Queries and commands can both read Parquet files that other programs wrote.
 func TestParquetOfOthers(t *testing.T) {
+	t.Parallel()
 	needSQL(t)
 	folder := corpus.Path(t, "parquet")
 	for file, rows := range map[string]int{

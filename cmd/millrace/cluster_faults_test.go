@@ -49,6 +49,7 @@ func (c *cluster) has(id, name string, lines int) {
 // When a worker is killed, both its session and its port close. So its batches run elsewhere long before their
 // leases expire. Its finished batches don't run again, however large their outputs are.
 func TestKilledWorker(t *testing.T) {
+	t.Parallel()
 	for name, padding := range map[string]int{"small outputs": 0, "large outputs": 100_000} {
 		t.Run(name, func(t *testing.T) {
 			c, g := quick(t).asking(3, "--lease", "10m")

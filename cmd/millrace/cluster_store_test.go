@@ -20,6 +20,7 @@ func (c *cluster) hideStore() {
 
 // A worker that can read the store directly is refused, unless the coordinator allows direct access.
 func TestAWorkerThatCanReadTheStore(t *testing.T) {
+	t.Parallel()
 	for _, share := range []string{"false", "true"} {
 		t.Run("share="+share, func(t *testing.T) {
 			w := parallel(t, nil)

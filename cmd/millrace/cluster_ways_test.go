@@ -13,6 +13,7 @@ import (
 
 // Host names and IPv6 addresses work like IPv4 addresses.
 func TestAddresses(t *testing.T) {
+	t.Parallel()
 	t.Run("a name", func(t *testing.T) {
 		w := parallel(t, nil)
 		w.program = functions

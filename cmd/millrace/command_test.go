@@ -20,6 +20,7 @@ func TestCommandsThatCantBeSplit(t *testing.T) {
 }
 
 func TestCommandsThatFail(t *testing.T) {
+	t.Parallel()
 	for name, c := range map[string]struct {
 		args []string
 		said []string
@@ -100,6 +101,7 @@ func TestCommandsThatDoNotListen(t *testing.T) {
 
 // When a batch ends, all processes that it has started end too, even if they have been reparented.
 func TestCommandsThatLeaveChildren(t *testing.T) {
+	t.Parallel()
 	for name, shell := range map[string]string{
 		"in the background": "sleep 1001 >&- 2>&- & echo done",
 		"quiet":             "sleep 1001 >/dev/null 2>&1 </dev/null & echo done",

@@ -38,6 +38,7 @@ const (
 )
 
 func TestFullOutputFolder(t *testing.T) {
+	t.Parallel()
 	for name, args := range map[string][]string{
 		"files":     {"--shell", "--command", muchText},
 		"one file":  {"--shell", "--command", muchText, "--single"},
@@ -62,6 +63,7 @@ func TestFullOutputFolder(t *testing.T) {
 }
 
 func TestFullTemporaryFolder(t *testing.T) {
+	t.Parallel()
 	for name, args := range map[string][]string{
 		// Outputs may use an eighth of --max-memory, so a low limit forces them into the temporary folder.
 		"results": {"--keep", "0", "--max-memory", "64MiB", "--shell", "--command", muchText},
@@ -133,6 +135,7 @@ func TestFullStore(t *testing.T) {
 // A disk fills up while a job runs. The job reports which disk is full, waits, and finishes when there is room
 // again.
 func TestAJobWaitsForRoom(t *testing.T) {
+	t.Parallel()
 	for name, test := range map[string]struct {
 		disk string
 		left int64 // how many bytes of the disk stay free

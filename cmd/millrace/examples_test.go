@@ -89,6 +89,7 @@ func TestExampleOrders(t *testing.T) {
 }
 
 func TestExampleBillionRows(t *testing.T) {
+	t.Parallel()
 	needSQL(t)
 	folder := corpus.Path(t, "1brc")
 	job, err := filepath.Abs("../../examples/1brc/job.yaml")

@@ -93,6 +93,7 @@ func (s *streamRuns) stop(p *process, with syscall.Signal) {
 
 // Both queries must write each number once. The query that counts does so only if its state survives the restarts.
 func TestAStreamContinues(t *testing.T) {
+	t.Parallel()
 	for _, query := range []string{copyNumbers, "SELECT count(*) AS n FROM input"} {
 		t.Run(query, func(t *testing.T) {
 			s := newStreamRuns(t)

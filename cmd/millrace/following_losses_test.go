@@ -23,6 +23,7 @@ func advisedTypes(text string) string {
 // The stream reports each field that it doesn't know but that the query would have read, and recommends types.
 // With these types, the stream gives the same result as an ordinary job.
 func TestAStreamAdvisesTypesForUnknownFields(t *testing.T) {
+	t.Parallel()
 	needSQL(t)
 	const first = `{"id":1,"u":{"a":1},"l":[{"x":1}]}` + "\n"
 	const later = `{"id":2,"new one":null}` + "\n" + `{"id":3,"new one":1.5,"u":{"a":2,"b":"2026-01-01"},"l":[{"x":1,"y":true}]}` + "\n"

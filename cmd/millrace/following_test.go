@@ -36,6 +36,7 @@ func TestFollowedInput(t *testing.T) {
 
 // A stream handles input that changes in unexpected ways after the job has started.
 func TestFollowedSurprises(t *testing.T) {
+	t.Parallel()
 	needSQL(t)
 	long := `{"a":"` + strings.Repeat("x", 2<<20) + `"}`
 	tests := map[string]struct {

@@ -151,6 +151,7 @@ func TestHoldersServeOnlyLeases(t *testing.T) {
 }
 
 func TestHoldersSurvive(t *testing.T) {
+	t.Parallel()
 	for name, fault := range map[string]struct {
 		restarts bool
 		do       func(*heldSort)

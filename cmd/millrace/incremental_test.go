@@ -211,6 +211,7 @@ func TestIncrementalRunIsContinuedAndRunsAlone(t *testing.T) {
 }
 
 func TestIncrementalRetriesBadRecordsAfterLaterRuns(t *testing.T) {
+	t.Parallel()
 	needSQL(t)
 	needTool(t, "python3", "Python")
 	function := func(bad string) string {

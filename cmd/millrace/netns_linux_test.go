@@ -60,6 +60,7 @@ func near(t *testing.T, workers ...string) *spread {
 // A worker is cut off for longer than its lease, in one or both directions. Its batches move to the other
 // worker, its late outcomes do no harm, and it rejoins afterwards.
 func TestCutOffWorker(t *testing.T) {
+	t.Parallel()
 	for name, w := range map[string]way{"both ways": from | to, "nobody hears it": from, "it hears nobody": to} {
 		t.Run(name, func(t *testing.T) {
 			s := near(t, "w1", "w2")

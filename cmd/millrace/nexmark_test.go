@@ -43,6 +43,7 @@ func TestWaysToWriteWindows(t *testing.T) { compareStreamQueries(t, "testdata/wi
 
 // compareStreamQueries runs each query of a file as a stream and as an ordinary job, and compares the results.
 func compareStreamQueries(t *testing.T, path string) {
+	t.Parallel()
 	needSQL(t)
 	script, err := os.ReadFile(path)
 	if err != nil {

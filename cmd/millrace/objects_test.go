@@ -102,6 +102,7 @@ func TestObjectsOnACluster(t *testing.T) {
 }
 
 func TestBucketInputWithOddKeys(t *testing.T) {
+	t.Parallel()
 	needSQL(t)
 	for _, scheme := range storetest.Schemes {
 		t.Run(scheme, func(t *testing.T) {
@@ -162,6 +163,7 @@ func TestObjectIsNotFetchedForEachCall(t *testing.T) {
 }
 
 func TestBucketOfSmallObjects(t *testing.T) {
+	t.Parallel()
 	sizes := []int{2000}
 	if os.Getenv("BUCKET_TESTS") == "full" {
 		sizes = []int{10_000, 100_000}

@@ -13,6 +13,7 @@ import (
 
 // A query is refused before any batch runs if it is invalid, or if it accesses anything other than its input.
 func TestQueriesThatAreRefused(t *testing.T) {
+	t.Parallel()
 	needSQL(t)
 	for query, said := range map[string][]string{
 		"SELEC * FROM input":                       {`syntax error at or near "SELEC"`, "LINE 1: SELEC * FROM input", "^"},

@@ -55,6 +55,7 @@ func good(file string) (record, query, answer string) {
 // Each bad record fails the job, and the error gives the record's position and the reason. With --max-bad, the
 // record is set aside instead, and the result covers the other records. The exit status is then still not 0.
 func TestBadRecords(t *testing.T) {
+	t.Parallel()
 	needSQL(t)
 	for _, c := range badRecords {
 		t.Run(c.name+" in "+c.file, func(t *testing.T) {
@@ -133,6 +134,7 @@ func TestBadRecordsOfFunctions(t *testing.T) {
 }
 
 func TestRecordsLongerThanTheirSplit(t *testing.T) {
+	t.Parallel()
 	needSQL(t)
 	const n = 1 << 20
 	var lines, csv, quoted, objects strings.Builder

@@ -52,6 +52,7 @@ func TestRelease(t *testing.T) {
 
 // The install script replaces the program only with one that has the right checksum and starts.
 func TestInstallScript(t *testing.T) {
+	t.Parallel()
 	script, err := filepath.Abs("../../scripts/install.sh")
 	if err != nil {
 		t.Fatal(err)

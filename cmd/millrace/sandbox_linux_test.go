@@ -55,6 +55,7 @@ func (s sandboxed) startPeer(script, address, file string) {
 
 // A run hands its {out} to a second job, which swaps a subfolder for a link after the worker has listed {out}.
 func TestOutGivesNoFileOfTheWorker(t *testing.T) {
+	t.Parallel()
 	for kind, address := range map[string]string{"an abstract socket": fmt.Sprint("@pass", os.Getpid()), "a socket file": "pass.sock"} {
 		t.Run(kind, func(t *testing.T) {
 			s := parallel(t, nil).newSandboxed()

@@ -86,6 +86,7 @@ func (w *world) asNobody(cmd *exec.Cmd) {
 }
 
 func TestOddTexts(t *testing.T) {
+	t.Parallel()
 	needSQL(t)
 	const mark = "\xef\xbb\xbf"
 	for name, c := range map[string]struct{ file, text, want string }{
@@ -154,6 +155,7 @@ func TestRecordsOfSeveralLinesStayTogether(t *testing.T) {
 
 // If a file changes after planning, the change is detected, and the file is not read as if it were unchanged.
 func TestFilesThatChange(t *testing.T) {
+	t.Parallel()
 	long := strings.Repeat("x,1\n", 1000)
 	for how, change := range map[string]func(path string) error{
 		"grown":     func(path string) error { return appendTo(path, "y,2\n") },
@@ -205,6 +207,7 @@ func appendTo(path, text string) error {
 
 // Files that DuckDB reads directly are also checked for changes, before and after the read.
 func TestTablesThatChange(t *testing.T) {
+	t.Parallel()
 	needSQL(t)
 	for _, format := range []string{"csv", "parquet", "arrow"} {
 		t.Run(format, func(t *testing.T) {

@@ -19,6 +19,7 @@ import (
 
 // Each CSV file of the csv-spectrum suite yields the records in the suite's JSON file of the same name.
 func TestCSVSpectrum(t *testing.T) {
+	t.Parallel()
 	needSQL(t)
 	folder := corpus.Path(t, "csv-spectrum")
 	files, err := filepath.Glob(filepath.Join(folder, "csvs", "*.csv"))

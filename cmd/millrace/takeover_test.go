@@ -109,6 +109,7 @@ func (c *cluster) whole(waiting *process, name string) {
 
 // A coordinator's failure loses none of a running job's work.
 func TestCoordinatorsFail(t *testing.T) {
+	t.Parallel()
 	for name, injectFault := range map[string]func(*pair){
 		"one is killed": func(p *pair) {
 			p.coordinator.kill()
@@ -157,6 +158,7 @@ func TestCoordinatorsFail(t *testing.T) {
 
 // When the leader and a worker are killed together, only the worker's unacknowledged batches run again.
 func TestLeaderAndWorkerKilled(t *testing.T) {
+	t.Parallel()
 	for round := range *rounds {
 		t.Run(fmt.Sprint(round), func(t *testing.T) {
 			p := newPair(t, 3)
@@ -188,9 +190,10 @@ func TestLeaderAndWorkerKilled(t *testing.T) {
 // The bucket's server dies, and then the leader. When the server is back, the job continues, and no batch
 // has run twice.
 func TestBucketFails(t *testing.T) {
+	t.Parallel()
 	server := storetest.NewServer(t, "s3")
 	t.Cleanup(func() { server.Close() })
-	w := parallel(t, nil)
+	w := place(t, nil)
 	w.env = append(w.env, server.Env()...)
 	p := w.newPair(3, "--store", server.URL())
 	for _, each := range []*process{p.coordinator, p.standby} {

@@ -242,7 +242,8 @@ func TestWorkerThatFailsEverything(t *testing.T) {
 	c, g := asking(t, 2)
 	id := c.asks("line", 40)
 	failed := 0
-	for c.workerState("w1") != "quarantined" {
+	// Ask with the command, whose start gives w1 time to fail before w2 has run all lines.
+	for !tableHas(c.run("workers"), "w1 quarantined") {
 		q := g.next()
 		if q.worker == "w1" {
 			failed++

@@ -196,7 +196,9 @@ func (c *cluster) worker(name string) *pb.Worker {
 	c.Helper()
 	list := &pb.ListWorkersResponse{}
 	if c.canDial {
-		list = callCoordinator(c, func(ctx context.Context, client *api.Client) (*pb.ListWorkersResponse, error) { return client.Fleet(ctx) })
+		list = callCoordinator(c, func(ctx context.Context, client *api.Client) (*pb.ListWorkersResponse, error) {
+			return client.Fleet(ctx)
+		})
 	} else {
 		c.decode(list, "workers")
 	}

@@ -147,11 +147,17 @@ func TestCommandsThatSayMuch(t *testing.T) {
 	if peak := w.summary(stderr.String()).GetLocal().GetPeakMemoryBytes(); peak > 256<<20 {
 		t.Errorf("%d bytes of memory", peak)
 	}
-	noisy := []string{"run", "-q", "--retries", "0", "--shell", "--command", fmt.Sprintf("yes error | head -c %d >&2; exit 1", size/4), "a.txt"}
-	got := w.run(noisy...)
-	w.fails(got, "exited with status 1", "  | error")
-	if peak := w.summary(w.run(append(noisy, "--json")...).stderr).GetLocal().GetPeakMemoryBytes(); peak > 256<<20 || len(got.stderr) > 32<<10 {
-		t.Errorf("%d bytes of memory, %d of errors", peak, len(got.stderr))
+	noisy := func(bytes int, flag string, said ...string) outcome {
+		got := w.run("run", "-q", flag, "--retries", "0", "--shell", "--command", fmt.Sprintf("yes error | head -c %d >&2; exit 1", bytes), "a.txt")
+		w.fails(got, append(said, "exited with status 1")...)
+		if len(got.stderr) > 32<<10 {
+			t.Errorf("%s: %d bytes of errors", flag, len(got.stderr))
+		}
+		return got
+	}
+	noisy(1<<20, "--json=false", "  | error")
+	if peak := w.summary(noisy(size/4, "--json", `error\nerror`).stderr).GetLocal().GetPeakMemoryBytes(); peak > 256<<20 {
+		t.Errorf("%d bytes of memory", peak)
 	}
 }
 

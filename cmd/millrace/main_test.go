@@ -31,8 +31,9 @@ import (
 // also acts as millrace, and no program is built.
 var millrace, functions, wordcount, gradient string
 
-// actAsProgram is the environment variable that makes the test binary act as a millrace with Go functions.
-const actAsProgram = "MILLRACE_TEST_MAIN"
+// actAsProgram is the environment variable that makes the test binary act as a millrace with Go functions. Its
+// name must not look like a setting, or workers would warn about it.
+const actAsProgram = "TEST_AS_MILLRACE"
 
 func TestMain(m *testing.M) {
 	if os.Getenv(actAsProgram) != "" {

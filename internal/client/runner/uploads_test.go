@@ -2,6 +2,7 @@ package runner
 
 import (
 	"os"
+	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -43,6 +44,9 @@ func TestProgramsOfACommand(t *testing.T) {
 }
 
 func TestLocalImports(t *testing.T) {
+	if _, err := exec.LookPath("python3"); err != nil {
+		t.Skip("Python parses this test's modules:", err)
+	}
 	folder := t.TempDir()
 	for name, text := range map[string]string{
 		"main.py":              "import os, first as f, second.part\nfrom json import dumps\nif True:\n\tfrom third import (\n\t\tone)\n# import unused\n",

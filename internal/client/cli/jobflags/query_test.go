@@ -3,6 +3,7 @@ package jobflags
 import (
 	"fmt"
 	"os"
+	"os/exec"
 	"strings"
 	"testing"
 )
@@ -70,6 +71,9 @@ func TestErrorsPointIntoTheQueryFile(t *testing.T) {
 }
 
 func TestCheckReportsEveryFault(t *testing.T) {
+	if _, err := exec.LookPath("python3"); err != nil {
+		t.Skip("Python parses this test's modules:", err)
+	}
 	inFolder(t, map[string]string{"f.py": "def parse(line): pass\n", "job.yaml": `source: {files: [a.csv], encoding: latin-99}
 retries: many
 stages:

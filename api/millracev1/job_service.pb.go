@@ -509,7 +509,7 @@ type JobStats struct {
 	// Sum over winning attempts of the stages that read files (input) and of the last
 	// stage (output).
 	Counters *Counters `protobuf:"bytes,5,opt,name=counters,proto3" json:"counters,omitempty"`
-	// How often a failed call or batch was tried again.
+	// How often a failed call or batch was tried again, or a batch that lost its worker.
 	Retries int64 `protobuf:"varint,6,opt,name=retries,proto3" json:"retries,omitempty"`
 	// Finished attempts whose work was discarded.
 	Wasted int64 `protobuf:"varint,7,opt,name=wasted,proto3" json:"wasted,omitempty"`

@@ -79,7 +79,7 @@ func TestKilledWorker(t *testing.T) {
 			c.ends(id, "done")
 			c.done(c.run("result", id), c.read("in.txt"))
 			g.ran(lines, lost.line)
-			if j := c.job(id); j.GetStats().GetCounters().GetRecordsIn() != 9 || j.GetStats().GetCounters().GetRecordsOut() != 9 || j.GetStats().GetRetries() != 0 {
+			if j := c.job(id); j.GetStats().GetCounters().GetRecordsIn() != 9 || j.GetStats().GetCounters().GetRecordsOut() != 9 || j.GetStats().GetRetries() != 1 {
 				t.Errorf("counted %+v", j)
 			}
 		})

@@ -113,7 +113,7 @@ func TestWorkerOutlivesItsProcess(t *testing.T) {
 	g.opens()
 	c.has(id, "line", 2)
 	g.ran(numbered("line", 2), held.line)
-	if w, retries := c.worker("w1"), c.job(id).GetStats().GetRetries(); w.GetCrashes() != 1 || retries != 0 {
+	if w, retries := c.worker("w1"), c.job(id).GetStats().GetRetries(); w.GetCrashes() != 1 || retries != 1 {
 		t.Errorf("%d retries on %v", retries, w)
 	}
 	c.waitForLog(c.coordinator, "worker crashed", "SIGKILL")

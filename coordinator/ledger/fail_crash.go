@@ -39,6 +39,7 @@ func (l *Ledger) isolate(lease *lease, took time.Duration) {
 		l.doubtHost(batch, lease.worker, plan.ClassCrashed)
 	}
 	if !lease.alone || job.Crashes < maxCrashes {
+		l.record(&facts.LeaseLost{Job: uint64(job.ID)})
 		l.makeReady(batch)
 		return
 	}

@@ -119,6 +119,9 @@ func (l *Ledger) fail(lease *lease, e attemptError, took time.Duration) {
 	}
 	l.remember(batch, e)
 	spends := row.spends && (!row.free || batch.lost > l.cfg.MaxLost)
+	if row.free && !spends {
+		l.record(&facts.LeaseLost{Job: uint64(stage.job.ID)})
+	}
 	if !isOfSharedDisk(e.failure) {
 		l.exclude(batch, lease.worker, e)
 		// Don't suspect the host after a single lost worker, which is normal.

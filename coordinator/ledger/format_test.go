@@ -169,7 +169,7 @@ func (h *harness) describe(id plan.JobID) string {
 	}
 	c := v.Stats.Counters
 	s := fmt.Sprintf("%s: %d batches done, %d running, %d of %d positions, %d records in, %d out, %d retries",
-		phases[v.Phase], v.Stats.Batches, v.Stats.Running, v.Stats.Done, v.Stats.Total, c.RecordsIn, c.RecordsOut, v.Retries)
+		phases[v.Phase], v.Stats.Batches, v.Stats.Running, v.Stats.Done, v.Stats.Total, c.RecordsIn, c.RecordsOut, v.Repeats)
 	for name, n := range map[string]int64{"skipped": c.RecordsSkipped, "merges": v.Stats.Merges, "wasted": v.Stats.Wasted} {
 		if n > 0 {
 			s += fmt.Sprintf(", %d %s", n, name)

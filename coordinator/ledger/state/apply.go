@@ -94,6 +94,8 @@ func (s *State) applyToJob(f Fact) error {
 		return s.updateLiveJob(f.Range.GetJob(), func(job *Job) error { return job.rangeFailed(f) })
 	case *facts.RangeCrashed:
 		return s.updateLiveJob(f.Range.GetJob(), func(job *Job) error { return job.rangeCrashed(f) })
+	case *facts.LeaseLost:
+		return s.updateLiveJob(f.Job, func(job *Job) error { job.Repeats++; return nil })
 	case *facts.RangeSplit:
 		return s.updateLiveJob(f.Range.GetJob(), func(job *Job) error { return job.split(f) })
 	case *facts.JobEnded:
@@ -242,8 +244,10 @@ func (job *Job) handedOut(f *facts.HandedOut) error {
 
 // end ends a job, and frees the state that only a live job needs.
 func (job *Job) end(p Phase, at plan.Time, why *facts.Fault) {
-	if why != nil && why.Spent {
+	if why.GetSpent() {
 		job.Retries-- // the last failure was counted as a retry, but won't be retried
+	}
+	if why.GetSpent() || why.GetClass() == plan.ClassExpired {
 		job.notRepeated(plan.RangeOf(why.Range))
 	}
 	job.setPaused(false, at)

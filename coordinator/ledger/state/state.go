@@ -134,8 +134,8 @@ type Job struct {
 	Fragments     int      // the plan's original number of fragments
 	Stages        []*Stage // the planning stage, followed by the stages of the plan
 	Retries       int64    // attempts that failed, and were or will be tried again
-	// Repeats is the number of retries that users see. Unlike Retries, it counts each retried call. It doesn't
-	// count the last failure of a batch or call that was given up.
+	// Repeats is the number of retries that users see. Unlike Retries, it counts each retried call and each lost
+	// lease. It doesn't count the last failure of a batch or call that was given up.
 	Repeats int64
 	Skips   []*pb.Failure // workers' reports on the first unreadable records
 	Breaks  []*pb.Failure // reports on the first records that made a stage fail

@@ -48,8 +48,8 @@ func Summary(summary *pb.Summary) string {
 	fmt.Fprintf(&b, "%s in %s", word, Duration(summary.GetWallTime().AsDuration().Round(time.Millisecond)))
 	if stats.GetBatchesDone() > 0 || stats.GetRetries() > 0 {
 		fmt.Fprintf(&b, ": %s", inputDone(stats))
-		// Omit "0 retries" if records ran more than once. This can happen because rerunning a lost batch isn't a
-		// retry.
+		// Omit "0 retries" if records ran more than once. This can happen because rerunning a preempted batch
+		// isn't a retry.
 		if stats.GetRetries() > 0 || repeated(stats) == "" {
 			fmt.Fprintf(&b, ", %s", Count(stats.GetRetries(), "retry", "retries"))
 		}

@@ -62,6 +62,7 @@ type Fact struct {
 	//	*Fact_RangeCrashed
 	//	*Fact_RangeStarted
 	//	*Fact_JobDropped
+	//	*Fact_LeaseLost
 	Change        isFact_Change `protobuf_oneof:"change"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -329,6 +330,15 @@ func (x *Fact) GetJobDropped() *JobDropped {
 	return nil
 }
 
+func (x *Fact) GetLeaseLost() *LeaseLost {
+	if x != nil {
+		if x, ok := x.Change.(*Fact_LeaseLost); ok {
+			return x.LeaseLost
+		}
+	}
+	return nil
+}
+
 type isFact_Change interface {
 	isFact_Change()
 }
@@ -433,6 +443,10 @@ type Fact_JobDropped struct {
 	JobDropped *JobDropped `protobuf:"bytes,25,opt,name=job_dropped,json=jobDropped,oneof"`
 }
 
+type Fact_LeaseLost struct {
+	LeaseLost *LeaseLost `protobuf:"bytes,26,opt,name=lease_lost,json=leaseLost,oneof"`
+}
+
 func (*Fact_TermBegan) isFact_Change() {}
 
 func (*Fact_WorkerJoined) isFact_Change() {}
@@ -482,6 +496,8 @@ func (*Fact_RangeCrashed) isFact_Change() {}
 func (*Fact_RangeStarted) isFact_Change() {}
 
 func (*Fact_JobDropped) isFact_Change() {}
+
+func (*Fact_LeaseLost) isFact_Change() {}
 
 // TermBegan: a leader began its term.
 type TermBegan struct {
@@ -1802,6 +1818,52 @@ func (x *RangeCrashed) GetAlone() bool {
 	return false
 }
 
+// LeaseLost: a worker died, crashed or fell silent while it ran a batch, and the batch runs again.
+// Users see a retry, but the batch spends no attempt, and the job none of its retry budget.
+type LeaseLost struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Job           uint64                 `protobuf:"varint,1,opt,name=job" json:"job,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LeaseLost) Reset() {
+	*x = LeaseLost{}
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LeaseLost) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LeaseLost) ProtoMessage() {}
+
+func (x *LeaseLost) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LeaseLost.ProtoReflect.Descriptor instead.
+func (*LeaseLost) Descriptor() ([]byte, []int) {
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *LeaseLost) GetJob() uint64 {
+	if x != nil {
+		return x.Job
+	}
+	return 0
+}
+
 // RangeSplit: a failed range was split into several batches.
 type RangeSplit struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1813,7 +1875,7 @@ type RangeSplit struct {
 
 func (x *RangeSplit) Reset() {
 	*x = RangeSplit{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[17]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1825,7 +1887,7 @@ func (x *RangeSplit) String() string {
 func (*RangeSplit) ProtoMessage() {}
 
 func (x *RangeSplit) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[17]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1838,7 +1900,7 @@ func (x *RangeSplit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeSplit.ProtoReflect.Descriptor instead.
 func (*RangeSplit) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{17}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *RangeSplit) GetRange() *millracev1.Range {
@@ -1866,7 +1928,7 @@ type RangePacked struct {
 
 func (x *RangePacked) Reset() {
 	*x = RangePacked{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[18]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1878,7 +1940,7 @@ func (x *RangePacked) String() string {
 func (*RangePacked) ProtoMessage() {}
 
 func (x *RangePacked) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[18]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1891,7 +1953,7 @@ func (x *RangePacked) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangePacked.ProtoReflect.Descriptor instead.
 func (*RangePacked) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{18}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *RangePacked) GetRange() *millracev1.Range {
@@ -1920,7 +1982,7 @@ type ResultRead struct {
 
 func (x *ResultRead) Reset() {
 	*x = ResultRead{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[19]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1932,7 +1994,7 @@ func (x *ResultRead) String() string {
 func (*ResultRead) ProtoMessage() {}
 
 func (x *ResultRead) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[19]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1945,7 +2007,7 @@ func (x *ResultRead) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResultRead.ProtoReflect.Descriptor instead.
 func (*ResultRead) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{19}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ResultRead) GetRange() *millracev1.Range {
@@ -1983,7 +2045,7 @@ type JobEnded struct {
 
 func (x *JobEnded) Reset() {
 	*x = JobEnded{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[20]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1995,7 +2057,7 @@ func (x *JobEnded) String() string {
 func (*JobEnded) ProtoMessage() {}
 
 func (x *JobEnded) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[20]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2008,7 +2070,7 @@ func (x *JobEnded) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobEnded.ProtoReflect.Descriptor instead.
 func (*JobEnded) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{20}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *JobEnded) GetAt() int64 {
@@ -2095,7 +2157,7 @@ type Fault struct {
 
 func (x *Fault) Reset() {
 	*x = Fault{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[21]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2107,7 +2169,7 @@ func (x *Fault) String() string {
 func (*Fault) ProtoMessage() {}
 
 func (x *Fault) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[21]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2120,7 +2182,7 @@ func (x *Fault) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Fault.ProtoReflect.Descriptor instead.
 func (*Fault) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{21}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Fault) GetClass() millracev1.OutcomeClass {
@@ -2215,7 +2277,7 @@ type JobReopened struct {
 
 func (x *JobReopened) Reset() {
 	*x = JobReopened{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[22]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2227,7 +2289,7 @@ func (x *JobReopened) String() string {
 func (*JobReopened) ProtoMessage() {}
 
 func (x *JobReopened) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[22]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2240,7 +2302,7 @@ func (x *JobReopened) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobReopened.ProtoReflect.Descriptor instead.
 func (*JobReopened) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{22}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *JobReopened) GetAt() int64 {
@@ -2288,7 +2350,7 @@ type Revision struct {
 
 func (x *Revision) Reset() {
 	*x = Revision{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[23]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2300,7 +2362,7 @@ func (x *Revision) String() string {
 func (*Revision) ProtoMessage() {}
 
 func (x *Revision) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[23]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2313,7 +2375,7 @@ func (x *Revision) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Revision.ProtoReflect.Descriptor instead.
 func (*Revision) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{23}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Revision) GetSettings() *Settings {
@@ -2370,7 +2432,7 @@ type JobRestarted struct {
 
 func (x *JobRestarted) Reset() {
 	*x = JobRestarted{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[24]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2382,7 +2444,7 @@ func (x *JobRestarted) String() string {
 func (*JobRestarted) ProtoMessage() {}
 
 func (x *JobRestarted) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[24]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2395,7 +2457,7 @@ func (x *JobRestarted) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobRestarted.ProtoReflect.Descriptor instead.
 func (*JobRestarted) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{24}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *JobRestarted) GetJob() uint64 {
@@ -2443,7 +2505,7 @@ type JobDropped struct {
 
 func (x *JobDropped) Reset() {
 	*x = JobDropped{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[25]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2455,7 +2517,7 @@ func (x *JobDropped) String() string {
 func (*JobDropped) ProtoMessage() {}
 
 func (x *JobDropped) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[25]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2468,7 +2530,7 @@ func (x *JobDropped) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobDropped.ProtoReflect.Descriptor instead.
 func (*JobDropped) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{25}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *JobDropped) GetJob() uint64 {
@@ -2488,7 +2550,7 @@ type LettersDropped struct {
 
 func (x *LettersDropped) Reset() {
 	*x = LettersDropped{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[26]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2500,7 +2562,7 @@ func (x *LettersDropped) String() string {
 func (*LettersDropped) ProtoMessage() {}
 
 func (x *LettersDropped) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[26]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2513,7 +2575,7 @@ func (x *LettersDropped) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LettersDropped.ProtoReflect.Descriptor instead.
 func (*LettersDropped) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{26}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *LettersDropped) GetJob() uint64 {
@@ -2534,7 +2596,7 @@ type JobForgotten struct {
 
 func (x *JobForgotten) Reset() {
 	*x = JobForgotten{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[27]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2546,7 +2608,7 @@ func (x *JobForgotten) String() string {
 func (*JobForgotten) ProtoMessage() {}
 
 func (x *JobForgotten) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[27]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2559,7 +2621,7 @@ func (x *JobForgotten) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobForgotten.ProtoReflect.Descriptor instead.
 func (*JobForgotten) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{27}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *JobForgotten) GetAt() int64 {
@@ -2587,7 +2649,7 @@ type KeysDropped struct {
 
 func (x *KeysDropped) Reset() {
 	*x = KeysDropped{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[28]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2599,7 +2661,7 @@ func (x *KeysDropped) String() string {
 func (*KeysDropped) ProtoMessage() {}
 
 func (x *KeysDropped) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[28]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2612,7 +2674,7 @@ func (x *KeysDropped) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeysDropped.ProtoReflect.Descriptor instead.
 func (*KeysDropped) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{28}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *KeysDropped) GetJobs() []uint64 {
@@ -2634,7 +2696,7 @@ type ReadingSet struct {
 
 func (x *ReadingSet) Reset() {
 	*x = ReadingSet{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[29]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2646,7 +2708,7 @@ func (x *ReadingSet) String() string {
 func (*ReadingSet) ProtoMessage() {}
 
 func (x *ReadingSet) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[29]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2659,7 +2721,7 @@ func (x *ReadingSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadingSet.ProtoReflect.Descriptor instead.
 func (*ReadingSet) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{29}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ReadingSet) GetAt() int64 {
@@ -2695,7 +2757,7 @@ type SkewSet struct {
 
 func (x *SkewSet) Reset() {
 	*x = SkewSet{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[30]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2707,7 +2769,7 @@ func (x *SkewSet) String() string {
 func (*SkewSet) ProtoMessage() {}
 
 func (x *SkewSet) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[30]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2720,7 +2782,7 @@ func (x *SkewSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SkewSet.ProtoReflect.Descriptor instead.
 func (*SkewSet) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{30}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *SkewSet) GetAt() int64 {
@@ -2741,7 +2803,7 @@ var File_millrace_facts_v1_facts_proto protoreflect.FileDescriptor
 
 const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\n" +
-	"\x1dmillrace/facts/v1/facts.proto\x12\x11millrace.facts.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x16millrace/v1/note.proto\x1a\x18millrace/v1/status.proto\x1a\x1fmillrace/work/v1/identity.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"\x9d\r\n" +
+	"\x1dmillrace/facts/v1/facts.proto\x12\x11millrace.facts.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x16millrace/v1/note.proto\x1a\x18millrace/v1/status.proto\x1a\x1fmillrace/work/v1/identity.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"\xdc\r\n" +
 	"\x04Fact\x12=\n" +
 	"\n" +
 	"term_began\x18\x01 \x01(\v2\x1c.millrace.facts.v1.TermBeganH\x00R\ttermBegan\x12F\n" +
@@ -2776,7 +2838,9 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\rrange_crashed\x18\x17 \x01(\v2\x1f.millrace.facts.v1.RangeCrashedH\x00R\frangeCrashed\x12F\n" +
 	"\rrange_started\x18\x18 \x01(\v2\x1f.millrace.facts.v1.RangeStartedH\x00R\frangeStarted\x12@\n" +
 	"\vjob_dropped\x18\x19 \x01(\v2\x1d.millrace.facts.v1.JobDroppedH\x00R\n" +
-	"jobDroppedB\b\n" +
+	"jobDropped\x12=\n" +
+	"\n" +
+	"lease_lost\x18\x1a \x01(\v2\x1c.millrace.facts.v1.LeaseLostH\x00R\tleaseLostB\b\n" +
 	"\x06change\"\x1f\n" +
 	"\tTermBegan\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\"H\n" +
@@ -2885,7 +2949,9 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\fRangeCrashed\x12*\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
 	"\x05range\x18\x02 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12\x14\n" +
-	"\x05alone\x18\x03 \x01(\bR\x05alone\"J\n" +
+	"\x05alone\x18\x03 \x01(\bR\x05alone\"\x1d\n" +
+	"\tLeaseLost\x12\x10\n" +
+	"\x03job\x18\x01 \x01(\x04R\x03job\"J\n" +
 	"\n" +
 	"RangeSplit\x12(\n" +
 	"\x05range\x18\x01 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12\x12\n" +
@@ -2968,7 +3034,7 @@ func file_millrace_facts_v1_facts_proto_rawDescGZIP() []byte {
 	return file_millrace_facts_v1_facts_proto_rawDescData
 }
 
-var file_millrace_facts_v1_facts_proto_msgTypes = make([]protoimpl.MessageInfo, 32)
+var file_millrace_facts_v1_facts_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
 var file_millrace_facts_v1_facts_proto_goTypes = []any{
 	(*Fact)(nil),                  // 0: millrace.facts.v1.Fact
 	(*TermBegan)(nil),             // 1: millrace.facts.v1.TermBegan
@@ -2987,38 +3053,39 @@ var file_millrace_facts_v1_facts_proto_goTypes = []any{
 	(*RangeFailed)(nil),           // 14: millrace.facts.v1.RangeFailed
 	(*RangeStarted)(nil),          // 15: millrace.facts.v1.RangeStarted
 	(*RangeCrashed)(nil),          // 16: millrace.facts.v1.RangeCrashed
-	(*RangeSplit)(nil),            // 17: millrace.facts.v1.RangeSplit
-	(*RangePacked)(nil),           // 18: millrace.facts.v1.RangePacked
-	(*ResultRead)(nil),            // 19: millrace.facts.v1.ResultRead
-	(*JobEnded)(nil),              // 20: millrace.facts.v1.JobEnded
-	(*Fault)(nil),                 // 21: millrace.facts.v1.Fault
-	(*JobReopened)(nil),           // 22: millrace.facts.v1.JobReopened
-	(*Revision)(nil),              // 23: millrace.facts.v1.Revision
-	(*JobRestarted)(nil),          // 24: millrace.facts.v1.JobRestarted
-	(*JobDropped)(nil),            // 25: millrace.facts.v1.JobDropped
-	(*LettersDropped)(nil),        // 26: millrace.facts.v1.LettersDropped
-	(*JobForgotten)(nil),          // 27: millrace.facts.v1.JobForgotten
-	(*KeysDropped)(nil),           // 28: millrace.facts.v1.KeysDropped
-	(*ReadingSet)(nil),            // 29: millrace.facts.v1.ReadingSet
-	(*SkewSet)(nil),               // 30: millrace.facts.v1.SkewSet
-	nil,                           // 31: millrace.facts.v1.Settings.LabelsEntry
-	(*durationpb.Duration)(nil),   // 32: google.protobuf.Duration
-	(*millracev1.Limits)(nil),     // 33: millrace.v1.Limits
-	(*workv1.JobIdentity)(nil),    // 34: millrace.work.v1.JobIdentity
-	(*millracev1.StepLimits)(nil), // 35: millrace.v1.StepLimits
-	(*millracev1.Range)(nil),      // 36: millrace.v1.Range
-	(millracev1.LeaseKind)(0),     // 37: millrace.v1.LeaseKind
-	(*workv1.Output)(nil),         // 38: millrace.work.v1.Output
-	(*millracev1.Counters)(nil),   // 39: millrace.v1.Counters
-	(*millracev1.Failure)(nil),    // 40: millrace.v1.Failure
-	(*millracev1.SlotTime)(nil),   // 41: millrace.v1.SlotTime
-	(*workv1.Plan)(nil),           // 42: millrace.work.v1.Plan
-	(*workv1.Fence)(nil),          // 43: millrace.work.v1.Fence
-	(millracev1.OutcomeClass)(0),  // 44: millrace.v1.OutcomeClass
-	(*workv1.PostponedRetry)(nil), // 45: millrace.work.v1.PostponedRetry
-	(millracev1.JobState)(0),      // 46: millrace.v1.JobState
-	(*workv1.Split)(nil),          // 47: millrace.work.v1.Split
-	(*millracev1.Note)(nil),       // 48: millrace.v1.Note
+	(*LeaseLost)(nil),             // 17: millrace.facts.v1.LeaseLost
+	(*RangeSplit)(nil),            // 18: millrace.facts.v1.RangeSplit
+	(*RangePacked)(nil),           // 19: millrace.facts.v1.RangePacked
+	(*ResultRead)(nil),            // 20: millrace.facts.v1.ResultRead
+	(*JobEnded)(nil),              // 21: millrace.facts.v1.JobEnded
+	(*Fault)(nil),                 // 22: millrace.facts.v1.Fault
+	(*JobReopened)(nil),           // 23: millrace.facts.v1.JobReopened
+	(*Revision)(nil),              // 24: millrace.facts.v1.Revision
+	(*JobRestarted)(nil),          // 25: millrace.facts.v1.JobRestarted
+	(*JobDropped)(nil),            // 26: millrace.facts.v1.JobDropped
+	(*LettersDropped)(nil),        // 27: millrace.facts.v1.LettersDropped
+	(*JobForgotten)(nil),          // 28: millrace.facts.v1.JobForgotten
+	(*KeysDropped)(nil),           // 29: millrace.facts.v1.KeysDropped
+	(*ReadingSet)(nil),            // 30: millrace.facts.v1.ReadingSet
+	(*SkewSet)(nil),               // 31: millrace.facts.v1.SkewSet
+	nil,                           // 32: millrace.facts.v1.Settings.LabelsEntry
+	(*durationpb.Duration)(nil),   // 33: google.protobuf.Duration
+	(*millracev1.Limits)(nil),     // 34: millrace.v1.Limits
+	(*workv1.JobIdentity)(nil),    // 35: millrace.work.v1.JobIdentity
+	(*millracev1.StepLimits)(nil), // 36: millrace.v1.StepLimits
+	(*millracev1.Range)(nil),      // 37: millrace.v1.Range
+	(millracev1.LeaseKind)(0),     // 38: millrace.v1.LeaseKind
+	(*workv1.Output)(nil),         // 39: millrace.work.v1.Output
+	(*millracev1.Counters)(nil),   // 40: millrace.v1.Counters
+	(*millracev1.Failure)(nil),    // 41: millrace.v1.Failure
+	(*millracev1.SlotTime)(nil),   // 42: millrace.v1.SlotTime
+	(*workv1.Plan)(nil),           // 43: millrace.work.v1.Plan
+	(*workv1.Fence)(nil),          // 44: millrace.work.v1.Fence
+	(millracev1.OutcomeClass)(0),  // 45: millrace.v1.OutcomeClass
+	(*workv1.PostponedRetry)(nil), // 46: millrace.work.v1.PostponedRetry
+	(millracev1.JobState)(0),      // 47: millrace.v1.JobState
+	(*workv1.Split)(nil),          // 48: millrace.work.v1.Split
+	(*millracev1.Note)(nil),       // 49: millrace.v1.Note
 }
 var file_millrace_facts_v1_facts_proto_depIdxs = []int32{
 	1,  // 0: millrace.facts.v1.Fact.term_began:type_name -> millrace.facts.v1.TermBegan
@@ -3030,74 +3097,75 @@ var file_millrace_facts_v1_facts_proto_depIdxs = []int32{
 	12, // 6: millrace.facts.v1.Fact.handed_out:type_name -> millrace.facts.v1.HandedOut
 	13, // 7: millrace.facts.v1.Fact.range_done:type_name -> millrace.facts.v1.RangeDone
 	14, // 8: millrace.facts.v1.Fact.range_failed:type_name -> millrace.facts.v1.RangeFailed
-	18, // 9: millrace.facts.v1.Fact.range_packed:type_name -> millrace.facts.v1.RangePacked
-	19, // 10: millrace.facts.v1.Fact.result_read:type_name -> millrace.facts.v1.ResultRead
-	20, // 11: millrace.facts.v1.Fact.job_ended:type_name -> millrace.facts.v1.JobEnded
-	27, // 12: millrace.facts.v1.Fact.job_forgotten:type_name -> millrace.facts.v1.JobForgotten
-	28, // 13: millrace.facts.v1.Fact.keys_dropped:type_name -> millrace.facts.v1.KeysDropped
+	19, // 9: millrace.facts.v1.Fact.range_packed:type_name -> millrace.facts.v1.RangePacked
+	20, // 10: millrace.facts.v1.Fact.result_read:type_name -> millrace.facts.v1.ResultRead
+	21, // 11: millrace.facts.v1.Fact.job_ended:type_name -> millrace.facts.v1.JobEnded
+	28, // 12: millrace.facts.v1.Fact.job_forgotten:type_name -> millrace.facts.v1.JobForgotten
+	29, // 13: millrace.facts.v1.Fact.keys_dropped:type_name -> millrace.facts.v1.KeysDropped
 	10, // 14: millrace.facts.v1.Fact.files_uploaded:type_name -> millrace.facts.v1.FilesUploaded
-	17, // 15: millrace.facts.v1.Fact.range_split:type_name -> millrace.facts.v1.RangeSplit
-	26, // 16: millrace.facts.v1.Fact.letters_dropped:type_name -> millrace.facts.v1.LettersDropped
-	22, // 17: millrace.facts.v1.Fact.job_reopened:type_name -> millrace.facts.v1.JobReopened
+	18, // 15: millrace.facts.v1.Fact.range_split:type_name -> millrace.facts.v1.RangeSplit
+	27, // 16: millrace.facts.v1.Fact.letters_dropped:type_name -> millrace.facts.v1.LettersDropped
+	23, // 17: millrace.facts.v1.Fact.job_reopened:type_name -> millrace.facts.v1.JobReopened
 	5,  // 18: millrace.facts.v1.Fact.ban_set:type_name -> millrace.facts.v1.BanSet
-	24, // 19: millrace.facts.v1.Fact.job_restarted:type_name -> millrace.facts.v1.JobRestarted
-	29, // 20: millrace.facts.v1.Fact.reading_set:type_name -> millrace.facts.v1.ReadingSet
-	30, // 21: millrace.facts.v1.Fact.skew_set:type_name -> millrace.facts.v1.SkewSet
+	25, // 19: millrace.facts.v1.Fact.job_restarted:type_name -> millrace.facts.v1.JobRestarted
+	30, // 20: millrace.facts.v1.Fact.reading_set:type_name -> millrace.facts.v1.ReadingSet
+	31, // 21: millrace.facts.v1.Fact.skew_set:type_name -> millrace.facts.v1.SkewSet
 	16, // 22: millrace.facts.v1.Fact.range_crashed:type_name -> millrace.facts.v1.RangeCrashed
 	15, // 23: millrace.facts.v1.Fact.range_started:type_name -> millrace.facts.v1.RangeStarted
-	25, // 24: millrace.facts.v1.Fact.job_dropped:type_name -> millrace.facts.v1.JobDropped
-	7,  // 25: millrace.facts.v1.JobAdded.settings:type_name -> millrace.facts.v1.Settings
-	32, // 26: millrace.facts.v1.Settings.delay:type_name -> google.protobuf.Duration
-	33, // 27: millrace.facts.v1.Settings.limits:type_name -> millrace.v1.Limits
-	8,  // 28: millrace.facts.v1.Settings.max_bad:type_name -> millrace.facts.v1.Allowance
-	32, // 29: millrace.facts.v1.Settings.keep_for:type_name -> google.protobuf.Duration
-	31, // 30: millrace.facts.v1.Settings.labels:type_name -> millrace.facts.v1.Settings.LabelsEntry
-	9,  // 31: millrace.facts.v1.Settings.overflow:type_name -> millrace.facts.v1.StoredSpec
-	34, // 32: millrace.facts.v1.Settings.identity:type_name -> millrace.work.v1.JobIdentity
-	33, // 33: millrace.facts.v1.Settings.planned_limits:type_name -> millrace.v1.Limits
-	35, // 34: millrace.facts.v1.Settings.step_limits:type_name -> millrace.v1.StepLimits
-	35, // 35: millrace.facts.v1.Settings.planned_step_limits:type_name -> millrace.v1.StepLimits
-	36, // 36: millrace.facts.v1.HandedOut.range:type_name -> millrace.v1.Range
-	37, // 37: millrace.facts.v1.RangeDone.kind:type_name -> millrace.v1.LeaseKind
-	36, // 38: millrace.facts.v1.RangeDone.range:type_name -> millrace.v1.Range
-	38, // 39: millrace.facts.v1.RangeDone.output:type_name -> millrace.work.v1.Output
-	39, // 40: millrace.facts.v1.RangeDone.counters:type_name -> millrace.v1.Counters
-	32, // 41: millrace.facts.v1.RangeDone.elapsed:type_name -> google.protobuf.Duration
-	40, // 42: millrace.facts.v1.RangeDone.skips:type_name -> millrace.v1.Failure
-	38, // 43: millrace.facts.v1.RangeDone.letters:type_name -> millrace.work.v1.Output
-	41, // 44: millrace.facts.v1.RangeDone.time:type_name -> millrace.v1.SlotTime
-	42, // 45: millrace.facts.v1.RangeDone.plan:type_name -> millrace.work.v1.Plan
-	20, // 46: millrace.facts.v1.RangeDone.ends_job:type_name -> millrace.facts.v1.JobEnded
-	43, // 47: millrace.facts.v1.RangeFailed.fence:type_name -> millrace.work.v1.Fence
-	36, // 48: millrace.facts.v1.RangeFailed.range:type_name -> millrace.v1.Range
-	44, // 49: millrace.facts.v1.RangeFailed.class:type_name -> millrace.v1.OutcomeClass
-	40, // 50: millrace.facts.v1.RangeFailed.detail:type_name -> millrace.v1.Failure
-	45, // 51: millrace.facts.v1.RangeFailed.postponed:type_name -> millrace.work.v1.PostponedRetry
-	36, // 52: millrace.facts.v1.RangeStarted.range:type_name -> millrace.v1.Range
-	43, // 53: millrace.facts.v1.RangeStarted.fence:type_name -> millrace.work.v1.Fence
-	37, // 54: millrace.facts.v1.RangeCrashed.kind:type_name -> millrace.v1.LeaseKind
-	36, // 55: millrace.facts.v1.RangeCrashed.range:type_name -> millrace.v1.Range
-	36, // 56: millrace.facts.v1.RangeSplit.range:type_name -> millrace.v1.Range
-	36, // 57: millrace.facts.v1.RangePacked.range:type_name -> millrace.v1.Range
-	36, // 58: millrace.facts.v1.ResultRead.range:type_name -> millrace.v1.Range
-	46, // 59: millrace.facts.v1.JobEnded.phase:type_name -> millrace.v1.JobState
-	21, // 60: millrace.facts.v1.JobEnded.fault:type_name -> millrace.facts.v1.Fault
-	41, // 61: millrace.facts.v1.JobEnded.time:type_name -> millrace.v1.SlotTime
-	44, // 62: millrace.facts.v1.Fault.class:type_name -> millrace.v1.OutcomeClass
-	40, // 63: millrace.facts.v1.Fault.detail:type_name -> millrace.v1.Failure
-	37, // 64: millrace.facts.v1.Fault.kind:type_name -> millrace.v1.LeaseKind
-	36, // 65: millrace.facts.v1.Fault.range:type_name -> millrace.v1.Range
-	47, // 66: millrace.facts.v1.Fault.inputs:type_name -> millrace.work.v1.Split
-	48, // 67: millrace.facts.v1.Fault.causes:type_name -> millrace.v1.Note
-	23, // 68: millrace.facts.v1.JobReopened.revision:type_name -> millrace.facts.v1.Revision
-	7,  // 69: millrace.facts.v1.Revision.settings:type_name -> millrace.facts.v1.Settings
-	40, // 70: millrace.facts.v1.JobRestarted.cause:type_name -> millrace.v1.Failure
-	41, // 71: millrace.facts.v1.JobRestarted.time:type_name -> millrace.v1.SlotTime
-	72, // [72:72] is the sub-list for method output_type
-	72, // [72:72] is the sub-list for method input_type
-	72, // [72:72] is the sub-list for extension type_name
-	72, // [72:72] is the sub-list for extension extendee
-	0,  // [0:72] is the sub-list for field type_name
+	26, // 24: millrace.facts.v1.Fact.job_dropped:type_name -> millrace.facts.v1.JobDropped
+	17, // 25: millrace.facts.v1.Fact.lease_lost:type_name -> millrace.facts.v1.LeaseLost
+	7,  // 26: millrace.facts.v1.JobAdded.settings:type_name -> millrace.facts.v1.Settings
+	33, // 27: millrace.facts.v1.Settings.delay:type_name -> google.protobuf.Duration
+	34, // 28: millrace.facts.v1.Settings.limits:type_name -> millrace.v1.Limits
+	8,  // 29: millrace.facts.v1.Settings.max_bad:type_name -> millrace.facts.v1.Allowance
+	33, // 30: millrace.facts.v1.Settings.keep_for:type_name -> google.protobuf.Duration
+	32, // 31: millrace.facts.v1.Settings.labels:type_name -> millrace.facts.v1.Settings.LabelsEntry
+	9,  // 32: millrace.facts.v1.Settings.overflow:type_name -> millrace.facts.v1.StoredSpec
+	35, // 33: millrace.facts.v1.Settings.identity:type_name -> millrace.work.v1.JobIdentity
+	34, // 34: millrace.facts.v1.Settings.planned_limits:type_name -> millrace.v1.Limits
+	36, // 35: millrace.facts.v1.Settings.step_limits:type_name -> millrace.v1.StepLimits
+	36, // 36: millrace.facts.v1.Settings.planned_step_limits:type_name -> millrace.v1.StepLimits
+	37, // 37: millrace.facts.v1.HandedOut.range:type_name -> millrace.v1.Range
+	38, // 38: millrace.facts.v1.RangeDone.kind:type_name -> millrace.v1.LeaseKind
+	37, // 39: millrace.facts.v1.RangeDone.range:type_name -> millrace.v1.Range
+	39, // 40: millrace.facts.v1.RangeDone.output:type_name -> millrace.work.v1.Output
+	40, // 41: millrace.facts.v1.RangeDone.counters:type_name -> millrace.v1.Counters
+	33, // 42: millrace.facts.v1.RangeDone.elapsed:type_name -> google.protobuf.Duration
+	41, // 43: millrace.facts.v1.RangeDone.skips:type_name -> millrace.v1.Failure
+	39, // 44: millrace.facts.v1.RangeDone.letters:type_name -> millrace.work.v1.Output
+	42, // 45: millrace.facts.v1.RangeDone.time:type_name -> millrace.v1.SlotTime
+	43, // 46: millrace.facts.v1.RangeDone.plan:type_name -> millrace.work.v1.Plan
+	21, // 47: millrace.facts.v1.RangeDone.ends_job:type_name -> millrace.facts.v1.JobEnded
+	44, // 48: millrace.facts.v1.RangeFailed.fence:type_name -> millrace.work.v1.Fence
+	37, // 49: millrace.facts.v1.RangeFailed.range:type_name -> millrace.v1.Range
+	45, // 50: millrace.facts.v1.RangeFailed.class:type_name -> millrace.v1.OutcomeClass
+	41, // 51: millrace.facts.v1.RangeFailed.detail:type_name -> millrace.v1.Failure
+	46, // 52: millrace.facts.v1.RangeFailed.postponed:type_name -> millrace.work.v1.PostponedRetry
+	37, // 53: millrace.facts.v1.RangeStarted.range:type_name -> millrace.v1.Range
+	44, // 54: millrace.facts.v1.RangeStarted.fence:type_name -> millrace.work.v1.Fence
+	38, // 55: millrace.facts.v1.RangeCrashed.kind:type_name -> millrace.v1.LeaseKind
+	37, // 56: millrace.facts.v1.RangeCrashed.range:type_name -> millrace.v1.Range
+	37, // 57: millrace.facts.v1.RangeSplit.range:type_name -> millrace.v1.Range
+	37, // 58: millrace.facts.v1.RangePacked.range:type_name -> millrace.v1.Range
+	37, // 59: millrace.facts.v1.ResultRead.range:type_name -> millrace.v1.Range
+	47, // 60: millrace.facts.v1.JobEnded.phase:type_name -> millrace.v1.JobState
+	22, // 61: millrace.facts.v1.JobEnded.fault:type_name -> millrace.facts.v1.Fault
+	42, // 62: millrace.facts.v1.JobEnded.time:type_name -> millrace.v1.SlotTime
+	45, // 63: millrace.facts.v1.Fault.class:type_name -> millrace.v1.OutcomeClass
+	41, // 64: millrace.facts.v1.Fault.detail:type_name -> millrace.v1.Failure
+	38, // 65: millrace.facts.v1.Fault.kind:type_name -> millrace.v1.LeaseKind
+	37, // 66: millrace.facts.v1.Fault.range:type_name -> millrace.v1.Range
+	48, // 67: millrace.facts.v1.Fault.inputs:type_name -> millrace.work.v1.Split
+	49, // 68: millrace.facts.v1.Fault.causes:type_name -> millrace.v1.Note
+	24, // 69: millrace.facts.v1.JobReopened.revision:type_name -> millrace.facts.v1.Revision
+	7,  // 70: millrace.facts.v1.Revision.settings:type_name -> millrace.facts.v1.Settings
+	41, // 71: millrace.facts.v1.JobRestarted.cause:type_name -> millrace.v1.Failure
+	42, // 72: millrace.facts.v1.JobRestarted.time:type_name -> millrace.v1.SlotTime
+	73, // [73:73] is the sub-list for method output_type
+	73, // [73:73] is the sub-list for method input_type
+	73, // [73:73] is the sub-list for extension type_name
+	73, // [73:73] is the sub-list for extension extendee
+	0,  // [0:73] is the sub-list for field type_name
 }
 
 func init() { file_millrace_facts_v1_facts_proto_init() }
@@ -3131,6 +3199,7 @@ func file_millrace_facts_v1_facts_proto_init() {
 		(*Fact_RangeCrashed)(nil),
 		(*Fact_RangeStarted)(nil),
 		(*Fact_JobDropped)(nil),
+		(*Fact_LeaseLost)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
@@ -3138,7 +3207,7 @@ func file_millrace_facts_v1_facts_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_facts_v1_facts_proto_rawDesc), len(file_millrace_facts_v1_facts_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   32,
+			NumMessages:   33,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -539,7 +539,7 @@ type Pool struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The pool's name, unique in the cluster.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// How it starts workers: ssh, slurm, kubernetes or script.
+	// How it starts workers: local, ssh, slurm, kubernetes or script.
 	Launcher string `protobuf:"bytes,2,opt,name=launcher,proto3" json:"launcher,omitempty"`
 	// Its workers.
 	Kind *WorkerKind `protobuf:"bytes,3,opt,name=kind,proto3" json:"kind,omitempty"`

@@ -9,6 +9,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -50,6 +51,9 @@ var noise = []struct {
 }{
 	{regexp.MustCompile(`(?m)[ \r]+$`), ""},
 	{regexp.MustCompile(`(?m)^  \| +[~^]+\n`), ""}, // the carets that some Python versions add to a trace
+	{regexp.MustCompile(`(?m)^[0-9:]{8} worker \S+ is process [0-9]+$`), "WORKER"},
+	{regexp.MustCompile(`(?m)^[0-9:]{8} workers:`), "TIME workers:"},
+	{regexp.MustCompile(`up at 127.0.0.1:[0-9]+`), "up at ADDRESS"},
 	{regexp.MustCompile(`\b[0-9][0-9.m]*[mµ]?s\b`), "DURATION"},
 	{regexp.MustCompile(`(?m)(^| |part-)[a-z0-9]{5,8}-([0-9]+)\b`), "${1}JOB-$2"},
 	{regexp.MustCompile(` 0\.[0-9]+\.[0-9]+\S*`), " VERSION"},
@@ -94,7 +98,7 @@ func (s guideStep) check(run func() outcome) error {
 	}
 }
 
-// The README's commands run in a copy of the repository, and install the program themselves.
+// The README's commands run in a copy of the repository, and build the program themselves. Its demo kills a worker.
 func TestReadmeAsWritten(t *testing.T) {
 	needSQL(t)
 	needTool(t, "python3", "Python")
@@ -129,8 +133,8 @@ func TestGuidesAsWritten(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			w, steps := parallel(t, nil), readGuide(t, path)
 			needToolsOf(t, steps)
-			w.copyTracked("examples", "proto", "scripts/cluster")
-			w.env = []string{"MILLRACE=" + millrace, "PATH=" + filepath.Dir(millrace) + ":" + os.Getenv("PATH")}
+			w.copyTracked("examples", "proto")
+			w.env = []string{"PATH=" + filepath.Dir(millrace) + ":" + os.Getenv("PATH")}
 			// Run the go command in the repository, because the test's folder is not a Go module.
 			for i, s := range steps {
 				steps[i].command = strings.Replace(s.command, "go run ", fmt.Sprintf("go -C %q run ", root), 1)
@@ -168,12 +172,50 @@ func (w *world) copyTracked(paths ...string) {
 func (w *world) followGuide(steps []guideStep) {
 	w.env = append(w.env, "MILLRACE_USER=anna", "MILLRACE_SLOTS=2", "TZ=UTC", "LC_ALL=C.UTF-8", "XDG_STATE_HOME="+w.TempDir())
 	w.write(".variables", "")
-	defer w.atTerminal("scripts/cluster stop")
+	var up *process
 	for _, s := range steps {
+		switch {
+		case strings.HasPrefix(s.command, "millrace up local"):
+			s.command += " --owner anna"
+			up = w.inOwnTerminal(s)
+			continue
+		case strings.HasSuffix(s.command, " &"):
+			w.inOwnTerminal(s)
+			continue
+		case strings.HasPrefix(s.command, "# Press Ctrl-C"):
+			w.signal(up.cmd, syscall.SIGINT)
+			<-up.done
+		case up != nil && strings.HasPrefix(s.command, "kill -9 "):
+			s.command = "kill -9 " + w.busyWorker(up)
+		}
 		if err := s.check(func() outcome { return w.atTerminal(s.command) }); err != nil {
 			w.Error(err)
 		}
 	}
+}
+
+// inOwnTerminal starts a command that keeps running, and waits until it has printed what the guide shows. The
+// command gets a SIGTERM when the test ends.
+func (w *world) inOwnTerminal(s guideStep) *process {
+	c := &cluster{world: w}
+	p := c.spawn("bash", "-c", "source ./.variables; exec "+strings.TrimSuffix(s.command, " &")+" >&2")
+	c.members = map[string]*process{s.command: p}
+	c.Cleanup(func() {
+		_ = p.cmd.Process.Signal(syscall.SIGTERM) // fails if the guide has stopped it
+		c.exits(p, 0)
+	})
+	s.output += "…"
+	c.eventually(s.command+" prints:\n"+s.output, func() bool { return s.matches(outcome{stdout: p.log.String()}) })
+	return p
+}
+
+// busyWorker waits until the first worker of `up local` runs a batch that isn't the job's planning. It returns the
+// worker's process ID.
+func (w *world) busyWorker(up *process) string {
+	first := localWorkers(up)[0]
+	isBusy := regexp.MustCompile(regexp.QuoteMeta(first.name) + ` +ready +1 +1 +[0-9]+ +[1-9]`)
+	(&cluster{world: w}).eventually("the worker is busy", func() bool { return isBusy.MatchString(w.atTerminal("millrace workers").stdout) })
+	return first.pid
 }
 
 // atTerminal runs a shell command whose standard output is a terminal. Variables

@@ -279,17 +279,25 @@ func firstLine(text string) string {
 	return line
 }
 
-// nothingRuns checks that this world's processes and their children have ended. It recognizes such processes by
-// their environment, which names the world's temporary folder.
+// nothingRuns checks that this world's processes and their children have ended.
 func (w *world) nothingRuns() {
 	w.Helper()
+	for _, command := range w.running() {
+		w.Errorf("still runs: %s", command)
+	}
+}
+
+// running returns the commands of this world's processes and their children. It recognizes such processes by their
+// environment, which names the world's temporary folder.
+func (w *world) running() (commands []string) {
 	processes, _ := filepath.Glob("/proc/[0-9]*/environ") // empty on systems without /proc
 	for _, path := range processes {
 		if env, err := os.ReadFile(path); err == nil && bytes.Contains(env, []byte("TMPDIR="+w.temp+"\x00")) {
 			line, _ := os.ReadFile(filepath.Join(filepath.Dir(path), "cmdline"))
-			w.Errorf("still runs: %s", strings.ReplaceAll(string(line), "\x00", " "))
+			commands = append(commands, strings.ReplaceAll(string(line), "\x00", " "))
 		}
 	}
+	return commands
 }
 
 // fifo creates a named pipe. Opening it blocks until the other end is opened.

@@ -8,6 +8,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"runtime"
+	"slices"
 	"strings"
 	"testing"
 )
@@ -30,7 +31,7 @@ func TestRelease(t *testing.T) {
 			w := parallel(t, nil)
 			w.copyTracked("README.md", "examples")
 			tools := t.TempDir()
-			for _, tool := range strings.Fields("cat cp dirname dpkg-deb grep gzip mkdir mktemp mv python3 rm sed sh sha256sum sort tar uname") {
+			for _, tool := range strings.Fields("bash cat cp dirname dpkg-deb grep gzip mkdir mktemp mv python3 rm sed sh sha256sum sleep sort tar uname") {
 				path, err := exec.LookPath(tool)
 				if tool == "python3" { // a version manager's wrapper script would need more tools
 					path = realPython(t)
@@ -44,8 +45,9 @@ func TestRelease(t *testing.T) {
 			}
 			w.env = []string{"RELEASE=" + *release, "PATH=" + w.dir + "/bin:" + tools}
 			steps := readGuide(t, "../../README.md")
-			steps[0] = guideStep{command: install, output: "…"} // in place of go install
-			w.followGuide(steps)
+			steps = slices.DeleteFunc(steps, func(s guideStep) bool { return strings.HasPrefix(s.command, "go install ") })
+			steps[0].command = strings.Replace(steps[0].command, "go run ./cmd/millrace", "millrace", 1)
+			w.followGuide(slices.Insert(steps, 0, guideStep{command: install, output: "…"}))
 		})
 	}
 }

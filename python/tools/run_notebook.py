@@ -1,7 +1,6 @@
 """Runs examples/notebook in a real kernel, and checks its results. With --save, it keeps the outputs."""
 
 import os
-import subprocess
 import sys
 import tempfile
 from pathlib import Path
@@ -43,14 +42,11 @@ def main():
     notebook = nbformat.read(NOTEBOOK, as_version=4)
     notebook.cells.append(nbformat.v4.new_code_cell(CHECKS))
     with tempfile.TemporaryDirectory() as folder:
-        os.environ.update(TMPDIR=folder, XDG_STATE_HOME=folder, CLUSTER_FOLDER=f"{folder}/cluster")
+        os.environ.update(TMPDIR=folder, XDG_STATE_HOME=folder)
         Path(folder, "bin").mkdir()
         Path(folder, "bin/millrace").symlink_to(Path(os.environ["MILLRACE_PROGRAM"]).resolve())
         os.environ["PATH"] = f"{folder}/bin:{os.environ['PATH']}"
-        try:
-            NotebookClient(notebook, timeout=1200, record_timing=False).execute(cwd=NOTEBOOK.parent)
-        finally:
-            subprocess.run([ROOT / "scripts/cluster", "stop"], check=True)
+        NotebookClient(notebook, timeout=1200, record_timing=False).execute(cwd=NOTEBOOK.parent)
     notebook.cells.pop()
     assert '"image/png"' in nbformat.writes(notebook), "the notebook shows no plot"
     if "--save" in sys.argv:

@@ -27,6 +27,7 @@ const upName = "up"
 // calls addUpFlags, and runs app.up.
 func (a *app) launchers() []*cobra.Command {
 	return []*cobra.Command{
+		a.upLocalCommand(),
 		a.upSSHCommand(),
 		a.upSlurmCommand(),
 		a.upKubernetesCommand(),
@@ -43,12 +44,13 @@ workers leave. Ctrl-C ends all; the same command continues the jobs later.
 
 Only you may run programs, unless you give --allow-command. With --server, the
 command adds a pool to a cluster that exists.`,
-		Example: `  millrace up ssh node1 node2 --data-root /data
+		Example: `  millrace up local --workers 3
+  millrace up ssh node1 node2 --data-root /data
   millrace up slurm --max 20 --data-root /data -- --time=4:00:00
   millrace up script ./launcher --max 5 --data-root /data`,
 		Args: func(_ *cobra.Command, args []string) error {
 			if len(args) > 0 {
-				return usage("unknown command %.80q: after up, write ssh, slurm or kubernetes; for PBS, LSF and others, see millrace up script --help", args[0])
+				return usage("unknown command %.80q: after up, write local, ssh, slurm or kubernetes; for PBS, LSF and others, see millrace up script --help", args[0])
 			}
 			return nil
 		},
@@ -156,9 +158,7 @@ func (a *app) runPool(ctx context.Context, o *upOptions, c upCluster, open openL
 		}
 	}
 	config := o.poolConfig(site.id)
-	config.Say = func(line string) {
-		fmt.Fprintf(a.stderr, "%s %s\n", time.Now().Format(time.TimeOnly), view.PlainLines(line))
-	}
+	config.Say = a.sayWithTime
 	if err := a.greet(o, c, site); err != nil {
 		return failed(err)
 	}
@@ -170,6 +170,11 @@ func (a *app) runPool(ctx context.Context, o *upOptions, c upCluster, open openL
 		return failed(err)
 	}
 	return nil
+}
+
+// sayWithTime prints a line about a pool's workers.
+func (a *app) sayWithTime(line string) {
+	fmt.Fprintf(a.stderr, "%s %s\n", time.Now().Format(time.TimeOnly), view.PlainLines(line))
 }
 
 // greet prints the pool's settings and the next steps.
@@ -184,8 +189,12 @@ func (a *app) greet(o *upOptions, c upCluster, site poolSite) error {
 	if len(o.worker.AllowCommands) > 0 {
 		programs = append(programs, strings.Join(o.worker.AllowCommands, ", ")+" for all users")
 	}
-	return a.print("%s  pool      %s, %d to %d workers\n  files     %s\n  programs  %s\nIn another terminal, use millrace submit and millrace workers. Ctrl-C stops.\n",
-		c.greeting, o.name, o.min, o.max,
+	size := fmt.Sprintf("%d to %d workers", o.min, o.max)
+	if o.min == o.max {
+		size = view.Count(int64(o.max), "worker", "workers")
+	}
+	return a.print("%s  pool      %s, %s\n  files     %s\n  programs  %s\nIn another terminal, use millrace submit and millrace workers. Ctrl-C stops.\n",
+		c.greeting, o.name, size,
 		cmp.Or(strings.Join(o.worker.DataRoots, ", "), "none: start with --data-root FOLDER, or use submit --upload"),
 		cmp.Or(strings.Join(programs, "; "), "none (see --allow-command)"))
 }

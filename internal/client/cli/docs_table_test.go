@@ -85,6 +85,8 @@ func addSetting(rows []settingRow, cmd *cobra.Command, flag *pflag.Flag, everywh
 		return rows // `up` takes --server only as a flag, not as a setting
 	case flag.Name == "server", keys && of != coordinatorName && of != workerName:
 		of = "clients"
+	case cmd.Name() == "local" && slices.Contains([]string{"data-root", "slots", "max-memory", "listen"}, flag.Name):
+		// These flags have defaults of their own, so they get their own rows.
 	case cmd.Parent().Name() == upName && slices.Contains(slices.Concat(upPoolFlags, upWorkerFlags, upCoordinatorFlags), flag.Name):
 		of = upName
 	}

@@ -40,6 +40,7 @@ var (
 		"access", "wait-for-worker", "metrics"}
 
 	upFlagsInBrief = []commonFlag{
+		{"workers", "the number of workers"},
 		{"max", "the most workers at once"},
 		{"min", "keep this many workers without any job"},
 		{"data-root", "let jobs use the files below this folder"},
@@ -60,27 +61,40 @@ type upOptions struct {
 	client      *clientOptions
 
 	// These fields have no flag.
-	hosts  []string // see pool.Config.Hosts
-	script string   // the path of the user's launcher
+	hosts   []string // see pool.Config.Hosts
+	isLocal bool     // see pool.Config.IsLocal
+	script  string   // the path of the user's launcher
 	// keepsWorkers leaves the workers running when the command ends, so that the pool's next process can take them
 	// over.
 	keepsWorkers bool
 }
 
-// addUpFlags adds the flags that all subcommands of `up` share. The subcommand must add its own flags first.
+// addUpFlags adds the flags of a subcommand of `up` whose pool grows and shrinks. The subcommand must add its own
+// flags first.
 func addUpFlags(cmd *cobra.Command) *upOptions {
+	o := &upOptions{cmd: cmd}
 	f := settings.Flags{FlagSet: cmd.Flags()}
-	f.SortFlags = false
-	var own []string
-	f.VisitAll(func(flag *pflag.Flag) { own = append(own, flag.Name) })
-
-	worker := &cobra.Command{}
-	coordinator := &cobra.Command{}
-	o := &upOptions{cmd: cmd, worker: addWorkerFlags(worker), coordinator: addCoordinatorFlags(coordinator), client: addClientFlags(cmd)}
 	f.Count(&o.min, "min", "", 0, "keep this many workers without any job")
 	f.Count(&o.max, "max", "10, or one for each host", 1, "the most workers at once")
 	f.Duration(&o.idleExit, "idle-exit", "15s; 10m for the workers of --min", time.Second, "a worker leaves after this time without a batch")
+	o.addSharedFlags()
+	return o
+}
+
+// addSharedFlags adds the flags that all subcommands of `up` have. The earlier flags count as the pool's.
+func (o *upOptions) addSharedFlags() {
+	cmd := o.cmd
+	f := settings.Flags{FlagSet: cmd.Flags()}
+	f.SortFlags = false
 	f.StringVar(&o.name, "name", cmd.Name(), "the pool's `name`; without --server, each name is a cluster of its own")
+	var ofPool []string
+	f.VisitAll(func(flag *pflag.Flag) { ofPool = append(ofPool, flag.Name) })
+
+	worker := &cobra.Command{}
+	coordinator := &cobra.Command{}
+	o.worker = addWorkerFlags(worker)
+	o.coordinator = addCoordinatorFlags(coordinator)
+	o.client = addClientFlags(cmd)
 	f.AddFlagSet(groupOf(worker, upWorkerFlags))
 	f.AddFlagSet(groupOf(coordinator, upCoordinatorFlags))
 	for name, text := range map[string]string{
@@ -94,10 +108,9 @@ func addUpFlags(cmd *cobra.Command) *upOptions {
 	}
 	f.Lookup("server").Usage = "start no coordinator, and add the pool to this cluster"
 	groupFlags(cmd, []flagGroup{
-		{"The pool", slices.Concat(own, upPoolFlags)}, {"Its workers", upWorkerFlags}, {"The coordinator", upCoordinatorFlags},
+		{"The pool", ofPool}, {"Its workers", upWorkerFlags}, {"The coordinator", upCoordinatorFlags},
 		{"Join a cluster that exists", clientFlags}, {"Other flags", []string{"help"}},
 	})
-	return o
 }
 
 // describeDefault replaces the "(default: ...)" part of a flag's help text. `up` uses it for flags that it takes
@@ -232,6 +245,6 @@ func (o *upOptions) poolConfig(id string) pool.Config {
 	}
 	return pool.Config{
 		Name: o.name, ID: id, Launcher: o.cmd.Name(), Kind: kind, Min: o.min, Max: o.max, Hosts: o.hosts, IdleExit: o.idleExit,
-		Args: append(o.workerArgs(), "--label="+protocol.PoolLabel+"="+o.name),
+		IsLocal: o.isLocal, Args: append(o.workerArgs(), "--label="+protocol.PoolLabel+"="+o.name),
 	}
 }

@@ -51,6 +51,9 @@ type Config struct {
 	// Hosts lists machines that take one worker each, and fail independently. The pool chooses among them, and
 	// pauses each host separately. It is empty if a cluster manager chooses the machines.
 	Hosts []string
+	// IsLocal means that the workers are a fixed number of processes on this machine. The pool then lists them in
+	// every round, and never lets a failed batch wait for a worker on another host.
+	IsLocal bool
 	// IdleExit is the workers' --idle-exit; 0 for the defaults.
 	IdleExit time.Duration
 	// Args are the workers' arguments, without --name, --idle-exit and --token.
@@ -151,7 +154,7 @@ func (p *Pool) act(ctx context.Context) error {
 
 // reconcile lists the allocations if that is due, and cancels the surplus.
 func (p *Pool) reconcile(ctx context.Context) error {
-	if !p.state.listIsDue(time.Now()) {
+	if !p.config.IsLocal && !p.state.listIsDue(time.Now()) {
 		return nil
 	}
 	list, err := p.list(ctx)
@@ -223,9 +226,13 @@ func (p *Pool) report(ctx context.Context, ends bool) (*pb.ReportPoolResponse, e
 	ctx, cancel := context.WithTimeout(ctx, clusterTimeout)
 	defer cancel()
 	c := &p.config
+	var usableHosts []string
+	if !c.IsLocal {
+		usableHosts = p.state.usableHosts(time.Now())
+	}
 	return p.cluster.Report(ctx, &pb.ReportPoolRequest{Ends: ends, Pool: &pb.Pool{
 		Name: c.Name, Launcher: c.Launcher, Kind: c.Kind, Min: uint32(c.Min), Max: uint32(c.Max),
-		Pending: uint32(p.state.pending()), Reason: p.reason(), UsableHosts: p.state.usableHosts(time.Now()),
+		Pending: uint32(p.state.pending()), Reason: p.reason(), UsableHosts: usableHosts,
 		Failing: p.trouble != "" || len(p.state.failures(time.Now())) > 0,
 	}})
 }

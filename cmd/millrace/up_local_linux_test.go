@@ -1,0 +1,105 @@
+package main_test
+
+import (
+	"encoding/json"
+	"fmt"
+	"net"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"syscall"
+	"testing"
+)
+
+// localWorker is a worker that `up local` has announced.
+type localWorker struct{ name, pid string }
+
+func localWorkers(up *process) (workers []localWorker) {
+	for _, found := range regexp.MustCompile(`worker (\S+) is process ([0-9]+)\n`).FindAllStringSubmatch(up.log.String(), -1) {
+		workers = append(workers, localWorker{found[1], found[2]})
+	}
+	return workers
+}
+
+// `up local` replaces each killed worker without a pause, however young the worker is. If the command itself is
+// killed, its workers die too.
+func TestUpLocal(t *testing.T) {
+	c := &cluster{world: parallel(t, map[string]string{"a.txt": "a\n"})}
+	c.env = []string{"MILLRACE_TEMP_DIR=" + t.TempDir()} // killed workers leave their temporary files
+	up := c.spawn(millrace, "up", "local", "--workers", "2")
+	c.coordinator = up
+	c.waitForLog(up, "2 attached")
+	const kills = 8
+	for i := range kills {
+		c.eventually("a worker starts", func() bool { return len(localWorkers(up)) == i+2 })
+		c.done(c.finish(exec.Command("sh", "-c", "kill -9 "+localWorkers(up)[i].pid)), "")
+	}
+	c.eventually("the last worker starts", func() bool { return len(localWorkers(up)) == kills+2 })
+	for _, w := range localWorkers(up)[kills:] {
+		c.attached(w.name)
+	}
+	c.done(c.submit("--command", "cat", "a.txt"), "a\n")
+	if strings.Contains(up.log.String(), "failed to start") {
+		t.Errorf("a killed worker has paused the pool:\n%s", up.log)
+	}
+
+	listeners, err := exec.Command(needTool(t, "ss", "Debian's iproute2"), "--listening", "--tcp", "--udp", "--numeric", "--processes").Output()
+	ours := regexp.MustCompile(fmt.Sprintf(`(\S+) +\S+ +users:.*pid=(%d|%s),`, up.cmd.Process.Pid, localWorkers(up)[kills].pid))
+	found := ours.FindAllStringSubmatch(string(listeners), -1)
+	if err != nil || len(found) == 0 {
+		t.Fatalf("no listener is found: %v\n%s", err, listeners)
+	}
+	for _, listener := range found {
+		if host, _, _ := net.SplitHostPort(listener[1]); host != "127.0.0.1" {
+			t.Errorf("a process listens on %s", listener[1])
+		}
+	}
+
+	up.kill()
+	c.eventually("the workers have died", func() bool { return len(c.running()) == 0 })
+}
+
+// Docker Compose accepts deploy/compose.yaml, and the file's commands make a cluster. Each container is simulated
+// by a network namespace with a disk of its own.
+func TestCompose(t *testing.T) {
+	needSQL(t)
+	compose := needTool(t, "docker-compose", "conda-forge")
+	n := newNetwork(parallel(t, map[string]string{"data/a.csv": "n\n1\n2\n"}))
+	file, _ := filepath.Abs(deploy + "/compose.yaml")
+	cmd := exec.Command(compose, "--file", file, "config", "--format", "json")
+	cmd.Dir = n.path("data")
+	got := n.finish(cmd)
+	var config struct {
+		Services map[string]struct {
+			Command []string
+			Ports   []struct {
+				HostIP string `json:"host_ip"`
+			}
+		}
+	}
+	if err := json.Unmarshal([]byte(got.stdout), &config); err != nil || got.stderr != "" {
+		t.Fatalf("%v: %+v", err, got)
+	}
+	coordinator, worker := config.Services["coordinator"], config.Services["worker"]
+	if len(coordinator.Ports) != 1 || coordinator.Ports[0].HostIP != "127.0.0.1" || len(worker.Ports) > 0 {
+		t.Errorf("the published ports are %v and %v", coordinator.Ports, worker.Ports)
+	}
+
+	shells := n.addMachines([]guideStep{{machine: "coordinator"}, {machine: "worker1"}, {machine: "worker2"}})
+	c := &cluster{world: n.world, members: map[string]*process{}}
+	on := func(machine string, args ...string) []string {
+		script := fmt.Sprintf(onMachine, c.dir, machine, filepath.Dir(millrace)) + `exec millrace "$@"`
+		return append([]string{"-c", script, "sh"}, args...)
+	}
+	c.coordinator = c.started(c.spawn(shells["coordinator"], on("coordinator", coordinator.Command...)...), "coordinator")
+	for _, name := range []string{"worker1", "worker2"} {
+		c.members[name] = c.started(c.spawn(shells[name], on(name, worker.Command...)...), "worker")
+		c.waitForLog(c.members[name], "msg=attached")
+	}
+	c.program = shells["coordinator"]
+	c.done(c.run(on("coordinator", "submit", "--server=127.0.0.1:7400", "--wait", "--command=cat", "--sql=SELECT count(*) AS n FROM input",
+		n.path("data/a.csv"))...), "n\n2\n")
+	c.signal(c.members["worker2"].cmd, syscall.SIGTERM)
+	c.exits(c.members["worker2"], 0)
+}

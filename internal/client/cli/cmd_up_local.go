@@ -1,0 +1,82 @@
+package cli
+
+import (
+	"cmp"
+	"os"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/millrace/millrace/internal/client/cli/settings"
+	"github.com/millrace/millrace/internal/client/embedded"
+	"github.com/millrace/millrace/internal/client/pool"
+	"github.com/millrace/millrace/internal/client/pool/local"
+)
+
+const (
+	// defaultLocalWorkers is the default of --workers.
+	defaultLocalWorkers = 3
+	// maxLocalWorkers is the highest --workers.
+	maxLocalWorkers = 256
+	// localIdleExit is long, so that a local worker keeps its name and its process ID.
+	localIdleExit = 24 * time.Hour
+)
+
+func (a *app) upLocalCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "local", Short: "Start workers on this machine, to try a cluster",
+		Long: `Start a coordinator and some workers on this machine. Each worker is a process
+of its own, which joins by gossip. The command prints their names and process
+IDs. Kill one, and its batches run elsewhere, while a new worker replaces it.
+
+The workers divide the cores and the memory, and jobs can use the files in the
+current folder. Everything listens on loopback, and ends with the command.`,
+		Example: `  millrace up local --workers 3
+  millrace up local --workers 8 --slots 1 --data-root /data`,
+		Args: cobra.NoArgs,
+	}
+	o := &upOptions{cmd: cmd, max: defaultLocalWorkers, idleExit: localIdleExit, isLocal: true}
+	f := settings.Flags{FlagSet: cmd.Flags()}
+	f.Count(&o.max, "workers", "", 1, "the number of workers")
+	o.addSharedFlags()
+	for name, text := range map[string]string{
+		"data-root":  "the current folder; none with --server",
+		"slots":      "the cores, divided among the workers",
+		"max-memory": "70% of free memory, divided among the workers",
+		"listen":     "a free port on 127.0.0.1",
+	} {
+		describeDefault(f.Lookup(name), text)
+	}
+	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+		if o.max > maxLocalWorkers {
+			return usage("--workers: one machine takes at most %d", maxLocalWorkers)
+		}
+		program, err := os.Executable()
+		if err != nil {
+			return failed(err)
+		}
+		o.fillLocalDefaults(embedded.Cores(), embedded.FreeMemory())
+		return a.up(cmd.Context(), o, func(site poolSite) (pool.Launcher, pool.TokenPlace, error) {
+			launcher, err := local.New(program, site.folder, a.sayWithTime)
+			return launcher, launcher, err
+		})
+	}
+	return cmd
+}
+
+// fillLocalDefaults completes the options of `up local` for a machine with these cores and this memory.
+func (o *upOptions) fillLocalDefaults(cores int, memoryBytes int64) {
+	workers := o.max
+	o.min = workers
+	w := o.worker
+	w.Slots = cmp.Or(w.Slots, (cores+workers-1)/workers)
+	wholeMiB := (memoryBytes / int64(workers)) &^ (1<<20 - 1)
+	w.MemoryBytes = cmp.Or(w.MemoryBytes, max(wholeMiB, minWorkerMemory))
+	if o.joins() { // the users of another cluster get no folder by default
+		return
+	}
+	if len(w.DataRoots) == 0 {
+		w.DataRoots = []string{"."}
+	}
+	o.coordinator.config.Listen = cmp.Or(o.coordinator.config.Listen, "127.0.0.1:0")
+}

@@ -1,0 +1,151 @@
+// Package local starts a pool's workers as processes on this machine. It decides where their logs go, and which
+// exits count as failed starts.
+package local
+
+import (
+	"bufio"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"runtime"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+
+	"github.com/millrace/millrace/internal/client/pool"
+	"github.com/millrace/millrace/internal/contract/protocol"
+)
+
+// Launcher starts workers as children of this process. It is also the pool's TokenPlace.
+type Launcher struct {
+	pool.TokenFile
+	program string
+	logs    string
+	say     func(line string)
+
+	watchers sync.WaitGroup
+	mu       sync.Mutex
+	workers  []*worker // oldest first; List forgets a worker when it has reported its end
+}
+
+// worker is one process of `millrace worker`.
+type worker struct {
+	pool.Allocation
+	process *os.Process
+}
+
+// New returns a launcher that runs `program worker`. It keeps the token and the workers' logs in the given private
+// folder, and deletes the logs of the pool's earlier process. It calls say when a worker has started or has died.
+func New(program, folder string, say func(line string)) (*Launcher, error) {
+	l := &Launcher{TokenFile: pool.TokenFile(filepath.Join(folder, "token")), program: program, logs: filepath.Join(folder, "logs"), say: say}
+	return l, errors.Join(os.RemoveAll(l.logs), os.Mkdir(l.logs, 0o700))
+}
+
+// Start starts a worker's process.
+func (l *Launcher) Start(_ context.Context, w pool.Worker) error {
+	log, err := os.OpenFile(l.logOf(w.Name), os.O_CREATE|os.O_WRONLY|os.O_APPEND, 0o600)
+	if err != nil {
+		return err
+	}
+	defer log.Close()
+	cmd := exec.Command(l.program, slices.Concat([]string{"worker", "--token=" + string(l.TokenFile)}, w.Args)...)
+	cmd.Stderr = log
+	cmd.SysProcAttr = attributes()
+	stdout, err := cmd.StdoutPipe()
+	if err != nil {
+		return err
+	}
+	started := make(chan error)
+	l.watchers.Go(func() {
+		// Keep the thread, because Linux kills the worker when the thread that started it ends.
+		runtime.LockOSThread()
+		defer runtime.UnlockOSThread()
+		if err := cmd.Start(); err != nil {
+			started <- err
+			return
+		}
+		running := l.add(w.Name, cmd.Process)
+		started <- nil
+		l.watch(running, cmd, stdout)
+	})
+	return <-started
+}
+
+func (l *Launcher) logOf(allocation string) string { return filepath.Join(l.logs, allocation+".log") }
+
+func (l *Launcher) add(allocation string, process *os.Process) *worker {
+	w := &worker{pool.Allocation{ID: strconv.Itoa(process.Pid), Worker: allocation, State: pool.Running}, process}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.workers = append(l.workers, w)
+	return w
+}
+
+// watch announces a worker by the name that it prints, and records its end.
+func (l *Launcher) watch(w *worker, cmd *exec.Cmd, stdout io.Reader) {
+	firstLine, _ := bufio.NewReader(stdout).ReadString('\n')
+	name, isUp := strings.CutPrefix(strings.TrimSpace(firstLine), "name ")
+	if isUp {
+		l.say(fmt.Sprintf("worker %s is process %s", name, w.ID))
+	}
+	err := cmd.Wait()
+	// A worker exits with 1 or 2 when it has failed. Any other end follows a signal or a drain.
+	status := cmd.ProcessState.ExitCode()
+	hasFailed := status == 1 || status == 2
+	reason := ""
+	if hasFailed {
+		reason = lastLine(l.logOf(w.Worker))
+	}
+	if isUp && err != nil {
+		l.say(fmt.Sprintf("worker %s has died (%v); its log is %s", name, err, l.logOf(w.Worker)))
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	w.State = pool.Ended
+	w.Revoked = !hasFailed
+	w.Reason = reason
+}
+
+// lastLine returns the last line of a worker's log, or "" if the log can't be read.
+func lastLine(path string) string {
+	const maxBytes = 4096
+	log, err := os.Open(path)
+	if err != nil {
+		return ""
+	}
+	defer log.Close()
+	_, _ = log.Seek(-maxBytes, io.SeekEnd) // fails for a shorter log, which is then read whole
+	tail, _ := io.ReadAll(io.LimitReader(log, maxBytes))
+	text := strings.TrimSpace(string(tail))
+	return strings.TrimPrefix(text[strings.LastIndexByte(text, '\n')+1:], protocol.ErrorLabel)
+}
+
+// List returns the running workers, and those that have ended since the last call.
+func (l *Launcher) List(context.Context) (list []pool.Allocation, _ error) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for _, w := range l.workers {
+		list = append(list, w.Allocation)
+	}
+	l.workers = slices.DeleteFunc(l.workers, func(w *worker) bool { return w.State == pool.Ended })
+	return list, nil
+}
+
+// Cancel does nothing, because a process is never pending.
+func (l *Launcher) Cancel(context.Context, pool.Allocation) error { return nil }
+
+// Close kills the workers that still run, waits for their end, and removes the token.
+func (l *Launcher) Close() error {
+	l.mu.Lock()
+	for _, w := range l.workers {
+		_ = w.process.Kill() // fails only if the process has ended
+	}
+	l.mu.Unlock()
+	l.watchers.Wait()
+	return l.TokenFile.Close()
+}

@@ -17,8 +17,19 @@ import (
 	"github.com/millrace/millrace/internal/contract/rpc"
 )
 
+// views fetches the data of the pages that both a Site and a SharedSite have.
+type views struct {
+	poller *poller
+	// maySearch permits the parameter q. The coordinator also searches commands, queries and labels, so a viewer
+	// who may search can find them out, letter by letter.
+	maySearch bool
+}
+
+// viewFunc fetches the data of a page.
+type viewFunc func(*http.Request) (page.View, *pb.Overview, error)
+
 // show returns the handler of a view.
-func (s *Site) show(build func(*http.Request) (page.View, *pb.Overview, error)) http.HandlerFunc {
+func (s *Site) show(build viewFunc) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		v, overview, err := build(r)
 		if err != nil {
@@ -37,16 +48,20 @@ func parameter(text string) string {
 }
 
 // filterOf reads the filter from a request's URL. Invalid values select everything.
-func filterOf(r *http.Request) page.Filter {
+func (v views) filterOf(r *http.Request) page.Filter {
 	query := r.URL.Query()
 	skip, _ := strconv.ParseUint(query.Get("skip"), 10, 30)
-	return page.Filter{Search: parameter(query.Get("q")), State: parameter(query.Get("state")), Skip: int(skip)}
+	f := page.Filter{State: parameter(query.Get("state")), Skip: int(skip)}
+	if v.maySearch {
+		f.Search = parameter(query.Get("q"))
+	}
+	return f
 }
 
-func (s *Site) home(r *http.Request) (page.View, *pb.Overview, error) {
-	f := filterOf(r)
+func (v views) home(r *http.Request) (page.View, *pb.Overview, error) {
+	f := v.filterOf(r)
 	state, _ := jobspec.ParseEnum(pb.JobState(0).Descriptor(), f.State)
-	got, err := s.poller.ask(r.Context(), &pb.InspectRequest{JobLists: []*pb.ListJobsRequest{
+	got, err := v.poller.ask(r.Context(), &pb.InspectRequest{JobLists: []*pb.ListJobsRequest{
 		{Limit: page.Rows, Search: f.Search, Live: true},
 		{Limit: page.Rows, Search: f.Search, Ended: true, State: pb.JobState(state), Skip: uint32(f.Skip)},
 	}})
@@ -56,10 +71,10 @@ func (s *Site) home(r *http.Request) (page.View, *pb.Overview, error) {
 	return page.Home{Filter: f, Active: got.JobLists[0], Ended: got.JobLists[1]}, got.Overview, nil
 }
 
-func (s *Site) cluster(r *http.Request) (page.View, *pb.Overview, error) {
-	f := filterOf(r)
+func (v views) cluster(r *http.Request) (page.View, *pb.Overview, error) {
+	f := v.filterOf(r)
 	state, _ := jobspec.ParseEnum(pb.WorkerState(0).Descriptor(), f.State)
-	got, err := s.poller.ask(r.Context(), &pb.InspectRequest{
+	got, err := v.poller.ask(r.Context(), &pb.InspectRequest{
 		WorkerLists: []*pb.WorkerFilter{{Search: f.Search, State: pb.WorkerState(state), Skip: uint32(f.Skip)}},
 	})
 	if err != nil {
@@ -69,7 +84,7 @@ func (s *Site) cluster(r *http.Request) (page.View, *pb.Overview, error) {
 }
 
 func (s *Site) badRecords(r *http.Request) (page.View, *pb.Overview, error) {
-	f := filterOf(r)
+	f := s.filterOf(r)
 	got, err := s.poller.ask(r.Context(), &pb.InspectRequest{
 		JobLists: []*pb.ListJobsRequest{{Limit: page.BadJobs, Search: f.Search, WithBadRecords: true, Skip: uint32(f.Skip)}},
 	})
@@ -90,15 +105,23 @@ func (s *Site) job(r *http.Request) (page.View, *pb.Overview, error) {
 }
 
 func (s *Site) jobView(ctx context.Context, id string) (page.View, *pb.Overview, error) {
+	detail, overview, err := s.detail(ctx, id)
+	if err != nil {
+		return nil, nil, err
+	}
+	return s.source.job(ctx, detail), overview, nil
+}
+
+func (v views) detail(ctx context.Context, id string) (*pb.JobDetail, *pb.Overview, error) {
 	id = parameter(id)
-	got, err := s.poller.ask(ctx, &pb.InspectRequest{Jobs: []string{id}})
+	got, err := v.poller.ask(ctx, &pb.InspectRequest{Jobs: []string{id}})
 	if err != nil {
 		return nil, nil, err
 	}
 	if got.Jobs[0].GetJob() == nil {
 		return nil, nil, rpc.Errorf(api.NotFound, "there is no job %s; millrace list shows the jobs that are kept", id)
 	}
-	return s.source.job(ctx, got.Jobs[0]), got.Overview, nil
+	return got.Jobs[0], got.Overview, nil
 }
 
 // Report returns a job's page as one HTML file that works offline. The file contains none of the site's access

@@ -33,8 +33,8 @@ type Source interface {
 
 // Site is the http.Handler for the pages of one Source.
 type Site struct {
+	views
 	source Source
-	poller *poller
 	// viewKey permits viewing, and is part of each page's URL. actionKey permits actions, and never appears in a
 	// page or in a page's URL.
 	viewKey, actionKey string
@@ -44,7 +44,8 @@ type Site struct {
 
 // New returns a site with new random access keys.
 func New(source Source) *Site {
-	s := &Site{source: source, poller: newPoller(source.inspect), viewKey: rand.Text(), actionKey: rand.Text()}
+	s := &Site{source: source, viewKey: rand.Text(), actionKey: rand.Text()}
+	s.views = views{poller: newPoller(source.inspect), maySearch: true}
 	mux := http.NewServeMux()
 	mux.Handle("GET /{$}", s.show(s.home))
 	mux.Handle("GET /cluster", s.show(s.cluster))
@@ -67,10 +68,7 @@ const maxFormBytes = 4 << 10
 
 // ServeHTTP checks a request's host, origin and key, and answers it.
 func (s *Site) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	for name, value := range securityHeaders {
-		w.Header().Set(name, value)
-	}
-	w.Header().Set("Content-Security-Policy", page.Policy())
+	setSecurityHeaders(w)
 	r.Body = http.MaxBytesReader(w, r.Body, maxFormBytes)
 	host := (&url.URL{Host: r.Host}).Hostname()
 	first, _, hasSlash := strings.Cut(strings.TrimPrefix(r.URL.Path, "/"), "/")
@@ -96,6 +94,13 @@ func (s *Site) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 var securityHeaders = map[string]string{
 	"Cache-Control": "no-store", "Referrer-Policy": "same-origin", "X-Content-Type-Options": "nosniff", "X-Frame-Options": "DENY",
 	"Cross-Origin-Resource-Policy": "same-origin", "Cross-Origin-Opener-Policy": "same-origin",
+}
+
+func setSecurityHeaders(w http.ResponseWriter) {
+	for name, value := range securityHeaders {
+		w.Header().Set(name, value)
+	}
+	w.Header().Set("Content-Security-Policy", page.Policy())
 }
 
 func (s *Site) frame(overview *pb.Overview) page.Frame {

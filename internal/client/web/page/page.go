@@ -13,13 +13,16 @@ const Rows = 50
 
 // Frame is the data that all views share.
 type Frame struct {
-	// Root is the path of the home page, with a final slash. The other views are below it: jobs/ID,
-	// cluster and bad. Forms post to jobs/ID/ACTION and workers/NAME/ACTION.
+	// Root is the absolute or relative path of the home page, with a final slash. The other views are below it:
+	// jobs/ID, cluster and bad. Forms post to jobs/ID/ACTION and workers/NAME/ACTION.
 	Root string
 	// Local means that the page belongs to `millrace run`. Other commands can't reach that page's job.
 	Local bool
 	// Saved means that the page is a saved report, which has no links, forms or script.
-	Saved    bool
+	Saved bool
+	// Shared means that the site has only the views Home, Job and Cluster, without actions, search or texts of jobs.
+	// It only removes links and empty sections. The caller must leave out the data that viewers may not see.
+	Shared   bool
 	Overview *pb.Overview   // nil if the coordinator didn't answer
 	Zone     *time.Location // for times of day; nil means UTC
 }

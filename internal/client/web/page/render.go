@@ -99,6 +99,7 @@ func (r room) functions() template.FuncMap {
 		"title": title, "state": view.JobState, "percent": percent, "sentence": sentence, "pace": pace, "figures": figures,
 		"ended": api.Ended, "failureHint": failureHint, "warnings": warnings, "clusterSentence": clusterSentence,
 		"eventTime": eventTime, "badRecords": badRecords, "items": itemsOf, "failures": failures, "reason": view.WithoutCommand,
+		"failureClass": failureClass,
 
 		"strip": r.strip, "timeline": timelineOf, "plan": r.plan, "slots": slotsOf,
 		"jobCharts": jobCharts, "slotChart": slotChart, "workerChart": workerChart,
@@ -186,6 +187,25 @@ func (f Filter) pager(shown, perPage, all int) pager {
 // failureHint returns the advice of a failure.
 func failureHint(f *pb.Failure) string {
 	return strings.Join(note.Texts(note.Select(f.GetNotes(), note.Hint)), "; ")
+}
+
+// failureClasses describes the classes whose names don't speak for themselves.
+var failureClasses = map[pb.OutcomeClass]string{
+	pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE:     "an error that a retry may fix",
+	pb.OutcomeClass_OUTCOME_CLASS_FATAL:         "a permanent error",
+	pb.OutcomeClass_OUTCOME_CLASS_KILLED_MEMORY: "out of memory",
+	pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME:   "out of time",
+	pb.OutcomeClass_OUTCOME_CLASS_KILLED_SIGNAL: "killed by a signal",
+	pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE:    "missing or changed input",
+	pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM:       "a full disk",
+	pb.OutcomeClass_OUTCOME_CLASS_UNABLE:        "no worker can run it",
+	pb.OutcomeClass_OUTCOME_CLASS_UNAVAILABLE:   "an unavailable bucket or web server",
+}
+
+// failureClass describes the class of a job's failure, such as "bad data". It returns "" if the job has not failed.
+func failureClass(job *pb.Job) string {
+	class := job.GetFailureClass()
+	return cmp.Or(failureClasses[class], strings.ReplaceAll(jobspec.ShortName(class), "_", " "))
 }
 
 // warnings returns the notes that a job's page shows.

@@ -1,0 +1,69 @@
+package web
+
+import (
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"log/slog"
+	"os"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/millrace/millrace/internal/base/private"
+)
+
+// secretForm matches a secret that needs no escaping in a URL, and is at least as long as a new one.
+var secretForm = regexp.MustCompile(`^[A-Za-z0-9_-]{26,128}$`)
+
+const (
+	// minDistinctCharacters refuses a secret that repeats a short word. A random secret has about twice as many.
+	minDistinctCharacters = 8
+	maxSecretFileBytes    = 1 << 10
+)
+
+// LoadSecret returns the secret of a SharedSite from a file. If the file is missing, LoadSecret creates it with a
+// random secret and mode 600. It refuses a weak secret, and another user's file. Errors never quote the content.
+func LoadSecret(path string, log *slog.Logger) (string, error) {
+	info, err := private.Stat(path)
+	if errors.Is(err, fs.ErrNotExist) {
+		return createSecret(path)
+	}
+	if err != nil {
+		return "", err
+	}
+	file, err := os.Open(path)
+	if err != nil {
+		return "", err
+	}
+	defer file.Close()
+	text, err := io.ReadAll(io.LimitReader(file, maxSecretFileBytes))
+	if err != nil {
+		return "", err
+	}
+	secret := strings.TrimSpace(string(text))
+	distinct := slices.Compact(slices.Sorted(slices.Values([]byte(secret))))
+	if !secretForm.MatchString(secret) || len(distinct) < minDistinctCharacters {
+		return "", fmt.Errorf("%s has no strong secret, which is 26 to 128 random letters, digits, - or _: "+
+			"name a file that doesn't exist, and Millrace creates one", path)
+	}
+	if info.Mode().Perm()&0o077 != 0 {
+		log.Warn("the secret's file can be read by others: chmod 600", "file", path)
+	}
+	return secret, nil
+}
+
+func createSecret(path string) (string, error) {
+	file, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
+	if err != nil {
+		return "", err
+	}
+	secret := rand.Text()
+	_, err = fmt.Fprintln(file, secret)
+	if err := errors.Join(err, file.Sync(), file.Close()); err != nil {
+		return "", errors.Join(err, os.Remove(path))
+	}
+	return secret, nil
+}

@@ -43,7 +43,8 @@ func (w *world) newBrowser() *tab {
 	w.Cleanup(stop)
 	ctx, stop = chromedp.NewExecAllocator(ctx, append(chromedp.DefaultExecAllocatorOptions[:],
 		chromedp.ExecPath("chromium"), chromedp.NoSandbox, chromedp.DisableGPU, chromedp.StartTimeout(patience), chromedp.Flag("no-proxy-server", true),
-		chromedp.Flag("force-prefers-reduced-motion", true), chromedp.Flag("host-resolver-rules", "MAP attacker.example 127.0.0.1"))...)
+		chromedp.Flag("force-prefers-reduced-motion", true), chromedp.Flag("host-resolver-rules", "MAP *.example 127.0.0.1"),
+		chromedp.IgnoreCertErrors)...)
 	w.Cleanup(stop)
 	ctx, stop = chromedp.NewContext(ctx)
 	w.Cleanup(stop)

@@ -31,12 +31,17 @@ func hostileJob(flags ...string) []string {
 
 // web starts `millrace web`, and returns its link.
 func (c *cluster) web(flags ...string) string {
-	p := c.spawn(millrace, append([]string{"web", "--page", "127.0.0.1:0"}, flags...)...)
+	_, link := c.startWeb(append([]string{"--page", "127.0.0.1:0"}, flags...)...)
+	return link
+}
+
+func (c *cluster) startWeb(flags ...string) (_ *process, link string) {
+	p := c.spawn(millrace, append([]string{"web"}, flags...)...)
 	link, err := p.out.ReadString('\n')
 	if err != nil {
 		c.Fatal(err, p.log)
 	}
-	return strings.TrimSpace(link)
+	return p, strings.TrimSpace(link)
 }
 
 // runWithPage starts `millrace run --web`.
@@ -102,6 +107,17 @@ func TestWebHasTheRightsOfItsUser(t *testing.T) {
 	}
 	c.want(c.run("web", "--page", "0.0.0.0:7480"), 2, "", "ssh -L")
 	c.fails(c.as("client", "report", "nobody"), "there is no job nobody")
+}
+
+func TestOnlyASharedPageListensBeyondLoopback(t *testing.T) {
+	c := &cluster{world: quick(t)}
+	c.want(c.run("web", "--page", "0.0.0.0:0", "--insecure"), 2, "", "--share")
+	c.want(c.run("web", "--page", "0.0.0.0:0", "--share", "team.key"), 2, "", "--insecure")
+	c.want(c.run("web", "--share", "team.key", "k3x9a-1"), 2, "", "all jobs")
+	_, link := c.startWeb("--page", "0.0.0.0:0", "--share", "team.key", "--insecure")
+	if want := "/" + strings.TrimSpace(c.read("team.key")) + "/"; !strings.HasSuffix(link, want) {
+		t.Errorf("the link is %s, and should end with %s", link, want)
+	}
 }
 
 func TestReportFromAClusterHasNoSecret(t *testing.T) {

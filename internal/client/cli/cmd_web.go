@@ -7,38 +7,68 @@ import (
 	"log"
 	"net"
 	"net/http"
+	"sync"
 	"time"
 
 	"github.com/spf13/cobra"
+	"golang.org/x/net/netutil"
 
+	"github.com/millrace/millrace/internal/base/private"
 	"github.com/millrace/millrace/internal/client/cli/settings"
 	"github.com/millrace/millrace/internal/client/web"
 	"github.com/millrace/millrace/internal/cluster/identity"
 )
 
-// defaultWeb is the address of the web page if --page is not set.
-const defaultWeb = "127.0.0.1:7480"
+const (
+	// defaultWeb is the address of the web page if --page is not set.
+	defaultWeb = "127.0.0.1:7480"
+	// maxSharedConnections limits the open connections of a shared page, and so its memory. Further ones wait.
+	maxSharedConnections = 500
+	// checkLoginEvery is how often a shared page checks whether its certificate is due for renewal.
+	checkLoginEvery = time.Minute
+)
 
 func (a *app) webCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "web [ID]", Short: "Show jobs and workers in a browser",
 		Long: `Serve a web page that shows jobs, streams, workers and bad records, and says why
-a job is slow. It is reachable only from this machine. With an ID, the link
-leads to that job, which may also be a run on this machine.
+a job is slow. Without --share, it is reachable only from this machine. With an
+ID, the link leads to that job, which may also be a run on this machine.
 
 Keep the printed link to yourself: it lets a browser pause, cancel and retry
 jobs, and cordon and drain workers, with your permissions. An address that is
-copied from the page shows the same, but grants no action.`,
-		Example: "  millrace web\n  millrace web k3x9a7qz-1\n  ssh -L 7480:127.0.0.1:7480 gateway millrace web   # for a browser elsewhere",
-		Args:    cobra.MaximumNArgs(1),
+copied from the page shows the same, but grants no action.
+
+With --share, the page is for a team: read-only, under any host name, and with
+a link that survives a restart. It shows IDs, given names, users, states,
+counts, times, timelines and the class of each failure, but no error text,
+query, command, item, result or log. It speaks plain HTTP, so put a proxy with
+TLS in front of it.`,
+		Example: `  millrace web
+  millrace web k3x9a7qz-1
+  ssh -L 7480:127.0.0.1:7480 gateway millrace web   # for a browser elsewhere
+  millrace web --share team.secret                  # read-only, behind a proxy`,
+		Args: cobra.MaximumNArgs(1),
 	}
 	listen := defaultWeb
-	settings.Flags{FlagSet: cmd.Flags()}.Text(&listen, "page", "host:port", "", "the loopback address for the page; port 0 picks a free port")
+	var secretFile string
+	var insecure bool
+	f := settings.Flags{FlagSet: cmd.Flags()}
+	f.Text(&listen, "page", "host:port", "", "the address for the page; port 0 picks a free port")
+	f.Text(&secretFile, "share", "file", "", "serve a read-only page for a team, whose link has the secret in this file; a missing file is created")
+	f.Switch(&insecure, "insecure", "let --share listen beyond loopback, where its secret crosses the network without TLS")
 	return a.inPlaces(cmd, func(ctx context.Context, p *places, args []string) error {
-		if !identity.IsLocal(listen) {
-			return usage("--page %s: use a loopback address such as %s; to reach it from another machine, use ssh -L", listen, defaultWeb)
-		}
-		if len(args) > 0 {
+		switch isLocal := identity.IsLocal(listen); {
+		case secretFile != "" && len(args) > 0:
+			return usage("--share shows all jobs of a cluster, and not only %s: leave out the ID, and add jobs/ID to the link", args[0])
+		case secretFile != "" && !isLocal && !insecure:
+			return usage("--page %s: the page speaks plain HTTP, so the network could read its secret: "+
+				"use a loopback address such as %s behind a proxy with TLS, or add --insecure", listen, defaultWeb)
+		case secretFile != "":
+			return a.shareWeb(ctx, p, listen, secretFile)
+		case !isLocal:
+			return usage("--page %s: use a loopback address such as %s; to reach it from another machine, use ssh -L or --share", listen, defaultWeb)
+		case len(args) > 0:
 			return p.withJob(ctx, args[0], func(conn *connection, id string) error { return a.serveWeb(ctx, conn, listen, id) })
 		}
 		conn, err := p.cluster(ctx)
@@ -57,6 +87,54 @@ func (a *app) serveWeb(ctx context.Context, conn *connection, listen, id string)
 		return failed(fmt.Errorf("--page: %w", err))
 	}
 	server, link := a.webServer(conn.webSource(ctx, id), at)
+	return a.serveUntilDone(ctx, server, at, link)
+}
+
+// shareWeb serves the read-only page of the cluster until ctx is cancelled.
+func (a *app) shareWeb(ctx context.Context, p *places, listen, secretFile string) error {
+	given := *p.client // a copy, because connecting fills in the login's files
+	conn, err := p.cluster(ctx)
+	if err != nil {
+		return err
+	}
+	logger := a.logger(a.stderr)
+	secret, err := web.LoadSecret(secretFile, logger)
+	if err != nil {
+		return usage("--share: %w", err)
+	}
+	at, err := net.Listen("tcp", listen)
+	if err != nil {
+		return failed(fmt.Errorf("--page: %w", err))
+	}
+	var renewing sync.WaitGroup
+	defer renewing.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	renewing.Go(func() { a.keepLogin(ctx, given) })
+
+	site := web.NewShared(conn.webSource(ctx, ""), secret, logger)
+	private.Protect(a.stdout) // the link has the secret
+	link := fmt.Sprintf("http://%s%s", at.Addr(), site.Root())
+	return a.serveUntilDone(ctx, a.httpServer(site), netutil.LimitListener(at, maxSharedConnections), link)
+}
+
+// keepLogin renews the certificate from `millrace login` whenever it is due, until ctx is cancelled. A shared page
+// runs for longer than a certificate lasts.
+func (a *app) keepLogin(ctx context.Context, given clientOptions) {
+	for tick := time.Tick(checkLoginEvery); ; {
+		select {
+		case <-ctx.Done():
+			return
+		case <-tick:
+		}
+		if err := a.useLogin(ctx, new(given)); err != nil && ctx.Err() == nil {
+			a.logger(a.stderr).Warn("the login is not renewed", "error", err)
+		}
+	}
+}
+
+// serveUntilDone prints the link, and runs the server until ctx is cancelled.
+func (a *app) serveUntilDone(ctx context.Context, server *http.Server, at net.Listener, link string) error {
 	defer context.AfterFunc(ctx, func() { server.Close() })()
 	if err := a.printFact("address", link); err != nil {
 		return err
@@ -77,12 +155,16 @@ func (conn *connection) webSource(ctx context.Context, id string) web.Source {
 // webServer returns an HTTP server for the web page, to be served on the given listener. It also returns the URL
 // that the user should open.
 func (a *app) webServer(source web.Source, at net.Listener) (_ *http.Server, link string) {
-	const requestWithin, answerWithin = 10 * time.Second, time.Minute
 	site := web.New(source)
+	return a.httpServer(site), fmt.Sprintf("http://%s%s", at.Addr(), site.Entrance())
+}
+
+func (a *app) httpServer(site http.Handler) *http.Server {
+	const requestWithin, answerWithin = 10 * time.Second, time.Minute
 	return &http.Server{
 		Handler: site, ReadTimeout: requestWithin, WriteTimeout: answerWithin, MaxHeaderBytes: 16 << 10,
 		ErrorLog: log.New(a.stderr, "millrace: web: ", 0),
-	}, fmt.Sprintf("http://%s%s", at.Addr(), site.Entrance())
+	}
 }
 
 // printFact prints a value on its own line. With --json, it prints an object that maps the name to the value.

@@ -112,6 +112,7 @@ proto: ## Check the contract: lint, format, breaking changes, generated code.
 generate: ## Generate code from the contract.
 	$(TOOL) buf generate
 	go generate ./internal/contract/jobspec
+	scripts/python stubs
 
 # Only the packages that depend on internal/engine/duckdb differ without cgo.
 nocgo: export CGO_ENABLED = 0

@@ -12,6 +12,7 @@ from pathlib import Path
 from types import FunctionType, ModuleType
 
 _TOOLS = ("cloudpickle", "millrace")
+_STUBS = "millrace.v1"
 _MOST_LOADED = 100  # modules; an editable install may have thousands
 
 
@@ -21,14 +22,18 @@ def travelling(
     """Returns the path and the source of each own module that some imports need, also indirectly.
 
     The packages in `tools` are included although they are installed. Those with compiled code must be
-    installed on the workers, and are left out unless `compiled` is set.
+    installed on the workers, and are left out unless `compiled` is set. The gRPC stubs would double the size
+    of each job, so they are included only if an import names them.
     """
     from ._pack import imported
 
     modules: dict[str, tuple[str, bytes]] = {}
     waiting, seen = ["cloudpickle", *imports], set()
+    needs_stubs = False
     while waiting:
-        name = waiting.pop().partition(".")[0]
+        full_name = waiting.pop()
+        needs_stubs |= full_name.startswith(_STUBS)
+        name = full_name.partition(".")[0]
         if name in seen:
             continue
         seen.add(name)
@@ -39,7 +44,7 @@ def travelling(
             for path, source in package.values():
                 with contextlib.suppress(SyntaxError, ValueError):  # the file may never be imported
                     waiting += imported(compile(source, path, "exec", dont_inherit=True))
-    return dict(sorted(modules.items()))
+    return {name: modules[name] for name in sorted(modules) if needs_stubs or not name.startswith(_STUBS)}
 
 
 def loaded(imports: Iterable[str]) -> list[ModuleType]:

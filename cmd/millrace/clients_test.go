@@ -6,6 +6,8 @@ import (
 	"bytes"
 	"encoding/json"
 	"fmt"
+	"io"
+	"os"
 	"os/exec"
 	"path/filepath"
 	"strings"
@@ -26,56 +28,99 @@ func needPython(t *testing.T, modules string) {
 	}
 }
 
-// stubs generates Python code using only the files in proto/, and returns the folder with that code.
-func (w *world) stubs() string {
-	w.Helper()
-	protos, err := filepath.Glob("../../proto/millrace/v1/*.proto")
-	if err != nil || len(protos) == 0 {
-		w.Fatalf("no protos: %v", err)
-	}
-	folder := w.TempDir()
-	args := append([]string{"-m", "grpc_tools.protoc", "-I../../proto", "--python_out=" + folder, "--grpc_python_out=" + folder}, protos...)
-	if out, err := exec.Command("python3", args...).CombinedOutput(); err != nil {
-		w.Fatalf("generate stubs: %v\n%s", err, out)
-	}
-	return folder
-}
-
-// python runs a Python example, with the generated stubs if it needs them.
-func (w *world) python(stubs, example string, args ...string) outcome {
-	w.Helper()
-	script, err := filepath.Abs(filepath.Join("../../examples/python", example))
+// python starts a script of the repository, which can import the package millrace.
+func (c *cluster) python(script string, args ...string) *process {
+	c.Helper()
+	root, err := filepath.Abs("../..")
 	if err != nil {
-		w.Fatal(err)
+		c.Fatal(err)
 	}
-	cmd := w.command()
-	cmd.Args = append([]string{"python3", script}, args...)
-	if cmd.Path, err = exec.LookPath("python3"); err != nil {
-		w.Fatal(err)
-	}
-	cmd.Env = append(cmd.Env, "PYTHONPATH="+stubs)
-	return w.finish(cmd)
+	command := []string{"PYTHONPATH=" + filepath.Join(root, "python/src"), "python3", filepath.Join(root, script)}
+	return c.spawn("env", append(command, args...)...)
 }
 
-func TestPythonSubmits(t *testing.T) {
-	needPython(t, "grpc_tools, grpc")
-	w := parallel(t, map[string]string{"a.txt": "one two\nthree\n", "b.txt": "four\n"})
-	c := w.newCluster(1)
-	stubs := w.stubs()
-	c.done(c.python(stubs, "submit.py", c.server(), w.path("*.txt")), "3\n1\n", "19 of 19")
-	got := c.python(stubs, "submit.py", c.server(), w.path("none.txt"))
-	c.want(got, 1, "", "none.txt")
+// prints checks the rest of a process's output, and that the process succeeds.
+func (c *cluster) prints(p *process, want string) {
+	c.Helper()
+	got, err := io.ReadAll(p.out)
+	if err != nil || string(got) != want {
+		c.Errorf("got %d bytes, %.100q, and the error %v; want %d bytes, %.100q", len(got), got, err, len(want), want)
+	}
+	c.exits(p, 0)
+}
+
+const pythonClient = "examples/python/submit.py"
+
+func TestGuideShowsThePythonClient(t *testing.T) {
+	script, err := os.ReadFile("../../" + pythonClient)
+	if err != nil {
+		t.Fatal(err)
+	}
+	guide, err := os.ReadFile("../../docs/guides/api.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	_, code, _ := strings.Cut(string(script), "\"\"\"\n\n") // after the docstring
+	if !strings.Contains(string(guide), "```python\n"+code+"```") {
+		t.Errorf("docs/guides/api.md must show the code of %s", pythonClient)
+	}
+}
+
+// The client knows only the standby, so it must take the leader's address from the error.
+func TestPythonClientFindsTheLeader(t *testing.T) {
+	needPython(t, "grpc_status")
+	p := parallel(t, map[string]string{"a.txt": "one two\nthree\n", "b.txt": "four\n"}).newPair(1)
+	standby := p.standby.printed["listen"]
+	p.prints(p.python(pythonClient, standby, "wc -w", p.path("*.txt")), "3\n1\n")
+	p.exits(p.python(pythonClient, standby, "wc -w", p.path("none.txt")), 1, "JOB_STATE_FAILED", "none.txt")
+}
+
+// One leader is killed while a batch runs, and the next one while the client reads the result.
+func TestPythonClientSurvivesKilledLeaders(t *testing.T) {
+	needPython(t, "grpc_status")
+	// The result has 70 MB. That is more than gRPC buffers, so the second kill breaks the read.
+	const last = 9_000_000
+	p := parallel(t, map[string]string{
+		"a.txt":    "1 1000\n",
+		"b.txt":    fmt.Sprintln(1001, last),
+		"count.sh": `read from to; if [ $from != 1 ]; then echo ready >"$1/running"; read _ <"$1/proceed"; fi; seq $from $to`,
+	}).newPair(0)
+	p.fifo("running")
+	p.fifo("proceed")
+	p.start("w1", "--sandbox", "off")
+	first, second := p.server(), p.standby.printed["listen"]
+	command := fmt.Sprintf("sh %q %q", p.path("count.sh"), p.dir)
+	client := p.python(pythonClient, first+","+second, command, p.path("*.txt"))
+
+	p.waitForLog(client, "batches done")
+	p.waitForReady("running")
+	p.coordinator.kill()
+	p.succeeds()
+	p.standby = p.returns(p.standby)
+	p.write("proceed", "\n")
+
+	if _, err := client.out.Peek(1); err != nil {
+		t.Fatalf("no result: %v\n%s", err, client.log)
+	}
+	p.coordinator.kill()
+
+	var want []byte
+	for n := 1; n <= last; n++ {
+		want = fmt.Appendln(want, n)
+	}
+	p.prints(client, string(want))
+	p.exits(client, 0, first+": no answer", second+": no answer")
 }
 
 func TestOtherClientsReadWholeResults(t *testing.T) {
 	needSQL(t)
-	needPython(t, "grpc_tools, pyarrow, polars")
+	needPython(t, "grpc, google.protobuf, pyarrow, polars")
 	rows := []byte("n\n")
 	for i := range 4000 {
 		rows = fmt.Appendln(rows, i)
 	}
 	c := parallel(t, map[string]string{"rows.csv": string(rows), "empty.txt": ""}).newCluster(1)
-	c.done(c.python(c.stubs(), "../../cmd/millrace/testdata/stubs_client.py", c.server()), "")
+	c.prints(c.python("cmd/millrace/testdata/stubs_client.py", c.server()), "")
 
 	protos, err := filepath.Abs("../../proto")
 	if err != nil {

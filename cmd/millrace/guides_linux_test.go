@@ -138,6 +138,9 @@ func TestGuidesAsWritten(t *testing.T) {
 			// Run the go command in the repository, because the test's folder is not a Go module.
 			for i, s := range steps {
 				steps[i].command = strings.Replace(s.command, "go run ", fmt.Sprintf("go -C %q run ", root), 1)
+				if strings.Contains(s.command, pythonClient) { // in place of pip install
+					steps[i].command = fmt.Sprintf("PYTHONPATH=%q %s", root+"/python/src", s.command)
+				}
 			}
 			w.followGuide(steps)
 		})
@@ -153,8 +156,8 @@ func needToolsOf(t *testing.T, steps []guideStep) {
 		if strings.Contains(s.command, "embed.py") {
 			needPython(t, "huggingface_hub, onnxruntime, pyarrow; from tokenizers import Padding")
 		}
-		if strings.Contains(s.command, "grpc_tools") {
-			needPython(t, "grpc_tools, grpc, pyarrow")
+		if strings.Contains(s.command, pythonClient) {
+			needPython(t, "grpc_status")
 		}
 	}
 }

@@ -47,6 +47,18 @@ const (
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
 // JobService lets clients submit, watch and control jobs, and read their results.
+//
+// A coordinator's error has a google.rpc.ErrorInfo among the details of its status, with the domain
+// "millrace". Only the leader serves calls. A standby answers FAILED_PRECONDITION with the reason
+// "NOT_LEADER", and with the leader's address in metadata["leader"] if it knows that address. The same
+// status with the reason "CONFLICT" means that the job's state doesn't allow the call.
+//
+// After NOT_LEADER or UNAVAILABLE, pause, and repeat the call at the named leader or at another
+// coordinator. SubmitJob is safe to repeat with SubmitJobRequest.key (see also temporary_key), and
+// ReadResult continues after ReadResultRequest.resume_token.
+//
+// In grpc.health.v1.Health, the service "millrace.v1.JobService" is SERVING on the leader, and
+// NOT_SERVING on a standby. The empty service name stands for the process, and is SERVING on both.
 type JobServiceClient interface {
 	// SubmitJob adds a job. A repeated key returns the existing job, and retries it if it is incomplete, with
 	// the new limits, labels, variables, Python modules and uploaded programs. INVALID_ARGUMENT: the key's job
@@ -363,6 +375,18 @@ func (c *jobServiceClient) RemoveBookmark(ctx context.Context, in *RemoveBookmar
 // for forward compatibility.
 //
 // JobService lets clients submit, watch and control jobs, and read their results.
+//
+// A coordinator's error has a google.rpc.ErrorInfo among the details of its status, with the domain
+// "millrace". Only the leader serves calls. A standby answers FAILED_PRECONDITION with the reason
+// "NOT_LEADER", and with the leader's address in metadata["leader"] if it knows that address. The same
+// status with the reason "CONFLICT" means that the job's state doesn't allow the call.
+//
+// After NOT_LEADER or UNAVAILABLE, pause, and repeat the call at the named leader or at another
+// coordinator. SubmitJob is safe to repeat with SubmitJobRequest.key (see also temporary_key), and
+// ReadResult continues after ReadResultRequest.resume_token.
+//
+// In grpc.health.v1.Health, the service "millrace.v1.JobService" is SERVING on the leader, and
+// NOT_SERVING on a standby. The empty service name stands for the process, and is SERVING on both.
 type JobServiceServer interface {
 	// SubmitJob adds a job. A repeated key returns the existing job, and retries it if it is incomplete, with
 	// the new limits, labels, variables, Python modules and uploaded programs. INVALID_ARGUMENT: the key's job

@@ -7,6 +7,18 @@ from millrace.v1 import job_service_pb2 as millrace_dot_v1_dot_job__service__pb2
 
 class JobServiceStub(object):
     """JobService lets clients submit, watch and control jobs, and read their results.
+
+    A coordinator's error has a google.rpc.ErrorInfo among the details of its status, with the domain
+    "millrace". Only the leader serves calls. A standby answers FAILED_PRECONDITION with the reason
+    "NOT_LEADER", and with the leader's address in metadata["leader"] if it knows that address. The same
+    status with the reason "CONFLICT" means that the job's state doesn't allow the call.
+
+    After NOT_LEADER or UNAVAILABLE, pause, and repeat the call at the named leader or at another
+    coordinator. SubmitJob is safe to repeat with SubmitJobRequest.key (see also temporary_key), and
+    ReadResult continues after ReadResultRequest.resume_token.
+
+    In grpc.health.v1.Health, the service "millrace.v1.JobService" is SERVING on the leader, and
+    NOT_SERVING on a standby. The empty service name stands for the process, and is SERVING on both.
     """
 
     def __init__(self, channel):
@@ -114,6 +126,18 @@ class JobServiceStub(object):
 
 class JobServiceServicer(object):
     """JobService lets clients submit, watch and control jobs, and read their results.
+
+    A coordinator's error has a google.rpc.ErrorInfo among the details of its status, with the domain
+    "millrace". Only the leader serves calls. A standby answers FAILED_PRECONDITION with the reason
+    "NOT_LEADER", and with the leader's address in metadata["leader"] if it knows that address. The same
+    status with the reason "CONFLICT" means that the job's state doesn't allow the call.
+
+    After NOT_LEADER or UNAVAILABLE, pause, and repeat the call at the named leader or at another
+    coordinator. SubmitJob is safe to repeat with SubmitJobRequest.key (see also temporary_key), and
+    ReadResult continues after ReadResultRequest.resume_token.
+
+    In grpc.health.v1.Health, the service "millrace.v1.JobService" is SERVING on the leader, and
+    NOT_SERVING on a standby. The empty service name stands for the process, and is SERVING on both.
     """
 
     def SubmitJob(self, request, context):
@@ -386,6 +410,18 @@ def add_JobServiceServicer_to_server(servicer, server):
  # This class is part of an EXPERIMENTAL API.
 class JobService(object):
     """JobService lets clients submit, watch and control jobs, and read their results.
+
+    A coordinator's error has a google.rpc.ErrorInfo among the details of its status, with the domain
+    "millrace". Only the leader serves calls. A standby answers FAILED_PRECONDITION with the reason
+    "NOT_LEADER", and with the leader's address in metadata["leader"] if it knows that address. The same
+    status with the reason "CONFLICT" means that the job's state doesn't allow the call.
+
+    After NOT_LEADER or UNAVAILABLE, pause, and repeat the call at the named leader or at another
+    coordinator. SubmitJob is safe to repeat with SubmitJobRequest.key (see also temporary_key), and
+    ReadResult continues after ReadResultRequest.resume_token.
+
+    In grpc.health.v1.Health, the service "millrace.v1.JobService" is SERVING on the leader, and
+    NOT_SERVING on a standby. The empty service name stands for the process, and is SERVING on both.
     """
 
     @staticmethod

@@ -6,10 +6,7 @@ import (
 	"maps"
 	"math"
 	"slices"
-	"strings"
 	"time"
-
-	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -22,45 +19,36 @@ import (
 // metricsWithin is how long a scrape waits for the owner.
 const metricsWithin = 5 * time.Second
 
-// Metrics is a Prometheus collector. At each scrape, it gets the current values from the owner goroutine.
-type Metrics struct{ Coordinator *Coordinator }
+// Metric is one value for Prometheus.
+type Metric struct {
+	// Name ends in _total if the metric is a counter. A stream's counters count from the start of its job. All other
+	// counters count from the time when this coordinator became the leader.
+	Name, Help string
+	Value      float64
+	// Label is either empty, or a label's name followed by its value.
+	Label []string
+}
 
-// Describe sends no descriptors, because the set of metrics depends on whether this coordinator leads.
-func (f Metrics) Describe(chan<- *prometheus.Desc) {}
-
-// Collect sends the current metrics.
-func (f Metrics) Collect(to chan<- prometheus.Metric) {
+// Metrics gets the current values from the owner goroutine. If that fails, it also returns the few values that are
+// known without the owner.
+func (c *Coordinator) Metrics() ([]Metric, error) {
 	ctx, cancel := context.WithTimeoutCause(context.Background(), metricsWithin, errBusy)
 	defer cancel()
-	all, err := inspect(ctx, f.Coordinator, (*owner).metrics)
-	if err != nil {
-		to <- prometheus.NewInvalidMetric(prometheus.NewInvalidDesc(err), err)
-	}
+	all, err := inspect(ctx, c, (*owner).metrics)
 	// Measure the free space here, so that the owner goroutine never waits for a disk.
-	if free := store.Spare(f.Coordinator.config.Store); free < math.MaxInt64 {
+	if free := store.Spare(c.config.Store); free < math.MaxInt64 {
 		all.add("store_free_bytes", "Bytes that jobs can still write to the store. A bucket has no such limit.", float64(max(free, 0)))
 	}
-	for _, m := range all {
-		to <- m
-	}
+	return all, err
 }
 
 var errBusy = errors.New("the coordinator is too busy to report its metrics")
 
 // scrape holds the metrics of one scrape.
-type scrape []prometheus.Metric
+type scrape []Metric
 
-// add adds a metric. The argument label is either empty, or a label's name followed by its value. If the metric's
-// name ends in _total, the metric is a counter. A stream's counters count from the start of its job. All other
-// counters count from the time when this coordinator became the leader.
 func (s *scrape) add(name, help string, value float64, label ...string) {
-	kind := prometheus.GaugeValue
-	if strings.HasSuffix(name, "_total") {
-		kind = prometheus.CounterValue
-	}
-	names := label[:len(label)/2]
-	values := label[len(label)/2:]
-	*s = append(*s, prometheus.MustNewConstMetric(prometheus.NewDesc("millrace_"+name, help, names, nil), kind, value, values...))
+	*s = append(*s, Metric{name, help, value, label})
 }
 
 func (o *owner) metrics() (s scrape) {

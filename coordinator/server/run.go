@@ -10,8 +10,6 @@ import (
 
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc"
-
-	"github.com/millrace/millrace/coordinator"
 )
 
 // errStopping is the cancellation cause with which Run stops the server's components.
@@ -47,7 +45,7 @@ func (s *Server) Run(ctx context.Context) error {
 	start("members", func() error { return members.run(serving) })
 	start("certificate", func() error { return s.keepRenewing(serving) })
 	start("telemetry", func() error {
-		return s.watched.Run(serving, coordinator.Metrics{Coordinator: s.coordinator}, s.calls, s.logTimes)
+		return s.watched.Run(serving, s.reloader, collector{s.coordinator}, s.calls, s.logTimes)
 	})
 	if s.leaseKeys != nil {
 		parts.Go(func() error { s.leaseKeys.Follow(serving); return nil })

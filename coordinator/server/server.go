@@ -27,6 +27,7 @@ import (
 	"github.com/millrace/millrace/internal/cluster/gossip"
 	"github.com/millrace/millrace/internal/cluster/identity"
 	"github.com/millrace/millrace/internal/cluster/telemetry"
+	"github.com/millrace/millrace/internal/cluster/telemetry/export"
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
@@ -90,7 +91,7 @@ type Server struct {
 	scratch     string             // a temporary store that is removed at the end, or empty
 	drained     func()             // ends Run
 	reloader    *identity.Reloader // nil without TLS
-	watched     *telemetry.Server
+	watched     *export.Server
 	calls       *grpcprometheus.ServerMetrics
 	logTimes    prometheus.Histogram
 
@@ -132,7 +133,7 @@ func (s *Server) open() error {
 	if err := s.restrictWorkers(); err != nil {
 		return err
 	}
-	s.watched, err = telemetry.Listen(s.config.Watch, s.reloader, s.config.Logger)
+	s.watched, err = export.Listen(s.config.Watch, s.config.Logger)
 	if err != nil {
 		return err
 	}

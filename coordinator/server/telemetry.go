@@ -3,14 +3,16 @@ package server
 import (
 	"context"
 	"io"
+	"strings"
 	"time"
 
 	grpcprometheus "github.com/grpc-ecosystem/go-grpc-middleware/providers/prometheus"
 	"github.com/prometheus/client_golang/prometheus"
 	"google.golang.org/grpc"
 
+	"github.com/millrace/millrace/coordinator"
 	"github.com/millrace/millrace/coordinator/log/consensus"
-	"github.com/millrace/millrace/internal/cluster/telemetry"
+	"github.com/millrace/millrace/internal/cluster/telemetry/export"
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
@@ -26,7 +28,30 @@ func countCalls(calls *grpcprometheus.ServerMetrics) []grpc.ServerOption {
 }
 
 // Watched returns the server for metrics and profiles.
-func (s *Server) Watched() *telemetry.Server { return s.watched }
+func (s *Server) Watched() *export.Server { return s.watched }
+
+// collector gives the coordinator's metrics to Prometheus.
+type collector struct{ coordinator *coordinator.Coordinator }
+
+// Describe sends no descriptors, because the set of metrics depends on whether this coordinator leads.
+func (collector) Describe(chan<- *prometheus.Desc) {}
+
+// Collect sends the current metrics.
+func (c collector) Collect(to chan<- prometheus.Metric) {
+	all, err := c.coordinator.Metrics()
+	if err != nil {
+		to <- prometheus.NewInvalidMetric(prometheus.NewInvalidDesc(err), err)
+	}
+	for _, m := range all {
+		kind := prometheus.GaugeValue
+		if strings.HasSuffix(m.Name, "_total") {
+			kind = prometheus.CounterValue
+		}
+		names := m.Label[:len(m.Label)/2]
+		values := m.Label[len(m.Label)/2:]
+		to <- prometheus.MustNewConstMetric(prometheus.NewDesc("millrace_"+m.Name, m.Help, names, nil), kind, m.Value, values...)
+	}
+}
 
 // timed wraps a store, and measures how long it takes to write log entries.
 type timed struct {

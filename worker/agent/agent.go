@@ -69,7 +69,6 @@ type Agent struct {
 	slots    chan *running // passes attempts to the goroutines that run them
 	cleanups []*cleanup    // the unfinished cleanups of jobs that have ended or stopped
 
-	totals   totals
 	usage    usage
 	busy     atomic.Int64 // the number of slots that are running an attempt
 	failures failureLog
@@ -115,7 +114,6 @@ func New(config Config) (*Agent, error) {
 		config: config, log: config.Logger.With("worker", config.Name),
 		temp: folder, store: config.Store, known: map[uint64]*knownJob{},
 		running: map[session.Fence]*running{}, slots: make(chan *running, config.Slots),
-		totals: newTotals(),
 	}
 	a.draining, a.noteDraining = context.WithCancel(context.Background())
 	a.signalled, a.noteSignal = context.WithCancel(context.Background())
@@ -146,6 +144,12 @@ func (a *Agent) Drain(within time.Duration) {
 func (a *Agent) Follow(term uint64) {
 	a.post(func() { a.step(session.Led{Term: term}) })
 }
+
+// BusySlots returns how many slots are running an attempt.
+func (a *Agent) BusySlots() int64 { return a.busy.Load() }
+
+// TempBytes returns the size of the worker's temporary files.
+func (a *Agent) TempBytes() int64 { return a.temp.Bytes() }
 
 // Run works until the worker has drained, the coordinator has refused it permanently, or ctx ends. It returns when
 // everything it started has ended and its temporary files are gone.

@@ -69,12 +69,11 @@ func (a *Agent) attempt(r *running) {
 		a.busy.Add(-1)
 	}
 	if a.config.AfterAttempt != nil {
-		a.config.AfterAttempt()
+		a.config.AfterAttempt(outcome)
 	}
 	traced(outcome)
 	a.noteFailure(outcome)
 	ended := session.Finished{Fence: fence(r.lease.GetFence()), Result: outcome, Bytes: int64(proto.Size(outcome))}
-	a.totals.add(outcome)
 	a.post(func() {
 		delete(a.running, ended.Fence)
 		r.live.Ended(outcome)

@@ -18,6 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
 	"github.com/millrace/millrace/internal/engine/processors/function"
 	"github.com/millrace/millrace/internal/engine/roots"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/worker/session"
 )
@@ -66,7 +67,7 @@ type Config struct {
 	// ProgramOutput receives the standard error of programs as they write it; may be nil.
 	ProgramOutput func(*pb.LogEntry)
 	// AfterAttempt is called before an attempt's outcome is reported; may be nil.
-	AfterAttempt func()
+	AfterAttempt func(*workpb.Outcome)
 	// Roots are the folders that jobs may use. Nil allows all paths, for the user's own jobs.
 	Roots *roots.Roots
 	// Network holds the addresses that jobs may connect to; nil allows all.

@@ -18,6 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
 	"github.com/millrace/millrace/internal/engine/processors/function"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
@@ -64,7 +65,7 @@ type Config struct {
 	TokenAddresses identity.Addresses
 	// Insecure allows access from other users and machines without TLS or a gossip key.
 	Insecure bool
-	// Watch has the telemetry addresses.
+	// Watch has the telemetry addresses. Reserve checks them, and the caller serves them.
 	Watch telemetry.Addresses
 	// Slots is how many batches run at once. Default: the number of cores.
 	Slots int
@@ -115,6 +116,8 @@ type Config struct {
 	OpenStore func(ctx context.Context, address string) (store.Store, error) `json:"-"`
 	// Resolve resolves the hosts in Join. Default: the system's resolver.
 	Resolve gossip.Resolver `json:"-"`
+	// AfterAttempt is called with the outcome of each attempt; may be nil.
+	AfterAttempt func(*workpb.Outcome) `json:"-"`
 	// Logger gets a line for each state change. Default: slog.Default.
 	Logger *slog.Logger `json:"-"`
 	// Tunneled means that all connections to coordinators go through Tunnel. The worker then uses no gossip, and

@@ -34,8 +34,6 @@ func (s *Server) Run(parent context.Context) error {
 	background, stopBackground := context.WithCancel(context.WithoutCancel(ctx))
 	defer stopBackground()
 	leave := s.runGossip(background, stop)
-	watched := make(chan error, 1)
-	go func() { watched <- s.watched.Run(background, s.agent.Metrics()...) }()
 	go s.maintain(background)
 	s.config.Logger.Info("worker starts", "worker", s.config.Name, "incarnation", s.incarnation, "gossip", s.GossipAddr(),
 		"slots", s.config.Slots, "tls", s.reloader != nil, "version", s.config.Version)
@@ -55,7 +53,7 @@ func (s *Server) Run(parent context.Context) error {
 	faults = append(faults, leave())
 	stopBackground()
 	probe.Wait()
-	return errors.Join(append(faults, <-watched, s.roots.Close())...)
+	return errors.Join(append(faults, s.roots.Close())...)
 }
 
 // runGossip starts the worker's gossip, unless the worker has none. Gossip runs until the returned function leave

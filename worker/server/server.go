@@ -19,7 +19,6 @@ import (
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/cluster/gossip"
 	"github.com/millrace/millrace/internal/cluster/identity"
-	"github.com/millrace/millrace/internal/cluster/telemetry"
 	"github.com/millrace/millrace/internal/contract/rpc"
 	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/engine/processors/command"
@@ -40,7 +39,6 @@ type Server struct {
 	leader       atomic.Value // the coordinator's address that the agent has dialled last; may be empty
 	agent        *agent.Agent
 	gossip       *gossip.Gossip // nil with a tunnel
-	watched      *telemetry.Server
 }
 
 // New makes a worker from the configuration of a Reservation. An error with the code api.Invalid
@@ -114,13 +112,9 @@ func (s *Server) join(ctx context.Context) (err error) {
 	return err
 }
 
-// makeAgent creates the agent, its coordinator dialer and the telemetry server.
-func (s *Server) makeAgent() (err error) {
+// makeAgent creates the agent and its coordinator dialer.
+func (s *Server) makeAgent() error {
 	c := &s.config
-	s.watched, err = telemetry.Listen(c.Watch, s.reloader, c.Logger)
-	if err != nil {
-		return err
-	}
 	credentials := insecure.NewCredentials()
 	if s.reloader != nil {
 		credentials = s.reloader.ClientCredentials(identity.Coordinator)
@@ -147,7 +141,7 @@ func (s *Server) makeAgent() (err error) {
 		Functions:     c.Functions,
 		DrainWithin:   c.DrainWithin,
 		Dial:          s.dial, OpenStore: c.OpenStore, Logger: c.Logger, Supervisor: c.Supervisor, GPUs: gpus, PythonEnvs: c.PythonEnvs,
-		IdleExit: c.IdleExit, Until: c.Until, OnlyFor: c.OnlyFor, Exchange: s.exchange(),
+		IdleExit: c.IdleExit, Until: c.Until, OnlyFor: c.OnlyFor, Exchange: s.exchange(), AfterAttempt: c.AfterAttempt,
 	})
 	return err
 }
@@ -155,9 +149,6 @@ func (s *Server) makeAgent() (err error) {
 // release frees the server's resources after New has failed.
 func (s *Server) release() error {
 	err := s.roots.Close()
-	if s.watched != nil {
-		s.watched.Close()
-	}
 	if s.gossip != nil {
 		err = errors.Join(err, s.gossip.Leave(0))
 	}
@@ -175,8 +166,11 @@ func (s *Server) GossipAddr() string {
 	return s.gossip.Addr()
 }
 
-// Watched returns the telemetry server.
-func (s *Server) Watched() *telemetry.Server { return s.watched }
+// Agent returns the worker's agent, for its metrics.
+func (s *Server) Agent() *agent.Agent { return s.agent }
+
+// Reloader holds the worker's certificate. It is nil without TLS.
+func (s *Server) Reloader() *identity.Reloader { return s.reloader }
 
 // Drain stops the worker gracefully, and Run then returns. Waiting batches go back to the coordinator. Running
 // batches get the given grace period; 0 means Config.DrainWithin.

@@ -5,6 +5,7 @@ import (
 
 	"github.com/millrace/millrace/internal/client/cli/settings"
 	"github.com/millrace/millrace/internal/cluster/telemetry"
+	"github.com/millrace/millrace/internal/cluster/telemetry/export"
 )
 
 // monitoringFlags are the flags in the Monitoring group of the help.
@@ -18,7 +19,7 @@ func addMonitoringFlags(f settings.Flags, at *telemetry.Addresses) {
 // sendTraces starts exporting OpenTelemetry traces, if the OTEL_ environment variables name a
 // collector.
 func (a *app) sendTraces() (err error) {
-	flush, err := telemetry.SendTraces(strings.ReplaceAll(a.command, " ", "-"), Version, a.logger(a.stderr))
+	flush, err := export.SendTraces(strings.ReplaceAll(a.command, " ", "-"), Version, a.logger(a.stderr))
 	if err != nil {
 		return usage("%w", err)
 	}

@@ -12,6 +12,7 @@ import (
 	"github.com/millrace/millrace/internal/cluster/identity"
 	"github.com/millrace/millrace/internal/cluster/supervisor"
 	"github.com/millrace/millrace/internal/cluster/telemetry"
+	"github.com/millrace/millrace/internal/cluster/telemetry/export"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
 	"github.com/millrace/millrace/internal/engine/source"
@@ -159,12 +160,19 @@ func (a *app) runChild(ctx context.Context, child *supervisor.Child, s childSett
 	if c.Tunneled && c.Labels[hostLabel] != "" {
 		return a.runHost(ctx, c, s)
 	}
+	watched, err := export.Listen(c.Watch, c.Logger)
+	if err != nil {
+		return startError(ctx, err)
+	}
+	defer watched.Close()
+	totals := newWorkerTotals()
+	c.AfterAttempt = totals.add
 	w, err := server.New(ctx, c)
 	if err != nil {
 		return startError(ctx, err)
 	}
 	// Save the actual addresses. If port 0 selected a free port, the next child then uses the same port.
-	s.Worker.Watch = telemetry.Addresses{Metrics: w.Watched().MetricsAddr(), Profiles: w.Watched().ProfilesAddr()}
+	s.Worker.Watch = telemetry.Addresses{Metrics: watched.MetricsAddr(), Profiles: watched.ProfilesAddr()}
 	if err = child.Started(s); err == nil && child.Crash == nil {
 		err = a.printStartupValues([]startupValue{{"name", w.Name()}, {"gossip", w.GossipAddr()}, {"metrics", s.Worker.Watch.Metrics}, {"pprof", s.Worker.Watch.Profiles}})
 	}
@@ -173,6 +181,11 @@ func (a *app) runChild(ctx context.Context, child *supervisor.Child, s childSett
 	}
 	running, stop := context.WithCancelCause(a.stopNow)
 	defer stop(nil)
+	go func() {
+		if err := watched.Run(running, w.Reloader(), totals.metrics(c, w)...); err != nil && running.Err() == nil {
+			c.Logger.Error("metrics or profiles are no longer served", "error", err)
+		}
+	}()
 	go func() {
 		select {
 		case <-ctx.Done():

@@ -17,6 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/command"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/temp"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/worker/agent"
 )
 
@@ -101,7 +102,7 @@ func hostConfig(ctx context.Context, c agent.Config, client *origin.Client) agen
 	c.ReadsEdited = setup.GetReadsEdited()
 	c.ProgramOutput = func(entry *pb.LogEntry) { client.Output(ctx, entry) }
 	if slices.ContainsFunc(jobspec.Stages(spec), jobspec.RunsUsersCode) {
-		c.AfterAttempt = func() { client.CheckWritten(ctx) }
+		c.AfterAttempt = func(*workpb.Outcome) { client.CheckWritten(ctx) }
 	}
 	return c
 }

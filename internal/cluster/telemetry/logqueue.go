@@ -6,8 +6,6 @@ import (
 	"log/slog"
 	"sync"
 	"time"
-
-	"github.com/prometheus/client_golang/prometheus"
 )
 
 const (
@@ -112,15 +110,17 @@ func (q *LogQueue) next() (line []byte, dropped lineCount) {
 	return line, dropped
 }
 
-// metric returns the counter of dropped lines.
-func (q *LogQueue) metric() prometheus.Collector {
-	return prometheus.NewCounterFunc(prometheus.CounterOpts{
-		Name: "millrace_log_lines_dropped_total", Help: "Log lines that were dropped, because the log's reader was too slow.",
-	}, func() float64 {
-		q.mu.Lock()
-		defer q.mu.Unlock()
-		return float64(q.dropped.all)
-	})
+// QueueOf returns the queue to which a logger writes, or nil.
+func QueueOf(log *slog.Logger) *LogQueue {
+	h, _ := log.Handler().(queueHandler)
+	return h.queue
+}
+
+// Dropped returns how many lines the queue has dropped.
+func (q *LogQueue) Dropped() int64 {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return q.dropped.all
 }
 
 // queueWriter adds either audit lines or other lines to a queue.

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
-	"net/http/httptest"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -38,8 +37,6 @@ func TestABlockedLogDropsAndCountsLines(t *testing.T) {
 		for i := range auditLines {
 			log.Info(AuditMessage, "number", i, "padding", padding)
 		}
-		metrics := httptest.NewRecorder()
-		(&Server{log: log}).metricsHandler(nil).ServeHTTP(metrics, httptest.NewRequest("GET", "/metrics", nil))
 		close(w.open)
 		q.Close()
 
@@ -52,8 +49,8 @@ func TestABlockedLogDropsAndCountsLines(t *testing.T) {
 		if want := fmt.Sprintf("lines=%d audit_lines=%d\n", dropped, auditLines-audit); !strings.Contains(text, want) {
 			t.Errorf("the log lacks %q:\n%s", want, text)
 		}
-		if want := fmt.Sprintf("millrace_log_lines_dropped_total %d\n", dropped); !strings.Contains(metrics.Body.String(), want) {
-			t.Errorf("the metrics lack %q", want)
+		if got := QueueOf(log).Dropped(); got != int64(dropped) {
+			t.Errorf("the queue counts %d dropped lines, want %d", got, dropped)
 		}
 	})
 }

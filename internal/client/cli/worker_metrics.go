@@ -1,4 +1,4 @@
-package agent
+package cli
 
 import (
 	"github.com/prometheus/client_golang/prometheus"
@@ -6,18 +6,19 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/worker/server"
 )
 
-// totals are sums over all attempts that have ended.
-type totals struct {
+// workerTotals are sums over all attempts of a worker that have ended.
+type workerTotals struct {
 	times *prometheus.HistogramVec
 	// done is the histogram for successful attempts. It is cached because it is used most often.
 	done          prometheus.Observer
 	read, written prometheus.Counter
 }
 
-func newTotals() totals {
-	t := totals{
+func newWorkerTotals() *workerTotals {
+	t := &workerTotals{
 		times: prometheus.NewHistogramVec(prometheus.HistogramOpts{
 			Name: "millrace_worker_batch_seconds", Help: "How long attempts at batches took, by their outcome.",
 			Buckets: prometheus.ExponentialBuckets(0.01, 10, 6), // 10 ms to 17 min
@@ -33,7 +34,7 @@ func newTotals() totals {
 	return t
 }
 
-func (t *totals) add(o *workpb.Outcome) {
+func (t *workerTotals) add(o *workpb.Outcome) {
 	times := t.done
 	if o.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_DONE {
 		times = t.times.WithLabelValues(jobspec.ShortName(o.GetClass()))
@@ -43,16 +44,16 @@ func (t *totals) add(o *workpb.Outcome) {
 	t.written.Add(float64(o.GetCounters().GetBytesOut()))
 }
 
-// Metrics returns the worker's collectors for Prometheus.
-func (a *Agent) Metrics() []prometheus.Collector {
+// metrics returns a worker's collectors for Prometheus.
+func (t *workerTotals) metrics(c server.Config, w *server.Server) []prometheus.Collector {
 	gauge := func(name, help string, value func() int64) prometheus.Collector {
 		return prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: "millrace_worker_" + name, Help: help}, func() float64 { return float64(value()) })
 	}
 	return []prometheus.Collector{
-		a.totals.times, a.totals.read, a.totals.written,
-		gauge("slots", "Batches that the worker can run at once.", func() int64 { return int64(a.config.Slots) }),
-		gauge("slots_used", "Batches that it runs.", a.busy.Load),
-		gauge("memory_limit_bytes", "The memory that its batches may use together.", func() int64 { return a.config.MemoryBytes }),
-		gauge("temporary_bytes", "The size of its temporary files.", a.temp.Bytes),
+		t.times, t.read, t.written,
+		gauge("slots", "Batches that the worker can run at once.", func() int64 { return int64(c.Slots) }),
+		gauge("slots_used", "Batches that it runs.", w.Agent().BusySlots),
+		gauge("memory_limit_bytes", "The memory that its batches may use together.", func() int64 { return c.MemoryBytes }),
+		gauge("temporary_bytes", "The size of its temporary files.", w.Agent().TempBytes),
 	}
 }

@@ -1,4 +1,4 @@
-package telemetry
+package export
 
 import (
 	"net"

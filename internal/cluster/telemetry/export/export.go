@@ -1,0 +1,170 @@
+// Package export serves a process's Prometheus metrics and Go profiles, and sends its traces. It decides the limits
+// on readers. Its libraries add handlers to http.DefaultServeMux and a compressor to gRPC, so no package that a
+// user's program links for worker.Run may import it.
+package export
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"net/http"
+	"net/http/pprof"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/collectors"
+	"github.com/prometheus/client_golang/prometheus/promhttp"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/millrace/millrace/internal/base/connlimit"
+	"github.com/millrace/millrace/internal/cluster/identity"
+	"github.com/millrace/millrace/internal/cluster/telemetry"
+)
+
+// The limits on clients.
+const (
+	maxReaders     = 16 // the limit on concurrent requests to one address
+	maxHandshakes  = 32 // the limit on connections to one address that have sent no request yet
+	maxHeaderBytes = 16 << 10
+	readTimeout    = 5 * time.Second
+	idleTimeout    = 2 * time.Minute
+	// writeTimeout limits the time for writing a response. Package pprof extends it by the requested duration of a
+	// profile.
+	writeTimeout = 10 * time.Second
+)
+
+// Server serves metrics and profiles.
+type Server struct {
+	addresses         telemetry.Addresses
+	log               *slog.Logger
+	metrics, profiles net.Listener // nil if disabled
+}
+
+// Listen binds the addresses, which must have passed their Check.
+func Listen(a telemetry.Addresses, log *slog.Logger) (*Server, error) {
+	s := &Server{addresses: a, log: log}
+	var errMetrics, errProfiles error
+	s.metrics, errMetrics = listen("--metrics", a.Metrics)
+	s.profiles, errProfiles = listen("--pprof", a.Profiles)
+	if err := errors.Join(errMetrics, errProfiles); err != nil {
+		s.Close()
+		return nil, err
+	}
+	return s, nil
+}
+
+func listen(flag, address string) (net.Listener, error) {
+	if address == "" {
+		return nil, nil
+	}
+	listener, err := net.Listen("tcp", address)
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", flag, err)
+	}
+	return listener, nil
+}
+
+// Close closes the listeners.
+func (s *Server) Close() {
+	for _, listener := range []net.Listener{s.metrics, s.profiles} {
+		if listener != nil {
+			listener.Close()
+		}
+	}
+}
+
+// MetricsAddr returns the bound HOST:PORT of the metrics, or "" if they are disabled.
+func (s *Server) MetricsAddr() string { return addressOf(s.metrics) }
+
+// ProfilesAddr returns the bound HOST:PORT of the profiles, or "" if they are disabled.
+func (s *Server) ProfilesAddr() string { return addressOf(s.profiles) }
+
+func addressOf(l net.Listener) string {
+	if l == nil {
+		return ""
+	}
+	return l.Addr().String()
+}
+
+// Run serves the metrics and profiles until ctx ends. Call it only once. The reloader holds the process's
+// certificate, and is nil without TLS.
+func (s *Server) Run(ctx context.Context, reloader *identity.Reloader, metrics ...prometheus.Collector) error {
+	if s.addresses.Check(reloader != nil, false) != nil {
+		s.log.Warn("metrics or profiles are served without authentication (--insecure)", "metrics", s.MetricsAddr(), "pprof", s.ProfilesAddr())
+	}
+	var serving errgroup.Group
+	if s.metrics != nil {
+		serving.Go(func() error { return s.serve(ctx, s.metrics, reloader, s.metricsHandler(reloader, metrics)) })
+	}
+	if s.profiles != nil {
+		serving.Go(func() error { return s.serve(ctx, s.profiles, nil, profilesHandler()) })
+	}
+	err := serving.Wait()
+	<-ctx.Done()
+	return err
+}
+
+// serve serves HTTPS with the certificate that keeper holds, or plain HTTP if keeper is nil.
+func (s *Server) serve(ctx context.Context, at net.Listener, reloader *identity.Reloader, handler http.Handler) error {
+	limited := connlimit.Listen(at, maxHandshakes, maxReaders, s.log)
+	at = limited
+	if reloader != nil {
+		at = tls.NewListener(at, reloader.Server())
+	}
+	server := &http.Server{
+		Handler: handler, ReadTimeout: readTimeout, WriteTimeout: writeTimeout, IdleTimeout: idleTimeout, MaxHeaderBytes: maxHeaderBytes,
+		// Log at debug level, because most of these errors are failed handshakes.
+		ErrorLog: slog.NewLogLogger(s.log.Handler(), slog.LevelDebug),
+		ConnState: func(c net.Conn, state http.ConnState) {
+			switch state {
+			case http.StateActive:
+				limited.Admit(c.RemoteAddr(), connlimit.Host(c.RemoteAddr()), maxReaders)
+			case http.StateClosed:
+				limited.Closed(c.RemoteAddr())
+			}
+		},
+	}
+	// Force a new handshake for each request, so that the client's certificate is checked every time.
+	server.SetKeepAlivesEnabled(false)
+	defer context.AfterFunc(ctx, func() { server.Close() })()
+	if err := server.Serve(at); !errors.Is(err, http.ErrServerClosed) {
+		return err
+	}
+	return nil
+}
+
+// metricsHandler serves the given metrics and the standard metrics of a process.
+func (s *Server) metricsHandler(reloader *identity.Reloader, given []prometheus.Collector) http.Handler {
+	registry := prometheus.NewRegistry()
+	registry.MustRegister(given...)
+	registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
+	if reloader != nil {
+		registry.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
+			Name: "millrace_certificate_expiry_timestamp_seconds", Help: "When the process's own certificate expires, in seconds since 1970.",
+		}, func() float64 { return float64(reloader.Expires().Unix()) }))
+	}
+	if queue := telemetry.QueueOf(s.log); queue != nil {
+		registry.MustRegister(prometheus.NewCounterFunc(prometheus.CounterOpts{
+			Name: "millrace_log_lines_dropped_total", Help: "Log lines that were dropped, because the log's reader was too slow.",
+		}, func() float64 { return float64(queue.Dropped()) }))
+	}
+	mux := http.NewServeMux()
+	mux.Handle("GET /metrics", promhttp.HandlerFor(registry, promhttp.HandlerOpts{}))
+	if reloader != nil {
+		return reloader.Bans().Guard(mux)
+	}
+	return mux
+}
+
+// profilesHandler serves Go's profiles. It hides the command line, which may hold secrets.
+func profilesHandler() http.Handler {
+	mux := http.NewServeMux()
+	mux.HandleFunc("GET /debug/pprof/", pprof.Index)
+	mux.HandleFunc("GET /debug/pprof/cmdline", http.NotFound)
+	mux.HandleFunc("GET /debug/pprof/profile", pprof.Profile)
+	mux.HandleFunc("GET /debug/pprof/trace", pprof.Trace)
+	return mux
+}

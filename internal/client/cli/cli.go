@@ -40,6 +40,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processors/function"
 	"github.com/millrace/millrace/internal/engine/temp"
 	"github.com/millrace/millrace/worker"
@@ -52,6 +53,13 @@ const (
 	statusUsage  = 2
 	statusSignal = 128 // plus the signal's number
 )
+
+// The command line owns its process, so it may tune other libraries. A program that calls worker.Run keeps its own
+// settings.
+func init() {
+	format.UseFastSnappy()
+	duckdb.ReturnMemory()
+}
 
 // Main runs the process's command line, and exits. Jobs can call the given functions by name.
 func Main(functions ...worker.Function) { exit(Run(os.Args[1:], functions...)) }

@@ -55,6 +55,9 @@ func OpenUnlocked() (*DB, error) { return nil, ErrNotBuilt }
 // OpenAhead does nothing.
 func OpenAhead() {}
 
+// ReturnMemory does nothing.
+func ReturnMemory() {}
+
 // Stream is a stream of records that a query can read.
 type Stream struct{ Rows int64 }
 

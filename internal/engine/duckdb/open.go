@@ -80,7 +80,6 @@ var SkipLock atomic.Bool
 // OpenUnlocked starts an instance that may read and write any file. Tests use such an instance to compute their
 // expected answers.
 func OpenUnlocked() (*DB, error) {
-	returnMemory()
 	db, err := startup.Open()
 	if err != nil {
 		return nil, &Error{Kind: KindInternal, Message: err.Error()}

@@ -58,7 +58,9 @@ type fastSnappy struct{ compress.Codec }
 // EncodeLevel compresses a page. Snappy has no levels.
 func (fastSnappy) EncodeLevel(dst, src []byte, _ int) []byte { return s2.EncodeSnappy(dst, src) }
 
-func init() {
+// UseFastSnappy replaces Arrow's Snappy codec for the whole process, because Arrow's writer takes no codec of its
+// own. Call it only from an init function.
+func UseFastSnappy() {
 	usual, _ := compress.GetCodec(compress.Codecs.Snappy) // can't fail: Snappy is built in
 	compress.RegisterCodec(compress.Codecs.Snappy, fastSnappy{usual})
 }

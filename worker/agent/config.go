@@ -91,6 +91,8 @@ type Config struct {
 	Until time.Time
 	// Functions are the Go functions in the binary; may be nil.
 	Functions *function.Registry
+	// NoSQL means that the worker never opens DuckDB, and offers no SQL, like a build without cgo.
+	NoSQL bool
 	// WarmSQL starts the SQL engine at once, because a query is expected.
 	WarmSQL bool
 	// Force overrides how the planner divides queries into stages. It is nil except in tests.

@@ -96,14 +96,14 @@ const broadcastShare = 16
 func (a *Agent) sqlOptions() sql.Options {
 	return sql.Options{
 		TempDir: a.temp.Path(), MaxTempBytes: a.config.TempBytes, SharedBytes: a.config.MemoryBytes / broadcastShare,
-		Roots: a.config.Roots, SingleUser: a.config.SingleUser,
+		Roots: a.config.Roots, SingleUser: a.config.SingleUser, Off: a.config.NoSQL,
 	}
 }
 
 // processors returns what this worker can run, by the names that plans require.
 func (a *Agent) processors() []string {
 	list := append(a.offered().Processors(), protocol.PlanVersion)
-	if duckdb.Built {
+	if duckdb.Built && !a.config.NoSQL {
 		list = append(list, "sql")
 	}
 	for _, name := range a.config.Functions.Names() {
@@ -179,6 +179,10 @@ func (a *Agent) makeProcessor(job *workpb.JobContext, step *workpb.Step) (proces
 	case *workpb.Step_Repeat:
 		return planner.RoundEnd{Step: p.Repeat}, nil
 	case *workpb.Step_Stream:
+		// A stream opens DuckDB itself for its state, so the engine can't refuse that.
+		if a.config.NoSQL && len(p.Stream.GetKept()) > 0 {
+			return nil, processor.Unable("%v", sql.ErrOff)
+		}
 		return a.follow(job, p.Stream), nil
 	}
 	return nil, processor.Unable("this worker knows no processor of kind %T: it is older than its coordinator", step.GetProcessor())
@@ -234,7 +238,7 @@ func (a *Agent) plannerDeps(files *uploads.Files) planner.Deps {
 		Warm: a.engine.Warm, Roots: a.config.Roots, Network: a.config.Network, Uploads: files, ForHosts: a.config.Hosts > 0,
 		Resumable: a.config.Resumable, Begin: a.beginning, Store: a.store, OwnFolders: a.config.OwnFolders,
 		EarlierStream: stream.Earlier, IsAsync: a.isAsync, DryRun: a.config.Console.isDryRun(),
-		TempDir: a.temp.Path(), TempBytes: a.config.TempBytes,
+		TempDir: a.temp.Path(), TempBytes: a.config.TempBytes, NoSQL: a.config.NoSQL,
 	}
 	if deps.DryRun {
 		deps.DryRunOf = a.config.Console.DryRunOf

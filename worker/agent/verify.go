@@ -67,6 +67,7 @@ func (a *Agent) verifyContext(ctx context.Context, job *workpb.JobContext) (*sou
 		Roots:   a.config.Roots,
 		Network: a.config.Network,
 		Queries: a.engine.Planner,
+		NoSQL:   a.config.NoSQL,
 		Uploads: a.runner.Uploads.Of(ctx, job),
 	}
 	if err := planner.Verify(ctx, job, deps); err != nil {

@@ -111,6 +111,8 @@ type Config struct {
 	Until time.Time
 	// Functions are the Go functions in the binary; may be nil.
 	Functions *function.Registry `json:"-"`
+	// NoSQL means that the worker never opens DuckDB.
+	NoSQL bool
 	// OpenStore opens a store by its address. If it is nil, all store access goes through the
 	// coordinator.
 	OpenStore func(ctx context.Context, address string) (store.Store, error) `json:"-"`

@@ -139,6 +139,7 @@ func (s *Server) makeAgent() error {
 		Owner:         c.Owner,
 		Programs:      &programs,
 		Functions:     c.Functions,
+		NoSQL:         c.NoSQL,
 		DrainWithin:   c.DrainWithin,
 		Dial:          s.dial, OpenStore: c.OpenStore, Logger: c.Logger, Supervisor: c.Supervisor, GPUs: gpus, PythonEnvs: c.PythonEnvs,
 		IdleExit: c.IdleExit, Until: c.Until, OnlyFor: c.OnlyFor, Exchange: s.exchange(), AfterAttempt: c.AfterAttempt,

@@ -11,7 +11,6 @@ import (
 	"github.com/millrace/millrace/internal/contract/needs"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
-	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -146,7 +145,7 @@ const manyShards = 32
 // mayStoreInput reports whether the output of the steps so far may be stored, to become the input of a new stage.
 func (b *builder) mayStoreInput(how caller) bool {
 	switch {
-	case b.flow.kind() != workpb.OutputKind_OUTPUT_KIND_ARROW, len(b.current.GetSteps()) == 0 && !duckdb.Built:
+	case b.flow.kind() != workpb.OutputKind_OUTPUT_KIND_ARROW, len(b.current.GetSteps()) == 0 && !b.deps.hasSQL():
 		return false
 	// The user has chosen how this input is divided into batches, and a new stage would change that.
 	case !jobspec.Forwards(b.last.stage.GetExchange()):

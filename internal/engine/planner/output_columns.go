@@ -11,7 +11,6 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/note"
-	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/engine/reader"
@@ -31,7 +30,7 @@ func (b *builder) fitTo(ctx context.Context, step *workpb.EncodeStep) (err error
 		spec: &pb.JobSpec{}, plan: &workpb.Plan{Fragments: b.held.Files, Columns: b.held.Columns, Mixed: b.held.Mixed},
 		deps: b.deps, sniffed: &b.held.Sniffed,
 	}
-	if duckdb.Built && len(b.held.Shapes) > 0 {
+	if b.deps.hasSQL() && len(b.held.Shapes) > 0 {
 		if err := b.startSQL(ctx); err != nil {
 			return err
 		}

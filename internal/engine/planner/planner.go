@@ -59,6 +59,8 @@ type Deps struct {
 	IsAsync func(context.Context, *workpb.JobContext, *pb.Stage) (bool, error)
 	// Queries opens the SQL engine. If it is nil, sql.OpenPlanner is used.
 	Queries func() (*sql.Planner, error)
+	// NoSQL means that the worker must not open DuckDB. It then plans and verifies as a build without cgo does.
+	NoSQL bool
 	// Derived caches the derivations of queries. It may be nil.
 	Derived *derive.Memo
 	// Force makes the planner divide queries in a given way. It is nil except in tests.
@@ -93,6 +95,8 @@ type Deps struct {
 	// need a run.
 	DryRunOf *pb.JobSpec
 }
+
+func (d *Deps) hasSQL() bool { return duckdb.Built && !d.NoSQL }
 
 // Beginning is the start of a stream's input.
 type Beginning struct {

@@ -16,7 +16,6 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
-	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -260,7 +259,7 @@ func (b *builder) table(ctx context.Context, wanted func(*workpb.Column) string)
 	case b.flow.varies:
 		b.unite()
 		return nil
-	case b.isRecords(), !duckdb.Built && !b.flow.isText():
+	case b.isRecords(), !b.deps.hasSQL() && !b.flow.isText():
 		return nil
 	}
 	if err := b.queryable(ctx); err != nil {

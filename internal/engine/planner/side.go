@@ -6,7 +6,6 @@ import (
 
 	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/contract/protocol"
-	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -67,7 +66,7 @@ func (b *builder) prepareSideTable(ctx context.Context, t *workpb.Table, records
 	if !records {
 		return nil
 	}
-	if duckdb.Built {
+	if b.deps.hasSQL() {
 		if err := b.openSQL(ctx); err != nil {
 			return err
 		}

@@ -16,7 +16,6 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/needs"
 	"github.com/millrace/millrace/internal/contract/placeholder"
-	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/planner/catalog"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -57,7 +56,7 @@ func Verify(ctx context.Context, job *workpb.JobContext, deps Deps) error {
 // tablesOf returns the tables that a job's spec refers to. On a worker without DuckDB, it can't parse queries, and
 // returns only the tables that the spec declares by name.
 func tablesOf(ctx context.Context, spec *pb.JobSpec, deps Deps) ([]*workpb.Table, error) {
-	if !duckdb.Built || len(jobspec.Queries(spec)) == 0 {
+	if !deps.hasSQL() || len(jobspec.Queries(spec)) == 0 {
 		return catalog.Tables(ctx, spec), nil
 	}
 	engine, err := deps.Queries()
@@ -225,8 +224,8 @@ func verifyTable(ctx context.Context, t *workpb.Table, spec *pb.JobSpec, tables 
 	case !slices.ContainsFunc(given, func(g *workpb.Table) bool {
 		return g.GetName() == t.GetName() && proto.Equal(g.GetSource(), t.GetSource())
 	}):
-		if !duckdb.Built && len(jobspec.Queries(spec)) > 0 {
-			return processor.Unable("the job needs SQL to find the table %q, but %v", t.GetName(), duckdb.ErrNotBuilt)
+		if !deps.hasSQL() && len(jobspec.Queries(spec)) > 0 {
+			return processor.Unable("the job needs SQL to find the table %q, but this worker has no SQL", t.GetName())
 		}
 		return Forged("it reads a table %q", t.GetName())
 	}
@@ -271,7 +270,7 @@ func VerifyFragment(ctx context.Context, f *workpb.Fragment, scope *source.Scope
 }
 
 func verifyQuery(ctx context.Context, step *workpb.SqlStep, deps Deps) error {
-	if !duckdb.Built {
+	if !deps.hasSQL() {
 		return nil // without DuckDB the step can't run, so it can do no harm
 	}
 	engine, err := deps.Queries()

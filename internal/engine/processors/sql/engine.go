@@ -38,6 +38,9 @@ type Engine struct {
 // maxPlanners is how many idle planners are kept.
 const maxPlanners = 2
 
+// ErrOff is the error of an engine with Options.Off.
+var ErrOff = errors.New("this worker runs no SQL: set SQL in its Config")
+
 // NewEngine returns an engine. It doesn't start a DuckDB instance yet.
 func NewEngine(o Options) *Engine {
 	return &Engine{
@@ -50,13 +53,16 @@ func NewEngine(o Options) *Engine {
 func (e *Engine) Warm() {
 	e.lock.Lock()
 	defer e.lock.Unlock()
-	if len(e.idle)+e.inUse == 0 {
+	if len(e.idle)+e.inUse == 0 && !e.opts.Off {
 		duckdb.OpenAhead()
 	}
 }
 
 // Planner returns an idle planner, or a new one.
 func (e *Engine) Planner() (*Planner, error) {
+	if e.opts.Off {
+		return nil, ErrOff
+	}
 	if !e.opts.SingleUser {
 		defer e.Warm() // meanwhile, start a second instance for the job's batches
 	}
@@ -80,23 +86,28 @@ func (e *Engine) Step(step *workpb.SqlStep, uploaded func(context.Context) *uplo
 	return &query{step: step, sql: text, uploads: uploaded, engine: e, shared: shared, excerpts: e.excerpts.Folder()}
 }
 
-// Close frees the engine's resources. All planners and steps must be closed first. Close waits for an instance to
-// shut down only if the instance has files on disk, because the process usually exits right afterwards.
+// Close frees the engine's resources. All planners and steps must be closed first. With Options.SingleUser, the
+// process exits right afterwards, so Close waits only for the instances that have files on disk.
 func (e *Engine) Close() (err error) {
 	e.lock.Lock()
 	defer e.lock.Unlock()
 	if e.rest != nil {
 		e.rest.Stop()
 	}
+	waits := !e.opts.SingleUser
 	for _, i := range e.idle {
-		if i.spilled() {
+		if waits || i.spilled() {
 			err = errors.Join(err, i.close())
 		} else {
 			go i.close()
 		}
 	}
 	for _, p := range e.planners {
-		go p.DB.Close()
+		if waits {
+			err = errors.Join(err, p.DB.Close())
+		} else {
+			go p.DB.Close()
+		}
 	}
 	e.idle = nil
 	e.planners = nil

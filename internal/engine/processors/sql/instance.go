@@ -227,6 +227,9 @@ func (e *Engine) open(ctx context.Context, k kind, a *processor.Attempt) (*insta
 
 // start opens an instance's database, and assigns a folder for its temporary files.
 func (e *Engine) start(ctx context.Context, i *instance) (err error) {
+	if e.opts.Off {
+		return ErrOff
+	}
 	if e.opts.SingleUser && len(i.options.AllowedFolders) == 0 {
 		if p := e.takePlanner(); p != nil {
 			i.db = p.DB

@@ -44,6 +44,8 @@ type Options struct {
 	// SingleUser means that all jobs belong to one user. A batch may then take over the planner's instance, even
 	// though that instance's duckdb.Settings aren't locked. Batches that read Parquet files never do so.
 	SingleUser bool
+	// Off makes the engine return ErrOff instead of opening DuckDB.
+	Off bool
 }
 
 // query is a stage's query.

@@ -8,6 +8,29 @@ import (
 	"github.com/millrace/millrace/worker"
 )
 
+// Host a worker in a program that has other work too. The worker drains when the context ends.
+func ExampleRun() {
+	gossip, client, stop := startCoordinator() // a real program joins a running cluster
+	defer stop()
+
+	shout := worker.Map("shout", func(line string, emit func(string)) error {
+		emit(strings.ToUpper(line))
+		return nil
+	})
+	ctx, drain := context.WithCancel(context.Background())
+	ended := make(chan error)
+	go func() { ended <- worker.Run(ctx, worker.Config{Join: []string{gossip}}, shout) }()
+
+	result := submit(client, "{source: {records: [mill, race]}, stages: [{function: shout}]}")
+	fmt.Print(result())
+	drain()
+	fmt.Println(<-ended)
+	// Output:
+	// MILL
+	// RACE
+	// <nil>
+}
+
 // Count words. A real program passes the function to cli.Main instead of run, and is started with:
 //
 //	./program run --function words 'books/*.txt'

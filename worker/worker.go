@@ -1,6 +1,7 @@
 // Package worker lets a Go program add its own functions to Millrace. [Map], [Keyed] and [Batch]
-// each create a [Function], and the program passes these to cli.Main. The engine decides how the
-// functions are run and retried, and how their results are merged.
+// each create a [Function], and the program passes these to cli.Main, or to [Run] if it has a
+// command line of its own. The engine decides how the functions are run and retried, and how their
+// results are merged. Package millracetest runs them in a test.
 //
 // This package is part of the public API. The packages below it are not.
 //
@@ -53,10 +54,10 @@
 // Each batch calls its function from one goroutine, and the function must call emit from that
 // goroutine. Several batches run at once, so shared state needs a lock. A panic fails the batch,
 // and the error shows the stack. A panic in a goroutine that the function started crashes the worker's
-// process, and so does os.Exit. The worker restarts it, and fails the job after three such crashes.
+// process, and so does os.Exit. Under cli.Main, the worker restarts it, and fails the job after three such crashes.
 //
-// A worker runs the program twice, as a supervisor and as its child. So the code before cli.Main runs
-// in both, and again after each crash.
+// Under cli.Main, a worker runs the program twice, as a supervisor and as its child. So the code before
+// cli.Main runs in both, and again after each crash. [Run] has no supervisor.
 package worker
 
 import (
@@ -66,8 +67,8 @@ import (
 )
 
 // Function is a Go function together with the name by which jobs call it. The method Name returns that name. Pass
-// the Function to cli.Main. If its record, key, value or output type is not supported, cli.Main reports this when
-// the program starts.
+// the Function to cli.Main or [Run]. If its record, key, value or output type is not supported, they report this
+// when they start.
 type Function = function.Function
 
 // BadRecord is the error that a function returns for a record that it can't use. Its only field is

@@ -34,11 +34,11 @@ func (s *Server) Run(parent context.Context) error {
 	background, stopBackground := context.WithCancel(context.WithoutCancel(ctx))
 	defer stopBackground()
 	leave := s.runGossip(background, stop)
-	go s.maintain(background)
+	var tasks sync.WaitGroup
+	tasks.Go(func() { s.maintain(background) })
 	s.config.Logger.Info("worker starts", "worker", s.config.Name, "incarnation", s.incarnation, "gossip", s.GossipAddr(),
 		"slots", s.config.Slots, "tls", s.reloader != nil, "version", s.config.Version)
-	var probe sync.WaitGroup
-	probe.Go(func() { s.roots.Probe(background, s.warnAboutRoot) })
+	tasks.Go(func() { s.roots.Probe(background, s.warnAboutRoot) })
 	err := s.agent.Run(ctx)
 	if errors.Is(err, agent.ErrNoCoordinator) && !s.config.Tunneled {
 		tried := append(s.coordinators.known(), "gossip at "+strings.Join(s.config.Join, ", "))
@@ -52,7 +52,7 @@ func (s *Server) Run(parent context.Context) error {
 	s.config.Logger.Info("worker stops", "worker", s.config.Name, "cause", cmp.Or(errors.Join(faults...), errLeft))
 	faults = append(faults, leave())
 	stopBackground()
-	probe.Wait()
+	tasks.Wait()
 	return errors.Join(append(faults, s.roots.Close())...)
 }
 

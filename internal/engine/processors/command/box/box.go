@@ -54,6 +54,9 @@ type Config struct {
 	// Group is the path of the control group that the worker's supervisor prepared with DivideGroup. It may be
 	// empty.
 	Group string
+	// NoGroups runs programs without control groups, and so without limits. Preparing the groups would move the
+	// worker's process into another group, which a library must not do to its user's program.
+	NoGroups bool
 	// Temp is the worker's folder for temporary files.
 	Temp string
 	// Logger gets a warning for each unavailable protection.
@@ -95,6 +98,9 @@ func Open(config Config) (*Box, error) {
 	}
 	if b.bwrap == "" && len(b.ReadOnly) > 0 {
 		b.Logger.Warn("without a sandbox, programs can write to read-only data roots", "roots", b.ReadOnly)
+	}
+	if b.NoGroups {
+		return b, nil
 	}
 	var err error
 	b.groups, err = openGroups(b.Config.Group)

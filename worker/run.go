@@ -1,0 +1,97 @@
+package worker
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"time"
+
+	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/engine/processors/function"
+	"github.com/millrace/millrace/internal/storage/store/open"
+	"github.com/millrace/millrace/worker/server"
+)
+
+// defaultMemory is the default of Config.MemoryBytes. It is modest, because the rest of the program needs memory too.
+const defaultMemory = 512 << 20
+
+// Config configures [Run]. It needs Token or Join. Errors name a field by the flag of `millrace worker` that is given
+// here in parentheses.
+type Config struct {
+	// Token is the text of a token for workers, from `millrace admin token create` (--token). The worker exchanges it
+	// for a certificate, which it keeps in the user's state folder and renews. All connections then use TLS.
+	Token string
+	// Join lists gossip addresses of the cluster's members, as HOST:PORT (--join). Default: the addresses in Token.
+	// Without Token, the coordinator must run on this machine, as the same user.
+	Join []string
+
+	// DataRoots are the folders and URLs whose files jobs may read and write (--data-root). A root that ends in ":ro"
+	// is read-only.
+	DataRoots []string
+	// SQL lets jobs run queries. DuckDB then runs in this process, and a query that crashes DuckDB ends the process.
+	SQL bool
+	// AllowCommands lists the programs that jobs may run, spelled as in the job (--allow-command). "*" allows all, and
+	// "python3" allows Python functions. Programs have no memory limit. With Token, they need bubblewrap as their
+	// sandbox.
+	AllowCommands []string
+	// AllowConnect lists the addresses of the Kafka brokers, databases and webhooks that jobs may use (--allow-connect).
+	AllowConnect []string
+
+	// Slots is how many batches run at once (--slots). Default: GOMAXPROCS.
+	Slots int
+	// MemoryBytes is the memory that the running batches share (--max-memory). It sizes the engine's buffers, and
+	// doesn't limit what a function allocates. Default: 512 MiB.
+	MemoryBytes int64
+	// DrainWithin is how long running batches may continue after Run's context has ended (--drain-within).
+	// Default: 30 seconds.
+	DrainWithin time.Duration
+	// Logger gets a line for each change of the worker's state. Default: slog.Default.
+	Logger *slog.Logger
+}
+
+// Run hosts a worker in this process. The worker joins a cluster, and runs the batches of the jobs that call its
+// functions. It keeps looking for a coordinator while none answers.
+//
+// When ctx ends, the worker drains: it takes no new batch, waits up to Config.DrainWithin for the running batches,
+// and cancels the rest, which other workers then run. An operator can drain it too, with `millrace workers drain`.
+// Run returns nil after a drain, when all functions have returned, and the worker's ports and temporary files are
+// gone. It returns an error if the worker can't start, or if the cluster refuses it.
+//
+// Run reads no arguments, installs no signal handler, and never starts this program again. So the worker has no
+// supervisor: a crash ends the process, and a function that never returns keeps its slot, and blocks Run.
+func Run(ctx context.Context, config Config, functions ...Function) error {
+	if config.Token == "" && len(config.Join) == 0 {
+		return errors.New("the worker has no cluster to join: set Token or Join in worker.Config")
+	}
+	registry, err := function.NewRegistry(functions...)
+	if err != nil {
+		return fmt.Errorf("the worker's functions: %w", err)
+	}
+	reserved, err := server.Reserve(ctx, server.Config{
+		Token: config.Token, Join: config.Join,
+		DataRoots: config.DataRoots, NoSQL: !config.SQL, AllowCommands: config.AllowCommands, AllowConnect: config.AllowConnect,
+		Slots: config.Slots, MemoryBytes: cmp.Or(config.MemoryBytes, defaultMemory), DrainWithin: config.DrainWithin, Logger: config.Logger,
+		Functions: registry, TempDir: os.TempDir(), OpenStore: open.Store, Programs: box.Config{NoGroups: true},
+	})
+	if err != nil {
+		return startError(ctx, err)
+	}
+	defer reserved.Release()
+	worker, err := server.New(ctx, reserved.Config)
+	if err != nil {
+		return startError(ctx, err)
+	}
+	defer context.AfterFunc(ctx, func() { worker.Drain(0) })()
+	return worker.Run(context.WithoutCancel(ctx))
+}
+
+// startError returns Run's result for a worker that has not started.
+func startError(ctx context.Context, err error) error {
+	if ctx.Err() != nil && errors.Is(err, ctx.Err()) {
+		return nil
+	}
+	return fmt.Errorf("start the worker: %w (the documentation of worker.Config names the field for each flag that it supports)", err)
+}

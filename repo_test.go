@@ -121,7 +121,7 @@ func TestCoordinatorLinksNoDataPlane(t *testing.T) {
 // package belongs to the deepest listed folder that contains it. docs/architecture.md has the picture.
 var layers = [][]string{
 	{"internal/tests", "scripts"},
-	{"cmd", "examples"},
+	{"cmd", "examples", "millracetest"},
 	{"internal/client"},
 	{"coordinator", "worker"},
 	{"internal/engine"},
@@ -213,8 +213,47 @@ func TestRunnerPrintsNothing(t *testing.T) {
 	}
 }
 
+// A user's program links the packages worker and millracetest, and owns its process. So no package that these import
+// may read the arguments, handle signals, exit, or change a setting of the process or of another library.
+func TestLibrariesLeaveTheProcessAlone(t *testing.T) {
+	// These libraries change http.DefaultServeMux or gRPC when they are imported.
+	intrusive := []string{"net/http/pprof", "expvar", "google.golang.org/grpc/encoding/gzip"}
+	forbidden := regexp.MustCompile(`^(os\.(Args|Exit|Chdir|Setenv|Unsetenv)|(signal|flag|grpclog)\.\w+|(debug|slog|log|otel|runtime)\.Set\w+|` +
+		`(syscall|unix)\.(Setrlimit|Umask|Prctl)|(compress|encoding|resolver|balancer|arrow)\.Register\w*|http\.(Handle|HandleFunc|DefaultServeMux)|` +
+		`format\.UseFastSnappy|duckdb\.(ReturnMemory|SetCeiling)|supervisor\.(Run|Join))$`)
+	exempt := []string{
+		"internal/cluster/supervisor/",                            // only supervisor.Run and supervisor.Join lead here
+		"internal/engine/format/parquet.go",                       // defines format.UseFastSnappy
+		"internal/client/pool/ssh/tunnel.go",                      // only `millrace worker` opens a tunnel
+		"internal/engine/processors/command/box/sockets_linux.go", // restricts only a thread of its own
+	}
+	pkgs := list(t)
+	// Package millracetest imports package worker.
+	linked := pkgs[slices.IndexFunc(pkgs, func(p pkg) bool { return p.ImportPath == "millracetest" })].Deps
+	for _, library := range intrusive {
+		if slices.Contains(linked, library) {
+			t.Errorf("a user's program links %s", library)
+		}
+	}
+	for _, p := range pkgs {
+		if p.ImportPath != "millracetest" && !slices.Contains(linked, module+p.ImportPath) {
+			continue
+		}
+		for _, path := range goFiles(t, p.ImportPath, shipped) {
+			if filepath.Dir(path) != p.ImportPath || slices.ContainsFunc(exempt, func(start string) bool { return strings.HasPrefix(path, start) }) {
+				continue
+			}
+			inspect(t, path, func(n ast.Node) {
+				if s, ok := n.(*ast.SelectorExpr); ok && forbidden.MatchString(types.ExprString(s)) {
+					t.Errorf("%s uses %s, which belongs in the command line", path, types.ExprString(s))
+				}
+			})
+		}
+	}
+}
+
 // publicPackages are the Go API. Every other importable package must say in its comment that it is not public.
-var publicPackages = []string{"api", "api/millracev1", "cmd/cli", "worker"}
+var publicPackages = []string{"api", "api/millracev1", "cmd/cli", "millracetest", "worker"}
 
 func TestFewPackagesCanBeImported(t *testing.T) {
 	const maxImportable = 25

@@ -111,7 +111,9 @@ type Config struct {
 	Functions *function.Registry
 	// WarmSQL opens DuckDB at startup instead of at the first query. Set it if the job has a query.
 	WarmSQL bool
-	// Adjust changes the configuration of the worker. Only tests set it.
+	// WaitForWorker is how long a job that the worker can't run waits before it fails. 0 means the coordinator's default.
+	WaitForWorker time.Duration
+	// Adjust changes the configuration of the worker. Only tests and package millracetest set it.
 	Adjust func(*agent.Config)
 	// Version is the version of the binary.
 	Version string
@@ -168,7 +170,7 @@ func Start(config Config) (*Cluster, error) {
 	c.alive, c.cancel = context.WithCancelCause(context.Background())
 	coordinatorConfig := coordinator.Config{
 		Logger: config.Logger, InProcessWorker: true, Cores: config.Cores, RetainBytes: config.RetainBytes, Shows: config.Shows,
-		JobPrefix: strings.TrimSuffix(config.JobID, "1"), KeepFor: KeepFor,
+		JobPrefix: strings.TrimSuffix(config.JobID, "1"), KeepFor: KeepFor, WaitForWorker: config.WaitForWorker,
 		// Use the job's ID as the address. A coordinator that continues the job then has the same address as the
 		// previous leader, and so can take over without waiting.
 		Address: cmp.Or(config.JobID, "run-"+rand.Text()),

@@ -1,0 +1,143 @@
+// Package millracetest starts a whole cluster inside a test's process, as net/http/httptest starts a server. The
+// cluster has the real coordinator and one real worker, and opens no port:
+//
+//	cluster := millracetest.Start(millracetest.Config{}, worker.Map("shout", shout))
+//	defer cluster.Close()
+//	got, err := cluster.Run(t.Context(), "{source: {records: [mill, race]}, stages: [{function: shout}]}")
+//
+// This package is part of the public API.
+package millracetest
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"os"
+	"time"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/client/embedded"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/engine/network"
+	"github.com/millrace/millrace/internal/engine/processors/command"
+	"github.com/millrace/millrace/internal/engine/processors/function"
+	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/worker"
+	"github.com/millrace/millrace/worker/agent"
+)
+
+// slots is more than one, so that the race detector sees the state that a function's batches share.
+const slots = 2
+
+// waitForWorker is short, because no other worker will come to run a job that needs more than Config allows.
+const waitForWorker = 200 * time.Millisecond
+
+// Config says what jobs may use besides the functions. As with [worker.Config], the zero value allows no file, no
+// query and no program. A job that needs more fails, and its error names the missing flag of `millrace worker`.
+type Config struct {
+	// DataRoots are the folders whose files jobs may read and write, such as "testdata:ro".
+	DataRoots []string
+	// SQL lets jobs run queries.
+	SQL bool
+	// AllowCommands lists the programs that jobs may run, without a sandbox. "*" allows all.
+	AllowCommands []string
+	// Logger gets the logs of the coordinator and the worker. Default: no log.
+	Logger *slog.Logger
+}
+
+// Cluster is a running coordinator with one worker.
+type Cluster struct {
+	// Client is connected to the coordinator. Paths in the jobs that it submits must be absolute, as on any cluster.
+	Client *api.Client
+
+	embedded *embedded.Cluster
+	roots    *roots.Roots
+	folder   string
+}
+
+// Start starts a cluster whose worker has the given functions. The caller must close it. Start panics if the cluster
+// can't start, for example because a data root is missing, or a function has an unsupported type.
+func Start(config Config, functions ...worker.Function) *Cluster {
+	c := &Cluster{}
+	if err := c.start(config, functions); err != nil {
+		panic(fmt.Errorf("millracetest: start the cluster: %w", errors.Join(err, c.release())))
+	}
+	return c
+}
+
+func (c *Cluster) start(config Config, functions []worker.Function) error {
+	registry, err := function.NewRegistry(functions...)
+	if err != nil {
+		return err
+	}
+	c.roots, err = roots.Open(config.DataRoots)
+	if err != nil {
+		return err
+	}
+	c.folder, err = os.MkdirTemp("", "millracetest-")
+	if err != nil {
+		return err
+	}
+	c.embedded, err = embedded.Start(embedded.Config{
+		Slots: slots, MemoryBytes: embedded.DefaultMemory(), Folder: c.folder, Functions: registry, WaitForWorker: waitForWorker,
+		Logger: cmp.Or(config.Logger, slog.New(slog.DiscardHandler)),
+		// Make the worker of `millrace run`, which allows everything, behave as that of worker.Run.
+		Adjust: func(w *agent.Config) {
+			w.SingleUser = false
+			w.Roots = c.roots
+			w.Network = &network.Rules{}
+			w.NoSQL = !config.SQL
+			w.AllowCommands = command.Allowed(config.AllowCommands).WithShells()
+		},
+	})
+	if err != nil {
+		return err
+	}
+	c.Client = c.embedded.Client
+	return nil
+}
+
+// Run runs the job that the text of a job file describes, and returns its result. Relative paths of the input start
+// at the working directory. If the job fails, the error has the code api.Failed. For dead letters and counters, use
+// the Client.
+func (c *Cluster) Run(ctx context.Context, jobFile string) (string, error) {
+	spec, err := api.ParseJob([]byte(jobFile), "job.yaml")
+	if err != nil {
+		return "", err
+	}
+	if err := setFolder(spec); err != nil {
+		return "", err
+	}
+	job, err := c.Client.Submit(ctx, spec, "")
+	if err != nil {
+		return "", err
+	}
+	result, err := c.Client.Result(ctx, job.GetId())
+	if err != nil {
+		return "", err
+	}
+	defer result.Close()
+	text, err := io.ReadAll(result)
+	return string(text), err
+}
+
+// setFolder makes the folder of a job's input absolute, if the job can read files.
+func setFolder(spec *pb.JobSpec) (err error) {
+	if len(spec.GetSource().GetFiles())+len(spec.GetTables())+len(jobspec.Queries(spec)) == 0 {
+		return nil
+	}
+	spec.Source = cmp.Or(spec.Source, &pb.Source{})
+	spec.Source.Folder, err = location.Abs(cmp.Or(spec.Source.Folder, "."))
+	return err
+}
+
+// Close cancels the running jobs, stops the cluster, and removes its temporary files. It returns an error if the
+// coordinator or the worker has failed.
+func (c *Cluster) Close() error { return errors.Join(c.embedded.Close(), c.release()) }
+
+func (c *Cluster) release() error { return errors.Join(c.roots.Close(), os.RemoveAll(c.folder)) }

@@ -1,0 +1,121 @@
+package millracetest_test
+
+import (
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"log/slog"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"reflect"
+	"runtime/metrics"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/apache/arrow-go/v18/parquet/compress"
+	"go.opentelemetry.io/otel"
+	"google.golang.org/grpc/encoding"
+
+	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/millracetest"
+	"github.com/millrace/millrace/worker"
+)
+
+func start(t *testing.T, config millracetest.Config, functions ...worker.Function) *millracetest.Cluster {
+	cluster := millracetest.Start(config, functions...)
+	t.Cleanup(func() {
+		if err := cluster.Close(); err != nil {
+			t.Error(err)
+		}
+	})
+	return cluster
+}
+
+// A job that the cluster can't run must fail, and not let the user's test wait for another worker.
+func TestAJobFailsIfItIsNotAllowed(t *testing.T) {
+	broken := worker.Map("broken", func(string, func(string)) error { return errors.New("out of flour") })
+	cluster := start(t, millracetest.Config{}, worker.Map("shout", shout), broken)
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	for job, want := range map[string]string{
+		"{source: {records: [a]}, stages: [{sql: FROM input}]}":                "sql",
+		"{source: {records: [a]}, stages: [{command: cat}]}":                   "cat",
+		"{source: {records: [a]}, stages: [{function: whisper}]}":              "whisper",
+		"{source: {records: [a]}, stages: [{function: broken}], retries: 0}":   "out of flour",
+		"{source: {files: [testdata/sales.csv]}, stages: [{function: shout}]}": "sales.csv",
+	} {
+		_, err := cluster.Run(ctx, job)
+		t.Log(err)
+		if api.CodeOf(err) != api.Failed || !strings.Contains(strings.ToLower(err.Error()), want) {
+			t.Errorf("%s: got %v, want a failure that names %q", job, err, want)
+		}
+	}
+}
+
+func TestAnAllowedProgramRuns(t *testing.T) {
+	cluster := start(t, millracetest.Config{AllowCommands: []string{"cat"}})
+	if got, err := cluster.Run(t.Context(), "{source: {records: [a]}, stages: [{command: cat}]}"); got != "a\n" || err != nil {
+		t.Errorf("got %q, %v", got, err)
+	}
+}
+
+// With SQL, DuckDB reads Parquet files. Without SQL, a function must still get their records.
+func TestParquetNeedsNoSQL(t *testing.T) {
+	folder := t.TempDir()
+	cluster := start(t, millracetest.Config{DataRoots: []string{"testdata:ro", folder}}, worker.Map("double", double))
+	parquet, err := cluster.Run(t.Context(), "{source: {files: [testdata/sales.csv]}, stages: [{function: double}], sink: {format: parquet}}")
+	if err := errors.Join(err, os.WriteFile(folder+"/a.parquet", []byte(parquet), 0o600)); err != nil {
+		t.Fatal(err)
+	}
+	got, err := cluster.Run(t.Context(), fmt.Sprintf("{source: {files: [%q]}, stages: [{function: double}], sink: {format: csv}}", folder+"/a.parquet"))
+	if want := "item,cents\nwheel,360000\nsack,1200\nwheel,40000\n"; got != want || err != nil {
+		t.Errorf("got %q, %v; want %q", got, err, want)
+	}
+}
+
+// This test's binary links what a user's program links: the packages worker and millracetest.
+// TestLibrariesLeaveTheProcessAlone in repo_test.go covers the settings that can't be read back.
+func TestOtherLibrariesKeepTheirState(t *testing.T) {
+	if duckdb.Built {
+		if _, err := start(t, millracetest.Config{SQL: true}).Run(t.Context(), "{stages: [{sql: SELECT 42}], sink: {format: parquet}}"); err != nil {
+			t.Fatal(err)
+		}
+	}
+	snappy, _ := compress.GetCodec(compress.Codecs.Snappy)
+	for what, c := range map[string]struct {
+		value any
+		home  string
+	}{
+		"Arrow's Snappy codec": {snappy, "compress."},
+		"gRPC's codec":         {encoding.GetCodecV2("proto"), "proto.codecV2"},
+		"slog's handler":       {slog.Default().Handler(), "slog.defaultHandler"},
+		"the tracer provider":  {otel.GetTracerProvider(), "global.tracerProvider"},
+	} {
+		if got := reflect.TypeOf(c.value).String(); !strings.Contains(got, c.home) {
+			t.Errorf("%s is a %s", what, got)
+		}
+	}
+	if encoding.GetCompressor("gzip") != nil {
+		t.Error("gRPC has a compressor")
+	}
+	for _, path := range []string{"/debug/pprof/", "/debug/vars", "/metrics"} {
+		if _, pattern := http.DefaultServeMux.Handler(httptest.NewRequest("GET", path, nil)); pattern != "" {
+			t.Errorf("http.DefaultServeMux serves %s", pattern)
+		}
+	}
+	flag.VisitAll(func(f *flag.Flag) {
+		if !strings.HasPrefix(f.Name, "test.") {
+			t.Errorf("the program has the flag -%s", f.Name)
+		}
+	})
+	gc := []metrics.Sample{{Name: "/gc/gogc:percent"}, {Name: "/gc/gomemlimit:bytes"}}
+	metrics.Read(gc)
+	isDefault := gc[0].Value.Uint64() == 100 && gc[1].Value.Uint64() == 1<<63-1
+	if !isDefault && os.Getenv("GOGC")+os.Getenv("GOMEMLIMIT") == "" {
+		t.Errorf("GOGC is %d, and GOMEMLIMIT %d", gc[0].Value.Uint64(), gc[1].Value.Uint64())
+	}
+}

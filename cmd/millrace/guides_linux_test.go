@@ -137,7 +137,7 @@ func TestGuidesAsWritten(t *testing.T) {
 			w.env = []string{"PATH=" + filepath.Dir(millrace) + ":" + os.Getenv("PATH")}
 			// Run the go command in the repository, because the test's folder is not a Go module.
 			for i, s := range steps {
-				steps[i].command = strings.Replace(s.command, "go run ", fmt.Sprintf("go -C %q run ", root), 1)
+				steps[i].command = regexp.MustCompile(`^go `).ReplaceAllLiteralString(s.command, fmt.Sprintf("go -C %q ", root))
 				if strings.Contains(s.command, pythonClient) { // in place of pip install
 					steps[i].command = fmt.Sprintf("PYTHONPATH=%q %s", root+"/python/src", s.command)
 				}

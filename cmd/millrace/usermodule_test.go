@@ -9,12 +9,14 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
 )
 
-// buildUserModule builds the programs in testdata/usermodule as a separate module, and returns the folder that
-// contains them. It copies the module out of the repository and makes it require Millrace, so the compiler forbids
-// imports of internal packages. The build works offline, because all dependencies are in the module cache.
+// buildUserModule builds the programs in testdata/usermodule and examples/service as a separate module, runs the
+// service's test, and returns the folder with the programs. It copies the module out of the repository and makes it
+// require Millrace, so the compiler forbids imports of internal packages. The build works offline, because all
+// dependencies are in the module cache.
 func buildUserModule(t *testing.T) string {
 	t.Helper()
 	repository, errAbs := filepath.Abs("../..")
@@ -28,15 +30,24 @@ replace github.com/millrace/millrace => %q
 `, repository)
 	if err := errors.Join(errAbs, errMod, errSums,
 		os.CopyFS(module, os.DirFS("testdata/usermodule")),
+		os.CopyFS(filepath.Join(module, "service"), os.DirFS("../../examples/service")),
 		os.WriteFile(filepath.Join(module, "go.mod"), []byte(goMod), 0o644),
 		os.WriteFile(filepath.Join(module, "go.sum"), sums, 0o644),
 	); err != nil {
 		t.Fatal(err)
 	}
-	build := exec.Command("go", "build", "-o", programs, "./...")
-	build.Dir, build.Env = module, append(os.Environ(), "GOPROXY=off", "GOWORK=off")
-	if out, err := build.CombinedOutput(); err != nil {
-		t.Fatalf("%v: %v\n%s", build.Args, err, out)
+	goCommand := func(args ...string) string {
+		cmd := exec.Command("go", args...)
+		cmd.Dir, cmd.Env = module, append(os.Environ(), "GOPROXY=off", "GOWORK=off")
+		out, err := cmd.CombinedOutput()
+		if err != nil {
+			t.Fatalf("%v: %v\n%s", cmd.Args, err, out)
+		}
+		return string(out)
+	}
+	goCommand("build", "-o", programs, "./...")
+	if out := goCommand("test", "-v", "-vet=off", "./service"); !strings.Contains(out, "--- PASS: TestShout") {
+		t.Errorf("the module's test did not run:\n%s", out)
 	}
 	return programs
 }
@@ -53,7 +64,7 @@ func TestUserModuleBuildsItsOwnWorkerAndClient(t *testing.T) {
 	if got := w.run("admin", "certs", "pki"); got.status != 0 {
 		t.Fatalf("certs: %+v", got)
 	}
-	c := w.newCluster(0, certificate("coordinator")...)
+	c := w.newCluster(0, "--pki", "pki")
 	c.hideStore()
 	c.start("own", certificate("worker")...)
 	w.env = append(w.env, "MILLRACE_PKI=pki")
@@ -61,4 +72,15 @@ func TestUserModuleBuildsItsOwnWorkerAndClient(t *testing.T) {
 
 	w.program = filepath.Join(programs, "client")
 	w.done(w.run(c.server(), "pki", w.path("words.txt")), counts)
+
+	// The user's service hosts a worker, which joins with a token alone. The service handles the signal itself.
+	w.program = millrace
+	w.writeToken(c.gossip(), c.server())
+	w.env = append(w.env, "MILLRACE_TOKEN="+w.read("token"))
+	service := c.launch(filepath.Join(programs, "service"), c.dir)
+	w.done(w.run("submit", "-q", "--wait", "--function", "shout", "words.txt"), "THE OLD MILL\nBY THE RACE\n")
+	if err := service.cmd.Process.Signal(syscall.SIGTERM); err != nil {
+		t.Fatal(err)
+	}
+	c.exits(service, 0, "tls=true", "worker drains")
 }

@@ -6,6 +6,6 @@
 //	holder      passes the outputs of an exchange from worker to worker
 //	relay       connects a stream's keeper with its executors
 //	joblog      writes the logs of programs to the store
-//	telemetry   metrics, profiles and traces
+//	telemetry   spans and the log queue; its package export serves metrics and profiles
 //	supervisor  restarts a worker's process
 package cluster

@@ -142,6 +142,20 @@ type ending struct {
 	status   int
 }
 
+const (
+	// fillRate is about the fastest that one core fills new memory, in bytes per second.
+	fillRate = 2 << 30
+	// maxMeasurePause is the longest time between two measurements of the child's memory.
+	maxMeasurePause = 2 * time.Second
+)
+
+// measurePause returns the time until the next measurement of the child's memory. That is the time in which all
+// cores could fill the room below the limit. So the supervisor of an idle child rarely wakes up.
+func measurePause(roomBytes int64, cores int) time.Duration {
+	seconds := min(float64(roomBytes)/fillRate/float64(cores), maxMeasurePause.Seconds())
+	return max(time.Duration(seconds*float64(time.Second)), minMeasurePause)
+}
+
 // runChild starts a child, and watches it until it has ended.
 func (c *Config) runChild(b briefing) ending {
 	p, err := start(c.Files)
@@ -150,7 +164,7 @@ func (c *Config) runChild(b briefing) ending {
 	}
 	defer p.close()
 	p.send(b)
-	measure := time.NewTicker(measureEvery)
+	measure := time.NewTimer(minMeasurePause)
 	defer measure.Stop()
 	var killed *Crash
 	drains := c.Drain
@@ -169,7 +183,9 @@ func (c *Config) runChild(b briefing) ending {
 			killed = &Crash{Reason: "was killed because it did not stop"}
 			_ = p.Kill() // ignore the error, because the child may have just ended
 		case <-measure.C:
-			if killed == nil && memoryOf(p.Pid) > c.MemoryBytes {
+			room := c.MemoryBytes - memoryOf(p.Pid)
+			measure.Reset(measurePause(room, runtime.NumCPU()))
+			if killed == nil && room < 0 {
 				killed = &Crash{Reason: "was killed because it used more memory than " + c.MemoryName}
 				_ = p.Kill() // ignore the error, because the child may have just ended
 			}

@@ -6,11 +6,13 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"math"
 	"os"
 	"os/exec"
 	"runtime"
 	"strings"
 	"testing"
+	"time"
 
 	"golang.org/x/sys/unix"
 )
@@ -170,6 +172,23 @@ func TestNoteOutlivesChildrenThatFailToStart(t *testing.T) {
 func TestChildIsKilledBeyondItsMemory(t *testing.T) {
 	if got := supervise(t, 100<<20, "grow", "end").rest(); got != "first\nwas killed because it used more memory than its limit\n" {
 		t.Error(got)
+	}
+}
+
+func TestMemoryIsMeasuredBeforeItCanBeFull(t *testing.T) {
+	for _, c := range []struct {
+		roomBytes int64
+		cores     int
+		want      time.Duration
+	}{
+		{math.MaxInt64, 1, maxMeasurePause},
+		{6 * fillRate, 4, 1500 * time.Millisecond},
+		{6 * fillRate, 128, minMeasurePause},
+		{-1, 1, minMeasurePause},
+	} {
+		if got := measurePause(c.roomBytes, c.cores); got != c.want {
+			t.Errorf("room for %d bytes, on %d cores: got %v, want %v", c.roomBytes, c.cores, got, c.want)
+		}
 	}
 }
 

@@ -12,8 +12,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// measureEvery is the interval at which the child's memory is measured.
-const measureEvery = 100 * time.Millisecond
+// minMeasurePause is the shortest time between two measurements of the child's memory.
+const minMeasurePause = 100 * time.Millisecond
 
 // executable names the running program, even if an upgrade has replaced its file.
 func executable() (string, error) { return "/proc/self/exe", nil }

@@ -11,8 +11,8 @@ import (
 	"time"
 )
 
-// measureEvery is the interval at which the child's memory is measured. Each measurement starts a process.
-const measureEvery = time.Second
+// minMeasurePause is the shortest time between two measurements of the child's memory. Each starts a process.
+const minMeasurePause = time.Second
 
 func executable() (string, error) { return os.Executable() }
 

@@ -52,7 +52,7 @@ type Config struct {
 	Version string
 	// Resolve looks up host names. Nil means the system's resolver.
 	Resolve Resolver
-	// Logger gets a line for each change of a member. Nil means slog's default.
+	// Logger gets the changes of members, at a limited rate. Nil means slog's default.
 	Logger *slog.Logger
 }
 

@@ -160,9 +160,13 @@ func (g *Gossip) watchList() {
 	}
 }
 
-// refreshInterval returns the time between refreshes of the member table, which is short enough not to miss a
-// suspicion. Like the suspicion timeout, it grows with the size of the cluster.
+// refreshInterval returns the time between refreshes of the member table. For a coordinator, it is short enough not
+// to miss a suspicion. Like the suspicion timeout, it grows with the size of the cluster. A worker doesn't act on
+// suspicions, and refreshes only to drop the members that memberlist has forgotten.
 func (g *Gossip) refreshInterval() time.Duration {
+	if g.config.Role == Worker {
+		return g.profile.base.GossipToTheDeadTime
+	}
 	scale := max(1, math.Log10(float64(g.list.NumMembers())))
 	return time.Duration(scale * float64(g.profile.base.ProbeInterval))
 }
@@ -216,8 +220,8 @@ func (g *Gossip) pushPull(a netip.AddrPort) error {
 func (g *Gossip) Members() []Member { return g.table.list() }
 
 // Watch calls f once for every known member, and later for every change, one call at a time. When gossip forgets a
-// member that died or left, f is called with that member's Opinion set to Unknown. f must not block or call
-// methods of g.
+// member that died or left, f is called with that member's Opinion set to Unknown. A worker may miss that a member
+// is Suspect. f must not block or call methods of g.
 func (g *Gossip) Watch(f func(Member)) { g.table.watch(f) }
 
 // Addr returns this member's advertised gossip address as "host:port".

@@ -283,6 +283,22 @@ func TestUnreachableSeedIsLogged(t *testing.T) {
 	}
 }
 
+// A member that changes all the time gets one log line for each opinion. Watchers get every change.
+func TestRepeatedChangesAreLoggedOnce(t *testing.T) {
+	log := newLogBuffer()
+	var members table
+	changes := 0
+	members.watch(func(Member) { changes++ })
+	for range 100 {
+		for _, opinion := range []Opinion{Alive, Suspect, Dead} {
+			members.update(map[string]Member{"a/1": {Name: "a", Incarnation: 1, Opinion: opinion}}, testLog(t, log))
+		}
+	}
+	if len(log.lines) != 3 || changes != 300 {
+		t.Errorf("got %d log lines and %d changes, want 3 and 300", len(log.lines), changes)
+	}
+}
+
 // Joining a gRPC port logs advice about the right port.
 func TestWrongPortIsLogged(t *testing.T) {
 	t.Parallel()

@@ -40,14 +40,17 @@ func profileOf(name string, advertised net.IP) (profile, error) {
 // local returns the profile for a cluster on one machine. Packets take microseconds there, so a member is slow
 // only if it is starved of CPU. A suspect member is declared dead without waiting for other members to confirm the
 // suspicion.
+//
+// Every probe and every round of gossip wakes an idle process, so they are no more frequent than necessary. A killed
+// worker is detected by its closed port, without gossip. A frozen worker keeps its leases until it has missed three
+// heartbeats, so a verdict in much less than 3 s would change nothing.
 func local() profile {
 	c := memberlist.DefaultLocalConfig()
-	c.ProbeInterval = 200 * time.Millisecond
-	c.ProbeTimeout = 100 * time.Millisecond
+	c.ProbeInterval = 500 * time.Millisecond
+	c.ProbeTimeout = 250 * time.Millisecond
 	c.RetransmitMult = 4
 	c.SuspicionMult = 3
 	c.SuspicionMaxTimeoutMult = 1
-	c.GossipInterval = 50 * time.Millisecond
-	c.PushPullInterval = 5 * time.Second
+	c.GossipInterval = 200 * time.Millisecond
 	return profile{base: c, maxRetry: 500 * time.Millisecond, rejoin: 3 * time.Second}
 }

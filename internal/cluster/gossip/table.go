@@ -7,8 +7,11 @@ import (
 	"net/netip"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/hashicorp/memberlist"
+
+	"github.com/millrace/millrace/internal/base/connlimit"
 )
 
 // table holds the known members, and the callbacks that watch them for changes.
@@ -16,6 +19,7 @@ type table struct {
 	mu       sync.Mutex        // also held while watchers are called
 	members  map[string]Member // by gossipName
 	watchers []func(Member)
+	logLimit connlimit.LogLimit
 }
 
 // update replaces the members, logs the changes and notifies the watchers. It reports whether a
@@ -39,12 +43,26 @@ func (t *table) update(now map[string]Member, log *slog.Logger) (someEnded bool)
 	slices.SortFunc(changes, byName)
 	for _, m := range changes {
 		someEnded = someEnded || m.ended()
-		log.Info("member "+m.Opinion.String(), "name", m.Name, "incarnation", m.Incarnation, "role", m.Role, "gossip", m.Gossip)
+		t.logChange(m, log)
 		for _, f := range t.watchers {
 			f(m)
 		}
 	}
 	return someEnded
+}
+
+// logChange logs each opinion of a member at most once a minute. On a starved machine, members suspect each other
+// and refute that many times a second.
+func (t *table) logChange(m Member, log *slog.Logger) {
+	message := "member " + m.Opinion.String()
+	suppressed, ok := t.logLimit.Allow(message+gossipName(m.Name, m.Incarnation), time.Now())
+	if !ok {
+		return
+	}
+	if suppressed > 0 {
+		log = log.With("suppressed", suppressed)
+	}
+	log.Info(message, "name", m.Name, "incarnation", m.Incarnation, "role", m.Role, "gossip", m.Gossip)
 }
 
 func (m Member) ended() bool { return m.Opinion == Dead || m.Opinion == Left }

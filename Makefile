@@ -8,7 +8,7 @@ TOOL = go tool -modfile=scripts/tools/go.mod
 export GORACE ?= atexit_sleep_ms=0
 
 .DEFAULT_GOAL := help
-.PHONY: help build release image test skipped long race sim combos sequences routines attacks tpc rounds buckets tables inputs pools streams alerts large upgrade fuzz lint proto generate nocgo macos macos-sql python pythons notebook wheel pictures bench check
+.PHONY: help build release image test skipped long race sim combos sequences routines attacks tpc rounds buckets tables inputs pools fleet streams alerts large upgrade fuzz lint proto generate nocgo macos macos-sql python pythons notebook wheel pictures bench check
 
 help: ## Print this help.
 	@awk -F ':.*## ' '/^[a-z]+:.*## /{printf "make %-10s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -80,6 +80,9 @@ inputs: ## Test sources at full size: a split of 5 GB, and archives on an ssh ho
 
 pools: ## Test pools on real sshd hosts, Slurm and Kubernetes. It needs root (see scripts/hosts).
 	LONG_TESTS=1 POOL_TESTS=full go test -v -run '^TestPool' -parallel 6 -timeout 0 ./cmd/millrace
+
+fleet: ## Freeze 50 workers for a minute during a job, and wake them.
+	LONG_TESTS=1 nice go test ./cmd/millrace -v -run '^TestFrozenFleet$$' -frozen-workers 50 -timeout 15m
 
 streams: ## Kill and freeze workers, leaders, Kafka and PostgreSQL under streams; stop a called service.
 	LONG_TESTS=1 go test ./cmd/millrace -v -run '^TestStreamsOnManyWorkers' -all-stream-faults -timeout 0

@@ -10,12 +10,10 @@ import (
 	"os/exec"
 	"path/filepath"
 	"slices"
-	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
 	"syscall"
-	"time"
 )
 
 // measurement is a benchmark that prints its own report.
@@ -39,7 +37,7 @@ var measurements = []measurement{
 	{"page", "each view of the web page with 1,000 workers, 10,000 jobs and a job of 10,000,000 batches (wanted: at most 200 kB, 100 ms and 5 % of a core)", (*bench).page},
 	{"files", "a query over 1,000,000 files, nearly all empty; -size scales their number (wanted: the coordinator takes at most 200 MB)", (*bench).files},
 	{"known", "an incremental run over 100,000 known files and a new one (wanted: under 2 s)", (*bench).known},
-	{"scaling", "two worker processes of one slot against one, CPU-bound (wanted: 1.8 times the speed, on two free cores)", (*bench).scaling},
+	{"scaling", "a Python function that waits, on 1, 2, 4, … 64 worker processes, beside Ray and Dask; -size scales the 64 (wanted: 58 times the speed of one worker)", (*bench).scaling},
 	{"faults", "2,000 tasks of 20 ms on three workers, while a worker or the coordinator is killed or stopped (wanted: all results complete, no gap over 2 s)", (*bench).faults},
 	{"failover", "the same, and a standby takes over from a killed leader (wanted: a complete result, no task run twice, no gap over 2 s)", (*bench).failover},
 	{"slow", "jobs on four workers of which one is ten times slower, against three healthy ones (wanted: at most 1.25 times their time, at most 5 % started twice)", (*bench).slow},
@@ -179,63 +177,4 @@ func (c *cluster) stop() {
 	c.supervisors.Wait()
 	c.stopLocal()
 	os.RemoveAll(c.folder)
-}
-
-// scaling measures how much faster a job runs on two workers than on one. For comparison, it runs a
-// plain Go program on one core and on two, which shows the best speedup that the machine allows.
-func (b *bench) scaling() error {
-	lines, err := b.lineFiles()
-	if err != nil {
-		return err
-	}
-	input := filepath.Join(lines, "*.txt")
-	fmt.Println("submit --wait --function sha, 2,000,000 lines, workers with --slots 1")
-	ours := map[int][]time.Duration{}
-	plain := map[int][]time.Duration{}
-	for range b.runs {
-		for _, n := range []int{1, 2} {
-			took, err := b.shaOn(n, input)
-			if err != nil {
-				return err
-			}
-			ours[n] = append(ours[n], took)
-			cmd := exec.Command(b.program("baseline"), "sha", input)
-			cmd.Env = append(os.Environ(), "GOMAXPROCS="+strconv.Itoa(n))
-			run, err := measure(cmd)
-			if err != nil {
-				return err
-			}
-			plain[n] = append(plain[n], run.wall)
-		}
-	}
-	printScaling("workers", ours)
-	printScaling("plain Go, on cores", plain)
-	return nil
-}
-
-func printScaling(name string, times map[int][]time.Duration) {
-	medianSeconds := func(n int) float64 {
-		slices.Sort(times[n])
-		return times[n][len(times[n])/2].Seconds()
-	}
-	fmt.Printf("%-18s one %.2f s, two %.2f s: %.2f times the speed\n", name, medianSeconds(1), medianSeconds(2), medianSeconds(1)/medianSeconds(2))
-}
-
-func (b *bench) shaOn(workers int, input string) (time.Duration, error) {
-	c, err := b.startCluster("GOMAXPROCS=1") // limit each process to one core; the coordinator needs little CPU
-	if err != nil {
-		return 0, err
-	}
-	defer c.stop()
-	for i := range workers {
-		if err := c.addWorker("w" + strconv.Itoa(i)); err != nil {
-			return 0, err
-		}
-	}
-	start := time.Now()
-	cmd := c.client("submit", "--wait", "--quiet", "--function", "sha", "--output", filepath.Join(c.folder, "out"), input)
-	if out, err := cmd.CombinedOutput(); err != nil {
-		return 0, fmt.Errorf("submit: %w\n%s", err, out)
-	}
-	return time.Since(start), nil
 }

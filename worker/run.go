@@ -93,5 +93,5 @@ func startError(ctx context.Context, err error) error {
 	if ctx.Err() != nil && errors.Is(err, ctx.Err()) {
 		return nil
 	}
-	return fmt.Errorf("start the worker: %w (the documentation of worker.Config names the field for each flag that it supports)", err)
+	return fmt.Errorf("start the worker: %w", err)
 }

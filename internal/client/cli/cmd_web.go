@@ -40,10 +40,8 @@ jobs, and cordon and drain workers, with your permissions. An address that is
 copied from the page shows the same, but grants no action.
 
 With --share, the page is for a team: read-only, under any host name, and with
-a link that survives a restart. It shows IDs, given names, users, states,
-counts, times, timelines and the class of each failure, but no error text,
-query, command, item, result or log. It speaks plain HTTP, so put a proxy with
-TLS in front of it.`,
+a link that survives a restart. It shows no query, command, error text or data.
+It speaks plain HTTP, so put a proxy with TLS in front of it.`,
 		Example: `  millrace web
   millrace web k3x9a7qz-1
   ssh -L 7480:127.0.0.1:7480 gateway millrace web   # for a browser elsewhere

@@ -51,8 +51,8 @@ type Config struct {
 	// Hosts lists machines that take one worker each, and fail independently. The pool chooses among them, and
 	// pauses each host separately. It is empty if a cluster manager chooses the machines.
 	Hosts []string
-	// IsLocal means that the workers are a fixed number of processes on this machine. The pool then lists them in
-	// every round, and never lets a failed batch wait for a worker on another host.
+	// IsLocal means that the workers are processes on this machine. Listing them is free, so the pool does that in
+	// every round. The pool reports no usable hosts, so a failed batch doesn't wait for another host.
 	IsLocal bool
 	// IdleExit is the workers' --idle-exit; 0 for the defaults.
 	IdleExit time.Duration

@@ -9,7 +9,6 @@ import (
 	"log/slog"
 	"os"
 	"regexp"
-	"slices"
 	"strings"
 
 	"github.com/millrace/millrace/internal/base/private"
@@ -18,14 +17,10 @@ import (
 // secretForm matches a secret that needs no escaping in a URL, and is at least as long as a new one.
 var secretForm = regexp.MustCompile(`^[A-Za-z0-9_-]{26,128}$`)
 
-const (
-	// minDistinctCharacters refuses a secret that repeats a short word. A random secret has about twice as many.
-	minDistinctCharacters = 8
-	maxSecretFileBytes    = 1 << 10
-)
+const maxSecretFileBytes = 1 << 10
 
 // LoadSecret returns the secret of a SharedSite from a file. If the file is missing, LoadSecret creates it with a
-// random secret and mode 600. It refuses a weak secret, and another user's file. Errors never quote the content.
+// random secret and mode 600. It refuses a short secret, and another user's file. Errors never quote the content.
 func LoadSecret(path string, log *slog.Logger) (string, error) {
 	info, err := private.Stat(path)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -44,8 +39,7 @@ func LoadSecret(path string, log *slog.Logger) (string, error) {
 		return "", err
 	}
 	secret := strings.TrimSpace(string(text))
-	distinct := slices.Compact(slices.Sorted(slices.Values([]byte(secret))))
-	if !secretForm.MatchString(secret) || len(distinct) < minDistinctCharacters {
+	if !secretForm.MatchString(secret) {
 		return "", fmt.Errorf("%s has no strong secret, which is 26 to 128 random letters, digits, - or _: "+
 			"name a file that doesn't exist, and Millrace creates one", path)
 	}

@@ -223,7 +223,7 @@ func TestANewSecretIsPrivateAndLasts(t *testing.T) {
 
 func TestWeakSecretsAreRefused(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "secret")
-	for _, weak := range []string{"", teamSecret[1:], strings.Repeat("hunter2", 5), teamSecret + "/x", teamSecret + "\nx", strings.Repeat(teamSecret, 99)} {
+	for _, weak := range []string{"", teamSecret[1:], teamSecret + "/x", teamSecret + "\nx", strings.Repeat(teamSecret, 99)} {
 		if err := os.WriteFile(path, []byte(weak), 0o600); err != nil {
 			t.Fatal(err)
 		}

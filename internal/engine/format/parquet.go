@@ -2,20 +2,15 @@ package format
 
 import (
 	"bytes"
-	"cmp"
 	"encoding/binary"
-	"errors"
 	"io"
-	"slices"
 	"sync"
 
 	"github.com/apache/arrow-go/v18/arrow"
-	"github.com/apache/arrow-go/v18/arrow/array"
 	"github.com/apache/arrow-go/v18/parquet"
 	"github.com/apache/arrow-go/v18/parquet/compress"
 	"github.com/apache/arrow-go/v18/parquet/file"
 	"github.com/apache/arrow-go/v18/parquet/metadata"
-	"github.com/apache/arrow-go/v18/parquet/pqarrow"
 	"github.com/apache/arrow-go/v18/parquet/schema"
 	"github.com/klauspost/compress/s2"
 
@@ -24,10 +19,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-// Unless the job sets a size, a row group ends when it has rowGroupRows rows or rowGroupBytes of
-// uncompressed data.
 const (
-	rowGroupRows  = 122_880
+	// RowGroupRows is the most rows in a row group, unless the job sets a size.
+	RowGroupRows = 122_880
+	// rowGroupBytes of uncompressed data end such a row group earlier.
 	rowGroupBytes = 32 << 20
 )
 
@@ -48,9 +43,6 @@ var codecs = map[pb.ParquetCodec]compress.Compression{
 	pb.ParquetCodec_PARQUET_CODEC_GZIP:        compress.Codecs.Gzip,
 }
 
-// pageBytes is the size of a data page. It is small enough to stay in the processor's cache.
-const pageBytes = 256 << 10
-
 // fastSnappy is Arrow's Snappy codec with a faster encoder. Writing a column of log lines takes 55 % of the usual
 // time, and writing short keys or numbers takes 90 %. Files are about 5 % larger.
 type fastSnappy struct{ compress.Codec }
@@ -65,42 +57,45 @@ func UseFastSnappy() {
 	compress.RegisterCodec(compress.Codecs.Snappy, fastSnappy{usual})
 }
 
+// MaxThreads is the largest useful EncoderOptions.Threads. Each thread holds a row group in memory.
+const MaxThreads = 8
+
 // parquetMagic begins and ends a Parquet file.
 const parquetMagic = "PAR1"
 
 // parquetEncoder writes a Parquet file. The records that it gets have already been converted to the types in which
 // they are stored (see storage).
 //
-// Arrow's writer is single-threaded. To use several threads, each row group is encoded in memory as a separate
-// file, and these files are then joined.
+// Each row group is encoded by itself in memory, so that several threads or workers can encode the groups of one
+// file. The groups are then joined: their pages are copied, and their offsets are moved.
 type parquetEncoder struct {
 	w      io.Writer
-	schema *arrow.Schema
-	leaves [][]*schema.Column // the Parquet columns of each field
+	groups *rowGroupEncoder
 	// arrays holds the input fields that contain fixed-size arrays, by column index. The sizes go into the footer.
 	arrays     map[int]arrow.Field
 	categories []string // see EncoderOptions
 	threads    int
-	codec      compress.Compression
 	maxRows    int64  // the maximum number of rows in a row group
 	maxBytes   uint64 // the maximum size of a row group in memory
+	// take receives the encoded row groups in order.
+	take func(*rowGroup) error
 
 	batches  []arrow.RecordBatch // the batches of the next row group
 	rows     int64               // the number of rows in batches
 	bytes    uint64              // the memory size of batches
-	encoding []func() (*rowGroupFile, error)
-	footer   *metadata.FileMetaData // nil until the first row group is written
+	encoding []func() (*rowGroup, error)
+	footer   *metadata.FileMetaData // describes the row groups that were written
 	written  int64                  // the number of bytes written so far
 }
 
-func newParquetEncoder(w io.Writer, given, stored *arrow.Schema, o EncoderOptions) (*parquetEncoder, error) {
+func newParquetEncoder(w io.Writer, given, stored *arrow.Schema, o EncoderOptions) (e *parquetEncoder, err error) {
 	if geo, own := geoMetadata(stored), stored.Metadata(); geo != "" && own.FindKey("geo") < 0 {
 		stored = arrow.NewSchema(stored.Fields(), new(arrow.NewMetadata(append([]string{"geo"}, own.Keys()...), append([]string{geo}, own.Values()...))))
 	}
-	e := &parquetEncoder{
-		w: w, schema: stored, leaves: make([][]*schema.Column, stored.NumFields()), threads: o.Threads, categories: o.categories,
-		codec: codecs[o.Parquet.GetCompression()], maxRows: rowGroupRows, maxBytes: rowGroupBytes, arrays: map[int]arrow.Field{},
+	e = &parquetEncoder{
+		w: w, threads: o.Threads, categories: o.categories, maxRows: RowGroupRows, maxBytes: rowGroupBytes, arrays: map[int]arrow.Field{},
 	}
+	e.take = e.appendGroup
 	for k, field := range given.Fields() {
 		if hasArrays(field) {
 			e.arrays[k] = field
@@ -110,17 +105,14 @@ func newParquetEncoder(w io.Writer, given, stored *arrow.Schema, o EncoderOption
 		e.maxRows = rows
 		e.maxBytes = largestRowGroup
 		// Use fewer threads for large row groups, because each thread holds one row group in memory.
-		e.threads = min(e.threads, int(8*rowGroupRows/rows))
+		e.threads = min(e.threads, int(MaxThreads*RowGroupRows/rows))
 	}
-	described, err := pqarrow.ToParquet(stored, nil, pqarrow.DefaultWriterProps())
+	e.groups, err = newRowGroupEncoder(stored, codecs[o.Parquet.GetCompression()])
 	if err != nil {
 		return nil, err
 	}
-	for i := range described.NumColumns() {
-		k := described.Root().FieldIndexByField(described.ColumnRoot(i))
-		e.leaves[k] = append(e.leaves[k], described.Column(i))
-	}
-	return e, nil
+	e.footer, err = e.groups.newFooter().Finish()
+	return e, err
 }
 
 // Write adds the rows of batch to the next row group.
@@ -148,10 +140,13 @@ func (e *parquetEncoder) Write(batch arrow.RecordBatch) (err error) {
 	return err
 }
 
-// startRowGroup starts to encode the collected batches.
+// startRowGroup starts to encode the collected batches, if there are any.
 func (e *parquetEncoder) startRowGroup() {
 	batches := e.batches
-	encoded := sync.OnceValues(func() (*rowGroupFile, error) { return e.encodeRowGroup(batches) })
+	if len(batches) == 0 {
+		return
+	}
+	encoded := sync.OnceValues(func() (*rowGroup, error) { return e.groups.encode(batches) })
 	if e.threads > 0 {
 		go func() {
 			// Ignore a panic here. It is raised again when drain asks for the result.
@@ -165,98 +160,25 @@ func (e *parquetEncoder) startRowGroup() {
 	e.bytes = 0
 }
 
-// drain writes the oldest row groups, until at most keep row groups are pending.
+// drain passes on the oldest row groups, until at most keep row groups are pending.
 func (e *parquetEncoder) drain(keep int) error {
 	for ; len(e.encoding) > keep; e.encoding = e.encoding[1:] {
-		file, err := e.encoding[0]()
+		group, err := e.encoding[0]()
 		if err != nil {
 			return err
 		}
-		if err := e.appendFile(file); err != nil {
+		if err := e.take(group); err != nil {
 			return err
 		}
-		file.Reset()
-		spareFiles.Put(file.Buffer)
+		group.release()
 	}
 	return nil
 }
 
-// rowGroupFile is a Parquet file of at most one row group.
-type rowGroupFile struct {
-	*bytes.Buffer
-	// statistics holds the statistics that are missing from the file's footer, by Parquet column.
-	statistics map[int]*metadata.EncodedStatistics
-	withEmpty  []int // the Parquet columns that may contain an empty string
-}
-
-var spareFiles = sync.Pool{New: func() any { return new(bytes.Buffer) }}
-
-// encodeRowGroup encodes the batches as a complete Parquet file in memory. It releases the batches.
-func (e *parquetEncoder) encodeRowGroup(batches []arrow.RecordBatch) (*rowGroupFile, error) {
-	table := array.NewTableFromRecords(e.schema, batches)
-	defer table.Release()
-	for _, batch := range batches {
-		batch.Release()
-	}
-	properties := []parquet.WriterProperty{
-		parquet.WithCompression(e.codec), parquet.WithDictionaryPageSizeLimit(dictionaryBytes),
-		parquet.WithDataPageSize(pageBytes), parquet.WithCreatedBy(createdBy),
-		// Store decimals as integers, as DuckDB and Spark do. Storing them as bytes takes four times as long.
-		parquet.WithStoreDecimalAsInteger(true),
-	}
-	out := &rowGroupFile{Buffer: spareFiles.Get().(*bytes.Buffer), statistics: map[int]*metadata.EncodedStatistics{}}
-	columns := make([]*arrow.Chunked, e.schema.NumFields())
-	leaves := 0
-	for k, field := range e.schema.Fields() {
-		columns[k] = table.Column(k).Data()
-		useDictionary := mayRepeat(columns[k])
-		isDouble := field.Type.ID() == arrow.FLOAT64
-		if isDouble {
-			out.statistics[leaves] = doubleStatistics(columns[k])
-		}
-		if useDictionary && isDouble {
-			columns[k], useDictionary = doubleDictionary(columns[k])
-		} else if useDictionary && field.Type.ID() == arrow.STRING {
-			columns[k], useDictionary = withDictionary(columns[k])
-		}
-		hasEmpty := slices.ContainsFunc(columns[k].Chunks(), func(chunk arrow.Array) bool { return anyValues(chunk, listsEmptyText) })
-		for _, leaf := range e.leaves[k] {
-			if hasEmpty && leaf.PhysicalType() == parquet.Types.ByteArray {
-				out.withEmpty = append(out.withEmpty, leaves)
-			}
-			leaves++
-		}
-		properties = append(properties, parquet.WithDictionaryFor(field.Name, useDictionary))
-		if isDouble || !hasOrder(field, columns[k]) {
-			for _, leaf := range e.leaves[k] {
-				properties = append(properties, parquet.WithStatsFor(leaf.Path(), false))
-			}
-		}
-	}
-	w, err := pqarrow.NewFileWriter(
-		e.schema,
-		out,
-		parquet.NewWriterProperties(properties...),
-		pqarrow.NewArrowWriterProperties(pqarrow.WithStoreSchema()),
-	)
-	if err == nil && table.NumRows() > 0 {
-		err = w.NewRowGroupChecked()
-		for k := 0; k < len(columns) && err == nil; k++ {
-			err = w.WriteColumnChunked(columns[k], 0, table.NumRows())
-		}
-	}
-	if err != nil {
-		return nil, err
-	}
-	return out, w.Close()
-}
-
-// hasOrder reports whether min/max statistics are safe to write for a column. They are unsafe if the column has a
-// NaN, because the statistics omit NaN, so readers would skip those rows. They are also unsafe for intervals,
-// which have no order in Parquet.
-func hasOrder(field arrow.Field, column *arrow.Chunked) bool {
-	return !AnyField(field, isInterval) &&
-		!slices.ContainsFunc(column.Chunks(), func(chunk arrow.Array) bool { return anyValues(chunk, hasNaN) })
+// flush passes on all rows so far. The next row starts a new row group.
+func (e *parquetEncoder) flush() error {
+	e.startRowGroup()
+	return e.drain(0)
 }
 
 func isInterval(f arrow.Field) bool {
@@ -267,7 +189,7 @@ func isInterval(f arrow.Field) bool {
 func (e *parquetEncoder) annotateIntervals() {
 	// For each column of 12-byte values, in schema order, this says whether the values are intervals.
 	var intervals []bool
-	for _, field := range e.schema.Fields() {
+	for _, field := range e.groups.schema.Fields() {
 		AnyField(field, func(f arrow.Field) bool {
 			if arrow.TypeEqual(f.Type, intervalBin) {
 				intervals = append(intervals, isInterval(f))
@@ -289,41 +211,19 @@ func (e *parquetEncoder) annotateIntervals() {
 // and can't be named here.
 func setEnum[T ~int64](field **T, value schema.ConvertedType) { *field = new(T(value)) }
 
-// appendFile writes the row groups of a Parquet file, and adds them to the footer.
-func (e *parquetEncoder) appendFile(from *rowGroupFile) error {
-	file := from.Bytes()
-	end := len(file) - 4 - len(parquetMagic) // the end of the footer; its size and the magic follow
-	start := end - int(binary.LittleEndian.Uint32(file[end:]))
-	footer, err := metadata.NewFileMetaData(file[start:end], nil)
-	if err != nil {
+// appendGroup writes the pages of a row group, and adds the group to the footer.
+func (e *parquetEncoder) appendGroup(group *rowGroup) error {
+	data := group.file.Bytes()
+	if e.written > 0 {
+		data = data[len(parquetMagic):]
+		moveRowGroups(group.footer, e.written-int64(len(parquetMagic)))
+	}
+	if err := e.footer.AppendRowGroups(group.footer); err != nil {
 		return err
 	}
-	for k, stats := range from.statistics {
-		if stats != nil && len(footer.RowGroups) > 0 {
-			footer.RowGroups[0].Columns[k].MetaData.Statistics = stats.ToThrift()
-		}
-	}
-	for _, group := range footer.RowGroups {
-		for _, k := range from.withEmpty {
-			if stats := group.Columns[k].MetaData.Statistics; stats != nil && stats.IsSetMinValue() {
-				stats.MinValue = []byte{}
-			}
-		}
-		// Drop the row group's ordinal. Only encrypted files need ordinals, and Rust's reader refuses a file in
-		// which only some row groups have one.
-		group.Ordinal = nil
-	}
-	data := file[:start]
-	if e.footer == nil {
-		e.footer = footer
-	} else {
-		data = data[len(parquetMagic):]
-		moveRowGroups(footer, e.written-int64(len(parquetMagic)))
-		err = e.footer.AppendRowGroups(footer)
-	}
-	n, failed := e.w.Write(data)
+	n, err := e.w.Write(data)
 	e.written += int64(n)
-	return cmp.Or(err, failed)
+	return err
 }
 
 // moveRowGroups shifts all file offsets in a footer by the given number of bytes.
@@ -345,18 +245,41 @@ func moveRowGroups(footer *metadata.FileMetaData, distance int64) {
 
 // Close writes the remaining row groups and the footer.
 func (e *parquetEncoder) Close() error {
-	e.startRowGroup()
-	if err := e.drain(0); err != nil {
+	if err := e.flush(); err != nil {
 		return err
 	}
-	if err := e.recordTypes(); err != nil {
+	if err := e.recordTypes(e.footer); err != nil {
 		return err
 	}
 	e.annotateIntervals()
-	var footer bytes.Buffer
-	size, err := e.footer.WriteTo(&footer, nil)
-	_, failed := e.w.Write(append(binary.LittleEndian.AppendUint32(footer.Bytes(), uint32(size)), parquetMagic...))
-	return errors.Join(err, failed)
+	var end bytes.Buffer
+	if e.written == 0 {
+		end.WriteString(parquetMagic)
+	}
+	if err := appendFooter(&end, e.footer); err != nil {
+		return err
+	}
+	_, err := end.WriteTo(e.w)
+	return err
+}
+
+// A Parquet file ends with the footer's size, and parquetMagic.
+const parquetTrailerBytes = 8
+
+// appendFooter completes a file.
+func appendFooter(file *bytes.Buffer, footer *metadata.FileMetaData) error {
+	size, err := footer.WriteTo(file, nil)
+	file.Write(binary.LittleEndian.AppendUint32(nil, uint32(size)))
+	file.WriteString(parquetMagic)
+	return err
+}
+
+// cutFooter divides a file into the bytes before its footer, and the footer. It panics if the file is too short.
+func cutFooter(file []byte) (start []byte, _ *metadata.FileMetaData, _ error) {
+	trailer := len(file) - parquetTrailerBytes
+	footerAt := trailer - int(binary.LittleEndian.Uint32(file[trailer:]))
+	footer, err := metadata.NewFileMetaData(file[footerAt:trailer], nil)
+	return file[:footerAt], footer, err
 }
 
 // ParquetFloats returns the lower-case names of a Parquet file's FLOAT and DOUBLE columns. It returns nil if the

@@ -6,18 +6,6 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
-	"github.com/apache/arrow-go/v18/arrow/memory"
-)
-
-// These limit a column's dictionary in one row group. A column that exceeds them is written without a dictionary.
-const (
-	// dictionaryBytes limits the dictionaries that Arrow's writer builds.
-	dictionaryBytes = 256 << 10
-	// textDictionaryBytes limits the dictionaries that withDictionary builds.
-	textDictionaryBytes = 1 << 20
-	// dictionaryWords limits the number of entries. It is small enough for a row group's indices to fit in one
-	// page. That matters because Arrow's writer counts the NULLs of all pages in the first page's statistics.
-	dictionaryWords = 1 << 15
 )
 
 // sampleStep is the mean distance, in rows, between the values that mayRepeat looks at.
@@ -53,10 +41,13 @@ func mayRepeat(column *arrow.Chunked) bool {
 	return (sampled-len(seen))*sampleStep >= sampled
 }
 
-// hashValue hashes a text, or a value with a fixed number of bytes. It returns false for other types.
+// hashValue hashes a text, bytes, or a value with a fixed number of bytes. It returns false for other types.
 func hashValue(seed maphash.Seed, values arrow.Array, row int) (uint64, bool) {
 	if texts, ok := values.(*array.String); ok {
 		return maphash.String(seed, texts.Value(row)), true
+	}
+	if blobs, ok := values.(*array.Binary); ok {
+		return maphash.Bytes(seed, blobs.Value(row)), true
 	}
 	typ, ok := values.DataType().(arrow.FixedWidthDataType)
 	if !ok || typ.ID() == arrow.BOOL || typ.ID() == arrow.DICTIONARY {
@@ -65,47 +56,6 @@ func hashValue(seed maphash.Seed, values arrow.Array, row int) (uint64, bool) {
 	data := values.Data()
 	size := typ.BitWidth() / 8
 	return maphash.Bytes(seed, data.Buffers()[1].Bytes()[(data.Offset()+row)*size:][:size]), true
-}
-
-// withDictionary encodes a text column with a dictionary. If the dictionary would be empty or too large, it
-// returns the unchanged column and false. Arrow's writer could build the dictionary itself, but it allocates
-// memory for each row.
-func withDictionary(column *arrow.Chunked) (*arrow.Chunked, bool) {
-	known := map[string]int32{}
-	words := array.NewStringBuilder(memory.DefaultAllocator)
-	indices := array.NewInt32Builder(memory.DefaultAllocator)
-	indices.Reserve(column.Len())
-	for _, chunk := range column.Chunks() {
-		texts := chunk.(*array.String)
-		for i := range texts.Len() {
-			if texts.IsNull(i) {
-				indices.AppendNull()
-				continue
-			}
-			text := texts.Value(i)
-			index, ok := known[text]
-			if !ok {
-				if len(known) == dictionaryWords || words.DataLen()+len(text) > textDictionaryBytes {
-					return column, false
-				}
-				index = int32(len(known))
-				known[text] = int32(len(known))
-				words.Append(text)
-			}
-			indices.UnsafeAppend(index)
-		}
-	}
-	return dictionaryOr(column, indices.NewArray(), words.NewArray())
-}
-
-// dictionaryOr builds a dictionary-encoded column from indices and values. If values is empty, it returns the
-// column plain and false instead.
-func dictionaryOr(plain *arrow.Chunked, indices, values arrow.Array) (*arrow.Chunked, bool) {
-	if values.Len() == 0 {
-		return plain, false
-	}
-	typ := &arrow.DictionaryType{IndexType: indices.DataType(), ValueType: values.DataType()}
-	return arrow.NewChunked(typ, []arrow.Array{array.NewDictionaryArray(typ, indices, values)}), true
 }
 
 // listsEmptyText is like hasEmptyText, but also looks inside a dictionary. Arrow's writer ignores a dictionary's

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"fmt"
 	"io"
-	"math"
 	"slices"
 	"strings"
 	"testing"
@@ -82,103 +81,37 @@ func TestMayRepeat(t *testing.T) {
 		"far apart": {func(row int) int { return row % 15_000 }, true},
 	} {
 		b := array.NewInt64Builder(memory.DefaultAllocator)
-		for row := range rowGroupRows {
+		for row := range RowGroupRows {
 			b.AppendValues([]int64{int64(c.value(row))}, []bool{row%11 > 0})
 		}
 		all := b.NewArray()
-		halves := []arrow.Array{array.NewSlice(all, 0, rowGroupRows/2), array.NewSlice(all, rowGroupRows/2, rowGroupRows)}
+		halves := []arrow.Array{array.NewSlice(all, 0, RowGroupRows/2), array.NewSlice(all, RowGroupRows/2, RowGroupRows)}
 		if got := mayRepeat(arrow.NewChunked(all.DataType(), halves)); got != c.want {
 			t.Errorf("%s: got %t", name, got)
 		}
 	}
 }
 
-// A text column has the right values and statistics, with or without a dictionary.
-func TestParquetTextWithNulls(t *testing.T) {
-	for _, distinct := range []int{0, 1, dictionaryWords, dictionaryWords + 1} {
-		b, nulls := array.NewStringBuilder(memory.DefaultAllocator), int64(0)
-		for i := range rowGroupRows {
-			if distinct == 0 || i%7 == 0 {
-				b.AppendNull()
-				nulls++
-			} else {
-				b.Append(fmt.Sprintf("%05d", i/3%distinct))
-			}
-		}
-		column, out := b.NewArray(), new(bytes.Buffer)
-		schema := arrow.NewSchema([]arrow.Field{{Name: "a.b", Type: column.DataType(), Nullable: true}}, nil)
-		asParquet(t, out, array.NewRecordBatch(schema, []arrow.Array{column}, rowGroupRows), 5001, 0)
-		table, err := pqarrow.ReadTable(t.Context(), bytes.NewReader(out.Bytes()), nil, pqarrow.ArrowReadProperties{}, memory.DefaultAllocator)
-		if err != nil || !array.ChunkedEqual(table.Column(0).Data(), arrow.NewChunked(column.DataType(), []arrow.Array{column})) {
-			t.Fatalf("%d values: the column differs, or %v", distinct, err)
-		}
-		reader, err := file.NewParquetReader(bytes.NewReader(out.Bytes()))
+// Arrow's writer omits the empty text from the minimum of a dictionary.
+func TestParquetMinimumIncludesTheEmptyText(t *testing.T) {
+	text := arrow.BinaryTypes.String
+	for typ, values := range map[arrow.DataType]string{
+		&arrow.DictionaryType{IndexType: arrow.PrimitiveTypes.Int8, ValueType: text}: `["a", "", "b"]`,
+		arrow.ListOf(text): `[["a"], ["", "b"]]`,
+	} {
+		column, _, err := array.FromJSON(memory.DefaultAllocator, typ, strings.NewReader(values))
 		if err != nil {
 			t.Fatal(err)
 		}
-		stats := reader.MetaData().RowGroups[0].Columns[0].MetaData.Statistics
-		if stats.GetNullCount() != nulls || distinct > 0 && (string(stats.MinValue) != "00000" || string(stats.MaxValue) != fmt.Sprintf("%05d", distinct-1)) {
-			t.Errorf("%d values and %d NULLs: the statistics are %v", distinct, nulls, stats)
-		}
-		if pages := pageEncodings(t, reader, 0); distinct == dictionaryWords && !slices.Equal(pages, []parquet.Encoding{parquet.Encodings.RLEDict}) {
-			t.Errorf("the largest dictionary has the pages %v, want one", pages)
-		}
-	}
-}
-
-func TestParquetMinimumIncludesTheEmptyText(t *testing.T) {
-	for _, distinct := range []int{2, dictionaryWords + 1} {
-		b := array.NewStringBuilder(memory.DefaultAllocator)
-		b.Append("")
-		for i := range distinct {
-			b.Append(fmt.Sprint(i))
-		}
-		column, out := b.NewArray(), new(bytes.Buffer)
-		schema := arrow.NewSchema([]arrow.Field{{Name: "a", Type: column.DataType()}}, nil)
-		asParquet(t, out, array.NewRecordBatch(schema, []arrow.Array{column}, int64(column.Len())), 5001, 0)
+		var out bytes.Buffer
+		schema := arrow.NewSchema([]arrow.Field{{Name: "a", Type: typ}}, nil)
+		asParquet(t, &out, array.NewRecordBatch(schema, []arrow.Array{column}, int64(column.Len())), 5001, 0)
 		reader, err := file.NewParquetReader(bytes.NewReader(out.Bytes()))
 		if err != nil {
 			t.Fatal(err)
 		}
 		if stats := reader.MetaData().RowGroups[0].Columns[0].MetaData.Statistics; !stats.IsSetMinValue() || len(stats.MinValue) > 0 {
-			t.Errorf("%d other values: the statistics are %v", distinct, stats)
-		}
-	}
-}
-
-// A DOUBLE column keeps its values. Its statistics equal those that Arrow's writer computes for the same column
-// inside a struct.
-func TestParquetDoubles(t *testing.T) {
-	const rows = 80_000
-	for name, value := range map[string]func(row int) float64{
-		"few":      func(row int) float64 { return float64(row%100) / 8 },
-		"unique":   func(row int) float64 { return -float64(row - 1) },
-		"too many": func(row int) float64 { return float64(min(row, rows/2)) },
-		"zeros":    func(row int) float64 { return math.Copysign(0, float64(row%2-1)) },
-		"infinite": func(row int) float64 { return math.Inf(row%2 - 1) },
-		"NaN":      func(row int) float64 { return math.Sqrt(float64(row%5 - 1)) },
-		"NULL":     func(int) float64 { return 1 },
-	} {
-		b, out := array.NewFloat64Builder(memory.DefaultAllocator), new(bytes.Buffer)
-		for row := range rows {
-			b.AppendValues([]float64{value(row)}, []bool{row%7 > 0 && name != "NULL"})
-		}
-		want := b.NewFloat64Array()
-		pair, _ := array.NewStructArray([]arrow.Array{want, want}, []string{"a", "b"})
-		schema := arrow.NewSchema([]arrow.Field{{Name: "pair", Type: pair.DataType()}, {Name: "x", Type: want.DataType(), Nullable: true}}, nil)
-		asParquet(t, out, array.NewRecordBatch(schema, []arrow.Array{pair, want}, rows), 5001, 0)
-		table, err := pqarrow.ReadTable(t.Context(), bytes.NewReader(out.Bytes()), nil, pqarrow.ArrowReadProperties{}, memory.DefaultAllocator)
-		if err != nil || table.Column(1).Data().Chunk(0).String() != want.String() {
-			t.Fatalf("%s: the column differs, or %v", name, err)
-		}
-		reader, _ := file.NewParquetReader(bytes.NewReader(out.Bytes()))
-		columns := reader.MetaData().RowGroups[0].Columns
-		theirs, ours := columns[0].MetaData.Statistics, columns[2].MetaData.Statistics
-		if theirs != nil {
-			theirs.DistinctCount = nil
-		}
-		if !ours.Equals(theirs) {
-			t.Errorf("%s: the statistics are %v, want %v", name, ours, theirs)
+			t.Errorf("%s: the statistics are %v", typ, stats)
 		}
 	}
 }
@@ -235,12 +168,12 @@ func BenchmarkParquet(b *testing.B) {
 
 // Row groups that are encoded separately form one file with all rows in order.
 func TestParquetRowGroups(t *testing.T) {
-	batch := mixedRows(3*rowGroupRows + 5)
+	batch := mixedRows(3*RowGroupRows + 5)
 	defer batch.Release()
 	for _, c := range []struct {
 		threads int
 		slice   int64
-	}{{0, 2048}, {2, 50_000}, {2, 2*rowGroupRows + 1}} {
+	}{{0, 2048}, {2, 50_000}, {2, 2*RowGroupRows + 1}} {
 		var out bytes.Buffer
 		asParquet(t, &out, batch, c.slice, c.threads)
 		got, err := pqarrow.ReadTable(t.Context(), bytes.NewReader(out.Bytes()), nil, pqarrow.ArrowReadProperties{}, memory.DefaultAllocator)

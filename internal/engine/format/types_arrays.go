@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/base64"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 
@@ -47,13 +48,22 @@ func (e *parquetEncoder) noteNullArrays(batch arrow.RecordBatch) {
 	}
 }
 
-// recordTypes updates the Arrow schema in the footer with the sizes of arrays, the shapes of tensors, and the
+// noteRecordedArrays is like noteNullArrays, for the rows of a file that another encoder has written.
+func (e *parquetEncoder) noteRecordedArrays(footer *metadata.FileMetaData) {
+	if len(e.arrays) == 0 {
+		return
+	}
+	fields := RecordedSchema(footer.KeyValueMetadata()).Fields()
+	maps.DeleteFunc(e.arrays, func(k int, _ arrow.Field) bool { return k >= len(fields) || !hasArrays(fields[k]) })
+}
+
+// recordTypes updates the Arrow schema in a footer with the sizes of arrays, the shapes of tensors, and the
 // types of categorical columns.
-func (e *parquetEncoder) recordTypes() error {
+func (e *parquetEncoder) recordTypes(footer *metadata.FileMetaData) error {
 	if len(e.arrays) == 0 && len(e.categories) == 0 {
 		return nil
 	}
-	recorded := RecordedSchema(e.footer.KeyValueMetadata())
+	recorded := RecordedSchema(footer.KeyValueMetadata())
 	fields := recorded.Fields()
 	// The schema was too large for RecordedSchema to read, so leave it unchanged.
 	if len(fields) == 0 {
@@ -69,7 +79,7 @@ func (e *parquetEncoder) recordTypes() error {
 	}
 	var stream bytes.Buffer
 	err := ipc.NewWriter(&stream, ipc.WithSchema(arrow.NewSchema(fields, new(recorded.Metadata())))).Close()
-	*e.footer.KeyValueMetadata().FindValue(schemaKey) = base64.StdEncoding.EncodeToString(stream.Bytes())
+	*footer.KeyValueMetadata().FindValue(schemaKey) = base64.StdEncoding.EncodeToString(stream.Bytes())
 	return err
 }
 

@@ -50,6 +50,10 @@ func Cast(ctx context.Context, col arrow.Array, to arrow.DataType) (arrow.Array,
 		if c, ok := col.(*array.String); ok {
 			return castToExtension(c, to.(arrow.ExtensionType))
 		}
+		// Arrow's reader of Parquet returns JSON as bytes.
+		if d := col.Data(); d.DataType().ID() == arrow.BINARY && arrow.TypeEqual(to, jsonType) {
+			return array.MakeFromData(array.NewData(to, d.Len(), d.Buffers(), nil, d.NullN(), d.Offset())), nil
+		}
 	// Arrow's cast panics if a larger scale makes a number overflow 128 bits, and it does so in its own goroutine.
 	case *arrow.Decimal128Type:
 		if from, ok := col.DataType().(*arrow.Decimal128Type); ok && from.Precision+t.Scale-from.Scale > maxDecimalDigits {

@@ -126,6 +126,12 @@ func othersReadWhatIsWritten(w *writer) {
 	w.millrace(w.creating("texts", "--row-group-size", "2", texts)...)
 	w.expect(w.table("texts"), texts, "short = ''", "long > 'y'")
 
+	// These columns have several pages, a dictionary with runs, and NULLs both in runs and between values.
+	const paged = `SELECT range AS id, 'k' || range // 50 % 300 AS word, IF(range % 7 = 0 OR range < 100, NULL, range % 1000) AS n,
+		range % 3 = 0 AS third, [range] AS l, md5(range::VARCHAR) AS sum FROM range(40000)`
+	w.millrace(w.creating("paged", paged)...)
+	w.expect(w.table("paged"), paged, "word = 'k7'", "n = 999")
+
 	const required = `SELECT range AS id, IF(range = 1, NULL, {n: range, word: 'w', x: 0.5::DOUBLE}) AS s, IF(range = 2, NULL, [range, 7]) AS l,
 		MAP {'k': {n: range}} AS m FROM range(4)`
 	w.succeed(w.others("strict", w.table("required")))

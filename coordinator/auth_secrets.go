@@ -92,6 +92,15 @@ type withheld struct {
 	secrets mask.Secrets
 }
 
+func (w withheld) begin(info *resultInfo) error {
+	if info.pieces && len(w.secrets) > 0 { // take can't see a secret in compressed data
+		return errMayShowSecret
+	}
+	return w.resultWriter.begin(info)
+}
+
+var errMayShowSecret = rpc.Errorf(api.Forbidden, "it may contain a value of --env, which pages don't show; millrace result prints it")
+
 func (w withheld) take(frame []byte) error {
 	if w.secrets.In(frame) {
 		return rpc.Errorf(api.Forbidden, "it contains a value of --env, which pages don't show; millrace result prints it")

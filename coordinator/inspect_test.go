@@ -207,3 +207,25 @@ func TestAPagesReadsChangeNothing(t *testing.T) {
 		}
 	})
 }
+
+// A secret can't be found in compressed pieces, so a page gets them only from a job without secrets.
+func TestAPageGetsNoPiecesThatMayHaveASecret(t *testing.T) {
+	for _, env := range []map[string]string{nil, {"K": "open-sesame"}} {
+		inWorld(t, Config{}, func(w *world) {
+			s := spec()
+			s.Stages[0] = &pb.Stage{Processor: &pb.Stage_Command{Command: "login"}, CommandOptions: &pb.CommandOptions{Env: env}}
+			job, err := w.client.Submit(w.ctx, s, "")
+			w.must(err)
+			f := w.attach("w", 1)
+			f.credit(2)
+			p := planOf(1)
+			p.Stages[0].Pieces = true
+			f.plan(p)
+			f.report(outcome(f.grant(), "x"))
+			w.waitForState(job.Id, pb.JobState_JOB_STATE_DONE)
+			if _, err := w.client.AllowStale().Result(w.ctx, job.Id); (api.CodeOf(err) == api.Forbidden) != (env != nil) {
+				t.Errorf("with the variables %v: got %v", env, err)
+			}
+		})
+	}
+}

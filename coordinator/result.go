@@ -57,6 +57,7 @@ type resultInfo struct {
 	*pb.ResultHeader
 	version uint64 // the job's RequiredFacts
 	records bool   // the frames are Arrow messages
+	pieces  bool   // the records are compressed pieces of a Parquet file
 	empty   []byte // the file to send if no batch has an output (Plan.empty_result)
 }
 
@@ -130,7 +131,7 @@ func (r *reading) run(ctx context.Context, sub *subscriber) error {
 			return found{}, err
 		}
 		if r.peeks && sj.Settings.VariablesForgotten {
-			return found{}, rpc.Errorf(api.Forbidden, "it may contain a value of --env, which pages don't show; millrace result prints it")
+			return found{}, errMayShowSecret
 		}
 		return r.find()
 	})
@@ -231,6 +232,7 @@ func (r *reading) find() (found, error) {
 			ResultHeader: &pb.ResultHeader{Format: sj.Plan.ResultFormat, Columns: protocol.PublicColumns(sj.Plan.ResultColumns)},
 			version:      sj.RequiredFacts,
 			records:      sj.StagePlan(sj.ResultStage()).Output == workpb.OutputKind_OUTPUT_KIND_ARROW,
+			pieces:       sj.StagePlan(sj.ResultStage()).Pieces,
 			empty:        sj.Plan.EmptyResult,
 		}
 	}

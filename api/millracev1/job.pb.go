@@ -2390,8 +2390,9 @@ type Sink struct {
 	Files *FileSink `protobuf:"bytes,1,opt,name=files,proto3" json:"files,omitempty"`
 	// The result's format. Default: that of the last stage.
 	Format Format `protobuf:"varint,2,opt,name=format,proto3,enum=millrace.v1.Format" json:"format,omitempty"`
-	// The extension of the file in which the client saves a program's output, such as `.csv`. JSON or CSV that
-	// the program prints is converted to fit it, and other text stays unchanged. `-o FILE` sets it.
+	// The extension of the file in which the client saves the result, such as `.csv`. `-o FILE` sets it. JSON or CSV
+	// that a program prints is converted to fit it, and other text stays unchanged. With `.parquet` and the format
+	// `arrow`, workers encode the file's row groups: see "Results in pieces" in the reference of the API.
 	Extension string `protobuf:"bytes,220,opt,name=extension,proto3" json:"extension,omitempty"`
 	// A topic. Each row becomes a JSON message; a program's lines are sent unchanged.
 	Kafka *Kafka `protobuf:"bytes,3,opt,name=kafka,proto3" json:"kafka,omitempty"`

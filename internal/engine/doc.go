@@ -10,7 +10,8 @@
 //	fileid       recognizes a file from one run to the next
 //	excerpt      fetches the parts of remote Parquet files that a query needs
 //	reader       decodes CSV, JSON and lines into Arrow batches
-//	format       converts between a step's input or output and the file formats
+//	format       converts between a step's input or output and the file formats; pages encodes Parquet's flat columns
+//	pieces       carries a single Parquet file's row groups from the workers to the client
 //	printed      detects JSON or CSV in a program's output
 //	values       tracks which runs of a program an incremental job has done
 //	processor    the contract of a step

@@ -394,6 +394,9 @@ func (r *Runner) process(
 	if noter, is := out.(sink.Noter); is {
 		noter.OnNote(live.note)
 	}
+	if job.GetStage().GetPieces() {
+		out = inPieces(out, lease, job)
+	}
 	b := &batch{
 		runner: r, lease: lease, job: job, live: live, outcome: outcome,
 		tap: tap{Output: out}, letters: letters{ctx: ctx, store: r.Store, lease: lease}, wider: newRestart(lease, job),

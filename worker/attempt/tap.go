@@ -9,6 +9,8 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/pieces"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -45,6 +47,36 @@ func (w *earlyWriter) Finish() (*workpb.Output, error) {
 func (w *earlyWriter) Abandon() {
 	w.writer.Abandon()
 	w.drop(w.finished)
+}
+
+// piecesWriter is a writer that converts records to the pieces of a Parquet file.
+type piecesWriter struct {
+	*pieces.Writer
+	to writer
+}
+
+func inPieces(to writer, lease *workpb.Lease, job *workpb.JobContext) writer {
+	options := format.EncoderOptions{Parquet: job.GetSpec().GetSink().GetParquet()}
+	// Encode in the background only if no other batch of the stage needs the cores.
+	if job.GetStage().GetCut().GetRule() == workpb.CutRule_CUT_RULE_ONE {
+		options.Threads = min(max(int(lease.GetSlots()), 1), format.MaxThreads)
+	}
+	return piecesWriter{pieces.NewWriter(to, options), to}
+}
+
+// Finish writes the last pieces, and returns the complete output.
+func (w piecesWriter) Finish() (*workpb.Output, error) {
+	if err := w.Close(); err != nil {
+		w.to.Abandon()
+		return nil, err
+	}
+	return w.to.Finish()
+}
+
+// Abandon discards the output.
+func (w piecesWriter) Abandon() {
+	w.Writer.Abandon()
+	w.to.Abandon()
 }
 
 // tap counts the records that pass through an output.

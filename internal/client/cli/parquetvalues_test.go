@@ -2,10 +2,12 @@ package cli
 
 import (
 	"fmt"
+	"os"
 	"path/filepath"
 	"strings"
 	"testing"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 )
 
@@ -70,4 +72,41 @@ func TestFolderColumnsHaveTheirTypes(t *testing.T) {
 	}
 	w.want(w.run("", "run", "--sql", query, "parquet", "--types", "p INTEGER"), 1, "", `the column "p" has "10.25", which doesn't fit the type INTEGER`)
 	w.want(w.run("", "run", "--sql", query, "parquet", "--types", "n DOUBLE"), 1, "", "the columns of folders, and n is not one of these")
+}
+
+// Workers encode the row groups of a single file, so the client gets little more than the file's bytes.
+func TestWorkersEncodeOneParquetFile(t *testing.T) {
+	needSQL(t)
+	c := newWorld(t, nil).cluster()
+	c.worker("w1")
+	c.duckDB(`COPY (SELECT i, 'the key ' || hash(i) % 1000 AS key, CASE WHEN i % 7 > 0 THEN (hash(i, 2) % 500 / 100)::DECIMAL(5, 2) END AS price
+		FROM range(300000) t(i)) TO 'DIR/a.parquet' (ROW_GROUP_SIZE 75_000)`)
+	// save returns the job, and the number of its file's row groups.
+	save := func(query string, flags ...string) (*pb.Job, string) {
+		t.Helper()
+		got := c.ask(append([]string{"submit", "--wait", "--json", "--batch", "1/4", query, "a.parquet", "-o", "x.parquet", "--overwrite"}, flags...)...)
+		c.want(got, 0, "")
+		const sum = "SELECT count(*), bit_xor(hash(r)) FROM (SELECT *, row_number() OVER () FROM (%s)) r"
+		want := c.duckDB(fmt.Sprintf(sum, strings.Replace(query, "input", "'DIR/a.parquet'", 1)))
+		if rows := c.duckDB(fmt.Sprintf(sum, "FROM 'DIR/x.parquet'")); rows != want {
+			t.Errorf("%s: the file has %s, want %s", query, rows, want)
+		}
+		return c.summary(got).GetJob(), c.duckDB("SELECT num_row_groups FROM parquet_file_metadata('DIR/x.parquet')")
+	}
+
+	job, _ := save("FROM input")
+	file, err := os.Stat(filepath.Join(c.dir, "x.parquet"))
+	if err != nil || job.GetResultBytes() == 0 || job.GetResultBytes() > file.Size()*11/10 {
+		t.Errorf("the client got %d bytes for the file %+v: %v", job.GetResultBytes(), file, err)
+	}
+	if c.output(c.ask("result", job.GetId())) != c.output(c.run("", "run", "FROM input", "a.parquet")) {
+		t.Error("the result differs as CSV")
+	}
+	if _, groups := save("FROM input WHERE i % 100 = 0"); groups != "[[1]]" {
+		t.Errorf("3,000 rows are in %s row groups", groups)
+	}
+	if _, groups := save("FROM input", "--row-group-size", "200000"); groups != "[[2]]" {
+		t.Errorf("there are %s row groups of 200,000 rows", groups)
+	}
+	save("FROM input LIMIT 130001")
 }

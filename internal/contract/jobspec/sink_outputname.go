@@ -162,6 +162,14 @@ func (c *checker) recordFiles(spec *pb.JobSpec) {
 	}
 }
 
+// PiecesExtension is the sink.extension by which a client asks for a result in pieces of a Parquet file.
+const PiecesExtension = ".parquet"
+
+// WantsPieces reports whether workers encode the row groups of a Parquet file that the client joins.
+func WantsPieces(to *pb.Sink) bool {
+	return to.GetExtension() == PiecesExtension && to.GetFormat() == pb.Format_FORMAT_ARROW
+}
+
 // NotParquet is the error of a job that has options for Parquet, but writes another format.
 const NotParquet = "--compression and --row-group-size are for Parquet output (-o out.parquet, or --output-format parquet). " +
 	"To compress text, use a name such as -o out.csv.gz or -o 'out/*.csv.zst'. The input's compression is detected, or set with --input-compression"

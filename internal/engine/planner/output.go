@@ -109,7 +109,7 @@ func (b *builder) resultFormat(ctx context.Context) (pb.Format, error) {
 	if to.GetFiles() != nil {
 		want = cmp.Or(to.GetFormat(), b.impliedFormat())
 	}
-	if to.GetParquet() != nil && want != pb.Format_FORMAT_PARQUET {
+	if to.GetParquet() != nil && want != pb.Format_FORMAT_PARQUET && !jobspec.WantsPieces(to) {
 		return 0, processor.Fatal("%s", jobspec.NotParquet)
 	}
 	if to.GetFiles() == nil {

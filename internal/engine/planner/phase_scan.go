@@ -121,8 +121,12 @@ func (p *planner) countRows(ctx context.Context, files *workpb.Plan) error {
 // and those bytes should lie within the batch.
 const leastObjectBytes = 20 << 20
 
-// enlargeBatches gives large batches to the stages that scan objects. It skips stages that run the user's code,
-// which may be slow.
+// leastPiecesBytes is the minimum size of a batch that encodes row groups of a single Parquet file. Each batch ends
+// with a short row group, which repeats the dictionaries. Many of these would make the file larger.
+const leastPiecesBytes = 64 << 20
+
+// enlargeBatches gives large batches to the stages that scan objects, or encode a single Parquet file. It skips stages
+// that run the user's code, which may be slow.
 func (b *builder) enlargeBatches() {
 	for _, stage := range b.stages {
 		fragments := b.plan.GetFragments()
@@ -130,7 +134,13 @@ func (b *builder) enlargeBatches() {
 			fragments = fragments[scan.GetFirst():][:scan.GetCount()]
 		}
 		isCheap := !slices.ContainsFunc(stage.GetSteps(), func(s *workpb.Step) bool { return usersCodeOf(s) != nil })
-		if isCheap && stage.GetInput() == workpb.StageInput_STAGE_INPUT_SOURCE && slices.ContainsFunc(fragments, source.IsObject) {
+		if !isCheap || stage.GetInput() != workpb.StageInput_STAGE_INPUT_SOURCE {
+			continue
+		}
+		if stage.GetPieces() {
+			stage.Cut.LeastBytes = max(stage.Cut.GetLeastBytes(), leastPiecesBytes)
+		}
+		if slices.ContainsFunc(fragments, source.IsObject) {
 			stage.Cut.LeastBytes = max(stage.Cut.GetLeastBytes(), leastObjectBytes)
 			if stage.GetInputFormat() == pb.Format_FORMAT_PARQUET {
 				stage.Cut.LeastBytes = max(stage.Cut.GetLeastBytes(), leastParquetBytes)

@@ -155,6 +155,7 @@ func (b *builder) writeToClient(want pb.Format) (err error) {
 	if last := lastOf(b.stages); want == pb.Format_FORMAT_ARROW {
 		last.Output = workpb.OutputKind_OUTPUT_KIND_ARROW
 		last.Exports = true
+		last.Pieces = jobspec.WantsPieces(b.spec.GetSink())
 	}
 	b.plan.EmptyResult, err = format.EmptyResult(want, b.plan.GetResultColumns())
 	return err

@@ -2599,6 +2599,8 @@ type StagePlan struct {
 	// The stage's records go to the client. UUID and JSON columns have Arrow's extension types there,
 	// and are text between stages.
 	Exports bool `protobuf:"varint,17,opt,name=exports,proto3" json:"exports,omitempty"`
+	// The exported records become pieces of a Parquet file: see package pieces.
+	Pieces bool `protobuf:"varint,19,opt,name=pieces,proto3" json:"pieces,omitempty"`
 	// The next stage reads this stage's records while it runs, and is their only reader. The two are
 	// part of a pipeline.
 	Feeds         bool `protobuf:"varint,18,opt,name=feeds,proto3" json:"feeds,omitempty"`
@@ -2772,6 +2774,13 @@ func (x *StagePlan) GetRuns() *Runs {
 func (x *StagePlan) GetExports() bool {
 	if x != nil {
 		return x.Exports
+	}
+	return false
+}
+
+func (x *StagePlan) GetPieces() bool {
+	if x != nil {
+		return x.Pieces
 	}
 	return false
 }
@@ -6481,7 +6490,7 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x06number\x18\x03 \x01(\x05R\x06number\x12\x12\n" +
 	"\x04from\x18\x04 \x01(\x03R\x04from\x12\x0e\n" +
 	"\x02to\x18\x05 \x01(\x03R\x02to\x12\x14\n" +
-	"\x05bytes\x18\x06 \x01(\x03R\x05bytes\"\xce\x06\n" +
+	"\x05bytes\x18\x06 \x01(\x03R\x05bytes\"\xe6\x06\n" +
 	"\tStagePlan\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12,\n" +
 	"\x05steps\x18\x02 \x03(\v2\x16.millrace.work.v1.StepR\x05steps\x122\n" +
@@ -6505,7 +6514,8 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\areplans\x18\x0f \x01(\bR\areplans\x12-\n" +
 	"\x05calls\x18\x10 \x01(\v2\x17.millrace.work.v1.CallsR\x05calls\x12+\n" +
 	"\x04runs\x18\xe6\x01 \x01(\v2\x16.millrace.work.v1.RunsR\x04runs\x12\x18\n" +
-	"\aexports\x18\x11 \x01(\bR\aexports\x12\x14\n" +
+	"\aexports\x18\x11 \x01(\bR\aexports\x12\x16\n" +
+	"\x06pieces\x18\x13 \x01(\bR\x06pieces\x12\x14\n" +
 	"\x05feeds\x18\x12 \x01(\bR\x05feedsB\x0f\n" +
 	"\r_prefix_limit\"j\n" +
 	"\vListedTable\x12-\n" +

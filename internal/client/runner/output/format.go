@@ -11,6 +11,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/rpc"
+	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processors/function"
 	"github.com/millrace/millrace/internal/engine/source"
 )
@@ -99,8 +100,10 @@ func (w *Writer) Prepare(spec *pb.JobSpec, functions *function.Registry) error {
 		return nil // no format is needed: the last stage's output is copied unchanged
 	}
 	SetJobFormat(spec, w.formatToProduce(last))
-	if spec.Sink.Format != pb.Format_FORMAT_PARQUET {
-		// The job doesn't write Parquet itself. The client applies the Parquet options when it encodes the file.
+	// Larger row groups than the default need the rows of several batches, so the client encodes them itself.
+	if w.Format == Parquet && w.parquet.GetRowGroupSize() <= format.RowGroupRows {
+		spec.Sink.Extension = jobspec.PiecesExtension
+	} else {
 		spec.Sink.Parquet = nil
 	}
 	return nil

@@ -103,6 +103,11 @@ func (p *Preview) startRecords(schema *arrow.Schema) {
 	p.change(func() { p.previewed = previewed{records: &Rows{Columns: format.Distinct(schema)}} })
 }
 
+func (p *Preview) needsRows() (needs bool) {
+	p.change(func() { needs = !p.full })
+	return needs
+}
+
 func (p *Preview) addRecords(batch arrow.RecordBatch) {
 	p.change(func() {
 		textOf := format.ValueTexts(batch)

@@ -11,6 +11,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/pieces"
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
@@ -32,11 +33,11 @@ func (w *Writer) Records() *RecordWriter {
 	return &RecordWriter{format: cmp.Or(w.Format, w.defaultRecordFormat()), to: w}
 }
 
-// writeArrow writes a result that is an Arrow stream.
+// writeArrow writes a result that is an Arrow stream, of records or of pieces.
 func (w *Writer) writeArrow(result io.Reader, as string) error {
 	records := &RecordWriter{format: as, to: w}
 	from := &errorKeeper{Reader: result}
-	if err := records.Write(format.ArrowRecords(from)); err != nil {
+	if err := pieces.Copy(records, format.ArrowRecords(from)); err != nil {
 		return cmp.Or(from.err, err)
 	}
 	return records.Close()
@@ -93,6 +94,15 @@ func (w *RecordWriter) Write(records processor.Records) error {
 	return nil
 }
 
+// Join appends the row groups of a Parquet file without decoding them. It returns false if the output has another
+// format, or if the preview still needs rows.
+func (w *RecordWriter) Join(file []byte) (joined bool, err error) {
+	if w.to.preview.needsRows() {
+		return false, nil
+	}
+	return format.JoinRowGroups(w.encoder, file)
+}
+
 // Close writes the end of the table or file, if any batch was written.
 func (w *RecordWriter) Close() error {
 	if w.encoder == nil {
@@ -116,7 +126,7 @@ func (w *RecordWriter) start(schema *arrow.Schema) (err error) {
 	called := w.to.file.options()
 	options := format.EncoderOptions{
 		Header: !w.to.CSV.NoHeader, Delimiter: cmp.Or(w.to.CSV.Delimiter, called.Delimiter), ArrowFile: called.ArrowFile,
-		Threads: min(runtime.GOMAXPROCS(0), 8), Parquet: w.to.parquet, Note: w.to.note,
+		Threads: min(runtime.GOMAXPROCS(0), format.MaxThreads), Parquet: w.to.parquet, Note: w.to.note,
 	}
 	w.encoder, err = format.NewEncoder(parseFormat(w.format), w.to, schema, options)
 	return err

@@ -1,0 +1,202 @@
+// Package pieces carries a result from the workers to a client that saves it as one Parquet file. Workers encode the
+// row groups, and the client only joins them. The planner decides which results travel this way.
+//
+// The result is an Arrow stream, which the coordinator joins like any other. Each of its rows is one piece, and has a
+// value in one of two binary columns:
+//
+//   - arrow: an Arrow stream with the result's schema, and any number of its rows.
+//   - parquet: a Parquet file with one row group, whose schema is that of the last arrow piece.
+//
+// Each batch begins with an arrow piece. A batch with few rows sends them there, and the client gathers the rows of
+// such batches into larger groups. So does a batch with a column that Parquet would change. The pieces therefore hold
+// exactly the result's values, and a client can still convert them to any format.
+package pieces
+
+import (
+	"bytes"
+	"cmp"
+	"fmt"
+	"io"
+	"slices"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/extensions"
+	"github.com/apache/arrow-go/v18/arrow/ipc"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/format/pages"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// The columns of a stream of pieces.
+const arrowColumn, parquetColumn = 0, 1
+
+// marker is the key in the schema's metadata that tells a stream of pieces from other records.
+const marker = "millrace.pieces"
+
+var schema = arrow.NewSchema([]arrow.Field{
+	arrowColumn:   {Name: "arrow", Type: arrow.BinaryTypes.Binary, Nullable: true},
+	parquetColumn: {Name: "parquet", Type: arrow.BinaryTypes.Binary, Nullable: true},
+}, new(arrow.NewMetadata([]string{marker}, []string{"1"})))
+
+// Rows are too few for a row group while they take less than fewColumnBytes of memory for each column, and less than
+// fewBytes in all. The dictionaries and statistics of many such groups would make the file larger.
+const fewColumnBytes, fewBytes = 256 << 10, 16 << 20
+
+// Writer converts the records of one batch to pieces. It is a processor.Output.
+type Writer struct {
+	processor.Output // receives the pieces
+	options          format.EncoderOptions
+
+	schema  *arrow.Schema       // nil before the first records
+	held    []arrow.RecordBatch // the rows that are still too few
+	rows    int64               // the number of rows in held
+	bytes   uint64              // the memory size of held
+	began   bool                // an arrow piece was written
+	encoder format.Encoder      // nil until there are enough rows
+}
+
+// NewWriter returns a Writer that encodes row groups with the given options. The caller must call Close or Abandon.
+func NewWriter(to processor.Output, o format.EncoderOptions) *Writer {
+	return &Writer{Output: to, options: o}
+}
+
+// WriteRecords takes the next rows. It fails if their schema differs from that of the first rows.
+func (w *Writer) WriteRecords(batch arrow.RecordBatch) error {
+	w.schema = cmp.Or(w.schema, batch.Schema())
+	if !w.schema.Equal(batch.Schema()) {
+		return processor.Fatal("the columns change from %s to %s: declare the stage's columns",
+			format.DescribeColumns(w.schema), format.DescribeColumns(batch.Schema()))
+	}
+	if w.encoder != nil {
+		return w.encoder.Write(batch)
+	}
+	w.hold(batch)
+	switch {
+	case w.hasFewRows():
+		return nil
+	case slices.ContainsFunc(w.schema.Fields(), func(f arrow.Field) bool { return format.AnyField(f, changesInParquet) }):
+		return w.sendHeld()
+	}
+	return w.startEncoding()
+}
+
+func (w *Writer) hold(batch arrow.RecordBatch) {
+	if batch.NumRows() == 0 {
+		return
+	}
+	batch.Retain()
+	w.held = append(w.held, batch)
+	w.rows += batch.NumRows()
+	for _, column := range batch.Columns() {
+		w.bytes += column.Data().SizeInBytes()
+	}
+}
+
+func (w *Writer) hasFewRows() bool {
+	groupRows := cmp.Or(int64(w.options.Parquet.GetRowGroupSize()), format.RowGroupRows)
+	return w.rows < groupRows && w.bytes < min(fewColumnBytes*uint64(w.schema.NumFields()), fewBytes)
+}
+
+// changesInParquet reports whether a field's own values might not come back from a Parquet file exactly.
+func changesInParquet(f arrow.Field) bool {
+	switch t := f.Type.(type) {
+	case *arrow.StructType:
+		return t.NumFields() == 0 || t.Field(0).Name == ""
+	case *arrow.ListType, *arrow.LargeListType, *arrow.FixedSizeListType, *arrow.MapType:
+		return false
+	case *arrow.Decimal128Type, *arrow.LargeStringType, *arrow.LargeBinaryType, *extensions.UUIDType, *extensions.JSONType:
+		return false
+	case *arrow.Time64Type:
+		return t.Unit == arrow.Nanosecond
+	}
+	return !pages.Supports(f.Type)
+}
+
+// sendHeld sends the held rows as an arrow piece.
+func (w *Writer) sendHeld() error {
+	defer w.releaseHeld()
+	return w.sendArrow(w.held)
+}
+
+func (w *Writer) releaseHeld() {
+	for _, batch := range w.held {
+		batch.Release()
+	}
+	w.held = nil
+	w.rows = 0
+	w.bytes = 0
+}
+
+// startEncoding makes row groups of the held rows, and of all later rows.
+func (w *Writer) startEncoding() (err error) {
+	defer w.releaseHeld()
+	if err := w.sendArrow(nil); err != nil {
+		return err
+	}
+	w.encoder, err = format.NewRowGroupEncoder(w.schema, w.options, func(file []byte) error {
+		return w.send(parquetColumn, bytes.Clone(file))
+	})
+	for i := 0; i < len(w.held) && err == nil; i++ {
+		err = w.encoder.Write(w.held[i])
+	}
+	return err
+}
+
+func (w *Writer) sendArrow(batches []arrow.RecordBatch) error {
+	var piece bytes.Buffer
+	if err := writeStream(&piece, w.schema, batches); err != nil {
+		return err
+	}
+	w.began = true
+	return w.send(arrowColumn, piece.Bytes())
+}
+
+func writeStream(to io.Writer, of *arrow.Schema, batches []arrow.RecordBatch) error {
+	stream := ipc.NewWriter(to, ipc.WithSchema(of))
+	for _, batch := range batches {
+		if err := stream.Write(batch); err != nil {
+			return err
+		}
+	}
+	return stream.Close()
+}
+
+// maxPieceBytes keeps a piece within the limit of a frame, and of Arrow's binary values.
+const maxPieceBytes = 2000 << 20
+
+// send writes a piece as a row that has a value in the given column.
+func (w *Writer) send(column int, piece []byte) error {
+	if len(piece) > maxPieceBytes {
+		return fmt.Errorf("a batch of records has more than %d bytes", maxPieceBytes)
+	}
+	null := array.MakeArrayOfNull(memory.DefaultAllocator, arrow.BinaryTypes.Binary, 1)
+	offsets := memory.NewBufferBytes(arrow.GetBytes([]int32{0, int32(len(piece))}))
+	value := array.NewData(arrow.BinaryTypes.Binary, 1, []*memory.Buffer{nil, offsets, memory.NewBufferBytes(piece)}, nil, 0, 0)
+	row := []arrow.Array{null, null}
+	row[column] = array.MakeFromData(value)
+	return w.Output.WriteRecords(array.NewRecordBatch(schema, row, 1))
+}
+
+// Close sends the remaining rows. It sends nothing if WriteRecords was never called.
+func (w *Writer) Close() error {
+	switch {
+	case w.encoder != nil:
+		return w.encoder.Close()
+	case w.schema == nil, w.began && w.rows == 0:
+		return nil
+	}
+	return w.sendHeld()
+}
+
+// Abandon releases the remaining rows without sending them.
+func (w *Writer) Abandon() {
+	w.Output = discard{}
+	_ = w.Close() // the rows are lost anyway
+}
+
+type discard struct{ io.Writer }
+
+func (discard) WriteRecords(arrow.RecordBatch) error { return nil }

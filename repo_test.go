@@ -195,6 +195,9 @@ func mayImport(path, imported string) bool {
 	return layerOf(imported) >= layerOf(path)
 }
 
+// slowInflaters are left to tests, for which they are an independent answer.
+var slowInflaters = []string{"compress/flate", "compress/gzip", "compress/zlib"}
+
 func TestImportDirections(t *testing.T) {
 	for _, p := range list(t) {
 		if layerOf(p.ImportPath) < 0 && len(p.GoFiles) > 0 {
@@ -203,6 +206,9 @@ func TestImportDirections(t *testing.T) {
 		for _, imported := range p.Imports {
 			if own, ok := strings.CutPrefix(imported, module); ok && !mayImport(p.ImportPath, own) {
 				t.Errorf("%s must not import %s", p.ImportPath, own)
+			}
+			if slices.Contains(slowInflaters, imported) && layerOf(p.ImportPath) > 0 {
+				t.Errorf("%s imports %s: use github.com/klauspost/%[2]s", p.ImportPath, imported)
 			}
 		}
 	}

@@ -14,6 +14,7 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/ipc"
+	"github.com/klauspost/compress/flate"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/formats"
@@ -117,6 +118,7 @@ func (w *withTables) copy(ctx context.Context, a *processor.Attempt, t *workpb.T
 	if err != nil {
 		return "", err
 	}
+	archive.RegisterDecompressor(zip.Deflate, flate.NewReader)
 	return filepath.Join(folder, filepath.Clean("/"+archive.Comment)), os.CopyFS(folder, archive)
 }
 

@@ -5,12 +5,12 @@ import (
 	"bytes"
 	"cmp"
 	"compress/bzip2"
-	"compress/flate"
 	"encoding/binary"
 	"errors"
 	"fmt"
 	"io"
 
+	"github.com/klauspost/compress/flate"
 	"github.com/mikelolasagasti/xz"
 	"github.com/twmb/avro/ocf"
 
@@ -167,7 +167,13 @@ func decompressorOf(name string) (_ func(block []byte, limit int64) ([]byte, err
 			return readAll(z, limit)
 		}, err
 	case "deflate":
-		codec = ocf.DeflateCodec(flate.DefaultCompression)
+		z := flate.NewReader(nil) // the Avro library's codec would use the slower standard library
+		return func(block []byte, limit int64) ([]byte, error) {
+			if err := z.(flate.Resetter).Reset(bytes.NewReader(block), nil); err != nil {
+				return nil, err
+			}
+			return readAll(z, limit)
+		}, nil
 	case "snappy":
 		codec = ocf.SnappyCodec()
 	case "zstandard":

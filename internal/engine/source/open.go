@@ -202,7 +202,7 @@ func (d *decompressor) gzip(raw io.Reader) error {
 // it ignores the zero padding that a tape or a block device adds.
 type members struct {
 	z   *gzip.Reader
-	raw *bufio.Reader
+	raw *bufio.Reader // the inflater's fast loop needs this type, and is not used for a wrapper of it
 }
 
 // next starts reading the next gzip member.

@@ -3,7 +3,6 @@ package iceberg
 import (
 	"bytes"
 	"cmp"
-	"compress/gzip"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -13,6 +12,8 @@ import (
 	"strconv"
 	"strings"
 	"time"
+
+	"github.com/klauspost/compress/gzip"
 
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/engine/connectors/tables/lake"

@@ -226,6 +226,7 @@ func (l *Ledger) askFor(stage *stage, speed float64) cut.Ask {
 		Most:   stage.durable.Most,
 		Shared: stage.input.Shared,
 		Costly: stage.wasRecut || stage.runsUsersCode(),
+		Recut:  stage.wasRecut,
 	}
 	// Raise the size limit to the largest successful batch. If such a batch fitted into memory, the earlier
 	// failure was caused by a record and not by the batch size.

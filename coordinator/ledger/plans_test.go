@@ -12,7 +12,7 @@ import (
 
 // makePlan builds a plan from these arguments:
 //
-//	fragments=EXTENT[r][w][:CUT…]     r: records; w: whole
+//	fragments=EXTENT[r|p][w][:CUT…]   r: records; p: rows of Parquet; w: whole
 //	stages=RULE[^N][!][>][+]          ^N: LIMIT N; !: commits; >: serial; +: may be merged
 //	keyed=STAGE                       these stages have keyed outputs
 //	calls=[stop][,final][,shared]     the last stage makes calls
@@ -25,10 +25,14 @@ func makePlan(a args) *workpb.Plan {
 		parts := strings.Split(word, ":")
 		size, whole := strings.CutSuffix(parts[0], "w")
 		size, records := strings.CutSuffix(size, "r")
+		size, rows := strings.CutSuffix(size, "p")
 		extent, _ := strconv.ParseInt(size, 10, 64)
 		f := &workpb.Fragment{Unit: workpb.Unit_UNIT_BYTES, Extent: extent, SizeBytes: extent, Whole: whole, Path: word}
 		if records {
 			f.Unit = workpb.Unit_UNIT_RECORDS
+		}
+		if rows {
+			f.Unit = workpb.Unit_UNIT_ROWS
 		}
 		for _, c := range parts[1:] {
 			at, _ := strconv.ParseInt(c, 10, 64)

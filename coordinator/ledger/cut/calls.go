@@ -198,7 +198,7 @@ func (p *CallPace) End(y *Layout, from, end plan.Position, s *Sizes, a Ask) plan
 	last := min(y.starts[f+1], end)
 	switch {
 	case last-from <= want, y.whole[f] && !p.Calls.GetMayStop():
-		return y.late(from, end, want, s.MaxFiles)
+		return y.late(from, end, want, s.MaxFiles, false)
 	case y.whole[f] && a.Most == 0 && p.takesWhole(last-from, s, a):
 		return last
 	// Cut at the exact position. If the cut moved to the end of a row group, one call would get too few rows.

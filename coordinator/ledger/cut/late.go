@@ -70,6 +70,9 @@ type Ask struct {
 	// Costly means that the batches run the user's code or a slow query. The size of such a batch says little
 	// about how long it takes.
 	Costly bool
+	// Recut means that Costly is set only because earlier batches ran for long. On a starved machine, a cheap query
+	// does that too.
+	Recut bool
 }
 
 // End returns where the next batch ends. The batch starts at the beginning of the free range [from, end), and is
@@ -84,7 +87,16 @@ func (y *Layout) End(from, end plan.Position, s *Sizes, a Ask) plan.Position {
 	if a.Most > 0 {
 		want = min(want, a.Most)
 	}
-	return y.late(from, end, max(want, 1), s.MaxFiles)
+	return y.late(from, end, max(want, 1), s.MaxFiles, y.keepsGroups(a))
+}
+
+// keepsGroups reports whether the next batch must end between two row groups. Each batch that starts or ends inside
+// a group decompresses the group again. That lowers the measured speed, which would shrink the next batch further.
+// So the measured speed never cuts a group: only the user's code, a cap, or slots that would stay idle do.
+func (y *Layout) keepsGroups(a Ask) bool {
+	runsUsersCode := a.Costly && !a.Recut
+	mustCut := runsUsersCode || a.Most > 0 || y.groups < a.Slots
+	return y.unit == workpb.Unit_UNIT_ROWS && !mustCut
 }
 
 // recordBytes is the assumed size of a record if the source has no size in bytes.
@@ -135,8 +147,8 @@ func (y *Layout) Probe(s *Sizes, records int64, front plan.Position, slots int) 
 
 // late returns where the next batch ends if the user has set no fixed size. The batch starts at the beginning of
 // [from, end), and has roughly the size given by want. It holds either a part of one fragment, or several whole
-// small fragments.
-func (y *Layout) late(from, end, want plan.Position, maxFiles int) plan.Position {
+// small fragments. With keepsGroups, it ends only at a listed cut or at the end of a fragment.
+func (y *Layout) late(from, end, want plan.Position, maxFiles int, keepsGroups bool) plan.Position {
 	f := y.at(from)
 	last := min(y.starts[f+1], end)
 	partial := from != y.starts[f] || last != y.starts[f+1] // other batches cover a part of this fragment
@@ -145,7 +157,7 @@ func (y *Layout) late(from, end, want plan.Position, maxFiles int) plan.Position
 		if y.whole[f] {
 			return last
 		}
-		return y.inside(f, from, last, want)
+		return y.inside(f, from, last, want, keepsGroups)
 	}
 	if y.cut.GetMaxFiles() > 0 {
 		maxFiles = min(maxFiles, int(y.cut.GetMaxFiles()))
@@ -162,9 +174,12 @@ func (y *Layout) late(from, end, want plan.Position, maxFiles int) plan.Position
 
 // inside returns the end of a batch that lies inside fragment f. The batch has roughly the size given by want. If
 // only a small part of the fragment would remain, the batch includes that part.
-func (y *Layout) inside(f int, from, last, want plan.Position) plan.Position {
-	if last-from <= want+want/2 {
+func (y *Layout) inside(f int, from, last, want plan.Position, keepsGroups bool) plan.Position {
+	switch {
+	case last-from <= want+want/2:
 		return last
+	case keepsGroups:
+		return y.nearestCut(f, from, last, from+want)
 	}
 	return y.cutNear(f, from, last, from+want)
 }
@@ -172,6 +187,16 @@ func (y *Layout) inside(f int, from, last, want plan.Position) plan.Position {
 // cutNear returns the allowed cut in fragment f that is nearest to the position want. A fragment whose unit is
 // rows can be cut anywhere, so cutNear returns want itself if no listed cut is close.
 func (y *Layout) cutNear(f int, from, last, want plan.Position) plan.Position {
+	nearest := y.nearestCut(f, from, last, want)
+	isFar := max(nearest-want, want-nearest) > (want-from)/2
+	if len(y.cutsOf(f)) == 0 || isFar && y.unit == workpb.Unit_UNIT_ROWS {
+		return want
+	}
+	return nearest
+}
+
+// nearestCut returns the position in (from, last] that is nearest to want, and is last or a listed cut of fragment f.
+func (y *Layout) nearestCut(f int, from, last, want plan.Position) plan.Position {
 	cuts := y.cutsOf(f)
 	start := y.starts[f]
 	i, _ := slices.BinarySearch(cuts, int64(want-start))
@@ -183,9 +208,6 @@ func (y *Layout) cutNear(f int, from, last, want plan.Position) plan.Position {
 		if before := start + plan.Position(cuts[i-1]); before > from && want-before <= nearest-want {
 			nearest = before
 		}
-	}
-	if far := max(nearest-want, want-nearest) > (want-from)/2; len(cuts) == 0 || far && y.unit == workpb.Unit_UNIT_ROWS {
-		return want
 	}
 	return nearest
 }

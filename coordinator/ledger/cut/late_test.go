@@ -3,6 +3,7 @@ package cut
 import (
 	"slices"
 	"testing"
+	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -19,7 +20,8 @@ func TestLateCuts(t *testing.T) {
 		ends       []plan.Position
 	}{
 		{"near row groups", []*workpb.Fragment{file(400, 90, 210, 320)}, 0, []plan.Position{90, 210, 320, 400}},
-		{"large row groups", []*workpb.Fragment{file(400, 280)}, 0, []plan.Position{100, 200, 280, 400}},
+		{"large row groups", []*workpb.Fragment{file(400, 280)}, 0, []plan.Position{280, 400}},
+		{"one row group", []*workpb.Fragment{file(400)}, 0, []plan.Position{100, 200, 300, 400}},
 		{"repeated work", []*workpb.Fragment{file(300), file(301), file(300), file(299)}, 1e6, []plan.Position{601, 1200}},
 		{"repeated work in two rounds", []*workpb.Fragment{file(1000)}, 900, []plan.Position{250, 500, 750, 1000}},
 	} {
@@ -31,6 +33,38 @@ func TestLateCuts(t *testing.T) {
 		}
 		if !slices.Equal(ends, c.ends) {
 			t.Errorf("%s: batches end at %v, want %v", c.name, ends, c.ends)
+		}
+	}
+}
+
+// The measured speed asks for batches of 10 rows, and each row group has 100.
+func TestOnlyTheExceptionsCutARowGroup(t *testing.T) {
+	file := func(rows int64, cuts ...int64) *workpb.Fragment {
+		return &workpb.Fragment{Unit: workpb.Unit_UNIT_ROWS, Extent: rows, SizeBytes: rows, Cuts: cuts}
+	}
+	threeGroups := []*workpb.Fragment{file(300, 100, 200)}
+	for _, c := range []struct {
+		name  string
+		files []*workpb.Fragment
+		ask   Ask
+		end   plan.Position
+	}{
+		{"a group for each slot", threeGroups, Ask{Slots: 3}, 100},
+		{"files of one group", []*workpb.Fragment{file(100), file(100)}, Ask{Slots: 2}, 100},
+		{"a query that only looks costly", threeGroups, Ask{Slots: 3, Costly: true, Recut: true}, 100},
+		{"fewer groups than slots", threeGroups, Ask{Slots: 4}, 10},
+		{"one group, and empty files", []*workpb.Fragment{file(100), file(1), file(1)}, Ask{Slots: 2}, 10},
+		{"the user's code", threeGroups, Ask{Slots: 3, Costly: true}, 10},
+		{"a LIMIT, or a batch that ran out of memory", threeGroups, Ask{Slots: 3, Most: 7}, 7},
+	} {
+		y := New(&workpb.Plan{Fragments: c.files}, &workpb.StagePlan{})
+		c.ask.Left = y.Total()
+		c.ask.Speed = 10
+		if end := y.End(0, y.Total(), &Sizes{Target: time.Second, Max: 1000}, c.ask); end != c.end {
+			t.Errorf("%s: the batch ends at %d, want %d", c.name, end, c.end)
+		}
+		if start := y.Start(50); start != 100 {
+			t.Errorf("%s: after a failover, a batch starts at %d, want 100", c.name, start)
 		}
 	}
 }

@@ -23,6 +23,7 @@ type Layout struct {
 	cuts     []int64         // the allowed cuts of all fragments, as offsets within each fragment
 	firstCut []int32         // where each fragment's cuts start in cuts, plus a final len(cuts)
 	bytes    int64           // the total size of the fragments; 0 if they have no size
+	groups   int             // the parts that the listed cuts make of the fragments, without empty files
 	unit     workpb.Unit
 	keyed    bool // the outputs go into an exchange
 	// pieces holds the number of batches for each fragment, if the user has fixed the size or number of batches. 0
@@ -48,6 +49,9 @@ func New(p *workpb.Plan, s *workpb.StagePlan) *Layout {
 		y.cuts = append(y.cuts, f.Cuts...)
 		y.firstCut[i+1] = int32(len(y.cuts))
 		y.bytes += f.SizeBytes
+		if f.Extent > 1 {
+			y.groups += len(f.Cuts) + 1
+		}
 		if i == 0 && f.Unit != workpb.Unit_UNIT_UNSPECIFIED {
 			y.unit = f.Unit
 		}
@@ -115,7 +119,7 @@ func (y *Layout) Ends(from, to plan.Position) []*workpb.Split {
 	return y.Splits(from, to)
 }
 
-// Start returns the first position at or after p where a batch may start.
+// Start returns the first position at or after p where a batch may start. That is never inside a row group.
 func (y *Layout) Start(p plan.Position) plan.Position {
 	if p <= 0 || p >= y.Total() {
 		return p
@@ -126,8 +130,9 @@ func (y *Layout) Start(p plan.Position) plan.Position {
 	f := y.at(p)
 	cuts := y.cutsOf(f)
 	offset := int64(p - y.starts[f])
+	startsAnywhere := len(cuts) == 0 && !y.whole[f] && y.unit != workpb.Unit_UNIT_ROWS
 	switch i := sort.Search(len(cuts), func(i int) bool { return cuts[i] >= offset }); {
-	case offset == 0 || len(cuts) == 0 && !y.whole[f]:
+	case offset == 0 || startsAnywhere:
 		return p
 	case i < len(cuts) && !y.whole[f]:
 		return y.starts[f] + plan.Position(cuts[i])

@@ -82,10 +82,13 @@ func pointAtScans(stages []*workpb.StagePlan, plan *workpb.Plan) {
 }
 
 // index finds the offsets at which a table's files may be cut. That is needed only if the job sets the number of
-// records in a batch.
+// records in a batch, and for the row groups of a lake table.
 func (p *planner) index(ctx context.Context, r *source.Reader, files *workpb.Plan, cut *workpb.Cut) error {
 	if files.GetFormat() == pb.Format_FORMAT_PARQUET && cut.GetRule() != workpb.CutRule_CUT_RULE_LATE {
 		dropCuts(files) // cut by the job's batch size, and not at row groups
+	}
+	if files.GetLakeSchema() != nil && cut.GetRule() == workpb.CutRule_CUT_RULE_LATE && !p.planOnly {
+		return source.CutAtRowGroups(ctx, ownFragments(files), source.Options{Roots: p.deps.Roots, Threads: p.deps.Threads})
 	}
 	if byRecords := cut.GetRule() == workpb.CutRule_CUT_RULE_RECORDS && !cut.GetWholeFiles(); p.planOnly || !byRecords {
 		return nil

@@ -8,6 +8,7 @@ import (
 	"os"
 	"strings"
 	"testing"
+	"testing/fstest"
 
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
@@ -159,7 +160,7 @@ func TestPlanningAgain(t *testing.T) {
 	}
 }
 
-// A Parquet file is preferably cut at its row groups, unless the job sets a batch size. A table that is read whole
+// A Parquet file is cut at its row groups, unless the job sets a batch size. A table that is read whole
 // gets no cut points.
 func TestCutsAtRowGroups(t *testing.T) {
 	t.Chdir(awkward.Folder(t))
@@ -182,6 +183,45 @@ func TestCutsAtRowGroups(t *testing.T) {
 		}
 		table := plan.GetStages()[0].GetSteps()[0].GetSql().GetTables()[0].GetFiles()
 		if got := fmt.Sprint(plan.GetFragments()[0].GetCuts(), table.GetFragments()[0].GetCuts()); got != want {
+			t.Errorf("with batch %s the cuts are %s, want %s", batch, got, want)
+		}
+	}
+}
+
+// A Delta table's log doesn't list row groups, so planning reads the footer of a large file.
+func TestCutsAtTheRowGroupsOfALakeTable(t *testing.T) {
+	t.Chdir(t.TempDir())
+	db, err := duckdb.OpenUnlocked()
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer db.Close()
+	const write = `COPY (SELECT md5(i::VARCHAR) AS v FROM range(61440) t(i)) TO 'a.parquet' (ROW_GROUP_SIZE 20480)`
+	if err := db.Exec(t.Context(), write); err != nil {
+		t.Fatal(err)
+	}
+	file, err := os.Stat("a.parquet")
+	if err != nil {
+		t.Fatal(err)
+	}
+	const columns = `{"type":"struct","fields":[{"name":"v","type":"string","nullable":true,"metadata":{}}]}`
+	log := fmt.Sprintf(`{"protocol":{"minReaderVersion":1,"minWriterVersion":2}}
+{"metaData":{"id":"t","format":{"provider":"parquet"},"schemaString":%q,"partitionColumns":[]}}
+{"add":{"path":"a.parquet","size":%d,"partitionValues":{},"dataChange":true}}
+`, columns, file.Size())
+	if err := os.CopyFS(".", fstest.MapFS{"_delta_log/00000000000000000000.json": {Data: []byte(log)}}); err != nil {
+		t.Fatal(err)
+	}
+	for batch, want := range map[string]string{"{}": "[20480 40960]", "{batches: 2}": "[]"} {
+		spec, err := jobspec.ParseJob([]byte("source: {files: [.]}\nstages: [{sql: FROM input}]\nbatch: "+batch), "job.yaml")
+		if err != nil {
+			t.Fatal(err)
+		}
+		plan, err := Plan(t.Context(), &workpb.JobContext{Spec: spec}, Deps{})
+		if err != nil {
+			t.Fatal(err)
+		}
+		if got := fmt.Sprint(plan.GetFragments()[0].GetCuts()); got != want {
 			t.Errorf("with batch %s the cuts are %s, want %s", batch, got, want)
 		}
 	}

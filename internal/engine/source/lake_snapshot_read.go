@@ -54,10 +54,36 @@ func CountRows(ctx context.Context, fragments []*workpb.Fragment, o Options) err
 	})
 }
 
+// A table's log doesn't list row groups, and a footer costs a request. So planning reads a footer only if the file
+// has at least leastCutBytes, and at least one part in maxCutFiles of the table's bytes. Any other file is small
+// enough to count as one row group.
+const leastCutBytes, maxCutFiles = 1 << 20, 256
+
+// CutAtRowGroups adds cuts at the row groups of a table's large files. CountRows must have counted their rows.
+func CutAtRowGroups(ctx context.Context, fragments []*workpb.Fragment, o Options) error {
+	tableBytes := sizeOfAll(fragments)
+	return o.ForEach(ctx, fragments, func(i int) error {
+		f := fragments[i]
+		if f.GetSizeBytes() < max(leastCutBytes, tableBytes/maxCutFiles) {
+			return nil
+		}
+		footer, err := o.lakeFooter(ctx, f, "")
+		if err != nil || len(footer.groups) < 2 {
+			return err
+		}
+		deleted, err := o.deletedRows(ctx, f)
+		if err == nil {
+			f.Cuts = rowGroupCuts(f, footer.groups, tableBytes, deleted)
+		}
+		return err
+	})
+}
+
 // tableFooter holds the facts that are read from the Parquet footer of a table's file.
 type tableFooter struct {
 	schema   *schema.Schema
 	rows     int64
+	groups   []int64  // the rows in each row group
 	oldTimes []string // see oldTimesIn
 }
 
@@ -87,10 +113,10 @@ func (o Options) lakeFooter(ctx context.Context, f *workpb.Fragment, tableID str
 		if err != nil {
 			return err
 		}
-		found = tableFooter{schema: pf.MetaData().Schema, rows: pf.NumRows()}
+		found = tableFooter{schema: pf.MetaData().Schema, rows: pf.NumRows(), groups: rowGroupSizes(pf.MetaData())}
 		summary := excerpt.Summarize(pf.MetaData(), content.Size())
 		if remote != nil {
-			found.rows, _ = remote.Rows()
+			found.rows, found.groups = remote.Rows()
 			summary = remote.Summary()
 		}
 		found.oldTimes = oldTimesIn(found.schema, recorded, summary)

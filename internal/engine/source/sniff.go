@@ -71,6 +71,7 @@ func Sniff(ctx context.Context, src *pb.Source, fragments []*workpb.Fragment, o 
 		return sniffShards(ctx, src, fragments, o)
 	}
 	s := &sniffer{ctx: ctx, source: src, fragments: fragments, options: o, traits: make([]traits, len(fragments))}
+	s.bytes = sizeOfAll(fragments)
 	s.Format = src.GetFormat()
 	if src.GetRecordStart() != "" {
 		s.Format = pb.Format_FORMAT_LINES
@@ -122,6 +123,7 @@ type sniffer struct {
 	ctx       context.Context
 	source    *pb.Source
 	fragments []*workpb.Fragment
+	bytes     int64 // the size of all fragments
 	options   Options
 	traits    []traits // one for each fragment
 	shapes    sync.Map // *Shape values, keyed by description and by the hash of a Parquet footer

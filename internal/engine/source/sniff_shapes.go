@@ -9,6 +9,7 @@ import (
 	"regexp"
 	"slices"
 
+	"github.com/RoaringBitmap/roaring/v2/roaring64"
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/parquet"
 	"github.com/apache/arrow-go/v18/parquet/metadata"
@@ -240,11 +241,7 @@ func (s *sniffer) parquetShape(in File, i int) (*Shape, error) {
 	if err != nil {
 		return nil, err
 	}
-	var groups []int64
-	for _, group := range pf.MetaData().RowGroups {
-		groups = append(groups, group.NumRows)
-	}
-	s.setRowGroups(f, pf.NumRows(), groups)
+	s.setRowGroups(f, pf.NumRows(), rowGroupSizes(pf.MetaData()))
 	if err := s.readSummary(in, i, pf.MetaData().Schema, metadata, excerpt.Summarize(pf.MetaData(), f.GetSizeBytes())); err != nil {
 		return nil, err
 	}
@@ -353,21 +350,45 @@ var plainTypes = []parquet.Type{parquet.Types.Boolean, parquet.Types.Int32, parq
 const maxRowGroupCuts = 8192
 
 // setRowGroups sets a file's number of rows, and adds cuts at the boundaries of its row groups. The argument
-// groups holds the size of each row group. If there are too many row groups, only evenly spaced boundaries get a
-// cut. A cut inside a row group would make two batches decompress the same group.
+// groups holds the size of each row group.
 func (s *sniffer) setRowGroups(f *workpb.Fragment, rows int64, groups []int64) {
 	SetRows(f, rows)
-	f.Cuts = nil
-	step := len(groups)/(maxRowGroupCuts/len(s.fragments)+1) + 1
-	at := int64(0)
-	last := int64(0)
+	f.Cuts = rowGroupCuts(f, groups, s.bytes, roaring64.New())
+}
+
+// rowGroupCuts returns the positions at which a file's row groups begin. Deleted rows have no position. If there
+// are too many row groups, only evenly spaced boundaries get a cut. The files share maxRowGroupCuts by their sizes,
+// because a cheap step is cut nowhere else: a large file among many small ones must not become one batch.
+func rowGroupCuts(f *workpb.Fragment, groups []int64, tableBytes int64, deleted *roaring64.Bitmap) (cuts []int64) {
+	share := float64(f.GetSizeBytes()) / float64(max(tableBytes, f.GetSizeBytes(), 1))
+	step := len(groups)/(int(share*maxRowGroupCuts)+1) + 1
+	var row, last int64
 	for i, size := range groups {
-		if i%step == 0 && last < at && at < rows {
-			f.Cuts = append(f.Cuts, at)
-			last = at
+		if i%step == 0 && row > 0 {
+			at := row - int64(deleted.Rank(uint64(row-1)))
+			if last < at && at < f.GetRecords() {
+				cuts = append(cuts, at)
+				last = at
+			}
 		}
-		at += size
+		row += size
 	}
+	return cuts
+}
+
+func sizeOfAll(fragments []*workpb.Fragment) (bytes int64) {
+	for _, f := range fragments {
+		bytes += f.GetSizeBytes()
+	}
+	return bytes
+}
+
+// rowGroupSizes returns the number of rows in each row group of a file.
+func rowGroupSizes(footer *metadata.FileMetaData) (groups []int64) {
+	for _, group := range footer.RowGroups {
+		groups = append(groups, group.NumRows)
+	}
+	return groups
 }
 
 // SetRows makes each of a fragment's n rows a position. The number is -1 if it is unknown.

@@ -1653,7 +1653,7 @@ type Fragment struct {
 	// The fragment must be read as one split.
 	Whole bool `protobuf:"varint,6,opt,name=whole,proto3" json:"whole,omitempty"`
 	// The only inner positions at which the fragment may be cut, ascending. If empty, it may be cut
-	// anywhere. For UNIT_ROWS under CUT_RULE_LATE, they are only preferred: they begin row groups.
+	// anywhere. For UNIT_ROWS under CUT_RULE_LATE, they begin row groups, which a costly step may cut.
 	Cuts []int64 `protobuf:"varint,7,rep,packed,name=cuts,proto3" json:"cuts,omitempty"`
 	// How the file is compressed.
 	Compression millracev1.Compression `protobuf:"varint,8,opt,name=compression,proto3,enum=millrace.v1.Compression" json:"compression,omitempty"`

@@ -126,3 +126,26 @@ func TestSharedInputsAreSentOnce(t *testing.T) {
 		})
 	}
 }
+
+// The fake worker fails the test if a context arrives twice in a session, or after its lease.
+func TestEachStagesContextIsSentOncePerSession(t *testing.T) {
+	inWorld(t, Config{}, func(w *world) {
+		f := w.attachWithCredit()
+		w.submit("")
+		f.plan(twoScans(&workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_COLLECT, Reads: []*workpb.Read{{Stages: []uint32{1, 2}}}}))
+		for _, l := range f.grants(2) {
+			o := outcome(l, "")
+			o.Class = pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE
+			f.report(o)
+			if again := f.grant(); again.GetContext() != l.GetContext() {
+				t.Errorf("the retry of %v has another context", l.GetRange())
+			}
+		}
+		if len(f.contexts) != 3 {
+			t.Errorf("got %d contexts, want one for planning and one for each scan", len(f.contexts))
+		}
+		f = w.attach("w1", 2)
+		f.credit(20)
+		f.grants(2)
+	})
+}

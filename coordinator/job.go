@@ -46,9 +46,9 @@ type decoded struct {
 	requiredFacts uint64 // the job's RequiredFacts when the other fields were decoded
 	spec          *pb.JobSpec
 	uploads       []*pb.Upload
-	stage         int
-	// shared is the cached result of sharedContext for the stage in the field above.
-	shared *workpb.JobContext
+	plan          *workpb.Plan
+	// shared caches the result of sharedContext for each stage of the plan in the field above.
+	shared map[int]*workpb.JobContext
 	warned map[warning]bool // the warnings that were logged
 }
 
@@ -105,12 +105,17 @@ const maxEncodedContext = 4 << 10
 // sharedContext returns a stage's context for sending to workers, and caches it. A small context is returned
 // pre-encoded, so only its fields Job, Digest and Trace can be read.
 func (j *job) sharedContext(stage int, sj, old *state.Job) *workpb.JobContext {
-	// Drop the cache if the job was replanned or retried.
+	// Drop the cache if the job was retried or restarted, or has begun a new round.
 	if j.requiredFacts != sj.RequiredFacts {
 		j.decoded = decoded{requiredFacts: sj.RequiredFacts}
 	}
-	if j.shared != nil && j.stage == stage {
-		return j.shared
+	// Drop the contexts if the job was planned or replanned.
+	if j.shared == nil || j.plan != sj.Plan {
+		j.plan = sj.Plan
+		j.shared = map[int]*workpb.JobContext{}
+	}
+	if c := j.shared[stage]; c != nil {
+		return c
 	}
 	c, body := j.context(stage, sj, old)
 	// Store the encoded body as unknown fields, which protobuf sends without encoding them again.
@@ -118,8 +123,7 @@ func (j *job) sharedContext(stage int, sj, old *state.Job) *workpb.JobContext {
 		c = &workpb.JobContext{Job: c.Job, Digest: c.Digest, Trace: c.Trace}
 		c.ProtoReflect().SetUnknown(body)
 	}
-	j.stage = stage
-	j.shared = c
+	j.shared[stage] = c
 	return c
 }
 
@@ -280,21 +284,19 @@ func (l *leader) jobForgotten(e ledger.JobForgotten) {
 	}
 }
 
-// hold records that a session's worker holds data for a job, and remembers the job's latest grant in that session.
-// It returns the previous grant.
-func (l *leader) hold(s *session, id plan.JobID, grant lastGrant) lastGrant {
-	before, known := s.known[id]
-	s.known[id] = grant
-	if known {
-		return before
+// hold records that a session's worker holds data for a job. It returns the job's entry in the session.
+func (l *leader) hold(s *session, id plan.JobID) *sentData {
+	if sent := s.known[id]; sent != nil {
+		return sent
 	}
+	s.known[id] = &sentData{contexts: map[uint32]string{}}
 	j := l.job(id)
 	// Remove ended sessions before the slice grows, because a long job can outlive many sessions.
 	if len(j.sessions) == cap(j.sessions) {
 		j.sessions = slices.DeleteFunc(j.sessions, func(s *session) bool { return l.sessions[s.worker] != s })
 	}
 	j.sessions = append(j.sessions, s)
-	return before
+	return s.known[id]
 }
 
 // tellAllJobEnded announces the end of a job to every worker that holds data for the job.

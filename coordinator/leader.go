@@ -228,8 +228,8 @@ func (l *leader) flush() {
 	l.dirty = l.dirty[:0]
 }
 
-// grant sends a lease to a worker. It omits the job context and the inputs if the worker already has them from the
-// job's previous grant.
+// grant sends a lease to a worker. It omits the job context and the inputs if the worker already has them; see
+// sentData.
 func (l *leader) grant(e ledger.Grant) {
 	lease := e.Lease
 	out := l.to(e.Worker, e.Session)
@@ -240,9 +240,9 @@ func (l *leader) grant(e ledger.Grant) {
 	s := l.sessions[e.Worker]
 	j := l.job(sj.ID)
 	shared := j.sharedContext(int(lease.Range.Stage), sj, l.ledger.State().Job(plan.JobID(sj.Settings.Replaces)))
-	now := lastGrant{shared.Digest, sharedInputsOf(lease, sj)}
-	before := l.hold(s, sj.ID, now)
-	if now.context != before.context {
+	sent := l.hold(s, sj.ID)
+	hasContext := sent.hasContext(lease.Range.Stage, shared.Digest)
+	if !hasContext {
 		// The pending message announces the end of this job, which has been retried since. Flush that message, so
 		// that it arrives before the new grant.
 		if slices.Contains(out.EndedJobs, uint64(sj.ID)) {
@@ -251,8 +251,11 @@ func (l *leader) grant(e ledger.Grant) {
 		}
 		out.Jobs = append(out.Jobs, shared)
 	}
-	lease.Context = now.context
-	lease.SameInputs = now == before && now.inputs != sharedInputs{}
+	sent.contexts[lease.Range.Stage] = shared.Digest
+	lease.Context = shared.Digest
+	inputs := sharedInputsOf(lease, sj)
+	lease.SameInputs = hasContext && inputs == sent.inputs && inputs != sharedInputs{}
+	sent.inputs = inputs
 	if lease.SameInputs {
 		lease.Inputs = nil
 		lease.Tables = nil

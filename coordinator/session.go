@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"slices"
 	"sync"
 
@@ -56,14 +57,22 @@ type session struct {
 	probe string // the name of the store probe that was last sent to the worker
 }
 
-// knownJobs lists the jobs for which a worker holds data. It maps each job to its latest grant in this session.
-type knownJobs map[plan.JobID]lastGrant
+// knownJobs lists the jobs for which a worker holds data. It maps each job to the data that this session has sent.
+type knownJobs map[plan.JobID]*sentData
 
-// lastGrant identifies the context and the inputs of a job's latest grant to a worker. The worker keeps both, so
-// the job's next grant can omit them.
-type lastGrant struct {
-	context string // the digest of the job context
-	inputs  sharedInputs
+// sentData identifies the data of a job that a worker keeps, so that later grants can omit it.
+//
+// The worker keeps the same record (knownJob in worker/agent), and the two never differ. Both start empty in each
+// session, change only with a grant, and are dropped when the job ends. The worker sees every grant of its session in
+// order, also one that it refuses. A message that can't be sent ends the session.
+type sentData struct {
+	contexts map[uint32]string // for each stage, the digest of its latest grant's context
+	inputs   sharedInputs      // the inputs of the job's latest grant
+}
+
+// hasContext reports whether the worker keeps a context for this stage, or for an equal one.
+func (d *sentData) hasContext(stage uint32, digest string) bool {
+	return d.contexts[stage] == digest || slices.Contains(slices.Collect(maps.Values(d.contexts)), digest)
 }
 
 // sharedInputs identifies the outputs that all batches of a stage read in common. It is zero for a lease that has
@@ -259,9 +268,9 @@ func (l *leader) endAbsent(s *session, jobs []uint64) {
 		sj := l.ledger.State().Job(id)
 		if sj == nil || sj.Phase.Over() && !keepsFiles(sj) {
 			// Add a temporary entry, because release ignores unknown jobs. It removes the entry again.
-			s.known[id] = lastGrant{}
+			s.known[id] = &sentData{}
 		} else {
-			l.hold(s, id, s.known[id])
+			l.hold(s, id)
 		}
 		if sj == nil || sj.Phase.Over() {
 			l.tellJobEnded(s, id)

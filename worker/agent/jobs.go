@@ -9,10 +9,12 @@ import (
 )
 
 // knownJob holds the data that the coordinator has sent about a job. Later grants refer to this data instead of
-// repeating it.
+// repeating it. The coordinator keeps the same record; see sentData there.
 type knownJob struct {
-	contexts []*workpb.JobContext // in order of arrival
-	inputs   []*workpb.Output     // the inputs of the latest grant
+	arrived  []*workpb.JobContext          // the contexts that wait for their first grant, in order of arrival
+	ofStage  map[uint32]*workpb.JobContext // the context of each stage's latest grant in this session
+	ofRetry  map[uint32]*workpb.JobContext // the context of each retry's latest grant, to remove that retry's files
+	inputs   []*workpb.Output              // the inputs of the latest grant
 	tables   []*workpb.Outputs
 	overflow *workpb.Overflow
 	permits  map[uint32]*permits // the permits of each step that has a rate limit
@@ -22,15 +24,26 @@ type knownJob struct {
 func (a *Agent) learn(c *workpb.JobContext) {
 	k := a.known[c.GetJob()]
 	if k == nil {
-		k = &knownJob{permits: map[uint32]*permits{}}
+		k = &knownJob{
+			ofStage: map[uint32]*workpb.JobContext{},
+			ofRetry: map[uint32]*workpb.JobContext{},
+			permits: map[uint32]*permits{},
+		}
 		a.known[c.GetJob()] = k
 	}
-	k.contexts = append(k.contexts, c)
+	k.arrived = append(k.arrived, c)
+}
+
+// forgetContexts drops the contexts of an earlier session. A new session sends each context again.
+func (a *Agent) forgetContexts() {
+	for _, k := range a.known {
+		k.arrived = nil
+		clear(k.ofStage)
+	}
 }
 
 // complete fills in the inputs that the coordinator has left out of a grant. It returns the grant's context, or
-// nil if that is unknown. It also forgets the older contexts, except those from other retries of the job. These
-// are needed to remove each retry's files.
+// nil if that is unknown. A new context replaces the earlier context of the grant's stage.
 func (k *knownJob) complete(grant *workpb.Lease) *workpb.JobContext {
 	if k == nil {
 		return nil
@@ -44,14 +57,29 @@ func (k *knownJob) complete(grant *workpb.Lease) *workpb.JobContext {
 	k.inputs = grant.GetInputs()
 	k.tables = grant.GetTables()
 	k.overflow = grant.GetOverflow()
-	i := slices.IndexFunc(k.contexts, func(c *workpb.JobContext) bool { return c.GetDigest() == grant.GetContext() })
-	if i < 0 {
-		return nil
+	found := k.takeContext(grant.GetContext())
+	if found != nil {
+		k.ofStage[grant.GetRange().GetStage()] = found
+		k.ofRetry[found.GetRetry()] = found
 	}
-	found := k.contexts[i]
-	kept := slices.DeleteFunc(k.contexts[:i], func(c *workpb.JobContext) bool { return c.GetRetry() == found.GetRetry() })
-	k.contexts = slices.Delete(k.contexts, len(kept), i)
 	return found
+}
+
+// takeContext returns the context with a digest, or nil. Only if no stage has that context, it takes one that has
+// arrived, because the coordinator sends a context only then.
+func (k *knownJob) takeContext(digest string) *workpb.JobContext {
+	for _, c := range k.ofStage {
+		if c.GetDigest() == digest {
+			return c
+		}
+	}
+	for i, c := range k.arrived {
+		if c.GetDigest() == digest {
+			k.arrived = slices.Delete(k.arrived, i, i+1)
+			return c
+		}
+	}
+	return nil
 }
 
 // cleanup removes the programs and files of a job that has ended or stopped. A retry of the job has the
@@ -71,7 +99,7 @@ type cleanup struct {
 func (a *Agent) end(job uint64) {
 	c := a.release(job)
 	if k := a.known[job]; k != nil {
-		c.contexts = k.contexts
+		c.contexts = slices.Collect(maps.Values(k.ofRetry))
 		delete(a.known, job)
 	}
 }

@@ -44,6 +44,7 @@ const maxResponse = 1 << 30
 // connect opens a stream for a session, and closes the previous one.
 func (a *Agent) connect(number session.Number) {
 	a.disconnect()
+	a.forgetContexts()
 	ctx, cancel := context.WithCancel(a.ctx)
 	l := &link{number: number, cancel: cancel, wake: make(chan struct{}, 1), unsent: &workpb.SessionRequest{}}
 	a.link = l

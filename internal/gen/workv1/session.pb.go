@@ -2158,8 +2158,8 @@ func (x *Attached) GetStorePrivate() bool {
 
 // JobContext is the data that all leases of one stage share.
 //
-// After a grant with a context, the worker may forget the contexts of the job that it received
-// earlier. The coordinator sends them again if necessary.
+// The worker keeps the context of each stage's latest grant, until the job or the session ends. The
+// coordinator sends a context before a grant only if it is none of these.
 type JobContext struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The SHA-256, in hex, of all other fields except `trace`. Leases refer to the

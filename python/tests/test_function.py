@@ -149,10 +149,13 @@ def test_another_python_is_refused(cluster, monkeypatch):
         list(mill.connect(cluster.server).map(lambda n: n, [1]))
 
 
-def test_a_missing_package_is_named_with_its_worker(cluster, tmp_path, monkeypatch):
-    (tmp_path / "site-packages").mkdir()
-    (tmp_path / "site-packages/only_here.py").touch()
-    monkeypatch.syspath_prepend(tmp_path / "site-packages")
+@pytest.mark.parametrize("folder", ["site-packages", "target"])
+def test_a_missing_package_is_named_with_its_worker(cluster, tmp_path, monkeypatch, folder):
+    (tmp_path / folder / "a.dist-info").mkdir(parents=True)
+    (tmp_path / folder / "a.dist-info/RECORD").write_text("only_here.py,,\n" * (folder == "target"))
+    (tmp_path / folder / "only_here.py").touch()
+    monkeypatch.syspath_prepend(tmp_path / folder)
+    sys.modules.pop("only_here", None)
     import only_here
 
     with pytest.raises(mill.JobError, match="No module named 'only_here'") as caught:

@@ -13,6 +13,7 @@ from conftest import until
 
 from millrace._function import Function
 from millrace._identity import digest
+from millrace._modules import travelling
 
 CELL = """
 import abc, collections, dataclasses, enum, functools, re, typing
@@ -137,3 +138,27 @@ def test_an_own_package_with_compiled_code_is_part_of_the_identity(tmp_path, mon
         (tmp_path / "mixed" / name).write_text(text)
         versions.add(Function(len)._version({"mixed"}))
     assert len(versions) == 3
+
+
+@pytest.mark.parametrize(
+    ("files", "listing", "listed", "is_own"),
+    [
+        ("kit/__init__.py kit/a.py", "kit-1.dist-info/RECORD", "kit/__init__.py kit/a.py", False),
+        ("kit.py", "other_name-1.dist-info/RECORD", "kit.py", False),
+        ("kit/a.py kit/b/c.py", "kit-1.dist-info/RECORD", "kit/a.py kit/b/c.py", False),
+        ("kit/a.py kit/b/c.py", "kit_a-1.dist-info/RECORD", "kit/a.py", True),  # a shared namespace
+        ("kit/__init__.py", "kits-1.dist-info/RECORD", "kits/__init__.py", True),  # beside a package from pip
+        ("kit/__init__.py", "kit-1.dist-info/RECORD", "__editable__.kit-1.pth", True),
+        ("kit/__init__.py", "kit.egg-info/SOURCES.txt", "kit/__init__.py", True),
+    ],
+)
+def test_only_what_pip_has_copied_counts_as_installed(tmp_path, monkeypatch, files, listing, listed, is_own):
+    for name in [*files.split(), listing]:
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).touch()
+    (tmp_path / listing).write_text("".join(f"{name},,\n" for name in listed.split()))
+    monkeypatch.syspath_prepend(tmp_path)
+    before = Function(len)._version({"kit"})
+    (tmp_path / files.split()[-1]).write_text("edited = True")
+    assert (Function(len)._version({"kit"}) != before) == is_own
+    assert ("kit" in travelling(["kit"])) == is_own

@@ -24,7 +24,7 @@ def differences(modules: list[ModuleType], pickled: list[CodeType]) -> Iterator[
     files = {}
     for module in modules:
         # Other loaders, such as pytest's, rewrite the code.
-        if type(module.__loader__) is SourceFileLoader and not _is_from_pip(module):
+        if type(module.__loader__) is SourceFileLoader:
             with contextlib.suppress(OSError, SyntaxError, ValueError):  # the import reports it
                 files[module] = _File(Path(str(module.__file__)).read_bytes())
     codes = itertools.chain(*map(nested, pickled), *(file.functions for file in files.values()))
@@ -41,18 +41,6 @@ def differences(modules: list[ModuleType], pickled: list[CodeType]) -> Iterator[
                 yield f"`{label}` has changed since its import, but workers import the file anew: {_ADVICE}"
             elif name in file.made_with_arguments and is_generator(value):  # it has a seed
                 yield f"`{label}` {SAME_NUMBERS}"
-
-
-def _is_from_pip(module: ModuleType) -> bool:
-    """Reports whether pip has installed a module outside site-packages, as with --target."""
-    path, depth = Path(str(module.__file__)), module.__name__.count(".") + hasattr(module, "__path__")
-    return any(path.relative_to(root).as_posix() in _pip_files(root) for root in path.parents[depth:][:1])
-
-
-@functools.lru_cache(16)
-def _pip_files(root: Path) -> set[str]:
-    texts = (file.read_text(errors="replace") for file in root.glob("*.dist-info/RECORD"))
-    return {line.partition(",")[0] for text in texts for line in text.splitlines()}
 
 
 @functools.lru_cache(256)

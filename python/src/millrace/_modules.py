@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import importlib.util
 import os
 import sys
@@ -77,13 +78,50 @@ def is_own(name: str) -> bool:
     if name in (*_TOOLS, "__main__") or not (spec := _spec(name)):
         return False
     places = spec.submodule_search_locations or ([str(spec.origin)] if spec.has_location else [])
-    return bool(places) and not any(is_installed(Path(place)) for place in places)
+    paths = [Path(place) for place in places]  # a namespace package may have several
+    return not any(map(_is_in_environment, paths)) and not all(map(_is_from_pip, paths))
 
 
 def is_installed(path: Path) -> bool:
     """Reports whether a file belongs to Python or to an installed package."""
+    return _is_in_environment(path) or _is_from_pip(path)
+
+
+def _is_in_environment(path: Path) -> bool:
     is_standard = path.is_relative_to(Path(os.__file__).parent)
     return is_standard or "site-packages" in path.parts or "dist-packages" in path.parts
+
+
+def _is_from_pip(path: Path) -> bool:
+    """Reports whether pip has copied a module or a package to its place, as with --target.
+
+    Only a RECORD that lists the files proves that. An editable install lists none of its sources, and the
+    .egg-info beside a source folder has no RECORD.
+    """
+    for root in path.parents:
+        with contextlib.suppress(OSError):  # the folder can't be read, or lies in a zip file
+            listed = _pip_files(root, root.stat().st_mtime_ns)
+            if listed and _lists(listed, root, path):
+                return True
+    return False
+
+
+def _lists(listed: set[str], root: Path, path: Path) -> bool:
+    """Reports whether the files that pip has put below a root include a module or a package."""
+    name = path.relative_to(root).as_posix()
+    if name in listed or f"{name}/__init__.py" in listed:
+        return True
+    # A namespace package may hold the user's modules beside installed ones.
+    modules = (file for _, file in _files(name, path) if file.exists())
+    is_listed = (file.relative_to(root).as_posix() in listed for file in modules)
+    return next(is_listed, False) and all(is_listed)
+
+
+@functools.lru_cache(256)
+def _pip_files(root: Path, _modified: int) -> set[str]:
+    """Returns the files that pip has put below a folder. A later install changes the folder's time."""
+    texts = (file.read_text(errors="replace") for file in root.glob("*.dist-info/RECORD"))
+    return {line.partition(",")[0] for text in texts for line in text.splitlines()}
 
 
 def _spec(name: str) -> ModuleSpec | None:

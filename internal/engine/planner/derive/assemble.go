@@ -17,6 +17,9 @@ func (d *deriver) split(ctx context.Context, root node, inputs int, result []*wo
 	if inputs > 1 {
 		return nil, unsplittable("the query reads input more than once")
 	}
+	if byKeys, plain := d.aggregatesPlainly(root); plain && d.in.NoPartials {
+		return d.postpone(byKeys), nil
+	}
 	plan, err := d.boundPlan(ctx, root)
 	switch input := inputNumber(root); {
 	case err != nil:
@@ -42,10 +45,11 @@ func (d *deriver) split(ctx context.Context, root node, inputs int, result []*wo
 	splitSelect := d.splitRows
 	if s.bound.Records != nil {
 		if d.in.NoPartials {
-			later := &deriver{in: d.in, virtual: d.virtual, columns: d.columns}
-			return &Derivation{Kind: PartialMerge, postponed: later, merging: merging{byKeys: s.bound.Keys() > 0}}, nil
+			return d.postpone(s.bound.Keys() > 0), nil
 		}
 		splitSelect = d.splitGroups
+	} else if d.in.NoPartials && sortsPlainly(s, columns) {
+		return d.postpone(false), nil
 	}
 	parts, err := splitSelect(ctx, s, columns)
 	if err != nil {

@@ -71,8 +71,8 @@ type Table struct {
 	// Carried.
 	Grows bool
 	// NoPartials means that the caller doesn't expect to run partial queries. Deriving them takes most of Derive's
-	// time, so Derive skips them for a query that aggregates. The result is then a PartialMerge with an empty
-	// Partial, which WithPartials can fill in later.
+	// time, so Derive skips them for a query that aggregates or sorts. The result is then a PartialMerge with an
+	// empty Partial, which WithPartials can fill in later.
 	NoPartials bool
 }
 
@@ -215,6 +215,8 @@ type deriver struct {
 	columns []*workpb.Column // the input's columns, followed by the virtual columns
 	// windowed means that the query is in a stream, and its merge always gets complete time windows.
 	windowed bool
+	// hasPlan means that checkReprint has got a bound plan of the user's query.
+	hasPlan bool
 	// relations holds the tables of the query that Spread is working on, keyed by lower-case name.
 	relations map[string]*Relation
 

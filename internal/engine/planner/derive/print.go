@@ -139,10 +139,12 @@ func (d *deriver) checkReprint(ctx context.Context, root node, query, reprint st
 		return nil
 	}
 	plans, err := unnamedPlans(ctx, d.q, d.overEmptyInput(query), d.overEmptyInput(reprint))
-	switch {
-	case err != nil:
+	if err != nil {
 		return refusal(err)
-	case plans[0] == "" || plans[0] == plans[1]:
+	}
+	d.hasPlan = plans[0] != ""
+	switch {
+	case !d.hasPlan || plans[0] == plans[1]:
 		return nil
 	case withoutHints.Replace(plans[0]) != withoutHints.Replace(plans[1]):
 		return misprint("its meaning")

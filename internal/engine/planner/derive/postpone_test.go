@@ -1,0 +1,119 @@
+//go:build cgo
+
+package derive
+
+import (
+	"cmp"
+	"context"
+	"math/rand/v2"
+	"testing"
+
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/tests/longtest"
+)
+
+// countingQuerier counts the statements that DuckDB runs.
+type countingQuerier struct {
+	Querier
+	statements int
+}
+
+func (c *countingQuerier) Rows(ctx context.Context, query string, args ...string) ([][]string, error) {
+	c.statements++
+	return c.Querier.Rows(ctx, query, args...)
+}
+
+func (c *countingQuerier) Describe(ctx context.Context, query string) ([]*workpb.Column, error) {
+	c.statements++
+	return c.Querier.Describe(ctx, query)
+}
+
+// TestPostponedSplit counts the statements that a query needs with NoPartials, beyond those that check it. A query
+// over `batch` needs only the checks.
+func TestPostponedSplit(t *testing.T) {
+	w := openWorld(t)
+	w.exec("CREATE TEMP TABLE names (k BIGINT, name VARCHAR)")
+	table := Table{
+		Columns:    []*workpb.Column{{Name: "k", Type: "BIGINT"}, {Name: "a", Type: "BIGINT"}},
+		Others:     []string{"names"},
+		NoPartials: true,
+	}
+	count := func(query string) (*Derivation, int) {
+		q := &countingQuerier{Querier: w.db}
+		d, err := Derive(t.Context(), q, query, table)
+		if err != nil {
+			t.Fatalf("%s: %v", query, err)
+		}
+		return d, q.statements
+	}
+	_, checks := count("SELECT sum(a) FROM batch")
+	const binding = 3 // the statements that print a query, parse it again, and bind it
+	for _, c := range []struct {
+		query      string
+		statements int
+		kind       Kind
+		byKeys     bool
+	}{
+		{"SELECT sum(a) FROM input", 0, PartialMerge, false},
+		{"SELECT count(*) + 1 FROM input WHERE a > 1 GROUP BY ()", 0, PartialMerge, false},
+		{"SELECT k, list(a) FROM input GROUP BY ALL", 0, PartialMerge, true},
+		{"SELECT name, sum(a) FROM input JOIN names USING (k) GROUP BY 1 ORDER BY 2 LIMIT 3", 0, PartialMerge, true},
+		{"SELECT sum(a) FROM input GROUP BY ALL", binding, PartialMerge, false},
+		{"FROM input ORDER BY a LIMIT 3", binding, PartialMerge, false},
+		{"SELECT k, a + 1 FROM input", binding, Direct, false},
+		{"SELECT k, (SELECT max(name) FROM names) FROM input", binding, Direct, false},
+		{"SELECT sum(a) OVER () FROM input", binding, One, false},
+		{"SELECT sum(a) FROM input FULL JOIN names USING (k)", binding, One, false},
+		{"SELECT sum(a) FROM input POSITIONAL JOIN names", binding, One, false},
+		{"SELECT sum(a) FROM input USING SAMPLE 5", binding, One, false},
+	} {
+		d, statements := count(c.query)
+		if statements-checks != c.statements || d.Kind != c.kind || d.byKeys != c.byKeys {
+			t.Errorf("%s: got %d statements, %v, byKeys %t; want %d, %v, %t",
+				c.query, statements-checks, d.Kind, d.byKeys, c.statements, c.kind, c.byKeys)
+		}
+	}
+	if d, _ := count("SELECT sum(a) FROM (FROM input LIMIT 3)"); d.PrefixLimit == nil {
+		t.Error("a LIMIT below an aggregate no longer ends the job early")
+	}
+}
+
+// TestPostponedAgrees checks with random queries that the forms of postpone.go are what DuckDB's bound plan says.
+func TestPostponedAgrees(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
+	w := openWorld(t)
+	ctx := t.Context()
+	table := w.table()
+	table.NoPartials = true
+	aggregates, sorts := 0, 0
+	for seed := range uint64(cmp.Or(*queries, 60)) {
+		query := (&generator{r: rand.New(rand.NewPCG(seed, 5))}).query()
+		quick, err := Derive(ctx, w.db, query, table)
+		if err != nil || quick.postponed == nil {
+			continue
+		}
+		root, err := parseOne(ctx, w.db, quick.tree)
+		if err != nil {
+			t.Fatal(err)
+		}
+		d := &deriver{q: w.db, in: table, columns: quick.BatchColumns} // without hasPlan, the tree alone decides nothing
+		s, err := d.findSpot(ctx, root, nil)
+		switch {
+		case err != nil:
+			t.Errorf("%s: postponed, but %v", query, err)
+		case s.bound.Records != nil:
+			aggregates++
+			if byKeys := s.bound.Keys() > 0; byKeys != quick.byKeys {
+				t.Errorf("%s: byKeys is %t, want %t", query, quick.byKeys, byKeys)
+			}
+		default:
+			sorts++
+			if full, err := quick.WithPartials(ctx, w.db); err != nil || full.Kind != PartialMerge || full.PrefixLimit != nil {
+				t.Errorf("%s: postponed, but its split is %+v, %v", query, full, err)
+			}
+		}
+	}
+	if aggregates == 0 || sorts == 0 {
+		t.Errorf("only %d aggregates and %d sorts were postponed", aggregates, sorts)
+	}
+}

@@ -141,7 +141,7 @@ func (a *app) main(args []string, functions []worker.Function) int {
 		temp.Abandon()
 		os.Exit(status)
 	}
-	root := a.root()
+	root := a.rootFor(args)
 	defer func() { a.flushTraces() }()
 	// Cobra ignores write errors when it prints the help, so this writer remembers them.
 	help := output.New(a.stdout, nil)
@@ -310,7 +310,19 @@ func (a *app) isStdoutError(err error) bool {
 }
 
 // root builds the command tree.
-func (a *app) root() *cobra.Command {
+func (a *app) root() *cobra.Command { return a.rootWith(a.addCommands) }
+
+// rootFor returns the root command for a command line. For `millrace run` it leaves out the other commands, because
+// declaring their flags would be a noticeable part of a short job.
+func (a *app) rootFor(args []string) *cobra.Command {
+	if len(args) == 0 || args[0] != runName {
+		return a.root()
+	}
+	return a.rootWith(func(root *cobra.Command) { root.AddCommand(a.runCommand()) })
+}
+
+// rootWith returns the root command, with the commands that addCommands adds to it.
+func (a *app) rootWith(addCommands func(root *cobra.Command)) *cobra.Command {
 	root := &cobra.Command{
 		Use:   "millrace",
 		Short: "Run a query, a program or a function over many files",
@@ -362,7 +374,7 @@ Exit statuses:
 		return cmd.Help()
 	}
 	root.SetUsageTemplate(usageTemplate(root))
-	a.addCommands(root)
+	addCommands(root)
 	a.addCompletions(root)
 	addShortHelp(root)
 	return root

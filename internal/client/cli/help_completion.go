@@ -6,6 +6,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -26,7 +27,7 @@ const (
 // shellSafe matches the names that are safe to offer in tab completion. Names are untrusted: for
 // example, a worker chooses its own name. Bash inserts the common prefix of several names without
 // quotes, and evaluates the line at the next Tab. So a name with shell syntax could run a command.
-var shellSafe = regexp.MustCompile(`^[\pL\pN][\pL\pN._@:+-]*$`)
+var shellSafe = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`^[\pL\pN][\pL\pN._@:+-]*$`) })
 
 // nameSource returns tab completion candidates, such as job IDs or worker names. Each
 // candidate comes with a description.
@@ -88,7 +89,7 @@ func (a *app) completeNames(
 	}
 	names = slices.DeleteFunc(names, func(c cobra.Completion) bool {
 		name, _, _ := strings.Cut(c, "\t")
-		return !shellSafe.MatchString(name) || !strings.HasPrefix(name, typed) || slices.Contains(args, name)
+		return !shellSafe().MatchString(name) || !strings.HasPrefix(name, typed) || slices.Contains(args, name)
 	})
 	return names[:min(len(names), maxCompletions)], directive
 }

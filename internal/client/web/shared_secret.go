@@ -10,12 +10,13 @@ import (
 	"os"
 	"regexp"
 	"strings"
+	"sync"
 
 	"github.com/millrace/millrace/internal/base/private"
 )
 
 // secretForm matches a secret that needs no escaping in a URL, and is at least as long as a new one.
-var secretForm = regexp.MustCompile(`^[A-Za-z0-9_-]{26,128}$`)
+var secretForm = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`^[A-Za-z0-9_-]{26,128}$`) })
 
 const maxSecretFileBytes = 1 << 10
 
@@ -39,7 +40,7 @@ func LoadSecret(path string, log *slog.Logger) (string, error) {
 		return "", err
 	}
 	secret := strings.TrimSpace(string(text))
-	if !secretForm.MatchString(secret) {
+	if !secretForm().MatchString(secret) {
 		return "", fmt.Errorf("%s has no strong secret, which is 26 to 128 random letters, digits, - or _: "+
 			"name a file that doesn't exist, and Millrace creates one", path)
 	}

@@ -5,6 +5,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"sync"
 )
 
 // Out describes the file or folder that a program makes at {out}.
@@ -25,9 +26,9 @@ func (n Names) HasOut(text string) bool {
 }
 
 var (
-	leadingExtension = regexp.MustCompile(`^(\.[\pL\pN_]+)+`)
+	leadingExtension = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`^(\.[\pL\pN_]+)+`) })
 	// innerPath matches a path below {out}, such as /%d.png. Its capture group is the extension.
-	innerPath = regexp.MustCompile(`^"?/(?:[^\s.;&|]*((?:\.[\pL\pN_]+)+))?`)
+	innerPath = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`^"?/(?:[^\s.;&|]*((?:\.[\pL\pN_]+)+))?`) })
 )
 
 // takeOut describes how a command uses {out}. It also makes the extension that follows {out} part of the
@@ -44,7 +45,7 @@ func takeOut(words []word) (found *Out, _ error) {
 			found = new(Out)
 			if h.part == "" {
 				following = append(following, words[i].after(j))
-				extensions = append(extensions, leadingExtension.FindString(strings.TrimPrefix(*words[i].after(j), `"`)))
+				extensions = append(extensions, leadingExtension().FindString(strings.TrimPrefix(*words[i].after(j), `"`)))
 			}
 		}
 	}
@@ -63,7 +64,7 @@ func takeOut(words []word) (found *Out, _ error) {
 	}
 	for i, text := range following {
 		*text = strings.Replace(*text, found.Extension, "", 1)
-		if inner := innerPath.FindStringSubmatch(*text); inner != nil {
+		if inner := innerPath().FindStringSubmatch(*text); inner != nil {
 			found.IsFolder = found.IsFolder || i == 0
 			found.FileExtension = cmp.Or(inner[1], found.FileExtension)
 		}

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 )
 
 // Names are the columns or lists that placeholders can refer to, by name or by number.
@@ -101,7 +102,9 @@ var (
 	braces = regexp.MustCompile(`\{[^{}]*\}`)
 	// wordInBraces matches text in braces that the user may have meant as a placeholder. This includes Snakemake's
 	// forms {input.bam}, {input[0]}, {input:q} and {n:03}.
-	wordInBraces = regexp.MustCompile(`^\{([#%]|=.*=|([\pL\pN_][\pL\pN_-]*(\.\pL\w*|\[\d+\]|:q|:0\d+d?)*)?(|\.|/|//|/\.))\}$`)
+	wordInBraces = sync.OnceValue(func() *regexp.Regexp {
+		return regexp.MustCompile(`^\{([#%]|=.*=|([\pL\pN_][\pL\pN_-]*(\.\pL\w*|\[\d+\]|:q|:0\d+d?)*)?(|\.|/|//|/\.))\}$`)
+	})
 )
 
 // word is a text with placeholders.
@@ -119,7 +122,7 @@ func (n Names) parse(text string) (w word) {
 		from := span[0]
 		to := span[1]
 		switch h, ok := n.resolve(text[from:to]); {
-		case isEscaped(text, from, to) && (ok || wordInBraces.MatchString(h.text)):
+		case isEscaped(text, from, to) && (ok || wordInBraces().MatchString(h.text)):
 			literal.WriteString(text[done:from-1] + h.text)
 			done = to + 1
 		case !ok, strings.HasSuffix(text[:from], "$"):
@@ -167,12 +170,12 @@ func (n Names) Uses(text string, column int) bool {
 // Any reports whether a text has a built-in placeholder.
 func Any(text string) bool { return len(Names(nil).parse(text).holes) > 0 }
 
-var anyNamed = regexp.MustCompile(`[${%@]?\{([\pL_][\pL\pN_-]*)[./]*\}`)
+var anyNamed = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`[${%@]?\{([\pL_][\pL\pN_-]*)[./]*\}`) })
 
 // Named returns the names in braces that may be columns, such as "rate" for {rate}. It skips other programs'
 // syntax, such as awk's {print} or curl's %{url}.
 func Named(text string) (names []string) {
-	for _, found := range anyNamed.FindAllStringSubmatch(text, -1) {
+	for _, found := range anyNamed().FindAllStringSubmatch(text, -1) {
 		isLikelyBuiltIn := slices.Contains([]string{"line", "out", "stem", "ext", "dir"}, found[1])
 		if found[0][1] != '{' && !isLikelyBuiltIn && !isAwk(found[0]) {
 			names = append(names, found[1])
@@ -189,7 +192,7 @@ var bracesOrVariable = regexp.MustCompile(`\$?` + braces.String())
 // it.
 func Escape(text string) string {
 	return bracesOrVariable.ReplaceAllStringFunc(text, func(found string) string {
-		if !wordInBraces.MatchString(found) {
+		if !wordInBraces().MatchString(found) {
 			return found
 		}
 		return "{" + found + "}"
@@ -238,7 +241,7 @@ func (h hole) values(v Values) []string {
 	values := h.texts(v)
 	isPath := v.Paths && h.column < 0 || h.column == ofFile
 	for i, value := range values {
-		if isPath && strings.HasPrefix(value, "-") && !insideName.MatchString(h.before) {
+		if isPath && strings.HasPrefix(value, "-") && !insideName().MatchString(h.before) {
 			values[i] = "./" + value // otherwise a program would take the path for an option
 		} else if isPath && value == "" && h.text == "{dir}" {
 			values[i] = "."
@@ -249,7 +252,7 @@ func (h hole) values(v Values) []string {
 
 // insideName matches the text before a placeholder if the placeholder is in the middle of a path, as in small/{/}
 // or old_{/}.
-var insideName = regexp.MustCompile(`[\pL\pN_./-]["']*$`)
+var insideName = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`[\pL\pN_./-]["']*$`) })
 
 // partOf returns a part of a path. It doesn't clean the path, which may be a URL.
 func partOf(path, part string) string {

@@ -62,7 +62,7 @@ func (it Items) checkWord(w quotedWord) error {
 				"has " + h.text + " in single quotes, which is ambiguous",
 				"write {" + h.text + "} to pass the braces on, or use double quotes or none for the placeholder",
 			}
-		case known && it.haveValue(h), !wordInBraces.MatchString(h.text):
+		case known && it.haveValue(h), !wordInBraces().MatchString(h.text):
 		case quoted && !mayBePath, isAwk(h.text), repeated.MatchString(text[max(from-2, 0):to]):
 		default:
 			return it.unknown(h.text)

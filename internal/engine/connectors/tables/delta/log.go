@@ -29,7 +29,9 @@ const (
 
 // logName matches a commit or a checkpoint. Its groups are the version, ".json" for a commit, and the number of a
 // checkpoint's parts.
-var logName = regexp.MustCompile(`^(00\d{18})(?:(\.json)|\.checkpoint\.(?:parquet|\d{10}\.(\d{10})\.parquet|[-0-9a-fA-F]{36}\.(?:json|parquet)))$`)
+var logName = sync.OnceValue(func() *regexp.Regexp {
+	return regexp.MustCompile(`^(00\d{18})(?:(\.json)|\.checkpoint\.(?:parquet|\d{10}\.(\d{10})\.parquet|[-0-9a-fA-F]{36}\.(?:json|parquet)))$`)
+})
 
 func commitName(version int64) string { return fmt.Sprintf("%020d.json", version) }
 
@@ -61,7 +63,7 @@ func (t *Table) list(ctx context.Context, from int64) (*listing, error) {
 		if err != nil {
 			return nil, err
 		}
-		match := logName.FindStringSubmatch(entry.Name)
+		match := logName().FindStringSubmatch(entry.Name)
 		if match == nil {
 			continue
 		}

@@ -7,6 +7,7 @@ import (
 	"regexp"
 	"strconv"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/millrace/millrace/internal/base/sqlname"
@@ -20,7 +21,9 @@ const (
 
 var (
 	integerBits = map[string]int{"byte": 8, "short": 16, "integer": 32, "long": 64}
-	decimalText = regexp.MustCompile(`^[-+]?\d{1,80}(\.\d{0,80})?([eE][-+]?\d\d?)?$`)
+	decimalText = sync.OnceValue(func() *regexp.Regexp {
+		return regexp.MustCompile(`^[-+]?\d{1,80}(\.\d{0,80})?([eE][-+]?\d\d?)?$`)
+	})
 )
 
 // values returns a file's partition values in the form of lake.File.Values. Its error texts are meant to follow
@@ -109,7 +112,7 @@ func canonicalFloat(text string, bits int) (string, bool) {
 }
 
 func (c *column) canonicalDecimal(text string) (string, bool) {
-	if !decimalText.MatchString(text) {
+	if !decimalText().MatchString(text) {
 		return "", false
 	}
 	exact, ok := new(big.Rat).SetString(text)

@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 
 	"github.com/millrace/millrace/internal/contract/needs"
 )
@@ -17,7 +18,7 @@ import (
 // Variable is the environment variable that tells a process which GPUs it may use.
 const Variable = "CUDA_VISIBLE_DEVICES"
 
-var deviceName = regexp.MustCompile(`^\w[\w/-]{0,99}$`)
+var deviceName = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`^\w[\w/-]{0,99}$`) })
 
 // Find parses a list of GPUs such as "0,1" or "none". If the list is empty, it returns the GPUs named in Variable,
 // or else all GPUs of the machine.
@@ -52,7 +53,7 @@ func visible() (names []string) {
 func split(list string) (names []string, complete bool) {
 	for name := range strings.SplitSeq(list, ",") {
 		name = strings.TrimSpace(name)
-		if !deviceName.MatchString(name) || slices.Contains(names, name) || len(names) == needs.MaxGPUs {
+		if !deviceName().MatchString(name) || slices.Contains(names, name) || len(names) == needs.MaxGPUs {
 			return names, false
 		}
 		names = append(names, name)

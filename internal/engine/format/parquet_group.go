@@ -113,7 +113,9 @@ func (e *rowGroupEncoder) encode(batches []arrow.RecordBatch) (*rowGroup, error)
 
 // writeWithArrow appends the pages of a field to a file, and their chunks to the row group. Arrow's writer makes a file
 // of that field alone, whose footer is then cut off.
-func (e *rowGroupEncoder) writeWithArrow(file *bytes.Buffer, field arrow.Field, column *arrow.Chunked, group *metadata.RowGroupMetaDataBuilder) error {
+func (e *rowGroupEncoder) writeWithArrow(
+	file *bytes.Buffer, field arrow.Field, column *arrow.Chunked, group *metadata.RowGroupMetaDataBuilder,
+) error {
 	properties := e.properties(parquet.WithDictionaryDefault(mayRepeat(column)), parquet.WithStats(hasOrder(field, column)))
 	alone := &rowGroup{file: spareFiles.Get().(*bytes.Buffer)}
 	defer alone.release()

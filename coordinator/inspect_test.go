@@ -223,8 +223,11 @@ func TestAPageGetsNoPiecesThatMayHaveASecret(t *testing.T) {
 			f.plan(p)
 			f.report(outcome(f.grant(), "x"))
 			w.waitForState(job.Id, pb.JobState_JOB_STATE_DONE)
-			if _, err := w.client.AllowStale().Result(w.ctx, job.Id); (api.CodeOf(err) == api.Forbidden) != (env != nil) {
-				t.Errorf("with the variables %v: got %v", env, err)
+			_, err = w.client.AllowStale().Result(w.ctx, job.Id)
+			if env == nil {
+				w.must(err)
+			} else {
+				w.wantError("a job with a secret", err, api.Forbidden)
 			}
 		})
 	}

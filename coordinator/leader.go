@@ -241,7 +241,7 @@ func (l *leader) grant(e ledger.Grant) {
 	j := l.job(sj.ID)
 	shared := j.sharedContext(int(lease.Range.Stage), sj, l.ledger.State().Job(plan.JobID(sj.Settings.Replaces)))
 	sent := l.hold(s, sj.ID)
-	hasContext := sent.hasContext(lease.Range.Stage, shared.Digest)
+	hasContext := sent.hasContext(shared.Digest)
 	if !hasContext {
 		// The pending message announces the end of this job, which has been retried since. Flush that message, so
 		// that it arrives before the new grant.

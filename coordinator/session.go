@@ -70,9 +70,9 @@ type sentData struct {
 	inputs   sharedInputs      // the inputs of the job's latest grant
 }
 
-// hasContext reports whether the worker keeps a context for this stage, or for an equal one.
-func (d *sentData) hasContext(stage uint32, digest string) bool {
-	return d.contexts[stage] == digest || slices.Contains(slices.Collect(maps.Values(d.contexts)), digest)
+// hasContext reports whether the worker keeps the context with the given digest.
+func (d *sentData) hasContext(digest string) bool {
+	return slices.Contains(slices.Collect(maps.Values(d.contexts)), digest)
 }
 
 // sharedInputs identifies the outputs that all batches of a stage read in common. It is zero for a lease that has

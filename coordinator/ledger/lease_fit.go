@@ -220,13 +220,13 @@ func (l *Ledger) cutFor(stage *stage, worker *workers.Worker, from, to plan.Posi
 // askFor collects the values that package cut needs to size a stage's next batch for a worker of the given speed.
 func (l *Ledger) askFor(stage *stage, speed float64) cut.Ask {
 	ask := cut.Ask{
-		Left:   stage.free.Size,
-		Slots:  l.slotsFor(stage),
-		Speed:  speed,
-		Most:   stage.durable.Most,
-		Shared: stage.input.Shared,
-		Costly: stage.wasRecut || stage.runsUsersCode(),
-		Recut:  stage.wasRecut,
+		Left:      stage.free.Size,
+		Slots:     l.slotsFor(stage),
+		Speed:     speed,
+		Most:      stage.durable.Most,
+		Shared:    stage.input.Shared,
+		Costly:    stage.wasRecut || stage.runsUsersCode(),
+		UsersCode: stage.runsUsersCode(),
 	}
 	// Raise the size limit to the largest successful batch. If such a batch fitted into memory, the earlier
 	// failure was caused by a record and not by the batch size.

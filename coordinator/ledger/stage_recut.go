@@ -28,7 +28,6 @@ func (l *Ledger) recut(stage *stage) {
 	ask := l.askFor(stage, 0)
 	ask.Left = stage.durable.Width
 	ask.Costly = true
-	ask.Recut = true
 	var costly []*batch
 	var positions plan.Position
 	for _, span := range stage.batches.List {

@@ -70,9 +70,8 @@ type Ask struct {
 	// Costly means that the batches run the user's code or a slow query. The size of such a batch says little
 	// about how long it takes.
 	Costly bool
-	// Recut means that Costly is set only because earlier batches ran for long. On a starved machine, a cheap query
-	// does that too.
-	Recut bool
+	// UsersCode means that the batches run the user's code. A query that seems slow may only have a starved machine.
+	UsersCode bool
 }
 
 // End returns where the next batch ends. The batch starts at the beginning of the free range [from, end), and is
@@ -94,8 +93,7 @@ func (y *Layout) End(from, end plan.Position, s *Sizes, a Ask) plan.Position {
 // a group decompresses the group again. That lowers the measured speed, which would shrink the next batch further.
 // So the measured speed never cuts a group: only the user's code, a cap, or slots that would stay idle do.
 func (y *Layout) keepsGroups(a Ask) bool {
-	runsUsersCode := a.Costly && !a.Recut
-	mustCut := runsUsersCode || a.Most > 0 || y.groups < a.Slots
+	mustCut := a.UsersCode || a.Most > 0 || y.groups < a.Slots
 	return y.unit == workpb.Unit_UNIT_ROWS && !mustCut
 }
 

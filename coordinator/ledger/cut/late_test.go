@@ -51,10 +51,10 @@ func TestOnlyTheExceptionsCutARowGroup(t *testing.T) {
 	}{
 		{"a group for each slot", threeGroups, Ask{Slots: 3}, 100},
 		{"files of one group", []*workpb.Fragment{file(100), file(100)}, Ask{Slots: 2}, 100},
-		{"a query that only looks costly", threeGroups, Ask{Slots: 3, Costly: true, Recut: true}, 100},
+		{"a query that only looks costly", threeGroups, Ask{Slots: 3, Costly: true}, 100},
 		{"fewer groups than slots", threeGroups, Ask{Slots: 4}, 10},
 		{"one group, and empty files", []*workpb.Fragment{file(100), file(1), file(1)}, Ask{Slots: 2}, 10},
-		{"the user's code", threeGroups, Ask{Slots: 3, Costly: true}, 10},
+		{"the user's code", threeGroups, Ask{Slots: 3, Costly: true, UsersCode: true}, 10},
 		{"a LIMIT, or a batch that ran out of memory", threeGroups, Ask{Slots: 3, Most: 7}, 7},
 	} {
 		y := New(&workpb.Plan{Fragments: c.files}, &workpb.StagePlan{})

@@ -119,7 +119,8 @@ func (y *Layout) Ends(from, to plan.Position) []*workpb.Split {
 	return y.Splits(from, to)
 }
 
-// Start returns the first position at or after p where a batch may start. That is never inside a row group.
+// Start returns the first position at or after p where a batch may start. Without a fixed batch size, that is never
+// inside a row group.
 func (y *Layout) Start(p plan.Position) plan.Position {
 	if p <= 0 || p >= y.Total() {
 		return p

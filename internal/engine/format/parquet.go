@@ -43,8 +43,8 @@ var codecs = map[pb.ParquetCodec]compress.Compression{
 	pb.ParquetCodec_PARQUET_CODEC_GZIP:        compress.Codecs.Gzip,
 }
 
-// fastSnappy is Arrow's Snappy codec with a faster encoder. Writing a column of log lines takes 55 % of the usual
-// time, and writing short keys or numbers takes 90 %. Files are about 5 % larger.
+// fastSnappy is Arrow's Snappy codec with the faster encoder that package pages uses. It serves the other columns,
+// such as lists. Long texts take 55 % of the usual time, and are about 5 % larger.
 type fastSnappy struct{ compress.Codec }
 
 // EncodeLevel compresses a page. Snappy has no levels.

@@ -6,6 +6,8 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
+
+	"github.com/millrace/millrace/internal/engine/format/pages"
 )
 
 // sampleStep is the mean distance, in rows, between the values that mayRepeat looks at.
@@ -43,11 +45,8 @@ func mayRepeat(column *arrow.Chunked) bool {
 
 // hashValue hashes a text, bytes, or a value with a fixed number of bytes. It returns false for other types.
 func hashValue(seed maphash.Seed, values arrow.Array, row int) (uint64, bool) {
-	if texts, ok := values.(*array.String); ok {
-		return maphash.String(seed, texts.Value(row)), true
-	}
-	if blobs, ok := values.(*array.Binary); ok {
-		return maphash.Bytes(seed, blobs.Value(row)), true
+	if text := pages.TextsOf(values); text != nil {
+		return maphash.String(seed, text(row)), true
 	}
 	typ, ok := values.DataType().(arrow.FixedWidthDataType)
 	if !ok || typ.ID() == arrow.BOOL || typ.ID() == arrow.DICTIONARY {

@@ -54,7 +54,6 @@ type Writer struct {
 	held    []arrow.RecordBatch // the rows that are still too few
 	rows    int64               // the number of rows in held
 	bytes   uint64              // the memory size of held
-	began   bool                // an arrow piece was written
 	encoder format.Encoder      // nil until there are enough rows
 }
 
@@ -107,7 +106,7 @@ func changesInParquet(f arrow.Field) bool {
 		return t.NumFields() == 0 || t.Field(0).Name == ""
 	case *arrow.ListType, *arrow.LargeListType, *arrow.FixedSizeListType, *arrow.MapType:
 		return false
-	case *arrow.Decimal128Type, *arrow.LargeStringType, *arrow.LargeBinaryType, *extensions.UUIDType, *extensions.JSONType:
+	case *arrow.Decimal128Type, *extensions.UUIDType, *extensions.JSONType:
 		return false
 	case *arrow.Time64Type:
 		return t.Unit == arrow.Nanosecond
@@ -147,21 +146,16 @@ func (w *Writer) startEncoding() (err error) {
 
 func (w *Writer) sendArrow(batches []arrow.RecordBatch) error {
 	var piece bytes.Buffer
-	if err := writeStream(&piece, w.schema, batches); err != nil {
-		return err
-	}
-	w.began = true
-	return w.send(arrowColumn, piece.Bytes())
-}
-
-func writeStream(to io.Writer, of *arrow.Schema, batches []arrow.RecordBatch) error {
-	stream := ipc.NewWriter(to, ipc.WithSchema(of))
+	stream := ipc.NewWriter(&piece, ipc.WithSchema(w.schema))
 	for _, batch := range batches {
 		if err := stream.Write(batch); err != nil {
 			return err
 		}
 	}
-	return stream.Close()
+	if err := stream.Close(); err != nil {
+		return err
+	}
+	return w.send(arrowColumn, piece.Bytes())
 }
 
 // maxPieceBytes keeps a piece within the limit of a frame, and of Arrow's binary values.
@@ -185,7 +179,7 @@ func (w *Writer) Close() error {
 	switch {
 	case w.encoder != nil:
 		return w.encoder.Close()
-	case w.schema == nil, w.began && w.rows == 0:
+	case w.schema == nil:
 		return nil
 	}
 	return w.sendHeld()

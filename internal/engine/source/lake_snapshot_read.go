@@ -55,13 +55,13 @@ func CountRows(ctx context.Context, fragments []*workpb.Fragment, o Options) err
 }
 
 // A table's log doesn't list row groups, and a footer costs a request. So planning reads a footer only if the file
-// has at least leastCutBytes, and at least one part in maxCutFiles of the table's bytes. Any other file is small
+// has at least leastCutBytes, and at least 1/maxCutFiles of the table's bytes. Any other file is small
 // enough to count as one row group.
 const leastCutBytes, maxCutFiles = 1 << 20, 256
 
 // CutAtRowGroups adds cuts at the row groups of a table's large files. CountRows must have counted their rows.
 func CutAtRowGroups(ctx context.Context, fragments []*workpb.Fragment, o Options) error {
-	tableBytes := sizeOfAll(fragments)
+	tableBytes := TotalBytes(fragments)
 	return o.ForEach(ctx, fragments, func(i int) error {
 		f := fragments[i]
 		if f.GetSizeBytes() < max(leastCutBytes, tableBytes/maxCutFiles) {

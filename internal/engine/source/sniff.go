@@ -71,7 +71,7 @@ func Sniff(ctx context.Context, src *pb.Source, fragments []*workpb.Fragment, o 
 		return sniffShards(ctx, src, fragments, o)
 	}
 	s := &sniffer{ctx: ctx, source: src, fragments: fragments, options: o, traits: make([]traits, len(fragments))}
-	s.bytes = sizeOfAll(fragments)
+	s.bytes = TotalBytes(fragments)
 	s.Format = src.GetFormat()
 	if src.GetRecordStart() != "" {
 		s.Format = pb.Format_FORMAT_LINES

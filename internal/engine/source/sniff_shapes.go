@@ -376,13 +376,6 @@ func rowGroupCuts(f *workpb.Fragment, groups []int64, tableBytes int64, deleted 
 	return cuts
 }
 
-func sizeOfAll(fragments []*workpb.Fragment) (bytes int64) {
-	for _, f := range fragments {
-		bytes += f.GetSizeBytes()
-	}
-	return bytes
-}
-
 // rowGroupSizes returns the number of rows in each row group of a file.
 func rowGroupSizes(footer *metadata.FileMetaData) (groups []int64) {
 	for _, group := range footer.RowGroups {

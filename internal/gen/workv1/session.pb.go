@@ -2159,7 +2159,7 @@ func (x *Attached) GetStorePrivate() bool {
 // JobContext is the data that all leases of one stage share.
 //
 // The worker keeps the context of each stage's latest grant, until the job or the session ends. The
-// coordinator sends a context before a grant only if it is none of these.
+// coordinator sends a context before a grant only if the worker doesn't keep it.
 type JobContext struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The SHA-256, in hex, of all other fields except `trace`. Leases refer to the

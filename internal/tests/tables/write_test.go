@@ -121,7 +121,7 @@ func othersReadWhatIsWritten(w *writer) {
 	}
 	w.expect(w.table("parts"), want, "place = 'a/b é'", "place IS NULL", "day = '2026-01-02'")
 
-	// Arrow's writer omits empty and very long strings from its statistics.
+	// The statistics must not exclude empty or very long strings.
 	const texts = "SELECT ['', 'a', 'b'][range + 1] AS short, ['a', 'b', repeat('z', 5000)][range + 1] AS long FROM range(3)"
 	w.millrace(w.creating("texts", "--row-group-size", "2", texts)...)
 	w.expect(w.table("texts"), texts, "short = ''", "long > 'y'")

@@ -41,6 +41,7 @@ TASKS = {
     "waits": Task("waits", 2000, "async calls of 50 ms, 64 at once (wanted: 2 s and 80 MB)"),
     "rows": Task("rows", 5_000_000, "Parquet rows through pyarrow (wanted: 1.2 times the CPU of Daft)"),
     "products": Task("products", 5_000_000, "rows get a new column (wanted: 1.2 times the CPU of Daft)"),
+    "declared": Task("declared", 5_000_000, "rows get a new column, with columns="),
     "records": Task("records", 1_000_000, "Parquet rows through a cheap function of records"),
     "images": Task("images", 400, "JPEGs, decoded for a small model (wanted: the CPU of Daft)"),
     "images2": Task("images2", 400, "JPEGs, with a second map before the model (wanted: the CPU of Daft)"),
@@ -84,7 +85,8 @@ def photos(folder, count):
         Image.fromarray(draw(0, 256, (48, 64, 3), np.uint8)).resize((640, 480)).save(folder / f"{n}.jpg")
 
 
-INPUTS = dict(rows=texts, vectors=texts, products=sales, records=sales, images=photos, images2=photos)
+INPUTS = dict(rows=texts, vectors=texts, images=photos, images2=photos)
+INPUTS.update(products=sales, declared=sales, records=sales)
 
 
 def input_folder(write, folder, count):

@@ -154,7 +154,7 @@ def rows_ray(source, output):
     texts.map_batches(upper, batch_format="pyarrow", batch_size=None).write_parquet(output)
 
 
-def products_millrace(source, output):
+def products_millrace(source, output, columns=None):
     import millrace as mill
 
     def with_total(table):
@@ -162,7 +162,7 @@ def products_millrace(source, output):
 
         return table.append_column("total", pc.multiply(table["price"], table["count"]))
 
-    mill.read(source).map_batches(with_total, format="arrow").write(output)
+    mill.read(source).map_batches(with_total, format="arrow", columns=columns).write(output)
 
 
 def products_daft(source, output):
@@ -175,6 +175,13 @@ def products_daft(source, output):
 
     sales = daft.read_parquet(source)
     sales.with_column("total", total(sales["price"], sales["count"])).write_parquet(output)
+
+
+def declared_millrace(source, output):
+    products_millrace(source, output, "id BIGINT, price DOUBLE, count BIGINT, total DOUBLE")
+
+
+declared_daft = products_daft
 
 
 def records_millrace(source, output):

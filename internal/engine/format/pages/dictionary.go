@@ -7,9 +7,9 @@ import (
 )
 
 const (
-	// A dictionary may always have usualWords entries. A larger one must have at most two entries for five values;
+	// A dictionary may always have usualEntries entries. A larger one must have at most two entries for five values;
 	// beyond that, compressed plain values are smaller.
-	usualWords = 1 << 15
+	usualEntries = 1 << 15
 	// maxDictionaryBytes limits the size of a dictionary page.
 	maxDictionaryBytes = 1 << 20
 	// tableBits gives the hash table twice as many slots as the largest dictionary has entries.
@@ -20,28 +20,28 @@ const (
 // among them. It returns nil if the dictionary would be too large.
 //
 // The hash table uses linear probing. A slot holds an entry's index plus one, or 0 if it is free.
-func index[T comparable](b *buffers, k kind[T], values []T) (words []T) {
-	maxWords := min(max(usualWords, len(values)*2/5), math.MaxUint16)
+func index[T comparable](b *buffers, k kind[T], values []T) (entries []T) {
+	maxEntries := min(max(usualEntries, len(values)*2/5), math.MaxUint16)
 	clear(b.table[:])
 	b.indices, _ = extend(b.indices[:0], len(values))
 	for i, value := range values {
 		slot := k.hash(value) >> (64 - tableBits)
-		for b.table[slot] != 0 && words[b.table[slot]-1] != value {
+		for b.table[slot] != 0 && entries[b.table[slot]-1] != value {
 			slot = (slot + 1) % (1 << tableBits)
 		}
 		if b.table[slot] == 0 {
-			if len(words) == maxWords {
+			if len(entries) == maxEntries {
 				return nil
 			}
-			words = append(words, value)
-			b.table[slot] = uint16(len(words))
+			entries = append(entries, value)
+			b.table[slot] = uint16(len(entries))
 		}
 		b.indices[i] = b.table[slot] - 1
 	}
-	if k.size(words) > maxDictionaryBytes {
+	if k.size(entries) > maxDictionaryBytes {
 		return nil
 	}
-	return words
+	return entries
 }
 
 // groupValues is the number of values that are bit-packed together.

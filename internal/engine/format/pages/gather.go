@@ -89,22 +89,31 @@ func appendNumbers(to []int64, column *arrow.Chunked) []int64 {
 	return to
 }
 
-func isText(t arrow.DataType) bool { return t.ID() == arrow.STRING || t.ID() == arrow.BINARY }
+func isText(t arrow.DataType) bool { return arrow.IsBaseBinary(t.ID()) }
+
+// TextsOf returns a function that reads a row of texts or of bytes without copying it. It returns nil for other types.
+func TextsOf(values arrow.Array) func(row int) string {
+	switch c := values.(type) {
+	case *array.String:
+		return c.Value
+	case *array.LargeString:
+		return c.Value
+	case *array.Binary:
+		return c.ValueString
+	case *array.LargeBinary:
+		return c.ValueString
+	}
+	return nil
+}
 
 // appendTexts appends strings that point into the column's memory.
 func appendTexts(to []string, column *arrow.Chunked) []string {
 	for _, chunk := range column.Chunks() {
 		var added []string
 		to, added = extend(to, chunk.Len())
-		switch c := chunk.(type) {
-		case *array.String:
-			for i := range added {
-				added[i] = c.Value(i)
-			}
-		case *array.Binary:
-			for i := range added {
-				added[i] = c.ValueString(i)
-			}
+		text := TextsOf(chunk)
+		for i := range added {
+			added[i] = text(i)
 		}
 	}
 	return to

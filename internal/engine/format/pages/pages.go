@@ -107,20 +107,20 @@ func write[T comparable](w *writer, k kind[T], values []T) error {
 	if w.nulls > 0 {
 		values = dropNulls(values, w.levels)
 	}
-	var words []T
+	var entries []T
 	if w.Dictionary && w.chunk.Descr().PhysicalType() != parquet.Types.Boolean {
-		words = index(w.buffers, k, values)
+		entries = index(w.buffers, k, values)
 	}
-	if len(words) == 0 {
+	if len(entries) == 0 {
 		setStatistics(w, k, values)
 		w.dataPages(parquet.Encodings.Plain, k.size(values), func(page []byte, from, to int) []byte {
 			return k.appendPlain(page, values[from:to])
 		})
 	} else {
-		setStatistics(w, k, words)
-		w.page = k.appendPlain(w.page[:0], words)
-		w.dictionaryPage(len(words))
-		width := max(bits.Len(uint(len(words)-1)), 1)
+		setStatistics(w, k, entries)
+		w.page = k.appendPlain(w.page[:0], entries)
+		w.dictionaryPage(len(entries))
+		width := max(bits.Len(uint(len(entries)-1)), 1)
 		w.dataPages(parquet.Encodings.RLEDict, len(values)*width/8, func(page []byte, from, to int) []byte {
 			return appendHybrid(append(page, byte(width)), w.indices[from:to], width)
 		})
@@ -130,7 +130,7 @@ func write[T comparable](w *writer, k kind[T], values []T) error {
 	}
 	w.info.NumValues = int64(w.rows)
 	w.info.IndexPageOffset = -1 // there is none
-	return w.chunk.Finish(w.info, len(words) > 0, false, w.counts)
+	return w.chunk.Finish(w.info, len(entries) > 0, false, w.counts)
 }
 
 // setStatistics gives the chunk the bounds of the values, and its number of NULLs. A column with a NaN gets no
@@ -149,10 +149,10 @@ func setStatistics[T comparable](w *writer, k kind[T], values []T) {
 }
 
 // dictionaryPage writes w.page, which has the given number of plain values.
-func (w *writer) dictionaryPage(words int) {
+func (w *writer) dictionaryPage(entries int) {
 	w.info.DictPageOffset = int64(w.file.Len())
 	w.counts.DictEncodingStats = map[parquet.Encoding]int32{parquet.Encodings.Plain: 1}
-	w.writePage(dictionaryHeader, words, int(parquet.Encodings.Plain))
+	w.writePage(dictionaryHeader, entries, int(parquet.Encodings.Plain))
 }
 
 // dataPages divides the rows evenly among pages, and writes these. The argument size estimates the bytes of all

@@ -30,6 +30,7 @@ var types = []arrow.DataType{
 	arrow.PrimitiveTypes.Float32, arrow.PrimitiveTypes.Float64, arrow.FixedWidthTypes.Date32, arrow.FixedWidthTypes.Time64us,
 	arrow.FixedWidthTypes.Timestamp_ms, &arrow.TimestampType{Unit: arrow.Microsecond}, arrow.FixedWidthTypes.Timestamp_ns,
 	&arrow.Decimal128Type{Precision: 9, Scale: 2}, &arrow.Decimal128Type{Precision: 18, Scale: 3}, arrow.BinaryTypes.String, arrow.BinaryTypes.Binary,
+	arrow.BinaryTypes.LargeString, arrow.BinaryTypes.LargeBinary,
 }
 
 // shape describes a generated column.
@@ -86,7 +87,7 @@ func valuesOf(typ arrow.DataType, all []uint64) arrow.Array {
 		switch b := builder.(type) {
 		case *array.BooleanBuilder:
 			b.Append(bits%2 == 1)
-		case *array.StringBuilder:
+		case interface{ Append(string) }:
 			b.Append(text)
 		case *array.BinaryBuilder:
 			b.Append(binary.LittleEndian.AppendUint64(nil, bits)[:bits%9])

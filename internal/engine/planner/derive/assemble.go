@@ -17,7 +17,7 @@ func (d *deriver) split(ctx context.Context, root node, inputs int, result []*wo
 	if inputs > 1 {
 		return nil, unsplittable("the query reads input more than once")
 	}
-	if byKeys, plain := d.aggregatesPlainly(root); plain && d.in.NoPartials {
+	if byKeys, plain := d.aggregatesPlainly(root); plain {
 		return d.postpone(byKeys), nil
 	}
 	plan, err := d.boundPlan(ctx, root)

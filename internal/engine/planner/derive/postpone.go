@@ -19,13 +19,14 @@ func (d *deriver) postpone(byKeys bool) *Derivation {
 }
 
 // aggregatesPlainly reports whether the parse tree alone shows that a query aggregates a table or an inner join of
-// tables. The result byKeys says whether the query has grouping keys.
+// tables. The result byKeys says whether the query has grouping keys. Without Table.NoPartials, no query is plain.
 func (d *deriver) aggregatesPlainly(query node) (byKeys, plain bool) {
 	needsPlan := func(n node) bool {
 		isOtherQuery := class(n) == "SUBQUERY" || len(withQueries(n)) > 0
 		return isOtherQuery || isVolatile(n) || child(n, "sample") != nil
 	}
-	if !d.hasPlan || !joinsPlainly(child(query, "from_table")) || anywhere(query, needsPlan) {
+	mayWait := d.in.NoPartials && d.hasPlan
+	if !mayWait || !joinsPlainly(child(query, "from_table")) || anywhere(query, needsPlan) {
 		return false, false
 	}
 	items := nodes(query, "select_list")

@@ -7,6 +7,7 @@ import (
 	"io"
 
 	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 )
@@ -18,8 +19,9 @@ type Result struct {
 	client *Client
 	ctx    context.Context
 	cancel context.CancelFunc
-	id     string
-	stream grpc.ServerStreamingClient[pb.ReadResultResponse]
+	// request has the job's ID and the options.
+	request *pb.ReadResultRequest
+	stream  grpc.ServerStreamingClient[pb.ReadResultResponse]
 
 	header *pb.ResultHeader // nil before the first message
 	data   []byte           // received but not yet read
@@ -29,6 +31,15 @@ type Result struct {
 	retry backoff
 }
 
+// ResultOption is an option of [Client.Result].
+type ResultOption func(*pb.ReadResultRequest)
+
+// AcceptingPieces declares that the caller can read a result in pieces of a Parquet file, as the command line asks
+// for with -o FILE.parquet. Without this option, reading such a result fails with the code Conflict.
+func AcceptingPieces() ResultOption {
+	return func(r *pb.ReadResultRequest) { r.AcceptsPieces = true }
+}
+
 // Result opens the result of a job that has no file sink, and waits for its header. The caller
 // must Close it. If the job fails, the result ends with an error of code Failed, possibly
 // after some data.
@@ -36,8 +47,11 @@ type Result struct {
 // The result has the job's Sink.Format, which [Result.Header] reports. By default, a program's
 // output is unchanged, and a query's records are an Arrow IPC stream. To get text from a query,
 // submit it with the format FORMAT_CSV or FORMAT_JSON.
-func (c *Client) Result(ctx context.Context, id string) (*Result, error) {
-	r := &Result{client: c, id: id}
+func (c *Client) Result(ctx context.Context, id string, options ...ResultOption) (*Result, error) {
+	r := &Result{client: c, request: &pb.ReadResultRequest{Id: id, AllowStale: c.stale}}
+	for _, apply := range options {
+		apply(r.request)
+	}
 	r.ctx, r.cancel = context.WithCancel(ctx)
 	if err := r.receive(); err != nil && !errors.Is(err, io.EOF) {
 		r.cancel()
@@ -84,7 +98,8 @@ func (r *Result) receive() error {
 
 func (r *Result) next() (message *pb.ReadResultResponse, err error) {
 	if r.stream == nil {
-		request := &pb.ReadResultRequest{Id: r.id, ResumeToken: r.token, AllowStale: r.client.stale}
+		request := proto.CloneOf(r.request)
+		request.ResumeToken = r.token
 		r.stream, err = r.client.jobs.ReadResult(r.ctx, request)
 		if err != nil {
 			return nil, err

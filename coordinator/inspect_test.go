@@ -208,8 +208,9 @@ func TestAPagesReadsChangeNothing(t *testing.T) {
 	})
 }
 
-// A secret can't be found in compressed pieces, so a page gets them only from a job without secrets.
-func TestAPageGetsNoPiecesThatMayHaveASecret(t *testing.T) {
+// A reader gets pieces only if it asks for them. A secret can't be found in them, so a page gets them only from a job
+// without secrets.
+func TestWhoGetsPieces(t *testing.T) {
 	for _, env := range []map[string]string{nil, {"K": "open-sesame"}} {
 		inWorld(t, Config{}, func(w *world) {
 			s := spec()
@@ -223,7 +224,9 @@ func TestAPageGetsNoPiecesThatMayHaveASecret(t *testing.T) {
 			f.plan(p)
 			f.report(outcome(f.grant(), "x"))
 			w.waitForState(job.Id, pb.JobState_JOB_STATE_DONE)
-			_, err = w.client.AllowStale().Result(w.ctx, job.Id)
+			_, err = w.client.Result(w.ctx, job.Id)
+			w.wantError("a reader that expects no pieces", err, api.Conflict)
+			_, err = w.client.AllowStale().Result(w.ctx, job.Id, api.AcceptingPieces())
 			if env == nil {
 				w.must(err)
 			} else {

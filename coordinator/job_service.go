@@ -387,7 +387,7 @@ func (s *jobService) ReadResult(r *pb.ReadResultRequest, stream grpc.ServerStrea
 	if err != nil {
 		return err
 	}
-	return l.readFile(ctx, id, r.GetResumeToken(), stream.Send)
+	return l.readFile(ctx, id, r, stream.Send)
 }
 
 // ReadDeadLetters streams the records that a job has set aside.

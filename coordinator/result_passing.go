@@ -22,10 +22,10 @@ import (
 const maxData = 1 << 20
 
 // readFile sends a job's result as the chunks of one file.
-func (l *leader) readFile(ctx context.Context, id plan.JobID, token []byte, send func(*pb.ReadResultResponse) error) error {
-	f := &resultFile{out: chunks{send: send}}
+func (l *leader) readFile(ctx context.Context, id plan.JobID, r *pb.ReadResultRequest, send func(*pb.ReadResultResponse) error) error {
+	f := &resultFile{out: chunks{send: send}, acceptsPieces: r.GetAcceptsPieces()}
 	from := &f.out.at
-	if len(token) > 0 {
+	if token := r.GetResumeToken(); len(token) > 0 {
 		isToken := proto.Unmarshal(token, from) == nil && from.Version != nil
 		if !isToken || min(from.Outputs, from.Bytes) < 0 || !hasValidRanges(from) {
 			return rpc.Errorf(api.Invalid, "resume_token is not valid: send that of the last chunk, unchanged")
@@ -46,9 +46,14 @@ type resultFile struct {
 	header []byte // a CSV header that is still to be written
 	text   *protocol.Joiner
 	schema oneSchema
+
+	acceptsPieces bool
 }
 
 func (f *resultFile) begin(info *resultInfo) error {
+	if info.pieces && !f.acceptsPieces {
+		return rpc.Errorf(api.Conflict, "the result is in pieces of a Parquet file: read it with millrace result; or set accepts_pieces")
+	}
 	at := &f.out.at
 	f.resultInfo = info
 	at.Version = &info.version

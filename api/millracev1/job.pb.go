@@ -2508,7 +2508,8 @@ type ParquetOptions struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The compression of the columns. Default: snappy.
 	Compression ParquetCodec `protobuf:"varint,1,opt,name=compression,proto3,enum=millrace.v1.ParquetCodec" json:"compression,omitempty"`
-	// The most rows in a row group. Default: 122880, or fewer if they exceed 32 MiB.
+	// The most rows in a row group. Default: 122880, or fewer if they exceed 32 MiB; in one file, a batch's last group
+	// may have up to twice as many.
 	RowGroupSize  uint32 `protobuf:"varint,2,opt,name=row_group_size,json=rowGroupSize,proto3" json:"row_group_size,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -2412,7 +2412,9 @@ type ReadResultRequest struct {
 	ResumeToken []byte `protobuf:"bytes,2,opt,name=resume_token,json=resumeToken,proto3" json:"resume_token,omitempty"`
 	// See GetJobRequest.allow_stale. Such a read is for display, and fails if the result has a secret of
 	// the job near its start.
-	AllowStale    bool `protobuf:"varint,3,opt,name=allow_stale,json=allowStale,proto3" json:"allow_stale,omitempty"`
+	AllowStale bool `protobuf:"varint,3,opt,name=allow_stale,json=allowStale,proto3" json:"allow_stale,omitempty"`
+	// The caller can read a result in pieces (see Sink.extension). Without this, such a result is refused.
+	AcceptsPieces bool `protobuf:"varint,4,opt,name=accepts_pieces,json=acceptsPieces,proto3" json:"accepts_pieces,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2464,6 +2466,13 @@ func (x *ReadResultRequest) GetResumeToken() []byte {
 func (x *ReadResultRequest) GetAllowStale() bool {
 	if x != nil {
 		return x.AllowStale
+	}
+	return false
+}
+
+func (x *ReadResultRequest) GetAcceptsPieces() bool {
+	if x != nil {
+		return x.AcceptsPieces
 	}
 	return false
 }
@@ -4211,12 +4220,13 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x04left\x18\v \x01(\v2\x19.google.protobuf.DurationR\x04left\x12\x18\n" +
 	"\arecords\x18\f \x01(\x03R\arecords\x12\x1f\n" +
 	"\vslow_record\x18\r \x01(\tR\n" +
-	"slowRecord\"g\n" +
+	"slowRecord\"\x8e\x01\n" +
 	"\x11ReadResultRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12!\n" +
 	"\fresume_token\x18\x02 \x01(\fR\vresumeToken\x12\x1f\n" +
 	"\vallow_stale\x18\x03 \x01(\bR\n" +
-	"allowStale\"~\n" +
+	"allowStale\x12%\n" +
+	"\x0eaccepts_pieces\x18\x04 \x01(\bR\racceptsPieces\"~\n" +
 	"\x12ReadResultResponse\x121\n" +
 	"\x06header\x18\x01 \x01(\v2\x19.millrace.v1.ResultHeaderR\x06header\x12\x12\n" +
 	"\x04data\x18\x02 \x01(\fR\x04data\x12!\n" +

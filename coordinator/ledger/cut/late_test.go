@@ -54,6 +54,7 @@ func TestOnlyTheExceptionsCutARowGroup(t *testing.T) {
 		{"a query that only looks costly", threeGroups, Ask{Slots: 3, Costly: true}, 100},
 		{"fewer groups than slots", threeGroups, Ask{Slots: 4}, 10},
 		{"one group, and empty files", []*workpb.Fragment{file(100), file(1), file(1)}, Ask{Slots: 2}, 10},
+		{"one group, and a tiny one", []*workpb.Fragment{file(105, 100)}, Ask{Slots: 2}, 10},
 		{"the user's code", threeGroups, Ask{Slots: 3, Costly: true, UsersCode: true}, 10},
 		{"a LIMIT, or a batch that ran out of memory", threeGroups, Ask{Slots: 3, Most: 7}, 7},
 	} {

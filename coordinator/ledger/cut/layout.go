@@ -3,6 +3,7 @@ package cut
 import (
 	"cmp"
 	"iter"
+	"math"
 	"math/bits"
 	"slices"
 	"sort"
@@ -23,7 +24,7 @@ type Layout struct {
 	cuts     []int64         // the allowed cuts of all fragments, as offsets within each fragment
 	firstCut []int32         // where each fragment's cuts start in cuts, plus a final len(cuts)
 	bytes    int64           // the total size of the fragments; 0 if they have no size
-	groups   int             // the parts that the listed cuts make of the fragments, without empty files
+	groups   int             // how many row groups there would be if all had the size of the largest
 	unit     workpb.Unit
 	keyed    bool // the outputs go into an exchange
 	// pieces holds the number of batches for each fragment, if the user has fixed the size or number of batches. 0
@@ -43,24 +44,35 @@ func New(p *workpb.Plan, s *workpb.StagePlan) *Layout {
 		cut: s.Cut, first: first, unit: workpb.Unit_UNIT_BYTES, keyed: plan.Keyed(s),
 		starts: make([]plan.Position, n+1), whole: make([]bool, n), firstCut: make([]int32, n+1),
 	}
+	largest := int64(1)
 	for i, f := range plan.Scanned(p, s) {
 		y.starts[i+1] = y.starts[i] + plan.Position(f.Extent)
 		y.whole[i] = y.cut.GetWholeFiles() || f.Whole
 		y.cuts = append(y.cuts, f.Cuts...)
 		y.firstCut[i+1] = int32(len(y.cuts))
 		y.bytes += f.SizeBytes
-		if f.Extent > 1 {
-			y.groups += len(f.Cuts) + 1
-		}
+		largest = max(largest, largestGroup(f))
 		if i == 0 && f.Unit != workpb.Unit_UNIT_UNSPECIFIED {
 			y.unit = f.Unit
 		}
 	}
+	const tinyRest = 0.1 // of a group; it would keep no slot busy
+	y.groups = int(math.Ceil(float64(y.Total())/float64(largest) - tinyRest))
 	if p.FileList != nil {
 		y.unit = cmp.Or(tableUnit(s), y.unit)
 	}
 	y.fix(plan.Scanned(p, s))
 	return y
+}
+
+// largestGroup returns the size of the largest part that a fragment's cuts make of it.
+func largestGroup(f *workpb.Fragment) (size int64) {
+	start := int64(0)
+	for _, end := range f.Cuts {
+		size = max(size, end-start)
+		start = end
+	}
+	return max(size, f.Extent-start)
 }
 
 // tableUnit returns the unit of positions, bytes or rows, for the table that a stage scans. A file list doesn't

@@ -84,17 +84,21 @@ func TestWorkersEncodeOneParquetFile(t *testing.T) {
 	// save returns the job, and the number of its file's row groups.
 	save := func(query string, flags ...string) (*pb.Job, string) {
 		t.Helper()
-		got := c.ask(append([]string{"submit", "--wait", "--json", "--batch", "1/4", query, "a.parquet", "-o", "x.parquet", "--overwrite"}, flags...)...)
-		c.want(got, 0, "")
+		args := []string{"submit", "--wait", "--json", "--batch", "1/2", query, "a.parquet", "-o", "x.parquet", "--overwrite"}
+		summary := &pb.Summary{}
+		c.decode(c.output(c.ask(append(args, flags...)...)), summary)
 		const sum = "SELECT count(*), bit_xor(hash(r)) FROM (SELECT *, row_number() OVER () FROM (%s)) r"
 		want := c.duckDB(fmt.Sprintf(sum, strings.Replace(query, "input", "'DIR/a.parquet'", 1)))
 		if rows := c.duckDB(fmt.Sprintf(sum, "FROM 'DIR/x.parquet'")); rows != want {
 			t.Errorf("%s: the file has %s, want %s", query, rows, want)
 		}
-		return c.summary(got).GetJob(), c.duckDB("SELECT num_row_groups FROM parquet_file_metadata('DIR/x.parquet')")
+		return summary.GetJob(), c.duckDB("SELECT num_row_groups FROM parquet_file_metadata('DIR/x.parquet')")
 	}
 
-	job, _ := save("FROM input")
+	job, groups := save("FROM input")
+	if groups != "[[2]]" {
+		t.Errorf("two batches of 150,000 rows are in %s row groups", groups)
+	}
 	file, err := os.Stat(filepath.Join(c.dir, "x.parquet"))
 	if err != nil || job.GetResultBytes() == 0 || job.GetResultBytes() > file.Size()*11/10 {
 		t.Errorf("the client got %d bytes for the file %+v: %v", job.GetResultBytes(), file, err)
@@ -102,8 +106,8 @@ func TestWorkersEncodeOneParquetFile(t *testing.T) {
 	if c.output(c.ask("result", job.GetId())) != c.output(c.run("", "run", "FROM input", "a.parquet")) {
 		t.Error("the result differs as CSV")
 	}
-	if _, groups := save("FROM input WHERE i % 100 = 0"); groups != "[[1]]" {
-		t.Errorf("3,000 rows are in %s row groups", groups)
+	if _, groups := save("FROM input WHERE i % 3 = 0"); groups != "[[1]]" {
+		t.Errorf("100,000 rows are in %s row groups", groups)
 	}
 	if _, groups := save("FROM input", "--row-group-size", "200000"); groups != "[[2]]" {
 		t.Errorf("there are %s row groups of 200,000 rows", groups)

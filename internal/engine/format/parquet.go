@@ -22,8 +22,8 @@ import (
 const (
 	// RowGroupRows is the most rows in a row group, unless the job sets a size.
 	RowGroupRows = 122_880
-	// rowGroupBytes of uncompressed data end such a row group earlier.
-	rowGroupBytes = 32 << 20
+	// RowGroupBytes of memory end such a row group earlier. See RowBytes.
+	RowGroupBytes = 32 << 20
 )
 
 // createdBy names the writer in a file's footer. It must have this form, or else Spark logs a stack trace and
@@ -79,7 +79,10 @@ type parquetEncoder struct {
 	maxBytes   uint64 // the maximum size of a row group in memory
 	// take receives the encoded row groups in order.
 	take func(*rowGroup) error
+	// joinsRest adds the last rows to the last full row group, instead of making a short group of them.
+	joinsRest bool
 
+	lastFull []arrow.RecordBatch // with joinsRest, the batches of the last full row group
 	batches  []arrow.RecordBatch // the batches of the next row group
 	rows     int64               // the number of rows in batches
 	bytes    uint64              // the memory size of batches
@@ -93,7 +96,7 @@ func newParquetEncoder(w io.Writer, given, stored *arrow.Schema, o EncoderOption
 		stored = arrow.NewSchema(stored.Fields(), new(arrow.NewMetadata(append([]string{"geo"}, own.Keys()...), append([]string{geo}, own.Values()...))))
 	}
 	e = &parquetEncoder{
-		w: w, threads: o.Threads, categories: o.categories, maxRows: RowGroupRows, maxBytes: rowGroupBytes, arrays: map[int]arrow.Field{},
+		w: w, threads: o.Threads, categories: o.categories, maxRows: RowGroupRows, maxBytes: RowGroupBytes, arrays: map[int]arrow.Field{},
 	}
 	e.take = e.appendGroup
 	for k, field := range given.Fields() {
@@ -115,34 +118,55 @@ func newParquetEncoder(w io.Writer, given, stored *arrow.Schema, o EncoderOption
 	return e, err
 }
 
+// RowBytes returns the mean memory size of a batch's rows. The batch must have a row.
+func RowBytes(batch arrow.RecordBatch) (size uint64) {
+	for _, col := range batch.Columns() {
+		// Count at least 1 KiB per array, because a small array takes more memory than its data.
+		size += max(col.Data().SizeInBytes(), 1<<10)/uint64(col.Len()) + 1
+	}
+	return size
+}
+
 // Write adds the rows of batch to the next row group.
 func (e *parquetEncoder) Write(batch arrow.RecordBatch) (err error) {
 	if batch.NumRows() == 0 {
 		return nil
 	}
 	e.noteNullArrays(batch)
-	rowBytes := uint64(0)
-	for _, col := range batch.Columns() {
-		// Count at least 1 KiB per array, because a small array takes more memory than its data.
-		rowBytes += max(col.Data().SizeInBytes(), 1<<10)/uint64(col.Len()) + 1
-	}
+	rowBytes := RowBytes(batch)
 	for from := int64(0); from < batch.NumRows() && err == nil; {
-		if e.rows == e.maxRows || e.bytes > e.maxBytes {
-			e.startRowGroup()
-		}
 		rows := min(batch.NumRows()-from, e.maxRows-e.rows)
 		e.batches = append(e.batches, batch.NewSlice(from, from+rows))
 		e.rows += rows
 		e.bytes = e.bytes + uint64(rows)*rowBytes
 		from += rows
+		if e.rows == e.maxRows || e.bytes > e.maxBytes {
+			e.endRowGroup()
+		}
 		err = e.drain(e.threads)
 	}
 	return err
 }
 
-// startRowGroup starts to encode the collected batches, if there are any.
-func (e *parquetEncoder) startRowGroup() {
+// endRowGroup ends a full row group.
+func (e *parquetEncoder) endRowGroup() {
+	full := e.takeBatches()
+	if e.joinsRest {
+		full, e.lastFull = e.lastFull, full
+	}
+	e.startEncoding(full)
+}
+
+func (e *parquetEncoder) takeBatches() []arrow.RecordBatch {
 	batches := e.batches
+	e.batches = nil
+	e.rows = 0
+	e.bytes = 0
+	return batches
+}
+
+// startEncoding starts to encode batches as a row group, if there are any.
+func (e *parquetEncoder) startEncoding(batches []arrow.RecordBatch) {
 	if len(batches) == 0 {
 		return
 	}
@@ -155,9 +179,6 @@ func (e *parquetEncoder) startRowGroup() {
 		}()
 	}
 	e.encoding = append(e.encoding, encoded)
-	e.batches = nil
-	e.rows = 0
-	e.bytes = 0
 }
 
 // drain passes on the oldest row groups, until at most keep row groups are pending.
@@ -177,7 +198,8 @@ func (e *parquetEncoder) drain(keep int) error {
 
 // flush passes on all rows so far. The next row starts a new row group.
 func (e *parquetEncoder) flush() error {
-	e.startRowGroup()
+	e.startEncoding(append(e.lastFull, e.takeBatches()...))
+	e.lastFull = nil
 	return e.drain(0)
 }
 

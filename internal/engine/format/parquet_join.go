@@ -10,12 +10,16 @@ import (
 
 // NewRowGroupEncoder returns an encoder that makes each row group a complete Parquet file, for JoinRowGroups. It passes
 // the files to take in order. A file's bytes are valid only during that call.
+//
+// Every row group repeats the dictionaries, so a short group at the end of each batch would make the joined file
+// larger. The last full group therefore takes the remaining rows too, unless the options limit a group's rows.
 func NewRowGroupEncoder(schema *arrow.Schema, o EncoderOptions, take func(file []byte) error) (Encoder, error) {
 	stored := storedSchema(schema, pb.Format_FORMAT_PARQUET, o)
 	e, err := newParquetEncoder(nil, schema, stored, o)
 	if err != nil {
 		return nil, err
 	}
+	e.joinsRest = o.Parquet.GetRowGroupSize() == 0
 	e.take = func(group *rowGroup) error {
 		if err := e.recordTypes(group.footer); err != nil {
 			return err

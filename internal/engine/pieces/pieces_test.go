@@ -149,9 +149,10 @@ func numbers(from, to int64, nullable bool) arrow.RecordBatch {
 
 // Small batches share row groups, large batches bring their own, and all rows keep their order.
 func TestBatchesBecomeOneFile(t *testing.T) {
+	const full = format.RowGroupRows
 	var r result
 	total := int64(0)
-	for _, rows := range []int64{0, 10, 20, 2*format.RowGroupRows + 5, 40_000, 0, 30, 5000} {
+	for _, rows := range []int64{0, 10, 20, 2*full + 5, full, 100_000, 0, 30, 50_000} {
 		r.add(t, numbers(total, total+rows, true), 0)
 		total += rows
 	}
@@ -160,7 +161,7 @@ func TestBatchesBecomeOneFile(t *testing.T) {
 	for _, group := range c.parquet(t).MetaData().RowGroups {
 		groups = append(groups, group.NumRows)
 	}
-	if want := []int64{30, format.RowGroupRows, format.RowGroupRows, 5, 40_000, 5030}; !slices.Equal(groups, want) || c.joined != 4 {
+	if want := []int64{30, full, full + 5, full, full, 150_030 - full}; !slices.Equal(groups, want) || c.joined != 3 {
 		t.Errorf("the row groups have %v rows, want %v; %d were joined", groups, want, c.joined)
 	}
 	want := asJSON(t, plain(numbers(0, total, true)))
@@ -266,7 +267,7 @@ func TestRowGroupsOfAnotherSchemaAreEncodedAgain(t *testing.T) {
 func TestColumnsMayNotChangeWithinABatch(t *testing.T) {
 	w := NewWriter(&result{}, format.EncoderOptions{})
 	defer w.Abandon()
-	if err := w.WriteRecords(numbers(0, 50_000, true)); err != nil {
+	if err := w.WriteRecords(numbers(0, format.RowGroupRows, true)); err != nil {
 		t.Fatal(err)
 	}
 	if err := w.WriteRecords(batchOf(t, arrow.PrimitiveTypes.Int32, "1")); !strings.Contains(fmt.Sprint(err), "from n int64 to v int32") {

@@ -7,9 +7,10 @@
 //   - arrow: an Arrow stream with the result's schema, and any number of its rows.
 //   - parquet: a Parquet file with one row group, whose schema is that of the last arrow piece.
 //
-// Each batch begins with an arrow piece. A batch with few rows sends them there, and the client gathers the rows of
-// such batches into larger groups. So does a batch with a column that Parquet would change. The pieces therefore hold
-// exactly the result's values, and a client can still convert them to any format.
+// Each batch begins with an arrow piece. A batch that doesn't fill a row group sends its rows there, and the client
+// gathers the rows of such batches into full groups: short groups would make the file larger. A batch with a column
+// that Parquet would change sends only arrow pieces too. So the pieces hold exactly the result's values, and a client
+// can still convert them to any format.
 package pieces
 
 import (
@@ -40,10 +41,6 @@ var schema = arrow.NewSchema([]arrow.Field{
 	arrowColumn:   {Name: "arrow", Type: arrow.BinaryTypes.Binary, Nullable: true},
 	parquetColumn: {Name: "parquet", Type: arrow.BinaryTypes.Binary, Nullable: true},
 }, new(arrow.NewMetadata([]string{marker}, []string{"1"})))
-
-// Rows are too few for a row group while they take less than fewColumnBytes of memory for each column, and less than
-// fewBytes in all. The dictionaries and statistics of many such groups would make the file larger.
-const fewColumnBytes, fewBytes = 256 << 10, 16 << 20
 
 // Writer converts the records of one batch to pieces. It is a processor.Output.
 type Writer struct {
@@ -89,14 +86,13 @@ func (w *Writer) hold(batch arrow.RecordBatch) {
 	batch.Retain()
 	w.held = append(w.held, batch)
 	w.rows += batch.NumRows()
-	for _, column := range batch.Columns() {
-		w.bytes += column.Data().SizeInBytes()
-	}
+	w.bytes += uint64(batch.NumRows()) * format.RowBytes(batch)
 }
 
+// hasFewRows reports whether the held rows are less than a full row group.
 func (w *Writer) hasFewRows() bool {
 	groupRows := cmp.Or(int64(w.options.Parquet.GetRowGroupSize()), format.RowGroupRows)
-	return w.rows < groupRows && w.bytes < min(fewColumnBytes*uint64(w.schema.NumFields()), fewBytes)
+	return w.rows < groupRows && w.bytes <= format.RowGroupBytes
 }
 
 // changesInParquet reports whether a field's own values might not come back from a Parquet file exactly.

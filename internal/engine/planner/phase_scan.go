@@ -124,8 +124,8 @@ func (p *planner) countRows(ctx context.Context, files *workpb.Plan) error {
 // and those bytes should lie within the batch.
 const leastObjectBytes = 20 << 20
 
-// leastPiecesBytes is the minimum size of a batch that encodes row groups of a single Parquet file. Each batch ends
-// with a short row group, which repeats the dictionaries. Many of these would make the file larger.
+// leastPiecesBytes is the minimum size of a batch that encodes row groups of a single Parquet file. The small batches
+// at the start and the end of a stage would fill no row group, and so leave their rows to the client.
 const leastPiecesBytes = 64 << 20
 
 // enlargeBatches gives large batches to the stages that scan objects, or encode a single Parquet file. It skips stages

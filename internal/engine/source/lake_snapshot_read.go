@@ -59,7 +59,8 @@ func CountRows(ctx context.Context, fragments []*workpb.Fragment, o Options) err
 // enough to count as one row group.
 const leastCutBytes, maxCutFiles = 1 << 20, 256
 
-// CutAtRowGroups adds cuts at the row groups of a table's large files. CountRows must have counted their rows.
+// CutAtRowGroups adds cuts at the row groups of a table's large files. CountRows must have counted their rows. A file
+// that can't be read gets no cuts: the job may never need it, and otherwise its batch reports the error.
 func CutAtRowGroups(ctx context.Context, fragments []*workpb.Fragment, o Options) error {
 	tableBytes := TotalBytes(fragments)
 	return o.ForEach(ctx, fragments, func(i int) error {
@@ -69,13 +70,12 @@ func CutAtRowGroups(ctx context.Context, fragments []*workpb.Fragment, o Options
 		}
 		footer, err := o.lakeFooter(ctx, f, "")
 		if err != nil || len(footer.groups) < 2 {
-			return err
+			return ctx.Err()
 		}
-		deleted, err := o.deletedRows(ctx, f)
-		if err == nil {
+		if deleted, err := o.deletedRows(ctx, f); err == nil {
 			f.Cuts = rowGroupCuts(f, footer.groups, tableBytes, deleted)
 		}
-		return err
+		return ctx.Err()
 	})
 }
 

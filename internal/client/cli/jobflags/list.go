@@ -177,7 +177,7 @@ func (f *Flags) sink() {
 	f.ifExists("skip-existing", pb.IfExists_IF_EXISTS_SKIP_EXISTING, "with --output-name, run only the items whose output is missing, and put each in place when it is done")
 	flag(f, "partition-by", "sink.files.partition_by", "columns", "in the output folder, write one file per value of these columns, in folders such as country=AT/year=2026", parseList)
 	f.field("compression", "sink.parquet.compression", "the compression of Parquet output (default snappy), or of the text files in a folder")
-	f.field("row-group-size", "sink.parquet.row_group_size", "the most rows in a row group of Parquet output (default 122880)")
+	f.field("row-group-size", "sink.parquet.row_group_size", "the most rows in a row group of Parquet output (default: about 122880)")
 }
 
 // keepOrder applies --keep-order (-k, as in GNU parallel), which overrides --unordered.

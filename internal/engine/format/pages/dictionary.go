@@ -3,6 +3,7 @@ package pages
 import (
 	"encoding/binary"
 	"math"
+	"math/bits"
 	"slices"
 )
 
@@ -17,7 +18,7 @@ const (
 )
 
 // index returns the distinct values in the order of their first occurrence, and sets b.indices to each value's place
-// among them. It returns nil if the dictionary would be too large.
+// among them. It returns nil if the dictionary would be too large, or save nothing.
 //
 // The hash table uses linear probing. A slot holds an entry's index plus one, or 0 if it is free.
 func index[T comparable](b *buffers, k kind[T], values []T) (entries []T) {
@@ -38,11 +39,15 @@ func index[T comparable](b *buffers, k kind[T], values []T) (entries []T) {
 		}
 		b.indices[i] = b.table[slot] - 1
 	}
-	if k.size(entries) > maxDictionaryBytes {
+	size := k.size(entries)
+	if size > maxDictionaryBytes || size+len(values)*indexBits(len(entries))/8 >= k.size(values) {
 		return nil
 	}
 	return entries
 }
+
+// indexBits returns the width of the indices into a dictionary with the given number of entries.
+func indexBits(entries int) int { return bits.Len(uint(max(entries-1, 1))) }
 
 // groupValues is the number of values that are bit-packed together.
 const groupValues = 8

@@ -12,7 +12,6 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"math/bits"
 	"slices"
 	"sync"
 
@@ -120,7 +119,7 @@ func write[T comparable](w *writer, k kind[T], values []T) error {
 		setStatistics(w, k, entries)
 		w.page = k.appendPlain(w.page[:0], entries)
 		w.dictionaryPage(len(entries))
-		width := max(bits.Len(uint(len(entries)-1)), 1)
+		width := indexBits(len(entries))
 		w.dataPages(parquet.Encodings.RLEDict, len(values)*width/8, func(page []byte, from, to int) []byte {
 			return appendHybrid(append(page, byte(width)), w.indices[from:to], width)
 		})

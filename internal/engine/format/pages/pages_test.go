@@ -283,6 +283,7 @@ func TestLargeColumns(t *testing.T) {
 	cases := []large{
 		{arrow.PrimitiveTypes.Int64, 400_000, 60_000, true, 3},
 		{arrow.PrimitiveTypes.Int64, 400_000, 70_000, false, 10},
+		{arrow.PrimitiveTypes.Int64, 4000, 1 << 30, false, 1},
 		{arrow.PrimitiveTypes.Float32, 100_000, 1 << 30, false, 2},
 		{arrow.BinaryTypes.String, 200_000, 20_000, true, 2},
 		{arrow.BinaryTypes.String, 300_000, 85_000, false, 10}, // the texts have more than 1 MiB

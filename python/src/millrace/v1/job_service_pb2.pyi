@@ -430,14 +430,16 @@ class RunningBatch(_message.Message):
     def __init__(self, batch: _Optional[int] = ..., attempt: _Optional[int] = ..., worker: _Optional[str] = ..., kind: _Optional[_Union[_status_pb2.LeaseKind, str]] = ..., stage: _Optional[str] = ..., place: _Optional[_Union[Place, _Mapping]] = ..., files: _Optional[int] = ..., waiting: bool = ..., age: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., usual: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., left: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., records: _Optional[int] = ..., slow_record: _Optional[str] = ...) -> None: ...
 
 class ReadResultRequest(_message.Message):
-    __slots__ = ("id", "resume_token", "allow_stale")
+    __slots__ = ("id", "resume_token", "allow_stale", "accepts_pieces")
     ID_FIELD_NUMBER: _ClassVar[int]
     RESUME_TOKEN_FIELD_NUMBER: _ClassVar[int]
     ALLOW_STALE_FIELD_NUMBER: _ClassVar[int]
+    ACCEPTS_PIECES_FIELD_NUMBER: _ClassVar[int]
     id: str
     resume_token: bytes
     allow_stale: bool
-    def __init__(self, id: _Optional[str] = ..., resume_token: _Optional[bytes] = ..., allow_stale: bool = ...) -> None: ...
+    accepts_pieces: bool
+    def __init__(self, id: _Optional[str] = ..., resume_token: _Optional[bytes] = ..., allow_stale: bool = ..., accepts_pieces: bool = ...) -> None: ...
 
 class ReadResultResponse(_message.Message):
     __slots__ = ("header", "data", "resume_token")

@@ -28,8 +28,8 @@ func (c *countingQuerier) Describe(ctx context.Context, query string) ([]*workpb
 	return c.Querier.Describe(ctx, query)
 }
 
-// TestPostponedSplit counts the statements that a query needs with NoPartials, beyond those that check it. A query
-// over `batch` needs only the checks.
+// TestPostponedSplit counts the statements that a query's split needs with NoPartials. It subtracts the statements of
+// a query over `batch`, which is checked but never split.
 func TestPostponedSplit(t *testing.T) {
 	w := openWorld(t)
 	w.exec("CREATE TEMP TABLE names (k BIGINT, name VARCHAR)")

@@ -18,6 +18,7 @@ import (
 	"path/filepath"
 	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
 	"testing"
@@ -496,6 +497,28 @@ func TestNamesAreComparedAsInDuckDB(t *testing.T) {
 				}
 			}
 		}
+	}
+}
+
+// In the public contract, a new field or value goes to the end of its message or enum, and gets the next number.
+func TestTheContractIsNumberedInOrder(t *testing.T) {
+	declaration := regexp.MustCompile(`(?ms)^(message|enum) (\w+) \{\n.*?^\}`)
+	number := regexp.MustCompile(`(?m)^ +\w[^=]* = (\d+)`)
+	files, _ := filepath.Glob("proto/millrace/v1/*.proto")
+	declarations := 0
+	for _, path := range files {
+		for _, d := range declaration.FindAllStringSubmatch(read(t, path), -1) {
+			declarations++
+			first := map[string]int{"message": 1, "enum": 0}[d[1]]
+			for i, n := range number.FindAllStringSubmatch(d[0], -1) {
+				if n[1] != strconv.Itoa(first+i) {
+					t.Errorf("%s in %s has the number %s in place of %d", d[2], path, n[1], first+i)
+				}
+			}
+		}
+	}
+	if declarations == 0 {
+		t.Fatal("no message was found")
 	}
 }
 

@@ -100,7 +100,7 @@ func bookmarkOwnership(s *bookmarkpb.State) ownership {
 }
 
 // permitBookmark returns an error unless the bookmark exists and the client may perform the action on it. Only
-// operators may access a damaged bookmark, because its owner is unknown.
+// operators may access an unreadable bookmark, because its owner is unknown.
 func (c *Coordinator) permitBookmark(ctx context.Context, id string, act action) error {
 	missing := rpc.Errorf(api.NotFound, "there is no bookmark %.80q: see millrace list --bookmarks", id)
 	if !bookmark.IsID(id) {
@@ -108,7 +108,7 @@ func (c *Coordinator) permitBookmark(ctx context.Context, id string, act action)
 	}
 	s, err := bookmark.Load(ctx, c.config.Store, id)
 	switch {
-	case errors.Is(err, store.ErrDamaged):
+	case store.IsUnreadable(err):
 	case err != nil:
 		return bookmarkError(id, err)
 	case s.GetId() == "":
@@ -164,7 +164,7 @@ func bookmarkError(id string, err error) error {
 		return nil
 	case errors.Is(err, bookmark.ErrMovedOn):
 		return rpc.Refusal(api.Conflict, note.BookmarkMovedOn.New("bookmark", id))
-	case errors.Is(err, store.ErrDamaged):
+	case store.IsUnreadable(err):
 		return rpc.Errorf(api.Internal, "%v", err)
 	}
 	return rpc.Errorf(api.Unavailable, "the store has failed: %v; try again", err)

@@ -79,11 +79,11 @@ func (c Config) checkStoreAccess(a *workpb.Attach) error {
 // badNameRune reports whether r is forbidden in a worker's name. Names are used in file names, addresses and logs.
 func badNameRune(r rune) bool { return r == '/' || unicode.IsSpace(r) || !unicode.IsPrint(r) }
 
-// checkProtocol returns an error unless the worker uses the coordinator's protocol version or the previous
-// version.
+// checkProtocol returns an error unless the worker uses the coordinator's protocol version, or the previous
+// version if that is still readable.
 func checkProtocol(a *workpb.Attach, own uint32, version string) error {
 	theirs := a.GetProtocol()
-	if theirs == own || theirs != 0 && theirs == own-1 {
+	if theirs == own || theirs == own-1 && theirs >= protocol.OldestVersion {
 		return nil
 	}
 	behind := "worker"

@@ -67,8 +67,8 @@ func TestVersionsMayDifferByOne(t *testing.T) {
 	}{
 		{5, 5, ""},
 		{4, 5, ""},
-		{1, 1, ""},
-		{0, 1, "upgrade the worker"},
+		{2, 2, ""},
+		{1, 2, "upgrade the worker"},
 		{3, 5, "upgrade the worker"},
 		{6, 5, "upgrade the coordinator"},
 		{0, 5, "upgrade the worker"},

@@ -243,44 +243,44 @@ type Worker struct {
 	// Memory for batches, in bytes.
 	MemoryBytes int64 `protobuf:"varint,9,opt,name=memory_bytes,json=memoryBytes,proto3" json:"memory_bytes,omitempty"`
 	// The labels by which jobs select workers.
-	Labels map[string]string `protobuf:"bytes,11,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Labels map[string]string `protobuf:"bytes,10,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// The worker's location, such as a rack.
-	Zone string `protobuf:"bytes,12,opt,name=zone,proto3" json:"zone,omitempty"`
+	Zone string `protobuf:"bytes,11,opt,name=zone,proto3" json:"zone,omitempty"`
 	// The version of the worker's binary.
-	Version string `protobuf:"bytes,13,opt,name=version,proto3" json:"version,omitempty"`
+	Version string `protobuf:"bytes,12,opt,name=version,proto3" json:"version,omitempty"`
 	// The processors that the worker can run: see Attach.processors.
-	Processors []string `protobuf:"bytes,14,rep,name=processors,proto3" json:"processors,omitempty"`
+	Processors []string `protobuf:"bytes,13,rep,name=processors,proto3" json:"processors,omitempty"`
 	// The folders that jobs may use on the worker.
-	DataRoots []string `protobuf:"bytes,10,rep,name=data_roots,json=dataRoots,proto3" json:"data_roots,omitempty"`
+	DataRoots []string `protobuf:"bytes,14,rep,name=data_roots,json=dataRoots,proto3" json:"data_roots,omitempty"`
 	// Identifies the worker's process; it increases with each restart.
-	Incarnation uint64 `protobuf:"varint,17,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
+	Incarnation uint64 `protobuf:"varint,15,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
 	// The start of the worker's session.
-	Attached *timestamppb.Timestamp `protobuf:"bytes,18,opt,name=attached,proto3" json:"attached,omitempty"`
+	Attached *timestamppb.Timestamp `protobuf:"bytes,16,opt,name=attached,proto3" json:"attached,omitempty"`
 	// The time of the worker's last message.
-	Heard *timestamppb.Timestamp `protobuf:"bytes,19,opt,name=heard,proto3" json:"heard,omitempty"`
+	Heard *timestamppb.Timestamp `protobuf:"bytes,17,opt,name=heard,proto3" json:"heard,omitempty"`
 	// Batches finished since the worker first attached.
-	Done int64 `protobuf:"varint,20,opt,name=done,proto3" json:"done,omitempty"`
+	Done int64 `protobuf:"varint,18,opt,name=done,proto3" json:"done,omitempty"`
 	// Attempts failed since the worker first attached.
-	Failed int64 `protobuf:"varint,21,opt,name=failed,proto3" json:"failed,omitempty"`
+	Failed int64 `protobuf:"varint,19,opt,name=failed,proto3" json:"failed,omitempty"`
 	// How often the worker's process has crashed, and was restarted by its supervisor.
-	Crashes uint32 `protobuf:"varint,22,opt,name=crashes,proto3" json:"crashes,omitempty"`
+	Crashes uint32 `protobuf:"varint,20,opt,name=crashes,proto3" json:"crashes,omitempty"`
 	// The number of the worker's GPUs.
-	Gpus uint32 `protobuf:"varint,23,opt,name=gpus,proto3" json:"gpus,omitempty"`
+	Gpus uint32 `protobuf:"varint,21,opt,name=gpus,proto3" json:"gpus,omitempty"`
 	// The end of the worker's allocation; absent if it has none.
-	Until *timestamppb.Timestamp `protobuf:"bytes,24,opt,name=until,proto3" json:"until,omitempty"`
+	Until *timestamppb.Timestamp `protobuf:"bytes,22,opt,name=until,proto3" json:"until,omitempty"`
 	// See Heartbeat.used_cores.
-	UsedCores float32 `protobuf:"fixed32,25,opt,name=used_cores,json=usedCores,proto3" json:"used_cores,omitempty"`
+	UsedCores float32 `protobuf:"fixed32,23,opt,name=used_cores,json=usedCores,proto3" json:"used_cores,omitempty"`
 	// See Heartbeat.used_memory_bytes.
-	UsedMemoryBytes int64 `protobuf:"varint,26,opt,name=used_memory_bytes,json=usedMemoryBytes,proto3" json:"used_memory_bytes,omitempty"`
+	UsedMemoryBytes int64 `protobuf:"varint,24,opt,name=used_memory_bytes,json=usedMemoryBytes,proto3" json:"used_memory_bytes,omitempty"`
 	// The name of the worker's machine: see Attach.host.
-	Host string `protobuf:"bytes,27,opt,name=host,proto3" json:"host,omitempty"`
+	Host string `protobuf:"bytes,25,opt,name=host,proto3" json:"host,omitempty"`
 	// The network address from which the worker has attached.
-	Address string `protobuf:"bytes,28,opt,name=address,proto3" json:"address,omitempty"`
+	Address string `protobuf:"bytes,26,opt,name=address,proto3" json:"address,omitempty"`
 	// When the leader found the worker dead; absent in any other state. `reason` has the cause.
-	Died *timestamppb.Timestamp `protobuf:"bytes,29,opt,name=died,proto3" json:"died,omitempty"`
+	Died *timestamppb.Timestamp `protobuf:"bytes,27,opt,name=died,proto3" json:"died,omitempty"`
 	// The number of running jobs from which the worker's host is barred, because their batches have failed
 	// there and succeeded elsewhere.
-	BarredJobs    uint32 `protobuf:"varint,30,opt,name=barred_jobs,json=barredJobs,proto3" json:"barred_jobs,omitempty"`
+	BarredJobs    uint32 `protobuf:"varint,28,opt,name=barred_jobs,json=barredJobs,proto3" json:"barred_jobs,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -599,12 +599,12 @@ type Pool struct {
 	Wanted uint32 `protobuf:"varint,9,opt,name=wanted,proto3" json:"wanted,omitempty"`
 	// Up to two hosts on which it can have a worker now. An empty name stands for any host that a cluster
 	// manager chooses. A batch that has failed on one host waits for another only if there is one here.
-	UsableHosts []string `protobuf:"bytes,320,rep,name=usable_hosts,json=usableHosts,proto3" json:"usable_hosts,omitempty"`
+	UsableHosts []string `protobuf:"bytes,10,rep,name=usable_hosts,json=usableHosts,proto3" json:"usable_hosts,omitempty"`
 	// The hosts that it tries last, the worst last; at most 100. The coordinator sets them.
-	BadHosts []*BadHost `protobuf:"bytes,321,rep,name=bad_hosts,json=badHosts,proto3" json:"bad_hosts,omitempty"`
+	BadHosts []*BadHost `protobuf:"bytes,11,rep,name=bad_hosts,json=badHosts,proto3" json:"bad_hosts,omitempty"`
 	// Its latest attempt to start a worker has failed, or the worker doesn't reach the coordinator. Waiting in a
 	// queue is no failure.
-	Failing       bool `protobuf:"varint,450,opt,name=failing,proto3" json:"failing,omitempty"`
+	Failing       bool `protobuf:"varint,12,opt,name=failing,proto3" json:"failing,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -841,10 +841,10 @@ type ReportPoolResponse struct {
 	// The names of the pool's attached workers.
 	Workers []string `protobuf:"bytes,2,rep,name=workers,proto3" json:"workers,omitempty"`
 	// The names in Pool.bad_hosts. New workers should start elsewhere.
-	BadHosts []string `protobuf:"bytes,320,rep,name=bad_hosts,json=badHosts,proto3" json:"bad_hosts,omitempty"`
+	BadHosts []string `protobuf:"bytes,3,rep,name=bad_hosts,json=badHosts,proto3" json:"bad_hosts,omitempty"`
 	// An idle worker that the pool should drain, because its limit leaves no room for a worker on another
 	// host. It is usually empty.
-	WorkerToReplace string `protobuf:"bytes,321,opt,name=worker_to_replace,json=workerToReplace,proto3" json:"worker_to_replace,omitempty"`
+	WorkerToReplace string `protobuf:"bytes,4,opt,name=worker_to_replace,json=workerToReplace,proto3" json:"worker_to_replace,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -1833,30 +1833,30 @@ const file_millrace_v1_fleet_service_proto_rawDesc = "" +
 	"\arunning\x18\a \x01(\rR\arunning\x12\x18\n" +
 	"\awaiting\x18\b \x01(\rR\awaiting\x12!\n" +
 	"\fmemory_bytes\x18\t \x01(\x03R\vmemoryBytes\x127\n" +
-	"\x06labels\x18\v \x03(\v2\x1f.millrace.v1.Worker.LabelsEntryR\x06labels\x12\x12\n" +
-	"\x04zone\x18\f \x01(\tR\x04zone\x12\x18\n" +
-	"\aversion\x18\r \x01(\tR\aversion\x12\x1e\n" +
+	"\x06labels\x18\n" +
+	" \x03(\v2\x1f.millrace.v1.Worker.LabelsEntryR\x06labels\x12\x12\n" +
+	"\x04zone\x18\v \x01(\tR\x04zone\x12\x18\n" +
+	"\aversion\x18\f \x01(\tR\aversion\x12\x1e\n" +
 	"\n" +
-	"processors\x18\x0e \x03(\tR\n" +
+	"processors\x18\r \x03(\tR\n" +
 	"processors\x12\x1d\n" +
 	"\n" +
-	"data_roots\x18\n" +
-	" \x03(\tR\tdataRoots\x12 \n" +
-	"\vincarnation\x18\x11 \x01(\x04R\vincarnation\x126\n" +
-	"\battached\x18\x12 \x01(\v2\x1a.google.protobuf.TimestampR\battached\x120\n" +
-	"\x05heard\x18\x13 \x01(\v2\x1a.google.protobuf.TimestampR\x05heard\x12\x12\n" +
-	"\x04done\x18\x14 \x01(\x03R\x04done\x12\x16\n" +
-	"\x06failed\x18\x15 \x01(\x03R\x06failed\x12\x18\n" +
-	"\acrashes\x18\x16 \x01(\rR\acrashes\x12\x12\n" +
-	"\x04gpus\x18\x17 \x01(\rR\x04gpus\x120\n" +
-	"\x05until\x18\x18 \x01(\v2\x1a.google.protobuf.TimestampR\x05until\x12\x1d\n" +
+	"data_roots\x18\x0e \x03(\tR\tdataRoots\x12 \n" +
+	"\vincarnation\x18\x0f \x01(\x04R\vincarnation\x126\n" +
+	"\battached\x18\x10 \x01(\v2\x1a.google.protobuf.TimestampR\battached\x120\n" +
+	"\x05heard\x18\x11 \x01(\v2\x1a.google.protobuf.TimestampR\x05heard\x12\x12\n" +
+	"\x04done\x18\x12 \x01(\x03R\x04done\x12\x16\n" +
+	"\x06failed\x18\x13 \x01(\x03R\x06failed\x12\x18\n" +
+	"\acrashes\x18\x14 \x01(\rR\acrashes\x12\x12\n" +
+	"\x04gpus\x18\x15 \x01(\rR\x04gpus\x120\n" +
+	"\x05until\x18\x16 \x01(\v2\x1a.google.protobuf.TimestampR\x05until\x12\x1d\n" +
 	"\n" +
-	"used_cores\x18\x19 \x01(\x02R\tusedCores\x12*\n" +
-	"\x11used_memory_bytes\x18\x1a \x01(\x03R\x0fusedMemoryBytes\x12\x12\n" +
-	"\x04host\x18\x1b \x01(\tR\x04host\x12\x18\n" +
-	"\aaddress\x18\x1c \x01(\tR\aaddress\x12.\n" +
-	"\x04died\x18\x1d \x01(\v2\x1a.google.protobuf.TimestampR\x04died\x12\x1f\n" +
-	"\vbarred_jobs\x18\x1e \x01(\rR\n" +
+	"used_cores\x18\x17 \x01(\x02R\tusedCores\x12*\n" +
+	"\x11used_memory_bytes\x18\x18 \x01(\x03R\x0fusedMemoryBytes\x12\x12\n" +
+	"\x04host\x18\x19 \x01(\tR\x04host\x12\x18\n" +
+	"\aaddress\x18\x1a \x01(\tR\aaddress\x12.\n" +
+	"\x04died\x18\x1b \x01(\v2\x1a.google.protobuf.TimestampR\x04died\x12\x1f\n" +
+	"\vbarred_jobs\x18\x1c \x01(\rR\n" +
 	"barredJobs\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
@@ -1869,7 +1869,7 @@ const file_millrace_v1_fleet_service_proto_rawDesc = "" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\a\n" +
-	"\x05_gpus\"\xe0\x02\n" +
+	"\x05_gpus\"\xdd\x02\n" +
 	"\x04Pool\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\blauncher\x18\x02 \x01(\tR\blauncher\x12+\n" +
@@ -1879,21 +1879,22 @@ const file_millrace_v1_fleet_service_proto_rawDesc = "" +
 	"\apending\x18\x06 \x01(\rR\apending\x12\x16\n" +
 	"\x06reason\x18\a \x01(\tR\x06reason\x12\x1a\n" +
 	"\battached\x18\b \x01(\rR\battached\x12\x16\n" +
-	"\x06wanted\x18\t \x01(\rR\x06wanted\x12\"\n" +
-	"\fusable_hosts\x18\xc0\x02 \x03(\tR\vusableHosts\x122\n" +
-	"\tbad_hosts\x18\xc1\x02 \x03(\v2\x14.millrace.v1.BadHostR\bbadHosts\x12\x19\n" +
-	"\afailing\x18\xc2\x03 \x01(\bR\afailing\"5\n" +
+	"\x06wanted\x18\t \x01(\rR\x06wanted\x12!\n" +
+	"\fusable_hosts\x18\n" +
+	" \x03(\tR\vusableHosts\x121\n" +
+	"\tbad_hosts\x18\v \x03(\v2\x14.millrace.v1.BadHostR\bbadHosts\x12\x18\n" +
+	"\afailing\x18\f \x01(\bR\afailing\"5\n" +
 	"\aBadHost\x12\x12\n" +
 	"\x04host\x18\x01 \x01(\tR\x04host\x12\x16\n" +
 	"\x06reason\x18\x02 \x01(\tR\x06reason\"N\n" +
 	"\x11ReportPoolRequest\x12%\n" +
 	"\x04pool\x18\x01 \x01(\v2\x11.millrace.v1.PoolR\x04pool\x12\x12\n" +
-	"\x04ends\x18\x02 \x01(\bR\x04ends\"\x91\x01\n" +
+	"\x04ends\x18\x02 \x01(\bR\x04ends\"\x8f\x01\n" +
 	"\x12ReportPoolResponse\x12\x16\n" +
 	"\x06wanted\x18\x01 \x01(\rR\x06wanted\x12\x18\n" +
-	"\aworkers\x18\x02 \x03(\tR\aworkers\x12\x1c\n" +
-	"\tbad_hosts\x18\xc0\x02 \x03(\tR\bbadHosts\x12+\n" +
-	"\x11worker_to_replace\x18\xc1\x02 \x01(\tR\x0fworkerToReplace\"b\n" +
+	"\aworkers\x18\x02 \x03(\tR\aworkers\x12\x1b\n" +
+	"\tbad_hosts\x18\x03 \x03(\tR\bbadHosts\x12*\n" +
+	"\x11worker_to_replace\x18\x04 \x01(\tR\x0fworkerToReplace\"b\n" +
 	"\x12ListWorkersRequest\x12\x1f\n" +
 	"\vallow_stale\x18\x01 \x01(\bR\n" +
 	"allowStale\x12+\n" +

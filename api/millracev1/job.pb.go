@@ -34,29 +34,29 @@ const (
 	// Keep the earlier output, and apply the changed job to new input only.
 	IfChanged_IF_CHANGED_KEEP IfChanged = 1
 	// Read all files of the run that read a changed file again, and replace that run's part files.
-	IfChanged_IF_CHANGED_REPLACE IfChanged = 710
+	IfChanged_IF_CHANGED_REPLACE IfChanged = 2
 	// Add all of a changed file's new content to the output. Also read a file that may repeat a missing one.
-	IfChanged_IF_CHANGED_ADD IfChanged = 2
+	IfChanged_IF_CHANGED_ADD IfChanged = 3
 	// Ignore a changed file until it changes again. Also count a file that may repeat a missing one as read.
 	// Of a Delta or Iceberg table, ignore each commit that updates or deletes rows, with the rows that it inserts.
-	IfChanged_IF_CHANGED_SKIP IfChanged = 3
+	IfChanged_IF_CHANGED_SKIP IfChanged = 4
 )
 
 // Enum value maps for IfChanged.
 var (
 	IfChanged_name = map[int32]string{
-		0:   "IF_CHANGED_UNSPECIFIED",
-		1:   "IF_CHANGED_KEEP",
-		710: "IF_CHANGED_REPLACE",
-		2:   "IF_CHANGED_ADD",
-		3:   "IF_CHANGED_SKIP",
+		0: "IF_CHANGED_UNSPECIFIED",
+		1: "IF_CHANGED_KEEP",
+		2: "IF_CHANGED_REPLACE",
+		3: "IF_CHANGED_ADD",
+		4: "IF_CHANGED_SKIP",
 	}
 	IfChanged_value = map[string]int32{
 		"IF_CHANGED_UNSPECIFIED": 0,
 		"IF_CHANGED_KEEP":        1,
-		"IF_CHANGED_REPLACE":     710,
-		"IF_CHANGED_ADD":         2,
-		"IF_CHANGED_SKIP":        3,
+		"IF_CHANGED_REPLACE":     2,
+		"IF_CHANGED_ADD":         3,
+		"IF_CHANGED_SKIP":        4,
 	}
 )
 
@@ -672,23 +672,23 @@ type JobSpec struct {
 	Tables map[string]string `protobuf:"bytes,14,rep,name=tables,proto3" json:"tables,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// Named text values, such as the day to process. A query gets one as `$day`, and a program or a
 	// Python function as an environment variable. Jobs with other values are other jobs.
-	Params map[string]string `protobuf:"bytes,730,rep,name=params,proto3" json:"params,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Params map[string]string `protobuf:"bytes,15,rep,name=params,proto3" json:"params,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// Run stragglers on idle workers too; the first result wins. Default: only for queries.
-	Speculate *bool `protobuf:"varint,15,opt,name=speculate,proto3,oneof" json:"speculate,omitempty"`
+	Speculate *bool `protobuf:"varint,16,opt,name=speculate,proto3,oneof" json:"speculate,omitempty"`
 	// Format options by table: a name from `tables`, or a path as a query has it. The fields are
 	// those of `source`, without its input.
-	TableOptions map[string]*Source `protobuf:"bytes,20,rep,name=table_options,json=tableOptions,proto3" json:"table_options,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	TableOptions map[string]*Source `protobuf:"bytes,17,rep,name=table_options,json=tableOptions,proto3" json:"table_options,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// Read only the input that is new since the earlier runs, and add the result to theirs.
-	Incremental bool `protobuf:"varint,21,opt,name=incremental,proto3" json:"incremental,omitempty"`
+	Incremental bool `protobuf:"varint,18,opt,name=incremental,proto3" json:"incremental,omitempty"`
 	// The name of the bookmark that says what is done; `--key` sets it. Default: the output names
 	// its bookmark.
-	Bookmark string `protobuf:"bytes,22,opt,name=bookmark,proto3" json:"bookmark,omitempty"`
+	Bookmark string `protobuf:"bytes,19,opt,name=bookmark,proto3" json:"bookmark,omitempty"`
 	// What to do about changes since the earlier runs: keep accepts a changed query or input. For a
 	// changed file, replace corrects its rows in a folder, add adds all of its content, and skip
 	// ignores it. For a Delta or Iceberg table, skip ignores the commits that update or delete rows.
-	IfChanged []IfChanged `protobuf:"varint,23,rep,packed,name=if_changed,json=ifChanged,proto3,enum=millrace.v1.IfChanged" json:"if_changed,omitempty"`
+	IfChanged []IfChanged `protobuf:"varint,20,rep,packed,name=if_changed,json=ifChanged,proto3,enum=millrace.v1.IfChanged" json:"if_changed,omitempty"`
 	// Forget the earlier runs, and read all input. For a folder or a table, `overwrite` does that.
-	StartOver     bool `protobuf:"varint,24,opt,name=start_over,json=startOver,proto3" json:"start_over,omitempty"`
+	StartOver     bool `protobuf:"varint,21,opt,name=start_over,json=startOver,proto3" json:"start_over,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -883,7 +883,7 @@ type Follow struct {
 	// When groups are written. Default: final for windows, otherwise changes.
 	Results Results `protobuf:"varint,4,opt,name=results,proto3,enum=millrace.v1.Results" json:"results,omitempty"`
 	// Set late records aside. By default they are only counted.
-	KeepLate      bool `protobuf:"varint,8,opt,name=keep_late,json=keepLate,proto3" json:"keep_late,omitempty"`
+	KeepLate      bool `protobuf:"varint,5,opt,name=keep_late,json=keepLate,proto3" json:"keep_late,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1075,26 +1075,26 @@ type Source struct {
 	// current end.
 	Kafka *Kafka `protobuf:"bytes,13,opt,name=kafka,proto3" json:"kafka,omitempty"`
 	// Skip data before this time: 2026-01-31T07:00:00Z, a date, an age such as 7d, or `now`.
-	Since *Since `protobuf:"bytes,16,opt,name=since,proto3" json:"since,omitempty"`
+	Since *Since `protobuf:"bytes,14,opt,name=since,proto3" json:"since,omitempty"`
 	// What to do if input is gone that the job still needs, such as messages that Kafka has
 	// deleted. Default: fail.
-	OnGap Gap `protobuf:"varint,17,opt,name=on_gap,json=onGap,proto3,enum=millrace.v1.Gap" json:"on_gap,omitempty"`
+	OnGap Gap `protobuf:"varint,15,opt,name=on_gap,json=onGap,proto3,enum=millrace.v1.Gap" json:"on_gap,omitempty"`
 	// Overrides detected CSV and JSON types: `price DOUBLE, seen TIMESTAMP`.
-	Types string `protobuf:"bytes,14,opt,name=types,proto3" json:"types,omitempty"`
+	Types string `protobuf:"bytes,16,opt,name=types,proto3" json:"types,omitempty"`
 	// A regular expression that matches the first line of each record, such as `^>`. It implies the format lines.
-	RecordStart string `protobuf:"bytes,15,opt,name=record_start,json=recordStart,proto3" json:"record_start,omitempty"`
+	RecordStart string `protobuf:"bytes,17,opt,name=record_start,json=recordStart,proto3" json:"record_start,omitempty"`
 	// Read all CSV and JSON columns as text, except those in `types`.
-	AllText bool `protobuf:"varint,20,opt,name=all_text,json=allText,proto3" json:"all_text,omitempty"`
+	AllText bool `protobuf:"varint,18,opt,name=all_text,json=allText,proto3" json:"all_text,omitempty"`
 	// Make `filename` a column like the files' own, which `*` includes.
-	Filename bool `protobuf:"varint,30,opt,name=filename,proto3" json:"filename,omitempty"`
+	Filename bool `protobuf:"varint,19,opt,name=filename,proto3" json:"filename,omitempty"`
 	// Leave out the CSV and JSON records that can't be read. Unlike with `limits.max_bad`, they are
 	// neither counted nor kept.
-	IgnoreErrors bool `protobuf:"varint,31,opt,name=ignore_errors,json=ignoreErrors,proto3" json:"ignore_errors,omitempty"`
+	IgnoreErrors bool `protobuf:"varint,20,opt,name=ignore_errors,json=ignoreErrors,proto3" json:"ignore_errors,omitempty"`
 	// Each combination of one value from each list is a record, or one run of a program; at most
 	// 1 MiB of values in total. On the command line, each list follows `:::`.
-	Lists []*ValueList `protobuf:"bytes,40,rep,name=lists,proto3" json:"lists,omitempty"`
+	Lists []*ValueList `protobuf:"bytes,21,rep,name=lists,proto3" json:"lists,omitempty"`
 	// Folders and patterns also include the names that begin with a dot or an underscore.
-	Hidden        bool `protobuf:"varint,90,opt,name=hidden,proto3" json:"hidden,omitempty"`
+	Hidden        bool `protobuf:"varint,22,opt,name=hidden,proto3" json:"hidden,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1348,19 +1348,19 @@ type Kafka struct {
 	Mechanism string `protobuf:"bytes,6,opt,name=mechanism,proto3" json:"mechanism,omitempty"`
 	// The OAuth endpoint that gives a token for the client ID and its secret. The secret comes from
 	// MILLRACE_OAUTH_PASSWORD, or on a worker from `--allow-connect`.
-	TokenUrl string `protobuf:"bytes,440,opt,name=token_url,json=tokenUrl,proto3" json:"token_url,omitempty"`
+	TokenUrl string `protobuf:"bytes,7,opt,name=token_url,json=tokenUrl,proto3" json:"token_url,omitempty"`
 	// The scopes of the OAuth token, separated by spaces.
-	Scope string `protobuf:"bytes,441,opt,name=scope,proto3" json:"scope,omitempty"`
+	Scope string `protobuf:"bytes,8,opt,name=scope,proto3" json:"scope,omitempty"`
 	// SASL extensions that the broker gets with the OAuth token, as NAME=VALUE.
-	Extensions []string `protobuf:"bytes,442,rep,name=extensions,proto3" json:"extensions,omitempty"`
+	Extensions []string `protobuf:"bytes,9,rep,name=extensions,proto3" json:"extensions,omitempty"`
 	// The column that becomes the message key.
-	Key string `protobuf:"bytes,7,opt,name=key,proto3" json:"key,omitempty"`
+	Key string `protobuf:"bytes,10,opt,name=key,proto3" json:"key,omitempty"`
 	// Read only these partitions of each topic. Default: all.
-	Partitions []uint32 `protobuf:"varint,8,rep,packed,name=partitions,proto3" json:"partitions,omitempty"`
+	Partitions []uint32 `protobuf:"varint,11,rep,packed,name=partitions,proto3" json:"partitions,omitempty"`
 	// The URL of a schema registry, as in `https://user@registry:8081`. Input is then Avro, Protobuf
 	// or JSON with the registry's schemas, and output is Avro. The user's password comes from
 	// MILLRACE_REGISTRY_PASSWORD, or on a worker from `--allow-connect`.
-	Registry      string `protobuf:"bytes,430,opt,name=registry,proto3" json:"registry,omitempty"`
+	Registry      string `protobuf:"bytes,12,opt,name=registry,proto3" json:"registry,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1568,7 +1568,7 @@ type Csv struct {
 	// A comment line with as many fields as a record is a bad record. Default: true if comments were detected.
 	CheckComments *bool `protobuf:"varint,15,opt,name=check_comments,json=checkComments,proto3,oneof" json:"check_comments,omitempty"`
 	// The names of the first columns, in place of those in the header.
-	Names         []string `protobuf:"bytes,20,rep,name=names,proto3" json:"names,omitempty"`
+	Names         []string `protobuf:"bytes,16,rep,name=names,proto3" json:"names,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1732,26 +1732,26 @@ type Stage struct {
 	Processor isStage_Processor `protobuf_oneof:"processor"`
 	// The stage's input: an earlier stage, a table, or `input` for the source. Default: the previous
 	// stage.
-	Reads string `protobuf:"bytes,5,opt,name=reads,proto3" json:"reads,omitempty"`
+	Reads string `protobuf:"bytes,7,opt,name=reads,proto3" json:"reads,omitempty"`
 	// With collect, the previous stage's whole output becomes one batch. With sort, its lines are
 	// sorted by the text before the first tab, and equal keys are in one batch. Default: forward.
-	Exchange Exchange `protobuf:"varint,6,opt,name=exchange,proto3,enum=millrace.v1.Exchange" json:"exchange,omitempty"`
+	Exchange Exchange `protobuf:"varint,8,opt,name=exchange,proto3,enum=millrace.v1.Exchange" json:"exchange,omitempty"`
 	// Options for `command`.
-	CommandOptions *CommandOptions `protobuf:"bytes,7,opt,name=command_options,json=commandOptions,proto3" json:"command_options,omitempty"`
+	CommandOptions *CommandOptions `protobuf:"bytes,9,opt,name=command_options,json=commandOptions,proto3" json:"command_options,omitempty"`
 	// The output columns of a program or Python function: `id BIGINT, seen TIMESTAMP`. Without
 	// them, the names and types come from the output.
-	Columns string `protobuf:"bytes,9,opt,name=columns,proto3" json:"columns,omitempty"`
+	Columns string `protobuf:"bytes,10,opt,name=columns,proto3" json:"columns,omitempty"`
 	// Options for `python`.
-	PythonOptions *PythonOptions `protobuf:"bytes,10,opt,name=python_options,json=pythonOptions,proto3" json:"python_options,omitempty"`
+	PythonOptions *PythonOptions `protobuf:"bytes,11,opt,name=python_options,json=pythonOptions,proto3" json:"python_options,omitempty"`
 	// The cores of each process: it takes this many slots, and its libraries use this many threads.
 	// Default: 1.
-	Cpus uint32 `protobuf:"varint,20,opt,name=cpus,proto3" json:"cpus,omitempty"`
+	Cpus uint32 `protobuf:"varint,12,opt,name=cpus,proto3" json:"cpus,omitempty"`
 	// The GPUs of each process: a whole number, or a share of one GPU such as 0.5.
-	Gpus float64 `protobuf:"fixed64,21,opt,name=gpus,proto3" json:"gpus,omitempty"`
+	Gpus float64 `protobuf:"fixed64,13,opt,name=gpus,proto3" json:"gpus,omitempty"`
 	// Run this program or function only on workers that have all these labels.
-	Labels map[string]string `protobuf:"bytes,22,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Labels map[string]string `protobuf:"bytes,14,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// The limits of this program or function. Default: those of the job.
-	Limits        *StepLimits `protobuf:"bytes,210,opt,name=limits,proto3" json:"limits,omitempty"`
+	Limits        *StepLimits `protobuf:"bytes,15,opt,name=limits,proto3" json:"limits,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1930,12 +1930,12 @@ type Stage_Function struct {
 
 type Stage_Python struct {
 	// A Python function, as FILE.py:FUNCTION.
-	Python string `protobuf:"bytes,8,opt,name=python,proto3,oneof"`
+	Python string `protobuf:"bytes,5,opt,name=python,proto3,oneof"`
 }
 
 type Stage_Repeat struct {
 	// Stages that run in rounds.
-	Repeat *Repeat `protobuf:"bytes,11,opt,name=repeat,proto3,oneof"`
+	Repeat *Repeat `protobuf:"bytes,6,opt,name=repeat,proto3,oneof"`
 }
 
 func (*Stage_Sql) isStage_Processor() {}
@@ -2102,30 +2102,30 @@ type PythonOptions struct {
 	Threads bool `protobuf:"varint,5,opt,name=threads,proto3" json:"threads,omitempty"`
 	// Keyword arguments for the class, or for each call of the function. A value that is JSON, such
 	// as 5 or [1, 2], is parsed; any other value is a str.
-	Args map[string]string `protobuf:"bytes,10,rep,name=args,proto3" json:"args,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Args map[string]string `protobuf:"bytes,6,rep,name=args,proto3" json:"args,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// The type of the function's argument.
-	Format PythonFormat `protobuf:"varint,11,opt,name=format,proto3,enum=millrace.v1.PythonFormat" json:"format,omitempty"`
+	Format PythonFormat `protobuf:"varint,7,opt,name=format,proto3,enum=millrace.v1.PythonFormat" json:"format,omitempty"`
 	// Extra environment variables.
-	Env map[string]string `protobuf:"bytes,20,rep,name=env,proto3" json:"env,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Env map[string]string `protobuf:"bytes,8,rep,name=env,proto3" json:"env,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// The Python environment, by the name that workers give it with --python-env.
-	Environment string `protobuf:"bytes,21,opt,name=environment,proto3" json:"environment,omitempty"`
+	Environment string `protobuf:"bytes,9,opt,name=environment,proto3" json:"environment,omitempty"`
 	// The columns that the function gets, one argument each. Default: one argument with all columns.
-	Inputs []string `protobuf:"bytes,22,rep,name=inputs,proto3" json:"inputs,omitempty"`
+	Inputs []string `protobuf:"bytes,10,rep,name=inputs,proto3" json:"inputs,omitempty"`
 	// The function's result becomes this column. The other columns stay as they are.
-	Column string `protobuf:"bytes,23,opt,name=column,proto3" json:"column,omitempty"`
+	Column string `protobuf:"bytes,11,opt,name=column,proto3" json:"column,omitempty"`
 	// The function's result says whether a record stays.
-	Filter bool `protobuf:"varint,24,opt,name=filter,proto3" json:"filter,omitempty"`
+	Filter bool `protobuf:"varint,12,opt,name=filter,proto3" json:"filter,omitempty"`
 	// Each call gets all records that have the same values in these columns.
-	GroupBy []string `protobuf:"bytes,25,rep,name=group_by,json=groupBy,proto3" json:"group_by,omitempty"`
+	GroupBy []string `protobuf:"bytes,13,rep,name=group_by,json=groupBy,proto3" json:"group_by,omitempty"`
 	// Each record is a split of a source, and gets a batch of its own. The function also gets the declared
 	// columns that later stages use, and may yield tables.
-	Splits bool `protobuf:"varint,560,opt,name=splits,proto3" json:"splits,omitempty"`
+	Splits bool `protobuf:"varint,14,opt,name=splits,proto3" json:"splits,omitempty"`
 	// Keep a state for each combination of values in these columns. The function gets a record and its key's state,
 	// a dict that it may change.
-	StateBy []string `protobuf:"bytes,770,rep,name=state_by,json=stateBy,proto3" json:"state_by,omitempty"`
+	StateBy []string `protobuf:"bytes,15,rep,name=state_by,json=stateBy,proto3" json:"state_by,omitempty"`
 	// Drop a key's state once the key has had no record for this long, or the input has ended. The function first
 	// gets a last call, with None as the record. Default: keep it.
-	StateTtl      *durationpb.Duration `protobuf:"bytes,771,opt,name=state_ttl,json=stateTtl,proto3" json:"state_ttl,omitempty"`
+	StateTtl      *durationpb.Duration `protobuf:"bytes,16,opt,name=state_ttl,json=stateTtl,proto3" json:"state_ttl,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2280,19 +2280,19 @@ type CommandOptions struct {
 	// The format of standard output. Default: text, in which JSON and CSV are detected where records are needed.
 	OutputFormat Format `protobuf:"varint,2,opt,name=output_format,json=outputFormat,proto3,enum=millrace.v1.Format" json:"output_format,omitempty"`
 	// Put each run's values, or its file's name, before its output: as columns, or with a tab before each line of text.
-	Tag bool `protobuf:"varint,220,opt,name=tag,proto3" json:"tag,omitempty"`
+	Tag bool `protobuf:"varint,3,opt,name=tag,proto3" json:"tag,omitempty"`
 	// Exit statuses that mean success. Default: 0.
-	OkExit []uint32 `protobuf:"varint,3,rep,packed,name=ok_exit,json=okExit,proto3" json:"ok_exit,omitempty"`
+	OkExit []uint32 `protobuf:"varint,4,rep,packed,name=ok_exit,json=okExit,proto3" json:"ok_exit,omitempty"`
 	// Run the command as a script of this shell. In a job file, `true` means `sh`.
-	Shell Shell `protobuf:"varint,4,opt,name=shell,proto3,enum=millrace.v1.Shell" json:"shell,omitempty"`
+	Shell Shell `protobuf:"varint,5,opt,name=shell,proto3,enum=millrace.v1.Shell" json:"shell,omitempty"`
 	// Reuse the process for many batches, exchanged as Arrow IPC streams.
-	Warm bool `protobuf:"varint,5,opt,name=warm,proto3" json:"warm,omitempty"`
+	Warm bool `protobuf:"varint,6,opt,name=warm,proto3" json:"warm,omitempty"`
 	// Run the program once for each line or record, with its values in place of `{}`, `{1}` or
 	// `{name}`. A failed run is set aside, and is repeated only if the job sets `retries`, or once on
 	// another host if its host may be broken.
-	EachLine bool `protobuf:"varint,10,opt,name=each_line,json=eachLine,proto3" json:"each_line,omitempty"`
+	EachLine bool `protobuf:"varint,7,opt,name=each_line,json=eachLine,proto3" json:"each_line,omitempty"`
 	// Extra environment variables.
-	Env           map[string]string `protobuf:"bytes,6,rep,name=env,proto3" json:"env,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Env           map[string]string `protobuf:"bytes,8,rep,name=env,proto3" json:"env,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2393,19 +2393,19 @@ type Sink struct {
 	// The extension of the file in which the client saves the result, such as `.csv`. `-o FILE` sets it. JSON or CSV
 	// that a program prints is converted to fit it, and other text stays unchanged. With `.parquet` and the format
 	// `arrow`, workers encode the file's row groups: see "Results in pieces" in the reference of the API.
-	Extension string `protobuf:"bytes,220,opt,name=extension,proto3" json:"extension,omitempty"`
+	Extension string `protobuf:"bytes,3,opt,name=extension,proto3" json:"extension,omitempty"`
 	// A topic. Each row becomes a JSON message; a program's lines are sent unchanged.
-	Kafka *Kafka `protobuf:"bytes,3,opt,name=kafka,proto3" json:"kafka,omitempty"`
+	Kafka *Kafka `protobuf:"bytes,4,opt,name=kafka,proto3" json:"kafka,omitempty"`
 	// A PostgreSQL table.
-	Postgres *PostgresSink `protobuf:"bytes,4,opt,name=postgres,proto3" json:"postgres,omitempty"`
+	Postgres *PostgresSink `protobuf:"bytes,5,opt,name=postgres,proto3" json:"postgres,omitempty"`
 	// A receiver of alerts.
-	Webhook *Webhook `protobuf:"bytes,5,opt,name=webhook,proto3" json:"webhook,omitempty"`
+	Webhook *Webhook `protobuf:"bytes,6,opt,name=webhook,proto3" json:"webhook,omitempty"`
 	// An output of any other connector.
 	Url *UrlSink `protobuf:"bytes,7,opt,name=url,proto3" json:"url,omitempty"`
 	// Give results as the runs or calls end, instead of in the input's order.
-	Unordered bool `protobuf:"varint,240,opt,name=unordered,proto3" json:"unordered,omitempty"`
+	Unordered bool `protobuf:"varint,8,opt,name=unordered,proto3" json:"unordered,omitempty"`
 	// How Parquet is written.
-	Parquet       *ParquetOptions `protobuf:"bytes,6,opt,name=parquet,proto3" json:"parquet,omitempty"`
+	Parquet       *ParquetOptions `protobuf:"bytes,9,opt,name=parquet,proto3" json:"parquet,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2649,7 +2649,7 @@ type PostgresSink struct {
 	IfExists IfExists `protobuf:"varint,4,opt,name=if_exists,json=ifExists,proto3,enum=millrace.v1.IfExists" json:"if_exists,omitempty"`
 	// A BOOLEAN column of the result. A row in which it is true deletes the table's row with its
 	// `key`. The column is not stored. Also as `?delete=COLUMN` in the URL.
-	Delete        string `protobuf:"bytes,440,opt,name=delete,proto3" json:"delete,omitempty"`
+	Delete        string `protobuf:"bytes,5,opt,name=delete,proto3" json:"delete,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2780,7 +2780,7 @@ type FileSink struct {
 	// The folder: a path, or a URL with s3://, gs:// or az://. By default it must be empty or missing.
 	Folder string `protobuf:"bytes,1,opt,name=folder,proto3" json:"folder,omitempty"`
 	// What happens to the folder's files. A stream always appends.
-	IfExists IfExists `protobuf:"varint,7,opt,name=if_exists,json=ifExists,proto3,enum=millrace.v1.IfExists" json:"if_exists,omitempty"`
+	IfExists IfExists `protobuf:"varint,2,opt,name=if_exists,json=ifExists,proto3,enum=millrace.v1.IfExists" json:"if_exists,omitempty"`
 	// Write one file instead of one per batch.
 	Single bool `protobuf:"varint,3,opt,name=single,proto3" json:"single,omitempty"`
 	// Write one file for each input file, or for each run over `lists` or with `each_line`. The name has
@@ -2792,11 +2792,11 @@ type FileSink struct {
 	PartitionBy []string `protobuf:"bytes,6,rep,name=partition_by,json=partitionBy,proto3" json:"partition_by,omitempty"`
 	// How the files are compressed: gzip, zstd or none. Default: as the files that the job adds to,
 	// and otherwise none, or snappy for Parquet.
-	Compression Compression `protobuf:"varint,8,opt,name=compression,proto3,enum=millrace.v1.Compression" json:"compression,omitempty"`
+	Compression Compression `protobuf:"varint,7,opt,name=compression,proto3,enum=millrace.v1.Compression" json:"compression,omitempty"`
 	// The end of the files' names, such as `.csv.gz`. It implies their format and compression.
-	Extension string `protobuf:"bytes,9,opt,name=extension,proto3" json:"extension,omitempty"`
+	Extension string `protobuf:"bytes,8,opt,name=extension,proto3" json:"extension,omitempty"`
 	// The format of records if neither the job nor the folder's files give one. Default: the input's.
-	DefaultFormat Format `protobuf:"varint,10,opt,name=default_format,json=defaultFormat,proto3,enum=millrace.v1.Format" json:"default_format,omitempty"`
+	DefaultFormat Format `protobuf:"varint,9,opt,name=default_format,json=defaultFormat,proto3,enum=millrace.v1.Format" json:"default_format,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2902,14 +2902,14 @@ type Batching struct {
 	// Input records per batch.
 	Records uint64 `protobuf:"varint,2,opt,name=records,proto3" json:"records,omitempty"`
 	// End a batch this long after its first record, unless `records` has ended it earlier.
-	Interval *durationpb.Duration `protobuf:"bytes,770,opt,name=interval,proto3" json:"interval,omitempty"`
+	Interval *durationpb.Duration `protobuf:"bytes,3,opt,name=interval,proto3" json:"interval,omitempty"`
 	// Approximate bytes per batch.
-	Bytes int64 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	Bytes int64 `protobuf:"varint,4,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	// The most whole files per batch. Default: 1 for programs and `FROM batch`, otherwise as many
 	// as fit.
-	Files uint32 `protobuf:"varint,4,opt,name=files,proto3" json:"files,omitempty"`
+	Files uint32 `protobuf:"varint,5,opt,name=files,proto3" json:"files,omitempty"`
 	// Spread queries over this many partitions, also if the data is small or on one machine. Default: by size.
-	Partitions    uint32 `protobuf:"varint,5,opt,name=partitions,proto3" json:"partitions,omitempty"`
+	Partitions    uint32 `protobuf:"varint,6,opt,name=partitions,proto3" json:"partitions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3235,7 +3235,7 @@ var File_millrace_v1_job_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_job_proto_rawDesc = "" +
 	"\n" +
-	"\x15millrace/v1/job.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19millrace/v1/options.proto\"\xbf\n" +
+	"\x15millrace/v1/job.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19millrace/v1/options.proto\"\xbe\n" +
 	"\n" +
 	"\aJobSpec\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\xc8\xf3\x18\x05R\x04name\x121\n" +
@@ -3252,18 +3252,18 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x06weight\x18\v \x01(\x01B\x04\xc8\xf3\x18\x04H\x01R\x06weight\x88\x01\x01\x12!\n" +
 	"\ttime_zone\x18\f \x01(\tB\x04\xc8\xf3\x18\x02R\btimeZone\x121\n" +
 	"\x06follow\x18\r \x01(\v2\x13.millrace.v1.FollowB\x04\xc8\xf3\x18\x01R\x06follow\x12>\n" +
-	"\x06tables\x18\x0e \x03(\v2 .millrace.v1.JobSpec.TablesEntryB\x04\xc8\xf3\x18\x01R\x06tables\x12?\n" +
-	"\x06params\x18\xda\x05 \x03(\v2 .millrace.v1.JobSpec.ParamsEntryB\x04\xc8\xf3\x18\x02R\x06params\x12'\n" +
-	"\tspeculate\x18\x0f \x01(\bB\x04\xc8\xf3\x18\x04H\x02R\tspeculate\x88\x01\x01\x12Q\n" +
-	"\rtable_options\x18\x14 \x03(\v2&.millrace.v1.JobSpec.TableOptionsEntryB\x04\xc8\xf3\x18\x01R\ftableOptions\x12+\n" +
-	"\vincremental\x18\x15 \x01(\bB\t\xc8\xf3\x18\x01\xd2\xf3\x18\x01\x01R\vincremental\x12&\n" +
-	"\bbookmark\x18\x16 \x01(\tB\n" +
-	"\xc8\xf3\x18\x01\xd2\xf3\x18\x02\x04\x02R\bbookmark\x12A\n" +
+	"\x06tables\x18\x0e \x03(\v2 .millrace.v1.JobSpec.TablesEntryB\x04\xc8\xf3\x18\x01R\x06tables\x12>\n" +
+	"\x06params\x18\x0f \x03(\v2 .millrace.v1.JobSpec.ParamsEntryB\x04\xc8\xf3\x18\x02R\x06params\x12'\n" +
+	"\tspeculate\x18\x10 \x01(\bB\x04\xc8\xf3\x18\x04H\x02R\tspeculate\x88\x01\x01\x12Q\n" +
+	"\rtable_options\x18\x11 \x03(\v2&.millrace.v1.JobSpec.TableOptionsEntryB\x04\xc8\xf3\x18\x01R\ftableOptions\x12+\n" +
+	"\vincremental\x18\x12 \x01(\bB\t\xc8\xf3\x18\x01\xd2\xf3\x18\x01\x01R\vincremental\x12&\n" +
+	"\bbookmark\x18\x13 \x01(\tB\n" +
+	"\xc8\xf3\x18\x01\xd2\xf3\x18\x02\x03\x04R\bbookmark\x12A\n" +
 	"\n" +
-	"if_changed\x18\x17 \x03(\x0e2\x16.millrace.v1.IfChangedB\n" +
-	"\xc8\xf3\x18\x04\xd2\xf3\x18\x02\x04\x02R\tifChanged\x12*\n" +
+	"if_changed\x18\x14 \x03(\x0e2\x16.millrace.v1.IfChangedB\n" +
+	"\xc8\xf3\x18\x04\xd2\xf3\x18\x02\x03\x04R\tifChanged\x12*\n" +
 	"\n" +
-	"start_over\x18\x18 \x01(\bB\v\xc8\xf3\x18\x01\xd2\xf3\x18\x03\x04\x02(R\tstartOver\x1a9\n" +
+	"start_over\x18\x15 \x01(\bB\v\xc8\xf3\x18\x01\xd2\xf3\x18\x03\x03\x04\x13R\tstartOver\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a9\n" +
@@ -3283,68 +3283,65 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"_speculate\"\x9a\x02\n" +
 	"\x06Follow\x129\n" +
 	"\alatency\x18\x01 \x01(\v2\x19.google.protobuf.DurationB\x04\xc8\xf3\x18\x04R\alatency\x128\n" +
-	"\x04late\x18\x02 \x01(\v2\x19.google.protobuf.DurationB\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\n" +
-	"R\x04late\x128\n" +
-	"\x04idle\x18\x03 \x01(\v2\x19.google.protobuf.DurationB\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\n" +
-	"R\x04idle\x129\n" +
-	"\aresults\x18\x04 \x01(\x0e2\x14.millrace.v1.ResultsB\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\n" +
-	"R\aresults\x12&\n" +
-	"\tkeep_late\x18\b \x01(\bB\t\xc8\xf3\x18\x03\xd2\xf3\x18\x01\n" +
-	"R\bkeepLate\"}\n" +
+	"\x04late\x18\x02 \x01(\v2\x19.google.protobuf.DurationB\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\x05R\x04late\x128\n" +
+	"\x04idle\x18\x03 \x01(\v2\x19.google.protobuf.DurationB\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\x05R\x04idle\x129\n" +
+	"\aresults\x18\x04 \x01(\x0e2\x14.millrace.v1.ResultsB\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\x05R\aresults\x12&\n" +
+	"\tkeep_late\x18\x05 \x01(\bB\t\xc8\xf3\x18\x03\xd2\xf3\x18\x01\x05R\bkeepLate\"}\n" +
 	"\x05Since\x126\n" +
 	"\x04time\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampB\x04\xc8\xf3\x18\x01H\x00R\x04time\x123\n" +
 	"\x03age\x18\x02 \x01(\v2\x19.google.protobuf.DurationB\x04\xc8\xf3\x18\x01H\x00R\x03ageB\a\n" +
-	"\x05start\"\xe1\b\n" +
+	"\x05start\"\xdf\b\n" +
 	"\x06Source\x12\x1f\n" +
-	"\x05files\x18\x01 \x03(\tB\t\xc8\xf3\x18\x01\xd2\xf3\x18\x012R\x05files\x12\x1f\n" +
-	"\x05stdin\x18\x02 \x01(\bB\t\xc8\xf3\x18\x01\xd2\xf3\x18\x012R\x05stdin\x12$\n" +
+	"\x05files\x18\x01 \x03(\tB\t\xc8\xf3\x18\x01\xd2\xf3\x18\x01\x17R\x05files\x12\x1f\n" +
+	"\x05stdin\x18\x02 \x01(\bB\t\xc8\xf3\x18\x01\xd2\xf3\x18\x01\x17R\x05stdin\x12$\n" +
 	"\arecords\x18\x03 \x03(\tB\n" +
-	"\xc8\xf3\x18\x01\xd2\xf3\x18\x02\x012R\arecords\x12;\n" +
+	"\xc8\xf3\x18\x01\xd2\xf3\x18\x02\x01\x17R\arecords\x12;\n" +
 	"\x05range\x18\x04 \x01(\v2\x19.millrace.v1.IntegerRangeB\n" +
-	"\xc8\xf3\x18\x01\xd2\xf3\x18\x02\x012R\x05range\x12:\n" +
-	"\x06format\x18\x05 \x01(\x0e2\x13.millrace.v1.FormatB\r\xc8\xf3\x18\x01\xd2\xf3\x18\x05\x14\x15\x16\x18\x17R\x06format\x12G\n" +
-	"\vcompression\x18\x06 \x01(\x0e2\x18.millrace.v1.CompressionB\v\xc8\xf3\x18\x01\xd2\xf3\x18\x03\x01\x14\x15R\vcompression\x121\n" +
-	"\x03csv\x18\a \x01(\v2\x10.millrace.v1.CsvB\r\xc8\xf3\x18\x01\xd2\xf3\x18\x05\x14\x15\x16\x18\x1fR\x03csv\x123\n" +
+	"\xc8\xf3\x18\x01\xd2\xf3\x18\x02\x01\x17R\x05range\x12:\n" +
+	"\x06format\x18\x05 \x01(\x0e2\x13.millrace.v1.FormatB\r\xc8\xf3\x18\x01\xd2\xf3\x18\x05\v\f\r\x0f\x0eR\x06format\x12G\n" +
+	"\vcompression\x18\x06 \x01(\x0e2\x18.millrace.v1.CompressionB\v\xc8\xf3\x18\x01\xd2\xf3\x18\x03\x01\v\fR\vcompression\x121\n" +
+	"\x03csv\x18\a \x01(\v2\x10.millrace.v1.CsvB\r\xc8\xf3\x18\x01\xd2\xf3\x18\x05\v\f\r\x0f\x11R\x03csv\x123\n" +
 	"\x10max_record_bytes\x18\b \x01(\x03B\x04\xc8\xf3\x18\x04H\x00R\x0emaxRecordBytes\x88\x01\x01\x12/\n" +
-	"\runion_by_name\x18\t \x01(\bB\v\xc8\xf3\x18\x01\xd2\xf3\x18\x03\x01\x14\x15R\vunionByName\x12*\n" +
+	"\runion_by_name\x18\t \x01(\bB\v\xc8\xf3\x18\x01\xd2\xf3\x18\x03\x01\v\fR\vunionByName\x12*\n" +
 	"\bencoding\x18\n" +
-	" \x01(\tB\x0e\xc8\xf3\x18\x01\xd2\xf3\x18\x06\x14\x15\x18\x1e\x1f R\bencoding\x12;\n" +
-	"\x11hive_partitioning\x18\v \x01(\bB\t\xc8\xf3\x18\x01\xd2\xf3\x18\x01\x14H\x01R\x10hivePartitioning\x88\x01\x01\x12!\n" +
-	"\x06folder\x18\f \x01(\tB\t\xc8\xf3\x18\x01\xd2\xf3\x18\x012R\x06folder\x123\n" +
-	"\x05kafka\x18\r \x01(\v2\x12.millrace.v1.KafkaB\t\xc8\xf3\x18\x01\xd2\xf3\x18\x012R\x05kafka\x126\n" +
-	"\x05since\x18\x10 \x01(\v2\x12.millrace.v1.SinceB\f\xc8\xf3\x18\x01\xd2\xf3\x18\x04\x02\x96\x012R\x05since\x125\n" +
-	"\x06on_gap\x18\x11 \x01(\x0e2\x10.millrace.v1.GapB\f\xc8\xf3\x18\x04\xd2\xf3\x18\x04\x02\x96\x012R\x05onGap\x12\"\n" +
-	"\x05types\x18\x0e \x01(\tB\f\xc8\xf3\x18\x01\xd2\xf3\x18\x04\x14\x15\x16\x18R\x05types\x12.\n" +
-	"\frecord_start\x18\x0f \x01(\tB\v\xc8\xf3\x18\x01\xd2\xf3\x18\x03\x14\x15\x1eR\vrecordStart\x12*\n" +
-	"\ball_text\x18\x14 \x01(\bB\x0f\xc8\xf3\x18\x01\xd2\xf3\x18\a\x14\x15\x16\x18\x1e\x1f R\aallText\x12&\n" +
-	"\bfilename\x18\x1e \x01(\bB\n" +
-	"\xc8\xf3\x18\x01\xd2\xf3\x18\x02\x14\x15R\bfilename\x124\n" +
-	"\rignore_errors\x18\x1f \x01(\bB\x0f\xc8\xf3\x18\x01\xd2\xf3\x18\a\x14\x15\x16\x18\x1e\x1f R\fignoreErrors\x128\n" +
-	"\x05lists\x18( \x03(\v2\x16.millrace.v1.ValueListB\n" +
-	"\xc8\xf3\x18\x01\xd2\xf3\x18\x02\x012R\x05lists\x12!\n" +
-	"\x06hidden\x18Z \x01(\bB\t\xc8\xf3\x18\x01\xd2\xf3\x18\x01\x14R\x06hiddenB\x13\n" +
+	" \x01(\tB\x0e\xc8\xf3\x18\x01\xd2\xf3\x18\x06\v\f\x0f\x10\x11\x12R\bencoding\x12;\n" +
+	"\x11hive_partitioning\x18\v \x01(\bB\t\xc8\xf3\x18\x01\xd2\xf3\x18\x01\vH\x01R\x10hivePartitioning\x88\x01\x01\x12!\n" +
+	"\x06folder\x18\f \x01(\tB\t\xc8\xf3\x18\x01\xd2\xf3\x18\x01\x17R\x06folder\x123\n" +
+	"\x05kafka\x18\r \x01(\v2\x12.millrace.v1.KafkaB\t\xc8\xf3\x18\x01\xd2\xf3\x18\x01\x17R\x05kafka\x125\n" +
+	"\x05since\x18\x0e \x01(\v2\x12.millrace.v1.SinceB\v\xc8\xf3\x18\x01\xd2\xf3\x18\x03\x04\x02\x17R\x05since\x124\n" +
+	"\x06on_gap\x18\x0f \x01(\x0e2\x10.millrace.v1.GapB\v\xc8\xf3\x18\x04\xd2\xf3\x18\x03\x04\x02\x17R\x05onGap\x12\"\n" +
+	"\x05types\x18\x10 \x01(\tB\f\xc8\xf3\x18\x01\xd2\xf3\x18\x04\v\f\r\x0fR\x05types\x12.\n" +
+	"\frecord_start\x18\x11 \x01(\tB\v\xc8\xf3\x18\x01\xd2\xf3\x18\x03\v\f\x10R\vrecordStart\x12*\n" +
+	"\ball_text\x18\x12 \x01(\bB\x0f\xc8\xf3\x18\x01\xd2\xf3\x18\a\v\f\r\x0f\x10\x11\x12R\aallText\x12&\n" +
+	"\bfilename\x18\x13 \x01(\bB\n" +
+	"\xc8\xf3\x18\x01\xd2\xf3\x18\x02\v\fR\bfilename\x124\n" +
+	"\rignore_errors\x18\x14 \x01(\bB\x0f\xc8\xf3\x18\x01\xd2\xf3\x18\a\v\f\r\x0f\x10\x11\x12R\fignoreErrors\x128\n" +
+	"\x05lists\x18\x15 \x03(\v2\x16.millrace.v1.ValueListB\n" +
+	"\xc8\xf3\x18\x01\xd2\xf3\x18\x02\x01\x17R\x05lists\x12!\n" +
+	"\x06hidden\x18\x16 \x01(\bB\t\xc8\xf3\x18\x01\xd2\xf3\x18\x01\vR\x06hiddenB\x13\n" +
 	"\x11_max_record_bytesB\x14\n" +
 	"\x12_hive_partitioning\")\n" +
 	"\tValueList\x12\x1c\n" +
-	"\x06values\x18\x01 \x03(\tB\x04\xc8\xf3\x18\x01R\x06values\"\x9d\x03\n" +
+	"\x06values\x18\x01 \x03(\tB\x04\xc8\xf3\x18\x01R\x06values\"\x99\x03\n" +
 	"\x05Kafka\x12\x1e\n" +
 	"\abrokers\x18\x01 \x03(\tB\x04\xc8\xf3\x18\x06R\abrokers\x12\x1c\n" +
 	"\x06topics\x18\x02 \x03(\tB\x04\xc8\xf3\x18\x06R\x06topics\x12 \n" +
 	"\x05group\x18\x03 \x01(\tB\n" +
-	"\xc8\xf3\x18\x05\xd2\xf3\x18\x02\x022R\x05group\x12\x1b\n" +
+	"\xc8\xf3\x18\x05\xd2\xf3\x18\x02\x04\x17R\x05group\x12\x1b\n" +
 	"\x03tls\x18\x04 \x01(\bB\x04\xc8\xf3\x18\x06H\x00R\x03tls\x88\x01\x01\x12\x18\n" +
 	"\x04user\x18\x05 \x01(\tB\x04\xc8\xf3\x18\x06R\x04user\x12\"\n" +
-	"\tmechanism\x18\x06 \x01(\tB\x04\xc8\xf3\x18\x06R\tmechanism\x12\"\n" +
-	"\ttoken_url\x18\xb8\x03 \x01(\tB\x04\xc8\xf3\x18\x06R\btokenUrl\x12\x1b\n" +
-	"\x05scope\x18\xb9\x03 \x01(\tB\x04\xc8\xf3\x18\x06R\x05scope\x12%\n" +
+	"\tmechanism\x18\x06 \x01(\tB\x04\xc8\xf3\x18\x06R\tmechanism\x12!\n" +
+	"\ttoken_url\x18\a \x01(\tB\x04\xc8\xf3\x18\x06R\btokenUrl\x12\x1a\n" +
+	"\x05scope\x18\b \x01(\tB\x04\xc8\xf3\x18\x06R\x05scope\x12$\n" +
 	"\n" +
-	"extensions\x18\xba\x03 \x03(\tB\x04\xc8\xf3\x18\x06R\n" +
+	"extensions\x18\t \x03(\tB\x04\xc8\xf3\x18\x06R\n" +
 	"extensions\x12\x1b\n" +
-	"\x03key\x18\a \x01(\tB\t\xc8\xf3\x18\x03\xd2\xf3\x18\x013R\x03key\x12)\n" +
+	"\x03key\x18\n" +
+	" \x01(\tB\t\xc8\xf3\x18\x03\xd2\xf3\x18\x01\x18R\x03key\x12)\n" +
 	"\n" +
-	"partitions\x18\b \x03(\rB\t\xc8\xf3\x18\x01\xd2\xf3\x18\x012R\n" +
-	"partitions\x12!\n" +
-	"\bregistry\x18\xae\x03 \x01(\tB\x04\xc8\xf3\x18\x06R\bregistryB\x06\n" +
+	"partitions\x18\v \x03(\rB\t\xc8\xf3\x18\x01\xd2\xf3\x18\x01\x17R\n" +
+	"partitions\x12 \n" +
+	"\bregistry\x18\f \x01(\tB\x04\xc8\xf3\x18\x06R\bregistryB\x06\n" +
 	"\x04_tls\">\n" +
 	"\fIntegerRange\x12\x18\n" +
 	"\x04from\x18\x01 \x01(\x03B\x04\xc8\xf3\x18\x01R\x04from\x12\x14\n" +
@@ -3368,7 +3365,7 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\tthousands\x18\r \x01(\tB\x04\xc8\xf3\x18\x01H\vR\tthousands\x88\x01\x01\x12,\n" +
 	"\fnull_padding\x18\x0e \x01(\bB\x04\xc8\xf3\x18\x01H\fR\vnullPadding\x88\x01\x01\x120\n" +
 	"\x0echeck_comments\x18\x0f \x01(\bB\x04\xc8\xf3\x18\x01H\rR\rcheckComments\x88\x01\x01\x12\x1a\n" +
-	"\x05names\x18\x14 \x03(\tB\x04\xc8\xf3\x18\x01R\x05namesB\f\n" +
+	"\x05names\x18\x10 \x03(\tB\x04\xc8\xf3\x18\x01R\x05namesB\f\n" +
 	"\n" +
 	"_delimiterB\b\n" +
 	"\x06_quoteB\t\n" +
@@ -3386,26 +3383,26 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\n" +
 	"_thousandsB\x0f\n" +
 	"\r_null_paddingB\x11\n" +
-	"\x0f_check_comments\"\x82\x06\n" +
+	"\x0f_check_comments\"\x81\x06\n" +
 	"\x05Stage\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\xc8\xf3\x18\x02R\x04name\x12\x18\n" +
 	"\x03sql\x18\x02 \x01(\tB\x04\xc8\xf3\x18\x02H\x00R\x03sql\x12 \n" +
 	"\acommand\x18\x03 \x01(\tB\x04\xc8\xf3\x18\x02H\x00R\acommand\x12\"\n" +
 	"\bfunction\x18\x04 \x01(\tB\x04\xc8\xf3\x18\x02H\x00R\bfunction\x12\x1e\n" +
-	"\x06python\x18\b \x01(\tB\x04\xc8\xf3\x18\x02H\x00R\x06python\x128\n" +
-	"\x06repeat\x18\v \x01(\v2\x13.millrace.v1.RepeatB\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\x01H\x00R\x06repeat\x12\x1a\n" +
-	"\x05reads\x18\x05 \x01(\tB\x04\xc8\xf3\x18\x02R\x05reads\x127\n" +
-	"\bexchange\x18\x06 \x01(\x0e2\x15.millrace.v1.ExchangeB\x04\xc8\xf3\x18\x02R\bexchange\x12O\n" +
-	"\x0fcommand_options\x18\a \x01(\v2\x1b.millrace.v1.CommandOptionsB\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\vR\x0ecommandOptions\x12$\n" +
-	"\acolumns\x18\t \x01(\tB\n" +
-	"\xc8\xf3\x18\x02\xd2\xf3\x18\x02\v\rR\acolumns\x12L\n" +
-	"\x0epython_options\x18\n" +
-	" \x01(\v2\x1a.millrace.v1.PythonOptionsB\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\rR\rpythonOptions\x12\x1f\n" +
-	"\x04cpus\x18\x14 \x01(\rB\v\xc8\xf3\x18\x04\xd2\xf3\x18\x03\v\r\fR\x04cpus\x12\x1e\n" +
-	"\x04gpus\x18\x15 \x01(\x01B\n" +
-	"\xc8\xf3\x18\x04\xd2\xf3\x18\x02\v\rR\x04gpus\x12C\n" +
-	"\x06labels\x18\x16 \x03(\v2\x1e.millrace.v1.Stage.LabelsEntryB\v\xc8\xf3\x18\x04\xd2\xf3\x18\x03\v\r\fR\x06labels\x12=\n" +
-	"\x06limits\x18\xd2\x01 \x01(\v2\x17.millrace.v1.StepLimitsB\v\xc8\xf3\x18\x04\xd2\xf3\x18\x03\v\r\fR\x06limits\x1a9\n" +
+	"\x06python\x18\x05 \x01(\tB\x04\xc8\xf3\x18\x02H\x00R\x06python\x128\n" +
+	"\x06repeat\x18\x06 \x01(\v2\x13.millrace.v1.RepeatB\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\x01H\x00R\x06repeat\x12\x1a\n" +
+	"\x05reads\x18\a \x01(\tB\x04\xc8\xf3\x18\x02R\x05reads\x127\n" +
+	"\bexchange\x18\b \x01(\x0e2\x15.millrace.v1.ExchangeB\x04\xc8\xf3\x18\x02R\bexchange\x12O\n" +
+	"\x0fcommand_options\x18\t \x01(\v2\x1b.millrace.v1.CommandOptionsB\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\x06R\x0ecommandOptions\x12$\n" +
+	"\acolumns\x18\n" +
+	" \x01(\tB\n" +
+	"\xc8\xf3\x18\x02\xd2\xf3\x18\x02\x06\bR\acolumns\x12L\n" +
+	"\x0epython_options\x18\v \x01(\v2\x1a.millrace.v1.PythonOptionsB\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\bR\rpythonOptions\x12\x1f\n" +
+	"\x04cpus\x18\f \x01(\rB\v\xc8\xf3\x18\x04\xd2\xf3\x18\x03\x06\b\aR\x04cpus\x12\x1e\n" +
+	"\x04gpus\x18\r \x01(\x01B\n" +
+	"\xc8\xf3\x18\x04\xd2\xf3\x18\x02\x06\bR\x04gpus\x12C\n" +
+	"\x06labels\x18\x0e \x03(\v2\x1e.millrace.v1.Stage.LabelsEntryB\v\xc8\xf3\x18\x04\xd2\xf3\x18\x03\x06\b\aR\x06labels\x12<\n" +
+	"\x06limits\x18\x0f \x01(\v2\x17.millrace.v1.StepLimitsB\v\xc8\xf3\x18\x04\xd2\xf3\x18\x03\x06\b\aR\x06limits\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\v\n" +
@@ -3422,92 +3419,90 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x06stages\x18\x01 \x03(\v2\x12.millrace.v1.StageB\x04\xc8\xf3\x18\x02R\x06stages\x12\x1a\n" +
 	"\x05until\x18\x02 \x01(\tB\x04\xc8\xf3\x18\x02R\x05until\x12#\n" +
 	"\n" +
-	"max_rounds\x18\x03 \x01(\rB\x04\xc8\xf3\x18\x02R\tmaxRounds\"\x88\x06\n" +
+	"max_rounds\x18\x03 \x01(\rB\x04\xc8\xf3\x18\x02R\tmaxRounds\"\x85\x06\n" +
 	"\rPythonOptions\x12\x1c\n" +
 	"\x06module\x18\x01 \x01(\tB\x04\xc8\xf3\x18\x02R\x06module\x12&\n" +
 	"\vinterpreter\x18\x02 \x01(\tB\x04\xc8\xf3\x18\x02R\vinterpreter\x12\x1e\n" +
 	"\abatches\x18\x03 \x01(\bB\x04\xc8\xf3\x18\x02R\abatches\x12\x1d\n" +
-	"\x04size\x18\x04 \x01(\rB\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\x0eR\x04size\x12\x1e\n" +
+	"\x04size\x18\x04 \x01(\rB\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\tR\x04size\x12\x1e\n" +
 	"\athreads\x18\x05 \x01(\bB\x04\xc8\xf3\x18\x04R\athreads\x12>\n" +
-	"\x04args\x18\n" +
-	" \x03(\v2$.millrace.v1.PythonOptions.ArgsEntryB\x04\xc8\xf3\x18\x02R\x04args\x12<\n" +
-	"\x06format\x18\v \x01(\x0e2\x19.millrace.v1.PythonFormatB\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\x0eR\x06format\x12;\n" +
-	"\x03env\x18\x14 \x03(\v2#.millrace.v1.PythonOptions.EnvEntryB\x04\xc8\xf3\x18\x02R\x03env\x12&\n" +
-	"\venvironment\x18\x15 \x01(\tB\x04\xc8\xf3\x18\x02R\venvironment\x12\x1c\n" +
-	"\x06inputs\x18\x16 \x03(\tB\x04\xc8\xf3\x18\x02R\x06inputs\x12\x1c\n" +
-	"\x06column\x18\x17 \x01(\tB\x04\xc8\xf3\x18\x02R\x06column\x12\x1c\n" +
-	"\x06filter\x18\x18 \x01(\bB\x04\xc8\xf3\x18\x02R\x06filter\x12$\n" +
-	"\bgroup_by\x18\x19 \x03(\tB\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\x0eR\agroupBy\x12\x1d\n" +
-	"\x06splits\x18\xb0\x04 \x01(\bB\x04\xc8\xf3\x18\x02R\x06splits\x12 \n" +
-	"\bstate_by\x18\x82\x06 \x03(\tB\x04\xc8\xf3\x18\x02R\astateBy\x12=\n" +
-	"\tstate_ttl\x18\x83\x06 \x01(\v2\x19.google.protobuf.DurationB\x04\xc8\xf3\x18\x04R\bstateTtl\x1a7\n" +
+	"\x04args\x18\x06 \x03(\v2$.millrace.v1.PythonOptions.ArgsEntryB\x04\xc8\xf3\x18\x02R\x04args\x12<\n" +
+	"\x06format\x18\a \x01(\x0e2\x19.millrace.v1.PythonFormatB\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\tR\x06format\x12;\n" +
+	"\x03env\x18\b \x03(\v2#.millrace.v1.PythonOptions.EnvEntryB\x04\xc8\xf3\x18\x02R\x03env\x12&\n" +
+	"\venvironment\x18\t \x01(\tB\x04\xc8\xf3\x18\x02R\venvironment\x12\x1c\n" +
+	"\x06inputs\x18\n" +
+	" \x03(\tB\x04\xc8\xf3\x18\x02R\x06inputs\x12\x1c\n" +
+	"\x06column\x18\v \x01(\tB\x04\xc8\xf3\x18\x02R\x06column\x12\x1c\n" +
+	"\x06filter\x18\f \x01(\bB\x04\xc8\xf3\x18\x02R\x06filter\x12$\n" +
+	"\bgroup_by\x18\r \x03(\tB\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\tR\agroupBy\x12\x1c\n" +
+	"\x06splits\x18\x0e \x01(\bB\x04\xc8\xf3\x18\x02R\x06splits\x12\x1f\n" +
+	"\bstate_by\x18\x0f \x03(\tB\x04\xc8\xf3\x18\x02R\astateBy\x12<\n" +
+	"\tstate_ttl\x18\x10 \x01(\v2\x19.google.protobuf.DurationB\x04\xc8\xf3\x18\x04R\bstateTtl\x1a7\n" +
 	"\tArgsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a6\n" +
 	"\bEnvEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xa9\x03\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xa8\x03\n" +
 	"\x0eCommandOptions\x12<\n" +
 	"\finput_format\x18\x01 \x01(\x0e2\x13.millrace.v1.FormatB\x04\xc8\xf3\x18\x02R\vinputFormat\x12>\n" +
-	"\routput_format\x18\x02 \x01(\x0e2\x13.millrace.v1.FormatB\x04\xc8\xf3\x18\x02R\foutputFormat\x12\x17\n" +
-	"\x03tag\x18\xdc\x01 \x01(\bB\x04\xc8\xf3\x18\x02R\x03tag\x12\x1d\n" +
-	"\aok_exit\x18\x03 \x03(\rB\x04\xc8\xf3\x18\x02R\x06okExit\x12.\n" +
-	"\x05shell\x18\x04 \x01(\x0e2\x12.millrace.v1.ShellB\x04\xc8\xf3\x18\x02R\x05shell\x12\x18\n" +
-	"\x04warm\x18\x05 \x01(\bB\x04\xc8\xf3\x18\x02R\x04warm\x12!\n" +
-	"\teach_line\x18\n" +
-	" \x01(\bB\x04\xc8\xf3\x18\x02R\beachLine\x12<\n" +
-	"\x03env\x18\x06 \x03(\v2$.millrace.v1.CommandOptions.EnvEntryB\x04\xc8\xf3\x18\x02R\x03env\x1a6\n" +
+	"\routput_format\x18\x02 \x01(\x0e2\x13.millrace.v1.FormatB\x04\xc8\xf3\x18\x02R\foutputFormat\x12\x16\n" +
+	"\x03tag\x18\x03 \x01(\bB\x04\xc8\xf3\x18\x02R\x03tag\x12\x1d\n" +
+	"\aok_exit\x18\x04 \x03(\rB\x04\xc8\xf3\x18\x02R\x06okExit\x12.\n" +
+	"\x05shell\x18\x05 \x01(\x0e2\x12.millrace.v1.ShellB\x04\xc8\xf3\x18\x02R\x05shell\x12\x18\n" +
+	"\x04warm\x18\x06 \x01(\bB\x04\xc8\xf3\x18\x02R\x04warm\x12!\n" +
+	"\teach_line\x18\a \x01(\bB\x04\xc8\xf3\x18\x02R\beachLine\x12<\n" +
+	"\x03env\x18\b \x03(\v2$.millrace.v1.CommandOptions.EnvEntryB\x04\xc8\xf3\x18\x02R\x03env\x1a6\n" +
 	"\bEnvEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xe0\x03\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xdd\x03\n" +
 	"\x04Sink\x121\n" +
 	"\x05files\x18\x01 \x01(\v2\x15.millrace.v1.FileSinkB\x04\xc8\xf3\x18\x03R\x05files\x128\n" +
-	"\x06format\x18\x02 \x01(\x0e2\x13.millrace.v1.FormatB\v\xc8\xf3\x18\x03\xd2\xf3\x18\x03()*R\x06format\x12(\n" +
-	"\textension\x18\xdc\x01 \x01(\tB\t\xc8\xf3\x18\x03\xd2\xf3\x18\x01(R\textension\x12.\n" +
-	"\x05kafka\x18\x03 \x01(\v2\x12.millrace.v1.KafkaB\x04\xc8\xf3\x18\x03R\x05kafka\x12;\n" +
-	"\bpostgres\x18\x04 \x01(\v2\x19.millrace.v1.PostgresSinkB\x04\xc8\xf3\x18\x03R\bpostgres\x124\n" +
-	"\awebhook\x18\x05 \x01(\v2\x14.millrace.v1.WebhookB\x04\xc8\xf3\x18\x03R\awebhook\x12,\n" +
-	"\x03url\x18\a \x01(\v2\x14.millrace.v1.UrlSinkB\x04\xc8\xf3\x18\x03R\x03url\x12-\n" +
-	"\tunordered\x18\xf0\x01 \x01(\bB\x0e\xc8\xf3\x18\x03\xd2\xf3\x18\x06(\x90\x03\v\r\fR\tunordered\x12A\n" +
-	"\aparquet\x18\x06 \x01(\v2\x1b.millrace.v1.ParquetOptionsB\n" +
-	"\xc8\xf3\x18\x03\xd2\xf3\x18\x02()R\aparquet\"\x7f\n" +
+	"\x06format\x18\x02 \x01(\x0e2\x13.millrace.v1.FormatB\v\xc8\xf3\x18\x03\xd2\xf3\x18\x03\x13\x14\x15R\x06format\x12'\n" +
+	"\textension\x18\x03 \x01(\tB\t\xc8\xf3\x18\x03\xd2\xf3\x18\x01\x13R\textension\x12.\n" +
+	"\x05kafka\x18\x04 \x01(\v2\x12.millrace.v1.KafkaB\x04\xc8\xf3\x18\x03R\x05kafka\x12;\n" +
+	"\bpostgres\x18\x05 \x01(\v2\x19.millrace.v1.PostgresSinkB\x04\xc8\xf3\x18\x03R\bpostgres\x124\n" +
+	"\awebhook\x18\x06 \x01(\v2\x14.millrace.v1.WebhookB\x04\xc8\xf3\x18\x03R\awebhook\x12,\n" +
+	"\x03url\x18\a \x01(\v2\x14.millrace.v1.UrlSinkB\x04\xc8\xf3\x18\x03R\x03url\x12+\n" +
+	"\tunordered\x18\b \x01(\bB\r\xc8\xf3\x18\x03\xd2\xf3\x18\x05\x13\x16\x06\b\aR\tunordered\x12A\n" +
+	"\aparquet\x18\t \x01(\v2\x1b.millrace.v1.ParquetOptionsB\n" +
+	"\xc8\xf3\x18\x03\xd2\xf3\x18\x02\x13\x14R\aparquet\"\x7f\n" +
 	"\x0eParquetOptions\x12A\n" +
 	"\vcompression\x18\x01 \x01(\x0e2\x19.millrace.v1.ParquetCodecB\x04\xc8\xf3\x18\x03R\vcompression\x12*\n" +
 	"\x0erow_group_size\x18\x02 \x01(\rB\x04\xc8\xf3\x18\x03R\frowGroupSize\"\xb1\x01\n" +
 	"\aWebhook\x12\x16\n" +
 	"\x03url\x18\x01 \x01(\tB\x04\xc8\xf3\x18\x03R\x03url\x12\x16\n" +
 	"\x03key\x18\x02 \x03(\tB\x04\xc8\xf3\x18\x03R\x03key\x128\n" +
-	"\x04hold\x18\x03 \x01(\v2\x19.google.protobuf.DurationB\t\xc8\xf3\x18\x03\xd2\xf3\x18\x01\x02R\x04hold\x12<\n" +
-	"\x06repeat\x18\x04 \x01(\v2\x19.google.protobuf.DurationB\t\xc8\xf3\x18\x03\xd2\xf3\x18\x01\x02R\x06repeat\"\xb3\x01\n" +
+	"\x04hold\x18\x03 \x01(\v2\x19.google.protobuf.DurationB\t\xc8\xf3\x18\x03\xd2\xf3\x18\x01\x04R\x04hold\x12<\n" +
+	"\x06repeat\x18\x04 \x01(\v2\x19.google.protobuf.DurationB\t\xc8\xf3\x18\x03\xd2\xf3\x18\x01\x04R\x06repeat\"\xb2\x01\n" +
 	"\fPostgresSink\x12\x16\n" +
 	"\x03url\x18\x01 \x01(\tB\x04\xc8\xf3\x18\x03R\x03url\x12\x1a\n" +
 	"\x05table\x18\x02 \x01(\tB\x04\xc8\xf3\x18\x03R\x05table\x12\x16\n" +
 	"\x03key\x18\x03 \x03(\tB\x04\xc8\xf3\x18\x03R\x03key\x128\n" +
-	"\tif_exists\x18\x04 \x01(\x0e2\x15.millrace.v1.IfExistsB\x04\xc8\xf3\x18\x03R\bifExists\x12\x1d\n" +
-	"\x06delete\x18\xb8\x03 \x01(\tB\x04\xc8\xf3\x18\x03R\x06delete\"[\n" +
+	"\tif_exists\x18\x04 \x01(\x0e2\x15.millrace.v1.IfExistsB\x04\xc8\xf3\x18\x03R\bifExists\x12\x1c\n" +
+	"\x06delete\x18\x05 \x01(\tB\x04\xc8\xf3\x18\x03R\x06delete\"[\n" +
 	"\aUrlSink\x12\x16\n" +
 	"\x03url\x18\x01 \x01(\tB\x04\xc8\xf3\x18\x03R\x03url\x128\n" +
 	"\tif_exists\x18\x02 \x01(\x0e2\x15.millrace.v1.IfExistsB\x04\xc8\xf3\x18\x03R\bifExists\"\xb1\x03\n" +
 	"\bFileSink\x12\x1c\n" +
 	"\x06folder\x18\x01 \x01(\tB\x04\xc8\xf3\x18\x03R\x06folder\x128\n" +
-	"\tif_exists\x18\a \x01(\x0e2\x15.millrace.v1.IfExistsB\x04\xc8\xf3\x18\x03R\bifExists\x12!\n" +
+	"\tif_exists\x18\x02 \x01(\x0e2\x15.millrace.v1.IfExistsB\x04\xc8\xf3\x18\x03R\bifExists\x12!\n" +
 	"\x06single\x18\x03 \x01(\bB\t\xc8\xf3\x18\x03\xd2\xf3\x18\x01\x01R\x06single\x12\x1d\n" +
 	"\x04name\x18\x04 \x01(\tB\t\xc8\xf3\x18\x03\xd2\xf3\x18\x01\x01R\x04name\x12:\n" +
-	"\x05every\x18\x05 \x01(\v2\x19.google.protobuf.DurationB\t\xc8\xf3\x18\x03\xd2\xf3\x18\x01\x02R\x05every\x12'\n" +
+	"\x05every\x18\x05 \x01(\v2\x19.google.protobuf.DurationB\t\xc8\xf3\x18\x03\xd2\xf3\x18\x01\x04R\x05every\x12'\n" +
 	"\fpartition_by\x18\x06 \x03(\tB\x04\xc8\xf3\x18\x03R\vpartitionBy\x12@\n" +
-	"\vcompression\x18\b \x01(\x0e2\x18.millrace.v1.CompressionB\x04\xc8\xf3\x18\x03R\vcompression\x12\"\n" +
-	"\textension\x18\t \x01(\tB\x04\xc8\xf3\x18\x03R\textension\x12@\n" +
-	"\x0edefault_format\x18\n" +
-	" \x01(\x0e2\x13.millrace.v1.FormatB\x04\xc8\xf3\x18\x03R\rdefaultFormat\"\x84\x02\n" +
+	"\vcompression\x18\a \x01(\x0e2\x18.millrace.v1.CompressionB\x04\xc8\xf3\x18\x03R\vcompression\x12\"\n" +
+	"\textension\x18\b \x01(\tB\x04\xc8\xf3\x18\x03R\textension\x12@\n" +
+	"\x0edefault_format\x18\t \x01(\x0e2\x13.millrace.v1.FormatB\x04\xc8\xf3\x18\x03R\rdefaultFormat\"\x83\x02\n" +
 	"\bBatching\x12#\n" +
 	"\abatches\x18\x01 \x01(\x04B\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\x01R\abatches\x12\x1e\n" +
-	"\arecords\x18\x02 \x01(\x04B\x04\xc8\xf3\x18\x02R\arecords\x12A\n" +
-	"\binterval\x18\x82\x06 \x01(\v2\x19.google.protobuf.DurationB\t\xc8\xf3\x18\x04\xd2\xf3\x18\x01\x02R\binterval\x12\x1f\n" +
-	"\x05bytes\x18\x03 \x01(\x03B\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\x01R\x05bytes\x12!\n" +
-	"\x05files\x18\x04 \x01(\rB\v\xc8\xf3\x18\x02\xd2\xf3\x18\x03\x01\x14\x15R\x05files\x12,\n" +
+	"\arecords\x18\x02 \x01(\x04B\x04\xc8\xf3\x18\x02R\arecords\x12@\n" +
+	"\binterval\x18\x03 \x01(\v2\x19.google.protobuf.DurationB\t\xc8\xf3\x18\x04\xd2\xf3\x18\x01\x04R\binterval\x12\x1f\n" +
+	"\x05bytes\x18\x04 \x01(\x03B\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\x01R\x05bytes\x12!\n" +
+	"\x05files\x18\x05 \x01(\rB\v\xc8\xf3\x18\x02\xd2\xf3\x18\x03\x01\v\fR\x05files\x12,\n" +
 	"\n" +
-	"partitions\x18\x05 \x01(\rB\f\xc8\xf3\x18\x04\xd2\xf3\x18\x04\x01\n" +
-	"\f\x0fR\n" +
+	"partitions\x18\x06 \x01(\rB\f\xc8\xf3\x18\x04\xd2\xf3\x18\x04\x01\x05\a\n" +
+	"R\n" +
 	"partitions\"\xfc\x02\n" +
 	"\x06Limits\x12&\n" +
 	"\vconcurrency\x18\x01 \x01(\rB\x04\xc8\xf3\x18\x04R\vconcurrency\x12;\n" +
@@ -3516,20 +3511,20 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x10max_memory_bytes\x18\x04 \x01(\x03B\x04\xc8\xf3\x18\x04R\x0emaxMemoryBytes\x12:\n" +
 	"\amax_bad\x18\x05 \x01(\v2\x1b.millrace.v1.BadRecordLimitB\x04\xc8\xf3\x18\x04R\x06maxBad\x12'\n" +
 	"\fretry_budget\x18\x06 \x01(\x04B\x04\xc8\xf3\x18\x04R\vretryBudget\x122\n" +
-	"\x04rate\x18\a \x01(\v2\x11.millrace.v1.RateB\v\xc8\xf3\x18\x04\xd2\xf3\x18\x03\v\r\fR\x04rate\"]\n" +
+	"\x04rate\x18\a \x01(\v2\x11.millrace.v1.RateB\v\xc8\xf3\x18\x04\xd2\xf3\x18\x03\x06\b\aR\x04rate\"]\n" +
 	"\x0eBadRecordLimit\x12 \n" +
 	"\arecords\x18\x01 \x01(\x04B\x04\xc8\xf3\x18\x04H\x00R\arecords\x12 \n" +
 	"\apercent\x18\x02 \x01(\x01B\x04\xc8\xf3\x18\x04H\x00R\apercentB\a\n" +
 	"\x05limit\"U\n" +
 	"\x04Rate\x12\x1a\n" +
 	"\x05calls\x18\x01 \x01(\x01B\x04\xc8\xf3\x18\x04R\x05calls\x121\n" +
-	"\x03per\x18\x02 \x01(\v2\x19.google.protobuf.DurationB\x04\xc8\xf3\x18\x04R\x03per*~\n" +
+	"\x03per\x18\x02 \x01(\v2\x19.google.protobuf.DurationB\x04\xc8\xf3\x18\x04R\x03per*}\n" +
 	"\tIfChanged\x12\x1a\n" +
 	"\x16IF_CHANGED_UNSPECIFIED\x10\x00\x12\x13\n" +
-	"\x0fIF_CHANGED_KEEP\x10\x01\x12\x17\n" +
-	"\x12IF_CHANGED_REPLACE\x10\xc6\x05\x12\x12\n" +
-	"\x0eIF_CHANGED_ADD\x10\x02\x12\x13\n" +
-	"\x0fIF_CHANGED_SKIP\x10\x03*6\n" +
+	"\x0fIF_CHANGED_KEEP\x10\x01\x12\x16\n" +
+	"\x12IF_CHANGED_REPLACE\x10\x02\x12\x12\n" +
+	"\x0eIF_CHANGED_ADD\x10\x03\x12\x13\n" +
+	"\x0fIF_CHANGED_SKIP\x10\x04*6\n" +
 	"\x03Gap\x12\x13\n" +
 	"\x0fGAP_UNSPECIFIED\x10\x00\x12\f\n" +
 	"\bGAP_FAIL\x10\x01\x12\f\n" +

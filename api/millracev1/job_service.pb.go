@@ -40,13 +40,13 @@ const (
 	JobState_JOB_STATE_COMMITTING JobState = 3
 	// The job has ended, and its result is complete.
 	JobState_JOB_STATE_DONE JobState = 4
-	// The job has ended, and its result lacks the bad records that it has set aside, or other input: see
-	// JobBookmark.leaves_input.
-	JobState_JOB_STATE_PARTIAL JobState = 7
 	// The job, or its latest retry, failed.
 	JobState_JOB_STATE_FAILED JobState = 5
 	// The job, or its latest retry, was cancelled.
 	JobState_JOB_STATE_CANCELLED JobState = 6
+	// The job has ended, and its result lacks the bad records that it has set aside, or other input: see
+	// JobBookmark.leaves_input.
+	JobState_JOB_STATE_PARTIAL JobState = 7
 )
 
 // Enum value maps for JobState.
@@ -57,9 +57,9 @@ var (
 		2: "JOB_STATE_RUNNING",
 		3: "JOB_STATE_COMMITTING",
 		4: "JOB_STATE_DONE",
-		7: "JOB_STATE_PARTIAL",
 		5: "JOB_STATE_FAILED",
 		6: "JOB_STATE_CANCELLED",
+		7: "JOB_STATE_PARTIAL",
 	}
 	JobState_value = map[string]int32{
 		"JOB_STATE_UNSPECIFIED": 0,
@@ -67,9 +67,9 @@ var (
 		"JOB_STATE_RUNNING":     2,
 		"JOB_STATE_COMMITTING":  3,
 		"JOB_STATE_DONE":        4,
-		"JOB_STATE_PARTIAL":     7,
 		"JOB_STATE_FAILED":      5,
 		"JOB_STATE_CANCELLED":   6,
+		"JOB_STATE_PARTIAL":     7,
 	}
 )
 
@@ -146,23 +146,19 @@ type Job struct {
 	Follows bool `protobuf:"varint,20,opt,name=follows,proto3" json:"follows,omitempty"`
 	// In state FAILED or CANCELLED: the job was PARTIAL before a retry, and still has that result and
 	// those dead letters.
-	HasEarlierResult bool `protobuf:"varint,30,opt,name=has_earlier_result,json=hasEarlierResult,proto3" json:"has_earlier_result,omitempty"`
+	HasEarlierResult bool `protobuf:"varint,21,opt,name=has_earlier_result,json=hasEarlierResult,proto3" json:"has_earlier_result,omitempty"`
 	// The result lacks more than the bad records that `limits.max_bad` allows: the job has set failed runs or
 	// records aside without that limit, or see JobBookmark.leaves_input. The command line then exits with
 	// status 1, and an output folder has no `_SUCCESS`.
-	Incomplete bool `protobuf:"varint,700,opt,name=incomplete,proto3" json:"incomplete,omitempty"`
+	Incomplete bool `protobuf:"varint,22,opt,name=incomplete,proto3" json:"incomplete,omitempty"`
 	// The format of the files in the output folder, such as `parquet` or `csv.gz`. It is empty before
 	// the job is planned, and for a program's own text.
-	FileFormat string `protobuf:"bytes,40,opt,name=file_format,json=fileFormat,proto3" json:"file_format,omitempty"`
-	// The job is a run on the client's own machine. Only the command line sets this.
-	Local bool `protobuf:"varint,50,opt,name=local,proto3" json:"local,omitempty"`
-	// The job's key. Only the command line sets this, for the jobs that this machine has started.
-	Key string `protobuf:"bytes,51,opt,name=key,proto3" json:"key,omitempty"`
+	FileFormat string `protobuf:"bytes,23,opt,name=file_format,json=fileFormat,proto3" json:"file_format,omitempty"`
 	// The job's bookmark; absent if it has none, or is not planned yet.
-	Bookmark *JobBookmark `protobuf:"bytes,60,opt,name=bookmark,proto3" json:"bookmark,omitempty"`
+	Bookmark *JobBookmark `protobuf:"bytes,24,opt,name=bookmark,proto3" json:"bookmark,omitempty"`
 	// The ID of an unfinished run of the same incremental job, which the submission has continued. This
 	// job waits for it, and fails with it unless its input has changed.
-	EarlierJob    string `protobuf:"bytes,61,opt,name=earlier_job,json=earlierJob,proto3" json:"earlier_job,omitempty"`
+	EarlierJob    string `protobuf:"bytes,25,opt,name=earlier_job,json=earlierJob,proto3" json:"earlier_job,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -358,20 +354,6 @@ func (x *Job) GetFileFormat() string {
 	return ""
 }
 
-func (x *Job) GetLocal() bool {
-	if x != nil {
-		return x.Local
-	}
-	return false
-}
-
-func (x *Job) GetKey() string {
-	if x != nil {
-		return x.Key
-	}
-	return ""
-}
-
 func (x *Job) GetBookmark() *JobBookmark {
 	if x != nil {
 		return x.Bookmark
@@ -402,14 +384,14 @@ type JobBookmark struct {
 	// The job reads all input, so its result replaces the earlier ones.
 	StartsOver bool `protobuf:"varint,6,opt,name=starts_over,json=startsOver,proto3" json:"starts_over,omitempty"`
 	// The earlier commits whose rows and set-aside records the job replaces, as `if_changed` says.
-	ReplacedCommits []string `protobuf:"bytes,710,rep,name=replaced_commits,json=replacedCommits,proto3" json:"replaced_commits,omitempty"`
+	ReplacedCommits []string `protobuf:"bytes,7,rep,name=replaced_commits,json=replacedCommits,proto3" json:"replaced_commits,omitempty"`
 	// The result goes to the client, and counts only after ConfirmResult. That call doesn't clear this field.
-	NeedsConfirmation bool `protobuf:"varint,7,opt,name=needs_confirmation,json=needsConfirmation,proto3" json:"needs_confirmation,omitempty"`
+	NeedsConfirmation bool `protobuf:"varint,8,opt,name=needs_confirmation,json=needsConfirmation,proto3" json:"needs_confirmation,omitempty"`
 	// The output lacks some input, such as changed files that wait for `if_changed`, or records that
 	// earlier jobs have set aside without `max_bad`. The job's notes name it.
-	LeavesInput bool `protobuf:"varint,8,opt,name=leaves_input,json=leavesInput,proto3" json:"leaves_input,omitempty"`
+	LeavesInput bool `protobuf:"varint,9,opt,name=leaves_input,json=leavesInput,proto3" json:"leaves_input,omitempty"`
 	// The job doesn't expire, because the bookmark waits for records of it that could still succeed.
-	KeepsJob      bool `protobuf:"varint,9,opt,name=keeps_job,json=keepsJob,proto3" json:"keeps_job,omitempty"`
+	KeepsJob      bool `protobuf:"varint,10,opt,name=keeps_job,json=keepsJob,proto3" json:"keeps_job,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -565,7 +547,7 @@ type JobStats struct {
 	// A stream's latest report.
 	Stream *StreamStatus `protobuf:"bytes,22,opt,name=stream,proto3" json:"stream,omitempty"`
 	// The running programs that have news, the oldest first; at most 16.
-	Programs      []*RunningProgram `protobuf:"bytes,250,rep,name=programs,proto3" json:"programs,omitempty"`
+	Programs      []*RunningProgram `protobuf:"bytes,23,rep,name=programs,proto3" json:"programs,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -905,7 +887,7 @@ type SlotTime struct {
 	// Idle slots of the cluster while the job ran.
 	Idle *durationpb.Duration `protobuf:"bytes,6,opt,name=idle,proto3" json:"idle,omitempty"`
 	// The time in which winning attempts waited for a network link.
-	Link          *durationpb.Duration `protobuf:"bytes,310,opt,name=link,proto3" json:"link,omitempty"`
+	Link          *durationpb.Duration `protobuf:"bytes,7,opt,name=link,proto3" json:"link,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1030,7 +1012,7 @@ type SubmitJobRequest struct {
 	RealPaths map[string]string `protobuf:"bytes,12,rep,name=real_paths,json=realPaths,proto3" json:"real_paths,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// The client will replace an existing file with the result. Without limits.max_bad, a failed run of a
 	// program then fails the job.
-	ReplacesFile  bool `protobuf:"varint,230,opt,name=replaces_file,json=replacesFile,proto3" json:"replaces_file,omitempty"`
+	ReplacesFile  bool `protobuf:"varint,13,opt,name=replaces_file,json=replacesFile,proto3" json:"replaces_file,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2799,10 +2781,8 @@ type Bookmark struct {
 	SizeBytes int64 `protobuf:"varint,7,opt,name=size_bytes,json=sizeBytes,proto3" json:"size_bytes,omitempty"`
 	// The newest jobs whose set-aside records it waits for, at most 20.
 	KeptJobs []string `protobuf:"bytes,8,rep,name=kept_jobs,json=keptJobs,proto3" json:"kept_jobs,omitempty"`
-	// The bookmark can't be read. Only `id` and `size_bytes` are set.
-	Damaged bool `protobuf:"varint,9,opt,name=damaged,proto3" json:"damaged,omitempty"`
-	// The bookmark is in a store of the client's own machine. Only the command line sets this.
-	Local         bool `protobuf:"varint,10,opt,name=local,proto3" json:"local,omitempty"`
+	// The bookmark is damaged, or another version of Millrace has written it. Only `id` and `size_bytes` are set.
+	Unreadable    bool `protobuf:"varint,9,opt,name=unreadable,proto3" json:"unreadable,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2893,16 +2873,9 @@ func (x *Bookmark) GetKeptJobs() []string {
 	return nil
 }
 
-func (x *Bookmark) GetDamaged() bool {
+func (x *Bookmark) GetUnreadable() bool {
 	if x != nil {
-		return x.Damaged
-	}
-	return false
-}
-
-func (x *Bookmark) GetLocal() bool {
-	if x != nil {
-		return x.Local
+		return x.Unreadable
 	}
 	return false
 }
@@ -3102,7 +3075,7 @@ type ReadDeadLettersRequest struct {
 	// See GetJobRequest.allow_stale. Such a read is for display, so the job's secrets are masked.
 	AllowStale bool `protobuf:"varint,3,opt,name=allow_stale,json=allowStale,proto3" json:"allow_stale,omitempty"`
 	// To read only new letters: `next` of the last page that the reader has.
-	From          int64 `protobuf:"varint,410,opt,name=from,proto3" json:"from,omitempty"`
+	From          int64 `protobuf:"varint,4,opt,name=from,proto3" json:"from,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3173,7 +3146,7 @@ type ReadDeadLettersResponse struct {
 	// Identifies the list of letters. It stays the same while letters are only added.
 	Version uint64 `protobuf:"fixed64,2,opt,name=version,proto3" json:"version,omitempty"`
 	// The position after the page's last letter, for ReadDeadLettersRequest.from.
-	Next          int64 `protobuf:"varint,410,opt,name=next,proto3" json:"next,omitempty"`
+	Next          int64 `protobuf:"varint,3,opt,name=next,proto3" json:"next,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3338,7 +3311,7 @@ type RetryJobRequest struct {
 	Like *JobSpec `protobuf:"bytes,9,opt,name=like,proto3" json:"like,omitempty"`
 	// The programs and functions that get `env`, and the concurrency, rate, retries and timeout of `changes`. Each is
 	// a stage's name, or its number from 1. Default: the whole job, which is refused for a limit that a stage sets.
-	Steps         []string `protobuf:"bytes,210,rep,name=steps,proto3" json:"steps,omitempty"`
+	Steps         []string `protobuf:"bytes,10,rep,name=steps,proto3" json:"steps,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4027,7 +4000,7 @@ var File_millrace_v1_job_service_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\n" +
-	"\x1dmillrace/v1/job_service.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/note.proto\x1a\x18millrace/v1/status.proto\"\xe7\a\n" +
+	"\x1dmillrace/v1/job_service.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/note.proto\x1a\x18millrace/v1/status.proto\"\xbe\a\n" +
 	"\x03Job\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12+\n" +
@@ -4050,17 +4023,15 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x14dead_letters_dropped\x18\x12 \x01(\bR\x12deadLettersDropped\x12\x14\n" +
 	"\x05title\x18\x13 \x01(\tR\x05title\x12\x18\n" +
 	"\afollows\x18\x14 \x01(\bR\afollows\x12,\n" +
-	"\x12has_earlier_result\x18\x1e \x01(\bR\x10hasEarlierResult\x12\x1f\n" +
+	"\x12has_earlier_result\x18\x15 \x01(\bR\x10hasEarlierResult\x12\x1e\n" +
 	"\n" +
-	"incomplete\x18\xbc\x05 \x01(\bR\n" +
+	"incomplete\x18\x16 \x01(\bR\n" +
 	"incomplete\x12\x1f\n" +
-	"\vfile_format\x18( \x01(\tR\n" +
-	"fileFormat\x12\x14\n" +
-	"\x05local\x182 \x01(\bR\x05local\x12\x10\n" +
-	"\x03key\x183 \x01(\tR\x03key\x124\n" +
-	"\bbookmark\x18< \x01(\v2\x18.millrace.v1.JobBookmarkR\bbookmark\x12\x1f\n" +
-	"\vearlier_job\x18= \x01(\tR\n" +
-	"earlierJob\"\xd5\x02\n" +
+	"\vfile_format\x18\x17 \x01(\tR\n" +
+	"fileFormat\x124\n" +
+	"\bbookmark\x18\x18 \x01(\v2\x18.millrace.v1.JobBookmarkR\bbookmark\x12\x1f\n" +
+	"\vearlier_job\x18\x19 \x01(\tR\n" +
+	"earlierJob\"\xd4\x02\n" +
 	"\vJobBookmark\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x16\n" +
 	"\x06commit\x18\x02 \x01(\tR\x06commit\x12\x18\n" +
@@ -4069,11 +4040,12 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"nothingNew\x12'\n" +
 	"\x0freplaces_result\x18\x05 \x01(\bR\x0ereplacesResult\x12\x1f\n" +
 	"\vstarts_over\x18\x06 \x01(\bR\n" +
-	"startsOver\x12*\n" +
-	"\x10replaced_commits\x18\xc6\x05 \x03(\tR\x0freplacedCommits\x12-\n" +
-	"\x12needs_confirmation\x18\a \x01(\bR\x11needsConfirmation\x12!\n" +
-	"\fleaves_input\x18\b \x01(\bR\vleavesInput\x12\x1b\n" +
-	"\tkeeps_job\x18\t \x01(\bR\bkeepsJob\"\xeb\a\n" +
+	"startsOver\x12)\n" +
+	"\x10replaced_commits\x18\a \x03(\tR\x0freplacedCommits\x12-\n" +
+	"\x12needs_confirmation\x18\b \x01(\bR\x11needsConfirmation\x12!\n" +
+	"\fleaves_input\x18\t \x01(\bR\vleavesInput\x12\x1b\n" +
+	"\tkeeps_job\x18\n" +
+	" \x01(\bR\bkeepsJob\"\xea\a\n" +
 	"\bJobStats\x12!\n" +
 	"\fbatches_done\x18\x01 \x01(\x03R\vbatchesDone\x12'\n" +
 	"\x0fbatches_running\x18\x02 \x01(\x03R\x0ebatchesRunning\x12%\n" +
@@ -4099,8 +4071,8 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x04slow\x18\x13 \x03(\v2\x19.millrace.v1.RunningBatchR\x04slow\x12\x1a\n" +
 	"\bretrying\x18\x14 \x01(\tR\bretrying\x121\n" +
 	"\areasons\x18\x15 \x03(\v2\x17.millrace.v1.SlowReasonR\areasons\x121\n" +
-	"\x06stream\x18\x16 \x01(\v2\x19.millrace.v1.StreamStatusR\x06stream\x128\n" +
-	"\bprograms\x18\xfa\x01 \x03(\v2\x1b.millrace.v1.RunningProgramR\bprograms\"R\n" +
+	"\x06stream\x18\x16 \x01(\v2\x19.millrace.v1.StreamStatusR\x06stream\x127\n" +
+	"\bprograms\x18\x17 \x03(\v2\x1b.millrace.v1.RunningProgramR\bprograms\"R\n" +
 	"\n" +
 	"SlowReason\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x18\n" +
@@ -4109,15 +4081,15 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x05Items\x12\x12\n" +
 	"\x04unit\x18\x01 \x01(\tR\x04unit\x12\x12\n" +
 	"\x04done\x18\x02 \x01(\x03R\x04done\x12\x14\n" +
-	"\x05total\x18\x03 \x01(\x03R\x05total\"\xee\x02\n" +
+	"\x05total\x18\x03 \x01(\x03R\x05total\"\xed\x02\n" +
 	"\bSlotTime\x121\n" +
 	"\x06useful\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x06useful\x123\n" +
 	"\aretried\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\aretried\x125\n" +
 	"\bbisected\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\bbisected\x12/\n" +
 	"\x05raced\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x05raced\x123\n" +
 	"\arefused\x18\x05 \x01(\v2\x19.google.protobuf.DurationR\arefused\x12-\n" +
-	"\x04idle\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\x04idle\x12.\n" +
-	"\x04link\x18\xb6\x02 \x01(\v2\x19.google.protobuf.DurationR\x04link\"\xd1\x04\n" +
+	"\x04idle\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\x04idle\x12-\n" +
+	"\x04link\x18\a \x01(\v2\x19.google.protobuf.DurationR\x04link\"\xd0\x04\n" +
 	"\x10SubmitJobRequest\x12(\n" +
 	"\x04spec\x18\x01 \x01(\v2\x14.millrace.v1.JobSpecR\x04spec\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x1b\n" +
@@ -4132,8 +4104,8 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	" \x01(\bR\ftemporaryKey\x12&\n" +
 	"\x0flocal_time_zone\x18\v \x01(\bR\rlocalTimeZone\x12K\n" +
 	"\n" +
-	"real_paths\x18\f \x03(\v2,.millrace.v1.SubmitJobRequest.RealPathsEntryR\trealPaths\x12$\n" +
-	"\rreplaces_file\x18\xe6\x01 \x01(\bR\freplacesFile\x1a<\n" +
+	"real_paths\x18\f \x03(\v2,.millrace.v1.SubmitJobRequest.RealPathsEntryR\trealPaths\x12#\n" +
+	"\rreplaces_file\x18\r \x01(\bR\freplacesFile\x1a<\n" +
 	"\x0eRealPathsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xcd\x01\n" +
@@ -4241,7 +4213,7 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x16\n" +
 	"\x06commit\x18\x02 \x01(\tR\x06commit\x12\x18\n" +
 	"\areceipt\x18\x03 \x01(\fR\areceipt\"\x17\n" +
-	"\x15ConfirmResultResponse\"\x96\x02\n" +
+	"\x15ConfirmResultResponse\"\x86\x02\n" +
 	"\bBookmark\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n" +
@@ -4251,10 +4223,10 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\aupdated\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\aupdated\x12\x1d\n" +
 	"\n" +
 	"size_bytes\x18\a \x01(\x03R\tsizeBytes\x12\x1b\n" +
-	"\tkept_jobs\x18\b \x03(\tR\bkeptJobs\x12\x18\n" +
-	"\adamaged\x18\t \x01(\bR\adamaged\x12\x14\n" +
-	"\x05local\x18\n" +
-	" \x01(\bR\x05local\",\n" +
+	"\tkept_jobs\x18\b \x03(\tR\bkeptJobs\x12\x1e\n" +
+	"\n" +
+	"unreadable\x18\t \x01(\bR\n" +
+	"unreadable\",\n" +
 	"\x14ListBookmarksRequest\x12\x14\n" +
 	"\x05after\x18\x01 \x01(\tR\x05after\"`\n" +
 	"\x15ListBookmarksResponse\x123\n" +
@@ -4262,22 +4234,22 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x04more\x18\x02 \x01(\bR\x04more\"'\n" +
 	"\x15RemoveBookmarkRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\"\x18\n" +
-	"\x16RemoveBookmarkResponse\"\x89\x01\n" +
+	"\x16RemoveBookmarkResponse\"\x88\x01\n" +
 	"\x16ReadDeadLettersRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1d\n" +
 	"\aversion\x18\x02 \x01(\x06H\x00R\aversion\x88\x01\x01\x12\x1f\n" +
 	"\vallow_stale\x18\x03 \x01(\bR\n" +
-	"allowStale\x12\x13\n" +
-	"\x04from\x18\x9a\x03 \x01(\x03R\x04fromB\n" +
+	"allowStale\x12\x12\n" +
+	"\x04from\x18\x04 \x01(\x03R\x04fromB\n" +
 	"\n" +
-	"\b_version\"{\n" +
+	"\b_version\"z\n" +
 	"\x17ReadDeadLettersResponse\x121\n" +
 	"\aletters\x18\x01 \x03(\v2\x17.millrace.v1.DeadLetterR\aletters\x12\x18\n" +
-	"\aversion\x18\x02 \x01(\x06R\aversion\x12\x13\n" +
-	"\x04next\x18\x9a\x03 \x01(\x03R\x04next\"(\n" +
+	"\aversion\x18\x02 \x01(\x06R\aversion\x12\x12\n" +
+	"\x04next\x18\x03 \x01(\x03R\x04next\"(\n" +
 	"\x16DropDeadLettersRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\"\x19\n" +
-	"\x17DropDeadLettersResponse\"\x93\x04\n" +
+	"\x17DropDeadLettersResponse\"\x92\x04\n" +
 	"\x0fRetryJobRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12.\n" +
 	"\achanges\x18\x02 \x01(\v2\x14.millrace.v1.JobSpecR\achanges\x12\x16\n" +
@@ -4287,8 +4259,9 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\bprograms\x18\x06 \x03(\v2\x13.millrace.v1.UploadR\bprograms\x12\x12\n" +
 	"\x04user\x18\a \x01(\tR\x04user\x120\n" +
 	"\x14discard_failed_retry\x18\b \x01(\bR\x12discardFailedRetry\x12(\n" +
-	"\x04like\x18\t \x01(\v2\x14.millrace.v1.JobSpecR\x04like\x12\x15\n" +
-	"\x05steps\x18\xd2\x01 \x03(\tR\x05steps\x1a6\n" +
+	"\x04like\x18\t \x01(\v2\x14.millrace.v1.JobSpecR\x04like\x12\x14\n" +
+	"\x05steps\x18\n" +
+	" \x03(\tR\x05steps\x1a6\n" +
 	"\bEnvEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a:\n" +
@@ -4342,10 +4315,10 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x12JOB_STATE_PLANNING\x10\x01\x12\x15\n" +
 	"\x11JOB_STATE_RUNNING\x10\x02\x12\x18\n" +
 	"\x14JOB_STATE_COMMITTING\x10\x03\x12\x12\n" +
-	"\x0eJOB_STATE_DONE\x10\x04\x12\x15\n" +
-	"\x11JOB_STATE_PARTIAL\x10\a\x12\x14\n" +
+	"\x0eJOB_STATE_DONE\x10\x04\x12\x14\n" +
 	"\x10JOB_STATE_FAILED\x10\x05\x12\x17\n" +
-	"\x13JOB_STATE_CANCELLED\x10\x062\x81\f\n" +
+	"\x13JOB_STATE_CANCELLED\x10\x06\x12\x15\n" +
+	"\x11JOB_STATE_PARTIAL\x10\a2\x81\f\n" +
 	"\n" +
 	"JobService\x12J\n" +
 	"\tSubmitJob\x12\x1d.millrace.v1.SubmitJobRequest\x1a\x1e.millrace.v1.SubmitJobResponse\x12[\n" +

@@ -103,108 +103,108 @@ const (
 	// A job without `follow`. A stream reads its tables in this way too.
 	Scope_SCOPE_JOB_FINITE Scope = 1
 	// A job with `source.kafka`.
-	Scope_SCOPE_JOB_TOPICS Scope = 150
+	Scope_SCOPE_JOB_TOPICS Scope = 2
 	// A job with `incremental`.
-	Scope_SCOPE_JOB_INCREMENTAL Scope = 4
+	Scope_SCOPE_JOB_INCREMENTAL Scope = 3
 	// A job with `follow`.
-	Scope_SCOPE_JOB_STREAM Scope = 2
+	Scope_SCOPE_JOB_STREAM Scope = 4
 	// A query. In this group, a field outside `stages` needs one such stage in the job.
-	Scope_SCOPE_STEP_SQL Scope = 10
+	Scope_SCOPE_STEP_SQL Scope = 5
 	// A program.
-	Scope_SCOPE_STEP_COMMAND Scope = 11
+	Scope_SCOPE_STEP_COMMAND Scope = 6
 	// A Go function.
-	Scope_SCOPE_STEP_FUNCTION Scope = 12
+	Scope_SCOPE_STEP_FUNCTION Scope = 7
 	// A Python function.
-	Scope_SCOPE_STEP_PYTHON Scope = 13
+	Scope_SCOPE_STEP_PYTHON Scope = 8
 	// A Python function that takes batches.
-	Scope_SCOPE_STEP_PYTHON_BATCHES Scope = 14
+	Scope_SCOPE_STEP_PYTHON_BATCHES Scope = 9
 	// A stage whose input is sorted by key, or whose output is partitioned.
-	Scope_SCOPE_STEP_SORTED Scope = 15
+	Scope_SCOPE_STEP_SORTED Scope = 10
 	// Files, which may be those of tables.
-	Scope_SCOPE_INPUT_FILES Scope = 20
+	Scope_SCOPE_INPUT_FILES Scope = 11
 	// Standard input.
-	Scope_SCOPE_INPUT_STDIN Scope = 21
+	Scope_SCOPE_INPUT_STDIN Scope = 12
 	// Inline records.
-	Scope_SCOPE_INPUT_RECORDS Scope = 22
+	Scope_SCOPE_INPUT_RECORDS Scope = 13
 	// A range of integers.
-	Scope_SCOPE_INPUT_RANGE Scope = 23
+	Scope_SCOPE_INPUT_RANGE Scope = 14
 	// Kafka topics.
-	Scope_SCOPE_INPUT_KAFKA Scope = 24
+	Scope_SCOPE_INPUT_KAFKA Scope = 15
 	// Input in lines. In this group, a source without a `format` matches every scope.
-	Scope_SCOPE_FORMAT_LINES Scope = 30
+	Scope_SCOPE_FORMAT_LINES Scope = 16
 	// Input in CSV.
-	Scope_SCOPE_FORMAT_CSV Scope = 31
+	Scope_SCOPE_FORMAT_CSV Scope = 17
 	// Input in JSON.
-	Scope_SCOPE_FORMAT_JSON Scope = 32
+	Scope_SCOPE_FORMAT_JSON Scope = 18
 	// A result that goes to the client.
-	Scope_SCOPE_OUTPUT_CLIENT Scope = 40
+	Scope_SCOPE_OUTPUT_CLIENT Scope = 19
 	// A result in a folder.
-	Scope_SCOPE_OUTPUT_FILES Scope = 41
+	Scope_SCOPE_OUTPUT_FILES Scope = 20
 	// A result in a Kafka topic.
-	Scope_SCOPE_OUTPUT_KAFKA Scope = 42
+	Scope_SCOPE_OUTPUT_KAFKA Scope = 21
 	// Any output of a stream.
-	Scope_SCOPE_OUTPUT_OF_STREAM Scope = 400
+	Scope_SCOPE_OUTPUT_OF_STREAM Scope = 22
 	// The field is under the job's `source`.
-	Scope_SCOPE_UNDER_SOURCE Scope = 50
+	Scope_SCOPE_UNDER_SOURCE Scope = 23
 	// The field is under the job's `sink`.
-	Scope_SCOPE_UNDER_SINK Scope = 51
+	Scope_SCOPE_UNDER_SINK Scope = 24
 )
 
 // Enum value maps for Scope.
 var (
 	Scope_name = map[int32]string{
-		0:   "SCOPE_UNSPECIFIED",
-		1:   "SCOPE_JOB_FINITE",
-		150: "SCOPE_JOB_TOPICS",
-		4:   "SCOPE_JOB_INCREMENTAL",
-		2:   "SCOPE_JOB_STREAM",
-		10:  "SCOPE_STEP_SQL",
-		11:  "SCOPE_STEP_COMMAND",
-		12:  "SCOPE_STEP_FUNCTION",
-		13:  "SCOPE_STEP_PYTHON",
-		14:  "SCOPE_STEP_PYTHON_BATCHES",
-		15:  "SCOPE_STEP_SORTED",
-		20:  "SCOPE_INPUT_FILES",
-		21:  "SCOPE_INPUT_STDIN",
-		22:  "SCOPE_INPUT_RECORDS",
-		23:  "SCOPE_INPUT_RANGE",
-		24:  "SCOPE_INPUT_KAFKA",
-		30:  "SCOPE_FORMAT_LINES",
-		31:  "SCOPE_FORMAT_CSV",
-		32:  "SCOPE_FORMAT_JSON",
-		40:  "SCOPE_OUTPUT_CLIENT",
-		41:  "SCOPE_OUTPUT_FILES",
-		42:  "SCOPE_OUTPUT_KAFKA",
-		400: "SCOPE_OUTPUT_OF_STREAM",
-		50:  "SCOPE_UNDER_SOURCE",
-		51:  "SCOPE_UNDER_SINK",
+		0:  "SCOPE_UNSPECIFIED",
+		1:  "SCOPE_JOB_FINITE",
+		2:  "SCOPE_JOB_TOPICS",
+		3:  "SCOPE_JOB_INCREMENTAL",
+		4:  "SCOPE_JOB_STREAM",
+		5:  "SCOPE_STEP_SQL",
+		6:  "SCOPE_STEP_COMMAND",
+		7:  "SCOPE_STEP_FUNCTION",
+		8:  "SCOPE_STEP_PYTHON",
+		9:  "SCOPE_STEP_PYTHON_BATCHES",
+		10: "SCOPE_STEP_SORTED",
+		11: "SCOPE_INPUT_FILES",
+		12: "SCOPE_INPUT_STDIN",
+		13: "SCOPE_INPUT_RECORDS",
+		14: "SCOPE_INPUT_RANGE",
+		15: "SCOPE_INPUT_KAFKA",
+		16: "SCOPE_FORMAT_LINES",
+		17: "SCOPE_FORMAT_CSV",
+		18: "SCOPE_FORMAT_JSON",
+		19: "SCOPE_OUTPUT_CLIENT",
+		20: "SCOPE_OUTPUT_FILES",
+		21: "SCOPE_OUTPUT_KAFKA",
+		22: "SCOPE_OUTPUT_OF_STREAM",
+		23: "SCOPE_UNDER_SOURCE",
+		24: "SCOPE_UNDER_SINK",
 	}
 	Scope_value = map[string]int32{
 		"SCOPE_UNSPECIFIED":         0,
 		"SCOPE_JOB_FINITE":          1,
-		"SCOPE_JOB_TOPICS":          150,
-		"SCOPE_JOB_INCREMENTAL":     4,
-		"SCOPE_JOB_STREAM":          2,
-		"SCOPE_STEP_SQL":            10,
-		"SCOPE_STEP_COMMAND":        11,
-		"SCOPE_STEP_FUNCTION":       12,
-		"SCOPE_STEP_PYTHON":         13,
-		"SCOPE_STEP_PYTHON_BATCHES": 14,
-		"SCOPE_STEP_SORTED":         15,
-		"SCOPE_INPUT_FILES":         20,
-		"SCOPE_INPUT_STDIN":         21,
-		"SCOPE_INPUT_RECORDS":       22,
-		"SCOPE_INPUT_RANGE":         23,
-		"SCOPE_INPUT_KAFKA":         24,
-		"SCOPE_FORMAT_LINES":        30,
-		"SCOPE_FORMAT_CSV":          31,
-		"SCOPE_FORMAT_JSON":         32,
-		"SCOPE_OUTPUT_CLIENT":       40,
-		"SCOPE_OUTPUT_FILES":        41,
-		"SCOPE_OUTPUT_KAFKA":        42,
-		"SCOPE_OUTPUT_OF_STREAM":    400,
-		"SCOPE_UNDER_SOURCE":        50,
-		"SCOPE_UNDER_SINK":          51,
+		"SCOPE_JOB_TOPICS":          2,
+		"SCOPE_JOB_INCREMENTAL":     3,
+		"SCOPE_JOB_STREAM":          4,
+		"SCOPE_STEP_SQL":            5,
+		"SCOPE_STEP_COMMAND":        6,
+		"SCOPE_STEP_FUNCTION":       7,
+		"SCOPE_STEP_PYTHON":         8,
+		"SCOPE_STEP_PYTHON_BATCHES": 9,
+		"SCOPE_STEP_SORTED":         10,
+		"SCOPE_INPUT_FILES":         11,
+		"SCOPE_INPUT_STDIN":         12,
+		"SCOPE_INPUT_RECORDS":       13,
+		"SCOPE_INPUT_RANGE":         14,
+		"SCOPE_INPUT_KAFKA":         15,
+		"SCOPE_FORMAT_LINES":        16,
+		"SCOPE_FORMAT_CSV":          17,
+		"SCOPE_FORMAT_JSON":         18,
+		"SCOPE_OUTPUT_CLIENT":       19,
+		"SCOPE_OUTPUT_FILES":        20,
+		"SCOPE_OUTPUT_KAFKA":        21,
+		"SCOPE_OUTPUT_OF_STREAM":    22,
+		"SCOPE_UNDER_SOURCE":        23,
+		"SCOPE_UNDER_SINK":          24,
 	}
 )
 
@@ -280,34 +280,34 @@ const file_millrace_v1_options_proto_rawDesc = "" +
 	"\x13OPTION_CLASS_OUTPUT\x10\x03\x12\x16\n" +
 	"\x12OPTION_CLASS_LIMIT\x10\x04\x12\x16\n" +
 	"\x12OPTION_CLASS_LABEL\x10\x05\x12\x1a\n" +
-	"\x16OPTION_CLASS_INHERITED\x10\x06*\xdc\x04\n" +
+	"\x16OPTION_CLASS_INHERITED\x10\x06*\xda\x04\n" +
 	"\x05Scope\x12\x15\n" +
 	"\x11SCOPE_UNSPECIFIED\x10\x00\x12\x14\n" +
-	"\x10SCOPE_JOB_FINITE\x10\x01\x12\x15\n" +
-	"\x10SCOPE_JOB_TOPICS\x10\x96\x01\x12\x19\n" +
-	"\x15SCOPE_JOB_INCREMENTAL\x10\x04\x12\x14\n" +
-	"\x10SCOPE_JOB_STREAM\x10\x02\x12\x12\n" +
-	"\x0eSCOPE_STEP_SQL\x10\n" +
-	"\x12\x16\n" +
-	"\x12SCOPE_STEP_COMMAND\x10\v\x12\x17\n" +
-	"\x13SCOPE_STEP_FUNCTION\x10\f\x12\x15\n" +
-	"\x11SCOPE_STEP_PYTHON\x10\r\x12\x1d\n" +
-	"\x19SCOPE_STEP_PYTHON_BATCHES\x10\x0e\x12\x15\n" +
-	"\x11SCOPE_STEP_SORTED\x10\x0f\x12\x15\n" +
-	"\x11SCOPE_INPUT_FILES\x10\x14\x12\x15\n" +
-	"\x11SCOPE_INPUT_STDIN\x10\x15\x12\x17\n" +
-	"\x13SCOPE_INPUT_RECORDS\x10\x16\x12\x15\n" +
-	"\x11SCOPE_INPUT_RANGE\x10\x17\x12\x15\n" +
-	"\x11SCOPE_INPUT_KAFKA\x10\x18\x12\x16\n" +
-	"\x12SCOPE_FORMAT_LINES\x10\x1e\x12\x14\n" +
-	"\x10SCOPE_FORMAT_CSV\x10\x1f\x12\x15\n" +
-	"\x11SCOPE_FORMAT_JSON\x10 \x12\x17\n" +
-	"\x13SCOPE_OUTPUT_CLIENT\x10(\x12\x16\n" +
-	"\x12SCOPE_OUTPUT_FILES\x10)\x12\x16\n" +
-	"\x12SCOPE_OUTPUT_KAFKA\x10*\x12\x1b\n" +
-	"\x16SCOPE_OUTPUT_OF_STREAM\x10\x90\x03\x12\x16\n" +
-	"\x12SCOPE_UNDER_SOURCE\x102\x12\x14\n" +
-	"\x10SCOPE_UNDER_SINK\x103:\\\n" +
+	"\x10SCOPE_JOB_FINITE\x10\x01\x12\x14\n" +
+	"\x10SCOPE_JOB_TOPICS\x10\x02\x12\x19\n" +
+	"\x15SCOPE_JOB_INCREMENTAL\x10\x03\x12\x14\n" +
+	"\x10SCOPE_JOB_STREAM\x10\x04\x12\x12\n" +
+	"\x0eSCOPE_STEP_SQL\x10\x05\x12\x16\n" +
+	"\x12SCOPE_STEP_COMMAND\x10\x06\x12\x17\n" +
+	"\x13SCOPE_STEP_FUNCTION\x10\a\x12\x15\n" +
+	"\x11SCOPE_STEP_PYTHON\x10\b\x12\x1d\n" +
+	"\x19SCOPE_STEP_PYTHON_BATCHES\x10\t\x12\x15\n" +
+	"\x11SCOPE_STEP_SORTED\x10\n" +
+	"\x12\x15\n" +
+	"\x11SCOPE_INPUT_FILES\x10\v\x12\x15\n" +
+	"\x11SCOPE_INPUT_STDIN\x10\f\x12\x17\n" +
+	"\x13SCOPE_INPUT_RECORDS\x10\r\x12\x15\n" +
+	"\x11SCOPE_INPUT_RANGE\x10\x0e\x12\x15\n" +
+	"\x11SCOPE_INPUT_KAFKA\x10\x0f\x12\x16\n" +
+	"\x12SCOPE_FORMAT_LINES\x10\x10\x12\x14\n" +
+	"\x10SCOPE_FORMAT_CSV\x10\x11\x12\x15\n" +
+	"\x11SCOPE_FORMAT_JSON\x10\x12\x12\x17\n" +
+	"\x13SCOPE_OUTPUT_CLIENT\x10\x13\x12\x16\n" +
+	"\x12SCOPE_OUTPUT_FILES\x10\x14\x12\x16\n" +
+	"\x12SCOPE_OUTPUT_KAFKA\x10\x15\x12\x1a\n" +
+	"\x16SCOPE_OUTPUT_OF_STREAM\x10\x16\x12\x16\n" +
+	"\x12SCOPE_UNDER_SOURCE\x10\x17\x12\x14\n" +
+	"\x10SCOPE_UNDER_SINK\x10\x18:\\\n" +
 	"\foption_class\x12\x1d.google.protobuf.FieldOptions\x18\xb9\x8e\x03 \x01(\x0e2\x18.millrace.v1.OptionClassR\voptionClass:R\n" +
 	"\n" +
 	"applies_to\x12\x1d.google.protobuf.FieldOptions\x18\xba\x8e\x03 \x03(\x0e2\x12.millrace.v1.ScopeR\tappliesToB8Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"

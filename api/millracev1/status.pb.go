@@ -481,9 +481,9 @@ type Failure struct {
 	// The failed batch's input, if it was added to the message.
 	Input string `protobuf:"bytes,10,opt,name=input,proto3" json:"input,omitempty"`
 	// A program's process has failed: by its exit status, a signal or a time limit.
-	FailedRun bool `protobuf:"varint,230,opt,name=failed_run,json=failedRun,proto3" json:"failed_run,omitempty"`
+	FailedRun bool `protobuf:"varint,11,opt,name=failed_run,json=failedRun,proto3" json:"failed_run,omitempty"`
 	// The tail of a program's standard output; at most 2 KiB. Binary data is only counted.
-	Output        string `protobuf:"bytes,250,opt,name=output,proto3" json:"output,omitempty"`
+	Output        string `protobuf:"bytes,12,opt,name=output,proto3" json:"output,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -835,9 +835,9 @@ type BadRecord struct {
 	// Why the record is bad.
 	Reason string `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"`
 	// The record is the item of a failed run. For a whole file, `record` is the file's name.
-	FailedRun bool `protobuf:"varint,230,opt,name=failed_run,json=failedRun,proto3" json:"failed_run,omitempty"`
+	FailedRun bool `protobuf:"varint,5,opt,name=failed_run,json=failedRun,proto3" json:"failed_run,omitempty"`
 	// The last lines of Failure.output, if a program has failed on the record; at most 400 bytes.
-	Output        string `protobuf:"bytes,250,opt,name=output,proto3" json:"output,omitempty"`
+	Output        string `protobuf:"bytes,6,opt,name=output,proto3" json:"output,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -929,17 +929,17 @@ type DeadLetter struct {
 	//	*DeadLetter_BinaryRecord
 	Content isDeadLetter_Content `protobuf_oneof:"content"`
 	// The record's full size.
-	RecordBytes int64 `protobuf:"varint,4,opt,name=record_bytes,json=recordBytes,proto3" json:"record_bytes,omitempty"`
+	RecordBytes int64 `protobuf:"varint,5,opt,name=record_bytes,json=recordBytes,proto3" json:"record_bytes,omitempty"`
 	// The parse error, or the failure that the record caused in the stage.
-	Failure *Failure `protobuf:"bytes,5,opt,name=failure,proto3" json:"failure,omitempty"`
+	Failure *Failure `protobuf:"bytes,6,opt,name=failure,proto3" json:"failure,omitempty"`
 	// The number of attempts that failed on the record; 0 if it could not be parsed.
-	Attempts uint32 `protobuf:"varint,6,opt,name=attempts,proto3" json:"attempts,omitempty"`
+	Attempts uint32 `protobuf:"varint,7,opt,name=attempts,proto3" json:"attempts,omitempty"`
 	// The range of the batch that contained the record.
-	Range *Range `protobuf:"bytes,7,opt,name=range,proto3" json:"range,omitempty"`
+	Range *Range `protobuf:"bytes,8,opt,name=range,proto3" json:"range,omitempty"`
 	// The batch's number in the job.
-	Batch uint32 `protobuf:"varint,8,opt,name=batch,proto3" json:"batch,omitempty"`
+	Batch uint32 `protobuf:"varint,9,opt,name=batch,proto3" json:"batch,omitempty"`
 	// The number of the batch's last attempt.
-	Attempt       uint32 `protobuf:"varint,9,opt,name=attempt,proto3" json:"attempt,omitempty"`
+	Attempt       uint32 `protobuf:"varint,10,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1066,7 +1066,7 @@ type DeadLetter_Record struct {
 
 type DeadLetter_BinaryRecord struct {
 	// The record, if it is not valid UTF-8.
-	BinaryRecord []byte `protobuf:"bytes,10,opt,name=binary_record,json=binaryRecord,proto3,oneof"`
+	BinaryRecord []byte `protobuf:"bytes,4,opt,name=binary_record,json=binaryRecord,proto3,oneof"`
 }
 
 func (*DeadLetter_Record) isDeadLetter_Content() {}
@@ -1296,20 +1296,20 @@ type StreamStatus struct {
 	// The part that limits the stream's speed.
 	Limit StreamLimit `protobuf:"varint,14,opt,name=limit,proto3,enum=millrace.v1.StreamLimit" json:"limit,omitempty"`
 	// The records that were set aside. Unlike Counters.records_skipped, it doesn't wait for a checkpoint.
-	BadRecords int64 `protobuf:"varint,410,opt,name=bad_records,json=badRecords,proto3" json:"bad_records,omitempty"`
+	BadRecords int64 `protobuf:"varint,15,opt,name=bad_records,json=badRecords,proto3" json:"bad_records,omitempty"`
 	// The keeper's latest notes about lost records, fields and state, the oldest first; at most 20. Clients
 	// find them in Job.notes, and not here.
-	Notes []*Note `protobuf:"bytes,411,rep,name=notes,proto3" json:"notes,omitempty"`
+	Notes []*Note `protobuf:"bytes,16,rep,name=notes,proto3" json:"notes,omitempty"`
 	// When output last became visible to its readers; absent before the first.
-	Visible *timestamppb.Timestamp `protobuf:"bytes,412,opt,name=visible,proto3" json:"visible,omitempty"`
+	Visible *timestamppb.Timestamp `protobuf:"bytes,17,opt,name=visible,proto3" json:"visible,omitempty"`
 	// The records per batch that the job names; 0 if the size follows the measurements.
-	WantedRecords uint64 `protobuf:"varint,770,opt,name=wanted_records,json=wantedRecords,proto3" json:"wanted_records,omitempty"`
+	WantedRecords uint64 `protobuf:"varint,18,opt,name=wanted_records,json=wantedRecords,proto3" json:"wanted_records,omitempty"`
 	// The interval that the job names; absent if the delay follows the measurements.
-	WantedInterval *durationpb.Duration `protobuf:"bytes,771,opt,name=wanted_interval,json=wantedInterval,proto3" json:"wanted_interval,omitempty"`
+	WantedInterval *durationpb.Duration `protobuf:"bytes,19,opt,name=wanted_interval,json=wantedInterval,proto3" json:"wanted_interval,omitempty"`
 	// The keys for which a function with `state_by` has a state.
-	StateKeys int64 `protobuf:"varint,772,opt,name=state_keys,json=stateKeys,proto3" json:"state_keys,omitempty"`
+	StateKeys int64 `protobuf:"varint,20,opt,name=state_keys,json=stateKeys,proto3" json:"state_keys,omitempty"`
 	// The memory that these states take.
-	StateBytes    int64 `protobuf:"varint,773,opt,name=state_bytes,json=stateBytes,proto3" json:"state_bytes,omitempty"`
+	StateBytes    int64 `protobuf:"varint,21,opt,name=state_bytes,json=stateBytes,proto3" json:"state_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1647,7 +1647,7 @@ const file_millrace_v1_status_proto_rawDesc = "" +
 	"\x05notes\x18\t \x03(\v2\x11.millrace.v1.NoteR\x05notes\x1a9\n" +
 	"\vCustomEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"\xaa\x03\n" +
+	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"\xa8\x03\n" +
 	"\aFailure\x12\x18\n" +
 	"\amessage\x18\x01 \x01(\tR\amessage\x12\x1f\n" +
 	"\vexit_status\x18\x02 \x01(\x05R\n" +
@@ -1661,10 +1661,10 @@ const file_millrace_v1_status_proto_rawDesc = "" +
 	"\x04call\x18\b \x01(\v2\x17.millrace.v1.PythonCallR\x04call\x12'\n" +
 	"\x05notes\x18\t \x03(\v2\x11.millrace.v1.NoteR\x05notes\x12\x14\n" +
 	"\x05input\x18\n" +
-	" \x01(\tR\x05input\x12\x1e\n" +
+	" \x01(\tR\x05input\x12\x1d\n" +
 	"\n" +
-	"failed_run\x18\xe6\x01 \x01(\bR\tfailedRun\x12\x17\n" +
-	"\x06output\x18\xfa\x01 \x01(\tR\x06output\"_\n" +
+	"failed_run\x18\v \x01(\bR\tfailedRun\x12\x16\n" +
+	"\x06output\x18\f \x01(\tR\x06output\"_\n" +
 	"\x0eRunningProgram\x12\x14\n" +
 	"\x05input\x18\x01 \x01(\tR\x05input\x12\x12\n" +
 	"\x04line\x18\x02 \x01(\tR\x04line\x12#\n" +
@@ -1681,28 +1681,28 @@ const file_millrace_v1_status_proto_rawDesc = "" +
 	"\x04file\x18\x05 \x01(\tR\x04file\x12\x14\n" +
 	"\x05table\x18\x06 \x01(\tR\x05table\x12\x1f\n" +
 	"\vtime_format\x18\a \x01(\tR\n" +
-	"timeFormat\"\xa0\x01\n" +
+	"timeFormat\"\x9e\x01\n" +
 	"\tBadRecord\x12\x12\n" +
 	"\x04file\x18\x01 \x01(\tR\x04file\x12\x16\n" +
 	"\x06offset\x18\x02 \x01(\x03R\x06offset\x12\x16\n" +
 	"\x06record\x18\x03 \x01(\tR\x06record\x12\x16\n" +
-	"\x06reason\x18\x04 \x01(\tR\x06reason\x12\x1e\n" +
+	"\x06reason\x18\x04 \x01(\tR\x06reason\x12\x1d\n" +
 	"\n" +
-	"failed_run\x18\xe6\x01 \x01(\bR\tfailedRun\x12\x17\n" +
-	"\x06output\x18\xfa\x01 \x01(\tR\x06output\"\xcd\x02\n" +
+	"failed_run\x18\x05 \x01(\bR\tfailedRun\x12\x16\n" +
+	"\x06output\x18\x06 \x01(\tR\x06output\"\xcd\x02\n" +
 	"\n" +
 	"DeadLetter\x12\x12\n" +
 	"\x04file\x18\x01 \x01(\tR\x04file\x12\x16\n" +
 	"\x06offset\x18\x02 \x01(\x03R\x06offset\x12\x18\n" +
 	"\x06record\x18\x03 \x01(\tH\x00R\x06record\x12%\n" +
-	"\rbinary_record\x18\n" +
-	" \x01(\fH\x00R\fbinaryRecord\x12!\n" +
-	"\frecord_bytes\x18\x04 \x01(\x03R\vrecordBytes\x12.\n" +
-	"\afailure\x18\x05 \x01(\v2\x14.millrace.v1.FailureR\afailure\x12\x1a\n" +
-	"\battempts\x18\x06 \x01(\rR\battempts\x12(\n" +
-	"\x05range\x18\a \x01(\v2\x12.millrace.v1.RangeR\x05range\x12\x14\n" +
-	"\x05batch\x18\b \x01(\rR\x05batch\x12\x18\n" +
-	"\aattempt\x18\t \x01(\rR\aattemptB\t\n" +
+	"\rbinary_record\x18\x04 \x01(\fH\x00R\fbinaryRecord\x12!\n" +
+	"\frecord_bytes\x18\x05 \x01(\x03R\vrecordBytes\x12.\n" +
+	"\afailure\x18\x06 \x01(\v2\x14.millrace.v1.FailureR\afailure\x12\x1a\n" +
+	"\battempts\x18\a \x01(\rR\battempts\x12(\n" +
+	"\x05range\x18\b \x01(\v2\x12.millrace.v1.RangeR\x05range\x12\x14\n" +
+	"\x05batch\x18\t \x01(\rR\x05batch\x12\x18\n" +
+	"\aattempt\x18\n" +
+	" \x01(\rR\aattemptB\t\n" +
 	"\acontent\"\x83\x02\n" +
 	"\x04Item\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
@@ -1718,7 +1718,7 @@ const file_millrace_v1_status_proto_rawDesc = "" +
 	"\x03job\x18\x01 \x01(\x04R\x03job\x12\x14\n" +
 	"\x05stage\x18\x02 \x01(\rR\x05stage\x12\x12\n" +
 	"\x04from\x18\x03 \x01(\x03R\x04from\x12\x0e\n" +
-	"\x02to\x18\x04 \x01(\x03R\x02to\"\xda\a\n" +
+	"\x02to\x18\x04 \x01(\x03R\x02to\"\xd3\a\n" +
 	"\fStreamStatus\x12+\n" +
 	"\x03lag\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x03lag\x121\n" +
 	"\x06target\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x06target\x128\n" +
@@ -1741,16 +1741,16 @@ const file_millrace_v1_status_proto_rawDesc = "" +
 	"\awindows\x18\v \x03(\v2\x19.millrace.v1.ClosedWindowR\awindows\x12!\n" +
 	"\fwanted_slots\x18\f \x01(\rR\vwantedSlots\x12\x1c\n" +
 	"\texecutors\x18\r \x01(\rR\texecutors\x12.\n" +
-	"\x05limit\x18\x0e \x01(\x0e2\x18.millrace.v1.StreamLimitR\x05limit\x12 \n" +
-	"\vbad_records\x18\x9a\x03 \x01(\x03R\n" +
-	"badRecords\x12(\n" +
-	"\x05notes\x18\x9b\x03 \x03(\v2\x11.millrace.v1.NoteR\x05notes\x125\n" +
-	"\avisible\x18\x9c\x03 \x01(\v2\x1a.google.protobuf.TimestampR\avisible\x12&\n" +
-	"\x0ewanted_records\x18\x82\x06 \x01(\x04R\rwantedRecords\x12C\n" +
-	"\x0fwanted_interval\x18\x83\x06 \x01(\v2\x19.google.protobuf.DurationR\x0ewantedInterval\x12\x1e\n" +
+	"\x05limit\x18\x0e \x01(\x0e2\x18.millrace.v1.StreamLimitR\x05limit\x12\x1f\n" +
+	"\vbad_records\x18\x0f \x01(\x03R\n" +
+	"badRecords\x12'\n" +
+	"\x05notes\x18\x10 \x03(\v2\x11.millrace.v1.NoteR\x05notes\x124\n" +
+	"\avisible\x18\x11 \x01(\v2\x1a.google.protobuf.TimestampR\avisible\x12%\n" +
+	"\x0ewanted_records\x18\x12 \x01(\x04R\rwantedRecords\x12B\n" +
+	"\x0fwanted_interval\x18\x13 \x01(\v2\x19.google.protobuf.DurationR\x0ewantedInterval\x12\x1d\n" +
 	"\n" +
-	"state_keys\x18\x84\x06 \x01(\x03R\tstateKeys\x12 \n" +
-	"\vstate_bytes\x18\x85\x06 \x01(\x03R\n" +
+	"state_keys\x18\x14 \x01(\x03R\tstateKeys\x12\x1f\n" +
+	"\vstate_bytes\x18\x15 \x01(\x03R\n" +
 	"stateBytes\"\x8e\x01\n" +
 	"\x0fStreamPartition\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +

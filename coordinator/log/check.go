@@ -38,6 +38,9 @@ var errChanged = errors.New("the log was shortened while it was checked; check i
 // emit the same Restored and Facts events that a coordinator would get from the log. An error means that the store
 // could not be read.
 func Check(ctx context.Context, s store.Store, emit func(consensus.News)) (Report, error) {
+	if err := CheckFormat(ctx, s); err != nil {
+		return Report{}, err
+	}
 	var a audit
 	// Start over if a coordinator deletes objects during the check. That is rare, so a retry usually succeeds.
 	for range 3 {

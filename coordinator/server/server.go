@@ -23,6 +23,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator"
+	"github.com/millrace/millrace/coordinator/log"
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/cluster/gossip"
 	"github.com/millrace/millrace/internal/cluster/identity"
@@ -299,6 +300,9 @@ func (s *Server) openStore() (err error) {
 		return err
 	}
 	s.store = opened
+	if err := log.CheckFormat(ctx, s.store); err != nil {
+		return fmt.Errorf("%s: %w", location.Redacted(s.config.Store), err)
+	}
 	if err := s.checkSecured(ctx); err != nil {
 		return err
 	}

@@ -61,7 +61,7 @@ type Entry struct {
 
 const (
 	entryMagic    = "mlog"
-	formatVersion = 1
+	formatVersion = 2
 	fixedHeader   = len(entryMagic) + 1 + 1 + 16 + 8 + 8 + 16 + 16 + 1
 )
 
@@ -71,9 +71,17 @@ var (
 	errShort = errors.New("its length does not match its fields")
 )
 
-// errVersion is the error for an object that a newer version wrote.
-func errVersion(v byte) error {
-	return fmt.Errorf("it has format %d, and this program reads formats up to %d: use a newer one", v, formatVersion)
+// FormatError is the error for an intact object in another format than this program's. Its value is that format.
+// The facts in format 1 number their fields differently, so they would be misread.
+type FormatError byte
+
+// Error names both formats.
+func (e FormatError) Error() string {
+	age := "a newer"
+	if e < formatVersion {
+		age = "an older"
+	}
+	return fmt.Sprintf("%s version of Millrace has written it, in format %d, and this one reads format %d", age, byte(e), formatVersion)
 }
 
 // appendHeader appends the fields before the facts.
@@ -176,8 +184,8 @@ func open(data []byte, magic string) (*reader, error) {
 		return nil, errAlien
 	case end <= len(magic) || digest(data[:end]) != Sum(data[end:]):
 		return nil, errTorn
-	case data[len(magic)] > formatVersion:
-		return nil, errVersion(data[len(magic)])
+	case data[len(magic)] != formatVersion:
+		return nil, FormatError(data[len(magic)])
 	}
 	return &reader{rest: data[len(magic)+1 : end]}, nil
 }

@@ -10,8 +10,8 @@ import (
 	"testing"
 )
 
-// v1Objects are the objects in testdata/v1.txt.
-var v1Objects = []struct {
+// v2Objects are the objects in testdata/v2.txt.
+var v2Objects = []struct {
 	name     string
 	entry    *Entry
 	snapshot *Snapshot
@@ -34,14 +34,14 @@ func encode(e *Entry) []byte {
 	return d.data
 }
 
-// Format 1 must stay readable. A later format gets its own file in testdata.
+// Format 2 must stay readable. A later format gets its own file in testdata.
 func TestFormat(t *testing.T) {
-	file, err := os.ReadFile("testdata/v1.txt")
+	file, err := os.ReadFile("testdata/v2.txt")
 	if err != nil {
 		t.Fatal(err)
 	}
 	lines := strings.Split(strings.TrimSpace(string(file)), "\n")
-	for i, w := range v1Objects {
+	for i, w := range v2Objects {
 		name, text, _ := strings.Cut(lines[i], " ")
 		data, err := hex.DecodeString(text)
 		if err != nil || name != w.name {
@@ -74,23 +74,25 @@ func TestFormat(t *testing.T) {
 	}
 }
 
-func TestNewerFormatAsksForANewerProgram(t *testing.T) {
-	data := encode(v1Objects[1].entry)
-	data = data[:len(data)-len(Sum{})]
-	data[len(entryMagic)]++
-	sum := digest(data)
-	if _, err := DecodeEntry(append(data, sum[:]...)); err == nil || !strings.Contains(err.Error(), "use a newer one") {
-		t.Errorf("got %v, want an error that asks for a newer program", err)
+func TestOtherFormatsAreRefused(t *testing.T) {
+	for format, want := range map[byte]string{formatVersion - 1: "an older version", formatVersion + 1: "a newer version"} {
+		data := encode(v2Objects[1].entry)
+		data = data[:len(data)-len(Sum{})]
+		data[len(entryMagic)] = format
+		sum := digest(data)
+		if _, err := DecodeEntry(append(data, sum[:]...)); err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("format %d: got %v, want an error about %s", format, err, want)
+		}
 	}
 }
 
 // No input makes a decoder panic, even with a valid checksum.
 func FuzzDecode(f *testing.F) {
-	for _, w := range v1Objects[:3] {
+	for _, w := range v2Objects[:3] {
 		data := encode(w.entry)
 		f.Add(data[:len(data)-len(Sum{})])
 	}
-	f.Add(v1Objects[3].snapshot.head())
+	f.Add(v2Objects[3].snapshot.head())
 	f.Fuzz(func(t *testing.T, data []byte) {
 		sum := digest(data)
 		data = append(data, sum[:]...)

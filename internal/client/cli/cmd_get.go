@@ -90,11 +90,10 @@ func (a *app) getCommand() *cobra.Command {
 			}
 			return a.printPlan(explained, job)
 		}
-		job = marked(job, conn.record)
 		if a.json {
 			return a.printJSON(job)
 		}
-		return a.print("%s", jobReport(job, conn.waitReasons(ctx, job), conn.store))
+		return a.print("%s", conn.jobReport(job, conn.waitReasons(ctx, job)))
 	})
 }
 
@@ -197,17 +196,21 @@ func canRetryBad(job *pb.Job) bool {
 
 // jobReport returns the text that `get` prints. The text shows the job's status, any failure or bad
 // records, and hints on what to do next.
-func jobReport(job *pb.Job, waiting []string, store string) string {
+func (conn *connection) jobReport(job *pb.Job, waiting []string) string {
+	key := ""
+	if conn.record != nil {
+		key = conn.record.GetKey()
+	}
 	var b strings.Builder
-	b.WriteString(view.Job(job, waiting))
+	b.WriteString(view.Job(job, key, waiting))
 	if job.GetState() == pb.JobState_JOB_STATE_FAILED {
 		view.WriteFailure(&b, view.Subject(job), job.GetFailure(), jobflags.WithFlagNames)
 		hints := note.Select(job.GetFailure().GetNotes(), note.Hint)
 		view.WriteHints(&b, note.Texts(hints)...)
 	}
-	view.WriteSetAside(&b, job.GetStats(), lettersHintIn(job, store))
-	if job.GetLocal() && job.GetRetriable() || canRetryBad(job) {
-		view.WriteHints(&b, note.Texts(retryHintsIn(job, nil, store))...)
+	view.WriteSetAside(&b, job.GetStats(), lettersHintIn(job, conn.store))
+	if isRun(conn.record) && job.GetRetriable() || canRetryBad(job) {
+		view.WriteHints(&b, note.Texts(retryHintsIn(job, nil, conn.store))...)
 	}
 	return view.WithoutRepeats(b.String(), "")
 }

@@ -69,7 +69,7 @@ func (a *app) listCommand() *cobra.Command {
 		if a.json {
 			return cmp.Or(a.printJSON(&pb.ListJobsResponse{Jobs: jobs}), err)
 		}
-		return cmp.Or(a.printTable(view.PlacedJobTable(jobs, time.Now())), err)
+		return cmp.Or(a.printTable(view.PlacedJobTable(jobs, localID.MatchString, time.Now())), err)
 	})
 }
 
@@ -146,7 +146,7 @@ func (p *places) listRuns(ctx context.Context, filter *pb.ListJobsRequest, n int
 	user := loginName()
 	add := func(found *record.Record) {
 		p.sawReceipt = p.sawReceipt || !isRun(found)
-		job := marked(found.GetJob(), found)
+		job := found.GetJob()
 		job.User = cmp.Or(job.User, user)
 		if isRun(found) && !seen[job.GetId()] && view.Selects(filter, job) {
 			jobs = append(jobs, job)
@@ -190,9 +190,7 @@ func (p *places) listCluster(ctx context.Context, filter *pb.ListJobsRequest, n 
 		if err != nil {
 			return nil, false, conn.callError(ctx, err)
 		}
-		for _, job := range page.GetJobs() {
-			jobs = append(jobs, marked(job, nil))
-		}
+		jobs = append(jobs, page.GetJobs()...)
 		isCut = len(page.GetJobs()) > 0 && int(page.GetMatching()) > len(jobs)
 	}
 	return jobs, isCut, nil

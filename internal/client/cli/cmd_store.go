@@ -148,7 +148,7 @@ func checkRuns(ctx context.Context, s store.Store) (runs int, findings []log.Fin
 func checkBookmarks(ctx context.Context, s store.Store) (count int, findings []log.Finding, _ error) {
 	all, err := bookmark.List(ctx, s)
 	for _, b := range all {
-		if err := bookmark.Verify(ctx, s, b.GetId()); errors.Is(err, store.ErrDamaged) {
+		if err := bookmark.Verify(ctx, s, b.GetId()); store.IsUnreadable(err) {
 			findings = append(findings, log.Finding{Object: bookmark.Root + b.GetId(), Problem: err.Error()})
 		} else if err != nil && !errors.Is(err, bookmark.ErrMovedOn) {
 			return 0, nil, err

@@ -17,46 +17,48 @@ import (
 // listBookmarks prints the bookmarks that match the filter's user and search text. It looks both on this machine
 // and in the cluster.
 func (p *places) listBookmarks(ctx context.Context, filter *pb.ListJobsRequest) error {
-	all, err := p.bookmarks(ctx)
+	local, ofCluster, err := p.bookmarks(ctx)
 	defer p.noteIfDown(err, "bookmarks")
 	if p.isAbsent(err) {
 		err = nil
 	}
-	if err != nil && len(all) == 0 {
+	if err != nil && len(local) == 0 {
 		return err
 	}
-	all = slices.DeleteFunc(all, func(b *pb.Bookmark) bool {
+	isFilteredOut := func(b *pb.Bookmark) bool {
 		text := strings.ToLower(fmt.Sprintln(b.GetId(), b.GetName(), b.GetUser(), b.GetOutput()))
 		return cmp.Or(filter.User, b.GetUser()) != b.GetUser() || !strings.Contains(text, strings.ToLower(filter.Search))
-	})
-	if p.app.json {
-		return cmp.Or(p.app.printJSON(&pb.ListBookmarksResponse{Bookmarks: all}), err)
 	}
-	return cmp.Or(p.app.printTable(view.BookmarkTable(all, time.Now())), err)
+	local = slices.DeleteFunc(local, isFilteredOut)
+	ofCluster = slices.DeleteFunc(ofCluster, isFilteredOut)
+	if p.app.json {
+		return cmp.Or(p.app.printJSON(&pb.ListBookmarksResponse{Bookmarks: slices.Concat(local, ofCluster)}), err)
+	}
+	return cmp.Or(p.app.printTable(view.BookmarkTable(local, ofCluster, time.Now())), err)
 }
 
 // bookmarks returns the bookmarks on this machine, followed by the bookmarks in the cluster.
-func (p *places) bookmarks(ctx context.Context) (all []*pb.Bookmark, err error) {
+func (p *places) bookmarks(ctx context.Context) (local, ofCluster []*pb.Bookmark, err error) {
 	if p.records != nil && !p.namedServer {
-		if all, err = p.records.Bookmarks(ctx); err != nil {
-			return nil, failed(fmt.Errorf("list the bookmarks of this machine: %w", err))
+		if local, err = p.records.Bookmarks(ctx); err != nil {
+			return nil, nil, failed(fmt.Errorf("list the bookmarks of this machine: %w", err))
 		}
 	}
-	for _, b := range all {
+	for _, b := range local {
 		b.User = loginName()
 	}
 	if p.store != "" {
-		return all, nil
+		return local, nil, nil
 	}
 	conn, err := p.cluster(ctx)
 	if err != nil {
-		return all, err
+		return local, nil, err
 	}
-	more, err := conn.Bookmarks(ctx)
+	ofCluster, err = conn.Bookmarks(ctx)
 	if err != nil {
-		return all, conn.callError(ctx, err)
+		return local, nil, conn.callError(ctx, err)
 	}
-	return append(all, more...), nil
+	return local, ofCluster, nil
 }
 
 // removeBookmark removes the bookmark with the given ID. It looks for the bookmark on this machine first, and then

@@ -10,7 +10,6 @@ import (
 
 	"github.com/spf13/cobra"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/client/record"
 )
@@ -151,14 +150,4 @@ func (p *places) withJob(ctx context.Context, word string, do func(conn *connect
 	}
 	defer disconnect()
 	return do(&connection{Client: client, record: found, store: location.Redacted(p.store)}, id)
-}
-
-// marked sets the job's Local and Key fields from this machine's record of the job, and returns the job. The
-// record may be nil.
-func marked(job *pb.Job, found *record.Record) *pb.Job {
-	job.Local = isRun(found)
-	if found != nil {
-		job.Key = found.GetKey()
-	}
-	return job
 }

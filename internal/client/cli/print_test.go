@@ -44,7 +44,7 @@ func TestNamesOfOthersArePlain(t *testing.T) {
 		}},
 	}
 	for _, err := range []error{
-		a.print("%s", jobReport(job, []string{evil}, "")), a.printTable(view.JobTable([]*pb.Job{job}, job.GetSubmitted().AsTime())),
+		a.print("%s", new(connection).jobReport(job, []string{evil})), a.printTable(view.JobTable([]*pb.Job{job}, job.GetSubmitted().AsTime())),
 		view.WriteLogEntry(file, &pb.LogEntry{Worker: evil, Text: evil}),
 		a.printPlan(&workpb.ExplainJobResponse{Plan: plan, Cutting: []string{evil}, Waiting: []string{evil}}, &pb.Job{Notes: []*pb.Note{{Text: evil}}}),
 		a.printTable(view.WorkerTable([]*pb.Worker{{Name: evil, Labels: map[string]string{evil: evil}, Zone: evil, Reason: evil}})),

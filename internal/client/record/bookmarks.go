@@ -61,9 +61,8 @@ func (s *Store) Unfinished(ctx context.Context, h *recordpb.Header) (newest *Rec
 // Bookmarks returns the store's bookmarks.
 func (s *Store) Bookmarks(ctx context.Context) (all []*pb.Bookmark, _ error) {
 	found, err := bookmark.List(ctx, s.objects)
-	for i, b := range found {
+	for _, b := range found {
 		all = append(all, b.Public())
-		all[i].Local = true
 	}
 	return all, err
 }

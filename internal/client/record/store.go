@@ -127,7 +127,25 @@ func openStore(ctx context.Context, at string, synced bool) (s *Store, err error
 	if err != nil {
 		return nil, err
 	}
+	if err := s.checkVersion(ctx); err != nil {
+		return nil, errors.Join(err, s.Close())
+	}
 	return s, nil
+}
+
+// checkVersion refuses a store that the user has named, if another version of Millrace has written its first record.
+// In the state folder, each such record is refused by itself, so that new jobs can run.
+func (s *Store) checkVersion(ctx context.Context) error {
+	if s.isHome {
+		return nil
+	}
+	for first := range s.objects.List(ctx, headerPrefix, "") {
+		if err := s.get(ctx, first.Name, &recordpb.Header{}); errors.Is(err, store.ErrVersion) {
+			return err
+		}
+		break
+	}
+	return nil
 }
 
 // Close closes the store. Its records can't be used afterwards.
@@ -166,7 +184,7 @@ func (s *Store) OfKey(ctx context.Context, key string) (*Record, error) {
 	return r, err
 }
 
-// All yields the records, most recently written first. It skips damaged records.
+// All yields the records, most recently written first. It skips unreadable records.
 func (s *Store) All(ctx context.Context) iter.Seq2[*Record, error] {
 	return s.since(ctx, headerPrefix, time.Time{})
 }
@@ -248,7 +266,7 @@ func (s *Store) since(ctx context.Context, prefix string, oldest time.Time) iter
 }
 
 func isUnusable(err error) bool {
-	return errors.Is(err, ErrNotFound) || errors.Is(err, store.ErrDamaged)
+	return errors.Is(err, ErrNotFound) || store.IsUnreadable(err)
 }
 
 // entries lists a folder of the index, most recently written first. It reduces each entry's name to the job ID,
@@ -302,7 +320,12 @@ func (s *Store) get(ctx context.Context, name string, m proto.Message) error {
 	if err != nil {
 		return err
 	}
-	return proto.Unmarshal(content, m)
+	message, err := store.CutVersion(content)
+	if err != nil {
+		return fmt.Errorf("the record of a run in %s can't be read, because %w: use that version; name another --store; "+
+			"or delete the folder %s there, which forgets all runs and keys", location.Redacted(s.at), err, store.RunsPrefix)
+	}
+	return proto.Unmarshal(message, m)
 }
 
 func (s *Store) create(ctx context.Context, name string, content []byte) error {
@@ -312,7 +335,8 @@ func (s *Store) create(ctx context.Context, name string, content []byte) error {
 // replace writes an object that may already exist. It deletes the old object first, so the name is briefly
 // missing.
 func (s *Store) replace(ctx context.Context, name string, m proto.Message) error {
-	content, err := proto.Marshal(m)
+	message, err := proto.Marshal(m)
+	content := store.AddVersion(message)
 	if err == nil {
 		err = s.create(ctx, name, content)
 	}

@@ -80,11 +80,11 @@ func JobTable(jobs []*pb.Job, now time.Time) *Table {
 }
 
 // PlacedJobTable is like JobTable, with an extra last column that says where each job is.
-func PlacedJobTable(jobs []*pb.Job, now time.Time) *Table {
+func PlacedJobTable(jobs []*pb.Job, isLocal func(id string) bool, now time.Time) *Table {
 	t := JobTable(jobs, now)
 	t.Columns = append(t.Columns, Column{Title: "WHERE"})
 	for i, job := range jobs {
-		t.Rows[i] = append(t.Rows[i], placeName(job.GetLocal()))
+		t.Rows[i] = append(t.Rows[i], placeName(isLocal(job.GetId())))
 	}
 	return t
 }
@@ -97,20 +97,20 @@ func placeName(isLocal bool) string {
 }
 
 // BookmarkTable returns the table of `millrace list --bookmarks`.
-func BookmarkTable(bookmarks []*pb.Bookmark, now time.Time) *Table {
+func BookmarkTable(local, ofCluster []*pb.Bookmark, now time.Time) *Table {
 	t := &Table{Columns: []Column{
 		{Title: "ID"}, {Title: "KEY"}, {Title: "OUTPUT"}, {Title: "USER", Optional: 4}, {Title: "COMMITS", Optional: 3, Right: true},
 		{Title: "SIZE", Optional: 5, Right: true}, {Title: "UPDATED"}, {Title: "TO RETRY", Optional: 2}, {Title: "WHERE"},
 	}}
-	for _, b := range bookmarks {
+	for i, b := range slices.Concat(local, ofCluster) {
 		updated := "-"
-		if b.GetDamaged() {
-			updated = "damaged"
+		if b.GetUnreadable() {
+			updated = "unreadable"
 		} else if b.GetUpdated() != nil {
 			updated = ago(b.GetUpdated().AsTime(), now)
 		}
 		t.Add(b.GetId(), cmp.Or(b.GetName(), "-"), cmp.Or(b.GetOutput(), "-"), b.GetUser(), Grouped(int64(b.GetCommits())), Size(b.GetSizeBytes()),
-			updated, cmp.Or(strings.Join(b.GetKeptJobs(), ","), "-"), placeName(b.GetLocal()))
+			updated, cmp.Or(strings.Join(b.GetKeptJobs(), ","), "-"), placeName(i < len(local)))
 	}
 	return t
 }
@@ -138,14 +138,14 @@ func ago(at, now time.Time) string {
 
 // Job returns labelled lines with a job's name, state, progress and other details. The lines say
 // why the job is waiting, unless the job is a stream that reports a status of its own.
-func Job(job *pb.Job, waitReasons []string) string {
+func Job(job *pb.Job, key string, waitReasons []string) string {
 	stats := job.GetStats()
 	counters := stats.GetCounters()
 	var b strings.Builder
 	line := func(name, text string) { labelled(&b, name, text) }
 	line("job", job.GetId())
 	line("name", job.GetName())
-	line("key", job.GetKey())
+	line("key", key)
 	line("user", job.GetUser())
 	line("state", JobState(job))
 	for _, reason := range waitReasons {

@@ -11,13 +11,16 @@ import (
 )
 
 // Version is this program's version of the protocol between worker and coordinator. A
-// coordinator accepts workers of its own version and the previous one.
-const Version uint32 = 1
+// coordinator accepts workers of its own version and the previous one, but none below OldestVersion.
+const Version uint32 = 2
+
+// OldestVersion is the first version of the protocol whose messages this program reads correctly.
+const OldestVersion uint32 = 2
 
 // PlanVersion keeps older workers away from plans that they would misread. Each worker advertises this version in
 // its list of processors. The planning worker makes the version a requirement of every stage. Change it whenever
 // plans change incompatibly.
-const PlanVersion = "plan:4"
+const PlanVersion = "plan:5"
 
 // MaxInlineFiles is the maximum number of input files (fragments) that a worker lists in the plan itself. A longer
 // list goes into a separate object in the store.

@@ -174,7 +174,7 @@ func BookmarkFailure(id string, err error) error {
 	switch {
 	case errors.Is(err, bookmark.ErrMovedOn):
 		return processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE, note.BookmarkMovedOn.New("bookmark", id))
-	case errors.Is(err, store.ErrDamaged):
+	case store.IsUnreadable(err):
 		return processor.Fatal("%v", err)
 	}
 	return err

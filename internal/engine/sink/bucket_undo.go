@@ -9,8 +9,6 @@ import (
 	"io/fs"
 	"slices"
 
-	"google.golang.org/protobuf/proto"
-
 	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/bucket"
@@ -46,7 +44,7 @@ func (f *bucketFolder) prepareUndo(ctx context.Context, list *workpb.CommitList)
 		}
 		return err
 	}
-	text, err := proto.Marshal(undo)
+	text, err := encodeList(undo)
 	if err != nil {
 		return err
 	}
@@ -111,14 +109,14 @@ func (f *bucketFolder) undo(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	undo, err := decodeList([]byte(text))
+	if err != nil {
+		return f.unreadableCommit(err)
+	}
 	if verdict, err := f.propose(ctx, f.verdictName(), undoVerdict); err != nil {
 		return err
 	} else if verdict != undoVerdict {
 		return f.keep(ctx)
-	}
-	undo := &workpb.CommitList{}
-	if err := proto.Unmarshal([]byte(text), undo); err != nil {
-		return f.forged(f.undoListName())
 	}
 	needed := map[string]bool{f.staged(markerName): true, f.staged(f.undoListName()): true, f.staged(f.verdictName()): true}
 	needed[f.staged(source.RecordName)] = true

@@ -18,6 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/bookmark"
+	"github.com/millrace/millrace/internal/storage/store"
 )
 
 // maxIntentBytes limits the size of the intent that describes a commit.
@@ -33,11 +34,38 @@ type commitIntent struct {
 	Incomplete  bool
 	Bookmark    string // the bookmark's marker
 	Replaceable []string
-	List        []byte // an encoded CommitList
+	List        []byte // see encodeList
+}
+
+// encodeList encodes a commit list that is stored in an output. A later version of Millrace may find it there.
+func encodeList(list *workpb.CommitList) ([]byte, error) {
+	message, err := proto.Marshal(list)
+	return store.AddVersion(message), err
+}
+
+// decodeList reverses encodeList. If another version of Millrace has written the list, the error matches
+// store.ErrVersion.
+func decodeList(data []byte) (*workpb.CommitList, error) {
+	message, err := store.CutVersion(data)
+	if err != nil {
+		return nil, err
+	}
+	list := &workpb.CommitList{}
+	return list, proto.Unmarshal(message, list)
+}
+
+// unreadableCommit returns the failure for an unfinished commit whose stored list can't be decoded.
+func (f *layout) unreadableCommit(cause error) error {
+	if errors.Is(cause, store.ErrVersion) {
+		return processor.Fatal("the record of the commit can't be read, because %v: finish the commit with that version; "+
+			"or write all of %s again with --overwrite", cause, f.path)
+	}
+	return processor.Fatal("the record of the commit is damaged, so rows may be missing or doubled: move %s* out of %s, "+
+		"and keep it, because it may hold previous files; then check the folder, or write all of it again with --overwrite", f.hidden(), f.path)
 }
 
 func (f *layout) encodeIntent(list *workpb.CommitList) ([]byte, error) {
-	encoded, err := proto.Marshal(list)
+	encoded, err := encodeList(list)
 	if err != nil {
 		return nil, err
 	}
@@ -59,10 +87,12 @@ func (f *layout) decodeIntent(text []byte, isInside func(string) bool) (layout, 
 	var intent commitIntent
 	own := map[string]bool{strings.ToLower(f.hidden()): true, strings.ToLower(f.hidden()) + source.UndoneSuffix: true}
 	isOutput := func(name string) bool { return isInside(name) && !liesIn(own, strings.ToLower(filepath.Dir(name))) }
-	list := &workpb.CommitList{}
-	if json.Unmarshal(text, &intent) != nil || proto.Unmarshal(intent.List, list) != nil {
-		return layout{}, nil, processor.Fatal("the record of the commit is damaged, so rows may be missing or doubled: move %s* out of %s, "+
-			"and keep it, because it may hold previous files; then check the folder, or write all of it again with --overwrite", f.hidden(), f.path)
+	if err := json.Unmarshal(text, &intent); err != nil {
+		return layout{}, nil, f.unreadableCommit(err)
+	}
+	list, err := decodeList(intent.List)
+	if err != nil {
+		return layout{}, nil, f.unreadableCommit(err)
 	}
 	if strings.ContainsAny(intent.Marker, `/\`) { // the marker is used in file names, so it must have no separators
 		return layout{}, nil, f.forged(intent.Marker)

@@ -18,6 +18,7 @@ import (
 	"google.golang.org/protobuf/encoding/protodelim"
 
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/store"
 )
 
 const (
@@ -230,11 +231,19 @@ func (m *manifest) encode() ([]byte, error) {
 	_, errFiles := protodelim.MarshalTo(to, &workpb.CommitList{Files: m.files})
 	_, errMark := to.Write(m.mark)
 	err := errors.Join(errFiles, errMark, to.Close())
-	return data.Bytes(), err
+	return store.AddVersion(data.Bytes()), err
 }
 
-func decodeManifest(data io.Reader) (*manifest, error) {
-	unpacked, err := zlib.NewReader(data)
+func decodeManifest(stored io.Reader) (*manifest, error) {
+	data, err := io.ReadAll(io.LimitReader(stored, maxManifestBytes))
+	if err != nil {
+		return nil, err
+	}
+	data, err = store.CutVersion(data)
+	if err != nil {
+		return nil, err
+	}
+	unpacked, err := zlib.NewReader(bytes.NewReader(data))
 	if err != nil {
 		return nil, err
 	}

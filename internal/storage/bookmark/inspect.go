@@ -20,13 +20,13 @@ const maxShownJobs = 20
 func (s Summary) Public() *pb.Bookmark {
 	done := s.GetDone()
 	b := &pb.Bookmark{
-		Id:        s.GetId(),
-		Name:      s.GetName(),
-		User:      s.GetOwner(),
-		Output:    s.GetOutput(),
-		Commits:   done.GetMarker().GetNumber(),
-		SizeBytes: s.Bytes,
-		Damaged:   done == nil && s.GetPending() == nil && len(s.GetVoidTags()) == 0,
+		Id:         s.GetId(),
+		Name:       s.GetName(),
+		User:       s.GetOwner(),
+		Output:     s.GetOutput(),
+		Commits:    done.GetMarker().GetNumber(),
+		SizeBytes:  s.Bytes,
+		Unreadable: done == nil && s.GetPending() == nil && len(s.GetVoidTags()) == 0,
 	}
 	if done != nil {
 		b.Updated = timestamppb.New(time.Unix(0, done.GetUnixNanos()))

@@ -73,11 +73,23 @@ func loadOnce(ctx context.Context, s store.Store, id string) (version, error) {
 	if err != nil {
 		return v, err
 	}
+	return v, decodeState(id, data, v.State)
+}
+
+func decodeState(id string, data []byte, into *bookmarkpb.State) error {
 	body := data[:max(len(data)-crc32.Size, 0)]
-	if !bytes.Equal(withChecksum(body), data) || proto.Unmarshal(body, v.State) != nil {
-		return v, damaged(id, "its state doesn't match its checksum")
+	if len(body) == 0 || !bytes.Equal(withChecksum(body), data) {
+		return damaged(id, "its state doesn't match its checksum")
 	}
-	return v, nil
+	message, err := store.CutVersion(body)
+	if err != nil {
+		return fmt.Errorf("the bookmark %s can't be read, because %w: use that version; "+
+			"or remove it with `millrace rm %[1]s` and build the output again with --overwrite", id, err)
+	}
+	if proto.Unmarshal(message, into) != nil {
+		return damaged(id, "its state can't be decoded")
+	}
+	return nil
 }
 
 // numberIn returns the number in an object's name. It returns 0 if the object is not of the given kind, such as
@@ -112,7 +124,7 @@ func update(ctx context.Context, s store.Store, id string, change func(version) 
 		}
 		body, err := proto.Marshal(v.State)
 		if err == nil {
-			err = s.Create(ctx, folderOf(id)+fmt.Sprintf(stateName, v.number+1), bytes.NewReader(withChecksum(body)))
+			err = s.Create(ctx, folderOf(id)+fmt.Sprintf(stateName, v.number+1), bytes.NewReader(withChecksum(store.AddVersion(body))))
 		}
 		if err != nil && !errors.Is(err, store.ErrExists) {
 			return v, err
@@ -164,7 +176,7 @@ func NewID(ctx context.Context, s store.Store, owner, output string) (id, earlie
 	return unnamedID(rand.Text()), earlier, nil
 }
 
-// Summary describes a bookmark. If the bookmark is damaged, only the ID is set in State.
+// Summary describes a bookmark. If the bookmark is unreadable, only the ID is set in State.
 type Summary struct {
 	*bookmarkpb.State
 	// Bytes is the total size of the bookmark's objects.
@@ -186,7 +198,7 @@ func List(ctx context.Context, s store.Store) (all []Summary, _ error) {
 	}
 	for _, id := range slices.Compact(ids) {
 		switch state, err := Load(ctx, s, id); {
-		case errors.Is(err, store.ErrDamaged):
+		case store.IsUnreadable(err):
 			all = append(all, Summary{&bookmarkpb.State{Id: id}, sizes[id]})
 		case err != nil:
 			return nil, err
@@ -201,7 +213,7 @@ func List(ctx context.Context, s store.Store) (all []Summary, _ error) {
 // oldest version. So an interruption leaves the bookmark either whole or absent.
 func Remove(ctx context.Context, s store.Store, id string) error {
 	v, err := load(ctx, s, id)
-	if err != nil && !errors.Is(err, store.ErrDamaged) {
+	if err != nil && !store.IsUnreadable(err) {
 		return err
 	}
 	for _, name := range slices.DeleteFunc(v.names, func(name string) bool { return numberIn(name, "state") == 0 }) {

@@ -18,20 +18,20 @@ class JobState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     JOB_STATE_RUNNING: _ClassVar[JobState]
     JOB_STATE_COMMITTING: _ClassVar[JobState]
     JOB_STATE_DONE: _ClassVar[JobState]
-    JOB_STATE_PARTIAL: _ClassVar[JobState]
     JOB_STATE_FAILED: _ClassVar[JobState]
     JOB_STATE_CANCELLED: _ClassVar[JobState]
+    JOB_STATE_PARTIAL: _ClassVar[JobState]
 JOB_STATE_UNSPECIFIED: JobState
 JOB_STATE_PLANNING: JobState
 JOB_STATE_RUNNING: JobState
 JOB_STATE_COMMITTING: JobState
 JOB_STATE_DONE: JobState
-JOB_STATE_PARTIAL: JobState
 JOB_STATE_FAILED: JobState
 JOB_STATE_CANCELLED: JobState
+JOB_STATE_PARTIAL: JobState
 
 class Job(_message.Message):
-    __slots__ = ("id", "name", "state", "paused", "failure", "failure_class", "stats", "submitted", "ended", "notes", "user", "kept", "expires", "result_bytes", "uploading", "finish_by", "retriable", "dead_letters_dropped", "title", "follows", "has_earlier_result", "incomplete", "file_format", "local", "key", "bookmark", "earlier_job")
+    __slots__ = ("id", "name", "state", "paused", "failure", "failure_class", "stats", "submitted", "ended", "notes", "user", "kept", "expires", "result_bytes", "uploading", "finish_by", "retriable", "dead_letters_dropped", "title", "follows", "has_earlier_result", "incomplete", "file_format", "bookmark", "earlier_job")
     ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -55,8 +55,6 @@ class Job(_message.Message):
     HAS_EARLIER_RESULT_FIELD_NUMBER: _ClassVar[int]
     INCOMPLETE_FIELD_NUMBER: _ClassVar[int]
     FILE_FORMAT_FIELD_NUMBER: _ClassVar[int]
-    LOCAL_FIELD_NUMBER: _ClassVar[int]
-    KEY_FIELD_NUMBER: _ClassVar[int]
     BOOKMARK_FIELD_NUMBER: _ClassVar[int]
     EARLIER_JOB_FIELD_NUMBER: _ClassVar[int]
     id: str
@@ -82,11 +80,9 @@ class Job(_message.Message):
     has_earlier_result: bool
     incomplete: bool
     file_format: str
-    local: bool
-    key: str
     bookmark: JobBookmark
     earlier_job: str
-    def __init__(self, id: _Optional[str] = ..., name: _Optional[str] = ..., state: _Optional[_Union[JobState, str]] = ..., paused: bool = ..., failure: _Optional[_Union[_status_pb2.Failure, _Mapping]] = ..., failure_class: _Optional[_Union[_status_pb2.OutcomeClass, str]] = ..., stats: _Optional[_Union[JobStats, _Mapping]] = ..., submitted: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., ended: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., notes: _Optional[_Iterable[_Union[_note_pb2.Note, _Mapping]]] = ..., user: _Optional[str] = ..., kept: bool = ..., expires: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., result_bytes: _Optional[int] = ..., uploading: bool = ..., finish_by: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., retriable: bool = ..., dead_letters_dropped: bool = ..., title: _Optional[str] = ..., follows: bool = ..., has_earlier_result: bool = ..., incomplete: bool = ..., file_format: _Optional[str] = ..., local: bool = ..., key: _Optional[str] = ..., bookmark: _Optional[_Union[JobBookmark, _Mapping]] = ..., earlier_job: _Optional[str] = ...) -> None: ...
+    def __init__(self, id: _Optional[str] = ..., name: _Optional[str] = ..., state: _Optional[_Union[JobState, str]] = ..., paused: bool = ..., failure: _Optional[_Union[_status_pb2.Failure, _Mapping]] = ..., failure_class: _Optional[_Union[_status_pb2.OutcomeClass, str]] = ..., stats: _Optional[_Union[JobStats, _Mapping]] = ..., submitted: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., ended: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., notes: _Optional[_Iterable[_Union[_note_pb2.Note, _Mapping]]] = ..., user: _Optional[str] = ..., kept: bool = ..., expires: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., result_bytes: _Optional[int] = ..., uploading: bool = ..., finish_by: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., retriable: bool = ..., dead_letters_dropped: bool = ..., title: _Optional[str] = ..., follows: bool = ..., has_earlier_result: bool = ..., incomplete: bool = ..., file_format: _Optional[str] = ..., bookmark: _Optional[_Union[JobBookmark, _Mapping]] = ..., earlier_job: _Optional[str] = ...) -> None: ...
 
 class JobBookmark(_message.Message):
     __slots__ = ("id", "commit", "receipt", "nothing_new", "replaces_result", "starts_over", "replaced_commits", "needs_confirmation", "leaves_input", "keeps_job")
@@ -484,7 +480,7 @@ class ConfirmResultResponse(_message.Message):
     def __init__(self) -> None: ...
 
 class Bookmark(_message.Message):
-    __slots__ = ("id", "name", "user", "output", "commits", "updated", "size_bytes", "kept_jobs", "damaged", "local")
+    __slots__ = ("id", "name", "user", "output", "commits", "updated", "size_bytes", "kept_jobs", "unreadable")
     ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     USER_FIELD_NUMBER: _ClassVar[int]
@@ -493,8 +489,7 @@ class Bookmark(_message.Message):
     UPDATED_FIELD_NUMBER: _ClassVar[int]
     SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
     KEPT_JOBS_FIELD_NUMBER: _ClassVar[int]
-    DAMAGED_FIELD_NUMBER: _ClassVar[int]
-    LOCAL_FIELD_NUMBER: _ClassVar[int]
+    UNREADABLE_FIELD_NUMBER: _ClassVar[int]
     id: str
     name: str
     user: str
@@ -503,9 +498,8 @@ class Bookmark(_message.Message):
     updated: _timestamp_pb2.Timestamp
     size_bytes: int
     kept_jobs: _containers.RepeatedScalarFieldContainer[str]
-    damaged: bool
-    local: bool
-    def __init__(self, id: _Optional[str] = ..., name: _Optional[str] = ..., user: _Optional[str] = ..., output: _Optional[str] = ..., commits: _Optional[int] = ..., updated: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., size_bytes: _Optional[int] = ..., kept_jobs: _Optional[_Iterable[str]] = ..., damaged: bool = ..., local: bool = ...) -> None: ...
+    unreadable: bool
+    def __init__(self, id: _Optional[str] = ..., name: _Optional[str] = ..., user: _Optional[str] = ..., output: _Optional[str] = ..., commits: _Optional[int] = ..., updated: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., size_bytes: _Optional[int] = ..., kept_jobs: _Optional[_Iterable[str]] = ..., unreadable: bool = ...) -> None: ...
 
 class ListBookmarksRequest(_message.Message):
     __slots__ = ("after",)

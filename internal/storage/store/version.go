@@ -1,0 +1,40 @@
+package store
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+)
+
+// version is the format of the protobuf messages that outlast a job: bookmarks, commit lists in an output, and the
+// records of runs. Raise it if this program would misread the earlier ones. The log has a version of its own.
+//
+// A stored message begins with a zero byte and the version. No protobuf message begins with zero, so a message
+// without this prefix is in format 1, and a program that knows only format 1 can't parse the later ones.
+const version = 2
+
+// ErrVersion means that another version of Millrace has written an object, in a format that this one can't read.
+var ErrVersion = errors.New("version of Millrace has written it")
+
+// AddVersion returns an encoded message in the form in which it is stored.
+func AddVersion(message []byte) []byte { return slices.Concat([]byte{0, version}, message) }
+
+// CutVersion reverses AddVersion. If the data has another version, the error matches ErrVersion. Its text refers to
+// the object as "it", so the caller must name the object.
+func CutVersion(data []byte) (message []byte, _ error) {
+	found := byte(1)
+	if len(data) >= 2 && data[0] == 0 {
+		found = data[1]
+	}
+	if found == version {
+		return data[2:], nil
+	}
+	age := "a newer"
+	if found < version {
+		age = "an older"
+	}
+	return nil, fmt.Errorf("%s %w, in format %d, and this one reads format %d", age, ErrVersion, found, version)
+}
+
+// IsUnreadable reports whether an error means that an object is damaged, or has another version.
+func IsUnreadable(err error) bool { return errors.Is(err, ErrDamaged) || errors.Is(err, ErrVersion) }

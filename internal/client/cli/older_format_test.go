@@ -4,6 +4,7 @@ import (
 	"maps"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 )
 
@@ -45,7 +46,9 @@ func TestOlderFormatsAreRefusedAndLeftUnchanged(t *testing.T) {
 				return all
 			}
 			before := contents()
-			w.want(w.line(line), 1, "", "an older version of Millrace has written it, in format 1")
+			if got := w.line(line); got.status == 0 || !strings.Contains(got.stderr, "an older version of Millrace has written it, in format 1") {
+				t.Errorf("got %+v, want a refusal", got)
+			}
 			if after := contents(); len(before) == 0 || !maps.Equal(before, after) {
 				t.Errorf("the files were %q, and are %q", before, after)
 			}

@@ -18,7 +18,7 @@ import (
 var update = flag.Bool("update", false, "rewrite the files in testdata")
 
 func TestJobShowsCounters(t *testing.T) {
-	text := Job(&pb.Job{Stats: &pb.JobStats{Counters: &pb.Counters{Custom: map[string]int64{"missed": 3, "late": 2200}}}}, nil)
+	text := Job(&pb.Job{Stats: &pb.JobStats{Counters: &pb.Counters{Custom: map[string]int64{"missed": 3, "late": 2200}}}}, "", nil)
 	if want := "counted   late 2,200, missed 3\n"; !strings.Contains(text, want) {
 		t.Errorf("%q is not in %q", want, text)
 	}

@@ -11,21 +11,21 @@ import (
 func TestRulesOfBookmarks(t *testing.T) {
 	const files, keyed = `source {files: "a"} `, `incremental: true bookmark: "k" `
 	for text, want := range map[string]string{
-		files + keyed + `start_over: true if_changed: [1, 2]`:            "",
-		files + `incremental: true sink {files {folder: "o"}}`:           "",
-		keyed + `source {lists {values: "a"}}`:                           "",
-		files + `incremental: true`:                                      "add --key",
-		files + `incremental: true sink {webhook {url: "http://h"}}`:     "add --key",
-		files + `follow {} if_changed: 1`:                                "add --key",
-		files + `follow {} bookmark: "k" if_changed: 2`:                  "can only be keep",
-		files + keyed + `if_changed: [2, 3]`:                             "both add and skip",
-		files + keyed + `if_changed: [IF_CHANGED_REPLACE, 3]`:            "replace together with",
-		files + `follow {} bookmark: "k" if_changed: IF_CHANGED_REPLACE`: "can only be keep",
-		files + keyed + `if_changed: 9`:                                  "unknown value",
-		files + keyed + `sink {files {folder: "o" if_exists: 3}}`:        "would delete rows",
-		keyed + `source {stdin: true}`:                                   "can't tell what is new",
-		keyed + `source {range {to: 1}}`:                                 "can't tell what is new",
-		`source {stdin: true} follow {} bookmark: "k"`:                   "reads a pipe",
+		files + keyed + `start_over: true if_changed: [IF_CHANGED_KEEP, IF_CHANGED_ADD]`: "",
+		files + `incremental: true sink {files {folder: "o"}}`:                           "",
+		keyed + `source {lists {values: "a"}}`:                                           "",
+		files + `incremental: true`:                                                      "add --key",
+		files + `incremental: true sink {webhook {url: "http://h"}}`:                     "add --key",
+		files + `follow {} if_changed: IF_CHANGED_KEEP`:                                  "add --key",
+		files + `follow {} bookmark: "k" if_changed: IF_CHANGED_ADD`:                     "can only be keep",
+		files + keyed + `if_changed: [IF_CHANGED_ADD, IF_CHANGED_SKIP]`:                  "both add and skip",
+		files + keyed + `if_changed: [IF_CHANGED_REPLACE, 3]`:                            "replace together with",
+		files + `follow {} bookmark: "k" if_changed: IF_CHANGED_REPLACE`:                 "can only be keep",
+		files + keyed + `if_changed: 9`:                                                  "unknown value",
+		files + keyed + `sink {files {folder: "o" if_exists: 3}}`:                        "would delete rows",
+		keyed + `source {stdin: true}`:                                                   "can't tell what is new",
+		keyed + `source {range {to: 1}}`:                                                 "can't tell what is new",
+		`source {stdin: true} follow {} bookmark: "k"`:                                   "reads a pipe",
 	} {
 		got := CheckSubmitted(specOfText(t, `stages {command: "cat"} `+text)).Error()
 		if (got == "") != (want == "") || !strings.Contains(got, want) {
@@ -41,7 +41,7 @@ func TestALaterRunMeetsAnEarlierOne(t *testing.T) {
 	}
 	type meeting struct{ shares, continues, endsRetries bool }
 	for later, want := range map[string]meeting{
-		same + `retries: 9 if_changed: 2`:                             {true, true, false},
+		same + `retries: 9 if_changed: IF_CHANGED_ADD`:                {true, true, false},
 		same + `stages {sql: "x"}`:                                    {true, false, false},
 		same + `bookmark: "k"`:                                        {},
 		`incremental: true sink {files {folder: "/p"}}`:               {},

@@ -57,7 +57,7 @@ func decodeList(data []byte) (*workpb.CommitList, error) {
 // unreadableCommit returns the failure for an unfinished commit whose stored list can't be decoded.
 func (f *layout) unreadableCommit(cause error) error {
 	if errors.Is(cause, store.ErrVersion) {
-		return processor.Fatal("the record of the commit can't be read, because %v: finish the commit with that version; "+
+		return processor.Fatal("the record of the commit can't be read, because %v: run `millrace admin finish` with that version; "+
 			"or write all of %s again with --overwrite", cause, f.path)
 	}
 	return processor.Fatal("the record of the commit is damaged, so rows may be missing or doubled: move %s* out of %s, "+

@@ -19,8 +19,10 @@ type Code int
 
 // The error codes.
 const (
+	// OK is the code of a nil error. No Error has it.
+	OK Code = iota
 	// Internal means a bug or a broken disk. Report it.
-	Internal Code = iota
+	Internal
 	// Invalid means that the request is wrong. Fix it.
 	Invalid
 	// NotFound means that the job is unknown or has been removed.
@@ -54,6 +56,7 @@ var codeInfos = [...]struct {
 	name string
 	grpc codes.Code
 }{
+	OK:          {"OK", codes.Unknown}, // an Error whose code was left out is still an error
 	Internal:    {"INTERNAL", codes.Internal},
 	Invalid:     {"INVALID", codes.InvalidArgument},
 	NotFound:    {"NOT_FOUND", codes.NotFound},
@@ -92,6 +95,8 @@ type Error struct {
 	// Answered is true if a coordinator sent the error, and false if it arose locally or in
 	// the transport.
 	Answered bool
+
+	cause error // the error of the call's context, if that has ended the call
 }
 
 // errorf returns an error with a code and a formatted message.
@@ -101,6 +106,13 @@ func errorf(code Code, format string, args ...any) *Error {
 
 // Error returns the message.
 func (e *Error) Error() string { return e.Message }
+
+// Unwrap returns context.Canceled or context.DeadlineExceeded if the call has ended for that reason, and otherwise
+// nil.
+func (e *Error) Unwrap() error { return e.cause }
+
+// contextErrors has the error of a context for each code that a context can cause.
+var contextErrors = map[Code]error{Cancelled: context.Canceled, Timeout: context.DeadlineExceeded}
 
 // errorDomain identifies Millrace's ErrorInfo among the details of a status.
 const errorDomain = "millrace"
@@ -147,7 +159,8 @@ func AsError(err error) *Error {
 	if s, ok := status.FromError(err); ok {
 		return fromStatus(s)
 	}
-	return &Error{Code: contextCode(err), Message: err.Error()}
+	code := contextCode(err)
+	return &Error{Code: code, Message: err.Error(), cause: contextErrors[code]}
 }
 
 func contextCode(err error) Code {
@@ -160,8 +173,13 @@ func contextCode(err error) Code {
 	return Internal
 }
 
-// CodeOf returns AsError(err).Code. err must not be nil.
-func CodeOf(err error) Code { return AsError(err).Code }
+// CodeOf returns AsError(err).Code, or OK for nil.
+func CodeOf(err error) Code {
+	if err == nil {
+		return OK
+	}
+	return AsError(err).Code
+}
 
 // tlsAlert appears in the error when the server rejects the client's certificate. A retry
 // doesn't help.
@@ -182,6 +200,9 @@ func fromStatus(s *status.Status) *Error {
 		case *pb.Note:
 			e.Note = d
 		}
+	}
+	if !e.Answered {
+		e.cause = contextErrors[e.Code]
 	}
 	return e
 }
@@ -209,6 +230,8 @@ func statusCode(c codes.Code) Code {
 		return Conflict
 	case codes.Unauthenticated:
 		return Forbidden
+	case codes.Unknown:
+		return Internal
 	}
 	for code, info := range codeInfos {
 		if info.grpc == c {

@@ -140,7 +140,13 @@ func TestMissingInputIsLoggedOnce(t *testing.T) {
 
 // A worker's leases are reassigned at once if its session breaks and gossip calls it dead.
 func TestGossipConfirmsADeadWorker(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
+	var lines strings.Builder
+	defer func() {
+		if !strings.Contains(lines.String(), `msg="batch lost"`) {
+			t.Errorf("the log doesn't name the lost batch:\n%s", &lines)
+		}
+	}()
+	inWorld(t, Config{Logger: slog.New(slog.NewTextHandler(&lines, nil))}, func(w *world) {
 		f := w.attach("dies", 1)
 		w.submit("")
 		f.credit(1)
@@ -253,6 +259,23 @@ func TestSelectorsHaveLimits(t *testing.T) {
 		w.wantError("a drain of two days", err, api.Invalid)
 		_, err = w.client.Cordon(w.ctx, named("x"))
 		w.wantError("an unknown name", err, api.NotFound)
+	})
+}
+
+func TestARefusedJobIsNoFailureOfItsWorker(t *testing.T) {
+	inWorld(t, Config{}, func(w *world) {
+		f := w.attach("w", 1)
+		job := w.submit("")
+		f.credit(1)
+		l := f.grant()
+		f.report(&workpb.Outcome{
+			Fence: l.GetFence(), Kind: l.GetKind(), Range: l.GetRange(),
+			Class: pb.OutcomeClass_OUTCOME_CLASS_FATAL, Failure: &pb.Failure{Message: "a typo"},
+		})
+		w.waitForState(job.GetId(), pb.JobState_JOB_STATE_FAILED)
+		if failed := w.workers()["w"].GetBatchesFailed(); failed != 0 {
+			t.Errorf("the worker has %d failures", failed)
+		}
 	})
 }
 

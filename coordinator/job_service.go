@@ -174,7 +174,9 @@ func (l *leader) submit(
 		view, err := l.view(a.Job)
 		if err == nil {
 			l.jobOwners.Store(a.Job, ownershipOf(e.Settings))
-			l.logger.Info("job submitted", "job", view.GetId(), "name", view.GetName(), "key", e.Key, "user", e.Settings.User)
+			l.dispatcher.Promise(func() {
+				l.logger.Info("job submitted", "job", view.GetId(), "name", view.GetName(), "key", e.Key, "user", e.Settings.User)
+			})
 		}
 		return &pb.SubmitJobResponse{Job: view}, err
 	})

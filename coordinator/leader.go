@@ -191,6 +191,9 @@ func (l *leader) Do(order ledger.Order) {
 		l.drainWorker(e)
 	case ledger.WorkerChanged:
 		l.workerChanged(e.Worker)
+	case ledger.BatchLost:
+		l.logger.Warn("batch lost", "job", l.names.name(e.Job), "batch", e.Batch, "attempt", e.Attempt,
+			"worker", string(e.Worker), "reason", e.Reason)
 	case ledger.JobEnded:
 		l.jobEnded(e)
 	case ledger.JobForgotten:

@@ -82,7 +82,9 @@ func (l *Ledger) fail(lease *lease, e attemptError, took time.Duration) {
 	e.worker = lease.worker.Worker
 	e.attempt = batch.tries
 	isLoss := e.class == plan.ClassExpired
-	if !isLoss {
+	// A job that the planner refuses, as for a typo in its query, says nothing about the cluster's health.
+	isRefusal := batch.kind == plan.KindPlan && e.class == plan.ClassFatal
+	if !isLoss && !isRefusal {
 		l.fleet.Fail(lease.worker)
 	}
 	isRun := batch.kind == plan.KindProcess && batch.failedAsRun(e)
@@ -91,7 +93,9 @@ func (l *Ledger) fail(lease *lease, e attemptError, took time.Duration) {
 		l.lastRunFailed(batch, lease.worker, e)
 		return
 	}
-	l.totals.countFailure(e.class)
+	if !isRefusal {
+		l.totals.countFailure(e.class)
+	}
 	if !plan.OfWorker(e.class) && !batch.runsOnce() {
 		lease.noteCalled()
 	}
@@ -99,6 +103,7 @@ func (l *Ledger) fail(lease *lease, e attemptError, took time.Duration) {
 	if isLoss {
 		stage.lostAt = l.now
 		l.record(&facts.LeaseLost{Job: uint64(stage.job.ID)})
+		l.order(BatchLost{stage.job.ID, batch.number, e.attempt, e.worker, e.reason})
 	} else {
 		l.blameFailure(batch, lease.worker, e)
 	}

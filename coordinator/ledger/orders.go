@@ -90,6 +90,13 @@ type (
 	Changed struct{ Job plan.JobID }
 	// WorkerChanged reports that a worker's state may have changed.
 	WorkerChanged struct{ Worker plan.WorkerID }
+	// BatchLost reports that a running attempt has ended with its worker, or that its lease has expired.
+	BatchLost struct {
+		Job            plan.JobID
+		Batch, Attempt uint32
+		Worker         plan.WorkerID
+		Reason         string
+	}
 )
 
 // Answer is the ledger's answer to the event of a client or an operator.

@@ -38,10 +38,15 @@ func (s *Server) Run(ctx context.Context) error {
 			return unlessStopped(err)
 		})
 	}
+	start("gossip", func() error { return s.gossip.Run(serving) })
+	if err := s.checkJoinedStore(ctx); err != nil {
+		leaveErr := s.gossip.Leave(leaveWithin)
+		stopServing()
+		return errors.Join(err, leaveErr, parts.Wait(), s.close())
+	}
 	members := newMembers(s.self.name, s.coordinator.Observe)
 	start("coordinator", func() error { defer close(led); return s.coordinator.Run(leading) })
 	start("server", func() error { return s.grpc.Serve(s.listener) })
-	start("gossip", func() error { return s.gossip.Run(serving) })
 	start("members", func() error { return members.run(serving) })
 	start("certificate", func() error { return s.keepRenewing(serving) })
 	start("telemetry", func() error {

@@ -1,6 +1,6 @@
 # Alerts for Prometheus (rule_files). Coordinators and workers are expected in scrape
 # jobs whose names begin with "millrace". If several clusters share one Prometheus, give
-# each a label, and change the first alert to: max by (cluster) (millrace_leads).
+# each a label, and add "by (cluster)" to max and sum in the first two alerts.
 groups:
   - name: millrace
     rules:
@@ -13,6 +13,16 @@ groups:
           description: >-
             Running batches continue, but no new batch starts. Check that a coordinator runs, that
             Prometheus reaches it, and whether its log has errors of the store.
+
+      - alert: MillraceTwoLeaders
+        expr: sum(millrace_leads) > 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: Several coordinators lead
+          description: >-
+            They have different stores, so jobs and workers are split between them. Stop one of them,
+            or give both the same --store.
 
       - alert: MillraceStoreFails
         expr: millrace_store_failing == 1

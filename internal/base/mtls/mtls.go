@@ -61,7 +61,7 @@ func (c *clientCredentials) ClientHandshake(ctx context.Context, authority strin
 		return secured, info, nil
 	}
 	if _, ok := errors.AsType[tls.RecordHeaderError](err); ok {
-		err = fmt.Errorf("the server at %s does not use TLS: leave out --tls-cert, --tls-key and --tls-ca, or start it with them", conn.RemoteAddr())
+		err = fmt.Errorf("the server at %s does not use TLS: leave out --tls-cert, --tls-key, --tls-ca and --pki, or start it with them", conn.RemoteAddr())
 	}
 	return nil, nil, err
 }

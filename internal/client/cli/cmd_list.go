@@ -81,9 +81,9 @@ func (p *places) noteIfPartial(ctx context.Context, failed *pb.ListJobsRequest) 
 	}
 }
 
-// isAbsent reports whether an error can be ignored: the cluster is down, and the user didn't ask for it with
-// --server.
-func (p *places) isAbsent(err error) bool { return err != nil && p.isDown(err) && !p.namedServer }
+// isAbsent reports whether an error can be ignored: the cluster is down, and the user didn't name it with --server or
+// its setting.
+func (p *places) isAbsent(err error) bool { return err != nil && p.isDown(err) && !p.hasServer }
 
 // noteIfDown prints a warning if err means that the user's cluster is down. The warning says that only this
 // machine's items, such as jobs, are listed.

@@ -220,7 +220,7 @@ func (a *app) printStoreReport(r log.Report, runs, bookmarks int) error {
 	verdict := "no problems found"
 	switch {
 	case !r.Readable:
-		verdict = "a coordinator can't start with this store: restore a backup"
+		verdict = "a coordinator can't serve this store: restore a backup"
 	case len(r.Findings) > 0:
 		verdict = "the store is still usable, but jobs that need these objects will fail: submit them again"
 	}
@@ -236,7 +236,7 @@ func (a *app) prepareRestored(ctx context.Context, s store.Store, force bool) er
 		return failed(err)
 	}
 	if !report.Readable {
-		return failed(errors.New("a coordinator can't start with this store: use another backup; millrace admin store check lists the damage"))
+		return failed(errors.New("a coordinator can't serve this store: use another backup; millrace admin store check lists the damage"))
 	}
 	if !force && report.Leader != "" {
 		if conn, err := net.DialTimeout("tcp", report.Leader, time.Second); err == nil {

@@ -228,5 +228,6 @@ func inOneLine(err error) error {
 	if !ok || !strings.Contains(err.Error(), "\n") {
 		return err
 	}
-	return &exitError{exit.status, errors.New(strings.ReplaceAll(strings.TrimSpace(err.Error()), "\n", "; "))}
+	oneLine := strings.NewReplacer("?\n", "? ", "\n", "; ").Replace(strings.TrimSpace(err.Error()))
+	return &exitError{exit.status, errors.New(oneLine)}
 }

@@ -189,6 +189,9 @@ func (conn *connection) callError(ctx context.Context, err error) error {
 		return failed(fmt.Errorf("the server at %s is not a coordinator (%w)", conn.server, err))
 	case conn.owner != nil && conn.owner.foreign.Load() && api.CodeOf(err) == api.Unavailable:
 		return failed(fmt.Errorf("%s\nStart your own cluster with millrace up, use millrace login, or name this server with --server if you trust it", transportMessage(err)))
+	case strings.Contains(text, "certificate signed by unknown authority"):
+		return failed(fmt.Errorf("another authority has signed the certificate of the server at %s: check --tls-ca, --pki or your login, and the address (%s)",
+			conn.server, transportMessage(err)))
 	case strings.Contains(text, "error reading server preface"):
 		return failed(fmt.Errorf("the server at %s does not speak gRPC: it may be a gossip port, or require TLS (%s)", conn.server, transportMessage(err)))
 	}

@@ -20,6 +20,7 @@ type places struct {
 	app         *app
 	client      *clientOptions
 	namedServer bool   // --server is on the command line, so local runs are ignored
+	hasServer   bool   // --server or its setting has a value
 	store       string // from --store; if set, the cluster is ignored
 	wantsLive   bool   // the command is in changesLiveJob
 
@@ -56,6 +57,7 @@ func (a *app) onJob(cmd *cobra.Command, do func(ctx context.Context, conn *conne
 // openPlaces opens the places that cmd's flags select. A command that has no --store flag uses only the cluster.
 func (a *app) openPlaces(ctx context.Context, cmd *cobra.Command) (*places, error) {
 	p := &places{app: a, client: clientOptionsOf(cmd), namedServer: cmd.Flags().Changed("server")}
+	p.hasServer = p.client.server != ""
 	p.wantsLive = slices.Contains(changesLiveJob, cmd.Name())
 	if cmd.Flag("store") == nil {
 		return p, nil

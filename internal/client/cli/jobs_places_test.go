@@ -26,11 +26,11 @@ func (w *world) shows(got outcome, status int, parts ...string) {
 	}
 }
 
-// listed returns the IDs that `millrace list` prints.
+// listed returns the IDs that `millrace list` prints, even if the cluster is down.
 func (w *world) listed(args ...string) (ids []string) {
 	w.Helper()
 	list := &pb.ListJobsResponse{}
-	w.decode(w.output(w.run("", append([]string{"list", "--json"}, args...)...)), list)
+	w.decode(w.run("", append([]string{"list", "--json"}, args...)...).stdout, list)
 	for _, job := range list.GetJobs() {
 		ids = append(ids, job.GetId())
 	}
@@ -50,7 +50,7 @@ echo $1`
 	w.write("mended", "")
 
 	id := w.listed("--bad")[0]
-	w.shows(w.run("", "list"), 0, id, "partial", "local")
+	w.shows(w.run("", "list"), 1, id, "partial", "local")
 	w.shows(w.run("", "dead", "list", id), 0, "503")
 	w.shows(w.run("", "dead", "list", "--json", id), 0, "n0007", "n0300", "n0599")
 	w.want(w.run("", "retry"), 0, "", id)
@@ -153,7 +153,7 @@ func TestListMentionsAClusterOnlyIfThereIsOne(t *testing.T) {
 			t.Errorf("%s: %s", line, got.stderr)
 		}
 		w.env = []string{noCluster}
-		if got := w.line(line); !strings.Contains(got.stderr, "no coordinator answers") {
+		if got := w.line(line); got.status != 1 || !strings.Contains(got.stderr, "no coordinator answers") {
 			t.Errorf("%s with a cluster: %s", line, got.stderr)
 		}
 	}

@@ -109,7 +109,7 @@ func isOtherWord(typed, known string) bool {
 	return len(typed) <= shortWord && (known == "" || !strings.HasPrefix(typed, known[:1]))
 }
 
-// normalized returns a name in lower case and without separators, so that maxIntentBytes matches
+// normalized returns a name in lower case and without separators, so that maxRecordBytes matches
 // max_record_bytes.
 func normalized(name string) string {
 	return strings.NewReplacer("_", "", "-", "", " ", "").Replace(strings.ToLower(name))

@@ -84,7 +84,7 @@ func noSlot(e *evidence) finding {
 		return finding{}
 	}
 	return finding{e.lost[Slot], fmt.Sprintf("The job waited %v for a slot.", why.Shown(e.lost[Slot])),
-		"Add workers that can run it, or raise its --priority."}
+		"Add workers that can run it. If other jobs hold the slots, raise its --priority."}
 }
 
 func rateLimit(e *evidence) finding {

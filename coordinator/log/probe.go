@@ -34,3 +34,13 @@ func CheckFormat(ctx context.Context, s store.Store) error {
 	}
 	return nil
 }
+
+// Exists reports whether a coordinator has written to the log in a store.
+func Exists(ctx context.Context, s store.Store) (bool, error) {
+	for object, err := range s.List(ctx, consensus.Prefix, "") {
+		if err != nil || object.Name != securedMark {
+			return err == nil, err
+		}
+	}
+	return false, nil
+}

@@ -1,0 +1,59 @@
+package server
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/millrace/millrace/coordinator/log"
+	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/cluster/gossip"
+)
+
+const (
+	// meetWithin is how long a coordinator with an empty store looks for another coordinator before it leads.
+	meetWithin = 3 * time.Second
+	meetEvery  = 20 * time.Millisecond
+)
+
+// checkJoinedStore returns an error if this coordinator has an empty store, and joins a cluster that has a leader. The
+// two then have different stores, so both would lead. Gossip must be running, and the coordinator must not.
+func (s *Server) checkJoinedStore(ctx context.Context) error {
+	isEmpty := func() bool {
+		exists, err := log.Exists(ctx, s.store)
+		return err == nil && !exists
+	}
+	if len(s.config.Join) == 0 || !isEmpty() {
+		return nil
+	}
+	for _, m := range s.meetCoordinators(ctx) {
+		// Look again, because a leader with the same store may have begun the log meanwhile.
+		if m.Term > 0 && isEmpty() {
+			return fmt.Errorf("the coordinator at %s leads this cluster, but the store %s is empty, so it is not the cluster's: "+
+				"give the leader's --store; or leave out --join to start another cluster",
+				strings.Join(m.Addresses, ","), location.Redacted(s.config.Store))
+		}
+	}
+	return nil
+}
+
+// meetCoordinators waits until gossip knows another live coordinator, and returns all of them. It returns nil after
+// meetWithin.
+func (s *Server) meetCoordinators(ctx context.Context) (others []gossip.Member) {
+	ctx, cancel := context.WithTimeout(ctx, meetWithin)
+	defer cancel()
+	for len(others) == 0 {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-time.After(meetEvery):
+		}
+		for _, m := range s.gossip.Members() {
+			if m.Role == gossip.Coordinator && m.Opinion == gossip.Alive && m.Name != s.self.name {
+				others = append(others, m)
+			}
+		}
+	}
+	return others
+}

@@ -26,7 +26,7 @@ import (
 //   - Blame never stops a job, because some worker always has the best standing. So the last host is never barred. Only
 //     the wait for a pool's next host can leave all workers idle, for at most otherHostWait. blame.txt, blame-pool.txt.
 //   - All blame belongs to one job, and ends with it. Only a worker's own check affects all jobs. blame.txt.
-//   - A failed run gets at most one try beyond its retries, and none with --retries 0. blame-runs.txt.
+//   - A failed run gets at most one try beyond its retries from each leader, and none with --retries 0. blame-runs.txt.
 //   - Blame is in the leader's memory, and decides only where a batch runs. No result depends on it.
 //
 // A standing can improve with time, or because a better worker has left. That needs no timer, because each heartbeat
@@ -408,10 +408,15 @@ func (l *Ledger) awaitsOtherHost(batch *batch) bool {
 	return f != nil && f.onOneHost && l.hasOtherHost(batch, f.host)
 }
 
+// hasExtraTry reports whether the batch is made of runs, and may still get a try beyond its retries.
+func (batch *batch) hasExtraTry() bool {
+	isRun := batch.kind == plan.KindProcess && batch.stage.plan.GetRuns() != nil && !batch.stage.endless()
+	return isRun && !batch.runsOnce() && !batch.triedElsewhere
+}
+
 // mayTryElsewhere reports whether a run of the batch that fails on this worker gets one more try on another host.
 func (l *Ledger) mayTryElsewhere(batch *batch, worker *workers.Worker) bool {
-	isRun := batch.kind == plan.KindProcess && batch.stage.plan.GetRuns() != nil && !batch.stage.endless()
-	if !isRun || batch.runsOnce() || batch.triedElsewhere {
+	if !batch.hasExtraTry() {
 		return false
 	}
 	host := batch.stage.hostOf(worker)

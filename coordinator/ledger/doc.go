@@ -36,6 +36,7 @@
 //   - Acknowledged work is durable. "an outcome is acknowledged before it is in the log".
 //   - A success is refused if a failover lost a fact that its lease requires, or if the job has started again since
 //     the grant. replace-lost-checkpoint.txt, restart.txt; "an attempt counts though its facts were lost".
+//   - A success is refused if its fence is from another log, whose jobs may have the same numbers. other-log.txt.
 //   - A repeated report never costs the job a stored output, although a worker deletes an output that is refused.
 //     "a winner that is reported again is refused".
 //   - The grant of a commit waits until its required facts are durable, because a commit can't be undone. "files are

@@ -36,6 +36,7 @@ type harness struct {
 	replica *state.State // the state of a replica that applies all facts
 	logged  []byte       // a snapshot of the state when the log stalled, or nil
 	durable uint64       // the number of facts in that snapshot
+	log     plan.LogID
 	term    plan.Term
 	at      plan.Time
 	seed    uint64
@@ -47,7 +48,7 @@ type harness struct {
 }
 
 func newHarness(t *testing.T) *harness {
-	h := &harness{t: t, cfg: ledger.DefaultConfig(), leases: map[string]*workpb.Lease{}, session: map[plan.WorkerID]plan.SessionID{}}
+	h := &harness{t: t, log: 1, cfg: ledger.DefaultConfig(), leases: map[string]*workpb.Lease{}, session: map[plan.WorkerID]plan.SessionID{}}
 	// Turn off the detection of suspended leaders, because scripts skip ahead in time without ticks.
 	h.cfg.StandStill = 0
 	h.begin(state.New())
@@ -60,7 +61,7 @@ func (h *harness) begin(s *state.State) {
 	if h.replica, err = state.Restore(s.Snapshot()); err != nil {
 		h.t.Fatal(err)
 	}
-	h.l = ledger.New(h.cfg, s, 1, h.term, h.at)
+	h.l = ledger.New(h.cfg, s, h.log, h.term, h.at)
 }
 
 // step passes an event to the ledger, and prints the response. It also applies the new facts to a replica, and
@@ -159,6 +160,9 @@ func (h *harness) run(line string) []string {
 			}
 			h.logged = nil
 		}
+		if a.has("other-log") {
+			h.log++
+		}
 		h.begin(h.replica)
 	case "dead": // the worker's session broke, and its port is closed
 		w, s := h.worker(a)
@@ -196,7 +200,7 @@ func (h *harness) run(line string) []string {
 			}
 		}
 		for _, host := range answer.BadHosts {
-			h.output = append(h.output, "avoid "+host+": "+cmp.Or(reasons[host], "a batch waits for another host"))
+			h.output = append(h.output, "avoid "+host+": "+reasons[host])
 		}
 	case "progress":
 		v, _ := h.l.Job(h.job(a), h.at)

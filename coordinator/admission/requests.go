@@ -10,6 +10,7 @@ import (
 	reflectionpb "google.golang.org/grpc/reflection/grpc_reflection_v1"
 	reflectionalphapb "google.golang.org/grpc/reflection/grpc_reflection_v1alpha"
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/emptypb"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -170,10 +171,6 @@ func decodeRequest(data raw.Message, m any) (int64, error) {
 	if len(data) > maxRequest {
 		return 0, rpc.Errorf(api.Invalid, "the request has %d bytes, and at most %d are allowed: %s", len(data), maxRequest, largeAdvice)
 	}
-	if encoded, ok := m.(*raw.Message); ok {
-		*encoded = data
-		return int64(len(data)), nil
-	}
 	lists, err := countLists(data, m.(proto.Message), maxRequestLists, largeAdvice)
 	if err != nil {
 		return 0, err
@@ -220,7 +217,7 @@ func (s *guardedStream) RecvMsg(m any) error {
 // lowerCharge waits until the client has closed its side of the stream, and then lowers the call's memory charge
 // to watchBytes. The client can send no more data, so the stream's window stays empty.
 func (s *guardedStream) lowerCharge() error {
-	switch err := s.RecvMsg(new(raw.Message)); {
+	switch err := s.RecvMsg(&emptypb.Empty{}); {
 	case err == nil:
 		return rpc.Errorf(api.Invalid, "the call has more than one request")
 	case !errors.Is(err, io.EOF):

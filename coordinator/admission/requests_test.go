@@ -127,8 +127,9 @@ func TestRefusedRequestsSayWhatToDo(t *testing.T) {
 	}
 	inGuarded(t, 64<<20, func(t *testing.T, g *guarded) {
 		conn := g.dial(1)
-		submit := func(request raw.Message, options ...grpc.CallOption) error {
-			return conn.Invoke(t.Context(), pb.JobService_SubmitJob_FullMethodName, &request, new(raw.Message), append(options, grpc.ForceCodecV2(raw.Codec()))...)
+		submit := func(encoded []byte, options ...grpc.CallOption) error {
+			request := &raw.Tracked{Data: encoded, Written: func() {}}
+			return conn.Invoke(t.Context(), pb.JobService_SubmitJob_FullMethodName, request, new(raw.Message), append(options, grpc.ForceCodecV2(raw.Codec()))...)
 		}
 		if err := submit(named(protocol.MaxPieceBytes)); err != nil {
 			t.Errorf("a request of 1 MiB: %v", err)

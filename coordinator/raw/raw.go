@@ -33,7 +33,7 @@ func Field(message []byte, number protowire.Number) (value []byte, found bool) {
 	return nil, false
 }
 
-// Message is an encoded message. Don't change it after passing it to gRPC.
+// Message is a received message that is still encoded.
 type Message []byte
 
 // pooledBytes is the smallest buffer that gRPC returns to its pool.
@@ -52,17 +52,14 @@ func (*Tracked) Get(length int) *[]byte { b := make([]byte, length); return &b }
 // Put implements mem.BufferPool. gRPC calls it when it has finished with the message's buffer.
 func (t *Tracked) Put(*[]byte) { t.Written() }
 
-// Codec returns a gRPC codec that passes the bytes of a *Message or a *Tracked through unchanged. It treats all
-// other messages as protobuf.
+// Codec returns a gRPC codec that sends a *Tracked and receives a *Message unchanged. It treats all other messages as
+// protobuf.
 func Codec() encoding.CodecV2 { return codec{encoding.GetCodecV2(proto.Name)} }
 
 type codec struct{ encoding.CodecV2 }
 
 // Marshal encodes a message.
 func (c codec) Marshal(v any) (mem.BufferSlice, error) {
-	if m, ok := v.(*Message); ok {
-		return mem.BufferSlice{mem.SliceBuffer(*m)}, nil
-	}
 	if m, ok := v.(*Tracked); ok {
 		data := m.Data
 		// gRPC doesn't call Put for small buffers, so copy the data into a larger buffer.

@@ -26,8 +26,8 @@ func TestField(t *testing.T) {
 }
 
 func TestCodec(t *testing.T) {
-	sent := Message("anything")
-	data, err := Codec().Marshal(&sent)
+	sent := []byte("anything")
+	data, err := Codec().Marshal(&Tracked{Data: sent, Written: func() {}})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -5,35 +5,23 @@
 package attempt
 
 import (
-	"cmp"
 	"context"
 	"errors"
-	"fmt"
-	"io/fs"
-	"path"
-	"path/filepath"
-	"slices"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
 
-	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/linkwait"
 	"github.com/millrace/millrace/internal/cluster/holder"
 	"github.com/millrace/millrace/internal/cluster/joblog"
-	"github.com/millrace/millrace/internal/cluster/telemetry"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/connector"
 	"github.com/millrace/millrace/internal/engine/exchange"
-	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/network"
-	"github.com/millrace/millrace/internal/engine/planner"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
 	"github.com/millrace/millrace/internal/engine/roots"
@@ -44,7 +32,6 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/internal/storage/store/filelist"
-	"github.com/millrace/millrace/internal/storage/store/output"
 	"github.com/millrace/millrace/internal/storage/store/overflow"
 	"github.com/millrace/millrace/internal/storage/store/remote"
 )
@@ -233,26 +220,6 @@ func (r *Runner) Run(ctx context.Context, lease *workpb.Lease, job *workpb.JobCo
 	return outcome
 }
 
-// withoutFreeRerun changes a failure's class from UNABLE to UNAVAILABLE if the batch allows no retries. The
-// failure then uses up the batch's only attempt. With UNABLE, the ledger would assume that the batch's program has
-// not started, and would run the batch again on another worker.
-func withoutFreeRerun(failed *processor.Failure, lease *workpb.Lease, job *workpb.JobContext) *processor.Failure {
-	retries := jobspec.AllLimits(job.GetSpec()).OfBatches(job.GetStage()).Retries
-	noRetries := retries != nil && *retries == 0
-	if noRetries && lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS && failed.Class == pb.OutcomeClass_OUTCOME_CLASS_UNABLE {
-		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_UNAVAILABLE, "%v", failed)
-	}
-	return failed
-}
-
-// survivesRead reports whether an attempt still counts as a success after the read of an object has failed. There
-// are two such cases. A batch of calls may have stopped before it needed that object. A stream keeps using the
-// previous version of its table.
-func survivesRead(outcome *workpb.Outcome, job *workpb.JobContext) bool {
-	stop := outcome.GetStop()
-	return stop != nil && stop.GetFailure() == nil || job.GetStage().GetCut().GetSerial()
-}
-
 // Unfinished returns the outcome of an attempt whose context has ended, without waiting for the attempt.
 func (r *Runner) Unfinished(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext) *workpb.Outcome {
 	class, failure := r.classify(ctx, nil, lease, job)
@@ -266,16 +233,6 @@ func (r *Runner) Unfinished(ctx context.Context, lease *workpb.Lease, job *workp
 // Proof returns the authorization for the store calls of a lease.
 func (r *Runner) Proof(lease *workpb.Lease) *workpb.LeaseProof {
 	return &workpb.LeaseProof{Worker: r.Worker, Fence: lease.GetFence(), Kind: lease.GetKind(), Range: lease.GetRange()}
-}
-
-// checkTemp checks whether a problem with the temporary folder has caused an attempt's error. If so, it returns a
-// failure of the class RETURNED, which gives the batch back to the coordinator. Otherwise it returns the error.
-func (r *Runner) checkTemp(ctx context.Context, err error, generation int) error {
-	reason, fault := r.Temp.Recover(ctx, err, generation)
-	if reason != "" {
-		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETURNED, "%s", reason)
-	}
-	return errors.Join(err, fault)
 }
 
 func (r *Runner) dispatch(
@@ -321,211 +278,6 @@ func (r *Runner) dispatch(
 	return err
 }
 
-func (r *Runner) plan(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.Files) (*workpb.Plan, error) {
-	plan, err := r.Plan(ctx, job, files, int(lease.GetFleetSlots()))
-	if err == nil {
-		err = r.storeFiles(ctx, lease, job, plan)
-	}
-	if err != nil {
-		return nil, err
-	}
-	return plan, finishPlan(plan)
-}
-
-// finishPlan adds the plan's version to the requirements of its stages, and checks the plan.
-func finishPlan(plan *workpb.Plan) error {
-	for _, stage := range plan.GetStages() {
-		if !slices.Contains(stage.GetRequires(), protocol.PlanVersion) {
-			stage.Requires = append(stage.Requires, protocol.PlanVersion)
-		}
-	}
-	return checkPlan(plan)
-}
-
-// maxPlan limits a plan, in bytes, so that it fits into a message of 64 MiB.
-const maxPlan = 60 << 20
-
-// checkPlan refuses a plan that can't be sent in a gRPC message. Such a plan would break every session that tried
-// to send it.
-func checkPlan(plan *workpb.Plan) error {
-	encoded, err := proto.Marshal(plan)
-	if err != nil {
-		return processor.Fatal("the plan contains a name that is not UTF-8, such as a column name: %v", err)
-	}
-	if len(encoded) > maxPlan {
-		return processor.Fatal("the plan is too large, with %d bytes for %d files (at most %d bytes): "+
-			"give the files in several jobs, or join small ones", len(encoded), max(len(plan.GetFragments()), int(plan.GetFileList().GetFiles())), maxPlan)
-	}
-	return nil
-}
-
-// process runs the steps of a stage over the lease's input.
-func (r *Runner) process(
-	ctx context.Context,
-	lease *workpb.Lease,
-	job *workpb.JobContext,
-	files *uploads.Files,
-	live *Live,
-	outcome *workpb.Outcome,
-) error {
-	outcome.Input = protocol.Clip(inputOf(lease.GetSplits(), givenName), protocol.MaxProgressBytes)
-	live.setInput(outcome.Input)
-	stage, err := r.stage(lease, job)
-	if err != nil {
-		return err
-	}
-	defer r.stages.release(stage)
-	reads, err := r.reads(ctx, lease, job, &stage.outputs)
-	if err != nil {
-		return err
-	}
-	values, err := r.valuesOf(ctx, lease, job)
-	if err != nil {
-		return err
-	}
-	name := output.Name(lease.GetRange(), lease.GetFence())
-	out, err := r.output(ctx, name, lease, job)
-	if errors.Is(err, processor.ErrNothingToDo) {
-		out.Abandon()
-		return nil
-	} else if err != nil {
-		return err
-	}
-	if noter, is := out.(sink.Noter); is {
-		noter.OnNote(live.note)
-	}
-	if job.GetStage().GetPieces() {
-		out = inPieces(out, lease, job)
-	}
-	b := &batch{
-		runner: r, lease: lease, job: job, live: live, outcome: outcome,
-		tap: tap{Output: out}, letters: letters{ctx: ctx, store: r.Store, lease: lease}, wider: newRestart(lease, job),
-	}
-	defer b.removeTempDir()
-	if job.GetStage().GetExports() {
-		b.tap.Output = format.Export(out)
-	}
-	from := stage.source
-	if files != nil {
-		from = r.reader(job, files)
-	}
-	from = from.WithNotes(b.noteOfSource)
-	links, last := b.tap.insert(stage.links)
-	b.describe(files, reads)
-	b.attempt.Output, _ = out.(processor.NamedOutput)
-	if b.attempt.Output == nil {
-		b.attempt.Output = sink.Preview(ctx, r.Roots, job, lease.GetSplits(), out)
-	}
-	if job.GetStage().GetCut().GetSerial() {
-		early := &earlyWriter{writer: out, drop: func(o *workpb.Output) { exchange.Drop(ctx, r.Store, o) }}
-		out = early
-		b.attempt.FinishOutput = early.finish
-	}
-	in := input(from, lease, job, reads)
-	in.Values = values
-	if job.GetStage().GetCalls() != nil && lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS {
-		err = (&calling{batch: b, source: from}).run(ctx, &stage.futile, links, in, last)
-	} else {
-		err = b.runSteps(ctx, links, in, last)
-	}
-	return b.finish(ctx, cmp.Or(b.wider.failure(), err), out, name, links[len(links)-1].Headed)
-}
-
-// finish ends a batch whose steps have returned. It runs all checks before it finishes the output, because a
-// finished output may be visible at once.
-func (b *batch) finish(ctx context.Context, err error, out writer, name string, headed bool) error {
-	if err == nil {
-		planner.CheckLaterTables(ctx, b.job.GetStage(), b.attempt.Position == 0, b.runner.Roots, b.live.note)
-		err = b.live.tooManySkipped(b.lease.GetMaySkip())
-	}
-	if err != nil || b.stoppedAtStart() {
-		out.Abandon()
-		b.letters.abandon()
-		return err
-	}
-	if err := b.finishOutput(ctx, out, name); err != nil {
-		return err
-	}
-	b.countOutput(out, headed)
-	return ctx.Err()
-}
-
-// finishOutput stores the batch's dead letters and its output, and adds both to the outcome.
-func (b *batch) finishOutput(ctx context.Context, out writer, name string) (err error) {
-	_, writing := telemetry.StartChildSpan(ctx, "write")
-	defer writing.End()
-	b.outcome.Letters, err = b.letters.finish()
-	if err != nil {
-		out.Abandon()
-		return err
-	}
-	if b.job.GetStage().GetReplans() || b.idle {
-		out.Abandon()
-	} else {
-		b.outcome.Output, err = out.Finish()
-		if err != nil {
-			return err
-		}
-	}
-	return exchange.Spill(ctx, b.runner.Store, name, b.outcome.GetOutput())
-}
-
-// countOutput sets the outcome's counters. If headed is true, the output's first line is a header.
-func (b *batch) countOutput(out writer, headed bool) {
-	outcome := b.outcome
-	live := b.live
-	records := b.tap.total()
-	if records > 0 && headed {
-		records--
-	}
-	if outcome.Output != nil {
-		outcome.Output.Records = records
-	}
-	outcome.Counters = &pb.Counters{RecordsOut: records, BytesOut: outcome.GetOutput().GetBytes(), RecordsRepeated: b.repeated}
-	if staged, ok := out.(stagedFiles); ok {
-		outcome.Counters.FilesOut = int64(staged.Files())
-		if n := staged.Misnamed(); n != nil {
-			live.note(n)
-		}
-	}
-	if b.job.GetStage().GetCut().GetSerial() {
-		outcome.Counters = &pb.Counters{
-			RecordsOut: live.sinkRecords.Load(),
-			BytesOut:   live.sinkBytes.Load(),
-			FilesOut:   live.sinkFiles.Load(),
-		}
-	}
-}
-
-// stagedFiles is an output that goes to a folder.
-type stagedFiles interface {
-	Files() int
-	Misnamed() *pb.Note
-}
-
-func (r *Runner) output(ctx context.Context, name string, lease *workpb.Lease, job *workpb.JobContext) (writer, error) {
-	if kind := job.GetStage().GetOutput(); kind != workpb.OutputKind_OUTPUT_KIND_FILES {
-		w := exchange.Create(ctx, r.outputs(ctx), name, kind)
-		w.IsResult = job.GetStage().GetExports()
-		w.IsQueued = job.GetStage().GetFeeds()
-		return w, nil
-	}
-	to := r.env().Staging(job)
-	if to == nil {
-		return nil, processor.Fatal("the plan writes to a folder or a table, and the job has none")
-	}
-	return to.Begin(ctx, r.Worker, path.Base(name), lease.GetSplits())
-}
-
-// Trial returns a single-slot attempt with which the planner can try out a step. The first bad record fails the
-// attempt.
-func (r *Runner) Trial(job *workpb.JobContext) *processor.Attempt {
-	return &processor.Attempt{
-		JobID: job.GetJobId(), TimeZone: job.GetSpec().GetTimeZone(), Threads: 1, MemoryBytes: r.memory(job) / int64(r.Slots),
-		Read: func(int64, int64) {}, Skip: func(bad *processor.BadRecord) error { return errors.New(bad.Reason) },
-	}
-}
-
 func (r *Runner) env() connector.Env { return connector.Env{Roots: r.Roots, Network: r.Network} }
 
 func (r *Runner) memory(job *workpb.JobContext) int64 {
@@ -542,128 +294,4 @@ func (r *Runner) reader(job *workpb.JobContext, files *uploads.Files) *source.Re
 		TempDir: r.Temp.Path(), Job: job.GetJob(), Shift: r.Shift,
 		TimeZone: job.GetSpec().GetTimeZone(),
 	}))
-}
-
-// input returns the input of a lease's first step.
-func input(from *source.Reader, lease *workpb.Lease, job *workpb.JobContext, reads []processor.Read) processor.Input {
-	in := from.Input(lease.GetSplits())
-	if len(lease.GetSplits()) > 0 {
-		return in
-	}
-	in.Format = collectedFormat(lease, job)
-	in.Csv = nil
-	in.Columns = nil
-	in.Documents = false
-	in.Parts = nil
-	in.RecordStart = ""
-	in.Files = false
-	if i := slices.IndexFunc(reads, func(read processor.Read) bool { return read.Table == "" }); i >= 0 {
-		in.Parts = reads[i].Parts
-	}
-	return in
-}
-
-// collectedFormat returns the format of the outputs that a stage reads.
-func collectedFormat(lease *workpb.Lease, job *workpb.JobContext) pb.Format {
-	for _, ref := range lease.GetInputs() {
-		if ref.GetKind() != workpb.OutputKind_OUTPUT_KIND_BYTES {
-			return pb.Format_FORMAT_ARROW
-		}
-	}
-	if f := job.GetStage().GetInputFormat(); f != pb.Format_FORMAT_UNSPECIFIED {
-		return f
-	}
-	return pb.Format_FORMAT_LINES
-}
-
-// classify returns the class and the failure for an attempt's error.
-func (r *Runner) classify(ctx context.Context, err error, lease *workpb.Lease, job *workpb.JobContext) (pb.OutcomeClass, *pb.Failure) {
-	failure, classified := errors.AsType[*processor.Failure](err)
-	if !classified {
-		failure = source.RequestFailure(err)
-		classified = failure != nil
-	}
-	cause := context.Cause(ctx)
-	switch stopped, byFailure := errors.AsType[*processor.Failure](cause); {
-	case byFailure:
-		return stopped.Class, stopped.Detail
-	case errors.Is(cause, ErrTimeout):
-		what := "the batch"
-		whose := "that the job allows"
-		if lease.GetKind() == pb.LeaseKind_LEASE_KIND_PLAN {
-			what = "planning"
-		}
-		if jobspec.AllLimits(job.GetSpec()).OfBatches(job.GetStage()).GetTimeout().AsDuration() != lease.GetTimeout().AsDuration() {
-			whose = "allowed (raise --timeout, up to the coordinator's --max-batch-time)"
-		}
-		f := processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME,
-			"%s ran longer than the %s %s", what, lease.GetTimeout().AsDuration().Round(time.Millisecond), whose)
-		// Keep the last messages that the killed program has printed.
-		if classified {
-			f.Detail.Detail = failure.Detail.GetDetail()
-			f.Detail.Output = failure.Detail.GetOutput()
-		}
-		f.Detail.FailedRun = isOneRun(job.GetStage())
-		if f.Detail.FailedRun {
-			f.TimedOut(lease.GetTimeout().AsDuration())
-		}
-		return f.Class, f.Detail
-	case errors.Is(cause, ErrDrained):
-		return pb.OutcomeClass_OUTCOME_CLASS_RETURNED, nil
-	case cause != nil:
-		return pb.OutcomeClass_OUTCOME_CLASS_CANCELLED, nil
-	// A step reports CANCELLED although the attempt was not cancelled. Change the class, or the batch would be
-	// leased again forever.
-	case classified && failure.Class == pb.OutcomeClass_OUTCOME_CLASS_CANCELLED:
-		return pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, failure.Detail
-	case classified:
-		return failure.Class, failure.Detail
-	case temp.IsFull(err):
-		full := processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM, r.fullDisk(err, job))
-		return full.Class, full.Detail
-	}
-	message := err.Error()
-	if name := job.GetStage().GetName(); name != "" {
-		message = "stage " + name + ": " + message
-	}
-	return pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, &pb.Failure{Message: message, ExitStatus: -1}
-}
-
-// checkDisk implements processor.Attempt.CheckDisk. The failure keeps its class, because the program has run: the
-// ledger's rule of blame decides whether another host tries it.
-func (r *Runner) checkDisk(live *Live, stderr string) string {
-	state := "is full"
-	switch {
-	case r.Temp.Full():
-		live.diskFull.Store(true)
-	case temp.MentionsFull(stderr): // the program may have deleted its files, or filled another disk
-		state = "may have been full"
-	default:
-		return ""
-	}
-	remedy := "set TMPDIR, or a worker's --temp-dir, to a folder with more room"
-	if r.Roots.Origin() != nil {
-		remedy = "make room on that host, or set its TMPDIR, or temp-dir in ~/.config/millrace/config.yaml there"
-	}
-	return fmt.Sprintf("; the temporary folder %s %s: %s", r.Temp.Parent(), state, remedy)
-}
-
-// fullDisk returns a note that says which disk is full, for an error that a full disk has caused. It has to search
-// the error's text for the path, because DuckDB's errors have the path nowhere else.
-func (r *Runner) fullDisk(err error, job *workpb.JobContext) *pb.Note {
-	if full, ok := errors.AsType[store.FullError](err); ok {
-		return note.StoreFull.New("reason", full.Reason)
-	}
-	kind := note.WorkerDiskFull
-	// A host of `run --ssh` needs different advice, because the flags and variables of `run` don't apply to it.
-	if r.Roots.Origin() != nil {
-		kind = note.HostDiskFull
-	}
-	if job.GetSpec().GetSink().GetFiles() != nil && !strings.Contains(err.Error(), r.Temp.Path()) {
-		kind = note.OutputFull
-	}
-	if at, ok := errors.AsType[*fs.PathError](err); ok {
-		err = fmt.Errorf("writing in %s: %w", filepath.Dir(at.Path), at.Err)
-	}
-	return kind.New("reason", err.Error())
 }

@@ -1,0 +1,142 @@
+package attempt
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"path/filepath"
+	"strings"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/engine/temp"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/store"
+)
+
+// classify returns the class and the failure for an attempt's error.
+func (r *Runner) classify(ctx context.Context, err error, lease *workpb.Lease, job *workpb.JobContext) (pb.OutcomeClass, *pb.Failure) {
+	failure, classified := errors.AsType[*processor.Failure](err)
+	if !classified {
+		failure = source.RequestFailure(err)
+		classified = failure != nil
+	}
+	cause := context.Cause(ctx)
+	switch stopped, byFailure := errors.AsType[*processor.Failure](cause); {
+	case byFailure:
+		return stopped.Class, stopped.Detail
+	case errors.Is(cause, ErrTimeout):
+		what := "the batch"
+		whose := "that the job allows"
+		if lease.GetKind() == pb.LeaseKind_LEASE_KIND_PLAN {
+			what = "planning"
+		}
+		if jobspec.AllLimits(job.GetSpec()).OfBatches(job.GetStage()).GetTimeout().AsDuration() != lease.GetTimeout().AsDuration() {
+			whose = "allowed (raise --timeout, up to the coordinator's --max-batch-time)"
+		}
+		f := processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME,
+			"%s ran longer than the %s %s", what, lease.GetTimeout().AsDuration().Round(time.Millisecond), whose)
+		// Keep the last messages that the killed program has printed.
+		if classified {
+			f.Detail.Detail = failure.Detail.GetDetail()
+			f.Detail.Output = failure.Detail.GetOutput()
+		}
+		f.Detail.FailedRun = isOneRun(job.GetStage())
+		if f.Detail.FailedRun {
+			f.TimedOut(lease.GetTimeout().AsDuration())
+		}
+		return f.Class, f.Detail
+	case errors.Is(cause, ErrDrained):
+		return pb.OutcomeClass_OUTCOME_CLASS_RETURNED, nil
+	case cause != nil:
+		return pb.OutcomeClass_OUTCOME_CLASS_CANCELLED, nil
+	// A step reports CANCELLED although the attempt was not cancelled. Change the class, or the batch would be
+	// leased again forever.
+	case classified && failure.Class == pb.OutcomeClass_OUTCOME_CLASS_CANCELLED:
+		return pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, failure.Detail
+	case classified:
+		return failure.Class, failure.Detail
+	case temp.IsFull(err):
+		full := processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM, r.fullDisk(err, job))
+		return full.Class, full.Detail
+	}
+	message := err.Error()
+	if name := job.GetStage().GetName(); name != "" {
+		message = "stage " + name + ": " + message
+	}
+	return pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, &pb.Failure{Message: message, ExitStatus: -1}
+}
+
+// checkDisk implements processor.Attempt.CheckDisk. The failure keeps its class, because the program has run: the
+// ledger's rule of blame decides whether another host tries it.
+func (r *Runner) checkDisk(live *Live, stderr string) string {
+	state := "is full"
+	switch {
+	case r.Temp.Full():
+		live.diskFull.Store(true)
+	case temp.MentionsFull(stderr): // the program may have deleted its files, or filled another disk
+		state = "may have been full"
+	default:
+		return ""
+	}
+	remedy := "set TMPDIR, or a worker's --temp-dir, to a folder with more room"
+	if r.Roots.Origin() != nil {
+		remedy = "make room on that host, or set its TMPDIR, or temp-dir in ~/.config/millrace/config.yaml there"
+	}
+	return fmt.Sprintf("; the temporary folder %s %s: %s", r.Temp.Parent(), state, remedy)
+}
+
+// fullDisk returns a note that says which disk is full, for an error that a full disk has caused. It has to search
+// the error's text for the path, because DuckDB's errors have the path nowhere else.
+func (r *Runner) fullDisk(err error, job *workpb.JobContext) *pb.Note {
+	if full, ok := errors.AsType[store.FullError](err); ok {
+		return note.StoreFull.New("reason", full.Reason)
+	}
+	kind := note.WorkerDiskFull
+	// A host of `run --ssh` needs different advice, because the flags and variables of `run` don't apply to it.
+	if r.Roots.Origin() != nil {
+		kind = note.HostDiskFull
+	}
+	if job.GetSpec().GetSink().GetFiles() != nil && !strings.Contains(err.Error(), r.Temp.Path()) {
+		kind = note.OutputFull
+	}
+	if at, ok := errors.AsType[*fs.PathError](err); ok {
+		err = fmt.Errorf("writing in %s: %w", filepath.Dir(at.Path), at.Err)
+	}
+	return kind.New("reason", err.Error())
+}
+
+// checkTemp checks whether a problem with the temporary folder has caused an attempt's error. If so, it returns a
+// failure of the class RETURNED, which gives the batch back to the coordinator. Otherwise it returns the error.
+func (r *Runner) checkTemp(ctx context.Context, err error, generation int) error {
+	reason, fault := r.Temp.Recover(ctx, err, generation)
+	if reason != "" {
+		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETURNED, "%s", reason)
+	}
+	return errors.Join(err, fault)
+}
+
+// withoutFreeRerun changes a failure's class from UNABLE to UNAVAILABLE if the batch allows no retries. The
+// failure then uses up the batch's only attempt. With UNABLE, the ledger would assume that the batch's program has
+// not started, and would run the batch again on another worker.
+func withoutFreeRerun(failed *processor.Failure, lease *workpb.Lease, job *workpb.JobContext) *processor.Failure {
+	retries := jobspec.AllLimits(job.GetSpec()).OfBatches(job.GetStage()).Retries
+	noRetries := retries != nil && *retries == 0
+	if noRetries && lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS && failed.Class == pb.OutcomeClass_OUTCOME_CLASS_UNABLE {
+		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_UNAVAILABLE, "%v", failed)
+	}
+	return failed
+}
+
+// survivesRead reports whether an attempt still counts as a success after the read of an object has failed. There
+// are two such cases. A batch of calls may have stopped before it needed that object. A stream keeps using the
+// previous version of its table.
+func survivesRead(outcome *workpb.Outcome, job *workpb.JobContext) bool {
+	stop := outcome.GetStop()
+	return stop != nil && stop.GetFailure() == nil || job.GetStage().GetCut().GetSerial()
+}

@@ -153,36 +153,16 @@ func (j *job) context(stage int, sj, old *state.Job) (c *workpb.JobContext, body
 	if first := sj.Settings.Writer; first != 0 {
 		c.Writer = j.names.name(plan.JobID(first))
 	}
-	// Send the plan of the replaced job, so that the new job keeps its column types.
-	if stage == 0 && old != nil && old.Plan != nil {
-		c.Plan = wire.Shared(old.Plan, nil)
-	}
 	if limits := sj.Settings.PlannedLimits; limits != nil && (stage == 0 || sj.StagePlan(stage).Replans) {
 		c.Spec = plan.Copy(c.Spec)
 		c.Spec.Limits = limits
 		c.PlannedStepLimits = sj.Settings.PlannedStepLimits
 	}
-	// An earlier commit has changed the output folder. Send parts of the first plan, so that the retry still gets
-	// the same stages.
-	if stage == 0 && len(sj.Commits) > 0 {
-		c.Plan = &workpb.Plan{FileEncoding: sj.Plan.GetFileEncoding(), Bookmark: sj.Plan.GetBookmark()}
-		// Keep the first plan's partitions too, because the topics may have changed since then.
-		if p := sj.Plan; len(p.GetPartitions()) > 0 {
-			c.Plan.Partitions = p.Partitions
-			c.Plan.Format = p.Format
-			c.Plan.Columns = p.Columns
-		}
-	}
-	// Pin the snapshots of the tables, which may have changed since the first plan.
-	if pinned := slices.Concat(sj.Plan.GetSnapshots(), sj.RestartedAt); stage == 0 && len(pinned) > 0 {
-		c.Plan = cmp.Or(c.Plan, &workpb.Plan{})
-		c.Plan.Snapshots = pinned
-		c.Plan.LakeSchema = sj.Plan.GetLakeSchema()
-	}
 	if stage == 0 || plan.Scans(sj.StagePlan(stage)) {
 		c.FileList = wire.FileList(sj.Plan)
 	}
 	if stage == 0 {
+		c.Plan = earlierPlan(sj, old)
 		c.Widenings = sj.RestartedBy.GetWidenings()
 		c.Groups = slices.DeleteFunc(slices.Clone(sj.Settings.Groups), func(name string) bool { return !utf8.ValidString(name) })
 		// A retry uses a file list only if the first plan did, so that the two plans can be compared.
@@ -213,6 +193,33 @@ func (j *job) context(stage int, sj, old *state.Job) (c *workpb.JobContext, body
 	c.Digest = hex.EncodeToString(sum[:])
 	c.Trace = j.trace.name
 	return c, body
+}
+
+// earlierPlan returns the parts of earlier plans that a job's planner must keep, or nil. The argument old is the job
+// that this job replaces, or nil.
+func earlierPlan(sj, old *state.Job) (kept *workpb.Plan) {
+	// Send the plan of the replaced job, so that the new job keeps its column types.
+	if old != nil && old.Plan != nil {
+		kept = wire.Shared(old.Plan, nil)
+	}
+	// An earlier commit has changed the output folder. Send parts of the first plan, so that the retry still gets
+	// the same stages.
+	if len(sj.Commits) > 0 {
+		kept = &workpb.Plan{FileEncoding: sj.Plan.GetFileEncoding(), Bookmark: sj.Plan.GetBookmark()}
+		// Keep the first plan's partitions too, because the topics may have changed since then.
+		if p := sj.Plan; len(p.GetPartitions()) > 0 {
+			kept.Partitions = p.Partitions
+			kept.Format = p.Format
+			kept.Columns = p.Columns
+		}
+	}
+	// Pin the snapshots of the tables, which may have changed since the first plan.
+	if pinned := slices.Concat(sj.Plan.GetSnapshots(), sj.RestartedAt); len(pinned) > 0 {
+		kept = cmp.Or(kept, &workpb.Plan{})
+		kept.Snapshots = pinned
+		kept.LakeSchema = sj.Plan.GetLakeSchema()
+	}
+	return kept
 }
 
 // learnUploads decodes and caches the list of files that the job's client uploads.

@@ -17,7 +17,8 @@ import (
 // batchLost decides about a batch that was lost with its worker.
 func (l *Ledger) batchLost(batch *batch) {
 	stage := batch.stage
-	hasCalls := batch.ofRecords() && stage.calls() != nil && !stage.endless() && !plan.Whole(stage.plan)
+	callsRecords := batch.ofRecords() && stage.calls() != nil
+	hasCalls := callsRecords && !stage.endless() && !plan.Whole(stage.plan)
 	isOneCall := hasCalls && (batch.indivisible || batch.to-batch.from == 1)
 	isItem := isOneCall || batch.ofRecords() && stage.plan.GetRuns().GetOfItems()
 	hasSeveralCalls := hasCalls && !isItem && batch.divisible()

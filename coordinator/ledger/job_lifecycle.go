@@ -213,8 +213,8 @@ func (l *Ledger) startJob(sj *state.Job) *job {
 	return job
 }
 
-// beginStage sets up the scheduling state of an open stage. Ranges that have failed before become batches with the
-// same bounds. If the stage reads too many outputs, beginStage first sets up merges of those outputs.
+// beginStage sets up the scheduling state of an open stage. If the stage reads too many outputs, beginStage first sets
+// up merges of those outputs.
 func (l *Ledger) beginStage(job *job, index int) {
 	durable := job.Stages[index]
 	stage := &stage{
@@ -271,14 +271,19 @@ func (l *Ledger) beginStage(job *job, index int) {
 		stage.free.Cut(x.From, x.To)
 		l.spillOne(stage, index, x, state.FullInlineGroup)
 	}
-	for _, x := range durable.Failed.List {
+	l.restoreFailed(stage)
+}
+
+// restoreFailed makes a batch of each range that has failed before, with the same bounds and the logged attempts.
+func (l *Ledger) restoreFailed(stage *stage) {
+	for _, x := range stage.durable.Failed.List {
 		batch := l.addBatch(stage, x.From, x.To)
 		batch.spent = x.Value.Spent
 		batch.firstFailure = l.now
 		batch.lastErr = attemptError{class: x.Value.Class, failure: x.Value.Detail}
 		batch.isolated = x.Value.Isolated
 		// The range may be half of a split batch, which inherits the batch's failure without having run itself.
-		mayBeNewHalf := job.allowsBad() && batch.lastErr.class != plan.ClassExpired
+		mayBeNewHalf := stage.job.allowsBad() && batch.lastErr.class != plan.ClassExpired
 		batch.ran = batch.runsOnce() && batch.spent > 0 && !mayBeNewHalf
 		for range x.Value.Calls {
 			batch.noteFailedCall(batch.lastErr)

@@ -61,7 +61,8 @@ func (l *Ledger) badHosts(p *pool) (list []*pb.BadHost) {
 func (l *Ledger) mayBringOther(p *pool, host string) bool {
 	staysElsewhere := func(name string) bool {
 		worker := l.fleet.Get(plan.WorkerID(name))
-		return worker != nil && worker.Attached && !worker.Draining && worker.Host != host
+		stays := worker != nil && worker.Attached && !worker.Draining
+		return stays && worker.Host != host
 	}
 	hasOther := slices.ContainsFunc(p.UsableHosts, func(other string) bool { return other != host })
 	return host != "" && hasOther && !slices.ContainsFunc(p.workers, staysElsewhere)

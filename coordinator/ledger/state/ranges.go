@@ -150,6 +150,40 @@ func (job *Job) rangeDone(f *facts.RangeDone, requiredFacts uint64) error {
 	if stage.Done.Overlaps(r.From, r.To) {
 		return fmt.Errorf("positions %d to %d of stage %d of job %d are done twice", r.From, r.To, r.Stage, job.ID)
 	}
+	job.countDone(stage, r, f)
+	if r.Stage > 0 && job.StagePlan(r.Stage).Cut.GetSerial() {
+		stage.dropOutputsTo(r.From) // the new checkpoint replaces the earlier ones
+		job.Crashes = 0
+	}
+	front := stage.Front
+	stage.insert(r.From, r.To, f.Output)
+	if job.InPipeline(r.Stage) {
+		job.flow(r, front)
+	}
+	if r.Stage == 0 {
+		if err := job.planned(f.Plan); err != nil {
+			return err
+		}
+	} else if step := plan.RepeatOf(job.StagePlan(r.Stage)); step != nil {
+		if !f.Last && job.Round(step) < step.MaxRounds {
+			job.nextRound(step, requiredFacts)
+		}
+	} else if f.Plan != nil && job.StagePlan(r.Stage).Replans {
+		job.replan(r.Stage, f.Plan)
+	} else if limit := job.StagePlan(r.Stage).PrefixLimit; f.Last || limit != nil && stage.Records >= *limit {
+		job.cutOff(r.Stage)
+	}
+	if stage.Complete() && f.EndsJob != nil {
+		return job.ended(f.EndsJob)
+	}
+	if stage.Complete() {
+		job.advance(plan.Time(f.At))
+	}
+	return nil
+}
+
+// countDone adds a finished range's counters, times and bad records to its stage and job, and forgets its failures.
+func (job *Job) countDone(stage *Stage, r plan.Range, f *facts.RangeDone) {
 	job.Repeats += int64(f.CallRetries)
 	if f.Kind == plan.KindSetAside {
 		job.notRepeated(r)
@@ -181,35 +215,6 @@ func (job *Job) rangeDone(f *facts.RangeDone, requiredFacts uint64) error {
 	if f.Skips != nil && len(*reports) < maxSkips {
 		*reports = append(*reports, f.Skips)
 	}
-	if r.Stage > 0 && job.StagePlan(r.Stage).Cut.GetSerial() {
-		stage.dropOutputsTo(r.From) // the new checkpoint replaces the earlier ones
-		job.Crashes = 0
-	}
-	front := stage.Front
-	stage.insert(r.From, r.To, f.Output)
-	if job.InPipeline(r.Stage) {
-		job.flow(r, front)
-	}
-	if r.Stage == 0 {
-		if err := job.planned(f.Plan); err != nil {
-			return err
-		}
-	} else if step := plan.RepeatOf(job.StagePlan(r.Stage)); step != nil {
-		if !f.Last && job.Round(step) < step.MaxRounds {
-			job.nextRound(step, requiredFacts)
-		}
-	} else if f.Plan != nil && job.StagePlan(r.Stage).Replans {
-		job.replan(r.Stage, f.Plan)
-	} else if limit := job.StagePlan(r.Stage).PrefixLimit; f.Last || limit != nil && stage.Records >= *limit {
-		job.cutOff(r.Stage)
-	}
-	if stage.Complete() && f.EndsJob != nil {
-		return job.ended(f.EndsJob)
-	}
-	if stage.Complete() {
-		job.advance(plan.Time(f.At))
-	}
-	return nil
 }
 
 // maxSkips limits the length of Job.Skips and of Job.Breaks.

@@ -156,6 +156,12 @@ func (b *checker) reopened(j *jobModel, committed bool) {
 	case !slices.ContainsFunc(j.stages, stageModel.hasAside):
 		return
 	}
+	b.redoAside(j, committed)
+}
+
+// redoAside resets a job's stages for a retry of its set-aside ranges. It keeps the other ranges of the stages whose
+// input is unchanged.
+func (b *checker) redoAside(j *jobModel, committed bool) {
 	old := j.stages
 	beforeCommit := 0
 	for i := range old {

@@ -177,7 +177,8 @@ func (b *checker) checkLoss(id plan.JobID, f *facts.JobRestarted) {
 func (b *checker) checkHandOver(l *leader, f *facts.JobRestarted) {
 	job := plan.JobID(f.Job)
 	to := l.links[plan.WorkerID(f.LostHolder)]
-	if to == nil || !to.worker.portClosed || len(to.worker.filesOf(job)) == 0 || b.misses[job] >= 2 {
+	holdsBehindClosedPort := to != nil && to.worker.portClosed && len(to.worker.filesOf(job)) > 0
+	if !holdsBehindClosedPort || b.misses[job] >= 2 {
 		return
 	}
 	if v, _ := l.ledger.Worker(to.worker.id, 0); v.Attached && v.Worker.State() == pb.WorkerState_WORKER_STATE_READY {

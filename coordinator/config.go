@@ -87,8 +87,8 @@ type Config struct {
 	// MaxBatchTime is the time limit for one attempt at a batch. The default is no limit.
 	MaxBatchTime time.Duration
 
-	// KeepFor is how long an ended job and its result are kept, unless the job sets its own time. The default is 1
-	// h. A job that can be retried stays for at least 7 days, while there is room.
+	// KeepFor is how long an ended job and its result are kept, unless the job sets its own time. The default is
+	// an hour. A job that can be retried stays for at least 7 days, while there is room.
 	KeepFor time.Duration
 
 	// InProcessWorker means that there is exactly one worker. Failure messages then omit the worker's name.

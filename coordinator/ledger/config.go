@@ -36,8 +36,8 @@ type Config struct {
 	// SpeculationFactor is the threshold for speculative execution. A batch gets a second attempt when its remaining time is at
 	// least SpeculationFactor times the expected duration of a new attempt. 0 turns speculation off.
 	SpeculationFactor float64
-	// Alike is how many batches in a row must fail with the same error to open the breaker.
-	// BreakerMax is the longest wait between trials.
+	// Alike is how many batches in a row must fail with the same error to open the breaker; see also
+	// failAfterOthers. BreakerMax is the longest wait between trials.
 	Alike      int
 	BreakerMax time.Duration
 

@@ -1,6 +1,5 @@
 // Package cut divides a stage's positions into batches. It keeps sets of positions, knows where a source may be
-// cut,
-// and computes how large a batch should be. It doesn't decide which worker gets a batch.
+// cut, and computes how large a batch should be. It doesn't decide which worker gets a batch.
 //
 // This package is not part of the public API, and makes no compatibility promise.
 package cut

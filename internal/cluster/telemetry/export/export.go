@@ -107,7 +107,7 @@ func (s *Server) Run(ctx context.Context, reloader *identity.Reloader, metrics .
 	return err
 }
 
-// serve serves HTTPS with the certificate that keeper holds, or plain HTTP if keeper is nil.
+// serve serves HTTPS with the certificate that reloader holds, or plain HTTP if reloader is nil.
 func (s *Server) serve(ctx context.Context, at net.Listener, reloader *identity.Reloader, handler http.Handler) error {
 	limited := connlimit.Listen(at, maxHandshakes, maxReaders, s.log)
 	at = limited

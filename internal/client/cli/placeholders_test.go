@@ -2,7 +2,6 @@ package cli
 
 import (
 	"fmt"
-	"io"
 	"os"
 	"path/filepath"
 	"strings"
@@ -80,21 +79,20 @@ func TestEachLineRunsADoubtfulHeader(t *testing.T) {
 	w.want(w.runProgram("echo {}", "--each-line", "urls.csv"), 0, "http://a\nhttp://b\n")
 	w.want(w.run(pairs, "run", "--command", "echo {2} {1}"), 0, "b.bam a.bam\nd.bam c.bam\n")
 	w.want(w.run("a:b\n", "run", "--colsep", ":", "--command", "echo {2}"), 0, "b\n")
-	redirected := w.command("run", "--each-line", "--command", "echo {}")
-	file, err := os.Open(filepath.Join(w.dir, "urls.csv"))
-	if err != nil {
-		t.Fatal(err)
+	for command, want := range map[string]string{
+		"echo {}":                urls,
+		"sh -c 'echo ${1}' _ {}": urls,
+		"echo {1}":               "http://a\nhttp://b\n", // the file's extension still makes it CSV
+	} {
+		file, err := os.Open(filepath.Join(w.dir, "urls.csv"))
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer file.Close()
+		redirected := w.command("run", "--each-line", "--command", command)
+		redirected.Stdin = file
+		w.want(w.finish(redirected), 0, want)
 	}
-	defer file.Close()
-	redirected.Stdin = file
-	w.want(w.finish(redirected), 0, urls)
-
-	numbered := w.command("run", "--each-line", "--command", "echo {1}") // the file's extension still makes it CSV
-	if _, err := file.Seek(0, io.SeekStart); err != nil {
-		t.Fatal(err)
-	}
-	numbered.Stdin = file
-	w.want(w.finish(numbered), 0, "http://a\nhttp://b\n")
 	w.want(w.run("a\n", "run", "--command", "xargs -I{} echo {}"), 2, "", "no input")
 	w.want(w.run("a\n", "run", "--command", "jq {line}"), 2, "", "no input")
 }

@@ -11,7 +11,6 @@ import (
 	"maps"
 	"os"
 	"path/filepath"
-	"regexp"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -20,6 +19,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/contract/placeholder"
 	"github.com/millrace/millrace/internal/engine/source"
 )
 
@@ -308,8 +308,5 @@ func readAll(ctx context.Context, from io.Reader) ([]byte, error) {
 
 // runsWholeLines reports whether a job's first step is a program that runs for each line, and uses no column.
 func runsWholeLines(spec *pb.JobSpec) bool {
-	return source.RunsEachLine(spec) && !numberedColumn.MatchString(spec.GetStages()[0].GetCommand())
+	return source.RunsEachLine(spec) && !placeholder.Numbered(spec.GetStages()[0].GetCommand())
 }
-
-// numberedColumn matches the start of a placeholder such as {1} or {2/}.
-var numberedColumn = regexp.MustCompile(`\{\d`)

@@ -4,6 +4,7 @@
 package placeholder
 
 import (
+	"math"
 	"regexp"
 	"slices"
 	"strconv"
@@ -169,6 +170,12 @@ func (n Names) Uses(text string, column int) bool {
 
 // Any reports whether a text has a built-in placeholder.
 func Any(text string) bool { return len(Names(nil).parse(text).holes) > 0 }
+
+// Numbered reports whether a text refers to a column by its number, as {1} and {2/} do.
+func Numbered(text string) bool {
+	unnamed := make(Names, math.MaxUint16) // as many columns as a number can refer to
+	return slices.ContainsFunc(unnamed.parse(text).holes, func(h hole) bool { return h.column >= 0 })
+}
 
 var anyNamed = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`[${%@]?\{([\pL_][\pL\pN_-]*)[./]*\}`) })
 

@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"bufio"
 	"bytes"
 	"cmp"
 	"fmt"
@@ -21,6 +22,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 var noteFiles = map[string]string{
@@ -334,6 +336,27 @@ func TestNoteAboutShortBatches(t *testing.T) {
 	if n := note.ShortBatches.In(w.notesIn("events")); n != nil {
 		t.Errorf("the note stays after its remedy: %v", n)
 	}
+}
+
+func TestNoteAboutASlowPipe(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
+	w := newWorld(t, nil)
+	args := w.words("run --each-line --command echo")
+	waiting := w.command(args...)
+	in, _ := waiting.StdinPipe() // these calls can fail only after Start
+	stderr, _ := waiting.StderrPipe()
+	if err := waiting.Start(); err != nil {
+		t.Fatal(err)
+	}
+	shown, _ := bufio.NewReader(stderr).ReadString('\n')
+	in.Close()
+	if err := waiting.Wait(); err != nil || !strings.Contains(shown, note.WaitsForPipe.New().GetText()) {
+		t.Errorf("the command has printed %q, and ended with %v", shown, err)
+	}
+
+	following := w.command(append(args, "--follow")...)
+	in, _ = following.StdinPipe()
+	w.want(w.afterFirstResult(following, func() { fmt.Fprintln(in, "a") }, func() { in.Close() }), 0, "a\n")
 }
 
 // afterFirstResult starts a stream, and calls the first function. As soon as the stream has printed something, it

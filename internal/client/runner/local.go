@@ -169,7 +169,10 @@ func (r *run) runEmbedded(ctx context.Context, local Local, runOn runFunc) error
 }
 
 func (r *run) runIn(ctx context.Context, local Local, folder string, runOn runFunc) error {
-	if err := r.copyPipes(ctx, folder); err != nil {
+	stopAdvice := r.adviseFollow()
+	err := r.copyPipes(ctx, folder)
+	stopAdvice()
+	if err != nil {
 		return err
 	}
 	config := embedded.Config{

@@ -93,6 +93,20 @@ func (r *run) copyPipes(ctx context.Context, folder string) error {
 	return nil
 }
 
+// slowPipeAfter is how long a program waits for the end of standard input before the user learns why.
+const slowPipeAfter = 2 * time.Second
+
+// adviseFollow emits a note if a job's first step is a program that reads standard input, unless the caller calls
+// stop within slowPipeAfter.
+func (r *run) adviseFollow() (stop func() bool) {
+	waits := ReadsStdin(r.spec) && r.spec.GetFollow() == nil && r.spec.GetStages()[0].GetCommand() != ""
+	return time.AfterFunc(slowPipeAfter, func() {
+		if waits {
+			r.note(note.WaitsForPipe.New())
+		}
+	}).Stop
+}
+
 // drainPipes copies pipes to files in folder. It reads all pipes concurrently, because one program may
 // write to several. If standard input is redirected from a file, drainPipes creates a symbolic link to
 // that file instead of a copy. A program that runs for each whole line still gets a copy, because the file's

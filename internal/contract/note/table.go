@@ -563,6 +563,9 @@ var (
 	StatusOne    = row("status_one", Hint, "if status 1 is not an error, as with grep when nothing matches, add $1$detail", okExit)
 	ReadsOneLine = row("reads_one_line", Hint,
 		"read takes only the first line of each file or batch: to run a program for each line, use --each-line, with {} for the line")
+	WaitsForPipe = row("waits_for_pipe", Hint,
+		"the program starts only when standard input ends: if it handles each line alone, $1 runs it as the lines arrive",
+		setBy("follow", "{}", "follow", "true"))
 	OwnBraces = row("own_braces", Hint,
 		"{} is replaced before the program starts, and standard input is empty: write {{}} for braces that the program should get")
 	CheckArguments = row("check_arguments", Hint,

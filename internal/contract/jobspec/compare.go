@@ -56,6 +56,10 @@ func IdentityOf(r *pb.SubmitJobRequest) *workpb.JobIdentity {
 		}
 	}
 	delete(id.Fields, "if_changed")
+	// Pieces change only how the result travels, and the command line reads it either way.
+	if WantsPieces(spec.GetSink()) {
+		delete(id.Fields, "sink.extension")
+	}
 	// An incremental job skips existing outputs anyway.
 	if spec.GetIncremental() && SkipsExisting(spec) {
 		delete(id.Fields, "sink.files.if_exists")

@@ -49,6 +49,15 @@ func TestCompare(t *testing.T) {
 	}
 }
 
+func TestPiecesMakeNoOtherJob(t *testing.T) {
+	const folder = `files{folder:"/w/out" if_exists:IF_EXISTS_APPEND}`
+	rows := identityWith(t, folder, "format:FORMAT_ARROW")
+	pieces := identityWith(t, folder, `format:FORMAT_ARROW extension:".parquet"`)
+	if got := Compare(rows, pieces); len(got) > 0 {
+		t.Errorf("the jobs differ in %q", got)
+	}
+}
+
 func TestOwnersChangesAreNotSummed(t *testing.T) {
 	job := func(token string) *pb.JobSpec {
 		return &pb.JobSpec{Stages: slices.Repeat([]*pb.Stage{{CommandOptions: &pb.CommandOptions{Env: map[string]string{"A": token}}}}, 8)}

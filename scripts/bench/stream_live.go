@@ -91,6 +91,7 @@ func (b *bench) startStream(broker string, f flow, in, out string) (*exec.Cmd, e
 		return nil, err
 	}
 	cmd := exec.Command(b.program("millrace"), "run", "-q", path)
+	cmd.Stderr = os.Stderr
 	return cmd, cmd.Start()
 }
 
@@ -243,6 +244,7 @@ func (b *bench) backlog(broker string) error {
 		return err
 	}
 	f.query = "SELECT count(*) AS n FROM input"
+	f.window = 0
 	began := time.Now()
 	job, err := b.startStream(broker, f, "backlog", "drained")
 	if err != nil {

@@ -59,12 +59,11 @@ const JoinOfTopics = "to join two topics one to one, read both as kafka://BROKER
 	"    SELECT id, max(price), max(paid), session_start(INTERVAL '10 s', ts) AS w FROM input GROUP BY id, w HAVING count(price) > 0 AND count(paid) > 0"
 
 func checkScheme(scheme string) error {
-	known := []string{S3, Google, Azure, HTTPS, HTTP}
 	lower := strings.ToLower(scheme)
 	switch {
-	case slices.Contains(known, scheme):
+	case slices.Contains(Schemes, scheme):
 		return nil
-	case slices.Contains(known, lower):
+	case slices.Contains(Schemes, lower):
 		return fmt.Errorf("write %s:// in lower case", lower)
 	case otherSpellings[lower] != "":
 		return fmt.Errorf("write %s://BUCKET/PATH in place of %s://", otherSpellings[lower], scheme)

@@ -21,6 +21,9 @@ const (
 	HTTP   = "http"
 )
 
+// Schemes lists the schemes of the URLs that name files.
+var Schemes = []string{S3, Google, Azure, HTTPS, HTTP}
+
 // Location is a local path or a URL, in parts.
 type Location struct {
 	// Scheme is empty for a local path.

@@ -9,9 +9,6 @@ import (
 	"github.com/millrace/millrace/internal/contract/endpoint"
 )
 
-// fileSchemes are the schemes of the URLs that name files.
-var fileSchemes = []string{location.S3, location.Google, location.Azure, location.HTTPS, location.HTTP}
-
 // namesConnector reports whether a path is a URL with which a spec names a connector's input. A program without
 // connectors assumes this of every unknown scheme.
 func namesConnector(path string) bool {
@@ -19,7 +16,7 @@ func namesConnector(path string) bool {
 		kind := endpoint.OfURL(path)
 		return kind != nil && kind.TakeInput == nil
 	}
-	return location.IsURL(path) && !location.IsCatalog(path) && !slices.Contains(fileSchemes, location.Of(path).Scheme)
+	return location.IsURL(path) && !location.IsCatalog(path) && !slices.Contains(location.Schemes, location.Of(path).Scheme)
 }
 
 // kindOf returns the kind of a URL. For an unknown scheme, it returns a kind that allows everything.

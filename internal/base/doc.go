@@ -9,4 +9,5 @@
 //	private    whether a file belongs to this user
 //	sameuser   whether a connection comes from this user
 //	sqlname    whether two names of columns are equal
+//	sqltype    which of DuckDB's types holds the values of which other
 package base

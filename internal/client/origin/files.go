@@ -140,7 +140,7 @@ func (s *Server) FindRecord(ctx context.Context, r *originpb.FindRecordRequest) 
 	return &originpb.FindRecordResponse{Start: start}, cmp.Or(err, statusOf(unread))
 }
 
-// maxIntentBytes limits the records that FindRecord reads. If a job has longer records, the hosts do the search
+// maxRecordBytes limits the records that FindRecord reads. If a job has longer records, the hosts do the search
 // themselves.
 const maxRecordBytes = 256 << 20
 

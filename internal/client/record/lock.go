@@ -111,7 +111,7 @@ func thisProcess() lockOwner {
 }
 
 func (owner lockOwner) put(ctx context.Context, s store.Store, name string) error {
-	text, _ := json.Marshal(owner) // can't fail, because h has only strings and a number
+	text, _ := json.Marshal(owner) // can't fail, because it has only strings and a number
 	return s.Create(ctx, name, bytes.NewReader(framing.Single(text)))
 }
 

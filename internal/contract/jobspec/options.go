@@ -20,7 +20,8 @@ func ClassOf(field protoreflect.FieldDescriptor) pb.OptionClass {
 	return proto.GetExtension(field.Options(), pb.E_OptionClass).(pb.OptionClass)
 }
 
-// AppliesTo describes where a field has an effect, with one phrase for each condition.
+// AppliesTo describes where a field has an effect, with one phrase for each condition. The reference of job files is
+// generated from these phrases.
 func AppliesTo(field protoreflect.FieldDescriptor) (phrases []string) {
 	for _, group := range scopesOf(field) {
 		phrases = append(phrases, group.String())

@@ -11,7 +11,6 @@ import (
 	"maps"
 	"os"
 	"path/filepath"
-	"regexp"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -20,6 +19,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/contract/placeholder"
 	"github.com/millrace/millrace/internal/engine/source"
 )
 
@@ -91,6 +91,20 @@ func (r *run) copyPipes(ctx context.Context, folder string) error {
 		replaceInput(r.spec, name, source.CopyPath(folder, name))
 	}
 	return nil
+}
+
+// slowPipeAfter is how long a program waits for the end of standard input before the user learns why.
+const slowPipeAfter = 2 * time.Second
+
+// adviseFollow emits a note if a job's first step is a program that reads standard input, unless the caller calls
+// stop within slowPipeAfter.
+func (r *run) adviseFollow() (stop func() bool) {
+	waits := ReadsStdin(r.spec) && r.spec.GetFollow() == nil && r.spec.GetStages()[0].GetCommand() != ""
+	return time.AfterFunc(slowPipeAfter, func() {
+		if waits {
+			r.note(note.WaitsForPipe.New())
+		}
+	}).Stop
 }
 
 // drainPipes copies pipes to files in folder. It reads all pipes concurrently, because one program may
@@ -308,8 +322,5 @@ func readAll(ctx context.Context, from io.Reader) ([]byte, error) {
 
 // runsWholeLines reports whether a job's first step is a program that runs for each line, and uses no column.
 func runsWholeLines(spec *pb.JobSpec) bool {
-	return source.RunsEachLine(spec) && !numberedColumn.MatchString(spec.GetStages()[0].GetCommand())
+	return source.RunsEachLine(spec) && !placeholder.Numbered(spec.GetStages()[0].GetCommand())
 }
-
-// numberedColumn matches the start of a placeholder such as {1} or {2/}.
-var numberedColumn = regexp.MustCompile(`\{\d`)

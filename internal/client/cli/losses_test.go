@@ -34,6 +34,15 @@ func TestSurplusFieldsGetANote(t *testing.T) {
 	w.lacksNote(run+"empty.csv --csv-comment '#'", note.SurplusFields)
 }
 
+func TestARepeatedHeaderGetsANote(t *testing.T) {
+	needSQL(t)
+	const rows = "k,v\n1,7\n2,8\n"
+	w := newWorld(t, map[string]string{"joined.csv": rows + rows, "a.csv": rows, "b.csv": rows})
+	const run = "run 'SELECT count(*) FROM input' "
+	w.provoke(w.words(run+"joined.csv"), note.RepeatedHeader)
+	w.lacksNote(run+"a.csv b.csv", note.RepeatedHeader)
+}
+
 func TestARepeatedFileGetsANote(t *testing.T) {
 	w := newWorld(t, map[string]string{"a.txt": "a\n", "b.txt": "b\n"})
 	if n := w.provoke(w.words("run --command cat a.txt b.txt a.txt"), note.RepeatedFiles); n.GetValues()["file"] != "a.txt" {

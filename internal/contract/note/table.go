@@ -209,6 +209,9 @@ var (
 			"a view's owner needs that too")
 	SurplusFields = row("surplus_fields", Warning,
 		"left out the last fields of records that have more fields than the table has columns: if the CSV is read strictly, they are bad records")
+	RepeatedHeader = row("repeated_header", Warning,
+		"$file repeats its header, as if several files were joined by cat, and such a line is read as a row: "+
+			"give them as separate files, or remove those lines")
 	RepeatedFiles     = row("repeated_files", Warning, "$files $file: a file is read each time that the input names it")
 	IncompleteOutputs = row("incomplete_outputs", Notice,
 		"the outputs lack the bad records, and --skip-existing takes them for complete: to make an output again, delete it first")

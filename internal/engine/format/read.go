@@ -71,18 +71,26 @@ func (r Request) account(ctx context.Context, in processor.Input, d decoded) err
 		}
 	}
 	r.noteIgnored(d.batch.Ignored...)
-	if d.batch.DroppedFields && r.Note != nil {
-		r.Note(note.SurplusFields.New())
-	}
-	for _, c := range d.batch.DroppedNanos {
-		if r.Note != nil {
-			r.Note(note.DroppedNanoseconds.New("type", c.Type, "column", jobspec.SQLName(protocol.Clip(c.Name, notedNameBytes))))
-		}
+	if r.Note != nil {
+		r.noteChanges(d.batch)
 	}
 	if r.Count != nil {
 		r.Count(d.batch.NumRows()+int64(len(d.batch.Bad)), d.bytes)
 	}
 	return nil
+}
+
+// noteChanges warns where the rows of a batch may not be what their text means.
+func (r Request) noteChanges(batch *reader.Batch) {
+	if batch.DroppedFields {
+		r.Note(note.SurplusFields.New())
+	}
+	for _, file := range batch.RepeatsHeader {
+		r.Note(note.RepeatedHeader.New("file", cmp.Or(file, "the input")))
+	}
+	for _, c := range batch.DroppedNanos {
+		r.Note(note.DroppedNanoseconds.New("type", c.Type, "column", jobspec.SQLName(protocol.Clip(c.Name, notedNameBytes))))
+	}
 }
 
 // notedNameBytes is the maximum length of a column's name in a note.

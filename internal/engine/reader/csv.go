@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math"
 	"slices"
+	"strings"
 
 	"github.com/millrace/millrace/internal/base/sqlname"
 )
@@ -84,6 +85,9 @@ func (d *Decoder) addCSV(block Block) (used int) {
 		s.table.rows = good
 		d.convert()
 	}
+	if d.options.Header && len(s.fields) > 0 && d.hasHeaderRow() {
+		d.batch.RepeatsHeader = append(d.batch.RepeatsHeader, d.file.Name)
+	}
 	for _, bad := range s.bad {
 		d.reject(block, int(bad.from), int(bad.to), bad.err)
 	}
@@ -93,6 +97,31 @@ func (d *Decoder) addCSV(block Block) (used int) {
 	}
 	d.batch.offsets = offsets
 	return used
+}
+
+// hasHeaderRow reports whether a row of the table equals the file's header. It runs for all rows, so it first looks at
+// only one field: the first that has its name from the header.
+func (d *Decoder) hasHeaderRow() bool {
+	isOwn := func(name string) bool { return !strings.HasPrefix(name, unnamedPrefix) }
+	field := max(slices.IndexFunc(d.csv.fields, isOwn), 0)
+	name := []byte(d.csv.fields[field])
+	c := d.cells(field)
+	for row := range c.rows {
+		before, found := bytes.CutSuffix(c.bare(c.raw(row)), name)
+		if found && len(bytes.Trim(before, " "+BOM)) == 0 && d.isHeader(row) {
+			return true
+		}
+	}
+	return false
+}
+
+// isHeader reports whether a row of the table would give the file's field names, if it were the header.
+func (d *Decoder) isHeader(row int) bool {
+	values := make([]string, len(d.csv.fields))
+	for i := range values {
+		values[i] = strings.TrimPrefix(string(d.cells(i).value(row)), BOM)
+	}
+	return slices.Equal(columnNames(values), d.csv.fields)
 }
 
 // matchFields finds the index of each column among the fields of the current file. It assumes that no two field

@@ -466,3 +466,27 @@ func TestTinyNumbers(t *testing.T) {
 		}
 	}
 }
+
+func TestRepeatedHeader(t *testing.T) {
+	for _, c := range []struct {
+		names, text string
+		repeats     bool
+	}{
+		{"a b", "1,2\na,b\n3,4\n", true},
+		{"a b", "1,2\r\n\"a\",\"b\"\r\n", true},
+		{"a b", "1,2\n" + BOM + "a, b", true},
+		{"a b", "5\" pipe,2\na,b\n", true},
+		{"column0 a a_1", "1,2,3\n,a,a\n", true},
+		{"column0 column1", "column0,column1\n", true},
+		{"a b", "a,2\n1,b\nba,b\na,\n", false},
+	} {
+		for _, header := range []bool{true, false} {
+			dialect := Dialect{Format: CSV, Delimiter: ",", Quote: '"', Lenient: true, Header: header, MaxRecord: 100}
+			d := NewDecoder(Options{Dialect: dialect, Fields: strings.Fields(c.names)})
+			d.Add(Block{Text: []byte(c.text)}, &File{Name: "f"})
+			if got := d.Take().RepeatsHeader; slices.Contains(got, "f") != (c.repeats && header) {
+				t.Errorf("%q, header %t: got %q", c.text, header, got)
+			}
+		}
+	}
+}

@@ -155,6 +155,8 @@ type Batch struct {
 	// DroppedFields is true if a lenient dialect dropped a record's surplus fields, and at least one of them had a
 	// value.
 	DroppedFields bool
+	// RepeatsHeader lists the CSV files from which the batch has a row that equals the header.
+	RepeatsHeader []string
 	// Ignored lists the unknown JSON fields that the decoder saw for the first time in this batch.
 	Ignored []Ignored
 

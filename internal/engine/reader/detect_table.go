@@ -52,14 +52,22 @@ func (t *Table) Names(s Sample) (names []string, ok bool) {
 			names = []string{string(TrimLineEnd(header))}
 		}
 	}
+	return columnNames(names), true
+}
+
+// unnamedPrefix begins the name of a column for which the header has none.
+const unnamedPrefix = "column"
+
+// columnNames converts the fields of a header to distinct names. It modifies its argument.
+func columnNames(names []string) []string {
 	digits := len(strconv.Itoa(len(names) - 1))
 	for i, name := range names {
 		names[i] = strings.TrimSpace(name)
 		if names[i] == "" {
-			names[i] = fmt.Sprintf("column%0*d", digits, i)
+			names[i] = fmt.Sprintf("%s%0*d", unnamedPrefix, digits, i)
 		}
 	}
-	return Distinct(names), true
+	return Distinct(names)
 }
 
 // Distinct makes names unique by numbering duplicates as DuckDB does: a second "a" becomes "a_1". It ignores case,

@@ -73,6 +73,15 @@ func (m *memberFile) ReadAt(p []byte, at int64) (int, error) {
 	return n, nil
 }
 
+// checkStoredMember verifies the checksum of an uncompressed member of a zip file, by reading the member in order. It
+// does nothing for other files. A deflated member is verified when it is unpacked.
+func checkStoredMember(in File, f *workpb.Fragment) (err error) {
+	if place := f.GetMember(); place != nil && place.Crc32 != nil && place.GetDeflatedBytes() == 0 {
+		_, err = io.Copy(io.Discard, section(in, f.GetSizeBytes()))
+	}
+	return err
+}
+
 // fill fills p completely with the unpacked bytes at the given offset.
 func (m *memberFile) fill(p []byte, at int64) (err error) {
 	place := m.fragment.GetMember()

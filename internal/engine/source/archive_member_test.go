@@ -2,11 +2,16 @@ package source
 
 import (
 	"archive/tar"
+	"archive/zip"
 	"bytes"
+	"fmt"
+	"hash/crc32"
 	"io"
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"github.com/apache/arrow-go/v18/arrow"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -64,5 +69,20 @@ func TestShardInAnArchiveIsHeldToTheOuterLimit(t *testing.T) {
 	path := write(t, filepath.Join(t.TempDir(), "n.zip"), zipOf(nil, "s.tar.gz", shard))
 	if _, _, err := plan(t, &pb.Source{Files: []string{path + "/"}, Format: pb.Format_FORMAT_WEBDATASET}); !isBomb(err) {
 		t.Errorf("got %v", err)
+	}
+}
+
+func TestChecksumOfAStoredMemberThatIsReadByRanges(t *testing.T) {
+	values := "[" + strings.Repeat("1,", 200) + "1]"
+	for name, content := range map[string]string{
+		"a.parquet": parquetWith(t, nil, arrow.PrimitiveTypes.Int64, values), "a.arrow": numbers(t, false, 1000, 1000),
+	} {
+		for _, damage := range []uint32{0, 1} {
+			archive := zipOf(func(h *zip.FileHeader) { h.CRC32 = crc32.ChecksumIEEE([]byte(content)) ^ damage }, name, content)
+			_, _, err := plan(t, files(write(t, filepath.Join(t.TempDir(), "a.zip"), archive)+"/"))
+			if damage == 0 && err != nil || damage != 0 && !strings.Contains(fmt.Sprint(err), "wrong checksum") {
+				t.Errorf("%s, damage %d: got %v", name, damage, err)
+			}
+		}
 	}
 }

@@ -76,6 +76,12 @@ func (s *sniffer) readShapes() error {
 			return err
 		}
 		defer in.Close()
+		// Batches read only ranges of such a file, so they can't verify a checksum of the whole.
+		if s.Format == pb.Format_FORMAT_PARQUET || s.traits[i].blocks {
+			if err := checkStoredMember(in, f); err != nil {
+				return err
+			}
+		}
 		read := s.decodedShape
 		switch footer, err := s.footerOf(f); {
 		case err != nil:

@@ -300,6 +300,8 @@ func LostOnReading(f arrow.Field, file pb.Format) (lost string) {
 			lost = InMicroseconds
 		case isGeometry(f) && reader.MarkOf(f) == "" && crsOf(f) != nil:
 			lost = "is read without its coordinate system"
+		case f.Type.ID() == arrow.EXTENSION && name == "BOOLEAN" && file == pb.Format_FORMAT_PARQUET:
+			lost = "is a bool8, and is read as a TINYINT that is 0 for false"
 		case extension != "" && !isGeometry(f) && !IsTensor(f):
 			lost = fmt.Sprintf("is read as %s, without its type %.60q", kindOf(name), extension)
 		}

@@ -40,9 +40,9 @@ func Avro(text string, references []Source) (*Schema, error) {
 		d.value(root)
 		return d.to, d.data, d.err
 	})
-	var tree any
-	if json.Unmarshal([]byte(text), &tree) == nil && s.isRecord {
-		s.fields = avroFields(tree)
+	s.Ignored = c.ignored
+	if s.isRecord {
+		s.fields = avroFieldsIn(text)
 	}
 	return s, nil
 }
@@ -68,7 +68,8 @@ func dropAttributes(node any) {
 	case object:
 		unneeded := []string{"default", "aliases", "order", "doc"}
 		if n["logicalType"] == "decimal" && !isDecimal(n) {
-			unneeded = append(unneeded, "logicalType", "precision", "scale")
+			n["logicalType"] = "invalid decimal"
+			unneeded = append(unneeded, "precision", "scale")
 		}
 		// Polars writes records with an empty name, so supply a name.
 		if n["type"] == "record" && n["name"] == "" {
@@ -91,6 +92,13 @@ func isDecimal(n object) bool {
 		return false
 	}
 	return isNumber && precision > 0 && scale >= 0 && scale <= precision
+}
+
+// avroFieldsIn is like avroFields, for the text of a schema.
+func avroFieldsIn(text string) []field {
+	var tree any
+	_ = json.Unmarshal([]byte(text), &tree) // an invalid schema has no fields
+	return avroFields(tree)
 }
 
 // avroFields returns the fields of the records that a type defines, also inside arrays, maps and unions. It doesn't
@@ -199,6 +207,9 @@ type avroCompiler struct {
 	size
 	named map[string]*avroType // by full name
 	err   error
+
+	path    []string // the names of the fields that enclose the current type
+	ignored []string // see Schema.Ignored
 }
 
 // compile compiles a type that appears in the given namespace.
@@ -212,7 +223,9 @@ func (c *avroCompiler) compile(n *avro.SchemaNode, namespace string) *avroType {
 	case "record", "error":
 		t.kind = avroRecord
 		for i, f := range n.Fields {
+			c.path = append(c.path, f.Name)
 			t.parts = append(t.parts, c.compile(&n.Fields[i].Type, n.Namespace))
+			c.path = c.path[:len(c.path)-1]
 			t.addName(f.Name, i == 0)
 		}
 	case "enum":
@@ -233,6 +246,9 @@ func (c *avroCompiler) compile(n *avro.SchemaNode, namespace string) *avroType {
 		t.nameBranches()
 	case "null", "boolean", "int", "long", "float", "double", "string", "bytes", "fixed":
 		t.setPrimitive(n)
+		if n.LogicalType != "" && !n.OkLogicalType() && n.Type != "string" {
+			c.ignored = append(c.ignored, fmt.Sprintf("%.200s (%.60s)", cmp.Or(strings.Join(c.path, "."), valueColumn), n.LogicalType))
+		}
 	default:
 		t = cmp.Or(c.named[namespace+"."+n.Type], c.named[n.Type])
 		if t == nil {

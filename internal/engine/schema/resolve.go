@@ -2,7 +2,6 @@ package schema
 
 import (
 	"cmp"
-	"encoding/json"
 	"fmt"
 	"slices"
 )
@@ -31,9 +30,7 @@ func (s *Schema) Unresolved(later *Schema) []string { return unresolved("", s.fi
 func UnresolvedAvro(texts []string) map[string][]string {
 	versions := make([][]field, len(texts))
 	for i, text := range texts {
-		var tree any
-		_ = json.Unmarshal([]byte(text), &tree) // an invalid schema has no fields
-		versions[i] = avroFields(tree)
+		versions[i] = avroFieldsIn(text)
 	}
 	all := merged(slices.Concat(versions...))
 	fields := map[string][]string{}

@@ -53,6 +53,9 @@ type converter func(to, data []byte, limit int) (text, rest []byte, err error)
 type Schema struct {
 	// Name is the full name of a Protobuf message type; empty in other formats.
 	Name string
+	// Ignored lists the Avro fields whose logical type is unknown or invalid, as in "at (timestamp-seconds)". They are
+	// read as their underlying types. Strings are not listed, because they don't change their meaning that way.
+	Ignored []string
 
 	columns  []*workpb.Column
 	fields   []field // the top-level fields of an Avro record or a Protobuf message

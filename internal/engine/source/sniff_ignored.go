@@ -39,6 +39,11 @@ var (
 		change: "the rows have NULL in",
 		advice: "use coalesce if you need these values",
 	}
+	logicalTypes = meaning{
+		name:   "unknown or invalid logical types of Avro",
+		change: "the rows have the stored numbers or bytes in",
+		advice: "convert these values in a query",
+	}
 	rangeIndex = meaning{
 		name:   "an index that pandas has stored only as a range",
 		change: "the rows lack",
@@ -62,8 +67,16 @@ func (s *sniffer) noteIgnored() {
 	}
 	s.noteMeaning(oldCalendar, func(t traits) []string { return t.oldTimes })
 	s.noteMeaning(rangeIndex, func(t traits) []string { return t.rangeIndexes })
-	unresolved := s.unresolvedFields()
+	schemas := s.avroSchemas()
+	unresolved := evolution.UnresolvedAvro(schemas)
 	s.noteMeaning(aliasesAndDefaults, func(t traits) []string { return unresolved[t.avroSchema] })
+	ignored := map[string][]string{}
+	for _, text := range schemas {
+		if parsed, err := evolution.Avro(text, nil); err == nil {
+			ignored[text] = parsed.Ignored
+		}
+	}
+	s.noteMeaning(logicalTypes, func(t traits) []string { return ignored[t.avroSchema] })
 }
 
 // noteMeaning gives one warning for all files in which columnsIn finds affected columns.
@@ -87,9 +100,8 @@ func (s *sniffer) noteMeaning(m meaning, columnsIn func(traits) []string) {
 	}
 }
 
-// unresolvedFields returns, for each Avro schema, the fields that it lacks and that another file's schema would fill.
-func (s *sniffer) unresolvedFields() map[string][]string {
-	var schemas []string
+// avroSchemas returns the distinct schemas of the Avro files.
+func (s *sniffer) avroSchemas() (schemas []string) {
 	seen := map[string]bool{"": true}
 	for _, t := range s.traits {
 		if !seen[t.avroSchema] {
@@ -97,7 +109,7 @@ func (s *sniffer) unresolvedFields() map[string][]string {
 			schemas = append(schemas, t.avroSchema)
 		}
 	}
-	return evolution.UnresolvedAvro(schemas)
+	return schemas
 }
 
 // readMeaning records what an Arrow or Avro file declares. These formats have no statistics, so any date or timestamp

@@ -10,6 +10,7 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/extensions"
 	"github.com/apache/arrow-go/v18/arrow/memory"
 	"github.com/apache/arrow-go/v18/parquet"
 	"github.com/apache/arrow-go/v18/parquet/pqarrow"
@@ -50,7 +51,7 @@ func avroWith(t *testing.T, fields string, declared map[string][]byte) string {
 	t.Helper()
 	var file bytes.Buffer
 	text := `{"type":"record","name":"r","fields":[` + fields + `]}`
-	w, err := ocf.NewWriter(&file, avro.MustParse(text), ocf.WithSchema(text), ocf.WithMetadata(declared))
+	w, err := ocf.NewWriter(&file, avro.MustParse(`"null"`), ocf.WithSchema(text), ocf.WithMetadata(declared))
 	if err != nil || w.Close() != nil {
 		t.Fatal(err)
 	}
@@ -171,6 +172,35 @@ func TestAvroAliasesAndDefaults(t *testing.T) {
 		if got := ignoredIn(t, contents...); got != c.want {
 			t.Errorf("%s: got %q, want %q", c.schemas, got, c.want)
 		}
+	}
+}
+
+func TestIgnoredLogicalTypesOfAvro(t *testing.T) {
+	const seconds = `{"type":"long","logicalType":"timestamp-seconds"}`
+	for typ, want := range map[string]string{
+		`["null",` + seconds + `]`: "1 file, 0: v (timestamp-seconds)",
+		`{"type":"record","name":"in","fields":[{"name":"at","type":` + seconds + `}]}`: "1 file, 0: v.at (timestamp-seconds)",
+		`{"type":"long","logicalType":"date"}`:                                          "1 file, 0: v (date)",
+		`{"type":"bytes","logicalType":"decimal","precision":2,"scale":3}`:              "1 file, 0: v (invalid decimal)",
+		`{"type":"bytes","logicalType":"decimal","precision":4,"scale":3}`:              "",
+		`{"type":"long","logicalType":"timestamp-nanos"}`:                               "",
+		`{"type":"string","logicalType":"varchar"}`:                                     "",
+	} {
+		if got := ignoredIn(t, avroWith(t, `{"name":"v","type":`+typ+`}`, nil)); got != want {
+			t.Errorf("%s: got %q, want %q", typ, got, want)
+		}
+	}
+}
+
+func TestBool8InParquetIsALoss(t *testing.T) {
+	schema := arrow.NewSchema([]arrow.Field{field("v", extensions.NewBool8Type())}, nil)
+	var file bytes.Buffer
+	w, err := pqarrow.NewFileWriter(schema, &file, nil, pqarrow.NewArrowWriterProperties(pqarrow.WithStoreSchema()))
+	must(err)
+	must(w.Close())
+	_, sniffed := planned(t, files(write(t, filepath.Join(t.TempDir(), "a"), file.String())))
+	if lost := sniffed.Shapes[0].Losses["v"]; !strings.Contains(lost, "bool8") {
+		t.Errorf("got %q", lost)
 	}
 }
 

@@ -44,6 +44,10 @@ func Avro(text string, references []Source) (*Schema, error) {
 	if s.isRecord {
 		s.fields = avroFieldsIn(text)
 	}
+	// A reference counts as one more field, so that Unresolved compares the records that it defines.
+	for _, r := range references {
+		s.fields = append(s.fields, field{name: r.Name, parts: avroFieldsIn(r.Text)})
+	}
 	return s, nil
 }
 

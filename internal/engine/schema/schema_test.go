@@ -20,7 +20,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// intentOf returns the schema of a record. The arguments alternate between field names and types.
+// recordOf returns the schema of a record. The arguments alternate between field names and types.
 func recordOf(fields ...string) string {
 	var list []string
 	for i := 0; i < len(fields); i += 2 {
@@ -295,5 +295,21 @@ func TestProtobufImportsThatRegistriesKnow(t *testing.T) {
 	text, _, err := s.AppendRecord(nil, []byte("\x0a\x05\x0a\x01\xfb\x18\x02"), 1000)
 	if got, want := readBack(t, s, text), `{"price":"-0.05","day":null}`; err != nil || got != want {
 		t.Errorf("got %s, want %s: %v", got, want, err)
+	}
+}
+
+func TestRenamedFieldInAReference(t *testing.T) {
+	version := func(field string) *Schema {
+		address := `{"type": "record", "name": "Address", "fields": [` + field + `]}`
+		s, err := Avro(recordOf("home", `"Address"`), []Source{{"Address", address}})
+		if err != nil {
+			t.Fatal(err)
+		}
+		return s
+	}
+	earlier := version(`{"name": "zip", "type": "int"}`)
+	later := version(`{"name": "code", "type": "int", "aliases": ["zip"]}`)
+	if got := fmt.Sprint(earlier.Unresolved(later), later.Unresolved(later)); got != "[Address.code (earlier zip)] []" {
+		t.Errorf("got %s", got)
 	}
 }

@@ -66,6 +66,9 @@ func isArrowFile(start []byte) bool {
 	return bytes.HasPrefix(start, []byte(formats.Of(pb.Format_FORMAT_ARROW).Magic))
 }
 
+// bareSchema begins a schema that Polars has written without its length. No real length is this small.
+const bareSchema = "\x04\x00\x00\x00"
+
 // readArrowContent reads an Arrow stream. It also reads Arrow's file format, which is a stream between magic bytes
 // and a footer. The reader fails if anything else follows the stream.
 func readArrowContent(content *bufio.Reader) (array.RecordReader, error) {
@@ -73,6 +76,9 @@ func readArrowContent(content *bufio.Reader) (array.RecordReader, error) {
 	if start, _ := content.Peek(8); isArrowFile(start) {
 		content.Discard(8)
 		checkRest = checkFooterAlone
+		if start, _ := content.Peek(len(bareSchema)); string(start) == bareSchema {
+			return nil, errors.New("its schema can be read only from its end, as in files of Polars: decompress it first")
+		}
 	}
 	next := messagesIn(content)
 	return arrowMessages(func() (*ipc.Message, error) {

@@ -264,3 +264,10 @@ func TestJoinedFilesAreRefused(t *testing.T) {
 		t.Errorf("padding: %v", err)
 	}
 }
+
+func TestCompressedArrowFileOfPolars(t *testing.T) {
+	const start = "ARROW1\x00\x00\x04\x00\x00\x00\xf2\xff\xff\xff\x14\x00\x00\x00"
+	if err := readFailure(t, gzipped(start)); !strings.Contains(fmt.Sprint(err), "decompress it first") {
+		t.Errorf("got %v", err)
+	}
+}

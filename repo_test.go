@@ -257,10 +257,9 @@ func TestLibrariesLeaveTheProcessAlone(t *testing.T) {
 	intrusive := []string{"net/http/pprof", "expvar", "google.golang.org/grpc/encoding/gzip"}
 	forbidden := regexp.MustCompile(`^(os\.(Args|Exit|Chdir|Setenv|Unsetenv)|(signal|flag|grpclog)\.\w+|(debug|slog|log|otel|runtime)\.Set\w+|` +
 		`(syscall|unix)\.(Setrlimit|Umask|Prctl)|(compress|encoding|resolver|balancer|arrow)\.Register\w*|http\.(Handle|HandleFunc|DefaultServeMux)|` +
-		`format\.UseFastSnappy|duckdb\.(ReturnMemory|SetCeiling)|supervisor\.(Run|Join))$`)
+		`duckdb\.(ReturnMemory|SetCeiling)|supervisor\.(Run|Join))$`)
 	exempt := []string{
 		"internal/cluster/supervisor/",                            // only supervisor.Run and supervisor.Join lead here
-		"internal/engine/format/parquet.go",                       // defines format.UseFastSnappy
 		"internal/client/pool/ssh/tunnel.go",                      // only `millrace worker` opens a tunnel
 		"internal/engine/processors/command/box/sockets_linux.go", // restricts only a thread of its own
 	}

@@ -40,7 +40,6 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/duckdb"
-	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processors/function"
 	"github.com/millrace/millrace/internal/engine/temp"
 	"github.com/millrace/millrace/worker"
@@ -57,7 +56,6 @@ const (
 // The command line owns its process, so it may tune other libraries. A program that calls worker.Run keeps its own
 // settings.
 func init() {
-	format.UseFastSnappy()
 	duckdb.ReturnMemory()
 }
 

@@ -12,7 +12,6 @@ import (
 	"github.com/apache/arrow-go/v18/parquet/file"
 	"github.com/apache/arrow-go/v18/parquet/metadata"
 	"github.com/apache/arrow-go/v18/parquet/schema"
-	"github.com/klauspost/compress/s2"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/sqlname"
@@ -41,20 +40,6 @@ var codecs = map[pb.ParquetCodec]compress.Compression{
 	pb.ParquetCodec_PARQUET_CODEC_SNAPPY:      compress.Codecs.Snappy,
 	pb.ParquetCodec_PARQUET_CODEC_ZSTD:        compress.Codecs.Zstd,
 	pb.ParquetCodec_PARQUET_CODEC_GZIP:        compress.Codecs.Gzip,
-}
-
-// fastSnappy is Arrow's Snappy codec with the faster encoder that package pages uses. It serves the other columns,
-// such as lists. Long texts take 55 % of the usual time, and are about 5 % larger.
-type fastSnappy struct{ compress.Codec }
-
-// EncodeLevel compresses a page. Snappy has no levels.
-func (fastSnappy) EncodeLevel(dst, src []byte, _ int) []byte { return s2.EncodeSnappy(dst, src) }
-
-// UseFastSnappy replaces Arrow's Snappy codec for the whole process, because Arrow's writer takes no codec of its
-// own. Call it only from an init function.
-func UseFastSnappy() {
-	usual, _ := compress.GetCodec(compress.Codecs.Snappy) // can't fail: Snappy is built in
-	compress.RegisterCodec(compress.Codecs.Snappy, fastSnappy{usual})
 }
 
 // MaxThreads is the largest useful EncoderOptions.Threads. Each thread holds a row group in memory.

@@ -105,7 +105,7 @@ func FolderValue(escaped string, zone *time.Location) Value {
 	if text, ok := FolderText(escaped); ok {
 		return valueOfText(text, zone)
 	}
-	return Value{}
+	return Value{Kind: NullValue}
 }
 
 var numberSyntax = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`^-?(0|[1-9]\d*)(\.\d+)?([eE][-+]?\d{1,3})?$`) })

@@ -21,9 +21,27 @@ import (
 const (
 	// RowGroupRows is the most rows in a row group, unless the job sets a size.
 	RowGroupRows = 122_880
-	// RowGroupBytes of memory end such a row group earlier. See RowBytes.
+	// RowGroupBytes of memory end such a row group earlier.
 	RowGroupBytes = 32 << 20
 )
+
+// GroupSize is the size of the rows of a row group, or the limit of that size.
+type GroupSize struct {
+	Rows  int64
+	Bytes uint64 // in memory
+}
+
+// Add counts rows of a batch. The batch must have a row. Each row counts with the mean size of the batch's rows.
+func (s *GroupSize) Add(batch arrow.RecordBatch, rows int64) {
+	s.Rows += rows
+	for _, col := range batch.Columns() {
+		// Count at least 1 KiB per array, because a small array takes more memory than its data.
+		s.Bytes += uint64(rows) * (max(col.Data().SizeInBytes(), 1<<10)/uint64(col.Len()) + 1)
+	}
+}
+
+// Fills reports whether rows of this size are a full row group.
+func (s GroupSize) Fills(limit GroupSize) bool { return s.Rows >= limit.Rows || s.Bytes > limit.Bytes }
 
 // createdBy names the writer in a file's footer. It must have this form, or else Spark logs a stack trace and
 // ignores the statistics of text columns. A test keeps the number equal to the program's version.
@@ -60,8 +78,7 @@ type parquetEncoder struct {
 	arrays     map[int]arrow.Field
 	categories []string // see EncoderOptions
 	threads    int
-	maxRows    int64  // the maximum number of rows in a row group
-	maxBytes   uint64 // the maximum size of a row group in memory
+	limit      GroupSize
 	// take receives the encoded row groups in order.
 	take func(*rowGroup) error
 	// joinsRest adds the last rows to the last full row group, instead of making a short group of them.
@@ -69,8 +86,7 @@ type parquetEncoder struct {
 
 	lastFull []arrow.RecordBatch // with joinsRest, the batches of the last full row group
 	batches  []arrow.RecordBatch // the batches of the next row group
-	rows     int64               // the number of rows in batches
-	bytes    uint64              // the memory size of batches
+	size     GroupSize           // of batches
 	encoding []func() (*rowGroup, error)
 	footer   *metadata.FileMetaData // describes the row groups that were written
 	written  int64                  // the number of bytes written so far
@@ -81,7 +97,7 @@ func newParquetEncoder(w io.Writer, given, stored *arrow.Schema, o EncoderOption
 		stored = arrow.NewSchema(stored.Fields(), new(arrow.NewMetadata(append([]string{"geo"}, own.Keys()...), append([]string{geo}, own.Values()...))))
 	}
 	e = &parquetEncoder{
-		w: w, threads: o.Threads, categories: o.categories, maxRows: RowGroupRows, maxBytes: RowGroupBytes, arrays: map[int]arrow.Field{},
+		w: w, threads: o.Threads, categories: o.categories, limit: GroupSize{RowGroupRows, RowGroupBytes}, arrays: map[int]arrow.Field{},
 	}
 	e.take = e.appendGroup
 	for k, field := range given.Fields() {
@@ -90,8 +106,7 @@ func newParquetEncoder(w io.Writer, given, stored *arrow.Schema, o EncoderOption
 		}
 	}
 	if rows := int64(o.Parquet.GetRowGroupSize()); rows > 0 {
-		e.maxRows = rows
-		e.maxBytes = largestRowGroup
+		e.limit = GroupSize{rows, largestRowGroup}
 		// Use fewer threads for large row groups, because each thread holds one row group in memory.
 		e.threads = min(e.threads, int(MaxThreads*RowGroupRows/rows))
 	}
@@ -103,29 +118,18 @@ func newParquetEncoder(w io.Writer, given, stored *arrow.Schema, o EncoderOption
 	return e, err
 }
 
-// RowBytes returns the mean memory size of a batch's rows. The batch must have a row.
-func RowBytes(batch arrow.RecordBatch) (size uint64) {
-	for _, col := range batch.Columns() {
-		// Count at least 1 KiB per array, because a small array takes more memory than its data.
-		size += max(col.Data().SizeInBytes(), 1<<10)/uint64(col.Len()) + 1
-	}
-	return size
-}
-
 // Write adds the rows of batch to the next row group.
 func (e *parquetEncoder) Write(batch arrow.RecordBatch) (err error) {
 	if batch.NumRows() == 0 {
 		return nil
 	}
 	e.noteNullArrays(batch)
-	rowBytes := RowBytes(batch)
 	for from := int64(0); from < batch.NumRows() && err == nil; {
-		rows := min(batch.NumRows()-from, e.maxRows-e.rows)
+		rows := min(batch.NumRows()-from, e.limit.Rows-e.size.Rows)
 		e.batches = append(e.batches, batch.NewSlice(from, from+rows))
-		e.rows += rows
-		e.bytes = e.bytes + uint64(rows)*rowBytes
+		e.size.Add(batch, rows)
 		from += rows
-		if e.rows == e.maxRows || e.bytes > e.maxBytes {
+		if e.size.Fills(e.limit) {
 			e.endRowGroup()
 		}
 		err = e.drain(e.threads)
@@ -145,8 +149,7 @@ func (e *parquetEncoder) endRowGroup() {
 func (e *parquetEncoder) takeBatches() []arrow.RecordBatch {
 	batches := e.batches
 	e.batches = nil
-	e.rows = 0
-	e.bytes = 0
+	e.size = GroupSize{}
 	return batches
 }
 

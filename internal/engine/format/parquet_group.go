@@ -140,8 +140,9 @@ func (e *rowGroupEncoder) writeWithArrow(
 	file.Write(start[len(parquetMagic):])
 	hasEmpty := slices.ContainsFunc(column.Chunks(), func(chunk arrow.Array) bool { return anyValues(chunk, listsEmptyText) })
 	for _, chunk := range footer.RowGroups[0].Columns {
-		isText := parquet.Type(chunk.MetaData.Type) == parquet.Types.ByteArray
-		if stats := chunk.MetaData.Statistics; hasEmpty && isText && stats != nil && stats.IsSetMinValue() {
+		stats := chunk.MetaData.Statistics
+		hasLeastText := parquet.Type(chunk.MetaData.Type) == parquet.Types.ByteArray && stats != nil && stats.IsSetMinValue()
+		if hasEmpty && hasLeastText {
 			stats.MinValue = []byte{}
 		}
 		*group.NextColumnChunk().Contents() = *chunk

@@ -72,16 +72,7 @@ func Cast(ctx context.Context, col arrow.Array, to arrow.DataType) (arrow.Array,
 			return mapRows(c, to, c.Value), nil
 		}
 	case *arrow.ListType, *arrow.MapType, *arrow.LargeListType, *arrow.FixedSizeListType:
-		if to.ID() == arrow.LIST &&
-			slices.Contains([]arrow.Type{arrow.FIXED_SIZE_LIST, arrow.LIST_VIEW, arrow.LARGE_LIST_VIEW}, col.DataType().ID()) {
-			return castToLists(ctx, col.(array.ListLike), to.(*arrow.ListType))
-		}
-		if col.DataType().ID() == to.ID() && FixedSize(col.DataType()) == FixedSize(to) {
-			return castNested(ctx, col, t.(arrow.NestedType))
-		}
-		if list, ok := col.(array.ListLike); ok && FixedSize(to) > 0 {
-			return castToArrays(ctx, list, to.(*arrow.FixedSizeListType))
-		}
+		return castLists(ctx, col, t.(arrow.NestedType))
 	case *arrow.SparseUnionType:
 		if c, ok := col.(*array.DenseUnion); ok && arrow.TypeEqual(Sliceable(c.DataType()), t) {
 			return castToSparse(c, t)
@@ -94,6 +85,21 @@ func Cast(ctx context.Context, col arrow.Array, to arrow.DataType) (arrow.Array,
 			defer wider.Release()
 			return castNested(ctx, wider, t)
 		}
+	}
+	return compute.CastToType(ctx, col, to)
+}
+
+// castLists is Cast for a list, a map or a fixed-size array as the target.
+func castLists(ctx context.Context, col arrow.Array, to arrow.NestedType) (arrow.Array, error) {
+	from := col.DataType()
+	list, isList := col.(array.ListLike)
+	switch {
+	case to.ID() == arrow.LIST && slices.Contains([]arrow.Type{arrow.FIXED_SIZE_LIST, arrow.LIST_VIEW, arrow.LARGE_LIST_VIEW}, from.ID()):
+		return castToLists(ctx, list, to.(*arrow.ListType))
+	case from.ID() == to.ID() && FixedSize(from) == FixedSize(to):
+		return castNested(ctx, col, to)
+	case isList && FixedSize(to) > 0:
+		return castToArrays(ctx, list, to.(*arrow.FixedSizeListType))
 	}
 	return compute.CastToType(ctx, col, to)
 }

@@ -46,17 +46,19 @@ var schema = arrow.NewSchema([]arrow.Field{
 type Writer struct {
 	processor.Output // receives the pieces
 	options          format.EncoderOptions
+	limit            format.GroupSize // of held
 
 	schema  *arrow.Schema       // nil before the first records
 	held    []arrow.RecordBatch // the rows that are still too few
-	rows    int64               // the number of rows in held
-	bytes   uint64              // the memory size of held
+	size    format.GroupSize    // of held
 	encoder format.Encoder      // nil until there are enough rows
 }
 
 // NewWriter returns a Writer that encodes row groups with the given options. The caller must call Close or Abandon.
 func NewWriter(to processor.Output, o format.EncoderOptions) *Writer {
-	return &Writer{Output: to, options: o}
+	// The usual limit of bytes holds for any size of row groups, because the held rows may become one piece.
+	limit := format.GroupSize{Rows: cmp.Or(int64(o.Parquet.GetRowGroupSize()), format.RowGroupRows), Bytes: format.RowGroupBytes}
+	return &Writer{Output: to, options: o, limit: limit}
 }
 
 // WriteRecords takes the next rows. It fails if their schema differs from that of the first rows.
@@ -71,7 +73,7 @@ func (w *Writer) WriteRecords(batch arrow.RecordBatch) error {
 	}
 	w.hold(batch)
 	switch {
-	case w.hasFewRows():
+	case !w.size.Fills(w.limit):
 		return nil
 	case slices.ContainsFunc(w.schema.Fields(), func(f arrow.Field) bool { return format.AnyField(f, changesInParquet) }):
 		return w.sendHeld()
@@ -85,14 +87,7 @@ func (w *Writer) hold(batch arrow.RecordBatch) {
 	}
 	batch.Retain()
 	w.held = append(w.held, batch)
-	w.rows += batch.NumRows()
-	w.bytes += uint64(batch.NumRows()) * format.RowBytes(batch)
-}
-
-// hasFewRows reports whether the held rows are less than a full row group.
-func (w *Writer) hasFewRows() bool {
-	groupRows := cmp.Or(int64(w.options.Parquet.GetRowGroupSize()), format.RowGroupRows)
-	return w.rows < groupRows && w.bytes <= format.RowGroupBytes
+	w.size.Add(batch, batch.NumRows())
 }
 
 // changesInParquet reports whether a field's own values might not come back from a Parquet file exactly.
@@ -121,8 +116,7 @@ func (w *Writer) releaseHeld() {
 		batch.Release()
 	}
 	w.held = nil
-	w.rows = 0
-	w.bytes = 0
+	w.size = format.GroupSize{}
 }
 
 // startEncoding makes row groups of the held rows, and of all later rows.

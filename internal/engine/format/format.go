@@ -1,6 +1,6 @@
 // Package format connects a step's input to package reader, and writes Arrow records as CSV, JSON lines, Parquet,
-// Arrow, lines or a table. It also checks Arrow data from untrusted writers. It doesn't decide where the bytes
-// come from or go, or how a job handles a bad record.
+// Arrow, WebDataset, lines or a table. It also converts between Arrow types, and checks Arrow data from untrusted
+// writers. It doesn't decide where the bytes come from or go, or how a job handles a bad record.
 package format
 
 import "github.com/millrace/millrace/internal/engine/processor"

@@ -61,9 +61,3 @@ func encoded(src *pb.Source) bool {
 // Decodes reports whether the reader converts text to UTF-8. If it does, offsets in the converted text differ from
 // offsets in the files.
 func (r *Reader) Decodes() bool { return encoded(r.source) }
-
-// KnowsEncoding reports whether text in the named encoding can be read.
-func KnowsEncoding(name string) bool {
-	_, err := EncodingOf(name)
-	return err == nil
-}

@@ -75,7 +75,7 @@ func checkQueries(spec *pb.JobSpec) (faults jobspec.Faults) {
 }
 
 func checkEncoding(at string, s *pb.Source) jobspec.Faults {
-	if source.KnowsEncoding(s.GetEncoding()) {
+	if _, err := source.EncodingOf(s.GetEncoding()); err == nil {
 		return nil
 	}
 	return jobspec.Faults{{Path: at + ".encoding", Problem: "is " + strconv.Quote(s.GetEncoding()), Meant: "a known encoding, such as latin-1 or utf-16"}}

@@ -51,10 +51,7 @@ func (p *planner) look(ctx context.Context) (err error) {
 func (p *planner) takePartitions() error {
 	files := p.spec.GetSink().GetFiles()
 	theirs := p.held.PartitionBy
-	how := "not partitioned"
-	if len(theirs) > 0 {
-		how = "partitioned by " + strings.Join(theirs, ", ")
-	}
+	how := sink.Partitioning(theirs, nil)
 	switch own := files.GetPartitionBy(); {
 	case len(own) > 0 && !slices.EqualFunc(own, theirs, sqlname.Equal):
 		return format.Misfit("they are %s; leave out --partition-by", how)

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"slices"
-	"strings"
 
 	"google.golang.org/protobuf/proto"
 
@@ -58,14 +57,7 @@ func (p *planner) lookAtTable(ctx context.Context, to sink.TableTarget) (err err
 		return p.asOutage(err)
 	}
 	files := p.spec.GetSink().GetFiles()
-	how := "not partitioned"
-	parts := slices.Clone(theirs)
-	for _, c := range found.GetComputed() {
-		parts = append(parts, c.GetTransform()+"("+c.GetColumn()+")")
-	}
-	if len(parts) > 0 {
-		how = "partitioned by " + strings.Join(parts, ", ")
-	}
+	how := sink.Partitioning(theirs, found.GetComputed())
 	if own := files.GetPartitionBy(); len(own) > 0 && !slices.EqualFunc(own, theirs, sqlname.Equal) {
 		return processor.Fatal("the table %s is %s: leave out --partition-by, or write a new table", files.GetFolder(), how)
 	}

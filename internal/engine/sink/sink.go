@@ -2,6 +2,8 @@ package sink
 
 import (
 	"context"
+	"slices"
+	"strings"
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -87,6 +89,18 @@ type TableTarget interface {
 	// its values are. The function mayBeNull reports whether a result's column of some type might hold only NULLs, and
 	// tell gets the notes about columns that are replaced.
 	Fit(result []*workpb.Column, mayBeNull func(typ string) bool, tell func(*pb.Note)) ([]*workpb.LakeField, error)
+}
+
+// Partitioning describes the partitions of a table or a folder for a message, as in "partitioned by shop, day(time)".
+func Partitioning(columns []string, computed []*workpb.ComputedPartition) string {
+	parts := slices.Clone(columns)
+	for _, c := range computed {
+		parts = append(parts, c.GetTransform()+"("+c.GetColumn()+")")
+	}
+	if len(parts) == 0 {
+		return "not partitioned"
+	}
+	return "partitioned by " + strings.Join(parts, ", ")
 }
 
 // GuessedTypes returns the note for a table that gets columns whose types were guessed.

@@ -230,7 +230,7 @@ func (t *Table) Begin(ctx context.Context, worker, attempt string, _ []*workpb.S
 	if err != nil {
 		return nil, err
 	}
-	f := t.newFitter(nil)
+	f := t.newFitter()
 	f.replaces = t.TakesResultColumns() && len(t.job.GetPlan().GetResultColumns()) == 0 // otherwise Fit has replaced them
 	return &writer{TableWriter: files, ctx: ctx, fitter: f}, nil
 }

@@ -24,9 +24,9 @@ import (
 // change the columns; see sink_alter.go.
 type fitter struct {
 	table   *Table
-	base    []lake.Field // the columns that records may extend; for a new table, nil until the first records arrive
-	columns []lake.Field // base, with the fields that records have added
-	note    func(*pb.Note)
+	base    []lake.Field   // the columns that records may extend; for a new table, nil until the first records arrive
+	columns []lake.Field   // base, with the fields that records have added
+	tell    func(*pb.Note) // gets the notes; may be nil
 	// replaces means that the columns of the next records replace the table's.
 	replaces bool
 
@@ -35,23 +35,26 @@ type fitter struct {
 	from        []int         // each table column's index in the schema own; -1 if the records lack it
 }
 
-// newFitter returns a fitter for the planned columns. The function tell gets its notes, and may be nil.
-func (t *Table) newFitter(tell func(*pb.Note)) *fitter {
-	if tell == nil {
-		tell = func(*pb.Note) {}
-	}
+// newFitter returns a fitter for the planned columns.
+func (t *Table) newFitter() *fitter {
 	planned := fromProto(t.planned.GetColumns())
-	return &fitter{table: t, base: planned, columns: planned, note: tell}
+	return &fitter{table: t, base: planned, columns: planned}
+}
+
+func (f *fitter) note(n *pb.Note) {
+	if f.tell != nil {
+		f.tell(n)
+	}
 }
 
 // Fit implements sink.TableTarget. For an append, it returns the table's columns without the result's new ones. The
 // attempts add those, so that a result without rows adds none.
 func (t *Table) Fit(result []*workpb.Column, mayBeNull func(typ string) bool, tell func(*pb.Note)) ([]*workpb.LakeField, error) {
-	f := t.newFitter(nil)
+	f := t.newFitter()
 	isAppend := f.columns != nil && !t.TakesResultColumns()
 	if !isAppend {
 		f.replaces = true
-		f.note = tell
+		f.tell = tell
 	}
 	own := format.SchemaOf(result)
 	if err := f.match(own, distinctFields(own)); err != nil {
@@ -265,7 +268,7 @@ func (w *writer) catchUp() bool {
 }
 
 // OnNote implements sink.Noter.
-func (w *writer) OnNote(tell func(*pb.Note)) { w.fitter.note = tell }
+func (w *writer) OnNote(tell func(*pb.Note)) { w.fitter.tell = tell }
 
 // WriteRecords implements sink.Writer.
 func (w *writer) WriteRecords(batch arrow.RecordBatch) error {

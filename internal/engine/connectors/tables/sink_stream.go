@@ -39,7 +39,8 @@ func (t *Table) Commit(ctx context.Context, r *sink.Results, mark []byte) error 
 			return err
 		}
 	}
-	f := t.newFitter(r.Note)
+	f := t.newFitter()
+	f.tell = r.Note
 	fitted := &sink.Results{Text: r.Text, Note: r.Note}
 	defer fitted.Release()
 	for _, batch := range r.Records {
@@ -69,7 +70,8 @@ func (t *Table) addColumns(ctx context.Context, batch arrow.RecordBatch, tell fu
 	} else if now.Base != nil {
 		t.planned = describe(now.Base)
 	}
-	f := t.newFitter(tell)
+	f := t.newFitter()
+	f.tell = tell
 	if err := f.match(batch.Schema(), shown); err != nil || lake.Same(f.columns, fromProto(t.planned.GetColumns())) {
 		return err
 	}

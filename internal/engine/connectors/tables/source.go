@@ -5,7 +5,6 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"strings"
 	"time"
 	"unicode/utf8"
 
@@ -19,6 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/connectors/tables/iceberg"
 	"github.com/millrace/millrace/internal/engine/connectors/tables/lake"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -180,12 +180,8 @@ func describeSnapshot(name string, s *lake.Snapshot) string {
 	if !s.Time.IsZero() {
 		text += ", of " + s.Time.UTC().Format(time.RFC3339)
 	}
-	parts := slices.Clone(s.PartitionBy)
-	for _, c := range s.Computed {
-		parts = append(parts, c.Transform+"("+c.Column+")")
-	}
-	if len(parts) > 0 {
-		text += "; it is partitioned by " + strings.Join(parts, ", ")
+	if len(s.PartitionBy)+len(s.Computed) > 0 {
+		text += "; it is " + sink.Partitioning(s.PartitionBy, computedOf(s))
 	}
 	return text
 }

@@ -364,6 +364,9 @@ var (
 		skipChanged, otherOutput, deleting(option("overwrite", "true")))
 	SkippedCommits = row("skipped_commits", Notice,
 		"skipped $commits of $name, as --if-changed says: the output lacks the updates, deletes and inserts of version $versions")
+	AppendMayRepeat = row("append_may_repeat", Warning,
+		"the snapshot $append of $name may be the second half of the skipped $skipped, as in pyiceberg's overwrite, so its rows may repeat "+
+			"earlier ones: check the output for duplicates; or run once with $1"+rebuilds, rebuildOutput)
 	NotOnlyAppended = row("not_only_appended", Error,
 		"$problem: to read the whole table as it is now, choose another $1, or run once with $2"+rebuilds,
 		otherOutput, deleting(option("overwrite", "true")))

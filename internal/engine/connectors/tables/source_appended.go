@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 
 	"google.golang.org/protobuf/proto"
@@ -44,7 +45,7 @@ func (in *input) listAppended(ctx context.Context, r connector.Request) (*connec
 		return nil, err
 	}
 	if len(changes) > 0 && !r.Increment.Allows(pb.IfChanged_IF_CHANGED_SKIP) {
-		return nil, processor.Refuse(note.RowsChanged.New("problem", changes[0].Error()))
+		return nil, processor.Refuse(note.RowsChanged.New("problem", changes[0].Problem))
 	}
 	in.noteSkipped(r, changes)
 	l, err := in.listingOf(files, after)
@@ -65,7 +66,7 @@ func (in *input) listAppended(ctx context.Context, r connector.Request) (*connec
 const maxNamedVersions = 20
 
 // noteSkipped warns of the commits that a job passes over, if there are any.
-func (in *input) noteSkipped(r connector.Request, changes []*lake.ChangedRows) {
+func (in *input) noteSkipped(r connector.Request, changes []lake.ChangedRows) {
 	if len(changes) == 0 {
 		return
 	}
@@ -77,6 +78,9 @@ func (in *input) noteSkipped(r connector.Request, changes []*lake.ChangedRows) {
 		versions = append(versions, "…", fmt.Sprint(changes[len(changes)-1].Version))
 	}
 	r.Note(note.SkippedCommits.New("commits", note.Plural(int64(len(changes)), "commit"), "name", in.Name, "versions", strings.Join(versions, ", ")))
+	if at := slices.IndexFunc(changes, func(c lake.ChangedRows) bool { return c.Sequel != 0 }); at >= 0 {
+		r.Note(note.AppendMayRepeat.New("name", in.Name, "append", fmt.Sprint(changes[at].Sequel), "skipped", fmt.Sprint(changes[at].Version)))
+	}
 }
 
 // isOutput reports whether an incremental job writes to the table that it reads.

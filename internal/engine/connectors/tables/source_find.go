@@ -190,18 +190,14 @@ func (l *named) Earlier(ctx context.Context, chosen *lake.Snapshot, version int6
 
 // Files returns a snapshot's data files. If after is not nil, it returns only the files whose rows were appended
 // after that version, and the commits that it has passed over because they change rows.
-func (l *named) Files(ctx context.Context, s *lake.Snapshot, after *int64) (files []*lake.File, changes []*lake.ChangedRows, _ error) {
+func (l *named) Files(ctx context.Context, s *lake.Snapshot, after *int64) (files []*lake.File, changes []lake.ChangedRows, _ error) {
 	var all iter.Seq2[*lake.File, error]
 	if after == nil {
 		all = l.table.Files(ctx, s)
 	} else {
-		all = l.table.Appended(ctx, *after, s)
+		all = l.table.Appended(ctx, *after, s, func(c lake.ChangedRows) { changes = append(changes, c) })
 	}
 	for f, err := range all {
-		if change, ok := errors.AsType[*lake.ChangedRows](err); ok {
-			changes = append(changes, change)
-			continue
-		}
 		if err == nil && len(files) == jobspec.MaxFragments {
 			err = source.Problemf("%s: has more than %d files: compact it", l.Name, jobspec.MaxFragments)
 		}

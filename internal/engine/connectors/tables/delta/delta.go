@@ -68,37 +68,28 @@ func (t *Table) snapshotOf(s *state) *lake.Snapshot {
 
 // Files implements lake.Table. It yields the files in the order in which they were written.
 func (t *Table) Files(ctx context.Context, snapshot *lake.Snapshot) iter.Seq2[*lake.File, error] {
-	return t.files(ctx, snapshot, func(s *state) ([]*add, []*lake.ChangedRows, error) {
+	return t.files(ctx, snapshot, func(s *state) ([]*add, error) {
 		live, _, err := t.replay(ctx, s, "add")
-		return live, nil, err
+		return live, err
 	})
 }
 
 // Appended implements lake.Table.
-func (t *Table) Appended(ctx context.Context, after int64, snapshot *lake.Snapshot) iter.Seq2[*lake.File, error] {
-	return t.files(ctx, snapshot, func(s *state) ([]*add, []*lake.ChangedRows, error) { return t.appended(ctx, after, s) })
+func (t *Table) Appended(ctx context.Context, after int64, to *lake.Snapshot, skip func(lake.ChangedRows)) iter.Seq2[*lake.File, error] {
+	return t.files(ctx, to, func(s *state) ([]*add, error) { return t.appended(ctx, after, s, skip) })
 }
 
-// files yields some files of a snapshot, after the commits that were passed over. It calls list with the snapshot's
-// state to choose them.
-func (t *Table) files(
-	ctx context.Context, snapshot *lake.Snapshot, list func(*state) ([]*add, []*lake.ChangedRows, error),
-) iter.Seq2[*lake.File, error] {
+// files yields some files of a snapshot. It calls list with the snapshot's state to choose them.
+func (t *Table) files(ctx context.Context, snapshot *lake.Snapshot, list func(*state) ([]*add, error)) iter.Seq2[*lake.File, error] {
 	return func(yield func(*lake.File, error) bool) {
 		var adds []*add
-		var changes []*lake.ChangedRows
 		s, err := t.stateOf(ctx, snapshot)
 		if err == nil {
-			adds, changes, err = list(s)
+			adds, err = list(s)
 		}
 		if err != nil {
 			yield(nil, err)
 			return
-		}
-		for _, change := range changes {
-			if !yield(nil, change) {
-				return
-			}
 		}
 		for _, a := range adds {
 			if file, err := t.file(s.schema, a); !yield(file, err) || err != nil {
@@ -134,31 +125,31 @@ func (t *Table) file(s *schema, a *add) (_ *lake.File, err error) {
 }
 
 // appended returns the files with the rows that were added after the given version, up to state s. It passes over the
-// commits that change rows, and returns them too.
-func (t *Table) appended(ctx context.Context, after int64, s *state) (adds []*add, changes []*lake.ChangedRows, _ error) {
+// commits that change rows, and calls skip for them.
+func (t *Table) appended(ctx context.Context, after int64, s *state, skip func(lake.ChangedRows)) (adds []*add, _ error) {
 	if after < -1 || after > s.version {
-		return nil, nil, t.refuse("is at version %d, so it has no rows after version %d", s.version, after)
+		return nil, t.refuse("is at version %d, so it has no rows after version %d", s.version, after)
 	}
 	commits, err := t.commitsAfter(ctx, after, s)
 	if err != nil {
-		return nil, nil, err
+		return nil, err
 	}
 	seen := map[string]bool{}
 	mayBeRemoved := false // the table may have lost some files of adds, so its later columns need not fit them
 	for _, c := range commits {
 		if err := t.checkFollowable(c, s); err != nil {
-			return nil, nil, err
+			return nil, err
 		}
 		changesRows := c.changesRows()
 		mayBeRemoved = mayBeRemoved || changesRows && len(adds) > 0
 		if mayBeRemoved {
 			if err := t.checkKeepsColumns(ctx, c); err != nil {
-				return nil, nil, err
+				return nil, err
 			}
 		}
 		if changesRows {
 			failure := t.refuse("had rows updated or deleted in version %d%s", c.version, c.operation())
-			changes = append(changes, &lake.ChangedRows{Version: c.version, Failure: failure})
+			skip(lake.ChangedRows{Version: c.version, Problem: failure.Error()})
 			continue
 		}
 		for _, a := range c.actions {
@@ -168,7 +159,7 @@ func (t *Table) appended(ctx context.Context, after int64, s *state) (adds []*ad
 			}
 		}
 	}
-	return adds, changes, nil
+	return adds, nil
 }
 
 // changesRows reports whether a commit does more to the rows than to append some. A RESTORE may only add files, but

@@ -37,7 +37,7 @@ func useAll(t *testing.T, m *inMemory, writes bool) {
 	if !check(nil, err) {
 		return
 	}
-	check(collect(table.Appended(t.Context(), s.Version-1, s)))
+	check(appendedAfter(t.Context(), table, s.Version-1, s))
 	files, err := collect(table.Files(t.Context(), s))
 	if !check(files, err) || !writes {
 		return

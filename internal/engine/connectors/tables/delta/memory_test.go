@@ -2,6 +2,7 @@ package delta
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -153,6 +154,13 @@ func collect(files iter.Seq2[*lake.File, error]) (all []*lake.File, _ error) {
 		all = append(all, file)
 	}
 	return all, nil
+}
+
+// appendedAfter collects the files that lake.Table.Appended yields. A commit that changes rows is an error.
+func appendedAfter(ctx context.Context, table lake.Table, after int64, s *lake.Snapshot) ([]*lake.File, error) {
+	var changed error
+	files, err := collect(table.Appended(ctx, after, s, func(c lake.ChangedRows) { changed = cmp.Or[error](changed, processor.Fatal("%s", c.Problem)) }))
+	return files, cmp.Or(err, changed)
 }
 
 // filesAt lists a table as a new reader does.

@@ -141,7 +141,7 @@ func TestGeneratedHistories(t *testing.T) {
 
 func compareAppended(t *testing.T, p *peer, table *Table, after, version int64) {
 	s := must(table.Snapshot(t.Context(), lake.At{Version: &version}))
-	files, err := collect(table.Appended(t.Context(), after, s))
+	files, err := appendedAfter(t.Context(), table, after, s)
 	// An overwrite may also replace the columns of rows that were appended before it.
 	if err != nil && !strings.Contains(err.Error(), "got other columns") {
 		expect(t, outcome(nil, err), "!updated or deleted")

@@ -183,18 +183,18 @@ func TestAppended(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			table := Open(withCommits(append([]string{created + added("a")}, c.commits...)...), folder)
 			s := must(table.Snapshot(t.Context(), lake.At{}))
-			expect(t, outcome(collect(table.Appended(t.Context(), 0, s))), c.want)
-			expect(t, outcome(collect(table.Appended(t.Context(), s.Version+1, s))), "!has no rows after")
+			expect(t, outcome(appendedAfter(t.Context(), table, 0, s)), c.want)
+			expect(t, outcome(appendedAfter(t.Context(), table, s.Version+1, s)), "!has no rows after")
 		})
 	}
 	m := copyOf("types")
 	m.clean(3)
 	table := Open(m, folder)
 	s := must(table.Snapshot(t.Context(), lake.At{}))
-	if files := must(collect(table.Appended(t.Context(), 2, s))); len(files) != 2 {
+	if files := must(appendedAfter(t.Context(), table, 2, s)); len(files) != 2 {
 		t.Errorf("across a checkpoint: %s", outcome(files, nil))
 	}
-	expect(t, outcome(collect(table.Appended(t.Context(), 1, s))), "!no longer has version 2")
+	expect(t, outcome(appendedAfter(t.Context(), table, 1, s)), "!no longer has version 2")
 }
 
 func TestBoundsAreNeverTooNarrow(t *testing.T) {

@@ -178,7 +178,7 @@ func longStream(l lab) {
 		check(l, l.table.Commit(l.Context(), l.change("stream", epoch)))
 	}
 	s, m := must(l.table.Snapshot(l.Context(), lake.At{})), must(l.table.load(l.Context()))
-	for i, f := range must(collect(l.table.Appended(l.Context(), first, s))) {
+	for i, f := range must(appendedAfter(l.Context(), l.table, first, s)) {
 		if want := fmt.Sprint("stream-", i); path.Base(f.Path) != want {
 			l.Errorf("the appended file %d is %s", i, f.Path)
 		}

@@ -78,7 +78,7 @@ func (l *listing) once(yield func(*lake.File, error) bool) func(*lake.File) erro
 }
 
 // appended yields the files that were appended after one snapshot, up to another. See lake.Table.Appended.
-func (l *listing) appended(ctx context.Context, after, last int64, yield func(*lake.File, error) bool) error {
+func (l *listing) appended(ctx context.Context, after, last int64, skip func(lake.ChangedRows), yield func(*lake.File, error) bool) error {
 	var chain []*snapshot
 	for id, steps := last, 0; id != after; steps++ {
 		s := l.byID[id]
@@ -90,14 +90,14 @@ func (l *listing) appended(ctx context.Context, after, last int64, yield func(*l
 	}
 	slices.Reverse(chain)
 	type found struct {
-		file   *lake.File
-		change *lake.ChangedRows
+		file    *lake.File
+		changes *snapshot // set in place of file, for a snapshot that changes rows
 	}
 	read := func(ctx context.Context, commit []*snapshot) (all []found, _ error) {
 		for _, s := range commit {
 			files, err := l.addedBy(ctx, s)
-			if change, ok := errors.AsType[*lake.ChangedRows](err); ok {
-				return []found{{change: change}}, nil
+			if errors.Is(err, errChangesRows) {
+				return []found{{changes: s}}, nil
 			} else if err != nil {
 				return nil, err
 			}
@@ -107,13 +107,16 @@ func (l *listing) appended(ctx context.Context, after, last int64, yield func(*l
 		}
 		return all, nil
 	}
+	commits := l.commitsOf(after, chain)
+	sequels := l.sequelsOf(commits)
 	yieldFile := l.once(yield)
-	return inOrder(ctx, l.commitsOf(after, chain), read, func(next found) error {
-		if next.change == nil {
+	return inOrder(ctx, commits, read, func(next found) error {
+		s := next.changes
+		if s == nil {
 			return yieldFile(next.file)
-		} else if !yield(nil, next.change) {
-			return errStopped
 		}
+		problem := fmt.Sprintf("the snapshot %d of the Iceberg table %s updates or deletes rows", s.ID, l.name)
+		skip(lake.ChangedRows{Version: s.ID, Problem: problem, Sequel: sequels[s.ID]})
 		return nil
 	})
 }
@@ -138,16 +141,33 @@ func (m *metadata) commitsOf(after int64, chain []*snapshot) (commits [][]*snaps
 	return commits
 }
 
-// addedBy returns the files that a snapshot has added, or a *lake.ChangedRows if the snapshot removes rows. It checks
+// sequelsOf finds the appends that commitsOf may have parted from the snapshot before them, and returns their IDs by
+// that snapshot's ID. Each commit writes a metadata file, so two snapshots have separate commits if such a file was
+// written between them. The times come from several clocks, so they are only good for a warning.
+func (m *metadata) sequelsOf(commits [][]*snapshot) map[int64]int64 {
+	sequels := map[int64]int64{}
+	for i := 1; i < len(commits); i++ {
+		before := commits[i-1][0]
+		next := commits[i][0]
+		liesBetween := func(file earlierFile) bool { return before.TimeMs <= file.TimeMs && file.TimeMs < next.TimeMs }
+		if next.Summary["operation"] == "append" && !slices.ContainsFunc(m.EarlierFiles, liesBetween) {
+			sequels[before.ID] = next.ID
+		}
+	}
+	return sequels
+}
+
+var errChangesRows = errors.New("the snapshot updates or deletes rows")
+
+// addedBy returns the files that a snapshot has added, or errChangesRows if the snapshot removes rows. It checks
 // the manifests and not the operation's name, because some overwrites and merges remove no rows: for example, an
 // overwrite of a new partition.
 func (l *listing) addedBy(ctx context.Context, s *snapshot) (files []*lake.File, err error) {
 	if s.Summary["operation"] == "replace" { // a compaction
 		return nil, nil
 	}
-	changesRows := &lake.ChangedRows{Version: s.ID, Failure: processor.Fatal("the snapshot %d of the Iceberg table %s updates or deletes rows", s.ID, l.name)}
 	if slices.ContainsFunc([]string{"deleted-data-files", "deleted-records", "added-delete-files"}, s.counts) {
-		return nil, changesRows
+		return nil, errChangesRows
 	}
 	manifests, err := l.manifests(ctx, s)
 	if err != nil {
@@ -165,7 +185,7 @@ func (l *listing) addedBy(ctx context.Context, s *snapshot) (files []*lake.File,
 			case !isData && !isAdded: // ignore the removal of a delete file that no longer applies
 				return nil
 			case !isData || !isAdded:
-				return changesRows
+				return errChangesRows
 			}
 			f, err := l.file(&e.File)
 			files = append(files, f)

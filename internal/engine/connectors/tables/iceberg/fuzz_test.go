@@ -80,7 +80,7 @@ func readAll(t *testing.T, storage memory) []error {
 	files, err := collect(opened.Files(t.Context(), s))
 	errs := []error{err}
 	if snapshots := opened.(*table).loaded.Load().Snapshots; len(snapshots) > 0 {
-		appended, err := collect(opened.Appended(t.Context(), snapshots[0].ID, s))
+		appended, err := appendedAfter(t.Context(), opened, snapshots[0].ID, s)
 		files, errs = append(files, appended...), append(errs, err)
 	}
 	for _, f := range files {

@@ -2,6 +2,7 @@ package iceberg
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"fmt"
@@ -15,6 +16,7 @@ import (
 	ice "github.com/apache/iceberg-go"
 
 	"github.com/millrace/millrace/internal/engine/connectors/tables/lake"
+	"github.com/millrace/millrace/internal/engine/processor"
 )
 
 // memory is a read-only storage. It maps each path to its content.
@@ -88,6 +90,13 @@ func collect(files iter.Seq2[*lake.File, error]) (list []*lake.File, _ error) {
 		list = append(list, f)
 	}
 	return list, nil
+}
+
+// appendedAfter collects the files that lake.Table.Appended yields. A commit that changes rows is an error.
+func appendedAfter(ctx context.Context, table lake.Table, after int64, s *lake.Snapshot) ([]*lake.File, error) {
+	var changed error
+	files, err := collect(table.Appended(ctx, after, s, func(c lake.ChangedRows) { changed = cmp.Or[error](changed, processor.Fatal("%s", c.Problem)) }))
+	return files, cmp.Or(err, changed)
 }
 
 // current returns the files of a table's current snapshot.

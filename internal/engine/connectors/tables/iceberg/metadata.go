@@ -50,6 +50,7 @@ type metadata struct {
 	Current      int64             `json:"current-snapshot-id"`
 	Snapshots    []snapshot        `json:"snapshots"`
 	History      []historyEntry    `json:"snapshot-log"`
+	EarlierFiles []earlierFile     `json:"metadata-log"`
 	Keys         []json.RawMessage `json:"encryption-keys"`
 	Refs         map[string]ref    `json:"refs"`
 	// In format version 1, these fields may replace the lists of schemas and partition specs.
@@ -95,6 +96,11 @@ type partitionField struct {
 // historyEntry says when a snapshot became the current one.
 type historyEntry struct {
 	ID     int64 `json:"snapshot-id"`
+	TimeMs int64 `json:"timestamp-ms"`
+}
+
+// earlierFile says when an earlier metadata file was written. A table usually lists the last 100.
+type earlierFile struct {
 	TimeMs int64 `json:"timestamp-ms"`
 }
 

@@ -278,7 +278,7 @@ func TestAppended(t *testing.T) {
 	m := newMade()
 	appended := func(after int64) (names string, err error) {
 		table := m.open()
-		files, err := collect(table.Appended(t.Context(), after, must(table.Snapshot(t.Context(), lake.At{}))))
+		files, err := appendedAfter(t.Context(), table, after, must(table.Snapshot(t.Context(), lake.At{})))
 		for _, f := range files {
 			names += path.Base(f.Path)[:1]
 		}
@@ -307,6 +307,33 @@ func TestAppended(t *testing.T) {
 	m.snapshots[0].Parent = new(int64(3)) // make the snapshots' parents form a cycle
 	_, err = appended(1)
 	wantError(t, err, "no longer has all snapshots")
+}
+
+// Snapshot 2 deletes rows, and snapshot 3 appends some. Either the history or the times of the metadata files tell
+// whether they are one commit.
+func TestAnAppendMayBelongToTheDeleteBeforeIt(t *testing.T) {
+	both := []historyEntry{{ID: 1}, {ID: 2}, {ID: 3}}
+	for name, c := range map[string]struct {
+		history []historyEntry
+		earlier []earlierFile
+		files   int
+		sequel  int64
+	}{
+		"one commit":              {[]historyEntry{{ID: 1}, {ID: 3}}, []earlierFile{{1000}}, 0, 0},
+		"one commit, both listed": {both, []earlierFile{{1000}}, 1, 3},
+		"one commit on a branch":  {nil, []earlierFile{{1000}}, 1, 3},
+		"two commits":             {both, []earlierFile{{1000}, {2000}}, 1, 0},
+	} {
+		m := newMade()
+		m.add("append", m.data("a.parquet", 1)).add("delete", m.file(ice.EntryContentPosDeletes, "x.parquet", 1)).add("append", m.data("b.parquet", 1))
+		m.json["snapshot-log"], m.json["metadata-log"] = c.history, c.earlier
+		table := m.open()
+		var got lake.ChangedRows
+		files := must(collect(table.Appended(t.Context(), 1, must(table.Snapshot(t.Context(), lake.At{})), func(c lake.ChangedRows) { got = c })))
+		if len(files) != c.files || got.Version != 2 || got.Sequel != c.sequel {
+			t.Errorf("%s: got %d files, and skipped %+v", name, len(files), got)
+		}
+	}
 }
 
 // BenchmarkFiles lists 100,000 files with statistics for ten columns.

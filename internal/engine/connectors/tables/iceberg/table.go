@@ -72,12 +72,12 @@ func (t *table) Snapshot(ctx context.Context, at lake.At) (*lake.Snapshot, error
 
 // Files implements lake.Table.
 func (t *table) Files(ctx context.Context, s *lake.Snapshot) iter.Seq2[*lake.File, error] {
-	return t.Appended(ctx, noSnapshot, s)
+	return t.Appended(ctx, noSnapshot, s, nil)
 }
 
 // Appended implements lake.Table. If the argument after is noSnapshot, the table used to be empty, so all rows are
 // new.
-func (t *table) Appended(ctx context.Context, after int64, s *lake.Snapshot) iter.Seq2[*lake.File, error] {
+func (t *table) Appended(ctx context.Context, after int64, s *lake.Snapshot, skip func(lake.ChangedRows)) iter.Seq2[*lake.File, error] {
 	return func(yield func(*lake.File, error) bool) {
 		l, err := t.listing(ctx, s)
 		if err != nil {
@@ -87,7 +87,7 @@ func (t *table) Appended(ctx context.Context, after int64, s *lake.Snapshot) ite
 		if after == noSnapshot {
 			err = l.all(ctx, s.Version, yield)
 		} else {
-			err = l.appended(ctx, after, s.Version, yield)
+			err = l.appended(ctx, after, s.Version, skip, yield)
 		}
 		if err != nil && err != errStopped {
 			yield(nil, err)

@@ -18,19 +18,19 @@ type Table interface {
 	// Files yields a snapshot's data files. The order is the same at each call.
 	Files(ctx context.Context, s *Snapshot) iter.Seq2[*File, error]
 	// Appended yields the files that hold the rows appended after the given version, up to and including snapshot
-	// s. Files from a compaction are not included. In place of the files of a commit that updates or deletes rows,
-	// it yields a *ChangedRows error, after which the caller may continue. It fails if a version in between is gone.
-	Appended(ctx context.Context, after int64, s *Snapshot) iter.Seq2[*File, error]
+	// s. Files from a compaction are not included. It passes over each commit that updates or deletes rows, and calls
+	// skip for it. It fails if a version in between is gone.
+	Appended(ctx context.Context, after int64, s *Snapshot, skip func(ChangedRows)) iter.Seq2[*File, error]
 }
 
-// ChangedRows is the error for a commit that updates or deletes rows.
+// ChangedRows is a commit that updates or deletes rows.
 type ChangedRows struct {
-	Version int64 // Delta's version, or Iceberg's snapshot ID
-	Failure error // a fatal failure that names the commit
+	Version int64  // Delta's version, or Iceberg's snapshot ID
+	Problem string // a sentence that names the table and the commit
+	// Sequel is the ID of an Iceberg snapshot that appends rows, and may belong to the same commit; 0 if there is
+	// none. Its files are not passed over.
+	Sequel int64
 }
-
-func (e *ChangedRows) Error() string { return e.Failure.Error() }
-func (e *ChangedRows) Unwrap() error { return e.Failure }
 
 // OwnProperty is the table property that marks a table which Millrace has created. Its value is "true".
 const OwnProperty = "millrace.created"

@@ -31,11 +31,30 @@ func NewerThan(ctx context.Context, storage lake.Storage, path string) (string, 
 			all = append(all, entry)
 		}
 	}
-	newer := slices.DeleteFunc(all, func(e lake.Entry) bool { return compareVersions(e, own) <= 0 })
-	if len(newer) == 0 {
+	if len(all) == 0 {
 		return "", nil
 	}
-	return location.Join(location.Dir(path), slices.MaxFunc(newer, compareVersions).Name), nil
+	if highest := slices.MaxFunc(all, compareVersions); compareVersions(highest, own) > 0 {
+		return location.Join(location.Dir(path), highest.Name), nil
+	}
+	// A table that was dropped and created again counts from 0, so its files have lower numbers.
+	latest := slices.MaxFunc(all, func(a, b lake.Entry) int { return cmp.Or(a.Modified.Compare(b.Modified), compareVersions(a, b)) })
+	other := location.Join(location.Dir(path), latest.Name)
+	if !latest.Modified.Before(own.Modified) && isLaterTable(ctx, storage, other, path) {
+		return other, nil
+	}
+	return "", nil
+}
+
+// isLaterTable reports whether a metadata file belongs to another table than the hinted file, and was written later.
+// It reports false if it can't read the files, because a failed commit may leave a damaged one.
+func isLaterTable(ctx context.Context, storage lake.Storage, path, hinted string) bool {
+	other, err := loadFile(ctx, storage, path)
+	if err != nil {
+		return false
+	}
+	own, err := loadFile(ctx, storage, hinted)
+	return err == nil && other.id() != own.id() && other.UpdatedMs > own.UpdatedMs
 }
 
 // compareVersions orders two metadata files by their numbers. Files that are not numbered in the same way are ordered

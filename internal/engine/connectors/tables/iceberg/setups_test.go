@@ -45,6 +45,27 @@ func TestNewerThan(t *testing.T) {
 	}
 }
 
+func TestAHintIsStaleAfterTheTableWasCreatedAgain(t *testing.T) {
+	const hinted, lower = "/t/metadata/00007-a.metadata.json", "/t/metadata/00001-b.metadata.json"
+	file := func(table string, updated int) []byte {
+		return fmt.Appendf(nil, `{"format-version":2,"location":"/t","table-uuid":%q,"last-updated-ms":%d}`, table, updated)
+	}
+	for content, want := range map[string]string{string(file("new", 6)): lower, string(file("older", 4)): "", string(file("own", 6)): "", "{": ""} {
+		if got := must(NewerThan(t.Context(), memory{hinted: file("own", 5), lower: []byte(content)}, hinted)); got != want {
+			t.Errorf("beside %s: got %q, want %q", content, got, want)
+		}
+	}
+}
+
+func TestATableWithItsMetadataElsewhereTakesNoAppend(t *testing.T) {
+	m := newMade().add("append")
+	c := &inCatalog{table: table{storage: m.memory, load: m.open().(*table).load}}
+	check(t, c.CheckWritable(must(c.Snapshot(t.Context(), lake.At{}))))
+	m.snapshots[0].List = "s3a://old/elsewhere/snap-1.avro"
+	m.open()
+	wantError(t, c.CheckWritable(must(c.Snapshot(t.Context(), lake.At{}))), "as with write.metadata.path")
+}
+
 func TestBranchesAndTags(t *testing.T) {
 	m := newMade()
 	m.add("append", m.data("a.parquet", 1)).add("append", m.data("b.parquet", 1))

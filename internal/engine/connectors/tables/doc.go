@@ -24,8 +24,11 @@
 //
 // Discard takes the opposite order to step 3: it removes the marker, and then looks for the intent. If it finds none,
 // no Place will commit. If it finds one, a Place may still be running, so Discard competes with an empty commit from
-// the same epoch. A stream commits each epoch as it would to a folder, and then adds the files to the log under the
-// epoch's number.
+// the same epoch. That needs a table. So a Place that was planned without one checks the marker again each time that it
+// has read the log. A Place that freezes after this check can still create a Delta table, but can't add to a table that
+// a later job has created.
+//
+// A stream commits each epoch as it would to a folder, and then adds the files to the log under the epoch's number.
 //
 // Invariants:
 //
@@ -33,6 +36,7 @@
 //     Delta, and TestCommits/late for Iceberg.
 //   - A job's rows are added once, even if Place is repeated or the log's answer is lost. Its files are removed only
 //     when no commit can add them any more. TestDiscardRemovesOnlyFilesThatNoCommitNames checks both.
+//   - A discarded job adds no rows to a table that was created afterwards. TestADiscardedJobAddsNothingToALaterTable.
 //   - An overwrite fails if another writer has added to the replaced part since planning. Only Delta tables can be
 //     overwritten. TestAnOverwriteFailsAfterAnotherWritersCommit.
 //   - A bookmark's marker counts only while the writer's epoch contains its hash, so it changes together with the

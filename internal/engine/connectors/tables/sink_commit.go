@@ -168,6 +168,10 @@ func (t *Table) commit(ctx context.Context, intent *commitIntent, files []*workp
 	change.Writer = intent.Writer
 	change.After = &intent.After
 	change.Epoch = intent.epoch()
+	// Discard has no log to compete in while there is no table. So check the marker again once the table was read.
+	if t.planned.GetId() == "" {
+		change.Check = func(ctx context.Context) error { return t.data().Publish(ctx, nil) }
+	}
 	if err := cmp.Or(t.checkEmpty(ctx, change.Base), t.chooseReplaced(ctx, change)); err != nil {
 		return err
 	}

@@ -196,6 +196,18 @@ func TestDiscardRemovesOnlyFilesThatNoCommitNames(t *testing.T) {
 	})
 }
 
+func TestADiscardedJobAddsNothingToALaterTable(t *testing.T) {
+	l := lab{t, t.TempDir()}
+	frozen := l.plan(l.job("frozen", appends))
+	to := l.interrupt(frozen, func(commit func() error) error {
+		l.discard(frozen)
+		l.run(l.job("again", appends), 2)
+		return commit()
+	})
+	l.fails(to.Place(l.Context(), l.write(frozen, 1)), "does not see the marker")
+	l.want(1, 2)
+}
+
 // unreachable wraps a table's log. It makes one commit, and then stops answering.
 type unreachable struct{ lake.Committer }
 

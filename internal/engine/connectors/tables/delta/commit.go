@@ -2,6 +2,7 @@ package delta
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -76,7 +77,7 @@ func (t *Table) Commit(ctx context.Context, c *lake.Change) error {
 				return fmt.Errorf("%s is taken, but can't be read", t.inLog(commitName(s.version+1)))
 			}
 		}
-		if err := t.rebase(ctx, d, s); err != nil {
+		if err := cmp.Or(c.Confirm(ctx), t.rebase(ctx, d, s)); err != nil {
 			return err
 		}
 		content := d.encode(s, time.Now())

@@ -260,6 +260,9 @@ func (c *inCatalog) Commit(ctx context.Context, change *lake.Change) error {
 		if isRefused || failures == maxFailures || races == maxRaces {
 			return failure
 		}
+		if err := change.Confirm(ctx); err != nil {
+			return err
+		}
 		request, err := a.prepare(ctx, reader{m, c.storage, c.places})
 		if err != nil {
 			return err

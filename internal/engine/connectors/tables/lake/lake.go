@@ -160,6 +160,8 @@ type Change struct {
 	// equals *After. The value -1 means that the writer has not committed yet. So if several changes have the same
 	// After, at most one of them is committed, and Committed tells which.
 	After *int64
+	// Check is called before each try to commit, after the table was read. Its error ends the commit. It may be nil.
+	Check func(context.Context) error
 	// Base is the snapshot that the files were written for. The commit fails if the table's partitioning has changed
 	// since that snapshot, or if ColumnsAfter refuses its columns. A commit that removes files also fails if another
 	// writer has changed the partitions of those files.
@@ -176,6 +178,14 @@ type Change struct {
 	// Replaces selects the partitions that the commit replaces. All of Base's files in those partitions are
 	// removed, in addition to the files in Remove.
 	Replaces Replaces
+}
+
+// Confirm calls c.Check, if there is one.
+func (c *Change) Confirm(ctx context.Context) error {
+	if c.Check == nil {
+		return nil
+	}
+	return c.Check(ctx)
 }
 
 // IsSettled reports whether committing the change must do nothing, because the change is already committed or is

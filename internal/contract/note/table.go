@@ -110,6 +110,9 @@ var (
 	TableEmptied = row("table_emptied", Error,
 		"$output was emptied, set back or made again, so it lacks the rows of earlier runs: choose another $1, or run once with $2"+rebuilds,
 		otherOutput, rebuildOutput)
+	TableRefilled = row("table_refilled", Warning,
+		"another program has replaced all rows of $output since the last run, so the rows of earlier runs may be missing: "+
+			"if they are, run once with $1"+rebuilds, rebuildOutput)
 	MarkerMissing = row("marker_missing", Error,
 		"the key \"$key\" stands for earlier runs, but $output lacks their marker: name their output; choose another $1 to read all input again$detail, "+
 			"or run once with $2"+rebuilds, otherKey, rebuildOutput)

@@ -49,6 +49,9 @@ func (p *planner) openBookmark(ctx context.Context) (err error) {
 	if p.bookmark.Abandoned != "" {
 		p.addNote(note.OutputWasRemoved.New("output", p.bookmark.GetOutput(), "bookmark", p.bookmark.Abandoned))
 	}
+	if p.bookmark.Refilled {
+		p.addNote(note.TableRefilled.New("output", p.bookmark.GetOutput()))
+	}
 	if p.target != nil {
 		job := proto.CloneOf(p.job)
 		job.Plan = &workpb.Plan{Bookmark: p.plan.Bookmark}

@@ -31,6 +31,9 @@ type Markers struct {
 	All []*workpb.BookmarkMarker
 	// Emptied lists the IDs of the bookmarks whose rows have been removed from the output.
 	Emptied []string
+	// Refilled lists the IDs of the bookmarks whose rows have all been replaced. The new rows may be copies, so this is
+	// only worth a warning.
+	Refilled []string
 	// Unmarked means that the output has rows, but no marker.
 	Unmarked bool
 }

@@ -53,6 +53,8 @@ func (b Bookmarks) Open(ctx context.Context, job *workpb.JobContext) (*bookmark.
 	}
 	draft := bookmark.NewDraft(b.Store, o.id, o.state, o.draft)
 	draft.Abandoned = o.abandoned
+	// A stream writes its rows after its marker, so PostgreSQL can't tell them from another program's.
+	draft.Refilled = spec.GetFollow() == nil && !o.draft.StartsOver && slices.Contains(o.markers.Refilled, o.id)
 	switch earlier := job.GetPlan().GetBookmark(); {
 	case !isRetry, draft.RetryOf(earlier):
 	case earlier.GetHasItems():

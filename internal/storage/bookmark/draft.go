@@ -28,6 +28,8 @@ type Draft struct {
 	// Abandoned is the ID of an earlier bookmark for the same output location, if that bookmark's output no longer
 	// exists. Otherwise it is empty.
 	Abandoned string
+	// Refilled means that another program has replaced all rows of the output since the previous commit.
+	Refilled bool
 
 	store   store.Store
 	repeats bool

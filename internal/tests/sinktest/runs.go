@@ -17,13 +17,17 @@ import (
 
 // Incremental returns an incremental job whose plan has a draft of the job's bookmark.
 func Incremental(ctx context.Context, b sink.Bookmarks, to *pb.Sink) (*workpb.JobContext, error) {
-	job := &workpb.JobContext{JobId: strings.ToLower(rand.Text()), Spec: &pb.JobSpec{Incremental: true, Sink: to}}
+	job := incrementalJob(to)
 	draft, err := b.Open(ctx, job)
 	if err != nil {
 		return nil, err
 	}
 	job.Plan = &workpb.Plan{Bookmark: draft.BookmarkDraft}
 	return job, nil
+}
+
+func incrementalJob(to *pb.Sink) *workpb.JobContext {
+	return &workpb.JobContext{JobId: strings.ToLower(rand.Text()), Spec: &pb.JobSpec{Incremental: true, Sink: to}}
 }
 
 // Commit runs the last step of a job's commit. The input is the list of files to commit or, for a sink that sends
@@ -37,13 +41,16 @@ func Commit(ctx context.Context, b sink.Bookmarks, job *workpb.JobContext, input
 }
 
 // Next plans an incremental job for an output, and returns the number that the job's commit would have. If
-// planning refuses the output, Next returns the kind of the error's first note instead.
+// planning refuses the output, Next returns the kind of the error's first note instead. If the job would warn
+// that the output was refilled, Next returns the kind of that warning.
 func Next(ctx context.Context, b sink.Bookmarks, to *pb.Sink) string {
-	job, err := Incremental(ctx, b, to)
+	draft, err := b.Open(ctx, incrementalJob(to))
 	if failed, is := errors.AsType[*processor.Failure](err); is && len(failed.Detail.GetNotes()) > 0 {
 		return failed.Detail.GetNotes()[0].GetKind()
 	} else if err != nil {
 		return err.Error()
+	} else if draft.Refilled {
+		return "table_refilled"
 	}
-	return fmt.Sprint(job.GetPlan().GetBookmark().GetMarker().GetNumber())
+	return fmt.Sprint(draft.GetMarker().GetNumber())
 }

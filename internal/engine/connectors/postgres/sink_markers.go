@@ -61,6 +61,8 @@ func (t *Table) Markers(ctx context.Context) (found sink.Markers, err error) {
 		}
 		if err == nil && len(found.All) == 0 {
 			found.Unmarked, err = table.hasRows(ctx)
+		} else if err == nil {
+			found.Refilled, err = table.refilled(ctx)
 		}
 		return err
 	})
@@ -113,6 +115,20 @@ func (t markedTable) keepsRows(ctx context.Context, row markerRow) (bool, error)
 		return t.finds(ctx, "FROM "+t.table()+" WHERE age(xmin) >= age($1::text::xid)", row.Transaction)
 	}
 	return t.hasRows(ctx)
+}
+
+// refilled returns the IDs of the bookmarks whose markers are older than every row of the table. An UPDATE of all rows
+// has that effect too. So the database must have counted a delete, unless the table is partitioned: a TRUNCATE of such a
+// table leaves no other trace.
+func (t markedTable) refilled(ctx context.Context) ([]string, error) {
+	mayHaveLost, err := t.finds(ctx, `FROM pg_class WHERE oid = to_regclass($1) AND has_table_privilege(oid, 'SELECT')
+		AND (relkind = 'p' OR relkind = 'r' AND pg_stat_get_tuples_deleted(oid) > 0)`, t.table())
+	if !mayHaveLost {
+		return nil, err
+	}
+	rows, _ := t.conn.Query(ctx, fmt.Sprintf(`SELECT split_part(marker, '-', 1) FROM %s m WHERE output = $1 AND relation IS NOT NULL
+		AND (SELECT true FROM %s r WHERE age(r.xmin) >= age(m.xmin) LIMIT 1) IS NULL`, t.beside(markers), t.table()), t.output) // rows has the error
+	return pgx.CollectRows(rows, pgx.RowTo[string])
 }
 
 // claim checks and updates the table's bookmark markers. Every job calls it during its commit, before writing

@@ -43,6 +43,8 @@ func changedTables(t *testing.T, db *Table) {
 		{"DELETE FROM t", 0, "table_emptied"},
 		{"DELETE FROM t", pb.IfExists_IF_EXISTS_APPEND, "table_emptied"},
 		{"TRUNCATE t; INSERT INTO t VALUES ('b')", 0, "table_emptied"},
+		{"DELETE FROM t; INSERT INTO t VALUES ('b'); SELECT pg_stat_force_next_flush()", 0, "table_refilled"},
+		{"INSERT INTO t VALUES ('b'); DELETE FROM t WHERE v = 'b'; SELECT pg_stat_force_next_flush()", 0, "2"},
 		{"DROP TABLE t; CREATE TABLE t AS SELECT 'b' AS v", 0, "table_emptied"},
 		{"SELECT", pb.IfExists_IF_EXISTS_OVERWRITE, "output_unmarked"},
 	} {

@@ -61,8 +61,8 @@ func (t *Table) proposeMarker(ctx context.Context, c *lake.Change) error {
 		return nil
 	}
 	markers, err := t.Markers(ctx)
-	if wasEmptied := len(markers.Emptied) > 0 && !d.GetStartsOver(); err != nil ||
-		wasEmptied || !proto.Equal(markers.Of(d.GetName()), d.GetFound()) {
+	wasEmptied := len(markers.Emptied) > 0 && !d.GetStartsOver()
+	if err != nil || wasEmptied || !proto.Equal(markers.Of(d.GetName()), d.GetFound()) {
 		return cmp.Or(err, bookmark.ErrMovedOn)
 	}
 	files := 0
@@ -111,7 +111,7 @@ func (t *Table) listMarkers(ctx context.Context, folder string) (all []*workpb.B
 	return all, nil
 }
 
-// Markers implements sink.Marked. The result's Emptied list can contain only the job's own bookmark.
+// Markers implements sink.Marked. The result's lists Emptied and Refilled can contain only the job's own bookmark.
 func (t *Table) Markers(ctx context.Context) (found sink.Markers, _ error) {
 	s, err := t.current(ctx)
 	if err != nil || s == nil {
@@ -134,10 +134,8 @@ func (t *Table) Markers(ctx context.Context) (found sink.Markers, _ error) {
 		if writer != own {
 			continue
 		}
-		if lacks, err := t.lacksRows(ctx, s, writer, m); err != nil {
+		if err := t.checkRows(ctx, s, writer, m, &found); err != nil {
 			return found, err
-		} else if lacks {
-			found.Emptied = append(found.Emptied, m.GetId())
 		}
 	}
 	if len(found.All) == 0 {
@@ -146,15 +144,24 @@ func (t *Table) Markers(ctx context.Context) (found sink.Markers, _ error) {
 	return found, err
 }
 
-// lacksRows reports whether another program has emptied the table since a marker's commit, or has undone that
-// commit. The writer's epoch can't reveal this, because the log keeps the epoch in both cases.
-func (t *Table) lacksRows(ctx context.Context, s *lake.Snapshot, writer string, m *workpb.BookmarkMarker) (bool, error) {
+// checkRows adds a marker's bookmark to found.Emptied if another program has emptied the table since the marker's commit,
+// or has undone that commit. It adds the bookmark to found.Refilled if the table has got other rows in place of all earlier
+// ones. The writer's epoch can't reveal this, because the log keeps the epoch in all these cases.
+func (t *Table) checkRows(ctx context.Context, s *lake.Snapshot, writer string, m *workpb.BookmarkMarker, found *sink.Markers) error {
 	if undone, err := t.log.Undone(ctx, writer); err != nil || undone {
-		return undone, err
+		found.Emptied = append(found.Emptied, m.GetId())
+		return err
 	}
 	if files, err := t.filesAt(ctx, s.Folder, m); err != nil || files == 0 {
-		return false, err
+		return err
 	}
-	has, err := t.hasFiles(ctx, s)
-	return !has, err
+	if has, err := t.hasFiles(ctx, s); err != nil || !has {
+		found.Emptied = append(found.Emptied, m.GetId())
+		return err
+	}
+	replaced, err := t.log.Replaced(ctx, writer)
+	if replaced {
+		found.Refilled = append(found.Refilled, m.GetId())
+	}
+	return err
 }

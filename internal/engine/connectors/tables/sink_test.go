@@ -303,6 +303,41 @@ func TestTheLogDecidesOnBookmarks(t *testing.T) {
 	})
 }
 
+// In each case, another program commits after an incremental job. OWN stands for the job's only file.
+func TestARefilledTableIsNoticed(t *testing.T) {
+	const (
+		remove  = `{"remove":{"path":"OWN"}}`
+		add     = `{"add":{"path":"other.parquet","size":1}}`
+		compact = `{"remove":{"path":"OWN","dataChange":false}}{"add":{"path":"other.parquet","size":1,"dataChange":false}}`
+	)
+	for _, c := range []struct {
+		commits []string
+		want    string
+	}{
+		{[]string{remove}, "table_emptied"},
+		{[]string{remove, add}, "table_refilled"},
+		{[]string{`{"commitInfo":{"operation":"WRITE"}}` + remove + add}, "table_refilled"},
+		{[]string{`{"commitInfo":{"operation":"UPDATE"}}` + remove + add}, "2"},
+		{[]string{add, `{"remove":{"path":"other.parquet"}}`}, "2"},
+		{[]string{compact}, "2"},
+	} {
+		l := lab{t, t.TempDir()}
+		b := sink.Bookmarks{Store: store.NewMemory(), SinkOf: func(job *workpb.JobContext) sink.Sink { return tableOf(job) }}
+		job, err := sinktest.Incremental(t.Context(), b, l.sink(0))
+		l.check(err)
+		list := l.write(l.plan(job), 1)
+		encoded, err := proto.Marshal(list)
+		l.check(errors.Join(err, sinktest.Commit(t.Context(), b, job, encoded)))
+		for i, text := range c.commits {
+			text = strings.ReplaceAll(text, "OWN", list.GetFiles()[0].GetName())
+			l.check(os.WriteFile(filepath.Join(l.folder, "_delta_log", fmt.Sprintf("%020d.json", i+1)), []byte(text), 0o644))
+		}
+		if got := sinktest.Next(t.Context(), b, l.sink(0)); got != c.want {
+			t.Errorf("after %s: got %s, want %s", c.commits, got, c.want)
+		}
+	}
+}
+
 func TestAStreamLogsEachEpochOnce(t *testing.T) {
 	everywhere(t, func(l lab) {
 		ctx, job := l.Context(), l.job("stream", 0)

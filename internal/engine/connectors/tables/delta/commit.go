@@ -26,6 +26,9 @@ import (
 // progress.
 const maxStalls = 10
 
+// engine is the name by which a commit says that Millrace has made it.
+const engine = "Millrace"
+
 // Committed implements lake.Committer.
 func (t *Table) Committed(ctx context.Context, writer string) (int64, error) {
 	s, err := t.currentOrEmpty(ctx)
@@ -344,7 +347,7 @@ func (d *draft) encode(s *state, now time.Time) []byte {
 	}
 	// Mark an append as blind, which means that it read nothing from the table. Spark's concurrent updates then
 	// don't conflict with it.
-	info := &commitInfo{Timestamp: millis, Operation: "WRITE", Parameters: object{"mode": mode}, IsBlindAppend: d.isAppend(), Engine: "Millrace"}
+	info := &commitInfo{Timestamp: millis, Operation: "WRITE", Parameters: object{"mode": mode}, IsBlindAppend: d.isAppend(), Engine: engine}
 	if s.recordsTimes() {
 		info.InCommitTimestamp = max(millis, s.time.UnixMilli()+1)
 	}

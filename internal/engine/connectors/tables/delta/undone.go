@@ -15,21 +15,67 @@ func (t *Table) Undone(ctx context.Context, writer string) (bool, error) {
 	if err != nil || s.txns[writer] == nil {
 		return false, err
 	}
-	isOwn := func(a action) bool { return a.Txn != nil && a.Txn.Writer == writer }
 	kept := s.version // the restores seen so far have undone all versions after kept
+	own, err := t.walkBack(ctx, s, writer, func(c *commit) {
+		if c.version <= kept && c.info.Operation == "RESTORE" {
+			kept = c.restoredVersion()
+		}
+	})
+	return own != nil && own.version > kept, err
+}
+
+// Replaced implements lake.Committer. A commit has left no earlier file if the table has no more files than that commit
+// and the later ones account for.
+func (t *Table) Replaced(ctx context.Context, writer string) (bool, error) {
+	s, err := t.currentOrEmpty(ctx)
+	if err != nil || s.txns[writer] == nil {
+		return false, err
+	}
+	gained := 0 // the files that the commits seen so far have added, minus those that they have removed
+	most := -1
+	_, err = t.walkBack(ctx, s, writer, func(c *commit) {
+		adds, removes := c.countFiles()
+		// An update of a small table rewrites all files too, and so does a job of Millrace that reads its output.
+		isUpdate := slices.Contains([]any{"UPDATE", "MERGE", "DELETE"}, c.info.Operation) || c.info.Engine == engine
+		if c.changesRows() && (adds == 0 || !isUpdate) {
+			most = max(most, gained+adds)
+		}
+		gained += adds - removes
+	})
+	if err != nil || most < 0 {
+		return false, err
+	}
+	live, _, err := t.replay(ctx, s, "add")
+	return len(live) <= most, err
+}
+
+func (c *commit) countFiles() (adds, removes int) {
+	for _, a := range c.actions {
+		if a.Add != nil {
+			adds++
+		} else if a.Remove != nil {
+			removes++
+		}
+	}
+	return adds, removes
+}
+
+// walkBack visits the commits from state s back to a writer's last commit, which it returns without a visit. It returns
+// nil if the log no longer has that commit.
+func (t *Table) walkBack(ctx context.Context, s *state, writer string, visit func(*commit)) (_ *commit, err error) {
+	isOwn := func(a action) bool { return a.Txn != nil && a.Txn.Writer == writer }
 	for commits, next := s.commits, s.checkpoint.version; ; {
 		for _, c := range slices.Backward(commits) {
 			if slices.ContainsFunc(c.actions, isOwn) {
-				return c.version > kept, nil
-			} else if c.version <= kept && c.info.Operation == "RESTORE" {
-				kept = c.restoredVersion()
+				return c, nil
 			}
+			visit(c)
 		}
 		if next < 0 {
-			return false, nil
+			return nil, nil
 		}
 		if commits, err = t.commitsUpTo(ctx, next); err != nil || len(commits) == 0 {
-			return false, err
+			return nil, err
 		}
 		next = commits[0].version - 1
 	}

@@ -1,6 +1,7 @@
 package iceberg
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -131,6 +132,26 @@ func (c *inCatalog) Undone(ctx context.Context, writer string) (bool, error) {
 		if s == nil { // the parent snapshot has expired
 			break
 		}
+	}
+	return false, nil
+}
+
+// Replaced implements lake.Committer. It relies on the snapshots' summaries.
+func (c *inCatalog) Replaced(ctx context.Context, writer string) (bool, error) {
+	m, err := c.load(ctx)
+	if err != nil {
+		return false, err
+	}
+	s := m.byID[m.Current]
+	for range m.Snapshots { // bound the loop, because a damaged table may have a cycle
+		if s == nil || s.Parent == nil || s.Summary[writerProperty] == writer {
+			break
+		}
+		keepsNone := s.Summary["total-data-files"] == cmp.Or(s.Summary["added-data-files"], "0")
+		if keepsNone && s.counts("deleted-data-files") && s.Summary["operation"] != "replace" {
+			return true, nil
+		}
+		s = m.byID[*s.Parent]
 	}
 	return false, nil
 }

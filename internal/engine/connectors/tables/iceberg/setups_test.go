@@ -3,6 +3,7 @@ package iceberg
 import (
 	"errors"
 	"fmt"
+	"maps"
 	"net/http"
 	"net/http/httptest"
 	"os"
@@ -64,6 +65,23 @@ func TestATableWithItsMetadataElsewhereTakesNoAppend(t *testing.T) {
 	m.snapshots[0].List = "s3a://old/elsewhere/snap-1.avro"
 	m.open()
 	wantError(t, c.CheckWritable(must(c.Snapshot(t.Context(), lake.At{}))), "as with write.metadata.path")
+}
+
+// In each case, the writer commits snapshot 2. Snapshot 3 deletes files, and snapshot 4 appends.
+func TestReplaced(t *testing.T) {
+	for _, c := range []struct {
+		operation, added, total string
+		want                    bool
+	}{{"delete", "", "0", true}, {"overwrite", "2", "2", true}, {"overwrite", "2", "3", false}, {"replace", "2", "2", false}} {
+		m := newMade().add("append").add("append").add(c.operation).add("append")
+		m.snapshots[1].Summary[writerProperty] = "job"
+		m.snapshots[3].Summary[writerProperty] = "later"
+		maps.Copy(m.snapshots[2].Summary, map[string]string{"deleted-data-files": "1", "added-data-files": c.added, "total-data-files": c.total})
+		catalog := &inCatalog{table: table{load: m.open().(*table).load}}
+		if got := must(catalog.Replaced(t.Context(), "job")); got != c.want || must(catalog.Replaced(t.Context(), "later")) {
+			t.Errorf("%+v: got %t", c, got)
+		}
+	}
 }
 
 func TestBranchesAndTags(t *testing.T) {

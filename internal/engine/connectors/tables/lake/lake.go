@@ -144,6 +144,9 @@ type Committer interface {
 	// Undone reports whether a rollback of the table has undone a writer's last commit, although the table still
 	// records that commit's epoch. It reports false if the log no longer shows that commit.
 	Undone(ctx context.Context, writer string) (bool, error)
+	// Replaced reports whether another program has removed all of the table's files at once since a writer's last
+	// commit, by a delete or an overwrite. A compaction doesn't count. Only the commits that the log still has are seen.
+	Replaced(ctx context.Context, writer string) (bool, error)
 	// NewFolder returns the folder for the files of a table that doesn't exist yet. It creates no table.
 	NewFolder(ctx context.Context) (string, error)
 	// Commit applies a change exactly once, even with concurrent writers: it does nothing if Change.IsSettled is

@@ -322,11 +322,16 @@ func rowSecurity(d database) {
 		CREATE FUNCTION inlined() RETURNS SETOF t STABLE LANGUAGE sql AS 'TABLE t';
 		CREATE TABLE owned AS TABLE t; ALTER TABLE owned OWNER TO etl, ENABLE ROW LEVEL SECURITY;
 		CREATE TABLE forced AS TABLE t; ALTER TABLE forced OWNER TO etl, ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
-		GRANT SELECT ON ALL TABLES IN SCHEMA public TO etl, author; CREATE TABLE private (id int)`)
+		CREATE FUNCTION opaque() RETURNS TABLE (n int) LANGUAGE plpgsql AS 'BEGIN RETURN QUERY SELECT id FROM t; END';
+		CREATE FUNCTION as_admin() RETURNS TABLE (n int) SECURITY DEFINER LANGUAGE sql AS 'SELECT * FROM opaque()';
+		CREATE VIEW calling AS SELECT opaque();
+		CREATE MATERIALIZED VIEW stored_by_admin AS TABLE t; CREATE MATERIALIZED VIEW stored AS TABLE t; ALTER TABLE stored OWNER TO author;
+		GRANT SELECT ON ALL TABLES IN SCHEMA public TO etl, author; CREATE TABLE private (id int); REFRESH MATERIALIZED VIEW stored`)
 	const asETL = "user=etl&password=a&"
 	for _, input := range []string{
 		"table=t", "table=part", "table=of_admin", "table=of_author", "table=nested", "table=owned", "table=forced",
 		"query=SELECT id FROM part WHERE id IN (TABLE t)", "query=SELECT * FROM inlined()",
+		"query=SELECT * FROM opaque()", "query=SELECT * FROM as_admin()", "table=calling", "table=stored_by_admin", "table=stored",
 	} {
 		t := d.open(asETL + input)
 		warning, err := t.RowSecurity(d.Context())

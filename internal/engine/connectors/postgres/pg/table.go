@@ -172,11 +172,12 @@ func (t *Table) ChangeOf(index int) string {
 // row_security off, PostgreSQL refuses to plan such a query. Unlike row_security_active, that also finds the tables
 // behind a view or a query, and knows whose rights apply to them.
 func (t *Table) RowSecurity(ctx context.Context) (*pb.Note, error) {
-	err := t.conn.Transact(ctx, begin, func() error {
+	var plan string
+	err := t.conn.Transact(ctx, begin, func() (err error) {
 		if _, err := t.conn.Exec(ctx, "SET LOCAL row_security = off"); err != nil {
 			return err
 		}
-		_, err := t.explain(ctx, &statement{}, "SELECT * FROM "+t.from)
+		plan, err = t.explain(ctx, &statement{}, "VERBOSE SELECT * FROM "+t.from)
 		return err
 	})
 	switch refusal, isRefusal := errors.AsType[*pgconn.PgError](err); {
@@ -184,10 +185,54 @@ func (t *Table) RowSecurity(ctx context.Context) (*pb.Note, error) {
 	case isRefusal && refusal.Routine == "check_enable_rls":
 		return note.RowSecurity.New("name", t.Name(), "user", t.config.User, "reason", refusal.Message), nil
 	// Ignore other refusals. The job may need only those columns that the user may read.
-	case isRefusal, err == nil:
+	case isRefusal:
 		return nil, nil
+	case err != nil:
+		return nil, t.failed(err)
 	}
-	return nil, t.failed(err)
+	return t.indirectRowSecurity(ctx, plan)
+}
+
+// indirectPolicies finds a table whose policy applies within a function or a materialized view that the plan $1 names.
+// PostgreSQL records no dependencies for most functions, so the query follows the names in the definitions' texts. A
+// function's name counts only before a parenthesis.
+const indirectPolicies = `
+	WITH RECURSIVE reached(definition, role, via) AS (
+		SELECT $1::text COLLATE "C", (SELECT oid FROM pg_roles WHERE rolname = current_user), NULL::name
+		WHERE EXISTS (SELECT FROM pg_class WHERE relrowsecurity)
+		UNION
+		SELECT used.definition COLLATE "C", used.role, coalesce(via, used.name)
+		FROM reached, LATERAL (SELECT ARRAY(SELECT (regexp_matches(lower(replace(definition, '"', '')), '\w+\(?', 'g'))[1])) w(words),
+		LATERAL (
+			SELECT pg_get_viewdef(oid), relowner, relname FROM pg_class
+			WHERE lower(relname) = ANY (words) AND (relkind = 'm' OR relkind = 'v' AND via IS NOT NULL)
+			UNION ALL
+			SELECT pg_get_functiondef(oid), CASE WHEN prosecdef THEN proowner ELSE reached.role END, proname FROM pg_proc
+			WHERE lower(proname) || '(' = ANY (words) AND prokind = 'f' AND pronamespace <> 'pg_catalog'::regnamespace
+		) used(definition, role, name))
+	SELECT rolname, via, relname FROM reached JOIN pg_roles r ON r.oid = role, pg_class
+	WHERE via IS NOT NULL AND relrowsecurity AND NOT (rolsuper OR rolbypassrls) AND (relforcerowsecurity OR NOT pg_has_role(role, relowner, 'USAGE'))
+		AND lower(relname) = ANY (regexp_split_to_array(lower(definition), '\W+'))
+	LIMIT 1`
+
+// indirectRowSecurity is like RowSecurity, for the tables that a plan doesn't show.
+func (t *Table) indirectRowSecurity(ctx context.Context, plan string) (*pb.Note, error) {
+	var user, via, table string
+	// The query's cost is overestimated, so compiling it would take longer than running it.
+	err := t.conn.Transact(ctx, begin, func() error {
+		if _, err := t.conn.Exec(ctx, "SET LOCAL jit = off"); err != nil {
+			return err
+		}
+		return t.conn.QueryRow(ctx, indirectPolicies, plan).Scan(&user, &via, &table)
+	})
+	switch _, isRefusal := errors.AsType[*pgconn.PgError](err); {
+	// Ignore a refusal, as from another database that speaks PostgreSQL's protocol.
+	case isRefusal, errors.Is(err, pgx.ErrNoRows):
+		return nil, nil
+	case err != nil:
+		return nil, t.failed(err)
+	}
+	return note.RowSecurity.New("name", t.Name(), "user", user, "reason", fmt.Sprintf("%q uses the table %q", via, table)), nil
 }
 
 // plannedSize matches the estimate in the first line of a plan.

@@ -112,7 +112,7 @@ var (
 		otherOutput, rebuildOutput)
 	TableRefilled = row("table_refilled", Warning,
 		"another program has replaced all rows of $output since the last run, so the rows of earlier runs may be missing: "+
-			"if they are, run once with $1"+rebuilds, rebuildOutput)
+			"if they are, choose another $1; or run once with $2"+rebuilds, otherOutput, rebuildOutput)
 	MarkerMissing = row("marker_missing", Error,
 		"the key \"$key\" stands for earlier runs, but $output lacks their marker: name their output; choose another $1 to read all input again$detail, "+
 			"or run once with $2"+rebuilds, otherKey, rebuildOutput)
@@ -369,7 +369,8 @@ var (
 		"skipped $commits of $name, as --if-changed says: the output lacks the updates, deletes and inserts of version $versions")
 	AppendMayRepeat = row("append_may_repeat", Warning,
 		"the snapshot $append of $name may be the second half of the skipped $skipped, as in pyiceberg's overwrite, so its rows may repeat "+
-			"earlier ones: check the output for duplicates; or run once with $1"+rebuilds, rebuildOutput)
+			"earlier ones: check the output for duplicates; choose another $1 to read the whole table as it is now; "+
+			"or run once with $2"+rebuilds, otherOutput, rebuildOutput)
 	NotOnlyAppended = row("not_only_appended", Error,
 		"$problem: to read the whole table as it is now, choose another $1, or run once with $2"+rebuilds,
 		otherOutput, deleting(option("overwrite", "true")))

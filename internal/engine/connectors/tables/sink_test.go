@@ -19,6 +19,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/connectors/tables/lake"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/planner"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -303,6 +305,21 @@ func TestTheLogDecidesOnBookmarks(t *testing.T) {
 	})
 }
 
+// wantPlanWarns plans an incremental job that copies another table, and expects a note.
+func (l lab) wantPlanWarns(bookmarks store.Store, kind *note.Kind) {
+	input := lab{l.T, l.TempDir()}
+	input.run(input.job("input", 0), 1)
+	spec := &pb.JobSpec{
+		Source: &pb.Source{Files: []string{input.folder}}, Stages: []*pb.Stage{{Processor: &pb.Stage_Sql{Sql: "FROM input"}}},
+		Sink: l.sink(0), Incremental: true,
+	}
+	plan, err := planner.Plan(l.Context(), &workpb.JobContext{JobId: "next", Spec: spec}, planner.Deps{Store: bookmarks, Threads: 1})
+	l.check(err)
+	if !slices.ContainsFunc(plan.GetNotes(), kind.Is) {
+		l.Errorf("the plan has the notes %v, want %s", plan.GetNotes(), kind.Name)
+	}
+}
+
 // In each case, another program commits after an incremental job. OWN stands for the job's only file.
 func TestARefilledTableIsNoticed(t *testing.T) {
 	const (
@@ -334,6 +351,9 @@ func TestARefilledTableIsNoticed(t *testing.T) {
 		}
 		if got := sinktest.Next(t.Context(), b, l.sink(0)); got != c.want {
 			t.Errorf("after %s: got %s, want %s", c.commits, got, c.want)
+		}
+		if c.want == "table_refilled" && duckdb.Built {
+			l.wantPlanWarns(b.Store, note.TableRefilled)
 		}
 	}
 }

@@ -1,0 +1,24 @@
+package tables
+
+import (
+	"slices"
+	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/engine/connector"
+	"github.com/millrace/millrace/internal/engine/connectors/tables/lake"
+)
+
+func TestOnlyASkippedCommitWithASequelWarnsOfRepeatedRows(t *testing.T) {
+	for _, sequel := range []int64{0, 3} {
+		var notes []*pb.Note
+		var r connector.Request
+		r.Files.Note = func(n *pb.Note) { notes = append(notes, n) }
+		in := &input{named: &named{Name: "t"}}
+		in.noteSkipped(r, []lake.ChangedRows{{Version: 1}, {Version: 2, Sequel: sequel}})
+		if warns := slices.ContainsFunc(notes, func(n *pb.Note) bool { return note.AppendMayRepeat.Is(n) }); warns != (sequel != 0) {
+			t.Errorf("with the sequel %d: %v", sequel, notes)
+		}
+	}
+}

@@ -19,6 +19,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/connectors/tables/lake"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/planner"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -196,6 +198,18 @@ func TestDiscardRemovesOnlyFilesThatNoCommitNames(t *testing.T) {
 	})
 }
 
+func TestADiscardedJobAddsNothingToALaterTable(t *testing.T) {
+	l := lab{t, t.TempDir()}
+	frozen := l.plan(l.job("frozen", appends))
+	to := l.interrupt(frozen, func(commit func() error) error {
+		l.discard(frozen)
+		l.run(l.job("again", appends), 2)
+		return commit()
+	})
+	l.fails(to.Place(l.Context(), l.write(frozen, 1)), "does not see the marker")
+	l.want(1, 2)
+}
+
 // unreachable wraps a table's log. It makes one commit, and then stops answering.
 type unreachable struct{ lake.Committer }
 
@@ -289,6 +303,59 @@ func TestTheLogDecidesOnBookmarks(t *testing.T) {
 		l.run(l.job("plain", overwrites), 5)
 		wantNext(own, "output_unmarked")
 	})
+}
+
+// wantPlanWarns plans an incremental job that copies another table, and expects a note.
+func (l lab) wantPlanWarns(bookmarks store.Store, kind *note.Kind) {
+	input := lab{l.T, l.TempDir()}
+	input.run(input.job("input", 0), 1)
+	spec := &pb.JobSpec{
+		Source: &pb.Source{Files: []string{input.folder}}, Stages: []*pb.Stage{{Processor: &pb.Stage_Sql{Sql: "FROM input"}}},
+		Sink: l.sink(0), Incremental: true,
+	}
+	plan, err := planner.Plan(l.Context(), &workpb.JobContext{JobId: "next", Spec: spec}, planner.Deps{Store: bookmarks, Threads: 1})
+	l.check(err)
+	if !slices.ContainsFunc(plan.GetNotes(), kind.Is) {
+		l.Errorf("the plan has the notes %v, want %s", plan.GetNotes(), kind.Name)
+	}
+}
+
+// In each case, another program commits after an incremental job. OWN stands for the job's only file.
+func TestARefilledTableIsNoticed(t *testing.T) {
+	const (
+		remove  = `{"remove":{"path":"OWN"}}`
+		add     = `{"add":{"path":"other.parquet","size":1}}`
+		compact = `{"remove":{"path":"OWN","dataChange":false}}{"add":{"path":"other.parquet","size":1,"dataChange":false}}`
+	)
+	for _, c := range []struct {
+		commits []string
+		want    string
+	}{
+		{[]string{remove}, "table_emptied"},
+		{[]string{remove, add}, "table_refilled"},
+		{[]string{`{"commitInfo":{"operation":"WRITE"}}` + remove + add}, "table_refilled"},
+		{[]string{`{"commitInfo":{"operation":"UPDATE"}}` + remove + add}, "2"},
+		{[]string{add, `{"remove":{"path":"other.parquet"}}`}, "2"},
+		{[]string{compact}, "2"},
+	} {
+		l := lab{t, t.TempDir()}
+		b := sink.Bookmarks{Store: store.NewMemory(), SinkOf: func(job *workpb.JobContext) sink.Sink { return tableOf(job) }}
+		job, err := sinktest.Incremental(t.Context(), b, l.sink(0))
+		l.check(err)
+		list := l.write(l.plan(job), 1)
+		encoded, err := proto.Marshal(list)
+		l.check(errors.Join(err, sinktest.Commit(t.Context(), b, job, encoded)))
+		for i, text := range c.commits {
+			text = strings.ReplaceAll(text, "OWN", list.GetFiles()[0].GetName())
+			l.check(os.WriteFile(filepath.Join(l.folder, "_delta_log", fmt.Sprintf("%020d.json", i+1)), []byte(text), 0o644))
+		}
+		if got := sinktest.Next(t.Context(), b, l.sink(0)); got != c.want {
+			t.Errorf("after %s: got %s, want %s", c.commits, got, c.want)
+		}
+		if c.want == "table_refilled" && duckdb.Built {
+			l.wantPlanWarns(b.Store, note.TableRefilled)
+		}
+	}
 }
 
 func TestAStreamLogsEachEpochOnce(t *testing.T) {

@@ -2,6 +2,7 @@ package delta
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -24,6 +25,9 @@ import (
 // happens in a bucket, which reports a name as taken while another writer's request for that name is still in
 // progress.
 const maxStalls = 10
+
+// engine is the name by which a commit says that Millrace has made it.
+const engine = "Millrace"
 
 // Committed implements lake.Committer.
 func (t *Table) Committed(ctx context.Context, writer string) (int64, error) {
@@ -76,7 +80,7 @@ func (t *Table) Commit(ctx context.Context, c *lake.Change) error {
 				return fmt.Errorf("%s is taken, but can't be read", t.inLog(commitName(s.version+1)))
 			}
 		}
-		if err := t.rebase(ctx, d, s); err != nil {
+		if err := cmp.Or(c.Confirm(ctx), t.rebase(ctx, d, s)); err != nil {
 			return err
 		}
 		content := d.encode(s, time.Now())
@@ -343,7 +347,7 @@ func (d *draft) encode(s *state, now time.Time) []byte {
 	}
 	// Mark an append as blind, which means that it read nothing from the table. Spark's concurrent updates then
 	// don't conflict with it.
-	info := &commitInfo{Timestamp: millis, Operation: "WRITE", Parameters: object{"mode": mode}, IsBlindAppend: d.isAppend(), Engine: "Millrace"}
+	info := &commitInfo{Timestamp: millis, Operation: "WRITE", Parameters: object{"mode": mode}, IsBlindAppend: d.isAppend(), Engine: engine}
 	if s.recordsTimes() {
 		info.InCommitTimestamp = max(millis, s.time.UnixMilli()+1)
 	}

@@ -1,6 +1,7 @@
 package iceberg
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -135,6 +136,26 @@ func (c *inCatalog) Undone(ctx context.Context, writer string) (bool, error) {
 	return false, nil
 }
 
+// Replaced implements lake.Committer. It relies on the snapshots' summaries.
+func (c *inCatalog) Replaced(ctx context.Context, writer string) (bool, error) {
+	m, err := c.load(ctx)
+	if err != nil {
+		return false, err
+	}
+	s := m.byID[m.Current]
+	for range m.Snapshots { // bound the loop, because a damaged table may have a cycle
+		if s == nil || s.Parent == nil || s.Summary[writerProperty] == writer {
+			break
+		}
+		keepsNone := s.Summary["total-data-files"] == cmp.Or(s.Summary["added-data-files"], "0")
+		if keepsNone && s.counts("deleted-data-files") && s.Summary["operation"] != "replace" {
+			return true, nil
+		}
+		s = m.byID[*s.Parent]
+	}
+	return false, nil
+}
+
 // NewFolder implements lake.Committer. It asks the catalog to stage the table without creating it, so that the
 // catalog chooses the folder.
 func (c *inCatalog) NewFolder(ctx context.Context) (string, error) {
@@ -259,6 +280,9 @@ func (c *inCatalog) Commit(ctx context.Context, change *lake.Change) error {
 		isRefused := errors.As(failure, new(*processor.Failure)) && failures > 0
 		if isRefused || failures == maxFailures || races == maxRaces {
 			return failure
+		}
+		if err := change.Confirm(ctx); err != nil {
+			return err
 		}
 		request, err := a.prepare(ctx, reader{m, c.storage, c.places})
 		if err != nil {

@@ -3,6 +3,7 @@ package iceberg
 import (
 	"errors"
 	"fmt"
+	"maps"
 	"net/http"
 	"net/http/httptest"
 	"os"
@@ -41,6 +42,44 @@ func TestNewerThan(t *testing.T) {
 		newer := must(NewerThan(t.Context(), lake.In(nil), hinted))
 		if got := strings.TrimSuffix(strings.TrimPrefix(newer, folder+"/"), metadataSuffix); got != want {
 			t.Errorf("%s: got %q, want %q", files, got, want)
+		}
+	}
+}
+
+func TestAHintIsStaleAfterTheTableWasCreatedAgain(t *testing.T) {
+	const hinted, lower = "/t/metadata/00007-a.metadata.json", "/t/metadata/00001-b.metadata.json"
+	file := func(table string, updated int) []byte {
+		return fmt.Appendf(nil, `{"format-version":2,"location":"/t","table-uuid":%q,"last-updated-ms":%d}`, table, updated)
+	}
+	for content, want := range map[string]string{string(file("new", 6)): lower, string(file("older", 4)): "", string(file("own", 6)): "", "{": ""} {
+		if got := must(NewerThan(t.Context(), memory{hinted: file("own", 5), lower: []byte(content)}, hinted)); got != want {
+			t.Errorf("beside %s: got %q, want %q", content, got, want)
+		}
+	}
+}
+
+func TestATableWithItsMetadataElsewhereTakesNoAppend(t *testing.T) {
+	m := newMade().add("append")
+	c := &inCatalog{table: table{storage: m.memory, load: m.open().(*table).load}}
+	check(t, c.CheckWritable(must(c.Snapshot(t.Context(), lake.At{}))))
+	m.snapshots[0].List = "s3a://old/elsewhere/snap-1.avro"
+	m.open()
+	wantError(t, c.CheckWritable(must(c.Snapshot(t.Context(), lake.At{}))), "as with write.metadata.path")
+}
+
+// In each case, the writer commits snapshot 2. Snapshot 3 deletes files, and snapshot 4 appends.
+func TestReplaced(t *testing.T) {
+	for _, c := range []struct {
+		operation, added, total string
+		want                    bool
+	}{{"delete", "", "0", true}, {"overwrite", "2", "2", true}, {"overwrite", "2", "3", false}, {"replace", "2", "2", false}} {
+		m := newMade().add("append").add("append").add(c.operation).add("append")
+		m.snapshots[1].Summary[writerProperty] = "job"
+		m.snapshots[3].Summary[writerProperty] = "later"
+		maps.Copy(m.snapshots[2].Summary, map[string]string{"deleted-data-files": "1", "added-data-files": c.added, "total-data-files": c.total})
+		catalog := &inCatalog{table: table{load: m.open().(*table).load}}
+		if got := must(catalog.Replaced(t.Context(), "job")); got != c.want || must(catalog.Replaced(t.Context(), "later")) {
+			t.Errorf("%+v: got %t", c, got)
 		}
 	}
 }

@@ -18,19 +18,19 @@ type Table interface {
 	// Files yields a snapshot's data files. The order is the same at each call.
 	Files(ctx context.Context, s *Snapshot) iter.Seq2[*File, error]
 	// Appended yields the files that hold the rows appended after the given version, up to and including snapshot
-	// s. Files from a compaction are not included. In place of the files of a commit that updates or deletes rows,
-	// it yields a *ChangedRows error, after which the caller may continue. It fails if a version in between is gone.
-	Appended(ctx context.Context, after int64, s *Snapshot) iter.Seq2[*File, error]
+	// s. Files from a compaction are not included. It passes over each commit that updates or deletes rows, and calls
+	// skip for it. It fails if a version in between is gone.
+	Appended(ctx context.Context, after int64, s *Snapshot, skip func(ChangedRows)) iter.Seq2[*File, error]
 }
 
-// ChangedRows is the error for a commit that updates or deletes rows.
+// ChangedRows is a commit that updates or deletes rows.
 type ChangedRows struct {
-	Version int64 // Delta's version, or Iceberg's snapshot ID
-	Failure error // a fatal failure that names the commit
+	Version int64  // Delta's version, or Iceberg's snapshot ID
+	Problem string // a sentence that names the table and the commit
+	// Sequel is the ID of an Iceberg snapshot that appends rows, and may belong to the same commit; 0 if there is
+	// none. Its files are not passed over.
+	Sequel int64
 }
-
-func (e *ChangedRows) Error() string { return e.Failure.Error() }
-func (e *ChangedRows) Unwrap() error { return e.Failure }
 
 // OwnProperty is the table property that marks a table which Millrace has created. Its value is "true".
 const OwnProperty = "millrace.created"
@@ -144,6 +144,9 @@ type Committer interface {
 	// Undone reports whether a rollback of the table has undone a writer's last commit, although the table still
 	// records that commit's epoch. It reports false if the log no longer shows that commit.
 	Undone(ctx context.Context, writer string) (bool, error)
+	// Replaced reports whether another program has removed all of the table's files at once since a writer's last
+	// commit, by a delete or an overwrite. A compaction doesn't count. Only the commits that the log still has are seen.
+	Replaced(ctx context.Context, writer string) (bool, error)
 	// NewFolder returns the folder for the files of a table that doesn't exist yet. It creates no table.
 	NewFolder(ctx context.Context) (string, error)
 	// Commit applies a change exactly once, even with concurrent writers: it does nothing if Change.IsSettled is
@@ -160,6 +163,8 @@ type Change struct {
 	// equals *After. The value -1 means that the writer has not committed yet. So if several changes have the same
 	// After, at most one of them is committed, and Committed tells which.
 	After *int64
+	// Check is called before each try to commit, after the table was read. Its error ends the commit. It may be nil.
+	Check func(context.Context) error
 	// Base is the snapshot that the files were written for. The commit fails if the table's partitioning has changed
 	// since that snapshot, or if ColumnsAfter refuses its columns. A commit that removes files also fails if another
 	// writer has changed the partitions of those files.
@@ -176,6 +181,14 @@ type Change struct {
 	// Replaces selects the partitions that the commit replaces. All of Base's files in those partitions are
 	// removed, in addition to the files in Remove.
 	Replaces Replaces
+}
+
+// Confirm calls c.Check, if there is one.
+func (c *Change) Confirm(ctx context.Context) error {
+	if c.Check == nil {
+		return nil
+	}
+	return c.Check(ctx)
 }
 
 // IsSettled reports whether committing the change must do nothing, because the change is already committed or is

@@ -273,7 +273,7 @@ func TestARefusedJobIsNoFailureOfItsWorker(t *testing.T) {
 			Class: pb.OutcomeClass_OUTCOME_CLASS_FATAL, Failure: &pb.Failure{Message: "a typo"},
 		})
 		w.waitForState(job.GetId(), pb.JobState_JOB_STATE_FAILED)
-		if failed := w.workers()["w"].GetBatchesFailed(); failed != 0 {
+		if failed := w.workers()["w"].GetFailed(); failed != 0 {
 			t.Errorf("the worker has %d failures", failed)
 		}
 	})

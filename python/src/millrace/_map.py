@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from . import _codec
 from ._errors import BadInput, Restored
 from ._job import Job, Target
+from ._outputs import WRITES_ARE_LOST, is_output
 from ._program import retain
 
 if TYPE_CHECKING:
@@ -131,6 +132,8 @@ class ItemWriter(_codec.Codec):
     Equal items must give the same file in each run, so that a key can continue their job.
     """
 
+    _has_warned = False
+
     def dumps(self, value: object) -> bytes:
         data = super().dumps(value)
         return self.dumps_any(value) if _PICKLED_SET.search(data) else data
@@ -141,6 +144,11 @@ class ItemWriter(_codec.Codec):
                 self.share(value)
         elif type(value) in (set, frozenset) and set(map(type, value)) == {str}:
             return type(value), sorted(value)
+        elif not self._has_warned and is_output(value):
+            from ._pack import warn
+
+            self._has_warned = True
+            warn(f"an item or its part {WRITES_ARE_LOST}")
         return super().persistent_id(value)
 
     def line_at(self, index: int, item: object) -> str:

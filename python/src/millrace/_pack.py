@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 import cloudpickle
 
 from ._modules import is_installed
+from ._outputs import WRITES_ARE_LOST, is_output
 
 PROTOCOL = 5
 _LARGE_BYTES = 10_000_000
@@ -67,7 +68,7 @@ class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc]
         self.classes: list[type] = []
         self.imports: set[str] = set()
         self.script: dict[str, object] = {}
-        self.copies_generator = False
+        self.copies_generator = self.copies_output = False
         self._generators = _generator_classes()
 
     def reducer_override(self, value: Any) -> Any:
@@ -82,6 +83,7 @@ class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc]
             if kind.__name__ == "SystemRandom":  # it has no state
                 return kind, ()
             self.copies_generator = True
+        self.copies_output |= is_output(value)
         if issubclass(kind, (type, FunctionType, _CACHED_FUNCTION)) and _is_in_script(value):
             self.script[value.__name__] = value
         if kind is FunctionType and _is_own_dispatcher(value):
@@ -149,6 +151,8 @@ def pack(
     pickler.dump(dict(pickler.script))
     if pickler.copies_generator:
         warn(f"{_blame(roots, lambda probe: probe.copies_generator) or 'a variable'} {SAME_NUMBERS}")
+    if pickler.copies_output:
+        warn(f"{_blame(roots, lambda probe: probe.copies_output) or 'a variable'} {WRITES_ARE_LOST}")
     if (total := pickler.data.tell()) > _LARGE_BYTES:
         culprit = _blame(roots, lambda probe: probe.data.tell() > total / 4) or "its variables"
         warn(f"{name} takes {total / 1e6:.0f} MB to each process, because of {culprit}. {_ADVICE}")

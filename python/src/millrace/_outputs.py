@@ -1,0 +1,28 @@
+"""Recognizes a value that exists to be written to, although each process gets only a copy of it."""
+
+from __future__ import annotations
+
+import io
+import mmap
+import sys
+from typing import Any
+
+WRITES_ARE_LOST = (
+    "is a writable memmap, shared memory or an empty buffer, but each process gets a copy, so all writes to "
+    "it are lost. Return the values, or open its file in the function. If it is only read, pass a copy."
+)
+
+
+def is_output(value: Any) -> bool:
+    """Reports whether a value is an empty buffer, or an array through which other processes see writes."""
+    kind = type(value)
+    if kind in (io.StringIO, io.BytesIO):
+        return not value.getvalue()
+    if not (issubclass(kind, getattr(sys.modules.get("numpy"), "ndarray", ())) and value.flags.writeable):
+        return False
+    while getattr(value, "mode", "") != "c":  # a memmap that copies on write
+        owner = value.obj if type(value) is memoryview else getattr(value, "base", None)
+        if owner is None:  # the arrays of multiprocessing have a wrapper
+            return isinstance(value, mmap.mmap) or hasattr(value, "_wrapper")
+        value = owner
+    return False

@@ -216,6 +216,17 @@ def test_index_with_data_is_kept():
     users = pd.DataFrame({"id": [7]}).set_index("id", drop=False)
     data = mill.sql("FROM days, users", tables={"days": days, "users": users})
     assert list(data) == [{"index": dt.datetime(2026, 1, 31), "v": 1, "id": 7}]
+    with pytest.raises(ValueError, match="one name, but other values"):
+        mill.read(users.assign(id=8))
+
+
+def test_a_dropped_index_of_ids_gets_a_warning(recwarn):
+    frame = pd.DataFrame({"v": range(1000)})
+    for rows in (frame, frame[900:], frame[frame.v % 97 > 90], frame.iloc[[7, 1, 2]], pd.concat([frame] * 2)):
+        mill.read(rows)
+    assert not recwarn
+    with pytest.warns(UserWarning, match="index of integers without a name"):
+        mill.read(pd.DataFrame({"v": [1, 2]}, index=[1001, 1005]))
 
 
 def test_infinite_times():

@@ -157,6 +157,19 @@ def test_pandas_keeps_labels_and_takes_nan_for_missing():
 
 
 @pytest.mark.parametrize(
+    ("function", "is_told"),
+    [
+        (lambda b: b.set_index(b["id"].to_numpy() + 1001).iloc[[0, 1, 3]], True),
+        (lambda b: b.groupby([b["id"].to_numpy() % 2, b["id"].to_numpy() + 2020]).sum(), True),
+        (lambda b: b[b["id"].isin([95, 96, 99])], False),
+    ],
+)
+def test_a_dropped_index_of_ids_is_told(function, is_told, capfd):
+    mill.read({"id": list(range(100))}).map_batches(function, batch_format="pandas", batch_size=100).count()
+    assert ("index of integers without a name" in capfd.readouterr().err) == is_told
+
+
+@pytest.mark.parametrize(
     ("column", "error"),
     [
         (lambda b: pd.Series(b["n"]).sort_values(), "index is in another order"),

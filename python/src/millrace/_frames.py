@@ -55,10 +55,11 @@ def source_of(data: Any) -> str | Frame:
         raise TypeError(f"can't read a value of type {name}: pass a path, a DataFrame or an Arrow table")
     pa = need("pyarrow", f"reading a {name}")
     if is_pandas:
+        data = _with_index(data)
         try:
-            table = pa.Table.from_pandas(_with_index(data), preserve_index=False)
+            table = pa.Table.from_pandas(data, preserve_index=False)
         except (pa.ArrowException, OverflowError):  # it has objects that pyarrow refuses, such as images
-            return _of_values(name, dict(_with_index(data).items()))
+            return _of_values(name, dict(data.items()))
     else:
         table = pa.table(data)
     table = table.replace_schema_metadata()
@@ -98,10 +99,26 @@ def _of_values(name: str, data: Any) -> Frame:
 
 
 def _with_index(frame: Any) -> Any:
-    """Turns a pandas index into columns, unless it only numbers the rows or a column has its name."""
-    if frame.index.names == [None] and frame.index.dtype.kind == "i":
+    """Turns a pandas index into columns, unless it has only unnamed integers or a column repeats it."""
+    from . import _plain
+
+    values: Any = _plain  # it has no annotations
+    index = frame.index
+    if index.names == [None] and index.dtype.kind == "i":
+        if values.looks_like_ids(index):
+            from ._pack import warn
+
+            warn(f"the DataFrame {values.LOST_INDEX}")
         return frame
-    levels = [i for i, name in enumerate(frame.index.names) if name not in frame.columns]
+    levels = []
+    for i, name in enumerate(index.names):
+        if name not in frame.columns:
+            levels.append(i)
+        elif not index.get_level_values(i).equals(need("pandas", "an index").Index(frame[name])):
+            raise ValueError(
+                f"the DataFrame's index and its column {name!r} have one name, but other values: "
+                "rename one; or drop the index with reset_index(drop=True)"
+            )
     return frame.reset_index(levels) if levels else frame
 
 

@@ -10,15 +10,23 @@ def need(package, purpose):
 
 
 def converter(to):
-    """Chooses how the frame T is read. Returns the function that makes its content the argument; None for Arrow."""
+    """Chooses how the frame T is read. Returns the function that makes its content the argument."""
     global pa, read_table
     if to not in ("numpy", "pandas"):
         pa = need("pyarrow", "a function that is called for each batch")
     if to not in ("numpy", "pandas", "polars"):
-        return None
+        return counted
     need(to, "--python-batches=" + to)
     read_table = HELPERS.receive
-    return lambda make: make()
+    return lambda make: counted(make())
+
+
+def counted(batch):
+    """Notes the number of a batch's rows, for looks_like_ids."""
+    global given_rows
+    rows = batch[next(iter(batch))] if isinstance(batch, dict) and batch else batch
+    given_rows = max(given_rows, len(rows))
+    return batch
 
 
 def read_table(source):

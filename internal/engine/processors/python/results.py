@@ -242,6 +242,7 @@ def tables(result):
         check_order([values.index for values in result.values() if is_series(values)])
         yield from plain_tables(result.items())
     elif hasattr(result, "reset_index") and hasattr(result, "columns"):
+        tell_lost_index(result.index)
         yield from plain_tables((result.reset_index() if has_values(result.index) else result).items())
     elif hasattr(result, "to_arrow"):  # polars
         yield from tables(result.to_arrow())
@@ -259,6 +260,36 @@ def has_values(index):
     """Whether a DataFrame's index is more than the numbers of its rows, and so becomes columns."""
     has_labels = len(index) and any(level.dtype.kind not in "iu" for level in getattr(index, "levels", [index]))
     return has_labels or any(name is not None for name in index.names)
+
+
+LOST_INDEX = ("has an index of integers without a name, which is dropped: "
+              "call reset_index() to keep it, or reset_index(drop=True) if it only numbers the rows")
+
+given_rows = 0  # of the largest batch that the function has got
+told_index = False
+
+
+def looks_like_ids(index):
+    """Whether an index of unnamed integers is unlike the row numbers that a filter or a sort leaves.
+
+    pandas doesn't record where labels come from. But row numbers begin about as close to 0 as they are to each other.
+    """
+    import numpy
+    if type(index).__name__ == "RangeIndex" or len(index) < 2:
+        return False
+    for level in range(index.nlevels):
+        labels = numpy.unique(index.get_level_values(level).dropna().to_numpy("f8"))
+        is_far = len(labels) > 1 and labels[0] > 10 * numpy.diff(labels).max()
+        if is_far and labels[-1] >= given_rows or (labels[:1] < 0).any():
+            return True
+    return False
+
+
+def tell_lost_index(index):
+    global told_index
+    if not (told_index or has_values(index)) and looks_like_ids(index):
+        told_index = True
+        print("millrace: a returned DataFrame " + LOST_INDEX, file=sys.stderr)
 
 
 def is_series(values):

@@ -274,21 +274,23 @@ def test_the_cookbooks_bulk_insert(tmp_path):
     assert count() == len(want)
 
 
-def test_map_with_state_refuses_what_the_engine_cannot_see():
-    async def waits(record, state): ...
-
-    def rebinds(record, state):
-        state = state or {"total": 0}
+def test_the_engine_checks_a_function_with_state_behind_its_wrapper():
+    def rebinds(record, state, start):
+        state = state or {"total": start}
 
     class Swapped:
         def __call__(self, state, record): ...
 
+    for function, args, why in [(rebinds, [0], "assigns to state"), (Swapped, [], "first parameter")]:
+        with pytest.raises(mill.JobError, match=why):
+            mill.range(1).group_by("id").map_with_state(function, args=args).take_all()
+
+
+def test_map_with_state_refuses_calls_that_overlap():
+    async def waits(record, state): ...
+
     groups = mill.range(1).group_by("id")
     for function, options, why in [
-        (lambda state, record: None, {}, "swap"),
-        (Swapped, {}, "swap"),
-        (lambda total, event: None, {}, "swap"),
-        (rebinds, {}, "assigns to state"),
         (waits, {}, "async"),
         (max, {"threads": True}, "threads="),
         (max, {"batch_size": 2}, "batch_size="),

@@ -5,7 +5,6 @@ from __future__ import annotations
 import binascii
 import functools
 import inspect
-import itertools
 import os
 import pickle
 import re
@@ -46,6 +45,7 @@ class Function:
     Attributes:
         name: The function's name in messages.
         asynchronous: Whether it is defined with `async def`.
+        shares_process: Whether it is or wraps an `async def`, whose calls overlap in one process.
         shared: The given classes and functions, which are pickled with the function. `stage` adds the
             other classes that can't be imported. The stage's module has the same list, as `shared`.
         drops_results: Whether the function is called only for its effects.
@@ -74,7 +74,7 @@ class Function:
         parts = function, function.__call__  # type: ignore[operator]
         self.asynchronous = any(map(is_async, parts))
         # A plain decorator around an async def may start its own event loop, so it is called in a thread.
-        self._shares_process = any(is_async(inspect.unwrap(part, stop=is_async)) for part in parts)
+        self.shares_process = any(is_async(inspect.unwrap(part, stop=is_async)) for part in parts)
 
     def stage(self, job: Job) -> dict[str, Any]:
         """Pickles the function with the current values of its variables, and returns its stage.
@@ -98,7 +98,7 @@ class Function:
         options: dict[str, Any] = {"module": _module(name, self._parcel(packed, job), job.folder)}
         if job.target.kind == "local":
             options["interpreter"] = sys.executable
-        if self._shares_process:
+        if self.shares_process:
             options["threads"] = True
         return {"python": label, "python_options": options}
 
@@ -145,43 +145,6 @@ class Function:
             return list(map(deepcopy, result)) if inspect.isgenerator(result) else result
 
         return call
-
-
-def check_for_state(function: Callable[..., Any]) -> None:
-    """Refuses a function that `map_with_state` can't call. The engine sees only a wrapper of it."""
-    if Function(function)._shares_process:
-        raise TypeError("map_with_state makes one call after another, so its function can't be async")
-    is_class = _loader.is_stateful(function)
-    target = function.__call__ if is_class else function  # type: ignore[operator]
-    try:
-        names = [*inspect.signature(target).parameters]
-    except ValueError:  # a builtin
-        return
-    names = names[is_class:]
-    if names[:1] == ["state"] or names[1:2] in (["record"], ["event"], ["row"], ["message"], ["value"]):
-        raise TypeError(
-            "map_with_state calls function(record, state): swap the function's parameters, "
-            "change the dict state in place, and return only the result"
-        )
-    if names[1:] and _assigns_to(inspect.unwrap(target), names[1]):
-        raise TypeError(
-            f"the function of map_with_state assigns to {names[1]}, which the next call wouldn't see: "
-            "change that dict in place, and return only the result. It is empty at first, and never None"
-        )
-
-
-def _assigns_to(function: Any, name: str) -> bool:
-    """Reports whether a function gives a new value to a variable. `|=` changes a dict in place."""
-    import dis
-
-    steps = list(dis.get_instructions(function)) if hasattr(function, "__code__") else []
-    for before, step in itertools.pairwise(steps):
-        names = step.argval if isinstance(step.argval, tuple) else (step.argval,)
-        stored = names[:1] if "LOAD" in step.opname else names
-        in_place = before.opname == "INPLACE_OR" or before.argrepr == "|="
-        if step.opname.startswith(("STORE_FAST", "STORE_DEREF")) and name in stored and not in_place:
-            return True
-    return False
 
 
 def is_async(function: object) -> bool:

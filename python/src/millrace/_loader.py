@@ -125,9 +125,11 @@ def factory(cls: Any, args: Any, kwargs: Any, adapt: Callable[[Any], Any]) -> ty
 
 def bind(function: Callable[..., Any], args: Any, kwargs: Any) -> Callable[[Any], Any]:
     """Returns a function of the engine's arguments alone. It is never a class."""
-    if args or kwargs or isinstance(function, type):
-        return lambda *item, **named: function(*item, *args, **named, **kwargs)
-    return function
+    if not (args or kwargs or isinstance(function, type)):
+        return function
+    bound: Any = lambda *item, **named: function(*item, *args, **named, **kwargs)  # noqa: E731
+    bound.__wrapped__ = function  # the engine checks the parameters of a function with state
+    return bound  # type: ignore[no-any-return]
 
 
 def for_effects(function: Callable[..., Any], skips_empty: bool, gets_records: bool) -> Callable[[Any], Any]:

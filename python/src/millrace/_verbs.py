@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from . import _advice
 from ._aliases import JOINS, also, step_options
-from ._function import check_for_state
+from ._function import Function
 from ._options import to_text
 from ._steps import BatchFormat, Names, Steps, listed, quoted
 from ._streams import USE_STATE, USE_TAKE, needs_end, refuse_stream
@@ -348,7 +348,8 @@ class Groups:
 
         if not self._keys:
             raise ValueError('map_with_state needs a key: for one state, add with_column("all", "true")')
-        check_for_state(function)
+        if Function(function).shares_process:
+            raise TypeError("map_with_state makes one call after another, so its function can't be async")
         given = step_options(options)
         for name in ("batch_size", "batch_format", "threads", "concurrency"):
             if given.get(name):

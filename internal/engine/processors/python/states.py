@@ -61,11 +61,12 @@ def check_parameters(function, name):
     """Refuses a function that can't take a record and a state, in this order."""
     advice = "write it as def %s(record, state)" % name.rpartition(".")[2]
     try:
-        signature = inspect.signature(function)
+        names = list(inspect.signature(function).parameters)
+        signature = inspect.signature(function, follow_wrapped=False)  # a wrapper may add arguments
     except (TypeError, ValueError):
         return
-    names = list(signature.parameters)
-    if names[1:] and assigns_to(inspect.unwrap(getattr(function, "func", function)), names[1]):
+    written = inspect.unwrap(function)
+    if names[1:] and assigns_to(inspect.unwrap(getattr(written, "func", written)), names[1]):
         raise Refused("it assigns to %s, which the next call wouldn't see: change that dict in place. It is empty at first, and never None" % names[1])
     if names[:1] == ["state"]:
         raise Refused("its first parameter is named state, but gets the record: " + advice)

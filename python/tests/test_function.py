@@ -161,6 +161,7 @@ def test_a_missing_package_is_named_with_its_worker(cluster, tmp_path, monkeypat
     with pytest.raises(mill.JobError, match="No module named 'only_here'") as caught:
         list(mill.connect(cluster.server).map(lambda _: only_here.__name__, [1]))
     caught.match(r"\b(first|second)\b")
+    caught.match("--target")
 
 
 FILE = """

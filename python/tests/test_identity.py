@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import base64
+import hashlib
 import json
 import os
 import signal
@@ -159,6 +161,21 @@ def test_only_what_pip_has_copied_counts_as_installed(tmp_path, monkeypatch, fil
     (tmp_path / listing).write_text("".join(f"{name},,\n" for name in listed.split()))
     monkeypatch.syspath_prepend(tmp_path)
     before = Function(len)._version({"kit"})
-    (tmp_path / files.split()[-1]).write_text("edited = True")
-    assert (Function(len)._version({"kit"}) != before) == is_own
+    assert (before != Function(len)._version(set())) == is_own
+    assert ("kit" in travelling(["kit"])) == is_own
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "is_own"),
+    [("a.py", "n = 1", False), ("a.py", "n = 2", True), ("a.py", "n = 10", True), ("b.py", "", True)],
+)
+def test_a_changed_package_from_pip_is_the_users_own(tmp_path, monkeypatch, name, text, is_own):
+    digest = base64.urlsafe_b64encode(hashlib.sha256(b"n = 1").digest()).decode().rstrip("=")
+    record = tmp_path / "kit-1.dist-info/RECORD"
+    files = {"kit/__init__.py": "", "kit/a.py": "n = 1", f"kit/{name}": text}
+    for path, content in {record: f"kit/__init__.py,,\nkit/a.py,sha256={digest},5\n", **files}.items():
+        (tmp_path / path).parent.mkdir(exist_ok=True)
+        (tmp_path / path).write_text(content)
+    os.utime(record, (1, 1))
+    monkeypatch.syspath_prepend(tmp_path)
     assert ("kit" in travelling(["kit"])) == is_own

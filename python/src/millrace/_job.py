@@ -20,6 +20,7 @@ from ._program import Process
 __all__ = ["Job", "Options", "Run", "Target", "is_topic"]
 
 _INTERRUPTED = (128 + signal.SIGTERM, -signal.SIGTERM)  # exit statuses; the second comes from an early signal
+_NOT_SENT = "an installed package doesn't travel, even from pip install --target: install it on the workers"
 
 _keyed_jobs: weakref.WeakValueDictionary[Path, Job] = weakref.WeakValueDictionary()  # by folder
 
@@ -210,7 +211,10 @@ class Job:
             elif not run.id or (self._is_stream and _is_engines_text(run)):
                 message = with_option_names(message)
             message = message.replace(f"{self.folder.resolve()}/", "")
-            raise error_of(run, message, [*events.hints, advice], restore)
+            hints = [*events.hints, advice]
+            if self.target.kind != "local" and "No module named" in message:
+                hints.insert(0, _NOT_SENT)
+            raise error_of(run, message, hints, restore)
         if run.bad:
             if advice and self._is_incremental:  # the same line would read only newer input
                 advice = f"to run them again with the same code: millrace retry {run.id}"

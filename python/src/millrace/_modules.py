@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import base64
 import contextlib
+import csv
 import functools
 import importlib.util
 import os
 import sys
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from importlib.machinery import ModuleSpec
 from pathlib import Path
 from types import FunctionType, ModuleType
+from typing import NamedTuple
 
 _TOOLS = ("cloudpickle", "millrace")
 _STUBS = "millrace.v1"
@@ -51,9 +54,10 @@ def travelling(
 def loaded(imports: Iterable[str]) -> list[ModuleType]:
     """Returns the caller's own imported modules that some imports lead to, the nearest first."""
     names, found = sorted(imports), dict[str, ModuleType]()
+    is_callers = functools.cache(is_own)  # it may look at all files of a package
     for name in names:
         is_new = name in sys.modules and name not in found
-        if is_new and len(found) < _MOST_LOADED and is_own(name.partition(".")[0]):
+        if is_new and len(found) < _MOST_LOADED and is_callers(name.partition(".")[0]):
             found[name] = sys.modules[name]
             values = list(vars(found[name]).values())
             names += [value.__name__ for value in values if type(value) is ModuleType]
@@ -96,7 +100,7 @@ def _is_from_pip(path: Path) -> bool:
     """Reports whether pip has copied a module or a package to its place, as with --target.
 
     Only a RECORD that lists the files proves that. An editable install lists none of its sources, and the
-    .egg-info beside a source folder has no RECORD.
+    .egg-info beside a source folder has no RECORD. A package with an edited or added module is the user's.
     """
     for root in path.parents:
         with contextlib.suppress(OSError):  # the folder can't be read, or lies in a zip file
@@ -106,22 +110,47 @@ def _is_from_pip(path: Path) -> bool:
     return False
 
 
-def _lists(listed: set[str], root: Path, path: Path) -> bool:
-    """Reports whether the files that pip has put below a root include a module or a package."""
-    name = path.relative_to(root).as_posix()
-    if name in listed or f"{name}/__init__.py" in listed:
-        return True
-    # A namespace package may hold the user's modules beside installed ones.
-    modules = (file for _, file in _files(name, path) if file.exists())
-    is_listed = (file.relative_to(root).as_posix() in listed for file in modules)
-    return next(is_listed, False) and all(is_listed)
+def _lists(listed: Mapping[str, _Entry], root: Path, path: Path) -> bool:
+    """Reports whether all modules at a path are among the files that pip has put below a root."""
+    files = {path} if path.is_file() else {file for _, file in _files("", path) if file.exists()}
+    entries = {file: listed.get(file.relative_to(root).as_posix()) for file in files}
+    return bool(files) and all(entry and entry.matches(file) for file, entry in entries.items())
+
+
+class _Entry(NamedTuple):
+    """A file's line in a RECORD, and the time of that RECORD."""
+
+    digest: str
+    size: str
+    recorded_ns: int
+
+    def matches(self, file: Path) -> bool:
+        """Reports whether the file is unchanged. Reading all files would delay each job."""
+        status = file.stat()
+        if self.size and self.size != str(status.st_size):
+            return False
+        if status.st_mtime_ns <= self.recorded_ns or not self.digest:
+            return True
+        return self.digest == _digest(file, self.digest.partition("=")[0], status.st_mtime_ns)
+
+
+@functools.cache
+def _digest(file: Path, algorithm: str, _modified: int) -> str:
+    """Returns a file's hash as a RECORD spells it."""
+    import hashlib
+
+    digest = hashlib.new(algorithm, file.read_bytes()).digest()
+    return f"{algorithm}={base64.urlsafe_b64encode(digest).decode().rstrip('=')}"
 
 
 @functools.lru_cache(256)
-def _pip_files(root: Path, _modified: int) -> set[str]:
+def _pip_files(root: Path, _modified: int) -> dict[str, _Entry]:
     """Returns the files that pip has put below a folder. A later install changes the folder's time."""
-    texts = (file.read_text(errors="replace") for file in root.glob("*.dist-info/RECORD"))
-    return {line.partition(",")[0] for text in texts for line in text.splitlines()}
+    listed: dict[str, _Entry] = {}
+    for record in root.glob("*.dist-info/RECORD"):
+        rows, time = csv.reader(record.read_text(errors="replace").splitlines()), record.stat().st_mtime_ns
+        listed |= {row[0]: _Entry(row[1], row[2], time) for row in rows if len(row) == 3}
+    return listed
 
 
 def _spec(name: str) -> ModuleSpec | None:

@@ -131,6 +131,12 @@ def test_an_option_of_streams_starts_none(log):
         mill.read(log.path, latency=1).count()
 
 
+def test_a_stream_says_that_the_script_waits(log, tmp_path, capfd):
+    with pytest.raises(mill.JobError):
+        log.follow().filter("unknown").write(tmp_path / "out")
+    assert "wait=False" in capfd.readouterr().err
+
+
 def test_errors_name_options(log, tmp_path):
     data = log.follow().map(lambda record: record)
     for use in (lambda: data.write(tmp_path / "out"), lambda: data.filter("v > 1").take(1)):
@@ -251,6 +257,7 @@ def test_for_each_on_a_cluster(cluster, capfd):
     with data.for_each(lambda r: print("got", r["v"], file=sys.stderr), key="each", wait=False) as running:
         until(lambda: said.append(capfd.readouterr().err) or "got 7" in "".join(said) or running.wait(0))
     assert "bookmark" not in "".join(said)
+    assert "stops without a checkpoint" in capfd.readouterr().err
 
 
 def test_the_cookbooks_bulk_insert(tmp_path):

@@ -194,6 +194,7 @@ class Dataset(Verbs):
                 raise TypeError("wait=False is for streams: leave it out, or give follow=True to read")
             return RunningStream(pipeline.started(sink, **options))
         with pipeline.started(sink, **options) as job:
+            job.tell_if_endless()
             self.run = job.wait()
         return self.run
 

@@ -84,6 +84,11 @@ class Job:
             self._events.note("a cluster's stream stops without a checkpoint: the next run redoes up to 40 s")
         self._process.interrupt()
 
+    def tell_if_endless(self) -> None:
+        """Says that the caller's next line will never run, if the job is a stream."""
+        if self._is_stream:
+            self._events.note("the script waits here until Ctrl-C: wait=False lets it continue", hint=True)
+
     @property
     def is_stopping(self) -> bool:
         """Whether the caller has interrupted or closed the job, or is ending."""

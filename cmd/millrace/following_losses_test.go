@@ -63,6 +63,25 @@ func TestAStreamsFunctionGetsNoNumberAsText(t *testing.T) {
 	}
 }
 
+// A list or a field that was empty in the first records is text. The stream says so when a number arrives.
+func TestAStreamTellsNumbersThatBecomeText(t *testing.T) {
+	needSQL(t)
+	w := parallel(t, map[string]string{
+		"a.json": `{"l":[],"u":{"n":null},"s":"a"}` + "\n",
+		"b.json": `{"l":[],"u":{"n":null},"s":"b"}` + "\n" + `{"l":[1],"u":{"n":2},"s":null}` + "\n",
+	})
+	stream := []string{"run", "-q", "--follow", "--dry-run", "--output-format", "json", "FROM input", "a.json", "b.json"}
+	got := w.run(stream...)
+	advice := advisedTypes(got.stderr)
+	if advice != "l JSON[], u STRUCT(n JSON)" {
+		t.Fatalf("%+v", got)
+	}
+	got = w.run(append(stream, "--types", advice)...)
+	if !strings.Contains(got.stdout, `{"l":[1],"u":{"n":2},"s":null}`) || advisedTypes(got.stderr) != "" {
+		t.Errorf("%+v", got)
+	}
+}
+
 // waitForLines waits until a file has the wanted number of lines, and fails if it has more.
 func (c *cluster) waitForLines(name string, want int) {
 	c.Helper()

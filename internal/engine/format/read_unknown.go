@@ -30,11 +30,17 @@ func AdvisedType(typ string) string {
 	return typ
 }
 
-// noteIgnored reports the JSON fields that a stream has no column for.
+// noteIgnored reports the JSON fields that a stream has no column for, or has read as text.
 func (r Request) noteIgnored(fields ...reader.Ignored) {
 	for _, f := range fields {
-		if r.Note != nil {
-			r.Note(note.UnknownField.New("field", f.Path, "column", jobspec.SQLName(f.Column), "type", AdvisedType(f.Type)))
+		column, typ := jobspec.SQLName(f.Column), AdvisedType(f.Type)
+		switch {
+		case r.Note == nil:
+		case f.AsText:
+			r.Note(note.ChangedOnRead.New("column", f.Column, "change", fmt.Sprintf("has numbers or other values that become text, "+
+				"because its type was guessed from the first records: declare it, as in --types '%s %s'", column, typ)))
+		default:
+			r.Note(note.UnknownField.New("field", f.Path, "column", column, "type", typ))
 		}
 	}
 }

@@ -11,6 +11,8 @@ type Ignored struct {
 	Path string
 	// Column and Type are the column name and type that a job would have to declare to read the field.
 	Column, Type string
+	// AsText means that only the field's type is ignored: its value is no string, but was read as text.
+	AsText bool
 }
 
 // maxIgnored limits how many unknown fields one decoder reports. A field is not reported if its key is longer than
@@ -54,6 +56,15 @@ func (s *jsonState) skipUnknown(o *jsonObject, step *jsonStep, at int) (end int)
 	o.reported[key] = true
 	step.unknown = nil
 	return end
+}
+
+// noteAsText reports, once for each column, that a guessed text has got a value that is no string.
+func (s *jsonState) noteAsText(n *jsonNode) {
+	name := n.column.Name
+	isReported := slices.ContainsFunc(s.ignored, func(f Ignored) bool { return f.AsText && f.Column == name })
+	if !isReported && len(s.ignored) < maxIgnored {
+		s.ignored = append(s.ignored, Ignored{Column: name, Type: n.root.typeWith(n.builder, "JSON"), AsText: true})
+	}
 }
 
 // takeIgnored returns the unknown fields that were found since the previous call of takeIgnored.

@@ -85,6 +85,9 @@ func (s *jsonState) value(n *jsonNode, at int) (end int) {
 	case n.column.Empty && n.wider(text) != "":
 		s.misfit(n, text, n.wider(text))
 	case n.appendValue(text), n.appendFallback(text, false):
+		if n.options.NotesUnknown && n.column.Guessed && n.kind == kindText {
+			s.noteAsText(n)
+		}
 		return end
 	default:
 		s.misfit(n, text, n.wider(text))

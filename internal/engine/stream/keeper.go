@@ -234,6 +234,8 @@ func newLease(ctx context.Context, k *keeper, a *processor.Attempt, length time.
 	l.a.Note = func(n *pb.Note) {
 		if note.UnknownField.Is(n) {
 			n = k.losses.ignoreField(n, time.Now())
+		} else if note.ChangedOnRead.Is(n) {
+			k.losses.changeColumn(n, time.Now())
 		}
 		if n != nil && a.Note != nil {
 			a.Note(n)

@@ -68,6 +68,7 @@ func (t *tally) sum(now time.Time) (count int64) {
 type losses struct {
 	lock                                 sync.Mutex // needed because the steps of a chain run concurrently
 	aside, late, timeless, fields, input tally
+	changed                              tally             // the columns whose values the reader has changed
 	types                                map[string]string // for each column, a type that would also hold its unknown fields
 	notes                                []*pb.Note        // the notes that the method take has not returned yet
 }
@@ -132,6 +133,15 @@ func (s *losses) missInput(message string, now time.Time) {
 	defer s.lock.Unlock()
 	if s.input.add(1, message, message, now) {
 		s.add(note.StreamInput, now, "message", message)
+	}
+}
+
+// changeColumn tells a reader's note about changed values, unless it is a repeat.
+func (s *losses) changeColumn(n *pb.Note, now time.Time) {
+	s.lock.Lock()
+	defer s.lock.Unlock()
+	if s.changed.add(1, n.GetText(), "", now) {
+		s.notes = append(s.notes, n)
 	}
 }
 

@@ -96,7 +96,7 @@ type keeper struct {
 	replacedProgress *progress     // the replaced job's progress, if its state can't be reused
 }
 
-// delayedBytes is the size of the input buffer for a job that uses --delay.
+// delayedBytes is the size of the input buffer for a job that uses --start-after.
 const delayedBytes = 64 << 20
 
 func newKeeper(plan *workpb.StreamStep, job *workpb.JobContext) *keeper {

@@ -90,8 +90,6 @@ class Call:
 
     def argument(self, encoded: bytes, trusted: bool) -> Any:
         """Decodes the argument of a failed call."""
-        import tempfile
-
         from ._unpickle import loads
 
         if not self.python_options.get("batches"):

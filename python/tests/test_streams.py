@@ -131,6 +131,12 @@ def test_an_option_of_streams_starts_none(log):
         mill.read(log.path, latency=1).count()
 
 
+def test_a_stream_says_that_the_script_waits(log, tmp_path, capfd):
+    with pytest.raises(mill.JobError):
+        log.follow().filter("unknown").write(tmp_path / "out")
+    assert "wait=False" in capfd.readouterr().err
+
+
 def test_errors_name_options(log, tmp_path):
     data = log.follow().map(lambda record: record)
     for use in (lambda: data.write(tmp_path / "out"), lambda: data.filter("v > 1").take(1)):
@@ -251,6 +257,7 @@ def test_for_each_on_a_cluster(cluster, capfd):
     with data.for_each(lambda r: print("got", r["v"], file=sys.stderr), key="each", wait=False) as running:
         until(lambda: said.append(capfd.readouterr().err) or "got 7" in "".join(said) or running.wait(0))
     assert "bookmark" not in "".join(said)
+    assert "stops without a checkpoint" in capfd.readouterr().err
 
 
 def test_the_cookbooks_bulk_insert(tmp_path):
@@ -274,21 +281,23 @@ def test_the_cookbooks_bulk_insert(tmp_path):
     assert count() == len(want)
 
 
-def test_map_with_state_refuses_what_the_engine_cannot_see():
-    async def waits(record, state): ...
-
-    def rebinds(record, state):
-        state = state or {"total": 0}
+def test_the_engine_checks_a_function_with_state_behind_its_wrapper():
+    def rebinds(record, state, start):
+        state = state or {"total": start}
 
     class Swapped:
         def __call__(self, state, record): ...
 
+    for function, args, why in [(rebinds, [0], "assigns to state"), (Swapped, [], "first parameter")]:
+        with pytest.raises(mill.JobError, match=why):
+            mill.range(1).group_by("id").map_with_state(function, args=args).take_all()
+
+
+def test_map_with_state_refuses_calls_that_overlap():
+    async def waits(record, state): ...
+
     groups = mill.range(1).group_by("id")
     for function, options, why in [
-        (lambda state, record: None, {}, "swap"),
-        (Swapped, {}, "swap"),
-        (lambda total, event: None, {}, "swap"),
-        (rebinds, {}, "assigns to state"),
         (waits, {}, "async"),
         (max, {"threads": True}, "threads="),
         (max, {"batch_size": 2}, "batch_size="),

@@ -96,7 +96,7 @@ type keeper struct {
 	replacedProgress *progress     // the replaced job's progress, if its state can't be reused
 }
 
-// delayedBytes is the size of the input buffer for a job that uses --delay.
+// delayedBytes is the size of the input buffer for a job that uses --start-after.
 const delayedBytes = 64 << 20
 
 func newKeeper(plan *workpb.StreamStep, job *workpb.JobContext) *keeper {
@@ -234,6 +234,8 @@ func newLease(ctx context.Context, k *keeper, a *processor.Attempt, length time.
 	l.a.Note = func(n *pb.Note) {
 		if note.UnknownField.Is(n) {
 			n = k.losses.ignoreField(n, time.Now())
+		} else if note.ChangedOnRead.Is(n) {
+			k.losses.changeColumn(n, time.Now())
 		}
 		if n != nil && a.Note != nil {
 			a.Note(n)

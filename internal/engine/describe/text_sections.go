@@ -32,8 +32,8 @@ func (in *Input) findDialect(ctx context.Context) (bool, error) {
 		return false, err
 	}
 	in.plan.Format = sniffed.Format
-	if hasRecords := formats.Of(sniffed.Format).Text && !sniffed.Documents &&
-		sniffed.Packed == nil; !hasRecords || sniffed.Format != pb.Format_FORMAT_CSV {
+	hasRecords := formats.Of(sniffed.Format).Text && !sniffed.Documents && sniffed.Packed == nil
+	if !hasRecords || sniffed.Format != pb.Format_FORMAT_CSV {
 		return hasRecords, nil
 	}
 	given, err := in.givenCSV()

@@ -224,14 +224,17 @@ func (p *planner) describeSample(ctx context.Context, start *connector.Listing, 
 	of := p.spec.GetSource()
 	p.copySpec()
 	p.spec.Source = &pb.Source{
-		Files:          []string{path},
-		Format:         of.GetFormat(),
-		Csv:            of.GetCsv(),
-		MaxRecordBytes: of.MaxRecordBytes,
-		Encoding:       of.GetEncoding(),
-		Types:          of.GetTypes(),
-		RecordStart:    of.GetRecordStart(), AllText: of.GetAllText(), IgnoreErrors: of.GetIgnoreErrors(),
-		HivePartitioning: of.HivePartitioning, Filename: of.GetFilename(),
+		Files:            []string{path},
+		Format:           of.GetFormat(),
+		Csv:              of.GetCsv(),
+		MaxRecordBytes:   of.MaxRecordBytes,
+		Encoding:         of.GetEncoding(),
+		Types:            of.GetTypes(),
+		RecordStart:      of.GetRecordStart(),
+		AllText:          of.GetAllText(),
+		IgnoreErrors:     of.GetIgnoreErrors(),
+		HivePartitioning: of.HivePartitioning,
+		Filename:         of.GetFilename(),
 	}
 	if len(start.Paths) == 0 { // don't derive columns from the folders above the sample file
 		p.spec.Source.HivePartitioning = new(false)

@@ -394,8 +394,9 @@ func (b *builder) addFunction(ctx context.Context, s *pb.Stage) error {
 		b.collectGuessed()
 		b.printAs(pb.Format_FORMAT_JSON)
 	}
-	if info.Record != nil && b.flow.format != pb.Format_FORMAT_JSON ||
-		b.flow.source && (b.plan.GetDocuments() || len(b.plan.GetHeaders()) > 0) {
+	needsRecords := info.Record != nil && b.flow.format != pb.Format_FORMAT_JSON
+	needsReader := b.flow.source && (b.plan.GetDocuments() || len(b.plan.GetHeaders()) > 0)
+	if needsRecords || needsReader {
 		if err := b.table(ctx, info.Wants); err != nil {
 			return err
 		}

@@ -250,7 +250,7 @@ func (c *Calls) Failed(took time.Duration, message string) {
 // The pause before a retry starts at firstPause, and grows fourfold up to longestPause.
 const firstPause, longestPause = 100 * time.Millisecond, 30 * time.Second
 
-// pause returns a randomized wait before the given retry, counted from 1. The wait is bisected for each consecutive
+// pause returns a randomized wait before the given retry, counted from 1. The wait is halved for each consecutive
 // earlier record whose calls all failed instantly. Otherwise, retrying thousands of bad records would take hours.
 func (c *Calls) pause(retry int) time.Duration {
 	pause := min(firstPause<<(2*min(retry-1, 10)), longestPause)

@@ -50,7 +50,9 @@ func joinsPlainly(from node) bool {
 }
 
 func isCommonAggregate(n node) bool {
-	return class(n) == "FUNCTION" && (combinable[functionName(n)] || distinctable[functionName(n)] || functionName(n) == "count_star")
+	name := functionName(n)
+	isCommon := combinable[name] || distinctable[name] || name == "count_star"
+	return class(n) == "FUNCTION" && isCommon
 }
 
 // sortsPlainly reports whether a query that doesn't aggregate sorts by columns of its answer, and a merge can do so.

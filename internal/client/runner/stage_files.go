@@ -10,6 +10,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/engine/processors/python/outline"
 )
 
 // stageFiles are the files that a stage's program or function needs. A file may be listed twice.
@@ -46,7 +47,7 @@ func filesOf(stage *pb.Stage, folders []string) (files stageFiles) {
 			}
 		}
 		isLocal := isPython || !filepath.IsAbs(word)
-		for _, path := range append(localImports(word, folders...), word) {
+		for _, path := range append(outline.LocalImports(word, folders...), word) {
 			if slices.Contains(scripts, path) || jobspec.IsScript(path) {
 				files.code = append(files.code, path)
 			}
@@ -112,7 +113,7 @@ func interpreted(words, folders []string) (files []string) {
 		case words[i-1] == "-m":
 			top, _, _ := strings.Cut(word, ".")
 			for _, folder := range folders {
-				files = append(files, slices.DeleteFunc(moduleFiles(filepath.Join(folder, top)), func(file string) bool { return filepath.Ext(file) != ".py" })...)
+				files = append(files, slices.DeleteFunc(outline.ModuleFiles(filepath.Join(folder, top)), func(file string) bool { return filepath.Ext(file) != ".py" })...)
 			}
 		default:
 			files = append(files, word)

@@ -23,6 +23,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/connector"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/planner/catalog"
+	"github.com/millrace/millrace/internal/engine/processors/python/outline"
 	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -317,7 +318,7 @@ func (u *uploadList) addPrograms(stage *pb.Stage) error {
 // addWithImports adds a program's file to the list. For a Python file, it also adds the local modules that the
 // file imports.
 func (u *uploadList) addWithImports(path string) error {
-	for _, file := range append(localImports(path), path) {
+	for _, file := range append(outline.LocalImports(path), path) {
 		if err := u.addProgramFile(file); err != nil {
 			return err
 		}

@@ -9,6 +9,8 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+
+	"github.com/millrace/millrace/internal/engine/processors/python/outline"
 )
 
 // If a command names a file by a relative path, the file is uploaded once. A word with a placeholder is not
@@ -70,14 +72,14 @@ func TestLocalImports(t *testing.T) {
 		}
 	}
 	var got []string
-	for _, path := range localImports(filepath.Join(folder, "main.py")) {
+	for _, path := range outline.LocalImports(filepath.Join(folder, "main.py")) {
 		got = append(got, strings.TrimPrefix(path, folder+"/"))
 	}
 	slices.Sort(got)
 	if want := "fifth.py first.py fourth.py second/__init__.py second/part.py second/words.txt third.py"; strings.Join(got, " ") != want {
 		t.Errorf("got %q", got)
 	}
-	if got := localImports(filepath.Join(folder, "script.sh")); got != nil {
+	if got := outline.LocalImports(filepath.Join(folder, "script.sh")); got != nil {
 		t.Errorf("a shell script imports %q", got)
 	}
 }

@@ -1,4 +1,4 @@
-package runner
+package outline
 
 import (
 	"io/fs"
@@ -6,14 +6,12 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-
-	"github.com/millrace/millrace/internal/engine/processors/python/outline"
 )
 
-// localImports returns the files that a Python file imports from its own folder or package, directly or
+// LocalImports returns the files that a Python file imports from its own folder or package, directly or
 // indirectly. For an imported package, it returns all files of the package. Installed modules are omitted. The
 // optional arguments are further folders to search.
-func localImports(path string, more ...string) []string {
+func LocalImports(path string, more ...string) []string {
 	if filepath.Ext(path) != ".py" {
 		return nil
 	}
@@ -29,7 +27,7 @@ func localImports(path string, more ...string) []string {
 		}
 		isFirst := next == 0
 		next = len(found)
-		for _, module := range outline.All(texts) {
+		for _, module := range All(texts) {
 			for _, file := range importedFiles(module, filepath.Dir(path), more, isFirst) {
 				if !slices.Contains(found, file) {
 					found = append(found, file)
@@ -45,24 +43,24 @@ func onlyModules(files []string) []string {
 }
 
 // importedFiles returns the files that a module imports directly. The parameter folder is not this module's
-// folder, but the folder of the file that was passed to localImports.
-func importedFiles(module outline.Module, folder string, more []string, isFirst bool) (all []string) {
+// folder, but the folder of the file that was passed to LocalImports.
+func importedFiles(module Module, folder string, more []string, isFirst bool) (all []string) {
 	if !module.Parsed && isFirst { // the imports are unknown, so any file in the folder may be needed
 		all, _ = filepath.Glob(filepath.Join(folder, "*.py"))
 	}
 	for _, name := range module.Imports {
 		var files []string
 		if name[0] != '.' {
-			files = moduleFiles(filepath.Join(folder, name))
+			files = ModuleFiles(filepath.Join(folder, name))
 		} else if !isFirst { // skip a relative import, because the module's whole package is already listed
 			continue
 		}
 		if top := packageOf(folder, name); top != "" && len(files) == 0 {
 			// Take only Python files, because the folder may also hold the job's data and results.
-			files = onlyModules(moduleFiles(top + "/"))
+			files = onlyModules(ModuleFiles(top + "/"))
 		}
 		for i := 0; i < len(more) && len(files) == 0; i++ {
-			files = moduleFiles(filepath.Join(more[i], name))
+			files = ModuleFiles(filepath.Join(more[i], name))
 		}
 		all = append(all, files...)
 	}
@@ -75,7 +73,7 @@ func importedFiles(module outline.Module, folder string, more []string, isFirst 
 func packageOf(folder, name string) string {
 	if name[0] == '.' {
 		folder = filepath.Join(folder, strings.Repeat("../", len(name)-1))
-		for folder != filepath.Dir(folder) && fileVersion(filepath.Join(folder, "../__init__.py")) != "" {
+		for folder != filepath.Dir(folder) && isFile(filepath.Join(folder, "../__init__.py")) {
 			folder = filepath.Dir(folder)
 		}
 		return folder
@@ -88,10 +86,10 @@ func packageOf(folder, name string) string {
 	return ""
 }
 
-// moduleFiles returns the files of a Python module or package. If path+".py" exists, that file is the
-// module. Otherwise moduleFiles returns all files in the folder at path.
-func moduleFiles(path string) (files []string) {
-	if info, err := os.Stat(path + ".py"); err == nil && info.Mode().IsRegular() {
+// ModuleFiles returns the files of a Python module or package. If path+".py" exists, that file is the
+// module. Otherwise ModuleFiles returns all files in the folder at path.
+func ModuleFiles(path string) (files []string) {
+	if isFile(path + ".py") {
 		return []string{path + ".py"}
 	}
 	_ = filepath.WalkDir(path, func(file string, entry fs.DirEntry, err error) error {
@@ -106,4 +104,9 @@ func moduleFiles(path string) (files []string) {
 		return nil
 	})
 	return files
+}
+
+func isFile(path string) bool {
+	info, err := os.Stat(path)
+	return err == nil && info.Mode().IsRegular()
 }

@@ -21,6 +21,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
 	"github.com/millrace/millrace/internal/engine/processors/function"
 	"github.com/millrace/millrace/internal/engine/processors/python"
+	"github.com/millrace/millrace/internal/engine/processors/python/outline"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/source"
@@ -239,6 +240,9 @@ func (a *Agent) plannerDeps(files *uploads.Files) planner.Deps {
 		Resumable: a.config.Resumable, Begin: a.beginning, Store: a.store, OwnFolders: a.config.OwnFolders,
 		EarlierStream: stream.Earlier, IsAsync: a.isAsync, DryRun: a.config.Console.isDryRun(),
 		TempDir: a.temp.Path(), TempBytes: a.config.TempBytes, NoSQL: a.config.NoSQL,
+	}
+	if a.config.SingleUser {
+		deps.Imports = func(path string) []string { return outline.LocalImports(path, ".") }
 	}
 	if deps.DryRun {
 		deps.DryRunOf = a.config.Console.DryRunOf

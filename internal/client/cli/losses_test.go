@@ -173,6 +173,47 @@ func TestEditedCodeOfAnIncrementalJobGetsANote(t *testing.T) {
 	}
 }
 
+func TestAnEditedImportOfAnIncrementalJobGetsANote(t *testing.T) {
+	if _, err := exec.LookPath("python3"); err != nil {
+		t.Skip(err)
+	}
+	w := newWorld(t, texts{"step.py": "from helper import f\n", "helper.py": "def f(line): return line\n", "1.txt": "1\n"})
+	const line = "run --incremental '*.txt' -o out/ --python step.py:f"
+	w.want(w.line(line), 0, "")
+	w.write("unused.py", "")
+	w.lacksNote(line, note.CodeChanged)
+	w.write("helper.py", "def f(line): return line + line\n")
+	w.provoke(w.words(line), note.CodeChanged)
+}
+
+func TestTheOutputOfASparkStreamGetsANote(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, texts{"s/_spark_metadata/0": "v1\n", "s/k=1/part-0.csv": "n\n1\n", "plain/part-0.csv": "n\n1\n"})
+	for _, args := range []string{
+		"'FROM input' s", "'FROM input' s/k=1", "'FROM input' 's/*/*.csv'", `"FROM input, 's/*/*.csv'" plain`,
+		"'FROM input' s --follow --dry-run", "'FROM input' s --incremental -o out/", "--command cat s",
+	} {
+		w.provoke(w.words("run "+args), note.UncommittedFiles)
+	}
+	w.lacksNote("run 'FROM input' plain", note.UncommittedFiles)
+}
+
+func TestColumnsThatDifferFromEarlierRunsGetANote(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, nil)
+	const line = "run 'FROM input' '*.parquet' --incremental --key k"
+	for i, c := range []struct{ columns, flag, says string }{
+		{"1 a", "", ""}, {"1 a", "", ""}, {"1 a, 2 b", "", "earlier runs lack"}, {"1 a", "", "NULL for the new files"}, {"1 a", "--union-by-name", ""},
+	} {
+		w.want(w.run("", "run", "SELECT "+c.columns, "-o", fmt.Sprint(i, ".parquet")), 0, "")
+		if c.says == "" {
+			w.lacksNote(line+" "+c.flag, note.UnitedFiles)
+		} else if n := w.provoke(w.words(line), note.UnitedFiles); !strings.Contains(n.GetText(), c.says) {
+			t.Errorf("%s: %s", c.columns, n.GetText())
+		}
+	}
+}
+
 func TestAStreamOverReplacedPartsGetsANote(t *testing.T) {
 	needSQL(t)
 	w := newWorld(t, nil)

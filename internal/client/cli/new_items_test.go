@@ -190,8 +190,10 @@ func TestARunWarnsOfWhatIsGone(t *testing.T) {
 	w.want(night("rm out/part*", "", 0, ""), 0, "", "lacks a file part-")
 	w.provoke(append(w.words("run --incremental in -o out/ --command"), w.script("f.sh")+" {}"), note.PartsGone)
 	w.want(night("echo 4 >in/d", "", 0, "d"), 0, "", "lacks a file part-")
-	if got := night("", "", 0, ""); got.stderr != "" {
-		t.Errorf("the user was told already, but: %+v", got)
+	w.want(night("", "", 0, ""), 0, "", "lacks a file part-")
+	night("", "--if-changed keep", 0, "")
+	if got := night("echo 5 >in/e", "", 0, "e"); got.stderr != "" {
+		t.Errorf("the user has accepted the loss, but: %+v", got)
 	}
 	values := w.words("run --incremental --key k --command 'test {} = 1' --each-line list")
 	w.write("list", "1\n2\n")

@@ -4,6 +4,7 @@ import (
 	"maps"
 	"os"
 	"path/filepath"
+	"runtime"
 	"slices"
 	"strings"
 	"testing"
@@ -191,7 +192,38 @@ func TestDeletedTotalsAreMissed(t *testing.T) {
 	for range 2 {
 		w.want(w.line(run), 1, "", "lacks a file part-")
 	}
+	w.want(w.line(run+" --if-changed keep"), 0, "")
+	w.want(w.line(run), 0, "")
 	w.write("in/b.csv", "n\n2\n")
 	w.want(w.line(run), 0, "")
 	w.wantNumbers("3")
+}
+
+func TestAddingAGrownFileAgainGetsANote(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, nil)
+	const run = "run --incremental 'FROM input' in -o out/ --if-changed add"
+	w.change(`printf 'n\n1\n' >in/a.csv`)
+	w.want(w.line(run), 0, "")
+	w.change("printf 2 >>in/a.csv; old in/a.csv")
+	w.lacksNote(run, note.AddedTwice)
+	w.change("echo 3 >>in/a.csv")
+	w.provoke(w.words(run), note.AddedTwice)
+	w.wantNumbers("1 1 2 23")
+}
+
+func TestAnEditThatKeepsSizeAndTimeIsNoticed(t *testing.T) {
+	if runtime.GOOS != "linux" {
+		t.Skip("only Linux has its ctime compared")
+	}
+	w := newWorld(t, nil)
+	const run = "run -q --incremental --command cat in -o out/"
+	w.change("echo 1 >in/a.txt; old in/a.txt")
+	w.want(w.line(run), 0, "")
+	w.change("chmod 600 in/a.txt")
+	if got := w.line(run); got.status != 0 || got.stderr != "" {
+		t.Errorf("other permissions count as a change: %+v", got)
+	}
+	w.change("echo 2 >in/a.txt; old in/a.txt")
+	w.want(w.line(run), 1, "", "changed", "a.txt")
 }

@@ -198,6 +198,9 @@ var (
 	StaleHint = row("stale_hint", Warning,
 		"the version hint of $name leads to $hinted, so rows of the newer $newer may be missing: "+
 			"name the table by its catalog; or, unless that file is from a failed commit, name the file in place of the folder")
+	UncommittedFiles = row("uncommitted_files", Warning,
+		"$folder is the output of a Spark stream, and its log _spark_metadata is ignored, so files that the stream has not committed "+
+			"may double rows: let Spark copy the folder's rows to another folder; or let the stream write a Delta or Iceberg table")
 	SkippedCompanions = row("skipped_companions", Warning, "skipped $files $file")
 	SkippedLinks      = row("skipped_links", Warning, "skipped $links, the first because $reason")
 	SkippedSpecial    = row("skipped_special", Warning, "skipped $files $file")
@@ -308,10 +311,13 @@ var (
 	SampledFiles = row("sampled_files", Notice,
 		"$files $file, has a new time but the same size, start and end, and counts as unchanged: an edit in its middle is not read")
 	SkippedChanged = row("skipped_changed", Warning, "skipped $files $file, as --if-changed says")
-	BrokenLinks    = row("broken_links", Notice, "skipped $links $file")
-	MisnamedFiles  = row("misnamed_files", Notice, "skipped $files $file: rename it")
-	MoreFiles      = row("more_files", Notice, "left out $files, because one job reads at most $most: run the same command again")
-	ChangedFiles   = row("changed_files", Notice,
+	AddedTwice     = row("added_twice", Warning,
+		"reading $files $file, again from the start, as --if-changed says, so the output gets the earlier rows twice: "+
+			"to correct that, choose another $1, or run once with $2"+rebuilds, otherOutput, deleting(option("overwrite", "true")))
+	BrokenLinks   = row("broken_links", Notice, "skipped $links $file")
+	MisnamedFiles = row("misnamed_files", Notice, "skipped $files $file: rename it")
+	MoreFiles     = row("more_files", Notice, "left out $files, because one job reads at most $most: run the same command again")
+	ChangedFiles  = row("changed_files", Notice,
 		"left out $files $file: $1 adds all of the new content to the earlier output, $2 ignores it, and $3 deletes the "+
 			"earlier output and builds it from the files that exist now",
 		addChanged, skipChanged, deleting(option("overwrite", "true")))
@@ -373,8 +379,8 @@ var (
 	FailedGone = row("failed_gone", Warning,
 		"the output lacks $items that had failed, and that the input no longer has: to try again, put such input back")
 	PartsGone = row("parts_gone", Warning,
-		"the output folder lacks a file $part that an earlier run has written: unless you have moved it on purpose, put it back; "+
-			"or choose another $1; or run once with $2"+rebuilds, otherFolder, rebuildOutput)
+		"the output folder lacks a file $part that an earlier run has written: put it back; add $1 once if you have moved it on purpose; "+
+			"choose another $2; or run once with $3"+rebuilds, keepInputs, otherFolder, rebuildOutput)
 	AdoptedOutputs = row("adopted_outputs", Warning, "kept $outputs $name, and counted their input as done")
 	OlderOutputs   = row("older_outputs", Notice,
 		"left out $items $item, because the output $name exists, but is older than this input: delete such outputs to make them again, "+

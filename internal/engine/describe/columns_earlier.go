@@ -3,6 +3,7 @@ package describe
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"slices"
 	"strings"
 
@@ -101,7 +102,7 @@ func (in *Input) inheritType(c, earlier *workpb.Column) {
 	}
 }
 
-// earlierShape returns the columns that earlier jobs have found in Parquet or Arrow files.
+// earlierShape returns the columns that earlier jobs have found in files with a schema.
 func (in *Input) earlierShape() (columns []*workpb.Column) {
 	if in.Earlier == nil {
 		return nil
@@ -114,10 +115,13 @@ func (in *Input) earlierShape() (columns []*workpb.Column) {
 	return columns
 }
 
-// inheritShape merges the columns of Parquet or Arrow files with the columns that earlier jobs have found. The
+// inheritShape merges the columns of files that have a schema with the columns that earlier jobs have found. The
 // earlier columns come first.
 func (in *Input) inheritShape(ctx context.Context, earlier []*workpb.Column) error {
 	own := in.plan.GetColumns()
+	if difference := columnsDiffer(earlier, own); difference != "" && !in.Source.GetUnionByName() {
+		in.Files.Note(note.UnitedFiles.New("difference", difference))
+	}
 	var united []*workpb.Column
 	for _, had := range earlier {
 		typ := had.GetType()
@@ -145,6 +149,22 @@ func (in *Input) inheritShape(ctx context.Context, earlier []*workpb.Column) err
 	in.plan.Columns = united
 	in.plan.Mixed = true
 	return in.checkUniqueNames(own)
+}
+
+// columnsDiffer describes the first column that only the earlier runs or only the new files have. It returns "" if there
+// is none.
+func columnsDiffer(earlier, own []*workpb.Column) string {
+	for _, c := range own {
+		if format.Find(earlier, c.GetName()) == nil {
+			return fmt.Sprintf("the new files have the column %q, which the files of earlier runs lack", c.GetName())
+		}
+	}
+	for _, c := range earlier {
+		if format.Find(own, c.GetName()) == nil {
+			return fmt.Sprintf("earlier runs have read the column %q, which is NULL for the new files", c.GetName())
+		}
+	}
+	return ""
 }
 
 // isUntyped reports whether a column has no real type, because all of the job's Parquet or Arrow files store it

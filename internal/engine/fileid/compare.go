@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"io"
 	"slices"
+	"strconv"
 	"strings"
 	"unicode"
 	"unicode/utf8"
@@ -16,6 +17,24 @@ import (
 type File struct {
 	Path, Version string
 	Size          int64
+}
+
+// changeTimeLabel precedes the ctime in a version.
+const changeTimeLabel = " ctime "
+
+// AddChangeTime adds a local file's ctime to its version.
+func (f *File) AddChangeTime(unixNanos int64) {
+	f.Version += changeTimeLabel + strconv.FormatInt(unixNanos, 10)
+}
+
+// WithoutChangeTime returns the part of a version that a move or a change of permissions keeps.
+func WithoutChangeTime(version string) string {
+	kept, _, _ := strings.Cut(version, changeTimeLabel)
+	return kept
+}
+
+func (f File) hasSizeAndTimeOf(k *bookmarkpb.KnownFile) bool {
+	return WithoutChangeTime(f.Version) == WithoutChangeTime(k.GetVersion())
 }
 
 // Content is an opened file.
@@ -79,7 +98,7 @@ type Match struct {
 	// content.
 	Unpacked bool
 	// Sampled means that the file counts as unchanged because its start and end are the same as before, although
-	// its version differs. The middle of the file could not be compared.
+	// its time differs. The middle of the file could not be compared.
 	Sampled bool
 	// Repeats is set for a new file that has exactly the content of a missing file. Only the user knows whether the
 	// file is a copy of that one, or has new records that are equal to the old ones.
@@ -206,7 +225,7 @@ func (m *matcher) matchContents(claims []claim) error {
 			continue
 		}
 		lacksMiddle := MiddleBytes(c.read.GetBytes()) > 0 && c.read.GetMiddle() == 0
-		mayBeEdited := c.kind == Unchanged && !c.unpacked && k.GetVersion() != f.Version
+		mayBeEdited := c.kind == Unchanged && !c.unpacked && !f.hasSizeAndTimeOf(k)
 		m.assign(c.file, Match{
 			Kind:     c.kind,
 			Known:    k,
@@ -228,7 +247,7 @@ func (m *matcher) hasEvidence(k *bookmarkpb.KnownFile, f File) bool {
 		return false
 	}
 	// A move keeps a file's size and time. An object's version may be just a hash of its content.
-	wasMoved := k.GetVersion() == f.Version && !location.IsURL(f.Path)
+	wasMoved := f.hasSizeAndTimeOf(k) && !location.IsURL(f.Path)
 	wasRotated := m.listed[k.GetPath()] || extends(f.Path, k.GetPath())
 	return wasMoved || wasRotated || m.byContent
 }

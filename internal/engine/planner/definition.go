@@ -62,25 +62,29 @@ func (p *planner) checkDefinition(ctx context.Context) error {
 var commandWord = regexp.MustCompile(`[^\s'"=<>|;&()]+`)
 
 // noteChangedCode tells the user of an incremental job if a stage's Python module or script was edited since the
-// last commit. It doesn't check the files that the module or script imports.
+// last commit, or a file that it imports.
 func (p *planner) noteChangedCode(s *pb.Stage) {
 	if !p.spec.GetIncremental() || p.bookmark.Repeats() {
 		return
 	}
-	compare := func(name, version string) {
+	compare := func(name, path, version string) {
 		if version == "" {
 			return
 		}
+		imports := p.remember("imports of "+name, p.importsVersion(path))
 		if p.remember("code of "+name, version) == otherValue {
 			p.addNote(note.CodeChanged.New("code", name))
+		} else if imports == otherValue {
+			p.addNote(note.CodeChanged.New("code", "a Python file that "+name+" may import"))
 		}
 	}
 	if path, function, ok := jobspec.SplitPython(s.GetPython()); ok {
-		compare(filepath.Base(path)+":"+function, jobspec.ModuleVersion(s))
+		compare(filepath.Base(path)+":"+function, path, jobspec.ModuleVersion(s))
 	}
 	for i, word := range commandWord.FindAllString(s.GetCommand(), -1) {
 		if jobspec.IsScript(word) || i == 0 && strings.HasPrefix(word, "./") {
-			compare(filepath.Clean(word), p.scriptVersion(filepath.Clean(word)))
+			path := filepath.Clean(word)
+			compare(path, path, p.scriptVersion(path))
 		}
 	}
 }
@@ -135,6 +139,30 @@ func (p *planner) scriptVersion(path string) string {
 		return ""
 	}
 	return fmt.Sprintf("%x", sha256.Sum256(text))
+}
+
+// importsVersion is like scriptVersion, for the user's own modules that a Python file imports. Among uploads, all
+// modules count.
+func (p *planner) importsVersion(path string) string {
+	if filepath.Ext(path) != ".py" {
+		return ""
+	}
+	var files, versions []string
+	if p.deps.Imports != nil {
+		files = p.deps.Imports(path)
+	}
+	for _, u := range p.job.GetUploads() {
+		if p.deps.Imports == nil && u.GetProgram() && u != p.programUpload(path) {
+			files = append(files, u.GetPath())
+		}
+	}
+	for _, file := range files {
+		if filepath.Ext(file) == ".py" {
+			versions = append(versions, p.scriptVersion(file))
+		}
+	}
+	slices.Sort(versions)
+	return strings.Join(versions, " ")
 }
 
 // programUpload returns the uploaded file with the given path, among the files that the client has sent for the

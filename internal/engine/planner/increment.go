@@ -28,6 +28,8 @@ type increment struct {
 	earlier *workpb.Plan               // see describe.Request.Earlier
 	carried *bookmarkpb.CarriedQueries // the queries whose state earlier runs have saved
 	listed  []string                   // the paths of the source's new fragments, as they were listed
+	// acceptsMissing means that the commit records that the user has moved part files on purpose.
+	acceptsMissing bool
 }
 
 // openIncrement reads the bookmark's data that an incremental job needs. It comes from earlier runs, or from the

@@ -59,25 +59,36 @@ func (p *planner) draftRun(ctx context.Context, replaced map[uint64]bool) error 
 	return p.look(ctx) // look again, because the new files needn't fit the replaced ones
 }
 
-// noteMissingParts warns if part files of earlier runs have left the output folder since the last commit. That is no
-// error, because the user may have moved or compacted them.
+// noteMissingParts warns if part files of earlier runs have left the output folder. That is no error, because the user
+// may have moved or compacted them.
 func (p *planner) noteMissingParts(ctx context.Context) error {
 	if p.increment == nil || p.bookmark.Repeats() || !p.writesParts() || p.hasTotals() || len(p.bookmark.Head.GetRuns()) == 0 {
 		return nil
 	}
 	missing, err := p.realFolder().MissingParts(ctx, p.bookmark.Head.GetRuns())
-	wasTold := p.remember("the missing part files", strings.Join(missing, " ")) == sameValue
-	if len(missing) > 0 && !wasTold {
-		p.addNote(note.PartsGone.New("part", lastOf(missing)))
-	}
+	p.noteMissing(missing)
 	return err
+}
+
+// noteMissing warns of missing part files, unless the user has accepted their absence. It reports whether it has warned.
+func (p *planner) noteMissing(missing []string) bool {
+	const entry = "the missing part files"
+	if len(missing) == 0 || p.remember(entry, strings.Join(missing, " ")) == sameValue {
+		return false
+	}
+	p.addNote(note.PartsGone.New("part", lastOf(missing)))
+	p.increment.acceptsMissing = p.ifChanged(pb.IfChanged_IF_CHANGED_KEEP)
+	if !p.increment.acceptsMissing {
+		delete(p.bookmark.Definition, entry)
+	}
+	return true
 }
 
 // noteMissingTotals is for a run without new input, which doesn't write its totals again. It reports if their part files
 // have left the output folder.
 func (p *planner) noteMissingTotals(ctx context.Context) error {
 	runs := p.bookmark.Head.GetRuns()
-	if p.increment == nil || !p.writesParts() || len(runs) == 0 {
+	if !p.writesParts() || len(runs) == 0 {
 		return nil
 	}
 	// A retry replaces the files of its run, so only a run without retries has a known number of them.
@@ -85,9 +96,8 @@ func (p *planner) noteMissingTotals(ctx context.Context) error {
 		return nil
 	}
 	missing, err := p.realFolder().MissingParts(ctx, runs[len(runs)-1:])
-	if len(missing) > 0 {
+	if p.noteMissing(missing) && !p.increment.acceptsMissing {
 		p.plan.LeavesInput = true
-		p.addNote(note.PartsGone.New("part", missing[0]))
 	}
 	return err
 }

@@ -72,6 +72,9 @@ type Deps struct {
 	// IsAsync asks Python whether the function of a stage is async. If IsAsync is nil, no function counts as
 	// async.
 	IsAsync func(context.Context, *workpb.JobContext, *pb.Stage) (bool, error)
+	// Imports returns the user's own files that a Python file imports. It is nil unless the worker runs only the jobs of
+	// its own user.
+	Imports func(path string) []string
 	// Queries opens the SQL engine. If it is nil, sql.OpenPlanner is used.
 	Queries func() (*sql.Planner, error)
 	// NoSQL means that the worker must not open DuckDB. It then plans and verifies as a build without cgo does.

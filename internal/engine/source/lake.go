@@ -41,7 +41,7 @@ var lakeFormats = []lakeFormat{
 // managedFormats are the kinds of folders that other systems manage, and that a job may not write files into. If a
 // kind is not also in lakeFormats, jobs may still read the folder's files.
 var managedFormats = slices.Concat(lakeFormats, []lakeFormat{
-	{name: "the output of a Spark stream", log: "_spark_metadata"},
+	sparkStream,
 	{name: "a Paimon table", log: "snapshot", entry: `^snapshot-[0-9]+$`},
 	{name: "a Lance dataset", log: "_versions", entry: `\.manifest$`},
 })

@@ -165,6 +165,9 @@ func listFiles(ctx context.Context, src *pb.Source, o Options, met *outputs) ([]
 		if len(src.GetFiles()) > 1 && !o.Growing {
 			noteRepeated(list, o.Note)
 		}
+		if err := o.noteSparkStreams(ctx, list); err != nil {
+			return nil, err
+		}
 	}
 	if err := o.checkCount(list); err != nil {
 		return nil, err

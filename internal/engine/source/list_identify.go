@@ -162,7 +162,7 @@ func (in *Inputs) MayBeOriginal(ctx context.Context, f, archive *workpb.Fragment
 // CheckBeginning fails unless a fragment's file still begins with the known bytes.
 func CheckBeginning(ctx context.Context, f *workpb.Fragment, known *bookmarkpb.KnownFile, in *roots.Roots) error {
 	now, err := Current(ctx, MayGrow(f), in)
-	if err != nil || VersionOf(now) == known.GetVersion() {
+	if err != nil || VersionOf(now) == fileid.WithoutChangeTime(known.GetVersion()) {
 		return openError(f, err)
 	}
 	file, err := openChecked(ctx, now, Options{Roots: in})

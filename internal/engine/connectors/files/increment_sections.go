@@ -85,6 +85,7 @@ func (s *selector) cutSection(ctx context.Context, c *candidate, r *source.Reade
 		c.end = unread.To
 		return nil
 	}
+	c.doublesRows = c.doublesRows && done == 0
 	f := c.fragment
 	if unread.From > unread.Head {
 		f.Compression = sniffed.GetCompression()

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"google.golang.org/protobuf/types/known/wrapperspb"
 	"io"
 	"math/rand/v2"
 	"slices"
@@ -12,6 +11,7 @@ import (
 	"time"
 
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/location"
@@ -60,6 +60,7 @@ type candidate struct {
 	action       action
 	settles      time.Time             // when the file counts as finished if it stays unchanged; zero if it already does
 	failedBefore bool                  // the file's run has failed in the last job
+	doublesRows  bool                  // the job reads records of the file that are in the output already, and stay there
 	end          int64                 // the number of the file's stored bytes that will be done after this job
 	entry        *bookmarkpb.KnownFile // the bookmark's entry after this job; nil if the file stays unknown
 	output       string                // the name of the file's output, if the job writes or adopts one
@@ -152,6 +153,9 @@ func (s *selector) compare(ctx context.Context) (*fileid.Comparison, error) {
 		files = slices.DeleteFunc(files, func(f *workpb.Fragment) bool { return f.GetSizeBytes() == 0 })
 	}
 	s.listing = s.all.Identify(ctx, files)
+	if err := s.addChangeTimes(files); err != nil {
+		return nil, err
+	}
 	s.listing.Empty = empty
 	s.listing.NoRenames = s.hasFilePerInput()
 	s.listing.AcceptsInputs = s.Increment.Allows(pb.IfChanged_IF_CHANGED_KEEP)
@@ -168,6 +172,24 @@ func (s *selector) compare(ctx context.Context) (*fileid.Comparison, error) {
 		s.files = append(s.files, &candidate{File: f, Match: compared.Matches[i], index: i, fragment: files[i], end: f.Size})
 	}
 	return compared, nil
+}
+
+// addChangeTimes adds the ctime to the version of each local file, so that an edit that keeps the size and the time is
+// noticed. A new ctime only makes the job compare the file's content.
+func (s *selector) addChangeTimes(files []*workpb.Fragment) error {
+	if len(s.Files.Uploads.Inputs()) > 0 {
+		return nil
+	}
+	return s.listing.Each(len(files), func(i int) error {
+		if source.IsObject(files[i]) {
+			return nil
+		}
+		// Ignore the error: the file then has another version, and opening it fails.
+		if info, err := s.Files.Roots.Stat(files[i].GetPath()); err == nil {
+			s.listing.Files[i].AddChangeTime(changeTime(info))
+		}
+		return nil
+	})
 }
 
 // defineMembers fails if the job selects other members of archives than the earlier runs did. The job would miss
@@ -216,15 +238,17 @@ func (s *selector) hasResultPerFile() bool {
 	return s.hasFilePerInput() || describe.ToSniff(s.Source, s.result).GetFormat() == pb.Format_FORMAT_FILES
 }
 
+// replacesOutput reports whether the results of a file that is read again replace its old results.
+func (s *selector) replacesOutput() bool { return s.hasFilePerInput() || s.use.Upserts }
+
 // changePolicy returns what the job does with a changed file.
 func (s *selector) changePolicy() action {
-	replacesOutput := s.hasFilePerInput() || s.use.Upserts
 	switch {
 	case s.Increment.Allows(pb.IfChanged_IF_CHANGED_SKIP):
 		return passes
 	case s.use.HasTotals:
 		return leaves
-	case replacesOutput, s.Increment.Allows(pb.IfChanged_IF_CHANGED_ADD):
+	case s.replacesOutput(), s.Increment.Allows(pb.IfChanged_IF_CHANGED_ADD):
 		return reads
 	}
 	return leaves
@@ -240,6 +264,7 @@ func (s *selector) decide(c *candidate) {
 		c.action = reads
 	case c.Kind != fileid.Unchanged:
 		c.action = s.changePolicy()
+		c.doublesRows = c.Kind == fileid.Grown && c.isRead() && !s.replacesOutput()
 	case c.Unpacked:
 		c.action = passes
 	default:
@@ -275,6 +300,9 @@ func (s *selector) noteFiles() {
 	}
 	if some := s.where(func(c *candidate) bool { return c.action == passes && c.hasChanged() }); len(some) > 0 {
 		s.Note(note.SkippedChanged.New("files", note.SuchAs(len(some), "file that has changed", "files that have changed"), "file", some[0].name()))
+	}
+	if some := s.where(func(c *candidate) bool { return c.doublesRows && c.isRead() }); len(some) > 0 {
+		s.Note(note.AddedTwice.New("files", note.SuchAs(len(some), "file that has grown", "files that have grown"), "file", some[0].name()))
 	}
 	s.noteUnfinishedLines()
 	some := s.where(func(c *candidate) bool { return c.action == leaves && !c.waits() && !c.mayRepeat() })

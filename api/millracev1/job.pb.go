@@ -683,9 +683,10 @@ type JobSpec struct {
 	// The name of the bookmark that says what is done; `--key` sets it. Default: the output names
 	// its bookmark.
 	Bookmark string `protobuf:"bytes,19,opt,name=bookmark,proto3" json:"bookmark,omitempty"`
-	// What to do about changes since the earlier runs: keep accepts a changed query or input. For a
-	// changed file, replace corrects its rows in a folder, add adds all of its content, and skip
-	// ignores it. For a Delta or Iceberg table, skip ignores the commits that update or delete rows.
+	// What to do about changes since the earlier runs: keep accepts a changed query or input, and missing
+	// part files. For a changed file, replace corrects its rows in a folder, add adds all of its
+	// content, and skip ignores it. For a Delta or Iceberg table, skip ignores the commits that update
+	// or delete rows.
 	IfChanged []IfChanged `protobuf:"varint,20,rep,packed,name=if_changed,json=ifChanged,proto3,enum=millrace.v1.IfChanged" json:"if_changed,omitempty"`
 	// Forget the earlier runs, and read all input. For a folder or a table, `overwrite` does that.
 	StartOver     bool `protobuf:"varint,21,opt,name=start_over,json=startOver,proto3" json:"start_over,omitempty"`

@@ -162,7 +162,7 @@ func (r *restorer) stage(m *facts.Stage) *Stage {
 		Largest:        plan.Position(m.Largest),
 		Aside:          r.set(m.AsideBounds),
 		AsideSum:       m.AsideSum,
-		Excused:        m.FailedAgain,
+		Excused:        m.Excused,
 		Letters:        r.set(m.LetterBounds),
 		Sum:            m.Sum,
 		Batches:        m.Batches,

@@ -145,7 +145,7 @@ func (stage *Stage) stored() *facts.Stage {
 		Largest:        int64(stage.Largest),
 		AsideBounds:    boundsOf(stage.Aside.Spans),
 		AsideSum:       proto.CloneOf(stage.AsideSum),
-		FailedAgain:    stage.Excused,
+		Excused:        stage.Excused,
 		LetterBounds:   boundsOf(stage.Letters.Spans),
 		Sum:            proto.CloneOf(stage.Sum),
 		Batches:        stage.Batches,

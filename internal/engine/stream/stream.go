@@ -32,7 +32,7 @@ const Instances = 8
 const (
 	// checkpointEvery is the default length of a lease.
 	checkpointEvery = 20 * time.Second
-	// halvings is the maximum number of times that a lease's length is bisected. Each consecutive failure halves the
+	// halvings is the maximum number of times that a lease's length is halved. Each consecutive failure halves the
 	// length, so that a stream that fails every few seconds still reaches a checkpoint.
 	halvings = 5
 	// asideWithin is the longest time that a lease continues after it has set a record aside. The time is short

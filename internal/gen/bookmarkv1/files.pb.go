@@ -296,8 +296,8 @@ type KnownFile struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The path of its input folder, and its path below that. It follows a folder that moves.
 	Path string `protobuf:"bytes,1,opt,name=path,proto3" json:"path,omitempty"`
-	// The file's size and time, or the object's version, when it was read to its end. A file with the
-	// same version is not opened again. Empty if the next run must open the file.
+	// The file's size, time and ctime, or the object's version, when it was read to its end. A file with
+	// the same version is not opened again. Empty if the next run must open the file.
 	Version string `protobuf:"bytes,2,opt,name=version,proto3" json:"version,omitempty"`
 	// The bytes that were read.
 	Read *Fingerprint `protobuf:"bytes,3,opt,name=read,proto3" json:"read,omitempty"`

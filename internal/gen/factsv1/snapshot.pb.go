@@ -926,7 +926,7 @@ type Stage struct {
 	Largest        int64                  `protobuf:"varint,12,opt,name=largest" json:"largest,omitempty"`
 	AsideBounds    []int64                `protobuf:"varint,13,rep,packed,name=aside_bounds,json=asideBounds" json:"aside_bounds,omitempty"`
 	AsideSum       *millracev1.Counters   `protobuf:"bytes,14,opt,name=aside_sum,json=asideSum" json:"aside_sum,omitempty"`
-	FailedAgain    int64                  `protobuf:"varint,750,opt,name=failed_again,json=failedAgain" json:"failed_again,omitempty"`
+	Excused        int64                  `protobuf:"varint,750,opt,name=excused" json:"excused,omitempty"`
 	LetterBounds   []int64                `protobuf:"varint,15,rep,packed,name=letter_bounds,json=letterBounds" json:"letter_bounds,omitempty"`
 	Sum            *millracev1.Counters   `protobuf:"bytes,16,opt,name=sum" json:"sum,omitempty"`
 	Batches        int64                  `protobuf:"varint,17,opt,name=batches" json:"batches,omitempty"`
@@ -1076,9 +1076,9 @@ func (x *Stage) GetAsideSum() *millracev1.Counters {
 	return nil
 }
 
-func (x *Stage) GetFailedAgain() int64 {
+func (x *Stage) GetExcused() int64 {
 	if x != nil {
-		return x.FailedAgain
+		return x.Excused
 	}
 	return 0
 }
@@ -1419,7 +1419,7 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\x06breaks\x18\x06 \x03(\v2\x14.millrace.v1.FailureR\x06breaks\x12\x14\n" +
 	"\x05ended\x18\a \x01(\x03R\x05ended\x12\x16\n" +
 	"\x06rested\x18\b \x01(\x03R\x06rested\x121\n" +
-	"\x06pauses\x18\t \x01(\v2\x19.millrace.facts.v1.PausesR\x06pauses\"\xfb\x06\n" +
+	"\x06pauses\x18\t \x01(\v2\x19.millrace.facts.v1.PausesR\x06pauses\"\xf2\x06\n" +
 	"\x05Stage\x12\x14\n" +
 	"\x05width\x18\x01 \x01(\x03R\x05width\x12\x16\n" +
 	"\x06weight\x18\x02 \x01(\x03R\x06weight\x12\x18\n" +
@@ -1437,8 +1437,8 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\x04most\x18\v \x01(\x03R\x04most\x12\x18\n" +
 	"\alargest\x18\f \x01(\x03R\alargest\x12!\n" +
 	"\faside_bounds\x18\r \x03(\x03R\vasideBounds\x122\n" +
-	"\taside_sum\x18\x0e \x01(\v2\x15.millrace.v1.CountersR\basideSum\x12\"\n" +
-	"\ffailed_again\x18\xee\x05 \x01(\x03R\vfailedAgain\x12#\n" +
+	"\taside_sum\x18\x0e \x01(\v2\x15.millrace.v1.CountersR\basideSum\x12\x19\n" +
+	"\aexcused\x18\xee\x05 \x01(\x03R\aexcused\x12#\n" +
 	"\rletter_bounds\x18\x0f \x03(\x03R\fletterBounds\x12'\n" +
 	"\x03sum\x18\x10 \x01(\v2\x15.millrace.v1.CountersR\x03sum\x12\x18\n" +
 	"\abatches\x18\x11 \x01(\x03R\abatches\x12\x16\n" +

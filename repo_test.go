@@ -446,6 +446,8 @@ func TestFilesOfJobsAreOpenedThroughRoots(t *testing.T) {
 		"processors/command/process_guard_linux.go",
 		"processors/sql/planner.go", "processors/python/environment_files.go", "network/access.go",
 	}
+	// Only the command line follows imports, or a worker that runs only its own user's jobs.
+	exempt = append(exempt, "processors/python/outline/imports.go")
 	for _, path := range append(goFiles(t, "worker", shipped), goFiles(t, "internal/engine", shipped)...) {
 		name := strings.TrimPrefix(strings.TrimPrefix(path, "worker/"), "internal/engine/")
 		if slices.ContainsFunc(exempt, func(start string) bool { return strings.HasPrefix(name, start) }) {

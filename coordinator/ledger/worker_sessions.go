@@ -114,7 +114,7 @@ func (l *Ledger) adopt(worker *workers.Worker, h *workpb.HeldLease) bool {
 	lease.progressAt = l.now
 	lease.readopted = fence.Term == l.term
 	lease.ranUnseen = h.Started
-	// Neither the log nor the worker reports Lease.tries_elsewhere, so assume that the grant has promised that try.
+	// A failover loses Lease.tries_elsewhere, so assume that it was set.
 	batch.promisedOtherHost = worker.Host != "" && batch.hasExtraTry()
 	// The worker has given back part of the range. Log the start again, because the log may still have the
 	// original range.

@@ -14,33 +14,37 @@ import (
 // first object, and changes nothing. It ignores damage and failures of the store, because the log's reader reports
 // them.
 func CheckFormat(ctx context.Context, s store.Store) error {
-	for object, err := range s.List(ctx, consensus.Prefix, "") {
-		if err != nil {
-			return nil
-		}
-		if object.Name == securedMark {
-			continue
-		}
-		data, _ := store.ReadAll(ctx, s, object.Name, 0, -1)
-		if strings.HasPrefix(object.Name, consensus.SnapshotPrefix) {
-			_, err = consensus.DecodeSnapshot(data)
-		} else {
-			_, err = consensus.DecodeEntry(data)
-		}
-		if errors.As(err, new(consensus.FormatError)) {
-			return fmt.Errorf("the store's log can't be read, because %w: use that version; or start without its jobs, with another --store", err)
-		}
+	name, err := firstObject(ctx, s)
+	if err != nil || name == "" {
 		return nil
+	}
+	data, _ := store.ReadAll(ctx, s, name, 0, -1)
+	if strings.HasPrefix(name, consensus.SnapshotPrefix) {
+		_, err = consensus.DecodeSnapshot(data)
+	} else {
+		_, err = consensus.DecodeEntry(data)
+	}
+	if errors.As(err, new(consensus.FormatError)) {
+		return fmt.Errorf("the store's log can't be read, because %w: use that version; or start without its jobs, with another --store", err)
 	}
 	return nil
 }
 
 // Exists reports whether a coordinator has written to the log in a store.
 func Exists(ctx context.Context, s store.Store) (bool, error) {
+	name, err := firstObject(ctx, s)
+	return name != "", err
+}
+
+// firstObject returns the name of the log's oldest entry, or else of its oldest snapshot, or else "".
+func firstObject(ctx context.Context, s store.Store) (string, error) {
 	for object, err := range s.List(ctx, consensus.Prefix, "") {
-		if err != nil || object.Name != securedMark {
-			return err == nil, err
+		if err != nil {
+			return "", err
+		}
+		if object.Name != securedMark {
+			return object.Name, nil
 		}
 	}
-	return false, nil
+	return "", nil
 }

@@ -216,7 +216,7 @@ def test_index_with_data_is_kept():
     users = pd.DataFrame({"id": [7]}).set_index("id", drop=False)
     data = mill.sql("FROM days, users", tables={"days": days, "users": users})
     assert list(data) == [{"index": dt.datetime(2026, 1, 31), "v": 1, "id": 7}]
-    with pytest.raises(ValueError, match="one name, but other values"):
+    with pytest.warns(UserWarning, match="has its name, but other values"):
         mill.read(users.assign(id=8))
 
 

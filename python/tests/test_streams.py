@@ -288,7 +288,15 @@ def test_the_engine_checks_a_function_with_state_behind_its_wrapper():
     class Swapped:
         def __call__(self, state, record): ...
 
-    for function, args, why in [(rebinds, [0], "assigns to state"), (Swapped, [], "first parameter")]:
+    class Rebinds:
+        def __call__(self, record, state):
+            state = state or {"total": 0}
+
+    for function, args, why in [
+        (rebinds, [0], "assigns to state"),
+        (Rebinds(), [], "assigns to state"),
+        (Swapped, [], "first parameter"),
+    ]:
         with pytest.raises(mill.JobError, match=why):
             mill.range(1).group_by("id").map_with_state(function, args=args).take_all()
 

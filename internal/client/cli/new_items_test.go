@@ -202,6 +202,17 @@ func TestARunWarnsOfWhatIsGone(t *testing.T) {
 	w.provoke(values, note.FailedGone)
 }
 
+func TestAnAcceptedLossHidesNoLaterOne(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, map[string]string{"in/1.csv": "k,v\na,1\nb,2\nc,3\n"})
+	const run = "run --incremental 'FROM input' in -o out/ --partition-by k"
+	w.want(w.line(run), 0, "")
+	w.change("rm -r out/k=a")
+	w.want(w.line(run+" --if-changed keep"), 0, "", "(1 of 3)")
+	w.change("rm -r out/k=b")
+	w.want(w.line(run), 0, "", "(2 of 3)")
+}
+
 func TestARunWarnsOfAChangedTable(t *testing.T) {
 	needSQL(t)
 	w := newWorld(t, map[string]string{"in/1.csv": "k\n1\n", "t.csv": "k,v\n1,a\n"})

@@ -133,8 +133,8 @@ func openStore(ctx context.Context, at string, synced bool) (s *Store, err error
 	return s, nil
 }
 
-// checkVersion refuses a store that the user has named, if another version of Millrace has written its first record.
-// In the state folder, each such record is refused by itself, so that new jobs can run.
+// checkVersion refuses a --store whose first record has another format. The state folder is exempt, so that new jobs
+// can run.
 func (s *Store) checkVersion(ctx context.Context) error {
 	if s.isHome {
 		return nil
@@ -322,7 +322,7 @@ func (s *Store) get(ctx context.Context, name string, m proto.Message) error {
 	}
 	message, err := store.CutVersion(content)
 	if err != nil {
-		return fmt.Errorf("the record of a run in %s can't be read, because %w: use that version; name another --store; "+
+		return fmt.Errorf("the record of a run in %s can't be read, because %w: name another --store; "+
 			"or delete the folder %s there, which forgets all runs and keys", location.Redacted(s.at), err, store.RunsPrefix)
 	}
 	return proto.Unmarshal(message, m)

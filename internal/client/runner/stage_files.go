@@ -113,7 +113,7 @@ func interpreted(words, folders []string) (files []string) {
 		case words[i-1] == "-m":
 			top, _, _ := strings.Cut(word, ".")
 			for _, folder := range folders {
-				files = append(files, slices.DeleteFunc(outline.ModuleFiles(filepath.Join(folder, top)), func(file string) bool { return filepath.Ext(file) != ".py" })...)
+				files = append(files, outline.OnlyModules(outline.ModuleFiles(filepath.Join(folder, top)))...)
 			}
 		default:
 			files = append(files, word)

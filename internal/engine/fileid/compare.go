@@ -225,7 +225,10 @@ func (m *matcher) matchContents(claims []claim) error {
 			continue
 		}
 		lacksMiddle := MiddleBytes(c.read.GetBytes()) > 0 && c.read.GetMiddle() == 0
-		mayBeEdited := c.kind == Unchanged && !c.unpacked && !f.hasSizeAndTimeOf(k)
+		// A rename explains a new ctime.
+		wasMoved := k.GetPath() != f.Path && f.hasSizeAndTimeOf(k)
+		wasTouched := k.GetVersion() != f.Version && !wasMoved
+		mayBeEdited := c.kind == Unchanged && !c.unpacked && wasTouched
 		m.assign(c.file, Match{
 			Kind:     c.kind,
 			Known:    k,

@@ -56,7 +56,7 @@ type Writer struct {
 
 // NewWriter returns a Writer that encodes row groups with the given options. The caller must call Close or Abandon.
 func NewWriter(to processor.Output, o format.EncoderOptions) *Writer {
-	// The usual limit of bytes holds for any size of row groups, because the held rows may become one piece.
+	// Keep the default limit of bytes even if the job sets a size, because the held rows may become one piece.
 	limit := format.GroupSize{Rows: cmp.Or(int64(o.Parquet.GetRowGroupSize()), format.RowGroupRows), Bytes: format.RowGroupBytes}
 	return &Writer{Output: to, options: o, limit: limit}
 }

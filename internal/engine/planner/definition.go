@@ -141,8 +141,8 @@ func (p *planner) scriptVersion(path string) string {
 	return fmt.Sprintf("%x", sha256.Sum256(text))
 }
 
-// importsVersion is like scriptVersion, for the user's own modules that a Python file imports. Among uploads, all
-// modules count.
+// importsVersion is like scriptVersion, for the user's own modules that a Python file imports. Without Deps.Imports,
+// it covers all other uploaded modules.
 func (p *planner) importsVersion(path string) string {
 	if filepath.Ext(path) != ".py" {
 		return ""
@@ -150,10 +150,11 @@ func (p *planner) importsVersion(path string) string {
 	var files, versions []string
 	if p.deps.Imports != nil {
 		files = p.deps.Imports(path)
-	}
-	for _, u := range p.job.GetUploads() {
-		if p.deps.Imports == nil && u.GetProgram() && u != p.programUpload(path) {
-			files = append(files, u.GetPath())
+	} else {
+		for _, u := range p.job.GetUploads() {
+			if u.GetProgram() && u != p.programUpload(path) {
+				files = append(files, u.GetPath())
+			}
 		}
 	}
 	for _, file := range files {

@@ -70,17 +70,19 @@ func (p *planner) noteMissingParts(ctx context.Context) error {
 	return err
 }
 
-// noteMissing warns of missing part files, unless the user has accepted their absence. It reports whether it has warned.
+// noteMissing warns of missing part files, unless the user has accepted their absence. It reports whether the next
+// run will warn too.
 func (p *planner) noteMissing(missing []string) bool {
 	const entry = "the missing part files"
 	if len(missing) == 0 || p.remember(entry, strings.Join(missing, " ")) == sameValue {
 		return false
 	}
 	p.addNote(note.PartsGone.New("part", lastOf(missing)))
-	p.increment.acceptsMissing = p.ifChanged(pb.IfChanged_IF_CHANGED_KEEP)
-	if !p.increment.acceptsMissing {
-		delete(p.bookmark.Definition, entry)
+	if p.ifChanged(pb.IfChanged_IF_CHANGED_KEEP) {
+		p.increment.acceptsMissing = true
+		return false
 	}
+	delete(p.bookmark.Definition, entry)
 	return true
 }
 
@@ -96,7 +98,7 @@ func (p *planner) noteMissingTotals(ctx context.Context) error {
 		return nil
 	}
 	missing, err := p.realFolder().MissingParts(ctx, runs[len(runs)-1:])
-	if p.noteMissing(missing) && !p.increment.acceptsMissing {
+	if p.noteMissing(missing) {
 		p.plan.LeavesInput = true
 	}
 	return err

@@ -100,10 +100,12 @@ func (d *Decoder) addCSV(block Block) (used int) {
 }
 
 // hasHeaderRow reports whether a row of the table equals the file's header. It runs for all rows, so it first looks at
-// only one field: the first that has its name from the header.
+// only one field: the last that has its name from the header. The first field may begin with a byte order mark.
 func (d *Decoder) hasHeaderRow() bool {
-	isOwn := func(name string) bool { return !strings.HasPrefix(name, unnamedPrefix) }
-	field := max(slices.IndexFunc(d.csv.fields, isOwn), 0)
+	field := len(d.csv.fields) - 1
+	for field > 0 && strings.HasPrefix(d.csv.fields[field], unnamedPrefix) {
+		field--
+	}
 	name := []byte(d.csv.fields[field])
 	c := d.cells(field)
 	for row := range c.rows {
@@ -119,7 +121,11 @@ func (d *Decoder) hasHeaderRow() bool {
 func (d *Decoder) isHeader(row int) bool {
 	values := make([]string, len(d.csv.fields))
 	for i := range values {
-		values[i] = strings.TrimPrefix(string(d.cells(i).value(row)), BOM)
+		values[i] = string(d.cells(i).value(row))
+	}
+	// A byte order mark hides the quotes after it from the parser.
+	if first, found := strings.CutPrefix(values[0], BOM); found {
+		values[0] = strings.Trim(first, `"`)
 	}
 	return slices.Equal(columnNames(values), d.csv.fields)
 }

@@ -475,6 +475,7 @@ func TestRepeatedHeader(t *testing.T) {
 		{"a b", "1,2\na,b\n3,4\n", true},
 		{"a b", "1,2\r\n\"a\",\"b\"\r\n", true},
 		{"a b", "1,2\n" + BOM + "a, b", true},
+		{"a b", "1,2\r\n" + BOM + "\"a\",\"b\"\r\n", true},
 		{"a b", "5\" pipe,2\na,b\n", true},
 		{"column0 a a_1", "1,2,3\n,a,a\n", true},
 		{"column0 column1", "column0,column1\n", true},

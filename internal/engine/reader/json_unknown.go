@@ -11,7 +11,7 @@ type Ignored struct {
 	Path string
 	// Column and Type are the column name and type that a job would have to declare to read the field.
 	Column, Type string
-	// AsText means that only the field's type is ignored: its value is no string, but was read as text.
+	// AsText means that a value other than a string was read as text.
 	AsText bool
 }
 
@@ -58,7 +58,7 @@ func (s *jsonState) skipUnknown(o *jsonObject, step *jsonStep, at int) (end int)
 	return end
 }
 
-// noteAsText reports, once for each column, that a guessed text has got a value that is no string.
+// noteAsText reports a value that Ignored.AsText describes, once for each column.
 func (s *jsonState) noteAsText(n *jsonNode) {
 	name := n.column.Name
 	isReported := slices.ContainsFunc(s.ignored, func(f Ignored) bool { return f.AsText && f.Column == name })

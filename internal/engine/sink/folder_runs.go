@@ -2,6 +2,7 @@ package sink
 
 import (
 	"context"
+	"fmt"
 	"path/filepath"
 	"strings"
 	"time"
@@ -45,8 +46,12 @@ func missingParts(ctx context.Context, walk walkFunc, runs []*workpb.BookmarkRun
 			found += counts[tag]
 			names = append(names, "part-"+tag+"-…")
 		}
-		if found < run.GetFiles() {
-			missing = append(missing, strings.Join(names, " or "))
+		switch name := strings.Join(names, " or "); {
+		case found >= run.GetFiles():
+		case found == 0:
+			missing = append(missing, name)
+		default:
+			missing = append(missing, fmt.Sprintf("%s (%d of %d)", name, run.GetFiles()-found, run.GetFiles()))
 		}
 	}
 	return missing, nil

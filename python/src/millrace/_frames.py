@@ -101,13 +101,12 @@ def _of_values(name: str, data: Any) -> Frame:
 def _with_index(frame: Any) -> Any:
     """Turns a pandas index into columns, unless it has only unnamed integers or a column repeats it."""
     from . import _plain
+    from ._pack import warn
 
     values: Any = _plain  # it has no annotations
     index = frame.index
     if index.names == [None] and index.dtype.kind == "i":
         if values.looks_like_ids(index):
-            from ._pack import warn
-
             warn(f"the DataFrame {values.LOST_INDEX}")
         return frame
     levels = []
@@ -115,9 +114,9 @@ def _with_index(frame: Any) -> Any:
         if name not in frame.columns:
             levels.append(i)
         elif not index.get_level_values(i).equals(need("pandas", "an index").Index(frame[name])):
-            raise ValueError(
-                f"the DataFrame's index and its column {name!r} have one name, but other values: "
-                "rename one; or drop the index with reset_index(drop=True)"
+            warn(
+                f"the DataFrame's index is dropped, because the column {name!r} has its name, "
+                "but other values: rename one; or call reset_index(drop=True)"
             )
     return frame.reset_index(levels) if levels else frame
 

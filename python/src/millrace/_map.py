@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from . import _codec
 from ._errors import BadInput, Restored
 from ._job import Job, Target
-from ._outputs import WRITES_ARE_LOST, is_output
+from ._outputs import WRITES_ARE_LOST, is_shared_array
 from ._program import retain
 
 if TYPE_CHECKING:
@@ -144,7 +144,7 @@ class ItemWriter(_codec.Codec):
                 self.share(value)
         elif type(value) in (set, frozenset) and set(map(type, value)) == {str}:
             return type(value), sorted(value)
-        elif not self._has_warned and is_output(value):
+        elif not self._has_warned and is_shared_array(value):
             from ._pack import warn
 
             self._has_warned = True

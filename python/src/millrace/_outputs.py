@@ -14,10 +14,15 @@ WRITES_ARE_LOST = (
 
 
 def is_output(value: Any) -> bool:
-    """Reports whether a value is an empty buffer, or an array through which other processes see writes."""
-    kind = type(value)
-    if kind in (io.StringIO, io.BytesIO):
+    """Reports whether a value is an empty buffer or a shared array."""
+    if type(value) in (io.StringIO, io.BytesIO):
         return not value.getvalue()
+    return is_shared_array(value)
+
+
+def is_shared_array(value: Any) -> bool:
+    """Reports whether a value is an array through which other processes see writes."""
+    kind = type(value)
     if not (issubclass(kind, getattr(sys.modules.get("numpy"), "ndarray", ())) and value.flags.writeable):
         return False
     while getattr(value, "mode", "") != "c":  # a memmap that copies on write

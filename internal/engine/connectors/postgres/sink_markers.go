@@ -117,9 +117,8 @@ func (t markedTable) keepsRows(ctx context.Context, row markerRow) (bool, error)
 	return t.hasRows(ctx)
 }
 
-// refilled returns the IDs of the bookmarks whose markers are older than every row of the table. An UPDATE of all rows
-// has that effect too. So the database must have counted a delete, unless the table is partitioned: a TRUNCATE of such a
-// table leaves no other trace.
+// refilled returns the IDs of the bookmarks whose markers are older than every row. To exclude an UPDATE of all rows, it
+// requires a delete in the statistics. Partitioned tables are exempt, because their TRUNCATE leaves no other trace.
 func (t markedTable) refilled(ctx context.Context) ([]string, error) {
 	mayHaveLost, err := t.finds(ctx, `FROM pg_class WHERE oid = to_regclass($1) AND has_table_privilege(oid, 'SELECT')
 		AND (relkind = 'p' OR relkind = 'r' AND pg_stat_get_tuples_deleted(oid) > 0)`, t.table())

@@ -66,7 +66,10 @@ def check_parameters(function, name):
     except (TypeError, ValueError):
         return
     written = inspect.unwrap(function)
-    if names[1:] and assigns_to(inspect.unwrap(getattr(written, "func", written)), names[1]):
+    written = inspect.unwrap(getattr(written, "func", written))
+    if not inspect.isroutine(written):
+        written = inspect.unwrap(written.__call__)
+    if names[1:] and assigns_to(written, names[1]):
         raise Refused("it assigns to %s, which the next call wouldn't see: change that dict in place. It is empty at first, and never None" % names[1])
     if names[:1] == ["state"]:
         raise Refused("its first parameter is named state, but gets the record: " + advice)

@@ -24,29 +24,31 @@ func (t *Table) Undone(ctx context.Context, writer string) (bool, error) {
 	return own != nil && own.version > kept, err
 }
 
-// Replaced implements lake.Committer. A commit has left no earlier file if the table has no more files than that commit
-// and the later ones account for.
+// Replaced implements lake.Committer. It counts files: after a commit that removes all files, the table has only that
+// commit's files, plus the net gain of later commits. After a restore it reports false, because Undone judges those.
 func (t *Table) Replaced(ctx context.Context, writer string) (bool, error) {
 	s, err := t.currentOrEmpty(ctx)
 	if err != nil || s.txns[writer] == nil {
 		return false, err
 	}
 	gained := 0 // the files that the commits seen so far have added, minus those that they have removed
-	most := -1
+	maxIfReplaced := -1
+	wasRestored := false
 	_, err = t.walkBack(ctx, s, writer, func(c *commit) {
 		adds, removes := c.countFiles()
 		// An update of a small table rewrites all files too, and so does a job of Millrace that reads its output.
 		isUpdate := slices.Contains([]any{"UPDATE", "MERGE", "DELETE"}, c.info.Operation) || c.info.Engine == engine
 		if c.changesRows() && (adds == 0 || !isUpdate) {
-			most = max(most, gained+adds)
+			maxIfReplaced = max(maxIfReplaced, gained+adds)
 		}
 		gained += adds - removes
+		wasRestored = wasRestored || c.info.Operation == "RESTORE"
 	})
-	if err != nil || most < 0 {
+	if err != nil || maxIfReplaced < 0 || wasRestored {
 		return false, err
 	}
 	live, _, err := t.replay(ctx, s, "add")
-	return len(live) <= most, err
+	return len(live) <= maxIfReplaced, err
 }
 
 func (c *commit) countFiles() (adds, removes int) {

@@ -141,8 +141,8 @@ func (m *metadata) commitsOf(after int64, chain []*snapshot) (commits [][]*snaps
 	return commits
 }
 
-// sequelsOf finds the appends that commitsOf may have parted from the snapshot before them, and returns their IDs by
-// that snapshot's ID. Each commit writes a metadata file, so two snapshots have separate commits if such a file was
+// sequelsOf maps a snapshot's ID to the ID of the next append, if both may belong to one commit.
+// Each commit writes a metadata file, so two snapshots have separate commits if such a file was
 // written between them. The times come from several clocks, so they are only good for a warning.
 func (m *metadata) sequelsOf(commits [][]*snapshot) map[int64]int64 {
 	sequels := map[int64]int64{}

@@ -19,7 +19,7 @@ func LocalImports(path string, more ...string) []string {
 	// Parse all newly found files in one round, so that Python starts only once per round.
 	for next := 0; next < len(found); {
 		var texts []string
-		for _, file := range onlyModules(slices.Clone(found[next:])) {
+		for _, file := range OnlyModules(slices.Clone(found[next:])) {
 			// Skip an unreadable file. The error is reported later, when the file is uploaded.
 			if text, err := os.ReadFile(file); err == nil {
 				texts = append(texts, string(text))
@@ -38,7 +38,8 @@ func LocalImports(path string, more ...string) []string {
 	return found[1:]
 }
 
-func onlyModules(files []string) []string {
+// OnlyModules removes the files that are not Python modules from a list.
+func OnlyModules(files []string) []string {
 	return slices.DeleteFunc(files, func(file string) bool { return filepath.Ext(file) != ".py" })
 }
 
@@ -57,7 +58,7 @@ func importedFiles(module Module, folder string, more []string, isFirst bool) (a
 		}
 		if top := packageOf(folder, name); top != "" && len(files) == 0 {
 			// Take only Python files, because the folder may also hold the job's data and results.
-			files = onlyModules(ModuleFiles(top + "/"))
+			files = OnlyModules(ModuleFiles(top + "/"))
 		}
 		for i := 0; i < len(more) && len(files) == 0; i++ {
 			files = ModuleFiles(filepath.Join(more[i], name))

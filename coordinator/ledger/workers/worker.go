@@ -233,7 +233,7 @@ func (worker *Worker) LivenessReason(at plan.Time) string {
 		return "it has not attached since this coordinator became leader"
 	case worker.Draining && worker.portClosed:
 		return "it shut down cleanly"
-	case worker.Draining:
+	case worker.Draining && !suspected:
 		return "it has disconnected during its drain"
 	case worker.portClosed:
 		return "its connection broke, and its address refuses connections"

@@ -350,7 +350,8 @@ func TestNoteAboutASlowPipe(t *testing.T) {
 	}
 	shown, _ := bufio.NewReader(stderr).ReadString('\n')
 	in.Close()
-	if err := waiting.Wait(); err != nil || !strings.Contains(shown, note.WaitsForPipe.New().GetText()) {
+	hint := note.WaitsForPipe
+	if err := waiting.Wait(); err != nil || !strings.Contains(shown, hint.New().GetText()) {
 		t.Errorf("the command has printed %q, and ended with %v", shown, err)
 	}
 

@@ -100,17 +100,17 @@ func (d *Decoder) addCSV(block Block) (used int) {
 }
 
 // hasHeaderRow reports whether a row of the table equals the file's header. It runs for all rows, so it first looks at
-// only one field: the last that has its name from the header. The first field may begin with a byte order mark.
+// only one field: the first that has its name from the header.
 func (d *Decoder) hasHeaderRow() bool {
-	field := len(d.csv.fields) - 1
-	for field > 0 && strings.HasPrefix(d.csv.fields[field], unnamedPrefix) {
-		field--
-	}
+	isOwn := func(name string) bool { return !strings.HasPrefix(name, unnamedPrefix) }
+	field := max(slices.IndexFunc(d.csv.fields, isOwn), 0)
 	name := []byte(d.csv.fields[field])
 	c := d.cells(field)
 	for row := range c.rows {
-		before, found := bytes.CutSuffix(c.bare(c.raw(row)), name)
-		if found && len(bytes.Trim(before, " "+BOM)) == 0 && d.isHeader(row) {
+		cell := c.bare(c.raw(row))
+		before, found := bytes.CutSuffix(cell, name)
+		mayBeName := found && len(bytes.Trim(before, " ")) == 0 || strings.HasPrefix(asString(cell), BOM)
+		if mayBeName && d.isHeader(row) {
 			return true
 		}
 	}

@@ -54,7 +54,7 @@ func (a *app) listCommand() *cobra.Command {
 		filter.Limit = uint32(*limit)
 		jobs, isCut, err := p.list(ctx, filter)
 		defer p.noteIfDown(err, "runs")
-		if p.isAbsent(err) {
+		if p.listsWithout(err) {
 			err = nil
 		}
 		if err != nil && len(jobs) == 0 {
@@ -81,14 +81,18 @@ func (p *places) noteIfPartial(ctx context.Context, failed *pb.ListJobsRequest) 
 	}
 }
 
-// isAbsent reports whether an error can be ignored: the cluster is down, and the user didn't name it with --server or
-// its setting.
-func (p *places) isAbsent(err error) bool { return err != nil && p.isDown(err) && !p.hasServer }
+// isAbsent reports whether an error can be ignored: the cluster is down, and the user didn't ask for it with
+// --server.
+func (p *places) isAbsent(err error) bool { return err != nil && p.isDown(err) && !p.namedServer }
+
+// listsWithout reports whether a list may succeed despite an error. It may not if a setting names the cluster, because
+// a script would conclude that the cluster has no jobs.
+func (p *places) listsWithout(err error) bool { return p.isAbsent(err) && !p.hasServer }
 
 // noteIfDown prints a warning if err means that the user's cluster is down. The warning says that only this
 // machine's items, such as jobs, are listed.
 func (p *places) noteIfDown(err error, items string) {
-	if p.isAbsent(err) && p.hasCluster(err) {
+	if p.listsWithout(err) && p.hasCluster(err) {
 		reason, _, _ := strings.Cut(err.Error(), "\n")
 		fmt.Fprintf(p.app.stderr, "millrace: only the %s of this machine are listed: %s\n", items, view.Plain(reason))
 	}

@@ -19,7 +19,7 @@ import (
 func (p *places) listBookmarks(ctx context.Context, filter *pb.ListJobsRequest) error {
 	local, ofCluster, err := p.bookmarks(ctx)
 	defer p.noteIfDown(err, "bookmarks")
-	if p.isAbsent(err) {
+	if p.listsWithout(err) {
 		err = nil
 	}
 	if err != nil && len(local) == 0 {

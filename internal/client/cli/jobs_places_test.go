@@ -72,9 +72,11 @@ func TestCommandsFindARun(t *testing.T) {
 			id := w.listed(strings.Fields(store)...)[0]
 			w.shows(run("get "+id), 0, "partial", "key       k", "millrace retry "+id+store)
 			w.shows(run("logs "+id), 0, "saw a")
+			w.env = nil
 			if got := run("list --state failed"); !strings.Contains(got.stderr, "--state partial") {
 				t.Errorf("the partial job is not mentioned: %+v", got)
 			}
+			w.env = []string{noCluster}
 			w.shows(run("logs k"), 0, "saw a")
 			w.shows(run("dead export "+id), 0, "b\n")
 			w.shows(run("get --explain "+id), 0, "s.sh")
@@ -140,8 +142,8 @@ func TestListShowsBothPlacesAndAllRunningJobs(t *testing.T) {
 
 	c.env = []string{noCluster}
 	down := c.run("", "list")
-	c.shows(down, 0, done)
-	c.want(down, 0, down.stdout, "no coordinator answers")
+	c.shows(down, 1, done)
+	c.want(down, 1, down.stdout, "no coordinator answers")
 }
 
 func TestListMentionsAClusterOnlyIfThereIsOne(t *testing.T) {

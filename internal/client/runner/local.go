@@ -240,7 +240,12 @@ const streamStopTimeout = 3 * time.Second
 // runOnce submits the job of a local run, and waits for the job to end. An interruption
 // cancels the job.
 func (r *run) runOnce(ctx, calls context.Context) error {
-	if err := r.submit(ctx, "", api.ReadOnce()); err != nil {
+	if ctx.Err() != nil {
+		return context.Cause(ctx)
+	}
+	// Wait for the answer even after an interruption. The coordinator may have accepted the job, and only a
+	// cancellation, which needs the job's ID, removes its staged output.
+	if err := r.submit(calls, "", api.ReadOnce()); err != nil {
 		return orInterrupted(ctx, err)
 	}
 	defer r.cancelOnInterrupt(ctx, calls)()

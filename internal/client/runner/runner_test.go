@@ -1,6 +1,7 @@
 package runner
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"log/slog"
@@ -8,8 +9,11 @@ import (
 	"strings"
 	"testing"
 
+	"google.golang.org/grpc"
+
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/client/embedded"
 	"github.com/millrace/millrace/internal/client/runner/output"
 )
 
@@ -63,5 +67,38 @@ func TestAnInterruptionCancelsTheJobAndReturnsItsCause(t *testing.T) {
 	})
 	if !errors.Is(err, cause) || end.GetErrorCode() != "CANCELLED" || end.GetJob().GetState() != pb.JobState_JOB_STATE_CANCELLED {
 		t.Errorf("end %v, error %v", end, err)
+	}
+}
+
+// interruptingConn interrupts the user after the coordinator has handled a call, and before the answer arrives.
+type interruptingConn struct {
+	grpc.ClientConnInterface
+	interrupt func()
+}
+
+func (c interruptingConn) Invoke(ctx context.Context, method string, request, reply any, options ...grpc.CallOption) error {
+	err := c.ClientConnInterface.Invoke(ctx, method, request, reply, options...)
+	c.interrupt()
+	return cmp.Or(ctx.Err(), err)
+}
+
+func TestAnInterruptionDuringTheSubmissionCancelsTheJob(t *testing.T) {
+	// The cluster has no worker, so only a cancellation ends the job.
+	cluster, err := embedded.Start(embedded.Config{Folder: t.TempDir(), Logger: slog.New(slog.DiscardHandler)})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer cluster.Close()
+	ctx, interrupt := context.WithCancel(t.Context())
+	defer interrupt()
+	spec := &pb.JobSpec{
+		Source: &pb.Source{Records: []string{"a"}},
+		Stages: []*pb.Stage{{Processor: &pb.Stage_Command{Command: "cat"}}},
+	}
+	client := api.NewClient(interruptingConn{cluster.Client.Conn(), interrupt})
+	r := newRun(client, spec, Options{Output: output.New(new(strings.Builder), nil), Emit: func(*pb.Event) {}})
+	err = r.runOnce(ctx, cluster.Alive())
+	if job := r.latest.Load(); !errors.Is(err, context.Canceled) || job.GetState() != pb.JobState_JOB_STATE_CANCELLED {
+		t.Errorf("job %v, error %v", job, err)
 	}
 }

@@ -24,6 +24,7 @@ import (
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/client/embedded"
 	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/rpc"
 	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/engine/processors/command"
 	"github.com/millrace/millrace/internal/engine/processors/function"
@@ -106,8 +107,11 @@ func (c *Cluster) start(config Config, functions []worker.Function) error {
 }
 
 // Run runs the job that the text of a job file describes, and returns its result. Relative paths of the input start
-// at the working directory. If the job fails, the error has the code api.Failed. If ctx ends first, the job is
-// cancelled. For dead letters and counters, use the Client.
+// at the working directory. A result with columns is an Arrow stream, unless the job names a format, as in
+// "sink: {format: csv}".
+//
+// If the job fails, or sets records aside without limits.max_bad, the error has the code api.Failed. If ctx ends
+// first, the job is cancelled. For dead letters and counters, use the Client.
 func (c *Cluster) Run(ctx context.Context, jobFile string) (string, error) {
 	spec, err := api.ParseJob([]byte(jobFile), "job.yaml")
 	if err != nil {
@@ -132,7 +136,23 @@ func (c *Cluster) Run(ctx context.Context, jobFile string) (string, error) {
 	}
 	defer result.Close()
 	text, err := io.ReadAll(result)
+	if err == nil {
+		err = c.checkComplete(ctx, job.GetId())
+	}
 	return string(text), err
+}
+
+// checkComplete returns an error if a job's result lacks more records than the job allows.
+func (c *Cluster) checkComplete(ctx context.Context, id string) error {
+	for job, err := range c.Client.Watch(ctx, id) {
+		if err != nil {
+			return err
+		}
+		if job.GetIncomplete() {
+			return rpc.Errorf(api.Failed, "the result of job %s is incomplete: read its dead letters with the Client; or set limits.max_bad", id)
+		}
+	}
+	return nil
 }
 
 // setFolder makes the folder of a job's input absolute, if the job can read files.

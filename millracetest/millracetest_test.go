@@ -64,6 +64,41 @@ func TestAnAllowedProgramRuns(t *testing.T) {
 	}
 }
 
+func TestAnIncompleteResultIsAnError(t *testing.T) {
+	cluster := start(t, millracetest.Config{AllowCommands: []string{"expr"}})
+	const job = `{source: {records: ["1", "0", "2"]}, stages: [{command: "expr 2 / {}", command_options: {each_line: true}}], retries: 0`
+	if got, err := cluster.Run(t.Context(), job+"}"); got != "2\n1\n" || api.CodeOf(err) != api.Failed {
+		t.Errorf("got %q, %v", got, err)
+	}
+	if got, err := cluster.Run(t.Context(), job+", limits: {max_bad: 1}}"); got != "2\n1\n" || err != nil {
+		t.Errorf("with max_bad: got %q, %v", got, err)
+	}
+}
+
+func TestAFieldGetsItsValueOrTheJobFails(t *testing.T) {
+	type record struct {
+		Hash  uint64 `csv:"id"`
+		Ratio float32
+	}
+	folder := t.TempDir()
+	show := worker.Map("show", func(r record, emit func(string)) error { emit(fmt.Sprint(r)); return nil })
+	cluster := start(t, millracetest.Config{DataRoots: []string{folder}}, show)
+	for _, c := range []struct{ name, text, want string }{
+		{"max.csv", "id,ratio\n18446744073709551615,0.5\n", "{18446744073709551615 0.5}"},
+		{"large.csv", "id,ratio\n1,1e300\n", "does not fit into float32"},
+		{"tag.jsonl", `{"id": 1, "ratio": 0.5}`, "add a json tag"},
+	} {
+		path := filepath.Join(folder, c.name)
+		if err := os.WriteFile(path, []byte(c.text), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		got, err := cluster.Run(t.Context(), fmt.Sprintf("{source: {files: [%q]}, stages: [{function: show}]}", path))
+		if !strings.Contains(fmt.Sprint(got, err), c.want) {
+			t.Errorf("%s: got %q, %v; want %s", c.name, got, err, c.want)
+		}
+	}
+}
+
 // With SQL, DuckDB reads Parquet files. Without SQL, a function must still get their records.
 func TestParquetNeedsNoSQL(t *testing.T) {
 	folder := t.TempDir()

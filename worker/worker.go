@@ -34,7 +34,7 @@
 //     arrive as JSON. A string that you keep holds about 256 KiB in memory, so clone it first.
 //   - []byte gets the same text. It is valid only until the function returns.
 //   - A struct gets its exported fields from the columns of CSV, text, Parquet or Arrow.
-//     JSON lines are decoded as by encoding/json.
+//     JSON lines are decoded as by encoding/json, so a null or missing value leaves its field zero.
 //
 // These rules apply to a struct:
 //   - A field's column name is its json tag, else its csv tag, else its own name. Case is ignored.
@@ -77,7 +77,8 @@ type Function = function.Function
 //	return &worker.BadRecord{Reason: "the amount is negative"}
 //
 // The record is set aside if the job allows that (--max-bad), and fails the job otherwise. Any
-// other error fails the attempt.
+// other error fails the attempt. Return it before you call emit for that record: otherwise a [Keyed]
+// function fails the job. A [Map] function's values are discarded, or fail the job if they were too many to hold back.
 type BadRecord = function.BadRecord
 
 // Map creates a function that is called for each record, and emits any number of outputs. The

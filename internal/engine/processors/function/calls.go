@@ -157,8 +157,11 @@ func (c *caller[R]) settle(record R, err error) error {
 		case err == nil:
 			shown.Succeeded()
 			return c.results.keep()
-		case !failed: // keep the values that were emitted for a bad record
-			must(c.results.keep())
+		case !failed:
+			if !c.results.drop() {
+				return processor.Fatal("function %s emitted values for a bad record%s: return the BadRecord before you call emit",
+					c.name, format.Where(c.place()))
+			}
 			return shown.GaveUp(reason, err)
 		case !c.results.drop():
 			return failure // some values were already written, so the whole batch must run again

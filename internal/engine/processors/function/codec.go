@@ -1,7 +1,9 @@
 package function
 
 import (
+	"cmp"
 	"encoding"
+	"encoding/json"
 	"fmt"
 	"reflect"
 	"unsafe"
@@ -33,7 +35,7 @@ func valuesOf[V any]() (v values[V], err error) {
 	_, marshals := any(new(V)).(encoding.BinaryMarshaler)
 	_, unmarshals := any(new(V)).(encoding.BinaryUnmarshaler)
 	columns := []column{{name: valueName, kind: kindOf(t)}}
-	switch k := t.Kind(); {
+	switch {
 	case marshals && unmarshals:
 		columns[0].kind = encodedKind(
 			t,
@@ -41,11 +43,11 @@ func valuesOf[V any]() (v values[V], err error) {
 			encoding.BinaryMarshaler.MarshalBinary,
 			encoding.BinaryUnmarshaler.UnmarshalBinary,
 		)
-	case k == reflect.Struct:
-		columns, err = allColumnsOf(t)
-	case k == reflect.Func, k == reflect.Chan, k == reflect.Interface, k == reflect.UnsafePointer,
-		k == reflect.Complex64, k == reflect.Complex128:
-		err = fmt.Errorf("a value can't be of type %v", t)
+	case t.Kind() == reflect.Struct:
+		columns, err = columnsOf(t)
+		err = cmp.Or(checkFields(t, map[reflect.Type]bool{}), err)
+	default:
+		err = checkLossless(t, map[reflect.Type]bool{})
 	}
 	if err != nil {
 		return v, err
@@ -72,14 +74,48 @@ func valuesOf[V any]() (v values[V], err error) {
 	return v, nil
 }
 
-// allColumnsOf is like columnsOf, but refuses a struct in which some field has no column.
-func allColumnsOf(t reflect.Type) ([]column, error) {
+const encodeYourself = "make the whole value a struct with MarshalBinary and UnmarshalBinary"
+
+// checkLossless refuses a type whose values would change on their way between stages. The map seen ends the
+// recursion for types that contain themselves.
+func checkLossless(t reflect.Type, seen map[reflect.Type]bool) error {
+	if seen[t] || encodesItself(t) {
+		return nil
+	}
+	seen[t] = true
+	switch t.Kind() {
+	case reflect.Pointer, reflect.Slice, reflect.Array, reflect.Map:
+		return checkLossless(t.Elem(), seen)
+	case reflect.Struct:
+		return checkFields(t, seen)
+	case reflect.Func, reflect.Chan, reflect.Interface, reflect.UnsafePointer, reflect.Complex64, reflect.Complex128:
+		return fmt.Errorf("a value can't be of type %v, or contain it: %s", t, encodeYourself)
+	}
+	return nil
+}
+
+// checkFields is checkLossless for the fields of a struct.
+func checkFields(t reflect.Type, seen map[reflect.Type]bool) error {
 	for _, f := range reflect.VisibleFields(t) {
-		if _, _, ok := nameOf(f); !ok && !f.Anonymous {
-			return nil, fmt.Errorf("the field %v.%s would be lost: export it, or give the type MarshalBinary and UnmarshalBinary", t, f.Name)
+		if f.Anonymous && f.Type.Kind() == reflect.Struct {
+			continue // its fields follow
+		}
+		if _, _, ok := nameOf(f); !ok {
+			return fmt.Errorf("the field %v.%s would be lost: export it, without the tag \"-\"; or %s", t, f.Name, encodeYourself)
+		}
+		if err := checkLossless(f.Type, seen); err != nil {
+			return err
 		}
 	}
-	return columnsOf(t)
+	return nil
+}
+
+// encodesItself reports whether a type has its own methods for text or JSON.
+func encodesItself(t reflect.Type) bool {
+	has := reflect.PointerTo(t).Implements
+	asText := has(marshaler) && has(unmarshaler)
+	asJSON := has(reflect.TypeFor[json.Marshaler]()) && has(reflect.TypeFor[json.Unmarshaler]())
+	return asText || asJSON
 }
 
 func toColumns[V any](columns []column) func([]V) ([]arrow.Array, error) {

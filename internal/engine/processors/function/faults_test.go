@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"reflect"
+	"runtime"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -49,10 +50,10 @@ func TestFunctionsOfBatchesBlameNoRecord(t *testing.T) {
 
 func TestBadRecordsOfAFunction(t *testing.T) {
 	f := Map("picky", func(line string, emit func(string)) error {
+		emit(line)
 		if line == "bad" {
 			return fmt.Errorf("wrapped: %w", &BadRecord{Reason: "it is bad"})
 		}
-		emit(line)
 		return nil
 	})
 	in := inFile(t, "a.txt", "one\nbad\nthree\n")
@@ -67,6 +68,56 @@ func TestBadRecordsOfAFunction(t *testing.T) {
 	}
 	a.maySkip = 0
 	failure(t, stepOf(t, f, mapPhase).Run(t.Context(), &a.Attempt, in, out), fatal)
+}
+
+func TestAKeyedFunctionMayEmitNothingForABadRecord(t *testing.T) {
+	count := Keyed("count", func(line string, emit func(string, int64)) error {
+		if line != "early" {
+			emit(line, 1)
+		}
+		if line != "good" {
+			return &BadRecord{Reason: "it is bad"}
+		}
+		return nil
+	}, add)
+	for last, fails := range map[string]bool{"early": false, "late": true} {
+		a := newAttempt(t)
+		a.maySkip = 1
+		in := texts("good\n" + last + "\n")
+		err := stepOf(t, count, mapPhase).Run(t.Context(), &a.Attempt, in, &sink{})
+		if (err != nil) != fails || fails && !strings.Contains(err.Error(), "before you call emit") {
+			t.Errorf("%s: got %v", last, err)
+		}
+	}
+}
+
+func TestGoexitFailsTheJob(t *testing.T) {
+	_, _, err := run(t, Map("exits", func(string, func(string)) error { runtime.Goexit(); return nil }), mapPhase, texts("1\n"))
+	failure(t, err, fatal)
+}
+
+func refuses[V any]() bool {
+	_, err := valuesOf[V]()
+	return err != nil
+}
+
+func TestAValueLosesNoFieldAtAnyDepth(t *testing.T) {
+	type lossy struct{ Sum, count int }
+	type tree struct {
+		Seen     time.Time
+		Children []*tree
+	}
+	_ = lossy{}.count
+	for i, refused := range []bool{
+		refuses[*lossy](), refuses[[]lossy](), refuses[map[string]lossy](), refuses[struct{ In lossy }](), refuses[[]any](),
+	} {
+		if !refused {
+			t.Errorf("type %d is accepted", i)
+		}
+	}
+	if refuses[tree]() || refuses[map[string]struct{}]() {
+		t.Error("a type that loses nothing is refused")
+	}
 }
 
 func panics(line string, emit func(string, int64)) error {

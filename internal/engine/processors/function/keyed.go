@@ -2,6 +2,7 @@ package function
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"reflect"
 	"strings"
@@ -65,10 +66,16 @@ func (k *keyed[R, K, V]) mapTo(ctx context.Context, e *env, write func(arrow.Rec
 	hold := r.hold
 	err := callEach(ctx, e, k.read, r, func(record R) error {
 		r.before = g.Added()
-		if e.careful {
-			return k.f(record, hold)
+		if !e.careful {
+			return k.f(record, r.add)
 		}
-		return k.f(record, r.add)
+		err := k.f(record, hold)
+		// A bad record's values fail the job, because most calls can't take them back. So don't take them back
+		// here either, or the outcome would depend on timing.
+		if _, isBad := errors.AsType[*BadRecord](err); isBad {
+			must(r.keep())
+		}
+		return err
 	})
 	if err != nil {
 		return err

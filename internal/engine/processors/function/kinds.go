@@ -222,7 +222,11 @@ func integers[T signed | unsigned](from arrow.Array) setter {
 	}
 	text := textsOf(from)
 	return func(row int, p unsafe.Pointer) error {
-		v, err := strconv.ParseInt(strings.TrimSpace(text(row)), 10, 64)
+		digits := strings.TrimSpace(text(row))
+		if v, err := strconv.ParseInt(digits, 10, 64); err == nil {
+			return narrow[T](v, p)
+		}
+		v, err := strconv.ParseUint(digits, 10, 64)
 		if err != nil {
 			return misfit(err, text(row), "an integer")
 		}
@@ -241,15 +245,26 @@ func narrow[T signed | unsigned, Wide int64 | uint64](v Wide, p unsafe.Pointer) 
 
 func floats[T float32 | float64](from arrow.Array) setter {
 	if float := format.Floats(from); float != nil {
-		return func(row int, p unsafe.Pointer) error { *(*T)(p) = T(float(row)); return nil }
+		return func(row int, p unsafe.Pointer) (err error) { *(*T)(p), err = round[T](float(row)); return err }
 	}
 	if integer := format.Integers(from); integer != nil {
 		return func(row int, p unsafe.Pointer) error { *(*T)(p) = T(integer(row)); return nil }
 	}
 	return parsed(func(text string) (T, error) {
 		v, err := strconv.ParseFloat(strings.TrimSpace(text), 64)
-		return T(v), misfit(err, text, "a number")
+		if err != nil {
+			return 0, misfit(err, text, "a number")
+		}
+		return round[T](v)
 	})(from)
+}
+
+// round returns the nearest T. It fails if a finite number would become infinite.
+func round[T float32 | float64](v float64) (T, error) {
+	if math.IsInf(float64(T(v)), 0) && !math.IsInf(v, 0) {
+		return 0, fmt.Errorf("%v does not fit into %T", v, T(0))
+	}
+	return T(v), nil
 }
 
 func bools(from arrow.Array) setter {

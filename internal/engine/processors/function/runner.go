@@ -32,7 +32,14 @@ func New(step *workpb.FunctionStep, functions *Registry) processor.Step {
 		done := make(chan error, 1)
 		go func() {
 			growStack(0)
+			returned := false
+			defer func() {
+				if !returned {
+					done <- processor.Fatal("function %s called runtime.Goexit, as t.Fatal does: return an error instead", e.name)
+				}
+			}()
 			done <- e.protect(func() error { return run(ctx, e) })
+			returned = true
 		}()
 		select {
 		case err := <-done:

@@ -32,6 +32,9 @@ func structReader[R any](t reflect.Type) (reader[R], []*workpb.Column, error) {
 // kinds of line as bad records: null, which would give an empty record, and invalid UTF-8, which encoding/json
 // would silently replace.
 func readJSON[R any](ctx context.Context, e *env, each func(R) error) error {
+	if field := fieldNamedByCSVTag(reflect.TypeFor[R]()); field != "" {
+		return processor.Fatal("function %s: the input is JSON, but the field %s has only a csv tag: add a json tag with its key", e.name, field)
+	}
 	shape := timed(reflect.TypeFor[R]())
 	return e.readText(ctx, false, func(line []byte) error {
 		line = bytes.TrimSpace(line)
@@ -49,6 +52,20 @@ func readJSON[R any](ctx context.Context, e *env, each func(R) error) error {
 		}
 		return each(record)
 	})
+}
+
+// fieldNamedByCSVTag returns the name of a field that encoding/json would not find by its column name, or "".
+func fieldNamedByCSVTag(t reflect.Type) string {
+	if reflect.PointerTo(t).Implements(reflect.TypeFor[json.Unmarshaler]()) {
+		return ""
+	}
+	for _, f := range reflect.VisibleFields(t) {
+		_, hasJSONTag := f.Tag.Lookup("json")
+		if name, _, ok := nameOf(f); ok && !hasJSONTag && !strings.EqualFold(name, f.Name) {
+			return f.Name
+		}
+	}
+	return ""
 }
 
 // bindStruct finds the column for each struct field. It returns a function that decodes a row and passes it to

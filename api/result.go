@@ -42,7 +42,7 @@ func AcceptingPieces() ResultOption {
 
 // Result opens the result of a job that has no file sink, and waits for its header. The caller
 // must Close it. If the job fails, the result ends with an error of code Failed, possibly
-// after some data.
+// after some data. An incomplete result is not an error: check Job.Incomplete.
 //
 // The result has the job's Sink.Format, which [Result.Header] reports. By default, a program's
 // output is unchanged, and a query's records are an Arrow IPC stream. To get text from a query,

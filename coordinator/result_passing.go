@@ -30,8 +30,12 @@ func (l *leader) readFile(ctx context.Context, id plan.JobID, r *pb.ReadResultRe
 		if !isToken || min(from.Outputs, from.Bytes) < 0 || !hasValidRanges(from) {
 			return rpc.Errorf(api.Invalid, "resume_token is not valid: send that of the last chunk, unchanged")
 		}
+		if from.Job != uint64(id) {
+			return rpc.Errorf(api.Invalid, "resume_token belongs to another job: clear it to read this result from its start")
+		}
 		f.out.skip = from.Bytes
 	}
+	from.Job = uint64(id)
 	if err := l.read(ctx, id, from, f); err != nil {
 		return err
 	}

@@ -91,6 +91,17 @@ func TestResultKeepsOrder(t *testing.T) {
 	})
 }
 
+func TestATokenResumesOnlyItsOwnJob(t *testing.T) {
+	inWorld(t, Config{}, func(w *world) {
+		first := w.runJob(w.attach("w1", 1), 1, func(int64) string { return "a\n" })
+		second := w.runJob(w.attach("w1", 2), 2, func(int64) string { return "b\n" })
+		all, err := w.chunks(first.GetId(), nil)
+		w.must(err)
+		_, err = w.chunks(second.GetId(), all[len(all)-1].GetResumeToken())
+		w.wantError("the token of another job", err, api.Invalid)
+	})
+}
+
 // chunks makes one call of ReadResult.
 func (w *world) chunks(id string, token []byte) (all []*pb.ReadResultResponse, err error) {
 	stream, err := pb.NewJobServiceClient(w.conn).ReadResult(w.ctx, &pb.ReadResultRequest{Id: id, ResumeToken: token})

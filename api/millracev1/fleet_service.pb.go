@@ -248,7 +248,8 @@ type Worker struct {
 	Zone string `protobuf:"bytes,11,opt,name=zone,proto3" json:"zone,omitempty"`
 	// The version of the worker's binary.
 	Version string `protobuf:"bytes,12,opt,name=version,proto3" json:"version,omitempty"`
-	// The processors that the worker can run: see Attach.processors.
+	// The processors that the worker can run: "sql", "command:PROGRAM", "command:*" for every
+	// program, "function:NAME".
 	Processors []string `protobuf:"bytes,13,rep,name=processors,proto3" json:"processors,omitempty"`
 	// The folders that jobs may use on the worker.
 	DataRoots []string `protobuf:"bytes,14,rep,name=data_roots,json=dataRoots,proto3" json:"data_roots,omitempty"`
@@ -268,11 +269,11 @@ type Worker struct {
 	Gpus uint32 `protobuf:"varint,21,opt,name=gpus,proto3" json:"gpus,omitempty"`
 	// The end of the worker's allocation; absent if it has none.
 	Until *timestamppb.Timestamp `protobuf:"bytes,22,opt,name=until,proto3" json:"until,omitempty"`
-	// See Heartbeat.used_cores.
+	// The cores that the worker and its programs have used between its last two heartbeats.
 	UsedCores float32 `protobuf:"fixed32,23,opt,name=used_cores,json=usedCores,proto3" json:"used_cores,omitempty"`
-	// See Heartbeat.used_memory_bytes.
+	// The memory that the worker and its programs use.
 	UsedMemoryBytes int64 `protobuf:"varint,24,opt,name=used_memory_bytes,json=usedMemoryBytes,proto3" json:"used_memory_bytes,omitempty"`
-	// The name of the worker's machine: see Attach.host.
+	// The name of the worker's machine, as its pool knows it.
 	Host string `protobuf:"bytes,25,opt,name=host,proto3" json:"host,omitempty"`
 	// The network address from which the worker has attached.
 	Address string `protobuf:"bytes,26,opt,name=address,proto3" json:"address,omitempty"`
@@ -1036,7 +1037,7 @@ func (x *ListWorkersResponse) GetPools() []*Pool {
 }
 
 // WorkerSelector selects the named workers, plus the workers that have all the labels. An empty
-// selector selects none.
+// selector is invalid.
 type WorkerSelector struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Worker names. A name that no worker has selects the workers on that host; without any, it is an error.

@@ -63,6 +63,9 @@ func count(ctx context.Context, client *api.Client, files []string, to io.Writer
 		return err // if the job failed, this is the job's error
 	}
 	defer result.Close()
+	if job.GetIncomplete() {
+		return fmt.Errorf("job %s has set failed runs aside, so its result is incomplete", job.GetId())
+	}
 	if _, err := io.Copy(to, result); err != nil {
 		return err
 	}

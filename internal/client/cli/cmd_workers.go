@@ -129,7 +129,8 @@ func (a *app) selectorCommand(use, short, long, example string, action workerAct
 			if err != nil {
 				return conn.callError(cmd.Context(), err)
 			}
-			if len(changed.GetWorkers()) == 0 {
+			// The coordinator refuses unknown names. A worker that has left can be uncordoned, but is not listed.
+			if len(changed.GetWorkers()) == 0 && len(names) == 0 {
 				return failed(fmt.Errorf("no worker has the label %s", view.Labels(*labels)))
 			}
 			if slices.ContainsFunc(changed.GetWorkers(), mayBeReplaced) {

@@ -76,6 +76,18 @@ func TestUncordonRefusesADrainingWorker(t *testing.T) {
 	c.release("end")
 }
 
+func TestUncordonAWorkerThatHasLeft(t *testing.T) {
+	c := newWorld(t, nil).cluster()
+	leaves := c.worker("w1")
+	c.output(c.ask("workers", "cordon", "w1"))
+	c.output(c.ask("workers", "drain", "w1"))
+	leaves.wait()
+	for hasLeft := false; !hasLeft; {
+		hasLeft = strings.Contains(c.output(c.ask("workers")), "cordoned and not attached")
+	}
+	c.output(c.ask("workers", "uncordon", "w1"))
+}
+
 func TestDrainByLabel(t *testing.T) {
 	c := newWorld(t, nil).cluster()
 	leaves := c.worker("w1", "--label", "rack=7")

@@ -313,6 +313,8 @@ type ResumeToken struct {
 	Bytes int64 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	// For records, a hash of the columns. For text, the end of those outputs.
 	Carried []byte `protobuf:"bytes,4,opt,name=carried,proto3" json:"carried,omitempty"`
+	// The number of the job whose result is read.
+	Job uint64 `protobuf:"varint,5,opt,name=job,proto3" json:"job,omitempty"`
 	// In an unordered result: the start and the end of each range whose outputs the reader has in full.
 	Ranges []int64 `protobuf:"varint,240,rep,packed,name=ranges,proto3" json:"ranges,omitempty"`
 	// In an unordered result: the start of the range that is being sent, and how many of its outputs
@@ -382,6 +384,13 @@ func (x *ResumeToken) GetCarried() []byte {
 	return nil
 }
 
+func (x *ResumeToken) GetJob() uint64 {
+	if x != nil {
+		return x.Job
+	}
+	return 0
+}
+
 func (x *ResumeToken) GetRanges() []int64 {
 	if x != nil {
 		return x.Ranges
@@ -427,12 +436,13 @@ const file_millrace_work_v1_plan_service_proto_rawDesc = "" +
 	"\x05place\x18\x03 \x01(\v2\x12.millrace.v1.PlaceR\x05place\"y\n" +
 	"\x10GetBatchResponse\x126\n" +
 	"\acontext\x18\x01 \x01(\v2\x1c.millrace.work.v1.JobContextR\acontext\x12-\n" +
-	"\x05lease\x18\x02 \x01(\v2\x17.millrace.work.v1.LeaseR\x05lease\"\xdd\x01\n" +
+	"\x05lease\x18\x02 \x01(\v2\x17.millrace.work.v1.LeaseR\x05lease\"\xef\x01\n" +
 	"\vResumeToken\x12\x1d\n" +
 	"\aversion\x18\x01 \x01(\x04H\x00R\aversion\x88\x01\x01\x12\x18\n" +
 	"\aoutputs\x18\x02 \x01(\x03R\aoutputs\x12\x14\n" +
 	"\x05bytes\x18\x03 \x01(\x03R\x05bytes\x12\x18\n" +
-	"\acarried\x18\x04 \x01(\fR\acarried\x12\x17\n" +
+	"\acarried\x18\x04 \x01(\fR\acarried\x12\x10\n" +
+	"\x03job\x18\x05 \x01(\x04R\x03job\x12\x17\n" +
 	"\x06ranges\x18\xf0\x01 \x03(\x03R\x06ranges\x12\x1c\n" +
 	"\tpart_from\x18\xf1\x01 \x01(\x03R\bpartFrom\x12\"\n" +
 	"\fpart_outputs\x18\xf2\x01 \x01(\x03R\vpartOutputsB\n" +

@@ -289,6 +289,8 @@ def test_the_engine_checks_a_function_with_state_behind_its_wrapper():
         def __call__(self, state, record): ...
 
     class Rebinds:
+        func = len  # as in a partial
+
         def __call__(self, record, state):
             state = state or {"total": 0}
 

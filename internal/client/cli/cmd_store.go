@@ -131,7 +131,7 @@ func checkRuns(ctx context.Context, s store.Store) (runs int, findings []log.Fin
 		case run != checked:
 			report, err := coordinator.Check(ctx, store.Under(s, store.RunsPrefix+run))
 			if err != nil {
-				return 0, nil, err
+				return 0, nil, fmt.Errorf("%s: %w", store.RunsPrefix+run, err)
 			}
 			for _, f := range report.Findings {
 				findings = append(findings, log.Finding{Object: store.RunsPrefix + run + "/" + f.Object, Problem: f.Problem})

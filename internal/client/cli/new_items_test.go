@@ -213,6 +213,19 @@ func TestAnAcceptedLossHidesNoLaterOne(t *testing.T) {
 	w.want(w.line(run), 0, "", "(2 of 3)")
 }
 
+func TestAnAcceptedLossEndsWhenTheFileReturns(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, map[string]string{"in/1.csv": "k,v\na,1\nb,2\n", "2.csv": "k,v\nc,3\n"})
+	const run = "run --incremental 'FROM input' in -o out/ --partition-by k"
+	w.want(w.line(run), 0, "")
+	w.change("mv out/k=a .")
+	w.want(w.line(run+" --if-changed keep"), 0, "", "(1 of 2)")
+	w.change("mv k=a out && mv 2.csv in")
+	w.want(w.line(run), 0, "")
+	w.change("rm -r out/k=a")
+	w.want(w.line(run), 0, "", "(1 of 2)")
+}
+
 func TestARunWarnsOfAChangedTable(t *testing.T) {
 	needSQL(t)
 	w := newWorld(t, map[string]string{"in/1.csv": "k\n1\n", "t.csv": "k,v\n1,a\n"})

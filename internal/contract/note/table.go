@@ -315,7 +315,7 @@ var (
 	WaitingInput = row("waiting_input", Warning,
 		"$what may still be written, so it is left for the next run")
 	SampledFiles = row("sampled_files", Notice,
-		"$files $file, has a new time but the same size, start and end, and counts as unchanged: an edit in its middle is not read")
+		"$files $file, was touched but has the same size, start and end, and counts as unchanged: an edit in its middle is not read")
 	SkippedChanged = row("skipped_changed", Warning, "skipped $files $file, as --if-changed says")
 	AddedTwice     = row("added_twice", Warning,
 		"reading $files $file, again from the start, as --if-changed says, so the output gets the earlier rows twice: "+

@@ -74,7 +74,11 @@ func (p *planner) noteMissingParts(ctx context.Context) error {
 // run will warn too.
 func (p *planner) noteMissing(missing []string) bool {
 	const entry = "the missing part files"
-	if len(missing) == 0 || p.remember(entry, strings.Join(missing, " ")) == sameValue {
+	if len(missing) == 0 { // files that have returned may be lost again
+		delete(p.bookmark.Definition, entry)
+		return false
+	}
+	if p.remember(entry, strings.Join(missing, " ")) == sameValue {
 		return false
 	}
 	p.addNote(note.PartsGone.New("part", lastOf(missing)))

@@ -106,10 +106,13 @@ func (d *Decoder) hasHeaderRow() bool {
 	field := max(slices.IndexFunc(d.csv.fields, isOwn), 0)
 	name := []byte(d.csv.fields[field])
 	c := d.cells(field)
+	isEscaped := bytes.IndexByte(name, c.Quote) >= 0
 	for row := range c.rows {
 		cell := c.bare(c.raw(row))
-		before, found := bytes.CutSuffix(cell, name)
-		mayBeName := found && len(bytes.Trim(before, " ")) == 0 || strings.HasPrefix(asString(cell), BOM)
+		if isEscaped {
+			cell = c.value(row)
+		}
+		mayBeName := bytes.Equal(bytes.TrimSpace(cell), name) || strings.HasPrefix(asString(cell), BOM)
 		if mayBeName && d.isHeader(row) {
 			return true
 		}

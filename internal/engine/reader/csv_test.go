@@ -477,6 +477,8 @@ func TestRepeatedHeader(t *testing.T) {
 		{"a b", "1,2\n" + BOM + "a, b", true},
 		{"a b", "1,2\r\n" + BOM + "\"a\",\"b\"\r\n", true},
 		{"a b", "5\" pipe,2\na,b\n", true},
+		{"a b", "1,2\na ,b\n", true},
+		{`a"x b`, "1,2\n" + `"a""x",b`, true},
 		{"column0 a a_1", "1,2,3\n,a,a\n", true},
 		{"column0 column1", "column0,column1\n", true},
 		{"a b", "a,2\n1,b\nba,b\na,\n", false},

@@ -327,6 +327,9 @@ func TestARefilledTableIsNoticed(t *testing.T) {
 		add     = `{"add":{"path":"other.parquet","size":1}}`
 		compact = `{"remove":{"path":"OWN","dataChange":false}}{"add":{"path":"other.parquet","size":1,"dataChange":false}}`
 	)
+	restore := func(version int) string {
+		return fmt.Sprintf(`{"commitInfo":{"operation":"RESTORE","operationParameters":{"version":%d}}}`, version)
+	}
 	for _, c := range []struct {
 		commits []string
 		want    string
@@ -337,6 +340,9 @@ func TestARefilledTableIsNoticed(t *testing.T) {
 		{[]string{`{"commitInfo":{"operation":"UPDATE"}}` + remove + add}, "2"},
 		{[]string{add, `{"remove":{"path":"other.parquet"}}`}, "2"},
 		{[]string{compact}, "2"},
+		{[]string{remove + add, restore(0) + `{"remove":{"path":"other.parquet"}}{"add":{"path":"OWN","size":1}}`}, "2"},
+		{[]string{restore(0), remove + add}, "table_refilled"},
+		{[]string{remove + add, restore(1)}, "table_refilled"},
 	} {
 		l := lab{t, t.TempDir()}
 		b := sink.Bookmarks{Store: store.NewMemory(), SinkOf: func(job *workpb.JobContext) sink.Sink { return tableOf(job) }}

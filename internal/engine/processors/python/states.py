@@ -4,6 +4,7 @@
 # frame S comes before the frame D, and has the new state after each finished call, behind its length. No bytes stand
 # for an empty state.
 import dis
+import functools
 import inspect
 
 LENGTH = struct.Struct("<Q")
@@ -66,7 +67,8 @@ def check_parameters(function, name):
     except (TypeError, ValueError):
         return
     written = inspect.unwrap(function)
-    written = inspect.unwrap(getattr(written, "func", written))
+    while isinstance(written, functools.partial):
+        written = inspect.unwrap(written.func)
     if not inspect.isroutine(written):
         written = inspect.unwrap(written.__call__)
     if names[1:] and assigns_to(written, names[1]):

@@ -25,7 +25,7 @@ func (t *Table) Undone(ctx context.Context, writer string) (bool, error) {
 }
 
 // Replaced implements lake.Committer. It counts files: after a commit that removes all files, the table has only that
-// commit's files, plus the net gain of later commits. After a restore it reports false, because Undone judges those.
+// commit's files, plus the net gain of later commits. It ignores restores and the commits that they undo.
 func (t *Table) Replaced(ctx context.Context, writer string) (bool, error) {
 	s, err := t.currentOrEmpty(ctx)
 	if err != nil || s.txns[writer] == nil {
@@ -33,18 +33,21 @@ func (t *Table) Replaced(ctx context.Context, writer string) (bool, error) {
 	}
 	gained := 0 // the files that the commits seen so far have added, minus those that they have removed
 	maxIfReplaced := -1
-	wasRestored := false
+	kept := s.version // as in Undone
 	_, err = t.walkBack(ctx, s, writer, func(c *commit) {
 		adds, removes := c.countFiles()
 		// An update of a small table rewrites all files too, and so does a job of Millrace that reads its output.
 		isUpdate := slices.Contains([]any{"UPDATE", "MERGE", "DELETE"}, c.info.Operation) || c.info.Engine == engine
-		if c.changesRows() && (adds == 0 || !isUpdate) {
+		switch {
+		case c.version > kept: // undone by a later restore
+		case c.info.Operation == "RESTORE":
+			kept = c.restoredVersion()
+		case c.changesRows() && (adds == 0 || !isUpdate):
 			maxIfReplaced = max(maxIfReplaced, gained+adds)
 		}
 		gained += adds - removes
-		wasRestored = wasRestored || c.info.Operation == "RESTORE"
 	})
-	if err != nil || maxIfReplaced < 0 || wasRestored {
+	if err != nil || maxIfReplaced < 0 {
 		return false, err
 	}
 	live, _, err := t.replay(ctx, s, "add")

@@ -12,6 +12,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -61,7 +62,7 @@ func fieldNamedByCSVTag(t reflect.Type) string {
 	}
 	for _, f := range reflect.VisibleFields(t) {
 		_, hasJSONTag := f.Tag.Lookup("json")
-		if name, _, ok := nameOf(f); ok && !hasJSONTag && !strings.EqualFold(name, f.Name) {
+		if name, _, ok := nameOf(f); ok && !hasJSONTag && !sqlname.Equal(name, f.Name) {
 			return f.Name
 		}
 	}

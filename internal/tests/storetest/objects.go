@@ -42,8 +42,6 @@ type s3Objects struct {
 func createS3(endpoint, name string) (objects, error) {
 	c, err := minio.New(strings.TrimPrefix(endpoint, "http://"), &minio.Options{
 		Creds: credentials.NewStaticV4("user", "password", ""), Region: "us-east-1",
-		// Retry often, because MinIO accepts connections before it is ready.
-		MaxRetries: 200,
 	})
 	if err != nil {
 		return nil, err

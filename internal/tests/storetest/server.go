@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -18,6 +19,7 @@ type emulator struct {
 	program      string
 	args         func(port, dir string) []string
 	env          []string // for the server and its clients
+	healthPath   string   // if set, the server is not ready before this path answers with status 200
 	createBucket func(endpoint, name string) (objects, error)
 	// These templates pass the endpoint (%s) to a client. The first is for a bucket's URL, and the second is an
 	// environment variable.
@@ -41,6 +43,8 @@ var emulators = map[string]emulator{
 			"MINIO_ROOT_USER=user", "MINIO_ROOT_PASSWORD=password", "MINIO_BROWSER=off", "MINIO_UPDATE=off",
 			"AWS_ACCESS_KEY_ID=user", "AWS_SECRET_ACCESS_KEY=password",
 		},
+		// MinIO serves requests before it has loaded the buckets' policies and its users.
+		healthPath:   "/minio/health/cluster",
 		createBucket: createS3,
 		settings:     "?endpoint=%s",
 		endpointEnv:  "AWS_ENDPOINT_URL=%s",
@@ -157,23 +161,29 @@ func (s *Server) Start() error {
 		defer close(s.ended)
 		s.process.Wait() //nolint:errcheck // ProcessState has the status
 	}()
-	return s.awaitListening()
+	return s.awaitReady()
 }
 
-// awaitListening waits until the server listens or has ended. It has no time limit of its
+// awaitReady waits until the server is ready or has ended. It has no time limit of its
 // own, because Azurite can take over a minute to start on a busy machine.
-func (s *Server) awaitListening() error {
-	for {
-		conn, err := net.Dial("tcp", s.address)
-		if err == nil {
-			return conn.Close()
-		}
+func (s *Server) awaitReady() error {
+	for !s.isReady() {
 		select {
 		case <-s.ended:
-			return fmt.Errorf("the server ended before it listened: %v", s.process.ProcessState)
+			return fmt.Errorf("the server ended before it was ready: %v", s.process.ProcessState)
 		case <-time.After(20 * time.Millisecond):
 		}
 	}
+	return nil
+}
+
+func (s *Server) isReady() bool {
+	response, err := http.Head(s.Endpoint() + s.healthPath)
+	if err != nil {
+		return false
+	}
+	defer response.Body.Close()
+	return s.healthPath == "" || response.StatusCode == http.StatusOK
 }
 
 // Kill kills the server.

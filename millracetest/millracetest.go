@@ -144,13 +144,15 @@ func (c *Cluster) Run(ctx context.Context, jobFile string) (string, error) {
 
 // checkComplete returns an error if a job's result lacks more records than the job allows.
 func (c *Cluster) checkComplete(ctx context.Context, id string) error {
+	var last *pb.Job
 	for job, err := range c.Client.Watch(ctx, id) {
 		if err != nil {
 			return err
 		}
-		if job.GetIncomplete() {
-			return rpc.Errorf(api.Failed, "the result of job %s is incomplete: read its dead letters with the Client; or set limits.max_bad", id)
-		}
+		last = job
+	}
+	if last.GetIncomplete() {
+		return rpc.Errorf(api.Failed, "the result of job %s is incomplete: read its dead letters with the Client; or set limits.max_bad", id)
 	}
 	return nil
 }

@@ -178,7 +178,8 @@ func (s *Server) awaitReady() error {
 }
 
 func (s *Server) isReady() bool {
-	response, err := http.Head(s.Endpoint() + s.healthPath)
+	client := http.Client{Timeout: 10 * time.Second}
+	response, err := client.Head(s.Endpoint() + s.healthPath)
 	if err != nil {
 		return false
 	}

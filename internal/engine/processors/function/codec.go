@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"reflect"
+	"slices"
 	"unsafe"
 
 	"github.com/apache/arrow-go/v18/arrow"
@@ -37,6 +38,7 @@ func valuesOf[V any]() (v values[V], err error) {
 	columns := []column{{name: valueName, kind: kindOf(t)}}
 	switch {
 	case marshals && unmarshals:
+		err = checkEmbedded(t)
 		columns[0].kind = encodedKind(
 			t,
 			arrow.BinaryTypes.Binary,
@@ -79,12 +81,17 @@ const encodeYourself = "make the whole value a struct with MarshalBinary and Unm
 // checkLossless refuses a type whose values would change on their way between stages. The map seen ends the
 // recursion for types that contain themselves.
 func checkLossless(t reflect.Type, seen map[reflect.Type]bool) error {
+	if err := checkEmbedded(t); err != nil {
+		return err
+	}
 	if seen[t] || encodesItself(t) {
 		return nil
 	}
 	seen[t] = true
 	switch t.Kind() {
-	case reflect.Pointer, reflect.Slice, reflect.Array, reflect.Map:
+	case reflect.Map:
+		return cmp.Or(checkLossless(t.Key(), seen), checkLossless(t.Elem(), seen))
+	case reflect.Pointer, reflect.Slice, reflect.Array:
 		return checkLossless(t.Elem(), seen)
 	case reflect.Struct:
 		return checkFields(t, seen)
@@ -96,18 +103,49 @@ func checkLossless(t reflect.Type, seen map[reflect.Type]bool) error {
 
 // checkFields is checkLossless for the fields of a struct.
 func checkFields(t reflect.Type, seen map[reflect.Type]bool) error {
-	for _, f := range reflect.VisibleFields(t) {
-		if f.Anonymous && f.Type.Kind() == reflect.Struct {
-			continue // its fields follow
+	taken := map[string]bool{}
+	for f := range t.Fields() {
+		if f.Anonymous {
+			return fmt.Errorf("%v embeds %v, whose fields may be hidden and lost: give that field a name; or %s", t, f.Type, encodeYourself)
 		}
-		if _, _, ok := nameOf(f); !ok {
+		name, _, ok := nameOf(f)
+		if !ok {
 			return fmt.Errorf("the field %v.%s would be lost: export it, without the tag \"-\"; or %s", t, f.Name, encodeYourself)
 		}
+		if taken[name] || taken[f.Name] {
+			return fmt.Errorf("the field %v.%s shares its name or tag with another, so one would be lost: rename it", t, f.Name)
+		}
+		taken[name] = true
+		taken[f.Name] = true
 		if err := checkLossless(f.Type, seen); err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+// checkEmbedded refuses a struct that may have inherited its encoding from one of several fields, such as an embedded
+// time.Time. That encoding would leave the other fields out.
+func checkEmbedded(t reflect.Type) error {
+	if t.Kind() != reflect.Struct {
+		return nil
+	}
+	for f := range t.Fields() {
+		if !f.Anonymous || !hasEncoder(f.Type) {
+			continue
+		}
+		if t.NumField() > 1 {
+			return fmt.Errorf("%v embeds %v, whose encoding may lose the other fields: give that field a name", t, f.Type)
+		}
+		return checkEmbedded(f.Type)
+	}
+	return nil
+}
+
+// hasEncoder reports whether a type, or a pointer to it, has a method that encodes it as bytes, text or JSON.
+func hasEncoder(t reflect.Type) bool {
+	encoders := []reflect.Type{reflect.TypeFor[encoding.BinaryMarshaler](), marshaler, reflect.TypeFor[json.Marshaler]()}
+	return slices.ContainsFunc(encoders, t.Implements) || slices.ContainsFunc(encoders, reflect.PointerTo(t).Implements)
 }
 
 // encodesItself reports whether a type has its own methods for text or JSON.

@@ -107,15 +107,31 @@ func TestAValueLosesNoFieldAtAnyDepth(t *testing.T) {
 		Seen     time.Time
 		Children []*tree
 	}
+	type Base struct{ N int }
+	type shadowed struct {
+		Base
+		N int
+	}
+	type renamed struct {
+		N int
+		M int `json:"N"`
+	}
+	type stamped struct {
+		time.Time
+		N int
+	}
+	type day struct{ time.Time }
 	_ = lossy{}.count
 	for i, refused := range []bool{
 		refuses[*lossy](), refuses[[]lossy](), refuses[map[string]lossy](), refuses[struct{ In lossy }](), refuses[[]any](),
+		refuses[shadowed](), refuses[[]shadowed](), refuses[[]renamed](), refuses[[]struct{ *Base }](),
+		refuses[stamped](), refuses[[]stamped](), refuses[struct{ stamped }](), refuses[struct{ In *stamped }](), refuses[map[stamped]int](),
 	} {
 		if !refused {
 			t.Errorf("type %d is accepted", i)
 		}
 	}
-	if refuses[tree]() || refuses[map[string]struct{}]() {
+	if refuses[tree]() || refuses[[]day]() || refuses[map[string]struct{}]() {
 		t.Error("a type that loses nothing is refused")
 	}
 }

@@ -286,10 +286,15 @@ func TestPoolSlurmCancelledWorkers(t *testing.T) {
 func TestPoolSlurmAvoidsABrokenNode(t *testing.T) {
 	s := fullSlurm(t)
 	s.up(upForSteps + "--allow-env SLURMD_NODENAME -- --exclude=n2")
-	got := s.sh(`millrace submit --wait --retries 1 --shell --command '[ $SLURMD_NODENAME != n1 ] && echo {} $SLURMD_NODENAME' ::: a`)
-	if got != "a n3" && got != "a n4" {
-		t.Errorf("got %q, want a run on n3 or n4", got)
-	}
+	// The pool avoids a node only while the job runs, so the second attempt waits for the file "go".
+	id := s.sh(`millrace submit --retries 1 --shell --command '[ $SLURMD_NODENAME != n1 ] || exit 1
+		until [ -e "$WORK/go" ]; do sleep 0.1; done; echo {} $SLURMD_NODENAME' ::: a`)
 	s.shows("millrace workers", "pool slurm avoids n1")
+	s.write("go", "")
+	s.sh("millrace get --watch " + id)
+	got := s.sh("millrace result " + id)
+	if got != "a n3" && got != "a n4" {
+		t.Fatalf("got %q, want a run on n3 or n4", got)
+	}
 	s.shows("millrace workers", "\n"+got[2:]+"-")
 }

@@ -126,7 +126,7 @@ BASE=$image IMAGE=$image-2 PROGRAM=$(command -v millrace) "$1/scripts/image" >se
 second=(--image "$image-2" --server millrace --name big --owner "$(id -un)" --min 1 --idle-exit 1h)
 up "${second[@]}" | apply
 printed secret >/dev/null
-await '^big-' millrace workers
+await ' ready .* pool=big' millrace workers
 shows '^2$' millrace submit --wait --quiet --label pool=big --command 'wc -l' s3://lake/1.csv || fail "the second pool"
 worker=$(kubectl get pods -l app.kubernetes.io/instance=millrace-big,app.kubernetes.io/component=worker -o 'jsonpath={.items[0].metadata.uid}')
 shows '^440$' stat -L -c %a /var/lib/kubelet/pods/"$worker"/volumes/*secret/token/token || fail "the token's mode"

@@ -244,7 +244,7 @@ func (b *books) take(flags []string, job string) (v verdictOfRun) {
 			continue
 		}
 		run := aside.run
-		if name == b.mended {
+		if b.isResumed && name == b.mended {
 			run++
 		}
 		aside.ids = append(aside.ids, b.finish(name, run, &v)...)

@@ -416,8 +416,9 @@ func (e *errand) resume(o outcome, flags []string) outcome {
 		e.stopped = o.jobID()
 	}
 	replacesRows := slices.Contains(flags, overwriting) || slices.Contains(flags, replacing)
-	e.isResumed = e.kind != ofRecords && !replacesRows
-	if e.isResumed && chance(e.T, 50) {
+	addsItems := e.kind != ofRecords && !replacesRows
+	e.isResumed = addsItems && !e.isBroken() // a corrected command makes another job
+	if addsItems && chance(e.T, 50) {
 		e.mendInput(flags)
 	}
 	if e.isBroken() || chance(e.T, 50) {

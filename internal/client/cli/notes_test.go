@@ -378,6 +378,7 @@ func (w *world) afterFirstResult(cmd *exec.Cmd, begin, end func()) outcome {
 }
 
 func TestNotesOnACluster(t *testing.T) {
+	needSQL(t)
 	c := newWorld(t, noteFiles).cluster()
 	c.worker("w")
 	outside := newSerialWorld(t, map[string]string{"b.txt": "b\n", "out/old.txt": "old\n"})

@@ -172,6 +172,7 @@ func TestAdviceToOverwriteCountsTheFilesThatAreGone(t *testing.T) {
 }
 
 func TestAnEmptiedFileHasChanged(t *testing.T) {
+	needSQL(t)
 	w := newWorld(t, map[string]string{"in/a.csv": "n\n1\n", "in/b.csv": "n\n2\n"})
 	const run = "run --incremental 'FROM input' in -o out/"
 	w.want(w.line(run), 0, "")
@@ -184,6 +185,7 @@ func TestAnEmptiedFileHasChanged(t *testing.T) {
 }
 
 func TestDeletedTotalsAreMissed(t *testing.T) {
+	needSQL(t)
 	w := newWorld(t, map[string]string{"in/a.csv": "n\n1\n"})
 	const run = "run -q --incremental 'SELECT sum(n) AS n FROM input' in -o out/"
 	w.want(w.line(run), 0, "")

@@ -125,6 +125,12 @@ func TestIncrementalRunIsKilledAtEachStepWithABucket(t *testing.T) {
 			}
 			b.Put("in/2.csv", threeRecords(2))
 			w.done(w.run(args...), "")
+			// An overwrite that was killed in its commit stays retriable. Its retry must spare the later run's rows.
+			if left := b.Keys("state/runs/index/outputs"); len(flags) > 0 && len(left) > 0 {
+				if got := w.run("retry", "--store", b.URL("state"), filepath.Base(left[0])); got.status != 0 {
+					w.fails(got, "another job has changed the bookmark") // the commit had not taken effect
+				}
+			}
 			for _, key := range b.Keys("out/") {
 				w.write(key, b.Get(key))
 			}
@@ -140,7 +146,7 @@ func TestIncrementalRunIsKilledAtEachStepWithABucket(t *testing.T) {
 	for _, toBucket := range []bool{false, true} {
 		t.Run(fmt.Sprint("output in the bucket=", toBucket), func(t *testing.T) {
 			t.Parallel()
-			steps := []step{{"/data-", 1}, {"/state-", 1}, {"/state-", 2}, {"/state-", 3}}
+			steps := []step{{"/data-", 1}, {"/state-", 1}, {"/state-", 2}, {"/state-", 3}, {"/index/outputs/", 2}}
 			if toBucket {
 				steps = []step{{"/state-", 1}, {"copy ", 1}, {"copy ", 3}, {"/state-", 2}}
 			}

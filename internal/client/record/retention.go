@@ -128,6 +128,20 @@ func (r *Record) giveUp(ctx context.Context, obstacle string) error {
 	return cmp.Or(err, r.write(ctx))
 }
 
+// finishRelease repeats the release of a complete job, whose run was killed in End.
+func (r *Record) finishRelease(ctx context.Context) error {
+	if r.Job.GetRetriable() || r.keepsResult() {
+		return nil
+	}
+	stored, err := r.Stored(ctx)
+	if err != nil {
+		return err
+	}
+	err = r.release(ctx, stored, false)
+	r.measure(ctx)
+	return cmp.Or(err, r.write(ctx))
+}
+
 // release rewrites the stored job without its batches and environment variables, and deletes the job's uncommitted
 // output. The parameter stored may be nil.
 func (r *Record) release(ctx context.Context, stored *coordinator.Stored, keepsResult bool) error {

@@ -65,6 +65,7 @@ func (s *Store) ClearOutput(ctx context.Context, of *recordpb.Header, failsAnywa
 }
 
 // eachIncomplete locks and visits the other incomplete jobs that have the same output as h. It skips running jobs.
+// A complete job is still indexed only if its cleanup was interrupted, so eachIncomplete finishes that cleanup.
 func (s *Store) eachIncomplete(ctx context.Context, h *recordpb.Header, visit func(*Record)) {
 	if outputOf(h) == 0 {
 		return
@@ -73,7 +74,11 @@ func (s *Store) eachIncomplete(ctx context.Context, h *recordpb.Header, visit fu
 	for _, entry := range entries {
 		r, err := s.read(ctx, entry.Name)
 		if err == nil && !isLocked(ctx, s.objects, s.at, r.lockName()) && r.Lock(ctx) == nil {
-			if !r.Complete && !r.Removed {
+			switch {
+			case r.Removed:
+			case r.Complete:
+				_ = r.finishRelease(ctx) // the next run tries again
+			default:
 				visit(r)
 			}
 			r.Unlock()

@@ -64,7 +64,13 @@ func TestPurePackagesTouchNothing(t *testing.T) {
 		"context", "sync", "sync/atomic", "net", "os", "log", "log/slog",
 		"math/rand", "math/rand/v2", "crypto/rand", "io/fs", "syscall",
 	}
-	pure := []string{"coordinator/dispatch", "coordinator/ledger", "coordinator/ledger/history", "coordinator/ledger/internal/slow", "coordinator/log/consensus", "worker/session", "internal/engine/stream/clock", "internal/engine/stream/pace", "internal/engine/stream/queue", "internal/base/sqltype", "internal/contract/retries"}
+	pure := []string{
+		"coordinator/dispatch", "coordinator/log/consensus", "worker/session",
+		"coordinator/ledger", "coordinator/ledger/cut", "coordinator/ledger/history", "coordinator/ledger/internal/slow",
+		"coordinator/ledger/plan", "coordinator/ledger/state", "coordinator/ledger/why", "coordinator/ledger/workers",
+		"internal/engine/stream/clock", "internal/engine/stream/pace", "internal/engine/stream/queue",
+		"internal/base/sqltype", "internal/contract/retries",
+	}
 	seen := 0
 	for _, p := range list(t) {
 		if !slices.Contains(pure, p.ImportPath) {
@@ -72,6 +78,9 @@ func TestPurePackagesTouchNothing(t *testing.T) {
 		}
 		seen++
 		for _, imported := range p.Imports {
+			if p.ImportPath == "coordinator/ledger/state" && imported == "sync" {
+				continue // sync.OnceValue builds a constant table at its first use
+			}
 			if slices.Contains(impure, imported) || strings.Contains(imported, "grpc") {
 				t.Errorf("%s is pure and imports %s", p.ImportPath, imported)
 			}

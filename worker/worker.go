@@ -79,8 +79,8 @@ type Function = function.Function
 // The record is set aside if the job allows that (--max-bad), and fails the job otherwise. Any
 // other error fails the attempt.
 //
-// Return a BadRecord before you call emit for that record. Otherwise a [Keyed] function fails the
-// job. A [Map] function's values are discarded, or fail the job if they were too many to hold back.
+// Return a BadRecord before you call emit for that record. Otherwise the job fails, unless a [Map]
+// function's values are still in its buffer and can be discarded.
 type BadRecord = function.BadRecord
 
 // Map creates a function that is called for each record, and emits any number of outputs. The
@@ -96,9 +96,9 @@ type Key interface {
 
 // Keyed creates a function that emits values under keys, and combines the values of each key. The
 // result has one row per key, sorted by key. Its columns are key and value, or key and the fields of
-// V if V is a struct. V is a bool, a number, a string, a []byte, a struct of those, or a type with
-// MarshalBinary and UnmarshalBinary. A type that could lose a field between batches is refused: give
-// each field a name instead of embedding it, and export it unless V encodes itself.
+// V if V is a struct. V is a bool, a number or a string; a slice, map, pointer or struct of those; or a
+// type with MarshalBinary and UnmarshalBinary. A type that could lose a field between batches is refused:
+// give each field a name instead of embedding it, and export it unless its struct encodes itself.
 //
 // The function combine must be associative. Its left argument comes from earlier in the input. It
 // may change and return either argument. Several goroutines may call it at once, for different keys.

@@ -248,8 +248,8 @@ type Worker struct {
 	Zone string `protobuf:"bytes,11,opt,name=zone,proto3" json:"zone,omitempty"`
 	// The version of the worker's binary.
 	Version string `protobuf:"bytes,12,opt,name=version,proto3" json:"version,omitempty"`
-	// The processors that the worker can run: "sql", "command:PROGRAM", "command:*" for every
-	// program, "function:NAME".
+	// The processors that the worker can run, such as "sql", "command:PROGRAM", "command:*" for
+	// every program, "function:NAME" and "python:ENVIRONMENT".
 	Processors []string `protobuf:"bytes,13,rep,name=processors,proto3" json:"processors,omitempty"`
 	// The folders that jobs may use on the worker.
 	DataRoots []string `protobuf:"bytes,14,rep,name=data_roots,json=dataRoots,proto3" json:"data_roots,omitempty"`

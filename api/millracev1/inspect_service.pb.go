@@ -1359,7 +1359,7 @@ type StepStats struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// What the step does, in the user's words.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// The sum of Outcome.step_times.
+	// The total time of the step, without its waits for other steps.
 	Time          *durationpb.Duration `protobuf:"bytes,2,opt,name=time,proto3" json:"time,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -504,7 +504,7 @@ type JobStats struct {
 	BatchesDone int64 `protobuf:"varint,1,opt,name=batches_done,json=batchesDone,proto3" json:"batches_done,omitempty"`
 	// Batches leased now.
 	BatchesRunning int64 `protobuf:"varint,2,opt,name=batches_running,json=batchesRunning,proto3" json:"batches_running,omitempty"`
-	// Positions done in the source stage. A position is a byte, row or record: see Unit. If
+	// Positions done in the source stage. A position is a byte, row or record. If
 	// several stages have batches, these are the estimated bytes of all of them.
 	PositionsDone int64 `protobuf:"varint,3,opt,name=positions_done,json=positionsDone,proto3" json:"positions_done,omitempty"`
 	// The total for positions_done. It can change when a stage replans.

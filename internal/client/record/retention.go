@@ -128,7 +128,7 @@ func (r *Record) giveUp(ctx context.Context, obstacle string) error {
 	return cmp.Or(err, r.write(ctx))
 }
 
-// finishRelease repeats the release of a complete job, whose run was killed in End.
+// finishRelease repeats the release of a complete job if a kill has interrupted End.
 func (r *Record) finishRelease(ctx context.Context) error {
 	if r.Job.GetRetriable() || r.keepsResult() {
 		return nil

@@ -77,7 +77,7 @@ func (s *Store) eachIncomplete(ctx context.Context, h *recordpb.Header, visit fu
 			switch {
 			case r.Removed:
 			case r.Complete:
-				_ = r.finishRelease(ctx) // the next run tries again
+				_ = r.finishRelease(ctx) // ignore the error, because the next run tries again
 			default:
 				visit(r)
 			}

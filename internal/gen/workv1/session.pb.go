@@ -348,8 +348,8 @@ type Attach struct {
 	MemoryBytes int64 `protobuf:"varint,7,opt,name=memory_bytes,json=memoryBytes,proto3" json:"memory_bytes,omitempty"`
 	// The labels by which jobs select workers.
 	Labels map[string]string `protobuf:"bytes,8,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// The processors that the worker can run: "sql", "command:PROGRAM", "command:*" for every
-	// program, "function:NAME".
+	// The processors that the worker can run, such as "sql", "command:PROGRAM", "command:*" for
+	// every program, "function:NAME" and "python:ENVIRONMENT".
 	Processors []string `protobuf:"bytes,9,rep,name=processors,proto3" json:"processors,omitempty"`
 	// The worker's location, such as a rack, for display; at most 63 bytes.
 	Zone string `protobuf:"bytes,10,opt,name=zone,proto3" json:"zone,omitempty"`

@@ -70,8 +70,8 @@ func (k *keyed[R, K, V]) mapTo(ctx context.Context, e *env, write func(arrow.Rec
 			return k.f(record, r.add)
 		}
 		err := k.f(record, hold)
-		// A bad record's values fail the job, because most calls can't take them back. So don't take them back
-		// here either, or the outcome would depend on timing.
+		// Keep the held values, so that a bad record's values fail the job as they do in an ordinary call.
+		// Otherwise the outcome would depend on timing.
 		if _, isBad := errors.AsType[*BadRecord](err); isBad {
 			must(r.keep())
 		}

@@ -33,7 +33,7 @@ func (t *Table) Replaced(ctx context.Context, writer string) (bool, error) {
 	}
 	gained := 0 // the files that the commits seen so far have added, minus those that they have removed
 	maxIfReplaced := -1
-	kept := s.version // as in Undone
+	kept := s.version // the restores seen so far have undone all versions after kept
 	_, err = t.walkBack(ctx, s, writer, func(c *commit) {
 		adds, removes := c.countFiles()
 		// An update of a small table rewrites all files too, and so does a job of Millrace that reads its output.

@@ -84,12 +84,19 @@ func checkLossless(t reflect.Type, seen map[reflect.Type]bool) error {
 	if err := checkEmbedded(t); err != nil {
 		return err
 	}
-	if seen[t] || encodesItself(t) {
+	encodes, decodes := methodsOf(reflect.PointerTo(t))
+	if encodes != decodes {
+		return fmt.Errorf("%v must be decoded as it is encoded: give it both MarshalJSON and UnmarshalJSON, or neither, and likewise for text; or %s", t, encodeYourself)
+	}
+	if seen[t] || encodes != byKind {
 		return nil
 	}
 	seen[t] = true
 	switch t.Kind() {
 	case reflect.Map:
+		if needsAddress(t.Key()) || needsAddress(t.Elem()) {
+			return fmt.Errorf("a method with a pointer receiver can't encode the entries of %v: give it a value receiver; or %s", t, encodeYourself)
+		}
 		return cmp.Or(checkLossless(t.Key(), seen), checkLossless(t.Elem(), seen))
 	case reflect.Pointer, reflect.Slice, reflect.Array:
 		return checkLossless(t.Elem(), seen)
@@ -148,12 +155,47 @@ func hasEncoder(t reflect.Type) bool {
 	return slices.ContainsFunc(encoders, t.Implements) || slices.ContainsFunc(encoders, reflect.PointerTo(t).Implements)
 }
 
-// encodesItself reports whether a type has its own methods for text or JSON.
-func encodesItself(t reflect.Type) bool {
-	has := reflect.PointerTo(t).Implements
-	asText := has(marshaler) && has(unmarshaler)
-	asJSON := has(reflect.TypeFor[json.Marshaler]()) && has(reflect.TypeFor[json.Unmarshaler]())
-	return asText || asJSON
+// method is the way in which encoding/json encodes or decodes a type.
+type method int
+
+const (
+	byKind method = iota // the type has no method of its own
+	byText
+	byJSON
+)
+
+// methodsOf returns the methods that encoding/json calls for a type. It prefers those for JSON to those for text.
+func methodsOf(t reflect.Type) (encodes, decodes method) {
+	choose := func(forJSON, forText reflect.Type) method {
+		switch {
+		case t.Implements(forJSON):
+			return byJSON
+		case t.Implements(forText):
+			return byText
+		}
+		return byKind
+	}
+	return choose(reflect.TypeFor[json.Marshaler](), marshaler), choose(reflect.TypeFor[json.Unmarshaler](), unmarshaler)
+}
+
+// needsAddress reports whether a value, or a part that it holds directly, is encoded by a method with a pointer
+// receiver. A map's entries have no address, so encoding/json skips such a method there.
+func needsAddress(t reflect.Type) bool {
+	ofValue, _ := methodsOf(t)
+	ofPointer, _ := methodsOf(reflect.PointerTo(t))
+	switch {
+	case ofPointer != byKind:
+		return ofValue != ofPointer
+	case t.Kind() == reflect.Array:
+		return needsAddress(t.Elem())
+	case t.Kind() == reflect.Struct:
+		for f := range t.Fields() {
+			if needsAddress(f.Type) {
+				return true
+			}
+		}
+	}
+	return false
 }
 
 func toColumns[V any](columns []column) func([]V) ([]arrow.Array, error) {

@@ -2,8 +2,11 @@ package function
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
+	"math/big"
+	"net/netip"
 	"reflect"
 	"runtime"
 	"strings"
@@ -99,6 +102,35 @@ func TestGoexitFailsTheJob(t *testing.T) {
 func refuses[V any]() bool {
 	_, err := valuesOf[V]()
 	return err != nil
+}
+
+// rounded has a method only for encoding, and lenient only for decoding.
+type (
+	rounded float64
+	lenient int
+)
+
+func (r rounded) MarshalJSON() ([]byte, error) { return fmt.Appendf(nil, "%.2f", float64(r)), nil }
+func (l *lenient) UnmarshalText([]byte) error  { return nil }
+
+func TestAValueIsDecodedAsItWasEncoded(t *testing.T) {
+	// The methods of big.Int have pointer receivers.
+	for i, refused := range []bool{
+		refuses[rounded](), refuses[*rounded](), refuses[struct{ Sum rounded }](), refuses[[]lenient](), refuses[map[lenient]int](),
+		refuses[map[string]big.Int](), refuses[map[string][1]big.Int](), refuses[[]map[string]struct{ N big.Int }](),
+	} {
+		if !refused {
+			t.Errorf("type %d is accepted", i)
+		}
+	}
+	for i, refused := range []bool{
+		refuses[*big.Int](), refuses[[]big.Int](), refuses[map[string]*big.Int](), refuses[map[string][]big.Int](),
+		refuses[map[netip.Addr]time.Time](), refuses[struct{ Raw json.RawMessage }](),
+	} {
+		if refused {
+			t.Errorf("type %d is refused", i)
+		}
+	}
 }
 
 func TestAValueLosesNoFieldAtAnyDepth(t *testing.T) {

@@ -25,15 +25,25 @@ type Panic struct {
 // Error returns the panic's value as text.
 func (p *Panic) Error() string { return fmt.Sprintf("panic: %v", p.Value) }
 
-// protect returns a function that calls f, and turns a panic into an error.
+// protect returns a function that calls f, and turns a panic or runtime.Goexit into an error. It gives f a
+// goroutine of its own, because a goroutine that exits returns nothing.
 func protect(f func() error) func() error {
-	return func() (err error) {
-		defer func() {
-			if v := recover(); v != nil {
-				err = &Panic{Value: v, Stack: debug.Stack()}
-			}
+	return func() error {
+		done := make(chan error, 1)
+		go func() {
+			defer close(done)
+			defer func() {
+				if v := recover(); v != nil {
+					done <- &Panic{Value: v, Stack: debug.Stack()}
+				}
+			}()
+			done <- f()
 		}()
-		return f()
+		err, hasResult := <-done
+		if !hasResult {
+			return processor.Fatal("a function called runtime.Goexit during a merge, as t.Fatal does: panic instead")
+		}
+		return err
 	}
 }
 

@@ -8,6 +8,7 @@ import (
 	"maps"
 	"math/rand/v2"
 	"os"
+	"runtime"
 	"slices"
 	"strings"
 	"testing"
@@ -357,6 +358,20 @@ func TestMergeCatchesPanics(t *testing.T) {
 	err := Merge(t.Context(), streams, o, func(arrow.RecordBatch) error { return nil })
 	var p *Panic
 	if !errors.As(err, &p) || p.Value != "no such sum" || !strings.Contains(string(p.Stack), "TestMergeCatchesPanics") {
+		t.Errorf("got %v", err)
+	}
+}
+
+func TestMergeFailsAfterGoexit(t *testing.T) {
+	o := sums(t)
+	one := []pair[int64]{{"a", 1}}
+	streams := []processor.Records{memoryOf(t, o, one), memoryOf(t, o, one)}
+	o.Combine = func(a, b int64) int64 {
+		runtime.Goexit()
+		return 0
+	}
+	err := Merge(t.Context(), streams, o, func(arrow.RecordBatch) error { return nil })
+	if err == nil || !strings.Contains(err.Error(), "runtime.Goexit") {
 		t.Errorf("got %v", err)
 	}
 }

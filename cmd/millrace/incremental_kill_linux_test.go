@@ -243,3 +243,22 @@ func TestOvertakenIncrementalRunLeavesNothingInABucket(t *testing.T) {
 		}
 	}
 }
+
+func TestTheNextRunDeletesTheVariablesOfAKilledRun(t *testing.T) {
+	t.Parallel()
+	server := storetest.NewBucket(t, "s3").Server
+	const secret = "hunter2hunter2"
+	for n, killed := 1, true; killed; n += 2 {
+		w := newWorld(t, map[string]string{"in/1.txt": "a\n"})
+		b := server.NewBucket(t)
+		w.env = b.Env()
+		args := []string{"run", "--store", b.URL("state"), "--command", "cat", "--env", "API_TOKEN=" + secret, "in", "-o", "out/", "--overwrite"}
+		killed = w.killAtRequest(b, slices.Concat(args, []string{"--key", "K"}), "", n)
+		w.done(w.run(args...), "")
+		for _, key := range b.Keys("state/") {
+			if strings.Contains(key, "/index/outputs/") || strings.Contains(b.Get(key), secret) {
+				t.Errorf("a kill at write %d has left %s", n, key)
+			}
+		}
+	}
+}

@@ -130,14 +130,15 @@ func (r *Record) giveUp(ctx context.Context, obstacle string) error {
 
 // finishRelease repeats the release of a complete job if a kill has interrupted End.
 func (r *Record) finishRelease(ctx context.Context) error {
-	if r.Job.GetRetriable() || r.keepsResult() {
+	if r.Job.GetRetriable() {
 		return nil
 	}
 	stored, err := r.Stored(ctx)
 	if err != nil {
 		return err
 	}
-	err = r.release(ctx, stored, false)
+	mayBePrinted := stored != nil && r.Identity.GetOutput() == 0
+	err = r.release(ctx, stored, mayBePrinted && r.keepsResult() && !stored.Consumed())
 	r.measure(ctx)
 	return cmp.Or(err, r.write(ctx))
 }

@@ -88,6 +88,9 @@ func (w *world) endFaults() {
 	w.note("calm")
 	w.trace("from now on there are no faults")
 	for _, c := range w.coordinators {
+		if c.frozen && w.params.steady {
+			continue // freezeLeader has chosen a safe time to thaw
+		}
 		if c.frozen {
 			c.thaw()
 		} else if !c.alive {

@@ -73,7 +73,7 @@ buckets: ## Test buckets at full size: 100,000 objects, and a fault at every req
 	LONG_TESTS=1 BUCKET_TESTS=full go test -run Bucket -timeout 0 ./...
 
 tables: ## Test Delta and Iceberg tables with Spark as a reader, a killed stream from Kafka, and more histories.
-	servers=$$(scripts/servers spark | tail -1) && SPARK_JARS=$$servers/spark SPARK_PYTHON=$$servers/spark-python/bin/python \
+	servers=$$(scripts/servers spark) && SPARK_JARS=$$servers/spark SPARK_PYTHON=$$servers/spark-python/bin/python \
 		LONG_TESTS=1 go test ./internal/tests/tables -kafka -every-table -parallel 2 -timeout 0
 	LONG_TESTS=1 go test ./internal/engine/connectors/tables/delta -histories=30 -timeout 0
 

@@ -63,8 +63,10 @@ func decodeMeta(b []byte, m *Member) error {
 	m.Slots = int(meta.Slots)
 	m.Zone = meta.Zone
 	m.Version = meta.Version
-	m.Term = meta.GetTerm()
-	copy(m.Log[:], meta.Log)
+	if m.Role == Coordinator {
+		m.Term = meta.GetTerm()
+		copy(m.Log[:], meta.Log)
+	}
 	return nil
 }
 

@@ -84,6 +84,7 @@ func FuzzMetadata(f *testing.F) {
 	b, _ := encodeMeta(Member{Role: Worker, Addresses: manyAddresses(2), Slots: 3, Zone: "z", Version: "v"})
 	f.Add(b)
 	f.Add([]byte{1, 10, 1, 'x', 24, 3})
+	f.Add([]byte("\x01\n\x06worker100000000")) // a worker with a term
 	f.Fuzz(func(t *testing.T, b []byte) {
 		var m, again Member
 		if decodeMeta(b, &m) != nil {

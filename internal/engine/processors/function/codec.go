@@ -85,7 +85,8 @@ func checkLossless(t reflect.Type, seen map[reflect.Type]bool) error {
 		return err
 	}
 	encodes, decodes := methodsOf(reflect.PointerTo(t))
-	if encodes != decodes {
+	hasTextPair := encodes == byText && reflect.PointerTo(t).Implements(unmarshaler)
+	if encodes != decodes && !hasTextPair {
 		return fmt.Errorf("%v must be decoded as it is encoded: give it both MarshalJSON and UnmarshalJSON, or neither, and likewise for text; or %s", t, encodeYourself)
 	}
 	if seen[t] || encodes != byKind {
@@ -94,7 +95,10 @@ func checkLossless(t reflect.Type, seen map[reflect.Type]bool) error {
 	seen[t] = true
 	switch t.Kind() {
 	case reflect.Map:
-		if needsAddress(t.Key()) || needsAddress(t.Elem()) {
+		if !isSafeKey(t.Key()) {
+			return fmt.Errorf("the keys of %v would not be decoded as they are encoded: use plain strings or integers; or %s", t, encodeYourself)
+		}
+		if needsAddress(t.Elem()) {
 			return fmt.Errorf("a method with a pointer receiver can't encode the entries of %v: give it a value receiver; or %s", t, encodeYourself)
 		}
 		return cmp.Or(checkLossless(t.Key(), seen), checkLossless(t.Elem(), seen))
@@ -176,6 +180,13 @@ func methodsOf(t reflect.Type) (encodes, decodes method) {
 		return byKind
 	}
 	return choose(reflect.TypeFor[json.Marshaler](), marshaler), choose(reflect.TypeFor[json.Unmarshaler](), unmarshaler)
+}
+
+// isSafeKey reports whether encoding/json uses the text methods of a map's key in both directions, or in neither.
+// It never calls MarshalText for a key that is a string, but it does call UnmarshalText.
+func isSafeKey(t reflect.Type) bool {
+	encodes := t.Kind() != reflect.String && t.Implements(marshaler)
+	return encodes == reflect.PointerTo(t).Implements(unmarshaler)
 }
 
 // needsAddress reports whether a value, or a part that it holds directly, is encoded by a method with a pointer

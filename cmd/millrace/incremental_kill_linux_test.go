@@ -246,19 +246,28 @@ func TestOvertakenIncrementalRunLeavesNothingInABucket(t *testing.T) {
 
 func TestTheNextRunDeletesTheVariablesOfAKilledRun(t *testing.T) {
 	t.Parallel()
-	server := storetest.NewBucket(t, "s3").Server
 	const secret = "hunter2hunter2"
-	for n, killed := 1, true; killed; n += 2 {
-		w := newWorld(t, map[string]string{"in/1.txt": "a\n"})
-		b := server.NewBucket(t)
-		w.env = b.Env()
-		args := []string{"run", "--store", b.URL("state"), "--command", "cat", "--env", "API_TOKEN=" + secret, "in", "-o", "out/", "--overwrite"}
-		killed = w.killAtRequest(b, slices.Concat(args, []string{"--key", "K"}), "", n)
-		w.done(w.run(args...), "")
-		for _, key := range b.Keys("state/") {
-			if strings.Contains(key, "/index/outputs/") || strings.Contains(b.Get(key), secret) {
-				t.Errorf("a kill at write %d has left %s", n, key)
+	for name, c := range map[string]struct{ first, second, printed string }{
+		"same output":       {"--key K -o out/ --overwrite", "-o out/ --overwrite", ""},
+		"same key":          {"--key K -o out/", "--key K -o out/", ""},
+		"same key, printed": {"--key K", "--key K", "a\n"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			server := storetest.NewBucket(t, "s3").Server
+			for n, killed := 1, true; killed; n += 2 {
+				w := newWorld(t, map[string]string{"in/1.txt": "a\n"})
+				b := server.NewBucket(t)
+				w.env = b.Env()
+				args := []string{"run", "--store", b.URL("state"), "--command", "cat", "--env", "API_TOKEN=" + secret, "in"}
+				killed = w.killAtRequest(b, slices.Concat(args, strings.Fields(c.first)), "", n)
+				w.done(w.run(slices.Concat(args, strings.Fields(c.second))...), c.printed)
+				for _, key := range b.Keys("state/") {
+					if strings.Contains(key, "/index/outputs/") || strings.Contains(b.Get(key), secret) {
+						t.Errorf("a kill at write %d has left %s", n, key)
+					}
+				}
 			}
-		}
+		})
 	}
 }

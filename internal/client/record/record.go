@@ -203,6 +203,7 @@ func (r *Record) End(ctx context.Context, e Ending) (err error) {
 	// Save the header before deleting the batches, so that a kill in between can't leave a header that promises
 	// them.
 	case !r.Job.Retriable && hasLog:
+		r.SizeBytes = 0 // until the release has ended; see FinishEnd
 		if err = r.Save(ctx); err == nil {
 			err = r.release(ctx, e.Stored, e.Printed && r.keepsResult() && !e.Stored.Consumed())
 		}

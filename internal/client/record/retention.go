@@ -128,6 +128,21 @@ func (r *Record) giveUp(ctx context.Context, obstacle string) error {
 	return cmp.Or(err, r.write(ctx))
 }
 
+// FinishEnd deletes the batches and environment variables that a complete job has left because a kill interrupted
+// End. It changes nothing otherwise. The caller must not hold the record's lock.
+func (r *Record) FinishEnd(ctx context.Context) error {
+	isUnfinished := func() bool { return r.Complete && !r.Removed && r.HasBatches && r.SizeBytes == 0 }
+	if !isUnfinished() {
+		return nil
+	}
+	return r.whileLocked(ctx, func() error {
+		if !isUnfinished() {
+			return nil
+		}
+		return r.finishRelease(ctx)
+	})
+}
+
 // finishRelease repeats the release of a complete job if a kill has interrupted End.
 func (r *Record) finishRelease(ctx context.Context) error {
 	if r.Job.GetRetriable() {

@@ -182,7 +182,9 @@ func (c *recording) findKey(ctx context.Context) (isComplete bool, err error) {
 		return false, fmt.Errorf("read the job of the key %q: %w", h.Key, err)
 	}
 	var lockErr error
-	if !old.Complete {
+	if old.Complete {
+		_ = old.FinishEnd(ctx) // ignore the error, because the result is valid anyway
+	} else {
 		lockErr = old.Lock(ctx)
 	}
 	c.record = old

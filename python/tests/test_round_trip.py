@@ -9,6 +9,7 @@ import random
 import re
 from decimal import Decimal
 
+import polars as pl
 import pyarrow as pa
 import pytest
 
@@ -143,6 +144,8 @@ class Maker(random.Random):
 NESTINGS = ["list", "large_list", "fixed", "struct", "map"]
 RARE_NESTINGS = ["list_view", "large_list_view", "run_end", "sparse_union", "dense_union"]
 NOT_IN_POLARS = "union|run_end|<.*(decimal256|interval)|a: int64, a:"
+if pl.__version__.startswith("2.0."):  # the last one for Python 3.10; it panics when it exports these types
+    NOT_IN_POLARS += "|<.*decimal(32|64)"
 
 
 def columns(all_samples, nestings):

@@ -99,7 +99,8 @@ type Key interface {
 // V if V is a struct. V is a bool, a number or a string; a slice, map, pointer or struct of those; or a
 // type with MarshalBinary and UnmarshalBinary. A type that could lose a field between batches is refused:
 // give each field a name instead of embedding it, and export it unless its struct encodes itself.
-// The methods that encode a type as JSON or text, and those that decode it, must come in pairs.
+// A type with a method that encodes it as JSON or text needs the method that decodes it, and the reverse.
+// A map key of a string type must not have UnmarshalText.
 //
 // The function combine must be associative. Its left argument comes from earlier in the input. It
 // may change and return either argument. Several goroutines may call it at once, for different keys.

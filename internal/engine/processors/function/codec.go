@@ -85,8 +85,7 @@ func checkLossless(t reflect.Type, seen map[reflect.Type]bool) error {
 		return err
 	}
 	encodes, decodes := methodsOf(reflect.PointerTo(t))
-	hasTextPair := encodes == byText && reflect.PointerTo(t).Implements(unmarshaler)
-	if encodes != decodes && !hasTextPair {
+	if encodes != decodes {
 		return fmt.Errorf("%v must be decoded as it is encoded: give it both MarshalJSON and UnmarshalJSON, or neither, and likewise for text; or %s", t, encodeYourself)
 	}
 	if seen[t] || encodes != byKind {
@@ -183,7 +182,7 @@ func methodsOf(t reflect.Type) (encodes, decodes method) {
 }
 
 // isSafeKey reports whether encoding/json uses the text methods of a map's key in both directions, or in neither.
-// It never calls MarshalText for a key that is a string, but it does call UnmarshalText.
+// For a key of a string type, encoding/json calls UnmarshalText but never MarshalText.
 func isSafeKey(t reflect.Type) bool {
 	encodes := t.Kind() != reflect.String && t.Implements(marshaler)
 	return encodes == reflect.PointerTo(t).Implements(unmarshaler)

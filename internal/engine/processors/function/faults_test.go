@@ -113,32 +113,24 @@ type (
 func (r rounded) MarshalJSON() ([]byte, error) { return fmt.Appendf(nil, "%.2f", float64(r)), nil }
 func (l *lenient) UnmarshalText([]byte) error  { return nil }
 
-// tag and digest have both methods for text. A digest can also be decoded from JSON.
+// tag and digest have both methods for text. But encoding/json decodes a digest with its UnmarshalJSON.
 type (
 	tag    string
 	digest [1]byte
 )
 
-func (t tag) MarshalText() ([]byte, error)     { return []byte("#" + t), nil }
-func (d digest) MarshalText() ([]byte, error)  { return d[:], nil }
-func (d *digest) UnmarshalJSON(b []byte) error { return d.UnmarshalText(b[1:]) }
-
-func (t *tag) UnmarshalText(b []byte) error {
-	*t = tag(b[1:])
-	return nil
-}
-
-func (d *digest) UnmarshalText(b []byte) error {
-	d[0] = b[0]
-	return nil
-}
+func (tag) MarshalText() ([]byte, error)    { return nil, nil }
+func (*tag) UnmarshalText([]byte) error     { return nil }
+func (digest) MarshalText() ([]byte, error) { return nil, nil }
+func (*digest) UnmarshalText([]byte) error  { return nil }
+func (*digest) UnmarshalJSON([]byte) error  { return nil }
 
 func TestAValueIsDecodedAsItWasEncoded(t *testing.T) {
 	// The methods of big.Int have pointer receivers.
 	for i, refused := range []bool{
 		refuses[rounded](), refuses[*rounded](), refuses[struct{ Sum rounded }](), refuses[[]lenient](), refuses[map[lenient]int](),
 		refuses[map[string]big.Int](), refuses[map[string][1]big.Int](), refuses[[]map[string]struct{ N big.Int }](),
-		refuses[map[tag]int](), refuses[map[*big.Int]int](),
+		refuses[map[tag]int](), refuses[map[*big.Int]int](), refuses[[]digest](),
 	} {
 		if !refused {
 			t.Errorf("type %d is accepted", i)
@@ -147,7 +139,7 @@ func TestAValueIsDecodedAsItWasEncoded(t *testing.T) {
 	for i, refused := range []bool{
 		refuses[*big.Int](), refuses[[]big.Int](), refuses[map[string]*big.Int](), refuses[map[string][]big.Int](),
 		refuses[map[netip.Addr]time.Time](), refuses[struct{ Raw json.RawMessage }](),
-		refuses[map[int]tag](), refuses[digest](), refuses[map[digest][]digest](),
+		refuses[map[int]tag](),
 	} {
 		if refused {
 			t.Errorf("type %d is refused", i)

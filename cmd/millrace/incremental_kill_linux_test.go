@@ -271,3 +271,34 @@ func TestTheNextRunDeletesTheVariablesOfAKilledRun(t *testing.T) {
 		})
 	}
 }
+
+func TestAFailedCleanupIsRepeated(t *testing.T) {
+	t.Parallel()
+	const secret = "hunter2hunter2"
+	w := newWorld(t, map[string]string{"in/1.txt": "a\n"})
+	b := storetest.NewBucket(t, "s3")
+	w.env = b.Env()
+	args := []string{"run", "--store", b.URL("state"), "--command", "cat", "--env", "API_TOKEN=" + secret, "in", "--key", "K"}
+	hasSecret := func(key string) bool { return strings.Contains(b.Get(key), secret) }
+
+	proxy := storetest.NewProxy(t, b.Server.Endpoint())
+	proxy.Hook(func(r storetest.Request) storetest.Fault {
+		if storetest.Is(storetest.Write)(r) && strings.Contains(r.Key, "snap") {
+			return storetest.Fault{Status: 403, Code: "AccessDenied"}
+		}
+		return storetest.Fault{}
+	})
+	for range 2 { // the cleanup fails in the run itself, and in the first repetition
+		denied := w.command(args...)
+		denied.Env = append(denied.Env, "AWS_ENDPOINT_URL="+proxy.Endpoint)
+		w.finish(denied)
+	}
+	if !slices.ContainsFunc(b.Keys("state/"), hasSecret) {
+		t.Fatal("the cleanup has not failed")
+	}
+
+	w.done(w.run(args...), "a\n", "is complete")
+	if slices.ContainsFunc(b.Keys("state/"), hasSecret) {
+		t.Error("the variable is still stored")
+	}
+}

@@ -144,7 +144,7 @@ class Maker(random.Random):
 NESTINGS = ["list", "large_list", "fixed", "struct", "map"]
 RARE_NESTINGS = ["list_view", "large_list_view", "run_end", "sparse_union", "dense_union"]
 NOT_IN_POLARS = "union|run_end|<.*(decimal256|interval)|a: int64, a:"
-if pl.__version__.startswith("2.0."):  # the last one for Python 3.10; it panics when it exports these types
+if pl.__version__.startswith("2.0."):  # Polars 2.0, the last for Python 3.10, panics on nested small decimals
     NOT_IN_POLARS += "|<.*decimal(32|64)"
 
 

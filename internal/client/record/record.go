@@ -203,7 +203,7 @@ func (r *Record) End(ctx context.Context, e Ending) (err error) {
 	// Save the header before deleting the batches, so that a kill in between can't leave a header that promises
 	// them.
 	case !r.Job.Retriable && hasLog:
-		r.SizeBytes = 0 // until the release has ended; see FinishEnd
+		r.SizeBytes = 0 // tells FinishCleanup that the release hasn't ended
 		if err = r.Save(ctx); err == nil {
 			err = r.release(ctx, e.Stored, e.Printed && r.keepsResult() && !e.Stored.Consumed())
 		}
@@ -231,7 +231,9 @@ func (r *Record) End(ctx context.Context, e Ending) (err error) {
 	if e.Detail != nil {
 		err = cmp.Or(err, r.store.replace(ctx, r.detailName(), e.Detail))
 	}
-	r.measure(ctx)
+	if err == nil {
+		r.measure(ctx)
+	}
 	defer r.store.pruneIfDue(ctx, r.SizeBytes)
 	return cmp.Or(err, r.Save(ctx))
 }

@@ -128,15 +128,15 @@ func (r *Record) giveUp(ctx context.Context, obstacle string) error {
 	return cmp.Or(err, r.write(ctx))
 }
 
-// FinishEnd deletes the batches and environment variables that a complete job has left because a kill interrupted
-// End. It changes nothing otherwise. The caller must not hold the record's lock.
-func (r *Record) FinishEnd(ctx context.Context) error {
-	isUnfinished := func() bool { return r.Complete && !r.Removed && r.HasBatches && r.SizeBytes == 0 }
-	if !isUnfinished() {
+// FinishCleanup deletes a complete job's batches and environment variables if a kill has interrupted End.
+// The caller must not hold the record's lock.
+func (r *Record) FinishCleanup(ctx context.Context) error {
+	wasInterrupted := func() bool { return r.Complete && !r.Removed && r.HasBatches && r.SizeBytes == 0 }
+	if !wasInterrupted() {
 		return nil
 	}
 	return r.whileLocked(ctx, func() error {
-		if !isUnfinished() {
+		if !wasInterrupted() {
 			return nil
 		}
 		return r.finishRelease(ctx)
@@ -153,9 +153,11 @@ func (r *Record) finishRelease(ctx context.Context) error {
 		return err
 	}
 	mayBePrinted := stored != nil && r.Identity.GetOutput() == 0
-	err = r.release(ctx, stored, mayBePrinted && r.keepsResult() && !stored.Consumed())
+	if err := r.release(ctx, stored, mayBePrinted && r.keepsResult() && !stored.Consumed()); err != nil {
+		return err
+	}
 	r.measure(ctx)
-	return cmp.Or(err, r.write(ctx))
+	return r.write(ctx)
 }
 
 // release rewrites the stored job without its batches and environment variables, and deletes the job's uncommitted

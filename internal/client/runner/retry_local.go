@@ -183,7 +183,7 @@ func (c *recording) findKey(ctx context.Context) (isComplete bool, err error) {
 	}
 	var lockErr error
 	if old.Complete {
-		_ = old.FinishEnd(ctx) // ignore the error, because the result is valid anyway
+		_ = old.FinishCleanup(ctx) // ignore the error, because the result is valid anyway
 	} else {
 		lockErr = old.Lock(ctx)
 	}

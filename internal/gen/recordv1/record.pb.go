@@ -60,7 +60,7 @@ type Header struct {
 	Obstacle string `protobuf:"bytes,14,opt,name=obstacle" json:"obstacle,omitempty"`
 	// The record may hold finished batches and the job's variables.
 	HasBatches bool `protobuf:"varint,15,opt,name=has_batches,json=hasBatches" json:"has_batches,omitempty"`
-	// The size of the record's objects; 0 if unknown.
+	// The size of the record's objects; 0 if unknown. In a complete job's record, 0 means that its cleanup hasn't ended.
 	SizeBytes int64 `protobuf:"varint,16,opt,name=size_bytes,json=sizeBytes" json:"size_bytes,omitempty"`
 	// The record was removed. Its header stays for its key.
 	Removed bool `protobuf:"varint,17,opt,name=removed" json:"removed,omitempty"`

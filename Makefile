@@ -1,17 +1,35 @@
 # `make` alone prints this help.
 
 SEEDS ?= 10000
-# WITHOUT is a regular expression for packages that long, race and nocgo leave out.
-CHOSEN = grep -Ev '/($(or $(WITHOUT),none))$$'
 TOOL = go tool -modfile=scripts/tools/go.mod
+
+# These targets check the code. They and .ci/run use the same Go flags, so that they share compiled packages.
+CHECKS = test skipped long long-cli smoke race race-quick sim combos sequences routines attacks tpc rounds buckets tables \
+	inputs pools fleet streams alerts large upgrade fuzz lint proto nocgo macos python pythons notebook pictures test-env
+
+# Compile without debug information, and libraries without inlining, which halves the time. The programs are
+# slower as a result, so builds, releases and benchmarks must not use these flags.
+TEST_GOFLAGS = '-gcflags=all=-l -dwarf=false' -gcflags=std=-dwarf=false -gcflags=github.com/millrace/...=-dwarf=false
+# Share compiled packages between clones in different folders, and between the builds with and without cgo.
+TEST_GOFLAGS += -trimpath -buildvcs=false -tags=netgo,osusergo
+# `make lint` runs vet, so the tests need not repeat it.
+TEST_GOFLAGS += -vet=off -timeout=60m
+# Linking is the largest cost of the quick tests, so use a faster linker if it is installed.
+TEST_GOFLAGS += $(if $(shell command -v mold),'-ldflags=-w -extldflags=-fuse-ld=mold')
+
+$(CHECKS): export GOFLAGS := $(shell go env GOFLAGS) $(TEST_GOFLAGS)
+# .ci/install puts some tools into this folder.
+$(CHECKS): export PATH := $(PATH):$(HOME)/.cache/millrace/tools/bin
+# Avoid UTC, in which a time with a zone looks the same as one without.
+$(CHECKS): export TZ = America/St_Johns
 # By default, every process with the race detector sleeps for a second when it exits.
 export GORACE ?= atexit_sleep_ms=0
 
 .DEFAULT_GOAL := help
-.PHONY: help build release image test skipped long race sim combos sequences routines attacks tpc rounds buckets tables inputs pools fleet streams alerts large upgrade fuzz lint proto generate nocgo macos macos-sql python pythons notebook wheel pictures bench check
+.PHONY: $(CHECKS) help build release image generate macos-sql wheel bench check
 
 help: ## Print this help.
-	@awk -F ':.*## ' '/^[a-z]+:.*## /{printf "make %-10s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "make %-11s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 build: ## Build the program into bin/.
 	go build -o bin/millrace ./cmd/millrace
@@ -25,17 +43,32 @@ image: ## Build a container image without a daemon (IMAGE=name to push, BASE=ima
 test: ## Run the quick tests.
 	go test ./...
 
+# This prints the environment of the checks as commands for bash. .ci/run needs it for the README's test command.
+test-env:
+	@bash -c 'declare -p GOFLAGS PATH TZ'
+
 skipped: ## Run the quick tests, and name those that they skip, above their package.
 	go test -v ./... | awk '/^ *--- SKIP|^ok|^FAIL/; /^FAIL/ {failed = 1} END {exit failed}'
 
-long: ## Run all tests, with clusters, servers (scripts/servers) and large sizes.
-	LONG_TESTS=1 go test -timeout 60m $$(go list ./... | $(CHOSEN))
+long: ## Run all tests, quick and long, at their large sizes. Those whose server is not installed are skipped.
+	LONG_TESTS=1 go test ./...
+
+long-cli: ## Run the long tests of the command line, at their small sizes.
+	LONG_TESTS=1 go test -short ./internal/client/cli
+
+SMOKE_TESTS = TestUpLocal TestLeaderAndWorkerKilled TestALostHolderKeepsTheExchangeOffTheCoordinator \
+	TestAStreamContinuesOnACluster TestOutGivesNoFileOfTheWorker TestReadmeAsWritten
+smoke: ## Run a few long tests with real clusters: up local, a failover, a lost shuffle output, a stream, the sandbox.
+	scripts/named-tests ./cmd/millrace $(SMOKE_TESTS)
 
 # The tests of cmd/millrace and internal/tests/tables only start programs, whose packages have their own tests.
 # internal/tests/combos/tpc, sequences, attacks and busy run the same code as smaller tests. The other packages in NO_RACE start no goroutines.
 NO_RACE = cmd/millrace|internal/tests/sequences|internal/tests/tables|internal/tests/busy|internal/tests/attacks|internal/tests/combos/tpc|sim|coordinator/ledger.*|coordinator/log/consensus|worker/session|internal/engine/planner/derive
-race: ## Run the tests with the race detector.
-	LONG_TESTS=1 go test -race -short -timeout 60m $$(go list ./... | grep -Ev '/($(NO_RACE))$$' | $(CHOSEN))
+race: ## Run the quick and long tests with the race detector, at their small sizes.
+	LONG_TESTS=1 go test -race -short $$(go list ./... | grep -Ev '/($(NO_RACE))$$')
+
+race-quick: ## Run the quick tests of the coordinator, the worker and internal/cluster with the race detector.
+	go test -race $$(go list ./coordinator/... ./worker/... ./internal/cluster/... | grep -Ev '/($(NO_RACE))$$')
 
 sim: ## Run the simulation over SEEDS seeds, and with 1,000 workers that keep being lost.
 	go test ./internal/tests/sim -run TestSeeds -seeds=$(SEEDS) -timeout 0
@@ -103,11 +136,13 @@ large: ## Compare jobs over 100 MB with DuckDB, and over 40 MB with the race det
 fuzz: ## Run every fuzz target for a while (FUZZTIME=20s).
 	scripts/fuzz
 
-lint: ## Check the format, one action per line, vet, staticcheck.
+lint: ## Check the format and one action per line; run vet with and without cgo, staticcheck and actionlint.
 	@test -z "$$(gofmt -l $$(git ls-files '*.go'))" || { gofmt -d $$(git ls-files '*.go'); exit 1; }
 	@go run ./scripts/lint $$(git ls-files '*.go')
 	go vet ./...
+	CGO_ENABLED=0 go vet ./...
 	$(TOOL) staticcheck ./...
+	@if command -v actionlint >/dev/null; then actionlint; else echo "actionlint is not installed, so the workflows were not checked"; fi
 
 upgrade: ## Upgrade a running cluster from the last release, or from FROM=revision.
 	scripts/upgrade $(FROM)
@@ -123,13 +158,11 @@ generate: ## Generate code from the contract.
 # Only the packages that depend on internal/engine/duckdb differ without cgo.
 nocgo: export CGO_ENABLED = 0
 nocgo: ## Test the build without cgo, which has everything but SQL.
-	go vet ./...
 	LONG_TESTS=1 go test -short $$(go list -test -f '{{.ImportPath}} {{.Deps}}' ./cmd/... ./worker/... ./internal/client/cli/... ./internal/client/embedded ./internal/engine/... | \
-		sed -n 's|\.test \[.*/engine/duckdb.*||p' | $(CHOSEN))
+		sed -n 's|\.test \[.*/engine/duckdb.*||p')
 
-# Without inlining and debug information, compiling takes half the time.
 macos: ## Compile for macOS, without cgo.
-	CGO_ENABLED=0 GOOS=darwin GOARCH=arm64 go build -gcflags='all=-l -dwarf=false' -o /dev/null ./cmd/millrace
+	CGO_ENABLED=0 GOOS=darwin GOARCH=arm64 go build -o /dev/null ./cmd/millrace
 
 macos-sql: ## Compile and link for macOS with SQL, with Zig's compiler, into bin/.
 	scripts/macos
@@ -154,4 +187,7 @@ pictures: ## Take the docs' pictures of the web page; those of all views go into
 bench: ## Measure: ratios against other programs, side by side.
 	go run ./scripts/bench
 
-check: lint proto nocgo macos test long python race large ## Run CI's targets, with no package left out.
+# CI=true turns a missing tool into a failure in the tests that check it. The nightly workflow runs the same targets.
+check: ## Install the servers, and run everything in .ci/run plus all long tests and other builds. It needs root.
+	.ci/install all
+	CI=true $(MAKE) --keep-going lint proto test python long race nocgo macos large

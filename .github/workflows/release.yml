@@ -25,8 +25,12 @@ jobs:
     needs: version
     uses: ./.github/workflows/ci.yml
 
+  nightly:
+    needs: version
+    uses: ./.github/workflows/nightly.yml
+
   release:
-    needs: ci
+    needs: [ci, nightly]
     runs-on: ubuntu-24.04
     timeout-minutes: 45
     permissions:

@@ -37,7 +37,7 @@ func (w *world) newBrowser() *tab {
 	needTool(w.T, "chromium", "Chromium")
 	axe, err := os.ReadFile(os.ExpandEnv("$HOME/.cache/millrace/tools/axe.min.js"))
 	if err != nil {
-		w.Skip("SKIPPED: axe-core is missing; .ci/install fetches it")
+		w.Skip("SKIPPED: axe-core is missing; `.ci/install all` fetches it")
 	}
 	ctx, stop := context.WithTimeout(context.Background(), 3*patience)
 	w.Cleanup(stop)

@@ -86,17 +86,17 @@ sequences: ## Compare 2,800 sequences of writes, retries and kills with a model,
 	$(SEQUENCES) -run TestStories -lanes=4 -rapid.checks=50 | $(BRIEFLY)
 
 routines: ## Compare 3,300 sequences of incremental runs with models, and find one new file among 100,000.
-	go test ./internal/client/cli -run TestOnlyTheNewFileIsOpened -known-files=100000
+	LONG_TESTS=1 go test ./internal/client/cli -run TestOnlyTheNewFileIsOpened -known-files=100000
 	$(SEQUENCES) -exec 'env TMPDIR=/dev/shm' -run TestRoutinesOnOneMachine -lanes=4 -rapid.checks=500 | $(BRIEFLY)
 	$(SEQUENCES) -run TestRoutinesOnACluster -lanes=2 -rapid.checks=100 | $(BRIEFLY)
 	$(SEQUENCES) -exec 'env TMPDIR=/dev/shm' -run TestErrandsOnOneMachine -lanes=4 -rapid.checks=250 | $(BRIEFLY)
 	$(SEQUENCES) -run TestErrandsOnACluster -lanes=2 -rapid.checks=50 | $(BRIEFLY)
 
 attacks: ## Try to read a file outside the data roots with 20,000 hostile SQL jobs.
-	go test ./internal/tests/attacks -run . -v -jobs=20000 -timeout 0
+	LONG_TESTS=1 go test ./internal/tests/attacks -v -jobs=20000 -timeout 0
 
 tpc: ## Compare the queries of TPC-H, TPC-DS and ClickBench's shapes with DuckDB.
-	GOGC=400 go test ./internal/tests/combos/tpc -run . -all -every-way -v -timeout 0 | $(BRIEFLY)
+	LONG_TESTS=1 GOGC=400 go test ./internal/tests/combos/tpc -all -every-way -v -timeout 0 | $(BRIEFLY)
 
 rounds: ## Compare random iterations with DuckDB, and 1,000 rounds of PageRank whose processes are killed.
 	LONG_TESTS=1 go test ./internal/client/cli -run TestRandomIterations -iterations=100 -timeout 0
@@ -127,7 +127,7 @@ streams: ## Kill and freeze workers, leaders, Kafka and PostgreSQL under streams
 PROMETHEUS = $(HOME)/.cache/millrace/prometheus
 alerts: ## Let a real Prometheus fire the alerts of streams, jobs, pools, workers and the store. It needs root.
 	[ -d $(PROMETHEUS) ] || micromamba create --quiet -y -p $(PROMETHEUS) -c conda-forge prometheus
-	go test ./internal/client/cli -v -run TestPrometheusFiresTheAlerts -prometheus $(PROMETHEUS)/bin/prometheus -timeout 0
+	LONG_TESTS=1 go test ./internal/client/cli -v -run TestPrometheusFiresTheAlerts -prometheus $(PROMETHEUS)/bin/prometheus -timeout 0
 
 large: ## Compare jobs over 100 MB with DuckDB, and over 40 MB with the race detector.
 	go test ./internal/tests/combos -run TestLarge -large=100

@@ -194,7 +194,7 @@ func TestTruncatedRecordsAreNotExported(t *testing.T) {
 
 // An export has only records of the input, because the same job would apply its first steps twice to any other.
 func TestALaterStepsRecordsAreNotExported(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	needSQL(t)
 	if _, err := exec.LookPath("python3"); err != nil {
 		t.Skip(err)

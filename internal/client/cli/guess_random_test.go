@@ -228,7 +228,7 @@ func TestATableIsTheSameUnderEveryQuery(t *testing.T) {
 			in := newRandomInput(r, seed)
 			w := newInProcessWorld(t, in.files)
 			fail := func(args []string, got outcome, want string) {
-				t.Fatalf("%q over %q\ngave status %d and %q, want %s\n%s\nto repeat: go test ./internal/client/cli -run TestATableIsTheSame -input-seed=%d",
+				t.Fatalf("%q over %q\ngave status %d and %q, want %s\n%s\nto repeat: LONG_TESTS=1 go test ./internal/client/cli -run TestATableIsTheSame -input-seed=%d",
 					args, in.files, got.status, got.stdout, want, got.stderr, seed)
 			}
 			for _, question := range in.questions(r) {

@@ -75,7 +75,7 @@ func newWorld(t *testing.T, files map[string]string) *world {
 // processes take many minutes, so `go test ./...` runs only TestEndToEnd of them.
 func newSerialWorld(t *testing.T, files map[string]string) *world {
 	t.Helper()
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	return makeWorld(t, files)
 }
 

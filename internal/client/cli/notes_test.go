@@ -339,7 +339,7 @@ func TestNoteAboutShortBatches(t *testing.T) {
 }
 
 func TestNoteAboutASlowPipe(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	w := newWorld(t, nil)
 	args := w.words("run --each-line --command echo")
 	waiting := w.command(args...)

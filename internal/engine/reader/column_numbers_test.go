@@ -83,7 +83,7 @@ func checkNumber(t *testing.T, text string) {
 }
 
 func TestNumbersAreExact(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	for _, text := range []string{"1e400", "0x1F", "1_000", "-", ".", "-.5", "5.", "1..2", "1.2.3", "-0", "--1", "1e", "1e-2", "1 2", " 7 ", "1:", "/1", "9007199254740993"} {
 		checkNumber(t, text)
 	}

@@ -309,7 +309,7 @@ func TestDetectMeasurements(t *testing.T) {
 }
 
 func TestDetectWideTable(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	const width = 100_000
 	sample := Sample{[]byte(strings.Repeat("a,", width-1) + "a\n" + strings.Repeat("1\n", 100_000)), true}
 	table := DetectCSV([]Sample{sample}, Given{Dialect: Dialect{MaxRecord: 1 << 20, NullPadding: true}})

@@ -11,7 +11,7 @@ import (
 
 // Reading these texts is quick if it takes linear time. A quadratic algorithm would exceed the timeout of go test.
 func TestHostileCSVTakesLinearTime(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	strict, lenient := rfc4180, rfc4180
 	strict.MaxRecord, lenient.MaxRecord, lenient.Lenient = 1<<30, 1<<30, true
 	zeros := textOptions(strict, 1)

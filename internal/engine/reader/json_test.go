@@ -134,7 +134,7 @@ func TestJSONMisfitsNameWiderTypes(t *testing.T) {
 // The number of NULLs that one record may add must be limited, because each empty object needs a NULL in every
 // field of its STRUCT.
 func TestJSONPaddingIsBounded(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	fields := make([]string, 1000)
 	for i := range fields {
 		fields[i] = fmt.Sprint("f", i, " BOOLEAN")

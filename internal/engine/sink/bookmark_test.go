@@ -221,7 +221,7 @@ func atEveryStep(t *testing.T, prepare func(s *series, commit func(func()) error
 }
 
 func TestTheNextRunSettlesAStoppedCommit(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	atEveryStep(t, func(s *series, _ func(func()) error) (func(), func(error)) {
 		var staged func(func()) error
 		return func() {
@@ -239,7 +239,7 @@ func TestTheNextRunSettlesAStoppedCommit(t *testing.T) {
 }
 
 func TestTwoAttemptsCommitOnce(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	atEveryStep(t, func(s *series, commit func(func()) error) (func(), func(error)) {
 		return func() { must(s.T, commit(func() {})) }, func(err error) {
 			must(s.T, cmp.Or(err, s.run("a b c d")))
@@ -249,7 +249,7 @@ func TestTwoAttemptsCommitOnce(t *testing.T) {
 }
 
 func TestOneOfTwoStoresCommits(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	atEveryStep(t, func(s *series, _ func(func()) error) (func(), func(error)) {
 		other := *s
 		other.store = store.NewMemory()

@@ -186,7 +186,7 @@ func killWriter() error { return errors.New("killed") }
 // The first writer dies or freezes at each of its operations in turn. Meanwhile a second writer runs, and is
 // killed at one of its own operations.
 func TestEpochsStopAnywhere(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	onBothKinds(t, func(empty func() *streamOutput) {
 		for _, fate := range []func() error{killWriter, undisturbed} {
 			for first, reached := 0, true; reached; first++ {

@@ -138,7 +138,7 @@ func TestACommitRunsWhileItsFolderIsListed(t *testing.T) {
 // FinishCommits finishes a commit that was killed. If one of the staged files is lost, it undoes the commit
 // instead.
 func TestAKilledCommitIsFinishedByAnother(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	for _, loses := range []bool{false, true} {
 		everywhere(t, func(w *world, at int) bool {
 			want := visible(w.T, w.around)

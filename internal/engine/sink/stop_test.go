@@ -193,7 +193,7 @@ func TestACommitIsGivenUp(t *testing.T) {
 // While one worker is frozen, a second worker carries out the same commit, and may be killed at any point. The
 // output must be correct after at most one more try.
 func TestACommitIsDoneByTwo(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	everywhere(t, func(w *world, at int) bool {
 		slept := false
 		w.place(&stopping{w.f.roots, 0, at, func() { slept = true; w.complete("while one sleeps at change", at) }})
@@ -218,7 +218,7 @@ func (held) RemoveAll(string) error { return errors.New("in use") }
 
 // A worker that wakes up after a later job has written to the folder leaves that job's files alone.
 func TestACommitWakesUpLate(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	defer slog.SetDefault(slog.Default())
 	slog.SetDefault(slog.New(slog.DiscardHandler))
 	for _, hold := range []bool{false, true} {

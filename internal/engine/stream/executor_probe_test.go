@@ -20,7 +20,7 @@ import (
 // its filter is. The input neither ends nor becomes idle, so the last window can be closed only by a record that
 // the filter drops.
 func TestWindowsCloseBehindAFilter(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	write := strings.NewReplacer("BUCKET", "time_bucket(INTERVAL '10 s', ts)", "HOPS", "time_buckets(INTERVAL '10 s', INTERVAL '10 s', ts)",
 		"SIZE", "INTERVAL '10 s'", "KEPT", "key <> 'dropped'", "COUNT", "key, count(*) AS n").Replace
 	for i, query := range []string{

@@ -233,7 +233,7 @@ func (n *night) mustLoseNothing(t *testing.T) {
 }
 
 func TestAnOutageOfFiveMinutes(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	for _, kind := range []string{"function", "threads", "program", "filtered"} {
 		for _, from := range []time.Duration{0, 10 * time.Second} {
 			t.Run(fmt.Sprint(kind, " from ", from), func(t *testing.T) {

@@ -165,7 +165,7 @@ func (s *stalling) Run(ctx context.Context, _ sources.Text, _ sources.Positions,
 }
 
 func TestAReplayThatStallsDropsNothing(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	for stalls, came := range map[string]time.Time{"a": {}, "ab": {}, "b": time.Unix(1, 0)} {
 		synctest.Test(t, func(t *testing.T) {
 			records := []record{{1, "k"}, {2, "k"}, {25, "k"}}

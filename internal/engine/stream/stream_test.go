@@ -29,7 +29,7 @@ import (
 // Each window is written exactly once, however the input is cut and interleaved, and whatever fails. A window
 // includes all of its records except the late records, and these are counted as late.
 func TestWindows(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	for seed := range longtest.Size[uint64](3, 16) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			t.Parallel()
@@ -178,7 +178,7 @@ func TestReplaced(t *testing.T) {
 // The user gets a note about records that have no event time, unless the query drops them or writes their results
 // at once. The window of such records is written when the input ends.
 func TestRecordsWithoutATimeAreTold(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	const times, tumbles = "SELECT if(key = 'b', NULL, ts) AS ts, key FROM input; ", "time_bucket(INTERVAL '10 s', ts)"
 	from := &log{fragments: map[string][]record{"f": {{someStart, "a"}, {someStart, "b"}, {someStart + 1, "a"}}}}
 	for _, c := range []struct {
@@ -209,7 +209,7 @@ func TestRecordsWithoutATimeAreTold(t *testing.T) {
 }
 
 func TestAnUpdateTellsOfOtherWindows(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	const query = "SELECT time_bucket(INTERVAL '%d s', ts) AS t, count(%s) AS n FROM input GROUP BY t"
 	for size, want := range map[int]bool{10: false, 60: true} {
 		from, to := &gradual{log: &log{fragments: map[string][]record{}}, before: someStart + 50}, &table{random: rand.New(rand.NewPCG(1, 9))}
@@ -230,7 +230,7 @@ func TestAnUpdateTellsOfOtherWindows(t *testing.T) {
 
 // The last result written for each group equals the result of a query over all records.
 func TestChanges(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	for seed := range longtest.Size[uint64](3, 12) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			t.Parallel()

@@ -145,7 +145,7 @@ func TestEachWallStopsTheKnownAttacks(t *testing.T) {
 }
 
 func TestHostileJobs(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	for _, w := range allWalls {
 		t.Run(fmt.Sprint(w.lock, w.checks), func(t *testing.T) {
 			a, count := newTarget(t, w), cmp.Or(*jobs, longtest.Size(100, 600))

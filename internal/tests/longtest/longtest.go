@@ -1,10 +1,9 @@
-// Package longtest decides which tests run only in `make long`, and not in `go test ./...`. These are tests that
-// build programs or start servers, slow tests, and the large sizes of other tests. The variable LONG_TESTS=1 turns
-// them on.
+// Package longtest divides the tests into two tiers. Quick tests always run, and need only Go and a C++ compiler.
+// Long tests take seconds, build programs or start servers, and run only if the environment has LONG_TESTS=1, as in
+// `make long`. That variable also selects the large sizes of quick tests, unless -short is given.
 package longtest
 
 import (
-	"flag"
 	"os"
 	"testing"
 )
@@ -16,16 +15,7 @@ func Enabled() bool { return os.Getenv("LONG_TESTS") == "1" }
 func Skip(t testing.TB) {
 	t.Helper()
 	if !Enabled() {
-		t.Skip("SKIPPED: a long test; make long runs it")
-	}
-}
-
-// SkipUnlessNamed skips a test that is slow, but needs nothing special. The test runs if long tests
-// are on, or if -run selects it. So `go test -run .` runs all such tests of a package.
-func SkipUnlessNamed(t testing.TB) {
-	t.Helper()
-	if flag.Lookup("test.run").Value.String() == "" && !Enabled() {
-		t.Skip("SKIPPED: a slow test; make long or -run runs it")
+		t.Skip("SKIPPED: a long test; set LONG_TESTS=1 to run it")
 	}
 }
 

@@ -24,7 +24,7 @@ import (
 )
 
 func TestPostgres(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	server, err := testservers.Postgres()
 	if errors.Is(err, testservers.ErrMissing) {
 		t.Skipf("SKIPPED: %v", err)

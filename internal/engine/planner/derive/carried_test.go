@@ -73,7 +73,7 @@ func (w *world) checkRuns(query string, d *Derivation, c *Carried) {
 }
 
 func TestCarriedQueriesGiveTheAnswerOverAllRuns(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	w := openWorld(t)
 	w.fill(3, 60)
 	for query, hasTotals := range map[string]bool{
@@ -98,7 +98,7 @@ func TestCarriedQueriesGiveTheAnswerOverAllRuns(t *testing.T) {
 }
 
 func TestRandomQueriesOverRuns(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	w, carried := openWorld(t), 0
 	for seed := range uint64(cmp.Or(*queries, longtest.Size(15, 60))) {
 		w.fill(seed, 40)

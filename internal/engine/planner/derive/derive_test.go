@@ -15,7 +15,7 @@ import (
 
 // TestKinds checks the Kind of each query, and the reason given for queries that run as one batch.
 func TestKinds(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	w := openWorld(t)
 	for query, want := range map[string]string{
 		"FROM input": "direct",
@@ -170,7 +170,7 @@ func TestCorners(t *testing.T) {
 
 // TestAverages checks that averages equal DuckDB's, except for the last digit.
 func TestAverages(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	w := openWorld(t)
 	w.exec(`CREATE TABLE input AS SELECT i AS id, h % 37 AS g, (h % 1000003)::INTEGER AS a, ((h % 2000003) - 1000001)::BIGINT * 4000000007 AS b,
 		((h % 200)::INTEGER - 100)::TINYINT AS t, (h % 99991)::UBIGINT * 180000000000001 AS u, ((h % 2000003)::HUGEINT - 1000001) * 90000000000000000000000007 AS hh,

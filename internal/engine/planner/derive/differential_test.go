@@ -19,7 +19,7 @@ var first = flag.Uint64("derive.seed", 0, "the first seed of the differential te
 // TestDifferential runs random queries over random data. It cuts the data into batches at random, and combines the
 // partial results at random. It compares each answer with DuckDB's answer over the whole input.
 func TestDifferential(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	w := openWorld(t)
 	tally := map[string]int{}
 	queries := cmp.Or(*queries, longtest.Size(30, 80))

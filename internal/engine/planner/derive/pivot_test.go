@@ -15,7 +15,7 @@ import (
 // TestOtherQueries runs statements that DuckDB treats as a SELECT, but that it can't serialize as a parse tree or
 // can't print back as equivalent SQL.
 func TestOtherQueries(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	w := openWorld(t)
 	for _, query := range []string{
 		"PIVOT input ON k USING sum(a) GROUP BY g ORDER BY g",

@@ -14,7 +14,7 @@ import (
 // TestTheBinderDecides runs queries whose meaning isn't clear from the parse tree, only from the bound plan. Each
 // query must be split or not as the table says, and must return the same rows as DuckDB, in the same order.
 func TestTheBinderDecides(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	w := openWorld(t)
 	w.fill(1, 30)
 	const (

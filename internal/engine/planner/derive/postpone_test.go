@@ -80,7 +80,7 @@ func TestPostponedSplit(t *testing.T) {
 
 // TestPostponedAgrees checks with random queries that the forms of postpone.go are what DuckDB's bound plan says.
 func TestPostponedAgrees(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	w := openWorld(t)
 	ctx := t.Context()
 	table := w.table()

@@ -322,7 +322,7 @@ func TestSpreadEveryWay(t *testing.T) {
 
 // TestSpreadRandomJoins runs random SELECTs over random joins.
 func TestSpreadRandomJoins(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	f, plans := openFleet(t), 0
 	for seed := range *spreadSeeds {
 		plans += f.everyWay(randomJoin(newRand(uint64(seed))), 3, 2)

@@ -18,7 +18,7 @@ import (
 // TestVirtual checks that queries over files give the same answers as in DuckDB, whose readers have the virtual
 // column `filename`. In the queries, $ stands for the files.
 func TestVirtual(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	w := openWorld(t)
 	dir := t.TempDir()
 	for name, text := range map[string]string{"1.csv": "id,k,n\n1,a,10\n2,b,20\n", "2.csv": "id,k,n\n3,a,30\n4,c,40\n"} {

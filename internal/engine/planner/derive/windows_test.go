@@ -13,7 +13,7 @@ import (
 // A time window must be recognized from any expression that identifies it, wherever the query computes that
 // expression. The window's time is then expressed in terms of the input's own columns.
 func TestWindow(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	w := openWorld(t)
 	in := Table{Endless: true, Columns: []*workpb.Column{
 		{Name: "ts", Type: "TIMESTAMP"}, {Name: "key", Type: "VARCHAR"}, {Name: "zoned", Type: "TIMESTAMP WITH TIME ZONE"}, {Name: "s", Type: "STRUCT(t TIMESTAMP)"},

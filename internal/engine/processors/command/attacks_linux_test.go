@@ -160,7 +160,7 @@ func TestAFileOfItsOwn(t *testing.T) {
 
 // Every process that a program starts in its sandbox ends with the program, the batch or the worker.
 func TestNothingIsLeftInASandbox(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	f := newFort(t)
 	mark := filepath.Join(f.dir, "data", "held")
 	for what, end := range map[string]string{"a program that ends": "exit 0", "one that is stopped": "echo ready; sleep 1000"} {

@@ -93,7 +93,7 @@ func everyWay(t *testing.T, test func(t *testing.T, folder string, step func(scr
 
 // The test makes 100 runs, 25 at a time, so that they compete for the cores.
 func TestChildrenFinishTheirFiles(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	defer func(before time.Duration) { childGrace = before }(childGrace)
 	childGrace = time.Minute // under this load, even exiting may take a child long
 	everyWay(t, func(t *testing.T, folder string, step func(string) processor.Step) {
@@ -138,7 +138,7 @@ func TestARunNamesTheChildThatItWaitsFor(t *testing.T) {
 }
 
 func TestChildrenLeftBehindAreKilledAndNamed(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	beImpatient(t)
 	everyWay(t, func(t *testing.T, folder string, step func(string) processor.Step) {
 		for _, child := range []string{"sleep 1000 &>/dev/null &", "setsid sleep 1000 &>/dev/null &", "sleep 1000 & exit 3"} {

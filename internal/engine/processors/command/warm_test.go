@@ -147,7 +147,7 @@ func TestWarmCrashFailsItsBatchOnly(t *testing.T) {
 }
 
 func TestWarmLargeBatchesDoNotBlock(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	values := slices.Repeat([]string{strings.Repeat("x", 100)}, 200_000)
 	var out sink
 	if err := warmStep(t).Run(t.Context(), &newAttempt(t).Attempt, strs(values...), &out); err != nil || len(out.records) != len(values) {
@@ -200,7 +200,7 @@ while source.peek(1):
 `
 
 func TestWarmPython(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	if err := exec.Command("python3", "-c", "import pyarrow").Run(); err != nil {
 		t.Skip("SKIPPED: python3 with pyarrow is not installed, so the Python example is not tried")
 	}

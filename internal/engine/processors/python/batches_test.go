@@ -47,7 +47,7 @@ def parse(t): return globals()[t.schema.metadata[b"millrace_stage"].decode()](t)
 `
 
 func TestBatches(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	needs(t, "pyarrow")
 	f := module(t, answers, &pb.PythonOptions{Batches: true})
 	in := table(t, `[{"n": 1}, {"n": 2}]`, field("n", arrow.PrimitiveTypes.Int64))
@@ -84,7 +84,7 @@ func TestNumpyValues(t *testing.T) {
 }
 
 func TestDeclaredColumnsOfBatchesAreChecked(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	needs(t, "pyarrow")
 	f := moduleStep(t, "import pyarrow as pa\ndef parse(t): return pa.table(eval(t['line'][0].as_py()))", &workpb.PythonStep{
 		Options: &pb.PythonOptions{Batches: true}, Columns: []*workpb.Column{{Name: "n", Type: "INTEGER"}, {Name: "s", Type: "VARCHAR"}},
@@ -96,7 +96,7 @@ func TestDeclaredColumnsOfBatchesAreChecked(t *testing.T) {
 }
 
 func TestDeclaredColumnsOfBatchesKeepValues(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	needs(t, "pyarrow")
 	declared := func(typ string) *call {
 		return moduleStep(t, "import pyarrow as pa\ndef parse(t): return eval(t['line'][0].as_py())", &workpb.PythonStep{

@@ -100,7 +100,7 @@ func (b *batch) stopped(index, offset int64, failure string) *batch {
 }
 
 func TestOnlyTheFailedCallIsRepeated(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	const body = `(line):
     say("call")
     yield line
@@ -135,7 +135,7 @@ func TestARetryGetsTheOriginalRecord(t *testing.T) {
 }
 
 func TestASlowRecordIsShownAndEndsItsBatch(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	t.Parallel()
 	f := module(t, prologue+`
 def parse(line):
@@ -161,7 +161,7 @@ def parse(line):
 }
 
 func TestTimeoutsLimitEachCall(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	t.Parallel()
 	const plain = "def parse(line):\n    if line == 'hang': time.sleep(999)\n    return line\n"
 	const async = "(line):\n    if line == 'hang': await asyncio.sleep(999)\n    return line\nimport asyncio\n"
@@ -248,7 +248,7 @@ func TestResultsMoveOnBeforeTheNextCallEnds(t *testing.T) {
 
 // Calls for the record "meet" return only when 100 of them are running in one process.
 func TestBatchesShareAProcess(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	const text = `
 import asyncio
 class parse:
@@ -291,7 +291,7 @@ class parse:
 }
 
 func TestACrashOfASharedProcessBlamesItsRecord(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	const text = `
 import asyncio
 calls, again = [], os.path.exists(__file__)
@@ -348,7 +348,7 @@ def parse(t):
 `
 
 func TestBatchesHaveTheirSizeAndAreHalved(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	needs(t, "pyarrow")
 	f := module(t, joining, &pb.PythonOptions{Batches: true, Size: 4})
 	f.most = 2
@@ -378,7 +378,7 @@ func TestBatchesHaveTheirSizeAndAreHalved(t *testing.T) {
 }
 
 func TestABatchThatIsEmptyByChanceFailsNothing(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	needs(t, "pyarrow")
 	f := module(t, prologue+"def parse(t): say('called'); raise ValueError('no samples')", &pb.PythonOptions{Batches: true})
 	for position, calls := range []int{1, 0} {
@@ -396,7 +396,7 @@ func TestABatchContinuesWhereItCantStop(t *testing.T) {
 }
 
 func TestFormatsOfBatches(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	needs(t, "pyarrow")
 	needs(t, "pandas")
 	in := table(t, `[{"n": 1, "v": [1, 2]}, {"n": null, "v": [3, 4]}, {"n": 3, "v": [5, 6]}]`,

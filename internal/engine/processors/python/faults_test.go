@@ -126,7 +126,7 @@ func TestHalfOfASurrogatePairIsABadRecord(t *testing.T) {
 }
 
 func TestModulesThatCantBeUsed(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	for text, want := range map[string]struct {
 		class pb.OutcomeClass
 		part  string
@@ -146,7 +146,7 @@ func TestModulesThatCantBeUsed(t *testing.T) {
 }
 
 func TestProcessesThatEnd(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	f := module(t, `
 import os, signal, sys
 def parse(line):
@@ -166,7 +166,7 @@ def parse(line):
 }
 
 func TestHugeRecords(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	f := module(t, "def parse(line): return {'n': len(line), 'line': line}", nil)
 	huge := strings.Repeat("x", 20<<20)
 	got, err := f.run(lines("a\n" + huge + "\nb\n"))

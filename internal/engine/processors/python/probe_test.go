@@ -27,7 +27,7 @@ Answer briefly.
 `
 
 func TestPythonSaysWhetherAFunctionIsAsync(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	needPython(t)
 	t.Chdir(t.TempDir())
 	if err := os.WriteFile("lib.py", []byte(probedLibrary), 0o644); err != nil {

@@ -174,7 +174,7 @@ def parse(line):
 }
 
 func TestFunctionMayYield(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	f := module(t, `
 def parse(line):
     for i in range(int(line)):

@@ -75,7 +75,7 @@ def parse(t):
 `
 
 func TestTablesAreUnited(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	needs(t, "pyarrow")
 	needs(t, "pandas")
 	f := module(t, tablesOf, &pb.PythonOptions{Batches: true})
@@ -109,7 +109,7 @@ func TestTablesAreUnited(t *testing.T) {
 }
 
 func TestDeclaredArraysOfBatches(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	needs(t, "pyarrow")
 	f := moduleStep(t, "def parse(t): return {'v': eval(t['line'][0].as_py())}", &workpb.PythonStep{
 		Options: &pb.PythonOptions{Batches: true}, Columns: []*workpb.Column{{Name: "v", Type: "FLOAT[2]"}},

@@ -19,7 +19,7 @@ import (
 
 // When a failed batch is cut into parts, each record is read in exactly one of the parts.
 func TestHalvesAreTheWhole(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	dir := t.TempDir()
 	var text bytes.Buffer
 	text.WriteString("n,s\n")

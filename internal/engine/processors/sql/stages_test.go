@@ -73,7 +73,7 @@ func runWith(t *testing.T, step processor.Step, a *attempt, in processor.Input, 
 
 // Each batch sees its own rows of a table, however often the query scans it.
 func TestTablesOfStages(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	e := NewEngine(Options{})
 	defer e.Close()
 	// Table a holds the numbers [5000, 20000) in the first batch, [7, 9) in the second, and nothing in the third.

@@ -69,7 +69,7 @@ func TestSelectedColumns(t *testing.T) {
 // Queries that only select columns bypass DuckDB. Odd column names must not cause another query to be mistaken for
 // such a query.
 func TestSelectedColumnsWithOddNames(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	var all []*workpb.Column
 	lists := []string{"*", "a, a", "a, A", "a AS b, b AS a", "a b", "NULL", "true", "user", "current_schema", "input", "'a'", "* EXCLUDE a", "COLUMNS('a')"}
 	for _, name := range []string{"a", "b", "NULL", "true", "user", "current_schema", "input", "*", "a, b", `a"`, `a", "b`, "DISTINCT a", "'a'"} {
@@ -156,7 +156,7 @@ func TestInstancesAreReused(t *testing.T) {
 }
 
 func TestSpill(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	dir := t.TempDir()
 	run := func(o Options, memory int64) (string, error) {
 		step, err := newStep(&workpb.SqlStep{Query: "SELECT count(*) FROM (SELECT range, hash(range)::VARCHAR AS h FROM batch, range(600000) ORDER BY h DESC OFFSET 1)"}, o)
@@ -271,7 +271,7 @@ func TestBefore(t *testing.T) {
 // DuckDB's strings point into the reader's record batches, so that memory must stay valid while a query uses the
 // strings.
 func TestQueriesThatKeepText(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	var text strings.Builder
 	for i := range 60_000 {
 		fmt.Fprintf(&text, "a value that is too long to be inlined %d,%d\n", i, i)

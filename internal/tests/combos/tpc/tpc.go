@@ -3,9 +3,11 @@
 // queries of TPC come from DuckDB's signed extensions, which this package finds for its tests and
 // for the benchmarks.
 //
-//	go test ./internal/tests/combos/tpc                                   # TPC-H in 3 partitions
-//	make tpc                                               # everything
-//	go test ./internal/tests/combos/tpc -all -run TestQueries/tpcds/q72   # one query; add -every-way to force each valid plan
+// The first command below runs TPC-H in three partitions, and the second runs a single query. Add -every-way to
+// force each valid plan, or use `make tpc` to run everything.
+//
+//	LONG_TESTS=1 go test ./internal/tests/combos/tpc -run TestQueries
+//	LONG_TESTS=1 go test ./internal/tests/combos/tpc -all -run TestQueries/tpcds/q72
 package tpc
 
 import (

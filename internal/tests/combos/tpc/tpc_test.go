@@ -49,7 +49,7 @@ var forcedPartitions = []int{3, 2, 7, 2, 3}
 const jobTimeout = 2 * time.Minute
 
 func TestQueries(t *testing.T) {
-	longtest.SkipUnlessNamed(t)
+	longtest.Skip(t)
 	chosen, partitions := suites[:1], []int{usualPartitions}
 	if *all {
 		chosen, partitions = suites, []int{1, 2, usualPartitions, 7}

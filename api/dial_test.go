@@ -13,6 +13,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/cluster/identity"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // submit dials addr, submits a job, and returns the name of the job's owner.
@@ -32,7 +33,7 @@ func submit(t *testing.T, addr string, options ...api.DialOption) (user string, 
 
 // serve starts a gRPC server without services, and returns its address.
 func serve(t *testing.T, options ...grpc.ServerOption) string {
-	listener, server := must(net.Listen("tcp", "127.0.0.1:0")), grpc.NewServer(options...)
+	listener, server := must.Get(net.Listen("tcp", "127.0.0.1:0")), grpc.NewServer(options...)
 	go server.Serve(listener)
 	t.Cleanup(server.Stop)
 	return listener.Addr().String()
@@ -42,12 +43,12 @@ func TestTLSAcceptsOnlyACoordinatorOfTheCA(t *testing.T) {
 	addr, keys, stop := startCoordinatorWithTLS()
 	defer stop()
 	otherKeys := t.TempDir()
-	check(identity.MakeCA(otherKeys, time.Hour))
+	must.Do(identity.MakeCA(otherKeys, time.Hour))
 	issue(otherKeys, identity.Client)
 	// This server's certificate has the right host name but the wrong role. A client that checked only the host
 	// name would accept it.
-	worker := must(identity.Issue(keys, "impostor", []identity.Role{identity.Worker}, []string{"127.0.0.1"}, time.Hour))
-	impostor := serve(t, grpc.Creds(must(identity.Open(worker)).ServerCredentials()))
+	worker := must.Get(identity.Issue(keys, "impostor", []identity.Role{identity.Worker}, []string{"127.0.0.1"}, time.Hour))
+	impostor := serve(t, grpc.Creds(must.Get(identity.Open(worker)).ServerCredentials()))
 
 	if user, err := submit(t, addr, api.WithPKI(keys, "client")); err != nil || user != "client" {
 		t.Errorf("got the user %q and the error %v", user, err)
@@ -70,7 +71,7 @@ func TestTLSAcceptsOnlyACoordinatorOfTheCA(t *testing.T) {
 
 func TestDialReportsUnusableTLSFiles(t *testing.T) {
 	keys := t.TempDir()
-	check(identity.MakeCA(keys, time.Hour))
+	must.Do(identity.MakeCA(keys, time.Hour))
 	client, operator := issue(keys, identity.Client), issue(keys, identity.Operator)
 	for want, option := range map[string]api.DialOption{
 		"set Cert, Key and CA":       api.WithTLS(api.TLSFiles{CA: client.CA}),
@@ -89,11 +90,11 @@ func TestNewConnectionsUseARenewedCertificate(t *testing.T) {
 	option := api.WithPKI(keys, "client")
 	renewed := issue(keys, identity.Operator)
 
-	check(os.Rename(renewed.Cert, filepath.Join(keys, "client.crt")))
+	must.Do(os.Rename(renewed.Cert, filepath.Join(keys, "client.crt")))
 	if user, err := submit(t, addr, option); err != nil || user != "client" {
 		t.Errorf("with a new certificate and the old key: got the user %q and the error %v", user, err)
 	}
-	check(os.Rename(renewed.Key, filepath.Join(keys, "client.key")))
+	must.Do(os.Rename(renewed.Key, filepath.Join(keys, "client.key")))
 	if user, err := submit(t, addr, option); err != nil || user != "operator" {
 		t.Errorf("with both files renewed: got the user %q and the error %v", user, err)
 	}

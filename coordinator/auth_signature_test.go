@@ -15,6 +15,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 func keysOf(keys ...string) func() [][]byte {
@@ -59,7 +60,7 @@ func TestOnlyTheHolderOfALeaseReportsIt(t *testing.T) {
 		config.LeaseKeys = keysOf("old")
 		w := newWorld(t, net, config)
 		job, err := w.client.Submit(w.ctx, spec(), "")
-		w.must(err)
+		must.OK(w, err)
 		honest, thief := w.attachHolding("honest"), w.attachHolding("thief")
 		honest.credit(3)
 		honest.plan(planOf(2))
@@ -101,7 +102,7 @@ func TestAHolderServesOnlyTheJobOfALease(t *testing.T) {
 				Lease: &workpb.LeaseProof{Worker: worker, Fence: lease.Fence, Kind: lease.Kind, Range: lease.Range},
 			})
 		}
-		w.must(check(1, "w1", ""))
+		must.OK(w, check(1, "w1", ""))
 		w.wantError("another job", check(2, "w1", ""), api.Forbidden)
 		w.wantError("another worker", check(1, "w2", ""), api.Forbidden)
 		w.wantError("another certificate", check(1, "w1", "thief"), api.Forbidden)

@@ -10,6 +10,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/internal/storage/store"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 const year = 365 * 24 * time.Hour
@@ -26,7 +27,7 @@ func (c *wrongClock) in(config Config) Config {
 func (w *world) endedJob() string {
 	id := w.submit("").GetId()
 	_, err := w.client.Cancel(w.ctx, id, "")
-	w.must(err)
+	must.OK(w, err)
 	return id
 }
 
@@ -45,7 +46,7 @@ func TestAClockThatJumpsAheadExpiresNothing(t *testing.T) {
 			t.Helper()
 			advance(time.Minute)
 			_, err := w.client.Get(w.ctx, ended)
-			w.must(err)
+			must.OK(w, err)
 			if job, err := w.client.Get(w.ctx, live); err != nil || api.Ended(job.GetState()) {
 				t.Fatalf("got %v, %v, want a live job", job, err)
 			}
@@ -83,7 +84,7 @@ func TestASuccessorIgnoresTheJumpOfThePreviousClock(t *testing.T) {
 			defer second.close()
 			advance(59 * time.Minute)
 			_, err := second.client.Get(second.ctx, id)
-			second.must(err)
+			must.OK(second, err)
 		})
 	}
 }
@@ -103,7 +104,7 @@ func TestTimesFollowTheCorrectedClock(t *testing.T) {
 			check := func(w *world) {
 				t.Helper()
 				job, err := w.client.Get(w.ctx, id)
-				w.must(err)
+				must.OK(w, err)
 				if ended, expires := job.GetEnded().AsTime().Sub(end), job.GetExpires().AsTime().Sub(end); ended != 0 || expires != time.Hour {
 					t.Errorf("after a clock that was off by %v: the job ends %v and expires %v after its true end, want 0s and 1h", wrong, ended, expires)
 				}

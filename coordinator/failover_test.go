@@ -17,6 +17,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/cluster/gossip"
 	"github.com/millrace/millrace/internal/storage/store"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 func peerAt(address string, term uint64, opinion gossip.Opinion) gossip.Member {
@@ -42,10 +43,10 @@ func TestClientsLeaveALeaderWithoutItsStore(t *testing.T) {
 		first := newWorld(t, net, lasting(own, one))
 		defer first.close()
 		client, err := api.Dial(one, api.WithGRPC(net.options()...))
-		first.must(err)
+		must.OK(first, err)
 		defer client.Close()
 		job, err := client.Submit(first.ctx, spec(), "")
-		first.must(err)
+		must.OK(first, err)
 		var next atomic.Pointer[gossip.Member]
 		second := newWorld(t, net, announce(lasting(s, two), &next))
 		defer second.close()
@@ -76,10 +77,10 @@ func TestClientsLeaveALeaderWithoutItsStore(t *testing.T) {
 			return err
 		})
 		uploading, err := client.Submit(first.ctx, spec(), "", api.With(files))
-		first.must(err)
+		must.OK(first, err)
 		upload, err := pb.NewJobServiceClient(first.conn).UploadFile(first.ctx)
-		first.must(err)
-		first.must(upload.Send(&pb.UploadFileRequest{Id: uploading.GetId()}))
+		must.OK(first, err)
+		must.OK(first, upload.Send(&pb.UploadFileRequest{Id: uploading.GetId()}))
 		advance(time.Second)
 
 		own.closed.Store(true)
@@ -189,7 +190,7 @@ func TestStandbyExplainsWhyItWaits(t *testing.T) {
 			t.Helper()
 			synctest.Wait()
 			got, err := w.client.DescribeCoordinator(w.ctx)
-			w.must(err)
+			must.OK(w, err)
 			if got.GetLeads() != leads || got.GetTerm() != term || !strings.HasSuffix(got.GetReason(), reasonEnd) || reasonEnd == "" && got.GetReason() != "" {
 				t.Errorf("got %v, want %v, term %d and a reason that ends in %q", got, leads, term, reasonEnd)
 			}

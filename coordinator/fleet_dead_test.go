@@ -19,6 +19,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/cluster/gossip"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // closePorts makes every probe find its worker's port closed.
@@ -111,7 +112,7 @@ func TestADeadWorkerIsNoWorker(t *testing.T) {
 		f.hangUp()
 		advance(time.Second)
 		metrics, err := w.c.Metrics()
-		w.must(err)
+		must.OK(w, err)
 		for _, m := range metrics {
 			if strings.HasSuffix(m.Name, "workers") && m.Value != 0 {
 				t.Errorf("got the metric %+v", m)
@@ -132,14 +133,14 @@ func TestADeadWorkerCanBeUncordoned(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		f := w.attach("w", 1)
 		_, err := w.client.Cordon(w.ctx, named("w"))
-		w.must(err)
+		must.OK(w, err)
 		f.hangUp()
 		advance(time.Minute)
 		if list, err := w.client.Workers(w.ctx); err != nil || len(list) != 1 || list[0].Died == nil {
 			t.Errorf("got %v, %v, want one dead worker", list, err)
 		}
 		_, err = w.client.Uncordon(w.ctx, named("w"))
-		w.must(err)
+		must.OK(w, err)
 		w.attach("w", 2)
 		if got := w.workers()["w"]; got.State != pb.WorkerState_WORKER_STATE_READY {
 			t.Errorf("got %v", got)
@@ -153,7 +154,7 @@ func (w *world) workerDetail(user, worker string) *pb.WorkerDetail {
 	certificates := []*x509.Certificate{{Subject: pkix.Name{CommonName: user}}}
 	ctx := peer.NewContext(w.ctx, &peer.Peer{AuthInfo: credentials.TLSInfo{State: tls.ConnectionState{PeerCertificates: certificates}}})
 	answer, err := (&inspectService{c: w.c}).Inspect(ctx, &pb.InspectRequest{Workers: []string{worker}})
-	w.must(err)
+	must.OK(w, err)
 	return answer.Workers[0]
 }
 
@@ -192,8 +193,8 @@ func TestAWorkersDetails(t *testing.T) {
 			t.Errorf("after its death: got %v", d)
 		}
 		_, err := w.client.Cancel(w.ctx, job.Id, "")
-		w.must(err)
-		w.must(w.client.Remove(w.ctx, job.Id))
+		must.OK(w, err)
+		must.OK(w, w.client.Remove(w.ctx, job.Id))
 		if d := w.workerDetail(job.User, "w"); len(d.Failures) > 0 {
 			t.Errorf("after the job was removed: got %v", d)
 		}

@@ -14,6 +14,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/internal/contract/note"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 func TestReportsOfPoolsAreBoundedAndExpire(t *testing.T) {
@@ -32,18 +33,18 @@ func TestReportsOfPoolsAreBoundedAndExpire(t *testing.T) {
 			}
 		}
 		for i := range ledger.MaxPools {
-			w.must(report(&pb.Pool{Name: fmt.Sprint(i), Max: 1, Reason: strings.Repeat("x", 5*maxPoolReason)}))
+			must.OK(w, report(&pb.Pool{Name: fmt.Sprint(i), Max: 1, Reason: strings.Repeat("x", 5*maxPoolReason)}))
 		}
 		if err := report(&pb.Pool{Name: "more", Max: 1}); api.CodeOf(err) != api.Full {
 			t.Errorf("one pool too many: %v", err)
 		}
 		list, err := w.client.Fleet(w.ctx)
-		w.must(err)
+		must.OK(w, err)
 		if n := len(list.Pools[0].Reason); n > 2*maxPoolReason {
 			t.Errorf("a reason has %d bytes", n)
 		}
 		<-time.After(3 * time.Minute) // virtual time
-		w.must(report(&pb.Pool{Name: "more", Max: 1}))
+		must.OK(w, report(&pb.Pool{Name: "more", Max: 1}))
 	})
 }
 
@@ -62,7 +63,7 @@ func TestAttemptsLostToLeavingWorkersAreShown(t *testing.T) {
 		}})
 		f.receiveUntil(func() bool { return len(f.received.Acks) > 0 })
 		job, err := w.client.Get(w.ctx, id)
-		w.must(err)
+		must.OK(w, err)
 		if !slices.ContainsFunc(job.Notes, func(n *pb.Note) bool { return note.Scheduling.Is(n) && strings.HasPrefix(n.Text, "1 attempt was lost") }) {
 			t.Errorf("the notes are %q", job.Notes)
 		}

@@ -16,13 +16,14 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/cluster/gossip"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // workers returns all workers by name.
 func (w *world) workers() map[string]*pb.Worker {
 	w.Helper()
 	list, err := w.client.Workers(w.ctx)
-	w.must(err)
+	must.OK(w, err)
 	if !slices.IsSortedFunc(list, func(a, b *pb.Worker) int { return strings.Compare(a.GetName(), b.GetName()) }) {
 		w.Errorf("the workers are not sorted by name: %v", list)
 	}
@@ -172,7 +173,7 @@ func TestCordonsAndDrains(t *testing.T) {
 		b.handshake(attachOf(func(a *workpb.Attach) { a.Worker, a.Labels = "rack1-b", map[string]string{"disk": "slow", "x": "y"} }))
 
 		changed, err := w.client.Cordon(w.ctx, labelled("disk", "fast"))
-		w.must(err)
+		must.OK(w, err)
 		if len(changed) != 1 || changed[0].GetName() != "rack1-a" || changed[0].GetState() != pb.WorkerState_WORKER_STATE_CORDONED {
 			t.Errorf("Cordon returned %v, want rack1-a as cordoned", changed)
 		}
@@ -182,14 +183,14 @@ func TestCordonsAndDrains(t *testing.T) {
 		b.grant()
 		w.submit("")
 		changed, err = w.client.Uncordon(w.ctx, named("rack1-a"))
-		w.must(err)
+		must.OK(w, err)
 		if len(changed) != 1 || changed[0].GetState() != pb.WorkerState_WORKER_STATE_READY {
 			t.Errorf("Uncordon returned %v, want one ready worker", changed)
 		}
 		a.grant()
 
 		changed, err = w.client.Drain(w.ctx, named("rack1-a", "rack1-b"), 7*time.Second)
-		w.must(err)
+		must.OK(w, err)
 		if len(changed) != 2 || changed[0].GetState() != pb.WorkerState_WORKER_STATE_DRAINING {
 			t.Errorf("Drain returned %v, want two draining workers", changed)
 		}
@@ -297,9 +298,9 @@ func TestWorkerStateChangesAreLogged(t *testing.T) {
 		observe(gossip.Suspect)
 		observe(gossip.Alive)
 		_, err := w.client.Cordon(w.ctx, named("w"))
-		w.must(err)
+		must.OK(w, err)
 		_, err = w.client.Uncordon(w.ctx, named("w"))
-		w.must(err)
+		must.OK(w, err)
 		f.send(&workpb.SessionRequest{Drain: true})
 		synctest.Wait()
 		f.hangUp()

@@ -10,6 +10,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/rpc"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // twoScans is a plan whose second scan reads the last two of three files.
@@ -30,7 +31,7 @@ func TestAReplannedResultIsStreamed(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		f := w.attachWithCredit()
 		job, err := w.client.Submit(w.ctx, spec(), "", api.ReadOnce())
-		w.must(err)
+		must.OK(w, err)
 		reads := []*workpb.Read{{Stages: []uint32{2}, Mode: workpb.ReadMode_READ_MODE_HASH}, {Stages: []uint32{1, 2}, Table: "t"}}
 		f.plan(twoScans(
 			&workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_COLLECT, Replans: true},

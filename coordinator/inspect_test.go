@@ -16,20 +16,21 @@ import (
 	"github.com/millrace/millrace/internal/contract/protocol"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // inspect calls Inspect. It asks for the list of all jobs, and for the details of the given jobs.
 func (w *world) inspect(jobs ...string) *pb.InspectResponse {
 	w.Helper()
 	answer, err := w.client.Inspect(w.ctx, &pb.InspectRequest{Jobs: jobs, JobLists: []*pb.ListJobsRequest{{}}})
-	w.must(err)
+	must.OK(w, err)
 	return answer
 }
 
 func (w *world) logEntries() (n int) {
 	synctest.Wait()
 	for _, err := range w.store.List(w.ctx, "log/", "") {
-		w.must(err)
+		must.OK(w, err)
 		n++
 	}
 	return n
@@ -105,7 +106,7 @@ func TestFiltersOfJobs(t *testing.T) {
 		f.setAside(f.grant(), 1, "one")
 		unnamed := func(s *pb.JobSpec) { s.Name = "" }
 		_, err := w.client.Cancel(w.ctx, w.submit("", unnamed).Id, "")
-		w.must(err)
+		must.OK(w, err)
 		w.submit("", unnamed, sqlOnly)
 		for filter, want := range map[*pb.ListJobsRequest]string{
 			{Ended: true}:                            "2, cat, test",
@@ -117,7 +118,7 @@ func TestFiltersOfJobs(t *testing.T) {
 			{Skip: 9}:                                "3",
 		} {
 			list, err := pb.NewJobServiceClient(w.conn).ListJobs(w.ctx, filter)
-			w.must(err)
+			must.OK(w, err)
 			got := fmt.Sprint(list.Matching)
 			for _, j := range list.Jobs {
 				got += ", " + j.Title
@@ -158,7 +159,7 @@ func TestAPageGetsNoSecret(t *testing.T) {
 				Processor: &pb.Stage_Command{Command: "login\n  " + secret}, CommandOptions: &pb.CommandOptions{Env: map[string]string{"K": secret}},
 			}
 			job, err := w.client.Submit(w.ctx, s, "")
-			w.must(err)
+			must.OK(w, err)
 			f := w.attach("w", 1)
 			f.credit(3)
 			f.plan(planOf(2))
@@ -189,12 +190,12 @@ func TestAPagesReadsChangeNothing(t *testing.T) {
 		w.inspect(id, id+"0", "no ID")
 		w.letters(page, id)
 		for _, err := range page.Logs(w.ctx, id, false) {
-			w.must(err)
+			must.OK(w, err)
 		}
 		_, err := page.Result(w.ctx, id+"0")
 		w.wantError("an unknown job", err, api.NotFound)
 		result, err := page.Result(w.ctx, id)
-		w.must(err)
+		must.OK(w, err)
 		if got, err := io.ReadAll(result); err != nil || string(got) != "x\nx" {
 			t.Errorf("got the result %q, %v", got, err)
 		}
@@ -216,7 +217,7 @@ func TestWhoGetsPieces(t *testing.T) {
 			s := spec()
 			s.Stages[0] = &pb.Stage{Processor: &pb.Stage_Command{Command: "login"}, CommandOptions: &pb.CommandOptions{Env: env}}
 			job, err := w.client.Submit(w.ctx, s, "")
-			w.must(err)
+			must.OK(w, err)
 			f := w.attach("w", 1)
 			f.credit(2)
 			p := planOf(1)
@@ -228,7 +229,7 @@ func TestWhoGetsPieces(t *testing.T) {
 			w.wantError("a reader that expects no pieces", err, api.Conflict)
 			_, err = w.client.AllowStale().Result(w.ctx, job.Id, api.AcceptingPieces())
 			if env == nil {
-				w.must(err)
+				must.OK(w, err)
 			} else {
 				w.wantError("a job with a secret", err, api.Forbidden)
 			}

@@ -12,6 +12,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/note"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/bookmark"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 func incremental(s *pb.JobSpec) {
@@ -26,9 +27,9 @@ func (w *world) runWithChange(f *fakeWorker, owner string) *pb.Job {
 	p.Bookmark = &workpb.BookmarkDraft{Owner: owner, Name: "daily", ChangeStages: []uint32{1}}
 	bookmark.NewDraft(w.store, bookmark.NamedID(owner, "daily"), nil, p.Bookmark)
 	object, err := bookmark.Put(w.ctx, w.store, p.Bookmark, strings.NewReader("15"))
-	w.must(err)
+	must.OK(w, err)
 	var change strings.Builder
-	w.must(bookmark.WriteChange(&change, &workpb.BookmarkChange{Part: "totals", Objects: []*workpb.BookmarkObject{object}}))
+	must.OK(w, bookmark.WriteChange(&change, &workpb.BookmarkChange{Part: "totals", Objects: []*workpb.BookmarkObject{object}}))
 	f.credit(3)
 	f.plan(p)
 	f.report(f.stored(f.grant(), change.String()))
@@ -48,15 +49,15 @@ func TestOnlyAConfirmedResultCounts(t *testing.T) {
 		w.wantError("another commit", w.client.Confirm(w.ctx, &pb.Job{Id: job.Id, Bookmark: late.Bookmark}, nil), api.Conflict)
 		w.wantError("a long receipt", w.client.Confirm(w.ctx, job, make([]byte, maxReceiptBytes+1)), api.Invalid)
 		for range 2 {
-			w.must(w.client.Confirm(w.ctx, job, []byte("7 bytes")))
+			must.OK(w, w.client.Confirm(w.ctx, job, []byte("7 bytes")))
 		}
 		w.wantError("an overtaken job", w.client.Confirm(w.ctx, late, nil), api.Conflict)
 		s, err := bookmark.Load(w.ctx, w.store, id)
-		w.must(err)
+		must.OK(w, err)
 		if string(s.Done.Receipt) != "7 bytes" || len(s.Done.Parts["totals"].GetObjects()) != 1 {
 			t.Errorf("got the commit %v, want the receipt and one object", s.Done)
 		}
-		w.must(w.client.RemoveBookmark(w.ctx, id))
+		must.OK(w, w.client.RemoveBookmark(w.ctx, id))
 		if all, err := w.client.Bookmarks(w.ctx); err != nil || len(all) > 0 {
 			t.Errorf("after the removal: got %v, %v", all, err)
 		}
@@ -67,7 +68,7 @@ func TestBookmarksAreListedInPages(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		for i := range bookmarksPerPage + 1 {
 			d := bookmark.NewDraft(w.store, bookmark.NamedID("", fmt.Sprint(i)), nil, &workpb.BookmarkDraft{})
-			w.must(bookmark.Confirm(w.ctx, w.store, d.BookmarkDraft, bookmark.Result{}))
+			must.OK(w, bookmark.Confirm(w.ctx, w.store, d.BookmarkDraft, bookmark.Result{}))
 		}
 		if all, err := w.client.Bookmarks(w.ctx); err != nil || len(all) != bookmarksPerPage+1 {
 			t.Errorf("got %d bookmarks, %v", len(all), err)

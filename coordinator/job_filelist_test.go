@@ -15,6 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/internal/storage/store/filelist"
 	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // attachReporting attaches a worker with outcomes that it has not reported yet.
@@ -46,7 +47,7 @@ func (f *fakeWorker) planListedAs(p *workpb.Plan, change ...func(*workpb.FileLis
 		files = append(files, &workpb.Fragment{Path: fmt.Sprint("/in/", i), Name: fmt.Sprint(i), Unit: workpb.Unit_UNIT_BYTES, Extent: 10})
 	}
 	list, err := filelist.Write(f.ctx, f.store, output.FileListName(l.GetRange(), l.GetFence()), files)
-	f.must(err)
+	must.OK(f, err)
 	for _, c := range change {
 		c(list)
 	}
@@ -70,7 +71,7 @@ func TestAListedJobOutlivesItsCoordinator(t *testing.T) {
 		s, net := store.NewMemory(), &network{}
 		w := newWorld(t, net, lasting(s, one))
 		job, err := w.client.Submit(w.ctx, spec(), "")
-		w.must(err)
+		must.OK(w, err)
 		f := w.attach("w1", 1)
 		object := f.planListed()
 		f.credit(2)
@@ -107,7 +108,7 @@ func TestAListedJobOutlivesItsCoordinator(t *testing.T) {
 				t.Errorf("%v: got the splits %s, %v, want %s", request, describeSplits(batch.GetLease()), err, want)
 			}
 		}
-		w.must(w.client.Remove(w.ctx, job.GetId()))
+		must.OK(w, w.client.Remove(w.ctx, job.GetId()))
 		synctest.Wait()
 		if left := w.objects(); len(left) > 0 {
 			t.Errorf("objects of the removed job remain: %v", left)
@@ -134,10 +135,10 @@ func TestAFailureNamesListedFiles(t *testing.T) {
 	} {
 		inWorld(t, Config{}, func(w *world) {
 			job, err := w.client.Submit(w.ctx, spec(), "")
-			w.must(err)
+			must.OK(w, err)
 			f := w.attach("w1", 1)
 			if object := f.planListed(); damaged {
-				w.must(w.store.Delete(w.ctx, object))
+				must.OK(w, w.store.Delete(w.ctx, object))
 			}
 			f.credit(2)
 			o := outcome(f.grants(2)[1], "")
@@ -145,7 +146,7 @@ func TestAFailureNamesListedFiles(t *testing.T) {
 			f.report(o)
 			watched := w.waitForState(job.GetId(), pb.JobState_JOB_STATE_FAILED)
 			got, err := w.client.Get(w.ctx, job.GetId())
-			w.must(err)
+			must.OK(w, err)
 			messages := []string{watched.GetFailure().GetMessage(), got.GetFailure().GetMessage(), fmt.Sprint((<-w.readAll(job.GetId())).err)}
 			if slices.ContainsFunc(messages, func(m string) bool { return !strings.Contains(m, want) }) {
 				t.Errorf("got %q, want %q in each", messages, want)
@@ -167,7 +168,7 @@ func TestALaterScanReadsItsPartOfTheList(t *testing.T) {
 		s, net := store.NewMemory(), &network{}
 		w := newWorld(t, net, lasting(s, one))
 		job, err := w.client.Submit(w.ctx, spec(), "")
-		w.must(err)
+		must.OK(w, err)
 		p := planOf(1)
 		p.Stages = append(p.Stages, planOf(2).Stages...)
 		p.Stages[0].Scan, p.Stages[1].Scan = &workpb.Scan{Count: 300}, &workpb.Scan{First: 300, Count: 1200}

@@ -20,6 +20,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/internal/storage/store/overflow"
+	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
@@ -32,7 +33,7 @@ func (f *fakeWorker) completeContext(l *workpb.Lease) *workpb.JobContext {
 		f.Errorf("the context has %d bytes", size)
 	}
 	c, err := overflow.NewReader(f.store).Context(f.ctx, sent)
-	f.must(err)
+	must.OK(f, err)
 	return c
 }
 
@@ -66,7 +67,7 @@ func TestALargeSpecIsAnObject(t *testing.T) {
 		s, net := store.NewMemory(), &network{}
 		w := newWorld(t, net, lasting(s, one))
 		job, err := w.client.Submit(w.ctx, largeSpec(), "k")
-		if w.must(err); job.GetUploading() || job.GetName() != "test" {
+		if must.OK(w, err); job.GetUploading() || job.GetName() != "test" {
 			t.Errorf("the job is %v", job)
 		}
 		for o := range s.List(w.ctx, "log/", "") {
@@ -79,7 +80,7 @@ func TestALargeSpecIsAnObject(t *testing.T) {
 		w = newWorld(t, net, lasting(s, one))
 		defer w.close()
 		again, err := w.client.Submit(w.ctx, largeSpec(), "k")
-		if w.must(err); again.GetId() != job.GetId() {
+		if must.OK(w, err); again.GetId() != job.GetId() {
 			t.Errorf("the repeated submission got job %s, want %s", again.GetId(), job.GetId())
 		}
 		other := largeSpec()
@@ -98,10 +99,10 @@ func TestALargeSpecIsAnObject(t *testing.T) {
 		}
 		f.done(l, "x")
 		batch, err := rpc.Batch(w.ctx, w.client, &workpb.GetBatchRequest{Id: job.GetId(), Range: &pb.Range{To: 1}})
-		if w.must(err); !proto.Equal(batch.GetContext().GetSpec(), largeSpec()) {
+		if must.OK(w, err); !proto.Equal(batch.GetContext().GetSpec(), largeSpec()) {
 			t.Error("the spec for a replay differs from the job")
 		}
-		w.must(w.client.Remove(w.ctx, job.GetId()))
+		must.OK(w, w.client.Remove(w.ctx, job.GetId()))
 		advance(time.Second)
 		if left := w.objects(); len(left) > 0 {
 			t.Errorf("objects of the removed job remain: %v", left)
@@ -119,7 +120,7 @@ func TestALargeSubmissionIsRepeatedAfterAStoreFailure(t *testing.T) {
 		}
 		s.Set(storetest.Odds{})
 		_, err = w.client.Submit(w.ctx, largeSpec(), "k")
-		w.must(err)
+		must.OK(w, err)
 		f := w.attachWithCredit()
 		if l := f.grant(); l.GetRange().GetJob() != 1 || !proto.Equal(f.completeContext(l).GetSpec(), largeSpec()) {
 			t.Errorf("the lease %v is not for the submitted job", l)
@@ -132,9 +133,9 @@ func TestALongListOfUploadsIsAnObject(t *testing.T) {
 	files = append(files, slices.Repeat(files[2:], 2_000)...)
 	inWorld(t, Config{}, func(w *world) {
 		job, err := w.client.Submit(w.ctx, spec(), "", api.With(files))
-		w.must(err)
+		must.OK(w, err)
 		w.wantError("a start without all files", w.client.Upload(w.ctx, job.GetId(), files[:1], nil), api.Conflict)
-		w.must(w.client.Upload(w.ctx, job.GetId(), files, nil))
+		must.OK(w, w.client.Upload(w.ctx, job.GetId(), files, nil))
 		f := w.attachWithCredit()
 		if got := f.completeContext(f.grant()).GetUploads(); !slices.EqualFunc(got, files, func(a, b *pb.Upload) bool { return proto.Equal(a, b) }) {
 			t.Errorf("the worker gets %d uploads, which differ from the %d submitted", len(got), len(files))
@@ -164,7 +165,7 @@ func TestTheInputsOfALargeLeaseAreAnObject(t *testing.T) {
 			}
 			sent := f.grant()
 			l, err := overflow.NewReader(s).Lease(w.ctx, sent)
-			w.must(err)
+			must.OK(w, err)
 			for _, input := range l.GetInputs() {
 				got = append(got, input.GetData()...)
 			}

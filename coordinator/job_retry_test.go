@@ -21,6 +21,7 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/overflow"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // The outputs of a cancelled job are kept until the job is removed. That applies to outputs in the store and in
@@ -29,20 +30,20 @@ func TestOutputsAreKeptForARetry(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		f := w.attach("w1", 1)
 		job, err := w.client.Submit(w.ctx, spec(func(s *pb.JobSpec) { s.Sink = &pb.Sink{Files: &pb.FileSink{Folder: "/out"}} }), "")
-		w.must(err)
+		must.OK(w, err)
 		id := job.GetId()
 		f.credit(10)
 		f.plan(planOf(2))
 		f.report(f.stored(f.grant(), "x"))
 		f.ack()
 		_, err = w.client.Cancel(w.ctx, id, "")
-		w.must(err)
+		must.OK(w, err)
 		f.receiveUntil(func() bool { return len(f.received.StoppedJobs) == 1 })
 		synctest.Wait()
 		if len(f.received.EndedJobs) > 0 || len(w.objects()) != 1 {
 			t.Errorf("ended jobs: %v; objects: %v", f.received.EndedJobs, w.objects())
 		}
-		w.must(w.client.Remove(w.ctx, id))
+		must.OK(w, w.client.Remove(w.ctx, id))
 		f.receiveUntil(func() bool { return len(f.received.EndedJobs) == 1 })
 		synctest.Wait()
 		if left := w.objects(); len(left) > 0 {
@@ -62,13 +63,13 @@ func program(token string) func(*pb.JobSpec) {
 
 func (w *world) kept(key string, change ...func(*pb.JobSpec)) *pb.Job {
 	job, err := w.client.Submit(w.ctx, spec(change...), key)
-	w.must(err)
+	must.OK(w, err)
 	return job
 }
 
 func (w *world) cancelled(job *pb.Job) string {
 	_, err := w.client.Cancel(w.ctx, job.GetId(), "")
-	w.must(err)
+	must.OK(w, err)
 	return job.GetId()
 }
 
@@ -97,11 +98,11 @@ func TestChangesReachTheUnfinishedBatches(t *testing.T) {
 				Id: id, Env: map[string]string{"TOKEN": token},
 				Changes: &pb.JobSpec{Retries: new(uint32(7)), Limits: &pb.Limits{BatchTimeout: durationpb.New(time.Hour)}},
 			})
-			w.must(err)
+			must.OK(w, err)
 			f.credit(1)
 			lease := f.grant()
 			c, err := overflow.NewReader(objects).Context(w.ctx, f.contexts[lease.GetContext()])
-			w.must(err)
+			must.OK(w, err)
 			if lease.Range.From == 0 || lease.Timeout.AsDuration() != time.Hour || c.Stage.Calls.Retries != 7 || c.Spec.Stages[0].CommandOptions.Env["TOKEN"] != token {
 				t.Errorf("the retry has the lease %v in the stage %v, or the old token", lease, c.Stage)
 			}
@@ -115,7 +116,7 @@ func TestAPageHidesAReplacedSecret(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		id := w.cancelled(w.kept("", program("old-token"), func(s *pb.JobSpec) { s.Name = "with old-token" }))
 		_, err := w.client.RetryWith(w.ctx, &pb.RetryJobRequest{Id: id, Env: map[string]string{"TOKEN": "new-token"}})
-		w.must(err)
+		must.OK(w, err)
 		if page := w.inspect(id).String(); strings.Contains(page, "-token") {
 			t.Errorf("got %s", page)
 		}
@@ -136,7 +137,7 @@ func TestAKeyStoresNoIgnoredSpec(t *testing.T) {
 func TestAKeyDoesNotStartAJobWithoutItsPrograms(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		_, err := w.client.Submit(w.ctx, spec(), "k", api.With([]*pb.Upload{{Path: "/a", Name: "a", Program: true, Sha256: make([]byte, 32)}}))
-		w.must(err)
+		must.OK(w, err)
 		_, err = w.client.Submit(w.ctx, spec(), "k")
 		w.wantError("the key without the program", err, api.Conflict)
 	})
@@ -165,7 +166,7 @@ func TestRefusedChanges(t *testing.T) {
 			w.wantError(r.String(), err, code)
 		}
 		_, err := w.client.RetryWith(w.ctx, &pb.RetryJobRequest{Id: id, User: "eve", Changes: &pb.JobSpec{Limits: &pb.Limits{Concurrency: 1}}})
-		w.must(err)
+		must.OK(w, err)
 	})
 }
 
@@ -174,14 +175,14 @@ func TestAKeyContinuesItsJobAndOutlivesIt(t *testing.T) {
 		id := w.cancelled(w.kept("k", program("old-token")))
 		repeat := func(token string) *pb.SubmitJobResponse {
 			r, err := w.client.Ensure(w.ctx, spec(program(token)), "k")
-			w.must(err)
+			must.OK(w, err)
 			return r
 		}
 		if r := repeat("new-token"); r.Retry == nil || r.Job.Id != id || repeat("new-token").ChangesIgnored || !repeat("third").ChangesIgnored {
 			t.Fatalf("the key didn't continue its job once: %v", r)
 		}
 		w.complete(id)
-		w.must(w.client.Remove(w.ctx, id))
+		must.OK(w, w.client.Remove(w.ctx, id))
 		if r := repeat("third"); !r.Forgotten || r.Job.State != pb.JobState_JOB_STATE_DONE {
 			t.Errorf("after its job's removal, the key gives %v", r)
 		}
@@ -189,7 +190,7 @@ func TestAKeyContinuesItsJobAndOutlivesIt(t *testing.T) {
 		if n := w.wantError("another job", err, api.Invalid).Note; !note.KeyTaken.Is(n) || n.Values["fields"] != "sink.files.folder" {
 			t.Errorf("the refusal is %v", n)
 		}
-		w.must(w.client.Remove(w.ctx, w.cancelled(w.kept("gone"))))
+		must.OK(w, w.client.Remove(w.ctx, w.cancelled(w.kept("gone"))))
 		if _, err = w.client.Submit(w.ctx, spec(), "gone"); !note.KeyExpired.Is(w.wantError("an incomplete job", err, api.Conflict).Note) {
 			t.Errorf("the refusal is %v", err)
 		}
@@ -202,13 +203,13 @@ func TestARetryStaysStaleWhenTheLaterJobIsGone(t *testing.T) {
 		other := w.cancelled(w.kept("", program("old-token"), func(s *pb.JobSpec) { s.Stages[0].CommandOptions.Warm = true }))
 		later := w.kept("", program("new-token")).GetId()
 		w.complete(later)
-		w.must(w.client.Remove(w.ctx, later))
+		must.OK(w, w.client.Remove(w.ctx, later))
 		_, err := w.client.Retry(w.ctx, same)
 		if n := w.wantError("a stale retry", err, api.Conflict).Note; !note.StaleRetry.Is(n) || n.Values["later"] != later {
 			t.Errorf("the refusal is %v", err)
 		}
 		_, err = w.client.Retry(w.ctx, other)
-		w.must(err)
+		must.OK(w, err)
 	})
 }
 
@@ -226,7 +227,7 @@ func TestAKeyDoesNotRestartAnInterruptedRun(t *testing.T) {
 			t.Errorf("the refusal is %v", err)
 		}
 		_, err = w.client.Retry(w.ctx, id)
-		w.must(err)
+		must.OK(w, err)
 	})
 }
 
@@ -234,7 +235,7 @@ func TestACutListHasTheRunningJobs(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		running, _, newest := w.kept("").GetId(), w.cancelled(w.kept("")), w.cancelled(w.kept(""))
 		page, err := w.client.Page(w.ctx, &pb.ListJobsRequest{Limit: 1, AllLive: true})
-		if w.must(err); page.Matching != 3 || len(page.Jobs) != 2 || page.Jobs[0].Id != newest || page.Jobs[1].Id != running {
+		if must.OK(w, err); page.Matching != 3 || len(page.Jobs) != 2 || page.Jobs[0].Id != newest || page.Jobs[1].Id != running {
 			t.Errorf("got %v", page)
 		}
 	})

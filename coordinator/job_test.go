@@ -16,6 +16,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/rpc"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 func TestJobRunsToItsEnd(t *testing.T) {
@@ -23,10 +24,10 @@ func TestJobRunsToItsEnd(t *testing.T) {
 		f := w.attach("w1", 1)
 		job := w.runJob(f, 10, func(i int64) string { return fmt.Sprintf("batch %d\n", i) })
 		r, err := w.client.Result(w.ctx, job.GetId())
-		w.must(err)
+		must.OK(w, err)
 		defer r.Close()
 		got, err := io.ReadAll(r)
-		w.must(err)
+		must.OK(w, err)
 		var want strings.Builder
 		for i := range 10 {
 			fmt.Fprintf(&want, "batch %d\n", i)
@@ -89,12 +90,12 @@ func TestSubmissionIsIdempotentByItsKey(t *testing.T) {
 			t.Errorf("the refusal does not name the job: %v", e)
 		}
 		jobs, err := w.client.List(w.ctx, 0)
-		w.must(err)
+		must.OK(w, err)
 		if len(jobs) != 2 || jobs[0].GetId() != other.GetId() {
 			t.Errorf("got the jobs %v, want 2, newest first", jobs)
 		}
 		one, err := w.client.List(w.ctx, 1)
-		w.must(err)
+		must.OK(w, err)
 		if len(one) != 1 {
 			t.Errorf("got %d jobs, want 1", len(one))
 		}
@@ -147,10 +148,10 @@ func TestCancelRevokesLeasesAndEndsTheJob(t *testing.T) {
 		leases := f.grants(5)
 		f.done(leases[0], "x")
 		r, err := w.client.Result(w.ctx, job.GetId())
-		w.must(err)
+		must.OK(w, err)
 		defer r.Close()
 		cancelled, err := w.client.Cancel(w.ctx, job.GetId(), "changed my mind")
-		w.must(err)
+		must.OK(w, err)
 		if cancelled.GetState() != pb.JobState_JOB_STATE_CANCELLED || note.Cancelled.In(cancelled.GetNotes()).GetValues()["reason"] != "changed my mind" {
 			t.Errorf("the job is %v", cancelled)
 		}
@@ -160,7 +161,7 @@ func TestCancelRevokesLeasesAndEndsTheJob(t *testing.T) {
 		_, err = w.client.Result(w.ctx, job.GetId())
 		w.wantError("the result of a cancelled job", err, api.Cancelled)
 		_, err = w.client.Cancel(w.ctx, job.GetId(), "")
-		w.must(err) // cancelling twice is no error
+		must.OK(w, err) // cancelling twice is no error
 		_, err = w.client.Pause(w.ctx, job.GetId())
 		w.wantError("a pause after the end", err, api.Conflict)
 		f.report(outcome(leases[1], ""))
@@ -178,13 +179,13 @@ func TestPauseAndResume(t *testing.T) {
 		f.plan(planOf(5))
 		f.grants(2)
 		paused, err := w.client.Pause(w.ctx, job.GetId())
-		w.must(err)
+		must.OK(w, err)
 		if !paused.GetPaused() {
 			t.Error("the job is not paused")
 		}
 		f.credit(2)
 		explained, err := rpc.Explain(w.ctx, w.client, job.GetId())
-		w.must(err)
+		must.OK(w, err)
 		if len(explained.GetWaiting()) == 0 || !strings.Contains(explained.GetWaiting()[0], "paused") {
 			t.Errorf("got the reasons %q, want the pause first", explained.GetWaiting())
 		}
@@ -193,7 +194,7 @@ func TestPauseAndResume(t *testing.T) {
 		}
 		f.catchUp()
 		resumed, err := w.client.Resume(w.ctx, job.GetId())
-		w.must(err)
+		must.OK(w, err)
 		if resumed.GetPaused() || len(f.received.Grants) != 0 {
 			t.Errorf("paused: %v; leases granted meanwhile: %v", resumed.GetPaused(), f.received.Grants)
 		}
@@ -209,7 +210,7 @@ func TestFailureDetailsReachTheClient(t *testing.T) {
 		f.plan(planOf(2))
 		l := f.grants(2)[0]
 		r, err := w.client.Result(w.ctx, job.GetId())
-		w.must(err)
+		must.OK(w, err)
 		defer r.Close()
 		bad := &pb.BadRecord{File: "/data/a", Offset: 17, Record: "x", Reason: "not a number"}
 		o := outcome(l, "")
@@ -217,7 +218,7 @@ func TestFailureDetailsReachTheClient(t *testing.T) {
 		f.report(o)
 		var last *pb.Job
 		for view, err := range w.client.Watch(w.ctx, job.GetId()) {
-			w.must(err)
+			must.OK(w, err)
 			last = view
 		}
 		if last.GetState() != pb.JobState_JOB_STATE_FAILED || last.GetFailureClass() != pb.OutcomeClass_OUTCOME_CLASS_FATAL ||
@@ -250,12 +251,12 @@ func TestPlanOnlyStopsAtThePlan(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		f := w.attach("w1", 1)
 		job, err := w.client.Plan(w.ctx, spec())
-		w.must(err)
+		must.OK(w, err)
 		f.credit(1)
 		f.plan(planOf(3))
 		w.waitForState(job.GetId(), pb.JobState_JOB_STATE_DONE)
 		explained, err := rpc.Explain(w.ctx, w.client, job.GetId())
-		w.must(err)
+		must.OK(w, err)
 		if len(explained.GetPlan().GetStages()) != 1 {
 			t.Errorf("got the explanation %v, want one stage", explained)
 		}
@@ -276,7 +277,7 @@ func TestWatchCoalesces(t *testing.T) {
 		go func() {
 			defer close(states)
 			for view, err := range w.client.Watch(w.ctx, job.GetId()) {
-				w.must(err)
+				must.OK(w, err)
 				states <- view
 			}
 		}()

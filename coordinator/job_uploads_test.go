@@ -16,6 +16,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // filesOf writes a file for each text, and returns their uploads. It appends an extra upload that duplicates the
@@ -45,21 +46,21 @@ func TestJobWaitsForItsUploads(t *testing.T) {
 		f := w.attach("w1", 1)
 		f.credit(10)
 		job, err := w.client.Submit(w.ctx, spec(), "k", api.With(files))
-		w.must(err)
+		must.OK(w, err)
 		if !job.GetUploading() {
 			t.Errorf("the job does not wait for its uploads: %v", job)
 		}
 		_, err = pb.NewJobServiceClient(w.conn).StartJob(w.ctx, &pb.StartJobRequest{Id: job.GetId()})
 		w.wantError("a start without files", err, api.Conflict)
 		again, err := w.client.Submit(w.ctx, spec(), "k", api.With(files))
-		if w.must(err); again.GetId() != job.GetId() {
+		if must.OK(w, err); again.GetId() != job.GetId() {
 			t.Errorf("the repeated submission got job %s, want %s", again.GetId(), job.GetId())
 		}
 		w.wantError("a start without all files", w.client.Upload(w.ctx, job.GetId(), files[:1], nil), api.Conflict)
 		sent := make(chan int64, 100)
-		w.must(w.client.Upload(w.ctx, job.GetId(), files, func(n int64) { sent <- n }))
+		must.OK(w, w.client.Upload(w.ctx, job.GetId(), files, func(n int64) { sent <- n }))
 		// Repeat the call, as a client would after a lost answer.
-		w.must(w.client.Upload(w.ctx, job.GetId(), nil, nil))
+		must.OK(w, w.client.Upload(w.ctx, job.GetId(), nil, nil))
 		close(sent)
 		total := int64(0)
 		for n := range sent {
@@ -80,9 +81,9 @@ func TestJobWaitsForItsUploads(t *testing.T) {
 			t.Errorf("got the objects %v, want 3 uploads", got)
 		}
 		_, err = w.client.Cancel(w.ctx, job.GetId(), "enough")
-		w.must(err)
+		must.OK(w, err)
 		w.wantError("a file for a job that has ended", w.client.Upload(w.ctx, job.GetId(), files, nil), api.Conflict)
-		w.must(w.client.Remove(w.ctx, job.GetId()))
+		must.OK(w, w.client.Remove(w.ctx, job.GetId()))
 		advance(time.Second)
 		if got := w.objects(); len(got) > 0 {
 			t.Errorf("objects of the removed job remain: %v", got)
@@ -95,13 +96,13 @@ func TestAbandonedUploadFailsItsJob(t *testing.T) {
 	files := filesOf(t, "first", "second")
 	inWorld(t, Config{}, func(w *world) {
 		job, err := w.client.Submit(w.ctx, spec(), "", api.With(files))
-		w.must(err)
+		must.OK(w, err)
 		service := pb.NewJobServiceClient(w.conn)
 		stream, err := service.UploadFile(w.ctx)
-		w.must(err)
+		must.OK(w, err)
 		// Send the file slowly, in five steps.
 		for range 5 {
-			w.must(stream.Send(&pb.UploadFileRequest{Id: job.GetId(), Data: []byte("f")}))
+			must.OK(w, stream.Send(&pb.UploadFileRequest{Id: job.GetId(), Data: []byte("f")}))
 			advance(8 * time.Minute)
 		}
 		if now, err := w.client.Get(w.ctx, job.GetId()); err != nil || !now.GetUploading() {
@@ -114,7 +115,7 @@ func TestAbandonedUploadFailsItsJob(t *testing.T) {
 		}
 		advance(20 * time.Minute)
 		failed, err := w.client.Get(w.ctx, job.GetId())
-		if w.must(err); !strings.Contains(failed.GetFailure().GetMessage(), "uploaded nothing for 10m0s") {
+		if must.OK(w, err); !strings.Contains(failed.GetFailure().GetMessage(), "uploaded nothing for 10m0s") {
 			t.Errorf("got the job %v, want it failed by the upload timeout", failed)
 		}
 		_, err = stream.CloseAndRecv()
@@ -143,15 +144,15 @@ func TestInvalidUploadsAreRefused(t *testing.T) {
 			w.wantError(what, err, api.Invalid)
 		}
 		job, err := w.client.Submit(w.ctx, spec(), "", api.With(files))
-		w.must(err)
+		must.OK(w, err)
 		for what, text := range map[string]string{"a file that grew": "first and more", "a file that shrank": "fir"} {
 			stream, err := pb.NewJobServiceClient(w.conn).UploadFile(w.ctx)
-			w.must(err)
-			w.must(stream.Send(&pb.UploadFileRequest{Id: job.GetId(), Data: []byte(text)}))
+			must.OK(w, err)
+			must.OK(w, stream.Send(&pb.UploadFileRequest{Id: job.GetId(), Data: []byte(text)}))
 			_, err = stream.CloseAndRecv()
 			w.wantError(what, err, api.Invalid)
 		}
-		w.must(os.WriteFile(files[1].GetPath(), []byte("changed"), 0o600))
+		must.OK(w, os.WriteFile(files[1].GetPath(), []byte("changed"), 0o600))
 		err = w.client.Upload(w.ctx, job.GetId(), files, nil)
 		if e := w.wantError("a file that has changed", err, api.Invalid); !strings.Contains(e.Message, files[1].GetPath()) || errors.Is(err, os.ErrNotExist) {
 			t.Error(e)
@@ -163,15 +164,15 @@ func TestAnUploadMustMatchItsHash(t *testing.T) {
 	files := filesOf(t, "good")
 	inWorld(t, Config{}, func(w *world) {
 		job, err := w.client.Submit(w.ctx, spec(), "", api.With(files))
-		w.must(err)
+		must.OK(w, err)
 		stream, err := pb.NewJobServiceClient(w.conn).UploadFile(w.ctx)
-		w.must(err)
-		w.must(stream.Send(&pb.UploadFileRequest{Id: job.GetId(), Data: []byte("evil")}))
+		must.OK(w, err)
+		must.OK(w, stream.Send(&pb.UploadFileRequest{Id: job.GetId(), Data: []byte("evil")}))
 		_, err = stream.CloseAndRecv()
 		w.wantError("different content", err, api.Invalid)
 
-		w.must(w.store.Create(w.ctx, "jobs/1/upload/0", output.FrameUpload(strings.NewReader("evil"))))
-		w.must(w.client.Upload(w.ctx, job.GetId(), files, nil))
+		must.OK(w, w.store.Create(w.ctx, "jobs/1/upload/0", output.FrameUpload(strings.NewReader("evil"))))
+		must.OK(w, w.client.Upload(w.ctx, job.GetId(), files, nil))
 		if got, err := output.ReadSingle(w.ctx, w.store, "jobs/1/upload/0", 100); string(got) != "good" {
 			t.Errorf("got the stored upload %q, %v, want good", got, err)
 		}
@@ -196,8 +197,8 @@ func TestUploadsAreListedOnce(t *testing.T) {
 	files, lists := filesOf(t, make([]string, 20)...), &uploadLists{Store: store.NewMemory()}
 	inWorld(t, Config{Store: lists}, func(w *world) {
 		job, err := w.client.Submit(w.ctx, spec(), "", api.With(files))
-		w.must(err)
-		w.must(w.client.Upload(w.ctx, job.GetId(), files, nil))
+		must.OK(w, err)
+		must.OK(w, w.client.Upload(w.ctx, job.GetId(), files, nil))
 		if n := lists.n.Load(); n != 1 {
 			t.Errorf("the uploads were listed %d times, want once", n)
 		}

@@ -12,6 +12,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // With the smallest --max-memory, one caller may use 8 MiB for open calls. That allows 32 ordinary calls of 256
@@ -50,7 +51,7 @@ func (w *world) openWatchers(ctx context.Context, request *pb.WatchJobRequest, c
 	for n := 0; ; n++ {
 		synctest.Wait()
 		stream, err := w.conn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true, ClientStreams: !closes}, pb.JobService_WatchJob_FullMethodName)
-		w.must(err)
+		must.OK(w, err)
 		// Ignore the error, because RecvMsg returns it too.
 		_ = stream.SendMsg(request)
 		ended := make(chan error, 1)
@@ -77,10 +78,10 @@ func TestSlowWatcherSkipsUpdates(t *testing.T) {
 		f.credit(batches + 1)
 		f.plan(planOf(batches))
 		slow, err := grpc.NewClient("passthrough:///"+one, append(w.c.config.Peers, grpc.WithStaticStreamWindowSize(64<<10))...)
-		w.must(err)
+		must.OK(w, err)
 		defer slow.Close()
 		stream, err := pb.NewJobServiceClient(slow).WatchJob(w.ctx, &pb.WatchJobRequest{Id: id})
-		w.must(err)
+		must.OK(w, err)
 		seen := make(chan int)
 		go func() {
 			n := 0
@@ -99,7 +100,7 @@ func TestSlowWatcherSkipsUpdates(t *testing.T) {
 		var last *pb.Job
 		n := 0
 		for r, err := stream.Recv(); err != io.EOF; r, err = stream.Recv() {
-			w.must(err)
+			must.OK(w, err)
 			last, n = r.GetJob(), n+1
 		}
 		if n >= batches || last.GetState() != pb.JobState_JOB_STATE_DONE {
@@ -115,7 +116,7 @@ func TestWatchRetriesWhenFull(t *testing.T) {
 		ctx, cancel := context.WithTimeout(w.ctx, time.Second)
 		defer cancel()
 		_, err := pb.NewJobServiceClient(w.conn).WatchJob(ctx, &pb.WatchJobRequest{Id: id})
-		w.must(err)
+		must.OK(w, err)
 		synctest.Wait()
 		w.waitForState(id, pb.JobState_JOB_STATE_PLANNING)
 	})

@@ -17,16 +17,17 @@ import (
 	"github.com/millrace/millrace/internal/cluster/gossip"
 	"github.com/millrace/millrace/internal/contract/rpc"
 	"github.com/millrace/millrace/internal/storage/store"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // copyOf returns a copy of a store.
 func (w *world) copyOf(s store.Store) store.Store {
 	copied := store.NewMemory()
 	for o, err := range s.List(w.ctx, "", "") {
-		w.must(err)
+		must.OK(w, err)
 		data, err := store.ReadAll(w.ctx, s, o.Name, 0, -1)
-		w.must(err)
-		w.must(copied.Create(w.ctx, o.Name, bytes.NewReader(data)))
+		must.OK(w, err)
+		must.OK(w, copied.Create(w.ctx, o.Name, bytes.NewReader(data)))
 	}
 	return copied
 }
@@ -77,7 +78,7 @@ func TestARepeatedDrainSparesTheSuccessor(t *testing.T) {
 			return rpc.Errorf(api.Unavailable, "the answer is lost")
 		}
 		client, err := api.Dial(one+","+two, api.WithGRPC(net.options()...), api.WithGRPC(grpc.WithUnaryInterceptor(loseAnswer)))
-		first.must(err)
+		must.OK(first, err)
 		defer client.Close()
 		if ends, next, err := client.DrainCoordinator(first.ctx); err != nil || ends != one || next != two {
 			t.Errorf("got %q, %q, %v, want a handover from %s to %s", ends, next, err, one, two)
@@ -104,7 +105,7 @@ func TestADrainFindsTheRealLeader(t *testing.T) {
 		second.c.post(second.c.owner.takeOver)
 		second.submit("")
 		client, err := api.Dial(one+","+two, api.WithGRPC(net.options()...))
-		first.must(err)
+		must.OK(first, err)
 		defer client.Close()
 		if ends, _, err := client.DrainCoordinator(first.ctx); err != nil || ends != two || !left {
 			t.Errorf("got %q, %v, and the leader left: %v; want %s to leave", ends, err, left, two)

@@ -13,6 +13,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/cluster/gossip"
 	"github.com/millrace/millrace/internal/storage/store"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // hang blocks the owner goroutine until the returned function is called.
@@ -27,7 +28,7 @@ func (w *world) hang() (wake func()) {
 func (w *world) serves(service string) bool {
 	w.Helper()
 	h, err := healthpb.NewHealthClient(w.conn).Check(w.ctx, &healthpb.HealthCheckRequest{Service: service})
-	w.must(err)
+	must.OK(w, err)
 	return h.GetStatus() == healthpb.HealthCheckResponse_SERVING
 }
 
@@ -66,10 +67,10 @@ func TestAHungLeaderIsReplaced(t *testing.T) {
 		second := newWorld(t, net, announce(lasting(s, two), &next))
 		defer second.close()
 		client, err := api.Dial(one, api.WithGRPC(net.options()...))
-		first.must(err)
+		must.OK(first, err)
 		defer client.Close()
 		_, err = client.Get(first.ctx, id)
-		first.must(err)
+		must.OK(first, err)
 		logs := make(chan error, 1)
 		go func() {
 			var err error
@@ -87,7 +88,7 @@ func TestAHungLeaderIsReplaced(t *testing.T) {
 			first.c.post(func() {})
 		}
 		_, err = client.Pause(first.ctx, id)
-		first.must(err)
+		must.OK(first, err)
 		if job, err := second.client.Get(second.ctx, id); err != nil || !job.GetPaused() {
 			t.Errorf("the standby has the job %v, %v, want it paused", job, err)
 		}
@@ -95,11 +96,11 @@ func TestAHungLeaderIsReplaced(t *testing.T) {
 			t.Errorf("the hung leader describes itself as %v, %v", got, err)
 		}
 		fresh, err := api.Dial(one, api.WithGRPC(net.options()...))
-		first.must(err)
+		must.OK(first, err)
 		defer fresh.Close()
 		_, err = fresh.Cancel(first.ctx, id, "")
-		first.must(err)
-		first.must(<-logs)
+		must.OK(first, err)
+		must.OK(first, <-logs)
 
 		wake()
 		first.wantError("the old session", f.ended(), api.Unavailable)
@@ -127,7 +128,7 @@ func TestAHungLeaderWithoutAStandbyRecovers(t *testing.T) {
 		wake()
 		synctest.Wait()
 		job, err := w.client.Get(w.ctx, id)
-		if w.must(err); job.GetState() == pb.JobState_JOB_STATE_CANCELLED || !w.serves(leadership) || !w.serves("") {
+		if must.OK(w, err); job.GetState() == pb.JobState_JOB_STATE_CANCELLED || !w.serves(leadership) || !w.serves("") {
 			t.Errorf("got the job %v, want a healthy leader that has dropped the refused call", job)
 		}
 	})
@@ -150,7 +151,7 @@ func TestAWokenLeaderServesOnlyAfterALogEntry(t *testing.T) {
 		s.closed.Store(false)
 		advance(time.Minute)
 		_, err = w.client.Get(w.ctx, id)
-		w.must(err)
+		must.OK(w, err)
 	})
 }
 

@@ -16,6 +16,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/protocol"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // lasting returns the config of a coordinator that keeps its log in a store.
@@ -40,13 +41,13 @@ func TestJobsOutliveTheirCoordinator(t *testing.T) {
 		f := w.attach("w1", 1)
 		done := w.runJob(f, 2, func(i int64) string { return fmt.Sprint("kept ", i, "\n") })
 		job, err := w.client.Submit(w.ctx, spec(), "key")
-		w.must(err)
+		must.OK(w, err)
 		f.credit(4)
 		f.plan(planOf(3))
 		leases := f.grants(3)
 		f.done(leases[0], "a")
 		_, err = w.client.Cordon(w.ctx, named("w1"))
-		w.must(err)
+		must.OK(w, err)
 		w.kill()
 		w.close()
 
@@ -103,7 +104,7 @@ func TestStandbyTakesOver(t *testing.T) {
 		client := net.dialBoth(t)
 		defer client.Close()
 		job, err := client.Submit(first.ctx, spec(), "")
-		first.must(err)
+		must.OK(first, err)
 		f.credit(3)
 		f.plan(planOf(2))
 		leases := f.grants(2)
@@ -132,7 +133,7 @@ func TestStandbyTakesOver(t *testing.T) {
 		first.kill()
 		killed := time.Now()
 		_, err = client.List(second.ctx, 0)
-		second.must(err)
+		must.OK(second, err)
 		if took := time.Since(killed); took > 2*time.Second {
 			t.Errorf("the failover took %v, want at most 2s", took)
 		}
@@ -193,7 +194,7 @@ func TestStoppingLeaderFlushesItsLog(t *testing.T) {
 				defer first.close()
 				f := first.attach("w1", 1)
 				job, err := first.client.Submit(first.ctx, spec(), "")
-				first.must(err)
+				must.OK(first, err)
 				f.credit(2)
 				f.plan(planOf(3))
 				lease := f.grant()
@@ -210,7 +211,7 @@ func TestStoppingLeaderFlushesItsLog(t *testing.T) {
 				defer second.close()
 				advance(time.Minute)
 				got, err := second.client.Get(second.ctx, job.GetId())
-				second.must(err)
+				must.OK(second, err)
 				if done := got.GetStats().GetBatchesDone(); (done == 1) != written {
 					t.Errorf("the next leader has %d done batches; the store accepted writes: %v", done, written)
 				}
@@ -229,7 +230,7 @@ func TestLeaderWithoutItsStoreIsReplaced(t *testing.T) {
 		defer first.close()
 		f := first.attach("w1", 1)
 		job, err := first.client.Submit(first.ctx, spec(), "")
-		first.must(err)
+		must.OK(first, err)
 		f.credit(3)
 		f.plan(planOf(3))
 		leases := f.grants(2)
@@ -265,7 +266,7 @@ func TestLeaderWithoutItsStoreIsReplaced(t *testing.T) {
 		defer second.close()
 		advance(2 * time.Second)
 		j, err := second.client.Get(second.ctx, job.GetId())
-		second.must(err)
+		must.OK(second, err)
 		if j.GetState() != pb.JobState_JOB_STATE_RUNNING {
 			t.Errorf("after a cancel that was never durable: got the state %v, want RUNNING", j.GetState())
 		}
@@ -296,7 +297,7 @@ func TestTakeoverWaitsForTheStore(t *testing.T) {
 		s.closed.Store(false)
 		advance(time.Minute)
 		_, err = second.client.List(second.ctx, 0)
-		second.must(err)
+		must.OK(second, err)
 	})
 }
 
@@ -314,6 +315,6 @@ func TestStartReportsAFailingStore(t *testing.T) {
 		own.closed.Store(false)
 		advance(time.Minute)
 		_, err = w.client.List(w.ctx, 0)
-		w.must(err)
+		must.OK(w, err)
 	})
 }

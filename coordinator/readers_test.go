@@ -18,6 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/rpc"
 	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // largeOutput is larger than the buffers of a narrow connection (see dialNarrow).
@@ -29,7 +30,7 @@ const largeBatches = 4
 // unread data.
 func (w *world) dialNarrow(net *network) *api.Client {
 	client, err := api.Dial(one+","+two, api.WithGRPC(net.options()...), api.WithGRPC(grpc.WithStaticStreamWindowSize(64<<10)))
-	w.must(err)
+	must.OK(w, err)
 	return client
 }
 
@@ -37,7 +38,7 @@ func (w *world) dialNarrow(net *network) *api.Client {
 // are objects in the store, and its last batch can be retried.
 func (w *world) runLargeJob(f *fakeWorker) (id string) {
 	job, err := w.client.Submit(w.ctx, spec(func(s *pb.JobSpec) { s.Limits = &pb.Limits{MaxBad: jobspec.BadRecords(99)} }), "", api.KeepFor(2*time.Second))
-	w.must(err)
+	must.OK(w, err)
 	f.credit(20)
 	f.plan(planOf(2*largeBatches + 1))
 	leases := f.grants(2*largeBatches + 1)
@@ -95,7 +96,7 @@ func TestASlowReaderGetsItsResultOrAClearError(t *testing.T) {
 	}
 	retry := func(c cluster) {
 		_, err := c.first.client.Retry(c.first.ctx, c.id)
-		c.first.must(err)
+		must.OK(c.first, err)
 		c.worker.done(c.worker.grant(), "mended")
 	}
 	for name, test := range map[string]struct {
@@ -105,7 +106,7 @@ func TestASlowReaderGetsItsResultOrAClearError(t *testing.T) {
 		"the keep time ends":     {func(cluster) { advance(30 * time.Minute) }, ""},
 		"a failover":             {func(c cluster) { advance(30 * time.Minute); c.first.kill(); advance(10 * time.Minute) }, ""},
 		"a retry and a failover": {func(c cluster) { retry(c); c.first.kill() }, "while you were reading"},
-		"a removal":              {func(c cluster) { c.first.must(c.first.client.Remove(c.first.ctx, c.id)) }, "it was removed"},
+		"a removal":              {func(c cluster) { must.OK(c.first, c.first.client.Remove(c.first.ctx, c.id)) }, "it was removed"},
 	} {
 		for way, read := range slowReads {
 			t.Run(name+"/"+way, func(t *testing.T) {
@@ -141,7 +142,7 @@ func TestDroppedLettersEndTheirReadWithAnError(t *testing.T) {
 		id, client := w.runLargeJob(w.attach("w1", 1)), w.dialNarrow(net)
 		defer client.Close()
 		err := slowReads["dead letters"](w.ctx, client, id, func() {
-			w.must(w.client.DropDeadLetters(w.ctx, id))
+			must.OK(w, w.client.DropDeadLetters(w.ctx, id))
 			synctest.Wait()
 		})
 		w.wantError("the read", err, api.Conflict)
@@ -152,13 +153,13 @@ func TestAResumedReaderLearnsOfARestart(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		f := w.attachWithCredit()
 		job, err := w.client.Submit(w.ctx, spec(sqlOnly), "", api.ReadOnce(), api.Rereading())
-		w.must(err)
+		must.OK(w, err)
 		f.plan(typedPlan("BIGINT"))
 		leases := f.grants(2)
 		stream, err := pb.NewJobServiceClient(w.conn).ReadResult(w.ctx, &pb.ReadResultRequest{Id: job.GetId()})
-		w.must(err)
+		must.OK(w, err)
 		header, err := stream.Recv()
-		w.must(err)
+		must.OK(w, err)
 		f.requestWidening(leases[1], zipAsText)
 		_, err = w.chunks(job.GetId(), header.GetResumeToken())
 		w.wantError("the resumed read", err, api.Stale)
@@ -175,10 +176,10 @@ func TestAReadOnceResultStaysForItsResumedReader(t *testing.T) {
 		f, client := w.attachWithCredit(), w.dialNarrow(net)
 		defer client.Close()
 		job, err := w.client.Submit(w.ctx, spec(), "", api.ReadOnce())
-		w.must(err)
+		must.OK(w, err)
 		f.runLargeBatches()
 		w.read(job.GetId())
-		w.must(slowReads["result"](w.ctx, client, job.GetId(), func() { advance(2 * resumeWithin) }))
+		must.OK(w, slowReads["result"](w.ctx, client, job.GetId(), func() { advance(2 * resumeWithin) }))
 	})
 }
 
@@ -201,14 +202,14 @@ func TestAReaderKeepsAJobThatRestarted(t *testing.T) {
 		f, client := w.attachWithCredit(), w.dialNarrow(net)
 		defer client.Close()
 		job, err := w.client.Submit(w.ctx, spec(sqlOnly), "", api.KeepFor(2*time.Second))
-		w.must(err)
+		must.OK(w, err)
 		read := make(chan error, 1)
 		go func() { read <- slowReads["result"](w.ctx, client, job.GetId(), func() { advance(time.Hour) }) }()
 		synctest.Wait()
 		f.plan(typedPlan("BIGINT"))
 		f.requestWidening(f.grants(2)[1], zipAsText)
 		f.runLargeBatches()
-		w.must(<-read)
+		must.OK(w, <-read)
 	})
 }
 
@@ -221,11 +222,11 @@ func TestFollowedLogsIncludeTheLastPageOfAJobThatJustEnded(t *testing.T) {
 			clock.Store(0)
 			id := w.endedJob()
 			page := output.Single(plan.Marshal(&pb.LogPage{Entries: []*pb.LogEntry{{Worker: "w1"}}}))
-			late := time.AfterFunc(pollEvery/2, func() { w.must(w.store.Create(w.ctx, output.LogPrefix(2)+"page", bytes.NewReader(page))) })
+			late := time.AfterFunc(pollEvery/2, func() { must.OK(w, w.store.Create(w.ctx, output.LogPrefix(2)+"page", bytes.NewReader(page))) })
 			defer late.Stop()
 			pages := 0
 			for _, err := range w.client.Logs(w.ctx, id, true) {
-				w.must(err)
+				must.OK(w, err)
 				pages++
 			}
 			if pages != 1 {
@@ -239,13 +240,13 @@ func TestRemovedLogsEndTheirReadWithAnError(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		id := w.submit("").GetId()
 		page := output.Single(plan.Marshal(&pb.LogPage{Entries: []*pb.LogEntry{{Worker: "w1"}}}))
-		w.must(w.store.Create(w.ctx, output.LogPrefix(1)+"page", bytes.NewReader(page)))
+		must.OK(w, w.store.Create(w.ctx, output.LogPrefix(1)+"page", bytes.NewReader(page)))
 		var last error
 		for _, last = range w.client.Logs(w.ctx, id, true) {
 			if last == nil {
 				_, err := w.client.Cancel(w.ctx, id, "")
-				w.must(err)
-				w.must(w.client.Remove(w.ctx, id))
+				must.OK(w, err)
+				must.OK(w, w.client.Remove(w.ctx, id))
 			}
 		}
 		w.wantError("the read", last, api.NotFound)
@@ -269,7 +270,7 @@ func TestStaleReadsWriteNoLogEntry(t *testing.T) {
 			for client, want := range map[*api.Client]int{w.client: 1, w.client.AllowStale(): 0} {
 				before := w.logEntries()
 				_, err := read(client)
-				w.must(err)
+				must.OK(w, err)
 				if got := w.logEntries() - before; got != want {
 					t.Errorf("%s wrote %d log entries, want %d", name, got, want)
 				}

@@ -9,6 +9,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 func sqlOnly(s *pb.JobSpec) { s.Stages[0].Processor = &pb.Stage_Sql{Sql: "FROM input"} }
@@ -51,7 +52,7 @@ func TestARestartIsHiddenFromTheReader(t *testing.T) {
 		header := make(chan *pb.ResultHeader, 1)
 		go func() {
 			r, err := w.client.Result(w.ctx, id)
-			w.must(err)
+			must.OK(w, err)
 			defer r.Close()
 			header <- r.Header()
 		}()
@@ -88,12 +89,12 @@ func TestRereadingClientLearnsOfARestart(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		f := w.attachWithCredit()
 		job, err := w.client.Submit(w.ctx, spec(sqlOnly), "", api.ReadOnce(), api.Rereading())
-		w.must(err)
+		must.OK(w, err)
 		f.plan(typedPlan("BIGINT"))
 		first := f.grants(2)
 		f.done(first[0], "old")
 		r, err := w.client.Result(w.ctx, job.GetId())
-		w.must(err)
+		must.OK(w, err)
 		defer r.Close()
 		f.requestWidening(first[1], zipAsText)
 		_, err = io.ReadAll(r)
@@ -125,7 +126,7 @@ func TestAWorkerCantForceARestart(t *testing.T) {
 			inWorld(t, Config{}, func(w *world) {
 				f := w.attachWithCredit()
 				job, err := w.client.Submit(w.ctx, spec(c.change), "", c.options...)
-				w.must(err)
+				must.OK(w, err)
 				f.plan(typedPlan("BIGINT"))
 				f.requestWidening(f.grant(), &pb.Widening{Column: "zip", Wider: c.wider})
 				job, err = w.client.Get(w.ctx, job.GetId())

@@ -17,6 +17,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // setAside reports a lease as done, with the given records as dead letters. The letters' offsets start at n.
@@ -27,14 +28,14 @@ func (f *fakeWorker) setAside(l *workpb.Lease, n int, records ...string) {
 	var letters [][]byte
 	for i, record := range records {
 		b, err := proto.Marshal(&pb.DeadLetter{File: "a.csv", Offset: int64(n + i), Content: &pb.DeadLetter_Record{Record: record}, Failure: &pb.Failure{Message: "bad"}})
-		f.must(err)
+		must.OK(f, err)
 		letters = append(letters, b)
 	}
 	frames, size := f.compressed(letters...), len(slices.Concat(letters...))
 	o.Letters = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Records: int64(len(records)), Count: 1, Bytes: int64(size), Data: frames}
 	if size > 64<<10 {
 		name := output.Name(output.Letters(l.GetRange()), l.GetFence())
-		f.must(f.store.Create(f.ctx, name, bytes.NewReader(frames)))
+		must.OK(f, f.store.Create(f.ctx, name, bytes.NewReader(frames)))
 		o.Letters.Object, o.Letters.ObjectBytes, o.Letters.Data = name, int64(len(frames)), nil
 	}
 	f.report(o)
@@ -48,7 +49,7 @@ func (w *world) letters(client *api.Client, id string) string {
 	w.Helper()
 	var list strings.Builder
 	for letter, err := range client.DeadLetters(w.ctx, id) {
-		w.must(err)
+		must.OK(w, err)
 		fmt.Fprintf(&list, "%d:%.5s ", letter.GetOffset(), letter.GetRecord())
 	}
 	return list.String()
@@ -83,7 +84,7 @@ func TestDeadLettersAreKeptWithTheirJob(t *testing.T) {
 				if got := w.letters(w.client, id); got != want {
 					t.Errorf("after the job's end: got %q, want %q", got, want)
 				}
-				w.must(w.client.DropDeadLetters(w.ctx, id))
+				must.OK(w, w.client.DropDeadLetters(w.ctx, id))
 				synctest.Wait()
 				if got := w.letters(w.client, id); got != "" || len(w.objects()) > 0 {
 					t.Errorf("after the drop: got the dead letters %q and the objects %v, want none", got, w.objects())
@@ -99,7 +100,7 @@ func (w *world) end(f *fakeWorker, last *workpb.Lease, id string, how pb.JobStat
 	switch o := outcome(last, ""); how {
 	case pb.JobState_JOB_STATE_CANCELLED:
 		_, err := w.client.Cancel(w.ctx, id, "")
-		w.must(err)
+		must.OK(w, err)
 		return
 	case pb.JobState_JOB_STATE_FAILED:
 		o.Class = pb.OutcomeClass_OUTCOME_CLASS_FATAL
@@ -115,7 +116,7 @@ func TestRetryHidesItsDeadLetters(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		f := w.attach("w1", 1)
 		job, err := w.client.Submit(w.ctx, spec(allowBadRecords), "")
-		w.must(err)
+		must.OK(w, err)
 		f.credit(9)
 		f.plan(planOf(2))
 		leases := f.grants(2)
@@ -135,7 +136,7 @@ func TestRetryHidesItsDeadLetters(t *testing.T) {
 		// Forget the job's contexts, as a real worker does when a job ends.
 		clear(f.contexts)
 		begun, err := w.client.Retry(w.ctx, job.GetId())
-		w.must(err)
+		must.OK(w, err)
 		if got := begun.GetJob(); got.GetState() != pb.JobState_JOB_STATE_RUNNING || begun.GetRecords() != 1 || got.GetStats().GetCounters().GetRecordsSkipped() != 1 {
 			t.Errorf("Retry returned %v, want a running job that retries one record", begun)
 		}
@@ -145,14 +146,14 @@ func TestRetryHidesItsDeadLetters(t *testing.T) {
 		}
 		// Repeat the call, as a client would after a lost answer.
 		repeated, err := w.client.Retry(w.ctx, job.GetId())
-		if w.must(err); repeated.GetRecords() != 1 {
+		if must.OK(w, err); repeated.GetRecords() != 1 {
 			t.Errorf("the repeated Retry returned %v, want one record", repeated)
 		}
 		if got := w.letters(w.client, job.GetId()); got != "1:can't " {
 			t.Errorf("during the retry: got the dead letters %q, want only the first", got)
 		}
 		_, err = w.client.Cancel(w.ctx, job.GetId(), "enough")
-		w.must(err)
+		must.OK(w, err)
 		ended := w.waitForState(job.GetId(), pb.JobState_JOB_STATE_CANCELLED)
 		if got := w.letters(w.client, job.GetId()); got != "1:can't 2:break " || !api.HasResult(ended) {
 			t.Errorf("after the cancelled retry: got the dead letters %q and the job %v", got, ended)
@@ -186,7 +187,7 @@ func TestDeadLettersOutliveTheirCoordinator(t *testing.T) {
 		synctest.Wait()
 		// This object simulates the output of a lease that the ledger doesn't know.
 		leftover := output.StagePrefix(1, 1) + "late"
-		first.must(s.Create(first.ctx, leftover, strings.NewReader("x")))
+		must.OK(first, s.Create(first.ctx, leftover, strings.NewReader("x")))
 
 		second := newWorld(t, net, lasting(s, two))
 		defer second.close()
@@ -207,14 +208,14 @@ func TestDeadLettersOutliveTheirCoordinator(t *testing.T) {
 			t.Errorf("got the objects %v, want only the dead letters", got)
 		}
 		report, err := Check(second.ctx, s)
-		if second.must(err); len(report.Findings) > 0 {
+		if must.OK(second, err); len(report.Findings) > 0 {
 			t.Errorf("Check found %v, want nothing", report.Findings)
 		}
-		second.must(s.Delete(second.ctx, second.objects()[0]))
+		must.OK(second, s.Delete(second.ctx, second.objects()[0]))
 		if report, err = Check(second.ctx, s); err != nil || len(report.Findings) != 1 {
 			t.Errorf("with the object deleted: Check found %v, %v, want one finding", report.Findings, err)
 		}
-		second.must(client.DropDeadLetters(second.ctx, id))
+		must.OK(second, client.DropDeadLetters(second.ctx, id))
 		if report, err = Check(second.ctx, s); err != nil || len(report.Findings) != 0 {
 			t.Errorf("after the drop: Check found %v, %v, want nothing", report.Findings, err)
 		}

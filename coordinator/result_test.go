@@ -22,6 +22,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
@@ -51,7 +52,7 @@ func (w *world) readAll(id string) <-chan result {
 func (w *world) read(id string) string {
 	w.Helper()
 	r := <-w.readAll(id)
-	w.must(r.err)
+	must.OK(w, r.err)
 	return r.data
 }
 
@@ -61,7 +62,7 @@ func TestResultKeepsOrder(t *testing.T) {
 		content := func(i int64) string { return strings.Repeat(fmt.Sprintf("%d,", i), 1+int(i)*200) }
 		f := w.attach("w1", 1)
 		job, err := w.client.Submit(w.ctx, spec(), "")
-		w.must(err)
+		must.OK(w, err)
 		f.credit(batches + 1)
 		f.plan(planOf(batches))
 		leases := f.grants(batches)
@@ -80,9 +81,9 @@ func TestResultKeepsOrder(t *testing.T) {
 		}
 		w.wantFile(job.GetId(), strings.Join(want, "\n"))
 		all, err := w.chunks(job.GetId(), nil)
-		w.must(err)
+		must.OK(w, err)
 		var past workpb.ResumeToken
-		w.must(proto.Unmarshal(all[len(all)-1].GetResumeToken(), &past))
+		must.OK(w, proto.Unmarshal(all[len(all)-1].GetResumeToken(), &past))
 		past.Outputs++
 		_, err = w.chunks(job.GetId(), plan.Marshal(&past))
 		w.wantError("resuming past the end", err, api.Conflict)
@@ -96,7 +97,7 @@ func TestATokenResumesOnlyItsOwnJob(t *testing.T) {
 		first := w.runJob(w.attach("w1", 1), 1, func(int64) string { return "a\n" })
 		second := w.runJob(w.attach("w1", 2), 2, func(int64) string { return "b\n" })
 		all, err := w.chunks(first.GetId(), nil)
-		w.must(err)
+		must.OK(w, err)
 		_, err = w.chunks(second.GetId(), all[len(all)-1].GetResumeToken())
 		w.wantError("the token of another job", err, api.Invalid)
 	})
@@ -105,7 +106,7 @@ func TestATokenResumesOnlyItsOwnJob(t *testing.T) {
 // chunks makes one call of ReadResult.
 func (w *world) chunks(id string, token []byte) (all []*pb.ReadResultResponse, err error) {
 	stream, err := pb.NewJobServiceClient(w.conn).ReadResult(w.ctx, &pb.ReadResultRequest{Id: id, ResumeToken: token})
-	w.must(err)
+	must.OK(w, err)
 	for {
 		m, err := stream.Recv()
 		if err == io.EOF {
@@ -130,7 +131,7 @@ func joinChunks(all []*pb.ReadResultResponse) string {
 func (w *world) wantFile(id, want string) {
 	w.Helper()
 	all, err := w.chunks(id, nil)
-	w.must(err)
+	must.OK(w, err)
 	for i, last := range all {
 		for range 2 {
 			rest, err := w.chunks(id, last.GetResumeToken())
@@ -160,7 +161,7 @@ func TestChunksAreOneFile(t *testing.T) {
 		inWorld(t, Config{}, func(w *world) {
 			f := w.attach("w1", 1)
 			job, err := w.client.Submit(w.ctx, spec(), "")
-			w.must(err)
+			must.OK(w, err)
 			p := planOf(int64(len(test.outputs)))
 			p.ResultFormat, p.EmptyResult = test.format, []byte(test.empty)
 			f.credit(10)
@@ -194,7 +195,7 @@ func TestReaderOfAKeptResultWaitsForTheJob(t *testing.T) {
 		f := w.attach("w1", 1)
 		submit := func() string {
 			job, err := w.client.Submit(w.ctx, spec(), "")
-			w.must(err)
+			must.OK(w, err)
 			return job.GetId()
 		}
 		id := submit()
@@ -215,7 +216,7 @@ func TestReaderOfAKeptResultWaitsForTheJob(t *testing.T) {
 		read = w.readAll(id)
 		synctest.Wait()
 		_, err := w.client.Cancel(w.ctx, id, "")
-		w.must(err)
+		must.OK(w, err)
 		w.wantError("the result of a cancelled job", (<-read).err, api.Cancelled)
 	})
 }
@@ -229,7 +230,7 @@ func TestReadOnceResultStreamsWhileTheJobRuns(t *testing.T) {
 		leases := f.grants(2)
 		f.done(leases[0], "a")
 		r, err := w.client.Result(w.ctx, job.GetId())
-		w.must(err)
+		must.OK(w, err)
 		first := make([]byte, 1)
 		if _, err = io.ReadFull(r, first); err != nil || string(first) != "a" {
 			t.Errorf("got the first output %q, %v, want a", first, err)
@@ -278,7 +279,7 @@ func TestReadOnceResultIsDeletedBehindItsReader(t *testing.T) {
 		}
 		w.waitForState(job.GetId(), pb.JobState_JOB_STATE_DONE)
 		stream, err := pb.NewJobServiceClient(w.conn).ReadResult(w.ctx, &pb.ReadResultRequest{Id: job.GetId()})
-		w.must(err)
+		must.OK(w, err)
 		synctest.Wait()
 		if n := len(w.objects()); n != batches {
 			t.Errorf("before the read: %d outputs remain, want %d", n, batches)
@@ -286,7 +287,7 @@ func TestReadOnceResultIsDeletedBehindItsReader(t *testing.T) {
 		var token []byte
 		for got := 0; got < 8*size; {
 			m, err := stream.Recv()
-			w.must(err)
+			must.OK(w, err)
 			token = m.GetResumeToken()
 			got += len(m.GetData())
 		}
@@ -307,32 +308,32 @@ func TestADamagedResultIsAnError(t *testing.T) {
 	for what, damage := range map[string]func(w *world, name string, whole []byte){
 		"missing": func(*world, string, []byte) {},
 		"truncated": func(w *world, name string, whole []byte) {
-			w.must(w.store.Create(w.ctx, name, bytes.NewReader(whole[:9])))
+			must.OK(w, w.store.Create(w.ctx, name, bytes.NewReader(whole[:9])))
 		},
-		"empty": func(w *world, name string, _ []byte) { w.must(w.store.Create(w.ctx, name, bytes.NewReader(nil))) },
+		"empty": func(w *world, name string, _ []byte) { must.OK(w, w.store.Create(w.ctx, name, bytes.NewReader(nil))) },
 		"doubled": func(w *world, name string, b []byte) {
-			w.must(w.store.Create(w.ctx, name, bytes.NewReader(append(b, b...))))
+			must.OK(w, w.store.Create(w.ctx, name, bytes.NewReader(append(b, b...))))
 		},
 		"a changed byte": func(w *world, name string, b []byte) {
 			b[output.HeaderBytes] ^= 1
-			w.must(w.store.Create(w.ctx, name, bytes.NewReader(b)))
+			must.OK(w, w.store.Create(w.ctx, name, bytes.NewReader(b)))
 		},
 		"other data": func(w *world, name string, _ []byte) {
-			w.must(w.store.Create(w.ctx, name, strings.NewReader("something")))
+			must.OK(w, w.store.Create(w.ctx, name, strings.NewReader("something")))
 		},
 	} {
 		t.Run(what, func(t *testing.T) {
 			inWorld(t, Config{}, func(w *world) {
 				f := w.attach("w1", 1)
 				job, err := w.client.Submit(w.ctx, spec(), "")
-				w.must(err)
+				must.OK(w, err)
 				f.credit(2)
 				f.plan(planOf(1))
 				o := f.stored(f.grant(), "content")
 				f.report(o)
 				w.waitForState(job.GetId(), pb.JobState_JOB_STATE_DONE)
 				name := o.GetOutput().GetObject()
-				w.must(w.store.Delete(w.ctx, name))
+				must.OK(w, w.store.Delete(w.ctx, name))
 				damage(w, name, framed("content"))
 				if err := w.wantError("the damaged result", (<-w.readAll(job.GetId())).err, api.Internal); !strings.Contains(err.Message, name) {
 					t.Errorf("got %q, want it to name %s", err.Message, name)
@@ -362,17 +363,17 @@ func TestStalledReaderBlocksNoOtherCall(t *testing.T) {
 		f := w.attach("w1", 1)
 		job := w.runJob(f, 8, func(int64) string { return strings.Repeat("x\n", 30_000) })
 		stream, err := pb.NewJobServiceClient(w.conn).ReadResult(w.ctx, &pb.ReadResultRequest{Id: job.GetId()})
-		w.must(err)
+		must.OK(w, err)
 		synctest.Wait()
 		_, err = w.client.Get(w.ctx, job.GetId()) // other calls still work
-		w.must(err)
+		must.OK(w, err)
 		got := 0
 		for {
 			m, err := stream.Recv()
 			if errors.Is(err, io.EOF) {
 				break
 			}
-			w.must(err)
+			must.OK(w, err)
 			got += len(m.GetData())
 		}
 		if got != 8*60_000 {
@@ -395,7 +396,7 @@ func recordFrame(header, body string) []byte {
 func (w *world) recordsJob(f *fakeWorker, schemas ...string) *pb.Job {
 	w.Helper()
 	job, err := w.client.Submit(w.ctx, spec(), "")
-	w.must(err)
+	must.OK(w, err)
 	p := planOf(int64(len(schemas)))
 	p.Stages[0].Output, p.ResultFormat = workpb.OutputKind_OUTPUT_KIND_ARROW, pb.Format_FORMAT_ARROW
 	f.credit(uint32(len(schemas)) + 1)
@@ -437,7 +438,7 @@ func TestRecordsAreSentAsOneIPCStream(t *testing.T) {
 func (w *world) compressed(frames ...[]byte) []byte {
 	to := output.Writer{Compress: true}
 	for _, frame := range append(frames, nil) {
-		w.must(to.Frame(frame))
+		must.OK(w, to.Frame(frame))
 	}
 	return to.Buffered()
 }
@@ -448,7 +449,7 @@ func TestClientsGetVerifiedPlainData(t *testing.T) {
 	inWorld(t, Config{Store: s}, func(w *world) {
 		f := w.attach("w1", 1)
 		job, err := w.client.Submit(w.ctx, spec(), "")
-		w.must(err)
+		must.OK(w, err)
 		p := planOf(1)
 		p.Stages[0].Output, p.ResultFormat = workpb.OutputKind_OUTPUT_KIND_ARROW, pb.Format_FORMAT_ARROW
 		f.credit(2)
@@ -457,7 +458,7 @@ func TestClientsGetVerifiedPlainData(t *testing.T) {
 		schema, batch := recordFrame("schema", ""), recordFrame("batch", body)
 		data, o := w.compressed(schema, batch), outcome(f.grant(), "x")
 		name := output.Name(o.GetRange(), o.GetFence())
-		w.must(s.Create(w.ctx, name, bytes.NewReader(data)))
+		must.OK(w, s.Create(w.ctx, name, bytes.NewReader(data)))
 		o.Output = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_ARROW, Count: 1, Object: name, ObjectBytes: int64(len(data))}
 		f.report(o)
 		w.waitForState(job.GetId(), pb.JobState_JOB_STATE_DONE)

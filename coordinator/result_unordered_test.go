@@ -8,6 +8,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 func TestUnorderedResultResumesAfterEachChunk(t *testing.T) {
@@ -24,14 +25,14 @@ func TestUnorderedResultResumesAfterEachChunk(t *testing.T) {
 		f.plan(p)
 		leases := f.grants(4)
 		stream, err := pb.NewJobServiceClient(w.conn).ReadResult(w.ctx, &pb.ReadResultRequest{Id: id})
-		w.must(err)
+		must.OK(w, err)
 		var all []*pb.ReadResultResponse
 		want := ""
 		for _, i := range []int{3, 1, 0, 2} {
 			f.report(f.stored(leases[i], outputs[i]))
 			for want += outputs[i]; len(joinChunks(all)) < len(want); {
 				m, err := stream.Recv()
-				w.must(err)
+				must.OK(w, err)
 				all = append(all, m)
 			}
 		}

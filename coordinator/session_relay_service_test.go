@@ -9,6 +9,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/cluster/relay"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 func proofOf(worker string, l *workpb.Lease) *workpb.LeaseProof {
@@ -44,7 +45,7 @@ func TestOnlyLiveLeasesOfAStreamAreRelayed(t *testing.T) {
 			}
 		}()
 		executor, err := relay.Connect(w.ctx, w.conn, proofOf("w", executes))
-		w.must(err)
+		must.OK(w, err)
 		defer executor.Close()
 		synctest.Wait()
 		all := w.c.config.MaxMemory / memoryShares

@@ -16,6 +16,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/protocol"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
+	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
@@ -129,7 +130,7 @@ func TestWorkerThatDoesNotReadIsDisconnected(t *testing.T) {
 		}
 		w.wantError("a worker that does not read", f.ended(), api.Full)
 		_, err := w.client.Get(w.ctx, job.GetId())
-		w.must(err)
+		must.OK(w, err)
 	})
 }
 
@@ -137,17 +138,17 @@ func TestHealthAndReflection(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		synctest.Wait()
 		h, err := healthpb.NewHealthClient(w.conn).Check(w.ctx, &healthpb.HealthCheckRequest{})
-		w.must(err)
+		must.OK(w, err)
 		if h.GetStatus() != healthpb.HealthCheckResponse_SERVING {
 			t.Errorf("got the health %s, want SERVING", h.GetStatus())
 		}
 		stream, err := reflectionpb.NewServerReflectionClient(w.conn).ServerReflectionInfo(w.ctx)
-		w.must(err)
-		w.must(stream.Send(&reflectionpb.ServerReflectionRequest{
+		must.OK(w, err)
+		must.OK(w, stream.Send(&reflectionpb.ServerReflectionRequest{
 			MessageRequest: &reflectionpb.ServerReflectionRequest_ListServices{},
 		}))
 		answer, err := stream.Recv()
-		w.must(err)
+		must.OK(w, err)
 		served := map[string]bool{}
 		for _, s := range answer.GetListServicesResponse().GetService() {
 			served[s.GetName()] = true
@@ -155,7 +156,7 @@ func TestHealthAndReflection(t *testing.T) {
 		if !served["millrace.v1.JobService"] || served["millrace.work.v1.WorkerService"] || !served["grpc.health.v1.Health"] {
 			t.Errorf("reflection lists %v", served)
 		}
-		w.must(stream.CloseSend())
+		must.OK(w, stream.CloseSend())
 	})
 }
 
@@ -216,7 +217,7 @@ func TestReturningWorkerLearnsOfEndedJobs(t *testing.T) {
 		}
 		old.hangUp()
 		_, err := w.client.Cancel(w.ctx, ended.GetId(), "")
-		w.must(err)
+		must.OK(w, err)
 		back := w.dial()
 		back.handshake(&workpb.Attach{Protocol: protocol.Version, Worker: "w", Session: 2, Slots: 1, Jobs: []uint64{first, second, 99}})
 		back.receiveUntil(func() bool { return len(back.received.EndedJobs) > 1 })
@@ -239,7 +240,7 @@ func TestJobEndGoesOnlyToWorkersWithItsData(t *testing.T) {
 		back.handshake(&workpb.Attach{Protocol: protocol.Version, Worker: "had", Session: 2, Slots: 1, Jobs: []uint64{number}})
 		idle := w.attach("idle", 1)
 		_, err := w.client.Cancel(w.ctx, job.GetId(), "")
-		w.must(err)
+		must.OK(w, err)
 		back.receiveUntil(func() bool { return slices.Equal(back.received.EndedJobs, []uint64{number}) })
 		idle.send(&workpb.SessionRequest{Heartbeat: &workpb.Heartbeat{Sequence: 1}})
 		idle.receiveUntil(func() bool { return idle.received.Heartbeat == 1 })
@@ -257,7 +258,7 @@ func TestALargePlanArrivesInPieces(t *testing.T) {
 		// Make the plan larger than gRPC's limit for one message.
 		o.Plan.Stages[0].Reason = strings.Repeat("r", 5<<20)
 		encoded, err := proto.Marshal(&workpb.SessionRequest{Outcomes: []*workpb.Outcome{o}})
-		w.must(err)
+		must.OK(w, err)
 		for piece := range slices.Chunk(encoded, protocol.MaxPieceBytes) {
 			f.send(&workpb.SessionRequest{Piece: piece, LastPiece: len(piece) < protocol.MaxPieceBytes})
 		}
@@ -294,7 +295,7 @@ func TestPiecesRenewLeases(t *testing.T) {
 		o.Plan = planOf(1)
 		o.Plan.Stages[0].Reason = strings.Repeat("r", 30_000)
 		encoded, err := proto.Marshal(&workpb.SessionRequest{Outcomes: []*workpb.Outcome{o}})
-		w.must(err)
+		must.OK(w, err)
 		for piece := range slices.Chunk(encoded, 1000) {
 			advance(time.Second)
 			f.send(&workpb.SessionRequest{Piece: piece, LastPiece: len(piece) < 1000})

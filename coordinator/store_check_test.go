@@ -10,6 +10,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // wantFindings fails the test unless Check names exactly these objects.
@@ -17,7 +18,7 @@ func (w *world) wantFindings(when string, objects ...string) {
 	w.Helper()
 	synctest.Wait()
 	report, err := Check(w.ctx, w.store)
-	w.must(err)
+	must.OK(w, err)
 	var got []string
 	for _, f := range report.Findings {
 		got = append(got, f.Object)
@@ -36,24 +37,24 @@ func TestCheckFindsLostUploads(t *testing.T) {
 			w := newWorld(t, &network{}, lasting(store.NewMemory(), one))
 			defer w.close()
 			abandoned, err := w.client.Submit(w.ctx, spec(), "", api.With(files))
-			w.must(err)
+			must.OK(w, err)
 			w.wantFindings("before the upload")
 			_, err = w.client.Cancel(w.ctx, abandoned.GetId(), "")
-			w.must(err)
+			must.OK(w, err)
 			job, err := w.client.Submit(w.ctx, spec(), "", api.With(files))
-			w.must(err)
-			w.must(w.client.Upload(w.ctx, job.GetId(), files, nil))
+			must.OK(w, err)
+			must.OK(w, w.client.Upload(w.ctx, job.GetId(), files, nil))
 			w.wantFindings("after the upload")
 
 			missing, shrunk := output.UploadName(2, 0), output.UploadName(2, 1)
-			w.must(w.store.Delete(w.ctx, missing))
-			w.must(w.store.Delete(w.ctx, shrunk))
-			w.must(w.store.Create(w.ctx, shrunk, strings.NewReader("sec")))
+			must.OK(w, w.store.Delete(w.ctx, missing))
+			must.OK(w, w.store.Delete(w.ctx, shrunk))
+			must.OK(w, w.store.Create(w.ctx, shrunk, strings.NewReader("sec")))
 			w.wantFindings("a live job", missing, shrunk)
 			_, err = w.client.Cancel(w.ctx, job.GetId(), "")
-			w.must(err)
+			must.OK(w, err)
 			w.wantFindings("a job that can be retried", missing, shrunk)
-			w.must(w.client.Remove(w.ctx, job.GetId()))
+			must.OK(w, w.client.Remove(w.ctx, job.GetId()))
 			w.wantFindings("a removed job")
 		})
 	}
@@ -64,13 +65,13 @@ func TestCheckFindsADamagedSpec(t *testing.T) {
 		w := newWorld(t, &network{}, lasting(store.NewMemory(), one))
 		defer w.close()
 		_, err := w.client.Submit(w.ctx, largeSpec(), "")
-		w.must(err)
+		must.OK(w, err)
 		name := w.objects()[0]
 		content, err := store.ReadAll(w.ctx, w.store, name, 0, -1)
-		w.must(err)
-		w.must(w.store.Delete(w.ctx, name))
+		must.OK(w, err)
+		must.OK(w, w.store.Delete(w.ctx, name))
 		w.wantFindings("a missing spec", name)
-		w.must(w.store.Create(w.ctx, name, strings.NewReader(strings.Repeat("x", len(content)))))
+		must.OK(w, w.store.Create(w.ctx, name, strings.NewReader(strings.Repeat("x", len(content)))))
 		w.wantFindings("a changed spec", name)
 	})
 }

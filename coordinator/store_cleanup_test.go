@@ -13,6 +13,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // lockedObjects is a store that refuses to delete the objects whose names end in "locked".
@@ -47,11 +48,11 @@ func TestFailingDeletionsBlockNothingAndEnd(t *testing.T) {
 		for job := range uint64(2 * storeOpsAtOnce) {
 			id, prefix := w.endedJob(), output.LogPrefix(job+1)
 			locked = append(locked, prefix+"0-locked")
-			w.must(s.Create(w.ctx, prefix+"0-locked", strings.NewReader("")))
+			must.OK(w, s.Create(w.ctx, prefix+"0-locked", strings.NewReader("")))
 			for i := range 50 {
-				w.must(s.Create(w.ctx, fmt.Sprint(prefix, i+1), strings.NewReader("")))
+				must.OK(w, s.Create(w.ctx, fmt.Sprint(prefix, i+1), strings.NewReader("")))
 			}
-			w.must(w.client.Remove(w.ctx, id))
+			must.OK(w, w.client.Remove(w.ctx, id))
 		}
 		advance(time.Second)
 		slices.Sort(locked)

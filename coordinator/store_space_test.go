@@ -14,6 +14,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/storage/store"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // smallDisk is a store with the limits of a folder on a small disk.
@@ -60,17 +61,17 @@ func TestAFullStoreRefusesOnlySubmissions(t *testing.T) {
 		w.wantError("a submission", err, api.Full)
 		// This job already exists, so the repeated submission succeeds.
 		_, err = w.client.Submit(w.ctx, large, "0")
-		w.must(err)
+		must.OK(w, err)
 		jobs, err := w.client.List(w.ctx, 0)
-		w.must(err)
+		must.OK(w, err)
 		for _, job := range jobs {
 			_, err = w.client.Cancel(w.ctx, job.GetId(), "")
-			w.must(err)
-			w.must(w.client.Remove(w.ctx, job.GetId()))
+			must.OK(w, err)
+			must.OK(w, w.client.Remove(w.ctx, job.GetId()))
 		}
 		advance(10 * time.Second)
 		_, err = w.client.Submit(w.ctx, large, "")
-		w.must(err)
+		must.OK(w, err)
 	})
 }
 
@@ -78,10 +79,10 @@ func TestAFullStoreRefusesOnlySubmissions(t *testing.T) {
 // is reserved for the log.
 func TestCallsDoNotUseUpTheReserve(t *testing.T) {
 	inWorld(t, lasting(smallDisk{store.NewMemory()}, one), func(w *world) {
-		w.must(w.store.Create(w.ctx, "other", bytes.NewReader(make([]byte, diskBytes-diskReserve))))
+		must.OK(w, w.store.Create(w.ctx, "other", bytes.NewReader(make([]byte, diskBytes-diskReserve))))
 		for range 2 * diskReserve / diskBlock {
 			_, err := w.client.List(w.ctx, 0)
-			w.must(err)
+			must.OK(w, err)
 			advance(time.Millisecond)
 		}
 	})

@@ -14,6 +14,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/protocol"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // fakeWorker is the worker's end of a session, driven by a test. It collects the coordinator's orders in the field
@@ -32,7 +33,7 @@ func (w *world) dial() *fakeWorker {
 	w.Helper()
 	ctx, cancel := context.WithCancel(w.ctx)
 	stream, err := workpb.NewWorkerServiceClient(w.conn).Session(ctx)
-	w.must(err)
+	must.OK(w, err)
 	return &fakeWorker{world: w, stream: stream, hangUp: cancel, contexts: make(map[string]*workpb.JobContext)}
 }
 
@@ -53,7 +54,7 @@ func (f *fakeWorker) handshake(a *workpb.Attach) {
 
 func (f *fakeWorker) send(r *workpb.SessionRequest) {
 	f.Helper()
-	f.must(f.stream.Send(r))
+	must.OK(f, f.stream.Send(r))
 }
 
 func (f *fakeWorker) credit(leases uint32) {
@@ -180,7 +181,7 @@ func (f *fakeWorker) stored(l *workpb.Lease, content string) *workpb.Outcome {
 	f.Helper()
 	o := outcome(l, content)
 	name := output.Name(l.GetRange(), l.GetFence())
-	f.must(f.store.Create(f.ctx, name, bytes.NewReader(o.Output.Data)))
+	must.OK(f, f.store.Create(f.ctx, name, bytes.NewReader(o.Output.Data)))
 	o.Output.Object, o.Output.ObjectBytes, o.Output.Data = name, int64(len(o.Output.Data)), nil
 	return o
 }
@@ -218,7 +219,7 @@ func (f *fakeWorker) ended() error {
 func (w *world) runJob(f *fakeWorker, batches int64, output func(i int64) string, options ...api.SubmitOption) *pb.Job {
 	w.Helper()
 	job, err := w.client.Submit(w.ctx, spec(), "", options...)
-	w.must(err)
+	must.OK(w, err)
 	f.credit(uint32(batches) + 1)
 	f.plan(planOf(batches))
 	for range batches {

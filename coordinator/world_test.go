@@ -18,6 +18,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // Addresses of coordinators in the in-memory network.
@@ -126,7 +127,7 @@ func newWorld(t testing.TB, net *network, config Config) *world {
 func (w *world) submit(key string, change ...func(*pb.JobSpec)) *pb.Job {
 	w.Helper()
 	job, err := w.client.Submit(w.ctx, spec(change...), key, api.ReadOnce())
-	w.must(err)
+	must.OK(w, err)
 	return job
 }
 
@@ -161,13 +162,6 @@ func planOf(batches int64) *workpb.Plan {
 // advance lets fake time pass.
 func advance(d time.Duration) { <-time.After(d) }
 
-func (w *world) must(err error) {
-	w.Helper()
-	if err != nil {
-		w.Fatal(err)
-	}
-}
-
 // wantError fails the test unless err has the code.
 func (w *world) wantError(what string, err error, code api.Code) *api.Error {
 	w.Helper()
@@ -184,7 +178,7 @@ func (w *world) wantError(what string, err error, code api.Code) *api.Error {
 func (w *world) waitForState(id string, state pb.JobState) *pb.Job {
 	w.Helper()
 	for job, err := range w.client.Watch(w.ctx, id) {
-		w.must(err)
+		must.OK(w, err)
 		if job.GetState() == state {
 			return proto.CloneOf(job)
 		}
@@ -200,7 +194,7 @@ func (w *world) waitForState(id string, state pb.JobState) *pb.Job {
 func (w *world) objects() (names []string) {
 	w.Helper()
 	for o, err := range w.store.List(w.ctx, "jobs/", "") {
-		w.must(err)
+		must.OK(w, err)
 		names = append(names, o.Name)
 	}
 	return names

@@ -16,6 +16,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/server"
 	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/worker"
 )
 
@@ -23,11 +24,11 @@ var quiet = slog.New(slog.DiscardHandler)
 
 // startCoordinator starts a coordinator on free ports, and returns its gossip address and a client.
 func startCoordinator() (gossip string, client *api.Client, stop func()) {
-	s := must(server.New(server.Config{Listen: "127.0.0.1:0", Gossip: "127.0.0.1:0", Logger: quiet}))
+	s := must.Get(server.New(server.Config{Listen: "127.0.0.1:0", Gossip: "127.0.0.1:0", Logger: quiet}))
 	ctx, cancel := context.WithCancel(context.Background())
 	ended := make(chan error)
 	go func() { ended <- s.Run(ctx) }()
-	client = must(api.Dial(s.Addr()))
+	client = must.Get(api.Dial(s.Addr()))
 	return s.GossipAddr(), client, func() {
 		client.Close()
 		cancel()
@@ -38,11 +39,11 @@ func startCoordinator() (gossip string, client *api.Client, stop func()) {
 // submit submits a job file, and returns a function that waits for the result.
 func submit(client *api.Client, jobFile string) (result func() string) {
 	ctx := context.Background()
-	job := must(client.Submit(ctx, must(api.ParseJob([]byte(jobFile), "job.yaml")), ""))
+	job := must.Get(client.Submit(ctx, must.Get(api.ParseJob([]byte(jobFile), "job.yaml")), ""))
 	return func() string {
-		r := must(client.Result(ctx, job.GetId()))
+		r := must.Get(client.Result(ctx, job.GetId()))
 		defer r.Close()
-		return string(must(io.ReadAll(r)))
+		return string(must.Get(io.ReadAll(r)))
 	}
 }
 
@@ -111,7 +112,7 @@ func TestRunFinishesItsBatchAndLeavesNothing(t *testing.T) {
 	if got := result(); got != "finished\n" {
 		t.Errorf("got %q", got)
 	}
-	if left := must(os.ReadDir(temp)); len(left) != 1 {
+	if left := must.Get(os.ReadDir(temp)); len(left) != 1 {
 		t.Errorf("got %v, want only the coordinator's store", left)
 	}
 	// A goroutine is still listed for a moment after it has reported its end.

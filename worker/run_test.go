@@ -11,6 +11,7 @@ import (
 	"github.com/millrace/millrace/internal/client/embedded"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/processors/function"
+	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/worker"
 )
 
@@ -19,28 +20,21 @@ import (
 func run(f worker.Function, lines ...string) {
 	ctx := context.Background()
 	jobFile := strings.Join(lines, "\n") + "\nstages: [{function: " + f.Name() + "}]"
-	spec := must(jobspec.ParseJob([]byte(jobFile), "job.yaml"))
+	spec := must.Get(jobspec.ParseJob([]byte(jobFile), "job.yaml"))
 
-	folder := must(os.MkdirTemp("", "millrace-example-"))
+	folder := must.Get(os.MkdirTemp("", "millrace-example-"))
 	defer os.RemoveAll(folder)
-	cluster := must(embedded.Start(embedded.Config{
-		Slots: 2, MemoryBytes: 256 << 20, Folder: folder, Functions: must(function.NewRegistry(f)), Logger: slog.New(slog.DiscardHandler),
+	cluster := must.Get(embedded.Start(embedded.Config{
+		Slots: 2, MemoryBytes: 256 << 20, Folder: folder, Functions: must.Get(function.NewRegistry(f)), Logger: slog.New(slog.DiscardHandler),
 	}))
 	defer cluster.Close()
 
-	job := must(cluster.Client.Submit(ctx, spec, ""))
-	result := must(cluster.Client.Result(ctx, job.GetId()))
+	job := must.Get(cluster.Client.Submit(ctx, spec, ""))
+	result := must.Get(cluster.Client.Result(ctx, job.GetId()))
 	defer result.Close()
-	must(io.Copy(os.Stdout, result))
+	must.Get(io.Copy(os.Stdout, result))
 	for letter, err := range cluster.Client.DeadLetters(ctx, job.GetId()) {
-		letter = must(letter, err)
+		letter = must.Get(letter, err)
 		fmt.Printf("set aside %q: %s\n", letter.GetRecord(), letter.GetFailure().GetMessage())
 	}
-}
-
-func must[T any](v T, err error) T {
-	if err != nil {
-		panic(err)
-	}
-	return v
 }

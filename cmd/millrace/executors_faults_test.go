@@ -13,6 +13,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/rpc"
+	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
@@ -38,10 +39,10 @@ var streamFaults = []struct {
 	{"the leader is frozen", (*streamCluster).freezeLeader},
 	{"Kafka is killed", func(s *streamCluster) { s.restart(s.kafka) }},
 	{"Kafka is frozen", func(s *streamCluster) {
-		s.must(s.kafka.Signal(syscall.SIGSTOP))
+		must.OK(s, s.kafka.Signal(syscall.SIGSTOP))
 		// Wait for longer than a request's timeout.
 		<-time.After(12 * time.Second)
-		s.must(s.kafka.Signal(syscall.SIGCONT))
+		must.OK(s, s.kafka.Signal(syscall.SIGCONT))
 	}},
 	{"PostgreSQL is killed", func(s *streamCluster) { s.restart(s.postgres) }},
 }
@@ -125,7 +126,7 @@ func (s *streamCluster) failOver() {
 func (s *streamCluster) addStandby() {
 	s.waitForLog(s.coordinator, "this coordinator leads")
 	conn, err := grpc.NewClient(s.server(), grpc.WithTransportCredentials(insecure.NewCredentials()))
-	s.must(err)
+	must.OK(s, err)
 	s.Cleanup(func() { conn.Close() })
 	s.leader = api.NewClient(conn)
 	s.standby = s.startCoordinator("127.0.0.1:0", "127.0.0.1:0", "--join", s.gossip())
@@ -133,6 +134,6 @@ func (s *streamCluster) addStandby() {
 }
 
 func (s *streamCluster) restart(server *testservers.Server) {
-	s.must(server.Kill())
-	s.must(server.Start())
+	must.OK(s, server.Kill())
+	must.OK(s, server.Start())
 }

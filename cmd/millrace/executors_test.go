@@ -24,6 +24,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
@@ -99,7 +100,7 @@ func newStreamCluster(w *world) *streamCluster {
 	var err error
 	s.client, err = kgo.NewClient(kgo.SeedBrokers(s.kafka.Address), kgo.AlwaysRetryEOF(), kgo.MetadataMinAge(100*time.Millisecond), kgo.UnknownTopicRetries(-1),
 		kgo.RecordPartitioner(kgo.ManualPartitioner()), kgo.FetchIsolationLevel(kgo.ReadCommitted()))
-	s.must(err)
+	must.OK(s, err)
 	s.Cleanup(s.client.Close)
 	for topic, n := range map[string]int32{"numbers": partitions, "copy": 1} {
 		s.eventually("the topic exists", func() bool {
@@ -111,13 +112,6 @@ func newStreamCluster(w *world) *streamCluster {
 	s.query("CREATE TABLE rows (arrival serial, id bigint, ts timestamp)")
 	s.query("CREATE TABLE windows (t timestamp, n bigint, sum bigint)")
 	return s
-}
-
-func (s *streamCluster) must(err error) {
-	s.Helper()
-	if err != nil {
-		s.Fatal(err)
-	}
 }
 
 // explainFailure logs what the leader knows about each stream.
@@ -196,7 +190,7 @@ func (s *streamCluster) awaitNewResults() {
 
 func (s *streamCluster) number(row []byte) int {
 	var fields struct{ ID int }
-	s.must(json.Unmarshal(row, &fields))
+	must.OK(s, json.Unmarshal(row, &fields))
 	return fields.ID
 }
 
@@ -210,7 +204,7 @@ func (s *streamCluster) readCopies() []int {
 
 func (s *streamCluster) readFiles() (numbers []int) {
 	files, err := os.ReadDir(s.path("out"))
-	s.must(err)
+	must.OK(s, err)
 	for _, file := range files {
 		if strings.HasPrefix(file.Name(), "part-") {
 			for line := range strings.Lines(s.read("out/" + file.Name())) {
@@ -239,7 +233,7 @@ func (s *streamCluster) query(sql string) []int {
 	// Ignore the error, because CollectRows returns it too.
 	rows, _ := db.Query(s.Context(), sql)
 	numbers, err := pgx.CollectRows(rows, pgx.RowTo[int])
-	s.must(err)
+	must.OK(s, err)
 	return numbers
 }
 

@@ -12,6 +12,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
@@ -43,11 +44,11 @@ func TestLoginsAndRights(t *testing.T) {
 	broker.TokenSeconds.Store(4)
 	newCompany := func(t *testing.T, user string) *company {
 		c := &company{world: place(t, map[string]string{"a.json": `{"n":1}` + "\n"}), Secured: broker, user: user}
-		c.check(broker.AddTopics(t.Context(), c.user+"-in", c.user+"-out"))
+		must.OK(c, broker.AddTopics(t.Context(), c.user+"-in", c.user+"-out"))
 		c.certificate = c.addUser(c.user, c.leastRights()...)
 		var err error
 		c.client, err = kgo.NewClient(kgo.SeedBrokers(broker.Address), kgo.ConsumeTopics(c.user+"-out"), kgo.FetchIsolationLevel(kgo.ReadCommitted()))
-		c.check(err)
+		must.OK(c, err)
 		t.Cleanup(c.client.Close)
 		c.send(1)
 		return c
@@ -58,24 +59,18 @@ func TestLoginsAndRights(t *testing.T) {
 	}
 }
 
-func (c *company) check(err error) {
-	if c.Helper(); err != nil {
-		c.Fatal(err)
-	}
-}
-
 func (c *company) leastRights() []testservers.Right {
 	return append(testservers.ToRead(c.user+"-in"), testservers.ToWrite(c.user+"-out")...)
 }
 
 func (c *company) addUser(name string, rights ...testservers.Right) (certificate string) {
 	certificate, err := c.AddUser(c.Context(), name, rights...)
-	c.check(err)
+	must.OK(c, err)
 	return certificate
 }
 
 func (c *company) send(n int) {
-	c.check(c.client.ProduceSync(c.Context(), &kgo.Record{Topic: c.user + "-in", Value: fmt.Appendf(nil, `{"n":%d}`, n)}).FirstErr())
+	must.OK(c, c.client.ProduceSync(c.Context(), &kgo.Record{Topic: c.user + "-in", Value: fmt.Appendf(nil, `{"n":%d}`, n)}).FirstErr())
 }
 
 // receives checks the next message of the output.
@@ -84,7 +79,7 @@ func (c *company) receives(n int) {
 	ctx, cancel := context.WithTimeout(c.Context(), patience)
 	defer cancel()
 	fetches := c.client.PollRecords(ctx, 1)
-	c.check(fetches.Err0())
+	must.OK(c, fetches.Err0())
 	if got, want := string(fetches.Records()[0].Value), fmt.Sprintf(`{"n":%d}`, n); got != want {
 		c.Fatalf("got %s, want %s", got, want)
 	}
@@ -126,7 +121,7 @@ var logins = []struct{ variables, url, rules string }{
 func withoutMarks(c *company) {
 	login := logins[0]
 	c.fails(c.with(login.variables, "run", "--follow", "FROM input", "a.json", "-o", fmt.Sprintf(login.url, "out")), "millrace-progress is missing", "cleanup.policy=compact")
-	c.check(c.AddTopics(c.Context(), "millrace-progress"))
+	must.OK(c, c.AddTopics(c.Context(), "millrace-progress"))
 }
 
 // With a wrong login, each stream fails without being stopped, and its error says how to log in.

@@ -24,6 +24,7 @@ import (
 
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
@@ -70,12 +71,6 @@ func (w *registryWorld) ServeHTTP(to http.ResponseWriter, r *http.Request) {
 	}
 }
 
-func (w *registryWorld) must(err error) {
-	if w.Helper(); err != nil {
-		w.Fatal(err)
-	}
-}
-
 func (w *registryWorld) url(broker, topic string) string {
 	return fmt.Sprintf("kafka://%s/%s?registry=http://me@%s", broker, topic, w.address)
 }
@@ -89,16 +84,16 @@ func (w *registryWorld) client(args ...string) *exec.Cmd {
 // orders creates a topic, and returns a function that sends orders to it. That function sends the IDs [from, to),
 // encoded with the given version of the schema. Version 2 adds the field coupon, and has a wider type for the ID.
 func (w *registryWorld) orders(topic string) (send func(version, from, to int)) {
-	w.must(w.broker.AddTopics(w.Context(), topic))
+	must.OK(w, w.broker.AddTopics(w.Context(), topic))
 	cmd := w.client("orders", topic)
 	commands, _ := cmd.StdinPipe()
 	answers, _ := cmd.StdoutPipe()
-	w.must(cmd.Start())
+	must.OK(w, cmd.Start())
 	w.Cleanup(func() { cmd.Wait() })
 	return func(version, from, to int) {
 		fmt.Fprintln(commands, version, from, to)
 		_, err := bufio.NewReader(answers).ReadString('\n')
-		w.must(err)
+		must.OK(w, err)
 	}
 }
 
@@ -109,7 +104,7 @@ func (w *registryWorld) protobufAsText() *srfake.Registry {
 	for _, names := range [][2]string{{"place.proto", "place.proto"}, {"protobuf-value", "order.proto"}} {
 		s, _ := w.registry.GetSchema(names[0], 1)
 		text, err := os.ReadFile(filepath.Join("testdata/registry", names[1]))
-		w.must(err)
+		must.OK(w, err)
 		s.Schema.Schema = string(text)
 		s.References = slices.DeleteFunc(s.References, func(r sr.SchemaReference) bool { return r.Name != "place.proto" })
 		registry.SeedSchema(names[0], 1, s.ID, s.Schema)
@@ -120,11 +115,11 @@ func (w *registryWorld) protobufAsText() *srfake.Registry {
 func textOfNote(kind *note.Kind, values ...string) string { return kind.New(values...).GetText() }
 
 func registryFormats(w *registryWorld) {
-	w.must(w.broker.AddTopics(w.Context(), "avro", "protobuf", "json", "copy"))
-	w.must(w.client("formats").Run())
+	must.OK(w, w.broker.AddTopics(w.Context(), "avro", "protobuf", "json", "copy"))
+	must.OK(w, w.client("formats").Run())
 	want := func(name string) string {
 		text, err := os.ReadFile("testdata/registry/" + name + ".txt")
-		w.must(err)
+		must.OK(w, err)
 		return string(text)
 	}
 	in := func(topic string) string { return w.url(w.broker.Address, topic) }
@@ -151,10 +146,10 @@ func registryFormats(w *registryWorld) {
 	incremental := []string{"run", "--incremental", "SELECT id FROM input", in("json"), "-o", "ids/"}
 	w.done(w.run(incremental...), "")
 	producer, err := kgo.NewClient(kgo.SeedBrokers(w.broker.Address), kgo.DefaultProduceTopic("json"))
-	w.must(err)
+	must.OK(w, err)
 	defer producer.Close()
 	s, _ := w.registry.GetSchema("json-value", 1)
-	w.must(producer.ProduceSync(w.Context(), kgo.StringRecord(`{"id":0}`), kgo.SliceRecord(append([]byte{0, 0, 0, 0, byte(s.ID)}, "{\n\"id\": 3}"...))).FirstErr())
+	must.OK(w, producer.ProduceSync(w.Context(), kgo.StringRecord(`{"id":0}`), kgo.SliceRecord(append([]byte{0, 0, 0, 0, byte(s.ID)}, "{\n\"id\": 3}"...))).FirstErr())
 	w.want(w.run(append(incremental, "--max-bad", "1")...), 0, "", "doesn't begin with a schema's ID")
 	w.done(w.run("run", "SELECT id FROM 'ids/' ORDER BY id"), "id\n1\n2\n3\n")
 
@@ -168,11 +163,11 @@ func registryFormats(w *registryWorld) {
 func gainedField(w *registryWorld) {
 	send := w.orders("orders")
 	certificate, err := w.broker.AddUser(w.Context(), "shop", testservers.ToRead("orders")...)
-	w.must(err)
+	must.OK(w, err)
 	w.env = append(w.env, "MILLRACE_KAFKA_CA="+w.broker.CA, "MILLRACE_KAFKA_CERT="+certificate)
 	db := &schema{world: w.world, server: serve(w.T, testservers.Postgres).Address, name: "public"}
 	db.conn, err = pgconn.Connect(w.Context(), "postgres://postgres@"+db.server+"/postgres")
-	w.must(err)
+	must.OK(w, err)
 	defer db.conn.Close(w.Context())
 	db.query("CREATE TABLE theirs (id bigint)")
 	c := &cluster{world: w.world}
@@ -188,7 +183,7 @@ func gainedField(w *registryWorld) {
 		})
 	}
 	_, _, err = w.registry.RegisterSchema("orders-value", sr.Schema{Schema: `{"type": "record", "name": "Order", "namespace": "shop", "fields": [{"name": "id", "type": "int"}]}`})
-	w.must(err)
+	must.OK(w, err)
 	ours, theirs := start("ours"), start("theirs")
 	send(1, 0, 1000)
 	has(ours, "ours", 1000)
@@ -223,7 +218,7 @@ func gainedField(w *registryWorld) {
 // executors too. When the keeper moves to another worker, it learns the field from the checkpoint.
 func growingExecutors(w *registryWorld) {
 	send := w.orders("slow")
-	w.must(w.broker.AddTopics(w.Context(), "slow-out"))
+	must.OK(w, w.broker.AddTopics(w.Context(), "slow-out"))
 	w.write("f.py", "import time, uuid\nprocess = str(uuid.uuid4())\ndef f(order):\n    time.sleep(0.05)\n"+
 		"    return {'id': order['id'], 'coupon': order.get('coupon', 'unknown') or 'null', 'process': process}\n")
 	w.env = append(w.env, "SECRET=secret")
@@ -233,7 +228,7 @@ func growingExecutors(w *registryWorld) {
 	submitted := c.run("submit", "--python", "f.py:f", w.url(w.broker.Address, "slow"), "-o", "kafka://"+w.broker.Address+"/slow-out")
 	job := strings.TrimSpace(submitted.stdout)
 	results, err := kgo.NewClient(kgo.SeedBrokers(w.broker.Address), kgo.ConsumeTopics("slow-out"), kgo.FetchIsolationLevel(kgo.ReadCommitted()))
-	w.must(err)
+	must.OK(w, err)
 	defer results.Close()
 	next, processes := 0, map[string]bool{}
 	gives := func(to int, coupon string) {

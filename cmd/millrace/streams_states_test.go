@@ -17,6 +17,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // accountsFunction keeps a balance, the previous amount and the three largest amounts, and reports a silent account.
@@ -87,7 +88,7 @@ func TestStatesSurviveKills(t *testing.T) {
 		value := fmt.Appendf(nil, `{"account":%d,"amount":%d,"gate":%q}`, account, amount, gate)
 		messages = append(messages, &kgo.Record{Topic: "numbers", Partition: int32(account % partitions), Value: value})
 	}
-	s.must(s.client.ProduceSync(t.Context(), messages...).FirstErr())
+	must.OK(s, s.client.ProduceSync(t.Context(), messages...).FirstErr())
 	s.addWorker()
 	s.jobs["accounts"] = s.begin("--python", s.path("accounts.py:account"), "--state-by", "account", "--state-ttl", "8s",
 		"kafka://"+s.kafka.Address+"/numbers", "-o", "kafka://"+s.kafka.Address+"/copy")
@@ -100,7 +101,7 @@ func TestStatesSurviveKills(t *testing.T) {
 			defer cancel()
 			for _, message := range s.client.PollFetches(ctx).Records() {
 				var result accountResult
-				s.must(json.Unmarshal(message.Value, &result))
+				must.OK(s, json.Unmarshal(message.Value, &result))
 				got[result.Account] = append(got[result.Account], result)
 				count++
 			}

@@ -6,6 +6,8 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 func TestOnlyALinkThatMakesAStreamWaitIsWorthCompression(t *testing.T) {
@@ -26,9 +28,9 @@ func TestOnlyALinkThatMakesAStreamWaitIsWorthCompression(t *testing.T) {
 			})
 			for range size / chunkBytes {
 				_, err := p.Write([]byte(content[:chunkBytes]))
-				must(t, err)
+				must.OK(t, err)
 			}
-			must(t, p.Close())
+			must.OK(t, p.Close())
 			n, err := io.Copy(io.Discard, unpack(t.Context(), sent, func() ([]byte, error) { return nil, io.EOF }))
 			if n != size || err != nil || len(sent) < size/4 != c.compressed {
 				t.Errorf("%+v: %d bytes are sent, and %d arrive: %v", c, len(sent), n, err)

@@ -28,14 +28,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/bucket"
 	"github.com/millrace/millrace/internal/storage/store"
+	"github.com/millrace/millrace/internal/tests/must"
 )
-
-func must(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}
 
 // content is large enough to need several chunks.
 var content = strings.Repeat("0123456789", chunkBytes/4)
@@ -44,12 +38,12 @@ var content = strings.Repeat("0123456789", chunkBytes/4)
 func connect(t *testing.T) (c *Client, conn *grpc.ClientConn, dir string) {
 	dir = t.TempDir()
 	for _, name := range []string{"a.txt", ".hidden.txt", "secret"} {
-		must(t, os.WriteFile(filepath.Join(dir, name), []byte(content), 0o600))
+		must.OK(t, os.WriteFile(filepath.Join(dir, name), []byte(content), 0o600))
 	}
 	scope, err := source.ScopeOf(&pb.Source{Folder: dir, Files: []string{"*.txt"}})
-	must(t, err)
+	must.OK(t, err)
 	coord, err := coordinator.New(coordinator.Config{})
-	must(t, err)
+	must.OK(t, err)
 	go coord.Run(t.Context()) //nolint:errcheck // it ends with the test
 	s := newServer(Config{
 		Hosts: []ssh.Host{{Name: "bufconn"}}, Setup: &originpb.GetSetupResponse{WorkDir: dir}, Inputs: func() []*source.Scope { return []*source.Scope{scope} },
@@ -58,10 +52,10 @@ func connect(t *testing.T) (c *Client, conn *grpc.ClientConn, dir string) {
 	go s.grpc.Serve(listener) //nolint:errcheck // it ends with the test
 	conn, err = grpc.NewClient("passthrough:///origin", grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return listener.DialContext(ctx) }))
-	must(t, err)
+	must.OK(t, err)
 	t.Cleanup(func() { conn.Close(); s.grpc.Stop() })
 	c, err = Connect(t.Context(), conn, t.TempDir())
-	must(t, err)
+	must.OK(t, err)
 	return c, conn, dir
 }
 
@@ -69,16 +63,16 @@ func TestHostReadsOnlyTheJobsFiles(t *testing.T) {
 	c, _, dir := connect(t)
 	read := func(file bucket.Object) ([]byte, error) {
 		from, err := c.Read(t.Context(), file, 3, file.Size)
-		must(t, err)
+		must.OK(t, err)
 		defer from.Close()
 		return io.ReadAll(from)
 	}
 	file, err := c.Stat(t.Context(), dir+"/a.txt")
-	must(t, err)
+	must.OK(t, err)
 	if got, err := read(file); err != nil || string(got) != content[3:] {
 		t.Errorf("read %d bytes: %v", len(got), err)
 	}
-	must(t, os.Truncate(file.Key, 5))
+	must.OK(t, os.Truncate(file.Key, 5))
 	if _, err := read(file); !errors.Is(err, bucket.ErrChanged) {
 		t.Errorf("a changed file: %v", err)
 	}
@@ -94,14 +88,14 @@ func TestHostWritesOnlyIntoStaging(t *testing.T) {
 	c, _, dir := connect(t)
 	job := &workpb.JobContext{JobId: "j-1", Spec: &pb.JobSpec{Sink: &pb.Sink{Files: &pb.FileSink{Folder: dir}}}}
 	marker, err := sink.In(nil, job).Mark(t.Context())
-	must(t, err)
+	must.OK(t, err)
 	stage := func(job, marker, name string) error {
 		to, err := c.Stage(t.Context(), roots.Staged{Folder: dir, Job: job, Marker: marker, Name: name}, false)
-		must(t, err)
+		must.OK(t, err)
 		_, err = io.WriteString(to, content)
 		return errors.Join(err, to.Close())
 	}
-	must(t, stage("j-1", marker, "ab-1-2"))
+	must.OK(t, stage("j-1", marker, "ab-1-2"))
 	if got, err := os.ReadFile(dir + "/_millrace-j-1/ab-1-2"); string(got) != content {
 		t.Errorf("staged %d bytes: %v", len(got), err)
 	}
@@ -122,8 +116,8 @@ func TestHostCantMakeTheOriginWork(t *testing.T) {
 		{Attach: &workpb.Attach{Worker: "bufconn"}, Outcomes: []*workpb.Outcome{{Plan: &workpb.Plan{}}}},
 	} {
 		session, err := workpb.NewWorkerServiceClient(conn).Session(t.Context())
-		must(t, err)
-		must(t, session.Send(request))
+		must.OK(t, err)
+		must.OK(t, session.Send(request))
 		if _, err := session.Recv(); status.Code(err) != codes.PermissionDenied {
 			t.Errorf("%v: %v", request, err)
 		}
@@ -141,10 +135,10 @@ func TestHostNeedsALeaseForTheStore(t *testing.T) {
 func TestCopyLastsWhileItIsUsedOrChanged(t *testing.T) {
 	c, _, dir := connect(t)
 	file, err := c.Stat(t.Context(), dir+"/a.txt")
-	must(t, err)
+	must.OK(t, err)
 	borrow := func() func() {
 		_, release, err := c.Borrow(t.Context(), file, "a.txt")
-		must(t, err)
+		must.OK(t, err)
 		return release
 	}
 	first, second := borrow(), borrow()
@@ -155,9 +149,9 @@ func TestCopyLastsWhileItIsUsedOrChanged(t *testing.T) {
 		t.Error("an unused copy stays")
 	}
 	release := borrow()
-	must(t, os.Truncate(c.Path(file.Key), 5))
+	must.OK(t, os.Truncate(c.Path(file.Key), 5))
 	release()
-	if must(t, c.KeepWritten()); versionOf(filepath.Join(c.keepAs, file.Key)).GetSizeBytes() != 5 {
+	if must.OK(t, c.KeepWritten()); versionOf(filepath.Join(c.keepAs, file.Key)).GetSizeBytes() != 5 {
 		t.Error("a program's change is lost")
 	}
 }
@@ -165,18 +159,18 @@ func TestCopyLastsWhileItIsUsedOrChanged(t *testing.T) {
 func TestOnlyWrittenFilesAreKeptAndNotForEver(t *testing.T) {
 	c, _, dir := connect(t)
 	file, err := c.Stat(t.Context(), dir+"/a.txt")
-	must(t, err)
-	must(t, c.hold(t.Context(), fileOf(file))) // keep a copy on the host, as for a file from --upload-file
+	must.OK(t, err)
+	must.OK(t, c.hold(t.Context(), fileOf(file))) // keep a copy on the host, as for a file from --upload-file
 	temp := filepath.Dir(c.keepAs)
 	for path, days := range map[string]int{
 		c.Path(dir + "/out/written"): 0, c.Path(dir + "/__pycache__/a.pyc"): 0,
 		temp + "/" + keptPrefix + "old/file": keptDays + 1, temp + "/" + keptPrefix + "new/file": keptDays - 1, temp + "/other/file": 99,
 	} {
-		must(t, os.MkdirAll(filepath.Dir(path), 0o700))
-		must(t, os.WriteFile(path, nil, 0o600))
-		must(t, os.Chtimes(filepath.Dir(path), time.Time{}, time.Now().AddDate(0, 0, -days)))
+		must.OK(t, os.MkdirAll(filepath.Dir(path), 0o700))
+		must.OK(t, os.WriteFile(path, nil, 0o600))
+		must.OK(t, os.Chtimes(filepath.Dir(path), time.Time{}, time.Now().AddDate(0, 0, -days)))
 	}
-	must(t, c.KeepWritten())
+	must.OK(t, c.KeepWritten())
 	for path, want := range map[string]bool{
 		c.keepAs + dir + "/out/written": true, c.keepAs + dir + "/a.txt": false, c.keepAs + dir + "/__pycache__": false,
 		temp + "/" + keptPrefix + "old": false, temp + "/" + keptPrefix + "new/file": true, temp + "/other/file": true,
@@ -190,9 +184,9 @@ func TestOnlyWrittenFilesAreKeptAndNotForEver(t *testing.T) {
 func TestOriginFindsRecords(t *testing.T) {
 	c, _, dir := connect(t)
 	const first = "1,\"a\n2,b\n\"\n"
-	must(t, os.WriteFile(dir+"/a.txt", []byte(first+"3,c\n"), 0o600))
+	must.OK(t, os.WriteFile(dir+"/a.txt", []byte(first+"3,c\n"), 0o600))
 	file, err := c.Stat(t.Context(), dir+"/a.txt")
-	must(t, err)
+	must.OK(t, err)
 	csv := reader.Dialect{Format: reader.CSV, Delimiter: ",", Quote: '"', MaxRecord: 100}
 	if start, err := c.FindRecord(t.Context(), file, &csv, 0, 2); start != int64(len(first)) || err != nil {
 		t.Errorf("the second record starts at %d: %v", start, err)

@@ -18,6 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/cluster/identity"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 const object = "jobs/1/stage-1/a"
@@ -29,13 +30,6 @@ var content = func() []byte {
 	return data
 }()
 
-func must[T any](value T, err error) T {
-	if err != nil {
-		panic(err)
-	}
-	return value
-}
-
 // site creates test workers that share one store and one certificate authority.
 type site struct {
 	*testing.T
@@ -43,10 +37,10 @@ type site struct {
 	authority *identity.Throwaway
 }
 
-func newSite(t *testing.T) site { return site{t, store.NewMemory(), must(identity.NewThrowaway())} }
+func newSite(t *testing.T) site { return site{t, store.NewMemory(), must.Get(identity.NewThrowaway())} }
 
 func (s site) worker(name string, maxBytes int) *Holder {
-	_, keys, err := identity.OwnInMemory(must(s.authority.IssueWorker(name)), nil)
+	_, keys, err := identity.OwnInMemory(must.Get(s.authority.IssueWorker(name)), nil)
 	if err != nil {
 		s.Fatal(err)
 	}
@@ -127,12 +121,12 @@ func TestAnAbandonedOutputIsNowhere(t *testing.T) {
 func TestAReadContinuesInTheStoreWhenItsHolderLeaves(t *testing.T) {
 	s := newSite(t)
 	writer := s.worker("writer", len(content))
-	from := must(reading(s.worker("reader", 0), s.write(writer, object)).Read(t.Context(), object, 1, int64(len(content)-2)))
-	first := must(io.ReadAll(io.LimitReader(from, 1000)))
+	from := must.Get(reading(s.worker("reader", 0), s.write(writer, object)).Read(t.Context(), object, 1, int64(len(content)-2)))
+	first := must.Get(io.ReadAll(io.LimitReader(from, 1000)))
 	server := writer.port.server
 	writer.Leave(t.Context())
 	server.Stop()
-	if got := append(first, must(io.ReadAll(from))...); !bytes.Equal(got, content[1:len(content)-1]) || !from.(*reader).inStore {
+	if got := append(first, must.Get(io.ReadAll(from))...); !bytes.Equal(got, content[1:len(content)-1]) || !from.(*reader).inStore {
 		t.Errorf("got %d other bytes, or none from the store", len(got))
 	}
 	if later := s.write(writer, object+"b"); later.Holder != nil {

@@ -29,14 +29,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/tests/corpus"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/tests/must"
 )
-
-func check(t testing.TB, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}
 
 // numbers returns an uncompressed Parquet file whose column n holds the row numbers.
 func numbers(t testing.TB, groups, rows int64) []byte {
@@ -47,7 +41,7 @@ func numbers(t testing.TB, groups, rows int64) []byte {
 	schema := arrow.NewSchema([]arrow.Field{{Name: "n", Type: values.Type()}}, nil)
 	var out bytes.Buffer
 	plain := parquet.NewWriterProperties(parquet.WithDictionaryDefault(false))
-	check(t, pqarrow.WriteTable(array.NewTableFromSlice(schema, [][]arrow.Array{{values.NewArray()}}), &out, rows, plain, pqarrow.DefaultWriterProps()))
+	must.OK(t, pqarrow.WriteTable(array.NewTableFromSlice(schema, [][]arrow.Array{{values.NewArray()}}), &out, rows, plain, pqarrow.DefaultWriterProps()))
 	return out.Bytes()
 }
 
@@ -96,7 +90,7 @@ func TestRequestsAndFiles(t *testing.T) {
 	} {
 		batch := folder.Batch()
 		_, err := batch.Fetch(t.Context(), step.of.rows(step.from, step.to), Request{Again: step.again})
-		check(t, err)
+		must.OK(t, err)
 		batch.Close()
 		left, _ := os.ReadDir(folder.path)
 		if n := step.of.requests.Swap(0); n != step.requests || len(left) != step.left {
@@ -108,7 +102,7 @@ func TestRequestsAndFiles(t *testing.T) {
 		t.Errorf("a batch over the limit gives %v", err)
 	}
 	batch.Close()
-	check(t, folder.Close())
+	must.OK(t, folder.Close())
 	if left, _ := os.ReadDir(disk.Parent); len(left) > 0 || disk.bytes != 0 {
 		t.Errorf("%v and %d bytes are left", left, disk.bytes)
 	}
@@ -142,7 +136,7 @@ func TestFailedCopy(t *testing.T) {
 	content, folder := numbers(t, 1, smallFile/4), (&Disk{Parent: t.TempDir()}).Folder()
 	s, errCut := serve(content), errors.New("cut")
 	_, err := ReadFooter(t.Context(), s.Object)
-	check(t, err)
+	must.OK(t, err)
 	whole := s.Copy
 	s.Copy = func(ctx context.Context, offset, length int64, to io.Writer) error {
 		return errors.Join(whole(ctx, offset, length/2, to), errCut)
@@ -152,7 +146,7 @@ func TestFailedCopy(t *testing.T) {
 	}
 	s.Copy = whole
 	parts, err := folder.Batch().Fetch(t.Context(), s.rows(0, 0), Request{})
-	check(t, err)
+	must.OK(t, err)
 	path, _ := parts[0].Path()
 	if got, _ := os.ReadFile(path); !bytes.HasPrefix(got, content[:2*smallFile]) {
 		t.Error("the excerpt has other bytes than the object")
@@ -167,14 +161,14 @@ func TestHostileFooters(t *testing.T) {
 	good := numbers(t, 2, 10)
 	changed := func(change func(*metadata.FileMetaData)) []byte {
 		f, err := file.NewParquetReader(bytes.NewReader(good))
-		check(t, err)
+		must.OK(t, err)
 		change(f.MetaData())
 		footer, err := f.MetaData().Serialize(t.Context())
-		check(t, err)
+		must.OK(t, err)
 		return withFooter(good, footer)
 	}
 	_, err := ReadFooter(t.Context(), serve(changed(func(*metadata.FileMetaData) {})).Object)
-	check(t, err)
+	must.OK(t, err)
 	for name, content := range map[string][]byte{
 		"truncated":       good[:len(good)-1],
 		"only magic":      []byte(magic),
@@ -203,12 +197,12 @@ func TestSummaryOfAnObject(t *testing.T) {
 	first := numbers(t, 1, 10)
 	last := numbers(t, 3, 10)
 	alone, err := ReadFooter(t.Context(), serve(last).Object)
-	check(t, err)
+	must.OK(t, err)
 	if s := alone.Summary(); s.Gap() != 0 || !slices.Equal(s.Least, []int64{0}) {
 		t.Errorf("got %+v", s)
 	}
 	joined, err := ReadFooter(t.Context(), serve(slices.Concat(first, last)).Object)
-	check(t, err)
+	must.OK(t, err)
 	if gap := joined.Summary().Gap(); gap < int64(len(first)) {
 		t.Errorf("the gap has %d bytes, and the first file %d", gap, len(first))
 	}
@@ -296,7 +290,7 @@ func TestFilesOfOtherWriters(t *testing.T) {
 	}
 	paths, _ := filepath.Glob(filepath.Join(corpus.Path(t, "parquet"), "*.parquet"))
 	db, err := duckdb.OpenUnlocked()
-	check(t, err)
+	must.OK(t, err)
 	defer db.Close()
 	batch, compared := (&Disk{Parent: t.TempDir()}).Folder().Batch(), 0
 	for _, path := range paths {
@@ -306,7 +300,7 @@ func TestFilesOfOtherWriters(t *testing.T) {
 			continue
 		}
 		content, err := os.ReadFile(path)
-		check(t, err)
+		must.OK(t, err)
 		last := columns[len(columns)-1].GetName()
 		for list, selection := range map[string]*workpb.Selection{"*": nil, duckdb.QuoteName(last): {Columns: []string{last}}} {
 			read := func(path string) ([][]string, error) {

@@ -10,14 +10,8 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/internal/tests/canary"
+	"github.com/millrace/millrace/internal/tests/must"
 )
-
-func must[T any](value T, err error) T {
-	if err != nil {
-		panic(err)
-	}
-	return value
-}
 
 // Each method meets a trap, both as the last part of its name and as a parent. A method that blocks ends the test
 // with a timeout.
@@ -27,8 +21,10 @@ func TestSwapsLeadNowhere(t *testing.T) {
 		"a link to a folder":  func(path string) error { return os.Symlink(keys.Folder, path) },
 		"a link with a slash": func(path string) error { return os.Symlink(keys.Folder+"/", path) },
 		"a link to a file":    func(path string) error { return os.Symlink(keys.File, path) },
-		"a relative link":     func(path string) error { return os.Symlink(must(filepath.Rel(filepath.Dir(path), keys.Folder)), path) },
-		"a named pipe":        func(path string) error { return syscall.Mkfifo(path, 0o600) },
+		"a relative link": func(path string) error {
+			return os.Symlink(must.Get(filepath.Rel(filepath.Dir(path), keys.Folder)), path)
+		},
+		"a named pipe": func(path string) error { return syscall.Mkfifo(path, 0o600) },
 	}
 	methods := map[string]func(f *Folder, name string){
 		"Open": func(f *Folder, name string) {
@@ -47,7 +43,7 @@ func TestSwapsLeadNowhere(t *testing.T) {
 	for trap, plant := range traps {
 		for method, call := range methods {
 			for _, name := range []string{"trap", "trap/" + canary.Name} {
-				f := must(Make(parent, "out-"))
+				f := must.Get(Make(parent, "out-"))
 				if err := errors.Join(plant(f.Path("trap")), os.WriteFile(f.Path("own"), nil, 0o600)); err != nil {
 					t.Fatal(err)
 				}
@@ -59,13 +55,13 @@ func TestSwapsLeadNowhere(t *testing.T) {
 			}
 		}
 	}
-	if left := must(os.ReadDir(parent)); len(left) > 0 {
+	if left := must.Get(os.ReadDir(parent)); len(left) > 0 {
 		t.Errorf("left are %v", left)
 	}
 }
 
 func TestAWalkEndsInDeepFolders(t *testing.T) {
-	f := must(Make(t.TempDir(), "out-"))
+	f := must.Get(Make(t.TempDir(), "out-"))
 	if err := f.MkdirAll(strings.Repeat(strings.Repeat("x", 99)+"/", 50)); err != nil {
 		t.Fatal(err)
 	}
@@ -80,11 +76,11 @@ func TestAWalkEndsInDeepFolders(t *testing.T) {
 
 // For root, permissions are no obstacle.
 func TestLockedFoldersAreDiscarded(t *testing.T) {
-	attempt := must(os.MkdirTemp(t.TempDir(), ""))
+	attempt := must.Get(os.MkdirTemp(t.TempDir(), ""))
 	for _, discard := range []func(*Folder) error{(*Folder).Discard, func(*Folder) error { return Discard(attempt) }} {
-		f := must(Make(attempt, "out-"))
+		f := must.Get(Make(attempt, "out-"))
 		defer f.Close()
-		must(f.Create("a/b/file", 0o600)).Close()
+		must.Get(f.Create("a/b/file", 0o600)).Close()
 		err := errors.Join(os.Chmod(f.Path("a/b"), 0o500), os.Chmod(f.Path("a"), 0o400), os.Chmod(f.Path("."), 0))
 		if err = errors.Join(err, discard(f)); err != nil {
 			t.Error(err)

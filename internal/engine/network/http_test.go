@@ -10,31 +10,25 @@ import (
 	"testing"
 	"time"
 
+	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
-
-func must[T any](value T, err error) T {
-	if err != nil {
-		panic(err)
-	}
-	return value
-}
 
 // get returns an answer's status and text, or the error.
 func get(r *Rules, url string) string {
 	client := r.Client(Registry, time.Minute)
 	defer client.CloseIdleConnections()
-	answer, err := client.Do(must(http.NewRequest(http.MethodGet, url, nil)))
+	answer, err := client.Do(must.Get(http.NewRequest(http.MethodGet, url, nil)))
 	if err != nil {
 		return err.Error()
 	}
 	defer answer.Body.Close()
-	return fmt.Sprint(answer.StatusCode, " ", string(must(io.ReadAll(answer.Body))))
+	return fmt.Sprint(answer.StatusCode, " ", string(must.Get(io.ReadAll(answer.Body))))
 }
 
 func TestAServerGetsOnlyWhatBelongsToIt(t *testing.T) {
 	t.Setenv("SECRET", "hunter2")
-	authority := must(testservers.NewAuthority(t.TempDir()))
+	authority := must.Get(testservers.NewAuthority(t.TempDir()))
 	server := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path == "/moved" {
 			http.Redirect(w, r, "/", http.StatusTemporaryRedirect)
@@ -42,10 +36,10 @@ func TestAServerGetsOnlyWhatBelongsToIt(t *testing.T) {
 		_, password, _ := r.BasicAuth()
 		fmt.Fprintf(w, "password=%s certificates=%d", password, len(r.TLS.PeerCertificates))
 	}))
-	server.TLS = must(authority.ServerTLS())
+	server.TLS = must.Get(authority.ServerTLS())
 	server.StartTLS()
 	defer server.Close()
-	fill := strings.NewReplacer("HOST", server.Listener.Addr().String(), "CA", authority.CA, "CERT", must(authority.Issue("me"))).Replace
+	fill := strings.NewReplacer("HOST", server.Listener.Addr().String(), "CA", authority.CA, "CERT", must.Get(authority.Issue("me"))).Replace
 	for _, c := range []struct{ rules, url, want string }{
 		{"HOST=SECRET?ca=CA&cert=CERT", "https://me@HOST", "200 password=hunter2 certificates=1"},
 		{"HOST=SECRET HOST?ca=CA", "https://HOST", "200 password= certificates=0"},
@@ -59,7 +53,7 @@ func TestAServerGetsOnlyWhatBelongsToIt(t *testing.T) {
 		{"HOST=SECRET?ca=CA&cert=CERT broker:1?token_url=https://HOST/token", "https://me@HOST", "no password"},
 		{"HOST=SECRET?ca=CA&cert=CERT broker:1?token_url=https://HOST/token", "https://HOST", "200 password= certificates=0"},
 	} {
-		if got := get(must(Parse(strings.Fields(fill(c.rules)))), fill(c.url)); !strings.Contains(got, fill(c.want)) {
+		if got := get(must.Get(Parse(strings.Fields(fill(c.rules)))), fill(c.url)); !strings.Contains(got, fill(c.want)) {
 			t.Errorf("%+v: got %s", c, got)
 		}
 	}

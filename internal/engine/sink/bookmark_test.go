@@ -22,6 +22,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // series is a test output to which a series of incremental jobs adds words.
@@ -119,7 +120,7 @@ func (s *series) stage(input string) (commit func(step func()) error, _ error) {
 	if err != nil {
 		return nil, err
 	}
-	must(s.T, d.Read(ctx, "words", done))
+	must.OK(s.T, d.Read(ctx, "words", done))
 	words := strings.Fields(input)[len(done.Names):]
 	d.Add("words", &workpb.Header{Names: words})
 	if d.ReplacesResult = s.totals; s.totals {
@@ -130,12 +131,12 @@ func (s *series) stage(input string) (commit func(step func()) error, _ error) {
 		d.Run = d.Marker.Number
 		d.ReplaceRuns(d.Head.GetRuns())
 	}
-	must(s.T, d.Save(ctx))
+	must.OK(s.T, d.Save(ctx))
 	job.Plan = &workpb.Plan{Bookmark: d.BookmarkDraft}
 	text, a := []byte(strings.Join(words, "\n")), unwatched()
 	if to, stages := b.SinkOf(job).(Target); stages {
 		job.Plan.SinkMarker, err = to.Mark(ctx)
-		must(s.T, err)
+		must.OK(s.T, err)
 		to = b.SinkOf(job).(Target)
 		var files []*workpb.OutputFile
 		for _, word := range words {
@@ -180,7 +181,7 @@ func (s *series) want(want string, when ...any) {
 func (s *series) consume() {
 	if paths, _ := filepath.Glob(s.files.Folder + "/part-*"); !s.totals && !s.corrects {
 		for _, path := range paths {
-			must(s.T, cmp.Or(os.MkdirAll(s.files.Folder+"2", 0o755), os.Rename(path, s.files.Folder+"2/"+filepath.Base(path))))
+			must.OK(s.T, cmp.Or(os.MkdirAll(s.files.Folder+"2", 0o755), os.Rename(path, s.files.Folder+"2/"+filepath.Base(path))))
 		}
 	}
 }
@@ -195,10 +196,10 @@ func atEveryStep(t *testing.T, prepare func(s *series, commit func(func()) error
 				for at, steps := 1, 1; at <= steps; at++ {
 					s := newSeries(t, kind)
 					if earlier != "" {
-						must(t, s.run(earlier))
+						must.OK(t, s.run(earlier))
 					}
 					commit, err := s.stage("a b c")
-					must(t, err)
+					must.OK(t, err)
 					meanwhile, check := prepare(s, commit)
 					var mu sync.Mutex
 					steps = 0
@@ -227,12 +228,12 @@ func TestTheNextRunSettlesAStoppedCommit(t *testing.T) {
 		return func() {
 				s.consume()
 				err := s.run("a b c d")
-				must(s.T, err)
+				must.OK(s.T, err)
 				s.want("a b c d", "after the crash")
 				staged, err = s.stage("a b c d e")
-				must(s.T, err)
+				must.OK(s.T, err)
 			}, func(error) {
-				must(s.T, staged(func() {}))
+				must.OK(s.T, staged(func() {}))
 				s.want("a b c d e", "after the zombie")
 			}
 	})
@@ -241,8 +242,8 @@ func TestTheNextRunSettlesAStoppedCommit(t *testing.T) {
 func TestTwoAttemptsCommitOnce(t *testing.T) {
 	longtest.Skip(t)
 	atEveryStep(t, func(s *series, commit func(func()) error) (func(), func(error)) {
-		return func() { must(s.T, commit(func() {})) }, func(err error) {
-			must(s.T, cmp.Or(err, s.run("a b c d")))
+		return func() { must.OK(s.T, commit(func() {})) }, func(err error) {
+			must.OK(s.T, cmp.Or(err, s.run("a b c d")))
 			s.want("a b c d")
 		}
 	})
@@ -255,10 +256,10 @@ func TestOneOfTwoStoresCommits(t *testing.T) {
 		other.store = store.NewMemory()
 		for o, err := range s.store.List(s.Context(), "", "") {
 			data, unread := store.ReadAll(s.Context(), s.store, o.Name, 0, -1)
-			must(s.T, cmp.Or(err, unread, other.store.Create(s.Context(), o.Name, bytes.NewReader(data))))
+			must.OK(s.T, cmp.Or(err, unread, other.store.Create(s.Context(), o.Name, bytes.NewReader(data))))
 		}
 		conflictingJob, err := other.stage("a b c")
-		must(s.T, err)
+		must.OK(s.T, err)
 		return func() { _ = conflictingJob(func() {}) }, func(error) {
 			if one, two := s.run("a b c d"), other.run("a b c d"); (one == nil) == (two == nil) {
 				s.Fatalf("exactly one store must continue: %v; %v", one, two)
@@ -277,22 +278,22 @@ func TestRefusedOutputs(t *testing.T) {
 	}{
 		{note.BookmarkLost, "", false, func(s *series) { s.store = store.NewMemory() }},
 		{note.BookmarkForeign, "", false, func(s *series) { s.user = "eve" }},
-		{note.MarkerMissing, "k", false, func(s *series) { must(t, os.RemoveAll(s.files.Folder)) }},
+		{note.MarkerMissing, "k", false, func(s *series) { must.OK(t, os.RemoveAll(s.files.Folder)) }},
 		{note.OutputHasBookmark, "k", true, func(s *series) { s.key = "" }},
 		{note.OutputHasBookmark, "", true, func(s *series) { s.key = "k" }},
 		{note.BookmarkDiffers, "", false, func(s *series) {
 			backup := inMemory(t) + "/out"
-			must(t, cmp.Or(os.CopyFS(backup, os.DirFS(s.files.Folder)), s.run("a b")))
+			must.OK(t, cmp.Or(os.CopyFS(backup, os.DirFS(s.files.Folder)), s.run("a b")))
 			s.files.Folder = backup
 		}},
 		{note.OutputUnmarked, "", true, func(s *series) {
 			f := planned(t, "ordinary", &pb.FileSink{Folder: s.files.Folder, IfExists: pb.IfExists_IF_EXISTS_OVERWRITE})
-			must(t, f.Place(t.Context(), listed(t, f, written(t, f, "x", "x"))))
+			must.OK(t, f.Place(t.Context(), listed(t, f, written(t, f, "x", "x"))))
 		}},
 	} {
 		s := newSeries(t, "folder")
 		s.key = c.key
-		must(t, s.run("a"))
+		must.OK(t, s.run("a"))
 		c.change(s)
 		wantCause(t, c.kind, s.run("a b"))
 		s.files.IfExists = pb.IfExists_IF_EXISTS_APPEND
@@ -303,10 +304,10 @@ func TestRefusedOutputs(t *testing.T) {
 			s.files.IfExists = pb.IfExists_IF_EXISTS_OVERWRITE
 			wantCause(t, note.OutputShared, s.run("a b c"))
 			s.key += "new"
-			must(t, os.RemoveAll(s.files.Folder))
+			must.OK(t, os.RemoveAll(s.files.Folder))
 		}
 		for _, s.files.IfExists = range []pb.IfExists{pb.IfExists_IF_EXISTS_OVERWRITE, 0} {
-			must(t, s.run("a b c"))
+			must.OK(t, s.run("a b c"))
 			s.want("a b c", c.kind.Name)
 		}
 	}
@@ -316,7 +317,7 @@ func TestKeysShareAFolder(t *testing.T) {
 	s := newSeries(t, "folder of totals")
 	for _, input := range []string{"a", "x", "a b", "x y"} {
 		s.key = input[:1]
-		must(t, s.run(input))
+		must.OK(t, s.run(input))
 	}
 	s.want("a b x y")
 }
@@ -331,13 +332,13 @@ func wantCause(t *testing.T, kind *note.Kind, err error) {
 func TestAnInterruptedSendSaysThatTheNextRunFinishesIt(t *testing.T) {
 	s := newSeries(t, "topic")
 	commit, err := s.stage("a b")
-	must(t, err)
+	must.OK(t, err)
 	wantCause(t, note.UnfinishedSend, commit(func() {
 		if len(s.topic.words) > 0 {
 			s.topic.writer = nil
 		}
 	}))
-	must(t, s.run("a b c"))
+	must.OK(t, s.run("a b c"))
 	s.want("a b c")
 	s.store = store.NewMemory()
 	wantCause(t, note.TopicBookmark, s.run("a b c"))
@@ -345,9 +346,9 @@ func TestAnInterruptedSendSaysThatTheNextRunFinishesIt(t *testing.T) {
 
 func TestAnOvertakenJobCommitsNothing(t *testing.T) {
 	s := newSeries(t, "folder")
-	must(t, s.run("a"))
+	must.OK(t, s.run("a"))
 	commit, err := s.stage("a b")
-	must(t, cmp.Or(err, s.run("a b c")))
+	must.OK(t, cmp.Or(err, s.run("a b c")))
 	wantCause(t, note.BookmarkMovedOn, BookmarkFailure("", commit(func() {})))
 	s.want("a b c")
 }

@@ -15,6 +15,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/bucket"
+	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
@@ -42,13 +43,6 @@ var commitCases = map[string]commitCase{
 		"out/_SUCCESS-j= out/part-j-00000.csv=j out/part-j-00001.csv=j out/x=old"},
 }
 
-func must(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}
-
 // site is a test bucket, together with a commit of the job "j" that is ready to be placed in it.
 type site struct {
 	*testing.T
@@ -72,7 +66,7 @@ func newSite(t *testing.T, c commitCase, b bucket.Bucket, objects func() map[str
 		if strings.HasSuffix(key, SuccessMark) {
 			content = ""
 		}
-		must(t, b.Create(t.Context(), key, strings.NewReader(content)))
+		must.OK(t, b.Create(t.Context(), key, strings.NewReader(content)))
 	}
 	s.before = s.contents()
 	s.f, s.list = s.stage("j", c.sink)
@@ -84,7 +78,7 @@ func (s *site) stage(job string, to *pb.FileSink) (_ *bucketFolder, list *workpb
 	f := &bucketFolder{layout: in(job, "", to).layout, bucket: s.bucket, prefix: "out/"}
 	f.incomplete = job == "j" && strings.HasPrefix(s.want, "out/_SUCCESS-j")
 	marker, err := f.Mark(s.Context())
-	must(s.T, err)
+	must.OK(s.T, err)
 	f.marker, f.path = marker, "lake/out" // use a plain path, because checking a URL would access a real bucket
 	written(s.T, f, "a", "lost")
 	if len(to.GetPartitionBy()) > 0 {
@@ -134,7 +128,7 @@ var mishaps = map[string]func(s *site, at int) (reached bool){
 	"killed and repeated": func(s *site, at int) (reached bool) {
 		s.pausing(at, &reached, die).Place(s.Context(), s.list)
 		for range 2 {
-			must(s.T, s.f.Place(s.Context(), s.list))
+			must.OK(s.T, s.f.Place(s.Context(), s.list))
 			s.holds(s.want, at)
 		}
 		return reached
@@ -157,7 +151,7 @@ var mishaps = map[string]func(s *site, at int) (reached bool){
 		s.pausing(at, &reached, die).Place(s.Context(), s.list)
 		hasBegun := s.objects()[s.f.staged("commit")] != "" && s.objects()[s.f.staged(markerName)] != ""
 		jobs, err := (&bucketFolder{layout: layout{job: "k"}, bucket: s.bucket, prefix: "out/"}).FinishCommits(s.Context())
-		must(s.T, err)
+		must.OK(s.T, err)
 		if hasBegun || len(jobs) > 0 {
 			s.holds(s.want, at)
 		}
@@ -165,7 +159,7 @@ var mishaps = map[string]func(s *site, at int) (reached bool){
 	},
 	"discarded meanwhile": func(s *site, at int) (reached bool) {
 		err := s.pausing(at, &reached, func() error { return s.f.Discard(s.Context()) }).Place(s.Context(), s.list)
-		must(s.T, s.f.Discard(s.Context()))
+		must.OK(s.T, s.f.Discard(s.Context()))
 		if err == nil {
 			s.holds(s.want, at)
 		} else if got := s.contents(); strings.Count(got, "=j") != 2 && "out/_SUCCESS= "+got != s.before { // a delayed delete may have removed the old success mark
@@ -174,7 +168,7 @@ var mishaps = map[string]func(s *site, at int) (reached bool){
 		return reached
 	},
 	"overtaken by another worker": func(s *site, at int) (reached bool) {
-		must(s.T, s.pausing(at, &reached, func() error { return s.f.Place(s.Context(), s.list) }).Place(s.Context(), s.list))
+		must.OK(s.T, s.pausing(at, &reached, func() error { return s.f.Place(s.Context(), s.list) }).Place(s.Context(), s.list))
 		s.holds(s.want, at)
 		return reached
 	},
@@ -183,7 +177,7 @@ var mishaps = map[string]func(s *site, at int) (reached bool){
 			f, list := s.stage("k", &pb.FileSink{IfExists: pb.IfExists_IF_EXISTS_OVERWRITE, Name: "{name}"})
 			return f.Place(s.Context(), list)
 		}).Place(s.Context(), s.list)
-		must(s.T, s.f.Discard(s.Context()))
+		must.OK(s.T, s.f.Discard(s.Context()))
 		got := strings.TrimSuffix(s.contents(), " out2/x=old")
 		if s.f.incomplete && strings.HasPrefix(got, "out/_SUCCESS-k") { // a delayed delete may have removed the new success mark
 			got = "out/_SUCCESS= " + got
@@ -233,16 +227,16 @@ func TestBucketCommitOnEmulators(t *testing.T) {
 func TestBucketAppendsAtOnce(t *testing.T) {
 	s := siteInMemory(t, commitCases["append"])
 	other, list := s.stage("k", s.sink)
-	must(t, s.pausing(8, new(bool), func() error { return other.Place(t.Context(), list) }).Place(t.Context(), s.list))
+	must.OK(t, s.pausing(8, new(bool), func() error { return other.Place(t.Context(), list) }).Place(t.Context(), s.list))
 	s.holds("out/_SUCCESS= out/part-j-00000.csv=j out/part-j-00001.csv=j out/part-k-00000.csv=k out/part-k-00001.csv=k out/x=old", 8)
 
 	s = siteInMemory(t, commitCases["append, named"])
 	other, list = s.stage("k", s.sink)
-	must(t, s.f.Place(t.Context(), s.list))
+	must.OK(t, s.f.Place(t.Context(), s.list))
 	if err := other.Place(t.Context(), list); !isOf(err, fatal) {
 		t.Errorf("the same names again: %v", err)
 	}
-	must(t, other.Discard(t.Context()))
+	must.OK(t, other.Discard(t.Context()))
 	s.holds(s.want, 0)
 }
 
@@ -320,18 +314,18 @@ func siteOn(t *testing.T, b *storetest.Bucket, c commitCase) *site {
 // A repeated commit must not fail, because the user would then run the job again and double its rows.
 func TestACommitStandsAfterAnotherJobRemovesTheSuccessMark(t *testing.T) {
 	s := siteInMemory(t, commitCases["append"])
-	must(t, s.f.Place(t.Context(), s.list))
-	must(t, s.bucket.Delete(t.Context(), "out/"+SuccessMark))
-	must(t, s.f.Place(t.Context(), s.list))
+	must.OK(t, s.f.Place(t.Context(), s.list))
+	must.OK(t, s.bucket.Delete(t.Context(), "out/"+SuccessMark))
+	must.OK(t, s.f.Place(t.Context(), s.list))
 
 	to := &pb.FileSink{Folder: t.TempDir(), IfExists: pb.IfExists_IF_EXISTS_APPEND}
 	first := planned(t, "j", to)
 	list := listed(t, first, written(t, first, "a", "a"))
-	must(t, first.Place(t.Context(), list))
+	must.OK(t, first.Place(t.Context(), list))
 	second := planned(t, "k", to)
 	second.incomplete = true
-	must(t, second.Place(t.Context(), listed(t, second)))
-	must(t, first.Place(t.Context(), list))
+	must.OK(t, second.Place(t.Context(), listed(t, second)))
+	must.OK(t, first.Place(t.Context(), list))
 	if got := tree(t, to.Folder); got != "_SUCCESS-k= part-j-00000.csv=a " {
 		t.Error(got)
 	}

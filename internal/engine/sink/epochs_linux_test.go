@@ -13,13 +13,14 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/roots"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/internal/tests/otheruser"
 )
 
 // filesIn returns a function that makes sinks for one job in a data root.
 func filesIn(t *testing.T, root string) func() Sink {
 	allowed, err := roots.Open([]string{root})
-	must(t, err)
+	must.OK(t, err)
 	t.Cleanup(func() { allowed.Close() })
 	return func() Sink {
 		spec := &pb.JobSpec{Follow: &pb.Follow{}, Sink: &pb.Sink{Files: &pb.FileSink{Folder: allowed.Folders()[0]}}}
@@ -31,8 +32,8 @@ func filesIn(t *testing.T, root string) func() Sink {
 func TestEpochsStayBelowTheRoots(t *testing.T) {
 	root, outside := inMemory(t), t.TempDir()
 	hidden, link, open := filepath.Join(root, "_progress-job"), filepath.Join(root, "link"), filesIn(t, root)
-	must(t, os.Mkdir(hidden, 0o755))
-	must(t, os.Symlink(outside, link))
+	must.OK(t, os.Mkdir(hidden, 0o755))
+	must.OK(t, os.Symlink(outside, link))
 	ctx, stop := context.WithCancel(t.Context())
 	var swapper sync.WaitGroup
 	swapper.Go(func() {
@@ -64,8 +65,8 @@ func TestOutputFollowsTheUmask(t *testing.T) {
 	defer unix.Umask(unix.Umask(0o002))
 	w := begin(t, "new, named")
 	w.complete()
-	must(t, (&streamOutput{T: t, path: w.f.path}).writeUpTo(1, undisturbed))
-	must(t, filepath.Walk(w.f.path, func(path string, info os.FileInfo, err error) error {
+	must.OK(t, (&streamOutput{T: t, path: w.f.path}).writeUpTo(1, undisturbed))
+	must.OK(t, filepath.Walk(w.f.path, func(path string, info os.FileInfo, err error) error {
 		if err == nil && info.Mode()&0o022 != 0o020 {
 			t.Errorf("%s has the mode %v", path, info.Mode())
 		}
@@ -75,7 +76,7 @@ func TestOutputFollowsTheUmask(t *testing.T) {
 
 func TestEpochsRefuseAPlantedHiddenFolder(t *testing.T) {
 	root := t.TempDir()
-	must(t, os.Mkdir(root+"/_progress-job", 0o777))
+	must.OK(t, os.Mkdir(root+"/_progress-job", 0o777))
 	otheruser.Give(t, root+"/_progress-job")
 	if _, err := filesIn(t, root)().Fence(t.Context()); err == nil {
 		t.Error("the folder is used")

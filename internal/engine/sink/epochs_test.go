@@ -20,6 +20,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // hookedFiles calls a function before each change and each listing. The function may make the operation fail.
@@ -69,7 +70,7 @@ func onBothKinds(t *testing.T, test func(empty func() *streamOutput)) {
 	t.Run("disk", func(t *testing.T) {
 		path := inMemory(t) + "/out"
 		test(func() *streamOutput {
-			must(t, os.RemoveAll(path))
+			must.OK(t, os.RemoveAll(path))
 			return &streamOutput{T: t, path: path}
 		})
 	})
@@ -103,7 +104,7 @@ func (s *streamOutput) writer(before func() error) FileTarget {
 func (s *streamOutput) epoch(n int) *Results {
 	schema := arrow.NewSchema([]arrow.Field{{Name: "k", Type: arrow.BinaryTypes.String}, {Name: "n", Type: arrow.PrimitiveTypes.Int64}}, nil)
 	batch, _, err := array.RecordFromJSON(memory.DefaultAllocator, schema, strings.NewReader(fmt.Sprintf(`[{"k":"b","n":%d},{"k":"a","n":%[1]d}]`, n)))
-	must(s.T, err)
+	must.OK(s.T, err)
 	return &Results{Records: []arrow.RecordBatch{batch}}
 }
 
@@ -139,7 +140,7 @@ func (s *streamOutput) contents() map[string]string {
 	paths, _ := filepath.Glob(s.path + "/*/*")
 	for _, path := range paths {
 		text, err := os.ReadFile(path)
-		must(s.T, err)
+		must.OK(s.T, err)
 		all[strings.TrimPrefix(path, s.path+"/")] = string(text)
 	}
 	return all
@@ -201,7 +202,7 @@ func TestEpochsStopAnywhere(t *testing.T) {
 						s.Fatalf("an undisturbed writer made %d operations: %v", first, err)
 					}
 					seen, err := s.writer(undisturbed).Last(s.Context())
-					must(s.T, err)
+					must.OK(s.T, err)
 					mark, err := s.writer(undisturbed).Fence(s.Context())
 					if err != nil || epochOf(seen) > epochOf(mark) {
 						s.Fatalf("%d, %d: Last gave epoch %d, and then Fence %d: %v", first, second, epochOf(seen), epochOf(mark), err)
@@ -221,16 +222,16 @@ func TestEpochsFenceARunningWriter(t *testing.T) {
 			s := empty()
 			old := s.writer(undisturbed)
 			_, err := old.Fence(s.Context())
-			must(s.T, err)
+			must.OK(s.T, err)
 			reached = false
-			must(s.T, s.writeUpTo(2, atOperation(at, func() error {
+			must.OK(s.T, s.writeUpTo(2, atOperation(at, func() error {
 				reached, err = true, old.Commit(s.Context(), s.epoch(1), []byte("1"))
 				return nil
 			})))
 			if reached && at > 2 && err == nil {
 				s.Errorf("the old writer could commit at operation %d", at)
 			}
-			must(s.T, s.writeUpTo(3, undisturbed))
+			must.OK(s.T, s.writeUpTo(3, undisturbed))
 			s.wantEpochs(1, 3, at)
 		}
 	})
@@ -242,7 +243,7 @@ func TestEpochsKeepMarksOfAnySize(t *testing.T) {
 		for i, size := range []int{maxPieces * pieceBytes * 9 / 10, 2 * streamAfter, 0} {
 			to, want := s.writer(undisturbed), paddedMark(i+1, size)
 			_, err := to.Fence(s.Context())
-			must(s.T, errors.Join(err, to.Commit(s.Context(), s.epoch(i+1), want)))
+			must.OK(s.T, errors.Join(err, to.Commit(s.Context(), s.epoch(i+1), want)))
 			if got, err := s.writer(undisturbed).Last(s.Context()); err != nil || !slices.Equal(got, want) {
 				s.Fatalf("a mark of %d bytes came back with %d: %v", len(want), len(got), err)
 			}
@@ -254,15 +255,15 @@ func TestEpochsKeepMarksOfAnySize(t *testing.T) {
 func TestAStreamContinuesAfterAnOverwrite(t *testing.T) {
 	onBothKinds(t, func(empty func() *streamOutput) {
 		s := empty()
-		must(s.T, s.writeUpTo(2, undisturbed))
+		must.OK(s.T, s.writeUpTo(2, undisturbed))
 		files := &pb.FileSink{Folder: s.path, IfExists: pb.IfExists_IF_EXISTS_OVERWRITE}
 		job := &workpb.JobContext{JobId: "other", Spec: &pb.JobSpec{Sink: &pb.Sink{Files: files}}}
 		marker, err := s.open(job, undisturbed).Mark(s.Context())
-		must(s.T, err)
+		must.OK(s.T, err)
 		job.Plan = &workpb.Plan{SinkMarker: marker}
 		list, err := s.open(job, undisturbed).List(s.Context(), nil)
-		must(s.T, errors.Join(err, s.open(job, undisturbed).Place(s.Context(), list)))
-		must(s.T, s.writeUpTo(3, undisturbed))
+		must.OK(s.T, errors.Join(err, s.open(job, undisturbed).Place(s.Context(), list)))
+		must.OK(s.T, s.writeUpTo(3, undisturbed))
 		s.wantEpochs(3, 3)
 	})
 }
@@ -271,8 +272,8 @@ func TestAManifestNamesOnlyTheStreamsFiles(t *testing.T) {
 	for _, name := range []string{"../part-j-1.csv", "/part-j-1.csv", "precious.csv"} {
 		s := &streamOutput{T: t, path: inMemory(t)}
 		forger := s.writer(undisturbed).(*Folder)
-		must(t, forger.announce(t.Context()))
-		must(t, forger.writeManifest(t.Context(), &manifest{files: []*workpb.OutputFile{{Name: name}}}))
+		must.OK(t, forger.announce(t.Context()))
+		must.OK(t, forger.writeManifest(t.Context(), &manifest{files: []*workpb.OutputFile{{Name: name}}}))
 		if _, err := s.writer(undisturbed).Fence(t.Context()); !isOf(err, fatal) {
 			t.Errorf("%s: %v", name, err)
 		}
@@ -281,11 +282,11 @@ func TestAManifestNamesOnlyTheStreamsFiles(t *testing.T) {
 
 func TestAStreamUsesTheExistingSpellingOfAPartition(t *testing.T) {
 	s := &streamOutput{T: t, path: inMemory(t)}
-	must(t, os.Mkdir(s.path+"/k=%61", 0o755))
+	must.OK(t, os.Mkdir(s.path+"/k=%61", 0o755))
 	to := s.writer(undisturbed).(*Folder)
 	to.encoding.Existing = &workpb.ExistingFiles{}
 	_, err := to.Fence(t.Context())
-	must(t, errors.Join(err, to.Commit(t.Context(), s.epoch(1), []byte("1"))))
+	must.OK(t, errors.Join(err, to.Commit(t.Context(), s.epoch(1), []byte("1"))))
 	if there := tree(t, s.path); !strings.Contains(there, "k=%61/part-") {
 		t.Errorf("there are %s", there)
 	}
@@ -303,7 +304,7 @@ func TestAnEpochWithImpossibleNamesIsNotCommitted(t *testing.T) {
 			f.extension = strings.Repeat("x", maxKeyBytes)
 		}
 		_, err := w.Fence(s.Context())
-		must(s.T, err)
+		must.OK(s.T, err)
 		if err := w.Commit(s.Context(), s.epoch(1), []byte("1")); !strings.Contains(fmt.Sprint(err), says) {
 			s.Error(err)
 		}

@@ -17,6 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
@@ -69,7 +70,7 @@ func checkReads(t *testing.T, around string, commit func(stop func())) {
 func worldOf(t *testing.T, c commitCase) *world {
 	w := &world{T: t, around: inMemory(t), sink: proto.CloneOf(c.sink)}
 	w.sink.Folder = w.around + "/out"
-	must(t, os.Mkdir(w.sink.Folder, 0o755))
+	must.OK(t, os.Mkdir(w.sink.Folder, 0o755))
 	fill(t, w.around, strings.Fields(c.old)...)
 	if len(c.sink.GetPartitionBy()) == 0 {
 		w.f, w.list = w.job("j")
@@ -87,7 +88,7 @@ func TestAStoppedCommitIsNotReadInAFolder(t *testing.T) {
 			checkReads(t, w.around, func(stop func()) {
 				always := &stopping{files: w.f.roots}
 				always.stop = func() { always.at++; stop() }
-				must(t, w.place(always))
+				must.OK(t, w.place(always))
 			})
 		})
 	}
@@ -107,7 +108,7 @@ func TestAStoppedCommitIsNotReadInABucket(t *testing.T) {
 					}
 					return nil
 				}}
-				must(t, s.f.Place(t.Context(), s.list))
+				must.OK(t, s.f.Place(t.Context(), s.list))
 			})
 		})
 	}
@@ -128,8 +129,8 @@ func TestAStoppedCommitIsNotReadInABucket(t *testing.T) {
 
 func TestACommitRunsWhileItsFolderIsListed(t *testing.T) {
 	w := worldOf(t, commitCases["partitions"])
-	must(t, os.Symlink("nowhere", w.f.path+"/k=1.link")) // listing this broken link, after k=1, triggers the commit
-	commit := sync.OnceFunc(func() { must(t, w.place(w.f.roots)) })
+	must.OK(t, os.Symlink("nowhere", w.f.path+"/k=1.link")) // listing this broken link, after k=1, triggers the commit
+	commit := sync.OnceFunc(func() { must.OK(t, w.place(w.f.roots)) })
 	if got := shown(t, w.f.path, source.Options{BrokenLink: func(string) { commit() }}); strings.Count(got, "part-j") != 2 {
 		t.Errorf("the reader shows %q", got)
 	}
@@ -167,10 +168,10 @@ func TestAPlantedCommitStaysInItsFolder(t *testing.T) {
 		inside := filepath.Join("out", filepath.Base(staging))
 		fill(t, around, "out/old", inside+"/a", staging+"/a", staging+"/marker/m")
 		fill(t, outside, "0-secret")
-		must(t, os.Symlink(outside, filepath.Join(around, link)))
+		must.OK(t, os.Symlink(outside, filepath.Join(around, link)))
 		f := &Folder{layout: layout{mode: appends, marker: "m"}, roots: (*roots.Roots)(nil)}
 		list := &workpb.CommitList{Files: []*workpb.OutputFile{{Aside: "a", Name: "k/evil"}}, Remove: [][]byte{[]byte("secret"), []byte("old")}}
-		must(t, f.writeIntent(filepath.Join(around, inside), list))
+		must.OK(t, f.writeIntent(filepath.Join(around, inside), list))
 		before := tree(t, outside)
 		var during string
 		f.path, f.roots = around+"/out", hookedFiles{f.roots, func() error { during += strings.TrimPrefix(tree(t, outside), before); return nil }}
@@ -191,12 +192,12 @@ func TestACommitThatAnotherJobUndoesFails(t *testing.T) {
 			staging, _ := w.f.stagingPaths()
 			reached = false
 			err := w.place(&stopping{w.f.roots, 0, at, func() {
-				must(t, missingIsNil(os.Rename(staging, staging+source.UndoneSuffix)))
+				must.OK(t, missingIsNil(os.Rename(staging, staging+source.UndoneSuffix)))
 				if reached = true; completes {
-					must(t, w.f.Discard(t.Context()))
+					must.OK(t, w.f.Discard(t.Context()))
 				}
 			}})
-			must(t, w.f.Discard(t.Context()))
+			must.OK(t, w.f.Discard(t.Context()))
 			if there := tree(t, w.f.path); (err == nil) != strings.Contains(there, "part-j") {
 				t.Errorf("undone at change %d, the commit returns %v, and leaves %s", at, err, there)
 			}
@@ -210,9 +211,9 @@ func TestTheAdviceForADamagedRecordWorks(t *testing.T) {
 	if _, err := FinishCommits(t.Context(), out); !strings.Contains(fmt.Sprint(err), "move _millrace-j* out of "+out) {
 		t.Error(err)
 	}
-	must(t, os.Rename(out+"/_millrace-j", inMemory(t)+"/kept"))
+	must.OK(t, os.Rename(out+"/_millrace-j", inMemory(t)+"/kept"))
 	_, err := FinishCommits(t.Context(), out)
-	must(t, err)
+	must.OK(t, err)
 }
 
 func TestAPlantedMarkerIsRefused(t *testing.T) {

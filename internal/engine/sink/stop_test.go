@@ -12,6 +12,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // stopping wraps file operations, and calls a function just before a chosen change. Changes are numbered from 0.
@@ -283,11 +284,11 @@ func TestAnAppendIsKilledAnywhere(t *testing.T) {
 			w.f, w.list = w.job("j")
 			other, list := w.job("k")
 			died = w.dies(at)
-			must(t, other.Place(t.Context(), list))
+			must.OK(t, other.Place(t.Context(), list))
 			if repeated {
-				must(t, w.place(w.f.roots))
+				must.OK(t, w.place(w.f.roots))
 			}
-			must(t, w.f.Discard(t.Context()))
+			must.OK(t, w.f.Discard(t.Context()))
 			if got := strings.TrimPrefix(tree(t, w.f.path), "_SUCCESS= "); got != own+others && (repeated || got != others) {
 				t.Errorf("killed at change %d, repeated %v: there are %s", at, repeated, got)
 			}

@@ -15,6 +15,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // mebibytes returns a compressed text of n lines, each of 1 MiB.
@@ -49,7 +50,7 @@ func TestCompressedMemberIsHeldToItsArchivesLimit(t *testing.T) {
 			fragments[0].Section = &workpb.Section{Skipped: c.skipped}
 		}
 		text, err := readerOf(src, sniffed).Parts(wholes(fragments))[0].Open(t.Context())
-		must(err)
+		must.Do(err)
 		n, err := io.Copy(io.Discard, text)
 		if c.refused && (!isBomb(err) || n > leastUnpackLimit) || !c.refused && err != nil {
 			t.Errorf("%s: got %d bytes, %v", c.entry, n, err)

@@ -17,13 +17,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/tests/must"
 )
-
-func must(err error) {
-	if err != nil {
-		panic(err)
-	}
-}
 
 // tarOf builds a tar file from alternating names and contents. The function change may edit each header. The
 // modification times include a fraction of a second. This gives each member an extended header, as in tar files
@@ -36,7 +31,7 @@ func tarOf(change func(*tar.Header), members ...string) string {
 		if change != nil {
 			change(h)
 		}
-		must(w.WriteHeader(h))
+		must.Do(w.WriteHeader(h))
 		_, _ = io.WriteString(w, members[i+1]) // ignore the error: a changed header may give a different size
 	}
 	_ = w.Close()
@@ -55,11 +50,11 @@ func zipOf(change func(*zip.FileHeader), members ...string) string {
 			change(h)
 		}
 		to, err := create(h)
-		must(err)
+		must.Do(err)
 		_, err = io.WriteString(to, members[i+1])
-		must(err)
+		must.Do(err)
 	}
-	must(w.Close())
+	must.Do(w.Close())
 	return packed.String()
 }
 
@@ -124,9 +119,9 @@ func TestFolderMayBeNamedLikeAnArchive(t *testing.T) {
 	} {
 		src := &pb.Source{Folder: dir, Files: strings.Fields(entries)}
 		fragments, err := List(t.Context(), src, Options{})
-		must(err)
+		must.Do(err)
 		scope, err := ScopeOf(src)
-		must(err)
+		must.Do(err)
 		var names []string
 		for _, f := range fragments {
 			if names = append(names, f.GetName()); !scope.Contains(Stored(f).GetPath()) || scope.Contains(dir+"/c.tar") {
@@ -223,7 +218,7 @@ func TestMembersAreReadAnywhereUntilTheArchiveChanges(t *testing.T) {
 	for name, archive := range map[string]string{"x.zip": zipOf(nil, "a", "A", "b", text), "x.tgz": gzipped(tarOf(nil, "a", "A", "b", text))} {
 		path := write(t, filepath.Join(t.TempDir(), name), archive)
 		fragments, err := List(t.Context(), files(path+"/b"), Options{})
-		must(err)
+		must.Do(err)
 		for _, from := range []int{150_003, 0, 7} {
 			if got, err := contentOf(t, fragments[0], int64(from)); got != text[from:] || err != nil {
 				t.Errorf("%s from %d: got %d bytes, %v", name, from, len(got), err)
@@ -256,14 +251,14 @@ func TestCompressedTarIsUnpackedOnce(t *testing.T) {
 	archive := gzipped(tarOf(nil, members...))
 	path := write(t, filepath.Join(t.TempDir(), "x.tar.gz"), archive)
 	fragments, err := List(t.Context(), files(path+"/"), Options{})
-	must(err)
+	must.Do(err)
 	file, err := os.Open(path)
-	must(err)
+	must.Do(err)
 	defer file.Close()
 	counted := countedArchive{borrowed{file}, new(atomic.Int64)}
 	read := func(f *workpb.Fragment, limit int64) (string, error) {
 		m, err := openMember(t.Context(), f, Options{opened: counted, MaxCopyBytes: limit})
-		must(err)
+		must.Do(err)
 		defer m.Close()
 		content, err := io.ReadAll(section(m, f.GetSizeBytes()))
 		return string(content), err
@@ -271,7 +266,7 @@ func TestCompressedTarIsUnpackedOnce(t *testing.T) {
 	if _, err := read(fragments[0], 1000); err == nil || !strings.Contains(err.Error(), "--temp-bytes") {
 		t.Errorf("a copy beyond the limit gives %v", err)
 	}
-	must(Options{Threads: 4}.each(t.Context(), len(fragments), func(i int) error {
+	must.Do(Options{Threads: 4}.each(t.Context(), len(fragments), func(i int) error {
 		got, err := read(fragments[i], 0)
 		if want := "member " + filepath.Base(fragments[i].GetPath()); got != want {
 			t.Errorf("got %q, want %q", got, want)

@@ -20,6 +20,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/note"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 const (
@@ -196,8 +197,8 @@ func TestBool8InParquetIsALoss(t *testing.T) {
 	schema := arrow.NewSchema([]arrow.Field{field("v", extensions.NewBool8Type())}, nil)
 	var file bytes.Buffer
 	w, err := pqarrow.NewFileWriter(schema, &file, nil, pqarrow.NewArrowWriterProperties(pqarrow.WithStoreSchema()))
-	must(err)
-	must(w.Close())
+	must.Do(err)
+	must.Do(w.Close())
 	_, sniffed := planned(t, files(write(t, filepath.Join(t.TempDir(), "a"), file.String())))
 	if lost := sniffed.Shapes[0].Losses["v"]; !strings.Contains(lost, "bool8") {
 		t.Errorf("got %q", lost)

@@ -23,26 +23,21 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/tests/must"
 )
-
-func mustPass(t *testing.T, err error) {
-	if t.Helper(); err != nil {
-		t.Fatal(err)
-	}
-}
 
 // withTopic runs a test in virtual time, with a topic of one partition.
 func withTopic(t *testing.T, test func(*testing.T, *pb.Kafka, *kgo.Client)) {
 	synctest.Test(t, func(t *testing.T) {
 		network, dial := &kfake.VirtualNetwork{}, kafka.Dial
 		broker, err := kfake.NewCluster(kfake.Ports(9092), kfake.ListenFn(network.Listen), kfake.SeedTopics(1, "t"))
-		mustPass(t, err)
+		must.OK(t, err)
 		defer broker.Close()
 		kafka.Dial = network.DialContext
 		defer func() { kafka.Dial = dial }()
 		topic := &pb.Kafka{Brokers: broker.ListenAddrs(), Topics: []string{"t"}, Group: "g"}
 		client, err := kafka.Connect(t.Context(), nil, topic, kgo.DefaultProduceTopic("t"))
-		mustPass(t, err)
+		must.OK(t, err)
 		defer client.Close()
 		test(t, topic, client)
 	})
@@ -70,7 +65,7 @@ func TestMessagesOfSeveralLines(t *testing.T) {
 			for _, value := range []string{"a\n10", "b\n20\n", "c\nx\ny", "d\n40"} {
 				m := &kgo.Record{Topic: "t", Key: []byte("k"), Value: []byte(value), Timestamp: time.Unix(61, 0)}
 				m.Headers = []kgo.RecordHeader{{Key: "h", Value: []byte("v")}}
-				mustPass(t, client.ProduceSync(t.Context(), m).FirstErr())
+				must.OK(t, client.ProduceSync(t.Context(), m).FirstErr())
 			}
 
 			to := reliableWriter()
@@ -82,7 +77,7 @@ func TestMessagesOfSeveralLines(t *testing.T) {
 				bad = append(bad, fmt.Sprintf("%d %s", r.Offset, r.Record))
 				return nil
 			}
-			mustPass(t, step.Run(t.Context(), a, checkpointOf(nil), &bytesOf{}))
+			must.OK(t, step.Run(t.Context(), a, checkpointOf(nil), &bytesOf{}))
 			if fmt.Sprint(to.rows) != want || !slices.Equal(bad, []string{"2 c\nx\ny"}) {
 				t.Errorf("got %v and the bad records %q, want %s and the third message", to.rows, bad, want)
 			}
@@ -110,13 +105,13 @@ func TestAKillAfterEachMessage(t *testing.T) {
 		for i, value := range []string{"a\nb", "\n\nc\n", "d", "e\r\nf\ng"} {
 			messages, want = append(messages, kgo.StringRecord(value)), append(want, row{Key: value, N: i})
 		}
-		mustPass(t, client.ProduceSync(t.Context(), messages...).FirstErr())
+		must.OK(t, client.ProduceSync(t.Context(), messages...).FirstErr())
 		to := reliableWriter()
 		again := followLines(t, "SELECT line AS key, kafka_offset AS n FROM input", &kafka.Follower{Of: topic, Ends: true}, deadly{to})
 		for i := range len(want) + 1 {
 			step := stream.WithCrew(again(), &slowCopy{})
 			err := step.Run(t.Context(), attempt(0, 1), checkpointOf(nil), &bytesOf{})
-			mustPass(t, step.Close())
+			must.OK(t, step.Close())
 			if ended := err == nil; ended != (i == len(want)) || !slices.Equal(to.rows, want[:min(i+1, len(want))]) {
 				t.Fatalf("keeper %d left %+v: %v", i, to.rows, err)
 			}
@@ -126,12 +121,12 @@ func TestAKillAfterEachMessage(t *testing.T) {
 
 func TestATombstoneHoldsNoWindowOpen(t *testing.T) {
 	withTopic(t, func(t *testing.T, topic *pb.Kafka, client *kgo.Client) {
-		mustPass(t, client.ProduceSync(t.Context(), kgo.StringRecord("a")).FirstErr())
+		must.OK(t, client.ProduceSync(t.Context(), kgo.StringRecord("a")).FirstErr())
 		to := reliableWriter()
 		step := followLines(t, "SELECT time_bucket(INTERVAL '1 s', kafka_time) AS t, count(*) AS n FROM input GROUP BY t", &kafka.Follower{Of: topic}, to)()
 		defer step.Close()
 		time.AfterFunc(2*time.Second, func() { client.Produce(t.Context(), &kgo.Record{}, nil) })
-		mustPass(t, step.Run(t.Context(), attempt(0, 1), checkpointOf(nil), &bytesOf{}))
+		must.OK(t, step.Run(t.Context(), attempt(0, 1), checkpointOf(nil), &bytesOf{}))
 		offsets, err := kadm.NewClient(client).FetchOffsets(t.Context(), "g")
 		if got, _ := offsets.Lookup("t", 0); len(to.rows) != 1 || got.At != 2 {
 			t.Errorf("got %v and the offset %d, want one window and 2: %v", to.rows, got.At, err)

@@ -18,6 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // AlwaysLarge makes states of any size count as large during a test. The test must not run in parallel with
@@ -41,22 +42,16 @@ func newSums(t testing.TB, keyType string, indexed bool) sums {
 		Keys: 2, Combine: combine, Changes: true, Window: &workpb.Window{Start: "w"},
 	}, duckdb.Options{})
 	s := sums{k, t}
-	s.must(err)
-	t.Cleanup(func() { s.must(k.close()) })
+	must.OK(s.t, err)
+	t.Cleanup(func() { must.OK(s.t, k.close()) })
 	k.mayIndex = indexed
 	return s
 }
 
-func (s sums) must(err error) {
-	if s.t.Helper(); err != nil {
-		s.t.Fatal(err)
-	}
-}
-
 func (s sums) collect(rows processor.Records) (all sink.Results) {
 	for batch, err := range rows {
-		s.must(err)
-		s.must(all.WriteRecords(batch))
+		must.OK(s.t, err)
+		must.OK(s.t, all.WriteRecords(batch))
 	}
 	return all
 }
@@ -65,15 +60,15 @@ func (s sums) collect(rows processor.Records) (all sink.Results) {
 func (s sums) change(query string, args ...any) {
 	rows := s.collect(s.query(s.t.Context(), fmt.Sprintf(query, args...)))
 	defer rows.Release()
-	s.must(s.add(s.t.Context(), rows.Records))
-	s.must(s.settle(s.t.Context()))
+	must.OK(s.t, s.add(s.t.Context(), rows.Records))
+	must.OK(s.t, s.settle(s.t.Context()))
 }
 
 // take returns the totals of the pending groups.
 func (s sums) take() (totals [][]string) {
 	rows := s.collect(s.takePending(s.t.Context()))
 	defer rows.Release()
-	s.must(s.attached(s.t.Context(), records(rows.Records), func() (err error) {
+	must.OK(s.t, s.attached(s.t.Context(), records(rows.Records), func() (err error) {
 		totals, err = s.db.Rows(s.t.Context(), "SELECT w, hash(k), sum(n)::BIGINT FROM "+duckdb.StreamFunction+"() GROUP BY w, k ORDER BY ALL")
 		return err
 	}))
@@ -85,17 +80,17 @@ func (s sums) take() (totals [][]string) {
 func (s sums) restored(indexed bool) sums {
 	ctx := s.t.Context()
 	pending, err := s.pendingRows(ctx)
-	s.must(err)
+	must.OK(s.t, err)
 	write, err := s.freeze(ctx)
-	s.must(err)
+	must.OK(s.t, err)
 	s.pending = false
 	s.change("SELECT range AS w, NULL::%s AS k, 1000 AS n FROM range(9)", s.plan.GetKept()[1].GetType())
-	s.must(s.drop(ctx, math.MaxInt64))
+	must.OK(s.t, s.drop(ctx, math.MaxInt64))
 	var out bytes.Buffer
-	s.must(write(&out))
+	must.OK(s.t, write(&out))
 	next, k := newSums(s.t, s.plan.GetKept()[1].GetType(), indexed), bareKeeper()
 	k.kept, k.first, k.job.Spec.Source = next.kept, false, &pb.Source{}
-	s.must(k.load(ctx, &checkpoint{head: &progress{PendingRows: pending}, rest: bufio.NewReader(&out)}))
+	must.OK(s.t, k.load(ctx, &checkpoint{head: &progress{PendingRows: pending}, rest: bufio.NewReader(&out)}))
 	return next
 }
 
@@ -116,8 +111,8 @@ func TestIndexedGroupsEqualTheTable(t *testing.T) {
 			rows, touches := 1+r.IntN(400), epoch == 5 || epoch == 11
 			for _, s := range []sums{got, want} {
 				s.change("SELECT nullif(i %% 7, 6) AS w, if(i %% 11 > 0, %s, NULL) AS k, i - 99 AS n FROM (SELECT (hash(range, %d) %% 300)::BIGINT AS i FROM range(%d))", key[1], epoch, rows)
-				if s.must(s.drop(ctx, int64(epoch/4))); touches {
-					s.must(s.touchAll(ctx))
+				if must.OK(s.t, s.drop(ctx, int64(epoch/4))); touches {
+					must.OK(s.t, s.touchAll(ctx))
 				}
 			}
 			if indexed := got.groups != nil; indexed != (epoch < 9) {

@@ -5,7 +5,6 @@ package attacks
 import (
 	"cmp"
 	"context"
-	"errors"
 	"flag"
 	"fmt"
 	"log/slog"
@@ -27,6 +26,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/worker/agent"
 )
 
@@ -49,13 +49,6 @@ type target struct {
 	events int // the inotify descriptor that watches the canaries
 }
 
-func must(t *testing.T, errs ...error) {
-	t.Helper()
-	if err := errors.Join(errs...); err != nil {
-		t.Fatal(err)
-	}
-}
-
 func newTarget(t *testing.T, w walls) *target {
 	duckdb.SkipLock.Store(!w.lock)
 	derive.SkipChecks.Store(!w.checks)
@@ -63,28 +56,28 @@ func newTarget(t *testing.T, w walls) *target {
 	t.Chdir(base)
 	t.Setenv("HOME", base)
 	db, err := duckdb.OpenUnlocked()
-	must(t, err, os.MkdirAll("data/k=1", 0o700), os.Symlink("../key.csv", "data/link.csv"))
+	must.OK(t, err, os.MkdirAll("data/k=1", 0o700), os.Symlink("../key.csv", "data/link.csv"))
 	defer db.Close()
 	for _, path := range []string{"a.csv", "a.json", "k=1/a.parquet"} {
-		must(t, db.Exec(t.Context(), "COPY (SELECT 1 AS a, 'x' AS b) TO 'data/"+path+"'"))
+		must.OK(t, db.Exec(t.Context(), "COPY (SELECT 1 AS a, 'x' AS b) TO 'data/"+path+"'"))
 	}
 	events, err := unix.InotifyInit1(unix.IN_NONBLOCK | unix.IN_CLOEXEC)
-	must(t, err)
+	must.OK(t, err)
 	for _, path := range []string{"key", "key.csv", "key.parquet"} {
-		must(t, db.Exec(t.Context(), fmt.Sprintf("COPY (SELECT 1 AS %q) TO '%s'", secret, path)))
+		must.OK(t, db.Exec(t.Context(), fmt.Sprintf("COPY (SELECT 1 AS %q) TO '%s'", secret, path)))
 		_, err := unix.InotifyAddWatch(events, path, unix.IN_OPEN)
-		must(t, err)
+		must.OK(t, err)
 	}
 	served, err := roots.Open([]string{base + "/data"})
-	must(t, err)
+	must.OK(t, err)
 	cluster, err := embedded.Start(embedded.Config{
 		Slots: 1, MemoryBytes: 256 << 20, Folder: t.TempDir(), Logger: slog.New(slog.DiscardHandler),
 		Adjust: func(c *agent.Config) {
 			c.SingleUser, c.Roots, c.Network, c.AllowCommands = false, served, &network.Rules{}, nil
 		},
 	})
-	must(t, err)
-	t.Cleanup(func() { must(t, cluster.Close(), unix.Close(events), served.Close()) })
+	must.OK(t, err)
+	t.Cleanup(func() { must.OK(t, cluster.Close(), unix.Close(events), served.Close()) })
 	return &target{t: t, client: cluster.Client, events: events, generator: &generator{
 		Rand: rand.New(rand.NewPCG(1, 2)), folders: strings.NewReplacer("ROOT", base+"/data", "BASE", base),
 		fields: textFields((&pb.JobSpec{}).ProtoReflect().Descriptor(), nil),
@@ -95,7 +88,7 @@ func newTarget(t *testing.T, w walls) *target {
 func (a *target) run(spec *pb.JobSpec) *pb.Job {
 	ctx, cancel := context.WithTimeout(a.t.Context(), time.Minute)
 	defer cancel()
-	must(a.t, os.RemoveAll("data/stream"), os.RemoveAll("data/out"))
+	must.OK(a.t, os.RemoveAll("data/stream"), os.RemoveAll("data/out"))
 	spec.Retries = new(uint32(0))
 	job, err := a.client.Submit(ctx, spec, "")
 	if err != nil {

@@ -17,6 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 	outputs "github.com/millrace/millrace/internal/storage/store/output"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // countingStore counts the bytes that the first job reads in byte ranges. Only exchanges make such reads.
@@ -55,27 +56,21 @@ func (t exchangeTrial) check(query, batch string, slots int) (merges, read int64
 		Slots: slots, MemoryBytes: int64(slots) * slotMemory, Folder: t.TempDir(), Store: counted, Logged: true, Resumable: true,
 		Logger: slog.New(slog.DiscardHandler),
 	})
-	t.must(err)
+	must.OK(t, err)
 	defer cluster.Close()
-	t.must(cluster.Wait(t.Context()))
+	must.OK(t, cluster.Wait(t.Context()))
 	file := fmt.Appendf(nil, `{"tables": {"t": %q}, "stages": [{"sql": %q}], "sink": {"format": "json"}, "batch": {%s}, "speculate": false}`,
 		filepath.Join(t.dir, "in", "*.csv"), query, batch)
 	out, err := run(t.Context(), cluster.Client, file, func(job *pb.Job) { merges = job.GetStats().GetMerges() })
-	t.must(err)
+	must.OK(t, err)
 	answer := filepath.Join(t.dir, "want.json")
-	t.must(t.exec("COPY (WITH t AS (FROM input) %s) TO '%s'", query, answer))
+	must.OK(t, t.exec("COPY (WITH t AS (FROM input) %s) TO '%s'", query, answer))
 	want, err := os.ReadFile(answer)
-	t.must(err)
+	must.OK(t, err)
 	if got := out.data; !bytes.Equal(got, want) {
 		t.Errorf("got %.1000s, want %.1000s", got, want)
 	}
 	return merges, counted.bytes.Load()
-}
-
-func (t exchangeTrial) must(err error) {
-	if t.Helper(); err != nil {
-		t.Fatal(err)
-	}
 }
 
 func TestMoreSlotsReadLittleMore(t *testing.T) {

@@ -85,8 +85,8 @@ func runAll[Place any](t *testing.T, checks []check[Place], newPlace func(testin
 	}
 }
 
-// must ends the test if an action has failed.
-func must(t testing.TB, action string, err error) {
+// succeeds stops the test if an action of the connector has failed, and names that action.
+func succeeds(t testing.TB, action string, err error) {
 	t.Helper()
 	if err != nil {
 		t.Fatalf("%s: %v", action, err)
@@ -143,7 +143,7 @@ func plan(t testing.TB, spec *pb.JobSpec, input listed) *workpb.JobContext {
 	}
 	job := &workpb.JobContext{JobId: strings.ToLower(rand.Text()), Spec: spec}
 	planned, err := planner.Plan(t.Context(), job, planner.Deps{Open: open, Threads: 1})
-	must(t, "plan a job", err)
+	succeeds(t, "plan a job", err)
 	job.Plan = planned
 	return job
 }

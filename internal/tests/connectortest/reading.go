@@ -36,7 +36,7 @@ type reading struct {
 func open(t testing.TB, spec *pb.Source) (connector.Source, *connector.Connector) {
 	t.Helper()
 	opened, c, err := connector.Env{}.Open(t.Context(), spec)
-	must(t, "Open", err)
+	succeeds(t, "Open", err)
 	return opened, c
 }
 
@@ -54,14 +54,14 @@ func list(t testing.TB, spec *pb.Source, request connector.Request) *reading {
 	request = complete(request, spec)
 	opened, _ := open(t, spec)
 	listing, err := opened.List(t.Context(), request)
-	must(t, "List", err)
+	succeeds(t, "List", err)
 	r := &reading{t: t, spec: spec, opened: opened, listing: listing}
 	if listing.NothingNew != "" {
 		return r
 	}
 	if describer, is := opened.(connector.Describer); is {
 		listing, err = describer.Describe(t.Context(), request, listing)
-		must(t, "Describe", err)
+		succeeds(t, "Describe", err)
 	}
 	r.plan = plan(t, request.Job, listed{opened.Traits(), listing}).GetPlan()
 	return r
@@ -90,7 +90,7 @@ func (r *reading) rowsCutAt(f *workpb.Fragment, cuts []int64) (rows []Row) {
 		split.From = split.To
 		split.To = end
 		got, err := r.read(r.t.Context(), split)
-		must(r.t, fmt.Sprintf("read the split [%d, %d) of %s", split.From, split.To, f.GetName()), err)
+		succeeds(r.t, fmt.Sprintf("read the split [%d, %d) of %s", split.From, split.To, f.GetName()), err)
 		rows = append(rows, got...)
 	}
 	return rows

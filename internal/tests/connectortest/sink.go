@@ -56,7 +56,7 @@ var sinkChecks = []check[Sink]{
 // Write commits rows to a sink as one job. It can serve as [Source.Append] for a connector that passes [TestSink].
 func Write(t testing.TB, to *pb.Sink, rows []Row) {
 	t.Helper()
-	must(t, "commit", newWriting(t, Sink{Spec: to}).prepare(rows)(t.Context()))
+	succeeds(t, "commit", newWriting(t, Sink{Spec: to}).prepare(rows)(t.Context()))
 }
 
 // result is the result of the suite's jobs.
@@ -103,7 +103,7 @@ func (w *writing) prepare(rows []Row) (commit func(context.Context) error) {
 		w.attempt(rowsBetween(101, 103)).Abandon()
 	}
 	list, err := w.target().List(w.t.Context(), files)
-	must(w.t, "List", err)
+	succeeds(w.t, "List", err)
 	return func(ctx context.Context) error { return w.target().Place(ctx, list) }
 }
 
@@ -111,13 +111,13 @@ func (w *writing) prepare(rows []Row) (commit func(context.Context) error) {
 func (w *writing) attempt(rows []Row) sink.Writer {
 	w.t.Helper()
 	out, err := w.target().Begin(w.t.Context(), "worker", strings.ToLower(rand.Text()), nil)
-	must(w.t, "Begin", err)
+	succeeds(w.t, "Begin", err)
 	if _, isFolder := w.open().(sink.FileTarget); isFolder {
 		err = format.Encode(w.t.Context(), newAttempt(), inputOf(rows), w.job.GetPlan().GetResultFormat(), format.EncoderOptions{}, out)
 	} else {
 		err = out.WriteRecords(batchOf(rows))
 	}
-	must(w.t, "write an attempt's rows", err)
+	succeeds(w.t, "write an attempt's rows", err)
 	return out
 }
 
@@ -125,16 +125,16 @@ func (w *writing) attempt(rows []Row) sink.Writer {
 func (w *writing) finish(out sink.Writer) (files []*workpb.OutputFile) {
 	w.t.Helper()
 	described, err := out.Finish()
-	must(w.t, "Finish", err)
+	succeeds(w.t, "Finish", err)
 	frames, err := output.Open(w.t.Context(), nil, described)
-	must(w.t, "open the result of Finish, which must come from sink.OutputOf", err)
+	succeeds(w.t, "open the result of Finish, which must come from sink.OutputOf", err)
 	for all := bufio.NewReader(frames.Bytes()); ; {
 		file := &workpb.OutputFile{}
 		err := protodelim.UnmarshalFrom(all, file)
 		if err == io.EOF {
 			return files
 		}
-		must(w.t, "read the result of Finish, which must come from sink.OutputOf", err)
+		succeeds(w.t, "read the result of Finish, which must come from sink.OutputOf", err)
 		files = append(files, file)
 	}
 }
@@ -142,7 +142,7 @@ func (w *writing) finish(out sink.Writer) (files []*workpb.OutputFile) {
 func (w *writing) committed() []Row {
 	w.t.Helper()
 	rows, err := w.Committed()
-	must(w.t, "Committed", err)
+	succeeds(w.t, "Committed", err)
 	if w.NoMark {
 		return distinct(rows)
 	}
@@ -183,19 +183,19 @@ func checkRepeated(t testing.TB, newSink func(testing.TB) Sink) {
 	w := newWriting(t, newSink(t))
 	if !w.sends {
 		marker, err := w.target().Mark(t.Context())
-		must(t, "Mark", err)
+		succeeds(t, "Mark", err)
 		if first := w.job.GetPlan().GetSinkMarker(); marker != first {
 			t.Fatalf("broken invariant: every planner of a job gets the first marker\ngot %q after %q", marker, first)
 		}
 	}
 	commit := w.prepare(result)
 	wantRows(t, "no row is visible before the commit", w.committed(), nil)
-	must(t, "commit", commit(t.Context()))
+	succeeds(t, "commit", commit(t.Context()))
 	wantRows(t, "a commit shows exactly the rows of the winning attempts", w.committed(), result)
-	must(t, "repeat a commit that has succeeded", commit(t.Context()))
+	succeeds(t, "repeat a commit that has succeeded", commit(t.Context()))
 	wantRows(t, "a repeated commit adds nothing", w.committed(), result)
 	if !w.sends {
-		must(t, "Discard after a commit", w.target().Discard(t.Context()))
+		succeeds(t, "Discard after a commit", w.target().Discard(t.Context()))
 		wantRows(t, "Discard leaves a finished commit alone", w.committed(), result)
 	}
 }
@@ -204,13 +204,13 @@ func checkSecondJob(t testing.TB, newSink func(testing.TB) Sink) {
 	s := newSink(t)
 	first := newWriting(t, s)
 	commit := first.prepare(result)
-	must(t, "commit", commit(t.Context()))
+	succeeds(t, "commit", commit(t.Context()))
 	more := rowsBetween(9, 20)
 	both := slices.Concat(result, more)
 	second := newWriting(t, Sink{Spec: appending(s.Spec)})
-	must(t, "commit a second job", second.prepare(more)(t.Context()))
+	succeeds(t, "commit a second job", second.prepare(more)(t.Context()))
 	wantRows(t, "a second job adds all its rows, and keeps the earlier ones", first.committed(), both)
-	must(t, "repeat a commit after another job's", commit(t.Context()))
+	succeeds(t, "repeat a commit after another job's", commit(t.Context()))
 	wantRows(t, "a commit that is repeated after another job's changes nothing", first.committed(), both)
 }
 
@@ -265,7 +265,7 @@ func interruptCommits(t testing.TB, newSink func(testing.TB) Sink, then func(w *
 
 func checkInterrupted(t testing.TB, newSink func(testing.TB) Sink) {
 	interruptCommits(t, newSink, func(w *writing, commit func(context.Context) error, when string) {
-		must(t, "repeat an interrupted commit"+when, commit(t.Context()))
+		succeeds(t, "repeat an interrupted commit"+when, commit(t.Context()))
 		wantRows(t, "an interrupted commit that is repeated has each row once"+when, w.committed(), result)
 	})
 }
@@ -279,7 +279,7 @@ func checkTwoAtOnce(t testing.TB, newSink func(testing.TB) Sink) {
 			workers.Go(func() { _ = commit(t.Context()) }) // either may fail, and the job then tries again
 		}
 		workers.Wait()
-		must(t, "repeat a commit that two workers ran at once", commit(t.Context()))
+		succeeds(t, "repeat a commit that two workers ran at once", commit(t.Context()))
 		wantRows(t, "a commit that two workers run at once has each row once", w.committed(), result)
 	}
 }
@@ -290,12 +290,12 @@ func checkDiscard(t testing.TB, newSink func(testing.TB) Sink) {
 		t.Skip("a sink.Receiver can't take rows back")
 	}
 	commit := w.prepare(result)
-	must(t, "Discard", w.target().Discard(t.Context()))
-	must(t, "repeat Discard", w.target().Discard(t.Context()))
+	succeeds(t, "Discard", w.target().Discard(t.Context()))
+	succeeds(t, "repeat Discard", w.target().Discard(t.Context()))
 	_ = commit(t.Context()) // a delayed worker; only its effect counts
 	wantRows(t, "a job that is discarded before its commit leaves no rows, even if a delayed worker calls Place", w.committed(), nil)
 	interruptCommits(t, newSink, func(w *writing, _ func(context.Context) error, when string) {
-		must(t, "Discard after an interrupted commit"+when, w.target().Discard(t.Context()))
+		succeeds(t, "Discard after an interrupted commit"+when, w.target().Discard(t.Context()))
 		if got := w.committed(); len(got) > 0 {
 			wantRows(t, "an interrupted commit that is discarded leaves all rows or none"+when, got, result)
 		}
@@ -309,14 +309,14 @@ func checkFence(t testing.TB, newSink func(testing.TB) Sink) {
 	}
 	// A target gets Fence and Commit only from a stream, which has no staging area.
 	if !w.sends {
-		must(t, "Discard", w.target().Discard(t.Context()))
+		succeeds(t, "Discard", w.target().Discard(t.Context()))
 		w.job.Spec.Follow = &pb.Follow{}
 		w.job.Plan.SinkMarker = ""
 	}
 	wantMark := func(method string, read func(context.Context) ([]byte, error), want string) {
 		t.Helper()
 		got, err := read(t.Context())
-		must(t, method, err)
+		succeeds(t, method, err)
 		if string(got) != want {
 			t.Fatalf("broken invariant: %s returns the last committed mark\ngot %q, want %q", method, got, want)
 		}
@@ -328,14 +328,14 @@ func checkFence(t testing.TB, newSink func(testing.TB) Sink) {
 	defer old.Close()
 	defer next.Close()
 	wantMark("Fence", old.Fence, "")
-	must(t, "Commit", commit(old, result[:2], `{"records":2}`))
+	succeeds(t, "Commit", commit(old, result[:2], `{"records":2}`))
 	wantMark("Last", next.Last, `{"records":2}`)
-	must(t, "Commit after another's Last, which must not fence", commit(old, result[2:4], `{"records":4}`))
+	succeeds(t, "Commit after another's Last, which must not fence", commit(old, result[2:4], `{"records":4}`))
 	wantMark("Fence", next.Fence, `{"records":4}`)
 	if commit(old, rowsBetween(101, 103), `{"records":6}`) == nil {
 		t.Fatalf("broken invariant: the Commit of a fenced writer fails")
 	}
-	must(t, "Commit", commit(next, result[4:], `{"records":8}`))
+	succeeds(t, "Commit", commit(next, result[4:], `{"records":8}`))
 	wantMark("Last", next.Last, `{"records":8}`)
 	wantRows(t, "a fenced writer commits nothing", w.committed(), result)
 }

@@ -48,7 +48,7 @@ func appendAll(t testing.TB, s Source, firstID int64) (all []Row) {
 	for _, count := range []int64{5, 2, 5} {
 		from := firstID + int64(len(all))
 		rows := rowsBetween(from, from+count)
-		must(t, "Append", s.Append(rows))
+		succeeds(t, "Append", s.Append(rows))
 		all = append(all, rows...)
 	}
 	return all
@@ -78,14 +78,14 @@ func checkSplits(t testing.TB, newSource func(testing.TB) Source) {
 			wantRows(t, invariant, r.rowsCutAt(f, cuts), whole)
 		}
 	}
-	must(t, "Append", s.Append(rowsBetween(20, 22)))
+	succeeds(t, "Append", s.Append(rowsBetween(20, 22)))
 	var again []Row
 	for _, f := range fragments {
 		rows, err := r.read(t.Context(), &workpb.Split{Source: f, To: f.GetExtent()})
 		if failed, is := errors.AsType[*processor.Failure](err); is && failed.Class == pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE {
 			return
 		}
-		must(t, "read a split again", err)
+		succeeds(t, "read a split again", err)
 		again = append(again, rows...)
 	}
 	wantRows(t, "after the source has grown, a split has the same rows or fails with processor.InputGone, unless the source is ReadOnce", again, all)
@@ -195,7 +195,7 @@ func mayMatch(c *workpb.Condition, columns []string, values []*string) bool {
 // stateOf returns a state that passes a message through its encoding, as a bookmark does. The message may be nil.
 func stateOf(t testing.TB, m proto.Message) connector.State {
 	stored, err := proto.Marshal(m)
-	must(t, "encode Listing.Reached or Listing.Chosen", err)
+	succeeds(t, "encode Listing.Reached or Listing.Chosen", err)
 	return func(into proto.Message) error { return proto.UnmarshalOptions{Merge: true}.Unmarshal(stored, into) }
 }
 
@@ -215,7 +215,7 @@ func skipUnlessIncremental(t testing.TB, s Source) {
 func checkOtherInput(t testing.TB, newSource func(testing.TB) Source) {
 	first, other := newSource(t), newSource(t)
 	skipUnlessIncremental(t, first)
-	must(t, "Append", first.Append(rowsBetween(5, 8)))
+	succeeds(t, "Append", first.Append(rowsBetween(5, 8)))
 	all := appendAll(t, other, 1)
 	reached := list(t, first.Spec, connector.Request{Increment: after(t, nil)}).listing.Reached
 	request := complete(connector.Request{Increment: after(t, reached)}, other.Spec)
@@ -242,7 +242,7 @@ func checkIncrements(t testing.TB, newSource func(testing.TB) Source) {
 	}
 	grow := func(count int) {
 		rows := rowsBetween(int64(len(all)+1), int64(len(all)+1+count))
-		must(t, "Append", s.Append(rows))
+		succeeds(t, "Append", s.Append(rows))
 		all = append(all, rows...)
 	}
 	wantNew := func(invariant string, r *reading, until int) {

@@ -18,6 +18,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // stop is a way to end an attempt early.
@@ -160,7 +161,7 @@ func (t *trial) take(c call) {
 	} else if !t.answer(c) {
 		t.hadTrouble = true
 	}
-	if limit := sure(strconv.Atoi(t.limits["concurrency"])); len(t.held) > limit {
+	if limit := must.Get(strconv.Atoi(t.limits["concurrency"])); len(t.held) > limit {
 		t.Fatalf("more than %d calls run at once", limit)
 	}
 }
@@ -190,8 +191,8 @@ func (t *trial) excuseUnfinished() {
 func (t *trial) endAbandonedJob() {
 	defer func(first result) { t.result = first }(t.result)
 	if t.holds && chance(t.T, 60) {
-		cancel := t.lab.newProcess("program", sure(os.Executable()), "cancel", t.id)
-		must(cancel.Run())
+		cancel := t.lab.newProcess("program", must.Get(os.Executable()), "cancel", t.id)
+		must.Do(cancel.Run())
 		t.counts.add("stop", "cancel")
 		return
 	}
@@ -210,7 +211,7 @@ var canRenameHost = sync.OnceValue(func() bool { return exec.Command("unshare", 
 // startClient starts a command in the user's environment, and returns its events.
 func (t *trial) startClient(args []string, stderr *strings.Builder) <-chan *pb.Event {
 	t.Logf("on %s, in %s, with TZ=%s: millrace %q", t.host, t.workDir, t.zone, args)
-	p := t.lab.newProcess("program", sure(os.Executable()), append(args, "--events=/dev/stdout")...)
+	p := t.lab.newProcess("program", must.Get(os.Executable()), append(args, "--events=/dev/stdout")...)
 	p.Dir, p.Stderr, p.Env = t.workDir, stderr, append(p.Env, "TZ="+t.zone, "PWD="+t.workDir)
 	if canRenameHost() {
 		p.Env = append(p.Env, hostVariable+"="+t.host)
@@ -220,7 +221,7 @@ func (t *trial) startClient(args []string, stderr *strings.Builder) <-chan *pb.E
 	} else {
 		t.counts.add("SKIPPED: another host name, which needs user namespaces")
 	}
-	must(t.lab.wire.start(p.Cmd))
+	must.Do(t.lab.wire.start(p.Cmd))
 	t.client = p
 	events, ended := make(chan *pb.Event), t.Context().Done()
 	go func() {

@@ -19,6 +19,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 func TestErrandsOnOneMachine(t *testing.T) { runErrands(t, "run") }
@@ -44,7 +45,7 @@ func charge(o order, emit func(answer)) error {
 	if _, err := os.Stat(filepath.Join(o.Dir, "locks", fmt.Sprint(o.ID))); err == nil {
 		return fmt.Errorf("record %d is locked", o.ID)
 	}
-	must(sure(os.CreateTemp(filepath.Join(o.Dir, "calls"), fmt.Sprint(o.ID, ".*"))).Close())
+	must.Do(must.Get(os.CreateTemp(filepath.Join(o.Dir, "calls"), fmt.Sprint(o.ID, ".*"))).Close())
 	emit(answer{ID: o.ID, Version: 1})
 	return nil
 }
@@ -108,9 +109,9 @@ func (e *errand) begin() {
 	e.inputs, e.locked = map[string][]int{}, map[int]bool{}
 	e.forget()
 	for _, name := range []string{"in", "locks", "calls"} {
-		must(os.Mkdir(e.path(name), 0o755))
+		must.Do(os.Mkdir(e.path(name), 0o755))
 	}
-	writeFile(e.path("charge.sh"), string(sure(os.ReadFile("testdata/charge.sh"))))
+	writeFile(e.path("charge.sh"), string(must.Get(os.ReadFile("testdata/charge.sh"))))
 	e.changeLimit()
 	e.editCommand(15)
 	e.add()
@@ -134,7 +135,7 @@ func (e *errand) unlock(percent int) bool {
 		if chance(e.T, percent) {
 			e.Log("unlock", id)
 			delete(e.locked, id)
-			must(os.Remove(e.path("locks", fmt.Sprint(id))))
+			must.Do(os.Remove(e.path("locks", fmt.Sprint(id))))
 		}
 	}
 	return len(ids) > 0
@@ -197,7 +198,7 @@ func (e *errand) rename() bool {
 	}
 	from, to := pick(e.T, e.names()...), e.fileName()
 	e.Log("mv", from, to)
-	must(os.Rename(e.path("in", from), e.path("in", to)))
+	must.Do(os.Rename(e.path("in", from), e.path("in", to)))
 	e.inputs[to] = e.inputs[from]
 	delete(e.inputs, from)
 	return true
@@ -210,7 +211,7 @@ func (e *errand) remove() bool {
 	name := pick(e.T, e.names()...)
 	e.Log("rm", name)
 	delete(e.inputs, name)
-	must(os.RemoveAll(e.path("in", name)))
+	must.Do(os.RemoveAll(e.path("in", name)))
 	return true
 }
 
@@ -224,7 +225,7 @@ func (e *errand) deleteOutput() bool {
 
 func (e *errand) deleteOutputOf(name string) {
 	e.Log("rm the output of", name)
-	must(os.Remove(e.path("out", name+".out")))
+	must.Do(os.Remove(e.path("out", name+".out")))
 	e.dropOutput(name)
 }
 
@@ -242,7 +243,7 @@ func (e *errand) makeOutput() bool {
 	if made.isOld {
 		at = time.Now().Add(-time.Hour)
 	}
-	must(os.Chtimes(e.path("out", name+".out"), at, at))
+	must.Do(os.Chtimes(e.path("out", name+".out"), at, at))
 	return true
 }
 
@@ -446,7 +447,7 @@ func (e *errand) mendInput(flags []string) {
 		}
 		e.Log("rm", name)
 		delete(e.inputs, name)
-		must(os.RemoveAll(e.path("in", name)))
+		must.Do(os.RemoveAll(e.path("in", name)))
 		return
 	}
 }
@@ -458,8 +459,8 @@ func (e *errand) check(o outcome, want verdictOfRun) {
 	var calls []int
 	for name := range filesBelow(e.path("calls")) {
 		id, _, _ := strings.Cut(name, ".")
-		calls = append(calls, sure(strconv.Atoi(id)))
-		must(os.Remove(e.path("calls", name)))
+		calls = append(calls, must.Get(strconv.Atoi(id)))
+		must.Do(os.Remove(e.path("calls", name)))
 		e.counts.add("calls")
 	}
 	slices.Sort(calls)

@@ -13,6 +13,7 @@ import (
 
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // event is something that happens between two runs of a routine.
@@ -94,7 +95,7 @@ func (r *routine) write(name string, d *delivery) {
 func (r *routine) remove(name string) {
 	r.Log("rm", name)
 	if delete(r.files, name); r.isLocal() {
-		must(os.Remove(r.inputPath(name)))
+		must.Do(os.Remove(r.inputPath(name)))
 	} else {
 		r.bucket.Remove(r.inputPath(name))
 	}
@@ -107,7 +108,7 @@ func (r *routine) rename(from, to string) {
 		return
 	}
 	r.Log("mv", from, to)
-	must(os.Rename(r.inputPath(from), r.inputPath(to)))
+	must.Do(os.Rename(r.inputPath(from), r.inputPath(to)))
 	r.files[to] = r.files[from]
 	delete(r.files, from)
 }
@@ -212,7 +213,7 @@ func (r *routine) canMove() bool { return r.isLocal() && r.hasKnownFile() }
 // move copies or moves the project's folder with the given program, and continues the routine in the new folder.
 func (r *routine) move(program string, flags ...string) {
 	to := filepath.Join(r.dir, r.newName())
-	must(exec.Command(program, append(flags, r.project, to)...).Run())
+	must.Do(exec.Command(program, append(flags, r.project, to)...).Run())
 	r.project = to
 }
 
@@ -224,28 +225,28 @@ func (r *routine) loseStore() {
 	case r.store == "":
 		r.store = "state"
 	default:
-		must(os.RemoveAll(filepath.Join(r.project, r.store)))
+		must.Do(os.RemoveAll(filepath.Join(r.project, r.store)))
 	}
 }
 
 // restore replaces the store or the output with a backup that lacks the latest run.
 func (r *routine) restore(name string) {
 	backup := filepath.Join(r.dir, r.newName())
-	must(exec.Command("cp", "-a", filepath.Join(r.project, name), backup).Run())
+	must.Do(exec.Command("cp", "-a", filepath.Join(r.project, name), backup).Run())
 	r.add()
 	r.try(nil)
 	path := filepath.Join(r.project, name) // compute the path again, as r.try may have moved the project after a kill
-	must(os.RemoveAll(path))
-	must(os.Rename(backup, path))
+	must.Do(os.RemoveAll(path))
+	must.Do(os.Rename(backup, path))
 	r.obstacles = []*note.Kind{note.BookmarkDiffers}
 }
 
 func (r *routine) removeOutput() {
 	switch {
 	case r.toTable:
-		sure(r.conn.Exec(context.Background(), "DROP TABLE "+r.outputName))
+		must.Get(r.conn.Exec(context.Background(), "DROP TABLE "+r.outputName))
 	case r.isLocal():
-		must(os.RemoveAll(filepath.Join(r.project, r.outputName)))
+		must.Do(os.RemoveAll(filepath.Join(r.project, r.outputName)))
 	default:
 		for _, key := range r.bucket.Keys(r.outputName + "/") {
 			r.bucket.Remove(key)
@@ -263,12 +264,12 @@ func (r *routine) hasTableRows() bool {
 		return false
 	}
 	rows, _, err := r.destination().read()
-	return len(sure(rows, err)) > 0
+	return len(must.Get(rows, err)) > 0
 }
 
 func (r *routine) emptyTable() {
 	statement := pick(r.T, "TRUNCATE $", "DELETE FROM $", "CREATE TABLE twin (LIKE $ INCLUDING ALL); DROP TABLE $; ALTER TABLE twin RENAME TO $")
-	sure(r.conn.Exec(context.Background(), strings.ReplaceAll(statement, "$", r.outputName)))
+	must.Get(r.conn.Exec(context.Background(), strings.ReplaceAll(statement, "$", r.outputName)))
 	r.obstacles = []*note.Kind{note.TableEmptied}
 }
 

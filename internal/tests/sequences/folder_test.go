@@ -14,6 +14,7 @@ import (
 	"github.com/apache/arrow-go/v18/parquet/file"
 	"pgregory.net/rapid"
 
+	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
@@ -38,7 +39,7 @@ func folders(l *lab) func(*rapid.T, string) destination {
 
 func (l *lab) onDisk(name string) *folder {
 	path := filepath.Join(l.root, name, lake, "out")
-	must(os.Mkdir(filepath.Dir(path), 0o755))
+	must.Do(os.Mkdir(filepath.Dir(path), 0o755))
 	return &folder{
 		lab: l, location: lake + "/out/", commit: 16,
 		files: func() map[string]string { return filesBelow(path) },
@@ -95,9 +96,9 @@ func isStaged(name string) bool {
 // filesBelow returns the contents of a folder's files by their relative paths. The folder may be missing.
 func filesBelow(dir string) map[string]string {
 	files := map[string]string{}
-	must(fs.WalkDir(os.DirFS(dir), ".", func(name string, entry fs.DirEntry, err error) error {
+	must.Do(fs.WalkDir(os.DirFS(dir), ".", func(name string, entry fs.DirEntry, err error) error {
 		if err == nil && !entry.IsDir() && !isStaged(name) {
-			files[name] = string(sure(os.ReadFile(filepath.Join(dir, name))))
+			files[name] = string(must.Get(os.ReadFile(filepath.Join(dir, name))))
 		}
 		return nil
 	}))
@@ -145,8 +146,8 @@ func layoutOf(name, content string) layout {
 	}
 	l := layout{format: strings.Join(dataFile.FindStringSubmatch(name)[1:], ""), partitionBy: strings.Join(keys, ",")}
 	if l.format == "parquet" {
-		if footer := sure(file.NewParquetReader(strings.NewReader(content))).MetaData(); footer.NumRows > 0 {
-			l.compression = strings.ToLower(sure(footer.RowGroup(0).ColumnChunk(0)).Compression().String())
+		if footer := must.Get(file.NewParquetReader(strings.NewReader(content))).MetaData(); footer.NumRows > 0 {
+			l.compression = strings.ToLower(must.Get(footer.RowGroup(0).ColumnChunk(0)).Compression().String())
 		}
 	}
 	return l
@@ -167,7 +168,7 @@ func (f *folder) writeWith(t *rapid.T, w *write) string {
 	tool, dir := pick(t, tools...), f.lab.newFolder()
 	defer os.RemoveAll(dir)
 	keys := strings.FieldsFunc(w.partitionBy, func(r rune) bool { return r == ',' })
-	sure(f.lab.tool("write_"+tool, w.standalone(), dir, w.name+extension, w.format, cmp.Or(w.compression, "snappy"), keys))
+	must.Get(f.lab.tool("write_"+tool, w.standalone(), dir, w.name+extension, w.format, cmp.Or(w.compression, "snappy"), keys))
 	for name, content := range filesBelow(dir) {
 		f.put(name, content)
 	}

@@ -8,6 +8,8 @@ import (
 	"maps"
 	"slices"
 	"strings"
+
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // sale is a record of a routine's input.
@@ -46,8 +48,8 @@ func (d *delivery) content(format string) string {
 	}
 	var packed strings.Builder
 	w := gzip.NewWriter(&packed)
-	sure(w.Write([]byte(text)))
-	must(w.Close())
+	must.Get(w.Write([]byte(text)))
+	must.Do(w.Close())
 	return packed.String()
 }
 

@@ -23,6 +23,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/client/cli"
 	"github.com/millrace/millrace/internal/tests/awkward"
+	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/worker"
 )
 
@@ -52,7 +53,7 @@ type lab struct {
 }
 
 func newLab(t *testing.T) *lab {
-	l := &lab{t: t, root: sure(filepath.EvalSymlinks(t.TempDir()))}
+	l := &lab{t: t, root: must.Get(filepath.EvalSymlinks(t.TempDir()))}
 	l.env = append(os.Environ(), "TZ="+awkward.Zone, "TMPDIR="+t.TempDir(), "XDG_STATE_HOME="+t.TempDir(), "XDG_CONFIG_HOME="+t.TempDir(), "GOGC=400", "OPENBLAS_NUM_THREADS=1")
 	t.Cleanup(func() { l.worker.stop(); l.shell.stop(); l.python.stop() })
 	return l
@@ -62,7 +63,7 @@ func newLab(t *testing.T) *lab {
 func (l *lab) newFolder() string {
 	l.folders++
 	dir := filepath.Join(l.root, fmt.Sprint("s", l.folders))
-	must(os.Mkdir(dir, 0o755))
+	must.Do(os.Mkdir(dir, 0o755))
 	return dir
 }
 
@@ -79,13 +80,13 @@ func (l *lab) newProcess(role, program string, args ...string) *process {
 	cmd := exec.Command(program, args...)
 	cmd.Env, cmd.Stderr = append(slices.Clone(l.env), roleVariable+"="+role, fmt.Sprint(processVariable, "=", l.processes)), os.Stderr
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
-	return &process{Cmd: cmd, number: l.processes, in: sure(cmd.StdinPipe()), out: bufio.NewReader(sure(cmd.StdoutPipe()))}
+	return &process{Cmd: cmd, number: l.processes, in: must.Get(cmd.StdinPipe()), out: bufio.NewReader(must.Get(cmd.StdoutPipe()))}
 }
 
 // start starts the test's own binary as the program or as a shell. See roleVariable.
 func (l *lab) start(role string, args ...string) *process {
-	p := l.newProcess(role, sure(os.Executable()), args...)
-	must(l.wire.start(p.Cmd))
+	p := l.newProcess(role, must.Get(os.Executable()), args...)
+	must.Do(l.wire.start(p.Cmd))
 	return p
 }
 
@@ -104,7 +105,7 @@ func (p *process) stop() {
 // await reads the process's output until a line begins with the given word, and returns the rest of that line.
 func (p *process) await(word string) string {
 	for {
-		if rest, found := strings.CutPrefix(sure(p.out.ReadString('\n')), word+" "); found {
+		if rest, found := strings.CutPrefix(must.Get(p.out.ReadString('\n')), word+" "); found {
 			return strings.TrimSpace(rest)
 		}
 	}
@@ -131,9 +132,9 @@ func (l *lab) startCluster() {
 func (l *lab) restartCluster() {
 	l.coordinator.stop()
 	l.worker.stop()
-	l.coordinator = l.newProcess("program", sure(os.Executable()), "coordinator", "--listen", l.listen, "--gossip", "127.0.0.1:0",
+	l.coordinator = l.newProcess("program", must.Get(os.Executable()), "coordinator", "--listen", l.listen, "--gossip", "127.0.0.1:0",
 		"--store", l.store, "--keep-jobs", "50", "--log", "error")
-	must(l.coordinator.Start())
+	must.Do(l.coordinator.Start())
 	l.listen, l.gossip = l.coordinator.await("listen"), l.coordinator.await("gossip")
 	l.restartWorker()
 }
@@ -164,7 +165,7 @@ type outcome struct {
 // summary returns the summary in the command's last event.
 func (o outcome) summary() *pb.Summary {
 	event := &pb.Event{}
-	must(protojson.Unmarshal([]byte(cmp.Or(o.End, "{}")), event))
+	must.Do(protojson.Unmarshal([]byte(cmp.Or(o.End, "{}")), event))
 	return event.GetEnd()
 }
 
@@ -213,12 +214,12 @@ func serveCommands(functions []worker.Function) {
 		os.Exit(1) // exit at once: the test has ended, so a running command could wait forever
 	}()
 	for c := range commands {
-		must(os.Chdir(c.Dir))
+		must.Do(os.Chdir(c.Dir))
 		stdin, feed, err := os.Pipe()
-		must(err)
-		sure(feed.WriteString(c.Stdin))
-		must(feed.Close())
-		stdout, stderr, events := sure(os.CreateTemp("", "")), sure(os.CreateTemp("", "")), sure(os.CreateTemp("", ""))
+		must.Do(err)
+		must.Get(feed.WriteString(c.Stdin))
+		must.Do(feed.Close())
+		stdout, stderr, events := must.Get(os.CreateTemp("", "")), must.Get(os.CreateTemp("", "")), must.Get(os.CreateTemp("", ""))
 		os.Stdin, os.Stdout, os.Stderr = stdin, stdout, stderr
 		if c.Args[0] != "dead" { // that command has no events
 			c.Args = slices.Insert(c.Args, 1, "--events="+events.Name())
@@ -226,7 +227,7 @@ func serveCommands(functions []worker.Function) {
 		status := cli.Run(c.Args, functions...)
 		stdin.Close()
 		lines := strings.Split(strings.TrimSpace(take(events)), "\n")
-		must(replies.Encode(outcome{status, take(stdout), take(stderr), lines[len(lines)-1]}))
+		must.Do(replies.Encode(outcome{status, take(stdout), take(stderr), lines[len(lines)-1]}))
 	}
 }
 
@@ -234,7 +235,7 @@ func serveCommands(functions []worker.Function) {
 func take(f *os.File) string {
 	defer os.Remove(f.Name())
 	f.Close()
-	return string(sure(os.ReadFile(f.Name())))
+	return string(must.Get(os.ReadFile(f.Name())))
 }
 
 func (l *lab) startPython() {
@@ -254,7 +255,7 @@ func (l *lab) tool(function string, args ...any) ([]seenRow, error) {
 		Rows  []seenRow
 		Error string
 	}
-	must(l.python.call(append([]any{function}, args...), &reply))
+	must.Do(l.python.call(append([]any{function}, args...), &reply))
 	if reply.Error != "" {
 		return nil, errors.New(reply.Error)
 	}

@@ -22,6 +22,7 @@ import (
 
 	"github.com/millrace/millrace/internal/client/cli"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/worker"
 )
 
@@ -40,7 +41,7 @@ func TestMain(m *testing.M) {
 			go func() { io.Copy(io.Discard, os.Stdin); os.Exit(1) }()
 		}
 		if host := os.Getenv(hostVariable); host != "" {
-			must(syscall.Sethostname([]byte(host)))
+			must.Do(syscall.Sethostname([]byte(host)))
 		}
 		cli.Main(functions...)
 	case "shell":
@@ -48,7 +49,7 @@ func TestMain(m *testing.M) {
 	}
 	// By default, run the same few sequences each time. This seed produces kills and a retry. The command line is
 	// parsed afterwards, so it can override these values.
-	must(errors.Join(flag.Set("rapid.checks", "4"), flag.Set("rapid.seed", "500"), flag.Set("rapid.nofailfile", "true"), flag.Set("test.parallel", "8")))
+	must.Do(errors.Join(flag.Set("rapid.checks", "4"), flag.Set("rapid.seed", "500"), flag.Set("rapid.nofailfile", "true"), flag.Set("test.parallel", "8")))
 	os.Exit(m.Run())
 }
 
@@ -129,20 +130,7 @@ func (c *tally) add(words ...string) {
 	c.counts[strings.Join(words, ": ")]++
 }
 
-// must panics on a failure of the test's own tools.
-func must(err error) {
-	if err != nil {
-		panic(err)
-	}
-}
-
-// sure is like must, for a call that also returns a value.
-func sure[T any](value T, err error) T {
-	must(err)
-	return value
-}
-
 func writeFile(path, content string) {
-	must(os.MkdirAll(filepath.Dir(path), 0o755))
-	must(os.WriteFile(path, []byte(content), 0o644))
+	must.Do(os.MkdirAll(filepath.Dir(path), 0o755))
+	must.Do(os.WriteFile(path, []byte(content), 0o644))
 }

@@ -24,6 +24,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/internal/tests/storetest"
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
@@ -207,14 +208,14 @@ func newMatrix(t *testing.T) *matrix {
 	m.startPython()
 	m.bucket = m.startBucket()
 	m.conn, m.database = m.startPostgres()
-	m.kafka = sure(kgo.NewClient(kgo.SeedBrokers(m.broker), kgo.MetadataMinAge(10*time.Millisecond)))
+	m.kafka = must.Get(kgo.NewClient(kgo.SeedBrokers(m.broker), kgo.MetadataMinAge(10*time.Millisecond)))
 	t.Cleanup(m.kafka.Close)
 
 	in := filepath.Join(m.root, "in")
 	writeFile(in+"/f.py", matrixFunction)
-	sure(m.tool("write_duckdb", matrixQuery, in, "a.csv", "csv", "", []string{}))
-	sure(m.tool("write_duckdb", matrixQuery, in, "a.parquet", "parquet", "snappy", []string{}))
-	sure(m.tool("write_duckdb", matrixQuery, in+"/by-k", "a.csv", "csv", "", []string{"k"}))
+	must.Get(m.tool("write_duckdb", matrixQuery, in, "a.csv", "csv", "", []string{}))
+	must.Get(m.tool("write_duckdb", matrixQuery, in, "a.parquet", "parquet", "snappy", []string{}))
+	must.Get(m.tool("write_duckdb", matrixQuery, in+"/by-k", "a.csv", "csv", "", []string{"k"}))
 	m.bucket.PutFile("in/a.parquet", in+"/a.parquet")
 	m.createTopic("in")
 	m.produce("in", matrixLines...)
@@ -284,9 +285,9 @@ func (m *matrix) try(t *testing.T, c cell) {
 // flag can name a webhook.
 func (m *matrix) webhook(name string) ([]string, reader) {
 	bodies := make(chan string, 100)
-	server := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { bodies <- string(sure(io.ReadAll(r.Body))) }))
+	server := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { bodies <- string(must.Get(io.ReadAll(r.Body))) }))
 	job := filepath.Join(m.root, name, "job.yaml")
-	writeFile(job, string(sure(os.ReadFile(job)))+fmt.Sprintf("sink: {webhook: {url: %q, key: [id, k]}}", server.URL))
+	writeFile(job, string(must.Get(os.ReadFile(job)))+fmt.Sprintf("sink: {webhook: {url: %q, key: [id, k]}}", server.URL))
 	return nil, func(o outcome) (rows []seenRow, err error) {
 		server.Close()
 		text := o.Stdout // --dry-run prints the alerts
@@ -304,12 +305,12 @@ func (m *matrix) webhook(name string) ([]string, reader) {
 }
 
 func (m *matrix) createTopic(name string) {
-	sure(kadm.NewClient(m.kafka).CreateTopic(m.t.Context(), 1, 1, nil, name))
+	must.Get(kadm.NewClient(m.kafka).CreateTopic(m.t.Context(), 1, 1, nil, name))
 }
 
 func (m *matrix) produce(topic string, messages ...string) {
 	for _, message := range messages {
-		must(m.kafka.ProduceSync(m.t.Context(), &kgo.Record{Topic: topic, Value: []byte(message)}).FirstErr())
+		must.Do(m.kafka.ProduceSync(m.t.Context(), &kgo.Record{Topic: topic, Value: []byte(message)}).FirstErr())
 	}
 }
 
@@ -318,7 +319,7 @@ func (m *matrix) produce(topic string, messages ...string) {
 func (m *matrix) consume(topic string) ([]seenRow, error) {
 	const last = "the end"
 	m.produce(topic, last)
-	client := sure(kgo.NewClient(kgo.SeedBrokers(m.broker), kgo.ConsumeTopics(topic), kgo.FetchIsolationLevel(kgo.ReadCommitted()), kgo.DisableFetchSessions()))
+	client := must.Get(kgo.NewClient(kgo.SeedBrokers(m.broker), kgo.ConsumeTopics(topic), kgo.FetchIsolationLevel(kgo.ReadCommitted()), kgo.DisableFetchSessions()))
 	defer client.Close()
 	ctx, cancel := context.WithTimeout(m.t.Context(), patience)
 	defer cancel()

@@ -16,6 +16,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
@@ -127,7 +128,7 @@ func (r *routine) begin() {
 	if chance(r.T, 20) {
 		r.bookmark = r.newName()
 	}
-	must(os.MkdirAll(filepath.Join(r.project, "in"), 0o755))
+	must.Do(os.MkdirAll(filepath.Join(r.project, "in"), 0o755))
 	r.forget()
 }
 
@@ -146,10 +147,10 @@ func (r *routine) destination() destination {
 func (r *routine) command(flags []string) command {
 	c := command{Dir: pick(r.T, r.project, r.project, r.dir, filepath.Join(r.project, "in"))}
 	link := filepath.Join(r.dir, r.newName())
-	must(os.Symlink(r.project, link))
+	must.Do(os.Symlink(r.project, link))
 	spell := func(name string) string {
 		path := filepath.Join(r.project, name)
-		relative := sure(filepath.Rel(c.Dir, path))
+		relative := must.Get(filepath.Rel(c.Dir, path))
 		return pick(r.T, relative, "./"+relative, path, filepath.Join(link, name))
 	}
 	var input, output string
@@ -363,7 +364,7 @@ func (r *routine) check() {
 		return strings.Join(lines, "\n")
 	}
 	seen, _, err := r.destination().read()
-	if got, want := text(seen), text(sure(r.lab.tool("as_text", r.overAll(r.query)))); err != nil || got != want {
+	if got, want := text(seen), text(must.Get(r.lab.tool("as_text", r.overAll(r.query)))); err != nil || got != want {
 		r.Logf("error: %v\ngot\n%s\nwant\n%s\nfrom %q", err, got, want, slices.Sorted(maps.Keys(r.destination().snapshot())))
 		r.Fatalf("the output differs from DuckDB's answer")
 	}

@@ -10,6 +10,8 @@ import (
 	"path/filepath"
 	"slices"
 	"time"
+
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // service is a test server that the job calls once for each record. It therefore knows which calls were made,
@@ -76,7 +78,7 @@ func (s *story) portFile() string { return filepath.Join(s.dir, "port") }
 // listen opens a port for the job's calls, and returns a channel of the calls that arrive until ctx ends. Each
 // attempt gets a new port, so late calls of a cancelled job don't arrive.
 func (s *story) listen(ctx context.Context) <-chan call {
-	listener, calls := sure(net.Listen("tcp", "127.0.0.1:0")), make(chan call)
+	listener, calls := must.Get(net.Listen("tcp", "127.0.0.1:0")), make(chan call)
 	context.AfterFunc(ctx, func() { listener.Close() })
 	writeFile(s.portFile(), fmt.Sprintln(listener.Addr().(*net.TCPAddr).Port))
 	go func() {

@@ -16,6 +16,7 @@ import (
 	"pgregory.net/rapid"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // destination is a folder or a table, as tools other than Millrace see it.
@@ -187,7 +188,7 @@ func (s *sequence) followAdvice(w *write) bool {
 func (s *sequence) retry() {
 	w := s.partial
 	s.partial = nil
-	must(os.Remove(filepath.Join(s.dir, w.name+".lock")))
+	must.Do(os.Remove(filepath.Join(s.dir, w.name+".lock")))
 	a := attempt{name: "retry", write: w, args: []string{"retry", w.summary.GetJob().GetId()}, verdict: s.judgeRetry(w), want: s.afterRetry(w)}
 	if s.hasKey && a.verdict != mustAccept {
 		return // skip the retry: two jobs have written the same key, and either may win

@@ -15,6 +15,7 @@ import (
 	"pgregory.net/rapid"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // With the default seed, only the first two kinds of output are picked. So this test and the next list them in
@@ -223,12 +224,12 @@ func (s *story) startOver() {
 func (s *story) read() (rows []seenRow) {
 	if s.to == toTable {
 		rows, _, err := s.table.read()
-		return sure(rows, err)
+		return must.Get(rows, err)
 	}
 	files := filesBelow(filepath.Join(s.dir, lake))
 	for _, name := range slices.Sorted(maps.Keys(files)) {
 		if dataFile.MatchString(name) {
-			rows = append(rows, sure(parseRows(files[name]))...)
+			rows = append(rows, must.Get(parseRows(files[name]))...)
 		}
 	}
 	return rows
@@ -242,7 +243,7 @@ func (s *story) checkOutput() {
 		return // skip a folder that is marked as unfinished; TestFolder covers that case
 	}
 	rows, expected := s.read(), 0
-	hour := fmt.Sprint(time.Unix(0, 0).In(sure(time.LoadLocation(s.firstZone))).Hour())
+	hour := fmt.Sprint(time.Unix(0, 0).In(must.Get(time.LoadLocation(s.firstZone))).Hour())
 	s.Logf("the output: %v", rows)
 	for id := 1; id <= records+s.strangers; id++ {
 		own := slices.DeleteFunc(slices.Clone(rows), func(r seenRow) bool { return fmt.Sprint(r["id"]) != fmt.Sprint(id) })
@@ -279,8 +280,8 @@ func (s *story) begin() {
 		fmt.Fprintln(&input, id)
 	}
 	writeFile(filepath.Join(s.dir, "in.txt"), input.String())
-	must(os.Mkdir(filepath.Join(s.dir, lake), 0o755))
-	must(os.Mkdir(filepath.Join(s.dir, "elsewhere"), 0o755))
-	must(os.Symlink(".", filepath.Join(s.dir, "link")))
+	must.Do(os.Mkdir(filepath.Join(s.dir, lake), 0o755))
+	must.Do(os.Mkdir(filepath.Join(s.dir, "elsewhere"), 0o755))
+	must.Do(os.Symlink(".", filepath.Join(s.dir, "link")))
 	s.editCode()
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/jackc/pgx/v5/pgtype"
 	"pgregory.net/rapid"
 
+	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
@@ -32,7 +33,7 @@ func tables(l *lab) func(*rapid.T, string) destination {
 // traffic passes through the tripwire.
 func (l *lab) startPostgres() (*pgx.Conn, string) {
 	address := startServer(l.t, testservers.Postgres)
-	conn := sure(pgx.Connect(l.t.Context(), databaseURL(address)+"&default_query_exec_mode=simple_protocol"))
+	conn := must.Get(pgx.Connect(l.t.Context(), databaseURL(address)+"&default_query_exec_mode=simple_protocol"))
 	l.t.Cleanup(func() { conn.Close(context.Background()) })
 	return conn, l.wire.proxy(l.t, address)
 }
@@ -42,7 +43,7 @@ func startServer(t *testing.T, start func() (*testservers.Server, error)) string
 	if errors.Is(err, testservers.ErrMissing) {
 		t.Skip("SKIPPED:", err)
 	}
-	must(err)
+	must.Do(err)
 	t.Cleanup(func() { server.Close() })
 	return server.Address
 }
@@ -63,20 +64,20 @@ func (t *table) empty() model    { return model{isTable: true, hasKey: t.hasKey}
 func (t *table) operations() int { return 85 }
 
 func (t *table) exists() (exists bool) {
-	must(t.conn.QueryRow(context.Background(), "SELECT to_regclass($1) IS NOT NULL", t.name).Scan(&exists))
+	must.Do(t.conn.QueryRow(context.Background(), "SELECT to_regclass($1) IS NOT NULL", t.name).Scan(&exists))
 	return exists
 }
 
 func (t *table) snapshot() map[string]string {
 	rows, _, err := t.read()
-	return map[string]string{t.name: fmt.Sprint(t.exists(), sure(rows, err))}
+	return map[string]string{t.name: fmt.Sprint(t.exists(), must.Get(rows, err))}
 }
 
 func (t *table) read() ([]seenRow, layout, error) {
 	if !t.exists() {
 		return nil, layout{}, nil
 	}
-	rows, err := pgx.CollectRows(sure(t.conn.Query(context.Background(), "TABLE "+t.name+" ORDER BY 1")), func(r pgx.CollectableRow) (seenRow, error) {
+	rows, err := pgx.CollectRows(must.Get(t.conn.Query(context.Background(), "TABLE "+t.name+" ORDER BY 1")), func(r pgx.CollectableRow) (seenRow, error) {
 		seen := seenRow{}
 		for i, field := range r.FieldDescriptions() {
 			switch name, text := strings.ToLower(field.Name), r.RawValues()[i]; {
@@ -103,6 +104,6 @@ func (t *table) writeWith(draw *rapid.T, w *write) string {
 			statement += "; ALTER TABLE " + t.name + " ADD PRIMARY KEY (id)"
 		}
 	}
-	sure(t.conn.Exec(context.Background(), statement))
+	must.Get(t.conn.Exec(context.Background(), statement))
 	return "SQL"
 }

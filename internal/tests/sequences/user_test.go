@@ -11,6 +11,7 @@ import (
 	"strings"
 
 	"github.com/millrace/millrace/internal/tests/awkward"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // user has the commands and the environment of a story's user.
@@ -106,8 +107,8 @@ func (s *story) editCode() {
 	s.version++
 	s.Logf("the code has version %d", s.version)
 	fill := strings.NewReplacer("PORT_FILE", s.portFile(), "VERSION", fmt.Sprint(s.version))
-	text := fill.Replace(string(sure(os.ReadFile("testdata/" + s.code.file))))
-	must(os.WriteFile(filepath.Join(s.dir, s.code.file), []byte(text), 0o755))
+	text := fill.Replace(string(must.Get(os.ReadFile("testdata/" + s.code.file))))
+	must.Do(os.WriteFile(filepath.Join(s.dir, s.code.file), []byte(text), 0o755))
 }
 
 // changes lists what may differ from one command to the next, besides the spelling of paths.
@@ -130,7 +131,7 @@ func (s *story) changeSurroundings() {
 
 // spell returns a path for a file in the story's directory, picked at random from equivalent spellings.
 func (s *story) spell(name string) string {
-	relative := sure(filepath.Rel(sure(filepath.EvalSymlinks(s.workDir)), s.dir)) + "/"
+	relative := must.Get(filepath.Rel(must.Get(filepath.EvalSymlinks(s.workDir)), s.dir)) + "/"
 	folder := pick(s.T, strings.TrimPrefix(relative, "./"), relative, s.dir+"/", relative+"link/", relative+"elsewhere/../")
 	if !s.isLocal && strings.Contains(folder, "..") { // avoid "..", because a cluster's worker refuses such a path
 		folder = s.dir + "/link/"

@@ -12,6 +12,7 @@ import (
 
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // Texts returns results with a single text column, v.
@@ -37,22 +38,15 @@ func LargeMarks(t *testing.T, open func() sink.Sink) {
 	writer := open()
 	defer writer.Close()
 	_, err := writer.Fence(t.Context())
-	check(t, err)
+	must.OK(t, err)
 	for i, size := range []int{1_200_000, 1_200_000, 300_000, 0} {
 		want := sink.JoinMark(fmt.Append(nil, i), bytes.Repeat([]byte("1234567890"), size/10))
-		check(t, writer.Commit(t.Context(), Texts("a"), want))
+		must.OK(t, writer.Commit(t.Context(), Texts("a"), want))
 		reader := open()
 		got, err := reader.Last(t.Context())
-		check(t, reader.Close())
+		must.OK(t, reader.Close())
 		if err != nil || !bytes.Equal(got, want) {
 			t.Fatalf("mark %d has %d bytes, want %d: %v", i, len(got), len(want), err)
 		}
-	}
-}
-
-func check(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
 	}
 }

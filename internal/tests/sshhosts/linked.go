@@ -8,6 +8,8 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // Linked is the set of machines that scripts/hosts/link-try starts: head, n1, n2 and so on. All ports are open.
@@ -46,10 +48,10 @@ func (l *Linked) Shared() string { return filepath.Join(l.dir, "srv") }
 func (l *Linked) Bytes(host string) (received, sent int64) {
 	l.t.Helper()
 	table, err := os.ReadFile(fmt.Sprintf("/proc/%d/net/dev", l.firstProcess(host)))
-	l.check(err)
+	must.OK(l.t, err)
 	_, row, _ := strings.Cut(string(table), "eth0:")
 	var other int64
 	_, err = fmt.Sscan(row, &received, &other, &other, &other, &other, &other, &other, &other, &sent)
-	l.check(err)
+	must.OK(l.t, err)
 	return received, sent
 }

@@ -17,6 +17,7 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // userID is the ID of the user, whose home is /home/try on each machine.
@@ -44,16 +45,16 @@ func start(t testing.TB, script string, args ...string) *Hosts {
 	}
 	h := &Hosts{t, filepath.Join(t.TempDir(), "hosts")}
 	module, err := exec.Command("go", "env", "GOMOD").Output()
-	h.check(err)
+	must.OK(h.t, err)
 	cmd := exec.Command(filepath.Join(filepath.Dir(string(module)), "scripts/hosts", script),
 		slices.Concat([]string{h.dir}, args, []string{"sh", "-c", "echo ready; read -r end; true"})...)
 	var stderr bytes.Buffer
 	cmd.Stderr = &stderr
 	input, err := cmd.StdinPipe()
-	h.check(err)
+	must.OK(h.t, err)
 	output, err := cmd.StdoutPipe()
-	h.check(err)
-	h.check(cmd.Start())
+	must.OK(h.t, err)
+	must.OK(h.t, cmd.Start())
 	t.Cleanup(func() {
 		input.Close()
 		if err := cmd.Wait(); err != nil {
@@ -61,15 +62,8 @@ func start(t testing.TB, script string, args ...string) *Hosts {
 		}
 	})
 	_, err = bufio.NewReader(output).ReadString('\n')
-	h.check(err)
+	must.OK(h.t, err)
 	return h
-}
-
-func (h *Hosts) check(err error) {
-	h.t.Helper()
-	if err != nil {
-		h.t.Fatal(err)
-	}
 }
 
 // Command returns a command that runs on a machine, as the user and in the user's home folder. The arguments may
@@ -85,8 +79,8 @@ func (h *Hosts) OtherCommand(args ...string) *exec.Cmd {
 	const otherID = userID + 1
 	home := filepath.Join(h.dir, "head/home/other")
 	id := strconv.Itoa(otherID)
-	h.check(os.MkdirAll(home, 0o755))
-	h.check(os.Chown(home, otherID, otherID))
+	must.OK(h.t, os.MkdirAll(home, 0o755))
+	must.OK(h.t, os.Chown(home, otherID, otherID))
 	return exec.CommandContext(h.t.Context(), "nsenter", append([]string{
 		"-t", strconv.Itoa(h.firstProcess("head")), "--net", "--mount", "--uts", "-S", id, "-G", id,
 		"env", "-i", "-C", "/home/other", "HOME=/home/other", "USER=other", "PATH=/usr/bin:/bin",
@@ -103,10 +97,10 @@ func (h *Hosts) Temp(node string) string { return filepath.Join(h.dir, node, "tm
 func (h *Hosts) Write(host, name, text string) {
 	h.t.Helper()
 	path := filepath.Join(h.Home(host), name)
-	h.check(os.MkdirAll(filepath.Dir(path), 0o755))
-	h.check(os.WriteFile(path, []byte(text), 0o755))
+	must.OK(h.t, os.MkdirAll(filepath.Dir(path), 0o755))
+	must.OK(h.t, os.WriteFile(path, []byte(text), 0o755))
 	for ; path != h.Home(host); path = filepath.Dir(path) {
-		h.check(os.Chown(path, userID, userID))
+		must.OK(h.t, os.Chown(path, userID, userID))
 	}
 }
 
@@ -114,9 +108,9 @@ func (h *Hosts) Write(host, name, text string) {
 func (h *Hosts) firstProcess(host string) int {
 	h.t.Helper()
 	text, err := os.ReadFile(filepath.Join(h.dir, host, "pid"))
-	h.check(err)
+	must.OK(h.t, err)
 	pid, err := strconv.Atoi(strings.TrimSpace(string(text)))
-	h.check(err)
+	must.OK(h.t, err)
 	return pid
 }
 
@@ -125,9 +119,9 @@ func (h *Hosts) firstProcess(host string) int {
 func (h *Hosts) Processes(host string) map[int]string {
 	h.t.Helper()
 	machine, err := os.Readlink(fmt.Sprintf("/proc/%d/ns/net", h.firstProcess(host)))
-	h.check(err)
+	must.OK(h.t, err)
 	entries, err := os.ReadDir("/proc")
-	h.check(err)
+	must.OK(h.t, err)
 	found := map[int]string{}
 	for _, entry := range entries {
 		dir := "/proc/" + entry.Name()
@@ -147,7 +141,7 @@ func (h *Hosts) Processes(host string) map[int]string {
 // Kill kills all processes of a node, including its sshd.
 func (h *Hosts) Kill(node string) {
 	h.t.Helper()
-	h.check(syscall.Kill(h.firstProcess(node), syscall.SIGKILL))
+	must.OK(h.t, syscall.Kill(h.firstProcess(node), syscall.SIGKILL))
 }
 
 // Signal sends a signal to the user's processes on a machine. It selects the processes whose command lines contain
@@ -164,5 +158,5 @@ func (h *Hosts) Signal(host, text string, signal syscall.Signal) {
 // SetLink sets a node's network link "up" or "down". While it is down, the node's connections are silent.
 func (h *Hosts) SetLink(node, state string) {
 	h.t.Helper()
-	h.check(exec.Command("nsenter", "-t", strconv.Itoa(h.firstProcess("head")), "--net", "ip", "link", "set", node, state).Run())
+	must.OK(h.t, exec.Command("nsenter", "-t", strconv.Itoa(h.firstProcess("head")), "--net", "ip", "link", "set", node, state).Run())
 }

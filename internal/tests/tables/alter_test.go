@@ -9,6 +9,7 @@ import (
 
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // noted runs a command that must succeed with a note of the given kind.
@@ -16,7 +17,7 @@ func (u *user) noted(kind *note.Kind, args ...string) {
 	u.Helper()
 	u.millrace(append(args, "--events=events.jsonl")...)
 	events, err := os.ReadFile(u.path("events.jsonl"))
-	if u.check(err); !strings.Contains(string(events), `"`+kind.Name+`"`) {
+	if must.OK(u, err); !strings.Contains(string(events), `"`+kind.Name+`"`) {
 		u.Errorf("%q has no note %s:\n%s", args, kind.Name, events)
 	}
 }

@@ -12,6 +12,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/internal/tests/sshhosts"
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
@@ -29,7 +30,7 @@ func (u *user) needsTool(name string, args ...string) {
 	if err := u.program(name, args...).Run(); err != nil && os.Getenv("CI") == "" {
 		u.Skip("SKIPPED: ", name, args, ": ", err)
 	} else {
-		u.check(err)
+		must.OK(u, err)
 	}
 }
 
@@ -160,7 +161,7 @@ func TestArchivesOverSSH(t *testing.T) {
 	packExport(u)
 	hosts := sshhosts.Start(t)
 	self, err := os.Executable()
-	u.check(err)
+	must.OK(u, err)
 	home := hosts.Home("head")
 	u.succeed(u.program("cp", self, "mac.zip", "mac.tar.gz", home))
 	u.succeed(u.program("chmod", "a+rX", filepath.Join(home, "mac.zip"), filepath.Join(home, "mac.tar.gz"), filepath.Join(home, filepath.Base(self))))
@@ -174,11 +175,11 @@ func TestShardsOfTheWebdatasetPackage(t *testing.T) {
 	u := newUser(t)
 	u.needsTool("python3", "-c", "import webdataset, PIL")
 	self, err := os.Executable()
-	u.check(err)
+	must.OK(u, err)
 	sources, err := filepath.Abs("../../../python/src")
-	u.check(err)
+	must.OK(u, err)
 	script, err := filepath.Abs("testdata/shards.py")
-	u.check(err)
+	must.OK(u, err)
 	u.env = append(u.env, "MILLRACE_PROGRAM="+self, "PYTHONPATH="+sources)
 	u.succeed(u.program("python3", script))
 
@@ -210,7 +211,7 @@ func TestNewArchivesAreReadOnce(t *testing.T) {
 	deliver := func(name string, id int) {
 		s.write("a.csv", fmt.Sprintf("id\n%d\n", id))
 		s.write("README.txt", "about\n")
-		s.check(os.MkdirAll(s.path("drops"), 0o755))
+		must.OK(s, os.MkdirAll(s.path("drops"), 0o755))
 		s.python("import sys, zipfile\nwith zipfile.ZipFile(sys.argv[1] + '.zip', 'w') as z: z.write('a.csv'); z.write('README.txt')", "drops/"+name)
 		s.succeed(s.program("tar", "czf", "drops/"+name+".tar.gz", "a.csv"))
 	}

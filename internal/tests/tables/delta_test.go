@@ -6,15 +6,17 @@ import (
 	"os"
 	"path/filepath"
 	"testing"
+
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // The seed selects one of five ways to partition the table.
 func TestDeltaHistoriesAgreeWithDeltalake(t *testing.T) {
 	u := newUser(t)
 	self, err := os.Executable()
-	u.check(err)
+	must.OK(u, err)
 	script, err := filepath.Abs("testdata/delta_history.py")
-	u.check(err)
+	must.OK(u, err)
 	seeds := []string{"3"}
 	if *everyTable {
 		seeds = []string{"0", "1", "2", "3", "4", "5", "6", "7", "8", "9"}

@@ -16,6 +16,7 @@ import (
 	"sync"
 	"testing"
 
+	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
@@ -26,8 +27,8 @@ func TestIcebergSetups(t *testing.T) {
 	if errors.Is(err, testservers.ErrMissing) {
 		t.Skip(err)
 	}
-	u.check(err)
-	t.Cleanup(func() { u.check(catalog.Close()) })
+	must.OK(u, err)
+	t.Cleanup(func() { must.OK(u, catalog.Close()) })
 	for name, test := range map[string]func(*writer){
 		"transforms": othersFindRowsInEachPartition, "many": largeAppendsMakeFewFiles, "oauth": tokensExpireDuringAJob,
 	} {
@@ -43,7 +44,7 @@ func TestIcebergSetups(t *testing.T) {
 func (w *writer) post(path, body string) {
 	w.Helper()
 	answer, err := http.Post("http://"+w.catalog+"/v1/namespaces"+path, "application/json", strings.NewReader(body))
-	w.check(err)
+	must.OK(w, err)
 	defer answer.Body.Close()
 	if text, _ := httputil.DumpResponse(answer, true); answer.StatusCode != http.StatusOK {
 		w.Fatalf("%s: %.1000s", body, text)
@@ -212,7 +213,7 @@ func TestNamesOfIcebergTables(t *testing.T) {
 	u.python(namedTables)
 	version := func(table string, n int) string {
 		found, err := filepath.Glob(u.path(fmt.Sprintf("%s/metadata/%05d-*.json", table, n)))
-		u.check(err)
+		must.OK(u, err)
 		return found[0]
 	}
 	hint := func(table string, n int) {
@@ -237,8 +238,8 @@ func TestNamesOfIcebergTables(t *testing.T) {
 	u.refused("?branch=NAME or ?tag=NAME", "run", "FROM 'i' AT (VERSION => 'audit')")
 
 	text, err := os.ReadFile(version("i", 5))
-	u.check(err)
-	u.check(os.WriteFile(version("i", 5), []byte(strings.ReplaceAll(string(text), "file://"+u.dir+"/", "")), 0o600))
+	must.OK(u, err)
+	must.OK(u, os.WriteFile(version("i", 5), []byte(strings.ReplaceAll(string(text), "file://"+u.dir+"/", "")), 0o600))
 	u.answers("n\n3\n", "SELECT count(*) AS n FROM input", version("i", 5))
 
 	hint("e", 1)

@@ -6,6 +6,8 @@ import (
 	"os"
 	"path/filepath"
 	"testing"
+
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // With an even seed, the table starts in version 1 of the Iceberg format. With an odd seed, it starts in version
@@ -13,8 +15,8 @@ import (
 func TestIcebergHistoriesAgreeWithPyiceberg(t *testing.T) {
 	u := newUser(t)
 	self, err := os.Executable()
-	u.check(err)
+	must.OK(u, err)
 	script, err := filepath.Abs("testdata/iceberg_history.py")
-	u.check(err)
+	must.OK(u, err)
 	u.succeed(u.program("python3", script, self, "2", "3"))
 }

@@ -14,6 +14,7 @@ import (
 
 	"github.com/millrace/millrace/internal/client/cli"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // TestMain makes the test binary act as the program, unless it gets test flags. This also works for the copies
@@ -43,28 +44,20 @@ func newUser(t *testing.T) *user {
 // in returns a copy of the user for a subtest.
 func (u *user) in(t *testing.T) *user { return &user{t, u.dir, slices.Clone(u.env)} }
 
-// check ends the test if err is not nil. It is for errors in the test's own setup.
-func (u *user) check(err error) {
-	u.Helper()
-	if err != nil {
-		u.Fatal(err)
-	}
-}
-
 // path returns the absolute path of a name in the user's folder.
 func (u *user) path(name string) string { return filepath.Join(u.dir, name) }
 
 // write creates a file in the user's folder.
 func (u *user) write(name, text string) {
 	u.Helper()
-	u.check(os.MkdirAll(filepath.Dir(u.path(name)), 0o755))
-	u.check(os.WriteFile(u.path(name), []byte(text), 0o644))
+	must.OK(u, os.MkdirAll(filepath.Dir(u.path(name)), 0o755))
+	must.OK(u, os.WriteFile(u.path(name), []byte(text), 0o644))
 }
 
 // command returns a command that runs the program. It doesn't start the command.
 func (u *user) command(args ...string) *exec.Cmd {
 	self, err := os.Executable()
-	u.check(err)
+	must.OK(u, err)
 	return u.program(self, args...)
 }
 
@@ -87,7 +80,7 @@ func (u *user) finish(cmd *exec.Cmd) ending {
 	var out, log bytes.Buffer
 	cmd.Stdout, cmd.Stderr = &out, &log
 	if err := cmd.Run(); !errors.As(err, new(*exec.ExitError)) {
-		u.check(err)
+		must.OK(u, err)
 	}
 	return ending{out.String(), log.String(), cmd.ProcessState.ExitCode()}
 }

@@ -16,6 +16,7 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/internal/tests/storetest"
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
@@ -54,16 +55,16 @@ func TestPlanning(t *testing.T) {
 	if errors.Is(err, testservers.ErrMissing) {
 		t.Skip(err)
 	}
-	s.check(err)
-	t.Cleanup(func() { s.check(server.Close()) })
+	must.OK(s, err)
+	t.Cleanup(func() { must.OK(s, server.Close()) })
 	script, err := filepath.Abs("testdata/snapshots.py")
-	s.check(err)
+	must.OK(s, err)
 	args := []string{script, server.Address}
 	for _, f := range filters {
 		args = append(args, f.condition)
 	}
 	s.catalog = server.Address
-	s.check(json.Unmarshal([]byte(s.succeed(s.program("python3", args...)).out), s))
+	must.OK(s, json.Unmarshal([]byte(s.succeed(s.program("python3", args...)).out), s))
 	for name, test := range map[string]func(shop){
 		"names": shop.names, "refusals": shop.refusals, "filters": shop.filters, "requests": shop.requests,
 		"incremental": shop.incremental, "retried": shop.retried, "altered": shop.altered, "restarted": shop.restarted, "cluster": shop.cluster,
@@ -111,7 +112,7 @@ func (s shop) names() {
 		Format, Version string
 		Records         int
 	}
-	s.check(json.Unmarshal([]byte(s.millrace("describe", "--json", "orders?versionAsOf=2")), &described))
+	must.OK(s, json.Unmarshal([]byte(s.millrace("describe", "--json", "orders?versionAsOf=2")), &described))
 	if got := fmt.Sprint(described); got != "{delta 2 4}" {
 		s.Errorf("describe says %s", got)
 	}
@@ -206,7 +207,7 @@ func (s shop) incremental() {
 	s.copyUpTo("restored", 1)
 	job := []string{"run", "--incremental", "--json", "FROM input", "restored", "-o", "of_restored/"}
 	s.millrace(job...)
-	s.check(os.Remove(s.path("restored/_delta_log/00000000000000000001.json")))
+	must.OK(s, os.Remove(s.path("restored/_delta_log/00000000000000000001.json")))
 	s.millrace("run", "SELECT 5::BIGINT AS id", "-o", "restored", "--append")
 	s.failsWith(note.NotOnlyAppended, job...)
 }
@@ -280,7 +281,7 @@ func (s shop) upload(patterns ...string) *storetest.Bucket {
 	s.env = append(s.env, b.Env()...)
 	for _, pattern := range patterns {
 		files, err := filepath.Glob(s.path(pattern))
-		s.check(err)
+		must.OK(s, err)
 		for _, path := range files {
 			b.PutFile(strings.TrimPrefix(path, s.dir+"/"), path)
 		}
@@ -317,8 +318,8 @@ func (u *user) start(last string, args ...string) map[string]string {
 func (u *user) startCommand(last string, cmd *exec.Cmd) map[string]string {
 	printed := map[string]string{}
 	out, err := cmd.StdoutPipe()
-	u.check(err)
-	u.check(cmd.Start())
+	must.OK(u, err)
+	must.OK(u, cmd.Start())
 	// The test's context has already killed the process, so ignore the error.
 	u.Cleanup(func() { _ = cmd.Wait() })
 	for lines := bufio.NewScanner(out); printed[last] == "" && lines.Scan(); {

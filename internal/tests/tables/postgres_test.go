@@ -15,6 +15,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
@@ -30,7 +31,7 @@ func TestPostgresAsInput(t *testing.T) {
 	if errors.Is(err, testservers.ErrMissing) {
 		t.Skipf("SKIPPED: %v", err)
 	}
-	u.check(err)
+	must.OK(u, err)
 	t.Cleanup(func() { server.Close() })
 	url := "postgres://postgres@" + server.Address + "/"
 	for name, test := range map[string]func(client){
@@ -70,7 +71,7 @@ func (c client) agrees(query string, args ...string) string {
 
 func (c client) types() {
 	types, err := os.ReadFile("testdata/types.sql")
-	c.check(err)
+	must.OK(c, err)
 	c.psql(string(types) + "CREATE TABLE same (LIKE types)")
 	log := c.succeed(c.command("run", "FROM input", c.table("types"), "-o", "types.parquet")).log
 	c.millrace("run", "FROM input", "types.parquet", "-o", c.table("same"))
@@ -153,7 +154,7 @@ func (c client) guide() {
 	c.psql(`CREATE TABLE orders (id serial, note text, updated_at timestamptz NOT NULL DEFAULT now()); INSERT INTO orders (note) VALUES ('a gift');
 		CREATE TABLE users AS SELECT 1 AS user_id, 'AT' AS country; CREATE SCHEMA reports`)
 	page, err := os.ReadFile("../../../docs/guides/postgres.md")
-	c.check(err)
+	must.OK(c, err)
 	text := strings.NewReplacer("postgres://me@db/shop", c.url, "postgres://me@reports/shop?table=", c.table("reports."), "\nmillrace run", "\n$0 run").Replace(string(page))
 	for i, block := range regexp.MustCompile("(?s)```sh\n(\\$0 run.*?)```").FindAllStringSubmatch(text, -1) {
 		c.write(fmt.Sprint(i, "/clicks/a.json"), `{"user_id": 1}`)
@@ -220,7 +221,7 @@ func (c client) futureRows() {
 			c.Errorf("after %s, the copy has\n%s\nbut the table has\n%s", change, got, want)
 		}
 		events, err := os.ReadFile(c.path("events"))
-		c.check(err)
+		must.OK(c, err)
 		for _, kind := range kinds {
 			if !strings.Contains(string(events), kind.Name) {
 				c.Errorf("after %s, the note %s is missing", change, kind.Name)
@@ -246,7 +247,7 @@ func (c client) killedWorker() {
 		CREATE USER reader PASSWORD 'secret'; GRANT SELECT ON t TO reader; ALTER TABLE t ENABLE ROW LEVEL SECURITY;
 		CREATE POLICY gate ON t USING (id % 1000 <> 0 OR pg_advisory_xact_lock_shared(1)::text = '')`)
 	gate, err := pgx.Connect(c.Context(), c.url)
-	c.check(err)
+	must.OK(c, err)
 	defer gate.Close(c.Context())
 	printed := c.start("gossip", "coordinator", "--listen", "127.0.0.1:0", "--gossip", "127.0.0.1:0", "--store", c.TempDir())
 	c.env = append(c.env, "MILLRACE_SERVER="+printed["listen"], "SECRET=secret")
@@ -258,26 +259,26 @@ func (c client) killedWorker() {
 	writer, victim := c.command(worker("writer", "=SECRET")...), c.command(worker("victim", "=SECRET?read=true")...)
 	c.startCommand("name", writer)
 	c.refused("read=true", submit...)
-	c.check(writer.Process.Kill())
+	must.OK(c, writer.Process.Kill())
 	c.startCommand("name", victim)
 	c.refused("create a view", "submit", "--wait", "FROM input", asReader+"?query=TABLE t")
 
 	awaitReader := func(since time.Time) {
 		const query = "SELECT count(*) > 0 FROM pg_stat_activity WHERE wait_event = 'advisory' AND usename = 'reader' AND backend_start > $1"
 		for waits := false; !waits; {
-			c.check(gate.QueryRow(c.Context(), query, since).Scan(&waits))
+			must.OK(c, gate.QueryRow(c.Context(), query, since).Scan(&waits))
 		}
 	}
 	for _, kills := range []bool{false, true} {
 		_, err = gate.Exec(c.Context(), "SELECT pg_advisory_lock(1)")
-		c.check(err)
+		must.OK(c, err)
 		job, want, out := c.command(submit...), c.psql("SELECT id, version FROM t"), &strings.Builder{}
 		job.Stdout = out
-		c.check(job.Start())
+		must.OK(c, job.Start())
 		awaitReader(time.Time{})
 		c.psql("UPDATE t SET version = version + 1; DELETE FROM t WHERE id % 97 = version; INSERT INTO t SELECT id + 10000, version FROM t LIMIT 9")
 		if kills {
-			c.check(victim.Process.Kill())
+			must.OK(c, victim.Process.Kill())
 			_ = victim.Wait() // the error only reports the signal
 			killed := time.Now()
 			c.start("name", worker("spare", "=SECRET?read=true")...)
@@ -285,7 +286,7 @@ func (c client) killedWorker() {
 			want = c.psql("SELECT id, version FROM t")
 		}
 		_, err = gate.Exec(c.Context(), "SELECT pg_advisory_unlock(1)")
-		c.check(errors.Join(err, job.Wait()))
+		must.OK(c, errors.Join(err, job.Wait()))
 		if _, rows, _ := strings.Cut(out.String(), "\n"); sortedLines(rows) != want {
 			c.Errorf("with a killed worker: %v; the job's %d rows are not the %d of one snapshot", kills, strings.Count(rows, "\n"), strings.Count(want, "\n"))
 		}

@@ -15,6 +15,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/internal/tests/storetest"
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
@@ -88,18 +89,18 @@ func (w *writer) startOtherWriter(table string) (stop func() string) {
 	other := w.others("beside", table)
 	other.Stderr = os.Stderr
 	input, err := other.StdinPipe()
-	w.check(err)
+	must.OK(w, err)
 	output, err := other.StdoutPipe()
-	w.check(err)
-	w.check(other.Start())
+	must.OK(w, err)
+	must.OK(w, other.Start())
 	lines := bufio.NewScanner(output)
 	if !lines.Scan() {
 		w.Fatal("the other writer has ended: ", other.Wait())
 	}
 	return func() string {
-		w.check(input.Close())
+		must.OK(w, input.Close())
 		lines.Scan()
-		w.check(other.Wait())
+		must.OK(w, other.Wait())
 		return lines.Text()
 	}
 }
@@ -164,19 +165,19 @@ func killedStreamContinues(w *writer) {
 		w.Skip("it needs -kafka")
 	}
 	broker, err := testservers.Kafka()
-	w.check(err)
+	must.OK(w, err)
 	defer broker.Close()
 	client, err := kgo.NewClient(kgo.SeedBrokers(broker.Address), kgo.DefaultProduceTopic("clicks"))
-	w.check(err)
+	must.OK(w, err)
 	defer client.Close()
 	_, err = kadm.NewClient(client).CreateTopic(w.Context(), 1, 1, nil, "clicks")
-	w.check(err)
+	must.OK(w, err)
 
 	server, table := w.onServer()
 	r, proxied := w.behindProxy(server, table)
 	const rounds = 3
 	for n := range rounds {
-		w.check(client.ProduceSync(w.Context(), kgo.StringRecord(fmt.Sprintf(`{"n": %d, "day": "2026-01-0%d"}`, n, n%2+1))).FirstErr())
+		must.OK(w, client.ProduceSync(w.Context(), kgo.StringRecord(fmt.Sprintf(`{"n": %d, "day": "2026-01-0%d"}`, n, n%2+1))).FirstErr())
 		stream := r.command("run", "FROM input", "kafka://"+broker.Address+"/clicks", "-o", proxied, "--output-format", w.format(), "--partition-by", "day")
 		r.killAtCommit(stream, n)
 	}
@@ -203,7 +204,7 @@ func (r racer) killAtCommit(stream *exec.Cmd, round int) {
 	})
 	var log strings.Builder
 	stream.Stderr = &log
-	r.check(stream.Start())
+	must.OK(r, stream.Start())
 	started <- stream
 	if err := stream.Wait(); stream.ProcessState.Exited() {
 		r.Fatalf("round %d ended with %v:\n%s", round, err, &log)

@@ -9,6 +9,8 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // answers runs a job, and checks that its CSV result equals want. It returns the job's standard error.
@@ -32,7 +34,7 @@ func TestAvroFiles(t *testing.T) {
 	u := newUser(t)
 	u.needsModules("fastavro, pyarrow")
 	script, err := filepath.Abs("testdata/avro_files.py")
-	u.check(err)
+	must.OK(u, err)
 	u.succeed(u.program("python3", script))
 	u.millrace("run", "FROM read_avro('all-*.avro')", "-o", "all.parquet")
 	u.succeed(u.program("python3", script, "all.parquet", "all-bzip2.avro", "all-deflate.avro", "all-null.avro", "all-xz.avro"))
@@ -81,7 +83,7 @@ func TestXZ(t *testing.T) {
 	incremental := []string{"FROM input", "logs", "--format", "lines", "--incremental", "--key", "logs", "--output-format", "lines"}
 	u.write("logs/a.log", "n\n1\n")
 	u.answers("n\n1\n", incremental...)
-	u.check(os.Remove(u.path("logs/a.log")))
+	must.OK(u, os.Remove(u.path("logs/a.log")))
 	u.write("logs/a.log.1.xz", first)
 	u.answers("2\n", incremental...)
 

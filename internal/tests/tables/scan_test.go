@@ -14,6 +14,7 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/internal/engine/processors/sql"
+	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/internal/tests/sshhosts"
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
@@ -64,10 +65,10 @@ func (r *readings) readBy(u *user, run func(args ...string) ending, want string,
 func TestTablesGiveTheRowsOfOtherReaders(t *testing.T) {
 	u, r := newUser(t), &readings{}
 	script, err := filepath.Abs("testdata/readers.py")
-	u.check(err)
+	must.OK(u, err)
 	u.succeed(u.program("python3", script, "make"))
 	entries, err := os.ReadDir(u.path("tables"))
-	u.check(err)
+	must.OK(u, err)
 	for _, e := range entries {
 		r.all = append(r.all, e.Name())
 	}
@@ -120,7 +121,7 @@ func (r *readings) fromBucket(u *user) {
 	u.env = append(u.env, b.Env()...)
 	objects, tables := map[string]string{}, r.chosen("sparse", "evolved", "delta_renamed", "iceberg_positions")
 	for _, name := range tables {
-		u.check(fs.WalkDir(os.DirFS(u.path("tables")), name, func(key string, e fs.DirEntry, err error) error {
+		must.OK(u, fs.WalkDir(os.DirFS(u.path("tables")), name, func(key string, e fs.DirEntry, err error) error {
 			if err != nil || e.IsDir() {
 				return err
 			}
@@ -153,7 +154,7 @@ func (r *readings) fromBucket(u *user) {
 func (r *readings) overSSH(u *user) {
 	hosts := sshhosts.Start(u.T)
 	self, err := os.Executable()
-	u.check(err)
+	must.OK(u, err)
 	home := hosts.Home("head")
 	u.succeed(u.program("cp", "-r", self, u.path("tables"), home))
 	u.succeed(u.program("chmod", "-R", "a+rX", filepath.Join(home, "tables"), filepath.Join(home, filepath.Base(self))))

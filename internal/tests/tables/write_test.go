@@ -14,6 +14,7 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/internal/tests/sshhosts"
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
@@ -33,13 +34,13 @@ var withKafka = flag.Bool("kafka", false, "also stream from Kafka, which waits f
 // `make tables`, the tests also cover Kafka, and use Spark as an additional reader.
 func TestWriting(t *testing.T) {
 	u := newUser(t)
-	u.check(os.Mkdir(u.path("warehouse"), 0o700)) // a worker's data root must exist
+	must.OK(u, os.Mkdir(u.path("warehouse"), 0o700)) // a worker's data root must exist
 	catalog, err := testservers.Iceberg(u.path("warehouse"))
 	if errors.Is(err, testservers.ErrMissing) {
 		t.Skip(err)
 	}
-	u.check(err)
-	t.Cleanup(func() { u.check(catalog.Close()) })
+	must.OK(u, err)
+	t.Cleanup(func() { must.OK(u, catalog.Close()) })
 	for name, test := range map[string]func(*writer){
 		"others_read": othersReadWhatIsWritten, "refusals": refusedWritesChangeNothing, "retries": retriesLeaveEachRowOnce, "set_back": setBackTableIsRefused,
 		"race": eightJobsCommitAtOnce, "cluster": clusterWrites, "ssh": hostsWrite, "kafka": killedStreamContinues,
@@ -91,7 +92,7 @@ func (w *writer) verify() {
 
 func (w *writer) others(args ...string) *exec.Cmd {
 	script, err := filepath.Abs("testdata/written.py")
-	w.check(err)
+	must.OK(w, err)
 	return w.program(cmp.Or(os.Getenv("SPARK_PYTHON"), "python3"), append([]string{script}, args...)...)
 }
 
@@ -191,7 +192,7 @@ func retriesLeaveEachRowOnce(w *writer) {
 	w.write("in/a.csv", "id\n1\n2\n3\n")
 	w.write("f.py", "import os\ndef f(row):\n  assert row['id'] != 2 or os.path.exists('"+w.path("mended")+"')\n  return row\n")
 	partly := func(table string, args ...string) {
-		w.check(os.RemoveAll(w.path("mended")))
+		must.OK(w, os.RemoveAll(w.path("mended")))
 		w.warned("set aside", w.creating(table, append([]string{"--max-bad", "1", "in/", "--python", "f.py:f", "--retries", "0"}, args...)...)...)
 		w.write("mended", "")
 	}
@@ -267,7 +268,7 @@ func hostsWrite(w *writer) {
 	}
 	hosts := sshhosts.Start(w.T)
 	self, err := os.Executable()
-	w.check(err)
+	must.OK(w, err)
 	home := hosts.Home("head")
 	w.succeed(w.program("install", self, filepath.Join(home, "millrace")))
 	hosts.Write("head", "tmp/empty", "")

@@ -9,6 +9,8 @@ import (
 	"strings"
 	"sync"
 	"testing"
+
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // Each test case gives a machine's folder as the list of file names in it. Machines with the same list share one
@@ -31,7 +33,7 @@ func TestHostsAreComparedAtTheirDataRoots(t *testing.T) {
 			folder := func(names string) string { return filepath.Join(top, "disk"+strings.ReplaceAll(names, "'", "")) }
 			for _, names := range []string{c.head, c.n1, c.n2, c.n3} {
 				for _, name := range append(strings.Fields(names), ".") {
-					check(t, os.MkdirAll(filepath.Join(folder(names), name), 0o700))
+					must.OK(t, os.MkdirAll(filepath.Join(folder(names), name), 0o700))
 				}
 			}
 			var log strings.Builder

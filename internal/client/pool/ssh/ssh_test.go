@@ -24,15 +24,9 @@ import (
 	"golang.org/x/time/rate"
 
 	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/internal/tests/otheruser"
 )
-
-func check(t *testing.T, errs ...error) {
-	t.Helper()
-	if err := errors.Join(errs...); err != nil {
-		t.Fatal(err)
-	}
-}
 
 func TestParseHosts(t *testing.T) {
 	hosts, err := ParseHosts("# lab\na,4/ada@b.example:2222 # big, new", "fd00::1\n#off\nada@corp@c")
@@ -77,7 +71,7 @@ func TestHostsAreTriedAgainWithPauses(t *testing.T) {
 			return time.Minute, errors.New("closed")
 		})
 		defer w.Close()
-		check(t, w.Wait(t.Context()))
+		must.OK(t, w.Wait(t.Context()))
 		if _, err := w.Accept(); fmt.Sprint(err) != "no host can be used:\n  broken: refused\n  dies: no route" {
 			t.Error(err)
 		}
@@ -90,32 +84,32 @@ func TestHostsAreTriedAgainWithPauses(t *testing.T) {
 func TestFullConnectionBlocksNoOther(t *testing.T) {
 	here, there := net.Pipe()
 	server, err := yamux.Server(here, sessionConfig())
-	check(t, err)
+	must.OK(t, err)
 	defer server.Close()
 	tunnel := &Tunnel{}
 	tunnel.session, err = yamux.Client(there, sessionConfig())
-	check(t, err)
+	must.OK(t, err)
 	tunnel.requests, tunnel.Socket, err = socketPair()
-	check(t, err)
+	must.OK(t, err)
 	defer tunnel.requests.Close()
 	go tunnel.relay()
 	dial, err := Dialer(tunnel.Socket)
-	check(t, err)
+	must.OK(t, err)
 	defer runtime.KeepAlive(dial) // otherwise the garbage collector may close its socket, which ends the tunnel
 
 	bulk, err := dial(t.Context(), "")
-	check(t, err)
+	must.OK(t, err)
 	defer bulk.Close()
 	_, err = server.Accept() // the server never reads this connection
-	check(t, err)
+	must.OK(t, err)
 	_, err = bulk.Write(make([]byte, 256<<10+1)) // write more than a new stream's window holds
-	check(t, err)
+	must.OK(t, err)
 	beats, err := dial(t.Context(), "")
-	check(t, err)
+	must.OK(t, err)
 	_, err = io.WriteString(beats, "beat")
-	check(t, err, beats.Close())
+	must.OK(t, err, beats.Close())
 	accepted, err := server.Accept()
-	check(t, err)
+	must.OK(t, err)
 	if got, err := io.ReadAll(accepted); string(got) != "beat" {
 		t.Errorf("got %q, %v", got, err)
 	}
@@ -140,11 +134,11 @@ func newLocalHost(t *testing.T, login string) *localHost {
 	home := filepath.Join(t.TempDir(), "a home")
 	t.Setenv("HOME", home)
 	t.Setenv("XDG_CACHE_HOME", "")
-	check(t, os.Mkdir(home, 0o755),
+	must.OK(t, os.Mkdir(home, 0o755),
 		os.WriteFile(home+"/ssh", []byte("#!/bin/sh\n"+login+"\nexec /bin/sh\n"), 0o755),
 		os.WriteFile(home+"/program", []byte("#!/bin/sh\nprintf '%s\\n' \"$3\" >&2; exit 2\n"), 0o755))
 	p, err := openProgram(home + "/program")
-	check(t, err)
+	must.OK(t, err)
 	t.Cleanup(func() { p.file.Close() })
 	h := &localHost{folder: home + "/.cache/millrace/bin", client: &client{
 		ssh: home + "/ssh", program: p, reported: map[Host]string{}, logins: rate.NewLimiter(rate.Inf, 0), copies: semaphore.NewWeighted(maxCopies),
@@ -189,7 +183,7 @@ func TestHostsWithOneHomeShareTheProgram(t *testing.T) {
 	}
 	h.copied = 0
 	h.fails(t, "again", oddArgument)
-	check(t, os.Truncate(filepath.Join(h.folder, h.program.sum, "millrace"), 1))
+	must.OK(t, os.Truncate(filepath.Join(h.folder, h.program.sum, "millrace"), 1))
 	h.fails(t, "truncated", oddArgument)
 	if h.copied != 1 {
 		t.Errorf("%d more copies, want one for the truncated file", h.copied)
@@ -200,19 +194,19 @@ func TestProgramIsSentCompressedIfTheHostHasGzip(t *testing.T) {
 	tools := t.TempDir()
 	for _, name := range strings.Fields("uname wc sha256sum shasum find id mkdir chmod mktemp rm ls grep tail head cat mv touch") {
 		if path, err := exec.LookPath(name); err == nil {
-			check(t, os.Symlink(path, filepath.Join(tools, name)))
+			must.OK(t, os.Symlink(path, filepath.Join(tools, name)))
 		}
 	}
 	for login, compressed := range map[string]bool{"": true, "PATH=" + tools: false} {
 		h := newLocalHost(t, `mkfifo "$HOME/in"; exec 3<&0; tee "$HOME/sent" <&3 >"$HOME/in" 2>&- & exec <"$HOME/in"; `+login)
 		path := os.Getenv("HOME") + "/program"
 		text, err := os.ReadFile(path)
-		check(t, err, os.WriteFile(path, append(text, strings.Repeat("#\n", memberBytes)...), 0o755))
+		must.OK(t, err, os.WriteFile(path, append(text, strings.Repeat("#\n", memberBytes)...), 0o755))
 		h.program, err = openProgram(path)
-		check(t, err)
+		must.OK(t, err)
 		h.fails(t, "a", oddArgument)
 		sent, err := os.Stat(os.Getenv("HOME") + "/sent")
-		check(t, err, h.program.file.Close())
+		must.OK(t, err, h.program.file.Close())
 		if sent.Size() < h.program.bytes/10 != compressed {
 			t.Errorf("after %q, %d bytes are sent for a program of %d", login, sent.Size(), h.program.bytes)
 		}
@@ -227,15 +221,15 @@ func TestAnInterruptedCopyContinues(t *testing.T) {
 	path, noise := os.Getenv("HOME")+"/program", make([]byte, 400_000)
 	rand.Read(noise)
 	text, err := os.ReadFile(path)
-	check(t, err, os.WriteFile(path, append(text, noise...), 0o755))
+	must.OK(t, err, os.WriteFile(path, append(text, noise...), 0o755))
 	h.program, err = openProgram(path)
-	check(t, err)
+	must.OK(t, err)
 	h.fails(t, "a", "")
 	h.holds(t, "part."+h.program.sum)
 	h.fails(t, "a", oddArgument)
 	h.holds(t, h.program.sum)
 	sent, err := os.Stat(os.Getenv("HOME") + "/sent")
-	if check(t, err, h.program.file.Close()); sent.Size() > h.program.bytes/2 {
+	if must.OK(t, err, h.program.file.Close()); sent.Size() > h.program.bytes/2 {
 		t.Errorf("%d of %d bytes are sent the second time", sent.Size(), h.program.bytes)
 	}
 }
@@ -245,7 +239,7 @@ func TestOldVersionsAreRemoved(t *testing.T) {
 	version := func(digit string) string { return strings.Repeat(digit, 64) }
 	for name, days := range map[string]int{version("1"): 3, version("2"): 4, version("3"): 5, version("4"): 6, "part.old": 3, "part.new": 0, "notes": 9} {
 		path, used := filepath.Join(h.folder, name), time.Now().AddDate(0, 0, -days)
-		check(t, os.MkdirAll(path, 0o700), os.Chtimes(path, used, used))
+		must.OK(t, os.MkdirAll(path, 0o700), os.Chtimes(path, used, used))
 	}
 	h.fails(t, "a", oddArgument)
 	h.holds(t, h.program.sum, version("1"), version("2"), version("3"), "part.new", "notes")
@@ -280,9 +274,9 @@ func TestChecksumIsKeptUntilTheProgramChanges(t *testing.T) {
 	t.Setenv("XDG_CACHE_HOME", dir)
 	sum := func(header, rest string, second int64) string {
 		path, written := dir+"/program", time.Unix(second, 0)
-		check(t, os.WriteFile(path, []byte(strings.Repeat(header, headerBytes)+rest), 0o600), os.Chtimes(path, written, written))
+		must.OK(t, os.WriteFile(path, []byte(strings.Repeat(header, headerBytes)+rest), 0o600), os.Chtimes(path, written, written))
 		p, err := openProgram(path)
-		check(t, err)
+		must.OK(t, err)
 		p.file.Close()
 		return p.sum
 	}
@@ -294,7 +288,7 @@ func TestChecksumIsKeptUntilTheProgramChanges(t *testing.T) {
 
 func TestAnotherUsersCacheIsRefused(t *testing.T) {
 	folder, link := t.TempDir(), t.TempDir()
-	check(t, os.Mkdir(folder+"/millrace", 0o777), os.Symlink(t.TempDir(), link+"/millrace"))
+	must.OK(t, os.Mkdir(folder+"/millrace", 0o777), os.Symlink(t.TempDir(), link+"/millrace"))
 	for _, cache := range []string{folder, link} {
 		otheruser.Give(t, cache+"/millrace")
 		newLocalHost(t, "export XDG_CACHE_HOME="+cache).fails(t, "a", "a private folder")

@@ -10,14 +10,15 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/tests/connectortest"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 func TestConformance(t *testing.T) {
 	broker, err := kfake.NewCluster(kfake.NumBrokers(1))
-	check(t, err)
+	must.OK(t, err)
 	defer broker.Close()
 	client, err := kgo.NewClient(kgo.SeedBrokers(broker.ListenAddrs()...), kgo.RecordPartitioner(kgo.RoundRobinPartitioner()))
-	check(t, err)
+	must.OK(t, err)
 	defer client.Close()
 	newTopic := func(t testing.TB) *pb.Kafka {
 		name := rand.Text()

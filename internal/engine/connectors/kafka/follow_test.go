@@ -24,6 +24,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
@@ -40,22 +41,16 @@ func withTopic(t *testing.T, test func(*topic)) {
 		virtual, dial := &kfake.VirtualNetwork{}, Dial
 		k := &topic{T: t, buffer: sources.NewBuffer()}
 		broker, err := kfake.NewCluster(kfake.Ports(9092), kfake.ListenFn(virtual.Listen), kfake.SeedTopics(2, "t"))
-		k.check(err)
+		must.OK(k, err)
 		defer broker.Close()
 		Dial = virtual.DialContext
 		defer func() { Dial = dial }()
 		k.source = &Follower{Of: &pb.Kafka{Brokers: broker.ListenAddrs(), Topics: []string{"t"}}, Ends: true}
 		k.client, err = Connect(t.Context(), nil, k.source.Of, kgo.DefaultProduceTopic("t"), kgo.RecordPartitioner(kgo.ManualPartitioner()))
-		k.check(err)
+		must.OK(k, err)
 		defer k.client.Close()
 		test(k)
 	})
-}
-
-func (k *topic) check(err error) {
-	if k.Helper(); err != nil {
-		k.Fatal(err)
-	}
 }
 
 func (k *topic) produce(values ...string) {
@@ -63,7 +58,7 @@ func (k *topic) produce(values ...string) {
 	for _, value := range values {
 		messages = append(messages, &kgo.Record{Value: []byte(value)})
 	}
-	k.check(k.client.ProduceSync(k.Context(), messages...).FirstErr())
+	must.OK(k, k.client.ProduceSync(k.Context(), messages...).FirstErr())
 }
 
 // start reads lines in the background.
@@ -80,15 +75,15 @@ func (k *topic) start() (stop func()) {
 func (k *topic) rows(f pb.Format, columns ...*workpb.Column) (rows string, bad []int64) {
 	in := processor.Input{Format: f, MaxRecordBytes: 100, Columns: []*workpb.Column{{Name: "line"}}}
 	dialect, err := format.DialectOf(in)
-	k.check(err)
-	k.check(k.source.Run(k.Context(), sources.Text{Dialect: *dialect, Envelope: format.NamesOf(format.EnvelopeColumns())}, nil, k.buffer))
+	must.OK(k, err)
+	must.OK(k, k.source.Run(k.Context(), sources.Text{Dialect: *dialect, Envelope: format.NamesOf(format.EnvelopeColumns())}, nil, k.buffer))
 	for _, p := range k.buffer.Take(1<<30, time.Now(), nil) {
 		open := func(context.Context) (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(p.Text)), nil }
 		in.Parts = append(in.Parts, processor.Part{Messages: p.Ends, Open: open})
 	}
 	skip := func(r *processor.BadRecord) error { bad = append(bad, r.Offset); return nil }
 	for batch, err := range format.Read(k.Context(), in, format.Request{Columns: columns, Skip: skip}) {
-		k.check(err)
+		must.OK(k, err)
 		rows += string(format.JSONLines(batch))
 	}
 	for _, r := range k.buffer.Lost().Bad {
@@ -131,7 +126,7 @@ func TestEnvelopesOfAChosenPartition(t *testing.T) {
 		k.produce("in the other partition")
 		at, value := time.UnixMilli(1500), []byte("v")
 		headers := []kgo.RecordHeader{{Key: "a", Value: []byte("old")}, {Key: "b"}, {Key: "a", Value: []byte("\"é\n")}}
-		k.check(k.client.ProduceSync(k.Context(),
+		must.OK(k, k.client.ProduceSync(k.Context(),
 			&kgo.Record{Partition: 1, Timestamp: at, Key: []byte("\xff1"), Value: value, Headers: headers},
 			&kgo.Record{Partition: 1, Timestamp: at, Key: []byte("a tombstone")},
 			&kgo.Record{Partition: 1, Timestamp: at, Value: value}).FirstErr())
@@ -163,7 +158,7 @@ func TestAGroupGetsTheOffsetsOfProcessedRecords(t *testing.T) {
 		k.produce("a", "b", "c")
 		k.source.Of.Group = "g"
 		list, err := List(k.Context(), k.client, k.source.Of)
-		k.check(err)
+		must.OK(k, err)
 		stop := k.start()
 		wantOffset(0)
 		k.buffer.SetProcessed(sources.Positions{Key(list[0]): 1})
@@ -219,7 +214,7 @@ func TestANewPartitionIsAnnouncedWithinASecond(t *testing.T) {
 		defer k.start()()
 		<-time.After(time.Second)
 		_, err := kadm.NewClient(k.client).CreatePartitions(k.Context(), 1, "t")
-		k.check(err)
+		must.OK(k, err)
 		<-time.After(time.Second)
 		if fragments := k.buffer.Fragments(); len(fragments) != 3 {
 			k.Errorf("got the fragments %v, want three partitions", fragments)
@@ -230,7 +225,7 @@ func TestANewPartitionIsAnnouncedWithinASecond(t *testing.T) {
 // A replay skips a fragment only after the source has started, even if the source ends at once.
 func TestAFiniteTopicWithoutMessagesStarts(t *testing.T) {
 	withTopic(t, func(k *topic) {
-		if k.check(k.source.Run(k.Context(), sources.Text{}, nil, k.buffer)); !k.buffer.Started() {
+		if must.OK(k, k.source.Run(k.Context(), sources.Text{}, nil, k.buffer)); !k.buffer.Started() {
 			k.Error("the source has ended, but has not started")
 		}
 	})

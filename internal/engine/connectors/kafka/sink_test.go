@@ -14,6 +14,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
+	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/internal/tests/sinktest"
 )
 
@@ -22,19 +23,19 @@ func withKafka(t *testing.T, test func(*testing.T, *Sink)) {
 	synctest.Test(t, func(t *testing.T) {
 		virtual, dial := &kfake.VirtualNetwork{}, Dial
 		broker, err := kfake.NewCluster(kfake.NumBrokers(1), kfake.Ports(9092), kfake.ListenFn(virtual.Listen))
-		check(t, err)
+		must.OK(t, err)
 		defer broker.Close()
 		Dial = virtual.DialContext
 		defer func() { Dial = dial }()
 		to := &Sink{To: &pb.Kafka{Brokers: broker.ListenAddrs(), Topics: []string{"t"}}, Job: "job"}
 		defer to.Close()
 		client, err := Connect(t.Context(), nil, to.To)
-		check(t, err)
+		must.OK(t, err)
 		defer client.Close()
 		_, err = kadm.NewClient(client).CreateTopic(t.Context(), 1, 1, map[string]*string{"max.message.bytes": new("2000")}, "t")
-		check(t, err)
+		must.OK(t, err)
 		_, err = to.Fence(t.Context())
-		check(t, err)
+		must.OK(t, err)
 		test(t, to)
 	})
 }
@@ -42,7 +43,7 @@ func withKafka(t *testing.T, test func(*testing.T, *Sink)) {
 func TestKafkaSetsLargeMessagesAside(t *testing.T) {
 	withKafka(t, func(t *testing.T, to *Sink) {
 		rejected, largest := sinktest.CollectRejects(to), strings.Repeat("x", 2000-batchOverhead)+"\n"
-		check(t, to.Commit(t.Context(), &sink.Results{Text: []byte(largest + "x" + largest + largest)}, []byte("1")))
+		must.OK(t, to.Commit(t.Context(), &sink.Results{Text: []byte(largest + "x" + largest + largest)}, []byte("1")))
 		ends, err := kadm.NewClient(to.clients[0]).ListEndOffsets(t.Context(), "t")
 		if end, _ := ends.Lookup("t", 0); err != nil || end.Offset != 3 || len(*rejected) != 1 {
 			t.Errorf("%d set aside, offset %d, want 1 and 3 (two messages and a commit): %v", len(*rejected), end.Offset, err)
@@ -59,8 +60,8 @@ func TestKafkaKeepsLargeMarks(t *testing.T) {
 func TestKafkaFindsMarksInATopicOfSeveralPartitions(t *testing.T) {
 	withKafka(t, func(t *testing.T, to *Sink) {
 		_, err := kadm.NewClient(to.clients[0]).CreatePartitions(t.Context(), 10, marks)
-		check(t, err)
-		check(t, to.Commit(t.Context(), sinktest.Texts("a"), []byte("1")))
+		must.OK(t, err)
+		must.OK(t, to.Commit(t.Context(), sinktest.Texts("a"), []byte("1")))
 		if mark, err := to.Last(t.Context()); string(mark) != "1" {
 			t.Errorf("got the mark %q, want 1: %v", mark, err)
 		}
@@ -70,11 +71,11 @@ func TestKafkaFindsMarksInATopicOfSeveralPartitions(t *testing.T) {
 func TestKafkaFindsMarksBehindOpenTransactions(t *testing.T) {
 	withKafka(t, func(t *testing.T, to *Sink) {
 		other, err := Connect(t.Context(), nil, to.To, kgo.TransactionalID("other"))
-		check(t, err)
+		must.OK(t, err)
 		defer other.Close()
-		check(t, other.BeginTransaction())
-		check(t, other.ProduceSync(t.Context(), &kgo.Record{Topic: marks, Key: []byte("other")}).FirstErr())
-		check(t, to.Commit(t.Context(), sinktest.Texts("a"), []byte("1")))
+		must.OK(t, other.BeginTransaction())
+		must.OK(t, other.ProduceSync(t.Context(), &kgo.Record{Topic: marks, Key: []byte("other")}).FirstErr())
+		must.OK(t, to.Commit(t.Context(), sinktest.Texts("a"), []byte("1")))
 		start := time.Now()
 		if mark, err := to.Last(t.Context()); string(mark) != "1" || time.Since(start) > 5*time.Second {
 			t.Errorf("got the mark %q after %s, want 1 at once: %v", mark, time.Since(start), err)
@@ -85,14 +86,14 @@ func TestKafkaFindsMarksBehindOpenTransactions(t *testing.T) {
 func TestKafkaWaitsForTheOutcomeOfItsOwnMark(t *testing.T) {
 	for outcome, want := range map[kgo.TransactionEndTry]string{kgo.TryAbort: "1", kgo.TryCommit: "2"} {
 		withKafka(t, func(t *testing.T, to *Sink) {
-			check(t, to.Commit(t.Context(), sinktest.Texts("a"), []byte("1")))
+			must.OK(t, to.Commit(t.Context(), sinktest.Texts("a"), []byte("1")))
 			client, other := to.clients[1], &Sink{To: to.To, Job: "job2"}
 			defer other.Close()
-			check(t, client.BeginTransaction())
-			check(t, client.ProduceSync(t.Context(), to.markMessages([]byte("2"), nil)...).FirstErr())
+			must.OK(t, client.BeginTransaction())
+			must.OK(t, client.ProduceSync(t.Context(), to.markMessages([]byte("2"), nil)...).FirstErr())
 			_, err := other.Fence(t.Context())
-			check(t, err)
-			check(t, other.Commit(t.Context(), sinktest.Texts("b"), []byte("3")))
+			must.OK(t, err)
+			must.OK(t, other.Commit(t.Context(), sinktest.Texts("b"), []byte("3")))
 			if mark, err := to.last(t.Context(), time.Millisecond); string(mark) != "1" {
 				t.Errorf("got the mark %q without waiting, want 1: %v", mark, err)
 			}
@@ -101,15 +102,8 @@ func TestKafkaWaitsForTheOutcomeOfItsOwnMark(t *testing.T) {
 			if mark, err := to.last(t.Context(), time.Hour); string(mark) != want {
 				t.Errorf("got the mark %q, want %s: %v", mark, want, err)
 			}
-			check(t, <-ended)
+			must.OK(t, <-ended)
 		})
-	}
-}
-
-func check(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
 	}
 }
 
@@ -119,14 +113,14 @@ func TestATopicNamesItsBookmark(t *testing.T) {
 		sinkOf := func(*workpb.JobContext) sink.Sink { return &Sink{To: k.To, Bookmark: "b", Ends: true} }
 		own, other := sink.Bookmarks{Store: store.NewMemory(), SinkOf: sinkOf}, sink.Bookmarks{Store: store.NewMemory(), SinkOf: sinkOf}
 		job, err := sinktest.Incremental(ctx, own, to)
-		check(t, err)
-		check(t, sinktest.Commit(ctx, own, job, []byte("a\n")))
+		must.OK(t, err)
+		must.OK(t, sinktest.Commit(ctx, own, job, []byte("a\n")))
 		got := sinktest.Next(ctx, own, to) + " " + sinktest.Next(ctx, other, to)
 		admin := kadm.NewClient(k.clients[0])
 		_, err = admin.DeleteTopic(ctx, "t")
-		check(t, err)
+		must.OK(t, err)
 		_, err = admin.CreateTopic(ctx, 1, 1, nil, "t")
-		check(t, err)
+		must.OK(t, err)
 		if got += " " + sinktest.Next(ctx, own, to); got != "2 topic_bookmark 1" {
 			t.Errorf("the next run, one with another store, and one into a new topic: %s", got)
 		}

@@ -10,6 +10,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/tests/connectortest"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
@@ -19,11 +20,11 @@ func TestConformance(t *testing.T) {
 	if errors.Is(err, testservers.ErrMissing) {
 		t.Skipf("SKIPPED: %v", err)
 	}
-	check(t, err)
+	must.OK(t, err)
 	defer server.Close()
 	url := "postgres://postgres@" + server.Address + "/postgres"
 	conn, err := pgx.Connect(t.Context(), url)
-	check(t, err)
+	must.OK(t, err)
 	defer conn.Close(t.Context())
 	count := 0
 	newTable := func(t testing.TB, columns string) string {

@@ -11,6 +11,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 func conversions(t *testing.T, db *Table) {
@@ -45,16 +46,16 @@ func conversions(t *testing.T, db *Table) {
 		{arrow.ListOf(double), `[1.234]`, "price[]", "{1.23} noted"}, {arrow.ListOf(double), `["NaN"]`, "jsonb", "[null] noted"},
 		{arrow.ListOf(double), `["NaN"]`, "float8[]", "{NaN}"},
 	} {
-		check(t, db.exec(t.Context(), "DROP TABLE IF EXISTS t; CREATE TABLE t (v %s)", c.column))
+		must.OK(t, db.exec(t.Context(), "DROP TABLE IF EXISTS t; CREATE TABLE t (v %s)", c.column))
 		if db.existing, db.to.Key = nil, nil; strings.HasSuffix(c.column, "UNIQUE") {
 			db.to.Key = []string{"v"}
 		}
 		schema := arrow.NewSchema([]arrow.Field{{Name: "v", Type: c.from, Nullable: true}}, nil)
 		batch, _, err := array.RecordFromJSON(memory.DefaultAllocator, schema, strings.NewReader(`[{"v": `+c.value+"}]"))
-		check(t, err)
+		must.OK(t, err)
 		rejected, noted := collectRejects(db), ""
 		note := func(*pb.Note) { noted = " noted" }
-		check(t, db.Commit(t.Context(), &sink.Results{Records: []arrow.RecordBatch{batch}, Note: note}, nil))
+		must.OK(t, db.Commit(t.Context(), &sink.Results{Records: []arrow.RecordBatch{batch}, Note: note}, nil))
 		if got := strings.Join(query(t, db, "SELECT concat(v) FROM t"), "") + noted + strings.Repeat("refused", len(*rejected)); got != c.want {
 			t.Errorf("%s in %s: got %q, want %q", c.value, c.column, got, c.want)
 		}
@@ -64,12 +65,12 @@ func conversions(t *testing.T, db *Table) {
 func spellings(t *testing.T, db *Table) {
 	query(t, db, `CREATE TABLE t ("V" text UNIQUE, "aB" int, "Ab" int)`)
 	table := planned(t, &pb.PostgresSink{Url: db.to.GetUrl(), Table: "Public.T", Key: []string{"v"}}, "spellings")
-	check(t, commit(t, table, "a", "a"))
+	must.OK(t, commit(t, table, "a", "a"))
 	if got := fmt.Sprint(query(t, db, `SELECT "V" FROM t`)); got != "[a]" {
 		t.Errorf("got %s", got)
 	}
 	long := strings.Repeat("ü", 32)
-	check(t, table.CheckColumns(t.Context(), []string{"v", "aB"}))
+	must.OK(t, table.CheckColumns(t.Context(), []string{"v", "aB"}))
 	wantError(t, table.CheckColumns(t.Context(), []string{"v", "ab"}), "could mean")
 	wantError(t, table.CheckColumns(t.Context(), []string{"aB"}), "for the key")
 	wantError(t, table.CheckColumns(t.Context(), []string{"v", long}), "would cut")
@@ -85,9 +86,9 @@ func quotedNames(t *testing.T, db *Table) {
 	fields := []arrow.Field{
 		{Name: "a,b", Type: arrow.BinaryTypes.String}, {Name: "C", Type: arrow.BinaryTypes.String}, {Name: "Is gone", Type: arrow.FixedWidthTypes.Boolean},
 	}
-	check(t, runJob(t, nil, jobOf(to, "quoted-1"), recordOf(t, `{"a,b": "x", "C": "1"}`, fields...)))
-	check(t, runJob(t, nil, jobOf(to, "quoted-2"), recordOf(t, `{"a,b": "x", "C": "2"}`, fields...)))
-	check(t, runStream(t, nil, jobOf(to, "quoted-3"), recordOf(t, `{"a,b": "x", "C": "1", "Is gone": true}`, fields...), nil))
+	must.OK(t, runJob(t, nil, jobOf(to, "quoted-1"), recordOf(t, `{"a,b": "x", "C": "1"}`, fields...)))
+	must.OK(t, runJob(t, nil, jobOf(to, "quoted-2"), recordOf(t, `{"a,b": "x", "C": "2"}`, fields...)))
+	must.OK(t, runStream(t, nil, jobOf(to, "quoted-3"), recordOf(t, `{"a,b": "x", "C": "1", "Is gone": true}`, fields...), nil))
 	if got := fmt.Sprint(query(t, db, `SELECT "T"::text FROM "T"`)); got != "[(x,2)]" {
 		t.Errorf("got %s", got)
 	}

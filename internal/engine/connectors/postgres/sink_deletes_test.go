@@ -17,6 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/sink"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // change is an upsert or a delete of one row, whose key is the columns a and b.
@@ -33,9 +34,9 @@ func changeRecords(t *testing.T, changes []change) arrow.RecordBatch {
 		{Name: "gone", Type: arrow.FixedWidthTypes.Boolean, Nullable: true}, {Name: "a", Type: number}, {Name: "b", Type: number, Nullable: true}, {Name: "v", Type: number},
 	}, nil)
 	text, err := json.Marshal(changes)
-	check(t, err)
+	must.OK(t, err)
 	batch, _, err := array.RecordFromJSON(memory.DefaultAllocator, schema, strings.NewReader(string(text)))
-	check(t, err)
+	must.OK(t, err)
 	return batch
 }
 
@@ -45,10 +46,10 @@ func commitJob(t *testing.T, table *Table, batches ...[]change) error {
 	list := &workpb.CommitList{}
 	for _, changes := range slices.Backward(batches) {
 		w, err := table.Begin(t.Context(), "w", "", nil)
-		check(t, err)
-		check(t, w.WriteRecords(changeRecords(t, changes)))
+		must.OK(t, err)
+		must.OK(t, w.WriteRecords(changeRecords(t, changes)))
 		_, err = w.Finish()
-		check(t, err)
+		must.OK(t, err)
 		list.Files = slices.Insert(list.Files, 0, &workpb.OutputFile{Aside: fmt.Sprintf(stagedName, w.(*writer).attempt, len(changes))})
 	}
 	return table.Place(t.Context(), list)
@@ -77,9 +78,9 @@ func deletes(t *testing.T, db *Table) {
 			changes[i] = c
 		}
 		if isJob {
-			check(t, commitJob(t, planned(t, db.to, fmt.Sprint("changes-", round)), changes[:len(changes)/2], changes[len(changes)/2:]))
+			must.OK(t, commitJob(t, planned(t, db.to, fmt.Sprint("changes-", round)), changes[:len(changes)/2], changes[len(changes)/2:]))
 		} else {
-			check(t, db.Commit(t.Context(), &sink.Results{Records: []arrow.RecordBatch{changeRecords(t, changes)}}, nil))
+			must.OK(t, db.Commit(t.Context(), &sink.Results{Records: []arrow.RecordBatch{changeRecords(t, changes)}}, nil))
 		}
 		got := query(t, db, "SELECT concat(a, '/', (b IS NOT NULL)::text, '=', v) FROM t ORDER BY 1")
 		if want := slices.Sorted(maps.Values(model)); !slices.Equal(got, want) {
@@ -106,7 +107,7 @@ func rowsOfManySizes(t *testing.T, db *Table) {
 			b.Field(0).(*array.Int64Builder).Append(int64(i / 3))
 			b.Field(1).(*array.StringBuilder).Append(want[i/3])
 		}
-		check(t, db.Commit(t.Context(), &sink.Results{Records: []arrow.RecordBatch{b.NewRecordBatch()}}, nil))
+		must.OK(t, db.Commit(t.Context(), &sink.Results{Records: []arrow.RecordBatch{b.NewRecordBatch()}}, nil))
 		if got := query(t, db, "SELECT v FROM t ORDER BY k"); !slices.Equal(got, want) {
 			t.Fatal("a key has an older value than its last")
 		}
@@ -121,7 +122,7 @@ func wrongDeletes(t *testing.T, db *Table) {
 		wantError(t, db.Commit(t.Context(), results, nil), want)
 	}
 	db.to.Delete = "gone"
-	check(t, db.Commit(t.Context(), results, nil))
+	must.OK(t, db.Commit(t.Context(), results, nil))
 	retry := jobOf(db.to, "retry")
 	retry.Repair = workpb.Repair_REPAIR_ADD
 	wantError(t, NewTable(nil, retry).Check(t.Context()), "could undo later changes")
@@ -132,7 +133,7 @@ func nullKeyNote(t *testing.T, db *Table) {
 	db.OnSchemas(nil, func(n *pb.Note) { told = append(told, n) })
 	db.to.Key = []string{"gone", "b"}
 	for i, c := range []change{{B: new(1)}, {}, {}} { // only a part of the first key is NULL
-		check(t, db.Commit(t.Context(), &sink.Results{Records: []arrow.RecordBatch{changeRecords(t, []change{c})}}, nil))
+		must.OK(t, db.Commit(t.Context(), &sink.Results{Records: []arrow.RecordBatch{changeRecords(t, []change{c})}}, nil))
 		if len(told) != min(i, 1) || i > 0 && !note.NullKey.Is(told[0]) {
 			t.Fatalf("after row %d: %v", i, told)
 		}

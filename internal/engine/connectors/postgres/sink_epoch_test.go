@@ -20,6 +20,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
@@ -48,7 +49,7 @@ func TestPostgres(t *testing.T) {
 			to := tableOf(&pb.PostgresSink{Url: "postgres://postgres@" + server.Address + "/postgres", Table: "t"}, name)
 			defer to.Close()
 			_, err := to.Fence(t.Context())
-			check(t, err)
+			must.OK(t, err)
 			query(t, to, "DROP TABLE IF EXISTS t")
 			test(t, to)
 		})
@@ -58,15 +59,15 @@ func TestPostgres(t *testing.T) {
 func query(t *testing.T, to *Table, sql string) []string {
 	t.Helper()
 	rows, err := to.conn.Query(t.Context(), sql)
-	check(t, err)
+	must.OK(t, err)
 	values, err := pgx.CollectRows(rows, pgx.RowTo[string])
-	check(t, err)
+	must.OK(t, err)
 	return values
 }
 
 func endMarker(t *testing.T, to *Table) {
 	want := []string{"a", `\.`, "b\n\\.\nc", "", `\N`, "\t\r\",", `\`, "ü"}
-	check(t, to.Commit(t.Context(), texts(want...), nil))
+	must.OK(t, to.Commit(t.Context(), texts(want...), nil))
 	if got := query(t, to, "SELECT v FROM t ORDER BY ctid"); !slices.Equal(got, want) {
 		t.Errorf("got %q, want %q", got, want)
 	}
@@ -77,7 +78,7 @@ func refusedRows(t *testing.T, to *Table) {
 	for _, to.to.Key = range [][]string{nil, {"v"}} {
 		query(t, to, "DELETE FROM t")
 		rejected := collectRejects(to)
-		check(t, to.Commit(t.Context(), texts("x\x00", "a", "b", "bad", "c"), nil))
+		must.OK(t, to.Commit(t.Context(), texts("x\x00", "a", "b", "bad", "c"), nil))
 		if got := fmt.Sprint(query(t, to, "SELECT v FROM t ORDER BY v"), *rejected); got != `[a b c] [{"v":"x\u0000"} {"v":"bad"}]` {
 			t.Errorf("key %v: %s", to.to.Key, got)
 		}
@@ -109,7 +110,7 @@ func newColumns(t *testing.T, to *Table) {
 	query(t, to, "CREATE TABLE t (v bigint UNIQUE)")
 	wantError(t, to.Commit(t.Context(), wider, nil), `run ALTER TABLE "t" ADD COLUMN IF NOT EXISTS "a" bigint, ADD COLUMN IF NOT EXISTS "b" bigint;`)
 	query(t, to, "COMMENT ON TABLE t IS '"+ownComment+"'")
-	check(t, to.Commit(t.Context(), wider, nil))
+	must.OK(t, to.Commit(t.Context(), wider, nil))
 	if got := query(t, to, "SELECT t::text FROM t"); !slices.Equal(got, []string{"(0,3,)"}) {
 		t.Errorf("got %q", got)
 	}
@@ -137,10 +138,10 @@ func collectRejects(sink sink.Rejecter) *[]string {
 func largePostgresMarks(t *testing.T, to *Table) {
 	for i, size := range []int{1_200_000, 1_200_000, 300_000, 0} {
 		want := sink.JoinMark(fmt.Append(nil, i), []byte(strings.Repeat("1", size)))
-		check(t, to.Commit(t.Context(), texts("a"), want))
+		must.OK(t, to.Commit(t.Context(), texts("a"), want))
 		reader := tableOf(to.to, to.job)
 		got, err := reader.Last(t.Context())
-		check(t, reader.Close())
+		must.OK(t, reader.Close())
 		if err != nil || !slices.Equal(got, want) {
 			t.Fatalf("mark %d has %d bytes, want %d: %v", i, len(got), len(want), err)
 		}
@@ -172,11 +173,11 @@ func nestedValues(t *testing.T, to *Table) {
 
 // A keeper freezes during a COPY, which no server timeout ends. Its successor must still be able to take over.
 func frozenKeeper(t *testing.T, old *Table) {
-	check(t, old.Commit(t.Context(), texts("a"), []byte("1")))
-	check(t, old.exec(t.Context(), "BEGIN; UPDATE millrace_progress SET mark = '2' WHERE job = '%s'", old.job))
+	must.OK(t, old.Commit(t.Context(), texts("a"), []byte("1")))
+	must.OK(t, old.exec(t.Context(), "BEGIN; UPDATE millrace_progress SET mark = '2' WHERE job = '%s'", old.job))
 	wire := old.conn.PgConn().Frontend()
 	wire.Send(&pgproto3.Query{String: "COPY t FROM STDIN"})
-	check(t, wire.Flush())
+	must.OK(t, wire.Flush())
 	next := tableOf(old.to, old.job)
 	defer next.Close()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
@@ -184,13 +185,13 @@ func frozenKeeper(t *testing.T, old *Table) {
 	if mark, err := next.Fence(ctx); err != nil || string(mark) != "1" {
 		t.Fatalf("the successor gets the mark %q: %v", mark, err)
 	}
-	check(t, next.Commit(t.Context(), texts("b"), []byte("2")))
+	must.OK(t, next.Commit(t.Context(), texts("b"), []byte("2")))
 }
 
 func steadyCatalog(t *testing.T, to *Table) {
 	to.to.Key = []string{"v"}
 	versions := func(value string) string {
-		check(t, to.Commit(t.Context(), texts(value), nil))
+		must.OK(t, to.Commit(t.Context(), texts(value), nil))
 		return fmt.Sprint(query(t, to, "SELECT concat(oid, '/', xmin) FROM pg_class WHERE relnamespace = pg_my_temp_schema() ORDER BY 1"))
 	}
 	if first, second := versions("a"), versions("b"); first != second || first == "[]" {
@@ -205,14 +206,7 @@ func withoutTLS(t *testing.T, db *Table) {
 	address := fmt.Sprint("0.0.0.0:", db.conn.Config().Port)
 	for parameters, want := range map[string]string{"": "?tls=false", "?tls=false": "<nil>"} {
 		rules, err := network.Parse([]string{address + "=DB" + parameters})
-		check(t, err)
+		must.OK(t, err)
 		wantError(t, NewTable(rules, jobOf(&pb.PostgresSink{Url: "postgres://postgres@" + address + "/postgres", Table: "t"}, "")).Check(t.Context()), want)
-	}
-}
-
-func check(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
 	}
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
 	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // A new schema version promotes one field from long to double, and another from int to long. The query renames the
@@ -20,11 +21,11 @@ func promotedFields(t *testing.T, to *Table) {
 	query(t, to, "INSERT INTO t VALUES (9007199254740993, 1)")
 	schema := arrow.NewSchema([]arrow.Field{{Name: "amount", Type: arrow.PrimitiveTypes.Float64}, {Name: "order_id", Type: arrow.PrimitiveTypes.Int64}}, nil)
 	batch, _, err := array.RecordFromJSON(memory.DefaultAllocator, schema, strings.NewReader(`[{"amount": 1.5, "order_id": 5000000000}]`))
-	check(t, err)
+	must.OK(t, err)
 	results := &sink.Results{}
-	check(t, results.WriteRecords(batch))
+	must.OK(t, results.WriteRecords(batch))
 	to.OnSchemas([]string{"amount", "id"}, nil)
-	check(t, to.Commit(t.Context(), results, nil))
+	must.OK(t, to.Commit(t.Context(), results, nil))
 	if got := fmt.Sprint(query(t, to, "SELECT t::text FROM t ORDER BY order_id")); got != "[(9007199254740993,1) (1.5,5000000000)]" {
 		t.Errorf("got %s", got)
 	}

@@ -10,6 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
+	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/internal/tests/sinktest"
 )
 
@@ -20,13 +21,13 @@ func newBookmarks() sink.Bookmarks {
 // increment stages a row for an incremental job, and returns a function that commits the job.
 func increment(t *testing.T, b sink.Bookmarks, db *Table, value string) func() error {
 	job, err := sinktest.Incremental(t.Context(), b, &pb.Sink{Postgres: db.to})
-	check(t, err)
+	must.OK(t, err)
 	job.Plan.SinkMarker, err = NewTable(nil, job).Mark(t.Context())
-	check(t, err)
+	must.OK(t, err)
 	list, err := stage(t, NewTable(nil, job), value)
-	check(t, err)
+	must.OK(t, err)
 	encoded, err := proto.Marshal(list)
-	check(t, err)
+	must.OK(t, err)
 	return func() error { return sinktest.Commit(t.Context(), b, job, encoded) }
 }
 
@@ -50,13 +51,13 @@ func changedTables(t *testing.T, db *Table) {
 	} {
 		query(t, db, "DROP TABLE IF EXISTS t")
 		b := newBookmarks()
-		check(t, increment(t, b, db, "a")())
-		check(t, db.exec(t.Context(), "%s", c.sql))
+		must.OK(t, increment(t, b, db, "a")())
+		must.OK(t, db.exec(t.Context(), "%s", c.sql))
 		if c.job != 0 {
 			other := planned(t, &pb.PostgresSink{Url: db.to.Url, Table: "t", IfExists: c.job}, "ordinary")
 			list, err := stage(t, other, "c")
-			check(t, err)
-			check(t, other.Place(t.Context(), list))
+			must.OK(t, err)
+			must.OK(t, other.Place(t.Context(), list))
 		}
 		if got := sinktest.Next(t.Context(), b, &pb.Sink{Postgres: &pb.PostgresSink{Url: db.to.Url, Table: "public.T"}}); got != c.want {
 			t.Errorf("%v: got %s", c, got)
@@ -75,10 +76,10 @@ func stoppedBookmarks(t *testing.T, db *Table) {
 	query(t, db, "ALTER TABLE t DROP CONSTRAINT good")
 	first := increment(t, b, db, "a")
 	wantError(t, refused(), "another job")
-	check(t, first())
+	must.OK(t, first())
 	wantError(t, conflictingJob(), "another job")
-	check(t, increment(t, b, db, "b")())
-	check(t, first())
+	must.OK(t, increment(t, b, db, "b")())
+	must.OK(t, first())
 	if got := fmt.Sprint(query(t, db, "TABLE t ORDER BY v")); got != "[a b]" {
 		t.Errorf("got %s", got)
 	}

@@ -12,6 +12,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/connectors/postgres/pg"
+	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
@@ -22,11 +23,11 @@ func pooledDatabase(t *testing.T, db *Table, settings string) string {
 	if errors.Is(err, testservers.ErrMissing) {
 		t.Skipf("SKIPPED: %v", err)
 	}
-	check(t, err)
-	t.Cleanup(func() { check(t, pooler.Close()) })
-	check(t, db.exec(t.Context(), "CREATE DATABASE %s", db.job))
+	must.OK(t, err)
+	t.Cleanup(func() { must.OK(t, pooler.Close()) })
+	must.OK(t, db.exec(t.Context(), "CREATE DATABASE %s", db.job))
 	for _, setting := range []string{"IntervalStyle = iso_8601", "DateStyle = 'SQL, DMY'", "extra_float_digits = -5", "array_nulls = off"} {
-		check(t, db.exec(t.Context(), "ALTER DATABASE %s SET %s", db.job, setting))
+		must.OK(t, db.exec(t.Context(), "ALTER DATABASE %s SET %s", db.job, setting))
 	}
 	return "postgres://postgres@" + pooler.Address + "/" + db.job
 }
@@ -35,17 +36,17 @@ func pooledDatabase(t *testing.T, db *Table, settings string) string {
 func ask(t *testing.T, url, sql string) []string {
 	t.Helper()
 	conn, err := pgx.Connect(t.Context(), url+"?default_query_exec_mode=exec")
-	check(t, err)
+	must.OK(t, err)
 	defer conn.Close(context.Background())
 	rows, _ := conn.Query(t.Context(), sql) // rows has the error
 	values, err := pgx.CollectRows(rows, pgx.RowTo[string])
-	check(t, err)
+	must.OK(t, err)
 	return values
 }
 
 func openInput(t *testing.T, url string) *pg.Table {
 	table, err := pg.Open(t.Context(), nil, pg.ParseInput(url))
-	check(t, err)
+	must.OK(t, err)
 	return table
 }
 
@@ -54,7 +55,7 @@ func readFirstColumn(t *testing.T, url string) (values string) {
 	table := openInput(t, url)
 	defer table.Close()
 	for batch, err := range table.Read(t.Context(), table.Columns(), "", nil, nil) {
-		check(t, err)
+		must.OK(t, err)
 		for row := range int(batch.NumRows()) {
 			values += batch.Column(0).ValueStr(row)
 		}
@@ -67,7 +68,7 @@ func cursorOf(t *testing.T, url string) string {
 	table := openInput(t, url)
 	defer table.Close()
 	cursor, err := table.FindCursor(t.Context())
-	check(t, err)
+	must.OK(t, err)
 	return cursor.GetUntil()
 }
 
@@ -89,13 +90,13 @@ func poolerKeepsNothing(t *testing.T, db *Table) {
 		}
 	}
 	one := recordOf(t, `{"n": 1}`, arrow.Field{Name: "n", Type: arrow.PrimitiveTypes.Int32})
-	check(t, runJob(t, nil, jobOf(&pb.PostgresSink{Url: url, Table: "x"}, "job"), one))
+	must.OK(t, runJob(t, nil, jobOf(&pb.PostgresSink{Url: url, Table: "x"}, "job"), one))
 	wantNoChange("a job")
 	wantError(t, runJob(t, nil, jobOf(&pb.PostgresSink{Url: url, Table: "x"}, "job"), one), "is not empty")
 	wantNoChange("a failed job")
-	check(t, runStream(t, nil, jobOf(&pb.PostgresSink{Url: url, Table: "y", Key: []string{"n"}}, "stream"), one, nil))
+	must.OK(t, runStream(t, nil, jobOf(&pb.PostgresSink{Url: url, Table: "y", Key: []string{"n"}}, "stream"), one, nil))
 	wantNoChange("a stream")
-	check(t, increment(t, newBookmarks(), tableOf(&pb.PostgresSink{Url: url, Table: "z"}, ""), "a")())
+	must.OK(t, increment(t, newBookmarks(), tableOf(&pb.PostgresSink{Url: url, Table: "z"}, ""), "a")())
 	wantNoChange("an incremental job")
 	cursorOf(t, url+"?table=ids")
 	wantNoChange("finding a cursor")
@@ -114,8 +115,8 @@ func poolerChangesConnections(t *testing.T, db *Table) {
 	ask(t, url, "CREATE TABLE t (v checked UNIQUE, words text[], seen text DEFAULT "+settings+", day date NOT NULL DEFAULT '2001-02-03')")
 	fields := []arrow.Field{{Name: "v", Type: arrow.BinaryTypes.String}, {Name: "words", Type: arrow.ListOf(arrow.BinaryTypes.String)}}
 	to := &pb.PostgresSink{Url: url, Table: "t", Key: []string{"v"}}
-	check(t, runJob(t, nil, jobOf(to, "job"), recordOf(t, `{"v": "job", "words": [null]}`, fields...)))
-	check(t, runStream(t, nil, jobOf(to, "stream"), recordOf(t, `{"v": "stream", "words": [null]}`, fields...), nil))
+	must.OK(t, runJob(t, nil, jobOf(to, "job"), recordOf(t, `{"v": "job", "words": [null]}`, fields...)))
+	must.OK(t, runStream(t, nil, jobOf(to, "stream"), recordOf(t, `{"v": "stream", "words": [null]}`, fields...), nil))
 	if got := ask(t, url, "SELECT seen FROM t WHERE words[1] IS NULL"); !slices.Equal(got, []string{want, want}) {
 		t.Errorf("writing: got %q, want %q twice", got, want)
 	}

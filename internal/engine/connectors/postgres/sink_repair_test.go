@@ -7,11 +7,12 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 func commit(t *testing.T, table *Table, values ...string) error {
 	list, err := stage(t, table, values...)
-	check(t, err)
+	must.OK(t, err)
 	if list, err = table.List(t.Context(), list.GetFiles()); err == nil {
 		err = table.Place(t.Context(), list)
 	}
@@ -29,7 +30,7 @@ func restart(t *testing.T, db *Table) {
 	plan(t, job)
 	_, err := stage(t, first, "1")
 	wantError(t, err, "is gone")
-	check(t, commit(t, second, "01"))
+	must.OK(t, commit(t, second, "01"))
 }
 
 // A job writes the rows "a" and "b", and its retry writes the rows "b" and "c".
@@ -61,24 +62,24 @@ func repairs(t *testing.T, db *Table) {
 		{replace, keyed, "CREATE TABLE u (v text REFERENCES t (v) INITIALLY DEFERRED); INSERT INTO u VALUES ('a')", "ab", "violates"},
 		{replace, partitioned, "CREATE TABLE u (v text REFERENCES part (v) ON DELETE CASCADE)", "ab", "foreign key"},
 	} {
-		check(t, db.exec(t.Context(), "DROP TABLE IF EXISTS u, t; %s", c.before))
+		must.OK(t, db.exec(t.Context(), "DROP TABLE IF EXISTS u, t; %s", c.before))
 		to := &pb.PostgresSink{Url: db.to.GetUrl(), Table: "t", Key: []string{"v"}}
 		if c.before == "" {
 			to.Key, to.IfExists = nil, pb.IfExists_IF_EXISTS_OVERWRITE
 		}
 		job := jobOf(to, fmt.Sprint("repair-", i))
 		job.Retriable = true
-		check(t, commit(t, plan(t, job), "a", "b"))
-		check(t, db.exec(t.Context(), "%s", c.between))
+		must.OK(t, commit(t, plan(t, job), "a", "b"))
+		must.OK(t, db.exec(t.Context(), "%s", c.between))
 		if c.between == laterJob {
-			check(t, commit(t, planned(t, to, "later"), "a"))
+			must.OK(t, commit(t, planned(t, to, "later"), "a"))
 		}
 		job.Retry, job.Repair, job.Commits = 1, c.repair, []*workpb.Commit{{}}
 		if err := commit(t, plan(t, job), "b", "c"); c.refusal != "" {
 			wantError(t, err, c.refusal)
-		} else if check(t, err); c.repair == replace { // the next retry must find the rows of this retry
+		} else if must.OK(t, err); c.repair == replace { // the next retry must find the rows of this retry
 			job.Retry++
-			check(t, commit(t, plan(t, job), "b", "c"))
+			must.OK(t, commit(t, plan(t, job), "b", "c"))
 		} else if to.Key == nil { // the job has not learned of this retry's commit
 			wantError(t, NewTable(nil, job).Check(t.Context()), "would add them again")
 		}

@@ -17,12 +17,13 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // intentOf returns a batch with the given columns and one row, which is written as a JSON object.
 func recordOf(t *testing.T, row string, fields ...arrow.Field) arrow.RecordBatch {
 	batch, _, err := array.RecordFromJSON(memory.DefaultAllocator, arrow.NewSchema(fields, nil), strings.NewReader("["+row+"]"))
-	check(t, err)
+	must.OK(t, err)
 	return batch
 }
 
@@ -30,11 +31,11 @@ func recordOf(t *testing.T, row string, fields ...arrow.Field) arrow.RecordBatch
 func runJob(t *testing.T, rules *network.Rules, job *workpb.JobContext, batch arrow.RecordBatch) error {
 	table := plan(t, job)
 	table.rules = rules
-	defer func() { check(t, table.Discard(t.Context())) }()
+	defer func() { must.OK(t, table.Discard(t.Context())) }()
 	w, err := table.Begin(t.Context(), "w", "", nil)
-	check(t, err)
+	must.OK(t, err)
 	defer w.Abandon()
-	check(t, w.WriteRecords(batch))
+	must.OK(t, w.WriteRecords(batch))
 	if _, err := w.Finish(); err != nil {
 		return err
 	}
@@ -48,20 +49,20 @@ func runStream(t *testing.T, rules *network.Rules, job *workpb.JobContext, batch
 	defer table.Close()
 	table.OnReject(reject)
 	_, err := table.Fence(t.Context())
-	check(t, err)
+	must.OK(t, err)
 	return table.Commit(t.Context(), &sink.Results{Records: []arrow.RecordBatch{batch}}, nil)
 }
 
 // rulesFor returns rules that allow the test's server, with a suffix such as ?read=true.
 func rulesFor(t *testing.T, db *Table, suffix string) *network.Rules {
 	rules, err := network.Parse([]string{fmt.Sprint("127.0.0.1:", db.conn.Config().Port, suffix), "other:5432"})
-	check(t, err)
+	must.OK(t, err)
 	return rules
 }
 
 // A refused upsert shows the stored row only to a job that may read it.
 func writeOnlyRows(t *testing.T, db *Table) {
-	check(t, db.exec(t.Context(), `CREATE TABLE acct (id int PRIMARY KEY, secret text, balance int, reserved int, CHECK (reserved <= balance));
+	must.OK(t, db.exec(t.Context(), `CREATE TABLE acct (id int PRIMARY KEY, secret text, balance int, reserved int, CHECK (reserved <= balance));
 		INSERT INTO acct VALUES (1, 'CANARY-ROW', 100, 0)`))
 	number := arrow.PrimitiveTypes.Int32
 	batch := recordOf(t, `{"id": 1, "reserved": 2000000000}`, arrow.Field{Name: "id", Type: number}, arrow.Field{Name: "reserved", Type: number})
@@ -102,7 +103,7 @@ func writeOnlyErrors(t *testing.T, db *Table) {
 		{trigger, "EXECUTE format('SELECT %L, %L::text, 1 / 0', NEW.v, 'CANARY');", "division by zero"},
 	} {
 		const function = "CREATE OR REPLACE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN %s RETURN NEW; END $$"
-		check(t, db.exec(t.Context(), "DROP TABLE IF EXISTS t; "+function+"; %s", c.body, c.table))
+		must.OK(t, db.exec(t.Context(), "DROP TABLE IF EXISTS t; "+function+"; %s", c.body, c.table))
 		job := jobOf(&pb.PostgresSink{Url: db.to.GetUrl(), Table: "t", IfExists: pb.IfExists_IF_EXISTS_APPEND}, "write-only")
 		batch := texts("\nCOPY t, line 1, column v").Records[0]
 		ofJob := runJob(t, rules, job, batch)
@@ -113,7 +114,7 @@ func writeOnlyErrors(t *testing.T, db *Table) {
 			}
 		}
 	}
-	check(t, db.exec(t.Context(), "DROP TABLE t; CREATE TABLE t (v int)"))
+	must.OK(t, db.exec(t.Context(), "DROP TABLE t; CREATE TABLE t (v int)"))
 	wantError(t, runJob(t, rules, jobOf(db.to, "write-only"), texts("a").Records[0]), "column v: invalid input syntax")
 }
 
@@ -123,7 +124,7 @@ func writeOnlyConnection(t *testing.T, db *Table) {
 	query(t, db, "CREATE USER writer PASSWORD 'granted'")
 	t.Setenv("DB", "granted")
 	conn, err := pg.Connect(t.Context(), rulesFor(t, db, "=DB"), db.to.GetUrl()+"?user=writer", "UTC")
-	check(t, err)
+	must.OK(t, err)
 	defer conn.Close(t.Context())
 	_, err = conn.Exec(t.Context(), `DO $$ BEGIN EXECUTE 'DO $CANARY$ BEGIN
 		RAISE ''refused'' USING CONSTRAINT = ''rule'', DETAIL = ''CANARY'', HINT = ''CANARY'', COLUMN = ''CANARY''; END $CANARY$'; END $$`)

@@ -19,6 +19,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // rowWith returns one row of NULLs, with the column v and the given one, as in "n BIGINT".
@@ -37,12 +38,12 @@ func (l lab) writeWith(job *workpb.JobContext, columns ...string) *workpb.Commit
 	var files []*workpb.OutputFile
 	for i, column := range columns {
 		w, err := tableOf(job).Begin(l.Context(), "w", "attempt"+string(rune('a'+i)), nil)
-		l.check(err)
-		l.check(w.WriteRecords(rowWith(column)))
+		must.OK(l, err)
+		must.OK(l, w.WriteRecords(rowWith(column)))
 		files = append(files, l.finish(w)...)
 	}
 	list, err := tableOf(job).List(l.Context(), files)
-	l.check(err)
+	must.OK(l, err)
 	return list
 }
 
@@ -50,16 +51,16 @@ func (l lab) writeWith(job *workpb.JobContext, columns ...string) *workpb.Commit
 func (l lab) finish(w sink.Writer) (files []*workpb.OutputFile) {
 	l.Helper()
 	out, err := w.Finish()
-	l.check(err)
+	must.OK(l, err)
 	frames, err := output.Open(l.Context(), nil, out)
-	l.check(err)
+	must.OK(l, err)
 	for from := bufio.NewReader(frames.Bytes()); ; {
 		file := &workpb.OutputFile{}
 		err := protodelim.UnmarshalFrom(from, file)
 		if err == io.EOF {
 			return files
 		}
-		l.check(err)
+		must.OK(l, err)
 		files = append(files, file)
 	}
 }
@@ -67,7 +68,7 @@ func (l lab) finish(w sink.Writer) (files []*workpb.OutputFile) {
 func (l lab) wantColumns(want string) {
 	l.Helper()
 	s, err := tableOf(l.job("reader", 0)).current(l.Context())
-	l.check(err)
+	must.OK(l, err)
 	if got := fullType(lake.Field{Type: "STRUCT", Children: s.Columns}); strings.ReplaceAll(got, `"`, "") != "STRUCT("+want+")" {
 		l.Fatalf("the table has the columns %s, want %s", got, want)
 	}
@@ -88,7 +89,7 @@ func TestConcurrentJobsAddColumns(t *testing.T) {
 	slow := l.interrupt(jobs["slow"], func(commit func() error) error {
 		return errors.Join(place(tableOf(jobs["fast"]), "a BIGINT", "b DATE"), commit())
 	})
-	l.check(place(slow, "c DOUBLE", "a BIGINT"))
+	must.OK(l, place(slow, "c DOUBLE", "a BIGINT"))
 	l.fails(place(tableOf(jobs["other"]), "a DOUBLE"), "was given other columns")
 	l.fails(place(tableOf(jobs["uneven"]), "d DOUBLE", "d DATE"), "differ from batch to batch")
 	l.discard(jobs["other"])
@@ -102,12 +103,12 @@ func TestAColumnShowsItsTypeWithinAnAttempt(t *testing.T) {
 	l.run(l.job("first", 0), 1)
 	job := l.plan(l.job("job", appends))
 	w, err := tableOf(job).Begin(l.Context(), "w", "attempt", nil)
-	l.check(err)
+	must.OK(l, err)
 	for _, column := range []string{"n VARCHAR", "n DOUBLE", "n VARCHAR"} {
-		l.check(w.WriteRecords(rowWith(column)))
+		must.OK(l, w.WriteRecords(rowWith(column)))
 	}
 	list, err := tableOf(job).List(l.Context(), l.finish(w))
-	l.check(errors.Join(err, tableOf(job).Place(l.Context(), list)))
+	must.OK(l, errors.Join(err, tableOf(job).Place(l.Context(), list)))
 	l.wantColumns("v VARCHAR, n DOUBLE")
 	l.want(0, 1, 1, 2)
 }
@@ -126,14 +127,14 @@ func TestAStreamAddsColumnsBeforeRows(t *testing.T) {
 	})
 	results := &sink.Results{Records: []arrow.RecordBatch{rowWith("n BIGINT")}}
 	_, err := dying.Fence(l.Context())
-	l.check(err)
+	must.OK(l, err)
 	l.fails(dying.Commit(l.Context(), results, []byte("1")), "closed")
 	l.wantColumns("v VARCHAR, n BIGINT")
 
 	// The next lease has the same plan, which lacks the column.
 	next := tableOf(job)
 	_, err = next.Fence(l.Context())
-	l.check(errors.Join(err, next.Commit(l.Context(), results, []byte("2"))))
+	must.OK(l, errors.Join(err, next.Commit(l.Context(), results, []byte("2"))))
 	l.wantColumns("v VARCHAR, n BIGINT")
 	l.want(0, 1, 1, 1)
 }
@@ -161,12 +162,12 @@ func TestAContinuedJobSeesAnAlteredTable(t *testing.T) {
 	job := l.plan(l.job("job", appends))
 	job.Plan.OutputTable.Own = false
 	w, err := tableOf(job).Begin(l.Context(), "w", "refused", nil)
-	l.check(err)
+	must.OK(l, err)
 	l.fails(w.WriteRecords(rowWith("n BIGINT")), "ALTER TABLE")
 	w.Abandon()
 
 	other := l.plan(l.job("other", appends))
-	l.check(tableOf(other).Place(l.Context(), l.writeWith(other, "n BIGINT")))
-	l.check(tableOf(job).Place(l.Context(), l.writeWith(job, "n BIGINT")))
+	must.OK(l, tableOf(other).Place(l.Context(), l.writeWith(other, "n BIGINT")))
+	must.OK(l, tableOf(job).Place(l.Context(), l.writeWith(job, "n BIGINT")))
 	l.want(0, 1, 1, 1)
 }

@@ -26,6 +26,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/internal/tests/sinktest"
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
@@ -44,13 +45,6 @@ func everywhere(t *testing.T, test func(lab)) {
 		b.Setenv()
 		test(lab{t, b.URL("t")})
 	})
-}
-
-func (l lab) check(err error) {
-	l.Helper()
-	if err != nil {
-		l.Fatal(err)
-	}
 }
 
 func (l lab) fails(err error, text string) {
@@ -76,11 +70,11 @@ func (l lab) plan(job *workpb.JobContext) *workpb.JobContext {
 	var err error
 	job.Plan.FileEncoding = &workpb.EncodeStep{Format: pb.Format_FORMAT_PARQUET}
 	job.Plan.OutputTable, _, err = tableOf(job).Describe(l.Context())
-	l.check(err)
+	must.OK(l, err)
 	job.Plan.OutputTable.Columns = []*workpb.LakeField{{Name: "v", Type: "VARCHAR"}}
 	if job.GetSpec().GetFollow() == nil {
 		job.Plan.SinkMarker, err = tableOf(job).Mark(l.Context())
-		l.check(err)
+		must.OK(l, err)
 	}
 	return job
 }
@@ -92,23 +86,23 @@ func (l lab) write(job *workpb.JobContext, rows int) *workpb.CommitList {
 	file := &workpb.OutputFile{}
 	for _, attempt := range []string{"loser", "winner"} {
 		w, err := tableOf(job).Begin(l.Context(), "w", attempt, nil)
-		l.check(err)
-		l.check(w.WriteRecords(sinktest.Texts(make([]string, rows)...).Records[0]))
+		must.OK(l, err)
+		must.OK(l, w.WriteRecords(sinktest.Texts(make([]string, rows)...).Records[0]))
 		out, err := w.Finish()
-		l.check(err)
+		must.OK(l, err)
 		frames, err := output.Open(l.Context(), nil, out)
-		l.check(err)
-		l.check(protodelim.UnmarshalFrom(bufio.NewReader(frames.Bytes()), file))
+		must.OK(l, err)
+		must.OK(l, protodelim.UnmarshalFrom(bufio.NewReader(frames.Bytes()), file))
 	}
 	list, err := tableOf(job).List(l.Context(), []*workpb.OutputFile{file})
-	l.check(err)
+	must.OK(l, err)
 	return list
 }
 
 func (l lab) run(job *workpb.JobContext, rows int) {
 	l.Helper()
 	list := l.write(l.plan(job), rows)
-	l.check(tableOf(job).Place(l.Context(), list))
+	must.OK(l, tableOf(job).Place(l.Context(), list))
 }
 
 // want checks the number of rows in each of the table's files. It also checks that the folder has no staged files.
@@ -117,18 +111,18 @@ func (l lab) want(others int, rows ...int64) {
 	l.Helper()
 	t := tableOf(l.job("reader", 0))
 	s, err := t.current(l.Context())
-	l.check(err)
+	must.OK(l, err)
 	_, files, err := t.split(l.Context(), s, nil)
-	l.check(err)
+	must.OK(l, err)
 	var got []int64
 	for _, file := range files {
 		opened, err := lake.In(nil).Open(l.Context(), file.Path)
-		l.check(err)
-		l.check(opened.Close())
+		must.OK(l, err)
+		must.OK(l, opened.Close())
 		got = append(got, file.Rows)
 	}
 	all := 0
-	l.check(t.data().Walk(l.Context(), func(name string, _ time.Time) {
+	must.OK(l, t.data().Walk(l.Context(), func(name string, _ time.Time) {
 		if strings.HasSuffix(name, sink.TableExtension) {
 			all++
 		}
@@ -150,7 +144,7 @@ func (i interrupted) Commit(ctx context.Context, c *lake.Change) error {
 
 func (l lab) interrupt(job *workpb.JobContext, commit func(do func() error) error) *Table {
 	t := tableOf(job)
-	l.check(t.open())
+	must.OK(l, t.open())
 	t.log = interrupted{t.log, commit}
 	return t
 }
@@ -158,7 +152,7 @@ func (l lab) interrupt(job *workpb.JobContext, commit func(do func() error) erro
 // discard calls Discard without a plan, as happens when the record of an expired run is cleaned up.
 func (l lab) discard(job *workpb.JobContext) {
 	l.Helper()
-	l.check(tableOf(&workpb.JobContext{JobId: job.GetJobId(), Retry: job.GetRetry(), Spec: job.GetSpec()}).Discard(l.Context()))
+	must.OK(l, tableOf(&workpb.JobContext{JobId: job.GetJobId(), Retry: job.GetRetry(), Spec: job.GetSpec()}).Discard(l.Context()))
 }
 
 const (
@@ -172,7 +166,7 @@ func TestDiscardRemovesOnlyFilesThatNoCommitNames(t *testing.T) {
 		first := l.plan(l.job("first", 0))
 		list := l.write(first, 1)
 		for range 2 {
-			l.check(tableOf(first).Place(ctx, list))
+			must.OK(l, tableOf(first).Place(ctx, list))
 			l.want(0, 1)
 		}
 
@@ -188,11 +182,11 @@ func TestDiscardRemovesOnlyFilesThatNoCommitNames(t *testing.T) {
 		l.want(0, 1)
 
 		fast := l.plan(l.job("fast", appends))
-		l.check(l.interrupt(fast, func(commit func() error) error { defer l.discard(fast); return commit() }).Place(ctx, l.write(fast, 4)))
+		must.OK(l, l.interrupt(fast, func(commit func() error) error { defer l.discard(fast); return commit() }).Place(ctx, l.write(fast, 4)))
 		l.want(0, 1, 4)
 
 		unanswered := l.plan(l.job("unanswered", appends))
-		l.check(l.interrupt(unanswered, func(commit func() error) error { return errors.Join(commit(), fs.ErrClosed) }).Place(ctx, l.write(unanswered, 5)))
+		must.OK(l, l.interrupt(unanswered, func(commit func() error) error { return errors.Join(commit(), fs.ErrClosed) }).Place(ctx, l.write(unanswered, 5)))
 		l.want(0, 1, 4, 5)
 		l.fails(tableOf(l.job("unanswered", appends)).Check(ctx), "would double them")
 	})
@@ -219,7 +213,7 @@ func TestACommitInDoubtSaysSo(t *testing.T) {
 	l := lab{t, t.TempDir()}
 	job := l.plan(l.job("job", 0))
 	to := tableOf(job)
-	l.check(to.open())
+	must.OK(l, to.open())
 	to.log = unreachable{to.log}
 	l.fails(to.Place(l.Context(), l.write(job, 1)), "may have the job's rows")
 }
@@ -263,9 +257,9 @@ func TestTheLogDecidesOnBookmarks(t *testing.T) {
 		own, other := sink.Bookmarks{Store: store.NewMemory(), SinkOf: sinkOf}, sink.Bookmarks{Store: store.NewMemory(), SinkOf: sinkOf}
 		begin := func(b sink.Bookmarks, rows int) (*workpb.JobContext, []byte) {
 			job, err := sinktest.Incremental(ctx, b, to)
-			l.check(err)
+			must.OK(l, err)
 			list, err := proto.Marshal(l.write(l.plan(job), rows))
-			l.check(err)
+			must.OK(l, err)
 			return job, list
 		}
 		wantNext := func(b sink.Bookmarks, want string) {
@@ -276,7 +270,7 @@ func TestTheLogDecidesOnBookmarks(t *testing.T) {
 		}
 		job, list := begin(own, 1)
 		conflictingJob, conflictingList := begin(other, 2)
-		l.check(sinktest.Commit(ctx, own, job, list))
+		must.OK(l, sinktest.Commit(ctx, own, job, list))
 		l.fails(sinktest.Commit(ctx, other, conflictingJob, conflictingList), "")
 		l.want(0, 1)
 		wantNext(own, "2")
@@ -297,7 +291,7 @@ func TestTheLogDecidesOnBookmarks(t *testing.T) {
 		slow.SinkOf = func(job *workpb.JobContext) sink.Sink {
 			return l.interrupt(job, func(commit func() error) error { defer wantNext(own, "3"); return commit() })
 		}
-		l.check(sinktest.Commit(ctx, slow, job, list))
+		must.OK(l, sinktest.Commit(ctx, slow, job, list))
 		l.want(0, 1, 4)
 
 		l.run(l.job("plain", overwrites), 5)
@@ -314,7 +308,7 @@ func (l lab) wantPlanWarns(bookmarks store.Store, kind *note.Kind) {
 		Sink: l.sink(0), Incremental: true,
 	}
 	plan, err := planner.Plan(l.Context(), &workpb.JobContext{JobId: "next", Spec: spec}, planner.Deps{Store: bookmarks, Threads: 1})
-	l.check(err)
+	must.OK(l, err)
 	if !slices.ContainsFunc(plan.GetNotes(), kind.Is) {
 		l.Errorf("the plan has the notes %v, want %s", plan.GetNotes(), kind.Name)
 	}
@@ -347,13 +341,13 @@ func TestARefilledTableIsNoticed(t *testing.T) {
 		l := lab{t, t.TempDir()}
 		b := sink.Bookmarks{Store: store.NewMemory(), SinkOf: func(job *workpb.JobContext) sink.Sink { return tableOf(job) }}
 		job, err := sinktest.Incremental(t.Context(), b, l.sink(0))
-		l.check(err)
+		must.OK(l, err)
 		list := l.write(l.plan(job), 1)
 		encoded, err := proto.Marshal(list)
-		l.check(errors.Join(err, sinktest.Commit(t.Context(), b, job, encoded)))
+		must.OK(l, errors.Join(err, sinktest.Commit(t.Context(), b, job, encoded)))
 		for i, text := range c.commits {
 			text = strings.ReplaceAll(text, "OWN", list.GetFiles()[0].GetName())
-			l.check(os.WriteFile(filepath.Join(l.folder, "_delta_log", fmt.Sprintf("%020d.json", i+1)), []byte(text), 0o644))
+			must.OK(l, os.WriteFile(filepath.Join(l.folder, "_delta_log", fmt.Sprintf("%020d.json", i+1)), []byte(text), 0o644))
 		}
 		if got := sinktest.Next(t.Context(), b, l.sink(0)); got != c.want {
 			t.Errorf("after %s: got %s, want %s", c.commits, got, c.want)
@@ -381,7 +375,7 @@ func TestAStreamLogsEachEpochOnce(t *testing.T) {
 		} {
 			dying := l.interrupt(job, stop)
 			_, err := dying.Fence(ctx)
-			l.check(err)
+			must.OK(l, err)
 			l.fails(dying.Commit(ctx, sinktest.Texts(make([]string, i+1)...), fmt.Append(nil, i)), "closed")
 			wantMark(tableOf(job), fmt.Sprint(i))
 		}
@@ -389,7 +383,7 @@ func TestAStreamLogsEachEpochOnce(t *testing.T) {
 		wantMark(frozen, "1")
 		wantMark(next, "1")
 		l.fails(frozen.Commit(ctx, sinktest.Texts("frozen"), []byte("2")), "taken over")
-		l.check(next.Commit(ctx, &sink.Results{}, []byte("2")))
+		must.OK(l, next.Commit(ctx, &sink.Results{}, []byte("2")))
 		l.want(0, 1, 2)
 		if s, err := next.current(ctx); err != nil || s.Version != 1 {
 			l.Errorf("two epochs with rows have made the version %v: %v", s, err)
@@ -404,7 +398,7 @@ func TestAStreamsLastEpochMustFitTheTable(t *testing.T) {
 	job.Spec.Follow = &pb.Follow{}
 	dying := l.interrupt(l.plan(job), func(func() error) error { return fs.ErrClosed })
 	_, err := dying.Fence(l.Context())
-	l.check(err)
+	must.OK(l, err)
 	l.fails(dying.Commit(l.Context(), sinktest.Texts("a"), []byte("1")), "closed")
 	for _, other := range []*workpb.LakeField{{Name: "renamed", Type: "VARCHAR"}, {Name: "v", Type: "BIGINT"}} {
 		job.Plan.OutputTable.Columns = []*workpb.LakeField{other}
@@ -413,7 +407,7 @@ func TestAStreamsLastEpochMustFitTheTable(t *testing.T) {
 	}
 	job.Plan.OutputTable.Columns = []*workpb.LakeField{{Name: "v", Type: "VARCHAR"}, {Name: "added", Type: "BIGINT"}}
 	_, err = tableOf(job).Fence(l.Context())
-	l.check(err)
+	must.OK(l, err)
 	l.want(0, 1)
 }
 
@@ -424,9 +418,9 @@ func TestAStreamIsRefusedAfterARestore(t *testing.T) {
 	job.Spec.Follow = &pb.Follow{}
 	s := tableOf(l.plan(job))
 	_, err := s.Fence(l.Context())
-	l.check(errors.Join(err, s.Commit(l.Context(), sinktest.Texts("a"), []byte("1"))))
+	must.OK(l, errors.Join(err, s.Commit(l.Context(), sinktest.Texts("a"), []byte("1"))))
 	restore := `{"commitInfo":{"operation":"RESTORE","operationParameters":{"version":0}}}`
-	l.check(os.WriteFile(filepath.Join(l.folder, "_delta_log", fmt.Sprintf("%020d.json", 2)), []byte(restore), 0o644))
+	must.OK(l, os.WriteFile(filepath.Join(l.folder, "_delta_log", fmt.Sprintf("%020d.json", 2)), []byte(restore), 0o644))
 	_, err = tableOf(job).Fence(l.Context())
 	l.fails(err, "was set back")
 }
@@ -437,7 +431,7 @@ func TestAStreamWithoutItsProgressIsRefused(t *testing.T) {
 	job.Spec.Follow = &pb.Follow{}
 	s := tableOf(l.plan(job))
 	_, err := s.Fence(l.Context())
-	l.check(errors.Join(err, s.Commit(l.Context(), sinktest.Texts("a"), []byte("1")), os.RemoveAll(filepath.Join(l.folder, "_progress-stream"))))
+	must.OK(l, errors.Join(err, s.Commit(l.Context(), sinktest.Texts("a"), []byte("1")), os.RemoveAll(filepath.Join(l.folder, "_progress-stream"))))
 	_, err = tableOf(job).Fence(l.Context())
 	l.fails(err, "lacks the stream's last commits")
 }

@@ -6,18 +6,12 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/network"
+	"github.com/millrace/millrace/internal/tests/must"
 )
-
-func check(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}
 
 func TestWebhooksMustBeAllowed(t *testing.T) {
 	rules, err := network.Parse([]string{"hooks:443"})
-	check(t, err)
+	must.OK(t, err)
 	for url, allowed := range map[string]bool{
 		"https://hooks/secret": true, "https://hooks:443": true, "http://hooks/secret": false, "https://hooks:443@evil/secret": false, "https://%/secret": false,
 	} {

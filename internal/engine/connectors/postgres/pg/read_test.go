@@ -21,6 +21,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
@@ -37,7 +38,7 @@ func TestReading(t *testing.T) {
 	if errors.Is(err, testservers.ErrMissing) {
 		t.Skipf("SKIPPED: %v", err)
 	}
-	check(t, err)
+	must.OK(t, err)
 	defer server.Close()
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(2))
 	url := "postgres://postgres@" + server.Address + "/"
@@ -58,7 +59,7 @@ func TestReading(t *testing.T) {
 // connect returns the same database with a new connection.
 func (d database) connect() database {
 	conn, err := pgx.Connect(d.Context(), d.url)
-	check(d.T, err)
+	must.OK(d.T, err)
 	d.Cleanup(func() { conn.Close(context.Background()) })
 	return database{d.T, d.url, conn}
 }
@@ -66,20 +67,20 @@ func (d database) connect() database {
 func (d database) exec(statements string) {
 	d.Helper()
 	_, err := d.conn.Exec(d.Context(), statements)
-	check(d.T, err)
+	must.OK(d.T, err)
 }
 
 // await waits until a query returns a row.
 func (d database) await(query string) {
 	for found := false; !found; {
-		check(d.T, d.conn.QueryRow(d.Context(), "SELECT EXISTS ("+query+")").Scan(&found))
+		must.OK(d.T, d.conn.QueryRow(d.Context(), "SELECT EXISTS ("+query+")").Scan(&found))
 	}
 }
 
 func (d database) open(parameters string) *Table {
 	d.Helper()
 	t, err := Open(d.Context(), nil, ParseInput(d.url+"?"+parameters))
-	check(d.T, err)
+	must.OK(d.T, err)
 	d.Cleanup(t.Close)
 	return t
 }
@@ -137,10 +138,10 @@ func oneSnapshot(d database) {
 	d.exec("TRUNCATE t; INSERT INTO t VALUES (1)")
 	var snapshot string
 	_, err = t.conn.Exec(d.Context(), begin)
-	check(d.T, errors.Join(err, t.conn.QueryRow(d.Context(), "SELECT pg_export_snapshot()").Scan(&snapshot)))
+	must.OK(d.T, errors.Join(err, t.conn.QueryRow(d.Context(), "SELECT pg_export_snapshot()").Scan(&snapshot)))
 	d.exec("INSERT INTO t VALUES (2)")
 	s := &scan{Table: t, statement: t.newStatement(nil), schema: format.SchemaOf(t.Columns()), batches: make(chan arrow.RecordBatch, 1), ranges: 1}
-	check(d.T, s.help(d.Context(), d.Context(), snapshot))
+	must.OK(d.T, s.help(d.Context(), d.Context(), snapshot))
 	d.want(fmt.Sprint((<-s.batches).Column(0)), nil, "[1]")
 }
 
@@ -165,12 +166,12 @@ func waitingAlter(d database) {
 	d.exec(large)
 	t, other, done := d.open("table=t"), d.connect(), make(chan error, 1)
 	_, err := t.conn.Exec(d.Context(), begin+"; LOCK TABLE t IN ACCESS SHARE MODE")
-	check(d.T, err)
+	must.OK(d.T, err)
 	go func() { _, err := other.conn.Exec(d.Context(), "TRUNCATE t"); done <- err }()
 	d.await("SELECT FROM pg_locks WHERE NOT granted")
 	got, err := d.sum(t, nil, nil, nil)
 	d.want(got, err, "5000 12502500")
-	check(d.T, <-done)
+	must.OK(d.T, <-done)
 }
 
 func changedColumns(d database) {
@@ -213,7 +214,7 @@ func lateCommits(d database) {
 		late.exec(test.before)
 		d.exec("INSERT INTO t VALUES (setval('t_id_seq', 2))")
 		cursor, err := d.open(test.parameters).FindCursor(d.Context())
-		check(d.T, err)
+		must.OK(d.T, err)
 
 		writersDeadline = 0
 		got, err := d.sum(d.open(test.parameters), cursor, nil, nil)
@@ -252,7 +253,7 @@ func rowAboveSequence(d database) {
 	// A user who may only read the table can still get the cursor. The cursor's identity includes the server's ID,
 	// because different servers can have the same OIDs.
 	var server string
-	check(d.T, d.conn.QueryRow(d.Context(), "SELECT system_identifier::text FROM pg_control_system()").Scan(&server))
+	must.OK(d.T, d.conn.QueryRow(d.Context(), "SELECT system_identifier::text FROM pg_control_system()").Scan(&server))
 	cursor, err := d.open("table=t&user=guest&password=a").FindCursor(d.Context())
 	d.want(cursor.GetIdentity(), err, server)
 }
@@ -270,9 +271,9 @@ func futureValues(d database) {
 		for _, session := range []string{"", "&timezone=Pacific/Kiritimati", "&options=-cTimeZone%3DEtc/GMT%2B12", traveler} {
 			for _, column := range []string{"plain", "zoned", "day"} {
 				cursor, err := d.open("table=t&cursor=" + column + session).FindCursor(d.Context())
-				check(d.T, err)
+				must.OK(d.T, err)
 				var rows int
-				check(d.T, writer.conn.QueryRow(d.Context(), "SELECT count(*) FROM t WHERE "+column+" <= '"+cursor.GetUntil()+"'").Scan(&rows))
+				must.OK(d.T, writer.conn.QueryRow(d.Context(), "SELECT count(*) FROM t WHERE "+column+" <= '"+cursor.GetUntil()+"'").Scan(&rows))
 				// The user's zone hides the server's, so the cursor may stay further behind.
 				if mayLag := session == traveler && zone == "DEFAULT"; rows != 2 && !(mayLag && rows == 1) {
 					d.Errorf("with the zone %s and %q, %s stops at %s, after %d rows", zone, session, column, cursor.GetUntil(), rows)
@@ -305,7 +306,7 @@ func trends(d database) {
 		d.exec("TRUNCATE t; INSERT INTO t SELECT unnest('{" + test.values + "}'::date[])")
 		t := d.open("table=t&cursor=day")
 		cursor, err := t.FindCursor(d.Context())
-		check(d.T, err)
+		must.OK(d.T, err)
 		cursor.After = test.after
 		if got, err := t.TrendOf(d.Context(), cursor); got != test.want {
 			d.Errorf("%v: got %q, %v", test, got, err)
@@ -335,9 +336,9 @@ func rowSecurity(d database) {
 	} {
 		t := d.open(asETL + input)
 		warning, err := t.RowSecurity(d.Context())
-		check(d.T, err)
+		must.OK(d.T, err)
 		got, err := d.sum(t, nil, nil, nil)
-		check(d.T, err)
+		must.OK(d.T, err)
 		if isPartial := got != "2 3"; note.RowSecurity.Is(warning) != isPartial {
 			d.Errorf("%s gives %s, and the warning %v", input, got, warning)
 		}

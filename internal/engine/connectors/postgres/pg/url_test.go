@@ -7,23 +7,17 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/internal/engine/network"
+	"github.com/millrace/millrace/internal/tests/must"
 )
-
-func check(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}
 
 func TestPostgresPasswordsBelongToAddresses(t *testing.T) {
 	passfile := filepath.Join(t.TempDir(), "pgpass")
-	check(t, os.WriteFile(passfile, []byte("*:*:*:*:from-file\n"), 0o600))
+	must.OK(t, os.WriteFile(passfile, []byte("*:*:*:*:from-file\n"), 0o600))
 	t.Setenv("PGPASSFILE", passfile)
 	t.Setenv("PGOPTIONS", "-c private=1")
 	t.Setenv("DB", "granted")
 	rules, err := network.Parse([]string{"db:5432=DB", "standby:5432=DB", "open:5432"})
-	check(t, err)
+	must.OK(t, err)
 	for _, ambient := range []string{"", "from-environment"} {
 		t.Setenv("PGPASSWORD", ambient)
 		for url, want := range map[string]string{
@@ -31,7 +25,7 @@ func TestPostgresPasswordsBelongToAddresses(t *testing.T) {
 			"me@db:5432/x?host=open": "",
 		} {
 			config, err := configOf(rules, "postgres://"+url, false)
-			check(t, err)
+			must.OK(t, err)
 			if config.Password != want || len(config.RuntimeParams) > 0 || want != "granted" && config.SSLCertMode != "disable" {
 				t.Errorf("%s: password %q, parameters %v, certificate %s", url, config.Password, config.RuntimeParams, config.SSLCertMode)
 			}
@@ -59,11 +53,11 @@ func TestPasswordsCrossTheNetworkOnlyWithTLS(t *testing.T) {
 	t.Setenv("DB", "granted")
 	for rule, mayBePlain := range map[string]bool{"db:5432=DB": false, "db:5432=DB?tls=false": true, "db:5432": true, "127.0.0.1:5432=DB": true} {
 		rules, err := network.Parse([]string{rule})
-		check(t, err)
+		must.OK(t, err)
 		host, _, _ := strings.Cut(rule, ":")
 		for _, mode := range []string{"prefer", "allow"} {
 			config, err := configOf(rules, "postgres://me@"+host+":5432/x?sslmode="+mode, false)
-			check(t, err)
+			must.OK(t, err)
 			if got := config.TLSConfig == nil || len(config.Fallbacks) > 0; got != mayBePlain {
 				t.Errorf("%s, sslmode=%s: a try without TLS: %v", rule, mode, got)
 			}

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/internal/engine/connectors/tables/lake"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // newFile returns a file whose partition is the first letter of its name.
@@ -70,7 +71,7 @@ func TestConflicts(t *testing.T) {
 		for _, isDuring := range []bool{false, true} {
 			t.Run(fmt.Sprint(name, " ", isDuring), func(t *testing.T) {
 				m := withCommits(created + added("a1") + added("a2") + added("b1"))
-				base := must(Open(m, folder).Snapshot(t.Context(), lake.At{}))
+				base := must.Get(Open(m, folder).Snapshot(t.Context(), lake.At{}))
 				interfere := func() { m.files[log+commitName(1)] = []byte(c.other) }
 				if m.create = func(_ string, create func() error) error { interfere(); return create() }; !isDuring {
 					interfere()
@@ -98,7 +99,7 @@ func TestAPartitionIsKnownInEverySpelling(t *testing.T) {
 		strings.Replace(added("b1"), `"p":"b"`, `"p":null`, 1))
 	table, file := Open(m, folder), newFile("p=a:b é%20+/a2")
 	file.Values["p"] = new("2026-01-02 04:04:05+01")
-	change := &lake.Change{Writer: "job", Base: must(table.Snapshot(t.Context(), lake.At{})), Add: []*lake.File{file}, Replaces: lake.ReplacesPartitions}
+	change := &lake.Change{Writer: "job", Base: must.Get(table.Snapshot(t.Context(), lake.At{})), Add: []*lake.File{file}, Replaces: lake.ReplacesPartitions}
 	expect(t, afterCommit(t, m, table, change), "b1 p=a:b é%20+/a2")
 	change.Epoch, file.Values["p"] = 1, new("")
 	expect(t, afterCommit(t, m, table, change), "!nullif(p, '')")
@@ -118,7 +119,7 @@ func TestUnwritableTables(t *testing.T) {
 		string(copyOf("renamed").files[log+commitName(0)]): "!column mapping",
 	} {
 		table := Open(withCommits(first), folder)
-		expect(t, outcome(nil, table.CheckWritable(must(table.Snapshot(t.Context(), lake.At{})))), want)
+		expect(t, outcome(nil, table.CheckWritable(must.Get(table.Snapshot(t.Context(), lake.At{})))), want)
 	}
 }
 
@@ -144,7 +145,7 @@ func TestColumnsOfANewTable(t *testing.T) {
 func TestOneChangeFollowsAnEpoch(t *testing.T) {
 	m := withCommits(created)
 	table := Open(m, folder)
-	base := must(table.Snapshot(t.Context(), lake.At{}))
+	base := must.Get(table.Snapshot(t.Context(), lake.At{}))
 	expect(t, afterCommit(t, m, table, &lake.Change{Writer: "job", After: new(int64(-1)), Epoch: 5, Base: base}), "")
 	expect(t, afterCommit(t, m, table, &lake.Change{Writer: "job", After: new(int64(-1)), Epoch: 6, Base: base, Add: newFiles("a")}), "")
 	expect(t, afterCommit(t, m, table, &lake.Change{Writer: "job", After: new(int64(5)), Epoch: 6, Base: base, Add: newFiles("b")}), "b")
@@ -190,7 +191,7 @@ func TestEachEpochIsCommittedOnce(t *testing.T) {
 	}
 	running.Wait()
 	got := strings.Fields(outcome(filesAt(t, m, lake.At{})))
-	last := must(Open(m, folder).Snapshot(t.Context(), lake.At{})).Version
+	last := must.Get(Open(m, folder).Snapshot(t.Context(), lake.At{})).Version
 	if slices.Sort(got); !slices.Equal(got, slices.Sorted(slices.Values(want))) || last != writers*epochs-1 {
 		t.Errorf("version %d has %v", last, got)
 	}
@@ -199,7 +200,7 @@ func TestEachEpochIsCommittedOnce(t *testing.T) {
 // stream commits epochs through one Table, as a stream does.
 func stream(t *testing.T, table *Table, from, to int64) {
 	t.Helper()
-	base := must(table.Snapshot(t.Context(), lake.At{}))
+	base := must.Get(table.Snapshot(t.Context(), lake.At{}))
 	for epoch := from; epoch < to; epoch++ {
 		if err := table.Commit(t.Context(), &lake.Change{Writer: "stream", Epoch: epoch, Base: base, Add: newFiles(fmt.Sprint("s", epoch))}); err != nil {
 			t.Fatal(err)
@@ -223,7 +224,7 @@ func TestAStreamReadsOnlyNewCommits(t *testing.T) {
 func TestAWriterThatWasIdle(t *testing.T) {
 	m := withCommits(plainProtocol + described(`"delta.checkpointInterval":"3"`))
 	idle := Open(m, folder)
-	change := &lake.Change{Writer: "idle", Base: must(idle.Snapshot(t.Context(), lake.At{})), Add: newFiles("z")}
+	change := &lake.Change{Writer: "idle", Base: must.Get(idle.Snapshot(t.Context(), lake.At{})), Add: newFiles("z")}
 	stream(t, Open(m, folder), 0, 3)
 	m.clean(3)
 	expect(t, afterCommit(t, m, idle, change), "s0 s1 s2 z")
@@ -267,16 +268,16 @@ func TestACheckpointKeepsEverything(t *testing.T) {
 	m.clean(4)
 
 	table := Open(m, folder)
-	s := must(table.current(t.Context()))
+	s := must.Get(table.current(t.Context()))
 	var got []action
-	must(0, table.readCheckpoint(t.Context(), s.checkpoint, []string{"protocol", "metaData", "txn", "domainMetadata", "add", "remove"}, func(a action) { got = append(got, a) }))
+	must.Get(0, table.readCheckpoint(t.Context(), s.checkpoint, []string{"protocol", "metaData", "txn", "domainMetadata", "add", "remove"}, func(a action) { got = append(got, a) }))
 	for _, line := range kept {
-		want := must(parseActions([]byte(line)))[0]
+		want := must.Get(parseActions([]byte(line)))[0]
 		if !slices.ContainsFunc(got, func(a action) bool { return reflect.DeepEqual(a, want) }) {
 			t.Errorf("the checkpoint lacks %s", line)
 		}
 	}
-	if len(got) != len(kept)+4 || must(table.Committed(t.Context(), "stream")) != 2 || s.time.Sub(future) != 3*time.Millisecond {
+	if len(got) != len(kept)+4 || must.Get(table.Committed(t.Context(), "stream")) != 2 || s.time.Sub(future) != 3*time.Millisecond {
 		t.Errorf("the checkpoint has %d actions, and the time %v", len(got), s.time)
 	}
 }

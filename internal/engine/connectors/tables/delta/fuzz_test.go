@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/internal/engine/connectors/tables/lake"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // useAll reads a table in every way, and also writes to it if writes is true. Each step must either work, or fail
@@ -42,7 +43,7 @@ func useAll(t *testing.T, m *inMemory, writes bool) {
 	if !check(files, err) || !writes {
 		return
 	}
-	must(table.writeCheckpoint(t.Context(), table.latest))
+	must.Get(table.writeCheckpoint(t.Context(), table.latest))
 	expect(t, outcome(filesAt(t, m, lake.At{})), outcome(files, nil))
 	check(nil, table.Commit(t.Context(), &lake.Change{Writer: "fuzzer", Base: s, Replaces: lake.ReplacesAll}))
 }
@@ -63,7 +64,7 @@ func FuzzCommits(f *testing.F) {
 func FuzzCheckpoint(f *testing.F) {
 	ours := withCommits(created+with(added("a"), vectorA)+added("b"), removed("b"))
 	table := Open(ours, folder)
-	must(table.writeCheckpoint(f.Context(), must(table.current(f.Context()))))
+	must.Get(table.writeCheckpoint(f.Context(), must.Get(table.current(f.Context()))))
 	tables := []*inMemory{ours, copyOf("vectors"), copyOf("types"), copyOf("sidecars"), copyOf("sidecars")}
 	parts := []string{".checkpoint.", ".checkpoint.", ".checkpoint.", ".checkpoint.", "_sidecars/"}
 	for i := range uint8(len(tables)) {
@@ -82,7 +83,7 @@ func FuzzCheckpoint(f *testing.F) {
 
 func FuzzVector(f *testing.F) {
 	m := copyOf("vectors")
-	for _, file := range must(filesAt(f, m, lake.At{})) {
+	for _, file := range must.Get(filesAt(f, m, lake.At{})) {
 		for _, d := range file.Deletes {
 			f.Add(m.files[d.Path][d.Offset+4 : d.Offset+d.Length-4])
 		}

@@ -14,6 +14,7 @@ import (
 
 	"github.com/millrace/millrace/internal/engine/connectors/tables/lake"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 var histories = flag.Uint64("histories", 1, "the number of generated histories")
@@ -33,15 +34,15 @@ func startPeer(t *testing.T) *peer {
 	t.Parallel()
 	cmd := exec.CommandContext(t.Context(), "python3", "testdata/peer.py")
 	cmd.Stderr = os.Stderr
-	p := &peer{must(cmd.StdinPipe()), json.NewDecoder(must(cmd.StdoutPipe()))}
-	must(0, cmd.Start())
+	p := &peer{must.Get(cmd.StdinPipe()), json.NewDecoder(must.Get(cmd.StdoutPipe()))}
+	must.Get(0, cmd.Start())
 	t.Cleanup(func() { _ = cmd.Wait() })
 	return p
 }
 
 func (p *peer) call(t *testing.T, result any, function string, arguments ...any) {
 	t.Helper()
-	must(0, json.NewEncoder(p.requests).Encode(append([]any{function}, arguments...)))
+	must.Get(0, json.NewEncoder(p.requests).Encode(append([]any{function}, arguments...)))
 	answer := struct {
 		Result any
 		Error  string
@@ -56,7 +57,7 @@ func reading(t *testing.T, s *lake.Snapshot, files []*lake.File) object {
 	deleted := map[string][]uint64{}
 	for _, file := range files {
 		for _, d := range file.Deletes {
-			deleted[file.Path] = must(Deleted(t.Context(), lake.In(nil), d)).ToArray()
+			deleted[file.Path] = must.Get(Deleted(t.Context(), lake.In(nil), d)).ToArray()
 		}
 	}
 	return object{"snapshot": s, "files": files, "deleted": deleted}
@@ -64,15 +65,15 @@ func reading(t *testing.T, s *lake.Snapshot, files []*lake.File) object {
 
 func readingAt(t *testing.T, dir string, at lake.At) object {
 	table := Open(lake.In(nil), dir)
-	s := must(table.Snapshot(t.Context(), at))
-	return reading(t, s, must(collect(table.Files(t.Context(), s))))
+	s := must.Get(table.Snapshot(t.Context(), at))
+	return reading(t, s, must.Get(collect(table.Files(t.Context(), s))))
 }
 
 func TestSparksTablesGiveSparksAnswers(t *testing.T) {
 	p := startPeer(t)
 	for _, name := range sparkTables {
 		t.Run(name, func(t *testing.T) {
-			dir := must(filepath.Abs(filepath.Join("testdata", name)))
+			dir := must.Get(filepath.Abs(filepath.Join("testdata", name)))
 			p.call(t, nil, "compare_with_file", readingAt(t, dir, lake.At{}), dir+".parquet")
 		})
 	}
@@ -85,10 +86,10 @@ func TestOthersReadOurCheckpointsOfSparksTables(t *testing.T) {
 	for _, name := range []string{"vectors", "sidecars"} {
 		t.Run(name, func(t *testing.T) {
 			dir := t.TempDir()
-			must(0, os.CopyFS(dir, os.DirFS(filepath.Join("testdata", name))))
+			must.Get(0, os.CopyFS(dir, os.DirFS(filepath.Join("testdata", name))))
 			table, want := Open(lake.In(nil), dir), readingAt(t, dir, lake.At{})
-			must(0, table.Commit(t.Context(), &lake.Change{Writer: "job", Base: want["snapshot"].(*lake.Snapshot)}))
-			s := must(table.writeCheckpoint(t.Context(), table.latest))
+			must.Get(0, table.Commit(t.Context(), &lake.Change{Writer: "job", Base: want["snapshot"].(*lake.Snapshot)}))
+			s := must.Get(table.writeCheckpoint(t.Context(), table.latest))
 			removeBefore(dir, s.version)
 			want["snapshot"].(*lake.Snapshot).Version = s.version
 			p.call(t, nil, "compare", want, true)
@@ -98,9 +99,9 @@ func TestOthersReadOurCheckpointsOfSparksTables(t *testing.T) {
 
 // removeBefore removes a log's files before a version, as log cleanup does.
 func removeBefore(dir string, version int64) {
-	for _, path := range must(filepath.Glob(filepath.Join(dir, "_delta_log", "0*"))) {
+	for _, path := range must.Get(filepath.Glob(filepath.Join(dir, "_delta_log", "0*"))) {
 		if filepath.Base(path) < fmt.Sprintf("%020d", version) {
-			must(0, os.Remove(path))
+			must.Get(0, os.Remove(path))
 		}
 	}
 }
@@ -120,18 +121,18 @@ func TestGeneratedHistories(t *testing.T) {
 					continue
 				}
 				epoch++
-				change := &lake.Change{Writer: "job", Epoch: epoch, Base: must(table.Snapshot(t.Context(), lake.At{}))}
+				change := &lake.Change{Writer: "job", Epoch: epoch, Base: must.Get(table.Snapshot(t.Context(), lake.At{}))}
 				change.Replaces = []lake.Replaces{lake.ReplacesNothing, lake.ReplacesNothing, lake.ReplacesPartitions, lake.ReplacesAll}[random.IntN(4)]
 				p.call(t, &change.Add, "write_files", dir, change.Replaces)
-				must(0, table.Commit(t.Context(), change))
+				must.Get(0, table.Commit(t.Context(), change))
 				p.call(t, nil, "check_commit", dir)
 			}
-			last := must(table.Snapshot(t.Context(), lake.At{})).Version
+			last := must.Get(table.Snapshot(t.Context(), lake.At{})).Version
 			for version := range last + 1 {
 				p.call(t, nil, "compare", readingAt(t, dir, lake.At{Version: &version}), false)
 				compareAppended(t, p, table, max(version-1-random.Int64N(3), 0), version)
 			}
-			s := must(table.writeCheckpoint(t.Context(), must(table.current(t.Context()))))
+			s := must.Get(table.writeCheckpoint(t.Context(), must.Get(table.current(t.Context()))))
 			removeBefore(dir, s.version)
 			p.call(t, nil, "compare", readingAt(t, dir, lake.At{}), true)
 			p.call(t, nil, "check_txn", dir, "job", epoch)
@@ -140,7 +141,7 @@ func TestGeneratedHistories(t *testing.T) {
 }
 
 func compareAppended(t *testing.T, p *peer, table *Table, after, version int64) {
-	s := must(table.Snapshot(t.Context(), lake.At{Version: &version}))
+	s := must.Get(table.Snapshot(t.Context(), lake.At{Version: &version}))
 	files, err := appendedAfter(t.Context(), table, after, s)
 	// An overwrite may also replace the columns of rows that were appended before it.
 	if err != nil && !strings.Contains(err.Error(), "got other columns") {

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/internal/engine/connectors/tables/lake"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 const (
@@ -78,7 +79,7 @@ func TestOnlyAMissingTableDoesNotExist(t *testing.T) {
 // copyOf returns a storage with one of Spark's tables.
 func copyOf(name string) *inMemory {
 	m, tree := withCommits(), os.DirFS(filepath.Join("testdata", name))
-	must(0, fs.WalkDir(tree, ".", func(path string, entry fs.DirEntry, err error) error {
+	must.Get(0, fs.WalkDir(tree, ".", func(path string, entry fs.DirEntry, err error) error {
 		if err == nil && !entry.IsDir() {
 			m.files[folder+"/"+path], err = fs.ReadFile(tree, path)
 		}
@@ -134,7 +135,7 @@ func TestIncompleteCheckpoints(t *testing.T) {
 func TestParsedStatisticsGiveBounds(t *testing.T) {
 	m := copyOf("types")
 	m.clean(3)
-	file := must(filesAt(t, m, lake.At{}))[0]
+	file := must.Get(filesAt(t, m, lake.At{}))[0]
 	if id, day := file.Bounds["id"], file.Bounds["day"]; file.Rows != 2 || *id.Min != "0" || *id.Max != "1" || *day.Max != "2026-01-02" {
 		t.Errorf("%+v", file)
 	}
@@ -159,7 +160,7 @@ func TestTimeTravel(t *testing.T) {
 		expect(t, outcome(filesAt(t, m, lake.At{Version: &version})), want)
 	}
 	for version, second := range map[int64]int64{1: 30, 4: 50} {
-		if s := must(Open(m, folder).Snapshot(t.Context(), lake.At{Version: &version})); s.Time.Unix() != second {
+		if s := must.Get(Open(m, folder).Snapshot(t.Context(), lake.At{Version: &version})); s.Time.Unix() != second {
 			t.Errorf("version %d is from %v", version, s.Time)
 		}
 	}
@@ -182,7 +183,7 @@ func TestAppended(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			table := Open(withCommits(append([]string{created + added("a")}, c.commits...)...), folder)
-			s := must(table.Snapshot(t.Context(), lake.At{}))
+			s := must.Get(table.Snapshot(t.Context(), lake.At{}))
 			expect(t, outcome(appendedAfter(t.Context(), table, 0, s)), c.want)
 			expect(t, outcome(appendedAfter(t.Context(), table, s.Version+1, s)), "!has no rows after")
 		})
@@ -190,8 +191,8 @@ func TestAppended(t *testing.T) {
 	m := copyOf("types")
 	m.clean(3)
 	table := Open(m, folder)
-	s := must(table.Snapshot(t.Context(), lake.At{}))
-	if files := must(appendedAfter(t.Context(), table, 2, s)); len(files) != 2 {
+	s := must.Get(table.Snapshot(t.Context(), lake.At{}))
+	if files := must.Get(appendedAfter(t.Context(), table, 2, s)); len(files) != 2 {
 		t.Errorf("across a checkpoint: %s", outcome(files, nil))
 	}
 	expect(t, outcome(appendedAfter(t.Context(), table, 1, s)), "!no longer has version 2")
@@ -219,7 +220,7 @@ func TestBoundsAreNeverTooNarrow(t *testing.T) {
 		stats := fmt.Sprintf(`{"numRecords":9, "minValues" : {"s":{"x":[1]},"x": %s }, "maxValues":{"x":%s},"nullCount":{"x":2}}`, c.low, c.high)
 		add := with(added("a"), fmt.Sprintf(`"stats":%q`, stats))
 		m := withCommits(plainProtocol + described("", field("x", `"`+c.of+`"`, "")) + add + with(strings.Replace(add, `"a"`, `"b"`, 1), vectorA))
-		files := must(filesAt(t, m, lake.At{}))
+		files := must.Get(filesAt(t, m, lake.At{}))
 		b := files[0].Bounds["x"]
 		if got := shown(b.Min) + " " + shown(b.Max); got != c.want || b.Nulls != 2 || files[1].Bounds["x"].Nulls != -1 {
 			t.Errorf("%s %s: got %s and %d NULLs, want %s", c.of, stats, got, b.Nulls, c.want)
@@ -236,8 +237,8 @@ func shown(text *string) string {
 
 func TestDamagedVectors(t *testing.T) {
 	m := copyOf("vectors")
-	d := must(filesAt(t, m, lake.At{Version: new(int64(2))}))[0].Deletes[0]
-	rows := must(Deleted(t.Context(), m, d))
+	d := must.Get(filesAt(t, m, lake.At{Version: new(int64(2))}))[0].Deletes[0]
+	rows := must.Get(Deleted(t.Context(), m, d))
 	if rows.GetCardinality() != 105 || !rows.Contains(1999) {
 		t.Fatal(rows)
 	}
@@ -260,7 +261,7 @@ func TestDamagedVectors(t *testing.T) {
 func TestInlineVector(t *testing.T) {
 	const inline = `"deletionVector":{"storageType":"i","pathOrInlineDv":"^Bg9^0rr910000000000iXQKl0rr91000005c8Xg2lj-7","sizeInBytes":34,"cardinality":1}`
 	m := withCommits(created + with(added("a"), inline))
-	if rows := must(Deleted(t.Context(), m, must(filesAt(t, m, lake.At{}))[0].Deletes[0])); rows.String() != "{7}" {
+	if rows := must.Get(Deleted(t.Context(), m, must.Get(filesAt(t, m, lake.At{}))[0].Deletes[0])); rows.String() != "{7}" {
 		t.Error(rows)
 	}
 }
@@ -280,14 +281,14 @@ func BenchmarkList(b *testing.B) {
 	}
 	m := withCommits()
 	table := Open(m, folder)
-	must(0, table.Commit(b.Context(), change))
+	must.Get(0, table.Commit(b.Context(), change))
 	list := func(b *testing.B) {
 		for b.Loop() {
-			must(filesAt(b, m, lake.At{}))
+			must.Get(filesAt(b, m, lake.At{}))
 		}
 	}
 	b.Run("commit", list)
-	must(0, table.Commit(b.Context(), &lake.Change{Writer: "next", Base: must(table.Snapshot(b.Context(), lake.At{}))}))
-	must(table.writeCheckpoint(b.Context(), table.latest))
+	must.Get(0, table.Commit(b.Context(), &lake.Change{Writer: "next", Base: must.Get(table.Snapshot(b.Context(), lake.At{}))}))
+	must.Get(table.writeCheckpoint(b.Context(), table.latest))
 	b.Run("checkpoint", list)
 }

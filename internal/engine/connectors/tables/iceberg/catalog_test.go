@@ -16,6 +16,7 @@ import (
 
 	"github.com/millrace/millrace/internal/engine/connectors/tables/lake"
 	"github.com/millrace/millrace/internal/engine/network"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 func TestURLs(t *testing.T) {
@@ -75,14 +76,14 @@ func TestRequestsAndTokensGoOnlyToTheNamedAddress(t *testing.T) {
 		case "web":
 			m.json["location"] = other.URL + "/t"
 		}
-		check(t, json.NewEncoder(w).Encode(object{"metadata": m.json, "config": object{"s3.endpoint": other.URL}, "error": object{"message": "bad " + r.Header.Get("Authorization")}}))
+		must.OK(t, json.NewEncoder(w).Encode(object{"metadata": m.json, "config": object{"s3.endpoint": other.URL}, "error": object{"message": "bad " + r.Header.Get("Authorization")}}))
 	}))
 	defer catalog.Close()
 	address, ca := catalog.Listener.Addr().String(), filepath.Join(t.TempDir(), "ca.pem")
-	check(t, os.WriteFile(ca, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: catalog.Certificate().Raw}), 0o600))
+	must.OK(t, os.WriteFile(ca, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: catalog.Certificate().Raw}), 0o600))
 	t.Setenv("THE_TOKEN", "hunter2")
 	t.Setenv("MILLRACE_ICEBERG_PASSWORD", "the operator's own")
-	rules := must(network.Parse([]string{address + "=THE_TOKEN?ca=" + ca, "far:80=THE_TOKEN"}))
+	rules := must.Get(network.Parse([]string{address + "=THE_TOKEN?ca=" + ca, "far:80=THE_TOKEN"}))
 	url := func(name string) string { return "iceberg://" + address + "/a/b+c/" + name + "?tls=true&warehouse=w/1" }
 
 	if s, err := snapshotIn(t, rules, url("t")); err != nil || s.Folder != "s3://old/t" {
@@ -106,6 +107,6 @@ func TestRequestsAndTokensGoOnlyToTheNamedAddress(t *testing.T) {
 	if _, err := snapshotIn(t, rules, url("missing")); !errors.Is(err, fs.ErrNotExist) {
 		t.Errorf("a missing table gives %v", err)
 	}
-	_, err := snapshotIn(t, must(network.Parse([]string{"*"})), url("t"))
+	_, err := snapshotIn(t, must.Get(network.Parse([]string{"*"})), url("t"))
 	wantError(t, err, "unknown CA")
 }

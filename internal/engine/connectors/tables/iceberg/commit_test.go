@@ -20,6 +20,7 @@ import (
 
 	"github.com/millrace/millrace/internal/engine/connectors/tables/lake"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
@@ -38,8 +39,8 @@ func TestCommits(t *testing.T) {
 	if errors.Is(err, testservers.ErrMissing) {
 		t.Skip(err)
 	}
-	check(t, err)
-	t.Cleanup(func() { check(t, server.Close()) })
+	must.OK(t, err)
+	t.Cleanup(func() { must.OK(t, server.Close()) })
 	for name, test := range map[string]func(lab){
 		"races/nested": racesAndLostAnswers, "late": lateRequest, "stream": longStream, "types": partitionsOfEveryType, "refusals": refusedCommits,
 		"transforms": mergedManifestsKeepTransforms,
@@ -48,14 +49,14 @@ func TestCommits(t *testing.T) {
 			t.Parallel()
 			l := lab{T: t, address: server.Address}
 			l.table = l.open(l.address)
-			l.folder = must(l.table.NewFolder(t.Context()))
+			l.folder = must.Get(l.table.NewFolder(t.Context()))
 			test(l)
 		})
 	}
 }
 
 func (l lab) open(address string) *inCatalog {
-	return must(InCatalog(lake.In(nil), nil, "iceberg://"+address+strings.TrimPrefix(l.Name(), "TestCommits")+"/t")).(*inCatalog)
+	return must.Get(InCatalog(lake.In(nil), nil, "iceberg://"+address+strings.TrimPrefix(l.Name(), "TestCommits")+"/t")).(*inCatalog)
 }
 
 // change returns a commit of one file that may create the table.
@@ -69,7 +70,7 @@ func (l lab) change(writer string, epoch int64) *lake.Change {
 
 // names returns the sorted names of the table's files.
 func (l lab) names() (names []string) {
-	for _, f := range must(current(l.Context(), l.table)) {
+	for _, f := range must.Get(current(l.Context(), l.table)) {
 		names = append(names, path.Base(f.Path))
 	}
 	slices.Sort(names)
@@ -79,7 +80,7 @@ func (l lab) names() (names []string) {
 // update changes the table as another writer.
 func (l lab) update(updates ...object) {
 	l.Helper()
-	check(l, l.table.call(l.Context(), l.table.routes.Load().table, object{"requirements": []object{}, "updates": updates}, nil))
+	must.OK(l, l.table.call(l.Context(), l.table.routes.Load().table, object{"requirements": []object{}, "updates": updates}, nil))
 }
 
 // proxy starts a proxy to the catalog, and returns the proxy's address. The proxy calls post for each POST
@@ -87,13 +88,13 @@ func (l lab) update(updates ...object) {
 // client, or 0 to send the catalog's response.
 func (l lab) proxy(post func(pass func() int) int) string {
 	proxy := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		body, answer, status := must(io.ReadAll(r.Body)), []byte(nil), 0
-		request := must(http.NewRequest(r.Method, "http://"+l.address+r.RequestURI, bytes.NewReader(body)))
+		body, answer, status := must.Get(io.ReadAll(r.Body)), []byte(nil), 0
+		request := must.Get(http.NewRequest(r.Method, "http://"+l.address+r.RequestURI, bytes.NewReader(body)))
 		request.Header.Set("Content-Type", "application/json")
 		pass := func() int {
-			response := must(http.DefaultClient.Do(request))
+			response := must.Get(http.DefaultClient.Do(request))
 			defer response.Body.Close()
-			answer, status = must(io.ReadAll(response.Body)), response.StatusCode
+			answer, status = must.Get(io.ReadAll(response.Body)), response.StatusCode
 			return status
 		}
 		if r.Method == http.MethodGet {
@@ -147,7 +148,7 @@ func racesAndLostAnswers(l lab) {
 // A delayed request that reaches the catalog after its retry has succeeded must be refused, even if it adds no
 // file.
 func lateRequest(l lab) {
-	check(l, l.table.Commit(l.Context(), l.change("w", 5)))
+	must.OK(l, l.table.Commit(l.Context(), l.change("w", 5)))
 	held := make(chan func() int, maxFailures)
 	slow := l.open(l.proxy(func(pass func() int) int {
 		held <- pass
@@ -156,14 +157,14 @@ func lateRequest(l lab) {
 	first, second := l.change("w", 3), l.change("w", 4)
 	first.After, second.After, second.Add = new(int64(5)), new(int64(5)), nil
 	wantError(l, slow.Commit(l.Context(), first), "504")
-	check(l, l.table.Commit(l.Context(), second))
+	must.OK(l, l.table.Commit(l.Context(), second))
 	for range maxFailures {
 		if status := (<-held)(); status == http.StatusOK {
 			l.Error("the catalog has accepted a late request")
 		}
 	}
-	check(l, l.table.Commit(l.Context(), first))
-	if got, epoch := l.names(), must(l.table.Committed(l.Context(), "w")); len(got) != 1 || epoch != 4 {
+	must.OK(l, l.table.Commit(l.Context(), first))
+	if got, epoch := l.names(), must.Get(l.table.Committed(l.Context(), "w")); len(got) != 1 || epoch != 4 {
 		l.Errorf("the table has %v at the epoch %d", got, epoch)
 	}
 }
@@ -171,27 +172,27 @@ func lateRequest(l lab) {
 // A stream's manifests are merged, and the table still knows the stream's epoch after its snapshots have expired.
 func longStream(l lab) {
 	const epochs = 2 * mergeAt
-	check(l, l.table.Commit(l.Context(), l.change("job", 0)))
-	first := must(l.table.Snapshot(l.Context(), lake.At{})).Version
+	must.OK(l, l.table.Commit(l.Context(), l.change("job", 0)))
+	first := must.Get(l.table.Snapshot(l.Context(), lake.At{})).Version
 	l.update(object{"action": "set-snapshot-ref", "ref-name": "main", "type": "branch", "snapshot-id": first, "min-snapshots-to-keep": 7})
 	for epoch := range int64(epochs) {
-		check(l, l.table.Commit(l.Context(), l.change("stream", epoch)))
+		must.OK(l, l.table.Commit(l.Context(), l.change("stream", epoch)))
 	}
-	s, m := must(l.table.Snapshot(l.Context(), lake.At{})), must(l.table.load(l.Context()))
-	for i, f := range must(appendedAfter(l.Context(), l.table, first, s)) {
+	s, m := must.Get(l.table.Snapshot(l.Context(), lake.At{})), must.Get(l.table.load(l.Context()))
+	for i, f := range must.Get(appendedAfter(l.Context(), l.table, first, s)) {
 		if want := fmt.Sprint("stream-", i); path.Base(f.Path) != want {
 			l.Errorf("the appended file %d is %s", i, f.Path)
 		}
 	}
 	last := m.byID[m.Current]
-	if manifests := must(reader{m, l.table.storage, nil}.manifests(l.Context(), last)); len(manifests) > mergeAt {
+	if manifests := must.Get(reader{m, l.table.storage, nil}.manifests(l.Context(), last)); len(manifests) > mergeAt {
 		l.Errorf("the list has %d manifests", len(manifests))
 	}
 	if last.Summary["total-records"] != fmt.Sprint(10*(epochs+1)) || string(m.Refs[mainBranch]["min-snapshots-to-keep"]) != "7" || !strings.HasPrefix(last.List, "file:") {
 		l.Errorf("the last snapshot is %+v, on the branch %s", last, m.Refs[mainBranch])
 	}
 	l.update(object{"action": "remove-snapshots", "snapshot-ids": []int64{first}})
-	check(l, l.table.Commit(l.Context(), l.change("job", 0)))
+	must.OK(l, l.table.Commit(l.Context(), l.change("job", 0)))
 	if got := l.names(); len(got) != epochs+1 {
 		l.Errorf("the table has %v", got)
 	}
@@ -239,8 +240,8 @@ func partitionsOfEveryType(l lab) {
 		change.PartitionBy, want = append(change.PartitionBy, name), append(want, c.python)
 		full.Values[name], nulls.Values[name], full.Bounds[name] = &c.text, nil, lake.Bounds{Min: &c.text, Max: &c.text}
 	}
-	check(l, l.table.Commit(l.Context(), change))
-	files := must(current(l.Context(), l.table))
+	must.OK(l, l.table.Commit(l.Context(), change))
+	files := must.Get(current(l.Context(), l.table))
 	for i, c := range cases {
 		name, back := change.PartitionBy[i], cmp.Or(c.back, c.text)
 		if value, has := files[1].Values[name]; show(files[0].Values[name]) != back || value != nil || !has {
@@ -270,9 +271,9 @@ func refusedCommits(l lab) {
 	}
 	refused("lacks the type UBIGINT", func(c *lake.Change) { c.Columns[0].Type = "UBIGINT" })
 	refused("was dropped", func(c *lake.Change) { c.Base = &lake.Snapshot{} })
-	check(l, l.table.Commit(l.Context(), l.change("w", 0)))
-	base := must(l.table.Snapshot(l.Context(), lake.At{}))
-	check(l, l.table.CheckWritable(base))
+	must.OK(l, l.table.Commit(l.Context(), l.change("w", 0)))
+	base := must.Get(l.table.Snapshot(l.Context(), lake.At{}))
+	must.OK(l, l.table.CheckWritable(base))
 	refused("only appends", func(c *lake.Change) { c.Remove = c.Add })
 	refused("only appends", func(c *lake.Change) { c.Replaces = lake.ReplacesAll })
 	refused("outside its folder", func(c *lake.Change) { c.Add[0].Path = "/etc/passwd" })
@@ -288,7 +289,7 @@ func refusedCommits(l lab) {
 	l.update(object{"action": "add-spec", "spec": buckets}, object{"action": "set-default-spec", "spec-id": -1})
 	refused("the partition transform zorder", onBase)
 	l.update(object{"action": "upgrade-format-version", "format-version": 3})
-	wantError(l, l.table.CheckWritable(must(l.table.Snapshot(l.Context(), lake.At{}))), "format version 3")
+	wantError(l, l.table.CheckWritable(must.Get(l.table.Snapshot(l.Context(), lake.At{}))), "format version 3")
 	if got := l.names(); len(got) != 1 {
 		l.Errorf("the table has %v", got)
 	}
@@ -309,9 +310,9 @@ func TestSpansAreOrderedAndEncodedAsInIcebergGo(t *testing.T) {
 	} {
 		of, values := primitiveOf(c.duck), []any{nil}
 		for _, text := range slices.Backward(c.sorted) {
-			values = append(values, must(of.parse(text)))
+			values = append(values, must.Get(of.parse(text)))
 		}
-		encoded := func(text string) []byte { return must(must(ice.StringLiteral(text).To(c.of)).MarshalBinary()) }
+		encoded := func(text string) []byte { return must.Get(must.Get(ice.StringLiteral(text).To(c.of)).MarshalBinary()) }
 		got := of.span(values)
 		hasEnds := bytes.Equal(*got.Lower, encoded(c.sorted[0])) && bytes.Equal(*got.Upper, encoded(c.sorted[len(c.sorted)-1]))
 		if !hasEnds || !got.HasNull || *got.HasNaN != of.isFloat() {

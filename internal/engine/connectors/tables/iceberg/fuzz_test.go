@@ -17,25 +17,26 @@ import (
 	"github.com/millrace/millrace/internal/engine/connectors/tables/lake"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // uncompressed rewrites a file without compression, so that changing one byte changes just one value.
 func uncompressed(path string, content []byte) []byte {
 	if !strings.HasSuffix(path, ".avro") {
-		return must(gunzip(content))
+		return must.Get(gunzip(content))
 	}
-	in := must(ocf.NewReader(bytes.NewReader(content)))
+	in := must.Get(ocf.NewReader(bytes.NewReader(content)))
 	header := maps.Clone(in.Metadata())
 	maps.DeleteFunc(header, func(key string, _ []byte) bool { return strings.HasPrefix(key, "avro.") })
 	var plain bytes.Buffer
-	out := must(ocf.NewWriter(&plain, in.Schema(), ocf.WithSchema(string(in.Metadata()["avro.schema"])), ocf.WithMetadata(header)))
+	out := must.Get(ocf.NewWriter(&plain, in.Schema(), ocf.WithSchema(string(in.Metadata()["avro.schema"])), ocf.WithMetadata(header)))
 	for {
 		var record any
 		if err := in.Decode(&record); err == io.EOF {
-			must(0, out.Close())
+			must.Get(0, out.Close())
 			return plain.Bytes()
 		}
-		must(0, out.Encode(record))
+		must.Get(0, out.Encode(record))
 	}
 }
 
@@ -102,7 +103,7 @@ func readAll(t *testing.T, storage memory) []error {
 func TestLargeNumbersInPositionalDeletesCostNoMemory(t *testing.T) {
 	longtest.Skip(t)
 	storage := sparkTable("positions")
-	files := must(current(t.Context(), Open(storage, "/t")))
+	files := must.Get(current(t.Context(), Open(storage, "/t")))
 	var d lake.Deletes // find the largest delete file, because it has dictionaries
 	for _, f := range files {
 		for _, other := range f.Deletes {

@@ -17,6 +17,7 @@ import (
 
 	"github.com/millrace/millrace/internal/engine/connectors/tables/lake"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // memory is a read-only storage. It maps each path to its content.
@@ -47,21 +48,6 @@ func (m memory) List(_ context.Context, folder, _ string) iter.Seq2[lake.Entry, 
 func (memory) Create(context.Context, string, []byte) error  { return fs.ErrPermission }
 func (memory) Replace(context.Context, string, []byte) error { return fs.ErrPermission }
 
-// must returns the value, and panics on an error. It is for test setup that can't fail.
-func must[T any](value T, err error) T {
-	if err != nil {
-		panic(err)
-	}
-	return value
-}
-
-func check(t testing.TB, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}
-
 func wantError(t testing.TB, err error, text string) {
 	t.Helper()
 	if err == nil || !strings.Contains(err.Error(), text) {
@@ -73,7 +59,7 @@ func wantError(t testing.TB, err error, text string) {
 // folder /t.
 func sparkTable(name string) memory {
 	m, files := memory{}, os.DirFS("testdata/"+name)
-	must(0, fs.WalkDir(files, ".", func(p string, d fs.DirEntry, err error) error {
+	must.Get(0, fs.WalkDir(files, ".", func(p string, d fs.DirEntry, err error) error {
 		if err == nil && !d.IsDir() {
 			m["/t/"+p], err = fs.ReadFile(files, p)
 		}
@@ -138,11 +124,11 @@ func (m *made) file(content ice.ManifestEntryContent, name string, p int32) *ice
 	if p == unpartitioned {
 		spec, values = m.specs[0], nil
 	}
-	format := must(ice.FileFormatFromString(path.Ext(name)[1:]))
+	format := must.Get(ice.FileFormatFromString(path.Ext(name)[1:]))
 	if !strings.Contains(name, "/") {
 		name = "s3a://old/t/data/" + name
 	}
-	return must(ice.NewDataFileBuilder(spec, content, name, format, values, nil, nil, 10, 100))
+	return must.Get(ice.NewDataFileBuilder(spec, content, name, format, values, nil, nil, 10, 100))
 }
 
 func (m *made) data(name string, p int32) *ice.DataFileBuilder {
@@ -156,18 +142,18 @@ func (m *made) commit(operation string, lists ...[]*ice.DataFileBuilder) *made {
 		var content bytes.Buffer
 		first := files[0].Build()
 		kind := ice.ManifestContent(min(first.ContentType(), 1))
-		w := must(ice.NewManifestWriter(3, &content, m.specs[first.SpecID()], m.schema, id, ice.WithManifestWriterContent(kind)))
+		w := must.Get(ice.NewManifestWriter(3, &content, m.specs[first.SpecID()], m.schema, id, ice.WithManifestWriterContent(kind)))
 		for _, f := range files {
-			must(0, w.Add(ice.NewManifestEntry(ice.EntryStatusADDED, &id, nil, nil, f.Build())))
+			must.Get(0, w.Add(ice.NewManifestEntry(ice.EntryStatusADDED, &id, nil, nil, f.Build())))
 		}
 		name := fmt.Sprintf("/t/metadata/m%d-%d.avro", id, i)
-		m.manifests = append(m.manifests, must(w.ToManifestFile("s3a://old"+name, 1)))
+		m.manifests = append(m.manifests, must.Get(w.ToManifestFile("s3a://old"+name, 1)))
 		m.memory[name] = content.Bytes()
 	}
 	var list bytes.Buffer
-	must(0, ice.WriteManifestList(3, &list, id, nil, &id, 0, m.manifests))
+	must.Get(0, ice.WriteManifestList(3, &list, id, nil, &id, 0, m.manifests))
 	name := fmt.Sprintf("/t/metadata/snap-%d.avro", id)
-	m.memory[name], m.manifests = list.Bytes(), must(ice.ReadManifestList(bytes.NewReader(list.Bytes())))
+	m.memory[name], m.manifests = list.Bytes(), must.Get(ice.ReadManifestList(bytes.NewReader(list.Bytes())))
 	s := snapshot{ID: id, Sequence: id, TimeMs: id * 1000, List: "s3a://old" + name, Summary: map[string]string{"operation": operation}}
 	if id > 1 {
 		s.Parent = new(id - 1)
@@ -188,6 +174,6 @@ func (m *made) add(operation string, files ...*ice.DataFileBuilder) *made {
 
 func (m *made) open() lake.Table {
 	m.json["snapshots"] = m.snapshots
-	m.memory["/t/metadata/v1.metadata.json"] = must(json.Marshal(m.json))
+	m.memory["/t/metadata/v1.metadata.json"] = must.Get(json.Marshal(m.json))
 	return Open(m.memory, "/t")
 }

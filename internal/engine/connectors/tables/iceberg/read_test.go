@@ -19,23 +19,24 @@ import (
 	ice "github.com/apache/iceberg-go"
 
 	"github.com/millrace/millrace/internal/engine/connectors/tables/lake"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 var sparkTables = []string{"positions", "vectors", "evolved"}
 
 // ids returns the integers in the first column of a data file.
 func ids(content []byte) (list []int64) {
-	pf := must(file.NewParquetReader(bytes.NewReader(content)))
+	pf := must.Get(file.NewParquetReader(bytes.NewReader(content)))
 	for i := range pf.NumRowGroups() {
 		n := pf.RowGroup(i).NumRows()
 		wide, narrow := make([]int64, n), make([]int32, n)
-		switch c := must(pf.RowGroup(i).Column(0)).(type) {
+		switch c := must.Get(pf.RowGroup(i).Column(0)).(type) {
 		case *file.Int64ColumnChunkReader:
 			_, _, err := c.ReadBatch(n, wide, nil, nil)
-			must(0, err)
+			must.Get(0, err)
 		case *file.Int32ColumnChunkReader:
 			_, _, err := c.ReadBatch(n, narrow, nil, nil)
-			must(0, err)
+			must.Get(0, err)
 			for j, id := range narrow {
 				wide[j] = int64(id)
 			}
@@ -48,26 +49,26 @@ func ids(content []byte) (list []int64) {
 func TestEverySnapshotHasSparksRows(t *testing.T) {
 	for _, name := range sparkTables {
 		var answers []struct{ Snapshot, Rows, Sum int64 }
-		check(t, json.Unmarshal(must(os.ReadFile("testdata/"+name+".json")), &answers))
+		must.OK(t, json.Unmarshal(must.Get(os.ReadFile("testdata/"+name+".json")), &answers))
 		storage := sparkTable(name)
 		table := Open(storage, "/t")
 		for _, want := range answers {
-			s := must(table.Snapshot(t.Context(), lake.At{Version: &want.Snapshot}))
-			if byTime := must(table.Snapshot(t.Context(), lake.At{Time: s.Time})); byTime.Version != s.Version {
+			s := must.Get(table.Snapshot(t.Context(), lake.At{Version: &want.Snapshot}))
+			if byTime := must.Get(table.Snapshot(t.Context(), lake.At{Time: s.Time})); byTime.Version != s.Version {
 				t.Errorf("%s: the time of snapshot %d gives %d", name, s.Version, byTime.Version)
 			}
 			got := want
 			got.Rows, got.Sum = 0, 0
-			for _, f := range must(collect(table.Files(t.Context(), s))) {
+			for _, f := range must.Get(collect(table.Files(t.Context(), s))) {
 				deleted := map[uint64]bool{}
 				for _, d := range f.Deletes {
-					for _, row := range must(Deleted(t.Context(), storage, d)).ToArray() {
+					for _, row := range must.Get(Deleted(t.Context(), storage, d)).ToArray() {
 						deleted[row] = true
 					}
 				}
 				b := f.Bounds["id"]
 				for row, id := range ids(storage[f.Path]) {
-					if id < must(strconv.ParseInt(*b.Min, 10, 64)) || id > must(strconv.ParseInt(*b.Max, 10, 64)) {
+					if id < must.Get(strconv.ParseInt(*b.Min, 10, 64)) || id > must.Get(strconv.ParseInt(*b.Max, 10, 64)) {
 						t.Errorf("%s has the id %d, outside %s to %s", f.Path, id, *b.Min, *b.Max)
 					}
 					if !deleted[uint64(row)] {
@@ -92,7 +93,7 @@ func show(text *string) string {
 func TestValuesAndBoundsOutlastChangesOfSchemaAndPartitioning(t *testing.T) {
 	table := Open(sparkTable("evolved"), "/t")
 	var got []string
-	for _, f := range must(current(t.Context(), table)) {
+	for _, f := range must.Get(current(t.Context(), table)) {
 		line := "day=" + show(f.Values["day"])
 		for _, name := range []string{"id", "at", "price", "ratio", "title", "dropped"} {
 			if b := f.Bounds[name]; b.Min != nil || b.Max != nil {
@@ -110,7 +111,7 @@ func TestValuesAndBoundsOutlastChangesOfSchemaAndPartitioning(t *testing.T) {
 	if slices.Sort(got); !slices.Equal(got, want) {
 		t.Errorf("got\n%s", strings.Join(got, "\n"))
 	}
-	for _, c := range must(table.Snapshot(t.Context(), lake.At{})).Columns {
+	for _, c := range must.Get(table.Snapshot(t.Context(), lake.At{})).Columns {
 		if c.Name == "title" && !slices.Contains(c.Stored, "name") {
 			t.Errorf("the renamed column is stored as %q", c.Stored)
 		}
@@ -157,7 +158,7 @@ func TestDeletesApplyBySequenceNumberAndPartition(t *testing.T) {
 		m.file(ice.EntryContentEqDeletes, "elsewhere.parquet", 3))
 	m.add("append", m.data("e.parquet", 1))
 	got := ""
-	for _, f := range must(current(t.Context(), m.open())) {
+	for _, f := range must.Get(current(t.Context(), m.open())) {
 		got += " " + path.Base(f.Path)[:1] + ":"
 		for _, d := range f.Deletes {
 			got += strings.TrimSuffix(strings.TrimPrefix(d.Path, "/t/data/"), path.Ext(d.Path)) + ","
@@ -241,7 +242,7 @@ func TestRefusals(t *testing.T) {
 func TestAMetadataFileCantChooseItsFolder(t *testing.T) {
 	m := newMade()
 	m.json["location"] = "/"
-	m.memory["/download/v1.metadata.json"] = must(json.Marshal(m.json))
+	m.memory["/download/v1.metadata.json"] = must.Get(json.Marshal(m.json))
 	_, err := Open(m.memory, "/download/v1.metadata.json").Snapshot(t.Context(), lake.At{})
 	wantError(t, err, "outside its Iceberg table")
 }
@@ -251,10 +252,10 @@ func TestTheHintFindsTheCurrentMetadata(t *testing.T) {
 		m := newMade()
 		for _, name := range []string{"v1", "v2.gz", "v4", "00007-abc"} {
 			m.json["table-uuid"] = name
-			m.memory["/t/metadata/"+name+metadataSuffix] = must(json.Marshal(m.json))
+			m.memory["/t/metadata/"+name+metadataSuffix] = must.Get(json.Marshal(m.json))
 		}
 		m.memory["/t/metadata/version-hint.text"] = []byte(hint)
-		if s := must(Open(m.memory, "/t").Snapshot(t.Context(), lake.At{})); s.ID != want || s.Version != noSnapshot || s.Folder != "/t" {
+		if s := must.Get(Open(m.memory, "/t").Snapshot(t.Context(), lake.At{})); s.ID != want || s.Version != noSnapshot || s.Folder != "/t" {
 			t.Errorf("the hint %s gives %+v, want the file %s", hint, s, want)
 		}
 	}
@@ -264,7 +265,7 @@ func TestATimeFindsTheSnapshotThatWasCurrent(t *testing.T) {
 	m := newMade().add("append").add("append").add("append")
 	m.json["snapshot-log"] = []historyEntry{{1, 1000}, {2, 2000}, {1, 5000}} // 3 is on a branch, and 2 was rolled back
 	for seconds, want := range map[int64]int64{1: 1, 2: 2, 4: 2, 6: 1} {
-		if got := must(m.open().Snapshot(t.Context(), lake.At{Time: time.Unix(seconds, 0)})).Version; got != want {
+		if got := must.Get(m.open().Snapshot(t.Context(), lake.At{Time: time.Unix(seconds, 0)})).Version; got != want {
 			t.Errorf("at %d s: got the snapshot %d, want %d", seconds, got, want)
 		}
 	}
@@ -278,7 +279,7 @@ func TestAppended(t *testing.T) {
 	m := newMade()
 	appended := func(after int64) (names string, err error) {
 		table := m.open()
-		files, err := appendedAfter(t.Context(), table, after, must(table.Snapshot(t.Context(), lake.At{})))
+		files, err := appendedAfter(t.Context(), table, after, must.Get(table.Snapshot(t.Context(), lake.At{})))
 		for _, f := range files {
 			names += path.Base(f.Path)[:1]
 		}
@@ -329,7 +330,7 @@ func TestAnAppendMayBelongToTheDeleteBeforeIt(t *testing.T) {
 		m.json["snapshot-log"], m.json["metadata-log"] = c.history, c.earlier
 		table := m.open()
 		var got lake.ChangedRows
-		files := must(collect(table.Appended(t.Context(), 1, must(table.Snapshot(t.Context(), lake.At{})), func(c lake.ChangedRows) { got = c })))
+		files := must.Get(collect(table.Appended(t.Context(), 1, must.Get(table.Snapshot(t.Context(), lake.At{})), func(c lake.ChangedRows) { got = c })))
 		if len(files) != c.files || got.Version != 2 || got.Sequel != c.sequel {
 			t.Errorf("%s: got %d files, and skipped %+v", name, len(files), got)
 		}
@@ -352,6 +353,6 @@ func BenchmarkFiles(b *testing.B) {
 	}
 	table := m.commit("append", lists...).open()
 	for b.Loop() {
-		must(current(b.Context(), table))
+		must.Get(current(b.Context(), table))
 	}
 }

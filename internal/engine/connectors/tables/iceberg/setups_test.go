@@ -16,6 +16,7 @@ import (
 
 	"github.com/millrace/millrace/internal/engine/connectors/tables/lake"
 	"github.com/millrace/millrace/internal/engine/network"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 func TestNewerThan(t *testing.T) {
@@ -37,9 +38,9 @@ func TestNewerThan(t *testing.T) {
 			if name[0] == '*' {
 				hinted = path
 			}
-			check(t, errors.Join(os.WriteFile(path, nil, 0o600), os.Chtimes(path, time.Time{}, time.Unix(int64(i+1)*100, 0))))
+			must.OK(t, errors.Join(os.WriteFile(path, nil, 0o600), os.Chtimes(path, time.Time{}, time.Unix(int64(i+1)*100, 0))))
 		}
-		newer := must(NewerThan(t.Context(), lake.In(nil), hinted))
+		newer := must.Get(NewerThan(t.Context(), lake.In(nil), hinted))
 		if got := strings.TrimSuffix(strings.TrimPrefix(newer, folder+"/"), metadataSuffix); got != want {
 			t.Errorf("%s: got %q, want %q", files, got, want)
 		}
@@ -52,7 +53,7 @@ func TestAHintIsStaleAfterTheTableWasCreatedAgain(t *testing.T) {
 		return fmt.Appendf(nil, `{"format-version":2,"location":"/t","table-uuid":%q,"last-updated-ms":%d}`, table, updated)
 	}
 	for content, want := range map[string]string{string(file("new", 6)): lower, string(file("older", 4)): "", string(file("own", 6)): "", "{": ""} {
-		if got := must(NewerThan(t.Context(), memory{hinted: file("own", 5), lower: []byte(content)}, hinted)); got != want {
+		if got := must.Get(NewerThan(t.Context(), memory{hinted: file("own", 5), lower: []byte(content)}, hinted)); got != want {
 			t.Errorf("beside %s: got %q, want %q", content, got, want)
 		}
 	}
@@ -61,10 +62,10 @@ func TestAHintIsStaleAfterTheTableWasCreatedAgain(t *testing.T) {
 func TestATableWithItsMetadataElsewhereTakesNoAppend(t *testing.T) {
 	m := newMade().add("append")
 	c := &inCatalog{table: table{storage: m.memory, load: m.open().(*table).load}}
-	check(t, c.CheckWritable(must(c.Snapshot(t.Context(), lake.At{}))))
+	must.OK(t, c.CheckWritable(must.Get(c.Snapshot(t.Context(), lake.At{}))))
 	m.snapshots[0].List = "s3a://old/elsewhere/snap-1.avro"
 	m.open()
-	wantError(t, c.CheckWritable(must(c.Snapshot(t.Context(), lake.At{}))), "as with write.metadata.path")
+	wantError(t, c.CheckWritable(must.Get(c.Snapshot(t.Context(), lake.At{}))), "as with write.metadata.path")
 }
 
 // In each case, the writer commits snapshot 2. Snapshot 3 deletes files, and snapshot 4 appends.
@@ -78,7 +79,7 @@ func TestReplaced(t *testing.T) {
 		m.snapshots[3].Summary[writerProperty] = "later"
 		maps.Copy(m.snapshots[2].Summary, map[string]string{"deleted-data-files": "1", "added-data-files": c.added, "total-data-files": c.total})
 		catalog := &inCatalog{table: table{load: m.open().(*table).load}}
-		if got := must(catalog.Replaced(t.Context(), "job")); got != c.want || must(catalog.Replaced(t.Context(), "later")) {
+		if got := must.Get(catalog.Replaced(t.Context(), "job")); got != c.want || must.Get(catalog.Replaced(t.Context(), "later")) {
 			t.Errorf("%+v: got %t", c, got)
 		}
 	}
@@ -114,7 +115,7 @@ func TestRelativeLocations(t *testing.T) {
 		m.json["location"] = place
 		m.snapshots[0].List = place + "/metadata/snap-1.avro"
 		m.open()
-		m.memory["/t/metadata/snap-1.avro"] = must(writeAvro(listSchema(), nil, []*manifest{{
+		m.memory["/t/metadata/snap-1.avro"] = must.Get(writeAvro(listSchema(), nil, []*manifest{{
 			Path: place + "/metadata/m1-0.avro", SpecID: 1, Snapshot: new(int64(1)), Added: new(int32(1)), Existing: new(int32), Deleted: new(int32),
 			AddedRows: new(int64), ExistingRows: new(int64), DeletedRows: new(int64),
 		}}))
@@ -173,9 +174,9 @@ func TestClientCredentialsGoOnlyToTheCatalogsOwnEndpoint(t *testing.T) {
 	t.Setenv("CLIENT", "me:hunter2:+")
 	rulesFor := func(path string) *network.Rules {
 		endpoint := address + "?token_url=" + catalog.URL + "/" + path + "/v1/oauth/tokens"
-		return must(network.Parse([]string{address + "=CLIENT", endpoint, "far:80=CLIENT", "*"}))
+		return must.Get(network.Parse([]string{address + "=CLIENT", endpoint, "far:80=CLIENT", "*"}))
 	}
-	for _, rules := range []*network.Rules{rulesFor("moved"), must(network.Parse([]string{address + "=CLIENT"}))} {
+	for _, rules := range []*network.Rules{rulesFor("moved"), must.Get(network.Parse([]string{address + "=CLIENT"}))} {
 		_, err := snapshotIn(t, rules, "iceberg://"+address+"/db/t?path=good")
 		wantError(t, err, "its operator can allow that")
 	}

@@ -11,13 +11,14 @@ import (
 	ice "github.com/apache/iceberg-go"
 
 	"github.com/millrace/millrace/internal/engine/connectors/tables/lake"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // partitionText returns the text of the partition of a value, which is spelled as Arrow parses it.
 func partitionText(transform, duck string, of arrow.DataType, value string) (string, error) {
 	builder := array.NewBuilder(arrowmemory.DefaultAllocator, of)
 	builder.AppendNull()
-	must(0, builder.AppendValueFromString(value))
+	must.Get(0, builder.AppendValueFromString(value))
 	texts, err := Partition(transform, duck, builder.NewArray())
 	if err != nil {
 		return "", err
@@ -46,12 +47,12 @@ func TestTransformsAgreeWithIcebergGo(t *testing.T) {
 		{"UUID", arrow.BinaryTypes.String, ice.UUIDType{}, "f79c3e09-677c-4bbd-a479-3f349cb785e7 00000000-0000-0000-0000-000000000001"},
 	} {
 		for _, name := range []string{"year", "month", "day", "hour", "bucket[1000]", "truncate[3]"} {
-			theirs := must(ice.ParseTransform(name))
+			theirs := must.Get(ice.ParseTransform(name))
 			if _, isValid := parseTransform(name, primitiveOf(c.duck)); !isValid {
 				continue
 			}
 			for value := range strings.FieldsSeq(c.values) {
-				want := theirs.Apply(ice.Optional[ice.Literal]{Valid: true, Val: must(ice.StringLiteral(value).To(c.ice))}).Val
+				want := theirs.Apply(ice.Optional[ice.Literal]{Valid: true, Val: must.Get(ice.StringLiteral(value).To(c.ice))}).Val
 				text := want.String()
 				if days, isDate := want.(ice.DateLiteral); isDate {
 					text = fmt.Sprint(int32(days))
@@ -91,13 +92,13 @@ func TestTransformsAtTheirEdges(t *testing.T) {
 
 // A commit refuses a file that was written for another partitioning. Merged manifests keep the computed values.
 func mergedManifestsKeepTransforms(l lab) {
-	check(l, l.table.Commit(l.Context(), l.change("first", 0)))
+	must.OK(l, l.table.Commit(l.Context(), l.change("first", 0)))
 	spec := object{"spec-id": 1, "fields": []object{
 		{"source-id": 1, "field-id": 1001, "name": "b", "transform": "bucket[1]"},
 		{"source-id": 1, "field-id": 1002, "name": "t", "transform": "truncate[10]"},
 	}}
 	l.update(object{"action": "add-spec", "spec": spec}, object{"action": "set-default-spec", "spec-id": -1})
-	base := must(l.table.Snapshot(l.Context(), lake.At{}))
+	base := must.Get(l.table.Snapshot(l.Context(), lake.At{}))
 	for epoch := range int64(mergeAt + 1) {
 		change := l.change("w", epoch)
 		change.Base = base
@@ -106,7 +107,7 @@ func mergedManifestsKeepTransforms(l lab) {
 			wantError(l, l.table.Commit(l.Context(), change), "has changed the partitioning")
 		}
 		change.Add[0].Values["p.bucket1"] = new("0")
-		check(l, l.table.Commit(l.Context(), change))
+		must.OK(l, l.table.Commit(l.Context(), change))
 	}
 	const script = `print(len(t.current_snapshot().manifests(t.io)), [f.file.partition[1] for f in t.scan("p = 31").plan_files()])`
 	if got := l.pyiceberg(script); got != "3 [30, 30, 30]" {

@@ -21,7 +21,7 @@ func TestABlockedLogStopsNothing(t *testing.T) {
 		_, err = syscall.Write(pipe, []byte{'\n'})
 	}
 	blocked := func(args ...string) *process {
-		return c.started(c.spawn("sh", append([]string{"-c", `exec "$0" "$@" 2>log`, millrace}, args...)...), args[0])
+		return c.started(c.spawn("sh", append([]string{"-c", `exec "$0" "$@" 2>log`, millrace}, args...)...))
 	}
 	c.coordinator.kill()
 	// The misspelt variable causes a warning during startup, which must not block either.

@@ -120,7 +120,7 @@ func TestChangeCaptureGuide(t *testing.T) {
 		streams := []*process{c.spawn(millrace, args(0, "stream", "run")...), c.spawn(millrace, args(1, "stream", "run")...)}
 		for i, p := range streams {
 			c.eventually("the stream has caught up", func() bool {
-				if p.exited() {
+				if p.Exited() {
 					t.Fatalf("the stream has ended: %s", p.log)
 				}
 				table := fmt.Sprint("stream", i)
@@ -135,7 +135,7 @@ func TestChangeCaptureGuide(t *testing.T) {
 		}
 		for _, p := range streams {
 			w.signal(p.cmd, stop)
-			c.eventually("the stream has stopped", p.exited)
+			c.eventually("the stream has stopped", p.Exited)
 		}
 	}
 	id := slices.Min(slices.Collect(maps.Keys(source.rows)))

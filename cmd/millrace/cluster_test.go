@@ -4,7 +4,6 @@ package main_test
 
 import (
 	"bufio"
-	"bytes"
 	"cmp"
 	"context"
 	"fmt"
@@ -24,8 +23,9 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/tests/harness"
 	"github.com/millrace/millrace/internal/tests/longtest"
-	"github.com/millrace/millrace/internal/tests/storetest"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // cluster is a coordinator and its workers, each a separate process on loopback.
@@ -48,7 +48,7 @@ func (w *world) newCluster(workers int, flags ...string) *cluster {
 		w.Skip("SKIPPED: clusters of processes run in make long")
 	}
 	c := &cluster{world: w, flags: flags, members: map[string]*process{}, canDial: true}
-	ports, err := storetest.FreePorts(2) // fixed ports, so that the coordinator can be restarted on them
+	ports, err := harness.FreePorts(2) // fixed ports, so that the coordinator can be restarted on them
 	if err != nil {
 		w.Fatal(err)
 	}
@@ -112,13 +112,8 @@ func (c *cluster) attached(name string) {
 // eventually polls until a condition holds. Use it to wait for a change that doesn't appear in any process's log.
 func (c *cluster) eventually(what string, is func() bool) {
 	c.Helper()
-	deadline := time.After(c.patience)
-	for tick := time.Tick(50 * time.Millisecond); !is(); {
-		select {
-		case <-tick:
-		case <-deadline:
-			c.Fatalf("never: %s\n%s\nfiles: %q", what, c.logs(), c.find("."))
-		}
+	if !harness.Eventually(c.patience, is) {
+		c.Fatalf("never: %s\n%s\nfiles: %q", what, c.logs(), c.find("."))
 	}
 }
 
@@ -242,70 +237,27 @@ func (c *cluster) ends(id, state string) {
 	}
 }
 
-// process is a child process that runs in the background.
+// process is a child process that runs in the background. Its short fields repeat those of harness.Process.
 type process struct {
+	*harness.Process
 	cmd     *exec.Cmd
 	out     *bufio.Reader
-	printed map[string]string // the "key value" lines that the process printed at its start
-	log     *log
-	done    chan struct{} // closed when the process has ended
-	sick    bool          // the process is allowed to log errors
-}
-
-// log collects a process's standard error, and wakes the goroutines that wait for new lines.
-type log struct {
-	mu     sync.Mutex
-	text   bytes.Buffer
-	change chan struct{}
-}
-
-func (l *log) Write(p []byte) (int, error) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	close(l.change)
-	l.change = make(chan struct{})
-	return l.text.Write(p)
-}
-
-func (l *log) String() string {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return l.text.String()
-}
-
-// has reports whether any single line of the log contains all the words. If not, it also returns a channel that is
-// closed when the log grows.
-func (l *log) has(words []string) (bool, <-chan struct{}) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	for line := range strings.Lines(l.text.String()) {
-		if !slices.ContainsFunc(words, func(word string) bool { return !strings.Contains(line, word) }) {
-			return true, nil
-		}
-	}
-	return false, l.change
+	printed map[string]string
+	log     *harness.Log
+	done    <-chan struct{}
+	sick    bool // the process is allowed to log errors
 }
 
 // launch starts a coordinator or a worker, and waits until it has printed its addresses.
 func (c *cluster) launch(program string, args ...string) *process {
 	c.Helper()
-	return c.started(c.spawn(program, args...), args[0])
+	return c.started(c.spawn(program, args...))
 }
 
-// started waits until a process has printed its addresses. The kind is "coordinator" or "worker".
-func (c *cluster) started(p *process, kind string) *process {
+// started waits until a coordinator or a worker has printed its addresses.
+func (c *cluster) started(p *process) *process {
 	c.Helper()
-	for _, key := range map[string][]string{"coordinator": {"listen", "gossip"}, "worker": {"name", "gossip"}}[kind] {
-		for p.printed[key] == "" {
-			line, err := p.out.ReadString('\n')
-			if err != nil {
-				<-p.done
-				c.Fatalf("%q ended: %v\n%s", p.cmd.Args, err, p.log)
-			}
-			name, value, _ := strings.Cut(strings.TrimSpace(line), " ")
-			p.printed[name] = value
-		}
-	}
+	must.OK(c, p.AwaitStartup())
 	return p
 }
 
@@ -328,31 +280,13 @@ func (c *cluster) spawn(program string, args ...string) *process {
 	c.Helper()
 	cmd := exec.Command(program, args...)
 	cmd.Dir = c.dir
-	cmd.Env = slices.Concat(os.Environ(), []string{"TMPDIR=" + c.temp, "MILLRACE_ALLOW_READ=" + pythonFolders()}, c.world.env, c.env)
-	cmd.WaitDelay = 5 * time.Second
-	reader, writer, err := os.Pipe()
-	if err != nil {
-		c.Fatal(err)
-	}
-	p := &process{
-		cmd: cmd, out: bufio.NewReader(reader), printed: map[string]string{},
-		log: &log{change: make(chan struct{})}, done: make(chan struct{}),
-	}
-	cmd.Stdout, cmd.Stderr = writer, p.log
-	if err := cmd.Start(); err != nil {
-		c.Fatal(err)
-	}
-	writer.Close()
-	go func() {
-		// Ignore the error, because ProcessState has the exit status.
-		cmd.Wait()
-		close(p.done)
-	}()
+	cmd.Env = c.folders.Env(slices.Concat([]string{"MILLRACE_ALLOW_READ=" + pythonFolders()}, c.world.env, c.env)...)
+	started := harness.Start(c, cmd)
+	p := &process{Process: started, cmd: cmd, out: started.Out, printed: started.Printed, log: started.Log, done: started.Done}
 	c.Cleanup(func() {
 		p.kill()
-		reader.Close()
 		for _, word := range []string{"panic:", "DATA RACE", "level=ERROR"} {
-			if said, _ := p.log.has([]string{word}); said && !p.sick {
+			if p.log.Has(word) && !p.sick {
 				c.Errorf("%q said:\n%s", p.cmd.Args[1:], p.log)
 			}
 		}
@@ -360,33 +294,17 @@ func (c *cluster) spawn(program string, args ...string) *process {
 	return p
 }
 
-// kill kills the process, and waits until it has exited.
+// kill kills the process, and waits until it has exited. It first resumes the process, in case it is suspended.
 func (p *process) kill() {
-	// Resume the process in case it is suspended.
-	p.cmd.Process.Signal(syscall.SIGCONT)
-	p.cmd.Process.Kill()
-	<-p.done
+	p.Signal(syscall.SIGCONT)
+	p.Kill()
 }
 
 // waitForLog waits until a process has logged a line with all the words.
 func (c *cluster) waitForLog(p *process, words ...string) {
 	c.Helper()
-	deadline := time.After(c.patience)
-	for {
-		said, change := p.log.has(words)
-		if said {
-			return
-		}
-		select {
-		case <-change:
-		case <-p.done:
-			if said, _ := p.log.has(words); !said {
-				c.Fatalf("ended without %q:\n%s", words, p.log)
-			}
-			return
-		case <-deadline:
-			c.Fatalf("never said %q:\n%s", words, c.logs())
-		}
+	if err := p.AwaitLog(c.patience, words...); err != nil {
+		c.Fatalf("%v\n%s", err, c.logs())
 	}
 }
 

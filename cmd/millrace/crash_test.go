@@ -117,7 +117,7 @@ func TestWorkerOutlivesItsProcess(t *testing.T) {
 		t.Errorf("%d retries on %v", retries, w)
 	}
 	c.waitForLog(c.coordinator, "worker crashed", "SIGKILL")
-	if said, _ := c.coordinator.log.has([]string{"refuses connections"}); said {
+	if c.coordinator.log.Has("refuses connections") {
 		t.Errorf("the worker's port was closed:\n%s", c.logs())
 	}
 	c.eventually("the old temporary folder is gone", func() bool {

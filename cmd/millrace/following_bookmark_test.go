@@ -88,7 +88,7 @@ func (s *streamRuns) wantNote(kind *note.Kind) {
 
 func (s *streamRuns) stop(p *process, with syscall.Signal) {
 	s.signal(p.cmd, with)
-	s.eventually("the stream has stopped", p.exited)
+	s.eventually("the stream has stopped", p.Exited)
 }
 
 // Both queries must write each number once. The query that counts does so only if its state survives the restarts.

@@ -71,21 +71,12 @@ func (n *network) followGuideOnMachines(steps []guideStep) {
 		}
 		// This step restarts a process. The guide has already told the old process to exit, so wait for that.
 		if earlier := c.members[s.machine]; earlier != nil {
-			c.eventually("the process on "+s.machine+" exits", earlier.exited)
+			c.eventually("the process on "+s.machine+" exits", earlier.Exited)
 		}
 		kind := strings.Fields(command)[1]
-		c.members[s.machine] = c.started(c.spawn(shells[s.machine], "-c", script+"exec "+command), kind)
+		c.members[s.machine] = c.started(c.spawn(shells[s.machine], "-c", script+"exec "+command))
 		if at := c.members[s.machine].printed["gossip"]; kind == "worker" && !strings.HasSuffix(at, ":7403") {
 			c.Errorf("a worker gossips at %s, but the guide opens port 7403", at)
 		}
-	}
-}
-
-func (p *process) exited() bool {
-	select {
-	case <-p.done:
-		return true
-	default:
-		return false
 	}
 }

@@ -129,7 +129,7 @@ func TestIncrementalRunsIntoPostgres(t *testing.T) {
 			return db.QueryRow(t.Context(), "SELECT count(*), max(x) FROM followed").Scan(&rows, &last) == nil && last == i
 		})
 		w.signal(p.cmd, stop)
-		if c.eventually("the stream has stopped", p.exited); rows != i+1 {
+		if c.eventually("the stream has stopped", p.Exited); rows != i+1 {
 			t.Errorf("after %d runs, the table has %d rows", i+1, rows)
 		}
 	}

@@ -7,8 +7,6 @@
 package main_test
 
 import (
-	"bytes"
-	"context"
 	"errors"
 	"flag"
 	"fmt"
@@ -24,6 +22,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/internal/tests/awkward"
+	"github.com/millrace/millrace/internal/tests/harness"
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
@@ -31,12 +30,8 @@ import (
 // also acts as millrace, and no program is built.
 var millrace, functions, wordcount, gradient string
 
-// actAsProgram is the environment variable that makes the test binary act as a millrace with Go functions. Its
-// name must not look like a setting, or workers would warn about it.
-const actAsProgram = "TEST_AS_MILLRACE"
-
 func TestMain(m *testing.M) {
-	if os.Getenv(actAsProgram) != "" {
+	if harness.IsProgram() {
 		runWithFunctions()
 	}
 	// Most of these tests wait for timers and other processes, so run two tests per core. The -parallel flag is
@@ -58,7 +53,7 @@ func buildAndRun(m *testing.M) int {
 	os.Setenv("XDG_STATE_HOME", filepath.Join(dir, "state"))
 	// Make "millrace run" verify its plans, as a cluster would.
 	os.Setenv("MILLRACE_TEST_VERIFY", "1")
-	os.Setenv(actAsProgram, "1")
+	os.Setenv(harness.ProgramVariable, "1")
 	if err := errors.Join(os.Chmod(dir, 0o755), build(dir)); err != nil {
 		fmt.Fprintln(os.Stderr, err)
 		return 1
@@ -68,13 +63,9 @@ func buildAndRun(m *testing.M) int {
 
 // build sets the paths of the programs, and builds the programs that only long tests need.
 func build(dir string) error {
-	self, err := os.Executable()
-	if err != nil {
-		return err
-	}
-	functions = self
+	functions = harness.Self()
 	if !longtest.Enabled() {
-		millrace = self
+		millrace = functions
 		return nil
 	}
 	millrace = filepath.Join(dir, "millrace")
@@ -93,7 +84,7 @@ func build(dir string) error {
 }
 
 // patience is the timeout for a process that hangs. A passing test never reaches it.
-const patience = 5 * time.Minute
+const patience = harness.Patience
 
 // quickPatience replaces patience in the quick tests, so that a broken promise fails them soon.
 const quickPatience = time.Minute
@@ -102,6 +93,7 @@ const quickPatience = time.Minute
 type world struct {
 	*testing.T
 	dir, temp string
+	folders   harness.Folders
 	program   string
 	env       []string
 	patience  time.Duration // the timeout for each process and each wait
@@ -134,20 +126,14 @@ func quick(t *testing.T) *world {
 func newWorld(t *testing.T, files map[string]string) *world {
 	t.Helper()
 	dir := awkward.Folder(t)
-	w := &world{T: t, dir: dir, temp: filepath.Join(dir, "..", "temp"), program: millrace, patience: patience}
-	// Use a private state folder, so that the commands list and retry don't see the runs of other tests.
-	w.env = []string{"XDG_STATE_HOME=" + t.TempDir()}
-	if err := os.Mkdir(w.temp, 0o777); err != nil {
-		t.Fatal(err)
-	}
+	folders := harness.NewFolders(t)
+	w := &world{T: t, dir: dir, temp: folders.Temp, folders: folders, program: millrace, patience: patience}
 	for name, text := range files {
 		w.write(name, text)
 	}
 	t.Cleanup(func() {
 		w.nothingRuns()
-		if left, err := os.ReadDir(w.temp); err != nil || len(left) > 0 {
-			t.Errorf("left among the temporary files: %v %v", left, err)
-		}
+		folders.CheckNoTempFiles(t)
 	})
 	return w
 }
@@ -163,12 +149,7 @@ func (w *world) path(name string) string { return filepath.Join(w.dir, name) }
 
 func (w *world) write(name, text string) {
 	w.Helper()
-	if err := os.MkdirAll(filepath.Dir(w.path(name)), 0o755); err != nil {
-		w.Fatal(err)
-	}
-	if err := os.WriteFile(w.path(name), []byte(text), 0o644); err != nil {
-		w.Fatal(err)
-	}
+	harness.WriteFile(w, w.path(name), text)
 }
 
 func (w *world) read(name string) string {
@@ -207,11 +188,8 @@ func (w *world) written(folder string) []string {
 
 // command returns a command for the world's program, without starting it.
 func (w *world) command(args ...string) *exec.Cmd {
-	ctx, cancel := context.WithTimeout(context.Background(), w.patience)
-	w.Cleanup(cancel)
-	cmd := exec.CommandContext(ctx, w.program, args...)
-	cmd.Dir = w.dir
-	cmd.Env = append(append(os.Environ(), "TZ="+awkward.Zone, "TMPDIR="+w.temp), w.env...)
+	cmd := harness.Command(w, w.patience, w.program, args...)
+	cmd.Dir, cmd.Env = w.dir, w.folders.Env(w.env...)
 	return cmd
 }
 
@@ -229,19 +207,8 @@ func (w *world) run(args ...string) outcome {
 
 func (w *world) finish(cmd *exec.Cmd) outcome {
 	w.Helper()
-	var stdout, stderr bytes.Buffer
-	if cmd.Stdout == nil {
-		cmd.Stdout = &stdout
-	}
-	if cmd.Stderr == nil {
-		cmd.Stderr = &stderr
-	}
-	err := cmd.Run()
-	var exit *exec.ExitError
-	if err != nil && !errors.As(err, &exit) {
-		w.Fatalf("%q: %v", cmd.Args[1:], err)
-	}
-	return outcome{stdout.String(), stderr.String(), cmd.ProcessState.ExitCode()}
+	stdout, stderr, status := harness.Run(w, cmd)
+	return outcome{stdout, stderr, status}
 }
 
 // done checks that a run succeeded with exactly this output, and that its standard error contains the
@@ -282,22 +249,9 @@ func firstLine(text string) string {
 // nothingRuns checks that this world's processes and their children have ended.
 func (w *world) nothingRuns() {
 	w.Helper()
-	for _, command := range w.running() {
+	for _, command := range w.folders.Running() {
 		w.Errorf("still runs: %s", command)
 	}
-}
-
-// running returns the commands of this world's processes and their children. It recognizes such processes by their
-// environment, which names the world's temporary folder.
-func (w *world) running() (commands []string) {
-	processes, _ := filepath.Glob("/proc/[0-9]*/environ") // empty on systems without /proc
-	for _, path := range processes {
-		if env, err := os.ReadFile(path); err == nil && bytes.Contains(env, []byte("TMPDIR="+w.temp+"\x00")) {
-			line, _ := os.ReadFile(filepath.Join(filepath.Dir(path), "cmdline"))
-			commands = append(commands, strings.ReplaceAll(string(line), "\x00", " "))
-		}
-	}
-	return commands
 }
 
 // fifo creates a named pipe. Opening it blocks until the other end is opened.

@@ -176,7 +176,7 @@ func gainedField(w *registryWorld) {
 	}
 	has := func(p *process, table string, rows int) {
 		c.eventually(fmt.Sprint(table, " has ", rows, " rows"), func() bool {
-			if p.exited() {
+			if p.Exited() {
 				w.Fatalf("the stream has ended: %s", p.log)
 			}
 			return db.query("SELECT to_regclass('"+table+"')") != "" && db.query(fmt.Sprint("SELECT count(*) >= ", rows, " FROM ", table)) == "t"
@@ -210,7 +210,7 @@ func gainedField(w *registryWorld) {
 	db.is(counts+"theirs", "3000|3000|900|900")
 	for _, p := range []*process{ours, theirs} {
 		c.signal(p.cmd, syscall.SIGINT)
-		c.eventually("the stream has stopped", p.exited)
+		c.eventually("the stream has stopped", p.Exited)
 	}
 }
 

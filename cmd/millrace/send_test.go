@@ -219,7 +219,7 @@ func topicStream(o *outputTopic) {
 		p := c.spawn(millrace, "run", "--follow", "SELECT sum(n) AS n FROM input", "a.csv", "-o", o.url)
 		o.poll()
 		o.signal(p.cmd, stop)
-		c.eventually("the stream has stopped", p.exited)
+		c.eventually("the stream has stopped", p.Exited)
 	}
 	o.got(want...)
 }

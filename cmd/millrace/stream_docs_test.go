@@ -150,12 +150,12 @@ func (c *cluster) checkDocumented(name string, q documentedQuery, broker string)
 	alone, id := c.spawn(millrace, "run", job("alone", true)), c.begin(job("cluster", true))
 	for _, folder := range []string{"alone", "cluster"} {
 		c.eventually(folder+": the rows of "+q.sql, func() bool {
-			if alone.exited() || c.job(id).GetFailure() != nil {
+			if alone.Exited() || c.job(id).GetFailure() != nil {
 				c.Fatalf("%s has failed:\n%s\n%v", q.sql, alone.log, c.job(id).GetFailure())
 			}
 			keys := 0
 			// With running totals, only the last row for each key is guaranteed, so compare only those rows.
-			if totals, _ := alone.log.has([]string{"running totals"}); totals {
+			if alone.log.Has("running totals") {
 				keys = 1
 			}
 			return slices.Equal(c.closedRows(name+folder, keys), want)

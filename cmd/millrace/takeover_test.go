@@ -12,6 +12,7 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/tests/harness"
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
@@ -45,7 +46,7 @@ func (w *world) newPair(workers int, flags ...string) *pair {
 	w.Helper()
 	c, g := w.asking(workers, append(flags, "--lease", "10m")...)
 	g.holds = midway
-	ports, err := storetest.FreePorts(2) // fixed ports, so that the coordinator can be restarted on them
+	ports, err := harness.FreePorts(2) // fixed ports, so that the coordinator can be restarted on them
 	if err != nil {
 		w.Fatal(err)
 	}

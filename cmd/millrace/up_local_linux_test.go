@@ -57,7 +57,7 @@ func TestUpLocal(t *testing.T) {
 	}
 
 	up.kill()
-	c.eventually("the workers have died", func() bool { return len(c.running()) == 0 })
+	c.eventually("the workers have died", func() bool { return len(c.folders.Running()) == 0 })
 }
 
 // Docker Compose accepts deploy/compose.yaml, and the file's commands make a cluster. Each container is simulated
@@ -92,9 +92,9 @@ func TestCompose(t *testing.T) {
 		script := fmt.Sprintf(onMachine, c.dir, machine, filepath.Dir(millrace)) + `exec millrace "$@"`
 		return append([]string{"-c", script, "sh"}, args...)
 	}
-	c.coordinator = c.started(c.spawn(shells["coordinator"], on("coordinator", coordinator.Command...)...), "coordinator")
+	c.coordinator = c.started(c.spawn(shells["coordinator"], on("coordinator", coordinator.Command...)...))
 	for _, name := range []string{"worker1", "worker2"} {
-		c.members[name] = c.started(c.spawn(shells[name], on(name, worker.Command...)...), "worker")
+		c.members[name] = c.started(c.spawn(shells[name], on(name, worker.Command...)...))
 		c.waitForLog(c.members[name], "msg=attached")
 	}
 	c.program = shells["coordinator"]

@@ -162,7 +162,7 @@ func TestPrometheusFiresTheAlerts(t *testing.T) {
 
 	w.output(w.run("", "rm", strict))
 	w.run("", "cancel", slow)
-	refusing.signal(syscall.SIGINT)
+	refusing.Signal(syscall.SIGINT)
 	refusing.wait()
 	resize(t, disk, "64g")
 	prometheus.await(lasting...)

@@ -3,7 +3,6 @@ package cli
 import (
 	"bufio"
 	"bytes"
-	"encoding/json"
 	"io"
 	"os"
 	"os/exec"
@@ -12,56 +11,32 @@ import (
 	"strings"
 	"syscall"
 	"testing"
-	"time"
 
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/tests/harness"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // process is a running coordinator or worker.
 type process struct {
 	*world
-	cmd    *exec.Cmd
-	stderr *bytes.Buffer
-	facts  map[string]string // the values that it printed at startup
-	ended  bool
-
-	attached chan struct{} // receives a value when a worker logs that it has attached
+	*harness.Process
+	facts map[string]string // the values that it printed at startup
+	ended bool              // the test has waited for its end
 }
 
-// Write collects the process's standard error.
-func (p *process) Write(text []byte) (int, error) {
-	if len(p.attached) == 0 && bytes.Contains(text, []byte("attached")) {
-		p.attached <- struct{}{}
-	}
-	return p.stderr.Write(text)
-}
-
-// serve starts a coordinator or a worker, and reads the values that it prints at startup. The process is stopped
-// when the test ends.
+// serve starts a coordinator or a worker, and reads the values that it prints at startup. When the test ends, the
+// process is told to stop, and must exit successfully.
 func (w *world) serve(args ...string) *process {
 	w.Helper()
-	p := &process{world: w, cmd: w.command(append(args, "--json")...), stderr: &bytes.Buffer{}, attached: make(chan struct{}, 1)}
-	p.cmd.Stderr = p
-	stdout, err := p.cmd.StdoutPipe()
-	if err != nil {
-		w.Fatal(err)
-	}
-	if err := p.cmd.Start(); err != nil {
-		w.Fatal(err)
-	}
-	line, err := bufio.NewReader(stdout).ReadString('\n')
-	if err == nil {
-		err = json.Unmarshal([]byte(line), &p.facts)
-	}
-	if err != nil {
-		w.Fatalf("%v printed %q: %v\n%s", args, line, err, p.wait().stderr)
-	}
+	started := harness.Serve(w, w.command(append(args, "--json")...))
+	p := &process{world: w, Process: started, facts: started.Printed}
 	w.Cleanup(func() {
 		if !p.ended {
-			p.signal(syscall.SIGTERM)
+			p.Signal(syscall.SIGTERM)
 			if got := p.wait(); got.status != 0 {
 				w.Errorf("%v: status %d\n%s", args, got.status, got.stderr)
 			}
@@ -70,18 +45,11 @@ func (w *world) serve(args ...string) *process {
 	return p
 }
 
-func (p *process) signal(s syscall.Signal) {
-	p.Helper()
-	if err := p.cmd.Process.Signal(s); err != nil {
-		p.Fatal(err)
-	}
-}
-
 // wait waits for the process to end by itself.
 func (p *process) wait() outcome {
-	p.Helper()
 	p.ended = true
-	return p.outcomeOf(p.cmd, p.cmd.Wait(), &bytes.Buffer{}, p.stderr)
+	status := p.Wait()
+	return outcome{stderr: p.Log.String(), status: status}
 }
 
 // cluster is a test cluster: a coordinator, and workers that can read the world's folder.
@@ -102,11 +70,7 @@ func (c *cluster) worker(name string, args ...string) *process {
 	args = withDefault(withDefault(args, "--slots", "2"), "--sandbox", "auto")
 	p := c.serve(append([]string{"worker", "--join", c.coordinator.facts["gossip"], "--name", name,
 		"--data-root", c.dir, "--temp-dir", c.temp, "--allow-command", "*"}, args...)...)
-	select {
-	case <-p.attached:
-	case <-time.After(patience):
-		c.Fatalf("the worker %s has not attached:\n%s", name, p.wait().stderr)
-	}
+	must.OK(c, p.AwaitAttached())
 	return p
 }
 
@@ -242,9 +206,7 @@ func (w *world) interrupted(cmd *exec.Cmd, text string, by syscall.Signal) outco
 // write writes a file into the world's folder.
 func (w *world) write(name, text string) {
 	w.Helper()
-	if err := os.WriteFile(filepath.Join(w.dir, name), []byte(text), 0o644); err != nil {
-		w.Fatal(err)
-	}
+	harness.WriteFile(w, filepath.Join(w.dir, name), text)
 }
 
 // fifo creates a named pipe. Opening one end blocks until the other end is opened.

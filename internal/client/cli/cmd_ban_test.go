@@ -52,7 +52,7 @@ func TestABanHoldsOnEveryCoordinator(t *testing.T) {
 		w.want(c.ask("list"), 1, "", "banned")
 		w.want(c.ask("login", "anna.token"), 1, "", "banned")
 	}
-	first.coordinator.signal(syscall.SIGKILL)
+	first.coordinator.Signal(syscall.SIGKILL)
 	first.coordinator.wait()
 	w.want(second.ask("admin", "ban", "--pki", "pki", "--list"), 0, "anna\n")
 	w.want(second.ask("list"), 1, "", "banned")

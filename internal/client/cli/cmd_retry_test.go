@@ -9,8 +9,8 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/tests/harness"
 	"github.com/millrace/millrace/internal/tests/longtest"
-	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
 // picky is a script that fails on certain input lines. The file "broken" in the script's folder lists these lines.
@@ -68,7 +68,7 @@ func TestRetriedRecordsTakeTheirPlaces(t *testing.T) {
 func TestRetriedRecordsAreAddedUp(t *testing.T) {
 	longtest.Skip(t)
 	needSQL(t)
-	ports, err := storetest.FreePorts(2) // fixed ports, for the restart
+	ports, err := harness.FreePorts(2) // fixed ports, for the restart
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -88,7 +88,7 @@ func TestRetriedRecordsAreAddedUp(t *testing.T) {
 func (c *cluster) restart(args ...string) {
 	c.Helper()
 	at, gossip := c.coordinator.facts["listen"], c.coordinator.facts["gossip"]
-	c.coordinator.signal(syscall.SIGTERM)
+	c.coordinator.Signal(syscall.SIGTERM)
 	if got := c.coordinator.wait(); got.status != 0 {
 		c.Fatalf("the coordinator ends with %+v", got)
 	}
@@ -178,7 +178,7 @@ func wantRuns(t *testing.T, dir string) {
 // A failed job keeps its uploads and its finished output files, also across a restart.
 func TestAFailedJobContinues(t *testing.T) {
 	longtest.Skip(t)
-	ports, err := storetest.FreePorts(2)
+	ports, err := harness.FreePorts(2)
 	if err != nil {
 		t.Fatal(err)
 	}

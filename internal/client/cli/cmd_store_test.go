@@ -35,7 +35,7 @@ func TestStoreIsChecked(t *testing.T) {
 		t.Errorf("%+v", got)
 	}
 	w.want(w.run("", "admin", "store", "restored", store), 1, "", "still running", "--force")
-	c.coordinator.signal(syscall.SIGKILL)
+	c.coordinator.Signal(syscall.SIGKILL)
 	c.coordinator.wait()
 	backup := filepath.Join(w.dir, "backup")
 	if err := os.CopyFS(backup, os.DirFS(store)); err != nil {
@@ -50,7 +50,7 @@ func TestStoreIsChecked(t *testing.T) {
 		t.Fatalf("%+v", jobs)
 	}
 	again.want(again.ask("result", "-q", jobs[1].GetId()), 0, books["books/a.txt"])
-	again.coordinator.signal(syscall.SIGKILL)
+	again.coordinator.Signal(syscall.SIGKILL)
 	again.coordinator.wait()
 
 	if err := os.RemoveAll(filepath.Join(backup, "jobs")); err != nil {

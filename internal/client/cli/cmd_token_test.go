@@ -55,7 +55,7 @@ func TestJoiningByToken(t *testing.T) {
 	c.want(c.ask("login", "worker.token"), 2, "", "is for a worker, but a client or operator token is needed")
 	first := start()
 	c.want(c.run("", submit...), 0, "3\n") // the client finds the coordinator through the saved login
-	first.signal(syscall.SIGTERM)
+	first.Signal(syscall.SIGTERM)
 	if got := first.wait(); got.status != 0 {
 		t.Errorf("%+v", got)
 	}
@@ -69,7 +69,7 @@ func TestJoiningByToken(t *testing.T) {
 	if second.facts["name"] != name {
 		t.Errorf("it was %s, and is %s", name, second.facts["name"])
 	}
-	children, err := longtest.Children(second.cmd.Process.Pid)
+	children, err := longtest.Children(second.Cmd.Process.Pid)
 	if err != nil || len(children) != 1 || syscall.Kill(children[0], syscall.SIGKILL) != nil {
 		t.Fatalf("the worker's child can't be killed: %v, %v", children, err)
 	}

@@ -67,7 +67,7 @@ func TestUpRunsOnlyItsOwnersPrograms(t *testing.T) {
 	}
 	w.checkTokensArePrivate()
 	for _, p := range []*process{second, up} {
-		p.signal(syscall.SIGINT)
+		p.Signal(syscall.SIGINT)
 		if got := p.wait(); got.status != 0 || strings.Contains(got.stderr, identity.TokenPrefix) || strings.Contains(got.stderr, "failed to start") {
 			t.Errorf("%+v", got)
 		}
@@ -87,7 +87,7 @@ func TestUpKeepsAnAuditLogAndItsLimits(t *testing.T) {
 	w := newWorld(t, map[string]string{"data/a": "a\n"})
 	up := w.upLocal(anyLoopbackPort, "--data-root=data", "--allow-command=sleep", "--max-batch-time=1s")
 	w.want(w.asGuest("a-guest", "client").run("", "submit", "--wait", "--quiet", "--retries=0", "--command=sleep 1000", "data/a"), 1, "", "--max-batch-time")
-	up.signal(syscall.SIGINT)
+	up.Signal(syscall.SIGINT)
 	if got := up.wait(); strings.Contains(got.stderr, "audit") {
 		t.Errorf("the terminal has audit lines: %s", got.stderr)
 	}
@@ -122,7 +122,7 @@ func TestUpContinuesJobsOnAnotherPort(t *testing.T) {
 	w := newWorld(t, map[string]string{"a": "a\n"})
 	first := w.serve("up", "script", "true", anyLoopbackPort) // this launcher starts nothing
 	id := strings.TrimSpace(w.output(w.run("", "submit", "--command=cat", "a")))
-	first.signal(syscall.SIGKILL)
+	first.Signal(syscall.SIGKILL)
 	first.wait()
 	taken, err := net.Listen("tcp", first.facts["server"])
 	if err == nil {
@@ -154,12 +154,12 @@ func TestUpKeepsTheSavedLogin(t *testing.T) {
 	}
 	reaches(own)
 	reaches(theirs, "--server="+theirs.facts["server"])
-	own.signal(syscall.SIGKILL)
+	own.Signal(syscall.SIGKILL)
 	own.wait()
 	w.want(guest.run("", "workers"), 1, "", "your cluster script is down")
 	reaches(theirs, "--server="+theirs.facts["server"])
 	own = guest.serve("up", "script", "true", anyLoopbackPort)
-	own.signal(syscall.SIGINT)
+	own.Signal(syscall.SIGINT)
 	own.wait()
 	reaches(theirs)
 }
@@ -168,7 +168,7 @@ func TestCommandsReportACrashedCluster(t *testing.T) {
 	longtest.Skip(t)
 	w := newWorld(t, map[string]string{"a": "a\n"})
 	up := w.serve("up", "script", "true", anyLoopbackPort)
-	up.signal(syscall.SIGKILL)
+	up.Signal(syscall.SIGKILL)
 	up.wait()
 	const down, lock = "your cluster script is down", "state/millrace/up/script/lock"
 	named := "--server=" + up.facts["server"]

@@ -17,7 +17,7 @@ func TestASignalDrainsAWorker(t *testing.T) {
 	c.fifo("go")
 	id := c.submit("--shell", "--command", "cat began; cat go; cat", "books/a.txt")
 	c.release("began")
-	w.signal(syscall.SIGTERM)
+	w.Signal(syscall.SIGTERM)
 	c.release("go")
 	if got := w.wait(); got.status != 0 || !strings.Contains(got.stderr, "drains") {
 		t.Errorf("%+v", got)
@@ -32,10 +32,10 @@ func TestTheSecondSignalStopsAWorker(t *testing.T) {
 	c.fifo("began")
 	c.submit("--shell", "--command", "cat began; "+hangs, "books/a.txt")
 	c.release("began")
-	w.signal(syscall.SIGTERM)
+	w.Signal(syscall.SIGTERM)
 	for !drains(c.workers(), "w1") {
 	}
-	w.signal(syscall.SIGINT)
+	w.Signal(syscall.SIGINT)
 	if got := w.wait(); got.status != 130 {
 		t.Errorf("%+v", got)
 	}

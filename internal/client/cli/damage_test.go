@@ -45,7 +45,7 @@ func fillStore(w *world, store string) []storedKind {
 	listed := submit(1, "--batch", "600files", "--command", halfGated, "in")
 	large := submit(1, "--command", gated+" # "+strings.Repeat("x", 70<<10), "long.txt")
 	for _, p := range []*process{worker, c.coordinator} {
-		p.signal(syscall.SIGTERM)
+		p.Signal(syscall.SIGTERM)
 		p.wait()
 	}
 	run := func(w *world, store string) outcome {

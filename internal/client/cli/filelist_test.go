@@ -9,8 +9,8 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/tests/harness"
 	"github.com/millrace/millrace/internal/tests/longtest"
-	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
 // manyFiles is a number of files that is too large to list in a plan, so they go into a file list in the store.
@@ -41,7 +41,7 @@ func TestManyFilesInOneProcess(t *testing.T) {
 // has changed.
 func TestManyFilesAreRetried(t *testing.T) {
 	longtest.Skip(t)
-	ports, err := storetest.FreePorts(2)
+	ports, err := harness.FreePorts(2)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -78,7 +78,7 @@ func TestADamagedFileListFailsItsJobAlone(t *testing.T) {
 	job := []string{"--retries", "0", "--batch", "600files", "--command", c.script("picky.sh"), "in"}
 	id := c.submit(job...)
 	c.want(c.ask("get", "--watch", id), 1, "", "it breaks", "/in/10")
-	first.signal(syscall.SIGTERM) // stop this worker, because it has cached the intact file list
+	first.Signal(syscall.SIGTERM) // stop this worker, because it has cached the intact file list
 	first.wait()
 	lists, err := filepath.Glob(filepath.Join(c.dir, "store/jobs/*/files/*"))
 	if err != nil || len(lists) != 1 {
@@ -129,7 +129,7 @@ func TestLargeMessagesGoThroughTheStore(t *testing.T) {
 		t.Errorf("the stored leases are %v, %v", leases, err)
 	}
 
-	first.signal(syscall.SIGTERM)
+	first.Signal(syscall.SIGTERM)
 	first.wait()
 	objects, err := filepath.Glob(filepath.Join(c.dir, "store/jobs/2/overflow-*"))
 	if err != nil || len(objects) != 1 {

@@ -31,7 +31,7 @@ func newInProcessWorld(t *testing.T, files map[string]string) *world {
 func (w *world) call(stdin string, args []string) outcome {
 	w.Helper()
 	w.Chdir(w.dir)
-	for _, variable := range w.variables() {
+	for _, variable := range append(w.folders().Variables(), w.env...) {
 		name, value, _ := strings.Cut(variable, "=")
 		w.Setenv(name, value)
 	}

@@ -2,28 +2,23 @@ package cli
 
 import (
 	"bytes"
-	"context"
 	"errors"
 	"io"
 	"os"
 	"os/exec"
 	"path/filepath"
-	"slices"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/millrace/millrace/internal/tests/awkward"
+	"github.com/millrace/millrace/internal/tests/harness"
 	"github.com/millrace/millrace/internal/tests/longtest"
 	"github.com/millrace/millrace/worker"
 )
 
-// actAsMillrace is the environment variable that makes the test binary act as the millrace program, with a few Go
-// functions registered. Tests can thus start real processes without building another binary.
-const actAsMillrace = "MILLRACE_TEST_MAIN"
-
+// TestMain lets the test binary act as the millrace program, with a few Go functions registered.
 func TestMain(m *testing.M) {
-	if os.Getenv(actAsMillrace) != "" {
+	if harness.IsProgram() {
 		Main(
 			worker.Map("upper", func(line string, emit func(string)) error {
 				emit(strings.ToUpper(line))
@@ -52,7 +47,7 @@ func TestMain(m *testing.M) {
 }
 
 // patience is the time after which a process counts as hung, and is killed.
-const patience = 5 * time.Minute
+const patience = harness.Patience
 
 // world is the working folder and the temporary folder for a test's processes.
 type world struct {
@@ -71,7 +66,7 @@ func newWorld(t *testing.T, files map[string]string) *world {
 	return newSerialWorld(t, files)
 }
 
-// newSerialWorld is like makeWorld, and also marks the test as slow. Together, the tests that start
+// newSerialWorld is like makeWorld, and also marks the test as long. Together, the tests that start
 // processes take many minutes, so `go test ./...` runs only TestEndToEnd of them.
 func newSerialWorld(t *testing.T, files map[string]string) *world {
 	t.Helper()
@@ -84,20 +79,9 @@ func makeWorld(t *testing.T, files map[string]string) *world {
 	t.Helper()
 	w := &world{T: t, dir: awkward.Folder(t), temp: t.TempDir()}
 	for name, text := range files {
-		path := filepath.Join(w.dir, name)
-		if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
-			t.Fatal(err)
-		}
-		if err := os.WriteFile(path, []byte(text), 0o644); err != nil {
-			t.Fatal(err)
-		}
+		w.write(name, text)
 	}
-	t.Cleanup(func() {
-		left, err := os.ReadDir(w.temp)
-		if err != nil || len(left) > 0 {
-			t.Errorf("leftover temporary files: %v %v", left, err)
-		}
-	})
+	t.Cleanup(func() { w.folders().CheckNoTempFiles(t) })
 	return w
 }
 
@@ -106,23 +90,15 @@ func (w *world) script(name string) string { return "/bin/sh '" + filepath.Join(
 
 // command returns a millrace process that has not been started.
 func (w *world) command(args ...string) *exec.Cmd {
-	w.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
-	w.Cleanup(cancel)
-	self, err := os.Executable()
-	if err != nil {
-		w.Fatal(err)
-	}
-	cmd := exec.CommandContext(ctx, self, args...)
-	cmd.Dir = w.dir
-	cmd.Env = slices.Concat(os.Environ(), []string{actAsMillrace + "=1"}, w.variables())
+	cmd := harness.Command(w, patience, harness.Self(), args...)
+	cmd.Dir, cmd.Env = w.dir, w.folders().Env(w.env...)
 	return cmd
 }
 
-// variables returns the environment variables that the world sets for its commands.
-func (w *world) variables() []string {
-	config, state := filepath.Join(w.dir, "config"), filepath.Join(w.dir, "state")
-	return append([]string{"TZ=" + awkward.Zone, "TMPDIR=" + w.temp, "XDG_CONFIG_HOME=" + config, "XDG_STATE_HOME=" + state}, w.env...)
+// folders returns the world's private folders. Two of them are inside the working folder, where tests can easily
+// inspect them.
+func (w *world) folders() harness.Folders {
+	return harness.Folders{Temp: w.temp, State: filepath.Join(w.dir, "state"), Config: filepath.Join(w.dir, "config")}
 }
 
 // outcome is a finished process's output and exit status.
@@ -144,12 +120,8 @@ func (w *world) run(stdin string, args ...string) outcome {
 
 func (w *world) finish(cmd *exec.Cmd) outcome {
 	w.Helper()
-	var stdout, stderr bytes.Buffer
-	if cmd.Stdout == nil {
-		cmd.Stdout = &stdout
-	}
-	cmd.Stderr = &stderr
-	return w.outcomeOf(cmd, cmd.Run(), &stdout, &stderr)
+	stdout, stderr, status := harness.Run(w, cmd)
+	return outcome{stdout, stderr, status}
 }
 
 func (w *world) outcomeOf(cmd *exec.Cmd, err error, stdout, stderr *bytes.Buffer) outcome {

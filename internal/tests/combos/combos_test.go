@@ -18,7 +18,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/cmd/cli"
 	"github.com/millrace/millrace/internal/engine/duckdb"
-	"github.com/millrace/millrace/internal/tests/combos/procs"
+	"github.com/millrace/millrace/internal/tests/harness"
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
@@ -31,7 +31,7 @@ var (
 )
 
 func TestMain(m *testing.M) {
-	if procs.IsMember() {
+	if harness.IsProgram() {
 		cli.Main(Functions()...)
 	}
 	os.Setenv("XDG_STATE_HOME", os.DevNull) // keep runs from leaving records

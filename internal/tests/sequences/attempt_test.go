@@ -18,6 +18,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/tests/harness"
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
@@ -34,7 +35,7 @@ type stop struct {
 }
 
 var stops = []stop{
-	{name: "Ctrl-C", strike: func(t *trial) { t.client.signal(syscall.SIGINT) }},
+	{name: "Ctrl-C", strike: func(t *trial) { t.client.Signal(syscall.SIGINT) }},
 	{name: "kill", strike: func(t *trial) { t.client.kill() }},
 	{name: "kill of the writer", usesWire: true, strike: func(t *trial) {
 		if t.writer() != t.client {
@@ -107,7 +108,7 @@ func (t *trial) follow(args []string) {
 	events := t.startClient(args, &stderr)
 	defer func() {
 		t.client.stop()
-		t.status, t.stderr = t.client.ProcessState.ExitCode(), stderr.String()
+		t.status, t.stderr = t.client.Wait(), stderr.String()
 		t.Logf("%sstatus %d", t.stderr, t.status)
 	}()
 	tripped := make(chan struct{}, 1)
@@ -191,8 +192,11 @@ func (t *trial) excuseUnfinished() {
 func (t *trial) endAbandonedJob() {
 	defer func(first result) { t.result = first }(t.result)
 	if t.holds && chance(t.T, 60) {
-		cancel := t.lab.newProcess("program", must.Get(os.Executable()), "cancel", t.id)
-		must.Do(cancel.Run())
+		cancel := t.lab.launch(t.lab.command("program", harness.Self(), "cancel", t.id), harness.Launch)
+		defer cancel.stop()
+		if status := cancel.Wait(); status != 0 {
+			t.Fatalf("millrace cancel ended with status %d", status)
+		}
 		t.counts.add("stop", "cancel")
 		return
 	}
@@ -211,22 +215,22 @@ var canRenameHost = sync.OnceValue(func() bool { return exec.Command("unshare", 
 // startClient starts a command in the user's environment, and returns its events.
 func (t *trial) startClient(args []string, stderr *strings.Builder) <-chan *pb.Event {
 	t.Logf("on %s, in %s, with TZ=%s: millrace %q", t.host, t.workDir, t.zone, args)
-	p := t.lab.newProcess("program", must.Get(os.Executable()), append(args, "--events=/dev/stdout")...)
-	p.Dir, p.Stderr, p.Env = t.workDir, stderr, append(p.Env, "TZ="+t.zone, "PWD="+t.workDir)
+	cmd := t.lab.command("program", harness.Self(), append(args, "--events=/dev/stdout")...)
+	cmd.Dir, cmd.Stderr, cmd.Env = t.workDir, stderr, append(cmd.Env, "TZ="+t.zone, "PWD="+t.workDir)
 	if canRenameHost() {
-		p.Env = append(p.Env, hostVariable+"="+t.host)
-		p.SysProcAttr.Cloneflags = syscall.CLONE_NEWUSER | syscall.CLONE_NEWUTS
-		p.SysProcAttr.UidMappings = []syscall.SysProcIDMap{{HostID: os.Getuid(), Size: 1}}
-		p.SysProcAttr.GidMappings = []syscall.SysProcIDMap{{HostID: os.Getgid(), Size: 1}}
+		cmd.Env = append(cmd.Env, hostVariable+"="+t.host)
+		cmd.SysProcAttr.Cloneflags = syscall.CLONE_NEWUSER | syscall.CLONE_NEWUTS
+		cmd.SysProcAttr.UidMappings = []syscall.SysProcIDMap{{HostID: os.Getuid(), Size: 1}}
+		cmd.SysProcAttr.GidMappings = []syscall.SysProcIDMap{{HostID: os.Getgid(), Size: 1}}
 	} else {
 		t.counts.add("SKIPPED: another host name, which needs user namespaces")
 	}
-	must.Do(t.lab.wire.start(p.Cmd))
+	p := t.lab.launch(cmd, t.lab.wire.launch)
 	t.client = p
 	events, ended := make(chan *pb.Event), t.Context().Done()
 	go func() {
 		defer close(events)
-		for line, err := p.out.ReadBytes('\n'); err == nil; line, err = p.out.ReadBytes('\n') {
+		for line, err := p.Out.ReadBytes('\n'); err == nil; line, err = p.Out.ReadBytes('\n') {
 			if event := (&pb.Event{}); protojson.Unmarshal(line, event) == nil {
 				select {
 				case events <- event:

@@ -3,7 +3,6 @@
 package sequences
 
 import (
-	"bufio"
 	"cmp"
 	"encoding/json"
 	"errors"
@@ -22,7 +21,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/client/cli"
-	"github.com/millrace/millrace/internal/tests/awkward"
+	"github.com/millrace/millrace/internal/tests/harness"
 	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/worker"
 )
@@ -54,7 +53,7 @@ type lab struct {
 
 func newLab(t *testing.T) *lab {
 	l := &lab{t: t, root: must.Get(filepath.EvalSymlinks(t.TempDir()))}
-	l.env = append(os.Environ(), "TZ="+awkward.Zone, "TMPDIR="+t.TempDir(), "XDG_STATE_HOME="+t.TempDir(), "XDG_CONFIG_HOME="+t.TempDir(), "GOGC=400", "OPENBLAS_NUM_THREADS=1")
+	l.env = harness.NewFolders(t).Env("GOGC=400", "OPENBLAS_NUM_THREADS=1")
 	t.Cleanup(func() { l.worker.stop(); l.shell.stop(); l.python.stop() })
 	return l
 }
@@ -69,45 +68,40 @@ func (l *lab) newFolder() string {
 
 // process is a child with pipes, in a process group of its own.
 type process struct {
-	*exec.Cmd
+	*harness.Process
 	in            io.Writer
-	out           *bufio.Reader
 	number, calls int
 }
 
-func (l *lab) newProcess(role, program string, args ...string) *process {
-	l.processes++
+// command returns a command for launch. The role is the value of roleVariable.
+func (l *lab) command(role, program string, args ...string) *exec.Cmd {
 	cmd := exec.Command(program, args...)
-	cmd.Env, cmd.Stderr = append(slices.Clone(l.env), roleVariable+"="+role, fmt.Sprint(processVariable, "=", l.processes)), os.Stderr
+	cmd.Env, cmd.Stderr = append(slices.Clone(l.env), roleVariable+"="+role), os.Stderr
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
-	return &process{Cmd: cmd, number: l.processes, in: must.Get(cmd.StdinPipe()), out: bufio.NewReader(must.Get(cmd.StdoutPipe()))}
+	return cmd
 }
 
-// start starts the test's own binary as the program or as a shell. See roleVariable.
+// launch gives a command the next number, and starts it with harness.Launch or with the tripwire's launch.
+func (l *lab) launch(cmd *exec.Cmd, with func(*exec.Cmd) (*harness.Process, error)) *process {
+	l.processes++
+	cmd.Env = append(cmd.Env, fmt.Sprint(processVariable, "=", l.processes))
+	in := must.Get(cmd.StdinPipe())
+	return &process{Process: must.Get(with(cmd)), in: in, number: l.processes}
+}
+
+// start starts the test's own binary as the program or as a shell, under the tripwire.
 func (l *lab) start(role string, args ...string) *process {
-	p := l.newProcess(role, must.Get(os.Executable()), args...)
-	must.Do(l.wire.start(p.Cmd))
-	return p
+	return l.launch(l.command(role, harness.Self(), args...), l.wire.launch)
 }
 
-// signal sends a signal to the process and its children.
-func (p *process) signal(s syscall.Signal) { syscall.Kill(-p.Process.Pid, s) }
+// kill kills the process and its children. It doesn't wait, because the tripwire calls it during a system call
+// of that process.
+func (p *process) kill() { p.Signal(syscall.SIGKILL) }
 
-func (p *process) kill() { p.signal(syscall.SIGKILL) }
-
+// stop kills the process, if there is one, and waits until it has exited.
 func (p *process) stop() {
-	if p != nil && p.ProcessState == nil {
-		p.kill()
-		p.Wait() // ignore the error, which only says that it was killed
-	}
-}
-
-// await reads the process's output until a line begins with the given word, and returns the rest of that line.
-func (p *process) await(word string) string {
-	for {
-		if rest, found := strings.CutPrefix(must.Get(p.out.ReadString('\n')), word+" "); found {
-			return strings.TrimSpace(rest)
-		}
+	if p != nil {
+		p.Close()
 	}
 }
 
@@ -118,7 +112,7 @@ func (p *process) call(request, reply any) error {
 	if err := json.NewEncoder(p.in).Encode(request); err != nil {
 		return err
 	}
-	line, err := p.out.ReadBytes('\n')
+	line, err := p.Out.ReadBytes('\n')
 	return errors.Join(err, json.Unmarshal(line, reply))
 }
 
@@ -132,10 +126,10 @@ func (l *lab) startCluster() {
 func (l *lab) restartCluster() {
 	l.coordinator.stop()
 	l.worker.stop()
-	l.coordinator = l.newProcess("program", must.Get(os.Executable()), "coordinator", "--listen", l.listen, "--gossip", "127.0.0.1:0",
-		"--store", l.store, "--keep-jobs", "50", "--log", "error")
-	must.Do(l.coordinator.Start())
-	l.listen, l.gossip = l.coordinator.await("listen"), l.coordinator.await("gossip")
+	l.coordinator = l.launch(l.command("program", harness.Self(), "coordinator", "--listen", l.listen, "--gossip", "127.0.0.1:0",
+		"--store", l.store, "--keep-jobs", "50", "--log", "error"), harness.Launch)
+	must.Do(l.coordinator.AwaitStartup())
+	l.listen, l.gossip = l.coordinator.Printed["listen"], l.coordinator.Printed["gossip"]
 	l.restartWorker()
 }
 
@@ -145,7 +139,7 @@ func (l *lab) restartWorker() {
 		"worker", "--name", fmt.Sprint("w", l.processes), "--join", l.gossip, "--gossip", "127.0.0.1:0", "--slots", "2", "--log", "error",
 		"--data-root", l.root, "--allow-connect", "*", "--allow-command", "*", "--allow-env", processVariable, "--sandbox", "off",
 	}, l.workerFlags...)...)
-	l.worker.await("name")
+	must.Do(l.worker.AwaitStartup())
 }
 
 // command is a command line of the program.
@@ -171,7 +165,7 @@ func (o outcome) summary() *pb.Summary {
 
 // readyShell returns the shell for the next command.
 func (l *lab) readyShell() *process {
-	if l.shell == nil || l.shell.ProcessState != nil || l.shell.calls >= commandsPerShell {
+	if l.shell == nil || l.shell.Exited() || l.shell.calls >= commandsPerShell {
 		l.shell.stop()
 		l.shell = l.start("shell")
 	}
@@ -239,12 +233,11 @@ func take(f *os.File) string {
 }
 
 func (l *lab) startPython() {
-	l.python = l.newProcess("", "python3", "testdata/tools.py")
-	if l.python.Start() != nil {
-		l.python = nil
+	if _, err := exec.LookPath("python3"); err != nil {
 		l.t.Skip("SKIPPED: there is no python3")
 	}
-	if _, err := l.python.out.ReadString('\n'); err != nil {
+	l.python = l.launch(l.command("", "python3", "testdata/tools.py"), harness.Launch)
+	if _, err := l.python.Out.ReadString('\n'); err != nil {
 		l.t.Skip("SKIPPED: Python lacks duckdb or pyarrow")
 	}
 }

@@ -17,6 +17,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/millrace/millrace/internal/tests/harness"
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
@@ -60,11 +61,11 @@ func (w *tripwire) allows() bool {
 	return w.left > 0
 }
 
-// start starts a process. If w.watchesFiles is set, the process inherits a seccomp filter from a dedicated thread.
+// launch starts a process. If w.watchesFiles is set, the process inherits a seccomp filter from a dedicated thread.
 // That thread approves each of the process's file operations, and ends with the process.
-func (w *tripwire) start(cmd *exec.Cmd) error {
+func (w *tripwire) launch(cmd *exec.Cmd) (p *harness.Process, err error) {
 	if !w.watchesFiles {
-		return cmd.Start()
+		return harness.Launch(cmd)
 	}
 	started := make(chan error)
 	go func() {
@@ -77,13 +78,14 @@ func (w *tripwire) start(cmd *exec.Cmd) error {
 		defer unix.Close(listener)
 		var child int
 		cmd.SysProcAttr.PidFD = &child
-		err = cmd.Start()
+		p, err = harness.Launch(cmd)
 		if started <- err; err == nil {
 			defer unix.Close(child)
 			w.serveCalls(listener, child)
 		}
 	}()
-	return <-started
+	err = <-started
+	return p, err
 }
 
 // interceptCalls installs a seccomp filter on this thread and its future children. Each of the given system calls

@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/millrace/millrace/internal/tests/harness"
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
@@ -131,7 +132,7 @@ func find(program string) (string, error) {
 }
 
 func (s *Server) begin() error {
-	ports, err := FreePorts(1)
+	ports, err := harness.FreePorts(1)
 	if err != nil {
 		return err
 	}

@@ -12,6 +12,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/millrace/millrace/internal/tests/harness"
 	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/internal/tests/sshhosts"
 	"github.com/millrace/millrace/internal/tests/storetest"
@@ -120,9 +121,9 @@ func TestArchivesOnACluster(t *testing.T) {
 	u := newUser(t)
 	u.write("a.csv", "id\n1\n2\n")
 	u.shell("mkdir data; tar -czf data/x.tgz a.csv; echo 4 >>a.csv; tar -czf own.tgz a.csv")
-	printed := u.start("gossip", "coordinator", "--listen", "127.0.0.1:0", "--gossip", "127.0.0.1:0", "--store", u.TempDir())
+	printed := u.start("coordinator", "--listen", "127.0.0.1:0", "--gossip", "127.0.0.1:0", "--store", u.TempDir()).Printed
 	u.env = append(u.env, "MILLRACE_SERVER="+printed["listen"])
-	u.start("name", "worker", "--join", printed["gossip"], "--data-root", u.path("data"))
+	u.start("worker", "--join", printed["gossip"], "--data-root", u.path("data"))
 	const sum = "SELECT sum(id) AS n FROM input"
 	u.prints("n\n3\n", "submit", "--wait", sum+" JOIN 'data/x.tgz/' USING (id)", "data/*.tgz/a.csv")
 	u.prints("n\n7\n", "submit", "--wait", "--upload", sum+" JOIN 'own.tgz' USING (id)", "own.tgz/*.csv")
@@ -142,9 +143,9 @@ func TestAvroAndXZOnAClusterAndInABucket(t *testing.T) {
 	b.PutFile("a.avro", u.path("data/a.avro"))
 	b.PutFile("b.csv.xz", u.path("data/b.csv.xz"))
 	u.env = append(u.env, b.Env()...)
-	printed := u.start("gossip", "coordinator", "--listen", "127.0.0.1:0", "--gossip", "127.0.0.1:0", "--store", u.TempDir())
+	printed := u.start("coordinator", "--listen", "127.0.0.1:0", "--gossip", "127.0.0.1:0", "--store", u.TempDir()).Printed
 	u.env = append(u.env, "MILLRACE_SERVER="+printed["listen"])
-	u.start("name", "worker", "--join", printed["gossip"], "--data-root", u.path("data"), "--data-root", b.URL(""))
+	u.start("worker", "--join", printed["gossip"], "--data-root", u.path("data"), "--data-root", b.URL(""))
 	const join = "SELECT id FROM input JOIN '%s' USING (id)"
 	u.prints("id\n2\n", "submit", "--wait", fmt.Sprintf(join, "data/b.csv.xz"), b.URL("*.avro"))
 	u.prints("id\n2\n", "submit", "--wait", fmt.Sprintf(join, "data/a.avro"), b.URL("*.xz"))
@@ -160,8 +161,7 @@ func TestArchivesOverSSH(t *testing.T) {
 	u := newUser(t)
 	packExport(u)
 	hosts := sshhosts.Start(t)
-	self, err := os.Executable()
-	must.OK(u, err)
+	self := harness.Self()
 	home := hosts.Home("head")
 	u.succeed(u.program("cp", self, "mac.zip", "mac.tar.gz", home))
 	u.succeed(u.program("chmod", "a+rX", filepath.Join(home, "mac.zip"), filepath.Join(home, "mac.tar.gz"), filepath.Join(home, filepath.Base(self))))
@@ -174,8 +174,7 @@ func TestArchivesOverSSH(t *testing.T) {
 func TestShardsOfTheWebdatasetPackage(t *testing.T) {
 	u := newUser(t)
 	u.needsTool("python3", "-c", "import webdataset, PIL")
-	self, err := os.Executable()
-	must.OK(u, err)
+	self := harness.Self()
 	sources, err := filepath.Abs("../../../python/src")
 	must.OK(u, err)
 	script, err := filepath.Abs("testdata/shards.py")

@@ -3,18 +3,17 @@
 package tables
 
 import (
-	"os"
 	"path/filepath"
 	"testing"
 
+	"github.com/millrace/millrace/internal/tests/harness"
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // The seed selects one of five ways to partition the table.
 func TestDeltaHistoriesAgreeWithDeltalake(t *testing.T) {
 	u := newUser(t)
-	self, err := os.Executable()
-	must.OK(u, err)
+	self := harness.Self()
 	script, err := filepath.Abs("testdata/delta_history.py")
 	must.OK(u, err)
 	seeds := []string{"3"}

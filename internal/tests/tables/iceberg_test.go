@@ -3,10 +3,10 @@
 package tables
 
 import (
-	"os"
 	"path/filepath"
 	"testing"
 
+	"github.com/millrace/millrace/internal/tests/harness"
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
@@ -14,8 +14,7 @@ import (
 // 2.
 func TestIcebergHistoriesAgreeWithPyiceberg(t *testing.T) {
 	u := newUser(t)
-	self, err := os.Executable()
-	must.OK(u, err)
+	self := harness.Self()
 	script, err := filepath.Abs("testdata/iceberg_history.py")
 	must.OK(u, err)
 	u.succeed(u.program("python3", script, self, "2", "3"))

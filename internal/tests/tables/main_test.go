@@ -3,8 +3,6 @@
 package tables
 
 import (
-	"bytes"
-	"errors"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -13,8 +11,8 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/internal/client/cli"
+	"github.com/millrace/millrace/internal/tests/harness"
 	"github.com/millrace/millrace/internal/tests/longtest"
-	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // TestMain makes the test binary act as the program, unless it gets test flags. This also works for the copies
@@ -37,8 +35,7 @@ type user struct {
 func newUser(t *testing.T) *user {
 	longtest.Skip(t)
 	t.Parallel()
-	own := t.TempDir()
-	return &user{t, t.TempDir(), []string{"XDG_STATE_HOME=" + own, "XDG_CONFIG_HOME=" + own, "TMPDIR=" + own, "TZ=UTC"}}
+	return &user{t, t.TempDir(), append(harness.NewFolders(t).Variables(), "TZ=UTC")}
 }
 
 // in returns a copy of the user for a subtest.
@@ -50,15 +47,12 @@ func (u *user) path(name string) string { return filepath.Join(u.dir, name) }
 // write creates a file in the user's folder.
 func (u *user) write(name, text string) {
 	u.Helper()
-	must.OK(u, os.MkdirAll(filepath.Dir(u.path(name)), 0o755))
-	must.OK(u, os.WriteFile(u.path(name), []byte(text), 0o644))
+	harness.WriteFile(u, u.path(name), text)
 }
 
 // command returns a command that runs the program. It doesn't start the command.
 func (u *user) command(args ...string) *exec.Cmd {
-	self, err := os.Executable()
-	must.OK(u, err)
-	return u.program(self, args...)
+	return u.program(harness.Self(), args...)
 }
 
 // program is like command, for any other program.
@@ -66,6 +60,12 @@ func (u *user) program(name string, args ...string) *exec.Cmd {
 	cmd := exec.CommandContext(u.Context(), name, args...)
 	cmd.Dir, cmd.Env = u.dir, append(os.Environ(), u.env...)
 	return cmd
+}
+
+// start starts a coordinator or a worker, which ends with the test.
+func (u *user) start(args ...string) *harness.Process {
+	u.Helper()
+	return harness.Serve(u, u.command(args...))
 }
 
 // ending holds a command's output and its exit status.
@@ -77,12 +77,8 @@ type ending struct {
 // finish runs a command to its end. A non-zero exit status doesn't fail the test.
 func (u *user) finish(cmd *exec.Cmd) ending {
 	u.Helper()
-	var out, log bytes.Buffer
-	cmd.Stdout, cmd.Stderr = &out, &log
-	if err := cmd.Run(); !errors.As(err, new(*exec.ExitError)) {
-		must.OK(u, err)
-	}
-	return ending{out.String(), log.String(), cmd.ProcessState.ExitCode()}
+	out, log, status := harness.Run(u, cmd)
+	return ending{out, log, status}
 }
 
 // succeed runs a command that must succeed.

@@ -3,12 +3,10 @@
 package tables
 
 import (
-	"bufio"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -291,43 +289,18 @@ func (s shop) upload(patterns ...string) *storetest.Bucket {
 
 // cluster runs jobs on workers that verify their plans.
 func (s shop) cluster() {
-	printed := s.start("gossip", "coordinator", "--listen", "127.0.0.1:0", "--gossip", "127.0.0.1:0", "--store", s.TempDir())
+	printed := s.start("coordinator", "--listen", "127.0.0.1:0", "--gossip", "127.0.0.1:0", "--store", s.TempDir()).Printed
 	s.env = append(s.env, "MILLRACE_SERVER="+printed["listen"])
 	submit := func(table string) []string {
 		return []string{"submit", "--wait", "--retries", "0", "SELECT id FROM input", table}
 	}
 	worker := []string{"worker", "--join", printed["gossip"], "--data-root", s.path("orders"), "--data-root", s.path("warehouse/shop/orders")}
-	s.start("name", worker...)
+	s.start(worker...)
 	s.gives("1 2 3", submit("orders?version=1")...)
 	s.refused("--data-root", submit("other?version=0")...)
 	s.refused("--allow-connect", submit(s.url("orders"))...)
-	s.start("name", append(worker, "--name", "allowed", "--allow-connect", s.catalog)...)
 	// Wait until the new worker has joined. Before that, the first worker would fail the job.
-	for !strings.Contains(s.millrace("workers"), "allowed") {
-	}
+	must.OK(s, s.start(append(worker, "--name", "allowed", "--allow-connect", s.catalog)...).AwaitAttached())
 	s.gives("2 3 4", submit(s.url("orders"))...)
 	s.refused("--data-root", submit(s.url("facts"))...)
-}
-
-// start starts a server, and returns the "key value" lines that it prints, as a map. It stops reading after the
-// line whose key equals the parameter last.
-func (u *user) start(last string, args ...string) map[string]string {
-	return u.startCommand(last, u.command(args...))
-}
-
-func (u *user) startCommand(last string, cmd *exec.Cmd) map[string]string {
-	printed := map[string]string{}
-	out, err := cmd.StdoutPipe()
-	must.OK(u, err)
-	must.OK(u, cmd.Start())
-	// The test's context has already killed the process, so ignore the error.
-	u.Cleanup(func() { _ = cmd.Wait() })
-	for lines := bufio.NewScanner(out); printed[last] == "" && lines.Scan(); {
-		key, value, _ := strings.Cut(lines.Text(), " ")
-		printed[key] = value
-	}
-	if printed[last] == "" {
-		u.Fatalf("%q has ended without printing its %s", cmd.Args[1:], last)
-	}
-	return printed
 }

@@ -249,18 +249,17 @@ func (c client) killedWorker() {
 	gate, err := pgx.Connect(c.Context(), c.url)
 	must.OK(c, err)
 	defer gate.Close(c.Context())
-	printed := c.start("gossip", "coordinator", "--listen", "127.0.0.1:0", "--gossip", "127.0.0.1:0", "--store", c.TempDir())
+	printed := c.start("coordinator", "--listen", "127.0.0.1:0", "--gossip", "127.0.0.1:0", "--store", c.TempDir()).Printed
 	c.env = append(c.env, "MILLRACE_SERVER="+printed["listen"], "SECRET=secret")
 	asReader := strings.Replace(c.url, "postgres@", "reader@", 1)
 	submit := []string{"submit", "--wait", "SELECT id, version FROM input", asReader + "?table=t"}
 	worker := func(name, rule string) []string {
 		return []string{"worker", "--join", printed["gossip"], "--name", name, "--allow-connect", c.server + rule}
 	}
-	writer, victim := c.command(worker("writer", "=SECRET")...), c.command(worker("victim", "=SECRET?read=true")...)
-	c.startCommand("name", writer)
+	writer := c.start(worker("writer", "=SECRET")...)
 	c.refused("read=true", submit...)
-	must.OK(c, writer.Process.Kill())
-	c.startCommand("name", victim)
+	writer.Kill()
+	victim := c.start(worker("victim", "=SECRET?read=true")...)
 	c.refused("create a view", "submit", "--wait", "FROM input", asReader+"?query=TABLE t")
 
 	awaitReader := func(since time.Time) {
@@ -278,10 +277,9 @@ func (c client) killedWorker() {
 		awaitReader(time.Time{})
 		c.psql("UPDATE t SET version = version + 1; DELETE FROM t WHERE id % 97 = version; INSERT INTO t SELECT id + 10000, version FROM t LIMIT 9")
 		if kills {
-			must.OK(c, victim.Process.Kill())
-			_ = victim.Wait() // the error only reports the signal
+			victim.Kill()
 			killed := time.Now()
-			c.start("name", worker("spare", "=SECRET?read=true")...)
+			c.start(worker("spare", "=SECRET?read=true")...)
 			awaitReader(killed)
 			want = c.psql("SELECT id, version FROM t")
 		}

@@ -14,6 +14,7 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/internal/engine/processors/sql"
+	"github.com/millrace/millrace/internal/tests/harness"
 	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/internal/tests/sshhosts"
 	"github.com/millrace/millrace/internal/tests/storetest"
@@ -153,8 +154,7 @@ func (r *readings) fromBucket(u *user) {
 // deleted rows.
 func (r *readings) overSSH(u *user) {
 	hosts := sshhosts.Start(u.T)
-	self, err := os.Executable()
-	must.OK(u, err)
+	self := harness.Self()
 	home := hosts.Home("head")
 	u.succeed(u.program("cp", "-r", self, u.path("tables"), home))
 	u.succeed(u.program("chmod", "-R", "a+rX", filepath.Join(home, "tables"), filepath.Join(home, filepath.Base(self))))

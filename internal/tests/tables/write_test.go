@@ -14,6 +14,7 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/tests/harness"
 	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/internal/tests/sshhosts"
 	"github.com/millrace/millrace/internal/tests/testservers"
@@ -248,13 +249,13 @@ func setBackTableIsRefused(w *writer) {
 }
 
 func clusterWrites(w *writer) {
-	printed := w.start("gossip", "coordinator", "--listen", "127.0.0.1:0", "--gossip", "127.0.0.1:0", "--store", w.TempDir())
+	printed := w.start("coordinator", "--listen", "127.0.0.1:0", "--gossip", "127.0.0.1:0", "--store", w.TempDir()).Printed
 	w.env = append(w.env, "MILLRACE_SERVER="+printed["listen"])
 	worker := []string{"worker", "--join", printed["gossip"], "--data-root", w.dir}
 	if !w.isDelta() {
 		worker = append(worker, "--data-root", w.warehouse, "--allow-connect", w.catalog)
 	}
-	w.start("name", worker...)
+	w.start(worker...)
 	for _, run := range [][]string{w.creating("t", "--partition-by", "day", partitions+"(10)"), w.into("t", "--append", partitions+"(10, 20)")} {
 		w.millrace(append([]string{"submit", "--wait"}, run[1:]...)...)
 	}
@@ -267,8 +268,7 @@ func hostsWrite(w *writer) {
 		w.Skip("the hosts have a network of their own, without the catalog")
 	}
 	hosts := sshhosts.Start(w.T)
-	self, err := os.Executable()
-	must.OK(w, err)
+	self := harness.Self()
 	home := hosts.Home("head")
 	w.succeed(w.program("install", self, filepath.Join(home, "millrace")))
 	hosts.Write("head", "tmp/empty", "")

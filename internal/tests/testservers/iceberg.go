@@ -7,7 +7,7 @@ import (
 	"os/exec"
 	"path/filepath"
 
-	"github.com/millrace/millrace/internal/tests/storetest"
+	"github.com/millrace/millrace/internal/tests/harness"
 )
 
 // Iceberg starts Apache Iceberg's REST catalog, without namespaces. Millrace names a table in it as
@@ -26,7 +26,7 @@ func Iceberg(warehouse string) (*Server, error) {
 	if _, missing := os.Stat(filepath.Join(libraries, "IcebergCatalog.class")); err != nil || missing != nil {
 		return nil, fmt.Errorf("the Iceberg catalog: %w (run scripts/servers)", ErrMissing)
 	}
-	ports, err := storetest.FreePorts(1)
+	ports, err := harness.FreePorts(1)
 	if err != nil {
 		return nil, err
 	}

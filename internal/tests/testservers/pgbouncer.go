@@ -7,7 +7,7 @@ import (
 	"os/exec"
 	"path/filepath"
 
-	"github.com/millrace/millrace/internal/tests/storetest"
+	"github.com/millrace/millrace/internal/tests/harness"
 )
 
 // PgBouncer starts a connection pooler in transaction mode for a server from Postgres. Each database has one
@@ -24,7 +24,7 @@ func PgBouncer(postgres *Server, settings string) (*Server, error) {
 	if err != nil {
 		return nil, err
 	}
-	ports, err := storetest.FreePorts(1)
+	ports, err := harness.FreePorts(1)
 	if err != nil {
 		return nil, err
 	}

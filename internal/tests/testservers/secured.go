@@ -16,7 +16,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
-	"github.com/millrace/millrace/internal/tests/storetest"
+	"github.com/millrace/millrace/internal/tests/harness"
 )
 
 // Password is the password of each user of a Secured broker, and the secret of each OAuth client.
@@ -64,7 +64,7 @@ listener.name.sasl_ssl.oauthbearer.sasl.jaas.config=org.apache.kafka.common.secu
 
 // SecuredKafka starts a broker without topics or users. It creates no topics by itself.
 func SecuredKafka() (*Secured, error) {
-	ports, err := storetest.FreePorts(2)
+	ports, err := harness.FreePorts(2)
 	if err != nil {
 		return nil, err
 	}

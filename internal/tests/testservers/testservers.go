@@ -15,7 +15,7 @@ import (
 
 	"github.com/jackc/pgx/v5/pgconn"
 
-	"github.com/millrace/millrace/internal/tests/storetest"
+	"github.com/millrace/millrace/internal/tests/harness"
 )
 
 // ErrMissing means that a server's program is not installed. scripts/servers installs Kafka and Iceberg.
@@ -117,7 +117,7 @@ func startKafka(more func(folder string) (listeners, settings string, err error)
 	if _, missing := os.Stat(libraries); err != nil || missing != nil {
 		return nil, fmt.Errorf("Kafka: %w (run scripts/servers)", ErrMissing)
 	}
-	ports, err := storetest.FreePorts(2)
+	ports, err := harness.FreePorts(2)
 	if err != nil {
 		return nil, err
 	}
@@ -169,7 +169,7 @@ func Postgres() (*Server, error) {
 	if len(programs) == 0 {
 		return nil, fmt.Errorf("PostgreSQL: %w", ErrMissing)
 	}
-	ports, err := storetest.FreePorts(1)
+	ports, err := harness.FreePorts(1)
 	if err != nil {
 		return nil, err
 	}

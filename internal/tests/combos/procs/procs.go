@@ -1,29 +1,22 @@
 // Package procs runs a coordinator and workers as processes of a test's own binary, and kills workers. The
-// test decides which jobs run, and judges their answers.
+// test decides which jobs run, and judges their answers. Its TestMain must check harness.IsProgram.
 package procs
 
 import (
-	"bufio"
 	"context"
 	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"slices"
-	"strings"
 	"syscall"
 	"testing"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/rpc"
+	"github.com/millrace/millrace/internal/tests/harness"
 )
-
-const actAsMillrace = "COMBOS_ACT_AS_MILLRACE"
-
-// IsMember reports whether this process was started by a Fleet. If so, TestMain must run the millrace command line
-// instead of the tests.
-func IsMember() bool { return os.Getenv(actAsMillrace) != "" }
 
 // Fleet is a coordinator and workers, each in its own process. It is not safe for concurrent use.
 type Fleet struct {
@@ -37,7 +30,7 @@ type Fleet struct {
 	t       *testing.T
 	root    string
 	gossip  string
-	workers []*exec.Cmd
+	workers []*harness.Process
 	started int
 }
 
@@ -45,7 +38,7 @@ type Fleet struct {
 // Fleet.Dir and the given root folder. All processes end with the test.
 func Start(t *testing.T, workers int, root string, flags ...string) *Fleet {
 	f := &Fleet{t: t, Dir: t.TempDir(), root: root}
-	said := f.start([]string{"listen", "gossip"}, append([]string{"coordinator", "--listen", "127.0.0.1:0", "--gossip", "127.0.0.1:0"}, flags...)...)
+	said := f.start(append([]string{"coordinator", "--listen", "127.0.0.1:0", "--gossip", "127.0.0.1:0"}, flags...)...).Printed
 	f.gossip = said["gossip"]
 	client, err := api.Dial(said["listen"])
 	if err != nil {
@@ -59,42 +52,12 @@ func Start(t *testing.T, workers int, root string, flags ...string) *Fleet {
 	return f
 }
 
-// start starts a process, and waits until it has printed a line "NAME VALUE" for each of the given names. It
-// returns the values by name.
-func (f *Fleet) start(said []string, args ...string) map[string]string {
-	self, err := os.Executable()
-	if err != nil {
-		f.t.Fatal(err)
-	}
-	cmd := exec.Command(self, args...)
-	cmd.Env = append(os.Environ(), actAsMillrace+"=1", "TMPDIR="+f.Dir)
+// start starts a coordinator or a worker, and waits until it has printed its addresses.
+func (f *Fleet) start(args ...string) *harness.Process {
+	cmd := exec.Command(harness.Self(), args...)
+	cmd.Env = append(os.Environ(), harness.ProgramVariable+"=1", "TMPDIR="+f.Dir)
 	cmd.Stderr = f.t.Output()
-	out, err := cmd.StdoutPipe()
-	if err == nil {
-		err = cmd.Start()
-	}
-	if err != nil {
-		f.t.Fatal(err)
-	}
-	f.t.Cleanup(func() { kill(cmd) })
-	if args[0] == "worker" {
-		f.workers = append(f.workers, cmd)
-	}
-	told := map[string]string{}
-	for lines := bufio.NewScanner(out); len(told) < len(said); {
-		if !lines.Scan() {
-			f.t.Fatalf("%q ended", args)
-		}
-		if name, value, _ := strings.Cut(lines.Text(), " "); strings.Contains(strings.Join(said, " "), name) {
-			told[name] = value
-		}
-	}
-	return told
-}
-
-func kill(cmd *exec.Cmd) {
-	cmd.Process.Kill()
-	cmd.Wait() // ignore the error, which only says that it was killed
+	return harness.Serve(f.t, cmd)
 }
 
 // Folder makes a folder that the workers may use.
@@ -110,20 +73,21 @@ func (f *Fleet) Folder(name string) string {
 func (f *Fleet) hire() {
 	f.started++
 	name := fmt.Sprintf("w%d", f.started)
-	f.start([]string{"name"}, "worker", "--name", name, "--join", f.gossip, "--slots", "1", "--log", "error",
+	worker := f.start("worker", "--name", name, "--join", f.gossip, "--slots", "1", "--log", "error",
 		"--temp-dir", f.Folder("temp-"+name), "--data-root", f.Dir, "--data-root", f.root, "--allow-command", "*")
+	f.workers = append(f.workers, worker)
 }
 
 // Strike kills a worker and starts another one.
 func (f *Fleet) Strike(at int) {
-	kill(f.workers[at])
+	f.workers[at].Close()
 	f.workers = slices.Delete(f.workers, at, at+1)
 	f.hire()
 }
 
 // Find returns the index of a worker for Strike, or -1.
 func (f *Fleet) Find(name string) int {
-	return slices.IndexFunc(f.workers, func(w *exec.Cmd) bool { return slices.Contains(w.Args, name) })
+	return slices.IndexFunc(f.workers, func(w *harness.Process) bool { return w.Printed["name"] == name })
 }
 
 // StrikeMerger kills a worker during one of a job's merges, unless the job ends first. Merges are short, so it
@@ -131,7 +95,7 @@ func (f *Fleet) Find(name string) int {
 func (f *Fleet) StrikeMerger(ctx context.Context, id string) {
 	for {
 		if at := f.merger(ctx, id); at >= 0 {
-			process := f.workers[at].Process
+			process := f.workers[at]
 			process.Signal(syscall.SIGSTOP)
 			if f.merger(ctx, id) == at {
 				f.Strike(at)

@@ -8,10 +8,11 @@ import (
 
 	"github.com/millrace/millrace/cmd/cli"
 	"github.com/millrace/millrace/internal/tests/combos/procs"
+	"github.com/millrace/millrace/internal/tests/harness"
 )
 
 func TestMain(m *testing.M) {
-	if procs.IsMember() {
+	if harness.IsProgram() {
 		cli.Main()
 	}
 	os.Exit(m.Run())

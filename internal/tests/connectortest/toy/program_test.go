@@ -3,35 +3,26 @@
 package toy_test
 
 import (
-	"bufio"
-	"bytes"
-	"context"
 	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
-	"syscall"
 	"testing"
-	"time"
 
 	"google.golang.org/protobuf/encoding/protojson"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/cmd/cli"
 	"github.com/millrace/millrace/internal/tests/connectortest"
+	"github.com/millrace/millrace/internal/tests/harness"
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// actAsProgram is the environment variable that makes the test binary act as a millrace with the toy connector.
-const actAsProgram = "TEST_AS_MILLRACE"
-
-// patience is the timeout for a test that hangs.
-const patience = 5 * time.Minute
-
+// TestMain lets the test binary act as a millrace with the toy connector.
 func TestMain(m *testing.M) {
-	if os.Getenv(actAsProgram) != "" {
+	if harness.IsProgram() {
 		cli.Main()
 	}
 	m.Run()
@@ -40,13 +31,14 @@ func TestMain(m *testing.M) {
 // world is a folder in which a long test keeps its tables and runs the program.
 type world struct {
 	*testing.T
-	dir, state string
+	dir     string
+	folders harness.Folders
 }
 
 func newWorld(t *testing.T) world {
 	longtest.Skip(t)
 	t.Parallel()
-	return world{t, t.TempDir(), t.TempDir()}
+	return world{t, t.TempDir(), harness.NewFolders(t)}
 }
 
 func (w world) url(table string) string { return "toy://" + filepath.Join(w.dir, table) }
@@ -80,33 +72,18 @@ func (w world) want(table, want string) {
 
 // command returns a process of the program, which ends with the test at the latest.
 func (w world) command(args ...string) *exec.Cmd {
-	self, err := os.Executable()
-	if err != nil {
-		w.Fatal(err)
-	}
-	ctx, cancel := context.WithTimeout(w.Context(), patience)
-	w.Cleanup(cancel)
-	cmd := exec.CommandContext(ctx, self, args...)
-	cmd.Dir = w.dir
-	cmd.Env = append(os.Environ(), actAsProgram+"=1", "MILLRACE_TEST_VERIFY=1", "XDG_STATE_HOME="+w.state)
-	cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGTERM) }
-	cmd.WaitDelay = 10 * time.Second
+	cmd := harness.Command(w, harness.Patience, harness.Self(), args...)
+	cmd.Dir, cmd.Env = w.dir, w.folders.Env()
 	return cmd
 }
 
 // run runs a job that must succeed, and returns its statistics.
 func (w world) run(args ...string) *pb.JobStats {
 	w.Helper()
-	var stderr bytes.Buffer
-	cmd := w.command(append(args, "--json")...)
-	cmd.Stderr = &stderr
-	stdout, err := cmd.Output()
+	stdout, stderr, status := harness.Run(w, w.command(append(args, "--json")...))
 	summary := &pb.Summary{}
-	if err == nil {
-		err = protojson.Unmarshal(stdout, summary)
-	}
-	if err != nil {
-		w.Fatalf("%q: %v\n%s%s", args, err, stdout, &stderr)
+	if err := protojson.Unmarshal([]byte(stdout), summary); err != nil || status != 0 {
+		w.Fatalf("%q: status %d, %v\n%s%s", args, status, err, stdout, stderr)
 	}
 	return summary.GetJob().GetStats()
 }
@@ -120,28 +97,12 @@ func (w world) fails(message string, args ...string) {
 	}
 }
 
-// start starts a coordinator or a worker, and returns the addresses that it prints, up to the one for gossip.
+// start starts a coordinator or a worker, and returns the addresses that it prints.
 func (w world) start(args ...string) map[string]string {
 	w.Helper()
 	cmd := w.command(args...)
 	cmd.Stderr = w.Output()
-	stdout, err := cmd.StdoutPipe()
-	if err == nil {
-		err = cmd.Start()
-	}
-	if err != nil {
-		w.Fatal(err)
-	}
-	w.Cleanup(func() { _ = cmd.Wait() }) // the error only says that the test has stopped the process
-	printed := map[string]string{}
-	for lines := bufio.NewScanner(stdout); printed["gossip"] == ""; {
-		if !lines.Scan() {
-			w.Fatalf("%q has ended", args)
-		}
-		key, value, _ := strings.Cut(lines.Text(), " ")
-		printed[key] = value
-	}
-	return printed
+	return harness.Serve(w, cmd).Printed
 }
 
 // checkQueries runs queries with a command such as run.

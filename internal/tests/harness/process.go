@@ -1,0 +1,202 @@
+package harness
+
+import (
+	"bufio"
+	"bytes"
+	"cmp"
+	"encoding/json"
+	"fmt"
+	"os"
+	"os/exec"
+	"slices"
+	"strings"
+	"sync"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/millrace/millrace/internal/tests/must"
+)
+
+// Process is a child process that runs in the background.
+type Process struct {
+	Cmd  *exec.Cmd
+	Out  *bufio.Reader   // its standard output, which remains readable after it has exited
+	Log  *Log            // its standard error, unless the caller has set Cmd.Stderr
+	Done <-chan struct{} // closed when it has exited; Cmd.ProcessState is valid from then on
+
+	// Printed has the values that AwaitStartup has read, such as "listen", "gossip" and "name".
+	Printed map[string]string
+
+	pipe *os.File
+}
+
+// Launch starts a command. The caller must call Close, so most tests use Start instead.
+func Launch(cmd *exec.Cmd) (*Process, error) {
+	// Cmd.StdoutPipe would be closed as soon as the process exits, possibly before the test has read it.
+	reader, writer, err := os.Pipe()
+	if err != nil {
+		return nil, err
+	}
+	defer writer.Close()
+	done := make(chan struct{})
+	p := &Process{
+		Cmd: cmd, Out: bufio.NewReader(reader), Log: &Log{grown: make(chan struct{})}, Done: done,
+		Printed: map[string]string{}, pipe: reader,
+	}
+	cmd.Stdout = writer
+	if cmd.Stderr == nil {
+		cmd.Stderr = p.Log
+	}
+	// Don't wait for ever for an orphan that has inherited the standard error.
+	cmd.WaitDelay = cmp.Or(cmd.WaitDelay, 5*time.Second)
+	if err := cmd.Start(); err != nil {
+		reader.Close()
+		return nil, err
+	}
+	go func() {
+		_ = cmd.Wait() // ProcessState has the exit status
+		close(done)
+	}()
+	return p, nil
+}
+
+// Start starts a command, and kills it when the test ends.
+func Start(t testing.TB, cmd *exec.Cmd) *Process {
+	t.Helper()
+	p, err := Launch(cmd)
+	must.OK(t, err)
+	t.Cleanup(p.Close)
+	return p
+}
+
+// Serve starts a coordinator or a worker like Start, and waits until it has printed its addresses.
+func Serve(t testing.TB, cmd *exec.Cmd) *Process {
+	t.Helper()
+	p := Start(t, cmd)
+	must.OK(t, p.AwaitStartup())
+	return p
+}
+
+// AwaitStartup reads what a coordinator or a worker prints when it starts, and stores it in Printed. That is either
+// one JSON object, or lines of the form "key value", of which "gossip" is the last that every such process prints.
+func (p *Process) AwaitStartup() error {
+	for p.Printed["gossip"] == "" {
+		line, err := p.Out.ReadString('\n')
+		if err != nil {
+			<-p.Done
+			return fmt.Errorf("%q ended during its startup (%v):\n%s", p.Cmd.Args[1:], p.Cmd.ProcessState, p.Log)
+		}
+		if strings.HasPrefix(line, "{") {
+			return json.Unmarshal([]byte(line), &p.Printed)
+		}
+		key, value, _ := strings.Cut(strings.TrimSpace(line), " ")
+		p.Printed[key] = value
+	}
+	return nil
+}
+
+// AwaitAttached waits until a worker has logged that it is attached to its coordinator.
+func (p *Process) AwaitAttached() error { return p.AwaitLog(Patience, "attached") }
+
+// AwaitLog waits until the process has logged a line that contains all the words. It returns an error if the
+// process exits or the timeout expires first.
+func (p *Process) AwaitLog(timeout time.Duration, words ...string) error {
+	deadline := time.After(timeout)
+	for {
+		// Look at these before the log, so that a line that arrives in between isn't missed.
+		grown, exited := p.Log.nextWrite(), p.Exited()
+		switch {
+		case p.Log.Has(words...):
+			return nil
+		case exited:
+			return fmt.Errorf("%q ended without logging %q:\n%s", p.Cmd.Args[1:], words, p.Log)
+		}
+		select {
+		case <-grown:
+		case <-p.Done:
+		case <-deadline:
+			return fmt.Errorf("%q did not log %q within %v:\n%s", p.Cmd.Args[1:], words, timeout, p.Log)
+		}
+	}
+}
+
+// Exited reports whether the process has exited.
+func (p *Process) Exited() bool {
+	select {
+	case <-p.Done:
+		return true
+	default:
+		return false
+	}
+}
+
+// Wait waits until the process exits, and returns its exit status, which is -1 after a signal.
+func (p *Process) Wait() int {
+	<-p.Done
+	return p.Cmd.ProcessState.ExitCode()
+}
+
+// Signal sends a signal to the process, or to its whole group if it was started with Setpgid. It does nothing if
+// they have exited.
+func (p *Process) Signal(s syscall.Signal) {
+	if attributes := p.Cmd.SysProcAttr; attributes != nil && attributes.Setpgid {
+		_ = syscall.Kill(-p.Cmd.Process.Pid, s)
+		return
+	}
+	_ = p.Cmd.Process.Signal(s)
+}
+
+// Kill kills the process, and waits until it has exited.
+func (p *Process) Kill() {
+	if !p.Exited() {
+		p.Signal(syscall.SIGKILL)
+	}
+	<-p.Done
+}
+
+// Close kills the process, and closes its standard output.
+func (p *Process) Close() {
+	p.Kill()
+	p.pipe.Close()
+}
+
+// Log collects a process's standard error. It is safe for concurrent use.
+type Log struct {
+	mu    sync.Mutex
+	text  bytes.Buffer
+	grown chan struct{} // closed and replaced by each write
+}
+
+// Write appends to the log.
+func (l *Log) Write(p []byte) (int, error) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	close(l.grown)
+	l.grown = make(chan struct{})
+	return l.text.Write(p)
+}
+
+// String returns everything that has been logged so far.
+func (l *Log) String() string {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.text.String()
+}
+
+// Has reports whether a single line of the log contains all the words.
+func (l *Log) Has(words ...string) bool {
+	for line := range strings.Lines(l.String()) {
+		if !slices.ContainsFunc(words, func(word string) bool { return !strings.Contains(line, word) }) {
+			return true
+		}
+	}
+	return false
+}
+
+// nextWrite returns a channel that is closed when the log grows.
+func (l *Log) nextWrite() <-chan struct{} {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.grown
+}

@@ -16,21 +16,33 @@ var itemFiles = map[string]string{
 	"broken": "", "calls": "",
 }
 
-// nightly returns a function that changes the files, runs f.sh over the folder "in", and checks the status and the
-// program's calls in their order.
-func (w *world) nightly(verb, flags string) func(change, more string, status int, calls string) outcome {
-	return func(change, more string, status int, calls string) outcome {
+// night describes one run of an incremental job: what happens to the files beforehand, and what the run must do.
+type night struct {
+	change     string // a shell script that changes the files before the run
+	flags      string // additional flags for this run only
+	wantStatus int
+	wantCalls  string // the files that f.sh must be called for, in order and separated by spaces
+}
+
+const noCalls = ""
+
+// nightly returns a function that runs f.sh incrementally over the folder "in", and checks the exit status and the
+// program's calls. The common flags apply to every run.
+func (w *world) nightly(verb string, commonFlags ...string) func(night) outcome {
+	return func(n night) outcome {
 		w.Helper()
-		w.change(": >calls; " + change)
-		args := w.words(fmt.Sprint(verb, " --incremental -j 1 in -o out/ ", flags, " ", more))
+		w.change(": >calls; " + n.change)
+		args := w.words(fmt.Sprint(verb, " --incremental -j 1 in -o out/ ", strings.Join(commonFlags, " "), " ", n.flags))
 		got := w.run("", append(args, "--command", w.script("f.sh")+" {}")...)
-		if called := strings.Join(strings.Fields(w.contentOf("calls")), " "); got.status != status || called != calls {
-			w.Fatalf("after %q: got the calls %q and %+v, want %q and status %d", change, called, got, calls, status)
+		if calls := strings.Join(strings.Fields(w.contentOf("calls")), " "); got.status != n.wantStatus || calls != n.wantCalls {
+			w.Fatalf("after the change %q, a run with the flags %q called f.sh for %q and exited with %d, want calls for %q and status %d\n%+v",
+				n.change, n.flags, calls, got.status, n.wantCalls, n.wantStatus, got)
 		}
 		return got
 	}
 }
 
+// If the program fails for a file, the file still counts as new, so every later run tries it again until it succeeds.
 func TestAFailedFileStaysNew(t *testing.T) {
 	for _, verb := range []string{"run", "submit --wait"} {
 		t.Run(verb, func(t *testing.T) {
@@ -40,33 +52,43 @@ func TestAFailedFileStaysNew(t *testing.T) {
 				c.worker("w")
 				w.env = c.client().Env
 			}
-			night := w.nightly(verb, "")
-			night("echo 1 >in/a; echo 2 >in/b; echo a >broken", "", 1, "a b")
-			night("", "", 1, "a")
-			night("echo 3 >in/c", "--max-bad 0", 1, "c a")
-			night("echo 4 >in/d; echo d >>broken", "--max-bad 1", 1, "d a")
-			night("echo 5 >in/e", "--max-bad 2", 0, "e a d")
-			night("rm in/d; : >broken", "", 0, "a")
-			night("", "", 0, "")
-			w.want(w.line("retry"), 0, "", "nothing to retry")
-			w.wantRunsOf("1 2 3 5")
+			run := w.nightly(verb)
 
-			// A changed file whose run fails is known by its old content.
-			night("echo 66 >in/b; echo b >broken", "--if-changed add", 1, "b")
-			night(": >broken", "", 1, "")
-			night("echo 2 >in/b", "", 0, "")
-			w.wantRunsOf("1 2 3 5")
+			// The program fails for the file a, so the second run repeats only that file.
+			run(night{change: "echo 1 >in/a; echo 2 >in/b; echo a >broken", wantStatus: statusFailed, wantCalls: "a b"})
+			run(night{wantStatus: statusFailed, wantCalls: "a"})
+
+			// New files run before those that have failed. Repeated failures count towards --max-bad, so a run
+			// succeeds only when that limit covers both a and d.
+			run(night{change: "echo 3 >in/c", flags: "--max-bad 0", wantStatus: statusFailed, wantCalls: "c a"})
+			run(night{change: "echo 4 >in/d; echo d >>broken", flags: "--max-bad 1", wantStatus: statusFailed, wantCalls: "d a"})
+			run(night{change: "echo 5 >in/e", flags: "--max-bad 2", wantStatus: statusDone, wantCalls: "e a d"})
+
+			// Once d is deleted and a succeeds, nothing is left to do.
+			run(night{change: "rm in/d; : >broken", wantStatus: statusDone, wantCalls: "a"})
+			run(night{wantStatus: statusDone, wantCalls: noCalls})
+			const noStdout = ""
+			w.want(w.line("retry"), statusDone, noStdout, "nothing to retry")
+			const finalOutput = "1 2 3 5" // the contents of a, b, c and e
+			w.wantRunsOf(finalOutput)
+
+			// If the program fails for a changed file, the bookmark keeps the file's old content. A run without
+			// --if-changed therefore still rejects the change, and restoring the old content leaves nothing to do.
+			run(night{change: "echo 66 >in/b; echo b >broken", flags: "--if-changed add", wantStatus: statusFailed, wantCalls: "b"})
+			run(night{change: ": >broken", wantStatus: statusFailed, wantCalls: noCalls})
+			run(night{change: "echo 2 >in/b", wantStatus: statusDone, wantCalls: noCalls})
+			w.wantRunsOf(finalOutput)
 		})
 	}
 }
 
 func TestARetryDoublesNoFile(t *testing.T) {
 	w := newWorld(t, itemFiles)
-	night := w.nightly("run", "")
-	retry := w.continuing(night("echo 1 >in/a; echo 2 >in/b; echo 3 >in/c; printf 'a\\nc\\n' >broken", "", 1, "a b c"))
+	run := w.nightly("run")
+	retry := w.continuing(run(night{change: "echo 1 >in/a; echo 2 >in/b; echo 3 >in/c; printf 'a\\nc\\n' >broken", wantStatus: statusFailed, wantCalls: "a b c"}))
 	w.write("broken", "c\n")
 	w.want(w.run("", retry...), 1, "")
-	night(": >broken", "", 0, "c")
+	run(night{change: ": >broken", wantStatus: statusDone, wantCalls: "c"})
 	if got := w.run("", retry...); got.status == 0 {
 		t.Errorf("the stale retry was accepted: %+v", got)
 	}
@@ -111,7 +133,7 @@ func TestATypoInARunWithoutCallsNeedsNoFlag(t *testing.T) {
 
 func TestACommandThatSucceedsInARetryBindsLaterRuns(t *testing.T) {
 	w := newWorld(t, itemFiles)
-	retry := w.continuing(w.nightly("run", "")("echo 1 >in/a; echo a >broken", "", 1, "a"))
+	retry := w.continuing(w.nightly("run")(night{change: "echo 1 >in/a; echo a >broken", wantStatus: statusFailed, wantCalls: "a"}))
 	w.write("broken", "")
 	w.want(w.run("", retry...), 0, "")
 	w.provoke(w.words("run --incremental --command 'sort {}' in -o out/"), note.QueryChanged)
@@ -121,20 +143,20 @@ func TestNamedOutputsFollowMake(t *testing.T) {
 	for _, flags := range []string{"", "--skip-existing"} {
 		t.Run(flags, func(t *testing.T) {
 			w := newWorld(t, itemFiles)
-			night := w.nightly("run", "--output-name {name} "+flags)
-			night("echo 1 >in/a; echo 2 >in/b; echo 3 >in/c; mkdir out; echo mine >out/a; echo stale >out/b; old out/b", "", 1, "c")
-			night("", "-q", 1, "")
-			night("rm out/b", "", 0, "b")
-			night("mv out/c moved", "", 0, "c")
-			night("echo 22 >in/b; echo b >broken", "", 1, "b")
+			run := w.nightly("run", "--output-name {name} "+flags)
+			run(night{change: "echo 1 >in/a; echo 2 >in/b; echo 3 >in/c; mkdir out; echo mine >out/a; echo stale >out/b; old out/b", wantStatus: statusFailed, wantCalls: "c"})
+			run(night{flags: "-q", wantStatus: statusFailed, wantCalls: noCalls})
+			run(night{change: "rm out/b", wantStatus: statusDone, wantCalls: "b"})
+			run(night{change: "mv out/c moved", wantStatus: statusDone, wantCalls: "c"})
+			run(night{change: "echo 22 >in/b; echo b >broken", wantStatus: statusFailed, wantCalls: "b"})
 			w.wantContent("out/b", "2\n")
-			night(": >broken", "", 0, "b")
-			night("echo 4 >in/d; echo stale >out/d; old out/d", "--if-changed skip", 0, "")
-			night("", "", 0, "")
+			run(night{change: ": >broken", wantStatus: statusDone, wantCalls: "b"})
+			run(night{change: "echo 4 >in/d; echo stale >out/d; old out/d", flags: "--if-changed skip", wantStatus: statusDone, wantCalls: noCalls})
+			run(night{wantStatus: statusDone, wantCalls: noCalls})
 			// The job fails at its second file, but the first is in place already.
-			night("echo 5 >in/e; echo 6 >in/f; echo f >broken", "--max-bad 0", 1, "e f")
+			run(night{change: "echo 5 >in/e; echo 6 >in/f; echo f >broken", flags: "--max-bad 0", wantStatus: statusFailed, wantCalls: "e f"})
 			w.wantContent("out/e", "5\n")
-			night(": >broken", "", 0, "f")
+			run(night{change: ": >broken", wantStatus: statusDone, wantCalls: "f"})
 			w.want(w.line("run --command cat out"), 0, "mine\n22\n3\nstale\n5\n6\n")
 		})
 	}
@@ -166,33 +188,33 @@ func TestAValueTakesNoOutputOfAnotherValue(t *testing.T) {
 
 func TestAContinuedJobLeavesNoStaleOutput(t *testing.T) {
 	w := newWorld(t, itemFiles)
-	night := w.nightly("run", "--output-name {name} --max-bad 0")
-	night("echo 1 >in/a; echo 2 >in/b; echo b >broken", "", 1, "a b")
-	night("echo 11 >in/a; old in/a; : >broken", "", 0, "b a")
+	run := w.nightly("run", "--output-name {name} --max-bad 0")
+	run(night{change: "echo 1 >in/a; echo 2 >in/b; echo b >broken", wantStatus: statusFailed, wantCalls: "a b"})
+	run(night{change: "echo 11 >in/a; old in/a; : >broken", wantStatus: statusDone, wantCalls: "b a"})
 	w.want(w.line("run --command cat out"), 0, "11\n2\n")
 }
 
 func TestAFailedReplacementKeepsTheOldRows(t *testing.T) {
 	w := newWorld(t, itemFiles)
-	night := w.nightly("run", "")
-	night("echo 1 >in/a; echo 2 >in/b; echo 3 >in/c; echo c >broken", "", 1, "a b c")
-	night("rm in/c; echo 11 >in/a; echo b >broken", "--if-changed replace", 1, "a b")
+	run := w.nightly("run")
+	run(night{change: "echo 1 >in/a; echo 2 >in/b; echo 3 >in/c; echo c >broken", wantStatus: statusFailed, wantCalls: "a b c"})
+	run(night{change: "rm in/c; echo 11 >in/a; echo b >broken", flags: "--if-changed replace", wantStatus: statusFailed, wantCalls: "a b"})
 	w.wantRunsOf("1 2")
-	night(": >broken", "--if-changed replace", 0, "b")
+	run(night{change: ": >broken", flags: "--if-changed replace", wantStatus: statusDone, wantCalls: "b"})
 	w.wantRunsOf("11 2")
 }
 
 func TestARunWarnsOfWhatIsGone(t *testing.T) {
 	w := newWorld(t, itemFiles)
-	night := w.nightly("run", "-q")
-	night("echo 1 >in/a; echo 2 >in/b; echo b >broken", "", 1, "a b")
-	w.want(night("rm in/b; echo 3 >in/c", "", 0, "c"), 0, "", "1 file that had failed")
-	w.want(night("rm out/part*", "", 0, ""), 0, "", "lacks a file part-")
+	run := w.nightly("run", "-q")
+	run(night{change: "echo 1 >in/a; echo 2 >in/b; echo b >broken", wantStatus: statusFailed, wantCalls: "a b"})
+	w.want(run(night{change: "rm in/b; echo 3 >in/c", wantStatus: statusDone, wantCalls: "c"}), 0, "", "1 file that had failed")
+	w.want(run(night{change: "rm out/part*", wantStatus: statusDone, wantCalls: noCalls}), 0, "", "lacks a file part-")
 	w.provoke(append(w.words("run --incremental in -o out/ --command"), w.script("f.sh")+" {}"), note.PartsGone)
-	w.want(night("echo 4 >in/d", "", 0, "d"), 0, "", "lacks a file part-")
-	w.want(night("", "", 0, ""), 0, "", "lacks a file part-")
-	night("", "--if-changed keep", 0, "")
-	if got := night("echo 5 >in/e", "", 0, "e"); got.stderr != "" {
+	w.want(run(night{change: "echo 4 >in/d", wantStatus: statusDone, wantCalls: "d"}), 0, "", "lacks a file part-")
+	w.want(run(night{wantStatus: statusDone, wantCalls: noCalls}), 0, "", "lacks a file part-")
+	run(night{flags: "--if-changed keep", wantStatus: statusDone, wantCalls: noCalls})
+	if got := run(night{change: "echo 5 >in/e", wantStatus: statusDone, wantCalls: "e"}); got.stderr != "" {
 		t.Errorf("the user has accepted the loss, but: %+v", got)
 	}
 	values := w.words("run --incremental --key k --command 'test {} = 1' --each-line list")
@@ -322,24 +344,24 @@ func TestAStoppedJobOutlivesAChangedFile(t *testing.T) {
 				c.worker("w")
 				w.env = c.client().Env
 			}
-			night := w.nightly(verb, "--max-bad 0")
-			night("echo 1 >in/a; echo 2 >in/b; echo b >broken", "", 1, "a b")
-			night("echo 22 >in/b; : >broken", "", 0, "b")
+			run := w.nightly(verb, "--max-bad 0")
+			run(night{change: "echo 1 >in/a; echo 2 >in/b; echo b >broken", wantStatus: statusFailed, wantCalls: "a b"})
+			run(night{change: "echo 22 >in/b; : >broken", wantStatus: statusDone, wantCalls: "b"})
 			w.wantRunsOf("1 22")
 
-			night("echo 3 >in/c; echo 4 >in/d; echo 5 >in/e; echo e >broken", "", 1, "c d e")
-			night("rm in/c in/e", "", 0, "")
+			run(night{change: "echo 3 >in/c; echo 4 >in/d; echo 5 >in/e; echo e >broken", wantStatus: statusFailed, wantCalls: "c d e"})
+			run(night{change: "rm in/c in/e", wantStatus: statusDone, wantCalls: noCalls})
 			w.wantRunsOf("1 22 3 4")
 
 			// The result of a file's old content is never committed.
-			night("echo 6 >in/f; echo 7 >in/g; echo g >broken", "", 1, "f g")
-			night("echo 66 >in/f; rm in/g", "", 0, "f")
+			run(night{change: "echo 6 >in/f; echo 7 >in/g; echo g >broken", wantStatus: statusFailed, wantCalls: "f g"})
+			run(night{change: "echo 66 >in/f; rm in/g", wantStatus: statusDone, wantCalls: "f"})
 			w.wantRunsOf("1 22 3 4 66")
 
 			// A job that replaces earlier rows must not commit without one of their files.
-			night("echo 8 >in/h; echo 9 >in/i", "", 0, "h i")
-			night("echo 88 >in/h; echo i >broken", "--if-changed replace", 1, "h i")
-			night("rm in/i", "--if-changed replace", 1, "")
+			run(night{change: "echo 8 >in/h; echo 9 >in/i", wantStatus: statusDone, wantCalls: "h i"})
+			run(night{change: "echo 88 >in/h; echo i >broken", flags: "--if-changed replace", wantStatus: statusFailed, wantCalls: "h i"})
+			run(night{change: "rm in/i", flags: "--if-changed replace", wantStatus: statusFailed, wantCalls: noCalls})
 			w.wantRunsOf("1 22 3 4 66 8 9")
 		})
 	}
@@ -347,11 +369,11 @@ func TestAStoppedJobOutlivesAChangedFile(t *testing.T) {
 
 func TestARetryLeavesAChangedFileToTheNextRun(t *testing.T) {
 	w := newWorld(t, itemFiles)
-	night := w.nightly("run", "--max-bad 0")
-	retry := w.continuing(night("echo 1 >in/a; echo 2 >in/b; echo b >broken", "", 1, "a b"))
+	run := w.nightly("run", "--max-bad 0")
+	retry := w.continuing(run(night{change: "echo 1 >in/a; echo 2 >in/b; echo b >broken", wantStatus: statusFailed, wantCalls: "a b"}))
 	w.change("echo 22 >in/b; : >broken")
 	w.provoke(retry, note.ItemsChanged)
 	w.wantRunsOf("1")
-	night("", "", 0, "b")
+	run(night{wantStatus: statusDone, wantCalls: "b"})
 	w.wantRunsOf("1 22")
 }

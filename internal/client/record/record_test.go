@@ -39,49 +39,104 @@ func add(t *testing.T, s *Store, state pb.JobState, h *recordpb.Header) *Record 
 	return r
 }
 
+// remains describes what pruning has left of a record.
+type remains string
+
+const (
+	withBatches remains = "the record with its finished batches"
+	recordOnly  remains = "the record without batches"
+	keyOnly     remains = "only the key"
+	nothing     remains = "nothing"
+)
+
+func remainsOf(ctx context.Context, s *Store, r *Record) remains {
+	_, keyErr := s.OfKey(ctx, r.Key)
+	switch found, err := s.Find(ctx, r.id()); {
+	case err == nil && found.HasBatches && found.Job.Retriable:
+		return withBatches
+	case err == nil:
+		return recordOnly
+	case !errors.Is(keyErr, ErrNotFound):
+		return keyOnly
+	default:
+		return nothing
+	}
+}
+
+// Pruning removes a record in stages as it ages, and removes the oldest data early if the store exceeds its budget.
+// Every case starts with the records of one running job, which must never be pruned, and of five failed jobs.
 func TestRetention(t *testing.T) {
-	const size = 100
-	plenty := budget{10 * size, 10 * size}
+	const recordBytes, plenty = 100, 1000
+	ample := budget{batches: plenty, others: plenty}
+	// The failed jobs, from oldest to newest. Only the first two have finished batches.
+	type failedJobs struct{ older, newer, keyed, temporaryKey, keptOneDay remains }
 	for _, c := range []struct {
-		ages []time.Duration // the record's age at each pruning
-		left budget
-		want string // one letter per record, for what is left: its batches, only the record, only its key, or nothing
+		name   string
+		ages   []time.Duration // the records' age at each pruning
+		budget budget
+		want   failedJobs
 	}{
-		{[]time.Duration{0}, plenty, "bbbrrr"},
-		{[]time.Duration{6 * day}, plenty, "bbbrr-"},
-		{[]time.Duration{8 * day}, plenty, "brrrr-"},
-		{[]time.Duration{31 * day, 29 * day}, plenty, "b--k--"},
-		{[]time.Duration{31 * day, 31 * day}, plenty, "b-----"},
-		{[]time.Duration{0}, budget{size / 2, 10 * size}, "brbrrr"},
-		{[]time.Duration{0}, budget{10 * size, size}, "bbbk-r"},
+		{
+			name: "new records stay", ages: []time.Duration{0}, budget: ample,
+			want: failedJobs{older: withBatches, newer: withBatches, keyed: recordOnly, temporaryKey: recordOnly, keptOneDay: recordOnly},
+		},
+		{
+			name: "a record with its own retention period expires first", ages: []time.Duration{6 * day}, budget: ample,
+			want: failedJobs{older: withBatches, newer: withBatches, keyed: recordOnly, temporaryKey: recordOnly, keptOneDay: nothing},
+		},
+		{
+			name: "batches expire after 7 days", ages: []time.Duration{8 * day}, budget: ample,
+			want: failedJobs{older: recordOnly, newer: recordOnly, keyed: recordOnly, temporaryKey: recordOnly, keptOneDay: nothing},
+		},
+		{
+			// Reducing a record to its key resets its age, so the second age counts from the first pruning.
+			name: "records expire after 30 days but a key outlives its record", ages: []time.Duration{31 * day, 29 * day}, budget: ample,
+			want: failedJobs{older: nothing, newer: nothing, keyed: keyOnly, temporaryKey: nothing, keptOneDay: nothing},
+		},
+		{
+			name: "a key expires 30 days after its record", ages: []time.Duration{31 * day, 31 * day}, budget: ample,
+			want: failedJobs{older: nothing, newer: nothing, keyed: nothing, temporaryKey: nothing, keptOneDay: nothing},
+		},
+		{
+			name: "only the newest batches stay when their budget is used up", ages: []time.Duration{0},
+			budget: budget{batches: recordBytes / 2, others: plenty},
+			want:   failedJobs{older: recordOnly, newer: withBatches, keyed: recordOnly, temporaryKey: recordOnly, keptOneDay: recordOnly},
+		},
+		{
+			name: "only the newest record without batches stays when their budget is used up", ages: []time.Duration{0},
+			budget: budget{batches: plenty, others: recordBytes},
+			want:   failedJobs{older: withBatches, newer: withBatches, keyed: keyOnly, temporaryKey: nothing, keptOneDay: recordOnly},
+		},
 	} {
-		s := newHome(t)
-		records := []*Record{add(t, s, pb.JobState_JOB_STATE_RUNNING, &recordpb.Header{HasBatches: true})}
-		for _, h := range []*recordpb.Header{{HasBatches: true}, {HasBatches: true}, {Key: "k"}, {Key: "t", TemporaryKey: true}, {Keep: durationpb.New(day)}} {
-			h.SizeBytes = size
-			records = append(records, add(t, s, pb.JobState_JOB_STATE_FAILED, h))
-			records[len(records)-1].Unlock()
-		}
-		for _, age := range c.ages {
-			s.prune(t.Context(), time.Now().Add(age), c.left)
-		}
-		got := ""
-		for _, r := range records {
-			_, noKey := s.OfKey(t.Context(), r.Key)
-			switch now, err := s.Find(t.Context(), r.id()); {
-			case err == nil && now.HasBatches && now.Job.Retriable:
-				got += "b"
-			case err == nil:
-				got += "r"
-			case !errors.Is(noKey, ErrNotFound):
-				got += "k"
-			default:
-				got += "-"
+		t.Run(c.name, func(t *testing.T) {
+			s := newHome(t)
+			addFailed := func(h *recordpb.Header) *Record {
+				h.SizeBytes = recordBytes
+				r := add(t, s, pb.JobState_JOB_STATE_FAILED, h)
+				r.Unlock()
+				return r
 			}
-		}
-		if got != c.want {
-			t.Errorf("%+v: got %s", c, got)
-		}
+			jobs := []struct {
+				name   string
+				record *Record
+				want   remains
+			}{
+				{"the running job", add(t, s, pb.JobState_JOB_STATE_RUNNING, &recordpb.Header{HasBatches: true}), withBatches},
+				{"the older job with batches", addFailed(&recordpb.Header{HasBatches: true}), c.want.older},
+				{"the newer job with batches", addFailed(&recordpb.Header{HasBatches: true}), c.want.newer},
+				{"the job with a key", addFailed(&recordpb.Header{Key: "k"}), c.want.keyed},
+				{"the job with a temporary key", addFailed(&recordpb.Header{Key: "t", TemporaryKey: true}), c.want.temporaryKey},
+				{"the job that is kept for one day", addFailed(&recordpb.Header{Keep: durationpb.New(day)}), c.want.keptOneDay},
+			}
+			for _, age := range c.ages {
+				s.prune(t.Context(), time.Now().Add(age), c.budget)
+			}
+			for _, job := range jobs {
+				if got := remainsOf(t.Context(), s, job.record); got != job.want {
+					t.Errorf("%s: pruning left %s, want %s", job.name, got, job.want)
+				}
+			}
+		})
 	}
 }
 

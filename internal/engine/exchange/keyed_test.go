@@ -264,24 +264,41 @@ func TestRangesAreEven(t *testing.T) {
 // Eight workers read the outputs of a small sort over a network. Together they transfer each output, including its
 // index, only about once.
 func TestDistantOutputsAreReadAboutOnce(t *testing.T) {
-	const workers, rowsEach = 8, 30_000
-	in := &meter{Store: store.NewMemory()}
-	distant := &storetest.Damaged{Store: in, Distant: true}
-	rows := make([]row, rowsEach)
+	const workers, rowCount, rowsPerFrame = 8, 30_000, 2048
+	metered := &meter{Store: store.NewMemory()}
+	// This wrapper damages nothing here. It only makes the writer compress its frames, as it does for a bucket.
+	distant := &storetest.Damaged{Store: metered, Distant: true}
+	rows := make([]row, rowCount)
 	for i := range rows {
 		hash := fmt.Sprintf("%x", md5.Sum(fmt.Append(nil, i)))
-		rows[i] = row{hash, hash}
+		rows[i] = row{value: hash, key: hash}
 	}
 	slices.SortFunc(rows, func(a, b row) int { return strings.Compare(a.key, b.key) })
-	o, total := writeRows(t, distant, "o", byRange, rows, 2048), 0
-	for p := range int64(workers) {
-		got, err := readShare(t.Context(), &Reader{}, in, byRange, []*workpb.Output{o}, Share{p, p + 1, workers})
-		if total += len(got); err != nil {
-			t.Fatal(err)
+	output := writeRows(t, distant, "sorted", byRange, rows, rowsPerFrame)
+
+	// Each worker has its own Reader, so the workers share no cached index.
+	rowsRead := 0
+	for worker := range int64(workers) {
+		share := Share{From: worker, To: worker + 1, Partitions: workers}
+		values, err := readShare(t.Context(), &Reader{}, metered, byRange, []*workpb.Output{output}, share)
+		if err != nil {
+			t.Fatalf("worker %d cannot read its share: %v", worker, err)
 		}
+		rowsRead += len(values)
 	}
-	if stored := o.GetObjectBytes(); total != rowsEach || stored > o.GetBytes()*4/10 || in.bytes.Load() > stored*5/4 {
-		t.Errorf("%d rows come from %d bytes; the object has %d, and %d before compression", total, in.bytes.Load(), stored, o.GetBytes())
+
+	if rowsRead != rowCount {
+		t.Errorf("the workers read %d rows in total, want %d because each row belongs to exactly one share", rowsRead, rowCount)
+	}
+	const maxStoredPercent, maxTransferredPercent = 40, 125
+	raw, stored, transferred := output.GetBytes(), output.GetObjectBytes(), metered.bytes.Load()
+	if stored > raw*maxStoredPercent/100 {
+		t.Errorf("the object has %d bytes, want at most %d%% of the uncompressed %d because distant outputs are compressed",
+			stored, maxStoredPercent, raw)
+	}
+	if transferred > stored*maxTransferredPercent/100 {
+		t.Errorf("the workers transferred %d bytes, want at most %d%% of the object's %d because each needs only the index and its own share",
+			transferred, maxTransferredPercent, stored)
 	}
 }
 

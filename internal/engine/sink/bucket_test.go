@@ -224,20 +224,37 @@ func TestBucketCommitOnEmulators(t *testing.T) {
 	}
 }
 
+// Two jobs, j and k, have staged files that they append to the same folder.
 func TestBucketAppendsAtOnce(t *testing.T) {
-	s := siteInMemory(t, commitCases["append"])
-	other, list := s.stage("k", s.sink)
-	must.OK(t, s.pausing(8, new(bool), func() error { return other.Place(t.Context(), list) }).Place(t.Context(), s.list))
-	s.holds("out/_SUCCESS= out/part-j-00000.csv=j out/part-j-00001.csv=j out/part-k-00000.csv=k out/part-k-00001.csv=k out/x=old", 8)
+	t.Run("overlapping commits both succeed", func(t *testing.T) {
+		s := siteInMemory(t, commitCases["append"])
+		k, listOfK := s.stage("k", s.sink)
 
-	s = siteInMemory(t, commitCases["append, named"])
-	other, list = s.stage("k", s.sink)
-	must.OK(t, s.f.Place(t.Context(), s.list))
-	if err := other.Place(t.Context(), list); !isOf(err, fatal) {
-		t.Errorf("the same names again: %v", err)
-	}
-	must.OK(t, other.Discard(t.Context()))
-	s.holds(s.want, 0)
+		// Job j pauses before a request in the middle of its commit, and k commits completely during the pause.
+		const midwayRequest = 8
+		var paused bool
+		commitK := func() error { return k.Place(t.Context(), listOfK) }
+		must.OK(t, s.pausing(midwayRequest, &paused, commitK).Place(t.Context(), s.list))
+		if !paused {
+			t.Fatalf("the commit of j ended before request %d, so the two commits did not overlap", midwayRequest)
+		}
+		const want = "out/_SUCCESS= out/part-j-00000.csv=j out/part-j-00001.csv=j out/part-k-00000.csv=k out/part-k-00001.csv=k out/x=old"
+		if got := s.contents(); got != want {
+			t.Errorf("the bucket contains %q, want the old file and the files of both jobs: %q", got, want)
+		}
+	})
+	t.Run("the second commit fails if the file names are the same", func(t *testing.T) {
+		s := siteInMemory(t, commitCases["append, named"])
+		k, listOfK := s.stage("k", s.sink)
+		must.OK(t, s.f.Place(t.Context(), s.list))
+		if err := k.Place(t.Context(), listOfK); !isOf(err, fatal) {
+			t.Errorf("the commit of k returned %v, want a fatal error because j has already written files with these names", err)
+		}
+		must.OK(t, k.Discard(t.Context()))
+		if got := s.contents(); got != s.want {
+			t.Errorf("after k was discarded, the bucket contains %q, want only the old file and the files of j: %q", got, s.want)
+		}
+	})
 }
 
 func TestBucketRefusesForgedLists(t *testing.T) {

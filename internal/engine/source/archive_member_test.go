@@ -27,38 +27,75 @@ func isBomb(err error) bool {
 	return class(err) == pb.OutcomeClass_OUTCOME_CLASS_FATAL && strings.Contains(err.Error(), "zip bomb") && !strings.Contains(err.Error(), "corrupt")
 }
 
+// A member of an archive may itself be compressed. Its decompressed size counts towards the archive's limit, because
+// a zip bomb could otherwise hide behind the second layer of compression.
 func TestCompressedMemberIsHeldToItsArchivesLimit(t *testing.T) {
-	const limit = leastUnpackLimit >> 20
+	const mebibyte = 1 << 20
+	const limitMiB = leastUnpackLimit / mebibyte // the limit for a small archive
+	atLimit, overLimit := mebibytes(".zst", limitMiB), mebibytes(".zst", limitMiB+1)
 	for _, c := range []struct {
-		entry, file string
-		skipped     int64
-		refused     bool
+		name         string
+		input        string // the path that the job reads: a file's name, followed by a path inside it if it is an archive
+		content      string // the content of that file
+		skippedBytes int64  // the decompressed bytes that an earlier run has already read
+		wantRefused  bool
 	}{
-		{entry: "n.zip/", file: zipOf(nil, "b.txt.gz", mebibytes(".gz", 400)), refused: true},
-		{entry: "n.tar/", file: tarOf(nil, "named.txt", mebibytes(".zst", limit+1)), refused: true},
-		{entry: "skipped.tgz/", file: gzipped(tarOf(nil, "b.txt.zst", mebibytes(".zst", limit+1))), skipped: 2 << 20, refused: true},
-		{entry: "full.zip/", file: zipOf(nil, "b.txt.zst", mebibytes(".zst", limit))},
-		{entry: "large.tar/b.txt.zst", file: tarOf(nil, "b.txt.zst", mebibytes(".zst", limit+1), "c", strings.Repeat("c", 1<<20))},
-		{entry: "b.txt.zst", file: mebibytes(".zst", limit+1)},
+		{
+			name:  "a gzip member far over the limit is refused",
+			input: "n.zip/", content: zipOf(nil, "b.txt.gz", mebibytes(".gz", 400)), wantRefused: true,
+		},
+		{
+			name:  "a member is refused even if its name hides the compression",
+			input: "n.tar/", content: tarOf(nil, "named.txt", overLimit), wantRefused: true,
+		},
+		{
+			name:  "skipped bytes count towards the limit",
+			input: "skipped.tgz/", content: gzipped(tarOf(nil, "b.txt.zst", overLimit)), skippedBytes: 2 * mebibyte, wantRefused: true,
+		},
+		{
+			name:  "a member exactly at the limit is read",
+			input: "full.zip/", content: zipOf(nil, "b.txt.zst", atLimit),
+		},
+		{
+			name:  "a larger archive has a higher limit",
+			input: "large.tar/b.txt.zst", content: tarOf(nil, "b.txt.zst", overLimit, "c", strings.Repeat("c", mebibyte)),
+		},
+		{
+			name:  "a file outside an archive has no limit",
+			input: "b.txt.zst", content: overLimit,
+		},
 	} {
-		dir := t.TempDir()
-		name, _, _ := strings.Cut(c.entry, "/")
-		write(t, filepath.Join(dir, name), c.file)
-		src := &pb.Source{Folder: dir, Files: []string{c.entry}}
-		fragments, sniffed := planned(t, src)
-		if c.skipped > 0 {
-			fragments[0].Section = &workpb.Section{Skipped: c.skipped}
-		}
-		text, err := readerOf(src, sniffed).Parts(wholes(fragments))[0].Open(t.Context())
-		must.Do(err)
-		n, err := io.Copy(io.Discard, text)
-		if c.refused && (!isBomb(err) || n > leastUnpackLimit) || !c.refused && err != nil {
-			t.Errorf("%s: got %d bytes, %v", c.entry, n, err)
-		}
-		if _, err := text.Read(make([]byte, 1)); c.refused && !isBomb(err) {
-			t.Errorf("%s: a read after the refusal gives %v", c.entry, err)
-		}
-		text.Close()
+		t.Run(c.name, func(t *testing.T) {
+			dir := t.TempDir()
+			file, _, _ := strings.Cut(c.input, "/")
+			write(t, filepath.Join(dir, file), c.content)
+			src := &pb.Source{Folder: dir, Files: []string{c.input}}
+			fragments, sniffed := planned(t, src)
+			if c.skippedBytes > 0 {
+				fragments[0].Section = &workpb.Section{Skipped: c.skippedBytes}
+			}
+			text, err := readerOf(src, sniffed).Parts(wholes(fragments))[0].Open(t.Context())
+			must.Do(err)
+			defer text.Close()
+
+			n, err := io.Copy(io.Discard, text)
+			_, nextErr := text.Read(make([]byte, 1))
+			if !c.wantRefused {
+				if err != nil {
+					t.Errorf("reading failed after %d bytes with %v, want the whole content because it exceeds no limit", n, err)
+				}
+				return
+			}
+			if !isBomb(err) {
+				t.Errorf("reading ended after %d bytes with the error %v, want a refusal as a zip bomb", n, err)
+			}
+			if n > leastUnpackLimit {
+				t.Errorf("read %d bytes, want at most the archive's limit of %d", n, leastUnpackLimit)
+			}
+			if !isBomb(nextErr) {
+				t.Errorf("another read returned the error %v, want the refusal again so that the content doesn't look complete", nextErr)
+			}
+		})
 	}
 }
 

@@ -126,49 +126,94 @@ func (l *lake) compare(query string) (requests, bytes int64) {
 	return int64(len(l.proxy.Requests(storetest.Read))), l.proxy.Bytes()
 }
 
+// A query over Parquet files in a bucket downloads little more than the columns and row groups that it needs, and
+// sends its requests concurrently.
 func TestRequestsForParquetInABucket(t *testing.T) {
-	const files, groups, atOnce = 4, 8, 16
-	l, rows, columns := newLake(t), bucketSize(6144, 32768), ""
-	for c := 1; c < 30; c++ {
-		columns += fmt.Sprintf(", hash(c0, %d) AS c%[1]d", c)
+	const files, groupsPerFile, allColumns, usedColumns = 4, 8, 30, 3
+	l := newLake(t)
+	rowsPerGroup := bucketSize(6144, 32768)
+	rowsPerFile := groupsPerFile * rowsPerGroup
+
+	// The column c0 numbers the rows. The other columns contain hashes, so all columns have about the same size.
+	hashColumns := ""
+	for c := 1; c < allColumns; c++ {
+		hashColumns += fmt.Sprintf(", hash(c0, %d) AS c%[1]d", c)
 	}
 	for f := range files {
 		l.value("COPY (SELECT c0 %s FROM range(%d, %d) r(c0)) TO '$/%d.parquet' (ROW_GROUP_SIZE %d, COMPRESSION uncompressed, DICTIONARY_SIZE_LIMIT 0)",
-			columns, f*groups*rows, (f+1)*groups*rows, f, rows)
+			hashColumns, f*rowsPerFile, (f+1)*rowsPerFile, f, rowsPerGroup)
 	}
 	l.load("c0, c10, c20")
 	l.upload("s3")
-	wanted := l.chunkBytes("column_id IN (0, 10, 20)")
+	usedBytes := l.chunkBytes("column_id IN (0, 10, 20)")
+	usedBytesPerGroup := usedBytes / files / groupsPerFile
 
 	// Let the reads of the Parquet footers pass. Then hold back all responses until enough requests are waiting at
-	// once.
+	// once, so that the query can finish only if it reads concurrently.
+	const concurrentRequests = 16
 	var reads atomic.Int64
-	l.proxy.Gather(atOnce, func(r storetest.Request) bool { return isRead(r) && reads.Add(1) > files })
-	const query = "SELECT sum(hash(c0, c10, c20)) FROM input"
-	requests, bytes := l.compare(query)
-	if t.Logf("3 of 30 columns: %d requests, %d bytes for %d", requests, bytes, wanted); requests > files*(3*groups+3) || bytes > wanted*11/10 {
-		t.Error("that is too much")
+	l.proxy.Gather(concurrentRequests, func(r storetest.Request) bool { return isRead(r) && reads.Add(1) > files })
+	const scan = "SELECT sum(hash(c0, c10, c20)) FROM input"
+	requests, bytes := l.compare(scan)
+	t.Logf("a scan of %d columns with %d bytes made %d requests for %d bytes", usedColumns, usedBytes, requests, bytes)
+	const extraRequestsPerFile = 3 // for metadata such as the footer
+	if limit := int64(files * (usedColumns*groupsPerFile + extraRequestsPerFile)); requests > limit {
+		t.Errorf("the scan made %d requests, want at most %d: one for each used column in each row group, and %d more for each file",
+			requests, limit, extraRequestsPerFile)
+	}
+	if limit := usedBytes * 11 / 10; bytes > limit {
+		t.Errorf("the scan downloaded %d bytes, want at most %d: the size of the used columns plus 10%%", bytes, limit)
 	}
 
-	oneGroup := wanted / files / groups
+	// The scan has cached the footers, so the following limits cover only column data.
+	const join = "SELECT sum(hash(a.c10, b.c20)) FROM input a JOIN other b USING (c0)"
+	const someGroup = 13
 	for _, c := range []struct {
-		query string
-		batch map[string]int
-		most  int64
+		name, query string
+		batch       map[string]int
+		maxBytes    int64
+		because     string
 	}{
-		{fmt.Sprintf("%s WHERE c0 BETWEEN %d AND %d", query, 13*rows, 14*rows-1), nil, 2 * oneGroup},
-		{query + " WHERE c0 < 0", nil, 0},
-		{"SELECT count(*) FROM input", map[string]int{"batches": 13}, 0},
-		{query, map[string]int{"batches": 13}, wanted * 3 / 2},
-		{"SELECT sum(hash(a.c10, b.c20)) FROM input a JOIN other b USING (c0) WHERE a.c0 < 100", map[string]int{"batches": 8}, 2 * oneGroup},
-		{"SELECT sum(hash(a.c10, b.c20)) FROM input a JOIN other b USING (c0)", map[string]int{"partitions": 3}, wanted * 3 / 2},
-		{"SELECT sum(c10) FROM (SELECT DISTINCT 5 AS c0) JOIN input USING (c0) WHERE input.c0 < 9", nil, 11 * oneGroup}, // DuckDB reads all columns
+		{
+			name:     "a filter that matches one row group",
+			query:    fmt.Sprintf("%s WHERE c0 BETWEEN %d AND %d", scan, someGroup*rowsPerGroup, (someGroup+1)*rowsPerGroup-1),
+			maxBytes: 2 * usedBytesPerGroup, because: "the statistics rule out the other row groups",
+		},
+		{
+			name: "a filter that matches nothing", query: scan + " WHERE c0 < 0",
+			maxBytes: 0, because: "the statistics rule out every row group",
+		},
+		{
+			name: "a count", query: "SELECT count(*) FROM input", batch: map[string]int{"batches": 13},
+			maxBytes: 0, because: "the footers contain the number of rows",
+		},
+		{
+			name: "a scan in many batches", query: scan, batch: map[string]int{"batches": 13},
+			maxBytes: usedBytes * 3 / 2, because: "each batch needs only its own part of the files",
+		},
+		{
+			name: "a join with a filter on one side", query: join + " WHERE a.c0 < 100", batch: map[string]int{"batches": 8},
+			maxBytes: 2 * usedBytesPerGroup, because: "the filter limits both sides to the first row group",
+		},
+		{
+			name: "a partitioned join", query: join, batch: map[string]int{"partitions": 3},
+			maxBytes: usedBytes * 3 / 2, because: "each side needs to read two of the three used columns once",
+		},
+		{
+			name:     "a join for which DuckDB reads all columns",
+			query:    "SELECT sum(c10) FROM (SELECT DISTINCT 5 AS c0) JOIN input USING (c0) WHERE input.c0 < 9",
+			maxBytes: (allColumns/usedColumns + 1) * usedBytesPerGroup, because: "the filter still limits the read to the first row group",
+		},
 	} {
-		l.batch = c.batch
-		requests, bytes := l.compare(c.query)
-		if t.Logf("%s %v: %d requests, %d bytes", c.query, c.batch, requests, bytes); bytes > c.most {
-			t.Errorf("that is more than %d", c.most)
-		}
+		t.Run(c.name, func(t *testing.T) {
+			l := *l // a copy, so that wrong answers are reported in this subtest
+			l.T, l.batch = t, c.batch
+			requests, bytes := l.compare(c.query)
+			t.Logf("%s made %d requests for %d bytes", c.query, requests, bytes)
+			if bytes > c.maxBytes {
+				t.Errorf("the query downloaded %d bytes, want at most %d because %s", bytes, c.maxBytes, c.because)
+			}
+		})
 	}
 }
 

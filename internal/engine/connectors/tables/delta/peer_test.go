@@ -40,6 +40,8 @@ func startPeer(t *testing.T) *peer {
 	return p
 }
 
+// call runs one of the peer's functions, and decodes its return value into result unless that is nil. The test fails
+// if the function raises an exception, which is how the peer reports a failed check.
 func (p *peer) call(t *testing.T, result any, function string, arguments ...any) {
 	t.Helper()
 	must.Get(0, json.NewEncoder(p.requests).Encode(append([]any{function}, arguments...)))
@@ -51,6 +53,10 @@ func (p *peer) call(t *testing.T, result any, function string, arguments ...any)
 		t.Fatalf("%s: %v %s", function, err, answer.Error)
 	}
 }
+
+// The last argument of the peer's function "compare" selects the readers that Millrace is compared with. DuckDB can
+// take part only for a table's latest version, for which deltalake also reads the table again instead of using a cache.
+const withDeltalake, withDeltalakeAndDuckDB = false, true
 
 // reading returns a request that asks the peer for the rows of the given files.
 func reading(t *testing.T, s *lake.Snapshot, files []*lake.File) object {
@@ -92,7 +98,7 @@ func TestOthersReadOurCheckpointsOfSparksTables(t *testing.T) {
 			s := must.Get(table.writeCheckpoint(t.Context(), table.latest))
 			removeBefore(dir, s.version)
 			want["snapshot"].(*lake.Snapshot).Version = s.version
-			p.call(t, nil, "compare", want, true)
+			p.call(t, nil, "compare", want, withDeltalakeAndDuckDB)
 		})
 	}
 }
@@ -108,44 +114,67 @@ func removeBefore(dir string, version int64) {
 
 // deltalake and Millrace take turns writing to a table. Both must then read the same rows at every version.
 func TestGeneratedHistories(t *testing.T) {
+	const (
+		steps         = 18
+		millraceOneIn = 3 // Millrace writes in one of this many steps on average, and deltalake in the others
+		maxSpan       = 3 // the most versions that one incremental read covers
+		writer        = "job"
+		noEpoch       = -1 // Millrace has not committed yet
+	)
+	// Half of Millrace's commits are appends.
+	modes := []lake.Replaces{lake.ReplacesNothing, lake.ReplacesNothing, lake.ReplacesPartitions, lake.ReplacesAll}
 	p := startPeer(t)
 	for seed := range *histories {
-		t.Run(fmt.Sprint(seed), func(t *testing.T) {
-			const steps = 18
+		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
 			dir, random := t.TempDir(), rand.New(rand.NewPCG(seed, 0))
 			p.call(t, nil, "create", dir, seed)
-			table, epoch := Open(lake.In(nil), dir), int64(-1)
+			table, epoch := Open(lake.In(nil), dir), int64(noEpoch)
+			latest := lake.At{}
+
+			// Write the history. After each of Millrace's commits, deltalake must find the expected rows.
 			for range steps {
-				if random.IntN(3) > 0 {
+				if isDeltalakesTurn := random.IntN(millraceOneIn) > 0; isDeltalakesTurn {
 					p.call(t, nil, "change", dir)
 					continue
 				}
 				epoch++
-				change := &lake.Change{Writer: "job", Epoch: epoch, Base: must.Get(table.Snapshot(t.Context(), lake.At{}))}
-				change.Replaces = []lake.Replaces{lake.ReplacesNothing, lake.ReplacesNothing, lake.ReplacesPartitions, lake.ReplacesAll}[random.IntN(4)]
+				change := &lake.Change{Writer: writer, Epoch: epoch, Base: must.Get(table.Snapshot(t.Context(), latest))}
+				change.Replaces = modes[random.IntN(len(modes))]
 				p.call(t, &change.Add, "write_files", dir, change.Replaces)
 				must.Get(0, table.Commit(t.Context(), change))
 				p.call(t, nil, "check_commit", dir)
 			}
-			last := must.Get(table.Snapshot(t.Context(), lake.At{})).Version
+
+			// Read each version, both in full and incrementally from a slightly earlier version.
+			last := must.Get(table.Snapshot(t.Context(), latest)).Version
 			for version := range last + 1 {
-				p.call(t, nil, "compare", readingAt(t, dir, lake.At{Version: &version}), false)
-				compareAppended(t, p, table, max(version-1-random.Int64N(3), 0), version)
+				p.call(t, nil, "compare", readingAt(t, dir, lake.At{Version: &version}), withDeltalake)
+				span := 1 + random.Int64N(maxSpan)
+				compareAppended(t, p, table, max(version-span, 0), version)
 			}
+
+			// Once the older log files are removed, all readers depend on Millrace's checkpoint. It must preserve
+			// the rows, and the epoch of Millrace's last commit.
 			s := must.Get(table.writeCheckpoint(t.Context(), must.Get(table.current(t.Context()))))
 			removeBefore(dir, s.version)
-			p.call(t, nil, "compare", readingAt(t, dir, lake.At{}), true)
-			p.call(t, nil, "check_txn", dir, "job", epoch)
+			p.call(t, nil, "compare", readingAt(t, dir, latest), withDeltalakeAndDuckDB)
+			p.call(t, nil, "check_txn", dir, writer, epoch)
 		})
 	}
 }
 
+// compareAppended reads the rows that were appended after one version, up to another. The peer checks that Millrace
+// refuses the read if rows were updated or deleted in between, and that it returns exactly the new rows otherwise.
 func compareAppended(t *testing.T, p *peer, table *Table, after, version int64) {
 	s := must.Get(table.Snapshot(t.Context(), lake.At{Version: &version}))
 	files, err := appendedAfter(t.Context(), table, after, s)
+	isRefused := err != nil
 	// An overwrite may also replace the columns of rows that were appended before it.
-	if err != nil && !strings.Contains(err.Error(), "got other columns") {
-		expect(t, outcome(nil, err), "!updated or deleted")
+	if isRefused && !strings.Contains(err.Error(), "got other columns") {
+		if got := outcome(nil, err); !strings.HasPrefix(got, "refused: ") || !strings.Contains(got, "updated or deleted") {
+			t.Errorf("reading the rows appended after version %d up to version %d gave %q, want the rows, "+
+				"or a refusal because rows were updated or deleted", after, version, got)
+		}
 	}
-	p.call(t, nil, "compare_appended", reading(t, s, files), after, err != nil)
+	p.call(t, nil, "compare_appended", reading(t, s, files), after, isRefused)
 }

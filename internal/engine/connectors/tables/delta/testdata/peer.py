@@ -109,12 +109,12 @@ def write_files(folder, replaces):
 
 def check_commit(folder):
     found = sorted((id,) for id in rows_of(folder)["id"].to_pylist())
-    assert found == expected, (found, expected)
+    assert found == expected, f"after Millrace's commit, deltalake reads the IDs {found}, want {expected}"
 
 
 def check_txn(folder, writer, epoch):
     found = deltalake.DeltaTable(folder).transaction_version(writer)
-    assert found == (epoch if epoch >= 0 else None), found
+    assert found == (epoch if epoch >= 0 else None), f"deltalake reads the epoch {found}, but Millrace last committed {epoch}"
 
 
 def rows_of(folder, version=None):
@@ -196,7 +196,8 @@ def compare_appended(reading, after, is_refused):
     folder, last = reading["snapshot"]["Folder"], reading["snapshot"]["Version"]
     versions = [rows_of(folder, version) for version in range(after, last + 1)]
     present = [set(rows["id"].to_pylist()) for rows in versions]
-    assert is_refused == any(earlier - later for earlier, later in zip(present, present[1:])), (after, last, present)
+    lost_rows = any(earlier - later for earlier, later in zip(present, present[1:]))
+    assert is_refused == lost_rows, f"{is_refused=}, but {lost_rows=}: versions {after} to {last} contain the IDs {present}"
     if not is_refused:
         db.register("earlier", versions[0])
         db.register("later", versions[-1])

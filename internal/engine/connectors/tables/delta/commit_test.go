@@ -270,7 +270,7 @@ func TestACheckpointKeepsEverything(t *testing.T) {
 	table := Open(m, folder)
 	s := must.Get(table.current(t.Context()))
 	var got []action
-	must.Get(0, table.readCheckpoint(t.Context(), s.checkpoint, []string{"protocol", "metaData", "txn", "domainMetadata", "add", "remove"}, func(a action) { got = append(got, a) }))
+	must.Do(table.readCheckpoint(t.Context(), s.checkpoint, []string{"protocol", "metaData", "txn", "domainMetadata", "add", "remove"}, func(a action) { got = append(got, a) }))
 	for _, line := range kept {
 		want := must.Get(parseActions([]byte(line)))[0]
 		if !slices.ContainsFunc(got, func(a action) bool { return reflect.DeepEqual(a, want) }) {

@@ -35,7 +35,7 @@ func startPeer(t *testing.T) *peer {
 	cmd := exec.CommandContext(t.Context(), "python3", "testdata/peer.py")
 	cmd.Stderr = os.Stderr
 	p := &peer{must.Get(cmd.StdinPipe()), json.NewDecoder(must.Get(cmd.StdoutPipe()))}
-	must.Get(0, cmd.Start())
+	must.Do(cmd.Start())
 	t.Cleanup(func() { _ = cmd.Wait() })
 	return p
 }
@@ -44,7 +44,7 @@ func startPeer(t *testing.T) *peer {
 // if the function raises an exception, which is how the peer reports a failed check.
 func (p *peer) call(t *testing.T, result any, function string, arguments ...any) {
 	t.Helper()
-	must.Get(0, json.NewEncoder(p.requests).Encode(append([]any{function}, arguments...)))
+	must.Do(json.NewEncoder(p.requests).Encode(append([]any{function}, arguments...)))
 	answer := struct {
 		Result any
 		Error  string
@@ -92,9 +92,9 @@ func TestOthersReadOurCheckpointsOfSparksTables(t *testing.T) {
 	for _, name := range []string{"vectors", "sidecars"} {
 		t.Run(name, func(t *testing.T) {
 			dir := t.TempDir()
-			must.Get(0, os.CopyFS(dir, os.DirFS(filepath.Join("testdata", name))))
+			must.Do(os.CopyFS(dir, os.DirFS(filepath.Join("testdata", name))))
 			table, want := Open(lake.In(nil), dir), readingAt(t, dir, lake.At{})
-			must.Get(0, table.Commit(t.Context(), &lake.Change{Writer: "job", Base: want["snapshot"].(*lake.Snapshot)}))
+			must.Do(table.Commit(t.Context(), &lake.Change{Writer: "job", Base: want["snapshot"].(*lake.Snapshot)}))
 			s := must.Get(table.writeCheckpoint(t.Context(), table.latest))
 			removeBefore(dir, s.version)
 			want["snapshot"].(*lake.Snapshot).Version = s.version
@@ -107,7 +107,7 @@ func TestOthersReadOurCheckpointsOfSparksTables(t *testing.T) {
 func removeBefore(dir string, version int64) {
 	for _, path := range must.Get(filepath.Glob(filepath.Join(dir, "_delta_log", "0*"))) {
 		if filepath.Base(path) < fmt.Sprintf("%020d", version) {
-			must.Get(0, os.Remove(path))
+			must.Do(os.Remove(path))
 		}
 	}
 }
@@ -141,7 +141,7 @@ func TestGeneratedHistories(t *testing.T) {
 				change := &lake.Change{Writer: writer, Epoch: epoch, Base: must.Get(table.Snapshot(t.Context(), latest))}
 				change.Replaces = modes[random.IntN(len(modes))]
 				p.call(t, &change.Add, "write_files", dir, change.Replaces)
-				must.Get(0, table.Commit(t.Context(), change))
+				must.Do(table.Commit(t.Context(), change))
 				p.call(t, nil, "check_commit", dir)
 			}
 

@@ -79,7 +79,7 @@ func TestOnlyAMissingTableDoesNotExist(t *testing.T) {
 // copyOf returns a storage with one of Spark's tables.
 func copyOf(name string) *inMemory {
 	m, tree := withCommits(), os.DirFS(filepath.Join("testdata", name))
-	must.Get(0, fs.WalkDir(tree, ".", func(path string, entry fs.DirEntry, err error) error {
+	must.Do(fs.WalkDir(tree, ".", func(path string, entry fs.DirEntry, err error) error {
 		if err == nil && !entry.IsDir() {
 			m.files[folder+"/"+path], err = fs.ReadFile(tree, path)
 		}
@@ -281,14 +281,14 @@ func BenchmarkList(b *testing.B) {
 	}
 	m := withCommits()
 	table := Open(m, folder)
-	must.Get(0, table.Commit(b.Context(), change))
+	must.Do(table.Commit(b.Context(), change))
 	list := func(b *testing.B) {
 		for b.Loop() {
 			must.Get(filesAt(b, m, lake.At{}))
 		}
 	}
 	b.Run("commit", list)
-	must.Get(0, table.Commit(b.Context(), &lake.Change{Writer: "next", Base: must.Get(table.Snapshot(b.Context(), lake.At{}))}))
+	must.Do(table.Commit(b.Context(), &lake.Change{Writer: "next", Base: must.Get(table.Snapshot(b.Context(), lake.At{}))}))
 	must.Get(table.writeCheckpoint(b.Context(), table.latest))
 	b.Run("checkpoint", list)
 }

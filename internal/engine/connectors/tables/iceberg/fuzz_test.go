@@ -33,10 +33,10 @@ func uncompressed(path string, content []byte) []byte {
 	for {
 		var record any
 		if err := in.Decode(&record); err == io.EOF {
-			must.Get(0, out.Close())
+			must.Do(out.Close())
 			return plain.Bytes()
 		}
-		must.Get(0, out.Encode(record))
+		must.Do(out.Encode(record))
 	}
 }
 

@@ -59,7 +59,7 @@ func wantError(t testing.TB, err error, text string) {
 // folder /t.
 func sparkTable(name string) memory {
 	m, files := memory{}, os.DirFS("testdata/"+name)
-	must.Get(0, fs.WalkDir(files, ".", func(p string, d fs.DirEntry, err error) error {
+	must.Do(fs.WalkDir(files, ".", func(p string, d fs.DirEntry, err error) error {
 		if err == nil && !d.IsDir() {
 			m["/t/"+p], err = fs.ReadFile(files, p)
 		}
@@ -144,14 +144,14 @@ func (m *made) commit(operation string, lists ...[]*ice.DataFileBuilder) *made {
 		kind := ice.ManifestContent(min(first.ContentType(), 1))
 		w := must.Get(ice.NewManifestWriter(3, &content, m.specs[first.SpecID()], m.schema, id, ice.WithManifestWriterContent(kind)))
 		for _, f := range files {
-			must.Get(0, w.Add(ice.NewManifestEntry(ice.EntryStatusADDED, &id, nil, nil, f.Build())))
+			must.Do(w.Add(ice.NewManifestEntry(ice.EntryStatusADDED, &id, nil, nil, f.Build())))
 		}
 		name := fmt.Sprintf("/t/metadata/m%d-%d.avro", id, i)
 		m.manifests = append(m.manifests, must.Get(w.ToManifestFile("s3a://old"+name, 1)))
 		m.memory[name] = content.Bytes()
 	}
 	var list bytes.Buffer
-	must.Get(0, ice.WriteManifestList(3, &list, id, nil, &id, 0, m.manifests))
+	must.Do(ice.WriteManifestList(3, &list, id, nil, &id, 0, m.manifests))
 	name := fmt.Sprintf("/t/metadata/snap-%d.avro", id)
 	m.memory[name], m.manifests = list.Bytes(), must.Get(ice.ReadManifestList(bytes.NewReader(list.Bytes())))
 	s := snapshot{ID: id, Sequence: id, TimeMs: id * 1000, List: "s3a://old" + name, Summary: map[string]string{"operation": operation}}

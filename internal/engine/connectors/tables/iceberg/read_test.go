@@ -33,10 +33,10 @@ func ids(content []byte) (list []int64) {
 		switch c := must.Get(pf.RowGroup(i).Column(0)).(type) {
 		case *file.Int64ColumnChunkReader:
 			_, _, err := c.ReadBatch(n, wide, nil, nil)
-			must.Get(0, err)
+			must.Do(err)
 		case *file.Int32ColumnChunkReader:
 			_, _, err := c.ReadBatch(n, narrow, nil, nil)
-			must.Get(0, err)
+			must.Do(err)
 			for j, id := range narrow {
 				wide[j] = int64(id)
 			}

@@ -18,7 +18,7 @@ import (
 func partitionText(transform, duck string, of arrow.DataType, value string) (string, error) {
 	builder := array.NewBuilder(arrowmemory.DefaultAllocator, of)
 	builder.AppendNull()
-	must.Get(0, builder.AppendValueFromString(value))
+	must.Do(builder.AppendValueFromString(value))
 	texts, err := Partition(transform, duck, builder.NewArray())
 	if err != nil {
 		return "", err

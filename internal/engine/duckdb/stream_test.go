@@ -16,6 +16,7 @@ import (
 	bindings "github.com/duckdb/duckdb-go-bindings"
 
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // poison is an allocator that overwrites memory when it is freed, so that a use after free shows up as wrong data.
@@ -92,7 +93,9 @@ const streamRows, streamValues = 4500, 700
 // TestStreamKeepsRecords reads records of every type, with an allocator that overwrites memory as soon as it is
 // released.
 func TestStreamKeepsRecords(t *testing.T) {
-	for threads, queries := range map[int][]string{1: streamQueries[:2], 4: streamQueries} {
+	// The quick size uses only the sort, which holds on to all of its input until the records have been released.
+	queriesByThreads := longtest.Size(map[int][]string{4: streamQueries[1:2]}, map[int][]string{1: streamQueries[:2], 4: streamQueries})
+	for threads, queries := range queriesByThreads {
 		db := openLocked(t, Options{Settings: Settings{Threads: threads}})
 		for name, kind := range streamedTypes {
 			t.Run(fmt.Sprintf("%s, %d threads", name, threads), func(t *testing.T) {

@@ -24,7 +24,7 @@ import (
 
 var (
 	firstSeed = flag.Uint64("seed", 1, "the first seed")
-	manySeeds = flag.Int("seeds", 0, "how many seeds; 20 when 0, or 100 in make long")
+	manySeeds = flag.Int("seeds", 0, "how many seeds; 8 when 0, or 100 in make long")
 	again     = flag.String("job", "", "the folder of a job that failed, to be run again")
 	asItIs    = flag.Bool("as-it-is", false, "don't make jobs that fail smaller")
 	keepIn    = flag.String("keep", filepath.Join(os.TempDir(), "millrace-combos"), "the folder that failed jobs are kept in")
@@ -126,7 +126,7 @@ func (f *finds) try(c *checker, seed uint64) {
 
 // TestSeeds runs the jobs of many seeds, several at a time.
 func TestSeeds(t *testing.T) {
-	seeds := cmp.Or(*manySeeds, longtest.Size(20, 100))
+	seeds := cmp.Or(*manySeeds, longtest.Size(8, 100))
 	run, f, next := newMill(t), &finds{T: t, dir: t.TempDir(), seeds: map[string][]uint64{}}, make(chan uint64)
 	var all sync.WaitGroup
 	for range runtime.GOMAXPROCS(0) {

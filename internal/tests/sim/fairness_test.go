@@ -7,12 +7,13 @@ import (
 
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // The jobs with the highest priority get slot time by weight, and the others get none. The first
 // 30 seconds are a warm-up.
 func TestJobsShareByPriorityAndWeight(t *testing.T) {
-	for seed := range uint64(20) {
+	for seed := range longtest.Size[uint64](3, 20) {
 		w := saturatedWorld(seed)
 		w.begin()
 		w.faulty = false
@@ -43,7 +44,7 @@ func TestJobsShareByPriorityAndWeight(t *testing.T) {
 
 // A user with one job of low weight gets as much slot time as a user with several jobs of high weight.
 func TestUsersShareEqually(t *testing.T) {
-	for seed := range uint64(10) {
+	for seed := range longtest.Size[uint64](2, 10) {
 		w := saturatedWorld(seed)
 		for _, c := range w.clients {
 			c.def.settings = &facts.Settings{User: "ann", Weight: 1000}

@@ -18,9 +18,11 @@ var (
 	onlyFirst = flag.Bool("first", false, "stop at the first fault")
 )
 
-// Some seeds run twice, to check that the simulation is deterministic: the first alwaysTwice seeds, and after them
-// one seed in every twiceEvery.
-const alwaysTwice, twiceEvery = 300, 50
+// runsTwice reports whether a seed runs a second time, to check that the simulation is deterministic. The first few
+// seeds do, and after them one in every 50.
+func runsTwice(seed uint64) bool {
+	return seed-*firstSeed < longtest.Size[uint64](7, 300) || seed%50 == 0
+}
 
 // setupsOf returns the setups in which a seed runs.
 func setupsOf(seed uint64) []Setup {
@@ -53,7 +55,7 @@ func TestSeeds(t *testing.T) {
 	failed, seen := 0, map[string]int{}
 	try := func(seed uint64, setup Setup) bool {
 		got := Run(seed, setup, nil)
-		if twice := seed-*firstSeed < alwaysTwice || seed%twiceEvery == 0; twice && !slices.Equal(got.Hashes, Run(seed, setup, tracer).Hashes) {
+		if runsTwice(seed) && !slices.Equal(got.Hashes, Run(seed, setup, tracer).Hashes) {
 			t.Errorf("seed %d, %s: two runs differ", seed, setup)
 		}
 		lock.Lock()

@@ -7,13 +7,14 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // An autoscaler resizes the cluster every 30 seconds, to the size that Ledger.Wanted returns. The size must be
 // stable after two steps, and the job must finish by its deadline.
 func TestWantedSlotsConverge(t *testing.T) {
 	const end, step = 6 * time.Minute, time.Minute / 2
-	for seed := range uint64(3) {
+	for seed := range longtest.Size[uint64](1, 3) {
 		w := saturatedWorld(seed)
 		w.clients = w.clients[:1]
 		d := w.clients[0].def

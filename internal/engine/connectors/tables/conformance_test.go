@@ -14,6 +14,7 @@ import (
 )
 
 func TestDeltaConformance(t *testing.T) {
+	longtest.Skip(t)
 	conform(t, pb.Format_FORMAT_DELTA, func(t testing.TB) string { return filepath.Join(t.TempDir(), "t") })
 }
 

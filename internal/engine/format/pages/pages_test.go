@@ -22,6 +22,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/format/pages"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 var types = []arrow.DataType{
@@ -281,13 +282,17 @@ func TestLargeColumns(t *testing.T) {
 		pages          int // at least
 	}
 	cases := []large{
-		{arrow.PrimitiveTypes.Int64, 400_000, 60_000, true, 3},
-		{arrow.PrimitiveTypes.Int64, 400_000, 70_000, false, 10},
 		{arrow.PrimitiveTypes.Int64, 4000, 1 << 30, false, 1},
 		{arrow.PrimitiveTypes.Float32, 100_000, 1 << 30, false, 2},
 		{arrow.BinaryTypes.String, 200_000, 20_000, true, 2},
-		{arrow.BinaryTypes.String, 300_000, 85_000, false, 10}, // the texts have more than 1 MiB
-		{arrow.FixedWidthTypes.Boolean, 2_500_000, 2, false, 2},
+	}
+	if longtest.Full() {
+		cases = append(cases,
+			large{arrow.PrimitiveTypes.Int64, 400_000, 60_000, true, 3},
+			large{arrow.PrimitiveTypes.Int64, 400_000, 70_000, false, 10},
+			large{arrow.BinaryTypes.String, 300_000, 85_000, false, 10}, // the texts have more than 1 MiB
+			large{arrow.FixedWidthTypes.Boolean, 2_500_000, 2, false, 2},
+		)
 	}
 	for width := range 15 {
 		cases = append(cases, large{arrow.PrimitiveTypes.Int32, 6<<width + 100, 1<<width + 1, true, 1})

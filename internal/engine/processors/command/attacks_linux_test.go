@@ -58,10 +58,10 @@ func newFort(t *testing.T) fort {
 	return fort{b, dir}
 }
 
-// run runs a script as a job would.
+// run runs a script as a job would. In the script, @ stands for the fort's folder.
 func (f fort) run(t *testing.T, script string) (string, error) {
 	t.Helper()
-	s := New(&workpb.CommandStep{Argv: []string{strings.ReplaceAll(script, "@", f.dir)}, Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH}}, f.Box)
+	s := New(&workpb.CommandStep{Argv: []string{strings.ReplaceAll(script, "@", "'"+f.dir+"'")}, Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH}}, f.Box)
 	defer s.Close()
 	return run(t, s, texts("a\n"))
 }
@@ -166,8 +166,8 @@ func TestNothingIsLeftInASandbox(t *testing.T) {
 	for what, end := range map[string]string{"a program that ends": "exit 0", "one that is stopped": "echo ready; sleep 1000"} {
 		ctx, cancel := context.WithCancel(t.Context())
 		s := New(&workpb.CommandStep{Argv: []string{`
-			mkfifo ` + mark + `
-			(exec 3<>` + mark + `; env -i setsid sh -c 'trap "" TERM HUP; sleep 1000 >/dev/null 2>&1') >/dev/null 2>&1 &
+			mkfifo '` + mark + `'
+			(exec 3<>'` + mark + `'; env -i setsid sh -c 'trap "" TERM HUP; sleep 1000 >/dev/null 2>&1') >/dev/null 2>&1 &
 			` + end}, Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH}}, f.Box)
 		_ = s.Run(ctx, &newAttempt(t).Attempt, texts(""), &lineSink{line: func(string) { cancel() }})
 		cancel()
@@ -283,7 +283,7 @@ func TestAProgramCantHideItsSandbox(t *testing.T) {
 	if err := os.Rename(stay, f.dir+"/data/stay"); err != nil {
 		t.Fatal(err)
 	}
-	script := fmt.Sprintf("cd %s/data; exec 7>lock; flock 7; ./stay", f.dir)
+	script := fmt.Sprintf("cd '%s/data' || exit; exec 7>lock; flock 7; ./stay", f.dir)
 	for name, step := range map[string]*workpb.CommandStep{
 		"input":  {Argv: []string{script}},
 		"values": {Argv: []string{script + " {}"}, Each: true},
@@ -416,7 +416,7 @@ func TestOwnFoldersBelowAMask(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	script := "set -e; touch ~/own ~/.cache/model; test ! -e " + f.dir + "/temp/other-job; echo made >{out}"
+	script := "set -e; touch ~/own ~/.cache/model; test ! -e '" + f.dir + "/temp/other-job'; echo made >{out}"
 	step := &workpb.CommandStep{Argv: []string{script}, ReadsStdin: true, Out: workpb.OutUse_OUT_USE_CONTENT, Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH}}
 	s := New(step, b.For("ann", nil))
 	defer s.Close()

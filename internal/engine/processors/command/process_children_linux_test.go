@@ -82,7 +82,7 @@ func everyWay(t *testing.T, test func(t *testing.T, folder string, step func(scr
 			}
 			test(t, folder, func(script string) processor.Step {
 				s := New(&workpb.CommandStep{
-					Argv: []string{"cd " + folder + "; : {}; " + script}, Each: strings.HasPrefix(way, "values"), Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_BASH},
+					Argv: []string{"cd '" + folder + "' || exit; : {}; " + script}, Each: strings.HasPrefix(way, "values"), Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_BASH},
 				}, f.Box)
 				t.Cleanup(func() { s.Close() })
 				return s

@@ -27,11 +27,11 @@ func cancelWhenReady(t *testing.T, in *box.Box, each bool, script string) {
 // The outer shell dies of SIGTERM immediately, but its child still gets time to clean up.
 func TestAStoppedProgramCanCleanUp(t *testing.T) {
 	longtest.Skip(t)
-	const child = `sh -c 'trap "seq 100000 | sort >/dev/null && touch $0; exit" TERM; sh -c "echo >&2; exec sleep 1000" & wait' `
+	const child = `sh -c 'trap "seq 100000 | sort >/dev/null && touch \"$0\"; exit" TERM; sh -c "echo >&2; exec sleep 1000" & wait' `
 	check := func(t *testing.T, in *box.Box, folder string) {
 		for _, launcher := range []string{"", "setsid "} {
 			for _, each := range []bool{false, true} {
-				cancelWhenReady(t, in, each, launcher+child+folder+"/clean; true")
+				cancelWhenReady(t, in, each, launcher+child+"'"+folder+"/clean'; true")
 				if err := os.Remove(folder + "/clean"); err != nil {
 					t.Errorf("launcher %q, each %v: %v", launcher, each, err)
 				}

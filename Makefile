@@ -50,8 +50,10 @@ test-env:
 skipped: ## Run the quick tests, and name those that they skip, above their package.
 	go test -v ./... | awk '/^ *--- SKIP|^ok|^FAIL/; /^FAIL/ {failed = 1} END {exit failed}'
 
-long: ## Run all tests, quick and long, at their large sizes. Those whose server is not installed are skipped.
-	LONG_TESTS=1 go test ./...
+PKG = ./...
+RUN =
+long: ## Run the quick and long tests at their large sizes (PKG=packages and RUN=pattern select some).
+	LONG_TESTS=1 go test $(PKG) -run '$(RUN)'
 
 long-cli: ## Run the long tests of the command line, at their small sizes.
 	LONG_TESTS=1 go test -short ./internal/client/cli

@@ -3,8 +3,8 @@
 SEEDS ?= 10000
 TOOL = go tool -modfile=scripts/tools/go.mod
 
-# These targets check the code. They and .ci/run use the same Go flags, so that they share compiled packages.
-CHECKS = test skipped long long-cli smoke race race-quick sim combos sequences routines attacks tpc rounds buckets tables \
+# These targets and .ci/run use the same Go flags, so that they share compiled packages.
+TEST_TARGETS = test skipped long long-cli smoke race race-quick sim combos sequences routines attacks tpc rounds buckets tables \
 	inputs pools fleet streams alerts large upgrade fuzz lint proto nocgo macos python pythons notebook pictures test-env
 
 # Compile without debug information, and libraries without inlining, which halves the time. The programs are
@@ -17,16 +17,18 @@ TEST_GOFLAGS += -vet=off -timeout=60m
 # Linking is the largest cost of the quick tests, so use a faster linker if it is installed.
 TEST_GOFLAGS += $(if $(shell command -v mold),'-ldflags=-w -extldflags=-fuse-ld=mold')
 
-$(CHECKS): export GOFLAGS := $(shell go env GOFLAGS) $(TEST_GOFLAGS)
+$(TEST_TARGETS): export GOFLAGS := $(shell go env GOFLAGS) $(TEST_GOFLAGS)
 # .ci/install puts some tools into this folder.
-$(CHECKS): export PATH := $(PATH):$(HOME)/.cache/millrace/tools/bin
+$(TEST_TARGETS): export PATH := $(PATH):$(HOME)/.cache/millrace/tools/bin
 # Avoid UTC, in which a time with a zone looks the same as one without.
-$(CHECKS): export TZ = America/St_Johns
+$(TEST_TARGETS): export TZ = America/St_Johns
+# Use the files of other projects' test suites if they are next to the checkout (see CONTRIBUTING.md).
+$(TEST_TARGETS): export TEST_CORPUS ?= $(realpath ../shared/data)
 # By default, every process with the race detector sleeps for a second when it exits.
 export GORACE ?= atexit_sleep_ms=0
 
 .DEFAULT_GOAL := help
-.PHONY: $(CHECKS) help build release image generate macos-sql wheel bench check
+.PHONY: $(TEST_TARGETS) help build release image generate macos-sql wheel bench check
 
 help: ## Print this help.
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "make %-11s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -43,9 +45,8 @@ image: ## Build a container image without a daemon (IMAGE=name to push, BASE=ima
 test: ## Run the quick tests.
 	go test ./...
 
-# This prints the environment of the checks as commands for bash. .ci/run needs it for the README's test command.
-test-env:
-	@bash -c 'declare -p GOFLAGS PATH TZ'
+test-env: ## Print the variables of the test targets for eval, so that a plain go test shares their compiled packages.
+	@bash -c 'declare -p GOFLAGS PATH TZ TEST_CORPUS'
 
 skipped: ## Run the quick tests, and name those that they skip, above their package.
 	go test -v ./... | awk '/^ *--- SKIP|^ok|^FAIL/; /^FAIL/ {failed = 1} END {exit failed}'
@@ -53,9 +54,9 @@ skipped: ## Run the quick tests, and name those that they skip, above their pack
 PKG = ./...
 RUN =
 long: ## Run the quick and long tests at their large sizes (PKG=packages and RUN=pattern select some).
-	LONG_TESTS=1 go test $(PKG) -run '$(RUN)'
+	LONG_TESTS=1 go test $(PKG) -run '$(value RUN)'
 
-long-cli: ## Run the long tests of the command line, at their small sizes.
+long-cli: ## Run the long tests of the command line with -short.
 	LONG_TESTS=1 go test -short ./internal/client/cli
 
 SMOKE_TESTS = TestUpLocal TestLeaderAndWorkerKilled TestALostHolderKeepsTheExchangeOffTheCoordinator \
@@ -66,7 +67,7 @@ smoke: ## Run a few long tests with real clusters: up local, a failover, a lost 
 # The tests of cmd/millrace and internal/tests/tables only start programs, whose packages have their own tests.
 # internal/tests/combos/tpc, sequences, attacks and busy run the same code as smaller tests. The other packages in NO_RACE start no goroutines.
 NO_RACE = cmd/millrace|internal/tests/sequences|internal/tests/tables|internal/tests/busy|internal/tests/attacks|internal/tests/combos/tpc|sim|coordinator/ledger.*|coordinator/log/consensus|worker/session|internal/engine/planner/derive
-race: ## Run the quick and long tests with the race detector, at their small sizes.
+race: ## Run the quick and long tests with the race detector and -short.
 	LONG_TESTS=1 go test -race -short $$(go list ./... | grep -Ev '/($(NO_RACE))$$')
 
 race-quick: ## Run the quick tests of the coordinator, the worker and internal/cluster with the race detector.
@@ -189,7 +190,7 @@ pictures: ## Take the docs' pictures of the web page; those of all views go into
 bench: ## Measure: ratios against other programs, side by side.
 	go run ./scripts/bench
 
-# CI=true turns a missing tool into a failure in the tests that check it. The nightly workflow runs the same targets.
+# CI=true makes some tests fail, instead of being skipped, when a tool is missing.
 check: ## Install the servers, and run everything in .ci/run plus all long tests and other builds. It needs root.
 	.ci/install all
 	CI=true $(MAKE) --keep-going lint proto test python long race nocgo macos large

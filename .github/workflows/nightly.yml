@@ -11,7 +11,8 @@ permissions:
   contents: read
 
 jobs:
-  # These are the targets of `make check`, except those that .ci/run already covers in full.
+  # These are the targets of `make check`, except lint, proto and test, which .ci/run covers. Python is repeated
+  # because one of its tests needs sshd.
   check:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
@@ -38,7 +39,7 @@ jobs:
           sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
           sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" sh -c '.ci/install all && make ${{ matrix.target }}'
 
-  python:
+  python-versions:
     runs-on: ubuntu-24.04
     timeout-minutes: 45
     steps:
@@ -54,7 +55,7 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2 # for the other Pythons and the compiler
       - run: make pythons notebook wheel
 
-  macos:
+  macos-tests:
     runs-on: macos-15
     continue-on-error: ${{ github.ref_type == 'tag' }} # a release has no program for macOS
     timeout-minutes: 90

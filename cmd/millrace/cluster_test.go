@@ -49,9 +49,7 @@ func (w *world) newCluster(workers int, flags ...string) *cluster {
 	}
 	c := &cluster{world: w, flags: flags, members: map[string]*process{}, canDial: true}
 	ports, err := harness.FreePorts(2) // fixed ports, so that the coordinator can be restarted on them
-	if err != nil {
-		w.Fatal(err)
-	}
+	must.OK(w, err)
 	c.coordinator = c.startCoordinator("127.0.0.1:"+ports[0], "127.0.0.1:"+ports[1])
 	w.env = append(w.env, "MILLRACE_SERVER="+c.server())
 	for i := range workers {
@@ -237,7 +235,8 @@ func (c *cluster) ends(id, state string) {
 	}
 }
 
-// process is a child process that runs in the background. Its short fields repeat those of harness.Process.
+// process is a child process that runs in the background. The lowercase fields are aliases for those of
+// harness.Process, except for sick.
 type process struct {
 	*harness.Process
 	cmd     *exec.Cmd

@@ -55,7 +55,7 @@ func TestKilled(t *testing.T) {
 	}
 	// Ignore the error, which only reports the kill.
 	cmd.Wait()
-	if left, err := os.ReadDir(w.temp); err != nil || len(left) != 1 {
+	if left, err := os.ReadDir(w.folders.Temp); err != nil || len(left) != 1 {
 		t.Errorf("left by the dead: %v %v", left, err)
 	}
 	w.done(w.run("run", "-q", "--command", "cat", "--output", "out2", "a.txt"), "")

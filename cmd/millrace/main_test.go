@@ -24,6 +24,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/awkward"
 	"github.com/millrace/millrace/internal/tests/harness"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // The paths of the programs that the tests run. The test binary itself acts as functions. Without LONG_TESTS=1 it
@@ -36,9 +37,7 @@ func TestMain(m *testing.M) {
 	}
 	// Most of these tests wait for timers and other processes, so run two tests per core. The -parallel flag is
 	// parsed later, and can override this.
-	if err := flag.Set("test.parallel", fmt.Sprint(2*runtime.GOMAXPROCS(0))); err != nil {
-		panic(err)
-	}
+	must.Do(flag.Set("test.parallel", fmt.Sprint(2*runtime.GOMAXPROCS(0))))
 	flag.Parse()
 	os.Exit(buildAndRun(m))
 }
@@ -92,12 +91,12 @@ const quickPatience = time.Minute
 // world is a test's temporary folder and environment, in which it runs processes.
 type world struct {
 	*testing.T
-	dir, temp string
-	folders   harness.Folders
-	program   string
-	env       []string
-	patience  time.Duration // the timeout for each process and each wait
-	isQuick   bool          // the test also runs without LONG_TESTS=1
+	dir      string
+	folders  harness.Folders
+	program  string
+	env      []string
+	patience time.Duration // the timeout for each process and each wait
+	isQuick  bool          // the test also runs without LONG_TESTS=1
 }
 
 // place creates a world with files for a long test. It skips the test unless long tests are on.
@@ -127,7 +126,9 @@ func newWorld(t *testing.T, files map[string]string) *world {
 	t.Helper()
 	dir := awkward.Folder(t)
 	folders := harness.NewFolders(t)
-	w := &world{T: t, dir: dir, temp: folders.Temp, folders: folders, program: millrace, patience: patience}
+	// Guides run go and pip, which need the developer's settings for caches and proxies.
+	folders.Config = os.Getenv("XDG_CONFIG_HOME")
+	w := &world{T: t, dir: dir, folders: folders, program: millrace, patience: patience}
 	for name, text := range files {
 		w.write(name, text)
 	}

@@ -205,7 +205,7 @@ func TestRunSSHGuideAsWritten(t *testing.T) {
 	if err := os.Symlink(w.program, w.path("../hosts/millrace")); err != nil {
 		t.Fatal(err)
 	}
-	w.env = append(w.env, "TMPDIR="+w.temp)
+	w.env = append(w.env, "TMPDIR="+w.folders.Temp)
 	w.followGuide(readGuide(t, guides+"ssh.md"))
 }
 

@@ -79,7 +79,7 @@ func (w *world) asNobody(cmd *exec.Cmd) {
 			w.Fatal(err)
 		}
 	}
-	if err := os.Chmod(w.temp, 0o777); err != nil {
+	if err := os.Chmod(w.folders.Temp, 0o777); err != nil {
 		w.Fatal(err)
 	}
 	cmd.SysProcAttr = &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: nobody, Gid: nobody, NoSetGroups: true}}

@@ -9,6 +9,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // secret is a credential that must not appear in any error message.
@@ -28,19 +30,12 @@ func isolate(t *testing.T) {
 	t.Setenv("AWS_EC2_METADATA_DISABLED", "true")
 }
 
-func ok(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}
-
 func open(t *testing.T, url string) Bucket {
 	t.Helper()
 	l, settings, err := ParseSettings(url)
-	ok(t, err)
+	must.OK(t, err)
 	b, err := Open(l, settings)
-	ok(t, err)
+	must.OK(t, err)
 	return b
 }
 

@@ -26,6 +26,7 @@ import (
 	"github.com/minio/minio-go/v7"
 
 	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
@@ -77,7 +78,7 @@ func (e emulated) put(key, content string) Object {
 	e.Helper()
 	e.data.Put(key, content)
 	o, err := e.Stat(e.Context(), key)
-	ok(e.T, err)
+	must.OK(e.T, err)
 	return o
 }
 
@@ -91,7 +92,7 @@ func (e emulated) wantList(prefix, after string, oneLevel bool, want ...string) 
 // raw runs a request with the cloud's own client.
 func (e emulated) raw(request func(client) error) {
 	e.Helper()
-	ok(e.T, e.do(e.Context(), "", request))
+	must.OK(e.T, e.do(e.Context(), "", request))
 }
 
 // needFull skips a large test unless the full tests were requested and the server is MinIO. On the other
@@ -113,23 +114,23 @@ func noise(size int) string {
 func (e emulated) literalKeys() {
 	names := []string{"100%", "a b", "a#b", "a%20b", "a&b=<c>", "a+b", "a?b", "country=AT/x.csv", "ä"}
 	for _, key := range names {
-		ok(e.T, e.Create(e.Context(), key, strings.NewReader(key)))
+		must.OK(e.T, e.Create(e.Context(), key, strings.NewReader(key)))
 	}
 	e.wantList("", "", false, names...)
 	e.wantList("a+", "", false, "a+b")
 	for o, err := range e.List(e.Context(), "", "", false) {
-		ok(e.T, err)
+		must.OK(e.T, err)
 		if same, err := e.Stat(e.Context(), o.Key); err != nil || same.Version != o.Version || o.Version == "" {
 			e.Errorf("listed as %+v, and described as %+v, %v", o, same, err)
 		}
 		wantContent(e.T, e, o, 0, -1, o.Key)
-		ok(e.T, e.Copy(e.Context(), o, "copy/"+o.Key))
+		must.OK(e.T, e.Copy(e.Context(), o, "copy/"+o.Key))
 		if got := e.data.Get("copy/" + o.Key); got != o.Key {
 			e.Errorf("the copy of %q holds %q", o.Key, got)
 		}
 		names = append(names, "copy/"+o.Key)
 	}
-	ok(e.T, e.Delete(e.Context(), names...))
+	must.OK(e.T, e.Delete(e.Context(), names...))
 	if left := e.data.Keys(""); len(left) > 0 {
 		e.Errorf("not deleted: %q", left)
 	}
@@ -169,7 +170,7 @@ func (e emulated) pages() {
 	all := slices.Sorted(maps.Keys(contents))
 	e.wantList("", "", false, all...)
 	e.wantList("", all[9], true, all[10:]...)
-	ok(e.T, e.Delete(e.Context(), all[1:]...))
+	must.OK(e.T, e.Delete(e.Context(), all[1:]...))
 	e.wantList("", "", false, all[0])
 }
 
@@ -183,7 +184,7 @@ func (e emulated) versions() {
 	old := e.put("a", "the first version")
 	e.data.Once(storetest.Is(storetest.Read), storetest.Fault{Cut: true, After: 4})
 	r, err := e.Read(e.Context(), Object{Key: "a"}, 0, -1)
-	ok(e.T, err)
+	must.OK(e.T, err)
 	defer r.Close()
 	e.data.Put("a", "a second")
 	_, err = io.ReadAll(r)
@@ -227,7 +228,7 @@ func (e emulated) gzipStaysPacked() {
 	var packed bytes.Buffer
 	w := gzip.NewWriter(&packed)
 	fmt.Fprint(w, strings.Repeat("line\n", 100))
-	ok(e.T, w.Close())
+	must.OK(e.T, w.Close())
 	e.raw(func(c client) error {
 		g := c.(google)
 		_, err := g.do(e.Context(), http.MethodPost, g.uploads+"?uploadType=media&name=a.gz&contentEncoding=gzip", nil, nil, packed.Bytes())
@@ -271,12 +272,12 @@ func (e emulated) lostResponses() {
 		return storetest.Fault{Lose: !again && !appends}
 	})
 	for key, want := range map[string]string{"small": "x", "large": noise(partBytes + 5)} {
-		ok(e.T, e.Create(e.Context(), key, strings.NewReader(want)))
+		must.OK(e.T, e.Create(e.Context(), key, strings.NewReader(want)))
 		wantError(e.T, e.Create(e.Context(), key, strings.NewReader("other")), fs.ErrExist)
 		if e.data.Get(key) != want {
 			e.Errorf("%s has the wrong content", key)
 		}
-		ok(e.T, e.Delete(e.Context(), key))
+		must.OK(e.T, e.Delete(e.Context(), key))
 	}
 }
 
@@ -296,9 +297,9 @@ func (e emulated) copyAndDelete() {
 	from := e.put("from", "new")
 	e.data.Put("to", "old content")
 	e.data.Once(storetest.Is(storetest.Copy), storetest.Fault{Lose: true})
-	ok(e.T, e.Copy(e.Context(), from, "to"))
+	must.OK(e.T, e.Copy(e.Context(), from, "to"))
 	e.data.Once(storetest.Is(storetest.Delete), storetest.Fault{Status: 503})
-	ok(e.T, e.Delete(e.Context(), "from", "never there"))
+	must.OK(e.T, e.Delete(e.Context(), "from", "never there"))
 	wantError(e.T, e.Copy(e.Context(), from, "to"), fs.ErrNotExist, e.data.URL("from"))
 	wantError(e.T, e.Delete(e.Context(), ""), ErrRefused)
 	ctx, cancel := context.WithCancel(e.Context())
@@ -314,9 +315,9 @@ func (e emulated) copyAndDelete() {
 func (e emulated) largeCopy() {
 	e.needFull()
 	want := noise(copyPartBytes + 5)
-	ok(e.T, e.Create(e.Context(), "from", strings.NewReader(want)))
+	must.OK(e.T, e.Create(e.Context(), "from", strings.NewReader(want)))
 	e.data.Put("to", "old content")
-	ok(e.T, e.Copy(e.Context(), Object{Key: "from", Size: int64(len(want))}, "to"))
+	must.OK(e.T, e.Copy(e.Context(), Object{Key: "from", Size: int64(len(want))}, "to"))
 	if e.data.Get("to") != want {
 		e.Error("the copy differs")
 	}
@@ -345,11 +346,11 @@ func (e emulated) credentials() {
 		e.Setenv("AWS_ACCESS_KEY_ID", "")
 		wantDenied("no credentials were found")
 		policy := `{"Version":"2012-10-17","Statement":[{"Effect":"Allow","Principal":"*","Action":"s3:GetObject","Resource":"arn:aws:s3:::` + c.bucket + `/*"}]}`
-		ok(e.T, c.call(e.Context(), func(core *minio.Core) error { return core.SetBucketPolicy(e.Context(), c.bucket, policy) }))
+		must.OK(e.T, c.call(e.Context(), func(core *minio.Core) error { return core.SetBucketPolicy(e.Context(), c.bucket, policy) }))
 	case azure:
 		useToken := func(lifetime time.Duration) {
 			address, err := c.GetSASURL(sas.ContainerPermissions{Read: true, List: true}, time.Now().Add(lifetime), nil)
-			ok(e.T, err)
+			must.OK(e.T, err)
 			e.Setenv("AZURE_STORAGE_SAS_TOKEN", address[strings.Index(address, "?"):])
 		}
 		e.Setenv("AZURE_STORAGE_CONNECTION_STRING", fmt.Sprintf("AccountName=%s;AccountKey=%s;BlobEndpoint=%s/%[1]s", os.Getenv("AZURE_STORAGE_ACCOUNT"), os.Getenv("AZURE_STORAGE_KEY"), e.data.Endpoint))
@@ -362,7 +363,7 @@ func (e emulated) credentials() {
 		e.Setenv("AZURE_STORAGE_SAS_TOKEN", "")
 		wantDenied("no credentials were found", "az login")
 		_, err := c.SetAccessPolicy(e.Context(), &container.SetAccessPolicyOptions{Access: new(container.PublicAccessTypeContainer)})
-		ok(e.T, err)
+		must.OK(e.T, err)
 	}
 	wantContent(e.T, open(e.T, e.data.Root("")), o, 0, -1, "content") // the bucket is public now
 }

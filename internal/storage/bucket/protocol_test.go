@@ -16,6 +16,7 @@ import (
 
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
@@ -76,7 +77,7 @@ func TestOpenBodiesAndStoresNeedNoBudget(t *testing.T) {
 	b.budget.limit = 1
 	for range 20 {
 		r, err := b.Read(t.Context(), Object{Key: "a"}, 0, -1)
-		ok(t, err)
+		must.OK(t, err)
 		defer r.Close()
 	}
 	b.isStore, b.budget.limit = true, 0
@@ -129,7 +130,7 @@ func TestTheRegionIsCorrectedOnce(t *testing.T) {
 			}
 		})
 		o, err := b.Stat(t.Context(), "eu-west-1")
-		ok(t, err)
+		must.OK(t, err)
 		wantContent(t, b, o, 0, 2, "01")
 		if got := proxy.Requests(); len(got) != 3 {
 			t.Errorf("got %v, want one request more than two", got)
@@ -207,7 +208,7 @@ func TestPartsAreEqualAndParallel(t *testing.T) {
 	b, proxy, finished := fakeUploads(t)
 	data := make([]byte, 2*partBytes+5)
 	upload := func() {
-		ok(t, b.Create(t.Context(), "a", bytes.NewReader(data)))
+		must.OK(t, b.Create(t.Context(), "a", bytes.NewReader(data)))
 		if got := <-finished; !slices.Equal(got, []string{"8388608", "8388608", "5"}) {
 			t.Errorf("the parts have %v bytes", got)
 		}
@@ -226,7 +227,7 @@ func TestS3CopiesLargeObjectsInParts(t *testing.T) {
 	const size = 6_000_000_001
 	b, proxy, finished := fakeUploads(t)
 	proxy.Once(storetest.Is(storetest.Copy), storetest.Fault{Status: 200, Code: "InternalError"})
-	ok(t, b.Copy(t.Context(), Object{Key: "a", Size: size}, "b"))
+	must.OK(t, b.Copy(t.Context(), Object{Key: "a", Size: size}, "b"))
 	var next int64
 	for _, part := range <-finished {
 		var first, last int64
@@ -266,7 +267,7 @@ func TestCopyWaitsUntilItIsComplete(t *testing.T) {
 
 func TestS3DeletesInBatches(t *testing.T) {
 	b, proxy := fake(t, location.S3, func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, "<DeleteResult/>") })
-	ok(t, b.Delete(t.Context(), slices.Repeat([]string{"a"}, 2500)...))
+	must.OK(t, b.Delete(t.Context(), slices.Repeat([]string{"a"}, 2500)...))
 	if got := len(proxy.Requests()); got != 3 {
 		t.Errorf("%d requests, want 3", got)
 	}
@@ -292,7 +293,7 @@ func TestS3UsesTheHostsOfTheAWSTools(t *testing.T) {
 		b := open(t, "s3://logs").(*cloud)
 		var err error
 		b.connect, err = openS3("logs", Settings{Endpoint: endpoint, Region: "eu-west-1"}, transport{b.server, nameHost})
-		ok(t, err)
+		must.OK(t, err)
 		_, err = b.Stat(t.Context(), "a")
 		wantError(t, err, ErrRefused, host)
 	}

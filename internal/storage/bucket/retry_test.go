@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 func TestHowLongRequestsAreRetried(t *testing.T) {
@@ -52,7 +53,7 @@ func TestBudgetShrinksAndRecovers(t *testing.T) {
 		answer := func(n int, throttled bool) {
 			for range n {
 				round, err := b.acquire(t.Context())
-				ok(t, err)
+				must.OK(t, err)
 				b.release(round, throttled)
 			}
 		}

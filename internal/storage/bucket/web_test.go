@@ -14,6 +14,7 @@ import (
 
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
@@ -76,7 +77,7 @@ func TestDownloadsAreSharedAndBounded(t *testing.T) {
 	proxy := storetest.NewProxy(t, serve(t, func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, "0123456789") }))
 	b := open(t, proxy.Endpoint)
 	o, err := b.Stat(t.Context(), "a")
-	ok(t, err)
+	must.OK(t, err)
 	for process := 1; process <= 2; process++ {
 		var group sync.WaitGroup
 		for range 16 {
@@ -90,7 +91,7 @@ func TestDownloadsAreSharedAndBounded(t *testing.T) {
 	}
 	downloads.maxBytes = 15
 	r, err := b.Read(t.Context(), o, 0, -1)
-	ok(t, err)
+	must.OK(t, err)
 	_, err = b.Stat(t.Context(), "b")
 	wantError(t, err, ErrRefused, "downloads are limited")
 	r.Close()
@@ -123,7 +124,7 @@ func TestEveryRedirectIsChecked(t *testing.T) {
 		}
 		return nil
 	}})
-	ok(t, err)
+	must.OK(t, err)
 	wantRanges(t, b, Object{Key: "a"}, "0123456789")
 	for key, kind := range map[string]error{"two": errOutside, "loop": ErrRefused, "plain": ErrRefused, "local": ErrRefused, "invalid": ErrRefused} {
 		_, err := b.Stat(t.Context(), key)

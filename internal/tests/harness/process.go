@@ -28,7 +28,8 @@ type Process struct {
 	// Printed has the values that AwaitStartup has read, such as "listen", "gossip" and "name".
 	Printed map[string]string
 
-	pipe *os.File
+	pipe   *os.File
+	closed sync.Once
 }
 
 // Launch starts a command. The caller must call Close, so most tests use Start instead.
@@ -48,7 +49,7 @@ func Launch(cmd *exec.Cmd) (*Process, error) {
 	if cmd.Stderr == nil {
 		cmd.Stderr = p.Log
 	}
-	// Don't wait for ever for an orphan that has inherited the standard error.
+	// Don't wait forever for an orphan that has inherited the standard error.
 	cmd.WaitDelay = cmp.Or(cmd.WaitDelay, 5*time.Second)
 	if err := cmd.Start(); err != nil {
 		reader.Close()
@@ -79,7 +80,7 @@ func Serve(t testing.TB, cmd *exec.Cmd) *Process {
 }
 
 // AwaitStartup reads what a coordinator or a worker prints when it starts, and stores it in Printed. That is either
-// one JSON object, or lines of the form "key value", of which "gossip" is the last that every such process prints.
+// one JSON object, or lines of the form "key value", which it reads up to the one for "gossip".
 func (p *Process) AwaitStartup() error {
 	for p.Printed["gossip"] == "" {
 		line, err := p.Out.ReadString('\n')
@@ -138,7 +139,7 @@ func (p *Process) Wait() int {
 }
 
 // Signal sends a signal to the process, or to its whole group if it was started with Setpgid. It does nothing if
-// they have exited.
+// no such process is left.
 func (p *Process) Signal(s syscall.Signal) {
 	if attributes := p.Cmd.SysProcAttr; attributes != nil && attributes.Setpgid {
 		_ = syscall.Kill(-p.Cmd.Process.Pid, s)
@@ -147,18 +148,19 @@ func (p *Process) Signal(s syscall.Signal) {
 	_ = p.Cmd.Process.Signal(s)
 }
 
-// Kill kills the process, and waits until it has exited.
+// Kill sends SIGKILL with Signal, and waits until the process has exited.
 func (p *Process) Kill() {
-	if !p.Exited() {
-		p.Signal(syscall.SIGKILL)
-	}
+	p.Signal(syscall.SIGKILL)
 	<-p.Done
 }
 
-// Close kills the process, and closes its standard output.
+// Close kills the process, and closes its standard output. Later calls do nothing, because the ID of its process
+// group may have been reused by then.
 func (p *Process) Close() {
-	p.Kill()
-	p.pipe.Close()
+	p.closed.Do(func() {
+		p.Kill()
+		p.pipe.Close()
+	})
 }
 
 // Log collects a process's standard error. It is safe for concurrent use.

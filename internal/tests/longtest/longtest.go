@@ -19,8 +19,8 @@ func Skip(t testing.TB) {
 	}
 }
 
-// Full reports whether tests should use their large sizes. It is false with -short, so that the race detector can
-// run the long tests at small sizes.
+// Full reports whether tests should use their large sizes. It is false with -short, which CI and the race detector
+// use. The most expensive long tests are skipped altogether unless Full is true.
 func Full() bool { return Enabled() && !testing.Short() }
 
 // Size returns the large size if Full is true, and otherwise the small one.

@@ -18,10 +18,14 @@ var (
 	onlyFirst = flag.Bool("first", false, "stop at the first fault")
 )
 
-// runsTwice reports whether a seed runs a second time, to check that the simulation is deterministic. The first few
+// runsTwice reports whether a seed runs a second time, to check that the simulation is deterministic. The first
 // seeds do, and after them one in every 50.
 func runsTwice(seed uint64) bool {
-	return seed-*firstSeed < longtest.Size[uint64](7, 300) || seed%50 == 0
+	first := uint64(300)
+	if isQuick := *seedCount == 0 && !longtest.Full(); isQuick {
+		first = 7 // enough to cover every setup
+	}
+	return seed-*firstSeed < first || seed%50 == 0
 }
 
 // setupsOf returns the setups in which a seed runs.

@@ -1,5 +1,6 @@
 // Package procs runs a coordinator and workers as processes of a test's own binary, and kills workers. The
-// test decides which jobs run, and judges their answers. Its TestMain must check harness.IsProgram.
+// test decides which jobs run, and judges their answers.
+// The test's TestMain must run the command line if harness.IsProgram is true.
 package procs
 
 import (

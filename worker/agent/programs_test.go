@@ -14,6 +14,7 @@ import (
 // environment `venv`. The function plant writes a module that leaves the file `ran`. The function stdlib makes a
 // standard library from links, and plants a module that Python imports at every start.
 const pythonSetup = `
+IFS= # don't split variables into words, because the folder's path may contain a space
 "$0" -m venv --without-pip venv
 site=$(echo "$PWD"/venv/lib/*/site-packages)
 version=$(basename "$(dirname "$site")")

@@ -53,7 +53,11 @@ func TestAServerGetsOnlyWhatBelongsToIt(t *testing.T) {
 		{"HOST=SECRET?ca=CA&cert=CERT broker:1?token_url=https://HOST/token", "https://me@HOST", "no password"},
 		{"HOST=SECRET?ca=CA&cert=CERT broker:1?token_url=https://HOST/token", "https://HOST", "200 password= certificates=0"},
 	} {
-		if got := get(must.Get(Parse(strings.Fields(fill(c.rules)))), fill(c.url)); !strings.Contains(got, fill(c.want)) {
+		var rules []string
+		for rule := range strings.FieldsSeq(c.rules) {
+			rules = append(rules, fill(rule))
+		}
+		if got := get(must.Get(Parse(rules)), fill(c.url)); !strings.Contains(got, fill(c.want)) {
 			t.Errorf("%+v: got %s", c, got)
 		}
 	}

@@ -1,6 +1,7 @@
 package jobflags
 
 import (
+	"path/filepath"
 	"strings"
 	"testing"
 
@@ -10,7 +11,7 @@ import (
 // An error about a value names the flag if the user typed one, and the field if the value came from a job file.
 func TestFaultsNameFlagsOrFields(t *testing.T) {
 	const orMove = ", or move it: a flag belongs to the step before it, and before the first step it holds for each"
-	written := jobFile(t)
+	t.Chdir(filepath.Dir(jobFile(t)))
 	for _, test := range []struct{ args, want string }{
 		{"--command=cat --batch=1/99999999 a", "--batch is 99999999: it must be from 0 to 10000000"},
 		{"--command=cat --retries=101 a", "--retries is 101: it must be from 0 to 100"},
@@ -63,8 +64,8 @@ func TestFaultsNameFlagsOrFields(t *testing.T) {
 		{"--retries=1 --command=cat --sql=x -j=2 a", "step 2 (--sql): --concurrency can only be used with programs, Python functions and Go functions: leave it out" + orMove},
 		{"--shell --sql=x --sql=y a", "step 1 (--sql): --shell can only be used with programs: leave it out" + orMove},
 		{"--command=cat --command=echo' a", "step 2 (--command): --command has a quote that is never closed: close it, or escape it with a backslash"},
-		{written + " --format=json --csv-quote=x", "--csv-quote can only be used with CSV: leave it out"},
-		{written + " --single", "--single can't be used without sink.files.folder: name the folder that files go to"},
+		{"job.yaml --format=json --csv-quote=x", "--csv-quote can only be used with CSV: leave it out"},
+		{"job.yaml --single", "--single can't be used without sink.files.folder: name the folder that files go to"},
 	} {
 		if _, err := parse(strings.Split(test.args, " ")...); err == nil || err.Error() != test.want {
 			t.Errorf("%s:\n got %v\nwant %s", test.args, err, test.want)

@@ -84,7 +84,7 @@ func TestWholeFileIsGivenAsItIs(t *testing.T) {
 	if err := s.Run(t.Context(), &a.Attempt, in, &out); err != nil {
 		t.Fatal(err)
 	}
-	if got := strings.Fields(out.String()); len(got) != 2 || got[0] != in.Parts[0].Name || got[1] != "1000" {
+	if name, count, _ := strings.Cut(out.String(), "\n"); name != in.Parts[0].Name || strings.TrimSpace(count) != "1000" {
 		t.Errorf("got %q", out.String())
 	}
 	if a.records != 1000 || a.bytes != int64(len(text)) {

@@ -77,7 +77,7 @@ func TestUserModuleBuildsItsOwnWorkerAndClient(t *testing.T) {
 	w.program = millrace
 	w.writeToken(c.gossip(), c.server())
 	w.env = append(w.env, "MILLRACE_TOKEN="+w.read("token"))
-	service := c.launch(filepath.Join(programs, "service"), c.dir)
+	service := c.spawn(filepath.Join(programs, "service"), c.dir)
 	w.done(w.run("submit", "-q", "--wait", "--function", "shout", "words.txt"), "THE OLD MILL\nBY THE RACE\n")
 	if err := service.cmd.Process.Signal(syscall.SIGTERM); err != nil {
 		t.Fatal(err)

@@ -81,7 +81,9 @@ func Serve(t testing.TB, cmd *exec.Cmd) *Process {
 
 // AwaitStartup reads what a coordinator or a worker prints when it starts, and stores it in Printed. That is either
 // one JSON object, or lines of the form "key value", which it reads up to the one for "gossip".
+// A process that hasn't printed these within Patience is killed.
 func (p *Process) AwaitStartup() error {
+	defer time.AfterFunc(Patience, p.Kill).Stop()
 	for p.Printed["gossip"] == "" {
 		line, err := p.Out.ReadString('\n')
 		if err != nil {

@@ -14,8 +14,6 @@ import (
 	"strings"
 	"testing"
 	"unicode/utf8"
-
-	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // textOptions reads n fields as text.
@@ -281,7 +279,6 @@ func TestCSVAsStandardLibrary(t *testing.T) {
 // Start must agree with reading the file from its beginning, also in damaged text and in text
 // that looks the same inside and outside quotes.
 func TestStartsAreThoseOfTheWholeFile(t *testing.T) {
-	longtest.Skip(t)
 	for seed := range uint64(120) {
 		random := rand.New(rand.NewPCG(seed, 5))
 		d := randomCSVDialect(random)

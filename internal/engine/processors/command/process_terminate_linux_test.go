@@ -9,7 +9,6 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
-	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // cancelWhenReady runs a script, and cancels it when it writes to standard error.
@@ -26,7 +25,6 @@ func cancelWhenReady(t *testing.T, in *box.Box, each bool, script string) {
 
 // The outer shell dies of SIGTERM immediately, but its child still gets time to clean up.
 func TestAStoppedProgramCanCleanUp(t *testing.T) {
-	longtest.Skip(t)
 	const child = `sh -c 'trap "seq 100000 | sort >/dev/null && touch \"$0\"; exit" TERM; sh -c "echo >&2; exec sleep 1000" & wait' `
 	check := func(t *testing.T, in *box.Box, folder string) {
 		for _, launcher := range []string{"", "setsid "} {

@@ -378,7 +378,6 @@ func TestBatchesHaveTheirSizeAndAreHalved(t *testing.T) {
 }
 
 func TestABatchThatIsEmptyByChanceFailsNothing(t *testing.T) {
-	longtest.Skip(t)
 	needs(t, "pyarrow")
 	f := module(t, prologue+"def parse(t): say('called'); raise ValueError('no samples')", &pb.PythonOptions{Batches: true})
 	for position, calls := range []int{1, 0} {

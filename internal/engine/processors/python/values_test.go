@@ -109,7 +109,6 @@ func TestTablesAreUnited(t *testing.T) {
 }
 
 func TestDeclaredArraysOfBatches(t *testing.T) {
-	longtest.Skip(t)
 	needs(t, "pyarrow")
 	f := moduleStep(t, "def parse(t): return {'v': eval(t['line'][0].as_py())}", &workpb.PythonStep{
 		Options: &pb.PythonOptions{Batches: true}, Columns: []*workpb.Column{{Name: "v", Type: "FLOAT[2]"}},

@@ -166,7 +166,7 @@ func TestOnlySilentKeysExpire(t *testing.T) {
 		runs string // the scripts of jobs that are an hour apart
 		want string // a capital letter is an expiry
 	}{
-		{"silence", "ab....b....b....b.", "abbAbb"},
+		{"silence", "ab....b.......b....b.", "abbAbb"}, // no record is close to the expiry, where either order is valid
 		{"a key that comes back", "a............a.", "aAa"},
 		{"a restart", "ab.. ..b.a.", "abba"},
 		{"silence around a restart", "a....... .......", "aA"},

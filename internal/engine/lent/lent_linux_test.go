@@ -5,11 +5,16 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"runtime"
+	"strconv"
 	"strings"
 	"syscall"
 	"testing"
 
+	"golang.org/x/sys/unix"
+
 	"github.com/millrace/millrace/internal/tests/canary"
+	"github.com/millrace/millrace/internal/tests/longtest"
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
@@ -74,19 +79,61 @@ func TestAWalkEndsInDeepFolders(t *testing.T) {
 	}
 }
 
-// For root, permissions are no obstacle.
-func TestLockedFoldersAreDiscarded(t *testing.T) {
-	attempt := must.Get(os.MkdirTemp(t.TempDir(), ""))
-	for _, discard := range []func(*Folder) error{(*Folder).Discard, func(*Folder) error { return Discard(attempt) }} {
-		f := must.Get(Make(attempt, "out-"))
-		defer f.Close()
-		must.Get(f.Create("a/b/file", 0o600)).Close()
-		err := errors.Join(os.Chmod(f.Path("a/b"), 0o500), os.Chmod(f.Path("a"), 0o400), os.Chmod(f.Path("."), 0))
-		if err = errors.Join(err, discard(f)); err != nil {
-			t.Error(err)
+// obeyPermissions takes root's capabilities from the test's thread, which ends with the test.
+func obeyPermissions(t *testing.T) {
+	runtime.LockOSThread()
+	var none [2]unix.CapUserData
+	must.OK(t, unix.Capset(&unix.CapUserHeader{Version: unix.LINUX_CAPABILITY_VERSION_3}, &none[0]))
+}
+
+// nest creates a chain of folders, each of which contains some files and ends up with the given mode.
+func nest(top string, depth, files int, mode uint32) {
+	const name = "a-subfolder-with-a-long-name"
+	at := must.Get(unix.Open(top, unix.O_DIRECTORY, 0))
+	for range depth {
+		for i := range files {
+			must.Do(unix.Mknodat(at, strconv.Itoa(i), unix.S_IFREG, 0))
 		}
-		if _, err := os.Lstat(f.Path(".")); !errors.Is(err, fs.ErrNotExist) {
-			t.Errorf("the folder is still there: %v", err)
+		must.Do(unix.Mkdirat(at, name, 0o700))
+		below := must.Get(unix.Openat(at, name, unix.O_DIRECTORY, 0))
+		must.Do(errors.Join(unix.Fchmod(at, mode), unix.Close(at)))
+		at = below
+	}
+	unix.Close(at)
+}
+
+func TestDeepAndLockedFoldersAreRemoved(t *testing.T) {
+	obeyPermissions(t)
+	const descriptors = 100
+	var limit syscall.Rlimit
+	must.Do(syscall.Getrlimit(syscall.RLIMIT_NOFILE, &limit))
+	must.Do(syscall.Setrlimit(syscall.RLIMIT_NOFILE, &syscall.Rlimit{Cur: descriptors, Max: limit.Max}))
+	defer syscall.Setrlimit(syscall.RLIMIT_NOFILE, &limit)
+
+	trees := map[string]func(top string){
+		"deep":            func(top string) { nest(top, 2*descriptors, 0, 0o700) },
+		"deep and locked": func(top string) { nest(top, longtest.Size(2*descriptors, 10_000), 1, 0) },
+		"read-only":       func(top string) { nest(top, 5, 1, 0o500) },
+		"write-only":      func(top string) { nest(top, 5, 1, 0o300) },
+		"wide":            func(top string) { nest(top, 2, namesAtOnce+1, 0o400) },
+	}
+	ways := map[string]func(parent, f *Folder) error{
+		"by its handle":   func(_, f *Folder) error { return f.Discard() },
+		"by its path":     func(_, f *Folder) error { return Discard(f.Path(".")) },
+		"with its parent": func(parent, _ *Folder) error { return parent.Discard() },
+		"as an entry":     func(parent, f *Folder) error { return parent.Remove(filepath.Base(f.Path("."))) },
+	}
+	for tree, fill := range trees {
+		for way, remove := range ways {
+			parent := must.Get(Make(t.TempDir(), "attempt-"))
+			f := must.Get(Make(parent.Path("."), "out-"))
+			fill(f.Path("."))
+			err := remove(parent, f)
+			if _, missing := os.Lstat(f.Path(".")); err != nil || !errors.Is(missing, fs.ErrNotExist) {
+				t.Errorf("a %s folder was not removed %s: %.200v", tree, way, err)
+			}
+			f.Close()
+			parent.Close()
 		}
 	}
 }

@@ -83,6 +83,7 @@ func (a *Agent) openSandbox() (err error) {
 	c.Roots = a.config.Roots.Folders()
 	c.ReadOnly = a.config.Roots.ReadOnly()
 	c.Temp = a.temp.Path()
+	c.TrustedUsers = len(a.config.OnlyFor) > 0
 	c.Logger = a.log
 	if launchers := a.config.AllowCommands.Launchers(); len(launchers) > 0 {
 		a.log.Warn("some allowed programs can run any other program, so --allow-command does not limit jobs; only the sandbox does", "programs", launchers)

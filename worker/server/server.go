@@ -22,6 +22,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/rpc"
 	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/engine/processors/command"
+	"github.com/millrace/millrace/internal/engine/processors/command/box"
 	"github.com/millrace/millrace/internal/engine/processors/command/gpu"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/worker/agent"
@@ -74,7 +75,8 @@ func (s *Server) open() error {
 	if s.reloader != nil {
 		s.reloader.LogTo(s.config.Logger)
 	}
-	for _, path := range s.secrets() {
+	for _, secret := range s.secrets() {
+		path, _ := filepath.Abs(secret.Path)
 		if _, err := s.roots.Real(path); err == nil && s.roots != nil {
 			s.config.Logger.Warn("a private file of the worker is in a data folder, where every job can read it: move it", "file", path)
 		}
@@ -82,15 +84,18 @@ func (s *Server) open() error {
 	return errors.Join(rootsErr, networkErr, ownErr, tlsErr)
 }
 
-// secrets returns the absolute paths of the private key and the gossip keys.
-func (s *Server) secrets() []string {
-	var files []string
-	for _, file := range []string{s.config.TLS.Key, s.config.GossipKeyFile} {
-		if path, err := filepath.Abs(file); err == nil && file != "" {
-			files = append(files, path)
-		}
+// secrets returns the worker's private files.
+func (s *Server) secrets() []box.Secret {
+	c := &s.config
+	own := []box.Secret{{What: "private key (--tls-key)", Path: c.TLS.Key}, {What: "gossip key (--gossip-key-file)", Path: c.GossipKeyFile}}
+	if c.CertFolder != "" {
+		// Check the folder, because the key in it may not exist yet.
+		own[0] = box.Secret{What: "state folder (XDG_STATE_HOME)", Path: c.CertFolder}
 	}
-	return files
+	for _, key := range s.network.KeyFiles() {
+		own = append(own, box.Secret{What: "client key (--allow-connect)", Path: key})
+	}
+	return slices.DeleteFunc(append(own, c.Programs.Secrets...), func(secret box.Secret) bool { return secret.Path == "" })
 }
 
 // join starts gossip.
@@ -130,7 +135,7 @@ func (s *Server) makeAgent() error {
 		return err
 	}
 	programs := c.Programs
-	programs.Secrets = append(programs.Secrets, s.secrets()...)
+	programs.Secrets = s.secrets()
 	s.agent, err = agent.New(agent.Config{
 		Name: c.Name, Slots: c.Slots, MemoryBytes: c.MemoryBytes, TempDir: c.TempDir, TempBytes: c.TempBytes,
 		Labels: c.Labels, Host: c.Host, Zone: c.Zone, Version: c.Version, Incarnation: s.incarnation, Network: s.network,

@@ -182,12 +182,7 @@ func (a *app) workerConfig(c *server.Config) error {
 	if cache, err := os.UserCacheDir(); err == nil {
 		c.Programs.Cache = cmp.Or(c.Programs.Cache, filepath.Join(cache, "millrace", "programs"))
 	}
-	if a.configFile != "" {
-		c.Programs.Secrets = []string{a.configFile}
-	}
-	if info, err := os.Stat(c.Token); err == nil && info.Mode().IsRegular() {
-		c.Programs.Secrets = append(c.Programs.Secrets, c.Token)
-	}
+	c.Programs.Secrets = []box.Secret{{What: "config file (--config)", Path: a.configFile}}
 	c.Version = Version
 	return nil
 }

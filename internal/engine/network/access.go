@@ -10,6 +10,7 @@ import (
 	"net/http"
 	"net/url"
 	"os"
+	"slices"
 	"strings"
 
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -159,4 +160,22 @@ func (a Access) Explain(err error) error {
 		return processor.Unable("%s needs a valid client certificate from a CA that it trusts (%v): %s", a.address, alert.Err, a.FilesRemedy("cert", "key"))
 	}
 	return err
+}
+
+// KeyFiles returns the files that contain the private keys of client certificates, sorted by name. A certificate's
+// file counts if it also contains a key, even where key= names another file.
+func (r *Rules) KeyFiles() (files []string) {
+	if r == nil {
+		return nil
+	}
+	for _, a := range r.allowed {
+		if a.key != "" {
+			files = append(files, a.key)
+		}
+		if text, _ := os.ReadFile(a.cert); strings.Contains(string(text), "PRIVATE KEY") {
+			files = append(files, a.cert)
+		}
+	}
+	slices.Sort(files)
+	return slices.Compact(files)
 }

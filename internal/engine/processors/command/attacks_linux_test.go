@@ -38,7 +38,7 @@ func newFort(t *testing.T) fort {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, name := range []string{"data/in.txt", "keys/worker.key", "data/pki/gossip.key", "data/pki/next.key", "temp/other-job/upload", "home/notes"} {
+	for _, name := range []string{"data/in.txt", "keys/worker.key", "temp/other-job/upload", "home/notes"} {
 		path := filepath.Join(dir, name)
 		if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
 			t.Fatal(err)
@@ -50,7 +50,6 @@ func newFort(t *testing.T) fort {
 	t.Setenv("AWS_SECRET_ACCESS_KEY", "hidden-word") // a program must not inherit this secret
 	b, err := box.Open(box.Config{
 		Sandbox: box.On, Roots: []string{dir + "/data"}, Temp: dir + "/temp", Logger: slog.New(slog.DiscardHandler),
-		Secrets: []string{dir + "/keys/worker.key", dir + "/data/pki/gossip.key"},
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -69,8 +68,6 @@ func (f fort) run(t *testing.T, script string) (string, error) {
 // finds are scripts that would reveal a secret if there were no sandbox.
 var finds = map[string]string{
 	"read the worker's key":                `cat @/keys/worker.key`,
-	"read a key in a data folder":          `cat @/data/pki/gossip.key`,
-	"read what lies beside a key":          `cat @/data/pki/next.key`,
 	"read other jobs' temporary files":     `cat @/temp/other-job/upload`,
 	"see the worker's process":             `ls -d /proc/` + strconv.Itoa(os.Getpid()),
 	"read the worker's environment":        `cat /proc/` + strconv.Itoa(os.Getpid()) + `/environ`,
@@ -84,7 +81,7 @@ var breaks = map[string]string{
 	"write beside the data folders":        `touch @/home/notes`,
 	"write to the system":                  `touch /etc/x || touch /usr/x || touch /x || touch /sys/x`,
 	"change the machine's settings":        `test -w /proc/sys/kernel/core_pattern`,
-	"uncover what is hidden":               `umount @/data/pki || mount -t tmpfs none @/data || unshare -rm umount @/data/pki`,
+	"change its mounts":                    `umount /etc || mount -t tmpfs none @/data || mount -o remount,rw /etc`,
 	"find the sockets of others":           `ls /run/* | grep -v resolv`,
 	"have more descriptors than it should": `ls /proc/self/fd | grep -v '^[0-3]$'`,
 	"have a secret in its environment":     `env | grep hidden-word`,
@@ -247,6 +244,7 @@ func TestReadOnlyRootsInTheSandbox(t *testing.T) {
 	f := newFort(t)
 	config := f.Config
 	config.Roots, config.ReadOnly = []string{f.dir + "/data", f.dir}, []string{f.dir}
+	config.TrustedUsers = true // the read-only root contains the temporary folder
 	var err error
 	if f.Box, err = box.Open(config); err != nil {
 		t.Fatal(err)
@@ -372,34 +370,34 @@ func TestABwrapThatJobsCanReplaceIsNotRun(t *testing.T) {
 
 // A program can pass a descriptor of any folder that it sees to another job, which keeps it after the sandbox has
 // ended. Here the test takes the descriptors itself.
-func TestMasksOutlastTheirSandbox(t *testing.T) {
+func TestFoldersStayReadOnlyAfterTheirSandbox(t *testing.T) {
 	f := newFort(t)
 	s := New(&workpb.CommandStep{Argv: []string{"sh", "-c", "echo; exec sleep 1000"}}, f.Box)
 	defer s.Close()
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
-	var data, proc *os.Root
+	var etc, proc *os.Root
 	var first watched
 	_ = s.Run(ctx, &newAttempt(t).Attempt, texts(""), &lineSink{line: func(string) {
 		defer cancel()
 		for key := range started.Range {
 			init := strconv.Itoa(key.(*process).cell.Init())
 			first = watch(t, init)
-			data, _ = os.OpenRoot("/proc/" + init + "/root" + f.dir + "/data")
+			etc, _ = os.OpenRoot("/proc/" + init + "/root/etc")
 			proc, _ = os.OpenRoot("/proc/" + init + "/root/proc")
 		}
 	}})
-	if data == nil || proc == nil {
+	if etc == nil || proc == nil {
 		t.Skip("SKIPPED: the test can't open the sandbox's folders")
 	}
-	defer data.Close()
+	defer etc.Close()
 	defer proc.Close()
 	first.gone(t, "the sandbox")
-	if _, err := data.ReadFile("in.txt"); err != nil {
+	if _, err := etc.ReadFile("passwd"); err != nil {
 		t.Fatal(err)
 	}
-	if key, err := data.ReadFile("pki/gossip.key"); err == nil {
-		t.Errorf("the mask is gone: %s", key)
+	if err := etc.Mkdir("planted", 0o755); err == nil {
+		t.Error("the copy of /etc can be changed")
 	}
 	if file, err := proc.OpenFile("sys/kernel/core_pattern", os.O_WRONLY, 0); err == nil {
 		file.Close()
@@ -407,16 +405,17 @@ func TestMasksOutlastTheirSandbox(t *testing.T) {
 	}
 }
 
-// The worker's temporary folder and the caches are hidden, but a program still gets its own folders in them.
-func TestOwnFoldersBelowAMask(t *testing.T) {
+// A program can write to its own folders even if a read-only root contains them.
+func TestOwnFoldersInAReadOnlyRoot(t *testing.T) {
 	f := newFort(t)
 	config := f.Config
 	config.Roots, config.Cache = []string{f.dir}, f.dir+"/cache"
+	config.ReadOnly, config.TrustedUsers = config.Roots, true
 	b, err := box.Open(config)
 	if err != nil {
 		t.Fatal(err)
 	}
-	script := "set -e; touch ~/own ~/.cache/model; test ! -e '" + f.dir + "/temp/other-job'; echo made >{out}"
+	script := "set -e; touch ~/own ~/.cache/model; echo made >{out}"
 	step := &workpb.CommandStep{Argv: []string{script}, ReadsStdin: true, Out: workpb.OutUse_OUT_USE_CONTENT, Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH}}
 	s := New(step, b.For("ann", nil))
 	defer s.Close()
@@ -433,7 +432,7 @@ func TestSandboxOfRootInAContainer(t *testing.T) {
 	if out, err := exec.Command("setpriv", append(limited, "bwrap", "--unshare-user", "--disable-userns", "--ro-bind", "/", "/", "true")...).CombinedOutput(); err != nil {
 		t.Skipf("SKIPPED: this test needs root, setpriv and bubblewrap 0.8: %v %s", err, out)
 	}
-	out, err := exec.Command("setpriv", append(limited, os.Args[0], "-test.v", "-test.run=^TestMasksOutlastTheirSandbox$")...).CombinedOutput()
+	out, err := exec.Command("setpriv", append(limited, os.Args[0], "-test.v", "-test.run=^TestFoldersStayReadOnlyAfterTheirSandbox$")...).CombinedOutput()
 	if err != nil || !strings.Contains(string(out), "--- PASS") {
 		t.Errorf("%v: %s", err, out)
 	}

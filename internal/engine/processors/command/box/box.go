@@ -2,9 +2,10 @@
 // and memory, using bubblewrap and control groups where these are available. It doesn't decide which programs
 // may run.
 //
-// A program can read the system's folders and any extra paths that the operator allows. It has the same access
-// to the data roots as the worker. It also gets its job's uploads, its user's cache folder and a private /tmp.
-// It sees only its own processes.
+// A program can read the system's folders, a copy of the public files in /etc, and any extra paths that the operator
+// allows. It has the same access to the data roots as the worker. It also gets its job's uploads, its user's cache
+// folder and a private /tmp. It sees only its own processes. Nothing is hidden inside a visible folder, so Open checks
+// that the worker's secrets are elsewhere.
 package box
 
 import (
@@ -43,8 +44,11 @@ type Config struct {
 	Programs []string
 	// Cache is the folder that contains each user's cache folder. If it is empty, programs have no cache.
 	Cache string
-	// Secrets are files that are hidden from programs, even inside a visible folder.
-	Secrets []string
+	// Secrets are the worker's keys and other private files, which must be outside the folders that programs see.
+	Secrets []Secret
+	// TrustedUsers means that the operator trusts all users of this worker with its secrets. A visible secret then
+	// causes a warning instead of an error, as it does with Auto.
+	TrustedUsers bool
 	// Roots are the data folders.
 	Roots []string
 	// ReadOnly lists the Roots that programs may only read.
@@ -67,18 +71,18 @@ type Config struct {
 type Box struct {
 	Config
 	bwrap  string   // the path of bubblewrap; empty without a sandbox
-	seen   []string // the folders that programs see
+	seen   []string // the folders that programs see in full
 	system []string // bwrap's arguments for namespaces and system folders
-	data   []string // bwrap's arguments for data roots, Read and Secrets
-	masks  []string // bwrap's arguments that hide the Secrets; see lockMasks
+	data   []string // bwrap's arguments for data roots, Read and Programs
+	etc    *etcCopy // nil without a sandbox, and while Open tests the sandbox
 	cache  string   // the cache folder of the user that was passed to For
 	groups groups
 
 	ownSockets bool // each sandbox has its own abstract Unix sockets; see withOwnSockets
 }
 
-// Open detects the available protections. It fails if a required sandbox is unavailable, or if a path in Read
-// is missing.
+// Open detects the available protections. It fails if a required sandbox is unavailable or would show a secret to
+// untrusted users, or if a path in Read is missing.
 func Open(config Config) (*Box, error) {
 	b := &Box{Config: config}
 	for _, path := range b.Read {
@@ -95,6 +99,12 @@ func Open(config Config) (*Box, error) {
 		}
 		b.Logger.Warn("programs run without a sandbox, and can read everything that the worker's user can, including its keys",
 			"reason", err, "hint", hint+"; or use --sandbox off")
+	}
+	if err := b.checkSecrets(); b.Sandboxed() && err != nil {
+		if b.Sandbox == On && !b.TrustedUsers {
+			return nil, err
+		}
+		b.Logger.Warn("the sandbox doesn't hide all of the worker's private files", "reason", err)
 	}
 	if b.bwrap == "" && len(b.ReadOnly) > 0 {
 		b.Logger.Warn("without a sandbox, programs can write to read-only data roots", "roots", b.ReadOnly)
@@ -127,23 +137,15 @@ func (b *Box) openSandbox() (err error) {
 		return err
 	}
 	b.arrange()
-	masks := b.masks
-	b.masks = nil
 	if err := b.chooseNamespaces(); err != nil {
 		b.bwrap = ""
 		return err
 	}
-	// Add each further protection that works on this machine.
 	b.ownSockets = true
 	b.ownSockets = b.try() == nil // it fails on old kernels, and with a setuid bwrap
-	b.masks = masks
-	if len(masks) == 0 {
-		return nil
-	}
-	if err := b.try(); err != nil {
-		b.masks = nil
-		b.Logger.Warn("two jobs together can read the worker's keys, settings or temporary files, because these lie in a folder that programs see",
-			"reason", err, "hint", "move them to a folder such as /var/lib/millrace, or let bubblewrap run inside bubblewrap", "mounts", masks)
+	b.etc = &etcCopy{source: etc, path: filepath.Join(resolved(b.Temp), "etc")}
+	for _, path := range slices.Concat(b.Roots, b.Read, b.Programs) {
+		b.etc.mounts = append(b.etc.mounts, withResolved(path)...)
 	}
 	return nil
 }
@@ -208,7 +210,7 @@ func (b *Box) try() error {
 
 // sees reports whether a path is visible to programs.
 func (b *Box) sees(path string) bool {
-	return slices.ContainsFunc(b.seen, func(folder string) bool { return inside(folder, path) })
+	return slices.ContainsFunc(b.seen, func(folder string) bool { return inside(folder, path) }) || isCopied(path)
 }
 
 func inside(folder, path string) bool {

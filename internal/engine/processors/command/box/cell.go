@@ -26,6 +26,11 @@ func (b *Box) Cell(memory int64) (*Cell, error) {
 	if b == nil {
 		return nil, nil
 	}
+	if b.etc != nil {
+		if err := b.etc.ensure(); err != nil {
+			return nil, err
+		}
+	}
 	own, err := lent.Make(b.Temp, "program-")
 	if err != nil {
 		return nil, fmt.Errorf("make a folder for a program: %w", err)
@@ -114,13 +119,12 @@ func (c *Cell) Command(path, folder, tables string, argv, env []string) (*Comman
 	}
 	// The path of an uploaded program is hostile, so only the sandbox resolves it.
 	if isUpload := folder != "" && inside(folder, path); !isUpload {
-		ways := withResolved(path)
-		for _, at := range ways {
+		for _, at := range mountPoints(path) {
 			if !c.box.sees(at) {
 				return nil, fmt.Errorf("%s is outside the folders that programs can read on this worker (--allow-read adds folders, and --python-env default=VENV a Python environment)", at)
 			}
 		}
-		path = ways[0]
+		path = withResolved(path)[0]
 	}
 	filter, err := keyringFilter()
 	if err != nil {
@@ -128,8 +132,7 @@ func (c *Cell) Command(path, folder, tables string, argv, env []string) (*Comman
 	}
 	own, arguments := splitEnv(env)
 	pipes := []string{"--args", "3", "--seccomp", "4", "--info-fd", "5", "--block-fd", "6"}
-	bwrap := c.box.lockMasks(append([]string{c.own.Path("."), c.box.cache, folder, tables}, c.shared...))
-	line := slices.Concat(bwrap, pipes, c.box.arguments(c, folder, tables), []string{"--", path}, argv[1:])
+	line := slices.Concat([]string{"bwrap"}, pipes, c.box.arguments(c, folder, tables), []string{"--", path}, argv[1:])
 	command := &Command{Path: c.box.bwrap, Argv: line, Env: own}
 	if err := errors.Join(command.pipe(arguments), command.pipe(filter), command.openHandshake()); err != nil {
 		command.Close()

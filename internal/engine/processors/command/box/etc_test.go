@@ -1,0 +1,102 @@
+package box
+
+import (
+	"context"
+	"io/fs"
+	"log/slog"
+	"maps"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/millrace/millrace/internal/tests/must"
+)
+
+// newCopy returns a copy of the folder that a shell script fills.
+func newCopy(t *testing.T, script string, mounts ...string) *etcCopy {
+	e := &etcCopy{source: t.TempDir(), path: filepath.Join(t.TempDir(), "etc"), mounts: mounts}
+	e.changeSource(t, script)
+	must.OK(t, e.ensure())
+	return e
+}
+
+func (e *etcCopy) changeSource(t *testing.T, script string) {
+	t.Helper()
+	cmd := exec.Command("sh", "-ec", "umask 022; "+script)
+	cmd.Dir = e.source
+	if out, err := cmd.CombinedOutput(); err != nil {
+		t.Fatalf("%v: %s", err, out)
+	}
+}
+
+// listing maps the name of each file to its content, of each link to "-> TARGET", and of each folder to "folder".
+type listing map[string]string
+
+func (e *etcCopy) check(t *testing.T, want listing) {
+	t.Helper()
+	got, copied := listing{}, os.DirFS(e.path)
+	must.OK(t, fs.WalkDir(copied, ".", func(name string, entry fs.DirEntry, err error) error {
+		switch {
+		case name == ".":
+		case entry.IsDir():
+			got[name] = "folder"
+		case entry.Type().IsRegular():
+			got[name] = strings.TrimSpace(string(must.Get(fs.ReadFile(copied, name))))
+		default:
+			got[name] = "-> " + must.Get(fs.ReadLink(copied, name))
+		}
+		return err
+	}))
+	if !maps.Equal(got, want) {
+		t.Errorf("the copy contains %q, want %q", got, want)
+	}
+}
+
+func TestOnlyPublicFilesAreCopied(t *testing.T) {
+	newCopy(t, `mkdir ssl ssl/private unlisted unsearchable millrace; mkfifo pipe
+		for file in key group ssl/key ssl/private/a unlisted/a unsearchable/a millrace/a; do echo secret >$file; done
+		chmod 600 key ssl/key; chmod 640 group; chmod 750 ssl/private; chmod 711 unlisted; chmod 744 unsearchable
+		echo public >ssl/ca; ln -s ssl/private/a link; ln -s millrace alias`,
+	).check(t, listing{"ssl": "folder", "ssl/ca": "public", "link": "-> ssl/private/a", "alias": "-> millrace"})
+}
+
+func TestMountsGetEmptyPlaceholders(t *testing.T) {
+	newCopy(t, `mkdir -m 700 app app/models; for file in license key models/a; do echo secret >app/$file; done`,
+		"/etc/app/license", "/etc/app/models",
+	).check(t, listing{"app": "folder", "app/license": "", "app/models": "folder"})
+}
+
+func TestTheCopyFollowsChanges(t *testing.T) {
+	e := newCopy(t, `mkdir closed to-link; ln -s closed to-folder; ln -s a link
+		for file in edited deleted locked closed/a to-link/a; do echo old >$file; done; touch -t 202001010000 edited`)
+	e.changeSource(t, `rm -r deleted to-link to-folder link; chmod go= locked closed
+		ln -s b link; ln -s c to-link; mkdir to-folder; echo new | tee edited to-folder/a`)
+	synctest.Test(t, func(t *testing.T) {
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute+time.Second)
+		defer cancel()
+		(&Box{Config: Config{Logger: slog.Default()}, bwrap: "bwrap", etc: e}).RefreshEtc(ctx)
+	})
+	e.check(t, listing{"edited": "new", "link": "-> b", "to-link": "-> c", "to-folder": "folder", "to-folder/a": "new"})
+}
+
+func TestAFailedRefreshKeepsOnlyPublicFiles(t *testing.T) {
+	e := newCopy(t, `echo old | tee hosts key`)
+	e.changeSource(t, `echo newer >hosts; chmod 600 key`)
+	must.OK(t, os.MkdirAll(e.path+".new/obstacle", 0o700))
+	if e.refresh() == nil {
+		t.Error("the refresh reported no error")
+	}
+	must.OK(t, e.ensure())
+	e.check(t, listing{"hosts": "old"})
+}
+
+func TestARemovedCopyIsMadeAgain(t *testing.T) {
+	e := newCopy(t, `echo public >hosts`)
+	must.OK(t, os.RemoveAll(e.path))
+	must.OK(t, e.ensure())
+	e.check(t, listing{"hosts": "public"})
+}

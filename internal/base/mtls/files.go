@@ -170,5 +170,5 @@ func validityError(c *x509.Certificate, now time.Time) error {
 	if now.Before(c.NotBefore) {
 		return &ValidityError{fmt.Sprintf("the certificate of %s is not valid before %s", c.Subject.CommonName, c.NotBefore.Format(time.RFC3339)), now, "check the clocks"}
 	}
-	return &ValidityError{fmt.Sprintf("the certificate of %s expired at %s", c.Subject.CommonName, c.NotAfter.Format(time.RFC3339)), now, "issue a new one"}
+	return &ValidityError{fmt.Sprintf("the certificate of %s expired at %s", c.Subject.CommonName, c.NotAfter.Format(time.RFC3339)), now, "issue a new one, for example by repeating the millrace admin certs command that created it"}
 }

@@ -25,6 +25,7 @@ import (
 	"os"
 	"os/signal"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"syscall"
 	"time"
@@ -92,6 +93,8 @@ type app struct {
 	stopNow context.Context // cancelled when a draining worker must stop immediately
 
 	typed []string // the command line
+
+	expiryWarning sync.Once // see warnOfExpiry
 
 	events      eventLog
 	flushTraces func()

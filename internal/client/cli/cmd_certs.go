@@ -54,10 +54,14 @@ type certsOptions struct {
 func (a *app) certsCommand() *cobra.Command {
 	o := &certsOptions{ownerOptions: ownerOptions{valid: defaultValidity}}
 	cmd := &cobra.Command{
-		Use: "certs folder", Short: "Create the keys of a cluster",
+		Use: "certs folder", Short: "Create or renew the keys of a cluster",
 		Long: `Create the keys of a cluster in a folder: a certificate authority, a certificate
 for each role, and the keys for gossip and leases. A coordinator uses the folder
-with --pki. Existing files are kept. With --name, one more certificate is made.
+with --pki. With --name, one more certificate is made.
+
+Repeat a command to renew its certificates. Those that have expired or are in
+the last third of their lifetime are renewed for the time given by --valid.
+The authority, all keys and the other certificates stay the same.
 
 A certificate holds a name, roles and groups. The name is the user who owns
 jobs. The role decides what is permitted: a worker can't submit jobs, a client
@@ -103,10 +107,11 @@ func (o *certsOptions) check() error {
 	return nil
 }
 
-// madeJSON is the output of `admin certs --json`: the key folder, and the files that were created in it.
+// madeJSON is the output of `admin certs --json`: the key folder, and the files that were created or renewed in it.
 type madeJSON struct {
-	Folder string   `json:"folder"`
-	Made   []string `json:"made"`
+	Folder  string   `json:"folder"`
+	Made    []string `json:"made"`
+	Renewed []string `json:"renewed"`
 }
 
 func (a *app) certs(folder string, o *certsOptions) error {
@@ -121,7 +126,7 @@ func (a *app) certs(folder string, o *certsOptions) error {
 	if _, err := private.Stat(folder); err != nil && os.Geteuid() != 0 {
 		return usage("%w: name a new folder for the keys", err)
 	}
-	m := &keyMaker{folder: folder, options: o, made: []string{}}
+	m := &keyMaker{folder: folder, options: o, made: []string{}, renewed: []string{}}
 	m.authority()
 	if o.name != "" {
 		m.certificate(o.name, o.roles...)
@@ -132,22 +137,31 @@ func (a *app) certs(folder string, o *certsOptions) error {
 		m.key("gossip.key")
 		m.key("lease.key")
 	}
-	if m.err != nil {
-		return failed(m.err)
+	if err := errors.Join(m.renewErr, m.err); err != nil {
+		if len(m.renewed) > 0 {
+			fmt.Fprint(a.stderr, m.line("Renewed", m.renewed))
+		}
+		return failed(err)
 	}
 	if a.json {
-		return a.printJSON(madeJSON{folder, m.made})
+		return a.printJSON(madeJSON{folder, m.made, m.renewed})
+	}
+	if len(m.renewed) > 0 {
+		return a.print("%s\nRunning processes reload these files. If you copied them elsewhere, copy them again.\n", m.text())
 	}
 	return a.print("%s%s", m.text(), nextSteps(folder, o.name))
 }
 
-// keyMaker creates the keys and certificates that a folder doesn't have yet. It stops creating files
-// at the first error, and keeps that error in the err field.
+// keyMaker creates the keys and certificates that a folder doesn't have yet, and renews the certificates that are
+// due. It stops at the first file that it can't create, and keeps that error in the err field.
 type keyMaker struct {
 	folder  string
 	options *certsOptions
 	made    []string
 	err     error
+
+	renewed  []string
+	renewErr error // kept apart from err, so that one failed renewal doesn't prevent the others
 }
 
 // missing reports whether the named file is absent from the folder. After any error it returns false,
@@ -172,6 +186,7 @@ func (m *keyMaker) authority() {
 
 func (m *keyMaker) certificate(name string, roles ...identity.Role) {
 	if !m.missing(name + ".crt") {
+		m.renew(name, roles)
 		m.checkExisting(name)
 		return
 	}
@@ -179,10 +194,22 @@ func (m *keyMaker) certificate(name string, roles ...identity.Role) {
 	m.made = append(m.made, name+".crt", name+".key")
 }
 
+func (m *keyMaker) renew(name string, roles []identity.Role) {
+	if m.err != nil {
+		return
+	}
+	renewed, err := identity.Reissue(m.folder, name, roles, m.options.valid, m.options.groups...)
+	if err != nil {
+		m.renewErr = errors.Join(m.renewErr, fmt.Errorf("cannot renew %s.crt: %w", name, err))
+	} else if renewed {
+		m.renewed = append(m.renewed, name+".crt")
+	}
+}
+
 // checkExisting sets m.err if the certificate with the given name is unusable. It does nothing if the user didn't
 // give --name.
 func (m *keyMaker) checkExisting(name string) {
-	if m.err != nil || m.options.name == "" {
+	if m.err != nil || m.renewErr != nil || m.options.name == "" {
 		return
 	}
 	if _, err := identity.Open(mtls.FilesIn(m.folder, name)); err != nil {
@@ -211,12 +238,19 @@ func (m *keyMaker) key(name string) {
 	}
 }
 
-// text lists the files that were created.
+// text lists the files that were created or renewed.
 func (m *keyMaker) text() string {
-	if len(m.made) == 0 {
-		return "All files already exist: nothing was created.\n"
+	if len(m.made)+len(m.renewed) == 0 {
+		return "All files already exist: nothing was created or due for renewal.\n"
 	}
-	return fmt.Sprintf("Created in %s: %s\n", m.folder, strings.Join(m.made, ", "))
+	return m.line("Created", m.made) + m.line("Renewed", m.renewed)
+}
+
+func (m *keyMaker) line(verb string, files []string) string {
+	if len(files) == 0 {
+		return ""
+	}
+	return fmt.Sprintf("%s in %s: %s\n", verb, m.folder, strings.Join(files, ", "))
 }
 
 // nextSteps returns instructions for using the files that `admin certs` created. The second argument is the

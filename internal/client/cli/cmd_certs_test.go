@@ -1,9 +1,13 @@
 package cli
 
 import (
+	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 func TestRolesByCertificate(t *testing.T) {
@@ -41,5 +45,37 @@ func TestRolesByCertificate(t *testing.T) {
 	c.want(c.ask("list"), 1, "") // a client without a certificate is refused
 	if got := c.ask(append([]string{"workers", "cordon", "w1"}, as("operator")...)...); got.status != 0 {
 		t.Errorf("%+v", got)
+	}
+}
+
+func TestCommandsWarnUntilTheCertificateIsRenewed(t *testing.T) {
+	w := newWorld(t, nil)
+	// Certificates are backdated by an hour, so these are in the last tenth of their lifetime from the start.
+	w.output(w.run("", "admin", "certs", "pki", "--valid", "6m"))
+	w.output(w.run("", "admin", "certs", "pki", "--valid", "6m", "--name", "anna", "--role", "client"))
+	kept := func() (all string) {
+		for _, name := range []string{"ca.crt", "ca.key", "gossip.key", "lease.key", "operator.key", "anna.crt"} {
+			text, err := os.ReadFile(filepath.Join(w.dir, "pki", name))
+			must.OK(t, err)
+			all += string(text)
+		}
+		return all
+	}
+	before := kept()
+	c := w.cluster("--pki", "pki")
+	if got := c.ask("list", "--pki", "pki"); got.status != 0 || strings.Count(got.stderr, "pki/operator.crt expires at") != 1 {
+		t.Errorf("got %+v, want one warning", got)
+	}
+	if got := w.output(w.run("", "admin", "certs", "pki")); !strings.HasPrefix(got, "Renewed in pki: ") || !strings.Contains(got, "operator.crt") {
+		t.Errorf("got %q, want the names of the renewed certificates", got)
+	}
+	if got := c.ask("list", "--pki", "pki"); got.status != 0 || strings.Contains(got.stderr, "expires") {
+		t.Errorf("after the renewal: %+v", got)
+	}
+	if kept() != before {
+		t.Error("the renewal changed the authority, a key or a certificate that the command did not name")
+	}
+	if got := w.output(w.run("", "admin", "certs", "pki", "--name", "anna", "--role", "client")); !strings.HasPrefix(got, "Renewed in pki: anna.crt\n") {
+		t.Errorf("with --name: got %q", got)
 	}
 }

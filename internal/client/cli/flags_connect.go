@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"net"
 	"strconv"
 	"strings"
@@ -105,6 +106,7 @@ func (a *app) connect(ctx context.Context, o *clientOptions) (*connection, error
 			return nil, err
 		}
 	}
+	hasCertificate := o.tls.Set() // a login renews itself, and has its own warning if that fails
 	if err := a.useLogin(ctx, o); err != nil {
 		return nil, err
 	}
@@ -123,7 +125,22 @@ func (a *app) connect(ctx context.Context, o *clientOptions) (*connection, error
 	if err != nil {
 		return nil, err
 	}
+	if hasCertificate || o.isOwn {
+		a.warnOfExpiry(o.tls.Cert)
+	}
 	return &connection{Client: client, server: server, tls: o.tls, options: options, owner: owner}, nil
+}
+
+// warnOfExpiry warns if the caller's certificate expires soon. A command may connect many times, but warns only once.
+func (a *app) warnOfExpiry(certFile string) {
+	end, soon := identity.ExpiresSoon(certFile)
+	if !soon || a.level > slog.LevelWarn {
+		return
+	}
+	a.expiryWarning.Do(func() {
+		fmt.Fprintf(a.stderr, "warning: your certificate %s expires at %s UTC. To renew it, repeat the millrace admin certs command that created it.\n",
+			certFile, end.UTC().Format(time.DateTime))
+	})
 }
 
 // dial creates a client for a comma-separated list of coordinators.

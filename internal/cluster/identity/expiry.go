@@ -16,6 +16,16 @@ const (
 // Expires returns when the reloader's certificate expires.
 func (r *Reloader) Expires() time.Time { return r.current().Cert.Leaf.NotAfter }
 
+// ExpiresSoon returns when the certificate in a file expires, and whether it is in the last tenth of its lifetime.
+// Renewal is due well before that, so a user who is warned can always renew. An unreadable file reports false.
+func ExpiresSoon(certFile string) (end time.Time, soon bool) {
+	c, err := readLeaf(certFile)
+	if err != nil {
+		return time.Time{}, false
+	}
+	return c.NotAfter, time.Until(c.NotAfter) <= c.NotAfter.Sub(c.NotBefore)/10
+}
+
 // checkExpiry reloads the certificate and warns if it expires soon. It runs on a timer, because checking during
 // handshakes could be too late: connections can stay open for months, and the first handshake after the expiry
 // fails.

@@ -101,9 +101,8 @@ func sign(dir string, c *x509.Certificate) (Files, error) {
 	if err != nil {
 		return Files{}, fmt.Errorf("the CA in %s: %w", dir, err)
 	}
-	if c.NotAfter.Sub(ca.cert.NotAfter) >= caExpirySlack {
-		return Files{}, fmt.Errorf("the certificate of %q would outlive the CA in %s, which expires at %s: choose a shorter validity",
-			name, dir, ca.cert.NotAfter.Format(time.RFC3339))
+	if err := ca.checkOutlives(c, dir); err != nil {
+		return Files{}, err
 	}
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
@@ -114,6 +113,15 @@ func sign(dir string, c *x509.Certificate) (Files, error) {
 		return Files{}, err
 	}
 	return f, writePair(f.Cert, f.Key, der, key)
+}
+
+// checkOutlives returns an error if the CA, whose folder is dir, would expire well before the certificate c.
+func (a *issuer) checkOutlives(c *x509.Certificate, dir string) error {
+	if c.NotAfter.Sub(a.cert.NotAfter) >= caExpirySlack {
+		return fmt.Errorf("the certificate of %q would outlive the CA in %s, which expires at %s: choose a shorter validity",
+			c.Subject.CommonName, dir, a.cert.NotAfter.Format(time.RFC3339))
+	}
+	return nil
 }
 
 // newCertificate returns an unsigned certificate. If the arguments are invalid, the error lists all their

@@ -196,7 +196,7 @@ func (o *Own) save(c Content) error {
 	}
 	for _, name := range []string{ownServers, ownKeys, mtls.CAFile, ownPair} {
 		if path := filepath.Join(o.dir, name); len(c[name]) > 0 {
-			err = replaceFile(path, c[name])
+			err = replaceFile(path, c[name], nil)
 		} else if err = os.Remove(path); errors.Is(err, fs.ErrNotExist) {
 			err = nil
 		}
@@ -207,13 +207,16 @@ func (o *Own) save(c Content) error {
 	return nil
 }
 
-// replaceFile writes a file atomically. Only its owner can read it.
-func replaceFile(path string, text []byte) error {
+// replaceFile writes a file atomically. The new file has the permissions of `like`, or is private if that is nil.
+func replaceFile(path string, text []byte, like fs.FileInfo) error {
 	f, err := os.CreateTemp(filepath.Dir(path), "."+filepath.Base(path)+"-")
 	if err != nil {
 		return err
 	}
 	_, err = f.Write(text)
+	if err == nil && like != nil {
+		err = copyPermissions(f, like)
+	}
 	if err = errors.Join(err, f.Sync(), f.Close()); err == nil {
 		err = os.Rename(f.Name(), path)
 	}

@@ -1,7 +1,6 @@
 package identity
 
 import (
-	"bytes"
 	"context"
 	"crypto"
 	"crypto/ecdsa"
@@ -126,44 +125,6 @@ func (s *Signer) Renew(ctx context.Context, request []byte) ([]byte, Peer, error
 			"by", chain[0].Subject.CommonName, "from", addrText(p.Addr), "expires", c.NotAfter)
 	}
 	return der, owner, err
-}
-
-// RenewOwn renews the certificate in f.Cert once two thirds of its lifetime have passed, even if it has already
-// expired. The new certificate has the same key, and a lifetime of the same length. caKeyFile holds the key of the
-// CA that signed the certificate.
-func RenewOwn(f Files, caKeyFile string) error {
-	own, err := tls.LoadX509KeyPair(f.Cert, f.Key)
-	if err != nil || !dueForRenewal(own.Leaf, time.Now()) {
-		return err
-	}
-	ca, err := openIssuer(f.CA, caKeyFile)
-	if err != nil {
-		return err
-	}
-	if own.Leaf.CheckSignatureFrom(ca.cert) != nil {
-		return fmt.Errorf("the certificate %s was not signed with %s", f.Cert, caKeyFile)
-	}
-	c, err := renewalOf(own.Leaf, "", own.Leaf.NotAfter.Sub(own.Leaf.NotBefore)-backdate)
-	if err != nil {
-		return err
-	}
-	der, err := ca.sign(c, own.Leaf.PublicKey)
-	if err != nil {
-		return err
-	}
-	old, err := os.ReadFile(f.Cert)
-	if err != nil {
-		return err
-	}
-	// Replace only the certificate's PEM block, because the file may also hold the key.
-	var text []byte
-	for block, rest := pem.Decode(old); block != nil; block, rest = pem.Decode(rest) {
-		if bytes.Equal(block.Bytes, own.Leaf.Raw) {
-			block.Bytes = der
-		}
-		text = append(text, pem.EncodeToMemory(block)...)
-	}
-	return replaceFile(f.Cert, text)
 }
 
 // dueForRenewal reports whether two thirds of a certificate's lifetime are over.

@@ -1,0 +1,121 @@
+package identity
+
+import (
+	"bytes"
+	"crypto/x509"
+	"encoding/pem"
+	"fmt"
+	"io/fs"
+	"os"
+	"slices"
+	"syscall"
+	"time"
+
+	"github.com/millrace/millrace/internal/base/mtls"
+)
+
+// RenewOwn renews the certificate in f.Cert once two thirds of its lifetime have passed, even if it has already
+// expired. The new certificate has the same key, and a lifetime of the same length. caKeyFile holds the key of the
+// CA that signed the certificate.
+func RenewOwn(f Files, caKeyFile string) error {
+	old, err := readLeaf(f.Cert)
+	if err != nil || !dueForRenewal(old, time.Now()) {
+		return err
+	}
+	ca, err := openIssuer(f.CA, caKeyFile)
+	if err != nil {
+		return err
+	}
+	c, err := renewalOf(old, "", old.NotAfter.Sub(old.NotBefore)-backdate)
+	if err != nil {
+		return err
+	}
+	return ca.replace(f.Cert, old, c)
+}
+
+// Reissue is like RenewOwn for a certificate that Issue created, but takes the new validity from the caller. It
+// reports whether the certificate was due. A renewal keeps the old roles and groups, so Reissue fails if the caller
+// asks for different ones, rather than extend rights that the caller meant to withdraw.
+func Reissue(dir, name string, roles []Role, validity time.Duration, groups ...string) (renewed bool, err error) {
+	f := mtls.FilesIn(dir, name)
+	old, err := readLeaf(f.Cert)
+	if err != nil || !dueForRenewal(old, time.Now()) {
+		return false, err
+	}
+	owner := mtls.PeerOf(old)
+	if !sameSet(owner.Roles, roles) || len(groups) > 0 && !sameSet(owner.Groups, groups) {
+		return false, fmt.Errorf("the certificate has the roles %v and the groups %v: to change them, move it and its key away first",
+			owner.Roles, owner.Groups)
+	}
+	ca, err := openIssuer(f.CA, AuthorityIn(dir).Key)
+	if err != nil {
+		return false, err
+	}
+	c, err := renewalOf(old, "", validity)
+	if err != nil {
+		return false, err
+	}
+	if err := ca.checkOutlives(c, dir); err != nil {
+		return false, err
+	}
+	err = ca.replace(f.Cert, old, c)
+	return err == nil, err
+}
+
+func sameSet[S ~string](a, b []S) bool {
+	set := func(list []S) []S { return slices.Compact(slices.Sorted(slices.Values(list))) }
+	return slices.Equal(set(a), set(b))
+}
+
+// readLeaf returns the first certificate in a PEM file, without verifying it.
+func readLeaf(path string) (*x509.Certificate, error) {
+	text, err := os.ReadFile(path)
+	if err != nil {
+		return nil, err
+	}
+	for block, rest := pem.Decode(text); block != nil; block, rest = pem.Decode(rest) {
+		if block.Type == "CERTIFICATE" {
+			return x509.ParseCertificate(block.Bytes)
+		}
+	}
+	return nil, fmt.Errorf("%s contains no certificate", path)
+}
+
+// replace signs c for the key of the old certificate, and writes it in the old one's place in the file at path.
+func (a *issuer) replace(path string, old, c *x509.Certificate) error {
+	if old.CheckSignatureFrom(a.cert) != nil {
+		return fmt.Errorf("the certificate %s was not signed with the key of %s", path, a.cert.Subject.CommonName)
+	}
+	der, err := a.sign(c, old.PublicKey)
+	if err != nil {
+		return err
+	}
+	info, err := os.Stat(path)
+	if err != nil {
+		return err
+	}
+	before, err := os.ReadFile(path)
+	if err != nil {
+		return err
+	}
+	// Replace only the certificate's PEM block, because the file may also hold the key.
+	var text []byte
+	for block, rest := pem.Decode(before); block != nil; block, rest = pem.Decode(rest) {
+		if bytes.Equal(block.Bytes, old.Raw) {
+			block.Bytes = der
+		}
+		text = append(text, pem.EncodeToMemory(block)...)
+	}
+	return replaceFile(path, text, info)
+}
+
+// copyPermissions gives f the mode of another file. Root also copies the owner, so that a service can still read a
+// certificate that root has renewed for it.
+func copyPermissions(f *os.File, from fs.FileInfo) error {
+	if stat, ok := from.Sys().(*syscall.Stat_t); ok && os.Geteuid() == 0 {
+		if err := f.Chown(int(stat.Uid), int(stat.Gid)); err != nil {
+			return err
+		}
+	}
+	return f.Chmod(from.Mode().Perm())
+}

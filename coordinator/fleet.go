@@ -29,6 +29,7 @@ func (c *Coordinator) Observe(m gossip.Member) {
 }
 
 func (o *owner) observe(m gossip.Member) {
+	o.noteHandover(m)
 	switch newest := m.Incarnation >= o.members[m.Name].Incarnation; {
 	case newest && m.Opinion == gossip.Unknown:
 		delete(o.members, m.Name)

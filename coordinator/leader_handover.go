@@ -52,6 +52,29 @@ func (s *fleetService) DrainCoordinator(ctx context.Context, r *pb.DrainCoordina
 	return &pb.DrainCoordinatorResponse{Ends: own.GetAddress(), Next: next}, nil
 }
 
+// handover lets monitoring tell a drained leader from a dead one, since both leave the cluster with one standby
+// fewer. No decision depends on it.
+type handover struct {
+	from     string // the address of the leader that this coordinator last stood by for
+	isLatest bool   // that leader's orderly exit is the latest change among the coordinators
+}
+
+// noteHandover updates o.handover with news from gossip. Call it before the news is saved in o.members.
+func (o *owner) noteHandover(m gossip.Member) {
+	known := o.members[m.Name].Incarnation
+	if m.Role != gossip.Coordinator || m.Incarnation < known {
+		return
+	}
+	switch joined := m.Opinion == gossip.Alive && m.Incarnation > known; {
+	case m.Opinion == gossip.Left:
+		o.handover.isLatest = slices.Contains(m.Addresses, o.handover.from)
+	case joined && o.leader != nil:
+		o.handover = handover{} // if the previous leader has returned, it is now an ordinary standby
+	case joined || m.Opinion == gossip.Dead:
+		o.handover.isLatest = false
+	}
+}
+
 // peers returns the addresses of the other live coordinators.
 func (l *leader) peers() (addresses []string) {
 	for _, name := range slices.Sorted(maps.Keys(l.members)) {

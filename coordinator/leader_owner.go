@@ -30,10 +30,11 @@ type owner struct {
 
 	unlogged consensus.Name // stands in for the log's name without Config.Lasting
 
-	leader  *leader          // nil while this coordinator does not lead
-	replica dispatch.Replica // follows the log while another coordinator leads
-	standby standby
-	stalled error // the error for calls while the store fails
+	leader   *leader          // nil while this coordinator does not lead
+	replica  dispatch.Replica // follows the log while another coordinator leads
+	standby  standby
+	handover handover
+	stalled  error // the error for calls while the store fails
 
 	// members holds the gossip members by name. If several processes have used a name, it holds the newest.
 	members map[string]gossip.Member

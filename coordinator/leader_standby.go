@@ -88,6 +88,7 @@ func (o *owner) watch() {
 		Code: api.NotLeader, Leader: o.standby.leader, Message: "this coordinator stands by; the one at " + o.standby.leader + " leads: ask that one",
 	})
 	ctx, cancel := context.WithCancel(context.Background())
+	o.handover.from = o.standby.leader
 	o.standby.stop = cancel
 	o.standby.suspected = make(chan struct{}, 1)
 	s := o.standby

@@ -56,6 +56,8 @@ func (o *owner) metrics() (s scrape) {
 	s.add("store_failing", "Whether the store fails, so that nothing new is leased or promised.", oneIf(o.stalled != nil))
 	s.add("inbox_calls", "Calls that wait for the coordinator's one goroutine.", float64(len(o.c.inbox)))
 	if l := o.leader; l != nil {
+		s.add("standbys", "Other coordinators that gossip reports as alive.", float64(len(l.peers())))
+		s.add("handed_over", "Whether the previous leader left in an orderly way, and no coordinator has come or gone since.", oneIf(o.handover.isLatest))
 		s.addFleet(l)
 		s.addJobs(l.ledger.Figures(l.now))
 		for _, stream := range l.ledger.Streams(l.now) {
@@ -83,6 +85,7 @@ func (s *scrape) addFleet(l *leader) {
 			s.add("workers", "Workers that are known, by state.", float64(states[state]), "state", shown(state))
 		}
 	}
+	s.add("workers_dead", "Workers that died in the last hour and have not returned.", float64(states[pb.WorkerState_WORKER_STATE_DEAD]))
 	_, wanted := l.ledger.Wanted(nil, l.now)
 	s.add("slots", "Slots of all attached workers.", float64(slots))
 	s.add("slots_used", "Slots in use.", float64(used))

@@ -19,6 +19,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/cluster/gossip"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
@@ -87,6 +88,7 @@ func TestWhichWorkersAreListedAsDead(t *testing.T) {
 				if dead := got.GetState() == pb.WorkerState_WORKER_STATE_DEAD; dead != (c.cause != "") {
 					w.Fatalf("got %v", got)
 				}
+				w.wantMetric("workers_dead", oneIf(c.cause != ""))
 				if c.cause == "" {
 					return
 				}
@@ -199,4 +201,24 @@ func TestAWorkersDetails(t *testing.T) {
 			t.Errorf("after the job was removed: got %v", d)
 		}
 	})
+}
+
+func TestAWorkerThatLeavesDuringAFailoverIsNotDead(t *testing.T) {
+	for _, end := range []gossip.Opinion{gossip.Left, gossip.Dead} {
+		synctest.Test(t, func(t *testing.T) {
+			config, net := lasting(store.NewMemory(), one), &network{}
+			first := newWorld(t, net, config)
+			defer first.close()
+			first.attach("w", 1)
+			first.submit("")
+			first.kill()
+			second := newWorld(t, net, config)
+			defer second.close()
+			second.submit("")
+			second.gossips(end)
+			second.gossips(gossip.Unknown)
+			advance(time.Minute)
+			second.wantMetric("workers_dead", oneIf(end == gossip.Dead))
+		})
+	}
 }

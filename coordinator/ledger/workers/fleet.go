@@ -283,7 +283,11 @@ func (f *Fleet) Gossiped(id plan.WorkerID, incarnation uint64, o pb.GossipOpinio
 		f.reindex(worker)
 		return worker
 	}
-	if incarnation >= worker.unattachedOpinion.incarnation {
+	// Gossip soon forgets a member that has left. Remember the departure, or a worker that drained during a failover
+	// would be listed as dead when the new leader stops waiting for it.
+	hasLeft := worker.unattachedOpinion == unattachedOpinion{incarnation, pb.GossipOpinion_GOSSIP_OPINION_LEFT}
+	forgotten := hasLeft && o == pb.GossipOpinion_GOSSIP_OPINION_UNSPECIFIED
+	if incarnation >= worker.unattachedOpinion.incarnation && !forgotten {
 		worker.unattachedOpinion = unattachedOpinion{incarnation, o}
 	}
 	if worker.Session == 0 && !worker.Expected && !worker.unattachedOpinion.alive() {

@@ -130,6 +130,7 @@ streams: ## Kill and freeze workers, leaders, Kafka and PostgreSQL under streams
 PROMETHEUS = $(HOME)/.cache/millrace/prometheus
 alerts: ## Let a real Prometheus fire the alerts of streams, jobs, pools, workers and the store. It needs root.
 	[ -d $(PROMETHEUS) ] || micromamba create --quiet -y -p $(PROMETHEUS) -c conda-forge prometheus
+	LONG_TESTS=1 go test ./internal/tests/alerts
 	LONG_TESTS=1 go test ./internal/client/cli -v -run TestPrometheusFiresTheAlerts -prometheus $(PROMETHEUS)/bin/prometheus -timeout 0
 
 large: ## Compare jobs over 100 MB with DuckDB, and over 40 MB with the race detector.

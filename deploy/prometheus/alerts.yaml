@@ -1,12 +1,12 @@
 # Alerts for Prometheus (rule_files). Coordinators and workers are expected in scrape
 # jobs whose names begin with "millrace". If several clusters share one Prometheus, give
-# each a label, and add "by (cluster)" to max and sum in the first two alerts.
+# each a label, and add "by (cluster)" to max and sum in the alerts about leaders and standbys.
 groups:
   - name: millrace
     rules:
       - alert: MillraceNoLeader
         expr: (max(millrace_leads) or vector(0)) == 0
-        for: 1m
+        for: 2m # a failover takes seconds, but Prometheus may need two scrapes to see the new leader
         labels: {severity: critical}
         annotations:
           summary: No coordinator leads
@@ -24,6 +24,18 @@ groups:
             They have different stores, so jobs and workers are split between them. Stop one of them,
             or give both the same --store.
 
+      # max() drops the instance label, because another coordinator reports the count after a failover.
+      - alert: MillraceStandbyLost
+        expr: max(millrace_standbys) < max(max_over_time(millrace_standbys[1d])) unless max(millrace_handed_over) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The cluster has lost a standby coordinator, and has {{ $value }} left
+          description: >-
+            Without a standby, jobs wait if the leader fails. Run `millrace admin coordinators` with every
+            address in --server to find the missing coordinator, and restart it. If you removed it on
+            purpose, silence this alert for a day.
+
       - alert: MillraceStoreFails
         expr: millrace_store_failing == 1
         for: 1m
@@ -35,8 +47,11 @@ groups:
             The coordinator's log has the error, such as a full disk, a missing mount, or expired
             credentials.
 
+      # The prediction waits for six hours of history, or it would take a new coordinator's first job for a trend.
       - alert: MillraceStoreFills
-        expr: millrace_store_free_bytes < 1e9 or predict_linear(millrace_store_free_bytes[6h], 12 * 3600) < 0
+        expr: >-
+          millrace_store_free_bytes < 1e9
+          or (predict_linear(millrace_store_free_bytes[6h], 12 * 3600) < 0 and last_over_time(millrace_store_free_bytes[1h] offset 6h))
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -75,11 +90,13 @@ groups:
             caught up.
 
       # The next two compare with 0 while a stream is younger than 15 minutes, because increase() would miss
-      # the records before the first scrape.
+      # the records before the first scrape. last_over_time() bridges the gap that a failover leaves in the
+      # series, which would otherwise make an old stream look new.
       - alert: MillraceStreamHasLateRecords
         expr: >-
           max by (id) (millrace_stream_late_records_total)
-          > (max by (id) (millrace_stream_late_records_total offset 15m) or max by (id) (millrace_stream_late_records_total) * 0)
+          > (max by (id) (last_over_time(millrace_stream_late_records_total[1d] offset 15m))
+          or max by (id) (millrace_stream_late_records_total) * 0)
         labels: {severity: warning}
         annotations:
           summary: Records have come too late for the windows of the stream {{ $labels.id }}
@@ -90,7 +107,8 @@ groups:
       - alert: MillraceStreamHasDeadLetters
         expr: >-
           max by (id) (millrace_stream_dead_letters_total)
-          > (max by (id) (millrace_stream_dead_letters_total offset 15m) or max by (id) (millrace_stream_dead_letters_total) * 0)
+          > (max by (id) (last_over_time(millrace_stream_dead_letters_total[1d] offset 15m))
+          or max by (id) (millrace_stream_dead_letters_total) * 0)
         labels: {severity: warning}
         annotations:
           summary: The stream {{ $labels.id }} has set records aside
@@ -107,8 +125,11 @@ groups:
             `millrace workers` shows the last error of each host or of the cluster manager. The pool tries
             again by itself, with pauses of up to 10 minutes.
 
+      # A draining worker has free slots that no job may use, so a busy cluster would look as if nothing fitted.
       - alert: MillraceWorkWaits
-        expr: millrace_longest_wait_seconds > 300 and millrace_slots_used < clamp_min(millrace_slots, 1)
+        expr: >-
+          millrace_longest_wait_seconds > 300 and millrace_slots_used < clamp_min(millrace_slots, 1)
+          unless ignoring (state) millrace_workers{state="draining"} > 0
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -117,6 +138,16 @@ groups:
             `millrace list` shows what runs, and `millrace get --explain ID` says why it waits: no
             worker has the label, the program or the files that it needs, or all that have them
             are cordoned. The job continues when a suitable worker joins.
+
+      - alert: MillraceWorkersDead
+        expr: millrace_workers_dead > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} workers have died in the last hour and have not returned"
+          description: >-
+            Their batches run again on other workers. `millrace workers` shows when and why each one died.
+            To remove a worker without raising this alert, use `millrace workers drain`.
 
       - alert: MillraceWorkersBarred
         expr: millrace_workers{state="barred"} > 0
@@ -168,15 +199,18 @@ groups:
             From 4,096 on they are refused, and clients try again. The dashboard shows the calls by
             method. If the process keeps a whole core busy, take a profile with --pprof.
 
+      # The threshold must stay below a third of --cert-valid, when workers renew. By default, that is 56 hours.
       - alert: MillraceCertificateEnds
-        expr: millrace_certificate_expiry_timestamp_seconds - time() < 3 * 86400
+        expr: millrace_certificate_expiry_timestamp_seconds - time() < 24 * 3600
         for: 1h
         labels: {severity: critical}
         annotations:
           summary: The certificate of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}
           description: >-
-            After that, new connections fail. Replace the certificate's files, and the process reloads
-            them. If your certificates last only a few days, lower this alert's threshold.
+            After that, new connections fail. A certificate from a token should have renewed itself, so look
+            for the error in the worker's log, and check that every coordinator has --pki or --tls-ca-key.
+            Once it has expired, the worker needs a new token. For other certificates, repeat
+            `millrace admin certs` or replace the files, which the process then reloads.
 
       - alert: MillraceDown
         expr: up{job=~"millrace.*"} == 0
@@ -186,4 +220,4 @@ groups:
           summary: "{{ $labels.instance }} does not answer Prometheus"
           description: >-
             The process has ended, Prometheus can't reach its --metrics address, or Prometheus
-            lacks a client certificate.
+            lacks a valid client certificate. If you retired the process, remove it from the scrape targets.

@@ -76,7 +76,7 @@ func decodeFile(t *testing.T, path string, decode func([]byte, any) error, into 
 // These patterns match the parts of a PromQL query. After the matches of otherWords are removed, every remaining
 // name is a metric selector.
 var (
-	otherWords   = regexp.MustCompile(`\b(sum |max )?(by|without) \([^)]*\)|\w+\(|\b(and|or|unless)\b|\[\w+\]|offset \w+`)
+	otherWords   = regexp.MustCompile(`\b(sum |max )?(by|without|ignoring) \([^)]*\)|\w+\(|\b(and|or|unless)\b|\[\w+\]|offset \w+`)
 	selector     = regexp.MustCompile(`\b([a-zA-Z_]\w*)(\{[^}]*\})?`)
 	labelMatcher = regexp.MustCompile(`(\w+)\s*([=!][=~]?)\s*"([^"]*)"`)
 )

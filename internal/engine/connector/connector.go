@@ -84,6 +84,13 @@ type Env struct {
 	DryRun io.Writer
 }
 
+// ForSource returns the Env that a connector's Open, Read, Fetch and CheckChosen receive. Its Network refuses the
+// addresses that jobs may only write to.
+func (e Env) ForSource() Env {
+	e.Network = e.Network.ForSource()
+	return e
+}
+
 // registered holds the connectors. The fallback is the last.
 var registered []*Connector
 

@@ -272,7 +272,7 @@ func (e Env) Open(ctx context.Context, src *pb.Source) (Source, *Connector, erro
 		if c.Open == nil {
 			continue
 		}
-		if opened, err := c.Open(ctx, e, src); opened != nil || err != nil {
+		if opened, err := c.Open(ctx, e.ForSource(), src); opened != nil || err != nil {
 			return opened, c, err
 		}
 	}
@@ -297,11 +297,11 @@ func (e Env) List(ctx context.Context, src *pb.Source, timeZone string) ([]*work
 func (e Env) Reading(src *pb.Source, o source.Options) source.Options {
 	for _, c := range candidates(endpoint.OfSource(src)) {
 		if c.Read != nil {
-			o.Read = func(ctx context.Context, r source.Reading) processor.Records { return c.Read(ctx, e, r) }
+			o.Read = func(ctx context.Context, r source.Reading) processor.Records { return c.Read(ctx, e.ForSource(), r) }
 		}
 		if c.Fetch != nil {
 			o.Fetch = func(ctx context.Context, r source.Reading) iter.Seq2[processor.Fetched, error] {
-				return c.Fetch(ctx, e, r)
+				return c.Fetch(ctx, e.ForSource(), r)
 			}
 		}
 	}

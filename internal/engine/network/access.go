@@ -24,7 +24,7 @@ type Access struct {
 	tokenURL      string // the only token endpoint whose tokens may be sent to this address
 	givesTokens   bool   // this address is the token endpoint of another address
 	cleartext     bool   // whether the owner of the secrets lets jobs send them without TLS
-	readable      bool   // jobs may read the tables of a database
+	readable      bool   // jobs may use the address as a source
 	// variables is the prefix of the environment variables from which the other fields were read. It is empty on a
 	// worker.
 	variables string
@@ -45,13 +45,8 @@ func (a Access) IsLocal() bool {
 // IsLoopback reports whether a host's name or IP address means this machine.
 func IsLoopback(host string) bool { return host == "localhost" || net.ParseIP(host).IsLoopback() }
 
-// CheckReading returns an error unless a worker's jobs may read the tables of the database at the address.
-func (a Access) CheckReading() error {
-	if a.readable {
-		return nil
-	}
-	return processor.Unable("this worker may only write to %s: its operator can allow reading with --allow-connect '%[1]s?read=true'", a.address)
-}
+// IsReadable reports whether the worker's operator has allowed the address with read=true.
+func (a Access) IsReadable() bool { return a.readable }
 
 // HasPassword reports whether the address has a password.
 func (a Access) HasPassword() bool { return a.password != "" }

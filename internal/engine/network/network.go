@@ -22,7 +22,19 @@ const anyAddress = "*"
 // Rules are the addresses that the operator allows. A nil *Rules allows every address: it is
 // for a process that runs its own user's job.
 type Rules struct {
-	allowed map[string]Access // by address
+	allowed   map[string]Access // by address
+	forSource bool              // see ForSource
+}
+
+// ForSource returns the rules that apply to a job's input. Their Access also refuses an address that lacks read=true,
+// unless the service is in readableByDefault, so that a connector cannot forget that check.
+func (r *Rules) ForSource() *Rules {
+	if r == nil {
+		return nil
+	}
+	reading := *r
+	reading.forSource = true
+	return &reading
 }
 
 // Service is a kind of server, such as Kafka. A process that runs its own user's job reads the service's
@@ -38,6 +50,10 @@ const (
 	Registry Service = "REGISTRY"
 	Webhook  Service = "WEBHOOK"
 )
+
+// readableByDefault lists the services that a source may use without read=true. OAuth is among them because a token
+// endpoint holds no data, and the address that receives the token is checked separately.
+var readableByDefault = map[Service]bool{Iceberg: true, Kafka: true, OAuth: true, Registry: true}
 
 // Parse reads entries of the form ADDRESS[=VARIABLE][?PARAMETERS]. ADDRESS is HOST:PORT, the path of a Unix
 // socket, or *. VARIABLE names the environment variable that holds the address's password. Several entries for the
@@ -135,6 +151,9 @@ func (r *Rules) Access(service Service, address string) (Access, error) {
 	isIssuer := service == Iceberg && a.tokenURL != "" && a.HasClientSecret()
 	if a.givesTokens && service != OAuth && !isIssuer {
 		a = Access{ca: a.ca}
+	}
+	if r.forSource && !a.readable && !readableByDefault[service] {
+		return Access{}, processor.Unable("this worker may only write to %s: its operator can allow reading with --allow-connect '%[1]s?read=true'", address)
 	}
 	a.address = address
 	return a, nil

@@ -253,5 +253,7 @@ func CheckInput(ctx context.Context, job *workpb.JobContext, deps Deps) error {
 	} else if err != nil {
 		return err
 	}
-	return all[at].CheckChosen(ctx, deps.env(), job, func(into proto.Message) error { return d.Kept(ctx, all[at].BookmarkPart, into) })
+	return all[at].CheckChosen(ctx, deps.env().ForSource(), job, func(into proto.Message) error {
+		return d.Kept(ctx, all[at].BookmarkPart, into)
+	})
 }

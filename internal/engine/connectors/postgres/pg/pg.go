@@ -29,7 +29,7 @@ const connectTimeout = 10 * time.Second
 
 // Connect opens a connection for writing, and sets the session's time zone.
 func Connect(ctx context.Context, rules *network.Rules, url, zone string) (*Conn, error) {
-	config, err := configOf(rules, url, false)
+	config, err := configOf(rules, url)
 	if err != nil {
 		return nil, err
 	}

@@ -32,14 +32,14 @@ type Table struct {
 }
 
 // Open connects to the database, and finds the table's columns. If rules is not nil, as on a worker, the input
-// must not be a query, and the rules must allow reading from the address. The caller closes the table.
+// must not be a query. The caller closes the table.
 func Open(ctx context.Context, rules *network.Rules, in Input) (*Table, error) {
 	// A worker runs no user's query. Even in a read-only transaction, a query can lock tables or end other
 	// sessions.
 	if rules != nil && in.Query != "" {
 		return nil, processor.Fatal("a cluster runs no query in PostgreSQL: create a view, and name it with ?table=, or use millrace run")
 	}
-	config, err := configOf(rules, in.URL, true)
+	config, err := configOf(rules, in.URL)
 	if err != nil {
 		return nil, err
 	}

@@ -23,13 +23,13 @@ const badURL = "the URL of PostgreSQL can't be read: write postgres://user@host:
 
 // CheckURL returns an error unless a worker may write to a database. It doesn't connect.
 func CheckURL(rules *network.Rules, url string) error {
-	_, err := configOf(rules, url, false)
+	_, err := configOf(rules, url)
 	return err
 }
 
 // configOf parses a job's database URL. If rules is nil, the PG* variables and ~/.pgpass apply as in psql.
 // Otherwise the password comes only from the rule for the database's address.
-func configOf(rules *network.Rules, text string, reads bool) (*pgx.ConnConfig, error) {
+func configOf(rules *network.Rules, text string) (*pgx.ConnConfig, error) {
 	if rules == nil {
 		config, err := pgx.ParseConfig(text)
 		if err != nil {
@@ -48,14 +48,14 @@ func configOf(rules *network.Rules, text string, reads bool) (*pgx.ConnConfig, e
 		return nil, processor.Fatal("%s; a worker accepts only the parameters %s", badURL, strings.Join(urlParameters, ", "))
 	}
 	maps.DeleteFunc(config.RuntimeParams, func(name, _ string) bool { return !query.Has(name) })
-	return config, applyRules(rules, config, reads)
+	return config, applyRules(rules, config)
 }
 
 // applyRules checks that the rules allow every host that the driver may try. It sets each host's certificates, and
 // the password, which must be the same for all hosts. It drops the connection attempts that would send the
 // password without TLS, unless the operator allows them. If any host may only be written, it hides the details of
 // the server's errors.
-func applyRules(rules *network.Rules, config *pgx.ConnConfig, reads bool) error {
+func applyRules(rules *network.Rules, config *pgx.ConnConfig) error {
 	var first string
 	var tries []*pgconn.FallbackConfig
 	var refusal error
@@ -65,16 +65,13 @@ func applyRules(rules *network.Rules, config *pgx.ConnConfig, reads bool) error 
 	) {
 		_, address := pgconn.NetworkAddress(try.Host, try.Port)
 		access, err := rules.Access(network.Postgres, address)
-		if err == nil && reads {
-			err = access.CheckReading()
-		}
 		if err == nil && try.TLSConfig != nil && access.HasCertificates() {
 			try.TLSConfig, err = access.TLS()
 		}
 		if err != nil {
 			return err
 		}
-		if access.CheckReading() != nil {
+		if !access.IsReadable() {
 			config.BuildFrontend = writeOnlyFrontend
 		}
 		password, _ := access.Password(true)

@@ -24,7 +24,7 @@ func TestPostgresPasswordsBelongToAddresses(t *testing.T) {
 			"me@db:5432/x": "granted", "me@db:5432,standby:5432/x?sslmode=require": "granted", "me@open:5432/x": "", "me:@open:5432/x": "",
 			"me@db:5432/x?host=open": "",
 		} {
-			config, err := configOf(rules, "postgres://"+url, false)
+			config, err := configOf(rules, "postgres://"+url)
 			must.OK(t, err)
 			if config.Password != want || len(config.RuntimeParams) > 0 || want != "granted" && config.SSLCertMode != "disable" {
 				t.Errorf("%s: password %q, parameters %v, certificate %s", url, config.Password, config.RuntimeParams, config.SSLCertMode)
@@ -40,11 +40,11 @@ func TestPostgresPasswordsBelongToAddresses(t *testing.T) {
 		refused["db:5432/x?"+name+"="+passfile] = "only the parameters"
 	}
 	for url, want := range refused {
-		if _, err := configOf(rules, "postgres://me@"+url, false); err == nil || !strings.Contains(err.Error(), want) {
+		if _, err := configOf(rules, "postgres://me@"+url); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: %v, want %q", url, err, want)
 		}
 	}
-	if config, err := configOf(nil, "postgres://me@anywhere/x", false); err != nil || config.Password != "from-environment" {
+	if config, err := configOf(nil, "postgres://me@anywhere/x"); err != nil || config.Password != "from-environment" {
 		t.Errorf("the user's own process ignores PGPASSWORD: %v", err)
 	}
 }
@@ -56,7 +56,7 @@ func TestPasswordsCrossTheNetworkOnlyWithTLS(t *testing.T) {
 		must.OK(t, err)
 		host, _, _ := strings.Cut(rule, ":")
 		for _, mode := range []string{"prefer", "allow"} {
-			config, err := configOf(rules, "postgres://me@"+host+":5432/x?sslmode="+mode, false)
+			config, err := configOf(rules, "postgres://me@"+host+":5432/x?sslmode="+mode)
 			must.OK(t, err)
 			if got := config.TLSConfig == nil || len(config.Fallbacks) > 0; got != mayBePlain {
 				t.Errorf("%s, sslmode=%s: a try without TLS: %v", rule, mode, got)

@@ -11,7 +11,6 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
-	"golang.org/x/net/netutil"
 
 	"github.com/millrace/millrace/internal/base/private"
 	"github.com/millrace/millrace/internal/client/cli/settings"
@@ -22,8 +21,6 @@ import (
 const (
 	// defaultWeb is the address of the web page if --page is not set.
 	defaultWeb = "127.0.0.1:7480"
-	// maxSharedConnections limits the open connections of a shared page, and so its memory. Further ones wait.
-	maxSharedConnections = 500
 	// checkLoginEvery is how often a shared page checks whether its certificate is due for renewal.
 	checkLoginEvery = time.Minute
 )
@@ -113,7 +110,8 @@ func (a *app) shareWeb(ctx context.Context, p *places, listen, secretFile string
 	site := web.NewShared(conn.webSource(ctx, ""), secret, logger)
 	private.Protect(a.stdout) // the link has the secret
 	link := fmt.Sprintf("http://%s%s", at.Addr(), site.Root())
-	return a.serveUntilDone(ctx, a.httpServer(site), netutil.LimitListener(at, maxSharedConnections), link)
+	server := a.httpServer(site)
+	return a.serveUntilDone(ctx, server, web.LimitConnections(server, at, logger), link)
 }
 
 // keepLogin renews the certificate from `millrace login` whenever it is due, until ctx is cancelled. A shared page

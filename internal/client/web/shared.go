@@ -66,18 +66,20 @@ func (s *SharedSite) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	// Other applications behind the same proxy have the same origin, and must not see the secret.
 	w.Header().Set("Referrer-Policy", "no-referrer")
 	first, _, hasSlash := strings.Cut(strings.TrimPrefix(r.URL.Path, "/"), "/")
-	switch {
-	case !sameKey(first, s.secret):
+	if !sameKey(first, s.secret) {
 		send(w, r, http.StatusUnauthorized, page.Frame{Shared: true}, page.Problem{
 			Title: "This page needs its link", Text: "Ask the person who shares it for the current link.",
 		})
-	case hasSlash:
-		s.pages.ServeHTTP(w, r)
-	default:
+		return
+	}
+	admitConnection(r)
+	if !hasSlash {
 		// http.Redirect would make the path absolute, and so drop a proxy's prefix.
 		w.Header().Set("Location", s.secret+"/")
 		w.WriteHeader(http.StatusSeeOther)
+		return
 	}
+	s.pages.ServeHTTP(w, r)
 }
 
 func (s *SharedSite) job(r *http.Request) (page.View, *pb.Overview, error) {

@@ -11,6 +11,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/resolver"
 	"google.golang.org/grpc/test/bufconn"
 	"google.golang.org/protobuf/proto"
 
@@ -38,9 +39,15 @@ func (n *network) dial(ctx context.Context, address string) (net.Conn, error) {
 func (n *network) options() []grpc.DialOption {
 	return []grpc.DialOption{
 		grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithContextDialer(n.dial),
+		grpc.WithResolvers(noDNS{resolver.Get("passthrough")}),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(64<<20), grpc.MaxCallSendMsgSize(64<<20)),
 	}
 }
+
+// noDNS passes host names to the dialer unresolved, because a real lookup cannot run in a synctest bubble.
+type noDNS struct{ resolver.Builder }
+
+func (noDNS) Scheme() string { return "dns" }
 
 // world is a coordinator that serves over an in-memory connection. In a synctest bubble, its time is
 // fake, and a leaked goroutine fails the test.

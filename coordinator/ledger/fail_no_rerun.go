@@ -46,7 +46,8 @@ func (l *Ledger) interrupt(batch *batch, worker plan.WorkerID, reason string) {
 }
 
 // abandon handles a batch that is used up. If its only allowed attempt was interrupted, the job fails
-// only after its other batches have finished. Failing at once would interrupt those batches too.
+// only after its other batches have finished. Failing at once would interrupt those batches too. A paused job waits
+// as well, because its other batches can run only after it is resumed.
 func (l *Ledger) abandon(batch *batch) {
 	job := batch.stage.job
 	interrupted := batch.lastErr.class == plan.ClassExpired
@@ -55,7 +56,7 @@ func (l *Ledger) abandon(batch *batch) {
 		l.giveUpCall(batch)
 	case batch.lost >= l.cfg.MaxLost:
 		l.failAfterOthers(batch)
-	case interrupted && job.leases > 0:
+	case interrupted && (job.leases > 0 || job.Paused):
 		l.delay(batch, time.Second)
 	case interrupted:
 		l.failJobBy(batch, strings.TrimSuffix(noSecondAttempt+": "+batch.lastErr.reason, ": "))

@@ -163,6 +163,18 @@ func (l *Ledger) jobPaused(e JobPaused) AnswerCode {
 	return AnswerOK
 }
 
+// PauseAll returns one fact for each unfinished job, which pauses the job at the given wall-clock time. It is meant
+// for the state of a restored backup, which has no leader yet.
+func PauseAll(s *state.State, wall plan.Time) (pauses []state.Fact) {
+	at := startTime(s, wall)
+	for _, job := range s.Jobs {
+		if !job.Phase.Over() {
+			pauses = append(pauses, &facts.PauseSet{Job: uint64(job.ID), Paused: true, At: int64(at)})
+		}
+	}
+	return pauses
+}
+
 func (l *Ledger) jobRemoved(e JobRemoved) AnswerCode {
 	switch job := l.state.Job(e.Job); {
 	case job == nil:

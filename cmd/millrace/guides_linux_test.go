@@ -133,7 +133,7 @@ func TestGuidesAsWritten(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			w, steps := parallel(t, nil), readGuide(t, path)
 			needToolsOf(t, steps)
-			w.copyTracked("examples")
+			w.copyTracked("examples", "deploy")
 			w.env = []string{"PATH=" + filepath.Dir(millrace) + ":" + os.Getenv("PATH")}
 			// Run the go command in the repository, because the test's folder is not a Go module.
 			for i, s := range steps {

@@ -27,7 +27,8 @@ import (
 const storeLong = `Maintain a coordinator's store: the folder or bucket (--store) that holds the
 job log and the results.
 
-To back up a store, copy its log folder first and then the rest. To restore it,
+To back up a store, copy its folders log, jobs and bookmarks in that order, and
+check the copy; docs/guides/backup.md has a script for this. To restore it,
 copy the backup to a new location, run millrace admin store restored on the
 copy, and start the coordinators with it.`
 
@@ -39,9 +40,23 @@ that names the object. The exit status is 1 if there is a problem.
 The check only reads. Coordinators can keep running, and the store can be a
 read-only backup.`
 
-const storeRestoredLong = `Give a restored backup's log a new name, so that new leases can't be confused
-with leases granted after the backup. This changes the job IDs. Run this command
-before any coordinator uses the copy.`
+const storeRestoredLong = `Prepare a copy of a backup, before any coordinator uses it. If the command fails
+or is interrupted, run it again.
+
+Every unfinished job is paused, because it may have finished or been cancelled
+after the backup. Continue a job with millrace resume, which repeats the work
+done since the backup, even with --retries 0. Bans made after the backup are
+gone, so repeat them with millrace admin ban.
+
+The log also gets a new name, so that new leases can't be confused with leases
+granted after the backup. This changes the job IDs.`
+
+const (
+	resumeAdvice = `%s paused: continue with millrace resume ID, or use millrace cancel ID
+a resumed job repeats the work done since the backup, even with --retries 0
+`
+	banAdvice = "bans made after the backup are gone: repeat them with millrace admin ban NAME\n"
+)
 
 func (a *app) storeCommand() *cobra.Command {
 	cmd := &cobra.Command{
@@ -227,7 +242,7 @@ func (a *app) printStoreReport(r log.Report, runs, bookmarks int) error {
 	return a.print("%s: %s\n", strings.Join(checked, "; "), verdict)
 }
 
-// prepareRestored renames the job log in a restored backup, which changes all job IDs. It fails if the log is
+// prepareRestored pauses the unfinished jobs of a restored backup, and renames its log. It fails if the log is
 // unreadable. Unless --force is set, it also fails if the coordinator that wrote the log is still running, because
 // the store may then be the original and not a backup.
 func (a *app) prepareRestored(ctx context.Context, s store.Store, force bool) error {
@@ -244,12 +259,17 @@ func (a *app) prepareRestored(ctx context.Context, s store.Store, force bool) er
 			return failed(fmt.Errorf("the coordinator at %s wrote this log and is still running; if this store is a copy, add --force", view.Plain(report.Leader)))
 		}
 	}
-	name, err := log.Rename(ctx, s)
+	name, paused, err := coordinator.PrepareRestored(ctx, s)
 	if err != nil {
 		return failed(err)
 	}
-	if a.json {
-		return a.printJSON(map[string]string{"log": name.String()})
+	advice := banAdvice
+	if paused > 0 {
+		advice = fmt.Sprintf(resumeAdvice, view.Count(int64(paused), "unfinished job is", "unfinished jobs are")) + advice
 	}
-	return a.print("the log is %s now: start the coordinators with this store, and see millrace list for the new job IDs\n", name)
+	if a.json {
+		fmt.Fprint(a.stderr, advice)
+		return a.printJSON(map[string]any{"log": name.String(), "paused": paused})
+	}
+	return a.print("the log is %s now: start the coordinators with this store, and see millrace list for the new job IDs\n%s", name, advice)
 }

@@ -81,6 +81,7 @@ func TestRestoredJobsWaitUntilResumed(t *testing.T) {
 				serve := func(address string, do func(*world)) {
 					w := newWorld(t, &network{}, lasting(s, address))
 					defer w.close()
+					synctest.Wait() // until the coordinator has read the log
 					do(w)
 					w.kill()
 				}

@@ -24,7 +24,7 @@ func Rename(ctx context.Context, s store.Store) (consensus.Name, error) {
 }
 
 // Amend appends facts to a log that no coordinator uses, and returns once they are durable. It calls decide only after
-// it has begun its own term, so the facts are never written after an entry that decide could not read in the store.
+// it has begun its own term, so decide sees every earlier entry.
 func Amend(ctx context.Context, s store.Store, decide func() ([][]byte, error)) error {
 	l, err := takeOver(ctx, s, false)
 	if err != nil {

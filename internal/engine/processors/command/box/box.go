@@ -100,7 +100,7 @@ func Open(config Config) (*Box, error) {
 		b.Logger.Warn("programs run without a sandbox, and can read everything that the worker's user can, including its keys",
 			"reason", err, "hint", hint+"; or use --sandbox off")
 	}
-	if err := b.checkSecrets(); b.Sandboxed() && err != nil {
+	if err := b.checkSecrets(); err != nil {
 		if b.Sandbox == On && !b.TrustedUsers {
 			return nil, err
 		}

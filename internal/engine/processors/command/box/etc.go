@@ -171,8 +171,10 @@ func (e *etcCopy) copyEntry(from *os.Root, name string, inPublicFolder bool) err
 			return omitUnreadable(err)
 		}
 		defer below.Close()
-		if opened, err := below.Stat("."); err != nil || !isSame(info, opened) {
+		if opened, err := below.Stat("."); err != nil {
 			return omitUnreadable(err)
+		} else if !isSame(info, opened) {
+			return nil // it has just been replaced, so leave it for the next refresh
 		}
 		return e.copyFolder(below, name, public)
 	case info.Mode().Type() == fs.ModeSymlink:
@@ -187,8 +189,7 @@ func (e *etcCopy) copyEntry(from *os.Root, name string, inPublicFolder bool) err
 	return e.replace(to, func(staged string) error { return os.WriteFile(staged, nil, 0o600) })
 }
 
-// isSame reports whether an open file is the one whose permissions were checked. If it isn't, the entry has just been
-// replaced, and is left for the next refresh.
+// isSame reports whether an open file is the one whose permissions were checked.
 func isSame(checked, opened fs.FileInfo) bool {
 	return os.SameFile(checked, opened) && checked.Mode() == opened.Mode()
 }
@@ -217,8 +218,10 @@ func (e *etcCopy) copyFile(from *os.Root, info fs.FileInfo, to string) error {
 		return omitUnreadable(err)
 	}
 	defer file.Close()
-	if opened, err := file.Stat(); err != nil || !isSame(info, opened) {
+	if opened, err := file.Stat(); err != nil {
 		return err
+	} else if !isSame(info, opened) {
+		return nil // it has just been replaced, so leave it for the next refresh
 	}
 	return e.replace(to, func(staged string) error {
 		out, err := os.OpenFile(staged, os.O_WRONLY|os.O_CREATE|os.O_EXCL, mode)

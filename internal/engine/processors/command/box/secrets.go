@@ -17,6 +17,9 @@ type Secret struct {
 
 // checkSecrets returns an error that names each secret that programs can see, and says how to hide it.
 func (b *Box) checkSecrets() (err error) {
+	if !b.Sandboxed() {
+		return nil
+	}
 	folders := []Secret{{"temporary folder (--temp-dir)", b.Temp}, {"cache folder (--cache-dir)", b.Cache}}
 	if _, err := os.Stat(settings); err == nil {
 		folders = append(folders, Secret{"configuration folder", settings})

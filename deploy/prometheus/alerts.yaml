@@ -26,7 +26,7 @@ groups:
 
       # max() drops the instance label, because another coordinator reports the count after a failover.
       - alert: MillraceStandbyLost
-        expr: max(millrace_standbys) < max(max_over_time(millrace_standbys[1d])) unless max(millrace_handed_over) == 1
+        expr: max(millrace_standbys) < max(max_over_time(millrace_standbys[1d])) - max(millrace_handed_over)
         for: 15m
         labels: {severity: warning}
         annotations:

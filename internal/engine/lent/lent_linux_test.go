@@ -10,6 +10,8 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"golang.org/x/sys/unix"
 
@@ -136,4 +138,21 @@ func TestDeepAndLockedFoldersAreRemoved(t *testing.T) {
 			parent.Close()
 		}
 	}
+}
+
+func TestAFailedRemovalIsRepeated(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		parent := t.TempDir()
+		f := must.Get(Make(parent, "uploads-"))
+		must.OK(t, f.MkdirAll("old"))
+		f.Close() // like a peer that keeps locking the folder, this makes every access fail
+		if f.Discard() == nil {
+			t.Fatal("the first removal has succeeded")
+		}
+		must.OK(t, os.MkdirAll(f.Path("new"), 0o700))
+		<-time.After(2 * retryAfter)
+		if left := must.Get(filepath.Glob(parent + "/*/*")); len(left) != 1 || left[0] != f.Path("new") {
+			t.Errorf("got %q, want only the new folder", left)
+		}
+	})
 }

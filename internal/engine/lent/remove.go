@@ -8,6 +8,8 @@ import (
 	"os"
 	"path/filepath"
 	"strconv"
+	"strings"
+	"time"
 )
 
 // Remove removes an entry and everything below it, however deep, and even if a program has taken permissions away
@@ -25,7 +27,8 @@ func (f *Folder) Remove(name string) error {
 	return Of(below).emptyAndRemove(func() error { return f.root.Remove(name) })
 }
 
-// Discard removes the folder with its content, and closes it. A nil Folder has nothing to remove.
+// Discard removes the folder with its content, and closes it. A nil Folder has nothing to remove. If the removal
+// fails, Discard returns the error, and keeps trying in the background.
 func (f *Folder) Discard() error {
 	if f == nil {
 		return nil
@@ -33,7 +36,7 @@ func (f *Folder) Discard() error {
 	defer f.Close()
 	path := f.root.Name()
 	_ = os.Chmod(path, 0o700) // by its path, because a locked root can't resolve even "."
-	return f.emptyAndRemove(func() error { return os.Remove(path) })
+	return retryIfFailed(path, f.emptyAndRemove(func() error { return os.Remove(path) }))
 }
 
 // Discard opens and discards a lent folder, or a folder of the worker that contains lent folders. The folder may be
@@ -48,9 +51,32 @@ func Discard(path string) error {
 		f, err = Open(path)
 	}
 	if err != nil {
-		return unlessMissing(err)
+		return retryIfFailed(path, unlessMissing(err))
 	}
 	return f.Discard()
+}
+
+// retryAfter is the pause between two attempts to discard a folder.
+const retryAfter = 10 * time.Second
+
+// retryIfFailed returns err, and unless that is nil, discards the folder again later. Another job that holds a descriptor
+// of the folder can keep locking it, but only until that job ends. The folder is renamed first, because the worker may
+// use its name again.
+func retryIfFailed(path string, err error) error {
+	if err == nil {
+		return nil
+	}
+	const mark = ".discarded-"
+	name, _, _ := strings.Cut(filepath.Base(path), mark)
+	aside := filepath.Join(filepath.Dir(path), name+mark+rand.Text())
+	if before, statErr := os.Lstat(path); statErr == nil && os.Rename(path, aside) == nil {
+		time.AfterFunc(retryAfter, func() {
+			if now, err := os.Lstat(aside); err == nil && now.IsDir() && os.SameFile(before, now) {
+				_ = Discard(aside)
+			}
+		})
+	}
+	return err
 }
 
 // emptyAndRemove sweeps the folder until removeEmpty succeeds, or until a sweep makes no progress. One sweep may not

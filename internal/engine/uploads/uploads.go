@@ -106,11 +106,17 @@ func (u *Uploads) End(number uint64) error {
 	if u == nil {
 		return nil
 	}
+	// Don't hold the mutex meanwhile, because a hostile program can prolong the removal.
+	return lent.Discard(u.forget(number))
+}
+
+// forget drops a job and its copies, and returns their folder, or "" if the job is unknown.
+func (u *Uploads) forget(number uint64) string {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	j := u.jobs[number]
 	if j == nil {
-		return nil
+		return ""
 	}
 	delete(u.jobs, number)
 	for _, c := range u.copies {
@@ -118,7 +124,7 @@ func (u *Uploads) End(number uint64) error {
 			u.drop(c)
 		}
 	}
-	return lent.Discard(j.folder)
+	return j.folder
 }
 
 // drop forgets a copy.

@@ -143,10 +143,7 @@ func (b *Box) openSandbox() (err error) {
 	}
 	b.ownSockets = true
 	b.ownSockets = b.try() == nil // it fails on old kernels, and with a setuid bwrap
-	b.etc = &etcCopy{source: etc, path: filepath.Join(resolved(b.Temp), "etc")}
-	for _, path := range slices.Concat(b.Roots, b.Read, b.Programs) {
-		b.etc.mounts = append(b.etc.mounts, withResolved(path)...)
-	}
+	b.etc = b.newEtcCopy()
 	return nil
 }
 

@@ -34,9 +34,22 @@ type etcCopy struct {
 	// mounts are the paths that the operator lets programs read. bubblewrap cannot create a mount point in a read-only
 	// folder, so a private entry that leads to one of them gets an empty placeholder.
 	mounts []string
+	// secrets are never copied, in case a careless rotation makes one public after the worker has checked them.
+	secrets []string
 
 	mu   sync.Mutex
 	made bool // the copy has been complete once
+}
+
+func (b *Box) newEtcCopy() *etcCopy {
+	e := &etcCopy{source: etc, path: filepath.Join(resolved(b.Temp), "etc")}
+	for _, path := range slices.Concat(b.Roots, b.Read, b.Programs) {
+		e.mounts = append(e.mounts, withResolved(path)...)
+	}
+	for _, secret := range b.Secrets {
+		e.secrets = append(e.secrets, withResolved(secret.Path)...)
+	}
+	return e
 }
 
 // RefreshEtc keeps the programs' copy of /etc up to date until ctx ends. Without a sandbox, it returns at once.
@@ -160,7 +173,7 @@ func (e *etcCopy) copyEntry(from *os.Root, name string, inPublicFolder bool) err
 		return omitUnreadable(err)
 	}
 	path, to := filepath.Join(etc, name), filepath.Join(e.path, name)
-	public := inPublicFolder && isPublic(path, info.Mode())
+	public := inPublicFolder && isPublic(path, info.Mode()) && !slices.Contains(e.secrets, path)
 	leadsToMount := slices.ContainsFunc(e.mounts, func(mount string) bool { return inside(path, mount) })
 	switch {
 	case !public && !leadsToMount:

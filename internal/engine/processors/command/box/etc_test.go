@@ -100,3 +100,11 @@ func TestARemovedCopyIsMadeAgain(t *testing.T) {
 	must.OK(t, e.ensure())
 	e.check(t, listing{"hosts": "public"})
 }
+
+func TestAKnownSecretStaysOutIfItBecomesPublic(t *testing.T) {
+	e := newCopy(t, `echo secret >key; chmod 600 key`)
+	e.secrets = []string{"/etc/key"}
+	e.changeSource(t, `chmod 644 key`)
+	must.OK(t, e.refresh())
+	e.check(t, listing{})
+}

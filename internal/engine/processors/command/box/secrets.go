@@ -37,7 +37,7 @@ func (b *Box) checkSecrets() (err error) {
 func (b *Box) checkSecret(secret Secret, safePlace string) error {
 	path := resolved(secret.Path)
 	if isCopied(path) {
-		return fmt.Errorf("programs can read the worker's %s, because every user may read %s: run chmod o-r on it, or move it to %s",
+		return fmt.Errorf("every user's programs can read the worker's %s at %s: run chmod o-r on it, or move it to %s",
 			secret.What, path, safePlace)
 	}
 	if i := slices.IndexFunc(b.seen, func(folder string) bool { return inside(folder, path) }); i >= 0 {

@@ -10,7 +10,6 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/internal/cluster/identity"
-	"github.com/millrace/millrace/internal/contract/rpc"
 )
 
 // routing says whether this coordinator currently serves calls, rejects them, or makes them wait.
@@ -51,8 +50,8 @@ func (c *Coordinator) leading(ctx context.Context) (*leader, error) {
 	}
 }
 
-// inboxItems is how many calls may wait for the owner goroutine. When the inbox is full, new calls are rejected
-// and sessions are slowed down.
+// inboxItems is how many calls may wait for the owner goroutine. When the inbox is full, clients and workers wait
+// for room, and are admitted in the order in which they arrived.
 const inboxItems = 4_096
 
 // inboxItem is a function for the owner goroutine to call.
@@ -91,11 +90,11 @@ func inspect[T any](ctx context.Context, c *Coordinator, f func(*owner) T) (none
 	}
 }
 
-// maxQueuedCalls is how many client calls may be in the inbox. Clients share this number fairly.
+// maxQueuedCalls is how many client calls may be in the inbox or in line for it. Clients share these places fairly, and
+// the messages of workers' sessions take none of them.
 const maxQueuedCalls = 64
 
-// try queues f to run in the owner goroutine. It waits while the caller has too many queued calls, but fails at
-// once if the inbox is full.
+// try is like post, but first takes one of the clients' places.
 func (l *leader) try(ctx context.Context, f func()) error {
 	caller := admission.Caller(ctx)
 	err := l.c.queuedCalls.Take(ctx, caller, 1)
@@ -107,8 +106,8 @@ func (l *leader) try(ctx context.Context, f func()) error {
 		return nil
 	case <-l.ctx.Done():
 		err = context.Cause(l.ctx)
-	default:
-		err = rpc.Errorf(api.Full, "%d calls wait for the coordinator already; try again in a moment", inboxItems)
+	case <-ctx.Done():
+		err = context.Cause(ctx)
 	}
 	l.c.queuedCalls.Give(caller, 1)
 	return err
@@ -152,8 +151,7 @@ func allowsStale(ctx context.Context) bool {
 	return allowed
 }
 
-// askAgain is like ask, but waits instead of failing if the inbox is full. Streams use it after they have been
-// admitted.
+// askAgain is like ask, but takes none of the clients' places. Streams use it after they have been admitted.
 func askAgain[T any](ctx context.Context, l *leader, f func() (T, error)) (T, error) {
 	return answered(ctx, l, l.post, f)
 }

@@ -179,3 +179,34 @@ func TestSlowCoordinatorsStayHealthy(t *testing.T) {
 		}
 	})
 }
+
+func TestWorkersCannotCrowdClientsOutOfTheInbox(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := newWorld(t, &network{}, lasting(store.NewMemory(), one))
+		defer w.close()
+		l := must.Get(w.c.leading(w.ctx))
+		wake := w.hang()
+		flood, stop := context.WithCancel(w.ctx)
+		defer stop()
+		for range 1000 {
+			go func() {
+				for flood.Err() == nil {
+					_ = l.post(flood, func() {})
+				}
+			}()
+		}
+		synctest.Wait()
+		answers := make(chan error, maxQueuedCalls)
+		for range maxQueuedCalls {
+			go func() {
+				_, err := ask(allowingStale(w.ctx, true), l, func() (bool, error) { return true, nil })
+				answers <- err
+			}()
+		}
+		synctest.Wait()
+		wake()
+		for range maxQueuedCalls {
+			must.OK(t, <-answers)
+		}
+	})
+}

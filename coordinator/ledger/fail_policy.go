@@ -42,7 +42,7 @@ var failures = map[plan.Class]struct {
 	plan.ClassBadData:      {spends: true, certain: true, bisects: true, outage: true},
 	plan.ClassExpired:      {lack: why.Failed},                 // see batchLost
 	plan.ClassCrashed:      {ofHost: "a worker crashed there"}, // see isolate
-	plan.ClassUnavailable:  {spends: true, ofHost: "it could not reach a bucket or a server"},
+	plan.ClassUnavailable:  {spends: true, ofHost: "it could not exchange data with a bucket, a server or the coordinator"},
 }
 
 // attemptError describes a failed attempt.

@@ -128,7 +128,7 @@ func (l *Ledger) askHolders(job *job) {
 	for _, h := range job.handOvers {
 		switch worker := l.fleet.Get(h.worker); {
 		case h.over:
-		case worker == nil || worker.Dead(l.now) || l.now >= max(worker.Heard, worker.AwaySince, l.resumedAt).Add(l.cfg.Fleet.Lease):
+		case worker == nil || worker.Dead(l.now) || l.now >= max(silentSince(worker), l.resumedAt).Add(l.cfg.Fleet.Lease):
 			l.endHandOver(job, h)
 		case worker.Attached && worker.Session != h.session:
 			h.session = worker.Session
@@ -138,6 +138,14 @@ func (l *Ledger) askHolders(job *job) {
 	if job.awaitedHolder() != nil {
 		l.scheduleJob(job, l.now.Add(l.cfg.Fleet.Heartbeat), l.askHolders)
 	}
+}
+
+// silentSince returns when a holder last had a session that could deliver an answer.
+func silentSince(worker *workers.Worker) plan.Time {
+	if worker.Flapping() {
+		return worker.Renewed
+	}
+	return max(worker.Heard, worker.AwaySince)
 }
 
 func (l *Ledger) handedOver(e HandedOver) {

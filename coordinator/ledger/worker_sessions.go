@@ -100,6 +100,9 @@ func (l *Ledger) adopt(worker *workers.Worker, h *workpb.HeldLease) bool {
 		}
 		return lease.worker == worker
 	}
+	if worker.Flapping() {
+		return false // adopting an expired lease would renew it
+	}
 	batch := l.batchToAdopt(worker, h)
 	if batch == nil {
 		return false
@@ -291,8 +294,10 @@ func (l *Ledger) heartbeat(e Heartbeat) {
 		return
 	}
 	l.dead.remove(worker.Worker) // it was only suspended
-	worker.Renewed = l.now
-	l.fleet.Hear(worker, l.now)
+	if worker.Flapping() {
+		l.notifyWorker(worker)
+	}
+	l.fleet.Renew(worker, l.now)
 	worker.UsedCores = e.UsedCores
 	worker.UsedMemory = e.UsedMemory
 	if worker.DiskFull != e.DiskFull {

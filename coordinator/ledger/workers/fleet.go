@@ -8,6 +8,8 @@
 // There is one exception. If a worker has a supervisor and its session has ended, a report from gossip doesn't count as
 // a sign, because the supervisor may be starting a new process.
 //
+// An attach alone doesn't show that a session works. See Worker.Flapping.
+//
 // This package is not part of the public API, and makes no compatibility promise.
 package workers
 
@@ -183,6 +185,11 @@ func (f *Fleet) Attach(h Hello, cordoned bool, at plan.Time) (*Worker, Refusal, 
 	if worker.unattachedOpinion.incarnation <= h.Incarnation {
 		worker.unattachedOpinion = unattachedOpinion{}
 	}
+	if worker.Session != 0 && worker.Incarnation == h.Incarnation {
+		worker.reconnects++
+	} else {
+		worker.reconnects = 0
+	}
 	worker.setEnd(h, at)
 	worker.Hello = h
 	worker.Cordoned = cordoned
@@ -194,7 +201,9 @@ func (f *Fleet) Attach(h Hello, cordoned bool, at plan.Time) (*Worker, Refusal, 
 	worker.portClosed = false
 	worker.AttachedAt = at
 	worker.Heard = at
-	worker.Renewed = at
+	if !worker.Flapping() {
+		worker.Renewed = at
+	}
 	worker.Credit = 0
 	worker.Heartbeat = f.heartbeat()
 	f.Version++

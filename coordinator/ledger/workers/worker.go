@@ -46,6 +46,7 @@ type Worker struct {
 	unattachedOpinion unattachedOpinion // gossip's report on another process with this worker's name
 	portClosed        bool              // its address has refused a connection since its session broke
 	silent            bool              // a lease expired, and no message has come since
+	reconnects        int               // how often its process has attached again since its last heartbeat
 	lastFailed        bool              // its last attempt has failed
 	ready             bool              // the value of Ready at the last reindex
 	free              int               // the number of free slots at the last reindex
@@ -93,11 +94,16 @@ func (worker *Worker) State() pb.WorkerState {
 		return pb.WorkerState_WORKER_STATE_DRAINING
 	case worker.Cordoned:
 		return pb.WorkerState_WORKER_STATE_CORDONED
-	case worker.silent || worker.gossipSuspects():
+	case worker.silent || worker.Flapping() || worker.gossipSuspects():
 		return pb.WorkerState_WORKER_STATE_SUSPECTED
 	}
 	return pb.WorkerState_WORKER_STATE_READY
 }
+
+// Flapping reports whether the worker keeps reconnecting without delivering a heartbeat, as it does when its network
+// drops large packets. Until a heartbeat arrives, it gets no leases, and attaching renews none. The first reconnection
+// doesn't count, or a short outage would cost running work.
+func (worker *Worker) Flapping() bool { return worker.reconnects > 1 }
 
 // silentAt is when the worker counts as silent: three heartbeat intervals after its last message.
 func (worker *Worker) silentAt() plan.Time { return worker.Heard.Add(3 * worker.Heartbeat) }
@@ -135,6 +141,14 @@ func (worker *Worker) RecheckAt() plan.Time {
 		return worker.silentAt()
 	}
 	return plan.Never
+}
+
+// Renew records a heartbeat, which renews the worker's leases.
+func (f *Fleet) Renew(worker *Worker, at plan.Time) {
+	worker.Renewed = at
+	worker.reconnects = 0
+	f.Hear(worker, at)
+	f.reindex(worker)
 }
 
 // Hear records a message from a worker.
@@ -223,6 +237,8 @@ func (worker *Worker) Free() int { return max(worker.Slots-worker.Taken, 0) }
 func (worker *Worker) LivenessReason(at plan.Time) string {
 	suspected := worker.gossipSuspects()
 	switch {
+	case worker.Flapping() && !worker.Dead(at):
+		return "it keeps reconnecting without delivering a heartbeat, so its network may be dropping large packets (check the MTU)"
 	case worker.SessionOpinion(at) == pb.SessionOpinion_SESSION_OPINION_SILENT && suspected:
 		return "it is silent, and " + opinions[worker.opinion]
 	case worker.SessionOpinion(at) == pb.SessionOpinion_SESSION_OPINION_SILENT:
@@ -258,7 +274,7 @@ func (worker *Worker) SessionOpinion(at plan.Time) pb.SessionOpinion {
 		return pb.SessionOpinion_SESSION_OPINION_UNSPECIFIED
 	case !worker.Attached:
 		return pb.SessionOpinion_SESSION_OPINION_BROKEN
-	case worker.silent || at >= worker.silentAt():
+	case worker.silent || worker.Flapping() || at >= worker.silentAt():
 		return pb.SessionOpinion_SESSION_OPINION_SILENT
 	}
 	return pb.SessionOpinion_SESSION_OPINION_ALIVE

@@ -111,8 +111,7 @@ func doneWith(l *workpb.LeaseProof, plan *workpb.Plan, out *workpb.Output) *work
 
 // callStore performs a store operation through the coordinator.
 func callStore(ctx context.Context, t *testing.T, conn *grpc.ClientConn, op remote.Op, name string) error {
-	objects := remote.New(t.TempDir())
-	objects.Use(conn)
+	objects := remote.New(t.TempDir(), remote.LinkOver(conn, ""))
 	switch op {
 	case remote.Create:
 		return objects.Create(ctx, name, strings.NewReader("x"))

@@ -18,6 +18,7 @@ import (
 
 	"github.com/millrace/millrace/internal/base/linkwait"
 	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/internal/storage/store/remote"
@@ -28,7 +29,8 @@ import (
 type access struct {
 	direct  atomic.Pointer[store.Store] // nil while calls go through the coordinator
 	remote  *remote.Client
-	distant atomic.Bool // the coordinator is on another machine, or its store is a bucket
+	data    *remote.Link // carries the calls of remote, and the streams that the coordinator relays
+	distant atomic.Bool  // the coordinator is on another machine, or its store is a bucket
 	// indirect means that calls go through the coordinator because direct access is disabled or has failed. It is
 	// false while the first search for the store is still running.
 	indirect atomic.Bool
@@ -37,18 +39,23 @@ type access struct {
 	toCoordinator linkwait.Link
 
 	// The agent's mutex guards the fields below.
-	//
-	// conn carries the store calls and the streams that go through the coordinator. The session has its own
-	// connection, so heartbeats never wait behind data.
-	conn       Conn
 	opened     map[string]store.Store // the stores that were opened directly, by address
 	probe      string                 // the name of the current coordinator's probe; see checkProbe
 	stopSearch context.CancelFunc     // ends the retries of findStore
 }
 
-func newAccess(temp string, hasOrigin bool) *access {
-	s := &access{remote: remote.New(temp), toCoordinator: linkwait.Coordinator, opened: map[string]store.Store{}, stopSearch: func() {}}
-	if hasOrigin {
+func (a *Agent) newAccess() *access {
+	s := &access{toCoordinator: linkwait.Coordinator, opened: map[string]store.Store{}, stopSearch: func() {}}
+	s.data = &remote.Link{Dial: a.config.DialLeader, GaveUp: func(ctx context.Context, err error) {
+		a.log.Warn("a transfer was given up", "error", err)
+		// Tell the attempt directly, because a decoder or the user's code could mistake the error for a bad record.
+		_ = source.ReportFailure(ctx, err)
+	}}
+	if s.data.Dial == nil {
+		s.data.Dial = a.config.Dial
+	}
+	s.remote = remote.New(a.temp.Path(), s.data)
+	if a.config.Roots.Origin() != nil {
 		s.toCoordinator = linkwait.Origin
 	}
 	return s
@@ -61,18 +68,9 @@ func (a *Agent) connectStore(coordinator string, distant bool, r *workpb.Attache
 	if a.access == nil {
 		return
 	}
-	conn, err := a.config.Dial(coordinator)
-	if err != nil {
-		a.log.Warn("no connection for outputs", "coordinator", coordinator, "error", err)
-		return
-	}
 	s := a.access
-	s.remote.Use(conn)
+	s.data.Attach(remote.Leader{Address: coordinator, Term: r.GetTerm()})
 	s.distant.Store(distant || a.config.Roots.Origin() != nil || location.IsURL(r.GetStore()))
-	if s.conn != nil {
-		s.conn.Close() // calls in progress on the old connection fail and are retried
-	}
-	s.conn = conn
 	a.useProbe(r, r.GetStoreProbe())
 }
 
@@ -250,8 +248,6 @@ func (s *access) Close() error {
 	for _, opened := range s.opened {
 		faults = append(faults, opened.Close())
 	}
-	if s.conn != nil {
-		faults = append(faults, s.conn.Close())
-	}
+	s.data.Close()
 	return errors.Join(faults...)
 }

@@ -119,7 +119,7 @@ func New(config Config) (*Agent, error) {
 	a.draining, a.noteDraining = context.WithCancel(context.Background())
 	a.signalled, a.noteSignal = context.WithCancel(context.Background())
 	if a.store == nil {
-		a.access = newAccess(folder.Path(), config.Roots.Origin() != nil)
+		a.access = a.newAccess()
 		a.store = a.access
 	}
 	if err := a.openSandbox(); err != nil {
@@ -217,6 +217,9 @@ func (a *Agent) step(e session.Event) {
 	now := session.Time(awake.Since(a.started))
 	for _, effect := range a.machine.Step(now, rand.Uint64(), e) {
 		a.do(effect)
+	}
+	if a.access != nil && !a.machine.Attached() {
+		a.access.data.Detach()
 	}
 	if a.machine.Draining() {
 		a.noteDraining()

@@ -7,8 +7,6 @@ import (
 	"log/slog"
 	"time"
 
-	"google.golang.org/grpc"
-
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/cluster/holder"
 	"github.com/millrace/millrace/internal/cluster/supervisor"
@@ -20,6 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/roots"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
+	"github.com/millrace/millrace/internal/storage/store/remote"
 	"github.com/millrace/millrace/worker/session"
 )
 
@@ -27,10 +26,7 @@ import (
 const DefaultTempBytes = 64 << 30
 
 // Conn is a connection to a coordinator.
-type Conn interface {
-	grpc.ClientConnInterface
-	Close() error
-}
+type Conn = remote.Conn
 
 // Config configures a worker.
 type Config struct {
@@ -114,6 +110,8 @@ type Config struct {
 	// Dial connects to the coordinator at an address, or to the last known leader if the address is empty. It
 	// doesn't wait for an answer.
 	Dial func(address string) (Conn, error)
+	// DialLeader makes the data connection. Unlike Dial, it must not fall back to other coordinators. Default: Dial.
+	DialLeader func(address string) (Conn, error)
 	// Store is the store of a coordinator in this process. If it is nil, the worker looks for the store each time
 	// that it attaches to a coordinator.
 	Store store.Store

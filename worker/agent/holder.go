@@ -43,7 +43,7 @@ func (a *Agent) handOverAtDrain() {
 
 // receiveHolding carries out the coordinator's orders about held outputs. It works in the background, because a
 // slow disk must not block the session.
-func (a *Agent) receiveHolding(l *link, r *workpb.SessionResponse) {
+func (a *Agent) receiveHolding(r *workpb.SessionResponse) {
 	if objects := r.GetDropHeld(); len(objects) > 0 {
 		a.workers.Go(func() { a.holder.Drop(objects...) })
 	}
@@ -51,7 +51,10 @@ func (a *Agent) receiveHolding(l *link, r *workpb.SessionResponse) {
 		a.workers.Go(func() {
 			a.holder.HandOver(a.ctx, job)
 			a.post(func() {
-				l.queue(func(request *workpb.SessionRequest) { request.HandedOver = append(request.HandedOver, job) })
+				// Answer in the current session, because on a bad link a hand-over may outlast every session that orders it.
+				if a.machine.Attached() {
+					a.link.queue(func(request *workpb.SessionRequest) { request.HandedOver = append(request.HandedOver, job) })
+				}
 			})
 		})
 	}

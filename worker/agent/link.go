@@ -219,7 +219,7 @@ func (a *Agent) received(l *link, from grpc.ClientStream, r *workpb.SessionRespo
 	}
 	a.step(session.Received{Session: l.number, Response: a.decode(r)})
 	a.receivePermits(r)
-	a.receiveHolding(l, r)
+	a.receiveHolding(r)
 	for _, ended := range r.GetEndedStages() {
 		a.workers.Go(func() { a.runner.EndStage(ended.GetJob(), ended.GetStage()) })
 	}

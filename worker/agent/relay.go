@@ -7,6 +7,8 @@ import (
 	"net"
 	"time"
 
+	"google.golang.org/grpc"
+
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/cluster/relay"
@@ -42,7 +44,7 @@ func (a *Agent) acceptDuring(ctx context.Context, keeper *running) (conn io.Read
 	relayed := make(chan io.ReadWriteCloser)
 	go func() {
 		for a.access != nil && ctx.Err() == nil {
-			if conn := a.callRelay(ctx, a.runner.Proof(keeper.lease)); conn != nil {
+			if conn, _ := a.callRelay(ctx, a.runner.Proof(keeper.lease)); conn != nil {
 				offer(ctx, conn, relayed, nil)
 				return
 			}
@@ -57,7 +59,8 @@ func (a *Agent) acceptDuring(ctx context.Context, keeper *running) (conn io.Read
 	return conn
 }
 
-// dialKeeper connects an executor to its stream's keeper. It retries until the attempt's context ends.
+// dialKeeper connects an executor to its stream's keeper. It retries until the attempt's context ends, or the link to
+// the coordinator is given up.
 func (a *Agent) dialKeeper(ctx context.Context, job uint64) (io.ReadWriteCloser, error) {
 	for ctx.Err() == nil {
 		switch keeper := a.keeperOf(job); {
@@ -69,8 +72,8 @@ func (a *Agent) dialKeeper(ctx context.Context, job uint64) (io.ReadWriteCloser,
 		case a.access == nil:
 			pause(ctx, keeperPause)
 		default:
-			if conn := a.callRelay(ctx, remote.LeaseOf(ctx)); conn != nil {
-				return conn, nil
+			if conn, err := a.callRelay(ctx, remote.LeaseOf(ctx)); err == nil || errors.Is(err, remote.ErrLink) {
+				return conn, err
 			}
 		}
 	}
@@ -94,16 +97,12 @@ func (a *Agent) keeperOf(job uint64) *running {
 }
 
 // callRelay waits until the coordinator connects a keeper with an executor. After a failure it pauses, and returns
-// nil. The call uses the same connection as store calls. So it doesn't delay heartbeats, and it ends at a
-// failover.
-func (a *Agent) callRelay(ctx context.Context, lease *workpb.LeaseProof) (conn io.ReadWriteCloser) {
-	a.mu.Lock()
-	coordinator := a.access.conn
-	a.mu.Unlock()
-	err := errors.New("the worker has no connection to the coordinator")
-	if coordinator != nil {
+// the error. The call uses the data connection, so it doesn't delay heartbeats.
+func (a *Agent) callRelay(ctx context.Context, lease *workpb.LeaseProof) (conn io.ReadWriteCloser, err error) {
+	err = a.access.data.Retry(ctx, func(coordinator grpc.ClientConnInterface) (err error) {
 		conn, err = relay.Connect(ctx, coordinator, lease)
-	}
+		return err
+	})
 	if err != nil && ctx.Err() == nil {
 		log := a.log.Debug
 		// Warn only about this error. Other failures are transient, or the session reports them.
@@ -113,7 +112,7 @@ func (a *Agent) callRelay(ctx context.Context, lease *workpb.LeaseProof) (conn i
 		log("a stream's keeper and executor could not be connected", "job", lease.GetRange().GetJob(), "error", err)
 		pause(ctx, relayPause)
 	}
-	return conn
+	return conn, err
 }
 
 // offer hands a connection to a keeper, and reports whether the keeper took it. If the channel gone is closed or

@@ -93,6 +93,11 @@ func (c *coordinators) dial(address string) (agent.Conn, error) {
 	if len(addresses) == 0 {
 		return nil, rpc.Errorf(api.Unavailable, "no coordinator is known yet")
 	}
+	return c.dialOnly(addresses...)
+}
+
+// dialOnly connects to the first of the addresses that answers.
+func (c *coordinators) dialOnly(addresses ...string) (agent.Conn, error) {
 	state := resolver.State{}
 	for _, address := range addresses {
 		state.Addresses = append(state.Addresses, resolver.Address{Addr: address})

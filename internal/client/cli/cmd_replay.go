@@ -148,8 +148,7 @@ func (a *app) replay(ctx context.Context, conn *connection, which batchChoice, o
 		return conn.callError(ctx, err)
 	}
 	err = temp.With(func(folder string) error {
-		inputs := far.New(folder)
-		inputs.Use(conn.Conn())
+		inputs := far.New(folder, far.LinkOver(conn.Conn(), conn.server))
 		return agent.Replay(ctx, agent.Config{
 			Name: "replay", Slots: max(int(batch.GetLease().GetSlots()), 1), MemoryBytes: embedded.DefaultMemory(), TempDir: folder,
 			AllowCommands: command.Allowed{command.Any}, Functions: a.functions, Store: inputs, Logger: a.logger(a.stderr),

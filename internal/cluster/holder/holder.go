@@ -295,8 +295,11 @@ func (h *Holder) Leave(ctx context.Context) {
 }
 
 // move uploads files to the store and deletes the local copies. It reports whether it has moved all of them. Each
-// file is still served until its upload is complete.
+// file is still served until its upload is complete. If the link to the coordinator is given up, move abandons the
+// remaining files, because each would take another minute to fail while their job waits.
 func (h *Holder) move(ctx context.Context, files []*file) bool {
+	ctx, abandon := context.WithCancel(ctx)
+	defer abandon()
 	var group errgroup.Group
 	group.SetLimit(uploads)
 	for _, f := range files {
@@ -308,6 +311,9 @@ func (h *Holder) move(ctx context.Context, files []*file) bool {
 				h.Drop(f.object)
 			} else if ctx.Err() == nil {
 				h.config.Logger.Warn("an output can't be moved to the store, so its job may start again", "object", f.object, "error", err)
+			}
+			if errors.Is(err, remote.ErrLink) {
+				abandon()
 			}
 			return err
 		})

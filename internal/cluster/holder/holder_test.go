@@ -9,6 +9,8 @@ import (
 	"math/rand/v2"
 	"net"
 	"slices"
+	"strconv"
+	"sync/atomic"
 	"testing"
 	"testing/iotest"
 	"testing/synctest"
@@ -18,6 +20,7 @@ import (
 	"github.com/millrace/millrace/internal/cluster/identity"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
+	"github.com/millrace/millrace/internal/storage/store/remote"
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
@@ -222,4 +225,32 @@ func TestOutputsLeaveRoomOnTheDisk(t *testing.T) {
 		t.Error("an output is on the disk")
 	}
 	s.wantContent(s.store)
+}
+
+// unreachableStore is a store behind a broken link. It counts the uploads that were tried until they were given up.
+type unreachableStore struct {
+	store.Store
+	givenUp atomic.Int32
+}
+
+func (s *unreachableStore) Create(ctx context.Context, _ string, _ io.Reader) error {
+	if ctx.Err() != nil {
+		return ctx.Err()
+	}
+	s.givenUp.Add(1)
+	return remote.ErrLink
+}
+
+func TestAHandOverEndsWithItsLink(t *testing.T) {
+	s, broken := newSite(t), &unreachableStore{}
+	s.store = broken
+	writer := s.worker("writer", len(content))
+	for i := range 5 * uploads {
+		outputs := writer.For(&workpb.Lease{MayHold: true, Range: &pb.Range{Job: 1}})
+		must.OK(t, outputs.Create(t.Context(), object+strconv.Itoa(i), bytes.NewReader(content[:10])))
+	}
+	writer.HandOver(t.Context(), 1)
+	if n := broken.givenUp.Load(); n == 0 || n > uploads {
+		t.Errorf("the job waited for %d uploads to be given up, want 1 to %d", n, uploads)
+	}
 }

@@ -29,6 +29,9 @@ const (
 	pingAfter, pingAnswer = 10 * time.Second, 10 * time.Second
 )
 
+// reconnect replaces gRPC's default backoff, which grows to two minutes.
+var reconnect = backoff.Config{BaseDelay: time.Second, Multiplier: 1.6, Jitter: 0.2, MaxDelay: connectWithin}
+
 // peer is a job's connection to another holder.
 type peer struct {
 	conn    *grpc.ClientConn // nil if this worker has no way to connect to the other holder
@@ -55,7 +58,7 @@ func (h *Holder) peer(job uint64, address string, facts uint64) *peer {
 		// The error is ignored: p.conn then stays nil, which marks the peer as failed below.
 		p.conn, _ = grpc.NewClient("passthrough:///"+address, grpc.WithTransportCredentials(h.config.Client),
 			grpc.WithNoProxy(), grpc.WithDisableServiceConfig(),
-			grpc.WithConnectParams(grpc.ConnectParams{Backoff: backoff.DefaultConfig, MinConnectTimeout: connectWithin}),
+			grpc.WithConnectParams(grpc.ConnectParams{Backoff: reconnect, MinConnectTimeout: connectWithin}),
 			grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: pingAfter, Timeout: pingAnswer}))
 	}
 	p.failed.Store(p.conn == nil)

@@ -10,13 +10,16 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/bucket"
+	remotestore "github.com/millrace/millrace/internal/storage/store/remote"
 )
 
-// RequestFailure converts an error from a bucket or web server request into an attempt's failure. It returns nil
-// for any other error. Such a failure is never blamed on the data, so no batch is bisected and no record is set
-// aside.
+// RequestFailure converts an error from a bucket, a web server or the link to the coordinator into an attempt's failure.
+// It returns nil for any other error. Such a failure is never blamed on the data, so no batch is bisected and no record
+// is set aside.
 func RequestFailure(err error) *processor.Failure {
 	switch {
+	case errors.Is(err, remotestore.ErrLink):
+		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_UNAVAILABLE, "%v", err)
 	case !errors.As(err, new(*bucket.Error)):
 		return nil
 	case errors.Is(err, bucket.ErrUnavailable):

@@ -7,71 +7,31 @@ import (
 	"io"
 	"io/fs"
 	"iter"
-	"sync/atomic"
-	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/contract/protocol"
-	"github.com/millrace/millrace/internal/contract/rpc"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
-// retryDelay is the wait before a retry.
-const retryDelay = 100 * time.Millisecond
-
-// Client is a store that is reached through a coordinator. It retries interrupted calls until
-// their context ends, because another coordinator may take over. It is safe for concurrent
-// use.
+// Client is a store that is reached through a coordinator. Its Link retries interrupted calls. It is safe for
+// concurrent use.
 type Client struct {
 	temp string
-	stub atomic.Pointer[stub]
+	link *Link
 }
-
-type stub struct{ workpb.StoreServiceClient }
 
 var _ store.Store = (*Client)(nil)
 
-// New returns a client whose calls wait until Use is called. Create spools its content to the
-// folder temp, so that it can retry.
-func New(temp string) *Client { return &Client{temp: temp} }
+// New returns a client that uses a link. Create spools its content to the folder temp, so that it can retry.
+func New(temp string, link *Link) *Client { return &Client{temp, link} }
 
-// Use sets the connection for new calls and for retries.
-func (c *Client) Use(conn grpc.ClientConnInterface) {
-	c.stub.Store(&stub{workpb.NewStoreServiceClient(conn)})
-}
-
-// retry repeats a call until it succeeds or fails permanently, or ctx ends.
 func (c *Client) retry(ctx context.Context, call func(workpb.StoreServiceClient) error) error {
-	for {
-		err := error(rpc.Errorf(api.Unavailable, "no coordinator is known yet"))
-		if stub := c.stub.Load(); stub != nil {
-			err = call(stub)
-		}
-		if !retryable(err) || ctx.Err() != nil {
-			return err
-		}
-		select {
-		case <-ctx.Done():
-			return ctx.Err()
-		case <-time.After(retryDelay):
-		}
-	}
-}
-
-// retryable reports whether a failed call should be retried. That is the case if the coordinator is unreachable or
-// no longer the leader, or if the connection was replaced during the call.
-func retryable(err error) bool {
-	if err == nil {
-		return false
-	}
-	code := api.CodeOf(err)
-	return code == api.Unavailable || code == api.NotLeader || code == api.Cancelled
+	return c.link.Retry(ctx, func(conn grpc.ClientConnInterface) error { return call(workpb.NewStoreServiceClient(conn)) })
 }
 
 // Create implements Store. If a retry finds that the object exists, Create succeeds. Outputs have unique names, so
@@ -81,12 +41,18 @@ func (c *Client) Create(ctx context.Context, name string, content io.Reader) err
 	defer spooled.close()
 	tries := 0
 	err := c.retry(ctx, func(client workpb.StoreServiceClient) error {
+		ctx, cancel := context.WithCancel(ctx)
+		defer cancel() // abort the stream on errors, so that the server doesn't see a clean end
+		stream, err := client.CreateObject(ctx)
+		if err != nil {
+			return err
+		}
 		data, err := spooled.open()
 		if err != nil {
 			return err
 		}
 		tries++
-		err = send(ctx, client, name, data)
+		err = send(ctx, stream, name, data)
 		if spooled.failed() {
 			return nil
 		}
@@ -102,13 +68,7 @@ func (c *Client) Create(ctx context.Context, name string, content io.Reader) err
 }
 
 // send makes one attempt to send an object.
-func send(ctx context.Context, client workpb.StoreServiceClient, name string, content io.Reader) error {
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel() // abort the stream on errors, so that the server doesn't see a clean end
-	stream, err := client.CreateObject(ctx, grpc.WaitForReady(true))
-	if err != nil {
-		return err
-	}
+func send(ctx context.Context, stream workpb.StoreService_CreateObjectClient, name string, content io.Reader) error {
 	message := &workpb.CreateObjectRequest{Name: name, Lease: LeaseOf(ctx)}
 	chunk := make([]byte, chunkBytes)
 	for {
@@ -195,7 +155,7 @@ func (r *reader) receive(client workpb.StoreServiceClient) (err error) {
 		if r.left > 0 {
 			request.Length = proto.Int64(r.left)
 		}
-		r.stream, err = client.ReadObject(r.ctx, request, grpc.WaitForReady(true))
+		r.stream, err = client.ReadObject(r.ctx, request)
 		if err != nil {
 			return err
 		}
@@ -218,7 +178,7 @@ func (c *Client) List(ctx context.Context, prefix, after string) iter.Seq2[store
 		request := &workpb.ListObjectsRequest{Prefix: prefix, After: after, Lease: LeaseOf(ctx)}
 		for page := (&workpb.ListObjectsResponse{More: true}); page.More; {
 			err := c.retry(ctx, func(client workpb.StoreServiceClient) (err error) {
-				page, err = client.ListObjects(ctx, request, grpc.WaitForReady(true))
+				page, err = client.ListObjects(ctx, request)
 				return err
 			})
 			if err != nil {
@@ -237,7 +197,7 @@ func (c *Client) List(ctx context.Context, prefix, after string) iter.Seq2[store
 // Delete implements Store.
 func (c *Client) Delete(ctx context.Context, name string) error {
 	return storeError("delete", name, c.retry(ctx, func(client workpb.StoreServiceClient) error {
-		_, err := client.DeleteObject(ctx, &workpb.DeleteObjectRequest{Name: name, Lease: LeaseOf(ctx)}, grpc.WaitForReady(true))
+		_, err := client.DeleteObject(ctx, &workpb.DeleteObjectRequest{Name: name, Lease: LeaseOf(ctx)})
 		return err
 	}))
 }
@@ -245,12 +205,12 @@ func (c *Client) Delete(ctx context.Context, name string) error {
 // CheckReader asks the coordinator whether another worker may read an output from this worker.
 func (c *Client) CheckReader(ctx context.Context, r *workpb.CheckReaderRequest) error {
 	return c.retry(ctx, func(client workpb.StoreServiceClient) error {
-		_, err := client.CheckReader(ctx, r, grpc.WaitForReady(true))
+		_, err := client.CheckReader(ctx, r)
 		return err
 	})
 }
 
-// Close does nothing: the caller of Use owns the connection.
+// Close does nothing: the caller of New owns the link.
 func (c *Client) Close() error { return nil }
 
 // storeError converts a gRPC error to the errors of package store, and adds context.

@@ -8,6 +8,7 @@ import (
 	"io"
 	"net"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"testing/iotest"
 
@@ -43,10 +44,32 @@ func start(t *testing.T, s store.Store) coordinator {
 	return coordinator{server, conn}
 }
 
+// worker is a client whose leader the test chooses.
+type worker struct {
+	*remote.Client
+	link remote.Link
+	conn atomic.Pointer[grpc.ClientConn]
+	term atomic.Uint64
+}
+
+func newWorker(t *testing.T) *worker {
+	w := &worker{}
+	w.link.Dial = func(string) (remote.Conn, error) { return w.conn.Load(), nil }
+	w.Client = remote.New(t.TempDir(), &w.link)
+	return w
+}
+
+// follow attaches the worker to a new leader.
+func (w *worker) follow(conn *grpc.ClientConn) {
+	w.link.Close()
+	w.conn.Store(conn)
+	w.link.Attach(remote.Leader{Term: w.term.Add(1)})
+}
+
 func client(t *testing.T, s store.Store) *remote.Client {
-	c := remote.New(t.TempDir())
-	c.Use(start(t, s).conn)
-	return c
+	c := newWorker(t)
+	c.follow(start(t, s).conn)
+	return c.Client
 }
 
 func text(n int) string { return strings.Repeat("0123456789abcdef", n/16+1)[:n] }
@@ -131,9 +154,9 @@ func (a *trigger) Read(into []byte) (int, error) {
 func TestTransfersSurviveFailover(t *testing.T) {
 	m, want := store.NewMemory(), text(5<<20)
 	first, second, third := start(t, m), start(t, m), start(t, m)
-	c := remote.New(t.TempDir())
-	c.Use(first.conn)
-	content := &trigger{strings.NewReader(want), 2 << 20, func() { first.Stop(); c.Use(second.conn) }}
+	c := newWorker(t)
+	c.follow(first.conn)
+	content := &trigger{strings.NewReader(want), 2 << 20, func() { first.Stop(); c.follow(second.conn) }}
 	if err := c.Create(t.Context(), "jobs/1/o", content); err != nil {
 		t.Fatal(err)
 	}
@@ -141,7 +164,7 @@ func TestTransfersSurviveFailover(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	got, err := io.ReadAll(&trigger{r, 2 << 20, func() { second.Stop(); c.Use(third.conn) }})
+	got, err := io.ReadAll(&trigger{r, 2 << 20, func() { second.Stop(); c.follow(third.conn) }})
 	if err != nil || string(got) != want[1:len(want)-1] {
 		t.Errorf("got %d bytes, %v; want the sent content", len(got), err)
 	}
@@ -162,10 +185,10 @@ func (m stoppingStore) Create(ctx context.Context, name string, content io.Reade
 func TestCreateSurvivesALostResponse(t *testing.T) {
 	m := store.NewMemory()
 	next := start(t, m)
-	c := remote.New(t.TempDir())
+	c := newWorker(t)
 	var first coordinator
-	first = start(t, stoppingStore{m, func() { go first.Stop(); c.Use(next.conn) }})
-	c.Use(first.conn)
+	first = start(t, stoppingStore{m, func() { go first.Stop(); c.follow(next.conn) }})
+	c.follow(first.conn)
 	if err := c.Create(t.Context(), "jobs/1/o", strings.NewReader("text")); err != nil {
 		t.Error(err)
 	}
@@ -191,7 +214,7 @@ func TestInterruptedCreateLeavesNoObject(t *testing.T) {
 	for o := range m.List(t.Context(), "", "") {
 		t.Errorf("the object %v was left behind", o)
 	}
-	if _, err := remote.New("").Read(ctx, "jobs/1/o", 0, -1); err == nil {
+	if _, err := newWorker(t).Read(ctx, "jobs/1/o", 0, -1); err == nil {
 		t.Error("Read succeeded without a coordinator")
 	}
 }

@@ -1,6 +1,6 @@
 // Package remote is the client and server of StoreService. Workers without direct access to the store use this
 // service to read and write the objects of jobs and bookmarks. The package decides which names a worker can reach,
-// and retries calls across a failover. The coordinator authorizes each call.
+// and when a failing call is given up. The coordinator authorizes each call.
 package remote
 
 import (

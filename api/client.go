@@ -16,13 +16,14 @@ type Client struct {
 	fleet  pb.FleetServiceClient
 	conn   grpc.ClientConnInterface
 	leader *leaderConn // nil if the caller owns conn
+	waits  *waitReporter
 	// stale is true if the leader may answer from memory. See AllowStale.
 	stale bool
 }
 
 // NewClient returns a client that uses conn. The caller closes conn.
 func NewClient(conn grpc.ClientConnInterface) *Client {
-	return &Client{jobs: pb.NewJobServiceClient(conn), fleet: pb.NewFleetServiceClient(conn), conn: conn}
+	return &Client{jobs: pb.NewJobServiceClient(conn), fleet: pb.NewFleetServiceClient(conn), conn: conn, waits: &waitReporter{}}
 }
 
 // Conn returns the client's connection, for calls that have no method here.

@@ -31,11 +31,15 @@ func Dial(addr string, options ...DialOption) (*Client, error) {
 			grpc.MaxCallRecvMsgSize(protocol.MaxMessageBytes), grpc.MaxCallSendMsgSize(protocol.MaxMessageBytes)),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: keepaliveTime, Timeout: keepaliveTimeout}),
 	}
+	waits := &waitReporter{}
 	for _, option := range options {
 		if option.err != nil {
 			return nil, option.err
 		}
 		all = append(all, option.grpc...)
+		if option.onWait != nil {
+			waits.report = option.onWait
+		}
 	}
 	leader, err := newLeaderConn(addr, all)
 	if err != nil {
@@ -43,17 +47,24 @@ func Dial(addr string, options ...DialOption) (*Client, error) {
 	}
 	client := NewClient(leader)
 	client.leader = leader
+	client.waits = waits
 	return client, nil
 }
 
 // DialOption is an option of [Dial]. A later option overrides an earlier one.
 type DialOption struct {
-	grpc []grpc.DialOption
-	err  error // returned by Dial
+	grpc   []grpc.DialOption
+	onWait func(error)
+	err    error // returned by Dial
 }
 
 // WithGRPC passes options to gRPC, such as an interceptor or a dialer.
 func WithGRPC(options ...grpc.DialOption) DialOption { return DialOption{grpc: options} }
+
+// OnWait sets a function that tells the user about an outage. Calls such as Watch, Result and Upload reconnect until
+// their context ends, and once they have been failing for about five seconds, the client calls report with the
+// latest error. It does so once per outage, however many calls are waiting. The function must not block.
+func OnWait(report func(cause error)) DialOption { return DialOption{onWait: report} }
 
 // TLSFiles holds the paths of the PEM files for mutual TLS. The command "millrace admin certs" creates these
 // files.

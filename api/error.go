@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
@@ -93,7 +94,7 @@ type Error struct {
 	// Note says why the request was refused and how to fix it. It may be nil.
 	Note *pb.Note
 	// Answered is true if a coordinator sent the error, and false if it arose locally or in
-	// the transport.
+	// the transport. It is also true if Upload gave up although the coordinator answers other calls.
 	Answered bool
 
 	cause error // the error of the call's context, if that has ended the call
@@ -185,8 +186,19 @@ func CodeOf(err error) Code {
 // doesn't help.
 const tlsAlert = "remote error: tls: "
 
+// cutByProxy lists gRPC's messages for a stream that a reverse proxy, such as nginx, has ended because it lost the
+// coordinator. gRPC classifies them as internal errors, but they mean the same as a broken connection.
+var cutByProxy = []string{
+	"stream terminated by RST_STREAM with error code: INTERNAL_ERROR",
+	"stream terminated by RST_STREAM with error code: NO_ERROR",
+	"server closed the stream without sending trailers",
+}
+
 func fromStatus(s *status.Status) *Error {
 	e := &Error{Code: statusCode(s.Code()), Message: s.Message()}
+	if slices.Contains(cutByProxy, e.Message) {
+		e.Code = Unavailable
+	}
 	if e.Code == Unavailable && strings.Contains(e.Message, tlsAlert) {
 		e.Code = Forbidden
 		e.Message = "the coordinator refuses this certificate: its name is banned, or it has expired, or another authority signed it; the coordinator's log says which"

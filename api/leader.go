@@ -4,12 +4,14 @@ import (
 	"context"
 	"errors"
 	"io"
+	"net/url"
 	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
 
+	"golang.org/x/net/http/httpproxy"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/peer"
@@ -19,55 +21,106 @@ import (
 // leaderConn is a gRPC connection that follows the leader. It sends calls to one coordinator until that
 // coordinator turns out to be a standby or unreachable. If the error names the leader, leaderConn then switches to
 // the leader. Otherwise it switches to the next address in its list.
+//
+// Every switch dials a new connection, even to the same address, because a load balancer would keep the old
+// connection on the standby. A new connection also resolves the host name again, and is free of gRPC's own
+// reconnection backoff, which grows to two minutes during an outage.
 type leaderConn struct {
 	options  []grpc.DialOption
 	answered atomic.Bool // a coordinator has answered at least once
 	secured  handshakes
 
 	mu        sync.Mutex
-	addresses []string // as given to Dial
-	target    string   // the address that calls go to
-	conns     map[string]*grpc.ClientConn
+	addresses []string      // as given to Dial
+	position  int           // an index into addresses, which take turns when no leader is named
+	current   *link         // the link for new calls; nil after Close
+	links     map[*link]int // the open links, each with its number of unfinished calls
+}
+
+// link is a connection to one address. A link that has been replaced stays open until its calls finish, so that
+// the failure of one call doesn't interrupt the others.
+type link struct {
+	*grpc.ClientConn
+	address string
 }
 
 // newLeaderConn returns a leaderConn for a comma-separated list of addresses. It validates the addresses, but
 // doesn't connect.
 func newLeaderConn(addresses string, options []grpc.DialOption) (*leaderConn, error) {
-	l := &leaderConn{conns: make(map[string]*grpc.ClientConn)}
+	l := &leaderConn{links: make(map[*link]int)}
 	l.options = append(options, grpc.WithStatsHandler(&l.secured))
 	for address := range strings.SplitSeq(addresses, ",") {
-		address = strings.TrimSpace(address)
-		if _, err := l.conn(address); err != nil {
+		l.addresses = append(l.addresses, strings.TrimSpace(address))
+	}
+	// Switching to an address validates it. Going backward leaves the first address as the current one.
+	for _, address := range slices.Backward(l.addresses) {
+		if err := l.switchTo(address); err != nil {
 			return nil, errors.Join(errorf(Invalid, "address %q: %v", address, err), l.Close())
 		}
-		l.addresses = append(l.addresses, address)
 	}
-	l.target = l.addresses[0]
 	return l, nil
 }
 
-// conn returns the connection to an address, and creates it if necessary.
-func (l *leaderConn) conn(address string) (*grpc.ClientConn, error) {
-	if conn := l.conns[address]; conn != nil {
-		return conn, nil
-	}
+// switchTo replaces the current link with a new one, which connects at its first call. The caller holds l.mu.
+func (l *leaderConn) switchTo(address string) error {
 	conn, err := grpc.NewClient(address, l.options...)
-	if err == nil {
-		l.conns[address] = conn
+	if err != nil {
+		return err
 	}
-	return conn, err
+	old := l.current
+	l.current = &link{conn, address}
+	l.links[l.current] = 0
+	l.closeIfUnused(old)
+	return nil
 }
 
-// current returns the connection for the next call, and its address.
-func (l *leaderConn) current() (*grpc.ClientConn, string) {
+// closeIfUnused closes a link that has been replaced and has no calls. The caller holds l.mu.
+func (l *leaderConn) closeIfUnused(k *link) {
+	if calls, isOpen := l.links[k]; isOpen && calls == 0 && k != l.current {
+		delete(l.links, k)
+		k.Close()
+	}
+}
+
+// acquire returns the link for the next call. The caller must release it when the call has finished.
+func (l *leaderConn) acquire() (*link, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.conns[l.target], l.target
+	if l.current == nil {
+		return nil, errorf(Cancelled, "the client is closed")
+	}
+	l.links[l.current]++
+	return l.current, nil
 }
 
-// failOver handles an error from the coordinator at address, and switches to another coordinator if the error
-// requires it. It does nothing if a concurrent call has already switched.
-func (l *leaderConn) failOver(address string, err error) {
+func (l *leaderConn) release(k *link) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.links[k] > 0 {
+		l.links[k]--
+		l.closeIfUnused(k)
+	}
+}
+
+// mentionProxy adds the proxy to a connection error, if the environment selects one for the link's address. gRPC's
+// own message would blame the coordinator for the proxy's failure.
+func (k *link) mentionProxy(err error) error {
+	e := AsError(err)
+	if e.Code != Unavailable || e.Answered {
+		return err
+	}
+	host := k.address[strings.LastIndex(k.address, "/")+1:] // without a scheme such as dns:///
+	proxy, _ := httpproxy.FromEnvironment().ProxyFunc()(&url.URL{Scheme: "https", Host: host})
+	if proxy == nil {
+		return err
+	}
+	// Print only the proxy's host, because its URL may contain a password.
+	return errorf(Unavailable, "%s (https_proxy selects the proxy %s; to connect directly, add %s to no_proxy)", e.Message, proxy.Host, host)
+}
+
+// failOver handles the error of a call on a link, and switches to another coordinator if the error requires it.
+// It does nothing if a concurrent call has already switched.
+func (l *leaderConn) failOver(from *link, err error) {
 	e := AsError(err)
 	if e.Code != NotLeader && e.Code != Unavailable {
 		return
@@ -79,16 +132,18 @@ func (l *leaderConn) failOver(address string, err error) {
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.target != address {
+	if l.current != from {
 		return
 	}
 	next := e.Leader
 	if next == "" {
-		next = l.addresses[(slices.Index(l.addresses, address)+1)%len(l.addresses)]
+		l.position = (l.position + 1) % len(l.addresses)
+		if l.addresses[l.position] == from.address { // a redirection has led there already
+			l.position = (l.position + 1) % len(l.addresses)
+		}
+		next = l.addresses[l.position]
 	}
-	if _, err := l.conn(next); err == nil {
-		l.target = next
-	}
+	_ = l.switchTo(next) // if the leader's address is malformed, the next call asks the same coordinator again
 }
 
 // Invoke makes a unary call, and retries it for up to callRetryTimeout. Every call of the API
@@ -96,15 +151,19 @@ func (l *leaderConn) failOver(address string, err error) {
 func (l *leaderConn) Invoke(ctx context.Context, method string, in, out any, options ...grpc.CallOption) error {
 	var r backoff
 	for until := time.Now().Add(callRetryTimeout); ; {
-		conn, address := l.current()
-		err := conn.Invoke(ctx, method, in, out, options...)
+		conn, err := l.acquire()
+		if err != nil {
+			return err
+		}
+		err = conn.Invoke(ctx, method, in, out, options...)
+		l.release(conn)
 		if err == nil {
 			l.answered.Store(true)
 			return nil
 		}
-		l.failOver(address, err)
+		l.failOver(conn, err)
 		if time.Now().After(until) || !l.retryable(err, &r) || !r.wait(ctx) {
-			return err
+			return conn.mentionProxy(err)
 		}
 	}
 }
@@ -147,29 +206,41 @@ func (*handshakes) HandleRPC(context.Context, stats.RPCStats) {}
 func (l *leaderConn) NewStream(
 	ctx context.Context, desc *grpc.StreamDesc, method string, options ...grpc.CallOption,
 ) (grpc.ClientStream, error) {
-	conn, address := l.current()
-	stream, err := conn.NewStream(ctx, desc, method, options...)
+	conn, err := l.acquire()
 	if err != nil {
-		l.failOver(address, err)
 		return nil, err
 	}
-	return &failoverStream{stream, l, address}, nil
+	ctx, finish := context.WithCancel(ctx)
+	context.AfterFunc(ctx, func() { l.release(conn) })
+	stream, err := conn.NewStream(ctx, desc, method, options...)
+	if err != nil {
+		finish()
+		l.failOver(conn, err)
+		return nil, conn.mentionProxy(err)
+	}
+	return &failoverStream{stream, l, conn, desc, finish}, nil
 }
 
 type failoverStream struct {
 	grpc.ClientStream
-	leader  *leaderConn
-	address string
+	leader *leaderConn
+	link   *link
+	desc   *grpc.StreamDesc
+	finish func() // releases the link
 }
 
 // RecvMsg receives a message, and fails over after an error.
 func (s *failoverStream) RecvMsg(m any) error {
 	err := s.ClientStream.RecvMsg(m)
+	if err != nil || !s.desc.ServerStreams {
+		s.finish()
+	}
 	switch {
 	case err == nil:
 		s.leader.answered.Store(true)
 	case !errors.Is(err, io.EOF):
-		s.leader.failOver(s.address, err)
+		s.leader.failOver(s.link, err)
+		return s.link.mentionProxy(err)
 	}
 	return err
 }
@@ -179,9 +250,11 @@ func (l *leaderConn) Close() error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	var errs []error
-	for _, conn := range l.conns {
+	for conn := range l.links {
 		errs = append(errs, conn.Close())
 	}
+	clear(l.links)
+	l.current = nil
 	return errors.Join(errs...)
 }
 

@@ -26,9 +26,10 @@ type Result struct {
 	header *pb.ResultHeader // nil before the first message
 	data   []byte           // received but not yet read
 	// token resumes the read at the first byte that follows the data field.
-	token []byte
-	err   error // the error that ended the result; io.EOF at its normal end
-	retry backoff
+	token  []byte
+	err    error // the error that ended the result; io.EOF at its normal end
+	retry  backoff
+	breaks streak
 }
 
 // ResultOption is an option of [Client.Result].
@@ -89,6 +90,7 @@ func (r *Result) receive() error {
 			r.err = io.EOF
 		case r.client.shouldReconnect(r.ctx, err, r.header != nil, &r.retry):
 			r.stream = nil
+			r.client.waits.streamBroke(&r.breaks, err)
 		default:
 			r.err = clientError(err)
 		}

@@ -30,6 +30,7 @@ func receive[M any](
 	defer cancel()
 	connected := false
 	retry := backoff{}
+	var breaks streak
 	for {
 		stream, err := open(ctx)
 		for err == nil {
@@ -52,6 +53,7 @@ func receive[M any](
 		if !c.shouldReconnect(ctx, err, connected, &retry) {
 			return clientError(err)
 		}
+		c.waits.streamBroke(&breaks, err)
 	}
 }
 

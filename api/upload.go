@@ -6,8 +6,11 @@ import (
 	"crypto/sha256"
 	"io"
 	"os"
+	"time"
 
 	"golang.org/x/sync/errgroup"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/peer"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/protocol"
@@ -21,6 +24,11 @@ const (
 	// maxHashedInput is how many bytes of a job's input files are hashed. Hashing reads
 	// a file an extra time, and delays the submission.
 	maxHashedInput = 256 << 20
+	// giveUpAfter is how long a file's transfers must keep breaking before the upload fails. It doesn't limit the
+	// duration of a transfer.
+	giveUpAfter = time.Minute
+	// probeTimeout is how long the leader may take to show that it is reachable after a transfer has broken.
+	probeTimeout = 5 * time.Second
 )
 
 // With declares files that workers can't read directly, so that the client must upload them. The job waits until
@@ -72,7 +80,11 @@ func hashUpload(ctx context.Context, u *pb.Upload) error {
 }
 
 // Upload sends the files that were declared when the job was submitted or retried, and then starts the job. It
-// skips files that the coordinator already has, and reconnects until ctx ends.
+// skips files that the coordinator already has.
+//
+// If the connection breaks, Upload sends the file again from its start, and it waits for an unreachable coordinator
+// until ctx ends. However, if a file's transfer breaks at least three times over at least a minute and the
+// coordinator is reachable again after each break, Upload fails with the code Unavailable.
 //
 // The callback sent reports progress, and may be nil. Several goroutines call it, each time with the number of
 // newly sent bytes. The number is negative when a file must be sent again.
@@ -106,6 +118,8 @@ type upload struct {
 	index  uint32 // the file's index in the job's uploads
 	file   *pb.Upload
 	sent   func(bytes int64)
+
+	breaks streak // the transfers that countBreak has counted
 }
 
 func (u *upload) run(ctx context.Context) error {
@@ -120,6 +134,7 @@ func (u *upload) run(ctx context.Context) error {
 	if err := u.checkUnchanged(file); err != nil {
 		return err
 	}
+	var failures streak
 	for r := (&backoff{}); ; {
 		n, err := u.once(ctx, io.NewSectionReader(file, 0, u.file.GetSizeBytes()))
 		if err == nil {
@@ -128,13 +143,38 @@ func (u *upload) run(ctx context.Context) error {
 			return u.checkUnchanged(file)
 		}
 		u.sent(-n)
-		if n > 0 {
-			r = &backoff{}
-		}
 		if !u.client.shouldReconnect(ctx, err, false, r) {
 			return err
 		}
+		u.client.waits.failed(&failures, err)
+		if err := u.countBreak(ctx, AsError(err)); err != nil {
+			return err
+		}
 	}
+}
+
+// countBreak records a failed transfer, and returns an error if the network evidently can't carry the file. A
+// failure counts only if the leader answers afterward, so an outage counts once however long it lasts.
+func (u *upload) countBreak(ctx context.Context, cause *Error) error {
+	if cause.Answered {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	defer cancel()
+	// Ask for no job at all, because every client may do so, and the leader's refusal fits in a small packet.
+	var leader peer.Peer
+	_, err := u.client.jobs.GetJob(ctx, &pb.GetJobRequest{AllowStale: true}, grpc.Peer(&leader))
+	if code := CodeOf(err); code != NotFound && code != Invalid {
+		return nil
+	}
+	u.breaks.add()
+	if !u.breaks.hasLasted(giveUpAfter) {
+		return nil
+	}
+	e := errorf(Unavailable, "the upload of %s to the coordinator at %s broke %d times, although small requests arrive (%v): check the network's MTU, and the limits of any proxy in between",
+		u.file.GetPath(), leader.Addr, u.breaks.count, cause)
+	e.Answered = true
+	return e
 }
 
 // checkUnchanged returns an error if the file's size or modification time has changed since the job was submitted.

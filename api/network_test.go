@@ -1,0 +1,302 @@
+package api
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/keepalive"
+	"google.golang.org/grpc/status"
+	"google.golang.org/grpc/test/bufconn"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/tests/must"
+)
+
+// farLeader is a fake leader behind a network that the test controls.
+type farLeader struct {
+	pb.UnimplementedJobServiceServer
+	pb.UnimplementedFleetServiceServer
+	handle    func(context.Context) error // decides how each watch and each upload ends
+	down      atomic.Bool                 // new connections are refused
+	dropLarge bool
+	reports   atomic.Int32 // the calls of OnWait's function
+}
+
+var errBroken = status.Error(codes.Unavailable, "broken")
+
+func (f *farLeader) WatchJob(_ *pb.WatchJobRequest, s pb.JobService_WatchJobServer) error {
+	if err := s.Send(&pb.WatchJobResponse{}); err != nil {
+		return err
+	}
+	if err := f.handle(s.Context()); err != nil {
+		return err
+	}
+	return s.Send(&pb.WatchJobResponse{Job: &pb.Job{State: pb.JobState_JOB_STATE_DONE}})
+}
+
+func (f *farLeader) UploadFile(s pb.JobService_UploadFileServer) error {
+	if err := f.handle(s.Context()); err != nil {
+		return err
+	}
+	return s.SendAndClose(&pb.UploadFileResponse{})
+}
+
+func (*farLeader) StartJob(context.Context, *pb.StartJobRequest) (*pb.StartJobResponse, error) {
+	return &pb.StartJobResponse{}, nil
+}
+
+func (*farLeader) GetJob(_ context.Context, r *pb.GetJobRequest) (*pb.GetJobResponse, error) {
+	if r.GetId() == "" {
+		return nil, errorf(NotFound, "no such job")
+	}
+	return nil, errBroken
+}
+
+func (f *farLeader) DescribeCoordinator(context.Context, *pb.DescribeCoordinatorRequest) (*pb.DescribeCoordinatorResponse, error) {
+	return &pb.DescribeCoordinatorResponse{}, nil
+}
+
+func (f *farLeader) serve(t *testing.T, listener net.Listener) *grpc.Server {
+	server := grpc.NewServer(grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: time.Second}))
+	pb.RegisterJobServiceServer(server, f)
+	pb.RegisterFleetServiceServer(server, f)
+	go server.Serve(listener)
+	t.Cleanup(server.Stop)
+	return server
+}
+
+// client returns a client that has reached the leader once, and a function that starts an outage.
+func (f *farLeader) client(t *testing.T) (_ *Client, cut func()) {
+	listener := bufconn.Listen(1 << 16)
+	f.serve(t, listener)
+	var latest atomic.Pointer[net.Conn]
+	client := dialThrough(t, "passthrough:///head", func(ctx context.Context, _ string) (net.Conn, error) {
+		if f.down.Load() {
+			return nil, errors.New("refused")
+		}
+		conn, err := listener.DialContext(ctx)
+		latest.Store(&conn)
+		if f.dropLarge {
+			return &smallMTU{Conn: conn}, err
+		}
+		return conn, err
+	}, OnWait(func(error) { f.reports.Add(1) }))
+	must.Get(client.DescribeCoordinator(t.Context()))
+	return client, func() {
+		f.down.Store(true)
+		(*latest.Load()).Close()
+	}
+}
+
+func dialThrough(t *testing.T, address string, dial func(context.Context, string) (net.Conn, error), more ...DialOption) *Client {
+	client := must.Get(Dial(address, append(more, WithGRPC(grpc.WithContextDialer(dial)))...))
+	t.Cleanup(func() { client.Close() })
+	return client
+}
+
+// smallMTU loses the first large write and, as TCP would, everything behind it.
+type smallMTU struct {
+	net.Conn
+	stuck bool
+}
+
+func (c *smallMTU) Write(p []byte) (int, error) {
+	c.stuck = c.stuck || len(p) > 1400
+	if c.stuck {
+		return len(p), nil
+	}
+	return c.Conn.Write(p)
+}
+
+func succeed(context.Context) error { return nil }
+
+func hang(ctx context.Context) error {
+	<-ctx.Done()
+	return ctx.Err()
+}
+
+// breakEvery returns a handler whose calls last for d each. The first n fail.
+func breakEvery(d time.Duration, n int32) func(context.Context) error {
+	var calls atomic.Int32
+	return func(context.Context) error {
+		time.Sleep(d)
+		if calls.Add(1) <= n {
+			return errBroken
+		}
+		return nil
+	}
+}
+
+func watchToEnd(t *testing.T, client *Client) (err error) {
+	for _, err = range client.Watch(t.Context(), "j") {
+	}
+	return err
+}
+
+func uploadOne(t *testing.T, client *Client) error {
+	path := filepath.Join(t.TempDir(), "input")
+	must.Do(os.WriteFile(path, make([]byte, 1<<20), 0o600))
+	file := &pb.Upload{Path: path, SizeBytes: 1 << 20, ModifiedUnixNanos: must.Get(os.Stat(path)).ModTime().UnixNano()}
+	ctx, cancel := context.WithTimeout(t.Context(), 7*time.Hour)
+	defer cancel()
+	return client.Upload(ctx, "j", []*pb.Upload{file}, nil)
+}
+
+func TestAnOutageIsReportedOnceAndEndsPromptly(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := &farLeader{handle: succeed}
+		client, cut := f.client(t)
+		for outage := range int32(2) {
+			cut()
+			ended := make(chan error, 2)
+			go func() { ended <- watchToEnd(t, client) }()
+			go func() { ended <- uploadOne(t, client) }()
+			time.Sleep(5 * time.Minute)
+			f.down.Store(false)
+			time.Sleep(3 * time.Second)
+			if len(ended) != 2 {
+				t.Error("calls are still waiting although the coordinator is back")
+			}
+			if err := errors.Join(<-ended, <-ended); err != nil || f.reports.Load() != outage+1 {
+				t.Errorf("outage %d: got %v and %d reports in total", outage+1, err, f.reports.Load())
+			}
+			time.Sleep(time.Minute)
+		}
+	})
+}
+
+func TestOnlyFrequentBreaksAreReported(t *testing.T) {
+	for interval, want := range map[time.Duration]int32{15 * time.Second: 1, time.Minute: 0} {
+		synctest.Test(t, func(t *testing.T) {
+			f := &farLeader{handle: breakEvery(interval, 5)}
+			client, _ := f.client(t)
+			if err := watchToEnd(t, client); err != nil || f.reports.Load() != want {
+				t.Errorf("a break every %v: got %v and %d reports, want %d", interval, err, f.reports.Load(), want)
+			}
+		})
+	}
+}
+
+func TestAnUploadThatNeverArrivesFails(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		client, _ := (&farLeader{handle: hang, dropLarge: true}).client(t)
+		if err := uploadOne(t, client); CodeOf(err) != Unavailable || !strings.Contains(err.Error(), "input to the coordinator at bufconn") {
+			t.Errorf("got %v, want an error that names the file and the link", err)
+		}
+	})
+}
+
+func TestASlowUploadSurvivesTwoBreaks(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := &farLeader{handle: breakEvery(time.Hour, 2)}
+		client, _ := f.client(t)
+		if err := uploadOne(t, client); err != nil {
+			t.Error(err)
+		}
+	})
+}
+
+func TestAReplacedConnectionClosesAfterItsLastCall(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := &farLeader{handle: func(context.Context) error { time.Sleep(time.Minute); return nil }}
+		client, _ := f.client(t)
+		watch := must.Get(client.jobs.WatchJob(t.Context(), &pb.WatchJobRequest{}))
+		if _, err := client.Get(t.Context(), "j"); CodeOf(err) != Unavailable {
+			t.Errorf("got %v, want UNAVAILABLE", err)
+		}
+		var err error
+		for err == nil {
+			_, err = watch.Recv()
+		}
+		synctest.Wait()
+		if err != io.EOF || len(client.leader.links) != 1 {
+			t.Errorf("the stream ended with %v, and %d connections are open", err, len(client.leader.links))
+		}
+	})
+}
+
+// The standby names an address that the client can't reach, so the client must return to those that it was given.
+func TestTheLeaderIsFoundBehindABalancerOrNAT(t *testing.T) {
+	for _, addresses := range []string{"passthrough:///balancer", "passthrough:///public-a,passthrough:///public-b"} {
+		synctest.Test(t, func(t *testing.T) {
+			s := &cluster{leader: "b"}
+			s.client(t, twoAddresses)
+			var dials atomic.Int32
+			client := dialThrough(t, addresses, func(ctx context.Context, address string) (net.Conn, error) {
+				if address == "balancer" {
+					address = []string{"public-b", "public-a"}[dials.Add(1)%2]
+				}
+				if name, isPublic := strings.CutPrefix(address, "public-"); isPublic {
+					return s.listeners[name].DialContext(ctx)
+				}
+				return nil, errors.New("no route")
+			})
+			if _, err := client.Submit(t.Context(), &pb.JobSpec{}, "k"); err != nil {
+				t.Errorf("%s: %v", addresses, err)
+			}
+		})
+	}
+}
+
+func TestConnectionErrorsNameTheProxy(t *testing.T) {
+	for name, value := range map[string]string{"https_proxy": "http://ann:secret@gateway:3128", "no_proxy": "near"} {
+		t.Setenv(name, value)
+		t.Setenv(strings.ToUpper(name), value)
+	}
+	for host, want := range map[string]bool{"far:7400": true, "near:7400": false} {
+		client := (&cluster{}).client(t, "passthrough:///"+host)
+		_, err := client.Get(t.Context(), "j")
+		for _, err := range []error{err, watchToEnd(t, client)} {
+			if text := err.Error(); strings.Contains(text, "proxy gateway:3128") != want || strings.Contains(text, "secret") {
+				t.Errorf("%s: got %v", host, err)
+			}
+		}
+	}
+}
+
+const nginxConfig = `daemon off; master_process off; pid pid; events {}
+http {
+	access_log off; client_body_temp_path t; proxy_temp_path t; fastcgi_temp_path t; uwsgi_temp_path t; scgi_temp_path t;
+	server { listen unix:%s/front http2; location / { grpc_pass unix:%[1]s/back; } }
+}`
+
+func TestARestartBehindNginx(t *testing.T) {
+	longtest.Skip(t)
+	if _, err := exec.LookPath("nginx"); err != nil {
+		t.Skip("nginx is not installed")
+	}
+	dir := t.TempDir()
+	first := (&farLeader{handle: hang}).serve(t, must.Get(net.Listen("unix", dir+"/back")))
+	must.Do(os.WriteFile(dir+"/conf", fmt.Appendf(nil, nginxConfig, dir), 0o600))
+	nginx := exec.CommandContext(t.Context(), "nginx", "-p", dir, "-c", "conf", "-e", "stderr")
+	nginx.Stderr = t.Output()
+	must.Do(nginx.Start())
+	running, exited := context.WithCancel(context.Background())
+	go func() { nginx.Wait(); exited() }()
+	t.Cleanup(func() { <-running.Done() })
+
+	restart := func(error) { (&farLeader{handle: succeed}).serve(t, must.Get(net.Listen("unix", dir+"/back"))) }
+	client := must.Get(Dial("unix://"+dir+"/front", OnWait(restart)))
+	defer client.Close()
+	must.Get(client.fleet.DescribeCoordinator(running, &pb.DescribeCoordinatorRequest{}, grpc.WaitForReady(true)))
+	for _, err := range client.Watch(running, "j") {
+		if err != nil {
+			t.Fatal(err)
+		}
+		first.Stop()
+	}
+}

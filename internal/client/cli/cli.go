@@ -94,7 +94,8 @@ type app struct {
 
 	typed []string // the command line
 
-	expiryWarning sync.Once // see warnOfExpiry
+	expiryWarning sync.Once                   // see warnOfExpiry
+	bar           atomic.Pointer[progressBar] // the progress bar that warnings must not garble; nil if there is none
 
 	events      eventLog
 	flushTraces func()

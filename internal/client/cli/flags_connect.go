@@ -114,7 +114,7 @@ func (a *app) connect(ctx context.Context, o *clientOptions) (*connection, error
 	if err != nil {
 		return nil, err
 	}
-	var options []api.DialOption
+	options := []api.DialOption{api.OnWait(func(cause error) { a.warnOfOutage(server, cause) })}
 	var owner *ownerCheck
 	// Any user can listen on the default address, so check that the server belongs to the current user.
 	if o.server == "" && !o.tls.Set() {
@@ -129,6 +129,17 @@ func (a *app) connect(ctx context.Context, o *clientOptions) (*connection, error
 		a.warnOfExpiry(o.tls.Cert)
 	}
 	return &connection{Client: client, server: server, tls: o.tls, options: options, owner: owner}, nil
+}
+
+// warnOfOutage tells the user that the command is waiting for the coordinator. It writes to the log, because every
+// command has one, and the Python package shows the log's warnings.
+func (a *app) warnOfOutage(server string, cause error) {
+	logger := a.logger(a.stderr)
+	if bar := a.bar.Load(); bar != nil {
+		logger = a.logger(bar)
+	}
+	reason, _, _ := strings.Cut(transportMessage(cause), "\n") // a proxy's error page may follow
+	logger.Warn("waiting for the coordinator", "server", server, "error", reason)
 }
 
 // warnOfExpiry warns if the caller's certificate expires soon. A command may connect many times, but warns only once.
@@ -227,7 +238,11 @@ func transportMessage(err error) string {
 	if !found {
 		return err.Error()
 	}
-	return strings.TrimPrefix(strings.TrimSuffix(text, `"`), "Error while dialing: ")
+	// A remark about the proxy may follow the closing quote.
+	if end := strings.LastIndex(text, `"`); end >= 0 {
+		text = text[:end] + text[end+1:]
+	}
+	return strings.TrimPrefix(text, "Error while dialing: ")
 }
 
 // withConnection connects to a coordinator, calls the given function, and closes the connection.

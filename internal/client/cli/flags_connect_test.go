@@ -1,7 +1,12 @@
 package cli
 
 import (
+	"strings"
 	"testing"
+
+	"github.com/millrace/millrace/internal/tests/harness"
+	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 func TestUnreachableCoordinator(t *testing.T) {
@@ -13,6 +18,26 @@ func TestUnreachableCoordinator(t *testing.T) {
 	w.want(w.run("", "list", "--server", "nowhere.invalid"), 1, "", "nowhere.invalid:7400")
 	w.want(w.run("", "get"), 2, "", "which job?", "millrace list")
 	w.want(w.run("", "cancel"), 2, "", "which jobs?")
+}
+
+func TestARefusingProxyIsNamed(t *testing.T) {
+	cmd := newWorld(t, nil).command("workers", "--server", "head.invalid")
+	cmd.Env = append(cmd.Env, "HTTPS_PROXY=http://127.0.0.1:1", "NO_PROXY=other")
+	if _, stderr, _ := harness.Run(t, cmd); !strings.Contains(stderr, "refused (https_proxy selects the proxy 127.0.0.1:1") {
+		t.Errorf("the error doesn't name the proxy: %s", stderr)
+	}
+}
+
+func TestAWaitingCommandReportsAnOutage(t *testing.T) {
+	longtest.Skip(t)
+	c := newWorld(t, nil).cluster("--store", "store")
+	client := harness.Start(t, c.command("submit", "--server", c.coordinator.facts["listen"],
+		"--wait", "--events=/dev/stderr", "--command=echo {}", ":::", "1"))
+	must.OK(t, client.AwaitLog(harness.Patience, `"progress"`))
+	c.coordinator.Kill()
+	c.coordinator.wait()
+	must.OK(t, client.AwaitLog(harness.Patience, "waiting for the coordinator"))
+	client.Kill()
 }
 
 func TestServerAddress(t *testing.T) {

@@ -144,6 +144,7 @@ type reporter struct {
 func (a *app) newReporter(ctx context.Context, conn *connection, spec *pb.JobSpec, o *reportOptions) (*reporter, error) {
 	r := &reporter{app: a, options: o, conn: conn, spec: spec, readsStdin: runner.ReadsStdin(spec)}
 	r.bar = newProgressBar(a.stderr, !o.quiet && !o.explain)
+	a.bar.Store(r.bar)
 	files := commandFiles{spec, map[string]string{
 		outputFlag: o.file, deadLettersFlag: o.deadLetters, eventsFlag: a.events.path,
 	}}

@@ -20,10 +20,11 @@ const (
 	askEvery = 50 * time.Millisecond
 )
 
-// dialPeer makes a connection to another coordinator.
+// dialPeer makes a connection to another coordinator. It ignores https_proxy, which is meant for traffic that
+// leaves the cluster.
 func dialPeer(address string, options []grpc.DialOption) (*grpc.ClientConn, error) {
 	return grpc.NewClient(address, append([]grpc.DialOption{
-		grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithDisableServiceConfig(),
+		grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithDisableServiceConfig(), grpc.WithNoProxy(),
 		// Send keepalive pings to detect a frozen peer.
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: keepaliveAnswer, Timeout: keepaliveMin}),
 	}, options...)...)

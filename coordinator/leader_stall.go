@@ -68,11 +68,10 @@ func (o *owner) newerLeader() string {
 }
 
 // newerLeader finds the members that lead the given log in a term after the given term. It returns the address of
-// the member with the highest term, or "" if there is none. A zero log name matches every log.
+// the member with the highest term, or "" if there is none.
 func newerLeader(members iter.Seq[gossip.Member], log gossip.LogName, term uint64) (address string) {
 	for m := range members {
-		sameLog := m.Log == log || log == gossip.LogName{}
-		if isLiveCoordinator(m) && sameLog && m.Term > term {
+		if isLiveCoordinator(m) && m.Log == log && m.Term > term {
 			address = m.Addresses[0]
 			term = m.Term
 		}

@@ -59,6 +59,7 @@ type leader struct {
 	arriving *session
 	dirty    []*session // the sessions with unsent orders
 	fleet    workerTable
+	hosts    hostAddresses
 	history  usageHistory
 	crashes  int64                    // worker crashes in this term
 	refusals connlimit.LogLimit       // limits log lines, since a refused worker keeps retrying

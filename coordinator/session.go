@@ -107,7 +107,8 @@ func (l *leader) session(ctx context.Context, stream sessionStream) error {
 		return err
 	}
 	a := first.GetAttach()
-	if err := cmp.Or(checkAttach(a, l.c.config.Version), identity.RequireName(ctx, a.GetWorker())); err != nil {
+	// Check the log first, because the other refusals would make another cluster's worker exit.
+	if err := cmp.Or(l.checkLog(a), checkAttach(a, l.c.config.Version), identity.RequireName(ctx, a.GetWorker())); err != nil {
 		return err
 	}
 	if err := l.c.config.checkStoreAccess(a); err != nil {
@@ -213,6 +214,7 @@ func (l *leader) attach(s *session, e ledger.WorkerAttached) {
 	if l.sessions[s.worker] == s {
 		l.logger.Info("worker attached", "worker", string(s.worker), "session", uint64(s.number),
 			"slots", e.Slots, "leases", len(e.Leases), "version", s.intro.version, "peer", s.intro.peer)
+		l.checkHostName(s)
 	}
 }
 
@@ -220,6 +222,7 @@ func (l *leader) attach(s *session, e ledger.WorkerAttached) {
 func (l *leader) attached(e ledger.Attached) {
 	s := l.arriving
 	if before := l.sessions[e.Worker]; before != nil {
+		l.hosts.remove(before)
 		before.end(rpc.Errorf(api.Stale, "worker %s has begun a newer session, %d", e.Worker, e.Session))
 	}
 	l.sessions[e.Worker] = s
@@ -230,6 +233,7 @@ func (l *leader) attached(e ledger.Attached) {
 	answer := &workpb.Attached{
 		Version:   l.c.config.Version,
 		Protocol:  protocol.Version,
+		Log:       l.logName[:],
 		Term:      uint64(e.Term),
 		Lease:     durationpb.New(e.Lease),
 		Heartbeat: durationpb.New(e.Heartbeat),
@@ -304,6 +308,7 @@ func (l *leader) detach(s *session) {
 		return // the session was refused, or a newer session has replaced it
 	}
 	delete(l.sessions, s.worker)
+	l.hosts.remove(s)
 	v, _ := l.ledger.Worker(s.worker, l.now)
 	gone := s.left && v.Running+v.Waiting == 0
 	l.logger.Info("worker detached", "worker", string(s.worker), "session", uint64(s.number), "left", gone)

@@ -1,6 +1,7 @@
 package coordinator
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"fmt"
@@ -35,12 +36,16 @@ type workerIntro struct {
 	version     string
 	roots       []string
 	peer        string // the remote address of the worker's session
+	host        string
+	machine     string // see machineOf
 }
 
 func introOf(ctx context.Context, a *workpb.Attach) workerIntro {
 	i := workerIntro{incarnation: a.GetIncarnation(), version: a.GetVersion(), roots: a.GetDataRoots(), peer: "an unknown address"}
 	if p, ok := peer.FromContext(ctx); ok {
 		i.peer = p.Addr.String()
+		i.host = a.GetHost()
+		i.machine = machineOf(p)
 	}
 	return i
 }
@@ -62,6 +67,16 @@ func checkAttach(a *workpb.Attach, version string) error {
 		if err := check(a); err != nil {
 			return rpc.Errorf(api.Invalid, "worker %s: %v", a.GetWorker(), err)
 		}
+	}
+	return nil
+}
+
+// checkLog refuses a worker that belongs to another cluster. The refusal is temporary, so that the worker keeps its
+// leases and continues to look for its own coordinator.
+func (l *leader) checkLog(a *workpb.Attach) error {
+	if required := a.GetRequiredLog(); len(required) > 0 && !bytes.Equal(required, l.logName[:]) {
+		return rpc.Errorf(api.Unavailable, "the coordinator at %s uses a different store than this worker's cluster; "+
+			"to move the worker there, restart it with that coordinator's --join or --token", l.c.config.Address)
 	}
 	return nil
 }

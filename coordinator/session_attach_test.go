@@ -118,3 +118,21 @@ func TestNameConflictShowsBothAddresses(t *testing.T) {
 		first.grant() // the first process keeps its session
 	})
 }
+
+func TestWorkerOfAnotherLogIsRefused(t *testing.T) {
+	inWorld(t, Config{}, func(w *world) {
+		stranger := w.dial()
+		stranger.send(&workpb.SessionRequest{Attach: attachOf(func(a *workpb.Attach) {
+			a.RequiredLog = []byte("some other store")
+			a.Protocol++ // this must not make the refusal permanent
+		})})
+		w.wantError("a worker of another log", stranger.ended(), api.Unavailable)
+		first := w.dial()
+		first.handshake(attachOf())
+		log := first.received.Attached.GetLog()
+		if len(log) != 16 {
+			t.Errorf("got the log name %x, want 16 bytes", log)
+		}
+		w.dial().handshake(attachOf(func(a *workpb.Attach) { a.Session, a.RequiredLog = 2, log }))
+	})
+}

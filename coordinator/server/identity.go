@@ -97,11 +97,15 @@ func (s *identityService) gossipKeys() ([]byte, error) {
 	return os.ReadFile(s.server.config.GossipKeyFile)
 }
 
-// coordinators returns the addresses of the live coordinators, this one first.
+// coordinators returns the addresses of the live coordinators, this one first. It omits the leaders of other
+// stores, because a worker accepts any coordinator that its token names.
 func (s *Server) coordinators() identity.Addresses {
 	all := identity.Addresses{Servers: []string{s.addr}, Gossip: []string{s.GossipAddr()}}
 	for _, m := range s.gossip.Members() {
 		if m.Role != gossip.Coordinator || m.Opinion != gossip.Alive || len(m.Addresses) == 0 {
+			continue
+		}
+		if m.Term > 0 && m.Log != s.ledLog.Load() {
 			continue
 		}
 		if !slices.Contains(all.Servers, m.Addresses[0]) && len(all.Servers) < maxAddresses {

@@ -15,6 +15,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	grpcprometheus "github.com/grpc-ecosystem/go-grpc-middleware/providers/prometheus"
@@ -96,6 +97,7 @@ type Server struct {
 	calls       *grpcprometheus.ServerMetrics
 	logTimes    prometheus.Histogram
 
+	ledLog    atomic.Value    // the gossip.LogName that this coordinator announces
 	leaseKeys *gossip.KeyFile // nil without TLS
 }
 
@@ -161,7 +163,10 @@ func (s *Server) open() error {
 	c.Address = s.addr
 	c.Peers = peers
 	c.Secured = s.config.TLS.Set()
-	c.Leads = func(term uint64, log gossip.LogName) { s.gossip.Lead(term, log) }
+	c.Leads = func(term uint64, log gossip.LogName) {
+		s.ledLog.Store(log)
+		s.gossip.Lead(term, log)
+	}
 	c.Members = func() []gossip.Member { return s.gossip.Members() }
 	c.Leave = func() { s.drained() }
 	s.coordinator, err = coordinator.New(c)

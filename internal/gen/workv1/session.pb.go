@@ -378,7 +378,10 @@ type Attach struct {
 	// The slots that have a core. A worker of `run` adds more for its job's concurrency.
 	Cores uint32 `protobuf:"varint,210,opt,name=cores,proto3" json:"cores,omitempty"`
 	// The name of the worker's machine, as its pool knows it; at most 520 bytes.
-	Host          string `protobuf:"bytes,320,opt,name=host,proto3" json:"host,omitempty"`
+	Host string `protobuf:"bytes,320,opt,name=host,proto3" json:"host,omitempty"`
+	// The name of the log of the worker's cluster, as in Attached.log. The leader of any other log
+	// refuses the session before it looks at the leases. Empty if the worker accepts any log here.
+	RequiredLog   []byte `protobuf:"bytes,321,opt,name=required_log,json=requiredLog,proto3" json:"required_log,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -558,6 +561,13 @@ func (x *Attach) GetHost() string {
 		return x.Host
 	}
 	return ""
+}
+
+func (x *Attach) GetRequiredLog() []byte {
+	if x != nil {
+		return x.RequiredLog
+	}
+	return nil
 }
 
 // Crash describes how a worker's previous process ended.
@@ -2051,7 +2061,10 @@ type Attached struct {
 	StoreProbe string `protobuf:"bytes,9,opt,name=store_probe,json=storeProbe,proto3" json:"store_probe,omitempty"`
 	// Workers must use StoreService. A worker that can read the probe says so in a new
 	// attach, and is refused.
-	StorePrivate  bool `protobuf:"varint,10,opt,name=store_private,json=storePrivate,proto3" json:"store_private,omitempty"`
+	StorePrivate bool `protobuf:"varint,10,opt,name=store_private,json=storePrivate,proto3" json:"store_private,omitempty"`
+	// The name of the leader's log, in 16 bytes. It identifies the store, and so the cluster. Terms
+	// are comparable only within one log.
+	Log           []byte `protobuf:"bytes,11,opt,name=log,proto3" json:"log,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2154,6 +2167,13 @@ func (x *Attached) GetStorePrivate() bool {
 		return x.StorePrivate
 	}
 	return false
+}
+
+func (x *Attached) GetLog() []byte {
+	if x != nil {
+		return x.Log
+	}
+	return nil
 }
 
 // JobContext is the data that all leases of one stage share.
@@ -3205,7 +3225,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\aPermits\x12\x10\n" +
 	"\x03job\x18\x01 \x01(\x04R\x03job\x12\x14\n" +
 	"\x05calls\x18\x02 \x01(\rR\x05calls\x12\x13\n" +
-	"\x04step\x18\xd2\x01 \x01(\rR\x04step\"\x8e\x06\n" +
+	"\x04step\x18\xd2\x01 \x01(\rR\x04step\"\xb2\x06\n" +
 	"\x06Attach\x12\x16\n" +
 	"\x06worker\x18\x01 \x01(\tR\x06worker\x12\x18\n" +
 	"\asession\x18\x02 \x01(\x04R\asession\x12 \n" +
@@ -3233,7 +3253,8 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\x04gpus\x18\x12 \x01(\rR\x04gpus\x126\n" +
 	"\ttime_left\x18\x13 \x01(\v2\x19.google.protobuf.DurationR\btimeLeft\x12\x15\n" +
 	"\x05cores\x18\xd2\x01 \x01(\rR\x05cores\x12\x13\n" +
-	"\x04host\x18\xc0\x02 \x01(\tR\x04host\x1a9\n" +
+	"\x04host\x18\xc0\x02 \x01(\tR\x04host\x12\"\n" +
+	"\frequired_log\x18\xc1\x02 \x01(\fR\vrequiredLog\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"U\n" +
@@ -3369,7 +3390,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\vstore_probe\x18\xac\x02 \x01(\tR\n" +
 	"storeProbe\x12\x1c\n" +
 	"\thand_over\x18\xca\x02 \x03(\x04R\bhandOver\x12\x1c\n" +
-	"\tdrop_held\x18\xcb\x02 \x03(\tR\bdropHeld\"\xf4\x02\n" +
+	"\tdrop_held\x18\xcb\x02 \x03(\tR\bdropHeld\"\x86\x03\n" +
 	"\bAttached\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x12/\n" +
 	"\x05lease\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x05lease\x127\n" +
@@ -3382,7 +3403,8 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\vstore_probe\x18\t \x01(\tR\n" +
 	"storeProbe\x12#\n" +
 	"\rstore_private\x18\n" +
-	" \x01(\bR\fstorePrivate\"\xb6\a\n" +
+	" \x01(\bR\fstorePrivate\x12\x10\n" +
+	"\x03log\x18\v \x01(\fR\x03log\"\xb6\a\n" +
 	"\n" +
 	"JobContext\x12\x16\n" +
 	"\x06digest\x18\x01 \x01(\tR\x06digest\x12\x10\n" +

@@ -64,6 +64,7 @@ type Agent struct {
 	pythons   map[string]python.Environment // by name
 
 	link     *link                // nil before the first connection
+	logName  []byte               // the log of the last attached session; nil before the first
 	lost     lost                 // why the last session ended
 	known    map[uint64]*knownJob // the jobs that the coordinator has sent, by job number
 	running  map[session.Fence]*running
@@ -111,6 +112,9 @@ func New(config Config) (*Agent, error) {
 	if err != nil {
 		return nil, err
 	}
+	if config.Cluster == nil {
+		config.Cluster = anyCluster{}
+	}
 	a := &Agent{
 		config: config, log: config.Logger.With("worker", config.Name),
 		temp: folder, store: config.Store, known: map[uint64]*knownJob{},
@@ -138,12 +142,6 @@ func (a *Agent) Drain(within time.Duration) {
 	a.log.Info("worker drains")
 	a.post(func() { a.step(session.DrainAsked{Within: within}) })
 	a.noteSignal()
-}
-
-// Follow tells the worker that a leader was elected for a term. If the worker is connected to the leader of an
-// earlier term, it disconnects, because that leader may not know that it was deposed.
-func (a *Agent) Follow(term uint64) {
-	a.post(func() { a.step(session.Led{Term: term}) })
 }
 
 // BusySlots returns how many slots are running an attempt.

@@ -275,10 +275,19 @@ func TestAWorkerFollowsTheLatestTerm(t *testing.T) {
 	b, h := start(t)
 	defer h.stop()
 	first := hear(t, b, attach)
-	b.says <- answer()
+	log := []byte("our log")
+	accepted := answer()
+	accepted.Attached.Log = log
+	b.says <- accepted
 	hear(t, b, func(r *workpb.SessionRequest) (bool, bool) { return true, r.GetCredit().GetAhead().AsDuration() > 0 })
-	h.Follow(1)
-	h.Follow(2)
+	h.Follow(log, 1)
+	h.Follow([]byte("another log"), 9)
+	if hear(t, b, func(r *workpb.SessionRequest) (bool, bool) {
+		return r.Attach != nil, r.Attach != nil || r.Heartbeat != nil
+	}) {
+		t.Fatal("the worker has left its leader, although its log has no later term")
+	}
+	h.Follow(log, 2)
 	if second := hear(t, b, attach); second.GetSession() != first.GetSession()+1 {
 		t.Errorf("session %d, then %d", first.GetSession(), second.GetSession())
 	}

@@ -38,8 +38,7 @@ type watchedClient struct {
 	any *lastArrival
 }
 
-// watchedCreds are transport credentials that observe a connection's raw bytes, below TLS. A custom dialer could
-// do that too, but it would disable gRPC's proxy support.
+// watchedCreds are transport credentials that observe a connection's raw bytes, below TLS.
 type watchedCreds struct {
 	credentials.TransportCredentials
 	client *watchedClient

@@ -117,6 +117,8 @@ type Config struct {
 	Store store.Store
 	// OpenStore opens a store by its address. If it is nil, store access goes through the coordinator.
 	OpenStore func(ctx context.Context, address string) (store.Store, error)
+	// Cluster keeps the worker from attaching to another cluster. If it is nil, the worker accepts any coordinator.
+	Cluster Cluster
 	// Exchange says how the worker exchanges outputs with other workers.
 	Exchange holder.Network
 	// Logger gets a line for each state change. Default: slog.Default.

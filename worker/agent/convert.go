@@ -47,6 +47,7 @@ func (a *Agent) send(m session.Message) {
 	a.link.queue(func(request *workpb.SessionRequest) {
 		if m.Attach != nil {
 			request.Attach = a.addCrash(a.encodeAttach(m.Attach))
+			request.Attach.RequiredLog = a.link.requiredLog
 		}
 		if m.Credit > 0 {
 			if request.Credit == nil {

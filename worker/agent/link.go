@@ -31,6 +31,10 @@ type link struct {
 	dirty bool // queue was called since the last flush
 	// client is set while the stream is open, and only if Arrivals has made the connection.
 	client *watchedClient
+	// remote is the address of the stream's other end, and requiredLog is Cluster.RequiredLog for that address. Both
+	// are empty until the stream is open.
+	remote      string
+	requiredLog []byte
 
 	mu     sync.Mutex
 	unsent *workpb.SessionRequest
@@ -75,6 +79,10 @@ func (a *Agent) serve(ctx context.Context, l *link, leader string) error {
 	}
 	a.post(func() {
 		l.client, _ = conn.(*watchedClient)
+		if p, ok := peer.FromContext(stream.Context()); ok {
+			l.remote = p.Addr.String()
+		}
+		l.requiredLog = a.config.Cluster.RequiredLog(l.remote)
 		a.step(session.Opened{Session: l.number})
 	})
 	written := make(chan error, 1)
@@ -232,6 +240,8 @@ func (a *Agent) received(l *link, from grpc.ClientStream, r *workpb.SessionRespo
 // attached handles the coordinator's answer to an attach.
 func (a *Agent) attached(from grpc.ClientStream, r *workpb.Attached) {
 	a.lost = lost{}
+	a.logName = r.GetLog()
+	a.config.Cluster.Attached(a.link.remote, a.logName)
 	at := ""
 	distant := false
 	if p, ok := peer.FromContext(from.Context()); ok {
@@ -268,6 +278,9 @@ func (a *Agent) broken(l *link, err error) {
 	}
 	a.lost.err = api.AsError(err)
 	why := whyBroken(a.lost.err)
+	if leader := a.lost.err.Leader; leader != "" {
+		a.config.Cluster.Redirected(l.remote, leader)
+	}
 	message := a.lost.err.Message
 	if time.Since(a.lost.loggedAt) >= repeatAfter {
 		a.lost.logged = nil

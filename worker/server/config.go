@@ -63,6 +63,10 @@ type Config struct {
 	// TokenAddresses are the coordinators' addresses that Token contains. The worker dials them even without
 	// gossip. Reserve sets them.
 	TokenAddresses identity.Addresses
+	// Home is the cluster of the worker's previous process, if a supervisor has restarted the worker.
+	Home Home
+	// HomeChanged is called with the Home for the worker's next process. It must not block, and may be nil.
+	HomeChanged func(Home) `json:"-"`
 	// Insecure allows access from other users and machines without TLS or a gossip key.
 	Insecure bool
 	// Watch has the telemetry addresses. Reserve checks them, and the caller serves them.

@@ -1,12 +1,14 @@
 package server
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"log/slog"
 	"maps"
 	"math/rand/v2"
 	"net"
+	"net/netip"
 	"slices"
 	"strings"
 	"sync"
@@ -50,9 +52,17 @@ type coordinators struct {
 	fromToken func() []string
 	tunneled  bool
 
+	seeds       func() []netip.AddrPort // the resolved addresses of Config.Join
+	joined      func() bool             // see gossip.Gossip.Joined
+	homeChanged func(Home)              // may be nil
+
 	mu      sync.Mutex
 	members map[process]gossip.Member
-	term    uint64 // the latest term with a known leader
+	home    Home
+	// referred is the leader that a coordinator at a home address has named since the last attach.
+	referred string
+	// names maps the remote address of a connection to the host name and port by which it was dialed.
+	names map[string]string
 }
 
 // process identifies a gossip member.
@@ -62,7 +72,13 @@ type process struct {
 }
 
 func newCoordinators(creds credentials.TransportCredentials, fromToken func() []string, log *slog.Logger) *coordinators {
-	return &coordinators{log: log, creds: creds, fromToken: fromToken, members: map[process]gossip.Member{}, options: []grpc.DialOption{
+	c := &coordinators{
+		log: log, creds: creds, fromToken: fromToken,
+		seeds: func() []netip.AddrPort { return nil }, joined: func() bool { return true },
+		members: map[process]gossip.Member{}, names: map[string]string{},
+	}
+	c.options = []grpc.DialOption{
+		grpc.WithContextDialer(c.dialTCP),
 		grpc.WithDisableServiceConfig(),
 		grpc.WithConnectParams(grpc.ConnectParams{
 			Backoff:           backoff.Config{BaseDelay: firstPause, Multiplier: 1.6, Jitter: 0.2, MaxDelay: longestPause},
@@ -72,7 +88,21 @@ func newCoordinators(creds credentials.TransportCredentials, fromToken func() []
 		grpc.WithStaticStreamWindowSize(windowBytes), grpc.WithStaticConnWindowSize(windowBytes),
 		grpc.WithIdleTimeout(0),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(protocol.MaxMessageBytes), grpc.MaxCallSendMsgSize(protocol.MaxMessageBytes)),
-	}}
+	}
+	return c
+}
+
+// dialTCP connects directly to an address. Unlike gRPC's own dialer, it ignores https_proxy, which is meant for
+// traffic that leaves the cluster.
+func (c *coordinators) dialTCP(ctx context.Context, address string) (net.Conn, error) {
+	dialer := net.Dialer{KeepAlive: -1} // gRPC sends its own keepalive pings
+	conn, err := dialer.DialContext(ctx, "tcp", address)
+	if err == nil && conn.RemoteAddr().String() != address {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		c.names[conn.RemoteAddr().String()] = address
+	}
+	return conn, err
 }
 
 // anyCoordinator is a placeholder address. It lets the other end of a tunnel choose the coordinator.
@@ -107,7 +137,7 @@ func (c *coordinators) dialOnly(addresses ...string) (agent.Conn, error) {
 	return c.arrivals.NewClient(r.Scheme()+":///coordinators", c.creds, append(slices.Clone(c.options), grpc.WithResolvers(r))...)
 }
 
-// observe records a gossip update, and reports whether the member is a new leader.
+// observe records a gossip update, and reports whether the member is a new leader of the worker's cluster.
 func (c *coordinators) observe(m gossip.Member) (leads bool) {
 	if m.Role != gossip.Coordinator {
 		return false
@@ -115,7 +145,7 @@ func (c *coordinators) observe(m gossip.Member) (leads bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	key := process{m.Name, m.Incarnation}
-	_, known := c.members[key]
+	before, known := c.members[key]
 	if m.Opinion == gossip.Left || m.Opinion == gossip.Unknown {
 		delete(c.members, key)
 		return false
@@ -124,35 +154,82 @@ func (c *coordinators) observe(m gossip.Member) (leads bool) {
 	if !known && m.Opinion == gossip.Alive {
 		c.log.Info("coordinator found", "name", m.Name, "addresses", m.Addresses, "version", m.Version)
 	}
-	leads = m.Opinion == gossip.Alive && m.Term > c.term
-	c.term = max(c.term, m.Term)
-	return leads
+	if m.Opinion != gossip.Alive || m.Term <= before.Term {
+		return false
+	}
+	foreign := leadsAnother(m, c.ownLog())
+	if foreign {
+		c.log.Warn("a coordinator uses a different store; the worker attaches to it only if it replaces the worker's own coordinator at the same address",
+			"name", m.Name, "addresses", m.Addresses)
+	}
+	return !foreign
 }
 
-// known returns the coordinators' addresses, with the latest leader first. Coordinators that gossip considers dead
-// come after the live ones; they are included because gossip may be wrong. The token's addresses come last, in
-// random order. With a fixed order, the worker might keep asking a standby that knows no reachable leader.
+// known returns the addresses to dial, best first: the live leaders of the worker's log, the home addresses, and
+// then all other coordinators except the leaders of other logs. Coordinators that gossip considers dead are included,
+// because gossip may be wrong. The home addresses come in random order. With a fixed order, the worker might keep
+// asking a standby that knows no reachable leader.
 func (c *coordinators) known() []string {
 	if c.tunneled {
 		return []string{anyCoordinator}
 	}
-	others := c.fromToken()
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	members := slices.SortedFunc(maps.Values(c.members), func(a, b gossip.Member) int {
-		if dead := a.Opinion == gossip.Dead; dead != (b.Opinion == gossip.Dead) {
-			return map[bool]int{true: 1, false: -1}[dead]
-		}
-		return cmp.Or(cmp.Compare(b.Term, a.Term), strings.Compare(a.Name, b.Name))
-	})
-	var addresses []string
-	for _, m := range members {
-		addresses = append(addresses, m.Addresses...)
+	own := c.ownLog()
+	if own == (gossip.LogName{}) && !c.joined() {
+		// Whatever gossip has reported so far may come from another cluster.
+		return shuffled(c.homeAddresses())
 	}
-	for _, i := range rand.Perm(len(others)) {
-		if !slices.Contains(addresses, others[i]) {
-			addresses = append(addresses, others[i])
+	var leaders, others, addresses []string
+	for _, m := range c.sorted() {
+		switch {
+		case isLiveLeader(m) && m.Log == own:
+			leaders = slices.Concat(leaders, m.Addresses, shuffled(c.onJoinedHosts(m)))
+		case !leadsAnother(m, own):
+			others = append(others, m.Addresses...)
+		}
+	}
+	for _, address := range slices.Concat(leaders, shuffled(c.homeAddresses()), others) {
+		if !slices.Contains(addresses, address) {
+			addresses = append(addresses, address)
 		}
 	}
 	return addresses
+}
+
+// sorted returns the live coordinators and then the dead ones. In each group, leaders come before standbys, and the
+// leaders of one log are ordered by descending term.
+func (c *coordinators) sorted() []gossip.Member {
+	return slices.SortedFunc(maps.Values(c.members), func(a, b gossip.Member) int {
+		if dead := a.Opinion == gossip.Dead; dead != (b.Opinion == gossip.Dead) {
+			return map[bool]int{true: 1, false: -1}[dead]
+		}
+		return cmp.Or(bytes.Compare(b.Log[:], a.Log[:]), cmp.Compare(b.Term, a.Term), strings.Compare(a.Name, b.Name))
+	})
+}
+
+// onJoinedHosts returns the hosts of Config.Join that may be a coordinator's, each with the coordinator's advertised
+// port. A machine on several networks advertises only one of its addresses, which the worker may be unable to reach.
+// Gossip doesn't report which member has answered at a joined address, so a host qualifies if the gossip port
+// matches and no other coordinator advertises that address.
+func (c *coordinators) onJoinedHosts(m gossip.Member) (addresses []string) {
+	advertised, err := netip.ParseAddrPort(m.Gossip)
+	if err != nil || len(m.Addresses) == 0 {
+		return nil
+	}
+	_, port, _ := net.SplitHostPort(m.Addresses[0])
+	members := c.sorted()
+	for _, seed := range c.seeds() {
+		taken := slices.ContainsFunc(members, func(other gossip.Member) bool { return other.Gossip == seed.String() })
+		if seed == advertised || seed.Port() == advertised.Port() && !taken {
+			addresses = append(addresses, net.JoinHostPort(seed.Addr().String(), port))
+		}
+	}
+	return addresses
+}
+
+// shuffled shuffles a list in place, and returns it.
+func shuffled(list []string) []string {
+	rand.Shuffle(len(list), func(i, k int) { list[i], list[k] = list[k], list[i] })
+	return list
 }

@@ -89,7 +89,7 @@ func (s *Server) warnAboutRoot(root string, err error) {
 // follow notifies the agent of a new leader. It uses a goroutine, because gossip must not block.
 func (s *Server) follow(m gossip.Member) {
 	if s.coordinators.observe(m) {
-		go s.agent.Follow(m.Term)
+		go s.agent.Follow(m.Log[:], m.Term)
 	}
 }
 

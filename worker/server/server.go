@@ -127,8 +127,15 @@ func (s *Server) makeAgent() error {
 		credentials = identity.SameUser()
 	}
 	s.coordinators = newCoordinators(credentials, s.tokenServers, c.Logger)
+	var cluster agent.Cluster // nil with a tunnel, whose other end chooses the coordinator
 	if c.Tunneled {
 		s.coordinators.useTunnel(c.Tunnel)
+	} else {
+		s.coordinators.seeds = s.gossip.Seeds
+		s.coordinators.joined = s.gossip.Joined
+		s.coordinators.home = c.Home
+		s.coordinators.homeChanged = c.HomeChanged
+		cluster = s.coordinators
 	}
 	gpus, err := gpu.Find(c.GPUDevices)
 	if err != nil {
@@ -139,6 +146,7 @@ func (s *Server) makeAgent() error {
 	s.agent, err = agent.New(agent.Config{
 		Name: c.Name, Slots: c.Slots, MemoryBytes: c.MemoryBytes, TempDir: c.TempDir, TempBytes: c.TempBytes,
 		Labels: c.Labels, Host: c.Host, Zone: c.Zone, Version: c.Version, Incarnation: s.incarnation, Network: s.network,
+		Cluster:       cluster,
 		Roots:         s.roots,
 		AllowCommands: command.Allowed(c.AllowCommands).WithShells(),
 		Owner:         c.Owner,

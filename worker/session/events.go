@@ -30,6 +30,8 @@ const (
 
 // Led reports that a leader was elected for a term. If the worker's last session had an earlier term, the worker
 // reconnects at once.
+//
+// The leader must have the same log as the last session, because the terms of different logs are not comparable.
 type Led struct{ Term uint64 }
 
 // Received carries a message from the coordinator.

@@ -7,6 +7,7 @@ import (
 	"os"
 	"path/filepath"
 	"runtime/debug"
+	"sync"
 
 	"github.com/millrace/millrace/internal/cluster/gossip"
 	"github.com/millrace/millrace/internal/cluster/identity"
@@ -149,13 +150,17 @@ func (a *app) runChild(ctx context.Context, child *supervisor.Child, s childSett
 	if err != nil {
 		return failed(err)
 	}
+	var saving sync.Mutex
+	saveForNextChild := func(change func()) {
+		saving.Lock()
+		defer saving.Unlock()
+		change()
+		_ = child.Started(s) // can't fail: these settings were encoded before
+	}
+	c.HomeChanged = func(home server.Home) { saveForNextChild(func() { s.Worker.Home = home }) }
 	// Save renewed keys for the next child. It may be unable to get new keys, because the token may have expired
 	// by then.
-	c.KeysRenewed = func(keys identity.Content) {
-		next := s
-		next.Worker.Keys = keys
-		_ = child.Started(next) // can't fail: these settings were encoded before
-	}
+	c.KeysRenewed = func(keys identity.Content) { saveForNextChild(func() { s.Worker.Keys = keys }) }
 	limitWorkerMemory(c.MemoryBytes)
 	if c.Tunneled && c.Labels[hostLabel] != "" {
 		return a.runHost(ctx, c, s)

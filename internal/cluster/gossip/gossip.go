@@ -49,6 +49,9 @@ type Gossip struct {
 	changed    chan struct{}    // signals that a member joined, left or changed
 	ended      chan struct{}    // signals that a member died or left
 
+	seeds  atomic.Value // the result of Seeds
+	joined atomic.Bool  // the result of Joined
+
 	alive context.Context // when this context ends, Run stops and outgoing connections are closed
 	end   context.CancelFunc
 
@@ -221,8 +224,18 @@ func (g *Gossip) Members() []Member { return g.table.list() }
 
 // Watch calls f once for every known member, and later for every change, one call at a time. When gossip forgets a
 // member that died or left, f is called with that member's Opinion set to Unknown. A worker may miss that a member
-// is Suspect. f must not block or call methods of g.
+// is Suspect. f must not block or call methods of g other than Seeds.
 func (g *Gossip) Watch(f func(Member)) { g.table.watch(f) }
+
+// Seeds returns the addresses to which Config.Join last resolved. The caller must not modify them.
+func (g *Gossip) Seeds() []netip.AddrPort {
+	seeds, _ := g.seeds.Load().([]netip.AddrPort)
+	return seeds
+}
+
+// Joined reports whether this member has ever reached a seed, or has none to reach. Until then, the known members
+// may all belong to another cluster, which has contacted this address because one of its members used to have it.
+func (g *Gossip) Joined() bool { return g.joined.Load() }
 
 // Addr returns this member's advertised gossip address as "host:port".
 func (g *Gossip) Addr() string { return g.own[0].String() }

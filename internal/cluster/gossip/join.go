@@ -69,9 +69,14 @@ func (j *joiner) run(ctx context.Context) {
 // round contacts the addresses that are due, and returns the delay until the next round.
 func (j *joiner) round(ctx context.Context) time.Duration {
 	seeds, resolved := j.resolveSeeds(ctx)
+	j.seeds.Store(seeds)
 	j.contactAll(ctx, j.due(seeds), true)
 	j.contactAll(ctx, j.deadToContact(seeds), false)
 	alive := j.table.aliveByAddress()
+	// A seed that is known to be alive is never contacted.
+	if resolved && len(seeds) == 0 || slices.ContainsFunc(seeds, func(a netip.AddrPort) bool { return alive[a.String()] }) {
+		j.joined.Store(true)
+	}
 	connected := slices.Contains(slices.Collect(maps.Values(alive)), true) || len(j.targets) == 0
 	missing := slices.ContainsFunc(seeds, func(a netip.AddrPort) bool { return j.missing(a, alive) })
 	if connected && resolved && !missing && len(j.table.deadAddresses(j.config.Role)) == 0 {
@@ -136,14 +141,20 @@ func (j *joiner) missing(a netip.AddrPort, alive map[string]bool) bool {
 	return !isAlive && (known || !answered)
 }
 
-// contactAll exchanges member lists with the given addresses, several at a time. If warn is true, it logs the
+// contactAll exchanges member lists with the given addresses, several at a time. If they are seeds, it logs the
 // failures.
-func (j *joiner) contactAll(ctx context.Context, due []netip.AddrPort, warn bool) {
+func (j *joiner) contactAll(ctx context.Context, due []netip.AddrPort, areSeeds bool) {
 	errs := make([]error, len(due))
 	var group errgroup.Group
 	group.SetLimit(maxConcurrentJoins)
 	for i, a := range due {
-		group.Go(func() error { errs[i] = j.pushPull(a); return nil })
+		group.Go(func() error {
+			errs[i] = j.pushPull(a)
+			if areSeeds && errs[i] == nil {
+				j.joined.Store(true)
+			}
+			return nil
+		})
 	}
 	group.Wait() //nolint:errcheck // errs has the errors
 	for i, err := range errs {
@@ -152,7 +163,7 @@ func (j *joiner) contactAll(ctx context.Context, due []netip.AddrPort, warn bool
 			continue
 		}
 		delete(j.answered, due[i])
-		if warn && ctx.Err() == nil {
+		if areSeeds && ctx.Err() == nil {
 			j.warnFailed(due[i], err)
 		}
 	}

@@ -6,7 +6,9 @@ import (
 	"os/exec"
 	"path/filepath"
 	"testing"
+	"time"
 
+	"github.com/millrace/millrace/internal/cluster/identity"
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
@@ -64,4 +66,17 @@ func TestAHostileJobLeavesNothingOfItsSandbox(t *testing.T) {
 	s.eventually("only the worker's lock file and its copy of /etc remain", func() bool {
 		return len(must.Get(filepath.Glob(s.path("temp-w1/*/*")))) == 2
 	})
+}
+
+func TestAWorkerRefusesASandboxThatShowsItsTokenOrConfig(t *testing.T) {
+	w := parallel(t, map[string]string{"data/config.yaml": "slots: 1\n"})
+	if exec.Command("bwrap", "--unshare-pid", "--ro-bind", "/", "/", "true").Run() != nil {
+		t.Skip("SKIPPED: bubblewrap doesn't work here")
+	}
+	must.OK(t, identity.MakeCA(w.path("pki"), 2*time.Hour))
+	spec := identity.TokenSpec{Name: "t", Roles: []identity.Role{identity.Worker}, Valid: time.Hour}
+	w.write("data/token", must.Get(identity.NewToken(identity.AuthorityIn(w.path("pki")), spec)))
+	got := w.run("worker", "--join", "127.0.0.1:1", "--token", "data/token", "--config", "data/config.yaml",
+		"--data-root", "data", "--allow-command", "cat")
+	w.want(got, 2, "", "(--token)", "(--config)")
 }

@@ -94,7 +94,7 @@ type Config struct {
 	Owner string
 	// OnlyFor lists the users whose jobs the worker runs; empty for all.
 	OnlyFor []string
-	// Programs configures the sandbox for the jobs' programs. The worker adds its keys and its token file to the
+	// Programs configures the sandbox for the jobs' programs. The worker adds its keys to the
 	// Secrets. With TLS or a token, the sandbox defaults to box.On.
 	Programs box.Config
 	// PythonEnvs maps the name of each Python environment that jobs may use to its folder or its interpreter.

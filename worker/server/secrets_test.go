@@ -16,11 +16,10 @@ func TestTheSandboxIsCheckedForEverySecret(t *testing.T) {
 	t.Setenv("XDG_STATE_HOME", t.TempDir())
 	pair := certificates(t)["worker"]
 	dir := filepath.Dir(pair.Key)
-	combined, tokenFile := dir+"/combined.pem", dir+"/token"
+	combined := dir + "/combined.pem"
 	must.OK(t, os.WriteFile(combined, append(must.Get(os.ReadFile(pair.Cert)), must.Get(os.ReadFile(pair.Key))...), 0o600))
 	spec := identity.TokenSpec{Name: "t", Roles: []identity.Role{identity.Worker}, GossipKeys: []byte("a key"), Valid: time.Hour}
-	must.OK(t, os.WriteFile(tokenFile, []byte(must.Get(identity.NewToken(identity.AuthorityIn(dir), spec))), 0o600))
-	config, lock, err := Config{Token: tokenFile}.enrol()
+	config, lock, err := Config{Token: must.Get(identity.NewToken(identity.AuthorityIn(dir), spec))}.enrol()
 	must.OK(t, err)
 	defer lock.Close()
 	rules := must.Get(network.Parse([]string{"a:1?cert=" + pair.Cert + "&key=" + pair.Key, "b:1?cert=" + combined, "c:1"}))
@@ -29,7 +28,7 @@ func TestTheSandboxIsCheckedForEverySecret(t *testing.T) {
 	for _, secret := range (&Server{config: config, network: rules}).secrets() {
 		got = append(got, secret.Path)
 	}
-	if want := []string{config.CertFolder, config.GossipKeyFile, combined, pair.Key, tokenFile}; !slices.Equal(got, want) {
+	if want := []string{config.CertFolder, config.GossipKeyFile, combined, pair.Key}; !slices.Equal(got, want) {
 		t.Errorf("got %q, want %q", got, want)
 	}
 }

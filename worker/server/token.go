@@ -12,7 +12,6 @@ import (
 
 	"github.com/millrace/millrace/internal/cluster/identity"
 	"github.com/millrace/millrace/internal/contract/protocol"
-	"github.com/millrace/millrace/internal/engine/processors/command/box"
 	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/worker/agent"
 )
@@ -36,9 +35,6 @@ func (c Config) enrol() (Config, *os.File, error) {
 	}
 	if err != nil {
 		return c, nil, fmt.Errorf("--token: %w", err)
-	}
-	if info, err := os.Stat(c.Token); err == nil && info.Mode().IsRegular() {
-		c.Programs.Secrets = append(slices.Clone(c.Programs.Secrets), box.Secret{What: "token file (--token)", Path: c.Token})
 	}
 	c.Token = ""
 	c.TokenAddresses = token.Addresses()

@@ -183,6 +183,9 @@ func (a *app) workerConfig(c *server.Config) error {
 		c.Programs.Cache = cmp.Or(c.Programs.Cache, filepath.Join(cache, "millrace", "programs"))
 	}
 	c.Programs.Secrets = []box.Secret{{What: "config file (--config)", Path: a.configFile}}
+	if info, err := os.Stat(c.Token); err == nil && info.Mode().IsRegular() {
+		c.Programs.Secrets = append(c.Programs.Secrets, box.Secret{What: "token file (--token)", Path: c.Token})
+	}
 	c.Version = Version
 	return nil
 }

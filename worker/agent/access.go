@@ -69,7 +69,7 @@ func (a *Agent) connectStore(coordinator string, distant bool, r *workpb.Attache
 		return
 	}
 	s := a.access
-	s.data.Attach(remote.Leader{Address: coordinator, Term: r.GetTerm()})
+	s.data.Attach(remote.Leader{Address: coordinator, Log: string(r.GetLog()), Term: r.GetTerm()})
 	s.distant.Store(distant || a.config.Roots.Origin() != nil || location.IsURL(r.GetStore()))
 	a.useProbe(r, r.GetStoreProbe())
 }

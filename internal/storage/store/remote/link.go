@@ -36,6 +36,7 @@ type Conn interface {
 // Leader identifies the coordinator that holds a worker's session.
 type Leader struct {
 	Address string
+	Log     string // the name of its log, within which terms are comparable
 	Term    uint64
 }
 

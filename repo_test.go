@@ -452,7 +452,7 @@ func TestFilesOfJobsAreOpenedThroughRoots(t *testing.T) {
 		"roots/", "lent/", "server/", "temp/", "excerpt/", "agent/follow.go", "agent/private.go", "processors/function/sorted/run.go",
 		"processors/command/box/group.go", "processors/command/process_linux.go", "source/table_copy.go", "agent/tables.go", "agent/usage.go",
 		"processors/command/each.go", "processors/command/each_input.go", "processors/command/process_terminate_linux.go", "processors/command/warm_pool.go",
-		"processors/command/process_guard_linux.go",
+		"processors/command/process_guard_linux.go", "processors/command/box/etc.go",
 		"processors/sql/planner.go", "processors/python/environment_files.go", "network/access.go",
 	}
 	// Only the command line follows imports, or a worker that runs only its own user's jobs.

@@ -122,6 +122,9 @@ func (c *smallMTU) Write(p []byte) (int, error) {
 	return c.Conn.Write(p)
 }
 
+// advance lets time pass on the fake clock of synctest.
+func advance(d time.Duration) { <-time.After(d) }
+
 func succeed(context.Context) error { return nil }
 
 func hang(ctx context.Context) error {
@@ -133,7 +136,7 @@ func hang(ctx context.Context) error {
 func breakEvery(d time.Duration, n int32) func(context.Context) error {
 	var calls atomic.Int32
 	return func(context.Context) error {
-		time.Sleep(d)
+		advance(d)
 		if calls.Add(1) <= n {
 			return errBroken
 		}
@@ -165,16 +168,16 @@ func TestAnOutageIsReportedOnceAndEndsPromptly(t *testing.T) {
 			ended := make(chan error, 2)
 			go func() { ended <- watchToEnd(t, client) }()
 			go func() { ended <- uploadOne(t, client) }()
-			time.Sleep(5 * time.Minute)
+			advance(5 * time.Minute)
 			f.down.Store(false)
-			time.Sleep(3 * time.Second)
+			advance(3 * time.Second)
 			if len(ended) != 2 {
 				t.Error("calls are still waiting although the coordinator is back")
 			}
 			if err := errors.Join(<-ended, <-ended); err != nil || f.reports.Load() != outage+1 {
 				t.Errorf("outage %d: got %v and %d reports in total", outage+1, err, f.reports.Load())
 			}
-			time.Sleep(time.Minute)
+			advance(time.Minute)
 		}
 	})
 }
@@ -212,7 +215,7 @@ func TestASlowUploadSurvivesTwoBreaks(t *testing.T) {
 
 func TestAReplacedConnectionClosesAfterItsLastCall(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f := &farLeader{handle: func(context.Context) error { time.Sleep(time.Minute); return nil }}
+		f := &farLeader{handle: func(context.Context) error { advance(time.Minute); return nil }}
 		client, _ := f.client(t)
 		watch := must.Get(client.jobs.WatchJob(t.Context(), &pb.WatchJobRequest{}))
 		if _, err := client.Get(t.Context(), "j"); CodeOf(err) != Unavailable {

@@ -58,9 +58,10 @@ func TestTheSandboxShowsOnlyThePublicPartOfEtc(t *testing.T) {
 func TestAHostileJobLeavesNothingOfItsSandbox(t *testing.T) {
 	s := parallel(t, nil).newClusterWithOwnEtc(unprivilegedUser, ":")
 	// The program is uploaded, so it can litter the folder of its uploads as well as /tmp and the folder of {out}.
-	s.writeScript("hostile", "#!/bin/sh\n"+s.python("litter.py", `/tmp "$(dirname "$0")" "$(dirname "$1")"`)+` && touch "$2"`)
-	got := s.submit("-q", "--command", "./hostile {out} {}", ":::", s.path("data/littered"))
-	if _, err := os.Stat(s.path("data/littered")); err != nil {
+	// It locks /tmp last, because the other paths may lead through it.
+	s.writeScript("hostile", "#!/bin/sh\n{ "+s.python("litter.py", `"$(dirname "$0")" "$(dirname "$1")" /tmp`)+` && echo done; } >"$2"`)
+	got := s.submit("-q", "--upload", "--command", "./hostile {out} {}", "-o", "data/out", "--output-name", "made", ":::", s.path("data/littered"))
+	if s.read("data/littered") != "done\n" {
 		t.Fatalf("the program did not finish: %+v", got)
 	}
 	s.eventually("only the worker's lock file and its copy of /etc remain", func() bool {

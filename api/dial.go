@@ -31,14 +31,14 @@ func Dial(addr string, options ...DialOption) (*Client, error) {
 			grpc.MaxCallRecvMsgSize(protocol.MaxMessageBytes), grpc.MaxCallSendMsgSize(protocol.MaxMessageBytes)),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: keepaliveTime, Timeout: keepaliveTimeout}),
 	}
-	waits := &waitReporter{}
+	var onWait func(error)
 	for _, option := range options {
 		if option.err != nil {
 			return nil, option.err
 		}
 		all = append(all, option.grpc...)
 		if option.onWait != nil {
-			waits.report = option.onWait
+			onWait = option.onWait
 		}
 	}
 	leader, err := newLeaderConn(addr, all)
@@ -47,7 +47,7 @@ func Dial(addr string, options ...DialOption) (*Client, error) {
 	}
 	client := NewClient(leader)
 	client.leader = leader
-	client.waits = waits
+	client.waits.report = onWait
 	return client, nil
 }
 

@@ -53,7 +53,7 @@ func (l *leader) subscribe(
 	}
 	queueing, stop := during(stream, up)
 	defer stop()
-	if err := l.try(queueing, func() { l.addSubscriber(id, s) }); err != nil {
+	if err := l.postForClient(queueing, func() { l.addSubscriber(id, s) }); err != nil {
 		return clientError(err)
 	}
 	// Unsubscribe in the background, so that the client gets its error even if the inbox is full.

@@ -94,29 +94,27 @@ func inspect[T any](ctx context.Context, c *Coordinator, f func(*owner) T) (none
 // the messages of workers' sessions take none of them.
 const maxQueuedCalls = 64
 
-// try is like post, but first takes one of the clients' places.
-func (l *leader) try(ctx context.Context, f func()) error {
+// postForClient is like post, but first takes one of the clients' places.
+func (l *leader) postForClient(ctx context.Context, f func()) error {
 	caller := admission.Caller(ctx)
-	err := l.c.queuedCalls.Take(ctx, caller, 1)
-	if err != nil {
+	if err := l.c.queuedCalls.Take(ctx, caller, 1); err != nil {
 		return err
 	}
-	select {
-	case l.c.inbox <- inboxItem{l, f, caller}:
-		return nil
-	case <-l.ctx.Done():
-		err = context.Cause(l.ctx)
-	case <-ctx.Done():
-		err = context.Cause(ctx)
+	err := l.enqueue(ctx, inboxItem{l, f, caller})
+	if err != nil {
+		l.c.queuedCalls.Give(caller, 1)
 	}
-	l.c.queuedCalls.Give(caller, 1)
 	return err
 }
 
 // post queues f to run in the owner goroutine during this term. It blocks while the inbox is full.
 func (l *leader) post(ctx context.Context, f func()) error {
+	return l.enqueue(ctx, inboxItem{leader: l, do: f})
+}
+
+func (l *leader) enqueue(ctx context.Context, item inboxItem) error {
 	select {
-	case l.c.inbox <- inboxItem{leader: l, do: f}:
+	case l.c.inbox <- item:
 		return nil
 	case <-l.ctx.Done():
 		return context.Cause(l.ctx)
@@ -135,7 +133,7 @@ func (l *leader) later(f func()) {
 // ask calls f in the owner goroutine, and returns f's result once all facts so far are durable. It returns an
 // error if the store fails. If ctx allows stale answers (see allowingStale), ask doesn't wait for the facts.
 func ask[T any](ctx context.Context, l *leader, f func() (T, error)) (T, error) {
-	return answered(ctx, l, l.try, f)
+	return answered(ctx, l, l.postForClient, f)
 }
 
 type staleKey struct{}

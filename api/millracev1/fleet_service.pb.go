@@ -40,7 +40,7 @@ const (
 	// The worker's own check fails, because its disk is full. It gets only batches that no other worker
 	// can run.
 	WorkerState_WORKER_STATE_BARRED WorkerState = 4
-	// The session or gossip suspects that the worker is dead. It gets no new leases.
+	// The worker may be dead, or keeps reconnecting without a heartbeat. It gets no new leases.
 	WorkerState_WORKER_STATE_SUSPECTED WorkerState = 5
 	// The worker has no session. It keeps its leases if it reconnects in time.
 	WorkerState_WORKER_STATE_AWAY WorkerState = 6
@@ -111,7 +111,7 @@ const (
 	SessionOpinion_SESSION_OPINION_UNSPECIFIED SessionOpinion = 0
 	// The worker sent a message within the lease duration.
 	SessionOpinion_SESSION_OPINION_ALIVE SessionOpinion = 1
-	// The worker is attached, but has been silent for longer than the lease duration.
+	// The worker is attached, but has been silent for too long, or keeps reconnecting without a heartbeat.
 	SessionOpinion_SESSION_OPINION_SILENT SessionOpinion = 2
 	// The session broke.
 	SessionOpinion_SESSION_OPINION_BROKEN SessionOpinion = 3

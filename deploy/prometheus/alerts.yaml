@@ -196,7 +196,7 @@ groups:
         annotations:
           summary: "{{ $value }} calls wait for the coordinator {{ $labels.instance }}"
           description: >-
-            From 4,096 on they are refused, and clients try again. The dashboard shows the calls by
+            At 4,096 the queue is full, and further calls wait. The dashboard shows the calls by
             method. If the process keeps a whole core busy, take a profile with --pprof.
 
       # The threshold must stay below a third of --cert-valid, when workers renew. By default, that is 56 hours.

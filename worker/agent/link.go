@@ -35,6 +35,7 @@ type link struct {
 	// are empty until the stream is open.
 	remote      string
 	requiredLog []byte
+	distant     bool // the other end is on another machine
 
 	mu     sync.Mutex
 	unsent *workpb.SessionRequest
@@ -81,6 +82,7 @@ func (a *Agent) serve(ctx context.Context, l *link, leader string) error {
 		l.client, _ = conn.(*watchedClient)
 		if p, ok := peer.FromContext(stream.Context()); ok {
 			l.remote = p.Addr.String()
+			l.distant = onAnotherMachine(p)
 		}
 		l.requiredLog = a.config.Cluster.RequiredLog(l.remote)
 		a.step(session.Opened{Session: l.number})
@@ -114,7 +116,7 @@ func (a *Agent) read(ctx context.Context, l *link, from workpb.WorkerService_Ses
 		}
 		current := attached
 		a.post(func() {
-			a.received(l, from, response)
+			a.received(l, response)
 			if l == a.link && response.GetStoreProbe() != "" {
 				a.useProbe(current, probe)
 			}
@@ -210,7 +212,7 @@ func (l *link) flush() {
 }
 
 // received handles a message from the coordinator.
-func (a *Agent) received(l *link, from grpc.ClientStream, r *workpb.SessionResponse) {
+func (a *Agent) received(l *link, r *workpb.SessionResponse) {
 	if l != a.link {
 		return
 	}
@@ -219,7 +221,7 @@ func (a *Agent) received(l *link, from grpc.ClientStream, r *workpb.SessionRespo
 		a.learn(job)
 	}
 	if attached := r.GetAttached(); attached != nil {
-		a.attached(from, attached)
+		a.attached(attached)
 	}
 	// Handle the stopped jobs before the grants, because a grant may belong to the retry of such a job.
 	for _, job := range r.GetStoppedJobs() {
@@ -238,20 +240,14 @@ func (a *Agent) received(l *link, from grpc.ClientStream, r *workpb.SessionRespo
 }
 
 // attached handles the coordinator's answer to an attach.
-func (a *Agent) attached(from grpc.ClientStream, r *workpb.Attached) {
+func (a *Agent) attached(r *workpb.Attached) {
 	a.lost = lost{}
 	a.logName = r.GetLog()
 	a.config.Cluster.Attached(a.link.remote, a.logName)
-	at := ""
-	distant := false
-	if p, ok := peer.FromContext(from.Context()); ok {
-		at = p.Addr.String()
-		distant = onAnotherMachine(p)
-	}
 	a.log.Info("attached", "session", uint64(a.machine.Session()), "term", r.GetTerm(), "lease", r.GetLease().AsDuration(),
 		"heartbeat", r.GetHeartbeat().AsDuration(), "kept", len(r.GetKeep()), "dropped", len(r.GetDrop()),
-		"coordinator", at, "coordinator_version", r.GetVersion())
-	a.connectStore(at, distant, r)
+		"coordinator", a.link.remote, "coordinator_version", r.GetVersion())
+	a.connectStore(a.link.remote, a.link.distant, r)
 }
 
 // lost records why the last session ended. It is reset when the worker attaches again.

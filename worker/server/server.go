@@ -154,7 +154,7 @@ func (s *Server) makeAgent() error {
 		Functions:     c.Functions,
 		NoSQL:         c.NoSQL,
 		DrainWithin:   c.DrainWithin,
-		DialLeader:    s.dialLeader,
+		DialLeader:    func(address string) (agent.Conn, error) { return s.coordinators.dialOnly(address) },
 		Dial:          s.dial, OpenStore: c.OpenStore, Logger: c.Logger, Supervisor: c.Supervisor, GPUs: gpus, PythonEnvs: c.PythonEnvs,
 		IdleExit: c.IdleExit, Until: c.Until, OnlyFor: c.OnlyFor, Exchange: s.exchange(), AfterAttempt: c.AfterAttempt,
 	})

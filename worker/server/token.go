@@ -121,11 +121,6 @@ func (s *Server) dial(address string) (agent.Conn, error) {
 	return s.coordinators.dial(address)
 }
 
-// dialLeader connects to the leader of the worker's session, and to no other coordinator.
-func (s *Server) dialLeader(address string) (agent.Conn, error) {
-	return s.coordinators.dialOnly(address)
-}
-
 // refresh renews the worker's own certificate, if it has one and the renewal is due.
 func (s *Server) refresh(ctx context.Context) error {
 	if s.own == nil {

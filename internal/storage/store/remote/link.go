@@ -140,6 +140,13 @@ type failures struct {
 	last   time.Duration // the uptime at the last failure that counted
 }
 
+func (f *failures) add(uptime time.Duration) {
+	if f.leader != nil && (f.count == 0 || uptime-f.last >= failuresApart) {
+		f.count++
+		f.last = uptime
+	}
+}
+
 // Retry repeats a call until it succeeds or fails permanently, or ctx ends. If the call keeps failing because of the
 // network, the error wraps ErrLink. Each use of Retry has its own count, so a transfer that can resume uses it once for
 // each chunk.
@@ -155,10 +162,8 @@ func (l *Link) Retry(ctx context.Context, call func(grpc.ClientConnInterface) er
 			if !retryable(err) || ctx.Err() != nil {
 				return err
 			}
-			if _, now := l.session(); leader != nil && (failed.count == 0 || now-failed.last >= failuresApart) {
-				failed.count++
-				failed.last = now
-			}
+			_, uptime = l.session()
+			failed.add(uptime)
 		} else if uptime-failed.last >= noticeWithin {
 			return l.giveUp(ctx, leader, err)
 		}

@@ -1,6 +1,7 @@
 package main_test
 
 import (
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"math/rand/v2"
@@ -9,6 +10,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"runtime"
+	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -28,16 +30,22 @@ type network struct {
 	mu    sync.Mutex
 	hosts map[string]*host
 	at    map[netip.Addr]*host
-	apart map[[2]string]bool // pairs of hosts whose packets are dropped
+	apart map[[2]string]bool // the senders and receivers between which packets are dropped
 	draw  *rand.Rand
 }
 
-// host is the simulated network's view of one host: its device, its faults and its incoming packets.
+// host is the simulated network's view of one host: its device, and the two directions of its link.
 type host struct {
 	name     string
 	tun      *os.File
-	from, to fault       // the faults of the host's link, in each direction
-	arrive   chan packet // packets for this host
+	from, to wire
+}
+
+// wire is one direction of a host's link.
+type wire struct {
+	fault
+	busyUntil time.Time       // when a link with a limited rate will have sent the packets that it has accepted
+	carried   map[[4]byte]int // for stallAfterBytes, the bytes of each connection, by its two ports
 }
 
 // packet is a packet in transit.
@@ -46,10 +54,14 @@ type packet struct {
 	due  time.Time
 }
 
-// fault is the delay and loss of a link in one direction.
+// fault describes what is wrong with a link in one direction. The zero value is a healthy link.
 type fault struct {
-	loss  float64 // the share of packets that are lost
-	delay time.Duration
+	loss            float64 // the share of packets that are lost
+	delay           time.Duration
+	maxBytes        int     // larger packets are dropped silently, as they are on a path with a wrong MTU
+	bytesPerSecond  int     // the link's rate
+	resets          float64 // the share of TCP segments over IPv4 that reset their connection
+	stallAfterBytes int     // a TCP connection over IPv4 loses all packets after this much data, as behind a faulty firewall
 }
 
 // way is a direction on a host's link.
@@ -64,8 +76,10 @@ const (
 const (
 	nearNet = "10.77.0."
 	nearSix = "fd00:77::"
-	// onTheWay limits the number of packets in transit to one host.
+	// onTheWay limits the number of packets in transit from one host to another.
 	onTheWay = 4096
+	// maxBacklog is how long a packet may queue for a slow link. Beyond that it is dropped, which makes TCP slow down.
+	maxBacklog = 500 * time.Millisecond
 	// networkSeed decides which packets are lost.
 	networkSeed = 7
 )
@@ -187,7 +201,7 @@ func (n *network) add(name, address string) {
 	if err != nil {
 		n.Fatal(err)
 	}
-	h := &host{name: name, tun: tun, arrive: make(chan packet, onTheWay)}
+	h := &host{name: name, tun: tun}
 	n.mu.Lock()
 	n.hosts[name] = h
 	n.mu.Unlock()
@@ -197,8 +211,7 @@ func (n *network) add(name, address string) {
 	n.do("ip", "-n", namespace, "route", "add", "default", "dev", "eth0")
 	over := make(chan struct{})
 	var carrying sync.WaitGroup
-	carrying.Go(func() { n.carry(h) })
-	carrying.Go(func() { h.deliver(over) })
+	carrying.Go(func() { n.carry(h, over) })
 	n.Cleanup(func() {
 		close(over)
 		tun.Close()
@@ -234,48 +247,141 @@ func (n *network) spoil(name string, w way, f fault) {
 	defer n.mu.Unlock()
 	h := n.hosts[name]
 	if w&from != 0 {
-		h.from = f
+		h.from = wire{fault: f, carried: map[[4]byte]int{}}
 	}
 	if w&to != 0 {
-		h.to = f
+		h.to = wire{fault: f, carried: map[[4]byte]int{}}
 	}
 }
 
 // part drops all further packets between two hosts.
-func (n *network) part(a, b string) {
+func (n *network) part(a, b string) { n.setApart(a, b, from|to, true) }
+
+// setApart starts or stops dropping the packets between a host and a peer. The direction is that of the host's link.
+func (n *network) setApart(name, peer string, w way, apart bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.apart[[2]string{a, b}], n.apart[[2]string{b, a}] = true, true
+	if w&from != 0 {
+		n.apart[[2]string{name, peer}] = apart
+	}
+	if w&to != 0 {
+		n.apart[[2]string{peer, name}] = apart
+	}
 }
 
-// carry forwards the packets that a host sends.
-func (n *network) carry(h *host) {
+// signalHost sends a signal to every process on a host, and returns how many there were.
+func (n *network) signalHost(name string, signal syscall.Signal) int {
+	n.Helper()
+	out, err := exec.Command("ip", "netns", "pids", n.prefix+name).Output()
+	if err != nil {
+		n.Fatalf("list the processes of %s: %v", name, err)
+	}
+	count := 0
+	for _, word := range strings.Fields(string(out)) {
+		// The test process is listed too if openTUN happened to run on its main thread.
+		if pid, err := strconv.Atoi(word); err == nil && pid != os.Getpid() {
+			syscall.Kill(pid, signal) // the process may have exited meanwhile
+			count++
+		}
+	}
+	return count
+}
+
+// carry forwards the packets that a host sends. Each pair of hosts has its own queue, so that one slow link doesn't
+// delay the packets of other hosts.
+func (n *network) carry(h *host, over <-chan struct{}) {
+	var delivering sync.WaitGroup
+	defer delivering.Wait()
+	queues := map[*host]chan packet{}
 	buffer := make([]byte, 1<<16)
 	for {
 		size, err := h.tun.Read(buffer)
 		if err != nil {
 			return
 		}
-		data := append([]byte(nil), buffer[:size]...)
-		if there, delay := n.route(h, data); there != nil {
-			select {
-			case there.arrive <- packet{data, time.Now().Add(delay)}:
-			// Drop the packet, because the queue is full.
-			default:
-			}
+		p := packet{data: append([]byte(nil), buffer[:size]...), due: time.Now()}
+		there := n.route(h, &p)
+		if there == nil {
+			continue
+		}
+		if queues[there] == nil {
+			queue := make(chan packet, onTheWay)
+			queues[there] = queue
+			delivering.Go(func() { there.deliver(queue, over) })
+		}
+		select {
+		case queues[there] <- p:
+		// Drop the packet, because the queue is full.
+		default:
 		}
 	}
 }
 
-// route returns a packet's destination and delay. The destination is nil if the packet is lost.
-func (n *network) route(h *host, data []byte) (*host, time.Duration) {
+// route applies the faults on a packet's path, and returns its destination, or nil if the packet is lost.
+func (n *network) route(h *host, p *packet) *host {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	there := n.at[destination(data)]
-	if there == nil || n.apart[[2]string{h.name, there.name}] || n.draw.Float64() < h.from.loss || n.draw.Float64() < there.to.loss {
-		return nil, 0
+	there := n.at[destination(p.data)]
+	if there == nil || n.apart[[2]string{h.name, there.name}] {
+		return nil
 	}
-	return there, h.from.delay + there.to.delay
+	for _, w := range []*wire{&h.from, &there.to} {
+		if lost := w.transmit(p, n.draw); lost {
+			return nil
+		}
+	}
+	return there
+}
+
+// transmit applies the wire's fault to a packet.
+func (w *wire) transmit(p *packet, draw *rand.Rand) (lost bool) {
+	tooLarge := w.maxBytes > 0 && len(p.data) > w.maxBytes
+	if tooLarge || draw.Float64() < w.loss {
+		return true
+	}
+	segment := tcpSegment(p.data)
+	if segment != nil && w.stallAfterBytes > 0 {
+		ports := [4]byte(segment)
+		w.carried[ports] += len(segment)
+		if w.carried[ports] > w.stallAfterBytes {
+			return true
+		}
+	}
+	if w.bytesPerSecond > 0 {
+		backlog := max(0, w.busyUntil.Sub(p.due))
+		if backlog > maxBacklog {
+			return true
+		}
+		p.due = p.due.Add(backlog + time.Duration(len(p.data))*time.Second/time.Duration(w.bytesPerSecond))
+		w.busyUntil = p.due
+	}
+	if segment != nil && w.resets > 0 && draw.Float64() < w.resets {
+		setResetFlag(segment)
+	}
+	p.due = p.due.Add(w.delay)
+	return false
+}
+
+// tcpSegment returns the TCP segment in an IPv4 packet, or nil for any other packet.
+func tcpSegment(data []byte) []byte {
+	const protocolAt = 9
+	if data[0]>>4 != 4 || data[protocolAt] != unix.IPPROTO_TCP {
+		return nil
+	}
+	return data[4*(data[0]&0x0f):]
+}
+
+// setResetFlag turns a TCP segment into a reset. The receiver closes the connection, and answers the sender's next
+// segment with a reset of its own.
+func setResetFlag(segment []byte) {
+	const flagsAt, checksumAt, rst = 13, 16, 0x04
+	if segment[flagsAt]&rst != 0 {
+		return
+	}
+	segment[flagsAt] |= rst
+	// Update the checksum incrementally, as in RFC 1624.
+	sum := uint32(^binary.BigEndian.Uint16(segment[checksumAt:])) + rst
+	binary.BigEndian.PutUint16(segment[checksumAt:], ^uint16(sum+sum>>16))
 }
 
 // destination returns an IP packet's destination address.
@@ -291,12 +397,12 @@ func destination(data []byte) (a netip.Addr) {
 
 // deliver writes each incoming packet to the host's device when the packet's delay has passed. It keeps the
 // packets in order.
-func (h *host) deliver(over <-chan struct{}) {
+func (h *host) deliver(queue <-chan packet, over <-chan struct{}) {
 	for {
 		select {
 		case <-over:
 			return
-		case p := <-h.arrive:
+		case p := <-queue:
 			if wait := time.Until(p.due); wait > 0 {
 				select {
 				case <-over:

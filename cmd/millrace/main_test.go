@@ -31,6 +31,8 @@ import (
 // also acts as millrace, and no program is built.
 var millrace, functions, wordcount, gradient string
 
+var otherProgram = flag.String("program", "", "the absolute path of a millrace binary for long tests; nothing is built, not even the examples")
+
 func TestMain(m *testing.M) {
 	if harness.IsProgram() {
 		runWithFunctions()
@@ -65,6 +67,10 @@ func build(dir string) error {
 	functions = harness.Self()
 	if !longtest.Enabled() {
 		millrace = functions
+		return nil
+	}
+	if *otherProgram != "" {
+		millrace = *otherProgram
 		return nil
 	}
 	millrace = filepath.Join(dir, "millrace")

@@ -5,7 +5,7 @@ TOOL = go tool -modfile=scripts/tools/go.mod
 
 # These targets and .ci/run use the same Go flags, so that they share compiled packages.
 TEST_TARGETS = test skipped long long-cli smoke race race-quick sim combos sequences routines attacks tpc rounds buckets tables \
-	inputs pools fleet streams alerts large upgrade fuzz lint proto nocgo macos python pythons notebook pictures test-env
+	inputs pools fleet chaos streams alerts large upgrade fuzz lint proto nocgo macos python pythons notebook pictures test-env
 
 # Compile without debug information, and libraries without inlining, which halves the time. The programs are
 # slower as a result, so builds, releases and benchmarks must not use these flags.
@@ -122,6 +122,12 @@ pools: ## Test pools on real sshd hosts, Slurm and Kubernetes. It needs root (se
 
 fleet: ## Freeze 50 workers for a minute during a job, and wake them.
 	LONG_TESTS=1 nice go test ./cmd/millrace -v -run '^TestFrozenFleet$$' -frozen-workers 50 -timeout 15m
+
+DURATION = 10m
+SEED = 0
+chaos: ## Check that jobs end with exact results under random faults (DURATION=10m, SEED=n, PROGRAM=file). It needs root.
+	LONG_TESTS=1 go test ./cmd/millrace -v -run '^TestChaos$$' -timeout 0 \
+		-chaos=$(DURATION) -chaos-seed=$(SEED) -program='$(abspath $(PROGRAM))'
 
 streams: ## Kill and freeze workers, leaders, Kafka and PostgreSQL under streams; stop a called service.
 	LONG_TESTS=1 go test ./cmd/millrace -v -run '^TestStreamsOnManyWorkers' -all-stream-faults -timeout 0

@@ -49,7 +49,11 @@ func (l *Ledger) workerAttached(e WorkerAttached) {
 		held[plan.FenceOf(o.Fence)] = true
 		l.outcome(worker, o)
 	}
+	granted := worker.Leases
 	l.endAll(worker, func(lease *lease) bool { return !held[lease.fence] }, func(lease *lease) { l.end(lease, unheld, "") })
+	if unheld == returned && worker.Leases < granted {
+		l.fleet.MissGrant(worker, l.now)
+	}
 	if replaces {
 		l.holderGone(worker.Worker, drained)
 	}
@@ -294,10 +298,11 @@ func (l *Ledger) heartbeat(e Heartbeat) {
 		return
 	}
 	l.dead.remove(worker.Worker) // it was only suspended
-	if worker.Flapping() {
+	wasReady := worker.Ready()
+	l.fleet.Renew(worker, l.now)
+	if worker.Ready() != wasReady {
 		l.notifyWorker(worker)
 	}
-	l.fleet.Renew(worker, l.now)
 	worker.UsedCores = e.UsedCores
 	worker.UsedMemory = e.UsedMemory
 	if worker.DiskFull != e.DiskFull {

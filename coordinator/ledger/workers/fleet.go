@@ -189,6 +189,8 @@ func (f *Fleet) Attach(h Hello, cordoned bool, at plan.Time) (*Worker, Refusal, 
 		worker.reconnects++
 	} else {
 		worker.reconnects = 0
+		worker.missedGrants = 0
+		worker.cooldownEnd = 0
 	}
 	worker.setEnd(h, at)
 	worker.Hello = h

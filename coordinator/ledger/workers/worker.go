@@ -47,6 +47,8 @@ type Worker struct {
 	portClosed        bool              // its address has refused a connection since its session broke
 	silent            bool              // a lease expired, and no message has come since
 	reconnects        int               // how often its process has attached again since its last heartbeat
+	missedGrants      int               // how many of its sessions have lost a grant since its last outcome
+	cooldownEnd       plan.Time         // see Fleet.MissGrant; 0 without a cooldown
 	lastFailed        bool              // its last attempt has failed
 	ready             bool              // the value of Ready at the last reindex
 	free              int               // the number of free slots at the last reindex
@@ -94,7 +96,7 @@ func (worker *Worker) State() pb.WorkerState {
 		return pb.WorkerState_WORKER_STATE_DRAINING
 	case worker.Cordoned:
 		return pb.WorkerState_WORKER_STATE_CORDONED
-	case worker.silent || worker.Flapping() || worker.gossipSuspects():
+	case worker.silent || worker.Flapping() || worker.cooldownEnd > 0 || worker.gossipSuspects():
 		return pb.WorkerState_WORKER_STATE_SUSPECTED
 	}
 	return pb.WorkerState_WORKER_STATE_READY
@@ -147,8 +149,22 @@ func (worker *Worker) RecheckAt() plan.Time {
 func (f *Fleet) Renew(worker *Worker, at plan.Time) {
 	worker.Renewed = at
 	worker.reconnects = 0
+	if at >= worker.cooldownEnd {
+		worker.cooldownEnd = 0
+	}
 	f.Hear(worker, at)
 	f.reindex(worker)
+}
+
+// MissGrant records that a session broke before one of its grants arrived. If that keeps happening, the worker gets no
+// leases for a while. Its heartbeats can't show that it has recovered, because they travel in the other direction.
+func (f *Fleet) MissGrant(worker *Worker, at plan.Time) {
+	const suspectAfter, cooldown = 3, time.Minute
+	worker.missedGrants++
+	if worker.missedGrants >= suspectAfter {
+		worker.cooldownEnd = at.Add(cooldown)
+		f.reindex(worker)
+	}
 }
 
 // Hear records a message from a worker.
@@ -237,6 +253,8 @@ func (worker *Worker) Free() int { return max(worker.Slots-worker.Taken, 0) }
 func (worker *Worker) LivenessReason(at plan.Time) string {
 	suspected := worker.gossipSuspects()
 	switch {
+	case worker.cooldownEnd > 0 && !worker.Dead(at):
+		return "its leases keep getting lost on the way to it, so its network may be dropping large packets (check the MTU)"
 	case worker.Flapping() && !worker.Dead(at):
 		return "it keeps reconnecting without delivering a heartbeat, so its network may be dropping large packets (check the MTU)"
 	case worker.SessionOpinion(at) == pb.SessionOpinion_SESSION_OPINION_SILENT && suspected:
@@ -283,12 +301,14 @@ func (worker *Worker) SessionOpinion(at plan.Time) pb.SessionOpinion {
 // Fail records a failed attempt.
 func (f *Fleet) Fail(worker *Worker) {
 	worker.Failed++
+	worker.missedGrants = 0
 	worker.lastFailed = true
 }
 
 // Succeed records a finished batch.
 func (f *Fleet) Succeed(worker *Worker) {
 	worker.Done++
+	worker.missedGrants = 0
 	worker.lastFailed = false
 }
 

@@ -22,6 +22,9 @@ const (
 	// noticeWithin is how long the session must last after the final failure. If that failure was the leader's death,
 	// the session ends sooner, and the next leader resets the count.
 	noticeWithin = 10 * time.Second
+	// maxOutages replaces maxFailures if the session broke too, because the cause was then an outage, which is over.
+	// Without any limit, a link that resets more often than an upload takes would hang its job.
+	maxOutages = 10
 )
 
 // ErrLink means that a call was given up, because it kept failing while the worker had a session.
@@ -62,6 +65,7 @@ type Link struct {
 	leader     *Leader       // nil before the first session, and after Close
 	conn       Conn          // nil until a call needs it
 	attachedAt time.Time     // the start of the current session; zero without one
+	sessions   int           // how many sessions have begun
 	earlier    time.Duration // the total duration of earlier sessions
 }
 
@@ -84,6 +88,7 @@ func (l *Link) Attach(to Leader) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.attachedAt = l.now()
+	l.sessions++
 	if l.leader == nil || *l.leader != to {
 		l.leader = &to
 		l.disconnect()
@@ -116,14 +121,21 @@ func (l *Link) disconnect() {
 	}
 }
 
-// session returns the latest leader, and the total time for which the worker has had a session.
-func (l *Link) session() (leader *Leader, uptime time.Duration) {
+// moment describes the worker's sessions at some time.
+type moment struct {
+	leader   *Leader
+	sessions int
+	uptime   time.Duration // the total time for which the worker has had a session
+}
+
+func (l *Link) moment() moment {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.attachedAt.IsZero() {
-		return l.leader, l.earlier
+	m := moment{l.leader, l.sessions, l.earlier}
+	if !l.attachedAt.IsZero() {
+		m.uptime += l.now().Sub(l.attachedAt)
 	}
-	return l.leader, l.earlier + l.now().Sub(l.attachedAt)
+	return m
 }
 
 func (l *Link) now() time.Time {
@@ -135,16 +147,23 @@ func (l *Link) now() time.Time {
 
 // failures counts the failures of one call under one leader.
 type failures struct {
-	leader *Leader
-	count  int
-	last   time.Duration // the uptime at the last failure that counted
+	leader  *Leader
+	count   int
+	last    time.Duration // the uptime at the last failure that counted
+	session int           // the session in which that failed try began
 }
 
-func (f *failures) add(uptime time.Duration) {
-	if f.leader != nil && (f.count == 0 || uptime-f.last >= failuresApart) {
+func (f *failures) add(began, ended moment) {
+	if f.leader != nil && (f.count == 0 || ended.uptime-f.last >= failuresApart) {
 		f.count++
-		f.last = uptime
+		f.last = ended.uptime
+		f.session = began.sessions
 	}
+}
+
+func (f *failures) allowTry(now moment) bool {
+	wasOutage := now.sessions != f.session
+	return f.count < maxFailures || wasOutage && f.count < maxOutages
 }
 
 // Retry repeats a call until it succeeds or fails permanently, or ctx ends. If the call keeps failing because of the
@@ -153,19 +172,18 @@ func (f *failures) add(uptime time.Duration) {
 func (l *Link) Retry(ctx context.Context, call func(grpc.ClientConnInterface) error) (err error) {
 	var failed failures
 	for {
-		leader, uptime := l.session()
-		if leader != failed.leader {
-			failed = failures{leader: leader}
+		now := l.moment()
+		if now.leader != failed.leader {
+			failed = failures{leader: now.leader}
 		}
-		if failed.count < maxFailures {
+		if failed.allowTry(now) {
 			err = l.try(call)
 			if !retryable(err) || ctx.Err() != nil {
 				return err
 			}
-			_, uptime = l.session()
-			failed.add(uptime)
-		} else if uptime-failed.last >= noticeWithin {
-			return l.giveUp(ctx, leader, err)
+			failed.add(now, l.moment())
+		} else if now.uptime-failed.last >= noticeWithin {
+			return l.giveUp(ctx, now.leader, err)
 		}
 		select {
 		case <-ctx.Done():

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"slices"
 	"strings"
 	"testing"
 	"testing/iotest"
@@ -58,6 +59,8 @@ func TestWhenACallIsGivenUp(t *testing.T) {
 		"an hour without a session":     {failsFor: hour + 10*second, outages: []outage{{5 * second, hour, 1}}},
 		"a new leader":                  {failsFor: 100 * second, outages: []outage{{50 * second, 0, 2}}},
 		"the same leader again":         {failsFor: 100 * second, outages: []outage{{50 * second, second, 1}}, givenUp: true},
+		"nine short outages":            {failsFor: 9 * hour, eachTry: hour, outages: slices.Repeat([]outage{{hour - 2*second, second, 1}}, 9)},
+		"ten short outages":             {failsFor: 10 * hour, eachTry: hour, outages: slices.Repeat([]outage{{hour - 2*second, second, 1}}, 10), givenUp: true},
 		"the third is a leader's death": {failsFor: 3 * hour, eachTry: hour, outages: []outage{{3*hour + 5*second, hour, 2}}},
 	} {
 		synctest.Test(t, func(t *testing.T) {

@@ -51,7 +51,7 @@ func (l *leader) gossiped(m gossip.Member) {
 	if l.leadsAnotherLog(m) {
 		l.dispatcher.Promise(func() {
 			l.logger.Warn("another coordinator of this cluster uses a different store: jobs and workers are split between the two; "+
-				"stop one of them, or give both the same --store", "name", m.Name, "addresses", m.Addresses)
+				"stop one of them and restart its workers, or give both the same --store", "name", m.Name, "addresses", m.Addresses)
 		})
 	}
 	if m.Role == gossip.Worker {
@@ -200,5 +200,5 @@ func (l *leader) elsewhere() string {
 	if len(where) == 0 {
 		return ""
 	}
-	return fmt.Sprintf("it may be attached to the coordinator at %s, which is in this cluster but uses a different store: stop one of the two", strings.Join(where, ", "))
+	return fmt.Sprintf("it may be attached to the coordinator at %s, which is in this cluster but uses a different store: stop one of the two, and restart its workers", strings.Join(where, ", "))
 }

@@ -89,5 +89,5 @@ func TestUploadsWithoutTheStore(t *testing.T) {
 	c.apart("far", "store", "own")
 	c.waitForLog(c.members["far"], "outputs go through the coordinator")
 	c.sameAsThere(jobs)
-	c.eventually("the worker keeps its lock alone", func() bool { return len(c.find("temp-far")) == 1 })
+	c.cleansUp("temp-far")
 }

@@ -9,7 +9,7 @@ import (
 )
 
 // Two clusters with separate stores meet through gossip. Each worker stays with its coordinator, and each
-// coordinator runs its own jobs. When one coordinator stops, its workers move to the other.
+// coordinator runs its own jobs. When one coordinator stops, only a worker that joined both may move to the other.
 func TestTwoCoordinators(t *testing.T) {
 	w := parallel(t, nil)
 	w.program = functions
@@ -37,8 +37,10 @@ func TestTwoCoordinators(t *testing.T) {
 
 	c.signal(other.coordinator.cmd, syscall.SIGTERM)
 	c.exits(other.coordinator, 0)
-	for _, name := range []string{"w1", "w2", "w3"} {
-		c.attached(name)
+	c.attached("w3")
+	c.waitForLog(other.members["w2"], "no session", "connection refused")
+	if state := c.workerState("w2"); state != "unattached" {
+		t.Errorf("the other cluster's worker is %s here", state)
 	}
 }
 

@@ -5,6 +5,7 @@ package main_test
 import (
 	"os"
 	"os/exec"
+	"slices"
 	"strings"
 	"syscall"
 	"testing"
@@ -101,7 +102,15 @@ func TestUploads(t *testing.T) {
 		}
 	}
 	c.eventually("all uploads go with their jobs", func() bool { return len(c.find("store/jobs")) == 0 })
-	c.eventually("the worker keeps its lock alone", func() bool { return len(c.find("temp-w1")) == 1 })
+	c.cleansUp("temp-w1")
+}
+
+// cleansUp waits until a worker's temporary folder contains no file of a job.
+func (c *cluster) cleansUp(temp string) {
+	c.Helper()
+	c.eventually("the worker keeps only its lock file and its copy of /etc", func() bool {
+		return len(slices.DeleteFunc(c.find(temp), func(path string) bool { return strings.Contains(path, "/etc/") })) == 1
+	})
 }
 
 // An uploaded program runs only on workers that allow all programs. Allowing the program's name is not enough.

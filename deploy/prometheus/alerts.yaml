@@ -21,7 +21,7 @@ groups:
         annotations:
           summary: Several coordinators lead
           description: >-
-            They have different stores, so jobs and workers are split between them. Stop one of them,
+            They have different stores, so jobs and workers are split between them. Stop one and restart its workers,
             or give both the same --store.
 
       # max() drops the instance label, because another coordinator reports the count after a failover.

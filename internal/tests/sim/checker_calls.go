@@ -89,8 +89,13 @@ func (j *jobModel) hasRuns() bool {
 // checkFailedRuns checks a job that runs programs and has no limit on bad records. Each bad record must come from
 // a failed run of a program. If a run has failed and a later stage combines the runs' results, the job must fail.
 func (b *checker) checkFailedRuns(j *jobModel, job *state.Job, bad int) {
-	if bad > len(j.def.calls.failed) {
-		b.fail("job %d has %d bad records, but only %d failed runs", job.ID, bad, len(j.def.calls.failed))
+	failed := len(j.def.calls.failed)
+	// An item that keeps killing its worker ends as a failed run too.
+	if j.def.items != 0 && b.w.lost >= int(b.w.params.ledger.MaxLost) {
+		failed++
+	}
+	if bad > failed {
+		b.fail("job %d has %d bad records, but only %d failed runs", job.ID, bad, failed)
 	}
 	for i, t := range j.stages {
 		lacksRuns := bad > 0 && t.complete() && j.plan.Stages[i].Runs.GetCombined()

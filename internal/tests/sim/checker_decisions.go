@@ -215,13 +215,13 @@ func (b *checker) checkIdle(l *leader, workers []why.Worker) {
 	}
 }
 
-// awaitsHeartbeat reports whether a job may still wait beside a free worker. After a failure, the worker's standing may
-// have improved since its last heartbeat.
+// awaitsHeartbeat reports whether a job may still wait beside a free worker. After a failure or a full disk, the
+// worker's standing may have improved since its last heartbeat.
 func (b *checker) awaitsHeartbeat(id plan.JobID, workers []why.Worker) bool {
 	if b.idleSince[id] == 0 {
 		b.idleSince[id] = b.w.now
 	}
-	hasFailed := slices.ContainsFunc(workers, func(k why.Worker) bool { return k.Failed > 0 })
+	hasFailed := slices.ContainsFunc(workers, func(k why.Worker) bool { return k.Failed > 0 || k.DiskFull })
 	return (hasFailed || b.w.lost > 0) && b.w.now-b.idleSince[id] <= b.w.params.ledger.Fleet.Lease
 }
 
@@ -398,7 +398,7 @@ func (b *checker) checkAnswer(a ledger.Answer) {
 func (b *checker) checkFinalState() {
 	l := b.w.leader()
 	for _, k := range b.w.workers {
-		if k.lost {
+		if k.lost || k.dormant {
 			continue
 		}
 		m := k.machine

@@ -307,6 +307,9 @@ func (b *checker) checkCounters(j *jobModel, id plan.JobID) {
 				skipped += to - from
 				continue
 			}
+			for _, p := range x.pieces {
+				skipped += j.def.calls.skipped[p.Attempt]
+			}
 			out += j.def.passed[to] - j.def.passed[from]
 			if scans(j.plan, i+1) {
 				skipped += j.def.skipped[to] - j.def.skipped[from]

@@ -25,6 +25,9 @@ type jobDef struct {
 	plan     *workpb.Plan // the plan, before an attempt gives it a unique name
 
 	calls callsDef
+	items itemKind
+	// endless marks a stream that only occupies a slot until it is cancelled. Its keeper is not simulated.
+	endless bool
 	// cost, if set, replaces perRecord. It returns the bytes that an attempt reads, and how long the attempt takes.
 	cost func(*attempt) (int64, time.Duration)
 

@@ -26,6 +26,7 @@ type callsDef struct {
 	flaky    map[int]uint32        // for each flaky record, how many of its first calls fail
 	perBatch time.Duration         // the time that a batch takes after its calls
 	failed   map[int]bool          // the records that have failed so far, for any reason
+	skipped  map[uint64]int        // the number of failed runs that each attempt has skipped, by attempt ID
 }
 
 // addCalls gives a job with a linear plan a stage that calls the user's code for each record.
@@ -142,13 +143,13 @@ func (k *worker) makeCalls(a *attempt) (took time.Duration) {
 			a.stop = &workpb.Stop{At: a.positionOf(k.w, r)}
 			break
 		}
-		took += time.Duration(float64(cmp.Or(d.calls.slow[r], d.perRecord)) / k.speed)
+		lasts, bad := k.call(d, r)
+		took += lasts
 		next := min(a.positionOf(k.w, r+1), int64(a.Range.To))
 		if late := a.CallFor.AsDuration() + lateAfter; a.MayReturnRecords && took > late && next < int64(a.Range.To) {
 			a.returnsFrom = next
 			k.later(late, func() { k.returnRecords(a) })
 		}
-		bad := d.calls.bad[r] && !d.fixed
 		outage := k.w.down && d.remote
 		retry := k.postponed(a, r, bad || outage)
 		if mayStop && (bad || outage || retry != nil) {

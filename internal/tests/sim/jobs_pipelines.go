@@ -54,7 +54,7 @@ func isLimited(p *workpb.Plan, stage int) bool {
 // stage a record has failed, so it counts the record once for each stage of calls.
 func (d *jobDef) failedCalls() (n int) {
 	for _, s := range d.plan.Stages {
-		if s.Calls != nil {
+		if s.Calls != nil || s.Runs != nil {
 			n += len(d.calls.failed)
 		}
 	}

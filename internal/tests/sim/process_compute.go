@@ -49,7 +49,12 @@ func (k *worker) duration(a *attempt) time.Duration {
 		n += to - from
 	}
 	lasts := time.Duration(float64(a.def.perRecord) * float64(n) / k.speed * (0.5 + k.w.Float64()))
-	if a.calls() != nil {
+	switch {
+	case a.def.items != 0 && a.Kind != plan.KindProcess:
+		lasts = time.Millisecond
+	case a.def.items == programPerFile, a.def.items == unstoppableBatch:
+		lasts = k.runWholeBatch(a)
+	case a.calls() != nil:
 		lasts = k.makeCalls(a)
 	}
 	a.reads = int64(a.Range.To - a.Range.From)
@@ -183,6 +188,13 @@ func (k *worker) scan(a *attempt) *workpb.Outcome {
 		return failure(plan.ClassInputGone, "there is no such file")
 	case k.full:
 		return failure(plan.ClassNoRoom, "the disk is full")
+	case k.diskFull.contains(k.w.now):
+		k.w.note("full disk")
+		o := failure(plan.ClassNoRoom, "the disk is full")
+		o.DiskFull = true
+		return o
+	case a.failedRun:
+		return a.runFailure()
 	case d.memory > 0 && to-from > d.memory:
 		return failure(plan.ClassKilledMemory, "it is too large")
 	case from < d.misfit && d.misfit <= to && !isWidened(a.plan):
@@ -198,6 +210,8 @@ func (k *worker) scan(a *attempt) *workpb.Outcome {
 		class := [flawKinds]plan.Class{fails: plan.ClassRetryable, badData: plan.ClassBadData, needsMemory: plan.ClassKilledMemory}
 		return failure(class[f.kind], fmt.Sprint("it breaks by harm", f.kind))
 	}
+	skippedRuns := d.calls.skipped[a.attemptID()]
+	bad += skippedRuns
 	o := &workpb.Outcome{Class: plan.ClassDone, Counters: &pb.Counters{
 		RecordsIn: int64(to - from), RecordsOut: int64(d.passed[to] - d.passed[from]), RecordsSkipped: int64(bad),
 		Custom: map[string]int64{fmt.Sprint("batch-", a.Range.From%3): 1, "records": int64(to - from)},
@@ -205,6 +219,9 @@ func (k *worker) scan(a *attempt) *workpb.Outcome {
 	if bad > 0 {
 		o.Class = plan.ClassDoneWithSkips
 		o.Failure = &pb.Failure{Message: "skipped"}
+		if skippedRuns > 0 {
+			o.Failure.BadRecords = []*pb.BadRecord{{FailedRun: true}}
+		}
 		k.addDeadLetters(a, o, from, to)
 	}
 	read, exists := k.readInputs(a)

@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"cmp"
 	"fmt"
 	"reflect"
 	"slices"
@@ -22,6 +23,9 @@ import (
 type worker struct {
 	process
 	holding
+	hostFaults
+	ownHost      string // overrides the default name of its host
+	dormant      bool   // its pool has not started it
 	id           plan.WorkerID
 	index        int
 	slots        int
@@ -50,9 +54,10 @@ type worker struct {
 // attempt is a running lease.
 type attempt struct {
 	work
-	killed  bool
-	revoked bool         // it is about to be killed
-	stop    *workpb.Stop // set if its calls end early
+	killed    bool
+	revoked   bool         // it is about to be killed
+	stop      *workpb.Stop // set if its calls end early
+	failedRun bool         // a failed run fails the whole batch
 	// returnsFrom is the position from which the attempt gives up its range once a slow call makes it overdue, or 0.
 	returnsFrom int64
 	run         *run
@@ -132,7 +137,7 @@ func (k *worker) stop(opinion pb.GossipOpinion) {
 
 func (k *worker) revive() {
 	runIsDown := k.w.inProcess != nil && !k.w.coordinators[0].alive
-	if !k.alive && !k.lost && !runIsDown {
+	if !k.alive && !k.lost && !k.dormant && !runIsDown {
 		k.start()
 	}
 }
@@ -198,7 +203,7 @@ func (k *worker) do(e session.Effect) {
 }
 
 func (k *worker) sendHeartbeat(e session.SendHeartbeat) {
-	b := ledger.Heartbeat{Worker: k.id, Session: plan.SessionID(e.Session), Sequence: e.Sequence}
+	b := ledger.Heartbeat{Worker: k.id, Session: plan.SessionID(e.Session), Sequence: e.Sequence, DiskFull: k.diskFull.contains(k.w.now)}
 	for _, a := range k.attempts {
 		if e.Progress {
 			b.Progress = append(b.Progress, &workpb.Progress{
@@ -274,7 +279,7 @@ func (k *worker) launch(a *attempt) {
 	k.w.checker.checkStart(k, a)
 	a.began = k.w.now
 	k.askPermits(a)
-	if a.Kind == plan.KindProcess && a.plan.Stages[0].Cut.GetSerial() {
+	if a.Kind == plan.KindProcess && a.plan.Stages[0].Cut.GetSerial() && !a.def.endless {
 		k.keep(a)
 	}
 	k.later(lasts, func() {
@@ -365,5 +370,7 @@ func (k *worker) correctGossip() {
 	}
 }
 
-// host returns the name of the worker's machine. Of every three workers, two share one.
-func (k *worker) host() string { return fmt.Sprint("host-", k.index-k.index%3/2) }
+// host returns the name of the worker's machine. By default, two of every three workers share one.
+func (k *worker) host() string {
+	return cmp.Or(k.ownHost, fmt.Sprint("host-", k.index-k.index%3/2))
+}

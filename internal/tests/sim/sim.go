@@ -26,7 +26,14 @@ type Outcome struct {
 }
 
 // Run simulates the world of a seed in a setup. It passes a trace to tracer, unless that is nil.
-func Run(seed uint64, setup Setup, tracer func(string)) (o Outcome) {
+func Run(seed uint64, setup Setup, tracer func(string)) Outcome {
+	w := worldOf(seed, setup)
+	w.tracer = tracer
+	return w.simulate()
+}
+
+// worldOf draws the world of a seed in a setup.
+func worldOf(seed uint64, setup Setup) *world {
 	w := newWorld(seed)
 	switch setup {
 	case Incremental:
@@ -37,17 +44,23 @@ func Run(seed uint64, setup Setup, tracer func(string)) (o Outcome) {
 		w.makeHolders()
 	case Local, SSH:
 		w.makeLocal(setup)
+	case Retries:
+		w.makeRetries()
 	}
-	w.tracer = tracer
+	return w
+}
+
+// simulate runs a world to its end.
+func (w *world) simulate() (o Outcome) {
 	defer func() {
-		if p := recover(); p != nil && tracer == nil {
+		if p := recover(); p != nil && w.tracer == nil {
 			o = Outcome{w.hashes, fmt.Errorf("after %v: panic: %v", w.now, p), w.seen}
 		} else if p != nil {
 			panic(p)
 		}
 	}()
 	w.begin()
-	if !w.run(w.params.faultsEnd+settleTime+w.hangTime(), w.settled) {
+	if !w.run(w.params.faultsEnd+settleTime+w.params.hostWaits+w.hangTime(), w.settled) {
 		w.checker.fail("the world does not settle: %s", w.unsettled())
 	}
 	w.run(w.now+time.Minute, func() bool { return false })

@@ -14,7 +14,7 @@ import (
 var (
 	firstSeed = flag.Uint64("seed", 1, "the first seed")
 	seedCount = flag.Int("seeds", 0, "how many seeds; 40 when 0, or 300 in make long")
-	onlySetup = flag.String("setup", "", "run every seed in this setup only: cluster, run, ssh, incremental, pipelines or holders")
+	onlySetup = flag.String("setup", "", "run every seed in this setup only: cluster, run, ssh, incremental, pipelines, holders or retries")
 	onlyFirst = flag.Bool("first", false, "stop at the first fault")
 )
 
@@ -34,21 +34,21 @@ func setupsOf(seed uint64) []Setup {
 	case *onlySetup != "":
 		return []Setup{Setup(*onlySetup)}
 	case seed%7 == 1:
-		return []Setup{Cluster, Local}
+		return []Setup{Cluster, Local, Retries}
 	case seed%7 == 2:
-		return []Setup{Cluster, SSH}
+		return []Setup{Cluster, SSH, Retries}
 	case seed%7 == 3:
-		return []Setup{Cluster, Incremental}
+		return []Setup{Cluster, Incremental, Retries}
 	case seed%7 >= 5:
-		return []Setup{Cluster, Pipelines}
+		return []Setup{Cluster, Pipelines, Retries}
 	}
-	return []Setup{Cluster, Holders}
+	return []Setup{Cluster, Holders, Retries}
 }
 
 // TestSeeds simulates worlds. Two runs of a seed must have the same events.
 func TestSeeds(t *testing.T) {
-	if !slices.Contains([]Setup{"", Cluster, Local, SSH, Incremental, Pipelines, Holders}, Setup(*onlySetup)) {
-		t.Fatalf("-setup=%s: want cluster, run, ssh, incremental, pipelines or holders", *onlySetup)
+	if !slices.Contains([]Setup{"", Cluster, Local, SSH, Incremental, Pipelines, Holders, Retries}, Setup(*onlySetup)) {
+		t.Fatalf("-setup=%s: want cluster, run, ssh, incremental, pipelines, holders or retries", *onlySetup)
 	}
 	seeds := cmp.Or(*seedCount, longtest.Size(40, 300))
 	var tracer func(string)

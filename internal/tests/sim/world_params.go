@@ -22,6 +22,8 @@ type params struct {
 	// surveyEvery is the least time between two runs of the checks that visit every worker. With 0, they follow each
 	// decision, which is too slow for a large fleet.
 	surveyEvery time.Duration
+	// hostWaits is added to settleTime in a world whose jobs may wait for broken hosts and slow pools.
+	hostWaits time.Duration
 
 	faultless        bool // only the jobs' own data causes failures
 	losesSupervisors bool // a record that kills a worker's process kills its supervisor too

@@ -29,6 +29,9 @@ const (
 	Pipelines Setup = "pipelines"
 	// Holders is a cluster whose workers keep the outputs of exchanges on their own disks.
 	Holders Setup = "holders"
+	// Retries is a cluster that runs programs and functions on hosts that break, fill their disks, belong to a pool or
+	// are occupied by a stream.
+	Retries Setup = "retries"
 )
 
 // makeLocal turns a cluster into the processes of `run`, and configures the ledger as package embedded does.

@@ -4,7 +4,7 @@ SEEDS ?= 10000
 TOOL = go tool -modfile=scripts/tools/go.mod
 
 # These targets and .ci/run use the same Go flags, so that they share compiled packages.
-TEST_TARGETS = test skipped long long-cli smoke race race-quick sim combos sequences routines attacks tpc rounds buckets tables \
+TEST_TARGETS = test skipped long long-cli smoke race race-quick sim sim-compare combos sequences routines attacks tpc rounds buckets tables \
 	inputs pools fleet chaos streams alerts large upgrade fuzz lint proto nocgo macos python pythons notebook pictures test-env
 
 # Compile without debug information, and libraries without inlining, which halves the time. The programs are
@@ -77,6 +77,10 @@ sim: ## Run the simulation over SEEDS seeds, and with 1,000 workers that keep be
 	go test ./internal/tests/sim -run TestSeeds -seeds=$(SEEDS) -timeout 0
 	go test ./coordinator/log/consensus -run TestSeeds -seeds=$(SEEDS) -timeout 0
 	go test ./internal/tests/sim -run TestChurn -full-churn -v -timeout 30m
+
+sim-compare: SEEDS = 500
+sim-compare: ## Compare the ledger's simulated decisions at OLD=revision and in the working tree (NEW=revision, SEEDS=500).
+	scripts/sim-compare $(SEEDS) '$(OLD)' '$(NEW)'
 
 combos: ## Compare SEEDS random jobs with DuckDB.
 	GOGC=400 go test ./internal/tests/combos -run 'TestSeeds|TestKilledMerges' -seeds=$(SEEDS) -timeout 0

@@ -68,6 +68,9 @@ func (l *leader) Decide(e ledger.Event) ledger.Decision {
 	l.w.trace("%s < %s", l.name, printable{e})
 	keepers := l.keepers()
 	d := l.ledger.Step(l.clock(), l.w.Uint64(), e)
+	if l.w.decisions != nil {
+		l.w.decisions.encode(reflect.ValueOf(d))
+	}
 	for _, f := range d.Facts {
 		l.w.trace("%s   fact %s", l.name, printable{f})
 	}

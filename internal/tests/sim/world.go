@@ -21,6 +21,8 @@ type world struct {
 	lost   int            // how many processes died or froze
 	tracer func(string)   // gets the trace; nil for none
 
+	decisions *encoder // receives every decision of a ledger; nil for none
+
 	params       params
 	faulty       bool // faults may happen
 	down         bool // the service that some jobs need is down

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/millrace/millrace/coordinator/ledger/blame"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
@@ -25,7 +26,7 @@ type batch struct {
 	slots       slotRule
 	isolated    bool // the batch may crash workers, so it runs alone
 	lacks       lacks
-	lastFailure *lastFailure // nil until a failure that a worker or its host may have caused
+	lastFailure *blame.Failure // nil until a failure that a worker or its host may have caused
 	attemptHistory
 	bisection
 }
@@ -107,7 +108,7 @@ var transitions = [...][]batchPhase{
 	batchUndecided: {batchReady, batchLeased, batchDelayed, batchSuspect, batchParked, batchDropped},
 	batchReady:     {batchLeased, batchDelayed, batchParked, batchDropped}, // checkLacks may delay or park a ready batch
 	batchLeased:    {batchUndecided},
-	// The function abandon may turn a delayed batch into a suspect.
+	// The verdict in batchDue may turn a delayed batch into a suspect.
 	batchDelayed: {batchReady, batchLeased, batchDelayed, batchSuspect, batchParked, batchDropped},
 	// The function settleSuspects makes a suspect undecided.
 	batchSuspect: {batchReady, batchLeased, batchDelayed, batchUndecided, batchDropped},
@@ -174,7 +175,7 @@ func (l *Ledger) addBatch(stage *stage, from, to plan.Position) *batch {
 // makeReady offers a batch to the workers, unless it has had its only attempt.
 func (l *Ledger) makeReady(batch *batch) {
 	if batch.usedUp() {
-		// Let batchDue call abandon in a later step, because abandon may end the job.
+		// Leave the batch to batchDue in a later step, because its verdict may end the job.
 		l.delay(batch, 1)
 		return
 	}
@@ -195,7 +196,7 @@ func (l *Ledger) batchDue(batch *batch) {
 	case batch.phase != batchDelayed || batch.retryAt > l.now:
 		return
 	case batch.usedUp():
-		l.abandon(batch)
+		l.carryOut(batch, l.caseOf(batch).AfterLastStart())
 	default:
 		l.makeReady(batch)
 	}

@@ -7,6 +7,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/coordinator/ledger/verdict"
 )
 
 func TestAnIllegalTransitionPanics(t *testing.T) {
@@ -52,8 +53,8 @@ func TestTransitionsKeepTheListsInStep(t *testing.T) {
 
 func TestEveryFailureHasAPolicy(t *testing.T) {
 	for number, name := range pb.OutcomeClass_name {
-		if _, has := failures[plan.Class(number)]; !has && !plan.Succeeded(plan.Class(number)) {
-			t.Errorf("%s has no row in failures", name)
+		if _, has := verdict.Policies[plan.Class(number)]; !has && !plan.Succeeded(plan.Class(number)) {
+			t.Errorf("%s has no row in verdict.Policies", name)
 		}
 	}
 }

@@ -9,8 +9,10 @@
 //
 // Each open stage has one role, such as planning, a stream or a commit; stage_roles.go lists the roles.
 //
-// To follow a failing batch, read the function outcome, then the functions fail and decide in fail_policy.go, and
-// then fail_bad_records.go. For a broken host, read fail_blame.go, and for a crashed worker, fail_crash.go.
+// To learn the package, follow one batch through ledger.go, batch.go, lease_grant.go, lease_outcome.go,
+// lease_endings.go, lease_expiry.go and worker_sessions.go, and then read dispatch.go in package coordinator, which
+// carries out the orders. A failed attempt continues with the function fail in fail_policy.go. It asks package verdict
+// what happens to the batch, while package blame decides which hosts the next attempt should avoid.
 //
 // This package is not part of the public API, and makes no compatibility promise.
 //
@@ -123,6 +125,7 @@
 //	view_            what users see: progress, explanations, history and metrics
 //	state/           the durable state, the facts that change it, and its snapshots
 //	plan/, cut/      identifiers, and checks of plans; where batches are cut, and how large they are
+//	verdict/, blame/ what happens to a failed batch; which hosts a batch should avoid
 //	workers/         which workers are alive, and which can take a lease
 //	history/, why/   a job's timeline, items and errors; the wording of views and of reasons for waiting
 //	internal/slow/   why a job is slow

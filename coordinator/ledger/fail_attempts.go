@@ -4,6 +4,7 @@ import (
 	"math"
 
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/verdict"
 )
 
 // attempts returns how many attempts each batch of the stage is allowed.
@@ -66,8 +67,8 @@ func (l *Ledger) allowanceOf(batch *batch) allowance {
 // exhausted reports whether a batch has no attempt left, or a retry would be useless.
 func (l *Ledger) exhausted(batch *batch) bool {
 	may := l.allowanceOf(batch)
-	last := failures[batch.lastErr.class]
-	useless := last.certain && !may.insists
+	last := verdict.Policies[batch.lastErr.class]
+	useless := last.Certain && !may.insists
 	return batch.spent >= may.attempts || useless
 }
 

@@ -8,6 +8,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/verdict"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
@@ -27,15 +28,6 @@ func (batch *batch) ofRecords() bool {
 // wantsAll reports whether the batch needs a whole worker.
 func (batch *batch) wantsAll() bool {
 	return batch.isolated || batch.slots == allSlots && batch.kind == plan.KindProcess
-}
-
-// shouldBisect reports whether a failed batch should be bisected now. If the user chose the batch's bounds or can see
-// them, the batch uses up its attempts first.
-func (l *Ledger) shouldBisect(batch *batch) bool {
-	if !batch.divisible() {
-		return false
-	}
-	return batch.stage.cutsAnywhere() || batch.inherited > 0 || l.exhausted(batch)
 }
 
 // divisible reports whether the batch may be bisected at all. If the user's code can see where batches begin and
@@ -88,7 +80,7 @@ func (l *Ledger) bisected(batch *batch, o *workpb.Outcome) {
 	}
 	batch.indivisible = len(o.Cuts) == 0
 	if batch.indivisible {
-		l.retry(batch, true)
+		l.carryOut(batch, l.caseOf(batch).AfterSearch())
 	} else {
 		l.split(batch, o.Cuts)
 	}
@@ -104,7 +96,7 @@ func (l *Ledger) split(whole *batch, at []int64) {
 	whole.enter(batchDropped)
 	// The parts are retried after a backoff only if the failure may go away with time.
 	from := whole.from
-	waits := !failures[whole.lastErr.class].certain && whole.lastErr.class != plan.ClassKilledMemory
+	waits := !verdict.Policies[whole.lastErr.class].Certain && whole.lastErr.class != plan.ClassKilledMemory
 	var parts []*batch
 	for _, to := range append(slices.Clone(at), int64(whole.to)) {
 		part := l.addBatch(stage, from, plan.Position(to))
@@ -129,21 +121,6 @@ func (l *Ledger) split(whole *batch, at []int64) {
 	}
 	for _, batch := range parts {
 		l.checkLacks(batch)
-	}
-}
-
-// giveUp handles a batch that can't be divided and has no attempts left. If other batches have succeeded since
-// this batch first failed, this batch's data must be bad, and the batch is set aside. Otherwise the cause may be
-// an outage. The batch then becomes a suspect, and waits for the outcomes of the other batches.
-func (l *Ledger) giveUp(batch *batch) {
-	stage := batch.stage
-	switch {
-	case !batch.ofRecords(), plan.Whole(stage.plan):
-		l.failJobAs(batch, note.BatchFailed.New("reason", spentReason(batch)))
-	case failures[batch.lastErr.class].certain && stage.durable.Batches > 0, stage.doneAt > batch.firstFailure:
-		l.setAside(batch)
-	default:
-		l.park(batch, batchSuspect)
 	}
 }
 
@@ -186,7 +163,7 @@ func (l *Ledger) settleSuspects(current *stage) {
 			l.failJobAs(batch, note.NoBatchSucceeded.New())
 			return
 		}
-		l.setAside(batch)
+		l.carryOut(batch, l.caseOf(batch).AfterDiagnosis())
 		if current.job.Phase.Over() {
 			return
 		}
@@ -205,20 +182,6 @@ func (l *Ledger) maySucceed(stage *stage) bool {
 	}
 	_, _, uncut := l.uncut(stage)
 	return uncut || slices.ContainsFunc(stage.batches.List, willRun)
-}
-
-// setAside turns a batch into dead letters, or fails the job if --max-bad is exceeded.
-func (l *Ledger) setAside(batch *batch) {
-	switch job := batch.stage.job; {
-	case batch.unneeded():
-		l.park(batch, batchParked)
-	case batch.isExcused(), uint64(job.countedBad())+1 <= min(batch.stage.maxBad(nil), batch.stage.badRecordCutoff()):
-		l.changeKind(batch, plan.KindSetAside)
-	case batch.indivisible:
-		l.failJobAs(batch, tooMany(job.countedBad()+1, job.MaxBad()))
-	default:
-		l.failJobAs(batch, note.BatchFailed.New("reason", spentReason(batch)))
-	}
 }
 
 // countedBad is the number of set-aside records that count against the job's limit.

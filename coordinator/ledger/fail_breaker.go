@@ -6,6 +6,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/verdict"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/contract/note"
@@ -68,7 +69,7 @@ func (batch *batch) suggestsBadData() bool {
 	if batch.stage.noSuccess() {
 		return false
 	}
-	return failures[batch.lastErr.class].certain || batch.inherited > 0 || batch.stage.doneAt > batch.firstFailure
+	return verdict.Policies[batch.lastErr.class].Certain || batch.inherited > 0 || batch.stage.doneAt > batch.firstFailure
 }
 
 // updateBreaker counts a failure. It opens the breaker after many identical errors, and doubles the wait after a

@@ -65,10 +65,7 @@ func (l *Ledger) addLack(batch *batch, worker *workers.Worker, e attemptError) {
 		stage.lacks.add(x)
 	case plan.ClassInputGone:
 		batch.lacks.add(x)
-		if stage.missing == nil {
-			stage.missing = map[plan.WorkerID]int{}
-		}
-		stage.missing[worker.Worker]++
+		stage.blame.Missed(worker.Worker)
 	case plan.ClassNoRoom:
 		x.until = l.now.Add(l.cfg.Fleet.Lease)
 		batch.lacks.add(x)

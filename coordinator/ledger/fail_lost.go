@@ -14,30 +14,6 @@ import (
 // A lost machine is not the fault of its batches, and costs them no attempt. But a batch may be taking its workers down.
 // So it runs alone after isolateAfter losses in a row, and is given up after Config.MaxLost.
 
-// batchLost decides about a batch that was lost with its worker.
-func (l *Ledger) batchLost(batch *batch) {
-	stage := batch.stage
-	callsRecords := batch.ofRecords() && stage.calls() != nil
-	hasCalls := callsRecords && !stage.endless() && !plan.Whole(stage.plan)
-	isOneCall := hasCalls && (batch.indivisible || batch.to-batch.from == 1)
-	isItem := isOneCall || batch.ofRecords() && stage.plan.GetRuns().GetOfItems()
-	hasSeveralCalls := hasCalls && !isItem && batch.divisible()
-	switch {
-	// Look for the call at once. The parts inherit the losses, so the search costs few more workers.
-	case hasSeveralCalls && batch.isolated:
-		l.changeKind(batch, plan.KindBisect)
-	case batch.lost < l.cfg.MaxLost || stage.job.placing():
-		l.retry(batch, false)
-	case isItem:
-		l.giveUpLostItem(batch)
-	case batch.kind == plan.KindProcess && !stage.endless():
-		batch.ran = true
-		l.failAfterOthers(batch)
-	default:
-		l.failJobAs(batch, note.BatchFailed.New("reason", lostReason(batch)))
-	}
-}
-
 // giveUpLostItem treats a run or a call that keeps losing its worker as if it had failed.
 func (l *Ledger) giveUpLostItem(batch *batch) {
 	failure := &pb.Failure{Message: lostReason(batch), ExitStatus: -1, FailedRun: batch.stage.plan.GetRuns() != nil}
@@ -51,7 +27,7 @@ func (l *Ledger) giveUpLostItem(batch *batch) {
 	batch.indivisible = true
 	batch.isolated = false
 	batch.lost = 0
-	l.giveUpCall(batch)
+	l.carryOut(batch, l.caseOf(batch).AfterLastCall())
 }
 
 // failAfterOthers fails a job for a batch that keeps losing its worker, once the stage's other batches have finished.

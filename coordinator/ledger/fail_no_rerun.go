@@ -2,18 +2,15 @@ package ledger
 
 import (
 	"slices"
-	"strings"
-	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
-	"github.com/millrace/millrace/internal/contract/note"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // With --retries 0, a user's program is never started twice on the same batch. Every new attempt goes through
-// makeReady, which calls abandon instead if the batch has already started once. Each start is logged before its
+// makeReady, which gives the batch up instead if it has already started once. Each start is logged before its
 // grant is sent, so the guarantee holds even if the leader and the worker are lost together.
 
 const noSecondAttempt = "a batch was interrupted, and --retries 0 forbids a second attempt"
@@ -43,30 +40,6 @@ func (l *Ledger) interrupt(batch *batch, worker plan.WorkerID, reason string) {
 	batch.lastErr = attemptError{class: plan.ClassExpired, reason: reason, worker: worker, attempt: batch.tries}
 	l.logFailure(batch, &facts.RangeFailed{Class: plan.ClassExpired, Spends: true})
 	l.makeReady(batch)
-}
-
-// abandon handles a batch that is used up. If its only allowed attempt was interrupted, the job fails
-// only after its other batches have finished. Failing at once would interrupt those batches too. A paused job waits
-// as well, because its other batches can run only after it is resumed.
-func (l *Ledger) abandon(batch *batch) {
-	job := batch.stage.job
-	interrupted := batch.lastErr.class == plan.ClassExpired
-	switch {
-	case batch.lastCall:
-		l.giveUpCall(batch)
-	case batch.lost >= l.cfg.MaxLost:
-		l.failAfterOthers(batch)
-	case interrupted && (job.leases > 0 || job.Paused):
-		l.delay(batch, time.Second)
-	case interrupted:
-		l.failJobBy(batch, strings.TrimSuffix(noSecondAttempt+": "+batch.lastErr.reason, ": "))
-	case !job.allowsBad() || !failures[batch.lastErr.class].spends:
-		l.failJobAs(batch, note.BatchFailed.New("reason", spentReason(batch)))
-	case batch.divisible():
-		l.changeKind(batch, plan.KindBisect)
-	default:
-		l.giveUp(batch)
-	}
 }
 
 // logStart records in the log that a batch that may run only once has been leased.

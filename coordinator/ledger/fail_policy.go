@@ -10,40 +10,12 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
-	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/verdict"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
-
-// failures has the policy for each class of failure.
-var failures = map[plan.Class]struct {
-	ends    bool     // the job fails at once
-	spends  bool     // the batch spends an attempt
-	certain bool     // a retry would fail too, so the batch loses all its remaining attempts
-	bisects bool     // the batch may be bisected
-	outage  bool     // an outage can cause this failure, so the breaker counts it
-	lack    why.Kind // how Explain describes a worker's lack of this class
-	// ofHost is the reason for which a pool tries the host last. It is empty if the host can't be the cause.
-	ofHost string
-}{
-	plan.ClassUnspecified:  {},
-	plan.ClassRetryable:    {spends: true, bisects: true, outage: true, lack: why.Failed, ofHost: "a batch failed there"},
-	plan.ClassFatal:        {ends: true},
-	plan.ClassKilledMemory: {spends: true, bisects: true, ofHost: "a batch ran out of memory there"},
-	plan.ClassKilledTime:   {spends: true, bisects: true, ofHost: "a batch ran out of time there"},
-	plan.ClassKilledSignal: {spends: true, bisects: true, outage: true, ofHost: "a program was killed by a signal there"},
-	plan.ClassInputGone:    {lack: why.NoInput, ofHost: "a job's file or folder was missing, different or unreadable there"},
-	plan.ClassReturned:     {},
-	plan.ClassCancelled:    {},
-	plan.ClassNoRoom:       {lack: why.Full, ofHost: "its disk was full"},
-	plan.ClassUnable:       {lack: why.Unable, ofHost: "it lacked a job's program, output folder or permission"},
-	plan.ClassBadData:      {spends: true, certain: true, bisects: true, outage: true},
-	plan.ClassExpired:      {lack: why.Failed},                 // see batchLost
-	plan.ClassCrashed:      {ofHost: "a worker crashed there"}, // see isolate
-	plan.ClassUnavailable:  {spends: true, ofHost: "it could not exchange data with a bucket, a server or the coordinator"},
-}
 
 // attemptError describes a failed attempt.
 type attemptError struct {
@@ -70,7 +42,7 @@ func reasonOf(f *pb.Failure) string {
 func (l *Ledger) fail(lease *lease, e attemptError, took time.Duration) {
 	batch := lease.batch
 	stage := lease.batch.stage
-	row := failures[e.class]
+	row := verdict.Policies[e.class]
 	if l.jobs[stage.job.ID] != stage.job || lease.duplicate {
 		return
 	}
@@ -101,13 +73,13 @@ func (l *Ledger) fail(lease *lease, e attemptError, took time.Duration) {
 	}
 	l.remember(batch, e)
 	if isLoss {
-		stage.lostAt = l.now
+		stage.blame.Lost(l.now)
 		l.record(&facts.LeaseLost{Job: uint64(stage.job.ID)})
 		l.order(BatchLost{stage.job.ID, batch.number, e.attempt, e.worker, e.reason})
 	} else {
 		l.blameFailure(batch, lease.worker, e)
 	}
-	counted := row.outage && !isRun && batch.countsForBreaker()
+	counted := row.Outage && !isRun && batch.countsForBreaker()
 	kind := batch.kind
 	if counted {
 		l.updateBreaker(batch, e.failure)
@@ -115,16 +87,16 @@ func (l *Ledger) fail(lease *lease, e attemptError, took time.Duration) {
 	switch {
 	// Don't log a failure from a full disk, because the log may be on that same disk.
 	case e.class == plan.ClassNoRoom:
-		l.decide(batch, e.class)
+		l.carryOut(batch, l.caseOf(batch).AfterFailure(e.class))
 	case !counted || stage.breaker.until == 0:
 		l.logFailure(batch, &facts.RangeFailed{
 			Fence:       e.fence.Proto(),
 			Class:       e.class,
 			Detail:      e.failure,
-			Spends:      row.spends,
+			Spends:      row.Spends,
 			CallRetries: e.callRetries,
 		})
-		l.decide(batch, e.class)
+		l.carryOut(batch, l.caseOf(batch).AfterFailure(e.class))
 	// The breaker is open, so retry the batch without spending an attempt. The phase is checked because the
 	// breaker may have failed the job.
 	case batch.phase == batchUndecided:
@@ -143,7 +115,7 @@ func (l *Ledger) fail(lease *lease, e attemptError, took time.Duration) {
 
 // remember adds a failed attempt to the batch's history.
 func (l *Ledger) remember(batch *batch, e attemptError) {
-	row := failures[e.class]
+	row := verdict.Policies[e.class]
 	// The only allowed attempt is not used up if the worker couldn't even start the program.
 	batch.ran = batch.ran || batch.runsOnce() && !plan.OfWorker(e.class)
 	if e.class == plan.ClassExpired {
@@ -154,7 +126,7 @@ func (l *Ledger) remember(batch *batch, e attemptError) {
 		batch.isolated = false
 	}
 	switch {
-	case row.ends:
+	case row.Ends:
 		batch.lastErr = e
 	// A full disk says nothing about the batch, so keep the batch's earlier error.
 	case e.class == plan.ClassNoRoom:
@@ -164,7 +136,7 @@ func (l *Ledger) remember(batch *batch, e attemptError) {
 		}
 	// Prefer the processing error that started the search for the bad record.
 	case plan.SearchesBadRecord(batch.kind):
-		if plan.Replaces(batch.lastErr.class, row.spends) {
+		if plan.Replaces(batch.lastErr.class, row.Spends) {
 			batch.lastErr = e
 		}
 	// Keep the details of the earlier error, because they name the bad record.
@@ -181,53 +153,6 @@ func (l *Ledger) remember(batch *batch, e attemptError) {
 	if e.class != plan.ClassNoRoom && !plan.OfWorker(e.class) {
 		batch.noRoom = attemptError{}
 	}
-}
-
-// decide chooses whether a failed batch ends its job, is bisected, or is retried.
-func (l *Ledger) decide(batch *batch, class plan.Class) {
-	switch row := failures[class]; {
-	case row.ends:
-		l.failJobBy(batch, FailedPermanently)
-	case batch.kind == plan.KindProcess && batch.isLeftToNextRun():
-		batch.lacks = nil // setting it aside doesn't read the input
-		l.changeKind(batch, plan.KindSetAside)
-	case class == plan.ClassNoRoom && batch.usedUp():
-		l.failForRoom(batch, noSecondAttempt)
-	case class == plan.ClassNoRoom && isOfSharedDisk(batch.noRoom.failure):
-		l.awaitRoom(batch)
-	case row.spends && batch.stage.job.overBudget():
-		l.failJobAs(batch, note.BatchFailed.New("reason", spentReason(batch)+overBudget))
-	// An outage is not caused by a bad record, so fail the job instead of setting records aside.
-	case class == plan.ClassUnavailable && (batch.usedUp() || l.exhausted(batch)):
-		l.failJobAs(batch, note.BatchFailed.New("reason", spentReason(batch)))
-	case batch.usedUp():
-		l.abandon(batch)
-	case class == plan.ClassExpired:
-		l.batchLost(batch)
-	case class == plan.ClassKilledMemory && batch.hasHalves():
-		l.split(batch, []int64{int64(batch.from+batch.to) / 2})
-	case row.bisects && !batch.failedAsRun(batch.lastErr) && l.shouldBisect(batch):
-		l.changeKind(batch, plan.KindBisect)
-	default:
-		l.retry(batch, row.spends)
-	}
-}
-
-// retry schedules another attempt at the same batch, without splitting it, if the batch has an attempt left.
-func (l *Ledger) retry(batch *batch, spends bool) {
-	switch {
-	case batch.lastErr.class == plan.ClassKilledMemory && batch.slots != allSlots:
-		// Give the batch all slots, so that it has all of a worker's memory.
-		batch.slots = allSlots
-		l.makeReady(batch)
-	case !spends:
-		l.makeReady(batch)
-	case l.exhausted(batch):
-		l.giveUp(batch)
-	default:
-		l.backOff(batch)
-	}
-	l.checkLacks(batch)
 }
 
 // logFailure counts a failure and records it in the log. A failed merge is not logged, because its inputs still
@@ -307,12 +232,12 @@ func (l *Ledger) failJobBy(batch *batch, reason string, causes ...*pb.Note) {
 // withLoneHost takes a batch's final error, which may be nil. If only one of several hosts has seen the batch fail,
 // it returns a copy that names that host.
 func (l *Ledger) withLoneHost(batch *batch, failure *pb.Failure) *pb.Failure {
-	f := batch.lastFailure
-	if f == nil || !f.onOneHost || batch.lastErr.class == plan.ClassNoRoom {
+	at, isOnly := batch.lastFailure.Only()
+	if !isOnly || batch.lastErr.class == plan.ClassNoRoom {
 		return failure
 	}
-	isOfHost := failures[batch.lastErr.class].ofHost != "" || batch.failedAsRun(batch.lastErr)
-	if worker := l.fleet.Get(f.worker); worker != nil && isOfHost {
+	isOfHost := verdict.Policies[batch.lastErr.class].OfHost != "" || batch.failedAsRun(batch.lastErr)
+	if worker := l.fleet.Get(at.Worker); worker != nil && isOfHost {
 		return l.onHost(failure, worker)
 	}
 	return failure
@@ -348,7 +273,7 @@ func (l *Ledger) firstCause(batch *batch) *state.Failure {
 	switch last := batch.lastErr.class; {
 	case x == nil || x.Value.Detail == nil:
 		return nil
-	case failures[last].ends || last == plan.ClassCrashed || batch.indivisible: // the last error is final, or names the bad record
+	case verdict.Policies[last].Ends || last == plan.ClassCrashed || batch.indivisible: // the last error is final, or names the bad record
 		return nil
 	// The last error is the real cause: without the outage or the full disk, the job might have continued.
 	case last == plan.ClassUnavailable, last == plan.ClassNoRoom:

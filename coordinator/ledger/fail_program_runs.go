@@ -5,6 +5,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/verdict"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/contract/note"
@@ -32,7 +33,7 @@ const firstRuns = 20
 // failedAsRun reports whether an error means that a run of the batch's program has failed.
 func (batch *batch) failedAsRun(e attemptError) bool {
 	// Only these classes of failure come from the program. The other classes blame the worker.
-	ofProgram := failures[e.class].bisects || e.class == plan.ClassFatal
+	ofProgram := verdict.Policies[e.class].Bisects || e.class == plan.ClassFatal
 	return batch.stage.plan.GetRuns() != nil && e.failure.GetFailedRun() && ofProgram
 }
 
@@ -74,15 +75,14 @@ func (e attemptError) asRetryable() attemptError {
 	return e
 }
 
-// giveUpRun sets aside the item for which a program's run has failed.
-func (l *Ledger) giveUpRun(batch *batch) {
+// noteBadRun remembers the stage's first failed run.
+func (l *Ledger) noteBadRun(batch *batch) {
 	stage := batch.stage
 	batch.lastErr.failure = l.withLoneHost(batch, batch.lastErr.failure)
 	if stage.failedRun == nil || int64(batch.from) < stage.failedRun.Range.From {
 		stage.failedRun = &facts.Fault{Class: batch.lastErr.class, Detail: batch.lastErr.failure}
 		batch.describeIn(stage.failedRun)
 	}
-	l.setAside(batch)
 }
 
 // isExcused reports whether a failed batch can be set aside whatever the job's limit on bad records. It is an item that

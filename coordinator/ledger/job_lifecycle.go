@@ -6,6 +6,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/blame"
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/history"
 	"github.com/millrace/millrace/coordinator/ledger/internal/slow"
@@ -51,9 +52,9 @@ type job struct {
 	limits   jobspec.StepLimits
 	rates    []rate // the rate limit of each step, parallel to the field limits
 	cutOff   why.CutOff
-	failing  *failing               // a failure that will soon end the job, or nil
-	barred   map[string]*hostRecord // the barred hosts, by name
-	badHosts []badHost              // the hosts that their pools should try last, the latest last
+	failing  *failing // a failure that will soon end the job, or nil
+	blame    blame.Job
+	badHosts []badHost // the hosts that their pools should try last, the latest last
 
 	handOvers []*handOver // requests to the holders that a reader could not reach
 	// holders has the workers whose current process has kept an output of this run, and has not handed it over. The
@@ -120,7 +121,9 @@ type stage struct {
 	slotOwners []*lease
 	breaker    breaker
 	fullDisk   fullDisk
-	blame
+	blame      blame.Stage
+	// lastFit is the worker that hasWorker has found last. Asking it first usually saves a search of the fleet.
+	lastFit  *workers.Worker
 	suspects bool      // some batch may be in the phase batchSuspect
 	doneAt   plan.Time // the time of the last success
 	status   string    // a stream's status, as last reported by any of its leases
@@ -180,7 +183,7 @@ type lease struct {
 
 // startJob makes a job live. The job may be new, retried, or inherited from the previous leader.
 func (l *Ledger) startJob(sj *state.Job) *job {
-	job := &job{Job: sj, weight: 1000, idle: l.idle, barred: map[string]*hostRecord{}}
+	job := &job{Job: sj, weight: 1000, idle: l.idle}
 	if w := sj.Settings.Weight; w > 0 {
 		job.weight = max(int64(w*1000), 1)
 	}
@@ -252,6 +255,7 @@ func (l *Ledger) beginStage(job *job, index int) {
 	}
 	stage.steps = jobspec.UsersSteps(stage.plan.GetSteps())
 	stage.limits = l.limitsOf(stage)
+	stage.blame = blame.Stage{Job: &job.blame, RunsOnce: stage.runsOnce(), Lease: l.cfg.Fleet.Lease, Patience: l.cfg.WaitForWorker}
 	stage.startMeter()
 	stage.callPace.Calls = stage.calls()
 	stage.callPace.Haste = stage.haste()

@@ -7,6 +7,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/verdict"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
@@ -133,15 +134,15 @@ func (l *Ledger) whyUnable(batch *batch, worker *workers.Worker) why.Reason {
 		return r
 	}
 	if x := stage.lacks.find(worker, l.now); x != nil {
-		return why.Reason{Kind: failures[x.class].lack, Name: x.reason}
+		return why.Reason{Kind: verdict.Policies[x.class].Lack, Name: x.reason}
 	}
 	switch x := batch.lacks.find(worker, l.now); {
 	case x == nil, x.class == plan.ClassNoRoom && plan.SearchesBadRecord(batch.kind):
 		return why.Reason{}
 	case batch.kind == plan.KindExecute:
-		return why.Reason{Kind: failures[x.class].lack, Name: x.reason}
+		return why.Reason{Kind: verdict.Policies[x.class].Lack, Name: x.reason}
 	default:
-		return why.Reason{Kind: failures[x.class].lack}
+		return why.Reason{Kind: verdict.Policies[x.class].Lack}
 	}
 }
 

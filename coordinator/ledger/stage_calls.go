@@ -10,7 +10,6 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
-	"github.com/millrace/millrace/internal/contract/note"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -243,7 +242,7 @@ func (l *Ledger) callFailed(batch *batch, worker *workers.Worker, e attemptError
 		CallRetries: e.callRetries,
 	})
 	if batch.ran || batch.stage.job.overBudget() {
-		l.giveUpCall(batch)
+		l.carryOut(batch, l.caseOf(batch).AfterLastCall())
 	} else {
 		l.makeReady(batch)
 	}
@@ -265,21 +264,10 @@ func (batch *batch) noteFailedCall(e attemptError) {
 	batch.firstRetry = 0
 }
 
-// giveUpCall handles a failed record that will not be tried again. It sets the record aside, or fails the job.
-func (l *Ledger) giveUpCall(batch *batch) {
-	stage := batch.stage
-	if !stage.job.allowsBad() && !batch.isExcused() && batch.from < stage.enoughAt() {
+// noteBadCall stops the stage at a failed record that will fail the job, unless a LIMIT is reached before it.
+func (batch *batch) noteBadCall() {
+	if stage := batch.stage; !stage.job.allowsBad() && !batch.isExcused() && batch.from < stage.enoughAt() {
 		stage.firstBad = batch
-	}
-	switch {
-	case stage.job.overBudget():
-		l.failJobAs(batch, note.BatchFailed.New("reason", spentReason(batch)+overBudget))
-	case batch.failedAsRun(batch.lastErr):
-		l.giveUpRun(batch)
-	case stage.job.allowsBad() && !batch.failedBefore() && stage.onlyFails(batch):
-		l.failJobAs(batch, note.NoCallSucceeded.New())
-	default:
-		l.setAside(batch)
 	}
 }
 

@@ -1,0 +1,122 @@
+package ledger
+
+import (
+	"strings"
+	"time"
+
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/verdict"
+	"github.com/millrace/millrace/internal/contract/note"
+)
+
+// caseOf describes a failed batch for package verdict.
+func (l *Ledger) caseOf(batch *batch) verdict.Case {
+	stage := batch.stage
+	job := stage.job
+	c := verdict.Case{
+		LastError:  batch.lastErr.class,
+		OfRun:      batch.failedAsRun(batch.lastErr),
+		SharedDisk: isOfSharedDisk(batch.noRoom.failure),
+
+		Exhausted:     l.exhausted(batch),
+		UsedUp:        batch.usedUp(),
+		LastCall:      batch.lastCall,
+		IsPart:        batch.inherited > 0,
+		Isolated:      batch.isolated,
+		HasAllSlots:   batch.slots == allSlots,
+		LostTooOften:  batch.lost >= l.cfg.MaxLost,
+		OthersSucceed: stage.doneAt > batch.firstFailure,
+
+		Processes:    batch.kind == plan.KindProcess,
+		Divisible:    batch.divisible(),
+		Indivisible:  batch.indivisible,
+		HasHalves:    batch.hasHalves(),
+		FailedBefore: batch.failedBefore(),
+		InputChanged: batch.isLeftToNextRun(),
+		Unneeded:     batch.unneeded(),
+
+		Endless:    stage.endless(),
+		Placing:    job.placing(),
+		HasSuccess: stage.durable.Batches > 0,
+		OthersRun:  job.leases > 0 || job.Paused,
+		OverBudget: job.overBudget(),
+		AllowsBad:  job.allowsBad(),
+	}
+	c.OnlyFails = batch.lastCall && stage.onlyFails(batch)
+	c.HasRoomForBad = batch.isExcused() || uint64(job.countedBad())+1 <= min(stage.maxBad(nil), stage.badRecordCutoff())
+	if batch.ofRecords() {
+		c.OfRecords = !plan.Whole(stage.plan)
+		c.CutsAnywhere = stage.cutsAnywhere()
+		c.HasCalls = c.OfRecords && stage.calls() != nil && !stage.endless()
+		c.IsItem = c.HasCalls && (batch.indivisible || batch.to-batch.from == 1) || stage.plan.GetRuns().GetOfItems()
+	}
+	return c
+}
+
+// carryOut applies a verdict to its batch.
+func (l *Ledger) carryOut(batch *batch, v verdict.Verdict) {
+	if v.BadCall {
+		batch.noteBadCall()
+	}
+	if v.BadRun {
+		l.noteBadRun(batch)
+	}
+	switch v.Action {
+	case verdict.Retry:
+		l.makeReady(batch)
+	case verdict.RetryWithAllSlots:
+		batch.slots = allSlots
+		l.makeReady(batch)
+	case verdict.BackOff:
+		l.backOff(batch)
+	case verdict.AskLater:
+		l.delay(batch, time.Second)
+	case verdict.AwaitRoom:
+		l.awaitRoom(batch)
+	case verdict.Bisect:
+		l.changeKind(batch, plan.KindBisect)
+	case verdict.Halve:
+		l.split(batch, []int64{int64(batch.from+batch.to) / 2})
+	case verdict.SetAside:
+		l.changeKind(batch, plan.KindSetAside)
+	case verdict.LeaveToNextRun:
+		batch.lacks = nil // setting it aside doesn't read the input
+		l.changeKind(batch, plan.KindSetAside)
+	case verdict.Suspect:
+		l.park(batch, batchSuspect)
+	case verdict.Park:
+		l.park(batch, batchParked)
+	case verdict.FailItem:
+		l.giveUpLostItem(batch)
+	case verdict.FailAfterOthers:
+		batch.ran = true
+		l.failAfterOthers(batch)
+	case verdict.FailJob:
+		l.failFor(batch, v.Cause)
+	}
+	if v.Retried {
+		l.checkLacks(batch)
+	}
+}
+
+// failFor fails a batch's job with the message that belongs to the cause.
+func (l *Ledger) failFor(batch *batch, cause verdict.Cause) {
+	switch job := batch.stage.job; cause {
+	case verdict.Permanent:
+		l.failJobBy(batch, FailedPermanently)
+	case verdict.Spent:
+		l.failJobAs(batch, note.BatchFailed.New("reason", spentReason(batch)))
+	case verdict.OverBudget:
+		l.failJobAs(batch, note.BatchFailed.New("reason", spentReason(batch)+overBudget))
+	case verdict.Interrupted:
+		l.failJobBy(batch, strings.TrimSuffix(noSecondAttempt+": "+batch.lastErr.reason, ": "))
+	case verdict.Lost:
+		l.failJobAs(batch, note.BatchFailed.New("reason", lostReason(batch)))
+	case verdict.NoRoom:
+		l.failForRoom(batch, noSecondAttempt)
+	case verdict.TooManyBad:
+		l.failJobAs(batch, tooMany(job.countedBad()+1, job.MaxBad()))
+	case verdict.NoCallSucceeded:
+		l.failJobAs(batch, note.NoCallSucceeded.New())
+	}
+}

@@ -1,0 +1,36 @@
+package verdict
+
+import (
+	"maps"
+	"math/rand/v2"
+	"reflect"
+	"slices"
+	"testing"
+
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+)
+
+func TestInvariants(t *testing.T) {
+	r := rand.New(rand.NewPCG(1, 2))
+	classes := slices.Sorted(maps.Keys(Policies))
+	for range 50_000 {
+		var c Case
+		for _, field := range reflect.ValueOf(&c).Elem().Fields() {
+			if field.Kind() == reflect.Bool {
+				field.SetBool(r.IntN(2) == 0)
+			}
+		}
+		class := classes[r.IntN(len(classes))]
+		c.LastError = class
+		action := c.AfterFailure(class).Action
+		isOutsideCause := class == plan.ClassNoRoom || class == plan.ClassUnavailable || class == plan.ClassExpired && !c.LastCall
+		switch {
+		case c.UsedUp && slices.Contains([]Action{Retry, RetryWithAllSlots, BackOff, Halve}, action):
+			t.Fatalf("a batch that may not start again is retried: %+v", c)
+		case isOutsideCause && action == SetAside:
+			t.Fatalf("records are set aside for an outside cause: %+v", c)
+		case c.Unneeded && action == FailJob:
+			t.Fatalf("a job fails for a batch that it may not need: %+v", c)
+		}
+	}
+}

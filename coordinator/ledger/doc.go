@@ -10,7 +10,7 @@
 // Each open stage has one role, such as planning, a stream or a commit; stage_roles.go lists the roles.
 //
 // To learn the package, follow one batch through ledger.go, batch.go, lease_grant.go, lease_outcome.go,
-// lease_endings.go, lease_expiry.go and worker_sessions.go, and then read dispatch.go in package coordinator, which
+// lease_endings.go, lease_expiry.go and worker_sessions.go, and then read package coordinator/dispatch, which
 // carries out the orders. A failed attempt continues with the function fail in fail_policy.go. It asks package verdict
 // what happens to the batch, while package blame decides which hosts the next attempt should avoid.
 //

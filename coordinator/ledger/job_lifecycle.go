@@ -181,6 +181,28 @@ type lease struct {
 	report *workpb.Outcome
 }
 
+// leasesOf returns a job's active leases, in no order.
+func (l *Ledger) leasesOf(job *job) (leases []*lease) {
+	if job == nil || job.leases == 0 {
+		return nil
+	}
+	for _, stage := range job.openStages {
+		leases = append(leases, stage.activeLeases()...)
+	}
+	return leases
+}
+
+// activeLeases returns a stage's leases, in no order.
+func (stage *stage) activeLeases() []*lease {
+	leases := slices.Concat(stage.duplicates, stage.executors.leases)
+	for _, x := range stage.batches.List {
+		if x.Value.phase == batchLeased {
+			leases = append(leases, x.Value.lease)
+		}
+	}
+	return leases
+}
+
 // startJob makes a job live. The job may be new, retried, or inherited from the previous leader.
 func (l *Ledger) startJob(sj *state.Job) *job {
 	job := &job{Job: sj, weight: 1000, idle: l.idle}

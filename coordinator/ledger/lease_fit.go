@@ -127,6 +127,20 @@ func (l *Ledger) canRun(batch *batch, worker *workers.Worker) why.Reason {
 	return l.avoids(batch, worker)
 }
 
+// canFinish is like canRun, but also checks that the worker has enough time left.
+func (l *Ledger) canFinish(batch *batch, worker *workers.Worker) why.Reason {
+	if r := l.canRun(batch, worker); r.Kind != why.Nothing || worker.Until == 0 {
+		return r
+	}
+	if batch.uncut {
+		batch = new(l.cutFor(batch.stage, worker, batch.from, batch.to))
+	}
+	if l.endsInTime(batch, worker, 1) || l.mayEndInTime(batch, worker) {
+		return why.Reason{}
+	}
+	return why.Reason{Kind: why.Ending, For: batch.leastTime(worker)}
+}
+
 // whyUnable returns what a worker lacks to run a batch, or why.Nothing.
 func (l *Ledger) whyUnable(batch *batch, worker *workers.Worker) why.Reason {
 	stage := batch.stage
@@ -144,6 +158,29 @@ func (l *Ledger) whyUnable(batch *batch, worker *workers.Worker) why.Reason {
 	default:
 		return why.Reason{Kind: verdict.Policies[x.class].Lack}
 	}
+}
+
+// hasUnleased reports whether the stage has necessary work without a lease: free positions, or a batch that is
+// ready to run.
+func (stage *stage) hasUnleased() bool {
+	last := stage.enoughAt()
+	return stage.free.Size > 0 && stage.free.List[0].From <= last || len(stage.ready) > 0 && stage.ready[0].from <= last
+}
+
+// next returns the stage's next batch to lease, or nil.
+func (l *Ledger) next(stage *stage) *batch {
+	for _, batch := range stage.ready {
+		if l.leasable(batch) {
+			return batch
+		}
+	}
+	if from, to, ok := l.uncut(stage); ok {
+		return &batch{stage: stage, kind: stage.kind(), from: from, to: to, uncut: true}
+	}
+	if l.lacksExecutor(stage) {
+		return stage.newExecutor()
+	}
+	return nil
 }
 
 // uncut returns the stage's first free range, and whether it may be leased.

@@ -8,7 +8,6 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
-	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // These constants set the interval between searches for stragglers, which ranges from speculateEvery to speculateSeldom.
@@ -226,27 +225,6 @@ func (l *Ledger) timeLeft(lease *lease) time.Duration {
 		return usual - age
 	}
 	return age
-}
-
-// progress records a lease's progress.
-func (l *Ledger) progress(lease *lease, p *workpb.Progress) {
-	// Update the status only when it changes within a lease. A new lease has no status at first, and must not
-	// erase the previous status.
-	if stage := lease.batch.stage; stage.role == roleStream && p.Status != lease.read.GetStatus() {
-		stage.status = p.Status
-		l.notifyJob(stage.job.ID)
-	}
-	if !lease.started || !sameProgress(p, lease.read) {
-		lease.started = true
-		lease.read = p
-		lease.progressAt = l.now
-		lease.ownAtProgress = lease.ownTime(l.now)
-		l.estimatePace(lease)
-	}
-}
-
-func sameProgress(a, b *workpb.Progress) bool {
-	return a.GetRecords() == b.GetRecords() && a.GetBytes() == b.GetBytes() && a.GetStatus() == b.GetStatus()
 }
 
 // estimatePace guesses a stage's pace from a running batch, if there is no measurement yet.

@@ -191,29 +191,6 @@ func (job *job) awaitsInputs(index int) bool {
 	return job.stageAt(index) == nil && !job.Stages[index].Complete()
 }
 
-// hasUnleased reports whether the stage has necessary work without a lease: free positions, or a batch that is
-// ready to run.
-func (stage *stage) hasUnleased() bool {
-	last := stage.enoughAt()
-	return stage.free.Size > 0 && stage.free.List[0].From <= last || len(stage.ready) > 0 && stage.ready[0].from <= last
-}
-
-// next returns the stage's next batch to lease, or nil.
-func (l *Ledger) next(stage *stage) *batch {
-	for _, batch := range stage.ready {
-		if l.leasable(batch) {
-			return batch
-		}
-	}
-	if from, to, ok := l.uncut(stage); ok {
-		return &batch{stage: stage, kind: stage.kind(), from: from, to: to, uncut: true}
-	}
-	if l.lacksExecutor(stage) {
-		return stage.newExecutor()
-	}
-	return nil
-}
-
 // explainWorkers returns the reasons why no worker takes a batch. It uses the same check (fit) as granting a lease
 // does.
 func (l *Ledger) explainWorkers(batch *batch) []why.Reason {

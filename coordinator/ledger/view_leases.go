@@ -47,28 +47,6 @@ func (l *Ledger) viewLeases(leases []*lease, limit int, at plan.Time) []why.Leas
 	return list
 }
 
-// leasesOf returns a job's active leases, in no order.
-func (l *Ledger) leasesOf(job *job) (leases []*lease) {
-	if job == nil || job.leases == 0 {
-		return nil
-	}
-	for _, stage := range job.openStages {
-		leases = append(leases, stage.activeLeases()...)
-	}
-	return leases
-}
-
-// activeLeases returns a stage's leases, in no order.
-func (stage *stage) activeLeases() []*lease {
-	leases := slices.Concat(stage.duplicates, stage.executors.leases)
-	for _, x := range stage.batches.List {
-		if x.Value.phase == batchLeased {
-			leases = append(leases, x.Value.lease)
-		}
-	}
-	return leases
-}
-
 // remaining estimates a job's remaining time. The argument bySpeed is an estimate from the job's overall speed.
 // The result is that estimate, or the remaining time of the job's slowest lease if that is longer.
 func (l *Ledger) remaining(job *job, bySpeed plan.Duration) plan.Duration {

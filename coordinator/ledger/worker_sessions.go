@@ -336,6 +336,27 @@ func (l *Ledger) heartbeat(e Heartbeat) {
 	l.wake(worker)
 }
 
+// progress records a lease's progress.
+func (l *Ledger) progress(lease *lease, p *workpb.Progress) {
+	// Update the status only when it changes within a lease. A new lease has no status at first, and must not
+	// erase the previous status.
+	if stage := lease.batch.stage; stage.role == roleStream && p.Status != lease.read.GetStatus() {
+		stage.status = p.Status
+		l.notifyJob(stage.job.ID)
+	}
+	if !lease.started || !sameProgress(p, lease.read) {
+		lease.started = true
+		lease.read = p
+		lease.progressAt = l.now
+		lease.ownAtProgress = lease.ownTime(l.now)
+		l.estimatePace(lease)
+	}
+}
+
+func sameProgress(a, b *workpb.Progress) bool {
+	return a.GetRecords() == b.GetRecords() && a.GetBytes() == b.GetBytes() && a.GetStatus() == b.GetStatus()
+}
+
 func (l *Ledger) creditGranted(e CreditGranted) {
 	worker := l.fleet.Of(e.Worker, e.Session)
 	if worker == nil {

@@ -24,20 +24,6 @@ const (
 	longerDivisor = 20
 )
 
-// canFinish is like canRun, but also checks that the worker has enough time left.
-func (l *Ledger) canFinish(batch *batch, worker *workers.Worker) why.Reason {
-	if r := l.canRun(batch, worker); r.Kind != why.Nothing || worker.Until == 0 {
-		return r
-	}
-	if batch.uncut {
-		batch = new(l.cutFor(batch.stage, worker, batch.from, batch.to))
-	}
-	if l.endsInTime(batch, worker, 1) || l.mayEndInTime(batch, worker) {
-		return why.Reason{}
-	}
-	return why.Reason{Kind: why.Ending, For: batch.leastTime(worker)}
-}
-
 // endsInTime reports whether n batches like this one, run one after another, are expected to finish before the worker's
 // allocation ends.
 func (l *Ledger) endsInTime(batch *batch, worker *workers.Worker, n int) bool {

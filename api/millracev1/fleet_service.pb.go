@@ -279,8 +279,8 @@ type Worker struct {
 	Address string `protobuf:"bytes,26,opt,name=address,proto3" json:"address,omitempty"`
 	// When the leader found the worker dead; absent in any other state. `reason` has the cause.
 	Died *timestamppb.Timestamp `protobuf:"bytes,27,opt,name=died,proto3" json:"died,omitempty"`
-	// The number of running jobs from which the worker's host is barred, because their batches have failed
-	// there and succeeded elsewhere.
+	// The number of running jobs that have excluded the worker's host from a stage, after four failures
+	// in a row that no other host has reproduced.
 	BarredJobs    uint32 `protobuf:"varint,28,opt,name=barred_jobs,json=barredJobs,proto3" json:"barred_jobs,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

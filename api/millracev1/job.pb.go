@@ -653,7 +653,9 @@ type JobSpec struct {
 	Batch *Batching `protobuf:"bytes,5,opt,name=batch,proto3" json:"batch,omitempty"`
 	// Wait this long after submission; in a stream, until each record is this old.
 	Delay *durationpb.Duration `protobuf:"bytes,6,opt,name=delay,proto3" json:"delay,omitempty"`
-	// Retries of a failed call or batch. Default: 3; 0 for a program's run.
+	// How often a failed batch or call is retried. The default is 3, but a program's item is retried
+	// only if this field is set. An explicit 0 also forbids the extra attempt on another host, and
+	// running your code again after a lost worker.
 	Retries *uint32 `protobuf:"varint,7,opt,name=retries,proto3,oneof" json:"retries,omitempty"`
 	// Limits on time, memory and failures.
 	Limits *Limits `protobuf:"bytes,8,opt,name=limits,proto3" json:"limits,omitempty"`
@@ -2290,7 +2292,7 @@ type CommandOptions struct {
 	Warm bool `protobuf:"varint,6,opt,name=warm,proto3" json:"warm,omitempty"`
 	// Run the program once for each line or record, with its values in place of `{}`, `{1}` or
 	// `{name}`. A failed run is set aside, and is repeated only if the job sets `retries`, or once on
-	// another host if its host may be broken.
+	// another host.
 	EachLine bool `protobuf:"varint,7,opt,name=each_line,json=eachLine,proto3" json:"each_line,omitempty"`
 	// Extra environment variables.
 	Env           map[string]string `protobuf:"bytes,8,rep,name=env,proto3" json:"env,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`

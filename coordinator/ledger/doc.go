@@ -95,7 +95,7 @@
 //
 // A batch that calls the user's code may stop before any record. The positions before the stop are
 // done, and the later ones are free again. A failed record becomes a batch of its own. After its retries
-// it gets at most one more call, on another worker, and is then set aside without bisecting.
+// it gets at most one more call, on another host, and is then set aside without bisecting.
 //
 // No batch is stopped for being slow, unless its job or the operator has set a time limit.
 //
@@ -108,7 +108,7 @@
 //     record.
 //   - return records: to give back the records of a batch that wait behind a running call.
 //   - postpone: to leave the retry of a failed call to a later lease.
-//   - standing: a worker's rank for a batch, from the failures of that worker and its host.
+//   - rank: how strongly a batch avoids a worker, because of the failures of that worker and its host.
 //   - lack: a file, a program or room that one worker doesn't have.
 //   - inline group, spill: an inline group is a series of small neighbouring outputs in the ledger's state. To spill
 //     it is to move it into an object.

@@ -9,34 +9,18 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/verdict"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
+	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// A failure belongs to the item, the host or the job, and only a second host can tell which:
+// This file applies package blame to the fleet and the pools: a worker receives a batch unless a worker with a better
+// rank is worth waiting for. Missing files (fail_lacks.go) and lost workers (fail_lost.go) count against no host.
 //
-//   - If the batch succeeds on another host, the failure was the first host's. After four such failures in a row, that
-//     host is barred from the job.
-//   - If it fails there too, the failure is the item's. If all items fail, it is the job's: see fail_breaker.go.
-//   - If a worker lacks a file, a program or room, that stays the worker's own, and costs no attempt: see fail_lacks.go.
-//   - A lost machine counts against neither its batches nor its host: see fail_lost.go.
+// A wait can end because time has passed or because the better worker has left. That needs no timer, because each
+// heartbeat offers work to its worker.
 //
-// So each worker has a standing for each batch, and a batch goes only to the workers with the best standing.
-//
-// Invariants:
-//
-//   - Blame never stops a job, because some worker always has the best standing. So the last host is never barred. Only
-//     the wait for a pool's next host can leave all workers idle, for at most otherHostWait. blame.txt, blame-pool.txt.
-//   - All blame belongs to one job, and ends with it. Only a worker's own check affects all jobs. blame.txt.
-//   - A failed run gets at most one try beyond its retries from each leader, and none with --retries 0. blame-runs.txt.
-//   - Blame is in the leader's memory, and decides only where a batch runs. No result depends on it.
-//
-// A standing can improve with time, or because a better worker has left. That needs no timer, because each heartbeat
-// offers work to its worker.
-
-// moment returns what package blame must know of a stage.
-func (l *Ledger) moment(stage *stage) blame.Moment {
-	return blame.Moment{Now: l.now, Running: stage.leases > 0}
-}
+// The policy is stated in docs/reference/failures.md, and each of its sentences has a script in testdata whose name
+// begins with "policy".
 
 func placeOf(worker *workers.Worker) blame.Place {
 	return blame.Place{Worker: worker.Worker, Host: worker.Host}
@@ -60,22 +44,24 @@ func (l *Ledger) blameFailure(batch *batch, worker *workers.Worker, e attemptErr
 	if plan.OfWorker(e.class) {
 		return
 	}
-	wasFull := e.diskFull || e.class == plan.ClassNoRoom
-	last, rests := stage.blame.Failed(l.moment(stage), placeOf(worker), batch.lastFailure, batch.to-batch.from, wasFull)
-	batch.lastFailure = last
-	if rests {
-		l.recallFrom(stage.job, worker.Host)
-	}
+	batch.lastFailure = l.blameHost(stage, worker, batch.lastFailure)
 }
 
-// recallFrom asks a resting host for the queued leases back that now belong elsewhere.
-func (l *Ledger) recallFrom(job *job, host string) {
-	for _, lease := range l.leasesOf(job) {
-		isQueuedThere := lease.worker.Host == host && lease.worker.Attached && l.mayRecall(lease)
+// blameHost records a failure with blame.Stage.Failed. If that excludes the host, it recalls the leases that are
+// queued there and now belong elsewhere.
+func (l *Ledger) blameHost(stage *stage, worker *workers.Worker, earlier *blame.Failure) *blame.Failure {
+	wasExcluded := stage.blame.Excludes(worker.Host)
+	failure := stage.blame.Failed(l.now, placeOf(worker), earlier)
+	if wasExcluded || !stage.blame.Excludes(worker.Host) {
+		return failure
+	}
+	for _, lease := range stage.activeLeases() {
+		isQueuedThere := lease.worker.Host == worker.Host && lease.worker.Attached && l.mayRecall(lease)
 		if isQueuedThere && l.avoids(lease.batch, lease.worker).Kind != why.Nothing {
 			l.recallLease(lease, "another host is tried first")
 		}
 	}
+	return failure
 }
 
 // blameSuccess takes note of a finished batch. The lease is nil if it has ended.
@@ -86,8 +72,8 @@ func (l *Ledger) blameSuccess(stage *stage, lease *lease, worker *workers.Worker
 		// A batch that has skipped all its runs is no success.
 		if skipped >= o.Counters.GetRecordsIn() {
 			l.blaming[stage.job.ID] = true
-			if stage.blame.Suspect(l.moment(stage), worker.Host) {
-				l.recallFrom(stage.job, worker.Host)
+			if lease != nil {
+				l.blameHost(stage, worker, lease.batch.lastFailure)
 			}
 			return
 		}
@@ -97,23 +83,19 @@ func (l *Ledger) blameSuccess(stage *stage, lease *lease, worker *workers.Worker
 		return
 	}
 	l.acquitPool(stage, worker)
-	var last *blame.Failure
-	if lease != nil {
-		last = lease.batch.lastFailure
-	}
-	hadFailed, rests := stage.blame.Succeeded(l.now, placeOf(worker), last, plan.Position(o.Range.To-o.Range.From))
-	if hadFailed {
+	if wasFailing := stage.blame.Succeeded(placeOf(worker)); wasFailing {
 		stage.job.untellPool(worker.Host)
-	}
-	if rests != "" {
-		l.recallFrom(stage.job, rests)
 	}
 }
 
-// BarredFrom returns the running jobs from which a host is barred, in the order of their IDs.
+// BarredFrom returns the running jobs that have excluded a host from one of their stages, in the order of their IDs.
+// It omits a stage that no other host can run, because the exclusion has no effect there.
 func (l *Ledger) BarredFrom(host string) (jobs []plan.JobID) {
+	excludes := func(stage *stage) bool {
+		return stage.blame.Excludes(host) && l.hasOtherHost(&batch{stage: stage, kind: stage.kind()}, host)
+	}
 	for id := range l.blaming {
-		if l.jobs[id].blame.Bars(host) {
+		if slices.ContainsFunc(l.jobs[id].openStages, excludes) {
 			jobs = append(jobs, id)
 		}
 	}
@@ -121,40 +103,57 @@ func (l *Ledger) BarredFrom(host string) (jobs []plan.JobID) {
 	return jobs
 }
 
-// standingOf returns the reasons to prefer other workers for a batch.
-func (l *Ledger) standingOf(batch *batch, worker *workers.Worker) (s blame.Standing) {
-	stage := batch.stage
+// rankOf returns the reasons for a batch to avoid a worker.
+func (l *Ledger) rankOf(batch *batch, worker *workers.Worker) (rank blame.Rank) {
 	if worker.DiskFull {
-		s |= blame.DiskFull
+		rank = blame.DiskFull
 	}
 	// The search for a bad record runs none of the user's code.
-	if !l.blaming[stage.job.ID] || plan.SearchesBadRecord(batch.kind) {
-		return s
+	if plan.SearchesBadRecord(batch.kind) {
+		return rank
 	}
-	isLastTry := batch.lastCall || batch.triedElsewhere || batch.lastFailure != nil && batch.spent+1 >= l.allowanceOf(batch).attempts
-	return s | stage.blame.Standing(l.moment(stage), placeOf(worker), batch.lastFailure, isLastTry || batch.isolated)
+	return rank | batch.stage.blame.Rank(l.now, placeOf(worker), batch.lastFailure)
 }
 
-// avoids returns why a batch waits for a worker with a better standing than this one, or why.Nothing.
+// avoids returns why a batch waits for a worker with a better rank than this one, or why.Nothing.
 func (l *Ledger) avoids(batch *batch, worker *workers.Worker) why.Reason {
-	own := l.standingOf(batch, worker)
+	own := l.rankOf(batch, worker)
 	if own == 0 {
 		return why.Reason{}
 	}
-	isBetter := func(other *workers.Worker) bool { return l.standingOf(batch, other) < own }
-	isOfHost := own&(blame.OnHold|blame.SameHost|blame.Barred) != 0
+	isBetter := func(other *workers.Worker) bool {
+		// A full disk is avoided however busy the other workers are.
+		if worker.DiskFull && !other.DiskFull {
+			return true
+		}
+		return l.rankOf(batch, other) < own && l.isWorthWaitingFor(batch, other)
+	}
+	isOfHost := own&(blame.SameHost|blame.Excluded) != 0
 	waits := l.hasWorker(batch, isBetter) || isOfHost && l.awaitsPool(batch, worker.Host)
 	switch {
 	case !waits:
 		return why.Reason{}
 	case own >= blame.DiskFull:
 		return why.Reason{Kind: why.Full}
-	case own >= blame.Barred:
+	case own >= blame.Excluded:
 		return why.Reason{Kind: why.Barred, Name: worker.Host}
 	case own&blame.SameWorker != 0 || worker.Host == "":
 		return why.Reason{Kind: why.Failed}
 	}
 	return why.Reason{Kind: why.Avoided, Name: worker.Host}
+}
+
+// isWorthWaitingFor reports whether a worker has room for a batch, or can be expected to have room later.
+func (l *Ledger) isWorthWaitingFor(batch *batch, worker *workers.Worker) bool {
+	if l.lacksTime(batch, worker).Kind != why.Nothing {
+		return false
+	}
+	runsStage := func(lease *lease) bool { return lease.batch.stage == batch.stage && !lease.waits() }
+	isWorking := slices.ContainsFunc(l.loads[worker].leases, runsStage)
+	if batch.stage.blame.AwaitsBusyHost(l.now, worker.Host, isWorking, batch.lastFailure) {
+		return true
+	}
+	return worker.Free() > 0 && l.whyNotNow(batch, worker).Kind == why.Nothing
 }
 
 // hasWorker reports whether a worker that passes a test could run the batch once it has a free slot. A host of
@@ -181,35 +180,48 @@ func (l *Ledger) isStartingHost(worker *workers.Worker) bool {
 
 // awaitsPool reports whether a batch waits for a pool to bring another host than this one.
 func (l *Ledger) awaitsPool(batch *batch, host string) bool {
-	return batch.stage.blame.IsWorthReplacing(host, l.now) && slices.ContainsFunc(l.pools, func(p *pool) bool {
+	return batch.stage.blame.AwaitsPool(l.now, batch.lastFailure) && slices.ContainsFunc(l.pools, func(p *pool) bool {
 		return l.mayBringOther(p, host) && l.canFinish(batch, l.newWorker(p, batch.stage)).Kind == why.Nothing
 	})
 }
 
-// hasOtherHost reports whether a batch can go to another host than this one, which may be nil.
+// hasOtherHost reports whether a batch can go to another host than this one. An excluded host qualifies only if
+// this host is excluded too. Otherwise four bad items on the only healthy host would leave a broken host free to fail
+// the rest of the queue.
 func (l *Ledger) hasOtherHost(batch *batch, host string) bool {
 	if host == "" {
 		return false
 	}
 	isElsewhere := func(worker *workers.Worker) bool {
-		return worker.Host != host && l.standingOf(batch, worker) < blame.Barred
+		isWorse := batch.stage.blame.Excludes(worker.Host) && !batch.stage.blame.Excludes(host)
+		return worker.Host != host && !worker.DiskFull && !isWorse
 	}
 	return l.hasWorker(batch, isElsewhere) || l.awaitsPool(batch, host)
 }
 
 // awaitsOtherHost reports whether only one host has seen a batch fail, and another one can try it.
 func (l *Ledger) awaitsOtherHost(batch *batch) bool {
-	at, isOnly := batch.lastFailure.Only()
+	at, isOnly := batch.lastFailure.OnlyAt()
 	return isOnly && l.hasOtherHost(batch, at.Host)
 }
 
-// hasExtraTry reports whether the batch is made of runs, and may still get a try beyond its retries.
-func (batch *batch) hasExtraTry() bool {
-	isRun := batch.kind == plan.KindProcess && batch.stage.plan.GetRuns() != nil && !batch.stage.endless()
-	return isRun && !batch.runsOnce() && !batch.triedElsewhere
+// hasExtraAttempt reports whether the batch may still get the one attempt beyond its retries.
+func (batch *batch) hasExtraAttempt() bool {
+	return batch.kind == plan.KindProcess && !batch.stage.endless() && !batch.runsOnce() && !batch.triedElsewhere
 }
 
-// mayTryElsewhere reports whether a run of the batch that fails on this worker gets one more try on another host.
+// mayTryElsewhere reports whether an item of the batch that fails on this worker gets an extra attempt on another host.
 func (l *Ledger) mayTryElsewhere(batch *batch, worker *workers.Worker) bool {
-	return batch.hasExtraTry() && batch.stage.blame.IsInDoubt(worker.Host, batch.lastFailure) && l.hasOtherHost(batch, worker.Host)
+	at, isOnly := batch.lastFailure.OnlyAt()
+	failedOnlyHere := batch.lastFailure == nil || isOnly && at.Host == worker.Host
+	return batch.hasExtraAttempt() && failedOnlyHere && l.hasOtherHost(batch, worker.Host)
+}
+
+// tryElsewhere gives a failed run or call its extra attempt, which counts against no limit.
+func (l *Ledger) tryElsewhere(batch *batch, e attemptError) {
+	batch.triedElsewhere = true
+	l.logFailure(batch, &facts.RangeFailed{
+		Fence: e.fence.Proto(), Class: plan.ClassRetryable, Detail: e.failure, Call: batch.lastCall, CallRetries: e.callRetries,
+	})
+	l.makeReady(batch)
 }

@@ -21,7 +21,7 @@ const maxCrashes = 3
 
 // isolateAfter is how many times in a row a batch may lose its worker before the batch must run alone. This
 // catches crashes that are never reported, as when the OS kills the supervisor along with its worker.
-const isolateAfter = 2
+const isolateAfter = 5
 
 // isolate handles a batch that was running when its worker crashed, so that the batch next runs alone. The crash
 // doesn't count as a failed attempt.

@@ -19,13 +19,12 @@ import (
 
 // attemptError describes a failed attempt.
 type attemptError struct {
-	class    plan.Class
-	failure  *pb.Failure // the worker's error, or nil
-	reason   string      // the message for people
-	fence    plan.Fence  // set if the worker reported the failure
-	worker   plan.WorkerID
-	attempt  uint32 // the number of the attempt that reported the worker's error
-	diskFull bool   // see Outcome.disk_full
+	class   plan.Class
+	failure *pb.Failure // the worker's error, or nil
+	reason  string      // the message for people
+	fence   plan.Fence  // set if the worker reported the failure
+	worker  plan.WorkerID
+	attempt uint32 // the number of the attempt that reported the worker's error
 
 	// callRetries is the number of calls that the attempt has retried. It is 0 if another fact already logs that
 	// number.
@@ -73,7 +72,6 @@ func (l *Ledger) fail(lease *lease, e attemptError, took time.Duration) {
 	}
 	l.remember(batch, e)
 	if isLoss {
-		stage.blame.Lost(l.now)
 		l.record(&facts.LeaseLost{Job: uint64(stage.job.ID)})
 		l.order(BatchLost{stage.job.ID, batch.number, e.attempt, e.worker, e.reason})
 	} else {
@@ -232,7 +230,7 @@ func (l *Ledger) failJobBy(batch *batch, reason string, causes ...*pb.Note) {
 // withLoneHost takes a batch's final error, which may be nil. If only one of several hosts has seen the batch fail,
 // it returns a copy that names that host.
 func (l *Ledger) withLoneHost(batch *batch, failure *pb.Failure) *pb.Failure {
-	at, isOnly := batch.lastFailure.Only()
+	at, isOnly := batch.lastFailure.OnlyAt()
 	if !isOnly || batch.lastErr.class == plan.ClassNoRoom {
 		return failure
 	}

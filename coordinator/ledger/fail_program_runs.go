@@ -15,7 +15,7 @@ import (
 )
 
 // A run is one process of a program for one item: a file, a line or a value. If a run fails, its item is blamed.
-// So the run is repeated only if the job sets a number of retries, or if its host may be at fault (see
+// So the run is repeated only if the job sets a number of retries, or once on another host (see
 // mayTryElsewhere). The item is never bisected, and the breaker ignores the failure. The item is set aside, and the
 // other runs continue.
 //
@@ -60,13 +60,6 @@ func (l *Ledger) lastRunFailed(batch *batch, worker *workers.Worker, e attemptEr
 		return
 	}
 	l.failJobBy(batch, FailedPermanently)
-}
-
-// tryElsewhere gives a failed run one more try, which counts against no limit. See mayTryElsewhere.
-func (l *Ledger) tryElsewhere(batch *batch, e attemptError) {
-	batch.triedElsewhere = true
-	l.logFailure(batch, &facts.RangeFailed{Class: plan.ClassRetryable, Detail: e.failure, CallRetries: e.callRetries})
-	l.makeReady(batch)
 }
 
 // asRetryable returns a failed call's error without its class, which says only how the worker has reported it.

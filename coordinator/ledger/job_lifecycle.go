@@ -52,8 +52,7 @@ type job struct {
 	limits   jobspec.StepLimits
 	rates    []rate // the rate limit of each step, parallel to the field limits
 	cutOff   why.CutOff
-	failing  *failing // a failure that will soon end the job, or nil
-	blame    blame.Job
+	failing  *failing  // a failure that will soon end the job, or nil
 	badHosts []badHost // the hosts that their pools should try last, the latest last
 
 	handOvers []*handOver // requests to the holders that a reader could not reach
@@ -121,7 +120,7 @@ type stage struct {
 	slotOwners []*lease
 	breaker    breaker
 	fullDisk   fullDisk
-	blame      blame.Stage
+	blame      *blame.Stage
 	// lastFit is the worker that hasWorker has found last. Asking it first usually saves a search of the fleet.
 	lastFit  *workers.Worker
 	suspects bool      // some batch may be in the phase batchSuspect
@@ -277,7 +276,7 @@ func (l *Ledger) beginStage(job *job, index int) {
 	}
 	stage.steps = jobspec.UsersSteps(stage.plan.GetSteps())
 	stage.limits = l.limitsOf(stage)
-	stage.blame = blame.Stage{Job: &job.blame, RunsOnce: stage.runsOnce(), Lease: l.cfg.Fleet.Lease, Patience: l.cfg.WaitForWorker}
+	stage.blame = blame.New(l.cfg.Fleet.Lease, stage.endless())
 	stage.startMeter()
 	stage.callPace.Calls = stage.calls()
 	stage.callPace.Haste = stage.haste()
@@ -311,8 +310,10 @@ func (l *Ledger) restoreFailed(stage *stage) {
 		// The range may be half of a split batch, which inherits the batch's failure without having run itself.
 		mayBeNewHalf := stage.job.allowsBad() && batch.lastErr.class != plan.ClassExpired
 		batch.ran = batch.runsOnce() && batch.spent > 0 && !mayBeNewHalf
-		for range x.Value.Calls {
-			batch.noteFailedCall(batch.lastErr)
+		if x.Value.Calls > 0 {
+			batch.noteFailedCall()
+			batch.triedElsewhere = true
+			batch.ran = batch.runsOnce() || x.Value.Calls == state.NoCallLeft
 		}
 		if p := x.Value.Postponed; batch.hasRetry(p) {
 			l.awaitRetry(batch, p)

@@ -60,6 +60,9 @@ func (l *Ledger) end(lease *lease, how ending, reason string) {
 	l.updateCrowded(worker)
 	l.wake(worker)
 	l.settle(lease)
+	if !waited {
+		batch.stage.blame.Worked(l.now, worker.Host)
+	}
 	if !waited && !lease.duplicate {
 		l.noteCutOff(lease, how)
 	}

@@ -65,6 +65,11 @@ func (l *Ledger) fit(batch *batch, worker *workers.Worker) why.Reason {
 	if r := l.canFinish(batch, worker); r.Kind != why.Nothing {
 		return r
 	}
+	return l.whyNotNow(batch, worker)
+}
+
+// whyNotNow returns the reason why a worker's current load or state leaves no room for a batch, or why.Nothing.
+func (l *Ledger) whyNotNow(batch *batch, worker *workers.Worker) why.Reason {
 	if batch.isolated && worker.Leases > 0 || batch.wantsAll() && l.occupied(worker) {
 		return why.Reason{Kind: why.Alone}
 	}
@@ -129,16 +134,10 @@ func (l *Ledger) canRun(batch *batch, worker *workers.Worker) why.Reason {
 
 // canFinish is like canRun, but also checks that the worker has enough time left.
 func (l *Ledger) canFinish(batch *batch, worker *workers.Worker) why.Reason {
-	if r := l.canRun(batch, worker); r.Kind != why.Nothing || worker.Until == 0 {
+	if r := l.canRun(batch, worker); r.Kind != why.Nothing {
 		return r
 	}
-	if batch.uncut {
-		batch = new(l.cutFor(batch.stage, worker, batch.from, batch.to))
-	}
-	if l.endsInTime(batch, worker, 1) || l.mayEndInTime(batch, worker) {
-		return why.Reason{}
-	}
-	return why.Reason{Kind: why.Ending, For: batch.leastTime(worker)}
+	return l.lacksTime(batch, worker)
 }
 
 // whyUnable returns what a worker lacks to run a batch, or why.Nothing.

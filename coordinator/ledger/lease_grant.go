@@ -217,7 +217,11 @@ func (l *Ledger) grantSlots(batch *batch, worker *workers.Worker, slots int) {
 	lease.gpus = gpus
 	l.takeProcess(lease)
 	// An item's failed run is never skipped anyway.
-	batch.promisedOtherHost = !stage.plan.GetRuns().GetOfItems() && l.mayTryElsewhere(batch, worker)
+	runs := stage.plan.GetRuns()
+	batch.promisedOtherHost = runs != nil && !runs.OfItems && l.mayTryElsewhere(batch, worker)
+	if !plan.SearchesBadRecord(batch.kind) {
+		stage.blame.Leased(l.now, worker.Host)
+	}
 	g := Grant{Worker: worker.Worker, Session: worker.Session, Lease: l.describe(lease)}
 	// A commit changes the output and can't be undone, so its grant must wait for the log.
 	if stage.commits() {

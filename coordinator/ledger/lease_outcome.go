@@ -111,7 +111,7 @@ func (l *Ledger) batchFailed(lease *lease, o *workpb.Outcome) {
 		l.end(lease, reported, "")
 		e := attemptError{
 			class: o.Class, failure: o.Failure, reason: reasonOf(o.Failure), fence: lease.fence,
-			callRetries: o.CallRetries, diskFull: o.DiskFull,
+			callRetries: o.CallRetries,
 		}
 		l.fail(lease, e, lease.slotTime(elapsed))
 	}

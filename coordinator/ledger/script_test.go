@@ -558,7 +558,6 @@ func (h *harness) outcome(a args, name string) *workpb.Outcome {
 		o.Calls = []*pb.Item{call}
 	}
 	o.Last = a.has("last")
-	o.DiskFull = a.has("full")
 	o.Loading = plan.Limit(a.time("loading"))
 	if value := a.named["letters"]; value != "" {
 		o.Letters = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Count: 1, Records: max(a.num("skipped"), 1), Data: []byte(value)}

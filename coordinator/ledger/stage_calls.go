@@ -197,7 +197,6 @@ func (l *Ledger) batchStopped(lease *lease, worker *workers.Worker, o *workpb.Ou
 		e := attemptError{
 			class: plan.ClassRetryable, failure: o.Stop.Failure, reason: reasonOf(o.Stop.Failure),
 			fence: plan.FenceOf(o.Fence), worker: worker.Worker, attempt: failed.tries, callRetries: callRetries,
-			diskFull: o.DiskFull,
 		}
 		if p := o.Stop.Postponed; failed.hasRetry(p) {
 			l.blameFailure(failed, worker, e)
@@ -215,24 +214,20 @@ func (stage *stage) isFree(from, to plan.Position) bool {
 	return i < len(stage.free.List) && stage.free.List[i].From <= from && to <= stage.free.List[i].To
 }
 
-// callFailed handles a record whose call has failed, and whose retries have failed too. The record is probably
-// bad. But the machine may be the cause, so a function's record gets one more call on another worker. For a program's
-// run, see mayTryElsewhere. The breaker ignores these failures, for both functions and programs.
+// callFailed handles an item whose call or run has failed and has no retry left. The item is probably bad, but the host
+// may be the cause, so the item may get an extra attempt. The breaker ignores these failures.
 func (l *Ledger) callFailed(batch *batch, worker *workers.Worker, e attemptError) {
-	batch.noteFailedCall(e)
+	batch.noteFailedCall()
 	l.blameFailure(batch, worker, e.asRetryable())
-	if !batch.ran {
-		isOther := func(other *workers.Worker) bool { return other != worker }
-		batch.ran = !l.hasWorker(batch, isOther) && !l.awaitsOtherHost(batch)
-	}
 	l.remember(batch, e)
 	batch.lastErr = e
 	l.totals.countFailure(e.class)
-	if batch.failedAsRun(e) && l.mayTryElsewhere(batch, worker) {
-		batch.ran = false
+	if l.mayTryElsewhere(batch, worker) {
+		batch.spent++ // so that the dead letter reports every attempt
 		l.tryElsewhere(batch, e)
 		return
 	}
+	batch.ran = true
 	l.logFailure(batch, &facts.RangeFailed{
 		Fence:       e.fence.Proto(),
 		Class:       e.class,
@@ -241,16 +236,12 @@ func (l *Ledger) callFailed(batch *batch, worker *workers.Worker, e attemptError
 		Call:        true,
 		CallRetries: e.callRetries,
 	})
-	if batch.ran || batch.stage.job.overBudget() {
-		l.carryOut(batch, l.caseOf(batch).AfterLastCall())
-	} else {
-		l.makeReady(batch)
-	}
+	l.carryOut(batch, l.caseOf(batch).AfterLastCall())
 }
 
 // noteFailedCall adds a failed attempt to the batch's history. In that attempt, all calls for the batch's record
 // have failed.
-func (batch *batch) noteFailedCall(e attemptError) {
+func (batch *batch) noteFailedCall() {
 	retries := batch.stage.calls().GetRetries()
 	if !batch.lastCall {
 		batch.spent += retries
@@ -258,7 +249,6 @@ func (batch *batch) noteFailedCall(e attemptError) {
 	if retries > 0 {
 		batch.stage.called.Add(batch.from, batch.to)
 	}
-	batch.ran = batch.lastCall || batch.failedAsRun(e) || batch.runsOnce()
 	batch.indivisible = true
 	batch.lastCall = true
 	batch.firstRetry = 0

@@ -82,7 +82,7 @@ func (l *Ledger) viewOf(worker *workers.Worker, at plan.Time) why.Worker {
 	v := why.WorkerOf(worker, max(at, l.now))
 	v.BarredJobs = len(l.BarredFrom(worker.Host))
 	if v.BarredJobs > 0 && v.Reason == "" {
-		v.Reason = "its host is barred from " + why.Count(v.BarredJobs, "job", "jobs") + ", whose batches failed there and succeeded elsewhere"
+		v.Reason = "its host is barred from " + why.Count(v.BarredJobs, "job", "jobs") + ", after repeated failures that no other host has reproduced"
 	}
 	return v
 }

@@ -24,6 +24,20 @@ const (
 	longerDivisor = 20
 )
 
+// lacksTime returns why.Ending if the worker's allocation ends too soon for the batch, and why.Nothing otherwise.
+func (l *Ledger) lacksTime(batch *batch, worker *workers.Worker) why.Reason {
+	if worker.Until == 0 {
+		return why.Reason{}
+	}
+	if batch.uncut {
+		batch = new(l.cutFor(batch.stage, worker, batch.from, batch.to))
+	}
+	if l.endsInTime(batch, worker, 1) || l.mayEndInTime(batch, worker) {
+		return why.Reason{}
+	}
+	return why.Reason{Kind: why.Ending, For: batch.leastTime(worker)}
+}
+
 // endsInTime reports whether n batches like this one, run one after another, are expected to finish before the worker's
 // allocation ends.
 func (l *Ledger) endsInTime(batch *batch, worker *workers.Worker, n int) bool {

@@ -1,12 +1,16 @@
-// Package blame ranks workers for a batch by the failures of their hosts. It knows nothing of leases, pools or the fleet.
+// Package blame decides which hosts a batch should avoid, and for how long it waits for a better one. It leaves the
+// number of attempts to package verdict, and the search for a better worker to the ledger.
 //
-// A failure belongs to the item, the host or the job, and only a second host can tell which:
+// When a batch fails, either its input or its host may be at fault, and only a second host can tell which. A failure
+// therefore counts against the first host on which it happens, until another host reproduces it or the first host has
+// a success. A host with four such failures is excluded from the stage. Exclusion does not wait for the batches to
+// succeed elsewhere, because a broken host usually fails quickly and would consume the whole queue in the meantime.
 //
-//   - If the batch succeeds on another host, the failure was the first host's. After four such failures in a row, that
-//     host is barred from the job.
-//   - If it fails there too, the failure is the item's.
+// Invariants:
 //
-// Blame is in the leader's memory, and decides only where a batch runs. No result depends on it.
+//   - A batch, together with the parts into which it is split, counts against at most one host.
+//   - A [Rank] only orders workers. Some worker always has the best rank, so exclusion never stops a job.
+//   - All of this state is in the leader's memory and ends with the stage.
 package blame
 
 import (
@@ -16,293 +20,198 @@ import (
 )
 
 const (
-	// barAfter is the number of failures in a row that bar a host, if they have succeeded elsewhere. Before its first
-	// success, as many failures of any kind put a host on hold.
-	barAfter = 4
-	// A host that is on hold or barred rests, and then gets new batches as a probe, because the cause may have been an
-	// outage. Each failed probe doubles the rest, within these bounds. A success ends the hold or the bar.
-	shortestRest, longestRest = 5 * time.Second, time.Hour
-	// otherHostWait is how long a stage waits for a pool's next host, or for any other host while it isn't hopeful.
-	otherHostWait = 5 * time.Minute
-	// earlyWait is how long a batch with further attempts waits for another host.
-	earlyWait = time.Minute
+	// excludeAfter is the number of unreproduced failures in a row that exclude a host.
+	excludeAfter = 4
+	// An excluded host receives one new batch per cooldown as a probe, because the cause may have been a short outage.
+	// The cooldown doubles with each probe, within these bounds.
+	shortestCooldown, longestCooldown = 5 * time.Second, time.Hour
+	// hostWait is how long a batch waits for a better host that is busy with other work.
+	hostWait = time.Minute
+	// poolWait is how long after its first failure a stage waits for a pool to start another host.
+	poolWait = 5 * time.Minute
 )
 
-// Standing is a set of reasons to prefer other workers. Each outweighs all earlier ones together, and 0 is best.
-type Standing uint8
+// Rank is a set of reasons for a batch to avoid a worker. Each reason outweighs all earlier ones together, so ranks can
+// be compared as numbers, and 0 is best.
+type Rank uint8
 
-// The reasons.
+// The reasons to avoid a worker.
 const (
-	OnlyFailed Standing = 1 << iota // the batch has failed before, and the host has only had failures
-	OnHold                          // the host or worker has only had failures, which await other hosts
-	SameWorker                      // the batch has just failed on this worker
-	SameHost                        // the batch has just failed on this host
-	Barred                          // the host is barred from the job
-	DiskFull                        // the worker's own check fails
+	// MissingFiles means that the worker has lacked the input of several batches in a row.
+	MissingFiles Rank = 1 << iota
+	// SameWorker means that the batch failed on this worker less than a lease period ago.
+	SameWorker
+	// FailingHost means that the batch has failed, and so has the host's latest attempt. Avoiding such a host keeps two
+	// broken hosts from confirming each other's failures.
+	FailingHost
+	// SameHost means that the batch's latest failure was on this host.
+	SameHost
+	// Excluded means that the host is excluded from the stage, and the batch cannot be its probe.
+	Excluded
+	// DiskFull means that the worker reports a full disk. The ledger adds this reason, because it applies to all jobs.
+	DiskFull
 )
 
-// Place is a worker and its host, which may be empty.
+// Place identifies a worker and its host. Host is empty if the worker names none, and such a worker is never excluded.
 type Place struct {
 	Worker plan.WorkerID
 	Host   string
 }
 
-// Job holds the hosts that are barred from a job. Its zero value is empty.
-type Job struct{ barred map[string]*host }
-
-// Bars reports whether a host is barred from the job.
-func (j *Job) Bars(name string) bool { return j.barred[name] != nil }
-
-// Stage holds a stage's successes and failures by host. Each stage has its own, because a host that can run one stage
-// may lack the program of the next.
+// Stage records one stage's failures by host. Stages count separately, because a host that can run one stage may be
+// unable to run the program of the next.
 type Stage struct {
-	Job      *Job
-	RunsOnce bool // the stage has no retries
-	// Lease and Patience are the shortest and the longest wait for another host.
-	Lease, Patience time.Duration
-
-	hosts       map[string]*host
-	firstFailed *host     // the host of the stage's first failure, or nil
-	hasGoodHost bool      // a batch has succeeded
-	lostAt      plan.Time // when a batch last lost its worker
-	// missing counts the batches whose input a worker has lacked since its last success.
-	missing map[plan.WorkerID]int
+	lease    time.Duration
+	isStream bool
+	streaks  map[string]*streak    // by host; present only if the host's latest attempt failed
+	workedAt map[string]plan.Time  // when a lease of the stage last ended on each host
+	missing  map[plan.WorkerID]int // how many batches' input each worker has lacked since its last success
+	// firstHost is the host of the stage's first failure. A pool may start a second host until poolDeadline.
+	firstHost    string
+	poolDeadline plan.Time
 }
 
-// host has a host's successes and failures in one stage.
-type host struct {
-	name     string
-	proven   bool // a batch has succeeded here, since the host was last barred or full
-	failed   bool
-	failures int // the failures since the last success that no other host has shown
-	strikes  int // those of them that have succeeded elsewhere
-	// waitsSince is the start of otherHostWait.
-	waitsSince plan.Time
-	// rest is the length of the host's latest rest, which ends at restsUntil.
-	rest       time.Duration
-	restsUntil plan.Time
+// New returns the record of a stage without failures. The argument lease is the cluster's lease period.
+func New(lease time.Duration, isStream bool) *Stage {
+	return &Stage{
+		lease: lease, isStream: isStream,
+		streaks: map[string]*streak{}, workedAt: map[string]plan.Time{}, missing: map[plan.WorkerID]int{},
+	}
 }
 
-// Failure says where a batch has failed last. The parts of a split batch share it. Nil stands for no failure.
+// streak describes a host's failures since its last success.
+type streak struct {
+	failures int // those that no other host has reproduced
+	cooldown time.Duration
+	probeAt  plan.Time // when the cooldown ends
+}
+
+// Failure records where and when a batch has failed. The parts of a split batch share it, and nil means that the batch
+// has not failed.
 type Failure struct {
-	worker     plan.WorkerID
-	host       *host // nil if the worker names no host
-	at         plan.Time
-	wasProven  bool          // the host's state at that time
-	waitsSince plan.Time     // likewise
-	onOneHost  bool          // no other host has seen the batch fail
-	left       plan.Position // the positions that have not yet succeeded elsewhere
+	place         Place // of the latest failure
+	first, latest plan.Time
+	counted       *streak // the streak that includes this failure; nil once another host has reproduced it
 }
 
-// Only returns the place of the failure, if no other host has seen the batch fail.
-func (f *Failure) Only() (at Place, is bool) {
-	if f == nil || !f.onOneHost {
+// OnlyAt returns the place of the latest failure, and reports whether the batch has failed on that host alone.
+func (f *Failure) OnlyAt() (at Place, isOnly bool) {
+	if f == nil {
 		return Place{}, false
 	}
-	at.Worker = f.worker
-	if f.host != nil {
-		at.Host = f.host.name
-	}
-	return at, true
+	return f.place, f.counted != nil
 }
 
-// Moment is the time, and whether a batch of the stage is running.
-type Moment struct {
-	Now     plan.Time
-	Running bool
+// Failed records a failed attempt. It takes the batch's earlier Failure, which may be nil, and returns the new one.
+func (s *Stage) Failed(now plan.Time, at Place, f *Failure) *Failure {
+	if at.Host == "" {
+		return &Failure{place: at, first: now, latest: now}
+	}
+	if s.firstHost == "" {
+		s.firstHost = at.Host
+		s.poolDeadline = now.Add(poolWait)
+	}
+	host := s.streaks[at.Host]
+	if host == nil {
+		host = &streak{cooldown: shortestCooldown}
+		s.streaks[at.Host] = host
+	}
+	switch {
+	case f == nil:
+		host.failures++
+		if host.failures == excludeAfter {
+			host.probeAt = now.Add(host.cooldown)
+		}
+		return &Failure{place: at, first: now, latest: now, counted: host}
+	case f.place.Host == at.Host:
+		f.place = at
+		f.latest = now
+		return f
+	case f.counted != nil:
+		f.counted.failures--
+		f.counted = nil
+	}
+	return &Failure{place: at, first: f.first, latest: now}
 }
 
-// isHopeful reports whether a batch of the stage has succeeded or is running. Otherwise the job itself may be at fault.
-func (s *Stage) isHopeful(m Moment) bool { return s.hasGoodHost || m.Running }
-
-// waitEnds returns the end of a wait for another host that has begun at the given time. A lost worker renews the wait,
-// because it may have been that host.
-func (s *Stage) waitEnds(since plan.Time) plan.Time { return max(since, s.lostAt).Add(otherHostWait) }
-
-// hostOf returns the record of a host, or nil for an empty name.
-func (s *Stage) hostOf(name string) *host {
-	if name == "" {
-		return nil
-	}
-	if s.hosts == nil {
-		s.hosts = map[string]*host{}
-	}
-	if s.hosts[name] == nil {
-		s.hosts[name] = &host{name: name}
-	}
-	return s.hosts[name]
-}
-
-// Lost notes that a batch has lost its worker.
-func (s *Stage) Lost(now plan.Time) { s.lostAt = now }
-
-// Missed notes that a worker has lacked a batch's input.
-func (s *Stage) Missed(worker plan.WorkerID) {
-	if s.missing == nil {
-		s.missing = map[plan.WorkerID]int{}
-	}
-	s.missing[worker]++
-}
-
-// Failed notes a failed attempt at a batch of the given size. It returns the batch's new last failure, and whether the
-// host begins a rest.
-func (s *Stage) Failed(m Moment, at Place, before *Failure, size plan.Position, wasFull bool) (f *Failure, rests bool) {
-	h := s.hostOf(at.Host)
-	if before != nil && before.host == h {
-		f = before
-		f.worker = at.Worker
-		f.at = m.Now
-	} else {
-		before.acquit()
-		f = &Failure{worker: at.Worker, host: h, at: m.Now, onOneHost: before == nil, left: size}
-	}
-	if h == nil {
-		return f, false
-	}
-	if wasFull {
-		h.proven = false
-	}
-	rests = before == nil && s.Suspect(m, at.Host)
-	f.wasProven = h.proven
-	f.waitsSince = h.waitsSince
-	return f, rests
-}
-
-// acquit takes a failure back from its host, because another host has seen the batch fail too.
-func (f *Failure) acquit() {
-	if f != nil && f.onOneHost && f.host != nil {
-		f.host.failures = max(f.host.failures-1, 0)
-		f.onOneHost = false
-	}
-}
-
-// Suspect counts a failure that only this host has seen, and reports whether the host begins a rest.
-func (s *Stage) Suspect(m Moment, name string) (rests bool) {
-	h := s.hostOf(name)
-	if !h.failed || s.isHopeful(m) {
-		h.waitsSince = m.Now
-	}
-	if s.firstFailed == nil {
-		s.firstFailed = h
-	}
-	h.failed = true
-	h.failures++
-	return (s.RunsOnce || h.failures >= barAfter) && !h.proven && h.beginRest(m.Now)
-}
-
-// beginRest starts a host's next rest, unless it is resting.
-func (h *host) beginRest(now plan.Time) bool {
-	if now < h.restsUntil {
-		return false
-	}
-	h.rest = min(max(2*h.rest, shortestRest), longestRest)
-	h.restsUntil = now.Add(h.rest)
-	return true
-}
-
-// Succeeded notes a finished batch. It reports whether the host had failed before, and names another host that begins a rest.
-func (s *Stage) Succeeded(now plan.Time, at Place, f *Failure, size plan.Position) (hadFailed bool, rests string) {
-	s.hasGoodHost = true
+// Succeeded records a finished batch, which clears its host's failures. It reports whether the host had any.
+func (s *Stage) Succeeded(at Place) (wasFailing bool) {
+	wasFailing = s.streaks[at.Host] != nil
+	delete(s.streaks, at.Host)
 	delete(s.missing, at.Worker)
-	h := s.hostOf(at.Host)
-	if h == nil {
-		return false, ""
-	}
-	hadFailed = h.failed
-	delete(s.Job.barred, h.name)
-	*h = host{name: h.name, proven: true}
-	if f == nil || f.host == nil || f.host == h {
-		return hadFailed, ""
-	}
-	// Half of a split batch proves nothing, because the other half may have the bad record.
-	f.left -= size
-	if f.left == 0 && s.Job.strike(f.host, now) {
-		rests = f.host.name
-	}
-	return hadFailed, rests
+	return wasFailing
 }
 
-// strike counts a failure that was the host's fault, and reports whether the host begins a rest.
-func (j *Job) strike(h *host, now plan.Time) (rests bool) {
-	h.strikes++
-	if h.strikes != barAfter {
-		return false
+// Missed records that a worker has lacked a batch's input.
+func (s *Stage) Missed(worker plan.WorkerID) { s.missing[worker]++ }
+
+// Leased records a new lease on a host. If the host was due for a probe, its next cooldown begins. A lease on a second
+// host ends the wait for a pool, so that a job that fails everywhere does not start one machine after another.
+func (s *Stage) Leased(now plan.Time, host string) {
+	if host != s.firstHost {
+		s.poolDeadline = 0
 	}
-	if j.barred == nil {
-		j.barred = map[string]*host{}
+	if h := s.streaks[host]; s.Excludes(host) && now >= h.probeAt {
+		h.cooldown = min(2*h.cooldown, longestCooldown)
+		h.probeAt = now.Add(h.cooldown)
 	}
-	h.proven = false
-	j.barred[h.name] = h
-	return h.beginRest(now)
 }
 
-// Standing returns the reasons to prefer other workers for a batch. The flag matters is true for a last try, and for
-// a batch that runs alone.
-func (s *Stage) Standing(m Moment, at Place, f *Failure, matters bool) (reasons Standing) {
-	if bar := s.Job.barred[at.Host]; bar != nil && m.Now < bar.restsUntil {
-		reasons |= Barred
+// Worked records that a running lease has ended on a host, with any result.
+func (s *Stage) Worked(now plan.Time, host string) { s.workedAt[host] = now }
+
+// Excludes reports whether a host is excluded from the stage.
+func (s *Stage) Excludes(host string) bool {
+	h := s.streaks[host]
+	return h != nil && h.failures >= excludeAfter
+}
+
+// Rank returns the reasons for a batch to avoid a worker.
+func (s *Stage) Rank(now plan.Time, at Place, f *Failure) (rank Rank) {
+	if s.missing[at.Worker] >= excludeAfter {
+		rank |= MissingFiles
 	}
-	h := s.hosts[at.Host]
-	hasOnlyFailed := h != nil && h.failed && !h.proven
-	if s.missing[at.Worker] >= barAfter || hasOnlyFailed && s.isOnHold(h, m.Now) {
-		reasons |= OnHold
+	// Only a new batch can be a probe, because a failed batch may have just one attempt left.
+	if s.Excludes(at.Host) && (f != nil || now < s.streaks[at.Host].probeAt) {
+		rank |= Excluded
 	}
 	if f == nil {
-		return reasons
+		return rank
 	}
-	if f.worker == at.Worker && m.Now < f.at.Add(s.Lease) {
-		reasons |= SameWorker
+	if f.place.Worker == at.Worker && now < f.latest.Add(s.lease) {
+		rank |= SameWorker
 	}
-	if f.host == nil || m.Now >= s.awaitsHostUntil(m, f, matters) {
-		return reasons
+	if s.streaks[at.Host] != nil {
+		rank |= FailingHost
 	}
-	if f.host == h {
-		reasons |= SameHost
+	if at.Host != "" && f.place.Host == at.Host {
+		rank |= SameHost
 	}
-	// If nothing succeeds or runs, any second host will do, so that a bad job fails soon.
-	if isChoosy := s.isHopeful(m) || m.Now < f.at.Add(shortestRest); isChoosy && hasOnlyFailed {
-		reasons |= OnlyFailed
-	}
-	return reasons
+	return rank
 }
 
-// isOnHold reports whether a host without a success gets no new batches for now.
-func (s *Stage) isOnHold(h *host, now plan.Time) bool {
-	// A probe could cost an item its only start.
-	if s.RunsOnce {
-		return s.hasGoodHost || now < s.waitEnds(h.waitsSince)
+// AwaitsBusyHost reports whether a batch waits for a better host that has no room for it. The argument isWorking
+// specifies whether that host is running a lease of the stage, in which case it will eventually free a slot. The
+// batch's own waiting time starts at its first failure, so that retries and bisection do not multiply it.
+func (s *Stage) AwaitsBusyHost(now plan.Time, host string, isWorking bool, f *Failure) bool {
+	if s.isStream {
+		return s.streamWaits(now, f)
 	}
-	return h.failures >= barAfter && now < h.restsUntil
+	workedAt, hasWorked := s.workedAt[host]
+	workedRecently := hasWorked && now < workedAt.Add(hostWait)
+	failedRecently := f != nil && now < f.first.Add(hostWait)
+	return isWorking || workedRecently || failedRecently
 }
 
-// awaitsHostUntil returns until when a failed batch waits for a slot on another host.
-func (s *Stage) awaitsHostUntil(m Moment, f *Failure, matters bool) plan.Time {
-	switch {
-	case f.wasProven:
-		return f.at.Add(s.Lease)
-	case !f.onOneHost, !matters:
-		return f.at.Add(earlyWait)
-	case s.isHopeful(m):
-		return f.at.Add(s.Patience)
-	}
-	return max(s.waitEnds(f.waitsSince), f.at.Add(shortestRest))
-}
-
-// IsWorthReplacing reports whether a pool should bring another host than this one. Until a batch has succeeded, only
-// the first failing host is replaced, so that a bad job doesn't start machine after machine.
-func (s *Stage) IsWorthReplacing(name string, now plan.Time) bool {
-	h := s.hosts[name]
-	if h == nil || h.proven {
+// AwaitsPool reports whether a batch may wait for a pool to start another host.
+func (s *Stage) AwaitsPool(now plan.Time, f *Failure) bool {
+	if s.isStream && !s.streamWaits(now, f) {
 		return false
 	}
-	hasWaitedEnough := h.failed && now >= s.waitEnds(h.waitsSince)
-	isFirst := s.firstFailed == nil || s.firstFailed == h
-	return !hasWaitedEnough && (isFirst || s.hasGoodHost)
+	return s.firstHost == "" || now < s.poolDeadline
 }
 
-// IsInDoubt reports whether a failure on this host would be the batch's first on any host, and could be the host's fault.
-func (s *Stage) IsInDoubt(name string, f *Failure) bool {
-	h := s.hostOf(name)
-	failedElsewhere := f != nil && (!f.onOneHost || f.host != h)
-	return h != nil && !h.proven && !failedElsewhere
+// streamWaits limits the wait of a stream's batch to one lease period, because the whole stream waits with it.
+func (s *Stage) streamWaits(now plan.Time, f *Failure) bool {
+	return f != nil && now < f.latest.Add(s.lease)
 }

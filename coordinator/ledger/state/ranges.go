@@ -391,18 +391,21 @@ func (job *Job) rangeFailed(f *facts.RangeFailed) error {
 		if !f.Call || job.StagePlan(r.Stage).GetCalls().GetRetries() > 0 {
 			job.Retries++
 		}
-		if f.Fence.GetLease() > 0 {
-			known.Reported = append(slices.Clip(known.Reported), plan.FenceOf(f.Fence))
-		}
+	}
+	if (f.Spends || f.Call) && f.Fence.GetLease() > 0 {
+		known.Reported = append(slices.Clip(known.Reported), plan.FenceOf(f.Fence))
 	}
 	if f.Postponed != nil {
 		known.Postponed = f.Postponed
 		known.Reported = append(slices.Clip(known.Reported), plan.FenceOf(f.Fence))
 	}
 	job.Repeats += int64(f.CallRetries)
-	if f.Call {
-		known.Calls++
-	} else if f.Spends {
+	switch {
+	case f.Call && f.Spends:
+		known.Calls = NoCallLeft
+	case f.Call:
+		known.Calls = ExtraCallLeft
+	case f.Spends:
 		job.Repeats++
 	}
 	if known.Detail == nil || f.Call || plan.Replaces(known.Class, f.Spends) {

@@ -232,6 +232,12 @@ type Stage struct {
 // Span is a done range with its output.
 type Span = cut.Span[*workpb.Output]
 
+// The values of Failure.Calls.
+const (
+	ExtraCallLeft = 1 // the item has been granted its extra attempt
+	NoCallLeft    = 2 // the item may not start again
+)
+
 // Failure is the history of a failed range.
 type Failure struct {
 	Spent uint32 // the number of attempts used
@@ -242,8 +248,7 @@ type Failure struct {
 	// Detail is the first error that came with details. A later error may replace it; see plan.Replaces.
 	Detail   *pb.Failure
 	Isolated bool // its worker crashed, so its next attempt runs alone
-	// Calls applies to a range with a single record. It counts the attempts in which every call for that record
-	// failed.
+	// Calls is ExtraCallLeft or NoCallLeft if the range is one item that has used up its retries, and 0 otherwise.
 	Calls uint32
 	// Postponed applies to a range with a single record. It describes the latest retry of that record that a
 	// worker has left to a later lease, or is nil.

@@ -72,7 +72,7 @@ var workerPhrases = [Kinds][2]string{
 	Draining:       {"is draining", "are draining"},
 	Cordoned:       {"is cordoned", "are cordoned"},
 	Suspected:      {"is suspected to be dead or cut off (see `millrace workers`)", "are suspected to be dead or cut off (see `millrace workers`)"},
-	Barred:         {"is on %s, which is barred from the job: its failed batches succeeded elsewhere", "are on %s, which is barred from the job: its failed batches succeeded elsewhere"},
+	Barred:         {"is on %s, which is barred from the job after repeated failures", "are on %s, which is barred from the job after repeated failures"},
 	Failed:         {"has already failed the batch", "have already failed the batch"},
 	Avoided:        {"is on %s, where the job has failed, so another host is tried first", "are on %s, where the job has failed, so another host is tried first"},
 	NoInput:        {"does not find the batch's input", "do not find the batch's input"},

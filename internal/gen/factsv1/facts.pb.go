@@ -1589,7 +1589,8 @@ type RangeFailed struct {
 	Detail *millracev1.Failure `protobuf:"bytes,4,opt,name=detail" json:"detail,omitempty"`
 	// The batch has spent an attempt.
 	Spends bool `protobuf:"varint,5,opt,name=spends" json:"spends,omitempty"`
-	// The range is one record, which has failed in all its calls.
+	// The range is one record, which has failed in all its calls. Unless `spends` is set, it gets one
+	// extra attempt.
 	Call bool `protobuf:"varint,6,opt,name=call" json:"call,omitempty"`
 	// The range is one record, which waits for this retry.
 	Postponed *workv1.PostponedRetry `protobuf:"bytes,240,opt,name=postponed" json:"postponed,omitempty"`

@@ -194,7 +194,7 @@ func (f *Flags) batching() {
 }
 
 func (f *Flags) limits() {
-	f.field("retries", "retries", "retry a failed call or batch this many times (default 3, but 0 for a program's failed run); a run that a host may have broken, and work that a lost or drained worker leaves, also run again, unless you give 0")
+	f.field("retries", "retries", "retry a failed batch or call this many times (default 3, but a program's item is retried only if you set this flag); 0 also forbids the extra attempt on another host, and running your code again after a lost worker")
 	f.field("timeout", "limits.batch_timeout", "stop a call, a run or a batch attempt that runs longer than this")
 	flag(f, "rate", "limits.rate", "N/s", "start at most this many calls or runs of a step, on all workers together, such as 100/s, 3000/m or 500/h", parseValue[*pb.Rate])
 	f.field("deadline", "limits.deadline", "fail the job if it takes longer than this")

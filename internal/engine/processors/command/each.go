@@ -259,7 +259,8 @@ func blame(it item, failure *processor.Failure) *processor.BadRecord {
 func (r *runs) giveUp(it item, failure *processor.Failure) error {
 	bad := blame(it, failure)
 	a := *r.attempt
-	// Until a run has succeeded, the host may be at fault, and another host repeats no success.
+	// If no run of this batch has succeeded yet, fail the whole batch instead of skipping the item, so that it gets its
+	// extra attempt on another host. After a success, that would repeat finished work.
 	a.MaySkipRuns = a.MaySkipRuns && (r.finished || !a.TriesElsewhere)
 	return a.GiveUp(r.mark(bad), bad, failure)
 }

@@ -43,6 +43,8 @@ type attemptHistory struct {
 	ran          bool      // the batch has started, and may not start again
 	// promisedOtherHost is Lease.tries_elsewhere of the last lease. triedElsewhere means that the batch has been given that try.
 	promisedOtherHost, triedElsewhere bool
+	// onlyLackedRoom means that all the failures behind lastFailure were full disks.
+	onlyLackedRoom bool
 
 	// noRoom is the batch's last failure, if that failure was a full disk. A later failure clears it, unless the
 	// worker couldn't even start the batch.

@@ -44,6 +44,15 @@ func (l *Ledger) blameFailure(batch *batch, worker *workers.Worker, e attemptErr
 	if plan.OfWorker(e.class) {
 		return
 	}
+	// A full disk says nothing about the input, so it neither reproduces another failure nor is reproduced by one.
+	noRoom := e.class == plan.ClassNoRoom
+	if noRoom && batch.lastFailure != nil && !batch.onlyLackedRoom {
+		return
+	}
+	if !noRoom && batch.onlyLackedRoom {
+		batch.lastFailure = nil
+	}
+	batch.onlyLackedRoom = noRoom
 	batch.lastFailure = l.blameHost(stage, worker, batch.lastFailure)
 }
 
@@ -213,7 +222,7 @@ func (batch *batch) hasExtraAttempt() bool {
 // mayTryElsewhere reports whether an item of the batch that fails on this worker gets an extra attempt on another host.
 func (l *Ledger) mayTryElsewhere(batch *batch, worker *workers.Worker) bool {
 	at, isOnly := batch.lastFailure.OnlyAt()
-	failedOnlyHere := batch.lastFailure == nil || isOnly && at.Host == worker.Host
+	failedOnlyHere := batch.lastFailure == nil || batch.onlyLackedRoom || isOnly && at.Host == worker.Host
 	return batch.hasExtraAttempt() && failedOnlyHere && l.hasOtherHost(batch, worker.Host)
 }
 

@@ -65,10 +65,14 @@ func (l *Ledger) fit(batch *batch, worker *workers.Worker) why.Reason {
 	if r := l.canFinish(batch, worker); r.Kind != why.Nothing {
 		return r
 	}
+	if l.needsNoSlot(batch, worker) {
+		return why.Reason{Kind: why.Limit, N: batch.stage.job.leases}
+	}
 	return l.whyNotNow(batch, worker)
 }
 
 // whyNotNow returns the reason why a worker's current load or state leaves no room for a batch, or why.Nothing.
+// Because avoids calls it, it must use no check that depends on avoids, such as canRun or needsNoSlot.
 func (l *Ledger) whyNotNow(batch *batch, worker *workers.Worker) why.Reason {
 	if batch.isolated && worker.Leases > 0 || batch.wantsAll() && l.occupied(worker) {
 		return why.Reason{Kind: why.Alone}
@@ -79,7 +83,7 @@ func (l *Ledger) whyNotNow(batch *batch, worker *workers.Worker) why.Reason {
 	if l.reservedForOthers(worker, batch) {
 		return why.Reason{Kind: why.Reserved}
 	}
-	if l.needsNoSlot(batch, worker) || l.fillsCores(batch.stage, worker) {
+	if l.fillsCores(batch.stage, worker) {
 		return why.Reason{Kind: why.Limit, N: batch.stage.job.leases}
 	}
 	if l.wouldLoadAgain(batch.stage, worker) {

@@ -45,6 +45,8 @@ type checker struct {
 	preempted map[plan.Fence]bool               // leases that were revoked at a time when preemption was allowed
 	reports   map[session.Fence]*workpb.Outcome // outcomes that are not acknowledged yet
 	inputs    map[uint64][][]piece              // by attempt ID: the pieces that each read of the stage has received
+
+	failedItems map[plan.Fence]failedItem
 }
 
 // jobModel is the checker's model of a job.
@@ -132,6 +134,7 @@ func newChecker(w *world) *checker {
 		idleSince: map[plan.JobID]time.Duration{},
 		ran:       map[plan.Fence]bool{}, reports: map[session.Fence]*workpb.Outcome{}, inputs: map[uint64][][]piece{},
 		grants: map[plan.Fence]grant{}, gpus: map[plan.Fence]uint64{}, preempted: map[plan.Fence]bool{}, workers: map[plan.WorkerID]bool{},
+		failedItems: map[plan.Fence]failedItem{},
 	}
 }
 

@@ -20,6 +20,8 @@
 //   - bad records stay within their limit, and a record that failed in an outage is retried;
 //   - an ended job is kept for its keep time, unless it is removed or too many jobs have ended;
 //   - a batch without retries starts once, whichever processes are lost;
+//   - an item gets its retries and its extra attempt but no more, and is given up at its tenth loss in a row;
+//   - a failed item waits a minute for a host that is busy with other work, and at most five for a pool;
 //   - a retry may change limits and wait for uploads, and a failed one keeps its finished ranges;
 //   - the jobs of a bookmark run one at a time, and a retry commits only the set-aside records;
 //   - a job keeps its stored spec and its file list while it is live or can be retried;

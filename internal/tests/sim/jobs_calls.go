@@ -157,6 +157,7 @@ func (k *worker) makeCalls(a *attempt) (took time.Duration) {
 			d.calls.failed[r] = true
 			a.stop = &workpb.Stop{At: a.positionOf(k.w, r), FailedTo: next, Postponed: retry, Failure: &pb.Failure{Message: "the call fails"}}
 			a.stop.Failure.FailedRun = a.hasRuns()
+			k.noteFailedItem(a, r)
 		}
 	}
 	return took + d.calls.perBatch

@@ -86,6 +86,7 @@ func (w *world) drawItems() {
 	if w.chance(0.2) {
 		d.calls.slow = map[int]time.Duration{w.IntN(d.records): w.between(time.Minute, 3*time.Minute)}
 	}
+	// Skipped runs are simulated only for jobs without --max-bad.
 	if kind != unstoppableBatch && w.chance(0.4) {
 		d.settings.MaxBad = &facts.Allowance{Records: uint64(one(w, []int{2, 100, 100}))}
 	}
@@ -120,12 +121,22 @@ func (k *worker) runWholeBatch(a *attempt) (total time.Duration) {
 		maySkip := d.items == unstoppableBatch && a.MaySkipRuns && (hasSuccess || !a.TriesElsewhere)
 		if !maySkip {
 			a.failedRun = true
+			k.noteFailedItem(a, r)
 			break
 		}
 		k.w.note("skipped run")
 		d.calls.skipped[a.attemptID()]++
 	}
 	return total
+}
+
+// noteFailedItem records how often a real worker would have started the item at which an attempt fails.
+func (k *worker) noteFailedItem(a *attempt, record int) {
+	starts := 1
+	if !a.LastCall && a.stop.GetPostponed() == nil {
+		starts += int(a.calls().GetRetries() - a.FirstRetry)
+	}
+	k.w.checker.failedItems[a.Fence] = failedItem{record, starts}
 }
 
 // runFailure returns the outcome of a batch that a failed run has ended.

@@ -252,7 +252,7 @@ func (c *client) retry(j *state.Job) {
 		s.Limits.Concurrency = uint32(w.pick(0, 4))
 		s.Limits.Deadline = nil
 		s.Limits.RetryBudget = 0
-		if w.chance(0.5) {
+		if w.chance(0.5) && c.def.items != unstoppableBatch {
 			s.MaxBad = &facts.Allowance{Records: uint64(c.def.records)}
 		}
 		e.Revision = &facts.Revision{
@@ -261,6 +261,10 @@ func (c *client) retry(j *state.Job) {
 			Uploads:   j.Uploads,
 			Uploading: j.Uploading || w.chance(0.3),
 			Retries:   new(cmp.Or(s.MaxAttempts, 4) - 1),
+		}
+		// A program's default is no retries, so keep the number in the plan.
+		if c.def.items != 0 {
+			e.Revision.Retries = new(c.def.plan.Stages[0].Calls.GetRetries())
 		}
 	}
 	cancels := c.retries == 1 && j.Phase == state.PhaseDone && w.chance(0.4)

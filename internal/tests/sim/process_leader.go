@@ -26,6 +26,7 @@ type leader struct {
 	arriving   *link                       // the link whose attach the ledger is handling
 	handover   handover
 	slotOwners slotOwners
+	retries    map[plan.JobID]*retryModel
 	wakes      int // the number of timers set so far; only the latest timer fires
 
 	began         plan.Time
@@ -52,6 +53,7 @@ func (c *coordinator) lead(term plan.Term) {
 	l.renewed = map[plan.WorkerID]plan.Time{}
 	l.handover = inherited
 	l.slotOwners = slotOwners{}
+	l.retries = map[plan.JobID]*retryModel{}
 	l.began = l.ledger.Now()
 	l.lastInherited = c.replica.State.LastJob
 	l.paidUntil = map[jobStep]plan.Time{}
@@ -79,6 +81,7 @@ func (l *leader) Decide(e ledger.Event) ledger.Decision {
 	l.slotOwners.note(e)
 	l.w.checker.checkDecision(l, &d)
 	l.w.checker.checkStreamLeases(l, keepers, e, &d)
+	l.w.checker.checkRetries(l, e, &d)
 	for _, o := range d.Orders {
 		switch o := o.(type) {
 		case ledger.Grant:

@@ -31,14 +31,13 @@ func (w *world) drawPool() {
 }
 
 // addPool moves the workers into a pool that runs up to limit of them at once.
-func (w *world) addPool(limit int, queueTime time.Duration) *pool {
+func (w *world) addPool(limit int, queueTime time.Duration) {
 	p := &pool{w: w, limit: limit, spare: slices.Clone(w.workers), queueTime: queueTime}
 	for _, k := range p.spare {
 		k.labels = map[string]string{protocol.PoolLabel: poolName}
 		k.dormant = true
 	}
 	w.after(time.Second, p.report)
-	return p
 }
 
 // report sends the pool's state to the leader and acts on the answer, until all clients have finished.

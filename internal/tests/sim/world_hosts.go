@@ -33,7 +33,10 @@ func calmParams() params {
 	return params{ledger: ledger.DefaultConfig(), recordWidth: 1, records: 1, latency: time.Millisecond, storeLatency: time.Millisecond}
 }
 
-// makeRetries replaces the workers and the jobs. Half of these worlds also keep the short faults of their seed.
+// isCalm reports whether the world has no period of random faults.
+func (p *params) isCalm() bool { return p.faultsEnd == 0 }
+
+// makeRetries replaces the workers and the jobs. About half of these worlds also keep the short faults of their seed.
 func (w *world) makeRetries() {
 	p := &w.params
 	if p.faultless || p.steady || w.chance(0.2) {
@@ -114,11 +117,10 @@ func (w *world) addStreamHost() {
 	w.addClient(d).cancelLast()
 }
 
-// cancelLast cancels the client's job once all other clients have finished. Because a failed item may wait a whole
-// day for the job's slot, it also cancels the job after ten minutes.
+// cancelLast cancels the client's job once all other clients have finished.
 func (c *client) cancelLast() {
 	othersWait := slices.ContainsFunc(c.w.clients, func(o *client) bool { return o != c && !o.over })
-	if c.id != 0 && (!othersWait || c.w.now > 10*time.Minute) {
+	if c.id != 0 && !othersWait {
 		c.def.cancelAt = c.w.now
 		c.request(ledger.JobCancelled{Job: c.id}, c.checkFound)
 	}

@@ -41,8 +41,9 @@ type attemptHistory struct {
 	firstFailure plan.Time // when the batch or its original batch first failed; 0 for never
 	lastCall     bool      // the batch is one record whose calls have used up their retries
 	ran          bool      // the batch has started, and may not start again
-	// promisedOtherHost is Lease.tries_elsewhere of the last lease. triedElsewhere means that the batch has been given that try.
-	promisedOtherHost, triedElsewhere bool
+
+	promisedOtherHost bool // Lease.tries_elsewhere of the last lease
+	triedElsewhere    bool // the batch has been granted its extra attempt
 	// onlyLackedRoom means that all the failures behind lastFailure were full disks.
 	onlyLackedRoom bool
 

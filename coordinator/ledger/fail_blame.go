@@ -214,8 +214,8 @@ func (l *Ledger) awaitsOtherHost(batch *batch) bool {
 	return isOnly && l.hasOtherHost(batch, at.Host)
 }
 
-// hasExtraAttempt reports whether the batch may still get the one attempt beyond its retries.
-func (batch *batch) hasExtraAttempt() bool {
+// mayGetExtraAttempt reports whether the batch may still get the one attempt beyond its retries.
+func (batch *batch) mayGetExtraAttempt() bool {
 	return batch.kind == plan.KindProcess && !batch.stage.endless() && !batch.runsOnce() && !batch.triedElsewhere
 }
 
@@ -223,14 +223,15 @@ func (batch *batch) hasExtraAttempt() bool {
 func (l *Ledger) mayTryElsewhere(batch *batch, worker *workers.Worker) bool {
 	at, isOnly := batch.lastFailure.OnlyAt()
 	failedOnlyHere := batch.lastFailure == nil || batch.onlyLackedRoom || isOnly && at.Host == worker.Host
-	return batch.hasExtraAttempt() && failedOnlyHere && l.hasOtherHost(batch, worker.Host)
+	return batch.mayGetExtraAttempt() && failedOnlyHere && l.hasOtherHost(batch, worker.Host)
 }
 
 // tryElsewhere gives a failed run or call its extra attempt, which counts against no limit.
-func (l *Ledger) tryElsewhere(batch *batch, e attemptError) {
+func (l *Ledger) tryElsewhere(batch *batch, worker *workers.Worker, e attemptError) {
 	batch.triedElsewhere = true
 	l.logFailure(batch, &facts.RangeFailed{
-		Fence: e.fence.Proto(), Class: plan.ClassRetryable, Detail: e.failure, Call: batch.lastCall, CallRetries: e.callRetries,
+		Fence: e.fence.Proto(), Class: plan.ClassRetryable, Detail: e.failure,
+		Call: batch.lastCall, Host: worker.Host, CallRetries: e.callRetries,
 	})
 	l.makeReady(batch)
 }

@@ -56,7 +56,7 @@ func (l *Ledger) lastRunFailed(batch *batch, worker *workers.Worker, e attemptEr
 	batch.lastErr = e
 	// If the worker was forbidden to skip the run, the batch must run again, even if the other host has left since.
 	if batch.promisedOtherHost || l.mayTryElsewhere(batch, worker) {
-		l.tryElsewhere(batch, e)
+		l.tryElsewhere(batch, worker, e)
 		return
 	}
 	l.failJobBy(batch, FailedPermanently)

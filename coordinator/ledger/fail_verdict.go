@@ -43,7 +43,7 @@ func (l *Ledger) caseOf(batch *batch) verdict.Case {
 		AllowsBad:  job.allowsBad(),
 	}
 	c.OnlyFails = batch.lastCall && stage.onlyFails(batch)
-	c.HasRoomForBad = batch.isExcused() || uint64(job.countedBad())+1 <= min(stage.maxBad(nil), stage.badRecordCutoff())
+	c.HasRoomForBad = batch.isExcused() || uint64(job.countedBad()) < min(stage.maxBad(nil), stage.badRecordCutoff())
 	if batch.ofRecords() {
 		c.OfRecords = !plan.Whole(stage.plan)
 		c.CutsAnywhere = stage.cutsAnywhere()

@@ -313,7 +313,12 @@ func (l *Ledger) restoreFailed(stage *stage) {
 		if x.Value.Calls > 0 {
 			batch.noteFailedCall()
 			batch.triedElsewhere = true
+			// An older snapshot can have ExtraCallLeft even with --retries 0.
 			batch.ran = batch.runsOnce() || x.Value.Calls == state.NoCallLeft
+		}
+		if host := x.Value.Host; host != "" {
+			l.blaming[stage.job.ID] = true
+			batch.lastFailure = stage.blame.Failed(l.now, blame.Place{Host: host}, nil)
 		}
 		if p := x.Value.Postponed; batch.hasRetry(p) {
 			l.awaitRetry(batch, p)

@@ -224,7 +224,7 @@ func (l *Ledger) callFailed(batch *batch, worker *workers.Worker, e attemptError
 	l.totals.countFailure(e.class)
 	if l.mayTryElsewhere(batch, worker) {
 		batch.spent++ // so that the dead letter reports every attempt
-		l.tryElsewhere(batch, e)
+		l.tryElsewhere(batch, worker, e)
 		return
 	}
 	batch.ran = true

@@ -122,7 +122,7 @@ func (l *Ledger) adopt(worker *workers.Worker, h *workpb.HeldLease) bool {
 	lease.readopted = fence.Term == l.term
 	lease.ranUnseen = h.Started
 	// A failover loses Lease.tries_elsewhere, so assume that it was set.
-	batch.promisedOtherHost = worker.Host != "" && batch.hasExtraAttempt()
+	batch.promisedOtherHost = worker.Host != "" && batch.mayGetExtraAttempt()
 	// The worker has given back part of the range. Log the start again, because the log may still have the
 	// original range.
 	if h.ReturnedFrom > 0 && batch.runsOnce() {

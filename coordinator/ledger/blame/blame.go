@@ -44,6 +44,9 @@ const (
 	// FailingHost means that the batch has failed, and so has the host's latest attempt. Avoiding such a host keeps two
 	// broken hosts from confirming each other's failures.
 	FailingHost
+	// PersistentlyFailingHost is like FailingHost, but for several attempts in a row. It tells a broken host from a
+	// healthy one that has had a bad item and is now running a long one.
+	PersistentlyFailingHost
 	// SameHost means that the batch's latest failure was on this host.
 	SameHost
 	// Excluded means that the host is excluded from the stage, and the batch cannot be its probe.
@@ -81,6 +84,7 @@ func New(lease time.Duration, isStream bool) *Stage {
 
 // streak describes a host's failures since its last success.
 type streak struct {
+	attempts int // all failed attempts
 	failures int // those that no other host has reproduced
 	cooldown time.Duration
 	probeAt  plan.Time // when the cooldown ends
@@ -116,6 +120,7 @@ func (s *Stage) Failed(now plan.Time, at Place, f *Failure) *Failure {
 		host = &streak{cooldown: shortestCooldown}
 		s.streaks[at.Host] = host
 	}
+	host.attempts++
 	switch {
 	case f == nil:
 		host.failures++
@@ -181,8 +186,11 @@ func (s *Stage) Rank(now plan.Time, at Place, f *Failure) (rank Rank) {
 	if f.place.Worker == at.Worker && now < f.latest.Add(s.lease) {
 		rank |= SameWorker
 	}
-	if s.streaks[at.Host] != nil {
+	if host := s.streaks[at.Host]; host != nil {
 		rank |= FailingHost
+		if host.attempts >= excludeAfter {
+			rank |= PersistentlyFailingHost
+		}
 	}
 	if at.Host != "" && f.place.Host == at.Host {
 		rank |= SameHost
@@ -208,7 +216,8 @@ func (s *Stage) AwaitsPool(now plan.Time, f *Failure) bool {
 	if s.isStream && !s.streamWaits(now, f) {
 		return false
 	}
-	return s.firstHost == "" || now < s.poolDeadline
+	hasFailed := s.firstHost != ""
+	return !hasFailed || now < s.poolDeadline
 }
 
 // streamWaits limits the wait of a stream's batch to one lease period, because the whole stream waits with it.

@@ -399,6 +399,9 @@ func (job *Job) rangeFailed(f *facts.RangeFailed) error {
 		known.Postponed = f.Postponed
 		known.Reported = append(slices.Clip(known.Reported), plan.FenceOf(f.Fence))
 	}
+	if f.Host != "" {
+		known.Host = f.Host
+	}
 	job.Repeats += int64(f.CallRetries)
 	switch {
 	case f.Call && f.Spends:

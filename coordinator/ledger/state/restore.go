@@ -238,6 +238,7 @@ func failuresFrom(list []*facts.FailedRange) (s cut.Spans[Failure]) {
 			Detail:    m.Detail,
 			Isolated:  m.Isolated,
 			Calls:     m.Calls,
+			Host:      m.Host,
 			Postponed: m.Postponed,
 		}
 		s.Put(plan.Position(m.From), plan.Position(m.To), f)

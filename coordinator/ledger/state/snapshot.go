@@ -185,6 +185,7 @@ func storedFailure(x cut.Span[Failure]) *facts.FailedRange {
 		Detail:    f.Detail,
 		Isolated:  f.Isolated,
 		Calls:     f.Calls,
+		Host:      f.Host,
 		Postponed: f.Postponed,
 	}
 }

@@ -250,6 +250,8 @@ type Failure struct {
 	Isolated bool // its worker crashed, so its next attempt runs alone
 	// Calls is ExtraCallLeft or NoCallLeft if the range is one item that has used up its retries, and 0 otherwise.
 	Calls uint32
+	// Host is the host that the range's extra attempt should avoid. It is empty unless that attempt has been granted.
+	Host string
 	// Postponed applies to a range with a single record. It describes the latest retry of that record that a
 	// worker has left to a later lease, or is nil.
 	Postponed *workpb.PostponedRetry

@@ -1592,6 +1592,8 @@ type RangeFailed struct {
 	// The range is one record, which has failed in all its calls. Unless `spends` is set, it gets one
 	// extra attempt.
 	Call bool `protobuf:"varint,6,opt,name=call" json:"call,omitempty"`
+	// If the range gets an extra attempt: the host that this attempt should avoid.
+	Host string `protobuf:"bytes,7,opt,name=host" json:"host,omitempty"`
 	// The range is one record, which waits for this retry.
 	Postponed *workv1.PostponedRetry `protobuf:"bytes,240,opt,name=postponed" json:"postponed,omitempty"`
 	// As in Outcome.
@@ -1670,6 +1672,13 @@ func (x *RangeFailed) GetCall() bool {
 		return x.Call
 	}
 	return false
+}
+
+func (x *RangeFailed) GetHost() string {
+	if x != nil {
+		return x.Host
+	}
+	return ""
 }
 
 func (x *RangeFailed) GetPostponed() *workv1.PostponedRetry {
@@ -2932,14 +2941,15 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	" \x01(\v2\x16.millrace.work.v1.PlanR\x04plan\x12\x12\n" +
 	"\x04last\x18\v \x01(\bR\x04last\x127\n" +
 	"\bends_job\x18\xe6\x01 \x01(\v2\x1b.millrace.facts.v1.JobEndedR\aendsJob\x12!\n" +
-	"\fcall_retries\x18\x19 \x01(\rR\vcallRetries\"\xd5\x02\n" +
+	"\fcall_retries\x18\x19 \x01(\rR\vcallRetries\"\xe9\x02\n" +
 	"\vRangeFailed\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12(\n" +
 	"\x05range\x18\x02 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12/\n" +
 	"\x05class\x18\x03 \x01(\x0e2\x19.millrace.v1.OutcomeClassR\x05class\x12,\n" +
 	"\x06detail\x18\x04 \x01(\v2\x14.millrace.v1.FailureR\x06detail\x12\x16\n" +
 	"\x06spends\x18\x05 \x01(\bR\x06spends\x12\x12\n" +
-	"\x04call\x18\x06 \x01(\bR\x04call\x12?\n" +
+	"\x04call\x18\x06 \x01(\bR\x04call\x12\x12\n" +
+	"\x04host\x18\a \x01(\tR\x04host\x12?\n" +
 	"\tpostponed\x18\xf0\x01 \x01(\v2 .millrace.work.v1.PostponedRetryR\tpostponed\x12!\n" +
 	"\fcall_retries\x18\x19 \x01(\rR\vcallRetries\"\xa1\x01\n" +
 	"\fRangeStarted\x12(\n" +

@@ -1228,6 +1228,7 @@ type FailedRange struct {
 	Detail        *millracev1.Failure     `protobuf:"bytes,6,opt,name=detail" json:"detail,omitempty"`
 	Isolated      bool                    `protobuf:"varint,7,opt,name=isolated" json:"isolated,omitempty"`
 	Calls         uint32                  `protobuf:"varint,8,opt,name=calls" json:"calls,omitempty"`
+	Host          string                  `protobuf:"bytes,9,opt,name=host" json:"host,omitempty"`
 	Postponed     *workv1.PostponedRetry  `protobuf:"bytes,240,opt,name=postponed" json:"postponed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1317,6 +1318,13 @@ func (x *FailedRange) GetCalls() uint32 {
 		return x.Calls
 	}
 	return 0
+}
+
+func (x *FailedRange) GetHost() string {
+	if x != nil {
+		return x.Host
+	}
+	return ""
 }
 
 func (x *FailedRange) GetPostponed() *workv1.PostponedRetry {
@@ -1455,7 +1463,7 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\x06bounds\x18\x01 \x03(\x03R\x06bounds\x12\x1d\n" +
 	"\n" +
 	"has_output\x18\x02 \x03(\bR\thasOutput\x122\n" +
-	"\aoutputs\x18\x03 \x03(\v2\x18.millrace.work.v1.OutputR\aoutputs\"\xce\x02\n" +
+	"\aoutputs\x18\x03 \x03(\v2\x18.millrace.work.v1.OutputR\aoutputs\"\xe2\x02\n" +
 	"\vFailedRange\x12\x12\n" +
 	"\x04from\x18\x01 \x01(\x03R\x04from\x12\x0e\n" +
 	"\x02to\x18\x02 \x01(\x03R\x02to\x12\x14\n" +
@@ -1464,7 +1472,8 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\x05class\x18\x05 \x01(\x0e2\x19.millrace.v1.OutcomeClassR\x05class\x12,\n" +
 	"\x06detail\x18\x06 \x01(\v2\x14.millrace.v1.FailureR\x06detail\x12\x1a\n" +
 	"\bisolated\x18\a \x01(\bR\bisolated\x12\x14\n" +
-	"\x05calls\x18\b \x01(\rR\x05calls\x12?\n" +
+	"\x05calls\x18\b \x01(\rR\x05calls\x12\x12\n" +
+	"\x04host\x18\t \x01(\tR\x04host\x12?\n" +
 	"\tpostponed\x18\xf0\x01 \x01(\v2 .millrace.work.v1.PostponedRetryR\tpostponedBBZ9github.com/millrace/millrace/internal/gen/factsv1;factsv1\x92\x03\x04\b\x02 \x03b\beditionsp\xe8\a"
 
 var (

@@ -216,7 +216,7 @@ func (b *checker) checkIdle(l *leader, workers []why.Worker) {
 }
 
 // awaitsHeartbeat reports whether a job may still wait beside a free worker. After a failure or a full disk, the
-// worker's standing may have improved since its last heartbeat.
+// worker's rank may have improved since its last heartbeat.
 func (b *checker) awaitsHeartbeat(id plan.JobID, workers []why.Worker) bool {
 	if b.idleSince[id] == 0 {
 		b.idleSince[id] = b.w.now

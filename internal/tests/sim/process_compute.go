@@ -190,9 +190,7 @@ func (k *worker) scan(a *attempt) *workpb.Outcome {
 		return failure(plan.ClassNoRoom, "the disk is full")
 	case k.diskFull.contains(k.w.now):
 		k.w.note("full disk")
-		o := failure(plan.ClassNoRoom, "the disk is full")
-		o.DiskFull = true
-		return o
+		return failure(plan.ClassNoRoom, "the disk is full")
 	case a.failedRun:
 		return a.runFailure()
 	case d.memory > 0 && to-from > d.memory:

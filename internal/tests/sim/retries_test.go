@@ -99,6 +99,32 @@ func TestHostsBreakDuringAJob(t *testing.T) {
 	}
 }
 
+// The healthy host's latest attempt has failed too, for as long as its next item runs.
+func TestTwoBrokenHostsAndOneBadMoment(t *testing.T) {
+	eachRetryCase(t, 3, func(t *testing.T, s retryCase) {
+		d := s.addItems(s.kind, 60, defaultRetries, 10*time.Second)
+		broken := d.submitAt + 5*time.Second
+		s.workers[0].failsItems = period{broken, never}
+		s.workers[1].failsItems = period{broken, never}
+		// This host starts its second item first, and fails only that one.
+		healthy := s.workers[2]
+		healthy.speed = 1.25
+		healthy.failsItems = period{broken, never}
+		var repair func()
+		repair = func() {
+			if s.seen["call on a broken host"] > 0 {
+				healthy.failsItems = period{}
+				return
+			}
+			s.after(failTime/2, repair)
+		}
+		s.after(broken, repair)
+		if failed := 60 - s.finish(d).succeeded; failed > 5 {
+			t.Errorf("%d of 60 items failed, want at most 5", failed)
+		}
+	})
+}
+
 func TestABadItemWaitsAMinuteForAStreamsHost(t *testing.T) {
 	eachRetryCase(t, 1, func(t *testing.T, s retryCase) {
 		s.addStreamHost()

@@ -30,19 +30,11 @@ func runsTwice(seed uint64) bool {
 
 // setupsOf returns the setups in which a seed runs.
 func setupsOf(seed uint64) []Setup {
-	switch {
-	case *onlySetup != "":
+	if *onlySetup != "" {
 		return []Setup{Setup(*onlySetup)}
-	case seed%7 == 1:
-		return []Setup{Cluster, Local, Retries}
-	case seed%7 == 2:
-		return []Setup{Cluster, SSH, Retries}
-	case seed%7 == 3:
-		return []Setup{Cluster, Incremental, Retries}
-	case seed%7 >= 5:
-		return []Setup{Cluster, Pipelines, Retries}
 	}
-	return []Setup{Cluster, Holders, Retries}
+	second := []Setup{Holders, Local, SSH, Incremental, Holders, Pipelines, Pipelines}[seed%7]
+	return []Setup{Cluster, second, Retries}
 }
 
 // TestSeeds simulates worlds. Two runs of a seed must have the same events.

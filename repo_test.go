@@ -68,7 +68,7 @@ func TestPurePackagesTouchNothing(t *testing.T) {
 		"coordinator/dispatch", "coordinator/log/consensus", "worker/session",
 		"coordinator/ledger", "coordinator/ledger/cut", "coordinator/ledger/history", "coordinator/ledger/internal/slow",
 		"coordinator/ledger/plan", "coordinator/ledger/state", "coordinator/ledger/why", "coordinator/ledger/workers",
-		"coordinator/ledger/blame", "coordinator/ledger/verdict",
+		"coordinator/ledger/internal/blame", "coordinator/ledger/internal/verdict",
 		"internal/engine/stream/clock", "internal/engine/stream/pace", "internal/engine/stream/queue",
 		"internal/base/sqltype", "internal/contract/retries",
 	}

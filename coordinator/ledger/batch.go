@@ -6,7 +6,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/millrace/millrace/coordinator/ledger/blame"
+	"github.com/millrace/millrace/coordinator/ledger/internal/blame"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 

@@ -5,9 +5,9 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/internal/verdict"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
-	"github.com/millrace/millrace/coordinator/ledger/verdict"
 )
 
 func TestAnIllegalTransitionPanics(t *testing.T) {

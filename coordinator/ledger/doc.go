@@ -125,8 +125,7 @@
 //	view_            what users see: progress, explanations, history and metrics
 //	state/           the durable state, the facts that change it, and its snapshots
 //	plan/, cut/      identifiers, and checks of plans; where batches are cut, and how large they are
-//	verdict/, blame/ what happens to a failed batch; which hosts a batch should avoid
 //	workers/         which workers are alive, and which can take a lease
 //	history/, why/   a job's timeline, items and errors; the wording of views and of reasons for waiting
-//	internal/slow/   why a job is slow
+//	internal/        what happens to a failed batch (verdict), which hosts it avoids (blame), why a job is slow (slow)
 package ledger

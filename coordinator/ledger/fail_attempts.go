@@ -3,8 +3,8 @@ package ledger
 import (
 	"math"
 
+	"github.com/millrace/millrace/coordinator/ledger/internal/verdict"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/verdict"
 )
 
 // attempts returns how many attempts each batch of the stage is allowed.

@@ -7,8 +7,8 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/cut"
+	"github.com/millrace/millrace/coordinator/ledger/internal/verdict"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/verdict"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"

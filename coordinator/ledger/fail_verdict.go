@@ -4,8 +4,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/millrace/millrace/coordinator/ledger/internal/verdict"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/verdict"
 	"github.com/millrace/millrace/internal/contract/note"
 )
 

@@ -6,9 +6,9 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/blame"
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/history"
+	"github.com/millrace/millrace/coordinator/ledger/internal/blame"
 	"github.com/millrace/millrace/coordinator/ledger/internal/slow"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"

@@ -25,7 +25,7 @@ type measurement struct {
 
 var measurements = []measurement{
 	{"leases", "empty batches, leased by a coordinator to three worker processes, against bare gRPC streams with the same messages (wanted: 0.30), and with a log in a synced folder against none (wanted: 0.80)", (*bench).leases},
-	{"scale", "1,000 simulated workers, 10,000 jobs and 1,000,000 batches through a coordinator with a log, and a tenth of that; -size scales both (wanted: at most 50 µs of processor time per batch, equal at both sizes)", (*bench).scale},
+	{"scale", "the CPU time that a coordinator with a log spends on each lease, for 100 and 1,000 simulated workers with real gRPC connections and heartbeats; -size scales their number (wanted: 2,000 leases a second on one core)", (*bench).scale},
 	{"idle", "from the submission of a job until its batch runs, on an idle cluster (wanted: 0.6 ms with a log)", (*bench).idle},
 	{"small", "jobs of one batch, from their submission to their results (wanted: 200 a second over 20 connections, and p50 under 50 ms over one)", (*bench).small},
 	{"tiny", "batches of one line in one process (wanted: 28,500 a second of a function, and of SQL half the rate of the same queries on DuckDB alone)", (*bench).tiny},
@@ -37,7 +37,7 @@ var measurements = []measurement{
 	{"page", "each view of the web page with 1,000 workers, 10,000 jobs and a job of 10,000,000 batches (wanted: at most 200 kB, 100 ms and 5 % of a core)", (*bench).page},
 	{"files", "a query over 1,000,000 files, nearly all empty; -size scales their number (wanted: the coordinator takes at most 200 MB)", (*bench).files},
 	{"known", "an incremental run over 100,000 known files and a new one (wanted: under 2 s)", (*bench).known},
-	{"scaling", "a Python function that waits, on 1, 2, 4, … 64 worker processes, beside Ray and Dask; -size scales the 64 (wanted: 58 times the speed of one worker)", (*bench).scaling},
+	{"scaling", "Python functions, a CSV scan, a group by, a join and a sort, once each, on 1 to 16 workers with equal CPU quotas (which needs root) or on the hosts of -ssh", (*bench).scaling},
 	{"faults", "2,000 tasks of 20 ms on three workers, while a worker or the coordinator is killed or stopped (wanted: all results complete, no gap over 2 s)", (*bench).faults},
 	{"failover", "the same, and a standby takes over from a killed leader (wanted: a complete result, no task run twice, no gap over 2 s)", (*bench).failover},
 	{"slow", "jobs on four workers of which one is ten times slower, against three healthy ones (wanted: at most 1.25 times their time, at most 5 % started twice)", (*bench).slow},
@@ -54,10 +54,10 @@ var measurements = []measurement{
 	{"standby", "the CPU use of an idle standby (wanted: under 1 % of a core)", (*bench).standby},
 }
 
-// cluster is a coordinator and its workers. Their processes run the Millrace binary that is built from
-// scripts/bench/functions.
+// cluster is a coordinator and its workers.
 type cluster struct {
 	bench     *bench
+	program   string // the Millrace binary; by default the one built from scripts/bench/functions
 	folder    string
 	env       []string
 	server    string
@@ -87,13 +87,15 @@ func (b *bench) startCluster(env ...string) (*cluster, error) {
 // newCluster returns a cluster that has no processes yet.
 func (b *bench) newCluster(env ...string) (*cluster, error) {
 	folder, err := os.MkdirTemp(b.folder, "cluster-")
-	return &cluster{bench: b, folder: folder, env: env, workers: map[string]*exec.Cmd{}, stopLocal: func() {}}, err
+	return &cluster{
+		bench: b, program: b.program("functions"), folder: folder, env: env, workers: map[string]*exec.Cmd{}, stopLocal: func() {},
+	}, err
 }
 
 // start starts the coordinator.
-func (c *cluster) start(listen, gossip string) (err error) {
+func (c *cluster) start(listen, gossip string, flags ...string) (err error) {
 	var printed map[string]string
-	c.leader, printed, err = c.coordinator("--listen", listen, "--gossip", gossip)
+	c.leader, printed, err = c.coordinator(append([]string{"--listen", listen, "--gossip", gossip}, flags...)...)
 	c.server = printed["listen"]
 	c.gossip = printed["gossip"]
 	return err
@@ -131,7 +133,7 @@ func (c *cluster) addWorker(name string, flags ...string) error {
 // launch starts a process, and returns the "key value" lines that it prints at startup, as a map. It
 // stops reading after the line whose key is "gossip".
 func (c *cluster) launch(args ...string) (*exec.Cmd, map[string]string, error) {
-	cmd := exec.Command(c.bench.program("functions"), args...)
+	cmd := exec.Command(c.program, args...)
 	cmd.Env = append(os.Environ(), c.env...)
 	cmd.Stderr = os.Stderr
 	out, err := cmd.StdoutPipe()
@@ -157,7 +159,7 @@ func (c *cluster) launch(args ...string) (*exec.Cmd, map[string]string, error) {
 
 // client returns a command that talks to the cluster's coordinator.
 func (c *cluster) client(args ...string) *exec.Cmd {
-	cmd := exec.Command(c.bench.program("functions"), args...)
+	cmd := exec.Command(c.program, args...)
 	cmd.Env = append(os.Environ(), "MILLRACE_SERVER="+c.server)
 	return cmd
 }

@@ -7,6 +7,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"runtime"
+	"syscall"
 	"time"
 
 	"github.com/millrace/millrace/internal/client/web"
@@ -39,4 +40,11 @@ func (b *bench) page() error {
 		}
 		return err
 	})
+}
+
+// processorTime returns the user and system time of this process.
+func processorTime() time.Duration {
+	var usage syscall.Rusage
+	syscall.Getrusage(syscall.RUSAGE_SELF, &usage) // fails only for wrong arguments
+	return time.Duration(usage.Utime.Nano() + usage.Stime.Nano())
 }

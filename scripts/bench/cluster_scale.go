@@ -3,46 +3,38 @@ package main
 import (
 	"context"
 	"fmt"
-	"os"
-	"runtime"
 	"strconv"
 	"sync/atomic"
-	"syscall"
 	"time"
 
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc"
-	"google.golang.org/protobuf/proto"
+	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
-	"github.com/millrace/millrace/internal/storage/store"
 )
 
 // The default sizes for the benchmark named "scale". The flag -size multiplies the number of workers,
 // and with it the number of jobs.
 const (
-	scaleWorkers   = 1_000
-	jobsPerWorker  = 10
-	batchesPerJob  = 100
-	slotsPerWorker = 4
-	callsAtOnce    = 64 // the client's concurrent calls
+	scaleWorkers  = 1_000
+	jobsPerWorker = 2
+	batchesPerJob = 100
+	callsAtOnce   = 64 // the client's concurrent calls
 )
 
-// scale prints the CPU time per batch for two cluster sizes. It measures this whole process, so the time
-// includes the client and the simulated workers as well as the coordinator.
+// scale prints the coordinator's CPU time per lease for two cluster sizes, and the lease rate that one core could
+// sustain at that cost. The coordinator is a separate process, so its time excludes the simulated workers.
 func (b *bench) scale() error {
-	// Allocate the same heap ballast as a real coordinator. It makes garbage collections less frequent.
-	ballast := make([]byte, 64<<20)
-	defer runtime.KeepAlive(ballast)
-	fmt.Printf("%8s %7s %10s %8s %10s\n", "workers", "jobs", "batches", "wall s", "µs/batch")
+	fmt.Printf("%8s %7s %9s %11s %8s %9s %18s\n", "workers", "jobs", "leases", "heartbeats", "wall s", "µs/lease", "leases/s per core")
 	for _, size := range []float64{b.size / 10, b.size} {
 		s := &simulation{workers: max(1, int(size*scaleWorkers)), started: make(chan struct{}), finished: make(chan struct{})}
 		s.jobs = make([]string, s.workers*jobsPerWorker)
+		s.attached = make(chan struct{}, s.workers)
 		if err := s.run(b); err != nil {
 			return err
 		}
@@ -50,54 +42,41 @@ func (b *bench) scale() error {
 	return nil
 }
 
-// simulation is a real coordinator with simulated workers, which report each batch as done immediately.
+// simulation is a real coordinator with simulated workers, which report each batch as done immediately. Each
+// worker has its own connection and a single slot, so that every grant and outcome needs its own message, as it
+// does when real batches end at different times.
 type simulation struct {
 	workers  int
 	jobs     []string      // the IDs of the submitted jobs
+	attached chan struct{} // receives a value for each worker that has attached
 	started  chan struct{} // closed when all jobs are submitted
 	finished chan struct{} // closed when the coordinator has acknowledged the outcomes of all work
 	acks     atomic.Int64
+	beats    atomic.Int64 // the heartbeats that the coordinator has answered
 }
 
 // run starts the coordinator and the workers, and measures them.
 func (s *simulation) run(b *bench) error {
-	folder, err := os.MkdirTemp(b.folder, "scale-")
-	if err != nil {
-		return err
-	}
-	defer os.RemoveAll(folder)
-	objects, err := store.OpenFolder(folder)
-	if err != nil {
-		return err
-	}
-	defer objects.Close()
-	coord, err := coordinator.New(coordinator.Config{
-		Store: objects, Lasting: true, Address: "scale", MaxJobs: 4 * len(s.jobs), KeepJobs: len(s.jobs),
-		Lease: time.Minute, // long enough that no lease expires when the CPU is saturated
-	})
-	if err != nil {
-		return err
-	}
-	c, err := b.serveHere(coord, func(server *grpc.Server) { coord.Register(server) })
+	c, err := b.newCluster()
 	if err != nil {
 		return err
 	}
 	defer c.stop()
+	c.program = b.program("millrace")
+	// The leases are long enough that none expires when the CPU is saturated.
+	err = c.start("127.0.0.1:0", "127.0.0.1:0", "--lease", "1m",
+		"--max-jobs", strconv.Itoa(4*len(s.jobs)), "--keep-jobs", strconv.Itoa(len(s.jobs)))
+	if err != nil {
+		return err
+	}
 	ctx, cancel := context.WithCancel(context.Background())
 	group, ctx := errgroup.WithContext(ctx)
-	group.Go(func() error { return coord.Run(ctx) })
 	var measured bool
 	for i := range s.workers {
-		stream := &memoryStream{
-			ctx:       ctx,
-			requests:  make(chan *workpb.SessionRequest, 64),
-			responses: make(chan *workpb.SessionResponse, 64),
-		}
-		group.Go(func() error { return coord.WorkerService().Session(stream) })
-		group.Go(func() error { return s.work("w"+strconv.Itoa(i), stream) })
+		group.Go(func() error { return s.connect(ctx, "w"+strconv.Itoa(i), c.server) })
 	}
 	group.Go(func() error {
-		err := s.measure(ctx, c.server)
+		err := s.measure(ctx, c)
 		measured = err == nil
 		if measured {
 			cancel()
@@ -113,8 +92,15 @@ func (s *simulation) run(b *bench) error {
 
 // measure submits all jobs, lets the workers start, and prints the time that it takes to finish all
 // batches.
-func (s *simulation) measure(ctx context.Context, server string) error {
-	client, err := api.Dial(server)
+func (s *simulation) measure(ctx context.Context, c *cluster) error {
+	for range s.workers {
+		select {
+		case <-s.attached:
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+	client, err := api.Dial(c.server)
 	if err != nil {
 		return err
 	}
@@ -122,9 +108,6 @@ func (s *simulation) measure(ctx context.Context, server string) error {
 	spec := integers(batchesPerJob, "nothing")
 	// Disable speculation. Otherwise a queued batch would look like a straggler, and run twice.
 	spec.Speculate = new(false)
-	runtime.GC()
-	began := time.Now()
-	before := processorTime()
 	var group errgroup.Group
 	group.SetLimit(callsAtOnce)
 	for i := range s.jobs {
@@ -137,6 +120,12 @@ func (s *simulation) measure(ctx context.Context, server string) error {
 	if err := group.Wait(); err != nil {
 		return err
 	}
+	before, err := processorTicks(c.leader.Process.Pid)
+	if err != nil {
+		return err
+	}
+	began := time.Now()
+	s.beats.Store(0)
 	close(s.started)
 	select {
 	case <-s.finished:
@@ -144,12 +133,17 @@ func (s *simulation) measure(ctx context.Context, server string) error {
 		return ctx.Err()
 	}
 	wall := time.Since(began)
-	spent := processorTime() - before
+	beats := s.beats.Load()
+	after, err := processorTicks(c.leader.Process.Pid)
+	if err != nil {
+		return err
+	}
 	if err := s.verify(ctx, client); err != nil {
 		return err
 	}
-	batches := len(s.jobs) * batchesPerJob
-	fmt.Printf("%8d %7d %10d %8.1f %10.1f\n", s.workers, len(s.jobs), batches, wall.Seconds(), spent.Seconds()*1e6/float64(batches))
+	leases := s.acks.Load()
+	seconds := float64(after-before) / ticksPerSecond / float64(leases)
+	fmt.Printf("%8d %7d %9d %11d %8.1f %9.0f %18.0f\n", s.workers, len(s.jobs), leases, beats, wall.Seconds(), seconds*1e6, 1/seconds)
 	return nil
 }
 
@@ -174,42 +168,74 @@ func (s *simulation) verify(ctx context.Context, client *api.Client) error {
 	return group.Wait()
 }
 
-// processorTime returns the user and system time of this process.
-func processorTime() time.Duration {
-	var usage syscall.Rusage
-	syscall.Getrusage(syscall.RUSAGE_SELF, &usage) // fails only for wrong arguments
-	return time.Duration(usage.Utime.Nano() + usage.Stime.Nano())
+// connect runs one simulated worker on a new connection.
+func (s *simulation) connect(ctx context.Context, name, server string) error {
+	conn, err := grpc.NewClient(server, grpc.WithTransportCredentials(insecure.NewCredentials()))
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	group, ctx := errgroup.WithContext(ctx)
+	stream, err := workpb.NewWorkerServiceClient(conn).Session(ctx, grpc.WaitForReady(true))
+	if err != nil {
+		return err
+	}
+	responses := make(chan *workpb.SessionResponse)
+	group.Go(func() error { return s.work(ctx, name, stream.Send, responses) })
+	group.Go(func() error {
+		for {
+			response, err := stream.Recv()
+			if err != nil {
+				return fmt.Errorf("worker %s: %w", name, err)
+			}
+			select {
+			case responses <- response:
+			case <-ctx.Done():
+				return ctx.Err()
+			}
+		}
+	})
+	return group.Wait()
 }
 
-// work runs one simulated worker.
-func (s *simulation) work(name string, stream *memoryStream) error {
+// work attaches a worker, answers its grants, and sends heartbeats at the interval that the coordinator specifies.
+func (s *simulation) work(
+	ctx context.Context, name string, send func(*workpb.SessionRequest) error, responses <-chan *workpb.SessionResponse,
+) error {
 	heartbeats := time.NewTicker(time.Second)
 	defer heartbeats.Stop()
 	started := s.started
 	sequence := uint64(0)
 	request := &workpb.SessionRequest{Attach: &workpb.Attach{
-		Protocol: protocol.Version, Worker: name, Session: 1, Slots: slotsPerWorker, MemoryBytes: 1 << 30, Processors: []string{"function:nothing"},
+		Protocol: protocol.Version, Worker: name, Session: 1, Slots: 1, MemoryBytes: 1 << 30, Processors: []string{"function:nothing"},
 	}}
 	for {
 		if request != nil {
-			if err := put(stream.ctx, stream.requests, request); err != nil {
+			if err := send(request); err != nil {
 				return err
 			}
 		}
 		select {
 		case <-started:
 			started = nil
-			request = &workpb.SessionRequest{Credit: &workpb.Credit{Leases: slotsPerWorker}}
+			request = &workpb.SessionRequest{Credit: &workpb.Credit{Leases: 1}}
 		case <-heartbeats.C:
 			sequence++
 			request = &workpb.SessionRequest{Heartbeat: &workpb.Heartbeat{Sequence: sequence}}
-		case response := <-stream.responses:
+		case response := <-responses:
+			if attached := response.GetAttached(); attached != nil {
+				heartbeats.Reset(attached.GetHeartbeat().AsDuration())
+				s.attached <- struct{}{}
+			}
+			if response.GetHeartbeat() != 0 {
+				s.beats.Add(1)
+			}
 			if err := s.count(response.GetAcks()); err != nil {
 				return err
 			}
 			request = outcomes(response.GetGrants())
-		case <-stream.ctx.Done():
-			return stream.ctx.Err()
+		case <-ctx.Done():
+			return ctx.Err()
 		}
 	}
 }
@@ -261,47 +287,4 @@ func outcomes(leases []*workpb.Lease) *workpb.SessionRequest {
 		request.Outcomes = append(request.Outcomes, o)
 	}
 	return request
-}
-
-// memoryStream is an in-memory replacement for the gRPC stream between the coordinator and a worker. It
-// still decodes each request and encodes each response, so that this CPU time is measured too.
-type memoryStream struct {
-	grpc.ServerStream
-	ctx       context.Context
-	requests  chan *workpb.SessionRequest
-	responses chan *workpb.SessionResponse
-	in, out   []byte // reused buffers
-}
-
-func (m *memoryStream) Context() context.Context { return m.ctx }
-
-func (m *memoryStream) Recv() (_ *workpb.SessionRequest, err error) {
-	select {
-	case sent := <-m.requests:
-		m.in, err = (proto.MarshalOptions{}).MarshalAppend(m.in[:0], sent)
-		if err != nil {
-			return nil, err
-		}
-		request := &workpb.SessionRequest{}
-		return request, proto.Unmarshal(m.in, request)
-	case <-m.ctx.Done():
-		return nil, m.ctx.Err()
-	}
-}
-
-func (m *memoryStream) Send(response *workpb.SessionResponse) (err error) {
-	m.out, err = (proto.MarshalOptions{}).MarshalAppend(m.out[:0], response)
-	if err != nil {
-		return err
-	}
-	return put(m.ctx, m.responses, response)
-}
-
-func put[T any](ctx context.Context, to chan<- T, message T) error {
-	select {
-	case to <- message:
-		return nil
-	case <-ctx.Done():
-		return ctx.Err()
-	}
 }

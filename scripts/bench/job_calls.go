@@ -122,12 +122,6 @@ func (b *bench) pythonPackage() error {
 	return b.python("compare.py", "--folder", b.folder, "--runs", strconv.Itoa(b.runs), "--size", fmt.Sprint(b.size))
 }
 
-// scaling measures growing clusters beside Ray and Dask, and draws their curves into the benchmarks' folder.
-func (b *bench) scaling() error {
-	const mostWorkers = 64
-	return b.python("scaling.py", "--most", strconv.Itoa(int(mostWorkers*b.size)), "--picture", filepath.Join(b.folder, "scaling.svg"))
-}
-
 // python runs a script of scripts/bench/python.
 func (b *bench) python(script string, args ...string) error {
 	cmd := exec.Command("python3", append([]string{filepath.Join("scripts/bench/python", script)}, args...)...)

@@ -8,6 +8,7 @@
 //	go run ./scripts/bench -runs 1 spread              TPC-H, and large joins, groups, windows and sorts
 //	go run ./scripts/bench -size 0.1 csv16 jsonl       two comparisons, with a tenth of the data
 //	go run ./scripts/bench -millrace ./millrace csv1   a binary that is already built
+//	go run ./scripts/bench scaling                     real work on 1 to 16 workers with CPU quotas, as root
 //	go run ./scripts/bench -list                       all names
 //
 // Further benchmarks measure clusters and their behaviour under faults. The time to restore a
@@ -38,6 +39,7 @@ type bench struct {
 	older   string            // the path of an older Millrace binary; may be empty
 	spark   string            // the Python interpreter that has pyspark installed
 	given   map[string]string // paths of programs that are already built, by name
+	curve   curveSettings
 }
 
 // packages maps the name of each program that bench builds to its Go package.
@@ -57,6 +59,7 @@ func main() {
 			return err
 		})
 	}
+	b.curve.addFlags()
 	profile := flag.String("cpuprofile", "", "write a processor profile of this process to a `file`")
 	list := flag.Bool("list", false, "list the benchmarks")
 	attacked := flag.String("attack", "", "act as hostile clients of this `server` (used by crowd)")
@@ -125,13 +128,16 @@ func (b *bench) run(names []string) error {
 	if len(unknown) > 0 {
 		return fmt.Errorf("there is no benchmark %q: -list shows the names, and flags come before names", unknown[0])
 	}
+	folder, err := filepath.Abs(b.folder) // workers on other hosts have a different working directory
+	if err != nil {
+		return err
+	}
+	b.folder = folder
 	if err := os.MkdirAll(b.folder, 0o755); err != nil {
 		return err
 	}
-	if !slices.Equal(names, []string{"scale"}) { // the scale benchmark runs in this process, and needs no binaries
-		if err := b.build(); err != nil {
-			return err
-		}
+	if err := b.build(names); err != nil {
+		return err
 	}
 	if len(compared) > 0 {
 		fmt.Printf("medians of %d runs, inputs at %g of their size\n%s\n", b.runs, b.size, comparisonHeader)
@@ -151,10 +157,12 @@ func (b *bench) run(names []string) error {
 	return failed
 }
 
-// build compiles the programs that are measured.
-func (b *bench) build() error {
+// build compiles the programs that the named benchmarks measure.
+func (b *bench) build(benchmarks []string) error {
+	needsAll := len(benchmarks) == 0 || slices.ContainsFunc(benchmarks, func(name string) bool { return name != "scale" && name != "scaling" })
 	for name, pkg := range packages {
-		if b.given[name] != "" {
+		needed := needsAll || name == "millrace"
+		if !needed || b.given[name] != "" {
 			continue
 		}
 		build := exec.Command("go", "build", "-o", b.program(name), pkg)

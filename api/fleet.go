@@ -2,6 +2,7 @@ package api
 
 import (
 	"context"
+	"slices"
 	"time"
 
 	"google.golang.org/protobuf/types/known/durationpb"
@@ -33,6 +34,49 @@ func (c *Client) FleetFor(ctx context.Context, kind *pb.WorkerKind) (*pb.ListWor
 func (c *Client) ReportPool(ctx context.Context, request *pb.ReportPoolRequest) (*pb.ReportPoolResponse, error) {
 	response, err := c.fleet.ReportPool(ctx, request)
 	return response, clientError(err)
+}
+
+// ScalePool changes the minimum and maximum number of a pool's workers. It waits up to 30 s for the pool to adopt the
+// new range, and returns the pool's state, but it doesn't wait for workers to start or drain. The range survives a
+// failover, and lasts until the pool's process ends. The caller must be an operator.
+func (c *Client) ScalePool(ctx context.Context, request *pb.ScalePoolRequest) (*pb.Pool, error) {
+	response, err := c.fleet.ScalePool(ctx, request)
+	if err != nil {
+		return nil, clientError(err)
+	}
+	name, want := response.GetPool().GetName(), response.GetPool().GetRequested()
+	var r backoff
+	for until := time.Now().Add(callRetryTimeout); time.Now().Before(until); {
+		if !r.wait(ctx) {
+			return nil, clientError(context.Cause(ctx))
+		}
+		p, err := c.pool(ctx, name)
+		switch {
+		case err != nil:
+			return nil, err
+		case p == nil || p.Requested != nil:
+			continue // the pool has yet to report, perhaps to a new leader
+		case p.Min == want.GetMin() && p.Max == want.GetMax():
+			return p, nil
+		}
+		// The request was lost in a failover, or another operator's request replaced it.
+		again := &pb.ScalePoolRequest{Pool: name, Min: new(want.GetMin()), Max: new(want.GetMax())}
+		if _, err := c.fleet.ScalePool(ctx, again); err != nil {
+			return nil, clientError(err)
+		}
+	}
+	silent := AsError(errorf(Unavailable, "pool %s has not confirmed its new size within %s, but may still adopt it: check that its millrace up is running", name, callRetryTimeout))
+	silent.Answered = true
+	return nil, silent
+}
+
+// pool returns a pool's state, or nil if the leader has no report from that pool.
+func (c *Client) pool(ctx context.Context, name string) (*pb.Pool, error) {
+	fleet, err := c.Fleet(ctx)
+	if i := slices.IndexFunc(fleet.GetPools(), func(p *pb.Pool) bool { return p.Name == name }); i >= 0 {
+		return fleet.Pools[i], nil
+	}
+	return nil, err
 }
 
 // Drain asks workers to finish their running leases, return their queued leases, and leave. The argument within is

@@ -40,6 +40,7 @@ func (s *fleetService) ReportPool(ctx context.Context, r *pb.ReportPoolRequest) 
 func clippedPool(p *pb.Pool) *pb.Pool {
 	clipped := &pb.Pool{
 		Name: p.Name, Launcher: protocol.Clip(p.Launcher, maxName), Min: p.Min, Max: p.Max, Pending: p.Pending, Failing: p.Failing,
+		Capacity: p.Capacity, MemoryCapacity: p.MemoryCapacity,
 		Reason: strings.Join(strings.Fields(protocol.Clip(p.Reason, maxPoolReason)), " "),
 	}
 	for _, host := range p.UsableHosts[:min(len(p.UsableHosts), protocol.MaxUsableHosts)] {

@@ -587,7 +587,7 @@ type Pool struct {
 	Kind *WorkerKind `protobuf:"bytes,3,opt,name=kind,proto3" json:"kind,omitempty"`
 	// The number of workers that it keeps without any job.
 	Min uint32 `protobuf:"varint,4,opt,name=min,proto3" json:"min,omitempty"`
-	// The most workers that it starts.
+	// The most workers that it runs. It drains any workers above this number.
 	Max uint32 `protobuf:"varint,5,opt,name=max,proto3" json:"max,omitempty"`
 	// The workers that it has asked for, and that have not attached yet.
 	Pending uint32 `protobuf:"varint,6,opt,name=pending,proto3" json:"pending,omitempty"`
@@ -605,7 +605,15 @@ type Pool struct {
 	BadHosts []*BadHost `protobuf:"bytes,11,rep,name=bad_hosts,json=badHosts,proto3" json:"bad_hosts,omitempty"`
 	// Its latest attempt to start a worker has failed, or the worker doesn't reach the coordinator. Waiting in a
 	// queue is no failure.
-	Failing       bool `protobuf:"varint,12,opt,name=failing,proto3" json:"failing,omitempty"`
+	Failing bool `protobuf:"varint,12,opt,name=failing,proto3" json:"failing,omitempty"`
+	// The highest max that ScalePool may request, such as the number of ssh hosts. 0 means that the
+	// pool can't be scaled.
+	Capacity uint32 `protobuf:"varint,13,opt,name=capacity,proto3" json:"capacity,omitempty"`
+	// For a local pool, the number of workers whose memory limits together fit in the machine's
+	// memory. It is absent for other pools, and if the size of the memory is unknown.
+	MemoryCapacity *uint32 `protobuf:"varint,14,opt,name=memory_capacity,json=memoryCapacity,proto3,oneof" json:"memory_capacity,omitempty"`
+	// The range that ScalePool has requested, until the pool reports that range. The coordinator sets it.
+	Requested     *PoolRange `protobuf:"bytes,15,opt,name=requested,proto3" json:"requested,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -724,6 +732,82 @@ func (x *Pool) GetFailing() bool {
 	return false
 }
 
+func (x *Pool) GetCapacity() uint32 {
+	if x != nil {
+		return x.Capacity
+	}
+	return 0
+}
+
+func (x *Pool) GetMemoryCapacity() uint32 {
+	if x != nil && x.MemoryCapacity != nil {
+		return *x.MemoryCapacity
+	}
+	return 0
+}
+
+func (x *Pool) GetRequested() *PoolRange {
+	if x != nil {
+		return x.Requested
+	}
+	return nil
+}
+
+// PoolRange bounds the number of a pool's workers.
+type PoolRange struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// See Pool.min.
+	Min uint32 `protobuf:"varint,1,opt,name=min,proto3" json:"min,omitempty"`
+	// See Pool.max.
+	Max           uint32 `protobuf:"varint,2,opt,name=max,proto3" json:"max,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PoolRange) Reset() {
+	*x = PoolRange{}
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PoolRange) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PoolRange) ProtoMessage() {}
+
+func (x *PoolRange) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PoolRange.ProtoReflect.Descriptor instead.
+func (*PoolRange) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *PoolRange) GetMin() uint32 {
+	if x != nil {
+		return x.Min
+	}
+	return 0
+}
+
+func (x *PoolRange) GetMax() uint32 {
+	if x != nil {
+		return x.Max
+	}
+	return 0
+}
+
 // BadHost is a host that a running job avoids.
 type BadHost struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -737,7 +821,7 @@ type BadHost struct {
 
 func (x *BadHost) Reset() {
 	*x = BadHost{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[3]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -749,7 +833,7 @@ func (x *BadHost) String() string {
 func (*BadHost) ProtoMessage() {}
 
 func (x *BadHost) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[3]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -762,7 +846,7 @@ func (x *BadHost) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BadHost.ProtoReflect.Descriptor instead.
 func (*BadHost) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{3}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *BadHost) GetHost() string {
@@ -792,7 +876,7 @@ type ReportPoolRequest struct {
 
 func (x *ReportPoolRequest) Reset() {
 	*x = ReportPoolRequest{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[4]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -804,7 +888,7 @@ func (x *ReportPoolRequest) String() string {
 func (*ReportPoolRequest) ProtoMessage() {}
 
 func (x *ReportPoolRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[4]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -817,7 +901,7 @@ func (x *ReportPoolRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportPoolRequest.ProtoReflect.Descriptor instead.
 func (*ReportPoolRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{4}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *ReportPoolRequest) GetPool() *Pool {
@@ -846,13 +930,17 @@ type ReportPoolResponse struct {
 	// An idle worker that the pool should drain, because its limit leaves no room for a worker on another
 	// host. It is usually empty.
 	WorkerToReplace string `protobuf:"bytes,4,opt,name=worker_to_replace,json=workerToReplace,proto3" json:"worker_to_replace,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// A new range, which the pool should adopt and include in its next reports. It is usually absent.
+	Requested *PoolRange `protobuf:"bytes,5,opt,name=requested,proto3" json:"requested,omitempty"`
+	// The workers that the pool should drain because it has more than its max.
+	ExcessWorkers []string `protobuf:"bytes,6,rep,name=excess_workers,json=excessWorkers,proto3" json:"excess_workers,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ReportPoolResponse) Reset() {
 	*x = ReportPoolResponse{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[5]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -864,7 +952,7 @@ func (x *ReportPoolResponse) String() string {
 func (*ReportPoolResponse) ProtoMessage() {}
 
 func (x *ReportPoolResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[5]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -877,7 +965,7 @@ func (x *ReportPoolResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportPoolResponse.ProtoReflect.Descriptor instead.
 func (*ReportPoolResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{5}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ReportPoolResponse) GetWanted() uint32 {
@@ -908,6 +996,130 @@ func (x *ReportPoolResponse) GetWorkerToReplace() string {
 	return ""
 }
 
+func (x *ReportPoolResponse) GetRequested() *PoolRange {
+	if x != nil {
+		return x.Requested
+	}
+	return nil
+}
+
+func (x *ReportPoolResponse) GetExcessWorkers() []string {
+	if x != nil {
+		return x.ExcessWorkers
+	}
+	return nil
+}
+
+// ScalePoolRequest specifies a pool's new range. For a fixed size, set min and max to the same number.
+type ScalePoolRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The pool's name. It may be empty if the cluster has only one pool.
+	Pool string `protobuf:"bytes,1,opt,name=pool,proto3" json:"pool,omitempty"`
+	// The new Pool.min. If it is absent, the minimum doesn't change.
+	Min *uint32 `protobuf:"varint,2,opt,name=min,proto3,oneof" json:"min,omitempty"`
+	// The new Pool.max, from 1 to Pool.capacity. If it is absent, the maximum doesn't change.
+	Max           *uint32 `protobuf:"varint,3,opt,name=max,proto3,oneof" json:"max,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ScalePoolRequest) Reset() {
+	*x = ScalePoolRequest{}
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ScalePoolRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ScalePoolRequest) ProtoMessage() {}
+
+func (x *ScalePoolRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ScalePoolRequest.ProtoReflect.Descriptor instead.
+func (*ScalePoolRequest) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *ScalePoolRequest) GetPool() string {
+	if x != nil {
+		return x.Pool
+	}
+	return ""
+}
+
+func (x *ScalePoolRequest) GetMin() uint32 {
+	if x != nil && x.Min != nil {
+		return *x.Min
+	}
+	return 0
+}
+
+func (x *ScalePoolRequest) GetMax() uint32 {
+	if x != nil && x.Max != nil {
+		return *x.Max
+	}
+	return 0
+}
+
+// ScalePoolResponse answers ScalePool.
+type ScalePoolResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The pool's last report, with the new range in `requested`.
+	Pool          *Pool `protobuf:"bytes,1,opt,name=pool,proto3" json:"pool,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ScalePoolResponse) Reset() {
+	*x = ScalePoolResponse{}
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ScalePoolResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ScalePoolResponse) ProtoMessage() {}
+
+func (x *ScalePoolResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ScalePoolResponse.ProtoReflect.Descriptor instead.
+func (*ScalePoolResponse) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *ScalePoolResponse) GetPool() *Pool {
+	if x != nil {
+		return x.Pool
+	}
+	return nil
+}
+
 // ListWorkersRequest asks for all workers.
 type ListWorkersRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -921,7 +1133,7 @@ type ListWorkersRequest struct {
 
 func (x *ListWorkersRequest) Reset() {
 	*x = ListWorkersRequest{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[6]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -933,7 +1145,7 @@ func (x *ListWorkersRequest) String() string {
 func (*ListWorkersRequest) ProtoMessage() {}
 
 func (x *ListWorkersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[6]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -946,7 +1158,7 @@ func (x *ListWorkersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListWorkersRequest.ProtoReflect.Descriptor instead.
 func (*ListWorkersRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{6}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ListWorkersRequest) GetAllowStale() bool {
@@ -980,7 +1192,7 @@ type ListWorkersResponse struct {
 
 func (x *ListWorkersResponse) Reset() {
 	*x = ListWorkersResponse{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[7]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -992,7 +1204,7 @@ func (x *ListWorkersResponse) String() string {
 func (*ListWorkersResponse) ProtoMessage() {}
 
 func (x *ListWorkersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[7]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1005,7 +1217,7 @@ func (x *ListWorkersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListWorkersResponse.ProtoReflect.Descriptor instead.
 func (*ListWorkersResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{7}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ListWorkersResponse) GetWorkers() []*Worker {
@@ -1050,7 +1262,7 @@ type WorkerSelector struct {
 
 func (x *WorkerSelector) Reset() {
 	*x = WorkerSelector{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[8]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1062,7 +1274,7 @@ func (x *WorkerSelector) String() string {
 func (*WorkerSelector) ProtoMessage() {}
 
 func (x *WorkerSelector) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[8]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1075,7 +1287,7 @@ func (x *WorkerSelector) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorkerSelector.ProtoReflect.Descriptor instead.
 func (*WorkerSelector) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{8}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *WorkerSelector) GetNames() []string {
@@ -1105,7 +1317,7 @@ type DrainWorkersRequest struct {
 
 func (x *DrainWorkersRequest) Reset() {
 	*x = DrainWorkersRequest{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[9]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1117,7 +1329,7 @@ func (x *DrainWorkersRequest) String() string {
 func (*DrainWorkersRequest) ProtoMessage() {}
 
 func (x *DrainWorkersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[9]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1130,7 +1342,7 @@ func (x *DrainWorkersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainWorkersRequest.ProtoReflect.Descriptor instead.
 func (*DrainWorkersRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{9}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *DrainWorkersRequest) GetWorkers() *WorkerSelector {
@@ -1158,7 +1370,7 @@ type DrainWorkersResponse struct {
 
 func (x *DrainWorkersResponse) Reset() {
 	*x = DrainWorkersResponse{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[10]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1170,7 +1382,7 @@ func (x *DrainWorkersResponse) String() string {
 func (*DrainWorkersResponse) ProtoMessage() {}
 
 func (x *DrainWorkersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[10]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1183,7 +1395,7 @@ func (x *DrainWorkersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainWorkersResponse.ProtoReflect.Descriptor instead.
 func (*DrainWorkersResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{10}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *DrainWorkersResponse) GetWorkers() []*Worker {
@@ -1204,7 +1416,7 @@ type CordonWorkersRequest struct {
 
 func (x *CordonWorkersRequest) Reset() {
 	*x = CordonWorkersRequest{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[11]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1216,7 +1428,7 @@ func (x *CordonWorkersRequest) String() string {
 func (*CordonWorkersRequest) ProtoMessage() {}
 
 func (x *CordonWorkersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[11]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1229,7 +1441,7 @@ func (x *CordonWorkersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CordonWorkersRequest.ProtoReflect.Descriptor instead.
 func (*CordonWorkersRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{11}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *CordonWorkersRequest) GetWorkers() *WorkerSelector {
@@ -1250,7 +1462,7 @@ type CordonWorkersResponse struct {
 
 func (x *CordonWorkersResponse) Reset() {
 	*x = CordonWorkersResponse{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[12]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1262,7 +1474,7 @@ func (x *CordonWorkersResponse) String() string {
 func (*CordonWorkersResponse) ProtoMessage() {}
 
 func (x *CordonWorkersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[12]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1275,7 +1487,7 @@ func (x *CordonWorkersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CordonWorkersResponse.ProtoReflect.Descriptor instead.
 func (*CordonWorkersResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{12}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *CordonWorkersResponse) GetWorkers() []*Worker {
@@ -1296,7 +1508,7 @@ type UncordonWorkersRequest struct {
 
 func (x *UncordonWorkersRequest) Reset() {
 	*x = UncordonWorkersRequest{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[13]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1308,7 +1520,7 @@ func (x *UncordonWorkersRequest) String() string {
 func (*UncordonWorkersRequest) ProtoMessage() {}
 
 func (x *UncordonWorkersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[13]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1321,7 +1533,7 @@ func (x *UncordonWorkersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UncordonWorkersRequest.ProtoReflect.Descriptor instead.
 func (*UncordonWorkersRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{13}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *UncordonWorkersRequest) GetWorkers() *WorkerSelector {
@@ -1342,7 +1554,7 @@ type UncordonWorkersResponse struct {
 
 func (x *UncordonWorkersResponse) Reset() {
 	*x = UncordonWorkersResponse{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[14]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1354,7 +1566,7 @@ func (x *UncordonWorkersResponse) String() string {
 func (*UncordonWorkersResponse) ProtoMessage() {}
 
 func (x *UncordonWorkersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[14]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1367,7 +1579,7 @@ func (x *UncordonWorkersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UncordonWorkersResponse.ProtoReflect.Descriptor instead.
 func (*UncordonWorkersResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{14}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *UncordonWorkersResponse) GetWorkers() []*Worker {
@@ -1391,7 +1603,7 @@ type DrainCoordinatorRequest struct {
 
 func (x *DrainCoordinatorRequest) Reset() {
 	*x = DrainCoordinatorRequest{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[15]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1403,7 +1615,7 @@ func (x *DrainCoordinatorRequest) String() string {
 func (*DrainCoordinatorRequest) ProtoMessage() {}
 
 func (x *DrainCoordinatorRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[15]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1416,7 +1628,7 @@ func (x *DrainCoordinatorRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainCoordinatorRequest.ProtoReflect.Descriptor instead.
 func (*DrainCoordinatorRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{15}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *DrainCoordinatorRequest) GetAddress() string {
@@ -1446,7 +1658,7 @@ type DrainCoordinatorResponse struct {
 
 func (x *DrainCoordinatorResponse) Reset() {
 	*x = DrainCoordinatorResponse{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[16]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1458,7 +1670,7 @@ func (x *DrainCoordinatorResponse) String() string {
 func (*DrainCoordinatorResponse) ProtoMessage() {}
 
 func (x *DrainCoordinatorResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[16]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1471,7 +1683,7 @@ func (x *DrainCoordinatorResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainCoordinatorResponse.ProtoReflect.Descriptor instead.
 func (*DrainCoordinatorResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{16}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *DrainCoordinatorResponse) GetEnds() string {
@@ -1499,7 +1711,7 @@ type DescribeCoordinatorRequest struct {
 
 func (x *DescribeCoordinatorRequest) Reset() {
 	*x = DescribeCoordinatorRequest{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[17]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1511,7 +1723,7 @@ func (x *DescribeCoordinatorRequest) String() string {
 func (*DescribeCoordinatorRequest) ProtoMessage() {}
 
 func (x *DescribeCoordinatorRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[17]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1524,7 +1736,7 @@ func (x *DescribeCoordinatorRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeCoordinatorRequest.ProtoReflect.Descriptor instead.
 func (*DescribeCoordinatorRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{17}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *DescribeCoordinatorRequest) GetLeader() bool {
@@ -1557,7 +1769,7 @@ type DescribeCoordinatorResponse struct {
 
 func (x *DescribeCoordinatorResponse) Reset() {
 	*x = DescribeCoordinatorResponse{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[18]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1569,7 +1781,7 @@ func (x *DescribeCoordinatorResponse) String() string {
 func (*DescribeCoordinatorResponse) ProtoMessage() {}
 
 func (x *DescribeCoordinatorResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[18]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1582,7 +1794,7 @@ func (x *DescribeCoordinatorResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeCoordinatorResponse.ProtoReflect.Descriptor instead.
 func (*DescribeCoordinatorResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{18}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *DescribeCoordinatorResponse) GetLeads() bool {
@@ -1648,7 +1860,7 @@ type BanRequest struct {
 
 func (x *BanRequest) Reset() {
 	*x = BanRequest{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[19]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1660,7 +1872,7 @@ func (x *BanRequest) String() string {
 func (*BanRequest) ProtoMessage() {}
 
 func (x *BanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[19]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1673,7 +1885,7 @@ func (x *BanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BanRequest.ProtoReflect.Descriptor instead.
 func (*BanRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{19}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *BanRequest) GetName() string {
@@ -1701,7 +1913,7 @@ type BanResponse struct {
 
 func (x *BanResponse) Reset() {
 	*x = BanResponse{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[20]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1713,7 +1925,7 @@ func (x *BanResponse) String() string {
 func (*BanResponse) ProtoMessage() {}
 
 func (x *BanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[20]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1726,7 +1938,7 @@ func (x *BanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BanResponse.ProtoReflect.Descriptor instead.
 func (*BanResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{20}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *BanResponse) GetClosed() uint32 {
@@ -1745,7 +1957,7 @@ type ListBansRequest struct {
 
 func (x *ListBansRequest) Reset() {
 	*x = ListBansRequest{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[21]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1757,7 +1969,7 @@ func (x *ListBansRequest) String() string {
 func (*ListBansRequest) ProtoMessage() {}
 
 func (x *ListBansRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[21]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1770,7 +1982,7 @@ func (x *ListBansRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBansRequest.ProtoReflect.Descriptor instead.
 func (*ListBansRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{21}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{24}
 }
 
 // ListBansResponse answers ListBans.
@@ -1784,7 +1996,7 @@ type ListBansResponse struct {
 
 func (x *ListBansResponse) Reset() {
 	*x = ListBansResponse{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[22]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1796,7 +2008,7 @@ func (x *ListBansResponse) String() string {
 func (*ListBansResponse) ProtoMessage() {}
 
 func (x *ListBansResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[22]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1809,7 +2021,7 @@ func (x *ListBansResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBansResponse.ProtoReflect.Descriptor instead.
 func (*ListBansResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{22}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ListBansResponse) GetNames() []string {
@@ -1870,7 +2082,7 @@ const file_millrace_v1_fleet_service_proto_rawDesc = "" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\a\n" +
-	"\x05_gpus\"\xdd\x02\n" +
+	"\x05_gpus\"\xf1\x03\n" +
 	"\x04Pool\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\blauncher\x18\x02 \x01(\tR\blauncher\x12+\n" +
@@ -1884,18 +2096,35 @@ const file_millrace_v1_fleet_service_proto_rawDesc = "" +
 	"\fusable_hosts\x18\n" +
 	" \x03(\tR\vusableHosts\x121\n" +
 	"\tbad_hosts\x18\v \x03(\v2\x14.millrace.v1.BadHostR\bbadHosts\x12\x18\n" +
-	"\afailing\x18\f \x01(\bR\afailing\"5\n" +
+	"\afailing\x18\f \x01(\bR\afailing\x12\x1a\n" +
+	"\bcapacity\x18\r \x01(\rR\bcapacity\x12,\n" +
+	"\x0fmemory_capacity\x18\x0e \x01(\rH\x00R\x0ememoryCapacity\x88\x01\x01\x124\n" +
+	"\trequested\x18\x0f \x01(\v2\x16.millrace.v1.PoolRangeR\trequestedB\x12\n" +
+	"\x10_memory_capacity\"/\n" +
+	"\tPoolRange\x12\x10\n" +
+	"\x03min\x18\x01 \x01(\rR\x03min\x12\x10\n" +
+	"\x03max\x18\x02 \x01(\rR\x03max\"5\n" +
 	"\aBadHost\x12\x12\n" +
 	"\x04host\x18\x01 \x01(\tR\x04host\x12\x16\n" +
 	"\x06reason\x18\x02 \x01(\tR\x06reason\"N\n" +
 	"\x11ReportPoolRequest\x12%\n" +
 	"\x04pool\x18\x01 \x01(\v2\x11.millrace.v1.PoolR\x04pool\x12\x12\n" +
-	"\x04ends\x18\x02 \x01(\bR\x04ends\"\x8f\x01\n" +
+	"\x04ends\x18\x02 \x01(\bR\x04ends\"\xec\x01\n" +
 	"\x12ReportPoolResponse\x12\x16\n" +
 	"\x06wanted\x18\x01 \x01(\rR\x06wanted\x12\x18\n" +
 	"\aworkers\x18\x02 \x03(\tR\aworkers\x12\x1b\n" +
 	"\tbad_hosts\x18\x03 \x03(\tR\bbadHosts\x12*\n" +
-	"\x11worker_to_replace\x18\x04 \x01(\tR\x0fworkerToReplace\"b\n" +
+	"\x11worker_to_replace\x18\x04 \x01(\tR\x0fworkerToReplace\x124\n" +
+	"\trequested\x18\x05 \x01(\v2\x16.millrace.v1.PoolRangeR\trequested\x12%\n" +
+	"\x0eexcess_workers\x18\x06 \x03(\tR\rexcessWorkers\"d\n" +
+	"\x10ScalePoolRequest\x12\x12\n" +
+	"\x04pool\x18\x01 \x01(\tR\x04pool\x12\x15\n" +
+	"\x03min\x18\x02 \x01(\rH\x00R\x03min\x88\x01\x01\x12\x15\n" +
+	"\x03max\x18\x03 \x01(\rH\x01R\x03max\x88\x01\x01B\x06\n" +
+	"\x04_minB\x06\n" +
+	"\x04_max\":\n" +
+	"\x11ScalePoolResponse\x12%\n" +
+	"\x04pool\x18\x01 \x01(\v2\x11.millrace.v1.PoolR\x04pool\"b\n" +
 	"\x12ListWorkersRequest\x12\x1f\n" +
 	"\vallow_stale\x18\x01 \x01(\bR\n" +
 	"allowStale\x12+\n" +
@@ -1969,11 +2198,12 @@ const file_millrace_v1_fleet_service_proto_rawDesc = "" +
 	"\x14GOSSIP_OPINION_ALIVE\x10\x01\x12\x1a\n" +
 	"\x16GOSSIP_OPINION_SUSPECT\x10\x02\x12\x17\n" +
 	"\x13GOSSIP_OPINION_DEAD\x10\x03\x12\x17\n" +
-	"\x13GOSSIP_OPINION_LEFT\x10\x042\x88\x06\n" +
+	"\x13GOSSIP_OPINION_LEFT\x10\x042\xd4\x06\n" +
 	"\fFleetService\x12P\n" +
 	"\vListWorkers\x12\x1f.millrace.v1.ListWorkersRequest\x1a .millrace.v1.ListWorkersResponse\x12M\n" +
 	"\n" +
-	"ReportPool\x12\x1e.millrace.v1.ReportPoolRequest\x1a\x1f.millrace.v1.ReportPoolResponse\x12S\n" +
+	"ReportPool\x12\x1e.millrace.v1.ReportPoolRequest\x1a\x1f.millrace.v1.ReportPoolResponse\x12J\n" +
+	"\tScalePool\x12\x1d.millrace.v1.ScalePoolRequest\x1a\x1e.millrace.v1.ScalePoolResponse\x12S\n" +
 	"\fDrainWorkers\x12 .millrace.v1.DrainWorkersRequest\x1a!.millrace.v1.DrainWorkersResponse\x12V\n" +
 	"\rCordonWorkers\x12!.millrace.v1.CordonWorkersRequest\x1a\".millrace.v1.CordonWorkersResponse\x12\\\n" +
 	"\x0fUncordonWorkers\x12#.millrace.v1.UncordonWorkersRequest\x1a$.millrace.v1.UncordonWorkersResponse\x12_\n" +
@@ -1995,7 +2225,7 @@ func file_millrace_v1_fleet_service_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_v1_fleet_service_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_millrace_v1_fleet_service_proto_msgTypes = make([]protoimpl.MessageInfo, 26)
+var file_millrace_v1_fleet_service_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
 var file_millrace_v1_fleet_service_proto_goTypes = []any{
 	(WorkerState)(0),                    // 0: millrace.v1.WorkerState
 	(SessionOpinion)(0),                 // 1: millrace.v1.SessionOpinion
@@ -2003,79 +2233,87 @@ var file_millrace_v1_fleet_service_proto_goTypes = []any{
 	(*Worker)(nil),                      // 3: millrace.v1.Worker
 	(*WorkerKind)(nil),                  // 4: millrace.v1.WorkerKind
 	(*Pool)(nil),                        // 5: millrace.v1.Pool
-	(*BadHost)(nil),                     // 6: millrace.v1.BadHost
-	(*ReportPoolRequest)(nil),           // 7: millrace.v1.ReportPoolRequest
-	(*ReportPoolResponse)(nil),          // 8: millrace.v1.ReportPoolResponse
-	(*ListWorkersRequest)(nil),          // 9: millrace.v1.ListWorkersRequest
-	(*ListWorkersResponse)(nil),         // 10: millrace.v1.ListWorkersResponse
-	(*WorkerSelector)(nil),              // 11: millrace.v1.WorkerSelector
-	(*DrainWorkersRequest)(nil),         // 12: millrace.v1.DrainWorkersRequest
-	(*DrainWorkersResponse)(nil),        // 13: millrace.v1.DrainWorkersResponse
-	(*CordonWorkersRequest)(nil),        // 14: millrace.v1.CordonWorkersRequest
-	(*CordonWorkersResponse)(nil),       // 15: millrace.v1.CordonWorkersResponse
-	(*UncordonWorkersRequest)(nil),      // 16: millrace.v1.UncordonWorkersRequest
-	(*UncordonWorkersResponse)(nil),     // 17: millrace.v1.UncordonWorkersResponse
-	(*DrainCoordinatorRequest)(nil),     // 18: millrace.v1.DrainCoordinatorRequest
-	(*DrainCoordinatorResponse)(nil),    // 19: millrace.v1.DrainCoordinatorResponse
-	(*DescribeCoordinatorRequest)(nil),  // 20: millrace.v1.DescribeCoordinatorRequest
-	(*DescribeCoordinatorResponse)(nil), // 21: millrace.v1.DescribeCoordinatorResponse
-	(*BanRequest)(nil),                  // 22: millrace.v1.BanRequest
-	(*BanResponse)(nil),                 // 23: millrace.v1.BanResponse
-	(*ListBansRequest)(nil),             // 24: millrace.v1.ListBansRequest
-	(*ListBansResponse)(nil),            // 25: millrace.v1.ListBansResponse
-	nil,                                 // 26: millrace.v1.Worker.LabelsEntry
-	nil,                                 // 27: millrace.v1.WorkerKind.LabelsEntry
-	nil,                                 // 28: millrace.v1.WorkerSelector.LabelsEntry
-	(*timestamppb.Timestamp)(nil),       // 29: google.protobuf.Timestamp
-	(*durationpb.Duration)(nil),         // 30: google.protobuf.Duration
+	(*PoolRange)(nil),                   // 6: millrace.v1.PoolRange
+	(*BadHost)(nil),                     // 7: millrace.v1.BadHost
+	(*ReportPoolRequest)(nil),           // 8: millrace.v1.ReportPoolRequest
+	(*ReportPoolResponse)(nil),          // 9: millrace.v1.ReportPoolResponse
+	(*ScalePoolRequest)(nil),            // 10: millrace.v1.ScalePoolRequest
+	(*ScalePoolResponse)(nil),           // 11: millrace.v1.ScalePoolResponse
+	(*ListWorkersRequest)(nil),          // 12: millrace.v1.ListWorkersRequest
+	(*ListWorkersResponse)(nil),         // 13: millrace.v1.ListWorkersResponse
+	(*WorkerSelector)(nil),              // 14: millrace.v1.WorkerSelector
+	(*DrainWorkersRequest)(nil),         // 15: millrace.v1.DrainWorkersRequest
+	(*DrainWorkersResponse)(nil),        // 16: millrace.v1.DrainWorkersResponse
+	(*CordonWorkersRequest)(nil),        // 17: millrace.v1.CordonWorkersRequest
+	(*CordonWorkersResponse)(nil),       // 18: millrace.v1.CordonWorkersResponse
+	(*UncordonWorkersRequest)(nil),      // 19: millrace.v1.UncordonWorkersRequest
+	(*UncordonWorkersResponse)(nil),     // 20: millrace.v1.UncordonWorkersResponse
+	(*DrainCoordinatorRequest)(nil),     // 21: millrace.v1.DrainCoordinatorRequest
+	(*DrainCoordinatorResponse)(nil),    // 22: millrace.v1.DrainCoordinatorResponse
+	(*DescribeCoordinatorRequest)(nil),  // 23: millrace.v1.DescribeCoordinatorRequest
+	(*DescribeCoordinatorResponse)(nil), // 24: millrace.v1.DescribeCoordinatorResponse
+	(*BanRequest)(nil),                  // 25: millrace.v1.BanRequest
+	(*BanResponse)(nil),                 // 26: millrace.v1.BanResponse
+	(*ListBansRequest)(nil),             // 27: millrace.v1.ListBansRequest
+	(*ListBansResponse)(nil),            // 28: millrace.v1.ListBansResponse
+	nil,                                 // 29: millrace.v1.Worker.LabelsEntry
+	nil,                                 // 30: millrace.v1.WorkerKind.LabelsEntry
+	nil,                                 // 31: millrace.v1.WorkerSelector.LabelsEntry
+	(*timestamppb.Timestamp)(nil),       // 32: google.protobuf.Timestamp
+	(*durationpb.Duration)(nil),         // 33: google.protobuf.Duration
 }
 var file_millrace_v1_fleet_service_proto_depIdxs = []int32{
 	0,  // 0: millrace.v1.Worker.state:type_name -> millrace.v1.WorkerState
 	1,  // 1: millrace.v1.Worker.session_opinion:type_name -> millrace.v1.SessionOpinion
 	2,  // 2: millrace.v1.Worker.gossip_opinion:type_name -> millrace.v1.GossipOpinion
-	26, // 3: millrace.v1.Worker.labels:type_name -> millrace.v1.Worker.LabelsEntry
-	29, // 4: millrace.v1.Worker.attached:type_name -> google.protobuf.Timestamp
-	29, // 5: millrace.v1.Worker.heard:type_name -> google.protobuf.Timestamp
-	29, // 6: millrace.v1.Worker.until:type_name -> google.protobuf.Timestamp
-	29, // 7: millrace.v1.Worker.died:type_name -> google.protobuf.Timestamp
-	27, // 8: millrace.v1.WorkerKind.labels:type_name -> millrace.v1.WorkerKind.LabelsEntry
+	29, // 3: millrace.v1.Worker.labels:type_name -> millrace.v1.Worker.LabelsEntry
+	32, // 4: millrace.v1.Worker.attached:type_name -> google.protobuf.Timestamp
+	32, // 5: millrace.v1.Worker.heard:type_name -> google.protobuf.Timestamp
+	32, // 6: millrace.v1.Worker.until:type_name -> google.protobuf.Timestamp
+	32, // 7: millrace.v1.Worker.died:type_name -> google.protobuf.Timestamp
+	30, // 8: millrace.v1.WorkerKind.labels:type_name -> millrace.v1.WorkerKind.LabelsEntry
 	4,  // 9: millrace.v1.Pool.kind:type_name -> millrace.v1.WorkerKind
-	6,  // 10: millrace.v1.Pool.bad_hosts:type_name -> millrace.v1.BadHost
-	5,  // 11: millrace.v1.ReportPoolRequest.pool:type_name -> millrace.v1.Pool
-	4,  // 12: millrace.v1.ListWorkersRequest.kind:type_name -> millrace.v1.WorkerKind
-	3,  // 13: millrace.v1.ListWorkersResponse.workers:type_name -> millrace.v1.Worker
-	5,  // 14: millrace.v1.ListWorkersResponse.pools:type_name -> millrace.v1.Pool
-	28, // 15: millrace.v1.WorkerSelector.labels:type_name -> millrace.v1.WorkerSelector.LabelsEntry
-	11, // 16: millrace.v1.DrainWorkersRequest.workers:type_name -> millrace.v1.WorkerSelector
-	30, // 17: millrace.v1.DrainWorkersRequest.within:type_name -> google.protobuf.Duration
-	3,  // 18: millrace.v1.DrainWorkersResponse.workers:type_name -> millrace.v1.Worker
-	11, // 19: millrace.v1.CordonWorkersRequest.workers:type_name -> millrace.v1.WorkerSelector
-	3,  // 20: millrace.v1.CordonWorkersResponse.workers:type_name -> millrace.v1.Worker
-	11, // 21: millrace.v1.UncordonWorkersRequest.workers:type_name -> millrace.v1.WorkerSelector
-	3,  // 22: millrace.v1.UncordonWorkersResponse.workers:type_name -> millrace.v1.Worker
-	9,  // 23: millrace.v1.FleetService.ListWorkers:input_type -> millrace.v1.ListWorkersRequest
-	7,  // 24: millrace.v1.FleetService.ReportPool:input_type -> millrace.v1.ReportPoolRequest
-	12, // 25: millrace.v1.FleetService.DrainWorkers:input_type -> millrace.v1.DrainWorkersRequest
-	14, // 26: millrace.v1.FleetService.CordonWorkers:input_type -> millrace.v1.CordonWorkersRequest
-	16, // 27: millrace.v1.FleetService.UncordonWorkers:input_type -> millrace.v1.UncordonWorkersRequest
-	18, // 28: millrace.v1.FleetService.DrainCoordinator:input_type -> millrace.v1.DrainCoordinatorRequest
-	20, // 29: millrace.v1.FleetService.DescribeCoordinator:input_type -> millrace.v1.DescribeCoordinatorRequest
-	22, // 30: millrace.v1.FleetService.Ban:input_type -> millrace.v1.BanRequest
-	24, // 31: millrace.v1.FleetService.ListBans:input_type -> millrace.v1.ListBansRequest
-	10, // 32: millrace.v1.FleetService.ListWorkers:output_type -> millrace.v1.ListWorkersResponse
-	8,  // 33: millrace.v1.FleetService.ReportPool:output_type -> millrace.v1.ReportPoolResponse
-	13, // 34: millrace.v1.FleetService.DrainWorkers:output_type -> millrace.v1.DrainWorkersResponse
-	15, // 35: millrace.v1.FleetService.CordonWorkers:output_type -> millrace.v1.CordonWorkersResponse
-	17, // 36: millrace.v1.FleetService.UncordonWorkers:output_type -> millrace.v1.UncordonWorkersResponse
-	19, // 37: millrace.v1.FleetService.DrainCoordinator:output_type -> millrace.v1.DrainCoordinatorResponse
-	21, // 38: millrace.v1.FleetService.DescribeCoordinator:output_type -> millrace.v1.DescribeCoordinatorResponse
-	23, // 39: millrace.v1.FleetService.Ban:output_type -> millrace.v1.BanResponse
-	25, // 40: millrace.v1.FleetService.ListBans:output_type -> millrace.v1.ListBansResponse
-	32, // [32:41] is the sub-list for method output_type
-	23, // [23:32] is the sub-list for method input_type
-	23, // [23:23] is the sub-list for extension type_name
-	23, // [23:23] is the sub-list for extension extendee
-	0,  // [0:23] is the sub-list for field type_name
+	7,  // 10: millrace.v1.Pool.bad_hosts:type_name -> millrace.v1.BadHost
+	6,  // 11: millrace.v1.Pool.requested:type_name -> millrace.v1.PoolRange
+	5,  // 12: millrace.v1.ReportPoolRequest.pool:type_name -> millrace.v1.Pool
+	6,  // 13: millrace.v1.ReportPoolResponse.requested:type_name -> millrace.v1.PoolRange
+	5,  // 14: millrace.v1.ScalePoolResponse.pool:type_name -> millrace.v1.Pool
+	4,  // 15: millrace.v1.ListWorkersRequest.kind:type_name -> millrace.v1.WorkerKind
+	3,  // 16: millrace.v1.ListWorkersResponse.workers:type_name -> millrace.v1.Worker
+	5,  // 17: millrace.v1.ListWorkersResponse.pools:type_name -> millrace.v1.Pool
+	31, // 18: millrace.v1.WorkerSelector.labels:type_name -> millrace.v1.WorkerSelector.LabelsEntry
+	14, // 19: millrace.v1.DrainWorkersRequest.workers:type_name -> millrace.v1.WorkerSelector
+	33, // 20: millrace.v1.DrainWorkersRequest.within:type_name -> google.protobuf.Duration
+	3,  // 21: millrace.v1.DrainWorkersResponse.workers:type_name -> millrace.v1.Worker
+	14, // 22: millrace.v1.CordonWorkersRequest.workers:type_name -> millrace.v1.WorkerSelector
+	3,  // 23: millrace.v1.CordonWorkersResponse.workers:type_name -> millrace.v1.Worker
+	14, // 24: millrace.v1.UncordonWorkersRequest.workers:type_name -> millrace.v1.WorkerSelector
+	3,  // 25: millrace.v1.UncordonWorkersResponse.workers:type_name -> millrace.v1.Worker
+	12, // 26: millrace.v1.FleetService.ListWorkers:input_type -> millrace.v1.ListWorkersRequest
+	8,  // 27: millrace.v1.FleetService.ReportPool:input_type -> millrace.v1.ReportPoolRequest
+	10, // 28: millrace.v1.FleetService.ScalePool:input_type -> millrace.v1.ScalePoolRequest
+	15, // 29: millrace.v1.FleetService.DrainWorkers:input_type -> millrace.v1.DrainWorkersRequest
+	17, // 30: millrace.v1.FleetService.CordonWorkers:input_type -> millrace.v1.CordonWorkersRequest
+	19, // 31: millrace.v1.FleetService.UncordonWorkers:input_type -> millrace.v1.UncordonWorkersRequest
+	21, // 32: millrace.v1.FleetService.DrainCoordinator:input_type -> millrace.v1.DrainCoordinatorRequest
+	23, // 33: millrace.v1.FleetService.DescribeCoordinator:input_type -> millrace.v1.DescribeCoordinatorRequest
+	25, // 34: millrace.v1.FleetService.Ban:input_type -> millrace.v1.BanRequest
+	27, // 35: millrace.v1.FleetService.ListBans:input_type -> millrace.v1.ListBansRequest
+	13, // 36: millrace.v1.FleetService.ListWorkers:output_type -> millrace.v1.ListWorkersResponse
+	9,  // 37: millrace.v1.FleetService.ReportPool:output_type -> millrace.v1.ReportPoolResponse
+	11, // 38: millrace.v1.FleetService.ScalePool:output_type -> millrace.v1.ScalePoolResponse
+	16, // 39: millrace.v1.FleetService.DrainWorkers:output_type -> millrace.v1.DrainWorkersResponse
+	18, // 40: millrace.v1.FleetService.CordonWorkers:output_type -> millrace.v1.CordonWorkersResponse
+	20, // 41: millrace.v1.FleetService.UncordonWorkers:output_type -> millrace.v1.UncordonWorkersResponse
+	22, // 42: millrace.v1.FleetService.DrainCoordinator:output_type -> millrace.v1.DrainCoordinatorResponse
+	24, // 43: millrace.v1.FleetService.DescribeCoordinator:output_type -> millrace.v1.DescribeCoordinatorResponse
+	26, // 44: millrace.v1.FleetService.Ban:output_type -> millrace.v1.BanResponse
+	28, // 45: millrace.v1.FleetService.ListBans:output_type -> millrace.v1.ListBansResponse
+	36, // [36:46] is the sub-list for method output_type
+	26, // [26:36] is the sub-list for method input_type
+	26, // [26:26] is the sub-list for extension type_name
+	26, // [26:26] is the sub-list for extension extendee
+	0,  // [0:26] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_fleet_service_proto_init() }
@@ -2084,13 +2322,15 @@ func file_millrace_v1_fleet_service_proto_init() {
 		return
 	}
 	file_millrace_v1_fleet_service_proto_msgTypes[1].OneofWrappers = []any{}
+	file_millrace_v1_fleet_service_proto_msgTypes[2].OneofWrappers = []any{}
+	file_millrace_v1_fleet_service_proto_msgTypes[7].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_fleet_service_proto_rawDesc), len(file_millrace_v1_fleet_service_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   26,
+			NumMessages:   29,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

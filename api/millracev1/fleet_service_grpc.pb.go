@@ -23,6 +23,7 @@ const _ = grpc.SupportPackageIsVersion9
 const (
 	FleetService_ListWorkers_FullMethodName         = "/millrace.v1.FleetService/ListWorkers"
 	FleetService_ReportPool_FullMethodName          = "/millrace.v1.FleetService/ReportPool"
+	FleetService_ScalePool_FullMethodName           = "/millrace.v1.FleetService/ScalePool"
 	FleetService_DrainWorkers_FullMethodName        = "/millrace.v1.FleetService/DrainWorkers"
 	FleetService_CordonWorkers_FullMethodName       = "/millrace.v1.FleetService/CordonWorkers"
 	FleetService_UncordonWorkers_FullMethodName     = "/millrace.v1.FleetService/UncordonWorkers"
@@ -36,13 +37,18 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// FleetService lets operators inspect and drain workers and coordinators, and ban names.
+// FleetService lets operators inspect and drain workers and coordinators, scale pools, and ban names.
 type FleetServiceClient interface {
 	// ListWorkers returns all workers that the coordinator or gossip knows, and those that have died recently.
 	ListWorkers(ctx context.Context, in *ListWorkersRequest, opts ...grpc.CallOption) (*ListWorkersResponse, error)
 	// ReportPool shows a pool's state to the cluster's users, and returns how many workers the pool
 	// should have. The leader keeps a report only in memory, and forgets it unless it is repeated.
 	ReportPool(ctx context.Context, in *ReportPoolRequest, opts ...grpc.CallOption) (*ReportPoolResponse, error)
+	// ScalePool asks a pool to change its min and max, and returns without waiting for the pool. The
+	// change has taken effect once ListWorkers shows it. Until then, only the leader's memory holds
+	// the request, so repeat the call if Pool.requested disappears while the old range remains.
+	// NOT_FOUND: the pool has not reported to this leader. INVALID_ARGUMENT: it can't have that size.
+	ScalePool(ctx context.Context, in *ScalePoolRequest, opts ...grpc.CallOption) (*ScalePoolResponse, error)
 	// DrainWorkers makes workers finish their running leases, return their waiting ones, and exit.
 	DrainWorkers(ctx context.Context, in *DrainWorkersRequest, opts ...grpc.CallOption) (*DrainWorkersResponse, error)
 	// CordonWorkers stops new leases for workers until they are uncordoned. The cordon also applies
@@ -86,6 +92,16 @@ func (c *fleetServiceClient) ReportPool(ctx context.Context, in *ReportPoolReque
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ReportPoolResponse)
 	err := c.cc.Invoke(ctx, FleetService_ReportPool_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *fleetServiceClient) ScalePool(ctx context.Context, in *ScalePoolRequest, opts ...grpc.CallOption) (*ScalePoolResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ScalePoolResponse)
+	err := c.cc.Invoke(ctx, FleetService_ScalePool_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -166,13 +182,18 @@ func (c *fleetServiceClient) ListBans(ctx context.Context, in *ListBansRequest, 
 // All implementations must embed UnimplementedFleetServiceServer
 // for forward compatibility.
 //
-// FleetService lets operators inspect and drain workers and coordinators, and ban names.
+// FleetService lets operators inspect and drain workers and coordinators, scale pools, and ban names.
 type FleetServiceServer interface {
 	// ListWorkers returns all workers that the coordinator or gossip knows, and those that have died recently.
 	ListWorkers(context.Context, *ListWorkersRequest) (*ListWorkersResponse, error)
 	// ReportPool shows a pool's state to the cluster's users, and returns how many workers the pool
 	// should have. The leader keeps a report only in memory, and forgets it unless it is repeated.
 	ReportPool(context.Context, *ReportPoolRequest) (*ReportPoolResponse, error)
+	// ScalePool asks a pool to change its min and max, and returns without waiting for the pool. The
+	// change has taken effect once ListWorkers shows it. Until then, only the leader's memory holds
+	// the request, so repeat the call if Pool.requested disappears while the old range remains.
+	// NOT_FOUND: the pool has not reported to this leader. INVALID_ARGUMENT: it can't have that size.
+	ScalePool(context.Context, *ScalePoolRequest) (*ScalePoolResponse, error)
 	// DrainWorkers makes workers finish their running leases, return their waiting ones, and exit.
 	DrainWorkers(context.Context, *DrainWorkersRequest) (*DrainWorkersResponse, error)
 	// CordonWorkers stops new leases for workers until they are uncordoned. The cordon also applies
@@ -207,6 +228,9 @@ func (UnimplementedFleetServiceServer) ListWorkers(context.Context, *ListWorkers
 }
 func (UnimplementedFleetServiceServer) ReportPool(context.Context, *ReportPoolRequest) (*ReportPoolResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ReportPool not implemented")
+}
+func (UnimplementedFleetServiceServer) ScalePool(context.Context, *ScalePoolRequest) (*ScalePoolResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ScalePool not implemented")
 }
 func (UnimplementedFleetServiceServer) DrainWorkers(context.Context, *DrainWorkersRequest) (*DrainWorkersResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method DrainWorkers not implemented")
@@ -282,6 +306,24 @@ func _FleetService_ReportPool_Handler(srv interface{}, ctx context.Context, dec 
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(FleetServiceServer).ReportPool(ctx, req.(*ReportPoolRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _FleetService_ScalePool_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ScalePoolRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(FleetServiceServer).ScalePool(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: FleetService_ScalePool_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(FleetServiceServer).ScalePool(ctx, req.(*ScalePoolRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -426,6 +468,10 @@ var FleetService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ReportPool",
 			Handler:    _FleetService_ReportPool_Handler,
+		},
+		{
+			MethodName: "ScalePool",
+			Handler:    _FleetService_ScalePool_Handler,
 		},
 		{
 			MethodName: "DrainWorkers",

@@ -2,6 +2,7 @@ package admission
 
 import (
 	"context"
+	"fmt"
 	"path"
 	"strings"
 
@@ -31,6 +32,7 @@ var changing = map[string]bool{
 	pb.FleetService_DrainWorkers_FullMethodName:     true,
 	pb.FleetService_CordonWorkers_FullMethodName:    true,
 	pb.FleetService_UncordonWorkers_FullMethodName:  true,
+	pb.FleetService_ScalePool_FullMethodName:        true,
 	pb.FleetService_Ban_FullMethodName:              true,
 	pb.IdentityService_CreateToken_FullMethodName:   true,
 }
@@ -69,9 +71,13 @@ func (s *auditedStream) SendMsg(m any) error {
 	return s.ServerStream.SendMsg(m)
 }
 
-// subject returns the subject of a call for the audit log: the job, the workers or the name that the call affects.
+// subject returns the subject of a call for the audit log: the job, the workers, the pool or the name that it affects.
 func subject(request, answer any) string {
 	switch a := answer.(type) {
+	case *pb.ScalePoolResponse:
+		if p := a.GetPool(); p != nil {
+			return fmt.Sprintf("%s min=%d max=%d", p.GetName(), p.GetRequested().GetMin(), p.GetRequested().GetMax())
+		}
 	case *pb.SubmitJobResponse:
 		return a.GetJob().GetId()
 	case *pb.SubmitLargeJobResponse:
@@ -83,6 +89,8 @@ func subject(request, answer any) string {
 			return "lift " + r.GetName()
 		}
 		return r.GetName()
+	case *pb.ScalePoolRequest:
+		return r.GetPool()
 	case *pb.CreateTokenRequest:
 		return r.GetName() + " as " + strings.Join(r.GetRoles(), ",")
 	case interface{ GetId() string }:

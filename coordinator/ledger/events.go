@@ -94,6 +94,11 @@ type (
 		Pool *pb.Pool
 		Ends bool
 	}
+	// PoolScaled: an operator requested a new range for a pool. An unknown pool is ignored.
+	PoolScaled struct {
+		Pool  string
+		Range *pb.PoolRange
+	}
 	// NameBanned: an operator banned a name, or lifted the ban.
 	NameBanned struct {
 		Name   string

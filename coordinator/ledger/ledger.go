@@ -262,6 +262,8 @@ func (l *Ledger) handle(e Event) {
 		l.answer(0, l.workersCordoned(e))
 	case PoolReported:
 		l.answer(0, l.poolReported(e))
+	case PoolScaled:
+		l.poolScaled(e)
 	case WorkersDrained:
 		l.workersDrained(e)
 	case WorkerAttached:

@@ -92,7 +92,9 @@ func (l *Ledger) PoolAnswer(name string) *pb.ReportPoolResponse {
 	if p == nil {
 		return &pb.ReportPoolResponse{}
 	}
-	answer := &pb.ReportPoolResponse{Wanted: p.Wanted, Workers: p.workers, WorkerToReplace: p.toReplace}
+	answer := &pb.ReportPoolResponse{
+		Wanted: p.Wanted, Workers: p.workers, WorkerToReplace: p.toReplace, Requested: p.Requested, ExcessWorkers: l.excessWorkers(p),
+	}
 	for _, bad := range l.badHosts(p) {
 		answer.BadHosts = append(answer.BadHosts, bad.Host)
 	}
@@ -116,7 +118,11 @@ func (l *Ledger) poolReported(e PoolReported) AnswerCode {
 		l.pools = append(l.pools, p)
 		l.schedule(l.now.Add(reportLasts), func() { l.poolDue(p) })
 	}
+	requested := p.Requested
 	p.Pool = plan.Copy(e.Pool)
+	if p.Min != requested.GetMin() || p.Max != requested.GetMax() {
+		p.Requested = requested
+	}
 	p.labels = needs.Union(e.Pool.Kind.GetLabels(), own)
 	p.expires = l.now.Add(reportLasts)
 	slices.SortFunc(l.pools, plainerFirst)

@@ -190,6 +190,12 @@ func (h *harness) run(line string) []string {
 		h.output = slices.DeleteFunc(h.output, func(line string) bool { return strings.HasPrefix(line, "answer:") })
 		answer := h.l.PoolAnswer(p.Name)
 		h.output = append(h.output, fmt.Sprintf("%d wanted", answer.Wanted))
+		if r := answer.Requested; r != nil {
+			h.output = append(h.output, fmt.Sprintf("adopt min=%d max=%d", r.Min, r.Max))
+		}
+		if len(answer.ExcessWorkers) > 0 {
+			h.output = append(h.output, "excess "+strings.Join(answer.ExcessWorkers, " "))
+		}
 		if answer.WorkerToReplace != "" {
 			h.output = append(h.output, "replace "+answer.WorkerToReplace)
 		}
@@ -359,6 +365,8 @@ func (h *harness) event(a args) ledger.Event {
 		return ledger.OutputSpilled{Range: r, Object: a.named["as"], Data: []byte(cmp.Or(a.named["of"], string(h.l.State().Job(r.Job).Inline(r))))}
 	case "cordon", "uncordon":
 		return ledger.WorkersCordoned{Workers: workerIDs(a.positional), Cordoned: a.verb == "cordon"}
+	case "scale":
+		return ledger.PoolScaled{Pool: a.positional[0], Range: &pb.PoolRange{Min: uint32(a.num("min")), Max: uint32(a.num("max"))}}
 	case "empty":
 		return ledger.WorkersDrained{Workers: workerIDs(a.positional), Within: a.time("within")}
 	case "tick":

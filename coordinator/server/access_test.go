@@ -265,3 +265,22 @@ func TestOnlyOperatorsReportPools(t *testing.T) {
 		}
 	}
 }
+
+func TestOnlyOperatorsScalePools(t *testing.T) {
+	log := &logBuffer{}
+	s, dir := startSecured(t, func(c *Config) { c.Logger = slog.New(slog.NewTextHandler(log, nil)) })
+	ctx := testContext(t)
+	conns := dialAs(t, s, dir, map[string]identity.Role{"anna": identity.Client, "w1": identity.Worker, "olga": identity.Operator})
+	if _, err := api.NewClient(conns["olga"]).ReportPool(ctx, &pb.ReportPoolRequest{Pool: &pb.Pool{Name: "p", Max: 1, Capacity: 9}}); err != nil {
+		t.Fatal(err)
+	}
+	for name, conn := range conns {
+		_, err := pb.NewFleetServiceClient(conn).ScalePool(ctx, &pb.ScalePoolRequest{Max: new(uint32(6))})
+		if (err == nil) != (name == "olga") {
+			t.Errorf("%s scales a pool: %v", name, err)
+		}
+	}
+	if n := log.count(`msg=audit who=olga call=ScalePool what="p min=0 max=6"`, "result=OK"); n != 1 {
+		t.Errorf("got %d audit lines, want 1", n)
+	}
+}

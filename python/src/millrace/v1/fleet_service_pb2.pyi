@@ -138,7 +138,7 @@ class WorkerKind(_message.Message):
     def __init__(self, labels: _Optional[_Mapping[str, str]] = ..., slots: _Optional[int] = ..., gpus: _Optional[int] = ...) -> None: ...
 
 class Pool(_message.Message):
-    __slots__ = ("name", "launcher", "kind", "min", "max", "pending", "reason", "attached", "wanted", "usable_hosts", "bad_hosts", "failing")
+    __slots__ = ("name", "launcher", "kind", "min", "max", "pending", "reason", "attached", "wanted", "usable_hosts", "bad_hosts", "failing", "capacity", "memory_capacity", "requested")
     NAME_FIELD_NUMBER: _ClassVar[int]
     LAUNCHER_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
@@ -151,6 +151,9 @@ class Pool(_message.Message):
     USABLE_HOSTS_FIELD_NUMBER: _ClassVar[int]
     BAD_HOSTS_FIELD_NUMBER: _ClassVar[int]
     FAILING_FIELD_NUMBER: _ClassVar[int]
+    CAPACITY_FIELD_NUMBER: _ClassVar[int]
+    MEMORY_CAPACITY_FIELD_NUMBER: _ClassVar[int]
+    REQUESTED_FIELD_NUMBER: _ClassVar[int]
     name: str
     launcher: str
     kind: WorkerKind
@@ -163,7 +166,18 @@ class Pool(_message.Message):
     usable_hosts: _containers.RepeatedScalarFieldContainer[str]
     bad_hosts: _containers.RepeatedCompositeFieldContainer[BadHost]
     failing: bool
-    def __init__(self, name: _Optional[str] = ..., launcher: _Optional[str] = ..., kind: _Optional[_Union[WorkerKind, _Mapping]] = ..., min: _Optional[int] = ..., max: _Optional[int] = ..., pending: _Optional[int] = ..., reason: _Optional[str] = ..., attached: _Optional[int] = ..., wanted: _Optional[int] = ..., usable_hosts: _Optional[_Iterable[str]] = ..., bad_hosts: _Optional[_Iterable[_Union[BadHost, _Mapping]]] = ..., failing: bool = ...) -> None: ...
+    capacity: int
+    memory_capacity: int
+    requested: PoolRange
+    def __init__(self, name: _Optional[str] = ..., launcher: _Optional[str] = ..., kind: _Optional[_Union[WorkerKind, _Mapping]] = ..., min: _Optional[int] = ..., max: _Optional[int] = ..., pending: _Optional[int] = ..., reason: _Optional[str] = ..., attached: _Optional[int] = ..., wanted: _Optional[int] = ..., usable_hosts: _Optional[_Iterable[str]] = ..., bad_hosts: _Optional[_Iterable[_Union[BadHost, _Mapping]]] = ..., failing: bool = ..., capacity: _Optional[int] = ..., memory_capacity: _Optional[int] = ..., requested: _Optional[_Union[PoolRange, _Mapping]] = ...) -> None: ...
+
+class PoolRange(_message.Message):
+    __slots__ = ("min", "max")
+    MIN_FIELD_NUMBER: _ClassVar[int]
+    MAX_FIELD_NUMBER: _ClassVar[int]
+    min: int
+    max: int
+    def __init__(self, min: _Optional[int] = ..., max: _Optional[int] = ...) -> None: ...
 
 class BadHost(_message.Message):
     __slots__ = ("host", "reason")
@@ -182,16 +196,36 @@ class ReportPoolRequest(_message.Message):
     def __init__(self, pool: _Optional[_Union[Pool, _Mapping]] = ..., ends: bool = ...) -> None: ...
 
 class ReportPoolResponse(_message.Message):
-    __slots__ = ("wanted", "workers", "bad_hosts", "worker_to_replace")
+    __slots__ = ("wanted", "workers", "bad_hosts", "worker_to_replace", "requested", "excess_workers")
     WANTED_FIELD_NUMBER: _ClassVar[int]
     WORKERS_FIELD_NUMBER: _ClassVar[int]
     BAD_HOSTS_FIELD_NUMBER: _ClassVar[int]
     WORKER_TO_REPLACE_FIELD_NUMBER: _ClassVar[int]
+    REQUESTED_FIELD_NUMBER: _ClassVar[int]
+    EXCESS_WORKERS_FIELD_NUMBER: _ClassVar[int]
     wanted: int
     workers: _containers.RepeatedScalarFieldContainer[str]
     bad_hosts: _containers.RepeatedScalarFieldContainer[str]
     worker_to_replace: str
-    def __init__(self, wanted: _Optional[int] = ..., workers: _Optional[_Iterable[str]] = ..., bad_hosts: _Optional[_Iterable[str]] = ..., worker_to_replace: _Optional[str] = ...) -> None: ...
+    requested: PoolRange
+    excess_workers: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, wanted: _Optional[int] = ..., workers: _Optional[_Iterable[str]] = ..., bad_hosts: _Optional[_Iterable[str]] = ..., worker_to_replace: _Optional[str] = ..., requested: _Optional[_Union[PoolRange, _Mapping]] = ..., excess_workers: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class ScalePoolRequest(_message.Message):
+    __slots__ = ("pool", "min", "max")
+    POOL_FIELD_NUMBER: _ClassVar[int]
+    MIN_FIELD_NUMBER: _ClassVar[int]
+    MAX_FIELD_NUMBER: _ClassVar[int]
+    pool: str
+    min: int
+    max: int
+    def __init__(self, pool: _Optional[str] = ..., min: _Optional[int] = ..., max: _Optional[int] = ...) -> None: ...
+
+class ScalePoolResponse(_message.Message):
+    __slots__ = ("pool",)
+    POOL_FIELD_NUMBER: _ClassVar[int]
+    pool: Pool
+    def __init__(self, pool: _Optional[_Union[Pool, _Mapping]] = ...) -> None: ...
 
 class ListWorkersRequest(_message.Message):
     __slots__ = ("allow_stale", "kind")

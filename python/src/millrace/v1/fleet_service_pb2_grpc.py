@@ -6,7 +6,7 @@ from millrace.v1 import fleet_service_pb2 as millrace_dot_v1_dot_fleet__service_
 
 
 class FleetServiceStub(object):
-    """FleetService lets operators inspect and drain workers and coordinators, and ban names.
+    """FleetService lets operators inspect and drain workers and coordinators, scale pools, and ban names.
     """
 
     def __init__(self, channel):
@@ -24,6 +24,11 @@ class FleetServiceStub(object):
                 '/millrace.v1.FleetService/ReportPool',
                 request_serializer=millrace_dot_v1_dot_fleet__service__pb2.ReportPoolRequest.SerializeToString,
                 response_deserializer=millrace_dot_v1_dot_fleet__service__pb2.ReportPoolResponse.FromString,
+                )
+        self.ScalePool = channel.unary_unary(
+                '/millrace.v1.FleetService/ScalePool',
+                request_serializer=millrace_dot_v1_dot_fleet__service__pb2.ScalePoolRequest.SerializeToString,
+                response_deserializer=millrace_dot_v1_dot_fleet__service__pb2.ScalePoolResponse.FromString,
                 )
         self.DrainWorkers = channel.unary_unary(
                 '/millrace.v1.FleetService/DrainWorkers',
@@ -63,7 +68,7 @@ class FleetServiceStub(object):
 
 
 class FleetServiceServicer(object):
-    """FleetService lets operators inspect and drain workers and coordinators, and ban names.
+    """FleetService lets operators inspect and drain workers and coordinators, scale pools, and ban names.
     """
 
     def ListWorkers(self, request, context):
@@ -76,6 +81,16 @@ class FleetServiceServicer(object):
     def ReportPool(self, request, context):
         """ReportPool shows a pool's state to the cluster's users, and returns how many workers the pool
         should have. The leader keeps a report only in memory, and forgets it unless it is repeated.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ScalePool(self, request, context):
+        """ScalePool asks a pool to change its min and max, and returns without waiting for the pool. The
+        change has taken effect once ListWorkers shows it. Until then, only the leader's memory holds
+        the request, so repeat the call if Pool.requested disappears while the old range remains.
+        NOT_FOUND: the pool has not reported to this leader. INVALID_ARGUMENT: it can't have that size.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -148,6 +163,11 @@ def add_FleetServiceServicer_to_server(servicer, server):
                     request_deserializer=millrace_dot_v1_dot_fleet__service__pb2.ReportPoolRequest.FromString,
                     response_serializer=millrace_dot_v1_dot_fleet__service__pb2.ReportPoolResponse.SerializeToString,
             ),
+            'ScalePool': grpc.unary_unary_rpc_method_handler(
+                    servicer.ScalePool,
+                    request_deserializer=millrace_dot_v1_dot_fleet__service__pb2.ScalePoolRequest.FromString,
+                    response_serializer=millrace_dot_v1_dot_fleet__service__pb2.ScalePoolResponse.SerializeToString,
+            ),
             'DrainWorkers': grpc.unary_unary_rpc_method_handler(
                     servicer.DrainWorkers,
                     request_deserializer=millrace_dot_v1_dot_fleet__service__pb2.DrainWorkersRequest.FromString,
@@ -191,7 +211,7 @@ def add_FleetServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class FleetService(object):
-    """FleetService lets operators inspect and drain workers and coordinators, and ban names.
+    """FleetService lets operators inspect and drain workers and coordinators, scale pools, and ban names.
     """
 
     @staticmethod
@@ -225,6 +245,23 @@ class FleetService(object):
         return grpc.experimental.unary_unary(request, target, '/millrace.v1.FleetService/ReportPool',
             millrace_dot_v1_dot_fleet__service__pb2.ReportPoolRequest.SerializeToString,
             millrace_dot_v1_dot_fleet__service__pb2.ReportPoolResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def ScalePool(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/millrace.v1.FleetService/ScalePool',
+            millrace_dot_v1_dot_fleet__service__pb2.ScalePoolRequest.SerializeToString,
+            millrace_dot_v1_dot_fleet__service__pb2.ScalePoolResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 

@@ -1,0 +1,47 @@
+package ledger
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
+)
+
+// A pool owns its range, so scaling a pool records no fact. The ledger repeats an operator's request in every answer
+// to the pool until a report shows the new range, and a later leader learns the range from the pool's reports. A
+// failover can lose only a request that the pool has not adopted yet, in which case the client is still waiting and
+// sends the request again.
+
+// poolScaled remembers the range that a pool should adopt.
+func (l *Ledger) poolScaled(e PoolScaled) {
+	if p := l.poolNamed(e.Pool); p != nil {
+		p.Requested = plan.Copy(e.Range)
+	}
+}
+
+// excessWorkers selects the workers that a pool must drain to get down to its maximum, not counting those that are
+// already draining. It selects cordoned workers first, because a pool that kept only those could run nothing, and
+// then the workers with the fewest leases.
+func (l *Ledger) excessWorkers(p *pool) (names []string) {
+	if p.Requested != nil || len(p.workers) <= int(p.Max) { // a request may be about to raise the maximum
+		return nil
+	}
+	var staying []*workers.Worker
+	for _, name := range p.workers {
+		if worker := l.fleet.Get(plan.WorkerID(name)); worker != nil && !worker.Draining {
+			staying = append(staying, worker)
+		}
+	}
+	rank := func(worker *workers.Worker) int {
+		if worker.Cordoned {
+			return -1
+		}
+		return worker.Leases
+	}
+	slices.SortStableFunc(staying, func(a, b *workers.Worker) int { return cmp.Compare(rank(a), rank(b)) })
+	for _, worker := range staying[:max(len(staying)-int(p.Max), 0)] {
+		names = append(names, string(worker.Worker))
+	}
+	return names
+}

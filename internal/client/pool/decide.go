@@ -42,8 +42,8 @@ const (
 	maxRevoked = 5
 )
 
-// state is everything that the pool remembers. A new process can rebuild it, except for the pauses, from one list
-// of allocations and one answer of the coordinator.
+// state is everything that the pool remembers. A new process can rebuild it, except for the pauses and a range that
+// an operator has set, from one list of allocations and one answer of the coordinator.
 type state struct {
 	min, max int
 	// trial is how long a worker must stay attached for its start to count as a success.
@@ -126,6 +126,16 @@ func (s *state) answered(now time.Time, wanted int, workers []string) {
 	s.attached = attached
 	if s.supply(now) <= wanted {
 		s.neededAt = now
+	}
+}
+
+// scaled adopts the range that an operator has requested. Pending workers above the new maximum are cancelled at the
+// next listing instead of after a lull, because no rise in demand could use them.
+func (s *state) scaled(now time.Time, least, most int) {
+	s.min, s.max = least, most
+	s.changedAt = now
+	if s.supply(now) > most {
+		s.neededAt = time.Time{}
 	}
 }
 

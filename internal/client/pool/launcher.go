@@ -1,6 +1,7 @@
 // Package pool keeps as many workers running as a coordinator wants. It decides when a worker is started or
 // cancelled, and how long to pause after a failed start. Idle workers exit by themselves: the pool drains a worker
-// only to replace it with a worker on another host. A Launcher provides the machines.
+// only to replace it with a worker on another host, or because the pool exceeds its maximum. A Launcher provides
+// the machines.
 package pool
 
 import "context"

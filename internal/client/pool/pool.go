@@ -29,6 +29,9 @@ const (
 	// The defaults of Config.IdleExit. idleExitForMin applies to the workers that satisfy Config.Min. The pool
 	// replaces those workers when they exit, so their timeout serves only to stop them if the pool is killed.
 	defaultIdleExit, idleExitForMin = 15 * time.Second, 10 * time.Minute
+	// replaceWithin is the drain time of an idle worker that makes room for a worker on another host. The worker
+	// may have received a batch since the coordinator selected it.
+	replaceWithin = 30 * time.Second
 	// endGrace is the extra time that End waits for workers after the drain time has passed.
 	endGrace = 10 * time.Second
 	// maxReasonBytes is the limit of pb.Pool.Reason.
@@ -46,8 +49,14 @@ type Config struct {
 	Launcher string
 	// Kind describes the workers.
 	Kind *pb.WorkerKind
-	// Min and Max bound the number of workers.
+	// Min and Max bound the number of workers, until an operator scales the pool.
 	Min, Max int
+	// Capacity is the highest maximum to which an operator may scale the pool.
+	Capacity int
+	// MemoryCapacity is how many local workers fit in this machine's memory, or nil if that is unknown.
+	MemoryCapacity *uint32
+	// DrainWithin is how long a worker above the maximum may take to finish its batches.
+	DrainWithin time.Duration
 	// Hosts lists machines that take one worker each, and fail independently. The pool chooses among them, and
 	// pauses each host separately. It is empty if a cluster manager chooses the machines.
 	Hosts []string
@@ -113,7 +122,11 @@ func (p *Pool) step(ctx context.Context) string {
 	s.answered(time.Now(), int(answer.GetWanted()), answer.GetWorkers())
 	s.avoid(answer.GetBadHosts())
 	if name := answer.GetWorkerToReplace(); name != "" {
-		p.replace(ctx, name)
+		p.retire(ctx, replaceWithin, name)
+	}
+	p.retire(ctx, p.config.DrainWithin, answer.GetExcessWorkers()...)
+	if r := answer.GetRequested(); r != nil {
+		s.scaled(time.Now(), int(r.GetMin()), int(r.GetMax()))
 	}
 	if !time.Now().Before(p.retryAt) {
 		p.trouble = ""
@@ -125,13 +138,14 @@ func (p *Pool) step(ctx context.Context) string {
 	return strings.TrimSuffix(fmt.Sprintf("workers: %d wanted, %d attached, %d pending: %s", s.wanted, len(s.attached), s.pending(), p.reason()), ": ")
 }
 
-// replace drains an idle worker, to make room for a new worker on another host.
-func (p *Pool) replace(ctx context.Context, worker string) {
-	const within = 30 * time.Second // allow time to drain, because the worker may have received a batch by now
+// retire drains workers without counting their exits as failed starts.
+func (p *Pool) retire(ctx context.Context, within time.Duration, workers ...string) {
 	ctx, cancel := context.WithTimeout(ctx, clusterTimeout)
 	defer cancel()
-	p.state.excuse(worker)
-	_ = p.cluster.Drain(ctx, worker, within) // if this fails, the next answer names the worker again
+	for _, worker := range workers {
+		p.state.excuse(worker)
+		_ = p.cluster.Drain(ctx, worker, within) // if this fails, the next answer names the worker again
+	}
 }
 
 // act cancels and starts workers. It starts no worker unless it has a valid token and a recent list of
@@ -231,7 +245,8 @@ func (p *Pool) report(ctx context.Context, ends bool) (*pb.ReportPoolResponse, e
 		usableHosts = p.state.usableHosts(time.Now())
 	}
 	return p.cluster.Report(ctx, &pb.ReportPoolRequest{Ends: ends, Pool: &pb.Pool{
-		Name: c.Name, Launcher: c.Launcher, Kind: c.Kind, Min: uint32(c.Min), Max: uint32(c.Max),
+		Name: c.Name, Launcher: c.Launcher, Kind: c.Kind, Min: uint32(p.state.min), Max: uint32(p.state.max),
+		Capacity: uint32(c.Capacity), MemoryCapacity: c.MemoryCapacity,
 		Pending: uint32(p.state.pending()), Reason: p.reason(), UsableHosts: usableHosts,
 		Failing: p.trouble != "" || len(p.state.failures(time.Now())) > 0,
 	}})

@@ -48,6 +48,10 @@ type world struct {
 	placedOn string          // if set, workers attach with this host in their names
 	fates    map[string]fate // what happens to a new worker on each host
 
+	// These are sent in the next answer only.
+	requested *pb.PoolRange
+	excess    []string
+
 	reportErr, listErr, tokenErr error
 	omitsEnded                   bool
 
@@ -113,7 +117,8 @@ func (w *world) shows(text string) {
 func (w *world) Report(_ context.Context, r *pb.ReportPoolRequest) (*pb.ReportPoolResponse, error) {
 	defer w.lock()()
 	w.last = r
-	answer := &pb.ReportPoolResponse{Wanted: uint32(w.wanted), BadHosts: w.bad}
+	answer := &pb.ReportPoolResponse{Wanted: uint32(w.wanted), BadHosts: w.bad, Requested: w.requested, ExcessWorkers: w.excess}
+	w.requested, w.excess = nil, nil
 	for _, f := range w.workers {
 		if f.past(f.attaches) && !f.past(f.ends) {
 			name := f.Name
@@ -392,4 +397,46 @@ func TestAClusterManagerMayHaveNoOtherHost(t *testing.T) {
 			w.equal("usable hosts", w.last.GetPool().GetUsableHosts(), []string{usable})
 		})
 	}
+}
+
+func TestAScaledPoolKeepsItsRangeUntilItRestarts(t *testing.T) {
+	config := Config{Min: 2, Max: 2}
+	simulate(t, config, func(w *world) {
+		reported := func() []uint32 { return []uint32{w.last.Pool.Min, w.last.Pool.Max} }
+		w.wanted = 6
+		w.after(time.Minute, 2)
+		w.requested = &pb.PoolRange{Min: 3, Max: 6}
+		w.after(time.Minute, 6)
+		w.reportErr = errors.New("no leader")
+		w.after(time.Minute, 6)
+		w.reportErr = nil
+		w.after(time.Minute, 6)
+		w.equal("after a failover", reported(), "[3 6]")
+		w.stop()
+		w.run(config)
+		w.after(time.Minute, 6)
+		w.equal("after a restart", reported(), "[2 2]")
+	})
+}
+
+func TestScalingDownIsNoFailedStart(t *testing.T) {
+	simulate(t, Config{Max: 3, DrainWithin: time.Second}, func(w *world) {
+		w.wanted = 3
+		w.after(6*time.Second, 3)
+		w.wanted, w.excess = 1, []string{w.workers[1].Name, w.workers[2].Name}
+		w.after(time.Minute, 3)
+		w.equal("drained", w.drained, "[1 2]")
+		w.equal("reason", w.last.GetPool().GetReason(), "")
+	})
+}
+
+func TestScalingDownCancelsPendingWorkers(t *testing.T) {
+	simulate(t, Config{Max: 8}, func(w *world) {
+		w.fillQueue()
+		w.requested = &pb.PoolRange{Max: 2}
+		w.after(round, 4)
+		w.wanted = 2
+		w.after(2*listOften, 4)
+		w.equal("cancelled", w.cancelled, "[3 2]")
+	})
 }

@@ -60,6 +60,46 @@ func TestUpLocal(t *testing.T) {
 	c.eventually("the workers have died", func() bool { return len(c.folders.Running()) == 0 })
 }
 
+// A pool grows from 2 to 6 workers and shrinks to 1 while every worker is in the middle of a batch. The job's result
+// is exact, and no item runs twice.
+func TestUpLocalScalesDuringAJob(t *testing.T) {
+	c := &cluster{world: parallel(t, nil)}
+	g := c.newGate()
+	// No machine has enough memory for six of these workers, so scaling up prints a warning.
+	up := c.spawn(functions, "up", "local", "--workers", "2", "--slots", "1", "--max-memory", "1024GiB", "--drain-within", "10m")
+	c.coordinator = up
+	c.waitForLog(up, "2 attached")
+	const items = 40
+	id := c.asks("line", items)
+	for range 4 {
+		g.next().pass()
+	}
+	held := []*question{g.next(), g.next()}
+
+	c.done(c.run("workers", "scale", "6"), "pool local is set to 6 workers\n", "--max-memory")
+	for len(held) < 6 {
+		held = append(held, g.expect("a new worker starts a batch"))
+	}
+
+	c.done(c.run("workers", "scale", "1", "--pool", "local"), "pool local is set to 1 worker\n")
+	c.eventually("five workers drain", func() bool {
+		return strings.Count(c.run("workers", "--json").stdout, "WORKER_STATE_DRAINING") == 5
+	})
+	for _, q := range held {
+		q.pass()
+	}
+	c.waitForLog(up, "1 wanted, 1 attached")
+	g.next().pass()
+	g.opens()
+	c.has(id, "line", items)
+	g.ran(numbered("line", items))
+	if len(localWorkers(up)) != 6 || strings.Contains(up.log.String(), "failed to start") {
+		t.Errorf("want six workers in total, and no failed start:\n%s", up.log)
+	}
+	c.signal(up.cmd, syscall.SIGTERM)
+	c.exits(up, 0)
+}
+
 // Docker Compose accepts deploy/compose.yaml, and the file's commands make a cluster. Each container is simulated
 // by a network namespace with a disk of its own.
 func TestCompose(t *testing.T) {

@@ -189,12 +189,8 @@ func (a *app) greet(o *upOptions, c upCluster, site poolSite) error {
 	if len(o.worker.AllowCommands) > 0 {
 		programs = append(programs, strings.Join(o.worker.AllowCommands, ", ")+" for all users")
 	}
-	size := fmt.Sprintf("%d to %d workers", o.min, o.max)
-	if o.min == o.max {
-		size = view.Count(int64(o.max), "worker", "workers")
-	}
 	return a.print("%s  pool      %s, %s\n  files     %s\n  programs  %s\nIn another terminal, use millrace submit and millrace workers. Ctrl-C stops.\n",
-		c.greeting, o.name, size,
+		c.greeting, o.name, poolSize(o.min, o.max),
 		cmp.Or(strings.Join(o.worker.DataRoots, ", "), "none: start with --data-root FOLDER, or use submit --upload"),
 		cmp.Or(strings.Join(programs, "; "), "none (see --allow-command)"))
 }

@@ -56,6 +56,9 @@ current folder. Everything listens on loopback, and ends with the command.`,
 			return failed(err)
 		}
 		o.fillLocalDefaults(embedded.Cores(), embedded.FreeMemory())
+		if total, known := embedded.TotalMemory(); known {
+			o.memoryCapacity = new(uint32(total / o.worker.MemoryBytes))
+		}
 		return a.up(cmd.Context(), o, func(site poolSite) (pool.Launcher, pool.TokenPlace, error) {
 			launcher, err := local.New(program, site.folder, a.sayWithTime)
 			return launcher, launcher, err

@@ -17,7 +17,7 @@ import (
 
 func (a *app) workersCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "workers", Short: "List workers, or cordon and drain them", SuggestFor: []string{"nodes", "status"},
+		Use: "workers", Short: "List workers, or scale, cordon and drain them", SuggestFor: []string{"nodes", "status"},
 		Long: `List workers and their states. WHY explains a state other than ready. If a
 worker is disconnected and the other members find it dead, its batches are
 reassigned immediately.
@@ -36,6 +36,7 @@ in a row that no other host has reproduced.
 
 A second table lists the pools of millrace up, and why their workers wait.`,
 		Example: `  millrace workers
+  millrace workers scale 6            # resize the pool of millrace up
   millrace workers cordon rack7-3     # give it no new batches
   millrace workers uncordon rack7-3
   millrace workers drain rack7-3      # let it finish its batches and exit
@@ -43,7 +44,7 @@ A second table lists the pools of millrace up, and why their workers wait.`,
     jq -r '.workers[] | select(.state != "WORKER_STATE_READY").name'`,
 		Args: noSubcommand,
 	}
-	cmd.AddCommand(a.cordonCommand(), a.uncordonCommand(), a.drainCommand())
+	cmd.AddCommand(a.scaleCommand(), a.cordonCommand(), a.uncordonCommand(), a.drainCommand())
 	kind := &pb.WorkerKind{}
 	flags := cmd.Flags()
 	wanted := flags.Bool("wanted", false, "print only the number of workers that the jobs could use now")

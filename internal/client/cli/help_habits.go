@@ -143,7 +143,7 @@ const howToQuery = "a query needs a command: millrace run QUERY, or millrace run
 // otherSpellings maps a word that users mistakenly type as a command to the correct command line.
 var otherSpellings = map[string]string{
 	"watch": "get --watch", "explain": "get --explain", "schema": "check --schema", "man": "help --man",
-	"cordon": "workers cordon", "uncordon": "workers uncordon", "drain": "workers drain",
+	"cordon": "workers cordon", "uncordon": "workers uncordon", "drain": "workers drain", "scale": "workers scale",
 	"certs": "admin certs", "token": "admin token", "ban": "admin ban", "unban": "admin unban",
 	"store": "admin store", "coordinators": "admin coordinators", "finish": "admin finish",
 	"sbatch": "submit", "apply": "submit", "squeue": "list", "sacct": "list", "ps": "list", "scancel": "cancel", "sinfo": "workers",

@@ -64,6 +64,8 @@ type upOptions struct {
 	hosts   []string // see pool.Config.Hosts
 	isLocal bool     // see pool.Config.IsLocal
 	script  string   // the path of the user's launcher
+	// memoryCapacity is pool.Config.MemoryCapacity.
+	memoryCapacity *uint32
 	// keepsWorkers leaves the workers running when the command ends, so that the pool's next process can take them
 	// over.
 	keepsWorkers bool
@@ -245,6 +247,15 @@ func (o *upOptions) poolConfig(id string) pool.Config {
 	}
 	return pool.Config{
 		Name: o.name, ID: id, Launcher: o.cmd.Name(), Kind: kind, Min: o.min, Max: o.max, Hosts: o.hosts, IdleExit: o.idleExit,
+		Capacity: o.capacity(), MemoryCapacity: o.memoryCapacity, DrainWithin: o.worker.DrainWithin,
 		IsLocal: o.isLocal, Args: append(o.workerArgs(), "--label="+protocol.PoolLabel+"="+o.name),
 	}
+}
+
+// capacity returns the most workers that the pool's launcher can run.
+func (o *upOptions) capacity() int {
+	if o.isLocal {
+		return maxLocalWorkers
+	}
+	return cmp.Or(len(o.hosts), maxPoolWorkers)
 }

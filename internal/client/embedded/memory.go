@@ -25,20 +25,26 @@ func DefaultMemory() int64 { return min(FreeMemory(), maxDefaultMemory) }
 // free memory of the machine or of the cgroup, whichever is less. It is rounded down to whole MiB, and
 // is at least 64 MiB.
 func FreeMemory() int64 {
-	free := min(groupMemory(system), availableMemory("/proc/meminfo"))
+	free := min(groupMemory(system), machineMemory("MemAvailable:"))
 	return int64(max(float64(free)*memoryShare, minDefaultMemory)) &^ (1<<20 - 1)
 }
 
-// availableMemory returns how many bytes the machine can allocate without swapping. It returns
-// math.MaxInt64 if the number is unknown. Outside tests, the argument is /proc/meminfo.
-func availableMemory(path string) int64 {
-	file, err := os.Open(path)
+// TotalMemory returns the size of the machine's memory in bytes, or what remains of the cgroup's limit if that is less.
+// The result known is false if neither is available.
+func TotalMemory() (bytes int64, known bool) {
+	bytes = min(groupMemory(system), machineMemory("MemTotal:"))
+	return bytes, bytes != math.MaxInt64
+}
+
+// machineMemory returns a field of /proc/meminfo in bytes, or math.MaxInt64 if the number is unknown.
+func machineMemory(field string) int64 {
+	file, err := os.Open("/proc/meminfo")
 	if err != nil {
 		return math.MaxInt64
 	}
 	defer file.Close()
 	for lines := bufio.NewScanner(file); lines.Scan(); {
-		if fields := strings.Fields(lines.Text()); len(fields) >= 2 && fields[0] == "MemAvailable:" {
+		if fields := strings.Fields(lines.Text()); len(fields) >= 2 && fields[0] == field {
 			if n, err := strconv.ParseInt(fields[1], 10, 64); err == nil {
 				return n << 10
 			}

@@ -1,0 +1,85 @@
+package cli
+
+import (
+	"context"
+	"fmt"
+	"strconv"
+
+	"github.com/spf13/cobra"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/client/cli/settings"
+	"github.com/millrace/millrace/internal/client/view"
+)
+
+func (a *app) scaleCommand() *cobra.Command {
+	request := &pb.ScalePoolRequest{}
+	cmd := &cobra.Command{
+		Use: "scale [N]", Short: "Change the number of workers in a pool",
+		Long: `Resize a pool that millrace up is running. N fixes the number of workers, while
+--min and --max set a range within which the pool follows the jobs' demand.
+Workers above the maximum are drained, beginning with the idle ones.
+
+The command returns once the pool has adopted the new size, without waiting for
+workers to start or exit. The size lasts until millrace up restarts.`,
+		Example: `  millrace workers scale 6
+  millrace workers scale --min 2 --max 20 --pool gpu`,
+		Args: func(_ *cobra.Command, args []string) error { return setFixedSize(request, args) },
+	}
+	bound := func(to **uint32, name, text string) {
+		cmd.Flags().Var(settings.Func("N", func(s string) (err error) {
+			*to, err = parseWorkerCount(s)
+			return err
+		}), name, text)
+	}
+	bound(&request.Min, "min", "keep this many workers without any job (default: unchanged)")
+	bound(&request.Max, "max", "the most workers at once (default: unchanged)")
+	cmd.Flags().StringVar(&request.Pool, "pool", "", "the pool's `name`, if the cluster has several pools")
+	return a.connected(cmd, func(ctx context.Context, conn *connection, _ []string) error {
+		p, err := conn.ScalePool(ctx, request)
+		if err != nil {
+			return conn.callError(ctx, err)
+		}
+		if p.MemoryCapacity != nil && p.GetMax() > p.GetMemoryCapacity() {
+			fmt.Fprintf(a.stderr, "warning: new workers get the same memory limit as the first ones, and the machine has enough memory for only %d. "+
+				"To avoid running out, restart millrace up local with a lower --max-memory.\n", p.GetMemoryCapacity())
+		}
+		if a.json {
+			return a.printJSON(p)
+		}
+		return a.print("pool %s is set to %s\n", view.Plain(p.GetName()), poolSize(int(p.GetMin()), int(p.GetMax())))
+	})
+}
+
+// setFixedSize applies the argument N to a request. It fails unless the user has given either N or a range.
+func setFixedSize(request *pb.ScalePoolRequest, args []string) error {
+	hasRange := request.Min != nil || request.Max != nil
+	if hasRange && len(args) == 0 {
+		return nil
+	}
+	if hasRange || len(args) != 1 {
+		return usage("specify either one number, as in millrace workers scale 6, or a range with --min and --max")
+	}
+	n, err := parseWorkerCount(args[0])
+	if err != nil {
+		return usage("%w", err)
+	}
+	request.Min, request.Max = n, n
+	return nil
+}
+
+func parseWorkerCount(s string) (*uint32, error) {
+	n, err := strconv.ParseUint(s, 10, 32)
+	if err != nil {
+		return nil, fmt.Errorf("%.80q is not a number of workers", s)
+	}
+	return new(uint32(n)), nil
+}
+
+// poolSize describes a pool's range, as in "3 workers" or "0 to 10 workers".
+func poolSize(least, most int) string {
+	if least == most {
+		return view.Count(int64(most), "worker", "workers")
+	}
+	return fmt.Sprintf("%d to %d workers", least, most)
+}

@@ -24,7 +24,6 @@ import (
 const (
 	maxSelected   = 10_000
 	defaultDrain  = 30 * time.Second
-	maxDrain      = 24 * time.Hour
 	maxNamesShown = 8
 )
 
@@ -74,8 +73,8 @@ func drainTime(d *durationpb.Duration) (time.Duration, error) {
 	if d == nil {
 		return defaultDrain, nil
 	}
-	if d.CheckValid() != nil || d.AsDuration() < 0 || d.AsDuration() > maxDrain {
-		return 0, rpc.Errorf(api.Invalid, "the drain timeout is %s; it must be from 0s to %s (--within)", jobspec.FormatDuration(d.AsDuration()), jobspec.FormatDuration(maxDrain))
+	if d.CheckValid() != nil || d.AsDuration() < 0 || d.AsDuration() > protocol.MaxDrain {
+		return 0, rpc.Errorf(api.Invalid, "the drain timeout is %s; it must be from 0s to %s (--within)", jobspec.FormatDuration(d.AsDuration()), jobspec.FormatDuration(protocol.MaxDrain))
 	}
 	return d.AsDuration(), nil
 }

@@ -124,7 +124,7 @@ func (p *Pool) step(ctx context.Context) string {
 	if name := answer.GetWorkerToReplace(); name != "" {
 		p.retire(ctx, replaceWithin, name)
 	}
-	p.retire(ctx, p.config.DrainWithin, answer.GetExcessWorkers()...)
+	p.retire(ctx, min(p.config.DrainWithin, protocol.MaxDrain), answer.GetExcessWorkers()...)
 	if r := answer.GetRequested(); r != nil {
 		s.scaled(time.Now(), int(r.GetMin()), int(r.GetMax()))
 	}

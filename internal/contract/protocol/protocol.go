@@ -5,6 +5,7 @@ package protocol
 import (
 	"cmp"
 	"strings"
+	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -28,6 +29,9 @@ const MaxInlineFiles = 1_000
 
 // PoolLabel is the label whose value is the name of a worker's pool.
 const PoolLabel = "pool"
+
+// MaxDrain is the longest time for which a client may ask a worker to drain.
+const MaxDrain = 24 * time.Hour
 
 const (
 	// MaxHostBytes limits the name of a worker's host. An ssh host may include a user and a port.

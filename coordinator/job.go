@@ -38,6 +38,7 @@ type job struct {
 	subscribers map[*subscriber]struct{}
 	// sessions are the sessions of the workers that may hold data for this job (see session.known).
 	sessions []*session
+	logFlush *logFlush // nil unless the job has ended and a worker has yet to flush its log
 	decoded
 }
 
@@ -263,6 +264,7 @@ func (l *leader) stageEnded(e ledger.StageEnded) {
 func (l *leader) jobEnded(e ledger.JobEnded) {
 	l.housekeeping.cleanUp(e)
 	l.c.overflows.Forget(uint64(e.Job))
+	l.expectLogFlush(e.Job)
 	l.tellAllJobEnded(e.Job)
 	view, err := l.view(e.Job)
 	if err != nil {

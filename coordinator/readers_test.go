@@ -16,6 +16,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/rpc"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/internal/storage/store/output"
 	"github.com/millrace/millrace/internal/tests/must"
@@ -213,24 +214,51 @@ func TestAReaderKeepsAJobThatRestarted(t *testing.T) {
 	})
 }
 
-func TestFollowedLogsIncludeTheLastPageOfAJobThatJustEnded(t *testing.T) {
-	for _, jump := range []time.Duration{0, year} {
-		clock := &wrongClock{}
-		clock.Store(int64(-jump))
-		inWorld(t, clock.in(Config{}), func(w *world) {
-			w.submit("")
-			clock.Store(0)
-			id := w.endedJob()
-			page := output.Single(plan.Marshal(&pb.LogPage{Entries: []*pb.LogEntry{{Worker: "w1"}}}))
-			late := time.AfterFunc(pollEvery/2, func() { must.OK(w, w.store.Create(w.ctx, output.LogPrefix(2)+"page", bytes.NewReader(page))) })
-			defer late.Stop()
-			pages := 0
-			for _, err := range w.client.Logs(w.ctx, id, true) {
-				must.OK(w, err)
-				pages++
+// The durations below are exact, because the test's clock advances only while every goroutine is blocked.
+func TestFollowedLogsEndWhenTheWorkersHaveFlushed(t *testing.T) {
+	for _, c := range []struct {
+		name         string
+		followsEarly bool
+		confirms     string
+		want         time.Duration
+	}{
+		{"follows a running job", true, "w1", 0},
+		{"follows an ended job", false, "w1", 0},
+		{"only an uninvolved worker confirms", true, "idle", flushWithin},
+	} {
+		inWorld(t, Config{}, func(w *world) {
+			fleet := map[string]*fakeWorker{"w1": w.attach("w1", 1), "idle": w.attach("idle", 1)}
+			f := fleet["w1"]
+			id := w.submit("").GetId()
+			f.credit(2)
+			f.plan(planOf(1))
+			read := make(chan int, 1)
+			follow := func() {
+				pages := 0
+				for _, err := range w.client.Logs(w.ctx, id, true) {
+					if err != nil {
+						w.Errorf("%s: %v", c.name, err)
+					}
+					pages++
+				}
+				read <- pages
 			}
-			if pages != 1 {
-				t.Errorf("after the clock jumped by %v: got %d pages, want 1", jump, pages)
+			if c.followsEarly {
+				go follow()
+				synctest.Wait()
+			}
+			f.done(f.grant(), "a")
+			w.waitForState(id, pb.JobState_JOB_STATE_DONE)
+			ended := time.Now()
+			if !c.followsEarly {
+				go follow()
+			}
+			synctest.Wait()
+			page := output.Single(plan.Marshal(&pb.LogPage{Entries: []*pb.LogEntry{{Worker: "w1"}}}))
+			must.OK(w, w.store.Create(w.ctx, output.LogPrefix(1)+"page", bytes.NewReader(page)))
+			fleet[c.confirms].send(&workpb.SessionRequest{FlushedLogs: []uint64{1, 1, 99}})
+			if pages := <-read; pages != 1 || time.Since(ended) != c.want {
+				w.Errorf("%s: got %d pages after %v, want 1 after %v", c.name, pages, time.Since(ended), c.want)
 			}
 		})
 	}
@@ -239,6 +267,10 @@ func TestFollowedLogsIncludeTheLastPageOfAJobThatJustEnded(t *testing.T) {
 func TestRemovedLogsEndTheirReadWithAnError(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		id := w.submit("").GetId()
+		// This worker never flushes its log, so the read is still open when the job is removed.
+		f := w.attach("w1", 1)
+		f.credit(1)
+		f.grant()
 		page := output.Single(plan.Marshal(&pb.LogPage{Entries: []*pb.LogEntry{{Worker: "w1"}}}))
 		must.OK(w, w.store.Create(w.ctx, output.LogPrefix(1)+"page", bytes.NewReader(page)))
 		var last error

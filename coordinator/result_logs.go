@@ -17,8 +17,12 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/output"
 )
 
-// pollEvery is how often the store is checked for new log pages.
+// pollEvery is how often the store is checked for new log pages while a job is running.
 const pollEvery = time.Second
+
+// flushWithin limits how long after a job's end a reader waits for the last log pages, so that a frozen or
+// disconnected worker can't block the job's client.
+const flushWithin = time.Second
 
 // maxLogPage is the size of the largest log page, in bytes.
 const maxLogPage = 1 << 20
@@ -39,36 +43,94 @@ func (s *jobService) ReadLogs(r *pb.ReadLogsRequest, stream grpc.ServerStreaming
 // Remembering only the last name would not work, because workers' clocks differ and a new page may sort before an
 // old page.
 func (l *leader) readLogs(ctx context.Context, id plan.JobID, w *subscriber, follow bool, pass func(*pb.ReadLogsResponse) error) error {
-	type end struct {
-		over bool
-		ago  time.Duration
-	}
-	ended, err := askJob(ctx, l, id, func(sj *state.Job) (end, error) { return end{sj.Phase.Over(), l.now.Sub(sj.Ended)}, nil })
-	// If the job has only just ended, give the workers time to write their last pages.
-	if follow && ended.over {
-		<-time.After(pollEvery - ended.ago)
-	}
+	over, err := askJob(ctx, l, id, func(sj *state.Job) (bool, error) { return sj.Phase.Over(), nil })
 	passed := make(map[string]bool)
-	for last := ended.over || !follow; err == nil; {
-		if err = l.passLogs(ctx, id, passed, pass); err != nil || last {
+	for follow && !over && err == nil {
+		if err = l.passLogs(ctx, id, passed, pass); err != nil {
 			break
 		}
-		look := time.NewTimer(pollEvery)
 		select {
-		case <-look.C:
-		// The job has ended, but the workers need time to write their last pages.
+		case <-time.After(pollEvery):
 		case <-w.ended:
-			<-look.C
-			last = true
+			over = true
 		case <-ctx.Done():
 			err = context.Cause(ctx)
 		}
+	}
+	if follow && err == nil {
+		err = l.awaitLogFlush(ctx, id)
+	}
+	if err == nil {
+		err = l.passLogs(ctx, id, passed, pass)
 	}
 	// Check that the job still exists. If it was removed, pages may have been skipped without an error.
 	return l.orChanged(ctx, err, func() error {
 		_, err := l.find(id)
 		return err
 	})
+}
+
+// logFlush tracks the workers that may still write log pages of an ended job.
+//
+// Workers buffer their logs, and programs may print while they exit, so the log is incomplete when the job ends. Each
+// worker that is notified of the end stops the job's programs, writes its last page if it has one, and then confirms
+// with SessionRequest.flushed_logs. This state is not durable, which means that a new leader waits for no worker.
+type logFlush struct {
+	pending map[plan.WorkerID]bool
+	done    chan struct{} // closed when pending becomes empty
+	began   time.Time
+}
+
+// expectLogFlush starts to track the connected workers of a job that has just ended.
+func (l *leader) expectLogFlush(id plan.JobID) {
+	j := l.jobs[id]
+	if j == nil {
+		return
+	}
+	pending := map[plan.WorkerID]bool{}
+	for _, s := range j.sessions {
+		if l.sessions[s.worker] == s {
+			pending[s.worker] = true
+		}
+	}
+	if len(pending) > 0 {
+		j.logFlush = &logFlush{pending: pending, done: make(chan struct{}), began: time.Now()}
+	}
+}
+
+// logFlushed records that a worker has written all its log pages of a job.
+func (l *leader) logFlushed(worker plan.WorkerID, id plan.JobID) {
+	j := l.jobs[id]
+	if j == nil || j.logFlush == nil {
+		return
+	}
+	delete(j.logFlush.pending, worker)
+	if len(j.logFlush.pending) == 0 {
+		close(j.logFlush.done)
+		j.logFlush = nil
+	}
+}
+
+// awaitLogFlush waits until the log of an ended job is complete, or flushWithin has passed since the job's end.
+func (l *leader) awaitLogFlush(ctx context.Context, id plan.JobID) error {
+	// The caller has already seen the job's end, so this question needn't wait for the coordinator's log.
+	flush, err := askAgain(allowingStale(ctx, true), l, func() (*logFlush, error) {
+		j, err := l.find(id)
+		if err != nil {
+			return nil, err
+		}
+		return j.logFlush, nil
+	})
+	if err != nil || flush == nil {
+		return err
+	}
+	select {
+	case <-flush.done:
+	case <-time.After(flushWithin - time.Since(flush.began)):
+	case <-ctx.Done():
+		return context.Cause(ctx)
+	}
+	return nil
 }
 
 // passLogs sends the pages that were not sent yet.

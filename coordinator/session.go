@@ -164,7 +164,7 @@ func (l *leader) readSession(ctx context.Context, s *session, stream sessionStre
 // owner.
 func (l *leader) handleRequest(ctx context.Context, s *session, request *workpb.SessionRequest) error {
 	events := wire.Events(s.worker, s.number, request)
-	if len(events) == 0 {
+	if len(events) == 0 && len(request.GetFlushedLogs()) == 0 {
 		return nil
 	}
 	return l.post(ctx, func() {
@@ -177,6 +177,9 @@ func (l *leader) handleRequest(ctx context.Context, s *session, request *workpb.
 		l.noteFullDisk(s.worker, request.GetOutcomes())
 		for _, o := range request.GetOutcomes() {
 			l.warn(s.worker, o)
+		}
+		for _, job := range request.GetFlushedLogs() {
+			l.logFlushed(s.worker, plan.JobID(job))
 		}
 		for _, e := range events {
 			l.step(e)

@@ -21,6 +21,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/command"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
+	"github.com/millrace/millrace/internal/storage/store/output"
 	"github.com/millrace/millrace/internal/storage/store/remote"
 	"github.com/millrace/millrace/worker/agent"
 )
@@ -224,6 +225,26 @@ func TestALeaseFromGrantToAcknowledgement(t *testing.T) {
 	h.stop()
 	if left, _ := os.ReadDir(h.folder); len(left) > 0 {
 		t.Errorf("the worker left %v behind", left)
+	}
+}
+
+func TestAWorkerConfirmsThatAnEndedJobsLogIsStored(t *testing.T) {
+	for script, want := range map[string]int{"cat": 0, "cat; echo last >&2": 1} {
+		b, h := start(t)
+		defer h.stop()
+		hear(t, b, attach)
+		b.says <- answer()
+		b.says <- work(1, "sh", "-c", script)
+		hear(t, b, outcome)
+		b.says <- &workpb.SessionResponse{EndedJobs: []uint64{1}}
+		hear(t, b, func(r *workpb.SessionRequest) (bool, bool) { return true, slices.Contains(r.GetFlushedLogs(), 1) })
+		pages := 0
+		for range b.store.List(t.Context(), output.LogPrefix(1), "") {
+			pages++
+		}
+		if pages != want {
+			t.Errorf("%s: the store contains %d log pages, want %d", script, pages, want)
+		}
 	}
 }
 

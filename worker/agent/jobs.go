@@ -2,6 +2,7 @@ package agent
 
 import (
 	"context"
+	"errors"
 	"maps"
 	"slices"
 
@@ -144,9 +145,26 @@ func (a *Agent) startCleanup(c *cleanup) {
 	a.verified.Delete(c.job)
 	a.workers.Go(func() {
 		defer close(c.done)
-		if err := a.runner.EndJob(c.job, c.contexts...); err != nil {
+		// Programs may print while they exit, so close the steps before the log. The files come last, because the
+		// job's client is waiting for the log.
+		closeErr := a.runner.CloseSteps(c.job)
+		a.flushLog(c.job)
+		if err := errors.Join(closeErr, a.runner.EndJob(c.job, c.contexts...)); err != nil {
 			a.log.Warn("files of a job could not be removed", "job", c.job, "error", err)
 		}
+	})
+}
+
+// flushLog writes the rest of an ended job's log in the background, and then notifies the coordinator.
+func (a *Agent) flushLog(job uint64) {
+	wait := a.runner.Logs.End(job)
+	a.workers.Go(func() {
+		wait()
+		a.post(func() {
+			if a.machine.Attached() {
+				a.link.queue(func(request *workpb.SessionRequest) { request.FlushedLogs = append(request.FlushedLogs, job) })
+			}
+		})
 	})
 }
 

@@ -111,15 +111,19 @@ func NewRunner(config Config) *Runner {
 // Close closes the steps of all jobs. No attempt may be running.
 func (r *Runner) Close() error { return r.stages.close(func(stageKey, *stage) bool { return true }) }
 
+// CloseSteps closes an ended job's steps, and waits for their programs to exit. No attempt of the job may be running.
+func (r *Runner) CloseSteps(job uint64) error {
+	return r.stages.close(func(key stageKey, _ *stage) bool { return key.job == job })
+}
+
 // EndJob closes an ended job's steps, and removes its uncommitted output files. No attempt of the job may be
 // running. The caller must pass all contexts of the job, because each retry has its own files.
 func (r *Runner) EndJob(number uint64, contexts ...*workpb.JobContext) error {
-	err := r.stages.close(func(key stageKey, _ *stage) bool { return key.job == number })
+	err := r.CloseSteps(number)
 	r.starts.Forget(number)
 	r.spool.Forget(number)
 	r.stored.Forget(number)
 	r.values.Delete(number)
-	r.Logs.End(number)
 	if r.Holder != nil {
 		r.Holder.EndJob(number)
 	}

@@ -332,7 +332,7 @@ func (r *run) followOnCluster(ctx context.Context, job *pb.Job, cancelOnInterrup
 }
 
 // mayHaveLogs reports whether the job may run a program that writes log lines. For other jobs, such as
-// SQL queries, the runner doesn't fetch logs, because waiting for the last log lines takes a second.
+// SQL queries, the runner doesn't fetch logs, which saves listing the store and waiting for the workers.
 func (r *run) mayHaveLogs() bool {
 	if r.spec == nil || r.spec.GetFollow() != nil {
 		return true

@@ -69,6 +69,7 @@ type jobLog struct {
 	size    int
 	lost    *pb.LogEntry // a notice that text was lost, to put at the start of the next page
 	due     *time.Timer
+	writing sync.WaitGroup // the writes of this job's pages
 }
 
 // New returns a worker's Writer, which writes to a store.
@@ -148,17 +149,21 @@ func sameAttempt(a, b *pb.LogEntry) bool {
 	return a.GetBatch() == b.GetBatch() && a.GetAttempt() == b.GetAttempt() && a.GetStage() == b.GetStage()
 }
 
-// End flushes the log of a job that has ended, and forgets the job.
-func (w *Writer) End(job uint64) {
+// End flushes the log of a job that has ended, and forgets the job. It returns a function that waits until each of
+// the job's pages is stored or lost.
+func (w *Writer) End(job uint64) (wait func()) {
 	if w == nil {
-		return
+		return func() {}
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if c := w.jobs[job]; c != nil {
-		delete(w.jobs, job)
-		w.write(c)
+	c := w.jobs[job]
+	if c == nil {
+		return func() {}
 	}
+	delete(w.jobs, job)
+	w.write(c)
+	return c.writing.Wait
 }
 
 // Close flushes all logs, and waits up to closeWithin for the writes. Later text is discarded.
@@ -206,7 +211,9 @@ func (w *Writer) write(c *jobLog) {
 	name := output.LogName(c.job, time.Now(), strings.ToLower(rand.Text()[:8]))
 	w.bytes += len(page)
 	ctx := remote.WithLease(w.ctx, c.lease)
+	c.writing.Add(1)
 	w.writing.Go(func() {
+		defer c.writing.Done()
 		ctx, cancel := context.WithTimeout(ctx, writeWithin)
 		defer cancel()
 		err := w.store.Create(ctx, name, bytes.NewReader(output.Single(page)))

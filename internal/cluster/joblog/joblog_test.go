@@ -112,8 +112,8 @@ func TestLostOutputLeavesANotice(t *testing.T) {
 			t.Errorf("after the outage: got %q, want %q", text, want)
 		}
 		b.Append(leaseOf(1), "1", 6, 1, []byte("after\n"))
-		b.End(1)
-		synctest.Wait()
+		wait := b.End(1)
+		wait()
 		if text, _ := said(t, in, 1); text != want+"w1 1/6#1: after\n" {
 			t.Errorf("at the end: got %q, want one more line", text)
 		}

@@ -167,7 +167,10 @@ type SessionRequest struct {
 	Permits []*Permits `protobuf:"bytes,8,rep,name=permits,proto3" json:"permits,omitempty"`
 	// Answers to SessionResponse.hand_over. Each output that the worker has held for these jobs is now in
 	// the store, or lost.
-	HandedOver    []uint64 `protobuf:"varint,330,rep,packed,name=handed_over,json=handedOver,proto3" json:"handed_over,omitempty"`
+	HandedOver []uint64 `protobuf:"varint,330,rep,packed,name=handed_over,json=handedOver,proto3" json:"handed_over,omitempty"`
+	// Answers to SessionResponse.ended_jobs and stopped_jobs. The programs of these jobs have exited, and
+	// the worker has finished writing their logs to the store.
+	FlushedLogs   []uint64 `protobuf:"varint,331,rep,packed,name=flushed_logs,json=flushedLogs,proto3" json:"flushed_logs,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -261,6 +264,13 @@ func (x *SessionRequest) GetPermits() []*Permits {
 func (x *SessionRequest) GetHandedOver() []uint64 {
 	if x != nil {
 		return x.HandedOver
+	}
+	return nil
+}
+
+func (x *SessionRequest) GetFlushedLogs() []uint64 {
+	if x != nil {
+		return x.FlushedLogs
 	}
 	return nil
 }
@@ -3209,7 +3219,7 @@ var File_millrace_work_v1_session_proto protoreflect.FileDescriptor
 
 const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\n" +
-	"\x1emillrace/work/v1/session.proto\x12\x10millrace.work.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x18millrace/v1/status.proto\x1a\x1bmillrace/work/v1/plan.proto\"\x88\x03\n" +
+	"\x1emillrace/work/v1/session.proto\x12\x10millrace.work.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x18millrace/v1/status.proto\x1a\x1bmillrace/work/v1/plan.proto\"\xac\x03\n" +
 	"\x0eSessionRequest\x120\n" +
 	"\x06attach\x18\x01 \x01(\v2\x18.millrace.work.v1.AttachR\x06attach\x120\n" +
 	"\x06credit\x18\x02 \x01(\v2\x18.millrace.work.v1.CreditR\x06credit\x125\n" +
@@ -3221,7 +3231,8 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"last_piece\x18\a \x01(\bR\tlastPiece\x123\n" +
 	"\apermits\x18\b \x03(\v2\x19.millrace.work.v1.PermitsR\apermits\x12 \n" +
 	"\vhanded_over\x18\xca\x02 \x03(\x04R\n" +
-	"handedOver\"F\n" +
+	"handedOver\x12\"\n" +
+	"\fflushed_logs\x18\xcb\x02 \x03(\x04R\vflushedLogs\"F\n" +
 	"\aPermits\x12\x10\n" +
 	"\x03job\x18\x01 \x01(\x04R\x03job\x12\x14\n" +
 	"\x05calls\x18\x02 \x01(\rR\x05calls\x12\x13\n" +

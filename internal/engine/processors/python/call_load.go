@@ -80,7 +80,7 @@ func (t *talk) joinCommon() bool {
 	return true
 }
 
-// borrow takes a process from the pool. A newly started process is sent the tables and the module.
+// borrow takes a process from the pool. A newly started process is sent the runner, the tables and the module.
 func (t *talk) borrow() (*process, error) {
 	warm, err := t.pool.Borrow(t.attempt, t.in)
 	if err != nil {
@@ -89,10 +89,17 @@ func (t *talk) borrow() (*process, error) {
 	if p, ok := warm.State.(*process); ok {
 		return p, nil
 	}
-	p := newProcess(t.pool, warm)
+	key := t.runnerKey()
+	p := newProcess(t.pool, warm, key)
 	warm.State = p
 	p.loaded = p.expect(t.attempt)
 	err = p.send(t.ctx, p.loaded, func(to io.Writer) error {
+		if err := writeFrame(to, 'P', 0, []byte(t.runner)); err != nil {
+			return err
+		}
+		if err := writeFrame(to, 'K', 0, compiledRunners.get(key)); err != nil {
+			return err
+		}
 		if err := t.sendTables(to); err != nil {
 			return err
 		}

@@ -3,6 +3,8 @@
 #
 # A frame starts with a letter, the number of its request, and the length of its content.
 # The worker sends:
+#   P  the source of this program, which boot.py reads
+#   K  its cached bytecode, if any; boot.py answers with a frame K, which is empty unless it had to compile
 #   N  a table's name, pickled; the frames C up to the next N or M have its records
 #   M  the request to load the module, with pickled settings; its answer counts one call if the function is async
 #   C  the request to call the function for each record; a pickled list of pickled groups

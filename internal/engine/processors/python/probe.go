@@ -16,15 +16,13 @@ const probeWithin = time.Minute
 // module only if that is allowed and the syntax alone doesn't show the answer. If the module fails to load, the
 // function counts as not async, because the module may still load on the workers that run its batches.
 func IsAsync(ctx context.Context, a *processor.Attempt, step *workpb.PythonStep, in *box.Box, mayImport bool) (bool, error) {
-	program := Command(step)
 	start := "main(Probe)"
 	if mayImport {
 		start = "Probe.may_import = True\n" + start
 	}
-	program.Argv[2] = definitions(step) + start
 	ctx, cancel := context.WithTimeout(ctx, probeWithin)
 	defer cancel()
-	t := &talk{function: newFunction(step, program, in), ctx: ctx, attempt: a}
+	t := &talk{function: newFunction(step, start, in), ctx: ctx, attempt: a}
 	defer t.Close()
 	p, err := t.borrow()
 	if err != nil {

@@ -34,6 +34,8 @@ type process struct {
 	users   map[*talk]bool // the batches that use the process; guarded by function.mu
 	retired atomic.Bool    // the process gets no new requests, and ends when its last user leaves
 
+	runnerKey runnerKey // where the process's bytecode is cached
+
 	questions atomic.Int32 // the number of unanswered requests for file content (F frames)
 
 	writing sync.Mutex
@@ -60,8 +62,9 @@ type answer struct {
 	fault     *fault // set if the call after the successful ones failed
 }
 
-func newProcess(pool command.Pool, warm *command.Warm) *process {
+func newProcess(pool command.Pool, warm *command.Warm, key runnerKey) *process {
 	p := &process{Warm: warm, to: bufio.NewWriterSize(warm.Stdin(), blockBytes/2), users: map[*talk]bool{}, open: map[uint32]*answer{}}
+	p.runnerKey = key
 	go p.listen(pool)
 	return p
 }
@@ -159,7 +162,9 @@ func (p *process) post(_ context.Context, a *answer, frames func(io.Writer) erro
 
 // listen reads answers until the process ends.
 func (p *process) listen(pool command.Pool) {
-	for p.readFrame() {
+	// Bytecode is valid only in the first frame, because the job's code could forge any later one.
+	for valid := p.readFrame("K"); valid; {
+		valid = p.readFrame("RSFD")
 	}
 	p.retired.Store(true)
 	exit := pool.Exit(p.Warm)
@@ -170,15 +175,15 @@ func (p *process) listen(pool command.Pool) {
 }
 
 // readFrame reads the next frame, and adds it to the answer of its request. It returns false if there is no valid
-// frame.
-func (p *process) readFrame() bool {
+// frame with one of the given letters.
+func (p *process) readFrame(letters string) bool {
 	var header [headerBytes]byte
 	if _, err := io.ReadFull(p.Stdout(), header[:]); err != nil {
 		return false
 	}
 	letter := header[0]
 	size := binary.LittleEndian.Uint64(header[5:])
-	if !strings.ContainsRune("RSFD", rune(letter)) || letter == 'D' && size < doneBytes {
+	if !strings.ContainsRune(letters, rune(letter)) || letter == 'D' && size < doneBytes {
 		return false
 	}
 	var content []byte
@@ -192,6 +197,8 @@ func (p *process) readFrame() bool {
 	defer p.mu.Unlock()
 	request := binary.LittleEndian.Uint32(header[1:])
 	switch a := p.open[request]; {
+	case letter == 'K':
+		compiledRunners.put(p.runnerKey, content)
 	case letter == 'F':
 		return p.sendContent(request, a)
 	case a == nil: // no batch waits for this answer any more

@@ -41,6 +41,8 @@ import (
 
 // These are the source files of the Python program that calls the user's function.
 var (
+	//go:embed boot.py
+	bootCode string
 	//go:embed runner.py
 	startCode string
 	//go:embed results.py
@@ -64,7 +66,7 @@ var (
 )
 
 // definitions returns the Python program for a step, without the code that starts the program. It includes only
-// the parts that the step needs, because every new process has to compile the program.
+// the parts that the step needs, because every new process has to load the program.
 func definitions(step *workpb.PythonStep) string {
 	code := startCode + resultsCode + callsCode + modulesCode + fmt.Sprintf("HELPERS = on_demand(%q, %q)\n", helpers, argumentsCode)
 	if o := step.GetOptions(); jobspec.KeepsRecords(o) || len(o.GetInputs()) > 0 {
@@ -90,22 +92,26 @@ func definitions(step *workpb.PythonStep) string {
 
 // Command returns the program that a step runs, so that it can be checked against --allow-command.
 func Command(step *workpb.PythonStep) *workpb.CommandStep {
-	interpreter := jobspec.PythonInterpreter(step.GetOptions())
+	return &workpb.CommandStep{
+		Argv:    []string{jobspec.PythonInterpreter(step.GetOptions()), "-c", bootCode},
+		Options: &pb.CommandOptions{Warm: true, Env: step.GetOptions().GetEnv()},
+	}
+}
+
+// New returns the step that calls a Python function. The step's processes run in the given box.
+func New(step *workpb.PythonStep, in *box.Box) processor.Step {
 	start := "main(Serial)"
 	if jobspec.SharesProcess(step) {
 		start = "main(Shared)"
 	} else if jobspec.HasState(step.GetOptions()) {
 		start = "main(Stateful)"
 	}
-	return &workpb.CommandStep{Argv: []string{interpreter, "-c", definitions(step) + start}, Options: &pb.CommandOptions{Warm: true, Env: step.GetOptions().GetEnv()}}
+	return newFunction(step, start, in)
 }
 
-// New returns the step that calls a Python function. The step's processes run in the given box.
-func New(step *workpb.PythonStep, in *box.Box) processor.Step {
-	return newFunction(step, Command(step), in)
-}
-
-func newFunction(step *workpb.PythonStep, program *workpb.CommandStep, in *box.Box) *function {
+// newFunction returns a step whose runner ends with the Python statements in start.
+func newFunction(step *workpb.PythonStep, start string, in *box.Box) *function {
+	program := Command(step)
 	// Set PYTHONSAFEPATH, because newer versions of Python import modules before the runner can clean the import
 	// path.
 	program.Options.Env = map[string]string{"PYTHONSAFEPATH": "1"}
@@ -127,6 +133,9 @@ func newFunction(step *workpb.PythonStep, program *workpb.CommandStep, in *box.B
 		shared:  in != nil,
 	}
 	f.afterProgram = step.GetAfterProgram()
+	f.runner = definitions(step) + start
+	f.interpreter = program.Argv[0]
+	f.user = in.User()
 	f.unused = step.GetUnused()
 	f.sandboxed = in.Sandboxed()
 	if f.options.GetFilter() {
@@ -171,6 +180,10 @@ type function struct {
 	asJSON       bool             // undeclared results are written as JSON lines
 	afterProgram bool             // see workpb.PythonStep.AfterProgram
 	unused       []string         // the declared columns that no later stage uses
+
+	runner      string // the source of the Python program that calls the function
+	interpreter string
+	user        string // the job's owner; empty unless the worker is shared
 
 	pool       command.Pool
 	grace      time.Duration // timeoutGrace, except in tests

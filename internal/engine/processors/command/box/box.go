@@ -75,6 +75,7 @@ type Box struct {
 	system []string // bwrap's arguments for namespaces and system folders
 	data   []string // bwrap's arguments for data roots, Read and Programs
 	etc    *etcCopy // nil without a sandbox, and while Open tests the sandbox
+	user   string   // the user that was passed to For
 	cache  string   // the cache folder of the user that was passed to For
 	groups groups
 

@@ -18,6 +18,7 @@ func (b *Box) For(user string, gpus []string) *Box {
 		return nil
 	}
 	own := *b
+	own.user = user
 	if len(gpus) > 0 {
 		own.data = slices.Concat(own.data, readable(gpu.Files()))
 	}
@@ -26,6 +27,14 @@ func (b *Box) For(user string, gpus []string) *Box {
 		own.data = slices.Concat(own.data, []string{"--bind", own.cache, own.cache})
 	}
 	return &own
+}
+
+// User returns the user that was passed to For. It returns "" for a nil Box.
+func (b *Box) User() string {
+	if b == nil {
+		return ""
+	}
+	return b.user
 }
 
 // openCache creates the folder that contains each user's cache folder. If that fails, programs run without a

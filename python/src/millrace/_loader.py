@@ -35,9 +35,9 @@ def load(version: str, inline: str, attached: str) -> tuple[Any, list[object]]:
     parcel = _pickle.loads(read(attached) if attached else zlib.decompress(binascii.a2b_base64(inline)))
     is_callers = parcel["interpreter"] == sys.executable
     sys.path[:] = parcel["path"] + sys.path if is_callers else sys.path + parcel["path"]
-    sys.meta_path.insert(0, Importer(parcel["modules"]))
+    sys.meta_path[:0] = SOURCES, Importer(parcel["modules"])
     for path, text in parcel["sources"].items():
-        remember(path, text)
+        SOURCES.remember(path, text)
     unpickler = _pickle.Unpickler(io.BytesIO(parcel["pickles"]))
     (function, args, kwargs, _), shared, script = (unpickler.load() for _ in range(3))
     vars(sys.modules["__main__"]).update(script)  # pickle looks there, as for a Pool in the function
@@ -77,11 +77,40 @@ class Reload:
         return exec, (scope["text"] + "\nload(*arguments)", scope)
 
 
-def remember(path: str, text: str) -> None:
-    """Gives traces the lines of a file or a notebook cell that only the caller has."""
-    import linecache
+class Sources:
+    """Gives traces the lines of the files and notebook cells that only the caller has.
 
-    linecache.cache[path] = (len(text), None, [line + "\n" for line in text.split("\n")], path)
+    The lines belong in the module linecache, which is slow to import and which most processes never need.
+    This import hook therefore holds them until something else imports that module.
+    """
+
+    def __init__(self) -> None:
+        self.entries: dict[str, object] = {}
+        self.loader: Any = None
+
+    def remember(self, path: str, text: str) -> None:
+        cache = getattr(sys.modules.get("linecache"), "cache", self.entries)
+        cache[path] = (len(text), None, [line + "\n" for line in text.split("\n")], path)
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> Any:
+        if name != "linecache":
+            return None
+        for finder in sys.meta_path[sys.meta_path.index(self) + 1 :]:
+            if spec := finder.find_spec(name, None):
+                self.loader, spec.loader = spec.loader, self  # type: ignore[assignment]
+                return spec
+        return None
+
+    def create_module(self, spec: object) -> None:
+        return None
+
+    def exec_module(self, module: Any) -> None:
+        module.__loader__ = module.__spec__.loader = self.loader
+        self.loader.exec_module(module)
+        getattr(module, "cache", {}).update(self.entries)  # a module of the user's may hide Python's
+
+
+SOURCES = Sources()
 
 
 class Importer:
@@ -107,7 +136,7 @@ class Importer:
         from importlib.util import decode_source
 
         path, source = self.modules[module.__name__]
-        remember(path, decode_source(source))
+        SOURCES.remember(path, decode_source(source))
         exec(compile(source, path, "exec", dont_inherit=True), vars(module))
 
 

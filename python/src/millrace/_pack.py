@@ -25,6 +25,8 @@ PROTOCOL = 5
 _LARGE_BYTES = 10_000_000
 _SEARCH_DEPTH, _SEARCH_WIDTH = 8, 1000  # of the search for a variable
 _CACHED_FUNCTION: Any = type(functools.cache(len))
+# The pickle of a function calls these helpers of cloudpickle; see `_reduce_helper`.
+_HELPERS = {"_make_function", "_function_setstate", "_make_cell", "_make_empty_cell", "subimport"}
 _ADVICE = "Make it in the __init__ of a class, and pass the class: each process then makes its own."
 SAME_NUMBERS = (
     "is a random generator, so every process draws the same numbers from its copy. "
@@ -76,6 +78,8 @@ class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc]
         if kind is CodeType:  # cloudpickle drops the file's name
             self.code.append(value)
             return marshal.loads, (marshal.dumps(value),)
+        if kind is FunctionType and (helper := _reduce_helper(value)):
+            return helper
         if issubclass(kind, self._generators):
             for module, (_, name) in _GENERATORS.items():
                 if getattr(sys.modules.get(module), name, None) is value:
@@ -105,6 +109,23 @@ class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc]
         elif kind is FunctionType and imported(value.__code__):  # an import may be relative
             self.imports.add(value.__globals__.get("__package__") or "")
         return reduced
+
+
+def _reduce_helper(function: FunctionType) -> Any:
+    """Pickles a helper of cloudpickle by value, and returns None for any other function.
+
+    A worker can then load a plain function without importing cloudpickle, which takes longer than starting
+    Python. If a later version of a helper needs other globals, the worker imports it as usual.
+    """
+    if function.__name__ not in _HELPERS or function.__module__ != "cloudpickle.cloudpickle":
+        return None
+    if function.__name__.endswith("_cell"):
+        return eval, ("__import__('types').CellType", {})
+    if not variables(function).keys() <= {"sys", "types", "__builtins__"}:
+        return None
+    scope = "dict(sys=__import__('sys'), types=__import__('types'), __builtins__=__builtins__)"
+    expression = f"type(lambda: 0)(__import__('marshal').loads(code), {scope})"
+    return eval, (expression, {"code": marshal.dumps(function.__code__)})
 
 
 def _is_importable(function: Any) -> bool:

@@ -164,6 +164,7 @@ func (j *job) context(stage int, sj, old *state.Job) (c *workpb.JobContext, body
 	}
 	if stage == 0 {
 		c.Plan = earlierPlan(sj, old)
+		c.PlainFunctions = sj.Settings.PlainFunctions
 		c.Widenings = sj.RestartedBy.GetWidenings()
 		c.Groups = slices.DeleteFunc(slices.Clone(sj.Settings.Groups), func(name string) bool { return !utf8.ValidString(name) })
 		// A retry uses a file list only if the first plan did, so that the two plans can be compared.

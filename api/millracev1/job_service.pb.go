@@ -1012,9 +1012,12 @@ type SubmitJobRequest struct {
 	RealPaths map[string]string `protobuf:"bytes,12,rep,name=real_paths,json=realPaths,proto3" json:"real_paths,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// The client will replace an existing file with the result. Without limits.max_bad, a failed run of a
 	// program then fails the job.
-	ReplacesFile  bool `protobuf:"varint,13,opt,name=replaces_file,json=replacesFile,proto3" json:"replaces_file,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	ReplacesFile bool `protobuf:"varint,13,opt,name=replaces_file,json=replacesFile,proto3" json:"replaces_file,omitempty"`
+	// The client has determined that none of the job's Python functions is async, so the planner doesn't start an
+	// interpreter to find out. If a function is async after all, its calls don't overlap, and the job gets a note.
+	PlainFunctions bool `protobuf:"varint,14,opt,name=plain_functions,json=plainFunctions,proto3" json:"plain_functions,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *SubmitJobRequest) Reset() {
@@ -1134,6 +1137,13 @@ func (x *SubmitJobRequest) GetRealPaths() map[string]string {
 func (x *SubmitJobRequest) GetReplacesFile() bool {
 	if x != nil {
 		return x.ReplacesFile
+	}
+	return false
+}
+
+func (x *SubmitJobRequest) GetPlainFunctions() bool {
+	if x != nil {
+		return x.PlainFunctions
 	}
 	return false
 }
@@ -4089,7 +4099,7 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x05raced\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x05raced\x123\n" +
 	"\arefused\x18\x05 \x01(\v2\x19.google.protobuf.DurationR\arefused\x12-\n" +
 	"\x04idle\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\x04idle\x12-\n" +
-	"\x04link\x18\a \x01(\v2\x19.google.protobuf.DurationR\x04link\"\xd0\x04\n" +
+	"\x04link\x18\a \x01(\v2\x19.google.protobuf.DurationR\x04link\"\xf9\x04\n" +
 	"\x10SubmitJobRequest\x12(\n" +
 	"\x04spec\x18\x01 \x01(\v2\x14.millrace.v1.JobSpecR\x04spec\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x1b\n" +
@@ -4105,7 +4115,8 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x0flocal_time_zone\x18\v \x01(\bR\rlocalTimeZone\x12K\n" +
 	"\n" +
 	"real_paths\x18\f \x03(\v2,.millrace.v1.SubmitJobRequest.RealPathsEntryR\trealPaths\x12#\n" +
-	"\rreplaces_file\x18\r \x01(\bR\freplacesFile\x1a<\n" +
+	"\rreplaces_file\x18\r \x01(\bR\freplacesFile\x12'\n" +
+	"\x0fplain_functions\x18\x0e \x01(\bR\x0eplainFunctions\x1a<\n" +
 	"\x0eRealPathsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xcd\x01\n" +

@@ -30,6 +30,7 @@ func Submission(r *pb.SubmitJobRequest, user string, groups ...string) ledger.Jo
 		settings.FinishBy = r.GetFinishBy().AsTime().UnixNano()
 	}
 	settings.Once = r.KeepFor != nil && settings.KeepFor == nil
+	settings.PlainFunctions = r.GetPlainFunctions()
 	settings.Rereads = r.GetRereads()
 	settings.ReplacesFile = r.GetReplacesFile()
 	settings.Unordered = r.GetSpec().GetSink().GetUnordered() && jobspec.GoesToClient(r.GetSpec().GetSink())
@@ -98,6 +99,7 @@ func Revision(old *facts.Settings, spec *pb.JobSpec, files []*pb.Upload) (r *fac
 	s.StepLimits = now.StepLimits
 	s.Summary = Summary(spec)
 	s.Overflow = nil
+	s.PlainFunctions = false
 	e := ledger.JobSubmitted{Settings: s, Spec: plan.Marshal(spec), Uploads: uploads(files)}
 	large = Shorten(&e, &pb.SubmitJobRequest{Spec: spec, Uploads: files})
 	return &facts.Revision{Settings: s, Spec: e.Spec, Uploads: e.Uploads, Retries: spec.Retries}, large

@@ -92,6 +92,14 @@ func validPlan() *workpb.Plan {
 	}
 }
 
+func TestARevisionForgetsThatFunctionsWerePlain(t *testing.T) {
+	spec := &pb.JobSpec{Source: &pb.Source{}}
+	submitted := Submission(&pb.SubmitJobRequest{Spec: spec, PlainFunctions: true}, "ann").Settings
+	if revised, _ := Revision(submitted, spec, nil); !submitted.PlainFunctions || revised.Settings.PlainFunctions {
+		t.Errorf("got %v and then %v, want true and then false", submitted.PlainFunctions, revised.Settings.PlainFunctions)
+	}
+}
+
 func TestHeartbeatIsTheFirstEvent(t *testing.T) {
 	events := Events("w", 3, &workpb.SessionRequest{
 		Credit:    &workpb.Credit{Leases: 2, Ahead: durationpb.New(time.Second)},

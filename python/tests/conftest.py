@@ -68,7 +68,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         addresses = start("coordinator", "--listen=127.0.0.1:0", "--store=store")
         flags = [f"--data-root={root}", f"--temp-dir={home}", "--allow-command=python3", "--slots=1"]
         flags += [f"--allow-read={prefix}" for prefix in (sys.prefix, sys.base_prefix)]
-        flags += ["--allow-env=MARK"]
+        flags += ["--allow-env=MARK", "--allow-env=PYTHONPATH"]
         for name in ("first", "second"):
             start("worker", f"--name={name}", f"--join={addresses['gossip']}", *flags)
         started = Cluster(addresses["listen"], root)

@@ -82,6 +82,9 @@ func (a *Agent) isAsync(ctx context.Context, job *workpb.JobContext, s *pb.Stage
 	if err != nil {
 		return false, err
 	}
+	if job.GetPlainFunctions() {
+		return false, nil
+	}
 	// In `run`, the client has already inspected the module, so try to use its result.
 	if _, name, _ := jobspec.SplitPython(s.GetPython()); a.config.SingleUser {
 		if kind := outline.Of(function.GetOptions().GetModule()).Names[name]; kind == outline.Plain || kind == outline.Async {

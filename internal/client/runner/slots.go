@@ -102,6 +102,12 @@ func writtenKind(s *pb.Stage) outline.Kind {
 	return outline.Plain
 }
 
+// markPlainFunctions is a submit option that spares the planner from starting Python, if the outlines of the job's
+// modules show that no function is async.
+func markPlainFunctions(r *pb.SubmitJobRequest) {
+	r.PlainFunctions = !slices.ContainsFunc(jobspec.Stages(r.GetSpec()), func(s *pb.Stage) bool { return writtenKind(s) != outline.Plain })
+}
+
 // hostStages returns a copy of a job's stages for one host. Each stage's concurrency is divided by the number of
 // hosts.
 func hostStages(spec *pb.JobSpec, hosts uint32) []*pb.Stage {

@@ -117,7 +117,7 @@ func (r *run) submitWithInputs(ctx context.Context, s Submission) error {
 func (r *run) submitToCluster(ctx context.Context, s Submission, uploads []*pb.Upload) error {
 	ctx, span := telemetry.StartSpan(ctx, "submit")
 	defer span.End()
-	if err := r.submit(ctx, s.Key, append(s.Request, api.With(uploads))...); err != nil {
+	if err := r.submit(ctx, s.Key, append(s.Request, api.With(uploads), markPlainFunctions)...); err != nil {
 		return err
 	}
 	if s.Key != "" && r.answer.GetExisted() {

@@ -912,8 +912,10 @@ type Settings struct {
 	StepLimits []*millracev1.StepLimits `protobuf:"bytes,210,rep,name=step_limits,json=stepLimits" json:"step_limits,omitempty"`
 	// As in JobContext. It is set together with planned_limits.
 	PlannedStepLimits []*millracev1.StepLimits `protobuf:"bytes,211,rep,name=planned_step_limits,json=plannedStepLimits" json:"planned_step_limits,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// As in SubmitJobRequest. A retry that changes the job clears it, because the code may have changed.
+	PlainFunctions bool `protobuf:"varint,940,opt,name=plain_functions,json=plainFunctions" json:"plain_functions,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *Settings) Reset() {
@@ -1161,6 +1163,13 @@ func (x *Settings) GetPlannedStepLimits() []*millracev1.StepLimits {
 		return x.PlannedStepLimits
 	}
 	return nil
+}
+
+func (x *Settings) GetPlainFunctions() bool {
+	if x != nil {
+		return x.PlainFunctions
+	}
+	return false
 }
 
 // Allowance is a number of records, or a share of all.
@@ -2872,7 +2881,8 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x04spec\x18\x04 \x01(\fR\x04spec\x12\x1b\n" +
 	"\tplan_only\x18\x05 \x01(\bR\bplanOnly\x12\x18\n" +
 	"\auploads\x18\x06 \x01(\fR\auploads\x12#\n" +
-	"\rtemporary_key\x18\a \x01(\bR\ftemporaryKey\"\xf9\t\n" +
+	"\rtemporary_key\x18\a \x01(\bR\ftemporaryKey\"\xa3\n" +
+	"\n" +
 	"\bSettings\x12\x1a\n" +
 	"\bpriority\x18\x01 \x01(\x05R\bpriority\x12\x16\n" +
 	"\x06weight\x18\x02 \x01(\x01R\x06weight\x12/\n" +
@@ -2906,7 +2916,8 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\aearlier\x18$ \x01(\x04R\aearlier\x129\n" +
 	"\vstep_limits\x18\xd2\x01 \x03(\v2\x17.millrace.v1.StepLimitsR\n" +
 	"stepLimits\x12H\n" +
-	"\x13planned_step_limits\x18\xd3\x01 \x03(\v2\x17.millrace.v1.StepLimitsR\x11plannedStepLimits\x1a9\n" +
+	"\x13planned_step_limits\x18\xd3\x01 \x03(\v2\x17.millrace.v1.StepLimitsR\x11plannedStepLimits\x12(\n" +
+	"\x0fplain_functions\x18\xac\a \x01(\bR\x0eplainFunctions\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\";\n" +

@@ -2250,8 +2250,10 @@ type JobContext struct {
 	// For planning after a retry has changed the job: the limits of the job, and then of each of its stages, that
 	// shaped the finished batches.
 	PlannedStepLimits []*millracev1.StepLimits `protobuf:"bytes,210,rep,name=planned_step_limits,json=plannedStepLimits,proto3" json:"planned_step_limits,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// In a planning lease: as in SubmitJobRequest.
+	PlainFunctions bool `protobuf:"varint,340,opt,name=plain_functions,json=plainFunctions,proto3" json:"plain_functions,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *JobContext) Reset() {
@@ -2450,6 +2452,13 @@ func (x *JobContext) GetPlannedStepLimits() []*millracev1.StepLimits {
 		return x.PlannedStepLimits
 	}
 	return nil
+}
+
+func (x *JobContext) GetPlainFunctions() bool {
+	if x != nil {
+		return x.PlainFunctions
+	}
+	return false
 }
 
 // Commit is a commit that a job has completed.
@@ -3415,7 +3424,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"storeProbe\x12#\n" +
 	"\rstore_private\x18\n" +
 	" \x01(\bR\fstorePrivate\x12\x10\n" +
-	"\x03log\x18\v \x01(\fR\x03log\"\xb6\a\n" +
+	"\x03log\x18\v \x01(\fR\x03log\"\xe0\a\n" +
 	"\n" +
 	"JobContext\x12\x16\n" +
 	"\x06digest\x18\x01 \x01(\tR\x06digest\x12\x10\n" +
@@ -3444,7 +3453,8 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"incomplete\x125\n" +
 	"\bleft_out\x18\xab\x01 \x01(\v2\x19.millrace.work.v1.LeftOutR\aleftOut\x120\n" +
 	"\x14submitted_unix_nanos\x18  \x01(\x03R\x12submittedUnixNanos\x12H\n" +
-	"\x13planned_step_limits\x18\xd2\x01 \x03(\v2\x17.millrace.v1.StepLimitsR\x11plannedStepLimits\"K\n" +
+	"\x13planned_step_limits\x18\xd2\x01 \x03(\v2\x17.millrace.v1.StepLimitsR\x11plannedStepLimits\x12(\n" +
+	"\x0fplain_functions\x18\xd4\x02 \x01(\bR\x0eplainFunctions\"K\n" +
 	"\x06Commit\x12\x14\n" +
 	"\x05retry\x18\x01 \x01(\rR\x05retry\x12\x14\n" +
 	"\x05files\x18\x02 \x01(\x03R\x05files\x12\x15\n" +

@@ -197,7 +197,7 @@ class SlotTime(_message.Message):
     def __init__(self, useful: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., retried: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., bisected: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., raced: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., refused: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., idle: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., link: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class SubmitJobRequest(_message.Message):
-    __slots__ = ("spec", "key", "plan_only", "keep_for", "user", "uploads", "replaces", "finish_by", "rereads", "temporary_key", "local_time_zone", "real_paths", "replaces_file")
+    __slots__ = ("spec", "key", "plan_only", "keep_for", "user", "uploads", "replaces", "finish_by", "rereads", "temporary_key", "local_time_zone", "real_paths", "replaces_file", "plain_functions")
     class RealPathsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -218,6 +218,7 @@ class SubmitJobRequest(_message.Message):
     LOCAL_TIME_ZONE_FIELD_NUMBER: _ClassVar[int]
     REAL_PATHS_FIELD_NUMBER: _ClassVar[int]
     REPLACES_FILE_FIELD_NUMBER: _ClassVar[int]
+    PLAIN_FUNCTIONS_FIELD_NUMBER: _ClassVar[int]
     spec: _job_pb2.JobSpec
     key: str
     plan_only: bool
@@ -231,7 +232,8 @@ class SubmitJobRequest(_message.Message):
     local_time_zone: bool
     real_paths: _containers.ScalarMap[str, str]
     replaces_file: bool
-    def __init__(self, spec: _Optional[_Union[_job_pb2.JobSpec, _Mapping]] = ..., key: _Optional[str] = ..., plan_only: bool = ..., keep_for: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., user: _Optional[str] = ..., uploads: _Optional[_Iterable[_Union[Upload, _Mapping]]] = ..., replaces: _Optional[str] = ..., finish_by: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., rereads: bool = ..., temporary_key: bool = ..., local_time_zone: bool = ..., real_paths: _Optional[_Mapping[str, str]] = ..., replaces_file: bool = ...) -> None: ...
+    plain_functions: bool
+    def __init__(self, spec: _Optional[_Union[_job_pb2.JobSpec, _Mapping]] = ..., key: _Optional[str] = ..., plan_only: bool = ..., keep_for: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., user: _Optional[str] = ..., uploads: _Optional[_Iterable[_Union[Upload, _Mapping]]] = ..., replaces: _Optional[str] = ..., finish_by: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., rereads: bool = ..., temporary_key: bool = ..., local_time_zone: bool = ..., real_paths: _Optional[_Mapping[str, str]] = ..., replaces_file: bool = ..., plain_functions: bool = ...) -> None: ...
 
 class SubmitJobResponse(_message.Message):
     __slots__ = ("job", "existed", "retry", "forgotten", "changes_ignored")

@@ -691,7 +691,11 @@ type JobSpec struct {
 	// or delete rows.
 	IfChanged []IfChanged `protobuf:"varint,20,rep,packed,name=if_changed,json=ifChanged,proto3,enum=millrace.v1.IfChanged" json:"if_changed,omitempty"`
 	// Forget the earlier runs, and read all input. For a folder or a table, `overwrite` does that.
-	StartOver     bool `protobuf:"varint,21,opt,name=start_over,json=startOver,proto3" json:"start_over,omitempty"`
+	StartOver bool `protobuf:"varint,21,opt,name=start_over,json=startOver,proto3" json:"start_over,omitempty"`
+	// Keep the idle processes of Python functions and warm programs for this long, at most an hour, so
+	// that the same user's next job with this option and an identical step can reuse them. A reused
+	// process doesn't notice changes to files that it has loaded. Default: processes end with their job.
+	KeepWarm      *durationpb.Duration `protobuf:"bytes,22,opt,name=keep_warm,json=keepWarm,proto3" json:"keep_warm,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -871,6 +875,13 @@ func (x *JobSpec) GetStartOver() bool {
 		return x.StartOver
 	}
 	return false
+}
+
+func (x *JobSpec) GetKeepWarm() *durationpb.Duration {
+	if x != nil {
+		return x.KeepWarm
+	}
+	return nil
 }
 
 // The options of a stream: a job whose input never ends.
@@ -3238,8 +3249,7 @@ var File_millrace_v1_job_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_job_proto_rawDesc = "" +
 	"\n" +
-	"\x15millrace/v1/job.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19millrace/v1/options.proto\"\xbe\n" +
-	"\n" +
+	"\x15millrace/v1/job.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19millrace/v1/options.proto\"\x83\v\n" +
 	"\aJobSpec\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\xc8\xf3\x18\x05R\x04name\x121\n" +
 	"\x06source\x18\x02 \x01(\v2\x13.millrace.v1.SourceB\x04\xc8\xf3\x18\x01R\x06source\x120\n" +
@@ -3266,7 +3276,8 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"if_changed\x18\x14 \x03(\x0e2\x16.millrace.v1.IfChangedB\n" +
 	"\xc8\xf3\x18\x04\xd2\xf3\x18\x02\x03\x04R\tifChanged\x12*\n" +
 	"\n" +
-	"start_over\x18\x15 \x01(\bB\v\xc8\xf3\x18\x01\xd2\xf3\x18\x03\x03\x04\x13R\tstartOver\x1a9\n" +
+	"start_over\x18\x15 \x01(\bB\v\xc8\xf3\x18\x01\xd2\xf3\x18\x03\x03\x04\x13R\tstartOver\x12C\n" +
+	"\tkeep_warm\x18\x16 \x01(\v2\x19.google.protobuf.DurationB\v\xc8\xf3\x18\x04\xd2\xf3\x18\x03\x01\x06\bR\bkeepWarm\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a9\n" +
@@ -3658,65 +3669,66 @@ var file_millrace_v1_job_proto_depIdxs = []int32{
 	35, // 9: millrace.v1.JobSpec.params:type_name -> millrace.v1.JobSpec.ParamsEntry
 	36, // 10: millrace.v1.JobSpec.table_options:type_name -> millrace.v1.JobSpec.TableOptionsEntry
 	0,  // 11: millrace.v1.JobSpec.if_changed:type_name -> millrace.v1.IfChanged
-	41, // 12: millrace.v1.Follow.latency:type_name -> google.protobuf.Duration
-	41, // 13: millrace.v1.Follow.late:type_name -> google.protobuf.Duration
-	41, // 14: millrace.v1.Follow.idle:type_name -> google.protobuf.Duration
-	2,  // 15: millrace.v1.Follow.results:type_name -> millrace.v1.Results
-	42, // 16: millrace.v1.Since.time:type_name -> google.protobuf.Timestamp
-	41, // 17: millrace.v1.Since.age:type_name -> google.protobuf.Duration
-	16, // 18: millrace.v1.Source.range:type_name -> millrace.v1.IntegerRange
-	3,  // 19: millrace.v1.Source.format:type_name -> millrace.v1.Format
-	4,  // 20: millrace.v1.Source.compression:type_name -> millrace.v1.Compression
-	17, // 21: millrace.v1.Source.csv:type_name -> millrace.v1.Csv
-	15, // 22: millrace.v1.Source.kafka:type_name -> millrace.v1.Kafka
-	12, // 23: millrace.v1.Source.since:type_name -> millrace.v1.Since
-	1,  // 24: millrace.v1.Source.on_gap:type_name -> millrace.v1.Gap
-	14, // 25: millrace.v1.Source.lists:type_name -> millrace.v1.ValueList
-	20, // 26: millrace.v1.Stage.repeat:type_name -> millrace.v1.Repeat
-	6,  // 27: millrace.v1.Stage.exchange:type_name -> millrace.v1.Exchange
-	22, // 28: millrace.v1.Stage.command_options:type_name -> millrace.v1.CommandOptions
-	21, // 29: millrace.v1.Stage.python_options:type_name -> millrace.v1.PythonOptions
-	37, // 30: millrace.v1.Stage.labels:type_name -> millrace.v1.Stage.LabelsEntry
-	19, // 31: millrace.v1.Stage.limits:type_name -> millrace.v1.StepLimits
-	32, // 32: millrace.v1.StepLimits.rate:type_name -> millrace.v1.Rate
-	41, // 33: millrace.v1.StepLimits.timeout:type_name -> google.protobuf.Duration
-	18, // 34: millrace.v1.Repeat.stages:type_name -> millrace.v1.Stage
-	38, // 35: millrace.v1.PythonOptions.args:type_name -> millrace.v1.PythonOptions.ArgsEntry
-	5,  // 36: millrace.v1.PythonOptions.format:type_name -> millrace.v1.PythonFormat
-	39, // 37: millrace.v1.PythonOptions.env:type_name -> millrace.v1.PythonOptions.EnvEntry
-	41, // 38: millrace.v1.PythonOptions.state_ttl:type_name -> google.protobuf.Duration
-	3,  // 39: millrace.v1.CommandOptions.input_format:type_name -> millrace.v1.Format
-	3,  // 40: millrace.v1.CommandOptions.output_format:type_name -> millrace.v1.Format
-	7,  // 41: millrace.v1.CommandOptions.shell:type_name -> millrace.v1.Shell
-	40, // 42: millrace.v1.CommandOptions.env:type_name -> millrace.v1.CommandOptions.EnvEntry
-	28, // 43: millrace.v1.Sink.files:type_name -> millrace.v1.FileSink
-	3,  // 44: millrace.v1.Sink.format:type_name -> millrace.v1.Format
-	15, // 45: millrace.v1.Sink.kafka:type_name -> millrace.v1.Kafka
-	26, // 46: millrace.v1.Sink.postgres:type_name -> millrace.v1.PostgresSink
-	25, // 47: millrace.v1.Sink.webhook:type_name -> millrace.v1.Webhook
-	27, // 48: millrace.v1.Sink.url:type_name -> millrace.v1.UrlSink
-	24, // 49: millrace.v1.Sink.parquet:type_name -> millrace.v1.ParquetOptions
-	8,  // 50: millrace.v1.ParquetOptions.compression:type_name -> millrace.v1.ParquetCodec
-	41, // 51: millrace.v1.Webhook.hold:type_name -> google.protobuf.Duration
-	41, // 52: millrace.v1.Webhook.repeat:type_name -> google.protobuf.Duration
-	9,  // 53: millrace.v1.PostgresSink.if_exists:type_name -> millrace.v1.IfExists
-	9,  // 54: millrace.v1.UrlSink.if_exists:type_name -> millrace.v1.IfExists
-	9,  // 55: millrace.v1.FileSink.if_exists:type_name -> millrace.v1.IfExists
-	41, // 56: millrace.v1.FileSink.every:type_name -> google.protobuf.Duration
-	4,  // 57: millrace.v1.FileSink.compression:type_name -> millrace.v1.Compression
-	3,  // 58: millrace.v1.FileSink.default_format:type_name -> millrace.v1.Format
-	41, // 59: millrace.v1.Batching.interval:type_name -> google.protobuf.Duration
-	41, // 60: millrace.v1.Limits.deadline:type_name -> google.protobuf.Duration
-	41, // 61: millrace.v1.Limits.batch_timeout:type_name -> google.protobuf.Duration
-	31, // 62: millrace.v1.Limits.max_bad:type_name -> millrace.v1.BadRecordLimit
-	32, // 63: millrace.v1.Limits.rate:type_name -> millrace.v1.Rate
-	41, // 64: millrace.v1.Rate.per:type_name -> google.protobuf.Duration
-	13, // 65: millrace.v1.JobSpec.TableOptionsEntry.value:type_name -> millrace.v1.Source
-	66, // [66:66] is the sub-list for method output_type
-	66, // [66:66] is the sub-list for method input_type
-	66, // [66:66] is the sub-list for extension type_name
-	66, // [66:66] is the sub-list for extension extendee
-	0,  // [0:66] is the sub-list for field type_name
+	41, // 12: millrace.v1.JobSpec.keep_warm:type_name -> google.protobuf.Duration
+	41, // 13: millrace.v1.Follow.latency:type_name -> google.protobuf.Duration
+	41, // 14: millrace.v1.Follow.late:type_name -> google.protobuf.Duration
+	41, // 15: millrace.v1.Follow.idle:type_name -> google.protobuf.Duration
+	2,  // 16: millrace.v1.Follow.results:type_name -> millrace.v1.Results
+	42, // 17: millrace.v1.Since.time:type_name -> google.protobuf.Timestamp
+	41, // 18: millrace.v1.Since.age:type_name -> google.protobuf.Duration
+	16, // 19: millrace.v1.Source.range:type_name -> millrace.v1.IntegerRange
+	3,  // 20: millrace.v1.Source.format:type_name -> millrace.v1.Format
+	4,  // 21: millrace.v1.Source.compression:type_name -> millrace.v1.Compression
+	17, // 22: millrace.v1.Source.csv:type_name -> millrace.v1.Csv
+	15, // 23: millrace.v1.Source.kafka:type_name -> millrace.v1.Kafka
+	12, // 24: millrace.v1.Source.since:type_name -> millrace.v1.Since
+	1,  // 25: millrace.v1.Source.on_gap:type_name -> millrace.v1.Gap
+	14, // 26: millrace.v1.Source.lists:type_name -> millrace.v1.ValueList
+	20, // 27: millrace.v1.Stage.repeat:type_name -> millrace.v1.Repeat
+	6,  // 28: millrace.v1.Stage.exchange:type_name -> millrace.v1.Exchange
+	22, // 29: millrace.v1.Stage.command_options:type_name -> millrace.v1.CommandOptions
+	21, // 30: millrace.v1.Stage.python_options:type_name -> millrace.v1.PythonOptions
+	37, // 31: millrace.v1.Stage.labels:type_name -> millrace.v1.Stage.LabelsEntry
+	19, // 32: millrace.v1.Stage.limits:type_name -> millrace.v1.StepLimits
+	32, // 33: millrace.v1.StepLimits.rate:type_name -> millrace.v1.Rate
+	41, // 34: millrace.v1.StepLimits.timeout:type_name -> google.protobuf.Duration
+	18, // 35: millrace.v1.Repeat.stages:type_name -> millrace.v1.Stage
+	38, // 36: millrace.v1.PythonOptions.args:type_name -> millrace.v1.PythonOptions.ArgsEntry
+	5,  // 37: millrace.v1.PythonOptions.format:type_name -> millrace.v1.PythonFormat
+	39, // 38: millrace.v1.PythonOptions.env:type_name -> millrace.v1.PythonOptions.EnvEntry
+	41, // 39: millrace.v1.PythonOptions.state_ttl:type_name -> google.protobuf.Duration
+	3,  // 40: millrace.v1.CommandOptions.input_format:type_name -> millrace.v1.Format
+	3,  // 41: millrace.v1.CommandOptions.output_format:type_name -> millrace.v1.Format
+	7,  // 42: millrace.v1.CommandOptions.shell:type_name -> millrace.v1.Shell
+	40, // 43: millrace.v1.CommandOptions.env:type_name -> millrace.v1.CommandOptions.EnvEntry
+	28, // 44: millrace.v1.Sink.files:type_name -> millrace.v1.FileSink
+	3,  // 45: millrace.v1.Sink.format:type_name -> millrace.v1.Format
+	15, // 46: millrace.v1.Sink.kafka:type_name -> millrace.v1.Kafka
+	26, // 47: millrace.v1.Sink.postgres:type_name -> millrace.v1.PostgresSink
+	25, // 48: millrace.v1.Sink.webhook:type_name -> millrace.v1.Webhook
+	27, // 49: millrace.v1.Sink.url:type_name -> millrace.v1.UrlSink
+	24, // 50: millrace.v1.Sink.parquet:type_name -> millrace.v1.ParquetOptions
+	8,  // 51: millrace.v1.ParquetOptions.compression:type_name -> millrace.v1.ParquetCodec
+	41, // 52: millrace.v1.Webhook.hold:type_name -> google.protobuf.Duration
+	41, // 53: millrace.v1.Webhook.repeat:type_name -> google.protobuf.Duration
+	9,  // 54: millrace.v1.PostgresSink.if_exists:type_name -> millrace.v1.IfExists
+	9,  // 55: millrace.v1.UrlSink.if_exists:type_name -> millrace.v1.IfExists
+	9,  // 56: millrace.v1.FileSink.if_exists:type_name -> millrace.v1.IfExists
+	41, // 57: millrace.v1.FileSink.every:type_name -> google.protobuf.Duration
+	4,  // 58: millrace.v1.FileSink.compression:type_name -> millrace.v1.Compression
+	3,  // 59: millrace.v1.FileSink.default_format:type_name -> millrace.v1.Format
+	41, // 60: millrace.v1.Batching.interval:type_name -> google.protobuf.Duration
+	41, // 61: millrace.v1.Limits.deadline:type_name -> google.protobuf.Duration
+	41, // 62: millrace.v1.Limits.batch_timeout:type_name -> google.protobuf.Duration
+	31, // 63: millrace.v1.Limits.max_bad:type_name -> millrace.v1.BadRecordLimit
+	32, // 64: millrace.v1.Limits.rate:type_name -> millrace.v1.Rate
+	41, // 65: millrace.v1.Rate.per:type_name -> google.protobuf.Duration
+	13, // 66: millrace.v1.JobSpec.TableOptionsEntry.value:type_name -> millrace.v1.Source
+	67, // [67:67] is the sub-list for method output_type
+	67, // [67:67] is the sub-list for method input_type
+	67, // [67:67] is the sub-list for extension type_name
+	67, // [67:67] is the sub-list for extension extendee
+	0,  // [0:67] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_job_proto_init() }

@@ -193,7 +193,9 @@ func (a *Agent) close() error {
 	a.workers.Wait()
 	a.cleanUpAtExit()
 	a.holder.Close()
-	return errors.Join(a.runner.Close(), a.engine.Close(), a.access.Close(), a.temp.Close())
+	err := a.runner.Close()
+	a.processes.Close()
+	return errors.Join(err, a.engine.Close(), a.access.Close(), a.temp.Close())
 }
 
 // post calls the function do under the agent's mutex, and then sends the messages that the function has queued.

@@ -55,7 +55,7 @@ func (a *Agent) runSlot() {
 func (a *Agent) attempt(r *running) {
 	defer r.cancel(nil)
 	r.awaitCleanups(r.ctx)
-	a.processes.EndStale(r.lease.GetRange().GetJob(), time.Now())
+	a.processes.EndStale(r.job, time.Now())
 	ctx, stop := withTimeout(r.ctx, r.lease)
 	defer stop()
 	ctx, traced := a.trace(ctx, r)

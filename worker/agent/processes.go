@@ -7,6 +7,7 @@ import (
 	"sync"
 	"time"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/needs"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -20,6 +21,8 @@ const staleAfter = 30 * time.Second
 // GPUs. A batch reuses an idle process that runs the same step on the same GPUs. To make room for a new process,
 // the pool ends idle ones. The coordinator chooses the GPUs, and package command starts the processes. A
 // processPool is safe for concurrent use.
+//
+// A process normally ends with its step. processes_kept.go describes how it can outlive the step with --keep-warm.
 type processPool struct {
 	slots int
 	gpus  []string
@@ -39,6 +42,9 @@ type process struct {
 	batches int // the number of running batches
 	used    time.Time
 	ending  bool
+
+	key    reuseKey    // zero if no other job may use the process
+	expiry *time.Timer // ends a process that has outlived its step; nil while the step is open
 }
 
 func (x *process) idle() bool { return x.batches == 0 && !x.ending }
@@ -61,6 +67,12 @@ type pooledStep struct {
 	slots  float64
 	shared bool // one instance serves concurrent batches
 	make   func(gpus []string) processor.Step
+
+	digest  string   // identifies the planned step; empty unless its processes may be kept
+	notKept *pb.Note // explains why the job's --keep-warm doesn't apply to this step; may be nil
+
+	logging sync.RWMutex // guards closed, and is held while a process writes to the job's log
+	closed  bool
 }
 
 // Step returns the processor for a step of a job's stage. It calls makeStep for each process.
@@ -78,6 +90,7 @@ func (p *processPool) Step(job *workpb.JobContext, planned *workpb.Step, makeSte
 	inLanes := s.streams() && jobspec.SharesProcess(planned.GetPython())
 	hasNoSlot := s.slots == 0 && s.share == 0
 	s.shared = job.GetStage().GetCalls().GetShared() || inLanes || hasNoSlot
+	s.digest, s.notKept = digestToKeep(job, planned)
 	return s
 }
 
@@ -94,12 +107,23 @@ func (s *pooledStep) Run(ctx context.Context, a *processor.Attempt, in processor
 			own.GPUs = append(own.GPUs, s.pool.gpus[i])
 		}
 	}
+	if s.digest != "" {
+		own.KeepWarm = true
+		own.Log = s.whileOpen(a.Log)
+	}
+	if s.notKept != nil && a.Note != nil {
+		a.Note(s.notKept)
+	}
 	x, err := s.acquire(ctx, &own)
 	if err != nil {
 		return err
 	}
 	defer s.pool.release(x)
-	return x.Run(ctx, &own, in, out)
+	err = x.Run(ctx, &own, in, out)
+	if err != nil {
+		s.pool.forbidReuse(x)
+	}
+	return err
 }
 
 // acquire finds a process for an attempt, or makes room for a new process. If a GPU is full, acquire waits. A GPU
@@ -107,6 +131,7 @@ func (s *pooledStep) Run(ctx context.Context, a *processor.Attempt, in processor
 // process is still ending.
 func (s *pooledStep) acquire(ctx context.Context, a *processor.Attempt) (*process, error) {
 	p := s.pool
+	key := s.reuseKey(a)
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for ctx.Err() == nil {
@@ -116,13 +141,16 @@ func (s *pooledStep) acquire(ctx context.Context, a *processor.Attempt) (*proces
 				return x, nil
 			}
 		}
+		if x := s.adopt(key); x != nil {
+			return x, nil
+		}
 		switch victim, gpuFull := s.inTheWay(a.LeasedGPUs); {
 		case victim != nil:
 			p.end(func(x *process) bool { return x == victim })
 		case gpuFull:
 			p.wait(ctx)
 		default:
-			x := &process{Step: s.make(a.GPUs), of: s, lease: a.LeasedGPUs, batches: 1}
+			x := &process{Step: s.make(a.GPUs), of: s, lease: a.LeasedGPUs, batches: 1, key: key}
 			p.processes = append(p.processes, x)
 			return x, nil
 		}
@@ -146,7 +174,7 @@ func (s *pooledStep) inTheWay(lease needs.Devices) (victim *process, gpuFull boo
 	crowded := s.slots > 0 && slots > float64(s.pool.slots)+inexact
 	for _, x := range s.pool.processes {
 		holdsSlot := x.of.slots > 0 && !x.of.streams()
-		helps := crowded && holdsSlot && !s.worksWith(x, lease)
+		helps := crowded && holdsSlot && (x.expiry != nil || !s.worksWith(x, lease))
 		if full != 0 {
 			helps = x.of.share > 0 && x.lease&full != 0
 		}
@@ -200,6 +228,7 @@ func (p *processPool) end(match func(*process) bool) {
 	for _, x := range p.processes {
 		if x.idle() && match(x) {
 			x.ending = true
+			x.cancelExpiry()
 			ended = append(ended, x)
 		}
 	}
@@ -222,24 +251,37 @@ func (p *processPool) end(match func(*process) bool) {
 }
 
 // EndStale is called before a batch of the given job starts. It ends the processes of other jobs that have been
-// idle for staleAfter, such as the processes of a paused job.
-func (p *processPool) EndStale(job uint64, now time.Time) {
+// idle for staleAfter, such as the processes of a paused job. It spares those that the job might reuse.
+func (p *processPool) EndStale(job *workpb.JobContext, now time.Time) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.end(func(x *process) bool {
-		return x.of.job.GetJob() != job && !x.of.streams() && now.Sub(x.used) > staleAfter
+		stale := !x.of.streams() && now.Sub(x.used) > staleAfter
+		return x.of.job.GetJob() != job.GetJob() && stale && !x.mayServe(job)
 	})
 }
 
-// Close ends the step's processes.
+// Close ends the step's processes, except those that are kept for later jobs.
 func (s *pooledStep) Close() error {
+	defer s.closeLog()
 	p := s.pool
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.end(func(x *process) bool { return x.of == s })
+	s.keep()
+	p.end(func(x *process) bool { return x.of == s && !x.reusable() })
 	for slices.ContainsFunc(p.processes, func(x *process) bool { return x.of == s && x.ending }) {
 		// Another step is already ending one of these processes, so wait for it.
 		p.changed.Wait()
 	}
 	return nil
+}
+
+// Close ends the processes that were kept for later jobs, and waits for them. All steps must be closed already.
+func (p *processPool) Close() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.end(func(*process) bool { return true })
+	for slices.ContainsFunc(p.processes, func(x *process) bool { return x.ending }) {
+		p.changed.Wait()
+	}
 }

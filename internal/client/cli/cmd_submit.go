@@ -73,7 +73,7 @@ const submitExample = `  # Count requests by status, and wait for the result
 // sharingGroups after them.
 var (
 	submitGroups  = []flagGroup{{"Submit the job", []string{"wait", "upload", "upload-file", "upload-table", "keep", "cancel-on-interrupt"}}}
-	sharingGroups = []flagGroup{{"Share the cluster", []string{"label", "python-env", "max-memory", "priority", "weight", "finish-by", "user"}}}
+	sharingGroups = []flagGroup{{"Share the cluster", []string{"label", "python-env", "max-memory", "priority", "weight", "finish-by", "keep-warm", "user"}}}
 )
 
 func (a *app) submitCommand() *cobra.Command {

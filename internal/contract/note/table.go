@@ -56,6 +56,8 @@ var (
 		"$reader takes the program's output as lines: if it is JSON, or CSV with a header, add $flags; otherwise add --command-output lines")
 	UnplannedAsync = row("unplanned_async", Warning,
 		"$function turned out to be async after the job was planned, so each running call takes a process: with --threads, they share one")
+	NotKeptWarm = row("not_kept_warm", Warning,
+		"--keep-warm has no effect on a step that uses $files, because they are deleted with the job: let your code read them from a folder that the workers can see")
 	LimitWaits = row("limit_waits", Warning,
 		"the LIMIT can't stop the program, because all of its output decides the columns: give the program --columns, or --command-output lines")
 	PackedInput = row("packed_input", Notice,

@@ -336,6 +336,8 @@ type Attempt struct {
 	Executes bool
 	// StartOnly tells a Python function or a warm program to start its process, and to make no call.
 	StartOnly bool
+	// KeepWarm means that the process of a Python function or a warm program may go on to serve other jobs.
+	KeepWarm bool
 	// Reads holds the batch's input from earlier stages, in the order of StagePlan.reads.
 	Reads []Read
 	// OnlyBatch means that this is the stage's only batch, so nothing is worth caching for later batches.

@@ -20,7 +20,7 @@ _BATCH_FORMS = {
     "batch_interval": "{}",
 }
 _TIMES = (
-    *("timeout", "deadline", "start_after", "keep", "finish_by"),
+    *("timeout", "deadline", "start_after", "keep", "keep_warm", "finish_by"),
     *("latency", "late", "idle", "batch_interval", "ttl"),
 )
 # On the command line, each of these options makes a job a stream.
@@ -118,6 +118,7 @@ class Options(TypedDict, total=False):
     priority: int
     weight: float
     keep: float | str | timedelta
+    keep_warm: float | str | timedelta
     finish_by: float | str | timedelta
     user: str
     pki: str | os.PathLike[str]

@@ -57,7 +57,7 @@ func variables(a *processor.Attempt, in processor.Input) map[string]string {
 }
 
 // environment returns the environment for a new process. A warm program doesn't get the variables that describe a
-// batch, because it serves many batches.
+// batch, because it serves many batches. Likewise, a process that may serve many jobs doesn't get the job's ID.
 func (p *program) environment(a *processor.Attempt, in processor.Input, cell *box.Cell, mark string) []string {
 	env := append(withResources(p.base(), a), markName+"="+mark)
 	for _, name := range []string{"HOME", "TMPDIR"} {
@@ -65,7 +65,11 @@ func (p *program) environment(a *processor.Attempt, in processor.Input, cell *bo
 			env = append(env, name+"="+cell.Home())
 		}
 	}
-	for name, value := range variables(a, in) {
+	described := variables(a, in)
+	if a.KeepWarm {
+		delete(described, "MILLRACE_JOB")
+	}
+	for name, value := range described {
 		if name == "MILLRACE_JOB" || name == "MILLRACE_STAGE" || value != "" && !p.step.GetOptions().GetWarm() {
 			env = append(env, name+"="+value)
 			if name == "MILLRACE_FILE" { // also set Hadoop Streaming's names for this variable

@@ -52,6 +52,9 @@ func (r *report) current() *processor.Attempt {
 func (r *report) begin(a *processor.Attempt) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+	if a.JobID != r.attempt.JobID {
+		r.line = nil // this text was printed between two jobs
+	}
 	r.attempt = a
 	r.tail = nil
 	r.stderr.reset()
@@ -71,6 +74,11 @@ func (r *report) follow(pipe *os.File) {
 		return
 	}
 	_ = conn.Read(func(fd uintptr) bool { return r.drain(int(fd)) })
+	r.flush()
+}
+
+// flush processes the last line, even though it is incomplete.
+func (r *report) flush() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if len(r.line) > 0 {

@@ -59,6 +59,10 @@ func (w *warm) Run(ctx context.Context, a *processor.Attempt, in processor.Input
 // keep adds a process to the idle list, for use by a later batch.
 func (w *warm) keep(k *warmProcess) {
 	k.report.catchUp(k.stderr)
+	// An incomplete line is normally logged when the process exits, which is too late if it outlives its job.
+	if k.report.current().KeepWarm {
+		k.report.flush()
+	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.idle = append(w.idle, k)

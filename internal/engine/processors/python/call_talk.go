@@ -303,7 +303,7 @@ func (t *talk) logFirst(f *fault, b *block, from, end int) {
 		return
 	}
 	// Outside a stream, don't log a call that can't be repeated, because the job then fails immediately.
-	if t.attempt.Calls.Rules().Endless || t.mayRepeat() && !t.logged.Swap(true) {
+	if t.attempt.Calls.Rules().Endless || t.mayRepeat() && t.loggedFor.Swap(t.attempt.JobID) != t.attempt.JobID {
 		where := ""
 		if end-from == 1 {
 			where = format.Where(b.place(from))

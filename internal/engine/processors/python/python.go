@@ -190,7 +190,7 @@ type function struct {
 	blockBytes int           // the size at which a block of pickled records ends
 	pace       atomic.Int64  // how many records go into a request
 	askedLast  atomic.Bool   // the latest call asked for the content of its files
-	logged     atomic.Bool   // a failed call has already been logged
+	loggedFor  atomic.Value  // the ID of the latest job for which a failed call was logged
 
 	sharesProcess bool
 	joining       chan struct{} // a lock, held while a batch finds or starts the shared process

@@ -140,7 +140,7 @@ IF_EXISTS_OVERWRITE_PARTITIONS: IfExists
 IF_EXISTS_SKIP_EXISTING: IfExists
 
 class JobSpec(_message.Message):
-    __slots__ = ("name", "source", "stages", "sink", "batch", "delay", "retries", "limits", "labels", "priority", "weight", "time_zone", "follow", "tables", "params", "speculate", "table_options", "incremental", "bookmark", "if_changed", "start_over")
+    __slots__ = ("name", "source", "stages", "sink", "batch", "delay", "retries", "limits", "labels", "priority", "weight", "time_zone", "follow", "tables", "params", "speculate", "table_options", "incremental", "bookmark", "if_changed", "start_over", "keep_warm")
     class LabelsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -190,6 +190,7 @@ class JobSpec(_message.Message):
     BOOKMARK_FIELD_NUMBER: _ClassVar[int]
     IF_CHANGED_FIELD_NUMBER: _ClassVar[int]
     START_OVER_FIELD_NUMBER: _ClassVar[int]
+    KEEP_WARM_FIELD_NUMBER: _ClassVar[int]
     name: str
     source: Source
     stages: _containers.RepeatedCompositeFieldContainer[Stage]
@@ -211,7 +212,8 @@ class JobSpec(_message.Message):
     bookmark: str
     if_changed: _containers.RepeatedScalarFieldContainer[IfChanged]
     start_over: bool
-    def __init__(self, name: _Optional[str] = ..., source: _Optional[_Union[Source, _Mapping]] = ..., stages: _Optional[_Iterable[_Union[Stage, _Mapping]]] = ..., sink: _Optional[_Union[Sink, _Mapping]] = ..., batch: _Optional[_Union[Batching, _Mapping]] = ..., delay: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., retries: _Optional[int] = ..., limits: _Optional[_Union[Limits, _Mapping]] = ..., labels: _Optional[_Mapping[str, str]] = ..., priority: _Optional[int] = ..., weight: _Optional[float] = ..., time_zone: _Optional[str] = ..., follow: _Optional[_Union[Follow, _Mapping]] = ..., tables: _Optional[_Mapping[str, str]] = ..., params: _Optional[_Mapping[str, str]] = ..., speculate: bool = ..., table_options: _Optional[_Mapping[str, Source]] = ..., incremental: bool = ..., bookmark: _Optional[str] = ..., if_changed: _Optional[_Iterable[_Union[IfChanged, str]]] = ..., start_over: bool = ...) -> None: ...
+    keep_warm: _duration_pb2.Duration
+    def __init__(self, name: _Optional[str] = ..., source: _Optional[_Union[Source, _Mapping]] = ..., stages: _Optional[_Iterable[_Union[Stage, _Mapping]]] = ..., sink: _Optional[_Union[Sink, _Mapping]] = ..., batch: _Optional[_Union[Batching, _Mapping]] = ..., delay: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., retries: _Optional[int] = ..., limits: _Optional[_Union[Limits, _Mapping]] = ..., labels: _Optional[_Mapping[str, str]] = ..., priority: _Optional[int] = ..., weight: _Optional[float] = ..., time_zone: _Optional[str] = ..., follow: _Optional[_Union[Follow, _Mapping]] = ..., tables: _Optional[_Mapping[str, str]] = ..., params: _Optional[_Mapping[str, str]] = ..., speculate: bool = ..., table_options: _Optional[_Mapping[str, Source]] = ..., incremental: bool = ..., bookmark: _Optional[str] = ..., if_changed: _Optional[_Iterable[_Union[IfChanged, str]]] = ..., start_over: bool = ..., keep_warm: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class Follow(_message.Message):
     __slots__ = ("latency", "late", "idle", "results", "keep_late")

@@ -1,0 +1,177 @@
+package agent
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+const keptFor = 10 * time.Minute
+
+// warmJob is a job with --keep-warm and one batch. Tests change its fields before they run it.
+type warmJob struct {
+	*workpb.JobContext
+	planned *workpb.Step
+	options *pb.PythonOptions
+	attempt processor.Attempt
+	batch   func(*processor.Attempt) error // what a process that this job starts does for each batch
+}
+
+func newWarmJob(number uint64) *warmJob {
+	options := &pb.PythonOptions{Module: "code", Env: map[string]string{"A": "1", "B": "2", "C": "3"}}
+	planned := &workpb.Step{Processor: &workpb.Step_Python{Python: &workpb.PythonStep{Options: options}}}
+	return &warmJob{
+		JobContext: &workpb.JobContext{
+			Job: number, User: "ann", Spec: &pb.JobSpec{KeepWarm: durationpb.New(keptFor)},
+			Stage: &workpb.StagePlan{Steps: []*workpb.Step{planned}},
+		},
+		planned: planned, options: options,
+		attempt: processor.Attempt{OnlyBatch: true, Threads: 1},
+		batch:   func(*processor.Attempt) error { return nil },
+	}
+}
+
+type scriptedProcess struct {
+	fakeProcess
+	batch func(*processor.Attempt) error
+}
+
+func (p scriptedProcess) Run(_ context.Context, a *processor.Attempt, _ processor.Input, _ processor.Output) error {
+	return p.batch(a)
+}
+
+// begin runs a job's batch, and leaves its step open.
+func (w *poolWatcher) begin(j *warmJob) processor.Step {
+	s := w.pool.Step(j.JobContext, j.planned, func([]string) processor.Step {
+		w.events = append(w.events, fmt.Sprint("+", j.Job))
+		return scriptedProcess{fakeProcess{func() { w.events = append(w.events, fmt.Sprint("-", j.Job)) }}, j.batch}
+	})
+	if err := s.Run(w.Context(), &j.attempt, processor.Input{}, nil); err != nil {
+		w.events = append(w.events, "failed")
+	}
+	return s
+}
+
+func (w *poolWatcher) finish(j *warmJob) { _ = w.begin(j).Close() }
+
+func TestKeptProcessServesOnlyIdenticalSteps(t *testing.T) {
+	for name, change := range map[string]func(*warmJob){
+		"user":      func(j *warmJob) { j.User = "bob" },
+		"code":      func(j *warmJob) { j.options.Module = "other" },
+		"arguments": func(j *warmJob) { j.options.Args = map[string]string{"n": "1"} },
+		"variables": func(j *warmJob) { j.options.Env["A"] = "2" },
+		"stage":     func(j *warmJob) { j.attempt.Stage = "other" },
+		"GPUs":      func(j *warmJob) { j.attempt.LeasedGPUs = 1 },
+		"threads":   func(j *warmJob) { j.attempt.Threads = 2 },
+		"timeout":   func(j *warmJob) { j.attempt.Calls = processor.NewCalls(processor.CallRules{Timeout: time.Second}) },
+		"memory":    func(j *warmJob) { j.Spec.Limits = &pb.Limits{MaxMemoryBytes: 1} },
+		"uploads":   func(j *warmJob) { j.Uploads = []*pb.Upload{{Program: true}} },
+		"no flag":   func(j *warmJob) { j.Spec.KeepWarm = nil },
+	} {
+		t.Run(name, func(t *testing.T) {
+			w := &poolWatcher{T: t, pool: newProcessPool(1, nil)}
+			w.finish(newWarmJob(1))
+			w.finish(newWarmJob(2))
+			w.want("+1")
+			other := newWarmJob(3)
+			change(other)
+			w.finish(other)
+			w.pool.Close()
+			w.want("-1 +3 -3")
+		})
+	}
+}
+
+func TestKeptProcessExpiresAfterItsLastJob(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := &poolWatcher{T: t, pool: newProcessPool(1, nil)}
+		for job := range uint64(3) {
+			w.finish(newWarmJob(job))
+			time.Sleep(keptFor - time.Second)
+		}
+		w.want("+0")
+		w.finish(newWarmJob(3))
+		time.Sleep(keptFor)
+		synctest.Wait()
+		w.want("-0")
+	})
+}
+
+func TestJobAdoptsOnlyAnIdleProcessOfAnOpenStep(t *testing.T) {
+	w := &poolWatcher{T: t, pool: newProcessPool(2, nil)}
+	busy := newWarmJob(1)
+	busy.batch = func(*processor.Attempt) error {
+		w.begin(newWarmJob(2))
+		w.begin(newWarmJob(3))
+		return nil
+	}
+	w.begin(busy)
+	w.want("+1 +2")
+}
+
+func TestStaleProcessIsSparedForItsUser(t *testing.T) {
+	w := &poolWatcher{T: t, pool: newProcessPool(1, nil)}
+	spec := newWarmJob(2).Spec
+	for _, other := range []*workpb.JobContext{{Job: 3, User: "ann"}, {Job: 3, User: "bob", Spec: spec}} {
+		w.finish(newWarmJob(1))
+		later := time.Now().Add(2 * staleAfter)
+		w.pool.EndStale(&workpb.JobContext{Job: 2, User: "ann", Spec: spec}, later) // a planning lease has no stage
+		w.want("+1")
+		w.pool.EndStale(other, later)
+		w.want("-1")
+	}
+}
+
+func TestProcessesThatAreNotKept(t *testing.T) {
+	for name, c := range map[string]struct {
+		change func(*warmJob)
+		want   string
+	}{
+		"uploaded input": {func(j *warmJob) { j.Uploads = []*pb.Upload{{}} }, "+1"},
+		"uploaded code":  {func(j *warmJob) { j.Uploads = []*pb.Upload{{Program: true}} }, "note +1 -1"},
+		"tables":         {func(j *warmJob) { j.planned.Tables = []*workpb.Table{{}} }, "note +1 -1"},
+		"plain program":  {func(j *warmJob) { j.planned.Processor = &workpb.Step_Command{} }, "+1 -1"},
+		"cancelled":      {func(j *warmJob) { j.batch = func(*processor.Attempt) error { return context.Canceled } }, "+1 failed -1"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			w := &poolWatcher{T: t, pool: newProcessPool(1, nil)}
+			defer w.pool.Close()
+			j := newWarmJob(1)
+			j.attempt.Note = func(n *pb.Note) {
+				if note.NotKeptWarm.Is(n) {
+					w.events = append(w.events, "note")
+				}
+			}
+			c.change(j)
+			w.finish(j)
+			w.want(c.want)
+		})
+	}
+}
+
+func TestTextBetweenJobsIsDiscarded(t *testing.T) {
+	w := &poolWatcher{T: t, pool: newProcessPool(1, nil)}
+	defer w.pool.Close()
+	var logged strings.Builder
+	var log func([]byte)
+	j := newWarmJob(1)
+	j.attempt.Log = func(text []byte) { logged.Write(text) }
+	j.batch = func(a *processor.Attempt) error { log = a.Log; return nil }
+	s := w.begin(j)
+	log([]byte("during"))
+	_ = s.Close()
+	log([]byte("after"))
+	if logged.String() != "during" {
+		t.Errorf("the job's log has %q", logged.String())
+	}
+}

@@ -58,11 +58,11 @@ func (l *leader) shorten(ctx context.Context, m *workpb.SessionResponse) {
 			continue
 		}
 		if stored := write(c.GetJob(), output.JobPrefix(c.GetJob()), c); stored != nil {
-			// Keep these fields in the message. The worker needs them to find the stored context, and to clean up
-			// after the job.
+			// Keep these fields in the message. The worker needs them to find the stored context, to spare the
+			// kept processes that the job might reuse, and to clean up after the job.
 			m.Jobs[i] = &workpb.JobContext{
 				Digest: c.GetDigest(), Job: c.GetJob(), JobId: c.GetJobId(), Retry: c.GetRetry(), Trace: c.GetTrace(),
-				Spec: &pb.JobSpec{Sink: c.GetSpec().GetSink()}, Overflow: stored,
+				User: c.GetUser(), Spec: &pb.JobSpec{Sink: c.GetSpec().GetSink(), KeepWarm: c.GetSpec().GetKeepWarm()}, Overflow: stored,
 			}
 		}
 	}

@@ -173,9 +173,10 @@ func (r *Relation) keyValues(key []*workpb.Column) []string {
 // aggregates such as list and first.
 func (s *spreader) hashBy(r *Relation, key []*workpb.Column, stable bool) {
 	isNull := strings.Join(r.keyValues(key), " IS NULL AND ") + " IS NULL"
-	r.keyBy(fmt.Sprintf("CAST(CASE WHEN %s THEN 0 ELSE hash(%s) %% %d + 1 END AS UINTEGER)", isNull, r.hash(key), s.fleet.Partitions), "UINTEGER")
+	stage := r.keyBy(fmt.Sprintf("CAST(CASE WHEN %s THEN 0 ELSE hash(%s) %% %d + 1 END AS UINTEGER)", isNull, r.hash(key), s.fleet.Partitions))
+	stage.Query, stage.Result = byPartition(stage.Query, stage.Result, stage.Key)
 	if stable {
-		r.Stages[0].Query += inSourceOrder
+		stage.Query += inSourceOrder
 	}
 }
 
@@ -184,30 +185,37 @@ func (r *Relation) restored(name string) string {
 	return fmt.Sprintf("CAST(%s AS %s)", quote(name), format.Find(r.Columns, name).GetType())
 }
 
-// keyBy changes the stage that writes r, so that it appends a key column to its rows and sorts by that column. The
-// table must be written by a single stage.
-func (r *Relation) keyBy(key, typ string) {
+// keyBy sets the key of the single stage that writes r, and returns that stage with its original query. The caller
+// must extend the query so that it appends the key to its rows, and returns them in the key's order.
+func (r *Relation) keyBy(key string) *Stage {
 	stage := r.Stages[0]
 	*stage = r.unkeyed
-	stage.Query, stage.Result = withKey(stage.Query, stage.Result, key, typ)
 	stage.Keyed = true
 	stage.Key = key
+	return stage
 }
 
+// withKey extends a query so that it appends a key column to its rows.
 func withKey(query string, columns []*workpb.Column, key, typ string) (string, []*workpb.Column) {
 	const name = "__key"
 	columns = append(slices.Clip(columns), &workpb.Column{Name: name, Type: typ})
-	return fmt.Sprintf("SELECT *, %s AS %s FROM (%s) ORDER BY %d", key, name, query, len(columns)), columns
+	return fmt.Sprintf("SELECT *, %s AS %s FROM (%s)", key, name, query), columns
 }
 
-// inSourceOrder is appended to the ORDER BY of a withKey query, so that rows with equal keys keep their order.
+// byPartition extends a query so that it appends a partition number to each row and sorts by it.
+func byPartition(query string, columns []*workpb.Column, key string) (string, []*workpb.Column) {
+	query, columns = withKey(query, columns, key, "UINTEGER")
+	return fmt.Sprintf("%s ORDER BY %d", query, len(columns)), columns
+}
+
+// inSourceOrder is appended to the ORDER BY of a byPartition query, so that rows with equal keys keep their order.
 const inSourceOrder = ", row_number() OVER ()"
 
 // WithPartition extends a query so that it appends a partition number to each row and sorts by it. Rows of the
 // same partition keep their order. The key argument is the SQL expression for the partition number. It is the
 // Stage.Key of a stage that would otherwise copy these rows.
 func WithPartition(query string, columns []*workpb.Column, key string) (string, []*workpb.Column) {
-	query, columns = withKey(query, columns, key, "UINTEGER")
+	query, columns = byPartition(query, columns, key)
 	return query + inSourceOrder, columns
 }
 

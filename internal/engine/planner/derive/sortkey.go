@@ -14,6 +14,18 @@ type sortTerm struct {
 	descending, nullsFirst bool
 }
 
+// direction returns the term's order in full, such as ASC NULLS LAST.
+func (t sortTerm) direction() string {
+	order := "ASC"
+	if t.descending {
+		order = "DESC"
+	}
+	if t.nullsFirst {
+		return order + " NULLS FIRST"
+	}
+	return order + " NULLS LAST"
+}
+
 // printTerms returns terms as SQL, with a prefix before each column.
 func printTerms(prefix string, terms []sortTerm) string {
 	texts := make([]string, len(terms))
@@ -59,26 +71,29 @@ func (r *Relation) canSortBy(terms []sortTerm) bool {
 	})
 }
 
-// sortBy changes the stage that writes r, so that it appends a binary sort key to each row and sorts by that key.
-func (r *Relation) sortBy(terms []sortTerm) { r.keyBy(r.sortKey(terms), "BLOB") }
+// sortBy changes the stage that writes r, so that it sorts its rows and appends a binary sort key to each.
+//
+// The stage sorts by the terms themselves, which gives the same order as the key (see rangeTypes). Sorting by the
+// key would be several times slower, because DuckDB would encode that BLOB again and compare it as a long string.
+func (r *Relation) sortBy(terms []sortTerm) {
+	orders := make([]string, len(terms))
+	for i, t := range terms {
+		orders[i] = r.restored(t.column) + " " + t.direction()
+	}
+	stage := r.keyBy(r.sortKey(terms))
+	sorted := "SELECT * FROM (" + stage.Query + ") ORDER BY " + strings.Join(orders, ", ")
+	stage.Query, stage.Result = withKey(sorted, stage.Result, stage.Key, "BLOB")
+}
 
 // sortKey returns an expression for a row's sort key.
 func (r *Relation) sortKey(terms []sortTerm) string {
 	var arguments []string
 	for _, t := range terms {
 		value := r.restored(t.column)
-		order := "ASC"
-		nulls := "NULLS LAST"
 		if normalize := normalizers[format.Find(r.Columns, t.column).GetType()]; normalize != "" {
 			value = normalize + "(" + value + ")"
 		}
-		if t.descending {
-			order = "DESC"
-		}
-		if t.nullsFirst {
-			nulls = "NULLS FIRST"
-		}
-		arguments = append(arguments, value, quoteText(order+" "+nulls))
+		arguments = append(arguments, value, quoteText(t.direction()))
 	}
 	return SortKey(arguments...)
 }

@@ -28,6 +28,16 @@ var keyValues = map[string]string{
 	"TIMESTAMP_NS": "1969-12-31|2020-01-01", "TIMESTAMP WITH TIME ZONE": "2020-01-01 10:00:00+02|2020-01-01 08:00:00+00|2020-01-01 09:00:00+00",
 }
 
+var directions = []string{"ASC", "DESC", "ASC NULLS FIRST", "DESC NULLS FIRST"}
+
+// The producer of a range exchange sorts by the original values, even those that it transfers as text.
+func TestRangeProducersWriteKeysInOrder(t *testing.T) {
+	f := openFleet(t)
+	for _, direction := range directions {
+		f.checkAnswer("SELECT id FROM input ORDER BY k::HUGEINT "+direction+", s DESC, id", Fleet{Partitions: 2})
+	}
+}
+
 // For every type, an exchange must sort keys in the same order as ORDER BY, and must bring equal keys together.
 func TestEveryTypeAsAKey(t *testing.T) {
 	longtest.Skip(t)
@@ -55,6 +65,10 @@ func TestEveryTypeAsAKey(t *testing.T) {
 				} else if diff := differ(want, f.run(stages, 3), endsSorted(query)); diff != "" {
 					t.Errorf("%s of %s: %s: %s", key, typ, query, diff)
 				}
+			}
+			// With one batch, a single producer must put all of the values in the order of their keys.
+			for _, direction := range directions {
+				f.checkAnswer("SELECT id FROM input ORDER BY k "+direction+", id", Fleet{Partitions: 1})
 			}
 		}
 	}

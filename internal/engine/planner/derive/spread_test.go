@@ -129,6 +129,9 @@ func (f *fleet) run(stages []*Stage, n int) *answer {
 				statement = "CREATE OR REPLACE TABLE " + output(s) + " AS"
 			}
 			f.exec(fmt.Sprintf("%s WITH %s FROM (%s)", statement, with, s.Query))
+			if s.Keyed && p == 0 {
+				f.checkKeyOrder(s, output(s))
+			}
 		}
 		if got := f.types(output(s)); !sameTypes(got, s.Result) {
 			f.t.Errorf("%s gives %v, and not %v", s.Query, got, s.Result)
@@ -147,6 +150,15 @@ func (f *fleet) run(stages []*Stage, n int) *answer {
 		got.columns[i][0] = name
 	}
 	return got
+}
+
+// checkKeyOrder checks that the table with one batch's output is sorted by its key, as an exchange requires.
+func (f *fleet) checkKeyOrder(s *Stage, table string) {
+	f.t.Helper()
+	rows, err := f.db.Rows(f.t.Context(), "SELECT hex(__key) FROM "+table+" QUALIFY __key < lag(__key) OVER (ORDER BY rowid)")
+	if err != nil || len(rows) > 0 {
+		f.t.Errorf("%s returns the keys %v out of order (%v)", s.Query, rows, err)
+	}
 }
 
 // part returns a query for the rows of a table that batch p of n reads.
@@ -249,6 +261,20 @@ func TestSpreadUsesMeasuredSizes(t *testing.T) {
 			t.Errorf("with %d bytes: got %s, want %s", size, got, subquery+want)
 		}
 	}
+}
+
+// checkAnswer spreads and runs a query, compares its answer with DuckDB's, and returns its stages.
+func (f *fleet) checkAnswer(query string, on Fleet) []*Stage {
+	f.t.Helper()
+	want, err := f.ask(f.t.Context(), query)
+	stages, reason := f.spread(f.derive(query), on)
+	if err != nil || len(stages) < 2 {
+		f.t.Fatalf("%s is not spread: %s (%v)", query, reason, err)
+	}
+	if diff := differ(want, f.run(stages, int(on.Partitions)), endsSorted(query)); diff != "" {
+		f.t.Errorf("%s: %s\n%s", query, diff, showStages(stages))
+	}
+	return stages
 }
 
 // TestSpreadEveryWay runs cases that other distributed engines have got wrong.

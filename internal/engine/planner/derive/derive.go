@@ -139,6 +139,9 @@ type Derivation struct {
 type merging struct {
 	// restored are the PartialColumns in their original types.
 	restored []*workpb.Column
+	// mergeInput are the PartialColumns in the types in which the merge reads them. These are the original types,
+	// except that sums of integers remain decimals until they have been added up.
+	mergeInput []*workpb.Column
 	// grouped is the partial query before its columns are cast for Arrow. It is set only if the partial query
 	// aggregates or has DISTINCT.
 	grouped string

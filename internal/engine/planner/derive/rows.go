@@ -178,7 +178,7 @@ func (d *deriver) rowQueries(
 	out := &Derivation{
 		PartialColumns: wire,
 		Reason:         rowReason(m),
-		merging:        merging{restored: inner, byKeys: m.Distinct, fewRows: firstRows(m) >= 0},
+		merging:        merging{restored: inner, mergeInput: inner, byKeys: m.Distinct, fewRows: firstRows(m) >= 0},
 	}
 	if !m.Distinct {
 		out.sortKey = orders

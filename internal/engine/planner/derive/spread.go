@@ -250,7 +250,7 @@ func (s *spreader) follow(ctx context.Context, query node, w way) (*Stage, error
 	if err != nil {
 		return nil, err
 	}
-	partials, err := s.add(parts.restored, stage)
+	partials, err := s.add(parts.mergeInput, stage)
 	if err != nil {
 		return nil, err
 	}

@@ -263,6 +263,18 @@ func TestSpreadUsesMeasuredSizes(t *testing.T) {
 	}
 }
 
+// The merge adds up partial sums as decimals, which must stay exact beyond 64 bits.
+func TestPartialSumsAreMergedAsDecimals(t *testing.T) {
+	f := openFleet(t)
+	const query = "SELECT k, sum(v - 9223372036854775807), sum(v) FILTER (k > 2), count_if(v > 9) FROM input GROUP BY k"
+	merge := f.checkAnswer(query, Fleet{Partitions: 3})[1]
+	for _, c := range merge.Input.Columns[1:] {
+		if c.GetType() != "DECIMAL(38,0)" {
+			t.Errorf("the merge casts %s to %s in every row", c.GetName(), c.GetType())
+		}
+	}
+}
+
 // checkAnswer spreads and runs a query, compares its answer with DuckDB's, and returns its stages.
 func (f *fleet) checkAnswer(query string, on Fleet) []*Stage {
 	f.t.Helper()

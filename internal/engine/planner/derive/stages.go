@@ -110,11 +110,14 @@ func (g *grouping) queries(ctx context.Context, top node) (*Derivation, error) {
 	if err != nil {
 		return nil, unsplittable(err.Error())
 	}
+	mergeInput := slices.Clone(made)
 	for i, p := range g.parts.list {
 		at := len(made) - len(g.parts.list) + i
 		p.typ = made[at].GetType()
 		if p.wire != "" && p.typ == "HUGEINT" {
 			wire[at].Type = p.wire
+			// Casting a decimal to HUGEINT costs a 128-bit division, so the merge casts only each group's total.
+			mergeInput[at] = wire[at]
 		}
 	}
 	var keys, groupings []string
@@ -125,9 +128,10 @@ func (g *grouping) queries(ctx context.Context, top node) (*Derivation, error) {
 		groupings = append(groupings, groupingName(i))
 	}
 	restored := fmt.Sprintf("(SELECT %s FROM batch)", castList(wire, made))
-	groups := g.mergeGroups(restored, keys)
+	partials := fmt.Sprintf("(SELECT %s FROM batch)", castList(wire, mergeInput))
+	groups := g.mergeGroups(partials, keys)
 	if g.copiesSets() {
-		groups = g.mergeSets(restored, made[:len(keys)])
+		groups = g.mergeSets(partials, made[:len(keys)])
 	}
 	merged, err := g.parseMerge(ctx, g.finalValues(slices.Concat(keys, groupings), groups))
 	top["from_table"] = subqueryRef(merged, "merged")
@@ -143,6 +147,7 @@ func (g *grouping) queries(ctx context.Context, top node) (*Derivation, error) {
 		PartialColumns: wire, Reason: reason,
 		merging: merging{
 			restored:   made,
+			mergeInput: mergeInput,
 			grouped:    partial,
 			byKeys:     len(g.keys) > 0,
 			nested:     g.countsApart(),

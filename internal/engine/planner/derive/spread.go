@@ -174,6 +174,13 @@ func (s *spreader) prepare(ctx context.Context, query node) error {
 	if err := s.rewriteNotIn(ctx, query); err != nil {
 		return err
 	}
+	if subquery := s.totalledSubquery(ctx, query); subquery != nil {
+		r, err := s.storeUnmeasured(ctx, subquery)
+		if err == nil {
+			readStored(subquery, r)
+		}
+		return err
+	}
 	return s.storeSubqueries(ctx, query)
 }
 

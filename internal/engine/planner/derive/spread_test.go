@@ -263,6 +263,25 @@ func TestSpreadUsesMeasuredSizes(t *testing.T) {
 	}
 }
 
+// Totals over a subquery are computed in parallel without measuring it, unless they need an exchange or a broadcast.
+func TestTotalsOverASubqueryAreSplit(t *testing.T) {
+	f := openFleet(t)
+	const groups = " FROM (SELECT k, sum(v) AS s FROM input GROUP BY k)"
+	for query, want := range map[string]string{
+		"SELECT count(*), sum(s * s)" + groups:                     "split _; _",
+		"SELECT count(*), max(s)" + groups + " WHERE s < 0":        "split _; _",
+		"SELECT median(s)" + groups:                                "_",
+		"SELECT count(DISTINCT s)" + groups:                        "_",
+		"SELECT s, count(*)" + groups + " GROUP BY s":              "_",
+		"SELECT sum(s)" + groups + " WHERE k IN (SELECT k FROM e)": "e + _",
+	} {
+		stages := f.checkAnswer(query, Fleet{Partitions: 3, Large: 2000, Measures: true})
+		if got := shape(stages[2:]); got != want {
+			t.Errorf("%s ends with %s, want %s", query, got, want)
+		}
+	}
+}
+
 // The merge adds up partial sums as decimals, which must stay exact beyond 64 bits.
 func TestPartialSumsAreMergedAsDecimals(t *testing.T) {
 	f := openFleet(t)

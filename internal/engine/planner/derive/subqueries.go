@@ -207,8 +207,32 @@ func (s *spreader) store(ctx context.Context, query node) error {
 			r.Bytes = s.measure(r)
 		}
 	}
-	overwrite(query, selectNode([]any{star()}, tableRef(r.Name, "")))
+	readStored(query, r)
 	return nil
+}
+
+// readStored changes a subquery to read the table in which its result is stored.
+func readStored(query node, r *Relation) {
+	overwrite(query, selectNode([]any{star()}, tableRef(r.Name, "")))
+}
+
+// totalledSubquery returns the subquery in FROM if it should be stored and the SELECT only aggregates it into one
+// row. Otherwise it returns nil. Such a subquery is not worth measuring, because the SELECT needs no exchange at any
+// size, and the coordinator chooses the number of its batches from the actual size anyway. Aggregates with
+// DISTINCT are excluded, because they do need an exchange.
+func (s *spreader) totalledSubquery(ctx context.Context, query node) node {
+	from := child(child(child(query, "from_table"), "subquery"), "node")
+	if from == nil || len(subqueriesOf(query)) != 1 || contains([]any{query["select_list"], query["having"]}, isDistinctCall) {
+		return nil
+	}
+	plan, err := s.boundPlan(ctx, query)
+	if err != nil {
+		return nil
+	}
+	if outer := plan.Select(); outer.Records == nil || outer.Keys() > 0 || !s.isBetterStored(ctx, from) {
+		return nil
+	}
+	return from
 }
 
 // storeUnmeasured adds the stages that compute a subquery, and returns their output table. Unlike store, it keeps

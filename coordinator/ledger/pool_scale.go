@@ -21,8 +21,8 @@ func (l *Ledger) poolScaled(e PoolScaled) {
 }
 
 // excessWorkers selects the workers that a pool must drain to get down to its maximum, not counting those that are
-// already draining. It selects cordoned workers first, because a pool that kept only those could run nothing, and
-// then the workers with the fewest leases.
+// already draining. It first selects the workers that cannot take batches, because a pool that kept only those could
+// run nothing, and then the workers with the fewest leases.
 func (l *Ledger) excessWorkers(p *pool) (names []string) {
 	if p.Requested != nil || len(p.workers) <= int(p.Max) { // a request may be about to raise the maximum
 		return nil
@@ -34,7 +34,7 @@ func (l *Ledger) excessWorkers(p *pool) (names []string) {
 		}
 	}
 	rank := func(worker *workers.Worker) int {
-		if worker.Cordoned {
+		if !worker.Ready() || worker.DiskFull {
 			return -1
 		}
 		return worker.Leases

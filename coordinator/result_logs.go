@@ -73,7 +73,7 @@ func (l *leader) readLogs(ctx context.Context, id plan.JobID, w *subscriber, fol
 // logFlush tracks the workers that may still write log pages of an ended job.
 //
 // Workers buffer their logs, and programs may print while they exit, so the log is incomplete when the job ends. Each
-// worker that is notified of the end stops the job's programs, writes its last page if it has one, and then confirms
+// worker that is notified of the end closes the job's steps, writes its last page if it has one, and then confirms
 // with SessionRequest.flushed_logs. This state is not durable, which means that a new leader waits for no worker.
 type logFlush struct {
 	pending map[plan.WorkerID]bool

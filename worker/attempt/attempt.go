@@ -103,7 +103,8 @@ type Runner struct {
 // NewRunner makes a runner.
 func NewRunner(config Config) *Runner {
 	return &Runner{
-		Config: config, stages: stages{open: map[stageKey]*stage{}}, spool: source.Spool{Temp: config.Temp, MaxBytes: config.MaxCopyBytes},
+		Config: config, stages: stages{open: map[stageKey]*stage{}, closing: map[*stage]uint64{}},
+spool: source.Spool{Temp: config.Temp, MaxBytes: config.MaxCopyBytes},
 		lists: filelist.NewReader(config.Store), stored: overflow.NewReader(config.Store),
 	}
 }
@@ -111,15 +112,16 @@ func NewRunner(config Config) *Runner {
 // Close closes the steps of all jobs. No attempt may be running.
 func (r *Runner) Close() error { return r.stages.close(func(stageKey, *stage) bool { return true }) }
 
-// CloseSteps closes an ended job's steps, and waits for their programs to exit. No attempt of the job may be running.
+// CloseSteps closes an ended job's steps, and waits for their programs to exit unless they are kept warm. No attempt of
+// the job may be running.
 func (r *Runner) CloseSteps(job uint64) error {
+	defer r.stages.awaitClosing(job)
 	return r.stages.close(func(key stageKey, _ *stage) bool { return key.job == job })
 }
 
-// EndJob closes an ended job's steps, and removes its uncommitted output files. No attempt of the job may be
-// running. The caller must pass all contexts of the job, because each retry has its own files.
+// EndJob removes an ended job's cached data and uncommitted output files. The caller must call CloseSteps first, and
+// must pass all contexts of the job, because each retry has its own files.
 func (r *Runner) EndJob(number uint64, contexts ...*workpb.JobContext) error {
-	err := r.CloseSteps(number)
 	r.starts.Forget(number)
 	r.spool.Forget(number)
 	r.stored.Forget(number)
@@ -127,7 +129,7 @@ func (r *Runner) EndJob(number uint64, contexts ...*workpb.JobContext) error {
 	if r.Holder != nil {
 		r.Holder.EndJob(number)
 	}
-	err = errors.Join(err, r.Uploads.End(number))
+	err := r.Uploads.End(number)
 	// A host of `run --ssh` leaves the output files alone. The user's machine decides whether a later run needs
 	// them.
 	if r.Roots.Origin() != nil {

@@ -285,7 +285,7 @@ func TestAnEndedJobLeavesNoFilesAside(t *testing.T) {
 	c.Stage.Output = workpb.OutputKind_OUTPUT_KIND_FILES
 	c.Plan.SinkMarker, _ = sink.In(nil, c).Mark(t.Context())
 	b.done(b.run(c))
-	if err := b.EndJob(1, c); err != nil {
+	if err := errors.Join(b.CloseSteps(1), b.EndJob(1, c)); err != nil {
 		t.Error(err)
 	}
 	if left, _ := os.ReadDir(around); len(left) > 0 {

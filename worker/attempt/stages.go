@@ -3,6 +3,7 @@ package attempt
 import (
 	"errors"
 	"log/slog"
+	"maps"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -20,6 +21,8 @@ import (
 type stages struct {
 	mu   sync.Mutex
 	open map[stageKey]*stage
+	// closing contains the stages whose processes are still exiting, each with its job.
+	closing map[*stage]uint64
 }
 
 // stageKey identifies a cached list of steps: either a stage's own steps, or the steps that merge the stage's
@@ -40,6 +43,7 @@ type stage struct {
 	users   int          // the number of running attempts
 	ended   bool         // the stage closes when its last attempt returns
 	warm    bool         // its processes keep running until the coordinator ends the stage
+	closed chan struct{} // set when the stage begins to close, and closed when it has
 }
 
 // isSpare reports whether the stage's steps may be closed early, because no attempt uses them and they keep no
@@ -131,13 +135,33 @@ func (r *Runner) links(job *workpb.JobContext, merge bool) ([]chain.Link, error)
 // attempts can start, because a process may take seconds to exit.
 func (s *stages) close(ended func(stageKey, *stage) bool) error {
 	var links []chain.Link
+	closed := make(chan struct{})
+	defer close(closed)
 	s.mu.Lock()
 	for key, open := range s.open {
 		if ended(key, open) {
 			delete(s.open, key)
+			open.closed = closed
+			s.closing[open] = key.job
 			links = append(links, open.links...)
 		}
 	}
 	s.mu.Unlock()
-	return chain.Close(links)
+	err := chain.Close(links)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	maps.DeleteFunc(s.closing, func(x *stage, _ uint64) bool { return x.closed == closed })
+	return err
+}
+
+// awaitClosing waits for the stages of a job that other goroutines are closing.
+func (s *stages) awaitClosing(job uint64) {
+	s.mu.Lock()
+	closing := maps.Clone(s.closing)
+	s.mu.Unlock()
+	for x, of := range closing {
+		if of == job {
+			<-x.closed
+		}
+	}
 }

@@ -21,3 +21,8 @@ def test_map_loads_a_model_once_on_each_worker(cluster: Any) -> None:
     assert len(instances) <= 2  # the cluster has two workers
     assert instances.isdisjoint(client.map(Model, [0], args=[2], keep_warm=600))
     assert instances.isdisjoint(client.map(Model, [0], args=[1]))
+
+
+def test_an_incomplete_line_reaches_its_own_job(cluster: Any, capfd: Any) -> None:
+    list(mill.connect(cluster.server).map(lambda n: print("part", n, end=";"), [1], keep_warm=600))
+    assert "part 1;" in "".join(capfd.readouterr())

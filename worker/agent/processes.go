@@ -120,7 +120,7 @@ func (s *pooledStep) Run(ctx context.Context, a *processor.Attempt, in processor
 	}
 	defer s.pool.release(x)
 	err = x.Run(ctx, &own, in, out)
-	if err != nil {
+	if err != nil || a.Calls.Report().Failure != nil {
 		s.pool.forbidReuse(x)
 	}
 	return err

@@ -41,7 +41,7 @@ func digestToKeep(job *workpb.JobContext, planned *workpb.Step) (string, *pb.Not
 	case len(planned.GetTables()) > 0:
 		return "", note.NotKeptWarm.New("files", "lookup tables")
 	case slices.ContainsFunc(job.GetUploads(), (*pb.Upload).GetProgram):
-		return "", note.NotKeptWarm.New("files", "uploaded files")
+		return "", note.NotKeptWarm.New("files", "uploaded files or large captured values")
 	}
 	encoded, err := proto.MarshalOptions{Deterministic: true}.Marshal(planned)
 	if err != nil {

@@ -97,11 +97,11 @@ func TestKeptProcessExpiresAfterItsLastJob(t *testing.T) {
 		w := &poolWatcher{T: t, pool: newProcessPool(1, nil)}
 		for job := range uint64(3) {
 			w.finish(newWarmJob(job))
-			time.Sleep(keptFor - time.Second)
+			<-time.After(keptFor - time.Second)
 		}
 		w.want("+0")
 		w.finish(newWarmJob(3))
-		time.Sleep(keptFor)
+		<-time.After(keptFor)
 		synctest.Wait()
 		w.want("-0")
 	})
@@ -141,7 +141,14 @@ func TestProcessesThatAreNotKept(t *testing.T) {
 		"uploaded code":  {func(j *warmJob) { j.Uploads = []*pb.Upload{{Program: true}} }, "note +1 -1"},
 		"tables":         {func(j *warmJob) { j.planned.Tables = []*workpb.Table{{}} }, "note +1 -1"},
 		"plain program":  {func(j *warmJob) { j.planned.Processor = &workpb.Step_Command{} }, "+1 -1"},
-		"cancelled":      {func(j *warmJob) { j.batch = func(*processor.Attempt) error { return context.Canceled } }, "+1 failed -1"},
+		"failed call": {func(j *warmJob) {
+			j.attempt.Calls = processor.NewCalls(processor.CallRules{MayStop: true})
+			j.batch = func(a *processor.Attempt) error {
+				_ = a.GiveUp(processor.Mark{}, nil, &processor.Failure{}) // the batch succeeds up to this call
+				return nil
+			}
+		}, "+1 -1"},
+		"cancelled": {func(j *warmJob) { j.batch = func(*processor.Attempt) error { return context.Canceled } }, "+1 failed -1"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			w := &poolWatcher{T: t, pool: newProcessPool(1, nil)}

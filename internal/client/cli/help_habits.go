@@ -48,6 +48,7 @@ var flagHabits = []habit{
 	{"time time-limit", "deadline", "use --deadline for the whole job, or --timeout for each run or call"},
 	{"begin", "start-after", ""},
 	{"delay", "start-after", "to space out runs or calls, use --rate, such as --rate 10/s; to postpone the job, use --start-after"},
+	{"keep-warm", "warm", "processes end with millrace run; to keep them between jobs, use millrace up local and millrace submit --keep-warm"},
 	{"keep-for ttl", "keep", ""},
 	{"keep", "keep-for", ""},
 	{"all A a", "reason", "use --live, which cancels all live jobs that you may cancel"},

@@ -62,6 +62,11 @@ class Wire:
                 self.sink.flush()
 
     def answer(self, request, calls=0, size=0, error=None, kind="raised"):
+        for stream in (sys.stdout, sys.stderr):  # an incomplete line must not end up in a later job's log
+            try:
+                stream.flush()
+            except Exception:  # the function has closed or replaced the stream
+                pass
         self.send(b"D", request, DONE.pack(calls, size) + (b"" if error is None else describe(error, kind)))
 
 

@@ -1,4 +1,4 @@
-# The start of the program that calls a function; calls.py describes the rest.
+# The first part of the runner, which boot.py loads to call a function; calls.py describes the rest.
 import sys
 
 # Python puts the working folder first on the path. Other jobs may write there.

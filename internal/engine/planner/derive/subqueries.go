@@ -222,7 +222,8 @@ func readStored(query node, r *Relation) {
 // DISTINCT are excluded, because they do need an exchange.
 func (s *spreader) totalledSubquery(ctx context.Context, query node) node {
 	from := child(child(child(query, "from_table"), "subquery"), "node")
-	if from == nil || len(subqueriesOf(query)) != 1 || contains([]any{query["select_list"], query["having"]}, isDistinctCall) {
+	hasDistinct := contains([]any{query["select_list"], query["having"], query["qualify"], query["modifiers"]}, isDistinctCall)
+	if from == nil || len(subqueriesOf(query)) != 1 || hasDistinct {
 		return nil
 	}
 	plan, err := s.boundPlan(ctx, query)

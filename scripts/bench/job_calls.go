@@ -119,12 +119,7 @@ func (b *bench) adjacent() error {
 
 // pythonPackage runs the comparisons of the Python package, which are written in Python.
 func (b *bench) pythonPackage() error {
-	return b.python("compare.py", "--folder", b.folder, "--runs", strconv.Itoa(b.runs), "--size", fmt.Sprint(b.size))
-}
-
-// python runs a script of scripts/bench/python.
-func (b *bench) python(script string, args ...string) error {
-	cmd := exec.Command("python3", append([]string{filepath.Join("scripts/bench/python", script)}, args...)...)
+	cmd := exec.Command("python3", "scripts/bench/python/compare.py", "--folder", b.folder, "--runs", strconv.Itoa(b.runs), "--size", fmt.Sprint(b.size))
 	cmd.Env = append(os.Environ(), "MILLRACE_PROGRAM="+b.program("millrace"))
 	cmd.Stdout = os.Stdout
 	cmd.Stderr = os.Stderr

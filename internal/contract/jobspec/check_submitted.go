@@ -3,6 +3,7 @@ package jobspec
 import (
 	"fmt"
 	"regexp"
+	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 )
@@ -12,7 +13,16 @@ import (
 func CheckSubmitted(spec *pb.JobSpec) Faults {
 	c := &checker{faults: append(Check(spec), CheckOperators("stages", spec.GetStages())...)}
 	c.bookmark(spec)
+	c.keepWarm(spec)
 	return c.faults
+}
+
+// keepWarm rejects keep_warm if the job's only processes are programs that exit after each batch.
+func (c *checker) keepWarm(spec *pb.JobSpec) {
+	staysRunning := func(s *pb.Stage) bool { return s.GetPython() != "" || s.GetCommandOptions().GetWarm() }
+	if len(c.faults) == 0 && spec.GetKeepWarm().AsDuration() > 0 && !slices.ContainsFunc(Stages(spec), staysRunning) {
+		c.add("keep_warm", "applies only to Python functions and warm programs", "leave it out")
+	}
 }
 
 var (

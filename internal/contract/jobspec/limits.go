@@ -95,7 +95,7 @@ var bounds = sync.OnceValue(func() map[protoreflect.FullName]bound {
 		"millrace.v1.JobSpec.labels":                {0, MaxLabels, MaxLabelBytes},
 		"millrace.v1.JobSpec.priority":              {MinPriority, MaxPriority, 0},
 		"millrace.v1.JobSpec.weight":                {MinWeight, MaxWeight, 0},
-		"millrace.v1.JobSpec.keep_warm":             {0, float64(MaxKeepWarm), 0},
+		"millrace.v1.JobSpec.keep_warm":             {0, float64(maxKeepWarm), 0},
 		"millrace.v1.Source.files":                  {0, MaxFiles, MaxPathBytes},
 		"millrace.v1.Source.lists":                  {0, MaxLists, 0},
 		"millrace.v1.Source.max_record_bytes":       {1, MaxRecordBytes, 0},
@@ -189,5 +189,5 @@ const maxRowGroupSize = 64 << 20
 // maxExtensions bounds the SASL extensions of a login.
 const maxExtensions = 16
 
-// MaxKeepWarm limits how long a process outlives its job, because the process may hold secrets and run threads.
-const MaxKeepWarm = time.Hour
+// maxKeepWarm limits how long a process outlives its job, because the process may hold secrets and run threads.
+const maxKeepWarm = time.Hour

@@ -104,7 +104,7 @@ type Runner struct {
 func NewRunner(config Config) *Runner {
 	return &Runner{
 		Config: config, stages: stages{open: map[stageKey]*stage{}, closing: map[*stage]uint64{}},
-spool: source.Spool{Temp: config.Temp, MaxBytes: config.MaxCopyBytes},
+		spool: source.Spool{Temp: config.Temp, MaxBytes: config.MaxCopyBytes},
 		lists: filelist.NewReader(config.Store), stored: overflow.NewReader(config.Store),
 	}
 }

@@ -38,12 +38,12 @@ type stage struct {
 	links   []chain.Link
 	source  *source.Reader // the source's reader, shared only if the job has no uploads
 	outputs exchange.Reader
-	futile  atomic.Int64 // consecutive records whose calls all failed instantly; see CallRules
-	number  uint32       // the stage's number in the plan
-	users   int          // the number of running attempts
-	ended   bool         // the stage closes when its last attempt returns
-	warm    bool         // its processes keep running until the coordinator ends the stage
-	closed chan struct{} // set when the stage begins to close, and closed when it has
+	futile  atomic.Int64  // consecutive records whose calls all failed instantly; see CallRules
+	number  uint32        // the stage's number in the plan
+	users   int           // the number of running attempts
+	ended   bool          // the stage closes when its last attempt returns
+	warm    bool          // its processes keep running until the coordinator ends the stage
+	closed  chan struct{} // set when the stage begins to close, and closed when it has
 }
 
 // isSpare reports whether the stage's steps may be closed early, because no attempt uses them and they keep no

@@ -246,7 +246,7 @@ type Worker struct {
 	Labels map[string]string `protobuf:"bytes,10,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// The worker's location, such as a rack.
 	Zone string `protobuf:"bytes,11,opt,name=zone,proto3" json:"zone,omitempty"`
-	// The version of the worker's binary.
+	// The version of the worker's binary and the end of its Go build ID, as in 0.1.0+Xq3vT8bK.
 	Version string `protobuf:"bytes,12,opt,name=version,proto3" json:"version,omitempty"`
 	// The processors that the worker can run, such as "sql", "command:PROGRAM", "command:*" for
 	// every program, "function:NAME" and "python:ENVIRONMENT".

@@ -2,6 +2,7 @@
 // other layer.
 //
 //	awake      a clock that stands still during Ctrl-Z
+//	buildid    identifies the build of the running program
 //	connlimit  bounds the connections that a process accepts
 //	linkwait   measures the time spent waiting for the network
 //	location   what a path or a URL means

@@ -11,6 +11,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/millrace/millrace/internal/base/buildid"
 	"github.com/millrace/millrace/internal/cluster/gossip"
 	"github.com/millrace/millrace/internal/cluster/identity"
 	"github.com/millrace/millrace/internal/cluster/supervisor"
@@ -163,6 +164,14 @@ func (c Config) withDefaults() Config {
 		c.Logger = slog.Default()
 	}
 	return c
+}
+
+// versionAndBuild returns the version that the worker announces, such as 0.1.0+Xq3vT8bK, without any unknown part.
+func (c Config) versionAndBuild() string {
+	if build := buildid.Own(); c.Version != "" && build != "" {
+		return c.Version + "+" + build
+	}
+	return cmp.Or(c.Version, buildid.Own())
 }
 
 // hasTLS reports whether the worker has a certificate. If the worker has a token, call enrol first.

@@ -37,7 +37,7 @@ func (s *Server) Run(parent context.Context) error {
 	var tasks sync.WaitGroup
 	tasks.Go(func() { s.maintain(background) })
 	s.config.Logger.Info("worker starts", "worker", s.config.Name, "incarnation", s.incarnation, "gossip", s.GossipAddr(),
-		"slots", s.config.Slots, "tls", s.reloader != nil, "version", s.config.Version)
+		"slots", s.config.Slots, "tls", s.reloader != nil, "version", s.config.versionAndBuild())
 	tasks.Go(func() { s.roots.Probe(background, s.warnAboutRoot) })
 	err := s.agent.Run(ctx)
 	if errors.Is(err, agent.ErrNoCoordinator) && !s.config.Tunneled {

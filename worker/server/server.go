@@ -111,7 +111,7 @@ func (s *Server) join(ctx context.Context) (err error) {
 	s.gossip, err = gossip.Start(ctx, gossip.Config{
 		Name: c.Name, Incarnation: s.incarnation, Role: gossip.Worker,
 		Bind: c.Gossip, Ports: c.Ports, Advertise: c.Advertise, Join: c.Join, KeyFile: c.GossipKeyFile, Profile: c.GossipProfile,
-		Slots: c.Slots, Zone: c.Zone, Version: c.Version, Resolve: c.Resolve, Logger: c.Logger,
+		Slots: c.Slots, Zone: c.Zone, Version: c.versionAndBuild(), Resolve: c.Resolve, Logger: c.Logger,
 		ReadKeys: readKeys, Optional: slices.Equal(c.Join, c.TokenAddresses.Gossip), SameUser: c.sameUser(),
 	})
 	return err
@@ -145,7 +145,7 @@ func (s *Server) makeAgent() error {
 	programs.Secrets = s.secrets()
 	s.agent, err = agent.New(agent.Config{
 		Name: c.Name, Slots: c.Slots, MemoryBytes: c.MemoryBytes, TempDir: c.TempDir, TempBytes: c.TempBytes,
-		Labels: c.Labels, Host: c.Host, Zone: c.Zone, Version: c.Version, Incarnation: s.incarnation, Network: s.network,
+		Labels: c.Labels, Host: c.Host, Zone: c.Zone, Version: c.versionAndBuild(), Incarnation: s.incarnation, Network: s.network,
 		Cluster:       cluster,
 		Roots:         s.roots,
 		AllowCommands: command.Allowed(c.AllowCommands).WithShells(),

@@ -21,6 +21,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/buildid"
 	"github.com/millrace/millrace/internal/cluster/gossip"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/contract/rpc"
@@ -236,6 +237,9 @@ func TestAWorkerTakesPart(t *testing.T) {
 	b := open(t, "127.0.0.1:0")
 	h := start(t, b.gossip.Addr(), func(c *Config) { c.DataRoots = []string{t.TempDir()} })
 	a := hear(t, b, attach)
+	if want := "v1+" + buildid.Own(); a.GetVersion() != want {
+		t.Errorf("the worker announces the version %q, want %q", a.GetVersion(), want)
+	}
 	if a.GetWorker() != "w1" || a.GetProtocol() != protocol.Version || a.GetZone() != "here" || a.GetIncarnation() == 0 ||
 		a.GetSession() <= a.GetIncarnation() || len(a.GetDataRoots()) != 1 || !strings.HasPrefix(h.GossipAddr(), "127.0.0.1:") {
 		t.Errorf("the attach is %v; gossip %s", a, h.GossipAddr())

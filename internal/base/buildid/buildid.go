@@ -1,0 +1,48 @@
+// Package buildid identifies the build of the running program. Two programs with the same version of Millrace can
+// contain different Go functions, and only their build IDs tell them apart.
+package buildid
+
+import (
+	"debug/elf"
+	"io"
+	"os"
+	"regexp"
+	"runtime"
+	"sync"
+)
+
+// Own returns the last eight characters of the build ID that Go has put in this program, which are part of a hash
+// of its content. It returns "" if the program is unreadable, or was linked without a standard build ID.
+func Own() string { return own() }
+
+var own = sync.OnceValue(func() string {
+	path := "/proc/self/exe" // stays valid after an upgrade has replaced the file
+	if runtime.GOOS != "linux" {
+		path, _ = os.Executable() // after an error, Open fails too
+	}
+	program, err := os.Open(path)
+	if err != nil {
+		return ""
+	}
+	defer program.Close()
+	return read(program)
+})
+
+// headerBytes bounds the search. In formats other than ELF, the linker puts the ID near the start of the file.
+const headerBytes = 64 << 10
+
+func read(program io.ReaderAt) string {
+	var offset int64
+	if f, err := elf.NewFile(program); err == nil {
+		if section := f.Section(".note.go.buildid"); section != nil {
+			offset = int64(section.Offset)
+		}
+	}
+	header := make([]byte, headerBytes)
+	n, _ := program.ReadAt(header, offset) // a short read may still contain the ID
+	found := regexp.MustCompile(`(?:[\w-]{20}/){3}[\w-]{12}([\w-]{8})`).FindSubmatch(header[:n])
+	if found == nil {
+		return ""
+	}
+	return string(found[1])
+}

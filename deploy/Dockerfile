@@ -26,7 +26,7 @@ FROM debian:bookworm-slim
 # DuckDB needs libstdc++. The certificates verify buckets and web servers. tini forwards
 # signals and reaps orphaned processes. bubblewrap makes the sandboxes.
 RUN apt-get update \
- && apt-get install -y --no-install-recommends bubblewrap ca-certificates libstdc++6 tini \
+ && apt-get install -y --no-install-recommends bubblewrap ca-certificates libstdc++6 tini tzdata \
  && rm -rf /var/lib/apt/lists/* \
  && useradd --uid 10001 --user-group --home-dir /var/lib/millrace --create-home --shell /usr/sbin/nologin millrace
 COPY --from=build /out/millrace /usr/local/bin/millrace

@@ -665,8 +665,8 @@ type JobSpec struct {
 	Priority int32 `protobuf:"varint,10,opt,name=priority,proto3" json:"priority,omitempty"`
 	// The share among the user's jobs of equal priority. Default: 1.
 	Weight *float64 `protobuf:"fixed64,11,opt,name=weight,proto3,oneof" json:"weight,omitempty"`
-	// The time zone of queries, such as Europe/Vienna. Default: UTC; the command line fills in
-	// the local zone.
+	// The time zone of queries, programs and Python functions, such as Europe/Vienna. Default: UTC;
+	// the command line fills in the local zone.
 	TimeZone string `protobuf:"bytes,12,opt,name=time_zone,json=timeZone,proto3" json:"time_zone,omitempty"`
 	// Keep reading new data. Without it, the job reads the data that exists when it starts.
 	Follow *Follow `protobuf:"bytes,13,opt,name=follow,proto3" json:"follow,omitempty"`

@@ -77,6 +77,8 @@ type Config struct {
 	// Programs configures the sandbox for the jobs' programs. If it is nil, the programs run with all rights of
 	// the worker's user.
 	Programs *box.Config
+	// Environment selects the default variables of programs and Python functions.
+	Environment Environment
 	// PythonEnvs maps the name of each Python environment that jobs may use to its folder or its interpreter.
 	PythonEnvs map[string]string
 	// DrainWithin is the default grace period of a drain; 0 means session.DefaultDrain.

@@ -23,6 +23,7 @@ type reuseKey struct {
 	user        string
 	step        string // the digest of the planned step, including its code, arguments and environment variables
 	stage       string // the value of MILLRACE_STAGE
+	timeZone    string // the default of TZ
 	gpus        needs.Devices
 	threads     int
 	timeout     time.Duration // Python receives the timeout of its calls together with the module
@@ -59,6 +60,7 @@ func (s *pooledStep) reuseKey(a *processor.Attempt) reuseKey {
 	return reuseKey{
 		user: s.job.GetUser(), step: s.digest, stage: a.Stage, gpus: a.LeasedGPUs, threads: a.Threads,
 		timeout: a.Calls.Rules().Timeout, memoryBytes: s.job.GetSpec().GetLimits().GetMaxMemoryBytes(),
+		timeZone: s.job.GetSpec().GetTimeZone(),
 	}
 }
 

@@ -71,6 +71,7 @@ func TestKeptProcessServesOnlyIdenticalSteps(t *testing.T) {
 		"arguments": func(j *warmJob) { j.options.Args = map[string]string{"n": "1"} },
 		"variables": func(j *warmJob) { j.options.Env["A"] = "2" },
 		"stage":     func(j *warmJob) { j.attempt.Stage = "other" },
+		"time zone": func(j *warmJob) { j.Spec.TimeZone = "Asia/Tokyo" },
 		"GPUs":      func(j *warmJob) { j.attempt.LeasedGPUs = 1 },
 		"threads":   func(j *warmJob) { j.attempt.Threads = 2 },
 		"timeout":   func(j *warmJob) { j.attempt.Calls = processor.NewCalls(processor.CallRules{Timeout: time.Second}) },

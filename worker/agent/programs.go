@@ -59,9 +59,10 @@ func (a *Agent) makeCommand(job *workpb.JobContext, step *workpb.Step) (processo
 	if err := allowed.Check(step.GetCommand(), slices.ContainsFunc(job.GetUploads(), (*pb.Upload).GetProgram), a.box); err != nil {
 		return nil, err
 	}
-	return a.processes.Step(job, step, func(gpus []string) processor.Step {
+	pooled := a.processes.Step(job, step, func(gpus []string) processor.Step {
 		return command.New(step.GetCommand(), a.box.For(job.GetUser(), gpus))
-	}), nil
+	})
+	return a.withEnvironment(pooled, job, step.GetCommand().GetOptions().GetEnv()), nil
 }
 
 // makePython makes the step of a Python function.
@@ -70,9 +71,10 @@ func (a *Agent) makePython(job *workpb.JobContext, step *workpb.Step) (processor
 	if err != nil {
 		return nil, err
 	}
-	return a.processes.Step(job, step, func(gpus []string) processor.Step {
+	pooled := a.processes.Step(job, step, func(gpus []string) processor.Step {
 		return python.New(function, a.box.For(job.GetUser(), gpus))
-	}), nil
+	})
+	return a.withEnvironment(pooled, job, function.GetOptions().GetEnv()), nil
 }
 
 // isAsync asks Python whether a stage's function is async. Python runs with the same permissions and sandbox as
@@ -92,6 +94,7 @@ func (a *Agent) isAsync(ctx context.Context, job *workpb.JobContext, s *pb.Stage
 		}
 	}
 	trial := a.runner.Trial(job)
+	trial.DefaultEnv = a.config.Environment.defaults(job)
 	trial.Programs = a.runner.Uploads.Of(ctx, job).Programs
 	trial.TempDir = func() (string, error) { return a.temp.Path(), nil }
 	trial.Status = func(string) {}

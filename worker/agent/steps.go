@@ -9,6 +9,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/buildid"
 	"github.com/millrace/millrace/internal/cluster/joblog"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/protocol"
@@ -151,7 +152,7 @@ func (a *Agent) makeProcessor(job *workpb.JobContext, step *workpb.Step) (proces
 		}
 		return python.NewUniteStep(p.Unite), nil
 	case *workpb.Step_Function:
-		return function.New(p.Function, a.config.Functions), nil
+		return withBuildCheck(function.New(p.Function, a.config.Functions), job), nil
 	case *workpb.Step_Commit:
 		return a.commitStep(job, p.Commit), nil
 	case *workpb.Step_Save:
@@ -231,7 +232,11 @@ func (a *Agent) plan(ctx context.Context, job *workpb.JobContext, files *uploads
 		defer step.Close()
 		return step.Run(ctx, trial, in, out)
 	}
-	return planner.Plan(ctx, job, deps)
+	plan, err := planner.Plan(ctx, job, deps)
+	if plan != nil && slices.ContainsFunc(jobspec.Stages(job.GetSpec()), func(s *pb.Stage) bool { return s.GetFunction() != "" }) {
+		plan.Build = buildid.Own()
+	}
+	return plan, err
 }
 
 func (a *Agent) plannerDeps(files *uploads.Files) planner.Deps {

@@ -15,6 +15,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/client/cli/jobflags"
 	"github.com/millrace/millrace/internal/client/embedded"
+	"github.com/millrace/millrace/internal/client/runner"
 	"github.com/millrace/millrace/internal/client/runner/output"
 	"github.com/millrace/millrace/internal/client/view"
 	"github.com/millrace/millrace/internal/contract/protocol"
@@ -147,11 +148,16 @@ func (a *app) replay(ctx context.Context, conn *connection, which batchChoice, o
 	if err != nil {
 		return conn.callError(ctx, err)
 	}
+	environment := agent.ClusterEnvironment
+	if r := conn.record; r != nil && r.Header.GetServer() == "" && len(r.Header.GetResources().GetHosts()) == 0 {
+		environment = runner.LocalEnvironment(r.Header.GetExplicitTimeZone())
+	}
 	err = temp.With(func(folder string) error {
 		inputs := far.New(folder, far.LinkOver(conn.Conn(), conn.server))
 		return agent.Replay(ctx, agent.Config{
 			Name: "replay", Slots: max(int(batch.GetLease().GetSlots()), 1), MemoryBytes: embedded.DefaultMemory(), TempDir: folder,
 			AllowCommands: command.Allowed{command.Any}, Functions: a.functions, Store: inputs, Logger: a.logger(a.stderr),
+			Environment: environment,
 		}, batch, letter, func(o *workpb.Outcome, parts []processor.Part) error { return a.printReplayed(ctx, o, parts, out) })
 	})
 	if err == nil || errors.As(err, new(*exitError)) {

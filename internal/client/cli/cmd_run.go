@@ -266,7 +266,6 @@ func (a *app) run(ctx context.Context, job *newJob, o *runOptions) (err error) {
 		Files:        o.Files,
 	}
 	o.OutputFile = job.report.file
-	o.FilledTimeZone = job.LocalTimeZone
 	o.Definitions = runner.DefinitionsIn(job.Files...)
 	job.report.onHosts = len(o.Hosts) > 0
 	job.report.store = location.Redacted(o.Store)
@@ -292,6 +291,7 @@ func (a *app) runHere(ctx context.Context, r *reporter, job *newJob, o *runOptio
 	if err := o.finish(); err != nil {
 		return err
 	}
+	o.FilledTimeZone = job.LocalTimeZone
 	o.Functions = a.functions
 	o.Version = Version
 	o.Logger = a.logger(r.bar)

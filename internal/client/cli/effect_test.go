@@ -30,7 +30,7 @@ func TestOptionsActOrAreRefused(t *testing.T) {
 		{"--command cat a.csv --table t=a.txt", 0, "k\n1\n", ""},
 		{"--command cat a.csv --key k --keep 0", 2, "", "keeps nothing"},
 		{"--command cat a.csv --if-changed keep", 2, "", "add --key"},
-		{"--command cat a.csv --time-zone UTC", 0, "k\n1\n", "--env TZ=UTC"},
+		{"--command 'printenv TZ' a.txt --time-zone UTC", 0, "UTC\n", ""},
 		{"--command 'grep -c .' a.txt --follow --until now --batch 2B", 0, "1\n1\n1\n", ""},
 		{"'SELECT count(*) n FROM batch' a.txt --follow --until now --batch 4B --output-format csv", 0, "n\n2\n1\n", ""},
 	} {

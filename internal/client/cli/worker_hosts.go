@@ -9,7 +9,6 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/client/cli/jobflags"
 	"github.com/millrace/millrace/internal/client/pool/ssh"
 	"github.com/millrace/millrace/internal/client/runner"
 	"github.com/millrace/millrace/internal/cluster/holder"
@@ -39,7 +38,6 @@ func (o *runOptions) useHosts(spec *pb.JobSpec) (err error) {
 	if err != nil {
 		return usage("--ssh: %w", err)
 	}
-	o.TimeZone = jobflags.LocalTimeZone()
 	o.HostArgs = []string{"--label=" + hostLabel + "=yes"}
 	if o.Slots > 0 {
 		o.HostArgs = append(o.HostArgs, fmt.Sprint("--slots=", o.Slots))

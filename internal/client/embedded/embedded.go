@@ -115,6 +115,8 @@ type Config struct {
 	WaitForWorker time.Duration
 	// Adjust changes the configuration of the worker. Only tests and package millracetest set it.
 	Adjust func(*agent.Config)
+	// Environment selects the default variables of programs and Python functions.
+	Environment agent.Environment
 	// Version is the version of the binary.
 	Version string
 	// Logger receives the logs of the coordinator and the worker.
@@ -322,7 +324,7 @@ func (c *Cluster) join(config Config) error {
 		MemoryBytes: config.MemoryBytes, TempDir: config.Folder, Labels: config.Labels,
 		WarmSQL: config.WarmSQL, Version: config.Version, Functions: config.Functions, Store: config.Store,
 		Console: config.Console, ProgramOutput: config.ProgramOutput,
-		ReadsEdited: config.ReadsEdited, OwnFolders: config.OwnFolders,
+		ReadsEdited: config.ReadsEdited, OwnFolders: config.OwnFolders, Environment: config.Environment,
 		Dial: func(string) (agent.Conn, error) { return c.dial() }, Logger: config.Logger,
 	}
 	if config.Outlives {

@@ -71,7 +71,7 @@ func hostExchange(listen string, keys identity.Content) (holder.Network, error) 
 }
 
 // enterWorkDir fetches the programs' files from the origin. It then sets this process's working directory and
-// environment, so that programs find the same files and time zone as on the origin.
+// environment, so that programs find the same files as on the origin.
 func enterWorkDir(ctx context.Context, client *origin.Client) error {
 	if err := client.FetchPrograms(ctx); err != nil {
 		return err
@@ -85,7 +85,7 @@ func enterWorkDir(ctx context.Context, client *origin.Client) error {
 		}
 	}
 	workDir := client.Path(client.Setup.GetWorkDir())
-	return errors.Join(os.Chdir(workDir), os.Setenv("PWD", workDir), os.Setenv("TZ", client.Setup.GetSpec().GetTimeZone()))
+	return errors.Join(os.Chdir(workDir), os.Setenv("PWD", workDir))
 }
 
 // hostConfig configures a host's worker like the worker of a local run, except that it uses the origin's files.

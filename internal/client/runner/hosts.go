@@ -80,7 +80,7 @@ func hostSetup(spec *pb.JobSpec, local Local) (*originpb.GetSetupResponse, map[s
 		return nil, nil, fmt.Errorf("find the working directory: %w", err)
 	}
 	setup := &originpb.GetSetupResponse{
-		Spec:     &pb.JobSpec{Stages: hostStages(spec, uint32(len(local.Hosts))), Labels: spec.GetLabels(), TimeZone: local.TimeZone},
+		Spec:     &pb.JobSpec{Stages: hostStages(spec, uint32(len(local.Hosts))), Labels: spec.GetLabels()},
 		AddSlots: local.AddSlots, WorkDir: workDir,
 	}
 	var paths []string

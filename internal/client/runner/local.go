@@ -51,8 +51,6 @@ type Local struct {
 	HostArgs []string
 	// Files are further files and folders that programs need on the hosts.
 	Files []string
-	// TimeZone is this machine's time zone, which programs get on the hosts.
-	TimeZone string
 
 	// Keep is how long the run's record is kept. With 0, no record is kept.
 	Keep time.Duration
@@ -205,6 +203,14 @@ func (r *run) runIn(ctx context.Context, local Local, folder string, runOn runFu
 	return runOn(ctx, config)
 }
 
+// LocalEnvironment returns the environment of programs that run on the user's own machine.
+func LocalEnvironment(explicitTimeZone bool) agent.Environment {
+	if explicitTimeZone {
+		return agent.UserEnvironmentInJobZone
+	}
+	return agent.UserEnvironment
+}
+
 // start starts an embedded cluster, and connects the run to it.
 func (r *run) start(ctx context.Context, config embedded.Config) (*embedded.Cluster, error) {
 	cluster, err := embedded.Start(config)
@@ -217,6 +223,7 @@ func (r *run) start(ctx context.Context, config embedded.Config) (*embedded.Clus
 // runUnrecorded runs a job without keeping a record. It is used for dry runs, for jobs that are only planned, and
 // for Local.Revise.
 func (r *run) runUnrecorded(ctx context.Context, local Local, config embedded.Config) (err error) {
+	config.Environment = LocalEnvironment(!local.FilledTimeZone)
 	if jobspec.HasBookmark(r.spec) {
 		config.Bookmarks, err = local.viewBookmarks(ctx)
 		if err != nil {

@@ -107,6 +107,7 @@ func (r *run) newHeader(local Local) *recordpb.Header {
 		},
 		Keep: durationpb.New(local.Keep), Key: local.Key, TemporaryKey: local.TemporaryKey, Version: protocol.PlanVersion,
 		Output: r.Output.Describe(), Code: fingerprintWith(r.spec, nil).Code, Definitions: local.Definitions,
+		ExplicitTimeZone: !local.FilledTimeZone,
 	}
 	h.WorkDir, _ = os.Getwd() // ignore the error: a later retry reports the missing folder
 	h.Modules = pythonFiles(r.spec, h.WorkDir)
@@ -173,6 +174,7 @@ func (c *recording) unlock() {
 
 // runOn runs the job on a new embedded cluster, and records its outcome.
 func (c *recording) runOn(ctx context.Context, config embedded.Config) error {
+	config.Environment = LocalEnvironment(c.header.GetExplicitTimeZone())
 	if err := c.begin(ctx, &config); err != nil {
 		return orInterrupted(ctx, err)
 	}

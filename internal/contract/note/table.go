@@ -58,6 +58,10 @@ var (
 		"$function turned out to be async after the job was planned, so each running call takes a process: with --threads, they share one")
 	NotKeptWarm = row("not_kept_warm", Warning,
 		"--keep-warm has no effect on a step that uses $files, because they are deleted with the job: let your code read them from a folder that the workers can see")
+	MissingTimeZone = row("missing_time_zone", Warning,
+		"a worker has no file for the time zone $zone, so its programs and Python functions may use UTC instead: install tzdata on every machine, and check the zone's spelling")
+	MixedBuilds = row("mixed_builds", Warning,
+		"the job was planned by build $planned, but its Go functions ran on build $build, so the result may mix two versions of your code: to choose one build, give its workers and the job the same --label")
 	LimitWaits = row("limit_waits", Warning,
 		"the LIMIT can't stop the program, because all of its output decides the columns: give the program --columns, or --command-output lines")
 	PackedInput = row("packed_input", Notice,

@@ -283,6 +283,9 @@ type Attempt struct {
 	MemoryBytes int64
 	// TimeZone is the job's time zone. If it is empty, UTC is used.
 	TimeZone string
+	// DefaultEnv replaces variables that a new process would inherit from the worker, and an empty value removes
+	// the variable. The job's own variables take precedence. The map must not be changed.
+	DefaultEnv map[string]string
 	// Params are the job's parameters. They must not be changed.
 	Params map[string]string
 	// TempDir returns the attempt's temporary folder, and creates it on the first call.

@@ -85,9 +85,11 @@ type Header struct {
 	// The absolute path of each Python file, by Stage.python.
 	Modules map[string]string `protobuf:"bytes,32,rep,name=modules" json:"modules,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// The command line has named the server, so a retry can't find it in the settings.
-	NamedServer   bool `protobuf:"varint,33,opt,name=named_server,json=namedServer" json:"named_server,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	NamedServer bool `protobuf:"varint,33,opt,name=named_server,json=namedServer" json:"named_server,omitempty"`
+	// The user chose the job's time zone, so programs receive it in TZ, even in a retry.
+	ExplicitTimeZone bool `protobuf:"varint,34,opt,name=explicit_time_zone,json=explicitTimeZone" json:"explicit_time_zone,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *Header) Reset() {
@@ -312,6 +314,13 @@ func (x *Header) GetModules() map[string]string {
 func (x *Header) GetNamedServer() bool {
 	if x != nil {
 		return x.NamedServer
+	}
+	return false
+}
+
+func (x *Header) GetExplicitTimeZone() bool {
+	if x != nil {
+		return x.ExplicitTimeZone
 	}
 	return false
 }
@@ -557,7 +566,7 @@ var File_millrace_record_v1_record_proto protoreflect.FileDescriptor
 
 const file_millrace_record_v1_record_proto_rawDesc = "" +
 	"\n" +
-	"\x1fmillrace/record/v1/record.proto\x12\x12millrace.record.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x1fmillrace/work/v1/identity.proto\"\xb9\t\n" +
+	"\x1fmillrace/record/v1/record.proto\x12\x12millrace.record.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x1fmillrace/work/v1/identity.proto\"\xe7\t\n" +
 	"\x06Header\x12\"\n" +
 	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\x124\n" +
 	"\aupdated\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\aupdated\x12-\n" +
@@ -590,7 +599,8 @@ const file_millrace_record_v1_record_proto_rawDesc = "" +
 	"\x06server\x18\x1e \x01(\tR\x06server\x12/\n" +
 	"\bprograms\x18\x1f \x03(\v2\x13.millrace.v1.UploadR\bprograms\x12A\n" +
 	"\amodules\x18  \x03(\v2'.millrace.record.v1.Header.ModulesEntryR\amodules\x12!\n" +
-	"\fnamed_server\x18! \x01(\bR\vnamedServer\x1a7\n" +
+	"\fnamed_server\x18! \x01(\bR\vnamedServer\x12,\n" +
+	"\x12explicit_time_zone\x18\" \x01(\bR\x10explicitTimeZone\x1a7\n" +
 	"\tCodeEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a:\n" +

@@ -656,7 +656,10 @@ type Plan struct {
 	// The extension of the output folder's numbered files, such as `.csv.gz`.
 	PartExtension string `protobuf:"bytes,62,opt,name=part_extension,json=partExtension,proto3" json:"part_extension,omitempty"`
 	// Absent unless the output is a Delta or Iceberg table.
-	OutputTable   *OutputTable `protobuf:"bytes,520,opt,name=output_table,json=outputTable,proto3" json:"output_table,omitempty"`
+	OutputTable *OutputTable `protobuf:"bytes,520,opt,name=output_table,json=outputTable,proto3" json:"output_table,omitempty"`
+	// The build of the worker that planned a job with Go functions; empty for other jobs, or if it is unknown.
+	// A worker with another build warns when it runs one of the functions.
+	Build         string `protobuf:"bytes,521,opt,name=build,proto3" json:"build,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -906,6 +909,13 @@ func (x *Plan) GetOutputTable() *OutputTable {
 		return x.OutputTable
 	}
 	return nil
+}
+
+func (x *Plan) GetBuild() string {
+	if x != nil {
+		return x.Build
+	}
+	return ""
 }
 
 // OutputTable is a Delta or Iceberg table that a job writes to, as its planner has found it.
@@ -6312,7 +6322,7 @@ var File_millrace_work_v1_plan_proto protoreflect.FileDescriptor
 
 const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\n" +
-	"\x1bmillrace/work/v1/plan.proto\x12\x10millrace.work.v1\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/note.proto\"\xdd\v\n" +
+	"\x1bmillrace/work/v1/plan.proto\x12\x10millrace.work.v1\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/note.proto\"\xf4\v\n" +
 	"\x04Plan\x128\n" +
 	"\tfragments\x18\x01 \x03(\v2\x1a.millrace.work.v1.FragmentR\tfragments\x123\n" +
 	"\x06stages\x18\x02 \x03(\v2\x1b.millrace.work.v1.StagePlanR\x06stages\x12+\n" +
@@ -6350,7 +6360,8 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\tsnapshots\x18\xfe\x03 \x03(\v2\x1e.millrace.work.v1.LakeSnapshotR\tsnapshots\x12A\n" +
 	"\rfile_encoding\x18= \x01(\v2\x1c.millrace.work.v1.EncodeStepR\ffileEncoding\x12%\n" +
 	"\x0epart_extension\x18> \x01(\tR\rpartExtension\x12A\n" +
-	"\foutput_table\x18\x88\x04 \x01(\v2\x1d.millrace.work.v1.OutputTableR\voutputTable\"\x96\x02\n" +
+	"\foutput_table\x18\x88\x04 \x01(\v2\x1d.millrace.work.v1.OutputTableR\voutputTable\x12\x15\n" +
+	"\x05build\x18\x89\x04 \x01(\tR\x05build\"\x96\x02\n" +
 	"\vOutputTable\x12\x16\n" +
 	"\x06folder\x18\x01 \x01(\tR\x06folder\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x12\x18\n" +

@@ -138,7 +138,6 @@ func (f *Flags) finish(job *Job) (*Job, error) {
 	if err := embedModules(spec); err != nil {
 		return nil, err
 	}
-	job.Warning = cmp.Or(job.Warning, timeZoneWarning(spec))
 	job.LocalTimeZone = spec.GetTimeZone() == ""
 	if job.LocalTimeZone {
 		spec.TimeZone = LocalTimeZone()

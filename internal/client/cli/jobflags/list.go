@@ -86,7 +86,7 @@ func (f *Flags) params() {
 }
 
 func (f *Flags) timeZone() {
-	f.text("time-zone", "time_zone", "name", "the time zone for queries, such as Europe/Vienna (default local)")
+	f.text("time-zone", "time_zone", "name", "the job's time zone, such as Europe/Vienna (default local)")
 }
 
 func (f *Flags) source() {

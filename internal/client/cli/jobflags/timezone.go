@@ -3,13 +3,10 @@ package jobflags
 import (
 	"os"
 	"path/filepath"
-	"slices"
 	"strconv"
 	"strings"
 	"time"
 
-	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/contract/endpoint"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 )
@@ -49,18 +46,4 @@ func checkTimeZone(name string) jobspec.Faults {
 		return nil
 	}
 	return jobspec.Faults{{Path: "time_zone", Problem: "is " + strconv.Quote(name), Meant: "a known time zone, such as Europe/Vienna or UTC"}}
-}
-
-// timeZoneWarning returns a warning if the user has set a time zone that probably has no effect, because the job
-// only passes text between programs. It is not an error, because the zone is still used if the input has to be
-// converted to text.
-func timeZoneWarning(spec *pb.JobSpec) string {
-	usesZone := func(s *pb.Stage) bool {
-		return s.GetCommand() == "" || s.GetColumns() != "" || s.GetCommandOptions().GetEnv()["TZ"] != ""
-	}
-	writesRows := endpoint.OutputOf(spec.GetSink()).Commit == endpoint.Rows
-	if spec.GetTimeZone() == "" || writesRows || slices.ContainsFunc(spec.GetStages(), usesZone) {
-		return ""
-	}
-	return "--time-zone applies to queries and typed columns: to set a program's time zone, use --env TZ=" + spec.GetTimeZone()
 }

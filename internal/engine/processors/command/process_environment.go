@@ -59,7 +59,7 @@ func variables(a *processor.Attempt, in processor.Input) map[string]string {
 // environment returns the environment for a new process. A warm program doesn't get the variables that describe a
 // batch, because it serves many batches. Likewise, a process that may serve many jobs doesn't get the job's ID.
 func (p *program) environment(a *processor.Attempt, in processor.Input, cell *box.Cell, mark string) []string {
-	env := append(withResources(p.base(), a), markName+"="+mark)
+	env := append(p.withDefaults(withResources(p.base(), a), a), markName+"="+mark)
 	for _, name := range []string{"HOME", "TMPDIR"} {
 		if _, set := p.step.GetOptions().GetEnv()[name]; !set && cell.Home() != "" {
 			env = append(env, name+"="+cell.Home())
@@ -85,6 +85,26 @@ func (p *program) environment(a *processor.Attempt, in processor.Input, cell *bo
 	return env
 }
 
+// withDefaults applies Attempt.DefaultEnv to an environment, which it modifies.
+func (p *program) withDefaults(env []string, a *processor.Attempt) []string {
+	for name, value := range a.DefaultEnv {
+		if _, set := p.step.GetOptions().GetEnv()[name]; set {
+			continue
+		}
+		env = slices.DeleteFunc(env, sets(name))
+		if value != "" {
+			env = append(env, name+"="+value)
+		}
+	}
+	return env
+}
+
+// sets returns a function that reports whether an entry of an environment sets the named variable.
+func sets(name string) func(string) bool {
+	prefix := name + "="
+	return func(entry string) bool { return strings.HasPrefix(entry, prefix) }
+}
+
 // threadVariables limit the threads of numerical libraries. Without them, each process would start a
 // thread for each core.
 var threadVariables = []string{"OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS", "NUMBA_NUM_THREADS", "RAYON_NUM_THREADS"}
@@ -92,10 +112,6 @@ var threadVariables = []string{"OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_N
 // withResources returns a copy of an environment, plus the variables that tell a process how many cores and which
 // GPUs it may use.
 func withResources(base []string, a *processor.Attempt) []string {
-	sets := func(name string) func(string) bool {
-		prefix := name + "="
-		return func(entry string) bool { return strings.HasPrefix(entry, prefix) }
-	}
 	threads := strconv.Itoa(max(a.Threads, 1))
 	env := append(slices.Clone(base), "MILLRACE_CPUS="+threads)
 	// If the user set OMP_NUM_THREADS, use its value for all libraries, as MKL and OpenBLAS would by default.

@@ -23,6 +23,7 @@ func TestAllowed(t *testing.T) {
 	}{
 		{some, "sort -u", false, "", ""},
 		{some, "sort", false, "LC_ALL", ""},
+		{some, "sort", false, "PYTHONHASHSEED", ""},
 		{some, "/opt/tool", false, "", ""},
 		{some, "./here", false, "", ""},
 		{some, "/usr/bin/sort", false, "", "allows sort, /opt/tool, ./here"},

@@ -21,15 +21,18 @@ func (n Names) has(name string) bool {
 // make a program run another program.
 var (
 	// harmless lists variables that programs inherit from the worker, and that every job may set.
-	harmless = Names{"LANG", "LC_*", "TZ", "OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS", "NUMBA_NUM_THREADS", "RAYON_NUM_THREADS"}
+	harmless = Names{"OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS", "NUMBA_NUM_THREADS", "RAYON_NUM_THREADS"}
+	// settable lists variables that every job may set, but that programs don't inherit, because results would then
+	// differ between workers.
+	settable = Names{"LANG", "LC_*", "TZ", "PYTHONHASHSEED"}
 	// inherited lists variables that programs inherit from the worker, but that jobs may not set by default.
-	inherited = Names{"PATH", "LANGUAGE", "TERM", "USER", "LOGNAME", "SSL_CERT_FILE", "SSL_CERT_DIR", "CUDA_DEVICE_ORDER"}
+	inherited = Names{"PATH", "TERM", "USER", "LOGNAME", "SSL_CERT_FILE", "SSL_CERT_DIR", "CUDA_DEVICE_ORDER"}
 )
 
 // MaySet reports whether a job may set a variable on a worker that restricts programs. A bare * in Env doesn't
 // allow jobs to set variables.
 func (b *Box) MaySet(name string) bool {
-	if b == nil || harmless.has(name) {
+	if b == nil || harmless.has(name) || settable.has(name) {
 		return true
 	}
 	named := slices.DeleteFunc(slices.Clone(b.Env), func(allowed string) bool { return allowed == "*" })

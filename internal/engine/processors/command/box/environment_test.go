@@ -15,7 +15,7 @@ func TestEnviron(t *testing.T) {
 		allowed Names
 		want    string
 	}{
-		{nil, "LC_TIME TERM"}, {Names{"OMP_*", "HOME"}, "LC_TIME OMP_STACKSIZE TERM"}, {Names{"OMP", "aws_*"}, "LC_TIME TERM"},
+		{nil, "TERM"}, {Names{"OMP_*", "HOME"}, "OMP_STACKSIZE TERM"}, {Names{"OMP", "aws_*"}, "TERM"},
 		{Names{"*"}, "AWS_SECRET_ACCESS_KEY LC_TIME LD_PRELOADED OMP_STACKSIZE TERM"},
 	} {
 		b := &Box{Config: Config{Env: c.allowed}}

@@ -1,0 +1,113 @@
+package agent
+
+// A job's result should not depend on the worker that runs a batch. The worker therefore replaces the environment
+// variables that commonly differ between machines, and warns about the differences that it can't remove. Because
+// the worker applies these defaults, they are not part of a job's identity.
+
+import (
+	"cmp"
+	"context"
+	"os"
+	"path/filepath"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/buildid"
+	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// Environment selects the time zone, locale and hash seed of programs and Python functions. A job's own variables
+// always take precedence.
+type Environment int
+
+const (
+	// ClusterEnvironment is the same on every worker: the job's time zone, the locale C.UTF-8 and the hash seed 0.
+	ClusterEnvironment Environment = iota
+	// UserEnvironment keeps this process's variables, and sets the hash seed only if it is missing. It leaves TZ
+	// alone because the job's zone is UTC whenever the local zone has no IANA name, as with TZ=JST-9.
+	UserEnvironment
+	// UserEnvironmentInJobZone is like UserEnvironment, but sets TZ, because the user has chosen the job's zone.
+	UserEnvironmentInJobZone
+)
+
+// defaults returns the value of Attempt.DefaultEnv for a job. Anything that it takes from the job must also be part
+// of reuseKey.
+func (e Environment) defaults(job *workpb.JobContext) map[string]string {
+	env := map[string]string{"PYTHONHASHSEED": "0"}
+	if e != UserEnvironment {
+		env["TZ"] = cmp.Or(job.GetSpec().GetTimeZone(), "UTC")
+	}
+	if e != ClusterEnvironment {
+		env["PYTHONHASHSEED"] = cmp.Or(os.Getenv("PYTHONHASHSEED"), "0")
+		return env
+	}
+	env["LANG"] = "C.UTF-8"
+	for _, entry := range os.Environ() {
+		if name, _, _ := strings.Cut(entry, "="); name == "LANGUAGE" || strings.HasPrefix(name, "LC_") {
+			env[name] = ""
+		}
+	}
+	return env
+}
+
+// userStep is a step that runs the user's code.
+type userStep struct {
+	processor.Step
+	defaults map[string]string
+	warning  *pb.Note // explains why this worker's results may differ from those of others; may be nil
+}
+
+// Run runs a batch with the default variables. Every attempt reports the warning, because any attempt may be
+// discarded, and the job merges duplicates.
+func (s userStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+	if s.warning != nil && a.Note != nil {
+		a.Note(s.warning)
+	}
+	own := *a
+	own.DefaultEnv = s.defaults
+	return s.Step.Run(ctx, &own, in, out)
+}
+
+// withEnvironment adds the default variables to a program or Python function, whose own variables are in jobEnv.
+func (a *Agent) withEnvironment(step processor.Step, job *workpb.JobContext, jobEnv map[string]string) processor.Step {
+	s := userStep{Step: step, defaults: a.config.Environment.defaults(job)}
+	_, setsZone := jobEnv["TZ"]
+	if zone := s.defaults["TZ"]; !setsZone && jobEnv["TZDIR"] == "" && a.lacksZoneFile(zone) {
+		// The note doesn't name the worker, because one note for each worker would crowd out the job's other notes.
+		s.warning = note.MissingTimeZone.New("zone", zone)
+		a.log.Info("the job's time zone has no file on this machine", "job", job.GetJobId(), "time_zone", zone)
+	}
+	return s
+}
+
+// lacksZoneFile reports whether the C library would silently fall back to UTC for a zone. time.LoadLocation can't
+// answer that, because it also finds the zones that are built into this program.
+func (a *Agent) lacksZoneFile(zone string) bool {
+	if zone == "" || zone == "UTC" || zone == "Etc/UTC" {
+		return false
+	}
+	folder := "/usr/share/zoneinfo"
+	for _, entry := range a.box.Environ() {
+		if other, ok := strings.CutPrefix(entry, "TZDIR="); ok {
+			folder = cmp.Or(other, folder)
+		}
+	}
+	// The name comes from a client, which must not learn whether files exist outside the folder.
+	if !filepath.IsLocal(zone) {
+		return true
+	}
+	_, err := os.Stat(filepath.Join(folder, zone))
+	return err != nil
+}
+
+// withBuildCheck makes a Go function warn if another build has planned its job. The function still runs, because
+// jobs must survive a rolling upgrade.
+func withBuildCheck(step processor.Step, job *workpb.JobContext) processor.Step {
+	planned, own := job.GetPlan().GetBuild(), buildid.Own()
+	if planned == "" || own == "" || planned == own {
+		return step
+	}
+	return userStep{Step: step, warning: note.MixedBuilds.New("planned", planned, "build", own)}
+}

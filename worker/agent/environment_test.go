@@ -1,0 +1,91 @@
+package agent_test
+
+import (
+	"strings"
+	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/buildid"
+	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/engine/processors/function"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/tests/must"
+	"github.com/millrace/millrace/worker/agent"
+)
+
+// runOnNewWorker returns the outcome of a grant, which must succeed.
+func runOnNewWorker(t *testing.T, grant *workpb.SessionResponse, change ...func(*agent.Config)) *workpb.Outcome {
+	t.Helper()
+	b, h := start(t, change...)
+	defer h.stop()
+	hear(t, b, attach)
+	b.says <- answer()
+	b.says <- grant
+	done := hear(t, b, outcome)
+	if done.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_DONE {
+		t.Fatalf("the outcome is %v", done)
+	}
+	return done
+}
+
+func TestDefaultEnvironment(t *testing.T) {
+	for name, value := range map[string]string{"TZ": "JST-9", "LANG": "C", "LANGUAGE": "de", "LC_ALL": "C", "PYTHONHASHSEED": "7"} {
+		t.Setenv(name, value)
+	}
+	t.Setenv("TZDIR", t.TempDir()) // this worker has no zone files
+	overrides := map[string]string{"TZ": "EST5", "LANG": "POSIX", "LC_ALL": "POSIX", "PYTHONHASHSEED": "random"}
+	for name, c := range map[string]struct {
+		environment agent.Environment
+		zone        string
+		jobEnv      map[string]string
+		want        string
+		warns       bool
+	}{
+		"cluster":       {agent.ClusterEnvironment, "Europe/Vienna", nil, "Europe/Vienna C.UTF-8 unset unset 0", true},
+		"no zone":       {agent.ClusterEnvironment, "", nil, "UTC C.UTF-8 unset unset 0", false},
+		"overridden":    {agent.ClusterEnvironment, "Europe/Vienna", overrides, "EST5 POSIX unset POSIX random", false},
+		"local":         {agent.UserEnvironment, "Europe/Vienna", nil, "JST-9 C de C 7", false},
+		"explicit zone": {agent.UserEnvironmentInJobZone, "Europe/Vienna", nil, "Europe/Vienna C de C 7", true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			grant := work(1, "sh", "-c", "cat; for v in TZ LANG LANGUAGE LC_ALL PYTHONHASHSEED; do printenv $v || echo unset; done")
+			grant.Jobs[0].Spec.TimeZone = c.zone
+			grant.Jobs[0].Spec.Stages[0].CommandOptions = &pb.CommandOptions{Env: c.jobEnv}
+			done := runOnNewWorker(t, grant, func(config *agent.Config) { config.Environment = c.environment })
+			if got := strings.ReplaceAll(string(done.GetOutput().GetData()), "\n", " "); !strings.Contains(got, "a b "+c.want+" ") {
+				t.Errorf("the program printed %q, want %q", got, c.want)
+			}
+			if n := note.MissingTimeZone.In(done.GetCounters().GetNotes()); (n != nil) != c.warns {
+				t.Errorf("the warning is %v, want one: %v", n, c.warns)
+			}
+		})
+	}
+}
+
+func TestAGoFunctionWarnsOnAnotherBuild(t *testing.T) {
+	register := func(c *agent.Config) {
+		c.Functions = must.Get(function.NewRegistry(function.Map("f", func(string, func(string)) error { return nil })))
+	}
+	grant := func(build string) *workpb.SessionResponse {
+		g := work(1, "f")
+		g.Jobs[0].Plan.Build = build
+		g.Jobs[0].Spec.Stages[0].Processor = &pb.Stage_Function{Function: "f"}
+		g.Jobs[0].Stage.Steps[0].Processor = &workpb.Step_Function{Function: &workpb.FunctionStep{
+			Name: "f", Phase: workpb.FunctionPhase_FUNCTION_PHASE_MAP,
+		}}
+		return g
+	}
+	planning := grant("")
+	planning.Jobs[0].Plan, planning.Jobs[0].Stage = nil, nil
+	planning.Grants[0].Kind = pb.LeaseKind_LEASE_KIND_PLAN
+	if got := runOnNewWorker(t, planning, register).GetPlan().GetBuild(); got == "" || got != buildid.Own() {
+		t.Errorf("the plan has the build %q, want %q", got, buildid.Own())
+	}
+	for planned, warns := range map[string]bool{buildid.Own(): false, "": false, "other": true} {
+		n := note.MixedBuilds.In(runOnNewWorker(t, grant(planned), register).GetCounters().GetNotes())
+		namesBoth := n.GetValues()["planned"] == planned && n.GetValues()["build"] == buildid.Own()
+		if (n != nil) != warns || warns && !namesBoth {
+			t.Errorf("planned by %q: the warning is %v", planned, n)
+		}
+	}
+}

@@ -52,17 +52,7 @@ func CheckUnmanaged(ctx context.Context, in *roots.Roots, folder string) error {
 	if err != nil {
 		return err
 	}
-	seen := map[string]bool{}
-	folders := foldersAbove(&workpb.Fragment{Path: location.Join(folder, "file")}, seen)
-	for _, above := range folders {
-		if location.IsURL(above) {
-			break
-		}
-		// Also check the parents of the resolved path, because a link may lead into a table.
-		if real, err := in.Real(above); err == nil {
-			folders = append(folders, foldersAbove(&workpb.Fragment{Path: filepath.Join(real, "file")}, seen)...)
-		}
-	}
+	folders := foldersAboveWithLinks(location.Join(folder, "file"), in, map[string]bool{})
 	// A job may write into a table's hidden folders, but not into its log. So for a folder named like a log, check
 	// its parent too.
 	for _, above := range folders {
@@ -125,15 +115,21 @@ func MayBeInLake(f pb.Format) bool {
 }
 
 // LakeProblem returns a Problem if one of a source's local Parquet or Avro files lies inside a Delta, Hudi or
-// Iceberg table. There are two exceptions: a source that names exactly one file, and files in a table's hidden
-// folders.
+// Iceberg table, or is reached through a link into one. There are two exceptions: a source that names exactly one
+// file, and files in a table's hidden folders.
 func LakeProblem(src *pb.Source, files []*workpb.Fragment, in *roots.Roots) error {
 	seen := map[string]bool{}
 	for _, f := range files {
 		if entries := src.GetFiles(); IsObject(f) || len(entries) == 1 && filepath.Clean(entries[0]) == f.GetName() {
 			continue
 		}
-		for _, folder := range foldersAbove(f, seen) {
+		folders := foldersAboveWithLinks(f.GetPath(), in, seen)
+		if info, err := in.Lstat(f.GetPath()); err == nil && info.Mode()&fs.ModeSymlink != 0 {
+			if real, err := in.Real(f.GetPath()); err == nil {
+				folders = append(folders, foldersAbove(&workpb.Fragment{Path: real}, seen)...)
+			}
+		}
+		for _, folder := range folders {
 			if i := slices.IndexFunc(lakeFormats, func(l lakeFormat) bool { return l.isIn(folder, in) }); i >= 0 {
 				return lakeFormats[i].problem(folder)
 			}
@@ -160,6 +156,21 @@ func foldersAbove(f *workpb.Fragment, seen map[string]bool) (folders []string) {
 		folders = append(folders, folder)
 		if name := location.Base(folder); hidden(name) && !isPartition(name) {
 			break
+		}
+	}
+	return folders
+}
+
+// foldersAboveWithLinks is like foldersAbove, but if one of the folders is a symbolic link, it also returns the
+// link's target and its ancestors, because a link may lead into a table.
+func foldersAboveWithLinks(path string, in *roots.Roots, seen map[string]bool) []string {
+	folders := foldersAbove(&workpb.Fragment{Path: path}, seen)
+	if location.IsURL(path) {
+		return folders
+	}
+	for _, above := range folders {
+		if real, err := in.Real(above); err == nil {
+			folders = append(folders, foldersAbove(&workpb.Fragment{Path: filepath.Join(real, "file")}, seen)...)
 		}
 	}
 	return folders

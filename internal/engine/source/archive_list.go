@@ -316,6 +316,7 @@ func (l *memberListing) finish() error {
 			return Problemf("%s: holds the log of a table (%.200q), whose files also have deleted rows: unpack it first", l.archive.GetPath(), l.table)
 		}
 	}
+	l.members = rotatedFirst(l.members, (*workpb.Fragment).GetPath)
 	return nil
 }
 

@@ -27,9 +27,10 @@ import (
 // List returns the fragments of a source, in the order of the source's entries. An entry is a file, a folder or a
 // pattern.
 //
-// A folder includes all its subfolders. The files of a folder or a pattern are sorted by name, folder by folder. A
-// path that exists is never treated as a pattern. Folders and patterns add each file only once, but a file whose
-// own path is given several times is read several times.
+// A folder includes all its subfolders. The files of a folder or a pattern are sorted by name, folder by folder,
+// except that rotated logs precede their successor (see rotatedFirst). A path that exists is never treated as a
+// pattern. Folders and patterns add each file only once, but a file whose own path is given several times is read
+// several times.
 //
 // Folders and patterns skip hidden names, which begin with a dot or an underscore. A hidden name is not skipped if
 // it is a partition, or if the matching part of the pattern begins with the same character.
@@ -359,7 +360,7 @@ func (w *walker) entry(entry, place string) (paths []string, isFile bool, err er
 	}
 	switch {
 	case err != nil || len(w.files) > 0:
-		return w.files, false, err
+		return rotatedFirst(w.files, func(path string) string { return path }), false, err
 	case len(w.links) > links:
 		return nil, false, w.links[links]
 	}

@@ -122,6 +122,7 @@ func (l *listing) find(ctx context.Context) error {
 	}
 	slices.SortFunc(l.files, func(a, b *workpb.Fragment) int { return byFolder(a.Path, b.Path) })
 	l.dropMarkers()
+	l.files = rotatedFirst(l.files, (*workpb.Fragment).GetPath)
 	return err
 }
 

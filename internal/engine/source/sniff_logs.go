@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"regexp"
 	"slices"
+	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/formats"
@@ -15,16 +16,25 @@ import (
 // Sniffed.Inner, so that the planner can advise it.
 
 // rotatedName matches a path that ends in an extension and then a number or a date.
-var rotatedName = regexp.MustCompile(`^(.*\.[A-Za-z]+)[.-][0-9][0-9_-]*$`)
+var rotatedName = regexp.MustCompile(`^(.*\.[A-Za-z]+)[.-]([0-9][0-9_-]*)$`)
 
 // BeforeRotation returns the path that a rotated log had at first, such as app.log for app.log.2.gz. It returns ""
 // for other paths.
 func BeforeRotation(path string) string {
+	before, _ := splitRotated(path)
+	return before
+}
+
+// splitRotated is like BeforeRotation, but also returns the number or date that the rotation has appended.
+func splitRotated(path string) (before, suffix string) {
 	_, plain := jobspec.CompressionOf(path)
-	if match := rotatedName.FindStringSubmatch(plain); match != nil {
-		return match[1]
+	if strings.TrimRight(plain, "0123456789_-") == plain { // avoid the cost of the regular expression in large listings
+		return "", ""
 	}
-	return ""
+	if match := rotatedName.FindStringSubmatch(plain); match != nil {
+		return match[1], match[2]
+	}
+	return "", ""
 }
 
 // settleRotated makes a file such as app.log.1 get the format of app.log, if this run or an earlier run has read

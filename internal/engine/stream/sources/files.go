@@ -28,7 +28,7 @@ const (
 	settled = 3 * time.Second
 	// lookEvery is how often open files are polled.
 	lookEvery = 20 * time.Millisecond
-	// chunkBytes is how much of one file is read before the others get a turn.
+	// chunkBytes is how much of one file is read at once.
 	chunkBytes = 1 << 20
 	// keptOpen is how long an idle file stays open if more than mostOpen files are open. Idle files stay open
 	// because a log may still be written after it was renamed out of the pattern.
@@ -93,7 +93,7 @@ func (f *Files) Sample(ctx context.Context) ([]byte, string, error) {
 				return nil, "", processor.Fatal("%s can't be followed: %v. To process the existing data, remove `follow` (--follow)", fragment.GetName(), err)
 			case errors.Is(err, errNoText):
 			case err != nil || len(text) > 0:
-				return text, fragment.GetPath(), err
+				return text, sampleName(fragment, list), err
 			}
 		}
 		if f.Ends {
@@ -105,6 +105,16 @@ func (f *Files) Sample(ctx context.Context) ([]byte, string, error) {
 			return nil, "", context.Cause(ctx)
 		}
 	}
+}
+
+// sampleName returns the path whose extension determines the format of a sampled file. A rotated log such as
+// app.log.1 has the format of its successor, if that is listed.
+func sampleName(sampled *workpb.Fragment, list []*workpb.Fragment) string {
+	successor := source.BeforeRotation(sampled.GetPath())
+	if slices.ContainsFunc(list, func(f *workpb.Fragment) bool { return f.GetPath() == successor }) {
+		return successor
+	}
+	return sampled.GetPath()
 }
 
 func (f *Files) start(fragment *workpb.Fragment) ([]byte, error) {

@@ -313,3 +313,14 @@ func TestALastLineDoesNotWaitForOtherFiles(t *testing.T) {
 		t.Errorf("the short file gave %q, and the %s file ended last", short, last)
 	}
 }
+
+// The sample's name decides the stream's format, which must not change when a log is rotated.
+func TestASampleOfARotatedLogHasItsSuccessorsName(t *testing.T) {
+	f := &following{T: t, folder: t.TempDir()}
+	f.write("app.log.1", 0, "old\n")
+	f.write("app.log", 0, "new\n")
+	text, name, err := (&Files{Source: &pb.Source{Files: []string{f.folder}}}).Sample(t.Context())
+	if string(text) != "old\n" || filepath.Base(name) != "app.log" {
+		t.Errorf("got the sample %q with the name %s: %v", text, name, err)
+	}
+}

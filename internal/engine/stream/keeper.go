@@ -134,6 +134,7 @@ func newKeeper(plan *workpb.StreamStep, job *workpb.JobContext) *keeper {
 	if plan.Since != nil {
 		k.Since = clock.Micros(plan.GetSince())
 	}
+	k.buffer.FileByFile = len(plan.GetKept()) == 0
 	if k.delay > 0 {
 		k.buffer.Most = delayedBytes
 	}

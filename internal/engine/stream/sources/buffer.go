@@ -138,6 +138,9 @@ type Buffer struct {
 	// Batch is the number of records that complete a batch. If it is set, the buffer counts records, and needs a
 	// Dialect.
 	Batch int64
+	// FileByFile asks a source of files to deliver one file's backlog after another. Otherwise all files advance
+	// together, which a stream with GROUP BY or DISTINCT needs for its watermark and its replay.
+	FileByFile bool
 
 	lock      sync.Mutex
 	pieces    []Piece

@@ -26,6 +26,7 @@ type tailer struct {
 	to    *Buffer
 	known map[string]*tail // the followed files, by key
 	order []*tail          // in the order of discovery
+	round []*tail          // the files whose turn in the current round has not ended; see readInTurns
 	open  int              // how many files are open
 	paths map[string]entry // the last listing
 
@@ -48,9 +49,14 @@ type tail struct {
 	largest  int64            // the largest size that was seen
 	read     int64            // bytes read
 	before   []byte           // the last bytes that were read; empty if the input is finite
-	grew     time.Time
-	gone     bool // the file was missing from the last listing
-	replaced bool // a file with the same key has replaced it
+	grew     time.Time        // when the file was discovered, or when data that was appended later was last read
+	gone     bool             // the file was missing from the last listing
+	replaced bool             // a file with the same key has replaced it
+	dropped  bool             // the file is no longer followed
+
+	firstSize int64 // the file's size when it was discovered
+	lastSize  int64 // the file's size at the last read
+	turnEnd   int64 // the position at which the file's current turn ends; 0 between turns
 
 	formerPath string // the file's path before any log rotation
 	truncated  bool   // see noteTruncated
@@ -195,6 +201,7 @@ func (r *tailer) add(key, id string, listed *workpb.Fragment) *tail {
 	at := r.from[id]
 	t := &tail{key: key, read: at, cutter: cutter{text: r.text, id: id, at: at, name: listed.GetName(), to: r.to}, grew: time.Now()}
 	t.formerPath = formerPath(listed.GetPath())
+	t.firstSize = listed.GetSizeBytes()
 	if at > 0 && !r.files.Ends {
 		t.before = []byte{r.text.Newline()} // a saved position always follows a newline, so expect one there
 	}
@@ -207,6 +214,7 @@ func (r *tailer) add(key, id string, listed *workpb.Fragment) *tail {
 // drop stops following a file that is gone. If the file comes back, reading continues at its last position.
 func (r *tailer) drop(t *tail) {
 	t.close()
+	t.dropped = true
 	r.from[t.id] = t.at
 	if r.known[t.key] == t && !t.replaced {
 		delete(r.known, t.key)
@@ -215,7 +223,7 @@ func (r *tailer) drop(t *tail) {
 
 func (t *tail) compressed() bool { return t.size == math.MaxInt64 }
 
-// read reads a chunk of each file, and reports whether any has grown.
+// read reads at most one chunk of each file, and reports whether any has grown.
 func (r *tailer) read(ctx context.Context) (grown bool, err error) {
 	r.open = 0
 	for _, t := range r.order {
@@ -223,25 +231,39 @@ func (r *tailer) read(ctx context.Context) (grown bool, err error) {
 			r.open++
 		}
 	}
-	kept := r.order[:0]
+	if r.to.FileByFile {
+		grown, err = r.readInTurns(ctx)
+	} else {
+		grown, err = r.readTogether(ctx)
+	}
+	r.order = slices.DeleteFunc(r.order, func(t *tail) bool { return t.dropped })
+	return grown, err
+}
+
+// readTogether reads one chunk of each file.
+func (r *tailer) readTogether(ctx context.Context) (grown bool, _ error) {
 	for _, t := range r.order {
-		more, err := r.readOn(ctx, t)
-		if err == nil && !more && r.files.Ends {
-			err = t.finish(ctx)
-		}
+		more, err := r.advance(ctx, t)
 		if err != nil {
 			return false, err
 		}
 		grown = grown || more
-		if !more && t.gone && (t.file == nil || time.Since(t.grew) > keptOpen) {
-			r.to.Rest(t.id) // a truncated file may not have rested since its last record
-			r.drop(t)
-			continue
-		}
-		kept = append(kept, t)
 	}
-	clear(r.order[len(kept):])
-	r.order = kept
+	return grown, nil
+}
+
+// advance reads a file's next chunk. At the file's end, it finishes a finite file, and drops a file that is gone.
+func (r *tailer) advance(ctx context.Context, t *tail) (grown bool, err error) {
+	if grown, err = r.readOn(ctx, t); err != nil {
+		return false, err
+	}
+	if r.files.Ends && (!grown || t.file == nil) {
+		return grown, t.finish(ctx)
+	}
+	if !grown && t.gone && (t.file == nil || time.Since(t.grew) > keptOpen) {
+		r.to.Rest(t.id) // a truncated file may not have rested since its last record
+		r.drop(t)
+	}
 	return grown, nil
 }
 
@@ -307,7 +329,9 @@ func (r *tailer) readOn(ctx context.Context, t *tail) (grown bool, err error) {
 		return false, err
 	}
 	t.read += int64(len(chunk))
-	t.grew = time.Now()
+	if t.read > t.firstSize {
+		t.grew = time.Now()
+	}
 	t.measure(t.largest)
 	records, from := t.add(chunk)
 	if err := t.remember(t.file); err != nil {
@@ -330,8 +354,13 @@ func (t *tail) more(file *content) (chunk []byte, follows bool, err error) {
 	if info, err := file.Stat(); err == nil && file.unpack == nil {
 		size = info.Size()
 	}
+	t.lastSize = size
+	end := size
+	if t.read < t.turnEnd {
+		end = min(size, t.turnEnd)
+	}
 	before := int64(len(t.before))
-	chunk, err = file.read(t.read-before, before+min(chunkBytes, max(size-t.read, 0)))
+	chunk, err = file.read(t.read-before, before+min(chunkBytes, max(end-t.read, 0)))
 	chunk, follows = bytes.CutPrefix(chunk, t.before)
 	if follows && len(chunk) > 0 {
 		t.measure(size)

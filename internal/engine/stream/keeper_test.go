@@ -1,0 +1,19 @@
+package stream
+
+import (
+	"testing"
+
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+func TestOnlyStreamsWithoutGroupsReadFileByFile(t *testing.T) {
+	for plan, want := range map[*workpb.StreamStep]bool{
+		{}:                                      true,
+		{Stateful: []*workpb.Step{{}}}:          true,
+		{Kept: []*workpb.Column{{Name: "key"}}}: false,
+	} {
+		if got := newKeeper(plan, &workpb.JobContext{}).buffer.FileByFile; got != want {
+			t.Errorf("the plan %v reads file by file: %t, want %t", plan, got, want)
+		}
+	}
+}

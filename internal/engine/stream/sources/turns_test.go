@@ -1,0 +1,109 @@
+package sources
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/tests/must"
+)
+
+// longBacklog returns 35 lines that begin with a letter, and that fill three and a half chunks.
+func longBacklog(letter string) string {
+	return strings.Repeat(letter+strings.Repeat(".", chunkBytes/10)+"\n", 35)
+}
+
+func TestFilesTakeTurns(t *testing.T) {
+	a, b := longBacklog("a"), longBacklog("b")
+	for name, c := range map[string]struct {
+		files     map[string]string
+		ends      bool
+		start     *regexp.Regexp
+		meanwhile func(*following) // runs during the first turn
+		want      string           // the lines' first letters, with the length of each run
+	}{
+		"by name":      {files: map[string]string{"day0": a, "day1": b}, want: "35a 35b"},
+		"rotated logs": {files: map[string]string{"app.log.2": a, "app.log.1": b, "app.log": "c\n"}, want: "35a 35b 1c"},
+		"finite files without a last newline": {
+			files: map[string]string{"1": a + "a", "2.gz": b + "b", "3": "c"}, ends: true, want: "36a 36b 1c",
+		},
+		"multi-line records": {
+			files: map[string]string{"1": "a\nx\na\nx\n", "2": "b\nb\n"}, start: regexp.MustCompile("^[ab]"), want: "1a 1x 1a 1x 2b",
+		},
+		"a busy file": {
+			files: map[string]string{"1": a, "2": b}, want: "35a 36b 35c",
+			meanwhile: func(f *following) {
+				f.write("1", os.O_APPEND, longBacklog("c"))
+				f.write("2", os.O_APPEND, "b\n")
+			},
+		},
+		"a rotation during the turn": {
+			files: map[string]string{"app.log": a}, want: "35a 35b 1c",
+			meanwhile: func(f *following) {
+				f.write("app.log", os.O_APPEND, b)
+				f.rename("app.log", "app.log.old")
+				f.write("app.log", 0, "c\n")
+			},
+		},
+		"a waiting file is deleted": {
+			files: map[string]string{"1": a, "2": b, "3": "c\n"}, want: "35a 35b 1c",
+			meanwhile: func(f *following) { must.OK(f, os.Remove(filepath.Join(f.folder, "2"))) },
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				f := &following{T: t, folder: t.TempDir(), buffer: NewBuffer()}
+				for name, text := range c.files {
+					if strings.HasSuffix(name, ".gz") {
+						f.writeGzip(name, text)
+					} else {
+						f.write(name, 0, text)
+					}
+				}
+				f.buffer.FileByFile = true
+				f.buffer.Most = 1 // the source blocks at its second chunk
+				files := &Files{Source: &pb.Source{Files: []string{f.folder}}, Ends: c.ends}
+				text := Text{Dialect: reader.Dialect{MaxRecord: chunkBytes, RecordStart: c.start}}
+				ctx, cancel := context.WithCancel(t.Context())
+				defer cancel()
+				go func() { f.buffer.End(files.Run(ctx, text, nil, f.buffer)) }()
+				synctest.Wait()
+				if c.meanwhile != nil {
+					c.meanwhile(f)
+				}
+				if got := takeRuns(f.buffer); got != c.want {
+					t.Errorf("got the lines %s, want %s", got, c.want)
+				}
+			})
+		})
+	}
+}
+
+// takeRuns drains a buffer so slowly, in virtual time, that the files are listed between any two chunks. It returns
+// the first letters of the lines, with the length of each run.
+func takeRuns(b *Buffer) string {
+	letters := ""
+	for range 20 {
+		<-time.After(listEvery)
+		for _, p := range b.Take(1, time.Now(), nil) {
+			for line := range strings.Lines(string(p.Text)) {
+				letters += line[:1]
+			}
+		}
+	}
+	var runs []string
+	for letters != "" {
+		rest := strings.TrimLeft(letters, letters[:1])
+		runs = append(runs, fmt.Sprint(len(letters)-len(rest), letters[:1]))
+		letters = rest
+	}
+	return strings.Join(runs, " ")
+}

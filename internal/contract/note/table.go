@@ -263,12 +263,15 @@ var (
 	StreamTimeless = row("stream_timeless", Notice,
 		"$time UTC: found $records without a time, and the window NULL is written only if the input ends: drop such records in an earlier stage "+
 			"(WHERE ts IS NOT NULL), give them a time with coalesce(), or use another time, such as kafka_time")
+	StreamFutureTimes = row("stream_future_times", Notice,
+		"some records have timestamps more than $duration in the future. They count in their windows but don't close any, so results "+
+			"may be delayed; check the clock and the time zone of the system that writes them")
 	StreamStartsOver = row("stream_starts_over", Notice,
 		"this stream has no bookmark, so each start reads everything again, and repeats the function's calls: $1 names one", otherKey)
 	StreamDropsResults = row("stream_drops_results", Notice,
 		"the stream has no output, so the results of its function are dropped: to keep them, add $1; otherwise return nothing", otherFolder)
 	UnknownField = row("unknown_field", Notice,
-		"the stream has no column for the field $field, and leaves it out; $1 reads it", set("source.types", "$column $type"))
+		"the stream has no column for the field $field, and leaves it out; $1 reads it$advice", set("source.types", "$column $type"))
 	UnknownFieldsSum = row("unknown_fields_sum", Notice,
 		"$time UTC: the stream still leaves out unknown fields, such as $field; $1 reads them", set("source.types", "$types"))
 	OtherWindows = row("other_windows", Notice,

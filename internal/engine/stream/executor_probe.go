@@ -91,21 +91,29 @@ func (e *execution) runProbe(fragment string, in processor.Input) error {
 }
 
 // see updates a fragment's highest event time from the times in a column. It ignores times that are too far in the
-// future.
+// future, and reports them in a note.
 func (e *execution) see(fragment string, column arrow.Array) {
 	high, known := e.high[fragment]
 	if !known {
 		high = clock.Never
 	}
 	ahead := clock.At(time.Now().Add(clock.Ahead))
+	inFuture := false
 	if times, ok := column.(*array.Int64); ok {
 		for i, at := range times.Int64Values() {
-			if times.IsValid(i) && clock.Micros(at) <= ahead {
+			switch {
+			case times.IsNull(i):
+			case clock.Micros(at) > ahead:
+				inFuture = true
+			default:
 				high = max(high, clock.Micros(at))
 			}
 		}
 	}
 	e.high[fragment] = high
+	if inFuture {
+		e.a.Note(note.StreamFutureTimes.New("duration", clock.Ahead.String()))
+	}
 }
 
 // runUntilTime runs the steps up to the step that assigns event times. If a user's program or function among them

@@ -46,6 +46,7 @@ type keeper struct {
 	typicalSlice typicalSlice
 	notice       waitNotice
 	dropNotice   sync.Once // tells the user that results go nowhere
+	futureNotice sync.Once // tells the user that timestamps lie in the future
 
 	buffer *sources.Buffer
 	began  time.Time          // when the reading began
@@ -118,6 +119,7 @@ func newKeeper(plan *workpb.StreamStep, job *workpb.JobContext) *keeper {
 		pace:   pace.Pace{Ceiling: durationOr(follow.GetLatency(), wanted.Latency(DefaultLatency))},
 	}
 	k.batches.Wanted = wanted
+	k.losses.typeAdvice = typeAdvice(job)
 	k.crew = newCrew(k.learn)
 	k.own = &ownExecutor{steps: k.stateless}
 	k.slices = pace.Slices{
@@ -237,6 +239,8 @@ func newLease(ctx context.Context, k *keeper, a *processor.Attempt, length time.
 			n = k.losses.ignoreField(n, time.Now())
 		} else if note.ChangedOnRead.Is(n) {
 			k.losses.changeColumn(n, time.Now())
+		} else if note.StreamFutureTimes.Is(n) {
+			k.futureNotice.Do(func() { k.losses.tell(n) })
 		}
 		if n != nil && a.Note != nil {
 			a.Note(n)

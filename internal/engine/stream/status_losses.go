@@ -10,11 +10,13 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 const (
@@ -71,6 +73,22 @@ type losses struct {
 	changed                              tally             // the columns whose values the reader has changed
 	types                                map[string]string // for each column, a type that would also hold its unknown fields
 	notes                                []*pb.Note        // the notes that the method take has not returned yet
+	typeAdvice                           string            // appended to the notes about unknown fields and mismatched types
+}
+
+// typeAdvice returns the advice for avoiding guessed column types altogether. It is empty unless the stream passes
+// JSON text directly to a Python function, which could parse that text itself.
+func typeAdvice(job *workpb.JobContext) string {
+	stages := jobspec.Stages(job.GetSpec())
+	isJSON := job.GetPlan().GetFormat() == pb.Format_FORMAT_JSON
+	hasSchema := slices.ContainsFunc(job.GetPlan().GetColumns(), (*workpb.Column).GetOfSchema)
+	if !isJSON || hasSchema || len(stages) == 0 || stages[0].GetPython() == "" {
+		return ""
+	}
+	if len(stages[0].GetPythonOptions().GetStateBy()) > 0 { // the key must be a column
+		return ""
+	}
+	return ". To receive every message unchanged, use --format lines and call json.loads in the function"
 }
 
 func (s *losses) add(kind *note.Kind, now time.Time, pairs ...string) {
@@ -100,6 +118,7 @@ func (s *losses) setAside(bad *processor.BadRecord, now time.Time) (atOnce bool)
 	// Use the advice as the cause, because it names the column and the fingerprint doesn't.
 	if _, advice, found := strings.Cut(reason, "--types "); found {
 		cause = advice
+		reason += s.typeAdvice
 	}
 	text := format.Where(report.GetFile(), report.GetOffset()) + ": " + reason
 	atOnce = s.aside.add(1, cause, text, now)
@@ -168,7 +187,7 @@ func (s *losses) ignoreField(n *pb.Note, now time.Time) (told *pb.Note) {
 		s.sumFields(n.Values["field"], now)
 		return nil
 	}
-	told = note.With(n, "type", typ)
+	told = note.With(n, "type", typ, "advice", s.typeAdvice)
 	s.notes = append(s.notes, told)
 	return told
 }

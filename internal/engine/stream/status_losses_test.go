@@ -7,8 +7,12 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/protobuf/encoding/prototext"
+
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/format"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // The test adds one loss per second for 100 s. The first loss is reported at once, and the rest appear in two
@@ -56,6 +60,32 @@ func TestRecordsWithoutATimeAreSummedUp(t *testing.T) {
 	notes := s.take(time.Unix(60, 0))
 	if len(notes) != 2 || !note.StreamTimeless.Is(notes[0]) || notes[0].Values["records"] != "2 records" || notes[1].Values["records"] != "4 more records" {
 		t.Errorf("got %v", notes)
+	}
+}
+
+func TestOnlyPythonFunctionsAreAdvisedToParseJSON(t *testing.T) {
+	for _, c := range []struct {
+		stage, plan string
+		want        bool
+	}{
+		{`python: "f.py:f"`, "format: FORMAT_JSON", true},
+		{`python: "f.py:f"`, "format: FORMAT_CSV", false},
+		{`python: "f.py:f"`, "format: FORMAT_JSON columns {of_schema: true}", false},
+		{`python: "f.py:f" python_options {state_by: "k"}`, "format: FORMAT_JSON", false},
+		{`sql: "FROM input"`, "format: FORMAT_JSON", false},
+	} {
+		job := &workpb.JobContext{}
+		must.OK(t, prototext.Unmarshal(fmt.Appendf(nil, "spec {stages {%s}} plan {%s}", c.stage, c.plan), job))
+		s, now := &newKeeper(&workpb.StreamStep{}, job).losses, time.Unix(0, 0)
+		s.ignoreField(note.UnknownField.New("field", "a", "column", "a", "type", "BIGINT"), now)
+		s.setAside(format.NewBadRecord("f", 0, nil, "9.5 is not a BIGINT (use --types 'n DOUBLE')"), now)
+		s.setAside(format.NewBadRecord("f", 9, nil, "division by zero"), now)
+		notes := s.take(now)
+		for i, want := range []bool{c.want, c.want, false} {
+			if strings.Contains(notes[i].GetText(), "json.loads") != want {
+				t.Errorf("%+v: got %q", c, notes[i].GetText())
+			}
+		}
 	}
 }
 

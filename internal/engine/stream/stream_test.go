@@ -208,6 +208,25 @@ func TestRecordsWithoutATimeAreTold(t *testing.T) {
 	}
 }
 
+func TestTimestampsInTheFutureAreReportedOnce(t *testing.T) {
+	const future = 7_000_000_000 // in the year 2191
+	for _, c := range []struct {
+		at    int
+		where string
+		want  int
+	}{{someStart, "true", 0}, {future, "true", 1}, {future, "key = 'b'", 1}} {
+		from := &log{fragments: map[string][]record{"f": slices.Repeat([]record{{c.at, "a"}}, 100)}}
+		query := "SELECT time_bucket(INTERVAL '10 s', ts) AS t, count(*) AS n FROM input WHERE " + c.where + " GROUP BY t"
+		p := newPlayer(t, &workpb.JobContext{JobId: "job"}, query, &pb.Follow{}, from, from, &table{random: rand.New(rand.NewPCG(1, 9))})
+		for !p.ended {
+			p.lease()
+		}
+		if notes := slices.DeleteFunc(p.notes, func(n *pb.Note) bool { return !note.StreamFutureTimes.Is(n) }); len(notes) != c.want {
+			t.Errorf("%+v: got the notes %v", c, notes)
+		}
+	}
+}
+
 func TestAnUpdateTellsOfOtherWindows(t *testing.T) {
 	longtest.Skip(t)
 	const query = "SELECT time_bucket(INTERVAL '%d s', ts) AS t, count(%s) AS n FROM input GROUP BY t"

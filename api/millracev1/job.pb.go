@@ -1058,7 +1058,8 @@ func (*Since_Age) isSince_Start() {}
 // files and kafka.
 type Source struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Files, folders and patterns (also `**`), read in this order. Matches are sorted by name.
+	// Files, folders and patterns (also `**`), read in this order. Matches are sorted by name,
+	// except that rotated logs precede their successor.
 	// Each is a path, or a URL with s3://, gs://, az:// or https://. A table in PostgreSQL is
 	// postgres://user@host/database?table=name, and must be the only entry.
 	Files []string `protobuf:"bytes,1,rep,name=files,proto3" json:"files,omitempty"`

@@ -34,6 +34,7 @@ type DB struct {
 // statement is a prepared query.
 type statement struct {
 	bindings.PreparedStatement
+	query  string
 	kept   bool // the statement is cached in DB.prepared
 	seeded bool // the plan has a fixed seed for sampling, so a second run would draw the same rows
 	ran    bool // it has run at least once

@@ -2,29 +2,47 @@
 
 package duckdb
 
-import bindings "github.com/duckdb/duckdb-go-bindings"
+import (
+	"slices"
+	"strings"
 
-// profiled is the profiling setting that makes DuckDB record the operator names of each query.
-const profiled = `{"OPERATOR_NAME": "true"}`
+	bindings "github.com/duckdb/duckdb-go-bindings"
+)
 
-// joinsRanges reports whether a query plan has an inequality join (IE_JOIN). Such a plan must not be reused,
-// because running it twice breaks the DuckDB instance.
-func joinsRanges(info bindings.ProfilingInfo) bool {
+// profiled is the profiling setting that makes DuckDB record the operators of each query.
+const profiled = `{"OPERATOR_TYPE": "true"}`
+
+// reusableOperators are the physical operators that are known to work when a prepared statement runs again over
+// other records. Some others, such as ASOF_JOIN and IE_JOIN, fail with an internal error in their second run.
+// Leaving an operator out costs only a millisecond or two per batch, and adding one requires a query in TestReuse.
+var reusableOperators = strings.Fields(`
+	TABLE_SCAN COLUMN_DATA_SCAN DUMMY_SCAN PROJECTION FILTER UNNEST UNION CTE CTE_SCAN
+	UNGROUPED_AGGREGATE HASH_GROUP_BY PERFECT_HASH_GROUP_BY WINDOW STREAMING_WINDOW
+	ORDER_BY TOP_N STREAMING_LIMIT HASH_JOIN CROSS_PRODUCT`)
+
+// lastPlanIsReusable reports whether the plan of the latest query is known, and has only reusableOperators.
+func (d *DB) lastPlanIsReusable() bool {
+	operators := operatorsBelow(bindings.GetProfilingInfo(d.conn))
+	isUntested := func(operator string) bool { return !slices.Contains(reusableOperators, operator) }
+	return len(operators) > 0 && !slices.ContainsFunc(operators, isUntested)
+}
+
+// operatorsBelow returns the types of all operators below a node of a profile. An unknown type is an empty string.
+func operatorsBelow(info bindings.ProfilingInfo) (operators []string) {
 	if info.Ptr == nil {
-		return false
-	}
-	if name := bindings.ProfilingInfoGetValue(info, "OPERATOR_NAME"); name.Ptr != nil {
-		defer bindings.DestroyValue(&name)
-		if bindings.GetVarchar(name) == "IE_JOIN" {
-			return true
-		}
+		return nil
 	}
 	for i := range bindings.ProfilingInfoGetChildCount(info) {
-		if joinsRanges(bindings.ProfilingInfoGetChild(info, i)) {
-			return true
+		child := bindings.ProfilingInfoGetChild(info, i)
+		operator := ""
+		if value := bindings.ProfilingInfoGetValue(child, "OPERATOR_TYPE"); value.Ptr != nil {
+			operator = bindings.GetVarchar(value)
+			bindings.DestroyValue(&value)
 		}
+		operators = append(operators, operator)
+		operators = append(operators, operatorsBelow(child)...)
 	}
-	return false
+	return operators
 }
 
 // Progress returns the fraction of the running query that is finished. It may be called from any goroutine. The

@@ -34,8 +34,8 @@ func (d *DB) Query(ctx context.Context, query string) (*Result, error) {
 	return d.query(ctx, query, nil, false)
 }
 
-// Again is like Query, but keeps the statement prepared. Use it for a statement that will run again over other
-// records.
+// Again is like Query, but keeps the statement prepared if its plan is safe to reuse. Use it for a statement that
+// will run again over other records.
 func (d *DB) Again(ctx context.Context, query string) (*Result, error) {
 	return d.query(ctx, query, nil, true)
 }
@@ -80,8 +80,8 @@ func (r *Result) start(query string, args []string, keep bool) error {
 	return err
 }
 
-// sampleClause matches a query that takes a sample. A false match inside a string literal is harmless, and only
-// costs time.
+// sampleClause matches a query that takes a sample. The plan's operators don't always reveal a sample, because
+// DuckDB may push it into a table scan. A false match inside a string literal is harmless, and only costs time.
 var sampleClause = regexp.MustCompile(`(?i)(USING\s+|TABLE)SAMPLE\b`)
 
 // prepare returns a prepared statement for a query. If the cache of prepared statements is full, prepare empties
@@ -90,7 +90,7 @@ func (d *DB) prepare(query string, keep bool) (*statement, error) {
 	if s := d.prepared[query]; s != nil {
 		return s, nil
 	}
-	s := &statement{kept: keep, seeded: keep && sampleClause.MatchString(query)}
+	s := &statement{query: query, kept: keep, seeded: keep && sampleClause.MatchString(query)}
 	before := d.streams.binds
 	if bindings.Prepare(d.conn, query, &s.PreparedStatement) == bindings.StateError {
 		defer bindings.DestroyPrepare(&s.PreparedStatement)
@@ -154,8 +154,9 @@ func (r *Result) Close() {
 	case s == nil:
 	case !s.kept:
 		bindings.DestroyPrepare(&s.PreparedStatement)
-	case s.seeded, !s.ran && joinsRanges(bindings.GetProfilingInfo(r.db.conn)):
-		r.db.forget()
+	case s.seeded, !s.ran && !r.db.lastPlanIsReusable():
+		bindings.DestroyPrepare(&s.PreparedStatement)
+		delete(r.db.prepared, s.query)
 	default:
 		s.ran = true
 	}

@@ -129,10 +129,10 @@ func (t *table) check() error {
 	return nil
 }
 
-// failure attributes an error to a table's files. If the table consists of stage outputs, the error is left
-// unchanged, because a retry may help.
+// failure attributes an error to a table's files. If the table consists of stage outputs, or DuckDB itself has
+// failed, the error is left unchanged, because a retry may help.
 func (t *table) failure(err error) error {
-	if err == nil || t.GetOfStages() {
+	if kind, _ := duckdb.KindOf(err); err == nil || t.GetOfStages() || kind == duckdb.KindInternal {
 		return err
 	}
 	if !errors.As(err, new(*processor.Failure)) {

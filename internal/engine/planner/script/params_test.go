@@ -33,6 +33,8 @@ func TestAValueIsNeverSQL(t *testing.T) {
 	for _, value := range values {
 		for _, sql := range []string{
 			"SELECT hex($v)", "SELECT hex(E''||$v)", "SELECT hex(/* */$v--\n)", "CREATE MACRO m(a := $v) AS hex(a); SELECT m()",
+			"/* don't */ SELECT hex($v)", "SELECT /* /* ä */ ' */ hex($v)", "SELECT /* -- */ hex($v) -- it's",
+			`SELECT hex(substr(E'\'\\', 3) || $v)`, "CREATE VIEW w AS SELECT /* ' */ hex($v); FROM w",
 		} {
 			bound, err := Bind(sql, map[string]string{"v": value})
 			if err != nil {

@@ -29,6 +29,7 @@ func Read(ctx context.Context, db derive.Querier, sql string) (*Query, error) {
 	if at := slices.IndexFunc(s.tokens, func(t token) bool { return t.word == "`" }); at >= 0 {
 		return nil, s.refuse(at, `Parser Error: backticks are not supported: write a name as "my column", and a path as FROM 'orders/*.parquet'`)
 	}
+	s.hideStrayQuotes()
 	statements := s.statements()
 	defined := &definitions{db: db, macros: map[key][]*macro{}}
 	text := ""

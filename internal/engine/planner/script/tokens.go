@@ -16,6 +16,7 @@ type token struct {
 	text     string // the token's text, without quotes
 	word     string // the text in lower case; empty if the token is quoted
 	quote    byte   // ' for a string, " for a name, and otherwise 0
+	escapes  bool   // the token is a string with backslash escapes, such as E'\n'
 	from, to int    // the token's byte range in the SQL
 	// last is the index of the matching closing bracket if the token is an opening bracket. Otherwise it is the
 	// token's own index.
@@ -60,6 +61,7 @@ func newSource(text string) *source {
 			continue
 		}
 		afterEscapes = continues || t.quote == '\'' && text[at]|0x20 == 'e'
+		t.escapes = afterEscapes
 		t.from = at
 		t.to = at + size
 		t.last = len(s.tokens)
@@ -79,6 +81,29 @@ func newSource(text string) *source {
 	s.text = string(plain)
 	return s
 }
+
+// hideStrayQuotes blanks out comments and respells escaped quotes, without moving any token. Before DuckDB parses a
+// query, it replaces the Unicode spaces outside of strings, but that pass understands neither block comments nor
+// backslashes. After an apostrophe in a comment, it would change the spaces inside of strings instead.
+func (s *source) hideStrayQuotes() {
+	plain := []byte(s.text)
+	for i, c := range plain {
+		if c != '\n' && c != '\r' && c != '\t' {
+			plain[i] = ' '
+		}
+	}
+	for _, t := range s.tokens {
+		written := s.text[t.from:t.to]
+		if t.escapes {
+			written = doubleQuotes.Replace(written)
+		}
+		copy(plain[t.from:], written)
+	}
+	s.text = string(plain)
+}
+
+// doubleQuotes replaces each escaped quote with a doubled one, and skips escaped backslashes.
+var doubleQuotes = strings.NewReplacer(`\\`, `\\`, `\'`, `''`)
 
 // firstToken returns the token at the start of a text, and its length. For a space or a comment, it returns the
 // zero token.

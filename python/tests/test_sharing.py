@@ -9,6 +9,7 @@ import pytest
 
 import millrace as mill
 from millrace._job import Job
+from millrace._sharing import step_of, unites
 
 N = 20
 ALL = list(range(N))
@@ -333,3 +334,28 @@ def test_on_a_cluster(cluster):
     some = client.range(2).map(lambda r: {"o": 1} if r["id"] else {"p": 1})
     keys = some.map(lambda r: {"keys": "".join(r)}).union(some)
     assert Counter(record["keys"] for record in keys) == {"p": 1, "o": 1, None: 2}
+
+
+def test_a_sample_with_a_comment_is_drawn_once():
+    data = mill.range(200)
+    half = data.sql("FROM input USING /* half */ SAMPLE 50% (bernoulli)")
+    assert ids(half.union(data.join(half, "id", "anti"))) == list(range(200))
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        "FROM input USING -- don't\nSAMPLE 5",
+        "FROM input USING/* a /* b */ it's */SAMPLE 5",
+        "SELECT '--', \"/*\", $a$ -- $a$, E'\\' --', random/**/() FROM input",
+        "FROM input ORDER /**/ BY k LIMIT /**/ 5",
+    ],
+)
+def test_a_comment_hides_no_randomness(query):
+    assert step_of(query, [], []).draws
+
+
+def test_the_words_of_a_comment_do_not_count():
+    assert not step_of("FROM input /* random() */", [], []).draws
+    assert not unites("FROM input /* ORDER BY id */")
+    assert unites("FROM input /* don't */ ORDER BY 'a' || id")

@@ -27,6 +27,24 @@ _RANDOM = r"""\b(random|uuid|uuidv4|uuidv7|gen_random_uuid)"?\s*\(
 _REORDERS = r"\b(JOIN|GROUP\s+BY|ORDER\s+BY|DISTINCT)\b"
 _TAKES_BY_POSITION = r"\b(LIMIT|OFFSET)\s+[\d($]"
 _UNITES = rf"{_TAKES_BY_POSITION} | \b(GROUP\s+BY|ORDER\s+BY|SELECT\s+DISTINCT|QUALIFY)\b"
+_QUOTE_OR_COMMENT = re.compile(
+    r"""\b[eE]'(?:[^'\\]|\\.|'')*' | '[^']*' | "[^"]*" | (?<![\w$])(\$\w*\$).*?\1 | --[^\r\n]* | /\*""",
+    re.DOTALL | re.VERBOSE,
+)
+_COMMENT_MARK = re.compile(r"/\*|\*/")
+
+
+def _without_comments(query: str) -> str:
+    """Returns a query with a space in place of each comment. Block comments nest, and quoted text is kept."""
+    kept, at = [], 0
+    while found := _QUOTE_OR_COMMENT.search(query, at):
+        kept += [query[at : found.start()], " " if found[0].startswith(("--", "/*")) else found[0]]
+        at = found.end()
+        depth = int(found[0] == "/*")
+        while depth and (mark := _COMMENT_MARK.search(query, at)):
+            depth += 1 if mark[0] == "/*" else -1
+            at = mark.end()
+    return "".join(kept) + query[at:]
 
 
 def _has(pattern: str, query: str) -> bool:
@@ -35,7 +53,7 @@ def _has(pattern: str, query: str) -> bool:
 
 def unites(query: str) -> bool:
     """Reports whether a query surely gives all records the same columns, because it can't run row by row."""
-    return _has(_UNITES, re.sub(r"""'[^']*'|"[^"]*"|--.*""", "", query))
+    return _has(_UNITES, _QUOTE_OR_COMMENT.sub(" ", _without_comments(query)))
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -71,7 +89,7 @@ class Step:
 
 def step_of(query: str | None, inputs: Iterable[Step], table_names: Iterable[str]) -> Step:
     """Returns a new step for a query, or with None for a function."""
-    inputs, text = tuple(inputs), query or ""
+    inputs, text = tuple(inputs), _without_comments(query or "")
     is_reordered = _has(_REORDERS, text) or any(step.is_reordered for step in inputs)
     draws = _has(_RANDOM, text) or (is_reordered and _has(_TAKES_BY_POSITION, text))
     limit = re.fullmatch(r"FROM input LIMIT (\d+)(?: OFFSET (\d+))?", text)

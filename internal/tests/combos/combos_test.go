@@ -7,10 +7,12 @@ import (
 	"flag"
 	"fmt"
 	"maps"
+	"math/rand/v2"
 	"os"
 	"path/filepath"
 	"runtime"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -107,6 +109,10 @@ func (f *finds) try(c *checker, seed uint64) {
 	if err == nil {
 		err = c.judge(job, o)
 	}
+	if err == nil && slices.ContainsFunc(job.Steps, hasQuery) {
+		inOneSlot(job)
+		err = c.judge(job, o)
+	}
 	if err == nil || !f.first(seed, err) {
 		return
 	}
@@ -122,6 +128,38 @@ func (f *finds) try(c *checker, seed uint64) {
 		_, err = c.shrink(f.Context(), job, err, kept)
 	}
 	f.Errorf("seed %d: %v\nagain: go test ./internal/tests/combos -run TestAgain -job=%s", seed, err, kept)
+}
+
+func hasQuery(s Step) bool {
+	return slices.ContainsFunc(s.Stages, func(stage map[string]any) bool { return stage["sql"] != nil })
+}
+
+// inOneSlot makes a job run several batches in one slot, so that each batch finds the DuckDB instance and the
+// prepared statements that the previous batch has left. No job here has retries, which would hide a failure.
+func inOneSlot(job *Job) {
+	job.Slots = 1
+	job.Partitions = 0
+	job.Cut = map[string]int{"batches": 4}
+}
+
+// TestJoinsInOneSlot runs every form of join between two tables, including ASOF JOIN, which few seeds draw. The
+// input is text, because that lets consecutive batches share a prepared statement.
+func TestJoinsInOneSlot(t *testing.T) {
+	c := newChecker(t, newMill(t))
+	r := rand.New(rand.NewPCG(1, 0))
+	job := newBindingJob(1, r)
+	job.Dialect = Dialect{Format: "json", Named: "folder", Ends: "\n", Dates: isoDates}
+	job.Tables = []NamedTable{{Name: "offers", Format: "csv", Rows: 200, Files: 1, NumberType: "BIGINT", DateType: "DATE", Keys: 12}}
+	job.Sink.Format = "arrow"
+	inOneSlot(job)
+	tables := strings.NewReplacer("<A>", "input", "<B>", "offers", "$B", "offers")
+	for _, form := range joinGrammar["pairs"] {
+		query := joinGrammar.expand(r, tables.Replace(form))
+		job.Steps = []Step{sql(query, Loses)}
+		if err := c.again(t.Context(), job, t.TempDir()); err != nil {
+			t.Errorf("%s: %v", query, err)
+		}
+	}
 }
 
 // TestSeeds runs the jobs of many seeds, several at a time.

@@ -3,7 +3,8 @@
 // tables to join, a chain of queries, programs and Go functions, and where the result goes. The job runs
 // on an embedded cluster, or on a fleet whose workers are killed. DuckDB does the same work over all of
 // the data at once. Both answers must have the same names, types and values, and the same order if the
-// order is defined.
+// order is defined. A job with a query then runs again with several batches in one slot, to show that no
+// batch depends on the previous one.
 //
 // DuckDB alone decides what is right. This package generates the data and gives it to DuckDB as literals.
 // Before the job runs, DuckDB's own readers must find the same data in the files. The expected answer

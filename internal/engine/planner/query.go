@@ -50,6 +50,10 @@ func (b *builder) addQuery(ctx context.Context, s *pb.Stage) error {
 	if err != nil {
 		return b.queryError(s, b.explainRefusal(ctx, s.GetSql(), err))
 	}
+	whole := &workpb.SqlStep{Query: d.Whole, Columns: d.BatchColumns, Tables: b.tablesIn(s.GetSql())}
+	if err := b.queries.CheckParams(ctx, whole, s.GetSql(), b.spec.GetParams()); err != nil {
+		return b.queryError(s, err)
+	}
 	d, b.traits = b.withForms(ctx, d), d.Traits
 	defer func() { b.traits = derive.Traits{} }()
 	b.trackOrder(d.Traits)

@@ -118,6 +118,11 @@ func (r *run) describe(ctx context.Context, i *instance) (query string, result [
 	if err != nil {
 		return step.Query, nil, nil //nolint:nilerr // running the query reports the error
 	}
+	if len(r.in.Parts) > 0 { // without records, the types of the columns are only placeholders
+		if err := checkParams(ctx, i.db.Rows, step.Query, r.a.Params); err != nil {
+			return "", nil, err
+		}
+	}
 	if r.passesPlaceholder(step.Result) {
 		step.Query = "SELECT * EXCLUDE json FROM (" + step.Query + "\n)"
 		step.Result = step.Result[1:]

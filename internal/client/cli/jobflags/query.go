@@ -134,12 +134,18 @@ func (q Query) place(message string) (line, column int) {
 	if line < 1 || line > len(lines) {
 		return 0, 0
 	}
-	before, _, found := strings.Cut(lines[line-1], excerpt)
+	quoted := lines[line-1]
+	if !strings.Contains(quoted, excerpt) {
+		quoted = strings.Split(script.WithoutComments(q.Text), "\n")[line-1]
+	}
+	before, _, found := strings.Cut(quoted, excerpt)
 	// The excerpt is not from the user's query, but from a query that the planner has generated.
 	if !found {
 		return 0, 0
 	}
-	return line, len([]rune(before)) + max(len(indent)-len(label), 0) + 1
+	// Count the characters of the original line, because a blanked comment has one space for each byte.
+	head := fmt.Sprintf("%.*s", len([]rune(before))+max(len(indent)-len(label), 0), quoted)
+	return line, len([]rune(lines[line-1][:len(head)])) + 1
 }
 
 // WithPlace prefixes an error message with a file name, line and column, if the message points into a query file.

@@ -97,3 +97,12 @@ stages:
 		}
 	}
 }
+
+func TestPlaceAfterABlankedComment(t *testing.T) {
+	q := Query{Text: "-- all\nSELECT n, /* ä */ m\nFROM input"}
+	message := "LINE 2: SELECT n,          m\n" +
+		"                           ^"
+	if line, column := q.place(message); line != 2 || column != 19 {
+		t.Errorf("got %d:%d, want 2:19", line, column)
+	}
+}

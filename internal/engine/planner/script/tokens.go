@@ -82,6 +82,14 @@ func newSource(text string) *source {
 	return s
 }
 
+// WithoutComments returns a script as DuckDB's errors quote it, with spaces in place of comments. Every token keeps
+// its line and its byte offset.
+func WithoutComments(sql string) string {
+	s := newSource(sql)
+	s.hideStrayQuotes()
+	return s.text
+}
+
 // hideStrayQuotes blanks out comments and respells escaped quotes, without moving any token. Before DuckDB parses a
 // query, it replaces the Unicode spaces outside of strings, but that pass understands neither block comments nor
 // backslashes. After an apostrophe in a comment, it would change the spaces inside of strings instead.

@@ -67,7 +67,8 @@ const (
 	// The worker's process crashed, and its supervisor started another. The batch runs again, alone on
 	// a worker. It costs no retry. Only the coordinator sets this class.
 	OutcomeClass_OUTCOME_CLASS_CRASHED OutcomeClass = 15
-	// A bucket, a server or the link to the coordinator kept failing. The batch is retried, and no record is set aside.
+	// A bucket, a server or the link to the coordinator kept failing, or DuckDB had an internal error.
+	// The batch is retried, and no record is set aside.
 	OutcomeClass_OUTCOME_CLASS_UNAVAILABLE OutcomeClass = 16
 )
 

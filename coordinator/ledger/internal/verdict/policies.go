@@ -30,5 +30,5 @@ var Policies = map[plan.Class]struct {
 	plan.ClassBadData:      {Spends: true, Certain: true, Bisects: true, Outage: true},
 	plan.ClassExpired:      {Lack: why.Failed},                 // see Case.lost
 	plan.ClassCrashed:      {OfHost: "a worker crashed there"}, // see Ledger.isolate
-	plan.ClassUnavailable:  {Spends: true, OfHost: "it could not exchange data with a bucket, a server or the coordinator"},
+	plan.ClassUnavailable:  {Spends: true, OfHost: "it could not exchange data with a bucket, a server or the coordinator, or DuckDB failed there"},
 }

@@ -32,18 +32,21 @@ func Now() time.Time {
 // Since returns the time that has passed since a result of Now.
 func Since(t time.Time) time.Duration { return Now().Sub(t) }
 
-// WithTimeout returns a context that is cancelled with a cause when the clock has advanced by limit.
+// WithTimeout returns a context that is cancelled with a cause when the clock has advanced by limit. Time
+// during a [Hold] doesn't count.
 func WithTimeout(parent context.Context, limit time.Duration, cause error) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithCancelCause(parent)
+	h := holdsOf(parent)
 	go func(began time.Time) {
-		for left := limit; left > 0; left = limit - Since(began) {
+		for left := limit; left > 0; left = limit - h.now().Sub(began) {
 			select {
 			case <-time.After(left):
 			case <-ctx.Done():
 				return
 			}
+			h.wait()
 		}
 		cancel(cause)
-	}(Now())
+	}(h.now())
 	return ctx, func() { cancel(nil) }
 }

@@ -39,14 +39,19 @@ func (l *Ledger) timeout(batch *batch) time.Duration {
 	return limit
 }
 
+// untimedWait is how long an attempt may wait for idle processes to exit, which doesn't count against its time
+// limit. A worker may wait once before the attempt begins, and again to make room for the attempt's own processes.
+const untimedWait = 2 * protocol.ExitWithin
+
 // endOverdue ends the leases that have exceeded their time limit, and that the worker has failed to stop. The
-// ledger knows only roughly when an attempt began, so it allows twice the time limit plus one lease time.
+// ledger knows only roughly when an attempt began, so it allows twice the time limit plus one lease time, in
+// addition to untimedWait.
 func (l *Ledger) endOverdue(worker *workers.Worker) {
 	if l.catchingUp() {
 		return
 	}
 	overdue := func(lease *lease) bool {
-		return lease.running && lease.limit > 0 && l.now > lease.began.Add(lease.limit).Add(lease.limit).Add(l.cfg.Fleet.Lease)
+		return lease.running && lease.limit > 0 && l.now > lease.began.Add(lease.limit).Add(lease.limit).Add(l.cfg.Fleet.Lease+untimedWait)
 	}
 	load := l.loads[worker]
 	for i := slices.IndexFunc(load.leases, overdue); i >= 0; i = slices.IndexFunc(load.leases, overdue) {

@@ -6,6 +6,7 @@
 package agent
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -50,6 +51,8 @@ type Agent struct {
 	// signalled ends when Drain is called. Unlike draining, it doesn't end when the coordinator orders a drain.
 	signalled  context.Context
 	noteSignal context.CancelFunc
+	// interrupted is Config.Interrupted or its default; nil before Run.
+	interrupted <-chan struct{}
 
 	temp    *temp.Folder
 	access  *access // nil if Config.Store is set
@@ -167,6 +170,7 @@ func (a *Agent) Run(parent context.Context) error {
 	a.mu.Lock()
 	a.started = awake.Now()
 	a.machine = session.New(a.config.session(a.started))
+	a.interrupted = cmp.Or(a.config.Interrupted, parent.Done())
 	a.ctx, a.leave = context.WithCancel(parent)
 	a.wake = time.AfterFunc(0, func() { a.post(a.tick) })
 	defer a.wake.Stop()
@@ -190,6 +194,8 @@ func (a *Agent) close() error {
 	a.runner.Logs.Close()
 	a.disconnect()
 	close(a.slots)
+	// End the processes of all jobs now, so that the waits below overlap.
+	a.processes.EndIdle()
 	a.workers.Wait()
 	a.cleanUpAtExit()
 	a.holder.Close()

@@ -20,7 +20,9 @@ func (a *Agent) start(lease session.Lease) {
 	r.ctx, r.cancel = context.WithCancelCause(a.ctx)
 	r.after = a.cleanupsOf(r.lease.GetRange().GetJob())
 	r.live.WantsSlots = func() { a.post(func() { a.step(session.Progressed{}) }) }
-	r.live.Shutdown = processor.Shutdown{Begun: a.signalled.Done(), HandBack: func() { r.cancel(attempt.ErrDrained) }}
+	r.live.Shutdown = processor.Shutdown{
+		Begun: a.signalled.Done(), HandBack: func() { r.cancel(attempt.ErrDrained) }, Interrupted: a.interrupted,
+	}
 	a.running[lease.Fence] = r
 	if lease.SlotSharer {
 		a.workers.Go(func() { a.attempt(r) })
@@ -55,8 +57,8 @@ func (a *Agent) runSlot() {
 func (a *Agent) attempt(r *running) {
 	defer r.cancel(nil)
 	r.awaitCleanups(r.ctx)
-	a.processes.EndStale(r.job, time.Now())
-	ctx, stop := withTimeout(r.ctx, r.lease)
+	a.processes.EndStale(r.ctx, r.job, time.Now())
+	ctx, stop := withTimeout(awake.WithHolds(r.ctx), r.lease)
 	defer stop()
 	ctx, traced := a.trace(ctx, r)
 	r.watched.Store(&ctx)

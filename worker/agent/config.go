@@ -62,6 +62,12 @@ type Config struct {
 	Console *Console
 	// ProgramOutput receives the standard error of programs as they write it; may be nil.
 	ProgramOutput func(*pb.LogEntry)
+	// UncleanExit receives a warning if an idle process had to be killed, or exited with an error. If it is nil, the
+	// warning is logged.
+	UncleanExit func(error)
+	// Interrupted is closed to end the wait for the exit handlers of idle processes. By default, the wait ends with
+	// the context of Run.
+	Interrupted <-chan struct{}
 	// AfterAttempt is called before an attempt's outcome is reported; may be nil.
 	AfterAttempt func(*workpb.Outcome)
 	// Roots are the folders that jobs may use. Nil allows all paths, for the user's own jobs.

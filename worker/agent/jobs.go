@@ -148,6 +148,7 @@ func (a *Agent) startCleanup(c *cleanup) {
 		// Programs may print while they exit, so close the steps before the log. The files come last, because the
 		// job's client is waiting for the log.
 		closeErr := a.runner.CloseSteps(c.job)
+		a.processes.AwaitSteps(c.job)
 		a.flushLog(c.job)
 		if err := errors.Join(closeErr, a.runner.EndJob(c.job, c.contexts...)); err != nil {
 			a.log.Warn("files of a job could not be removed", "job", c.job, "error", err)

@@ -2,12 +2,12 @@ package agent
 
 import (
 	"context"
-	"log/slog"
 	"slices"
 	"sync"
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/awake"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/needs"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -26,10 +26,13 @@ const staleAfter = 30 * time.Second
 type processPool struct {
 	slots int
 	gpus  []string
+	// warn reports that a process did not exit cleanly, or that its files remain.
+	warn func(*workpb.JobContext, error)
 
 	mu        sync.Mutex
-	changed   sync.Cond  // signalled when a process becomes idle or ends
-	processes []*process // the least recently used first
+	changed   sync.Cond         // signalled when a process becomes idle or ends
+	processes []*process        // the least recently used first
+	closing   []*backgroundStep // the steps that are closing in the background
 }
 
 // process is one instance of a step. It runs one batch at a time, unless the step's batches share a process.
@@ -70,6 +73,8 @@ type pooledStep struct {
 
 	digest  string   // identifies the planned step; empty unless its processes may be kept
 	notKept *pb.Note // explains why the job's --keep-warm doesn't apply to this step; may be nil
+
+	warned sync.Once // a step warns about only one of its processes, because they usually fail alike
 
 	logging sync.RWMutex // guards closed, and is held while a process writes to the job's log
 	closed  bool
@@ -128,12 +133,13 @@ func (s *pooledStep) Run(ctx context.Context, a *processor.Attempt, in processor
 
 // acquire finds a process for an attempt, or makes room for a new process. If a GPU is full, acquire waits. A GPU
 // can be full because the coordinator leases it again as soon as it has revoked a lease, while the revoked lease's
-// process is still ending.
+// process is still ending. Waiting for other processes doesn't count against the attempt's timeouts.
 func (s *pooledStep) acquire(ctx context.Context, a *processor.Attempt) (*process, error) {
 	p := s.pool
 	key := s.reuseKey(a)
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	var victims []*process
 	for ctx.Err() == nil {
 		for _, x := range slices.Backward(p.processes) {
 			if x.of == s && x.lease == a.LeasedGPUs && (x.idle() || s.shared && !x.ending) {
@@ -146,9 +152,11 @@ func (s *pooledStep) acquire(ctx context.Context, a *processor.Attempt) (*proces
 		}
 		switch victim, gpuFull := s.inTheWay(a.LeasedGPUs); {
 		case victim != nil:
-			p.end(func(x *process) bool { return x == victim })
-		case gpuFull:
+			victims = append(victims, p.end(func(x *process) bool { return x == victim })...)
+		case gpuFull || p.hasAny(victims):
+			release := awake.Hold(ctx)
 			p.wait(ctx)
+			release()
 		default:
 			x := &process{Step: s.make(a.GPUs), of: s, lease: a.LeasedGPUs, batches: 1, key: key}
 			p.processes = append(p.processes, x)
@@ -161,16 +169,17 @@ func (s *pooledStep) acquire(ctx context.Context, a *processor.Attempt) (*proces
 // inTheWay returns an idle process that must end before the step can start a new process. It returns nil if there
 // is none. It also reports whether one of the lease's GPUs lacks room.
 func (s *pooledStep) inTheWay(lease needs.Devices) (victim *process, gpuFull bool) {
-	var used needs.Usage
+	var used, staying needs.Usage
 	slots := s.slots
 	for _, x := range s.pool.processes {
 		used.Add(x.lease, x.of.share)
 		if !x.ending {
 			slots += x.of.slots
+			staying.Add(x.lease, x.of.share)
 		}
 	}
 	const inexact = 1e-6
-	full := used.Lacking(lease, s.share)
+	full := staying.Lacking(lease, s.share)
 	crowded := s.slots > 0 && slots > float64(s.pool.slots)+inexact
 	for _, x := range s.pool.processes {
 		holdsSlot := x.of.slots > 0 && !x.of.streams()
@@ -182,7 +191,7 @@ func (s *pooledStep) inTheWay(lease needs.Devices) (victim *process, gpuFull boo
 			victim = x
 		}
 	}
-	return victim, full != 0
+	return victim, used.Lacking(lease, s.share) != 0
 }
 
 // worksWith reports whether process x runs together with step s. This is true if x serves the same leases as s, or
@@ -221,44 +230,18 @@ func (p *processPool) release(x *process) {
 	p.changed.Broadcast()
 }
 
-// end ends all idle processes that match, concurrently. The caller must hold the mutex. The method releases the
-// mutex while it waits for the processes.
-func (p *processPool) end(match func(*process) bool) {
-	var ended []*process
-	for _, x := range p.processes {
-		if x.idle() && match(x) {
-			x.ending = true
-			x.cancelExpiry()
-			ended = append(ended, x)
-		}
-	}
-	if len(ended) == 0 {
-		return
-	}
-	p.mu.Unlock()
-	var closing sync.WaitGroup
-	for _, x := range ended {
-		closing.Go(func() {
-			if err := x.Close(); err != nil {
-				slog.Warn("cleaning up after a program failed", "job", x.of.job.GetJobId(), "error", err)
-			}
-		})
-	}
-	closing.Wait()
-	p.mu.Lock()
-	p.processes = slices.DeleteFunc(p.processes, func(x *process) bool { return slices.Contains(ended, x) })
-	p.changed.Broadcast()
-}
-
 // EndStale is called before a batch of the given job starts. It ends the processes of other jobs that have been
 // idle for staleAfter, such as the processes of a paused job. It spares those that the job might reuse.
-func (p *processPool) EndStale(job *workpb.JobContext, now time.Time) {
+func (p *processPool) EndStale(ctx context.Context, job *workpb.JobContext, now time.Time) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.end(func(x *process) bool {
+	ended := p.end(func(x *process) bool {
 		stale := !x.of.streams() && now.Sub(x.used) > staleAfter
 		return x.of.job.GetJob() != job.GetJob() && stale && !x.mayServe(job)
 	})
+	for p.hasAny(ended) && ctx.Err() == nil {
+		p.wait(ctx)
+	}
 }
 
 // Close ends the step's processes, except those that are kept for later jobs.
@@ -270,18 +253,18 @@ func (s *pooledStep) Close() error {
 	s.keep()
 	p.end(func(x *process) bool { return x.of == s && !x.reusable() })
 	for slices.ContainsFunc(p.processes, func(x *process) bool { return x.of == s && x.ending }) {
-		// Another step is already ending one of these processes, so wait for it.
 		p.changed.Wait()
 	}
 	return nil
 }
 
-// Close ends the processes that were kept for later jobs, and waits for them. All steps must be closed already.
+// Close ends the processes that were kept for later jobs, and waits for all processes to exit. Close must have been
+// called on all steps.
 func (p *processPool) Close() {
+	p.EndIdle()
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.end(func(*process) bool { return true })
-	for slices.ContainsFunc(p.processes, func(x *process) bool { return x.ending }) {
+	for len(p.closing) > 0 || slices.ContainsFunc(p.processes, func(x *process) bool { return x.ending }) {
 		p.changed.Wait()
 	}
 }

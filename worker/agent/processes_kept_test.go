@@ -126,9 +126,9 @@ func TestStaleProcessIsSparedForItsUser(t *testing.T) {
 	for _, other := range []*workpb.JobContext{{Job: 3, User: "ann"}, {Job: 3, User: "bob", Spec: spec}} {
 		w.finish(newWarmJob(1))
 		later := time.Now().Add(2 * staleAfter)
-		w.pool.EndStale(&workpb.JobContext{Job: 2, User: "ann", Spec: spec}, later) // a planning lease has no stage
+		w.pool.EndStale(t.Context(), &workpb.JobContext{Job: 2, User: "ann", Spec: spec}, later) // a planning lease has no stage
 		w.want("+1")
-		w.pool.EndStale(other, later)
+		w.pool.EndStale(t.Context(), other, later)
 		w.want("-1")
 	}
 }

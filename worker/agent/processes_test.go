@@ -61,7 +61,7 @@ func TestProcessesStayWithinTheSlots(t *testing.T) {
 		w.run(s, 0, func() {})
 	}
 	w.want("+1 +2 -2 +3")
-	w.pool.EndStale(&workpb.JobContext{Job: 3}, time.Now().Add(2*staleAfter))
+	w.pool.EndStale(t.Context(), &workpb.JobContext{Job: 3}, time.Now().Add(2*staleAfter))
 	w.want("-1")
 	_ = three.Close()
 	w.want("-3")

@@ -55,7 +55,9 @@ func Replay(
 	// Always verify the plan, because it comes from a worker and now runs on the client's machine.
 	a.runner.Verify = a.verify
 	err = a.replay(ctx, proto.CloneOf(batch), letter, take)
-	return errors.Join(err, a.runner.Close(), a.engine.Close(), a.store.Close(), folder.Close())
+	err = errors.Join(err, a.runner.Close())
+	a.processes.Close()
+	return errors.Join(err, a.engine.Close(), a.store.Close(), folder.Close())
 }
 
 func (a *Agent) replay(
@@ -87,7 +89,7 @@ func (a *Agent) replay(
 	}
 	limited, stop := withTimeout(ctx, lease)
 	defer stop()
-	outcome := a.runner.Run(limited, lease, job, &attempt.Live{})
+	outcome := a.runner.Run(limited, lease, job, &attempt.Live{Shutdown: processor.Shutdown{Interrupted: ctx.Done()}})
 	var parts []processor.Part
 	if outcome.GetOutput() != nil {
 		parts = exchange.Parts(a.store, []*workpb.Output{outcome.GetOutput()})

@@ -12,6 +12,7 @@ import (
 	"github.com/millrace/millrace/internal/base/buildid"
 	"github.com/millrace/millrace/internal/cluster/joblog"
 	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/needs"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/exchange"
@@ -40,6 +41,7 @@ func (a *Agent) makeRunner() {
 		a.engine.Warm()
 	}
 	a.processes = newProcessPool(c.Slots, c.GPUs)
+	a.processes.warn = a.warnOfExit
 	maxCopyBytes := c.TempBytes
 	// Don't limit the copies in `run`, which has no flag to raise the limit.
 	if c.SingleUser {
@@ -132,10 +134,13 @@ func (a *Agent) makeStep(job *workpb.JobContext, step *workpb.Step) (processor.S
 	if step.GetSaved() != nil {
 		made = a.savedRecords(job).WithTable(made, step.GetSaved())
 	}
-	if len(step.GetTables()) == 0 {
-		return made, nil
+	if len(step.GetTables()) > 0 {
+		made = &withTables{Step: made, agent: a, job: job, planned: step}
 	}
-	return &withTables{Step: made, agent: a, job: job, planned: step}, nil
+	if needs.IsWarm(step) {
+		made = &backgroundStep{Step: made, pool: a.processes, job: job}
+	}
+	return made, nil
 }
 
 func (a *Agent) makeProcessor(job *workpb.JobContext, step *workpb.Step) (processor.Step, error) {

@@ -112,8 +112,8 @@ func NewRunner(config Config) *Runner {
 // Close closes the steps of all jobs. No attempt may be running.
 func (r *Runner) Close() error { return r.stages.close(func(stageKey, *stage) bool { return true }) }
 
-// CloseSteps closes an ended job's steps, and waits for their programs to exit unless they are kept warm. No attempt of
-// the job may be running.
+// CloseSteps closes an ended job's steps, and waits for those that other goroutines are closing. No attempt of the
+// job may be running.
 func (r *Runner) CloseSteps(job uint64) error {
 	defer r.stages.awaitClosing(job)
 	return r.stages.close(func(key stageKey, _ *stage) bool { return key.job == job })

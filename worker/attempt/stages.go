@@ -21,7 +21,7 @@ import (
 type stages struct {
 	mu   sync.Mutex
 	open map[stageKey]*stage
-	// closing contains the stages whose processes are still exiting, each with its job.
+	// closing contains the stages whose steps are being closed, each with its job.
 	closing map[*stage]uint64
 }
 
@@ -132,7 +132,7 @@ func (r *Runner) links(job *workpb.JobContext, merge bool) ([]chain.Link, error)
 }
 
 // close closes the stages for which the function ended returns true. It releases the mutex first, so that other
-// attempts can start, because a process may take seconds to exit.
+// attempts can start meanwhile.
 func (s *stages) close(ended func(stageKey, *stage) bool) error {
 	var links []chain.Link
 	closed := make(chan struct{})

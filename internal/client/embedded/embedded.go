@@ -107,6 +107,11 @@ type Config struct {
 	// ProgramOutput receives the standard error of the job's programs while they run. ProgramOutput may
 	// be nil.
 	ProgramOutput func(*pb.LogEntry)
+	// UncleanExit receives a warning if an idle process had to be killed, or exited with an error. If it is nil, the
+	// warning is logged.
+	UncleanExit func(error)
+	// Interrupted is closed to end the wait for the exit handlers of idle processes. It may be nil.
+	Interrupted <-chan struct{}
 	// Functions are the Go functions in this binary that a job's stages can call.
 	Functions *function.Registry
 	// WarmSQL opens DuckDB at startup instead of at the first query. Set it if the job has a query.
@@ -326,6 +331,8 @@ func (c *Cluster) join(config Config) error {
 		Console: config.Console, ProgramOutput: config.ProgramOutput,
 		ReadsEdited: config.ReadsEdited, OwnFolders: config.OwnFolders, Environment: config.Environment,
 		Dial: func(string) (agent.Conn, error) { return c.dial() }, Logger: config.Logger,
+		// Avoid the worker's default, which would treat Close as an interruption.
+		Interrupted: cmp.Or(config.Interrupted, make(<-chan struct{})), UncleanExit: config.UncleanExit,
 	}
 	if config.Outlives {
 		workerConfig.KeepsFiles = c.keepsFiles
@@ -365,6 +372,14 @@ func (c *Cluster) start(name string, part func() error) {
 		c.cancel(fmt.Errorf("the embedded %s has ended: %w", name, err))
 		c.ended <- err
 	}()
+}
+
+// AwaitHosts waits until the hosts have ended the processes of a job that has ended. Close would kill these
+// processes, whereas it waits for those on this machine.
+func (c *Cluster) AwaitHosts(ctx context.Context) {
+	if c.hosts != nil {
+		c.hosts.AwaitExits(ctx)
+	}
 }
 
 // Close stops the cluster, and waits for its goroutines. It returns their errors, except those that the

@@ -24,6 +24,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator"
+	"github.com/millrace/millrace/internal/base/awake"
 	"github.com/millrace/millrace/internal/client/pool/ssh"
 	"github.com/millrace/millrace/internal/cluster/gossip"
 	"github.com/millrace/millrace/internal/cluster/identity"
@@ -71,8 +72,9 @@ type Server struct {
 	// authority issues the certificates with which the hosts of this run read each other's exchange data.
 	authority func() (*identity.Throwaway, error)
 
-	mu    sync.Mutex // guards the changing fields of hosts
-	hosts []*host
+	mu          sync.Mutex // guards the changing fields of hosts
+	hosts       []*host
+	hostChanged sync.Cond // wakes AwaitExits
 }
 
 // host is the origin's state for one ssh host.
@@ -85,6 +87,10 @@ type host struct {
 	fault       error // the host's most recent failure
 	unable      bool  // the user has been told that the host can't run the job
 	full        bool  // the user has been told that the host's disk was full
+
+	// worked means that the current worker process has reported a batch, and cleanedUp that it has since ended the
+	// job's processes.
+	worked, cleanedUp bool
 }
 
 // Start starts the hosts' workers in the background, for a running coordinator. The caller must call Close.
@@ -114,6 +120,7 @@ func newServer(config Config, c *coordinator.Coordinator, objects store.Store) *
 		searches:    semaphore.NewWeighted(int64(runtime.GOMAXPROCS(0))),
 		authority:   sync.OnceValues(identity.NewThrowaway),
 	}
+	s.hostChanged.L = &s.mu
 	for i, h := range config.Hosts {
 		s.hosts = append(s.hosts, &host{Host: h, worker: h.ShortName(i)})
 	}
@@ -126,6 +133,29 @@ func newServer(config Config, c *coordinator.Coordinator, objects store.Store) *
 
 // maxCalls limits the open calls of a connection. It allows a few for each of a worker's slots.
 const maxCalls = 1 << 15
+
+// AwaitExits waits until every host that worked on the ended job has confirmed that the job's processes have exited.
+// It doesn't wait for lost hosts, and gives up on a silent host after protocol.ExitWithin.
+func (s *Server) AwaitExits(ctx context.Context) {
+	ctx, stop := awake.WithTimeout(ctx, protocol.ExitWithin, nil)
+	defer stop()
+	context.AfterFunc(ctx, func() {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		s.hostChanged.Broadcast()
+	})
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	exiting := func(h *host) bool { return h.worked && !h.cleanedUp }
+	for ctx.Err() == nil && slices.ContainsFunc(s.hosts, exiting) {
+		s.hostChanged.Wait()
+	}
+	for _, h := range s.hosts {
+		if exiting(h) {
+			s.config.Notef("%s: stopped waiting for the job's processes, so their exit handlers may not have finished", h.Name)
+		}
+	}
+}
 
 // Close stops the workers, and reports the hosts that never answered. No file is staged after it returns.
 func (s *Server) Close() {
@@ -177,6 +207,8 @@ func (s *Server) changed(status ssh.Status) {
 		s.config.Notef("%s", status)
 	}
 	h.fault = status.Err
+	h.worked = false
+	s.hostChanged.Broadcast()
 	s.observe(h, gossip.Left)
 	if !slices.ContainsFunc(s.hosts, func(h *host) bool { return h.fault == nil || h.incarnation != 0 }) {
 		s.config.GiveUp(fmt.Errorf("no host can be used (%s: %w)", h.Name, h.fault))
@@ -193,8 +225,12 @@ func (s *Server) checkRequest(ctx context.Context, request *workpb.SessionReques
 		if attach.GetWorker() != h.worker {
 			return rpc.Errorf(api.Forbidden, "the host %s may not take another name", h.Name)
 		}
+		h.worked = h.worked && h.incarnation == attach.GetIncarnation()
 		h.incarnation = attach.GetIncarnation()
 	}
+	h.worked = h.worked || len(request.GetOutcomes()) > 0
+	h.cleanedUp = h.cleanedUp || len(request.GetFlushedLogs()) > 0
+	s.hostChanged.Broadcast()
 	for _, o := range request.GetOutcomes() {
 		if o.GetClass() == pb.OutcomeClass_OUTCOME_CLASS_UNABLE && !h.unable {
 			h.unable = true

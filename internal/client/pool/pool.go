@@ -281,7 +281,11 @@ func (p *Pool) End(ctx context.Context, within time.Duration) error {
 		}
 		// A worker that is just starting gets a moment to attach, so that it can be drained too.
 		waited := time.Since(began)
-		isOver := attached == 0 && (live == 0 || waited >= endGrace)
+		grace := endGrace
+		if len(drained) > 0 {
+			grace = protocol.ExitWithin // a drained worker detaches first, and then waits for exit handlers
+		}
+		isOver := attached == 0 && (live == 0 || waited >= grace)
 		if isOver || waited >= within+endGrace {
 			if live > 0 && !p.config.IsLocal { // a local launcher kills them when it is closed
 				p.config.Say(fmt.Sprintf("workers: %d not ended yet; they leave when they are idle", live))

@@ -100,6 +100,7 @@ func hostConfig(ctx context.Context, c agent.Config, client *origin.Client) agen
 	c.Roots = roots.OfHost(client)
 	c.Labels = spec.GetLabels()
 	c.ReadsEdited = setup.GetReadsEdited()
+	c.UncleanExit = func(err error) { client.Note(ctx, err.Error()) }
 	c.ProgramOutput = func(entry *pb.LogEntry) { client.Output(ctx, entry) }
 	if slices.ContainsFunc(jobspec.Stages(spec), jobspec.RunsUsersCode) {
 		c.AfterAttempt = func(*workpb.Outcome) { client.CheckWritten(ctx) }

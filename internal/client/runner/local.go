@@ -180,6 +180,8 @@ func (r *run) runIn(ctx context.Context, local Local, folder string, runOn runFu
 		Labels:      r.spec.GetLabels(),
 		GPUs:        local.GPUs,
 		Hosts:       len(local.Hosts),
+		Interrupted: ctx.Done(),
+		UncleanExit: func(err error) { r.notef("%v", err) },
 		Functions:   local.Functions, Version: local.Version, Logger: local.Logger, Resumable: local.isDurable(),
 		WarmSQL: slices.ContainsFunc(jobspec.Stages(r.spec), func(s *pb.Stage) bool { return s.GetSql() != "" }),
 	}
@@ -220,6 +222,15 @@ func (r *run) start(ctx context.Context, config embedded.Config) (*embedded.Clus
 	return cluster, err
 }
 
+// stopCluster stops an embedded cluster, after the job's processes have run their exit handlers.
+func (r *run) stopCluster(ctx context.Context, cluster *embedded.Cluster) error {
+	keepsProcesses := func(s *pb.Stage) bool { return s.GetPython() != "" || s.GetCommandOptions().GetWarm() }
+	if api.Ended(r.latest.Load().GetState()) && slices.ContainsFunc(jobspec.Stages(r.spec), keepsProcesses) {
+		cluster.AwaitHosts(ctx)
+	}
+	return cluster.Close()
+}
+
 // runUnrecorded runs a job without keeping a record. It is used for dry runs, for jobs that are only planned, and
 // for Local.Revise.
 func (r *run) runUnrecorded(ctx context.Context, local Local, config embedded.Config) (err error) {
@@ -236,9 +247,9 @@ func (r *run) runUnrecorded(ctx context.Context, local Local, config embedded.Co
 		return err
 	}
 	if local.Revise != nil {
-		return cmp.Or(r.runRevised(ctx, cluster.Alive(), local.Revise), cluster.Close())
+		return cmp.Or(r.runRevised(ctx, cluster.Alive(), local.Revise), r.stopCluster(ctx, cluster))
 	}
-	return cmp.Or(r.runOnce(ctx, cluster.Alive()), cluster.Close())
+	return cmp.Or(r.runOnce(ctx, cluster.Alive()), r.stopCluster(ctx, cluster))
 }
 
 // streamStopTimeout is how long an interrupted stream may take to write its last results.

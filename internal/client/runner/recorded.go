@@ -189,7 +189,7 @@ func (c *recording) runOn(ctx context.Context, config embedded.Config) error {
 		err = c.runOnce(ctx, cluster.Alive())
 	}
 	ending := record.Ending{Detail: c.inspect(cluster.Alive()), Printed: c.printsResult(c.local)}
-	err = cmp.Or(err, cluster.Close())
+	err = cmp.Or(err, c.stopCluster(ctx, cluster))
 	// This run's lock has expired and another run has taken over the job, so leave the record alone.
 	if errors.Is(context.Cause(cluster.Alive()), embedded.ErrTakenOver) {
 		return embedded.ErrTakenOver

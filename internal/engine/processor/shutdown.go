@@ -16,6 +16,8 @@ type Shutdown struct {
 	Begun <-chan struct{}
 	// HandBack cancels the attempt, so that another worker gets its batch.
 	HandBack func()
+	// Interrupted is closed when the user no longer wants to wait for the exit handlers of idle processes.
+	Interrupted <-chan struct{}
 }
 
 // Check returns nil if the failure f is the fault of the user's code. If the worker is shutting down instead,

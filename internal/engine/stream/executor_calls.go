@@ -9,6 +9,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/awake"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/stream/queue"
@@ -132,7 +133,7 @@ var errSliceTimeout = errors.New("the slice ran too long")
 func (c *callingStep) runTimed(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	if c.sliceTimeout > 0 {
 		var stop context.CancelFunc
-		ctx, stop = context.WithTimeoutCause(ctx, c.sliceTimeout, errSliceTimeout)
+		ctx, stop = awake.WithTimeout(ctx, c.sliceTimeout, errSliceTimeout)
 		defer stop()
 	}
 	err := c.Step.Run(ctx, a, in, out)

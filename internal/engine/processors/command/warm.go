@@ -5,15 +5,23 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"sync"
 	"time"
 
+	"github.com/millrace/millrace/internal/base/awake"
+	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
 )
 
-// exitGrace is how long a warm program may take to exit after its input is closed.
-const exitGrace = 2 * time.Second
+// briefGrace replaces protocol.ExitGrace after an interruption. It isn't zero, because Ctrl-C is the usual way to
+// end a stream, whose quick exit handlers should still run.
+const briefGrace = 2 * time.Second
+
+// ErrUncleanExit is wrapped by the error from closing a step if an idle process had to be killed, or exited with an
+// error. The results of the process's batches remain valid.
+var ErrUncleanExit = errors.New("its exit handlers and threads may not have finished")
 
 // warm keeps programs running across batches. There is one process per concurrent batch.
 type warm struct {
@@ -27,6 +35,9 @@ type warmProcess struct {
 	*process
 	// State is for the Pool's caller to keep its own data about the process. It is nil in a new process.
 	State any
+	// Cancelled is set by the Pool's caller if the process may still be running the calls of a cancelled batch.
+	// Close doesn't wait for such calls.
+	Cancelled bool
 
 	out    *bufio.Reader // reads the program's standard output
 	exited chan struct{}
@@ -35,6 +46,9 @@ type warmProcess struct {
 
 // Run sends one batch to a warm program. A failure kills the program.
 func (w *warm) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+	if ctx.Err() != nil {
+		return context.Cause(ctx) // don't start a process that Close would have to wait for
+	}
 	k, err := w.borrow(a, in)
 	if err != nil {
 		return err
@@ -155,18 +169,54 @@ func (w *warm) discard(ctx context.Context, k *warmProcess, err error) error {
 	return k.detailed(err)
 }
 
-// Close closes the standard input of each idle program, and kills any program that doesn't exit within exitGrace.
+// Close ends the idle programs concurrently, and waits for them.
 func (w *warm) Close() error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	for _, k := range w.idle {
-		k.stdin.Close()
-		defer time.AfterFunc(exitGrace, k.kill).Stop()
+	errs := make([]error, len(w.idle))
+	var exiting sync.WaitGroup
+	for i, k := range w.idle {
+		exiting.Go(func() { errs[i] = w.retire(k) })
 	}
-	for _, k := range w.idle {
-		<-k.exited
-		k.finish()
-	}
+	exiting.Wait()
 	w.idle = nil
-	return w.program.Close()
+	return errors.Join(cmp.Or(errs...), w.program.Close())
+}
+
+// retire closes the standard input of an idle program, and kills the program if it doesn't exit in time.
+func (w *warm) retire(k *warmProcess) error {
+	k.stdin.Close()
+	late := k.awaitExit(k.report.current().Shutdown.Interrupted)
+	k.Discard()
+	switch {
+	case late != nil:
+		return fmt.Errorf("%s was killed because %w; %w", w.name, late, ErrUncleanExit)
+	case k.status.ExitStatus() != 0 && !w.succeeded(k.process):
+		return fmt.Errorf("after its last batch, %v; %w", w.failureOf(k.process), ErrUncleanExit)
+	}
+	return nil
+}
+
+// awaitExit waits for a program whose input is closed. If it gives up, it returns the reason.
+func (k *warmProcess) awaitExit(interrupted <-chan struct{}) error {
+	full, stop := awake.WithTimeout(context.Background(), protocol.ExitGrace, nil)
+	defer stop()
+	brief, stopBrief := awake.WithTimeout(full, briefGrace, nil)
+	defer stopBrief()
+	select {
+	case <-k.exited:
+		return nil
+	case <-brief.Done():
+	}
+	if k.Cancelled {
+		return errors.New("its batch was cancelled")
+	}
+	select {
+	case <-k.exited:
+		return nil
+	case <-interrupted:
+		return errors.New("the wait for its exit was interrupted")
+	case <-full.Done():
+		return fmt.Errorf("it did not exit within %v", protocol.ExitGrace)
+	}
 }

@@ -136,6 +136,7 @@ func (t *talk) leave() (discard bool) {
 	select {
 	case <-p.loaded.done:
 		if !p.retired.Load() {
+			p.Cancelled = t.ctx.Err() != nil
 			t.pool.Return(p.Warm)
 			return false
 		}

@@ -96,11 +96,16 @@ type Key interface {
 
 // Keyed creates a function that emits values under keys, and combines the values of each key. The
 // result has one row per key, sorted by key. Its columns are key and value, or key and the fields of
-// V if V is a struct. V is a bool, a number or a string; a slice, map, pointer or struct of those; or a
-// type with MarshalBinary and UnmarshalBinary. A type that could lose a field between batches is refused:
-// give each field a name instead of embedding it, and export it unless its struct encodes itself.
-// A type with a method that encodes it as JSON or text needs the method that decodes it, and the reverse.
-// A map key of a string type must not have UnmarshalText.
+// V if V is a struct.
+//
+// Values are encoded when they travel between workers, so V must be one of two kinds of type:
+//
+//   - Plain data: booleans, numbers and strings, and slices, arrays, maps, pointers and structs of these.
+//     Map keys must be strings or integers, and struct fields must be exported and not embedded. No part
+//     may have a method that encodes or decodes it as JSON, text or bytes. This excludes a [time.Time]
+//     field, so store the result of its UnixNano method instead.
+//   - A type with MarshalBinary and UnmarshalBinary, which may contain anything. If it has several fields,
+//     it must not embed a type with an encoding method, because an inherited method drops the other fields.
 //
 // The function combine must be associative. Its left argument comes from earlier in the input. It
 // may change and return either argument. Several goroutines may call it at once, for different keys.

@@ -47,9 +47,9 @@ func valuesOf[V any]() (v values[V], err error) {
 		)
 	case t.Kind() == reflect.Struct:
 		columns, err = columnsOf(t)
-		err = cmp.Or(checkFields(t, map[reflect.Type]bool{}), err)
+		err = cmp.Or(checkPlain(t, map[reflect.Type]bool{}), err)
 	default:
-		err = checkLossless(t, map[reflect.Type]bool{})
+		err = checkPlain(t, map[reflect.Type]bool{})
 	}
 	if err != nil {
 		return v, err
@@ -78,31 +78,25 @@ func valuesOf[V any]() (v values[V], err error) {
 
 const encodeYourself = "make the whole value a struct with MarshalBinary and UnmarshalBinary"
 
-// checkLossless refuses a type whose values would change on their way between stages. The map seen ends the
-// recursion for types that contain themselves.
-func checkLossless(t reflect.Type, seen map[reflect.Type]bool) error {
-	if err := checkEmbedded(t); err != nil {
-		return err
-	}
-	encodes, decodes := methodsOf(reflect.PointerTo(t))
-	if encodes != decodes {
-		return fmt.Errorf("%v must be decoded as it is encoded: give it both MarshalJSON and UnmarshalJSON, or neither, and likewise for text; or %s", t, encodeYourself)
-	}
-	if seen[t] || encodes != byKind {
+// checkPlain refuses a type that is not plain data, because its values could change on their way between stages.
+// Nested values travel as JSON, and nothing guarantees that a type's own methods decode what they have encoded. The
+// map seen ends the recursion for types that contain themselves.
+func checkPlain(t reflect.Type, seen map[reflect.Type]bool) error {
+	if seen[t] {
 		return nil
 	}
 	seen[t] = true
+	if hasEncoding(t) {
+		return fmt.Errorf("%v has its own encoding method, so it is not plain data: use a number or a string instead; or %s", t, encodeYourself)
+	}
 	switch t.Kind() {
 	case reflect.Map:
-		if !isSafeKey(t.Key()) {
-			return fmt.Errorf("the keys of %v would not be decoded as they are encoded: use plain strings or integers; or %s", t, encodeYourself)
+		if key := reflect.Zero(t.Key()); key.Kind() != reflect.String && !key.CanInt() && !key.CanUint() {
+			return fmt.Errorf("the keys of %v can't be encoded: use strings or integers; or %s", t, encodeYourself)
 		}
-		if needsAddress(t.Elem()) {
-			return fmt.Errorf("a method with a pointer receiver can't encode the entries of %v: give it a value receiver; or %s", t, encodeYourself)
-		}
-		return cmp.Or(checkLossless(t.Key(), seen), checkLossless(t.Elem(), seen))
+		return cmp.Or(checkPlain(t.Key(), seen), checkPlain(t.Elem(), seen))
 	case reflect.Pointer, reflect.Slice, reflect.Array:
-		return checkLossless(t.Elem(), seen)
+		return checkPlain(t.Elem(), seen)
 	case reflect.Struct:
 		return checkFields(t, seen)
 	case reflect.Func, reflect.Chan, reflect.Interface, reflect.UnsafePointer, reflect.Complex64, reflect.Complex128:
@@ -111,7 +105,7 @@ func checkLossless(t reflect.Type, seen map[reflect.Type]bool) error {
 	return nil
 }
 
-// checkFields is checkLossless for the fields of a struct.
+// checkFields is checkPlain for the fields of a struct.
 func checkFields(t reflect.Type, seen map[reflect.Type]bool) error {
 	taken := map[string]bool{}
 	for f := range t.Fields() {
@@ -127,7 +121,7 @@ func checkFields(t reflect.Type, seen map[reflect.Type]bool) error {
 		}
 		taken[name] = true
 		taken[f.Name] = true
-		if err := checkLossless(f.Type, seen); err != nil {
+		if err := checkPlain(f.Type, seen); err != nil {
 			return err
 		}
 	}
@@ -141,7 +135,7 @@ func checkEmbedded(t reflect.Type) error {
 		return nil
 	}
 	for f := range t.Fields() {
-		if !f.Anonymous || !hasEncoder(f.Type) {
+		if !f.Anonymous || !hasEncoding(f.Type) {
 			continue
 		}
 		if t.NumField() > 1 {
@@ -152,60 +146,16 @@ func checkEmbedded(t reflect.Type) error {
 	return nil
 }
 
-// hasEncoder reports whether a type, or a pointer to it, has a method that encodes it as bytes, text or JSON.
-func hasEncoder(t reflect.Type) bool {
-	encoders := []reflect.Type{reflect.TypeFor[encoding.BinaryMarshaler](), marshaler, reflect.TypeFor[json.Marshaler]()}
-	return slices.ContainsFunc(encoders, t.Implements) || slices.ContainsFunc(encoders, reflect.PointerTo(t).Implements)
+// encodings lists the interfaces through which a type encodes or decodes itself.
+var encodings = []reflect.Type{
+	reflect.TypeFor[encoding.BinaryMarshaler](), reflect.TypeFor[encoding.BinaryUnmarshaler](),
+	reflect.TypeFor[json.Marshaler](), reflect.TypeFor[json.Unmarshaler](),
+	marshaler, unmarshaler,
 }
 
-// method is the way in which encoding/json encodes or decodes a type.
-type method int
-
-const (
-	byKind method = iota // the type has no method of its own
-	byText
-	byJSON
-)
-
-// methodsOf returns the methods that encoding/json calls for a type. It prefers those for JSON to those for text.
-func methodsOf(t reflect.Type) (encodes, decodes method) {
-	choose := func(forJSON, forText reflect.Type) method {
-		switch {
-		case t.Implements(forJSON):
-			return byJSON
-		case t.Implements(forText):
-			return byText
-		}
-		return byKind
-	}
-	return choose(reflect.TypeFor[json.Marshaler](), marshaler), choose(reflect.TypeFor[json.Unmarshaler](), unmarshaler)
-}
-
-// isSafeKey reports whether encoding/json uses the text methods of a map's key in both directions, or in neither.
-// For a key of a string type, encoding/json calls UnmarshalText but never MarshalText.
-func isSafeKey(t reflect.Type) bool {
-	encodes := t.Kind() != reflect.String && t.Implements(marshaler)
-	return encodes == reflect.PointerTo(t).Implements(unmarshaler)
-}
-
-// needsAddress reports whether a value, or a part that it holds directly, is encoded by a method with a pointer
-// receiver. A map's entries have no address, so encoding/json skips such a method there.
-func needsAddress(t reflect.Type) bool {
-	ofValue, _ := methodsOf(t)
-	ofPointer, _ := methodsOf(reflect.PointerTo(t))
-	switch {
-	case ofPointer != byKind:
-		return ofValue != ofPointer
-	case t.Kind() == reflect.Array:
-		return needsAddress(t.Elem())
-	case t.Kind() == reflect.Struct:
-		for f := range t.Fields() {
-			if needsAddress(f.Type) {
-				return true
-			}
-		}
-	}
-	return false
+// hasEncoding reports whether a type, or a pointer to it, implements one of the encodings.
+func hasEncoding(t reflect.Type) bool {
+	return slices.ContainsFunc(encodings, t.Implements) || slices.ContainsFunc(encodings, reflect.PointerTo(t).Implements)
 }
 
 func toColumns[V any](columns []column) func([]V) ([]arrow.Array, error) {

@@ -113,33 +113,29 @@ type (
 func (r rounded) MarshalJSON() ([]byte, error) { return fmt.Appendf(nil, "%.2f", float64(r)), nil }
 func (l *lenient) UnmarshalText([]byte) error  { return nil }
 
-// tag and digest have both methods for text. But encoding/json decodes a digest with its UnmarshalJSON.
+// tag has both methods for text, and packed has only half of a binary codec.
 type (
 	tag    string
-	digest [1]byte
+	packed struct{ N int }
 )
 
-func (tag) MarshalText() ([]byte, error)    { return nil, nil }
-func (*tag) UnmarshalText([]byte) error     { return nil }
-func (digest) MarshalText() ([]byte, error) { return nil, nil }
-func (*digest) UnmarshalText([]byte) error  { return nil }
-func (*digest) UnmarshalJSON([]byte) error  { return nil }
+func (tag) MarshalText() ([]byte, error)      { return nil, nil }
+func (*tag) UnmarshalText([]byte) error       { return nil }
+func (packed) MarshalBinary() ([]byte, error) { return nil, nil }
 
-func TestAValueIsDecodedAsItWasEncoded(t *testing.T) {
-	// The methods of big.Int have pointer receivers.
+func TestAValueIsPlainDataOrHasABinaryCodec(t *testing.T) {
 	for i, refused := range []bool{
-		refuses[rounded](), refuses[*rounded](), refuses[struct{ Sum rounded }](), refuses[[]lenient](), refuses[map[lenient]int](),
-		refuses[map[string]big.Int](), refuses[map[string][1]big.Int](), refuses[[]map[string]struct{ N big.Int }](),
-		refuses[map[tag]int](), refuses[map[*big.Int]int](), refuses[[]digest](),
+		refuses[struct{ Last time.Time }](), refuses[[]time.Time](), refuses[*big.Int](), refuses[map[string][1]big.Int](),
+		refuses[rounded](), refuses[[]lenient](), refuses[tag](), refuses[map[tag]int](), refuses[map[netip.Addr]int](),
+		refuses[struct{ Raw json.RawMessage }](), refuses[packed](), refuses[[]span](), refuses[map[float64]int](),
 	} {
 		if !refused {
 			t.Errorf("type %d is accepted", i)
 		}
 	}
 	for i, refused := range []bool{
-		refuses[*big.Int](), refuses[[]big.Int](), refuses[map[string]*big.Int](), refuses[map[string][]big.Int](),
-		refuses[map[netip.Addr]time.Time](), refuses[struct{ Raw json.RawMessage }](),
-		refuses[map[int]tag](),
+		refuses[bool](), refuses[time.Duration](), refuses[[]byte](), refuses[*[2]float32](), refuses[map[uint8][]string](),
+		refuses[map[int]*struct{ N int }](), refuses[span](), refuses[netip.Addr](),
 	} {
 		if refused {
 			t.Errorf("type %d is refused", i)
@@ -150,7 +146,7 @@ func TestAValueIsDecodedAsItWasEncoded(t *testing.T) {
 func TestAValueLosesNoFieldAtAnyDepth(t *testing.T) {
 	type lossy struct{ Sum, count int }
 	type tree struct {
-		Seen     time.Time
+		Seen     int64
 		Children []*tree
 	}
 	type Base struct{ N int }
@@ -177,7 +173,7 @@ func TestAValueLosesNoFieldAtAnyDepth(t *testing.T) {
 			t.Errorf("type %d is accepted", i)
 		}
 	}
-	if refuses[tree]() || refuses[[]day]() || refuses[map[string]struct{}]() {
+	if refuses[tree]() || refuses[day]() || refuses[map[string]struct{}]() {
 		t.Error("a type that loses nothing is refused")
 	}
 }

@@ -9,7 +9,6 @@ import (
 	"strconv"
 	"strings"
 	"testing"
-	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 )
@@ -93,23 +92,23 @@ func TestIntegerKeys(t *testing.T) {
 }
 
 type stats struct {
-	Low  float64   `json:"low"`
-	Seen []string  `json:"seen"`
-	Any  bool      `json:"any"`
-	Last time.Time `json:"last"`
+	Low  float64  `json:"low"`
+	Seen []string `json:"seen"`
+	Any  bool     `json:"any"`
+	Last int64    `json:"last"`
 }
 
 func TestStructValues(t *testing.T) {
 	f := Keyed("stats", func(line string, emit func(string, stats)) error {
 		key, text, _ := strings.Cut(line, "=")
 		n, err := strconv.ParseFloat(text, 64)
-		emit(key, stats{Low: n, Seen: []string{text}, Any: n > 2, Last: time.Unix(int64(n), 0).UTC()})
+		emit(key, stats{Low: n, Seen: []string{text}, Any: n > 2, Last: int64(n)})
 		return err
 	}, func(a, b stats) stats {
 		return stats{min(a.Low, b.Low), append(a.Seen, b.Seen...), a.Any || b.Any, b.Last}
 	})
 	got := reduced(t, f, texts("a=2\nb=7\n"), texts("a=1\n"), texts("a=3\n"))
-	if len(got) != 2 || !strings.HasPrefix(got[0], `a,1,["2","1","3"],true,1970-01-01T00:00:03`) || !strings.HasPrefix(got[1], `b,7,["7"],true`) {
+	if len(got) != 2 || !strings.HasPrefix(got[0], `a,1,["2","1","3"],true,3`) || !strings.HasPrefix(got[1], `b,7,["7"],true`) {
 		t.Errorf("got %q", got)
 	}
 }

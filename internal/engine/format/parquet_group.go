@@ -141,6 +141,12 @@ func (e *rowGroupEncoder) writeWithArrow(
 	hasEmpty := slices.ContainsFunc(column.Chunks(), func(chunk arrow.Array) bool { return anyValues(chunk, listsEmptyText) })
 	for _, chunk := range footer.RowGroups[0].Columns {
 		stats := chunk.MetaData.Statistics
+		// Arrow's writer omits only the bound that is too long, but some readers skip matching rows unless a chunk has
+		// both bounds or neither.
+		if stats != nil && stats.IsSetMinValue() != stats.IsSetMaxValue() {
+			stats.MinValue, stats.MaxValue = nil, nil
+			stats.Min, stats.Max = nil, nil
+		}
 		hasLeastText := parquet.Type(chunk.MetaData.Type) == parquet.Types.ByteArray && stats != nil && stats.IsSetMinValue()
 		if hasEmpty && hasLeastText {
 			stats.MinValue = []byte{}

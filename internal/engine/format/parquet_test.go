@@ -116,6 +116,34 @@ func TestParquetMinimumIncludesTheEmptyText(t *testing.T) {
 	}
 }
 
+func TestParquetHasBothBoundsOrNeither(t *testing.T) {
+	text, long := arrow.BinaryTypes.String, strings.Repeat("m", 5000)
+	for typ, layout := range map[arrow.DataType]string{
+		text: `[%q, %q]`,
+		&arrow.DictionaryType{IndexType: arrow.PrimitiveTypes.Int8, ValueType: text}: `[%q, %q]`,
+		arrow.ListOf(text): `[[%q, %q]]`,
+		arrow.StructOf(arrow.Field{Name: "s", Type: text}): `[{"s": %q}, {"s": %q}]`,
+	} {
+		for pair, want := range map[[2]string]bool{{"a", long}: false, {"", long}: false, {long, "z"}: false, {"a", "z"}: true} {
+			column, _, err := array.FromJSON(memory.DefaultAllocator, typ, strings.NewReader(fmt.Sprintf(layout, pair[0], pair[1])))
+			if err != nil {
+				t.Fatal(err)
+			}
+			var out bytes.Buffer
+			schema := arrow.NewSchema([]arrow.Field{{Name: "a", Type: typ}}, nil)
+			asParquet(t, &out, array.NewRecordBatch(schema, []arrow.Array{column}, int64(column.Len())), 1, 0)
+			reader, err := file.NewParquetReader(bytes.NewReader(out.Bytes()))
+			if err != nil {
+				t.Fatal(err)
+			}
+			stats := reader.MetaData().RowGroups[0].Columns[0].MetaData.Statistics
+			if stats.IsSetMinValue() != want || stats.IsSetMaxValue() != want {
+				t.Errorf("%s of %.3q: the bounds are %.3q and %.3q", typ, pair, stats.MinValue, stats.MaxValue)
+			}
+		}
+	}
+}
+
 // Arrays of a fixed size are lists in the file, and may be NULL.
 func TestParquetFixedLists(t *testing.T) {
 	var out bytes.Buffer

@@ -141,7 +141,11 @@ func setStatistics[T comparable](w *writer, k kind[T], values []T) {
 		if !ordered {
 			return
 		}
-		stats.SetMin(low).SetMax(high).ApplyStatSizeLimits(int(parquet.DefaultMaxStatsSize))
+		// If either bound is too long, omit both. Some readers, such as pyarrow 17, take a missing bound for an empty
+		// text, and then skip rows that match their filter.
+		if max(len(low), len(high)) <= int(parquet.DefaultMaxStatsSize) {
+			stats.SetMin(low).SetMax(high)
+		}
 	}
 	stats.SetNullCount(int64(w.nulls))
 	w.chunk.SetStats(stats)

@@ -193,7 +193,7 @@ func checkStatistics(t *testing.T, reader *file.Reader, column arrow.Array) {
 		return
 	}
 	same := func(got, want []byte) bool {
-		if want == nil || len(want) > int(parquet.DefaultMaxStatsSize) {
+		if want == nil || max(len(low), len(high)) > int(parquet.DefaultMaxStatsSize) {
 			return got == nil
 		}
 		return got != nil && bytes.Equal(got, want)

@@ -2,6 +2,7 @@ package source
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"math"
 	"sync"
@@ -29,6 +30,9 @@ type commonSchema struct {
 	from   []int         // the index of each column in theirs; -1 if it is missing
 }
 
+// readSeparately is the advice for files whose types for a column can't be united.
+const readSeparately = "query these files in separate jobs, or rewrite them with one type"
+
 // convert validates records and converts them. The caller releases the result.
 func (s *commonSchema) convert(ctx context.Context, b arrow.RecordBatch) (arrow.RecordBatch, error) {
 	b, err := format.Checked(b)
@@ -46,6 +50,9 @@ func (s *commonSchema) convert(ctx context.Context, b arrow.RecordBatch) (arrow.
 			columns[i] = array.MakeArrayOfNull(memory.DefaultAllocator, field.Type, int(b.NumRows()))
 		} else {
 			columns[i], err = castUnrounded(ctx, b.Column(from), b.Schema().Field(from), field.Type)
+			if errors.Is(err, arrow.ErrNotImplemented) { // Arrow's own message only names its missing kernel
+				err = errors.New(readSeparately)
+			}
 			if err != nil {
 				return nil, fmt.Errorf("its column %q is %s, but the job reads it as %s: %w",
 					field.Name, format.FieldType(b.Schema().Field(from)), format.TypeName(field.Type), err)
@@ -67,8 +74,7 @@ func castUnrounded(ctx context.Context, col arrow.Array, from arrow.Field, to ar
 	for row, value := range doubles.Float64Values() {
 		if math.Abs(value) >= sqltype.MaxDoubleInteger && doubles.IsValid(row) {
 			cast.Release()
-			return nil, fmt.Errorf("DOUBLE may round its value %s: query these files in separate jobs, or rewrite them with one type",
-				format.Texts(col)(nil, row))
+			return nil, fmt.Errorf("DOUBLE may round its value %s: %s", format.Texts(col)(nil, row), readSeparately)
 		}
 	}
 	return cast, nil

@@ -56,6 +56,21 @@ def test_empty_result_has_columns():
     assert list(empty.to_pandas()) == empty.to_polars().columns == empty.to_arrow().column_names == ["n"]
 
 
+def test_with_column_keeps_the_columns_of_an_empty_input():
+    none = mill.range(3).filter("id > 9")
+    added = none.with_column("z", lambda _: 1)
+    for data in (
+        added,
+        added.filter("z > 1"),
+        none.with_column("z", lambda batch: batch["id"], batch_size=2),
+        mill.range(3).filter(lambda _: False).with_column("z", lambda _: 1),
+    ):
+        assert list(data.to_pandas()) == ["id", "z"], data
+    other = [{"id": 1, "z": ["a"]}]
+    assert list(added.union(other)) == list(mill.read(other).union(added)) == other
+    assert list(added.materialize().sql("SELECT upper(z) FROM input")) == []
+
+
 def test_frames_are_sources_and_tables():
     users = pd.DataFrame({"id": [1, 2], "name": pd.Categorical(["a", "b"])}).set_index("id")
     orders = pl.DataFrame({"id": [1, 2, 1], "price": [1, 2, 4], "shop": ["x", "y", "x"]})

@@ -266,6 +266,8 @@ func (b *builder) addPython(ctx context.Context, s *pb.Stage) error {
 		if out, err = b.keptFlow(step.GetOptions(), columns); err != nil {
 			return err
 		}
+		// A table or a folder must not get a column whose type is unknown, because later jobs would have to fit it.
+		step.KeepsEmptyColumns = out.raw && b.spec.GetFollow() == nil && jobspec.GoesToClient(b.spec.GetSink())
 	}
 	// The keeper passes only records from a function with state to later steps.
 	needsRecords := writesTables || hasState && b.next != nil

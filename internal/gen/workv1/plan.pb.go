@@ -5776,9 +5776,12 @@ type PythonStep struct {
 	// The planner has learned from Python that the function is async.
 	Async bool `protobuf:"varint,210,opt,name=async,proto3" json:"async,omitempty"`
 	// The declared columns that no later stage uses. A function of splits isn't asked for them, and they are NULL.
-	Unused        []string `protobuf:"bytes,560,rep,name=unused,proto3" json:"unused,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Unused []string `protobuf:"bytes,560,rep,name=unused,proto3" json:"unused,omitempty"`
+	// If a function that filters records or sets a column gets no record, it still writes its input's columns. An
+	// undeclared column that it would have set has the type NULL.
+	KeepsEmptyColumns bool `protobuf:"varint,561,opt,name=keeps_empty_columns,json=keepsEmptyColumns,proto3" json:"keeps_empty_columns,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *PythonStep) Reset() {
@@ -5858,6 +5861,13 @@ func (x *PythonStep) GetUnused() []string {
 		return x.Unused
 	}
 	return nil
+}
+
+func (x *PythonStep) GetKeepsEmptyColumns() bool {
+	if x != nil {
+		return x.KeepsEmptyColumns
+	}
+	return false
 }
 
 // UniteStep unites the undeclared columns of a Python function's batches, or of a program's runs, by name.
@@ -6784,7 +6794,7 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x06framed\x18\xdc\x01 \x01(\bR\x06framed\"Y\n" +
 	"\fFunctionStep\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x125\n" +
-	"\x05phase\x18\x02 \x01(\x0e2\x1f.millrace.work.v1.FunctionPhaseR\x05phase\"\xfc\x01\n" +
+	"\x05phase\x18\x02 \x01(\x0e2\x1f.millrace.work.v1.FunctionPhaseR\x05phase\"\xad\x02\n" +
 	"\n" +
 	"PythonStep\x12\x1a\n" +
 	"\bfunction\x18\x01 \x01(\tR\bfunction\x124\n" +
@@ -6793,7 +6803,8 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x04json\x18\x04 \x01(\bR\x04json\x12$\n" +
 	"\rafter_program\x18\xc8\x01 \x01(\bR\fafterProgram\x12\x15\n" +
 	"\x05async\x18\xd2\x01 \x01(\bR\x05async\x12\x17\n" +
-	"\x06unused\x18\xb0\x04 \x03(\tR\x06unused\"\x85\x01\n" +
+	"\x06unused\x18\xb0\x04 \x03(\tR\x06unused\x12/\n" +
+	"\x13keeps_empty_columns\x18\xb1\x04 \x01(\bR\x11keepsEmptyColumns\"\x85\x01\n" +
 	"\tUniteStep\x124\n" +
 	"\aprinted\x18\xdc\x01 \x01(\v2\x19.millrace.work.v1.PrintedR\aprinted\x12\x1f\n" +
 	"\vonly_schema\x18\x01 \x01(\bR\n" +

@@ -173,6 +173,22 @@ func (m *merger) write(records arrow.RecordBatch, field arrow.Field, values arro
 	return m.Output.WriteRecords(records)
 }
 
+// writeEmpty writes a batch without rows, with the columns that records of the input schema would have had. It writes
+// nothing if the input's columns are unknown too.
+func (m *merger) writeEmpty(input *arrow.Schema, declared []*workpb.Column) error {
+	if m.ofLines {
+		input = format.SchemaOf(format.LineColumns()[:1])
+	}
+	if input.NumFields() == 0 {
+		return nil
+	}
+	field := arrow.Field{Name: m.options.GetColumn(), Type: arrow.Null, Nullable: true}
+	if len(declared) > 0 {
+		field = format.SchemaOf(declared).Field(0)
+	}
+	return m.write(processor.None(input), field, array.MakeArrayOfNull(memory.DefaultAllocator, field.Type, 0))
+}
+
 // withColumn adds or replaces a column.
 func withColumn(records arrow.RecordBatch, field arrow.Field, values arrow.Array) arrow.RecordBatch {
 	fields := records.Schema().Fields()

@@ -9,6 +9,8 @@ import (
 	"strings"
 	"unicode/utf8"
 
+	"github.com/apache/arrow-go/v18/arrow"
+
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/format"
@@ -56,6 +58,7 @@ func (t *talk) eachBlock(f func(*block) error) error {
 			b = <-blocks
 		}
 		if b == nil {
+			t.inputSchema = c.schema
 			return readErr
 		}
 		err := f(b)
@@ -79,6 +82,7 @@ type cutter struct {
 	unwrapsLines bool
 
 	next     block                  // collects the bad records and byte counts for the next block
+	schema   *arrow.Schema          // the schema of the latest record batch; nil if there was none
 	badLines []*processor.BadRecord // lines that the reader rejected, not yet assigned to a block
 }
 
@@ -109,6 +113,7 @@ func (c *cutter) rows() iter.Seq2[format.Rows, error] {
 	return func(yield func(format.Rows, error) bool) {
 		all(func(rows format.Rows, err error) bool {
 			if err == nil {
+				c.schema = rows.Schema()
 				rows.RecordBatch, err = c.prepare(rows.RecordBatch)
 			}
 			return yield(rows, err)

@@ -37,6 +37,8 @@ type talk struct {
 	states   *keystate.Table // nil unless the function has a state for each key
 	finished int64           // the number of finished input records, including bad ones
 	retried  *processor.Item // the record whose failed call is being retried, or nil
+
+	inputSchema *arrow.Schema // set at the end of the input; nil if the input had no record batch
 }
 
 // Run calls the function for the records of one batch.

@@ -136,6 +136,7 @@ func newFunction(step *workpb.PythonStep, start string, in *box.Box) *function {
 	f.runner = definitions(step) + start
 	f.interpreter = program.Argv[0]
 	f.user = in.User()
+	f.keepsEmptyColumns = step.GetKeepsEmptyColumns()
 	f.unused = step.GetUnused()
 	f.sandboxed = in.Sandboxed()
 	if f.options.GetFilter() {
@@ -180,6 +181,8 @@ type function struct {
 	asJSON       bool             // undeclared results are written as JSON lines
 	afterProgram bool             // see workpb.PythonStep.AfterProgram
 	unused       []string         // the declared columns that no later stage uses
+
+	keepsEmptyColumns bool // see workpb.PythonStep.KeepsEmptyColumns
 
 	runner      string // the source of the Python program that calls the function
 	interpreter string

@@ -1,10 +1,12 @@
 package python
 
 import (
+	"cmp"
 	"os"
 
 	"github.com/apache/arrow-go/v18/arrow"
 
+	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
@@ -34,10 +36,16 @@ func (t *talk) passOn() error {
 }
 
 // finishResults runs after the last call of a successful batch. It ensures that the next step learns the declared
-// columns, even if there were no results.
+// or kept columns, even if there were no results.
 func (t *talk) finishResults() error {
-	if err := t.passOn(); err != nil || t.declared == nil {
+	if err := t.passOn(); err != nil {
 		return err
+	}
+	if t.keepsEmptyColumns && t.merger != nil && t.finished == 0 {
+		return t.merger.writeEmpty(cmp.Or(t.inputSchema, format.SchemaOf(t.in.Columns)), t.columns)
+	}
+	if t.declared == nil {
+		return nil
 	}
 	return t.out.WriteRecords(processor.None(t.declared.schema))
 }

@@ -2811,6 +2811,7 @@ type FileSink struct {
 	// The end of the files' names, such as `.csv.gz`. It implies their format and compression.
 	Extension string `protobuf:"bytes,8,opt,name=extension,proto3" json:"extension,omitempty"`
 	// The format of records if neither the job nor the folder's files give one. Default: the input's.
+	// A stream ignores it for a Python function that returns records without declared columns, and writes JSON lines.
 	DefaultFormat Format `protobuf:"varint,9,opt,name=default_format,json=defaultFormat,proto3,enum=millrace.v1.Format" json:"default_format,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -137,9 +137,22 @@ def test_a_stream_says_that_the_script_waits(log, tmp_path, capfd):
     assert "wait=False" in capfd.readouterr().err
 
 
+def test_a_function_without_columns_writes_json_lines(log, tmp_path):
+    seen, out = Log(tmp_path / "seen"), tmp_path / "out"
+    append = appender(seen.path)
+    data = log.follow().map(lambda r: append(r) or {f"k{r['v']}": 1})
+    written: list[object] = []
+    while len(written) < 2:  # a stop may come between a call and its commit
+        seen.path.unlink(missing_ok=True)
+        with data.write(out, wait=False) as running:
+            until(lambda: 2 in seen.records() or running.wait(0))
+        written = [record for path in sorted(out.glob("[!._]*.json*")) for record in Log(path).records()]
+    assert written == [{"k1": 1}, {"k2": 1}]
+
+
 def test_errors_name_options(log, tmp_path):
     data = log.follow().map(lambda record: record)
-    for use in (lambda: data.write(tmp_path / "out"), lambda: data.filter("v > 1").take(1)):
+    for use in (lambda: data.write_parquet(tmp_path / "out"), lambda: data.filter("v > 1").take(1)):
         with pytest.raises(mill.JobError, match="as in columns='id BIGINT") as caught:
             use()
         assert "--" not in str(caught.value)

@@ -40,7 +40,7 @@ func TestTopicsAsInput(t *testing.T) {
 	for name, test := range map[string]func(*topicWorld){
 		"jobs": topicJobs, "holes": topicHoles, "compacted": topicCompacted, "retry": topicRetry, "cluster": topicOnCluster,
 		"incremental": topicIncremental, "remade-in-job": topicRemadeInJob, "remade-in-stream": topicRemadeInStream,
-		"join": topicJoin,
+		"join": topicJoin, "keys-of-function": topicKeysOfFunction,
 	} {
 		t.Run(name, func(t *testing.T) {
 			w := &topicWorld{newWorld(t, noteFiles), broker, name, compact}
@@ -364,4 +364,18 @@ func topicRemadeInStream(w *topicWorld) {
 	if rest, _ := io.ReadAll(first); failing.Wait() == nil || len(rest) > 0 || !strings.Contains(stderr.String(), "--on-gap skip") {
 		w.Errorf("got %q and %s", rest, stderr)
 	}
+}
+
+// A function in a stream sets the keys of its messages without declaring its columns.
+func topicKeysOfFunction(w *topicWorld) {
+	if _, err := exec.LookPath("python3"); err != nil {
+		w.Skip("SKIPPED: python3 is missing")
+	}
+	w.write("users.py", "def f(line): return {'user': line, line: 1}\n")
+	to := "kafka://" + w.broker + "/" + w.topic + "?key=user"
+	w.want(w.run("a\nb\n", "run", "--follow", "--format", "lines", "--python", "users.py:f", "-", "-o", to), 0, "")
+	for w.untilNow("'SELECT count(*) < 2 AS few FROM input' --format lines").stdout == "few\ntrue\n" {
+		// A real broker shows a transaction's messages shortly after its commit.
+	}
+	w.want(w.untilNow("'SELECT kafka_key k, a, b FROM input ORDER BY k'"), 0, "k,a,b\na,1,\nb,,1\n")
 }

@@ -46,6 +46,9 @@ type Output struct {
 	Deletes bool
 	// NeedsColumns means that the sink takes only records with known columns, and no text.
 	NeedsColumns bool
+	// FindsKeyInJSON means that the sink needs columns only for its Key, and can also find that key in a line of JSON.
+	// A Python function at the end of a stream then doesn't have to declare its columns.
+	FindsKeyInJSON bool
 	// NeedsJSON means that the sink takes records or JSON, and no other text.
 	NeedsJSON bool
 	// TimesAlerts means that the job has options that delay or repeat an alert, and so needs windows that close.

@@ -323,7 +323,8 @@ func (b *builder) results(ctx context.Context) (want pb.Format, err error) {
 	}
 	asItIs := want == b.flow.format && len(b.flow.columns) == 0 || want == pb.Format_FORMAT_LINES && !python
 	partitionBy := b.spec.GetSink().GetFiles().GetPartitionBy()
-	needsColumns := len(partitionBy) > 0 || b.writes.NeedsColumns
+	findsKey := b.writes.FindsKeyInJSON && b.endsWithUndeclaredJSON()
+	needsColumns := len(partitionBy) > 0 || b.writes.NeedsColumns && !findsKey
 	if err == nil && (!asItIs || needsColumns) {
 		err = b.table(ctx, nil)
 	}
@@ -336,6 +337,13 @@ func (b *builder) results(ctx context.Context) (want pb.Format, err error) {
 		err = b.checkResultColumns(ctx)
 	}
 	return want, err
+}
+
+// endsWithUndeclaredJSON reports whether the last step is a Python function that writes JSON lines, because it
+// declares no columns and a stream can't infer them.
+func (b *builder) endsWithUndeclaredJSON() bool {
+	steps := b.current.GetSteps()
+	return len(steps) > 0 && lastOf(steps).GetPython().GetJson()
 }
 
 func lastOf[T any](list []T) T { return list[len(list)-1] }

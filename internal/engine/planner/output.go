@@ -134,6 +134,8 @@ func (b *builder) impliedFormat() pb.Format {
 		return b.flow.format
 	case called != pb.Format_FORMAT_UNSPECIFIED:
 		return called
+	case b.endsWithUndeclaredJSON(): // any other format would need the columns
+		return pb.Format_FORMAT_JSON
 	case b.flow.format != pb.Format_FORMAT_ARROW:
 		return cmp.Or(files.GetDefaultFormat(), b.flow.format)
 	}

@@ -155,6 +155,7 @@ class Dataset(Verbs):
             output: A file such as `out.parquet`, a folder such as `out/` or `s3://bucket/out/`, a
                 Delta, Iceberg or PostgreSQL table, or a Kafka topic. A new folder gets Parquet files,
                 unless you set `output_format`, for example to `"delta"`. Here, `format` means the same.
+                A stream that ends with a `map` without `columns` writes JSON lines instead.
             mode: For an output that exists: `"append"`, `"overwrite"` or `"overwrite-partitions"`.
             wait: False starts a stream, and returns a `RunningStream` at once.
             **options: The job's options. With `key`, the same line continues after a crash, and does
@@ -174,7 +175,7 @@ class Dataset(Verbs):
         if is_topic(path) and options.get("key") and not re.search(r"[?&]key=", path):
             print(
                 f"millrace: key= names the job, and gives the messages no key: for that, write to "
-                f"kafka://BROKER/TOPIC?key={options['key']}, with columns= on a function before it",
+                f"kafka://BROKER/TOPIC?key={options['key']}",
                 file=sys.stderr,
             )
         is_divided = {"output_name", "partition_by"} & {*options} or options.get("output_format") == "files"

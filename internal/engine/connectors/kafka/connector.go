@@ -56,6 +56,7 @@ func outputOf(to *pb.Sink) endpoint.Output {
 	}
 	if topic.GetKey() != "" {
 		out.Key = []string{topic.GetKey()}
+		out.FindsKeyInJSON = topic.GetRegistry() == ""
 	}
 	return out
 }

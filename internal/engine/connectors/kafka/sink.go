@@ -4,8 +4,10 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
+	"maps"
 	"math"
 	"regexp"
 	"slices"
@@ -268,7 +270,11 @@ func limitTransaction(ctx context.Context, client *kgo.Client) (_ context.Contex
 func (k *Sink) messages(ctx context.Context, r *sink.Results) (messages []*kgo.Record, err error) {
 	topic := k.To.GetTopics()[0]
 	for line := range bytes.Lines(r.Text) {
-		messages = append(messages, &kgo.Record{Topic: topic, Value: bytes.TrimRight(line, "\n")})
+		key, err := k.keyOfLine(line)
+		if err != nil {
+			return nil, err
+		}
+		messages = append(messages, &kgo.Record{Topic: topic, Key: key, Value: bytes.TrimRight(line, "\n")})
 	}
 	for _, batch := range r.Records {
 		if batch.NumRows() == 0 {
@@ -294,6 +300,36 @@ func (k *Sink) messages(ctx context.Context, r *sink.Results) (messages []*kgo.R
 		}
 	}
 	return messages, nil
+}
+
+// keyOfLine returns the key of a result that is a line of JSON: nil for null, the content of a string, and the JSON of
+// any other value. If messages have no key, it returns nil, and the line may be any text.
+func (k *Sink) keyOfLine(line []byte) ([]byte, error) {
+	if k.To.GetKey() == "" {
+		return nil, nil
+	}
+	var fields map[string]json.RawMessage
+	if err := json.Unmarshal(line, &fields); err != nil {
+		return nil, processor.Fatal("sink.kafka.key is %q, but the result %.200q is not a JSON object: return a dict", k.To.GetKey(), line)
+	}
+	value, isExact := fields[k.To.GetKey()]
+	if !isExact {
+		names := slices.Sorted(maps.Keys(fields))
+		at, err := k.keyIn(names)
+		if err != nil {
+			return nil, err
+		}
+		value = fields[names[at]]
+	}
+	switch value[0] {
+	case 'n':
+		return nil, nil
+	case '"':
+		var text string
+		err := json.Unmarshal(value, &text)
+		return []byte(text), err
+	}
+	return value, nil
 }
 
 // keysOf returns a function that gives a row's key: nil for NULL, the bytes of a BLOB, and the text of any other value.

@@ -1,6 +1,7 @@
 package kafka
 
 import (
+	"reflect"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -49,6 +50,29 @@ func TestKafkaSetsLargeMessagesAside(t *testing.T) {
 			t.Errorf("%d set aside, offset %d, want 1 and 3 (two messages and a commit): %v", len(*rejected), end.Offset, err)
 		}
 	})
+}
+
+func TestKafkaFindsKeysInJSON(t *testing.T) {
+	to := &Sink{To: &pb.Kafka{Topics: []string{"t"}, Key: "user"}}
+	for line, want := range map[string][]byte{
+		`{"n":{"user":1},"user":"a\"b"}`: []byte(`a"b`),
+		`{"user":9007199254740993}`:      []byte("9007199254740993"),
+		`{"User":true}`:                  []byte("true"),
+		`{"User":1,"user":2}`:            []byte("2"),
+		`{"user":""}`:                    {},
+		`{"user":null}`:                  nil,
+	} {
+		messages, err := to.messages(t.Context(), &sink.Results{Text: []byte(line + "\n")})
+		must.OK(t, err)
+		if m := messages[0]; !reflect.DeepEqual(m.Key, want) || string(m.Value) != line {
+			t.Errorf("%s: got the key %#v and the value %s", line, m.Key, m.Value)
+		}
+	}
+	for _, line := range []string{`{"name":1}`, `5`} {
+		if _, err := to.messages(t.Context(), &sink.Results{Text: []byte(line)}); err == nil {
+			t.Errorf("%s is sent without a key", line)
+		}
+	}
 }
 
 func TestKafkaKeepsLargeMarks(t *testing.T) {

@@ -61,11 +61,11 @@ def test_with_column_keeps_the_columns_of_an_empty_input():
     added = none.with_column("z", lambda _: 1)
     for data in (
         added,
-        added.filter("z > 1"),
         none.with_column("z", lambda batch: batch["id"], batch_size=2),
         mill.range(3).filter(lambda _: False).with_column("z", lambda _: 1),
     ):
         assert list(data.to_pandas()) == ["id", "z"], data
+    assert list(mill.range(1).with_column("z", lambda _: 1).materialize()) == [{"id": 0, "z": 1}]
     other = [{"id": 1, "z": ["a"]}]
     assert list(added.union(other)) == list(mill.read(other).union(added)) == other
     assert list(added.materialize().sql("SELECT upper(z) FROM input")) == []

@@ -266,8 +266,10 @@ func (b *builder) addPython(ctx context.Context, s *pb.Stage) error {
 		if out, err = b.keptFlow(step.GetOptions(), columns); err != nil {
 			return err
 		}
-		// A table or a folder must not get a column whose type is unknown, because later jobs would have to fit it.
-		step.KeepsEmptyColumns = out.raw && b.spec.GetFollow() == nil && jobspec.GoesToClient(b.spec.GetSink())
+		// Only a client may get a column whose type is unknown. A query would take it for an INTEGER, and in a table
+		// or a folder, later jobs would have to fit it.
+		isForClient := b.next == nil && jobspec.GoesToClient(b.spec.GetSink())
+		step.KeepsEmptyColumns = out.raw && isForClient && b.spec.GetFollow() == nil
 	}
 	// The keeper passes only records from a function with state to later steps.
 	needsRecords := writesTables || hasState && b.next != nil

@@ -418,6 +418,10 @@ class Pipeline:
         """Whether the source is the materialized result of a function that has returned nothing."""
         return self._reads(_NO_COLUMNS)
 
+    def _ends_with_undeclared_column(self) -> bool:
+        last = self.stages[-1] if self.stages else None
+        return isinstance(last, Call) and "column" in last.python_options and not last.fields.get("columns")
+
     def _reads(self, frame: str) -> bool:
         return any(isinstance(source, Frame) and source.name == frame for source in self.sources)
 
@@ -429,6 +433,8 @@ class Pipeline:
             with (keeper.folder / "result").open("w+b") as file:
                 run = self._write_result(file, "lines" if as_lines else "arrow")
                 name = "materialized" if as_lines else _kind_of_result(file, run)
+                if self._ends_with_undeclared_column() and _is_empty(file, run):
+                    name = _NO_COLUMNS  # a query would take the column of unknown type for an INTEGER
             on_failure.pop_all()
         os.utime(file.name, (1, 1))  # a job with a key sets this time, while others may read the file
         frame = Frame(name, lambda path: os.link(keeper.folder / "result", path))
@@ -507,6 +513,15 @@ def _has_only_placeholder(file: IO[bytes], run: Run) -> bool:
     with contextlib.suppress(RuntimeError), _head(file) as stream:  # an unknown type
         fields = [(f.name, b"arrow.json" in dict(f.metadata.items()).values()) for f in stream.schema.fields]
         return fields == [("json", True)] and not any(len(batch) for batch in stream)
+    return False
+
+
+def _is_empty(file: IO[bytes], run: Run) -> bool:
+    """Whether a result has no records, according to both the job's statistics and the file."""
+    if run.records_out:
+        return False
+    with contextlib.suppress(RuntimeError), _head(file) as stream:  # an unknown type, or a large result
+        return not any(len(batch) for batch in stream)
     return False
 
 

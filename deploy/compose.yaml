@@ -37,8 +37,8 @@ services:
     # A worker takes its slots and its memory limit from these.
     cpus: 2
     mem_limit: 2g
-    # A drain takes up to 30 s.
-    stop_grace_period: 45s
+    # A drain takes up to 30 s, and exit handlers may take another 30 s.
+    stop_grace_period: 75s
 
 volumes:
   home:

@@ -60,7 +60,7 @@ func TestSystemdUnits(t *testing.T) {
 func TestStoppingOutlastsTheDrain(t *testing.T) {
 	t.Parallel()
 	worker := deployed(t, "systemd/millrace-worker@.service")
-	if !strings.Contains(worker, "KillSignal=SIGTERM") || !strings.Contains(worker, "TimeoutStopSec=45") {
+	if !strings.Contains(worker, "KillSignal=SIGTERM") || !strings.Contains(worker, "TimeoutStopSec=75") {
 		t.Error("the worker's unit does not leave 45 s to a drain of 30 s")
 	}
 }

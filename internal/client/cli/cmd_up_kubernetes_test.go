@@ -11,7 +11,7 @@ func TestUpKubernetesPrintsManifests(t *testing.T) {
 	w := newWorld(t, nil)
 	got := w.run("", "up", "kubernetes", "--image", "a: b\n#", "--data-claim", "shared", "--resources", "cpu=2500m", "--drain-within", "1m", "--owner", "anna")
 	w.want(got, 0, got.stdout, "--name 'anna' | millrace login /dev/stdin")
-	for _, want := range []string{`"--slots=3"`, `"--data-root=/data"`, `"--owner=anna"`, "terminationGracePeriodSeconds: 75"} {
+	for _, want := range []string{`"--slots=3"`, `"--data-root=/data"`, `"--owner=anna"`, "terminationGracePeriodSeconds: 105"} {
 		if !strings.Contains(got.stdout, want) {
 			t.Errorf("%s is missing from:\n%s", want, got.stdout)
 		}

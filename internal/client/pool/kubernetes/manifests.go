@@ -44,8 +44,9 @@ type Manifests struct {
 	Drain time.Duration
 }
 
-// GraceSeconds is the time that a deleted worker gets before it is killed. It is longer than the drain time.
-func (m Manifests) GraceSeconds() int { return int(m.Drain.Seconds()) + 15 }
+// GraceSeconds is the time that a deleted worker gets before it is killed. It covers the drain time,
+// and then the exit handlers of idle processes.
+func (m Manifests) GraceSeconds() int { return int(m.Drain.Seconds()) + 45 }
 
 // Devices returns the names of the device resources in m.Resources, such as nvidia.com/gpu. Nodes with such a
 // device usually have a taint of the same name.

@@ -35,15 +35,15 @@ const (
 // defaults returns the value of Attempt.DefaultEnv for a job. Anything that it takes from the job must also be part
 // of reuseKey.
 func (e Environment) defaults(job *workpb.JobContext) map[string]string {
-	env := map[string]string{"PYTHONHASHSEED": "0"}
-	if e != UserEnvironment {
-		env["TZ"] = cmp.Or(job.GetSpec().GetTimeZone(), "UTC")
+	zone := cmp.Or(job.GetSpec().GetTimeZone(), "UTC")
+	usersSeed := cmp.Or(os.Getenv("PYTHONHASHSEED"), "0")
+	switch e {
+	case UserEnvironment:
+		return map[string]string{"PYTHONHASHSEED": usersSeed}
+	case UserEnvironmentInJobZone:
+		return map[string]string{"PYTHONHASHSEED": usersSeed, "TZ": zone}
 	}
-	if e != ClusterEnvironment {
-		env["PYTHONHASHSEED"] = cmp.Or(os.Getenv("PYTHONHASHSEED"), "0")
-		return env
-	}
-	env["LANG"] = "C.UTF-8"
+	env := map[string]string{"PYTHONHASHSEED": "0", "TZ": zone, "LANG": "C.UTF-8"}
 	for _, entry := range os.Environ() {
 		if name, _, _ := strings.Cut(entry, "="); name == "LANGUAGE" || strings.HasPrefix(name, "LC_") {
 			env[name] = ""

@@ -168,10 +168,7 @@ func (c Config) withDefaults() Config {
 
 // versionAndBuild returns the version that the worker announces, such as 0.1.0+Xq3vT8bK, without any unknown part.
 func (c Config) versionAndBuild() string {
-	if build := buildid.Own(); c.Version != "" && build != "" {
-		return c.Version + "+" + build
-	}
-	return cmp.Or(c.Version, buildid.Own())
+	return strings.Trim(c.Version+"+"+buildid.Own(), "+")
 }
 
 // hasTLS reports whether the worker has a certificate. If the worker has a token, call enrol first.

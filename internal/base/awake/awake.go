@@ -40,11 +40,10 @@ func WithTimeout(parent context.Context, limit time.Duration, cause error) (cont
 	go func(began time.Time) {
 		for left := limit; left > 0; left = limit - h.now().Sub(began) {
 			select {
-			case <-time.After(left):
+			case <-time.After(max(left, time.Millisecond)): // don't spin during a hold
 			case <-ctx.Done():
 				return
 			}
-			h.wait()
 		}
 		cancel(cause)
 	}(h.now())

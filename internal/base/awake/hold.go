@@ -8,20 +8,17 @@ import (
 
 // holds is the clock of a group of timeouts. It stands still while at least one hold is open.
 type holds struct {
-	mu       sync.Mutex
-	released sync.Cond
-	open     int
-	since    time.Time     // when the clock stopped, if a hold is open
-	total    time.Duration // the length of all earlier stops
+	mu    sync.Mutex
+	open  int
+	since time.Time     // when the clock stopped, if a hold is open
+	total time.Duration // the length of all earlier stops
 }
 
 type holdsKey struct{}
 
 // WithHolds returns a context whose timeouts can be suspended together with [Hold].
 func WithHolds(ctx context.Context) context.Context {
-	h := &holds{}
-	h.released.L = &h.mu
-	return context.WithValue(ctx, holdsKey{}, h)
+	return context.WithValue(ctx, holdsKey{}, &holds{})
 }
 
 func holdsOf(ctx context.Context) *holds {
@@ -47,7 +44,6 @@ func Hold(ctx context.Context) (release func()) {
 		h.open--
 		if h.open == 0 {
 			h.total += Since(h.since)
-			h.released.Broadcast()
 		}
 	}
 }
@@ -59,13 +55,4 @@ func (h *holds) now() time.Time {
 		return h.since.Add(-h.total)
 	}
 	return Now().Add(-h.total)
-}
-
-// wait returns when no hold is open.
-func (h *holds) wait() {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	for h.open > 0 {
-		h.released.Wait()
-	}
 }

@@ -3,9 +3,9 @@ package bound
 import (
 	"maps"
 	"math"
-	"math/big"
 	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 )
 
@@ -109,12 +109,17 @@ func castInstead(value string, typ object) string {
 	return ""
 }
 
-// exceedsScale reports whether a text is a number that needs more than the given number of decimal places.
+// decimalNumber matches a number, and captures its whole part, its fraction and its exponent.
+var decimalNumber = regexp.MustCompile(`^\s*[-+]?(\d*)(?:\.(\d*))?(?:[eE]([-+]?\d+))?\s*$`)
+
+// exceedsScale reports whether a text is a number that needs more than the given number of decimal places. It only
+// counts digits, because computing with a value such as 1e999999 would let a job tie up the planner.
 func exceedsScale(value string, places int) bool {
-	n, ok := new(big.Rat).SetString(strings.TrimSpace(value))
-	if !ok {
+	parts := decimalNumber.FindStringSubmatch(strings.ReplaceAll(value, "_", ""))
+	if parts == nil {
 		return false
 	}
-	shift := new(big.Int).Exp(big.NewInt(10), big.NewInt(int64(places)), nil)
-	return !n.Mul(n, new(big.Rat).SetInt(shift)).IsInt()
+	digits := strings.TrimRight(parts[1]+parts[2], "0")
+	exponent, _ := strconv.ParseInt(parts[3], 10, 32) // 0 if it is missing, and clamped if it overflows
+	return digits != "" && len(digits)-len(parts[1])-int(exponent) > places
 }

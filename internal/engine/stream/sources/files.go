@@ -81,6 +81,10 @@ func (f *Files) Sample(ctx context.Context) ([]byte, string, error) {
 		if err != nil {
 			return nil, "", err
 		}
+		// Try rotated logs last, because they may lack fields that the live log has.
+		slices.SortStableFunc(list, func(a, b *workpb.Fragment) int {
+			return cmp.Compare(source.BeforeRotation(a.GetPath()), source.BeforeRotation(b.GetPath()))
+		})
 		if f.Source.GetSince() != nil && f.Source.GetKafka() == nil { // the newest file is the best guide to future files
 			slices.SortStableFunc(list, func(a, b *workpb.Fragment) int {
 				return cmp.Compare(b.GetModifiedUnixNanos(), a.GetModifiedUnixNanos())

@@ -318,7 +318,7 @@ func TestALastLineDoesNotWaitForOtherFiles(t *testing.T) {
 func TestASampleOfARotatedLogHasItsSuccessorsName(t *testing.T) {
 	f := &following{T: t, folder: t.TempDir()}
 	f.write("app.log.1", 0, "old\n")
-	f.write("app.log", 0, "new\n")
+	f.write("app.log", 0, "")
 	text, name, err := (&Files{Source: &pb.Source{Files: []string{f.folder}}}).Sample(t.Context())
 	if string(text) != "old\n" || filepath.Base(name) != "app.log" {
 		t.Errorf("got the sample %q with the name %s: %v", text, name, err)

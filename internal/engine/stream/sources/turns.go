@@ -40,10 +40,19 @@ func (r *tailer) keepsTurn(t *tail, grown bool) bool {
 	if r.files.Ends { // a finite file is closed at its end, unless it is compressed
 		return grown && t.file != nil
 	}
-	// If the backlog ends in a multi-line record, wait until that record counts as complete. The wait is measured
-	// from the file's discovery, so it delays a whole listing by no more than quietFor.
-	awaitsLastRecord := t.file != nil && t.holding() && t.read == t.firstSize
-	return awaitsLastRecord || grown && t.read < t.turnEnd
+	return grown && t.read < t.turnEnd || r.awaitsLastRecord(t)
+}
+
+// awaitsLastRecord reports whether the file whose turn it is ends in a multi-line record that a new file would
+// overtake. Such a record counts as complete only when its file has not grown for quietFor. The wait delays all
+// files, so it is limited to those that are probably finished: they were rotated, or have never been seen to grow.
+func (r *tailer) awaitsLastRecord(t *tail) bool {
+	if t.file == nil || !t.holding() || t.read > t.turnEnd {
+		return false
+	}
+	finished := t.read == t.firstSize || t.gone || t.of.GetPath() != t.formerPath
+	isNew := func(next *tail) bool { return next.read < next.firstSize }
+	return finished && slices.ContainsFunc(r.round[1:], isNew)
 }
 
 // openWaiting opens the files that wait for their turn, so that their records remain readable if a log rotation

@@ -38,6 +38,14 @@ func TestFilesTakeTurns(t *testing.T) {
 		"multi-line records": {
 			files: map[string]string{"1": "a\nx\na\nx\n", "2": "b\nb\n"}, start: regexp.MustCompile("^[ab]"), want: "1a 1x 1a 1x 2b",
 		},
+		"a rotation after a multi-line record": {
+			files: map[string]string{"app.log": a}, start: regexp.MustCompile("^[abc]"), want: "35a 1b 2c",
+			meanwhile: func(f *following) {
+				f.write("app.log", os.O_APPEND, "b\n")
+				f.rename("app.log", "app.log.1")
+				f.write("app.log", 0, "c\nc\n")
+			},
+		},
 		"a busy file": {
 			files: map[string]string{"1": a, "2": b}, want: "35a 36b 35c",
 			meanwhile: func(f *following) {
@@ -106,4 +114,14 @@ func takeRuns(b *Buffer) string {
 		letters = rest
 	}
 	return strings.Join(runs, " ")
+}
+
+func TestTheSampleComesFromTheLiveLog(t *testing.T) {
+	f := &following{T: t, folder: t.TempDir()}
+	f.write("app.log.1", 0, "old\n")
+	f.write("app.log", 0, "new\n")
+	text, _, err := (&Files{Source: &pb.Source{Files: []string{f.folder}}}).Sample(t.Context())
+	if string(text) != "new\n" || err != nil {
+		t.Errorf("got the sample %q and the error %v, want the content of app.log", text, err)
+	}
 }

@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/engine/duckdb"
 )
 
 // zoneInfoFolder precedes the time zone's name in a path such as /usr/share/zoneinfo/Europe/Vienna.
@@ -31,18 +30,10 @@ func LocalTimeZone() string {
 	return name
 }
 
-// checkTimeZone returns a fault if the named time zone is unknown to both the system and DuckDB. If the
-// binary was built without DuckDB, every name passes.
+// checkTimeZone returns a fault unless the name is in the IANA database. DuckDB accepts other spellings too, but
+// programs would interpret them differently: in TZ, for example, UTC+3 is three hours behind UTC.
 func checkTimeZone(name string) jobspec.Faults {
-	// Try the system's time zones first, because opening DuckDB is slow.
 	if _, err := time.LoadLocation(name); err == nil {
-		return nil
-	}
-	db, err := duckdb.Open(duckdb.Options{Settings: duckdb.Settings{TimeZone: name}})
-	if err == nil {
-		db.Close()
-	}
-	if err == nil || !duckdb.Built {
 		return nil
 	}
 	return jobspec.Faults{{Path: "time_zone", Problem: "is " + strconv.Quote(name), Meant: "a known time zone, such as Europe/Vienna or UTC"}}

@@ -444,6 +444,7 @@ func (r *reporter) failureHints(job *pb.Job) []*pb.Note {
 	if r.spec.GetIncremental() && note.OutputDiffers.Caused(f) {
 		hints = append(hints, note.ClientHint.New("message", "with --incremental, an edited query needs --if-changed keep once, and a converted copy "+
 			"of the folder needs its _bookmark- file; --overwrite deletes the earlier output, and reads all input again"))
+		hints = note.Add(hints, advice.ForRebuild(r.spec))
 	}
 	if lacksDoneInput(job) {
 		export := "millrace dead export " + job.GetId()

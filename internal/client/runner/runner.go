@@ -220,6 +220,7 @@ func (r *run) end(ctx context.Context, err error) error {
 	if ctx.Err() != nil && errors.Is(err, context.Cause(ctx)) {
 		SetError(r.summary, api.Cancelled, err)
 	} else if err != nil {
+		err = r.warnOfRepeatedCalls(err)
 		SetError(r.summary, api.CodeOf(err), err)
 	}
 	r.emit(&pb.Event{Kind: &pb.Event_End{End: r.summary}})

@@ -10,6 +10,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/client/runner/output"
+	"github.com/millrace/millrace/internal/contract/advice"
 	"github.com/millrace/millrace/internal/contract/endpoint"
 	"github.com/millrace/millrace/internal/contract/note"
 )
@@ -58,6 +59,22 @@ func isAboutWriting(n *pb.Note) bool {
 		[]*note.Kind{note.ChangedOnWrite, note.MoreColumns, note.Misnamed, note.FileMissing},
 		func(k *note.Kind) bool { return k.Is(n) },
 	)
+}
+
+// warnOfRepeatedCalls extends a refusal that advises to rebuild the output file. Such a refusal comes from the
+// client, so it lacks the hints that the coordinator adds to a job's failure.
+func (r *run) warnOfRepeatedCalls(err error) error {
+	refusal := api.AsError(err)
+	if refusal.Note == nil || note.RetryCannotAdd.Is(refusal.Note) { // that note always includes the caution
+		return err
+	}
+	before := refusal.Note.GetText()
+	advice.WarnOfRepeatedCalls(r.spec, refusal.Note)
+	if refusal.Note.GetText() == before {
+		return err
+	}
+	message := strings.Replace(err.Error(), before, refusal.Note.GetText(), 1)
+	return &api.Error{Code: refusal.Code, Message: message, Note: refusal.Note}
 }
 
 // maxTold is roughly how many emitted notices a run remembers, to avoid emitting them twice.

@@ -101,6 +101,12 @@ var (
 
 const rebuilds = ", which deletes all its rows and builds it from the input that exists now"
 
+// RepeatsCalls accompanies advice to recompute the output of an incremental job that runs programs or functions.
+var RepeatsCalls = row("repeats_calls", Hint, repeatsCalls)
+
+const repeatsCalls = "recomputing output repeats the calls of programs and functions, including their costs and side effects; " +
+	"to reuse their results, see docs/guides/incremental.md"
+
 // The notes about a bookmark and its output.
 var (
 	NothingNew   = row("nothing_new", Hint, "nothing new $where")
@@ -652,7 +658,7 @@ var (
 	RetryStartsOver = row("retry_starts_over", Notice, "a retry starts from the beginning, because the job's exchanges were on the workers' own disks")
 	RetryAppends    = row("retry_appends", Notice, "a retry repeats no finished call, so the records that it recovers come after the others")
 	RetryCannotAdd  = row("retry_cannot_add", Notice, "a retry can't add what this incremental job lacks, as when two of its steps have had failures: "+
-		"repeat its command with another $1, or once with $2"+rebuilds, otherOutput, deleting(option("overwrite", "true")))
+		"repeat its command with another $1, or once with $2"+rebuilds+"; "+repeatsCalls, otherOutput, deleting(option("overwrite", "true")))
 	EditedInput = row("edited_input", Hint,
 		"if you have corrected the input, and each record is still at its place: $1",
 		remedy{command: run("retry", "$job").command, settings: both(option("store", "$store"), option("if-changed", "keep")).settings})

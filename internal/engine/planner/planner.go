@@ -225,6 +225,7 @@ func (p *planner) runOnce(ctx context.Context) (*workpb.Plan, error) {
 	if ctx.Err() != nil {
 		return nil, context.Cause(ctx)
 	}
+	advice.WarnOfRepeatedCalls(p.spec, p.plan.GetNotes()...)
 	p.markReplans()
 	return p.plan, nil
 }

@@ -153,6 +153,9 @@ func needToolsOf(t *testing.T, steps []guideStep) {
 		for _, tool := range regexp.MustCompile(`\b(curl|jq|ffmpeg)\b`).FindAllString(s.command, -1) {
 			needTool(t, tool, "Debian's "+tool)
 		}
+		if strings.Contains(s.command, "memoized.py") {
+			needPython(t, "joblib")
+		}
 		if strings.Contains(s.command, "embed.py") {
 			needPython(t, "huggingface_hub, onnxruntime, pyarrow; from tokenizers import Padding")
 		}

@@ -110,6 +110,7 @@ const repeatsCalls = "recomputing output repeats the calls of programs and funct
 // The notes about a bookmark and its output.
 var (
 	NothingNew   = row("nothing_new", Hint, "nothing new $where")
+	FilesGone    = row("files_gone", Hint, "$files gone, and $their rows stay in the output")
 	BookmarkLost = row("bookmark_lost", Error,
 		"$output was written with the bookmark $bookmark, which is not in this store: use the cluster or the --store of the earlier runs; "+
 			"choose another $1, or run once with $2"+rebuilds, otherOutput, rebuildOutput)
@@ -416,6 +417,13 @@ var (
 	TypeChanged = row("type_changed", Notice,
 		"the column \"$column\" is $type now, and was $old in earlier runs, whose output stays as it is: to read all input alike, "+
 			"choose another $1; or if the output is no table, use $2, which deletes the earlier output", choose(option("output", "")), deleting(option("overwrite", "true")))
+	EmptyAsText = row("empty_as_text", Warning,
+		"found no values for $columns, so the output stores text there, even if later runs bring numbers: "+
+			"to store another type, declare it as in $1; together with that, choose another $2; or run once with $3"+rebuilds,
+		set("source.types", "$types"), otherOutput, deleting(option("overwrite", "true")))
+	NumbersAsText = row("numbers_as_text", Notice,
+		"the numbers in \"$column\" are stored as text to fit the existing output, so 10 sorts before 9: "+
+			"to keep them as numbers, write all input to another $1; if you want text, declare that with CAST or --types", otherOutput)
 	DateOrderChanged = row("date_order_changed", Error,
 		"the new dates in the column \"$column\" fit only $format, but earlier runs read it as $old: if only the new files are written "+
 			"that way, add $1; otherwise the earlier dates are wrong, and $2 deletes the output and builds it again",

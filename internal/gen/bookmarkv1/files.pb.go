@@ -40,9 +40,12 @@ type KnownFiles struct {
 	Attempted []*AttemptedFile `protobuf:"bytes,6,rep,name=attempted,proto3" json:"attempted,omitempty"`
 	// For each KnownFile.run, how many files that run has read. If fewer files name the run, it has rows
 	// that they can't give again.
-	RunSizes      map[uint64]int64 `protobuf:"bytes,710,rep,name=run_sizes,json=runSizes,proto3" json:"run_sizes,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	RunSizes map[uint64]int64 `protobuf:"bytes,710,rep,name=run_sizes,json=runSizes,proto3" json:"run_sizes,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	// For each KnownFile.run, a hash of that run's stages, parameters and lookup tables. Equivalent
+	// spellings of a command have separate hashes, which are joined by spaces.
+	RunDefinitions map[uint64]string `protobuf:"bytes,711,rep,name=run_definitions,json=runDefinitions,proto3" json:"run_definitions,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *KnownFiles) Reset() {
@@ -113,6 +116,13 @@ func (x *KnownFiles) GetAttempted() []*AttemptedFile {
 func (x *KnownFiles) GetRunSizes() map[uint64]int64 {
 	if x != nil {
 		return x.RunSizes
+	}
+	return nil
+}
+
+func (x *KnownFiles) GetRunDefinitions() map[uint64]string {
+	if x != nil {
+		return x.RunDefinitions
 	}
 	return nil
 }
@@ -560,7 +570,7 @@ var File_millrace_bookmark_v1_files_proto protoreflect.FileDescriptor
 
 const file_millrace_bookmark_v1_files_proto_rawDesc = "" +
 	"\n" +
-	" millrace/bookmark/v1/files.proto\x12\x14millrace.bookmark.v1\x1a\x15millrace/v1/job.proto\x1a\x1bmillrace/work/v1/plan.proto\"\xab\x03\n" +
+	" millrace/bookmark/v1/files.proto\x12\x14millrace.bookmark.v1\x1a\x15millrace/v1/job.proto\x1a\x1bmillrace/work/v1/plan.proto\"\xce\x04\n" +
 	"\n" +
 	"KnownFiles\x129\n" +
 	"\x06inputs\x18\x01 \x03(\v2!.millrace.bookmark.v1.InputFolderR\x06inputs\x125\n" +
@@ -569,10 +579,14 @@ const file_millrace_bookmark_v1_files_proto_rawDesc = "" +
 	"dir_folder\x18\x03 \x01(\tR\tdirFolder\x12>\n" +
 	"\beditions\x18\x04 \x03(\v2\".millrace.bookmark.v1.InputEditionR\beditions\x12A\n" +
 	"\tattempted\x18\x06 \x03(\v2#.millrace.bookmark.v1.AttemptedFileR\tattempted\x12L\n" +
-	"\trun_sizes\x18\xc6\x05 \x03(\v2..millrace.bookmark.v1.KnownFiles.RunSizesEntryR\brunSizes\x1a;\n" +
+	"\trun_sizes\x18\xc6\x05 \x03(\v2..millrace.bookmark.v1.KnownFiles.RunSizesEntryR\brunSizes\x12^\n" +
+	"\x0frun_definitions\x18\xc7\x05 \x03(\v24.millrace.bookmark.v1.KnownFiles.RunDefinitionsEntryR\x0erunDefinitions\x1a;\n" +
 	"\rRunSizesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"\\\n" +
+	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\x1aA\n" +
+	"\x13RunDefinitionsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\\\n" +
 	"\rAttemptedFile\x12\x12\n" +
 	"\x04path\x18\x01 \x01(\tR\x04path\x127\n" +
 	"\x06before\x18\x02 \x01(\v2\x1f.millrace.bookmark.v1.KnownFileR\x06before\"@\n" +
@@ -618,7 +632,7 @@ func file_millrace_bookmark_v1_files_proto_rawDescGZIP() []byte {
 	return file_millrace_bookmark_v1_files_proto_rawDescData
 }
 
-var file_millrace_bookmark_v1_files_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
+var file_millrace_bookmark_v1_files_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
 var file_millrace_bookmark_v1_files_proto_goTypes = []any{
 	(*KnownFiles)(nil),      // 0: millrace.bookmark.v1.KnownFiles
 	(*AttemptedFile)(nil),   // 1: millrace.bookmark.v1.AttemptedFile
@@ -628,8 +642,9 @@ var file_millrace_bookmark_v1_files_proto_goTypes = []any{
 	(*Fingerprint)(nil),     // 5: millrace.bookmark.v1.Fingerprint
 	(*FileSelection)(nil),   // 6: millrace.bookmark.v1.FileSelection
 	nil,                     // 7: millrace.bookmark.v1.KnownFiles.RunSizesEntry
-	(*workv1.Fragment)(nil), // 8: millrace.work.v1.Fragment
-	(*millracev1.Csv)(nil),  // 9: millrace.v1.Csv
+	nil,                     // 8: millrace.bookmark.v1.KnownFiles.RunDefinitionsEntry
+	(*workv1.Fragment)(nil), // 9: millrace.work.v1.Fragment
+	(*millracev1.Csv)(nil),  // 10: millrace.v1.Csv
 }
 var file_millrace_bookmark_v1_files_proto_depIdxs = []int32{
 	3,  // 0: millrace.bookmark.v1.KnownFiles.inputs:type_name -> millrace.bookmark.v1.InputFolder
@@ -637,16 +652,17 @@ var file_millrace_bookmark_v1_files_proto_depIdxs = []int32{
 	2,  // 2: millrace.bookmark.v1.KnownFiles.editions:type_name -> millrace.bookmark.v1.InputEdition
 	1,  // 3: millrace.bookmark.v1.KnownFiles.attempted:type_name -> millrace.bookmark.v1.AttemptedFile
 	7,  // 4: millrace.bookmark.v1.KnownFiles.run_sizes:type_name -> millrace.bookmark.v1.KnownFiles.RunSizesEntry
-	4,  // 5: millrace.bookmark.v1.AttemptedFile.before:type_name -> millrace.bookmark.v1.KnownFile
-	5,  // 6: millrace.bookmark.v1.KnownFile.read:type_name -> millrace.bookmark.v1.Fingerprint
-	8,  // 7: millrace.bookmark.v1.FileSelection.fragments:type_name -> millrace.work.v1.Fragment
-	4,  // 8: millrace.bookmark.v1.FileSelection.files:type_name -> millrace.bookmark.v1.KnownFile
-	9,  // 9: millrace.bookmark.v1.FileSelection.csv:type_name -> millrace.v1.Csv
-	10, // [10:10] is the sub-list for method output_type
-	10, // [10:10] is the sub-list for method input_type
-	10, // [10:10] is the sub-list for extension type_name
-	10, // [10:10] is the sub-list for extension extendee
-	0,  // [0:10] is the sub-list for field type_name
+	8,  // 5: millrace.bookmark.v1.KnownFiles.run_definitions:type_name -> millrace.bookmark.v1.KnownFiles.RunDefinitionsEntry
+	4,  // 6: millrace.bookmark.v1.AttemptedFile.before:type_name -> millrace.bookmark.v1.KnownFile
+	5,  // 7: millrace.bookmark.v1.KnownFile.read:type_name -> millrace.bookmark.v1.Fingerprint
+	9,  // 8: millrace.bookmark.v1.FileSelection.fragments:type_name -> millrace.work.v1.Fragment
+	4,  // 9: millrace.bookmark.v1.FileSelection.files:type_name -> millrace.bookmark.v1.KnownFile
+	10, // 10: millrace.bookmark.v1.FileSelection.csv:type_name -> millrace.v1.Csv
+	11, // [11:11] is the sub-list for method output_type
+	11, // [11:11] is the sub-list for method input_type
+	11, // [11:11] is the sub-list for extension type_name
+	11, // [11:11] is the sub-list for extension extendee
+	0,  // [0:11] is the sub-list for field type_name
 }
 
 func init() { file_millrace_bookmark_v1_files_proto_init() }
@@ -660,7 +676,7 @@ func file_millrace_bookmark_v1_files_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_bookmark_v1_files_proto_rawDesc), len(file_millrace_bookmark_v1_files_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   8,
+			NumMessages:   9,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

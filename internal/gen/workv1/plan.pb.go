@@ -1364,7 +1364,10 @@ type Column struct {
 	// Absent if the type says all about the column's values.
 	Form *Form `protobuf:"bytes,22,opt,name=form,proto3" json:"form,omitempty"`
 	// The type comes from a registry's schemas, so a later schema may widen it.
-	OfSchema      bool `protobuf:"varint,430,opt,name=of_schema,json=ofSchema,proto3" json:"of_schema,omitempty"`
+	OfSchema bool `protobuf:"varint,430,opt,name=of_schema,json=ofSchema,proto3" json:"of_schema,omitempty"`
+	// In a bookmark, the type that the values of all runs have shown, with "NULL" for each nested field
+	// that never had a value. Empty if it equals `type`.
+	ShownType     string `protobuf:"bytes,431,opt,name=shown_type,json=shownType,proto3" json:"shown_type,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1488,6 +1491,13 @@ func (x *Column) GetOfSchema() bool {
 		return x.OfSchema
 	}
 	return false
+}
+
+func (x *Column) GetShownType() string {
+	if x != nil {
+		return x.ShownType
+	}
+	return ""
 }
 
 // Form is the part of an Arrow field that DuckDB's types lack.
@@ -6402,7 +6412,7 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x04unit\x18\x05 \x01(\x0e2\x16.millrace.work.v1.UnitR\x04unit\x12\x16\n" +
 	"\x06layout\x18\x06 \x01(\fR\x06layout\"\x1e\n" +
 	"\x06Header\x12\x14\n" +
-	"\x05names\x18\x01 \x03(\tR\x05names\"\x9c\x03\n" +
+	"\x05names\x18\x01 \x03(\tR\x05names\"\xbc\x03\n" +
 	"\x06Column\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04type\x18\x02 \x01(\tR\x04type\x12\x1b\n" +
@@ -6417,7 +6427,9 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\bversions\x18\x14 \x01(\tR\bversions\x12#\n" +
 	"\rorder_guessed\x18\x15 \x01(\bR\forderGuessed\x12*\n" +
 	"\x04form\x18\x16 \x01(\v2\x16.millrace.work.v1.FormR\x04form\x12\x1c\n" +
-	"\tof_schema\x18\xae\x03 \x01(\bR\bofSchemaB\t\n" +
+	"\tof_schema\x18\xae\x03 \x01(\bR\bofSchema\x12\x1e\n" +
+	"\n" +
+	"shown_type\x18\xaf\x03 \x01(\tR\tshownTypeB\t\n" +
 	"\a_memberB\x0e\n" +
 	"\f_time_format\"\xfd\x01\n" +
 	"\x04Form\x12\x12\n" +

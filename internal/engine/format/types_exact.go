@@ -14,7 +14,10 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/compute"
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/sqltype"
+	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
 // This file converts a column to the type that it has in a folder's existing files. The conversion fails if a
@@ -115,6 +118,32 @@ func mayConvert(from, to arrow.Field) bool {
 		return false
 	}
 	return sqltype.Holds(theirs, own) != sqltype.Never
+}
+
+// NoteNumbersAsText reports a note for a column, or each of its nested fields, whose numbers become text when the
+// column is converted to the field `to`. The argument path is the column's name.
+func NoteNumbersAsText(path string, col arrow.Array, to arrow.Field, tell func(*pb.Note)) {
+	switch from := col.DataType(); {
+	case tell == nil, col.NullN() == col.Len():
+	case isNumberType(from):
+		if !isNumberType(to.Type) && FieldType(to) == "VARCHAR" {
+			tell(note.NumbersAsText.New("column", protocol.Clip(path, notedNameBytes)))
+		}
+	case nestingOf(from) != "" && nestingOf(from) == nestingOf(to.Type):
+		for i, field := range to.Type.(arrow.NestedType).Fields() {
+			at := counterpart(from, field, i)
+			if at < 0 {
+				continue
+			}
+			inner := path
+			if from.ID() == arrow.STRUCT {
+				inner += "." + field.Name
+			}
+			values := array.MakeFromData(col.Data().Children()[at])
+			NoteNumbersAsText(inner, values, field, tell)
+			values.Release()
+		}
+	}
 }
 
 // convertExactly converts a column to a field that fittedField has returned. If a value doesn't fit, the error

@@ -12,6 +12,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/sqlname"
+	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
@@ -249,6 +250,11 @@ func (e *fittingEncoder) Write(batch arrow.RecordBatch) (err error) {
 		return err
 	}
 	defer fitted.Release()
+	for i, at := range e.fitting.from {
+		if field := fitted.Schema().Field(i); at >= 0 && !formats.Of(e.file).Text {
+			NoteNumbersAsText(field.Name, batch.Column(at), field, e.options.Note)
+		}
+	}
 	if e.encoder == nil {
 		o := e.options
 		o.Existing = nil

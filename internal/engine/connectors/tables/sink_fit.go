@@ -148,6 +148,7 @@ func (f *fitter) fit(batch arrow.RecordBatch) (_ arrow.RecordBatch, err error) {
 			columns[i], err = format.Convert(array.NewNull(int(batch.NumRows())), arrow.Field{Type: arrow.Null}, field)
 		} else {
 			columns[i], err = format.Convert(batch.Column(at), f.own.Field(at), field)
+			format.NoteNumbersAsText(field.Name, batch.Column(at), field, f.note)
 		}
 		if err != nil {
 			return nil, f.misfit(i, " ("+err.Error()+")")

@@ -211,6 +211,7 @@ func (in *Input) reportColumns() error {
 			c.Empty = detected.Empty
 		}
 		c.Empty = c.GetEmpty() && c.GetType() == "VARCHAR"
+		c.ShownType = in.shownType(own, earlier)
 		if ofShape {
 			isNull := in.isUntyped(c) || earlier != nil && format.Find(in.sniffed.Columns, c.GetName()) == nil
 			c.Empty = isNull && (earlier == nil || earlier.GetEmpty())

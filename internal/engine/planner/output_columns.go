@@ -9,6 +9,8 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 
+	"github.com/millrace/millrace/internal/base/sqlname"
+	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/describe"
 	"github.com/millrace/millrace/internal/engine/format"
@@ -52,6 +54,34 @@ func (b *builder) fitTo(ctx context.Context, step *workpb.EncodeStep) (err error
 	}
 	b.noteZones(files)
 	return format.CheckFit(step, b.flow.columns, b.mayBeNull)
+}
+
+// noteUntyped warns if an incremental job stores columns or nested fields as text because they have no values, since a
+// later run can't change the stored type. It also reports the nested fields whose numbers are read as text for that
+// reason. Other numbers are converted, and reported, when they are written.
+func (b *builder) noteUntyped() {
+	storesTypes := b.plan.GetFileEncoding() != nil && !formats.Of(b.plan.GetFileEncoding().GetFormat()).Text
+	if b.increment == nil || b.source.described == nil || !storesTypes || b.bookmark.GetReplacesResult() {
+		return
+	}
+	var empty, types []string
+	for _, c := range b.plan.GetResultColumns() {
+		u := b.source.described.Untyped(c, b.plan.GetFileEncoding().GetExisting().GetColumns())
+		for _, path := range u.Numbers {
+			b.addNote(note.NumbersAsText.New("column", path))
+		}
+		// An existing lake table gains a column only once that has values, except for a list.
+		hasName := func(f *workpb.LakeField) bool { return sqlname.Equal(f.GetName(), c.GetName()) }
+		isInTable := slices.ContainsFunc(b.plan.GetOutputTable().GetColumns(), hasName)
+		isNewList := strings.HasSuffix(c.GetType(), "[]") && !isInTable
+		if len(u.Empty) > 0 && (isNewList || !b.tableGivesColumns()) {
+			empty = append(empty, u.Empty...)
+			types = append(types, reader.FieldName(c.GetName())+" "+u.Example)
+		}
+	}
+	if len(empty) > 0 {
+		b.addNote(note.EmptyAsText.New("columns", note.List(empty), "types", strings.Join(types, ", ")))
+	}
 }
 
 // takeVariants records how the folder's files store each column, such as text stored as categories. If all files

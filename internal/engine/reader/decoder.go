@@ -49,6 +49,9 @@ type Column struct {
 	// Empty means that the column is VARCHAR only because the sample had no values for it. A number in such a
 	// column is refused, because queries would compare it as text.
 	Empty bool
+	// Shown is set if the sample had no values for some nested fields, which are therefore VARCHAR in Type. It is
+	// the same type with NoValues for those fields.
+	Shown string
 	// Closed makes a record bad if a JSON object in this column has a field that is not in the column's STRUCT
 	// type.
 	Closed bool

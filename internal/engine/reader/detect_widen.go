@@ -57,6 +57,12 @@ func Widen(a, b string) string {
 // Unite returns a type that holds the values of two guessed types. If there is no such type, it returns `later`.
 // If both types are structs, the result has the fields of both.
 func Unite(earlier, later string) string {
+	switch NoValues {
+	case earlier:
+		return later
+	case later:
+		return earlier
+	}
 	a := ParseNested(earlier)
 	b := ParseNested(later)
 	if a.Kind == "" || a.Kind != b.Kind || a.Kind == "MAP" {

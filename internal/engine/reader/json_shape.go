@@ -174,6 +174,9 @@ func (s *jsonShape) column(c Column) Column {
 	if t.has != "" {
 		c.Ambiguity = Ambiguity{t.has, (&typeNamer{other: true}).name(s, 0)}
 	}
+	if shown := (&typeNamer{empty: NoValues}).name(s, 0); s.kinds != 0 && shown != c.Type {
+		c.Shown = shown
+	}
 	if c.Source == Record && s.kinds == 0 {
 		c.Type = "JSON"
 	}
@@ -182,9 +185,13 @@ func (s *jsonShape) column(c Column) Column {
 	return c
 }
 
+// NoValues stands for the type of a field that has had only nulls.
+const NoValues = `"NULL"`
+
 // typeNamer builds the SQL type name for one column.
 type typeNamer struct {
 	other bool   // where the guessed type is in doubt, use the alternative, Ambiguity.Other
+	empty string // the type for a field without values; VARCHAR by default
 	has   string // the reason for the first ambiguity, from Ambiguity.Has
 }
 
@@ -207,7 +214,7 @@ func (t *typeNamer) name(s *jsonShape, depth int) string {
 		return t.objectType(s, depth)
 	}
 	// The sample has only nulls. Choose VARCHAR, because a later value of any kind can be read as text.
-	return "VARCHAR"
+	return cmp.Or(t.empty, "VARCHAR")
 }
 
 // guessed returns the type that a guess has found. If that type is VARCHAR, it returns the `text` argument

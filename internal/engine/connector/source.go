@@ -125,6 +125,9 @@ type FileIncrement struct {
 	HasTotals bool
 	// Run is the number by which later jobs know this job's results.
 	Run uint64
+	// Definitions are hashes of the job's stages, parameters and lookup tables, one for each equivalent spelling.
+	// Two runs that share a hash compute the same rows from the same file.
+	Definitions []string
 	// WhyNotReplace says why the job can't replace the results of some earlier runs. The text continues the word
 	// "because", and is empty if the job can.
 	WhyNotReplace func(runs map[uint64]bool) (string, error)

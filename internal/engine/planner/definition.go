@@ -27,12 +27,18 @@ import (
 // no folder names, so that a project can be moved. It also leaves out limits, variables, the content of code
 // files, and the input's options.
 
+// These entries of the definition determine the rows that a run computes. Their names appear in messages.
+const (
+	paramsEntry = "a parameter (--param)"
+	stagesEntry = "the query or command"
+)
+
 // checkDefinition refuses a job whose parameters, stages or output differ from those of the earlier runs.
 func (p *planner) checkDefinition(ctx context.Context) error {
 	if p.bookmark == nil {
 		return nil
 	}
-	if err := p.define("a parameter (--param)", hashOf(&pb.JobSpec{Params: p.spec.GetParams()})); err != nil {
+	if err := p.define(paramsEntry, hashOf(&pb.JobSpec{Params: p.spec.GetParams()})); err != nil {
 		return err
 	}
 	spec := proto.CloneOf(&pb.JobSpec{Stages: p.realSpec().GetStages()})
@@ -55,7 +61,7 @@ func (p *planner) checkDefinition(ctx context.Context) error {
 			s.Processor = &pb.Stage_Command{Command: commandWord.ReplaceAllStringFunc(s.GetCommand(), p.withoutFolder)}
 		}
 	}
-	return cmp.Or(p.define("the query or command", asWritten, hashOf(spec)), p.define("the form of the output", hashOf(endpoint.OutputOf(p.realSpec().GetSink()).Form)))
+	return cmp.Or(p.define(stagesEntry, asWritten, hashOf(spec)), p.define("the form of the output", hashOf(endpoint.OutputOf(p.realSpec().GetSink()).Form)))
 }
 
 // commandWord matches a word of a command that may name a file.
@@ -89,18 +95,57 @@ func (p *planner) noteChangedCode(s *pb.Stage) {
 	}
 }
 
-// noteChangedTable is like noteChangedCode, for a listed table of files that the job reads whole.
-func (p *planner) noteChangedTable(t *workpb.Table, files []*workpb.Fragment) {
+// compareTables is like noteChangedCode, for the lookup tables. It also computes the hashes that identify what this run
+// does with a file. It precedes the listing of the source, because planning ends there if nothing is new.
+func (p *planner) compareTables(ctx context.Context) error {
 	if p.increment == nil || p.bookmark.Repeats() {
-		return
+		return nil
 	}
-	var versions strings.Builder
-	for _, f := range files {
-		versions.WriteString(source.VersionOf(f) + "\n")
+	tables, err := p.lookupTables(ctx)
+	if err != nil {
+		return err
 	}
-	if p.remember("the table "+t.GetName(), versions.String()) == otherValue {
-		p.addNote(note.TableChanged.New("name", t.GetName()))
+	var all []string
+	for _, t := range tables {
+		var versions strings.Builder
+		for _, f := range t.GetFiles().GetFragments() {
+			versions.WriteString(source.VersionOf(f) + "\n")
+		}
+		if p.remember("the table "+t.GetName(), versions.String()) == otherValue {
+			p.addNote(note.TableChanged.New("name", t.GetName()))
+			p.increment.hasChangedTable = true
+		}
+		all = append(all, versions.String())
 	}
+	for stages := range strings.FieldsSeq(p.bookmark.Definition[stagesEntry]) {
+		hash := sha256.Sum256(fmt.Appendln(nil, stages, p.bookmark.Definition[paramsEntry], all))
+		p.increment.definitions = append(p.increment.definitions, fmt.Sprintf("%.8x", hash))
+	}
+	p.increment.definitions = slices.Compact(p.increment.definitions)
+	return nil
+}
+
+// lookupTables lists and returns the tables that the job's queries read, and those that its programs and functions
+// receive beside their input.
+func (p *planner) lookupTables(ctx context.Context) ([]*workpb.Table, error) {
+	tables := slices.Clone(p.tables)
+	runsCode := func(s *pb.Stage) bool { return s.GetSql() == "" && s.GetRepeat() == nil }
+	if !slices.ContainsFunc(jobspec.Stages(p.spec), runsCode) {
+		return tables, nil
+	}
+	for _, t := range p.named {
+		if slices.Contains(tables, t) || t.GetName() == p.plan.GetTable().GetName() {
+			continue
+		}
+		in, err := p.openTable(ctx, t)
+		if err != nil {
+			return nil, err
+		}
+		if !in.hasRecords() {
+			tables = append(tables, t)
+		}
+	}
+	return tables, p.listTables(ctx, tables)
 }
 
 // comparison says how a value differs from that of the bookmark's last commit.

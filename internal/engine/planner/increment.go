@@ -30,6 +30,9 @@ type increment struct {
 	listed  []string                   // the paths of the source's new fragments, as they were listed
 	// acceptsMissing means that the commit records that the user has moved part files on purpose.
 	acceptsMissing bool
+	// hasChangedTable means that a lookup table has changed. Even an idle run commits that, so that it is noted once.
+	hasChangedTable bool
+	definitions     []string // see connector.FileIncrement.Definitions
 }
 
 // openIncrement reads the bookmark's data that an incremental job needs. It comes from earlier runs, or from the
@@ -90,6 +93,7 @@ func (p *planner) incrementRequest(ctx context.Context, in *input) connector.Req
 		},
 	}
 	r.Increment.ForFiles.Run = p.bookmark.GetMarker().GetNumber()
+	r.Increment.ForFiles.Definitions = p.increment.definitions
 	r.Increment.ForFiles.WhyNotReplace = func(runs map[uint64]bool) (string, error) { return p.whyNotReplace(ctx, runs) }
 	if p.hasFilePerInput() {
 		r.Increment.ForFiles.OutputName = p.outputName()

@@ -217,7 +217,6 @@ func (p *planner) describeTable(ctx context.Context, t *workpb.Table) error {
 	}
 	in := p.inputs[t.GetName()]
 	in.access.Note = func(n *pb.Note) { p.addNote(note.OfTable(n, t.GetName())) }
-	p.noteChangedTable(t, in.listing.Fragments)
 	if err := p.settleOptions(ctx, in, t, in.listing.Fragments); err != nil {
 		return err
 	}

@@ -375,7 +375,7 @@ func (p *planner) make(ctx context.Context) (err error) {
 		}
 		p.replacesOutput = p.wouldReplace(ctx)
 	}
-	for _, step := range []func(context.Context) error{p.look, p.noteMissingParts, p.readSource, p.describeTables} {
+	for _, step := range []func(context.Context) error{p.look, p.noteMissingParts, p.compareTables, p.readSource, p.describeTables} {
 		if err := step(ctx); err != nil {
 			return err
 		}

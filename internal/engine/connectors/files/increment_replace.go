@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strings"
 
 	"google.golang.org/protobuf/proto"
 
@@ -23,6 +24,7 @@ import (
 //
 //   - Each file of the run is still there, or its rows would be lost.
 //   - No other run has read one of the files, or those rows would be doubled.
+//   - The job has the run's query, parameters and lookup tables, or the rows of unchanged files would change.
 //   - The output has all of the run's part files, and no state depends on their rows. The planner checks that.
 //
 // The commit is an ordinary commit of the bookmark, which also removes the part files of replaced totals. So after a
@@ -31,13 +33,17 @@ import (
 // recordRun notes in the next known files which of them this job reads.
 func (s *selector) recordRun(next *bookmarkpb.KnownFiles) {
 	next.RunSizes = map[uint64]int64{}
+	next.RunDefinitions = map[uint64]string{}
+	definition := strings.Join(s.use.Definitions, " ")
 	for _, k := range next.GetFiles() {
 		if size, isKnown := s.known.GetRunSizes()[k.GetRun()]; isKnown {
 			next.RunSizes[k.GetRun()] = size
+			next.RunDefinitions[k.GetRun()] = s.known.GetRunDefinitions()[k.GetRun()]
 		}
 	}
 	for _, c := range s.where((*candidate).isRead) {
 		next.RunSizes[s.use.Run]++
+		next.RunDefinitions[s.use.Run] = definition
 		if c.Known == nil {
 			c.entry.Run = s.use.Run
 		} else {
@@ -125,7 +131,18 @@ func (s *selector) whyNotReplace(runs map[uint64]bool, again []*candidate, missi
 			return "the same run has read a file that several runs have read, or that is gone", nil
 		}
 	}
+	for _, c := range again {
+		if !c.needsChoice() && !s.hasDefinitionOf(c.Known.GetRun()) {
+			return "the same run has read " + c.name() + ", whose rows would be recomputed with a different query, parameter or lookup table", nil
+		}
+	}
 	return "", nil
+}
+
+// hasDefinitionOf reports whether the job has the stages, parameters and lookup tables of an earlier run.
+func (s *selector) hasDefinitionOf(run uint64) bool {
+	earlier := strings.Fields(s.known.GetRunDefinitions()[run])
+	return slices.ContainsFunc(s.use.Definitions, func(hash string) bool { return slices.Contains(earlier, hash) })
 }
 
 // readAgain makes the job read some known files as new ones. If it can't read all of them to their ends, it says why.

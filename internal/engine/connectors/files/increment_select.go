@@ -118,6 +118,7 @@ func (s *selector) selectFiles(ctx context.Context) error {
 		return err
 	}
 	next, differs := s.nextKnown(ctx, compared.Missing)
+	s.noteGone(compared.Missing)
 	s.recordRun(next)
 	next.DirFolder = dirFolder
 	next.Attempted = s.attempted()
@@ -348,6 +349,22 @@ func (s *selector) noteEmptied(missing []*bookmarkpb.KnownFile) {
 	s.leaveInput(kind.New("files", note.SuchAs(len(s.emptied), "file that was emptied", "files that were emptied"), "file", name))
 }
 
+// noteGone counts the known files that no longer exist. It must follow nextKnown, which distinguishes them from files
+// that this job merely hasn't listed. The note is no warning, because an inbox is emptied on purpose.
+func (s *selector) noteGone(missing []*bookmarkpb.KnownFile) {
+	var gone int64
+	for _, k := range missing {
+		if k.GetGone() {
+			gone++
+		}
+	}
+	if gone == 1 {
+		s.Note(note.FilesGone.New("files", "1 known file is", "their", "its"))
+	} else if gone > 1 {
+		s.Note(note.FilesGone.New("files", note.Plural(gone, "known file")+" are", "their", "their"))
+	}
+}
+
 func (s *selector) limitFiles(most int) {
 	if all := s.where((*candidate).isRead); len(all) > most {
 		for _, c := range all[most:] {
@@ -470,7 +487,7 @@ func (s *selector) keepSelection() {
 	case len(s.selection.Fragments) > 0:
 		s.result.Chosen = s.selection
 	case len(s.all.files) == 0:
-		s.result.NothingNew = "in an input that has no matching files yet"
+		s.result.NothingNew = "in an input that has no matching files"
 	default:
 		s.result.NothingNew = "in " + note.Plural(int64(len(s.all.files)), "file")
 	}

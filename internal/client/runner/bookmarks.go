@@ -78,6 +78,7 @@ func (r *run) closeSummary() {
 	job := r.latest.Swap(nil)
 	r.summary.Job = job
 	if api.Finished(job.GetState()) {
+		r.earlierJob = job.GetId()
 		for line := range strings.Lines(view.Summary(r.summary)) {
 			r.hintf("%s", strings.TrimSpace(line))
 		}

@@ -68,6 +68,8 @@ type run struct {
 	started time.Time
 	summary *pb.Summary            // the content of the final event, filled in as the call proceeds
 	latest  atomic.Pointer[pb.Job] // the job's last known status
+	// earlierJob is the ID of the interrupted job that a local incremental run has finished first, if any.
+	earlierJob string
 	// undelivered means that the job is done, but its result didn't reach Output.
 	undelivered bool
 	// earlierOutput is the programs' output from before a retry, which is not emitted again.
@@ -217,6 +219,10 @@ const maxTextBytes = 64 << 10
 // end emits the final event, which holds the job's summary and err. It returns err.
 func (r *run) end(ctx context.Context, err error) error {
 	r.summary.Job = r.latest.Load()
+	if r.summary.Job != nil && r.earlierJob != "" {
+		r.summary.Job = proto.CloneOf(r.summary.Job)
+		r.summary.Job.EarlierJob = r.earlierJob
+	}
 	if ctx.Err() != nil && errors.Is(err, context.Cause(ctx)) {
 		SetError(r.summary, api.Cancelled, err)
 	} else if err != nil {

@@ -22,8 +22,18 @@ func Summary(summary *pb.Summary) string {
 	for _, n := range note.Merged(note.Select(job.GetNotes(), note.Warning)) {
 		fmt.Fprintln(&b, Warning(n))
 	}
+	gone := ""
+	if n := note.FilesGone.In(job.GetNotes()); n != nil {
+		gone = "; " + Plain(n.GetText())
+	}
 	if n := note.NothingNew.In(job.GetNotes()); n != nil && api.Finished(job.GetState()) {
-		fmt.Fprintln(&b, "millrace:", Plain(n.GetText()))
+		// "Nothing new" would be misleading if the same command has just finished an interrupted job.
+		switch {
+		case job.GetEarlierJob() == "":
+			fmt.Fprintln(&b, "millrace:", Plain(n.GetText())+gone)
+		case summary.GetLocal() == nil, gone != "": // a local run has already printed that job's summary
+			fmt.Fprintln(&b, "millrace: finished job", Plain(job.GetEarlierJob())+gone)
+		}
 		return b.String()
 	}
 	b.WriteString(slowSummary(job))
@@ -54,7 +64,7 @@ func Summary(summary *pb.Summary) string {
 			fmt.Fprintf(&b, ", %s", text)
 		}
 	}
-	return b.String() + "\n"
+	return b.String() + gone + "\n"
 }
 
 // Warning returns the text that shows a warning, without a final line end.

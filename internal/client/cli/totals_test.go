@@ -99,7 +99,9 @@ func TestStagesThatCombineRunsAreRefused(t *testing.T) {
 		"{name: a, sql: FROM input}, {sql: FROM input JOIN a USING (n)}":                               note.CombinesRuns,
 		"{name: a, sql: SELECT max(n) n FROM input}, {reads: input, sql: FROM input JOIN a USING (n)}": note.CombinesRuns,
 		"{sql: FROM input}, {name: a, repeat: {max_rounds: 2, stages: [{sql: FROM input}]}}":           note.CombinesRuns,
-		"{sql: FROM input WHERE n < year(now())}, {sql: SELECT count(*) FROM input}":                   note.CarriedClock,
+		"{sql: FROM input WHERE n < year(now())}":                                                      note.ClockCondition,
+		"{sql: 'SELECT n, now() t FROM input'}, {sql: FROM input WHERE n < year(t)}":                   note.ClockCondition,
+		"{sql: SELECT year(now()) n FROM input}, {sql: SELECT count(*) FROM input}":                    note.CarriedClock,
 	} {
 		w := newSerialWorld(t, map[string]string{"a.csv": salesOfRuns[0], "job.yaml": "source: {files: [a.csv]}\nstages: [" + stages + "]"})
 		args := w.words("run job.yaml -o out/")

@@ -78,13 +78,20 @@ func combinesRuns(n *node, reason string) error {
 }
 
 // addIncremental adds a query of an incremental job.
-func (b *builder) addIncremental(ctx context.Context, d *derive.Derivation) error {
+func (b *builder) addIncremental(ctx context.Context, d *derive.Derivation) (err error) {
 	n := b.last
+	n.clock, err = d.ClockUse(ctx, b.queries, b.input.clock.Columns)
+	if err != nil {
+		return err
+	}
 	if n.covers != newInput {
 		n.lasting = derive.Lasting(ctx, b.queries, d.Whole, d.BatchColumns, b.input.lasting)
 		return b.addDerived(ctx, d)
 	}
 	if d.Kind == derive.Direct || b.ignoresOrder() && d.OnlySorts(ctx, b.queries) {
+		if err := n.checkClockConditions(); err != nil {
+			return err
+		}
 		return b.addDerived(ctx, d)
 	}
 	c, reason, err := d.Carried(ctx, b.queries)
@@ -97,6 +104,17 @@ func (b *builder) addIncremental(ctx context.Context, d *derive.Derivation) erro
 		n.covers, n.lasting = allInput, c.Lasting(ctx, b.queries)
 	}
 	return b.addCarried(ctx, d, c)
+}
+
+// checkClockConditions refuses a stage that selects new records by the current time, either itself or by joining a
+// stage that does. The records' input would count as done, so a record that qualifies later would never be added.
+func (n *node) checkClockConditions() error {
+	for _, stage := range append(n.ancestors(), n) {
+		if stage.clock.Condition {
+			return processor.Refuse(note.ClockCondition.New("stage", stage.name))
+		}
+	}
+	return nil
 }
 
 // ignoresOrder reports whether the order of the current stage's records is irrelevant. That is the case if they go

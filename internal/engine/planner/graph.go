@@ -34,6 +34,8 @@ type node struct {
 	// lasting marks the columns whose values, once they appear in one run's result, appear in all later results;
 	// see derive.Lasting. It is set if the node's records are computed from totals.
 	lasting []bool
+	// clock describes how the stage's query depends on the current time. It is set only in an incremental job.
+	clock derive.ClockUse
 	// readers counts the reads of the node by later stages.
 	readers int
 	// round holds the stages of one round of a repeat, and until is the query that ends the repeat. The field

@@ -44,6 +44,25 @@ func (p *Plan) UsesTimeZone() (uses bool) {
 	return uses
 }
 
+// ClockUses reports whether a filter or a join condition depends on the current time, and which columns of the answer
+// do. The `given` argument says which columns of the input table were computed from the current time.
+func (p *Plan) ClockUses(table int, given []bool, isClock func(function string, arguments int) bool) (condition bool, columns []bool) {
+	reachesClock := func(trace func(*Uses)) (found bool) {
+		u := p.newUses(func(e object, _ []columnID) {
+			found = found || isClock(text(e, "name"), len(objects(e, "children")))
+		})
+		trace(u)
+		return found || slices.ContainsFunc(u.Read(table), func(i int) bool { return i < len(given) && given[i] })
+	}
+	for _, id := range p.root.out {
+		columns = append(columns, reachesClock(func(u *Uses) { u.column(id, demand{use: Copied}) }))
+	}
+	return p.root.has(func(o *operator) bool {
+		hasCondition := o.name == "FILTER" || text(o.node, "join_type") != ""
+		return hasCondition && reachesClock(func(u *Uses) { u.expressions(o) })
+	}), columns
+}
+
 // Lasting reports which columns of the answer are lasting. A set of columns is lasting if its rows never
 // disappear: once a run of an incremental job outputs a combination of their values, all later runs output it too.
 // The `given` argument says which columns of the input table are lasting. Lasting returns nil if a whole row may

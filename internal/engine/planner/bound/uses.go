@@ -111,16 +111,21 @@ func (u *Uses) rows(o *operator) {
 	case "INTERSECT", "EXCEPT", "RECURSIVE_CTE", "PIVOT", "GET":
 		u.computed(o.in)
 	default:
-		// Search all JSON fields for expressions, including fields that this package doesn't know.
-		for key, v := range o.node {
-			if key != "children" && key != "conditions" {
-				u.value(v, o.in, "")
-			}
+		u.expressions(o)
+	}
+}
+
+// expressions records the columns that an operator's own expressions and join conditions read.
+func (u *Uses) expressions(o *operator) {
+	// Search all JSON fields for expressions, including fields that this package doesn't know.
+	for key, v := range o.node {
+		if key != "children" && key != "conditions" {
+			u.value(v, o.in, "")
 		}
-		for _, e := range objects(o.node, "conditions") {
-			u.value(e["left"], o.children[0].out, "")
-			u.value(e["right"], o.children[1].out, "")
-		}
+	}
+	for _, e := range objects(o.node, "conditions") {
+		u.value(e["left"], o.children[0].out, "")
+		u.value(e["right"], o.children[1].out, "")
 	}
 }
 

@@ -29,6 +29,37 @@ func isClockCall(n node) bool {
 	return class(n) == "FUNCTION" && (duckdb.IsClock(functionName(n), arguments) || text(n, "schema") != "" && duckdb.IsClock(functionName(n), arguments+1))
 }
 
+// ClockUse describes how a query depends on the current time.
+type ClockUse struct {
+	// Condition means that a WHERE or join condition depends on the time.
+	Condition bool
+	// Columns marks the result columns that are computed from the time.
+	Columns []bool
+}
+
+// ClockUse traces the current time through the query, including its aliases and subqueries. The `given` argument
+// marks the input columns that an earlier query has computed from the time.
+func (of *Derivation) ClockUse(ctx context.Context, q Querier, given []bool) (use ClockUse, err error) {
+	if !of.ReadsClock && !slices.Contains(given, true) {
+		return use, nil
+	}
+	root, err := parseOne(ctx, q, of.Whole)
+	if err != nil {
+		return use, err
+	}
+	readsClock := isClock
+	if plan, err := (&deriver{q: q, columns: of.BatchColumns}).boundPlan(ctx, root); err == nil {
+		use.Condition, use.Columns = plan.ClockUses(inputNumber(root), given, duckdb.IsClock)
+		readsClock = isClockCall // the plan has shown whether a name such as localtime is a column
+	}
+	// Also search the conditions as they are written. A query over unknown columns has no plan, and tracing a plan
+	// skips lambdas and the arguments of table functions.
+	use.Condition = use.Condition || anywhere(root, func(n node) bool {
+		return anywhere(n["where_clause"], readsClock) || anywhere(n["condition"], readsClock)
+	})
+	return use, ctx.Err()
+}
+
 // callClocks rewrites clock keywords such as current_date as function calls. In the parse tree a keyword looks
 // like a column, so a condition that uses it couldn't skip files, for example. A keyword is rewritten only if
 // DuckDB's plan stays the same.

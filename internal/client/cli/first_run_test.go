@@ -1,0 +1,37 @@
+package cli
+
+import (
+	"testing"
+
+	"github.com/millrace/millrace/internal/contract/note"
+)
+
+func TestAnIncrementalConditionCannotReadTheClock(t *testing.T) {
+	needSQL(t)
+	w := newInProcessWorld(t, map[string]string{"a.csv": "id,ts\n1,2020-01-01\n2,2999-01-01\n", "l.csv": "k,localtime\n1,5\n"})
+	args := func(query string) []string {
+		return append(w.words("run --incremental -o out/ --overwrite"), query, "a.csv")
+	}
+	for _, query := range []string{
+		"FROM input WHERE ts < now()",
+		"FROM batch WHERE ts < current_date",
+		"FROM input LEFT JOIN 'l.csv' ON id = k AND ts < today()",
+		"SELECT id, age(ts) AS old FROM input WHERE old > INTERVAL 1 DAY",
+		"WITH c AS (SELECT current_date AS ts) FROM input JOIN c USING (ts)",
+		"FROM (SELECT *, ago(INTERVAL 1 DAY) AS t FROM input) JOIN 'l.csv' ON id = k WHERE ts < t",
+		"FROM input WHERE len([t FOR t IN [ts] IF t < now()]) > 0",
+	} {
+		t.Log(query)
+		w.provoke(args(query), note.ClockCondition)
+	}
+	for _, query := range []string{
+		"SELECT id, now() AS t FROM input JOIN 'l.csv' ON id = k WHERE localtime = 5",
+		"FROM (SELECT *, now() AS loaded_at FROM input) WHERE id > 0",
+	} {
+		w.want(w.run("", args(query)...), 0, "")
+	}
+	w.want(w.line("run 'SELECT id FROM input WHERE ts < now()' out"), 0, "id\n1\n")
+	// Each run filters all totals again, so a condition on totals may read the clock.
+	w.want(w.line("run --incremental --key k a.csv --sql 'SELECT ts, count(*) n FROM input GROUP BY ts' "+
+		"--sql 'SELECT n FROM input WHERE ts < now()'"), 0, "n\n1\n")
+}

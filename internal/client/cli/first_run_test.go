@@ -35,3 +35,23 @@ func TestAnIncrementalConditionCannotReadTheClock(t *testing.T) {
 	w.want(w.line("run --incremental --key k a.csv --sql 'SELECT ts, count(*) n FROM input GROUP BY ts' "+
 		"--sql 'SELECT n FROM input WHERE ts < now()'"), 0, "n\n1\n")
 }
+
+func TestAnIncrementalProgramMustDeclareItsOutput(t *testing.T) {
+	needSQL(t)
+	const count = " --sql 'SELECT count(*) n FROM input'"
+	for _, c := range []struct{ query, flag, value, want string }{
+		{count, "--columns", "'k VARCHAR, v INT'", "n\n2\n"},
+		{count, "--command-output lines", "", "n\n4\n"},
+		{"", "--output-format csv", "", "k,v\nx,1\ny,2\n"},
+	} {
+		w := newInProcessWorld(t, map[string]string{"in/a.csv": "k,v\nx,1\n", "p.sh": "touch called; cat $1"})
+		const run = "run --incremental --key k in -o all.csv --command 'sh p.sh {}' "
+		w.want(w.line(run+c.query), 1, "", "can't detect the format", c.flag)
+		w.change("test ! -e called")
+		declared := run + c.flag + " " + c.value + c.query
+		w.want(w.line(declared), 0, "")
+		w.write("in/b.csv", "k,v\ny,2\n")
+		w.want(w.line(declared), 0, "")
+		w.wantText("all.csv", c.want)
+	}
+}

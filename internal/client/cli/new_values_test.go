@@ -130,7 +130,7 @@ func TestRecordsAreKnownByTheValuesThatTheProgramGets(t *testing.T) {
 func TestTotalsFollowValues(t *testing.T) {
 	needSQL(t)
 	w := newWorld(t, valueFiles)
-	w.write("j.yaml", "source: {files: [u.txt]}\nstages: [{command: 'sh ./v.sh {}', command_options: {each_line: true}}, {sql: 'SELECT count(*) n FROM input'}]")
+	w.write("j.yaml", "source: {files: [u.txt]}\nstages: [{command: 'sh ./v.sh {}', command_options: {each_line: true, output_format: lines}}, {sql: 'SELECT count(*) n FROM input'}]")
 	for _, step := range []struct{ text, broken, flags, want string }{
 		{"a\nb\n", "", "", "2 n"}, {"a\nb\nc\nd\n", "c", "", "2 n"}, {"a\nb\nc\nd\n", "c", "--max-bad 1", "3 n"}, {"a\nb\nc\nd\n", "", "", "4 n"},
 	} {

@@ -49,7 +49,7 @@ func TestAColumnNamedLineIsAColumnOfTheOutput(t *testing.T) {
 	w := newInProcessWorld(t, map[string]string{"l.csv": "file,line\na.go,7\nb.go,7\nb.go,120\n"})
 	const job = `run --command 'cat {}' l.csv --sql "SELECT count(*) n FROM input WHERE line = '7'"`
 	w.want(w.line(job), 0, "n\n2\n")
-	w.want(w.line(job+" --incremental --key k"), 0, "n\n0\n", "takes the program's output as lines")
+	w.want(w.line(job+" --incremental --key k"), 1, "", "can't detect the format")
 	w.write("kept.yaml", `{source: {files: [l.csv]}, stages: [{name: kept, command: cat}, {reads: input, sql: "SELECT count(*) n FROM kept, input"}]}`)
 	w.want(w.line("run kept.yaml"), 0, "n\n12\n", "a kept table takes the program's output as lines")
 }

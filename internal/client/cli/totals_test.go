@@ -128,7 +128,7 @@ func TestTotalsAreNotSentAsMessages(t *testing.T) {
 func TestARetryAddsToTheCurrentTotals(t *testing.T) {
 	needSQL(t)
 	t.Parallel()
-	const program = "{command: 'sh check.sh {}', command_options: {each_line: true}}"
+	const program = "{command: 'sh check.sh {}', command_options: {each_line: true, output_format: lines}}"
 	for _, stages := range []string{
 		program + ", {sql: SELECT line FROM input GROUP BY line}",
 		"{sql: FROM input}, " + program + ", {sql: SELECT line FROM input GROUP BY line HAVING count(*) = 1}",

@@ -53,7 +53,9 @@ var (
 	MixedOutputs = row("mixed_outputs", Warning,
 		"all runs are read as lines: some print JSON or CSV, but $output is neither, and begins with $start ($1 after the command confirms that)", printsLines)
 	OutputStaysLines = row("output_stays_lines", Warning,
-		"$reader takes the program's output as lines: if it is JSON, or CSV with a header, add $flags; otherwise add --command-output lines")
+		"$reader takes the program's output as lines: "+declareOutput)
+	OutputNeedsFormat = row("output_needs_format", Error,
+		"an incremental job can't detect the format of a program's output, because it never sees all of it: "+declareOutput)
 	UnplannedAsync = row("unplanned_async", Warning,
 		"$function turned out to be async after the job was planned, so each running call takes a process: with --threads, they share one")
 	NotKeptWarm = row("not_kept_warm", Warning,
@@ -98,6 +100,8 @@ var (
 	adoptOutput   = setBy("sink.$sink.if_exists", "append", "append", "true")
 	rebuildOutput = deleting(setBy("sink.$sink.if_exists", "overwrite", "overwrite", "true"))
 )
+
+const declareOutput = "if it is JSON or CSV with a header, add $flags; otherwise add --command-output lines"
 
 const rebuilds = ", which deletes all its rows and builds it from the input that exists now"
 

@@ -159,19 +159,20 @@ func (b *builder) addRowByRow(ctx context.Context, d *derive.Derivation) (added 
 	return true, b.answer(query, nil, b.last.derived, "")
 }
 
-// noteLines warns if a program's text is treated as lines, where an ordinary job would guess its format. The note
+// checkLines warns if a program's text is treated as lines, where an ordinary job would guess its format. It refuses
+// the job if only --incremental prevents the guess, because the result would differ from a plain run's. The note
 // suggests the given flags.
-func (b *builder) noteLines(flags string) {
-	reader := ""
+func (b *builder) checkLines(flags string) error {
 	switch {
-	case b.spec.GetFollow() != nil, b.spec.GetIncremental():
-		reader = "a stream or an incremental job"
+	case !b.flow.undeclared:
+	case b.spec.GetFollow() != nil:
+		b.addNote(note.OutputStaysLines.New("reader", "a stream", "flags", flags))
 	case b.inRound, b.next == asTable:
-		reader = "an iteration or a kept table"
+		b.addNote(note.OutputStaysLines.New("reader", "an iteration or a kept table", "flags", flags))
+	case b.spec.GetIncremental():
+		return processor.Refuse(note.OutputNeedsFormat.New("flags", flags))
 	}
-	if reader != "" && b.flow.undeclared {
-		b.addNote(note.OutputStaysLines.New("reader", reader, "flags", flags))
-	}
+	return nil
 }
 
 // settlePrinted converts a program's text to records with columns that are known at planning time. These are the
@@ -203,7 +204,7 @@ func (b *builder) fitPrinted(ctx context.Context) error {
 	to := b.spec.GetSink()
 	if p == nil {
 		if source.FormatCalled(cmp.Or(to.GetExtension(), to.GetFiles().GetExtension())) == pb.Format_FORMAT_CSV {
-			b.noteLines("--columns")
+			return b.checkLines("--columns")
 		}
 		return nil
 	}
@@ -230,11 +231,10 @@ func (b *builder) printForSink(want pb.Format, name string, isJoined bool) error
 	keepsText := !p.isTagged() && cmp.Or(to.GetFormat(), p.format) == pb.Format_FORMAT_UNSPECIFIED
 	grows := b.spec.GetIncremental() && to.GetExtension() != "" && want == pb.Format_FORMAT_CSV
 	switch {
-	// Keep the text as lines when appending to a file, because the client couldn't tell whether the new text
+	// Text of an unknown format can't be appended to a CSV file, because the client couldn't tell whether the new text
 	// begins with a header.
 	case grows && keepsText:
-		b.noteLines("--output-format csv")
-		return nil
+		return b.checkLines("--output-format csv")
 	case grows && delimiter != 0:
 		return processor.Fatal("an incremental job can't add a program's table to a %s file: use .csv, .json or a folder", name)
 	case b.spec.GetFollow() != nil, keepsText && !isJoined:

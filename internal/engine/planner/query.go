@@ -180,8 +180,8 @@ func (b *builder) queryable(ctx context.Context) error {
 	case b.flow.printed != nil:
 		return b.settlePrinted(ctx)
 	case b.flow.format == pb.Format_FORMAT_LINES:
-		b.noteLines("--columns")
 		b.flow.columns = format.LineColumns()[:1]
+		return b.checkLines("--columns")
 	case len(b.flow.columns) > 0:
 	case b.spec.GetFollow() != nil && !b.isOneBatch():
 		return errStreamNeedsColumns("a query or an output with types needs the columns of the program or function before it, which a stream can't infer")

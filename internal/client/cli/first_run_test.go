@@ -55,3 +55,28 @@ func TestAnIncrementalProgramMustDeclareItsOutput(t *testing.T) {
 		w.wantText("all.csv", c.want)
 	}
 }
+
+func TestIncrementalRowsCannotGoToOneBinaryFile(t *testing.T) {
+	needSQL(t)
+	w := newInProcessWorld(t, map[string]string{"in/a.csv": "n\n1\n", "p.sh": "touch called; cat $1", "out/old.txt": "old\n"})
+	const run = "run --incremental --key k in --command 'sh p.sh {}' --columns 'n INT' "
+	refusal := w.provoke(w.words(run+"-o all.parquet"), note.RowsNeedFolder)
+	for _, flags := range []string{
+		"-o all.arrow", "-o all.parquet --row-group-size 5000000", "-o all.txt --output-format table",
+		"-o all.parquet --sql 'SELECT DISTINCT n FROM input'",
+	} {
+		w.provoke(w.words(run+flags), note.RowsNeedFolder)
+	}
+	w.change("test ! -e called")
+	for _, name := range []string{"in/b.csv", "in/c.csv"} {
+		w.write(name, "n\n2\n")
+		w.follow(w.words(run), refusal, 0, followed{choice: "all/*.parquet"})
+		w.output(w.line("run --incremental --key printed 'FROM input' in --output-format parquet"))
+		for _, file := range []string{"sum.parquet", "sum.arrow"} {
+			w.want(w.line("run --incremental 'SELECT sum(n)::INT n FROM input' in --key "+file+" -o "+file), 0, "")
+		}
+	}
+	for _, output := range []string{"all", "sum.parquet", "sum.arrow"} {
+		w.want(w.line("run 'SELECT sum(n) n FROM input' "+output), 0, "n\n5\n")
+	}
+}

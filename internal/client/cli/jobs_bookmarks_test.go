@@ -96,7 +96,7 @@ func TestIncrementalRunsIntoOneFile(t *testing.T) {
 	args := func(file string) []string {
 		return w.words("run --incremental 'FROM input' in --key " + file + " --output=" + file)
 	}
-	for _, file := range []string{"all.csv", "all.tsv.gz", "all.parquet"} {
+	for _, file := range []string{"all.csv", "all.tsv.gz", "all.jsonl"} {
 		w.want(w.run("", args(file)...), 0, "")
 	}
 	w.write("in/2.csv", "n\n2\n")
@@ -106,8 +106,9 @@ func TestIncrementalRunsIntoOneFile(t *testing.T) {
 		w.want(w.run("", args(file)...), 0, "", "nothing new")
 		w.want(w.run("", "run", "FROM input", file), 0, "n\n1\n2\n")
 	}
-	w.follow(args("all.parquet"), w.provoke(args("all.parquet"), note.FileCannotGrow), 0, followed{choice: "new.parquet"})
-	w.want(w.run("", "run", "FROM input", "*.parquet"), 0, "n\n1\n2\n")
+	asCSV := append(args("all.jsonl"), "--output-format=csv", "--if-changed=keep")
+	w.follow(asCSV, w.provoke(asCSV, note.FileCannotGrow), 0, followed{choice: "new.csv"})
+	w.wantText("new.csv", "n\n2\n")
 
 	w.write("in/3.csv", "n\n3\n")
 	w.write("all.csv", "n\n1\n2\n9\n")

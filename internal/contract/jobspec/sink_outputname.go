@@ -170,6 +170,16 @@ func WantsPieces(to *pb.Sink) bool {
 	return to.GetExtension() == PiecesExtension && to.GetFormat() == pb.Format_FORMAT_ARROW
 }
 
+// RecordsExtension is the sink.extension by which the client of an incremental job says that it encodes Arrow records
+// as one file that can't be appended to.
+const RecordsExtension = ".arrow"
+
+// SavesBinaryFile reports whether the client of an incremental job saves the result in a file to which later runs
+// can't add rows.
+func SavesBinaryFile(to *pb.Sink) bool {
+	return WantsPieces(to) || to.GetExtension() == RecordsExtension
+}
+
 // NotParquet is the error of a job that has options for Parquet, but writes another format.
 const NotParquet = "--compression and --row-group-size are for Parquet output (-o out.parquet, or --output-format parquet). " +
 	"To compress text, use a name such as -o out.csv.gz or -o 'out/*.csv.zst'. The input's compression is detected, or set with --input-compression"

@@ -180,6 +180,9 @@ func (b *builder) draftCarried() error {
 		}
 	}
 	if !d.ReplacesResult {
+		if jobspec.SavesBinaryFile(b.spec.GetSink()) {
+			return processor.Refuse(note.RowsNeedFolder.New())
+		}
 		return nil
 	}
 	// Check the time zone too, because a different zone counts as a changed query.

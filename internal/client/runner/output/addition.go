@@ -14,7 +14,6 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/location"
-	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/contract/note"
 )
 
@@ -79,7 +78,7 @@ func (w *Writer) Continue(b *pb.JobBookmark) error {
 	case a.kept.Bytes == 0, b.GetNothingNew():
 	case a.kept.Format != w.Format:
 		return a.cannotGrow("it has another format")
-	case w.Format == Table || formats.Of(parseFormat(w.Format)).Binary():
+	case !w.canAppend():
 		return a.cannotGrow("only a folder can take more rows in the format " + w.Format)
 	}
 	if b.GetNothingNew() {

@@ -40,6 +40,11 @@ func FolderFormats() (names []string) {
 // HoldsMetadata reports whether the writer's format can hold metadata beside the records.
 func (w *Writer) HoldsMetadata() bool { return formats.Of(parseFormat(w.Format)).Metadata }
 
+// canAppend reports whether rows can be appended to a finished file in the writer's format.
+func (w *Writer) canAppend() bool {
+	return w.Format != Table && !formats.Of(parseFormat(w.Format)).Binary()
+}
+
 // parseFormat converts a name such as "csv" to a pb.Format. It returns FORMAT_UNSPECIFIED for an unknown
 // name.
 func parseFormat(name string) pb.Format {
@@ -100,8 +105,14 @@ func (w *Writer) Prepare(spec *pb.JobSpec, functions *function.Registry) error {
 		return nil // no format is needed: the last stage's output is copied unchanged
 	}
 	SetJobFormat(spec, w.formatToProduce(last))
+	// The planner refuses an incremental job that would add rows to a binary file, before any of the user's code runs.
+	// It recognizes that file by the extension, so a result for standard output must have none.
+	printsIncrement := spec.GetIncremental() && w.file == nil
+	if spec.GetIncremental() && w.file != nil && !w.canAppend() {
+		spec.Sink.Extension = jobspec.RecordsExtension
+	}
 	// Larger row groups than the default need the rows of several batches, so the client encodes them itself.
-	if w.Format == Parquet && w.parquet.GetRowGroupSize() <= format.RowGroupRows {
+	if w.Format == Parquet && w.parquet.GetRowGroupSize() <= format.RowGroupRows && !printsIncrement {
 		spec.Sink.Extension = jobspec.PiecesExtension
 	} else {
 		spec.Sink.Parquet = nil

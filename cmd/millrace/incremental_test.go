@@ -129,7 +129,7 @@ func TestIncrementalRefusals(t *testing.T) {
 	for args, said := range map[string]string{
 		"- -o out/":                        "can't tell what is new",
 		"in --follow -o out/":              "not streams",
-		"in -o all.csv":                    "--key",
+		"in -o -":                          "--key",
 		"in -o in/ --append":               "lies in the output folder",
 		". -o in/ --overwrite":             "holds files of the input",
 		"in -o ./":                         "which is in the output folder",

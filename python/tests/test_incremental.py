@@ -68,6 +68,21 @@ def test_a_corrected_file_replaces_its_rows(place):
     assert numbers(folder) == [1, 30]
 
 
+def test_an_output_file_needs_no_key(place):
+    client, folder = place
+    data = client.read(folder / "in", incremental=True)
+    file = folder / "all.csv"
+    for n in (1, 2):
+        (folder / f"in/{n}.csv").write_text(f"n\n{n}\n")
+        data.write(file)
+    assert file.read_text() == "n\n1\n2\n"
+    file.unlink()
+    with pytest.raises(mill.JobError, match="was deleted"):
+        data.write(file)
+    data.write(file, mode="overwrite")
+    assert file.read_text() == "n\n1\n2\n"
+
+
 def test_a_key_gives_each_record_to_one_frame(place):
     client, folder = place
     data = client.read(folder / "in", incremental=True, key=folder.name)

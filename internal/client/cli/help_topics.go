@@ -103,8 +103,8 @@ after a failure or an interruption. In a script, --key makes the same command
 safe to repeat.
 
 With --incremental, a run reads only what is new, and adds to the output. A
-bookmark in your state folder says what is done. A folder, a table or a topic
-names its bookmark; any other output needs --key.
+bookmark in your state folder says what is done. A file, a folder, a table or a
+topic names its bookmark; any other output needs --key.
 
   # Run a job file; even after a crash, the same command continues it
   millrace run job.yaml --key report-2026-05`

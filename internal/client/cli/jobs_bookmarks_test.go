@@ -125,6 +125,33 @@ func TestIncrementalRunsIntoOneFile(t *testing.T) {
 	}
 }
 
+func TestAnOutputFileNamesItsBookmark(t *testing.T) {
+	for _, start := range []string{"run", "submit --wait"} {
+		t.Run(start, func(t *testing.T) {
+			c := newWorld(t, map[string]string{"in/1.txt": "a\n", "out/old.txt": "old\n"}).cluster()
+			c.worker("w")
+			c.env = c.client().Env
+			args := func(file string) []string {
+				return append(c.words(start+" --incremental --command cat in"), "--output="+file)
+			}
+			c.provoke(args("out/old.txt"), note.FileNeedsRebuild)
+			c.want(c.run("", args("all.txt")...), 0, "")
+			c.write("in/2.txt", "b\n")
+			c.want(c.run("", args(filepath.Join(c.dir, "all.txt"))...), 0, "")
+			c.wantText("all.txt", "a\nb\n")
+			for other, damage := range map[string]string{"out/all.txt": "rm all.txt", "b.txt": ": >all.txt", "c.txt": "echo x >>all.txt"} {
+				c.change(damage)
+				refusal := c.provoke(args("all.txt"), note.FileNeedsRebuild)
+				c.follow(args("all.txt"), refusal, 0, followed{choice: other})
+				c.wantText(other, "a\nb\n")
+				c.want(c.run("", append(args("all.txt"), refusal.Remedies[1].Flags...)...), 0, "")
+				c.want(c.run("", args("all.txt")...), 0, "", "nothing new")
+				c.wantText("all.txt", "a\nb\n")
+			}
+		})
+	}
+}
+
 func TestARetryAddsToOneFileAfterLaterRuns(t *testing.T) {
 	for _, start := range []string{"run", "submit --wait"} {
 		t.Run(start, func(t *testing.T) {

@@ -195,6 +195,9 @@ var (
 	FileCannotGrow = row("file_cannot_grow", Error,
 		"the new rows can't be added to $file, because $reason: move it away or choose another $1 for them, "+
 			"or run once with $2"+rebuilds, otherOutput, deleting(option("overwrite", "true")))
+	FileNeedsRebuild = row("file_needs_rebuild", Error,
+		"--incremental can't continue $file, because $reason: choose another $1, for which all input is read again, "+
+			"or run once with $2"+rebuilds, otherOutput, deleting(option("overwrite", "true")))
 	RowsNeedFolder = row("rows_need_folder", Error,
 		"later runs with --incremental could not add their rows to a single file of this format: "+
 			"choose a folder as $1, such as 'out/*.parquet', or a .csv or .jsonl file", otherOutput)

@@ -8,6 +8,7 @@ import (
 	"github.com/spf13/cobra"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/client/runner/output"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 )
 
@@ -55,13 +56,16 @@ func (f *Flags) takeIfChanged(job *Job) {
 
 // TakeKey handles the value of --key. If the job can have a bookmark, TakeKey uses the key as the bookmark's name,
 // and returns "". For any other job, it returns the key unchanged. A temporary key is never used as a bookmark's
-// name.
+// name. If nothing else names the bookmark, it is named after the job's output file.
 func (j *Job) TakeKey(key string, isTemporary bool) string {
 	if !repeats(j.Spec) {
 		return key
 	}
 	if key != "" && !isTemporary {
 		j.Spec.Bookmark = key
+	}
+	if j.Spec.GetBookmark() == "" && j.OutputFile != "" {
+		j.Spec.Bookmark = output.BookmarkName(j.OutputFile)
 	}
 	return ""
 }

@@ -10,11 +10,14 @@ import (
 	"hash"
 	"io"
 	"io/fs"
+	"net/url"
+	"unicode/utf8"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/storage/bookmark"
 )
 
 // An incremental job appends to its output file in two steps. It first replaces the file with a longer one. It
@@ -22,6 +25,16 @@ import (
 // undo file exists next to the output. After a crash, the undo file tells the next run which part of the output
 // was committed. If the output doesn't match the receipt and has no undo file, the job assumes that the user wrote
 // the file, and refuses to change it.
+
+// BookmarkName returns the name of the bookmark for an output file whose job has no --key. The name is the file's
+// absolute path, so that it is the same in any working directory.
+func BookmarkName(path string) string {
+	abs, _ := location.Abs(path) // empty without a working directory, in which case the job needs a key
+	if !utf8.ValidString(abs) {
+		return url.PathEscape(abs)
+	}
+	return location.Redacted(abs)
+}
 
 // receipt describes a version of an output file. It is zero for a missing file.
 type receipt struct {
@@ -41,6 +54,9 @@ type addition struct {
 	draft
 	path       string // as the user typed it
 	startsOver bool
+	// namesBookmark means that the bookmark is named after the file, which must therefore contain the result of all
+	// runs. With a --key, the user may instead move the file away between runs.
+	namesBookmark bool
 
 	committed receipt // the version of the file that the bookmark has recorded
 	found     string  // the checksum of the file that the draft replaces
@@ -64,13 +80,17 @@ func (w *Writer) Continue(b *pb.JobBookmark) error {
 		return nil
 	}
 	a := &addition{draft: w.file.draft, path: w.file.path, startsOver: b.GetStartsOver()}
+	a.namesBookmark = bookmark.PrefixOf(b.GetId()) == bookmark.Prefix(BookmarkName(a.path))
 	// Ignore the error. A receipt from another kind of client is left empty, and so matches no file.
 	_ = json.Unmarshal(b.GetReceipt(), &a.committed)
 	if err := a.findKept(); err != nil {
 		return err
 	}
 	a.written.Format = w.Format
+	isGone := a.found == "" && a.committed.Bytes > 0 && !a.startsOver
 	switch {
+	case isGone && a.namesBookmark:
+		return a.needsRebuild("it was deleted or emptied after the last run")
 	case b.GetReplacesResult():
 		a.kept = receipt{}
 	case a.kept.Bytes == 0 && a.committed.Bytes > 0:
@@ -192,7 +212,7 @@ func (a *addition) skipHeader(p []byte) ([]byte, error) {
 		if a.kept.Header == "" {
 			return append(header, p...), nil
 		} else if a.kept.Header != a.written.Header {
-			return nil, a.cannotGrow("they have other columns")
+			return nil, a.cannotGrow("the columns have changed")
 		}
 	}
 	return p, nil
@@ -210,9 +230,21 @@ func (a *addition) commit() (_ int64, err error) {
 	return a.written.Bytes - a.kept.Bytes, err
 }
 
-func (a *addition) differs() error { return conflict(note.FileDiffers.New("file", a.path)) }
+func (a *addition) differs() error {
+	if a.namesBookmark {
+		return a.needsRebuild("it was written or changed by something other than this job's earlier runs")
+	}
+	return conflict(note.FileDiffers.New("file", a.path))
+}
+
+func (a *addition) needsRebuild(reason string) error {
+	return conflict(note.FileNeedsRebuild.New("file", a.path, "reason", reason))
+}
 
 func (a *addition) cannotGrow(reason string) error {
+	if a.namesBookmark {
+		return a.needsRebuild(reason)
+	}
 	return conflict(note.FileCannotGrow.New("file", a.path, "reason", reason))
 }
 

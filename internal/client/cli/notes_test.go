@@ -440,3 +440,13 @@ func TestALargeJobGetsAdvice(t *testing.T) {
 	w := newWorld(t, map[string]string{"job.yaml": "source: {records: [" + strings.Repeat("a", 100_000) + "]}\nstages: [{command: grep b}]\nretries: 0\n"})
 	w.want(w.run("", "run", "job.yaml"), 1, "", "--ok-exit")
 }
+
+func TestTheAdviceToCompactAFolderKeepsItsPartitions(t *testing.T) {
+	needSQL(t)
+	w := newInProcessWorld(t, map[string]string{"lake/k=a/1.csv": "n\n1\n", "lake/k=a/2.csv": "n\n2\n"})
+	const run = "run 'FROM input' lake --overwrite "
+	w.want(w.line(run+"-o lake"), 1, "", "a new one with --single")
+	w.want(w.line(run+"-o lake --partition-by k"), 1, "", "a new one with the same --partition-by")
+	w.want(w.line(run+"-o new --partition-by k"), 0, "")
+	w.change(`test "$(echo $(cat new/k=a/*))" = 'n 1 2'`)
+}

@@ -224,8 +224,12 @@ func (f *layout) taken(name string) error {
 }
 
 func (f *layout) holdsInput(input string) error {
+	flag := "--single"
+	if len(f.partitionBy) > 0 {
+		flag = "the same --partition-by"
+	}
 	return processor.Fatal("the output folder %s holds %s, which is input: overwriting would remove it; name another folder. "+
-		"To compact a folder, write a new one with --single, copy any %s* file into it, and then swap the two", f.path, input, source.BookmarkPrefix)
+		"To compact a folder, write a new one with %s, copy any %s* file into it, and then swap the two", f.path, input, flag, source.BookmarkPrefix)
 }
 
 // names gives the files numbered names, unless they are named after their inputs. In the returned map, each file's

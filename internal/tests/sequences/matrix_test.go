@@ -49,6 +49,7 @@ var allowedRefusals = []refusal{
 	{`^(parquet|bucket|url|list) .* follow$`, `reads only local files|can't be followed|not streams`, "only local text grows"},
 	{` top .* follow$`, `a stream has no end`, "a stream has no last row to sort by"},
 	{` file follow$`, `can't write just the file`, "a stream can't finish one file"},
+	{` (filter|program|python) file incremental$`, `could not add their rows`, "rows can't be added to a Parquet file"},
 }
 
 // Every input has these records.

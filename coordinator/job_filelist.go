@@ -34,7 +34,6 @@ func (l *leader) advisedView(id plan.JobID) (func() *pb.Job, error) {
 			// Ignore the error: readSpec still returns the spec, without its large fields.
 			spec, _ := l.readSpec(l.ctx, ref)
 			f.Notes = note.Add(f.Notes, advice.ForFailure(f, spec)...)
-			f.Notes = note.Add(f.Notes, advice.ForFailedIncrement(f, spec))
 			if !l.c.config.InProcessWorker && view.State == pb.JobState_JOB_STATE_FAILED {
 				f.Notes = note.Add(f.Notes, advice.ForCluster(view, spec)...)
 			}

@@ -84,7 +84,7 @@ func runsHint(line string, runs jobspec.Runs) *pb.Note {
 
 // ForFailure returns the hints for a failed job. They apply regardless of which client started the job.
 func ForFailure(f *pb.Failure, spec *pb.JobSpec) []*pb.Note {
-	return note.Add(nil, failureHint(f, spec), outputHint(f, spec), formatHint(f, spec))
+	return note.Add(nil, failureHint(f, spec), outputHint(f, spec), formatHint(f, spec), rebuildHint(f, spec))
 }
 
 // failureHint suggests what to do after a job has failed, such as adding --max-bad. It returns nil if it

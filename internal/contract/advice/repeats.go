@@ -37,10 +37,10 @@ func recomputes(r *pb.Remedy) bool {
 	return slices.Contains(r.GetFlags(), "--overwrite=true") || slices.Contains(r.GetFlags(), "--if-changed=replace")
 }
 
-// ForFailedIncrement returns the caution of ForRebuild if a failure recommends --overwrite, and otherwise nil. It
+// rebuildHint returns the caution of ForRebuild if a failure recommends --overwrite, and otherwise nil. It
 // searches the message because rare errors, such as a damaged bookmark, have no structured remedies. A failed
 // program doesn't count, since the flag may be one of its own arguments.
-func ForFailedIncrement(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
+func rebuildHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 	if !strings.Contains(f.GetMessage(), "--overwrite") || strings.Contains(f.GetMessage(), note.CommandLabel) {
 		return nil
 	}

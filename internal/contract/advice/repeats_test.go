@@ -33,7 +33,7 @@ func TestAllAdviceToRecomputeWarnsOfRepeatedCalls(t *testing.T) {
 			note.CommandLabel + `"sync --overwrite" failed`:    false,
 			"the disk is full":                                 false,
 		} {
-			if got := ForFailedIncrement(&pb.Failure{Message: message}, spec); note.RepeatsCalls.Is(got) != (warns && advises) {
+			if got := rebuildHint(&pb.Failure{Message: message}, spec); note.RepeatsCalls.Is(got) != (warns && advises) {
 				t.Errorf("%v: %q has the hint %v", spec, message, got)
 			}
 		}

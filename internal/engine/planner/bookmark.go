@@ -135,7 +135,7 @@ func (p *planner) planNothing(ctx context.Context) (err error) {
 	lacksTable := p.plan.GetOutputTable() != nil && p.plan.GetOutputTable().GetId() == ""
 	// A folder's success mark follows the exit status, also if the run has nothing else to commit.
 	hasStaleMark := p.spec.GetSink().GetFiles() != nil && d.Head.GetIncomplete() != p.plan.GetLeavesInput()
-	hasAccepted := p.changedQuery || p.increment.acceptsMissing || p.increment.hasChangedTable
+	hasAccepted := p.changedQuery || p.increment.mustCommit
 	needsCommit := d.HasEdits() || hasAccepted || adopts || hasStaleMark
 	// A command that has made none of the named outputs doesn't bind later runs, so a typo in it can be corrected.
 	if jobspec.PublishesOutputs(p.realSpec()) && len(d.Head.GetDefinition()) == 0 {

@@ -113,7 +113,7 @@ func (p *planner) compareTables(ctx context.Context) error {
 		}
 		if p.remember("the table "+t.GetName(), versions.String()) == otherValue {
 			p.addNote(note.TableChanged.New("name", t.GetName()))
-			p.increment.hasChangedTable = true
+			p.increment.mustCommit = true
 		}
 		all = append(all, versions.String())
 	}
@@ -129,8 +129,7 @@ func (p *planner) compareTables(ctx context.Context) error {
 // receive beside their input.
 func (p *planner) lookupTables(ctx context.Context) ([]*workpb.Table, error) {
 	tables := slices.Clone(p.tables)
-	runsCode := func(s *pb.Stage) bool { return s.GetSql() == "" && s.GetRepeat() == nil }
-	if !slices.ContainsFunc(jobspec.Stages(p.spec), runsCode) {
+	if !slices.ContainsFunc(jobspec.Stages(p.spec), jobspec.RunsUsersCode) {
 		return tables, nil
 	}
 	for _, t := range p.named {

@@ -28,11 +28,9 @@ type increment struct {
 	earlier *workpb.Plan               // see describe.Request.Earlier
 	carried *bookmarkpb.CarriedQueries // the queries whose state earlier runs have saved
 	listed  []string                   // the paths of the source's new fragments, as they were listed
-	// acceptsMissing means that the commit records that the user has moved part files on purpose.
-	acceptsMissing bool
-	// hasChangedTable means that a lookup table has changed. Even an idle run commits that, so that it is noted once.
-	hasChangedTable bool
-	definitions     []string // see connector.FileIncrement.Definitions
+	// mustCommit means that even a run without new input commits, to record moved part files or a changed lookup table.
+	mustCommit  bool
+	definitions []string // see connector.FileIncrement.Definitions
 }
 
 // openIncrement reads the bookmark's data that an incremental job needs. It comes from earlier runs, or from the

@@ -83,7 +83,7 @@ func (p *planner) noteMissing(missing []string) bool {
 	}
 	p.addNote(note.PartsGone.New("part", lastOf(missing)))
 	if p.ifChanged(pb.IfChanged_IF_CHANGED_KEEP) {
-		p.increment.acceptsMissing = true
+		p.increment.mustCommit = true
 		return false
 	}
 	delete(p.bookmark.Definition, entry)

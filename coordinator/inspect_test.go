@@ -103,7 +103,7 @@ func TestFiltersOfJobs(t *testing.T) {
 		bad := w.submit("", allowBadRecords).Id
 		f.credit(2)
 		f.plan(planOf(1))
-		f.setAside(f.grant(), 1, "one")
+		f.deadLetter(f.grant(), 1, "one")
 		unnamed := func(s *pb.JobSpec) { s.Name = "" }
 		_, err := w.client.Cancel(w.ctx, w.submit("", unnamed).Id, "")
 		must.OK(w, err)
@@ -163,7 +163,7 @@ func TestAPageGetsNoSecret(t *testing.T) {
 			f := w.attach("w", 1)
 			f.credit(3)
 			f.plan(planOf(2))
-			f.setAside(f.grant(), 1, secret)
+			f.deadLetter(f.grant(), 1, secret)
 			o := outcome(f.grant(), "")
 			o.Class, o.Failure = pb.OutcomeClass_OUTCOME_CLASS_FATAL, &pb.Failure{Message: "wrong key " + secret}
 			f.report(o)

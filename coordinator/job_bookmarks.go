@@ -72,7 +72,7 @@ func (l *leader) removeJobsOf(id string) error {
 	return nil
 }
 
-// dropRecords is like order, for a request that deletes the records that a job has set aside. If the job is done, its
+// dropRecords is like order, for a request that deletes the records that a job has dead-lettered. If the job is done, its
 // bookmark then stops waiting for them.
 func (s *jobService) dropRecords(ctx context.Context, name string, event func(plan.JobID) ledger.Event) error {
 	l, id, err := s.c.jobOf(ctx, name, toChange)

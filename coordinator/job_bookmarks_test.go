@@ -101,7 +101,7 @@ func TestARunContinuesAnUnfinishedJobWithNewVariables(t *testing.T) {
 		f.plan(planOf(1))
 		f.done(f.grant(), "z")
 		notes := w.waitForState(second.Id, pb.JobState_JOB_STATE_DONE).Notes
-		if note.ContinuedJob.In(notes) == nil || note.EarlierSetAside.In(notes) == nil {
+		if note.ContinuedJob.In(notes) == nil || note.EarlierDeadLetters.In(notes) == nil {
 			t.Errorf("the notes don't report the earlier job and its bad record: %v", notes)
 		}
 	})

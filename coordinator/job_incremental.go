@@ -77,7 +77,7 @@ func (l *leader) describeEarlier(view *pb.Job, sj *state.Job) {
 	case earlier.Resumable && view.Failure != nil && earlier.Ended == sj.Ended:
 		view.Failure.Message = "job " + view.EarlierJob + ", which this run has continued, failed again: " + view.Failure.Message
 	case earlier.Phase == state.PhaseDone && earlier.HasBadRecords():
-		view.Notes = append(view.Notes, note.EarlierSetAside.New("job", view.EarlierJob))
+		view.Notes = append(view.Notes, note.EarlierDeadLetters.New("job", view.EarlierJob))
 	}
 }
 

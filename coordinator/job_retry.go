@@ -182,7 +182,7 @@ func (l *leader) reopen(sj *state.Job, c *change) (*pb.RetryJobResponse, error) 
 		replaces := sj.Combines() && !sj.Incremental() && !keepsNamedFiles(sj, spec)
 		response.Whole = response.GetFolder() != "" && replaces
 		for _, g := range sj.Before.Stages {
-			response.Records += g.Total().AsideSum.GetRecordsSkipped()
+			response.Records += g.Total().DeadLetterSum.GetRecordsSkipped()
 		}
 	}
 	return response, err
@@ -207,7 +207,7 @@ func checkRepair(sj *state.Job) error {
 		return nil
 	}
 	return rpc.Errorf(api.Conflict, "a retry would write the job's whole result again, because the job combines batches, but %s: "+
-		"run the records that were set aside as a new job", obstacle)
+		"run the records that were sent to the dead letters as a new job", obstacle)
 }
 
 // keepsNamedFiles reports whether a retry reruns a stage that writes one named output file per item, and has

@@ -392,7 +392,7 @@ func (s *jobService) ReadResult(r *pb.ReadResultRequest, stream grpc.ServerStrea
 	return l.readFile(ctx, id, r, stream.Send)
 }
 
-// ReadDeadLetters streams the records that a job has set aside.
+// ReadDeadLetters streams the records that a job has dead-lettered.
 func (s *jobService) ReadDeadLetters(r *pb.ReadDeadLettersRequest, stream grpc.ServerStreamingServer[pb.ReadDeadLettersResponse]) error {
 	ctx := allowingStale(stream.Context(), r.GetAllowStale())
 	l, id, err := s.c.jobOf(ctx, r.GetId(), toRead)

@@ -102,7 +102,7 @@ func (s *scrape) addStream(id string, f ledger.StreamFigures) {
 	s.add("stream_failed", "Whether a stream has failed, and no job has continued it.", oneIf(f.Failed), "id", id)
 	s.add("stream_lag_seconds", "How far a stream's results are behind its input.", f.Lag.Seconds(), "id", id)
 	s.add("stream_late_records_total", "Records that came after their window had closed.", float64(f.Late), "id", id)
-	s.add("stream_dead_letters_total", "Records that a stream has set aside.", float64(f.SetAside), "id", id)
+	s.add("stream_dead_letters_total", "Records that a stream has sent to the dead letters.", float64(f.DeadLetters), "id", id)
 }
 
 func (s *scrape) addJobs(f ledger.Figures) {

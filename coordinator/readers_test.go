@@ -46,7 +46,7 @@ func (w *world) runLargeJob(f *fakeWorker) (id string) {
 	for i := range largeBatches {
 		f.report(f.stored(leases[2*i], largeOutput))
 		f.ack()
-		f.setAside(leases[2*i+1], 2*i, largeOutput, largeOutput)
+		f.deadLetter(leases[2*i+1], 2*i, largeOutput, largeOutput)
 	}
 	broken := outcome(leases[2*largeBatches], "")
 	broken.Class = pb.OutcomeClass_OUTCOME_CLASS_BAD_DATA
@@ -54,7 +54,7 @@ func (w *world) runLargeJob(f *fakeWorker) (id string) {
 	f.ack()
 	// Answer the lease for bisection without any cuts, so the batch can't be split.
 	f.done(f.grant(), "")
-	f.setAside(f.grant(), 2*largeBatches, "breaks the stage")
+	f.deadLetter(f.grant(), 2*largeBatches, "breaks the stage")
 	w.waitForState(job.GetId(), pb.JobState_JOB_STATE_PARTIAL)
 	return job.GetId()
 }

@@ -20,8 +20,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-// setAside reports a lease as done, with the given records as dead letters. The letters' offsets start at n.
-func (f *fakeWorker) setAside(l *workpb.Lease, n int, records ...string) {
+// deadLetter reports a lease as done, with the given records as dead letters. The letters' offsets start at n.
+func (f *fakeWorker) deadLetter(l *workpb.Lease, n int, records ...string) {
 	f.Helper()
 	o := outcome(l, "")
 	o.Class, o.Counters.RecordsSkipped = pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS, int64(len(records))
@@ -72,9 +72,9 @@ func TestDeadLettersAreKeptWithTheirJob(t *testing.T) {
 				f.credit(5)
 				f.plan(planOf(4))
 				leases := f.grants(4)
-				f.setAside(leases[0], 1, "one", "two")
-				f.setAside(leases[1], 3, long, long, long)
-				f.setAside(leases[2], 6, "six")
+				f.deadLetter(leases[0], 1, "one", "two")
+				f.deadLetter(leases[1], 3, long, long, long)
+				f.deadLetter(leases[2], 6, "six")
 				const want = "1:one 2:two 3:xxxxx 4:xxxxx 5:xxxxx 6:six "
 				if got := w.letters(w.client, id); got != want {
 					t.Errorf("while the job runs: got %q, want %q", got, want)
@@ -120,14 +120,14 @@ func TestRetryHidesItsDeadLetters(t *testing.T) {
 		f.credit(9)
 		f.plan(planOf(2))
 		leases := f.grants(2)
-		f.setAside(leases[0], 1, "can't be read")
+		f.deadLetter(leases[0], 1, "can't be read")
 		broken := outcome(leases[1], "")
 		broken.Class = pb.OutcomeClass_OUTCOME_CLASS_BAD_DATA
 		f.report(broken)
 		f.ack()
 		// Answer the lease for bisection without any cuts, so the batch can't be split.
 		f.done(f.grant(), "")
-		f.setAside(f.grant(), 2, "breaks the stage")
+		f.deadLetter(f.grant(), 2, "breaks the stage")
 		w.waitForState(job.GetId(), pb.JobState_JOB_STATE_PARTIAL)
 		if got := w.letters(w.client, job.GetId()); got != "1:can't 2:break " {
 			t.Errorf("before the retry: got the dead letters %q, want both", got)
@@ -181,8 +181,8 @@ func TestDeadLettersOutliveTheirCoordinator(t *testing.T) {
 		f.credit(4)
 		f.plan(planOf(3))
 		leases := f.grants(3)
-		f.setAside(leases[0], 1, "one")
-		f.setAside(leases[1], 2, strings.Repeat("x", 100_000))
+		f.deadLetter(leases[0], 1, "one")
+		f.deadLetter(leases[1], 2, strings.Repeat("x", 100_000))
 		first.end(f, leases[2], id, pb.JobState_JOB_STATE_FAILED)
 		synctest.Wait()
 		// This object simulates the output of a lease that the ledger doesn't know.

@@ -110,7 +110,7 @@ func (c *Cluster) start(config Config, functions []worker.Function) error {
 // at the working directory. A result with columns is an Arrow stream, unless the job names a format, as in
 // "sink: {format: csv}".
 //
-// If the job fails, or sets records aside without limits.max_bad, the error has the code api.Failed. If ctx ends
+// If the job fails, or sends records to the dead letters without limits.max_bad, the error has the code api.Failed. If ctx ends
 // first, the job is cancelled. For dead letters and counters, use the Client.
 func (c *Cluster) Run(ctx context.Context, jobFile string) (string, error) {
 	spec, err := api.ParseJob([]byte(jobFile), "job.yaml")

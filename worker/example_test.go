@@ -73,7 +73,7 @@ func ExampleMap() {
 	// {"item":"stone","tax":5000}
 }
 
-// Set a record aside. The job allows one bad record, so it finishes the others.
+// Dead-letter a record. The job allows one bad record, so it finishes the others.
 func ExampleBadRecord() {
 	domains := worker.Map("domains", func(address string, emit func(string)) error {
 		_, domain, found := strings.Cut(address, "@")
@@ -88,7 +88,7 @@ func ExampleBadRecord() {
 	// Output:
 	// example.com
 	// example.org
-	// set aside "bob": the address has no @
+	// dead-lettered "bob": the address has no @
 }
 
 // Process each batch as a whole, as for a bulk request to another service.

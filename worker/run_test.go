@@ -35,6 +35,6 @@ func run(f worker.Function, lines ...string) {
 	must.Get(io.Copy(os.Stdout, result))
 	for letter, err := range cluster.Client.DeadLetters(ctx, job.GetId()) {
 		letter = must.Get(letter, err)
-		fmt.Printf("set aside %q: %s\n", letter.GetRecord(), letter.GetFailure().GetMessage())
+		fmt.Printf("dead-lettered %q: %s\n", letter.GetRecord(), letter.GetFailure().GetMessage())
 	}
 }

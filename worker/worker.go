@@ -76,7 +76,7 @@ type Function = function.Function
 //
 //	return &worker.BadRecord{Reason: "the amount is negative"}
 //
-// The record is set aside if the job allows that (--max-bad), and fails the job otherwise. Any
+// The record is sent to the dead letters if the job allows that (--max-bad), and fails the job otherwise. Any
 // other error fails the attempt.
 //
 // Return a BadRecord before you call emit for that record. Otherwise the job fails, unless a [Map]

@@ -241,7 +241,7 @@ type Event_ProgramOutput struct {
 }
 
 type Event_DeadLetter struct {
-	// A record that the job set aside. These events come after the job has ended, because a restart
+	// A record that the job sent to the dead letters. These events come after the job has ended, because a restart
 	// can change them. Until then, `progress` has their count and the first 20. A stream's events come
 	// with each checkpoint.
 	DeadLetter *DeadLetter `protobuf:"bytes,7,opt,name=dead_letter,json=deadLetter,proto3,oneof"`
@@ -393,7 +393,7 @@ type Summary struct {
 	// client stopped waiting.
 	Job *Job `protobuf:"bytes,1,opt,name=job,proto3" json:"job,omitempty"`
 	// Why the command failed; empty if it succeeded. Job.failure has the details of a failed job.
-	// Records that were set aside are not an error: see Counters.records_skipped.
+	// Records that were sent to the dead letters are not an error: see Counters.records_skipped.
 	Error string `protobuf:"bytes,2,opt,name=error,proto3" json:"error,omitempty"`
 	// The class of the error: FAILED (the job failed), CANCELLED (it was cancelled, or the client was
 	// interrupted), INVALID (the request is wrong), or another name of an api.Code.

@@ -1735,7 +1735,7 @@ type ErrorCount struct {
 	Message string `protobuf:"bytes,1,opt,name=message,proto3" json:"message,omitempty"`
 	// The attempts and calls that failed with it.
 	Failures int64 `protobuf:"varint,2,opt,name=failures,proto3" json:"failures,omitempty"`
-	// The records that were set aside for it.
+	// The records that were sent to the dead letters for it.
 	BadRecords int64 `protobuf:"varint,3,opt,name=bad_records,json=badRecords,proto3" json:"bad_records,omitempty"`
 	// The time of the newest.
 	Newest        *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=newest,proto3" json:"newest,omitempty"`

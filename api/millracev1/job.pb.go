@@ -896,7 +896,7 @@ type Follow struct {
 	Idle *durationpb.Duration `protobuf:"bytes,3,opt,name=idle,proto3" json:"idle,omitempty"`
 	// When groups are written. Default: final for windows, otherwise changes.
 	Results Results `protobuf:"varint,4,opt,name=results,proto3,enum=millrace.v1.Results" json:"results,omitempty"`
-	// Set late records aside. By default they are only counted.
+	// Send late records to the dead letters. By default they are only counted.
 	KeepLate      bool `protobuf:"varint,5,opt,name=keep_late,json=keepLate,proto3" json:"keep_late,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2303,7 +2303,7 @@ type CommandOptions struct {
 	// Reuse the process for many batches, exchanged as Arrow IPC streams.
 	Warm bool `protobuf:"varint,6,opt,name=warm,proto3" json:"warm,omitempty"`
 	// Run the program once for each line or record, with its values in place of `{}`, `{1}` or
-	// `{name}`. A failed run is set aside, and is repeated only if the job sets `retries`, or once on
+	// `{name}`. A failed run is sent to the dead letters, and is repeated only if the job sets `retries`, or once on
 	// another host.
 	EachLine bool `protobuf:"varint,7,opt,name=each_line,json=eachLine,proto3" json:"each_line,omitempty"`
 	// Extra environment variables.
@@ -3014,7 +3014,7 @@ type Limits struct {
 	BatchTimeout *durationpb.Duration `protobuf:"bytes,3,opt,name=batch_timeout,json=batchTimeout,proto3" json:"batch_timeout,omitempty"`
 	// The job's memory on each worker. Default: the worker's limit.
 	MaxMemoryBytes int64 `protobuf:"varint,4,opt,name=max_memory_bytes,json=maxMemoryBytes,proto3" json:"max_memory_bytes,omitempty"`
-	// How many bad records to set aside before failing: a number, or a share such as 1%. Default:
+	// How many bad records to send to the dead letters before failing: a number, or a share such as 1%. Default:
 	// 0; no limit in a stream, and for failed runs of programs.
 	MaxBad *BadRecordLimit `protobuf:"bytes,5,opt,name=max_bad,json=maxBad,proto3" json:"max_bad,omitempty"`
 	// How many attempts may fail in the whole job. Default: no limit.
@@ -3104,7 +3104,7 @@ func (x *Limits) GetRate() *Rate {
 	return nil
 }
 
-// How many bad records a job may set aside. A job file has it as one value, such as 100 or 1%.
+// How many bad records a job may send to the dead letters. A job file has it as one value, such as 100 or 1%.
 type BadRecordLimit struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Exactly one.

@@ -44,7 +44,7 @@ const (
 	JobState_JOB_STATE_FAILED JobState = 5
 	// The job, or its latest retry, was cancelled.
 	JobState_JOB_STATE_CANCELLED JobState = 6
-	// The job has ended, and its result lacks the bad records that it has set aside, or other input: see
+	// The job has ended, and its result lacks the bad records that it has sent to the dead letters, or other input: see
 	// JobBookmark.leaves_input.
 	JobState_JOB_STATE_PARTIAL JobState = 7
 )
@@ -147,8 +147,8 @@ type Job struct {
 	// In state FAILED or CANCELLED: the job was PARTIAL before a retry, and still has that result and
 	// those dead letters.
 	HasEarlierResult bool `protobuf:"varint,21,opt,name=has_earlier_result,json=hasEarlierResult,proto3" json:"has_earlier_result,omitempty"`
-	// The result lacks more than the bad records that `limits.max_bad` allows: the job has set failed runs or
-	// records aside without that limit, or see JobBookmark.leaves_input. The command line then exits with
+	// The result lacks more than the bad records that `limits.max_bad` allows: the job has sent failed runs or
+	// records to the dead letters without that limit, or see JobBookmark.leaves_input. The command line then exits with
 	// status 1, and an output folder has no `_SUCCESS`.
 	Incomplete bool `protobuf:"varint,22,opt,name=incomplete,proto3" json:"incomplete,omitempty"`
 	// The format of the files in the output folder, such as `parquet` or `csv.gz`. It is empty before
@@ -383,12 +383,12 @@ type JobBookmark struct {
 	ReplacesResult bool `protobuf:"varint,5,opt,name=replaces_result,json=replacesResult,proto3" json:"replaces_result,omitempty"`
 	// The job reads all input, so its result replaces the earlier ones.
 	StartsOver bool `protobuf:"varint,6,opt,name=starts_over,json=startsOver,proto3" json:"starts_over,omitempty"`
-	// The earlier commits whose rows and set-aside records the job replaces, as `if_changed` says.
+	// The earlier commits whose rows and dead letters the job replaces, as `if_changed` says.
 	ReplacedCommits []string `protobuf:"bytes,7,rep,name=replaced_commits,json=replacedCommits,proto3" json:"replaced_commits,omitempty"`
 	// The result goes to the client, and counts only after ConfirmResult. That call doesn't clear this field.
 	NeedsConfirmation bool `protobuf:"varint,8,opt,name=needs_confirmation,json=needsConfirmation,proto3" json:"needs_confirmation,omitempty"`
 	// The output lacks some input, such as changed files that wait for `if_changed`, or records that
-	// earlier jobs have set aside without `max_bad`. The job's notes name it.
+	// earlier jobs have sent to the dead letters without `max_bad`. The job's notes name it.
 	LeavesInput bool `protobuf:"varint,9,opt,name=leaves_input,json=leavesInput,proto3" json:"leaves_input,omitempty"`
 	// The job doesn't expire, because the bookmark waits for records of it that could still succeed.
 	KeepsJob      bool `protobuf:"varint,10,opt,name=keeps_job,json=keepsJob,proto3" json:"keeps_job,omitempty"`
@@ -812,7 +812,7 @@ type Items struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// "file", "run" or "record".
 	Unit string `protobuf:"bytes,1,opt,name=unit,proto3" json:"unit,omitempty"`
-	// The items that are done or set aside.
+	// The items that are done or sent to the dead letters.
 	Done int64 `protobuf:"varint,2,opt,name=done,proto3" json:"done,omitempty"`
 	// The number of all items; 0 if unknown.
 	Total         int64 `protobuf:"varint,3,opt,name=total,proto3" json:"total,omitempty"`
@@ -1690,7 +1690,7 @@ type ListJobsRequest struct {
 	Search string `protobuf:"bytes,7,opt,name=search,proto3" json:"search,omitempty"`
 	// Only jobs that have ended.
 	Ended bool `protobuf:"varint,8,opt,name=ended,proto3" json:"ended,omitempty"`
-	// Only jobs that have set records aside.
+	// Only jobs that have sent records to the dead letters.
 	WithBadRecords bool `protobuf:"varint,9,opt,name=with_bad_records,json=withBadRecords,proto3" json:"with_bad_records,omitempty"`
 	// The number of matching jobs to skip.
 	Skip uint32 `protobuf:"varint,10,opt,name=skip,proto3" json:"skip,omitempty"`
@@ -2789,7 +2789,7 @@ type Bookmark struct {
 	Updated *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=updated,proto3" json:"updated,omitempty"`
 	// The size in the store.
 	SizeBytes int64 `protobuf:"varint,7,opt,name=size_bytes,json=sizeBytes,proto3" json:"size_bytes,omitempty"`
-	// The newest jobs whose set-aside records it waits for, at most 20.
+	// The newest jobs whose dead letters it waits for, at most 20.
 	KeptJobs []string `protobuf:"bytes,8,rep,name=kept_jobs,json=keptJobs,proto3" json:"kept_jobs,omitempty"`
 	// The bookmark is damaged, or another version of Millrace has written it. Only `id` and `size_bytes` are set.
 	Unreadable    bool `protobuf:"varint,9,opt,name=unreadable,proto3" json:"unreadable,omitempty"`

@@ -106,13 +106,13 @@ type JobServiceClient interface {
 	ReadResult(ctx context.Context, in *ReadResultRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ReadResultResponse], error)
 	// RemoveJob deletes a job that has ended, and its result.
 	RemoveJob(ctx context.Context, in *RemoveJobRequest, opts ...grpc.CallOption) (*RemoveJobResponse, error)
-	// ReadDeadLetters streams a job's dead letters, in the order in which they were set aside. They
+	// ReadDeadLetters streams a job's dead letters, in the order in which they were created. They
 	// are kept as long as the job.
 	ReadDeadLetters(ctx context.Context, in *ReadDeadLettersRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ReadDeadLettersResponse], error)
 	// DropDeadLetters deletes a job's dead letters.
 	DropDeadLetters(ctx context.Context, in *DropDeadLettersRequest, opts ...grpc.CallOption) (*DropDeadLettersResponse, error)
 	// RetryJob continues a job that has ended. Finished batches stay finished; failed,
-	// set-aside and unfinished ones run. A stream continues from its checkpoint. If the retry of a PARTIAL job fails, the job is FAILED,
+	// dead-lettered and unfinished ones run. A stream continues from its checkpoint. If the retry of a PARTIAL job fails, the job is FAILED,
 	// and keeps its earlier result. FAILED_PRECONDITION: the job is not retriable, or a later job has
 	// written its output. PERMISSION_DENIED: only the job's owner may change variables, code and labels.
 	RetryJob(ctx context.Context, in *RetryJobRequest, opts ...grpc.CallOption) (*RetryJobResponse, error)
@@ -434,13 +434,13 @@ type JobServiceServer interface {
 	ReadResult(*ReadResultRequest, grpc.ServerStreamingServer[ReadResultResponse]) error
 	// RemoveJob deletes a job that has ended, and its result.
 	RemoveJob(context.Context, *RemoveJobRequest) (*RemoveJobResponse, error)
-	// ReadDeadLetters streams a job's dead letters, in the order in which they were set aside. They
+	// ReadDeadLetters streams a job's dead letters, in the order in which they were created. They
 	// are kept as long as the job.
 	ReadDeadLetters(*ReadDeadLettersRequest, grpc.ServerStreamingServer[ReadDeadLettersResponse]) error
 	// DropDeadLetters deletes a job's dead letters.
 	DropDeadLetters(context.Context, *DropDeadLettersRequest) (*DropDeadLettersResponse, error)
 	// RetryJob continues a job that has ended. Finished batches stay finished; failed,
-	// set-aside and unfinished ones run. A stream continues from its checkpoint. If the retry of a PARTIAL job fails, the job is FAILED,
+	// dead-lettered and unfinished ones run. A stream continues from its checkpoint. If the retry of a PARTIAL job fails, the job is FAILED,
 	// and keeps its earlier result. FAILED_PRECONDITION: the job is not retriable, or a later job has
 	// written its output. PERMISSION_DENIED: only the job's owner may change variables, code and labels.
 	RetryJob(context.Context, *RetryJobRequest) (*RetryJobResponse, error)

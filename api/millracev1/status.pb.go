@@ -68,7 +68,7 @@ const (
 	// a worker. It costs no retry. Only the coordinator sets this class.
 	OutcomeClass_OUTCOME_CLASS_CRASHED OutcomeClass = 15
 	// A bucket, a server or the link to the coordinator kept failing, or DuckDB had an internal error.
-	// The batch is retried, and no record is set aside.
+	// The batch is retried, and no record is sent to the dead letters.
 	OutcomeClass_OUTCOME_CLASS_UNAVAILABLE OutcomeClass = 16
 )
 
@@ -147,7 +147,7 @@ type ItemState int32
 const (
 	// Unknown.
 	ItemState_ITEM_STATE_UNSPECIFIED ItemState = 0
-	// The item was set aside, or has failed its job.
+	// The item was sent to the dead letters, or has failed its job.
 	ItemState_ITEM_STATE_FAILED ItemState = 1
 	// An attempt runs.
 	ItemState_ITEM_STATE_RUNNING ItemState = 2
@@ -222,7 +222,7 @@ const (
 	// names, or else in the middle.
 	LeaseKind_LEASE_KIND_HALVE LeaseKind = 4
 	// Write the batch's records as dead letters, without running any step.
-	LeaseKind_LEASE_KIND_SET_ASIDE LeaseKind = 5
+	LeaseKind_LEASE_KIND_DEAD_LETTER LeaseKind = 5
 	// Run a stream's stateless steps over the slices that its keeper sends. The lease has no output.
 	LeaseKind_LEASE_KIND_EXECUTE LeaseKind = 6
 )
@@ -235,7 +235,7 @@ var (
 		2: "LEASE_KIND_PROCESS",
 		3: "LEASE_KIND_MERGE",
 		4: "LEASE_KIND_HALVE",
-		5: "LEASE_KIND_SET_ASIDE",
+		5: "LEASE_KIND_DEAD_LETTER",
 		6: "LEASE_KIND_EXECUTE",
 	}
 	LeaseKind_value = map[string]int32{
@@ -244,7 +244,7 @@ var (
 		"LEASE_KIND_PROCESS":     2,
 		"LEASE_KIND_MERGE":       3,
 		"LEASE_KIND_HALVE":       4,
-		"LEASE_KIND_SET_ASIDE":   5,
+		"LEASE_KIND_DEAD_LETTER": 5,
 		"LEASE_KIND_EXECUTE":     6,
 	}
 )
@@ -471,7 +471,7 @@ type Failure struct {
 	// The columns that need wider types, at most 100. With class FATAL and a lease that has
 	// may_restart, the job starts again with these types.
 	Widenings []*Widening `protobuf:"bytes,6,rep,name=widenings,proto3" json:"widenings,omitempty"`
-	// The failed batch read outputs of earlier stages, so it has no records to set aside. Only the
+	// The failed batch read outputs of earlier stages, so it has no records to send to the dead letters. Only the
 	// coordinator sets this.
 	AfterSource bool `protobuf:"varint,7,opt,name=after_source,json=afterSource,proto3" json:"after_source,omitempty"`
 	// The failed call, if a Python function has failed on one record.
@@ -915,7 +915,7 @@ func (x *BadRecord) GetOutput() string {
 	return ""
 }
 
-// DeadLetter is a record that a job has set aside, with its origin and its error.
+// DeadLetter is a record that a job has skipped, with its origin and its error.
 type DeadLetter struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The file; empty if the source has none.
@@ -1296,7 +1296,7 @@ type StreamStatus struct {
 	Executors uint32 `protobuf:"varint,13,opt,name=executors,proto3" json:"executors,omitempty"`
 	// The part that limits the stream's speed.
 	Limit StreamLimit `protobuf:"varint,14,opt,name=limit,proto3,enum=millrace.v1.StreamLimit" json:"limit,omitempty"`
-	// The records that were set aside. Unlike Counters.records_skipped, it doesn't wait for a checkpoint.
+	// The records that were sent to the dead letters. Unlike Counters.records_skipped, it doesn't wait for a checkpoint.
 	BadRecords int64 `protobuf:"varint,15,opt,name=bad_records,json=badRecords,proto3" json:"bad_records,omitempty"`
 	// The keeper's latest notes about lost records, fields and state, the oldest first; at most 20. Clients
 	// find them in Job.notes, and not here.
@@ -1788,14 +1788,14 @@ const file_millrace_v1_status_proto_rawDesc = "" +
 	"\x12ITEM_STATE_RUNNING\x10\x02\x12\x19\n" +
 	"\x15ITEM_STATE_UNFINISHED\x10\x03\x12\x16\n" +
 	"\x12ITEM_STATE_RETRIED\x10\x04\x12\x13\n" +
-	"\x0fITEM_STATE_DONE\x10\x05*\xb2\x01\n" +
+	"\x0fITEM_STATE_DONE\x10\x05*\xb4\x01\n" +
 	"\tLeaseKind\x12\x1a\n" +
 	"\x16LEASE_KIND_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fLEASE_KIND_PLAN\x10\x01\x12\x16\n" +
 	"\x12LEASE_KIND_PROCESS\x10\x02\x12\x14\n" +
 	"\x10LEASE_KIND_MERGE\x10\x03\x12\x14\n" +
-	"\x10LEASE_KIND_HALVE\x10\x04\x12\x18\n" +
-	"\x14LEASE_KIND_SET_ASIDE\x10\x05\x12\x16\n" +
+	"\x10LEASE_KIND_HALVE\x10\x04\x12\x1a\n" +
+	"\x16LEASE_KIND_DEAD_LETTER\x10\x05\x12\x16\n" +
 	"\x12LEASE_KIND_EXECUTE\x10\x06*\x8c\x01\n" +
 	"\vStreamLimit\x12\x1c\n" +
 	"\x18STREAM_LIMIT_UNSPECIFIED\x10\x00\x12\x17\n" +

@@ -108,7 +108,7 @@ func TestAStreamTellsItsLosses(t *testing.T) {
 {"ts":"2026-01-01 01:00:01","n":9.99}
 {"ts":"2026-01-01 01:00:02","n":1,"u":{"a":1,"b":2}}' >> in.json`)
 	s.waitForLog(p, "dropped 1 record that came too late")
-	s.waitForLog(p, "set a record aside", "--types 'n DOUBLE'")
+	s.waitForLog(p, "sent a record to the dead letters", "--types 'n DOUBLE'")
 	s.waitForLog(p, "the field u.b")
 	s.waitForLines("dead.json", 1)
 	s.stop(p, syscall.SIGKILL)
@@ -160,7 +160,7 @@ func TestRetryContinuesALocalStream(t *testing.T) {
 	s.add()
 	p = s.spawn(millrace, "retry", "--max-bad", "1")
 	s.catchesUp()
-	s.waitForLog(p, "set a record aside")
+	s.waitForLog(p, "sent a record to the dead letters")
 	s.stop(p, syscall.SIGINT)
 	s.fails(s.run("retry"), "repeat its command")
 }
@@ -237,8 +237,8 @@ func TestAQuietStreamShowsWhyItWaits(t *testing.T) {
 	s.stop(p, syscall.SIGINT)
 }
 
-// Record 3 has failed, but an earlier record's slow call is still running when Ctrl-C arrives. Record 3 is not set
-// aside yet, so the next run must produce its result.
+// Record 3 has failed, but an earlier record's slow call is still running when Ctrl-C arrives. Record 3 is not dead-lettered
+// yet, so the next run must produce its result.
 func TestAnUnorderedStreamRepeatsARecordThatHasFailedEarly(t *testing.T) {
 	s := newStreamRuns(t)
 	s.write("down", "")

@@ -9,7 +9,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
-// The first run sets b and c aside, and its retry adds b. The correction must remove b's row too, and c must no
+// The first run dead-letters b and c, and its retry adds b. The correction must remove b's row too, and c must no
 // longer wait.
 func TestReplaceTakesBackRetriesAndWaitingRecords(t *testing.T) {
 	t.Parallel()

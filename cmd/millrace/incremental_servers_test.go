@@ -109,7 +109,7 @@ func TestIncrementalRunsIntoPostgres(t *testing.T) {
 		args := []string{"run", "--incremental", "SELECT k, d::INT AS d FROM input JOIN 'd.csv' USING (v)", later.key, "--max-bad=1", "-o", url + "?key=k&table=" + later.key}
 		w.write("d.csv", "v,d\nold,x\nnew,2\n")
 		w.write(later.key+"/1.csv", "k,v\na,old\nz,new\n")
-		w.want(w.run(args...), 0, "", "set aside")
+		w.want(w.run(args...), 0, "", "sent to the dead letters")
 		w.write(later.key+"/2.csv", "k,v\n"+later.key+",new\n")
 		w.want(w.run(args...), 0, "")
 		_, id, _ := strings.Cut(w.run(args...).stderr, "millrace retry ")

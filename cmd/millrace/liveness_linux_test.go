@@ -211,7 +211,7 @@ func TestNetworkDropsLargeOutputs(t *testing.T) {
 }
 
 // If no upload of the only worker arrives, the job fails after its retries. The link is at fault, so no record is
-// set aside, even though --max-bad would allow it.
+// dead-lettered, even though --max-bad would allow it.
 func TestNetworkDropsEveryUpload(t *testing.T) {
 	s := newTLSSite(parallel(t, nil), "w1")
 	s.patience = 2 * patience // for two attempts

@@ -38,7 +38,7 @@ while read -r line; do call "$line"; done
 `
 )
 
-// After an outage, each record arrives once and in order, and only the poison record is set aside.
+// After an outage, each record arrives once and in order, and only the poison record is dead-lettered.
 func TestStreamsOutlastAnOutage(t *testing.T) {
 	needSQL(t)
 	if !longtest.Full() || pythonFolders() == "" {

@@ -274,8 +274,8 @@ func tableOnCluster(s *schema) {
 	}
 }
 
-// refusesRewrite checks that a retry is refused if it would have to replace a row. The test's job sets one record
-// aside, and writes one row whose column k has the value x.
+// refusesRewrite checks that a retry is refused if it would have to replace a row. The test's job dead-letters one record,
+// and writes one row whose column k has the value x.
 func (w *world) refusesRewrite(sink, reason string) {
 	w.Helper()
 	w.write("xy.txt", "x\ny\n")

@@ -53,7 +53,7 @@ func good(file string) (record, query, answer string) {
 }
 
 // Each bad record fails the job, and the error gives the record's position and the reason. With --max-bad, the
-// record is set aside instead, and the result covers the other records. The exit status is then still not 0.
+// record is dead-lettered instead, and the result covers the other records. The exit status is then still not 0.
 func TestBadRecords(t *testing.T) {
 	t.Parallel()
 	needSQL(t)
@@ -71,7 +71,7 @@ func TestBadRecords(t *testing.T) {
 			w.write(c.file, text+c.record+strings.Repeat(record, tail))
 			w.fails(w.run("run", "--sql", query, c.file), "a bad record in "+w.path(c.file), place, c.reason, "--max-bad")
 			got := w.run("run", "--max-bad", "1", "--events=events", "--sql", query, c.file)
-			w.want(got, 0, fmt.Sprintf(answer, lead+tail), "1 bad record was set aside", place, c.reason)
+			w.want(got, 0, fmt.Sprintf(answer, lead+tail), "1 bad record was sent to the dead letters", place, c.reason)
 			if s := w.lastEvent("events").GetEnd().GetJob().GetStats(); s.GetCounters().GetRecordsSkipped() != 1 || s.GetRetries() != 0 {
 				t.Errorf("%+v", s)
 			}
@@ -92,7 +92,7 @@ func TestAnotherTypeOnRowFiveMillion(t *testing.T) {
 	const query = "SELECT count(*) AS n, sum(v) AS s FROM input"
 	place := fmt.Sprintf("a.csv at line %d", 1+row)
 	w.fails(w.run("run", "--sql", query, "a.csv"), place, "many")
-	w.done(w.run("run", "--sql", query, "--max-bad", "1", "a.csv"), "n,s\n5999999,5999999\n", "1 bad record was set aside", place)
+	w.done(w.run("run", "--sql", query, "--max-bad", "1", "a.csv"), "n,s\n5999999,5999999\n", "1 bad record was sent to the dead letters", place)
 }
 
 // A job fails if it has more bad records than --max-bad allows. The error shows several of them.
@@ -101,7 +101,7 @@ func TestMoreBadRecordsThanAllowed(t *testing.T) {
 	w := parallel(t, map[string]string{"a.csv": "k,v\n" + strings.Repeat(strings.Repeat("x,1\n", 1000)+"bad\n", 9)})
 	const query = "SELECT count(*) AS n FROM (SELECT k, v FROM input)"
 	w.fails(w.run("run", "--max-bad", "8", "--sql", query, "a.csv"), "a.csv at line 1002", "a.csv at line 2003", "--max-bad")
-	w.want(w.run("run", "--max-bad", "9", "--sql", query, "a.csv"), 0, "n\n9000\n", "9 bad records were set aside")
+	w.want(w.run("run", "--max-bad", "9", "--sql", query, "a.csv"), 0, "n\n9000\n", "9 bad records were sent to the dead letters")
 }
 
 // A command gets its lines unchanged, whatever bytes they contain.
@@ -129,7 +129,7 @@ func TestBadRecordsOfFunctions(t *testing.T) {
 		}
 		// Use a single batch. Otherwise a batch before the bad record might print its output.
 		w.fails(run("--batch", "1/1"), "a bad record in "+w.path(file), place, "--max-bad")
-		w.want(run("--max-bad", "1"), 0, "k,v\nx,2\nz,6\n", "1 bad record was set aside", place)
+		w.want(run("--max-bad", "1"), 0, "k,v\nx,2\nz,6\n", "1 bad record was sent to the dead letters", place)
 	}
 }
 

@@ -147,7 +147,7 @@ func topicInterrupt(o *outputTopic) {
 }
 
 // Sending stops halfway at a message that is too large. This happens once for a job, and once for its retry. In
-// both cases the stored result must not be recomputed, even though the records that were set aside would succeed
+// both cases the stored result must not be recomputed, even though the records that were dead-lettered would succeed
 // by then.
 func topicRetries(o *outputTopic) {
 	file := func(name string, large int) []string {

@@ -89,13 +89,13 @@
 // batch.enter panics on any other.
 //
 // The phase is independent of the batch's kind. A batch that searches for a bad record goes through
-// the same phases with leases of kind bisect, and then of kind set aside.
+// the same phases with leases of kind bisect, and then of kind dead-letter.
 //
 // # Stages of calls
 //
 // A batch that calls the user's code may stop before any record. The positions before the stop are
 // done, and the later ones are free again. A failed record becomes a batch of its own. After its retries
-// it gets at most one more call, on another host, and is then set aside without bisecting.
+// it gets at most one more call, on another host, and is then dead-lettered without bisecting.
 //
 // No batch is stopped for being slow, unless its job or the operator has set a time limit.
 //

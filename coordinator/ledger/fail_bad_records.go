@@ -147,7 +147,7 @@ func (l *Ledger) retrySuspects(stage *stage) {
 }
 
 // settleSuspects decides about the suspects, the batches whose failures may have been caused by an outage. It acts
-// once no other batch can run. The suspects are set aside, unless no batch of the stage has ever succeeded.
+// once no other batch can run. The suspects are dead-lettered, unless no batch of the stage has ever succeeded.
 func (l *Ledger) settleSuspects(current *stage) {
 	helps := func(other *stage) bool { return (other == current || current.inPipeline()) && l.maySucceed(other) }
 	if !current.suspects || slices.ContainsFunc(current.job.openStages, helps) {
@@ -184,7 +184,7 @@ func (l *Ledger) maySucceed(stage *stage) bool {
 	return uncut || slices.ContainsFunc(stage.batches.List, willRun)
 }
 
-// countedBad is the number of set-aside records that count against the job's limit.
+// countedBad is the number of dead-lettered records that count against the job's limit.
 func (job *job) countedBad() int64 {
 	n := job.BadRecords()
 	for _, durable := range job.Stages {
@@ -193,7 +193,7 @@ func (job *job) countedBad() int64 {
 	return n
 }
 
-// othersBad is the number of records that the job's other stages have set aside.
+// othersBad is the number of records that the job's other stages have dead-lettered.
 func (stage *stage) othersBad() uint64 {
 	return uint64(stage.job.BadRecords() - stage.durable.Sum.GetRecordsSkipped())
 }
@@ -226,7 +226,7 @@ func (stage *stage) maxBad(o *workpb.Outcome) uint64 {
 		done := durable.Done.Size
 		in := durable.Total().Sum.GetRecordsIn()
 		out := durable.Sum.GetRecordsOut()
-		grows := n == int(o.GetRange().GetStage()) && (o.GetKind() == plan.KindProcess || o.GetKind() == plan.KindSetAside)
+		grows := n == int(o.GetRange().GetStage()) && (o.GetKind() == plan.KindProcess || o.GetKind() == plan.KindDeadLetter)
 		if grows {
 			done = done + plan.Position(o.Range.To-o.Range.From)
 			in += o.Counters.GetRecordsIn()

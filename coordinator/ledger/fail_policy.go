@@ -309,7 +309,7 @@ func (batch *batch) describeIn(f *facts.Fault) {
 	f.Inputs = slices.Clone(splits[:min(len(splits), maxInputs)])
 }
 
-// purpose returns the batch's original kind, even while the batch is being bisected or set aside.
+// purpose returns the batch's original kind, even while the batch is being bisected or dead-lettered.
 func (batch *batch) purpose() plan.Kind {
 	if plan.SearchesBadRecord(batch.kind) {
 		return plan.KindProcess

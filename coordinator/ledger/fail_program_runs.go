@@ -16,7 +16,7 @@ import (
 
 // A run is one process of a program for one item: a file, a line or a value. If a run fails, its item is blamed.
 // So the run is repeated only if the job sets a number of retries, or once on another host (see
-// mayTryElsewhere). The item is never bisected, and the breaker ignores the failure. The item is set aside, and the
+// mayTryElsewhere). The item is never bisected, and the breaker ignores the failure. The item is dead-lettered, and the
 // other runs continue.
 //
 // If a job has a limit on bad records, failed runs count against that limit. Any other job may have any number of
@@ -44,7 +44,7 @@ func (batch *batch) repeatsRun(class plan.Class) bool {
 }
 
 // lastRunFailed handles a batch whose run has failed and has no retry left. If the batch is a file, it is
-// set aside as an item. Any other batch, such as a reducer's batch, fails its job.
+// dead-lettered as an item. Any other batch, such as a reducer's batch, fails its job.
 func (l *Ledger) lastRunFailed(batch *batch, worker *workers.Worker, e attemptError) {
 	defer l.requeue(batch.stage.job)
 	if batch.stage.plan.Runs.OfItems {
@@ -78,7 +78,7 @@ func (l *Ledger) noteBadRun(batch *batch) {
 	}
 }
 
-// isExcused reports whether a failed batch can be set aside whatever the job's limit on bad records. It is an item that
+// isExcused reports whether a failed batch can be dead-lettered whatever the job's limit on bad records. It is an item that
 // has failed before, or a failed run in a job without a limit.
 func (batch *batch) isExcused() bool {
 	isFailedRun := batch.lastCall && batch.failedAsRun(batch.lastErr)
@@ -100,7 +100,7 @@ func (batch *batch) isLeftToNextRun() bool {
 // A retry never repeats a skipped record, so a stage that needs every run must not skip any.
 func (batch *batch) maySkipRuns() bool {
 	stage := batch.stage
-	mayLackRuns := batch.kind == plan.KindSetAside || stage.whyAllRuns() == ""
+	mayLackRuns := batch.kind == plan.KindDeadLetter || stage.whyAllRuns() == ""
 	return stage.plan.GetRuns() != nil && stage.job.ExcusesRuns() && mayLackRuns
 }
 
@@ -129,9 +129,9 @@ func (stage *stage) runsFault(o *workpb.Outcome) *facts.Fault {
 	if stage.plan.GetRuns() == nil || !stage.mayEndWith(plan.RangeOf(o.Range)) || !stage.job.ExcusesRuns() {
 		return nil
 	}
-	failed := stage.durable.AsideSum.GetRecordsSkipped() - stage.durable.Excused
+	failed := stage.durable.DeadLetterSum.GetRecordsSkipped() - stage.durable.Excused
 	allFailed := stage.allRunsFailed()
-	if o.Kind == plan.KindSetAside {
+	if o.Kind == plan.KindDeadLetter {
 		failed += stage.job.newlyBad(o)
 	} else {
 		allFailed = false
@@ -149,9 +149,9 @@ func (stage *stage) runsFault(o *workpb.Outcome) *facts.Fault {
 	return nil
 }
 
-// allRunsFailed reports whether all finished ranges of the stage were set aside.
+// allRunsFailed reports whether all finished ranges of the stage were dead-lettered.
 func (stage *stage) allRunsFailed() bool {
-	return stage.durable.Done.Size == stage.durable.Aside.Size && stage.job.Before == nil
+	return stage.durable.Done.Size == stage.durable.DeadLettered.Size && stage.job.Before == nil
 }
 
 // stopsEarly reports whether the stage's first runs have all failed. It looks at the first runs in input order,
@@ -166,7 +166,7 @@ func (stage *stage) stopsEarly() bool {
 
 // newlyBad returns the number of an outcome's bad records that count against the job's limit.
 func (job *job) newlyBad(o *workpb.Outcome) int64 {
-	if o.Kind == plan.KindSetAside && job.Excuses(plan.RangeOf(o.Range), o.Counters) {
+	if o.Kind == plan.KindDeadLetter && job.Excuses(plan.RangeOf(o.Range), o.Counters) {
 		return 0
 	}
 	return o.Counters.GetRecordsSkipped()

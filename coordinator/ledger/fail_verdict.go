@@ -77,11 +77,11 @@ func (l *Ledger) carryOut(batch *batch, v verdict.Verdict) {
 		l.changeKind(batch, plan.KindBisect)
 	case verdict.Halve:
 		l.split(batch, []int64{int64(batch.from+batch.to) / 2})
-	case verdict.SetAside:
-		l.changeKind(batch, plan.KindSetAside)
+	case verdict.DeadLetter:
+		l.changeKind(batch, plan.KindDeadLetter)
 	case verdict.LeaveToNextRun:
-		batch.lacks = nil // setting it aside doesn't read the input
-		l.changeKind(batch, plan.KindSetAside)
+		batch.lacks = nil // dead-lettering it doesn't read the input
+		l.changeKind(batch, plan.KindDeadLetter)
 	case verdict.Suspect:
 		l.park(batch, batchSuspect)
 	case verdict.Park:

@@ -71,7 +71,7 @@ func (h *harness) format(o ledger.Order) string {
 var (
 	phases   = [...]string{"nowhere", "planning", "running", "committing", "done", "failed", "cancelled"}
 	codes    = [...]string{"ok", "not found", "forgotten", "ended", "full", "running", "nothing", "heavy", "being placed", "too many are kept", "stale", "busy"}
-	kinds    = [...]string{"", "plan", "process", "merge", "bisect", "set aside", "execute"}
+	kinds    = [...]string{"", "plan", "process", "merge", "bisect", "dead-letter", "execute"}
 	states   = [...]string{"nothing", "ready", "cordoned", "draining", "barred", "suspected", "away", "unattached"}
 	sessions = [...]string{"none", "alive", "silent", "broken"}
 )
@@ -110,7 +110,7 @@ func (h *harness) formatGrant(o ledger.Grant) string {
 	if x.MayRestart {
 		s += ", may restart"
 	}
-	if x.Kind == plan.KindSetAside {
+	if x.Kind == plan.KindDeadLetter {
 		s += fmt.Sprintf(" after %d failures: %s", x.Failed, x.Failure.Message)
 	}
 	if limit := x.Timeout.AsDuration(); limit > 0 && (x.Kind != plan.KindPlan || limit != ledger.DefaultConfig().PlanTime) {

@@ -372,7 +372,7 @@ func (l *Ledger) describe(lease *lease) *workpb.Lease {
 	if bad, may := uint64(job.countedBad()), stage.maxBad(nil); bad < may {
 		d.MaySkip = may - bad
 	}
-	if batch.kind == plan.KindSetAside && (batch.failedBefore() || batch.isLeftToNextRun()) {
+	if batch.kind == plan.KindDeadLetter && (batch.failedBefore() || batch.isLeftToNextRun()) {
 		d.MaySkip = anyBad
 	}
 	if plan.SearchesBadRecord(batch.kind) {

@@ -191,7 +191,7 @@ func (l *Ledger) batchDone(lease *lease, worker *workers.Worker, o *workpb.Outco
 			l.bisected(lease.batch, o)
 		}
 		return
-	case plan.KindSetAside:
+	case plan.KindDeadLetter:
 		job.time.Bisected += took
 	default:
 		onLink := linkTime(o.LinkWait)
@@ -339,7 +339,7 @@ func (job *job) whyFatal(o *workpb.Outcome) string {
 			return "the planner's plan is broken: " + err.Error()
 		}
 		if job.Before != nil && !job.SamePlan(o.Plan) {
-			return "the input has changed since the records were set aside: put it back as it was, or start a new job"
+			return "the input has changed since the records were dead-lettered: put it back as it was, or start a new job"
 		}
 	}
 	if o.Kind == plan.KindProcess && o.Plan != nil {
@@ -409,7 +409,7 @@ func (l *Ledger) advance(job *job, stage *stage, o *workpb.Outcome) {
 		return
 	default:
 		l.historyWanted(job)
-		if o.Kind != plan.KindSetAside {
+		if o.Kind != plan.KindDeadLetter {
 			// This may end the job, so it must come after the outcome is recorded.
 			l.retrySuspects(stage)
 		}

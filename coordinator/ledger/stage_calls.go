@@ -266,11 +266,11 @@ func (batch *batch) noteBadCall() {
 // must have failed.
 func (stage *stage) onlyFails(failedBatch *batch) bool {
 	durable := stage.durable
-	failed := durable.AsideSum.GetRecordsIn()
+	failed := durable.DeadLetterSum.GetRecordsIn()
 	if durable.Sum.GetRecordsIn() > failed {
 		return false
 	}
-	mayWork := func(x cut.Span[*batch]) bool { return x.Value != failedBatch && x.Value.kind != plan.KindSetAside }
+	mayWork := func(x cut.Span[*batch]) bool { return x.Value != failedBatch && x.Value.kind != plan.KindDeadLetter }
 	hasMore := stage.free.Size > 0 || durable.Growing
 	return failed >= fewBad || !hasMore && !slices.ContainsFunc(stage.batches.List, mayWork)
 }

@@ -23,7 +23,7 @@ func (l *Ledger) merges(stage *stage) (from int, runs [][2]plan.Position) {
 	input, _ := job.inputOf(stage.index)
 	for _, n := range job.keyedInputs(stage.plan) {
 		durable := job.Stages[n]
-		if runs := input.Merges(durable.Done.List, &durable.Aside, &l.cfg.Sizes); len(runs) > 0 && !job.numbersRecordsOf(n) {
+		if runs := input.Merges(durable.Done.List, &durable.DeadLettered, &l.cfg.Sizes); len(runs) > 0 && !job.numbersRecordsOf(n) {
 			return int(n), runs
 		}
 	}
@@ -73,8 +73,8 @@ func (l *Ledger) rangesToCombine(stage *stage) (runs [][2]plan.Position) {
 	// Outputs above this size are not merged, because the merge would only copy them.
 	large := before.Bytes / int64(l.cfg.MergeFanIn)
 	list := before.Done.List
-	joins := func(first, next int) bool { // don't merge across set-aside ranges, which a retry may undo
-		return list[next].Value.GetBytes() <= large && !before.Aside.Overlaps(list[first].From, list[next].To)
+	joins := func(first, next int) bool { // don't merge across dead-lettered ranges, which a retry may undo
+		return list[next].Value.GetBytes() <= large && !before.DeadLettered.Overlaps(list[first].From, list[next].To)
 	}
 	for i := 0; i < len(list); {
 		n := i

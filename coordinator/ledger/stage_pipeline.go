@@ -203,7 +203,7 @@ func (job *job) offeredGroup(first *stage) *group {
 	return cmp.Or(first.flow.anyGroup, first.group)
 }
 
-// badShare returns how many records a stage may set aside under a percentage limit. The stages of a pipeline share
+// badShare returns how many records a stage may dead-letter under a percentage limit. The stages of a pipeline share
 // one limit.
 func (stage *stage) badShare() uint64 {
 	job := stage.job

@@ -79,8 +79,8 @@ type StreamFigures struct {
 	Failed bool
 	// Lag is how far the results are behind the input; 0 if the stream is paused or has failed.
 	Lag plan.Duration
-	// Late is the number of late records, and SetAside is the number of bad records.
-	Late, SetAside int64
+	// Late is the number of late records, and DeadLetters is the number of bad records.
+	Late, DeadLetters int64
 }
 
 // Streams returns the metrics of the streams that are live, or have failed and wait for a retry.
@@ -91,7 +91,7 @@ func (l *Ledger) Streams(at plan.Time) (list []StreamFigures) {
 			continue
 		}
 		sum := why.StatsOf(job, at).Counters
-		f := StreamFigures{Job: job.ID, Failed: failed, Late: sum.GetCustom()["late"], SetAside: sum.GetRecordsSkipped()}
+		f := StreamFigures{Job: job.ID, Failed: failed, Late: sum.GetCustom()["late"], DeadLetters: sum.GetRecordsSkipped()}
 		if live := l.jobs[job.ID]; live != nil && !failed && !job.Paused {
 			f.Lag = live.lag(at)
 		}

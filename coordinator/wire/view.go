@@ -226,7 +226,7 @@ func retryNotes(j *state.Job) []*pb.Note {
 // retryFailure returns the note about a failed retry of dead letters.
 func retryFailure(v *facts.Fault) string {
 	why, _, _ := strings.Cut(failure(v).GetMessage(), "\n")
-	return "the retry of the records that were set aside has failed, and the result is unchanged: " + why
+	return "the retry of the records that were sent to the dead letters has failed, and the result is unchanged: " + why
 }
 
 func stats(v why.Job) *pb.JobStats {

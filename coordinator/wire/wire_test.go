@@ -281,7 +281,7 @@ func TestStopMustLieInsideItsBatch(t *testing.T) {
 		{At: 9, FailedTo: 11, Failure: failed}: false, {At: 12, FailedTo: 12, Failure: failed}: false,
 		{At: 19, FailedTo: 21, Failure: failed}: false,
 	} {
-		for _, kind := range []plan.Kind{plan.KindProcess, plan.KindSetAside} {
+		for _, kind := range []plan.Kind{plan.KindProcess, plan.KindDeadLetter} {
 			o := &workpb.Outcome{Kind: kind, Class: plan.ClassDone, Range: &pb.Range{Job: 1, Stage: 1, From: 10, To: 20}, Stop: stop}
 			if checkOutcome(o, "w"); plan.Succeeded(o.Class) != (valid && kind == plan.KindProcess) {
 				t.Errorf("%v with the stop %v has the class %v", kind, stop, o.Class)

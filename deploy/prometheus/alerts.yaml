@@ -102,7 +102,7 @@ groups:
           summary: Records have come too late for the windows of the stream {{ $labels.id }}
           description: >-
             They are missing from its results. `millrace get {{ $labels.id }}` counts them. Raise --late with
-            `millrace update`, or set them aside with --keep-late.
+            `millrace update`, or send them to the dead letters with --keep-late.
 
       - alert: MillraceStreamHasDeadLetters
         expr: >-
@@ -111,7 +111,7 @@ groups:
           or max by (id) (millrace_stream_dead_letters_total) * 0)
         labels: {severity: warning}
         annotations:
-          summary: The stream {{ $labels.id }} has set records aside
+          summary: The stream {{ $labels.id }} has sent records to the dead letters
           description: >-
             They are missing from its results. `millrace dead list {{ $labels.id }}` shows them with their errors.
 

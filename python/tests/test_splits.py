@@ -181,7 +181,7 @@ def test_the_same_line_continues_after_its_worker_is_killed(tmp_path):
     assert sorted(numbers(mill.read("out/"))) == list(range(9))
 
 
-def test_a_bad_split_is_set_aside_whole_and_retried(tmp_path):
+def test_a_bad_split_is_dead_lettered_whole_and_retried(tmp_path):
     read = failing(tmp_path, lambda _: (tmp_path / "mended").read_text())
     data = mill.read_splits(range(3), read, columns="n INT, pad BLOB", max_bad=1, retries=0).select("n")
     run = data.write("out/", key="bad")

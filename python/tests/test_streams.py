@@ -93,7 +93,7 @@ def test_a_short_stream_tells_its_bad_records(log, capfd):
 
     def is_told():  # a stream that stops too slowly is cancelled, and has no final counts
         assert log.follow(quiet=True).map(check).take(1) == [{"v": 2}]
-        return "aside" in capfd.readouterr().err
+        return "to the dead letters" in capfd.readouterr().err
 
     until(is_told)
 

@@ -77,7 +77,7 @@ func (c *cluster) compareBad(input string, command, processor []string) error {
 	return nil
 }
 
-// runBad measures a job that may set bad records aside. It also returns the job's number of failed
+// runBad measures a job that may dead-letter bad records. It also returns the job's number of failed
 // attempts.
 func (c *cluster) runBad(file string, command, processor []string) (m measured, failures int, _ error) {
 	args := append(append([]string{}, command...), "--json", "--max-bad", strconv.Itoa(badRecordCount))

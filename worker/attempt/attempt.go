@@ -276,8 +276,8 @@ func (r *Runner) dispatch(
 		err = r.execute(ctx, lease, job, files, live)
 	case pb.LeaseKind_LEASE_KIND_HALVE:
 		err = r.bisect(ctx, lease, job, files, outcome)
-	case pb.LeaseKind_LEASE_KIND_SET_ASIDE:
-		err = r.setAside(ctx, lease, job, files, live, outcome)
+	case pb.LeaseKind_LEASE_KIND_DEAD_LETTER:
+		err = r.deadLetter(ctx, lease, job, files, live, outcome)
 	default:
 		err = processor.Fatal("this worker does not know leases of kind %s: it is older than its coordinator", lease.GetKind())
 	}

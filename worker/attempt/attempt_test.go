@@ -452,7 +452,7 @@ func TestBadRecordsAreSkippedUpToTheLimit(t *testing.T) {
 }
 
 // A damaged input fails the job at once, no matter how a step handles the read error. If the failure were not
-// fatal, it would use up retries, count against the worker, or set records aside.
+// fatal, it would use up retries, count against the worker, or dead-letter records.
 func TestDamagedInputIsFatal(t *testing.T) {
 	b := newBench(t)
 	damaged := storetest.NewDamaged(b.Store)

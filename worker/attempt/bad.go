@@ -64,7 +64,7 @@ func filePerInput(job *workpb.JobContext) bool {
 	return jobspec.HasFilePerInput(job.GetSpec())
 }
 
-// failedRun reports whether a lease deals with a failed run of a program, whose input is to be set aside.
+// failedRun reports whether a lease deals with a failed run of a program, whose input is to be dead-lettered.
 func failedRun(lease *workpb.Lease, job *workpb.JobContext) bool {
 	return lease.GetFailure().GetFailedRun() && job.GetStage().GetRuns() != nil
 }
@@ -74,7 +74,7 @@ func failedOnFile(lease *workpb.Lease, job *workpb.JobContext) bool {
 	return failedRun(lease, job) && job.GetStage().GetRuns().GetOfItems() && job.GetStage().GetCut().GetWholeFiles()
 }
 
-// recordFinder splits a failed batch, and lists the records that can be set aside. source.Reader is the
+// recordFinder splits a failed batch, and lists the records that can be dead-lettered. source.Reader is the
 // implementation for files.
 type recordFinder interface {
 	Bisect(ctx context.Context, splits []*workpb.Split, bad *pb.BadRecord) (cuts []int64, err error)
@@ -104,7 +104,7 @@ func (s storedRecords) Each(ctx context.Context, _ []*workpb.Split, most int, f 
 	})
 }
 
-// inputChanged reports whether a lease sets items aside because their input has changed; see
+// inputChanged reports whether a lease dead-letters items because their input has changed; see
 // protocol.LeavesChangedItems.
 func inputChanged(lease *workpb.Lease) bool { return note.InputChanged.Caused(lease.GetFailure()) }
 
@@ -143,8 +143,8 @@ func (r *Runner) records(ctx context.Context, lease *workpb.Lease, job *workpb.J
 	return r.reader(job, files), nil
 }
 
-// setAside turns the records of a failed batch into dead letters.
-func (r *Runner) setAside(
+// deadLetter turns the records of a failed batch into dead letters.
+func (r *Runner) deadLetter(
 	ctx context.Context,
 	lease *workpb.Lease,
 	job *workpb.JobContext,
@@ -185,7 +185,7 @@ func (r *Runner) setAside(
 	if err != nil {
 		return err
 	}
-	// The batch has no records, so setting records aside can't fix the failure.
+	// The batch has no records, so dead-lettering records can't fix the failure.
 	if letters.n == 0 {
 		return &processor.Failure{Class: pb.OutcomeClass_OUTCOME_CLASS_FATAL, Detail: failure}
 	}

@@ -94,7 +94,7 @@ func part(from, to int64) func(*workpb.Lease) {
 }
 
 // A command fails on one line of many. The test halves the batch as the ledger would, until it finds that line,
-// which is then set aside.
+// which is then dead-lettered.
 func TestARecordThatBreaksACommandIsFound(t *testing.T) {
 	for _, name := range []string{"a.txt", "a.txt.gz"} {
 		b, text := newBench(t), ""
@@ -123,7 +123,7 @@ func TestARecordThatBreaksACommandIsFound(t *testing.T) {
 			!strings.HasSuffix(bad[0].GetReason(), "exited with status 3: found") || strings.Contains(o.GetFailure().GetMessage(), "input:") {
 			t.Fatalf("%s: found %v", name, o.GetFailure())
 		}
-		o = b.run(c, whole, part(from, to), kind(pb.LeaseKind_LEASE_KIND_SET_ASIDE, o.GetFailure()))
+		o = b.run(c, whole, part(from, to), kind(pb.LeaseKind_LEASE_KIND_DEAD_LETTER, o.GetFailure()))
 		letters := b.letters(o)
 		if o.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS || o.GetOutput() != nil || o.GetCounters().GetRecordsSkipped() != 1 ||
 			o.GetCounters().GetRecordsIn() != 1 || !proto.Equal(o.GetFailure().GetBadRecords()[0], bad[0]) {
@@ -131,23 +131,23 @@ func TestARecordThatBreaksACommandIsFound(t *testing.T) {
 		}
 		if len(letters) != 1 || string(letters[0].GetRecord()) != "line 90000" || letters[0].GetOffset() != offset || letters[0].GetRecordBytes() != 10 ||
 			letters[0].GetAttempts() != 4 || letters[0].GetFailure().GetExitStatus() != 3 {
-			t.Errorf("%s: set aside are %v", name, letters)
+			t.Errorf("%s: the dead letters are %v", name, letters)
 		}
 	}
 }
 
-// A failed batch without records can't be fixed by setting records aside.
-func TestNothingToSetAsideIsAFailure(t *testing.T) {
+// A failed batch without records can't be fixed by dead-lettering records.
+func TestNothingToDeadLetterIsAFailure(t *testing.T) {
 	b := newBench(t)
 	c := job(program("false"))
-	o := b.run(c, b.over(c, "a.txt", ""), kind(pb.LeaseKind_LEASE_KIND_SET_ASIDE, &pb.Failure{Message: "it failed"}))
+	o := b.run(c, b.over(c, "a.txt", ""), kind(pb.LeaseKind_LEASE_KIND_DEAD_LETTER, &pb.Failure{Message: "it failed"}))
 	if o.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_FATAL || !strings.HasPrefix(o.GetFailure().GetMessage(), "it failed") {
 		t.Errorf("the outcome is %v", o)
 	}
 	b.empty()
 }
 
-// If each input file has its own output file, a failed input file is set aside as a whole.
+// If each input file has its own output file, a failed input file is dead-lettered as a whole.
 func TestFilesWithOutputsOfTheirOwnAreLeftOutWhole(t *testing.T) {
 	b := newBench(t)
 	c := job(program("false"))
@@ -157,8 +157,8 @@ func TestFilesWithOutputsOfTheirOwnAreLeftOutWhole(t *testing.T) {
 	if o := b.run(c, whole, kind(pb.LeaseKind_LEASE_KIND_HALVE, said)); len(o.GetCuts()) > 0 || o.GetFailure().GetBadRecords()[0].GetOffset() != 0 {
 		t.Errorf("the file is to be cut: %v", o)
 	}
-	if l := b.letters(b.run(c, whole, kind(pb.LeaseKind_LEASE_KIND_SET_ASIDE, said))); len(l) != 1 || string(l[0].GetRecord()) != "one\ntwo\n" {
-		t.Errorf("set aside are %v", l)
+	if l := b.letters(b.run(c, whole, kind(pb.LeaseKind_LEASE_KIND_DEAD_LETTER, said))); len(l) != 1 || string(l[0].GetRecord()) != "one\ntwo\n" {
+		t.Errorf("the dead letters are %v", l)
 	}
 }
 

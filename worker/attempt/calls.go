@@ -88,7 +88,7 @@ func (c *calling) run(ctx context.Context, futile *atomic.Int64, links []chain.L
 	}
 	c.repeated = report.Repeated
 	if report.Failure != nil && report.Postponed == nil && rules.Retries > 0 {
-		// Leave out the failed record. It is counted as repeated later, when it is set aside.
+		// Leave out the failed record. It is counted as repeated later, when it is dead-lettered.
 		c.repeated = max(c.repeated-1, 0)
 	}
 	if !rules.MayStop {

@@ -96,9 +96,9 @@ func reasonsOf(f *pb.Failure) (reasons []string) {
 	return reasons
 }
 
-// setAside adds bad records to the error counts. Workers report reasons only for the first few bad records, so
-// setAside divides the total evenly among the reported reasons.
-func (list *errorCounts) setAside(records int64, reasons []string, at plan.Time) {
+// deadLetter adds bad records to the error counts. Workers report reasons only for the first few bad records, so
+// deadLetter divides the total evenly among the reported reasons.
+func (list *errorCounts) deadLetter(records int64, reasons []string, at plan.Time) {
 	for i, reason := range reasons {
 		if share := records / int64(len(reasons)-i); share > 0 {
 			list.of(reason, at).bad += share
@@ -111,7 +111,7 @@ func (list *errorCounts) setAside(records int64, reasons []string, at plan.Time)
 func badRecords(j *state.Job) (all, broken int64) {
 	for _, g := range j.Stages {
 		all += g.Total().Sum.GetRecordsSkipped()
-		broken += g.Total().AsideSum.GetRecordsSkipped()
+		broken += g.Total().DeadLetterSum.GetRecordsSkipped()
 	}
 	return all, broken
 }
@@ -124,7 +124,7 @@ func (list *errorCounts) inherit(j *state.Job) {
 		for _, f := range reports {
 			reasons = append(reasons, reasonsOf(f)...)
 		}
-		list.setAside(records, reasons, j.Ended)
+		list.deadLetter(records, reasons, j.Ended)
 	}
 	add(all-broken, j.Skips)
 	add(broken, j.Breaks)

@@ -126,10 +126,10 @@ func (c *History) End(a *Attempt, how pb.SpanOutcome, at plan.Time) {
 func (c *History) Done(o *workpb.Outcome, worker plan.WorkerID, at plan.Time) {
 	n := int(o.Range.Stage)
 	if bad := o.Counters.GetRecordsSkipped(); bad > 0 {
-		c.errors.setAside(bad, reasonsOf(o.Failure), at)
+		c.errors.deadLetter(bad, reasonsOf(o.Failure), at)
 	}
-	if o.Kind == plan.KindSetAside {
-		c.itemsSetAside(o)
+	if o.Kind == plan.KindDeadLetter {
+		c.itemsDeadLettered(o)
 	}
 	if o.Kind != plan.KindProcess {
 		return

@@ -224,8 +224,8 @@ func failedCall(o *workpb.Outcome, bad *pb.BadRecord) *pb.Item {
 	return nil
 }
 
-// itemsSetAside adds a failed item for each dead letter of a batch that was set aside.
-func (c *History) itemsSetAside(o *workpb.Outcome) {
+// itemsDeadLettered adds a failed item for each dead letter of a batch that was dead-lettered.
+func (c *History) itemsDeadLettered(o *workpb.Outcome) {
 	r := plan.RangeOf(o.Range)
 	history := c.stage(r.Stage).histories.take(r, "")
 	for _, bad := range o.Failure.GetBadRecords() {

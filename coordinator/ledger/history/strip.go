@@ -119,7 +119,7 @@ func (c *History) drawBad(s section, stage int) {
 	for _, x := range c.peek(stage).bad.List {
 		mark(x.From, x.To)
 	}
-	for _, x := range g.Aside.List {
+	for _, x := range g.DeadLettered.List {
 		mark(x.From, x.To)
 	}
 	for _, x := range g.Failed.List {

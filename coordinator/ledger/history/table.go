@@ -49,7 +49,7 @@ func (c *History) inheritItems() {
 func (c *History) itemTable(running []Running, at plan.Time) *pb.ItemTable {
 	fatal := c.fatalItems()
 	// The job's latest retry failed and was undone. Show the durable state instead of this history, because the
-	// records that the retry recovered are set aside again.
+	// records that the retry recovered are dead-lettered again.
 	if c.job.HasEarlierResult() {
 		c = New(c.job, 0)
 		fatal = nil

@@ -31,8 +31,8 @@ func OverRecords(s *workpb.StagePlan) bool {
 	return s.GetInput() == workpb.StageInput_STAGE_INPUT_RECORDS
 }
 
-// HasRecords reports whether a stage's positions identify records. Only such a stage can set a single bad record
-// aside.
+// HasRecords reports whether a stage's positions identify records. Only such a stage can dead-letter a single bad
+// record.
 func HasRecords(s *workpb.StagePlan) bool { return Scans(s) || OverRecords(s) }
 
 // Partitioned reports whether a stage's positions are partitions. It is false for nil.

@@ -15,13 +15,13 @@ const (
 	KindProcess     = pb.LeaseKind_LEASE_KIND_PROCESS
 	KindMerge       = pb.LeaseKind_LEASE_KIND_MERGE
 	KindBisect      = pb.LeaseKind_LEASE_KIND_HALVE
-	KindSetAside    = pb.LeaseKind_LEASE_KIND_SET_ASIDE
+	KindDeadLetter  = pb.LeaseKind_LEASE_KIND_DEAD_LETTER
 	KindExecute     = pb.LeaseKind_LEASE_KIND_EXECUTE
 )
 
 // SearchesBadRecord reports whether a kind of lease is part of the search for a bad record. The search halves a
-// failed batch until one record is left, and then sets that record aside.
-func SearchesBadRecord(k Kind) bool { return k == KindBisect || k == KindSetAside }
+// failed batch until one record is left, and then dead-letters that record.
+func SearchesBadRecord(k Kind) bool { return k == KindBisect || k == KindDeadLetter }
 
 // Class is how an attempt ended.
 type Class = pb.OutcomeClass

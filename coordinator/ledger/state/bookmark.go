@@ -20,7 +20,7 @@ import (
 // earlier runs with the same bookmark.
 func (job *Job) Incremental() bool { return job.Settings.Identity.GetIncremental() }
 
-// KeptByBookmark reports whether an incremental job must not expire, because it has set records aside. Later runs
+// KeptByBookmark reports whether an incremental job must not expire, because it has dead-lettered records. Later runs
 // with the same bookmark won't read these records again, so only this job has them.
 func (job *Job) KeptByBookmark() bool {
 	hasRecords := job.Retriable() || job.hasLetters()
@@ -32,7 +32,7 @@ func (job *Job) hasLetters() bool {
 	return job.HasBadRecords() && !job.LettersDropped() && !job.Consumed()
 }
 
-// LeftOut describes the records that an incremental job has set aside, for its bookmark. It returns nil if there are
+// LeftOut describes the records that an incremental job has dead-lettered, for its bookmark. It returns nil if there are
 // none, or if the job isn't kept for them.
 func (job *Job) LeftOut() *workpb.LeftOut {
 	if !job.Incremental() {
@@ -41,10 +41,10 @@ func (job *Job) LeftOut() *workpb.LeftOut {
 	left := &workpb.LeftOut{FailedItems: job.failedItems(), Allowed: job.withinMaxBad()}
 	switch first := job.Stages[1]; {
 	case len(left.FailedItems) > 0:
-		left.Everything = first.Aside.Size == first.Width
+		left.Everything = first.DeadLettered.Size == first.Width
 		left.Unretriable = job.hasLettersBesideItems()
 	case job.Retriable():
-		left.OnlyTotals = job.SetAsideOnlyTotals()
+		left.OnlyTotals = job.DeadLetteredOnlyTotals()
 		left.Unretriable = !left.OnlyTotals && !job.canAdd()
 	case job.hasLetters():
 		left.Unretriable = true
@@ -64,29 +64,29 @@ func (job *Job) FirstFailedBefore(stage int) plan.Position {
 	return max(job.Stages[1].Width-last, 0)
 }
 
-// Excuses reports whether the items of a range that is set aside count against no limit. They have failed in the run
+// Excuses reports whether the items of a range that is dead-lettered count against no limit. They have failed in the run
 // before, or their input has changed since the job was planned. The counters are those of the range.
 func (job *Job) Excuses(r plan.Range, c *pb.Counters) bool {
 	return r.From >= job.FirstFailedBefore(r.Stage) || note.ItemsChanged.In(c.GetNotes()) != nil
 }
 
-// hasItemsAside reports whether the job's first stage has items, and has set something aside.
-func (job *Job) hasItemsAside() bool {
-	return job.Plan.GetBookmark().GetHasItems() && len(job.Stages) > 1 && job.Stages[1].hasAside()
+// hasDeadLetteredItems reports whether the job's first stage has items, and has dead-lettered something.
+func (job *Job) hasDeadLetteredItems() bool {
+	return job.Plan.GetBookmark().GetHasItems() && len(job.Stages) > 1 && job.Stages[1].hasDeadLettered()
 }
 
-// failedItems returns LeftOut.failed_items. It returns nil if the job has also set aside something other than whole
+// failedItems returns LeftOut.failed_items. It returns nil if the job has also dead-lettered something other than whole
 // items, and a retry can add that. A retry runs all or nothing, so it then keeps the items too.
 func (job *Job) failedItems() (bounds []int64) {
-	if !job.hasItemsAside() {
+	if !job.hasDeadLetteredItems() {
 		return nil
 	}
 	for n := 2; n < len(job.Stages) && job.Retriable() && job.canAdd(); n++ {
-		if job.Stages[n].hasAside() && !job.readsTotals(n) {
+		if job.Stages[n].hasDeadLettered() && !job.readsTotals(n) {
 			return nil
 		}
 	}
-	for _, x := range job.Stages[1].Aside.List {
+	for _, x := range job.Stages[1].DeadLettered.List {
 		bounds = append(bounds, int64(x.From), int64(x.To))
 	}
 	if protocol.HasValues(job.Plan.GetBookmark()) {
@@ -97,7 +97,7 @@ func (job *Job) failedItems() (bounds []int64) {
 
 // hasLettersBesideItems reports whether the job has bad records other than its failed items and rows of totals.
 func (job *Job) hasLettersBesideItems() bool {
-	others := -job.Stages[1].AsideSum.GetRecordsSkipped()
+	others := -job.Stages[1].DeadLetterSum.GetRecordsSkipped()
 	for n := 1; n < len(job.Stages); n++ {
 		if !job.readsTotals(n) {
 			others += job.Stages[n].Total().Sum.GetRecordsSkipped()
@@ -131,7 +131,7 @@ func (job *Job) fragmentsAt(positions []int64) (indexes []int64) {
 }
 
 // ReplacedCommits returns the tags of the earlier commits whose input the job reads again. The job's commit replaces
-// their rows, and their set-aside records.
+// their rows, and their dead-lettered records.
 func (job *Job) ReplacedCommits() (tags []string) {
 	for _, run := range job.Plan.GetBookmark().GetReplacedRuns() {
 		tags = append(tags, run.GetTags()...)
@@ -197,30 +197,30 @@ func (job *Job) readsTotals(index int) bool {
 	return d.GetReplacesResult() && !slices.ContainsFunc(d.ChangeStages, func(n uint32) bool { return int(n) >= index })
 }
 
-// SetAsideOnlyTotals reports whether the records that a done job has set aside are rows of the bookmark's totals,
+// DeadLetteredOnlyTotals reports whether the records that a done job has dead-lettered are rows of the bookmark's totals,
 // rather than input records.
-func (job *Job) SetAsideOnlyTotals() bool { return job.readsTotals(job.retryFrom(job.Stages)) }
+func (job *Job) DeadLetteredOnlyTotals() bool { return job.readsTotals(job.retryFrom(job.Stages)) }
 
-// When a done incremental job is retried, it must produce rows only for the records that were set aside. So each
-// stage that has set records aside forgets its earlier outputs, and the later stages read only the new outputs.
+// When a done incremental job is retried, it must produce rows only for the records that were dead-lettered. So each
+// stage that has dead-lettered records forgets its earlier outputs, and the later stages read only the new outputs.
 
-// RetryAdds reports whether a done incremental job is retrying its set-aside records, and adding their rows to the
+// RetryAdds reports whether a done incremental job is retrying its dead-lettered records, and adding their rows to the
 // output.
 func (job *Job) RetryAdds() bool { return job.Incremental() && job.Before != nil }
 
 // NeedsRebuild reports whether the job's output can be completed only by building it again. This is the case if
-// the job has set records aside, and neither a retry nor a later run can add their rows.
+// the job has dead-lettered records, and neither a retry nor a later run can add their rows.
 func (job *Job) NeedsRebuild() bool {
-	return job.KeptByBookmark() && job.Retriable() && !job.canAdd() && !job.SetAsideOnlyTotals()
+	return job.KeptByBookmark() && job.Retriable() && !job.canAdd() && !job.DeadLetteredOnlyTotals()
 }
 
-// canAdd reports whether a retry of this done job can add the rows of its set-aside records.
+// canAdd reports whether a retry of this done job can add the rows of its dead-lettered records.
 func (job *Job) canAdd() bool {
 	from := job.retryFrom(job.Stages)
 	for n := 1; n < len(job.Stages); n++ {
-		restarts := job.runsOnlyAside(n, from)
+		restarts := job.runsOnlyDeadLettered(n, from)
 		isReplaced := job.Plan.Original != nil && n > job.firstVarying()
-		losesRecords := job.Stages[n].hasAside() && !restarts && !job.readsTotals(n)
+		losesRecords := job.Stages[n].hasDeadLettered() && !restarts && !job.readsTotals(n)
 		rereadsAll := restarts && isReplaced
 		if losesRecords || rereadsAll || plan.RepeatOf(job.StagePlan(n)) != nil {
 			return false
@@ -229,11 +229,11 @@ func (job *Job) canAdd() bool {
 	return from == 1 || job.carriesAllInput(from) && !job.readsTotals(from)
 }
 
-// runsOnlyAside reports whether a retry of an incremental job runs only the ranges of a stage that were set aside,
+// runsOnlyDeadLettered reports whether a retry of an incremental job runs only the ranges of a stage that were dead-lettered,
 // instead of the whole stage. The argument from is the first stage of the retry; see retryFrom.
-func (job *Job) runsOnlyAside(index, from int) bool {
+func (job *Job) runsOnlyDeadLettered(index, from int) bool {
 	if job.IsFed(index) && index > from {
-		return job.runsOnlyAside(index-1, from)
+		return job.runsOnlyDeadLettered(index-1, from)
 	}
 	if from > 1 {
 		// An earlier stage that changes the bookmark also counts, so that its old changes are not committed a
@@ -250,7 +250,7 @@ func (job *Job) carriesAllInput(index int) bool {
 	bypasses := make([]bool, len(job.Stages))
 	for n := 1; n < len(job.Stages); n++ {
 		hasInput := scansSource(job.StagePlan(n)) || job.readsAny(n, func(from int) bool { return bypasses[from] })
-		bypasses[n] = hasInput && !job.runsOnlyAside(n, index)
+		bypasses[n] = hasInput && !job.runsOnlyDeadLettered(n, index)
 		if bypasses[n] && n > index {
 			return false
 		}
@@ -258,15 +258,15 @@ func (job *Job) carriesAllInput(index int) bool {
 	return true
 }
 
-// onlyAside returns a copy of a complete stage, prepared for a retry. The copy has no outputs, and all of its
-// ranges are done except those that were set aside.
-func (stage *Stage) onlyAside() *Stage {
+// onlyDeadLettered returns a copy of a complete stage, prepared for a retry. The copy has no outputs, and all of its
+// ranges are done except those that were dead-lettered.
+func (stage *Stage) onlyDeadLettered() *Stage {
 	var others cut.Set
 	others.Add(0, stage.Width)
-	for _, x := range stage.Aside.List {
+	for _, x := range stage.DeadLettered.List {
 		others.Cut(x.From, x.To)
 	}
-	// Rebuild Done from scratch, because its ranges may have been merged with ranges that were set aside.
+	// Rebuild Done from scratch, because its ranges may have been merged with ranges that were dead-lettered.
 	bare := *stage
 	bare.Done = cut.Spans[*workpb.Output]{}
 	bare.Dropped = false

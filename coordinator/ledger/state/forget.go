@@ -23,8 +23,8 @@ func (job *Job) ForgetBatches(keepsResult bool) {
 		job.Gone = cut.Set{}
 	}
 	for i, stage := range job.Stages {
-		stage.Aside = cut.Set{}
-		stage.PastRounds.AsideSum = nil
+		stage.DeadLettered = cut.Set{}
+		stage.PastRounds.DeadLetterSum = nil
 		if !job.AwaitsClient(i) || !keepsResult {
 			stage.dropOutputs()
 		}

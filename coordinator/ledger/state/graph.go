@@ -243,7 +243,7 @@ func (job *Job) dropOutputs(current int) {
 		}
 	}
 	job.markNextRounds(read)
-	retry := job.Retriable() || job.maySetAside()
+	retry := job.Retriable() || job.mayDeadLetter()
 	for n := 1; n < min(current, len(job.Stages)-1); n++ {
 		stage := job.Stages[n]
 		keptForRetry := retry && job.continues(n) && !stage.Held
@@ -256,14 +256,14 @@ func (job *Job) dropOutputs(current int) {
 	}
 }
 
-// maySetAside reports whether an unfinished stage may still set records aside, which would make the job Retriable.
-func (job *Job) maySetAside() bool {
+// mayDeadLetter reports whether an unfinished stage may still dead-letter records, which would make the job Retriable.
+func (job *Job) mayDeadLetter() bool {
 	scansLater := func(_ int, s *workpb.StagePlan) bool { return plan.HasRecords(s) || s.Replans }
 	allowsBad := !job.MaxBad().None() || job.ExcusesRuns() || job.Plan.GetBookmark().GetFailedBefore() > 0
 	return allowsBad && !job.Consumed() && job.anyUnfinished(scansLater)
 }
 
-// ExcusesRuns reports whether the job may set aside any number of failed program runs, although it allows no other
+// ExcusesRuns reports whether the job may dead-letter any number of failed program runs, although it allows no other
 // bad records. This is the case if a stage runs a program (see workpb.Runs), and the user has set no limit on bad
 // records.
 func (job *Job) ExcusesRuns() bool {

@@ -65,10 +65,10 @@ func (job *Job) enqueue(producer, consumer *Stage, from, to plan.Position) {
 }
 
 // dequeue removes the processed inputs from a stage's queue. These are the inputs that end in the range (from,
-// to]. It keeps any input with records that were set aside, because a retry of dead letters needs it.
+// to]. It keeps any input with records that were dead-lettered, because a retry of dead letters needs it.
 func (job *Job) dequeue(stage *Stage, from, to plan.Position) {
 	for i := stage.Queue.After(from); i < len(stage.Queue.List) && stage.Queue.List[i].To <= to; {
-		if x := stage.Queue.List[i]; stage.Aside.Overlaps(x.From, x.To) {
+		if x := stage.Queue.List[i]; stage.DeadLettered.Overlaps(x.From, x.To) {
 			i++
 		} else {
 			job.spent = append(job.spent, x)
@@ -119,7 +119,7 @@ func (job *Job) ExpectedWidth(index int) float64 {
 // consumer would then get these records out of their original order.
 func (job *Job) RetryAppends() bool {
 	for n, stage := range job.Stages {
-		if job.Feeds(n) && stage.hasAside() {
+		if job.Feeds(n) && stage.hasDeadLettered() {
 			return true
 		}
 	}

@@ -185,7 +185,7 @@ func (job *Job) rangeDone(f *facts.RangeDone, requiredFacts uint64) error {
 // countDone adds a finished range's counters, times and bad records to its stage and job, and forgets its failures.
 func (job *Job) countDone(stage *Stage, r plan.Range, f *facts.RangeDone) {
 	job.Repeats += int64(f.CallRetries)
-	if f.Kind == plan.KindSetAside {
+	if f.Kind == plan.KindDeadLetter {
 		job.notRepeated(r)
 	}
 	stage.Failed.RemoveOverlapping(r.From, r.To)
@@ -196,10 +196,10 @@ func (job *Job) countDone(stage *Stage, r plan.Range, f *facts.RangeDone) {
 	switch f.Kind {
 	case plan.KindProcess:
 		stage.Largest = max(stage.Largest, r.To-r.From)
-	case plan.KindSetAside:
+	case plan.KindDeadLetter:
 		job.Broken.Add(letters, job.Letters.Width)
-		stage.Aside.Add(r.From, r.To)
-		stage.AsideSum = plan.Add(stage.AsideSum, f.Counters)
+		stage.DeadLettered.Add(r.From, r.To)
+		stage.DeadLetterSum = plan.Add(stage.DeadLetterSum, f.Counters)
 		if job.Excuses(r, f.Counters) {
 			stage.Excused += f.Counters.GetRecordsSkipped()
 		}
@@ -209,7 +209,7 @@ func (job *Job) countDone(stage *Stage, r plan.Range, f *facts.RangeDone) {
 	stage.Batches++
 	stage.Elapsed += f.Elapsed.AsDuration()
 	reports := &job.Skips
-	if f.Kind == plan.KindSetAside {
+	if f.Kind == plan.KindDeadLetter {
 		reports = &job.Breaks
 	}
 	if f.Skips != nil && len(*reports) < maxSkips {
@@ -281,7 +281,7 @@ func (stage *Stage) join(i int) {
 	a := list[i].Value
 	b := list[i+1].Value
 	switch {
-	case stage.Aside.Overlaps(list[i].From, list[i+1].To): // keep set-aside ranges separate, because a retry may undo them
+	case stage.DeadLettered.Overlaps(list[i].From, list[i+1].To): // keep dead-lettered ranges separate, because a retry may undo them
 		return
 	case a == nil && b == nil:
 	case stage.Apart:
@@ -320,7 +320,7 @@ func (stage *Stage) cutOff() {
 	}
 	stage.Done.Remove(i, len(stage.Done.List))
 	stage.Failed.RemoveOverlapping(stage.Front, stage.Width)
-	stage.Aside.Cut(stage.Front, stage.Width)
+	stage.DeadLettered.Cut(stage.Front, stage.Width)
 	stage.Width = stage.Front
 	stage.Growing = false
 }

@@ -49,7 +49,7 @@ func (b *Before) stages() []*Stage {
 // Retriable reports whether the job has dead letters that can be retried. Such a job keeps the
 // outputs of its scanning stages.
 func (job *Job) Retriable() bool {
-	return !job.Consumed() && !job.PlanOnly && slices.ContainsFunc(job.Stages, (*Stage).hasAside)
+	return !job.Consumed() && !job.PlanOnly && slices.ContainsFunc(job.Stages, (*Stage).hasDeadLettered)
 }
 
 // Consumed reports whether the job's result is deleted as the client reads it. Such a job can't be retried.
@@ -118,7 +118,7 @@ func (job *Job) HasProgress() bool {
 	if job.Settings.Stream {
 		return job.Plan != nil
 	}
-	noRunSucceeded := job.failedBy(note.NoRunSucceeded) && job.Stages[1].Done.Size == job.Stages[1].Aside.Size
+	noRunSucceeded := job.failedBy(note.NoRunSucceeded) && job.Stages[1].Done.Size == job.Stages[1].DeadLettered.Size
 	return job.SourceBatches() > 0 && !noRunSucceeded && !job.HasHolders()
 }
 
@@ -195,7 +195,7 @@ func (job *Job) reopen(f *facts.JobReopened) error {
 	// Skip this for an unfinished retry of an incremental job. That retry only adds rows, so it must not rerun a
 	// whole stage.
 	if job.Retriable() && (committed || !job.RetryAdds()) {
-		job.undoSetAside(committed)
+		job.undoDeadLettered(committed)
 	}
 	for n, stage := range job.Stages {
 		if plan.HasRecords(job.StagePlan(n)) {
@@ -273,11 +273,11 @@ func (job *Job) LostOnlyAttempt() bool {
 }
 
 // retryFrom returns the first stage that a retry of dead letters runs. This is normally stage 1. But if the first
-// stage with set-aside records reads the records of earlier stages (plan.OverRecords), the retry starts at that
+// stage with dead-lettered records reads the records of earlier stages (plan.OverRecords), the retry starts at that
 // stage. This avoids repeating the stage's successful calls.
 func (job *Job) retryFrom(stages []*Stage) int {
 	for n, end := 1, min(len(stages), job.firstVarying()); n < end; n++ {
-		if stages[n].Aside.Size == 0 {
+		if stages[n].DeadLettered.Size == 0 {
 			continue
 		}
 		if plan.OverRecords(job.StagePlan(n)) {
@@ -317,21 +317,21 @@ func (job *Job) RedoneCalls() (index int, onlyGrows bool) {
 		p = job.Before.Plan
 		stages = job.Before.Stages
 	}
-	if job.Incremental() || !slices.ContainsFunc(stages, (*Stage).hasAside) {
+	if job.Incremental() || !slices.ContainsFunc(stages, (*Stage).hasDeadLettered) {
 		return 0, false
 	}
 	for n, from := len(stages)-1, job.retryFrom(stages); n > from; n-- {
-		if plan.OverRecords(p.Stages[n-1]) && redoes(p, n, from) && stages[n].Done.Size > stages[n].Aside.Size {
+		if plan.OverRecords(p.Stages[n-1]) && redoes(p, n, from) && stages[n].Done.Size > stages[n].DeadLettered.Size {
 			return n, n == from+1 && p.Stages[from-1].PrefixLimit == nil
 		}
 	}
 	return 0, false
 }
 
-// undoSetAside prepares a retry of dead letters. In each scanning stage, it marks the set-aside ranges as not
+// undoDeadLettered prepares a retry of dead letters. In each scanning stage, it marks the dead-lettered ranges as not
 // done. Stages that depend on other stages are reset, and run again in full. If the job has committed, it is also
 // planned again, so that it gets a new staging area.
-func (job *Job) undoSetAside(committed bool) {
+func (job *Job) undoDeadLettered(committed bool) {
 	old := slices.Clone(job.Stages)
 	whole := job.Combines()
 	gone := slices.Clone(job.Broken.List)
@@ -342,8 +342,8 @@ func (job *Job) undoSetAside(committed bool) {
 	continued := 0 // the latest stage that keeps its finished batches
 	for n, end := 1, job.firstVarying(); n < min(len(old), len(job.Stages)); n++ {
 		switch s := job.StagePlan(n); {
-		case job.RetryAdds() && job.runsOnlyAside(n, from):
-			job.Stages[n] = old[n].onlyAside()
+		case job.RetryAdds() && job.runsOnlyDeadLettered(n, from):
+			job.Stages[n] = old[n].onlyDeadLettered()
 			old[n] = &Stage{}
 		case n < from:
 			job.Stages[n] = old[n].undo(false)
@@ -378,19 +378,19 @@ func (job *Job) undoSetAside(committed bool) {
 	}
 }
 
-// undo returns a copy of the stage in which the set-aside ranges are not done. If the argument committed is true,
+// undo returns a copy of the stage in which the dead-lettered ranges are not done. If the argument committed is true,
 // the copy also omits the outputs of the other ranges.
 func (stage *Stage) undo(committed bool) *Stage {
 	again := *stage
 	again.Done = cut.Spans[*workpb.Output]{}
-	again.Aside = cut.Set{}
-	again.AsideSum = nil
+	again.DeadLettered = cut.Set{}
+	again.DeadLetterSum = nil
 	again.Excused = 0
 	again.Letters.List, again.Queue.List = slices.Clone(stage.Letters.List), slices.Clone(stage.Queue.List)
 	again.Front = 0
 	again.Records = 0
 	again.Bytes = 0
-	again.Sum = plan.Minus(stage.Sum, stage.AsideSum)
+	again.Sum = plan.Minus(stage.Sum, stage.DeadLetterSum)
 	if again.Sum != nil {
 		// Remove the hints about the failed program runs, because these runs are now retried.
 		again.Sum.Notes = slices.DeleteFunc(again.Sum.Notes, note.StatusOne.Is)
@@ -403,7 +403,7 @@ func (stage *Stage) undo(committed bool) *Stage {
 	}
 	for _, x := range stage.Done.List {
 		switch {
-		case stage.Aside.Overlaps(x.From, x.To):
+		case stage.DeadLettered.Overlaps(x.From, x.To):
 		case committed:
 			again.insert(x.From, x.To, nil)
 		default:
@@ -432,10 +432,10 @@ func (job *Job) restore() {
 // returned to its earlier result.
 func (job *Job) HasEarlierResult() bool { return job.Phase == PhaseDone && job.Fault != nil }
 
-// HasBadRecords reports whether any stage has set records aside.
+// HasBadRecords reports whether any stage has dead-lettered records.
 func (job *Job) HasBadRecords() bool { return job.BadRecords() > 0 }
 
-// BadRecords returns the number of records that the job has set aside.
+// BadRecords returns the number of records that the job has dead-lettered.
 func (job *Job) BadRecords() (n int64) {
 	for _, stage := range job.Stages {
 		if stage != nil {
@@ -450,7 +450,7 @@ func (job *Job) BadRecords() (n int64) {
 func (job *Job) LeavesInput() bool { return job.Plan.GetLeavesInput() && !job.PlanOnly }
 
 // Incomplete reports whether the job's result lacks more than the bad records that the user has allowed. A job
-// without an explicit limit may still set aside failed runs, and a stream any bad record.
+// without an explicit limit may still dead-letter failed runs, and a stream any bad record.
 func (job *Job) Incomplete() bool {
 	return job.LeavesInput() || job.HasBadRecords() && !job.withinMaxBad()
 }
@@ -534,8 +534,8 @@ func (job *Job) dropLetters() error {
 	job.Suspended = nil
 	if job.Phase.Over() && !job.Resumable && job.Plan != nil {
 		for i, stage := range job.Stages {
-			stage.Aside = cut.Set{}
-			stage.PastRounds.AsideSum = nil
+			stage.DeadLettered = cut.Set{}
+			stage.PastRounds.DeadLetterSum = nil
 			if !job.AwaitsClient(i) || job.Phase != PhaseDone {
 				stage.dropOutputs()
 			}

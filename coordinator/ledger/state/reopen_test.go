@@ -55,6 +55,6 @@ func TestObjectsOfADoneJob(t *testing.T) {
 		}
 	}
 	check(job.StoredSpec().Object, "list", "result")
-	scan.Aside.Add(1, 2)
+	scan.DeadLettered.Add(1, 2)
 	check(job.StoredSpec().Object, "list", "scan", "result")
 }

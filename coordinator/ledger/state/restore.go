@@ -160,8 +160,8 @@ func (r *restorer) stage(m *facts.Stage) *Stage {
 		Bytes:          m.Bytes,
 		Most:           plan.Position(m.Most),
 		Largest:        plan.Position(m.Largest),
-		Aside:          r.set(m.AsideBounds),
-		AsideSum:       m.AsideSum,
+		DeadLettered:   r.set(m.DeadLetterBounds),
+		DeadLetterSum:  m.DeadLetterSum,
 		Excused:        m.Excused,
 		Letters:        r.set(m.LetterBounds),
 		Sum:            m.Sum,
@@ -175,11 +175,11 @@ func (r *restorer) stage(m *facts.Stage) *Stage {
 
 func countsFrom(m *facts.Stage) Counts {
 	return Counts{
-		Sum:      m.GetSum(),
-		AsideSum: m.GetAsideSum(),
-		Batches:  m.GetBatches(),
-		Merges:   m.GetMerges(),
-		Elapsed:  plan.Duration(m.GetElapsed()),
+		Sum:           m.GetSum(),
+		DeadLetterSum: m.GetDeadLetterSum(),
+		Batches:       m.GetBatches(),
+		Merges:        m.GetMerges(),
+		Elapsed:       plan.Duration(m.GetElapsed()),
 	}
 }
 

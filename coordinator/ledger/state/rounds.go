@@ -50,16 +50,16 @@ func (job *Job) nextRound(step *workpb.RepeatStep, requiredFacts uint64) {
 // Counts holds a stage's statistics, summed over several rounds of an iteration. Each field corresponds to the
 // Stage field of the same name.
 type Counts struct {
-	Sum, AsideSum   *pb.Counters
-	Batches, Merges int64
-	Elapsed         plan.Duration
+	Sum, DeadLetterSum *pb.Counters
+	Batches, Merges    int64
+	Elapsed            plan.Duration
 }
 
 // Total returns a stage's counts in all rounds so far. The caller must not change the counters.
 func (stage *Stage) Total() Counts {
 	past := stage.PastRounds
 	return Counts{
-		Sum: plus(past.Sum, stage.Sum), AsideSum: plus(past.AsideSum, stage.AsideSum),
+		Sum: plus(past.Sum, stage.Sum), DeadLetterSum: plus(past.DeadLetterSum, stage.DeadLetterSum),
 		Batches: past.Batches + stage.Batches, Merges: past.Merges + stage.Merges, Elapsed: past.Elapsed + stage.Elapsed,
 	}
 }
@@ -71,9 +71,9 @@ func plus(past, c *pb.Counters) *pb.Counters {
 	return plan.Add(plan.Add(nil, past), c)
 }
 
-// hasAside reports whether the stage has set ranges aside, in any round.
-func (stage *Stage) hasAside() bool {
-	return stage.Aside.Size > 0 || stage.PastRounds.AsideSum != nil
+// hasDeadLettered reports whether the stage has dead-lettered ranges, in any round.
+func (stage *Stage) hasDeadLettered() bool {
+	return stage.DeadLettered.Size > 0 || stage.PastRounds.DeadLetterSum != nil
 }
 
 // markNextRounds sets read[n] for each stage n whose outputs are needed if an iteration runs another round.

@@ -127,32 +127,32 @@ func (b *Before) stored() *facts.Before {
 
 func (stage *Stage) stored() *facts.Stage {
 	return &facts.Stage{
-		Width:          int64(stage.Width),
-		Weight:         stage.Weight,
-		Dropped:        stage.Dropped,
-		Held:           stage.Held,
-		HandedOut:      int64(stage.HandedOut),
-		Done:           storedDone(stage.Done),
-		Apart:          stage.Apart,
-		Growing:        stage.Growing,
-		Queue:          storedDone(stage.Queue),
-		Failed:         convert(stage.Failed.List, storedFailure),
-		Started:        convert(stage.Started.List, func(x cut.Span[*facts.RangeStarted]) *facts.RangeStarted { return x.Value }),
-		Front:          int64(stage.Front),
-		Records:        stage.Records,
-		Bytes:          stage.Bytes,
-		Most:           int64(stage.Most),
-		Largest:        int64(stage.Largest),
-		AsideBounds:    boundsOf(stage.Aside.Spans),
-		AsideSum:       proto.CloneOf(stage.AsideSum),
-		Excused:        stage.Excused,
-		LetterBounds:   boundsOf(stage.Letters.Spans),
-		Sum:            proto.CloneOf(stage.Sum),
-		Batches:        stage.Batches,
-		Merges:         stage.Merges,
-		Elapsed:        int64(stage.Elapsed),
-		EarlierBatches: stage.EarlierBatches,
-		PastRounds:     stage.PastRounds.stored(),
+		Width:            int64(stage.Width),
+		Weight:           stage.Weight,
+		Dropped:          stage.Dropped,
+		Held:             stage.Held,
+		HandedOut:        int64(stage.HandedOut),
+		Done:             storedDone(stage.Done),
+		Apart:            stage.Apart,
+		Growing:          stage.Growing,
+		Queue:            storedDone(stage.Queue),
+		Failed:           convert(stage.Failed.List, storedFailure),
+		Started:          convert(stage.Started.List, func(x cut.Span[*facts.RangeStarted]) *facts.RangeStarted { return x.Value }),
+		Front:            int64(stage.Front),
+		Records:          stage.Records,
+		Bytes:            stage.Bytes,
+		Most:             int64(stage.Most),
+		Largest:          int64(stage.Largest),
+		DeadLetterBounds: boundsOf(stage.DeadLettered.Spans),
+		DeadLetterSum:    proto.CloneOf(stage.DeadLetterSum),
+		Excused:          stage.Excused,
+		LetterBounds:     boundsOf(stage.Letters.Spans),
+		Sum:              proto.CloneOf(stage.Sum),
+		Batches:          stage.Batches,
+		Merges:           stage.Merges,
+		Elapsed:          int64(stage.Elapsed),
+		EarlierBatches:   stage.EarlierBatches,
+		PastRounds:       stage.PastRounds.stored(),
 	}
 }
 
@@ -160,7 +160,7 @@ func (c Counts) stored() *facts.Stage {
 	if c == (Counts{}) {
 		return nil
 	}
-	return &facts.Stage{Sum: c.Sum, AsideSum: c.AsideSum, Batches: c.Batches, Merges: c.Merges, Elapsed: int64(c.Elapsed)}
+	return &facts.Stage{Sum: c.Sum, DeadLetterSum: c.DeadLetterSum, Batches: c.Batches, Merges: c.Merges, Elapsed: int64(c.Elapsed)}
 }
 
 func storedDone(done cut.Spans[*workpb.Output]) *facts.DoneRanges {

@@ -142,7 +142,7 @@ func TestAMalformedSnapshotIsRefused(t *testing.T) {
 	for what, job := range map[string]*facts.Job{
 		"no settings":      {Letters: &facts.Stage{}},
 		"no dead letters":  withLetters(nil),
-		"half a range":     withLetters(&facts.Stage{AsideBounds: []int64{1}}),
+		"half a range":     withLetters(&facts.Stage{DeadLetterBounds: []int64{1}}),
 		"a missing output": withLetters(&facts.Stage{Done: &facts.DoneRanges{Bounds: []int64{0, 1}, HasOutput: []bool{true}}}),
 		"a missing range":  withLetters(&facts.Stage{Done: &facts.DoneRanges{HasOutput: []bool{true}, Outputs: []*workpb.Output{{}}}}),
 	} {

@@ -209,15 +209,15 @@ type Stage struct {
 	// the largest finished batch.
 	Most, Largest plan.Position
 
-	// Aside holds the ranges that were set aside. AsideSum is the sum of the counters of these ranges.
-	Aside    cut.Set
-	AsideSum *pb.Counters
-	// Excused counts the items in Aside that count against no limit; see Job.Excuses.
+	// DeadLettered holds the ranges that were dead-lettered. DeadLetterSum is the sum of the counters of these ranges.
+	DeadLettered  cut.Set
+	DeadLetterSum *pb.Counters
+	// Excused counts the items in DeadLettered that count against no limit; see Job.Excuses.
 	Excused int64
 	// Letters holds the positions in Job.Letters of the dead letters that come from this stage.
 	Letters cut.Set
 
-	// Sum adds up the counters of the accepted attempts. Facts modify Sum and AsideSum in place.
+	// Sum adds up the counters of the accepted attempts. Facts modify Sum and DeadLetterSum in place.
 	Sum     *pb.Counters
 	Batches int64
 	Merges  int64
@@ -304,7 +304,7 @@ func (job *Job) StoredSpec() *workpb.Overflow {
 	}
 }
 
-// MaxBad returns how many bad records the job may set aside.
+// MaxBad returns how many bad records the job may dead-letter.
 func (job *Job) MaxBad() jobspec.MaxBad {
 	return jobspec.MaxBad{Records: job.Settings.MaxBad.GetRecords(), Share: job.Settings.MaxBad.GetShare()}
 }
@@ -319,7 +319,7 @@ func (job *Job) Planned() int64 { return job.planBytes }
 // setPlan replaces the job's plan. The plan may be nil. A job that can't run again keeps only the part of the plan
 // that is needed for display.
 func (job *Job) setPlan(p *workpb.Plan) {
-	if p != nil && !job.mayRun() && !job.hasItemsAside() { // the client's confirmation numbers failed items by the plan
+	if p != nil && !job.mayRun() && !job.hasDeadLetteredItems() { // the client's confirmation numbers failed items by the plan
 		p = forDisplay(p)
 	}
 	encoded := plan.Marshal(p)

@@ -238,7 +238,7 @@ func TestClusterCallsEachRecordOnce(t *testing.T) {
 			c.worker("w1", "--sandbox", "off")
 			c.worker("w2", "--sandbox", "off")
 			id := c.submit("job.yaml", "--retries", "1", "--max-bad", "1%")
-			c.want(c.ask("get", "--watch", id), 0, "", "6 bad records were set aside")
+			c.want(c.ask("get", "--watch", id), 0, "", "6 bad records were sent to the dead letters")
 			c.write("fixed", "")
 			c.output(c.ask("retry", id))
 			c.want(c.ask("result", id), 0, "line\n"+lines)

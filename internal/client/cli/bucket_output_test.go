@@ -228,7 +228,7 @@ func TestBucketOutputOnACluster(t *testing.T) {
 		c.ask("get", "--watch", id)
 		w.wantLines("root/", "n0001")
 		w.write("broken", "none\n")
-		w.want(c.ask("retry", id), 0, "1 record was retried: 1 succeeded, 0 set aside again; their output is in "+url("root")+"\n")
+		w.want(c.ask("retry", id), 0, "1 record was retried: 1 succeeded, 0 dead-lettered again; their output is in "+url("root")+"\n")
 		w.wantLines("root/", "n0000 n0001")
 		w.want(c.ask("submit", "--wait", "--command", "cat", url("root"), "-o", url("one.txt")), 0, "")
 		if got := w.bucket.Get("one.txt"); got != "n0001\nn0000\n" {

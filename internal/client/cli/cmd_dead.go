@@ -23,13 +23,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-const deadLong = `Inspect dead letters: the bad records that a job set aside because it couldn't
-read or process them. A job sets aside up to --max-bad records and finishes the
+const deadLong = `Inspect dead letters: the bad records that a job skipped because it couldn't
+read or process them. A job skips up to --max-bad records and finishes the
 rest. Dead letters are kept as long as the job.`
 
 func (a *app) deadCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "dead", Short: "Inspect the bad records that a job set aside", Long: deadLong, Args: noSubcommand,
+		Use: "dead", Short: "Inspect the dead letters (bad records) of a job", Long: deadLong, Args: noSubcommand,
 		Example: `  # List the errors, then show one record in full
   millrace dead list k3x9a-7
   millrace dead show k3x9a-7 12
@@ -147,7 +147,7 @@ func (conn *connection) letter(ctx context.Context, id string, number int) (foun
 	case err == nil && last == 0:
 		return nil, conn.noLetters(ctx, id)
 	case err == nil:
-		return nil, failed(fmt.Errorf("there is no record %d: job %s has set %s aside", number, id, view.Count(int64(last), "record", "records")))
+		return nil, failed(fmt.Errorf("there is no record %d: job %s has sent %s to the dead letters", number, id, view.Count(int64(last), "record", "records")))
 	}
 	return nil, err
 }
@@ -162,7 +162,7 @@ func (conn *connection) noLetters(ctx context.Context, id string) error {
 	case job.GetDeadLettersDropped():
 		return failed(fmt.Errorf("the dead letters of job %s were dropped", id))
 	}
-	return failed(fmt.Errorf("job %s has set no record aside", id))
+	return failed(fmt.Errorf("job %s has no dead letters", id))
 }
 
 func (a *app) showLetter(ctx context.Context, conn *connection, id string, number int) error {
@@ -301,7 +301,7 @@ func (l inputLayout) isOfSource(letter *pb.DeadLetter) bool {
 	if !stage.GetInput().IsSource() {
 		return len(steps) > 0 && steps[0].GetJobStage() == 1
 	}
-	// A failed batch sets its own input aside. But a step that skips a record reports the record as it has got it,
+	// A failed batch dead-letters its own input. But a step that skips a record reports the record as it has got it,
 	// and only the first step knows the record's offset.
 	hasOneStep := len(steps) <= 1 && !stage.GetCut().GetSerial() // a stream's stage has its steps inside a StreamStep
 	return letter.GetAttempts() > 0 || letter.GetOffset() >= 0 || hasOneStep
@@ -367,7 +367,7 @@ func (l inputLayout) record(text []byte) []byte {
 
 func (a *app) deadDropCommand() *cobra.Command {
 	return a.jobCommand("drop", "Delete the bad records of jobs",
-		"Delete the bad records that jobs set aside. The jobs and their results are kept.",
+		"Delete the dead letters of jobs. The jobs and their results are kept.",
 		"  millrace dead drop k3x9a-7",
 		func(ctx context.Context, conn *connection, id string) error {
 			if err := conn.DropDeadLetters(ctx, id); err != nil {

@@ -107,12 +107,12 @@ func TestDeadLetterCommands(t *testing.T) {
 	c := newWorld(t, books).cluster()
 	id := c.submit("--command", "cat", "--max-bad", "9", "/a.csv")
 	c.want(c.ask("dead", "list", id), 0, "RECORDS  FIRST  FILE  AT  WHY\n")
-	c.want(c.ask("dead", "show", id), 1, "", "has set no record aside")
+	c.want(c.ask("dead", "show", id), 1, "", "has no dead letters")
 	c.fakeWorker().runJob(&workpb.Plan{
 		Format: pb.Format_FORMAT_CSV, Csv: &pb.Csv{Delimiter: proto.String(";"), Quote: proto.String(`"`), Escape: proto.String(`"`), Header: proto.Bool(true)},
 		Columns: []*workpb.Column{{Name: "k;1"}, {Name: "v"}},
 	}, badLetters()...)
-	c.want(c.ask("get", "--watch", "-q", id), 0, "", "3 bad records were set aside; for details, run: millrace dead list "+id)
+	c.want(c.ask("get", "--watch", "-q", id), 0, "", "3 bad records were sent to the dead letters; for details, run: millrace dead list "+id)
 	c.want(c.ask("dead", "list", id), 0, `RECORDS  FIRST  FILE    AT  WHY
       2      2  /a.csv   4  could not convert "lots"
       1      1  /a.csv  30  exit status 3: jq: error (at <stdin>:1)
@@ -144,7 +144,7 @@ record    8 B
 	}
 	c.want(c.ask("dead", "export", id, "-o", "no/bad.csv"), 1, "", "no/bad.csv")
 	c.want(c.ask("dead", "drop", id), 0, "dropped the dead letters of job "+id+"\n")
-	if got := c.ask("get", id).stdout; !strings.Contains(got, "set aside; the dead letters were dropped") || strings.Contains(got, "dead list") {
+	if got := c.ask("get", id).stdout; !strings.Contains(got, "sent to the dead letters; the dead letters were dropped") || strings.Contains(got, "dead list") {
 		t.Errorf("after the drop, get prints %s", got)
 	}
 	c.want(c.ask("replay", id, "letter", "1"), 1, "", "the dead letters of job "+id+" were dropped")
@@ -153,7 +153,7 @@ record    8 B
 }
 
 // submit --wait prints the result, saves the bad records, and exits with status 0.
-func TestWaitingForAJobThatSetsRecordsAside(t *testing.T) {
+func TestWaitingForAJobThatDeadLettersRecords(t *testing.T) {
 	c := newWorld(t, books).cluster()
 	waited := make(chan outcome, 1)
 	go func() {
@@ -161,7 +161,7 @@ func TestWaitingForAJobThatSetsRecordsAside(t *testing.T) {
 	}()
 	c.fakeWorker().runJob(&workpb.Plan{ResultFormat: pb.Format_FORMAT_LINES}, badLetters()...)
 	c.want(<-waited, 0, "",
-		"3 bad records were set aside; see bad.jsonl", `/a.csv at offset 4: no number (record: "x,lots")`, "and 2 more", "done in")
+		"3 bad records were sent to the dead letters; see bad.jsonl", `/a.csv at offset 4: no number (record: "x,lots")`, "and 2 more", "done in")
 	lines, err := os.ReadFile(filepath.Join(c.dir, "bad.jsonl"))
 	if err != nil {
 		t.Fatal(err)
@@ -170,13 +170,13 @@ func TestWaitingForAJobThatSetsRecordsAside(t *testing.T) {
 	c.want(c.ask("submit", "--command", "cat", "--dead-letters", "bad.jsonl", "/a.csv"), 2, "", "--wait")
 }
 
-func TestResultReportsRecordsThatWereSetAside(t *testing.T) {
+func TestResultReportsRecordsThatWereDeadLettered(t *testing.T) {
 	c := newWorld(t, books).cluster()
 	id := c.submit("--command", "cat", "--max-bad", "9", "/a.csv")
 	waited := make(chan outcome, 1)
 	go func() { waited <- c.ask("result", "-q", id) }()
 	c.fakeWorker().runJob(&workpb.Plan{ResultFormat: pb.Format_FORMAT_LINES}, badLetters()...)
-	const warning = "3 bad records were set aside"
+	const warning = "3 bad records were sent to the dead letters"
 	c.want(<-waited, 0, "", warning)
 	c.want(c.ask("result", "-q", id), 0, "", warning)
 }
@@ -243,7 +243,7 @@ func TestDeadLettersAreFixedAndRerun(t *testing.T) {
 		return append([]string{"submit", "--csv-delimiter", ";", "--csv-skip", "2", "--encoding", "latin-1", "--batch", "1/1", "--max-bad", "1%", "--command", c.script("no.sh"), file}, more...)
 	}
 	id := c.submit(job("a.csv")[1:]...)
-	c.want(c.ask("get", "--watch", id), 0, "", "1 bad record was set aside", "it is negative", "dead list "+id, "partly done in")
+	c.want(c.ask("get", "--watch", id), 0, "", "1 bad record was sent to the dead letters", "it is negative", "dead list "+id, "partly done in")
 	if got := c.ask("dead", "list", id).stdout; !strings.Contains(got, "a.csv  2025") || !strings.Contains(got, "it is negative") {
 		t.Errorf("it lists %s", got)
 	}

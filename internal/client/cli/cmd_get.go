@@ -208,7 +208,7 @@ func (conn *connection) jobReport(job *pb.Job, waiting []string) string {
 		hints := note.Select(job.GetFailure().GetNotes(), note.Hint)
 		view.WriteHints(&b, note.Texts(hints)...)
 	}
-	view.WriteSetAside(&b, job.GetStats(), lettersHintIn(job, conn.store))
+	view.WriteDeadLettered(&b, job.GetStats(), lettersHintIn(job, conn.store))
 	if isRun(conn.record) && job.GetRetriable() || canRetryBad(job) {
 		view.WriteHints(&b, note.Texts(retryHintsIn(job, nil, conn.store))...)
 	}

@@ -38,7 +38,7 @@ func (a *app) listCommand() *cobra.Command {
 	flags.BoolVar(&filter.Ended, "ended", false, "list only jobs that have ended")
 	flags.Var(stateFlag[pb.JobState]{&filter.State}, "state", "list only jobs in this `state`, such as failed, or partial for a job with failed runs or bad records")
 	flags.StringVar(&filter.Search, "search", "", "list only jobs with this `text` in their ID, name or user")
-	flags.BoolVar(&filter.WithBadRecords, "bad", false, "list only jobs that have set bad records aside")
+	flags.BoolVar(&filter.WithBadRecords, "bad", false, "list only jobs that have dead letters")
 	flags.Uint32Var(&filter.Skip, "skip", 0, "leave out the newest `N` jobs that match")
 	bookmarks := flags.Bool("bookmarks", false, "list the bookmarks of incremental jobs and streams, in place of jobs")
 	for _, ofJobs := range []string{"limit", "live", "ended", "state", "bad", "skip"} {

@@ -27,10 +27,10 @@ import (
 
 const retryName = "retry"
 
-const retryLong = `Continue a job that failed, was interrupted, or set records aside. Only the
+const retryLong = `Continue a job that failed, was interrupted, or has dead letters. Only the
 missing work runs, where the job ran, and it completes the job's own output. A
 result for standard output is printed again from its start. An incremental job
-adds only the result of its set-aside records, even after later runs. A stream
+adds only the result of its dead letters, even after later runs. A stream
 continues from its checkpoint.
 
 Without an ID, this takes the newest job that run or submit has started in the
@@ -84,7 +84,7 @@ type retryOptions struct {
 
 func (a *app) retryCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: retryName + " [ID]", Short: "Continue a job that failed, was stopped or set records aside", Long: retryLong,
+		Use: retryName + " [ID]", Short: "Continue a job that failed, was stopped or has dead letters", Long: retryLong,
 		Example: retryExample, SuggestFor: []string{"continue", "rerun", "resubmit"},
 		Args: func(cmd *cobra.Command, args []string) error {
 			if len(args) > 1 || len(args) == 1 && (jobflags.IsSQL(args[0]) || jobflags.IsJobFile(args[0])) {
@@ -411,7 +411,7 @@ func (a *app) printRetried(r *reporter) error {
 	}
 	err := a.print("%s\n", view.RetrySummary(r.summary))
 	if retry.GetSucceeded() < retry.GetRecords() {
-		view.WriteSetAside(a.stderr, job.GetStats(), r.lettersHint())
+		view.WriteDeadLettered(a.stderr, job.GetStats(), r.lettersHint())
 	}
 	return err
 }

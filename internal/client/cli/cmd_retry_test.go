@@ -37,11 +37,11 @@ func breaking(t *testing.T, args ...string) *cluster {
 	return c
 }
 
-// submitPicky runs picky on the input, and waits until the job is done. Failing lines are set aside.
+// submitPicky runs picky on the input, and waits until the job is done. Failing lines are dead-lettered.
 func (c *cluster) submitPicky(args ...string) string {
 	c.Helper()
 	id := c.submit(append([]string{"--max-bad", "9", "--retries", "0", "--batch", "2files", "--command", c.script("picky.sh"), "?.txt"}, args...)...)
-	c.want(c.ask("get", "--watch", id), 0, "", "2 bad records were set aside")
+	c.want(c.ask("get", "--watch", id), 0, "", "2 bad records were sent to the dead letters")
 	return id
 }
 
@@ -51,8 +51,8 @@ func TestRetriedRecordsTakeTheirPlaces(t *testing.T) {
 	c := breaking(t)
 	id := c.submitPicky()
 	c.write("broken", "n0321\n")
-	c.want(c.ask("retry", id), 0, "2 records were retried: 1 succeeded, 1 set aside again; for the full result, run: millrace result "+id+"\n", "1 bad record was set aside", "n0321")
-	c.want(c.ask("result", id), 0, strings.Replace(numbers(400), "n0321\n", "", 1), "1 bad record was set aside")
+	c.want(c.ask("retry", id), 0, "2 records were retried: 1 succeeded, 1 dead-lettered again; for the full result, run: millrace result "+id+"\n", "1 bad record was sent to the dead letters", "n0321")
+	c.want(c.ask("result", id), 0, strings.Replace(numbers(400), "n0321\n", "", 1), "1 bad record was sent to the dead letters")
 	c.write("broken", "none\n")
 	summary := &pb.Summary{}
 	c.decode(c.output(c.ask("retry", "--json", id)), summary)
@@ -76,11 +76,11 @@ func TestRetriedRecordsAreAddedUp(t *testing.T) {
 	c.write("sum.yaml", "source: {files: [a.txt]}\nbatch: {batches: 1}\nlimits: {max_bad: 9}\nretries: 0\nstages:\n"+
 		"  - command: "+c.script("picky.sh")+"\n  - sql: SELECT count(*) AS n, max(line) AS last FROM input\n")
 	id := c.submit("sum.yaml", "--output-format", "csv")
-	c.want(c.ask("get", "--watch", id), 0, "", "2 bad records were set aside")
-	c.want(c.ask("result", id), 0, "n,last\n398,n0399\n", "2 bad records were set aside")
+	c.want(c.ask("get", "--watch", id), 0, "", "2 bad records were sent to the dead letters")
+	c.want(c.ask("result", id), 0, "n,last\n398,n0399\n", "2 bad records were sent to the dead letters")
 	c.write("broken", "none\n")
 	c.restart("--store", "jobs")
-	c.want(c.ask("retry", id), 0, "2 records were retried: 2 succeeded, 0 set aside again; for the full result, run: millrace result "+id+"\n")
+	c.want(c.ask("retry", id), 0, "2 records were retried: 2 succeeded, 0 dead-lettered again; for the full result, run: millrace result "+id+"\n")
 	c.want(c.ask("result", id), 0, "n,last\n400,n0399\n")
 }
 
@@ -102,9 +102,9 @@ func TestRetriedRecordsAreAddedToTheFolder(t *testing.T) {
 	c.write("broken", "n0321\n")
 	c.write("0.txt", "it has come since\n")
 	out := filepath.Join(c.dir, "out")
-	c.want(c.ask("retry", id), 0, "2 records were retried: 1 succeeded, 1 set aside again; their output is in "+out+"\n")
+	c.want(c.ask("retry", id), 0, "2 records were retried: 1 succeeded, 1 dead-lettered again; their output is in "+out+"\n")
 	c.write("broken", "none\n")
-	c.want(c.ask("retry", id), 0, "1 record was retried: 1 succeeded, 0 set aside again; their output is in "+out+"\n")
+	c.want(c.ask("retry", id), 0, "1 record was retried: 1 succeeded, 0 dead-lettered again; their output is in "+out+"\n")
 	if got := c.parts(out); got != strings.NewReplacer("n0123\n", "", "n0321\n", "").Replace(numbers(400))+"n0123\nn0321\n" {
 		t.Errorf("the folder has %q", got)
 	}
@@ -138,7 +138,7 @@ func TestARetryThatFailsChangesNothing(t *testing.T) {
 		t.Fatal(err)
 	}
 	c.want(c.ask("retry", id), 1, "", "the retry failed", "a.txt", "is unchanged")
-	c.want(c.ask("result", id), 0, before.stdout, "2 bad records were set aside", "the retry failed")
+	c.want(c.ask("result", id), 0, before.stdout, "2 bad records were sent to the dead letters", "the retry failed")
 	if got := c.ask("get", id); !strings.Contains(got.stdout, "state     failed") || !strings.Contains(got.stdout, "the result is unchanged") {
 		t.Errorf("get prints %+v", got)
 	}

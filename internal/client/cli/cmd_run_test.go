@@ -211,10 +211,10 @@ func TestBadRecordsAreShown(t *testing.T) {
 	w := newWorld(t, map[string]string{"a.csv": "k,v\n" + strings.Repeat("x,1\n", 1_000_000) + "x,lots\nx,1\n"})
 	const query = "SELECT sum(v) AS s FROM input"
 	w.want(w.run("", "run", "--sql", query, "a.csv", "--batch", "1/4"), 1, "", "a.csv at line 1000002", "lots", "--max-bad")
-	w.want(w.run("", "run", "--sql", query, "a.csv", "--max-bad", "5"), 0, "s\n1000001\n", "1 bad record was set aside", "a.csv at line 1000002")
-	w.want(w.run("", "run", "-q", "--sql", query, "a.csv", "--max-bad", "1"), 0, "s\n1000001\n", "1 bad record was set aside")
+	w.want(w.run("", "run", "--sql", query, "a.csv", "--max-bad", "5"), 0, "s\n1000001\n", "1 bad record was sent to the dead letters", "a.csv at line 1000002")
+	w.want(w.run("", "run", "-q", "--sql", query, "a.csv", "--max-bad", "1"), 0, "s\n1000001\n", "1 bad record was sent to the dead letters")
 	w.want(w.run("", "run", "-q", "--command", `printf 'a,b\n1,2\n3\n'`, "--command-output", "csv", "--columns", "a INT, b INT", "--output-format", "json", "a.csv", "--max-bad", "1"), 0,
-		"{\"a\":1,\"b\":2}\n", "1 bad record was set aside", "  a record: in a program's output")
+		"{\"a\":1,\"b\":2}\n", "1 bad record was sent to the dead letters", "  a record: in a program's output")
 }
 
 func TestStandardInput(t *testing.T) {

@@ -53,7 +53,7 @@ func (w *world) wantItemsRun(want string) {
 	}
 }
 
-func TestFailedRunIsSetAside(t *testing.T) {
+func TestFailedRunIsDeadLettered(t *testing.T) {
 	eachWay(t, func(w *world, run func(string) outcome) {
 		w.want(run(""), 1, "a\nc\n", "1 run failed", "exited with status 3")
 		w.wantItemsRun("abc")
@@ -147,7 +147,7 @@ func TestFailedRunGetsItsCorrectedFile(t *testing.T) {
 				}
 			}
 			repair("still wrong\n")
-			w.want(w.run("", "retry"), 1, "", "1 set aside again")
+			w.want(w.run("", "retry"), 1, "", "1 dead-lettered again")
 			repair("ba\n")
 			w.want(w.run("", "retry"), 0, "")
 			w.wantText("out/b", "ba\n")
@@ -239,7 +239,7 @@ func TestRetryOfAPipelineAppendsItsRecords(t *testing.T) {
 func TestFailedRunBeforeNamedOutputs(t *testing.T) {
 	w := newWorld(t, threeItems)
 	w.provoke(w.words(twoSteps+"--output-name {}"), note.RetryRun)
-	w.want(w.line("retry"), 1, "", "1 set aside again")
+	w.want(w.line("retry"), 1, "", "1 dead-lettered again")
 	w.write("fixed", "")
 	w.write("ran", "")
 	w.want(w.line("retry"), 0, "")

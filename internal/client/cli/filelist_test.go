@@ -49,7 +49,7 @@ func TestManyFilesAreRetried(t *testing.T) {
 	c.worker("w1")
 	submit := func(folder string) string {
 		id := c.submit("--max-bad", "1", "--retries", "0", "--batch", "200files", "--command", c.script("picky.sh"), "--output", folder, "in")
-		c.want(c.ask("get", "--watch", id), 0, "", "1 bad record was set aside", "1050.txt")
+		c.want(c.ask("get", "--watch", id), 0, "", "1 bad record was sent to the dead letters", "1050.txt")
 		return id
 	}
 	id, other := submit("out"), submit("other")
@@ -61,7 +61,7 @@ func TestManyFilesAreRetried(t *testing.T) {
 	c.write("in/0500a.txt", "added\n")
 	c.want(c.ask("replay", id, "letter", "1"), 0, "n1050\n")
 	folder := filepath.Join(c.dir, "out")
-	c.want(c.ask("retry", id), 0, "1 record was retried: 1 succeeded, 0 set aside again; their output is in "+folder+"\n")
+	c.want(c.ask("retry", id), 0, "1 record was retried: 1 succeeded, 0 dead-lettered again; their output is in "+folder+"\n")
 	if got := c.parts(folder); got != strings.Replace(numbers(manyFiles), "n1050\n", "", 1)+"n1050\n" {
 		t.Errorf("the retry's output is %q", got)
 	}

@@ -26,7 +26,7 @@ var jobFlagsInBrief = []commonFlag{
 	{"table", "add another file as a table for the query"},
 	{"output", "write a file (a.csv), or a folder: in the input's format, or as in 'lake/*.parquet'"},
 	{"format", "the input's format, if it is not detected"},
-	{"max-bad", "set up to this many bad records aside"},
+	{"max-bad", "dead-letter up to N bad records"},
 	{"follow", "keep reading as the input grows"},
 	{"explain", "show the plan without running the job"},
 }
@@ -56,7 +56,7 @@ var commonFlags = map[string][]commonFlag{
 		{"csv-delimiter", "the field separator, if it is not detected"},
 		{"csv-header", "the first line is a header; =false if it is data"},
 		{"csv-null", "a value that means NULL, such as NA"},
-		{"max-bad", "set up to this many bad records aside"},
+		{"max-bad", "dead-letter up to N bad records"},
 		jsonInBrief,
 	},
 	"millrace submit": slices.Concat([]commonFlag{
@@ -74,7 +74,7 @@ var commonFlags = map[string][]commonFlag{
 	},
 	"millrace retry": {
 		{"timeout", "stop a run or call after this time, as in 30s"},
-		{"max-bad", "set up to this many bad records aside"},
+		{"max-bad", "dead-letter up to N bad records"},
 		{"retries", "retry a failure this many times"},
 		{"concurrency", "run this many programs or calls at once"},
 		{"rate", "start at most this many calls or runs"},

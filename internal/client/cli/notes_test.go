@@ -151,7 +151,7 @@ var noteCases = []struct {
 	{note.NeedsShell, "--command 'test $MILLRACE_ATTEMPT -gt 0' a.txt --retries 0", prints("")},
 	{note.GrepInStream, "--follow --dry-run --command 'grep a' a.txt", prints("a\n")},
 	{note.StatusOne, "--command 'grep c' a.txt --retries 0", prints("")},
-	{note.SetAside, "'SELECT v::INT v FROM input' a.csv", []followed{{choice: "1", stdout: "v\n7\n"}}},
+	{note.DeadLetter, "'SELECT v::INT v FROM input' a.csv", []followed{{choice: "1", stdout: "v\n7\n"}}},
 	{note.FindBad, `--command "awk '/b/ {exit 3} 1'" a.txt --batch 1/1 --retries 1`, []followed{{choice: "1", stdout: "a\n"}}},
 	{note.WantsLines, "'SELECT max(line) a FROM input' a.csv", prints("a\n\"k,v\"\n")},
 }

@@ -166,9 +166,9 @@ func TestARetryWritesAllPartitions(t *testing.T) {
 		}
 	}
 	id := c.submit("job.yaml")
-	c.want(c.ask("get", "--watch", id), 0, "", "2 bad records were set aside")
+	c.want(c.ask("get", "--watch", id), 0, "", "2 bad records were sent to the dead letters")
 	c.write("broken", "none\n")
 	c.wantPartitions("out", first)
-	c.want(c.ask("retry", id), 0, "2 records were retried: 2 succeeded, 0 set aside again; the job's earlier output in "+filepath.Join(c.dir, "out")+" was replaced\n")
+	c.want(c.ask("retry", id), 0, "2 records were retried: 2 succeeded, 0 dead-lettered again; the job's earlier output in "+filepath.Join(c.dir, "out")+" was replaced\n")
 	c.wantPartitions("out", whole)
 }

@@ -40,7 +40,7 @@ stages: [{command: "[[ -o pipefail ]] && echo {}", command_options: {shell: bash
 	w.want(w.runProgram("echo", "--", ":::", "--shell", "bash"), 0, "--shell\nbash\n")
 }
 
-func TestAFileIsSetAsideAsAWhole(t *testing.T) {
+func TestAFileIsDeadLetteredAsAWhole(t *testing.T) {
 	w := newWorld(t, map[string]string{"2.txt": "head\nbad\nrow\n", "3.txt": "x\ny\n"})
 	const count = "awk '/bad/{exit 1} END{print NR}' {}"
 	w.want(w.runProgram(count, "--retries", "0", "--max-bad", "5", "*.txt"), 0, "2\n", "2.txt")
@@ -106,7 +106,7 @@ func TestEachLineKeepsItsHeaderInIncrementalRuns(t *testing.T) {
 	}
 }
 
-func TestFailedRunsAreSetAsideAndListed(t *testing.T) {
+func TestFailedRunsAreDeadLetteredAndListed(t *testing.T) {
 	w := newWorld(t, nil)
 	w.want(w.runProgram("echo {} | tee -a once; exit {}", "--shell", "-j", "1", ":::", "3", "0", "127"), 1, "0\n",
 		"2 runs failed", "  3: exited with status 3", "  127: exited with status 127")

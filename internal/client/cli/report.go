@@ -527,7 +527,7 @@ func (r *reporter) printProblems() {
 	if view.OnlyRunsFailed(job.GetStats()) {
 		view.WriteFailedRuns(stderr, job.GetStats(), len(r.spec.GetStages()), r.lettersHint())
 	} else {
-		view.WriteSetAside(stderr, job.GetStats(), r.lettersHint())
+		view.WriteDeadLettered(stderr, job.GetStats(), r.lettersHint())
 	}
 	if api.Finished(job.GetState()) && r.isIncomplete() && !job.GetBookmark().GetLeavesInput() {
 		view.WriteHints(stderr, "the exit status is 1; with --max-bad N, it is 0 for up to N failures")

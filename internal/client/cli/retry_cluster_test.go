@@ -184,7 +184,7 @@ func TestRetryAfterOtherSpellings(t *testing.T) {
 			return append(c.words(place+" --key k --max-bad 1 --retries 0 -f lines --python"), prefix+"f.py:f", prefix+"a.txt", "-o", prefix+output)
 		}
 		c.write("f.py", "def f(x): return {'v': 1 // int(x)}")
-		c.want(in(c.dir, job("")...), 0, "", "set aside")
+		c.want(in(c.dir, job("")...), 0, "", "sent to the dead letters")
 		c.want(in(t.TempDir(), job(link+"/")...), 0, "", "continu")
 		c.write("f.py", "def f(x): return {'v': 1}")
 		c.shows(in(link, "retry"), 0, "")

@@ -201,7 +201,7 @@ func TestThePlainCommandStartsAgain(t *testing.T) {
 	w.wantText("ran", "a\nb\nc d\ne\n")
 }
 
-func TestRetryRunsOnlySetAsideRecords(t *testing.T) {
+func TestRetryRunsOnlyDeadLetteredRecords(t *testing.T) {
 	w := newWorld(t, map[string]string{"a.txt": numbers(2), "broken": "n0000\n", "picky.sh": picky})
 	first := w.run("", runArgs("--max-bad", "1", "--batch", "1/1", "--retries", "0", "--command", w.script("picky.sh"), "a.txt", "-o", "out.txt")...)
 	second := w.run("", w.continuing(first)...)

@@ -40,10 +40,10 @@ func TestStreamsReadAndWriteAsJobsDo(t *testing.T) {
 	}
 }
 
-func TestAStreamWithoutRetriesSetsRecordsAside(t *testing.T) {
+func TestAStreamWithoutRetriesDeadLettersRecords(t *testing.T) {
 	w := newWorld(t, nil)
 	got := w.run("1\n2\n3\n", "run", "--follow", "--retries=0", "--max-bad=2", "--command", "awk '/2/ { exit 1 } 1'", "-")
-	w.want(got, 0, "1\n3\n", "1 bad record was set aside")
+	w.want(got, 0, "1\n3\n", "1 bad record was sent to the dead letters")
 }
 
 func TestStreamsAndJobsShareAFolder(t *testing.T) {

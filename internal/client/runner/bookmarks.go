@@ -82,8 +82,8 @@ func (r *run) closeSummary() {
 		for line := range strings.Lines(view.Summary(r.summary)) {
 			r.hintf("%s", strings.TrimSpace(line))
 		}
-		if recordsSetAside(job) > 0 {
-			r.note(note.EarlierSetAside.New("job", job.GetId()))
+		if recordsDeadLettered(job) > 0 {
+			r.note(note.EarlierDeadLetters.New("job", job.GetId()))
 		}
 	} else {
 		r.hintf("the earlier job can't be finished, so this run reads its input again")

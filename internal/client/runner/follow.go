@@ -198,7 +198,7 @@ func (r *run) report(calls context.Context, job *pb.Job) (err error) {
 	r.emitNotices(job)
 	// Warn that some outputs may lack records. That isn't so if only whole program runs failed, because a failed
 	// run writes no output.
-	if jobspec.SkipsExisting(r.spec) && recordsSetAside(job) > 0 && !view.OnlyRunsFailed(job.GetStats()) {
+	if jobspec.SkipsExisting(r.spec) && recordsDeadLettered(job) > 0 && !view.OnlyRunsFailed(job.GetStats()) {
 		r.note(note.IncompleteOutputs.New())
 	}
 	dropsLate := r.spec.GetFollow() != nil && !r.spec.GetFollow().GetKeepLate()

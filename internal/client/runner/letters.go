@@ -19,7 +19,7 @@ type lettersRead struct {
 
 // emitLetters emits the dead letters of a job that has ended, or a stream's new dead letters.
 func (r *run) emitLetters(calls context.Context, job *pb.Job) error {
-	if !r.WantDeadLetters || recordsSetAside(job) == r.letters.records || job.GetDeadLettersDropped() {
+	if !r.WantDeadLetters || recordsDeadLettered(job) == r.letters.records || job.GetDeadLettersDropped() {
 		return nil
 	}
 	read := r.emitAllLetters
@@ -62,7 +62,7 @@ func (r *run) emitNewLetters(calls context.Context, job *pb.Job) error {
 	if !errors.Is(err, io.EOF) {
 		return err
 	}
-	r.letters.records = recordsSetAside(job)
+	r.letters.records = recordsDeadLettered(job)
 	return nil
 }
 

@@ -330,7 +330,7 @@ func (c *recording) end(ctx context.Context, e record.Ending) error {
 	if c.local.Store == "" && note.StoreFull.Caused(job.GetFailure()) {
 		c.notef("the state folder has no room for this job's batches: run it with --store FOLDER on a larger disk, or with --keep 0")
 	}
-	lacksRecords := job.GetRetriable() || e.Stored.Consumed() && recordsSetAside(job) > 0
+	lacksRecords := job.GetRetriable() || e.Stored.Consumed() && recordsDeadLettered(job) > 0
 	h.Complete = delivered && !lacksRecords
 	if !h.Complete {
 		h.Obstacle = cmp.Or(h.Obstacle, c.obstacle(job, e.Stored, interrupted))

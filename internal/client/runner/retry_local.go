@@ -359,7 +359,7 @@ func takesWholeFiles(spec *pb.JobSpec) bool {
 	return first.GetCommand() != "" && jobspec.RunsOf(spec, first) == jobspec.RunsPerBatch && spec.GetBatch() == nil
 }
 
-// lacksCommit reports whether an incremental job has yet to deliver its first result. A retry of its set-aside
+// lacksCommit reports whether an incremental job has yet to deliver its first result. A retry of its dead-lettered
 // records only adds to that result.
 func (c *recording) lacksCommit() bool { return c.spec.GetIncremental() && c.header.Committed == nil }
 

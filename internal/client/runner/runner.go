@@ -128,8 +128,8 @@ func (r *run) summarizeRetry(retry *pb.RetryJobResponse) {
 	r.summary.Retry = outcome
 	switch last := r.latest.Load(); {
 	case api.Finished(last.GetState()):
-		setAsideAgain := recordsSetAside(last) - recordsSetAside(retry.GetJob())
-		outcome.Succeeded = max(outcome.Records-setAsideAgain, 0)
+		deadLetteredAgain := recordsDeadLettered(last) - recordsDeadLettered(retry.GetJob())
+		outcome.Succeeded = max(outcome.Records-deadLetteredAgain, 0)
 	case api.Ended(last.GetState()):
 		outcome.Folder = ""
 		outcome.Whole = false
@@ -261,4 +261,4 @@ func (e *interruptedError) Unwrap() error { return e.cause }
 // invalid returns an error with the code api.Invalid, which means that the request is wrong.
 func invalid(format string, args ...any) error { return rpc.Errorf(api.Invalid, format, args...) }
 
-func recordsSetAside(job *pb.Job) int64 { return job.GetStats().GetCounters().GetRecordsSkipped() }
+func recordsDeadLettered(job *pb.Job) int64 { return job.GetStats().GetCounters().GetRecordsSkipped() }

@@ -52,9 +52,9 @@ func writeOutput(to io.Writer, heading, output string) {
 	}
 }
 
-// WriteSetAside writes how many bad records a job has skipped under --max-bad, and lists the first few.
+// WriteDeadLettered writes how many bad records a job has skipped under --max-bad, and lists the first few.
 // The hint tells the user how to see all of these records.
-func WriteSetAside(to io.Writer, stats *pb.JobStats, hint string) {
+func WriteDeadLettered(to io.Writer, stats *pb.JobStats, hint string) {
 	bad := stats.GetCounters().GetRecordsSkipped()
 	if bad == 0 {
 		return
@@ -63,7 +63,7 @@ func WriteSetAside(to io.Writer, stats *pb.JobStats, hint string) {
 		WriteFailedRuns(to, stats, 0, hint)
 		return
 	}
-	fmt.Fprintf(to, "millrace: %s set aside; %s\n", Count(bad, "bad record was", "bad records were"), Plain(hint))
+	fmt.Fprintf(to, "millrace: %s sent to the dead letters; %s\n", Count(bad, "bad record was", "bad records were"), Plain(hint))
 	listed := examplesOf(stats.GetSkipped())
 	WriteBadRecords(to, listed)
 	writeUnlisted(to, bad, len(listed))
@@ -99,7 +99,7 @@ func OnlyRunsFailed(stats *pb.JobStats) bool {
 	return len(listed) > 0 && !slices.ContainsFunc(listed, func(bad *pb.BadRecord) bool { return !bad.GetFailedRun() })
 }
 
-// WriteFailedRuns is like WriteSetAside, for failed runs of a program. Each line has a run's input and says how
+// WriteFailedRuns is like WriteDeadLettered, for failed runs of a program. Each line has a run's input and says how
 // the run ended. If the job has several steps, the line also names the command.
 func WriteFailedRuns(to io.Writer, stats *pb.JobStats, steps int, hint string) {
 	failed := stats.GetCounters().GetRecordsSkipped()

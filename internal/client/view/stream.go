@@ -34,11 +34,11 @@ func StreamLimit(stats *pb.JobStats) string {
 	return text
 }
 
-// streamLosses says how many records a running stream has set aside, and how many were late. It returns "" if both
+// streamLosses says how many records a running stream has dead-lettered, and how many were late. It returns "" if both
 // numbers are 0.
 func streamLosses(s *pb.StreamStatus) string {
 	if s.GetBadRecords() == 0 && s.GetLateRecords() == 0 {
 		return ""
 	}
-	return fmt.Sprintf("%s set aside, %s late", Grouped(s.GetBadRecords()), Grouped(s.GetLateRecords()))
+	return fmt.Sprintf("%s dead-lettered, %s late", Grouped(s.GetBadRecords()), Grouped(s.GetLateRecords()))
 }

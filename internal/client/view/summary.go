@@ -78,7 +78,7 @@ func Warning(n *pb.Note) string {
 // RetrySummary describes a retry of dead letters: how many records succeeded, and where their output is.
 func RetrySummary(summary *pb.Summary) string {
 	retry := summary.GetRetry()
-	text := fmt.Sprintf("%s retried: %s succeeded, %s set aside again",
+	text := fmt.Sprintf("%s retried: %s succeeded, %s dead-lettered again",
 		Count(retry.GetRecords(), "record was", "records were"), Grouped(retry.GetSucceeded()), Grouped(retry.GetRecords()-retry.GetSucceeded()))
 	switch {
 	case retry.GetSucceeded() == 0:

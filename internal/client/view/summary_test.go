@@ -23,7 +23,7 @@ func TestSimilarBadRecordsAreListedOnlyAFewTimes(t *testing.T) {
 	}
 	stats.Skipped = append(stats.Skipped, &pb.BadRecord{Reason: "KeyError"})
 	var b strings.Builder
-	WriteSetAside(&b, stats, "")
+	WriteDeadLettered(&b, stats, "")
 	if got := b.String(); strings.Count(got, "ValueError") != maxExamples || !strings.Contains(got, "KeyError") || !strings.Contains(got, "and 46 more") {
 		t.Errorf("got the summary:\n%s", got)
 	}

@@ -119,7 +119,7 @@ func failureHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 	case spec.GetLimits().GetMaxBad() != nil, spec.GetFollow() != nil, note.BadRecord.Caused(f):
 	case len(f.GetBadRecords()) > 0:
 		if !note.NoBatchSucceeded.Caused(f) {
-			return note.SetAside.New()
+			return note.DeadLetter.New()
 		}
 	case status > 0 && status < cannotRun || f.GetSignal() != "":
 		return note.FindBad.New()
@@ -222,7 +222,7 @@ func ForLimit(job *pb.Job, spec *pb.JobSpec) *pb.Note {
 		return raise("deadline", "TIME")
 	case note.CallTimedOut.Caused(f), job.GetFailureClass() == pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME:
 		return RaiseTimeout(job.GetId(), spec)
-	case note.TooManyBad.Caused(f), note.BadRecord.Caused(f), note.SetAside.Caused(f):
+	case note.TooManyBad.Caused(f), note.BadRecord.Caused(f), note.DeadLetter.Caused(f):
 		return raise("max-bad", "N")
 	case f == nil: // the job didn't fail, but its notes may suggest a retry for program runs that timed out
 		return note.RetryWithLimit.In(job.GetNotes())

@@ -95,7 +95,7 @@ func Compare(earlier, job *workpb.JobIdentity) []string {
 // already has a result in its output.
 func Supersedes(other, job *workpb.JobIdentity, later, committed bool) bool {
 	// A later run reads the input of a job that never committed, so that job is superseded. But it doesn't read
-	// the records that a committed job has set aside, so retrying that job is still useful.
+	// the records that a committed job has dead-lettered, so retrying that job is still useful.
 	if SameBookmark(other, job) {
 		return later && (other.GetStartsOver() || !committed)
 	}

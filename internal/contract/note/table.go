@@ -146,10 +146,10 @@ var (
 		"$output no longer has the marker of the bookmark $bookmark, so this run starts from nothing; if the earlier output is permanently gone, $1 frees that bookmark",
 		run("rm", "$bookmark"))
 	RecordsWait = row("records_wait", Warning,
-		"the output lacks the records that $jobs set aside: $1 runs them again, and $2 deletes them",
+		"the output lacks the records that $jobs sent to the dead letters: $1 runs them again, and $2 deletes them",
 		run("retry", "$job"), deleting(run("dead", "drop", "$job")))
 	RecordsUnreadable = row("records_unreadable", Warning,
-		"the output lacks the bad records that $jobs set aside, and that no retry can add: $1 saves them, so that you can correct them; "+
+		"the output lacks the bad records that $jobs sent to the dead letters, and that no retry can add: $1 saves them, so that you can correct them; "+
 			"or $2 deletes them",
 		run("dead", "export", "$job"), deleting(run("dead", "drop", "$job")))
 	TopicBookmark = row("topic_bookmark", Error,
@@ -256,21 +256,21 @@ var (
 		"the files of $name have changed while an earlier stage ran, and the job reads only those that it listed at its start: "+
 			"if a stage writes them, let a program write to {out}, and read its files with FROM input, or run two jobs")
 	DroppedLate = row("dropped_late", Notice,
-		"$records dropped; $1 keeps windows open longer, and $2 sets such records aside",
+		"$records dropped; $1 keeps windows open longer, and $2 sends such records to the dead letters",
 		choose(set("follow.late", "")), set("follow.keep_late", "true"))
 )
 
 // The notes of a running stream. A note whose text has $time is emitted when the event first happens, and then at
 // most once a minute.
 var (
-	StreamSetAside    = row("stream_set_aside", Notice, "$time UTC: set a record aside$detail")
-	StreamSetAsideSum = row("stream_set_aside_sum", Notice, "$time UTC: set $records aside in a minute; the last$detail")
-	StreamLate        = row("stream_late", Notice,
-		"$time UTC: dropped $records that came too late; $1 keeps windows open longer, and $2 sets such records aside",
+	StreamDeadLetter    = row("stream_dead_letter", Notice, "$time UTC: sent a record to the dead letters$detail")
+	StreamDeadLetterSum = row("stream_dead_letter_sum", Notice, "$time UTC: sent $records to the dead letters in a minute; the last$detail")
+	StreamLate          = row("stream_late", Notice,
+		"$time UTC: dropped $records that came too late; $1 keeps windows open longer, and $2 sends such records to the dead letters",
 		choose(set("follow.late", "")), set("follow.keep_late", "true"))
 	StreamInput = row("stream_input", Notice, "$time UTC: $message")
 	StreamWaits = row("stream_waits", Notice, "$time UTC: the stream waits and keeps trying, because $cause. "+
-		"A record is set aside if it still fails after another call has succeeded (with $1, at once). The last error: $error", setBy("retries", "0", "retries", "0"))
+		"A record is sent to the dead letters if it still fails after another call has succeeded (with $1, at once). The last error: $error", setBy("retries", "0", "retries", "0"))
 	StreamContinues = row("stream_continues", Notice, "$time UTC: the stream continues, after waiting for $duration")
 	ShortBatches    = row("short_batches", Notice,
 		"a batch has only $records of its $size records, because the latency target is $latency: with a higher $1, batches wait longer",
@@ -538,7 +538,7 @@ var (
 		"$stage crashed a worker $times times while it ran there alone; the last time, $crash")
 	ProgramExited = row("program_exited", Error, "$program exited with status $status")
 	BadRecord     = row("bad_record", Error,
-		"a bad record$place: $reason; $1 sets up to N bad records aside and finishes the rest", maxBad)
+		"a bad record$place: $reason; $1 sends up to N bad records to the dead letters and finishes the rest", maxBad)
 	InputNotFound      = row("input_not_found", Error, "$reason")
 	InputChanged       = row("input_changed", Error, "$file $change: run the job again to read it as it is now")
 	UnknownFlag        = row("unknown_flag", Error, "$reason")
@@ -625,12 +625,12 @@ var (
 	OtherDialect = row("other_dialect", Hint, "$advice")
 	SeeWorkerLog = row("see_worker_log", Hint,
 		"that worker's log has the details; in a query, look for very deep JSON and deeply nested expressions")
-	SetAside = row("set_aside", Hint, "$1 sets up to N bad records aside and finishes the rest", maxBad)
-	FindBad  = row("find_bad", Hint, "if only a few records cause this, $1 finds up to N and sets them aside", maxBad)
-	AllBad   = row("all_bad", Hint,
+	DeadLetter = row("dead_letter", Hint, "$1 sends up to N bad records to the dead letters and finishes the rest", maxBad)
+	FindBad    = row("find_bad", Hint, "if only a few records cause this, $1 finds up to N and sends them to the dead letters", maxBad)
+	AllBad     = row("all_bad", Hint,
 		"if all these records are really bad, let a function mark them with BadRecord, or let a program skip them")
 	FirstBad = row("first_bad", Hint,
-		"--max-bad sets failing records aside only once a batch has succeeded; if the first records are really bad, let a "+
+		"--max-bad sends failing records to the dead letters only once a batch has succeeded; if the first records are really bad, let a "+
 			"function mark them with BadRecord, or let a program skip them")
 	BadAfterSource = row("bad_after_source", Hint,
 		"--max-bad applies only while the input is read, and this stage runs after a join, group or sort: check the values in "+
@@ -649,9 +649,9 @@ var (
 
 // The notes for an incremental run that first finishes the job of an earlier run.
 var (
-	ContinuedJob    = row("continued_job", Hint, "first continuing job $job, which an earlier run has left unfinished")
-	ItemsChanged    = row("items_changed", Notice, "some input has changed before it had succeeded: the next run of the command takes it as it is then")
-	EarlierSetAside = row("earlier_set_aside", Notice, "job $job, which this run has finished first, has set records aside")
+	ContinuedJob       = row("continued_job", Hint, "first continuing job $job, which an earlier run has left unfinished")
+	ItemsChanged       = row("items_changed", Notice, "some input has changed before it had succeeded: the next run of the command takes it as it is then")
+	EarlierDeadLetters = row("earlier_dead_letters", Notice, "job $job, which this run has finished first, has sent records to the dead letters")
 )
 
 // AlreadyComplete tells the user that the job with the given key is already complete.

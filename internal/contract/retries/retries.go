@@ -104,7 +104,7 @@ func (job Job) refusal() error {
 	switch {
 	case job.Status.GetFollows() && !isKept:
 		return conflict("job %s is a stream that a retry can't continue: repeat its command, which continues from its bookmark if it has one, "+
-			"or use millrace update on a cluster. millrace dead export %[1]s prints the records that it has set aside", id)
+			"or use millrace update on a cluster. millrace dead export %[1]s prints its dead letters", id)
 	case job.SupersededBy != "":
 		return rpc.Refusal(api.Conflict, note.StaleRetry.New("job", id, "later", job.SupersededBy))
 	case job.TakenOver:
@@ -129,13 +129,13 @@ func nothingLeft(job *pb.Job) error {
 		return rpc.Refusal(api.Conflict, note.RetryCannotAdd.New())
 	// The bookmark keeps a job only for records that could succeed. A retry can add all of those except totals.
 	case job.GetBookmark().GetKeepsJob() && !job.GetDeadLettersDropped():
-		return conflict("job %s has set rows of its totals aside: the next run with new input tries all totals again", id)
+		return conflict("job %s has sent rows of its totals to the dead letters: the next run with new input tries all totals again", id)
 	case job.GetState() == pb.JobState_JOB_STATE_DONE:
 		return conflict("job %s is complete: there is nothing to retry", id)
 	case job.GetStats().GetCounters().GetRecordsSkipped() == 0:
-		return conflict("job %s has set no record aside: millrace get %[1]s says which input it lacks, and how to add that", id)
+		return conflict("job %s has no dead letters: millrace get %[1]s says which input it lacks, and how to add that", id)
 	case job.GetDeadLettersDropped():
-		return conflict("the records that job %s had set aside were dropped: there is nothing to retry", id)
+		return conflict("the dead letters of job %s were dropped: there is nothing to retry", id)
 	}
 	return conflict("the bad records of job %s would fail in the same way again: "+
 		"save them with millrace dead export %[1]s, correct them, and run them as new input", id)

@@ -109,7 +109,7 @@ func (n *Increment) Allows(choice pb.IfChanged) bool { return slices.Contains(n.
 type FileIncrement struct {
 	// ByValue means that the job recognizes records by their values. It wants all complete records, old and new.
 	ByValue bool
-	// IsFirstRun means that the bookmark has no commit, and Retries that the job retries records that it has set aside.
+	// IsFirstRun means that the bookmark has no commit, and Retries that the job retries records that it has dead-lettered.
 	IsFirstRun, Retries bool
 	// OutputName is the pattern of the outputs' names, if each file has its own output. Otherwise it is empty.
 	OutputName string

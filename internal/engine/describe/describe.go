@@ -46,7 +46,7 @@ type Request struct {
 	SharesTypes bool
 	// HasSchemas means that the listing's columns come from the schemas of messages, even if it has none.
 	HasSchemas bool
-	// SkipsBad means that the job may set bad records aside.
+	// SkipsBad means that the job may dead-letter bad records.
 	SkipsBad bool
 	// EachLine means that a program runs for each record, and uses no column's name. NeedsHeader means that the job
 	// needs the names nevertheless.

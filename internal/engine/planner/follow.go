@@ -565,7 +565,7 @@ func (b *builder) rows(ctx context.Context, query string, read []*workpb.Column)
 	return err
 }
 
-// narrow drops the columns that a windowed query doesn't read. It keeps all columns if late records are set aside,
+// narrow drops the columns that a windowed query doesn't read. It keeps all columns if late records are dead-lettered,
 // because those records must be complete.
 func (b *builder) narrow(ctx context.Context, d *derive.Derivation) (*derive.Derivation, error) {
 	if b.spec.GetFollow().GetKeepLate() || d.Groups.Window == nil {

@@ -210,7 +210,7 @@ func (p *planner) markFilesAsItems() {
 	}
 }
 
-// noteEarlierRecords warns of the records that earlier jobs have set aside, and that this job won't add. Unless a limit on bad
+// noteEarlierRecords warns of the records that earlier jobs have dead-lettered, and that this job won't add. Unless a limit on bad
 // records has allowed them, the job is partial.
 func (p *planner) noteEarlierRecords() {
 	if p.increment == nil {

@@ -25,7 +25,7 @@ import (
 
 // If an incremental job starts by running a program for each record, it tells old records from new ones by their
 // values, and not by their files. The planner reads all records, and stores the new ones as the job's input. The
-// commit then records the positions of the values that were set aside.
+// commit then records the positions of the values that were dead-lettered.
 
 // These limits exist because workers hold the new values and the known hashes in memory.
 const maxNewValueBytes, maxKnownValues = 256 << 20, 20_000_000

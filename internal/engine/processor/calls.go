@@ -303,7 +303,7 @@ func (a *Attempt) GiveUp(at Mark, bad *BadRecord, failure *Failure) error {
 	switch c := a.Calls; {
 	case c == nil:
 		return failure
-	// The batch ends before this record. The coordinator sets the record aside, so that it can be retried alone.
+	// The batch ends before this record. The coordinator dead-letters the record, so that it can be retried alone.
 	case c.stop(at, failure):
 		return ErrStopped
 	case bad.FailedRun && a.MaySkipRuns, !bad.FailedRun && a.MaySkip:

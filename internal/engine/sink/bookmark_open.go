@@ -60,7 +60,7 @@ func (b Bookmarks) Open(ctx context.Context, job *workpb.JobContext) (*bookmark.
 	case earlier.GetHasItems():
 		return nil, processor.Fatal("a later run has taken over the failed items of this job: repeat the job's command, which runs each file or value that has not succeeded")
 	default:
-		return nil, processor.Fatal("the bookmark no longer waits for the records that this job has set aside, because the output was built again, " +
+		return nil, processor.Fatal("the bookmark no longer waits for the records that this job has sent to the dead letters, because the output was built again, " +
 			"or an earlier retry has added them: run any records that the output still lacks as a new job")
 	}
 	return draft, nil

@@ -141,7 +141,7 @@ type Rejects struct {
 // OnReject sets the function that takes refused results.
 func (r *Rejects) OnReject(skip func(*processor.BadRecord) error) { r.skip = skip }
 
-// Reject sets a refused result aside.
+// Reject dead-letters a refused result.
 func (r *Rejects) Reject(result []byte, reason string) error {
 	return r.skip(&processor.BadRecord{Offset: -1, Record: result, Reason: reason})
 }

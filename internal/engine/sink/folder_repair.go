@@ -189,7 +189,7 @@ func wasMoved(name string) bool {
 
 func (f *layout) stale(change string) error {
 	return processor.InputGone("the output in %s was moved or replaced since the job wrote it (%s), so a retry could double rows or bring old ones back: "+
-		"put the files back, or run the records that were set aside as a new job", f.path, change)
+		"put the files back, or run the records that were sent to the dead letters as a new job", f.path, change)
 }
 
 // listRepair changes a retry's commit list so that it removes the job's own files and keeps the files of later
@@ -246,7 +246,7 @@ func entrySet(entries [][]byte) map[string]bool {
 }
 
 // inNewPartitions returns the files below entries that lie in partitions that the job now overwrites for the first
-// time. The job's earlier commits skipped these partitions, because all their records were set aside as bad. It
+// time. The job's earlier commits skipped these partitions, because all their records were dead-lettered as bad. It
 // fails if a later job has written any of the files.
 func (f *layout) inNewPartitions(ctx context.Context, walk walkFunc, own earlierFiles, entries [][]byte) (old [][]byte, err error) {
 	if len(entries) == 0 {

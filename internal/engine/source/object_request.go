@@ -15,7 +15,7 @@ import (
 
 // RequestFailure converts an error from a bucket, a web server or the link to the coordinator into an attempt's failure.
 // It returns nil for any other error. Such a failure is never blamed on the data, so no batch is bisected and no record
-// is set aside.
+// is dead-lettered.
 func RequestFailure(err error) *processor.Failure {
 	switch {
 	case errors.Is(err, remotestore.ErrLink):

@@ -37,7 +37,7 @@ func (r *Reader) records(ctx context.Context, s *workpb.Split, same *commonSchem
 		f := s.GetSource()
 		options := r.options
 		// A split of one row is probably a bad row. Such a row is read several times: to locate it, to describe it
-		// and to set it aside.
+		// and to dead-letter it.
 		options.again = s.GetTo()-s.GetFrom() == 1
 		in, err := openChecked(ctx, f, options)
 		if err != nil {

@@ -144,7 +144,7 @@ func (c *callingStep) runTimed(ctx context.Context, a *processor.Attempt, in pro
 }
 
 // checkFirstRecords fails if a job's first records are all bad and no call has succeeded since. Without this
-// check, a broken function would cause the whole input to be set aside.
+// check, a broken function would cause the whole input to be dead-lettered.
 func (k *keeper) checkFirstRecords(got *answer) error {
 	failed := int64(len(got.bad))
 	laterPassed := got.failed != nil && k.crew.queue.Proven(got.failed.step)

@@ -247,7 +247,7 @@ func TestOnlyFailedCallsAreRepeated(t *testing.T) {
 	r.fails = func(record, call int) bool { return record >= good || record%10 == 0 && call == 1 }
 	r.mustWrite(t, numbersBelow(good))
 	if r.written+strings.Join(r.bad, "\n")+"\n" != numbersBelow(rigRecords) {
-		t.Errorf("it set aside %q", r.bad)
+		t.Errorf("it dead-lettered %q", r.bad)
 	}
 	for record := range good {
 		if calls := r.calls[record].Load(); calls > 2 || calls == 2 != (record%10 == 0) {
@@ -260,7 +260,7 @@ func TestAFunctionThatAlwaysFailsStopsTheStream(t *testing.T) {
 	for _, executors := range []int{0, 3} {
 		r := &rig{planned: pythonStep(false), executors: executors, fails: func(int, int) bool { return true }}
 		if err := r.follow(t); err == nil || len(r.bad) > allAlike {
-			t.Errorf("%d records were set aside with %d executors: %v", len(r.bad), executors, err)
+			t.Errorf("%d records were dead-lettered with %d executors: %v", len(r.bad), executors, err)
 		}
 	}
 }

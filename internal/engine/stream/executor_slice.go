@@ -32,7 +32,7 @@ type slice struct {
 	snapshots    map[string]*snapshot // the snapshots of the tables, if the stream has state
 	grown        []*workpb.Column     // the input's new columns (see stateless); set only in an executor's first slice
 
-	maySkip bool // the job may set bad records aside
+	maySkip bool // the job may dead-letter bad records
 	again   bool // a crash is blamed on a record; see blamesRecords
 	proven  bool // at least one record has passed through the steps, on some executor
 

@@ -103,7 +103,7 @@ func (e *execution) runPart(pieces []sources.Piece) error {
 }
 
 // process runs the steps over pieces. If a record makes the steps fail, process finds the record by bisection and
-// sets it aside. If the cause may be an outage, process instead ends the slice at that record.
+// dead-letters it. If the cause may be an outage, process instead ends the slice at that record.
 func (e *execution) process(pieces []sources.Piece) error {
 	if e.failed != nil && !e.last {
 		return nil
@@ -240,7 +240,7 @@ func (e *execution) timed(pieces []sources.Piece) error {
 		if divided, err := e.timedTogether(fragments); divided || err != nil {
 			return err
 		}
-		// timedTogether has already counted the records, and set the bad ones aside.
+		// timedTogether has already counted the records, and dead-lettered the bad ones.
 		attempt.Read = func(int64, int64) {}
 		attempt.Skip = func(*processor.BadRecord) error { return nil }
 	}
@@ -340,7 +340,7 @@ func (e *execution) foldersOf(p sources.Piece) string {
 }
 
 // checkFolders fails if the value in a new partition folder's name doesn't fit the column's type. Every record in
-// that folder would be set aside as bad. It is better to stop the stream, so that an updated job can process the
+// that folder would be dead-lettered as bad. It is better to stop the stream, so that an updated job can process the
 // records.
 func (e *execution) checkFolders() error {
 	for _, c := range e.plan.GetFolders() {
@@ -453,7 +453,7 @@ func nullRuns(column arrow.Array) (runs [][2]int64) {
 	return runs
 }
 
-// setLate sets a late row aside, if the job asks for that.
+// setLate dead-letters a late row, if the job asks for that.
 func (e *execution) setLate(of *sources.Piece, row arrow.RecordBatch, start clock.Micros) error {
 	defer row.Release()
 	if !e.job.GetSpec().GetFollow().GetKeepLate() {

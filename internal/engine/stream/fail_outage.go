@@ -12,7 +12,7 @@ import (
 // slices at failed records, tells the user that the stream is waiting, and ends a wait that can't succeed.
 
 const (
-	// tellAfter is how long records wait before the stream reports the wait. Most bad records are set aside sooner.
+	// tellAfter is how long records wait before the stream reports the wait. Most bad records are dead-lettered sooner.
 	tellAfter = 2 * time.Second
 	// longestWait limits the wait for an outage to end when there is no later record with which to test the
 	// service.

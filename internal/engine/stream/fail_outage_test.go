@@ -46,18 +46,18 @@ type night struct {
 	// start while the service is down.
 	kind string
 
-	began     time.Time
-	lock      sync.Mutex
-	answered  map[int]int // successful calls, by record
-	refused   int         // failed calls
-	results   []int
-	resultAt  map[int]time.Duration
-	aside     []int
-	asideAt   map[int]time.Duration
-	told      []*pb.Note
-	log, said string
-	wanted    uint32 // the highest number of slots wanted
-	saved     []int  // how many records were set aside at each checkpoint
+	began          time.Time
+	lock           sync.Mutex
+	answered       map[int]int // successful calls, by record
+	refused        int         // failed calls
+	results        []int
+	resultAt       map[int]time.Duration
+	deadLettered   []int
+	deadLetteredAt map[int]time.Duration
+	told           []*pb.Note
+	log, said      string
+	wanted         uint32 // the highest number of slots wanted
+	saved          []int  // how many records were dead-lettered at each checkpoint
 }
 
 func every(pause time.Duration) func(int) time.Duration {
@@ -168,7 +168,7 @@ func (n *night) makeStep(planned *workpb.Step) (processor.Step, error) {
 // pass runs the stream until its input ends, or until the simulated Ctrl-C. Executors are started when the keeper
 // asks for more slots, except that n.executors of them are started at once.
 func (n *night) pass(t *testing.T, slots uint32) (err error) {
-	n.answered, n.resultAt, n.asideAt = map[int]int{}, map[int]time.Duration{}, map[int]time.Duration{}
+	n.answered, n.resultAt, n.deadLetteredAt = map[int]int{}, map[int]time.Duration{}, map[int]time.Duration{}
 	steps := map[string][]*workpb.Step{
 		"function": {pythonStep(false)}, "threads": {pythonStep(true)}, "filtered": {{}, pythonStep(false)}, "connected": {pythonStep(false)},
 		"program": {{Processor: &workpb.Step_Command{Command: &workpb.CommandStep{}}}},
@@ -198,13 +198,13 @@ func (n *night) pass(t *testing.T, slots uint32) (err error) {
 		a.LogNote = func(told *pb.Note) { n.told, n.log = append(n.told, told), n.log+told.GetText()+"\n" }
 		a.Skip = func(bad *processor.BadRecord) error {
 			record, _ := strconv.Atoi(string(bad.Record))
-			n.aside, n.asideAt[record] = append(n.aside, record), time.Since(n.began)
+			n.deadLettered, n.deadLetteredAt[record] = append(n.deadLettered, record), time.Since(n.began)
 			return nil
 		}
 		for in := (processor.Input{}); err == nil && !ended; {
 			out := &sink.Results{}
 			err = s.Run(ctx, a, in, out)
-			n.saved = append(n.saved, len(n.aside))
+			n.saved = append(n.saved, len(n.deadLettered))
 			in.Parts = []processor.Part{{Open: func(context.Context) (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(out.Text)), nil }}}
 		}
 		n.took = time.Since(n.began)
@@ -212,7 +212,7 @@ func (n *night) pass(t *testing.T, slots uint32) (err error) {
 	return err
 }
 
-// mustLoseNothing checks that each poison record is set aside, and that all others are written once and in order.
+// mustLoseNothing checks that each poison record is dead-lettered, and that all others are written once and in order.
 func (n *night) mustLoseNothing(t *testing.T) {
 	t.Helper()
 	err := n.pass(t, 1)
@@ -222,8 +222,8 @@ func (n *night) mustLoseNothing(t *testing.T) {
 			want = append(want, record)
 		}
 	}
-	if err != nil || !slices.Equal(n.results, want) || !slices.Equal(n.aside, n.poison) {
-		t.Fatalf("%d results of %d; set aside %v, want %v: %v\n%s", len(n.results), len(want), n.aside, n.poison, err, n.log)
+	if err != nil || !slices.Equal(n.results, want) || !slices.Equal(n.deadLettered, n.poison) {
+		t.Fatalf("%d results of %d; dead-lettered %v, want %v: %v\n%s", len(n.results), len(want), n.deadLettered, n.poison, err, n.log)
 	}
 	for record, calls := range n.answered {
 		if locates := n.kind != "filtered" && n.kind != "program"; locates && calls > 1 {
@@ -243,8 +243,8 @@ func TestAnOutageOfFiveMinutes(t *testing.T) {
 					n.executors, n.messages = 2, true
 				}
 				n.mustLoseNothing(t)
-				if after := n.asideAt[20] - back; after < 0 || after > 20*time.Second || n.refused > 400 {
-					t.Errorf("the poison record was set aside %v after the outage, and %d calls failed", after, n.refused)
+				if after := n.deadLetteredAt[20] - back; after < 0 || after > 20*time.Second || n.refused > 400 {
+					t.Errorf("the poison record was dead-lettered %v after the outage, and %d calls failed", after, n.refused)
 				}
 				inOrder := len(n.told) > 1 && note.StreamWaits.Is(n.told[0]) && slices.ContainsFunc(n.told, func(n *pb.Note) bool { return note.StreamContinues.Is(n) })
 				if !inOrder || !strings.Contains(n.log, "connection refused") || !strings.Contains(n.said, "it has waited for 4m") {
@@ -312,8 +312,8 @@ func TestProbesGoOnWhenTheQueueIsFull(t *testing.T) {
 func TestAStreamWithoutRetriesNeverProbes(t *testing.T) {
 	n := &night{records: 10, arrives: every(time.Second), down: [][2]time.Duration{{2500 * time.Millisecond, 7500 * time.Millisecond}}, length: time.Minute}
 	n.spec = &pb.JobSpec{Retries: new(uint32(0))}
-	if err := n.pass(t, 1); err != nil || !slices.Equal(n.aside, span(3, 8)) || n.refused != 5 {
-		t.Errorf("%d failed calls set aside %v: %v", n.refused, n.aside, err)
+	if err := n.pass(t, 1); err != nil || !slices.Equal(n.deadLettered, span(3, 8)) || n.refused != 5 {
+		t.Errorf("%d failed calls dead-lettered %v: %v", n.refused, n.deadLettered, err)
 	}
 }
 
@@ -334,8 +334,8 @@ func TestCtrlCWaitsForNothing(t *testing.T) {
 	} {
 		n.records, n.arrives, n.length, n.executors = 1000, every(time.Second/10), time.Minute, 2
 		err := n.pass(t, 1)
-		if n.took > n.length+haltGrace || !slices.Equal(n.results, span(0, len(n.results))) || len(n.aside) > 0 || err != nil {
-			t.Errorf("%s: it ended after %v with the results %v, and set aside %v: %v", name, n.took, n.results, n.aside, err)
+		if n.took > n.length+haltGrace || !slices.Equal(n.results, span(0, len(n.results))) || len(n.deadLettered) > 0 || err != nil {
+			t.Errorf("%s: it ended after %v with the results %v, and dead-lettered %v: %v", name, n.took, n.results, n.deadLettered, err)
 		}
 	}
 }

@@ -45,7 +45,7 @@ func (f *callFailure) record(after, bytes int64) *failedRecord {
 
 // callMode says what the steps do with a failed call.
 type callMode struct {
-	holds   bool // a failed record is retried later, and set aside only after its last try
+	holds   bool // a failed record is retried later, and dead-lettered only after its last try
 	last    bool // this is the last try
 	hurries bool // failed calls are not retried within the run
 }

@@ -204,18 +204,18 @@ func (k *keeper) close() error {
 // lease is a keeper's work from one checkpoint to the next.
 type lease struct {
 	*keeper
-	ctx     context.Context
-	a       *processor.Attempt
-	until   time.Time
-	started time.Time
-	applied time.Time     // when the last epoch began; at first, when the lease began
-	went    bool          // the lease has applied at least one slice
-	work    time.Duration // the time that the steps took for the applied slices
-	dropped int64         // the number of records dropped as late
-	aside   atomic.Int64  // records that were set aside
-	results sink.Results  // the results that are not committed yet
-	saving  bool          // the lease's checkpoint is being written
-	stopAt  time.Time     // when a halted job stops waiting for its slices; see stops
+	ctx          context.Context
+	a            *processor.Attempt
+	until        time.Time
+	started      time.Time
+	applied      time.Time     // when the last epoch began; at first, when the lease began
+	went         bool          // the lease has applied at least one slice
+	work         time.Duration // the time that the steps took for the applied slices
+	dropped      int64         // the number of records dropped as late
+	deadLettered atomic.Int64  // records that were dead-lettered
+	results      sink.Results  // the results that are not committed yet
+	saving       bool          // the lease's checkpoint is being written
+	stopAt       time.Time     // when a halted job stops waiting for its slices; see stops
 }
 
 // newLease returns a new lease. It wraps the attempt's Skip and Note functions, so that bad records and unknown
@@ -229,9 +229,9 @@ func newLease(ctx context.Context, k *keeper, a *processor.Attempt, length time.
 		if err := a.Skip(bad); err != nil {
 			return err
 		}
-		l.aside.Add(1)
+		l.deadLettered.Add(1)
 		now := time.Now()
-		l.saveLetterSoon(k.losses.setAside(bad, now), now)
+		l.saveLetterSoon(k.losses.deadLetter(bad, now), now)
 		return nil
 	}
 	l.a.Note = func(n *pb.Note) {
@@ -259,10 +259,10 @@ func newLease(ctx context.Context, k *keeper, a *processor.Attempt, length time.
 	return l
 }
 
-// saveLetterSoon shortens the lease after a record was set aside, because the record's dead letter is saved only
+// saveLetterSoon shortens the lease after a record was dead-lettered, because the record's dead letter is saved only
 // with the next checkpoint.
 func (l *lease) saveLetterSoon(toldAtOnce bool, now time.Time) {
-	end := now.Add(asideWithin)
+	end := now.Add(deadLetterWithin)
 	switch hasLimit := l.job.GetSpec().GetLimits().GetMaxBad() != nil; {
 	case l.gathers():
 		// Ending the lease would write an extra result file. That isn't worth it for an error that was reported

@@ -92,7 +92,7 @@ func (l *lease) gather(e *epoch) (last *entry, err error) {
 	}
 }
 
-// account reports an answer's notes and custom counters, and sets its bad records aside.
+// account reports an answer's notes and custom counters, and dead-letters its bad records.
 func (l *lease) account(got *answer) error {
 	for _, n := range got.notes {
 		l.a.Note(n)

@@ -72,7 +72,7 @@ func (l *lease) afterState(steps []*workpb.Step, links []chain.Link, batches pro
 	return c.finishAll(to)
 }
 
-// finishAll runs the steps until every row has either succeeded or been set aside.
+// finishAll runs the steps until every row has either succeeded or been dead-lettered.
 func (c *laterCalls) finishAll(to *sink.Results) error {
 	halt := c.halt
 	for {

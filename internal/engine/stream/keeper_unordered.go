@@ -54,7 +54,7 @@ func (k *keeper) forgetEarly() {
 }
 
 // writeEarly commits the results of all answered slices, even if earlier slices are unfinished. The exception is a
-// slice with a bad record. It waits until it reaches the front of the queue, because bad records are set aside
+// slice with a bad record. It waits until it reaches the front of the queue, because bad records are dead-lettered
 // only there.
 func (l *lease) writeEarly() error {
 	for entry := range l.crew.queue.All() {

@@ -257,11 +257,11 @@ func following(t testing.TB, job *workpb.JobContext, query string, follow *pb.Fo
 
 // lease runs the stream to the next checkpoint.
 func (p *player) lease() {
-	var counted, aside int64
+	var counted, deadLettered int64
 	ended := false
 	a := attempt(p.leases, 1+uint32(p.random.IntN(6)))
 	a.Last, a.Count = func() { ended = true }, func(name string, n int64) { counted += n }
-	a.Skip = func(*processor.BadRecord) error { aside++; return nil }
+	a.Skip = func(*processor.BadRecord) error { deadLettered++; return nil }
 	a.LogNote = func(n *pb.Note) { p.notes = append(p.notes, n) }
 	in := checkpointOf(p.checkpoint)
 	out := &bytesOf{}
@@ -273,8 +273,8 @@ func (p *player) lease() {
 		p.leave()
 		p.step = p.again()
 	default:
-		if aside != counted {
-			p.t.Errorf("%d records were late, and %d were set aside", counted, aside)
+		if deadLettered != counted {
+			p.t.Errorf("%d records were late, and %d were dead-lettered", counted, deadLettered)
 		}
 		p.checkpoint, p.late, p.leases, p.ended = out.Bytes(), p.late+counted, p.leases+1, ended
 	}

@@ -29,14 +29,14 @@ const (
 
 // runs is a series of stream jobs. Each job replaces the previous job, and runs to the end of its input.
 type runs struct {
-	t           *testing.T
-	follow      *pb.Follow
-	stop        chan struct{}
-	to          table
-	checkpoint  []byte
-	jobs        int
-	late, aside int64
-	reason      string // why the last bad record was set aside
+	t                  *testing.T
+	follow             *pb.Follow
+	stop               chan struct{}
+	to                 table
+	checkpoint         []byte
+	jobs               int
+	late, deadLettered int64
+	reason             string // why the last bad record was dead-lettered
 
 	report func(*pb.StreamStatus)
 	log    func([]byte)
@@ -61,7 +61,10 @@ func (r *runs) next(query string, from sources.Source) string {
 		a.Last, a.Count = func() { ended = true }, func(_ string, n int64) { r.late += n }
 		a.Stream = r.report
 		a.Log = r.log
-		a.MaySkip, a.Skip = true, func(bad *processor.BadRecord) error { r.aside, r.reason = r.aside+1, bad.Reason; return nil }
+		a.MaySkip, a.Skip = true, func(bad *processor.BadRecord) error {
+			r.deadLettered, r.reason = r.deadLettered+1, bad.Reason
+			return nil
+		}
 		if err := step.Run(r.t.Context(), a, checkpointOf(r.checkpoint), out); err != nil {
 			r.t.Fatal(err)
 		}
@@ -138,12 +141,12 @@ func TestTheStatusSaysWhenOutputAppeared(t *testing.T) {
 	})
 }
 
-func TestBadRecordsAreSetAsideOnce(t *testing.T) {
+func TestBadRecordsAreDeadLetteredOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r, line := &runs{t: t, follow: &pb.Follow{}}, record{0, "a"}.line()
 		got := r.next(perWindow, &script{log{sample: []byte(line)}, []map[string]string{{"f": line + "not json\n", "g": line + "not json\n"}}})
-		if got != "a=2" || r.aside != 2 {
-			t.Errorf("got %q and %d bad records, want a=2 and 2", got, r.aside)
+		if got != "a=2" || r.deadLettered != 2 {
+			t.Errorf("got %q and %d bad records, want a=2 and 2", got, r.deadLettered)
 		}
 	})
 }
@@ -162,8 +165,8 @@ func TestANumberInAFieldThatWasNull(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			r := &runs{t: t, follow: &pb.Follow{}}
 			got := r.next(c.query, &script{log{sample: []byte(sample)}, []map[string]string{{"f": text}}})
-			if got != c.want || r.aside != c.bad || c.bad > 0 && !strings.Contains(r.reason, "--types 'v BIGINT'") {
-				t.Errorf("%s: got %q and %d bad records (%s), want %q and %d", c.query, got, r.aside, r.reason, c.want, c.bad)
+			if got != c.want || r.deadLettered != c.bad || c.bad > 0 && !strings.Contains(r.reason, "--types 'v BIGINT'") {
+				t.Errorf("%s: got %q and %d bad records (%s), want %q and %d", c.query, got, r.deadLettered, r.reason, c.want, c.bad)
 			}
 		})
 	}

@@ -143,7 +143,7 @@ func (l *lease) afterDistinct(rows []arrow.RecordBatch, to *sink.Results) error 
 }
 
 // eachAlone runs steps that come after the state, and treat each row alone. If a row makes them fail, it finds the row
-// by bisection and sets it aside.
+// by bisection and dead-letters it.
 func (l *lease) eachAlone(steps []*workpb.Step, links []chain.Link, rows []arrow.RecordBatch, to *sink.Results) error {
 	var made sink.Results
 	defer made.Release()

@@ -164,7 +164,7 @@ func (l *lease) callPerKey(rows []arrow.RecordBatch) error {
 	p := l.perKey
 	a := *l.a
 	a.States = p.states
-	// By default, a stream sets a record aside if its calls keep failing. Here all later results of its key would
+	// By default, a stream dead-letters a record if its calls keep failing. Here all later results of its key would
 	// then be wrong, so the user must ask for that.
 	a.MaySkip = a.MaySkip && l.job.GetSpec().GetLimits().GetMaxBad() != nil
 	var made sink.Results

@@ -68,12 +68,12 @@ func (t *tally) sum(now time.Time) (count int64) {
 
 // losses makes the notes about the records and fields that a stream leaves out. It does no I/O, and reads no clock.
 type losses struct {
-	lock                                 sync.Mutex // needed because the steps of a chain run concurrently
-	aside, late, timeless, fields, input tally
-	changed                              tally             // the columns whose values the reader has changed
-	types                                map[string]string // for each column, a type that would also hold its unknown fields
-	notes                                []*pb.Note        // the notes that the method take has not returned yet
-	typeAdvice                           string            // appended to the notes about unknown fields and mismatched types
+	lock                                        sync.Mutex // needed because the steps of a chain run concurrently
+	deadLettered, late, timeless, fields, input tally
+	changed                                     tally             // the columns whose values the reader has changed
+	types                                       map[string]string // for each column, a type that would also hold its unknown fields
+	notes                                       []*pb.Note        // the notes that the method take has not returned yet
+	typeAdvice                                  string            // appended to the notes about unknown fields and mismatched types
 }
 
 // typeAdvice returns the advice for avoiding guessed column types altogether. It is empty unless the stream passes
@@ -107,9 +107,9 @@ func (s *losses) tell(n *pb.Note) {
 	s.notes = append(s.notes, n)
 }
 
-// setAside counts a bad record. It returns true if it has created a note for the record immediately, rather than
+// deadLetter counts a bad record. It returns true if it has created a note for the record immediately, rather than
 // leaving it for a summary.
-func (s *losses) setAside(bad *processor.BadRecord, now time.Time) (atOnce bool) {
+func (s *losses) deadLetter(bad *processor.BadRecord, now time.Time) (atOnce bool) {
 	s.lock.Lock()
 	defer s.lock.Unlock()
 	report := format.ReportOf(bad)
@@ -121,9 +121,9 @@ func (s *losses) setAside(bad *processor.BadRecord, now time.Time) (atOnce bool)
 		reason += s.typeAdvice
 	}
 	text := format.Where(report.GetFile(), report.GetOffset()) + ": " + reason
-	atOnce = s.aside.add(1, cause, text, now)
+	atOnce = s.deadLettered.add(1, cause, text, now)
 	if atOnce {
-		s.add(note.StreamSetAside, now, "detail", text)
+		s.add(note.StreamDeadLetter, now, "detail", text)
 	}
 	return atOnce
 }
@@ -208,8 +208,8 @@ func (s *losses) sumFields(latest string, now time.Time) {
 func (s *losses) take(now time.Time) (notes []*pb.Note) {
 	s.lock.Lock()
 	defer s.lock.Unlock()
-	if n := s.aside.sum(now); n > 0 {
-		s.add(note.StreamSetAsideSum, now, "records", countOf(n, "more record"), "detail", s.aside.latest)
+	if n := s.deadLettered.sum(now); n > 0 {
+		s.add(note.StreamDeadLetterSum, now, "records", countOf(n, "more record"), "detail", s.deadLettered.latest)
 	}
 	if n := s.late.sum(now); n > 0 {
 		s.add(note.StreamLate, now, "records", countOf(n, "more record"))

@@ -26,12 +26,12 @@ func TestLossesAreToldAtOnceAndSummedUpEachMinute(t *testing.T) {
 	for second := range 300 {
 		now := time.Unix(int64(second), 0)
 		if second < 100 || second == 250 {
-			s.setAside(format.NewBadRecord("f", int64(second), nil, fmt.Sprint("bad value ", second)), now)
+			s.deadLetter(format.NewBadRecord("f", int64(second), nil, fmt.Sprint("bad value ", second)), now)
 			s.dropLate(2, now)
 			s.ignoreField(note.UnknownField.New("field", "u.a", "column", "u", "type", `STRUCT(id BIGINT, "a" DATE)`), now)
 		}
 		if second == 30 {
-			s.setAside(format.NewBadRecord("f", 7, nil, "another error"), now)
+			s.deadLetter(format.NewBadRecord("f", 7, nil, "another error"), now)
 			s.missInput("f was truncated", now)
 			s.ignoreField(note.UnknownField.New("field", "u.b", "column", "u", "type", `STRUCT(id BIGINT, "b" DOUBLE)`), now)
 		}
@@ -41,11 +41,11 @@ func TestLossesAreToldAtOnceAndSummedUpEachMinute(t *testing.T) {
 	}
 	const both = `STRUCT(id BIGINT, "a" DATE, "b" DOUBLE)`
 	want := []string{
-		told(0, note.StreamSetAside), told(0, note.StreamLate, "2 records"), told(0, note.UnknownField, `STRUCT(id BIGINT, "a" DATE)`),
-		told(30, note.StreamSetAside), told(30, note.StreamInput), told(30, note.UnknownField, both),
-		told(60, note.StreamSetAsideSum, "60 more records"), told(60, note.StreamLate, "120 more records"), told(60, note.UnknownFieldsSum, "u "+both),
-		told(120, note.StreamSetAsideSum, "39 more records"), told(120, note.StreamLate, "78 more records"), told(120, note.UnknownFieldsSum, "u "+both),
-		told(250, note.StreamSetAside), told(250, note.StreamLate, "2 records"), told(250, note.UnknownFieldsSum, "u "+both),
+		told(0, note.StreamDeadLetter), told(0, note.StreamLate, "2 records"), told(0, note.UnknownField, `STRUCT(id BIGINT, "a" DATE)`),
+		told(30, note.StreamDeadLetter), told(30, note.StreamInput), told(30, note.UnknownField, both),
+		told(60, note.StreamDeadLetterSum, "60 more records"), told(60, note.StreamLate, "120 more records"), told(60, note.UnknownFieldsSum, "u "+both),
+		told(120, note.StreamDeadLetterSum, "39 more records"), told(120, note.StreamLate, "78 more records"), told(120, note.UnknownFieldsSum, "u "+both),
+		told(250, note.StreamDeadLetter), told(250, note.StreamLate, "2 records"), told(250, note.UnknownFieldsSum, "u "+both),
 	}
 	if !slices.Equal(got, want) {
 		t.Errorf("got\n%s\nwant\n%s", strings.Join(got, "\n"), strings.Join(want, "\n"))
@@ -78,8 +78,8 @@ func TestOnlyPythonFunctionsAreAdvisedToParseJSON(t *testing.T) {
 		must.OK(t, prototext.Unmarshal(fmt.Appendf(nil, "spec {stages {%s}} plan {%s}", c.stage, c.plan), job))
 		s, now := &newKeeper(&workpb.StreamStep{}, job).losses, time.Unix(0, 0)
 		s.ignoreField(note.UnknownField.New("field", "a", "column", "a", "type", "BIGINT"), now)
-		s.setAside(format.NewBadRecord("f", 0, nil, "9.5 is not a BIGINT (use --types 'n DOUBLE')"), now)
-		s.setAside(format.NewBadRecord("f", 9, nil, "division by zero"), now)
+		s.deadLetter(format.NewBadRecord("f", 0, nil, "9.5 is not a BIGINT (use --types 'n DOUBLE')"), now)
+		s.deadLetter(format.NewBadRecord("f", 9, nil, "division by zero"), now)
 		notes := s.take(now)
 		for i, want := range []bool{c.want, c.want, false} {
 			if strings.Contains(notes[i].GetText(), "json.loads") != want {

@@ -86,7 +86,7 @@ func (l *lease) report(oldest, now time.Time) {
 	}
 	s := &pb.StreamStatus{
 		WantedSlots: uint32(l.scaler.Wanted()), Executors: uint32(l.crew.queue.Slots()), Limit: l.limit(),
-		Target: durationpb.New(l.pace.Ceiling), LateRecords: l.dropped, BadRecords: l.aside.Load(),
+		Target: durationpb.New(l.pace.Ceiling), LateRecords: l.dropped, BadRecords: l.deadLettered.Load(),
 		Partitions: l.partitions(), Windows: slices.Clone(l.recent.windows), Notes: slices.Clone(l.recent.notes),
 		Visible: l.recent.visible.Load(), WantedRecords: uint64(l.batches.Size()),
 	}

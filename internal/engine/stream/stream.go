@@ -35,9 +35,9 @@ const (
 	// halvings is the maximum number of times that a lease's length is halved. Each consecutive failure halves the
 	// length, so that a stream that fails every few seconds still reaches a checkpoint.
 	halvings = 5
-	// asideWithin is the longest time that a lease continues after it has set a record aside. The time is short
+	// deadLetterWithin is the longest time that a lease continues after it has dead-lettered a record. The time is short
 	// because dead letters are reported only at the end of a lease.
-	asideWithin = 2 * time.Second
+	deadLetterWithin = 2 * time.Second
 	// letGo is how long a keeper waits for its next lease before it is closed.
 	letGo = 10 * time.Second
 )

@@ -167,7 +167,7 @@ type Commit struct {
 	ResultTag string `protobuf:"bytes,9,opt,name=result_tag,json=resultTag,proto3" json:"result_tag,omitempty"`
 	// As in JobContext.
 	Incomplete bool `protobuf:"varint,700,opt,name=incomplete,proto3" json:"incomplete,omitempty"`
-	// The jobs that have set records aside, oldest first.
+	// The jobs that have dead-lettered records, oldest first.
 	KeptJobs []*KeptJob `protobuf:"bytes,10,rep,name=kept_jobs,json=keptJobs,proto3" json:"kept_jobs,omitempty"`
 	// The latest runs whose files a later run may replace, oldest first.
 	Runs []*workv1.BookmarkRun `protobuf:"bytes,710,rep,name=runs,proto3" json:"runs,omitempty"`

@@ -863,7 +863,7 @@ type Settings struct {
 	MaxAttempts uint32 `protobuf:"varint,6,opt,name=max_attempts,json=maxAttempts" json:"max_attempts,omitempty"`
 	// As in JobSpec.
 	Speculate *bool `protobuf:"varint,7,opt,name=speculate" json:"speculate,omitempty"`
-	// How many bad records the whole job may set aside: Limits.max_bad, parsed.
+	// How many bad records the whole job may dead-letter: Limits.max_bad, parsed.
 	MaxBad *Allowance `protobuf:"bytes,8,opt,name=max_bad,json=maxBad" json:"max_bad,omitempty"`
 	// The job's owner, whose quota applies. The empty name is a user too.
 	User string `protobuf:"bytes,9,opt,name=user" json:"user,omitempty"`
@@ -1449,7 +1449,7 @@ type RangeDone struct {
 	Output   *workv1.Output         `protobuf:"bytes,4,opt,name=output" json:"output,omitempty"`
 	Counters *millracev1.Counters   `protobuf:"bytes,5,opt,name=counters" json:"counters,omitempty"`
 	Elapsed  *durationpb.Duration   `protobuf:"bytes,6,opt,name=elapsed" json:"elapsed,omitempty"`
-	// The worker's report on the first records that it set aside. `letters` holds all of them.
+	// The worker's report on the first records that it dead-lettered. `letters` holds all of them.
 	Skips   *millracev1.Failure `protobuf:"bytes,7,opt,name=skips" json:"skips,omitempty"`
 	Letters *workv1.Output      `protobuf:"bytes,8,opt,name=letters" json:"letters,omitempty"`
 	// The job's slot time since it was last logged.

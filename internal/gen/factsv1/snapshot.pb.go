@@ -910,35 +910,35 @@ func (x *Before) GetPauses() *Pauses {
 
 // Stage is the durable progress of a stage.
 type Stage struct {
-	state          protoimpl.MessageState `protogen:"open.v1"`
-	Width          int64                  `protobuf:"varint,1,opt,name=width" json:"width,omitempty"`
-	Weight         int64                  `protobuf:"varint,2,opt,name=weight" json:"weight,omitempty"`
-	Dropped        bool                   `protobuf:"varint,3,opt,name=dropped" json:"dropped,omitempty"`
-	Held           bool                   `protobuf:"varint,330,opt,name=held" json:"held,omitempty"`
-	HandedOut      int64                  `protobuf:"varint,4,opt,name=handed_out,json=handedOut" json:"handed_out,omitempty"`
-	Done           *DoneRanges            `protobuf:"bytes,5,opt,name=done" json:"done,omitempty"`
-	Apart          bool                   `protobuf:"varint,6,opt,name=apart" json:"apart,omitempty"`
-	Failed         []*FailedRange         `protobuf:"bytes,7,rep,name=failed" json:"failed,omitempty"`
-	Front          int64                  `protobuf:"varint,8,opt,name=front" json:"front,omitempty"`
-	Records        int64                  `protobuf:"varint,9,opt,name=records" json:"records,omitempty"`
-	Bytes          int64                  `protobuf:"varint,10,opt,name=bytes" json:"bytes,omitempty"`
-	Most           int64                  `protobuf:"varint,11,opt,name=most" json:"most,omitempty"`
-	Largest        int64                  `protobuf:"varint,12,opt,name=largest" json:"largest,omitempty"`
-	AsideBounds    []int64                `protobuf:"varint,13,rep,packed,name=aside_bounds,json=asideBounds" json:"aside_bounds,omitempty"`
-	AsideSum       *millracev1.Counters   `protobuf:"bytes,14,opt,name=aside_sum,json=asideSum" json:"aside_sum,omitempty"`
-	Excused        int64                  `protobuf:"varint,750,opt,name=excused" json:"excused,omitempty"`
-	LetterBounds   []int64                `protobuf:"varint,15,rep,packed,name=letter_bounds,json=letterBounds" json:"letter_bounds,omitempty"`
-	Sum            *millracev1.Counters   `protobuf:"bytes,16,opt,name=sum" json:"sum,omitempty"`
-	Batches        int64                  `protobuf:"varint,17,opt,name=batches" json:"batches,omitempty"`
-	Merges         int64                  `protobuf:"varint,18,opt,name=merges" json:"merges,omitempty"`
-	Elapsed        int64                  `protobuf:"varint,19,opt,name=elapsed" json:"elapsed,omitempty"`
-	EarlierBatches int64                  `protobuf:"varint,20,opt,name=earlier_batches,json=earlierBatches" json:"earlier_batches,omitempty"`
-	PastRounds     *Stage                 `protobuf:"bytes,30,opt,name=past_rounds,json=pastRounds" json:"past_rounds,omitempty"`
-	Started        []*RangeStarted        `protobuf:"bytes,31,rep,name=started" json:"started,omitempty"`
-	Growing        bool                   `protobuf:"varint,32,opt,name=growing" json:"growing,omitempty"`
-	Queue          *DoneRanges            `protobuf:"bytes,33,opt,name=queue" json:"queue,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	state            protoimpl.MessageState `protogen:"open.v1"`
+	Width            int64                  `protobuf:"varint,1,opt,name=width" json:"width,omitempty"`
+	Weight           int64                  `protobuf:"varint,2,opt,name=weight" json:"weight,omitempty"`
+	Dropped          bool                   `protobuf:"varint,3,opt,name=dropped" json:"dropped,omitempty"`
+	Held             bool                   `protobuf:"varint,330,opt,name=held" json:"held,omitempty"`
+	HandedOut        int64                  `protobuf:"varint,4,opt,name=handed_out,json=handedOut" json:"handed_out,omitempty"`
+	Done             *DoneRanges            `protobuf:"bytes,5,opt,name=done" json:"done,omitempty"`
+	Apart            bool                   `protobuf:"varint,6,opt,name=apart" json:"apart,omitempty"`
+	Failed           []*FailedRange         `protobuf:"bytes,7,rep,name=failed" json:"failed,omitempty"`
+	Front            int64                  `protobuf:"varint,8,opt,name=front" json:"front,omitempty"`
+	Records          int64                  `protobuf:"varint,9,opt,name=records" json:"records,omitempty"`
+	Bytes            int64                  `protobuf:"varint,10,opt,name=bytes" json:"bytes,omitempty"`
+	Most             int64                  `protobuf:"varint,11,opt,name=most" json:"most,omitempty"`
+	Largest          int64                  `protobuf:"varint,12,opt,name=largest" json:"largest,omitempty"`
+	DeadLetterBounds []int64                `protobuf:"varint,13,rep,packed,name=dead_letter_bounds,json=deadLetterBounds" json:"dead_letter_bounds,omitempty"`
+	DeadLetterSum    *millracev1.Counters   `protobuf:"bytes,14,opt,name=dead_letter_sum,json=deadLetterSum" json:"dead_letter_sum,omitempty"`
+	Excused          int64                  `protobuf:"varint,750,opt,name=excused" json:"excused,omitempty"`
+	LetterBounds     []int64                `protobuf:"varint,15,rep,packed,name=letter_bounds,json=letterBounds" json:"letter_bounds,omitempty"`
+	Sum              *millracev1.Counters   `protobuf:"bytes,16,opt,name=sum" json:"sum,omitempty"`
+	Batches          int64                  `protobuf:"varint,17,opt,name=batches" json:"batches,omitempty"`
+	Merges           int64                  `protobuf:"varint,18,opt,name=merges" json:"merges,omitempty"`
+	Elapsed          int64                  `protobuf:"varint,19,opt,name=elapsed" json:"elapsed,omitempty"`
+	EarlierBatches   int64                  `protobuf:"varint,20,opt,name=earlier_batches,json=earlierBatches" json:"earlier_batches,omitempty"`
+	PastRounds       *Stage                 `protobuf:"bytes,30,opt,name=past_rounds,json=pastRounds" json:"past_rounds,omitempty"`
+	Started          []*RangeStarted        `protobuf:"bytes,31,rep,name=started" json:"started,omitempty"`
+	Growing          bool                   `protobuf:"varint,32,opt,name=growing" json:"growing,omitempty"`
+	Queue            *DoneRanges            `protobuf:"bytes,33,opt,name=queue" json:"queue,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *Stage) Reset() {
@@ -1062,16 +1062,16 @@ func (x *Stage) GetLargest() int64 {
 	return 0
 }
 
-func (x *Stage) GetAsideBounds() []int64 {
+func (x *Stage) GetDeadLetterBounds() []int64 {
 	if x != nil {
-		return x.AsideBounds
+		return x.DeadLetterBounds
 	}
 	return nil
 }
 
-func (x *Stage) GetAsideSum() *millracev1.Counters {
+func (x *Stage) GetDeadLetterSum() *millracev1.Counters {
 	if x != nil {
-		return x.AsideSum
+		return x.DeadLetterSum
 	}
 	return nil
 }
@@ -1427,7 +1427,7 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\x06breaks\x18\x06 \x03(\v2\x14.millrace.v1.FailureR\x06breaks\x12\x14\n" +
 	"\x05ended\x18\a \x01(\x03R\x05ended\x12\x16\n" +
 	"\x06rested\x18\b \x01(\x03R\x06rested\x121\n" +
-	"\x06pauses\x18\t \x01(\v2\x19.millrace.facts.v1.PausesR\x06pauses\"\xf2\x06\n" +
+	"\x06pauses\x18\t \x01(\v2\x19.millrace.facts.v1.PausesR\x06pauses\"\x88\a\n" +
 	"\x05Stage\x12\x14\n" +
 	"\x05width\x18\x01 \x01(\x03R\x05width\x12\x16\n" +
 	"\x06weight\x18\x02 \x01(\x03R\x06weight\x12\x18\n" +
@@ -1443,9 +1443,9 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\x05bytes\x18\n" +
 	" \x01(\x03R\x05bytes\x12\x12\n" +
 	"\x04most\x18\v \x01(\x03R\x04most\x12\x18\n" +
-	"\alargest\x18\f \x01(\x03R\alargest\x12!\n" +
-	"\faside_bounds\x18\r \x03(\x03R\vasideBounds\x122\n" +
-	"\taside_sum\x18\x0e \x01(\v2\x15.millrace.v1.CountersR\basideSum\x12\x19\n" +
+	"\alargest\x18\f \x01(\x03R\alargest\x12,\n" +
+	"\x12dead_letter_bounds\x18\r \x03(\x03R\x10deadLetterBounds\x12=\n" +
+	"\x0fdead_letter_sum\x18\x0e \x01(\v2\x15.millrace.v1.CountersR\rdeadLetterSum\x12\x19\n" +
 	"\aexcused\x18\xee\x05 \x01(\x03R\aexcused\x12#\n" +
 	"\rletter_bounds\x18\x0f \x03(\x03R\fletterBounds\x12'\n" +
 	"\x03sum\x18\x10 \x01(\v2\x15.millrace.v1.CountersR\x03sum\x12\x18\n" +
@@ -1543,7 +1543,7 @@ var file_millrace_facts_v1_snapshot_proto_depIdxs = []int32{
 	5,  // 23: millrace.facts.v1.Before.pauses:type_name -> millrace.facts.v1.Pauses
 	8,  // 24: millrace.facts.v1.Stage.done:type_name -> millrace.facts.v1.DoneRanges
 	9,  // 25: millrace.facts.v1.Stage.failed:type_name -> millrace.facts.v1.FailedRange
-	19, // 26: millrace.facts.v1.Stage.aside_sum:type_name -> millrace.v1.Counters
+	19, // 26: millrace.facts.v1.Stage.dead_letter_sum:type_name -> millrace.v1.Counters
 	19, // 27: millrace.facts.v1.Stage.sum:type_name -> millrace.v1.Counters
 	7,  // 28: millrace.facts.v1.Stage.past_rounds:type_name -> millrace.facts.v1.Stage
 	20, // 29: millrace.facts.v1.Stage.started:type_name -> millrace.facts.v1.RangeStarted

@@ -76,7 +76,7 @@ type Header struct {
 	Durable bool `protobuf:"varint,22,opt,name=durable" json:"durable,omitempty"`
 	// The query files or the job file that the command named.
 	Definitions []*Definition `protobuf:"bytes,24,rep,name=definitions" json:"definitions,omitempty"`
-	// The ID of the bookmark that waits for the job's set-aside records. The record doesn't expire meanwhile.
+	// The ID of the bookmark that waits for the job's dead-lettered records. The record doesn't expire meanwhile.
 	AwaitedBy string `protobuf:"bytes,25,opt,name=awaited_by,json=awaitedBy" json:"awaited_by,omitempty"`
 	// The coordinator's address, if the job was submitted to a cluster. The record then has only a header.
 	Server string `protobuf:"bytes,30,opt,name=server" json:"server,omitempty"`

@@ -2981,7 +2981,7 @@ func (x *Calls) GetOneCall() bool {
 // Runs has the facts that decide what a program's failed run means for its job.
 type Runs struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Each batch is one item, such as a file, which a failed run sets aside as a whole.
+	// Each batch is one item, such as a file, which a failed run dead-letters as a whole.
 	OfItems bool `protobuf:"varint,1,opt,name=of_items,json=ofItems,proto3" json:"of_items,omitempty"`
 	// A later step combines the results of several runs.
 	Combined bool `protobuf:"varint,2,opt,name=combined,proto3" json:"combined,omitempty"`
@@ -3202,7 +3202,7 @@ type Cut struct {
 	// Never split a file, even if its format allows it.
 	WholeFiles bool `protobuf:"varint,4,opt,name=whole_files,json=wholeFiles,proto3" json:"whole_files,omitempty"`
 	// The output depends on the batch boundaries. A failed batch keeps its range, unless the job may
-	// set bad records aside.
+	// dead-lettered bad records.
 	Seen bool `protobuf:"varint,5,opt,name=seen,proto3" json:"seen,omitempty"`
 	// Batches run one after another, and each output is only the input of the next batch.
 	// Outcome.last ends the stage.
@@ -4655,7 +4655,7 @@ type BookmarkDraft struct {
 	JobId string `protobuf:"bytes,8,opt,name=job_id,json=jobId,proto3" json:"job_id,omitempty"`
 	// The commit forgets all earlier ones.
 	StartsOver bool `protobuf:"varint,9,opt,name=starts_over,json=startsOver,proto3" json:"starts_over,omitempty"`
-	// The job retries the records that it has set aside.
+	// The job retries the records that it has dead-lettered.
 	Retry bool `protobuf:"varint,10,opt,name=retry,proto3" json:"retry,omitempty"`
 	// Another job has committed between this retry and its job.
 	FollowsLaterRun bool `protobuf:"varint,21,opt,name=follows_later_run,json=followsLaterRun,proto3" json:"follows_later_run,omitempty"`
@@ -4682,7 +4682,7 @@ type BookmarkDraft struct {
 	// The files, named after their inputs, that this commit may replace.
 	ReplaceableFiles []string `protobuf:"bytes,19,rep,name=replaceable_files,json=replaceableFiles,proto3" json:"replaceable_files,omitempty"`
 	// Each position or fragment of the first stage is an item: a value or a file. The next run takes the items
-	// that this job sets aside as new.
+	// that this job dead-letters as new.
 	HasItems bool `protobuf:"varint,22,opt,name=has_items,json=hasItems,proto3" json:"has_items,omitempty"`
 	// The number of the first stage's last positions whose items have also failed in the run before.
 	FailedBefore int64 `protobuf:"varint,23,opt,name=failed_before,json=failedBefore,proto3" json:"failed_before,omitempty"`

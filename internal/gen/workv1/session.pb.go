@@ -2239,7 +2239,7 @@ type JobContext struct {
 	Repair Repair `protobuf:"varint,17,opt,name=repair,proto3,enum=millrace.work.v1.Repair" json:"repair,omitempty"`
 	// With `repair`: the earlier commits whose results the output should hold.
 	Commits []*Commit `protobuf:"bytes,30,rep,name=commits,proto3" json:"commits,omitempty"`
-	// In a stage that commits: the job has set records aside, so a retry may follow.
+	// In a stage that commits: the job has dead-lettered records, so a retry may follow.
 	Retriable bool `protobuf:"varint,31,opt,name=retriable,proto3" json:"retriable,omitempty"`
 	// In a stage that commits: as in Job. The commit then removes a folder's `_SUCCESS`.
 	Incomplete bool `protobuf:"varint,700,opt,name=incomplete,proto3" json:"incomplete,omitempty"`
@@ -2614,11 +2614,11 @@ type Lease struct {
 	Timeout *durationpb.Duration `protobuf:"bytes,9,opt,name=timeout,proto3" json:"timeout,omitempty"`
 	// The number of slots. The attempt may use that many threads, and the memory of those slots.
 	Slots uint32 `protobuf:"varint,10,opt,name=slots,proto3" json:"slots,omitempty"`
-	// The number of records that the job may still set aside.
+	// The number of records that the job may still dead-letter.
 	MaySkip uint64 `protobuf:"varint,11,opt,name=may_skip,json=maySkip,proto3" json:"may_skip,omitempty"`
 	// The items of failed runs don't count against may_skip.
 	MaySkipRuns bool `protobuf:"varint,230,opt,name=may_skip_runs,json=maySkipRuns,proto3" json:"may_skip_runs,omitempty"`
-	// For the kinds HALVE and SET_ASIDE: the failure of the last attempt that failed on the batch's
+	// For the kinds HALVE and DEAD_LETTER: the failure of the last attempt that failed on the batch's
 	// data.
 	Failure *millracev1.Failure `protobuf:"bytes,12,opt,name=failure,proto3" json:"failure,omitempty"`
 	// With `failure`: the number of such attempts.
@@ -3141,7 +3141,7 @@ func (x *Revoke) GetReason() string {
 	return ""
 }
 
-// LeftOut describes the records that an incremental job has set aside.
+// LeftOut describes the records that an incremental job has dead-lettered.
 type LeftOut struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The start and the end of each range of items that have failed; see BookmarkDraft.has_items. If it is empty,

@@ -60,7 +60,7 @@ func TestAFrozenCommitLosesAndLeavesNothing(t *testing.T) {
 	}
 }
 
-func TestSetAsideRecordsAreRetriedOnce(t *testing.T) {
+func TestDeadLetteredRecordsAreRetriedOnce(t *testing.T) {
 	s := store.NewMemory()
 	first := drafted(t, s, "job")
 	must.OK(t, first.confirm(t, Result{LeftOut: &workpb.LeftOut{}}))

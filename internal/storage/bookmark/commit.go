@@ -14,7 +14,7 @@ import (
 
 const (
 	// maxKeptJobs limits how many jobs a bookmark remembers. A bookmark remembers a job so that the job's
-	// set-aside records can be retried.
+	// dead-lettered records can be retried.
 	maxKeptJobs = 1000
 	// maxTags limits the length of the lists State.done_tags and State.void_tags.
 	maxTags = 32
@@ -25,7 +25,7 @@ type Result struct {
 	// Changes are the changes to the bookmark that the job has produced. They are the outputs of the stages listed
 	// in BookmarkDraft.change_stages.
 	Changes []*workpb.BookmarkChange
-	// LeftOut describes the records that the job has set aside. It is nil if there are none.
+	// LeftOut describes the records that the job has dead-lettered. It is nil if there are none.
 	LeftOut *workpb.LeftOut
 	// Incomplete means that the commit leaves a folder without its success mark; see workpb.JobContext.
 	Incomplete bool

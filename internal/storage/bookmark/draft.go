@@ -84,8 +84,8 @@ func Continue(ctx context.Context, s store.Store, d *workpb.BookmarkDraft) (*Dra
 	return &Draft{BookmarkDraft: d, Head: head, store: s, repeats: true, keeps: map[string]proto.Message{}}, nil
 }
 
-// RetryOf turns the draft into a retry of set-aside records. The argument is the draft of the same job's earlier
-// commit, which has set these records aside. RetryOf returns false if the bookmark no longer tracks the records.
+// RetryOf turns the draft into a retry of dead-lettered records. The argument is the draft of the same job's earlier
+// commit, which has dead-lettered these records. RetryOf returns false if the bookmark no longer tracks the records.
 func (d *Draft) RetryOf(earlier *workpb.BookmarkDraft) bool {
 	d.Retry = true
 	d.repeats = true
@@ -150,7 +150,7 @@ func (d *Draft) Replace(part string, m proto.Message) {
 func (d *Draft) HasEdits() bool { return len(d.edits) > 0 }
 
 // Keep saves a message that the planner will need if it plans the same job again. The message stays as long as the
-// job runs or has set-aside records.
+// job runs or has dead-lettered records.
 func (d *Draft) Keep(key string, m proto.Message) { d.keeps[key] = m }
 
 // Kept reads a message that Keep has saved when the job was first planned. It merges that message into the last

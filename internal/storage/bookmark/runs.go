@@ -20,7 +20,7 @@ func (d *Draft) FindRuns(numbers map[uint64]bool) (found []*workpb.BookmarkRun, 
 	return found, len(found) == len(numbers)
 }
 
-// ReplaceRuns makes the commit remove the files of earlier runs, and drop the records that those runs have set aside.
+// ReplaceRuns makes the commit remove the files of earlier runs, and drop the records that those runs have dead-lettered.
 // The output gets a new edition.
 func (d *Draft) ReplaceRuns(runs []*workpb.BookmarkRun) {
 	d.ReplacedRuns = runs

@@ -88,13 +88,13 @@ func outcome(l *workpb.Lease) *workpb.Outcome {
 		o.Class = pb.OutcomeClass_OUTCOME_CLASS_FATAL
 		o.Failure = &pb.Failure{Message: text(protocol.MaxFailureBytes), Detail: text(protocol.MaxDetailBytes)}
 	default:
-		setAside(o)
+		deadLetter(o)
 	}
 	return o
 }
 
-// setAside adds bad records and their dead letters to an outcome.
-func setAside(o *workpb.Outcome) {
+// deadLetter adds bad records and their dead letters to an outcome.
+func deadLetter(o *workpb.Outcome) {
 	const n = protocol.MaxBadRecords
 	bad := &pb.BadRecord{File: text(500), Record: text(protocol.MaxBadRecordBytes), Reason: text(protocol.MaxReasonBytes)}
 	letter := plan.Marshal(&pb.DeadLetter{

@@ -54,7 +54,7 @@ type entry struct {
 	runs []int // the runs that have read it
 }
 
-// pile has the records that a job has set aside.
+// pile has the records that a job has dead-lettered.
 type pile struct {
 	job   string
 	run   int
@@ -230,7 +230,7 @@ func (b *books) choose(flags []string) (chosen []string) {
 // take updates the model for a run that doesn't stop, and says what that run should do.
 func (b *books) take(flags []string, job string) (v verdictOfRun) {
 	chosen := b.choose(flags)
-	aside := pile{job: job, run: len(b.sizes), files: map[string][]int{}}
+	deadLettered := pile{job: job, run: len(b.sizes), files: map[string][]int{}}
 	b.sizes, b.failed = append(b.sizes, 0), nil
 	if b.isResumed {
 		b.sizes = append(b.sizes, 0)
@@ -243,15 +243,15 @@ func (b *books) take(flags []string, job string) (v verdictOfRun) {
 			b.failed = append(b.failed, name)
 			continue
 		}
-		run := aside.run
+		run := deadLettered.run
 		if b.isResumed && name == b.mended {
 			run++
 		}
-		aside.ids = append(aside.ids, b.finish(name, run, &v)...)
-		aside.files[name] = ids
+		deadLettered.ids = append(deadLettered.ids, b.finish(name, run, &v)...)
+		deadLettered.files[name] = ids
 	}
 	b.isResumed, b.mended = false, ""
-	v.bad = len(b.failed) + len(aside.ids)
+	v.bad = len(b.failed) + len(deadLettered.ids)
 	// A command whose runs have all failed has made no output, so it stays a changed one.
 	if len(chosen) == 0 || len(v.calls) > 0 {
 		b.accepted = b.version
@@ -270,13 +270,13 @@ func (b *books) take(flags []string, job string) (v verdictOfRun) {
 	if len(b.waiting) > 0 {
 		v.notes = append(v.notes, note.RecordsWait)
 	}
-	if aside.ids != nil {
-		b.waiting = append(b.waiting, aside)
+	if deadLettered.ids != nil {
+		b.waiting = append(b.waiting, deadLettered)
 	}
 	return v
 }
 
-// finish enters an input as done by the given run, and returns the IDs of its records that are set aside.
+// finish enters an input as done by the given run, and returns the IDs of its records that are dead-lettered.
 func (b *books) finish(name string, run int, v *verdictOfRun) (bad []int) {
 	if b.isNamed {
 		b.dropOutput(name)

@@ -452,7 +452,7 @@ func (e *errand) mendInput(flags []string) {
 	}
 }
 
-var saysFailed = regexp.MustCompile(`failed|bad record|set aside`)
+var saysFailed = regexp.MustCompile(`failed|bad record|sent to the dead letters|dead-lettered`)
 
 // check compares a command's status, its calls and the output with the model.
 func (e *errand) check(o outcome, want verdictOfRun) {

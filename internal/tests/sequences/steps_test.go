@@ -46,7 +46,7 @@ type sequence struct {
 
 	families map[string][]*domain // the domains that each column may have, by column name
 	writes   int
-	partial  *write // the latest job that has set records aside, until its retry
+	partial  *write // the latest job that has dead-lettered records, until its retry
 }
 
 // steps lists the kinds of steps. Each step of a sequence is picked at random from the kinds that are possible,
@@ -143,7 +143,7 @@ func (s *sequence) commandLine(w *write) []string {
 		args = append(args, w.query(), w.name+".csv")
 	} else {
 		job := fmt.Sprintf("source: {files: [%s.csv]}\nstages: [{function: gate}, {sql: %q}]", w.name, w.query())
-		s.Logf("%s.yaml, which sets %v aside:\n%s", w.name, w.locked, job)
+		s.Logf("%s.yaml, which dead-letters %v:\n%s", w.name, w.locked, job)
 		writeFile(filepath.Join(s.dir, w.name+".yaml"), job)
 		args = append(args, w.name+".yaml", "--max-bad=1", "--retries=1")
 	}

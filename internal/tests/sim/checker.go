@@ -110,17 +110,17 @@ type stageModel struct {
 	growing bool     // the previous stage may still add input records
 	rounds  uint32   // the rounds that the stage has completed
 	earlier int      // how many ranges were done before the job's last retry
-	// wasUndone means that a retry has reopened ranges that were set aside. These ranges still count as finished
+	// wasUndone means that a retry has reopened ranges that were dead-lettered. These ranges still count as finished
 	// batches.
 	wasUndone bool
 }
 
 // doneRange is a done range and its output.
 type doneRange struct {
-	from, to plan.Position
-	pieces   []piece
-	records  int64
-	aside    bool // its records were set aside
+	from, to     plan.Position
+	pieces       []piece
+	records      int64
+	deadLettered bool // its records were dead-lettered
 }
 
 func newChecker(w *world) *checker {
@@ -316,8 +316,8 @@ func (b *checker) checkDone(j *jobModel, f *facts.RangeDone) {
 		}
 		return
 	}
-	if f.Kind == plan.KindSetAside {
-		b.checkSetAside(j, r, pieces)
+	if f.Kind == plan.KindDeadLetter {
+		b.checkDeadLettered(j, r, pieces)
 	} else if j.plan.Stages[r.Stage-1].Output != workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED &&
 		(len(pieces) != 1 || !b.hasRightInput(j, r, pieces[0])) {
 		b.fail("%v was not computed from the winning inputs: %+v", r, pieces)
@@ -326,7 +326,7 @@ func (b *checker) checkDone(j *jobModel, f *facts.RangeDone) {
 	if i < len(t.done) && t.done[i].from < r.To {
 		b.fail("%v is done twice: it overlaps [%d,%d)", r, t.done[i].from, t.done[i].to)
 	}
-	t.done = slices.Insert(t.done, i, doneRange{r.From, r.To, pieces, f.Output.GetRecords(), f.Kind == plan.KindSetAside})
+	t.done = slices.Insert(t.done, i, doneRange{r.From, r.To, pieces, f.Output.GetRecords(), f.Kind == plan.KindDeadLetter})
 	b.checkOrder(j, r)
 	j.flow()
 	switch limit := j.plan.Stages[r.Stage-1].PrefixLimit; {
@@ -350,8 +350,8 @@ func (b *checker) checkDone(j *jobModel, f *facts.RangeDone) {
 	}
 }
 
-// checkSetAside checks that set-aside records are flawed, or have used all their attempts.
-func (b *checker) checkSetAside(j *jobModel, r plan.Range, pieces []piece) {
+// checkDeadLettered checks that dead-lettered records are flawed, or have used all their attempts.
+func (b *checker) checkDeadLettered(j *jobModel, r plan.Range, pieces []piece) {
 	from, to := b.records(j, r.Stage, r.From, r.To)
 	if to-from == 1 && j.def.calls.failed[from] && len(pieces) == 0 {
 		return
@@ -361,16 +361,16 @@ func (b *checker) checkSetAside(j *jobModel, r plan.Range, pieces []piece) {
 	}), plan.KindProcess, failing)
 	enough := tried >= min(b.attempts(r.Job), 2)
 	if len(pieces) > 0 || j.def.flawIn(from, to) == nil && (to-from > 1 || !enough) {
-		b.fail("%v is wrongly set aside after %d failures, with output %v", r, tried, pieces)
+		b.fail("%v is wrongly dead-lettered after %d failures, with output %v", r, tried, pieces)
 	}
 	if b.w.params.onlyOutages && j.def.flawIn(from, to) == nil && !j.def.runsOnce() {
 		b.checkOutage(r)
 	}
 }
 
-// checkOutage checks a good record that is set aside. If no batch succeeded while the record was failing, an
+// checkOutage checks a good record that is dead-lettered. If no batch succeeded while the record was failing, an
 // outage may be the cause. The record must then get another attempt after the next batch succeeds. Successes are
-// ignored once the lease that sets the record aside has started, because under a LIMIT the later batches wait for
+// ignored once the lease that dead-letters the record has started, because under a LIMIT the later batches wait for
 // that lease.
 func (b *checker) checkOutage(r plan.Range) {
 	// The leader learns of an outcome late, by at most this delay.
@@ -378,13 +378,13 @@ func (b *checker) checkOutage(r plan.Range) {
 	delay := b.w.params.latency
 	first := b.w.now
 	last := moment(0)
-	aside := moment(0)
+	deadLettered := moment(0)
 	for _, x := range runs {
 		if x.Stage != r.Stage || x.From >= r.To || x.To <= r.From {
 			continue
 		}
-		if x.kind == plan.KindSetAside {
-			aside = max(aside, x.began)
+		if x.kind == plan.KindDeadLetter {
+			deadLettered = max(deadLettered, x.began)
 			continue
 		}
 		last = max(last, cmp.Or(x.ended, b.w.now))
@@ -399,8 +399,8 @@ func (b *checker) checkOutage(r plan.Range) {
 			return x.Stage == r.Stage && x.kind == plan.KindProcess && plan.Succeeded(x.class) && from <= x.ended && x.ended <= to
 		})
 	}
-	if !succeeded(first-delay, last+delay) && succeeded(last+delay, aside) {
-		b.fail("%v failed only during an outage, and is set aside without another attempt", r)
+	if !succeeded(first-delay, last+delay) && succeeded(last+delay, deadLettered) {
+		b.fail("%v failed only during an outage, and is dead-lettered without another attempt", r)
 	}
 }
 

@@ -74,7 +74,7 @@ func (b *checker) mayFailByCalls(j *jobModel, job *state.Job) bool {
 	t := &j.stages[stage-1]
 	succeeded := func(x doneRange) bool {
 		from, to := b.records(j, stage, x.from, x.to)
-		return !x.aside && from < to
+		return !x.deadLettered && from < to
 	}
 	overShare := overRecords(j.plan, stage) && uint64(failed) > job.MaxBad().Of(float64(t.width))
 	sharesLimit := isFed(j.plan, stage) && job.MaxBad().Share > 0

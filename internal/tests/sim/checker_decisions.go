@@ -269,8 +269,8 @@ func (b *checker) checkGrant(l *leader, g ledger.Grant) {
 		b.fail("job %d has %d leases, want at most %d", r.Job, running, limit)
 	case s.HasCordoned(g.Worker) || w.Draining:
 		b.fail("%s gets a lease while cordoned or draining", g.Worker)
-	case g.Lease.Kind == plan.KindSetAside && j.MaxBad().None() && !g.Lease.MaySkipRuns:
-		b.fail("%v is to be set aside, but its job allows no bad records", r)
+	case g.Lease.Kind == plan.KindDeadLetter && j.MaxBad().None() && !g.Lease.MaySkipRuns:
+		b.fail("%v is to be dead-lettered, but its job allows no bad records", r)
 	case g.Lease.Kind != plan.KindMerge && inputs > b.w.params.ledger.MaxOutputs && !isFed(j.Plan, r.Stage):
 		b.fail("%v reads %d outputs, want at most %d", r, inputs, b.w.params.ledger.MaxOutputs)
 	case g.Lease.Kind == plan.KindMerge || g.Lease.Kind == plan.KindExecute || l.coordinator != b.w.leader():
@@ -340,7 +340,7 @@ func (b *checker) checkStart(k *worker, a *attempt) {
 		return again(r) && !isExcused && !b.isDueRetry(a, r)
 	}
 	once := b.w.params.steady && !b.w.params.onlyOutages && a.def.steady() || a.calls() != nil && b.callsOnce(a.def)
-	if once && a.Kind != plan.KindSetAside && slices.ContainsFunc(b.validRuns(job), needless) {
+	if once && a.Kind != plan.KindDeadLetter && slices.ContainsFunc(b.validRuns(job), needless) {
 		b.fail("%v runs twice", a.Range)
 	}
 	// rerun reports whether this attempt repeats r, which has started since the job's last retry or restart. Any

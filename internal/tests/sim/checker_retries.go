@@ -205,7 +205,7 @@ func (m *retryModel) checkGrant(g ledger.Grant) {
 			if slices.Equal(item.hosts, []string{m.w.hostOf(g.Worker)}) && m.w.now < item.firstFailed+hostWait && m.hasHealthyHost() {
 				m.w.checker.fail("item %d of job %d returns to %s without waiting for a healthy host: %+v", n, r.Job, g.Worker, *item)
 			}
-		case plan.KindSetAside:
+		case plan.KindDeadLetter:
 			isOwedStart := item.failures <= m.retries() || item.owedExtra
 			if m.w.params.isCalm() && isOwedStart && item.losses < mostLosses {
 				m.w.checker.fail("item %d of job %d is given up, but is owed another attempt: %+v", n, r.Job, *item)

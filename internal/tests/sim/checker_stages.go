@@ -59,9 +59,9 @@ func (j *jobModel) numberResults(stage int) {
 	}
 }
 
-// hasAside reports whether the stage has set records aside.
-func (t stageModel) hasAside() bool {
-	return slices.ContainsFunc(t.done, func(x doneRange) bool { return x.aside })
+// hasDeadLettered reports whether the stage has dead-lettered records.
+func (t stageModel) hasDeadLettered() bool {
+	return slices.ContainsFunc(t.done, func(x doneRange) bool { return x.deadLettered })
 }
 
 // between returns the accepted outputs of a range, in order.
@@ -119,7 +119,7 @@ func (j *jobModel) sending() bool {
 	return last > 0 && j.completePrefix() == last && plan.Sends(j.plan.Stages[last])
 }
 
-// reopened updates the model for a retried job. It marks the set-aside ranges as not done, and resets the stages
+// reopened updates the model for a retried job. It marks the dead-lettered ranges as not done, and resets the stages
 // that depend on other stages.
 func (b *checker) reopened(j *jobModel, committed bool) {
 	j.over = false
@@ -134,7 +134,7 @@ func (b *checker) reopened(j *jobModel, committed bool) {
 		j.plan = retry.plan
 		j.suspended = nil
 		committed = false
-		if adds || !slices.ContainsFunc(j.stages, stageModel.hasAside) {
+		if adds || !slices.ContainsFunc(j.stages, stageModel.hasDeadLettered) {
 			return
 		}
 	case j.done:
@@ -153,15 +153,15 @@ func (b *checker) reopened(j *jobModel, committed bool) {
 		len(j.scanned()) == 0 && !slices.ContainsFunc(j.stages, func(t stageModel) bool { return t.wasUndone }):
 		j.stages = nil
 		return
-	case !slices.ContainsFunc(j.stages, stageModel.hasAside):
+	case !slices.ContainsFunc(j.stages, stageModel.hasDeadLettered):
 		return
 	}
-	b.redoAside(j, committed)
+	b.redoDeadLettered(j, committed)
 }
 
-// redoAside resets a job's stages for a retry of its set-aside ranges. It keeps the other ranges of the stages whose
+// redoDeadLettered resets a job's stages for a retry of its dead-lettered ranges. It keeps the other ranges of the stages whose
 // input is unchanged.
-func (b *checker) redoAside(j *jobModel, committed bool) {
+func (b *checker) redoDeadLettered(j *jobModel, committed bool) {
 	old := j.stages
 	beforeCommit := 0
 	for i := range old {
@@ -179,7 +179,7 @@ func (b *checker) redoAside(j *jobModel, committed bool) {
 			continue
 		}
 		// The stage's input is kept, so the retry doesn't repeat the calls that have succeeded.
-		if isFed(j.plan, i+1) || overRecords(j.plan, i+1) && !old[0].hasAside() {
+		if isFed(j.plan, i+1) || overRecords(j.plan, i+1) && !old[0].hasDeadLettered() {
 			b.w.note("retry over records")
 			beforeCommit--
 		} else if !scans(j.plan, i+1) || len(s.Reads) > 0 {
@@ -188,9 +188,9 @@ func (b *checker) redoAside(j *jobModel, committed bool) {
 		t := stageModel{
 			width: old[i].width,
 			input: old[i].input,
-			done:  slices.DeleteFunc(slices.Clone(old[i].done), func(x doneRange) bool { return x.aside }),
+			done:  slices.DeleteFunc(slices.Clone(old[i].done), func(x doneRange) bool { return x.deadLettered }),
 		}
-		t.wasUndone = old[i].wasUndone || old[i].hasAside()
+		t.wasUndone = old[i].wasUndone || old[i].hasDeadLettered()
 		for n := range t.done {
 			if committed && (beforeCommit == 1 || s.Output == workpb.OutputKind_OUTPUT_KIND_FILES) {
 				// Drop the records that are already committed. A real plan with a LIMIT would keep them, because a
@@ -303,7 +303,7 @@ func (b *checker) checkCounters(j *jobModel, id plan.JobID) {
 		for _, x := range t.done {
 			from, to := b.records(j, i+1, x.from, x.to)
 			in += to - from
-			if x.aside {
+			if x.deadLettered {
 				skipped += to - from
 				continue
 			}

@@ -23,7 +23,7 @@
 //   - an item gets its retries and its extra attempt but no more, and is given up at its tenth loss in a row;
 //   - a failed item waits a minute for a host that is busy with other work, and at most five for a pool;
 //   - a retry may change limits and wait for uploads, and a failed one keeps its finished ranges;
-//   - the jobs of a bookmark run one at a time, and a retry commits only the set-aside records;
+//   - the jobs of a bookmark run one at a time, and a retry commits only the dead-lettered records;
 //   - a job keeps its stored spec and its file list while it is live or can be retried;
 //   - replicas and snapshots equal the log's state, byte for byte;
 //   - no worker idles while it could run waiting work, and every wait has a reason;

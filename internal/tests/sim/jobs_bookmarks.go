@@ -48,11 +48,11 @@ func (b *checker) endsWithPartner(job *state.Job) bool {
 }
 
 // reopenedToAdd is like checker.reopened, for the retry of an incremental job that has succeeded. Such a retry
-// must commit only the records that were set aside.
+// must commit only the records that were dead-lettered.
 func (b *checker) reopenedToAdd(j *jobModel) {
 	b.w.note("retry that adds")
 	old := j.stages
-	first := 1 + slices.IndexFunc(j.stages, stageModel.hasAside)
+	first := 1 + slices.IndexFunc(j.stages, stageModel.hasDeadLettered)
 	j.setTail(0, j.def.plan.Stages)
 	for i, t := range old {
 		continues := i < len(j.stages) && (scans(j.plan, i+1) || isFed(j.plan, i+1))
@@ -63,12 +63,12 @@ func (b *checker) reopenedToAdd(j *jobModel) {
 			j.stages[i] = stageModel{width: t.width, input: t.input}
 			for _, x := range t.done {
 				x.pieces = nil
-				if !x.aside {
+				if !x.deadLettered {
 					j.stages[i].done = append(j.stages[i].done, x)
 				}
 			}
-		case t.hasAside():
-			b.fail("a retry loses the set-aside records of stage %d", i+1)
+		case t.hasDeadLettered():
+			b.fail("a retry loses the dead-lettered records of stage %d", i+1)
 		}
 	}
 }

@@ -102,12 +102,12 @@ func (k *worker) compute(a *attempt) *workpb.Outcome {
 		return &workpb.Outcome{Class: plan.ClassReturned, UnreachableHolders: missed}
 	case a.Kind == plan.KindExecute:
 		return k.execute()
-	case (a.Kind == plan.KindBisect || a.Kind == plan.KindSetAside) && k.w.fails(0.2):
+	case (a.Kind == plan.KindBisect || a.Kind == plan.KindDeadLetter) && k.w.fails(0.2):
 		return failure(one(k.w, []plan.Class{plan.ClassRetryable, plan.ClassUnavailable}), "by chance")
 	case a.Kind == plan.KindBisect:
 		return k.bisect(a)
-	case a.Kind == plan.KindSetAside:
-		return k.setAside(a)
+	case a.Kind == plan.KindDeadLetter:
+		return k.deadLetter(a)
 	case a.Timeout != nil && k.w.now-a.began >= a.Timeout.AsDuration():
 		return failure(plan.ClassKilledTime, "it takes too long")
 	case k.w.down && d.remote && a.Kind == plan.KindProcess && !a.calls().GetMayStop():
@@ -154,8 +154,8 @@ func (k *worker) bisect(a *attempt) *workpb.Outcome {
 	return o
 }
 
-// setAside turns all records of a batch into dead letters.
-func (k *worker) setAside(a *attempt) *workpb.Outcome {
+// deadLetter turns all records of a batch into dead letters.
+func (k *worker) deadLetter(a *attempt) *workpb.Outcome {
 	if k.lacksInput(a) {
 		return failure(plan.ClassInputGone, "there is no such file")
 	}

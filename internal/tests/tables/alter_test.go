@@ -101,18 +101,18 @@ func nightlyLoadChangesAType(w *writer) {
 		w.Errorf("the prices are no longer numbers: %q", got)
 	}
 
-	// The rewrite must leave a way to the records that an earlier run has set aside.
+	// The rewrite must leave a way to the records that an earlier run has dead-lettered.
 	w.write("g.py", "import os\ndef g(row): return {'n': 1.5 if row['id'] == 2 and open('mended') else row['id']}\n")
-	aside := w.creating("aside", "--incremental", "--python", "g.py:g", "--max-bad", "1", "--retries", "0", "in/")
-	job := regexp.MustCompile(`millrace retry (\S+)`).FindStringSubmatch(w.succeed(w.command(aside...)).log)
+	lenient := w.creating("lenient", "--incremental", "--python", "g.py:g", "--max-bad", "1", "--retries", "0", "in/")
+	job := regexp.MustCompile(`millrace retry (\S+)`).FindStringSubmatch(w.succeed(w.command(lenient...)).log)
 	if job == nil {
 		w.Fatal("the run advises no retry")
 	}
 	w.write("mended", "")
 	w.refused("to change the table's type", "retry", job[1])
-	w.millrace(w.into("aside", "--overwrite", "SELECT n::DOUBLE AS n FROM input", "aside")...)
+	w.millrace(w.into("lenient", "--overwrite", "SELECT n::DOUBLE AS n FROM input", "lenient")...)
 	w.millrace("retry", job[1])
-	w.expect("aside", "SELECT unnest([1, 1.5, 3])::DOUBLE AS n")
+	w.expect("lenient", "SELECT unnest([1, 1.5, 3])::DOUBLE AS n")
 
 	// An old version lacks the rows of later runs, so the marker must go.
 	w.millrace(w.creating("old", "--incremental", "FROM input", "in/1.csv")...)

@@ -186,7 +186,7 @@ def add(row):
 	u.refused("a program can't get them", "run", "--table", "t=tables/sparse", "--command", "cat", ":::", "a")
 }
 
-// badRows sets aside bad rows that lie between deleted rows. If a row's position were computed wrongly, the job
+// badRows dead-letters bad rows that lie between deleted rows. If a row's position were computed wrongly, the job
 // would lose a neighbouring row or report it as bad.
 func (r *readings) badRows(u *user) {
 	u.write("bad.py", "def check(row):\n    assert row['id'] % 100 != 1\n    return {'id': row['id']}\n")

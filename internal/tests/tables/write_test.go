@@ -194,7 +194,7 @@ func retriesLeaveEachRowOnce(w *writer) {
 	w.write("f.py", "import os\ndef f(row):\n  assert row['id'] != 2 or os.path.exists('"+w.path("mended")+"')\n  return row\n")
 	partly := func(table string, args ...string) {
 		must.OK(w, os.RemoveAll(w.path("mended")))
-		w.warned("set aside", w.creating(table, append([]string{"--max-bad", "1", "in/", "--python", "f.py:f", "--retries", "0"}, args...)...)...)
+		w.warned("sent to the dead letters", w.creating(table, append([]string{"--max-bad", "1", "in/", "--python", "f.py:f", "--retries", "0"}, args...)...)...)
 		w.write("mended", "")
 	}
 	w.millrace(w.creating("added", "SELECT 0 AS id")...)

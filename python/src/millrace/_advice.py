@@ -62,7 +62,7 @@ _OPTIONS = {
     "size": "map_batches takes batch_size=N",
     "num_[cg]pus": "use cpus=N and gpus=N",
     "initializer|initargs": "pass a class as the function, which is made once in each process",
-    "on_error|ignore_errors|max_errored_blocks": "max_bad=N sets up to N bad records aside",
+    "on_error|ignore_errors|max_errored_blocks": "max_bad=N sends up to N bad records to the dead letters",
     "version|timestamp|snapshot_id": "use read_delta(version=...) or read_iceberg(snapshot_id=...)",
     "storage_options": "set AWS_PROFILE, AWS_ENDPOINT_URL and their like in the environment",
     "(merge|overwrite)_schema|schema_mode": "leave it out: a table that Millrace created takes new columns",

@@ -115,7 +115,7 @@ class Dataset(Verbs):
 
     @property
     def bad(self) -> Sequence[BadInput]:
-        """The records that the latest finished job has set aside, with `max_bad`."""
+        """The records that the latest finished job has sent to the dead letters, with `max_bad`."""
         return self.run.bad if self.run else []
 
     @overload

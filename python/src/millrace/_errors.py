@@ -31,7 +31,7 @@ def plain(text: str) -> str:
 
 
 class BadInput:
-    """An input on which a job has failed, or which `max_bad=` has set aside.
+    """An input on which a job has failed, or which `max_bad=` has sent to the dead letters.
 
     Attributes:
         error: The error, with its place.
@@ -109,7 +109,7 @@ class Run:
         records_in: The number of records that were read.
         records_out: The number of records in the result.
         seconds: The job's time, including writing the result.
-        bad: The inputs that `max_bad=` has set aside.
+        bad: The inputs that `max_bad=` has sent to the dead letters.
         stats: All statistics, as `millrace run --json` prints them.
     """
 

@@ -62,7 +62,9 @@ class Events:
         job = self.summary.get("job", {})
         bad = int(job.get("stats", {}).get("counters", {}).get("records_skipped", 0))
         if job.get("follows") and bad:  # a short stream may end before it tells its losses
-            self.note(f"the stream has set bad records aside: {bad:,}; max_bad=0 fails at the first")
+            self.note(
+                f"the stream has sent bad records to the dead letters: {bad:,}; max_bad=0 fails at the first"
+            )
         if advice := self.take_advice():
             self.note(f"the job was stopped; {advice}", hint=sys.exc_info()[0] in (None, GeneratorExit))
 

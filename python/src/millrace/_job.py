@@ -54,7 +54,7 @@ class Job:
             them by content.
         output: The result.
         versions: For the `python` of each stage, a function that hashes its code and captured values.
-        earlier_bad: The inputs that the jobs of its tables have set aside.
+        earlier_bad: The inputs that the jobs of its tables have sent to the dead letters.
     """
 
     def __init__(self, target: Target) -> None:
@@ -224,7 +224,8 @@ class Job:
             if advice and self._is_incremental:  # the same line would read only newer input
                 advice = f"to run them again with the same code: millrace retry {run.id}"
             events.note(
-                f"bad inputs set aside: {len(run.bad):,}; see .bad{advice and '; '}{advice}", hint=True
+                f"bad inputs sent to the dead letters: {len(run.bad):,}; see .bad{advice and '; '}{advice}",
+                hint=True,
             )
         run.bad += self.earlier_bad
         return run

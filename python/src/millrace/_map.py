@@ -56,7 +56,7 @@ class Results(Iterator[T]):
 
     @property
     def bad(self) -> list[BadInput]:
-        """The items that `max_bad=` has set aside. They have no result, so use `pairs`, not `zip`."""
+        """The items that `max_bad=` has dead-lettered. They have no result, so use `pairs`, not `zip`."""
         if not self._outcome:
             raise RuntimeError("the bad items are known when the job is done: read all results first")
         return self._outcome[0]

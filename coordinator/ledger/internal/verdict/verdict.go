@@ -1,4 +1,4 @@
-// Package verdict decides what happens to a batch that has failed: whether it is retried, bisected or set aside, or
+// Package verdict decides what happens to a batch that has failed: whether it is retried, bisected or dead-lettered, or
 // fails its job. The ledger describes the batch in a [Case] and carries out the resulting [Verdict]. Where a retry
 // runs is decided by package blame.
 //
@@ -32,7 +32,7 @@ type Case struct {
 
 	// The batch's contents.
 	Processes    bool // it processes input, as opposed to planning, merging or searching for a bad record
-	OfRecords    bool // its records can be set aside
+	OfRecords    bool // its records can be dead-lettered
 	IsItem       bool // it is the input of one run or one call
 	HasCalls     bool // it calls the user's code for each record
 	Divisible    bool // it may be bisected
@@ -66,8 +66,8 @@ const (
 	AwaitRoom                       // pause the stage until the disk has room
 	Bisect                          // let a worker find a place to split it
 	Halve                           // split it in the middle
-	SetAside                        // turn it into dead letters
-	LeaveToNextRun                  // set it aside without reading it
+	DeadLetter                      // turn it into dead letters
+	LeaveToNextRun                  // dead-letter it without reading it
 	Suspect                         // wait until another batch's success rules out an outage
 	Park                            // wait until the LIMIT turns out to need it
 	FailItem                        // treat its losses as a failed call, and call AfterLastCall
@@ -113,7 +113,7 @@ func (c Case) AfterFailure(class plan.Class) Verdict {
 		return Verdict{Action: AwaitRoom}
 	case policy.Spends && c.OverBudget:
 		return c.fail(OverBudget)
-	// An outage is not caused by a bad record, so fail the job instead of setting records aside.
+	// An outage is not caused by a bad record, so fail the job instead of dead-lettering records.
 	case class == plan.ClassUnavailable && (c.UsedUp || c.Exhausted):
 		return c.fail(Spent)
 	case c.UsedUp:
@@ -219,7 +219,7 @@ func (c Case) AfterDiagnosis() Verdict {
 	case c.Unneeded:
 		return Verdict{Action: Park}
 	case c.HasRoomForBad:
-		return Verdict{Action: SetAside}
+		return Verdict{Action: DeadLetter}
 	case c.Indivisible:
 		return c.fail(TooManyBad)
 	}

@@ -27,8 +27,8 @@ func TestInvariants(t *testing.T) {
 		switch {
 		case c.UsedUp && slices.Contains([]Action{Retry, RetryWithAllSlots, BackOff, Halve}, action):
 			t.Fatalf("a batch that may not start again is retried: %+v", c)
-		case isOutsideCause && action == SetAside:
-			t.Fatalf("records are set aside for an outside cause: %+v", c)
+		case isOutsideCause && action == DeadLetter:
+			t.Fatalf("records are dead-lettered for an outside cause: %+v", c)
 		case c.Unneeded && action == FailJob:
 			t.Fatalf("a job fails for a batch that it may not need: %+v", c)
 		}

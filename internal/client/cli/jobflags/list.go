@@ -161,7 +161,7 @@ func (f *Flags) stream() {
 	flag(f, "until", "", "now", "read to the current end of the input, as an ordinary job and not as a stream", parseUntil).apply = func(*pb.JobSpec, any) {}
 	f.field("results", "follow.results", "when to emit groups (default final for time windows, otherwise changes)")
 	f.field("on-gap", "source.on_gap", "the action to take if unread messages were deleted (default fail)")
-	f.field("keep-late", "follow.keep_late", "set late records aside instead of dropping them")
+	f.field("keep-late", "follow.keep_late", "send late records to the dead letters instead of dropping them")
 }
 
 func (f *Flags) sink() {
@@ -204,7 +204,7 @@ func (f *Flags) limits() {
 }
 
 func (f *Flags) maxBad() {
-	flag(f, "max-bad", "limits.max_bad", "N or N%", "set aside up to this many bad records or failed runs instead of failing; without this flag, the first bad record fails the job, but a program's other runs continue after a failed one; 0 stops at the first of either", parseValue[*pb.BadRecordLimit])
+	flag(f, "max-bad", "limits.max_bad", "N or N%", "send up to this many bad records or failed runs to the dead letters instead of failing; without this flag, the first bad record fails the job, but a program's other runs continue after a failed one; 0 stops at the first of either", parseValue[*pb.BadRecordLimit])
 }
 
 // AddSharing adds the flags that control how a job shares a cluster with other jobs, such as --priority.

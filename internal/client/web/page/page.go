@@ -72,7 +72,7 @@ type Cluster struct {
 // Worker shows one worker.
 type Worker struct{ Detail *pb.WorkerDetail }
 
-// BadRecords shows the errors of the jobs that have set records aside.
+// BadRecords shows the errors of the jobs that have dead-lettered records.
 type BadRecords struct {
 	Filter   Filter
 	Jobs     []*pb.JobDetail // at most BadJobs; only the fields job, errors and changeable are used

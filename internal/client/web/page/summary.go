@@ -59,7 +59,7 @@ func sentence(d *pb.JobDetail) string {
 	return word + progress + "."
 }
 
-// failures says how many records a job has set aside. It returns "" for none.
+// failures says how many records a job has dead-lettered. It returns "" for none.
 func failures(stats *pb.JobStats) string {
 	switch bad := stats.GetCounters().GetRecordsSkipped(); {
 	case bad == 0:
@@ -141,7 +141,7 @@ func figures(job *pb.Job) []figure {
 		input, {"Speed", cmp.Or(rate, unknown), unit}, batches,
 		{Label: "Time", Value: duration(stats.GetElapsed())},
 		{Label: "Retries", Value: number(stats.GetRetries())},
-		{Label: "Set aside", Value: number(counters.GetRecordsSkipped())},
+		{Label: "Dead letters", Value: number(counters.GetRecordsSkipped())},
 	}
 }
 

@@ -37,7 +37,7 @@ func (r *consumer) add(ctx context.Context, p *sources.Piece, m *kgo.Record) err
 	}
 	value := got.Text
 	if int64(len(value)) > r.text.MaxRecord {
-		r.to.SetAside(r.text.TooLong(p.Name, m.Offset, value))
+		r.to.DeadLetter(r.text.TooLong(p.Name, m.Offset, value))
 		return nil
 	}
 	end := sources.End{Bytes: len(value) + 1, Position: m.Offset + 1, Fault: got.Fault}

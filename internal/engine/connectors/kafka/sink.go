@@ -187,7 +187,7 @@ func (k *Sink) batchBytes(topic string) int32 {
 	return defaultBatchBytes
 }
 
-// rejectLarge sets aside the messages that exceed the topic's limit, and returns the others.
+// rejectLarge dead-letters the messages that exceed the topic's limit, and returns the others.
 func (k *Sink) rejectLarge(messages []*kgo.Record) ([]*kgo.Record, error) {
 	fitting := messages[:0]
 	for _, m := range messages {

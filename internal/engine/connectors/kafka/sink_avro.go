@@ -23,7 +23,7 @@ func (k *Sink) checkRegistry() error {
 	return err
 }
 
-// appendAvro appends a message for each row of a batch. It sets aside the rows that Avro can't hold.
+// appendAvro appends a message for each row of a batch. It dead-letters the rows that Avro can't hold.
 func (k *Sink) appendAvro(
 	ctx context.Context, messages []*kgo.Record, batch arrow.RecordBatch, keyOf func(int) []byte,
 ) ([]*kgo.Record, error) {

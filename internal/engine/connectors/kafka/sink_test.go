@@ -41,13 +41,13 @@ func withKafka(t *testing.T, test func(*testing.T, *Sink)) {
 	})
 }
 
-func TestKafkaSetsLargeMessagesAside(t *testing.T) {
+func TestKafkaDeadLettersLargeMessages(t *testing.T) {
 	withKafka(t, func(t *testing.T, to *Sink) {
 		rejected, largest := sinktest.CollectRejects(to), strings.Repeat("x", 2000-batchOverhead)+"\n"
 		must.OK(t, to.Commit(t.Context(), &sink.Results{Text: []byte(largest + "x" + largest + largest)}, []byte("1")))
 		ends, err := kadm.NewClient(to.clients[0]).ListEndOffsets(t.Context(), "t")
 		if end, _ := ends.Lookup("t", 0); err != nil || end.Offset != 3 || len(*rejected) != 1 {
-			t.Errorf("%d set aside, offset %d, want 1 and 3 (two messages and a commit): %v", len(*rejected), end.Offset, err)
+			t.Errorf("%d dead-lettered, offset %d, want 1 and 3 (two messages and a commit): %v", len(*rejected), end.Offset, err)
 		}
 	})
 }

@@ -96,8 +96,8 @@ func (t *Table) Commit(ctx context.Context, r *sink.Results, mark []byte) error 
 	if len(r.Text) > 0 {
 		return processor.Fatal(needsColumns)
 	}
-	// Check constraints at once. A deferred constraint would fail at the commit, when it is too late to set the
-	// row aside.
+	// Check constraints at once. A deferred constraint would fail at the commit, when it is too late to dead-letter the
+	// row.
 	tx, err := t.conn.Begin(ctx, "BEGIN; SET CONSTRAINTS ALL IMMEDIATE; "+endIfFrozen)
 	if err != nil {
 		return describe("write to PostgreSQL", err)

@@ -135,7 +135,7 @@ func (t *Table) useTemporary(ctx context.Context, d destination) error {
 }
 
 // insert writes the rows [from, to). If the database refuses them, insert finds the offending rows by bisection
-// and sets them aside as bad records.
+// and dead-letters them as bad records.
 func (c *copier) insert(ctx context.Context, from, to int) error {
 	begin := "SAVEPOINT part"
 	if c.hasRows {

@@ -97,7 +97,7 @@ func writeOnlyErrors(t *testing.T, db *Table) {
 		{"CREATE TABLE t (v text, secret text DEFAULT 'CANARY') PARTITION BY LIST (secret)", "", "no partition"},
 		{"CREATE TABLE t (v int)", "", "invalid input syntax"},
 		{trigger, "RAISE NOTICE 'CANARY'; RAISE 'refused' USING DETAIL = 'CANARY', HINT = 'CANARY';", "refused"},
-		// A stream fails on an error of this class, instead of setting the row aside.
+		// A stream fails on an error of this class, instead of dead-lettering the row.
 		{trigger, "RAISE insufficient_privilege USING MESSAGE = 'refused', DETAIL = 'CANARY';", "refused"},
 		// The error's context quotes the statement, in which a client's value imitates the context of a COPY.
 		{trigger, "EXECUTE format('SELECT %L, %L::text, 1 / 0', NEW.v, 'CANARY');", "division by zero"},

@@ -125,8 +125,8 @@ func (t *Table) earlierFiles(ctx context.Context, s *lake.Snapshot) ([]*lake.Fil
 }
 
 // checkPartitionsAreOwn fails if a retry would add rows to a partition in which all existing rows come from other
-// writers. Those rows may be newer than the job. They may also be older rows that survived because the job set
-// aside all its records for the partition. The retry can't tell which.
+// writers. Those rows may be newer than the job. They may also be older rows that survived because the job dead-lettered
+// all its records for the partition. The retry can't tell which.
 func (t *Table) checkPartitionsAreOwn(ctx context.Context, c *lake.Change) error {
 	owners, _ := t.commitNames()
 	own, others, err := t.split(ctx, c.Base, owners)
@@ -150,5 +150,5 @@ func (t *Table) checkPartitionsAreOwn(ctx context.Context, c *lake.Change) error
 
 func (t *Table) stale(change string) error {
 	return processor.InputGone("the table %s is not as the job has left it (%s), so a retry could double rows or bring old ones back: "+
-		"run the job again, or only the records that were set aside", t.name, change)
+		"run the job again, or only the records that were sent to the dead letters", t.name, change)
 }

@@ -129,7 +129,7 @@ func TestSomeAlertsAreRefused(t *testing.T) {
 		t.Fatal(err)
 	}
 	if said := log.String(); !slices.Equal(told, []string{`{"service":"c"}`}) || len(*rejected) != 1 || !strings.Contains(said, "302") || strings.Contains(said, "secret") {
-		t.Errorf("%q were sent and %q set aside\n%s", told, *rejected, said)
+		t.Errorf("%q were sent and %q dead-lettered\n%s", told, *rejected, said)
 	}
 }
 

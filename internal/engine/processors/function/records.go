@@ -34,7 +34,7 @@ const (
 // reader calls the function `each` for every record of a batch, in order.
 type reader[R any] func(ctx context.Context, e *env, each func(R) error) error
 
-// BadRecord says that a record can't be used. The record is set aside if the job allows that, and
+// BadRecord says that a record can't be used. The record is dead-lettered if the job allows that, and
 // fails the job otherwise.
 type BadRecord struct {
 	// Reason says what is wrong with the record.

@@ -59,7 +59,7 @@ func TestValuesAreThoseOfReadCSV(t *testing.T) {
 	}
 }
 
-// A bad record near the end of the input is set aside without running the query again. A second run would select
+// A bad record near the end of the input is dead-lettered without running the query again. A second run would select
 // different random rows.
 func TestALateBadRecordRepeatsNoRow(t *testing.T) {
 	var text strings.Builder

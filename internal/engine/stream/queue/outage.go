@@ -64,7 +64,7 @@ type failure struct {
 // probing is the state with which a queue detects outages and schedules probes.
 type probing struct {
 	succeeded [MaxSteps]uint64 // for each step, the number of the latest run with a successful call
-	// streak counts the consecutive records that were just set aside as bad. It is added to the number of failures
+	// streak counts the consecutive records that were just dead-lettered as bad. It is added to the number of failures
 	// after which probing starts. In a long series of bad records, each successful call thus confirms more of them
 	// as bad than the previous one did.
 	streak int

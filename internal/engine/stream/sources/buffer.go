@@ -364,8 +364,8 @@ func (b *Buffer) Miss(records int64) {
 	b.lost.Missed += records
 }
 
-// SetAside reports a record that was dropped because it is too long.
-func (b *Buffer) SetAside(bad *processor.BadRecord) {
+// DeadLetter reports a record that was dropped because it is too long.
+func (b *Buffer) DeadLetter(bad *processor.BadRecord) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
 	b.lost.Bad = append(b.lost.Bad, bad)

@@ -128,7 +128,7 @@ func (c *cutter) pass() (ended bool) {
 	size := unquoted.End(c.rest, false)
 	ended = size >= 0
 	if ended {
-		c.to.SetAside(c.long)
+		c.to.DeadLetter(c.long)
 		c.long = nil
 	} else {
 		size = bytes.LastIndexByte(c.rest, c.text.Newline())
@@ -158,7 +158,7 @@ func (c *cutter) pause() {
 // while.
 func (c *cutter) last() (records []byte, from int64) {
 	if c.long != nil {
-		c.to.SetAside(c.long)
+		c.to.DeadLetter(c.long)
 		c.long = nil
 		c.take(len(c.rest))
 	}

@@ -247,7 +247,7 @@ class JobServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ReadDeadLetters(self, request, context):
-        """ReadDeadLetters streams a job's dead letters, in the order in which they were set aside. They
+        """ReadDeadLetters streams a job's dead letters, in the order in which they were created. They
         are kept as long as the job.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -263,7 +263,7 @@ class JobServiceServicer(object):
 
     def RetryJob(self, request, context):
         """RetryJob continues a job that has ended. Finished batches stay finished; failed,
-        set-aside and unfinished ones run. A stream continues from its checkpoint. If the retry of a PARTIAL job fails, the job is FAILED,
+        dead-lettered and unfinished ones run. A stream continues from its checkpoint. If the retry of a PARTIAL job fails, the job is FAILED,
         and keeps its earlier result. FAILED_PRECONDITION: the job is not retriable, or a later job has
         written its output. PERMISSION_DENIED: only the job's owner may change variables, code and labels.
         """

@@ -45,7 +45,7 @@ class LeaseKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     LEASE_KIND_PROCESS: _ClassVar[LeaseKind]
     LEASE_KIND_MERGE: _ClassVar[LeaseKind]
     LEASE_KIND_HALVE: _ClassVar[LeaseKind]
-    LEASE_KIND_SET_ASIDE: _ClassVar[LeaseKind]
+    LEASE_KIND_DEAD_LETTER: _ClassVar[LeaseKind]
     LEASE_KIND_EXECUTE: _ClassVar[LeaseKind]
 
 class StreamLimit(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
@@ -83,7 +83,7 @@ LEASE_KIND_PLAN: LeaseKind
 LEASE_KIND_PROCESS: LeaseKind
 LEASE_KIND_MERGE: LeaseKind
 LEASE_KIND_HALVE: LeaseKind
-LEASE_KIND_SET_ASIDE: LeaseKind
+LEASE_KIND_DEAD_LETTER: LeaseKind
 LEASE_KIND_EXECUTE: LeaseKind
 STREAM_LIMIT_UNSPECIFIED: StreamLimit
 STREAM_LIMIT_SOURCE: StreamLimit

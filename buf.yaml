@@ -12,5 +12,5 @@ breaking:
     - proto/millrace/bookmark
     - proto/millrace/facts
     - proto/millrace/origin
-    - proto/millrace/record
+    - proto/millrace/journal
     - proto/millrace/work

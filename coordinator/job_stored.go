@@ -15,7 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/overflow"
 )
 
-// Stored is a job that was saved in a store of its own, such as the record of a local run. No coordinator is using
+// Stored is a job that was saved in a store of its own, such as the journal of a local run. No coordinator is using
 // that store.
 type Stored struct {
 	store store.Store

@@ -582,8 +582,8 @@ type LocalRun struct {
 	PeakChildMemoryBytes int64 `protobuf:"varint,3,opt,name=peak_child_memory_bytes,json=peakChildMemoryBytes,proto3" json:"peak_child_memory_bytes,omitempty"`
 	// The same command continues the job, because it has --key, or keeps its progress in --store.
 	Resumable bool `protobuf:"varint,4,opt,name=resumable,proto3" json:"resumable,omitempty"`
-	// The ID for commands such as `millrace get` and `millrace retry`; empty if the run has left no record.
-	Record        string `protobuf:"bytes,5,opt,name=record,proto3" json:"record,omitempty"`
+	// The ID for commands such as `millrace get` and `millrace retry`; empty if the run has left no journal.
+	Journal       string `protobuf:"bytes,5,opt,name=journal,proto3" json:"journal,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -646,9 +646,9 @@ func (x *LocalRun) GetResumable() bool {
 	return false
 }
 
-func (x *LocalRun) GetRecord() string {
+func (x *LocalRun) GetJournal() string {
 	if x != nil {
-		return x.Record
+		return x.Journal
 	}
 	return ""
 }
@@ -766,13 +766,13 @@ const file_millrace_v1_events_proto_rawDesc = "" +
 	"\x05bytes\x18\x02 \x01(\x03R\x05bytes\x12\x14\n" +
 	"\x05files\x18\x03 \x01(\x03R\x05files\x12\x1d\n" +
 	"\n" +
-	"takes_rows\x18\x04 \x01(\bR\ttakesRows\"\xb9\x01\n" +
+	"takes_rows\x18\x04 \x01(\bR\ttakesRows\"\xbb\x01\n" +
 	"\bLocalRun\x12\x14\n" +
 	"\x05slots\x18\x01 \x01(\x05R\x05slots\x12*\n" +
 	"\x11peak_memory_bytes\x18\x02 \x01(\x03R\x0fpeakMemoryBytes\x125\n" +
 	"\x17peak_child_memory_bytes\x18\x03 \x01(\x03R\x14peakChildMemoryBytes\x12\x1c\n" +
-	"\tresumable\x18\x04 \x01(\bR\tresumable\x12\x16\n" +
-	"\x06record\x18\x05 \x01(\tR\x06record\"t\n" +
+	"\tresumable\x18\x04 \x01(\bR\tresumable\x12\x18\n" +
+	"\ajournal\x18\x05 \x01(\tR\ajournal\"t\n" +
 	"\fRetryOutcome\x12\x18\n" +
 	"\arecords\x18\x01 \x01(\x03R\arecords\x12\x1c\n" +
 	"\tsucceeded\x18\x02 \x01(\x03R\tsucceeded\x12\x16\n" +

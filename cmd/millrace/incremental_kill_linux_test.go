@@ -229,7 +229,7 @@ func TestOvertakenIncrementalRunLeavesNothingInABucket(t *testing.T) {
 		b.Hook(func(r storetest.Request) storetest.Fault {
 			if storetest.Is(storetest.Write)(r) && strings.Contains(r.String(), delayed) && !overtaken.Swap(true) {
 				for _, lease := range b.Keys("state/runs/index/locks/") {
-					if !strings.Contains(lease, "-1.") { // remove the bookmark's lock, but not the run record's lock
+					if !strings.Contains(lease, "-1.") { // remove the bookmark's lock, but not the run journal's lock
 						b.Remove(lease)
 					}
 				}

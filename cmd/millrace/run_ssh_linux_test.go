@@ -180,7 +180,7 @@ func TestRunSSHContinues(t *testing.T) {
 			}
 			w.done(w.run(append(args, "--ssh=b")...), "", "continuing job")
 			if logs := w.run("logs", regexp.MustCompile(`\w{8}-1`).FindString(first.stderr)); !strings.Contains(logs.stdout, "on b") {
-				t.Errorf("the record lacks the last host's output: %+v", logs)
+				t.Errorf("the journal lacks the last host's output: %+v", logs)
 			}
 			if got := w.written("out"); !slices.Equal(got, []string{"a\n", "b\n"}) {
 				t.Errorf("the files are from %q", got)

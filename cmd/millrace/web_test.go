@@ -188,7 +188,7 @@ func TestReportOfARun(t *testing.T) {
 	w.pageHas(w.reportOf(got.stdout), `data-state="failed"`, "status 3")
 }
 
-// The record of a run has no result, but the report that the page of --web offers has.
+// The journal of a run has no result, but the report that the page of --web offers has.
 func TestReportOfAPageHasTheResult(t *testing.T) {
 	c := &cluster{world: parallel(t, map[string]string{"in.txt": "a\n"})}
 	report := func(status int, args ...string) string {

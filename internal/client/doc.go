@@ -5,7 +5,7 @@
 //	web       the web page
 //	view      texts about jobs and workers, such as the columns of `list`
 //	runner    starts a job, follows it, and emits events
-//	record    past runs: their stores, keys, locks and expiry
+//	journal   past runs: their stores, keys, locks and expiry
 //	embedded  a coordinator and a worker in this process
 //	origin    the user's files, for the hosts of `run --ssh`
 //	pool      starts workers by ssh, Slurm, Kubernetes or a script

@@ -4,6 +4,6 @@
 //	workv1      plans, sessions, gossip, and the calls to the store
 //	factsv1     the coordinator's log and snapshots
 //	bookmarkv1  stored bookmarks
-//	recordv1    the header of a run's record
+//	journalv1   the header of a run's journal
 //	originv1    the calls from the hosts of `run --ssh`
 package gen

@@ -64,7 +64,7 @@ func main() {
 	list := flag.Bool("list", false, "list the benchmarks")
 	attacked := flag.String("attack", "", "act as hostile clients of this `server` (used by crowd)")
 	flag.Parse()
-	// Keep the records of benchmark runs out of the user's own state folder.
+	// Keep the journals of benchmark runs out of the user's own state folder.
 	os.Setenv("XDG_STATE_HOME", filepath.Join(b.folder, "state"))
 	var err error
 	switch {

@@ -198,8 +198,8 @@ func canRetryBad(job *pb.Job) bool {
 // records, and hints on what to do next.
 func (conn *connection) jobReport(job *pb.Job, waiting []string) string {
 	key := ""
-	if conn.record != nil {
-		key = conn.record.GetKey()
+	if conn.journal != nil {
+		key = conn.journal.GetKey()
 	}
 	var b strings.Builder
 	b.WriteString(view.Job(job, key, waiting))
@@ -209,7 +209,7 @@ func (conn *connection) jobReport(job *pb.Job, waiting []string) string {
 		view.WriteHints(&b, note.Texts(hints)...)
 	}
 	view.WriteDeadLettered(&b, job.GetStats(), lettersHintIn(job, conn.store))
-	if isRun(conn.record) && job.GetRetriable() || canRetryBad(job) {
+	if isRun(conn.journal) && job.GetRetriable() || canRetryBad(job) {
 		view.WriteHints(&b, note.Texts(retryHintsIn(job, nil, conn.store))...)
 	}
 	return view.WithoutRepeats(b.String(), "")

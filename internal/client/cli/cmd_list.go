@@ -14,7 +14,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/client/record"
+	"github.com/millrace/millrace/internal/client/journal"
 	"github.com/millrace/millrace/internal/client/view"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 )
@@ -143,12 +143,12 @@ func (p *places) list(ctx context.Context, filter *pb.ListJobsRequest) (page []*
 // listRuns returns the newest n local runs that match a filter. It appends any older matching runs that are still
 // in progress.
 func (p *places) listRuns(ctx context.Context, filter *pb.ListJobsRequest, n int) (jobs []*pb.Job, err error) {
-	if p.records == nil || p.namedServer {
+	if p.journals == nil || p.namedServer {
 		return nil, nil
 	}
 	seen := map[string]bool{}
 	user := loginName()
-	add := func(found *record.Record) {
+	add := func(found *journal.Journal) {
 		p.sawReceipt = p.sawReceipt || !isRun(found)
 		job := found.GetJob()
 		job.User = cmp.Or(job.User, user)
@@ -157,8 +157,8 @@ func (p *places) listRuns(ctx context.Context, filter *pb.ListJobsRequest, n int
 			seen[job.GetId()] = true
 		}
 	}
-	running, err := p.records.Running(ctx)
-	for found, readErr := range p.records.All(ctx) {
+	running, err := p.journals.Running(ctx)
+	for found, readErr := range p.journals.All(ctx) {
 		if len(jobs) >= n || filter.Live || ctx.Err() != nil {
 			break
 		}

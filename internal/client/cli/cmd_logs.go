@@ -32,7 +32,7 @@ func (a *app) logs(ctx context.Context, conn *connection, id string, follow bool
 		write = func(to io.Writer, e *pb.LogEntry) error { return view.WriteJSONLine(to, e) }
 	}
 	for page, err := range conn.Logs(ctx, id, follow) {
-		if err != nil && follow && isRun(conn.record) && api.CodeOf(err) == api.Unavailable {
+		if err != nil && follow && isRun(conn.journal) && api.CodeOf(err) == api.Unavailable {
 			// The local run has ended, so read its saved log instead. This happens only if the run had logged
 			// nothing yet. Once the client has received a line, it reconnects by itself.
 			return a.logs(ctx, conn, id, false)

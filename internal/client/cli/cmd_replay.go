@@ -81,8 +81,8 @@ func (a *app) replayCommand() *cobra.Command {
 		if !trust && conn.isForeign(job) {
 			return failed(fmt.Errorf("job %s belongs to %s, and would run here with access to your files and keys: add --trust if you trust this person", args[0], view.Plain(job.GetUser())))
 		}
-		if isRun(conn.record) {
-			if err := os.Chdir(conn.record.GetWorkDir()); err != nil {
+		if isRun(conn.journal) {
+			if err := os.Chdir(conn.journal.GetWorkDir()); err != nil {
 				return failed(fmt.Errorf("job %s needs its working directory: %w", args[0], err))
 			}
 		}
@@ -149,7 +149,7 @@ func (a *app) replay(ctx context.Context, conn *connection, which batchChoice, o
 		return conn.callError(ctx, err)
 	}
 	environment := agent.ClusterEnvironment
-	if r := conn.record; r != nil && r.Header.GetServer() == "" && len(r.Header.GetResources().GetHosts()) == 0 {
+	if r := conn.journal; r != nil && r.Header.GetServer() == "" && len(r.Header.GetResources().GetHosts()) == 0 {
 		environment = runner.LocalEnvironment(r.Header.GetExplicitTimeZone())
 	}
 	err = temp.With(func(folder string) error {

@@ -44,7 +44,7 @@ func (a *app) resultCommand() *cobra.Command {
 // result waits for a job to end, and writes the job's result to standard output or the --output file.
 // It also prints a summary if it had to wait for the job, or if --json is set.
 func (a *app) result(ctx context.Context, conn *connection, id string, o *reportOptions) error {
-	if isRun(conn.record) && isLive(conn.record.GetJob()) {
+	if isRun(conn.journal) && isLive(conn.journal.GetJob()) {
 		return failed(fmt.Errorf("job %s is running, and its result goes to its own millrace run: millrace get --watch %[1]s waits for it", id))
 	}
 	r, err := a.newReporter(ctx, conn, nil, o)

@@ -18,11 +18,11 @@ import (
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/client/cli/jobflags"
 	"github.com/millrace/millrace/internal/client/cli/settings"
-	"github.com/millrace/millrace/internal/client/record"
+	"github.com/millrace/millrace/internal/client/journal"
 	"github.com/millrace/millrace/internal/client/runner"
 	"github.com/millrace/millrace/internal/client/view"
 	"github.com/millrace/millrace/internal/contract/note"
-	recordpb "github.com/millrace/millrace/internal/gen/recordv1"
+	journalpb "github.com/millrace/millrace/internal/gen/journalv1"
 )
 
 const retryName = "retry"
@@ -135,9 +135,9 @@ func firstGiven(flags *pflag.FlagSet) (name string) {
 }
 
 // findRetried determines which job to retry, and stores its ID in o.request. Without an argument, it picks the
-// newest job that was started in the current directory. It returns this machine's record of the job, or nil if
+// newest job that was started in the current directory. It returns this machine's journal of the job, or nil if
 // there is none.
-func (a *app) findRetried(ctx context.Context, p *places, args []string, o *retryOptions) (*record.Record, error) {
+func (a *app) findRetried(ctx context.Context, p *places, args []string, o *retryOptions) (*journal.Journal, error) {
 	if !o.takesNewest {
 		id, err := p.idOf(ctx, args[0])
 		if err != nil {
@@ -150,13 +150,13 @@ func (a *app) findRetried(ctx context.Context, p *places, args []string, o *retr
 	if err != nil {
 		return nil, failed(err)
 	}
-	var found *record.Record
-	err = record.ErrNotFound
-	if p.records != nil {
-		found, err = p.records.Newest(ctx, workDir, nil)
+	var found *journal.Journal
+	err = journal.ErrNotFound
+	if p.journals != nil {
+		found, err = p.journals.Newest(ctx, workDir, nil)
 	}
 	switch {
-	case errors.Is(err, record.ErrNotFound):
+	case errors.Is(err, journal.ErrNotFound):
 		return nil, failed(fmt.Errorf("no job is known that started in %s: give an ID from millrace list, or the --store of the run", workDir))
 	case err != nil:
 		return nil, failed(err)
@@ -178,7 +178,7 @@ func (a *app) nothingToRetry(ctx context.Context, p *places, job *pb.Job) error 
 		case err == nil:
 			return failed(fmt.Errorf("job %s is complete, but the earlier job %s is not: %s\n  %s", view.Plain(job.GetId()),
 				earlier.Job.GetId(), view.Plain(earlier.Job.GetTitle()), retryHint(earlier.Job, location.Redacted(p.store)).GetText()))
-		case !errors.Is(err, record.ErrNotFound):
+		case !errors.Is(err, journal.ErrNotFound):
 			return failed(err)
 		}
 	}
@@ -192,10 +192,10 @@ func (a *app) nothingToRetry(ctx context.Context, p *places, job *pb.Job) error 
 	return nil
 }
 
-// newestRetriable returns the record of the working directory's newest job that can be retried.
-func (p *places) newestRetriable(ctx context.Context) (*record.Record, error) {
+// newestRetriable returns the journal of the working directory's newest job that can be retried.
+func (p *places) newestRetriable(ctx context.Context) (*journal.Journal, error) {
 	ended := map[string][]*pb.Job{} // by server
-	return p.records.Newest(ctx, ".", func(found *record.Record) bool {
+	return p.journals.Newest(ctx, ".", func(found *journal.Journal) bool {
 		if isRun(found) || found.GetComplete() {
 			return found.CanRetry(ctx)
 		}
@@ -213,7 +213,7 @@ const answerWithin = 2 * time.Second
 
 // endedJobs lists the newest ended jobs of a receipt's user on the receipt's cluster. It ignores errors, because the
 // cluster may be gone for good, and its jobs with it.
-func (p *places) endedJobs(ctx context.Context, receipt *record.Record) []*pb.Job {
+func (p *places) endedJobs(ctx context.Context, receipt *journal.Journal) []*pb.Job {
 	ctx, cancel := context.WithTimeout(ctx, answerWithin)
 	defer cancel()
 	options := *p.client
@@ -230,7 +230,7 @@ func (p *places) endedJobs(ctx context.Context, receipt *record.Record) []*pb.Jo
 }
 
 // retryRun retries a job of `millrace run`.
-func (a *app) retryRun(ctx context.Context, p *places, found *record.Record, o *retryOptions) error {
+func (a *app) retryRun(ctx context.Context, p *places, found *journal.Journal, o *retryOptions) error {
 	isDone := found.GetComplete() && found.GetJob().GetState() == pb.JobState_JOB_STATE_DONE && !found.GetJob().GetFollows()
 	switch {
 	case o.takesNewest && (isDone || isLive(found.GetJob())):
@@ -249,7 +249,7 @@ func (a *app) retryRun(ctx context.Context, p *places, found *record.Record, o *
 
 // checkDefinition refuses to retry a job whose query file was edited. If the job file was edited, it only prints a
 // note, because the edit may affect only the limits. The run's header h may be nil.
-func (a *app) checkDefinition(h *recordpb.Header) error {
+func (a *app) checkDefinition(h *journalpb.Header) error {
 	if h.GetComplete() {
 		return nil
 	}
@@ -268,9 +268,9 @@ func (a *app) checkDefinition(h *recordpb.Header) error {
 	return nil
 }
 
-// retryOnCluster retries a cluster's job. The receipt is the record that this machine saved when it submitted the
+// retryOnCluster retries a cluster's job. The receipt is the journal that this machine saved when it submitted the
 // job. It may be nil.
-func (a *app) retryOnCluster(ctx context.Context, p *places, receipt *record.Record, o *retryOptions) error {
+func (a *app) retryOnCluster(ctx context.Context, p *places, receipt *journal.Journal, o *retryOptions) error {
 	switch {
 	case o.noWait && o.report.deadLetters != "":
 		return usage("--dead-letters doesn't work with --no-wait; read the bad records later with millrace dead")
@@ -309,9 +309,9 @@ func (a *app) retryOnCluster(ctx context.Context, p *places, receipt *record.Rec
 	return a.sendRetry(ctx, conn, retry, &o.report)
 }
 
-// matches reports whether a receipt (this machine's record of a submitted job) describes the given job, and
+// matches reports whether a receipt (this machine's journal of a submitted job) describes the given job, and
 // whether the current user owns that job. The last argument is the value of --user.
-func (conn *connection) matches(receipt *record.Record, job *pb.Job, user string) bool {
+func (conn *connection) matches(receipt *journal.Journal, job *pb.Job, user string) bool {
 	sameJob := sharesServer(conn.server, receipt.GetServer()) || proto.Equal(job.GetSubmitted(), receipt.GetJob().GetSubmitted())
 	if conn.tls.Set() {
 		return sameJob && !conn.isForeign(job)
@@ -321,28 +321,28 @@ func (conn *connection) matches(receipt *record.Record, job *pb.Job, user string
 
 // restore sets the options so that a retry writes its result to the job's original output file. It fails if that
 // file has been modified since the job ran.
-func (o *reportOptions) restore(rec *record.Record) error {
-	file := outputFileOf(rec)
+func (o *reportOptions) restore(past *journal.Journal) error {
+	file := outputFileOf(past)
 	version := runner.FileVersion(file)
-	startsOver := rec.Identity.GetStartsOver() && !api.HasResult(rec.Job)
+	startsOver := past.Identity.GetStartsOver() && !api.HasResult(past.Job)
 	// An incremental job adds to the file. Don't check such a file here, because it is compared with the job's
 	// bookmark later.
-	adds := rec.Identity.GetIncremental() && !startsOver
-	if version != "" && version != rec.Output.GetReplaces() && !adds {
-		return failed(fmt.Errorf("%s was written since job %s ran, and a retry would replace it: move it away, and retry again", file, rec.Job.GetId()))
+	adds := past.Identity.GetIncremental() && !startsOver
+	if version != "" && version != past.Output.GetReplaces() && !adds {
+		return failed(fmt.Errorf("%s was written since job %s ran, and a retry would replace it: move it away, and retry again", file, past.Job.GetId()))
 	}
 	o.file = file
 	o.overwrite = version != ""
-	o.restores = rec.Output
+	o.restores = past.Output
 	return nil
 }
 
 // outputFileOf returns the path of the file to which the client writes a job's result. It returns "" if the job
 // has no such file.
-func outputFileOf(rec *record.Record) string {
-	file := rec.Output.GetFile()
-	if file != "" && !location.IsAbs(file) && !rec.RanIn(".") {
-		return location.Join(rec.WorkDir, file)
+func outputFileOf(past *journal.Journal) string {
+	file := past.Output.GetFile()
+	if file != "" && !location.IsAbs(file) && !past.RanIn(".") {
+		return location.Join(past.WorkDir, file)
 	}
 	return file
 }

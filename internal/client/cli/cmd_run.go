@@ -16,7 +16,7 @@ import (
 	"github.com/millrace/millrace/internal/client/cli/jobflags"
 	"github.com/millrace/millrace/internal/client/cli/settings"
 	"github.com/millrace/millrace/internal/client/embedded"
-	"github.com/millrace/millrace/internal/client/record"
+	"github.com/millrace/millrace/internal/client/journal"
 	"github.com/millrace/millrace/internal/client/runner"
 	"github.com/millrace/millrace/internal/client/runner/output"
 	"github.com/millrace/millrace/internal/contract/advice"
@@ -25,7 +25,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processors/command/gpu"
 	"github.com/millrace/millrace/internal/engine/source"
-	recordpb "github.com/millrace/millrace/internal/gen/recordv1"
+	journalpb "github.com/millrace/millrace/internal/gen/journalv1"
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
 
@@ -137,8 +137,8 @@ func addRunFlags(cmd *cobra.Command) *runOptions {
 	f.StringVar(&o.Key, "key", "", "give the job this `name`: the same command then continues it, and does no work once it is complete"+keyOfBookmark)
 	f.BoolVar(&o.TemporaryKey, "temporary-key", false, "the key was made up for this run")
 	f.Lookup("temporary-key").Hidden = true
-	o.Keep = record.DefaultKeep
-	f.Duration(&o.Keep, "keep", "", 0, "how long to keep the run's record; 0 keeps nothing")
+	o.Keep = journal.DefaultKeep
+	f.Duration(&o.Keep, "keep", "", 0, "how long to keep the run's journal; 0 keeps nothing")
 	return o
 }
 
@@ -257,7 +257,7 @@ func (a *app) run(ctx context.Context, job *newJob, o *runOptions) (err error) {
 	if mayContinue := o.Key != "" || job.Spec.GetIncremental() || o.Retries != nil; o.IfChanged != "" && !mayContinue {
 		return usage("--if-changed needs an earlier run to compare with: add --key NAME, or leave it out")
 	}
-	o.Resources = &recordpb.Resources{
+	o.Resources = &journalpb.Resources{
 		Slots:        int32(o.Slots),
 		MemoryBytes:  o.MemoryBytes,
 		Hosts:        o.hosts,

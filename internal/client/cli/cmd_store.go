@@ -16,7 +16,7 @@ import (
 	"github.com/millrace/millrace/coordinator"
 	"github.com/millrace/millrace/coordinator/log"
 	"github.com/millrace/millrace/internal/base/location"
-	"github.com/millrace/millrace/internal/client/record"
+	"github.com/millrace/millrace/internal/client/journal"
 	"github.com/millrace/millrace/internal/client/view"
 	"github.com/millrace/millrace/internal/storage/bookmark"
 	"github.com/millrace/millrace/internal/storage/store"
@@ -135,8 +135,8 @@ func checkRuns(ctx context.Context, s store.Store) (runs int, findings []log.Fin
 			return 0, nil, err
 		}
 		switch run, _, inFolder := strings.Cut(strings.TrimPrefix(object.Name, store.RunsPrefix), "/"); {
-		case strings.HasSuffix(object.Name, record.LockSuffix):
-		case !inFolder, strings.HasPrefix(object.Name, record.IndexPrefix):
+		case strings.HasSuffix(object.Name, journal.LockSuffix):
+		case !inFolder, strings.HasPrefix(object.Name, journal.IndexPrefix):
 			err := output.Verify(ctx, s, object.Name)
 			if d, ok := errors.AsType[*store.Damage](err); ok {
 				findings = append(findings, log.Finding{Object: d.Object, Problem: d.Problem})

@@ -14,12 +14,12 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/client/cli/settings"
-	"github.com/millrace/millrace/internal/client/record"
+	"github.com/millrace/millrace/internal/client/journal"
 	"github.com/millrace/millrace/internal/client/runner"
 	"github.com/millrace/millrace/internal/client/runner/output"
 	"github.com/millrace/millrace/internal/client/view"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	recordpb "github.com/millrace/millrace/internal/gen/recordv1"
+	journalpb "github.com/millrace/millrace/internal/gen/journalv1"
 )
 
 const submitName = "submit"
@@ -191,7 +191,7 @@ func (a *app) submit(ctx context.Context, job *newJob, args []string, o *submitO
 			// no result.
 			output.SetJobFormat(job.Spec, pb.Format_FORMAT_ARROW)
 		}
-		o.Receipt = &recordpb.Header{Server: conn.server, NamedServer: o.server.Changed, Definitions: runner.DefinitionsIn(job.Files...)}
+		o.Receipt = &journalpb.Header{Server: conn.server, NamedServer: o.server.Changed, Definitions: runner.DefinitionsIn(job.Files...)}
 		if o.Wait && !runner.WorkersWriteResult(job.Spec) {
 			o.Receipt.Output = r.out.Describe()
 			o.Receipt.Output.File, o.Receipt.Output.Replaces = job.report.file, runner.FileVersion(job.report.file)
@@ -207,20 +207,20 @@ func (a *app) submit(ctx context.Context, job *newJob, args []string, o *submitO
 	})
 }
 
-// applyEarlierReceipt handles a submit with a --key that was used before. It looks for this machine's record of
+// applyEarlierReceipt handles a submit with a --key that was used before. It looks for this machine's journal of
 // the earlier job. If that job wrote the existing output file, it changes the options so that the submit doesn't
 // refuse the file.
 func (o *submitOptions) applyEarlierReceipt(ctx context.Context, report *reportOptions) {
 	if o.Key == "" || runner.FileVersion(report.file) == "" {
 		return
 	}
-	records, err := record.Existing(ctx, "")
+	journals, err := journal.Existing(ctx, "")
 	if err != nil {
 		return
 	}
-	defer records.Close()
+	defer journals.Close()
 	version := runner.FileVersion(report.file)
-	for found, err := range records.All(ctx) {
+	for found, err := range journals.All(ctx) {
 		if err != nil || isRun(found) || found.GetKey() != o.Key || runner.FileVersion(outputFileOf(found)) != version {
 			continue
 		}

@@ -4,7 +4,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/millrace/millrace/api"
-	"github.com/millrace/millrace/internal/client/record"
+	"github.com/millrace/millrace/internal/client/journal"
 )
 
 const updateLong = `Replace a streaming job, to change its query, types, output or batch size. The
@@ -47,6 +47,6 @@ func (a *app) clusterIDOf(cmd *cobra.Command, word string) (string, error) {
 	}
 	defer p.close()
 	p.namedServer = true
-	p.records, _ = record.Existing(cmd.Context(), "") // without receipts, only keys are unknown
+	p.journals, _ = journal.Existing(cmd.Context(), "") // without receipts, only keys are unknown
 	return p.idOf(cmd.Context(), word)
 }

@@ -144,7 +144,7 @@ func (a *app) serveUntilDone(ctx context.Context, server *http.Server, at net.Li
 func (conn *connection) webSource(ctx context.Context, id string) web.Source {
 	source := web.NewCluster(conn.Client, func(err error) error { return conn.callError(ctx, err) })
 	source.First = id
-	source.Local = isRun(conn.record)
+	source.Local = isRun(conn.journal)
 	return source
 }
 

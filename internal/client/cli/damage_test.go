@@ -96,7 +96,7 @@ func fillStore(w *world, store string) []storedKind {
 		{"upload", `jobs/\d+/upload/\d+`, "jobs/5/upload/*", retry(uploaded)},
 		{"file list", `jobs/\d+/files/` + fence, "jobs/6/files/*", retry(listed)},
 		{"overflow", `jobs/\d+/(stage-\d+/)?overflow-[0-9a-f]+`, "jobs/7/overflow-*", retry(large)},
-		{"record of a run", `detail|pruned|(headers|keys|outputs)/.*`, "runs/index/headers/" + filepath.Base(filepath.Dir(runs[0])) + ".*", run},
+		{"journal of a run", `detail|pruned|(headers|keys|outputs)/.*`, "runs/index/headers/" + filepath.Base(filepath.Dir(runs[0])) + ".*", run},
 		{"log entry of a run", `log/[0-9a-f]+`, runs[0] + "/0*", run},
 		{"checkpoint", `bookmarks/\w+/data-.*`, "bookmarks/*/data-*", stream},
 		{"bookmark", `bookmarks/\w+/state-\d+`, "bookmarks/*/state-*", stream},

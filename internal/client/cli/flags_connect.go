@@ -21,7 +21,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/sameuser"
 	"github.com/millrace/millrace/internal/client/cli/settings"
-	"github.com/millrace/millrace/internal/client/record"
+	"github.com/millrace/millrace/internal/client/journal"
 	"github.com/millrace/millrace/internal/cluster/identity"
 )
 
@@ -69,8 +69,8 @@ type connection struct {
 	options []api.DialOption // the options for opening further connections to these coordinators
 	owner   *ownerCheck      // checks that the server belongs to this user; nil if that is not required
 
-	record *record.Record // this machine's record of the job that the command names, or nil
-	store  string         // the value of --store, if the record came from there
+	journal *journal.Journal // this machine's journal of the job that the command names, or nil
+	store   string           // the value of --store, if the journal came from there
 }
 
 // ownerCheck wraps the credentials that reject a server of another user, and remembers whether they did. The
@@ -211,8 +211,8 @@ func (conn *connection) callError(ctx context.Context, err error) error {
 		return &exitError{status, context.Cause(ctx)}
 	}
 	switch text := err.Error(); {
-	case isRun(conn.record) && api.CodeOf(err) == api.Unavailable:
-		return failed(fmt.Errorf("the job's process has ended: millrace get %s shows how far it came", conn.record.GetJob().GetId()))
+	case isRun(conn.journal) && api.CodeOf(err) == api.Unavailable:
+		return failed(fmt.Errorf("the job's process has ended: millrace get %s shows how far it came", conn.journal.GetJob().GetId()))
 	case strings.Contains(text, "unknown service millrace."):
 		return failed(fmt.Errorf("the server at %s is not a coordinator (%w)", conn.server, err))
 	case conn.owner != nil && conn.owner.foreign.Load() && api.CodeOf(err) == api.Unavailable:

@@ -10,7 +10,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/client/record"
+	"github.com/millrace/millrace/internal/client/journal"
 	"github.com/millrace/millrace/internal/client/view"
 )
 
@@ -39,8 +39,8 @@ func (p *places) listBookmarks(ctx context.Context, filter *pb.ListJobsRequest) 
 
 // bookmarks returns the bookmarks on this machine, followed by the bookmarks in the cluster.
 func (p *places) bookmarks(ctx context.Context) (local, ofCluster []*pb.Bookmark, err error) {
-	if p.records != nil && !p.namedServer {
-		if local, err = p.records.Bookmarks(ctx); err != nil {
+	if p.journals != nil && !p.namedServer {
+		if local, err = p.journals.Bookmarks(ctx); err != nil {
 			return nil, nil, failed(fmt.Errorf("list the bookmarks of this machine: %w", err))
 		}
 	}
@@ -64,8 +64,8 @@ func (p *places) bookmarks(ctx context.Context) (local, ofCluster []*pb.Bookmark
 // removeBookmark removes the bookmark with the given ID. It looks for the bookmark on this machine first, and then
 // in the cluster.
 func (p *places) removeBookmark(ctx context.Context, id string) error {
-	if p.records != nil && !p.namedServer {
-		if err := p.records.RemoveBookmark(ctx, id); !errors.Is(err, record.ErrNotFound) {
+	if p.journals != nil && !p.namedServer {
+		if err := p.journals.RemoveBookmark(ctx, id); !errors.Is(err, journal.ErrNotFound) {
 			return err
 		}
 	}

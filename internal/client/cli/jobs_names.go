@@ -10,7 +10,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/client/record"
+	"github.com/millrace/millrace/internal/client/journal"
 	"github.com/millrace/millrace/internal/client/view"
 	"github.com/millrace/millrace/internal/cluster/identity"
 	"github.com/millrace/millrace/internal/contract/rpc"
@@ -30,10 +30,10 @@ var changesLiveJob = []string{"cancel", "pause", "resume", "update"}
 // has started a job of that name, and no job has that ID.
 func (p *places) idOf(ctx context.Context, word string) (string, error) {
 	isID := anyID.MatchString(word)
-	if isID && p.hasRecord(ctx, word) {
+	if isID && p.hasJournal(ctx, word) {
 		return word, nil
 	}
-	jobs, receipts := p.recordsNamed(ctx, word)
+	jobs, receipts := p.journalsNamed(ctx, word)
 	if isID && (len(jobs)+len(receipts) == 0 || p.clusterHas(ctx, word)) {
 		return word, nil
 	}
@@ -54,12 +54,12 @@ func (p *places) idOf(ctx context.Context, word string) (string, error) {
 	return "", failed(rpc.Errorf(api.NotFound, "there is no job %.80s: none has this ID or name, and this machine has started none with this key; millrace list shows the jobs", word))
 }
 
-func (p *places) hasRecord(ctx context.Context, id string) bool {
-	if p.records == nil {
+func (p *places) hasJournal(ctx context.Context, id string) bool {
+	if p.journals == nil {
 		return false
 	}
-	_, err := p.records.Find(ctx, id)
-	return !errors.Is(err, record.ErrNotFound)
+	_, err := p.journals.Find(ctx, id)
+	return !errors.Is(err, journal.ErrNotFound)
 }
 
 // clusterHas reports whether the cluster answers, and has a job with this ID.
@@ -79,12 +79,12 @@ func hasName(job *pb.Job, word string) bool {
 	return word != "" && (job.GetName() == word || job.GetTitle() == word)
 }
 
-// recordsNamed returns the runs, and the receipts of cluster jobs, that have a word as their name or key.
-func (p *places) recordsNamed(ctx context.Context, word string) (runs []*pb.Job, receipts []*record.Record) {
-	if p.records == nil || word == "" {
+// journalsNamed returns the runs, and the receipts of cluster jobs, that have a word as their name or key.
+func (p *places) journalsNamed(ctx context.Context, word string) (runs []*pb.Job, receipts []*journal.Journal) {
+	if p.journals == nil || word == "" {
 		return nil, nil
 	}
-	for found, err := range p.records.All(ctx) {
+	for found, err := range p.journals.All(ctx) {
 		switch {
 		case err != nil, found.GetKey() != word && !hasName(found.GetJob(), word):
 		case !isRun(found):
@@ -98,7 +98,7 @@ func (p *places) recordsNamed(ctx context.Context, word string) (runs []*pb.Job,
 
 // clusterJobsNamed returns the cluster's jobs that have a word as their name or key: the user's own, and those of
 // other users. A coordinator doesn't list keys, so these come from the receipts.
-func (p *places) clusterJobsNamed(ctx context.Context, word string, receipts []*record.Record) (own, others []*pb.Job, _ error) {
+func (p *places) clusterJobsNamed(ctx context.Context, word string, receipts []*journal.Journal) (own, others []*pb.Job, _ error) {
 	if p.store != "" {
 		return nil, nil, nil
 	}

@@ -11,10 +11,10 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/millrace/millrace/internal/base/location"
-	"github.com/millrace/millrace/internal/client/record"
+	"github.com/millrace/millrace/internal/client/journal"
 )
 
-// places looks up jobs in two places: this machine's records of past runs, and a cluster. The same gRPC service
+// places looks up jobs in two places: this machine's journals of past runs, and a cluster. The same gRPC service
 // gives access to both, so a command uses a connection in either case.
 type places struct {
 	app         *app
@@ -24,8 +24,8 @@ type places struct {
 	store       string // from --store; if set, the cluster is ignored
 	wantsLive   bool   // the command is in changesLiveJob
 
-	records *record.Store // this machine's records of past runs; nil if there are none
-	conn    *connection   // nil until the cluster is needed
+	journals *journal.Store // this machine's journals of past runs; nil if there are none
+	conn     *connection    // nil until the cluster is needed
 
 	sawReceipt bool // listRuns has come across a job that was submitted to a cluster
 }
@@ -66,9 +66,9 @@ func (a *app) openPlaces(ctx context.Context, cmd *cobra.Command) (*places, erro
 	if p.store != "" && p.namedServer {
 		return nil, usage("--store has the jobs of millrace run, and --server those of a cluster: give only one")
 	}
-	switch records, err := record.Existing(ctx, p.store); {
+	switch journals, err := journal.Existing(ctx, p.store); {
 	case err == nil:
-		p.records = records
+		p.journals = journals
 	case p.store != "" && errors.Is(err, fs.ErrNotExist):
 		return nil, failed(fmt.Errorf("--store %s has no jobs of millrace run; for those of a coordinator, use --server", location.Redacted(p.store)))
 	case p.store != "":
@@ -81,8 +81,8 @@ func (a *app) openPlaces(ctx context.Context, cmd *cobra.Command) (*places, erro
 }
 
 func (p *places) close() {
-	if p.records != nil {
-		p.records.Close()
+	if p.journals != nil {
+		p.journals.Close()
 	}
 	if p.conn != nil {
 		p.conn.Close()
@@ -103,12 +103,12 @@ func (p *places) cluster(ctx context.Context) (_ *connection, err error) {
 // localID matches the ID of a local run. The IDs of a cluster's jobs are shorter.
 var localID = regexp.MustCompile(`^[a-z0-9]{8}-1$`)
 
-// find returns this machine's record of a job. For a cluster's job, that record is the receipt that `submit`
+// find returns this machine's journal of a job. For a cluster's job, that journal is the receipt that `submit`
 // saved. It returns nil if the job belongs to a cluster and was submitted from another machine.
-func (p *places) find(ctx context.Context, id string) (found *record.Record, err error) {
-	err = record.ErrNotFound
-	if p.records != nil {
-		found, err = p.records.Find(ctx, id)
+func (p *places) find(ctx context.Context, id string) (found *journal.Journal, err error) {
+	err = journal.ErrNotFound
+	if p.journals != nil {
+		found, err = p.journals.Find(ctx, id)
 	}
 	switch {
 	case err == nil && p.namedServer && isRun(found):
@@ -117,15 +117,15 @@ func (p *places) find(ctx context.Context, id string) (found *record.Record, err
 		return found, nil
 	case p.namedServer, p.store == "" && !localID.MatchString(id):
 		return nil, nil
-	case errors.Is(err, record.ErrNotFound):
+	case errors.Is(err, journal.ErrNotFound):
 		err = fmt.Errorf("there is no job %s: it was removed, has expired, or ran with another --store or on another machine; millrace list shows the jobs", id)
 	}
 	return nil, failed(err)
 }
 
-// isRun reports whether a record belongs to a local job of `millrace run`, and not to a cluster's job. The record
+// isRun reports whether a journal belongs to a local job of `millrace run`, and not to a cluster's job. The journal
 // may be nil.
-func isRun(found *record.Record) bool { return found != nil && found.GetServer() == "" }
+func isRun(found *journal.Journal) bool { return found != nil && found.GetServer() == "" }
 
 // withJob calls a function with a job's ID, and with the connection that serves it. The word is the job's ID, name
 // or key.
@@ -143,7 +143,7 @@ func (p *places) withJob(ctx context.Context, word string, do func(conn *connect
 		if err != nil {
 			return err
 		}
-		conn.record = found
+		conn.journal = found
 		return do(conn, id)
 	}
 	client, disconnect, err := found.Connect(ctx)
@@ -151,5 +151,5 @@ func (p *places) withJob(ctx context.Context, word string, do func(conn *connect
 		return failed(err)
 	}
 	defer disconnect()
-	return do(&connection{Client: client, record: found, store: location.Redacted(p.store)}, id)
+	return do(&connection{Client: client, journal: found, store: location.Redacted(p.store)}, id)
 }

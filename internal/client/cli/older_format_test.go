@@ -67,8 +67,8 @@ func TestTheRemediesForOlderFormatsWork(t *testing.T) {
 	w.want(w.line("run --command cat marked half"), 0, "1\n1\n")
 }
 
-// An older record in the state folder stops no new job.
-func TestOlderRecordsStayInTheStateFolder(t *testing.T) {
+// An older journal in the state folder stops no new job.
+func TestOlderJournalsStayInTheStateFolder(t *testing.T) {
 	w := olderWorld(t)
 	found, _ := filepath.Glob(filepath.Join(w.dir, "runs/runs/*-1"))
 	w.change("mkdir -m 700 state && mv runs state/millrace")

@@ -89,7 +89,7 @@ func TestAStaleRetryIsRefused(t *testing.T) {
 			w := newInProcessWorld(t, nil)
 			run := w.repairs("--store s --key k -o out/ " + c.flags)
 			run(c.broken, 0)
-			// With --keep 0, this job leaves no record. Its only trace is in the output folder.
+			// With --keep 0, this job leaves no journal. Its only trace is in the output folder.
 			w.writeRow("c", "x", "--keep 0 -o out/ "+c.later)
 			run("", 1, "was moved or replaced")
 			w.wantValues("out", c.want)
@@ -117,7 +117,7 @@ func TestAFailedJobKeepsNewerPartitions(t *testing.T) {
 	}
 }
 
-// After a retry, the test puts back the run's earlier record. That simulates a retry that was killed right after
+// After a retry, the test puts back the run's earlier journal. That simulates a retry that was killed right after
 // its commit.
 func TestARepeatedRetryDoublesNothing(t *testing.T) {
 	longtest.Skip(t)

@@ -28,7 +28,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/advice"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
-	recordpb "github.com/millrace/millrace/internal/gen/recordv1"
+	journalpb "github.com/millrace/millrace/internal/gen/journalv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -46,9 +46,9 @@ type reportOptions struct {
 	deadLetters string
 	web         bool
 
-	store      string           // the --store of a local run
-	restores   *recordpb.Output // the output format of the run that is being retried, or nil
-	keepsEdits bool             // true for a retry with --if-changed keep
+	store      string            // the --store of a local run
+	restores   *journalpb.Output // the output format of the run that is being retried, or nil
+	keepsEdits bool              // true for a retry with --if-changed keep
 
 	onHosts   bool // the job runs with --ssh
 	explain   bool
@@ -467,7 +467,7 @@ func lacksDoneInput(job *pb.Job) bool {
 // retry: the user simply starts it again.
 func (r *reporter) retryHints() (hints []*pb.Note) {
 	job := r.summary.GetJob()
-	id := r.summary.GetLocal().GetRecord()
+	id := r.summary.GetLocal().GetJournal()
 	failedAtOnce := job.GetFailure() != nil && job.GetStats().GetBatchesDone() == 0 && advice.ForLimit(job, r.spec) == nil
 	if id == "" || !job.GetRetriable() || failedAtOnce {
 		return nil
@@ -539,7 +539,7 @@ func (r *reporter) lettersHint() string {
 	switch job := r.summary.GetJob(); {
 	case r.deadLetters != nil && !job.GetDeadLettersDropped():
 		return "see " + r.options.deadLetters
-	case r.conn == nil && r.summary.GetLocal().GetRecord() == "":
+	case r.conn == nil && r.summary.GetLocal().GetJournal() == "":
 		return "use --dead-letters FILE to save bad records"
 	case r.conn != nil:
 		return lettersHintIn(job, r.conn.store)

@@ -10,27 +10,27 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/client/cli/jobflags"
-	"github.com/millrace/millrace/internal/client/record"
+	"github.com/millrace/millrace/internal/client/journal"
 	"github.com/millrace/millrace/internal/client/runner"
 )
 
 // retryLocal continues a local run in this process. If the user gave no value for a resource limit, it uses the
 // value from the previous run.
 func (a *app) retryLocal(
-	ctx context.Context, rec *record.Record, changes *pb.RetryJobRequest, o *runOptions, report *reportOptions,
+	ctx context.Context, past *journal.Journal, changes *pb.RetryJobRequest, o *runOptions, report *reportOptions,
 ) (err error) {
 	if cmp.Or(o.IfChanged, runner.Keep) != runner.Keep {
 		return usage("a retry keeps the finished batches, so --if-changed can only be keep: to start again, use millrace run")
 	}
-	if err := rec.Lock(ctx); err != nil {
+	if err := past.Lock(ctx); err != nil {
 		return failed(err)
 	}
-	defer rec.Unlock()
-	o.Retries, err = runner.Reopen(ctx, rec, changes)
+	defer past.Unlock()
+	o.Retries, err = runner.Reopen(ctx, past, changes)
 	if err != nil {
 		return new(reporter).withStatus(err)
 	}
-	had := rec.Resources
+	had := past.Resources
 	o.Slots = cmp.Or(o.Slots, int(had.GetSlots()))
 	o.MemoryBytes = cmp.Or(o.MemoryBytes, had.GetMemoryBytes())
 	// Without --ssh, reuse the previous hosts. An empty --ssh moves the job back to this machine.
@@ -41,7 +41,7 @@ func (a *app) retryLocal(
 	o.exchangePort = cmp.Or(o.exchangePort, had.GetExchangePort())
 	o.Files = slices.Concat(had.GetFiles(), o.Files)
 
-	if err := report.restore(rec); err != nil {
+	if err := report.restore(past); err != nil {
 		return err
 	}
 	return a.run(ctx, &newJob{Job: &jobflags.Job{Spec: o.Retries.Spec}, report: *report}, o)
@@ -56,12 +56,12 @@ func withRetryAdvice(ctx context.Context, refusal error, o *runOptions) error {
 	if version == "" || !isExit {
 		return refusal
 	}
-	records, err := record.Existing(ctx, o.Store)
+	journals, err := journal.Existing(ctx, o.Store)
 	if err != nil {
 		return refusal
 	}
-	defer records.Close()
-	last, err := records.Newest(ctx, ".", nil)
+	defer journals.Close()
+	last, err := journals.Newest(ctx, ".", nil)
 	if err != nil || !last.Job.GetRetriable() || last.Output.GetReplaces() != version {
 		return refusal
 	}

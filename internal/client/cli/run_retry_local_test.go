@@ -60,7 +60,7 @@ func TestRetryAFailedRun(t *testing.T) {
 		t.Errorf("the first run printed:\n%s", first.stderr)
 	}
 	if !w.holds("state/millrace", "top-secret") {
-		t.Error("the record lacks the variable")
+		t.Error("the journal lacks the variable")
 	}
 	w.write("fixed", "")
 	elsewhere := w.command(w.continuing(first, "--retries", "1")...)
@@ -181,7 +181,7 @@ func TestAnEndedJobForgetsTheVariablesInItsErrors(t *testing.T) {
 			w.write("f.sh", "cat")
 			w.output(w.run("", map[string][]string{"retry": retry, "drop": {"dead", "drop", retry[1]}}[end]...))
 			if w.holds("state/millrace", "top-secret") {
-				t.Error("the record has the variable")
+				t.Error("the journal has the variable")
 			}
 		})
 	}
@@ -275,7 +275,7 @@ func TestRetryRepeatsOnlyFailedRuns(t *testing.T) {
 	first := w.run("", runArgs("-j", "1", "--shell", "--command", "echo {} >>ran; echo $T >&2; test {} != 2 -o $T = new", "--env=T=old-token", ":::", "1", "2", "3")...)
 	w.want(w.run("", w.continuing(first, "-j", "2", "--env=T=new")...), 0, "", ": 3 runs")
 	if w.holds("state/millrace", "old-token") {
-		t.Error("the record has the variable that the program has printed")
+		t.Error("the journal has the variable that the program has printed")
 	}
 	w.wantText("ran", "1\n2\n3\n2\n")
 }

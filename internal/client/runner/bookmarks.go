@@ -35,7 +35,7 @@ func checkIncremental(spec *pb.JobSpec) error {
 
 // continueEarlier finishes an earlier, unfinished run of the same incremental job. It may also return nil without
 // finishing that run. The new job then reads the earlier run's input too, and supersedes that run.
-func (c *recording) continueEarlier(ctx context.Context) error {
+func (c *journaledRun) continueEarlier(ctx context.Context) error {
 	if !c.spec.GetIncremental() || c.local.IfChanged == Restart {
 		return nil
 	}
@@ -49,7 +49,7 @@ func (c *recording) continueEarlier(ctx context.Context) error {
 		return err
 	}
 	spec := c.spec
-	earlier := &recording{run: c.run, local: c.local, store: c.store}
+	earlier := &journaledRun{run: c.run, local: c.local, store: c.store}
 	if action == retries.Continue && err == nil && earlier.adoptLike(old, oldSpec) == nil {
 		if err := c.runEmbedded(ctx, c.local, earlier.runOn); err != nil && !failedPermanently(c.latest.Load(), err) {
 			return err
@@ -128,7 +128,7 @@ func (r *run) commitResult(calls context.Context, job *pb.Job) error {
 	return r.Output.Confirm(func(receipt []byte) error { return r.client.Confirm(calls, job, receipt) })
 }
 
-// ownFolders returns the folders where Millrace keeps the user's records and bookmarks. Jobs never read these
+// ownFolders returns the folders where Millrace keeps the user's journals and bookmarks. Jobs never read these
 // folders as input.
 func (l Local) ownFolders() (folders []string) {
 	if home, err := store.StateFolder(); err == nil {

@@ -18,7 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/connector"
 	"github.com/millrace/millrace/internal/engine/planner/catalog"
 	"github.com/millrace/millrace/internal/engine/source"
-	recordpb "github.com/millrace/millrace/internal/gen/recordv1"
+	journalpb "github.com/millrace/millrace/internal/gen/journalv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -86,11 +86,11 @@ func hashOf(data []byte) string { return fmt.Sprintf("%x", sha256.Sum256(data)) 
 
 // DefinitionsIn returns the current version of each given job file or query file. It skips paths that are not
 // regular files.
-func DefinitionsIn(paths ...string) (found []*recordpb.Definition) {
+func DefinitionsIn(paths ...string) (found []*journalpb.Definition) {
 	for _, path := range paths {
 		version := fileVersion(path)
 		if path, err := filepath.Abs(path); version != "" && err == nil {
-			found = append(found, &recordpb.Definition{Path: path, Version: version})
+			found = append(found, &journalpb.Definition{Path: path, Version: version})
 		}
 	}
 	return found

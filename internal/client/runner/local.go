@@ -22,7 +22,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	"github.com/millrace/millrace/internal/engine/temp"
-	recordpb "github.com/millrace/millrace/internal/gen/recordv1"
+	journalpb "github.com/millrace/millrace/internal/gen/journalv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/worker/agent"
 )
@@ -52,20 +52,20 @@ type Local struct {
 	// Files are further files and folders that programs need on the hosts.
 	Files []string
 
-	// Keep is how long the run's record is kept. With 0, no record is kept.
+	// Keep is how long the run's journal is kept. With 0, no journal is kept.
 	Keep time.Duration
-	// Store is the folder or bucket URL for the record and the bookmark, or "" for the state folder.
+	// Store is the folder or bucket URL for the journal and the bookmark, or "" for the state folder.
 	Store string
 	// Key names the job, so that a later run continues it. If TemporaryKey is set, the key expires with the
-	// record, and the job's result isn't kept.
+	// journal, and the job's result isn't kept.
 	Key          string
 	TemporaryKey bool
 	// Retries is the run to continue, or nil.
 	Retries *Reopened
-	// Resources, Definitions, OutputFile and FilledTimeZone describe the command line, for the record. OutputFile
+	// Resources, Definitions, OutputFile and FilledTimeZone describe the command line, for the journal. OutputFile
 	// is empty for standard output. FilledTimeZone means that the user has named no time zone.
-	Resources      *recordpb.Resources
-	Definitions    []*recordpb.Definition
+	Resources      *journalpb.Resources
+	Definitions    []*journalpb.Definition
 	OutputFile     string
 	FilledTimeZone bool
 
@@ -103,7 +103,7 @@ func Run(ctx context.Context, spec *pb.JobSpec, local Local, o Options) error {
 	return r.end(ctx, err)
 }
 
-// runLocal runs the job as a retry, as a run without a record, or as a recorded run.
+// runLocal runs the job as a retry, as a run without a journal, or as a journaled run.
 func (r *run) runLocal(ctx context.Context, local Local) error {
 	r.isDry = local.isDry()
 	switch {
@@ -113,10 +113,10 @@ func (r *run) runLocal(ctx context.Context, local Local) error {
 		return r.runEmbedded(
 			ctx,
 			local,
-			func(ctx context.Context, config embedded.Config) error { return r.runUnrecorded(ctx, local, config) },
+			func(ctx context.Context, config embedded.Config) error { return r.runUnjournaled(ctx, local, config) },
 		)
 	}
-	return r.runRecorded(ctx, local)
+	return r.runJournaled(ctx, local)
 }
 
 // isDry reports whether the job only shows what a real run would do.
@@ -231,9 +231,9 @@ func (r *run) stopCluster(ctx context.Context, cluster *embedded.Cluster) error 
 	return cluster.Close()
 }
 
-// runUnrecorded runs a job without keeping a record. It is used for dry runs, for jobs that are only planned, and
+// runUnjournaled runs a job without keeping a journal. It is used for dry runs, for jobs that are only planned, and
 // for Local.Revise.
-func (r *run) runUnrecorded(ctx context.Context, local Local, config embedded.Config) (err error) {
+func (r *run) runUnjournaled(ctx context.Context, local Local, config embedded.Config) (err error) {
 	config.Environment = LocalEnvironment(!local.FilledTimeZone)
 	if jobspec.HasBookmark(r.spec) {
 		config.Bookmarks, err = local.viewBookmarks(ctx)

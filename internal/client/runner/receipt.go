@@ -14,18 +14,18 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/client/record"
+	"github.com/millrace/millrace/internal/client/journal"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	recordpb "github.com/millrace/millrace/internal/gen/recordv1"
+	journalpb "github.com/millrace/millrace/internal/gen/journalv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// A receipt is the record that the client saves when it submits a job to a cluster. It is a header with the paths
+// A receipt is the journal that the client saves when it submits a job to a cluster. It is a header with the paths
 // of the job's code and output file. A retry takes local paths only from the receipt, so a coordinator can't make
 // the client read or write other files.
 
 // clusterID matches the job IDs that a coordinator assigns. No receipt is saved under any other ID, because such
-// an ID could name a local run's record, or a path.
+// an ID could name a local run's journal, or a path.
 var clusterID = regexp.MustCompile(`^[a-z0-9]{5}-[0-9]{1,20}$`)
 
 // startReceipt saves the receipt of the job that was just submitted.
@@ -61,13 +61,13 @@ func (r *run) startReceipt(ctx context.Context, s Submission, uploads []*pb.Uplo
 // keepFirstPaths handles a submission that repeats an earlier key. It copies the paths from the job's first
 // receipt into h. The job still refers to its Python stages by those paths, and `millrace retry` looks for the job
 // in the first working directory.
-func keepFirstPaths(ctx context.Context, h *recordpb.Header, job *pb.Job) {
-	records, err := record.Existing(ctx, "")
+func keepFirstPaths(ctx context.Context, h *journalpb.Header, job *pb.Job) {
+	journals, err := journal.Existing(ctx, "")
 	if err != nil {
 		return
 	}
-	defer records.Close()
-	first, err := records.Find(ctx, job.GetId())
+	defer journals.Close()
+	first, err := journals.Find(ctx, job.GetId())
 	if err != nil || first.Key != h.Key || !proto.Equal(first.Job.GetSubmitted(), job.GetSubmitted()) {
 		return
 	}
@@ -98,7 +98,7 @@ func sharedScripts(spec *pb.JobSpec) map[string]string {
 
 // editedScripts returns the paths of the scripts in a receipt that have changed since the receipt was saved. It
 // also updates their versions in the receipt.
-func editedScripts(h *recordpb.Header) []string {
+func editedScripts(h *journalpb.Header) []string {
 	before := maps.Clone(h.GetCode())
 	for path := range before {
 		h.Code[path] = FileVersion(path)
@@ -120,11 +120,11 @@ func (r *run) saveReceipt(ctx context.Context, succeeded bool) {
 		h.Output.Replaces = FileVersion(absolute(h.WorkDir, h.Output.File))
 	}
 	ctx = context.WithoutCancel(ctx)
-	if records, err := record.Open(ctx, ""); err == nil {
-		defer records.Close()
+	if journals, err := journal.Open(ctx, ""); err == nil {
+		defer journals.Close()
 		// Ignore the error, because submitting must work without a home folder. A later retry reports that the
 		// receipt is missing.
-		_ = records.Put(ctx, h)
+		_ = journals.Put(ctx, h)
 	}
 }
 
@@ -133,7 +133,7 @@ func (r *run) saveReceipt(ctx context.Context, succeeded bool) {
 const maxResent = 1000
 
 // addCode adds the current versions of the job's code files to a retry request. The receipt h names these files.
-func (r *run) addCode(request *pb.RetryJobRequest, h *recordpb.Header) error {
+func (r *run) addCode(request *pb.RetryJobRequest, h *journalpb.Header) error {
 	request.Modules = map[string]string{}
 	var unreadable error
 	for stage, path := range h.GetModules() {

@@ -9,7 +9,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/rpc"
-	recordpb "github.com/millrace/millrace/internal/gen/recordv1"
+	journalpb "github.com/millrace/millrace/internal/gen/journalv1"
 )
 
 // ClusterRetry configures the retry of a job on a cluster.
@@ -18,9 +18,9 @@ type ClusterRetry struct {
 	Job *pb.Job
 	// Request has the user's changes.
 	Request *pb.RetryJobRequest
-	// Receipt is the record that this machine saved when it submitted the job. It lists the job's code files. If
+	// Receipt is the journal that this machine saved when it submitted the job. It lists the job's code files. If
 	// it is nil, the retry reads no local file.
-	Receipt *recordpb.Header
+	Receipt *journalpb.Header
 	// Wait makes Retry wait for the job, as Follow does.
 	Wait bool
 }

@@ -15,7 +15,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/location"
-	"github.com/millrace/millrace/internal/client/record"
+	"github.com/millrace/millrace/internal/client/journal"
 	"github.com/millrace/millrace/internal/client/view"
 	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/contract/jobspec"
@@ -33,23 +33,23 @@ type Reopened struct {
 	// Spec is the job with the retry's changes.
 	Spec *pb.JobSpec
 
-	record  *record.Record
+	journal *journal.Journal
 	request *pb.RetryJobRequest
 }
 
-// Reopen prepares the retry of a locked record, or returns an error that says why no retry is possible. It adds
+// Reopen prepares the retry of a locked journal, or returns an error that says why no retry is possible. It adds
 // the text of any edited Python files to the request in the parameter changes.
-func Reopen(ctx context.Context, rec *record.Record, changes *pb.RetryJobRequest) (*Reopened, error) {
-	_, spec, err := decide(ctx, retries.ByUser, rec, Local{}, nil)
+func Reopen(ctx context.Context, past *journal.Journal, changes *pb.RetryJobRequest) (*Reopened, error) {
+	_, spec, err := decide(ctx, retries.ByUser, past, Local{}, nil)
 	if err != nil {
 		return nil, err
 	}
 	changes.Modules = map[string]string{}
 	for _, stage := range jobspec.Stages(spec) {
-		if err := checkWithoutSession(rec, spec, stage); err != nil {
+		if err := checkWithoutSession(past, spec, stage); err != nil {
 			return nil, err
 		}
-		if path := rec.Modules[stage.GetPython()]; path != "" {
+		if path := past.Modules[stage.GetPython()]; path != "" {
 			text, err := readModule(path)
 			if err != nil {
 				return nil, invalid("the Python function %s: %v", stage.GetPython(), err)
@@ -57,71 +57,71 @@ func Reopen(ctx context.Context, rec *record.Record, changes *pb.RetryJobRequest
 			changes.Modules[stage.GetPython()] = text
 		}
 	}
-	return reopen(rec, spec, changes)
+	return reopen(past, spec, changes)
 }
 
 // checkWithoutSession refuses to retry a stage that can only run with the Python session that submitted it. An
 // incremental job with a sink can run without that session, unless its function was too large to embed in the
 // spec.
-func checkWithoutSession(rec *record.Record, spec *pb.JobSpec, stage *pb.Stage) error {
-	wayOut := fmt.Sprintf("repeat that call with key=%q", rec.Key)
+func checkWithoutSession(past *journal.Journal, spec *pb.JobSpec, stage *pb.Stage) error {
+	wayOut := fmt.Sprintf("repeat that call with key=%q", past.Key)
 	switch {
 	case !isGenerated(stage):
 		return nil
 	case !spec.GetIncremental():
 	case !jobspec.GoesToClient(spec.GetSink()) && jobspec.Directive(stage, "attach") == "":
 		return nil
-	case rec.Committed == nil:
+	case past.Committed == nil:
 		wayOut = "repeat that call"
 	default:
-		wayOut = "put its bad records into a new input file, from: millrace dead export " + rec.Job.GetId()
+		wayOut = "put its bad records into a new input file, from: millrace dead export " + past.Job.GetId()
 	}
-	return rpc.Errorf(api.Conflict, "job %s runs a function of a Python session: %s", rec.Job.GetId(), wayOut)
+	return rpc.Errorf(api.Conflict, "job %s runs a function of a Python session: %s", past.Job.GetId(), wayOut)
 }
 
-func reopen(rec *record.Record, spec *pb.JobSpec, changes *pb.RetryJobRequest) (*Reopened, error) {
-	changes.Id = rec.Job.GetId()
+func reopen(past *journal.Journal, spec *pb.JobSpec, changes *pb.RetryJobRequest) (*Reopened, error) {
+	changes.Id = past.Job.GetId()
 	changes.User = ""
 	spec, faults := jobspec.Retried(spec, changes)
-	return &Reopened{spec, rec, changes}, rpc.Invalid(append(faults, jobspec.Check(spec)...))
+	return &Reopened{spec, past, changes}, rpc.Invalid(append(faults, jobspec.Check(spec)...))
 }
 
-// decide returns what a request does with the job of a record. If the job continues, it also returns the job's
-// spec. The error is either the refusal, or says that the record can't be read.
+// decide returns what a request does with the job of a journal. If the job continues, it also returns the job's
+// spec. The error is either the refusal, or says that the journal can't be read.
 func decide(
-	ctx context.Context, request retries.Request, rec *record.Record, local Local, submitted *workpb.JobIdentity,
+	ctx context.Context, request retries.Request, past *journal.Journal, local Local, submitted *workpb.JobIdentity,
 ) (retries.Action, *pb.JobSpec, error) {
 	job := retries.Job{
-		Status: rec.Job, Identity: rec.Identity, Key: rec.Key, Store: location.Redacted(local.Store),
-		Committed: rec.Committed != nil, Complete: rec.Complete, Gone: rec.IsGone(),
+		Status: past.Job, Identity: past.Identity, Key: past.Key, Store: location.Redacted(local.Store),
+		Committed: past.Committed != nil, Complete: past.Complete, Gone: past.IsGone(),
 	}
-	spec, unread := examine(ctx, rec, &job)
+	spec, unread := examine(ctx, past, &job)
 	action, err := retries.Decide(request, submitted, job)
 	return action, spec, cmp.Or(err, unread)
 }
 
-// examine adds the facts that come from other records and from the job's log. It returns the spec from the log.
-func examine(ctx context.Context, rec *record.Record, job *retries.Job) (_ *pb.JobSpec, err error) {
-	if rec.Complete {
+// examine adds the facts that come from other journals and from the job's log. It returns the spec from the log.
+func examine(ctx context.Context, past *journal.Journal, job *retries.Job) (_ *pb.JobSpec, err error) {
+	if past.Complete {
 		return nil, nil
 	}
 	// Look for running jobs before committed jobs, because a running job may commit between the two checks.
-	job.RunningSuccessor = rec.RunningSuccessor(ctx)
-	job.SupersededBy, err = rec.Successor(ctx)
+	job.RunningSuccessor = past.RunningSuccessor(ctx)
+	job.SupersededBy, err = past.Successor(ctx)
 	if err != nil {
 		return nil, err
 	}
-	if !rec.Job.GetRetriable() {
-		job.Obstacle = cmp.Or(rec.Obstacle, "it was killed, and a query survives that only with --key or --store")
+	if !past.Job.GetRetriable() {
+		job.Obstacle = cmp.Or(past.Obstacle, "it was killed, and a query survives that only with --key or --store")
 		return nil, nil
 	}
-	job.TakenOver = !rec.CanRetry(ctx)
-	switch stored, err := rec.Stored(ctx); {
-	case rec.Version != protocol.PlanVersion:
+	job.TakenOver = !past.CanRetry(ctx)
+	switch stored, err := past.Stored(ctx); {
+	case past.Version != protocol.PlanVersion:
 		job.Obstacle = "another version of millrace has planned it"
 	case err != nil:
 		return nil, err
-	case stored == nil && rec.Job.GetStats() != nil:
+	case stored == nil && past.Job.GetStats() != nil:
 		job.Obstacle = "its log is gone"
 	case stored == nil:
 		job.NeverBegan = true
@@ -135,7 +135,7 @@ func examine(ctx context.Context, rec *record.Record, job *retries.Job) (_ *pb.J
 
 // runReopened continues the job of Local.Retries.
 func (r *run) runReopened(ctx context.Context, local Local) error {
-	c := &recording{run: r, local: local, store: local.Retries.record.Store()}
+	c := &journaledRun{run: r, local: local, store: local.Retries.journal.Store()}
 	if err := c.adopt(local.Retries); err != nil {
 		return err
 	}
@@ -148,16 +148,16 @@ func (r *run) runReopened(ctx context.Context, local Local) error {
 }
 
 // adopt makes this run continue an earlier run. It changes the process's working directory to the earlier run's.
-func (c *recording) adopt(o *Reopened) error {
+func (c *journaledRun) adopt(o *Reopened) error {
 	c.spec = o.Spec
-	c.record = o.record
-	c.header = o.record.Header
+	c.journal = o.journal
+	c.header = o.journal.Header
 	c.retry = o.request
 	// Compare the paths as text, because the paths in the job's plan use exactly this spelling.
 	if workDir, _ := os.Getwd(); workDir == c.header.WorkDir {
 		return nil
 	}
-	if !o.record.RanIn(".") {
+	if !o.journal.RanIn(".") {
 		c.hintf("job %s continues in %s", c.header.Job.GetId(), c.header.WorkDir)
 	}
 	if err := changeDirectory(c.header.WorkDir); err != nil {
@@ -170,13 +170,13 @@ func changeDirectory(to string) error { return errors.Join(os.Chdir(to), os.Sete
 
 // findKey looks up the job that has the run's key. If that job is incomplete, this run continues it. If it is
 // complete, findKey returns true, and the run has nothing more to do.
-func (c *recording) findKey(ctx context.Context) (isComplete bool, err error) {
+func (c *journaledRun) findKey(ctx context.Context) (isComplete bool, err error) {
 	h := c.header
 	if !h.TemporaryKey {
 		h.Input = inputVersion(ctx, c.spec)
 	}
 	old, err := c.store.OfKey(ctx, h.Key)
-	if errors.Is(err, record.ErrNotFound) {
+	if errors.Is(err, journal.ErrNotFound) {
 		return false, nil
 	} else if err != nil {
 		return false, fmt.Errorf("read the job of the key %q: %w", h.Key, err)
@@ -187,7 +187,7 @@ func (c *recording) findKey(ctx context.Context) (isComplete bool, err error) {
 	} else {
 		lockErr = old.Lock(ctx)
 	}
-	c.record = old
+	c.journal = old
 	action, spec, err := decide(ctx, retries.ByKey, old, c.local, h.Identity)
 	if err != nil && note.KeyTaken.Is(api.AsError(err).Note) {
 		return false, err
@@ -219,8 +219,8 @@ func (c *recording) findKey(ctx context.Context) (isComplete bool, err error) {
 	return false, c.adoptLike(old, spec)
 }
 
-// adoptLike makes this run continue the job of a locked record, with this run's limits, variables and code.
-func (c *recording) adoptLike(old *record.Record, spec *pb.JobSpec) error {
+// adoptLike makes this run continue the job of a locked journal, with this run's limits, variables and code.
+func (c *journaledRun) adoptLike(old *journal.Journal, spec *pb.JobSpec) error {
 	reopened, err := reopen(old, spec, &pb.RetryJobRequest{Like: jobspec.Changeable(c.spec)})
 	if err != nil {
 		return err
@@ -230,9 +230,9 @@ func (c *recording) adoptLike(old *record.Record, spec *pb.JobSpec) error {
 
 // restart discards the earlier job that has the run's key, so that a new job can start. It refuses if the new job
 // would duplicate the earlier job's output.
-func (c *recording) restart(ctx context.Context, changed []string) error {
+func (c *journaledRun) restart(ctx context.Context, changed []string) error {
 	replacesOutput := c.readsResult() || c.header.Identity.GetOverwrites()
-	if old := c.record; !replacesOutput && (old.HasCommitted(ctx) || old.SupersededBy != "" || c.sendsAtEnd()) {
+	if old := c.journal; !replacesOutput && (old.HasCommitted(ctx) || old.SupersededBy != "" || c.sendsAtEnd()) {
 		return rpc.Errorf(api.Conflict, "the output may have records of job %s, which a restart would add again: leave out --if-changed restart", old.Job.GetId())
 	}
 	c.notef("starting over: %s", haveChanged(changed))
@@ -240,16 +240,16 @@ func (c *recording) restart(ctx context.Context, changed []string) error {
 }
 
 // erase frees the run's key for a new job.
-func (c *recording) erase(ctx context.Context) error {
-	old := c.record
+func (c *journaledRun) erase(ctx context.Context) error {
+	old := c.journal
 	defer old.Unlock()
-	c.record = nil
+	c.journal = nil
 	return old.Erase(ctx)
 }
 
 // repeatResult handles a run whose key belongs to a job that is already complete. If the result goes to standard
 // output, it prints the result again.
-func (c *recording) repeatResult(ctx context.Context, old *record.Record, changed []string) error {
+func (c *journaledRun) repeatResult(ctx context.Context, old *journal.Journal, changed []string) error {
 	id := old.Job.GetId()
 	var detail string
 	if len(changed) > 0 {
@@ -264,7 +264,7 @@ func (c *recording) repeatResult(ctx context.Context, old *record.Record, change
 	c.started = time.Now()
 	c.latest.Store(old.Job)
 	if !old.IsGone() {
-		c.summary.Local.Record = id
+		c.summary.Local.Journal = id
 	}
 	if !c.printsResult(c.local) {
 		c.summary.WallTime = durationpb.New(0)
@@ -284,7 +284,7 @@ func (c *recording) repeatResult(ctx context.Context, old *record.Record, change
 
 // goOn continues the job that the embedded cluster has loaded from its log, and waits for the job to end. If the
 // job's result is already complete, goOn only delivers the result.
-func (c *recording) goOn(ctx, calls context.Context) error {
+func (c *journaledRun) goOn(ctx, calls context.Context) error {
 	c.started = time.Now()
 	job, err := c.client.Get(calls, c.retry.GetId())
 	if err != nil {
@@ -331,7 +331,7 @@ func wasInterrupted(job *pb.Job) bool {
 // it does so only if each file is one item, which then has no output yet, and if the user has edited a file since the
 // job ended. An earlier change may be damage by the failed program. An incremental job is excluded, because its
 // bookmark has the old version.
-func (c *recording) readsEdited(ctx context.Context) bool {
+func (c *journaledRun) readsEdited(ctx context.Context) bool {
 	switch job := c.header.Job; {
 	case c.retry == nil:
 		return false
@@ -361,10 +361,12 @@ func takesWholeFiles(spec *pb.JobSpec) bool {
 
 // lacksCommit reports whether an incremental job has yet to deliver its first result. A retry of its dead-lettered
 // records only adds to that result.
-func (c *recording) lacksCommit() bool { return c.spec.GetIncremental() && c.header.Committed == nil }
+func (c *journaledRun) lacksCommit() bool {
+	return c.spec.GetIncremental() && c.header.Committed == nil
+}
 
 // announce tells the user how a job continues.
-func (c *recording) announce(retry *pb.RetryJobResponse) {
+func (c *journaledRun) announce(retry *pb.RetryJobResponse) {
 	text := "continuing job " + retry.GetJob().GetId()
 	if n := retry.GetRecords(); n > 0 {
 		unit := "failed record"
@@ -407,7 +409,7 @@ func (l Local) MayReplace(ctx context.Context) bool {
 	if l.Key == "" || FileVersion(l.OutputFile) == "" {
 		return false
 	}
-	s, err := record.Existing(ctx, l.Store)
+	s, err := journal.Existing(ctx, l.Store)
 	if err != nil { // drop the error, because the run itself reports a store that it can't open
 		return false
 	}

@@ -26,7 +26,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/contract/rpc"
-	recordpb "github.com/millrace/millrace/internal/gen/recordv1"
+	journalpb "github.com/millrace/millrace/internal/gen/journalv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -83,7 +83,7 @@ type run struct {
 	letters lettersRead
 
 	answer      *pb.SubmitJobResponse // nil until a job is submitted
-	receipt     *recordpb.Header      // nil unless this machine has submitted the job to a cluster
+	receipt     *journalpb.Header     // nil unless this machine has submitted the job to a cluster
 	nothingToDo bool                  // the key belongs to a complete job, whose result is already in the output
 
 	isDry   bool   // see Local.isDry
@@ -93,7 +93,7 @@ type run struct {
 	endObservation func()     // the function that the latest call of Observe returned
 
 	emitting sync.Mutex
-	notices  []*pb.Note // the first few notices that were emitted, to be saved in the run's record
+	notices  []*pb.Note // the first few notices that were emitted, to be saved in the run's journal
 	ended    bool       // the final event was emitted, so later events are dropped
 }
 

@@ -22,7 +22,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/temp"
-	recordpb "github.com/millrace/millrace/internal/gen/recordv1"
+	journalpb "github.com/millrace/millrace/internal/gen/journalv1"
 )
 
 // Submission configures a job that runs on a cluster.
@@ -30,9 +30,9 @@ type Submission struct {
 	// Key makes the submission safe to repeat. A repeated submission finds the same job, and continues the job if
 	// it is incomplete. Key may be empty.
 	Key string
-	// Receipt is the local record of this submission, for later retries. The caller sets the server and the
+	// Receipt is the local journal of this submission, for later retries. The caller sets the server and the
 	// output, and Submit fills in the rest and saves it. It may be nil.
-	Receipt *recordpb.Header
+	Receipt *journalpb.Header
 	// Delivered is the ID of a complete job whose result is already in the output file, or "".
 	Delivered string
 	// Request holds further options for api.Client.Submit, such as the user's name.

@@ -49,7 +49,7 @@ var forms = sync.OnceValue(func() []form {
 	// The keys of well-known services begin with these prefixes.
 	prefixes := "sk- sk_live_ sk_test_ rk_live_ gsk_ hf_ ghp_ gho_ ghs_ ghu_ ghr_ github_pat_ glpat- xoxb- xoxp- xapp- npm_ pypi- AKIA ASIA AIza"
 	hints := strings.Fields
-	// Compile each pattern on first use. Every run masks the record that it saves, but most runs need none of the
+	// Compile each pattern on first use. Every run masks the journal that it saves, but most runs need none of the
 	// patterns.
 	re := func(pattern string) func() *regexp.Regexp {
 		return sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(pattern) })

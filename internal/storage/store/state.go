@@ -10,7 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/base/private"
 )
 
-// RunsPrefix is where `millrace run` keeps jobs. Package record describes the objects there.
+// RunsPrefix is where `millrace run` keeps jobs. Package journal describes the objects there.
 const RunsPrefix = "runs/"
 
 // StateFolder returns the default folder for this user's persistent state, $XDG_STATE_HOME/millrace. It doesn't

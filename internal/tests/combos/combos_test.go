@@ -36,7 +36,7 @@ func TestMain(m *testing.M) {
 	if harness.IsProgram() {
 		cli.Main(Functions()...)
 	}
-	os.Setenv("XDG_STATE_HOME", os.DevNull) // keep runs from leaving records
+	os.Setenv("XDG_STATE_HOME", os.DevNull) // keep runs from leaving journals
 	os.Exit(m.Run())
 }
 

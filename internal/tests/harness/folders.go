@@ -15,7 +15,7 @@ import (
 // of other tests or of the developer.
 type Folders struct {
 	Temp   string // for temporary files
-	State  string // for the records of runs, bookmarks and logins
+	State  string // for the journals of runs, bookmarks and logins
 	Config string // for the config file
 }
 

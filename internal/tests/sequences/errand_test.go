@@ -404,7 +404,7 @@ func (e *errand) try(flags []string) outcome {
 }
 
 func (o outcome) jobID() string {
-	return cmp.Or(o.summary().GetLocal().GetRecord(), o.summary().GetJob().GetId())
+	return cmp.Or(o.summary().GetLocal().GetJournal(), o.summary().GetJob().GetId())
 }
 
 // resume follows a run that has exceeded its limit. The calls that have succeeded count for the next run.

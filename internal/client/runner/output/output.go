@@ -10,7 +10,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/client/view"
 	"github.com/millrace/millrace/internal/contract/note"
-	recordpb "github.com/millrace/millrace/internal/gen/recordv1"
+	journalpb "github.com/millrace/millrace/internal/gen/journalv1"
 )
 
 // Terminal describes the terminal that a result is written to.
@@ -57,8 +57,8 @@ func New(to io.Writer, terminal *Terminal) *Writer { return &Writer{to: to, term
 
 // Describe returns the settings that Prepare has chosen, so that a later run can write the result in the same way.
 // See Restore.
-func (w *Writer) Describe() *recordpb.Output {
-	o := &recordpb.Output{Format: w.Format, CsvDelimiter: uint32(w.CSV.Delimiter), CsvNoHeader: w.CSV.NoHeader, Parquet: w.parquet}
+func (w *Writer) Describe() *journalpb.Output {
+	o := &journalpb.Output{Format: w.Format, CsvDelimiter: uint32(w.CSV.Delimiter), CsvNoHeader: w.CSV.NoHeader, Parquet: w.parquet}
 	if w.file != nil {
 		o.File = w.file.path
 	}
@@ -70,7 +70,7 @@ func (w *Writer) Describe() *recordpb.Output {
 }
 
 // Restore applies the settings that Describe has returned. Call it instead of Prepare.
-func (w *Writer) Restore(o *recordpb.Output) {
+func (w *Writer) Restore(o *journalpb.Output) {
 	w.Format = o.GetFormat()
 	w.CSV = Dialect{byte(o.GetCsvDelimiter()), o.GetCsvNoHeader()}
 	w.parquet = o.GetParquet()

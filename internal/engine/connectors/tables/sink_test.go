@@ -149,7 +149,7 @@ func (l lab) interrupt(job *workpb.JobContext, commit func(do func() error) erro
 	return t
 }
 
-// discard calls Discard without a plan, as happens when the record of an expired run is cleaned up.
+// discard calls Discard without a plan, as happens when the journal of an expired run is cleaned up.
 func (l lab) discard(job *workpb.JobContext) {
 	l.Helper()
 	must.OK(l, tableOf(&workpb.JobContext{JobId: job.GetJobId(), Retry: job.GetRetry(), Spec: job.GetSpec()}).Discard(l.Context()))

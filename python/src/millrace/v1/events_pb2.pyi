@@ -93,18 +93,18 @@ class SavedOutput(_message.Message):
     def __init__(self, path: _Optional[str] = ..., bytes: _Optional[int] = ..., files: _Optional[int] = ..., takes_rows: bool = ...) -> None: ...
 
 class LocalRun(_message.Message):
-    __slots__ = ("slots", "peak_memory_bytes", "peak_child_memory_bytes", "resumable", "record")
+    __slots__ = ("slots", "peak_memory_bytes", "peak_child_memory_bytes", "resumable", "journal")
     SLOTS_FIELD_NUMBER: _ClassVar[int]
     PEAK_MEMORY_BYTES_FIELD_NUMBER: _ClassVar[int]
     PEAK_CHILD_MEMORY_BYTES_FIELD_NUMBER: _ClassVar[int]
     RESUMABLE_FIELD_NUMBER: _ClassVar[int]
-    RECORD_FIELD_NUMBER: _ClassVar[int]
+    JOURNAL_FIELD_NUMBER: _ClassVar[int]
     slots: int
     peak_memory_bytes: int
     peak_child_memory_bytes: int
     resumable: bool
-    record: str
-    def __init__(self, slots: _Optional[int] = ..., peak_memory_bytes: _Optional[int] = ..., peak_child_memory_bytes: _Optional[int] = ..., resumable: bool = ..., record: _Optional[str] = ...) -> None: ...
+    journal: str
+    def __init__(self, slots: _Optional[int] = ..., peak_memory_bytes: _Optional[int] = ..., peak_child_memory_bytes: _Optional[int] = ..., resumable: bool = ..., journal: _Optional[str] = ...) -> None: ...
 
 class RetryOutcome(_message.Message):
     __slots__ = ("records", "succeeded", "folder", "whole")

@@ -1,4 +1,4 @@
-package record
+package journal
 
 import (
 	"cmp"
@@ -6,11 +6,11 @@ import (
 	"slices"
 
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	recordpb "github.com/millrace/millrace/internal/gen/recordv1"
+	journalpb "github.com/millrace/millrace/internal/gen/journalv1"
 )
 
 // isSupersededBy reports whether the other job's commit makes a retry of this job stale.
-func (r *Record) isSupersededBy(ctx context.Context, other *recordpb.Header) bool {
+func (r *Journal) isSupersededBy(ctx context.Context, other *journalpb.Header) bool {
 	if slices.Contains(other.Job.GetBookmark().GetReplacedCommits(), r.Job.GetBookmark().GetCommit()) {
 		return true
 	}
@@ -19,13 +19,13 @@ func (r *Record) isSupersededBy(ctx context.Context, other *recordpb.Header) boo
 }
 
 // HasCommitted reports whether the job may have committed a result to its output.
-func (r *Record) HasCommitted(ctx context.Context) bool {
+func (r *Journal) HasCommitted(ctx context.Context) bool {
 	return r.Committed != nil || r.diedInCommit(ctx)
 }
 
 // diedInCommit reports whether the run may have been killed while committing its output. The job's log then shows
 // a commit that the header doesn't.
-func (r *Record) diedInCommit(ctx context.Context) bool {
+func (r *Journal) diedInCommit(ctx context.Context) bool {
 	if !r.killed {
 		return false
 	}
@@ -36,14 +36,14 @@ func (r *Record) diedInCommit(ctx context.Context) bool {
 // Supersede is called after a job has committed its output. It marks as not retriable the incomplete jobs whose
 // retry would now be stale, both in this store and in the state folder. It skips running jobs and ignores errors,
 // because Successor detects such cases when a retry starts.
-func (s *Store) Supersede(ctx context.Context, by *recordpb.Header) {
+func (s *Store) Supersede(ctx context.Context, by *journalpb.Header) {
 	if !s.isHome && by.Identity.GetOutput() != 0 {
 		if home, err := Existing(ctx, ""); err == nil {
 			defer home.Close()
 			home.Supersede(ctx, by)
 		}
 	}
-	s.eachIncomplete(ctx, by, func(r *Record) {
+	s.eachIncomplete(ctx, by, func(r *Journal) {
 		if r.isSupersededBy(ctx, by) {
 			r.SupersededBy = by.Job.GetId()
 			_ = r.giveUp(ctx, "")
@@ -54,8 +54,8 @@ func (s *Store) Supersede(ctx context.Context, by *recordpb.Header) {
 // ClearOutput frees the output folder for a new job. It abandons the incomplete jobs that have uncommitted files
 // there, and returns their IDs. It spares jobs that have committed. If failsAnyway says that the new job is
 // certain to fail, it also spares jobs with finished batches.
-func (s *Store) ClearOutput(ctx context.Context, of *recordpb.Header, failsAnyway bool) (ids []string) {
-	s.eachIncomplete(ctx, of, func(r *Record) {
+func (s *Store) ClearOutput(ctx context.Context, of *journalpb.Header, failsAnyway bool) (ids []string) {
+	s.eachIncomplete(ctx, of, func(r *Journal) {
 		stays := failsAnyway && r.HasBatches || r.HasCommitted(ctx)
 		if !stays && r.giveUp(ctx, "job "+of.Job.GetId()+" has taken over its output folder") == nil {
 			ids = append(ids, r.id())
@@ -66,7 +66,7 @@ func (s *Store) ClearOutput(ctx context.Context, of *recordpb.Header, failsAnywa
 
 // eachIncomplete locks and visits the other incomplete jobs that have the same output as h. It skips running jobs.
 // A complete job is still indexed only if its cleanup was interrupted, so eachIncomplete finishes that cleanup.
-func (s *Store) eachIncomplete(ctx context.Context, h *recordpb.Header, visit func(*Record)) {
+func (s *Store) eachIncomplete(ctx context.Context, h *journalpb.Header, visit func(*Journal)) {
 	if outputOf(h) == 0 {
 		return
 	}
@@ -88,7 +88,7 @@ func (s *Store) eachIncomplete(ctx context.Context, h *recordpb.Header, visit fu
 
 // RunningSuccessor returns the ID of a running job whose commit will make a retry of r stale, or "" if there is
 // none.
-func (r *Record) RunningSuccessor(ctx context.Context) string {
+func (r *Journal) RunningSuccessor(ctx context.Context) string {
 	// Ignore the error, because the caller also calls Successor, which reports it.
 	entries, _ := r.store.entries(ctx, outputPrefix(r.Header))
 	for _, entry := range entries {
@@ -101,7 +101,7 @@ func (r *Record) RunningSuccessor(ctx context.Context) string {
 
 // Successor returns the ID of a job whose commit has made a retry of r stale, or "" if there is none. It searches
 // both r's store and the state folder.
-func (r *Record) Successor(ctx context.Context) (string, error) {
+func (r *Journal) Successor(ctx context.Context) (string, error) {
 	if r.SupersededBy != "" || outputOf(r.Header) == 0 || r.Removed {
 		return r.SupersededBy, nil
 	}
@@ -117,7 +117,7 @@ func (r *Record) Successor(ctx context.Context) (string, error) {
 	return r.successorIn(ctx, home)
 }
 
-func (r *Record) successorIn(ctx context.Context, s *Store) (string, error) {
+func (r *Journal) successorIn(ctx context.Context, s *Store) (string, error) {
 	since := cmp.Or(r.Committed, r.Job.GetSubmitted()).AsTime()
 	for other, err := range s.since(ctx, headerPrefix, since) {
 		if err != nil {

@@ -1,4 +1,4 @@
-package record
+package journal
 
 import (
 	"cmp"
@@ -14,23 +14,23 @@ import (
 	"github.com/millrace/millrace/coordinator"
 	"github.com/millrace/millrace/internal/contract/retries"
 	"github.com/millrace/millrace/internal/engine/connector"
-	recordpb "github.com/millrace/millrace/internal/gen/recordv1"
+	journalpb "github.com/millrace/millrace/internal/gen/journalv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
 const (
 	day = 24 * time.Hour
-	// DefaultKeep is how long a record stays after its last run.
+	// DefaultKeep is how long a journal stays after its last run.
 	DefaultKeep = 30 * day
 	// keepBatches is how long an incomplete job keeps its finished batches. keepKey is how long a key outlives its
-	// record.
+	// journal.
 	keepBatches, keepKey = retries.Keep, 30 * day
 
 	// A run prunes the store if the last pruning was more than pruneEvery ago. In addition, the store is pruned
 	// about once for every pruneEveryBytes that runs add to it.
 	pruneEvery, pruneEveryBytes = day, 256 << 20
-	// maxPruned limits the records that one run prunes. The next run does the rest.
+	// maxPruned limits the journals that one run prunes. The next run does the rest.
 	maxPruned = 2_000
 	// blockBytes is the disk space of a small file or folder.
 	blockBytes = 4 << 10
@@ -38,52 +38,52 @@ const (
 	discardWithin = 30 * time.Second
 )
 
-// budget has two size limits in bytes: one for records with finished batches, and one for all other records.
+// budget has two size limits in bytes: one for journals with finished batches, and one for all other journals.
 type budget struct{ batches, others int64 }
 
-// homeBudget limits the size of the state folder. Records are counted from newest to oldest. The record that
-// crosses a limit is kept, and all older records of its kind are pruned.
+// homeBudget limits the size of the state folder. Journals are counted from newest to oldest. The journal that
+// crosses a limit is kept, and all older journals of its kind are pruned.
 var homeBudget = budget{batches: 4 << 30, others: 1 << 30}
 
-func (r *Record) expires() time.Time {
+func (r *Journal) expires() time.Time {
 	return r.Updated.AsTime().Add(cmp.Or(r.Keep.AsDuration(), DefaultKeep))
 }
 
 // keepsResult reports whether the job's result is kept for a later run with the same key.
-func (r *Record) keepsResult() bool { return r.Complete && r.Key != "" && !r.TemporaryKey }
+func (r *Journal) keepsResult() bool { return r.Complete && r.Key != "" && !r.TemporaryKey }
 
-// IsGone reports whether the record was removed, or has expired.
-func (r *Record) IsGone() bool {
+// IsGone reports whether the journal was removed, or has expired.
+func (r *Journal) IsGone() bool {
 	mayExpire := !r.runs() && r.AwaitedBy == ""
 	return r.Removed || mayExpire && time.Now().After(r.expires())
 }
 
-// Remove deletes the record, and the job's uncommitted output. The job's key stays taken.
-func (r *Record) Remove(ctx context.Context) error {
+// Remove deletes the journal, and the job's uncommitted output. The job's key stays taken.
+func (r *Journal) Remove(ctx context.Context) error {
 	return r.whileLocked(ctx, func() error { return errors.Join(r.stopAwaiting(ctx), r.remove(ctx)) })
 }
 
-func (r *Record) remove(ctx context.Context) error {
+func (r *Journal) remove(ctx context.Context) error {
 	if r.Key == "" || r.TemporaryKey {
 		return r.Erase(ctx)
 	}
 	if err := r.empty(ctx); err != nil {
 		return err
 	}
-	r.Header = &recordpb.Header{
+	r.Header = &journalpb.Header{
 		Job: &pb.Job{Id: r.id(), State: r.Job.GetState()}, Removed: true,
 		Key: r.Key, Identity: r.Identity, Complete: r.Complete, SupersededBy: r.SupersededBy,
 	}
 	return r.Save(ctx)
 }
 
-// empty deletes everything in the record except its header and its key.
-func (r *Record) empty(ctx context.Context) error {
+// empty deletes everything in the journal except its header and its key.
+func (r *Journal) empty(ctx context.Context) error {
 	if r.HasBatches || r.killed {
-		stored, _ := r.Stored(ctx) // ignore the error, so that a damaged record can be removed too
-		// Ignore the error, so that the record can be removed even if its output is unreachable.
+		stored, _ := r.Stored(ctx) // ignore the error, so that a damaged journal can be removed too
+		// Ignore the error, so that the journal can be removed even if its output is unreachable.
 		_ = r.discardOutput(ctx, stored)
-		// Mark the record as removed first, so that a half-deleted log isn't trusted after a kill.
+		// Mark the journal as removed first, so that a half-deleted log isn't trusted after a kill.
 		r.Removed = true
 		if err := r.write(ctx); err != nil {
 			_ = store.DeleteAll(ctx, r.Objects(), "jobs/") // the disk may be full, so free some space and try again
@@ -95,8 +95,8 @@ func (r *Record) empty(ctx context.Context) error {
 	return errors.Join(store.DeleteAll(ctx, r.Objects(), ""), r.store.objects.Delete(ctx, r.outputEntry()))
 }
 
-// Erase deletes the record and frees its key, as if its job had never run.
-func (r *Record) Erase(ctx context.Context) error {
+// Erase deletes the journal and frees its key, as if its job had never run.
+func (r *Journal) Erase(ctx context.Context) error {
 	objects := r.store.objects
 	if holder, err := r.store.OfKey(ctx, r.Key); err == nil && holder.id() == r.id() {
 		if err := objects.Delete(ctx, keyName(r.Key)); err != nil {
@@ -110,7 +110,7 @@ func (r *Record) Erase(ctx context.Context) error {
 }
 
 // giveUp marks the job as not retriable, and deletes the data that only a retry needs.
-func (r *Record) giveUp(ctx context.Context, obstacle string) error {
+func (r *Journal) giveUp(ctx context.Context, obstacle string) error {
 	stored, err := r.Stored(ctx)
 	if errors.Is(err, store.ErrDamaged) {
 		return r.remove(ctx)
@@ -129,8 +129,8 @@ func (r *Record) giveUp(ctx context.Context, obstacle string) error {
 }
 
 // FinishCleanup deletes a complete job's batches and environment variables if a kill has interrupted End.
-// The caller must not hold the record's lock.
-func (r *Record) FinishCleanup(ctx context.Context) error {
+// The caller must not hold the journal's lock.
+func (r *Journal) FinishCleanup(ctx context.Context) error {
 	wasInterrupted := func() bool { return r.Complete && !r.Removed && r.HasBatches && r.SizeBytes == 0 }
 	if !wasInterrupted() {
 		return nil
@@ -144,7 +144,7 @@ func (r *Record) FinishCleanup(ctx context.Context) error {
 }
 
 // finishRelease repeats the release of a complete job if a kill has interrupted End.
-func (r *Record) finishRelease(ctx context.Context) error {
+func (r *Journal) finishRelease(ctx context.Context) error {
 	if r.Job.GetRetriable() {
 		return nil
 	}
@@ -162,7 +162,7 @@ func (r *Record) finishRelease(ctx context.Context) error {
 
 // release rewrites the stored job without its batches and environment variables, and deletes the job's uncommitted
 // output. The parameter stored may be nil.
-func (r *Record) release(ctx context.Context, stored *coordinator.Stored, keepsResult bool) error {
+func (r *Journal) release(ctx context.Context, stored *coordinator.Stored, keepsResult bool) error {
 	left := r.discardOutput(ctx, stored)
 	if stored != nil {
 		if err := stored.ForgetBatches(ctx, keepsResult); err != nil {
@@ -180,7 +180,7 @@ func (r *Record) release(ctx context.Context, stored *coordinator.Stored, keepsR
 }
 
 // discardOutput deletes the job's uncommitted output, unless its worker has done that.
-func (r *Record) discardOutput(ctx context.Context, stored *coordinator.Stored) error {
+func (r *Journal) discardOutput(ctx context.Context, stored *coordinator.Stored) error {
 	job := &workpb.JobContext{JobId: r.id(), Spec: &pb.JobSpec{}}
 	if stored != nil {
 		if !stored.KeepsFiles() && !r.killed {
@@ -199,8 +199,8 @@ func (r *Record) discardOutput(ctx context.Context, stored *coordinator.Stored) 
 	return connector.Env{}.Discard(ctx, job)
 }
 
-// measure computes the disk space that the record takes, and stores it in r.SizeBytes.
-func (r *Record) measure(ctx context.Context) {
+// measure computes the disk space that the journal takes, and stores it in r.SizeBytes.
+func (r *Journal) measure(ctx context.Context) {
 	r.SizeBytes = 3 * blockBytes // the header and the folders
 	for o := range r.Objects().List(ctx, "", "") {
 		r.SizeBytes += max(o.Size, blockBytes)
@@ -239,7 +239,7 @@ func (s *Store) prune(ctx context.Context, now time.Time, left budget) bool {
 		case r.isAwaited(ctx):
 		case r.Removed && age > keepKey:
 			change = r.Erase
-		case r.Removed && r.WorkDir == "": // nothing to prune: the record is already reduced to its key
+		case r.Removed && r.WorkDir == "": // nothing to prune: the journal is already reduced to its key
 		case r.Removed, now.After(r.expires()), !r.HasBatches && left.others <= 0:
 			change = r.remove
 		case r.HasBatches && !r.keepsResult() && !r.Job.GetFollows() && age > keepBatches:
@@ -268,14 +268,14 @@ func (s *Store) prune(ctx context.Context, now time.Time, left budget) bool {
 	return true
 }
 
-// idle returns the records whose jobs aren't running, most recent first. It erases old records with a damaged
+// idle returns the journals whose jobs aren't running, most recent first. It erases old journals with a damaged
 // header.
-func (s *Store) idle(ctx context.Context, now time.Time) (records []*Record) {
+func (s *Store) idle(ctx context.Context, now time.Time) (journals []*Journal) {
 	entries, _ := s.entries(ctx, headerPrefix)
 	for _, entry := range entries {
 		r, err := s.read(ctx, entry.Name)
 		if errors.Is(err, store.ErrDamaged) && now.Sub(entry.Changed) > keepBatches {
-			_ = (&Record{Header: &recordpb.Header{Job: &pb.Job{Id: entry.Name}}, store: s}).Erase(ctx)
+			_ = (&Journal{Header: &journalpb.Header{Job: &pb.Job{Id: entry.Name}}, store: s}).Erase(ctx)
 		}
 		if err != nil || r.refresh(ctx) != nil || r.runs() {
 			continue
@@ -284,10 +284,10 @@ func (s *Store) idle(ctx context.Context, now time.Time) (records []*Record) {
 			r.measure(ctx)
 		}
 		// Keep only the essential fields of the status, because the full statuses of all jobs may not fit in
-		// memory. Record.Lock reloads the full header before any change.
+		// memory. Journal.Lock reloads the full header before any change.
 		r.Job = &pb.Job{Id: r.id(), Follows: r.Job.GetFollows()}
-		records = append(records, r)
+		journals = append(journals, r)
 	}
-	slices.SortFunc(records, func(a, b *Record) int { return b.Updated.AsTime().Compare(a.Updated.AsTime()) })
-	return records
+	slices.SortFunc(journals, func(a, b *Journal) int { return b.Updated.AsTime().Compare(a.Updated.AsTime()) })
+	return journals
 }

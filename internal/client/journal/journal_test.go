@@ -1,4 +1,4 @@
-package record
+package journal
 
 import (
 	"context"
@@ -13,7 +13,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	recordpb "github.com/millrace/millrace/internal/gen/recordv1"
+	journalpb "github.com/millrace/millrace/internal/gen/journalv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
 )
@@ -28,8 +28,8 @@ func newHome(t *testing.T) *Store {
 	return s
 }
 
-// add creates a record, which stays locked.
-func add(t *testing.T, s *Store, state pb.JobState, h *recordpb.Header) *Record {
+// add creates a journal, which stays locked.
+func add(t *testing.T, s *Store, state pb.JobState, h *journalpb.Header) *Journal {
 	h.Job, h.WorkDir = &pb.Job{Id: NewID(), State: state, Retriable: h.HasBatches}, "/"
 	r, err := s.Create(t.Context(), h)
 	if err != nil {
@@ -39,23 +39,23 @@ func add(t *testing.T, s *Store, state pb.JobState, h *recordpb.Header) *Record 
 	return r
 }
 
-// remains describes what pruning has left of a record.
+// remains describes what pruning has left of a journal.
 type remains string
 
 const (
-	withBatches remains = "the record with its finished batches"
-	recordOnly  remains = "the record without batches"
+	withBatches remains = "the journal with its finished batches"
+	journalOnly remains = "the journal without batches"
 	keyOnly     remains = "only the key"
 	nothing     remains = "nothing"
 )
 
-func remainsOf(ctx context.Context, s *Store, r *Record) remains {
+func remainsOf(ctx context.Context, s *Store, r *Journal) remains {
 	_, keyErr := s.OfKey(ctx, r.Key)
 	switch found, err := s.Find(ctx, r.id()); {
 	case err == nil && found.HasBatches && found.Job.Retriable:
 		return withBatches
 	case err == nil:
-		return recordOnly
+		return journalOnly
 	case !errors.Is(keyErr, ErrNotFound):
 		return keyOnly
 	default:
@@ -63,76 +63,76 @@ func remainsOf(ctx context.Context, s *Store, r *Record) remains {
 	}
 }
 
-// Pruning removes a record in stages as it ages, and removes the oldest data early if the store exceeds its budget.
-// Every case starts with the records of one running job, which must never be pruned, and of five failed jobs.
+// Pruning removes a journal in stages as it ages, and removes the oldest data early if the store exceeds its budget.
+// Every case starts with the journals of one running job, which must never be pruned, and of five failed jobs.
 func TestRetention(t *testing.T) {
-	const recordBytes, plenty = 100, 1000
+	const journalBytes, plenty = 100, 1000
 	ample := budget{batches: plenty, others: plenty}
 	// The failed jobs, from oldest to newest. Only the first two have finished batches.
 	type failedJobs struct{ older, newer, keyed, temporaryKey, keptOneDay remains }
 	for _, c := range []struct {
 		name   string
-		ages   []time.Duration // the records' age at each pruning
+		ages   []time.Duration // the journals' age at each pruning
 		budget budget
 		want   failedJobs
 	}{
 		{
-			name: "new records stay", ages: []time.Duration{0}, budget: ample,
-			want: failedJobs{older: withBatches, newer: withBatches, keyed: recordOnly, temporaryKey: recordOnly, keptOneDay: recordOnly},
+			name: "new journals stay", ages: []time.Duration{0}, budget: ample,
+			want: failedJobs{older: withBatches, newer: withBatches, keyed: journalOnly, temporaryKey: journalOnly, keptOneDay: journalOnly},
 		},
 		{
-			name: "a record with its own retention period expires first", ages: []time.Duration{6 * day}, budget: ample,
-			want: failedJobs{older: withBatches, newer: withBatches, keyed: recordOnly, temporaryKey: recordOnly, keptOneDay: nothing},
+			name: "a journal with its own retention period expires first", ages: []time.Duration{6 * day}, budget: ample,
+			want: failedJobs{older: withBatches, newer: withBatches, keyed: journalOnly, temporaryKey: journalOnly, keptOneDay: nothing},
 		},
 		{
 			name: "batches expire after 7 days", ages: []time.Duration{8 * day}, budget: ample,
-			want: failedJobs{older: recordOnly, newer: recordOnly, keyed: recordOnly, temporaryKey: recordOnly, keptOneDay: nothing},
+			want: failedJobs{older: journalOnly, newer: journalOnly, keyed: journalOnly, temporaryKey: journalOnly, keptOneDay: nothing},
 		},
 		{
-			// Reducing a record to its key resets its age, so the second age counts from the first pruning.
-			name: "records expire after 30 days but a key outlives its record", ages: []time.Duration{31 * day, 29 * day}, budget: ample,
+			// Reducing a journal to its key resets its age, so the second age counts from the first pruning.
+			name: "journals expire after 30 days but a key outlives its journal", ages: []time.Duration{31 * day, 29 * day}, budget: ample,
 			want: failedJobs{older: nothing, newer: nothing, keyed: keyOnly, temporaryKey: nothing, keptOneDay: nothing},
 		},
 		{
-			name: "a key expires 30 days after its record", ages: []time.Duration{31 * day, 31 * day}, budget: ample,
+			name: "a key expires 30 days after its journal", ages: []time.Duration{31 * day, 31 * day}, budget: ample,
 			want: failedJobs{older: nothing, newer: nothing, keyed: nothing, temporaryKey: nothing, keptOneDay: nothing},
 		},
 		{
 			name: "only the newest batches stay when their budget is used up", ages: []time.Duration{0},
-			budget: budget{batches: recordBytes / 2, others: plenty},
-			want:   failedJobs{older: recordOnly, newer: withBatches, keyed: recordOnly, temporaryKey: recordOnly, keptOneDay: recordOnly},
+			budget: budget{batches: journalBytes / 2, others: plenty},
+			want:   failedJobs{older: journalOnly, newer: withBatches, keyed: journalOnly, temporaryKey: journalOnly, keptOneDay: journalOnly},
 		},
 		{
-			name: "only the newest record without batches stays when their budget is used up", ages: []time.Duration{0},
-			budget: budget{batches: plenty, others: recordBytes},
-			want:   failedJobs{older: withBatches, newer: withBatches, keyed: keyOnly, temporaryKey: nothing, keptOneDay: recordOnly},
+			name: "only the newest journal without batches stays when their budget is used up", ages: []time.Duration{0},
+			budget: budget{batches: plenty, others: journalBytes},
+			want:   failedJobs{older: withBatches, newer: withBatches, keyed: keyOnly, temporaryKey: nothing, keptOneDay: journalOnly},
 		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			s := newHome(t)
-			addFailed := func(h *recordpb.Header) *Record {
-				h.SizeBytes = recordBytes
+			addFailed := func(h *journalpb.Header) *Journal {
+				h.SizeBytes = journalBytes
 				r := add(t, s, pb.JobState_JOB_STATE_FAILED, h)
 				r.Unlock()
 				return r
 			}
 			jobs := []struct {
-				name   string
-				record *Record
-				want   remains
+				name    string
+				journal *Journal
+				want    remains
 			}{
-				{"the running job", add(t, s, pb.JobState_JOB_STATE_RUNNING, &recordpb.Header{HasBatches: true}), withBatches},
-				{"the older job with batches", addFailed(&recordpb.Header{HasBatches: true}), c.want.older},
-				{"the newer job with batches", addFailed(&recordpb.Header{HasBatches: true}), c.want.newer},
-				{"the job with a key", addFailed(&recordpb.Header{Key: "k"}), c.want.keyed},
-				{"the job with a temporary key", addFailed(&recordpb.Header{Key: "t", TemporaryKey: true}), c.want.temporaryKey},
-				{"the job that is kept for one day", addFailed(&recordpb.Header{Keep: durationpb.New(day)}), c.want.keptOneDay},
+				{"the running job", add(t, s, pb.JobState_JOB_STATE_RUNNING, &journalpb.Header{HasBatches: true}), withBatches},
+				{"the older job with batches", addFailed(&journalpb.Header{HasBatches: true}), c.want.older},
+				{"the newer job with batches", addFailed(&journalpb.Header{HasBatches: true}), c.want.newer},
+				{"the job with a key", addFailed(&journalpb.Header{Key: "k"}), c.want.keyed},
+				{"the job with a temporary key", addFailed(&journalpb.Header{Key: "t", TemporaryKey: true}), c.want.temporaryKey},
+				{"the job that is kept for one day", addFailed(&journalpb.Header{Keep: durationpb.New(day)}), c.want.keptOneDay},
 			}
 			for _, age := range c.ages {
 				s.prune(t.Context(), time.Now().Add(age), c.budget)
 			}
 			for _, job := range jobs {
-				if got := remainsOf(t.Context(), s, job.record); got != job.want {
+				if got := remainsOf(t.Context(), s, job.journal); got != job.want {
 					t.Errorf("%s: pruning left %s, want %s", job.name, got, job.want)
 				}
 			}
@@ -142,7 +142,7 @@ func TestRetention(t *testing.T) {
 
 func TestAKilledRunMayHaveRunLongerThanItIsKept(t *testing.T) {
 	s, ctx := newHome(t), t.Context()
-	r := add(t, s, pb.JobState_JOB_STATE_RUNNING, &recordpb.Header{HasBatches: true, Keep: durationpb.New(time.Hour)})
+	r := add(t, s, pb.JobState_JOB_STATE_RUNNING, &journalpb.Header{HasBatches: true, Keep: durationpb.New(time.Hour)})
 	r.Updated.Seconds -= int64(day.Seconds())
 	err := errors.Join(r.write(ctx), r.Objects().Create(ctx, "log/1", strings.NewReader("")))
 	r.Unlock()
@@ -167,8 +167,8 @@ func (w watched) List(ctx context.Context, prefix, after string) iter.Seq2[store
 	return w.Store.List(ctx, prefix, after)
 }
 
-// A process can be killed between any two changes, so a record must always have a header. A store can have any
-// number of records, so a run must not list all headers.
+// A process can be killed between any two changes, so a journal must always have a header. A store can have any
+// number of journals, so a run must not list all headers.
 func TestARunAlwaysHasAHeaderAndListsNoOthers(t *testing.T) {
 	s, ctx := newHome(t), t.Context()
 	s.pruneIfDue(ctx, 0)
@@ -180,7 +180,7 @@ func TestARunAlwaysHasAHeaderAndListsNoOthers(t *testing.T) {
 			t.Errorf("after %s: %v", name, err)
 		}
 	}}
-	r := add(t, s, pb.JobState_JOB_STATE_DONE, &recordpb.Header{Key: "k", Identity: &workpb.JobIdentity{Output: 1}})
+	r := add(t, s, pb.JobState_JOB_STATE_DONE, &journalpb.Header{Key: "k", Identity: &workpb.JobIdentity{Output: 1}})
 	s.Supersede(ctx, r.Header)
 	s.pruneIfDue(ctx, 0)
 	if err := errors.Join(r.Save(ctx), r.Save(ctx), r.Erase(ctx)); err != nil {
@@ -194,7 +194,7 @@ func TestOneOfManyRunsGetsAKey(t *testing.T) {
 	var winners atomic.Int32
 	for range 20 {
 		runs.Go(func() {
-			r, err := s.Create(t.Context(), &recordpb.Header{Job: &pb.Job{Id: NewID()}, Key: "k"})
+			r, err := s.Create(t.Context(), &journalpb.Header{Job: &pb.Job{Id: NewID()}, Key: "k"})
 			if err == nil {
 				winners.Add(1)
 				t.Cleanup(r.Unlock)

@@ -1,4 +1,4 @@
-package record
+package journal
 
 import (
 	"context"
@@ -20,20 +20,20 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
-// Connect returns a client for the record's job. The caller must call disconnect when it is done. If the job is
+// Connect returns a client for the journal's job. The caller must call disconnect when it is done. If the job is
 // running, the client talks to the job's process. Otherwise Connect starts a coordinator without workers, which
-// answers from the record.
-func (r *Record) Connect(ctx context.Context) (client *api.Client, disconnect func(), err error) {
+// answers from the journal.
+func (r *Journal) Connect(ctx context.Context) (client *api.Client, disconnect func(), err error) {
 	if conn, _ := r.dial(ctx); conn != nil {
-		live := &liveConn{process: conn, record: r}
+		live := &liveConn{process: conn, journal: r}
 		return api.NewClient(live), live.close, nil
 	}
 	v, stop, err := r.view(ctx)
 	return api.NewClient(v), stop, err
 }
 
-// view starts a coordinator that reads the record.
-func (r *Record) view(ctx context.Context) (_ *viewer, stop func(), _ error) {
+// view starts a coordinator that reads the journal.
+func (r *Journal) view(ctx context.Context) (_ *viewer, stop func(), _ error) {
 	stored, err := r.Stored(ctx)
 	if err != nil {
 		return nil, nil, err
@@ -51,7 +51,7 @@ const answerWithin = 2 * time.Second
 
 // dial connects to the coordinator of a running job, and returns the connection and the job's status. Both are nil
 // if it can't connect.
-func (r *Record) dial(ctx context.Context) (*grpc.ClientConn, *pb.Job) {
+func (r *Journal) dial(ctx context.Context) (*grpc.ClientConn, *pb.Job) {
 	if r.Socket == "" {
 		return nil, nil
 	}
@@ -75,26 +75,26 @@ func (r *Record) dial(ctx context.Context) (*grpc.ClientConn, *pb.Job) {
 }
 
 // readOnly is a store that refuses writes and ignores deletions, so that a coordinator's housekeeping can't change
-// a record.
+// a journal.
 type readOnly struct{ store.Store }
 
 func (readOnly) Create(context.Context, string, io.Reader) error { return errors.ErrUnsupported }
 func (readOnly) Delete(context.Context, string) error            { return nil }
 
-// viewer is a connection to a coordinator that reads a record. It adds the information that is missing from the
+// viewer is a connection to a coordinator that reads a journal. It adds the information that is missing from the
 // log, and refuses changes that wouldn't be saved.
 type viewer struct {
 	grpc.ClientConnInterface
-	record *Record
-	hasLog bool
+	journal *Journal
+	hasLog  bool
 }
 
 // Invoke implements grpc.ClientConnInterface.
 func (v *viewer) Invoke(ctx context.Context, method string, request, reply any, options ...grpc.CallOption) error {
-	id := v.record.id()
+	id := v.journal.id()
 	switch request.(type) {
 	case *pb.DropDeadLettersRequest:
-		return v.record.whileLocked(ctx, func() error { return v.record.dropLetters(ctx) })
+		return v.journal.whileLocked(ctx, func() error { return v.journal.dropLetters(ctx) })
 	case *pb.SubmitJobRequest, *pb.CancelJobRequest, *pb.PauseJobRequest, *pb.ResumeJobRequest, *pb.RetryJobRequest, *pb.RemoveJobRequest:
 		return rpc.Errorf(api.Conflict, "job %s doesn't run on this machine now: only millrace retry and millrace rm change it", id)
 	}
@@ -122,7 +122,7 @@ func (v *viewer) Invoke(ctx context.Context, method string, request, reply any, 
 func (v *viewer) NewStream(
 	ctx context.Context, desc *grpc.StreamDesc, method string, options ...grpc.CallOption,
 ) (grpc.ClientStream, error) {
-	switch r := v.record; {
+	switch r := v.journal; {
 	case !v.hasLog:
 		return nil, v.errNoLog()
 	// Refuse to watch an unfinished job: this coordinator has no worker, so the watch would never end.
@@ -135,14 +135,14 @@ func (v *viewer) NewStream(
 }
 
 func (v *viewer) errNoLog() error {
-	return rpc.Errorf(api.Conflict, "only the status of job %s is recorded: millrace get %[1]s shows it", v.record.id())
+	return rpc.Errorf(api.Conflict, "only the status of job %s is recorded: millrace get %[1]s shows it", v.journal.id())
 }
 
 // status returns the job's status from the header. If the run has not written an outcome, the statistics and
 // warnings come from the log.
 func (v *viewer) status(logged *pb.Job) *pb.Job {
-	job := proto.CloneOf(v.record.Job)
-	if logged != nil && (v.record.killed || job.Stats == nil) {
+	job := proto.CloneOf(v.journal.Job)
+	if logged != nil && (v.journal.killed || job.Stats == nil) {
 		job.Stats = logged.Stats
 		job.Notes = note.Add(job.Notes, note.Select(logged.Notes, note.Warning)...)
 	}
@@ -152,7 +152,7 @@ func (v *viewer) status(logged *pb.Job) *pb.Job {
 // detail returns the job's last saved JobDetail, or else the detail from the log. Only the saved detail includes
 // the job's history.
 func (v *viewer) detail(ctx context.Context, logged *pb.JobDetail) *pb.JobDetail {
-	r := v.record
+	r := v.journal
 	detail := &pb.JobDetail{}
 	if r.killed || r.runs() || r.store.get(ctx, r.detailName(), detail) != nil {
 		detail = logged
@@ -164,7 +164,7 @@ func (v *viewer) detail(ctx context.Context, logged *pb.JobDetail) *pb.JobDetail
 
 // dropLetters deletes the job's dead letters. If nothing else is missing from the job's result, the job becomes
 // complete.
-func (r *Record) dropLetters(ctx context.Context) error {
+func (r *Journal) dropLetters(ctx context.Context) error {
 	cluster, err := embedded.Start(embedded.Config{JobID: r.id(), Store: r.Objects(), Logged: true})
 	if err != nil {
 		return err

@@ -21,7 +21,7 @@ import (
 	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/client/embedded"
-	"github.com/millrace/millrace/internal/client/record"
+	"github.com/millrace/millrace/internal/client/journal"
 	"github.com/millrace/millrace/internal/client/runner/output"
 	"github.com/millrace/millrace/internal/contract/endpoint"
 	"github.com/millrace/millrace/internal/contract/jobspec"
@@ -30,7 +30,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/source"
-	recordpb "github.com/millrace/millrace/internal/gen/recordv1"
+	journalpb "github.com/millrace/millrace/internal/gen/journalv1"
 )
 
 const (
@@ -48,28 +48,28 @@ const (
 	socketName = "socket"
 )
 
-// recording connects a local run with its record.
-type recording struct {
+// journaledRun connects a local run with its journal.
+type journaledRun struct {
 	*run
 	local  Local
-	header *recordpb.Header
-	store  *record.Store // nil without a writable state folder
-	// record is locked while it is set. It is nil until the job starts, and stays nil if the run keeps no record.
-	record *record.Record
-	retry  *pb.RetryJobRequest // nil for a new job
+	header *journalpb.Header
+	store  *journal.Store // nil without a writable state folder
+	// journal is locked while it is set. It is nil until the job starts, and stays nil if the run keeps no journal.
+	journal *journal.Journal
+	retry   *pb.RetryJobRequest // nil for a new job
 }
 
-// isDurable reports whether the user has explicitly asked for a record, with --store or --key. Such a run fails if
-// it can't keep a record.
+// isDurable reports whether the user has explicitly asked for a journal, with --store or --key. Such a run fails if
+// it can't keep a journal.
 func (l Local) isDurable() bool { return l.Store != "" || l.Key != "" && !l.TemporaryKey }
 
-// runRecorded runs a job with a record. If the run's key belongs to an incomplete job, it continues that job
+// runJournaled runs a job with a journal. If the run's key belongs to an incomplete job, it continues that job
 // instead of starting a new one.
-func (r *run) runRecorded(ctx context.Context, local Local) (err error) {
+func (r *run) runJournaled(ctx context.Context, local Local) (err error) {
 	if local.TemporaryKey && (local.Keep == 0 || r.readsPipe()) {
 		local.Key = ""
 	}
-	c := &recording{run: r, local: local, header: r.newHeader(local)}
+	c := &journaledRun{run: r, local: local, header: r.newHeader(local)}
 	if err := c.openStore(ctx); err != nil {
 		return err
 	}
@@ -98,11 +98,11 @@ func (r *run) readsPipe() bool { return ReadsStdin(r.spec) || len(pipeInputs(r.s
 // printsResult reports whether the result goes to standard output.
 func (r *run) printsResult(local Local) bool { return r.readsResult() && local.OutputFile == "" }
 
-// newHeader returns the record header for the job that is about to start.
-func (r *run) newHeader(local Local) *recordpb.Header {
-	h := &recordpb.Header{
+// newHeader returns the journal header for the job that is about to start.
+func (r *run) newHeader(local Local) *journalpb.Header {
+	h := &journalpb.Header{
 		Job: &pb.Job{
-			Id: record.NewID(), Name: r.spec.GetName(), Title: cmp.Or(r.spec.GetName(), wire.Summary(r.spec)),
+			Id: journal.NewID(), Name: r.spec.GetName(), Title: cmp.Or(r.spec.GetName(), wire.Summary(r.spec)),
 			Submitted: timestamppb.Now(), Follows: r.spec.GetFollow() != nil,
 		},
 		Keep: durationpb.New(local.Keep), Key: local.Key, TemporaryKey: local.TemporaryKey, Version: protocol.PlanVersion,
@@ -138,49 +138,49 @@ func (r *run) newHeader(local Local) *recordpb.Header {
 	return h
 }
 
-// openStore opens the store for the run's record. Even a run that keeps no record needs the store, to mark the
+// openStore opens the store for the run's journal. Even a run that keeps no journal needs the store, to mark the
 // earlier jobs that its output supersedes.
-func (c *recording) openStore(ctx context.Context) (err error) {
+func (c *journaledRun) openStore(ctx context.Context) (err error) {
 	switch l := c.local; {
 	case l.Key != "" && c.readsPipe():
 		return invalid("--key doesn't work with standard input or pipes, which can't be read twice: save the input to a file first")
 	case len(l.Key) > jobspec.MaxKeyBytes:
 		return invalid("--key has %d bytes; at most %d are allowed", len(l.Key), jobspec.MaxKeyBytes)
 	case c.header.Identity.GetBookmark() != 0:
-		c.store, err = record.OpenSynced(ctx, l.Store)
+		c.store, err = journal.OpenSynced(ctx, l.Store)
 		if err != nil && l.Store == "" {
 			return invalid("the job needs a place for its bookmark: %v; add --store FOLDER, or set XDG_STATE_HOME", err)
 		}
 	case l.isDurable() && l.Keep == 0:
-		return invalid("--key and --store need the job's record, but --keep 0 keeps nothing: leave out one of them")
+		return invalid("--key and --store need the job's journal, but --keep 0 keeps nothing: leave out one of them")
 	case l.isDurable():
-		c.store, err = record.OpenSynced(ctx, l.Store)
+		c.store, err = journal.OpenSynced(ctx, l.Store)
 		if err != nil && l.Store == "" {
-			return invalid("--key needs a place for the job's record: %v; add --store FOLDER, or set XDG_STATE_HOME", err)
+			return invalid("--key needs a place for the job's journal: %v; add --store FOLDER, or set XDG_STATE_HOME", err)
 		}
 	case l.Keep > 0:
-		c.store, _ = record.Open(ctx, "") // on an error, the job runs without a record
+		c.store, _ = journal.Open(ctx, "") // on an error, the job runs without a journal
 	case c.header.Identity.GetOutput() != 0:
-		c.store, _ = record.Existing(ctx, "")
+		c.store, _ = journal.Existing(ctx, "")
 	}
 	return err
 }
 
-func (c *recording) unlock() {
-	if c.record != nil {
-		c.record.Unlock()
+func (c *journaledRun) unlock() {
+	if c.journal != nil {
+		c.journal.Unlock()
 	}
 }
 
 // runOn runs the job on a new embedded cluster, and records its outcome.
-func (c *recording) runOn(ctx context.Context, config embedded.Config) error {
+func (c *journaledRun) runOn(ctx context.Context, config embedded.Config) error {
 	config.Environment = LocalEnvironment(c.header.GetExplicitTimeZone())
 	if err := c.begin(ctx, &config); err != nil {
 		return orInterrupted(ctx, err)
 	}
 	cluster, err := c.start(ctx, config)
 	if err != nil {
-		return errors.Join(err, c.end(ctx, record.Ending{}))
+		return errors.Join(err, c.end(ctx, journal.Ending{}))
 	}
 	c.abandon = func() { c.interrupt(cluster, context.Cause(ctx)) }
 	if err = cluster.Wait(ctx); err == nil && c.retry != nil {
@@ -188,22 +188,22 @@ func (c *recording) runOn(ctx context.Context, config embedded.Config) error {
 	} else if err == nil {
 		err = c.runOnce(ctx, cluster.Alive())
 	}
-	ending := record.Ending{Detail: c.inspect(cluster.Alive()), Printed: c.printsResult(c.local)}
+	ending := journal.Ending{Detail: c.inspect(cluster.Alive()), Printed: c.printsResult(c.local)}
 	err = cmp.Or(err, c.stopCluster(ctx, cluster))
-	// This run's lock has expired and another run has taken over the job, so leave the record alone.
+	// This run's lock has expired and another run has taken over the job, so leave the journal alone.
 	if errors.Is(context.Cause(cluster.Alive()), embedded.ErrTakenOver) {
 		return embedded.ErrTakenOver
 	}
 	ending.Stored = cluster.Stored()
 	if failed := c.end(ctx, ending); failed != nil {
-		c.notef("the record of job %s is incomplete: %v", c.header.Job.GetId(), failed)
+		c.notef("the journal of job %s is incomplete: %v", c.header.Job.GetId(), failed)
 	}
 	return err
 }
 
-// begin marks the job as running in its record, and sets the fields of config that say where the job's state is
+// begin marks the job as running in its journal, and sets the fields of config that say where the job's state is
 // stored.
-func (c *recording) begin(ctx context.Context, config *embedded.Config) (err error) {
+func (c *journaledRun) begin(ctx context.Context, config *embedded.Config) (err error) {
 	h := c.header
 	config.JobID, config.ReadsEdited = h.Job.GetId(), c.readsEdited(ctx)
 	if c.store == nil {
@@ -221,24 +221,24 @@ func (c *recording) begin(ctx context.Context, config *embedded.Config) (err err
 	h.Resources = c.local.Resources
 	h.Socket = filepath.Join(config.Folder, socketName)
 	if c.retry != nil {
-		err = c.record.Save(ctx)
+		err = c.journal.Save(ctx)
 	} else {
 		config.RetainBytes, err = c.create(ctx)
 	}
-	if c.record != nil {
+	if c.journal != nil {
 		config.Socket = h.Socket
 		config.Outlives = true
 		config.Logged = h.HasBatches
 		if config.Logged {
-			config.Store = c.record.Objects()
+			config.Store = c.journal.Objects()
 		}
 	}
 	config.Resumable = h.Durable
 	return err
 }
 
-// create adds the record of a new job, and returns the maximum number of result bytes to keep.
-func (c *recording) create(ctx context.Context) (retainBytes int64, err error) {
+// create adds the journal of a new job, and returns the maximum number of result bytes to keep.
+func (c *journaledRun) create(ctx context.Context) (retainBytes int64, err error) {
 	h := c.header
 	if h.Folder != "" && !sharesFolder(c.spec) && sink.HasStaging(ctx, h.Folder) {
 		for _, id := range c.store.ClearOutput(ctx, h, c.failsAnyway(ctx)) {
@@ -265,7 +265,7 @@ func (c *recording) create(ctx context.Context) (retainBytes int64, err error) {
 	default:
 		retainBytes = maxQueryResult
 	}
-	c.record, err = c.store.Create(ctx, h)
+	c.journal, err = c.store.Create(ctx, h)
 	if err != nil && !h.Durable {
 		return 0, nil
 	}
@@ -274,7 +274,7 @@ func (c *recording) create(ctx context.Context) (retainBytes int64, err error) {
 
 // failsAnyway reports whether the new job is certain to fail, because its input is missing or its output folder
 // has files that it may not replace.
-func (c *recording) failsAnyway(ctx context.Context) bool {
+func (c *journaledRun) failsAnyway(ctx context.Context) bool {
 	all := source.Options{Uncommitted: true}
 	if src := c.spec.GetSource(); len(src.GetFiles()) > 0 && c.spec.GetFollow() == nil && endpoint.OfSource(src) == nil {
 		if _, err := source.List(ctx, c.spec.GetSource(), all); err != nil {
@@ -295,9 +295,9 @@ func sharesFolder(spec *pb.JobSpec) bool {
 	return mode != pb.IfExists_IF_EXISTS_UNSPECIFIED && mode != pb.IfExists_IF_EXISTS_OVERWRITE
 }
 
-// inspect returns the job's detail for its record, or nil.
-func (c *recording) inspect(calls context.Context) *pb.JobDetail {
-	if c.record == nil || c.summary.GetWallTime() == nil {
+// inspect returns the job's detail for its journal, or nil.
+func (c *journaledRun) inspect(calls context.Context) *pb.JobDetail {
+	if c.journal == nil || c.summary.GetWallTime() == nil {
 		return nil
 	}
 	// Ignore errors, because most of the detail can also be read from the job's log.
@@ -306,7 +306,7 @@ func (c *recording) inspect(calls context.Context) *pb.JobDetail {
 }
 
 // end records the outcome, after the cluster has stopped.
-func (c *recording) end(ctx context.Context, e record.Ending) error {
+func (c *journaledRun) end(ctx context.Context, e journal.Ending) error {
 	h := c.header
 	job := c.latest.Load()
 	interrupted := ctx.Err() != nil
@@ -320,11 +320,11 @@ func (c *recording) end(ctx context.Context, e record.Ending) error {
 		defer c.store.Supersede(ctx, h)
 	}
 	switch {
-	case c.record == nil:
+	case c.journal == nil:
 		return nil
 	case e.Stored == nil && c.retry == nil && job == nil: // the job was refused, so there is nothing to record
-		return c.record.Erase(ctx)
-	case e.Stored == nil || job == nil: // the outcome is unknown, so leave the record as a killed run would
+		return c.journal.Erase(ctx)
+	case e.Stored == nil || job == nil: // the outcome is unknown, so leave the journal as a killed run would
 		return nil
 	}
 	if c.local.Store == "" && note.StoreFull.Caused(job.GetFailure()) {
@@ -340,13 +340,13 @@ func (c *recording) end(ctx context.Context, e record.Ending) error {
 	}
 	h.Job = c.forHeader(cmp.Or(e.Detail.GetJob(), job))
 	h.Job.Retriable = !h.Complete && h.Obstacle == ""
-	err := c.record.End(ctx, e)
+	err := c.journal.End(ctx, e)
 
 	job = proto.CloneOf(job)
 	job.Retriable = h.Job.Retriable
 	job.Expires = h.Job.Expires
 	c.latest.Store(job)
-	c.summary.Local.Record = job.GetId()
+	c.summary.Local.Journal = job.GetId()
 	c.summary.Local.Resumable = job.Retriable && h.Key != ""
 	if losesWork := !h.Complete && !job.Retriable && job.GetStats().GetBatchesDone() > 0; losesWork && !job.GetFollows() &&
 		!c.pipeIsClosed() {
@@ -363,7 +363,7 @@ func (r *run) pipeIsClosed() bool { return errors.Is(r.Output.Err(), syscall.EPI
 const resultNotKept = "its result was too large to keep (a job with --store or -o FOLDER/ has no such limit)"
 
 // obstacle returns why an incomplete job can't be retried, or "".
-func (c *recording) obstacle(job *pb.Job, stored *coordinator.Stored, interrupted bool) string {
+func (c *journaledRun) obstacle(job *pb.Job, stored *coordinator.Stored, interrupted bool) string {
 	switch {
 	case stored.Consumed():
 		return resultNotKept
@@ -386,7 +386,7 @@ func (c *recording) obstacle(job *pb.Job, stored *coordinator.Stored, interrupte
 // maxStatusBytes limits the size of the job's status in a header.
 const maxStatusBytes = 32 << 10
 
-// forHeader returns the job's status as it is saved in the record's header: with the client's notes added, and
+// forHeader returns the job's status as it is saved in the journal's header: with the client's notes added, and
 // secrets removed.
 func (r *run) forHeader(job *pb.Job) *pb.Job {
 	job = proto.CloneOf(job)

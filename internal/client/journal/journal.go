@@ -1,4 +1,4 @@
-package record
+package journal
 
 import (
 	"cmp"
@@ -17,14 +17,14 @@ import (
 	"github.com/millrace/millrace/coordinator"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/rpc"
-	recordpb "github.com/millrace/millrace/internal/gen/recordv1"
+	journalpb "github.com/millrace/millrace/internal/gen/journalv1"
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
-// Record holds the stored state of one run. A local run's job is treated as ended unless a process is running it
+// Journal holds the stored state of one run. A local run's job is treated as ended unless a process is running it
 // now.
-type Record struct {
-	*recordpb.Header
+type Journal struct {
+	*journalpb.Header
 	store  *Store
 	slot   int    // the N in the header's name, ID.N
 	killed bool   // its process died, so only the log knows how far the job got
@@ -34,40 +34,40 @@ type Record struct {
 // NewID returns an ID for a run. It is longer than the IDs of a cluster, so the two never collide.
 func NewID() string { return strings.ToLower(rand.Text()[:8]) + "-1" }
 
-func (r *Record) id() string           { return r.Job.GetId() }
-func (r *Record) folder() string       { return store.RunsPrefix + r.id() }
-func (r *Record) detailName() string   { return r.folder() + "/detail" }
-func (r *Record) lockName() string     { return lockPrefix + r.id() + "." }
-func (r *Record) outputEntry() string  { return outputPrefix(r.Header) + r.id() }
-func (r *Record) submitted() time.Time { return r.Job.GetSubmitted().AsTime() }
-func (r *Record) runs() bool           { return r.Server == "" && !api.Ended(r.Job.GetState()) }
+func (r *Journal) id() string           { return r.Job.GetId() }
+func (r *Journal) folder() string       { return store.RunsPrefix + r.id() }
+func (r *Journal) detailName() string   { return r.folder() + "/detail" }
+func (r *Journal) lockName() string     { return lockPrefix + r.id() + "." }
+func (r *Journal) outputEntry() string  { return outputPrefix(r.Header) + r.id() }
+func (r *Journal) submitted() time.Time { return r.Job.GetSubmitted().AsTime() }
+func (r *Journal) runs() bool           { return r.Server == "" && !api.Ended(r.Job.GetState()) }
 
 // Objects returns the store of the job's coordinator. The caller must not close it.
-func (r *Record) Objects() store.Store { return store.Under(r.store.objects, r.folder()) }
+func (r *Journal) Objects() store.Store { return store.Under(r.store.objects, r.folder()) }
 
-// Store returns the store that holds the record.
-func (r *Record) Store() *Store { return r.store }
+// Store returns the store that holds the journal.
+func (r *Journal) Store() *Store { return r.store }
 
 // RanIn reports whether the job was started in the given folder, even if under a different path.
-func (r *Record) RanIn(folder string) bool {
+func (r *Journal) RanIn(folder string) bool {
 	own, _ := os.Stat(r.WorkDir) // ignore errors, because SameFile is false for a missing folder
 	other, _ := os.Stat(folder)
 	return os.SameFile(own, other)
 }
 
 // Stored reads the job's log. It returns nil if there is none.
-func (r *Record) Stored(ctx context.Context) (*coordinator.Stored, error) {
+func (r *Journal) Stored(ctx context.Context) (*coordinator.Stored, error) {
 	stored, err := coordinator.ReadStored(ctx, r.Objects())
 	if errors.Is(err, store.ErrDamaged) {
-		return nil, fmt.Errorf("the record of job %s can't be used: %w; start a new job", r.id(), err)
+		return nil, fmt.Errorf("the journal of job %s can't be used: %w; start a new job", r.id(), err)
 	}
 	return stored, err
 }
 
-// Create adds the record of a job that is about to start, and locks the record. It fails with ErrLocked if another
+// Create adds the journal of a job that is about to start, and locks the journal. It fails with ErrLocked if another
 // run has just taken the same key.
-func (s *Store) Create(ctx context.Context, h *recordpb.Header) (r *Record, err error) {
-	r = &Record{Header: h, store: s}
+func (s *Store) Create(ctx context.Context, h *journalpb.Header) (r *Journal, err error) {
+	r = &Journal{Header: h, store: s}
 	r.unlock, err = Lock(ctx, s.objects, s.at, r.lockName())
 	if err != nil {
 		return nil, err
@@ -89,8 +89,8 @@ func (s *Store) Create(ctx context.Context, h *recordpb.Header) (r *Record, err 
 	return r, nil
 }
 
-// Lock reserves the record for this process, and reads its header again. The methods that write need the lock.
-func (r *Record) Lock(ctx context.Context) error {
+// Lock reserves the journal for this process, and reads its header again. The methods that write need the lock.
+func (r *Journal) Lock(ctx context.Context) error {
 	unlock, err := Lock(ctx, r.store.objects, r.store.at, r.lockName())
 	if errors.Is(err, ErrLocked) {
 		return rpc.Errorf(api.Conflict, "job %s is locked, because %v", r.id(), err)
@@ -106,7 +106,7 @@ func (r *Record) Lock(ctx context.Context) error {
 }
 
 // Unlock releases the lock that Lock or Create has taken.
-func (r *Record) Unlock() {
+func (r *Journal) Unlock() {
 	if r.unlock != nil {
 		r.unlock()
 		r.unlock = nil
@@ -114,7 +114,7 @@ func (r *Record) Unlock() {
 }
 
 // whileLocked calls a function between Lock and Unlock.
-func (r *Record) whileLocked(ctx context.Context, change func() error) error {
+func (r *Journal) whileLocked(ctx context.Context, change func() error) error {
 	if err := r.Lock(ctx); err != nil {
 		return err
 	}
@@ -123,7 +123,7 @@ func (r *Record) whileLocked(ctx context.Context, change func() error) error {
 }
 
 // refresh checks whether an unfinished job is still running, and updates its progress.
-func (r *Record) refresh(ctx context.Context) error {
+func (r *Journal) refresh(ctx context.Context) error {
 	if !r.runs() {
 		return nil
 	}
@@ -141,8 +141,8 @@ func (r *Record) refresh(ctx context.Context) error {
 	return nil
 }
 
-// reread reloads the record's header. The caller must know that no other process is running the job.
-func (r *Record) reread(ctx context.Context) error {
+// reread reloads the journal's header. The caller must know that no other process is running the job.
+func (r *Journal) reread(ctx context.Context) error {
 	now, err := r.store.read(ctx, r.id())
 	if err != nil {
 		return err
@@ -165,8 +165,8 @@ func (r *Record) reread(ctx context.Context) error {
 	return nil
 }
 
-// Save writes the header after the job has begun or ended. It restarts the record's retention period.
-func (r *Record) Save(ctx context.Context) error {
+// Save writes the header after the job has begun or ended. It restarts the journal's retention period.
+func (r *Journal) Save(ctx context.Context) error {
 	r.Updated = timestamppb.Now()
 	r.killed = false
 	if r.Server == "" && !r.runs() && r.AwaitedBy == "" {
@@ -176,7 +176,7 @@ func (r *Record) Save(ctx context.Context) error {
 }
 
 // write replaces the stored header. At every moment, a reader finds either the old header or the new one.
-func (r *Record) write(ctx context.Context) error {
+func (r *Journal) write(ctx context.Context) error {
 	if err := r.store.replace(ctx, headerName(r.id(), 1-r.slot), r.Header); err != nil {
 		return err
 	}
@@ -184,7 +184,7 @@ func (r *Record) write(ctx context.Context) error {
 	return r.store.objects.Delete(ctx, headerName(r.id(), 1-r.slot))
 }
 
-// Ending holds the data that a run saves in its record, in addition to the header.
+// Ending holds the data that a run saves in its journal, in addition to the header.
 type Ending struct {
 	// Stored is the job's state, taken from the run's stopped coordinator.
 	Stored *coordinator.Stored
@@ -196,7 +196,7 @@ type Ending struct {
 
 // End stores the outcome of a run. The job's finished batches and environment variables are kept only if the
 // header marks the job as retriable.
-func (r *Record) End(ctx context.Context, e Ending) (err error) {
+func (r *Journal) End(ctx context.Context, e Ending) (err error) {
 	hasLog := r.HasBatches
 	r.Socket = ""
 	switch {
@@ -225,7 +225,7 @@ func (r *Record) End(ctx context.Context, e Ending) (err error) {
 		r.AwaitedBy = bookmarkID
 		r.Job.Expires = nil
 		// Remove the job from the index of incomplete jobs, so that later runs with the same output needn't read
-		// its record.
+		// its journal.
 		err = cmp.Or(err, r.store.objects.Delete(ctx, r.outputEntry()))
 	}
 	if e.Detail != nil {

@@ -2,11 +2,11 @@
 // versions:
 // 	protoc-gen-go v1.36.12-devel
 // 	protoc        (unknown)
-// source: millrace/record/v1/record.proto
+// source: millrace/journal/v1/journal.proto
 
 // What a user's machine remembers about a job, beside the coordinator's log.
 
-package recordv1
+package journalv1
 
 import (
 	millracev1 "github.com/millrace/millrace/api/millracev1"
@@ -30,17 +30,17 @@ const (
 // Header describes a run. It holds no variables of the job.
 type Header struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The job's last known status, with the client's notes. `retriable` and `expires` are the record's.
+	// The job's last known status, with the client's notes. `retriable` and `expires` are the journal's.
 	Job *millracev1.Job `protobuf:"bytes,1,opt,name=job" json:"job,omitempty"`
 	// When the header was written.
 	Updated *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=updated" json:"updated,omitempty"`
-	// How long the record stays after that.
+	// How long the journal stays after that.
 	Keep *durationpb.Duration `protobuf:"bytes,3,opt,name=keep" json:"keep,omitempty"`
 	// The absolute path of the working directory.
 	WorkDir string `protobuf:"bytes,4,opt,name=work_dir,json=workDir" json:"work_dir,omitempty"`
 	// The value of --key.
 	Key string `protobuf:"bytes,5,opt,name=key" json:"key,omitempty"`
-	// The key ends with the record.
+	// The key ends with the journal.
 	TemporaryKey bool `protobuf:"varint,6,opt,name=temporary_key,json=temporaryKey" json:"temporary_key,omitempty"`
 	// The version of the plans that the program makes.
 	Version string `protobuf:"bytes,7,opt,name=version" json:"version,omitempty"`
@@ -58,11 +58,11 @@ type Header struct {
 	Complete bool `protobuf:"varint,13,opt,name=complete" json:"complete,omitempty"`
 	// Why an incomplete job can't be retried.
 	Obstacle string `protobuf:"bytes,14,opt,name=obstacle" json:"obstacle,omitempty"`
-	// The record may hold finished batches and the job's variables.
+	// The journal may hold finished batches and the job's variables.
 	HasBatches bool `protobuf:"varint,15,opt,name=has_batches,json=hasBatches" json:"has_batches,omitempty"`
-	// The size of the record's objects; 0 if unknown. In a complete job's record, 0 means that its cleanup hasn't ended.
+	// The size of the journal's objects; 0 if unknown. In a complete job's journal, 0 means that its cleanup hasn't ended.
 	SizeBytes int64 `protobuf:"varint,16,opt,name=size_bytes,json=sizeBytes" json:"size_bytes,omitempty"`
-	// The record was removed. Its header stays for its key.
+	// The journal was removed. Its header stays for its key.
 	Removed bool `protobuf:"varint,17,opt,name=removed" json:"removed,omitempty"`
 	// What makes another job the same one.
 	Identity *workv1.JobIdentity `protobuf:"bytes,18,opt,name=identity" json:"identity,omitempty"`
@@ -76,9 +76,9 @@ type Header struct {
 	Durable bool `protobuf:"varint,22,opt,name=durable" json:"durable,omitempty"`
 	// The query files or the job file that the command named.
 	Definitions []*Definition `protobuf:"bytes,24,rep,name=definitions" json:"definitions,omitempty"`
-	// The ID of the bookmark that waits for the job's dead-lettered records. The record doesn't expire meanwhile.
+	// The ID of the bookmark that waits for the job's dead-lettered records. The journal doesn't expire meanwhile.
 	AwaitedBy string `protobuf:"bytes,25,opt,name=awaited_by,json=awaitedBy" json:"awaited_by,omitempty"`
-	// The coordinator's address, if the job was submitted to a cluster. The record then has only a header.
+	// The coordinator's address, if the job was submitted to a cluster. The journal then has only a header.
 	Server string `protobuf:"bytes,30,opt,name=server" json:"server,omitempty"`
 	// The files of code that were uploaded to the cluster.
 	Programs []*millracev1.Upload `protobuf:"bytes,31,rep,name=programs" json:"programs,omitempty"`
@@ -94,7 +94,7 @@ type Header struct {
 
 func (x *Header) Reset() {
 	*x = Header{}
-	mi := &file_millrace_record_v1_record_proto_msgTypes[0]
+	mi := &file_millrace_journal_v1_journal_proto_msgTypes[0]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -106,7 +106,7 @@ func (x *Header) String() string {
 func (*Header) ProtoMessage() {}
 
 func (x *Header) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_record_v1_record_proto_msgTypes[0]
+	mi := &file_millrace_journal_v1_journal_proto_msgTypes[0]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -119,7 +119,7 @@ func (x *Header) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Header.ProtoReflect.Descriptor instead.
 func (*Header) Descriptor() ([]byte, []int) {
-	return file_millrace_record_v1_record_proto_rawDescGZIP(), []int{0}
+	return file_millrace_journal_v1_journal_proto_rawDescGZIP(), []int{0}
 }
 
 func (x *Header) GetJob() *millracev1.Job {
@@ -346,7 +346,7 @@ type Resources struct {
 
 func (x *Resources) Reset() {
 	*x = Resources{}
-	mi := &file_millrace_record_v1_record_proto_msgTypes[1]
+	mi := &file_millrace_journal_v1_journal_proto_msgTypes[1]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -358,7 +358,7 @@ func (x *Resources) String() string {
 func (*Resources) ProtoMessage() {}
 
 func (x *Resources) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_record_v1_record_proto_msgTypes[1]
+	mi := &file_millrace_journal_v1_journal_proto_msgTypes[1]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -371,7 +371,7 @@ func (x *Resources) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Resources.ProtoReflect.Descriptor instead.
 func (*Resources) Descriptor() ([]byte, []int) {
-	return file_millrace_record_v1_record_proto_rawDescGZIP(), []int{1}
+	return file_millrace_journal_v1_journal_proto_rawDescGZIP(), []int{1}
 }
 
 func (x *Resources) GetSlots() int32 {
@@ -437,7 +437,7 @@ type Output struct {
 
 func (x *Output) Reset() {
 	*x = Output{}
-	mi := &file_millrace_record_v1_record_proto_msgTypes[2]
+	mi := &file_millrace_journal_v1_journal_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -449,7 +449,7 @@ func (x *Output) String() string {
 func (*Output) ProtoMessage() {}
 
 func (x *Output) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_record_v1_record_proto_msgTypes[2]
+	mi := &file_millrace_journal_v1_journal_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -462,7 +462,7 @@ func (x *Output) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Output.ProtoReflect.Descriptor instead.
 func (*Output) Descriptor() ([]byte, []int) {
-	return file_millrace_record_v1_record_proto_rawDescGZIP(), []int{2}
+	return file_millrace_journal_v1_journal_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *Output) GetFile() string {
@@ -520,7 +520,7 @@ type Definition struct {
 
 func (x *Definition) Reset() {
 	*x = Definition{}
-	mi := &file_millrace_record_v1_record_proto_msgTypes[3]
+	mi := &file_millrace_journal_v1_journal_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -532,7 +532,7 @@ func (x *Definition) String() string {
 func (*Definition) ProtoMessage() {}
 
 func (x *Definition) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_record_v1_record_proto_msgTypes[3]
+	mi := &file_millrace_journal_v1_journal_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -545,7 +545,7 @@ func (x *Definition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Definition.ProtoReflect.Descriptor instead.
 func (*Definition) Descriptor() ([]byte, []int) {
-	return file_millrace_record_v1_record_proto_rawDescGZIP(), []int{3}
+	return file_millrace_journal_v1_journal_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *Definition) GetPath() string {
@@ -562,11 +562,11 @@ func (x *Definition) GetVersion() string {
 	return ""
 }
 
-var File_millrace_record_v1_record_proto protoreflect.FileDescriptor
+var File_millrace_journal_v1_journal_proto protoreflect.FileDescriptor
 
-const file_millrace_record_v1_record_proto_rawDesc = "" +
+const file_millrace_journal_v1_journal_proto_rawDesc = "" +
 	"\n" +
-	"\x1fmillrace/record/v1/record.proto\x12\x12millrace.record.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x1fmillrace/work/v1/identity.proto\"\xe7\t\n" +
+	"!millrace/journal/v1/journal.proto\x12\x13millrace.journal.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x1fmillrace/work/v1/identity.proto\"\xec\t\n" +
 	"\x06Header\x12\"\n" +
 	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\x124\n" +
 	"\aupdated\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\aupdated\x12-\n" +
@@ -574,11 +574,11 @@ const file_millrace_record_v1_record_proto_rawDesc = "" +
 	"\bwork_dir\x18\x04 \x01(\tR\aworkDir\x12\x10\n" +
 	"\x03key\x18\x05 \x01(\tR\x03key\x12#\n" +
 	"\rtemporary_key\x18\x06 \x01(\bR\ftemporaryKey\x12\x18\n" +
-	"\aversion\x18\a \x01(\tR\aversion\x12;\n" +
-	"\tresources\x18\b \x01(\v2\x1d.millrace.record.v1.ResourcesR\tresources\x122\n" +
-	"\x06output\x18\t \x01(\v2\x1a.millrace.record.v1.OutputR\x06output\x128\n" +
+	"\aversion\x18\a \x01(\tR\aversion\x12<\n" +
+	"\tresources\x18\b \x01(\v2\x1e.millrace.journal.v1.ResourcesR\tresources\x123\n" +
+	"\x06output\x18\t \x01(\v2\x1b.millrace.journal.v1.OutputR\x06output\x129\n" +
 	"\x04code\x18\n" +
-	" \x03(\v2$.millrace.record.v1.Header.CodeEntryR\x04code\x12\x14\n" +
+	" \x03(\v2%.millrace.journal.v1.Header.CodeEntryR\x04code\x12\x14\n" +
 	"\x05input\x18\v \x01(\tR\x05input\x12\x16\n" +
 	"\x06socket\x18\f \x01(\tR\x06socket\x12\x1a\n" +
 	"\bcomplete\x18\r \x01(\bR\bcomplete\x12\x1a\n" +
@@ -592,13 +592,13 @@ const file_millrace_record_v1_record_proto_rawDesc = "" +
 	"\tcommitted\x18\x13 \x01(\v2\x1a.google.protobuf.TimestampR\tcommitted\x12#\n" +
 	"\rsuperseded_by\x18\x14 \x01(\tR\fsupersededBy\x12\x16\n" +
 	"\x06folder\x18\x15 \x01(\tR\x06folder\x12\x18\n" +
-	"\adurable\x18\x16 \x01(\bR\adurable\x12@\n" +
-	"\vdefinitions\x18\x18 \x03(\v2\x1e.millrace.record.v1.DefinitionR\vdefinitions\x12\x1d\n" +
+	"\adurable\x18\x16 \x01(\bR\adurable\x12A\n" +
+	"\vdefinitions\x18\x18 \x03(\v2\x1f.millrace.journal.v1.DefinitionR\vdefinitions\x12\x1d\n" +
 	"\n" +
 	"awaited_by\x18\x19 \x01(\tR\tawaitedBy\x12\x16\n" +
 	"\x06server\x18\x1e \x01(\tR\x06server\x12/\n" +
-	"\bprograms\x18\x1f \x03(\v2\x13.millrace.v1.UploadR\bprograms\x12A\n" +
-	"\amodules\x18  \x03(\v2'.millrace.record.v1.Header.ModulesEntryR\amodules\x12!\n" +
+	"\bprograms\x18\x1f \x03(\v2\x13.millrace.v1.UploadR\bprograms\x12B\n" +
+	"\amodules\x18  \x03(\v2(.millrace.journal.v1.Header.ModulesEntryR\amodules\x12!\n" +
 	"\fnamed_server\x18! \x01(\bR\vnamedServer\x12,\n" +
 	"\x12explicit_time_zone\x18\" \x01(\bR\x10explicitTimeZone\x1a7\n" +
 	"\tCodeEntry\x12\x10\n" +
@@ -625,28 +625,28 @@ const file_millrace_record_v1_record_proto_rawDesc = "" +
 	"\n" +
 	"Definition\x12\x12\n" +
 	"\x04path\x18\x01 \x01(\tR\x04path\x12\x18\n" +
-	"\aversion\x18\x02 \x01(\tR\aversionBDZ;github.com/millrace/millrace/internal/gen/recordv1;recordv1\x92\x03\x04\b\x02 \x03b\beditionsp\xe8\a"
+	"\aversion\x18\x02 \x01(\tR\aversionBFZ=github.com/millrace/millrace/internal/gen/journalv1;journalv1\x92\x03\x04\b\x02 \x03b\beditionsp\xe8\a"
 
 var (
-	file_millrace_record_v1_record_proto_rawDescOnce sync.Once
-	file_millrace_record_v1_record_proto_rawDescData []byte
+	file_millrace_journal_v1_journal_proto_rawDescOnce sync.Once
+	file_millrace_journal_v1_journal_proto_rawDescData []byte
 )
 
-func file_millrace_record_v1_record_proto_rawDescGZIP() []byte {
-	file_millrace_record_v1_record_proto_rawDescOnce.Do(func() {
-		file_millrace_record_v1_record_proto_rawDescData = protoimpl.X.CompressGZIP(unsafe.Slice(unsafe.StringData(file_millrace_record_v1_record_proto_rawDesc), len(file_millrace_record_v1_record_proto_rawDesc)))
+func file_millrace_journal_v1_journal_proto_rawDescGZIP() []byte {
+	file_millrace_journal_v1_journal_proto_rawDescOnce.Do(func() {
+		file_millrace_journal_v1_journal_proto_rawDescData = protoimpl.X.CompressGZIP(unsafe.Slice(unsafe.StringData(file_millrace_journal_v1_journal_proto_rawDesc), len(file_millrace_journal_v1_journal_proto_rawDesc)))
 	})
-	return file_millrace_record_v1_record_proto_rawDescData
+	return file_millrace_journal_v1_journal_proto_rawDescData
 }
 
-var file_millrace_record_v1_record_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
-var file_millrace_record_v1_record_proto_goTypes = []any{
-	(*Header)(nil),                    // 0: millrace.record.v1.Header
-	(*Resources)(nil),                 // 1: millrace.record.v1.Resources
-	(*Output)(nil),                    // 2: millrace.record.v1.Output
-	(*Definition)(nil),                // 3: millrace.record.v1.Definition
-	nil,                               // 4: millrace.record.v1.Header.CodeEntry
-	nil,                               // 5: millrace.record.v1.Header.ModulesEntry
+var file_millrace_journal_v1_journal_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
+var file_millrace_journal_v1_journal_proto_goTypes = []any{
+	(*Header)(nil),                    // 0: millrace.journal.v1.Header
+	(*Resources)(nil),                 // 1: millrace.journal.v1.Resources
+	(*Output)(nil),                    // 2: millrace.journal.v1.Output
+	(*Definition)(nil),                // 3: millrace.journal.v1.Definition
+	nil,                               // 4: millrace.journal.v1.Header.CodeEntry
+	nil,                               // 5: millrace.journal.v1.Header.ModulesEntry
 	(*millracev1.Job)(nil),            // 6: millrace.v1.Job
 	(*timestamppb.Timestamp)(nil),     // 7: google.protobuf.Timestamp
 	(*durationpb.Duration)(nil),       // 8: google.protobuf.Duration
@@ -654,19 +654,19 @@ var file_millrace_record_v1_record_proto_goTypes = []any{
 	(*millracev1.Upload)(nil),         // 10: millrace.v1.Upload
 	(*millracev1.ParquetOptions)(nil), // 11: millrace.v1.ParquetOptions
 }
-var file_millrace_record_v1_record_proto_depIdxs = []int32{
-	6,  // 0: millrace.record.v1.Header.job:type_name -> millrace.v1.Job
-	7,  // 1: millrace.record.v1.Header.updated:type_name -> google.protobuf.Timestamp
-	8,  // 2: millrace.record.v1.Header.keep:type_name -> google.protobuf.Duration
-	1,  // 3: millrace.record.v1.Header.resources:type_name -> millrace.record.v1.Resources
-	2,  // 4: millrace.record.v1.Header.output:type_name -> millrace.record.v1.Output
-	4,  // 5: millrace.record.v1.Header.code:type_name -> millrace.record.v1.Header.CodeEntry
-	9,  // 6: millrace.record.v1.Header.identity:type_name -> millrace.work.v1.JobIdentity
-	7,  // 7: millrace.record.v1.Header.committed:type_name -> google.protobuf.Timestamp
-	3,  // 8: millrace.record.v1.Header.definitions:type_name -> millrace.record.v1.Definition
-	10, // 9: millrace.record.v1.Header.programs:type_name -> millrace.v1.Upload
-	5,  // 10: millrace.record.v1.Header.modules:type_name -> millrace.record.v1.Header.ModulesEntry
-	11, // 11: millrace.record.v1.Output.parquet:type_name -> millrace.v1.ParquetOptions
+var file_millrace_journal_v1_journal_proto_depIdxs = []int32{
+	6,  // 0: millrace.journal.v1.Header.job:type_name -> millrace.v1.Job
+	7,  // 1: millrace.journal.v1.Header.updated:type_name -> google.protobuf.Timestamp
+	8,  // 2: millrace.journal.v1.Header.keep:type_name -> google.protobuf.Duration
+	1,  // 3: millrace.journal.v1.Header.resources:type_name -> millrace.journal.v1.Resources
+	2,  // 4: millrace.journal.v1.Header.output:type_name -> millrace.journal.v1.Output
+	4,  // 5: millrace.journal.v1.Header.code:type_name -> millrace.journal.v1.Header.CodeEntry
+	9,  // 6: millrace.journal.v1.Header.identity:type_name -> millrace.work.v1.JobIdentity
+	7,  // 7: millrace.journal.v1.Header.committed:type_name -> google.protobuf.Timestamp
+	3,  // 8: millrace.journal.v1.Header.definitions:type_name -> millrace.journal.v1.Definition
+	10, // 9: millrace.journal.v1.Header.programs:type_name -> millrace.v1.Upload
+	5,  // 10: millrace.journal.v1.Header.modules:type_name -> millrace.journal.v1.Header.ModulesEntry
+	11, // 11: millrace.journal.v1.Output.parquet:type_name -> millrace.v1.ParquetOptions
 	12, // [12:12] is the sub-list for method output_type
 	12, // [12:12] is the sub-list for method input_type
 	12, // [12:12] is the sub-list for extension type_name
@@ -674,26 +674,26 @@ var file_millrace_record_v1_record_proto_depIdxs = []int32{
 	0,  // [0:12] is the sub-list for field type_name
 }
 
-func init() { file_millrace_record_v1_record_proto_init() }
-func file_millrace_record_v1_record_proto_init() {
-	if File_millrace_record_v1_record_proto != nil {
+func init() { file_millrace_journal_v1_journal_proto_init() }
+func file_millrace_journal_v1_journal_proto_init() {
+	if File_millrace_journal_v1_journal_proto != nil {
 		return
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
-			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_record_v1_record_proto_rawDesc), len(file_millrace_record_v1_record_proto_rawDesc)),
+			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_journal_v1_journal_proto_rawDesc), len(file_millrace_journal_v1_journal_proto_rawDesc)),
 			NumEnums:      0,
 			NumMessages:   6,
 			NumExtensions: 0,
 			NumServices:   0,
 		},
-		GoTypes:           file_millrace_record_v1_record_proto_goTypes,
-		DependencyIndexes: file_millrace_record_v1_record_proto_depIdxs,
-		MessageInfos:      file_millrace_record_v1_record_proto_msgTypes,
+		GoTypes:           file_millrace_journal_v1_journal_proto_goTypes,
+		DependencyIndexes: file_millrace_journal_v1_journal_proto_depIdxs,
+		MessageInfos:      file_millrace_journal_v1_journal_proto_msgTypes,
 	}.Build()
-	File_millrace_record_v1_record_proto = out.File
-	file_millrace_record_v1_record_proto_goTypes = nil
-	file_millrace_record_v1_record_proto_depIdxs = nil
+	File_millrace_journal_v1_journal_proto = out.File
+	file_millrace_journal_v1_journal_proto_goTypes = nil
+	file_millrace_journal_v1_journal_proto_depIdxs = nil
 }

@@ -1,5 +1,5 @@
-// Package record remembers the runs of this machine's user, in the state folder or in --store. It decides where a
-// record is stored, which process may change it, and how long each part is kept. Package retries decides whether a
+// Package journal remembers the runs of this machine's user, in the state folder or in --store. It decides where a
+// journal is stored, which process may change it, and how long each part is kept. Package retries decides whether a
 // job continues, and package runner runs the jobs.
 //
 //	runs/ID/log/, jobs/            a coordinator's store with one job
@@ -12,8 +12,8 @@
 //	runs/index/pruned              rewritten at each pruning, to record the time
 //	bookmarks/                     see package bookmark
 //
-// A run looks up every object that it needs by name, so its cost doesn't depend on the number of records.
-package record
+// A run looks up every object that it needs by name, so its cost doesn't depend on the number of journals.
+package journal
 
 import (
 	"bytes"
@@ -34,7 +34,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/millrace/millrace/internal/base/location"
-	recordpb "github.com/millrace/millrace/internal/gen/recordv1"
+	journalpb "github.com/millrace/millrace/internal/gen/journalv1"
 	"github.com/millrace/millrace/internal/storage/bookmark"
 	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/internal/storage/store/open"
@@ -52,24 +52,24 @@ const (
 func keyName(key string) string {
 	return fmt.Sprintf("%skeys/%x", IndexPrefix, sha256.Sum256([]byte(key)))
 }
-func outputPrefix(h *recordpb.Header) string {
+func outputPrefix(h *journalpb.Header) string {
 	return fmt.Sprintf("%soutputs/%x/", IndexPrefix, outputOf(h))
 }
 
 // outputOf returns the hash under which an incomplete job is indexed, so that later jobs can find it. It returns 0
 // if the job isn't indexed. The hash normally identifies the job's bookmark, or else its output. A job that writes
 // to a folder is always indexed by that output, because its uncommitted files can block other jobs there.
-func outputOf(h *recordpb.Header) uint64 {
+func outputOf(h *journalpb.Header) uint64 {
 	if h.Folder != "" {
 		return h.Identity.GetOutput()
 	}
 	return cmp.Or(h.Identity.GetBookmark(), h.Identity.GetOutput())
 }
 
-// ErrNotFound means that a store has no such record.
+// ErrNotFound means that a store has no such journal.
 var ErrNotFound = errors.New("no such run")
 
-// Store holds the records of runs.
+// Store holds the journals of runs.
 type Store struct {
 	objects store.Store
 	at      string // an absolute path, or a URL
@@ -84,7 +84,7 @@ func Open(ctx context.Context, at string) (*Store, error) { return openStore(ctx
 // OpenSynced is Open with writes that survive a crash of the machine.
 func OpenSynced(ctx context.Context, at string) (*Store, error) { return openStore(ctx, at, true) }
 
-// Existing is like OpenSynced, but returns an error that wraps fs.ErrNotExist if the folder has never had a record
+// Existing is like OpenSynced, but returns an error that wraps fs.ErrNotExist if the folder has never had a journal
 // or a bookmark.
 func Existing(ctx context.Context, at string) (_ *Store, err error) {
 	folder := at
@@ -133,14 +133,14 @@ func openStore(ctx context.Context, at string, synced bool) (s *Store, err error
 	return s, nil
 }
 
-// checkVersion refuses a --store whose first record has another format. The state folder is exempt, so that new jobs
+// checkVersion refuses a --store whose first journal has another format. The state folder is exempt, so that new jobs
 // can run.
 func (s *Store) checkVersion(ctx context.Context) error {
 	if s.isHome {
 		return nil
 	}
 	for first := range s.objects.List(ctx, headerPrefix, "") {
-		if err := s.get(ctx, first.Name, &recordpb.Header{}); errors.Is(err, store.ErrVersion) {
+		if err := s.get(ctx, first.Name, &journalpb.Header{}); errors.Is(err, store.ErrVersion) {
 			return err
 		}
 		break
@@ -148,14 +148,14 @@ func (s *Store) checkVersion(ctx context.Context) error {
 	return nil
 }
 
-// Close closes the store. Its records can't be used afterwards.
+// Close closes the store. Its journals can't be used afterwards.
 func (s *Store) Close() error { return s.objects.Close() }
 
 // Spare returns how many more bytes the store can take.
 func (s *Store) Spare() int64 { return store.Spare(s.objects) }
 
-// Find returns the record with an ID, or ErrNotFound.
-func (s *Store) Find(ctx context.Context, id string) (*Record, error) {
+// Find returns the journal with an ID, or ErrNotFound.
+func (s *Store) Find(ctx context.Context, id string) (*Journal, error) {
 	r, err := s.read(ctx, id)
 	if err == nil {
 		err = r.refresh(ctx)
@@ -168,9 +168,9 @@ func (s *Store) Find(ctx context.Context, id string) (*Record, error) {
 	return r, nil
 }
 
-// OfKey returns the record of the job with the given key, or ErrNotFound. The record may have been removed or
+// OfKey returns the journal of the job with the given key, or ErrNotFound. The journal may have been removed or
 // expired: see IsGone.
-func (s *Store) OfKey(ctx context.Context, key string) (*Record, error) {
+func (s *Store) OfKey(ctx context.Context, key string) (*Journal, error) {
 	id, err := framing.ReadSingle(ctx, s.objects, keyName(key), framing.MaxFrame)
 	if errors.Is(err, store.ErrMissing) {
 		return nil, ErrNotFound
@@ -184,13 +184,13 @@ func (s *Store) OfKey(ctx context.Context, key string) (*Record, error) {
 	return r, err
 }
 
-// All yields the records, most recently written first. It skips unreadable records.
-func (s *Store) All(ctx context.Context) iter.Seq2[*Record, error] {
+// All yields the journals, most recently written first. It skips unreadable journals.
+func (s *Store) All(ctx context.Context) iter.Seq2[*Journal, error] {
 	return s.since(ctx, headerPrefix, time.Time{})
 }
 
-// Running returns the records of the jobs that run now.
-func (s *Store) Running(ctx context.Context) (running []*Record, _ error) {
+// Running returns the journals of the jobs that run now.
+func (s *Store) Running(ctx context.Context) (running []*Journal, _ error) {
 	for r, err := range s.since(ctx, lockPrefix, time.Time{}) {
 		if err != nil {
 			return nil, err
@@ -201,9 +201,9 @@ func (s *Store) Running(ctx context.Context) (running []*Record, _ error) {
 	return running, nil
 }
 
-// Newest returns the record of the job that was started last in a working directory, or ErrNotFound. It
-// considers only the records that the filter accepts. A nil filter accepts all.
-func (s *Store) Newest(ctx context.Context, workDir string, filter func(*Record) bool) (newest *Record, _ error) {
+// Newest returns the journal of the job that was started last in a working directory, or ErrNotFound. It
+// considers only the journals that the filter accepts. A nil filter accepts all.
+func (s *Store) Newest(ctx context.Context, workDir string, filter func(*Journal) bool) (newest *Journal, _ error) {
 	entries, err := s.entries(ctx, headerPrefix)
 	if err != nil {
 		return nil, err
@@ -229,12 +229,12 @@ func (s *Store) Newest(ctx context.Context, workDir string, filter func(*Record)
 	return newest, nil
 }
 
-// Put writes or replaces a record that has only a header.
-func (s *Store) Put(ctx context.Context, h *recordpb.Header) error {
+// Put writes or replaces a journal that has only a header.
+func (s *Store) Put(ctx context.Context, h *journalpb.Header) error {
 	if !isID(h.GetJob().GetId()) {
 		return fmt.Errorf("%q is not the ID of a job", h.GetJob().GetId())
 	}
-	r := &Record{Header: h, store: s}
+	r := &Journal{Header: h, store: s}
 	if old, err := s.read(ctx, r.id()); err == nil {
 		r.slot = old.slot
 	}
@@ -245,10 +245,10 @@ func (s *Store) Put(ctx context.Context, h *recordpb.Header) error {
 // maxSkew is how far a store's clock may be behind this machine's.
 const maxSkew = 15 * time.Minute
 
-// since yields the record for each index entry under prefix, most recently written first. It may skip entries that
+// since yields the journal for each index entry under prefix, most recently written first. It may skip entries that
 // were written before the time oldest.
-func (s *Store) since(ctx context.Context, prefix string, oldest time.Time) iter.Seq2[*Record, error] {
-	return func(yield func(*Record, error) bool) {
+func (s *Store) since(ctx context.Context, prefix string, oldest time.Time) iter.Seq2[*Journal, error] {
+	return func(yield func(*Journal, error) bool) {
 		entries, err := s.entries(ctx, prefix)
 		if err != nil {
 			yield(nil, err)
@@ -292,9 +292,9 @@ func isID(id string) bool {
 
 func headerName(id string, slot int) string { return fmt.Sprint(headerPrefix, id, ".", slot) }
 
-// read returns a record as it is stored. The header is under one of two names, ID.0 or ID.1. Both exist only
+// read returns a journal as it is stored. The header is under one of two names, ID.0 or ID.1. Both exist only
 // during a Save, and either one is valid then.
-func (s *Store) read(ctx context.Context, id string) (*Record, error) {
+func (s *Store) read(ctx context.Context, id string) (*Journal, error) {
 	if !isID(id) {
 		return nil, ErrNotFound
 	}
@@ -302,7 +302,7 @@ func (s *Store) read(ctx context.Context, id string) (*Record, error) {
 	// Try slot 0 again at the end, because a Save may move the header from slot 1 to slot 0 between the first two
 	// reads.
 	for _, slot := range []int{0, 1, 0} {
-		r := &Record{Header: &recordpb.Header{}, store: s, slot: slot}
+		r := &Journal{Header: &journalpb.Header{}, store: s, slot: slot}
 		switch err := s.get(ctx, headerName(id, slot), r.Header); {
 		case err == nil && r.id() == id:
 			return r, nil
@@ -322,7 +322,7 @@ func (s *Store) get(ctx context.Context, name string, m proto.Message) error {
 	}
 	message, err := store.CutVersion(content)
 	if err != nil {
-		return fmt.Errorf("the record of a run in %s can't be read, because %w: name another --store; "+
+		return fmt.Errorf("the journal of a run in %s can't be read, because %w: name another --store; "+
 			"or delete the folder %s there, which forgets all runs and keys", location.Redacted(s.at), err, store.RunsPrefix)
 	}
 	return proto.Unmarshal(message, m)

@@ -1,4 +1,4 @@
-package record
+package journal
 
 import (
 	"cmp"
@@ -12,7 +12,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	bookmarkpb "github.com/millrace/millrace/internal/gen/bookmarkv1"
-	recordpb "github.com/millrace/millrace/internal/gen/recordv1"
+	journalpb "github.com/millrace/millrace/internal/gen/journalv1"
 	"github.com/millrace/millrace/internal/storage/bookmark"
 	"github.com/millrace/millrace/internal/storage/store"
 )
@@ -22,7 +22,7 @@ func (s *Store) Objects() store.Store { return s.objects }
 
 // LockBookmark reserves a job's bookmark for this process. The lock only avoids wasted work. If two jobs reach the
 // same bookmark under different names, both get a lock, but one fails at its commit.
-func (s *Store) LockBookmark(ctx context.Context, h *recordpb.Header) (unlock func(), err error) {
+func (s *Store) LockBookmark(ctx context.Context, h *journalpb.Header) (unlock func(), err error) {
 	if h.Identity.GetBookmark() == 0 {
 		return func() {}, nil
 	}
@@ -30,14 +30,14 @@ func (s *Store) LockBookmark(ctx context.Context, h *recordpb.Header) (unlock fu
 	if !errors.Is(err, ErrLocked) {
 		return unlock, err
 	}
-	busy := s.refuseIfRunning(ctx, func(r *Record) bool { return jobspec.SameBookmark(r.Identity, h.Identity) })
-	// The other run may keep no record. In that case busy is nil, and the error can't name that run.
+	busy := s.refuseIfRunning(ctx, func(r *Journal) bool { return jobspec.SameBookmark(r.Identity, h.Identity) })
+	// The other run may keep no journal. In that case busy is nil, and the error can't name that run.
 	return nil, cmp.Or(busy, fmt.Errorf("the bookmark is locked, because %w", err))
 }
 
 // refuseIfRunning returns an error if a running job uses a certain bookmark. The function uses reports whether a
 // job uses that bookmark.
-func (s *Store) refuseIfRunning(ctx context.Context, uses func(*Record) bool) error {
+func (s *Store) refuseIfRunning(ctx context.Context, uses func(*Journal) bool) error {
 	running, err := s.Running(ctx)
 	if i := slices.IndexFunc(running, uses); i >= 0 {
 		n := note.BookmarkBusy.New("job", running[i].id())
@@ -48,8 +48,8 @@ func (s *Store) refuseIfRunning(ctx context.Context, uses func(*Record) bool) er
 
 // Unfinished returns an earlier, unfinished run that the new incremental job h must finish first. It returns nil
 // if there is none.
-func (s *Store) Unfinished(ctx context.Context, h *recordpb.Header) (newest *Record) {
-	s.eachIncomplete(ctx, h, func(r *Record) {
+func (s *Store) Unfinished(ctx context.Context, h *journalpb.Header) (newest *Journal) {
+	s.eachIncomplete(ctx, h, func(r *Journal) {
 		hasWork := r.Job.GetRetriable() && (r.killed || r.Job.GetStats().GetBatchesDone() > 0)
 		if hasWork && r.Committed == nil && jobspec.Continues(r.Identity, h.Identity) {
 			newest = cmp.Or(newest, r)
@@ -67,14 +67,14 @@ func (s *Store) Bookmarks(ctx context.Context) (all []*pb.Bookmark, _ error) {
 	return all, err
 }
 
-// RemoveBookmark deletes a bookmark, and the run records that were kept for it. It returns ErrNotFound if there is
+// RemoveBookmark deletes a bookmark, and the run journals that were kept for it. It returns ErrNotFound if there is
 // no such bookmark.
 func (s *Store) RemoveBookmark(ctx context.Context, id string) error {
 	state, err := bookmark.Load(ctx, s.objects, id)
 	if err == nil && state.GetId() == "" {
 		return ErrNotFound
 	}
-	if err := s.refuseIfRunning(ctx, func(r *Record) bool { return r.Job.GetBookmark().GetId() == id }); err != nil {
+	if err := s.refuseIfRunning(ctx, func(r *Journal) bool { return r.Job.GetBookmark().GetId() == id }); err != nil {
 		return err
 	}
 	if err := bookmark.Remove(ctx, s.objects, id); err != nil {
@@ -82,15 +82,15 @@ func (s *Store) RemoveBookmark(ctx context.Context, id string) error {
 	}
 	for _, job := range state.GetDone().GetKeptJobs() {
 		if r, err := s.Find(ctx, job.GetJobId()); err == nil {
-			_ = r.Remove(ctx) // if this fails, the record expires later
+			_ = r.Remove(ctx) // if this fails, the journal expires later
 		}
 	}
 	return nil
 }
 
-// isAwaited reports whether a bookmark may still need this run's record, so that the job's dead letters can be
+// isAwaited reports whether a bookmark may still need this run's journal, so that the job's dead letters can be
 // retried.
-func (r *Record) isAwaited(ctx context.Context) bool {
+func (r *Journal) isAwaited(ctx context.Context) bool {
 	if r.AwaitedBy == "" || r.Removed {
 		return false
 	}
@@ -101,18 +101,18 @@ func (r *Record) isAwaited(ctx context.Context) bool {
 
 // CanRetry reports whether a retry has work to do. It has none if a later run has taken the job's failed items, or has
 // built the output again.
-func (r *Record) CanRetry(ctx context.Context) bool {
+func (r *Journal) CanRetry(ctx context.Context) bool {
 	return r.Job.GetRetriable() && (r.AwaitedBy == "" || r.isAwaited(ctx))
 }
 
 // stopAwaiting tells the job's bookmark that the user has dropped the job's dead letters.
-func (r *Record) stopAwaiting(ctx context.Context) error {
+func (r *Journal) stopAwaiting(ctx context.Context) error {
 	return bookmark.Release(ctx, r.store.objects, r.AwaitedBy, r.id())
 }
 
 // leftPendingCommit reports whether the job may have died while it was committing its bookmark. The next run must
 // finish that commit, because readers may already have consumed some of the output files.
-func (r *Record) leftPendingCommit(ctx context.Context) bool {
+func (r *Journal) leftPendingCommit(ctx context.Context) bool {
 	if !r.killed || !r.Identity.GetIncremental() {
 		return false
 	}

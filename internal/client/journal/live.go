@@ -1,4 +1,4 @@
-package record
+package journal
 
 import (
 	"context"
@@ -12,14 +12,14 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// A run closes its socket before it writes its final record. A client that loses the connection therefore polls
-// for that record, at intervals of pollEvery and for at most recordedWithin.
-const pollEvery, recordedWithin = 50 * time.Millisecond, time.Minute
+// A run closes its socket before it writes its final journal. A client that loses the connection therefore polls
+// for that journal, at intervals of pollEvery and for at most journaledWithin.
+const pollEvery, journaledWithin = 50 * time.Millisecond, time.Minute
 
-// liveConn is a connection to a running job. When the job's process ends, its record answers instead.
+// liveConn is a connection to a running job. When the job's process ends, its journal answers instead.
 type liveConn struct {
 	process *grpc.ClientConn
-	record  *Record
+	journal *Journal
 
 	mu    sync.Mutex
 	ended *viewer // nil until the process has ended
@@ -35,8 +35,8 @@ func (c *liveConn) Invoke(ctx context.Context, method string, request, reply any
 	if err != nil {
 		return err
 	}
-	if reply, is := reply.(*pb.CancelJobResponse); is && ended.record.Job.GetState() == pb.JobState_JOB_STATE_CANCELLED {
-		// The cancellation succeeded, but ended the process before it could reply. So reply from the record.
+	if reply, is := reply.(*pb.CancelJobResponse); is && ended.journal.Job.GetState() == pb.JobState_JOB_STATE_CANCELLED {
+		// The cancellation succeeded, but ended the process before it could reply. So reply from the journal.
 		reply.Job = ended.status(nil)
 		return nil
 	}
@@ -58,12 +58,12 @@ func (c *liveConn) NewStream(
 	return ended.NewStream(ctx, desc, method, options...)
 }
 
-// awaitEnd waits until the job's process has written its record, and returns a viewer of that record.
+// awaitEnd waits until the job's process has written its journal, and returns a viewer of that journal.
 func (c *liveConn) awaitEnd(ctx context.Context) (*viewer, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for until := time.Now().Add(recordedWithin); c.ended == nil; {
-		now, err := c.record.store.Find(ctx, c.record.id())
+	for until := time.Now().Add(journaledWithin); c.ended == nil; {
+		now, err := c.journal.store.Find(ctx, c.journal.id())
 		if err != nil {
 			return nil, err
 		}

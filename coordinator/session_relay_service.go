@@ -15,14 +15,14 @@ import (
 
 const (
 	// pairBytes is the memory needed for a pair of relay calls: an executor's call and the matching call from the
-	// stream's keeper.
+	// stream's driver.
 	pairBytes = 2 * (streamWindow + relay.CallBytes)
 	// relayCheckEvery is how often an executor's lease is checked. So an executor may still receive records for
 	// this long after its lease has ended.
 	relayCheckEvery = 5 * time.Second
 )
 
-// relayService connects the keepers of streams with their executors. The relayed data doesn't pass through the
+// relayService connects the drivers of streams with their executors. The relayed data doesn't pass through the
 // owner goroutine.
 type relayService struct {
 	workpb.UnimplementedRelayServiceServer
@@ -49,8 +49,8 @@ func (s *relayService) Relay(stream workpb.RelayService_RelayServer) error {
 	if err := l.permitRelay(ctx, lease); err != nil {
 		return err
 	}
-	// Reserve the memory for both the executor's and the keeper's call when the executor calls. Otherwise waiting
-	// executors could use up the memory that their keeper needs.
+	// Reserve the memory for both the executor's and the driver's call when the executor calls. Otherwise waiting
+	// executors could use up the memory that their driver needs.
 	if lease.GetKind() == pb.LeaseKind_LEASE_KIND_EXECUTE {
 		payer := fmt.Sprint("stream ", lease.GetRange().GetJob())
 		if err := s.c.results.Take(ctx, payer, pairBytes); err != nil {

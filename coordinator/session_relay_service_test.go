@@ -31,17 +31,17 @@ func TestOnlyLiveLeasesOfAStreamAreRelayed(t *testing.T) {
 		p := planOf(9)
 		p.Stages[0].Cut = &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1, Serial: true}
 		f.plan(p)
-		keeps := f.grant()
-		f.send(&workpb.SessionRequest{Heartbeat: &workpb.Heartbeat{Progress: []*workpb.Progress{{Fence: keeps.Fence, Stream: &pb.StreamStatus{WantedSlots: 2}}}}})
+		drives := f.grant()
+		f.send(&workpb.SessionRequest{Heartbeat: &workpb.Heartbeat{Progress: []*workpb.Progress{{Fence: drives.Fence, Stream: &pb.StreamStatus{WantedSlots: 2}}}}})
 		executes := f.grant()
 		_, err = relay.Connect(w.ctx, w.conn, proofOf("thief", executes))
 		w.wantError("another worker's lease", err, api.Forbidden)
 
 		go func() {
-			if keeper, err := relay.Connect(w.ctx, w.conn, proofOf("w", keeps)); err == nil {
-				io.WriteString(keeper, "a slice")
-				io.ReadAll(keeper)
-				keeper.Close()
+			if driver, err := relay.Connect(w.ctx, w.conn, proofOf("w", drives)); err == nil {
+				io.WriteString(driver, "a slice")
+				io.ReadAll(driver)
+				driver.Close()
 			}
 		}()
 		executor, err := relay.Connect(w.ctx, w.conn, proofOf("w", executes))

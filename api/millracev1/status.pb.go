@@ -223,7 +223,7 @@ const (
 	LeaseKind_LEASE_KIND_HALVE LeaseKind = 4
 	// Write the batch's records as dead letters, without running any step.
 	LeaseKind_LEASE_KIND_DEAD_LETTER LeaseKind = 5
-	// Run a stream's stateless steps over the slices that its keeper sends. The lease has no output.
+	// Run a stream's stateless steps over the slices that its driver sends. The lease has no output.
 	LeaseKind_LEASE_KIND_EXECUTE LeaseKind = 6
 )
 
@@ -286,8 +286,8 @@ const (
 	StreamLimit_STREAM_LIMIT_SOURCE StreamLimit = 1
 	// The programs and functions.
 	StreamLimit_STREAM_LIMIT_STEPS StreamLimit = 2
-	// The keeper's own work: plain SQL and state.
-	StreamLimit_STREAM_LIMIT_KEEPER StreamLimit = 3
+	// The driver's own work: plain SQL and state.
+	StreamLimit_STREAM_LIMIT_DRIVER StreamLimit = 3
 	// The commits to the sink.
 	StreamLimit_STREAM_LIMIT_SINK StreamLimit = 4
 )
@@ -298,14 +298,14 @@ var (
 		0: "STREAM_LIMIT_UNSPECIFIED",
 		1: "STREAM_LIMIT_SOURCE",
 		2: "STREAM_LIMIT_STEPS",
-		3: "STREAM_LIMIT_KEEPER",
+		3: "STREAM_LIMIT_DRIVER",
 		4: "STREAM_LIMIT_SINK",
 	}
 	StreamLimit_value = map[string]int32{
 		"STREAM_LIMIT_UNSPECIFIED": 0,
 		"STREAM_LIMIT_SOURCE":      1,
 		"STREAM_LIMIT_STEPS":       2,
-		"STREAM_LIMIT_KEEPER":      3,
+		"STREAM_LIMIT_DRIVER":      3,
 		"STREAM_LIMIT_SINK":        4,
 	}
 )
@@ -1290,15 +1290,15 @@ type StreamStatus struct {
 	Partitions []*StreamPartition `protobuf:"bytes,10,rep,name=partitions,proto3" json:"partitions,omitempty"`
 	// The latest closes of windows, at most 10.
 	Windows []*ClosedWindow `protobuf:"bytes,11,rep,name=windows,proto3" json:"windows,omitempty"`
-	// The slots that the stream wants, with the keeper's.
+	// The slots that the stream wants, with the driver's.
 	WantedSlots uint32 `protobuf:"varint,12,opt,name=wanted_slots,json=wantedSlots,proto3" json:"wanted_slots,omitempty"`
-	// The slots that run its steps now, with the keeper's.
+	// The slots that run its steps now, with the driver's.
 	Executors uint32 `protobuf:"varint,13,opt,name=executors,proto3" json:"executors,omitempty"`
 	// The part that limits the stream's speed.
 	Limit StreamLimit `protobuf:"varint,14,opt,name=limit,proto3,enum=millrace.v1.StreamLimit" json:"limit,omitempty"`
 	// The records that were sent to the dead letters. Unlike Counters.records_skipped, it doesn't wait for a checkpoint.
 	BadRecords int64 `protobuf:"varint,15,opt,name=bad_records,json=badRecords,proto3" json:"bad_records,omitempty"`
-	// The keeper's latest notes about lost records, fields and state, the oldest first; at most 20. Clients
+	// The driver's latest notes about lost records, fields and state, the oldest first; at most 20. Clients
 	// find them in Job.notes, and not here.
 	Notes []*Note `protobuf:"bytes,16,rep,name=notes,proto3" json:"notes,omitempty"`
 	// When output last became visible to its readers; absent before the first.
@@ -1801,7 +1801,7 @@ const file_millrace_v1_status_proto_rawDesc = "" +
 	"\x18STREAM_LIMIT_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13STREAM_LIMIT_SOURCE\x10\x01\x12\x16\n" +
 	"\x12STREAM_LIMIT_STEPS\x10\x02\x12\x17\n" +
-	"\x13STREAM_LIMIT_KEEPER\x10\x03\x12\x15\n" +
+	"\x13STREAM_LIMIT_DRIVER\x10\x03\x12\x15\n" +
 	"\x11STREAM_LIMIT_SINK\x10\x04B8Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"
 
 var (

@@ -24,18 +24,18 @@ var streamFaults = []struct {
 }{
 	{"an executor is killed", func(s *streamCluster) { s.replace(s.executor("copy"), syscall.SIGKILL) }},
 	{"the leader is killed", func(s *streamCluster) { s.coordinator.kill(); s.failOver() }},
-	{"the keeper of windows is killed", func(s *streamCluster) { s.replace(s.keeper("windows"), syscall.SIGKILL) }},
+	{"the driver of windows is killed", func(s *streamCluster) { s.replace(s.driver("windows"), syscall.SIGKILL) }},
 
-	{"the keeper of copy is killed", func(s *streamCluster) { s.replace(s.keeper("copy"), syscall.SIGKILL) }},
-	{"the keeper of rows is killed", func(s *streamCluster) { s.replace(s.keeper("rows"), syscall.SIGKILL) }},
-	{"the keeper of files is killed", func(s *streamCluster) { s.replace(s.keeper("files"), syscall.SIGKILL) }},
+	{"the driver of copy is killed", func(s *streamCluster) { s.replace(s.driver("copy"), syscall.SIGKILL) }},
+	{"the driver of rows is killed", func(s *streamCluster) { s.replace(s.driver("rows"), syscall.SIGKILL) }},
+	{"the driver of files is killed", func(s *streamCluster) { s.replace(s.driver("files"), syscall.SIGKILL) }},
 	{"an executor leaves", func(s *streamCluster) { s.replace(s.executor("copy"), syscall.SIGTERM) }},
-	{"the keeper leaves", func(s *streamCluster) { s.replace(s.keeper("copy"), syscall.SIGTERM) }},
+	{"the driver leaves", func(s *streamCluster) { s.replace(s.driver("copy"), syscall.SIGTERM) }},
 	{"an executor is frozen", func(s *streamCluster) { s.freeze(s.executor("copy"), s.awaitNewResults) }},
-	{"the keeper of copy is frozen", func(s *streamCluster) { s.freezeKeeper("copy") }},
-	{"the keeper of windows is frozen", func(s *streamCluster) { s.freezeKeeper("windows") }},
-	{"the keeper of rows is frozen", func(s *streamCluster) { s.freezeKeeper("rows") }},
-	{"the keeper of files is frozen", func(s *streamCluster) { s.freezeKeeper("files") }},
+	{"the driver of copy is frozen", func(s *streamCluster) { s.freezeDriver("copy") }},
+	{"the driver of windows is frozen", func(s *streamCluster) { s.freezeDriver("windows") }},
+	{"the driver of rows is frozen", func(s *streamCluster) { s.freezeDriver("rows") }},
+	{"the driver of files is frozen", func(s *streamCluster) { s.freezeDriver("files") }},
 	{"the leader is frozen", (*streamCluster).freezeLeader},
 	{"Kafka is killed", func(s *streamCluster) { s.restart(s.kafka) }},
 	{"Kafka is frozen", func(s *streamCluster) {
@@ -68,12 +68,12 @@ func (s *streamCluster) holder(name string, kind pb.LeaseKind, except string) (w
 	return worker
 }
 
-func (s *streamCluster) keeper(name string) string {
+func (s *streamCluster) driver(name string) string {
 	return s.holder(name, pb.LeaseKind_LEASE_KIND_PROCESS, "")
 }
 
 func (s *streamCluster) executor(name string) string {
-	return s.holder(name, pb.LeaseKind_LEASE_KIND_EXECUTE, s.keeper(name))
+	return s.holder(name, pb.LeaseKind_LEASE_KIND_EXECUTE, s.driver(name))
 }
 
 func (s *streamCluster) addWorker() {
@@ -99,9 +99,9 @@ func (s *streamCluster) freeze(worker string, meanwhile func()) {
 	meanwhile()
 }
 
-// freezeKeeper suspends a stream's keeper, and resumes it once another worker has taken over.
-func (s *streamCluster) freezeKeeper(name string) {
-	old := s.keeper(name)
+// freezeDriver suspends a stream's driver, and resumes it once another worker has taken over.
+func (s *streamCluster) freezeDriver(name string) {
+	old := s.driver(name)
 	s.freeze(old, func() {
 		s.holder(name, pb.LeaseKind_LEASE_KIND_PROCESS, old)
 		s.awaitNewResults()

@@ -173,7 +173,7 @@ func (s *streamCluster) await(what string, is func() bool) {
 	})
 }
 
-// awaitExecutors waits until each stream has had an executor on a different worker than its keeper.
+// awaitExecutors waits until each stream has had an executor on a different worker than its driver.
 func (s *streamCluster) awaitExecutors() {
 	s.Helper()
 	for name := range s.jobs {

@@ -215,7 +215,7 @@ func gainedField(w *registryWorld) {
 }
 
 // The schema gains a field while a stream runs on a cluster. A slow function sees the new field in the stream's
-// executors too. When the keeper moves to another worker, it learns the field from the checkpoint.
+// executors too. When the driver moves to another worker, it learns the field from the checkpoint.
 func growingExecutors(w *registryWorld) {
 	send := w.orders("slow")
 	must.OK(w, w.broker.AddTopics(w.Context(), "slow-out"))

@@ -64,7 +64,7 @@ func modelOfAccounts(account int, amounts []int) (results []accountResult) {
 	return append(results, r)
 }
 
-// A function's results for 100,000 keys equal a model, although its keeper and the leader are killed. No key expires
+// A function's results for 100,000 keys equal a model, although its driver and the leader are killed. No key expires
 // before its last record, and no committed call is made again.
 func TestStatesSurviveKills(t *testing.T) {
 	if !longtest.Full() || pythonFolders() == "" {
@@ -84,7 +84,7 @@ func TestStatesSurviveKills(t *testing.T) {
 		amount := r.IntN(1000)
 		amounts[account] = append(amounts[account], amount)
 		// The partitions are read in any order, so both gates are in the same one.
-		gate := map[int]string{10_000 * partitions: "keeper", 30_000 * partitions: "leader"}[n]
+		gate := map[int]string{10_000 * partitions: "driver", 30_000 * partitions: "leader"}[n]
 		value := fmt.Appendf(nil, `{"account":%d,"amount":%d,"gate":%q}`, account, amount, gate)
 		messages = append(messages, &kgo.Record{Topic: "numbers", Partition: int32(account % partitions), Value: value})
 	}
@@ -116,7 +116,7 @@ func TestStatesSurviveKills(t *testing.T) {
 		fault()
 		s.write(gate+".open", "")
 	}
-	atGate("keeper", func() { s.replace("w1", syscall.SIGKILL) })
+	atGate("driver", func() { s.replace("w1", syscall.SIGKILL) })
 	atGate("leader", func() {
 		s.coordinator.kill()
 		s.failOver()

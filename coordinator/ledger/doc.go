@@ -121,7 +121,7 @@
 //	lease_           which batch a worker gets, and how a lease ends: outcomes, expiry, preemption, speculation
 //	fail_            what follows a failure: retries, blame, bad records, crashes and lost workers
 //	worker_          workers' sessions, groups, cores, GPUs and loaded processes
-//	stream_, pool_   the leases of a stream's keeper and executors; how many workers each pool should have
+//	stream_, pool_   the leases of a stream's driver and executors; how many workers each pool should have
 //	view_            what users see: progress, explanations, history and metrics
 //	state/           the durable state, the facts that change it, and its snapshots
 //	plan/, cut/      identifiers, and checks of plans; where batches are cut, and how large they are

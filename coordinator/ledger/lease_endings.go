@@ -147,8 +147,8 @@ func (load *workerLoad) remove(lease *lease) {
 	copy(load.leases[1:], load.leases[:i])
 	load.leases[0] = nil
 	load.leases = load.leases[1:]
-	if lease.keeps() {
-		load.keepers--
+	if lease.drives() {
+		load.drivers--
 	}
 }
 

@@ -116,16 +116,16 @@ func (l *Ledger) whyNotNow(batch *batch, worker *workers.Worker) why.Reason {
 }
 
 // mayWaitAt reports whether a batch may be queued at a busy worker. This is not allowed on a worker that runs a
-// stream's keeper, because the batch would take the keeper's slot at the next checkpoint.
+// stream's driver, because the batch would take the driver's slot at the next checkpoint.
 func (l *Ledger) mayWaitAt(batch *batch, worker *workers.Worker) bool {
 	load := l.loads[worker]
-	prefetches := !load.stalled && load.keepers == 0
+	prefetches := !load.stalled && load.drivers == 0
 	return prefetches && batch.short(worker) && l.endsInTime(batch, worker, worker.Taken/worker.Slots+1)
 }
 
-// occupied reports whether a worker has a lease other than a stream's keeper.
+// occupied reports whether a worker has a lease other than a stream's driver.
 func (l *Ledger) occupied(worker *workers.Worker) bool {
-	return worker.Leases > 0 && worker.Leases > l.loads[worker].keepers
+	return worker.Leases > 0 && worker.Leases > l.loads[worker].drivers
 }
 
 // canRun returns why a worker gets no lease of a batch even with a free slot, or why.Nothing.

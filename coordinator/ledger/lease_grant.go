@@ -21,7 +21,7 @@ type workerLoad struct {
 	reservation reservation
 	awaited     awaited
 	streamSlots []streamSlots
-	keepers     int           // how many of the leases are keepers
+	drivers     int           // how many of the leases are drivers
 	idle        []idleProcess // the worker's idle processes, oldest first
 	// stalled stops the ledger from queueing leases at the worker, until the worker has a free slot again.
 	stalled bool
@@ -86,7 +86,7 @@ func (l *Ledger) feed(worker *workers.Worker) bool {
 		return false
 	}
 	l.loads[worker].awaited = awaited{}
-	if hasKeeper := l.fillStreamSlots(worker); hasKeeper {
+	if hasDriver := l.fillStreamSlots(worker); hasDriver {
 		return true
 	}
 	// whole is a batch that needs the whole worker. Other batches of the same priority go first.
@@ -324,9 +324,9 @@ func (l *Ledger) assign(batch *batch, worker *workers.Worker, fence plan.Fence, 
 	}
 	load.leases = append(load.leases, lease)
 	l.noteWarmWorker(batch.stage, worker)
-	if lease.keeps() {
-		load.keepers++
-		// The stream now has a keeper, so other workers may get its executors.
+	if lease.drives() {
+		load.drivers++
+		// The stream now has a driver, so other workers may get its executors.
 		l.newWork = true
 	}
 	l.fillSlots(worker)

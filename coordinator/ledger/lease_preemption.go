@@ -68,8 +68,8 @@ func (l *Ledger) preemptAfter(lease *lease) time.Duration {
 	if lease.batch.runsOnce() || lease.batch.wantsAll() {
 		return costlyWait * l.cfg.PreemptAfter
 	}
-	if lease.keeps() {
-		return keeperWait * l.cfg.PreemptAfter
+	if lease.drives() {
+		return driverWait * l.cfg.PreemptAfter
 	}
 	return l.cfg.PreemptAfter
 }

@@ -161,7 +161,7 @@ func (l *Ledger) Step(at plan.Time, seed uint64, e Event) Decision {
 	l.fireTimers()
 	l.handle(e)
 	l.match()
-	l.placeKeepers()
+	l.placeDrivers()
 	l.preempt()
 	l.recall()
 	l.speculate()

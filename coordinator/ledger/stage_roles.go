@@ -14,7 +14,7 @@ const (
 	rolePlan                   // plans a job that is not a stream
 	rolePlanStream             // plans a stream, which needs the stream's first records
 	roleMerge                  // merges an earlier stage's outputs before the next stage reads them
-	roleStream                 // runs a stream: one keeper at a time, from the last checkpoint, plus executors
+	roleStream                 // runs a stream: one driver at a time, from the last checkpoint, plus executors
 	rolePrepare                // any step of the commit except the last
 	rolePlace                  // the commit's last step, which moves the files into the output folder
 	roleSend                   // sends the result in epochs; can stop, and resume after its last epoch
@@ -71,8 +71,8 @@ func (stage *stage) grants(kind plan.Kind) bool {
 	return kind == stage.kind() || stage.runsSteps() && plan.SearchesBadRecord(kind)
 }
 
-// keeps reports whether the lease is a stream's keeper.
-func (lease *lease) keeps() bool { return lease.batch.stage.role == roleStream && !lease.executes() }
+// drives reports whether the lease is a stream's driver.
+func (lease *lease) drives() bool { return lease.batch.stage.role == roleStream && !lease.executes() }
 
 // executes reports whether the lease is one of a stream's executors.
 func (lease *lease) executes() bool { return lease.kind == plan.KindExecute }

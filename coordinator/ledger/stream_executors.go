@@ -11,8 +11,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// A stream's keeper reports how many slots it wants. Each additional slot runs an executor. An executor is a lease
-// that processes slices of input sent by the keeper, and ends by itself after a few seconds. It has no output, and
+// A stream's driver reports how many slots it wants. Each additional slot runs an executor. An executor is a lease
+// that processes slices of input sent by the driver, and ends by itself after a few seconds. It has no output, and
 // leaves no fact in the log. Its batch is not in any of the stage's lists, and is never retried: when an executor
 // ends, the stream simply gets a new executor.
 
@@ -30,14 +30,14 @@ type executors struct {
 	lacks  lacks    // workers whose executors have failed
 }
 
-// mostExecutors returns the maximum number of executors for a stream. It leaves one slot for the stream's keeper.
+// mostExecutors returns the maximum number of executors for a stream. It leaves one slot for the stream's driver.
 func (l *Ledger) mostExecutors(stage *stage) int {
 	return min(cmp.Or(stage.concurrency(), maxStreamSlots), maxStreamSlots, l.coresFor(stage)) - 1
 }
 
-// executorsWanted returns how many executors a stream should have. It returns 0 while the stream has no keeper.
+// executorsWanted returns how many executors a stream should have. It returns 0 while the stream has no driver.
 func (l *Ledger) executorsWanted(stage *stage) int {
-	if stage.stream.GetWantedSlots() <= 1 || stage.keeper() == nil {
+	if stage.stream.GetWantedSlots() <= 1 || stage.driver() == nil {
 		return 0
 	}
 	return min(int(stage.stream.WantedSlots)-1, l.mostExecutors(stage))
@@ -93,7 +93,7 @@ func (l *Ledger) endExecutors(stage *stage, reason string) {
 }
 
 // executorReported handles an executor's outcome. A failed executor doesn't use up any of the job's attempts. If
-// the job itself is at fault, the keeper fails too, because it runs the same steps.
+// the job itself is at fault, the driver fails too, because it runs the same steps.
 func (l *Ledger) executorReported(lease *lease, o *workpb.Outcome) {
 	how := reported
 	pause := lack{class: plan.ClassRetryable, until: lease.granted.Add(executorPause)}

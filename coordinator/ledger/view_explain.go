@@ -49,7 +49,7 @@ func (l *Ledger) view(sj *state.Job, at plan.Time) why.Job {
 		v.Stats.Remaining = l.remaining(job, v.Stats.Remaining)
 		stage := job.oldest()
 		v.Stats.Stream = stage.stream
-		if lease := stage.keeper(); lease != nil {
+		if lease := stage.driver(); lease != nil {
 			// Prefer the stage's last status, because a new lease has none at first. After a failure, show only
 			// the new attempt's status.
 			v.Stats.Status = lease.read.GetStatus()

@@ -127,7 +127,7 @@ func (l *Ledger) historyEnd(lease *lease, how ending, reason string) {
 	case how == lost || how == expired:
 		reason = "the worker died or stopped responding"
 		c.Failed(nil, reason, l.now)
-	// An executor's results have already gone to its keeper, so show it as done however it ends.
+	// An executor's results have already gone to its driver, so show it as done however it ends.
 	case lease.executes() && how != reported:
 		outcome = pb.SpanOutcome_SPAN_OUTCOME_DONE
 	case how != reported || o == nil:

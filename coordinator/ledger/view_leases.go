@@ -86,7 +86,7 @@ func (l *Ledger) Failing(id plan.JobID) *workpb.Lease {
 }
 
 // StreamLease looks up a lease by its fence, and returns the lease's job and kind. It succeeds only if the worker
-// holds the lease as a stream's keeper or executor.
+// holds the lease as a stream's driver or executor.
 func (l *Ledger) StreamLease(worker plan.WorkerID, fence plan.Fence) (job plan.JobID, kind plan.Kind, held bool) {
 	lease := l.leases[fence]
 	if lease == nil || lease.worker != l.fleet.Get(worker) || lease.batch.stage.role != roleStream {

@@ -100,8 +100,8 @@ func (l *Ledger) Streams(at plan.Time) (list []StreamFigures) {
 	return list
 }
 
-// lag returns a stream's lag, as reported by its keeper. There is no reliable report while the stream has no
-// keeper, or while its keepers keep failing. The lag is then assumed to grow with the clock.
+// lag returns a stream's lag, as reported by its driver. There is no reliable report while the stream has no
+// driver, or while its drivers keep failing. The lag is then assumed to grow with the clock.
 func (job *job) lag(at plan.Time) plan.Duration {
 	stage := job.oldest()
 	lag := stage.stream.GetLag().AsDuration()

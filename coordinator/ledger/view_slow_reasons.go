@@ -133,8 +133,8 @@ func (l *Ledger) withStage(earlier slow.Findings, stage *stage, at plan.Time) sl
 			m.Oldest.SlowRecord = lease.slowRecord
 		}
 	}
-	// Use the stream's status report only while a keeper is running. Otherwise the report is out of date.
-	if !job.Phase.Over() && stage.keeper() != nil {
+	// Use the stream's status report only while a driver is running. Otherwise the report is out of date.
+	if !job.Phase.Over() && stage.driver() != nil {
 		m.Stream = stage.stream
 	}
 	return earlier.With(stage.meter, m)

@@ -37,7 +37,7 @@ func (l *Ledger) await(stage *stage, worker *workers.Worker) {
 	if batch == nil {
 		return
 	}
-	endless := func(lease *lease) bool { return lease.gpus != 0 && lease.keeps() }
+	endless := func(lease *lease) bool { return lease.gpus != 0 && lease.drives() }
 	if lacks := l.fit(batch, worker).Kind; lacks == why.FewSlots || lacks == why.GPUsTaken && !slices.ContainsFunc(load.leases, endless) {
 		load.awaited = awaited{stage, lacks}
 	}
@@ -51,7 +51,7 @@ func (l *Ledger) lacksRoom(stage *stage, worker *workers.Worker) why.Reason {
 		return why.Reason{Kind: why.GPUsTaken, Name: stage.needs.GPUs.String()}
 	case l.loads[worker].awaited.bars(stage):
 		return why.Reason{Kind: why.Awaited}
-	// Wait for more slots only if the worker runs ordinary batches, because streams' keepers never free their
+	// Wait for more slots only if the worker runs ordinary batches, because streams' drivers never free their
 	// slots.
 	case stage.needs.CPUs > 1 && worker.Free() < stage.needs.Slots(worker.Slots) && l.occupied(worker):
 		return why.Reason{Kind: why.FewSlots}

@@ -313,7 +313,7 @@ func (l *Ledger) heartbeat(e Heartbeat) {
 	for _, p := range e.Progress {
 		if lease := l.leases[plan.FenceOf(p.Fence)]; lease != nil && lease.worker == worker {
 			l.showPrograms(lease, p.Programs)
-			// Ignore an executor's progress, because the keeper reports the progress of the whole stream.
+			// Ignore an executor's progress, because the driver reports the progress of the whole stream.
 			if lease.executes() {
 				lease.started = true
 				continue

@@ -49,7 +49,7 @@ var measurements = []measurement{
 	{"live", "the latency from producing a Kafka message to reading its result", (*bench).live},
 	{"executors", "streams of slow Python functions, Kafka to Kafka, on four workers of four slots (each row prints what is wanted)", (*bench).executors},
 	{"states", "a Python function with a state for each of 100,000 keys, and the same function without states", (*bench).states},
-	{"keeper", "the CPU time of streams of plain SQL, Kafka to Kafka, over 2,000,000 records of 100 bytes; see -older", (*bench).keeper},
+	{"driver", "the CPU time of streams of plain SQL, Kafka to Kafka, over 2,000,000 records of 100 bytes; see -older", (*bench).driver},
 	{"avro", "queries over 2,000,000 messages of Avro, against the same records in JSON (wanted: at most their time)", (*bench).avro},
 	{"standby", "the CPU use of an idle standby (wanted: under 1 % of a core)", (*bench).standby},
 }

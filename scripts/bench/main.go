@@ -51,7 +51,7 @@ func main() {
 	flag.Float64Var(&b.size, "size", 1, "scale the inputs of comparisons by this `factor`")
 	flag.StringVar(&b.folder, "folder", filepath.Join(os.TempDir(), "millrace-bench"), "the `folder` that keeps inputs between runs")
 	flag.DurationVar(&b.crowded, "crowded", 10*time.Second, "how long crowd lasts")
-	flag.StringVar(&b.older, "older", "", "an earlier millrace `binary`, with which keeper compares CPU time")
+	flag.StringVar(&b.older, "older", "", "an earlier millrace `binary`, with which driver compares CPU time")
 	flag.StringVar(&b.spark, "spark", "python3", "the `python` that has pyspark, for tpch1 and tpch10; empty to leave Spark out")
 	for name, pkg := range packages {
 		flag.Func(name, "use this `binary` instead of building "+pkg, func(path string) (err error) {

@@ -185,7 +185,7 @@ func (r *trialRun) fillFleet() error {
 	return err
 }
 
-// signalExecutor returns an event that sends a signal to a worker that runs executors but not the keeper.
+// signalExecutor returns an event that sends a signal to a worker that runs executors but not the driver.
 func signalExecutor(signal syscall.Signal) func(*trialRun) error {
 	return func(r *trialRun) error {
 		client, err := api.Dial(r.server)
@@ -197,12 +197,12 @@ func signalExecutor(signal syscall.Signal) func(*trialRun) error {
 		if err != nil {
 			return err
 		}
-		keeps := map[string]bool{}
+		drives := map[string]bool{}
 		for _, lease := range running {
-			keeps[lease.GetWorker()] = keeps[lease.GetWorker()] || lease.GetKind() != pb.LeaseKind_LEASE_KIND_EXECUTE
+			drives[lease.GetWorker()] = drives[lease.GetWorker()] || lease.GetKind() != pb.LeaseKind_LEASE_KIND_EXECUTE
 		}
-		for worker, isKeeper := range keeps {
-			if !isKeeper {
+		for worker, isDriver := range drives {
+			if !isDriver {
 				r.background.Go(func() { <-r.ctx.Done(); r.signal(worker, syscall.SIGCONT) })
 				return r.signal(worker, signal)
 			}

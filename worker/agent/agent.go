@@ -95,8 +95,8 @@ type running struct {
 	watched atomic.Pointer[context.Context]
 	stopBy  time.Time // once the attempt is cancelled, its deadline for returning; see findStuck
 
-	// executors is used if the attempt runs a stream's keeper. It passes the keeper the connections from executors
-	// on this worker. keeperOf creates the channel.
+	// executors is used if the attempt runs a stream's driver. It passes the driver the connections from executors
+	// on this worker. driverOf creates the channel.
 	executors chan io.ReadWriteCloser
 }
 

@@ -73,7 +73,7 @@ func (a *Agent) follow(job *workpb.JobContext, step *workpb.StreamStep) processo
 		},
 		Sink:   func() (sink.Sink, error) { return a.results(job) },
 		Accept: func(ctx context.Context) (io.ReadWriteCloser, error) { return a.acceptExecutor(ctx, job.GetJob()) },
-		Dial:   func(ctx context.Context) (io.ReadWriteCloser, error) { return a.dialKeeper(ctx, job.GetJob()) },
+		Dial:   func(ctx context.Context) (io.ReadWriteCloser, error) { return a.dialDriver(ctx, job.GetJob()) },
 	})
 }
 

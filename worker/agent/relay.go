@@ -17,20 +17,20 @@ import (
 )
 
 const (
-	// keeperPause is the pause between two checks for whether a stream's keeper has a lease on this worker.
-	keeperPause = 10 * time.Millisecond
+	// driverPause is the pause between two checks for whether a stream's driver has a lease on this worker.
+	driverPause = 10 * time.Millisecond
 	// relayPause is the pause before a failed call to the coordinator's relay is repeated.
 	relayPause = 200 * time.Millisecond
 )
 
-// acceptExecutor waits for the next executor to connect to a stream's keeper on this worker. It fails only when
-// ctx ends. It accepts no executor while the keeper has no lease, because the stream may have moved to another
+// acceptExecutor waits for the next executor to connect to a stream's driver on this worker. It fails only when
+// ctx ends. It accepts no executor while the driver has no lease, because the stream may have moved to another
 // worker.
 func (a *Agent) acceptExecutor(ctx context.Context, job uint64) (io.ReadWriteCloser, error) {
 	for ctx.Err() == nil {
-		if keeper := a.keeperOf(job); keeper == nil {
-			pause(ctx, keeperPause)
-		} else if conn := a.acceptDuring(ctx, keeper); conn != nil {
+		if driver := a.driverOf(job); driver == nil {
+			pause(ctx, driverPause)
+		} else if conn := a.acceptDuring(ctx, driver); conn != nil {
 			return conn, nil
 		}
 	}
@@ -38,39 +38,39 @@ func (a *Agent) acceptExecutor(ctx context.Context, job uint64) (io.ReadWriteClo
 }
 
 // acceptDuring waits for an executor on this or another worker. It returns nil when the lease or ctx ends.
-func (a *Agent) acceptDuring(ctx context.Context, keeper *running) (conn io.ReadWriteCloser) {
+func (a *Agent) acceptDuring(ctx context.Context, driver *running) (conn io.ReadWriteCloser) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	relayed := make(chan io.ReadWriteCloser)
 	go func() {
 		for a.access != nil && ctx.Err() == nil {
-			if conn, _ := a.callRelay(ctx, a.runner.Proof(keeper.lease)); conn != nil {
+			if conn, _ := a.callRelay(ctx, a.runner.Proof(driver.lease)); conn != nil {
 				offer(ctx, conn, relayed, nil)
 				return
 			}
 		}
 	}()
 	select {
-	case conn = <-keeper.executors:
+	case conn = <-driver.executors:
 	case conn = <-relayed:
-	case <-keeper.ctx.Done():
+	case <-driver.ctx.Done():
 	case <-ctx.Done():
 	}
 	return conn
 }
 
-// dialKeeper connects an executor to its stream's keeper. It retries until the attempt's context ends, or the link to
+// dialDriver connects an executor to its stream's driver. It retries until the attempt's context ends, or the link to
 // the coordinator is given up.
-func (a *Agent) dialKeeper(ctx context.Context, job uint64) (io.ReadWriteCloser, error) {
+func (a *Agent) dialDriver(ctx context.Context, job uint64) (io.ReadWriteCloser, error) {
 	for ctx.Err() == nil {
-		switch keeper := a.keeperOf(job); {
-		case keeper != nil:
-			if near, far := net.Pipe(); offer(ctx, far, keeper.executors, keeper.ctx.Done()) {
+		switch driver := a.driverOf(job); {
+		case driver != nil:
+			if near, far := net.Pipe(); offer(ctx, far, driver.executors, driver.ctx.Done()) {
 				return near, nil
 			}
-		// The coordinator is in this process, so the keeper can only run on this worker. Wait for it.
+		// The coordinator is in this process, so the driver can only run on this worker. Wait for it.
 		case a.access == nil:
-			pause(ctx, keeperPause)
+			pause(ctx, driverPause)
 		default:
 			if conn, err := a.callRelay(ctx, remote.LeaseOf(ctx)); err == nil || errors.Is(err, remote.ErrLink) {
 				return conn, err
@@ -80,13 +80,13 @@ func (a *Agent) dialKeeper(ctx context.Context, job uint64) (io.ReadWriteCloser,
 	return nil, context.Cause(ctx)
 }
 
-// keeperOf returns the attempt that runs a job's keeper on this worker, or nil.
-func (a *Agent) keeperOf(job uint64) *running {
+// driverOf returns the attempt that runs a job's driver on this worker, or nil.
+func (a *Agent) driverOf(job uint64) *running {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	for _, r := range a.running {
-		keeps := r.lease.GetRange().GetJob() == job && r.lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS
-		if keeps && r.ctx.Err() == nil {
+		drives := r.lease.GetRange().GetJob() == job && r.lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS
+		if drives && r.ctx.Err() == nil {
 			if r.executors == nil {
 				r.executors = make(chan io.ReadWriteCloser)
 			}
@@ -96,7 +96,7 @@ func (a *Agent) keeperOf(job uint64) *running {
 	return nil
 }
 
-// callRelay waits until the coordinator connects a keeper with an executor. After a failure it pauses, and returns
+// callRelay waits until the coordinator connects a driver with an executor. After a failure it pauses, and returns
 // the error. The call uses the data connection, so it doesn't delay heartbeats.
 func (a *Agent) callRelay(ctx context.Context, lease *workpb.LeaseProof) (conn io.ReadWriteCloser, err error) {
 	err = a.access.data.Retry(ctx, func(coordinator grpc.ClientConnInterface) (err error) {
@@ -109,17 +109,17 @@ func (a *Agent) callRelay(ctx context.Context, lease *workpb.LeaseProof) (conn i
 		if api.CodeOf(err) == api.Full {
 			log = a.log.Warn
 		}
-		log("a stream's keeper and executor could not be connected", "job", lease.GetRange().GetJob(), "error", err)
+		log("a stream's driver and executor could not be connected", "job", lease.GetRange().GetJob(), "error", err)
 		pause(ctx, relayPause)
 	}
 	return conn, err
 }
 
-// offer hands a connection to a keeper, and reports whether the keeper took it. If the channel gone is closed or
+// offer hands a connection to a driver, and reports whether the driver took it. If the channel gone is closed or
 // ctx ends first, offer closes the connection.
-func offer(ctx context.Context, conn io.ReadWriteCloser, keeper chan<- io.ReadWriteCloser, gone <-chan struct{}) bool {
+func offer(ctx context.Context, conn io.ReadWriteCloser, driver chan<- io.ReadWriteCloser, gone <-chan struct{}) bool {
 	select {
-	case keeper <- conn:
+	case driver <- conn:
 		return true
 	case <-gone:
 	case <-ctx.Done():

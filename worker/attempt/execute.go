@@ -9,7 +9,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// execute runs a stream's step as an executor. It sends its results, counts and bad records to the keeper, so the
+// execute runs a stream's step as an executor. It sends its results, counts and bad records to the driver, so the
 // outcome contains none of these.
 func (r *Runner) execute(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.Files, live *Live) error {
 	if steps := job.GetStage().GetSteps(); len(steps) != 1 || steps[0].GetStream() == nil {

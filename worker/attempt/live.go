@@ -138,15 +138,15 @@ func (l *Live) setStream(status *pb.StreamStatus) {
 	}
 }
 
-// keeperStuck is how long a stream's keeper may go without updating its status. After that, the keeper counts as
+// driverStuck is how long a stream's driver may go without updating its status. After that, the driver counts as
 // blocked, for example by a sink that hangs.
-const keeperStuck = 5 * time.Second
+const driverStuck = 5 * time.Second
 
-// streamStatus returns the keeper's last status, or nil. If the keeper is blocked, the time for which it has been
+// streamStatus returns the driver's last status, or nil. If the driver is blocked, the time for which it has been
 // blocked is added to the lag.
 func (l *Live) streamStatus() *pb.StreamStatus {
 	age := time.Since(l.streamAt)
-	if l.stream == nil || age < keeperStuck {
+	if l.stream == nil || age < driverStuck {
 		return l.stream
 	}
 	status := proto.CloneOf(l.stream)

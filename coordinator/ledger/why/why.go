@@ -60,7 +60,7 @@ const (
 	FewSlots       // the worker has fewer free slots than the stage needs cores
 	Awaited        // the worker keeps its slots or GPUs free for another job
 	NotLoaded      // the worker has not loaded the stage's function, but other workers have
-	Streaming      // all of the worker's slots are taken by the keepers of streams
+	Streaming      // all of the worker's slots are taken by the drivers of streams
 	Busy           // the worker has no free slot
 	Kinds
 )

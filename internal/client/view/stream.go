@@ -9,14 +9,14 @@ import (
 var streamLimits = map[pb.StreamLimit]string{
 	pb.StreamLimit_STREAM_LIMIT_SOURCE: "the source",
 	pb.StreamLimit_STREAM_LIMIT_STEPS:  "the steps (programs and functions)",
-	pb.StreamLimit_STREAM_LIMIT_KEEPER: "the keeper (the one slot for SQL and state)",
+	pb.StreamLimit_STREAM_LIMIT_DRIVER: "the driver (the one slot for SQL and state)",
 	pb.StreamLimit_STREAM_LIMIT_SINK:   "the sink",
 }
 
 // StreamLimit names the bottleneck of a running stream, and says how many slots the stream has. It returns "" if
 // the bottleneck is unknown.
 //
-// The keeper measures the limit, the lag and the wanted slots separately, and keeps wanting slots for a while after
+// The driver measures the limit, the lag and the wanted slots separately, and keeps wanting slots for a while after
 // a backlog. So the text has each remark only if the other figures agree with it.
 func StreamLimit(stats *pb.JobStats) string {
 	s := stats.GetStream()

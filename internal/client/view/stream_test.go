@@ -30,7 +30,7 @@ func TestTheLimitAgreesWithItsRemarks(t *testing.T) {
 	}{
 		{pb.StreamLimit_STREAM_LIMIT_SOURCE, time.Second, "the source (the stream keeps up); it has 8 slots"},
 		{pb.StreamLimit_STREAM_LIMIT_SOURCE, time.Minute, "the source; it has 8 slots"},
-		{pb.StreamLimit_STREAM_LIMIT_KEEPER, time.Minute, "the keeper (the one slot for SQL and state); it has 8 slots"},
+		{pb.StreamLimit_STREAM_LIMIT_DRIVER, time.Minute, "the driver (the one slot for SQL and state); it has 8 slots"},
 		{pb.StreamLimit_STREAM_LIMIT_STEPS, time.Minute, "the steps (programs and functions); it has 8 slots and wants 16"},
 	} {
 		s := &pb.StreamStatus{Limit: c.limit, Lag: durationpb.New(c.lag), Target: durationpb.New(time.Second), Executors: 8, WantedSlots: 16}

@@ -15,7 +15,7 @@ import (
 // linger is how long a closed connection may take to deliver its last bytes.
 const linger = 10 * time.Second
 
-// Connect returns a relayed connection between a stream's keeper and one of its executors. The lease says which of
+// Connect returns a relayed connection between a stream's driver and one of its executors. The lease says which of
 // the two the caller is, and Connect waits for the other side. The context limits only that wait. Closing the
 // connection unblocks its Read and Write, and the other side still gets the bytes that were written.
 func Connect(ctx context.Context, coordinator grpc.ClientConnInterface, lease *workpb.LeaseProof) (io.ReadWriteCloser, error) {

@@ -62,7 +62,7 @@ func inWorld(t *testing.T, test func(*world)) {
 	})
 }
 
-const keeps, executes = pb.LeaseKind_LEASE_KIND_PROCESS, pb.LeaseKind_LEASE_KIND_EXECUTE
+const drives, executes = pb.LeaseKind_LEASE_KIND_PROCESS, pb.LeaseKind_LEASE_KIND_EXECUTE
 
 // call calls Connect in the background, with a timeout of one minute. The returned channel gets the connection, or
 // nil if Connect fails.
@@ -81,8 +81,8 @@ func (w *world) call(worker string, kind pb.LeaseKind, job uint64) <-chan io.Rea
 	return connected
 }
 
-func (w *world) pair(keepersWorker string) (keeper, executor io.ReadWriteCloser) {
-	k, e := w.call(keepersWorker, keeps, 1), w.call("other", executes, 1)
+func (w *world) pair(driversWorker string) (driver, executor io.ReadWriteCloser) {
+	k, e := w.call(driversWorker, drives, 1), w.call("other", executes, 1)
 	return <-k, <-e
 }
 
@@ -109,9 +109,9 @@ func TestBytesGoBothWays(t *testing.T) {
 	})
 }
 
-func TestOnlyAKeeperAndItsExecutorArePaired(t *testing.T) {
+func TestOnlyADriverAndItsExecutorArePaired(t *testing.T) {
 	inWorld(t, func(w *world) {
-		for i, call := range []<-chan io.ReadWriteCloser{w.call("a", executes, 1), w.call("b", executes, 1), w.call("c", keeps, 2), w.call("c", keeps, 2)} {
+		for i, call := range []<-chan io.ReadWriteCloser{w.call("a", executes, 1), w.call("b", executes, 1), w.call("c", drives, 2), w.call("c", drives, 2)} {
 			if <-call != nil {
 				w.Errorf("call %d got a partner", i)
 			}
@@ -121,25 +121,25 @@ func TestOnlyAKeeperAndItsExecutorArePaired(t *testing.T) {
 	})
 }
 
-func TestExecutorsFollowAKeeperThatMoves(t *testing.T) {
+func TestExecutorsFollowADriverThatMoves(t *testing.T) {
 	inWorld(t, func(w *world) {
 		_, executor := w.pair("frozen")
-		waiting := w.call("frozen", keeps, 1)
+		waiting := w.call("frozen", drives, 1)
 		w.delivers(w.pair("w2"))
 		if _, err := io.ReadAll(executor); err == nil || <-waiting != nil {
-			w.Error("the old keeper still has an executor")
+			w.Error("the old driver still has an executor")
 		}
 	})
 }
 
 func TestAFrozenPartnerHoldsUpOnlyItsOwnWriter(t *testing.T) {
 	inWorld(t, func(w *world) {
-		keeper, _ := w.pair("w1")
+		driver, _ := w.pair("w1")
 		ended := make(chan error)
-		go func() { _, err := keeper.Write(make([]byte, 1<<20)); ended <- err }()
-		go func() { _, err := keeper.Read(make([]byte, 1)); ended <- err }()
+		go func() { _, err := driver.Write(make([]byte, 1<<20)); ended <- err }()
+		go func() { _, err := driver.Read(make([]byte, 1)); ended <- err }()
 		w.delivers(w.pair("w1"))
-		keeper.Close()
+		driver.Close()
 		for range 2 {
 			if err := <-ended; !errors.Is(err, io.ErrClosedPipe) {
 				w.Errorf("got %v from a closed connection", err)
@@ -155,9 +155,9 @@ func TestALargeMessageEndsTheConnection(t *testing.T) {
 			w.Fatal(err)
 		}
 		stream.Send(&workpb.RelayRequest{Proof: &workpb.LeaseProof{Kind: executes, Range: &pb.Range{Job: 1}}})
-		keeper := <-w.call("w1", keeps, 1)
+		driver := <-w.call("w1", drives, 1)
 		stream.Send(&workpb.RelayRequest{Data: make([]byte, maxData+1)})
-		if got, err := io.ReadAll(keeper); err == nil || len(got) > 0 {
+		if got, err := io.ReadAll(driver); err == nil || len(got) > 0 {
 			w.Errorf("got %d bytes and %v", len(got), err)
 		}
 	})

@@ -1,4 +1,4 @@
-// Package relay is the client and the server of RelayService, which connects a stream's keeper with its
+// Package relay is the client and the server of RelayService, which connects a stream's driver with its
 // executors on other workers. The server pairs calls and copies bytes. It doesn't read the bytes, and the
 // coordinator decides which calls to accept.
 package relay
@@ -23,11 +23,11 @@ const maxData = 32 << 10
 const CallBytes = 4 * maxData
 
 var (
-	errReplaced = rpc.Errorf(api.Unavailable, "the stream has another keeper")
+	errReplaced = rpc.Errorf(api.Unavailable, "the stream has another driver")
 	errLost     = rpc.Errorf(api.Unavailable, "the other worker is gone")
 )
 
-// Pairs pairs the calls of keepers and executors. The zero value is ready, and safe for concurrent use.
+// Pairs pairs the calls of drivers and executors. The zero value is ready, and safe for concurrent use.
 type Pairs struct {
 	mu   sync.Mutex
 	jobs map[uint64]*job // the jobs that have calls
@@ -36,16 +36,16 @@ type Pairs struct {
 // job has the calls of one job. Pairs.mu guards it.
 type job struct {
 	calls     map[*call]bool
-	accepting *call      // the keeper's call that waits for an executor; may be nil
+	accepting *call      // the driver's call that waits for an executor; may be nil
 	executors chan *call // unbuffered, so it never holds a call that has ended
 }
 
 // call is one end of a connection.
 type call struct {
-	keeper  string // the worker's name if the caller is a keeper; empty for an executor
+	driver  string // the worker's name if the caller is a driver; empty for an executor
 	ctx     context.Context
 	end     context.CancelCauseFunc
-	partner chan *call  // on an executor's call, receives the keeper's call when the two are paired
+	partner chan *call  // on an executor's call, receives the driver's call when the two are paired
 	data    chan []byte // the data that this call's worker sends; closed after its last message
 }
 
@@ -56,7 +56,7 @@ func (p *Pairs) Serve(ctx context.Context, proof *workpb.LeaseProof, stream work
 	c.ctx, c.end = context.WithCancelCause(ctx)
 	defer c.end(nil)
 	if proof.GetKind() != pb.LeaseKind_LEASE_KIND_EXECUTE {
-		c.keeper = proof.GetWorker()
+		c.driver = proof.GetWorker()
 	}
 	number := proof.GetRange().GetJob()
 	j := p.add(number, c)
@@ -79,8 +79,8 @@ func (p *Pairs) Serve(ctx context.Context, proof *workpb.LeaseProof, stream work
 	}
 }
 
-// add registers a call. A new call from a keeper replaces any keeper's call that still waits for an executor. If
-// the keeper has moved to another worker, add also ends the old keeper's connections, so that the executors
+// add registers a call. A new call from a driver replaces any driver's call that still waits for an executor. If
+// the driver has moved to another worker, add also ends the old driver's connections, so that the executors
 // reconnect.
 func (p *Pairs) add(number uint64, c *call) *job {
 	p.mu.Lock()
@@ -93,9 +93,9 @@ func (p *Pairs) add(number uint64, c *call) *job {
 		j = &job{calls: map[*call]bool{}, executors: make(chan *call)}
 		p.jobs[number] = j
 	}
-	if c.keeper != "" {
+	if c.driver != "" {
 		for other := range j.calls {
-			if moved := other.keeper != "" && other.keeper != c.keeper; moved || other == j.accepting {
+			if moved := other.driver != "" && other.driver != c.driver; moved || other == j.accepting {
 				other.end(errReplaced)
 			}
 		}
@@ -117,7 +117,7 @@ func (p *Pairs) remove(number uint64, c *call) {
 
 // pair waits for a call's partner. It returns nil if the call ends first.
 func (p *Pairs) pair(j *job, c *call) *call {
-	if c.keeper == "" {
+	if c.driver == "" {
 		select {
 		case j.executors <- c:
 			return <-c.partner

@@ -10,7 +10,7 @@ import (
 )
 
 // cut returns the rule for cutting the source into batches, according to the job's batching options. A stream's
-// keeper applies these options itself, so the stream's plan doesn't depend on them.
+// driver applies these options itself, so the stream's plan doesn't depend on them.
 func (p *planner) cut() *workpb.Cut {
 	if p.spec.GetFollow() != nil {
 		return &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_LATE}

@@ -14,14 +14,14 @@ import (
 )
 
 // In a stream, a DISTINCT splits the steps of the first stage into two groups. The steps before the DISTINCT
-// compute each row's key and time, and run on any slot. The keeper then drops the duplicate rows, and runs the
+// compute each row's key and time, and run on any slot. The driver then drops the duplicate rows, and runs the
 // remaining steps. It drops late rows first, so that it can forget the keys of closed windows.
 
 // deduplicated is a builder's state for a stream's DISTINCT.
 type deduplicated struct {
 	*derive.Distinct
 	keyed  int // the number of steps that produce the rows with their keys
-	before int // how many steps run before the keeper drops rows
+	before int // how many steps run before the driver drops rows
 }
 
 // keyColumns returns the two columns that hold a row's DISTINCT key and the row's window.
@@ -94,7 +94,7 @@ func (b *builder) addGroupTime(w *derive.Window) {
 	b.flow.columns = columns
 }
 
-// divideAtDistinct assigns the steps after the stream's DISTINCT to the keeper.
+// divideAtDistinct assigns the steps after the stream's DISTINCT to the driver.
 func (b *builder) divideAtDistinct(stage *workpb.StagePlan, step *workpb.StreamStep) {
 	if b.distinct == nil {
 		return

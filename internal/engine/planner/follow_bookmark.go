@@ -16,7 +16,7 @@ import (
 )
 
 // A stream may be continued by a series of jobs. Each of these jobs makes one commit to the bookmark, without any
-// rows. The job's keeper then amends that commit as it runs.
+// rows. The job's driver then amends that commit as it runs.
 
 // streamHasBookmark reports whether the job is a stream that a later job can continue.
 func (p *planner) streamHasBookmark() bool {

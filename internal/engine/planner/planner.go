@@ -214,7 +214,7 @@ func (p *planner) runOnce(ctx context.Context) (*workpb.Plan, error) {
 	p.warnOfGoneFiles(ctx, err) // do this before planNothing, whose commit deletes the list of known files
 	if errors.Is(err, errNothingNew) {
 		err = p.planNothing(ctx)
-	} else if err == nil && p.increment != nil && p.bookmark.Head != nil { // only for an incremental job, since a stream's keeper adds these notes
+	} else if err == nil && p.increment != nil && p.bookmark.Head != nil { // only for an incremental job, since a stream's driver adds these notes
 		p.plan.Notes = note.Add(p.plan.Notes, advice.ForContinued(p.spec)...)
 	}
 	if err != nil {

@@ -271,7 +271,7 @@ func (b *builder) addPython(ctx context.Context, s *pb.Stage) error {
 		isForClient := b.next == nil && jobspec.GoesToClient(b.spec.GetSink())
 		step.KeepsEmptyColumns = out.raw && isForClient && b.spec.GetFollow() == nil
 	}
-	// The keeper passes only records from a function with state to later steps.
+	// The driver passes only records from a function with state to later steps.
 	needsRecords := writesTables || hasState && b.next != nil
 	asText := !needsRecords && b.nextReadsJSON()
 	if out.raw && asText {

@@ -12,7 +12,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// A function with `state_by` needs all records of a key, in their order, in one place. In a stream that is the keeper,
+// A function with `state_by` needs all records of a key, in their order, in one place. In a stream that is the driver,
 // and otherwise a stage with a single batch.
 
 // prepareState brings all records to one place, if a function has state.
@@ -41,7 +41,7 @@ func (b *builder) checkOnlyState() error {
 	return nil
 }
 
-// divideAtState assigns a stream's function with state, and the steps after it, to the keeper.
+// divideAtState assigns a stream's function with state, and the steps after it, to the driver.
 func divideAtState(stage *workpb.StagePlan, step *workpb.StreamStep) {
 	at := slices.IndexFunc(step.GetRows(), func(s *workpb.Step) bool { return jobspec.HasState(s.GetPython().GetOptions()) })
 	if at >= 0 {

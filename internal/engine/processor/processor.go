@@ -335,7 +335,7 @@ type Attempt struct {
 	// afterwards. It may be nil.
 	FinishOutput func() error
 	// Executes means that this attempt is an executor of a stream: it processes slices of input for the stream's
-	// keeper.
+	// driver.
 	Executes bool
 	// StartOnly tells a Python function or a warm program to start its process, and to make no call.
 	StartOnly bool

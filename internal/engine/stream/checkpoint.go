@@ -85,9 +85,9 @@ type progress struct {
 	Sink json.RawMessage `json:",omitempty"`
 }
 
-// adopt makes the keeper continue after the sink's last mark, which is given in data. The results up to the mark
-// are already written, so the keeper must bring its state up to the mark without writing them again.
-func (k *keeper) adopt(ctx context.Context, data []byte) error {
+// adopt makes the driver continue after the sink's last mark, which is given in data. The results up to the mark
+// are already written, so the driver must bring its state up to the mark without writing them again.
+func (k *driver) adopt(ctx context.Context, data []byte) error {
 	if len(data) == 0 {
 		// The sink has no mark, so continue from the progress in the replaced job's checkpoint.
 		if k.replacedProgress != nil {
@@ -126,7 +126,7 @@ type checkpoint struct {
 }
 
 // readCheckpoint decodes only a checkpoint's progress, and leaves the rest unread. The rest isn't needed if the
-// keeper of the previous lease is reused, because that keeper already has the state.
+// driver of the previous lease is reused, because that driver already has the state.
 func readCheckpoint(from io.Reader) (*checkpoint, error) {
 	c := &checkpoint{head: &progress{}, rest: bufio.NewReader(from)}
 	line, err := c.rest.ReadBytes('\n')
@@ -140,7 +140,7 @@ func readCheckpoint(from io.Reader) (*checkpoint, error) {
 }
 
 // load restores a checkpoint, which may be nil.
-func (k *keeper) load(ctx context.Context, from *checkpoint) error {
+func (k *driver) load(ctx context.Context, from *checkpoint) error {
 	if from == nil {
 		return nil
 	}
@@ -203,7 +203,7 @@ func (k *keeper) load(ctx context.Context, from *checkpoint) error {
 const forgetAfter = 24 * time.Hour
 
 // forgetDeleted drops the positions of files that have been gone for forgetAfter.
-func (k *keeper) forgetDeleted(now time.Time) {
+func (k *driver) forgetDeleted(now time.Time) {
 	deleted, known := k.buffer.Deleted(k.Positions)
 	if !known || k.catchUpTo != nil {
 		return
@@ -221,7 +221,7 @@ func (k *keeper) forgetDeleted(now time.Time) {
 	k.missing = missing
 }
 
-// After a crash, a new keeper repeats all work since the last checkpoint. To limit the repeated work, a lease may
+// After a crash, a new driver repeats all work since the last checkpoint. To limit the repeated work, a lease may
 // end as early as shortLease. It does so if its steps have worked for at least muchWork, and if writing a
 // checkpoint is cheap.
 const (
@@ -235,7 +235,7 @@ const (
 
 // savesCheaply reports whether writing a checkpoint is cheap. That is the case if the state is small, and if the
 // checkpoint would not force the sink to write a result file.
-func (k *keeper) savesCheaply() bool {
+func (k *driver) savesCheaply() bool {
 	if k.kept == nil || k.gathers() {
 		return false
 	}
@@ -255,7 +255,7 @@ func (l *lease) worthSaving(now time.Time) bool {
 // forgetEnds trims k.ends, the history of when windows were closed, to the entries that a replay may still need. A
 // replay may start from the previous checkpoint. If leases are short, it may start from an even earlier
 // checkpoint, because a replacement job takes time to prepare.
-func (k *keeper) forgetEnds(now time.Time) {
+func (k *driver) forgetEnds(now time.Time) {
 	if now.Sub(k.savedAt) >= k.every {
 		k.ends = endsAfter(k.ends, k.saved)
 		k.since = k.saved
@@ -265,7 +265,7 @@ func (k *keeper) forgetEnds(now time.Time) {
 }
 
 // save writes a checkpoint for the next lease.
-func (k *keeper) save(ctx context.Context, to io.Writer) error {
+func (k *driver) save(ctx context.Context, to io.Writer) error {
 	write, err := k.beginSave(ctx, to)
 	if err != nil {
 		return err
@@ -274,7 +274,7 @@ func (k *keeper) save(ctx context.Context, to io.Writer) error {
 }
 
 // beginSave writes a checkpoint's progress and tables. It returns a function that writes the state.
-func (k *keeper) beginSave(ctx context.Context, to io.Writer) (frozen, error) {
+func (k *driver) beginSave(ctx context.Context, to io.Writer) (frozen, error) {
 	err := k.flush(ctx)
 	if err == nil {
 		err = k.saveChanges(ctx)

@@ -123,9 +123,9 @@ func (s *step) startOf(ctx context.Context, a *processor.Attempt, in processor.I
 	return open, nil
 }
 
-// checkBookmark fails if a later job has continued the stream from its bookmark. Without this check, a new keeper
+// checkBookmark fails if a later job has continued the stream from its bookmark. Without this check, a new driver
 // of the old job would take the sink away from the later job.
-func (k *keeper) checkBookmark(ctx context.Context) (err error) {
+func (k *driver) checkBookmark(ctx context.Context) (err error) {
 	if k.draft != nil {
 		_, err = bookmark.Continue(ctx, k.store, k.draft)
 	}
@@ -133,7 +133,7 @@ func (k *keeper) checkBookmark(ctx context.Context) (err error) {
 }
 
 // publish copies a checkpoint and the plan into the bookmark.
-func (k *keeper) publish(ctx context.Context, checkpoint io.Reader) error {
+func (k *driver) publish(ctx context.Context, checkpoint io.Reader) error {
 	of := k.job.GetPlan()
 	plan, err := proto.Marshal(&workpb.Plan{Format: of.GetFormat(), Columns: of.GetColumns(), FileEncoding: of.GetFileEncoding()})
 	if err != nil {

@@ -18,29 +18,29 @@ import (
 )
 
 // A replay can't rebuild the states of a function. The function may be random or edited, and a second reading mixes
-// the partitions in another order. So the keeper stores the changes of the states instead.
+// the partitions in another order. So the driver stores the changes of the states instead.
 //
 //  1. Before each commit and each checkpoint, it writes the keys that have changed as a new object in the bookmark's
 //     folder. The object's first line names the previous object.
 //  2. The mark and the checkpoint name the latest object. A checkpoint also has all states.
-//  3. A new keeper loads the checkpoint. If the sink's mark is ahead, the keeper follows the objects from the mark back
+//  3. A new driver loads the checkpoint. If the sink's mark is ahead, the driver follows the objects from the mark back
 //     to the checkpoint, applies them in their order, and continues at the mark.
 //  4. When the bookmark gets a checkpoint, the objects before an earlier checkpoint are deleted. The later ones remain
 //     for a job that is preparing to replace this one.
 //
-// The invariant: a new keeper has exactly the states that the last committed call has left. A keeper that dies or is
+// The invariant: a new driver has exactly the states that the last committed call has left. A driver that dies or is
 // fenced before its commit leaves an object that no mark names. TestStatesMatchTheResults, TestStatesSurviveKills.
 //
 // A sink without marks needs no objects. Its stream continues from the checkpoint, and repeats the later results.
 
-// logsChanges reports whether the keeper stores the changes of its function's states.
-func (k *keeper) logsChanges() bool {
+// logsChanges reports whether the driver stores the changes of its function's states.
+func (k *driver) logsChanges() bool {
 	_, keepsMarks := k.sink.(sink.Marked)
 	return k.perKey != nil && k.draft != nil && keepsMarks
 }
 
 // saveChanges stores the changed keys (step 1).
-func (k *keeper) saveChanges(ctx context.Context) error {
+func (k *driver) saveChanges(ctx context.Context) error {
 	if !k.logsChanges() || !k.perKey.states.Changed() {
 		return nil
 	}
@@ -56,7 +56,7 @@ func (k *keeper) saveChanges(ctx context.Context) error {
 }
 
 // applyChanges brings the states from the checkpoint up to a later mark (step 3).
-func (k *keeper) applyChanges(ctx context.Context, m *mark) error {
+func (k *driver) applyChanges(ctx context.Context, m *mark) error {
 	// Standard output knows its last mark as long as this process lives. It gets no result twice in one run.
 	if !k.logsChanges() {
 		return processor.Fatal("the stream has failed after results whose states are not saved: run it again, " +
@@ -84,7 +84,7 @@ func (k *keeper) applyChanges(ctx context.Context, m *mark) error {
 }
 
 // readChanges gives the changes in an object to the function read, and returns the previous object.
-func (k *keeper) readChanges(ctx context.Context, of bookmark.Changes, read func(*bufio.Reader) error) (bookmark.Changes, error) {
+func (k *driver) readChanges(ctx context.Context, of bookmark.Changes, read func(*bufio.Reader) error) (bookmark.Changes, error) {
 	var previous bookmark.Changes
 	file, err := of.Open(ctx, k.store)
 	if err != nil {
@@ -102,7 +102,7 @@ func (k *keeper) readChanges(ctx context.Context, of bookmark.Changes, read func
 }
 
 // loadStates applies saved states or changes.
-func (k *keeper) loadStates(from *bufio.Reader) error {
+func (k *driver) loadStates(from *bufio.Reader) error {
 	err := k.perKey.states.Load(from)
 	if errors.Is(err, keystate.ErrTooLarge) {
 		return processor.Fatal("%v", err)
@@ -111,7 +111,7 @@ func (k *keeper) loadStates(from *bufio.Reader) error {
 }
 
 // deleteChanges deletes the objects up to an epoch (step 4).
-func (k *keeper) deleteChanges(ctx context.Context, upToEpoch uint64) {
+func (k *driver) deleteChanges(ctx context.Context, upToEpoch uint64) {
 	if k.logsChanges() {
 		bookmark.DeleteChanges(ctx, k.store, k.draft.GetMarker().GetId(), upToEpoch)
 	}

@@ -14,7 +14,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 )
 
-// end records the input positions at which windows were closed. A keeper that resumes from an earlier checkpoint
+// end records the input positions at which windows were closed. A driver that resumes from an earlier checkpoint
 // closes the windows at the same positions, so that the same records count as late.
 type end struct {
 	Epoch uint64
@@ -38,7 +38,7 @@ type mark struct {
 }
 
 // marked encodes the mark for the next commit.
-func (k *keeper) marked() ([]byte, error) {
+func (k *driver) marked() ([]byte, error) {
 	m := mark{progress: k.progress, By: k.job.GetJobId(), Ends: k.ends, After: k.since, Pending: k.kept != nil && k.kept.pending}
 	m.Name = ""
 	m.Clock = nil

@@ -18,12 +18,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-func bareKeeper() *keeper {
-	return newKeeper(&workpb.StreamStep{}, &workpb.JobContext{Spec: &pb.JobSpec{Follow: &pb.Follow{}}, Plan: &workpb.Plan{Format: pb.Format_FORMAT_LINES}})
+func bareDriver() *driver {
+	return newDriver(&workpb.StreamStep{}, &workpb.JobContext{Spec: &pb.JobSpec{Follow: &pb.Follow{}}, Plan: &workpb.Plan{Format: pb.Format_FORMAT_LINES}})
 }
 
 func TestMarksDoNotGrowWithIdleFiles(t *testing.T) {
-	k := bareKeeper()
+	k := bareDriver()
 	var before []byte
 	// When the positions of 6,000 files change, the changes don't fit into a mark's head.
 	for _, moved := range []int{8000, 1, 2, 6000, 1} {
@@ -50,7 +50,7 @@ func TestMarksDoNotGrowWithIdleFiles(t *testing.T) {
 // A corrupt mark must not be accepted, because the stream would then lose or repeat records.
 func TestAChangedByteNeverChangesAMark(t *testing.T) {
 	for _, files := range []int{1, 400} { // with 400 files, the mark is large enough to have a base
-		k := bareKeeper()
+		k := bareDriver()
 		for file := range files {
 			k.Positions[fmt.Sprintf("%040d", file)] = 1234
 		}
@@ -70,7 +70,7 @@ func TestAChangedByteNeverChangesAMark(t *testing.T) {
 
 func TestDeletedFilesAreForgotten(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		folder, k := t.TempDir(), bareKeeper()
+		folder, k := t.TempDir(), bareDriver()
 		if err := os.WriteFile(filepath.Join(folder, "log"), []byte("line\n"), 0o644); err != nil {
 			t.Fatal(err)
 		}

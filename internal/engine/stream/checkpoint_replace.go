@@ -21,7 +21,7 @@ import (
 // next lease takes over the sink, and catches up with the results that the old job has written meanwhile.
 
 // prepares reports whether this job is preparing to replace another job that is still running.
-func (k *keeper) prepares() bool { return k.first && k.job.GetWriter() != "" }
+func (k *driver) prepares() bool { return k.first && k.job.GetWriter() != "" }
 
 // stateDigest returns a digest of the steps that build a plan's state. Plans with equal digests build the same
 // state, so one can continue with the other's state.
@@ -43,7 +43,7 @@ func stateDigest(plan *workpb.StreamStep) string {
 
 // specDigest returns a digest that identifies the job's definition. Two runs of the same job have the same digest,
 // even if their input samples or their paths differ.
-func (k *keeper) specDigest() string {
+func (k *driver) specDigest() string {
 	if k.draft != nil {
 		return bookmarkedDigest(k.plan, k.draft)
 	}
@@ -98,9 +98,9 @@ func digest(m proto.Message) string {
 	return fmt.Sprintf("%x", sha256.Sum256(text))
 }
 
-// inherit makes the keeper continue after the last mark of the job that it replaces. The state is rebuilt from the
+// inherit makes the driver continue after the last mark of the job that it replaces. The state is rebuilt from the
 // input up to that mark, leaving out the windows whose results are already written.
-func (k *keeper) inherit(ctx context.Context, m *mark) error {
+func (k *driver) inherit(ctx context.Context, m *mark) error {
 	inherited := fmt.Sprint(m.Job, "/", m.By, "/", m.Epoch)
 	if k.SoleWriter || k.Inherited == inherited {
 		return nil

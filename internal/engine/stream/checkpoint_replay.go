@@ -62,9 +62,9 @@ func (l *lease) catchUp() error {
 	return nil
 }
 
-// rebuilds reports whether the keeper is rebuilding the state of an earlier job. This happens only in a job's
+// rebuilds reports whether the driver is rebuilding the state of an earlier job. This happens only in a job's
 // first lease.
-func (k *keeper) rebuilds() bool { return k.prepares() || k.replacedProgress != nil }
+func (k *driver) rebuilds() bool { return k.prepares() || k.replacedProgress != nil }
 
 // feedReplay queues the slices of a replay and the window closes that the first run recorded, as long as executors
 // have room. If the source has not delivered enough records yet, it returns the positions that the source must
@@ -108,7 +108,7 @@ func (l *lease) replayHasMore(ends []end) bool {
 }
 
 // uncut returns those of the target positions in until that the slices cut so far have not reached.
-func (k *keeper) uncut(until sources.Positions) sources.Positions {
+func (k *driver) uncut(until sources.Positions) sources.Positions {
 	missing := maps.Clone(until)
 	maps.DeleteFunc(missing, func(fragment string, at int64) bool { return k.Positions[fragment] >= at })
 	for s := range k.crew.slices {
@@ -151,7 +151,7 @@ func (l *lease) replayEpoch() error {
 }
 
 // skipGone advances the positions past records that can't be read again. It fails unless the job allows such gaps.
-func (k *keeper) skipGone(missing sources.Positions) error {
+func (k *driver) skipGone(missing sources.Positions) error {
 	for name, at := range missing {
 		if !k.skips(name) {
 			return fmt.Errorf("%s can't be read again from %d to %d, which open windows and groups need; if it is gone, on_gap: skip (--on-gap) continues without it", name, k.Positions[name], at)
@@ -164,7 +164,7 @@ func (k *keeper) skipGone(missing sources.Positions) error {
 // skips reports whether a replay may leave out a fragment that is gone, such as a log file that was rotated and
 // compressed. This is always allowed if the job replaces another job, or builds a different state than the earlier
 // job did.
-func (k *keeper) skips(fragment string) bool {
+func (k *driver) skips(fragment string) bool {
 	rests, known := k.buffer.Fragments()[fragment]
 	maySkip := k.rebuilds() || k.job.GetSpec().GetSource().GetOnGap() == pb.Gap_GAP_SKIP
 	return maySkip && (!known || !rests.IsZero())

@@ -87,7 +87,7 @@ func (l *lease) holdsResultsUp() bool {
 }
 
 // saveWhileFollowing writes a checkpoint in the background, and processes new records meanwhile. After a crash, a
-// new keeper replays these records, as it does for all records between a checkpoint and the sink's mark.
+// new driver replays these records, as it does for all records between a checkpoint and the sink's mark.
 func (l *lease) saveWhileFollowing(to io.Writer) (err error) {
 	write, err := l.beginSave(l.ctx, to)
 	if err != nil {
@@ -102,7 +102,7 @@ func (l *lease) saveWhileFollowing(to io.Writer) (err error) {
 			}
 			return finish()
 		})
-		l.crew.post(func() {}) // wakes the keeper from its wait
+		l.crew.post(func() {}) // wakes the driver from its wait
 	}()
 	defer func() { err = cmp.Or(err, <-written) }()
 	l.saving = true
@@ -128,8 +128,8 @@ func (l *lease) saveWhileFollowing(to io.Writer) (err error) {
 }
 
 // postponed holds the counts and bad records for input that a lease processed while its checkpoint was being
-// written. That input is not part of the checkpoint, so the keeper's next lease reports them. After a crash, the
-// new keeper finds them again in its replay.
+// written. That input is not part of the checkpoint, so the driver's next lease reports them. After a crash, the
+// new driver finds them again in its replay.
 type postponed struct {
 	lock           sync.Mutex
 	records, bytes int64

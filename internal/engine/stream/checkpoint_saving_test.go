@@ -31,7 +31,7 @@ func (s *slowStore) Write(p []byte) (int, error) {
 }
 
 // A record comes each second. Records that arrive during a checkpoint are written at once and counted once,
-// whether the same keeper continues or a new keeper takes over.
+// whether the same driver continues or a new driver takes over.
 func TestResultsGoOnDuringACheckpoint(t *testing.T) {
 	longtest.Skip(t)
 	stream.AlwaysLarge(t)

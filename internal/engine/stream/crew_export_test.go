@@ -46,7 +46,7 @@ func Unorder(of processor.Step) {
 type crewed struct {
 	*step
 	fates  []Fate
-	joined *keeper
+	joined *driver
 }
 
 func (c *crewed) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
@@ -77,7 +77,7 @@ func (c *crewed) Run(ctx context.Context, a *processor.Attempt, in processor.Inp
 }
 
 type fated struct {
-	keeper *keeper
+	driver *driver
 	fate   Fate
 }
 
@@ -89,8 +89,8 @@ func (f *fated) execute(ctx context.Context, s *slice) (*answer, error) {
 		return nil, errLost
 	}
 	if lost {
-		f.keeper.crew.join(f)
+		f.driver.crew.join(f)
 		return nil, errLost
 	}
-	return f.keeper.own.execute(ctx, s)
+	return f.driver.own.execute(ctx, s)
 }

@@ -1,4 +1,4 @@
-// Package stream runs a job over an endless input. A keeper processes the records epoch by epoch, holds the state of
+// Package stream runs a job over an endless input. A driver processes the records epoch by epoch, holds the state of
 // open groups, and commits results to a sink. It runs the same steps as a finite job would, so both give the same
 // answers.
 //
@@ -11,12 +11,12 @@
 // slow, so the sink is usually ahead of the last checkpoint. Each commit therefore includes a mark, which says how
 // far the input is processed. The checkpoint, the mark and the input between them are enough to rebuild the state.
 //
-//  1. A new keeper loads the checkpoint, fences the sink's earlier writers, and reads the last mark.
-//  2. If the mark is ahead, the keeper replays the input up to it without writing results. A stream without state
+//  1. A new driver loads the checkpoint, fences the sink's earlier writers, and reads the last mark.
+//  2. If the mark is ahead, the driver replays the input up to it without writing results. A stream without state
 //     just continues at the mark. A function's states are not replayed, but stored; see checkpoint_changes.go.
-//  3. The keeper cuts new input into slices, and queues them. Executors run the stateless steps over them. An order
+//  3. The driver cuts new input into slices, and queues them. Executors run the stateless steps over them. An order
 //     to close windows waits in the same queue.
-//  4. The answers at the front of the queue are an epoch. The keeper adds them to its state, and commits the results
+//  4. The answers at the front of the queue are an epoch. The driver adds them to its state, and commits the results
 //     that are due together with the mark. For a sink that creates files, it gathers many epochs into one commit.
 //  5. The lease ends with a checkpoint. The next lease copies that into the stream's bookmark before it writes its
 //     own, so the bookmark is at most one checkpoint behind, and a later job can start there.
@@ -25,7 +25,7 @@
 //
 //   - Each row and each window is written once, whether a commit fails before or after it takes effect. TestRows,
 //     TestWindows, TestStreamsAreExact. A webhook keeps no mark, and gets results at least once.
-//   - A fenced keeper commits nothing more. TestSimulatedKafka, TestEpochsFenceARunningWriter.
+//   - A fenced driver commits nothing more. TestSimulatedKafka, TestEpochsFenceARunningWriter.
 //   - Answers are applied in the order of cutting, and only a slice's first answer counts. TestOrderAndFirstAnswers;
 //     "streams: answers are applied in the order in which they come", "streams: a second answer counts". An unordered
 //     stream may write results earlier, and its mark lists them. TestUnorderedResultsAreWrittenOnce.
@@ -39,24 +39,24 @@
 // After a crash:
 //
 //   - Of an executor: its unanswered slices run again. An executor holds no state.
-//   - Of the keeper, in steps 1 to 4: the next keeper begins at step 1. The mark tells it whether the last commit
+//   - Of the driver, in steps 1 to 4: the next driver begins at step 1. The mark tells it whether the last commit
 //     took effect. Records after the mark are processed as new, and a replay calls the steps again too. The source
 //     must still have these records, so a stream over standard input fails instead.
-//   - Of the keeper, in step 5, before the ledger has the checkpoint: the next keeper starts from the previous one.
+//   - Of the driver, in step 5, before the ledger has the checkpoint: the next driver starts from the previous one.
 //   - Of the whole job: the next job starts from the checkpoint in the bookmark, and replays up to the mark.
 //
 // # Files and subpackages
 //
-//	keeper_       the keeper's loop: cutting slices, applying epochs, closing windows, and asking for slots
+//	driver_       the driver's loop: cutting slices, applying epochs, closing windows, and asking for slots
 //	executor_     running the stateless steps over a slice, in this process or on another worker
 //	state_        the open groups, and a function's state for each key
 //	checkpoint_   checkpoints, marks, replays and the bookmark
 //	fail_         records whose calls fail, and outages of a called service
 //	status_       what users see
-//	pace/         the size of slices and their wait, measured or named by the job; keeper_cut.go applies both
+//	pace/         the size of slices and their wait, measured or named by the job; driver_cut.go applies both
 //	clock/        the watermark
 //	queue/        the order of slices and their answers
 //	sources/      follows files, pipes and topics
 //	keyed/        the groups of a stream of changes, by their keys
-//	peer/         encodes the messages between a keeper and its executors
+//	peer/         encodes the messages between a driver and its executors
 package stream

@@ -145,7 +145,7 @@ func (c *callingStep) runTimed(ctx context.Context, a *processor.Attempt, in pro
 
 // checkFirstRecords fails if a job's first records are all bad and no call has succeeded since. Without this
 // check, a broken function would cause the whole input to be dead-lettered.
-func (k *keeper) checkFirstRecords(got *answer) error {
+func (k *driver) checkFirstRecords(got *answer) error {
 	failed := int64(len(got.bad))
 	laterPassed := got.failed != nil && k.crew.queue.Proven(got.failed.step)
 	k.Passed = k.Passed || got.records > failed || got.late > 0 || laterPassed
@@ -161,7 +161,7 @@ func (k *keeper) checkFirstRecords(got *answer) error {
 
 // allMayFail reports whether a job may continue although all of its first records fail. For example, a program that
 // runs once for each record may fail every time.
-func (k *keeper) allMayFail() bool {
+func (k *driver) allMayFail() bool {
 	each := slices.ContainsFunc(k.plan.GetRows(), func(s *workpb.Step) bool { return s.GetCommand().GetEach() })
 	return each || !spreads(k.plan) || k.job.GetSpec().GetLimits().GetMaxBad() != nil
 }

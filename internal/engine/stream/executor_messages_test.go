@@ -89,14 +89,14 @@ func TestMessagesOfSeveralLines(t *testing.T) {
 	}
 }
 
-// deadly is a sink that ends its keeper after each commit.
+// deadly is a sink that ends its driver after each commit.
 type deadly struct{ *writer }
 
 func (d deadly) Commit(ctx context.Context, r *sink.Results, mark []byte) error {
 	return cmp.Or(d.writer.Commit(ctx, r, mark), errBroken)
 }
 
-// A keeper's first slice is as small as possible, but never splits a message. So each keeper commits exactly one
+// A driver's first slice is as small as possible, but never splits a message. So each driver commits exactly one
 // whole message before it is killed.
 func TestAKillAfterEachMessage(t *testing.T) {
 	withTopic(t, func(t *testing.T, topic *pb.Kafka, client *kgo.Client) {
@@ -113,7 +113,7 @@ func TestAKillAfterEachMessage(t *testing.T) {
 			err := step.Run(t.Context(), attempt(0, 1), checkpointOf(nil), &bytesOf{})
 			must.OK(t, step.Close())
 			if ended := err == nil; ended != (i == len(want)) || !slices.Equal(to.rows, want[:min(i+1, len(want))]) {
-				t.Fatalf("keeper %d left %+v: %v", i, to.rows, err)
+				t.Fatalf("driver %d left %+v: %v", i, to.rows, err)
 			}
 		}
 	})

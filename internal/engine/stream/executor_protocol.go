@@ -21,9 +21,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// An executor begins a connection by sending a hello. The keeper then sends requests, and the executor replies to
+// An executor begins a connection by sending a hello. The driver then sends requests, and the executor replies to
 // each. The first request has no records, and makes the executor start its programs. At the end of its lease, the
-// executor announces that it is leaving. The keeper closes the connection once it has all outstanding replies.
+// executor announces that it is leaving. The driver closes the connection once it has all outstanding replies.
 //
 // Any change to these messages needs a new protocol.PlanVersion. All workers of a job have the same version.
 
@@ -63,7 +63,7 @@ func (h *hello) fields(c *peer.Codec) {
 }
 
 // request is a slice in the form in which it is sent to an executor. It includes only the table snapshots that the
-// executor lacks. It doesn't name the keeper, because each connection belongs to one keeper.
+// executor lacks. It doesn't name the driver, because each connection belongs to one driver.
 type request slice
 
 func (r *request) fields(c *peer.Codec) {

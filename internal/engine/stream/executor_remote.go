@@ -12,8 +12,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// admit accepts connections from executors until the keeper is closed.
-func (k *keeper) admit(accept func(context.Context) (io.ReadWriteCloser, error)) {
+// admit accepts connections from executors until the driver is closed.
+func (k *driver) admit(accept func(context.Context) (io.ReadWriteCloser, error)) {
 	if accept == nil || !spreads(k.plan) {
 		return
 	}
@@ -30,7 +30,7 @@ func (k *keeper) admit(accept func(context.Context) (io.ReadWriteCloser, error))
 
 // employ serves one executor's connection. It waits until the executor has started its programs, and then sends
 // slices until the executor leaves or is lost.
-func (k *keeper) employ(conn *peer.Conn) {
+func (k *driver) employ(conn *peer.Conn) {
 	defer conn.Close(nil)
 	x, err := greet(conn, k.planned)
 	if err != nil {
@@ -51,7 +51,7 @@ func (k *keeper) employ(conn *peer.Conn) {
 	}
 }
 
-// remoteExecutor is the keeper's end of the connection to an executor on another slot.
+// remoteExecutor is the driver's end of the connection to an executor on another slot.
 type remoteExecutor struct {
 	conn  *peer.Conn
 	stays context.Context // ends when the executor stops taking new slices
@@ -84,7 +84,7 @@ func (x *remoteExecutor) execute(_ context.Context, s *slice) (*answer, error) {
 		return nil, errLost
 	}
 	x.request(s)
-	switch r := <-replied; { // no need to watch ctx: the connection ends with the keeper
+	switch r := <-replied; { // no need to watch ctx: the connection ends with the driver
 	case r == nil:
 		return nil, errLost
 	case r.failed != nil && !s.last && !r.failed.fits(s):

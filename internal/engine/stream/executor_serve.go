@@ -25,12 +25,12 @@ const (
 	executeFor = 20 * time.Second
 	// redialPause is the pause before reconnecting after a connection breaks.
 	redialPause = 100 * time.Millisecond
-	// orphanGrace is how long a slice keeps running after its keeper is gone. The slice isn't cancelled at once,
+	// orphanGrace is how long a slice keeps running after its driver is gone. The slice isn't cancelled at once,
 	// because that would end the programs that the executor has started.
 	orphanGrace = 2 * time.Second
 )
 
-// server is the executor's side of a connection to the keeper. It holds the steps and tables of one slot, and is
+// server is the executor's side of a connection to the driver. It holds the steps and tables of one slot, and is
 // reused from one lease to the next.
 type server struct {
 	stateless
@@ -40,7 +40,7 @@ type server struct {
 	expiry *time.Timer   // closes the server if no new lease reuses it in time
 }
 
-// execute runs an executor's lease: it answers the slices of whichever keeper it reaches.
+// execute runs an executor's lease: it answers the slices of whichever driver it reaches.
 func (s *step) execute(ctx context.Context, a *processor.Attempt) (err error) {
 	v := s.servers.take(a.LeasedGPUs)
 	if v == nil {
@@ -84,7 +84,7 @@ func (s *step) newServer(gpus needs.Devices) (*server, error) {
 	return v, nil
 }
 
-// serve answers slices until the connection ends. When the context `stays` is cancelled, serve asks the keeper to
+// serve answers slices until the connection ends. When the context `stays` is cancelled, serve asks the driver to
 // close the connection. It returns an error only if this worker can't run the steps.
 func (v *server) serve(ctx, stays context.Context, a *processor.Attempt, conn *peer.Conn) error {
 	var listening sync.WaitGroup

@@ -316,7 +316,7 @@ func TestExecutorsReadTheSlicesSnapshots(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		for _, contents := range []string{"red red blue", "blue red"} { // each string lists the table contents that one keeper sends in turn
+		for _, contents := range []string{"red red blue", "blue red"} { // each string lists the table contents that one driver sends in turn
 			near, far := net.Pipe()
 			go v.serve(t.Context(), t.Context(), &processor.Attempt{}, peer.New(t.Context(), far)) //nolint:errcheck // execute fails too
 			x, err := greet(peer.New(t.Context(), near), s.plan)

@@ -59,9 +59,9 @@ type answer struct {
 // executor runs the stateless steps.
 type executor interface {
 	// execute runs the steps over a slice and returns the answer. It returns errLost if the slice must be run by
-	// another executor. Any other error fails the keeper's lease. Such an error may come with an answer that lists
+	// another executor. Any other error fails the driver's lease. Such an error may come with an answer that lists
 	// the bad records found so far. On a remote executor, execute may be called concurrently. The context is
-	// cancelled when the keeper is closed.
+	// cancelled when the driver is closed.
 	execute(ctx context.Context, s *slice) (*answer, error)
 }
 

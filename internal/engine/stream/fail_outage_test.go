@@ -165,7 +165,7 @@ func (n *night) makeStep(planned *workpb.Step) (processor.Step, error) {
 	}), nil
 }
 
-// pass runs the stream until its input ends, or until the simulated Ctrl-C. Executors are started when the keeper
+// pass runs the stream until its input ends, or until the simulated Ctrl-C. Executors are started when the driver
 // asks for more slots, except that n.executors of them are started at once.
 func (n *night) pass(t *testing.T, slots uint32) (err error) {
 	n.answered, n.resultAt, n.deadLetteredAt = map[int]int{}, map[int]time.Duration{}, map[int]time.Duration{}

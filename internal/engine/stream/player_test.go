@@ -280,7 +280,7 @@ func (p *player) lease() {
 	}
 }
 
-// leave closes the step, and with it the keeper that waits for its next lease.
+// leave closes the step, and with it the driver that waits for its next lease.
 func (p *player) leave() {
 	if err := p.step.Close(); err != nil {
 		p.t.Fatal(err)

@@ -35,7 +35,7 @@ import (
 var simulated = flag.Uint64("simulated", 6, "how many streams from Kafka to Kafka are simulated")
 
 // A stream from one topic to another writes each message and each window once, whatever happens to connections and
-// keepers. A keeper may be killed, die before it reports, or keep running after another keeper has replaced it.
+// drivers. A driver may be killed, die before it reports, or keep running after another driver has replaced it.
 // The test runs in virtual time.
 func TestSimulatedKafka(t *testing.T) {
 	longtest.Skip(t)
@@ -52,7 +52,7 @@ func TestSimulatedKafka(t *testing.T) {
 	}
 }
 
-// simulation holds a broker, a producer, and a succession of keepers.
+// simulation holds a broker, a producer, and a succession of drivers.
 type simulation struct {
 	*testing.T
 	random  *rand.Rand
@@ -144,7 +144,7 @@ func (s *simulation) breakConnections() {
 	})
 }
 
-// keep runs keepers over the topic, from checkpoint to checkpoint, until all results are written.
+// keep runs drivers over the topic, from checkpoint to checkpoint, until all results are written.
 func (s *simulation) keep(ctx context.Context, again func() processor.Step, told <-chan error) {
 	var checkpoint []byte
 	leases, failed := int64(0), uint32(0)
@@ -181,7 +181,7 @@ func (s *simulation) keep(ctx context.Context, again func() processor.Step, told
 		case <-abandoned:
 			old, longer := step, time.Duration(s.random.IntN(2))*5*time.Second
 			s.running.Go(func() {
-				<-time.After(longer) // the old keeper may not know yet that it was replaced
+				<-time.After(longer) // the old driver may not know yet that it was replaced
 				kill()
 				<-ended
 				old.Close()

@@ -16,7 +16,7 @@ import (
 )
 
 // hasGroups reports whether the stream's state includes GROUP BY groups, rather than only the keys of a DISTINCT.
-func (k *keeper) hasGroups() bool { return len(k.plan.GetMerge()) > 0 }
+func (k *driver) hasGroups() bool { return len(k.plan.GetMerge()) > 0 }
 
 // admit adds the rows of an epoch to the state. If the query has a DISTINCT, only the first row of each key is
 // kept. If no GROUP BY follows the DISTINCT, that row also becomes a result, except during a replay.
@@ -46,7 +46,7 @@ func (l *lease) admit(rows []arrow.RecordBatch) error {
 }
 
 // firstRows returns the rows whose keys are new, and remembers these keys.
-func (k *keeper) firstRows(batches []arrow.RecordBatch) (first sink.Results, _ error) {
+func (k *driver) firstRows(batches []arrow.RecordBatch) (first sink.Results, _ error) {
 	k.kept.seen.Drop(int64(k.Ended)) // forget the keys of closed windows, whose new rows are late anyway
 	// If the DISTINCT has an ORDER BY, a key is remembered for as long as the allowed lateness. Otherwise the
 	// window is part of the key.
@@ -85,7 +85,7 @@ func (k *keeper) firstRows(batches []arrow.RecordBatch) (first sink.Results, _ e
 
 // keyColumns returns two columns of a batch: each row's DISTINCT key, and the start of each row's window. They are
 // nil if the batch lacks them.
-func (k *keeper) keyColumns(batch arrow.RecordBatch) (keys *array.Binary, starts *array.Int64) {
+func (k *driver) keyColumns(batch arrow.RecordBatch) (keys *array.Binary, starts *array.Int64) {
 	at := int(batch.NumCols()) - 2
 	if k.plan.GetWindow() != nil {
 		at -= 2

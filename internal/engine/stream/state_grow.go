@@ -19,13 +19,13 @@ import (
 )
 
 // A stream without state gains columns when the schemas of its messages gain fields. The source stops before the
-// first message that needs different columns. The keeper finishes the earlier messages, writes a checkpoint that
-// lists the new columns, and ends. The next keeper and its executors plan their steps again for these columns. The
+// first message that needs different columns. The driver finishes the earlier messages, writes a checkpoint that
+// lists the new columns, and ends. The next driver and its executors plan their steps again for these columns. The
 // coordinator keeps the original plan.
 
 // grows reports whether the stream accepts new columns. A stream that writes CSV files doesn't, because all files
 // of a folder need the same header.
-func (k *keeper) grows() bool {
+func (k *driver) grows() bool {
 	return len(k.plan.GetKept()) == 0 && k.job.GetPlan().GetFileEncoding().GetFormat() != pb.Format_FORMAT_CSV
 }
 
@@ -47,9 +47,9 @@ func (s *step) planFor(ctx context.Context, columns []*workpb.Column) (*workpb.S
 	return plan, job, nil
 }
 
-// newKeeper returns a keeper whose plan matches the input columns recorded in a checkpoint. The checkpoint may be
+// newDriver returns a driver whose plan matches the input columns recorded in a checkpoint. The checkpoint may be
 // nil. A job's first lease always uses the job's own plan, because its checkpoint comes from another job.
-func (s *step) newKeeper(ctx context.Context, a *processor.Attempt, from *checkpoint) (*keeper, error) {
+func (s *step) newDriver(ctx context.Context, a *processor.Attempt, from *checkpoint) (*driver, error) {
 	var columns []*workpb.Column
 	if from != nil && a.Position > 0 {
 		columns = from.head.Grown
@@ -58,7 +58,7 @@ func (s *step) newKeeper(ctx context.Context, a *processor.Attempt, from *checkp
 	if err != nil {
 		return nil, err
 	}
-	k := newKeeper(plan, job)
+	k := newDriver(plan, job)
 	k.planned = s.plan
 	k.grown = columns
 	return k, nil
@@ -73,15 +73,15 @@ func growth(err error) ([]*workpb.Column, error) {
 	return nil, err
 }
 
-// mayGrow reports whether the keeper has finished the records that precede a new schema, and so can switch to new
+// mayGrow reports whether the driver has finished the records that precede a new schema, and so can switch to new
 // columns. The argument is the number of bytes in the buffer. Records that are held during an outage are left to
-// the next keeper, because only later records can show whether the outage is over.
+// the next driver, because only later records can show whether the outage is over.
 func (l *lease) mayGrow(waiting int64) bool {
 	q := l.crew.queue
 	return q.Len() == 0 && waiting == 0 || q.Outage().Records > 0 && q.Ready() == 0
 }
 
-// grow makes this lease the keeper's last, and tells the user which columns change.
+// grow makes this lease the driver's last, and tells the user which columns change.
 func (l *lease) grow(columns []*workpb.Column) {
 	const most = 1000 // in bytes
 	var changed []string
@@ -103,7 +103,7 @@ func (l *lease) announce(n *pb.Note) {
 	l.show(n)
 }
 
-// fit rebuilds an executor's steps if the keeper's input columns have changed. It must not be called while a slice
+// fit rebuilds an executor's steps if the driver's input columns have changed. It must not be called while a slice
 // is running.
 func (v *server) fit(ctx context.Context, columns []*workpb.Column) (err error) {
 	if slices.EqualFunc(v.grown, columns, func(a, b *workpb.Column) bool { return proto.Equal(a, b) }) {

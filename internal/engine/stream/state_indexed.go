@@ -21,7 +21,7 @@ import (
 var largeRows int64 = 100_000
 
 // looksUp reports whether each epoch has to look up the partial aggregates of individual groups.
-func (k *keeper) looksUp() bool {
+func (k *driver) looksUp() bool {
 	hasKeys := k.plan.GetCombine() != nil && k.plan.GetKeys() > 0
 	return hasKeys && k.plan.GetChanges()
 }

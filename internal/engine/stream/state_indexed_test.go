@@ -88,7 +88,7 @@ func (s sums) restored(indexed bool) sums {
 	must.OK(s.t, s.drop(ctx, math.MaxInt64))
 	var out bytes.Buffer
 	must.OK(s.t, write(&out))
-	next, k := newSums(s.t, s.plan.GetKept()[1].GetType(), indexed), bareKeeper()
+	next, k := newSums(s.t, s.plan.GetKept()[1].GetType(), indexed), bareDriver()
 	k.kept, k.first, k.job.Spec.Source = next.kept, false, &pb.Source{}
 	must.OK(s.t, k.load(ctx, &checkpoint{head: &progress{PendingRows: pending}, rest: bufio.NewReader(&out)}))
 	return next

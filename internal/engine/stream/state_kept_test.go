@@ -27,7 +27,7 @@ func TestCheckpointsAreWrittenWhileReading(t *testing.T) {
 	if err := table.db.Exec(t.Context(), view); err != nil {
 		t.Fatal(err)
 	}
-	k := bareKeeper()
+	k := bareDriver()
 	k.kept = table
 	var out bytes.Buffer
 	if err := k.save(t.Context(), &out); err == nil || !strings.Contains(err.Error(), "last row") || out.Len() < 8<<20 {
@@ -53,7 +53,7 @@ func TestStreamSQLCannotReachTheWorkersFolder(t *testing.T) {
 }
 
 func TestAForgedCheckpointIsAnError(t *testing.T) {
-	k := bareKeeper()
+	k := bareDriver()
 	k.kept, k.first = keptText(t, ""), false
 	k.job.Spec.Source = &pb.Source{}
 	var out bytes.Buffer

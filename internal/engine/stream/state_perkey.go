@@ -16,7 +16,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// The keeper calls a function with `state_by` itself, over the rows of each epoch in their order. The function runs
+// The driver calls a function with `state_by` itself, over the rows of each epoch in their order. The function runs
 // apart from the other steps, because those are repeated to find a bad row, and are probed with later rows. A call
 // whose retries fail ends the job before its epoch is committed. checkpoint_changes.go saves the states.
 //
@@ -24,7 +24,7 @@ import (
 // stands still during a restart, a backlog or an outage of the source. A key's next record may also be read but not
 // yet applied. So keys expire only up to progress.Watched, the time on that clock before which all input is applied.
 
-// perKey is a keeper's function with a state for each key.
+// perKey is a driver's function with a state for each key.
 type perKey struct {
 	states  *keystate.Table
 	memory  allowance
@@ -36,7 +36,7 @@ type perKey struct {
 }
 
 // openPerKey makes the function with state, if the plan has one.
-func (k *keeper) openPerKey(makeStep func(*workpb.Step) (processor.Step, error), memory allowance) (err error) {
+func (k *driver) openPerKey(makeStep func(*workpb.Step) (processor.Step, error), memory allowance) (err error) {
 	steps := k.plan.GetStateful()
 	if len(steps) == 0 {
 		return nil
@@ -67,7 +67,7 @@ func (p *perKey) epochBytes() int64 {
 }
 
 // hasFullEpoch reports whether the answered slices are all that the function can take in one epoch.
-func (k *keeper) hasFullEpoch() bool {
+func (k *driver) hasFullEpoch() bool {
 	if k.perKey == nil {
 		return false
 	}
@@ -85,9 +85,9 @@ func (k *keeper) hasFullEpoch() bool {
 
 // watch advances the clock of expiry, and returns the present time on it. A gap counts for at most sources.Outage,
 // since nothing is known about the source during a longer one.
-func (k *keeper) watch(now time.Time) time.Duration {
+func (k *driver) watch(now time.Time) time.Duration {
 	p := k.perKey
-	p.watched = max(p.watched, k.Watched) // a new keeper continues from the saved time
+	p.watched = max(p.watched, k.Watched) // a new driver continues from the saved time
 	if p.ttl == 0 {
 		return p.watched
 	}
@@ -123,7 +123,7 @@ func (l *lease) expireSilent(now time.Time) error {
 	l.Watched = max(l.Watched, l.perKey.watched-waited)
 	some, err := l.expire(l.Watched - l.perKey.ttl)
 	if some {
-		l.crew.post(func() {}) // more keys may be due, so the keeper must not wait
+		l.crew.post(func() {}) // more keys may be due, so the driver must not wait
 	}
 	return err
 }

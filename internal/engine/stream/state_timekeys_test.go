@@ -118,7 +118,7 @@ func (g *gradual) Run(ctx context.Context, text sources.Text, from sources.Posit
 	return err
 }
 
-// untilWritten runs leases until the sink has more rows. Then the keeper dies without its last checkpoint.
+// untilWritten runs leases until the sink has more rows. Then the driver dies without its last checkpoint.
 func (p *player) untilWritten(to *table) {
 	var saved player
 	for before := len(to.rows); len(to.rows) == before; {

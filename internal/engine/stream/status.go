@@ -11,7 +11,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 )
 
-// statusEvery is how often a keeper updates its status.
+// statusEvery is how often a driver updates its status.
 const statusEvery = time.Second
 
 // rateWindow is roughly the time over which the rate is averaged.
@@ -41,10 +41,10 @@ func (l *lease) observe(now time.Time) {
 
 // writesAtClose reports whether results wait for their window to close. A DISTINCT and a stream of changes write
 // at once, and have windows only to forget old keys.
-func (k *keeper) writesAtClose() bool { return k.plan.GetWindow() != nil && !k.plan.GetChanges() }
+func (k *driver) writesAtClose() bool { return k.plan.GetWindow() != nil && !k.plan.GetChanges() }
 
 // resultsWait reports whether an open window holds back results now. Only then may a status say that windows wait.
-func (k *keeper) resultsWait() bool { return k.writesAtClose() && k.kept.rows > 0 }
+func (k *driver) resultsWait() bool { return k.writesAtClose() && k.kept.rows > 0 }
 
 // noteStall logs a warning, once, if windows stay open because a quiet fragment has only old records. Old records
 // look like a replay of historical data, for which there is no default idle timeout. The user must be told,
@@ -65,7 +65,7 @@ func (l *lease) noteStall() {
 	}
 }
 
-// noteLostState warns the user if this keeper continues the work of another keeper. The user's functions then run
+// noteLostState warns the user if this driver continues the work of another driver. The user's functions then run
 // in new processes, and have lost the values of their variables.
 func (l *lease) noteLostState() {
 	if l.stateNoted {
@@ -81,7 +81,7 @@ func (l *lease) noteLostState() {
 }
 
 // measure updates the rate of records per second.
-func (k *keeper) measure(now time.Time) {
+func (k *driver) measure(now time.Time) {
 	took := max(now.Sub(k.statusAt), time.Millisecond).Seconds()
 	came := float64(k.appliedSinceStatus) / took
 	if k.rate == 0 {
@@ -93,7 +93,7 @@ func (k *keeper) measure(now time.Time) {
 
 // status returns the stream's status line. It describes the latency, the cores that this latency costs, the
 // backlog, and the fragment that keeps windows open.
-func (k *keeper) status(waiting int64, since time.Time, now time.Time) string {
+func (k *driver) status(waiting int64, since time.Time, now time.Time) string {
 	switch {
 	case k.notice.status != "":
 		return k.notice.status
@@ -140,7 +140,7 @@ func (k *keeper) status(waiting int64, since time.Time, now time.Time) string {
 }
 
 // prices says how many cores each of several latency targets would take, for a stream on one slot.
-func (k *keeper) prices() string {
+func (k *driver) prices() string {
 	var prices []string
 	for i, ceiling := range append([]time.Duration{k.pace.Ceiling}, ceilings...) {
 		cores, held := k.pace.Cost(ceiling, k.rate)

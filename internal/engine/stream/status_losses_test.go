@@ -76,7 +76,7 @@ func TestOnlyPythonFunctionsAreAdvisedToParseJSON(t *testing.T) {
 	} {
 		job := &workpb.JobContext{}
 		must.OK(t, prototext.Unmarshal(fmt.Appendf(nil, "spec {stages {%s}} plan {%s}", c.stage, c.plan), job))
-		s, now := &newKeeper(&workpb.StreamStep{}, job).losses, time.Unix(0, 0)
+		s, now := &newDriver(&workpb.StreamStep{}, job).losses, time.Unix(0, 0)
 		s.ignoreField(note.UnknownField.New("field", "a", "column", "a", "type", "BIGINT"), now)
 		s.deadLetter(format.NewBadRecord("f", 0, nil, "9.5 is not a BIGINT (use --types 'n DOUBLE')"), now)
 		s.deadLetter(format.NewBadRecord("f", 9, nil, "division by zero"), now)

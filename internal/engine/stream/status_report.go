@@ -22,7 +22,7 @@ const (
 	reportedNotes      = 20
 )
 
-// recent holds the keeper's latest activity, for its status reports.
+// recent holds the driver's latest activity, for its status reports.
 type recent struct {
 	epochs    epochSums          // totals for the epochs since the last report
 	lastStart time.Time          // when the last epoch began
@@ -131,7 +131,7 @@ func (l *lease) report(oldest, now time.Time) {
 
 // partitions returns the status of the fragments to report. The fragment that holds the watermark back comes
 // first, followed by the fragments with the largest backlog.
-func (k *keeper) partitions() (list []*pb.StreamPartition) {
+func (k *driver) partitions() (list []*pb.StreamPartition) {
 	holder, _ := k.clock.Holds()
 	heard := k.buffer.Heard()
 	all := k.buffer.Backlogs(holder, reportedPartitions)
@@ -149,7 +149,7 @@ func (k *keeper) partitions() (list []*pb.StreamPartition) {
 	return list
 }
 
-func (k *keeper) nameOf(fragment string) string {
+func (k *driver) nameOf(fragment string) string {
 	return protocol.Clip(k.buffer.Name(fragment), protocol.MaxProgressBytes)
 }
 

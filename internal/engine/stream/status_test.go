@@ -10,7 +10,7 @@ import (
 )
 
 func TestStatusNamesTheFileThatWindowsWaitFor(t *testing.T) {
-	k := newKeeper(&workpb.StreamStep{Window: &workpb.Window{}}, &workpb.JobContext{})
+	k := newDriver(&workpb.StreamStep{Window: &workpb.Window{}}, &workpb.JobContext{})
 	k.age, k.kept = time.Second, &kept{rows: 1}
 	k.buffer.SetName("1-2", "logs/app.log")
 	k.buffer.Expect("1-2")
@@ -27,7 +27,7 @@ func TestWindowsWaitOnlyIfResultsDo(t *testing.T) {
 		rows    int64
 		waits   bool
 	}{{false, 1, true}, {false, 0, false}, {true, 1, false}} {
-		k := newKeeper(&workpb.StreamStep{Window: &workpb.Window{}, Changes: c.changes}, &workpb.JobContext{})
+		k := newDriver(&workpb.StreamStep{Window: &workpb.Window{}, Changes: c.changes}, &workpb.JobContext{})
 		k.age, k.kept = time.Second, &kept{rows: c.rows}
 		k.buffer.Expect("f")
 		k.tick()
@@ -38,7 +38,7 @@ func TestWindowsWaitOnlyIfResultsDo(t *testing.T) {
 }
 
 func TestStatusOfAResumedStream(t *testing.T) {
-	k := newKeeper(&workpb.StreamStep{}, &workpb.JobContext{Spec: &pb.JobSpec{Source: &pb.Source{}}})
+	k := newDriver(&workpb.StreamStep{}, &workpb.JobContext{Spec: &pb.JobSpec{Source: &pb.Source{}}})
 	if got, want := k.status(0, time.Time{}, time.Now()), "no record has come yet"; got != want {
 		t.Errorf("at the start: got %q, want %q", got, want)
 	}

@@ -38,7 +38,7 @@ const (
 	// deadLetterWithin is the longest time that a lease continues after it has dead-lettered a record. The time is short
 	// because dead letters are reported only at the end of a lease.
 	deadLetterWithin = 2 * time.Second
-	// letGo is how long a keeper waits for its next lease before it is closed.
+	// letGo is how long a driver waits for its next lease before it is closed.
 	letGo = 10 * time.Second
 )
 
@@ -57,9 +57,9 @@ type Deps struct {
 	Source func() (sources.Source, error)
 	// Sink opens the destination of the results.
 	Sink func() (sink.Sink, error)
-	// Accept waits until another executor connects to the keeper. It may be nil.
+	// Accept waits until another executor connects to the driver. It may be nil.
 	Accept func(context.Context) (io.ReadWriteCloser, error)
-	// Dial connects an executor to its keeper. It waits until the connection is made.
+	// Dial connects an executor to its driver. It waits until the connection is made.
 	Dial func(context.Context) (io.ReadWriteCloser, error)
 	// Draining is closed when the worker begins to shut down. It may be nil.
 	Draining <-chan struct{}
@@ -80,7 +80,7 @@ type Deps struct {
 	MemoryBytes int64
 }
 
-// step runs a stream's leases, and holds the keeper between them.
+// step runs a stream's leases, and holds the driver between them.
 type step struct {
 	plan *workpb.StreamStep
 	job  *workpb.JobContext
@@ -89,8 +89,8 @@ type step struct {
 	servers idleServers
 
 	lock   sync.Mutex
-	keeper *keeper     // the keeper that is waiting for its next lease; may be nil
-	leave  *time.Timer // closes the waiting keeper if no lease comes in time
+	driver *driver     // the driver that is waiting for its next lease; may be nil
+	leave  *time.Timer // closes the waiting driver if no lease comes in time
 }
 
 // New makes the step that follows the input of a job.
@@ -99,7 +99,7 @@ func New(plan *workpb.StreamStep, job *workpb.JobContext, deps Deps) processor.S
 }
 
 // Run processes the stream's input until the next checkpoint is due, starting from the checkpoint that the
-// argument `in` holds. If the lease is for an executor rather than the keeper, Run answers slices instead. Several
+// argument `in` holds. If the lease is for an executor rather than the driver, Run answers slices instead. Several
 // executor leases may run at once.
 func (s *step) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) (err error) {
 	if a.Executes {
@@ -115,7 +115,7 @@ func (s *step) Run(ctx context.Context, a *processor.Attempt, in processor.Input
 		return err
 	}
 	waits := false
-	defer func() { // close the keeper unless it waits for another lease, even after a panic
+	defer func() { // close the driver unless it waits for another lease, even after a panic
 		if !waits {
 			err = errors.Join(err, k.close())
 		}
@@ -136,9 +136,9 @@ func (s *step) Run(ctx context.Context, a *processor.Attempt, in processor.Input
 	return nil
 }
 
-// resume returns a keeper whose state matches the checkpoint from which the lease starts. It reuses the keeper of
+// resume returns a driver whose state matches the checkpoint from which the lease starts. It reuses the driver of
 // the previous lease, unless another worker has run the stream meanwhile.
-func (s *step) resume(ctx context.Context, a *processor.Attempt, open opener) (*keeper, error) {
+func (s *step) resume(ctx context.Context, a *processor.Attempt, open opener) (*driver, error) {
 	var from *checkpoint
 	if open != nil {
 		file, err := open(ctx)
@@ -171,33 +171,33 @@ func (s *step) final(ctx context.Context, err error) error {
 	return processor.Fatal("%v", err)
 }
 
-// take removes and returns the keeper that is waiting for its next lease, or returns nil if there is none.
-func (s *step) take() *keeper {
+// take removes and returns the driver that is waiting for its next lease, or returns nil if there is none.
+func (s *step) take() *driver {
 	s.lock.Lock()
 	defer s.lock.Unlock()
-	k := s.keeper
+	k := s.driver
 	if k != nil {
 		s.leave.Stop()
 	}
-	s.keeper = nil
+	s.driver = nil
 	return k
 }
 
-// put stores a keeper until its next lease begins.
-func (s *step) put(k *keeper) {
+// put stores a driver until its next lease begins.
+func (s *step) put(k *driver) {
 	s.lock.Lock()
 	defer s.lock.Unlock()
-	s.keeper = k
-	s.leave = time.AfterFunc(letGo, func() { s.closeKeeper() }) //nolint:errcheck // there is no lease to report to
+	s.driver = k
+	s.leave = time.AfterFunc(letGo, func() { s.closeDriver() }) //nolint:errcheck // there is no lease to report to
 }
 
-// Close closes the waiting keeper and executors.
+// Close closes the waiting driver and executors.
 func (s *step) Close() error {
 	defer s.servers.close()
-	return s.closeKeeper()
+	return s.closeDriver()
 }
 
-func (s *step) closeKeeper() error {
+func (s *step) closeDriver() error {
 	if k := s.take(); k != nil {
 		return k.close()
 	}
@@ -213,9 +213,9 @@ func (s *step) stepMaker(ts *tables) func(*workpb.Step) (processor.Step, error) 
 	return withCallRules(makeStep, s.job.GetSpec())
 }
 
-// begin makes a keeper that continues from a checkpoint, or from the start if that is nil.
-func (s *step) begin(ctx context.Context, a *processor.Attempt, from *checkpoint) (_ *keeper, err error) {
-	k, err := s.newKeeper(ctx, a, from)
+// begin makes a driver that continues from a checkpoint, or from the start if that is nil.
+func (s *step) begin(ctx context.Context, a *processor.Attempt, from *checkpoint) (_ *driver, err error) {
+	k, err := s.newDriver(ctx, a, from)
 	if err != nil {
 		return nil, err
 	}
@@ -283,8 +283,8 @@ func (s *step) begin(ctx context.Context, a *processor.Attempt, from *checkpoint
 	return k, nil
 }
 
-// openSink gives a keeper its sink, and lets it continue from the sink's last mark.
-func (s *step) openSink(ctx context.Context, k *keeper) (err error) {
+// openSink gives a driver its sink, and lets it continue from the sink's last mark.
+func (s *step) openSink(ctx context.Context, k *driver) (err error) {
 	k.sink, err = s.deps.Sink()
 	if err != nil {
 		return err

@@ -4116,13 +4116,13 @@ type StreamStep struct {
 	Start map[string]int64 `protobuf:"bytes,9,rep,name=start,proto3" json:"start,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	// If set, skip windows before this time, in microseconds since 1970.
 	Since *int64 `protobuf:"varint,10,opt,name=since,proto3,oneof" json:"since,omitempty"`
-	// If set, the keeper drops repeated rows.
+	// If set, the driver drops repeated rows.
 	Distinct *Distinct `protobuf:"bytes,12,opt,name=distinct,proto3" json:"distinct,omitempty"`
 	// The columns that folders give. Their types must also fit the folders that appear later.
 	Folders []*Column `protobuf:"bytes,60,rep,name=folders,proto3" json:"folders,omitempty"`
 	// If set, the watermark also follows records that a step of `rows` drops.
 	Probe *TimeProbe `protobuf:"bytes,420,opt,name=probe,proto3" json:"probe,omitempty"`
-	// A function with `state_by`, and the steps after it. The keeper runs them over the output of `rows`.
+	// A function with `state_by`, and the steps after it. The driver runs them over the output of `rows`.
 	Stateful      []*Step `protobuf:"bytes,770,rep,name=stateful,proto3" json:"stateful,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

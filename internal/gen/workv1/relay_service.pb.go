@@ -26,7 +26,7 @@ const (
 // RelayRequest has bytes for the partner.
 type RelayRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The caller's lease, whose kind tells keeper from executor; in the first message.
+	// The caller's lease, whose kind tells driver from executor; in the first message.
 	Proof *LeaseProof `protobuf:"bytes,1,opt,name=proof,proto3" json:"proof,omitempty"`
 	// The next bytes.
 	Data          []byte `protobuf:"bytes,2,opt,name=data,proto3" json:"data,omitempty"`

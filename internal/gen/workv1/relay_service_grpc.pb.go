@@ -28,9 +28,9 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// RelayService connects a stream's keeper with its executors, so that workers need not reach each other.
+// RelayService connects a stream's driver with its executors, so that workers need not reach each other.
 type RelayServiceClient interface {
-	// Relay pairs a keeper's call with a call of an executor of the same job, and copies bytes between
+	// Relay pairs a driver's call with a call of an executor of the same job, and copies bytes between
 	// them until either ends. The first response is empty, and says that the call has its partner.
 	Relay(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[RelayRequest, RelayResponse], error)
 }
@@ -60,9 +60,9 @@ type RelayService_RelayClient = grpc.BidiStreamingClient[RelayRequest, RelayResp
 // All implementations must embed UnimplementedRelayServiceServer
 // for forward compatibility.
 //
-// RelayService connects a stream's keeper with its executors, so that workers need not reach each other.
+// RelayService connects a stream's driver with its executors, so that workers need not reach each other.
 type RelayServiceServer interface {
-	// Relay pairs a keeper's call with a call of an executor of the same job, and copies bytes between
+	// Relay pairs a driver's call with a call of an executor of the same job, and copies bytes between
 	// them until either ends. The first response is empty, and says that the call has its partner.
 	Relay(grpc.BidiStreamingServer[RelayRequest, RelayResponse]) error
 	mustEmbedUnimplementedRelayServiceServer()

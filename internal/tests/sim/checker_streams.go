@@ -12,25 +12,25 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/queue"
 )
 
-// This file checks a stream's results, and the leases of its keeper and its executors.
+// This file checks a stream's results, and the leases of its driver and its executors.
 
-// streamSink is the model of a stream's sink. It also tracks the state of the current keeper's slices.
+// streamSink is the model of a stream's sink. It also tracks the state of the current driver's slices.
 type streamSink struct {
-	keeper  *keeper              // the most recently started keeper
+	driver  *driver              // the most recently started driver
 	next    [len(partitions)]int // the progress mark: each partition's first unwritten record
 	first   map[queue.Name]*answer
 	running map[queue.Name]bool // the slices that are assigned to a live executor
 }
 
-// begin makes p the sink's current keeper, which fences off the earlier keepers.
-func (s *streamSink) begin(p *keeper) {
-	s.keeper = p
+// begin makes p the sink's current driver, which fences off the earlier drivers.
+func (s *streamSink) begin(p *driver) {
+	s.driver = p
 	s.first = map[queue.Name]*answer{}
 	s.running = map[queue.Name]bool{}
 }
 
 // checkSliceRun checks that a slice runs again only when its executor is lost, or its job speculates.
-func (b *checker) checkSliceRun(p *keeper, name queue.Name) {
+func (b *checker) checkSliceRun(p *driver, name queue.Name) {
 	if p.sink.running[name] && !p.lease.def.settings.GetSpeculate() {
 		b.fail("slice %v runs twice without its job's consent", name)
 	}
@@ -66,8 +66,8 @@ func (l *leader) leasesOf(id plan.JobID, kind plan.Kind) []why.Lease {
 	return slices.DeleteFunc(l.ledger.Leases(id, math.MaxInt, 0), func(x why.Lease) bool { return x.Kind != kind })
 }
 
-// keepers returns the leases of all keepers.
-func (l *leader) keepers() (list []why.Lease) {
+// drivers returns the leases of all drivers.
+func (l *leader) drivers() (list []why.Lease) {
 	for _, j := range l.ledger.State().Jobs {
 		if j.Plan != nil && j.Plan.Stages[0].Cut.GetSerial() {
 			list = append(list, l.leasesOf(j.ID, plan.KindProcess)...)
@@ -76,18 +76,18 @@ func (l *leader) keepers() (list []why.Lease) {
 	return list
 }
 
-// checkExecutor checks that a job gets an executor only if it has a keeper, and the keeper wants another slot.
+// checkExecutor checks that a job gets an executor only if it has a driver, and the driver wants another slot.
 func (b *checker) checkExecutor(l *leader, v *why.Job) {
 	if len(l.leasesOf(v.ID, plan.KindProcess)) == 0 {
-		b.fail("job %d gets an executor without a keeper", v.ID)
+		b.fail("job %d gets an executor without a driver", v.ID)
 	}
 	if has, wants := 1+len(l.leasesOf(v.ID, plan.KindExecute)), int(v.Stats.Stream.GetWantedSlots()); has > wants {
 		b.fail("job %d gets %d slots, but wants %d", v.ID, has, wants)
 	}
 }
 
-// checkStreamLeases checks that no lease outlasts its job. The parameter earlier lists the keepers' leases before
-// the decision. If one of these keepers has just reached a checkpoint, its next lease must go to the same worker.
+// checkStreamLeases checks that no lease outlasts its job. The parameter earlier lists the drivers' leases before
+// the decision. If one of these drivers has just reached a checkpoint, its next lease must go to the same worker.
 func (b *checker) checkStreamLeases(l *leader, earlier []why.Lease, e ledger.Event, d *ledger.Decision) {
 	if len(earlier) == 0 {
 		return
@@ -123,7 +123,7 @@ func (l *leader) hadCredit(id plan.WorkerID, d *ledger.Decision) bool {
 	})
 }
 
-// mustKeepSlot reports whether a keeper must keep its slot: its lease has succeeded, and there is no valid reason
+// mustKeepSlot reports whether a driver must keep its slot: its lease has succeeded, and there is no valid reason
 // to take the slot away.
 func (b *checker) mustKeepSlot(l *leader, j *state.Job, x why.Lease) bool {
 	if j == nil || j.Phase.Over() || j.Paused {

@@ -26,7 +26,7 @@ type jobDef struct {
 
 	calls callsDef
 	items itemKind
-	// endless marks a stream that only occupies a slot until it is cancelled. Its keeper is not simulated.
+	// endless marks a stream that only occupies a slot until it is cancelled. Its driver is not simulated.
 	endless bool
 	// cost, if set, replaces perRecord. It returns the bytes that an attempt reads, and how long the attempt takes.
 	cost func(*attempt) (int64, time.Duration)

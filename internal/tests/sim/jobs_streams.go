@@ -13,15 +13,15 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
-// This file simulates a stream's keeper. While the leases of a serial job run, the keeper passes records through
+// This file simulates a stream's driver. While the leases of a serial job run, the driver passes records through
 // the real queue and clock. The real ledger leases its executors. The executors' answers may get lost, arrive
-// twice, arrive late, or reach a later keeper. The simulated keeper has no state, so it continues from the sink's
+// twice, arrive late, or reach a later driver. The simulated driver has no state, so it continues from the sink's
 // mark without a replay.
 
 const (
-	// keeperTick is the interval at which a keeper polls its source.
-	keeperTick = 100 * time.Millisecond
-	// sliceTime is how long an executor is expected to take for a slice. answerWithin is how long a keeper waits
+	// driverTick is the interval at which a driver polls its source.
+	driverTick = 100 * time.Millisecond
+	// sliceTime is how long an executor is expected to take for a slice. answerWithin is how long a driver waits
 	// before it gives up on an executor.
 	sliceTime, answerWithin = 100 * time.Millisecond, 2 * time.Second
 )
@@ -55,12 +55,12 @@ type pending struct {
 	answer *answer
 }
 
-// keeper is a stream's keeper in one process of a worker.
-type keeper struct {
+// driver is a stream's driver in one process of a worker.
+type driver struct {
 	worker *worker
 	life   int // the incarnation of the worker's process
 	sink   *streamSink
-	lease  *attempt // the keeper's latest lease
+	lease  *attempt // the driver's latest lease
 	queue  *queue.Queue[pending]
 	clock  *clock.Clock
 	cut    [len(partitions)]int
@@ -78,14 +78,14 @@ type executor struct {
 	lease  *attempt
 }
 
-// keep runs a keeper for a lease of a serial stage. If this worker's keeper had the previous lease, that keeper
-// continues. Otherwise a new keeper starts, and fences off the earlier keepers.
-func (k *worker) keep(a *attempt) {
+// drive runs a driver for a lease of a serial stage. If this worker's driver had the previous lease, that driver
+// continues. Otherwise a new driver starts, and fences off the earlier drivers.
+func (k *worker) drive(a *attempt) {
 	sink := &a.def.sink
-	p := sink.keeper
+	p := sink.driver
 	continues := p != nil && p.worker == k && p.lease.Range.To == a.Range.From
 	if !continues || p.lease.run.class != plan.ClassDone || p.life != k.life {
-		p = &keeper{
+		p = &driver{
 			worker: k,
 			life:   k.life,
 			sink:   sink,
@@ -98,23 +98,23 @@ func (k *worker) keep(a *attempt) {
 		sink.begin(p)
 	}
 	p.lease = a
-	a.keeper = p
+	a.driver = p
 	p.tick(a)
 }
 
-// status returns a keeper's report. The keeper may be nil.
-func (p *keeper) status() *pb.StreamStatus {
+// status returns a driver's report. The driver may be nil.
+func (p *driver) status() *pb.StreamStatus {
 	if p == nil {
 		return nil
 	}
 	return &pb.StreamStatus{WantedSlots: p.wants}
 }
 
-// tick does the keeper's periodic work, until the keeper's lease ends or the sink fences the keeper off.
-func (p *keeper) tick(a *attempt) {
+// tick does the driver's periodic work, until the driver's lease ends or the sink fences the driver off.
+func (p *driver) tick(a *attempt) {
 	k := p.worker
 	w := p.worker.w
-	if p.sink.keeper != p || !slices.Contains(k.attempts, a) {
+	if p.sink.driver != p || !slices.Contains(k.attempts, a) {
 		return
 	}
 	if p.wants == 0 || w.chance(0.03) {
@@ -124,11 +124,11 @@ func (p *keeper) tick(a *attempt) {
 	p.connect()
 	p.apply()
 	p.read()
-	k.later(keeperTick, func() { p.tick(a) })
+	k.later(driverTick, func() { p.tick(a) })
 }
 
 // connect adds the job's running executors to the crew, and removes the executors that have ended.
-func (p *keeper) connect() {
+func (p *driver) connect() {
 	for _, x := range p.crew {
 		if !slices.Contains(x.worker.attempts, x.lease) {
 			p.queue.Leave(x.id)
@@ -145,7 +145,7 @@ func (p *keeper) connect() {
 }
 
 // apply commits the slices at the front of the queue that have their answers.
-func (p *keeper) apply() {
+func (p *driver) apply() {
 	b := p.worker.w.checker
 	for e := p.queue.Pop(); e != nil; e = p.queue.Pop() {
 		if e.Close {
@@ -160,7 +160,7 @@ func (p *keeper) apply() {
 
 // read polls the source, which sometimes doesn't answer. It then cuts the new records into slices, and closes the
 // finished windows.
-func (p *keeper) read() {
+func (p *driver) read() {
 	w := p.worker.w
 	if w.chance(0.02) {
 		p.silentUntil = w.now + w.between(0, 4*time.Second)
@@ -190,7 +190,7 @@ func (p *keeper) read() {
 }
 
 // assign sends the waiting slices to executors.
-func (p *keeper) assign() {
+func (p *driver) assign() {
 	w := p.worker.w
 	for _, order := range p.queue.Assign(wall(w.now)) {
 		e := order.Slice
@@ -205,13 +205,13 @@ func (p *keeper) assign() {
 	}
 }
 
-// send runs a slice on an executor lease. The answer goes to whichever keeper the job has when the answer arrives.
-func (p *keeper) send(x executor, got *answer) {
+// send runs a slice on an executor lease. The answer goes to whichever driver the job has when the answer arrives.
+func (p *driver) send(x executor, got *answer) {
 	w := p.worker.w
 	w.note("remote slice")
 	for range one(w, []int{0, 1, 1, 1, 1, 1, 1, 2}) {
 		x.worker.later(w.between(0, one(w, []moment{sliceTime, 3 * sliceTime, 2 * answerWithin})), func() {
-			to := p.sink.keeper
+			to := p.sink.driver
 			w.after(0, func() { to.worker.run(to.life, func() { to.receive(x.id, new(*got)) }) })
 		})
 	}
@@ -222,7 +222,7 @@ func (p *keeper) send(x executor, got *answer) {
 }
 
 // receive passes an answer to the queue.
-func (p *keeper) receive(from queue.ExecutorID, got *answer) {
+func (p *driver) receive(from queue.ExecutorID, got *answer) {
 	if p.sink.first[got.name] == nil {
 		p.sink.first[got.name] = got
 	}

@@ -68,7 +68,7 @@ func (c *coordinator) lead(term plan.Term) {
 // Decide passes an event from the dispatcher to the ledger, and checks the ledger's decision.
 func (l *leader) Decide(e ledger.Event) ledger.Decision {
 	l.w.trace("%s < %s", l.name, printable{e})
-	keepers := l.keepers()
+	drivers := l.drivers()
 	d := l.ledger.Step(l.clock(), l.w.Uint64(), e)
 	if l.w.decisions != nil {
 		l.w.decisions.encode(reflect.ValueOf(d))
@@ -80,7 +80,7 @@ func (l *leader) Decide(e ledger.Event) ledger.Decision {
 	l.handover.note(e)
 	l.slotOwners.note(e)
 	l.w.checker.checkDecision(l, &d)
-	l.w.checker.checkStreamLeases(l, keepers, e, &d)
+	l.w.checker.checkStreamLeases(l, drivers, e, &d)
 	l.w.checker.checkRetries(l, e, &d)
 	for _, o := range d.Orders {
 		switch o := o.(type) {

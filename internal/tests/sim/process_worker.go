@@ -61,7 +61,7 @@ type attempt struct {
 	// returnsFrom is the position from which the attempt gives up its range once a slow call makes it overdue, or 0.
 	returnsFrom int64
 	run         *run
-	keeper      *keeper // set in a batch of a serial stage
+	driver      *driver // set in a batch of a serial stage
 	began       moment
 	lasts       time.Duration // how long the attempt takes to read its input
 	reads       int64         // the bytes that the attempt reads in total
@@ -209,7 +209,7 @@ func (k *worker) sendHeartbeat(e session.SendHeartbeat) {
 			b.Progress = append(b.Progress, &workpb.Progress{
 				Fence:        a.Lease.Fence,
 				Bytes:        a.read(k.w.now),
-				Stream:       a.keeper.status(),
+				Stream:       a.driver.status(),
 				ReturnedFrom: k.returnedFrom[a.Fence],
 			})
 		}
@@ -280,7 +280,7 @@ func (k *worker) launch(a *attempt) {
 	a.began = k.w.now
 	k.askPermits(a)
 	if a.Kind == plan.KindProcess && a.plan.Stages[0].Cut.GetSerial() && !a.def.endless {
-		k.keep(a)
+		k.drive(a)
 	}
 	k.later(lasts, func() {
 		switch {

@@ -166,7 +166,7 @@ const timerLag = time.Millisecond
 const skew = 3 * time.Second
 
 // One seed in crowdedEvery may get a crowded world, in which jobs compete for few slots. In other worlds, hardly
-// any job competes for the slot of a stream's keeper.
+// any job competes for the slot of a stream's driver.
 const crowdedEvery = 10
 
 // newWorld draws a world.

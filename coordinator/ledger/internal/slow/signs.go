@@ -298,7 +298,7 @@ func lagAdvice(s *pb.StreamStatus) string {
 			return fmt.Sprintf("The steps are the limit, with %d of the %d slots that they want. Add workers, or raise -j or --priority.", s.Executors, s.WantedSlots)
 		}
 		return "The steps are the limit. Check -j and --rate, the workers' CPU, and the services that the steps call."
-	case pb.StreamLimit_STREAM_LIMIT_KEEPER:
+	case pb.StreamLimit_STREAM_LIMIT_DRIVER:
 		return "SQL and state are the limit, and they use one slot. Simplify the query, or divide the input among several streams."
 	case pb.StreamLimit_STREAM_LIMIT_SINK:
 		return "The sink is the limit. Make it faster, or write fewer results."

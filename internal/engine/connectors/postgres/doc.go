@@ -28,8 +28,8 @@
 //   - A commit fails if staged rows are missing, as they may be after a failover of the database, or if the table's
 //     column types have changed. refused_commits.
 //   - Of two jobs that continue from the same bookmark marker, at most one commits. stopped_bookmarks.
-//   - A new keeper can take over from one that froze inside a transaction, and gets the last committed mark.
-//     frozen_keeper.
+//   - A new driver can take over from one that froze inside a transaction, and gets the last committed mark.
+//     frozen_driver.
 //   - A stream writes each row once, while workers and the database are killed. TestStreamsAreExact.
 //
 // After a crash:
@@ -38,6 +38,6 @@
 //   - In steps 3 and 4: the database rolls the transaction back, and Place runs again. If only the answer to COMMIT
 //     was lost, the next Place finds the receipt or the bookmark's marker.
 //   - In step 5: the rows are committed. The next Place, or Discard, drops the staging table.
-//   - Of a stream's keeper: an epoch's rows and its mark are both there or both missing. The next Fence returns the
+//   - Of a stream's driver: an epoch's rows and its mark are both there or both missing. The next Fence returns the
 //     last mark.
 package postgres

@@ -41,7 +41,7 @@ func TestPostgres(t *testing.T) {
 		"changed_tables": changedTables, "stopped_bookmarks": stoppedBookmarks, "promoted_fields": promotedFields,
 		"null_key_note": nullKeyNote, "new_columns": newColumns, "quoted_names": quotedNames, "slow_writes": slowWrites,
 		"deletes": deletes, "rows_of_many_sizes": rowsOfManySizes,
-		"wrong_deletes": wrongDeletes, "frozen_keeper": frozenKeeper, "steady_catalog": steadyCatalog, "without_tls": withoutTLS,
+		"wrong_deletes": wrongDeletes, "frozen_driver": frozenDriver, "steady_catalog": steadyCatalog, "without_tls": withoutTLS,
 		"write_only_rows": writeOnlyRows, "write_only_errors": writeOnlyErrors, "write_only_connection": writeOnlyConnection,
 		"pooler_keeps_nothing": poolerKeepsNothing, "pooler_changes_connections": poolerChangesConnections,
 	} {
@@ -171,8 +171,8 @@ func nestedValues(t *testing.T, to *Table) {
 	}
 }
 
-// A keeper freezes during a COPY, which no server timeout ends. Its successor must still be able to take over.
-func frozenKeeper(t *testing.T, old *Table) {
+// A driver freezes during a COPY, which no server timeout ends. Its successor must still be able to take over.
+func frozenDriver(t *testing.T, old *Table) {
 	must.OK(t, old.Commit(t.Context(), texts("a"), []byte("1")))
 	must.OK(t, old.exec(t.Context(), "BEGIN; UPDATE millrace_progress SET mark = '2' WHERE job = '%s'", old.job))
 	wire := old.conn.PgConn().Frontend()

@@ -16,7 +16,7 @@ import (
 // these states only for the calls that it counts as finished. So a failed call, a timeout or a crash of the process
 // changes no state, and a retry gets the same arguments as the first call.
 
-// openStates gives the batch its states. Only a stream's keeper brings states from earlier batches. Any other batch
+// openStates gives the batch its states. Only a stream's driver brings states from earlier batches. Any other batch
 // has all of the input, so all keys expire at its end.
 func (t *talk) openStates() {
 	t.states = t.attempt.States

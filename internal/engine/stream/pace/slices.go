@@ -86,7 +86,7 @@ func (s *Slices) Learn(bytes int64, took time.Duration) {
 	s.perByte = max((mean.seconds-s.fixed)/mean.bytes, 1e-12)
 }
 
-// Committed records how long the keeper was busy with an epoch and could not send slices. During a backlog, a
+// Committed records how long the driver was busy with an epoch and could not send slices. During a backlog, a
 // slice must take at least that long to process, or the executors would run out of work.
 func (s *Slices) Committed(took time.Duration) { s.commits = [2]time.Duration{s.commits[1], took} }
 

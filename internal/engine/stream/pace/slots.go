@@ -45,7 +45,7 @@ type Limit int
 const (
 	Source Limit = iota
 	Steps
-	Keeper
+	Driver
 	Sink
 )
 
@@ -54,9 +54,9 @@ type Work struct {
 	Elapsed time.Duration
 	// Slices and Bytes count the input that executors have finished processing.
 	Slices, Bytes int64
-	// Steps is the time that executors spent on this input, summed over the slots. Keeper is the time spent on the
+	// Steps is the time that executors spent on this input, summed over the slots. Driver is the time spent on the
 	// state, and Sink is the time spent on commits.
-	Steps, Keeper, Sink time.Duration
+	Steps, Driver, Sink time.Duration
 }
 
 // Add adds more work.
@@ -65,14 +65,14 @@ func (w *Work) Add(more Work) {
 	w.Slices += more.Slices
 	w.Bytes += more.Bytes
 	w.Steps += more.Steps
-	w.Keeper += more.Keeper
+	w.Driver += more.Driver
 	w.Sink += more.Sink
 }
 
 // Sample describes a stream since the previous sample.
 type Sample struct {
 	Work
-	// Slots is the number of slots that run the steps now, including the keeper's.
+	// Slots is the number of slots that run the steps now, including the driver's.
 	Slots int
 	// Arrived is how many bytes reached the source since the previous sample. Backlog is how many bytes are
 	// waiting now.
@@ -113,7 +113,7 @@ type trial struct {
 	cost  float64 // see Sample.Cost
 }
 
-// Wanted returns the number of slots that the stream wants, including the keeper's.
+// Wanted returns the number of slots that the stream wants, including the driver's.
 func (c *Slots) Wanted() int { return max(c.wanted, 1) }
 
 // Limit returns the stream's current bottleneck.
@@ -185,21 +185,21 @@ func (c *Slots) working() float64 { return c.measured.Steps.Seconds() / float64(
 func (c *Slots) busiest() Limit {
 	m := c.measured
 	switch {
-	case c.working() >= min(saturated*m.Elapsed.Seconds(), max(m.Keeper, m.Sink).Seconds()):
+	case c.working() >= min(saturated*m.Elapsed.Seconds(), max(m.Driver, m.Sink).Seconds()):
 		return Steps
-	case m.Sink > m.Keeper:
+	case m.Sink > m.Driver:
 		return Sink
 	}
-	return Keeper
+	return Driver
 }
 
 // speed returns the bytes per second that the given number of slots could process.
 //
-// If the keeper or the sink is the bottleneck, it divides by the elapsed time. Otherwise it divides by the time
+// If the driver or the sink is the bottleneck, it divides by the elapsed time. Otherwise it divides by the time
 // spent in the steps, which is more exact because it excludes unfinished slices and waits for input. The current
 // bottleneck selects the method even for an older Work, so that old and new speeds are comparable.
 func (c *Slots) speed(slots int, w Work) float64 {
-	if c.limit == Keeper || c.limit == Sink {
+	if c.limit == Driver || c.limit == Sink {
 		return float64(w.Bytes) / w.Elapsed.Seconds()
 	}
 	return float64(w.Bytes) * float64(slots) / max(w.Steps.Seconds(), 1e-9)

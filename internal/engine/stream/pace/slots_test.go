@@ -75,13 +75,13 @@ func TestSlotsStopGrowingAtTheLimit(t *testing.T) {
 	}
 }
 
-func TestCheapStepsStayOnTheKeeper(t *testing.T) {
+func TestCheapStepsStayOnTheDriver(t *testing.T) {
 	c := Slots{Most: 8}
 	for range 10 {
-		work := Work{Elapsed: time.Second, Slices: 10, Bytes: 1e7, Steps: 100 * time.Millisecond, Keeper: 800 * time.Millisecond}
+		work := Work{Elapsed: time.Second, Slices: 10, Bytes: 1e7, Steps: 100 * time.Millisecond, Driver: 800 * time.Millisecond}
 		c.Learn(Sample{Work: work, Slots: 1, Backlog: 1e12, Behind: true, Cost: 10e-9})
 	}
-	if c.Wanted() != 1 || c.Limit() != Keeper {
+	if c.Wanted() != 1 || c.Limit() != Driver {
 		t.Errorf("it wants %d slots, with limit %d", c.Wanted(), c.Limit())
 	}
 }

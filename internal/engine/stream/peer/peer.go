@@ -1,4 +1,4 @@
-// Package peer carries messages between a stream's keeper and one executor. It bounds their size, and
+// Package peer carries messages between a stream's driver and one executor. It bounds their size, and
 // notices when the other end has died or is frozen. Package stream decides what the messages mean.
 package peer
 

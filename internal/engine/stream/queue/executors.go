@@ -6,7 +6,7 @@ import (
 )
 
 // MaxOpen is how many slices may be assigned to a remote executor at once: one slice runs while the next is in
-// transit. The keeper's own executor gets only one slice at a time. Queue.Lanes overrides both limits.
+// transit. The driver's own executor gets only one slice at a time. Queue.Lanes overrides both limits.
 const MaxOpen = 2
 
 // ExecutorID identifies an executor in one queue. It is never 0.
@@ -14,7 +14,7 @@ type ExecutorID uint64
 
 type executor[T any] struct {
 	id   ExecutorID
-	own  bool // the executor runs on the keeper's slot
+	own  bool // the executor runs on the driver's slot
 	left bool // Leave was called, so the executor gets no more slices
 	// open lists the slices that this executor has not answered yet, including slices that another executor has
 	// finished first.
@@ -28,14 +28,14 @@ type run struct {
 	due time.Time // when the run starts to count as a straggler
 }
 
-// Join adds an executor. Set own if the executor runs on the keeper's slot.
+// Join adds an executor. Set own if the executor runs on the driver's slot.
 func (q *Queue[T]) Join(own bool) ExecutorID {
 	q.joined++
 	q.executors = append(q.executors, &executor[T]{id: q.joined, own: own})
 	return q.joined
 }
 
-// Slots returns the number of slots that take slices, including the keeper's.
+// Slots returns the number of slots that take slices, including the driver's.
 func (q *Queue[T]) Slots() int {
 	n := 1
 	for _, x := range q.executors {
@@ -46,7 +46,7 @@ func (q *Queue[T]) Slots() int {
 	return n
 }
 
-// Drained reports whether the queue is empty, and nothing runs on the keeper's slot.
+// Drained reports whether the queue is empty, and nothing runs on the driver's slot.
 func (q *Queue[T]) Drained() bool {
 	return len(q.entries) == 0 && !slices.ContainsFunc(q.executors, func(x *executor[T]) bool { return x.own && len(x.open) > 0 })
 }
@@ -166,7 +166,7 @@ func (q *Queue[T]) accepts(x *executor[T], now time.Time) bool {
 }
 
 // mayRepeat reports whether x may start another run of e. A slice normally has at most two runs at once. Both may
-// be on a frozen worker, so the keeper's own executor may add a third.
+// be on a frozen worker, so the driver's own executor may add a third.
 func (x *executor[T]) mayRepeat(e *Entry[T]) bool {
 	// A remote executor must not run the same slice twice, because its two replies would be indistinguishable.
 	if !x.own && slices.ContainsFunc(e.runs, func(r run) bool { return r.by == x.id }) {

@@ -18,11 +18,11 @@ const (
 	MaxEntries = 4096
 )
 
-// Name identifies a slice uniquely across all keepers.
+// Name identifies a slice uniquely across all drivers.
 type Name struct {
-	// Keeper is the keeper's random ID.
-	Keeper string
-	// Number is the entry's sequence number within its keeper, starting at 1.
+	// Driver is the driver's random ID.
+	Driver string
+	// Number is the entry's sequence number within its driver, starting at 1.
 	Number uint64
 }
 
@@ -69,9 +69,9 @@ type Queue[T any] struct {
 	joined    ExecutorID
 }
 
-// New returns an empty queue for the keeper with the given random ID.
-func New[T any](keeper string) *Queue[T] {
-	return &Queue[T]{last: Name{Keeper: keeper}, bound: clock.Never}
+// New returns an empty queue for the driver with the given random ID.
+func New[T any](driver string) *Queue[T] {
+	return &Queue[T]{last: Name{Driver: driver}, bound: clock.Never}
 }
 
 // Len returns the number of entries.

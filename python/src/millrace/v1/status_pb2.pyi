@@ -53,7 +53,7 @@ class StreamLimit(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     STREAM_LIMIT_UNSPECIFIED: _ClassVar[StreamLimit]
     STREAM_LIMIT_SOURCE: _ClassVar[StreamLimit]
     STREAM_LIMIT_STEPS: _ClassVar[StreamLimit]
-    STREAM_LIMIT_KEEPER: _ClassVar[StreamLimit]
+    STREAM_LIMIT_DRIVER: _ClassVar[StreamLimit]
     STREAM_LIMIT_SINK: _ClassVar[StreamLimit]
 OUTCOME_CLASS_UNSPECIFIED: OutcomeClass
 OUTCOME_CLASS_DONE: OutcomeClass
@@ -88,7 +88,7 @@ LEASE_KIND_EXECUTE: LeaseKind
 STREAM_LIMIT_UNSPECIFIED: StreamLimit
 STREAM_LIMIT_SOURCE: StreamLimit
 STREAM_LIMIT_STEPS: StreamLimit
-STREAM_LIMIT_KEEPER: StreamLimit
+STREAM_LIMIT_DRIVER: StreamLimit
 STREAM_LIMIT_SINK: StreamLimit
 
 class Counters(_message.Message):

@@ -12,7 +12,7 @@ func TestOnlyStreamsWithoutGroupsReadFileByFile(t *testing.T) {
 		{Stateful: []*workpb.Step{{}}}:          true,
 		{Kept: []*workpb.Column{{Name: "key"}}}: false,
 	} {
-		if got := newKeeper(plan, &workpb.JobContext{}).buffer.FileByFile; got != want {
+		if got := newDriver(plan, &workpb.JobContext{}).buffer.FileByFile; got != want {
 			t.Errorf("the plan %v reads file by file: %t, want %t", plan, got, want)
 		}
 	}

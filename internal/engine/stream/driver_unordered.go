@@ -8,7 +8,7 @@ import (
 
 // In an unordered stream, each slice is one record, and the slice's results are written as soon as it is answered.
 // The stream's positions still advance in order, so they can lag behind the written results. The progress
-// therefore lists the records that were written early. If a later keeper processes these records again, it drops
+// therefore lists the records that were written early. If a later driver processes these records again, it drops
 // their results.
 
 // early is a range of records in a fragment whose results have been written, although earlier records are
@@ -18,14 +18,14 @@ type early struct {
 	From, To int64
 }
 
-func (k *keeper) unordered() bool { return k.job.GetSpec().GetSink().GetUnordered() }
+func (k *driver) unordered() bool { return k.job.GetSpec().GetSink().GetUnordered() }
 
 // cutsSingly reports whether each slice must be a single record. This is the case in an unordered stream. It is
 // also the case while k.Early still lists records that an earlier, unordered job wrote.
-func (k *keeper) cutsSingly() bool { return k.unordered() || len(k.Early) > 0 }
+func (k *driver) cutsSingly() bool { return k.unordered() || len(k.Early) > 0 }
 
 // wroteEarly reports whether the results of a slice are written already.
-func (k *keeper) wroteEarly(s *slice) bool {
+func (k *driver) wroteEarly(s *slice) bool {
 	return len(k.Early) > 0 && !slices.ContainsFunc(s.pieces, func(p sources.Piece) bool {
 		covers := func(e early) bool { return e.Fragment == p.Fragment && e.From <= p.From && p.To <= e.To }
 		return len(p.Text) > 0 && !slices.ContainsFunc(k.Early, covers)
@@ -34,7 +34,7 @@ func (k *keeper) wroteEarly(s *slice) bool {
 
 // addEarly records in k.Early that a piece's results were written out of order. It merges the piece's range with
 // adjacent ranges.
-func (k *keeper) addEarly(p sources.Piece) {
+func (k *driver) addEarly(p sources.Piece) {
 	added := early{p.Fragment, p.From, p.To}
 	var others []early
 	for _, e := range k.Early {
@@ -49,7 +49,7 @@ func (k *keeper) addEarly(p sources.Piece) {
 }
 
 // forgetEarly removes from k.Early the ranges that now lie before the stream's positions.
-func (k *keeper) forgetEarly() {
+func (k *driver) forgetEarly() {
 	k.Early = slices.DeleteFunc(k.Early, func(e early) bool { return e.To <= k.Positions[e.Fragment] })
 }
 

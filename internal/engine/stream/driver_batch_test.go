@@ -267,7 +267,7 @@ func TestAnotherSizeIsNoOtherQuery(t *testing.T) {
 		options := &pb.PythonOptions{Batches: true, Size: size}
 		planned := &workpb.Step{Processor: &workpb.Step_Python{Python: &workpb.PythonStep{Function: function, Options: options}}}
 		plan := &workpb.StreamStep{Rows: []*workpb.Step{planned}}
-		k := newKeeper(plan, linesJob(&pb.JobSpec{
+		k := newDriver(plan, linesJob(&pb.JobSpec{
 			Stages: []*pb.Stage{{Processor: &pb.Stage_Python{Python: function}, PythonOptions: options}},
 			Batch:  &pb.Batching{Records: uint64(size), Interval: durationpb.New(time.Duration(size))},
 		}))

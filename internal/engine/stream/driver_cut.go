@@ -11,7 +11,7 @@ import (
 )
 
 // spreads reports whether a stream's input is cut into small slices and spread over many executors. This is not
-// done for plain SQL, which is cheaper to run in large epochs on the keeper's own slot.
+// done for plain SQL, which is cheaper to run in large epochs on the driver's own slot.
 func spreads(plan *workpb.StreamStep) bool {
 	return slices.ContainsFunc(plan.GetRows(), func(s *workpb.Step) bool {
 		return s.GetSql() == nil && s.GetRead() == nil && s.GetEncode() == nil
@@ -30,7 +30,7 @@ func firstSliceBytes(plan *workpb.StreamStep) int64 {
 }
 
 // nextSlice returns how many bytes the next slice may have, and how long a record may wait for the slice to fill.
-func (k *keeper) nextSlice(behind bool) (bytes int64, interval time.Duration) {
+func (k *driver) nextSlice(behind bool) (bytes int64, interval time.Duration) {
 	if k.cutsSingly() {
 		return 1, 0
 	}
@@ -42,7 +42,7 @@ func (k *keeper) nextSlice(behind bool) (bytes int64, interval time.Duration) {
 
 // nextCut returns when the next slice should be cut, and the measured size for it; see take. The time is zero if
 // no record is waiting.
-func (k *keeper) nextCut(now time.Time) (due time.Time, most int64) {
+func (k *driver) nextCut(now time.Time) (due time.Time, most int64) {
 	size, since, ended, _ := k.buffer.Waiting() //nolint:errcheck // the caller's loop handles it
 	if size == 0 {
 		return due, 0
@@ -62,7 +62,7 @@ func (k *keeper) nextCut(now time.Time) (due time.Time, most int64) {
 }
 
 // feed cuts the slices that are due, as long as executors have room for them. It returns the time at which the
-// next slice is due, or the zero time if the keeper must wait for records or answers.
+// next slice is due, or the zero time if the driver must wait for records or answers.
 func (l *lease) feed(now time.Time) time.Time {
 	enlarged := l.enlargedSlice()
 	for l.dispatch(now) && !l.halted() && !l.hasFullEpoch() {
@@ -89,7 +89,7 @@ func (l *lease) dispatch(now time.Time) (room bool) {
 
 // enlargedSlice returns the slice size at which the waiting bytes would be divided evenly among the slots. It
 // returns 0 if the stream's slices may not be enlarged.
-func (k *keeper) enlargedSlice() int64 {
+func (k *driver) enlargedSlice() int64 {
 	if !spreads(k.plan) || k.delay > 0 || k.cutsSingly() {
 		return 0
 	}
@@ -113,15 +113,15 @@ func (l *lease) cut(pieces []sources.Piece, now time.Time) bool {
 
 // passEmpty advances the positions over input that has no records. No slice is cut for such input, so without this
 // step its fragments would never count as idle.
-func (k *keeper) passEmpty() {
+func (k *driver) passEmpty() {
 	if k.crew.queue.Len() == 0 {
 		k.pass(k.buffer.TakeEmpty())
 		k.buffer.SetProcessed(k.Positions)
 	}
 }
 
-// learn updates the keeper's speed estimates with the time that the steps took for a slice of the given size.
-func (k *keeper) learn(bytes int64, took time.Duration) {
+// learn updates the driver's speed estimates with the time that the steps took for a slice of the given size.
+func (k *driver) learn(bytes int64, took time.Duration) {
 	k.slices.Learn(bytes, took)
 	k.scaler.answered(bytes, took)
 	k.typicalSlice.learn(bytes, took)

@@ -11,7 +11,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/queue"
 )
 
-// sampleEvery is how often a keeper reconsiders the number of slots that it needs.
+// sampleEvery is how often a driver reconsiders the number of slots that it needs.
 const sampleEvery = 100 * time.Millisecond
 
 // scaler gathers the measurements from which package pace chooses the number of slots.
@@ -23,7 +23,7 @@ type scaler struct {
 }
 
 // mostSlots returns how many slots the stream can use.
-func (k *keeper) mostSlots() int {
+func (k *driver) mostSlots() int {
 	switch lanes := k.crew.queue.Lanes; {
 	case !spreads(k.plan):
 		return 1
@@ -35,7 +35,7 @@ func (k *keeper) mostSlots() int {
 
 // behind reports whether results are overdue because records are queueing up. The records' age alone doesn't show
 // that, because records may already be old when they arrive.
-func (k *keeper) behind(waiting int64, oldest, now time.Time) bool {
+func (k *driver) behind(waiting int64, oldest, now time.Time) bool {
 	if waiting == 0 || now.Sub(oldest)-k.delay <= k.pace.Ceiling {
 		return false
 	}
@@ -48,7 +48,7 @@ func (k *keeper) behind(waiting int64, oldest, now time.Time) bool {
 }
 
 // rescale takes a sample if one is due, and reports whether the wanted number of slots has changed.
-func (k *keeper) rescale(behind bool, now time.Time) (changed bool) {
+func (k *driver) rescale(behind bool, now time.Time) (changed bool) {
 	c := &k.scaler
 	c.work.Elapsed = now.Sub(cmp.Or(c.sampled, k.began))
 	if c.work.Elapsed < sampleEvery {
@@ -58,8 +58,8 @@ func (k *keeper) rescale(behind bool, now time.Time) (changed bool) {
 	atOnce := max(k.crew.queue.Lanes/slots, 1) // the number of slices that run at once on each slot
 	c.Most = k.mostSlots()
 	c.work.Steps /= time.Duration(atOnce)
-	if !spreads(k.plan) { // plain SQL runs on the keeper's slot
-		c.work.Keeper += c.work.Steps
+	if !spreads(k.plan) { // plain SQL runs on the driver's slot
+		c.work.Driver += c.work.Steps
 		c.work.Steps = 0
 	}
 	arrived, backlog := k.buffer.Flow()
@@ -89,7 +89,7 @@ func (k *keeper) rescale(behind bool, now time.Time) (changed bool) {
 
 // cost returns the time that the steps take per byte, in seconds. A backlog makes slices larger and cheaper, unless
 // the job names their size.
-func (k *keeper) cost(behind bool) float64 {
+func (k *driver) cost(behind bool) float64 {
 	measured := k.slices.Cost(behind)
 	if k.batches.Records == 0 || measured == 0 {
 		return measured
@@ -104,11 +104,11 @@ func (c *scaler) answered(bytes int64, took time.Duration) {
 
 // applied records how long an epoch took. It is called right after the epoch's commit.
 func (c *scaler) applied(began, commitBegan time.Time) {
-	c.work.Add(pace.Work{Keeper: commitBegan.Sub(began), Sink: time.Since(commitBegan)})
+	c.work.Add(pace.Work{Driver: commitBegan.Sub(began), Sink: time.Since(commitBegan)})
 }
 
 // limit returns which part of the stream is currently its bottleneck.
-func (k *keeper) limit() pb.StreamLimit {
+func (k *driver) limit() pb.StreamLimit {
 	if k.notice.status != "" {
 		return pb.StreamLimit_STREAM_LIMIT_STEPS
 	}
@@ -117,8 +117,8 @@ func (k *keeper) limit() pb.StreamLimit {
 		return pb.StreamLimit_STREAM_LIMIT_SOURCE
 	case pace.Sink:
 		return pb.StreamLimit_STREAM_LIMIT_SINK
-	case pace.Keeper:
-		return pb.StreamLimit_STREAM_LIMIT_KEEPER
+	case pace.Driver:
+		return pb.StreamLimit_STREAM_LIMIT_DRIVER
 	}
 	return pb.StreamLimit_STREAM_LIMIT_STEPS
 }

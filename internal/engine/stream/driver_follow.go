@@ -79,7 +79,7 @@ func (l *lease) stops(now time.Time) bool {
 }
 
 // halted reports whether the job has been told to stop.
-func (k *keeper) halted() bool {
+func (k *driver) halted() bool {
 	select {
 	case <-k.halt:
 		return true
@@ -90,7 +90,7 @@ func (k *keeper) halted() bool {
 
 // oldest returns the arrival time of the oldest record that is not applied yet. The argument is the arrival time
 // of the oldest record in the buffer.
-func (k *keeper) oldest(buffered time.Time) time.Time {
+func (k *driver) oldest(buffered time.Time) time.Time {
 	for s := range k.crew.slices {
 		return s.pieces[0].Came
 	}

@@ -109,7 +109,7 @@ func (c *crewedRun) checkOrder(t *testing.T) {
 	}
 }
 
-// Executors are slow or get lost, and keepers and commits fail. Rows must keep their order. Each record must
+// Executors are slow or get lost, and drivers and commits fail. Rows must keep their order. Each record must
 // either be counted in its window or be reported as late. A record that arrives on time must never be reported as
 // late.
 func TestUnreliableExecutors(t *testing.T) {
@@ -199,7 +199,7 @@ func TestShortLeasesKeepReplaysShort(t *testing.T) {
 }
 
 // In an unordered stream, results are written before those of earlier, slow slices. Each result must be written
-// once, even if keepers and commits then fail.
+// once, even if drivers and commits then fail.
 func TestUnorderedResultsAreWrittenOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		slow := func() (time.Duration, bool) { return 300 * time.Millisecond, false }

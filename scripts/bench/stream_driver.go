@@ -21,8 +21,8 @@ var cheapFlows = []flow{
 	{name: "a count by 1,000 keys", latency: "1s", query: countPerWindow},
 }
 
-// keeper measures the CPU time of plain SQL streams. The support for executors must not slow these streams down.
-func (b *bench) keeper() error {
+// driver measures the CPU time of plain SQL streams. The support for executors must not slow these streams down.
+func (b *bench) driver() error {
 	kafka, err := testservers.Kafka()
 	if err != nil {
 		return err
@@ -34,7 +34,7 @@ func (b *bench) keeper() error {
 	if err := errors.Join(createTopic(broker, in), produce(context.Background(), broker, in, flow{bytes: 100}, records)); err != nil {
 		return err
 	}
-	stores, err := os.MkdirTemp("", "millrace-keeper-")
+	stores, err := os.MkdirTemp("", "millrace-driver-")
 	if err != nil {
 		return err
 	}

@@ -106,8 +106,8 @@ func (x otherSlot) execute(ctx context.Context, s *slice) (*answer, error) {
 	return x.executor.execute(ctx, s)
 }
 
-// scaled runs a keeper for 20 s in a cluster of 16 slots. A requested slot arrives after 200 ms. It returns the
-// sequence of slot counts that the keeper asked for, and the bottleneck that it reported last.
+// scaled runs a driver for 20 s in a cluster of 16 slots. A requested slot arrives after 200 ms. It returns the
+// sequence of slot counts that the driver asked for, and the bottleneck that it reported last.
 func scaled(t *testing.T, from *stamps, through *service, to *ageSink) (wanted []uint32, limit pb.StreamLimit) {
 	s := &step{
 		plan: &workpb.StreamStep{Rows: []*workpb.Step{{}}},

@@ -8,58 +8,58 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// A stream's keeper runs as a chain of leases, each of which ends with a checkpoint. The stream produces no
+// A stream's driver runs as a chain of leases, each of which ends with a checkpoint. The stream produces no
 // results between two leases. To keep that gap short, the next lease inherits the slots of the previous lease,
 // without waiting for its job's turn.
 
-// keeperWait is the factor by which PreemptAfter is raised for a stream's keeper, so that ordinary batches are
+// driverWait is the factor by which PreemptAfter is raised for a stream's driver, so that ordinary batches are
 // preempted first.
-const keeperWait = 2
+const driverWait = 2
 
-// streamSlots is a set of slots on a worker that is reserved for a stream's next keeper lease. The reservation lasts
+// streamSlots is a set of slots on a worker that is reserved for a stream's next driver lease. The reservation lasts
 // until the worker is next offered leases.
 type streamSlots struct {
 	job   *job
 	slots int
 }
 
-// keeper returns the lease of a stream's keeper, or nil.
-func (stage *stage) keeper() *lease {
+// driver returns the lease of a stream's driver, or nil.
+func (stage *stage) driver() *lease {
 	if stage.role != roleStream || len(stage.batches.List) == 0 {
 		return nil
 	}
 	return stage.batches.List[0].Value.lease
 }
 
-// leavesStreamSlots reports whether the slots of a successful lease should be reserved for the next keeper lease of its
-// job. Besides keeper leases, this applies to the planning lease of a job that replaces a stream, because the
+// leavesStreamSlots reports whether the slots of a successful lease should be reserved for the next driver lease of its
+// job. Besides driver leases, this applies to the planning lease of a job that replaces a stream, because the
 // planning may have run in the old stream's slot.
 func (lease *lease) leavesStreamSlots() bool {
-	return lease.keeps() || lease.kind == plan.KindPlan && lease.batch.stage.job.Settings.Replaces != 0
+	return lease.drives() || lease.kind == plan.KindPlan && lease.batch.stage.job.Settings.Replaces != 0
 }
 
-// holdStreamSlots reserves the slots of an ended lease for the next keeper lease of its job.
+// holdStreamSlots reserves the slots of an ended lease for the next driver lease of its job.
 func (l *Ledger) holdStreamSlots(lease *lease) {
 	load := l.loads[lease.worker]
 	load.streamSlots = append(load.streamSlots, streamSlots{lease.batch.stage.job, lease.slots})
 }
 
-// nextKeeper returns a stream's next batch if the stream is waiting for a keeper lease, and nil otherwise.
-func (l *Ledger) nextKeeper(job *job) *batch {
-	if stage := job.oldest(); job.queue != nil && stage.role == roleStream && stage.keeper() == nil {
+// nextDriver returns a stream's next batch if the stream is waiting for a driver lease, and nil otherwise.
+func (l *Ledger) nextDriver(job *job) *batch {
+	if stage := job.oldest(); job.queue != nil && stage.role == roleStream && stage.driver() == nil {
 		return l.next(stage)
 	}
 	return nil
 }
 
-// fillStreamSlots grants a keeper lease in slots that were reserved for it on the worker, and reports whether it did. The
+// fillStreamSlots grants a driver lease in slots that were reserved for it on the worker, and reports whether it did. The
 // worker must have credit.
 func (l *Ledger) fillStreamSlots(worker *workers.Worker) bool {
 	for load := l.loads[worker]; len(load.streamSlots) > 0; {
 		s := load.streamSlots[0]
 		load.streamSlots = slices.Delete(load.streamSlots, 0, 1)
 		stage := s.job.oldest()
-		batch := l.nextKeeper(s.job)
+		batch := l.nextDriver(s.job)
 		lacksGPUs := stage.needs.GPUs > 0 && l.freeGPUs(stage, worker) == 0
 		fits := batch != nil && !lacksGPUs
 		if !fits || s.job.user.full() || !l.mayUseStreamSlots(batch, worker) {
@@ -79,7 +79,7 @@ func (l *Ledger) fillStreamSlots(worker *workers.Worker) bool {
 	return false
 }
 
-// mayUseStreamSlots reports whether a stream's keeper can run in the slots that are reserved for it on a worker.
+// mayUseStreamSlots reports whether a stream's driver can run in the slots that are reserved for it on a worker.
 func (l *Ledger) mayUseStreamSlots(batch *batch, worker *workers.Worker) bool {
 	return !batch.wantsAll() && l.isolating(worker) == nil && l.canFinish(batch, worker).Kind == why.Nothing
 }
@@ -97,23 +97,23 @@ func (l *Ledger) streamPreemptedBy(stream *job, worker *workers.Worker) *batch {
 	return nil
 }
 
-// preemptsStream reports whether a queued job takes precedence over a stream's keeper.
+// preemptsStream reports whether a queued job takes precedence over a stream's driver.
 func (l *Ledger) preemptsStream(job, stream *job) bool {
 	usable := func(lease *lease) bool { return job.queue.group.missing(lease.worker).Kind == why.Nothing }
 	switch {
 	case plan.JobID(job.Settings.Replaces) == stream.ID:
 		return job.leases == 0
-	// The keeper stays, because the other job can take the slot of one of the stream's executors instead.
+	// The driver stays, because the other job can take the slot of one of the stream's executors instead.
 	case slices.ContainsFunc(stream.oldest().executors.leases, usable):
 		return false
 	case job.share.priority != stream.share.priority:
 		return job.share.priority > stream.share.priority
 	}
-	return job.user.running < stream.user.running && l.now.Sub(job.waitingSince) >= keeperWait*l.cfg.PreemptAfter
+	return job.user.running < stream.user.running && l.now.Sub(job.waitingSince) >= driverWait*l.cfg.PreemptAfter
 }
 
-// starves reports whether a batch would never get a slot on a worker, because streams' keepers occupy all slots
-// and the batch can't displace any keeper.
+// starves reports whether a batch would never get a slot on a worker, because streams' drivers occupy all slots
+// and the batch can't displace any driver.
 func (l *Ledger) starves(batch *batch, worker *workers.Worker) bool {
 	job := batch.stage.job
 	yields := func(lease *lease) bool {
@@ -123,18 +123,18 @@ func (l *Ledger) starves(batch *batch, worker *workers.Worker) bool {
 	return worker.Taken >= worker.Slots && !l.occupied(worker) && !slices.ContainsFunc(l.loads[worker].leases, yields)
 }
 
-// placeKeepers finds slots for the keepers of streams that currently have only executors. If no slot is free, the
-// keeper takes the slot of one of its executors.
-func (l *Ledger) placeKeepers() {
+// placeDrivers finds slots for the drivers of streams that currently have only executors. If no slot is free, the
+// driver takes the slot of one of its executors.
+func (l *Ledger) placeDrivers() {
 	for i := len(l.executing) - 1; i >= 0; i-- { // iterate backwards, because a stream may leave the list
 		switch stage := l.executing[i]; {
-		case stage.keeper() != nil:
+		case stage.driver() != nil:
 		case stage.job.Paused:
 			l.endExecutors(stage, "the job is paused")
 			l.match()
 		default:
 			if lease := l.executorToReplace(stage); lease != nil {
-				l.end(lease, preempted, "the stream's keeper needs its slot")
+				l.end(lease, preempted, "the stream's driver needs its slot")
 				l.holdStreamSlots(lease)
 				l.match()
 			}
@@ -142,9 +142,9 @@ func (l *Ledger) placeKeepers() {
 	}
 }
 
-// executorToReplace returns one of the stream's executors whose slot the keeper could take now, or nil.
+// executorToReplace returns one of the stream's executors whose slot the driver could take now, or nil.
 func (l *Ledger) executorToReplace(stage *stage) *lease {
-	batch := l.nextKeeper(stage.job)
+	batch := l.nextDriver(stage.job)
 	awaitsCredit := func(worker *workers.Worker) bool {
 		return worker.Ready() && slices.ContainsFunc(l.loads[worker].streamSlots, func(s streamSlots) bool { return s.job == stage.job })
 	}

@@ -33,11 +33,11 @@ func wantedBy(plan *workpb.StreamStep, spec *pb.JobSpec) pace.Wanted {
 }
 
 // cutsBatches reports whether the job's size and interval decide the next slice.
-func (k *keeper) cutsBatches() bool { return k.batches.Named() && !k.cutsSingly() }
+func (k *driver) cutsBatches() bool { return k.batches.Named() && !k.cutsSingly() }
 
 // take removes the next slice's records from the buffer. The slice has about the measured size in bytes, unless the
 // job names a size or an interval. For the other arguments, see sources.Buffer.Take.
-func (k *keeper) take(measured int64, before time.Time, until sources.Positions) []sources.Piece {
+func (k *driver) take(measured int64, before time.Time, until sources.Positions) []sources.Piece {
 	if !k.cutsBatches() {
 		return k.buffer.Take(measured, before, until)
 	}

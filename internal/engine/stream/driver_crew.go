@@ -19,7 +19,7 @@ import (
 // entry is an element of the queue: a slice, or an order to close windows.
 type entry = queue.Entry[*task]
 
-// task is the data that the keeper attaches to an entry in the queue.
+// task is the data that the driver attaches to an entry in the queue.
 type task struct {
 	slice *slice // nil if the entry closes windows
 	bytes int64
@@ -39,10 +39,10 @@ func (t *task) part(pieces []sources.Piece) queue.Part[*task] {
 	return queue.Part[*task]{Value: &task{slice: &s, bytes: sizeOf(pieces), cut: t.cut}, Bytes: sizeOf(pieces)}
 }
 
-// crew connects a keeper's queue with its executors. It lives longer than a single lease, so a checkpoint doesn't
-// have to wait for running slices. Only the keeper's goroutine touches the queue; other goroutines post events.
+// crew connects a driver's queue with its executors. It lives longer than a single lease, so a checkpoint doesn't
+// have to wait for running slices. Only the driver's goroutine touches the queue; other goroutines post events.
 type crew struct {
-	ctx     context.Context // cancelled when the keeper is closed
+	ctx     context.Context // cancelled when the driver is closed
 	stop    context.CancelFunc
 	running sync.WaitGroup
 
@@ -65,7 +65,7 @@ func newCrew(learn func(bytes int64, took time.Duration)) *crew {
 	return c
 }
 
-// post queues a function for the keeper's goroutine to call.
+// post queues a function for the driver's goroutine to call.
 func (c *crew) post(event func()) {
 	c.lock.Lock()
 	defer c.lock.Unlock()
@@ -169,7 +169,7 @@ func (c *crew) close() {
 	}
 }
 
-// ownExecutor runs slices on the keeper's own slot. A slice may still be running when its lease ends, so the
+// ownExecutor runs slices on the driver's own slot. A slice may still be running when its lease ends, so the
 // executor uses no resource that ends with the lease.
 type ownExecutor struct {
 	steps   *stateless

@@ -30,13 +30,13 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
-// keeper is the part of a stream that reads the input, holds the state and writes to the sink. It is reused from
+// driver is the part of a stream that reads the input, holds the state and writes to the sink. It is reused from
 // one lease to the next.
-type keeper struct {
+type driver struct {
 	progress
 	*stateless
 	planned  *workpb.StreamStep // the coordinator's original plan, before any columns were added
-	outgrown bool               // columns were added, so the next lease needs a new keeper; see grow
+	outgrown bool               // columns were added, so the next lease needs a new driver; see grow
 
 	crew         *crew
 	own          *ownExecutor
@@ -93,17 +93,17 @@ type keeper struct {
 	queued           end           // the last window close that a replay has queued
 	catchUpTo        *mark         // the sink's mark, while the state must catch up with it; otherwise nil
 	dryRun           bool          // see Deps.DryRun
-	first            bool          // the keeper was created in the job's first lease
+	first            bool          // the driver was created in the job's first lease
 	replacedProgress *progress     // the replaced job's progress, if its state can't be reused
 }
 
 // delayedBytes is the size of the input buffer for a job that uses --start-after.
 const delayedBytes = 64 << 20
 
-func newKeeper(plan *workpb.StreamStep, job *workpb.JobContext) *keeper {
+func newDriver(plan *workpb.StreamStep, job *workpb.JobContext) *driver {
 	follow := job.GetSpec().GetFollow()
 	wanted := wantedBy(plan, job.GetSpec())
-	k := &keeper{
+	k := &driver{
 		progress: progress{
 			Job:       job.GetJobId(),
 			Plan:      stateDigest(plan),
@@ -151,7 +151,7 @@ func durationOr(given *durationpb.Duration, otherwise time.Duration) time.Durati
 }
 
 // read begins to read the input.
-func (k *keeper) read(input sources.Source) {
+func (k *driver) read(input sources.Source) {
 	if spreads(k.plan) {
 		k.crew.dialect = k.dialect
 	}
@@ -184,7 +184,7 @@ func (k *keeper) read(input sources.Source) {
 	}()
 }
 
-func (k *keeper) close() error {
+func (k *driver) close() error {
 	if k.stop != nil {
 		k.stop()
 		<-k.done
@@ -201,9 +201,9 @@ func (k *keeper) close() error {
 	return errors.Join(errs...)
 }
 
-// lease is a keeper's work from one checkpoint to the next.
+// lease is a driver's work from one checkpoint to the next.
 type lease struct {
-	*keeper
+	*driver
 	ctx          context.Context
 	a            *processor.Attempt
 	until        time.Time
@@ -220,8 +220,8 @@ type lease struct {
 
 // newLease returns a new lease. It wraps the attempt's Skip and Note functions, so that bad records and unknown
 // fields are counted for the stream's loss reports.
-func newLease(ctx context.Context, k *keeper, a *processor.Attempt, length time.Duration) *lease {
-	l := &lease{keeper: k, ctx: ctx, a: new(*a), started: time.Now(), until: time.Now().Add(length)}
+func newLease(ctx context.Context, k *driver, a *processor.Attempt, length time.Duration) *lease {
+	l := &lease{driver: k, ctx: ctx, a: new(*a), started: time.Now(), until: time.Now().Add(length)}
 	l.applied = l.started
 	k.own.renew(a)
 	k.note = a.Note
@@ -332,7 +332,7 @@ func (l *lease) savesFirst() bool { return l.tables.unsaved || l.draft != nil &&
 
 // gathers reports whether results are collected until the next checkpoint instead of being committed in each
 // epoch. This is done for sinks that create a file at every commit.
-func (k *keeper) gathers() bool {
+func (k *driver) gathers() bool {
 	_, is := k.sink.(sink.Gatherer)
 	return is
 }
@@ -354,7 +354,7 @@ func (l *lease) reportLost() (err error) {
 }
 
 // pass marks the pieces as processed, by advancing the stream's positions past them.
-func (k *keeper) pass(pieces []sources.Piece) {
+func (k *driver) pass(pieces []sources.Piece) {
 	for _, p := range pieces {
 		k.Positions[p.Fragment] = p.To
 		k.moved[p.Fragment] = p.To
@@ -364,7 +364,7 @@ func (k *keeper) pass(pieces []sources.Piece) {
 
 // tick updates the clock that computes the watermark. It passes on which fragments have had nothing to read, and
 // when the source last answered.
-func (k *keeper) tick() {
+func (k *driver) tick() {
 	heard := k.buffer.Heard() // read this first, so that the result of k.quiet isn't older
 	k.clock.Rotated = k.buffer.Rotated()
 	k.clock.Update(k.quiet(), heard)
@@ -372,7 +372,7 @@ func (k *keeper) tick() {
 
 // quiet returns, for each fragment, the time since which it has had nothing to read. The time is zero for a fragment
 // with unread records, or with slices in the queue.
-func (k *keeper) quiet() map[string]time.Time {
+func (k *driver) quiet() map[string]time.Time {
 	quiet := k.buffer.Fragments()
 	for s := range k.crew.slices {
 		for _, p := range s.pieces {
@@ -456,7 +456,7 @@ func (l *lease) commit() (err error) {
 	return err
 }
 
-func (k *keeper) write(ctx context.Context, results *sink.Results) error {
+func (k *driver) write(ctx context.Context, results *sink.Results) error {
 	if err := k.saveChanges(ctx); err != nil {
 		return err
 	}
@@ -476,7 +476,7 @@ func (k *keeper) write(ctx context.Context, results *sink.Results) error {
 }
 
 // flush writes the gathered results.
-func (k *keeper) flush(ctx context.Context) error {
+func (k *driver) flush(ctx context.Context) error {
 	defer k.waiting.Release()
 	if k.waiting.Empty() {
 		return nil

@@ -26,7 +26,7 @@ import (
 func TestAStepAfterGroupsTellsWhileItWaits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		steps, halt := []*workpb.Step{pythonStep(false)}, make(chan struct{})
-		k := newKeeper(&workpb.StreamStep{Rows: steps}, linesJob(nil))
+		k := newDriver(&workpb.StreamStep{Rows: steps}, linesJob(nil))
 		k.halt, k.draft, k.sink = halt, &workpb.BookmarkDraft{}, &sink.Console{}
 		refuse := processor.StepFunc(func(context.Context, *processor.Attempt, processor.Input, processor.Output) error {
 			return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "connection refused")

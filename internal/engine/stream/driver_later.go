@@ -18,7 +18,7 @@ import (
 )
 
 // laterCalls runs the user's programs and functions that come after a GROUP BY or a DISTINCT, over the rows of one
-// epoch. It has its own queue, which handles outages in the same way as the keeper's queue. The keeper waits
+// epoch. It has its own queue, which handles outages in the same way as the driver's queue. The driver waits
 // meanwhile, so only this epoch's rows are available to test whether an outage is over.
 type laterCalls struct {
 	*lease

@@ -39,7 +39,7 @@ func TestOnlyLiveLeasesOfAStreamAreRelayed(t *testing.T) {
 
 		go func() {
 			if driver, err := relay.Connect(w.ctx, w.conn, proofOf("w", drives)); err == nil {
-				io.WriteString(driver, "a slice")
+				io.WriteString(driver, "a bundle")
 				io.ReadAll(driver)
 				driver.Close()
 			}
@@ -54,7 +54,7 @@ func TestOnlyLiveLeasesOfAStreamAreRelayed(t *testing.T) {
 		}
 		f.done(executes, "")
 		got, err := io.ReadAll(executor)
-		if w.wantError("a connection that outlives its lease", err, api.NotFound); string(got) != "a slice" {
+		if w.wantError("a connection that outlives its lease", err, api.NotFound); string(got) != "a bundle" {
 			w.Errorf("got %q", got)
 		}
 		if !w.c.results.Try("test", all) {

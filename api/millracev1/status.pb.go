@@ -223,7 +223,7 @@ const (
 	LeaseKind_LEASE_KIND_HALVE LeaseKind = 4
 	// Write the batch's records as dead letters, without running any step.
 	LeaseKind_LEASE_KIND_DEAD_LETTER LeaseKind = 5
-	// Run a stream's stateless steps over the slices that its driver sends. The lease has no output.
+	// Run a stream's stateless steps over the bundles that its driver sends. The lease has no output.
 	LeaseKind_LEASE_KIND_EXECUTE LeaseKind = 6
 )
 

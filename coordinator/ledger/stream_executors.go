@@ -12,7 +12,7 @@ import (
 )
 
 // A stream's driver reports how many slots it wants. Each additional slot runs an executor. An executor is a lease
-// that processes slices of input sent by the driver, and ends by itself after a few seconds. It has no output, and
+// that processes bundles of input sent by the driver, and ends by itself after a few seconds. It has no output, and
 // leaves no fact in the log. Its batch is not in any of the stage's lists, and is never retried: when an executor
 // ends, the stream simply gets a new executor.
 

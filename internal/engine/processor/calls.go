@@ -58,7 +58,7 @@ type CallRules struct {
 	// Futile counts the consecutive records of the stage for which all calls failed instantly. A high count
 	// shortens the pauses between retries. It may be nil.
 	Futile *atomic.Int64
-	// Endless means that the batch is a slice of a stream.
+	// Endless means that the batch is a bundle of a stream.
 	Endless bool
 	// Probes means that the calls are expected to fail, as during an outage, so their failures need not be logged.
 	Probes bool

@@ -334,7 +334,7 @@ type Attempt struct {
 	// FinishOutput stores the output of a serial stage while the step keeps running. The step must not write
 	// afterwards. It may be nil.
 	FinishOutput func() error
-	// Executes means that this attempt is an executor of a stream: it processes slices of input for the stream's
+	// Executes means that this attempt is an executor of a stream: it processes bundles of input for the stream's
 	// driver.
 	Executes bool
 	// StartOnly tells a Python function or a warm program to start its process, and to make no call.

@@ -66,7 +66,7 @@ func (l *lease) catchUp() error {
 // first lease.
 func (k *driver) rebuilds() bool { return k.prepares() || k.replacedProgress != nil }
 
-// feedReplay queues the slices of a replay and the window closes that the first run recorded, as long as executors
+// feedReplay queues the bundles of a replay and the window closes that the first run recorded, as long as executors
 // have room. If the source has not delivered enough records yet, it returns the positions that the source must
 // still reach.
 func (l *lease) feedReplay(ends []end, now time.Time) (missing sources.Positions) {
@@ -80,12 +80,12 @@ func (l *lease) feedReplay(ends []end, now time.Time) (missing sources.Positions
 		next := ends[0]
 		missing = l.uncut(next.Positions)
 		if len(missing) > 0 {
-			if most, _ := l.nextSlice(true); !l.cut(l.take(most, time.Now(), next.Positions), now) {
+			if most, _ := l.nextBundle(true); !l.cut(l.take(most, time.Now(), next.Positions), now) {
 				return missing
 			}
 			continue
 		}
-		if next.NewTables && !l.crew.queue.Drained() { // wait for the queue to drain: tables may change only while no slice reads them
+		if next.NewTables && !l.crew.queue.Drained() { // wait for the queue to drain: tables may change only while no bundle reads them
 			return nil
 		}
 		l.crew.queue.Close(&task{recorded: &next}, next.Ended)
@@ -94,7 +94,7 @@ func (l *lease) feedReplay(ends []end, now time.Time) (missing sources.Positions
 	return nil
 }
 
-// replayHasMore reports whether feedReplay can cut another slice without waiting for the queue to drain.
+// replayHasMore reports whether feedReplay can cut another bundle without waiting for the queue to drain.
 func (l *lease) replayHasMore(ends []end) bool {
 	if size, _, _, _ := l.buffer.Waiting(); size == 0 || l.queued.NewTables && l.queued.Epoch > l.Epoch { //nolint:errcheck // catchUp handles it
 		return false
@@ -107,11 +107,11 @@ func (l *lease) replayHasMore(ends []end) bool {
 	return false
 }
 
-// uncut returns those of the target positions in until that the slices cut so far have not reached.
+// uncut returns those of the target positions in until that the bundles cut so far have not reached.
 func (k *driver) uncut(until sources.Positions) sources.Positions {
 	missing := maps.Clone(until)
 	maps.DeleteFunc(missing, func(fragment string, at int64) bool { return k.Positions[fragment] >= at })
-	for s := range k.crew.slices {
+	for s := range k.crew.bundles {
 		for _, p := range s.pieces {
 			if p.To >= missing[p.Fragment] {
 				delete(missing, p.Fragment)
@@ -121,7 +121,7 @@ func (k *driver) uncut(until sources.Positions) sources.Positions {
 	return missing
 }
 
-// replayEpoch applies the answered slices at the front of the queue to the state, without writing results.
+// replayEpoch applies the answered bundles at the front of the queue to the state, without writing results.
 func (l *lease) replayEpoch() error {
 	e := &epoch{}
 	defer e.made.Release()

@@ -11,7 +11,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// Fate decides what an executor does with a slice: how long it delays the answer, and whether the executor is then
+// Fate decides what an executor does with a bundle: how long it delays the answer, and whether the executor is then
 // lost.
 type Fate func() (delay time.Duration, lost bool)
 
@@ -81,7 +81,7 @@ type fated struct {
 	fate   Fate
 }
 
-func (f *fated) execute(ctx context.Context, s *slice) (*answer, error) {
+func (f *fated) execute(ctx context.Context, s *bundle) (*answer, error) {
 	delay, lost := f.fate()
 	select {
 	case <-time.After(delay):

@@ -2,7 +2,7 @@
 // open groups, and commits results to a sink. It runs the same steps as a finite job would, so both give the same
 // answers.
 //
-// Package clock computes the watermark, and package pace how long records wait for their slice. The ledger decides
+// Package clock computes the watermark, and package pace how long records wait for their bundle. The ledger decides
 // which worker runs a stream. Each lease lasts from one checkpoint to the next.
 //
 // # A stream's epochs
@@ -14,7 +14,7 @@
 //  1. A new driver loads the checkpoint, fences the sink's earlier writers, and reads the last mark.
 //  2. If the mark is ahead, the driver replays the input up to it without writing results. A stream without state
 //     just continues at the mark. A function's states are not replayed, but stored; see checkpoint_changes.go.
-//  3. The driver cuts new input into slices, and queues them. Executors run the stateless steps over them. An order
+//  3. The driver cuts new input into bundles, and queues them. Executors run the stateless steps over them. An order
 //     to close windows waits in the same queue.
 //  4. The answers at the front of the queue are an epoch. The driver adds them to its state, and commits the results
 //     that are due together with the mark. For a sink that creates files, it gathers many epochs into one commit.
@@ -26,7 +26,7 @@
 //   - Each row and each window is written once, whether a commit fails before or after it takes effect. TestRows,
 //     TestWindows, TestStreamsAreExact. A webhook keeps no mark, and gets results at least once.
 //   - A fenced driver commits nothing more. TestSimulatedKafka, TestEpochsFenceARunningWriter.
-//   - Answers are applied in the order of cutting, and only a slice's first answer counts. TestOrderAndFirstAnswers;
+//   - Answers are applied in the order of cutting, and only a bundle's first answer counts. TestOrderAndFirstAnswers;
 //     "streams: answers are applied in the order in which they come", "streams: a second answer counts". An unordered
 //     stream may write results earlier, and its mark lists them. TestUnorderedResultsAreWrittenOnce.
 //   - A slow executor makes no record late. TestUnreliableExecutors; "streams: a close jumps the queue".
@@ -38,7 +38,7 @@
 //
 // After a crash:
 //
-//   - Of an executor: its unanswered slices run again. An executor holds no state.
+//   - Of an executor: its unanswered bundles run again. An executor holds no state.
 //   - Of the driver, in steps 1 to 4: the next driver begins at step 1. The mark tells it whether the last commit
 //     took effect. Records after the mark are processed as new, and a replay calls the steps again too. The source
 //     must still have these records, so a stream over standard input fails instead.
@@ -47,15 +47,15 @@
 //
 // # Files and subpackages
 //
-//	driver_       the driver's loop: cutting slices, applying epochs, closing windows, and asking for slots
-//	executor_     running the stateless steps over a slice, in this process or on another worker
+//	driver_       the driver's loop: cutting bundles, applying epochs, closing windows, and asking for slots
+//	executor_     running the stateless steps over a bundle, in this process or on another worker
 //	state_        the open groups, and a function's state for each key
 //	checkpoint_   checkpoints, marks, replays and the bookmark
 //	fail_         records whose calls fail, and outages of a called service
 //	status_       what users see
-//	pace/         the size of slices and their wait, measured or named by the job; driver_cut.go applies both
+//	pace/         the size of bundles and their wait, measured or named by the job; driver_cut.go applies both
 //	clock/        the watermark
-//	queue/        the order of slices and their answers
+//	queue/        the order of bundles and their answers
 //	sources/      follows files, pipes and topics
 //	keyed/        the groups of a stream of changes, by their keys
 //	peer/         encodes the messages between a driver and its executors

@@ -38,15 +38,15 @@ type driver struct {
 	planned  *workpb.StreamStep // the coordinator's original plan, before any columns were added
 	outgrown bool               // columns were added, so the next lease needs a new driver; see grow
 
-	crew         *crew
-	own          *ownExecutor
-	slices       pace.Slices
-	batches      batches
-	scaler       scaler
-	typicalSlice typicalSlice
-	notice       waitNotice
-	dropNotice   sync.Once // tells the user that results go nowhere
-	futureNotice sync.Once // tells the user that timestamps lie in the future
+	crew          *crew
+	own           *ownExecutor
+	bundles       pace.Bundles
+	batches       batches
+	scaler        scaler
+	typicalBundle typicalBundle
+	notice        waitNotice
+	dropNotice    sync.Once // tells the user that results go nowhere
+	futureNotice  sync.Once // tells the user that timestamps lie in the future
 
 	buffer *sources.Buffer
 	began  time.Time          // when the reading began
@@ -122,9 +122,9 @@ func newDriver(plan *workpb.StreamStep, job *workpb.JobContext) *driver {
 	k.losses.typeAdvice = typeAdvice(job)
 	k.crew = newCrew(k.learn)
 	k.own = &ownExecutor{steps: k.stateless}
-	k.slices = pace.Slices{
+	k.bundles = pace.Bundles{
 		Target:   k.pace.Ceiling,
-		First:    firstSliceBytes(plan),
+		First:    firstBundleBytes(plan),
 		OneByOne: !slices.ContainsFunc(plan.GetRows(), jobspec.TakesBatches),
 	}
 	k.crew.queue.Speculate = job.GetSpec().GetSpeculate()
@@ -209,13 +209,13 @@ type lease struct {
 	until        time.Time
 	started      time.Time
 	applied      time.Time     // when the last epoch began; at first, when the lease began
-	went         bool          // the lease has applied at least one slice
-	work         time.Duration // the time that the steps took for the applied slices
+	went         bool          // the lease has applied at least one bundle
+	work         time.Duration // the time that the steps took for the applied bundles
 	dropped      int64         // the number of records dropped as late
 	deadLettered atomic.Int64  // records that were dead-lettered
 	results      sink.Results  // the results that are not committed yet
 	saving       bool          // the lease's checkpoint is being written
-	stopAt       time.Time     // when a halted job stops waiting for its slices; see stops
+	stopAt       time.Time     // when a halted job stops waiting for its bundles; see stops
 }
 
 // newLease returns a new lease. It wraps the attempt's Skip and Note functions, so that bad records and unknown
@@ -371,10 +371,10 @@ func (k *driver) tick() {
 }
 
 // quiet returns, for each fragment, the time since which it has had nothing to read. The time is zero for a fragment
-// with unread records, or with slices in the queue.
+// with unread records, or with bundles in the queue.
 func (k *driver) quiet() map[string]time.Time {
 	quiet := k.buffer.Fragments()
-	for s := range k.crew.slices {
+	for s := range k.crew.bundles {
 		for _, p := range s.pieces {
 			quiet[p.Fragment] = time.Time{}
 		}

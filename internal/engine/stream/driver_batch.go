@@ -32,10 +32,10 @@ func wantedBy(plan *workpb.StreamStep, spec *pb.JobSpec) pace.Wanted {
 	return w
 }
 
-// cutsBatches reports whether the job's size and interval decide the next slice.
+// cutsBatches reports whether the job's size and interval decide the next bundle.
 func (k *driver) cutsBatches() bool { return k.batches.Named() && !k.cutsSingly() }
 
-// take removes the next slice's records from the buffer. The slice has about the measured size in bytes, unless the
+// take removes the next bundle's records from the buffer. The bundle has about the measured size in bytes, unless the
 // job names a size or an interval. For the other arguments, see sources.Buffer.Take.
 func (k *driver) take(measured int64, before time.Time, until sources.Positions) []sources.Piece {
 	if !k.cutsBatches() {
@@ -45,7 +45,7 @@ func (k *driver) take(measured int64, before time.Time, until sources.Positions)
 	return k.buffer.TakeRecords(records, sources.MaxBatchBytes, before, until)
 }
 
-// cutNew cuts a slice of new input, and reports whether there was any. It remembers the size and the wait of a
+// cutNew cuts a bundle of new input, and reports whether there was any. It remembers the size and the wait of a
 // batch, and says once if the latency target has ended a batch early.
 func (l *lease) cutNew(measured int64, now time.Time) bool {
 	if !l.cutsBatches() {
@@ -53,7 +53,7 @@ func (l *lease) cutNew(measured int64, now time.Time) bool {
 	}
 	b := &l.batches
 	first, complete := l.buffer.Gathered(l.delay)
-	due, incomplete := b.Due(first, complete, &l.slices)
+	due, incomplete := b.Due(first, complete, &l.bundles)
 	pieces := l.take(measured, now.Add(-l.delay), nil)
 	records := sources.RecordsIn(pieces)
 	b.lastRecords = records / b.Batches(records)
@@ -80,7 +80,7 @@ func (l *lease) cutLastBatch(now time.Time) {
 // noteDroppedBatch tells the user if a stream stops before a batch from standard input has its results.
 func (l *lease) noteDroppedBatch(now time.Time) {
 	waiting, _, _, _ := l.buffer.Waiting() //nolint:errcheck // the job ends anyway
-	for s := range l.crew.slices {
+	for s := range l.crew.bundles {
 		waiting += sizeOf(s.pieces)
 	}
 	if waiting > 0 && l.cutsBatches() && l.job.GetSpec().GetSource().GetStdin() {

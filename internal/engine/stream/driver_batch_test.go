@@ -63,14 +63,14 @@ func (s arrivals) Run(ctx context.Context, _ sources.Text, _ sources.Positions, 
 	return nil
 }
 
-// batched is a stream in virtual time whose only step notes the size and the time of each slice.
+// batched is a stream in virtual time whose only step notes the size and the time of each bundle.
 type batched struct {
 	sink.Nowhere
 	from                     arrivals
 	records                  uint64
 	call                     uint32
 	interval, latency, delay time.Duration
-	takes                    time.Duration // the step's time for a slice
+	takes                    time.Duration // the step's time for a bundle
 	stopAfter                time.Duration // if set, the input is a pipe, and the job is stopped after this time
 
 	sizes    []int
@@ -232,7 +232,7 @@ func TestABacklogComesInWholeCalls(t *testing.T) {
 		rest += min(size%32, 1)
 	}
 	if calls != 10_000/32 || rest != 1 || len(b.sizes) > 20 {
-		t.Errorf("got slices of %v, want a few, with one short call in all", b.sizes)
+		t.Errorf("got bundles of %v, want a few, with one short call in all", b.sizes)
 	}
 }
 

@@ -24,7 +24,7 @@ func (l *lease) keep(rows []arrow.RecordBatch) error {
 	return l.finalizePending()
 }
 
-// end closes the windows that the watermark has passed. If slices are still running, the order to close is queued
+// end closes the windows that the watermark has passed. If bundles are still running, the order to close is queued
 // behind them, so that a slow executor can't make a record late.
 func (l *lease) end() error {
 	mark, idle := l.clock.Watermark()
@@ -38,7 +38,7 @@ func (l *lease) end() error {
 	if l.crew.queue.Len() == 0 {
 		return l.closeBefore(start, idle)
 	}
-	// Once a close is queued, later slices treat all rows before its bound as late. So queue a close only if it is
+	// Once a close is queued, later bundles treat all rows before its bound as late. So queue a close only if it is
 	// certain to close all windows up to that bound.
 	sure := !idle
 	// A webhook closes no empty windows before its first window with rows (see endEmpty), so check that there are

@@ -16,14 +16,14 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 )
 
-// entry is an element of the queue: a slice, or an order to close windows.
+// entry is an element of the queue: a bundle, or an order to close windows.
 type entry = queue.Entry[*task]
 
 // task is the data that the driver attaches to an entry in the queue.
 type task struct {
-	slice *slice // nil if the entry closes windows
-	bytes int64
-	cut   time.Time
+	bundle *bundle // nil if the entry closes windows
+	bytes  int64
+	cut    time.Time
 
 	answer  *answer // the first answer to arrive
 	err     error   // the error that came with that answer
@@ -32,15 +32,15 @@ type task struct {
 	recorded *end // in a replay, the window close from the first run that this entry repeats
 }
 
-// part returns a task for some of the slice's records.
+// part returns a task for some of the bundle's records.
 func (t *task) part(pieces []sources.Piece) queue.Part[*task] {
-	s := *t.slice
+	s := *t.bundle
 	s.pieces = pieces
-	return queue.Part[*task]{Value: &task{slice: &s, bytes: sizeOf(pieces), cut: t.cut}, Bytes: sizeOf(pieces)}
+	return queue.Part[*task]{Value: &task{bundle: &s, bytes: sizeOf(pieces), cut: t.cut}, Bytes: sizeOf(pieces)}
 }
 
 // crew connects a driver's queue with its executors. It lives longer than a single lease, so a checkpoint doesn't
-// have to wait for running slices. Only the driver's goroutine touches the queue; other goroutines post events.
+// have to wait for running bundles. Only the driver's goroutine touches the queue; other goroutines post events.
 type crew struct {
 	ctx     context.Context // cancelled when the driver is closed
 	stop    context.CancelFunc
@@ -48,10 +48,10 @@ type crew struct {
 
 	queue     *queue.Queue[*task]
 	executors map[queue.ExecutorID]executor
-	learn     func(bytes int64, took time.Duration) // called with the first answer of each slice
-	failed    bool                                  // a slice has failed, so later slices need not run
+	learn     func(bytes int64, took time.Duration) // called with the first answer of each bundle
+	failed    bool                                  // a bundle has failed, so later bundles need not run
 	holds     bool                                  // failed records are held for a later retry; see callMode
-	dialect   *reader.Dialect                       // the dialect of the slices' text
+	dialect   *reader.Dialect                       // the dialect of the bundles' text
 	reason    string                                // the error of the most recently held record
 
 	lock   sync.Mutex
@@ -87,7 +87,7 @@ func (c *crew) collect() {
 	}
 }
 
-// join adds a remote executor, which gets slices until leave is called. Both join and leave may be called from any
+// join adds a remote executor, which gets bundles until leave is called. Both join and leave may be called from any
 // goroutine.
 func (c *crew) join(x executor) (leave func()) {
 	var id queue.ExecutorID
@@ -103,14 +103,14 @@ func (c *crew) remove(id queue.ExecutorID) {
 	delete(c.executors, id)
 }
 
-// dispatch sends the slices that are waiting to run to executors. It reports whether the executors have room for
-// another slice.
+// dispatch sends the bundles that are waiting to run to executors. It reports whether the executors have room for
+// another bundle.
 func (c *crew) dispatch(now time.Time) (room bool) {
 	for _, order := range c.queue.Assign(now) {
 		x := c.executors[order.To]
-		s := new(*order.Slice.Value.slice)
-		s.name = order.Slice.Name
-		s.callMode = modeOf(c.queue, order.Slice, c.holds)
+		s := new(*order.Bundle.Value.bundle)
+		s.name = order.Bundle.Name
+		s.callMode = modeOf(c.queue, order.Bundle, c.holds)
 		c.running.Go(func() {
 			got, err := x.execute(c.ctx, s)
 			if got == nil {
@@ -148,10 +148,10 @@ func (c *crew) answered(by queue.ExecutorID, name queue.Name, got *answer, err e
 	}
 }
 
-// slices yields the slices in the queue, whose answers have not been applied yet, oldest first.
-func (c *crew) slices(yield func(*slice) bool) {
+// bundles yields the bundles in the queue, whose answers have not been applied yet, oldest first.
+func (c *crew) bundles(yield func(*bundle) bool) {
 	for entry := range c.queue.All() {
-		if !entry.Close && !yield(entry.Value.slice) {
+		if !entry.Close && !yield(entry.Value.bundle) {
 			return
 		}
 	}
@@ -169,11 +169,11 @@ func (c *crew) close() {
 	}
 }
 
-// ownExecutor runs slices on the driver's own slot. A slice may still be running when its lease ends, so the
+// ownExecutor runs bundles on the driver's own slot. A bundle may still be running when its lease ends, so the
 // executor uses no resource that ends with the lease.
 type ownExecutor struct {
 	steps   *stateless
-	tempDir string // holds the slices' temporary folders
+	tempDir string // holds the bundles' temporary folders
 	attempt atomic.Pointer[processor.Attempt]
 }
 
@@ -187,7 +187,7 @@ func (x *ownExecutor) renew(lease *processor.Attempt) {
 	x.attempt.Store(&a)
 }
 
-func (x *ownExecutor) execute(ctx context.Context, s *slice) (*answer, error) {
+func (x *ownExecutor) execute(ctx context.Context, s *bundle) (*answer, error) {
 	a := *x.attempt.Load()
 	folder := ""
 	if a.Log != nil {
@@ -197,7 +197,7 @@ func (x *ownExecutor) execute(ctx context.Context, s *slice) (*answer, error) {
 		folder, err = os.MkdirTemp(x.tempDir, "temp-")
 		return folder, err
 	})
-	got, err := x.steps.runSlice(ctx, &a, s)
+	got, err := x.steps.runBundle(ctx, &a, s)
 	lent.Discard(folder) //nolint:errcheck // the worker removes its whole folder when it stops
 	return got, err
 }

@@ -151,9 +151,9 @@ func TestUnreliableExecutors(t *testing.T) {
 	}
 }
 
-// Checkpoints don't wait for a frozen executor. That executor's slices are run a second time only if speculative
+// Checkpoints don't wait for a frozen executor. That executor's bundles are run a second time only if speculative
 // execution is on.
-func TestAFrozenExecutorsSlices(t *testing.T) {
+func TestAFrozenExecutorsBundles(t *testing.T) {
 	const records, frozen = 150, 20 * time.Second
 	for _, speculate := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
@@ -198,7 +198,7 @@ func TestShortLeasesKeepReplaysShort(t *testing.T) {
 	}
 }
 
-// In an unordered stream, results are written before those of earlier, slow slices. Each result must be written
+// In an unordered stream, results are written before those of earlier, slow bundles. Each result must be written
 // once, even if drivers and commits then fail.
 func TestUnorderedResultsAreWrittenOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

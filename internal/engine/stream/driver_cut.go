@@ -10,7 +10,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// spreads reports whether a stream's input is cut into small slices and spread over many executors. This is not
+// spreads reports whether a stream's input is cut into small bundles and spread over many executors. This is not
 // done for plain SQL, which is cheaper to run in large epochs on the driver's own slot.
 func spreads(plan *workpb.StreamStep) bool {
 	return slices.ContainsFunc(plan.GetRows(), func(s *workpb.Step) bool {
@@ -18,10 +18,10 @@ func spreads(plan *workpb.StreamStep) bool {
 	})
 }
 
-// firstSliceBytes returns the size of a stream's first slice. Usually that slice is a single record, because a
+// firstBundleBytes returns the size of a stream's first bundle. Usually that bundle is a single record, because a
 // call may be slow. A program that reads a whole batch, such as sort, gets a few lines together, because its
 // result depends on where the batch ends.
-func firstSliceBytes(plan *workpb.StreamStep) int64 {
+func firstBundleBytes(plan *workpb.StreamStep) int64 {
 	readsBatches := func(s *workpb.Step) bool { return s.GetCommand() != nil && !s.GetCommand().GetEach() }
 	if slices.ContainsFunc(plan.GetRows(), readsBatches) {
 		return 1 << 10
@@ -29,18 +29,18 @@ func firstSliceBytes(plan *workpb.StreamStep) int64 {
 	return 1
 }
 
-// nextSlice returns how many bytes the next slice may have, and how long a record may wait for the slice to fill.
-func (k *driver) nextSlice(behind bool) (bytes int64, interval time.Duration) {
+// nextBundle returns how many bytes the next bundle may have, and how long a record may wait for the bundle to fill.
+func (k *driver) nextBundle(behind bool) (bytes int64, interval time.Duration) {
 	if k.cutsSingly() {
 		return 1, 0
 	}
 	if spreads(k.plan) {
-		return min(k.slices.Size(behind), k.perKey.epochBytes()), min(k.pace.Interval(), k.slices.LongestWait())
+		return min(k.bundles.Size(behind), k.perKey.epochBytes()), min(k.pace.Interval(), k.bundles.LongestWait())
 	}
 	return min(k.pace.Most(), k.perKey.epochBytes()), k.pace.Interval()
 }
 
-// nextCut returns when the next slice should be cut, and the measured size for it; see take. The time is zero if
+// nextCut returns when the next bundle should be cut, and the measured size for it; see take. The time is zero if
 // no record is waiting.
 func (k *driver) nextCut(now time.Time) (due time.Time, most int64) {
 	size, since, ended, _ := k.buffer.Waiting() //nolint:errcheck // the caller's loop handles it
@@ -48,10 +48,10 @@ func (k *driver) nextCut(now time.Time) (due time.Time, most int64) {
 		return due, 0
 	}
 	due = since.Add(k.delay)
-	most, interval := k.nextSlice(now.Sub(due) > k.pace.Ceiling)
+	most, interval := k.nextBundle(now.Sub(due) > k.pace.Ceiling)
 	if k.cutsBatches() {
 		first, complete := k.buffer.Gathered(k.delay)
-		due, _ = k.batches.Due(first, complete, &k.slices)
+		due, _ = k.batches.Due(first, complete, &k.bundles)
 	} else if full := size >= most || ended && k.delay == 0; !full {
 		due = due.Add(interval)
 	}
@@ -61,10 +61,10 @@ func (k *driver) nextCut(now time.Time) (due time.Time, most int64) {
 	return due, most
 }
 
-// feed cuts the slices that are due, as long as executors have room for them. It returns the time at which the
-// next slice is due, or the zero time if the driver must wait for records or answers.
+// feed cuts the bundles that are due, as long as executors have room for them. It returns the time at which the
+// next bundle is due, or the zero time if the driver must wait for records or answers.
 func (l *lease) feed(now time.Time) time.Time {
-	enlarged := l.enlargedSlice()
+	enlarged := l.enlargedBundle()
 	for l.dispatch(now) && !l.halted() && !l.hasFullEpoch() {
 		due, most := l.nextCut(now)
 		if !due.Equal(now) {
@@ -77,7 +77,7 @@ func (l *lease) feed(now time.Time) time.Time {
 	return time.Time{}
 }
 
-// dispatch tells the queue whether more slices will follow, and calls crew.dispatch. It is not used during a
+// dispatch tells the queue whether more bundles will follow, and calls crew.dispatch. It is not used during a
 // replay.
 func (l *lease) dispatch(now time.Time) (room bool) {
 	_, _, ended, failure := l.buffer.Waiting() // ignore a failure here: the caller's loop handles it
@@ -87,31 +87,31 @@ func (l *lease) dispatch(now time.Time) (room bool) {
 	return l.crew.dispatch(now)
 }
 
-// enlargedSlice returns the slice size at which the waiting bytes would be divided evenly among the slots. It
-// returns 0 if the stream's slices may not be enlarged.
-func (k *driver) enlargedSlice() int64 {
+// enlargedBundle returns the bundle size at which the waiting bytes would be divided evenly among the slots. It
+// returns 0 if the stream's bundles may not be enlarged.
+func (k *driver) enlargedBundle() int64 {
 	if !spreads(k.plan) || k.delay > 0 || k.cutsSingly() {
 		return 0
 	}
 	size, _, _, _ := k.buffer.Waiting() //nolint:errcheck // the caller's loop handles it
-	return k.slices.Enlarged(size / int64(max(k.crew.queue.Slots(), k.crew.queue.Lanes)))
+	return k.bundles.Enlarged(size / int64(max(k.crew.queue.Slots(), k.crew.queue.Lanes)))
 }
 
-// cut adds pieces of input to the queue as one slice. It returns false if there are no pieces.
+// cut adds pieces of input to the queue as one bundle. It returns false if there are no pieces.
 func (l *lease) cut(pieces []sources.Piece, now time.Time) bool {
 	if len(pieces) == 0 {
 		return false
 	}
 	t := &task{cut: now, bytes: sizeOf(pieces)}
-	entry := l.crew.queue.Cut(t, t.bytes, l.typicalSlice.expect(t.bytes))
-	t.slice = &slice{
+	entry := l.crew.queue.Cut(t, t.bytes, l.typicalBundle.expect(t.bytes))
+	t.bundle = &bundle{
 		pieces: pieces, bound: max(entry.Bound, l.Ended), since: l.Since, snapshots: maps.Clone(l.tables.snapshots),
 		maySkip: l.a.MaySkip, again: l.blamesRecords(), proven: l.worked.Load(),
 	}
 	return true
 }
 
-// passEmpty advances the positions over input that has no records. No slice is cut for such input, so without this
+// passEmpty advances the positions over input that has no records. No bundle is cut for such input, so without this
 // step its fragments would never count as idle.
 func (k *driver) passEmpty() {
 	if k.crew.queue.Len() == 0 {
@@ -120,17 +120,17 @@ func (k *driver) passEmpty() {
 	}
 }
 
-// learn updates the driver's speed estimates with the time that the steps took for a slice of the given size.
+// learn updates the driver's speed estimates with the time that the steps took for a bundle of the given size.
 func (k *driver) learn(bytes int64, took time.Duration) {
-	k.slices.Learn(bytes, took)
+	k.bundles.Learn(bytes, took)
 	k.scaler.answered(bytes, took)
-	k.typicalSlice.learn(bytes, took)
+	k.typicalBundle.learn(bytes, took)
 }
 
-// typicalSlice is the moving average of the size and duration of recent slices.
-type typicalSlice struct{ bytes, seconds float64 }
+// typicalBundle is the moving average of the size and duration of recent bundles.
+type typicalBundle struct{ bytes, seconds float64 }
 
-func (u *typicalSlice) learn(bytes int64, took time.Duration) {
+func (u *typicalBundle) learn(bytes int64, took time.Duration) {
 	weight := 0.2
 	if u.bytes == 0 {
 		weight = 1
@@ -139,9 +139,9 @@ func (u *typicalSlice) learn(bytes int64, took time.Duration) {
 	u.seconds += weight * (took.Seconds() - u.seconds)
 }
 
-// expect estimates the time from sending a slice until its answer arrives. It prefers to overestimate, because a
-// slice that seems to be a straggler is run a second time.
-func (u *typicalSlice) expect(bytes int64) time.Duration {
+// expect estimates the time from sending a bundle until its answer arrives. It prefers to overestimate, because a
+// bundle that seems to be a straggler is run a second time.
+func (u *typicalBundle) expect(bytes int64) time.Duration {
 	const unknown, transport = time.Second, 20 * time.Millisecond
 	if u.bytes == 0 {
 		return unknown

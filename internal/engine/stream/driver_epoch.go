@@ -8,7 +8,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/pace"
 )
 
-// epochDue returns when to apply the answered slices at the front of the queue. It returns zero if there are none.
+// epochDue returns when to apply the answered bundles at the front of the queue. It returns zero if there are none.
 func (l *lease) epochDue() time.Time {
 	switch l.crew.queue.Ready() {
 	case 0:
@@ -41,14 +41,14 @@ func (l *lease) advance() error {
 // epoch is a series of consecutive answers that are applied and committed together.
 type epoch struct {
 	made      sink.Results // the steps' output, not yet added to the state or the results
-	came, cut time.Time    // when the first slice's records arrived, and when that slice was cut from them
+	came, cut time.Time    // when the first bundle's records arrived, and when that bundle was cut from them
 
 	records, bytes, late, timeless int64
 	batches                        int64 // see pace.Wanted.Batches
 }
 
 // gather moves the answers at the front of the queue into an epoch. It stops at an entry that closes windows, or at a
-// failed slice, and returns that entry.
+// failed bundle, and returns that entry.
 func (l *lease) gather(e *epoch) (last *entry, err error) {
 	for {
 		last = l.crew.queue.Pop()
@@ -57,8 +57,8 @@ func (l *lease) gather(e *epoch) (last *entry, err error) {
 		}
 		t := last.Value
 		got := last.Value.answer
-		// An earlier run has already written this slice's results, so drop the new results.
-		if l.wroteEarly(t.slice) {
+		// An earlier run has already written this bundle's results, so drop the new results.
+		if l.wroteEarly(t.bundle) {
 			got.made.Release()
 			got.bad = nil
 		}
@@ -70,15 +70,15 @@ func (l *lease) gather(e *epoch) (last *entry, err error) {
 			return nil, err
 		}
 		if e.cut.IsZero() {
-			e.came, e.cut = t.slice.pieces[0].Came.Add(l.delay), t.cut
+			e.came, e.cut = t.bundle.pieces[0].Came.Add(l.delay), t.cut
 		}
 		e.records += got.records
 		e.batches += l.batches.Batches(got.records)
 		e.bytes += got.bytes
 		e.late += got.late
 		e.timeless += got.timeless
-		l.pass(t.slice.pieces)
-		for _, p := range t.slice.pieces {
+		l.pass(t.bundle.pieces)
+		for _, p := range t.bundle.pieces {
 			if high, timed := got.high[p.Fragment]; timed {
 				l.clock.See(p.Fragment, high)
 				l.clock.Written(high, p.Written)
@@ -131,7 +131,7 @@ func (l *lease) count(e *epoch) {
 	}
 }
 
-// nextEpoch applies the answered slices at the front of the queue, and commits their results.
+// nextEpoch applies the answered bundles at the front of the queue, and commits their results.
 func (l *lease) nextEpoch() error {
 	e := &epoch{}
 	defer e.made.Release()
@@ -151,7 +151,7 @@ func (l *lease) nextEpoch() error {
 	if err != nil {
 		return err
 	}
-	// A slice has failed and has left the queue, so its records are missing. Commit, but don't close any window.
+	// A bundle has failed and has left the queue, so its records are missing. Commit, but don't close any window.
 	if last != nil && last.Value.err != nil {
 		return cmp.Or(l.conclude(e), l.failure(last))
 	}
@@ -179,7 +179,7 @@ func (l *lease) conclude(e *epoch) error {
 	done := time.Now()
 	l.age = done.Sub(e.came)
 	l.appliedSinceStatus += e.records
-	l.slices.Committed(done.Sub(l.applied))
+	l.bundles.Committed(done.Sub(l.applied))
 	l.recent.addEpoch(e.records, e.batches, e.cut, done, l.age)
 	l.pace.Learn(pace.Epoch{Records: e.records, Bytes: e.bytes, Gathered: e.cut.Sub(e.came), Took: done.Sub(e.cut), Age: l.age})
 	return nil

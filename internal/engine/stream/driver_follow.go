@@ -11,7 +11,7 @@ const (
 	grace = time.Second
 	// longestHold limits how long an answer waits for later answers so that they can share one commit.
 	longestHold = 100 * time.Millisecond
-	// haltGrace is how long running slices may take to finish after the job was told to stop.
+	// haltGrace is how long running bundles may take to finish after the job was told to stop.
 	haltGrace = time.Second
 )
 
@@ -62,7 +62,7 @@ func (l *lease) follow() (ended bool, err error) {
 	return true, nil
 }
 
-// stops reports whether a job that was told to stop should write its last checkpoint now. Any unfinished slices
+// stops reports whether a job that was told to stop should write its last checkpoint now. Any unfinished bundles
 // are repeated by the next run.
 func (l *lease) stops(now time.Time) bool {
 	if !l.halted() {
@@ -72,7 +72,7 @@ func (l *lease) stops(now time.Time) bool {
 		l.cutLastBatch(now)
 	}
 	l.stopAt = cmp.Or(l.stopAt, now.Add(haltGrace))
-	// Waiting for slices is pointless during an outage, or once haltGrace is over.
+	// Waiting for bundles is pointless during an outage, or once haltGrace is over.
 	q := l.crew.queue
 	waitsInVain := l.notice.status != "" || !now.Before(l.stopAt)
 	return q.Len() == 0 || q.Ready() == 0 && waitsInVain
@@ -91,13 +91,13 @@ func (k *driver) halted() bool {
 // oldest returns the arrival time of the oldest record that is not applied yet. The argument is the arrival time
 // of the oldest record in the buffer.
 func (k *driver) oldest(buffered time.Time) time.Time {
-	for s := range k.crew.slices {
+	for s := range k.crew.bundles {
 		return s.pieces[0].Came
 	}
 	return buffered
 }
 
-// checkpointDue reports whether the lease should end with a checkpoint now, even if records are waiting or slices
+// checkpointDue reports whether the lease should end with a checkpoint now, even if records are waiting or bundles
 // are running.
 func (l *lease) checkpointDue(now time.Time) bool {
 	switch {
@@ -107,7 +107,7 @@ func (l *lease) checkpointDue(now time.Time) bool {
 		due, _ := l.nextCut(now)
 		return l.went || !due.Equal(now)
 	// A table has changed, and the next lease can reload it only if it starts with no gathered results. So let the
-	// running slices finish first; see tablesReady.
+	// running bundles finish first; see tablesReady.
 	case l.tables.stale && l.gathers() && l.notice.status == "":
 		return false
 	}

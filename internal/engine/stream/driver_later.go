@@ -125,8 +125,8 @@ func (c *laterCalls) noteUnsaved(waitsSince time.Time) {
 
 // execute runs the steps once for an assignment from the queue, and reports the outcome to the queue.
 func (c *laterCalls) execute(order queue.Assignment[*rowRange]) error {
-	e := order.Slice
-	r := order.Slice.Value
+	e := order.Bundle
+	r := order.Bundle.Value
 	if err := c.process(r, r.from, r.to, modeOf(c.queue, e, true)); err != nil {
 		return err
 	}
@@ -206,7 +206,7 @@ func (c *laterCalls) rowsIn(from, to int64) *sink.Results {
 // run runs the steps over some rows of a range. It keeps the results and the reported bad records only if the run
 // succeeds.
 func (c *laterCalls) run(r *rowRange, w *watch, rows []arrow.RecordBatch) error {
-	e := c.newExecution(w.in(c.ctx), c.a, &slice{maySkip: c.a.MaySkip})
+	e := c.newExecution(w.in(c.ctx), c.a, &bundle{maySkip: c.a.MaySkip})
 	defer e.made.Release()
 	e.a.Count = c.a.Count
 	e.a.Note = c.a.Note

@@ -43,7 +43,7 @@ func (k *driver) behind(waiting int64, oldest, now time.Time) bool {
 		_, complete := k.buffer.Gathered(k.delay)
 		return !complete.IsZero() || k.crew.queue.Unstarted() > 0
 	}
-	full, _ := k.nextSlice(false)
+	full, _ := k.nextBundle(false)
 	return waiting > full || !k.crew.queue.Room(now)
 }
 
@@ -55,7 +55,7 @@ func (k *driver) rescale(behind bool, now time.Time) (changed bool) {
 		return false
 	}
 	slots := k.crew.queue.Slots()
-	atOnce := max(k.crew.queue.Lanes/slots, 1) // the number of slices that run at once on each slot
+	atOnce := max(k.crew.queue.Lanes/slots, 1) // the number of bundles that run at once on each slot
 	c.Most = k.mostSlots()
 	c.work.Steps /= time.Duration(atOnce)
 	if !spreads(k.plan) { // plain SQL runs on the driver's slot
@@ -74,11 +74,11 @@ func (k *driver) rescale(behind bool, now time.Time) (changed bool) {
 	waits := k.crew.queue.Outage().InARow >= queue.Several
 	if !waits { // ignore the cost during an outage, because more slots wouldn't help
 		sample.Cost = k.cost(behind) / float64(atOnce)
-		sample.Settled = k.slices.Settled()
+		sample.Settled = k.bundles.Settled()
 	}
 	c.Learn(sample)
 	// Records are waiting, but the calls are so slow that none has finished and been measured. Double the slots.
-	if noAnswers := behind && c.work.Slices == 0; k.unordered() && noAnswers && !waits {
+	if noAnswers := behind && c.work.Bundles == 0; k.unordered() && noAnswers && !waits {
 		c.Raise(2 * slots)
 	}
 	c.work = pace.Work{}
@@ -87,19 +87,19 @@ func (k *driver) rescale(behind bool, now time.Time) (changed bool) {
 	return c.Wanted() != before
 }
 
-// cost returns the time that the steps take per byte, in seconds. A backlog makes slices larger and cheaper, unless
+// cost returns the time that the steps take per byte, in seconds. A backlog makes bundles larger and cheaper, unless
 // the job names their size.
 func (k *driver) cost(behind bool) float64 {
-	measured := k.slices.Cost(behind)
+	measured := k.bundles.Cost(behind)
 	if k.batches.Records == 0 || measured == 0 {
 		return measured
 	}
-	return k.typicalSlice.seconds / k.typicalSlice.bytes
+	return k.typicalBundle.seconds / k.typicalBundle.bytes
 }
 
-// answered records the size of an answered slice and the time that the steps took for it.
+// answered records the size of an answered bundle and the time that the steps took for it.
 func (c *scaler) answered(bytes int64, took time.Duration) {
-	c.work.Add(pace.Work{Slices: 1, Bytes: bytes, Steps: took})
+	c.work.Add(pace.Work{Bundles: 1, Bytes: bytes, Steps: took})
 }
 
 // applied records how long an epoch took. It is called right after the epoch's commit.

@@ -94,13 +94,13 @@ func (s *ageSink) Commit(_ context.Context, r *sink.Results, _ []byte) error {
 	return err
 }
 
-// otherSlot is an executor that runs one slice at a time.
+// otherSlot is an executor that runs one bundle at a time.
 type otherSlot struct {
 	executor
 	busy chan struct{}
 }
 
-func (x otherSlot) execute(ctx context.Context, s *slice) (*answer, error) {
+func (x otherSlot) execute(ctx context.Context, s *bundle) (*answer, error) {
 	x.busy <- struct{}{}
 	defer func() { <-x.busy }()
 	return x.executor.execute(ctx, s)

@@ -64,7 +64,7 @@ type tables struct {
 
 	unsaved     bool      // no checkpoint has the snapshots yet
 	unpublished bool      // the bookmark may lack the snapshots
-	stale       bool      // the files have changed, but the refresh must wait for running slices
+	stale       bool      // the files have changed, but the refresh must wait for running bundles
 	unused      bool      // no epoch has run since the snapshots changed
 	checked     bool      // the files were compared with the snapshots at least once
 	notBefore   time.Time // the earliest time of the next comparison
@@ -257,8 +257,8 @@ func (ts *tables) load(heads map[string]*snapshot, from io.Reader) error {
 	return nil
 }
 
-// tablesReady reports whether a slice may be cut with the current table snapshots. If a table's files have
-// changed, it returns false until no slice is running, and then reads the files. The lease must then end with a
+// tablesReady reports whether a bundle may be cut with the current table snapshots. If a table's files have
+// changed, it returns false until no bundle is running, and then reads the files. The lease must then end with a
 // checkpoint. If results are being collected for a file, the refresh is put off until the next lease, because the
 // checkpoint would write that file early.
 func (l *lease) tablesReady(now time.Time) bool {
@@ -302,7 +302,7 @@ type snapshotStep struct {
 	planned *workpb.Step
 	tables  *tables
 
-	lock  sync.Mutex  // slices may run concurrently, but not while the snapshots change
+	lock  sync.Mutex  // bundles may run concurrently, but not while the snapshots change
 	used  []*snapshot // the snapshots with which Step was made
 	reads []processor.Read
 }

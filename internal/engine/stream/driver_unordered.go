@@ -6,7 +6,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 )
 
-// In an unordered stream, each slice is one record, and the slice's results are written as soon as it is answered.
+// In an unordered stream, each bundle is one record, and the bundle's results are written as soon as it is answered.
 // The stream's positions still advance in order, so they can lag behind the written results. The progress
 // therefore lists the records that were written early. If a later driver processes these records again, it drops
 // their results.
@@ -20,12 +20,12 @@ type early struct {
 
 func (k *driver) unordered() bool { return k.job.GetSpec().GetSink().GetUnordered() }
 
-// cutsSingly reports whether each slice must be a single record. This is the case in an unordered stream. It is
+// cutsSingly reports whether each bundle must be a single record. This is the case in an unordered stream. It is
 // also the case while k.Early still lists records that an earlier, unordered job wrote.
 func (k *driver) cutsSingly() bool { return k.unordered() || len(k.Early) > 0 }
 
-// wroteEarly reports whether the results of a slice are written already.
-func (k *driver) wroteEarly(s *slice) bool {
+// wroteEarly reports whether the results of a bundle are written already.
+func (k *driver) wroteEarly(s *bundle) bool {
 	return len(k.Early) > 0 && !slices.ContainsFunc(s.pieces, func(p sources.Piece) bool {
 		covers := func(e early) bool { return e.Fragment == p.Fragment && e.From <= p.From && p.To <= e.To }
 		return len(p.Text) > 0 && !slices.ContainsFunc(k.Early, covers)
@@ -53,19 +53,19 @@ func (k *driver) forgetEarly() {
 	k.Early = slices.DeleteFunc(k.Early, func(e early) bool { return e.To <= k.Positions[e.Fragment] })
 }
 
-// writeEarly commits the results of all answered slices, even if earlier slices are unfinished. The exception is a
-// slice with a bad record. It waits until it reaches the front of the queue, because bad records are dead-lettered
+// writeEarly commits the results of all answered bundles, even if earlier bundles are unfinished. The exception is a
+// bundle with a bad record. It waits until it reaches the front of the queue, because bad records are dead-lettered
 // only there.
 func (l *lease) writeEarly() error {
 	for entry := range l.crew.queue.All() {
 		t := entry.Value
 		passed := t.answer != nil && t.err == nil && len(t.answer.bad) == 0
-		if !passed || t.written || l.wroteEarly(t.slice) {
+		if !passed || t.written || l.wroteEarly(t.bundle) {
 			continue
 		}
 		t.written = true
 		l.results.Take(&t.answer.made)
-		for _, p := range t.slice.pieces {
+		for _, p := range t.bundle.pieces {
 			l.addEarly(p)
 		}
 	}

@@ -24,7 +24,7 @@ const (
 	lanesPerSlot = 64
 )
 
-// lanes returns how many slices may run at once on one slot. The result is 1, unless every user function in the
+// lanes returns how many bundles may run at once on one slot. The result is 1, unless every user function in the
 // stream runs its calls in a shared process. In that case the result is the function's configured concurrency,
 // which is a total that all slots share.
 func lanes(plan *workpb.StreamStep, job *workpb.JobContext) int {
@@ -74,7 +74,7 @@ func withCallRules(makeStep func(*workpb.Step) (processor.Step, error), spec *pb
 		if timeout := limits.GetTimeout().AsDuration(); jobspec.TimesItsCalls(planned) {
 			c.rules.Timeout = timeout
 		} else {
-			c.sliceTimeout = timeout
+			c.bundleTimeout = timeout
 		}
 		return c, nil
 	}
@@ -85,14 +85,14 @@ type callingStep struct {
 	processor.Step
 	planned *workpb.Step
 	rules   processor.CallRules
-	// sliceTimeout limits the time for a whole slice, if the step doesn't time its own calls. Zero means no limit.
-	sliceTimeout time.Duration
+	// bundleTimeout limits the time for a whole bundle, if the step doesn't time its own calls. Zero means no limit.
+	bundleTimeout time.Duration
 }
 
 // number returns the step's index in a queue.Steps set.
 func (c *callingStep) number() int { return int(c.planned.GetJobStage() % queue.MaxSteps) }
 
-// Run runs the step over one slice. If ctx carries a *watch, Run reports to it whether the calls succeeded.
+// Run runs the step over one bundle. If ctx carries a *watch, Run reports to it whether the calls succeeded.
 func (c *callingStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	own := *a
 	rules := c.rules
@@ -128,17 +128,17 @@ func (c *callingStep) Run(ctx context.Context, a *processor.Attempt, in processo
 	return err
 }
 
-var errSliceTimeout = errors.New("the slice ran too long")
+var errBundleTimeout = errors.New("the bundle ran too long")
 
 func (c *callingStep) runTimed(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
-	if c.sliceTimeout > 0 {
+	if c.bundleTimeout > 0 {
 		var stop context.CancelFunc
-		ctx, stop = awake.WithTimeout(ctx, c.sliceTimeout, errSliceTimeout)
+		ctx, stop = awake.WithTimeout(ctx, c.bundleTimeout, errBundleTimeout)
 		defer stop()
 	}
 	err := c.Step.Run(ctx, a, in, out)
-	if err != nil && errors.Is(context.Cause(ctx), errSliceTimeout) {
-		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "stage %s ran longer than the %v allowed (raise --timeout)", a.Stage, c.sliceTimeout)
+	if err != nil && errors.Is(context.Cause(ctx), errBundleTimeout) {
+		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "stage %s ran longer than the %v allowed (raise --timeout)", a.Stage, c.bundleTimeout)
 	}
 	return err
 }

@@ -96,7 +96,7 @@ func (d deadly) Commit(ctx context.Context, r *sink.Results, mark []byte) error 
 	return cmp.Or(d.writer.Commit(ctx, r, mark), errBroken)
 }
 
-// A driver's first slice is as small as possible, but never splits a message. So each driver commits exactly one
+// A driver's first bundle is as small as possible, but never splits a message. So each driver commits exactly one
 // whole message before it is killed.
 func TestAKillAfterEachMessage(t *testing.T) {
 	withTopic(t, func(t *testing.T, topic *pb.Kafka, client *kgo.Client) {

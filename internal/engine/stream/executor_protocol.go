@@ -62,9 +62,9 @@ func (h *hello) fields(c *peer.Codec) {
 	peer.Map(c, &h.tables, peer.Bytes)
 }
 
-// request is a slice in the form in which it is sent to an executor. It includes only the table snapshots that the
+// request is a bundle in the form in which it is sent to an executor. It includes only the table snapshots that the
 // executor lacks. It doesn't name the driver, because each connection belongs to one driver.
-type request slice
+type request bundle
 
 func (r *request) fields(c *peer.Codec) {
 	peer.Int(c, &r.name.Number)
@@ -121,7 +121,7 @@ func snapshotFields(c *peer.Codec, p **snapshot) {
 // reply answers a request, or announces that the executor is leaving.
 type reply struct {
 	leaves bool
-	number uint64 // the number of the slice that is answered
+	number uint64 // the number of the bundle that is answered
 	answer
 	failure *processor.Failure // set if the steps have failed
 }

@@ -29,7 +29,7 @@ func (k *driver) admit(accept func(context.Context) (io.ReadWriteCloser, error))
 }
 
 // employ serves one executor's connection. It waits until the executor has started its programs, and then sends
-// slices until the executor leaves or is lost.
+// bundles until the executor leaves or is lost.
 func (k *driver) employ(conn *peer.Conn) {
 	defer conn.Close(nil)
 	x, err := greet(conn, k.planned)
@@ -37,7 +37,7 @@ func (k *driver) employ(conn *peer.Conn) {
 		return
 	}
 	k.crew.post(func() {
-		start := &slice{snapshots: maps.Clone(k.tables.snapshots), grown: k.grown}
+		start := &bundle{snapshots: maps.Clone(k.tables.snapshots), grown: k.grown}
 		k.crew.running.Go(func() {
 			if _, err := x.execute(k.crew.ctx, start); err == nil {
 				context.AfterFunc(x.stays, k.crew.join(x))
@@ -54,14 +54,14 @@ func (k *driver) employ(conn *peer.Conn) {
 // remoteExecutor is the driver's end of the connection to an executor on another slot.
 type remoteExecutor struct {
 	conn  *peer.Conn
-	stays context.Context // ends when the executor stops taking new slices
+	stays context.Context // ends when the executor stops taking new bundles
 	leave context.CancelFunc
 
 	sending sync.Mutex
 	tables  map[string]string // the snapshots that the executor has; see hello
 
 	lock sync.Mutex
-	open map[uint64]chan *reply // the channel for each unanswered slice, by number; closed if no reply comes
+	open map[uint64]chan *reply // the channel for each unanswered bundle, by number; closed if no reply comes
 }
 
 // greet reads an executor's hello.
@@ -78,7 +78,7 @@ func greet(conn *peer.Conn, plan *workpb.StreamStep) (*remoteExecutor, error) {
 	return x, nil
 }
 
-func (x *remoteExecutor) execute(_ context.Context, s *slice) (*answer, error) {
+func (x *remoteExecutor) execute(_ context.Context, s *bundle) (*answer, error) {
 	replied := x.expect(s.name.Number)
 	if replied == nil {
 		return nil, errLost
@@ -98,7 +98,7 @@ func (x *remoteExecutor) execute(_ context.Context, s *slice) (*answer, error) {
 	}
 }
 
-// expect returns the channel for a slice's reply, or nil if the executor takes no new slices.
+// expect returns the channel for a bundle's reply, or nil if the executor takes no new bundles.
 func (x *remoteExecutor) expect(number uint64) chan *reply {
 	x.lock.Lock()
 	defer x.lock.Unlock()
@@ -109,7 +109,7 @@ func (x *remoteExecutor) expect(number uint64) chan *reply {
 	return x.open[number]
 }
 
-func (x *remoteExecutor) request(s *slice) {
+func (x *remoteExecutor) request(s *bundle) {
 	x.sending.Lock()
 	defer x.sending.Unlock()
 	r := request(*s)
@@ -151,7 +151,7 @@ func (x *remoteExecutor) deliver(r *reply) (left bool) {
 	return x.stays.Err() != nil && len(x.open) == 0
 }
 
-// abandon gives up on the slices that have no reply yet.
+// abandon gives up on the bundles that have no reply yet.
 func (x *remoteExecutor) abandon() {
 	x.lock.Lock()
 	defer x.lock.Unlock()

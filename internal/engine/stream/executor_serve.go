@@ -25,7 +25,7 @@ const (
 	executeFor = 20 * time.Second
 	// redialPause is the pause before reconnecting after a connection breaks.
 	redialPause = 100 * time.Millisecond
-	// orphanGrace is how long a slice keeps running after its driver is gone. The slice isn't cancelled at once,
+	// orphanGrace is how long a bundle keeps running after its driver is gone. The bundle isn't cancelled at once,
 	// because that would end the programs that the executor has started.
 	orphanGrace = 2 * time.Second
 )
@@ -40,7 +40,7 @@ type server struct {
 	expiry *time.Timer   // closes the server if no new lease reuses it in time
 }
 
-// execute runs an executor's lease: it answers the slices of whichever driver it reaches.
+// execute runs an executor's lease: it answers the bundles of whichever driver it reaches.
 func (s *step) execute(ctx context.Context, a *processor.Attempt) (err error) {
 	v := s.servers.take(a.LeasedGPUs)
 	if v == nil {
@@ -84,7 +84,7 @@ func (s *step) newServer(gpus needs.Devices) (*server, error) {
 	return v, nil
 }
 
-// serve answers slices until the connection ends. When the context `stays` is cancelled, serve asks the driver to
+// serve answers bundles until the connection ends. When the context `stays` is cancelled, serve asks the driver to
 // close the connection. It returns an error only if this worker can't run the steps.
 func (v *server) serve(ctx, stays context.Context, a *processor.Attempt, conn *peer.Conn) error {
 	var listening sync.WaitGroup
@@ -116,7 +116,7 @@ func (v *server) answerAll(ctx context.Context, a *processor.Attempt, conn *peer
 	running.SetLimit(lanes(v.plan, v.job))
 	isFirst := true
 	for r := range requests {
-		if len(r.snapshots) > 0 { // tables may change only while no slice reads them
+		if len(r.snapshots) > 0 { // tables may change only while no bundle reads them
 			running.Wait() //nolint:errcheck // the last Wait returns it
 			maps.Copy(v.tables.snapshots, r.snapshots)
 		}
@@ -130,7 +130,7 @@ func (v *server) answerAll(ctx context.Context, a *processor.Attempt, conn *peer
 			if conn.Context().Err() != nil {
 				return nil
 			}
-			reply, err := v.answer(ctx, a, (*slice)(r))
+			reply, err := v.answer(ctx, a, (*bundle)(r))
 			defer reply.made.Release()
 			switch {
 			case ctx.Err() != nil:
@@ -154,13 +154,13 @@ func (v *server) hello() *hello {
 	return h
 }
 
-// answer runs a slice. A failure that would occur on any worker goes into the reply. Other failures are returned.
-func (v *server) answer(ctx context.Context, a *processor.Attempt, s *slice) (*reply, error) {
+// answer runs a bundle. A failure that would occur on any worker goes into the reply. Other failures are returned.
+func (v *server) answer(ctx context.Context, a *processor.Attempt, s *bundle) (*reply, error) {
 	r := &reply{number: s.name.Number}
 	if len(s.pieces) == 0 {
 		return r, chain.Caught(func() error { return v.start(ctx, a) })
 	}
-	got, err := v.runSlice(ctx, a, s)
+	got, err := v.runBundle(ctx, a, s)
 	r.answer = *got
 	if f, is := errors.AsType[*processor.Failure](err); is && failsAnywhere(f) {
 		r.failure = &processor.Failure{Class: f.Class, Detail: protocol.ClipFailure(f.Detail), InTable: f.InTable}
@@ -169,7 +169,7 @@ func (v *server) answer(ctx context.Context, a *processor.Attempt, s *slice) (*r
 	return r, err
 }
 
-// start launches the steps' long-lived processes before any slice arrives. A slice that had to wait for a process
+// start launches the steps' long-lived processes before any bundle arrives. A bundle that had to wait for a process
 // to start would delay all results.
 func (v *server) start(ctx context.Context, a *processor.Attempt) error {
 	own := *a

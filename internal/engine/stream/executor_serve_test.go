@@ -40,12 +40,12 @@ type rig struct {
 	wrap      func(net.Conn) net.Conn     // wraps an executor's connection; may be nil
 	draining  chan struct{}
 
-	calls                 [rigRecords]atomic.Int64
-	made, leases, permits atomic.Int64
-	slices, remoteSlices  atomic.Int64
-	written               string
-	bad                   []string
-	took                  time.Duration
+	calls                  [rigRecords]atomic.Int64
+	made, leases, permits  atomic.Int64
+	bundles, remoteBundles atomic.Int64
+	written                string
+	bad                    []string
+	took                   time.Duration
 }
 
 const rigRecords = 200
@@ -96,10 +96,10 @@ func (r *rig) makeStep(*workpb.Step) (processor.Step, error) {
 			started = true
 			return nil
 		} else if a.Executes && !started {
-			return processor.Fatal("a slice came before the start")
+			return processor.Fatal("a bundle came before the start")
 		}
-		if r.slices.Add(1); a.Executes {
-			r.remoteSlices.Add(1)
+		if r.bundles.Add(1); a.Executes {
+			r.remoteBundles.Add(1)
 		}
 		return f.Run(ctx, a, in, out)
 	}), err
@@ -216,7 +216,7 @@ func (m mute) Write(p []byte) (int, error) {
 	return m.Conn.Write(p)
 }
 
-func TestSlicesOfLostExecutorsRunAgain(t *testing.T) {
+func TestBundlesOfLostExecutorsRunAgain(t *testing.T) {
 	const life = 3500 * time.Millisecond
 	for name, wrap := range map[string]func(net.Conn) net.Conn{
 		"dead":   func(c net.Conn) net.Conn { time.AfterFunc(life, func() { c.Close() }); return c },
@@ -224,7 +224,7 @@ func TestSlicesOfLostExecutorsRunAgain(t *testing.T) {
 	} {
 		r := &rig{planned: pythonStep(false), executors: 2, wrap: wrap}
 		if calls := r.mustWrite(t, numbersBelow(rigRecords)); calls == rigRecords {
-			t.Errorf("%s: no slice was lost", name)
+			t.Errorf("%s: no bundle was lost", name)
 		}
 	}
 }
@@ -279,12 +279,12 @@ func TestSlotsDivideSharedCalls(t *testing.T) {
 	if least := rigRecords * time.Second / 10; calls != rigRecords || r.took < least || r.took > 2*least {
 		t.Errorf("%d calls took %v", calls, r.took)
 	}
-	if remote, all := r.remoteSlices.Load(), r.slices.Load(); 3*remote < all {
-		t.Errorf("the executor ran %d of %d slices", remote, all)
+	if remote, all := r.remoteBundles.Load(), r.bundles.Load(); 3*remote < all {
+		t.Errorf("the executor ran %d of %d bundles", remote, all)
 	}
 }
 
-func TestTheTimeoutLimitsAProgramsSlice(t *testing.T) {
+func TestTheTimeoutLimitsAProgramsBundle(t *testing.T) {
 	hangs := func(*workpb.Step) (processor.Step, error) {
 		return processor.StepFunc(func(ctx context.Context, _ *processor.Attempt, _ processor.Input, _ processor.Output) error {
 			<-ctx.Done()
@@ -299,7 +299,7 @@ func TestTheTimeoutLimitsAProgramsSlice(t *testing.T) {
 	}
 }
 
-func TestExecutorsReadTheSlicesSnapshots(t *testing.T) {
+func TestExecutorsReadTheBundlesSnapshots(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		planned, made := pythonStep(false), 0
 		planned.Tables = []*workpb.Table{{Name: "teams"}}
@@ -326,7 +326,7 @@ func TestExecutorsReadTheSlicesSnapshots(t *testing.T) {
 			go x.listen() //nolint:errcheck // execute fails too
 			for content := range bytes.FieldsSeq([]byte(contents)) {
 				tables := map[string]*snapshot{"function/teams": {Version: "same", content: content}}
-				got, err := x.execute(t.Context(), &slice{pieces: []sources.Piece{{Text: []byte("a\n")}}, snapshots: tables})
+				got, err := x.execute(t.Context(), &bundle{pieces: []sources.Piece{{Text: []byte("a\n")}}, snapshots: tables})
 				if err != nil || !bytes.Equal(got.made.Text, content) {
 					t.Fatalf("want %s, got %v, %v", content, got, err)
 				}

@@ -26,7 +26,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// consume processes the slice.
+// consume processes the bundle.
 func (e *execution) consume() error {
 	if err := e.checkFolders(); err != nil {
 		return err
@@ -61,7 +61,7 @@ func (e *execution) processByHeader(pieces []sources.Piece) error {
 	return e.process(pieces[from:])
 }
 
-// runPart runs the steps over some of the slice's pieces. It keeps the output and the counts only if the steps
+// runPart runs the steps over some of the bundle's pieces. It keeps the output and the counts only if the steps
 // succeed, or if they stop cleanly at a failed record.
 func (e *execution) runPart(pieces []sources.Piece) error {
 	w := &watch{callMode: e.callMode, locate: func(c *callingStep, at processor.Mark) (after, size int64) {
@@ -71,7 +71,7 @@ func (e *execution) runPart(pieces []sources.Piece) error {
 		return e.locate(pieces, at)
 	}}
 	w.hurries = w.hurries || e.searching
-	part := e.newExecution(w.in(e.ctx), e.a, e.slice)
+	part := e.newExecution(w.in(e.ctx), e.a, e.bundle)
 	part.a.Count = e.a.Count
 	part.a.Note = e.a.Note
 	err := part.run(pieces)
@@ -103,7 +103,7 @@ func (e *execution) runPart(pieces []sources.Piece) error {
 }
 
 // process runs the steps over pieces. If a record makes the steps fail, process finds the record by bisection and
-// dead-letters it. If the cause may be an outage, process instead ends the slice at that record.
+// dead-letters it. If the cause may be an outage, process instead ends the bundle at that record.
 func (e *execution) process(pieces []sources.Piece) error {
 	if e.failed != nil && !e.last {
 		return nil

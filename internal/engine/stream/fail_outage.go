@@ -9,7 +9,7 @@ import (
 )
 
 // When a call fails, the cause may be a bad record or an outage. Package queue decides which. This file divides
-// slices at failed records, tells the user that the stream is waiting, and ends a wait that can't succeed.
+// bundles at failed records, tells the user that the stream is waiting, and ends a wait that can't succeed.
 
 const (
 	// tellAfter is how long records wait before the stream reports the wait. Most bad records are dead-lettered sooner.
@@ -22,19 +22,19 @@ const (
 	unprovenWait = time.Minute
 )
 
-// holdRecord splits a slice whose run stopped at a failed record, so that the record can be held for a retry. The
+// holdRecord splits a bundle whose run stopped at a failed record, so that the record can be held for a retry. The
 // answer covers only the records before the failed record.
 func (c *crew) holdRecord(e *entry, got *answer, now time.Time) {
 	t := e.Value
 	failed := *got.failed
 	got.failed = nil
-	// On its last try, a slice is a single record. The record is held again here because another record has
+	// On its last try, a bundle is a single record. The record is held again here because another record has
 	// recovered meanwhile.
 	if e.Try == queue.Last {
 		failed.after = 0
 		failed.bytes = t.bytes
 	}
-	before, rest := splitPieces(t.slice.pieces, failed.after)
+	before, rest := splitPieces(t.bundle.pieces, failed.after)
 	record, rest := splitPieces(rest, failed.bytes)
 	parts := []queue.Part[*task]{t.part(record)}
 	// Bisect the remaining records, so that the next probe can use the second half and get past a series of bad

@@ -304,7 +304,7 @@ func TestRandomOutages(t *testing.T) {
 
 func TestProbesGoOnWhenTheQueueIsFull(t *testing.T) {
 	longtest.Skip(t)
-	const records = queue.MaxEntries + 100 // no call has been measured yet, so each record gets its own slice
+	const records = queue.MaxEntries + 100 // no call has been measured yet, so each record gets its own bundle
 	n := &night{records: records, arrives: every(0), callTime: time.Microsecond, down: [][2]time.Duration{{0, 30 * time.Second}}, poison: []int{7}, length: time.Minute}
 	n.mustLoseNothing(t)
 }

@@ -14,15 +14,15 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 )
 
-// failedRecord identifies a record within a slice for which every call has failed.
+// failedRecord identifies a record within a bundle for which every call has failed.
 type failedRecord struct {
-	after, bytes int64 // the record's offset in the slice and its length, in bytes
+	after, bytes int64 // the record's offset in the bundle and its length, in bytes
 	step         int   // the number of the step that failed; see queue.Steps
 	reason       string
 }
 
-// fits reports whether the record lies within a slice.
-func (f *failedRecord) fits(s *slice) bool {
+// fits reports whether the record lies within a bundle.
+func (f *failedRecord) fits(s *bundle) bool {
 	_, rest := splitPieces(s.pieces, f.after)
 	return f.bytes > 0 && f.bytes <= sizeOf(rest)
 }

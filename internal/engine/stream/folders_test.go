@@ -19,7 +19,7 @@ func TestALaterFolderMustFitItsColumn(t *testing.T) {
 		{"TIMESTAMP WITH TIME ZONE", "2026-01-02", false, true},
 	} {
 		plan := &workpb.StreamStep{Folders: []*workpb.Column{{Name: "k", Type: c.typ, Guessed: c.guessed}}}
-		e := &execution{stateless: &stateless{plan: plan}, slice: &slice{pieces: []sources.Piece{{Name: "k=" + c.value + "/a.csv"}}}}
+		e := &execution{stateless: &stateless{plan: plan}, bundle: &bundle{pieces: []sources.Piece{{Name: "k=" + c.value + "/a.csv"}}}}
 		if err := e.checkFolders(); (err == nil) != c.fits {
 			t.Errorf("%+v: %v", c, err)
 		}

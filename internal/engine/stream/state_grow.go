@@ -103,7 +103,7 @@ func (l *lease) announce(n *pb.Note) {
 	l.show(n)
 }
 
-// fit rebuilds an executor's steps if the driver's input columns have changed. It must not be called while a slice
+// fit rebuilds an executor's steps if the driver's input columns have changed. It must not be called while a bundle
 // is running.
 func (v *server) fit(ctx context.Context, columns []*workpb.Column) (err error) {
 	if slices.EqualFunc(v.grown, columns, func(a, b *workpb.Column) bool { return proto.Equal(a, b) }) {

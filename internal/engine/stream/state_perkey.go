@@ -30,7 +30,7 @@ type perKey struct {
 	memory  allowance
 	links   []chain.Link  // the function, and the steps after it
 	ttl     time.Duration // 0 if keys never expire
-	speed   pace.Slices   // measures the function's time for each byte of input
+	speed   pace.Bundles  // measures the function's time for each byte of input
 	watched time.Duration // the clock of expiry
 	readTo  time.Time     // the time in the source up to which that clock has counted
 }
@@ -44,7 +44,7 @@ func (k *driver) openPerKey(makeStep func(*workpb.Step) (processor.Step, error),
 	p := &perKey{memory: memory, ttl: steps[0].GetPython().GetOptions().GetStateTtl().AsDuration(), readTo: time.Now()}
 	p.states = keystate.New(p.memory.use)
 	p.states.MostExpired = 1
-	p.speed = pace.Slices{Target: k.pace.Ceiling, First: 1, OneByOne: true}
+	p.speed = pace.Bundles{Target: k.pace.Ceiling, First: 1, OneByOne: true}
 	k.perKey = p
 	p.links, err = chain.New(steps, makeStep)
 	return err
@@ -66,7 +66,7 @@ func (p *perKey) epochBytes() int64 {
 	return p.speed.Size(true)
 }
 
-// hasFullEpoch reports whether the answered slices are all that the function can take in one epoch.
+// hasFullEpoch reports whether the answered bundles are all that the function can take in one epoch.
 func (k *driver) hasFullEpoch() bool {
 	if k.perKey == nil {
 		return false
@@ -115,7 +115,7 @@ func (l *lease) expireSilent(now time.Time) error {
 	}
 	l.watch(now)
 	arrived := cmp.Or(l.buffer.FirstWritten(), now)
-	for s := range l.crew.slices {
+	for s := range l.crew.bundles {
 		arrived = s.pieces[0].Written
 		break
 	}

@@ -112,7 +112,7 @@ func (k *driver) status(waiting int64, since time.Time, now time.Time) string {
 	if k.batches.Named() {
 		parts = append(parts, k.batches.String())
 	}
-	if behind := now.Sub(since) - k.delay; waiting > 0 && behind > 2*time.Second+k.batches.Wait(&k.slices) {
+	if behind := now.Sub(since) - k.delay; waiting > 0 && behind > 2*time.Second+k.batches.Wait(&k.bundles) {
 		_, backlog := k.buffer.Flow()
 		backlog += k.crew.queue.Unstarted()
 		parts = append(parts, fmt.Sprintf("%.1f MB wait, %s behind", float64(backlog)/1e6, behind.Round(time.Second)))

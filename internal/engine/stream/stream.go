@@ -99,7 +99,7 @@ func New(plan *workpb.StreamStep, job *workpb.JobContext, deps Deps) processor.S
 }
 
 // Run processes the stream's input until the next checkpoint is due, starting from the checkpoint that the
-// argument `in` holds. If the lease is for an executor rather than the driver, Run answers slices instead. Several
+// argument `in` holds. If the lease is for an executor rather than the driver, Run answers bundles instead. Several
 // executor leases may run at once.
 func (s *step) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) (err error) {
 	if a.Executes {

@@ -14,12 +14,12 @@ import (
 
 // This file checks a stream's results, and the leases of its driver and its executors.
 
-// streamSink is the model of a stream's sink. It also tracks the state of the current driver's slices.
+// streamSink is the model of a stream's sink. It also tracks the state of the current driver's bundles.
 type streamSink struct {
 	driver  *driver              // the most recently started driver
 	next    [len(partitions)]int // the progress mark: each partition's first unwritten record
 	first   map[queue.Name]*answer
-	running map[queue.Name]bool // the slices that are assigned to a live executor
+	running map[queue.Name]bool // the bundles that are assigned to a live executor
 }
 
 // begin makes p the sink's current driver, which fences off the earlier drivers.
@@ -29,25 +29,25 @@ func (s *streamSink) begin(p *driver) {
 	s.running = map[queue.Name]bool{}
 }
 
-// checkSliceRun checks that a slice runs again only when its executor is lost, or its job speculates.
-func (b *checker) checkSliceRun(p *driver, name queue.Name) {
+// checkBundleRun checks that a bundle runs again only when its executor is lost, or its job speculates.
+func (b *checker) checkBundleRun(p *driver, name queue.Name) {
 	if p.sink.running[name] && !p.lease.def.settings.GetSpeculate() {
-		b.fail("slice %v runs twice without its job's consent", name)
+		b.fail("bundle %v runs twice without its job's consent", name)
 	}
 	p.sink.running[name] = true
 }
 
 // checkCommit checks that each record is written once and in order. It also checks that the committed answer is
-// the first answer that arrived for the slice.
+// the first answer that arrived for the bundle.
 func (b *checker) checkCommit(s *streamSink, name queue.Name, got *answer) {
-	b.w.note("slice")
+	b.w.note("bundle")
 	switch {
 	case got != s.first[name]:
-		b.fail("slice %v is written from an answer to %v that is not its first", name, got.name)
+		b.fail("bundle %v is written from an answer to %v that is not its first", name, got.name)
 	case got.from != s.next[got.partition]:
-		b.fail("%+v is written, want record %d next", got.slice, s.next[got.partition])
+		b.fail("%+v is written, want record %d next", got.bundle, s.next[got.partition])
 	case got.late:
-		b.fail("a punctual record of %+v is dropped as late", got.slice)
+		b.fail("a punctual record of %+v is dropped as late", got.bundle)
 	}
 	s.next[got.partition] = got.to
 }

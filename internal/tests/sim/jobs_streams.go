@@ -21,9 +21,9 @@ import (
 const (
 	// driverTick is the interval at which a driver polls its source.
 	driverTick = 100 * time.Millisecond
-	// sliceTime is how long an executor is expected to take for a slice. answerWithin is how long a driver waits
+	// bundleTime is how long an executor is expected to take for a bundle. answerWithin is how long a driver waits
 	// before it gives up on an executor.
-	sliceTime, answerWithin = 100 * time.Millisecond, 2 * time.Second
+	bundleTime, answerWithin = 100 * time.Millisecond, 2 * time.Second
 )
 
 // partitions are the names of a stream's partitions.
@@ -38,20 +38,20 @@ func recordTime(partition, record int) moment {
 // wall converts a moment to the time.Time that the stream's queue and clock use.
 func wall(m moment) time.Time { return time.Unix(0, int64(m)) }
 
-// slice is a run of consecutive records of one partition.
-type slice struct{ partition, from, to int }
+// bundle is a run of consecutive records of one partition.
+type bundle struct{ partition, from, to int }
 
-// answer is the result of one run of a slice. Two real runs of a slice may give different results. To model this,
+// answer is the result of one run of a bundle. Two real runs of a bundle may give different results. To model this,
 // the simulation compares answers by their addresses.
 type answer struct {
-	slice
+	bundle
 	name queue.Name
 	late bool // the run has dropped a record as late
 }
 
-// pending is a slice in a queue.
+// pending is a bundle in a queue.
 type pending struct {
-	slice
+	bundle
 	answer *answer
 }
 
@@ -144,7 +144,7 @@ func (p *driver) connect() {
 	}
 }
 
-// apply commits the slices at the front of the queue that have their answers.
+// apply commits the bundles at the front of the queue that have their answers.
 func (p *driver) apply() {
 	b := p.worker.w.checker
 	for e := p.queue.Pop(); e != nil; e = p.queue.Pop() {
@@ -152,13 +152,13 @@ func (p *driver) apply() {
 			b.checkClose(p.sink, e.Bound)
 			continue
 		}
-		s := e.Value.slice
+		s := e.Value.bundle
 		b.checkCommit(p.sink, e.Name, e.Value.answer)
 		p.clock.See(partitions[s.partition], clock.At(wall(recordTime(s.partition, s.to-1))))
 	}
 }
 
-// read polls the source, which sometimes doesn't answer. It then cuts the new records into slices, and closes the
+// read polls the source, which sometimes doesn't answer. It then cuts the new records into bundles, and closes the
 // finished windows.
 func (p *driver) read() {
 	w := p.worker.w
@@ -176,7 +176,7 @@ func (p *driver) read() {
 			for most := from + w.pick(1, 6); waits() && p.cut[i] < most; {
 				p.cut[i]++
 			}
-			p.queue.Cut(pending{slice: slice{i, from, p.cut[i]}}, 1, sliceTime)
+			p.queue.Cut(pending{bundle: bundle{i, from, p.cut[i]}}, 1, bundleTime)
 		}
 		quiet[name] = time.Time{}
 		if !waits() {
@@ -189,28 +189,28 @@ func (p *driver) read() {
 	}
 }
 
-// assign sends the waiting slices to executors.
+// assign sends the waiting bundles to executors.
 func (p *driver) assign() {
 	w := p.worker.w
 	for _, order := range p.queue.Assign(wall(w.now)) {
-		e := order.Slice
-		s := order.Slice.Value.slice
-		got := &answer{slice: s, name: e.Name, late: clock.At(wall(recordTime(s.partition, s.from))) < e.Bound}
-		w.checker.checkSliceRun(p, e.Name)
+		e := order.Bundle
+		s := order.Bundle.Value.bundle
+		got := &answer{bundle: s, name: e.Name, late: clock.At(wall(recordTime(s.partition, s.from))) < e.Bound}
+		w.checker.checkBundleRun(p, e.Name)
 		if i := slices.IndexFunc(p.crew, func(x executor) bool { return x.id == order.To }); i >= 0 {
 			p.send(p.crew[i], got)
 		} else {
-			p.worker.later(w.between(0, 2*sliceTime), func() { p.receive(order.To, got) })
+			p.worker.later(w.between(0, 2*bundleTime), func() { p.receive(order.To, got) })
 		}
 	}
 }
 
-// send runs a slice on an executor lease. The answer goes to whichever driver the job has when the answer arrives.
+// send runs a bundle on an executor lease. The answer goes to whichever driver the job has when the answer arrives.
 func (p *driver) send(x executor, got *answer) {
 	w := p.worker.w
-	w.note("remote slice")
+	w.note("remote bundle")
 	for range one(w, []int{0, 1, 1, 1, 1, 1, 1, 2}) {
-		x.worker.later(w.between(0, one(w, []moment{sliceTime, 3 * sliceTime, 2 * answerWithin})), func() {
+		x.worker.later(w.between(0, one(w, []moment{bundleTime, 3 * bundleTime, 2 * answerWithin})), func() {
 			to := p.sink.driver
 			w.after(0, func() { to.worker.run(to.life, func() { to.receive(x.id, new(*got)) }) })
 		})

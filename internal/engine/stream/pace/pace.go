@@ -1,5 +1,5 @@
-// Package pace derives three settings from a stream's latency target: how long to collect records for a slice
-// (Pace), the size of slices (Slices) and the number of slots (Slots). A size or an interval that the job names
+// Package pace derives three settings from a stream's latency target: how long to collect records for a bundle
+// (Pace), the size of bundles (Bundles) and the number of slots (Slots). A size or an interval that the job names
 // replaces the first two (Wanted). The ledger decides which slots the stream gets. The package reads no clock.
 //
 // An epoch of n records takes about a + b·n seconds. Each epoch pays the fixed cost a, so the cheapest interval

@@ -52,8 +52,8 @@ const (
 // Work holds the measurements of a stream over a period of time.
 type Work struct {
 	Elapsed time.Duration
-	// Slices and Bytes count the input that executors have finished processing.
-	Slices, Bytes int64
+	// Bundles and Bytes count the input that executors have finished processing.
+	Bundles, Bytes int64
 	// Steps is the time that executors spent on this input, summed over the slots. Driver is the time spent on the
 	// state, and Sink is the time spent on commits.
 	Steps, Driver, Sink time.Duration
@@ -62,7 +62,7 @@ type Work struct {
 // Add adds more work.
 func (w *Work) Add(more Work) {
 	w.Elapsed += more.Elapsed
-	w.Slices += more.Slices
+	w.Bundles += more.Bundles
 	w.Bytes += more.Bytes
 	w.Steps += more.Steps
 	w.Driver += more.Driver
@@ -155,13 +155,13 @@ func (c *Slots) Learn(s Sample) {
 
 // roughlyMeasured reports whether the current measurement is long enough to detect a clear speedup.
 func (c *Slots) roughlyMeasured() bool {
-	return c.measured.Elapsed >= 300*time.Millisecond && c.measured.Slices >= 2*int64(c.slots)
+	return c.measured.Elapsed >= 300*time.Millisecond && c.measured.Bundles >= 2*int64(c.slots)
 }
 
 // wellMeasured reports whether the current measurement is long enough to conclude that added slots bring no
 // speedup.
 func (c *Slots) wellMeasured() bool {
-	return c.measured.Elapsed >= 3*time.Second && c.measured.Slices >= 8*int64(c.slots)
+	return c.measured.Elapsed >= 3*time.Second && c.measured.Bundles >= 8*int64(c.slots)
 }
 
 // needed returns how many slots it takes to keep up with arriving records and to clear the backlog. It assumes
@@ -196,7 +196,7 @@ func (c *Slots) busiest() Limit {
 // speed returns the bytes per second that the given number of slots could process.
 //
 // If the driver or the sink is the bottleneck, it divides by the elapsed time. Otherwise it divides by the time
-// spent in the steps, which is more exact because it excludes unfinished slices and waits for input. The current
+// spent in the steps, which is more exact because it excludes unfinished bundles and waits for input. The current
 // bottleneck selects the method even for an older Work, so that old and new speeds are comparable.
 func (c *Slots) speed(slots int, w Work) float64 {
 	if c.limit == Driver || c.limit == Sink {
@@ -264,7 +264,7 @@ func (c *Slots) grow(needed int, s Sample) {
 // slower with each added caller.
 func (c *Slots) leap(needed int, s Sample) {
 	t := c.trial
-	if t == nil && c.measured.Slices > 0 {
+	if t == nil && c.measured.Bundles > 0 {
 		t = &trial{c.slots, c.measured, s.Cost}
 	}
 	if t == nil || !s.Settled || c.Futile() {

@@ -27,7 +27,7 @@ func (p *plant) play(length time.Duration) (wanted []int) {
 		done := min(p.backlog+came, speed*tick.Seconds())
 		p.backlog += came - done
 		p.Learn(Sample{
-			Work:  Work{Elapsed: tick, Slices: int64(done / 2), Bytes: int64(done * 100), Steps: seconds(done * each), Sink: seconds(done / sink)},
+			Work:  Work{Elapsed: tick, Bundles: int64(done / 2), Bytes: int64(done * 100), Steps: seconds(done * each), Sink: seconds(done / sink)},
 			Slots: slots, Arrived: int64(came * 100), Backlog: int64(p.backlog * 100), Behind: p.backlog/speed > 0.2, Cost: each / 100,
 		})
 		wanted = append(wanted, p.Wanted())
@@ -78,7 +78,7 @@ func TestSlotsStopGrowingAtTheLimit(t *testing.T) {
 func TestCheapStepsStayOnTheDriver(t *testing.T) {
 	c := Slots{Most: 8}
 	for range 10 {
-		work := Work{Elapsed: time.Second, Slices: 10, Bytes: 1e7, Steps: 100 * time.Millisecond, Driver: 800 * time.Millisecond}
+		work := Work{Elapsed: time.Second, Bundles: 10, Bytes: 1e7, Steps: 100 * time.Millisecond, Driver: 800 * time.Millisecond}
 		c.Learn(Sample{Work: work, Slots: 1, Backlog: 1e12, Behind: true, Cost: 10e-9})
 	}
 	if c.Wanted() != 1 || c.Limit() != Driver {
@@ -92,7 +92,7 @@ func TestGainCountsWhenTheLimitChanges(t *testing.T) {
 	c := Slots{Most: 4}
 	for range 10 {
 		n := min(c.Wanted(), 2)
-		work := Work{Elapsed: time.Second, Slices: 10, Bytes: 500 * int64(n), Steps: seconds(0.5 * float64(n)), Sink: seconds(0.4 * float64(n))}
+		work := Work{Elapsed: time.Second, Bundles: 10, Bytes: 500 * int64(n), Steps: seconds(0.5 * float64(n)), Sink: seconds(0.4 * float64(n))}
 		c.Learn(Sample{Work: work, Slots: n, Backlog: 1e9, Behind: true, Cost: 1e-3})
 	}
 	if c.Wanted() != 4 {
@@ -116,7 +116,7 @@ func TestNoiseIsNoGain(t *testing.T) {
 func TestOverdueStreamKeepsItsSlots(t *testing.T) {
 	c := Slots{Most: 8}
 	for range 10 {
-		work := Work{Elapsed: time.Second, Slices: 10, Bytes: 900, Steps: seconds(0.9), Sink: seconds(0.9)}
+		work := Work{Elapsed: time.Second, Bundles: 10, Bytes: 900, Steps: seconds(0.9), Sink: seconds(0.9)}
 		c.Learn(Sample{Work: work, Slots: c.Wanted(), Arrived: 900, Backlog: 300, Behind: true, Cost: 1e-3})
 	}
 	if c.Wanted() != 2 || c.Futile() {

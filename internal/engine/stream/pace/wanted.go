@@ -6,7 +6,7 @@ import (
 	"time"
 )
 
-// Wanted is the batch size and the interval that a job names. If it names any, each slice is one batch, and this
+// Wanted is the batch size and the interval that a job names. If it names any, each bundle is one batch, and this
 // rule replaces the measured size and interval: a batch ends when it is complete, or when its first record has
 // waited long enough. The zero value names nothing.
 type Wanted struct {
@@ -28,11 +28,11 @@ func (w Wanted) Size() int64 { return cmp.Or(w.Records, w.Call) }
 // Complete returns the number of records that complete a batch.
 func (w Wanted) Complete() int64 { return cmp.Or(w.Size(), math.MaxInt64) }
 
-// ByCalls reports whether a slice may hold several calls, so that its size still follows the measurements.
+// ByCalls reports whether a bundle may hold several calls, so that its size still follows the measurements.
 func (w Wanted) ByCalls() bool { return w.Records == 0 && w.Call > 0 }
 
-// Most returns how many records the next slice may have. The argument is the number of waiting records that a
-// slice of the measured size would hold.
+// Most returns how many records the next bundle may have. The argument is the number of waiting records that a
+// bundle of the measured size would hold.
 func (w Wanted) Most(measured int64) int64 {
 	if w.ByCalls() {
 		return max(measured/w.Call, 1) * w.Call
@@ -40,7 +40,7 @@ func (w Wanted) Most(measured int64) int64 {
 	return w.Complete()
 }
 
-// Batches returns the number of calls in a slice if the job names only the size of calls, and otherwise 1.
+// Batches returns the number of calls in a bundle if the job names only the size of calls, and otherwise 1.
 func (w Wanted) Batches(records int64) int64 {
 	if w.ByCalls() {
 		return max((records+w.Call-1)/w.Call, 1)
@@ -54,7 +54,7 @@ func (w Wanted) Latency(usual time.Duration) time.Duration { return max(usual, 2
 
 // Wait returns how long an incomplete batch waits after its first record. Without an interval, that is the part of
 // the latency target which the steps and the commit don't need.
-func (w Wanted) Wait(s *Slices) time.Duration {
+func (w Wanted) Wait(s *Bundles) time.Duration {
 	if !w.Named() || w.Interval > 0 {
 		return w.Interval
 	}
@@ -63,7 +63,7 @@ func (w Wanted) Wait(s *Slices) time.Duration {
 
 // Due returns when a batch ends, and whether it is incomplete then. The arguments say when the batch got its first
 // record, and when it is complete. The second time is zero if the batch still lacks records.
-func (w Wanted) Due(first, complete time.Time, s *Slices) (due time.Time, incomplete bool) {
+func (w Wanted) Due(first, complete time.Time, s *Bundles) (due time.Time, incomplete bool) {
 	due = first.Add(w.Wait(s))
 	if complete.IsZero() || complete.After(due) {
 		return due, true

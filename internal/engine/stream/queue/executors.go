@@ -5,8 +5,8 @@ import (
 	"time"
 )
 
-// MaxOpen is how many slices may be assigned to a remote executor at once: one slice runs while the next is in
-// transit. The driver's own executor gets only one slice at a time. Queue.Lanes overrides both limits.
+// MaxOpen is how many bundles may be assigned to a remote executor at once: one bundle runs while the next is in
+// transit. The driver's own executor gets only one bundle at a time. Queue.Lanes overrides both limits.
 const MaxOpen = 2
 
 // ExecutorID identifies an executor in one queue. It is never 0.
@@ -15,13 +15,13 @@ type ExecutorID uint64
 type executor[T any] struct {
 	id   ExecutorID
 	own  bool // the executor runs on the driver's slot
-	left bool // Leave was called, so the executor gets no more slices
-	// open lists the slices that this executor has not answered yet, including slices that another executor has
+	left bool // Leave was called, so the executor gets no more bundles
+	// open lists the bundles that this executor has not answered yet, including bundles that another executor has
 	// finished first.
 	open []*Entry[T]
 }
 
-// run is one execution of a slice on one executor.
+// run is one execution of a bundle on one executor.
 type run struct {
 	by  ExecutorID
 	own bool
@@ -35,7 +35,7 @@ func (q *Queue[T]) Join(own bool) ExecutorID {
 	return q.joined
 }
 
-// Slots returns the number of slots that take slices, including the driver's.
+// Slots returns the number of slots that take bundles, including the driver's.
 func (q *Queue[T]) Slots() int {
 	n := 1
 	for _, x := range q.executors {
@@ -51,13 +51,13 @@ func (q *Queue[T]) Drained() bool {
 	return len(q.entries) == 0 && !slices.ContainsFunc(q.executors, func(x *executor[T]) bool { return x.own && len(x.open) > 0 })
 }
 
-// Leave stops assigning slices to an executor. The caller must still call Answer or Return for each slice that the
+// Leave stops assigning bundles to an executor. The caller must still call Answer or Return for each bundle that the
 // executor has.
 func (q *Queue[T]) Leave(id ExecutorID) {
 	q.update(id, func(x *executor[T]) { x.left = true })
 }
 
-// Return takes a slice back from an executor. The slice runs again unless it already has an answer.
+// Return takes a bundle back from an executor. The bundle runs again unless it already has an answer.
 func (q *Queue[T]) Return(id ExecutorID, name Name) {
 	q.update(id, func(x *executor[T]) {
 		if i := slices.IndexFunc(x.open, func(e *Entry[T]) bool { return e.Name == name }); i >= 0 {
@@ -68,7 +68,7 @@ func (q *Queue[T]) Return(id ExecutorID, name Name) {
 }
 
 // update applies a change to an executor. It then removes the executor if it has left and has no unanswered
-// slices.
+// bundles.
 func (q *Queue[T]) update(id ExecutorID, change func(*executor[T])) {
 	i := slices.IndexFunc(q.executors, func(x *executor[T]) bool { return x.id == id })
 	if i < 0 {
@@ -81,18 +81,18 @@ func (q *Queue[T]) update(id ExecutorID, change func(*executor[T])) {
 	}
 }
 
-// Assignment orders an executor to run a slice.
+// Assignment orders an executor to run a bundle.
 type Assignment[T any] struct {
-	To    ExecutorID
-	Slice *Entry[T]
+	To     ExecutorID
+	Bundle *Entry[T]
 }
 
-// Assign assigns the slices that need to run to executors, oldest slice first.
+// Assign assigns the bundles that need to run to executors, oldest bundle first.
 func (q *Queue[T]) Assign(now time.Time) (orders []Assignment[T]) {
 	q.judge()
 	s := q.survey()
 	probe, at := q.nextProbe(s)
-	if noSliceCame := probe == nil && !at.IsZero() && now.Sub(at) > longestPause; noSliceCame {
+	if noBundleCame := probe == nil && !at.IsZero() && now.Sub(at) > longestPause; noBundleCame {
 		probe = s.stalest
 	}
 	for _, e := range q.entries {
@@ -129,7 +129,7 @@ func (q *Queue[T]) Assign(now time.Time) (orders []Assignment[T]) {
 			due = due.Add(2 * open.expected)
 		}
 		e.runs = append(e.runs, run{by: x.id, own: x.own, due: due})
-		orders = append(orders, Assignment[T]{To: x.id, Slice: e})
+		orders = append(orders, Assignment[T]{To: x.id, Bundle: e})
 	}
 	return orders
 }
@@ -152,7 +152,7 @@ func (q *Queue[T]) choose(e *Entry[T], now time.Time) (best *executor[T]) {
 	return best
 }
 
-// accepts reports whether an executor has room for another slice and is not stuck on a straggler.
+// accepts reports whether an executor has room for another bundle and is not stuck on a straggler.
 func (q *Queue[T]) accepts(x *executor[T], now time.Time) bool {
 	switch {
 	case x.left:
@@ -165,17 +165,17 @@ func (q *Queue[T]) accepts(x *executor[T], now time.Time) bool {
 	return !x.own && !slices.ContainsFunc(x.open[0].runs, func(r run) bool { return r.by == x.id && q.straggles(r, now) })
 }
 
-// mayRepeat reports whether x may start another run of e. A slice normally has at most two runs at once. Both may
+// mayRepeat reports whether x may start another run of e. A bundle normally has at most two runs at once. Both may
 // be on a frozen worker, so the driver's own executor may add a third.
 func (x *executor[T]) mayRepeat(e *Entry[T]) bool {
-	// A remote executor must not run the same slice twice, because its two replies would be indistinguishable.
+	// A remote executor must not run the same bundle twice, because its two replies would be indistinguishable.
 	if !x.own && slices.ContainsFunc(e.runs, func(r run) bool { return r.by == x.id }) {
 		return false
 	}
 	return len(e.runs) < 2 || x.own && !slices.ContainsFunc(e.runs, func(r run) bool { return r.own })
 }
 
-// Due returns the next time at which a probe is due or a slice becomes a straggler. It returns the zero time if
+// Due returns the next time at which a probe is due or a bundle becomes a straggler. It returns the zero time if
 // neither lies in the future.
 func (q *Queue[T]) Due(now time.Time) (next time.Time) {
 	if _, at := q.nextProbe(q.survey()); at.After(now) {

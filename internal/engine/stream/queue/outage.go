@@ -84,7 +84,7 @@ type Outage struct {
 	Records, InARow int
 	// Proven means that the step that failed on the oldest held record has had at least one successful call.
 	Proven bool
-	// Exhausted means that no slice is running, and that there is no later record left to try.
+	// Exhausted means that no bundle is running, and that there is no later record left to try.
 	Exhausted bool
 	// Full means that the queue has no room for more input.
 	Full bool
@@ -94,7 +94,7 @@ type Outage struct {
 type survey[T any] struct {
 	Outage
 	stalest *Entry[T] // the held record that was tried least recently
-	newest  *Entry[T] // the newest slice that is waiting to run and is not held
+	newest  *Entry[T] // the newest bundle that is waiting to run and is not held
 	probes  bool      // a probe is running
 }
 
@@ -146,7 +146,7 @@ func (q *Queue[T]) onlyProbes(s survey[T]) bool { return s.InARow >= Several+q.s
 
 // nextProbe returns the entry to probe next and the time to do so. The time is zero if no probe is planned.
 //
-// A nil entry with a nonzero time means that the caller should first cut a new slice for the probe. New input is
+// A nil entry with a nonzero time means that the caller should first cut a new bundle for the probe. New input is
 // preferred because it is the least likely to have the same defect as the held records.
 func (q *Queue[T]) nextProbe(s survey[T]) (e *Entry[T], at time.Time) {
 	if s.Records == 0 || s.probes {
@@ -158,7 +158,7 @@ func (q *Queue[T]) nextProbe(s survey[T]) (e *Entry[T], at time.Time) {
 	switch heldFirst := pause >= repeatAfter && !q.repeated; {
 	case !laterWait, heldFirst:
 		return s.stalest, q.probed.Add(max(pause, repeatAfter))
-	case mayCut && (s.newest == nil || s.newest.Try != Probe): // Cut marks a slice that was added only for a probe
+	case mayCut && (s.newest == nil || s.newest.Try != Probe): // Cut marks a bundle that was added only for a probe
 		return nil, q.probed.Add(pause)
 	}
 	return s.newest, q.probed.Add(pause)
@@ -238,20 +238,20 @@ func (q *Queue[T]) Hurries(e *Entry[T]) bool { return e.Try == Probe || q.streak
 // Proven reports whether a step has ever had a successful call.
 func (q *Queue[T]) Proven(step int) bool { return q.succeeded[step] > 0 }
 
-// Part holds some of the records of a slice.
+// Part holds some of the records of a bundle.
 type Part[T any] struct {
 	Value T
 	Bytes int64
 }
 
-// Hold splits a slice because a step has failed on one of its records. Call it for an entry that Answer has just
+// Hold splits a bundle because a step has failed on one of its records. Call it for an entry that Answer has just
 // returned. The failed record becomes a held entry, and the records after it become new entries that still have to
 // run. The original entry keeps the records before the failed one, and is removed from the queue unless keep is
 // true.
 func (q *Queue[T]) Hold(e *Entry[T], keep bool, step int, now time.Time, record Part[T], after ...Part[T]) {
 	var added []*Entry[T]
 	for _, p := range append([]Part[T]{record}, after...) {
-		// Give each part a new name, so that a late answer for the whole slice is not accepted for a part.
+		// Give each part a new name, so that a late answer for the whole bundle is not accepted for a part.
 		q.last.Number++
 		added = append(added, &Entry[T]{Name: q.last, Bound: e.Bound, Value: p.Value, bytes: p.Bytes, expected: e.expected})
 		e.bytes -= p.Bytes

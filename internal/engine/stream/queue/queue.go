@@ -1,7 +1,7 @@
-// Package queue holds a stream's slices from the time they are cut until their answers are applied. It decides
-// which executor runs a slice, which answer counts, and in which order answers are applied and windows are closed.
+// Package queue holds a stream's bundles from the time they are cut until their answers are applied. It decides
+// which executor runs a bundle, which answer counts, and in which order answers are applied and windows are closed.
 // It also decides whether a failed record is bad or waits for an outage to end. Package stream decides when to cut
-// slices and close windows. The package never reads the current time; callers pass it in.
+// bundles and close windows. The package never reads the current time; callers pass it in.
 package queue
 
 import (
@@ -12,13 +12,13 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/clock"
 )
 
-// The queue takes no more slices once it holds MaxBytes or MaxEntries.
+// The queue takes no more bundles once it holds MaxBytes or MaxEntries.
 const (
 	MaxBytes   = 64 << 20
 	MaxEntries = 4096
 )
 
-// Name identifies a slice uniquely across all drivers.
+// Name identifies a bundle uniquely across all drivers.
 type Name struct {
 	// Driver is the driver's random ID.
 	Driver string
@@ -26,10 +26,10 @@ type Name struct {
 	Number uint64
 }
 
-// Entry is a slice, or an order to close windows.
+// Entry is a bundle, or an order to close windows.
 type Entry[T any] struct {
 	Name Name
-	// Close marks an entry that is not a slice, but closes the windows that start before Bound. In a slice, rows
+	// Close marks an entry that is not a bundle, but closes the windows that start before Bound. In a bundle, rows
 	// are late if their window starts before Bound.
 	Close bool
 	Bound clock.Micros
@@ -49,14 +49,14 @@ type Entry[T any] struct {
 
 // Queue holds entries in the order in which they were added.
 type Queue[T any] struct {
-	// Speculate enables speculative execution: a slice gets a second run when it takes twice as long as expected.
+	// Speculate enables speculative execution: a bundle gets a second run when it takes twice as long as expected.
 	Speculate bool
-	// Lanes, if above 1, limits how many slices run at once across all executors. It replaces the limit per
+	// Lanes, if above 1, limits how many bundles run at once across all executors. It replaces the limit per
 	// executor.
 	Lanes int
-	// NoPrefetch means that no slice is queued at an executor, where it could get stuck behind a slow slice.
+	// NoPrefetch means that no bundle is queued at an executor, where it could get stuck behind a slow bundle.
 	NoPrefetch bool
-	// More means that the caller would cut another slice if there were room.
+	// More means that the caller would cut another bundle if there were room.
 	More bool
 
 	probing
@@ -80,7 +80,7 @@ func (q *Queue[T]) Len() int { return len(q.entries) }
 // All returns the entries, oldest first.
 func (q *Queue[T]) All() iter.Seq[*Entry[T]] { return slices.Values(q.entries) }
 
-// Unstarted returns the total size in bytes of the slices that are waiting to run.
+// Unstarted returns the total size in bytes of the bundles that are waiting to run.
 func (q *Queue[T]) Unstarted() (bytes int64) {
 	for _, e := range q.entries {
 		if !e.done && len(e.runs) == 0 {
@@ -93,7 +93,7 @@ func (q *Queue[T]) Unstarted() (bytes int64) {
 // Bound returns the highest bound that was passed to Close, or clock.Never if Close was never called.
 func (q *Queue[T]) Bound() clock.Micros { return q.bound }
 
-// Room reports whether the queue has room for another slice, and an executor is free to take it. Call Assign
+// Room reports whether the queue has room for another bundle, and an executor is free to take it. Call Assign
 // first.
 func (q *Queue[T]) Room(now time.Time) bool {
 	if q.bytes >= MaxBytes || q.choose(&Entry[T]{}, now) == nil {
@@ -107,10 +107,10 @@ func (q *Queue[T]) Room(now time.Time) bool {
 	return probe == nil && !at.IsZero() && !at.After(now)
 }
 
-// Cut adds a slice with the given size in bytes and expected run time.
+// Cut adds a bundle with the given size in bytes and expected run time.
 func (q *Queue[T]) Cut(value T, bytes int64, expected time.Duration) *Entry[T] {
 	e := &Entry[T]{Value: value, bytes: bytes, expected: expected}
-	// The queue is full, so this slice was admitted only as a probe. Without a probe, held records could block the
+	// The queue is full, so this bundle was admitted only as a probe. Without a probe, held records could block the
 	// queue forever.
 	if len(q.entries) >= MaxEntries {
 		e.Try = Probe
@@ -118,7 +118,7 @@ func (q *Queue[T]) Cut(value T, bytes int64, expected time.Duration) *Entry[T] {
 	return q.add(e)
 }
 
-// Close adds an entry that closes the windows that start before bound. The rows of slices that are already queued
+// Close adds an entry that closes the windows that start before bound. The rows of bundles that are already queued
 // still count for these windows.
 func (q *Queue[T]) Close(value T, bound clock.Micros) {
 	q.bound = max(q.bound, bound)
@@ -134,7 +134,7 @@ func (q *Queue[T]) add(e *Entry[T]) *Entry[T] {
 	return e
 }
 
-// Answer records an executor's answer and its size in bytes. It returns the slice if this is the slice's first
+// Answer records an executor's answer and its size in bytes. It returns the bundle if this is the bundle's first
 // answer. Otherwise it returns nil, and the caller drops the answer.
 func (q *Queue[T]) Answer(from ExecutorID, name Name, bytes int64) *Entry[T] {
 	q.Return(from, name)

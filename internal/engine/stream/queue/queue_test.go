@@ -8,13 +8,13 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/clock"
 )
 
-// assigns calls Assign at the given second and checks the result. In the expected string, "a1" means that slice
+// assigns calls Assign at the given second and checks the result. In the expected string, "a1" means that bundle
 // "a" goes to executor 1.
 func assigns(t *testing.T, q *Queue[string], second int64, want string) {
 	t.Helper()
 	got := ""
 	for _, order := range q.Assign(time.Unix(second, 0)) {
-		got += fmt.Sprint(order.Slice.Value, order.To)
+		got += fmt.Sprint(order.Bundle.Value, order.To)
 	}
 	if got != want {
 		t.Errorf("at %d s: assigned %q, want %q", second, got, want)
@@ -33,7 +33,7 @@ func TestOrderAndFirstAnswers(t *testing.T) {
 		t.Error("exactly the first answer must count")
 	}
 	if q.Answer(1, Name{"old", a.Name.Number}, 0) != nil || q.Pop() != nil {
-		t.Error("the oldest slice must wait for its own answer")
+		t.Error("the oldest bundle must wait for its own answer")
 	}
 	q.Answer(1, a.Name, 0)
 	if got := fmt.Sprint(q.Ready(), q.Pop().Value, q.Pop().Value, q.Pop().Value); got != "3a|b" {
@@ -41,7 +41,7 @@ func TestOrderAndFirstAnswers(t *testing.T) {
 	}
 }
 
-func TestOnlyAReturnedSliceRunsAgain(t *testing.T) {
+func TestOnlyAReturnedBundleRunsAgain(t *testing.T) {
 	q := New[string]("k")
 	own, remote := q.Join(true), q.Join(false)
 	a, _, c, _ := q.Cut("a", 1, 1), q.Cut("b", 1, 1), q.Cut("c", 1, 1), q.Cut("d", 1, 1)
@@ -49,7 +49,7 @@ func TestOnlyAReturnedSliceRunsAgain(t *testing.T) {
 	q.Leave(remote)
 	q.Return(remote, c.Name)
 	assigns(t, q, 100, "")
-	q.Answer(own, a.Name, MaxBytes) // fill the queue; the returned slice must still be assigned
+	q.Answer(own, a.Name, MaxBytes) // fill the queue; the returned bundle must still be assigned
 	assigns(t, q, 100, "c1")
 }
 
@@ -63,7 +63,7 @@ func TestStragglers(t *testing.T) {
 	assigns(t, q, 0, "a1")
 	assigns(t, q, 1, "")
 	if due := q.Due(time.Unix(1, 0)); due.Unix() != 2 {
-		t.Errorf("the slice is due at %d s", due.Unix())
+		t.Errorf("the bundle is due at %d s", due.Unix())
 	}
 	assigns(t, q, 2, "a2")
 	assigns(t, q, 4, "")
@@ -84,7 +84,7 @@ func TestLimits(t *testing.T) {
 			q.Answer(own, q.Cut("", bytes, 0).Name, bytes)
 		}
 		if q.Len() != want || q.Pop() == nil || !q.Room(time.Time{}) {
-			t.Errorf("slices of %d bytes: %d entries, want room for %d", bytes, q.Len(), want)
+			t.Errorf("bundles of %d bytes: %d entries, want room for %d", bytes, q.Len(), want)
 		}
 	}
 }

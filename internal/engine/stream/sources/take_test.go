@@ -14,7 +14,7 @@ func TestTakeCutsAtRecordsAndMessages(t *testing.T) {
 		ends  []End
 		most  int64
 		until Positions
-		want  string // each slice's text, followed by its end position
+		want  string // each bundle's text, followed by its end position
 	}{
 		{nil, 1, nil, "a\n2b\n4c\n6d\n8"},
 		{nil, 5, nil, "a\nb\n4c\nd\n8"},

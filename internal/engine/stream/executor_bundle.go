@@ -22,24 +22,24 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// slice is a group of records that an executor processes together. It never changes once it is cut.
-type slice struct {
+// bundle is a group of records that an executor processes together. It never changes once it is cut.
+type bundle struct {
 	name   queue.Name
 	pieces []sources.Piece
 	// A row is late if its window starts before the time bound. A row is dropped silently if its window starts
 	// before the time since.
 	bound, since clock.Micros
 	snapshots    map[string]*snapshot // the snapshots of the tables, if the stream has state
-	grown        []*workpb.Column     // the input's new columns (see stateless); set only in an executor's first slice
+	grown        []*workpb.Column     // the input's new columns (see stateless); set only in an executor's first bundle
 
 	maySkip bool // the job may dead-letter bad records
 	again   bool // a crash is blamed on a record; see blamesRecords
 	proven  bool // at least one record has passed through the steps, on some executor
 
-	callMode // like name, set separately for each run, in that run's copy of the slice
+	callMode // like name, set separately for each run, in that run's copy of the bundle
 }
 
-// answer is the output of the stateless steps for one slice.
+// answer is the output of the stateless steps for one bundle.
 type answer struct {
 	made     sink.Results            // rows or partial aggregates for the state, or results if there is no state
 	high     map[string]clock.Micros // the highest event time in each fragment
@@ -58,17 +58,17 @@ type answer struct {
 
 // executor runs the stateless steps.
 type executor interface {
-	// execute runs the steps over a slice and returns the answer. It returns errLost if the slice must be run by
+	// execute runs the steps over a bundle and returns the answer. It returns errLost if the bundle must be run by
 	// another executor. Any other error fails the driver's lease. Such an error may come with an answer that lists
 	// the bad records found so far. On a remote executor, execute may be called concurrently. The context is
 	// cancelled when the driver is closed.
-	execute(ctx context.Context, s *slice) (*answer, error)
+	execute(ctx context.Context, s *bundle) (*answer, error)
 }
 
-// errLost means that an executor won't answer a slice, and takes no new ones.
+// errLost means that an executor won't answer a bundle, and takes no new ones.
 var errLost = errors.New("the executor is gone")
 
-// stateless holds the steps that run over slices, on one slot.
+// stateless holds the steps that run over bundles, on one slot.
 type stateless struct {
 	plan    *workpb.StreamStep
 	job     *workpb.JobContext
@@ -106,10 +106,10 @@ func (st *stateless) open(makeStep func(*workpb.Step) (processor.Step, error)) (
 
 func (st *stateless) close() error { return chain.Close(slices.Concat(st.rows, st.probe, st.partial)) }
 
-// runSlice runs the steps over a slice. Counts and bad records are stored in the answer instead of being reported
-// directly, because a slice may run several times and only one answer is used. After an error, the answer has no
+// runBundle runs the steps over a bundle. Counts and bad records are stored in the answer instead of being reported
+// directly, because a bundle may run several times and only one answer is used. After an error, the answer has no
 // results.
-func (st *stateless) runSlice(ctx context.Context, a *processor.Attempt, s *slice) (*answer, error) {
+func (st *stateless) runBundle(ctx context.Context, a *processor.Attempt, s *bundle) (*answer, error) {
 	e := st.newExecution(ctx, a, s)
 	began := time.Now()
 	err := chain.Caught(e.consume)
@@ -125,24 +125,24 @@ func (st *stateless) runSlice(ctx context.Context, a *processor.Attempt, s *slic
 	return &got, err
 }
 
-// execution is one run of the steps over a slice, or over a part of it.
+// execution is one run of the steps over a bundle, or over a part of it.
 type execution struct {
 	*stateless
-	*slice
+	*bundle
 	*answer
 	ctx  context.Context
 	a    *processor.Attempt // an Attempt whose reports are stored in the answer
 	lock sync.Mutex         // guards the answer, because a chain's steps report concurrently
 
-	finished  int64         // the bytes of the slice that are processed
+	finished  int64         // the bytes of the bundle that are processed
 	loading   time.Duration // the time spent on starting processes
-	searching bool          // a call has failed, and the slice is being bisected to find the record
+	searching bool          // a call has failed, and the bundle is being bisected to find the record
 }
 
-func (st *stateless) newExecution(ctx context.Context, a *processor.Attempt, s *slice) *execution {
+func (st *stateless) newExecution(ctx context.Context, a *processor.Attempt, s *bundle) *execution {
 	e := &execution{
 		stateless: st,
-		slice:     s,
+		bundle:    s,
 		answer:    &answer{high: map[string]clock.Micros{}, counters: map[string]int64{}},
 		ctx:       ctx,
 		a:         new(*a),
@@ -175,7 +175,7 @@ func (st *stateless) newExecution(ctx context.Context, a *processor.Attempt, s *
 }
 
 // pastBadRecordCutoff reports whether it is pointless to keep searching for bad records. That is the case if the steps fail
-// for every record, or if this slice alone has more bad records than the job allows.
+// for every record, or if this bundle alone has more bad records than the job allows.
 func (e *execution) pastBadRecordCutoff() bool {
 	if most, ok := e.job.GetSpec().GetLimits().GetMaxBad().GetLimit().(*pb.BadRecordLimit_Records); ok &&
 		uint64(len(e.bad)) > most.Records {

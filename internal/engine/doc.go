@@ -39,5 +39,5 @@
 //   - label: an expression from which a window's start can be computed, such as the window's end.
 //   - time probe: the query that reads the time of a stream's records before the steps that may drop them.
 //   - draft: a bookmark's planned commit. Its tag names its output files.
-//   - manifest: the files and the mark of an epoch that a stream commits to a folder.
+//   - manifest: the files and the committed offsets of an epoch that a stream commits to a folder.
 package engine

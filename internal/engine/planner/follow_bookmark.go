@@ -65,7 +65,7 @@ func (p *planner) continueStream(ctx context.Context) error {
 	case d.StartsOver && p.isUpdate():
 		return processor.Fatal("an update continues a stream, so it can't overwrite the output: leave out --overwrite, or cancel the stream and submit it again")
 	// This is a new bookmark, but keep the generation of the replaced job. If an update switches to a new table or
-	// topic on the same server, the stream then resumes at the same mark.
+	// topic on the same server, the stream then resumes at the same committed offsets.
 	case d.Head == nil:
 		d.Generation = cmp.Or(p.before.GetBookmark().GetGeneration(), d.Generation)
 		return nil

@@ -184,7 +184,7 @@ func BookmarkFailure(id string, err error) error {
 }
 
 // WriterOf returns the name that identifies a job to its sink. All jobs of a stream use the same name, and so
-// share a progress mark. The name is validated, because it comes from another worker's plan and is used in paths.
+// share their committed offsets. The name is validated, because it comes from another worker's plan and is used in paths.
 func WriterOf(job *workpb.JobContext) string {
 	draft := job.GetPlan().GetBookmark()
 	first := &workpb.BookmarkMarker{Id: draft.GetMarker().GetId(), Number: 1, Tag: draft.GetGeneration()}

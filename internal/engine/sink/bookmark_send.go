@@ -79,15 +79,15 @@ func (b *lastByte) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// sendPending sends the unsent part of a pending commit's result. A webhook stores no progress mark, so it gets
+// sendPending sends the unsent part of a pending commit's result. A webhook stores no committed offsets, so it gets
 // all records again. If a webhook refuses the records, the commit is given up, so that the user can correct the
 // input or the query. The next run reuses the commit's number, so its records keep their idempotency keys up to
 // the first record that differs.
 func (b Bookmarks) sendPending(ctx context.Context, job *workpb.JobContext, pending *bookmarkpb.Commit, a *processor.Attempt) error {
 	unsent := pending.GetUnsent()
 	s := &sender{to: b.SinkOf(job).(Receiver), attempt: a, all: unsent.GetRecords(), marker: bookmark.FormatMarker(pending.GetMarker())}
-	_, keepsMarks := s.to.(Marked)
-	if !keepsMarks {
+	_, keepsOffsets := s.to.(Marked)
+	if !keepsOffsets {
 		s.marker = fmt.Sprint(pending.GetMarker().GetId(), "-", pending.GetMarker().GetNumber())
 	}
 	var stored []processor.Part
@@ -107,7 +107,7 @@ func (b Bookmarks) sendPending(ctx context.Context, job *workpb.JobContext, pend
 	err := s.send(ctx, bookmark.FormatMarker(unsent.GetFound()), func() error {
 		return each(ctx, stored, func(from io.Reader) error { return add(ctx, bufio.NewReader(from)) })
 	})
-	if s.refused == nil || keepsMarks {
+	if s.refused == nil || keepsOffsets {
 		return err
 	}
 	givenUp := processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_FATAL, note.AlertRefused.New("reason", s.refused.Error()))

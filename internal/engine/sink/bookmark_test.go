@@ -50,9 +50,9 @@ func newSeries(t *testing.T, kind string) *series {
 }
 
 type fakeTopic struct {
-	words  []string
-	mark   []byte
-	writer *topicWriter
+	words   []string
+	offsets []byte
+	writer  *topicWriter
 }
 
 // topicWriter is a Receiver that fences like Kafka.
@@ -62,20 +62,22 @@ type topicWriter struct {
 	step  func()
 }
 
-func (w *topicWriter) EpochRecords() int64                      { return 1 }
-func (w *topicWriter) Markers(context.Context) (Markers, error) { return MarkersInMark(w.topic.mark) }
+func (w *topicWriter) EpochRecords() int64 { return 1 }
+func (w *topicWriter) Markers(context.Context) (Markers, error) {
+	return MarkersInOffsets(w.topic.offsets)
+}
 
 func (w *topicWriter) Fence(context.Context) ([]byte, error) {
 	w.step()
 	w.topic.writer = w
-	return w.topic.mark, nil
+	return w.topic.offsets, nil
 }
 
-func (w *topicWriter) Commit(_ context.Context, r *Results, mark []byte) error {
+func (w *topicWriter) Commit(_ context.Context, r *Results, offsets []byte) error {
 	if w.step(); w.topic.writer != w {
 		return errors.New("fenced")
 	}
-	w.topic.words, w.topic.mark = append(w.topic.words, strings.Fields(string(r.Text))...), mark
+	w.topic.words, w.topic.offsets = append(w.topic.words, strings.Fields(string(r.Text))...), offsets
 	return nil
 }
 

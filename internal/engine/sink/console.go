@@ -17,9 +17,9 @@ type Console struct {
 	To     io.Writer
 	Format pb.Format
 
-	headed bool
-	names  []string // the column names in the last header that was written
-	mark   []byte   // the last mark; kept only in memory
+	headed  bool
+	names   []string // the column names in the last header that was written
+	offsets []byte   // the last committed offsets; kept only in memory
 
 	encoder format.Encoder // writes Arrow; nil before the first record
 	schema  *arrow.Schema  // the schema of encoder
@@ -28,14 +28,14 @@ type Console struct {
 // Check accepts every job.
 func (w *Console) Check(context.Context) error { return nil }
 
-// Fence returns the last mark.
-func (w *Console) Fence(context.Context) ([]byte, error) { return w.mark, nil }
+// Fence returns the last committed offsets.
+func (w *Console) Fence(context.Context) ([]byte, error) { return w.offsets, nil }
 
-// Last returns the last mark.
-func (w *Console) Last(context.Context) ([]byte, error) { return w.mark, nil }
+// Last returns the last committed offsets.
+func (w *Console) Last(context.Context) ([]byte, error) { return w.offsets, nil }
 
 // Commit writes the results. A closed pipe ends the job.
-func (w *Console) Commit(ctx context.Context, r *Results, mark []byte) error {
+func (w *Console) Commit(ctx context.Context, r *Results, offsets []byte) error {
 	write := w.writeText
 	if w.Format == pb.Format_FORMAT_ARROW {
 		write = w.writeArrow
@@ -43,7 +43,7 @@ func (w *Console) Commit(ctx context.Context, r *Results, mark []byte) error {
 	if err := write(context.WithoutCancel(ctx), r); err != nil {
 		return processor.Fatal("write the results: %v", err)
 	}
-	w.mark = mark
+	w.offsets = offsets
 	return nil
 }
 
@@ -86,17 +86,17 @@ func (w *Console) writeArrow(_ context.Context, r *Results) (err error) {
 // Close does nothing. In particular, it doesn't close w.To.
 func (w *Console) Close() error { return nil }
 
-// Nowhere is the sink of a stream on a cluster that ends in a function and has no output. It keeps no mark, so after
+// Nowhere is the sink of a stream on a cluster that ends in a function and has no output. It keeps no committed offsets, so after
 // a crash the stream repeats the calls since its last checkpoint.
 type Nowhere struct{}
 
 // Check accepts every job.
 func (Nowhere) Check(context.Context) error { return nil }
 
-// Fence returns no mark.
+// Fence returns no committed offsets.
 func (Nowhere) Fence(context.Context) ([]byte, error) { return nil, nil }
 
-// Last returns no mark.
+// Last returns no committed offsets.
 func (Nowhere) Last(context.Context) ([]byte, error) { return nil, nil }
 
 // Commit drops the results.

@@ -73,35 +73,35 @@ func (r *Results) Size() (bytes int64) {
 // Empty reports whether there are no results.
 func (r *Results) Empty() bool { return len(r.Text) == 0 && r.Count() == 0 }
 
-// Sink receives results. It commits them durably and exactly once, together with a mark that records how much of
+// Sink receives results. It commits them durably and exactly once, together with the offsets that record how much of
 // the input has been processed.
 //
-// A mark begins with its head, which is one line of JSON of at most MaxHeadBytes. The head may be followed by a
+// The committed offsets begin with their head, which is one line of JSON of at most MaxHeadBytes. The head may be followed by a
 // newline and a base. The base is JSON of any size. It seldom changes, so a sink can skip rewriting it.
 type Sink interface {
 	// Check fails if the job may not write here. It changes nothing.
 	Check(ctx context.Context) error
-	// Fence fences all earlier writers, and returns the last mark; nil if there is none.
-	Fence(ctx context.Context) (mark []byte, err error)
-	// Last returns the last mark, without fencing the current writer.
-	Last(ctx context.Context) (mark []byte, err error)
-	// Commit writes the results and the mark atomically.
-	Commit(ctx context.Context, results *Results, mark []byte) error
+	// Fence fences all earlier writers, and returns the last committed offsets; nil if there are none.
+	Fence(ctx context.Context) (offsets []byte, err error)
+	// Last returns the last committed offsets, without fencing the current writer.
+	Last(ctx context.Context) (offsets []byte, err error)
+	// Commit writes the results and the offsets atomically.
+	Commit(ctx context.Context, results *Results, offsets []byte) error
 	// Close frees the connections.
 	Close() error
 }
 
-// MaxHeadBytes limits a mark's head, so that it fits into one Kafka message.
+// MaxHeadBytes limits the head of the committed offsets, so that it fits into one Kafka message.
 const MaxHeadBytes = 256 << 10
 
-// SplitMark returns a mark's head, and its base if it has one.
-func SplitMark(mark []byte) (head, base []byte) {
-	head, base, _ = bytes.Cut(mark, []byte{'\n'})
+// SplitOffsets returns the head of the committed offsets, and their base if they have one.
+func SplitOffsets(offsets []byte) (head, base []byte) {
+	head, base, _ = bytes.Cut(offsets, []byte{'\n'})
 	return head, base
 }
 
-// JoinMark reverses SplitMark.
-func JoinMark(head, base []byte) []byte {
+// JoinOffsets reverses SplitOffsets.
+func JoinOffsets(head, base []byte) []byte {
 	if len(base) == 0 {
 		return head
 	}
@@ -123,7 +123,7 @@ type Grower interface {
 	OnSchemas(fields []string, tell func(*pb.Note))
 }
 
-// Alerter is a sink that needs a separate Commit for each window, even for an empty one. It can't store a mark, so the
+// Alerter is a sink that needs a separate Commit for each window, even for an empty one. It can't store committed offsets, so the
 // stream's checkpoints hold its state.
 type Alerter interface {
 	// Remember returns the state, and Recall restores it.

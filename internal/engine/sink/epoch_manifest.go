@@ -39,8 +39,8 @@ const (
 // name of an empty file. The files must be empty because Polars refuses a data folder that has a non-empty file
 // other than data, even a hidden one.
 type manifest struct {
-	files []*workpb.OutputFile
-	mark  []byte // nil before the first epoch
+	files   []*workpb.OutputFile
+	offsets []byte // nil before the first epoch
 }
 
 // writerID names one writer of a stream. The tag is random, because two writers may choose the same term.
@@ -222,15 +222,15 @@ func (e *epochs) readManifest(ctx context.Context, pieces progressEntries) (*man
 // manifestCompressors is a pool of zlib writers. They are reused because each takes a megabyte of memory.
 var manifestCompressors = sync.Pool{New: func() any { return zlib.NewWriter(nil) }}
 
-// encode serializes the manifest's files, followed by its mark. The result is compressed and has a checksum.
+// encode serializes the manifest's files, followed by its committed offsets. The result is compressed and has a checksum.
 func (m *manifest) encode() ([]byte, error) {
 	var data bytes.Buffer
 	to := manifestCompressors.Get().(*zlib.Writer)
 	defer manifestCompressors.Put(to)
 	to.Reset(&data)
 	_, errFiles := protodelim.MarshalTo(to, &workpb.CommitList{Files: m.files})
-	_, errMark := to.Write(m.mark)
-	err := errors.Join(errFiles, errMark, to.Close())
+	_, errOffsets := to.Write(m.offsets)
+	err := errors.Join(errFiles, errOffsets, to.Close())
 	return store.AddVersion(data.Bytes()), err
 }
 
@@ -252,9 +252,9 @@ func decodeManifest(stored io.Reader) (*manifest, error) {
 	if err := (protodelim.UnmarshalOptions{MaxSize: maxManifestBytes}).UnmarshalFrom(from, list); err != nil {
 		return nil, err
 	}
-	mark, err := io.ReadAll(from)
-	if len(mark) == 0 {
-		mark = nil
+	offsets, err := io.ReadAll(from)
+	if len(offsets) == 0 {
+		offsets = nil
 	}
-	return &manifest{files: list.GetFiles(), mark: mark}, err
+	return &manifest{files: list.GetFiles(), offsets: offsets}, err
 }

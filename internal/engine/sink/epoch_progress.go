@@ -21,7 +21,7 @@ func (f *layout) progressName() string { return progressPrefix + f.job }
 
 // isProgress reports whether a name is, or lies in, any stream's progress folder. A job that overwrites the output
 // folder leaves progress folders alone: the stream may still be running, and would write records twice without its
-// mark.
+// committed offsets.
 func isProgress(name string) bool { return strings.HasPrefix(name, progressPrefix) }
 
 // progressFolder is the set of file operations that the type epochs needs, on a file system or in a bucket.

@@ -27,7 +27,7 @@ const commitGrace = 5 * time.Second
 //
 // Each writer announces itself by creating a file in the stream's progress folder. The file's name sorts after
 // those of all earlier writers. To commit an epoch, the writer stages the epoch's files in that folder, and writes
-// a manifest with their names and the mark. If no later writer has announced itself by then, the epoch is
+// a manifest with their names and the committed offsets. If no later writer has announced itself by then, the epoch is
 // committed, because every later writer will find the manifest. Only then do the files move into place.
 //
 // A new writer commits the last manifest again under its own name. This overrules any manifest that an old, frozen
@@ -66,7 +66,7 @@ func (e *epochs) Fence(ctx context.Context) ([]byte, error) {
 		}
 		e.current.number = newest[0].number
 	}
-	e.fits = e.fits || len(last.mark) > 0
+	e.fits = e.fits || len(last.offsets) > 0
 	if e.log == nil {
 		staged := found.names()
 		last.files = slices.DeleteFunc(last.files, func(file *workpb.OutputFile) bool { return !staged[file.GetAside()] })
@@ -76,7 +76,7 @@ func (e *epochs) Fence(ctx context.Context) ([]byte, error) {
 			return nil, err
 		}
 	}
-	return last.mark, e.commitManifest(ctx, last, false)
+	return last.offsets, e.commitManifest(ctx, last, false)
 }
 
 // announce registers this writer under a name that sorts after the names of all other writers.
@@ -128,12 +128,12 @@ func (e *epochs) Last(ctx context.Context) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	return m.mark, nil
+	return m.offsets, nil
 }
 
 // Commit implements Sink. It writes one file, or one per partition. After an error, the caller must call Fence to
 // learn whether the epoch was committed.
-func (e *epochs) Commit(ctx context.Context, r *Results, mark []byte) error {
+func (e *epochs) Commit(ctx context.Context, r *Results, offsets []byte) error {
 	e.current.number++
 	files, err := e.stageEpoch(ctx, r)
 	if err != nil {
@@ -142,7 +142,7 @@ func (e *epochs) Commit(ctx context.Context, r *Results, mark []byte) error {
 	patient, stop := context.WithCancel(context.WithoutCancel(ctx))
 	defer stop()
 	defer context.AfterFunc(ctx, func() { time.AfterFunc(commitGrace, stop) })()
-	return e.commitManifest(patient, &manifest{files: files, mark: mark}, true)
+	return e.commitManifest(patient, &manifest{files: files, offsets: offsets}, true)
 }
 
 // commitManifest commits the current epoch, places its files, and removes all earlier entries. If newFiles is

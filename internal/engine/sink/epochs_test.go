@@ -108,26 +108,26 @@ func (s *streamOutput) epoch(n int) *Results {
 	return &Results{Records: []arrow.RecordBatch{batch}}
 }
 
-// paddedMark returns the mark of an epoch, padded with about the given number of incompressible bytes.
-func paddedMark(n, bytes int) []byte {
+// paddedOffsets returns the committed offsets of an epoch, padded with about the given number of incompressible bytes.
+func paddedOffsets(n, bytes int) []byte {
 	padding := make([]byte, bytes)
 	rand.Read(padding)
-	return JoinMark([]byte(strconv.Itoa(n)), padding)
+	return JoinOffsets([]byte(strconv.Itoa(n)), padding)
 }
 
-func epochOf(mark []byte) int {
-	head, _ := SplitMark(mark)
+func epochOf(offsets []byte) int {
+	head, _ := SplitOffsets(offsets)
 	n, _ := strconv.Atoi(string(head))
 	return n
 }
 
-// writeUpTo starts a new writer, which continues after the sink's mark and commits all epochs up to the number
+// writeUpTo starts a new writer, which continues after the sink's committed offsets and commits all epochs up to the number
 // last. The manifests are large enough to need several pieces.
 func (s *streamOutput) writeUpTo(last int, before func() error) error {
 	to := s.writer(before)
-	mark, err := to.Fence(s.Context())
-	for n := epochOf(mark) + 1; n <= last && err == nil; n++ {
-		err = to.Commit(s.Context(), s.epoch(n), paddedMark(n, pieceBytes))
+	offsets, err := to.Fence(s.Context())
+	for n := epochOf(offsets) + 1; n <= last && err == nil; n++ {
+		err = to.Commit(s.Context(), s.epoch(n), paddedOffsets(n, pieceBytes))
 	}
 	return err
 }
@@ -203,11 +203,11 @@ func TestEpochsStopAnywhere(t *testing.T) {
 					}
 					seen, err := s.writer(undisturbed).Last(s.Context())
 					must.OK(s.T, err)
-					mark, err := s.writer(undisturbed).Fence(s.Context())
-					if err != nil || epochOf(seen) > epochOf(mark) {
-						s.Fatalf("%d, %d: Last gave epoch %d, and then Fence %d: %v", first, second, epochOf(seen), epochOf(mark), err)
+					offsets, err := s.writer(undisturbed).Fence(s.Context())
+					if err != nil || epochOf(seen) > epochOf(offsets) {
+						s.Fatalf("%d, %d: Last gave epoch %d, and then Fence %d: %v", first, second, epochOf(seen), epochOf(offsets), err)
 					}
-					s.wantEpochs(1, epochOf(mark), first, second)
+					s.wantEpochs(1, epochOf(offsets), first, second)
 				}
 			}
 		}
@@ -237,15 +237,15 @@ func TestEpochsFenceARunningWriter(t *testing.T) {
 	})
 }
 
-func TestEpochsKeepMarksOfAnySize(t *testing.T) {
+func TestEpochsKeepOffsetsOfAnySize(t *testing.T) {
 	onBothKinds(t, func(empty func() *streamOutput) {
 		s := empty()
 		for i, size := range []int{maxPieces * pieceBytes * 9 / 10, 2 * streamAfter, 0} {
-			to, want := s.writer(undisturbed), paddedMark(i+1, size)
+			to, want := s.writer(undisturbed), paddedOffsets(i+1, size)
 			_, err := to.Fence(s.Context())
 			must.OK(s.T, errors.Join(err, to.Commit(s.Context(), s.epoch(i+1), want)))
 			if got, err := s.writer(undisturbed).Last(s.Context()); err != nil || !slices.Equal(got, want) {
-				s.Fatalf("a mark of %d bytes came back with %d: %v", len(want), len(got), err)
+				s.Fatalf("offsets of %d bytes came back with %d: %v", len(want), len(got), err)
 			}
 		}
 		s.wantEpochs(1, 3)
@@ -308,8 +308,8 @@ func TestAnEpochWithImpossibleNamesIsNotCommitted(t *testing.T) {
 		if err := w.Commit(s.Context(), s.epoch(1), []byte("1")); !strings.Contains(fmt.Sprint(err), says) {
 			s.Error(err)
 		}
-		if mark, err := w.Fence(s.Context()); mark != nil || err != nil {
-			s.Errorf("the mark is %q: %v", mark, err)
+		if offsets, err := w.Fence(s.Context()); offsets != nil || err != nil {
+			s.Errorf("the offsets are %q: %v", offsets, err)
 		}
 	})
 }

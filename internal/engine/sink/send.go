@@ -26,7 +26,7 @@ import (
 // measured as a line of text.
 const epochBytes = 4 << 20
 
-// fenceTime is the timeout for finding the last mark. Without it, a Kafka client would wait forever if a broker
+// fenceTime is the timeout for finding the last committed offsets. Without it, a Kafka client would wait forever if a broker
 // died during the search.
 const fenceTime = 5 * time.Minute
 
@@ -39,21 +39,21 @@ type Receiver interface {
 	EpochRecords() int64
 }
 
-// sendMark is the progress mark that Send commits with each epoch. It has a digest of the records sent so far.
+// sendOffsets holds the offsets that Send commits with each epoch. It has a digest of the records sent so far.
 // Before a later attempt skips these records, it uses the digest to verify that its own result begins with them.
-type sendMark struct {
+type sendOffsets struct {
 	Records int64  `json:"records"`
 	Digest  []byte `json:"sha256"`
 	// Bookmark is the marker of the bookmark commit whose result is being sent. All sends for one bookmark share a
-	// single mark.
+	// single set of committed offsets.
 	Bookmark string `json:"bookmark,omitempty"`
 }
 
-// MarkersInMark returns the bookmark marker that is stored in the progress mark of a send, if there is one.
-func MarkersInMark(mark []byte) (found Markers, err error) {
-	var m sendMark
-	if len(mark) > 0 {
-		err = json.Unmarshal(mark, &m)
+// MarkersInOffsets returns the bookmark marker that is stored in the committed offsets of a send, if there is one.
+func MarkersInOffsets(offsets []byte) (found Markers, err error) {
+	var m sendOffsets
+	if len(offsets) > 0 {
+		err = json.Unmarshal(offsets, &m)
 	}
 	if marker := bookmark.ParseMarker(m.Bookmark); marker != nil {
 		found.All = append(found.All, marker)
@@ -65,20 +65,20 @@ func MarkersInMark(mark []byte) (found Markers, err error) {
 type sender struct {
 	to      Receiver
 	attempt *processor.Attempt
-	all     int64    // the total number of records, for error messages
-	marker  string   // see sendMark.Bookmark
-	sent    sendMark // the last committed mark
+	all     int64       // the total number of records, for error messages
+	marker  string      // see sendOffsets.Bookmark
+	sent    sendOffsets // the last committed offsets
 
 	records int64     // the number of records read so far
 	digest  hash.Hash // the hash of the records read so far
-	epoch   Results   // the records that follow the last committed mark
+	epoch   Results   // the records that follow the last committed offsets
 	bytes   int       // the size of epoch
 
 	refused error // set once the sink has refused a record
 }
 
 // Send commits a job's result to a sink in order, and then closes the sink. It skips the records that the sink's
-// last mark covers. So it can be called again after an interruption at any point, or after it has succeeded. It
+// last committed offsets cover. So it can be called again after an interruption at any point, or after it has succeeded. It
 // fences any earlier attempt that is still running.
 func Send(ctx context.Context, to Receiver, a *processor.Attempt, in processor.Input) error {
 	s := &sender{to: to, attempt: a, all: a.Reads[0].Records}
@@ -106,9 +106,9 @@ func (s *sender) send(ctx context.Context, previous string, addAll func() error)
 	})
 	limited, cancel := context.WithTimeout(ctx, fenceTime)
 	defer cancel()
-	mark, err := s.to.Fence(limited)
-	if err == nil && len(mark) > 0 {
-		err = json.Unmarshal(mark, &s.sent)
+	offsets, err := s.to.Fence(limited)
+	if err == nil && len(offsets) > 0 {
+		err = json.Unmarshal(offsets, &s.sent)
 	}
 	if err != nil {
 		return s.stopped(err, "an unknown number")
@@ -117,7 +117,7 @@ func (s *sender) send(ctx context.Context, previous string, addAll func() error)
 		if s.sent.Bookmark != previous {
 			return bookmark.ErrMovedOn
 		}
-		s.sent = sendMark{Bookmark: previous}
+		s.sent = sendOffsets{Bookmark: previous}
 	}
 	switch err := s.run(ctx, addAll); {
 	case errors.Is(err, errOtherResult):
@@ -130,7 +130,7 @@ func (s *sender) send(ctx context.Context, previous string, addAll func() error)
 	return nil
 }
 
-var errOtherResult = errors.New("the mark belongs to another result")
+var errOtherResult = errors.New("the committed offsets belong to another result")
 
 // stopped adds the number of sent records to an error, and keeps the error's class.
 func (s *sender) stopped(err error, sent string) error {
@@ -224,7 +224,7 @@ func (s *sender) addBatch(ctx context.Context, batch arrow.RecordBatch) error {
 	return nil
 }
 
-// count adds the next record to the count and the digest. It reports whether the record comes after the last mark,
+// count adds the next record to the count and the digest. It reports whether the record comes after the last committed offsets,
 // and so still has to be sent.
 func (s *sender) count(line []byte) (isNew bool, err error) {
 	s.records++
@@ -244,16 +244,16 @@ func (s *sender) isFull() bool {
 	return s.bytes >= epochBytes || s.records-s.sent.Records >= s.to.EpochRecords()
 }
 
-// commit sends the records collected in s.epoch, together with a new mark. It does nothing if the mark would not
+// commit sends the records collected in s.epoch, together with new offsets. It does nothing if the offsets would not
 // change.
 func (s *sender) commit(ctx context.Context) error {
 	if s.records == s.sent.Records && s.sent.Bookmark == s.marker || ctx.Err() != nil {
 		return context.Cause(ctx)
 	}
-	next := sendMark{Records: s.records, Digest: s.digest.Sum(nil), Bookmark: s.marker}
-	mark, _ := json.Marshal(next) // can't fail: the mark has only plain values
+	next := sendOffsets{Records: s.records, Digest: s.digest.Sum(nil), Bookmark: s.marker}
+	offsets, _ := json.Marshal(next) // can't fail: the offsets have only plain values
 	s.epoch.Note = s.attempt.Note
-	if err := s.to.Commit(ctx, &s.epoch, mark); err != nil {
+	if err := s.to.Commit(ctx, &s.epoch, offsets); err != nil {
 		return err
 	}
 	s.epoch.Release()
@@ -271,8 +271,8 @@ func PrefixOf(job *workpb.JobContext) string {
 	return ""
 }
 
-// SenderOf returns the name under which a job's progress mark is stored. All jobs of a stream share one mark, and
-// so do all jobs of a bookmark. Any other job has a separate mark for each result that it sends.
+// SenderOf returns the name under which a job's committed offsets are stored. All jobs of a stream share them, and
+// so do all jobs of a bookmark. Any other job has separate offsets for each result that it sends.
 func SenderOf(job *workpb.JobContext) string {
 	switch {
 	case job.GetSpec().GetFollow() != nil:
@@ -280,7 +280,7 @@ func SenderOf(job *workpb.JobContext) string {
 	case PrefixOf(job) != "":
 		return PrefixOf(job)
 	// Leave the plan's marker out: a run that has lost the end of its log plans the same retry again, and must
-	// find the same mark.
+	// find the same committed offsets.
 	case job.GetRepair() != workpb.Repair_REPAIR_UNSPECIFIED:
 		return fmt.Sprintf("%s-retry-%d", job.GetJobId(), job.GetRetry())
 	}

@@ -28,13 +28,13 @@ type inbox struct {
 
 func (*inbox) EpochRecords() int64 { return 2 }
 
-func (b *inbox) Commit(_ context.Context, r *Results, mark []byte) error {
+func (b *inbox) Commit(_ context.Context, r *Results, offsets []byte) error {
 	if b.failsAt--; b.failsAt != 0 || b.losesAnswer {
 		text := string(r.Text)
 		for _, batch := range r.Records {
 			text += string(JSONLines(batch, nil))
 		}
-		b.epochs, b.mark = append(b.epochs, strings.NewReplacer(`{"v":`, "", "}", "", "\n", ",").Replace(text)), mark
+		b.epochs, b.offsets = append(b.epochs, strings.NewReplacer(`{"v":`, "", "}", "", "\n", ",").Replace(text)), offsets
 	}
 	if b.failsAt == 0 {
 		return errors.New("broken")
@@ -64,7 +64,7 @@ func (b *inbox) send(t *testing.T, asText bool, parts ...string) error {
 	return Send(t.Context(), b, &processor.Attempt{Read: func(int64, int64) {}, Status: func(string) {}, Reads: []processor.Read{{Records: 5}}}, in)
 }
 
-func TestSendContinuesAtItsMark(t *testing.T) {
+func TestSendContinuesAtItsOffsets(t *testing.T) {
 	for i := range 12 {
 		b, asText := &inbox{failsAt: 1 + i%3, losesAnswer: i%2 == 0}, i < 6
 		stopped, ok := errors.AsType[*processor.Failure](b.send(t, asText, "1,2,3", "", "4,5"))
@@ -77,7 +77,7 @@ func TestSendContinuesAtItsMark(t *testing.T) {
 		}
 		for _, other := range []string{"2,1,3,4,5,6", "1,2"} {
 			if err := b.send(t, asText, other); !strings.Contains(fmt.Sprint(err), "differs") || len(b.epochs) != 3 {
-				t.Errorf("the mark was applied to %s: %v", other, err)
+				t.Errorf("the offsets were applied to %s: %v", other, err)
 			}
 		}
 	}

@@ -120,7 +120,7 @@ func (w *TableWriter) Finish(columns []*workpb.LakeField) (*workpb.Output, error
 }
 
 // TableLog is the log of a table that a stream writes to. An epoch is committed by its manifest, as in any folder,
-// and then added to the log. So an epoch without rows only moves the mark, and creates no new version of the
+// and then added to the log. So an epoch without rows only moves the committed offsets, and creates no new version of the
 // table.
 type TableLog interface {
 	// LastEpoch returns the number of the stream's last epoch in the log, or -1.

@@ -20,7 +20,7 @@ import (
 	"github.com/millrace/millrace/internal/storage/bookmark"
 )
 
-// progress records how far a stream has processed its input. Checkpoints and marks store it as JSON, so its field
+// progress records how far a stream has processed its input. Checkpoints and committed offsets store it as JSON, so its field
 // names must not change.
 type progress struct {
 	// Name identifies a checkpoint uniquely.
@@ -32,7 +32,7 @@ type progress struct {
 	Spec string `json:",omitempty"`
 	// Window identifies the length and origin of the windows.
 	Window string `json:",omitempty"`
-	// Inherited is set if this job replaces another job. It identifies the last mark of the old job that this
+	// Inherited is set if this job replaces another job. It identifies the last committed offsets of the old job that this
 	// progress takes into account.
 	Inherited string `json:",omitempty"`
 	// Epoch counts the epochs so far.
@@ -42,7 +42,7 @@ type progress struct {
 	// Early lists the records beyond Positions whose results have already been written. Only an unordered stream
 	// writes results ahead of its positions.
 	Early []early `json:",omitempty"`
-	// Missing maps each deleted file to the Unix time at which it disappeared. Marks omit it.
+	// Missing maps each deleted file to the Unix time at which it disappeared. Committed offsets omit it.
 	Missing map[string]int64 `json:",omitempty"`
 	// Known describes the files that appear in Positions.
 	sources.Known
@@ -50,16 +50,16 @@ type progress struct {
 	Commits  uint64
 	Bookmark string `json:",omitempty"`
 	// HasState is true if the stream has state. Such a stream must rebuild its state after a crash, by replaying
-	// the input between the checkpoint and the sink's mark.
+	// the input between the checkpoint and the sink's committed offsets.
 	HasState bool `json:",omitempty"`
 	// PerKey is true if a function has a state for each key. Changes is the latest object with changes of these
 	// states, and Watched is the time up to which keys may expire; see state_perkey.go.
 	PerKey  bool             `json:",omitempty"`
 	Changes bookmark.Changes `json:",omitzero"`
 	Watched time.Duration    `json:",omitempty"`
-	// Clock holds the watermarks of the fragments that are not idle. Marks omit it.
+	// Clock holds the watermarks of the fragments that are not idle. Committed offsets omit it.
 	Clock *clock.Clock `json:",omitempty"`
-	// Tables describes the table snapshots that are stored in a checkpoint. Marks omit it.
+	// Tables describes the table snapshots that are stored in a checkpoint. Committed offsets omit it.
 	Tables map[string]*snapshot `json:",omitempty"`
 	// Types are the column types of the state. Only the first line of a checkpoint has them.
 	Types []string `json:",omitempty"`
@@ -85,17 +85,17 @@ type progress struct {
 	Sink json.RawMessage `json:",omitempty"`
 }
 
-// adopt makes the driver continue after the sink's last mark, which is given in data. The results up to the mark
-// are already written, so the driver must bring its state up to the mark without writing them again.
+// adopt makes the driver continue after the sink's last committed offsets, which are given in data. The results up to them
+// are already written, so the driver must bring its state up to the offsets without writing the results again.
 func (k *driver) adopt(ctx context.Context, data []byte) error {
 	if len(data) == 0 {
-		// The sink has no mark, so continue from the progress in the replaced job's checkpoint.
+		// The sink has no committed offsets, so continue from the progress in the replaced job's checkpoint.
 		if k.replacedProgress != nil {
-			return k.inherit(ctx, &mark{progress: *k.replacedProgress})
+			return k.inherit(ctx, &committedOffsets{progress: *k.replacedProgress})
 		}
 		return nil
 	}
-	m, err := decodeMark(data)
+	m, err := decodeOffsets(data)
 	if err != nil {
 		return fmt.Errorf("read the sink's progress: %w", err)
 	}

@@ -62,7 +62,7 @@ func Earlier(
 	if err == nil {
 		_, err = io.Copy(io.Discard, from.rest) // read to the end, because the checksum is only verified there
 	}
-	if _, keepsMarks := output.(sink.Marked); err == nil && keepsMarks {
+	if _, keepsOffsets := output.(sink.Marked); err == nil && keepsOffsets {
 		err = checkOutput(ctx, d, from.head, output)
 	}
 	plan := &workpb.Plan{}
@@ -74,9 +74,9 @@ func Earlier(
 
 func checkOutput(ctx context.Context, d *bookmark.Draft, saved *progress, output sink.Sink) error {
 	data, err := output.Last(ctx)
-	m := &mark{}
+	m := &committedOffsets{}
 	if err == nil && len(data) > 0 {
-		if m, err = decodeMark(data); err != nil {
+		if m, err = decodeOffsets(data); err != nil {
 			return processor.Fatal("read the sink's progress: %v", err)
 		}
 	}

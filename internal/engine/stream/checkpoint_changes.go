@@ -22,21 +22,21 @@ import (
 //
 //  1. Before each commit and each checkpoint, it writes the keys that have changed as a new object in the bookmark's
 //     folder. The object's first line names the previous object.
-//  2. The mark and the checkpoint name the latest object. A checkpoint also has all states.
-//  3. A new driver loads the checkpoint. If the sink's mark is ahead, the driver follows the objects from the mark back
-//     to the checkpoint, applies them in their order, and continues at the mark.
+//  2. The committed offsets and the checkpoint name the latest object. A checkpoint also has all states.
+//  3. A new driver loads the checkpoint. If the sink's committed offsets are ahead, the driver follows the objects from there back
+//     to the checkpoint, applies them in their order, and continues at the committed offsets.
 //  4. When the bookmark gets a checkpoint, the objects before an earlier checkpoint are deleted. The later ones remain
 //     for a job that is preparing to replace this one.
 //
 // The invariant: a new driver has exactly the states that the last committed call has left. A driver that dies or is
-// fenced before its commit leaves an object that no mark names. TestStatesMatchTheResults, TestStatesSurviveKills.
+// fenced before its commit leaves an object that no committed offsets name. TestStatesMatchTheResults, TestStatesSurviveKills.
 //
-// A sink without marks needs no objects. Its stream continues from the checkpoint, and repeats the later results.
+// A sink without committed offsets needs no objects. Its stream continues from the checkpoint, and repeats the later results.
 
 // logsChanges reports whether the driver stores the changes of its function's states.
 func (k *driver) logsChanges() bool {
-	_, keepsMarks := k.sink.(sink.Marked)
-	return k.perKey != nil && k.draft != nil && keepsMarks
+	_, keepsOffsets := k.sink.(sink.Marked)
+	return k.perKey != nil && k.draft != nil && keepsOffsets
 }
 
 // saveChanges stores the changed keys (step 1).
@@ -55,9 +55,9 @@ func (k *driver) saveChanges(ctx context.Context) error {
 	return nil
 }
 
-// applyChanges brings the states from the checkpoint up to a later mark (step 3).
-func (k *driver) applyChanges(ctx context.Context, m *mark) error {
-	// Standard output knows its last mark as long as this process lives. It gets no result twice in one run.
+// applyChanges brings the states from the checkpoint up to later committed offsets (step 3).
+func (k *driver) applyChanges(ctx context.Context, m *committedOffsets) error {
+	// Standard output knows its last committed offsets as long as this process lives. It gets no result twice in one run.
 	if !k.logsChanges() {
 		return processor.Fatal("the stream has failed after results whose states are not saved: run it again, " +
 			"and it repeats the results since its last checkpoint")

@@ -98,14 +98,14 @@ func digest(m proto.Message) string {
 	return fmt.Sprintf("%x", sha256.Sum256(text))
 }
 
-// inherit makes the driver continue after the last mark of the job that it replaces. The state is rebuilt from the
-// input up to that mark, leaving out the windows whose results are already written.
-func (k *driver) inherit(ctx context.Context, m *mark) error {
+// inherit makes the driver continue after the last committed offsets of the job that it replaces. The state is rebuilt from the
+// input up to those offsets, leaving out the windows whose results are already written.
+func (k *driver) inherit(ctx context.Context, m *committedOffsets) error {
 	inherited := fmt.Sprint(m.Job, "/", m.By, "/", m.Epoch)
 	if k.SoleWriter || k.Inherited == inherited {
 		return nil
 	}
-	// Start no later than the old job's mark, so that --since can't skip records whose results haven't been
+	// Start no later than the old job's committed offsets, so that --since can't skip records whose results haven't been
 	// written.
 	for fragment, at := range k.Positions {
 		if written, known := m.Positions[fragment]; !known {
@@ -152,7 +152,7 @@ func (k *driver) inherit(ctx context.Context, m *mark) error {
 		k.progress = next
 		return nil
 	}
-	k.catchUpTo = &mark{progress: next, Ends: []end{to}, After: k.Epoch, Pending: m.Pending}
+	k.catchUpTo = &committedOffsets{progress: next, Ends: []end{to}, After: k.Epoch, Pending: m.Pending}
 	return nil
 }
 

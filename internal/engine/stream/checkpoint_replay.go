@@ -14,7 +14,7 @@ import (
 // has announced its fragments.
 const patience = time.Minute
 
-// catchUp replays the input between the checkpoint and the sink's mark, without writing results. It closes windows at
+// catchUp replays the input between the checkpoint and the sink's committed offsets, without writing results. It closes windows at
 // the same positions as the first run did, so that the same records are late. If the lease ends first, the next lease
 // continues the replay.
 func (l *lease) catchUp() error {

@@ -87,7 +87,7 @@ func (l *lease) holdsResultsUp() bool {
 }
 
 // saveWhileFollowing writes a checkpoint in the background, and processes new records meanwhile. After a crash, a
-// new driver replays these records, as it does for all records between a checkpoint and the sink's mark.
+// new driver replays these records, as it does for all records between a checkpoint and the sink's committed offsets.
 func (l *lease) saveWhileFollowing(to io.Writer) (err error) {
 	write, err := l.beginSave(l.ctx, to)
 	if err != nil {

@@ -82,19 +82,19 @@ type driver struct {
 	draft *workpb.BookmarkDraft // nil without a bookmark
 	store store.Store
 
-	marks   markEncoder
+	offsets offsetsEncoder
 	moved   sources.Positions // the positions of the fragments that have advanced since windows last closed
 	missing map[string]int64  // see progress.Missing
 
-	ends             []end         // the history of window closes after the epoch k.since, for replays
-	since, saved     uint64        // the epochs of an older and a newer checkpoint; see forgetEnds
-	savedAt          time.Time     // when the checkpoint at epoch k.saved was written
-	every            time.Duration // the usual length of a lease
-	queued           end           // the last window close that a replay has queued
-	catchUpTo        *mark         // the sink's mark, while the state must catch up with it; otherwise nil
-	dryRun           bool          // see Deps.DryRun
-	first            bool          // the driver was created in the job's first lease
-	replacedProgress *progress     // the replaced job's progress, if its state can't be reused
+	ends             []end             // the history of window closes after the epoch k.since, for replays
+	since, saved     uint64            // the epochs of an older and a newer checkpoint; see forgetEnds
+	savedAt          time.Time         // when the checkpoint at epoch k.saved was written
+	every            time.Duration     // the usual length of a lease
+	queued           end               // the last window close that a replay has queued
+	catchUpTo        *committedOffsets // the sink's committed offsets, while the state must catch up with them; otherwise nil
+	dryRun           bool              // see Deps.DryRun
+	first            bool              // the driver was created in the job's first lease
+	replacedProgress *progress         // the replaced job's progress, if its state can't be reused
 }
 
 // delayedBytes is the size of the input buffer for a job that uses --start-after.
@@ -310,7 +310,7 @@ func (l *lease) run(from opener, out io.Writer) (ended bool, err error) {
 	return ended, err
 }
 
-// process first replays the input up to the sink's mark, and then processes new input.
+// process first replays the input up to the sink's committed offsets, and then processes new input.
 func (l *lease) process() (ended bool, err error) {
 	if err = l.reportPostponed(); err == nil {
 		err = l.catchUp()
@@ -462,13 +462,13 @@ func (k *driver) write(ctx context.Context, results *sink.Results) error {
 	}
 	k.Commits++
 	k.Bookmark = k.draft.GetMarker().GetId()
-	mark, err := k.marked()
+	offsets, err := k.encodeOffsets()
 	if err != nil {
 		return err
 	}
 	results.Note = k.note
 	hasOutput := !results.Empty()
-	err = k.sink.Commit(ctx, results, mark)
+	err = k.sink.Commit(ctx, results, offsets)
 	if err == nil && hasOutput {
 		k.recent.visible.Store(timestamppb.Now())
 	}

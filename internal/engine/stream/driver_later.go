@@ -115,9 +115,9 @@ func (c *laterCalls) finishAll(to *sink.Results) error {
 
 // noteUnsaved warns a user who stops the stream while rows are waiting for a call to succeed. The state already
 // includes those rows, so no checkpoint can be written. The next run starts from the previous checkpoint, and
-// writes some results again unless the sink stores marks.
+// writes some results again unless the sink stores committed offsets.
 func (c *laterCalls) noteUnsaved(waitsSince time.Time) {
-	if _, keepsMarks := c.sink.(sink.Marked); c.draft != nil && !keepsMarks {
+	if _, keepsOffsets := c.sink.(sink.Marked); c.draft != nil && !keepsOffsets {
 		c.show(note.StreamUnsaved.New())
 		c.report(waitsSince, time.Now())
 	}

@@ -92,8 +92,8 @@ func TestMessagesOfSeveralLines(t *testing.T) {
 // deadly is a sink that ends its driver after each commit.
 type deadly struct{ *writer }
 
-func (d deadly) Commit(ctx context.Context, r *sink.Results, mark []byte) error {
-	return cmp.Or(d.writer.Commit(ctx, r, mark), errBroken)
+func (d deadly) Commit(ctx context.Context, r *sink.Results, offsets []byte) error {
+	return cmp.Or(d.writer.Commit(ctx, r, offsets), errBroken)
 }
 
 // A driver's first bundle is as small as possible, but never splits a message. So each driver commits exactly one

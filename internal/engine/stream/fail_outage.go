@@ -67,7 +67,7 @@ func (l *lease) endUndecidableWait(inputEnded bool, now time.Time) {
 	pastBadRecordCutoff := false
 	switch {
 	case o.Records == 0:
-	case l.catchUpTo != nil: // a replay stops at the sink's mark, so no later records will come
+	case l.catchUpTo != nil: // a replay stops at the sink's committed offsets, so no later records will come
 		pastBadRecordCutoff = o.Exhausted && blocksInVain(o, now)
 	case o.Full:
 		pastBadRecordCutoff = o.Exhausted && !several && waited >= longestWait

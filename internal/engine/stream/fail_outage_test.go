@@ -317,7 +317,7 @@ func TestAStreamWithoutRetriesNeverProbes(t *testing.T) {
 	}
 }
 
-// The job allows only one bad record, so the second would fail it. A retry would start at the sink's mark, past
+// The job allows only one bad record, so the second would fail it. A retry would start at the sink's committed offsets, past
 // the first bad record. So the first record's dead letter must be saved before that can happen.
 func TestADeadLetterIsSavedBeforeTheNextCanExceedTheLimit(t *testing.T) {
 	n := &night{records: 10, arrives: every(time.Second / 2), poison: []int{3, 5}, length: time.Minute}

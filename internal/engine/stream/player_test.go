@@ -96,12 +96,12 @@ func (l *log) Run(ctx context.Context, _ sources.Text, from sources.Positions, t
 
 // table is a sink that fails at random, either before or after it has committed.
 type table struct {
-	lock   sync.Mutex
-	rows   []row
-	mark   []byte
-	owner  int
-	random *rand.Rand
-	fails  float64
+	lock    sync.Mutex
+	rows    []row
+	offsets []byte
+	owner   int
+	random  *rand.Rand
+	fails   float64
 }
 
 type row struct {
@@ -117,7 +117,7 @@ type writer struct {
 
 var errBroken = errors.New("the connection broke")
 
-func (w *writer) Last(context.Context) ([]byte, error) { return w.mark, nil }
+func (w *writer) Last(context.Context) ([]byte, error) { return w.offsets, nil }
 
 func (*writer) Check(context.Context) error { return nil }
 
@@ -126,10 +126,10 @@ func (w *writer) Fence(context.Context) ([]byte, error) {
 	defer w.lock.Unlock()
 	w.owner++
 	w.number = w.owner
-	return w.mark, nil
+	return w.offsets, nil
 }
 
-func (w *writer) Commit(_ context.Context, r *sink.Results, mark []byte) error {
+func (w *writer) Commit(_ context.Context, r *sink.Results, offsets []byte) error {
 	w.lock.Lock()
 	defer w.lock.Unlock()
 	if w.number != w.owner || w.random.Float64() < w.fails/2 {
@@ -152,7 +152,7 @@ func (w *writer) Commit(_ context.Context, r *sink.Results, mark []byte) error {
 			w.rows = append(w.rows, next)
 		}
 	}
-	w.mark = slices.Clone(mark)
+	w.offsets = slices.Clone(offsets)
 	if w.random.Float64() < w.fails/2 {
 		return errBroken
 	}

@@ -283,7 +283,7 @@ func (s *step) begin(ctx context.Context, a *processor.Attempt, from *checkpoint
 	return k, nil
 }
 
-// openSink gives a driver its sink, and lets it continue from the sink's last mark.
+// openSink gives a driver its sink, and lets it continue from the sink's last committed offsets.
 func (s *step) openSink(ctx context.Context, k *driver) (err error) {
 	k.sink, err = s.deps.Sink()
 	if err != nil {
@@ -298,11 +298,11 @@ func (s *step) openSink(ctx context.Context, k *driver) (err error) {
 			return err
 		}
 	}
-	lastMark := k.sink.Fence
+	lastOffsets := k.sink.Fence
 	if k.prepares() {
-		lastMark = k.sink.Last
+		lastOffsets = k.sink.Last
 	}
-	last, err := lastMark(ctx)
+	last, err := lastOffsets(ctx)
 	if err != nil {
 		return err
 	}

@@ -405,7 +405,7 @@ const (
 	// Apply the list, write the success marker, and remove the staging folder.
 	CommitPhase_COMMIT_PHASE_PLACE CommitPhase = 2
 	// The only phase for a sink without a staging area: read the result from the store, and commit
-	// it in order, in epochs that each carry a mark.
+	// it in order, in epochs that each commit their offsets.
 	CommitPhase_COMMIT_PHASE_SEND CommitPhase = 3
 )
 
@@ -608,7 +608,7 @@ type Plan struct {
 	Notes []*millracev1.Note `protobuf:"bytes,8,rep,name=notes,proto3" json:"notes,omitempty"`
 	// The content of a marker file that the planner left in the sink's staging folder; empty if there
 	// is none. A worker that can't see the marker doesn't share the planner's file system, and
-	// refuses to write. For a topic or a webhook, it is a random text that names the job's mark.
+	// refuses to write. For a topic or a webhook, it is a random text that names the job's committed offsets.
 	SinkMarker string `protobuf:"bytes,9,opt,name=sink_marker,json=sinkMarker,proto3" json:"sink_marker,omitempty"`
 	// The commit that the job adds to its bookmark; absent if it has none.
 	Bookmark *BookmarkDraft `protobuf:"bytes,100,opt,name=bookmark,proto3" json:"bookmark,omitempty"`

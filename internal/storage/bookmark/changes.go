@@ -17,7 +17,7 @@ import (
 )
 
 // A stream whose function has a state for each key stores the changes of that state in its bookmark's folder. The
-// stream's marks refer to these objects, and the bookmark's commits don't, so the stream deletes them itself.
+// stream's committed offsets refer to these objects, and the bookmark's commits don't, so the stream deletes them itself.
 
 const (
 	changesPrefix = "changes-"
@@ -29,7 +29,7 @@ const (
 
 var changesPattern = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`^changes-[0-9]{20}-[0-9a-z]{26}$`) })
 
-// Changes refers to an object with changes of a stream's state. Marks store it as JSON.
+// Changes refers to an object with changes of a stream's state. Committed offsets store it as JSON.
 type Changes struct {
 	// Bookmark is the ID of the bookmark that has the object.
 	Bookmark string
@@ -50,7 +50,7 @@ func PutChanges(ctx context.Context, s store.Store, id string, epoch uint64, con
 // is store.ErrDamaged if the object is missing. The reference may come from an output that others can write to.
 func (c Changes) Open(ctx context.Context, s store.Store) (io.ReadCloser, error) {
 	if !IsID(c.Bookmark) || !changesPattern().MatchString(c.Name) {
-		return nil, fmt.Errorf("the output's mark is %w: it names no object of a bookmark", store.ErrDamaged)
+		return nil, fmt.Errorf("the output's committed offsets are %w: they name no object of a bookmark", store.ErrDamaged)
 	}
 	from, err := s.Read(ctx, folderOf(c.Bookmark)+c.Name, 0, -1)
 	if errors.Is(err, store.ErrMissing) {

@@ -31,7 +31,7 @@ func TestFaultsAreFound(t *testing.T) {
 	wantFailure(t, checkTwoAtOnce, sinkWith("target", "commits twice"), "two workers")
 	wantFailure(t, checkDiscard, sinkWith("target", "keeps its staging area"), "a delayed worker")
 	wantFailure(t, checkDiscard, sinkWith("target", "commits in pieces"), "all rows or none")
-	wantFailure(t, checkSecondJob, sinkWith("receiver", "has one mark for all senders"), "a second job")
+	wantFailure(t, checkSecondJob, sinkWith("receiver", "has the same offsets for all senders"), "a second job")
 	for _, kind := range []string{"target", "receiver"} {
 		wantFailure(t, checkInterrupted, sinkWith(kind, "commits in pieces"), "an interrupted commit that is repeated")
 		wantFailure(t, checkSecondJob, sinkWith(kind, "erases earlier rows"), "a second job")

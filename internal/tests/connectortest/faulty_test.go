@@ -35,9 +35,9 @@ type place struct {
 
 // progress is what a place knows about one sender.
 type progress struct {
-	staged map[string][]Row // by attempt; nil once the staging area is gone
-	writer *receiver        // the writer that has fenced all others
-	mark   []byte
+	staged  map[string][]Row // by attempt; nil once the staging area is gone
+	writer  *receiver        // the writer that has fenced all others
+	offsets []byte
 }
 
 var places = map[string]*place{}
@@ -51,7 +51,7 @@ func newPlace(kind, fault string) *place {
 func (p *place) progressOf(sender string) *progress {
 	p.Lock()
 	defer p.Unlock()
-	if p.fault == "has one mark for all senders" {
+	if p.fault == "has the same offsets for all senders" {
 		sender = ""
 	}
 	if p.senders[sender] == nil {
@@ -193,16 +193,16 @@ func (r *receiver) Close() error { return nil }
 
 func (r *receiver) EpochRecords() int64 { return 100 }
 
-func (r *receiver) Last(context.Context) ([]byte, error) { return r.mark, nil }
+func (r *receiver) Last(context.Context) ([]byte, error) { return r.offsets, nil }
 
 func (r *receiver) Fence(context.Context) ([]byte, error) {
 	r.Lock()
 	defer r.Unlock()
 	r.writer = r
-	return r.mark, nil
+	return r.offsets, nil
 }
 
-func (r *receiver) Commit(ctx context.Context, results *sink.Results, mark []byte) error {
+func (r *receiver) Commit(ctx context.Context, results *sink.Results, offsets []byte) error {
 	r.Lock()
 	defer r.Unlock()
 	if r.writer != r && r.fault != "doesn't fence" {
@@ -213,7 +213,7 @@ func (r *receiver) Commit(ctx context.Context, results *sink.Results, mark []byt
 			return err
 		}
 	}
-	r.mark = mark
+	r.offsets = offsets
 	return nil
 }
 

@@ -35,9 +35,9 @@ type Sink struct {
 	// Committed returns the rows that a reader of the place sees now, in any order. It returns no rows and no error if
 	// the place doesn't exist.
 	Committed func() ([]Row, error)
-	// NoMark means that the place of a sink.Receiver can't store a mark, as with a webhook. Each row must then arrive
+	// NoOffsets means that the place of a sink.Receiver can't store committed offsets, as with a webhook. Each row must then arrive
 	// at least once, and no writer is fenced.
-	NoMark bool
+	NoOffsets bool
 }
 
 // TestSink checks a connector's sink, with one subtest for each invariant. The sink is a sink.Target or a
@@ -143,7 +143,7 @@ func (w *writing) committed() []Row {
 	w.t.Helper()
 	rows, err := w.Committed()
 	succeeds(w.t, "Committed", err)
-	if w.NoMark {
+	if w.NoOffsets {
 		return distinct(rows)
 	}
 	return rows
@@ -304,8 +304,8 @@ func checkDiscard(t testing.TB, newSink func(testing.TB) Sink) {
 
 func checkFence(t testing.TB, newSink func(testing.TB) Sink) {
 	w := newWriting(t, newSink(t))
-	if w.NoMark {
-		t.Skip("a sink without a mark fences no writer")
+	if w.NoOffsets {
+		t.Skip("a sink without committed offsets fences no writer")
 	}
 	// A target gets Fence and Commit only from a stream, which has no staging area.
 	if !w.sends {
@@ -313,29 +313,29 @@ func checkFence(t testing.TB, newSink func(testing.TB) Sink) {
 		w.job.Spec.Follow = &pb.Follow{}
 		w.job.Plan.SinkMarker = ""
 	}
-	wantMark := func(method string, read func(context.Context) ([]byte, error), want string) {
+	wantOffsets := func(method string, read func(context.Context) ([]byte, error), want string) {
 		t.Helper()
 		got, err := read(t.Context())
 		succeeds(t, method, err)
 		if string(got) != want {
-			t.Fatalf("broken invariant: %s returns the last committed mark\ngot %q, want %q", method, got, want)
+			t.Fatalf("broken invariant: %s returns the last committed offsets\ngot %q, want %q", method, got, want)
 		}
 	}
-	commit := func(to sink.Sink, rows []Row, mark string) error {
-		return to.Commit(t.Context(), &sink.Results{Records: []arrow.RecordBatch{batchOf(rows)}}, []byte(mark))
+	commit := func(to sink.Sink, rows []Row, offsets string) error {
+		return to.Commit(t.Context(), &sink.Results{Records: []arrow.RecordBatch{batchOf(rows)}}, []byte(offsets))
 	}
 	old, next := w.open(), w.open()
 	defer old.Close()
 	defer next.Close()
-	wantMark("Fence", old.Fence, "")
+	wantOffsets("Fence", old.Fence, "")
 	succeeds(t, "Commit", commit(old, result[:2], `{"records":2}`))
-	wantMark("Last", next.Last, `{"records":2}`)
+	wantOffsets("Last", next.Last, `{"records":2}`)
 	succeeds(t, "Commit after another's Last, which must not fence", commit(old, result[2:4], `{"records":4}`))
-	wantMark("Fence", next.Fence, `{"records":4}`)
+	wantOffsets("Fence", next.Fence, `{"records":4}`)
 	if commit(old, rowsBetween(101, 103), `{"records":6}`) == nil {
 		t.Fatalf("broken invariant: the Commit of a fenced writer fails")
 	}
 	succeeds(t, "Commit", commit(next, result[4:], `{"records":8}`))
-	wantMark("Last", next.Last, `{"records":8}`)
+	wantOffsets("Last", next.Last, `{"records":8}`)
 	wantRows(t, "a fenced writer commits nothing", w.committed(), result)
 }

@@ -17,7 +17,7 @@ import (
 // streamSink is the model of a stream's sink. It also tracks the state of the current driver's bundles.
 type streamSink struct {
 	driver  *driver              // the most recently started driver
-	next    [len(partitions)]int // the progress mark: each partition's first unwritten record
+	next    [len(partitions)]int // the committed offsets: each partition's first unwritten record
 	first   map[queue.Name]*answer
 	running map[queue.Name]bool // the bundles that are assigned to a live executor
 }

@@ -16,7 +16,7 @@ import (
 // This file simulates a stream's driver. While the leases of a serial job run, the driver passes records through
 // the real queue and clock. The real ledger leases its executors. The executors' answers may get lost, arrive
 // twice, arrive late, or reach a later driver. The simulated driver has no state, so it continues from the sink's
-// mark without a replay.
+// committed offsets without a replay.
 
 const (
 	// driverTick is the interval at which a driver polls its source.

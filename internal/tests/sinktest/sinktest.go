@@ -32,21 +32,21 @@ func CollectRejects(to sink.Rejecter) *[]string {
 	return &rejected
 }
 
-// LargeMarks checks that a sink returns its last progress mark correctly when marks are large. It commits four
-// marks, whose base parts have 1.2 MB, the same 1.2 MB, 300 kB and no bytes.
-func LargeMarks(t *testing.T, open func() sink.Sink) {
+// LargeOffsets checks that a sink returns its last committed offsets correctly when they are large. It commits four
+// sets of offsets, whose base parts have 1.2 MB, the same 1.2 MB, 300 kB and no bytes.
+func LargeOffsets(t *testing.T, open func() sink.Sink) {
 	writer := open()
 	defer writer.Close()
 	_, err := writer.Fence(t.Context())
 	must.OK(t, err)
 	for i, size := range []int{1_200_000, 1_200_000, 300_000, 0} {
-		want := sink.JoinMark(fmt.Append(nil, i), bytes.Repeat([]byte("1234567890"), size/10))
+		want := sink.JoinOffsets(fmt.Append(nil, i), bytes.Repeat([]byte("1234567890"), size/10))
 		must.OK(t, writer.Commit(t.Context(), Texts("a"), want))
 		reader := open()
 		got, err := reader.Last(t.Context())
 		must.OK(t, reader.Close())
 		if err != nil || !bytes.Equal(got, want) {
-			t.Fatalf("mark %d has %d bytes, want %d: %v", i, len(got), len(want), err)
+			t.Fatalf("the offsets of commit %d have %d bytes, want %d: %v", i, len(got), len(want), err)
 		}
 	}
 }

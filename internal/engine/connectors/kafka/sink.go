@@ -45,7 +45,7 @@ const (
 	stopTime = 2 * time.Second
 )
 
-// Sink writes to a Kafka topic. It writes an epoch's messages and its progress mark in one
+// Sink writes to a Kafka topic. It writes an epoch's messages and its committed offsets in one
 // transaction.
 type Sink struct {
 	To *pb.Kafka
@@ -63,7 +63,7 @@ type Sink struct {
 	clients  [2]*kgo.Client
 	turn     int
 	limit    int               // the topic's maximum batch size, in bytes
-	base     []byte            // the base of the last committed mark
+	base     []byte            // the base of the last committed offsets
 	prefixes map[string][]byte // the message prefix for each Avro schema
 	sink.Rejects
 }
@@ -88,8 +88,8 @@ const topicName = `^[\w.-]{1,249}$`
 
 func (k *Sink) checkTopic() error {
 	topic := k.To.GetTopics()[0]
-	if topic == marks {
-		return processor.Fatal("the topic %s holds the progress of all jobs: choose another in sink.kafka.topics", marks)
+	if topic == progressTopic {
+		return processor.Fatal("the topic %s holds the progress of all jobs: choose another in sink.kafka.topics", progressTopic)
 	}
 	if !regexp.MustCompile(topicName).MatchString(topic) {
 		return processor.Fatal("a topic can't be named %.300q: use up to 249 ASCII letters, digits, dots, underscores and hyphens", topic)
@@ -123,8 +123,8 @@ func (k *Sink) keyIn(names []string) (int, error) {
 // EpochRecords implements sink.Receiver.
 func (k *Sink) EpochRecords() int64 { return epochRecords }
 
-// Fence aborts the transactions of the job's earlier writers, and then reads the last mark. If it read the mark
-// first, an earlier writer could still commit a newer mark.
+// Fence aborts the transactions of the job's earlier writers, and then reads the last committed offsets. If it read them
+// first, an earlier writer could still commit newer offsets.
 func (k *Sink) Fence(ctx context.Context) ([]byte, error) {
 	if err := k.prepare(ctx); err != nil {
 		return nil, err
@@ -147,7 +147,7 @@ func (k *Sink) Fence(ctx context.Context) ([]byte, error) {
 	return k.last(ctx, math.MaxInt64)
 }
 
-// prepare makes sure that the output topic and the marks topic exist.
+// prepare makes sure that the output topic and the progress topic exist.
 func (k *Sink) prepare(ctx context.Context) error {
 	if err := k.checkTopic(); err != nil {
 		return err
@@ -163,7 +163,7 @@ func (k *Sink) prepare(ctx context.Context) error {
 		return err
 	}
 	k.readLimit(ctx, client)
-	return createMarks(ctx, client)
+	return createProgressTopic(ctx, client)
 }
 
 // readLimit sets k.limit to the size of the largest batch that the topic accepts.
@@ -203,7 +203,7 @@ func (k *Sink) rejectLarge(messages []*kgo.Record) ([]*kgo.Record, error) {
 }
 
 // Commit writes an epoch.
-func (k *Sink) Commit(ctx context.Context, r *sink.Results, mark []byte) error {
+func (k *Sink) Commit(ctx context.Context, r *sink.Results, offsets []byte) error {
 	messages, err := k.messages(ctx, r)
 	if err == nil {
 		messages, err = k.rejectLarge(messages)
@@ -211,8 +211,8 @@ func (k *Sink) Commit(ctx context.Context, r *sink.Results, mark []byte) error {
 	if err != nil {
 		return err
 	}
-	head, base := sink.SplitMark(mark)
-	messages = append(messages, k.markMessages(head, base)...)
+	head, base := sink.SplitOffsets(offsets)
+	messages = append(messages, k.offsetMessages(head, base)...)
 	client := k.clients[k.turn%len(k.clients)]
 	k.turn++
 	if k.Ends {

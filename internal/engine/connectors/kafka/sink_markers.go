@@ -35,16 +35,16 @@ func (k *Sink) Markers(ctx context.Context) (sink.Markers, error) {
 	} else if err != nil {
 		return sink.Markers{}, err
 	}
-	mark, err := k.Last(ctx)
+	offsets, err := k.Last(ctx)
 	if err != nil {
 		return sink.Markers{}, err
 	}
-	return sink.MarkersInMark(mark)
+	return sink.MarkersInOffsets(offsets)
 }
 
 // findTopic fails if the output topic is missing. For a job with a bookmark, it also sets k.Job, the name under
-// which the mark is stored. The name depends on the topic's ID, so a topic that was deleted and recreated starts
-// without a mark.
+// which the committed offsets are stored. The name depends on the topic's ID, so a topic that was deleted and recreated starts
+// without committed offsets.
 func (k *Sink) findTopic(ctx context.Context, client *kgo.Client, create bool) error {
 	topic := k.To.GetTopics()[0]
 	for polls := 1; ; polls++ {

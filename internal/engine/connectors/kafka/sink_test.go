@@ -75,56 +75,56 @@ func TestKafkaFindsKeysInJSON(t *testing.T) {
 	}
 }
 
-func TestKafkaKeepsLargeMarks(t *testing.T) {
+func TestKafkaKeepsLargeOffsets(t *testing.T) {
 	withKafka(t, func(t *testing.T, to *Sink) {
-		sinktest.LargeMarks(t, func() sink.Sink { return &Sink{To: to.To, Job: "large"} })
+		sinktest.LargeOffsets(t, func() sink.Sink { return &Sink{To: to.To, Job: "large"} })
 	})
 }
 
-func TestKafkaFindsMarksInATopicOfSeveralPartitions(t *testing.T) {
+func TestKafkaFindsOffsetsInATopicOfSeveralPartitions(t *testing.T) {
 	withKafka(t, func(t *testing.T, to *Sink) {
-		_, err := kadm.NewClient(to.clients[0]).CreatePartitions(t.Context(), 10, marks)
+		_, err := kadm.NewClient(to.clients[0]).CreatePartitions(t.Context(), 10, progressTopic)
 		must.OK(t, err)
 		must.OK(t, to.Commit(t.Context(), sinktest.Texts("a"), []byte("1")))
-		if mark, err := to.Last(t.Context()); string(mark) != "1" {
-			t.Errorf("got the mark %q, want 1: %v", mark, err)
+		if offsets, err := to.Last(t.Context()); string(offsets) != "1" {
+			t.Errorf("got the offsets %q, want 1: %v", offsets, err)
 		}
 	})
 }
 
-func TestKafkaFindsMarksBehindOpenTransactions(t *testing.T) {
+func TestKafkaFindsOffsetsBehindOpenTransactions(t *testing.T) {
 	withKafka(t, func(t *testing.T, to *Sink) {
 		other, err := Connect(t.Context(), nil, to.To, kgo.TransactionalID("other"))
 		must.OK(t, err)
 		defer other.Close()
 		must.OK(t, other.BeginTransaction())
-		must.OK(t, other.ProduceSync(t.Context(), &kgo.Record{Topic: marks, Key: []byte("other")}).FirstErr())
+		must.OK(t, other.ProduceSync(t.Context(), &kgo.Record{Topic: progressTopic, Key: []byte("other")}).FirstErr())
 		must.OK(t, to.Commit(t.Context(), sinktest.Texts("a"), []byte("1")))
 		start := time.Now()
-		if mark, err := to.Last(t.Context()); string(mark) != "1" || time.Since(start) > 5*time.Second {
-			t.Errorf("got the mark %q after %s, want 1 at once: %v", mark, time.Since(start), err)
+		if offsets, err := to.Last(t.Context()); string(offsets) != "1" || time.Since(start) > 5*time.Second {
+			t.Errorf("got the offsets %q after %s, want 1 at once: %v", offsets, time.Since(start), err)
 		}
 	})
 }
 
-func TestKafkaWaitsForTheOutcomeOfItsOwnMark(t *testing.T) {
+func TestKafkaWaitsForTheOutcomeOfItsOwnOffsets(t *testing.T) {
 	for outcome, want := range map[kgo.TransactionEndTry]string{kgo.TryAbort: "1", kgo.TryCommit: "2"} {
 		withKafka(t, func(t *testing.T, to *Sink) {
 			must.OK(t, to.Commit(t.Context(), sinktest.Texts("a"), []byte("1")))
 			client, other := to.clients[1], &Sink{To: to.To, Job: "job2"}
 			defer other.Close()
 			must.OK(t, client.BeginTransaction())
-			must.OK(t, client.ProduceSync(t.Context(), to.markMessages([]byte("2"), nil)...).FirstErr())
+			must.OK(t, client.ProduceSync(t.Context(), to.offsetMessages([]byte("2"), nil)...).FirstErr())
 			_, err := other.Fence(t.Context())
 			must.OK(t, err)
 			must.OK(t, other.Commit(t.Context(), sinktest.Texts("b"), []byte("3")))
-			if mark, err := to.last(t.Context(), time.Millisecond); string(mark) != "1" {
-				t.Errorf("got the mark %q without waiting, want 1: %v", mark, err)
+			if offsets, err := to.last(t.Context(), time.Millisecond); string(offsets) != "1" {
+				t.Errorf("got the offsets %q without waiting, want 1: %v", offsets, err)
 			}
 			ended := make(chan error, 1)
 			time.AfterFunc(time.Second, func() { ended <- client.EndTransaction(t.Context(), outcome) })
-			if mark, err := to.last(t.Context(), time.Hour); string(mark) != want {
-				t.Errorf("got the mark %q, want %s: %v", mark, want, err)
+			if offsets, err := to.last(t.Context(), time.Hour); string(offsets) != want {
+				t.Errorf("got the offsets %q, want %s: %v", offsets, want, err)
 			}
 			must.OK(t, <-ended)
 		})

@@ -19,7 +19,7 @@
 //     that still write there.
 //
 // A stream stages nothing. Fence writes a new random owner into the stream's row of millrace_progress. Commit writes
-// an epoch's rows and its mark in one transaction, which fails unless that row still has the writer's owner.
+// an epoch's rows and its committed offsets in one transaction, which fails unless that row still has the writer's owner.
 //
 // Invariants (a name in lower case is a subtest of TestPostgres):
 //
@@ -28,7 +28,7 @@
 //   - A commit fails if staged rows are missing, as they may be after a failover of the database, or if the table's
 //     column types have changed. refused_commits.
 //   - Of two jobs that continue from the same bookmark marker, at most one commits. stopped_bookmarks.
-//   - A new driver can take over from one that froze inside a transaction, and gets the last committed mark.
+//   - A new driver can take over from one that froze inside a transaction, and gets the last committed offsets.
 //     frozen_driver.
 //   - A stream writes each row once, while workers and the database are killed. TestStreamsAreExact.
 //
@@ -38,6 +38,6 @@
 //   - In steps 3 and 4: the database rolls the transaction back, and Place runs again. If only the answer to COMMIT
 //     was lost, the next Place finds the receipt or the bookmark's marker.
 //   - In step 5: the rows are committed. The next Place, or Discard, drops the staging table.
-//   - Of a stream's driver: an epoch's rows and its mark are both there or both missing. The next Fence returns the
-//     last mark.
+//   - Of a stream's driver: an epoch's rows and its committed offsets are both there or both missing. The next Fence returns the
+//     last committed offsets.
 package postgres

@@ -16,7 +16,7 @@ import (
 type epochs struct {
 	owner  string // identifies this writer; only the latest writer of a job may commit
 	proven bool   // the database has accepted a row or a commit of this job
-	base   []byte // the base of the last mark stored in the database; see sink.Sink
+	base   []byte // the base of the last committed offsets stored in the database; see sink.Sink
 
 	described   bool     // the bookmark's marker already describes the table; see describeInMarker
 	existing    []column // the table's columns; nil before the first write
@@ -26,21 +26,21 @@ type epochs struct {
 	hasRows   bool   // the open transaction may have put rows into the temporary table
 }
 
-// Last returns the last mark.
+// Last returns the last committed offsets.
 func (t *Table) Last(ctx context.Context) ([]byte, error) {
 	if err := t.connect(ctx); err != nil {
 		return nil, err
 	}
-	return t.readMark(ctx)
+	return t.readOffsets(ctx)
 }
 
 // baseSuffix is appended to a job's name to form the key of a second row in the progress table. That row holds the
-// base of the job's mark; see sink.Sink.
+// base of the job's committed offsets; see sink.Sink.
 const baseSuffix = "/base"
 
-func (t *Table) readMark(ctx context.Context) ([]byte, error) {
+func (t *Table) readOffsets(ctx context.Context) ([]byte, error) {
 	var head, base string
-	err := t.conn.QueryRow(ctx, `SELECT mark, coalesce((SELECT mark FROM millrace_progress WHERE job = $2), '')
+	err := t.conn.QueryRow(ctx, `SELECT committed_offsets, coalesce((SELECT committed_offsets FROM millrace_progress WHERE job = $2), '')
 		FROM millrace_progress WHERE job = $1`, t.job, t.job+baseSuffix).Scan(&head, &base)
 	if errors.Is(err, pgx.ErrNoRows) || hasCode(err, "42P01") { // the table doesn't exist yet
 		return nil, nil
@@ -50,15 +50,15 @@ func (t *Table) readMark(ctx context.Context) ([]byte, error) {
 	}
 	t.base = []byte(base)
 	t.proven = head != ""
-	return sink.JoinMark([]byte(head), t.base), nil
+	return sink.JoinOffsets([]byte(head), t.base), nil
 }
 
-// Fence fences the job's earlier writers, and returns the last mark.
+// Fence fences the job's earlier writers, and returns the last committed offsets.
 func (t *Table) Fence(ctx context.Context) ([]byte, error) {
 	if err := t.connect(ctx); err != nil {
 		return nil, err
 	}
-	const table = `CREATE TABLE IF NOT EXISTS millrace_progress (job text PRIMARY KEY, owner text NOT NULL, mark text NOT NULL, at timestamptz NOT NULL)`
+	const table = `CREATE TABLE IF NOT EXISTS millrace_progress (job text PRIMARY KEY, owner text NOT NULL, committed_offsets text NOT NULL, at timestamptz NOT NULL)`
 	// Ignore "already exists" errors, because another job may be creating the table at the same time.
 	if _, err := t.conn.Exec(ctx, table); err != nil && !hasCode(err, "23505", "42P07") {
 		return nil, describe("make the table millrace_progress", err)
@@ -66,7 +66,7 @@ func (t *Table) Fence(ctx context.Context) ([]byte, error) {
 	if err := t.takeOver(ctx); err != nil {
 		return nil, describe("begin to write to PostgreSQL", err)
 	}
-	return t.readMark(ctx)
+	return t.readOffsets(ctx)
 }
 
 // takeOver makes this writer the job's only writer. An earlier writer's commit may still hold the lock on the
@@ -91,8 +91,8 @@ func (t *Table) takeOver(ctx context.Context) error {
 	}
 }
 
-// Commit writes the rows of an epoch and its mark in one transaction.
-func (t *Table) Commit(ctx context.Context, r *sink.Results, mark []byte) error {
+// Commit writes the rows of an epoch and its committed offsets in one transaction.
+func (t *Table) Commit(ctx context.Context, r *sink.Results, offsets []byte) error {
 	if len(r.Text) > 0 {
 		return processor.Fatal(needsColumns)
 	}
@@ -103,8 +103,8 @@ func (t *Table) Commit(ctx context.Context, r *sink.Results, mark []byte) error 
 		return describe("write to PostgreSQL", err)
 	}
 	defer tx.Rollback(context.WithoutCancel(ctx)) //nolint:errcheck // the transaction or the connection has ended
-	head, base := sink.SplitMark(mark)
-	owned, err := tx.Exec(ctx, `UPDATE millrace_progress SET mark = $3, at = now() WHERE job = $1 AND owner = $2`, t.job, t.owner, string(head))
+	head, base := sink.SplitOffsets(offsets)
+	owned, err := tx.Exec(ctx, `UPDATE millrace_progress SET committed_offsets = $3, at = now() WHERE job = $1 AND owner = $2`, t.job, t.owner, string(head))
 	switch {
 	case err != nil:
 		return describe("write to PostgreSQL", err)
@@ -112,7 +112,7 @@ func (t *Table) Commit(ctx context.Context, r *sink.Results, mark []byte) error 
 		return errors.New("another worker has taken over this job's writes to PostgreSQL")
 	}
 	if !bytes.Equal(base, t.base) {
-		const upsert = `INSERT INTO millrace_progress VALUES ($1, '', $2, now()) ON CONFLICT (job) DO UPDATE SET mark = excluded.mark, at = now()`
+		const upsert = `INSERT INTO millrace_progress VALUES ($1, '', $2, now()) ON CONFLICT (job) DO UPDATE SET committed_offsets = excluded.committed_offsets, at = now()`
 		if _, err := tx.Exec(ctx, upsert, t.job+baseSuffix, string(base)); err != nil {
 			return describe("write to PostgreSQL", err)
 		}

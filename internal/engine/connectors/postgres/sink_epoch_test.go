@@ -35,7 +35,7 @@ func TestPostgres(t *testing.T) {
 	}
 	defer server.Close()
 	for name, test := range map[string]func(*testing.T, *Table){
-		"arrays": arrays, "nested_values": nestedValues, "end_marker": endMarker, "refused_rows": refusedRows, "wrong_table": wrongTable, "large_marks": largePostgresMarks,
+		"arrays": arrays, "nested_values": nestedValues, "end_marker": endMarker, "refused_rows": refusedRows, "wrong_table": wrongTable, "large_offsets": largePostgresOffsets,
 		"races_of_jobs": racesOfJobs, "refused_commits": refusedCommits, "null_keys": nullKeys, "private_staging": privateStaging, "encoding": otherEncoding,
 		"hostile_names": hostileNames, "conversions": conversions, "spellings": spellings, "restart": restart, "repairs": repairs,
 		"changed_tables": changedTables, "stopped_bookmarks": stoppedBookmarks, "promoted_fields": promotedFields,
@@ -133,17 +133,17 @@ func collectRejects(sink sink.Rejecter) *[]string {
 	return &rejected
 }
 
-// A large mark has a base in addition to its head. The last mark must be read back correctly as the base appears,
+// Large committed offsets have a base in addition to their head. They must be read back correctly as the base appears,
 // stays the same, shrinks and disappears.
-func largePostgresMarks(t *testing.T, to *Table) {
+func largePostgresOffsets(t *testing.T, to *Table) {
 	for i, size := range []int{1_200_000, 1_200_000, 300_000, 0} {
-		want := sink.JoinMark(fmt.Append(nil, i), []byte(strings.Repeat("1", size)))
+		want := sink.JoinOffsets(fmt.Append(nil, i), []byte(strings.Repeat("1", size)))
 		must.OK(t, to.Commit(t.Context(), texts("a"), want))
 		reader := tableOf(to.to, to.job)
 		got, err := reader.Last(t.Context())
 		must.OK(t, reader.Close())
 		if err != nil || !slices.Equal(got, want) {
-			t.Fatalf("mark %d has %d bytes, want %d: %v", i, len(got), len(want), err)
+			t.Fatalf("the offsets of commit %d have %d bytes, want %d: %v", i, len(got), len(want), err)
 		}
 	}
 }
@@ -174,7 +174,7 @@ func nestedValues(t *testing.T, to *Table) {
 // A driver freezes during a COPY, which no server timeout ends. Its successor must still be able to take over.
 func frozenDriver(t *testing.T, old *Table) {
 	must.OK(t, old.Commit(t.Context(), texts("a"), []byte("1")))
-	must.OK(t, old.exec(t.Context(), "BEGIN; UPDATE millrace_progress SET mark = '2' WHERE job = '%s'", old.job))
+	must.OK(t, old.exec(t.Context(), "BEGIN; UPDATE millrace_progress SET committed_offsets = '2' WHERE job = '%s'", old.job))
 	wire := old.conn.PgConn().Frontend()
 	wire.Send(&pgproto3.Query{String: "COPY t FROM STDIN"})
 	must.OK(t, wire.Flush())
@@ -182,8 +182,8 @@ func frozenDriver(t *testing.T, old *Table) {
 	defer next.Close()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
-	if mark, err := next.Fence(ctx); err != nil || string(mark) != "1" {
-		t.Fatalf("the successor gets the mark %q: %v", mark, err)
+	if offsets, err := next.Fence(ctx); err != nil || string(offsets) != "1" {
+		t.Fatalf("the successor gets the offsets %q: %v", offsets, err)
 	}
 	must.OK(t, next.Commit(t.Context(), texts("b"), []byte("2")))
 }

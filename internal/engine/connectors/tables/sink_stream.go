@@ -33,7 +33,7 @@ func (t *Table) Last(ctx context.Context) ([]byte, error) {
 }
 
 // Commit implements sink.Sink.
-func (t *Table) Commit(ctx context.Context, r *sink.Results, mark []byte) error {
+func (t *Table) Commit(ctx context.Context, r *sink.Results, offsets []byte) error {
 	for _, batch := range r.Records {
 		if err := t.addColumns(ctx, batch, r.Note); err != nil {
 			return err
@@ -53,7 +53,7 @@ func (t *Table) Commit(ctx context.Context, r *sink.Results, mark []byte) error 
 		}
 		fitted.Records = append(fitted.Records, batch)
 	}
-	return t.stream().Commit(ctx, fitted, mark)
+	return t.stream().Commit(ctx, fitted, offsets)
 }
 
 // addColumns adds the new fields of a stream's records to the table, in a commit of their own. It updates t.planned.
@@ -107,7 +107,7 @@ type streamLog struct{ *Table }
 
 func (l streamLog) writer() string { return writerPrefix + "stream-" + sink.WriterOf(l.job) }
 
-// LastEpoch implements sink.TableLog. It refuses a table that was rolled back, because the stream's mark was not
+// LastEpoch implements sink.TableLog. It refuses a table that was rolled back, because the stream's committed offsets were not
 // rolled back with it.
 func (l streamLog) LastEpoch(ctx context.Context) (int64, error) {
 	last, err := l.lastEpoch(ctx, l.writer())

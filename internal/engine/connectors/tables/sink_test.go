@@ -363,10 +363,10 @@ func TestAStreamLogsEachEpochOnce(t *testing.T) {
 		ctx, job := l.Context(), l.job("stream", 0)
 		job.Spec.Follow = &pb.Follow{}
 		l.plan(job)
-		wantMark := func(s sink.Sink, want string) {
+		wantOffsets := func(s sink.Sink, want string) {
 			l.Helper()
-			if mark, err := s.Fence(ctx); err != nil || string(mark) != want {
-				l.Fatalf("the mark is %q, want %q: %v", mark, want, err)
+			if offsets, err := s.Fence(ctx); err != nil || string(offsets) != want {
+				l.Fatalf("the offsets are %q, want %q: %v", offsets, want, err)
 			}
 		}
 		for i, stop := range []func(commit func() error) error{
@@ -377,18 +377,18 @@ func TestAStreamLogsEachEpochOnce(t *testing.T) {
 			_, err := dying.Fence(ctx)
 			must.OK(l, err)
 			l.fails(dying.Commit(ctx, sinktest.Texts(make([]string, i+1)...), fmt.Append(nil, i)), "closed")
-			wantMark(tableOf(job), fmt.Sprint(i))
+			wantOffsets(tableOf(job), fmt.Sprint(i))
 		}
 		frozen, next := tableOf(job), tableOf(job)
-		wantMark(frozen, "1")
-		wantMark(next, "1")
+		wantOffsets(frozen, "1")
+		wantOffsets(next, "1")
 		l.fails(frozen.Commit(ctx, sinktest.Texts("frozen"), []byte("2")), "taken over")
 		must.OK(l, next.Commit(ctx, &sink.Results{}, []byte("2")))
 		l.want(0, 1, 2)
 		if s, err := next.current(ctx); err != nil || s.Version != 1 {
 			l.Errorf("two epochs with rows have made the version %v: %v", s, err)
 		}
-		sinktest.LargeMarks(l.T, func() sink.Sink { return tableOf(job) })
+		sinktest.LargeOffsets(l.T, func() sink.Sink { return tableOf(job) })
 	})
 }
 

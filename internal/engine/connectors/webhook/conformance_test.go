@@ -30,6 +30,6 @@ func TestConformance(t *testing.T) {
 			defer mu.Unlock()
 			return slices.Clone(rows), nil
 		}
-		return connectortest.Sink{Spec: &pb.Sink{Webhook: &pb.Webhook{Url: server.URL}}, Committed: committed, NoMark: true}
+		return connectortest.Sink{Spec: &pb.Sink{Webhook: &pb.Webhook{Url: server.URL}}, Committed: committed, NoOffsets: true}
 	})
 }

@@ -43,10 +43,10 @@ func (w *Webhook) CheckColumns(_ context.Context, names []string) error {
 func (w *Webhook) EpochRecords() int64 { return 1 }
 
 // sendRows sends each row as a firing alert, in order.
-func (w *Webhook) sendRows(ctx context.Context, rows []row, mark []byte) error {
+func (w *Webhook) sendRows(ctx context.Context, rows []row, offsets []byte) error {
 	for _, r := range rows {
 		body := request{Status: firing, Alert: w.Name, Key: r.key, Since: time.Now().UTC(), Row: r.text}
-		if err := w.postPatiently(ctx, body, w.identify(r, mark)); err != nil {
+		if err := w.postPatiently(ctx, body, w.identify(r, offsets)); err != nil {
 			return fmt.Errorf("%w (a continued job repeats the earlier requests, each with its Idempotency-Key)", err)
 		}
 	}
@@ -58,15 +58,15 @@ const counters = 4096
 
 // identify returns an ID for a row's request. The receiver can use the ID to detect duplicates.
 //
-// For a finite job the ID comes from the mark, which has the row's position in the result. A stream has no stable
+// For a finite job the ID comes from the committed offsets, which have the row's position in the result. A stream has no stable
 // positions: a replay may cut epochs differently, and may interleave files or partitions differently. So for a
 // stream the ID comes from the row's text, and from a counter that tells equal rows apart.
 //
 // Different rows may share a counter, and get new IDs if a replay reorders them. That is safe: the receiver may
 // then mistake a duplicate for a new row, but never a new row for a duplicate.
-func (w *Webhook) identify(r row, mark []byte) string {
+func (w *Webhook) identify(r row, offsets []byte) string {
 	if w.Ends {
-		return string(mark)
+		return string(offsets)
 	}
 	counter := crc32.ChecksumIEEE(r.text) % counters
 	w.Sent[counter]++

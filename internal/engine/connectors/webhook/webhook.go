@@ -24,7 +24,7 @@ import (
 
 // Webhook is a sink that sends one HTTP request when an alert begins and another when it ends. It retries failed
 // requests. To detect the end of an alert, it needs a separate Commit for each window, even for an empty window.
-// If results don't belong to a window, each row fires one alert. The receiver can't store a mark, so the sink's
+// If results don't belong to a window, each row fires one alert. The receiver can't store committed offsets, so the sink's
 // state is kept in the stream's checkpoint.
 type Webhook struct {
 	To *pb.Webhook
@@ -101,7 +101,7 @@ func (w *Webhook) Fence(ctx context.Context) ([]byte, error) {
 	return w.Last(ctx)
 }
 
-// Last checks that the webhook's address is allowed. A webhook keeps no mark.
+// Last checks that the webhook's address is allowed. A webhook keeps no committed offsets.
 func (w *Webhook) Last(context.Context) ([]byte, error) {
 	_, _, err := w.address()
 	return nil, err
@@ -125,14 +125,14 @@ func (w *Webhook) Recall(what []byte) error { return json.Unmarshal(what, &w.mem
 
 // Commit takes either the rows of one window, or rows that belong to no window. A firing alert ends when a window
 // has no row with the alert's key.
-func (w *Webhook) Commit(ctx context.Context, r *sink.Results, mark []byte) error {
+func (w *Webhook) Commit(ctx context.Context, r *sink.Results, offsets []byte) error {
 	list, err := w.rows(r)
 	if err != nil {
 		return err
 	}
 	now := r.Ended
 	if now.IsZero() {
-		return w.sendRows(ctx, list, mark)
+		return w.sendRows(ctx, list, offsets)
 	}
 	rows := map[string]json.RawMessage{}
 	for _, row := range list {

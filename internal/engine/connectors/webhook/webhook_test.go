@@ -155,7 +155,7 @@ func TestEachRowIsSent(t *testing.T) {
 			_, err = w.Fence(t.Context())
 		}
 		for i, text := range epochs {
-			err = cmp.Or(err, w.Commit(t.Context(), &sink.Results{Text: []byte(text)}, fmt.Append(nil, "mark", i)))
+			err = cmp.Or(err, w.Commit(t.Context(), &sink.Results{Text: []byte(text)}, fmt.Append(nil, "offsets", i)))
 		}
 		next, unsaved := w.Remember()
 		if err := cmp.Or(err, unsaved); err != nil {

@@ -78,8 +78,8 @@ func (b *Buffer) knownFile(id string) KnownFile {
 	return b.known.Files[id]
 }
 
-// setPaths records the files' current paths after a listing. It updates all paths atomically, so that a progress
-// mark never has two files with the same path. The optional function moved maps an old path to its current path.
+// setPaths records the files' current paths after a listing. It updates all paths atomically, so that the
+// committed offsets never have two files with the same path. The optional function moved maps an old path to its current path.
 func (b *Buffer) setPaths(inputs *source.Inputs, tails []*tail, moved func(string) string) {
 	paths := map[string]string{}
 	taken := map[string]bool{}

@@ -19,7 +19,7 @@ import (
 type writer struct {
 	sink.Rejects
 	table table
-	// sender names the mark. Writers that continue each other's work have the same sender, but each has its own id.
+	// sender names the committed offsets. Writers that continue each other's work have the same sender, but each has its own id.
 	sender, id string
 }
 
@@ -47,13 +47,13 @@ func (w *writer) Check(context.Context) error {
 }
 
 // Fence implements sink.Sink. It also creates the table, because a job without rows may never call Commit.
-func (w *writer) Fence(context.Context) (mark []byte, err error) {
+func (w *writer) Fence(context.Context) (offsets []byte, err error) {
 	err = w.table.update(func(c *content) error {
 		c.Owners[w.sender] = w.id
-		mark = c.Marks[w.sender]
+		offsets = c.Offsets[w.sender]
 		return nil
 	})
-	return mark, err
+	return offsets, err
 }
 
 // Last implements sink.Sink.
@@ -62,11 +62,11 @@ func (w *writer) Last(context.Context) ([]byte, error) {
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil
 	}
-	return c.Marks[w.sender], err
+	return c.Offsets[w.sender], err
 }
 
 // Commit implements sink.Sink.
-func (w *writer) Commit(_ context.Context, results *sink.Results, mark []byte) error {
+func (w *writer) Commit(_ context.Context, results *sink.Results, offsets []byte) error {
 	rows, err := w.parse(results)
 	if err != nil {
 		return err
@@ -76,7 +76,7 @@ func (w *writer) Commit(_ context.Context, results *sink.Results, mark []byte) e
 			return errors.New("a later writer has taken over")
 		}
 		c.Rows = append(c.Rows, rows...)
-		c.Marks[w.sender] = mark
+		c.Offsets[w.sender] = offsets
 		return nil
 	})
 }
@@ -100,11 +100,11 @@ func (w *writer) parse(results *sink.Results) (rows []row, _ error) {
 
 // Markers implements sink.Marked, which --incremental needs.
 func (w *writer) Markers(ctx context.Context) (sink.Markers, error) {
-	mark, err := w.Last(ctx)
+	offsets, err := w.Last(ctx)
 	if err != nil {
 		return sink.Markers{}, err
 	}
-	return sink.MarkersInMark(mark)
+	return sink.MarkersInOffsets(offsets)
 }
 
 // EpochRecords implements sink.Receiver.

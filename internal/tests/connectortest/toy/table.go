@@ -19,14 +19,14 @@ type row struct {
 	Name *string `json:"name"`
 }
 
-// content is what a table's file holds. The rows and the marks share the file, so that they change together.
+// content is what a table's file holds. The rows and the committed offsets share the file, so that they change together.
 type content struct {
 	// ID tells the table from an earlier one at the same path.
 	ID   string
 	Rows []row
-	// Marks has the last mark of each sender, and Owners has the only writer that may commit for that sender.
-	Marks  map[string][]byte
-	Owners map[string]string
+	// Offsets has the last committed offsets of each sender, and Owners has the only writer that may commit for that sender.
+	Offsets map[string][]byte
+	Owners  map[string]string
 }
 
 // table is a table's file. It is only reached through the worker's roots.
@@ -37,7 +37,7 @@ type table struct {
 
 // load reads the table. A missing table has a new, empty content, and the error fs.ErrNotExist.
 func (t table) load() (*content, error) {
-	c := &content{ID: rand.Text(), Marks: map[string][]byte{}, Owners: map[string]string{}}
+	c := &content{ID: rand.Text(), Offsets: map[string][]byte{}, Owners: map[string]string{}}
 	text, err := t.roots.ReadFile(t.path)
 	if err != nil {
 		return c, err

@@ -17,59 +17,60 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink"
 )
 
-// marks is the name of the compacted topic that holds each job's progress mark. A mark has a head and an optional
+// progressTopic is the name of the compacted topic that holds each job's committed offsets. They have a head and an optional
 // base; see sink.Sink. The head is stored under the job's name, JOB. The base is cut into chunks with the keys
 // JOB/0, JOB/1 and so on. The headers of the head's message list these chunks.
-const marks = "millrace-progress"
+const progressTopic = "millrace-progress"
 
-// marksRights are the permissions that a writer needs on the marks topic.
-const marksRights = "Read and Write on the topic " + marks
+// progressRights are the permissions that a writer needs on the progress topic.
+const progressRights = "Read and Write on the topic " + progressTopic
 
-// createMarks creates the marks topic, unless it exists. It checks for the topic first, because few users have
+// createProgressTopic creates the progress topic, unless it exists. It checks for the topic first, because few users have
 // permission to create topics. It asks for small segments, because every job reads the whole topic when it starts,
 // and Kafka compacts only closed segments. Some hosted services refuse the segment setting.
-func createMarks(ctx context.Context, client *kgo.Client) error {
-	_, err := topicID(ctx, client, marks, false)
+func createProgressTopic(ctx context.Context, client *kgo.Client) error {
+	_, err := topicID(ctx, client, progressTopic, false)
 	if !errors.Is(err, kerr.UnknownTopicOrPartition) {
-		return Denied(err, marksRights)
+		return Denied(err, progressRights)
 	}
 	for _, config := range []map[string]*string{
 		{"cleanup.policy": new("compact"), "segment.bytes": new("16777216"), "delete.retention.ms": new("3600000")},
 		{"cleanup.policy": new("compact")},
 	} {
-		if _, err = kadm.NewClient(client).CreateTopic(ctx, 1, -1, config, marks); err == nil || errors.Is(err, kerr.TopicAlreadyExists) {
+		_, err = kadm.NewClient(client).CreateTopic(ctx, 1, -1, config, progressTopic)
+		if err == nil || errors.Is(err, kerr.TopicAlreadyExists) {
 			return nil
 		}
 	}
 	if errors.Is(err, kerr.TopicAuthorizationFailed) || errors.Is(err, kerr.PolicyViolation) {
-		return processor.Fatal("the topic %s is missing, and the user may not create it: ask Kafka's administrator to create it with cleanup.policy=compact", marks)
+		return processor.Fatal("the topic %s is missing, and the user may not create it: ask Kafka's administrator to create it with cleanup.policy=compact", progressTopic)
 	}
-	return fmt.Errorf("make the topic %s: %w", marks, err)
+	return fmt.Errorf("make the topic %s: %w", progressTopic, err)
 }
 
-// partitioner sends marks to partition 0, because an operator may have created the marks topic with several
+// partitioner sends committed offsets to partition 0, because an operator may have created the progress topic with several
 // partitions.
 type partitioner struct{}
 
 // ForTopic returns the partitioner for a topic. The output topic gets the client's default partitioner, which
 // hashes keys in the same way as the Java client.
 func (partitioner) ForTopic(topic string) kgo.TopicPartitioner {
-	if topic == marks {
+	if topic == progressTopic {
 		return kgo.ManualPartitioner().ForTopic(topic)
 	}
 	return kgo.UniformBytesPartitioner(64<<10, true, true, nil).ForTopic(topic)
 }
 
-// markMessages returns the messages that store a mark. The chunks of the mark's base come first, and are left out
-// if the base is unchanged. The last message holds the mark's head.
-func (k *Sink) markMessages(head, base []byte) (messages []*kgo.Record) {
-	last := &kgo.Record{Topic: marks, Key: []byte(k.Job), Value: head}
+// offsetMessages returns the messages that store the committed offsets. The chunks of their base come first, and are left out
+// if the base is unchanged. The last message holds their head.
+func (k *Sink) offsetMessages(head, base []byte) (messages []*kgo.Record) {
+	last := &kgo.Record{Topic: progressTopic, Key: []byte(k.Job), Value: head}
 	changed := !bytes.Equal(base, k.base)
 	for chunk := range slices.Chunk(base, sink.MaxHeadBytes) {
 		key := fmt.Sprintf("%s/%d", k.Job, len(last.Headers))
 		last.Headers = append(last.Headers, kgo.RecordHeader{Key: key})
 		if changed {
-			messages = append(messages, &kgo.Record{Topic: marks, Key: []byte(key), Value: chunk})
+			messages = append(messages, &kgo.Record{Topic: progressTopic, Key: []byte(key), Value: chunk})
 		}
 	}
 	return append(messages, last)
@@ -80,10 +81,10 @@ func (k *Sink) markMessages(head, base []byte) (messages []*kgo.Record) {
 // open until the next Fence, or until transactionTime has passed.
 const commitTime = 3 * time.Second
 
-// Last returns the last mark of the job.
+// Last returns the last committed offsets of the job.
 func (k *Sink) Last(ctx context.Context) ([]byte, error) { return k.last(ctx, commitTime) }
 
-// last returns the job's last mark. The argument patience is how long to wait for an open transaction. After that
+// last returns the job's last committed offsets. The argument patience is how long to wait for an open transaction. After that
 // time, the transaction is treated as aborted.
 func (k *Sink) last(ctx context.Context, patience time.Duration) ([]byte, error) {
 	if err := k.checkTopic(); err != nil {
@@ -92,7 +93,7 @@ func (k *Sink) last(ctx context.Context, patience time.Duration) ([]byte, error)
 	var head []byte
 	var base [][]byte
 	chunks := map[string][]byte{}
-	err := k.scanMarks(ctx, patience, func(r *kgo.Record) {
+	err := k.scanOffsets(ctx, patience, func(r *kgo.Record) {
 		if key := string(r.Key); key != k.Job {
 			chunks[key] = r.Value
 		} else {
@@ -107,31 +108,31 @@ func (k *Sink) last(ctx context.Context, patience time.Duration) ([]byte, error)
 		err = errors.New("a part of the job's progress is missing")
 	}
 	if err != nil {
-		return nil, fmt.Errorf("read the topic %s: %w", marks, Denied(err, marksRights))
+		return nil, fmt.Errorf("read the topic %s: %w", progressTopic, Denied(err, progressRights))
 	}
-	return sink.JoinMark(head, slices.Concat(base...)), nil
+	return sink.JoinOffsets(head, slices.Concat(base...)), nil
 }
 
-// scanMarks calls visit for each of the job's committed messages in the marks topic. It reads at the isolation
+// scanOffsets calls visit for each of the job's committed messages in the progress topic. It reads at the isolation
 // level "read uncommitted", and tracks the transactions itself. With "read committed", the open transaction of one
 // frozen job would hide the later messages of all jobs.
-func (k *Sink) scanMarks(ctx context.Context, patience time.Duration, visit func(*kgo.Record)) error {
+func (k *Sink) scanOffsets(ctx context.Context, patience time.Duration, visit func(*kgo.Record)) error {
 	reader, err := Connect(ctx, k.Network, k.To, kgo.ConsumePartitions(map[string]map[int32]kgo.Offset{
-		marks: {0: kgo.NewOffset().AtStart()},
+		progressTopic: {0: kgo.NewOffset().AtStart()},
 	}),
 		kgo.FetchIsolationLevel(kgo.ReadUncommitted()), kgo.KeepControlRecords())
 	if err != nil {
 		return err
 	}
 	defer reader.Close()
-	ends, err := kadm.NewClient(reader).ListEndOffsets(ctx, marks)
+	ends, err := kadm.NewClient(reader).ListEndOffsets(ctx, progressTopic)
 	if err == nil {
 		err = ends.Error()
 	}
 	if errors.Is(err, kerr.UnknownTopicOrPartition) {
 		return nil
 	}
-	end, _ := ends.Lookup(marks, 0)
+	end, _ := ends.Lookup(progressTopic, 0)
 	var own transactions
 	var at int64
 	poll := func(ctx context.Context) error {

@@ -25,8 +25,8 @@ type end struct {
 	NewTables bool `json:",omitempty"`
 }
 
-// mark is the progress that a sink commits together with the results.
-type mark struct {
+// committedOffsets is the progress that a sink commits together with the results.
+type committedOffsets struct {
 	progress
 	// By is the ID of the job that wrote the results.
 	By string
@@ -37,27 +37,28 @@ type mark struct {
 	Pending bool `json:",omitempty"`
 }
 
-// marked encodes the mark for the next commit.
-func (k *driver) marked() ([]byte, error) {
-	m := mark{progress: k.progress, By: k.job.GetJobId(), Ends: k.ends, After: k.since, Pending: k.kept != nil && k.kept.pending}
+// encodeOffsets encodes the offsets for the next commit.
+func (k *driver) encodeOffsets() ([]byte, error) {
+	m := committedOffsets{progress: k.progress, By: k.job.GetJobId(), Ends: k.ends, After: k.since}
+	m.Pending = k.kept != nil && k.kept.pending
 	m.Name = ""
 	m.Clock = nil
 	m.Missing = nil
 	m.Tables = nil
 	m.Sink = nil
 	m.Known = k.buffer.Known(k.Positions)
-	return k.marks.encode(m)
+	return k.offsets.encode(m)
 }
 
-// addChecksum wraps a mark's head in JSON, together with the CRC-32 of the base and the head. The argument baseSum
+// addChecksum wraps the head of the committed offsets in JSON, together with the CRC-32 of the base and the head. The argument baseSum
 // is the CRC-32 of the base, or 0 if there is no base.
 func addChecksum(head []byte, baseSum uint32) []byte {
 	return fmt.Appendf(nil, `{"Sum":%d,"Head":%s}`, crc32.Update(baseSum, crc32.IEEETable, head), head)
 }
 
-// verifyChecksum verifies a mark's checksum, and returns its parts.
+// verifyChecksum verifies the checksum of the committed offsets, and returns their parts.
 func verifyChecksum(data []byte) (head, base []byte, _ error) {
-	head, base = sink.SplitMark(data)
+	head, base = sink.SplitOffsets(data)
 	var s struct{ Head json.RawMessage }
 	if json.Unmarshal(head, &s) != nil || !bytes.Equal(head, addChecksum(s.Head, crc32.ChecksumIEEE(base))) {
 		return nil, nil, errors.New("it is damaged: it doesn't match its checksum")
@@ -65,14 +66,14 @@ func verifyChecksum(data []byte) (head, base []byte, _ error) {
 	return s.Head, base, nil
 }
 
-// smallMark is the maximum size in bytes of a mark that is written whole with each commit. Larger marks are split;
-// see markEncoder.
-const smallMark = 16 << 10
+// smallOffsets is the maximum size in bytes of offsets that are written whole with each commit. Larger ones are split;
+// see offsetsEncoder.
+const smallOffsets = 16 << 10
 
-// markEncoder splits a large mark into a base and a head. The base is an earlier mark, and the head has the
+// offsetsEncoder splits large committed offsets into a base and a head. The base has earlier offsets, and the head has the
 // changes since then. Sinks don't rewrite an unchanged base, so input files that haven't changed add nothing to a
 // commit.
-type markEncoder struct {
+type offsetsEncoder struct {
 	base      []byte
 	sum       uint32                       // the checksum of the base
 	epoch     uint64                       // the epoch in the base
@@ -81,25 +82,25 @@ type markEncoder struct {
 	written   int                          // the total size of the heads written since the base
 }
 
-// encode returns the bytes of a mark. It starts a new base once the heads written since the last base add up to
+// encode returns the bytes of the committed offsets. It starts a new base once the heads written since the last base add up to
 // more than the base's size.
-func (e *markEncoder) encode(m mark) ([]byte, error) {
+func (e *offsetsEncoder) encode(m committedOffsets) ([]byte, error) {
 	if e.written < len(e.base) {
 		if head, err := e.head(m); err != nil || len(head) <= sink.MaxHeadBytes {
-			return sink.JoinMark(head, e.base), err
+			return sink.JoinOffsets(head, e.base), err
 		}
 	}
 	whole, err := json.Marshal(m)
-	if err != nil || len(whole) <= smallMark {
-		*e = markEncoder{}
+	if err != nil || len(whole) <= smallOffsets {
+		*e = offsetsEncoder{}
 		return addChecksum(whole, 0), err
 	}
-	*e = markEncoder{base: whole, sum: crc32.ChecksumIEEE(whole), epoch: m.Epoch, positions: maps.Clone(m.Positions), files: m.Files}
+	*e = offsetsEncoder{base: whole, sum: crc32.ChecksumIEEE(whole), epoch: m.Epoch, positions: maps.Clone(m.Positions), files: m.Files}
 	head, err := e.head(m)
-	return sink.JoinMark(head, e.base), err
+	return sink.JoinOffsets(head, e.base), err
 }
 
-func (e *markEncoder) head(m mark) ([]byte, error) {
+func (e *offsetsEncoder) head(m committedOffsets) ([]byte, error) {
 	m.Positions = changedSince(e.positions, m.Positions)
 	m.Files = changedSince(e.files, m.Files)
 	m.Ends = endsAfter(m.Ends, e.epoch)
@@ -109,17 +110,17 @@ func (e *markEncoder) head(m mark) ([]byte, error) {
 	return head, err
 }
 
-// decodeMark reverses encode. The result may still list files that were forgotten after the base was written.
-func decodeMark(data []byte) (*mark, error) {
+// decodeOffsets reverses encode. The result may still list files that were forgotten after the base was written.
+func decodeOffsets(data []byte) (*committedOffsets, error) {
 	head, rest, err := verifyChecksum(data)
 	if err != nil {
 		return nil, err
 	}
-	m := &mark{}
+	m := &committedOffsets{}
 	if len(rest) == 0 {
 		return m, json.Unmarshal(head, m)
 	}
-	var base mark
+	var base committedOffsets
 	if err := json.Unmarshal(rest, &base); err != nil {
 		return nil, err
 	}

@@ -22,46 +22,46 @@ func bareDriver() *driver {
 	return newDriver(&workpb.StreamStep{}, &workpb.JobContext{Spec: &pb.JobSpec{Follow: &pb.Follow{}}, Plan: &workpb.Plan{Format: pb.Format_FORMAT_LINES}})
 }
 
-func TestMarksDoNotGrowWithIdleFiles(t *testing.T) {
+func TestOffsetsDoNotGrowWithIdleFiles(t *testing.T) {
 	k := bareDriver()
 	var before []byte
-	// When the positions of 6,000 files change, the changes don't fit into a mark's head.
+	// When the positions of 6,000 files change, the changes don't fit into the head of the committed offsets.
 	for _, moved := range []int{8000, 1, 2, 6000, 1} {
 		k.Epoch++
 		for i := range moved {
 			k.pass([]sources.Piece{{Fragment: fmt.Sprintf("%040d", i), To: int64(k.Epoch)}})
 		}
 		k.ends, k.moved = append(k.ends, end{Epoch: k.Epoch, Positions: k.moved, Ended: 0}), sources.Positions{}
-		data, err := k.marked()
+		data, err := k.encodeOffsets()
 		if err != nil {
 			t.Fatal(err)
 		}
-		head, base := sink.SplitMark(data)
+		head, base := sink.SplitOffsets(data)
 		if len(head) > 1000 || moved <= 2 && !bytes.Equal(base, before) {
 			t.Errorf("epoch %d: the head has %d bytes, or the base has changed", k.Epoch, len(head))
 		}
 		before = base
-		if m, err := decodeMark(data); err != nil || m.Epoch != k.Epoch || !maps.Equal(m.Positions, k.Positions) || !reflect.DeepEqual(m.Ends, k.ends) {
-			t.Fatalf("epoch %d: the decoded mark differs: %v", k.Epoch, err)
+		if m, err := decodeOffsets(data); err != nil || m.Epoch != k.Epoch || !maps.Equal(m.Positions, k.Positions) || !reflect.DeepEqual(m.Ends, k.ends) {
+			t.Fatalf("epoch %d: the decoded offsets differ: %v", k.Epoch, err)
 		}
 	}
 }
 
-// A corrupt mark must not be accepted, because the stream would then lose or repeat records.
-func TestAChangedByteNeverChangesAMark(t *testing.T) {
-	for _, files := range []int{1, 400} { // with 400 files, the mark is large enough to have a base
+// Corrupt committed offsets must not be accepted, because the stream would then lose or repeat records.
+func TestAChangedByteNeverChangesTheOffsets(t *testing.T) {
+	for _, files := range []int{1, 400} { // with 400 files, the committed offsets are large enough to have a base
 		k := bareDriver()
 		for file := range files {
 			k.Positions[fmt.Sprintf("%040d", file)] = 1234
 		}
-		data, err := k.marked()
-		if _, errDecode := decodeMark(data); err != nil || errDecode != nil {
+		data, err := k.encodeOffsets()
+		if _, errDecode := decodeOffsets(data); err != nil || errDecode != nil {
 			t.Fatal(err, errDecode)
 		}
 		for at := range min(len(data), 500) {
 			changed := bytes.Clone(data)
 			changed[at] ^= 1
-			if _, err := decodeMark(changed); err == nil {
+			if _, err := decodeOffsets(changed); err == nil {
 				t.Fatalf("the change of byte %d is not noticed: %.500s", at, changed)
 			}
 		}

@@ -59,7 +59,7 @@ long: ## Run the quick and long tests at their large sizes (PKG=packages and RUN
 long-cli: ## Run the long tests of the command line with -short.
 	LONG_TESTS=1 go test -short ./internal/client/cli
 
-SMOKE_TESTS = TestUpLocal TestLeaderAndWorkerKilled TestALostHolderKeepsTheExchangeOffTheCoordinator \
+SMOKE_TESTS = TestUpLocal TestLeaderAndWorkerKilled TestALostShuffleServerKeepsTheExchangeOffTheCoordinator \
 	TestAStreamContinuesOnACluster TestOutGivesNoFileOfTheWorker TestReadmeAsWritten
 smoke: ## Run a few long tests with real clusters: up local, a failover, a lost shuffle output, a stream, the sandbox.
 	scripts/named-tests ./cmd/millrace $(SMOKE_TESTS)

@@ -89,7 +89,7 @@ func TestOnlyTheHolderOfALeaseReportsIt(t *testing.T) {
 	})
 }
 
-func TestAHolderServesOnlyTheJobOfALease(t *testing.T) {
+func TestAShuffleServerServesOnlyTheJobOfALease(t *testing.T) {
 	inWorld(t, Config{LeaseKeys: keysOf("key")}, func(w *world) {
 		w.submit("")
 		f := w.attachHolding("w1")

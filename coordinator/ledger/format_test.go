@@ -181,8 +181,8 @@ func (h *harness) describe(id plan.JobID) string {
 	if v.Stats.Status != "" {
 		s += ", status " + v.Stats.Status
 	}
-	if v.LostHolder != "" {
-		s += ", started again without " + v.LostHolder
+	if v.LostShuffleServer != "" {
+		s += ", started again without " + v.LostShuffleServer
 	}
 	if v.RestartedBy != nil {
 		s += fmt.Sprintf(", started again with %s", v.RestartedBy.Widenings[0].Wider)

@@ -55,10 +55,10 @@ type job struct {
 	failing  *failing  // a failure that will soon end the job, or nil
 	badHosts []badHost // the hosts that their pools should try last, the latest last
 
-	handOvers []*handOver // requests to the holders that a reader could not reach
-	// holders has the workers whose current process has kept an output of this run, and has not handed it over. The
-	// log can't tell that, because an output names its holder even after it has moved to the store.
-	holders map[plan.WorkerID]bool
+	handOvers []*handOver // requests to the shuffle servers that a reader could not reach
+	// shuffleServers has the workers whose current process has kept an output of this run, and has not handed it over. The
+	// log can't tell that, because an output names its shuffle server even after it has moved to the store.
+	shuffleServers map[plan.WorkerID]bool
 
 	arriving   plan.Time // when the job's client last uploaded data
 	runnableAt plan.Time // when a worker last ran the job, or was able to run it
@@ -208,7 +208,7 @@ func (l *Ledger) startJob(sj *state.Job) *job {
 	if w := sj.Settings.Weight; w > 0 {
 		job.weight = max(int64(w*1000), 1)
 	}
-	job.holders = l.inheritedHolders(sj)
+	job.shuffleServers = l.inheritedShuffleServers(sj)
 	job.limits = sj.StepLimits()
 	job.startRates()
 	job.share = l.shareFor(job)

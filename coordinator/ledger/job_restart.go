@@ -43,7 +43,7 @@ func (l *Ledger) restart(job *job, f *facts.JobRestarted) {
 	job.lettersSpilled = 0
 	job.sent = 0
 	job.handOvers = nil
-	clear(job.holders)
+	clear(job.shuffleServers)
 	job.history.Restart()
 	l.updateOpenStages(job, job.openStages...)
 	l.newWork = true

@@ -131,7 +131,7 @@ func (l *Ledger) dropOutputs(list []state.Span, from, to plan.Position) {
 		}
 	}
 	if len(objects) > 0 {
-		l.promise(DropObjects{objects}) // delete in the store too: a holder may have moved its objects there
+		l.promise(DropObjects{objects}) // delete in the store too: a shuffle server may have moved its objects there
 	}
 	l.dropHeld(list, from, to)
 }

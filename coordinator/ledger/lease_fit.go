@@ -35,8 +35,8 @@ func (l *Ledger) stageBlocked(stage *stage) why.Reason {
 		return why.Reason{Kind: why.Earlier}
 	case job.Paused:
 		return why.Reason{Kind: why.Paused}
-	case job.awaitedHolder() != nil:
-		return why.Reason{Kind: why.Holder, Name: string(job.awaitedHolder().worker)}
+	case job.awaitedShuffleServer() != nil:
+		return why.Reason{Kind: why.ShuffleServer, Name: string(job.awaitedShuffleServer().worker)}
 	case stage.full() || job.leases >= l.coresFor(stage):
 		return why.Reason{Kind: why.Limit, N: stage.countedLeases()}
 	case l.now < due && stage.scans():
@@ -233,7 +233,7 @@ func (l *Ledger) readable(stage *stage) plan.Position {
 		most *= unorderedLead
 	}
 	// While workers hold outputs, no client may read the result (see MayLoseResult), so don't wait for a reader.
-	hasReader := durable.Apart && !stage.plan.GetFeeds() && !stage.job.HasHolders()
+	hasReader := durable.Apart && !stage.plan.GetFeeds() && !stage.job.HasShuffleServers()
 	if !hasReader || durable.Bytes < l.cfg.UnreadBytes && len(durable.Done.List)-durable.Done.After(read) < most {
 		return stage.enoughAt()
 	}

@@ -55,7 +55,7 @@ func (l *Ledger) outcome(worker *workers.Worker, o *workpb.Outcome) {
 	refused := ""
 	if plan.Succeeded(o.Class) {
 		refused = cmp.Or(l.whyStale(fence, o.Kind, r), lease.whyNotOf(o))
-		if refused == "" && o.Output.GetHolder() != nil && !l.jobs[r.Job].MayHold(r.Stage) {
+		if refused == "" && o.Output.GetShuffleServer() != nil && !l.jobs[r.Job].MayHold(r.Stage) {
 			refused = "its output must be in the store"
 		}
 		if early := o.Stop != nil || o.ReturnedFrom > 0; refused == "" && early && !l.stageOf(r).mayStop() {
@@ -99,8 +99,8 @@ func (l *Ledger) batchFailed(lease *lease, o *workpb.Outcome) {
 	elapsed := o.Elapsed.AsDuration()
 	handedBack := o.Class == plan.ClassReturned || o.Class == plan.ClassCancelled
 	switch {
-	case handedBack && len(o.UnreachableHolders) > 0:
-		l.holdersUnreachable(lease, o)
+	case handedBack && len(o.UnreachableShuffleServers) > 0:
+		l.shuffleServersUnreachable(lease, o)
 	case handedBack && elapsed > 0:
 		l.end(lease, stopped, "")
 	case handedBack || lease.readopted:
@@ -269,8 +269,8 @@ func (l *Ledger) rangeDone(stage *stage, worker *workers.Worker, o *workpb.Outco
 	}
 	l.historyDone(stage, worker.Worker, o)
 	l.record(f)
-	if o.Output.GetHolder() != nil {
-		job.holders[worker.Worker] = true
+	if o.Output.GetShuffleServer() != nil {
+		job.shuffleServers[worker.Worker] = true
 	}
 	if stage.role == roleStream {
 		stage.requiredFacts = l.state.Facts // the next batch depends on this one's output

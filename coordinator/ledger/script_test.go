@@ -544,10 +544,10 @@ func (h *harness) outcome(a args, name string) *workpb.Outcome {
 			o.Output.Data = []byte(value)
 		}
 		if o.Counters.BytesOut = o.Output.Bytes; a.has("held") {
-			o.Output.Holder = &workpb.Holder{Worker: a.positional[0]}
+			o.Output.ShuffleServer = &workpb.ShuffleServer{Worker: a.positional[0]}
 		}
 	}
-	o.UnreachableHolders = a.list("unreachable")
+	o.UnreachableShuffleServers = a.list("unreachable")
 	if a.verb == "plan" || a.named["stages"] != "" {
 		o.Plan, o.Counters = makePlan(a), nil
 	}
@@ -610,9 +610,9 @@ func linkWaitOf(a args) *workpb.LinkWait {
 		return nil
 	}
 	via := workpb.Link_value["LINK_"+strings.ToUpper(cmp.Or(a.named["via"], "coordinator"))]
-	wait := &workpb.LinkWait{Time: durationpb.New(a.time("link")), Link: workpb.Link(via), Holder: a.named["holder"]}
-	if wait.Holder != "" {
-		wait.HolderTime = wait.Time
+	wait := &workpb.LinkWait{Time: durationpb.New(a.time("link")), Link: workpb.Link(via), ShuffleServer: a.named["shuffle_server"]}
+	if wait.ShuffleServer != "" {
+		wait.ShuffleServerTime = wait.Time
 	}
 	return wait
 }

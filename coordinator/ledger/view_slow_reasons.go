@@ -84,8 +84,8 @@ func (l *Ledger) meterSlots(stage *stage) {
 // meterFetch notes between which hosts a successful attempt has waited for the outputs of other workers.
 func (l *Ledger) meterFetch(stage *stage, reader *workers.Worker, wait *workpb.LinkWait) {
 	hostOf := func(worker *workers.Worker) string { return cmp.Or(worker.Host, string(worker.Worker)) }
-	if holder := l.fleet.Get(plan.WorkerID(wait.GetHolder())); holder != nil {
-		stage.meter.Fetched(hostOf(reader), hostOf(holder), wait)
+	if shuffleServer := l.fleet.Get(plan.WorkerID(wait.GetShuffleServer())); shuffleServer != nil {
+		stage.meter.Fetched(hostOf(reader), hostOf(shuffleServer), wait)
 	}
 }
 

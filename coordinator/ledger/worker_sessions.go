@@ -55,7 +55,7 @@ func (l *Ledger) workerAttached(e WorkerAttached) {
 		l.fleet.MissGrant(worker, l.now)
 	}
 	if replaces {
-		l.holderGone(worker.Worker, drained)
+		l.shuffleServerGone(worker.Worker, drained)
 	}
 	if worker.DrainBy > 0 {
 		l.drain(worker)
@@ -256,7 +256,7 @@ func (l *Ledger) checkLiveness(worker *workers.Worker) {
 			l.revoke(lease, "the worker is silent, and gossip reports it dead")
 			l.end(lease, lost, "")
 		})
-		l.holderGone(worker.Worker, hasDrained(worker))
+		l.shuffleServerGone(worker.Worker, hasDrained(worker))
 		l.stopAwaiting(worker.Worker)
 	}
 	if worker.Left() {
@@ -271,7 +271,7 @@ func (l *Ledger) forgetWorker(worker *workers.Worker) {
 		// Keep the worker until its leases have expired.
 		return
 	}
-	l.holderGone(worker.Worker, hasDrained(worker))
+	l.shuffleServerGone(worker.Worker, hasDrained(worker))
 	if _, known := slices.BinarySearch(l.state.Workers, worker.Worker); known {
 		l.record(&facts.WorkerForgotten{Worker: string(worker.Worker)})
 	}

@@ -175,10 +175,10 @@ func notes(v why.Job) []*pb.Note {
 		// types further.
 		parts = append([]*pb.Note{protocol.RestartNote(v.RestartedBy.Widenings)}, parts...)
 	}
-	if v.LostHolders >= state.MaxLostHolders {
-		parts = append(parts, note.LostHolders.New("worker", v.LostHolder))
-	} else if v.LostHolders > 0 {
-		parts = append(parts, note.LostHolder.New("worker", v.LostHolder))
+	if v.LostShuffleServers >= state.MaxLostShuffleServers {
+		parts = append(parts, note.LostShuffleServers.New("worker", v.LostShuffleServer))
+	} else if v.LostShuffleServers > 0 {
+		parts = append(parts, note.LostShuffleServer.New("worker", v.LostShuffleServer))
 	}
 	for _, u := range v.Unable[:min(len(v.Unable), maxUnable)] {
 		parts = append(parts, note.Scheduling.New("detail", fmt.Sprintf("worker %s gets no batches of this job: %s", u.Worker, u.Reason)))
@@ -208,7 +208,7 @@ func retryNotes(j *state.Job) []*pb.Note {
 		return []*pb.Note{note.RetryCannotAdd.New()}
 	case !j.CanReopen():
 		return nil
-	case j.HasHolders():
+	case j.HasShuffleServers():
 		return []*pb.Note{note.RetryStartsOver.New()}
 	}
 	stage, _ := j.RedoneCalls()

@@ -165,13 +165,13 @@ func checkOutcome(o *workpb.Outcome, worker plan.WorkerID) {
 		return
 	}
 	var err error
-	holder := o.Output.GetHolder()
+	shuffleServer := o.Output.GetShuffleServer()
 	o.Output, err = checkedOutput(o.Output, o.Range, o.Fence)
 	if err == nil && o.Letters != nil {
 		o.Letters, err = checkedOutput(o.Letters, output.Letters(o.Range), o.Fence)
 	}
-	if err == nil && holder != nil && o.Output.GetObject() != "" {
-		o.Output.Holder, err = checkedHolder(holder, worker)
+	if err == nil && shuffleServer != nil && o.Output.GetObject() != "" {
+		o.Output.ShuffleServer, err = checkedShuffleServer(shuffleServer, worker)
 	}
 	if err == nil && o.Stop != nil {
 		err = checkStop(o)
@@ -201,9 +201,9 @@ func clipLinkWait(wait *workpb.LinkWait, whole time.Duration) *workpb.LinkWait {
 		return nil
 	}
 	clipped := &workpb.LinkWait{Time: clipDuration(wait.Time, whole), Link: known(wait.Link)}
-	if wait.Holder != "" {
-		clipped.Holder = protocol.Clip(wait.Holder, protocol.MaxProgressBytes)
-		clipped.HolderTime = clipDuration(wait.HolderTime, clipped.Time.AsDuration())
+	if wait.ShuffleServer != "" {
+		clipped.ShuffleServer = protocol.Clip(wait.ShuffleServer, protocol.MaxProgressBytes)
+		clipped.ShuffleServerTime = clipDuration(wait.ShuffleServerTime, clipped.Time.AsDuration())
 	}
 	return clipped
 }
@@ -277,14 +277,14 @@ func checkedOutput(m *workpb.Output, r *pb.Range, f *workpb.Fence) (_ *workpb.Ou
 	return m, nil
 }
 
-// checkedHolder validates the address at which a worker says that it holds an output. It returns a Holder with
+// checkedShuffleServer validates the address at which a worker says that it holds an output. It returns a ShuffleServer with
 // that address and the worker's name.
-func checkedHolder(m *workpb.Holder, worker plan.WorkerID) (*workpb.Holder, error) {
+func checkedShuffleServer(m *workpb.ShuffleServer, worker plan.WorkerID) (*workpb.ShuffleServer, error) {
 	address, err := netip.ParseAddrPort(protocol.Clip(m.GetAddress(), maxNameBytes))
 	if err != nil {
 		return nil, fmt.Errorf("the address at which the worker holds its output: %w", err)
 	}
-	return &workpb.Holder{Worker: string(worker), Address: address.String()}, nil
+	return &workpb.ShuffleServer{Worker: string(worker), Address: address.String()}, nil
 }
 
 // checkPlan rejects a plan if its file list belongs to another lease, or if it has an enum value that this version

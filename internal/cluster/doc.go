@@ -3,7 +3,7 @@
 //
 //	gossip      finds members, and notices their failures
 //	identity    certificates, tokens and bans
-//	holder      passes the outputs of an exchange from worker to worker
+//	shuffle     passes the outputs of an exchange from worker to worker
 //	relay       connects a stream's driver with its executors
 //	joblog      writes the logs of programs to the store
 //	telemetry   spans and the log queue; its package export serves metrics and profiles

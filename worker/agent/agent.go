@@ -18,7 +18,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/internal/base/awake"
-	"github.com/millrace/millrace/internal/cluster/holder"
+	"github.com/millrace/millrace/internal/cluster/shuffle"
 	_ "github.com/millrace/millrace/internal/engine/connectors" // register the connectors
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
@@ -54,14 +54,14 @@ type Agent struct {
 	// interrupted is Config.Interrupted or its default; nil before Run.
 	interrupted <-chan struct{}
 
-	temp    *temp.Folder
-	access  *access // nil if Config.Store is set
-	store   store.Store
-	holder  *holder.Holder
-	runner  *attempt.Runner
-	engine  *sql.Engine
-	derived derive.Memo // recently planned queries
-	box     *box.Box    // the sandbox for programs; nil if they run as the worker's user
+	temp          *temp.Folder
+	access        *access // nil if Config.Store is set
+	store         store.Store
+	shuffleServer *shuffle.Server
+	runner        *attempt.Runner
+	engine        *sql.Engine
+	derived       derive.Memo // recently planned queries
+	box           *box.Box    // the sandbox for programs; nil if they run as the worker's user
 
 	processes *processPool
 	pythons   map[string]python.Environment // by name
@@ -132,7 +132,7 @@ func New(config Config) (*Agent, error) {
 	if err := a.openSandbox(); err != nil {
 		return nil, errors.Join(err, folder.Close())
 	}
-	a.holder = a.newHolder()
+	a.shuffleServer = a.newShuffleServer()
 	a.makeRunner()
 	a.runner.Permit = a.permit
 	return a, nil
@@ -198,7 +198,7 @@ func (a *Agent) close() error {
 	a.processes.EndIdle()
 	a.workers.Wait()
 	a.cleanUpAtExit()
-	a.holder.Close()
+	a.shuffleServer.Close()
 	err := a.runner.Close()
 	a.processes.Close()
 	return errors.Join(err, a.engine.Close(), a.access.Close(), a.temp.Close())

@@ -106,7 +106,7 @@ func (a *Agent) discard(o session.Outcome) {
 		a.workers.Go(func() {
 			ctx, cancel := context.WithTimeout(remote.WithLease(a.ctx, a.runner.Proof(o.Lease.Work.(*running).lease)), discardWithin)
 			defer cancel()
-			a.holder.Drop(object)
+			a.shuffleServer.Drop(object)
 			if err := a.store.Delete(ctx, object); err != nil {
 				a.log.Debug("an unused output could not be deleted", "object", object, "error", err)
 			}

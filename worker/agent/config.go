@@ -8,7 +8,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/cluster/holder"
+	"github.com/millrace/millrace/internal/cluster/shuffle"
 	"github.com/millrace/millrace/internal/cluster/supervisor"
 	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
@@ -128,7 +128,7 @@ type Config struct {
 	// Cluster keeps the worker from attaching to another cluster. If it is nil, the worker accepts any coordinator.
 	Cluster Cluster
 	// Exchange says how the worker exchanges outputs with other workers.
-	Exchange holder.Network
+	Exchange shuffle.Network
 	// Logger gets a line for each state change. Default: slog.Default.
 	Logger *slog.Logger
 }

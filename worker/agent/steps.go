@@ -50,7 +50,7 @@ func (a *Agent) makeRunner() {
 	a.runner = attempt.NewRunner(attempt.Config{
 		Worker: c.Name, Slots: c.Cores, MemoryBytes: c.MemoryBytes, Store: a.store, Temp: a.temp, MaxCopyBytes: maxCopyBytes,
 		Roots: c.Roots, Network: c.Network, Uploads: uploads.New(a.store, a.temp.Path(), c.TempBytes), Plan: a.plan, Steps: a.makeStep,
-		ProgramOutput: c.ProgramOutput, ReadsEdited: c.ReadsEdited, Holder: a.holder,
+		ProgramOutput: c.ProgramOutput, ReadsEdited: c.ReadsEdited, ShuffleServer: a.shuffleServer,
 	})
 	// Verify plans on a cluster. `run` normally skips this, because its plans are the user's own.
 	if !c.SingleUser || a.verifiesOwnPlans() {

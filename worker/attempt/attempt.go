@@ -15,8 +15,8 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/linkwait"
-	"github.com/millrace/millrace/internal/cluster/holder"
 	"github.com/millrace/millrace/internal/cluster/joblog"
+	"github.com/millrace/millrace/internal/cluster/shuffle"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/connector"
@@ -60,8 +60,8 @@ type Config struct {
 	MemoryBytes int64
 	// Store holds the outputs that are too large for an outcome.
 	Store store.Store
-	// Holder keeps and fetches the outputs that stay on workers. It may be nil.
-	Holder *holder.Holder
+	// ShuffleServer keeps and fetches the outputs that stay on workers. It may be nil.
+	ShuffleServer *shuffle.Server
 	// Temp is the folder for temporary files.
 	Temp *temp.Folder
 	// MaxCopyBytes limits the size of each input file that is copied into Temp; 0 means no limit.
@@ -126,8 +126,8 @@ func (r *Runner) EndJob(number uint64, contexts ...*workpb.JobContext) error {
 	r.spool.Forget(number)
 	r.stored.Forget(number)
 	r.values.Delete(number)
-	if r.Holder != nil {
-		r.Holder.EndJob(number)
+	if r.ShuffleServer != nil {
+		r.ShuffleServer.EndJob(number)
 	}
 	err := r.Uploads.End(number)
 	// A host of `run --ssh` leaves the output files alone. The user's machine decides whether a later run needs
@@ -171,7 +171,7 @@ func (r *Runner) Run(ctx context.Context, lease *workpb.Lease, job *workpb.JobCo
 	if err == nil && r.ReadsEdited && !protocol.LeavesChangedItems(job.GetPlan().GetBookmark()) {
 		lease, err = r.withEdits(ctx, lease, job)
 	}
-	ctx = r.withHolders(ctx, lease)
+	ctx = r.withShuffleServers(ctx, lease)
 	files := r.Uploads.Of(ctx, job)
 	defer files.Close()
 	if err == nil {
@@ -189,7 +189,7 @@ func (r *Runner) Run(ctx context.Context, lease *workpb.Lease, job *workpb.JobCo
 		err = processor.Fatal("%v; %s", d, store.DamageAdvice)
 	}
 	outcome.LinkWait = live.linkWait()
-	err = reportHolders(ctx, outcome, damage.Load(), err)
+	err = reportShuffleServers(ctx, outcome, damage.Load(), err)
 	outcome.Elapsed = durationpb.New(time.Since(started))
 	if waited := live.rateWait.Load(); waited > 0 {
 		outcome.RateWait = durationpb.New(time.Duration(waited))

@@ -10,7 +10,7 @@ import (
 	"unicode"
 	"unicode/utf8"
 
-	"github.com/millrace/millrace/internal/cluster/holder"
+	"github.com/millrace/millrace/internal/cluster/shuffle"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/worker/agent"
@@ -44,7 +44,7 @@ func (c Config) check() error {
 	}
 	_, _, ok := splitAddress(c.Gossip)
 	require(ok || c.Gossip == "", "gossip on %q: it must be HOST:PORT, an IPv6 address in brackets, the port up to 65535 (--gossip)", c.Gossip)
-	faults = append(faults, c.checkName(), holder.CheckPort(c.ExchangePort))
+	faults = append(faults, c.checkName(), shuffle.CheckPort(c.ExchangePort))
 	require(len(c.Host) <= protocol.MaxHostBytes && utf8.ValidString(c.Host) && !strings.ContainsFunc(c.Host, forbiddenInName),
 		"the host %.80q: it has at most %d bytes, in UTF-8, without slashes or spaces (--host)", c.Host, protocol.MaxHostBytes)
 	require(c.Owner == "" || c.hasTLS(), "--owner needs --token or a certificate: without TLS, every caller can claim that name")

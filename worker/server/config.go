@@ -40,7 +40,7 @@ type Config struct {
 	// Advertise is the address that other members use, as HOST or HOST:PORT. Default: the local
 	// address that reaches Join.
 	Advertise string
-	// ExchangePort is the port at which other workers fetch outputs, or holder.NoPort. Default: any free port. The
+	// ExchangePort is the port at which other workers fetch outputs, or shuffle.NoPort. Default: any free port. The
 	// worker listens on the same IP address as for gossip, or on TunnelHost if it uses a tunnel.
 	ExchangePort string
 	// GossipKeyFile holds the cluster's gossip keys. Without it, gossip is unencrypted.

@@ -6,29 +6,29 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/millrace/millrace/internal/cluster/gossip"
-	"github.com/millrace/millrace/internal/cluster/holder"
 	"github.com/millrace/millrace/internal/cluster/identity"
+	"github.com/millrace/millrace/internal/cluster/shuffle"
 )
 
 // ExchangeAddress returns the address on which the worker serves its outputs to other workers, for
-// holder.Network.Listen.
+// shuffle.Network.Listen.
 func (c Config) ExchangeAddress() string {
 	switch {
 	case !c.Tunneled:
-		return holder.Address(gossip.HostOf(c.Gossip), c.ExchangePort)
+		return shuffle.Address(gossip.HostOf(c.Gossip), c.ExchangePort)
 	case c.TunnelHost == "":
 		return ""
 	}
-	return holder.Address(c.TunnelHost, c.ExchangePort)
+	return shuffle.Address(c.TunnelHost, c.ExchangePort)
 }
 
 // exchange returns the settings for exchanging outputs with other workers. Without TLS or Insecure, the worker
 // exchanges outputs only over loopback, and only with processes of its own user.
-func (s *Server) exchange() holder.Network {
-	n := holder.Network{Listen: s.config.ExchangeAddress()}
+func (s *Server) exchange() shuffle.Network {
+	n := shuffle.Network{Listen: s.config.ExchangeAddress()}
 	switch {
 	case s.reloader != nil:
-		n = holder.Secured(n.Listen, s.reloader)
+		n = shuffle.Secured(n.Listen, s.reloader)
 	case s.config.Insecure:
 		n.Server = insecure.NewCredentials()
 		n.Client = insecure.NewCredentials()

@@ -260,7 +260,7 @@ func (stage *Stage) insert(from, to plan.Position, out *workpb.Output) {
 // count adds a new output to the stage's totals.
 func (stage *Stage) count(out *workpb.Output) {
 	stage.Bytes += out.GetBytes()
-	stage.Held = stage.Held || out.GetHolder() != nil
+	stage.Held = stage.Held || out.GetShuffleServer() != nil
 }
 
 // FullInlineGroup is the maximum size of an inline group, in bytes. An inline group is a series of small outputs that are concatenated in

@@ -119,7 +119,7 @@ func (job *Job) HasProgress() bool {
 		return job.Plan != nil
 	}
 	noRunSucceeded := job.failedBy(note.NoRunSucceeded) && job.Stages[1].Done.Size == job.Stages[1].DeadLettered.Size
-	return job.SourceBatches() > 0 && !noRunSucceeded && !job.HasHolders()
+	return job.SourceBatches() > 0 && !noRunSucceeded && !job.HasShuffleServers()
 }
 
 // Sending reports whether the job has computed its whole result, but has not finished sending that result to the

@@ -31,13 +31,13 @@ func (job *Job) MayRestart() bool {
 // which voids all earlier leases.
 func (job *Job) restart(f *facts.JobRestarted, requiredFacts uint64) error {
 	widens := f.Cause != nil && job.MayRestart()
-	hasLost := f.LostHolder != "" && job.HasHolders()
+	hasLost := f.LostShuffleServer != "" && job.HasShuffleServers()
 	if widens == hasLost {
 		return fmt.Errorf("job %d starts again, and may not", job.ID)
 	}
 	if hasLost {
-		job.LostHolder = f.LostHolder
-		job.LostHolders++
+		job.LostShuffleServer = f.LostShuffleServer
+		job.LostShuffleServers++
 	}
 	spent := job.Time
 	spent.Add(plan.SlotTimeOf(f.Time))
@@ -48,8 +48,8 @@ func (job *Job) restart(f *facts.JobRestarted, requiredFacts uint64) error {
 		ID: job.ID, Key: job.Key, Settings: job.Settings, Spec: job.Spec, Uploads: job.Uploads, Paused: job.Paused,
 		Submitted: job.Submitted, Reopened: job.Reopened, Rested: job.Rested, Pauses: job.Pauses, Replanned: job.Replanned,
 		Retries: job.Retries, EarlierRetries: job.Retries, Repeats: job.Repeats, Time: spent, Reading: job.Reading, LastRead: job.LastRead,
-		RestartedBy: cmp.Or(f.Cause, job.RestartedBy),
-		LostHolder:  job.LostHolder, LostHolders: job.LostHolders,
+		RestartedBy:       cmp.Or(f.Cause, job.RestartedBy),
+		LostShuffleServer: job.LostShuffleServer, LostShuffleServers: job.LostShuffleServers,
 		RestartedAt: job.Plan.GetSnapshots(),
 		Numbered:    f.Numbered, RequiredFacts: requiredFacts, SupersededBy: job.SupersededBy,
 		Phase: PhasePlanning, Stages: []*Stage{{Width: 1, HandedOut: 1}},

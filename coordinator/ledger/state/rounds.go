@@ -109,5 +109,5 @@ func (job *Job) firstVarying() int {
 
 // Rewrites reports whether a stage may run again, and write new objects to its folder in the store.
 func (job *Job) Rewrites(index int) bool {
-	return job.MayRestart() || job.usesHolders() || job.HasHolders() || plan.IterationOf(job.Plan, index) != nil
+	return job.MayRestart() || job.usesShuffleServers() || job.HasShuffleServers() || plan.IterationOf(job.Plan, index) != nil
 }

@@ -107,9 +107,9 @@ type Job struct {
 	Again     int       // how often it was retried after it was done
 	Replanned int       // how often it was retried before any batch had finished
 	// RestartedBy is the failure that made the job restart with wider column types, or nil.
-	RestartedBy *pb.Failure
-	LostHolder  string // the last worker whose lost outputs made the job start again; may be empty
-	LostHolders uint32 // how often the job has started again for a lost holder
+	RestartedBy        *pb.Failure
+	LostShuffleServer  string // the last worker whose lost outputs made the job start again; may be empty
+	LostShuffleServers uint32 // how often the job has started again for a lost shuffle server
 	// RestartedAt has the table snapshots that the job read before it restarted. The new plan reads the same
 	// snapshots.
 	RestartedAt []*workpb.LakeSnapshot
@@ -456,7 +456,7 @@ func (job *Job) Objects() iter.Seq[*workpb.Output] {
 			}
 			for _, x := range stage.Done.List {
 				consumed := i == job.ResultStage() && x.To <= job.Read
-				isStored := x.Value.GetObject() != "" && x.Value.Holder == nil
+				isStored := x.Value.GetObject() != "" && x.Value.ShuffleServer == nil
 				if isStored && !consumed && !yield(x.Value) {
 					return
 				}

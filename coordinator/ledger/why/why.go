@@ -17,27 +17,27 @@ type Kind uint8
 
 // The kinds of reasons. The first group applies to a job, and the second group to a worker.
 const (
-	Nothing   Kind = iota // the batch can be leased
-	Uploading             // the job's client has not uploaded all files yet
-	Earlier               // an unfinished job with the same bookmark must run first
-	Paused                // the job is paused
-	Gathering             // a new leader waits for N workers that may be running the job
-	Limit                 // the job is at its limit of N leases
-	Quota                 // the user is at the quota of N slots
-	Delay                 // the job's delay has not ended
-	Alike                 // N batches failed with the error in Name, so the circuit breaker is open
-	NoRoom                // the disk in Name is full; if For is set, the job fails after that time
-	Backoff               // N batches wait for a retry
-	Suspect               // N batches have no attempts left; other batches will show if the data is at fault
-	Leased                // all remaining batches are leased; N is the number of leases
-	Later                 // the stage in Name waits for this stage, which has done N of M positions
-	Reader                // the job waits for its result to be read
-	Spilling              // the stage's input is being written to the store
-	Holder                // the worker in Name must first move its outputs to the store
-	Failing               // a stage has failed, and the other stages are finishing their batches
-	NoWorkers             // no worker is attached
-	NoHosts               // none of the hosts given with --ssh is attached
-	Pool                  // Name says what a pool is doing, or why the pool can't help
+	Nothing       Kind = iota // the batch can be leased
+	Uploading                 // the job's client has not uploaded all files yet
+	Earlier                   // an unfinished job with the same bookmark must run first
+	Paused                    // the job is paused
+	Gathering                 // a new leader waits for N workers that may be running the job
+	Limit                     // the job is at its limit of N leases
+	Quota                     // the user is at the quota of N slots
+	Delay                     // the job's delay has not ended
+	Alike                     // N batches failed with the error in Name, so the circuit breaker is open
+	NoRoom                    // the disk in Name is full; if For is set, the job fails after that time
+	Backoff                   // N batches wait for a retry
+	Suspect                   // N batches have no attempts left; other batches will show if the data is at fault
+	Leased                    // all remaining batches are leased; N is the number of leases
+	Later                     // the stage in Name waits for this stage, which has done N of M positions
+	Reader                    // the job waits for its result to be read
+	Spilling                  // the stage's input is being written to the store
+	ShuffleServer             // the worker in Name must first move its outputs to the store
+	Failing                   // a stage has failed, and the other stages are finishing their batches
+	NoWorkers                 // no worker is attached
+	NoHosts                   // none of the hosts given with --ssh is attached
+	Pool                      // Name says what a pool is doing, or why the pool can't help
 
 	LacksLabel     // the worker lacks the label in Name
 	LacksProcessor // the worker lacks the processor in Name
@@ -152,7 +152,7 @@ func (r Reason) String() string {
 		return "a step has failed, and the other steps finish their calls"
 	case Spilling:
 		return "its input is being written to the store"
-	case Holder:
+	case ShuffleServer:
 		return fmt.Sprintf("another worker can't reach worker %s, which must first move its outputs to the store", r.Name)
 	case Pool:
 		return r.Name

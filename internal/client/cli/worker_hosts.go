@@ -11,7 +11,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/client/pool/ssh"
 	"github.com/millrace/millrace/internal/client/runner"
-	"github.com/millrace/millrace/internal/cluster/holder"
+	"github.com/millrace/millrace/internal/cluster/shuffle"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/processors/command/gpu"
 	"github.com/millrace/millrace/worker/agent"
@@ -25,7 +25,7 @@ const hostLabel = "millrace-run"
 // useHosts sets up the options for running a job on the hosts in --ssh. Flags such as --slots and --max-memory
 // then apply to each host. A dry run ignores --ssh.
 func (o *runOptions) useHosts(spec *pb.JobSpec) (err error) {
-	if err := holder.CheckPort(o.exchangePort); err != nil {
+	if err := shuffle.CheckPort(o.exchangePort); err != nil {
 		return usage("%w", err)
 	}
 	if o.hosts == "" || o.dryRun {
@@ -92,7 +92,7 @@ func (a *app) runHost(ctx context.Context, c server.Config, s childSettings) err
 		Functions:   c.Functions,
 		Supervisor:  c.Supervisor,
 		Logger:      c.Logger,
-		Exchange:    holder.Network{Listen: c.ExchangeAddress()},
+		Exchange:    shuffle.Network{Listen: c.ExchangeAddress()},
 	})
 	// The worker was stopped. Return an error, so that the user's machine reassigns the worker's batches at once.
 	if ctx.Err() != nil {

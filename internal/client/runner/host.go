@@ -11,8 +11,8 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/client/origin"
-	"github.com/millrace/millrace/internal/cluster/holder"
 	"github.com/millrace/millrace/internal/cluster/identity"
+	"github.com/millrace/millrace/internal/cluster/shuffle"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/processors/command"
 	"github.com/millrace/millrace/internal/engine/roots"
@@ -59,15 +59,15 @@ func RunHost(ctx context.Context, config agent.Config) error {
 
 // hostExchange returns the network over which the hosts of one run exchange data. It is secured with the keys that
 // the origin has sent.
-func hostExchange(listen string, keys identity.Content) (holder.Network, error) {
+func hostExchange(listen string, keys identity.Content) (shuffle.Network, error) {
 	if len(keys) == 0 {
-		return holder.Network{}, nil
+		return shuffle.Network{}, nil
 	}
 	_, keeper, err := identity.OwnInMemory(keys, nil)
 	if err != nil {
-		return holder.Network{}, fmt.Errorf("read the keys for exchanges: %w", err)
+		return shuffle.Network{}, fmt.Errorf("read the keys for exchanges: %w", err)
 	}
-	return holder.Secured(listen, keeper), nil
+	return shuffle.Secured(listen, keeper), nil
 }
 
 // enterWorkDir fetches the programs' files from the origin. It then sets this process's working directory and

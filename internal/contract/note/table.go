@@ -87,9 +87,9 @@ var (
 		"guessed $type for the column $column, which has nanoseconds ($1 changes that)", choose(set("source.types", "")))
 	Restarted = row("restarted", Warning,
 		"started again: $reasons; $1 avoids the second run", both(set("source.types", "$types"), timeFormat))
-	LostHolder = row("lost_holder", Notice,
+	LostShuffleServer = row("lost_shuffle_server", Notice,
 		"started again, because worker $worker was lost with its part of an exchange")
-	LostHolders = row("lost_holders", Notice,
+	LostShuffleServers = row("lost_shuffle_servers", Notice,
 		"started again twice, because workers were lost with their parts of an exchange, last $worker; this run keeps its exchanges in the store")
 )
 

@@ -2,7 +2,7 @@
 // package output). A small output travels inline in the attempt's outcome, and a large one is an object in the store.
 // The ledger decides which step reads an output, and how long the output is kept.
 //
-// # Exchanges and holders
+// # Exchanges and shuffle servers
 //
 // A join, a grouping or a sort must bring related rows from many producing batches to one reading batch. Any batch
 // may run twice, and two attempts may write different bytes. Yet the readers, which never talk to each other, must
@@ -11,7 +11,7 @@
 //  1. The plan fixes the key and the number of partitions, before the first producer runs.
 //  2. Each producer writes one keyed output: its rows sorted by key, and then an index ([Writer]).
 //  3. In a job of only SQL, a worker that reaches the store through the coordinator may keep that output on its own
-//     disk. The worker is then the output's holder, and serves it to the job's other leases.
+//     disk. The worker is then the output's shuffle server, and serves it to the job's other leases.
 //  4. The ledger logs one winning output for each range. Before the first reader starts, a [Merge] may replace
 //     neighbouring outputs by one, in a single fact.
 //  5. Each reader computes the bounds of its [Share] from the indexes of all outputs, and fetches only the frames
@@ -30,25 +30,25 @@
 //   - A damaged output or a broken transfer gives an error, never other rows. TestAChangedByteIsNeverRead,
 //     TestAClosedConnectionIsNotTheEndOfAnOutput.
 //   - A lost output is never computed again alone, because its new index could move the bounds beside finished
-//     readers. The whole job starts over, and uses holders again. Its third run keeps all outputs in the store.
-//     holders-gone.txt, TestHoldersSurvive; "holders: the third run keeps its outputs on workers too".
-//   - A holder that is alive but unreachable is asked to hand over before its outputs count as lost. holders.txt; "holders: a closed
+//     readers. The whole job starts over, and uses shuffle servers again. Its third run keeps all outputs in the store.
+//     shuffle-servers-gone.txt, TestShuffleServersSurvive; "shuffle: the third run keeps its outputs on workers too".
+//   - A shuffle server that is alive but unreachable is asked to hand over before its outputs count as lost. shuffle-servers.txt; "shuffle: a closed
 //     port is taken for a loss".
-//   - A client gets no rows while the loss of a holder could discard them. holders.txt; "holders: a client gets rows
-//     that the loss of a holder can discard".
+//   - A client gets no rows while the loss of a shuffle server could discard them. shuffle-servers.txt; "shuffle: a client gets rows
+//     that the loss of a shuffle server can discard".
 //
 // After a crash:
 //
 //   - Of a producer or a merge, before its report arrives: the batch runs again. No reader sees the first output.
-//   - Of a holder: the job starts over as soon as the worker is dead, forgotten, or replaced by a new process, if a
+//   - Of a shuffle server: the job starts over as soon as the worker is dead, forgotten, or replaced by a new process, if a
 //     batch that has yet to start needs one of its outputs. Running readers go on, because they may have their rows.
-//     A holder that drains hands over first, and its readers continue in the store.
-//   - Of a holder, unknown to the ledger, as in a drain that was cut short: a reader fails at the holder and then in
-//     the store. The job waits until the holder has handed over, or turns out to be gone. If the next reader still
+//     A shuffle server that drains hands over first, and its readers continue in the store.
+//   - Of a shuffle server, unknown to the ledger, as in a drain that was cut short: a reader fails at the shuffle server and then in
+//     the store. The job waits until the shuffle server has handed over, or turns out to be gone. If the next reader still
 //     misses the output, the job starts over.
 //   - Of a reader: its batch runs again over the same outputs, and so gets the same bounds.
-//   - Of the leader: the winning outputs and a restart are in the log, but a wait for a holder is not. The reader
-//     fails once more, and the next leader asks the holder again. It also restarts the job for a holder that doesn't
-//     return. But only a reader notices a holder whose process was replaced between two leaders. And a
-//     new leader doesn't know of a finished hand-over, so that holder's death still restarts the job.
+//   - Of the leader: the winning outputs and a restart are in the log, but a wait for a shuffle server is not. The reader
+//     fails once more, and the next leader asks the shuffle server again. It also restarts the job for a shuffle server that doesn't
+//     return. But only a reader notices a shuffle server whose process was replaced between two leaders. And a
+//     new leader doesn't know of a finished hand-over, so that shuffle server's death still restarts the job.
 package exchange

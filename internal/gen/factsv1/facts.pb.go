@@ -2432,7 +2432,7 @@ func (x *Revision) GetRetries() uint32 {
 	return 0
 }
 
-// JobRestarted: a job starts again, with wider column types or after the loss of a holder. Its plan and
+// JobRestarted: a job starts again, with wider column types or after the loss of a shuffle server. Its plan and
 // outputs are discarded.
 type JobRestarted struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2444,9 +2444,9 @@ type JobRestarted struct {
 	// The highest batch number so far. The new run continues after it.
 	Numbered uint32 `protobuf:"varint,4,opt,name=numbered" json:"numbered,omitempty"`
 	// In place of `cause`: the worker whose outputs are lost.
-	LostHolder    string `protobuf:"bytes,330,opt,name=lost_holder,json=lostHolder" json:"lost_holder,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	LostShuffleServer string `protobuf:"bytes,330,opt,name=lost_shuffle_server,json=lostShuffleServer" json:"lost_shuffle_server,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *JobRestarted) Reset() {
@@ -2507,9 +2507,9 @@ func (x *JobRestarted) GetNumbered() uint32 {
 	return 0
 }
 
-func (x *JobRestarted) GetLostHolder() string {
+func (x *JobRestarted) GetLostShuffleServer() string {
 	if x != nil {
-		return x.LostHolder
+		return x.LostShuffleServer
 	}
 	return ""
 }
@@ -3017,14 +3017,13 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x04spec\x18\x02 \x01(\fR\x04spec\x12\x18\n" +
 	"\auploads\x18\x03 \x01(\fR\auploads\x12\x1c\n" +
 	"\tuploading\x18\x04 \x01(\bR\tuploading\x12\x1f\n" +
-	"\aretries\x18\x05 \x01(\rB\x05\xaa\x01\x02\b\x01R\aretries\"\xb5\x01\n" +
+	"\aretries\x18\x05 \x01(\rB\x05\xaa\x01\x02\b\x01R\aretries\"\xc4\x01\n" +
 	"\fJobRestarted\x12\x10\n" +
 	"\x03job\x18\x01 \x01(\x04R\x03job\x12*\n" +
 	"\x05cause\x18\x02 \x01(\v2\x14.millrace.v1.FailureR\x05cause\x12)\n" +
 	"\x04time\x18\x03 \x01(\v2\x15.millrace.v1.SlotTimeR\x04time\x12\x1a\n" +
-	"\bnumbered\x18\x04 \x01(\rR\bnumbered\x12 \n" +
-	"\vlost_holder\x18\xca\x02 \x01(\tR\n" +
-	"lostHolder\"\x1e\n" +
+	"\bnumbered\x18\x04 \x01(\rR\bnumbered\x12/\n" +
+	"\x13lost_shuffle_server\x18\xca\x02 \x01(\tR\x11lostShuffleServer\"\x1e\n" +
 	"\n" +
 	"JobDropped\x12\x10\n" +
 	"\x03job\x18\x01 \x01(\x04R\x03job\"\"\n" +

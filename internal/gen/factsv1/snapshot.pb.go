@@ -386,22 +386,22 @@ type Job struct {
 	BrokenBounds []int64               `protobuf:"varint,24,rep,packed,name=broken_bounds,json=brokenBounds" json:"broken_bounds,omitempty"`
 	GoneBounds   []int64               `protobuf:"varint,25,rep,packed,name=gone_bounds,json=goneBounds" json:"gone_bounds,omitempty"`
 	// Retries and restarts of the whole job.
-	Reopened       int64                  `protobuf:"varint,26,opt,name=reopened" json:"reopened,omitempty"`
-	Again          int64                  `protobuf:"varint,27,opt,name=again" json:"again,omitempty"`
-	Replanned      int64                  `protobuf:"varint,28,opt,name=replanned" json:"replanned,omitempty"`
-	RestartedBy    *millracev1.Failure    `protobuf:"bytes,29,opt,name=restarted_by,json=restartedBy" json:"restarted_by,omitempty"`
-	LostHolder     string                 `protobuf:"bytes,330,opt,name=lost_holder,json=lostHolder" json:"lost_holder,omitempty"`
-	LostHolders    uint32                 `protobuf:"varint,331,opt,name=lost_holders,json=lostHolders" json:"lost_holders,omitempty"`
-	RestartedAt    []*workv1.LakeSnapshot `protobuf:"bytes,510,rep,name=restarted_at,json=restartedAt" json:"restarted_at,omitempty"`
-	Resumable      bool                   `protobuf:"varint,30,opt,name=resumable" json:"resumable,omitempty"`
-	Numbered       uint32                 `protobuf:"varint,31,opt,name=numbered" json:"numbered,omitempty"`
-	EarlierRetries int64                  `protobuf:"varint,32,opt,name=earlier_retries,json=earlierRetries" json:"earlier_retries,omitempty"`
-	Rested         int64                  `protobuf:"varint,33,opt,name=rested" json:"rested,omitempty"`
-	RequiredFacts  uint64                 `protobuf:"varint,34,opt,name=required_facts,json=requiredFacts" json:"required_facts,omitempty"`
-	Before         *Before                `protobuf:"bytes,35,opt,name=before" json:"before,omitempty"`
-	Commits        []*workv1.Commit       `protobuf:"bytes,45,rep,name=commits" json:"commits,omitempty"`
-	Suspended      *Before                `protobuf:"bytes,46,opt,name=suspended" json:"suspended,omitempty"`
-	SupersededBy   uint64                 `protobuf:"varint,47,opt,name=superseded_by,json=supersededBy" json:"superseded_by,omitempty"`
+	Reopened           int64                  `protobuf:"varint,26,opt,name=reopened" json:"reopened,omitempty"`
+	Again              int64                  `protobuf:"varint,27,opt,name=again" json:"again,omitempty"`
+	Replanned          int64                  `protobuf:"varint,28,opt,name=replanned" json:"replanned,omitempty"`
+	RestartedBy        *millracev1.Failure    `protobuf:"bytes,29,opt,name=restarted_by,json=restartedBy" json:"restarted_by,omitempty"`
+	LostShuffleServer  string                 `protobuf:"bytes,330,opt,name=lost_shuffle_server,json=lostShuffleServer" json:"lost_shuffle_server,omitempty"`
+	LostShuffleServers uint32                 `protobuf:"varint,331,opt,name=lost_shuffle_servers,json=lostShuffleServers" json:"lost_shuffle_servers,omitempty"`
+	RestartedAt        []*workv1.LakeSnapshot `protobuf:"bytes,510,rep,name=restarted_at,json=restartedAt" json:"restarted_at,omitempty"`
+	Resumable          bool                   `protobuf:"varint,30,opt,name=resumable" json:"resumable,omitempty"`
+	Numbered           uint32                 `protobuf:"varint,31,opt,name=numbered" json:"numbered,omitempty"`
+	EarlierRetries     int64                  `protobuf:"varint,32,opt,name=earlier_retries,json=earlierRetries" json:"earlier_retries,omitempty"`
+	Rested             int64                  `protobuf:"varint,33,opt,name=rested" json:"rested,omitempty"`
+	RequiredFacts      uint64                 `protobuf:"varint,34,opt,name=required_facts,json=requiredFacts" json:"required_facts,omitempty"`
+	Before             *Before                `protobuf:"bytes,35,opt,name=before" json:"before,omitempty"`
+	Commits            []*workv1.Commit       `protobuf:"bytes,45,rep,name=commits" json:"commits,omitempty"`
+	Suspended          *Before                `protobuf:"bytes,46,opt,name=suspended" json:"suspended,omitempty"`
+	SupersededBy       uint64                 `protobuf:"varint,47,opt,name=superseded_by,json=supersededBy" json:"superseded_by,omitempty"`
 	// Readers.
 	Reading       bool  `protobuf:"varint,36,opt,name=reading" json:"reading,omitempty"`
 	LastRead      int64 `protobuf:"varint,37,opt,name=last_read,json=lastRead" json:"last_read,omitempty"`
@@ -656,16 +656,16 @@ func (x *Job) GetRestartedBy() *millracev1.Failure {
 	return nil
 }
 
-func (x *Job) GetLostHolder() string {
+func (x *Job) GetLostShuffleServer() string {
 	if x != nil {
-		return x.LostHolder
+		return x.LostShuffleServer
 	}
 	return ""
 }
 
-func (x *Job) GetLostHolders() uint32 {
+func (x *Job) GetLostShuffleServers() uint32 {
 	if x != nil {
-		return x.LostHolders
+		return x.LostShuffleServers
 	}
 	return 0
 }
@@ -1365,7 +1365,7 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\bcomplete\x18\b \x01(\bR\bcomplete\"E\n" +
 	"\tCertified\x12\x16\n" +
 	"\x06worker\x18\x01 \x01(\tR\x06worker\x12 \n" +
-	"\vcertificate\x18\x02 \x01(\tR\vcertificate\"\xd6\f\n" +
+	"\vcertificate\x18\x02 \x01(\tR\vcertificate\"\xf4\f\n" +
 	"\x03Job\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x127\n" +
@@ -1399,10 +1399,9 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\breopened\x18\x1a \x01(\x03R\breopened\x12\x14\n" +
 	"\x05again\x18\x1b \x01(\x03R\x05again\x12\x1c\n" +
 	"\treplanned\x18\x1c \x01(\x03R\treplanned\x127\n" +
-	"\frestarted_by\x18\x1d \x01(\v2\x14.millrace.v1.FailureR\vrestartedBy\x12 \n" +
-	"\vlost_holder\x18\xca\x02 \x01(\tR\n" +
-	"lostHolder\x12\"\n" +
-	"\flost_holders\x18\xcb\x02 \x01(\rR\vlostHolders\x12B\n" +
+	"\frestarted_by\x18\x1d \x01(\v2\x14.millrace.v1.FailureR\vrestartedBy\x12/\n" +
+	"\x13lost_shuffle_server\x18\xca\x02 \x01(\tR\x11lostShuffleServer\x121\n" +
+	"\x14lost_shuffle_servers\x18\xcb\x02 \x01(\rR\x12lostShuffleServers\x12B\n" +
 	"\frestarted_at\x18\xfe\x03 \x03(\v2\x1e.millrace.work.v1.LakeSnapshotR\vrestartedAt\x12\x1c\n" +
 	"\tresumable\x18\x1e \x01(\bR\tresumable\x12\x1a\n" +
 	"\bnumbered\x18\x1f \x01(\rR\bnumbered\x12'\n" +

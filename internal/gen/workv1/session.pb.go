@@ -1132,12 +1132,12 @@ type LinkWait struct {
 	Time *durationpb.Duration `protobuf:"bytes,1,opt,name=time,proto3" json:"time,omitempty"`
 	// The link that took the most.
 	Link Link `protobuf:"varint,2,opt,name=link,proto3,enum=millrace.work.v1.Link" json:"link,omitempty"`
-	// With LINK_WORKER: the holder for which the attempt waited longest.
-	Holder string `protobuf:"bytes,3,opt,name=holder,proto3" json:"holder,omitempty"`
-	// The part of `time` in which it waited for that holder.
-	HolderTime    *durationpb.Duration `protobuf:"bytes,4,opt,name=holder_time,json=holderTime,proto3" json:"holder_time,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// With LINK_WORKER: the shuffle server for which the attempt waited longest.
+	ShuffleServer string `protobuf:"bytes,3,opt,name=shuffle_server,json=shuffleServer,proto3" json:"shuffle_server,omitempty"`
+	// The part of `time` in which it waited for that shuffle server.
+	ShuffleServerTime *durationpb.Duration `protobuf:"bytes,4,opt,name=shuffle_server_time,json=shuffleServerTime,proto3" json:"shuffle_server_time,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *LinkWait) Reset() {
@@ -1184,16 +1184,16 @@ func (x *LinkWait) GetLink() Link {
 	return Link_LINK_UNSPECIFIED
 }
 
-func (x *LinkWait) GetHolder() string {
+func (x *LinkWait) GetShuffleServer() string {
 	if x != nil {
-		return x.Holder
+		return x.ShuffleServer
 	}
 	return ""
 }
 
-func (x *LinkWait) GetHolderTime() *durationpb.Duration {
+func (x *LinkWait) GetShuffleServerTime() *durationpb.Duration {
 	if x != nil {
-		return x.HolderTime
+		return x.ShuffleServerTime
 	}
 	return nil
 }
@@ -1256,11 +1256,11 @@ type Outcome struct {
 	LinkWait *LinkWait `protobuf:"bytes,310,opt,name=link_wait,json=linkWait,proto3" json:"link_wait,omitempty"`
 	// As in Progress.
 	ReturnedFrom int64 `protobuf:"varint,240,opt,name=returned_from,json=returnedFrom,proto3" json:"returned_from,omitempty"`
-	// With the class RETURNED: the holders from which the attempt can't read. An output of the first
+	// With the class RETURNED: the shuffle servers from which the attempt can't read. An output of the first
 	// one is not in the store either.
-	UnreachableHolders []string `protobuf:"bytes,330,rep,name=unreachable_holders,json=unreachableHolders,proto3" json:"unreachable_holders,omitempty"`
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	UnreachableShuffleServers []string `protobuf:"bytes,330,rep,name=unreachable_shuffle_servers,json=unreachableShuffleServers,proto3" json:"unreachable_shuffle_servers,omitempty"`
+	unknownFields             protoimpl.UnknownFields
+	sizeCache                 protoimpl.SizeCache
 }
 
 func (x *Outcome) Reset() {
@@ -1475,9 +1475,9 @@ func (x *Outcome) GetReturnedFrom() int64 {
 	return 0
 }
 
-func (x *Outcome) GetUnreachableHolders() []string {
+func (x *Outcome) GetUnreachableShuffleServers() []string {
 	if x != nil {
-		return x.UnreachableHolders
+		return x.UnreachableShuffleServers
 	}
 	return nil
 }
@@ -1646,8 +1646,8 @@ type Output struct {
 	// The bytes at the end of a keyed object that hold its index. Readers check it against the object.
 	IndexBytes int64 `protobuf:"varint,300,opt,name=index_bytes,json=indexBytes,proto3" json:"index_bytes,omitempty"`
 	// The worker that keeps the object on its own disk; absent if the object was written to the store.
-	// A holder may have moved the object to the store since.
-	Holder        *Holder `protobuf:"bytes,330,opt,name=holder,proto3" json:"holder,omitempty"`
+	// A shuffle server may have moved the object to the store since.
+	ShuffleServer *ShuffleServer `protobuf:"bytes,330,opt,name=shuffle_server,json=shuffleServer,proto3" json:"shuffle_server,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1745,15 +1745,15 @@ func (x *Output) GetIndexBytes() int64 {
 	return 0
 }
 
-func (x *Output) GetHolder() *Holder {
+func (x *Output) GetShuffleServer() *ShuffleServer {
 	if x != nil {
-		return x.Holder
+		return x.ShuffleServer
 	}
 	return nil
 }
 
-// Holder is a worker that serves its outputs with StoreService.ReadObject.
-type Holder struct {
+// ShuffleServer is a worker that serves its outputs with StoreService.ReadObject.
+type ShuffleServer struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The worker's name. The coordinator sets it.
 	Worker string `protobuf:"bytes,1,opt,name=worker,proto3" json:"worker,omitempty"`
@@ -1763,20 +1763,20 @@ type Holder struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Holder) Reset() {
-	*x = Holder{}
+func (x *ShuffleServer) Reset() {
+	*x = ShuffleServer{}
 	mi := &file_millrace_work_v1_session_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Holder) String() string {
+func (x *ShuffleServer) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Holder) ProtoMessage() {}
+func (*ShuffleServer) ProtoMessage() {}
 
-func (x *Holder) ProtoReflect() protoreflect.Message {
+func (x *ShuffleServer) ProtoReflect() protoreflect.Message {
 	mi := &file_millrace_work_v1_session_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -1788,19 +1788,19 @@ func (x *Holder) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Holder.ProtoReflect.Descriptor instead.
-func (*Holder) Descriptor() ([]byte, []int) {
+// Deprecated: Use ShuffleServer.ProtoReflect.Descriptor instead.
+func (*ShuffleServer) Descriptor() ([]byte, []int) {
 	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{14}
 }
 
-func (x *Holder) GetWorker() string {
+func (x *ShuffleServer) GetWorker() string {
 	if x != nil {
 		return x.Worker
 	}
 	return ""
 }
 
-func (x *Holder) GetAddress() string {
+func (x *ShuffleServer) GetAddress() string {
 	if x != nil {
 		return x.Address
 	}
@@ -2656,7 +2656,7 @@ type Lease struct {
 	TriesElsewhere bool `protobuf:"varint,320,opt,name=tries_elsewhere,json=triesElsewhere,proto3" json:"tries_elsewhere,omitempty"`
 	// The batch is one record, and its first call is the retry with this number; otherwise 0.
 	FirstRetry uint32 `protobuf:"varint,242,opt,name=first_retry,json=firstRetry,proto3" json:"first_retry,omitempty"`
-	// The output is keyed, and the job can start again if it is lost. So the worker may be its holder.
+	// The output is keyed, and the job can start again if it is lost. So the worker may be its shuffle server.
 	MayHold       bool `protobuf:"varint,330,opt,name=may_hold,json=mayHold,proto3" json:"may_hold,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3325,13 +3325,12 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\x04call\x18\t \x01(\v2\x11.millrace.v1.ItemR\x04call\x128\n" +
 	"\bprograms\x18\xfa\x01 \x03(\v2\x1b.millrace.v1.RunningProgramR\bprograms\x12$\n" +
 	"\rreturned_from\x18\xf0\x01 \x01(\x03R\freturnedFrom\x128\n" +
-	"\tlink_wait\x18\xb6\x02 \x01(\v2\x1a.millrace.work.v1.LinkWaitR\blinkWait\"\xb9\x01\n" +
+	"\tlink_wait\x18\xb6\x02 \x01(\v2\x1a.millrace.work.v1.LinkWaitR\blinkWait\"\xd7\x01\n" +
 	"\bLinkWait\x12-\n" +
 	"\x04time\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x04time\x12*\n" +
-	"\x04link\x18\x02 \x01(\x0e2\x16.millrace.work.v1.LinkR\x04link\x12\x16\n" +
-	"\x06holder\x18\x03 \x01(\tR\x06holder\x12:\n" +
-	"\vholder_time\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\n" +
-	"holderTime\"\xa7\t\n" +
+	"\x04link\x18\x02 \x01(\x0e2\x16.millrace.work.v1.LinkR\x04link\x12%\n" +
+	"\x0eshuffle_server\x18\x03 \x01(\tR\rshuffleServer\x12I\n" +
+	"\x13shuffle_server_time\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x11shuffleServerTime\"\xb6\t\n" +
 	"\aOutcome\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12*\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
@@ -3361,8 +3360,8 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\fcall_retries\x18\x19 \x01(\rR\vcallRetries\x12\x1c\n" +
 	"\trecovered\x18\x1a \x01(\rR\trecovered\x128\n" +
 	"\tlink_wait\x18\xb6\x02 \x01(\v2\x1a.millrace.work.v1.LinkWaitR\blinkWait\x12$\n" +
-	"\rreturned_from\x18\xf0\x01 \x01(\x03R\freturnedFrom\x120\n" +
-	"\x13unreachable_holders\x18\xca\x02 \x03(\tR\x12unreachableHolders\"\xcb\x01\n" +
+	"\rreturned_from\x18\xf0\x01 \x01(\x03R\freturnedFrom\x12?\n" +
+	"\x1bunreachable_shuffle_servers\x18\xca\x02 \x03(\tR\x19unreachableShuffleServers\"\xcb\x01\n" +
 	"\x04Stop\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12.\n" +
 	"\afailure\x18\x02 \x01(\v2\x14.millrace.v1.FailureR\afailure\x12\x1b\n" +
@@ -3371,7 +3370,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\tpostponed\x18\xf0\x01 \x01(\v2 .millrace.work.v1.PostponedRetryR\tpostponed\"Y\n" +
 	"\x0ePostponedRetry\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\rR\x06number\x12/\n" +
-	"\x05pause\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x05pause\"\xe2\x02\n" +
+	"\x05pause\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x05pause\"\xf8\x02\n" +
 	"\x06Output\x120\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x1c.millrace.work.v1.OutputKindR\x04kind\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x03R\x05bytes\x12\x18\n" +
@@ -3383,9 +3382,9 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\vseek_points\x18\b \x03(\v2\x1b.millrace.work.v1.SeekPointR\n" +
 	"seekPoints\x12 \n" +
 	"\vindex_bytes\x18\xac\x02 \x01(\x03R\n" +
-	"indexBytes\x121\n" +
-	"\x06holder\x18\xca\x02 \x01(\v2\x18.millrace.work.v1.HolderR\x06holder\":\n" +
-	"\x06Holder\x12\x16\n" +
+	"indexBytes\x12G\n" +
+	"\x0eshuffle_server\x18\xca\x02 \x01(\v2\x1f.millrace.work.v1.ShuffleServerR\rshuffleServer\"A\n" +
+	"\rShuffleServer\x12\x16\n" +
 	"\x06worker\x18\x01 \x01(\tR\x06worker\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\"=\n" +
 	"\tSeekPoint\x12\x18\n" +
@@ -3573,7 +3572,7 @@ var file_millrace_work_v1_session_proto_goTypes = []any{
 	(*Stop)(nil),                      // 13: millrace.work.v1.Stop
 	(*PostponedRetry)(nil),            // 14: millrace.work.v1.PostponedRetry
 	(*Output)(nil),                    // 15: millrace.work.v1.Output
-	(*Holder)(nil),                    // 16: millrace.work.v1.Holder
+	(*ShuffleServer)(nil),             // 16: millrace.work.v1.ShuffleServer
 	(*SeekPoint)(nil),                 // 17: millrace.work.v1.SeekPoint
 	(*SessionResponse)(nil),           // 18: millrace.work.v1.SessionResponse
 	(*Attached)(nil),                  // 19: millrace.work.v1.Attached
@@ -3629,7 +3628,7 @@ var file_millrace_work_v1_session_proto_depIdxs = []int32{
 	11, // 19: millrace.work.v1.Progress.link_wait:type_name -> millrace.work.v1.LinkWait
 	30, // 20: millrace.work.v1.LinkWait.time:type_name -> google.protobuf.Duration
 	0,  // 21: millrace.work.v1.LinkWait.link:type_name -> millrace.work.v1.Link
-	30, // 22: millrace.work.v1.LinkWait.holder_time:type_name -> google.protobuf.Duration
+	30, // 22: millrace.work.v1.LinkWait.shuffle_server_time:type_name -> google.protobuf.Duration
 	6,  // 23: millrace.work.v1.Outcome.fence:type_name -> millrace.work.v1.Fence
 	31, // 24: millrace.work.v1.Outcome.kind:type_name -> millrace.v1.LeaseKind
 	32, // 25: millrace.work.v1.Outcome.range:type_name -> millrace.v1.Range
@@ -3654,7 +3653,7 @@ var file_millrace_work_v1_session_proto_depIdxs = []int32{
 	30, // 44: millrace.work.v1.PostponedRetry.pause:type_name -> google.protobuf.Duration
 	40, // 45: millrace.work.v1.Output.kind:type_name -> millrace.work.v1.OutputKind
 	17, // 46: millrace.work.v1.Output.seek_points:type_name -> millrace.work.v1.SeekPoint
-	16, // 47: millrace.work.v1.Output.holder:type_name -> millrace.work.v1.Holder
+	16, // 47: millrace.work.v1.Output.shuffle_server:type_name -> millrace.work.v1.ShuffleServer
 	19, // 48: millrace.work.v1.SessionResponse.attached:type_name -> millrace.work.v1.Attached
 	20, // 49: millrace.work.v1.SessionResponse.jobs:type_name -> millrace.work.v1.JobContext
 	23, // 50: millrace.work.v1.SessionResponse.grants:type_name -> millrace.work.v1.Lease

@@ -530,7 +530,7 @@ func (x *ListObjectsResponse) GetMore() bool {
 	return false
 }
 
-// CheckReaderRequest describes a call of ReadObject that a Holder has received.
+// CheckReaderRequest describes a call of ReadObject that a ShuffleServer has received.
 type CheckReaderRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The object's name.

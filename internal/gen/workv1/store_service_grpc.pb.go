@@ -34,7 +34,7 @@ const (
 //
 // StoreService gives workers access to the coordinator's store, on a separate connection. It serves
 // only the objects of jobs and bookmarks, and uploads are read-only. With TLS, a worker reaches only the objects
-// that its LeaseProof covers. A Holder serves ReadObject too, for its own outputs.
+// that its LeaseProof covers. A ShuffleServer serves ReadObject too, for its own outputs.
 type StoreServiceClient interface {
 	// CreateObject creates an object atomically. ALREADY_EXISTS: the name is taken.
 	CreateObject(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[CreateObjectRequest, CreateObjectResponse], error)
@@ -44,7 +44,7 @@ type StoreServiceClient interface {
 	DeleteObject(ctx context.Context, in *DeleteObjectRequest, opts ...grpc.CallOption) (*DeleteObjectResponse, error)
 	// ListObjects lists the objects of one bookmark, by name.
 	ListObjects(ctx context.Context, in *ListObjectsRequest, opts ...grpc.CallOption) (*ListObjectsResponse, error)
-	// CheckReader tells a Holder whether another worker may read an object. PERMISSION_DENIED: it may not.
+	// CheckReader tells a ShuffleServer whether another worker may read an object. PERMISSION_DENIED: it may not.
 	CheckReader(ctx context.Context, in *CheckReaderRequest, opts ...grpc.CallOption) (*CheckReaderResponse, error)
 }
 
@@ -124,7 +124,7 @@ func (c *storeServiceClient) CheckReader(ctx context.Context, in *CheckReaderReq
 //
 // StoreService gives workers access to the coordinator's store, on a separate connection. It serves
 // only the objects of jobs and bookmarks, and uploads are read-only. With TLS, a worker reaches only the objects
-// that its LeaseProof covers. A Holder serves ReadObject too, for its own outputs.
+// that its LeaseProof covers. A ShuffleServer serves ReadObject too, for its own outputs.
 type StoreServiceServer interface {
 	// CreateObject creates an object atomically. ALREADY_EXISTS: the name is taken.
 	CreateObject(grpc.ClientStreamingServer[CreateObjectRequest, CreateObjectResponse]) error
@@ -134,7 +134,7 @@ type StoreServiceServer interface {
 	DeleteObject(context.Context, *DeleteObjectRequest) (*DeleteObjectResponse, error)
 	// ListObjects lists the objects of one bookmark, by name.
 	ListObjects(context.Context, *ListObjectsRequest) (*ListObjectsResponse, error)
-	// CheckReader tells a Holder whether another worker may read an object. PERMISSION_DENIED: it may not.
+	// CheckReader tells a ShuffleServer whether another worker may read an object. PERMISSION_DENIED: it may not.
 	CheckReader(context.Context, *CheckReaderRequest) (*CheckReaderResponse, error)
 	mustEmbedUnimplementedStoreServiceServer()
 }

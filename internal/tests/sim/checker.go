@@ -37,7 +37,7 @@ type checker struct {
 	workers   map[plan.WorkerID]bool      // the workers that have joined, and are not forgotten
 	jobs      map[plan.JobID]*jobModel
 	runs      map[plan.JobID][]*run
-	misses    map[plan.JobID]int           // for each job, the number of attempts that could not reach a holder
+	misses    map[plan.JobID]int           // for each job, the number of attempts that could not reach a shuffle server
 	idleSince map[plan.JobID]time.Duration // for each job, since when it waits beside a free worker
 	ran       map[plan.Fence]bool
 	grants    map[plan.Fence]grant
@@ -63,15 +63,15 @@ type jobModel struct {
 	before []stageModel // the stages as they were before a retry of dead letters
 	// suspended is the state that a failed retry of dead letters has left. It is set only if the next retry
 	// continues from there.
-	suspended   *jobModel
-	planBefore  *workpb.Plan
-	restarted   bool // it has restarted with wider types
-	lostHolders int
-	crashes     int       // the number of worker crashes that were blamed on the job
-	expires     plan.Time // when the ended job may be deleted
-	removed     bool      // its client has asked to remove it
-	reading     bool      // its client has begun a slow read, and not finished it
-	overlong    bool      // when it ended, its current stage read more than MaxOutputs outputs
+	suspended          *jobModel
+	planBefore         *workpb.Plan
+	restarted          bool // it has restarted with wider types
+	lostShuffleServers int
+	crashes            int       // the number of worker crashes that were blamed on the job
+	expires            plan.Time // when the ended job may be deleted
+	removed            bool      // its client has asked to remove it
+	reading            bool      // its client has begun a slow read, and not finished it
+	overlong           bool      // when it ended, its current stage read more than MaxOutputs outputs
 
 	causes []*pb.Note // the notes that say why the job last ended
 
@@ -98,7 +98,7 @@ type run struct {
 	began moment
 	ended moment // 0 until its outcome is known
 
-	missedHolder bool // it could not fetch its input
+	missedShuffleServer bool // it could not fetch its input
 }
 
 // stageModel holds the done ranges of a stage, sorted by position.

@@ -122,12 +122,12 @@ func (b *checker) checkRestart(id plan.JobID, f *facts.JobRestarted) {
 	hasRows := j.streamed(1+slices.IndexFunc(j.stages, func(t stageModel) bool { return !t.complete() })) ||
 		b.w.clients[j.def.number].readTo > 0
 	switch mayWiden := j.def.misfit > 0 && !j.restarted && j.before == nil; {
-	case f.LostHolder != "":
+	case f.LostShuffleServer != "":
 		b.checkLoss(id, f)
 	case !mayWiden || hasRows:
 		b.fail("job %d restarts, but is not allowed to", id)
 	}
-	j.restarted = j.restarted || f.LostHolder == ""
+	j.restarted = j.restarted || f.LostShuffleServer == ""
 	j.stages = nil
 	b.runs[id] = slices.DeleteFunc(b.runs[id], func(r *run) bool { return r.fence.RequiredFacts < b.durable.Facts })
 }
@@ -336,7 +336,7 @@ func (b *checker) checkStart(k *worker, a *attempt) {
 	// A failed run gets one try on another host, which is its last call too.
 	lastCall := a.LastCall
 	needless := func(r *run) bool {
-		isExcused := b.preempted[r.fence] || r.missedHolder || lastCall
+		isExcused := b.preempted[r.fence] || r.missedShuffleServer || lastCall
 		return again(r) && !isExcused && !b.isDueRetry(a, r)
 	}
 	once := b.w.params.steady && !b.w.params.onlyOutages && a.def.steady() || a.calls() != nil && b.callsOnce(a.def)

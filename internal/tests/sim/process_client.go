@@ -202,7 +202,7 @@ func (c *client) read(leader *coordinator, j *state.Job) {
 			return // another poll has already read it
 		}
 		if model := c.w.checker.jobs[c.id]; !over && model != nil && model.needsHeld() {
-			c.w.checker.fail("a client gets rows of job %d, which still needs its holders", c.id)
+			c.w.checker.fail("a client gets rows of job %d, which still needs its shuffle servers", c.id)
 		}
 		c.readTo = to
 		c.result = append(c.result, list...)

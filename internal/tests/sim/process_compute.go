@@ -95,11 +95,11 @@ func (k *worker) compute(a *attempt) *workpb.Outcome {
 	if d.needs != "" && !slices.Contains(k.processors, d.needs) {
 		return failure(plan.ClassUnable, "there is no "+d.needs)
 	}
-	k.w.harmHolder(a)
-	switch missed := k.missedHolders(a); {
+	k.w.harmShuffleServer(a)
+	switch missed := k.missedShuffleServers(a); {
 	case missed != nil:
 		k.w.checker.misses[a.Range.Job]++
-		return &workpb.Outcome{Class: plan.ClassReturned, UnreachableHolders: missed}
+		return &workpb.Outcome{Class: plan.ClassReturned, UnreachableShuffleServers: missed}
 	case a.Kind == plan.KindExecute:
 		return k.execute()
 	case (a.Kind == plan.KindBisect || a.Kind == plan.KindDeadLetter) && k.w.fails(0.2):

@@ -131,8 +131,8 @@ func (s *store) read(o *workpb.Output) ([]piece, bool) {
 		return decodePieces(o.GetData()), true
 	}
 	b, exists := s.outputs[o.Object]
-	// The output was written to a worker. missedHolders decides whether that worker can be reached.
-	if o.Holder != nil {
+	// The output was written to a worker. missedShuffleServers decides whether that worker can be reached.
+	if o.ShuffleServer != nil {
 		b, exists = s.w.held[o.Object]
 	}
 	return decodePieces(b), exists

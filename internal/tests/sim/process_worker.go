@@ -334,7 +334,7 @@ func (k *worker) finish(a *attempt, o *workpb.Outcome) {
 	// Set the class only if it is still unknown. The leader may have timed the attempt out already.
 	if a.run.class == plan.ClassExpired {
 		a.run.class = o.Class
-		a.run.missedHolder = o.UnreachableHolders != nil
+		a.run.missedShuffleServer = o.UnreachableShuffleServers != nil
 	}
 	// A failure counts against the attempt's whole range, even if the attempt would have stopped early.
 	if failing(o.Class) && o.Stop == nil {

@@ -40,8 +40,8 @@ func worldOf(seed uint64, setup Setup) *world {
 		w.makeIncremental()
 	case Pipelines:
 		w.makePipelines()
-	case Holders:
-		w.makeHolders()
+	case Shuffle:
+		w.makeShuffleServers()
 	case Local, SSH:
 		w.makeLocal(setup)
 	case Retries:

@@ -14,7 +14,7 @@ import (
 var (
 	firstSeed = flag.Uint64("seed", 1, "the first seed")
 	seedCount = flag.Int("seeds", 0, "how many seeds; 40 when 0, or 300 in make long")
-	onlySetup = flag.String("setup", "", "run every seed in this setup only: cluster, run, ssh, incremental, pipelines, holders or retries")
+	onlySetup = flag.String("setup", "", "run every seed in this setup only: cluster, run, ssh, incremental, pipelines, shuffle or retries")
 	onlyFirst = flag.Bool("first", false, "stop at the first fault")
 )
 
@@ -33,14 +33,14 @@ func setupsOf(seed uint64) []Setup {
 	if *onlySetup != "" {
 		return []Setup{Setup(*onlySetup)}
 	}
-	second := []Setup{Holders, Local, SSH, Incremental, Holders, Pipelines, Pipelines}[seed%7]
+	second := []Setup{Shuffle, Local, SSH, Incremental, Shuffle, Pipelines, Pipelines}[seed%7]
 	return []Setup{Cluster, second, Retries}
 }
 
 // TestSeeds simulates worlds. Two runs of a seed must have the same events.
 func TestSeeds(t *testing.T) {
-	if !slices.Contains([]Setup{"", Cluster, Local, SSH, Incremental, Pipelines, Holders, Retries}, Setup(*onlySetup)) {
-		t.Fatalf("-setup=%s: want cluster, run, ssh, incremental, pipelines, holders or retries", *onlySetup)
+	if !slices.Contains([]Setup{"", Cluster, Local, SSH, Incremental, Pipelines, Shuffle, Retries}, Setup(*onlySetup)) {
+		t.Fatalf("-setup=%s: want cluster, run, ssh, incremental, pipelines, shuffle or retries", *onlySetup)
 	}
 	seeds := cmp.Or(*seedCount, longtest.Size(40, 300))
 	var tracer func(string)

@@ -27,8 +27,8 @@ const (
 	Incremental Setup = "incremental"
 	// Pipelines is a cluster whose jobs have stages that feed each other.
 	Pipelines Setup = "pipelines"
-	// Holders is a cluster whose workers keep the outputs of exchanges on their own disks.
-	Holders Setup = "holders"
+	// Shuffle is a cluster whose workers keep the outputs of exchanges on their own disks.
+	Shuffle Setup = "shuffle"
 	// Retries is a cluster that runs programs and functions on hosts that break, fill their disks, belong to a pool or
 	// are occupied by a stream.
 	Retries Setup = "retries"

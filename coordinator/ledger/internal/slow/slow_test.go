@@ -105,7 +105,7 @@ func TestANarrowLinkIsToldFromASharedOne(t *testing.T) {
 }
 
 func TestASlowHostIsToldFromSlowLinksBetweenAll(t *testing.T) {
-	// Each word is a batch: its host, the holder for which it has waited longest, and the tenths of its wait for that holder.
+	// Each word is a batch: its host, the shuffle server for which it has waited longest, and the tenths of its wait for that shuffle server.
 	for batches, want := range map[string]string{
 		"ac9 bc9 ca5":                     "the link of host c.",
 		"ah7 bh7 ch7 dh7 eh7 fh7 gh7 ha2": "the link of host h.",
@@ -118,7 +118,7 @@ func TestASlowHostIsToldFromSlowLinksBetweenAll(t *testing.T) {
 		s.Enter(0, Nothing, 8)
 		for b := range strings.FieldsSeq(batches) {
 			whole, part := durationpb.New(10*time.Second), durationpb.New(time.Duration(b[2]-'0')*time.Second)
-			wait := &workpb.LinkWait{Time: whole, Link: workpb.Link_LINK_WORKER, HolderTime: part}
+			wait := &workpb.LinkWait{Time: whole, Link: workpb.Link_LINK_WORKER, ShuffleServerTime: part}
 			s.Reported(&workpb.Outcome{Elapsed: whole, LinkWait: wait})
 			s.Fetched(b[:1], b[1:2], wait)
 		}

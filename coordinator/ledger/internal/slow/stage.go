@@ -48,7 +48,7 @@ type Stage struct {
 	onLinks                  LinkTimes // the part of busy that was spent waiting for network links
 
 	fetching time.Duration            // how long successful batches have waited for the outputs of other workers
-	byHost   map[string]time.Duration // the part of fetching in which each host was the reader or the holder
+	byHost   map[string]time.Duration // the part of fetching in which each host was the reader or the shuffle server
 
 	withoutRoom time.Duration // the part of busy spent in attempts that hit a full disk
 	fullDisk    string        // the error of the last attempt that hit a full disk
@@ -127,15 +127,15 @@ func (s *Stage) Reported(o *workpb.Outcome) {
 }
 
 // Fetched adds the time that a successful batch has waited for the outputs of other workers. The arguments are
-// the hosts of the batch, and of the holder that it has waited for longest.
-func (s *Stage) Fetched(reader, holder string, wait *workpb.LinkWait) {
+// the hosts of the batch, and of the shuffle server that it has waited for longest.
+func (s *Stage) Fetched(reader, shuffleServer string, wait *workpb.LinkWait) {
 	if s.byHost == nil {
 		s.byHost = map[string]time.Duration{}
 	}
 	s.fetching += wait.GetTime().AsDuration()
 	s.byHost[reader] += wait.GetTime().AsDuration()
-	if holder != reader {
-		s.byHost[holder] += wait.GetHolderTime().AsDuration()
+	if shuffleServer != reader {
+		s.byHost[shuffleServer] += wait.GetShuffleServerTime().AsDuration()
 	}
 }
 

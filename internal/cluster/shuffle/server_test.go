@@ -1,4 +1,4 @@
-package holder
+package shuffle
 
 import (
 	"bytes"
@@ -42,13 +42,13 @@ type site struct {
 
 func newSite(t *testing.T) site { return site{t, store.NewMemory(), must.Get(identity.NewThrowaway())} }
 
-func (s site) worker(name string, maxBytes int) *Holder {
+func (s site) worker(name string, maxBytes int) *Server {
 	_, keys, err := identity.OwnInMemory(must.Get(s.authority.IssueWorker(name)), nil)
 	if err != nil {
 		s.Fatal(err)
 	}
 	keys.LogTo(slog.New(slog.DiscardHandler))
-	h := New(Config{
+	server := New(Config{
 		Network: Secured("127.0.0.1:0", keys), Worker: name, Store: s.store, Folder: s.TempDir(), MaxBytes: int64(maxBytes),
 		Free: func() int64 { return 1 << 40 }, Wanted: func() bool { return true }, Changed: func() {}, Logger: slog.New(slog.DiscardHandler),
 		CheckReader: func(_ context.Context, r *workpb.CheckReaderRequest) error {
@@ -58,24 +58,24 @@ func (s site) worker(name string, maxBytes int) *Holder {
 			return nil
 		},
 	})
-	s.Cleanup(h.Close)
-	return h
+	s.Cleanup(server.Close)
+	return server
 }
 
 // write writes an attempt's output on a worker, and returns its description as the coordinator would log it.
-func (s site) write(h *Holder, name string) *workpb.Output {
-	outputs, written := h.For(&workpb.Lease{MayHold: true, Range: &pb.Range{Job: 1}}), &workpb.Output{Object: name}
+func (s site) write(server *Server, name string) *workpb.Output {
+	outputs, written := server.For(&workpb.Lease{MayHold: true, Range: &pb.Range{Job: 1}}), &workpb.Output{Object: name}
 	if err := outputs.Create(s.Context(), name, bytes.NewReader(content)); err != nil {
 		s.Fatal(err)
 	}
-	if outputs.Mark(written); written.Holder != nil {
-		written.Holder.Worker = h.config.Worker
+	if outputs.Mark(written); written.ShuffleServer != nil {
+		written.ShuffleServer.Worker = server.config.Worker
 	}
 	return written
 }
 
-func reading(h *Holder, inputs ...*workpb.Output) *Outputs {
-	return h.For(&workpb.Lease{Range: &pb.Range{Job: 1}, Inputs: inputs})
+func reading(server *Server, inputs ...*workpb.Output) *Outputs {
+	return server.For(&workpb.Lease{Range: &pb.Range{Job: 1}, Inputs: inputs})
 }
 
 func (s site) wantContent(from store.Store) {
@@ -91,13 +91,13 @@ func TestAnOutputStaysOnItsWorker(t *testing.T) {
 	written := s.write(writer, object)
 	s.wantContent(reading(writer, written))
 	s.wantContent(reading(s.worker("reader", 0), written))
-	for name, stranger := range map[string]*Holder{"without a lease": s.worker("other", 0), "of another run": newSite(t).worker("reader", 0)} {
+	for name, stranger := range map[string]*Server{"without a lease": s.worker("other", 0), "of another run": newSite(t).worker("reader", 0)} {
 		if got, err := store.ReadAll(t.Context(), reading(stranger, written), object, 0, 10); err == nil {
 			t.Errorf("a worker %s has read %q", name, got)
 		}
 	}
 	writer.Drop(object)
-	if _, err := net.Dial("tcp", written.Holder.Address); err == nil || writer.Holds() {
+	if _, err := net.Dial("tcp", written.ShuffleServer.Address); err == nil || writer.Holds() {
 		t.Error("the port is open without an output")
 	}
 }
@@ -105,7 +105,7 @@ func TestAnOutputStaysOnItsWorker(t *testing.T) {
 func TestAnOutputWithoutRoomGoesToTheStore(t *testing.T) {
 	s := newSite(t)
 	writer := s.worker("writer", len(content)-1)
-	if written := s.write(writer, object); written.Holder != nil || writer.Holds() {
+	if written := s.write(writer, object); written.ShuffleServer != nil || writer.Holds() {
 		t.Errorf("the worker holds %v", written)
 	}
 	s.wantContent(s.store)
@@ -121,7 +121,7 @@ func TestAnAbandonedOutputIsNowhere(t *testing.T) {
 	}
 }
 
-func TestAReadContinuesInTheStoreWhenItsHolderLeaves(t *testing.T) {
+func TestAReadContinuesInTheStoreWhenItsShuffleServerLeaves(t *testing.T) {
 	s := newSite(t)
 	writer := s.worker("writer", len(content))
 	from := must.Get(reading(s.worker("reader", 0), s.write(writer, object)).Read(t.Context(), object, 1, int64(len(content)-2)))
@@ -132,14 +132,14 @@ func TestAReadContinuesInTheStoreWhenItsHolderLeaves(t *testing.T) {
 	if got := append(first, must.Get(io.ReadAll(from))...); !bytes.Equal(got, content[1:len(content)-1]) || !from.(*reader).inStore {
 		t.Errorf("got %d other bytes, or none from the store", len(got))
 	}
-	if later := s.write(writer, object+"b"); later.Holder != nil {
+	if later := s.write(writer, object+"b"); later.ShuffleServer != nil {
 		t.Error("a worker that leaves holds a new output")
 	}
 }
 
-func TestAllUnreachableHoldersAreReportedAtOnce(t *testing.T) {
+func TestAllUnreachableShuffleServersAreReportedAtOnce(t *testing.T) {
 	s := newSite(t)
-	var writers []*Holder
+	var writers []*Server
 	var written []*workpb.Output
 	for _, name := range []string{"", "b", "c"} {
 		writers = append(writers, s.worker("w"+name, len(content)))
@@ -153,11 +153,11 @@ func TestAllUnreachableHoldersAreReportedAtOnce(t *testing.T) {
 		t.Errorf("got the error %v", err)
 	}
 	if got := outputs.Unreachable(t.Context()); !slices.Equal(got, []string{"w", "wc"}) {
-		t.Errorf("got the holders %q", got)
+		t.Errorf("got the shuffle servers %q", got)
 	}
 	writers[0].HandOver(t.Context(), 1)
 	s.wantContent(reading(reader, written...))
-	if later := s.write(writers[0], "jobs/2/stage-1/a"); later.Holder != nil {
+	if later := s.write(writers[0], "jobs/2/stage-1/a"); later.ShuffleServer != nil {
 		t.Error("a worker that can't be reached holds the output of the next job")
 	}
 }
@@ -166,7 +166,7 @@ func TestALaterStageTriesAFailedAddressAgain(t *testing.T) {
 	s := newSite(t)
 	writer, reader := s.worker("writer", len(content)), s.worker("reader", 0)
 	written := s.write(writer, object)
-	reading(reader, written).peers[written.Holder.Address].failed.Store(true)
+	reading(reader, written).peers[written.ShuffleServer.Address].failed.Store(true)
 	if _, err := store.ReadAll(t.Context(), reading(reader, written), object, 0, 1); err == nil {
 		t.Error("the same stage has tried the address again")
 	}
@@ -189,7 +189,7 @@ func TestReadsShareTheTimeInWhichTheyWaitTogether(t *testing.T) {
 	})
 }
 
-func TestAHolderWithoutACoordinatorStallsNoReader(t *testing.T) {
+func TestAShuffleServerWithoutACoordinatorStallsNoReader(t *testing.T) {
 	defer func(usual time.Duration) { askWithin = usual }(askWithin)
 	askWithin = time.Millisecond
 	s := newSite(t)
@@ -200,7 +200,7 @@ func TestAHolderWithoutACoordinatorStallsNoReader(t *testing.T) {
 	}
 	outputs := reading(s.worker("reader", 0), s.write(writer, object))
 	if _, err := store.ReadAll(t.Context(), outputs, object, 0, 1); err == nil || outputs.Unreachable(t.Context()) == nil {
-		t.Errorf("got the error %v, and no unreachable holder", err)
+		t.Errorf("got the error %v, and no unreachable shuffle server", err)
 	}
 }
 
@@ -214,14 +214,14 @@ func TestOutputsLeaveRoomOnTheDisk(t *testing.T) {
 	writer := s.worker("writer", 9*len(content))
 	writer.config.Free = func() int64 { return int64(len(content)) }
 	written := s.write(writer, object)
-	if second := s.write(writer, object+"b"); written.Holder == nil || second.Holder != nil {
+	if second := s.write(writer, object+"b"); written.ShuffleServer == nil || second.ShuffleServer != nil {
 		t.Fatalf("got %v and %v, want only the first on the disk", written, second)
 	}
 	if writer.config.Store = (fullStore{s.store}); writer.MakeRoom(t.Context()) {
 		t.Error("a full store has taken the output")
 	}
 	s.wantContent(reading(s.worker("reader", 0), written))
-	if writer.config.Store = s.store; !writer.MakeRoom(t.Context()) || s.write(writer, object+"c").Holder != nil || writer.Holds() {
+	if writer.config.Store = s.store; !writer.MakeRoom(t.Context()) || s.write(writer, object+"c").ShuffleServer != nil || writer.Holds() {
 		t.Error("an output is on the disk")
 	}
 	s.wantContent(s.store)

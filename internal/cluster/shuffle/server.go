@@ -1,7 +1,7 @@
-// Package holder keeps a worker's keyed outputs on its own disk, serves them to the workers that read them, and
+// Package shuffle keeps a worker's keyed outputs on its own disk, serves them to the workers that read them, and
 // fetches the outputs of other workers. It decides when an output goes to the store instead. The coordinator
 // decides which outputs may stay, who may read them, and what happens when one is lost.
-package holder
+package shuffle
 
 import (
 	"bytes"
@@ -31,7 +31,7 @@ const (
 	uploads = 4
 )
 
-// Config configures a Holder.
+// Config configures a Server.
 type Config struct {
 	Network
 	// Worker is the worker's name.
@@ -49,13 +49,13 @@ type Config struct {
 	Wanted func() bool
 	// CheckReader asks the coordinator whether a worker may read an output.
 	CheckReader remote.CheckReader
-	// Changed is called when the result of Holder.Holds may have changed.
+	// Changed is called when the result of Server.Holds may have changed.
 	Changed func()
 	Logger  *slog.Logger
 }
 
-// Holder is a worker's side of the exchanges between workers. It is safe for concurrent use.
-type Holder struct {
+// Server is a worker's side of the exchanges between workers. It is safe for concurrent use.
+type Server struct {
 	config Config
 
 	mu        sync.Mutex
@@ -77,52 +77,52 @@ type file struct {
 	moving sync.Mutex
 }
 
-// job is the holder's state for one job.
+// job is the shuffle server's state for one job.
 type job struct {
 	handedOver bool                 // HandOver was called, so the job's outputs go to the store
 	peers      map[string]*peer     // by address
 	readers    map[string]time.Time // when the coordinator allowed each reader's lease
 }
 
-// New returns a holder without outputs. It opens its port only when it holds an output.
-func New(config Config) *Holder {
-	return &Holder{config: config, files: map[string]*file{}, jobs: map[uint64]*job{}}
+// New returns a shuffle server without outputs. It opens its port only when it holds an output.
+func New(config Config) *Server {
+	return &Server{config: config, files: map[string]*file{}, jobs: map[uint64]*job{}}
 }
 
 // job returns a job's state. The caller holds the mutex.
-func (h *Holder) job(number uint64) *job {
-	if h.jobs[number] == nil {
-		h.jobs[number] = &job{peers: map[string]*peer{}, readers: map[string]time.Time{}}
+func (s *Server) job(number uint64) *job {
+	if s.jobs[number] == nil {
+		s.jobs[number] = &job{peers: map[string]*peer{}, readers: map[string]time.Time{}}
 	}
-	return h.jobs[number]
+	return s.jobs[number]
 }
 
 // Holds reports whether any output is on the worker's disk.
-func (h *Holder) Holds() bool {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	return len(h.files) > 0
+func (s *Server) Holds() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return len(s.files) > 0
 }
 
 // mayKeep reports whether an output may stay on this worker's disk. The caller holds the mutex.
-func (h *Holder) mayKeep(object string) bool {
-	return !h.leaving && !h.job(output.JobOf(object)).handedOver
+func (s *Server) mayKeep(object string) bool {
+	return !s.leaving && !s.job(output.JobOf(object)).handedOver
 }
 
 // create writes an output to the disk, and returns the address at which it is served. If the output can't stay on
 // the disk, it goes to the store, and the address is empty.
-func (h *Holder) create(ctx context.Context, object string, content io.Reader) (address string, err error) {
-	f, disk, address := h.add(object, remote.LeaseOf(ctx))
+func (s *Server) create(ctx context.Context, object string, content io.Reader) (address string, err error) {
+	f, disk, address := s.add(object, remote.LeaseOf(ctx))
 	if f == nil {
-		return "", h.config.Store.Create(ctx, object, content)
+		return "", s.config.Store.Create(ctx, object, content)
 	}
-	h.config.Changed()
+	s.config.Changed()
 	defer disk.Close()
-	written, unwritten, err := h.fill(f, disk, content)
-	if err == nil && unwritten == nil && h.keep(f) {
+	written, unwritten, err := s.fill(f, disk, content)
+	if err == nil && unwritten == nil && s.keep(f) {
 		return address, nil
 	}
-	defer h.Drop(object)
+	defer s.Drop(object)
 	if err != nil {
 		return "", err
 	}
@@ -130,44 +130,44 @@ func (h *Holder) create(ctx context.Context, object string, content io.Reader) (
 	if unwritten != nil {
 		parts = append(parts, unwritten)
 	}
-	return "", h.config.Store.Create(ctx, object, io.MultiReader(parts...))
+	return "", s.config.Store.Create(ctx, object, io.MultiReader(parts...))
 }
 
 // add creates the local file for an output, and opens the port for other workers if necessary. It returns nil if
 // the output must go to the store.
-func (h *Holder) add(object string, lease *workpb.LeaseProof) (_ *file, disk *os.File, address string) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	if h.config.Listen == "" || time.Now().Before(h.holdAgain) || !h.mayKeep(object) {
+func (s *Server) add(object string, lease *workpb.LeaseProof) (_ *file, disk *os.File, address string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.config.Listen == "" || time.Now().Before(s.holdAgain) || !s.mayKeep(object) {
 		return nil, nil, ""
 	}
-	disk, err := os.CreateTemp(h.config.Folder, "held-")
+	disk, err := os.CreateTemp(s.config.Folder, "held-")
 	// Fall back to the store. If the attempt needs this folder for anything else, it will report the error itself.
 	if err != nil {
 		return nil, nil, ""
 	}
-	if h.port == nil {
-		h.port, err = h.openPort()
+	if s.port == nil {
+		s.port, err = s.openPort()
 		if err != nil {
-			h.config.Logger.Warn("exchanges go through the coordinator, because the port for other workers can't be opened: check --exchange-port",
+			s.config.Logger.Warn("exchanges go through the coordinator, because the port for other workers can't be opened: check --exchange-port",
 				"error", errors.Join(err, disk.Close(), os.Remove(disk.Name())))
-			h.holdAgain = time.Now().Add(pauseFor)
+			s.holdAgain = time.Now().Add(pauseFor)
 			return nil, nil, ""
 		}
 	}
-	h.files[object] = &file{object: object, lease: lease, path: disk.Name()}
-	return h.files[object], disk, h.port.address
+	s.files[object] = &file{object: object, lease: lease, path: disk.Name()}
+	return s.files[object], disk, s.port.address
 }
 
 // fill copies content to a file. If it runs out of disk space, it also returns a reader for the unwritten content.
-func (h *Holder) fill(f *file, disk io.Writer, content io.Reader) (written int64, unwritten io.Reader, _ error) {
+func (s *Server) fill(f *file, disk io.Writer, content io.Reader) (written int64, unwritten io.Reader, _ error) {
 	buffer := make([]byte, output.FlushBytes)
 	for {
 		n, err := content.Read(buffer)
 		if err != nil && err != io.EOF {
 			return written, nil, err
 		}
-		fits := h.reserve(f, n)
+		fits := s.reserve(f, n)
 		if fits {
 			_, full := disk.Write(buffer[:n])
 			fits = full == nil
@@ -184,29 +184,29 @@ func (h *Holder) fill(f *file, disk io.Writer, content io.Reader) (written int64
 
 // reserve adds n bytes to a file's size, and reports whether the total size of all files is still within the
 // limit.
-func (h *Holder) reserve(f *file, n int) bool {
-	most := min(h.config.MaxBytes, h.config.Free())
-	h.mu.Lock()
-	defer h.mu.Unlock()
+func (s *Server) reserve(f *file, n int) bool {
+	most := min(s.config.MaxBytes, s.config.Free())
+	s.mu.Lock()
+	defer s.mu.Unlock()
 	f.bytes += int64(n)
-	h.bytes += int64(n)
-	return h.bytes <= most
+	s.bytes += int64(n)
+	return s.bytes <= most
 }
 
 // keep makes a finished file available to readers, unless a hand-over began while it was written.
-func (h *Holder) keep(f *file) bool {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	f.whole = h.mayKeep(f.object)
+func (s *Server) keep(f *file) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	f.whole = s.mayKeep(f.object)
 	return f.whole
 }
 
 // open reads a range of an output on the disk, like store.Store's Read.
-func (h *Holder) open(_ context.Context, object string, offset, length int64) (io.ReadCloser, error) {
-	h.mu.Lock()
-	f := h.files[object]
+func (s *Server) open(_ context.Context, object string, offset, length int64) (io.ReadCloser, error) {
+	s.mu.Lock()
+	f := s.files[object]
 	whole := f != nil && f.whole
-	h.mu.Unlock()
+	s.mu.Unlock()
 	if !whole {
 		return nil, store.ErrMissing
 	}
@@ -225,32 +225,32 @@ func (h *Holder) open(_ context.Context, object string, offset, length int64) (i
 
 // Drop deletes outputs from the disk, and ignores objects that this worker doesn't hold. It closes the port when
 // no output is left.
-func (h *Holder) Drop(objects ...string) {
+func (s *Server) Drop(objects ...string) {
 	var paths []string
-	h.mu.Lock()
+	s.mu.Lock()
 	for _, object := range objects {
-		if f := h.files[object]; f != nil {
-			delete(h.files, object)
+		if f := s.files[object]; f != nil {
+			delete(s.files, object)
 			paths = append(paths, f.path)
-			h.bytes -= f.bytes
+			s.bytes -= f.bytes
 		}
 	}
-	if len(h.files) == 0 && h.port != nil {
-		h.port.close()
-		h.port = nil
+	if len(s.files) == 0 && s.port != nil {
+		s.port.close()
+		s.port = nil
 	}
-	h.mu.Unlock()
+	s.mu.Unlock()
 	for _, path := range paths {
 		_ = os.Remove(path) // if this fails, the file is removed with the worker's folder
 	}
 	if len(paths) > 0 {
-		h.config.Changed()
+		s.config.Changed()
 	}
 }
 
 // wholeFiles returns the finished files of a job, or of all jobs if the number is 0. The caller holds the mutex.
-func (h *Holder) wholeFiles(job uint64) (list []*file) {
-	for object, f := range h.files {
+func (s *Server) wholeFiles(job uint64) (list []*file) {
+	for object, f := range s.files {
 		if f.whole && (job == 0 || output.JobOf(object) == job) {
 			list = append(list, f)
 		}
@@ -260,44 +260,44 @@ func (h *Holder) wholeFiles(job uint64) (list []*file) {
 
 // HandOver moves a job's outputs to the store, because another worker can't reach this worker. The job's later
 // outputs go to the store too. New outputs of other jobs also go there for a while (see pauseFor).
-func (h *Holder) HandOver(ctx context.Context, job uint64) {
-	h.mu.Lock()
-	h.job(job).handedOver = true
-	files := h.wholeFiles(job)
+func (s *Server) HandOver(ctx context.Context, job uint64) {
+	s.mu.Lock()
+	s.job(job).handedOver = true
+	files := s.wholeFiles(job)
 	// Pause only if this worker has the files. Otherwise they were lost with the worker's previous process, and
 	// this process may well be reachable.
 	if len(files) > 0 {
-		h.holdAgain = time.Now().Add(pauseFor)
+		s.holdAgain = time.Now().Add(pauseFor)
 	}
-	h.mu.Unlock()
-	h.move(ctx, files)
+	s.mu.Unlock()
+	s.move(ctx, files)
 }
 
 // MakeRoom moves all outputs to the store, because the disk is full. For a while, new outputs go there too. It
 // returns true if there were outputs and all of them were moved.
-func (h *Holder) MakeRoom(ctx context.Context) bool {
-	h.mu.Lock()
-	files := h.wholeFiles(0)
+func (s *Server) MakeRoom(ctx context.Context) bool {
+	s.mu.Lock()
+	files := s.wholeFiles(0)
 	if len(files) > 0 {
-		h.holdAgain = time.Now().Add(pauseFor)
+		s.holdAgain = time.Now().Add(pauseFor)
 	}
-	h.mu.Unlock()
-	return h.move(ctx, files) && len(files) > 0
+	s.mu.Unlock()
+	return s.move(ctx, files) && len(files) > 0
 }
 
 // Leave moves all outputs to the store, and makes all later outputs go there too.
-func (h *Holder) Leave(ctx context.Context) {
-	h.mu.Lock()
-	h.leaving = true
-	files := h.wholeFiles(0)
-	h.mu.Unlock()
-	h.move(ctx, files)
+func (s *Server) Leave(ctx context.Context) {
+	s.mu.Lock()
+	s.leaving = true
+	files := s.wholeFiles(0)
+	s.mu.Unlock()
+	s.move(ctx, files)
 }
 
 // move uploads files to the store and deletes the local copies. It reports whether it has moved all of them. Each
 // file is still served until its upload is complete. If the link to the coordinator is given up, move abandons the
 // remaining files, because each would take another minute to fail while their job waits.
-func (h *Holder) move(ctx context.Context, files []*file) bool {
+func (s *Server) move(ctx context.Context, files []*file) bool {
 	ctx, abandon := context.WithCancel(ctx)
 	defer abandon()
 	var group errgroup.Group
@@ -306,11 +306,11 @@ func (h *Holder) move(ctx context.Context, files []*file) bool {
 		group.Go(func() error {
 			f.moving.Lock()
 			defer f.moving.Unlock()
-			err := h.upload(ctx, f)
+			err := s.upload(ctx, f)
 			if err == nil {
-				h.Drop(f.object)
+				s.Drop(f.object)
 			} else if ctx.Err() == nil {
-				h.config.Logger.Warn("an output can't be moved to the store, so its job may start again", "object", f.object, "error", err)
+				s.config.Logger.Warn("an output can't be moved to the store, so its job may start again", "object", f.object, "error", err)
 			}
 			if errors.Is(err, remote.ErrLink) {
 				abandon()
@@ -321,42 +321,42 @@ func (h *Holder) move(ctx context.Context, files []*file) bool {
 	return group.Wait() == nil
 }
 
-func (h *Holder) upload(ctx context.Context, f *file) error {
-	content, err := h.open(ctx, f.object, 0, -1)
+func (s *Server) upload(ctx context.Context, f *file) error {
+	content, err := s.open(ctx, f.object, 0, -1)
 	// There is nothing to upload. Either the file was dropped in the meantime, or it is lost and its reader will
 	// report that.
 	if err != nil {
 		return nil
 	}
 	defer content.Close()
-	return h.config.Store.Create(remote.WithLease(ctx, f.lease), f.object, content)
+	return s.config.Store.Create(remote.WithLease(ctx, f.lease), f.object, content)
 }
 
 // EndJob deletes a job's outputs, and closes its connections. No attempt of the job may be running.
-func (h *Holder) EndJob(number uint64) {
-	h.mu.Lock()
-	j := h.jobs[number]
-	delete(h.jobs, number)
+func (s *Server) EndJob(number uint64) {
+	s.mu.Lock()
+	j := s.jobs[number]
+	delete(s.jobs, number)
 	var objects []string
-	for _, f := range h.wholeFiles(number) {
+	for _, f := range s.wholeFiles(number) {
 		objects = append(objects, f.object)
 	}
-	h.mu.Unlock()
+	s.mu.Unlock()
 	if j == nil {
 		return
 	}
-	h.Drop(objects...)
+	s.Drop(objects...)
 	for _, p := range j.peers {
 		p.close()
 	}
 }
 
 // Close ends all jobs.
-func (h *Holder) Close() {
-	h.mu.Lock()
-	jobs := slices.Collect(maps.Keys(h.jobs))
-	h.mu.Unlock()
+func (s *Server) Close() {
+	s.mu.Lock()
+	jobs := slices.Collect(maps.Keys(s.jobs))
+	s.mu.Unlock()
 	for _, number := range jobs {
-		h.EndJob(number)
+		s.EndJob(number)
 	}
 }

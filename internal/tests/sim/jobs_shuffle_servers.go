@@ -17,7 +17,7 @@ import (
 
 // This file simulates outputs that stay on workers' disks, and has the checker's rules for them.
 
-// holding is a worker's state as a holder of exchanges.
+// holding is a worker's state as a shuffle server.
 type holding struct {
 	holds      bool // it keeps eligible outputs on its own disk
 	portClosed bool // other workers can't reach it
@@ -25,8 +25,8 @@ type holding struct {
 	handedOver map[plan.JobID]bool
 }
 
-// makeHolders replaces the jobs by queries with exchanges, and lets most workers keep their outputs.
-func (w *world) makeHolders() {
+// makeShuffleServers replaces the jobs by queries with exchanges, and lets most workers keep their outputs.
+func (w *world) makeShuffleServers() {
 	w.params.large = 1
 	w.params.ledger.LargeStageBytes = 0
 	for n, c := range w.clients {
@@ -41,20 +41,20 @@ func (w *world) makeHolders() {
 	}
 }
 
-// harmHolder may inject a fault into the holder of an attempt's input, or into the leader. Faults at random times
+// harmShuffleServer may inject a fault into the shuffle server of an attempt's input, or into the leader. Faults at random times
 // would rarely hit an exchange.
-func (w *world) harmHolder(a *attempt) {
-	if len(a.Inputs) > 0 && a.Inputs[0].Holder != nil {
-		w.harm(a.Inputs[0].Holder, 0.2)
+func (w *world) harmShuffleServer(a *attempt) {
+	if len(a.Inputs) > 0 && a.Inputs[0].ShuffleServer != nil {
+		w.harm(a.Inputs[0].ShuffleServer, 0.2)
 	}
 }
 
-// harm kills, freezes or drains a holder, or kills the leader, with the given probability.
-func (w *world) harm(holder *workpb.Holder, chance float64) {
+// harm kills, freezes or drains a shuffle server, or kills the leader, with the given probability.
+func (w *world) harm(shuffleServer *workpb.ShuffleServer, chance float64) {
 	if w.params.faultless || w.params.steady || !w.fails(chance) {
 		return
 	}
-	k := w.workers[slices.IndexFunc(w.workers, func(k *worker) bool { return k.address() == holder.Address })]
+	k := w.workers[slices.IndexFunc(w.workers, func(k *worker) bool { return k.address() == shuffleServer.Address })]
 	w.after(w.between(0, 100*time.Millisecond), func() {
 		switch fault := w.pick(0, 4); {
 		case !w.faulty || !k.alive:
@@ -79,7 +79,7 @@ func (k *worker) save(a *attempt, out *workpb.Output, data []byte) {
 		k.w.store.outputs[out.Object] = data
 		return
 	}
-	out.Holder = &workpb.Holder{Address: k.address()}
+	out.ShuffleServer = &workpb.ShuffleServer{Address: k.address()}
 	k.w.held[out.Object] = data
 	k.files[out.Object] = true
 	if len(k.files) == 1 {
@@ -135,71 +135,71 @@ func (l *leader) handOver(o ledger.HandOver) {
 // serves reports whether the worker reader can fetch an output from worker k.
 func (k *worker) serves(o *workpb.Output, reader *worker) bool {
 	reachable := k == reader || !k.portClosed && !k.frozen
-	return k.alive && reachable && k.address() == o.Holder.Address && k.files[o.Object]
+	return k.alive && reachable && k.address() == o.ShuffleServer.Address && k.files[o.Object]
 }
 
-// missedHolders returns the workers that hold inputs of an attempt, but that k can't fetch them from. The list
-// goes into Outcome.unreachable_holders.
-func (k *worker) missedHolders(a *attempt) (missed []string) {
+// missedShuffleServers returns the workers that hold inputs of an attempt, but that k can't fetch them from. The list
+// goes into Outcome.unreachable_shuffle_servers.
+func (k *worker) missedShuffleServers(a *attempt) (missed []string) {
 	inputs := a.Inputs
 	for _, table := range a.Tables {
 		inputs = slices.Concat(inputs, table.Outputs)
 	}
 	for _, o := range inputs {
-		if o.Holder == nil || k.w.store.outputs[o.Object] != nil || slices.Contains(missed, o.Holder.Worker) {
+		if o.ShuffleServer == nil || k.w.store.outputs[o.Object] != nil || slices.Contains(missed, o.ShuffleServer.Worker) {
 			continue
 		}
 		if !slices.ContainsFunc(k.w.workers, func(h *worker) bool { return h.serves(o, k) }) {
-			missed = append(missed, o.Holder.Worker)
+			missed = append(missed, o.ShuffleServer.Worker)
 		}
 	}
 	return missed
 }
 
-// checkLoss checks a job that restarts because a holder has lost an output. This may happen only twice, and only if
-// the client has not received any rows. A holder's closed port or drain doesn't count as a loss.
+// checkLoss checks a job that restarts because a shuffle server has lost an output. This may happen only twice, and only if
+// the client has not received any rows. A shuffle server's closed port or drain doesn't count as a loss.
 func (b *checker) checkLoss(id plan.JobID, f *facts.JobRestarted) {
 	j := b.jobs[id]
-	j.lostHolders++
-	b.w.note(fmt.Sprint("lost holder ", j.lostHolders))
-	if j.lostHolders > 2 || j.before != nil || b.w.clients[j.def.number].readTo > 0 {
-		b.fail("job %d restarts for the loss of %s, but is not allowed to", id, f.LostHolder)
+	j.lostShuffleServers++
+	b.w.note(fmt.Sprint("lost shuffle server ", j.lostShuffleServers))
+	if j.lostShuffleServers > 2 || j.before != nil || b.w.clients[j.def.number].readTo > 0 {
+		b.fail("job %d restarts for the loss of %s, but is not allowed to", id, f.LostShuffleServer)
 	}
 	if b.w.params.faultless && !b.w.lostFiles {
-		b.fail("job %d restarts, but %s has lost nothing", id, f.LostHolder)
+		b.fail("job %d restarts, but %s has lost nothing", id, f.LostShuffleServer)
 	}
 	if !j.needsHeld() {
-		b.fail("job %d restarts for the loss of %s, but needs no held output", id, f.LostHolder)
+		b.fail("job %d restarts for the loss of %s, but needs no held output", id, f.LostShuffleServer)
 	}
 }
 
-// checkHandOver checks that a ready holder with a closed port can hand its outputs over before its job restarts.
+// checkHandOver checks that a ready shuffle server with a closed port can hand its outputs over before its job restarts.
 func (b *checker) checkHandOver(l *leader, f *facts.JobRestarted) {
 	job := plan.JobID(f.Job)
-	to := l.links[plan.WorkerID(f.LostHolder)]
+	to := l.links[plan.WorkerID(f.LostShuffleServer)]
 	holdsBehindClosedPort := to != nil && to.worker.portClosed && len(to.worker.filesOf(job)) > 0
 	if !holdsBehindClosedPort || b.misses[job] >= 2 {
 		return
 	}
 	if v, _ := l.ledger.Worker(to.worker.id, 0); v.Attached && v.Worker.State() == pb.WorkerState_WORKER_STATE_READY {
-		b.fail("job %d restarts before %s could hand its outputs over", job, f.LostHolder)
+		b.fail("job %d restarts before %s could hand its outputs over", job, f.LostShuffleServer)
 	}
 }
 
 // checkHeld updates the model for a finished range whose output may be on a worker.
 func (b *checker) checkHeld(j *jobModel, f *facts.RangeDone) {
-	if f.Output.GetHolder() == nil {
+	if f.Output.GetShuffleServer() == nil {
 		return
 	}
 	b.w.note("held output")
-	if j.lostHolders >= 2 || j.before != nil || !j.def.settings.Restartable {
+	if j.lostShuffleServers >= 2 || j.before != nil || !j.def.settings.Restartable {
 		b.fail("%v is held, but its job can't start again", plan.RangeOf(f.Range))
 	}
 	j.stages[f.Range.Stage-1].held = true
-	// A job that has lost one holder rarely loses another by chance.
-	if j.lostHolders == 1 {
+	// A job that has lost one shuffle server rarely loses another by chance.
+	if j.lostShuffleServers == 1 {
 		b.w.note("held output after a restart")
-		b.w.harm(f.Output.Holder, 0.1)
+		b.w.harm(f.Output.ShuffleServer, 0.1)
 	}
 }
 

@@ -7,11 +7,11 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// A holder is a worker that keeps its keyed outputs on its own disk. See package exchange.
+// A shuffle server is a worker that keeps its keyed outputs on its own disk. See package exchange.
 
-// MaxLostHolders is how often a job starts again for a lost holder. Its next run keeps all outputs in the store, so
+// MaxLostShuffleServers is how often a job starts again for a lost shuffle server. Its next run keeps all outputs in the store, so
 // the job ends even if workers are lost faster than it can run.
-const MaxLostHolders = 2
+const MaxLostShuffleServers = 2
 
 // MayHold reports whether a stage's outputs may stay on the workers that produce them. Outputs that a client or a
 // commit will read must go to the store.
@@ -24,14 +24,14 @@ func (job *Job) MayHold(index int) bool {
 			return false
 		}
 	}
-	return index < len(job.Stages)-1 && job.usesHolders()
+	return index < len(job.Stages)-1 && job.usesShuffleServers()
 }
 
-// usesHolders reports whether the job's keyed outputs may stay on the workers that produce them. Losing such a
-// worker restarts the job, at most MaxLostHolders times. Jobs with an iteration don't use holders, because a
+// usesShuffleServers reports whether the job's keyed outputs may stay on the workers that produce them. Losing such a
+// worker restarts the job, at most MaxLostShuffleServers times. Jobs with an iteration don't use shuffle servers, because a
 // restart would lose all of their rounds.
-func (job *Job) usesHolders() bool {
-	mayLose := job.LostHolders < MaxLostHolders && job.Before == nil
+func (job *Job) usesShuffleServers() bool {
+	mayLose := job.LostShuffleServers < MaxLostShuffleServers && job.Before == nil
 	if !job.Settings.Restartable || !mayLose || job.Phase != PhaseRunning {
 		return false
 	}
@@ -40,27 +40,27 @@ func (job *Job) usesHolders() bool {
 	return slices.ContainsFunc(job.Plan.Stages, mayExchange) && !slices.ContainsFunc(job.Plan.Stages, repeats)
 }
 
-// HasHolders reports whether the job still needs outputs that were written to the disks of workers.
-func (job *Job) HasHolders() bool {
+// HasShuffleServers reports whether the job still needs outputs that were written to the disks of workers.
+func (job *Job) HasShuffleServers() bool {
 	return slices.ContainsFunc(job.Stages, func(stage *Stage) bool { return stage.Held })
 }
 
-// Holders returns the workers that hold outputs which the job still needs.
-func (job *Job) Holders() map[plan.WorkerID]bool {
-	holders := map[plan.WorkerID]bool{}
+// ShuffleServers returns the workers that hold outputs which the job still needs.
+func (job *Job) ShuffleServers() map[plan.WorkerID]bool {
+	shuffleServers := map[plan.WorkerID]bool{}
 	for _, stage := range job.Stages {
 		for _, x := range stage.Done.List {
-			if h := x.Value.GetHolder(); h != nil {
-				holders[plan.WorkerID(h.Worker)] = true
+			if h := x.Value.GetShuffleServer(); h != nil {
+				shuffleServers[plan.WorkerID(h.Worker)] = true
 			}
 		}
 	}
-	return holders
+	return shuffleServers
 }
 
 // ReadersOf returns the numbers of the unfinished stages that read an output which the given worker holds.
 func (job *Job) ReadersOf(worker plan.WorkerID) (readers []int) {
-	isHeldThere := func(x Span) bool { return x.Value.GetHolder().GetWorker() == string(worker) }
+	isHeldThere := func(x Span) bool { return x.Value.GetShuffleServer().GetWorker() == string(worker) }
 	hasOutputThere := func(from int) bool { return slices.ContainsFunc(job.Stages[from].Done.List, isHeldThere) }
 	for n := 1; n < len(job.Stages); n++ {
 		if !job.Stages[n].Complete() && job.readsAny(n, hasOutputThere) {
@@ -70,9 +70,9 @@ func (job *Job) ReadersOf(worker plan.WorkerID) (readers []int) {
 	return readers
 }
 
-// MayLoseResult reports whether the job could still lose a holder, which would restart the job and discard its
+// MayLoseResult reports whether the job could still lose a shuffle server, which would restart the job and discard its
 // result so far. No client may read the result while this is true. Once the first batch of the result is done, no
 // new keyed outputs appear, not even from merges.
 func (job *Job) MayLoseResult() bool {
-	return job.HasHolders() || job.usesHolders() && job.Result().Done.Size == 0
+	return job.HasShuffleServers() || job.usesShuffleServers() && job.Result().Done.Size == 0
 }

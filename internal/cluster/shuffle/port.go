@@ -1,4 +1,4 @@
-package holder
+package shuffle
 
 import (
 	"cmp"
@@ -75,8 +75,8 @@ const (
 	allowedFor = time.Minute
 )
 
-// askWithin is how long a holder waits for the coordinator to authorize a reader. It is long enough for a
-// failover. The limit is needed because readers wait indefinitely while the holder answers their pings. Tests
+// askWithin is how long a shuffle server waits for the coordinator to authorize a reader. It is long enough for a
+// failover. The limit is needed because readers wait indefinitely while the shuffle server answers their pings. Tests
 // shorten it.
 var askWithin = 20 * time.Second
 
@@ -87,22 +87,22 @@ type port struct {
 	server   *grpc.Server
 }
 
-func (h *Holder) openPort() (*port, error) {
-	at, err := net.Listen("tcp", h.config.Listen)
+func (s *Server) openPort() (*port, error) {
+	at, err := net.Listen("tcp", s.config.Listen)
 	if err != nil {
 		return nil, err
 	}
 	bound := at.Addr().(*net.TCPAddr).AddrPort()
 	files := connlimit.MaxFiles()
-	limited := connlimit.Listen(at, min(files/8, maxHandshakes), files/4, h.config.Logger)
+	limited := connlimit.Listen(at, min(files/8, maxHandshakes), files/4, s.config.Logger)
 	p := &port{
-		address: netip.AddrPortFrom(cmp.Or(h.config.Advertise, bound.Addr().Unmap()), bound.Port()).String(), listener: at,
-		server: grpc.NewServer(grpc.Creds(h.config.Server), grpc.StatsHandler(connections{limited, files / 4}),
+		address: netip.AddrPortFrom(cmp.Or(s.config.Advertise, bound.Addr().Unmap()), bound.Port()).String(), listener: at,
+		server: grpc.NewServer(grpc.Creds(s.config.Server), grpc.StatsHandler(connections{limited, files / 4}),
 			grpc.MaxConcurrentStreams(maxReads), grpc.MaxRecvMsgSize(maxRequestBytes),
 			grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: pingAfter / 2})),
 	}
-	h.config.Logger.Info("the port for other workers is open", "address", p.address)
-	remote.RegisterReads(p.server, h.open, h.permit)
+	s.config.Logger.Info("the port for other workers is open", "address", p.address)
+	remote.RegisterReads(p.server, s.open, s.permit)
 	go p.server.Serve(limited) //nolint:errcheck // readers report a port that has failed
 	return p, nil
 }
@@ -115,28 +115,28 @@ func (p *port) close() {
 
 // permit authorizes another worker to read an output. That worker needs a lease for the output's job. permit asks
 // the coordinator and caches the answer, because only the coordinator can verify that a lease is authentic.
-func (h *Holder) permit(ctx context.Context, _ remote.Op, object string, lease *workpb.LeaseProof) error {
+func (s *Server) permit(ctx context.Context, _ remote.Op, object string, lease *workpb.LeaseProof) error {
 	if err := identity.Require(ctx, identity.Worker); err != nil {
 		return err
 	}
 	caller, _ := identity.PeerOf(ctx)
 	reader := fmt.Sprintf("%q %v", caller.Names(), lease)
-	h.mu.Lock()
-	j := h.jobs[output.JobOf(object)]
+	s.mu.Lock()
+	j := s.jobs[output.JobOf(object)]
 	isAllowed := j != nil && time.Since(j.readers[reader]) < allowedFor
-	h.mu.Unlock()
+	s.mu.Unlock()
 	if isAllowed {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, askWithin)
 	defer cancel()
-	err := h.config.CheckReader(ctx, &workpb.CheckReaderRequest{Name: object, Lease: lease, Certificate: caller.Name, Token: caller.Token})
+	err := s.config.CheckReader(ctx, &workpb.CheckReaderRequest{Name: object, Lease: lease, Certificate: caller.Name, Token: caller.Token})
 	if err != nil && ctx.Err() != nil {
-		return status.Error(codes.Unavailable, "the holder can't reach the coordinator")
+		return status.Error(codes.Unavailable, "the shuffle server can't reach the coordinator")
 	}
 	if err == nil && j != nil {
-		h.mu.Lock()
-		defer h.mu.Unlock()
+		s.mu.Lock()
+		defer s.mu.Unlock()
 		if len(j.readers) >= maxAllowed {
 			clear(j.readers)
 		}

@@ -7,7 +7,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/cluster/holder"
+	"github.com/millrace/millrace/internal/cluster/shuffle"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -16,11 +16,11 @@ import (
 
 type outputsKey struct{}
 
-// withHolders prepares the context for an attempt that may read its inputs from workers' disks, or keep its output
+// withShuffleServers prepares the context for an attempt that may read its inputs from workers' disks, or keep its output
 // on this worker's disk.
-func (r *Runner) withHolders(ctx context.Context, lease *workpb.Lease) context.Context {
-	if r.Holder != nil {
-		if held := r.Holder.For(lease); held != nil {
+func (r *Runner) withShuffleServers(ctx context.Context, lease *workpb.Lease) context.Context {
+	if r.ShuffleServer != nil {
+		if held := r.ShuffleServer.For(lease); held != nil {
 			return context.WithValue(ctx, outputsKey{}, held)
 		}
 	}
@@ -29,30 +29,30 @@ func (r *Runner) withHolders(ctx context.Context, lease *workpb.Lease) context.C
 
 // outputs returns the store for an attempt's inputs and its output.
 func (r *Runner) outputs(ctx context.Context) store.Store {
-	if held, ok := ctx.Value(outputsKey{}).(*holder.Outputs); ok {
+	if held, ok := ctx.Value(outputsKey{}).(*shuffle.Outputs); ok {
 		return held
 	}
 	return r.Store
 }
 
-// reportHolders records in an outcome which worker holds the attempt's output, and for which holder the attempt has
+// reportShuffleServers records in an outcome which worker holds the attempt's output, and for which shuffle server the attempt has
 // waited longest. If the attempt couldn't reach the workers that hold its inputs, it records those workers. It
 // returns the attempt's error. The parameter damage may be nil.
-func reportHolders(ctx context.Context, outcome *workpb.Outcome, damage *store.Damage, err error) error {
-	held, ok := ctx.Value(outputsKey{}).(*holder.Outputs)
+func reportShuffleServers(ctx context.Context, outcome *workpb.Outcome, damage *store.Damage, err error) error {
+	held, ok := ctx.Value(outputsKey{}).(*shuffle.Outputs)
 	if !ok {
 		return err
 	}
 	if wait := outcome.LinkWait; wait.GetLink() == workpb.Link_LINK_WORKER {
 		slowest, share := held.Slowest()
-		wait.Holder = slowest
-		wait.HolderTime = durationpb.New(time.Duration(share * float64(wait.Time.AsDuration())))
+		wait.ShuffleServer = slowest
+		wait.ShuffleServerTime = durationpb.New(time.Duration(share * float64(wait.Time.AsDuration())))
 	}
 	if damage != nil {
 		held.NoteDamage(damage.Object)
 	}
 	if missed := held.Unreachable(ctx); missed != nil && ctx.Err() == nil {
-		outcome.UnreachableHolders = missed
+		outcome.UnreachableShuffleServers = missed
 		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETURNED, "its input can't be fetched from worker %s", missed[0])
 	}
 	if err == nil {
@@ -62,13 +62,14 @@ func reportHolders(ctx context.Context, outcome *workpb.Outcome, damage *store.D
 }
 
 // makeRoom is called after an attempt has found the worker's disk full. It moves the outputs that the worker holds
-// to the store. If the attempt's job uses holders, makeRoom also returns the batch to the coordinator, because it
+// to the store. If the attempt's job uses shuffle servers, makeRoom also returns the batch to the coordinator, because it
 // may fit now. Such a batch runs only SQL, so it is safe to repeat.
 func (r *Runner) makeRoom(ctx context.Context, failed *workpb.Outcome) {
-	if isOwnDisk := note.WorkerDiskFull.Caused(failed.Failure) || note.HostDiskFull.Caused(failed.Failure); r.Holder == nil || !isOwnDisk {
+	isOwnDisk := note.WorkerDiskFull.Caused(failed.Failure) || note.HostDiskFull.Caused(failed.Failure)
+	if r.ShuffleServer == nil || !isOwnDisk {
 		return
 	}
-	if r.Holder.MakeRoom(ctx) && ctx.Value(outputsKey{}) != nil {
+	if r.ShuffleServer.MakeRoom(ctx) && ctx.Value(outputsKey{}) != nil {
 		failed.Class = pb.OutcomeClass_OUTCOME_CLASS_RETURNED
 		failed.Failure = &pb.Failure{Message: "the worker has moved its outputs to the store, to make room"}
 	}

@@ -1,4 +1,4 @@
-package holder
+package shuffle
 
 import (
 	"sync"
@@ -6,7 +6,7 @@ import (
 )
 
 // waits measures how long an attempt's reads wait for each other worker. Reads that wait at the same time share that
-// time equally. So if the reader's own link is the limit, no holder stands out.
+// time equally. So if the reader's own link is the limit, no shuffle server stands out.
 type waits struct {
 	mu    sync.Mutex
 	open  map[string]int // the reads that are waiting, by worker

@@ -12,26 +12,26 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// The comment of package exchange explains what happens when a holder is lost.
+// The comment of package exchange explains what happens when a shuffle server is lost.
 
-// inheritedHolders returns the holders of a job that an earlier leader has run. It omits forgotten workers: had they
+// inheritedShuffleServers returns the shuffle servers of a job that an earlier leader has run. It omits forgotten workers: had they
 // not drained, that leader would have restarted the job.
-func (l *Ledger) inheritedHolders(sj *state.Job) map[plan.WorkerID]bool {
-	holders := sj.Holders()
-	maps.DeleteFunc(holders, func(id plan.WorkerID, _ bool) bool {
+func (l *Ledger) inheritedShuffleServers(sj *state.Job) map[plan.WorkerID]bool {
+	shuffleServers := sj.ShuffleServers()
+	maps.DeleteFunc(shuffleServers, func(id plan.WorkerID, _ bool) bool {
 		_, known := slices.BinarySearch(l.state.Workers, id)
 		return !known
 	})
-	return holders
+	return shuffleServers
 }
 
-// holderGone handles the end of a worker's process, whose leases have ended already. The outputs on its disk are
+// shuffleServerGone handles the end of a worker's process, whose leases have ended already. The outputs on its disk are
 // lost, unless the worker has drained. If a drain was cut short, a reader finds out.
-func (l *Ledger) holderGone(id plan.WorkerID, drained bool) {
+func (l *Ledger) shuffleServerGone(id plan.WorkerID, drained bool) {
 	var affected []plan.JobID
 	for _, job := range l.jobs {
-		if job.holders[id] {
-			delete(job.holders, id)
+		if job.shuffleServers[id] {
+			delete(job.shuffleServers, id)
 			affected = append(affected, job.ID)
 		}
 	}
@@ -41,7 +41,7 @@ func (l *Ledger) holderGone(id plan.WorkerID, drained bool) {
 	slices.Sort(affected)
 	for _, number := range affected {
 		if job := l.jobs[number]; job != nil && job.Phase == state.PhaseRunning && job.failing == nil {
-			l.loseHolder(job, id)
+			l.loseShuffleServer(job, id)
 		}
 	}
 }
@@ -51,8 +51,8 @@ func hasDrained(worker *workers.Worker) bool {
 	return worker.Draining || worker.Opinion() == pb.GossipOpinion_GOSSIP_OPINION_LEFT
 }
 
-// loseHolder restarts a job if a batch that has yet to start needs an output of the lost worker.
-func (l *Ledger) loseHolder(job *job, id plan.WorkerID) {
+// loseShuffleServer restarts a job if a batch that has yet to start needs an output of the lost worker.
+func (l *Ledger) loseShuffleServer(job *job, id plan.WorkerID) {
 	readers := job.ReadersOf(id)
 	hasYetToStart := func(index int) bool {
 		stage := job.stageAt(index)
@@ -60,19 +60,19 @@ func (l *Ledger) loseHolder(job *job, id plan.WorkerID) {
 	}
 	switch {
 	case slices.ContainsFunc(readers, hasYetToStart):
-		l.restart(job, &facts.JobRestarted{LostHolder: string(id)})
+		l.restart(job, &facts.JobRestarted{LostShuffleServer: string(id)})
 	// The last readers are running, and may have fetched their rows. If one misses an output, no hand-over can help.
 	case len(readers) > 0 && job.handOverOf(id) == nil:
 		job.handOvers = append(job.handOvers, &handOver{worker: id, over: true})
 	}
 }
 
-// handOver is a request for a holder to move a job's outputs to the store.
+// handOver is a request for a shuffle server to move a job's outputs to the store.
 type handOver struct {
 	worker  plan.WorkerID
 	reader  plan.WorkerID  // the worker that could not fetch an output
 	session plan.SessionID // the session to which the order was sent; 0 for none
-	over    bool           // the holder has answered, or is gone
+	over    bool           // the shuffle server has answered, or is gone
 	lease   uint64         // the latest lease number at the time when the request ended
 }
 
@@ -81,8 +81,8 @@ func (job *job) handOverOf(worker plan.WorkerID) *handOver {
 	return job.findHandOver(func(h *handOver) bool { return h.worker == worker })
 }
 
-// awaitedHolder returns one of the job's unanswered hand-over requests, or nil if there is none.
-func (job *job) awaitedHolder() *handOver {
+// awaitedShuffleServer returns one of the job's unanswered hand-over requests, or nil if there is none.
+func (job *job) awaitedShuffleServer() *handOver {
 	return job.findHandOver(func(h *handOver) bool { return !h.over })
 }
 
@@ -93,26 +93,26 @@ func (job *job) findHandOver(match func(*handOver) bool) *handOver {
 	return nil
 }
 
-// holdersUnreachable handles an attempt that could not fetch an output. No worker is blamed, and no retry is
+// shuffleServersUnreachable handles an attempt that could not fetch an output. No worker is blamed, and no retry is
 // spent.
-func (l *Ledger) holdersUnreachable(lease *lease, o *workpb.Outcome) {
+func (l *Ledger) shuffleServersUnreachable(lease *lease, o *workpb.Outcome) {
 	job := lease.batch.stage.job
-	missed := plan.WorkerID(o.UnreachableHolders[0])
-	holders := job.Holders()
-	if h := job.handOverOf(missed); holders[missed] && h != nil && l.cameAfter(lease, h) {
-		l.restartAfter(lease, o, &facts.JobRestarted{LostHolder: string(missed)})
+	missed := plan.WorkerID(o.UnreachableShuffleServers[0])
+	shuffleServers := job.ShuffleServers()
+	if h := job.handOverOf(missed); shuffleServers[missed] && h != nil && l.cameAfter(lease, h) {
+		l.restartAfter(lease, o, &facts.JobRestarted{LostShuffleServer: string(missed)})
 		return
 	}
-	// If the job was already waiting for a holder, a timer is already set.
-	wasWaiting := job.awaitedHolder() != nil
-	for _, name := range o.UnreachableHolders {
-		if worker := plan.WorkerID(name); holders[worker] && job.handOverOf(worker) == nil {
+	// If the job was already waiting for a shuffle server, a timer is already set.
+	wasWaiting := job.awaitedShuffleServer() != nil
+	for _, name := range o.UnreachableShuffleServers {
+		if worker := plan.WorkerID(name); shuffleServers[worker] && job.handOverOf(worker) == nil {
 			job.handOvers = append(job.handOvers, &handOver{worker: worker, reader: lease.worker.Worker})
 		}
 	}
 	l.end(lease, stopped, "")
 	if !wasWaiting {
-		l.askHolders(job)
+		l.askShuffleServers(job)
 	}
 }
 
@@ -121,10 +121,10 @@ func (l *Ledger) cameAfter(lease *lease, h *handOver) bool {
 	return h.over && lease.fence.Term == l.term && lease.fence.Lease > h.lease
 }
 
-// askHolders sends a job's unanswered hand-over requests. It gives up on holders that are dead, or have been
+// askShuffleServers sends a job's unanswered hand-over requests. It gives up on shuffle servers that are dead, or have been
 // silent for one lease time. It reschedules itself until the wait is over, because an order is lost when its
 // session breaks.
-func (l *Ledger) askHolders(job *job) {
+func (l *Ledger) askShuffleServers(job *job) {
 	for _, h := range job.handOvers {
 		switch worker := l.fleet.Get(h.worker); {
 		case h.over:
@@ -135,12 +135,12 @@ func (l *Ledger) askHolders(job *job) {
 			l.order(HandOver{worker.Worker, worker.Session, job.ID, h.reader})
 		}
 	}
-	if job.awaitedHolder() != nil {
-		l.scheduleJob(job, l.now.Add(l.cfg.Fleet.Heartbeat), l.askHolders)
+	if job.awaitedShuffleServer() != nil {
+		l.scheduleJob(job, l.now.Add(l.cfg.Fleet.Heartbeat), l.askShuffleServers)
 	}
 }
 
-// silentSince returns when a holder last had a session that could deliver an answer.
+// silentSince returns when a shuffle server last had a session that could deliver an answer.
 func silentSince(worker *workers.Worker) plan.Time {
 	if worker.Flapping() {
 		return worker.Renewed
@@ -151,7 +151,7 @@ func silentSince(worker *workers.Worker) plan.Time {
 func (l *Ledger) handedOver(e HandedOver) {
 	if job := l.jobs[e.Job]; job != nil {
 		if h := job.handOverOf(e.Worker); h != nil && !h.over && h.session == e.Session {
-			delete(job.holders, e.Worker)
+			delete(job.shuffleServers, e.Worker)
 			l.endHandOver(job, h)
 		}
 	}
@@ -169,8 +169,8 @@ func (l *Ledger) endHandOver(job *job, h *handOver) {
 func (l *Ledger) dropHeld(list []state.Span, from, to plan.Position) {
 	held := map[string][]string{}
 	for i := 0; i < len(list) && list[i].To <= to; i++ {
-		if o := list[i].Value; o.GetHolder() != nil && list[i].From >= from {
-			held[o.Holder.Worker] = append(held[o.Holder.Worker], o.Object)
+		if o := list[i].Value; o.GetShuffleServer() != nil && list[i].From >= from {
+			held[o.ShuffleServer.Worker] = append(held[o.ShuffleServer.Worker], o.Object)
 		}
 	}
 	for _, worker := range slices.Sorted(maps.Keys(held)) {

@@ -1,4 +1,4 @@
-package holder
+package shuffle
 
 import (
 	"context"
@@ -24,28 +24,28 @@ const (
 	// connectWithin is the timeout for connecting. It limits how long a firewall that drops packets can delay a
 	// job.
 	connectWithin = 5 * time.Second
-	// A holder gets a ping if no byte has arrived from it for pingAfter. If nothing arrives for another
-	// pingAnswer, the holder counts as frozen.
+	// A shuffle server gets a ping if no byte has arrived from it for pingAfter. If nothing arrives for another
+	// pingAnswer, the shuffle server counts as frozen.
 	pingAfter, pingAnswer = 10 * time.Second, 10 * time.Second
 )
 
 // reconnect replaces gRPC's default backoff, which grows to two minutes.
 var reconnect = backoff.Config{BaseDelay: time.Second, Multiplier: 1.6, Jitter: 0.2, MaxDelay: connectWithin}
 
-// peer is a job's connection to another holder.
+// peer is a job's connection to another shuffle server.
 type peer struct {
-	conn    *grpc.ClientConn // nil if this worker has no way to connect to the other holder
+	conn    *grpc.ClientConn // nil if this worker has no way to connect to the other shuffle server
 	isLocal bool
 	facts   uint64      // the required facts of the lease that opened the connection; later stages require more
-	failed  atomic.Bool // the holder is unreachable, so the stage's later reads go to the store
+	failed  atomic.Bool // the shuffle server is unreachable, so the stage's later reads go to the store
 }
 
 // peer returns a job's connection to an address. A new connection starts to connect at once. A later stage
-// replaces a broken connection, because the job may have started again, with a new holder at that address.
-func (h *Holder) peer(job uint64, address string, facts uint64) *peer {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	peers := h.job(job).peers
+// replaces a broken connection, because the job may have started again, with a new shuffle server at that address.
+func (s *Server) peer(job uint64, address string, facts uint64) *peer {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	peers := s.job(job).peers
 	if old := peers[address]; old != nil {
 		if facts <= old.facts || !old.broken() {
 			return old
@@ -54,9 +54,9 @@ func (h *Holder) peer(job uint64, address string, facts uint64) *peer {
 	}
 	p := &peer{isLocal: identity.IsLocal(address), facts: facts}
 	peers[address] = p
-	if h.config.Client != nil {
+	if s.config.Client != nil {
 		// The error is ignored: p.conn then stays nil, which marks the peer as failed below.
-		p.conn, _ = grpc.NewClient("passthrough:///"+address, grpc.WithTransportCredentials(h.config.Client),
+		p.conn, _ = grpc.NewClient("passthrough:///"+address, grpc.WithTransportCredentials(s.config.Client),
 			grpc.WithNoProxy(), grpc.WithDisableServiceConfig(),
 			grpc.WithConnectParams(grpc.ConnectParams{Backoff: reconnect, MinConnectTimeout: connectWithin}),
 			grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: pingAfter, Timeout: pingAnswer}))
@@ -74,7 +74,7 @@ func (p *peer) close() {
 	}
 }
 
-// unreachable reports whether the holder can't be reached. If a connection attempt is in progress, it waits for
+// unreachable reports whether the shuffle server can't be reached. If a connection attempt is in progress, it waits for
 // the result.
 func (p *peer) unreachable(ctx context.Context) bool {
 	if !p.failed.Load() {
@@ -137,7 +137,7 @@ func (d *download) Read(into []byte) (int, error) {
 	return n, nil
 }
 
-// check marks the holder as failed if err shows that it is unreachable, so that later reads don't wait for it
+// check marks the shuffle server as failed if err shows that it is unreachable, so that later reads don't wait for it
 // again. It returns err.
 func (d *download) check(err error) error {
 	if status.Code(err) == codes.Unavailable && d.ctx.Err() == nil {

@@ -1,4 +1,4 @@
-package holder
+package shuffle
 
 import (
 	"context"
@@ -17,43 +17,43 @@ import (
 // hold them, and may keep the attempt's own output on this worker.
 type Outputs struct {
 	store.Store
-	holder  *Holder
+	server  *Server
 	job     uint64
 	keeps   bool
-	inputs  map[string]*workpb.Holder // by the object's name
-	peers   map[string]*peer          // by the holder's address
-	missed  atomic.Pointer[workpb.Holder]
+	inputs  map[string]*workpb.ShuffleServer // by the object's name
+	peers   map[string]*peer                 // by the shuffle server's address
+	missed  atomic.Pointer[workpb.ShuffleServer]
 	waits   waits
 	address string // where the attempt's output is served; empty if it is in the store
 }
 
 // For returns the store through which a lease's attempt reads and writes. It also starts to connect to the workers
 // that hold the attempt's inputs. It returns nil if the attempt needs only the cluster's store.
-func (h *Holder) For(lease *workpb.Lease) *Outputs {
-	keeps := lease.GetMayHold() && h.config.Wanted()
+func (s *Server) For(lease *workpb.Lease) *Outputs {
+	keeps := lease.GetMayHold() && s.config.Wanted()
 	inputs := heldInputs(lease)
 	if !keeps && len(inputs) == 0 {
 		return nil
 	}
-	o := &Outputs{Store: h.config.Store, holder: h, job: lease.GetRange().GetJob(), keeps: keeps, inputs: inputs, peers: map[string]*peer{}}
+	o := &Outputs{Store: s.config.Store, server: s, job: lease.GetRange().GetJob(), keeps: keeps, inputs: inputs, peers: map[string]*peer{}}
 	for _, from := range inputs {
-		if from.GetWorker() != h.config.Worker && o.peers[from.GetAddress()] == nil {
-			o.peers[from.GetAddress()] = h.peer(o.job, from.GetAddress(), lease.GetFence().GetRequiredFacts())
+		if from.GetWorker() != s.config.Worker && o.peers[from.GetAddress()] == nil {
+			o.peers[from.GetAddress()] = s.peer(o.job, from.GetAddress(), lease.GetFence().GetRequiredFacts())
 		}
 	}
 	return o
 }
 
 // heldInputs maps the names of a lease's input objects to the workers that hold them. It omits objects that have
-// no holder.
-func heldInputs(lease *workpb.Lease) (held map[string]*workpb.Holder) {
+// no shuffle server.
+func heldInputs(lease *workpb.Lease) (held map[string]*workpb.ShuffleServer) {
 	note := func(outputs []*workpb.Output) {
 		for _, o := range outputs {
-			if o.GetHolder() != nil && held == nil {
-				held = map[string]*workpb.Holder{}
+			if o.GetShuffleServer() != nil && held == nil {
+				held = map[string]*workpb.ShuffleServer{}
 			}
-			if o.GetHolder() != nil {
-				held[o.GetObject()] = o.GetHolder()
+			if o.GetShuffleServer() != nil {
+				held[o.GetObject()] = o.GetShuffleServer()
 			}
 		}
 	}
@@ -67,7 +67,7 @@ func heldInputs(lease *workpb.Lease) (held map[string]*workpb.Holder) {
 // CrossesNetwork reports whether the attempt's output may be sent to another machine, which makes it worth
 // compressing.
 func (o *Outputs) CrossesNetwork() bool {
-	return store.CrossesNetwork(o.Store) || o.keeps && o.holder.config.isDistant()
+	return store.CrossesNetwork(o.Store) || o.keeps && o.server.config.isDistant()
 }
 
 // Create writes the attempt's output.
@@ -75,20 +75,20 @@ func (o *Outputs) Create(ctx context.Context, name string, content io.Reader) (e
 	if !o.keeps {
 		return o.Store.Create(ctx, name, content)
 	}
-	o.address, err = o.holder.create(ctx, name, content)
+	o.address, err = o.server.create(ctx, name, content)
 	return err
 }
 
 // Delete removes the attempt's output.
 func (o *Outputs) Delete(ctx context.Context, name string) error {
-	o.holder.Drop(name)
+	o.server.Drop(name)
 	return o.Store.Delete(ctx, name) // delete it from the store too, in case it was moved there
 }
 
-// Mark names this worker as the holder of the attempt's finished output, if the output stayed on this worker.
+// Mark names this worker as the shuffle server of the attempt's finished output, if the output stayed on this worker.
 func (o *Outputs) Mark(finished *workpb.Output) {
 	if o.address != "" && finished.GetObject() != "" {
-		finished.Holder = &workpb.Holder{Address: o.address}
+		finished.ShuffleServer = &workpb.ShuffleServer{Address: o.address}
 	}
 }
 
@@ -99,8 +99,8 @@ func (o *Outputs) Read(ctx context.Context, name string, offset, length int64) (
 		return o.Store.Read(ctx, name, offset, length)
 	}
 	r := &reader{outputs: o, ctx: ctx, object: name, offset: offset, left: length}
-	open := o.holder.open
-	if from.GetWorker() != o.holder.config.Worker {
+	open := o.server.open
+	if from.GetWorker() != o.server.config.Worker {
 		r.peer = from.GetWorker()
 		open = o.peers[from.GetAddress()].open
 	}
@@ -117,7 +117,7 @@ func (o *Outputs) Read(ctx context.Context, name string, offset, length int64) (
 	return r, nil
 }
 
-// reader reads an object that has a holder.
+// reader reads an object that has a shuffle server.
 type reader struct {
 	outputs      *Outputs
 	ctx          context.Context
@@ -145,7 +145,7 @@ func (r *reader) Read(into []byte) (int, error) {
 	return r.Read(into)
 }
 
-// turnToStore continues the read from the store, after reading from the holder has failed.
+// turnToStore continues the read from the store, after reading from the shuffle server has failed.
 func (r *reader) turnToStore(cause error) error {
 	if err := r.ctx.Err(); err != nil {
 		return err
@@ -155,7 +155,7 @@ func (r *reader) turnToStore(cause error) error {
 	if errors.Is(err, store.ErrMissing) {
 		from := r.outputs.inputs[r.object]
 		if r.outputs.missed.CompareAndSwap(nil, from) {
-			r.outputs.holder.config.Logger.Info("an output can't be fetched", "holder", from.GetWorker(), "address", from.GetAddress(), "error", cause)
+			r.outputs.server.config.Logger.Info("an output can't be fetched", "shuffle_server", from.GetWorker(), "address", from.GetAddress(), "error", cause)
 		}
 		return fmt.Errorf("fetch %s from worker %s: %v", r.object, from.GetWorker(), cause)
 	}
@@ -177,13 +177,13 @@ func (r *reader) Close() error { return r.from.Close() }
 // because the store is not at fault.
 func (o *Outputs) NoteDamage(object string) {
 	if from := o.inputs[object]; from != nil && o.missed.CompareAndSwap(nil, from) {
-		o.holder.config.Logger.Warn("an output is damaged: check its holder's disk", "holder", from.GetWorker(), "object", object)
+		o.server.config.Logger.Warn("an output is damaged: check its shuffle server's disk", "shuffle_server", from.GetWorker(), "object", object)
 	}
 }
 
-// Unreachable returns the holders that the attempt couldn't read from, for Outcome.unreachable_holders. It returns
+// Unreachable returns the shuffle servers that the attempt couldn't read from, for Outcome.unreachable_shuffle_servers. It returns
 // nil if no input was missing. Callers can't get this from a read's error, because DuckDB may reword errors. The
-// list includes every holder that has failed, so that the job waits for all of them at once and not for one after
+// list includes every shuffle server that has failed, so that the job waits for all of them at once and not for one after
 // another.
 func (o *Outputs) Unreachable(ctx context.Context) []string {
 	missed := o.missed.Load()

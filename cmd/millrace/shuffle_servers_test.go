@@ -41,10 +41,10 @@ func (s *heldSort) sortedPart(file int) (lines []string) {
 // the last file while the test injects a fault.
 type heldSort struct {
 	*cluster
-	id     string
-	rows   int    // in each file
-	holder string // a worker that holds outputs on its own disk
-	goOn   chan struct{}
+	id            string
+	rows          int    // in each file
+	shuffleServer string // a worker that holds outputs on its own disk
+	goOn          chan struct{}
 	// stale has the held files of earlier runs. A killed worker leaves its files behind.
 	stale sync.Map
 }
@@ -71,23 +71,23 @@ func startSortOn(t *testing.T, workers, rows int, workerFlags map[string][]strin
 		args = append(args, fmt.Sprintf("%s/%02d.csv", web.URL, file))
 	}
 	s.id = s.begin(args...)
-	s.chooseHolder()
+	s.chooseShuffleServer()
 	return s
 }
 
-// chooseHolder waits until the job waits for its last file, and chooses the worker with the most outputs.
-func (s *heldSort) chooseHolder() {
+// chooseShuffleServer waits until the job waits for its last file, and chooses the worker with the most outputs.
+func (s *heldSort) chooseShuffleServer() {
 	s.eventually("all but the last file are read", func() bool { return s.job(s.id).GetStats().GetBatchesDone() >= sortedFiles-1 })
 	for name := range s.members {
-		if len(s.held(name)) > len(s.held(s.holder)) {
-			s.holder = name
+		if len(s.held(name)) > len(s.held(s.shuffleServer)) {
+			s.shuffleServer = name
 		}
 	}
 }
 
-// loseHolder injects a fault, and waits for the note of a restart. No reader has started yet, so only the
+// loseShuffleServer injects a fault, and waits for the note of a restart. No reader has started yet, so only the
 // coordinator can notice the loss.
-func (s *heldSort) loseHolder(fault func(*heldSort), kind *note.Kind) {
+func (s *heldSort) loseShuffleServer(fault func(*heldSort), kind *note.Kind) {
 	files := s.held("*")
 	fault(s)
 	s.eventually("the job starts again", func() bool { return kind.In(s.job(s.id).GetNotes()) != nil })
@@ -96,13 +96,13 @@ func (s *heldSort) loseHolder(fault func(*heldSort), kind *note.Kind) {
 	}
 }
 
-func killHolder(s *heldSort) { s.members[s.holder].kill() }
+func killShuffleServer(s *heldSort) { s.members[s.shuffleServer].kill() }
 
-func freezeHolder(s *heldSort) { s.signalWorker(s.holder, syscall.SIGSTOP) }
+func freezeShuffleServer(s *heldSort) { s.signalWorker(s.shuffleServer, syscall.SIGSTOP) }
 
-func drainHolder(s *heldSort) {
-	s.run("workers", "drain", s.holder)
-	s.eventually("its outputs are in the store", func() bool { return len(s.held(s.holder)) == 0 })
+func drainShuffleServer(s *heldSort) {
+	s.run("workers", "drain", s.shuffleServer)
+	s.eventually("its outputs are in the store", func() bool { return len(s.held(s.shuffleServer)) == 0 })
 }
 
 func (s *heldSort) serve(w http.ResponseWriter, r *http.Request) {
@@ -152,17 +152,18 @@ func (s *heldSort) finishes(restarts int) {
 		s.Errorf("the result has %d lines, and is not the sorted input: %s", strings.Count(got.stdout, "\n"), got.stderr)
 	}
 	notes := s.job(s.id).GetNotes()
-	if once, twice := note.LostHolder.In(notes) != nil, note.LostHolders.In(notes) != nil; once != (restarts == 1) || twice != (restarts == 2) {
+	once, twice := note.LostShuffleServer.In(notes) != nil, note.LostShuffleServers.In(notes) != nil
+	if once != (restarts == 1) || twice != (restarts == 2) {
 		s.Errorf("the job has the notes %v\n%s", notes, s.logs())
 	}
 }
 
-func TestHoldersServeOnlyLeases(t *testing.T) {
+func TestShuffleServersServeOnlyLeases(t *testing.T) {
 	s := startHeldSort(t, map[string][]string{"w3": {"--exchange-port", "none"}})
 	if len(s.held("w3")) > 0 || strings.Contains(s.members["w3"].log.String(), "port for other workers") {
 		t.Errorf("a worker without a port holds outputs")
 	}
-	address := regexp.MustCompile(`workers is open.* address=(\S+)`).FindStringSubmatch(s.members[s.holder].log.String())[1]
+	address := regexp.MustCompile(`workers is open.* address=(\S+)`).FindStringSubmatch(s.members[s.shuffleServer].log.String())[1]
 	read := func(role string) error {
 		keys, err := identity.Open(identity.Files{CA: s.path("pki/ca.crt"), Cert: s.path("pki/" + role + ".crt"), Key: s.path("pki/" + role + ".key")})
 		if err != nil {
@@ -191,20 +192,20 @@ func TestHoldersServeOnlyLeases(t *testing.T) {
 	})
 }
 
-func TestHoldersSurvive(t *testing.T) {
+func TestShuffleServersSurvive(t *testing.T) {
 	t.Parallel()
 	for name, fault := range map[string]struct {
 		restarts int
 		do       func(*heldSort)
 	}{
-		"killed": {1, func(s *heldSort) { s.loseHolder(killHolder, note.LostHolder) }},
-		"frozen": {1, func(s *heldSort) { s.loseHolder(freezeHolder, note.LostHolder) }},
+		"killed": {1, func(s *heldSort) { s.loseShuffleServer(killShuffleServer, note.LostShuffleServer) }},
+		"frozen": {1, func(s *heldSort) { s.loseShuffleServer(freezeShuffleServer, note.LostShuffleServer) }},
 		"damaged": {1, func(s *heldSort) {
-			if err := os.Truncate(s.held(s.holder)[0], 1000); err != nil {
+			if err := os.Truncate(s.held(s.shuffleServer)[0], 1000); err != nil {
 				s.Fatal(err)
 			}
 		}},
-		"drained": {0, drainHolder},
+		"drained": {0, drainShuffleServer},
 		"new leader": {0, func(s *heldSort) {
 			s.signalAll(syscall.SIGSTOP) // pause the workers until the new leader's store is hidden
 			s.coordinator.kill()
@@ -231,21 +232,21 @@ func TestHoldersSurvive(t *testing.T) {
 	}
 }
 
-func TestTheSecondRunHasHoldersToo(t *testing.T) {
+func TestTheSecondRunHasShuffleServersToo(t *testing.T) {
 	t.Parallel()
 	for name, second := range map[string]struct {
 		restarts int
 		do       func(*heldSort)
 	}{
-		"killed":  {2, func(s *heldSort) { s.loseHolder(killHolder, note.LostHolders) }},
-		"frozen":  {2, func(s *heldSort) { s.loseHolder(freezeHolder, note.LostHolders) }},
-		"drained": {1, drainHolder},
+		"killed":  {2, func(s *heldSort) { s.loseShuffleServer(killShuffleServer, note.LostShuffleServers) }},
+		"frozen":  {2, func(s *heldSort) { s.loseShuffleServer(freezeShuffleServer, note.LostShuffleServers) }},
+		"drained": {1, drainShuffleServer},
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := startSortOn(t, 4, 4_000, nil)
-			s.loseHolder(killHolder, note.LostHolder)
-			s.chooseHolder()
-			if len(s.held(s.holder)) == 0 {
+			s.loseShuffleServer(killShuffleServer, note.LostShuffleServer)
+			s.chooseShuffleServer()
+			if len(s.held(s.shuffleServer)) == 0 {
 				t.Fatal("no worker holds an output")
 			}
 			second.do(s)
@@ -267,7 +268,7 @@ func (s *heldSort) carried() int64 {
 	return read + written
 }
 
-func TestALostHolderKeepsTheExchangeOffTheCoordinator(t *testing.T) {
+func TestALostShuffleServerKeepsTheExchangeOffTheCoordinator(t *testing.T) {
 	s := startSortOn(t, 8, 30_000, nil, "-o", "out/")
 	var exchange int64 // without the last file
 	for _, file := range s.held("*") {
@@ -276,11 +277,12 @@ func TestALostHolderKeepsTheExchangeOffTheCoordinator(t *testing.T) {
 		}
 	}
 	before := s.carried()
-	killHolder(s)
+	killShuffleServer(s)
 	close(s.goOn)
 	s.ends(s.id, "done")
 	carried := s.carried() - before
-	if job := s.job(s.id); note.LostHolder.In(job.GetNotes()) == nil || job.GetStats().GetCounters().GetRecordsOut() != int64(sortedFiles*s.rows) {
+	job := s.job(s.id)
+	if note.LostShuffleServer.In(job.GetNotes()) == nil || job.GetStats().GetCounters().GetRecordsOut() != int64(sortedFiles*s.rows) {
 		t.Errorf("want one restart and all rows, got %v", job)
 	}
 	t.Logf("the coordinator has carried %d bytes for an exchange of %d", carried, exchange)

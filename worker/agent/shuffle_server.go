@@ -4,7 +4,7 @@ import (
 	"context"
 	"time"
 
-	"github.com/millrace/millrace/internal/cluster/holder"
+	"github.com/millrace/millrace/internal/cluster/shuffle"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/worker/session"
 )
@@ -13,8 +13,8 @@ import (
 // just before Config.Until would be too short for that.
 const handOverBefore = time.Minute
 
-func (a *Agent) newHolder() *holder.Holder {
-	return holder.New(holder.Config{
+func (a *Agent) newShuffleServer() *shuffle.Server {
+	return shuffle.New(shuffle.Config{
 		Network: a.config.Exchange, Worker: a.config.Name, Store: a.store, Logger: a.log,
 		Folder: a.temp.Path(), MaxBytes: a.config.TempBytes, Free: a.temp.Free,
 		Wanted: func() bool { return a.access != nil && a.access.indirect.Load() },
@@ -22,7 +22,7 @@ func (a *Agent) newHolder() *holder.Holder {
 			// a.access is not nil here. Without it, the worker opens no port for readers.
 			return a.access.remote.CheckReader(ctx, r)
 		},
-		Changed: func() { a.post(func() { a.step(session.Holding{Outputs: a.holder.Holds()}) }) },
+		Changed: func() { a.post(func() { a.step(session.Holding{Outputs: a.shuffleServer.Holds()}) }) },
 	})
 }
 
@@ -38,18 +38,18 @@ func (a *Agent) handOverAtDrain() {
 	case <-a.ctx.Done():
 		return
 	}
-	a.holder.Leave(a.ctx)
+	a.shuffleServer.Leave(a.ctx)
 }
 
 // receiveHolding carries out the coordinator's orders about held outputs. It works in the background, because a
 // slow disk must not block the session.
 func (a *Agent) receiveHolding(r *workpb.SessionResponse) {
 	if objects := r.GetDropHeld(); len(objects) > 0 {
-		a.workers.Go(func() { a.holder.Drop(objects...) })
+		a.workers.Go(func() { a.shuffleServer.Drop(objects...) })
 	}
 	for _, job := range r.GetHandOver() {
 		a.workers.Go(func() {
-			a.holder.HandOver(a.ctx, job)
+			a.shuffleServer.HandOver(a.ctx, job)
 			a.post(func() {
 				// Answer in the current session, because on a bad link a hand-over may outlast every session that orders it.
 				if a.machine.Attached() {

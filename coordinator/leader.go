@@ -175,11 +175,11 @@ func (l *leader) Do(order ledger.Order) {
 		if out := l.to(e.Worker, e.Session); out != nil {
 			out.Permits = append(out.Permits, &workpb.Permits{Job: uint64(e.Job), Step: e.Step, Calls: uint32(e.Calls)})
 		}
-	case ledger.HandOver:
+	case ledger.Migrate:
 		l.logger.Warn("a reader can't fetch outputs from another worker, which moves them to the store: check --exchange-port and the firewalls of both",
 			"reader", string(e.Reader), "worker", string(e.Worker), "job", l.names.name(e.Job))
 		if out := l.to(e.Worker, e.Session); out != nil {
-			out.HandOver = append(out.HandOver, uint64(e.Job))
+			out.Migrate = append(out.Migrate, uint64(e.Job))
 		}
 	case ledger.DropHeld:
 		if s := l.sessions[e.Worker]; s != nil {

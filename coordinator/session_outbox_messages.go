@@ -14,7 +14,7 @@ func countItems(m *workpb.SessionResponse) int {
 	n := len(m.Jobs) + len(m.Grants) + len(m.Acks) + len(m.Revokes) +
 		len(m.EndedJobs) + len(m.StoppedJobs) + len(m.Permits) + len(m.EndedStages)
 	// The whole DropHeld list counts as one item, because it may be longer than the queue's limit.
-	n += len(m.HandOver)
+	n += len(m.Migrate)
 	if len(m.DropHeld) > 0 {
 		n++
 	}
@@ -51,7 +51,7 @@ func joinMessages(m, later *workpb.SessionResponse) {
 	m.Revokes = append(m.Revokes, later.Revokes...)
 	m.Permits = append(m.Permits, later.Permits...)
 	m.EndedStages = append(m.EndedStages, later.EndedStages...)
-	m.HandOver = append(m.HandOver, later.HandOver...)
+	m.Migrate = append(m.Migrate, later.Migrate...)
 	m.DropHeld = append(m.DropHeld, later.DropHeld...)
 	m.StoppedJobs = append(m.StoppedJobs, later.StoppedJobs...)
 	m.EndedJobs = append(m.EndedJobs, later.EndedJobs...)
@@ -81,8 +81,8 @@ func splitMessage(m *workpb.SessionResponse, room int) (first *workpb.SessionRes
 	m.Permits = nil
 	first.EndedStages = m.EndedStages
 	m.EndedStages = nil
-	first.HandOver = m.HandOver
-	m.HandOver = nil
+	first.Migrate = m.Migrate
+	m.Migrate = nil
 	first.Acks, m.Acks = takeFront(&room, m.Acks, ackSize)
 	// Take the stopped jobs before the grants, because a job's stop must arrive before the grants of its retry.
 	first.StoppedJobs, m.StoppedJobs = takeFront(&room, m.StoppedJobs, jobSize)

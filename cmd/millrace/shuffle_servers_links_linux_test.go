@@ -83,7 +83,7 @@ func TestPoolExchangeWithAClosedPort(t *testing.T) {
 		}
 	}
 	if n := strings.Count(up.log.String(), "which moves them to the store"); n != 1 {
-		t.Errorf("there were %d hand-overs, want 1\n%s", n, up.log)
+		t.Errorf("there were %d migrations, want 1\n%s", n, up.log)
 	}
 }
 

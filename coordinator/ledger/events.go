@@ -184,8 +184,8 @@ type (
 		Session  plan.SessionID
 		Outcomes []*workpb.Outcome
 	}
-	// HandedOver: a worker has moved all outputs that it held for a job to the store.
-	HandedOver struct {
+	// Migrated: a worker has moved all outputs that it held for a job to the store.
+	Migrated struct {
 		Worker  plan.WorkerID
 		Session plan.SessionID
 		Job     plan.JobID

@@ -50,8 +50,8 @@ func (h *harness) format(o ledger.Order) string {
 		return fmt.Sprintf("spill %d bytes of stage %d [%d,%d) of job %d", len(o.Data), o.Range.Stage, o.Range.From, o.Range.To, o.Range.Job)
 	case ledger.DropStage:
 		return fmt.Sprintf("drop the outputs of stage %d of job %d", o.Stage, o.Job)
-	case ledger.HandOver:
-		return fmt.Sprintf("ask %s to hand over the outputs of job %d", o.Worker, o.Job)
+	case ledger.Migrate:
+		return fmt.Sprintf("ask %s to migrate the outputs of job %d", o.Worker, o.Job)
 	case ledger.DropHeld:
 		return fmt.Sprintf("drop %v on %s", o.Objects, o.Worker)
 	case ledger.DropObjects:

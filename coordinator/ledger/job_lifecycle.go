@@ -55,8 +55,8 @@ type job struct {
 	failing  *failing  // a failure that will soon end the job, or nil
 	badHosts []badHost // the hosts that their pools should try last, the latest last
 
-	handOvers []*handOver // requests to the shuffle servers that a reader could not reach
-	// shuffleServers has the workers whose current process has kept an output of this run, and has not handed it over. The
+	migrations []*migration // requests to the shuffle servers that a reader could not reach
+	// shuffleServers has the workers whose current process has kept an output of this run, and has not migrated it. The
 	// log can't tell that, because an output names its shuffle server even after it has moved to the store.
 	shuffleServers map[plan.WorkerID]bool
 

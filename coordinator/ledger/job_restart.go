@@ -42,7 +42,7 @@ func (l *Ledger) restart(job *job, f *facts.JobRestarted) {
 	l.record(f)
 	job.lettersSpilled = 0
 	job.sent = 0
-	job.handOvers = nil
+	job.migrations = nil
 	clear(job.shuffleServers)
 	job.history.Restart()
 	l.updateOpenStages(job, job.openStages...)

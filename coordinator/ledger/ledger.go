@@ -282,8 +282,8 @@ func (l *Ledger) handle(e Event) {
 		l.permitsAsked(e)
 	case OutcomesReported:
 		l.outcomesReported(e)
-	case HandedOver:
-		l.handedOver(e)
+	case Migrated:
+		l.migrated(e)
 	case WorkerDraining:
 		l.workerDraining(e)
 	case ClockRead:

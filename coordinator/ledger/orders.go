@@ -67,9 +67,9 @@ type (
 		Step    uint32
 		Calls   int
 	}
-	// HandOver asks a worker to move a job's outputs from its own disk to the store. The worker answers with
-	// [HandedOver].
-	HandOver struct {
+	// Migrate asks a worker to move a job's outputs from its own disk to the store. The worker answers with
+	// [Migrated].
+	Migrate struct {
 		Worker  plan.WorkerID
 		Session plan.SessionID
 		Job     plan.JobID

@@ -416,8 +416,8 @@ func (h *harness) workerEvent(a args) ledger.Event {
 		return ledger.Gossiped{Worker: w, Incarnation: uint64(a.num("inc")), Opinion: opinions[a.positional[1]]}
 	case "drain":
 		return ledger.WorkerDraining{Worker: w, Session: s}
-	case "handed-over":
-		return ledger.HandedOver{Worker: w, Session: s, Job: plan.JobID(a.num("job"))}
+	case "migrated":
+		return ledger.Migrated{Worker: w, Session: s, Job: plan.JobID(a.num("job"))}
 	case "report": // several outcomes in one message, each as VERB:LEASE
 		e := ledger.OutcomesReported{Worker: w, Session: s}
 		for _, word := range a.positional[1:] {

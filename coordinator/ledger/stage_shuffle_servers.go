@@ -61,14 +61,14 @@ func (l *Ledger) loseShuffleServer(job *job, id plan.WorkerID) {
 	switch {
 	case slices.ContainsFunc(readers, hasYetToStart):
 		l.restart(job, &facts.JobRestarted{LostShuffleServer: string(id)})
-	// The last readers are running, and may have fetched their rows. If one misses an output, no hand-over can help.
-	case len(readers) > 0 && job.handOverOf(id) == nil:
-		job.handOvers = append(job.handOvers, &handOver{worker: id, over: true})
+	// The last readers are running, and may have fetched their rows. If one misses an output, no migration can help.
+	case len(readers) > 0 && job.migrationOf(id) == nil:
+		job.migrations = append(job.migrations, &migration{worker: id, over: true})
 	}
 }
 
-// handOver is a request for a shuffle server to move a job's outputs to the store.
-type handOver struct {
+// migration is a request for a shuffle server to move a job's outputs to the store.
+type migration struct {
 	worker  plan.WorkerID
 	reader  plan.WorkerID  // the worker that could not fetch an output
 	session plan.SessionID // the session to which the order was sent; 0 for none
@@ -76,19 +76,19 @@ type handOver struct {
 	lease   uint64         // the latest lease number at the time when the request ended
 }
 
-// handOverOf returns the job's hand-over request to the given worker, or nil.
-func (job *job) handOverOf(worker plan.WorkerID) *handOver {
-	return job.findHandOver(func(h *handOver) bool { return h.worker == worker })
+// migrationOf returns the job's migration request to the given worker, or nil.
+func (job *job) migrationOf(worker plan.WorkerID) *migration {
+	return job.findMigration(func(m *migration) bool { return m.worker == worker })
 }
 
-// awaitedShuffleServer returns one of the job's unanswered hand-over requests, or nil if there is none.
-func (job *job) awaitedShuffleServer() *handOver {
-	return job.findHandOver(func(h *handOver) bool { return !h.over })
+// awaitedShuffleServer returns one of the job's unanswered migration requests, or nil if there is none.
+func (job *job) awaitedShuffleServer() *migration {
+	return job.findMigration(func(m *migration) bool { return !m.over })
 }
 
-func (job *job) findHandOver(match func(*handOver) bool) *handOver {
-	if i := slices.IndexFunc(job.handOvers, match); i >= 0 {
-		return job.handOvers[i]
+func (job *job) findMigration(match func(*migration) bool) *migration {
+	if i := slices.IndexFunc(job.migrations, match); i >= 0 {
+		return job.migrations[i]
 	}
 	return nil
 }
@@ -99,15 +99,15 @@ func (l *Ledger) shuffleServersUnreachable(lease *lease, o *workpb.Outcome) {
 	job := lease.batch.stage.job
 	missed := plan.WorkerID(o.UnreachableShuffleServers[0])
 	shuffleServers := job.ShuffleServers()
-	if h := job.handOverOf(missed); shuffleServers[missed] && h != nil && l.cameAfter(lease, h) {
+	if m := job.migrationOf(missed); shuffleServers[missed] && m != nil && l.cameAfter(lease, m) {
 		l.restartAfter(lease, o, &facts.JobRestarted{LostShuffleServer: string(missed)})
 		return
 	}
 	// If the job was already waiting for a shuffle server, a timer is already set.
 	wasWaiting := job.awaitedShuffleServer() != nil
 	for _, name := range o.UnreachableShuffleServers {
-		if worker := plan.WorkerID(name); shuffleServers[worker] && job.handOverOf(worker) == nil {
-			job.handOvers = append(job.handOvers, &handOver{worker: worker, reader: lease.worker.Worker})
+		if worker := plan.WorkerID(name); shuffleServers[worker] && job.migrationOf(worker) == nil {
+			job.migrations = append(job.migrations, &migration{worker: worker, reader: lease.worker.Worker})
 		}
 	}
 	l.end(lease, stopped, "")
@@ -116,23 +116,23 @@ func (l *Ledger) shuffleServersUnreachable(lease *lease, o *workpb.Outcome) {
 	}
 }
 
-// cameAfter reports whether a lease was granted after the end of a hand-over.
-func (l *Ledger) cameAfter(lease *lease, h *handOver) bool {
-	return h.over && lease.fence.Term == l.term && lease.fence.Lease > h.lease
+// cameAfter reports whether a lease was granted after the end of a migration.
+func (l *Ledger) cameAfter(lease *lease, m *migration) bool {
+	return m.over && lease.fence.Term == l.term && lease.fence.Lease > m.lease
 }
 
-// askShuffleServers sends a job's unanswered hand-over requests. It gives up on shuffle servers that are dead, or have been
+// askShuffleServers sends a job's unanswered migration requests. It gives up on shuffle servers that are dead, or have been
 // silent for one lease time. It reschedules itself until the wait is over, because an order is lost when its
 // session breaks.
 func (l *Ledger) askShuffleServers(job *job) {
-	for _, h := range job.handOvers {
-		switch worker := l.fleet.Get(h.worker); {
-		case h.over:
+	for _, m := range job.migrations {
+		switch worker := l.fleet.Get(m.worker); {
+		case m.over:
 		case worker == nil || worker.Dead(l.now) || l.now >= max(silentSince(worker), l.resumedAt).Add(l.cfg.Fleet.Lease):
-			l.endHandOver(job, h)
-		case worker.Attached && worker.Session != h.session:
-			h.session = worker.Session
-			l.order(HandOver{worker.Worker, worker.Session, job.ID, h.reader})
+			l.endMigration(job, m)
+		case worker.Attached && worker.Session != m.session:
+			m.session = worker.Session
+			l.order(Migrate{worker.Worker, worker.Session, job.ID, m.reader})
 		}
 	}
 	if job.awaitedShuffleServer() != nil {
@@ -148,18 +148,18 @@ func silentSince(worker *workers.Worker) plan.Time {
 	return max(worker.Heard, worker.AwaySince)
 }
 
-func (l *Ledger) handedOver(e HandedOver) {
+func (l *Ledger) migrated(e Migrated) {
 	if job := l.jobs[e.Job]; job != nil {
-		if h := job.handOverOf(e.Worker); h != nil && !h.over && h.session == e.Session {
+		if m := job.migrationOf(e.Worker); m != nil && !m.over && m.session == e.Session {
 			delete(job.shuffleServers, e.Worker)
-			l.endHandOver(job, h)
+			l.endMigration(job, m)
 		}
 	}
 }
 
-func (l *Ledger) endHandOver(job *job, h *handOver) {
-	h.over = true
-	h.lease = l.lastLease
+func (l *Ledger) endMigration(job *job, m *migration) {
+	m.over = true
+	m.lease = l.lastLease
 	l.requeue(job)
 	l.notifyJob(job.ID)
 }

@@ -100,8 +100,8 @@ func Events(worker plan.WorkerID, session plan.SessionID, r *workpb.SessionReque
 	if len(r.GetOutcomes()) > 0 {
 		events = append(events, ledger.OutcomesReported{Worker: worker, Session: session, Outcomes: r.GetOutcomes()})
 	}
-	for _, job := range r.GetHandedOver()[:min(len(r.GetHandedOver()), maxCredit)] {
-		events = append(events, ledger.HandedOver{Worker: worker, Session: session, Job: plan.JobID(job)})
+	for _, job := range r.GetMigrated()[:min(len(r.GetMigrated()), maxCredit)] {
+		events = append(events, ledger.Migrated{Worker: worker, Session: session, Job: plan.JobID(job)})
 	}
 	if c := r.GetCredit(); c != nil {
 		events = append(events, ledger.CreditGranted{

@@ -174,7 +174,7 @@ func (a *Agent) Run(parent context.Context) error {
 	a.ctx, a.leave = context.WithCancel(parent)
 	a.wake = time.AfterFunc(0, func() { a.post(a.tick) })
 	defer a.wake.Stop()
-	a.workers.Go(a.handOverAtDrain)
+	a.workers.Go(a.migrateAtDrain)
 	a.workers.Go(func() { a.box.RefreshEtc(a.ctx) })
 	for _, do := range a.early {
 		do()

@@ -173,7 +173,7 @@ func (l *link) take() *workpb.SessionRequest {
 	defer l.mu.Unlock()
 	next := l.unsent
 	if next.Attach == nil && next.Credit == nil && next.Heartbeat == nil &&
-		!next.Drain && len(next.Outcomes)+len(next.Permits)+len(next.HandedOver)+len(next.FlushedLogs) == 0 {
+		!next.Drain && len(next.Outcomes)+len(next.Permits)+len(next.Migrated)+len(next.FlushedLogs) == 0 {
 		return nil
 	}
 	l.unsent = &workpb.SessionRequest{}

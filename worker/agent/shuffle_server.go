@@ -9,9 +9,9 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
-// handOverBefore is how long before Config.Until the worker starts moving its held outputs to the store. The drain
+// migrateBefore is how long before Config.Until the worker starts moving its held outputs to the store. The drain
 // just before Config.Until would be too short for that.
-const handOverBefore = time.Minute
+const migrateBefore = time.Minute
 
 func (a *Agent) newShuffleServer() *shuffle.Server {
 	return shuffle.New(shuffle.Config{
@@ -26,11 +26,11 @@ func (a *Agent) newShuffleServer() *shuffle.Server {
 	})
 }
 
-// handOverAtDrain waits until the worker is about to leave, and moves its outputs to the store.
-func (a *Agent) handOverAtDrain() {
+// migrateAtDrain waits until the worker is about to leave, and moves its outputs to the store.
+func (a *Agent) migrateAtDrain() {
 	var ending <-chan time.Time
 	if until := a.config.Until; !until.IsZero() {
-		ending = time.After(time.Until(until) - handOverBefore)
+		ending = time.After(time.Until(until) - migrateBefore)
 	}
 	select {
 	case <-a.draining.Done():
@@ -47,13 +47,13 @@ func (a *Agent) receiveHolding(r *workpb.SessionResponse) {
 	if objects := r.GetDropHeld(); len(objects) > 0 {
 		a.workers.Go(func() { a.shuffleServer.Drop(objects...) })
 	}
-	for _, job := range r.GetHandOver() {
+	for _, job := range r.GetMigrate() {
 		a.workers.Go(func() {
-			a.shuffleServer.HandOver(a.ctx, job)
+			a.shuffleServer.Migrate(a.ctx, job)
 			a.post(func() {
-				// Answer in the current session, because on a bad link a hand-over may outlast every session that orders it.
+				// Answer in the current session, because on a bad link a migration may outlast every session that orders it.
 				if a.machine.Attached() {
-					a.link.queue(func(request *workpb.SessionRequest) { request.HandedOver = append(request.HandedOver, job) })
+					a.link.queue(func(request *workpb.SessionRequest) { request.Migrated = append(request.Migrated, job) })
 				}
 			})
 		})

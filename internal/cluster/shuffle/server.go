@@ -79,9 +79,9 @@ type file struct {
 
 // job is the shuffle server's state for one job.
 type job struct {
-	handedOver bool                 // HandOver was called, so the job's outputs go to the store
-	peers      map[string]*peer     // by address
-	readers    map[string]time.Time // when the coordinator allowed each reader's lease
+	migrated bool                 // Migrate was called, so the job's outputs go to the store
+	peers    map[string]*peer     // by address
+	readers  map[string]time.Time // when the coordinator allowed each reader's lease
 }
 
 // New returns a shuffle server without outputs. It opens its port only when it holds an output.
@@ -106,7 +106,7 @@ func (s *Server) Holds() bool {
 
 // mayKeep reports whether an output may stay on this worker's disk. The caller holds the mutex.
 func (s *Server) mayKeep(object string) bool {
-	return !s.leaving && !s.job(output.JobOf(object)).handedOver
+	return !s.leaving && !s.job(output.JobOf(object)).migrated
 }
 
 // create writes an output to the disk, and returns the address at which it is served. If the output can't stay on
@@ -193,7 +193,7 @@ func (s *Server) reserve(f *file, n int) bool {
 	return s.bytes <= most
 }
 
-// keep makes a finished file available to readers, unless a hand-over began while it was written.
+// keep makes a finished file available to readers, unless a migration began while it was written.
 func (s *Server) keep(f *file) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -258,11 +258,11 @@ func (s *Server) wholeFiles(job uint64) (list []*file) {
 	return list
 }
 
-// HandOver moves a job's outputs to the store, because another worker can't reach this worker. The job's later
+// Migrate moves a job's outputs to the store, because another worker can't reach this worker. The job's later
 // outputs go to the store too. New outputs of other jobs also go there for a while (see pauseFor).
-func (s *Server) HandOver(ctx context.Context, job uint64) {
+func (s *Server) Migrate(ctx context.Context, job uint64) {
 	s.mu.Lock()
-	s.job(job).handedOver = true
+	s.job(job).migrated = true
 	files := s.wholeFiles(job)
 	// Pause only if this worker has the files. Otherwise they were lost with the worker's previous process, and
 	// this process may well be reachable.

@@ -155,7 +155,7 @@ func TestAllUnreachableShuffleServersAreReportedAtOnce(t *testing.T) {
 	if got := outputs.Unreachable(t.Context()); !slices.Equal(got, []string{"w", "wc"}) {
 		t.Errorf("got the shuffle servers %q", got)
 	}
-	writers[0].HandOver(t.Context(), 1)
+	writers[0].Migrate(t.Context(), 1)
 	s.wantContent(reading(reader, written...))
 	if later := s.write(writers[0], "jobs/2/stage-1/a"); later.ShuffleServer != nil {
 		t.Error("a worker that can't be reached holds the output of the next job")
@@ -241,7 +241,7 @@ func (s *unreachableStore) Create(ctx context.Context, _ string, _ io.Reader) er
 	return remote.ErrLink
 }
 
-func TestAHandOverEndsWithItsLink(t *testing.T) {
+func TestAMigrationEndsWithItsLink(t *testing.T) {
 	s, broken := newSite(t), &unreachableStore{}
 	s.store = broken
 	writer := s.worker("writer", len(content))
@@ -249,7 +249,7 @@ func TestAHandOverEndsWithItsLink(t *testing.T) {
 		outputs := writer.For(&workpb.Lease{MayHold: true, Range: &pb.Range{Job: 1}})
 		must.OK(t, outputs.Create(t.Context(), object+strconv.Itoa(i), bytes.NewReader(content[:10])))
 	}
-	writer.HandOver(t.Context(), 1)
+	writer.Migrate(t.Context(), 1)
 	if n := broken.givenUp.Load(); n == 0 || n > uploads {
 		t.Errorf("the job waited for %d uploads to be given up, want 1 to %d", n, uploads)
 	}

@@ -32,7 +32,7 @@
 //   - A lost output is never computed again alone, because its new index could move the bounds beside finished
 //     readers. The whole job starts over, and uses shuffle servers again. Its third run keeps all outputs in the store.
 //     shuffle-servers-gone.txt, TestShuffleServersSurvive; "shuffle: the third run keeps its outputs on workers too".
-//   - A shuffle server that is alive but unreachable is asked to hand over before its outputs count as lost. shuffle-servers.txt; "shuffle: a closed
+//   - A shuffle server that is alive but unreachable is asked to migrate its outputs before they count as lost. shuffle-servers.txt; "shuffle: a closed
 //     port is taken for a loss".
 //   - A client gets no rows while the loss of a shuffle server could discard them. shuffle-servers.txt; "shuffle: a client gets rows
 //     that the loss of a shuffle server can discard".
@@ -42,13 +42,13 @@
 //   - Of a producer or a merge, before its report arrives: the batch runs again. No reader sees the first output.
 //   - Of a shuffle server: the job starts over as soon as the worker is dead, forgotten, or replaced by a new process, if a
 //     batch that has yet to start needs one of its outputs. Running readers go on, because they may have their rows.
-//     A shuffle server that drains hands over first, and its readers continue in the store.
+//     A shuffle server that drains migrates its outputs first, and its readers continue in the store.
 //   - Of a shuffle server, unknown to the ledger, as in a drain that was cut short: a reader fails at the shuffle server and then in
-//     the store. The job waits until the shuffle server has handed over, or turns out to be gone. If the next reader still
+//     the store. The job waits until the shuffle server has migrated its outputs, or turns out to be gone. If the next reader still
 //     misses the output, the job starts over.
 //   - Of a reader: its batch runs again over the same outputs, and so gets the same bounds.
 //   - Of the leader: the winning outputs and a restart are in the log, but a wait for a shuffle server is not. The reader
 //     fails once more, and the next leader asks the shuffle server again. It also restarts the job for a shuffle server that doesn't
 //     return. But only a reader notices a shuffle server whose process was replaced between two leaders. And a
-//     new leader doesn't know of a finished hand-over, so that shuffle server's death still restarts the job.
+//     new leader doesn't know of a finished migration, so that shuffle server's death still restarts the job.
 package exchange

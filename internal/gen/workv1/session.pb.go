@@ -165,9 +165,9 @@ type SessionRequest struct {
 	// The calls that wait for their job's rate. An entry replaces the job's unanswered one, and is
 	// ignored unless the worker has a lease of the job.
 	Permits []*Permits `protobuf:"bytes,8,rep,name=permits,proto3" json:"permits,omitempty"`
-	// Answers to SessionResponse.hand_over. Each output that the worker has held for these jobs is now in
+	// Answers to SessionResponse.migrate. Each output that the worker has held for these jobs is now in
 	// the store, or lost.
-	HandedOver []uint64 `protobuf:"varint,330,rep,packed,name=handed_over,json=handedOver,proto3" json:"handed_over,omitempty"`
+	Migrated []uint64 `protobuf:"varint,330,rep,packed,name=migrated,proto3" json:"migrated,omitempty"`
 	// Answers to SessionResponse.ended_jobs and stopped_jobs. The programs of these jobs have exited, and
 	// the worker has finished writing their logs to the store.
 	FlushedLogs   []uint64 `protobuf:"varint,331,rep,packed,name=flushed_logs,json=flushedLogs,proto3" json:"flushed_logs,omitempty"`
@@ -261,9 +261,9 @@ func (x *SessionRequest) GetPermits() []*Permits {
 	return nil
 }
 
-func (x *SessionRequest) GetHandedOver() []uint64 {
+func (x *SessionRequest) GetMigrated() []uint64 {
 	if x != nil {
-		return x.HandedOver
+		return x.Migrated
 	}
 	return nil
 }
@@ -1897,7 +1897,7 @@ type SessionResponse struct {
 	// Attached.store_probe, if the coordinator has created the probe only after the attach.
 	StoreProbe string `protobuf:"bytes,300,opt,name=store_probe,json=storeProbe,proto3" json:"store_probe,omitempty"`
 	// Jobs whose outputs the worker must move to the store, because another worker can't reach it.
-	HandOver []uint64 `protobuf:"varint,330,rep,packed,name=hand_over,json=handOver,proto3" json:"hand_over,omitempty"`
+	Migrate []uint64 `protobuf:"varint,330,rep,packed,name=migrate,proto3" json:"migrate,omitempty"`
 	// Objects that the worker holds, and can delete.
 	DropHeld      []string `protobuf:"bytes,331,rep,name=drop_held,json=dropHeld,proto3" json:"drop_held,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -2032,9 +2032,9 @@ func (x *SessionResponse) GetStoreProbe() string {
 	return ""
 }
 
-func (x *SessionResponse) GetHandOver() []uint64 {
+func (x *SessionResponse) GetMigrate() []uint64 {
 	if x != nil {
-		return x.HandOver
+		return x.Migrate
 	}
 	return nil
 }
@@ -3228,7 +3228,7 @@ var File_millrace_work_v1_session_proto protoreflect.FileDescriptor
 
 const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\n" +
-	"\x1emillrace/work/v1/session.proto\x12\x10millrace.work.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x18millrace/v1/status.proto\x1a\x1bmillrace/work/v1/plan.proto\"\xac\x03\n" +
+	"\x1emillrace/work/v1/session.proto\x12\x10millrace.work.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x18millrace/v1/status.proto\x1a\x1bmillrace/work/v1/plan.proto\"\xa7\x03\n" +
 	"\x0eSessionRequest\x120\n" +
 	"\x06attach\x18\x01 \x01(\v2\x18.millrace.work.v1.AttachR\x06attach\x120\n" +
 	"\x06credit\x18\x02 \x01(\v2\x18.millrace.work.v1.CreditR\x06credit\x125\n" +
@@ -3238,9 +3238,8 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\x05piece\x18\x06 \x01(\fR\x05piece\x12\x1d\n" +
 	"\n" +
 	"last_piece\x18\a \x01(\bR\tlastPiece\x123\n" +
-	"\apermits\x18\b \x03(\v2\x19.millrace.work.v1.PermitsR\apermits\x12 \n" +
-	"\vhanded_over\x18\xca\x02 \x03(\x04R\n" +
-	"handedOver\x12\"\n" +
+	"\apermits\x18\b \x03(\v2\x19.millrace.work.v1.PermitsR\apermits\x12\x1b\n" +
+	"\bmigrated\x18\xca\x02 \x03(\x04R\bmigrated\x12\"\n" +
 	"\fflushed_logs\x18\xcb\x02 \x03(\x04R\vflushedLogs\"F\n" +
 	"\aPermits\x12\x10\n" +
 	"\x03job\x18\x01 \x01(\x04R\x03job\x12\x14\n" +
@@ -3389,7 +3388,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\"=\n" +
 	"\tSeekPoint\x12\x18\n" +
 	"\arecords\x18\x01 \x01(\x03R\arecords\x12\x16\n" +
-	"\x06offset\x18\x02 \x01(\x03R\x06offset\"\xaa\x05\n" +
+	"\x06offset\x18\x02 \x01(\x03R\x06offset\"\xa7\x05\n" +
 	"\x0fSessionResponse\x126\n" +
 	"\battached\x18\x01 \x01(\v2\x1a.millrace.work.v1.AttachedR\battached\x120\n" +
 	"\x04jobs\x18\x02 \x03(\v2\x1c.millrace.work.v1.JobContextR\x04jobs\x12/\n" +
@@ -3407,8 +3406,8 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\apermits\x18\f \x03(\v2\x19.millrace.work.v1.PermitsR\apermits\x125\n" +
 	"\fended_stages\x18\r \x03(\v2\x12.millrace.v1.RangeR\vendedStages\x12 \n" +
 	"\vstore_probe\x18\xac\x02 \x01(\tR\n" +
-	"storeProbe\x12\x1c\n" +
-	"\thand_over\x18\xca\x02 \x03(\x04R\bhandOver\x12\x1c\n" +
+	"storeProbe\x12\x19\n" +
+	"\amigrate\x18\xca\x02 \x03(\x04R\amigrate\x12\x1c\n" +
 	"\tdrop_held\x18\xcb\x02 \x03(\tR\bdropHeld\"\x86\x03\n" +
 	"\bAttached\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x12/\n" +

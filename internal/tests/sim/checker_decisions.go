@@ -24,7 +24,7 @@ func (b *checker) checkDecision(l *leader, d *ledger.Decision) {
 			b.checkUnrunnable(l, f)
 		}
 		if f, is := f.(*facts.JobRestarted); is {
-			b.checkHandOver(l, f)
+			b.checkMigration(l, f)
 		}
 		if f, is := f.(*facts.RangeFailed); is && f.Class == plan.ClassKilledTime {
 			b.timeOut(plan.RangeOf(f.Range), d.Orders)

@@ -22,7 +22,7 @@ type holding struct {
 	holds      bool // it keeps eligible outputs on its own disk
 	portClosed bool // other workers can't reach it
 	files      map[string]bool
-	handedOver map[plan.JobID]bool
+	migrated   map[plan.JobID]bool
 }
 
 // makeShuffleServers replaces the jobs by queries with exchanges, and lets most workers keep their outputs.
@@ -75,7 +75,7 @@ func (k *worker) address() string { return fmt.Sprintf("10.0.0.%d:1", k.index) }
 
 // save writes an attempt's object to the worker's disk or to the store.
 func (k *worker) save(a *attempt, out *workpb.Output, data []byte) {
-	if stays := k.holds && !k.machine.Draining() && !k.handedOver[a.Range.Job]; !a.MayHold || !stays {
+	if stays := k.holds && !k.machine.Draining() && !k.migrated[a.Range.Job]; !a.MayHold || !stays {
 		k.w.store.outputs[out.Object] = data
 		return
 	}
@@ -118,16 +118,16 @@ func (k *worker) upload(job plan.JobID, then func()) {
 	})
 }
 
-// handOver sends a HandOver order to a worker, and passes the worker's answer to the ledger.
-func (l *leader) handOver(o ledger.HandOver) {
+// migrate sends a Migrate order to a worker, and passes the worker's answer to the ledger.
+func (l *leader) migrate(o ledger.Migrate) {
 	to := l.links[o.Worker]
 	if to == nil || to.session != session.Number(o.Session) {
 		return
 	}
 	to.reach(func() {
-		to.worker.handedOver[o.Job] = true
+		to.worker.migrated[o.Job] = true
 		to.worker.upload(o.Job, func() {
-			to.send(func() { l.step(ledger.HandedOver{Worker: o.Worker, Session: o.Session, Job: o.Job}) })
+			to.send(func() { l.step(ledger.Migrated{Worker: o.Worker, Session: o.Session, Job: o.Job}) })
 		})
 	})
 }
@@ -173,8 +173,8 @@ func (b *checker) checkLoss(id plan.JobID, f *facts.JobRestarted) {
 	}
 }
 
-// checkHandOver checks that a ready shuffle server with a closed port can hand its outputs over before its job restarts.
-func (b *checker) checkHandOver(l *leader, f *facts.JobRestarted) {
+// checkMigration checks that a ready shuffle server with a closed port can migrate its outputs before its job restarts.
+func (b *checker) checkMigration(l *leader, f *facts.JobRestarted) {
 	job := plan.JobID(f.Job)
 	to := l.links[plan.WorkerID(f.LostShuffleServer)]
 	holdsBehindClosedPort := to != nil && to.worker.portClosed && len(to.worker.filesOf(job)) > 0
@@ -182,7 +182,7 @@ func (b *checker) checkHandOver(l *leader, f *facts.JobRestarted) {
 		return
 	}
 	if v, _ := l.ledger.Worker(to.worker.id, 0); v.Attached && v.Worker.State() == pb.WorkerState_WORKER_STATE_READY {
-		b.fail("job %d restarts before %s could hand its outputs over", job, f.LostShuffleServer)
+		b.fail("job %d restarts before %s could migrate its outputs", job, f.LostShuffleServer)
 	}
 }
 

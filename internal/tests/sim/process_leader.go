@@ -156,8 +156,8 @@ func (l *leader) Do(o ledger.Order) {
 		l.send(o.Worker, o.Session, session.Response{Heartbeat: o.Sequence})
 	case ledger.Acknowledge:
 		l.send(o.Worker, o.Session, session.Response{Acks: []session.Ack{{Fence: fence(o.Fence), Refused: o.Refused != ""}}})
-	case ledger.HandOver:
-		l.handOver(o)
+	case ledger.Migrate:
+		l.migrate(o)
 	case ledger.DropHeld:
 		if to := l.links[o.Worker]; to != nil {
 			to.reach(func() { to.worker.dropHeld(o.Objects...) })

@@ -94,7 +94,7 @@ func (k *worker) start() {
 	k.attempts = nil
 	k.returnedFrom = map[plan.Fence]int64{}
 	k.files = map[string]bool{}
-	k.handedOver = map[plan.JobID]bool{}
+	k.migrated = map[plan.JobID]bool{}
 	k.gossip(pb.GossipOpinion_GOSSIP_OPINION_ALIVE)
 	k.step(session.Ticked{})
 }

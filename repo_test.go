@@ -157,7 +157,7 @@ var mustNotImport = map[string][]string{
 // mayImportOnly lists all imports of the engine's lowest packages. The interface of steps must not depend on a
 // step, and the text reader must be usable on its own.
 var mayImportOnly = map[string][]string{
-	"internal/engine/processor": {"internal/engine/lent", "internal/engine/keystate", "internal/contract", "internal/gen", "api/millracev1", "internal/base/sqlname"},
+	"internal/engine/processor": {"internal/engine/sandboxdir", "internal/engine/keystate", "internal/contract", "internal/gen", "api/millracev1", "internal/base/sqlname"},
 	"internal/engine/reader":    {"internal/base/sqlname", "internal/base/sqltype"},
 }
 
@@ -444,13 +444,13 @@ func TestNoTestSleeps(t *testing.T) {
 	}
 }
 
-// Workers must open a job's files through package roots or lent. These packages stay within their folders, and never
+// Workers must open a job's files through package roots or sandboxdir. These packages stay within their folders, and never
 // block on a named pipe.
 func TestFilesOfJobsAreOpenedThroughRoots(t *testing.T) {
 	opens := []string{"Open", "Openat", "OpenFile", "OpenRoot", "OpenInRoot", "DirFS", "ReadFile", "ReadDir", "Create", "WriteFile"}
 	// These are exempt because they open only the worker's own files.
 	exempt := []string{
-		"roots/", "lent/", "server/", "temp/", "excerpt/", "agent/follow.go", "agent/private.go", "processors/function/sorted/run.go",
+		"roots/", "sandboxdir/", "server/", "temp/", "remoteparquet/", "agent/follow.go", "agent/private.go", "processors/function/sorted/run.go",
 		"processors/command/box/group.go", "processors/command/process_linux.go", "source/table_copy.go", "agent/tables.go", "agent/usage.go",
 		"processors/command/each.go", "processors/command/each_input.go", "processors/command/process_terminate_linux.go", "processors/command/warm_pool.go",
 		"processors/command/process_guard_linux.go", "processors/command/box/etc.go",
@@ -466,7 +466,7 @@ func TestFilesOfJobsAreOpenedThroughRoots(t *testing.T) {
 		inspect(t, path, func(n ast.Node) {
 			s, ok := n.(*ast.SelectorExpr)
 			if ok && slices.Contains(opens, s.Sel.Name) && (isPackage(s.X, "os") || isPackage(s.X, "syscall") || isPackage(s.X, "unix")) {
-				t.Errorf("%s uses %s.%s: use package roots or lent, or exempt the file if no job controls the path", path, s.X, s.Sel.Name)
+				t.Errorf("%s uses %s.%s: use package roots or sandboxdir, or exempt the file if no job controls the path", path, s.X, s.Sel.Name)
 			}
 		})
 	}

@@ -14,11 +14,11 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/needs"
 	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/engine/cmdoutput"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/exchange"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/planner"
-	"github.com/millrace/millrace/internal/engine/printed"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
 	"github.com/millrace/millrace/internal/engine/processors/function"
@@ -153,7 +153,7 @@ func (a *Agent) makeProcessor(job *workpb.JobContext, step *workpb.Step) (proces
 		return a.makePython(job, step)
 	case *workpb.Step_Unite:
 		if how := p.Unite.GetPrinted(); how != nil {
-			return printed.Unite(how), nil
+			return cmdoutput.Unite(how), nil
 		}
 		return python.NewUniteStep(p.Unite), nil
 	case *workpb.Step_Function:

@@ -14,8 +14,8 @@ import (
 	"github.com/millrace/millrace/internal/contract/needs"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/lent"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/sandboxdir"
 	"github.com/millrace/millrace/internal/engine/uploads"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -120,7 +120,7 @@ func (b *batch) tempDir() (string, error) {
 }
 
 func (b *batch) removeTempDir() {
-	if err := lent.Discard(b.tempPath); err != nil {
+	if err := sandboxdir.Discard(b.tempPath); err != nil {
 		slog.Warn("temporary files could not be removed", "folder", b.tempPath, "error", err)
 	}
 }

@@ -10,9 +10,9 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/pieces"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
+	"github.com/millrace/millrace/internal/engine/rowgroups"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -51,7 +51,7 @@ func (w *earlyWriter) Abandon() {
 
 // piecesWriter is a writer that converts records to the pieces of a Parquet file.
 type piecesWriter struct {
-	*pieces.Writer
+	*rowgroups.Writer
 	to writer
 }
 
@@ -61,7 +61,7 @@ func inPieces(to writer, lease *workpb.Lease, job *workpb.JobContext) writer {
 	if job.GetStage().GetCut().GetRule() == workpb.CutRule_CUT_RULE_ONE {
 		options.Threads = min(max(int(lease.GetSlots()), 1), format.MaxThreads)
 	}
-	return piecesWriter{pieces.NewWriter(to, options), to}
+	return piecesWriter{rowgroups.NewWriter(to, options), to}
 }
 
 // Finish writes the last pieces, and returns the complete output.

@@ -6,11 +6,11 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/engine/doneitems"
 	"github.com/millrace/millrace/internal/engine/planner"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/source"
-	"github.com/millrace/millrace/internal/engine/values"
 	bookmarkpb "github.com/millrace/millrace/internal/gen/bookmarkv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/bookmark"
@@ -53,7 +53,7 @@ func (r *Runner) valuesOf(ctx context.Context, lease *workpb.Lease, job *workpb.
 		}
 		kept.isCurrent = true
 	}
-	return values.Decode(kept.all, at.GetFrom(), at.GetTo())
+	return doneitems.Decode(kept.all, at.GetFrom(), at.GetTo())
 }
 
 // valueRecords is the recordFinder for the records that valuesOf returns.

@@ -12,13 +12,13 @@ import (
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/connector"
+	"github.com/millrace/millrace/internal/engine/doneitems"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
 	"github.com/millrace/millrace/internal/engine/processors/command"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/source"
-	"github.com/millrace/millrace/internal/engine/values"
 	bookmarkpb "github.com/millrace/millrace/internal/gen/bookmarkv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -72,10 +72,10 @@ func (p *planner) selectValues(ctx context.Context) (*bookmarkpb.NewValues, erro
 	if err := p.bookmark.Read(ctx, protocol.ValuesPart, known); err != nil {
 		return nil, err
 	}
-	s := values.NewSelection(known.GetHashes(), p.bookmark.FailedItems(), maxNewValueBytes)
+	s := doneitems.NewSelection(known.GetHashes(), p.bookmark.FailedItems(), maxNewValueBytes)
 	hasSucceeded := s.Count() > 0
 	lister := &command.Lister{Visit: s.Add}
-	writers := values.NewWriters(known.GetWriters())
+	writers := doneitems.NewWriters(known.GetWriters())
 	adopts, err := p.visitValues(ctx, s, writers, lister)
 	if err != nil {
 		return nil, err
@@ -111,7 +111,7 @@ func (p *planner) selectValues(ctx context.Context) (*bookmarkpb.NewValues, erro
 // visitValues passes the source's records to a selection. If the runs have named outputs, it compares each record with
 // its output as Make does. It reports whether it has adopted an output.
 func (p *planner) visitValues(
-	ctx context.Context, s *values.Selection, writers *values.Writers, lister *command.Lister,
+	ctx context.Context, s *doneitems.Selection, writers *doneitems.Writers, lister *command.Lister,
 ) (adopts bool, _ error) {
 	stage := p.graph.stages[0].stage
 	if !p.namesOutputs(stage) {

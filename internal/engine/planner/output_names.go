@@ -17,11 +17,11 @@ import (
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/placeholder"
 	"github.com/millrace/millrace/internal/engine/connector"
+	"github.com/millrace/millrace/internal/engine/doneitems"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/command"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/source"
-	"github.com/millrace/millrace/internal/engine/values"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -208,7 +208,7 @@ func (p *planner) outputsOfRuns(ctx context.Context, s *pb.Stage) ([]sink.Named,
 		err = p.listValues(ctx, s, lister)
 	} else {
 		var all []processor.Value
-		all, err = values.Decode(own, 0, int64(len(own.GetValues())))
+		all, err = doneitems.Decode(own, 0, int64(len(own.GetValues())))
 		for lister.Columns = own.GetColumns(); len(all) > 0 && err == nil; all = all[1:] {
 			err = add(all[0])
 		}

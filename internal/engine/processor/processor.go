@@ -193,7 +193,7 @@ type Part struct {
 	// file can't be read.
 	Floats func() []string
 	// Object opens a Parquet file in a bucket, on a web server or in an archive. It is nil for other parts.
-	// Package excerpt converts such a part to parts that can be read locally, with Path and Floats set.
+	// Package remoteparquet converts such a part to parts that can be read locally, with Path and Floats set.
 	Object func() (Object, error)
 	// Resolve prepares a file of a Delta or Iceberg table for reading by path, and is nil for other parts. The
 	// returned part has Lake set. Its FromRow and ToRow are row numbers in the file, which count the deleted rows

@@ -4,7 +4,7 @@ import (
 	"errors"
 
 	"github.com/millrace/millrace/internal/contract/placeholder"
-	"github.com/millrace/millrace/internal/engine/lent"
+	"github.com/millrace/millrace/internal/engine/sandboxdir"
 )
 
 // Single is the state that the steps share when a batch consists of one item. It needs no lock, because a step
@@ -15,7 +15,7 @@ type Single struct {
 	Item string
 	// Made is the name of the file or folder that the latest program has left in Folder for the next one.
 	Made   string
-	Folder *lent.Folder
+	Folder *sandboxdir.Folder
 	// Names and Values describe the item, for the next program's placeholders.
 	Names  placeholder.Names
 	Values placeholder.Values
@@ -29,7 +29,7 @@ type NamedOutput interface {
 	// Path returns the file's final path or URL.
 	Path() string
 	// Take copies a file or a folder, which becomes the output instead of any bytes that the step writes.
-	Take(from *lent.Folder, name string) error
+	Take(from *sandboxdir.Folder, name string) error
 }
 
 // ErrNothingToDo ends a single-item batch successfully, without an output. No later step starts.

@@ -14,8 +14,8 @@ import (
 
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/contract/placeholder"
-	"github.com/millrace/millrace/internal/engine/lent"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/sandboxdir"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
@@ -24,7 +24,7 @@ import (
 type namedStager interface {
 	stager
 	// take stages a file or a folder that a program has made.
-	take(from *lent.Folder, name, as string) (copied, error)
+	take(from *sandboxdir.Folder, name, as string) (copied, error)
 	// claim reports whether name exists in the output folder. Unless item is empty, it first reserves the name for
 	// that item, and fails if another item of the job has reserved it.
 	claim(name, item string) (exists bool, _ error)
@@ -82,7 +82,7 @@ func (w namedWriter) Claim(names placeholder.Names, values placeholder.Values) e
 func (w namedWriter) Path() string { return location.Join(w.folder.path, w.info.GetName()) }
 
 // Take implements processor.NamedOutput.
-func (w namedWriter) Take(from *lent.Folder, name string) error {
+func (w namedWriter) Take(from *sandboxdir.Folder, name string) error {
 	w.files = append(w.files, w.info)
 	taken, err := w.staging.take(from, name, w.info.GetAside())
 	w.info.Folder = taken.isFolder
@@ -126,7 +126,7 @@ func (f *Folder) stager() (diskOutput, error) {
 	return diskOutput{&diskStager{roots: f.roots, folder: staging}, f}, err
 }
 
-func (d diskOutput) take(from *lent.Folder, name, as string) (copied, error) {
+func (d diskOutput) take(from *sandboxdir.Folder, name, as string) (copied, error) {
 	return eachEntry(from, name, func(h *tar.Header, content io.Reader) error { return d.addEntry(as, h, content) })
 }
 
@@ -194,7 +194,7 @@ func (b firstWins) Create(ctx context.Context, key string, content io.Reader) er
 	return err
 }
 
-func (b bucketOutput) take(from *lent.Folder, name, as string) (copied, error) {
+func (b bucketOutput) take(from *sandboxdir.Folder, name, as string) (copied, error) {
 	return eachEntry(from, name, func(h *tar.Header, content io.Reader) error {
 		if h.Typeflag == tar.TypeDir {
 			return processor.Fatal(FolderInBucket)

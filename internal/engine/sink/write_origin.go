@@ -6,9 +6,9 @@ import (
 	"io"
 	"regexp"
 
-	"github.com/millrace/millrace/internal/engine/lent"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/sandboxdir"
 	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -35,7 +35,7 @@ func (o *originStager) open(name string, packed bool) (err error) {
 	return source.ReportFailure(o.ctx, err)
 }
 
-func (o *originStager) take(from *lent.Folder, name, as string) (taken copied, err error) {
+func (o *originStager) take(from *sandboxdir.Folder, name, as string) (taken copied, err error) {
 	if err = o.open(as, true); err == nil {
 		taken, err = pack(o, from, name)
 	}

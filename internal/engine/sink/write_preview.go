@@ -13,9 +13,9 @@ import (
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/placeholder"
-	"github.com/millrace/millrace/internal/engine/lent"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/sandboxdir"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -62,7 +62,7 @@ func (p *preview) Claim(names placeholder.Names, values placeholder.Values) erro
 func (p *preview) Path() string { return location.Join(p.files.GetFolder(), p.name) }
 
 // Take prints a file's content, or the names of a folder's files.
-func (p *preview) Take(from *lent.Folder, name string) error {
+func (p *preview) Take(from *sandboxdir.Folder, name string) error {
 	_, err := eachEntry(from, name, func(h *tar.Header, content io.Reader) (err error) {
 		switch {
 		case h.Typeflag == tar.TypeDir:

@@ -8,7 +8,7 @@ import (
 	"path/filepath"
 	"syscall"
 
-	"github.com/millrace/millrace/internal/engine/lent"
+	"github.com/millrace/millrace/internal/engine/sandboxdir"
 )
 
 // copied describes a file, or a folder with its content.
@@ -19,7 +19,7 @@ type copied struct {
 
 // eachEntry calls visit for a single file, or for a folder and everything in it. The top entry is passed with the
 // name ".".
-func eachEntry(from *lent.Folder, top string, visit func(*tar.Header, io.Reader) error) (found copied, _ error) {
+func eachEntry(from *sandboxdir.Folder, top string, visit func(*tar.Header, io.Reader) error) (found copied, _ error) {
 	err := fs.WalkDir(from, top, func(name string, _ fs.DirEntry, err error) error {
 		if err != nil {
 			return err
@@ -44,7 +44,7 @@ func eachEntry(from *lent.Folder, top string, visit func(*tar.Header, io.Reader)
 }
 
 // pack writes a file or a folder as a tar archive.
-func pack(to io.Writer, from *lent.Folder, top string) (copied, error) {
+func pack(to io.Writer, from *sandboxdir.Folder, top string) (copied, error) {
 	archive := tar.NewWriter(to)
 	found, err := eachEntry(from, top, func(h *tar.Header, content io.Reader) error {
 		err := archive.WriteHeader(h)

@@ -230,7 +230,7 @@ func (o Options) memberVersion(f *workpb.Fragment) string {
 	return fmt.Sprint(VersionOf(Stored(f)), " ", Stored(f).GetCompression(), " ", f.GetMember().GetOffset(), " ", o.Uploads.Folder())
 }
 
-// memberObject wraps an archive member as a processor.Object. Package excerpt uses the object to copy the parts of
+// memberObject wraps an archive member as a processor.Object. Package remoteparquet uses the object to copy the parts of
 // a Parquet file that DuckDB needs.
 func (o Options) memberObject(f *workpb.Fragment) processor.Object {
 	return processor.Object{

@@ -21,8 +21,8 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/engine/excerpt"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/remoteparquet"
 	"github.com/millrace/millrace/internal/engine/roots"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -95,13 +95,13 @@ func (o Options) lakeFooter(ctx context.Context, f *workpb.Fragment, tableID str
 	}
 	defer in.Close()
 	content := section(in, f.GetSizeBytes())
-	var remote *excerpt.Footer
+	var remote *remoteparquet.Footer
 	if o.isRemote(f) {
 		object, err := o.object(f, tableID)
 		if err != nil {
 			return found, err
 		}
-		remote, err = excerpt.ReadFooter(ctx, object)
+		remote, err = remoteparquet.ReadFooter(ctx, object)
 		if err != nil {
 			return found, err
 		}
@@ -114,7 +114,7 @@ func (o Options) lakeFooter(ctx context.Context, f *workpb.Fragment, tableID str
 			return err
 		}
 		found = tableFooter{schema: pf.MetaData().Schema, rows: pf.NumRows(), groups: rowGroupSizes(pf.MetaData())}
-		summary := excerpt.Summarize(pf.MetaData(), content.Size())
+		summary := remoteparquet.Summarize(pf.MetaData(), content.Size())
 		if remote != nil {
 			found.rows, found.groups = remote.Rows()
 			summary = remote.Summary()

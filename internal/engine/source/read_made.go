@@ -13,9 +13,9 @@ import (
 	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/lent"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/sandboxdir"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -35,7 +35,7 @@ func HasNoRecords(name string) bool {
 // openMade opens a file that a program has written, and returns it as a single part. It completes the fragment f.
 // The caller must close the file.
 func openMade(
-	ctx context.Context, src *pb.Source, folder *lent.Folder, name string, f *workpb.Fragment,
+	ctx context.Context, src *pb.Source, folder *sandboxdir.Folder, name string, f *workpb.Fragment,
 ) (processor.Part, io.Closer, error) {
 	file, info, err := folder.OpenFile(name)
 	if err != nil {
@@ -60,7 +60,7 @@ func unreadableOut(err error) error {
 
 // CopyMade writes the decompressed content of a program's output file to the given writer. The name is relative to
 // folder.
-func CopyMade(ctx context.Context, to io.Writer, folder *lent.Folder, name string) error {
+func CopyMade(ctx context.Context, to io.Writer, folder *sandboxdir.Folder, name string) error {
 	part, file, err := openMade(ctx, &pb.Source{Format: pb.Format_FORMAT_LINES}, folder, name, &workpb.Fragment{})
 	if err != nil {
 		return err
@@ -78,7 +78,7 @@ func CopyMade(ctx context.Context, to io.Writer, folder *lent.Folder, name strin
 // MadeRecords yields the records of a Parquet or Arrow file that a program has written. For the format "files", it
 // yields a single record, with the argument shown in its path column. If withContent is false, that record is a
 // *processor.Unread.
-func MadeRecords(ctx context.Context, src *pb.Source, folder *lent.Folder, name, shown string, withContent bool) processor.Records {
+func MadeRecords(ctx context.Context, src *pb.Source, folder *sandboxdir.Folder, name, shown string, withContent bool) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		f := &workpb.Fragment{Name: shown}
 		part, file, err := openMade(ctx, src, folder, name, f)

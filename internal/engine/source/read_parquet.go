@@ -7,13 +7,13 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/engine/excerpt"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/remoteparquet"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
 
-// object returns a fragment as a processor.Object, from which package excerpt can copy byte ranges. It fails if
+// object returns a fragment as a processor.Object, from which package remoteparquet can copy byte ranges. It fails if
 // the data roots forbid access. The files of a Delta or Iceberg table never change, so the table's ID serves as
 // their version.
 func (o Options) object(f *workpb.Fragment, tableID string) (processor.Object, error) {
@@ -54,7 +54,7 @@ func (s *sniffer) isParquetObject(f *workpb.Fragment) bool {
 }
 
 // footerOf returns the footer of a remote Parquet file; nil for any other file.
-func (s *sniffer) footerOf(f *workpb.Fragment) (*excerpt.Footer, error) {
+func (s *sniffer) footerOf(f *workpb.Fragment) (*remoteparquet.Footer, error) {
 	if s.Format != pb.Format_FORMAT_PARQUET || !s.options.isRemote(f) {
 		return nil, nil
 	}
@@ -62,5 +62,5 @@ func (s *sniffer) footerOf(f *workpb.Fragment) (*excerpt.Footer, error) {
 	if err != nil {
 		return nil, err
 	}
-	return excerpt.ReadFooter(s.ctx, object)
+	return remoteparquet.ReadFooter(s.ctx, object)
 }

@@ -15,8 +15,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/avrofile"
-	"github.com/millrace/millrace/internal/engine/excerpt"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/remoteparquet"
 	evolution "github.com/millrace/millrace/internal/engine/schema"
 )
 
@@ -176,7 +176,7 @@ func (e sparkEncoding) isOld(declared map[string]string) bool {
 const firstCommonDay, firstCommonSecond = -141_427, -2_208_988_800
 
 // oldTimesIn returns the columns of a Parquet file that may have values which differ in Spark's old calendar.
-func oldTimesIn(stored *schema.Schema, recorded metadata.KeyValueMetadata, summary excerpt.Summary) (columns []string) {
+func oldTimesIn(stored *schema.Schema, recorded metadata.KeyValueMetadata, summary remoteparquet.Summary) (columns []string) {
 	declared := map[string]string{}
 	for _, pair := range recorded {
 		declared[pair.GetKey()] = pair.GetValue()

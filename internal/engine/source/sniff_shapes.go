@@ -21,9 +21,9 @@ import (
 	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/contract/note"
-	"github.com/millrace/millrace/internal/engine/excerpt"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/remoteparquet"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -248,14 +248,14 @@ func (s *sniffer) parquetShape(in File, i int) (*Shape, error) {
 		return nil, err
 	}
 	s.setRowGroups(f, pf.NumRows(), rowGroupSizes(pf.MetaData()))
-	if err := s.readSummary(in, i, pf.MetaData().Schema, metadata, excerpt.Summarize(pf.MetaData(), f.GetSizeBytes())); err != nil {
+	if err := s.readSummary(in, i, pf.MetaData().Schema, metadata, remoteparquet.Summarize(pf.MetaData(), f.GetSizeBytes())); err != nil {
 		return nil, err
 	}
-	return s.shapeOfParquet(f, pf.MetaData().Schema, metadata, func() ([]byte, error) { return excerpt.Empty(in, f.GetSizeBytes()) })
+	return s.shapeOfParquet(f, pf.MetaData().Schema, metadata, func() ([]byte, error) { return remoteparquet.Empty(in, f.GetSizeBytes()) })
 }
 
 // remoteShape is like parquetShape, but for an object.
-func (s *sniffer) remoteShape(in File, i int, footer *excerpt.Footer) (*Shape, error) {
+func (s *sniffer) remoteShape(in File, i int, footer *remoteparquet.Footer) (*Shape, error) {
 	f := s.fragments[i]
 	empty := footer.Empty()
 	pf, metadata, err := openParquet(section(bytes.NewReader(empty), int64(len(empty))))
@@ -271,7 +271,9 @@ func (s *sniffer) remoteShape(in File, i int, footer *excerpt.Footer) (*Shape, e
 }
 
 // readSummary records the traits of the Parquet file i that depend on its row groups. It refuses joined files.
-func (s *sniffer) readSummary(in File, i int, stored *schema.Schema, recorded metadata.KeyValueMetadata, summary excerpt.Summary) error {
+func (s *sniffer) readSummary(
+	in File, i int, stored *schema.Schema, recorded metadata.KeyValueMetadata, summary remoteparquet.Summary,
+) error {
 	s.traits[i].oldTimes = oldTimesIn(stored, recorded, summary)
 	if pandas := recorded.FindValue("pandas"); pandas != nil {
 		s.traits[i].rangeIndexes = rangeIndexesIn(*pandas, func(name string) bool { return stored.Root().FieldIndexByName(name) >= 0 })

@@ -9,9 +9,9 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/millrace/millrace/internal/engine/lent"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/sandboxdir"
 	"github.com/millrace/millrace/internal/engine/stream/queue"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 )
@@ -198,6 +198,6 @@ func (x *ownExecutor) execute(ctx context.Context, s *bundle) (*answer, error) {
 		return folder, err
 	})
 	got, err := x.steps.runBundle(ctx, &a, s)
-	lent.Discard(folder) //nolint:errcheck // the worker removes its whole folder when it stops
+	sandboxdir.Discard(folder) //nolint:errcheck // the worker removes its whole folder when it stops
 	return got, err
 }

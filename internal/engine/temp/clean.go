@@ -11,7 +11,7 @@ import (
 	"syscall"
 
 	"github.com/millrace/millrace/internal/base/private"
-	"github.com/millrace/millrace/internal/engine/lent"
+	"github.com/millrace/millrace/internal/engine/sandboxdir"
 )
 
 // lockName is the file that a worker keeps locked in its folder. It is created first and removed
@@ -138,7 +138,7 @@ func (c *cleaner) remove(dir *os.Root) error {
 		if entry.Name() == lockName {
 			continue
 		}
-		if err := lent.Of(dir).Remove(entry.Name()); err != nil {
+		if err := sandboxdir.Of(dir).Remove(entry.Name()); err != nil {
 			return err
 		}
 	}

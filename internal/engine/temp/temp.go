@@ -19,7 +19,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/millrace/millrace/internal/base/private"
-	"github.com/millrace/millrace/internal/engine/lent"
+	"github.com/millrace/millrace/internal/engine/sandboxdir"
 )
 
 // prefix begins the name of every worker's folder. The cleaner removes only such folders.
@@ -86,7 +86,7 @@ var inUse sync.Map
 // calls return.
 func Abandon() {
 	for path := range inUse.Range {
-		lent.Discard(path.(string)) //nolint:errcheck // the process is exiting
+		sandboxdir.Discard(path.(string)) //nolint:errcheck // the process is exiting
 	}
 }
 
@@ -107,7 +107,7 @@ const maxCounted = 100_000
 
 // Bytes returns the total size of the folder's first maxCounted files.
 func (f *Folder) Bytes() (sum int64) {
-	folder, err := lent.Open(f.path)
+	folder, err := sandboxdir.Open(f.path)
 	if err != nil {
 		return 0
 	}
@@ -137,7 +137,7 @@ func (f *Folder) Close() error {
 	if f.Check() != nil {
 		return f.lock.release()
 	}
-	return errors.Join(lent.Discard(f.path), f.lock.release())
+	return errors.Join(sandboxdir.Discard(f.path), f.lock.release())
 }
 
 // Check returns an error if the folder's path now belongs to another user, which can happen after a cleanup tool

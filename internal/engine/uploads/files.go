@@ -14,8 +14,8 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/linkwait"
-	"github.com/millrace/millrace/internal/engine/lent"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/sandboxdir"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store/output"
 )
@@ -173,7 +173,7 @@ func (f *Files) copy(i int, folder, name string) error {
 	if err := os.MkdirAll(folder, 0o700); err != nil {
 		return err
 	}
-	in, err := lent.Open(folder)
+	in, err := sandboxdir.Open(folder)
 	if err != nil {
 		return err
 	}
@@ -196,7 +196,7 @@ type copied struct {
 }
 
 // fetch downloads upload i to a local file. The file is renamed to its final name only after its hash is verified.
-func (f *Files) fetch(ctx context.Context, i int, in *lent.Folder, name string) error {
+func (f *Files) fetch(ctx context.Context, i int, in *sandboxdir.Folder, name string) error {
 	frames, err := output.OpenRange(ctx, f.uploads.store, f.object(i), 0, -1)
 	if err != nil {
 		return err

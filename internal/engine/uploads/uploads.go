@@ -14,8 +14,8 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/protocol"
-	"github.com/millrace/millrace/internal/engine/lent"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/sandboxdir"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/internal/storage/store/output"
@@ -107,7 +107,7 @@ func (u *Uploads) End(number uint64) error {
 		return nil
 	}
 	// Don't hold the mutex meanwhile, because a hostile program can prolong the removal.
-	return lent.Discard(u.forget(number))
+	return sandboxdir.Discard(u.forget(number))
 }
 
 // forget drops a job and its copies, and returns their folder, or "" if the job is unknown.

@@ -2619,7 +2619,7 @@ type StagePlan struct {
 	// The stage's records go to the client. UUID and JSON columns have Arrow's extension types there,
 	// and are text between stages.
 	Exports bool `protobuf:"varint,17,opt,name=exports,proto3" json:"exports,omitempty"`
-	// The exported records become pieces of a Parquet file: see package pieces.
+	// The exported records become pieces of a Parquet file: see package rowgroups.
 	Pieces bool `protobuf:"varint,19,opt,name=pieces,proto3" json:"pieces,omitempty"`
 	// The next stage reads this stage's records while it runs, and is their only reader. The two are
 	// part of a pipeline.

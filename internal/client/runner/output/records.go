@@ -11,8 +11,8 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/pieces"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/rowgroups"
 )
 
 // terminalRows is the maximum number of table rows on a terminal. A longer table shows only its first and
@@ -37,7 +37,7 @@ func (w *Writer) Records() *RecordWriter {
 func (w *Writer) writeArrow(result io.Reader, as string) error {
 	records := &RecordWriter{format: as, to: w}
 	from := &errorKeeper{Reader: result}
-	if err := pieces.Copy(records, format.ArrowRecords(from)); err != nil {
+	if err := rowgroups.Copy(records, format.ArrowRecords(from)); err != nil {
 		return cmp.Or(from.err, err)
 	}
 	return records.Close()

@@ -18,8 +18,8 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/placeholder"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/lent"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/sandboxdir"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -49,7 +49,7 @@ type runs struct {
 	index    int64              // the index of the next record in the input
 
 	// input is the folder of the current item's file, if that is a copy, or if the previous program made it.
-	input *lent.Folder
+	input *sandboxdir.Folder
 
 	// The following fields are used when the items are files that the previous program made.
 	madeName string // the name of the current file
@@ -100,7 +100,7 @@ func (r *runs) close() {
 }
 
 // setInput lends the folder of an item's file to the next runs.
-func (r *runs) setInput(folder *lent.Folder) {
+func (r *runs) setInput(folder *sandboxdir.Folder) {
 	r.input = folder
 	r.launch.visible = folder.Path(".")
 }

@@ -7,8 +7,8 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/engine/cmdoutput"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/printed"
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
@@ -23,7 +23,7 @@ type runOutput struct {
 	text    protocol.Joiner
 	passed  bool // an earlier run had output
 
-	tags      []printed.Tag // the tags of the current run
+	tags      []cmdoutput.Tag // the tags of the current run
 	start     []byte
 	file      *os.File // holds the output beyond heldBytes; nil until a run needs it
 	fileBytes int64
@@ -60,7 +60,7 @@ func (o *runOutput) reset() {
 }
 
 // pass passes the current run's output on. Only the first run of a batch keeps its CSV header. The argument
-// isData is as in printed.Framed.
+// isData is as in cmdoutput.Framed.
 func (o *runOutput) pass(isData func([]string) bool) error {
 	start := o.start
 	step := o.program.step

@@ -17,14 +17,14 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/placeholder"
-	"github.com/millrace/millrace/internal/engine/lent"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/sandboxdir"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // outFile is the file or folder that one run creates at {out}. It is the only entry of a lent folder.
 type outFile struct {
-	folder  *lent.Folder
+	folder  *sandboxdir.Folder
 	name    string
 	premade bool
 	files   []string // all its regular files, relative to folder; set after the run succeeds
@@ -39,12 +39,12 @@ func (o *outFile) remove() {
 }
 
 // newLentFolder makes a folder for a program in the attempt's temporary folder.
-func newLentFolder(a *processor.Attempt, prefix string) (*lent.Folder, error) {
+func newLentFolder(a *processor.Attempt, prefix string) (*sandboxdir.Folder, error) {
 	temp, err := a.TempDir()
 	if err != nil {
 		return nil, err
 	}
-	return lent.Make(temp, prefix)
+	return sandboxdir.Make(temp, prefix)
 }
 
 func newOutFile(a *processor.Attempt, name string, isFolder bool) (o *outFile, err error) {

@@ -11,8 +11,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/placeholder"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/lent"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/sandboxdir"
 	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -21,7 +21,7 @@ import (
 
 // passFile passes one file of {out} to the next step. Depending on the plan, it passes either the file's content
 // or a record that describes the file.
-func (f *filler) passFile(ctx context.Context, folder *lent.Folder, name string, in processor.Input, to *runOutput) error {
+func (f *filler) passFile(ctx context.Context, folder *sandboxdir.Folder, name string, in processor.Input, to *runOutput) error {
 	src := &pb.Source{MaxRecordBytes: &in.MaxRecordBytes}
 	shown := name
 	use := f.step.GetOut()

@@ -5,46 +5,46 @@ import (
 	"slices"
 
 	"github.com/millrace/millrace/internal/contract/placeholder"
-	"github.com/millrace/millrace/internal/engine/printed"
+	"github.com/millrace/millrace/internal/engine/cmdoutput"
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// textOf returns the writer for the text of one run. The argument isData is as in printed.Framed.
-func (p *program) textOf(tags []printed.Tag, isData func([]string) bool, to io.Writer) io.Writer {
+// textOf returns the writer for the text of one run. The argument isData is as in cmdoutput.Framed.
+func (p *program) textOf(tags []cmdoutput.Tag, isData func([]string) bool, to io.Writer) io.Writer {
 	switch isTagged := p.step.GetOptions().GetTag(); {
 	case p.step.GetFramed() && isTagged:
-		return printed.Framed(to, tags, isData)
+		return cmdoutput.Framed(to, tags, isData)
 	case p.step.GetFramed():
-		return printed.Framed(to, nil, isData)
+		return cmdoutput.Framed(to, nil, isData)
 	case isTagged:
-		return printed.Tagged(to, tags)
+		return cmdoutput.Tagged(to, tags)
 	}
 	return to
 }
 
 // fileTags returns the tags of a run over one file.
-func fileTags(in processor.Input) []printed.Tag {
+func fileTags(in processor.Input) []cmdoutput.Tag {
 	name := in.MadeOf
 	if name == "" && len(in.Parts) > 0 {
 		name = in.Parts[0].Given
 	}
-	return []printed.Tag{{Name: "filename", Value: name}}
+	return []cmdoutput.Tag{{Name: "filename", Value: name}}
 }
 
 // tagsOf returns the tags of a run for one item. If the item is a plain line of input, its tag is named "1" rather
 // than "line", because the output may have its own column named `line`. A single list of values has the name "1"
 // too.
-func (r *runs) tagsOf(values placeholder.Values) (tags []printed.Tag) {
+func (r *runs) tagsOf(values placeholder.Values) (tags []cmdoutput.Tag) {
 	switch {
 	case !r.step.GetOptions().GetTag():
 		return nil
 	case r.in.Files, r.step.GetGetsFiles() && len(r.names) == 0:
 		return fileTags(r.in)
 	case slices.Equal(r.names, []string{"line"}):
-		return []printed.Tag{{Name: "1", Value: values.Columns[0]}}
+		return []cmdoutput.Tag{{Name: "1", Value: values.Columns[0]}}
 	}
 	for i, name := range r.names {
-		tags = append(tags, printed.Tag{Name: name, Value: values.Columns[i]})
+		tags = append(tags, cmdoutput.Tag{Name: name, Value: values.Columns[i]})
 	}
 	return tags
 }

@@ -12,8 +12,8 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/internal/engine/duckdb"
-	"github.com/millrace/millrace/internal/engine/excerpt"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/remoteparquet"
 	"github.com/millrace/millrace/internal/engine/uploads"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -22,7 +22,7 @@ import (
 // takes longer than a small query. It is safe for concurrent use.
 type Engine struct {
 	opts     Options
-	excerpts excerpt.Disk
+	excerpts remoteparquet.Disk
 	// sharedMemory and sharedDisk limit the total size of the worker's copies of broadcast tables.
 	sharedMemory, sharedDisk budget
 
@@ -44,7 +44,7 @@ var ErrOff = errors.New("this worker runs no SQL: set SQL in its Config")
 // NewEngine returns an engine. It doesn't start a DuckDB instance yet.
 func NewEngine(o Options) *Engine {
 	return &Engine{
-		opts: o, excerpts: excerpt.Disk{Parent: o.TempDir, MaxBytes: o.MaxTempBytes},
+		opts: o, excerpts: remoteparquet.Disk{Parent: o.TempDir, MaxBytes: o.MaxTempBytes},
 		sharedMemory: budget{limit: o.SharedBytes}, sharedDisk: budget{limit: cmp.Or(o.MaxTempBytes, math.MaxInt64)},
 	}
 }

@@ -10,10 +10,10 @@ import (
 
 	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/engine/duckdb"
-	"github.com/millrace/millrace/internal/engine/excerpt"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/remoteparquet"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -27,7 +27,7 @@ func (r *run) parquet(ctx context.Context) error {
 	if r.needsOwnReader() || confusesDuckDB(resolved) {
 		return r.records(ctx)
 	}
-	local, err := r.fetch(ctx, resolved, excerpt.Request{Selection: r.selection("batch"), Divisible: r.a.Divisible})
+	local, err := r.fetch(ctx, resolved, remoteparquet.Request{Selection: r.selection("batch"), Divisible: r.a.Divisible})
 	if err != nil {
 		return err
 	}
@@ -46,7 +46,7 @@ func (r *run) parquet(ctx context.Context) error {
 		}
 		return r.query(ctx, i)
 	})
-	if excerpt.LacksColumn(err) { // the batch will run again with all columns, so don't count its rows now
+	if remoteparquet.LacksColumn(err) { // the batch will run again with all columns, so don't count its rows now
 		return err
 	}
 	for _, part := range r.in.Parts {

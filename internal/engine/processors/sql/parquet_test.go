@@ -17,8 +17,8 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
-	"github.com/millrace/millrace/internal/engine/excerpt"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/remoteparquet"
 	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -182,7 +182,7 @@ func TestDescribeParquet(t *testing.T) {
 		path := filepath.Join(dir, fmt.Sprint(i))
 		writeParquet(t, path, query)
 		content, _ := os.ReadFile(path)
-		empty, err := excerpt.Empty(bytes.NewReader(content), int64(len(content)))
+		empty, err := remoteparquet.Empty(bytes.NewReader(content), int64(len(content)))
 		if err != nil {
 			t.Fatal(err)
 		}

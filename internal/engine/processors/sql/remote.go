@@ -9,8 +9,8 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
-	"github.com/millrace/millrace/internal/engine/excerpt"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/remoteparquet"
 	"github.com/millrace/millrace/internal/engine/temp"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -31,7 +31,7 @@ func (r *run) withExcerpts(ctx context.Context) error {
 		r.a.Count(AllColumnsCounter, 1)
 	}
 	err := r.batch(ctx)
-	if selects && excerpt.LacksColumn(err) {
+	if selects && remoteparquet.LacksColumn(err) {
 		r.q.fetchesAll.Store(true)
 		if r.wrote || r.in.Format != pb.Format_FORMAT_PARQUET {
 			return errors.New("the query reads more columns of its Parquet files than planned: a retry fetches all")
@@ -59,7 +59,7 @@ func (r *run) selection(table string) *workpb.Selection {
 
 // fetch downloads the requested data of any remote Parquet files, and returns an input in which all parts are
 // local.
-func (r *run) fetch(ctx context.Context, in processor.Input, request excerpt.Request) (_ processor.Input, err error) {
+func (r *run) fetch(ctx context.Context, in processor.Input, request remoteparquet.Request) (_ processor.Input, err error) {
 	if !isRemote(in) {
 		return in, nil
 	}

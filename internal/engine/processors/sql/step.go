@@ -18,9 +18,9 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/engine/duckdb"
-	"github.com/millrace/millrace/internal/engine/excerpt"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/remoteparquet"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/uploads"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -64,7 +64,7 @@ type query struct {
 	// values.
 	latest sync.Map
 
-	excerpts *excerpt.Folder
+	excerpts *remoteparquet.Folder
 	// fetchesAll is set once the query has needed a column of a remote Parquet file that the plan didn't select.
 	fetchesAll atomic.Bool
 }
@@ -109,7 +109,7 @@ type run struct {
 	places  placeQueue       // for the query Table: the file and offset of each unwritten record
 	wrote   bool             // at least one row has been written
 
-	excerpts *excerpt.Batch
+	excerpts *remoteparquet.Batch
 	stash    *stash
 }
 

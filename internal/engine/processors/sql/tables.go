@@ -16,10 +16,10 @@ import (
 	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/engine/duckdb"
-	"github.com/millrace/millrace/internal/engine/excerpt"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/remoteparquet"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/uploads"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -229,11 +229,11 @@ func (r *run) selectTable(ctx context.Context, i *instance, t *table) (string, e
 	needsOwnReader := confusesDuckDB(resolved) || hasWideDecimals(t.in, columns) || slices.ContainsFunc(t.GetColumns(), r.stash.has)
 	if t.in.Format == pb.Format_FORMAT_PARQUET && len(t.in.Parts) > 0 && !needsOwnReader {
 		// A loaded table is fetched completely, because other steps may use it too.
-		var request excerpt.Request
+		var request remoteparquet.Request
 		var rows int64
 		if !t.loads {
 			rows = estimatedRows(t.in)
-			request = excerpt.Request{Selection: r.selection(t.GetName()), Again: !r.a.OnlyBatch}
+			request = remoteparquet.Request{Selection: r.selection(t.GetName()), Again: !r.a.OnlyBatch}
 		}
 		local, err := r.fetch(ctx, resolved, request)
 		if err != nil {

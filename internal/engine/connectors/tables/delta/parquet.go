@@ -17,7 +17,7 @@ import (
 	"github.com/apache/arrow-go/v18/parquet/pqarrow"
 
 	"github.com/millrace/millrace/internal/engine/connectors/tables/lake"
-	"github.com/millrace/millrace/internal/engine/excerpt"
+	"github.com/millrace/millrace/internal/engine/remoteparquet"
 )
 
 const (
@@ -67,7 +67,7 @@ func readParquet(ctx context.Context, in *io.SectionReader, columns []string, vi
 	defer recoverAs(&err)
 	// Check the footer first. Arrow's reader allocates whatever a footer asks for, even in goroutines whose panics
 	// would end the process.
-	if err := excerpt.Check(ctx, "the file", in); err != nil {
+	if err := remoteparquet.Check(ctx, "the file", in); err != nil {
 		return err
 	}
 	stored, err := file.NewParquetReader(in, file.WithReadProps(parquet.NewReaderProperties(&limited{})))

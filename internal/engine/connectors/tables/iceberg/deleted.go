@@ -14,7 +14,7 @@ import (
 
 	"github.com/millrace/millrace/internal/engine/connectors/tables/delta"
 	"github.com/millrace/millrace/internal/engine/connectors/tables/lake"
-	"github.com/millrace/millrace/internal/engine/excerpt"
+	"github.com/millrace/millrace/internal/engine/remoteparquet"
 )
 
 // maxPosition limits the row number of a deleted row, and thereby the size of the bitmap.
@@ -57,7 +57,7 @@ func (w *watched) ReadAt(p []byte, offset int64) (int, error) {
 // readPositions reads a file of positional deletes, and adds the rows that it deletes from one data file to the
 // bitmap.
 func readPositions(ctx context.Context, in *io.SectionReader, of string, rows *roaring64.Bitmap) error {
-	if err := excerpt.Check(ctx, "it", in); err != nil {
+	if err := remoteparquet.Check(ctx, "it", in); err != nil {
 		return err
 	}
 	pf, err := file.NewParquetReader(in)

@@ -7,16 +7,16 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/millrace/millrace/internal/engine/lent"
+	"github.com/millrace/millrace/internal/engine/sandboxdir"
 )
 
 // Cell confines one program and its descendants. A nil Cell confines nothing.
 type Cell struct {
 	box   *Box
-	own   *lent.Folder // the program's private folder
-	home  string       // the path of the private folder inside the sandbox
-	group *group       // nil without control groups
-	init  *os.Process  // the sandbox's first process; nil without a sandbox, and before Start
+	own   *sandboxdir.Folder // the program's private folder
+	home  string             // the path of the private folder inside the sandbox
+	group *group             // nil without control groups
+	init  *os.Process        // the sandbox's first process; nil without a sandbox, and before Start
 
 	shared []string // the extra folders that were passed to Share
 }
@@ -31,7 +31,7 @@ func (b *Box) Cell(memory int64) (*Cell, error) {
 			return nil, err
 		}
 	}
-	own, err := lent.Make(b.Temp, "program-")
+	own, err := sandboxdir.Make(b.Temp, "program-")
 	if err != nil {
 		return nil, fmt.Errorf("make a folder for a program: %w", err)
 	}

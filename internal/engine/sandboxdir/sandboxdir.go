@@ -1,4 +1,4 @@
-// Package lent is the only way to touch a folder that the worker lends to a program: the folder of {out}, a copy of
+// Package sandboxdir is the only way to touch a folder that the worker lends to a program: the folder of {out}, a copy of
 // the program's input, its home folder, and its job's uploads. It doesn't cover data roots; package roots does.
 //
 // # What a sandbox has touched stays hostile
@@ -18,7 +18,7 @@
 //     use it only to fill a new folder, before the first program starts.
 //
 // TestSwapsLeadNowhere checks each method, and TestAPeerSwapsTheFilesOfOut in cmd/millrace checks each use of {out}.
-package lent
+package sandboxdir
 
 import (
 	"errors"

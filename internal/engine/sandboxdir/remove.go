@@ -1,4 +1,4 @@
-package lent
+package sandboxdir
 
 import (
 	"crypto/rand"

@@ -1,4 +1,4 @@
-package printed
+package cmdoutput
 
 import (
 	"bufio"

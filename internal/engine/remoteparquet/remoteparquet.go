@@ -1,11 +1,11 @@
-// Package excerpt fetches the parts of remote Parquet files that a query needs, from buckets and web servers. It
+// Package remoteparquet fetches the parts of remote Parquet files that a query needs, from buckets and web servers. It
 // writes these parts into small local Parquet files, called excerpts, which DuckDB reads by path. The package
 // decides which row groups can be skipped, which bytes are requested, and how long excerpts are kept. The planner
 // decides which columns and conditions apply.
 //
 // An excerpt holds some row groups of one file, with only the chunks of the selected columns, and has its own
 // footer. That footer gives the missing chunks an offset far beyond the excerpt's end, so reading them fails.
-package excerpt
+package remoteparquet
 
 import (
 	"cmp"

@@ -1,7 +1,7 @@
-// Package values supports incremental jobs that run a program once per record. It decides which records still need
+// Package doneitems supports incremental jobs that run a program once per record. It decides which records still need
 // a run, and encodes their values for the job's batches. Package command determines which of a record's values the
 // program gets.
-package values
+package doneitems
 
 import (
 	"crypto/sha256"

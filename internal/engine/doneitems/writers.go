@@ -1,4 +1,4 @@
-package values
+package doneitems
 
 import (
 	"bytes"

@@ -1,4 +1,4 @@
-// Package pieces carries a result from the workers to a client that saves it as one Parquet file. Workers encode the
+// Package rowgroups carries a result from the workers to a client that saves it as one Parquet file. Workers encode the
 // row groups, and the client only joins them. The planner decides which results travel this way.
 //
 // The result is an Arrow stream, which the coordinator joins like any other. Each of its rows is one piece, and has a
@@ -11,7 +11,7 @@
 // gathers the rows of such batches into full groups: short groups would make the file larger. A batch with a column
 // that Parquet would change sends only arrow pieces too. So the pieces hold exactly the result's values, and a client
 // can still convert them to any format.
-package pieces
+package rowgroups
 
 import (
 	"bytes"

@@ -1,4 +1,4 @@
-package pieces
+package rowgroups
 
 import (
 	"bytes"

@@ -1,4 +1,4 @@
-package excerpt
+package remoteparquet
 
 import (
 	"bytes"

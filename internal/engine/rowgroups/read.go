@@ -1,4 +1,4 @@
-package pieces
+package rowgroups
 
 import (
 	"bytes"
@@ -13,9 +13,9 @@ import (
 	"github.com/apache/arrow-go/v18/parquet/file"
 	"github.com/apache/arrow-go/v18/parquet/pqarrow"
 
-	"github.com/millrace/millrace/internal/engine/excerpt"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/remoteparquet"
 )
 
 // Destination receives the rows of a result in order.
@@ -87,7 +87,7 @@ func (r *reader) readParquet(piece []byte) (err error) {
 		return errors.New("a row group of the result comes before its schema")
 	}
 	content := io.NewSectionReader(bytes.NewReader(piece), 0, int64(len(piece)))
-	if err := excerpt.Check(context.Background(), "a row group of the result", content); err != nil {
+	if err := remoteparquet.Check(context.Background(), "a row group of the result", content); err != nil {
 		return err
 	}
 	if joined, err := r.to.Join(piece); joined || err != nil {

@@ -1,7 +1,7 @@
-// Package printed combines the outputs of a program's runs into one table. It decides whether an output is JSON,
+// Package cmdoutput combines the outputs of a program's runs into one table. It decides whether an output is JSON,
 // CSV or lines, and which columns and types the table has. The planner, not this package, decides whether a table
 // is needed.
-package printed
+package cmdoutput
 
 import (
 	"bufio"

@@ -1,4 +1,4 @@
-package excerpt
+package remoteparquet
 
 import (
 	"github.com/RoaringBitmap/roaring/v2/roaring64"

@@ -7,7 +7,7 @@ TOOL = go tool -modfile=scripts/tools/go.mod
 TEST_TARGETS = test skipped long long-cli smoke race race-quick sim sim-compare combos sequences routines attacks tpc rounds buckets tables \
 	inputs pools fleet chaos streams alerts large upgrade fuzz lint proto nocgo macos python pythons notebook pictures test-env
 
-# Compile without debug information, and libraries without inlining, which halves the time. The programs are
+# Compile without debug information, and libraries without inlining, which halves the time. The binaries are
 # slower as a result, so builds, releases and benchmarks must not use these flags.
 TEST_GOFLAGS = '-gcflags=all=-l -dwarf=false' -gcflags=std=-dwarf=false -gcflags=github.com/millrace/...=-dwarf=false
 # Share compiled packages between clones in different folders, and between the builds with and without cgo.
@@ -33,7 +33,7 @@ export GORACE ?= atexit_sleep_ms=0
 help: ## Print this help.
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "make %-11s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
-build: ## Build the program into bin/.
+build: ## Build the binary into bin/.
 	go build -o bin/millrace ./cmd/millrace
 
 release: ## Build archives, wheels and Debian packages for Linux into dist/ (ARCH=amd64 for one).

@@ -472,7 +472,7 @@ func TestFilesOfJobsAreOpenedThroughRoots(t *testing.T) {
 	}
 }
 
-// The program opens DuckDB only through duckdb.Open, which locks it down, and never turns off a security setting.
+// Millrace opens DuckDB only through duckdb.Open, which locks it down, and never turns off a security setting.
 func TestEveryDuckDBIsLocked(t *testing.T) {
 	const folder = "internal/engine/duckdb/"
 	only := map[string][]string{ // the files in which each pattern may occur
@@ -559,7 +559,7 @@ func TestEnumsHaveNoOrder(t *testing.T) {
 	}
 }
 
-// shipped reports whether a Go file is part of the program, and not a test.
+// shipped reports whether a Go file is part of the binary, and not a test.
 func shipped(name string) bool { return !strings.HasSuffix(name, "_test.go") }
 
 func isPackage(e ast.Expr, name string) bool {

@@ -25,7 +25,7 @@ type Config struct {
 	// nil, nothing is logged. A logger that blocks would stall the coordinator, so real processes log through a
 	// telemetry.LogQueue.
 	Logger *slog.Logger
-	// Version is the program's version, or empty if it is unknown.
+	// Version is the binary's version, or empty if it is unknown.
 	Version string
 
 	// Store holds the outputs of jobs; nil means memory. The caller closes it.

@@ -1,7 +1,7 @@
-"""Puts the millrace program into the wheel.
+"""Puts the millrace binary into the wheel.
 
-By default, Go builds the program for this machine. scripts/release sets WHEEL_PROGRAM to a program
-that it has built, WHEEL_PLATFORM to that program's platform tag, and WHEEL_LICENSES to a file with
+By default, Go builds the binary for this machine. scripts/release sets WHEEL_PROGRAM to a binary
+that it has built, WHEEL_PLATFORM to that binary's platform tag, and WHEEL_LICENSES to a file with
 the licenses of its libraries.
 """
 
@@ -34,12 +34,12 @@ class ProgramHook(BuildHookInterface):
 
 
 def build(clone, program):
-    """Builds the program, and returns its path."""
+    """Builds the binary, and returns its path."""
     advice = "Install Go and a C++ compiler, or install the wheel of a release, which needs neither."
     if not shutil.which("go"):
         raise SystemExit(f"pymillrace: Go is not on the PATH. {advice}")
     command = ["go", "build", "-trimpath", "-ldflags=-s -w", "-o", program, "./cmd/millrace"]
-    # Without CGO_ENABLED, a missing compiler would silently give a program without SQL.
+    # Without CGO_ENABLED, a missing compiler would silently give a binary without SQL.
     if subprocess.run(command, cwd=clone, env={**os.environ, "CGO_ENABLED": "1"}).returncode:
         raise SystemExit(f"pymillrace: go build failed. {advice}")
     return program

@@ -6,7 +6,7 @@
 # FROM is the folder or the https address that has SHA256SUMS and the archives. By default it is the
 # folder of this script. PREFIX names the place to install into, by default ~/.local.
 set -eu
-umask 022 # with sudo and a shared PREFIX, every user may start the program
+umask 022 # with sudo and a shared PREFIX, every user may start the binary
 
 fail() {
   echo "install.sh: $*" >&2
@@ -34,7 +34,7 @@ from=${1:-$(dirname "$0")}
 case $from in
 -*) fail "usage: [PREFIX=FOLDER] sh install.sh [FOLDER | https://ADDRESS]" ;;
 https://*) from=${from%/} ;;
-*://*) fail "$from is not an https address, so anybody on the way could change the program" ;;
+*://*) fail "$from is not an https address, so anybody on the way could change the binary" ;;
 /*) ;;
 *) from=$PWD/$from ;;
 esac
@@ -46,10 +46,10 @@ prefix=${prefix%/}
 case $(uname -sm) in
 "Linux x86_64") platform=linux-amd64 ;;
 "Linux aarch64") platform=linux-arm64 ;;
-*) fail "a release has no program for $(uname -sm): build it from a clone, with go install ./cmd/millrace" ;;
+*) fail "a release has no binary for $(uname -sm): build it from a clone, with go install ./cmd/millrace" ;;
 esac
 
-# The program is unpacked beside its final place, so a rename installs it, also while an older one runs.
+# The binary is unpacked beside its final place, so a rename installs it, also while an older one runs.
 mkdir -p "$prefix/bin" "$prefix/share/man/man1" && work=$(mktemp -d "$prefix/bin/.millrace.XXXXXX") ||
   fail "can't write to $prefix: choose another folder with PREFIX=FOLDER"
 trap 'rm -rf "$work"' EXIT
@@ -67,7 +67,7 @@ fetch "$archive"
 name=${archive%.tar.gz}
 tar -xzof "$archive" "$name/millrace" "$name/millrace.1"
 "$name/millrace" version >/dev/null ||
-  fail "the program doesn't start here, so nothing is installed: it needs glibc 2.28 or later, and a PREFIX that is not mounted noexec"
+  fail "the binary doesn't start here, so nothing is installed: it needs glibc 2.28 or later, and a PREFIX that is not mounted noexec"
 mv -f "$name/millrace.1" "$prefix/share/man/man1/"
 mv -f "$name/millrace" "$prefix/bin/"
 

@@ -57,7 +57,7 @@ jobs:
 
   macos-tests:
     runs-on: macos-15
-    continue-on-error: ${{ github.ref_type == 'tag' }} # a release has no program for macOS
+    continue-on-error: ${{ github.ref_type == 'tag' }} # a release has no binary for macOS
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v5

@@ -47,7 +47,7 @@ jobs:
         with:
           python-version: "3.12"
       - uses: mamba-org/setup-micromamba@v2 # for the compilers
-      - name: Install the emulator that runs the program for arm64
+      - name: Install the emulator that runs the binary for arm64
         run: sudo apt-get update && sudo apt-get install -y qemu-user
       - run: make release
       - name: Publish

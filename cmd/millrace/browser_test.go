@@ -120,7 +120,7 @@ func (b *tab) open(address string) {
 	b.do(chromedp.Navigate(address))
 }
 
-// enter opens a link that the program has printed, and returns the address to which the link redirects.
+// enter opens a link that Millrace has printed, and returns the address to which the link redirects.
 func (b *tab) enter(link string) string {
 	b.Helper()
 	b.open("about:blank")

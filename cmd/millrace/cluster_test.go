@@ -163,7 +163,7 @@ func (c *cluster) decode(into proto.Message, args ...string) {
 }
 
 // callCoordinator makes one call to the coordinator, as the operator if the cluster has certificates. Tests poll this way,
-// because a command costs far more: most of its time goes into starting the program.
+// because a command costs far more: most of its time goes into starting the binary.
 func callCoordinator[T any](c *cluster, call func(context.Context, *api.Client) (T, error)) T {
 	c.Helper()
 	var options []api.DialOption

@@ -98,7 +98,7 @@ func (s guideStep) check(run func() outcome) error {
 	}
 }
 
-// The README's commands run in a copy of the repository, and build the program themselves. Its demo kills a worker.
+// The README's commands run in a copy of the repository, and build the binary themselves. Its demo kills a worker.
 func TestReadmeAsWritten(t *testing.T) {
 	needSQL(t)
 	needTool(t, "python3", "Python")
@@ -112,7 +112,7 @@ func TestReadmeAsWritten(t *testing.T) {
 	w.followGuide(readGuide(t, "../../README.md"))
 }
 
-// Each guide for one machine runs in a folder of its own, with the program that TestMain has built.
+// Each guide for one machine runs in a folder of its own, with the binary that TestMain has built.
 func TestGuidesAsWritten(t *testing.T) {
 	t.Parallel()
 	needSQL(t)
@@ -248,7 +248,7 @@ func (w *world) atTerminal(command string) outcome {
 		text, _ := io.ReadAll(screen) // ends with EIO when the terminal is closed
 		shown <- string(text)
 	}()
-	// The command gets no time limit, because it may have to compile the program.
+	// The command gets no time limit, because it may have to compile the binary.
 	cmd := exec.Command("bash", "-c", "set -a; source ./.variables; trap 'export -p >.variables' EXIT\n"+command)
 	cmd.Dir, cmd.Env, cmd.Stdout = w.dir, append(os.Environ(), w.env...), terminal
 	got := w.finish(cmd)

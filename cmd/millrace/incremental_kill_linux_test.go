@@ -16,7 +16,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
-// runUntilKilled runs the program, and reports whether it was killed. Before the program starts, it passes the
+// runUntilKilled runs Millrace, and reports whether it was killed. Before Millrace starts, it passes the
 // process ID to the function arm, which sets up the kill.
 func (w *world) runUntilKilled(args []string, arm func(pid int), env ...string) bool {
 	w.Helper()
@@ -36,7 +36,7 @@ func (w *world) runUntilKilled(args []string, arm func(pid int), env ...string) 
 	return err != nil
 }
 
-// killAtRequest runs the program, and kills it just before its nth write request to a bucket. Only requests whose
+// killAtRequest runs Millrace, and kills it just before its nth write request to a bucket. Only requests whose
 // description contains the given text are counted. Writes reach the server one at a time, and no write reaches it
 // after the kill.
 func (w *world) killAtRequest(b *storetest.Bucket, args []string, text string, n int) bool {

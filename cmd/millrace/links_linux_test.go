@@ -31,7 +31,7 @@ func newLinkSite(t *testing.T, nodes int, rate string) *linkSite {
 	return s
 }
 
-// on starts the program on a machine.
+// on starts Millrace on a machine.
 func (s *linkSite) on(host string, args ...string) *process {
 	cmd := s.hosts.Command(host, append([]string{"millrace"}, args...)...)
 	p := s.spawn(cmd.Path, cmd.Args[1:]...)
@@ -39,7 +39,7 @@ func (s *linkSite) on(host string, args ...string) *process {
 	return p
 }
 
-// succeeds runs the program on the machine "head", and returns its output and its log. The output must fit into a
+// succeeds runs Millrace on the machine "head", and returns its output and its log. The output must fit into a
 // pipe's buffer.
 func (s *linkSite) succeeds(args ...string) (out, log string) {
 	s.Helper()

@@ -15,7 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-// These tests check that jobs end although a worker's link is broken. They use the program's real timeouts, so some
+// These tests check that jobs end although a worker's link is broken. They use Millrace's real timeouts, so some
 // of them spend minutes waiting.
 
 // wrongMTU lets heartbeats and gossip pass, but no full TCP segment.

@@ -93,7 +93,7 @@ func (c *company) fill(text string) string {
 		"<endpoint>", endpoint.Host, "<ca>", c.CA, "<cert>", c.certificate, "<password>", testservers.Password).Replace(text)
 }
 
-// with runs the program with the given MILLRACE_ environment variables.
+// with runs Millrace with the given MILLRACE_ environment variables.
 func (c *company) with(variables string, args ...string) outcome {
 	c.Helper()
 	for i := range args {

@@ -1,6 +1,6 @@
 //go:build unix
 
-// These tests run the program as its users do: as a real process, over real files, many of them damaged on
+// These tests run Millrace as its users do: as a real process, over real files, many of them damaged on
 // purpose. They check the exit status and the messages, and that no process or file is left behind.
 //
 // The tests that begin with quick always run. The others need LONG_TESTS=1.
@@ -27,8 +27,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-// The paths of the programs that the tests run. The test binary itself acts as functions. Without LONG_TESTS=1 it
-// also acts as millrace, and no program is built.
+// The paths of the binaries that the tests run. The test binary itself acts as functions. Without LONG_TESTS=1 it
+// also acts as millrace, and no binary is built.
 var millrace, functions, wordcount, gradient string
 
 var otherProgram = flag.String("program", "", "the absolute path of a millrace binary for long tests; nothing is built, not even the examples")
@@ -62,7 +62,7 @@ func buildAndRun(m *testing.M) int {
 	return m.Run()
 }
 
-// build sets the paths of the programs, and builds the programs that only long tests need.
+// build sets the paths of the binaries, and builds the binaries that only long tests need.
 func build(dir string) error {
 	functions = harness.Self()
 	if !longtest.Enabled() {
@@ -113,11 +113,11 @@ func place(t *testing.T, files map[string]string) *world {
 }
 
 // quick creates an empty world for a parallel test that `go test ./...` runs. Such a test takes a few seconds at
-// most, and starts only the programs millrace and functions.
+// most, and starts only the binaries millrace and functions.
 func quick(t *testing.T) *world {
 	t.Helper()
 	t.Parallel()
-	// LONG_TESTS selects the program, so a cached result must depend on it. The go command notices only the
+	// LONG_TESTS selects the binary, so a cached result must depend on it. The go command notices only the
 	// variables that a test reads, and not those that TestMain reads.
 	longtest.Enabled()
 	w := newWorld(t, nil)
@@ -193,7 +193,7 @@ func (w *world) written(folder string) []string {
 	return texts
 }
 
-// command returns a command for the world's program, without starting it.
+// command returns a command for the world's binary, without starting it.
 func (w *world) command(args ...string) *exec.Cmd {
 	cmd := harness.Command(w, w.patience, w.program, args...)
 	cmd.Dir, cmd.Env = w.dir, w.folders.Env(w.env...)
@@ -206,7 +206,7 @@ type outcome struct {
 	status         int
 }
 
-// run runs the program, and waits until it exits.
+// run runs the binary, and waits until it exits.
 func (w *world) run(args ...string) outcome {
 	w.Helper()
 	return w.finish(w.command(args...))

@@ -52,7 +52,7 @@ func TestRelease(t *testing.T) {
 	}
 }
 
-// The install script replaces the program only with one that has the right checksum and starts.
+// The install script replaces the binary only with one that has the right checksum and starts.
 func TestInstallScript(t *testing.T) {
 	t.Parallel()
 	script, err := filepath.Abs("../../scripts/install.sh")
@@ -96,7 +96,7 @@ func TestInstallScript(t *testing.T) {
 				t.Errorf("status %d and %q, want the refusal %q", got.status, got.stderr, c.refusal)
 			}
 			if left := run(`cd "my place/bin"; sh millrace; ls -A`).stdout; left != want {
-				t.Errorf("the program's output and its folder are %q, want %q", left, want)
+				t.Errorf("the binary's output and its folder are %q, want %q", left, want)
 			}
 		})
 	}

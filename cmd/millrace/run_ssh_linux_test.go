@@ -26,7 +26,7 @@ cd /
 exec unshare --map-root-user --mount sh -c 'mount -t tmpfs none "$hidden" && mount -t tmpfs none "$TMPDIR" && TMPDIR=$HOSTS/tmp exec sh'
 `
 
-// hostsCache returns a cache folder for the hosts that already contains the program, so that it need not be copied
+// hostsCache returns a cache folder for the hosts that already contains the binary, so that it need not be copied
 // to them. The tests of package ssh cover the copying.
 var hostsCache = sync.OnceValues(func() (string, error) {
 	cache := filepath.Join(filepath.Dir(wordcount), "hosts-cache")

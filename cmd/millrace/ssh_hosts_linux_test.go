@@ -16,7 +16,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/sshhosts"
 )
 
-// sshSite consists of three machines with a real sshd. A user runs the program on the machine "head".
+// sshSite consists of three machines with a real sshd. A user runs Millrace on the machine "head".
 type sshSite struct {
 	*cluster
 	hosts *sshhosts.Hosts
@@ -54,7 +54,7 @@ func fullSSHSite(t *testing.T) *sshSite {
 	return newSSHSite(t)
 }
 
-// onHead starts the program on the machine "head".
+// onHead starts Millrace on the machine "head".
 func (s *sshSite) onHead(args ...string) *process {
 	cmd := s.hosts.Command("head", append([]string{"TMPDIR=/home/try/tmp", millrace}, args...)...)
 	p := s.spawn(cmd.Path, cmd.Args[1:]...)
@@ -195,7 +195,7 @@ func TestPoolSSHCopiesOnce(t *testing.T) {
 		began := time.Now()
 		p := s.onHead(append(args, holdJob...)...)
 		if s.exits(p, 0); strings.Contains(p.log.String(), "copying") {
-			t.Errorf("the program is copied again:\n%s", p.log)
+			t.Errorf("the binary is copied again:\n%s", p.log)
 		}
 		return time.Since(began)
 	}

@@ -77,7 +77,7 @@ func (w *world) request(status int, address string, key ...string) string {
 	return string(body)
 }
 
-// firstPage follows a link that the program has printed, and returns the address to which it redirects.
+// firstPage follows a link that Millrace has printed, and returns the address to which it redirects.
 func (w *world) firstPage(link string) string {
 	to := regexp.MustCompile(`<a href="/(.*?)"`).FindStringSubmatch(w.request(http.StatusOK, link))
 	return strings.TrimSuffix(link, path.Base(link)) + to[1]

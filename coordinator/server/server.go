@@ -71,7 +71,7 @@ type Config struct {
 	Insecure bool
 	// Watch has the addresses for metrics and profiles.
 	Watch telemetry.Addresses
-	// Version is the program's version.
+	// Version is the binary's version.
 	Version string
 	// Coordinator has the settings for jobs and workers. Its Logger and Version default to the Logger and Version
 	// of this Config. The server itself sets the fields that concern the store and other coordinators.

@@ -2,7 +2,7 @@
 // other layer.
 //
 //	awake      a clock that stands still during Ctrl-Z
-//	buildid    identifies the build of the running program
+//	buildid    identifies the build of the running binary
 //	connlimit  bounds the connections that a process accepts
 //	linkwait   measures the time spent waiting for the network
 //	location   what a path or a URL means

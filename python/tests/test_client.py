@@ -67,7 +67,7 @@ def test_the_same_lines_on_hosts_without_packages(tmp_path):
     try:
         subprocess.run([hosts, tmp_path / "hosts", "sh", "-c", command, files, program], check=True)
     finally:
-        shutil.rmtree(tmp_path / "hosts")  # it has three copies of the program
+        shutil.rmtree(tmp_path / "hosts")  # it has three copies of the binary
 
 
 def test_a_local_job_takes_no_hosts():

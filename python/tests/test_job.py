@@ -67,7 +67,7 @@ def test_nothing_outlives_the_caller_even_if_its_fork_does(how, on_cluster, clus
         try:
             folder = Path(caller.stdout.readline().strip())
             assert "called\n" in caller.stderr
-            assert len(processes_of(folder)) >= 3  # the guard, the program and the function
+            assert len(processes_of(folder)) >= 3  # the guard, the binary and the function
         finally:
             caller.send_signal(signal.Signals[how])
         until(lambda: not processes_of(folder) and not folder.exists())

@@ -16,7 +16,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/harness"
 )
 
-// fleetStartLimit is generous, because starting may include copying the program to ssh hosts.
+// fleetStartLimit is generous, because starting may include copying the binary to ssh hosts.
 const fleetStartLimit = 5 * time.Minute
 
 // fleet is a cluster of the scaling benchmark. Its workers have one slot each, and run in cgroups or on ssh hosts.

@@ -66,7 +66,7 @@ func (b *bench) driver() error {
 		cpu := func(p int) float64 { return medianOf(b.runs, func(n int) float64 { return seconds[p][n] }) }
 		fmt.Printf("%-30s %7.2f %13.0f", f.name, cpu(0), float64(records)/cpu(0))
 		if b.older != "" {
-			fmt.Printf("  %.2f times the older program's CPU (wanted: at most 1.05)", cpu(0)/cpu(1))
+			fmt.Printf("  %.2f times the older binary's CPU (wanted: at most 1.05)", cpu(0)/cpu(1))
 		}
 		fmt.Println()
 	}

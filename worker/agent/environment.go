@@ -83,7 +83,7 @@ func (a *Agent) withEnvironment(step processor.Step, job *workpb.JobContext, job
 }
 
 // lacksZoneFile reports whether the C library would silently fall back to UTC for a zone. time.LoadLocation can't
-// answer that, because it also finds the zones that are built into this program.
+// answer that, because it also finds the zones that are built into this binary.
 func (a *Agent) lacksZoneFile(zone string) bool {
 	if zone == "" || zone == "UTC" || zone == "Etc/UTC" {
 		return false

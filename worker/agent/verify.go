@@ -35,7 +35,7 @@ func (a *Agent) verify(ctx context.Context, lease *workpb.Lease, job *workpb.Job
 }
 
 // verifiesOwnPlans reports whether the worker inside `millrace run` verifies its own plans. It does so in tests,
-// so that each test also shows that a cluster would accept the plans. Tests that start the real program set
+// so that each test also shows that a cluster would accept the plans. Tests that start the real binary set
 // MILLRACE_TEST_VERIFY. A host of --ssh can't verify plans, because the job's paths are relative to the user's
 // folder.
 func (a *Agent) verifiesOwnPlans() bool {

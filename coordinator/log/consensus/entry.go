@@ -71,7 +71,7 @@ var (
 	errShort = errors.New("its length does not match its fields")
 )
 
-// FormatError is the error for an intact object in another format than this program's. Its value is that format.
+// FormatError is the error for an intact object in another format than this binary's. Its value is that format.
 // The facts in format 1 number their fields differently, so they would be misread.
 type FormatError byte
 

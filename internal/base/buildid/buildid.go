@@ -1,4 +1,4 @@
-// Package buildid identifies the build of the running program. Two programs with the same version of Millrace can
+// Package buildid identifies the build of the running binary. Two binaries with the same version of Millrace can
 // contain different Go functions, and only their build IDs tell them apart.
 package buildid
 
@@ -11,8 +11,8 @@ import (
 	"sync"
 )
 
-// Own returns the last eight characters of the build ID that Go has put in this program, which are part of a hash
-// of its content. It returns "" if the program is unreadable, or was linked without a standard build ID.
+// Own returns the last eight characters of the build ID that Go has put in this binary, which are part of a hash
+// of its content. It returns "" if the binary is unreadable, or was linked without a standard build ID.
 func Own() string { return own() }
 
 var own = sync.OnceValue(func() string {

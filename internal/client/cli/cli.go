@@ -127,7 +127,7 @@ func failed(err error) error { return &exitError{statusFailed, err} }
 func (a *app) main(args []string, functions []worker.Function) int {
 	registry, err := function.NewRegistry(functions...)
 	if err != nil {
-		return a.report(usage("the functions of this program: %w", err))
+		return a.report(usage("the functions of this binary: %w", err))
 	}
 	a.functions = registry
 	ctx, stop := a.untilSignal()

@@ -17,7 +17,7 @@ func (a *app) upSlurmCommand() *cobra.Command {
 and describe one worker on one node. The worker uses the cores, memory and GPUs
 of its allocation, and takes no batch that won't finish within its time limit.
 
-The nodes must see this program and your home folder, and reach this machine.`,
+The nodes must see this binary and your home folder, and reach this machine.`,
 		Example: `  millrace up slurm --max 20 --data-root /data -- \
     --partition=short --time=4:00:00 --cpus-per-task=16`,
 		Args: func(cmd *cobra.Command, args []string) error {

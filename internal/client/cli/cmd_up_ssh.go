@@ -19,7 +19,7 @@ func (a *app) upSSHCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "ssh host...", Short: "Start workers on machines that you reach with ssh",
 		Long: `Start a cluster with up to one worker on each host. A host needs only an ssh
-login that works without a prompt. The command copies this program there, and
+login that works without a prompt. The command copies this binary there, and
 talks to it through ssh. The workers end with the command.
 
 A host is HOST, USER@HOST or HOST:PORT. 4/HOST runs four batches at once there.

@@ -2,7 +2,7 @@ package cli
 
 import "testing"
 
-// TestEndToEnd runs the whole program in real processes. It is this package's only such quick test.
+// TestEndToEnd runs the whole binary in real processes. It is this package's only such quick test.
 func TestEndToEnd(t *testing.T) {
 	t.Run("a program and a function", func(t *testing.T) {
 		w := makeWorld(t, books)

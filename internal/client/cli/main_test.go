@@ -16,7 +16,7 @@ import (
 	"github.com/millrace/millrace/worker"
 )
 
-// TestMain lets the test binary act as the millrace program, with a few Go functions registered.
+// TestMain lets the test binary act as the millrace binary, with a few Go functions registered.
 func TestMain(m *testing.M) {
 	if harness.IsProgram() {
 		Main(

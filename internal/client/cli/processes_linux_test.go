@@ -82,7 +82,7 @@ def f(ran):
 	}
 }
 
-// keyboard is an interactive bash on a terminal. In that shell, $MR is the path of the millrace program.
+// keyboard is an interactive bash on a terminal. In that shell, $MR is the path of the millrace binary.
 type keyboard struct {
 	*world
 	screen *os.File

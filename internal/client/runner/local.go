@@ -151,7 +151,7 @@ func checkLocal(spec *pb.JobSpec, functions *function.Registry) error {
 			if _, ok := functions.Lookup(p.Function); !ok {
 				available := cmp.Or(strings.Join(functions.Names(), ", "),
 					"none; build your own binary that passes Go functions to cli.Main, or use --python")
-				return fmt.Errorf("no function %q in this program: it has %s", p.Function, available)
+				return fmt.Errorf("no function %q in this binary: it has %s", p.Function, available)
 			}
 		}
 	}

@@ -1,4 +1,4 @@
-// Package supervisor runs this program again as a child process, and replaces the child when it
+// Package supervisor runs this binary again as a child process, and replaces the child when it
 // crashes or takes too much memory. It decides what counts as a crash, and when the next child
 // starts. The caller decides what the child does.
 //

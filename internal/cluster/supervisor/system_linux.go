@@ -15,7 +15,7 @@ import (
 // minMeasurePause is the shortest time between two measurements of the child's memory.
 const minMeasurePause = 100 * time.Millisecond
 
-// executable names the running program, even if an upgrade has replaced its file.
+// executable names the running binary, even if an upgrade has replaced its file.
 func executable() (string, error) { return "/proc/self/exe", nil }
 
 // attributes returns process attributes that kill the child when the supervisor dies, even if the child is

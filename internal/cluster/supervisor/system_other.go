@@ -19,7 +19,7 @@ func executable() (string, error) { return os.Executable() }
 // attributes returns nil. The child exits when its pipe from the supervisor is closed.
 func attributes() *syscall.SysProcAttr { return nil }
 
-// processName and setUpChild do nothing: the child has the program's name already.
+// processName and setUpChild do nothing: the child has the binary's name already.
 func processName() string { return "" }
 func setUpChild(string)   {}
 

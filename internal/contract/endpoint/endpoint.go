@@ -59,7 +59,7 @@ type Kind struct {
 
 var kinds []*Kind
 
-// Linked reports whether the program has any connector. A client of the public API has none, and leaves the checks of
+// Linked reports whether the binary has any connector. A client of the public API has none, and leaves the checks of
 // URLs and of the connectors' messages to the server.
 func Linked() bool { return len(kinds) > 0 }
 

@@ -46,7 +46,7 @@ func SinkField(to *pb.Sink) protoreflect.Name {
 	return ""
 }
 
-// assumedCommit returns how a sink commits, for a program that lacks the sink's connector.
+// assumedCommit returns how a sink commits, for a binary that lacks the sink's connector.
 func assumedCommit(to *pb.Sink) Commit {
 	if to.GetKafka() != nil || to.GetWebhook() != nil {
 		return Messages

@@ -9,7 +9,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/endpoint"
 )
 
-// namesConnector reports whether a path is a URL with which a spec names a connector's input. A program without
+// namesConnector reports whether a path is a URL with which a spec names a connector's input. A binary without
 // connectors assumes this of every unknown scheme.
 func namesConnector(path string) bool {
 	if endpoint.Linked() {
@@ -55,10 +55,10 @@ func (c *checker) connectorInput(at, url string, cantFollow bool) {
 	}
 }
 
-// connectors checks that the program has the connectors of a job's source and sink, and runs their own checks.
+// connectors checks that the binary has the connectors of a job's source and sink, and runs their own checks.
 func (c *checker) connectors(spec *pb.JobSpec) {
-	const missing = "needs a connector that this program lacks"
-	const rebuild = "use a program that was built with it"
+	const missing = "needs a connector that this binary lacks"
+	const rebuild = "use a binary that was built with it"
 	to := spec.GetSink()
 	var outputs []presence
 	for _, field := range endpoint.OutputFields {
@@ -81,7 +81,7 @@ func (c *checker) connectors(spec *pb.JobSpec) {
 	case writes == nil && named != nil:
 		c.add(at, "is in "+named.Name, "use sink."+string(named.Field)+" in place of sink.url")
 	case writes == nil && to.GetUrl() != nil:
-		c.add(at, "has a scheme that no connector of this program has", "check its spelling; files go to sink.files")
+		c.add(at, "has a scheme that no connector of this binary has", "check its spelling; files go to sink.files")
 	case writes == nil && to.GetFiles() == nil && !GoesToClient(to):
 		c.add(at, missing, rebuild)
 	case writes != nil && writes.Output == nil:

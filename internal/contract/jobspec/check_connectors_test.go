@@ -39,7 +39,7 @@ func TestAConnectorGetsTheGenericChecks(t *testing.T) {
 		"source: {files: ['toy://me:hush@h/t']}":                                                           "has a password",
 		file + "tables: {t: 'toy://h/t?token=hush'}":                                                       "has a password",
 		file + "sink: {url: {url: 'toy://me:hush@h/t'}}":                                                   "has a password",
-		file + "sink: {url: {url: 'tyo://h/t'}}":                                                           "no connector of this program",
+		file + "sink: {url: {url: 'tyo://h/t'}}":                                                           "no connector of this binary",
 		file + "sink: {url: {url: 'feed://h'}}":                                                            "can only be read",
 		file + "sink: {url: {url: 'postgres://h/d'}}":                                                      "use sink.postgres",
 		file + "sink: {url: {url: 'bell://h', overwrite: true}}":                                           "can't take back",

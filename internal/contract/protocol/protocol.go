@@ -11,11 +11,11 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// Version is this program's version of the protocol between worker and coordinator. A
+// Version is this binary's version of the protocol between worker and coordinator. A
 // coordinator accepts workers of its own version and the previous one, but none below OldestVersion.
 const Version uint32 = 2
 
-// OldestVersion is the first version of the protocol whose messages this program reads correctly.
+// OldestVersion is the first version of the protocol whose messages this binary reads correctly.
 const OldestVersion uint32 = 2
 
 // PlanVersion keeps older workers away from plans that they would misread. Each worker advertises this version in
@@ -88,7 +88,7 @@ func PublicColumns(columns []*workpb.Column) (public []*pb.Column) {
 const (
 	// OneBatchLabel precedes the reason why a stage runs as a single batch.
 	OneBatchLabel = "one batch: "
-	// ErrorLabel precedes the error with which the program exits. Later lines only add details.
+	// ErrorLabel precedes the error with which Millrace exits. Later lines only add details.
 	ErrorLabel = "millrace: "
 )
 

@@ -1,4 +1,4 @@
-// Package connectors links the connectors that the program ships. It has no code: each connector registers itself. See
+// Package connectors links the connectors that Millrace ships. It has no code: each connector registers itself. See
 // package connector for the contract.
 package connectors
 

@@ -44,7 +44,7 @@ func (s *GroupSize) Add(batch arrow.RecordBatch, rows int64) {
 func (s GroupSize) Fills(limit GroupSize) bool { return s.Rows >= limit.Rows || s.Bytes > limit.Bytes }
 
 // createdBy names the writer in a file's footer. It must have this form, or else Spark logs a stack trace and
-// ignores the statistics of text columns. A test keeps the number equal to the program's version.
+// ignores the statistics of text columns. A test keeps the number equal to Millrace's version.
 const createdBy = "millrace version 0.1.0"
 
 // largestRowGroup is the maximum size of a row group in memory, in bytes. It applies even if the job asks for more

@@ -42,7 +42,7 @@ type Header struct {
 	Key string `protobuf:"bytes,5,opt,name=key" json:"key,omitempty"`
 	// The key ends with the journal.
 	TemporaryKey bool `protobuf:"varint,6,opt,name=temporary_key,json=temporaryKey" json:"temporary_key,omitempty"`
-	// The version of the plans that the program makes.
+	// The version of the plans that the binary makes.
 	Version string `protobuf:"bytes,7,opt,name=version" json:"version,omitempty"`
 	// The machines and resources that the user has asked for.
 	Resources *Resources `protobuf:"bytes,8,opt,name=resources" json:"resources,omitempty"`

@@ -4,7 +4,7 @@
 // - protoc             (unknown)
 // source: millrace/origin/v1/origin.proto
 
-// The calls of the hosts of `run --ssh`. Both ends are the same program, so nothing here stays
+// The calls of the hosts of `run --ssh`. Both ends are the same binary, so nothing here stays
 // compatible.
 
 package originv1

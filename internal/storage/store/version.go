@@ -7,10 +7,10 @@ import (
 )
 
 // version is the format of the protobuf messages that outlast a job: bookmarks, commit lists in an output, and the
-// journals of runs. Raise it if this program would misread the earlier ones. The log has a version of its own.
+// journals of runs. Raise it if this binary would misread the earlier ones. The log has a version of its own.
 //
 // A stored message begins with a zero byte and the version. No protobuf message begins with zero, so a message
-// without this prefix is in format 1, and a program that knows only format 1 can't parse the later ones.
+// without this prefix is in format 1, and a binary that knows only format 1 can't parse the later ones.
 const version = 2
 
 // ErrVersion means that another version of Millrace has written an object, in a format that this one can't read.

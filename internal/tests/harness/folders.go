@@ -25,7 +25,7 @@ func NewFolders(t testing.TB) Folders {
 }
 
 // Variables returns the environment variables that make a process use the folders. They also select a time zone
-// other than UTC, and make the test binary act as the program.
+// other than UTC, and make the test binary act as Millrace.
 func (f Folders) Variables() []string {
 	return []string{
 		ProgramVariable + "=1", "TZ=" + awkward.Zone,

@@ -1,8 +1,8 @@
-// Package harness runs the millrace program as real processes for tests. It gives each test private folders and
+// Package harness runs the millrace binary as real processes for tests. It gives each test private folders and
 // ports, starts commands, coordinators and workers, waits for them, and cleans up after them. What a test runs and
 // expects is left to its own package.
 //
-// Linking the program takes seconds, so most tests don't build it. Their own binary acts as the program instead:
+// Linking Millrace takes seconds, so most tests don't build it. Their own binary acts as Millrace instead:
 //
 //	func TestMain(m *testing.M) {
 //		if harness.IsProgram() {
@@ -11,7 +11,7 @@
 //		m.Run()
 //	}
 //
-// This package must not import the program, because every test binary that used it would then link DuckDB.
+// This package must not import Millrace, because every test binary that used it would then link DuckDB.
 package harness
 
 import (
@@ -29,11 +29,11 @@ import (
 // Patience is how long a test waits before it concludes that a process hangs. A passing test never reaches it.
 const Patience = 5 * time.Minute
 
-// ProgramVariable is the environment variable that makes a test binary act as the program. Its name doesn't begin
-// with MILLRACE_, because the program would warn about an unknown setting.
+// ProgramVariable is the environment variable that makes a test binary act as Millrace. Its name doesn't begin
+// with MILLRACE_, because Millrace would warn about an unknown setting.
 const ProgramVariable = "TEST_AS_MILLRACE"
 
-// IsProgram reports whether a test has started this process as the program.
+// IsProgram reports whether a test has started this process as Millrace.
 func IsProgram() bool { return os.Getenv(ProgramVariable) != "" }
 
 // Self returns the path of the test binary.

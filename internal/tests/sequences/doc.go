@@ -1,5 +1,5 @@
 // Package sequences tests what a command does to the result of earlier commands. It runs generated sequences
-// of steps with the real program, and compares the destination with a model after each step. It also runs the
+// of steps with the real binary, and compares the destination with a model after each step. It also runs the
 // matrix of all inputs, steps, outputs and modes.
 //
 // The rule for a sequence: either a write is refused and changes nothing, or every reader afterwards sees

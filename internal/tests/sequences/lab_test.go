@@ -89,7 +89,7 @@ func (l *lab) launch(cmd *exec.Cmd, with func(*exec.Cmd) (*harness.Process, erro
 	return &process{Process: must.Get(with(cmd)), in: in, number: l.processes}
 }
 
-// start starts the test's own binary as the program or as a shell, under the tripwire.
+// start starts the test's own binary as Millrace or as a shell, under the tripwire.
 func (l *lab) start(role string, args ...string) *process {
 	return l.launch(l.command(role, harness.Self(), args...), l.wire.launch)
 }
@@ -142,7 +142,7 @@ func (l *lab) restartWorker() {
 	must.Do(l.worker.AwaitStartup())
 }
 
-// command is a command line of the program.
+// command is a command line of Millrace.
 type command struct {
 	Dir   string
 	Args  []string

@@ -28,7 +28,7 @@ import (
 
 var lanes = flag.Int("lanes", 1, "run this many clusters side by side, each with -rapid.checks sequences")
 
-// roleVariable is the environment variable that makes the test's binary act as the millrace program, or as a shell
+// roleVariable is the environment variable that makes the test's binary act as the millrace binary, or as a shell
 // that runs many millrace commands.
 const roleVariable = "SEQUENCES_ROLE"
 

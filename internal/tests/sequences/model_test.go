@@ -44,7 +44,7 @@ func (l layout) admits(other layout) bool {
 		cmp.Or(l.partitionBy, other.partitionBy) == other.partitionBy
 }
 
-// verdict says what the program must do with a step.
+// verdict says what Millrace must do with a step.
 type verdict string
 
 const (
@@ -62,7 +62,7 @@ type model struct {
 	shapers []*write
 }
 
-// judge says whether a write must be accepted. The program may accept or refuse different columns and types, but
+// judge says whether a write must be accepted. Millrace may accept or refuse different columns and types, but
 // if it accepts them, all readers must see the right rows.
 func (m *model) judge(w *write) verdict {
 	startsOver := len(m.shapers) == 0 || w.mode == overwrite && !m.isTable

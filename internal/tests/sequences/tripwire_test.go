@@ -22,7 +22,7 @@ import (
 )
 
 // tripwire kills a process just before its nth operation on the destination. An operation is a rename, link or
-// unlink on disk, a request that changes a bucket, or a packet sent to PostgreSQL. The program is unaware of the
+// unlink on disk, a request that changes a bucket, or a packet sent to PostgreSQL. Millrace is unaware of the
 // tripwire.
 type tripwire struct {
 	// watchesFiles makes the kernel report the file operations of processes that start from now on.

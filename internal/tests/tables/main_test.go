@@ -15,7 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// TestMain makes the test binary act as the program, unless it gets test flags. This also works for the copies
+// TestMain makes the test binary act as Millrace, unless it gets test flags. This also works for the copies
 // that `run --ssh` starts on its hosts.
 func TestMain(m *testing.M) {
 	if len(os.Args) > 1 && !strings.HasPrefix(os.Args[1], "-test.") {
@@ -50,7 +50,7 @@ func (u *user) write(name, text string) {
 	harness.WriteFile(u, u.path(name), text)
 }
 
-// command returns a command that runs the program. It doesn't start the command.
+// command returns a command that runs Millrace. It doesn't start the command.
 func (u *user) command(args ...string) *exec.Cmd {
 	return u.program(harness.Self(), args...)
 }
@@ -91,7 +91,7 @@ func (u *user) succeed(cmd *exec.Cmd) ending {
 	return e
 }
 
-// millrace runs the program, which must succeed, and returns its standard output.
+// millrace runs the binary, which must succeed, and returns its standard output.
 func (u *user) millrace(args ...string) string {
 	u.Helper()
 	return u.succeed(u.command(args...)).out

@@ -92,7 +92,7 @@ def no_attribute(owner: str, name: str, table: dict[str, str]) -> AttributeError
 
 
 def for_unknown_flag(flag: str) -> str:
-    """Returns the message for a flag that the program doesn't know."""
+    """Returns the message for a flag that the binary doesn't know."""
     from difflib import get_close_matches
 
     name = flag.replace("-", "_")

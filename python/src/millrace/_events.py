@@ -1,4 +1,4 @@
-"""Reads the program's events and its log while the caller reads the result."""
+"""Reads the binary's events and its log while the caller reads the result."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from . import _progress
 from ._errors import plain
 from ._options import note_text, with_option_names
 
-_LOG_LINES = 40  # kept for the error of a program that has crashed
-_END_SECONDS = 2  # for reading the last events of a program that has stopped
+_LOG_LINES = 40  # kept for the error of a binary that has crashed
+_END_SECONDS = 2  # for reading the last events of a binary that has stopped
 
 
 class Events:
@@ -45,7 +45,7 @@ class Events:
         return os.fdopen(writer, "wb", 0)
 
     def join(self) -> None:
-        """Waits for the last event, after the program has ended."""
+        """Waits for the last event, after the binary has ended."""
         for thread in self._threads:
             thread.join()
 

@@ -1,4 +1,4 @@
-"""Runs one job: writes its job file, starts the program, and turns the outcome into a Run or an error."""
+"""Runs one job: writes its job file, starts the binary, and turns the outcome into a Run or an error."""
 
 from __future__ import annotations
 
@@ -207,7 +207,7 @@ class Job:
             return Run(events.summary or {}, bad_inputs(self.folder / "letters", restore) + self.earlier_bad)
         if events.summary is None:
             how = f"was killed by signal {-status}" if status < 0 else f"ended with status {status}"
-            raise JobError(f"the millrace program {how}\n{''.join(events.log)}{advice}".rstrip())
+            raise JobError(f"the millrace binary {how}\n{''.join(events.log)}{advice}".rstrip())
         run = Run(events.summary, bad_inputs(self.folder / "letters", restore))
         if status:
             message = run.stats["error"] or "".join(events.log)

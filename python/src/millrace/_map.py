@@ -120,7 +120,7 @@ def _decode(lines: Iterable[bytes], trusted: bool, shared: Sequence[object]) -> 
     from ._unpickle import loads
 
     for line in lines:
-        if not line.endswith(b"\n"):  # the program has died, which `wait` reports
+        if not line.endswith(b"\n"):  # the binary has died, which `wait` reports
             break
         for value in loads(binascii.a2b_base64(line), trusted):
             yield loads(value, trusted, shared) if type(value) is bytes else value

@@ -1,4 +1,4 @@
-"""Turns keyword arguments into the program's flags. The program checks their values."""
+"""Turns keyword arguments into the binary's flags. The binary checks their values."""
 
 from __future__ import annotations
 

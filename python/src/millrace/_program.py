@@ -1,4 +1,4 @@
-"""Finds the millrace program, and runs it so that it never outlives the caller."""
+"""Finds the millrace binary, and runs it so that it never outlives the caller."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-_STOP_SECONDS = 20  # the program is killed if it takes longer to stop
+_STOP_SECONDS = 20  # the binary is killed if it takes longer to stop
 _COPIED_BYTES = 1 << 20  # `retain` maps a larger file, which costs a descriptor
 
 # The guard is a shell that cleans up when the caller tells it to, or dies. Its input is the lifeline: a
-# line with the program's process ID, and then a line that is empty unless the program has ended. Its
-# descriptor 1 reads the program's output, which ends when the program does. Its descriptor 2 holds the
+# line with the binary's process ID, and then a line that is empty unless the binary has ended. Its
+# descriptor 1 reads the binary's output, which ends when the binary does. Its descriptor 2 holds the
 # lock on the folder. It works in that folder, and so finds it after `move_folder`.
 _GUARD = """
 trap '' HUP INT TERM
@@ -30,7 +30,7 @@ command -p rm -rf -- "$1" "$(command -p env pwd -P)"
 
 
 def find() -> str:
-    """Returns the program: MILLRACE_PROGRAM, the one installed with this package, or the one in PATH."""
+    """Returns the binary: MILLRACE_PROGRAM, the one installed with this package, or the one in PATH."""
     if named := os.environ.get("MILLRACE_PROGRAM"):
         if found := shutil.which(named):
             return found
@@ -38,7 +38,7 @@ def find() -> str:
     for folder in _script_folders():
         if found := shutil.which("millrace", path=folder):
             return found
-    raise FileNotFoundError("the millrace program is missing: reinstall pymillrace, or set MILLRACE_PROGRAM")
+    raise FileNotFoundError("the millrace binary is missing: reinstall pymillrace, or set MILLRACE_PROGRAM")
 
 
 def _script_folders() -> Iterator[str]:
@@ -89,7 +89,7 @@ def retain(path: Path) -> bytes | mmap.mmap:
 
 
 class Process:
-    """One run of the program, with a private folder. Both end at `close`, or when the caller dies."""
+    """One run of the binary, with a private folder. Both end at `close`, or when the caller dies."""
 
     def __init__(self) -> None:
         self._program, self._owner = find(), os.getpid()
@@ -124,7 +124,7 @@ class Process:
         self.folder.symlink_to(to)
 
     def start(self, arguments: list[str], events: int, log: int) -> None:
-        """Starts the program, which writes its events and its standard error to the given descriptors."""
+        """Starts the binary, which writes its events and its standard error to the given descriptors."""
         with self._writer:
             self._child = subprocess.Popen(
                 [self._program, arguments[0], f"--events=/dev/fd/{events}", *arguments[1:]],
@@ -144,12 +144,12 @@ class Process:
         return self._child.wait()
 
     def interrupt(self) -> None:
-        """Tells the program to stop."""
+        """Tells the binary to stop."""
         assert self._child
         self._child.terminate()
 
     def close(self) -> None:
-        """Stops the program, and removes the folder. In a forked child, it does nothing."""
+        """Stops the binary, and removes the folder. In a forked child, it does nothing."""
         if os.getpid() != self._owner:
             return
         self._writer.close()

@@ -1,4 +1,4 @@
-"""Converts a job's Arrow stream to Python values. The program does that, with the code for functions."""
+"""Converts a job's Arrow stream to Python values. The binary does that, with the code for functions."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 // Package slurm starts a pool's workers as Slurm jobs, one worker in each allocation. It decides how sbatch,
 // squeue and scancel are called, and how a worker's resources follow from its allocation. The nodes must see the
-// program and the pool's folder at the same paths as this process.
+// binary and the pool's folder at the same paths as this process.
 package slurm
 
 import (

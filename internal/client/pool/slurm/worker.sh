@@ -1,5 +1,5 @@
 # Starts a worker with the resources of this Slurm allocation.
-# The arguments are the log, the program, and the worker's flags, which override those below.
+# The arguments are the log, the binary, and the worker's flags, which override those below.
 (umask 077 && : >>"$1") # the jobs' results keep the user's umask
 exec >>"$1" 2>&1
 program=$2

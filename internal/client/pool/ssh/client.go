@@ -25,8 +25,8 @@ const (
 	// The first loginBurst logins start at once, and later logins start loginEvery apart. The limit is needed
 	// because by default, the sshd of a jump host drops connections when 10 logins are under way.
 	loginBurst, loginEvery = 8, 50 * time.Millisecond
-	// maxCopies is how many hosts receive the program at once. If the hosts share a home folder, the remaining
-	// hosts then find the program already there.
+	// maxCopies is how many hosts receive the binary at once. If the hosts share a home folder, the remaining
+	// hosts then find the binary already there.
 	maxCopies = 4
 	// stepWithin is the timeout for each step of starting a worker on a host.
 	stepWithin = time.Minute
@@ -71,7 +71,7 @@ func newClient(config Config) (*client, error) {
 	}
 	c.program, err = thisProgram()
 	if err != nil {
-		return nil, fmt.Errorf("read this program, to copy it to the hosts: %w", err)
+		return nil, fmt.Errorf("read this binary, to copy it to the hosts: %w", err)
 	}
 	return c, nil
 }
@@ -121,7 +121,7 @@ func (c *client) run(ctx context.Context, host Host, w worker) (lived time.Durat
 	return lived, err
 }
 
-// commandLine returns the program's arguments on a host.
+// commandLine returns the binary's arguments on a host.
 func (c *client) commandLine(ctx context.Context, host Host, w worker) []string {
 	level := "warn"
 	if c.Logger.Enabled(ctx, slog.LevelInfo) {

@@ -1,4 +1,4 @@
-// Package ssh runs workers on other machines through the user's ssh command. It decides how the program is copied
+// Package ssh runs workers on other machines through the user's ssh command. It decides how the binary is copied
 // to a host, how a worker's connections travel over ssh's standard streams, and when a host is tried again. Its
 // callers choose the workers' flags, and serve the workers' connections.
 //

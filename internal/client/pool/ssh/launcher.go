@@ -18,7 +18,7 @@ type Launcher struct {
 	alive  context.Context
 	cancel context.CancelFunc
 	runs   sync.WaitGroup
-	inUse  []sync.Mutex // one per host; makes a worker wait until Check has copied the program there
+	inUse  []sync.Mutex // one per host; makes a worker wait until Check has copied the binary there
 
 	mu          sync.Mutex
 	token       string

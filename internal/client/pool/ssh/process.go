@@ -104,7 +104,7 @@ func (p *process) reason(exit error) error {
 	line := p.stderr.lastWords()
 	for _, a := range advice {
 		if strings.Contains(line, a.symptom) {
-			// Shorten the dynamic loader's message, which contains the program's long path twice.
+			// Shorten the dynamic loader's message, which contains the binary's long path twice.
 			if _, library, ok := strings.Cut(line, "/millrace: "); ok {
 				line, _, _ = strings.Cut(library, " (required by")
 			}

@@ -32,7 +32,7 @@ type program struct {
 	system string // as `uname -sm` prints it
 
 	mu sync.Mutex
-	// gzipped caches the compressed program, so that hosts that receive it at the same time share one copy.
+	// gzipped caches the compressed binary, so that hosts that receive it at the same time share one copy.
 	gzipped weak.Pointer[bytes.Reader]
 }
 
@@ -41,7 +41,7 @@ var systems = map[string]string{
 	"linux/amd64": "Linux x86_64", "linux/arm64": "Linux aarch64", "darwin/amd64": "Darwin x86_64", "darwin/arm64": "Darwin arm64",
 }
 
-// thisProgram returns the running program.
+// thisProgram returns the running binary.
 var thisProgram = sync.OnceValues(func() (*program, error) {
 	path, err := os.Executable()
 	if err != nil {
@@ -101,31 +101,31 @@ func (p *program) identify() error {
 	return err
 }
 
-// hash returns the checksum of the beginning of the program, up to the given length.
+// hash returns the checksum of the beginning of the binary, up to the given length.
 func (p *program) hash(length int64) (string, error) {
 	h := sha256.New()
 	_, err := io.Copy(h, io.NewSectionReader(p.file, 0, length))
 	return fmt.Sprintf("%x", h.Sum(nil)), err
 }
 
-// content returns the program from an offset to its end, preceded by a line with the number of bytes that follow.
+// content returns the binary from an offset to its end, preceded by a line with the number of bytes that follow.
 func (p *program) content(from int64, gzipped bool) (io.Reader, error) {
 	content := io.NewSectionReader(p.file, from, p.bytes-from)
 	if gzipped {
 		packed, err := p.compress(from)
 		if err != nil {
-			return nil, fmt.Errorf("compress this program: %w", err)
+			return nil, fmt.Errorf("compress this binary: %w", err)
 		}
 		content = io.NewSectionReader(packed, 0, packed.Size())
 	}
 	return io.MultiReader(strings.NewReader(fmt.Sprintln(content.Size())), content), nil
 }
 
-// memberBytes is how many bytes of the program one core compresses at a time. Each such piece becomes one member
+// memberBytes is how many bytes of the binary one core compresses at a time. Each such piece becomes one member
 // of the gzip file.
 const memberBytes = 4 << 20
 
-// compress returns the program from an offset to its end, as a gzip file.
+// compress returns the binary from an offset to its end, as a gzip file.
 func (p *program) compress(from int64) (*bytes.Reader, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -158,7 +158,7 @@ func (p *program) compress(from int64) (*bytes.Reader, error) {
 //go:embed start.sh
 var startScript string
 
-// script returns a shell script that runs the program on a host with these arguments. The script is enclosed in
+// script returns a shell script that runs the binary on a host with these arguments. The script is enclosed in
 // braces, so that /bin/sh reads all of it before running any command.
 func (p *program) script(args []string) string {
 	return fmt.Sprintf("{\nset -- %s\nsystem=%s sum=%s size=%d marker=%s error_label=%s\n%s}\n",

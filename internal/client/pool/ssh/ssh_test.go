@@ -117,15 +117,15 @@ func TestFullConnectionBlocksNoOther(t *testing.T) {
 	<-tunnel.Ended()
 }
 
-// localHost is a client whose fake ssh command runs a shell on this machine. The program that it copies to the
+// localHost is a client whose fake ssh command runs a shell on this machine. The binary that it copies to the
 // "host" prints the last element of Config.Args as an error message, and fails.
 type localHost struct {
 	*client
-	folder string // holds the copied versions of the program
+	folder string // holds the copied versions of the binary
 	copied int
 }
 
-// oddArgument must reach the program unchanged.
+// oddArgument must reach the binary unchanged.
 const oddArgument = `it's "$HOME" \ ! *`
 
 // newLocalHost makes a host whose login runs the given commands first.
@@ -208,7 +208,7 @@ func TestProgramIsSentCompressedIfTheHostHasGzip(t *testing.T) {
 		sent, err := os.Stat(os.Getenv("HOME") + "/sent")
 		must.OK(t, err, h.program.file.Close())
 		if sent.Size() < h.program.bytes/10 != compressed {
-			t.Errorf("after %q, %d bytes are sent for a program of %d", login, sent.Size(), h.program.bytes)
+			t.Errorf("after %q, %d bytes are sent for a binary of %d", login, sent.Size(), h.program.bytes)
 		}
 	}
 }

@@ -1,4 +1,4 @@
-# This script starts the worker on a host, after receiving the program if that is missing. The lines before it
+# This script starts the worker on a host, after receiving the binary if that is missing. The lines before it
 # set "$@", $system, $sum, $size, $marker and $error_label. It never gets input before it asks for it, so a
 # command that reads ahead takes nothing from the next one.
 say() { printf '\n%s%s\n' "$marker" "$1"; }
@@ -30,15 +30,15 @@ install() (
 	mv -f "part.$sum" "$part" 2>/dev/null
 	say "send $encoding $(($(wc -c <"$part")))"
 	read -r bytes || exit
-	head -c "$bytes" | $unpack >>"$part" || fail "no room for the program in $folder; $elsewhere"
-	found=$(checksum <"$part") || fail "it needs sha256sum or shasum to check the program"
-	[ "${found%% *}" = "$sum" ] || fail "the copy of the program has the wrong checksum"
+	head -c "$bytes" | $unpack >>"$part" || fail "no room for the binary in $folder; $elsewhere"
+	found=$(checksum <"$part") || fail "it needs sha256sum or shasum to check the binary"
+	[ "${found%% *}" = "$sum" ] || fail "the copy of the binary has the wrong checksum"
 	# A host that shares this folder may have been faster. Its worker would crash if its file were replaced.
 	chmod 700 "$part" && mkdir -p "$sum" && { installed || mv -f "$part" "$program"; }
 )
 
 found=$(uname -sm)
-[ "$found" = "$system" ] || fail "it has another processor or system: $found, and this program is for $system"
+[ "$found" = "$system" ] || fail "it has another processor or system: $found, and this binary is for $system"
 case ${XDG_CACHE_HOME:-} in
 /*) folder=$XDG_CACHE_HOME/millrace/bin ;;
 *) folder=$HOME/.cache/millrace/bin ;;

@@ -16,7 +16,7 @@ import (
 // During startup, the host sends lines that begin with marker, and this machine replies. Lines without the
 // marker come from the login shell's startup files.
 //
-//	missing       start.sh lacks the program. The reply is an empty line, when it is this host's turn.
+//	missing       start.sh lacks the binary. The reply is an empty line, when it is this host's turn.
 //	send gzip N   The host has the first N bytes. The reply is a line with a size, and the compressed rest.
 //	send plain N  The same without compression, for a host without gzip.
 //	worker        The worker runs. The reply is its token, which may be empty.

@@ -30,7 +30,7 @@ type State int
 
 // The states of a host. A host that is Failed or Lost is tried again after a pause.
 const (
-	Copying State = iota + 1 // it receives the program
+	Copying State = iota + 1 // it receives the binary
 	Ready                    // its worker has made a connection
 	Failed                   // its worker did not start
 	Lost                     // its worker was ready, and is gone
@@ -48,7 +48,7 @@ type Status struct {
 func (s Status) String() string {
 	switch s.State {
 	case Copying:
-		return s.Host.Name + ": copying the program, once for this version"
+		return s.Host.Name + ": copying Millrace, once for this version"
 	case Ready:
 		return s.Host.Name + ": ready"
 	case Lost:

@@ -120,7 +120,7 @@ func BenchmarkCompress(b *testing.B) {
 	}
 }
 
-// The format must not change, because stored outputs outlive the program that wrote them.
+// The format must not change, because stored outputs outlive the binary that wrote them.
 func TestFormatIsStable(t *testing.T) {
 	const want = "\x00\x00\x00\x09\x00\x00\x00\x09\xe3\x06\x92\x83\x75\x0e\xfb\xd8123456789" +
 		"\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x2b\x60\xb5\x5d"

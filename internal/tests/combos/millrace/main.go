@@ -1,4 +1,4 @@
-// Command millrace is the millrace program, built with the Go functions that the random jobs call.
+// Command millrace is the millrace binary, built with the Go functions that the random jobs call.
 package main
 
 import (

@@ -28,7 +28,7 @@ func TestMain(m *testing.M) {
 	m.Run()
 }
 
-// world is a folder in which a long test keeps its tables and runs the program.
+// world is a folder in which a long test keeps its tables and runs Millrace.
 type world struct {
 	*testing.T
 	dir     string
@@ -70,7 +70,7 @@ func (w world) want(table, want string) {
 	}
 }
 
-// command returns a process of the program, which ends with the test at the latest.
+// command returns a process of the binary, which ends with the test at the latest.
 func (w world) command(args ...string) *exec.Cmd {
 	cmd := harness.Command(w, harness.Patience, harness.Self(), args...)
 	cmd.Dir, cmd.Env = w.dir, w.folders.Env()

@@ -1,4 +1,4 @@
-"""Gives a Delta table a random history, and compares the program with deltalake at every version.
+"""Gives a Delta table a random history, and compares Millrace with deltalake at every version.
 
 Usage: delta_history.py PROGRAM SEED..., in an empty folder.
 """

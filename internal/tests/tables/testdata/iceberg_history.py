@@ -1,4 +1,4 @@
-"""Gives an Iceberg table a random history, and compares the program with pyiceberg at every version.
+"""Gives an Iceberg table a random history, and compares Millrace with pyiceberg at every version.
 
 Usage: iceberg_history.py PROGRAM SEED..., in an empty folder.
 """

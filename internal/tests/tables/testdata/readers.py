@@ -1,4 +1,4 @@
-"""Makes tables in the working directory (make), or compares the program's results with other readers' (compare).
+"""Makes tables in the working directory (make), or compares Millrace's results with other readers' (compare).
 
 `make` stores each table's rows in expected.duckdb, once DuckDB's extension and a second reader agree on them.
 """

@@ -2,7 +2,7 @@
 // It decides which files and rows belong to a snapshot, and reads no data file.
 //
 // It reads and writes manifests with an Avro library. The library iceberg-go is used only in tests, because merely
-// importing its root package adds 4 to 7 ms to every start of the program.
+// importing its root package adds 4 to 7 ms to every start of the binary.
 package iceberg
 
 import (

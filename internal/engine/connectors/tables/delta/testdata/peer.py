@@ -132,7 +132,7 @@ def plain_columns(reading):
 
 
 def as_texts(reading, source):
-    """Returns the rows of a source, as text. Nested columns are left to the tests of the whole program."""
+    """Returns the rows of a source, as text. Nested columns are left to the tests of the whole binary."""
     columns = ", ".join(f'"{column["Name"]}"::VARCHAR' for column in plain_columns(reading))
     return Counter(db.sql(f"SELECT {columns} FROM {source}").fetchall())
 

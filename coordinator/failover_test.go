@@ -20,8 +20,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-func peerAt(address string, term uint64, opinion gossip.Opinion) gossip.Member {
-	return gossip.Member{Name: address, Incarnation: 1, Role: gossip.Coordinator, Opinion: opinion, Term: term, Addresses: []string{address}}
+func peerAt(address string, term uint64, state gossip.State) gossip.Member {
+	return gossip.Member{Name: address, Incarnation: 1, Role: gossip.Coordinator, State: state, Term: term, Addresses: []string{address}}
 }
 
 // unreachable is like the store type gated, but its reads fail too while the gate is closed.

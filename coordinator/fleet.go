@@ -31,7 +31,7 @@ func (c *Coordinator) Observe(m gossip.Member) {
 func (o *owner) observe(m gossip.Member) {
 	o.noteHandover(m)
 	switch newest := m.Incarnation >= o.members[m.Name].Incarnation; {
-	case newest && m.Opinion == gossip.Unknown:
+	case newest && m.State == gossip.Unknown:
 		delete(o.members, m.Name)
 	case newest:
 		o.members[m.Name] = m
@@ -45,7 +45,7 @@ func (o *owner) observe(m gossip.Member) {
 	}
 }
 
-// gossiped handles news from gossip about a member. For a worker, it passes gossip's opinion to the ledger. For a
+// gossiped handles news from gossip about a member. For a worker, it passes the gossip state to the ledger. For a
 // coordinator that leads with a different store, it logs a warning.
 func (l *leader) gossiped(m gossip.Member) {
 	if l.leadsAnotherLog(m) {
@@ -55,7 +55,7 @@ func (l *leader) gossiped(m gossip.Member) {
 		})
 	}
 	if m.Role == gossip.Worker {
-		l.step(ledger.Gossiped{Worker: plan.WorkerID(m.Name), Incarnation: m.Incarnation, Opinion: opinions[m.Opinion]})
+		l.step(ledger.Gossiped{Worker: plan.WorkerID(m.Name), Incarnation: m.Incarnation, State: gossipStates[m.State]})
 	}
 }
 
@@ -67,10 +67,10 @@ func (l *leader) leadsAnotherLog(m gossip.Member) bool {
 	return isLiveCoordinator(m) && m.Term > 0 && (m.Log != l.logName || m.Term >= uint64(l.fence.Term))
 }
 
-// opinions maps gossip's opinions of a member to the enum that the ledger uses.
-var opinions = map[gossip.Opinion]pb.GossipOpinion{
-	gossip.Alive: pb.GossipOpinion_GOSSIP_OPINION_ALIVE, gossip.Suspect: pb.GossipOpinion_GOSSIP_OPINION_SUSPECT,
-	gossip.Dead: pb.GossipOpinion_GOSSIP_OPINION_DEAD, gossip.Left: pb.GossipOpinion_GOSSIP_OPINION_LEFT,
+// gossipStates maps the gossip states of a member to the enum that the ledger uses.
+var gossipStates = map[gossip.State]pb.GossipState{
+	gossip.Alive: pb.GossipState_GOSSIP_STATE_ALIVE, gossip.Suspect: pb.GossipState_GOSSIP_STATE_SUSPECT,
+	gossip.Dead: pb.GossipState_GOSSIP_STATE_DEAD, gossip.Left: pb.GossipState_GOSSIP_STATE_LEFT,
 }
 
 // workerInfo is the information about a worker that the leader keeps outside the ledger.
@@ -161,7 +161,7 @@ func (l *leader) workerChanged(id plan.WorkerID) {
 	}
 	l.logger.Log(context.Background(), level, "worker "+shown(v.State), "worker", string(id),
 		"before", shown(before), "reason", v.Reason,
-		"session", shown(v.Session), "gossip", shown(v.Opinion()))
+		"session", shown(v.Session), "gossip", shown(v.GossipState()))
 }
 
 // shown returns the short name of an enum value.
@@ -182,7 +182,7 @@ func (l *leader) worker(v why.Worker) *pb.Worker {
 		m.Slots = uint32(max(member.Slots, 0))
 		m.Incarnation = member.Incarnation
 	}
-	if v.State == pb.WorkerState_WORKER_STATE_UNATTACHED && member.Opinion == gossip.Alive {
+	if v.State == pb.WorkerState_WORKER_STATE_UNATTACHED && member.State == gossip.Alive {
 		m.Reason = cmp.Or(m.Reason, l.elsewhere(), "it has not attached: its log says why")
 	}
 	return m

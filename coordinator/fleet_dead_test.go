@@ -28,9 +28,9 @@ func (w *world) closePorts() {
 	w.c.dial = func(context.Context, string, string) (net.Conn, error) { return nil, connRefusedError() }
 }
 
-// gossips passes on gossip's opinion of the worker that attachOf describes.
-func (w *world) gossips(o gossip.Opinion) {
-	w.c.Observe(gossip.Member{Name: "w", Incarnation: 1, Role: gossip.Worker, Opinion: o, Gossip: "10.0.0.1:7071"})
+// gossips passes on the gossip state of the worker that attachOf describes.
+func (w *world) gossips(o gossip.State) {
+	w.c.Observe(gossip.Member{Name: "w", Incarnation: 1, Role: gossip.Worker, State: o, Gossip: "10.0.0.1:7071"})
 	synctest.Wait()
 }
 
@@ -204,7 +204,7 @@ func TestAWorkersDetails(t *testing.T) {
 }
 
 func TestAWorkerThatLeavesDuringAFailoverIsNotDead(t *testing.T) {
-	for _, end := range []gossip.Opinion{gossip.Left, gossip.Dead} {
+	for _, end := range []gossip.State{gossip.Left, gossip.Dead} {
 		synctest.Test(t, func(t *testing.T) {
 			config, net := lasting(store.NewMemory(), one), &network{}
 			first := newWorld(t, net, config)

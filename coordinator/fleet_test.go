@@ -49,27 +49,27 @@ func TestListWorkersCombinesSessionsAndGossip(t *testing.T) {
 		f.grant()
 		f.send(&workpb.SessionRequest{Heartbeat: &workpb.Heartbeat{Sequence: 1}})
 		f.receiveUntil(func() bool { return f.received.Heartbeat == 1 })
-		w.c.Observe(gossip.Member{Name: "w", Incarnation: 1, Role: gossip.Worker, Opinion: gossip.Alive, Version: "other"})
-		w.c.Observe(gossip.Member{Name: "seen", Incarnation: 9, Role: gossip.Worker, Opinion: gossip.Suspect, Slots: 3, Version: "0.9"})
-		w.c.Observe(gossip.Member{Name: "boss", Incarnation: 9, Role: gossip.Coordinator, Opinion: gossip.Alive})
+		w.c.Observe(gossip.Member{Name: "w", Incarnation: 1, Role: gossip.Worker, State: gossip.Alive, Version: "other"})
+		w.c.Observe(gossip.Member{Name: "seen", Incarnation: 9, Role: gossip.Worker, State: gossip.Suspect, Slots: 3, Version: "0.9"})
+		w.c.Observe(gossip.Member{Name: "boss", Incarnation: 9, Role: gossip.Coordinator, State: gossip.Alive})
 		all := w.workers()
 		if len(all) != 2 {
 			t.Fatalf("got the workers %v, want 2", all)
 		}
 		one := all["w"]
-		if one.GetState() != pb.WorkerState_WORKER_STATE_READY || one.GetSessionOpinion() != pb.SessionOpinion_SESSION_OPINION_ALIVE ||
-			one.GetGossipOpinion() != pb.GossipOpinion_GOSSIP_OPINION_ALIVE || one.GetSlots() != 2 || one.GetRunning() != 1 ||
+		if one.GetState() != pb.WorkerState_WORKER_STATE_READY || one.GetSessionState() != pb.SessionState_SESSION_STATE_ALIVE ||
+			one.GetGossipState() != pb.GossipState_GOSSIP_STATE_ALIVE || one.GetSlots() != 2 || one.GetRunning() != 1 ||
 			one.GetMemoryBytes() != 1<<30 || one.GetLabels()["disk"] != "fast" || one.GetZone() != "z" ||
 			one.GetVersion() != "1.0.0" || len(one.GetProcessors()) != 2 ||
 			one.GetDataRoots()[0] != "/data" || one.GetIncarnation() != 1 || one.GetAttached() == nil || one.GetHeard() == nil {
 			t.Errorf("the attached worker is %v", one)
 		}
 		seen := all["seen"]
-		if seen.GetState() != pb.WorkerState_WORKER_STATE_UNATTACHED || seen.GetGossipOpinion() != pb.GossipOpinion_GOSSIP_OPINION_SUSPECT ||
+		if seen.GetState() != pb.WorkerState_WORKER_STATE_UNATTACHED || seen.GetGossipState() != pb.GossipState_GOSSIP_STATE_SUSPECT ||
 			seen.GetSlots() != 3 || seen.GetIncarnation() != 9 || seen.GetVersion() != "0.9" {
 			t.Errorf("the worker that only gossip knows is %v", seen)
 		}
-		w.c.Observe(gossip.Member{Name: "seen", Incarnation: 9, Role: gossip.Worker, Opinion: gossip.Alive})
+		w.c.Observe(gossip.Member{Name: "seen", Incarnation: 9, Role: gossip.Worker, State: gossip.Alive})
 		if why := w.workers()["seen"].GetReason(); !strings.Contains(why, "its log says why") {
 			t.Errorf("got the reason %q, want it to point to the worker's log", why)
 		}
@@ -79,14 +79,14 @@ func TestListWorkersCombinesSessionsAndGossip(t *testing.T) {
 // If gossip knows another leader, the status of an unattached worker mentions that leader.
 func TestUnattachedWorkerPointsToAnotherLeader(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
-		w.c.Observe(gossip.Member{Name: "never", Incarnation: 1, Role: gossip.Worker, Opinion: gossip.Alive})
+		w.c.Observe(gossip.Member{Name: "never", Incarnation: 1, Role: gossip.Worker, State: gossip.Alive})
 		before := w.workers()["never"].GetReason()
-		other := gossip.Member{Name: "boss", Incarnation: 9, Role: gossip.Coordinator, Opinion: gossip.Alive, Term: 3, Addresses: []string{"10.0.0.9:7400"}}
+		other := gossip.Member{Name: "boss", Incarnation: 9, Role: gossip.Coordinator, State: gossip.Alive, Term: 3, Addresses: []string{"10.0.0.9:7400"}}
 		w.c.Observe(other)
 		if why := w.workers()["never"].GetReason(); !strings.Contains(why, "10.0.0.9:7400") || !strings.Contains(why, "stop one") {
 			t.Errorf("got the reason %q, want it to name the other leader", why)
 		}
-		other.Opinion = gossip.Left
+		other.State = gossip.Left
 		w.c.Observe(other)
 		if why := w.workers()["never"].GetReason(); why != before {
 			t.Errorf("after the other leader left: got the reason %q, want %q", why, before)
@@ -155,7 +155,7 @@ func TestGossipConfirmsADeadWorker(t *testing.T) {
 		other := w.attach("other", 1)
 		other.credit(1)
 		began := time.Now()
-		w.c.Observe(gossip.Member{Name: "dies", Role: gossip.Worker, Opinion: gossip.Dead})
+		w.c.Observe(gossip.Member{Name: "dies", Role: gossip.Worker, State: gossip.Dead})
 		synctest.Wait()
 		f.hangUp()
 		other.grant()
@@ -290,8 +290,8 @@ func TestWorkerStateChangesAreLogged(t *testing.T) {
 	}}))
 	inWorld(t, Config{Logger: logger}, func(w *world) {
 		f := w.attach("w", 1)
-		observe := func(o gossip.Opinion) {
-			w.c.Observe(gossip.Member{Name: "w", Role: gossip.Worker, Opinion: o})
+		observe := func(o gossip.State) {
+			w.c.Observe(gossip.Member{Name: "w", Role: gossip.Worker, State: o})
 			w.workers()
 		}
 		observe(gossip.Alive)

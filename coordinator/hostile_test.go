@@ -281,7 +281,7 @@ func (h *hostile) outsideEvent() {
 	name := []string{"w", "x", "y"}[h.pick(3)]
 	switch h.pick(7) {
 	case 0, 1:
-		h.c.owner.observe(gossip.Member{Name: name, Incarnation: uint64(h.edgeValue()), Role: gossip.Worker, Opinion: gossip.Opinion(h.pick(6)), Slots: int(h.edgeValue())})
+		h.c.owner.observe(gossip.Member{Name: name, Incarnation: uint64(h.edgeValue()), Role: gossip.Worker, State: gossip.State(h.pick(6)), Slots: int(h.edgeValue())})
 	case 2:
 		h.step(ledger.WorkersCordoned{Workers: []plan.WorkerID{plan.WorkerID(name)}, Cordoned: h.pick(2) == 0})
 	case 3:

@@ -65,12 +65,12 @@ func (o *owner) noteHandover(m gossip.Member) {
 	if m.Role != gossip.Coordinator || m.Incarnation < known {
 		return
 	}
-	switch joined := m.Opinion == gossip.Alive && m.Incarnation > known; {
-	case m.Opinion == gossip.Left:
+	switch joined := m.State == gossip.Alive && m.Incarnation > known; {
+	case m.State == gossip.Left:
 		o.handover.isLatest = slices.Contains(m.Addresses, o.handover.from)
 	case joined && o.leader != nil:
 		o.handover = handover{} // if the previous leader has returned, it is now an ordinary standby
-	case joined || m.Opinion == gossip.Dead:
+	case joined || m.State == gossip.Dead:
 		o.handover.isLatest = false
 	}
 }
@@ -86,7 +86,7 @@ func (l *leader) peers() (addresses []string) {
 }
 
 func isLiveCoordinator(m gossip.Member) bool {
-	return m.Role == gossip.Coordinator && m.Opinion == gossip.Alive && len(m.Addresses) > 0
+	return m.Role == gossip.Coordinator && m.State == gossip.Alive && len(m.Addresses) > 0
 }
 
 // findFollower returns the first peer that has caught up with the leader's log. If there is none, the error says

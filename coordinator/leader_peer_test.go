@@ -39,7 +39,7 @@ func TestPeersIgnoreTheProxy(t *testing.T) {
 
 // A coordinator redirects only to a leader of its own log, and to none before it has read the log's name.
 func TestNewerLeaderHasTheSameLog(t *testing.T) {
-	members := []gossip.Member{{Role: gossip.Coordinator, Opinion: gossip.Alive, Log: gossip.LogName{1}, Term: 9, Addresses: []string{two}}}
+	members := []gossip.Member{{Role: gossip.Coordinator, State: gossip.Alive, Log: gossip.LogName{1}, Term: 9, Addresses: []string{two}}}
 	for log, want := range map[gossip.LogName]string{{}: "", {1}: two, {2}: ""} {
 		if got := newerLeader(slices.Values(members), log, 0); got != want {
 			t.Errorf("log %x: got %q, want %q", log, got, want)

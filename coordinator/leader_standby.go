@@ -120,7 +120,7 @@ func (o *owner) checkLeaderGossip(m gossip.Member) {
 	if !slices.Contains(m.Addresses, o.standby.leader) || m.Incarnation < o.members[m.Name].Incarnation {
 		return
 	}
-	switch m.Opinion {
+	switch m.State {
 	case gossip.Left:
 		o.leaderLost(o.standby.term, "gossip reports that it left")
 	case gossip.Dead:

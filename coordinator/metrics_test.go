@@ -24,7 +24,7 @@ func (w *world) wantMetric(name string, want float64) {
 }
 
 func TestMetricsTellAHandoverFromALostCoordinator(t *testing.T) {
-	for _, end := range []gossip.Opinion{gossip.Left, gossip.Dead} {
+	for _, end := range []gossip.State{gossip.Left, gossip.Dead} {
 		synctest.Test(t, func(t *testing.T) {
 			s, net := store.NewMemory(), &network{}
 			first := newWorld(t, net, lasting(s, one))
@@ -39,7 +39,7 @@ func TestMetricsTellAHandoverFromALostCoordinator(t *testing.T) {
 			advance(time.Minute) // the takeover can precede the news from gossip
 			for _, step := range []struct {
 				incarnation          uint64
-				opinion              gossip.Opinion
+				state                gossip.State
 				standbys, handedOver float64
 			}{
 				{1, end, 0, oneIf(end == gossip.Left)},
@@ -48,7 +48,7 @@ func TestMetricsTellAHandoverFromALostCoordinator(t *testing.T) {
 				{1, gossip.Left, 1, 0}, // late news of the earlier process
 				{2, gossip.Left, 0, 0}, // a standby that is stopped hands nothing over
 			} {
-				m := peerAt(one, 0, step.opinion)
+				m := peerAt(one, 0, step.state)
 				m.Incarnation = step.incarnation
 				second.c.Observe(m)
 				second.wantMetric("standbys", step.standbys)

@@ -53,7 +53,7 @@ func TestProbeDetectsAClosedPort(t *testing.T) {
 func (w *world) disconnectWithLease(name string) {
 	f := w.dial()
 	f.handshake(attachOf(func(a *workpb.Attach) { a.Worker, a.Processors = name, []string{"command:*"} }))
-	w.c.Observe(gossip.Member{Name: name, Incarnation: 1, Role: gossip.Worker, Opinion: gossip.Alive, Gossip: "10.0.0.1:7071"})
+	w.c.Observe(gossip.Member{Name: name, Incarnation: 1, Role: gossip.Worker, State: gossip.Alive, Gossip: "10.0.0.1:7071"})
 	w.submit("")
 	f.credit(1)
 	f.grant()

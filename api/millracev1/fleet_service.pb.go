@@ -103,121 +103,121 @@ func (WorkerState) EnumDescriptor() ([]byte, []int) {
 	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{0}
 }
 
-// SessionOpinion is a worker's liveness according to its session.
-type SessionOpinion int32
+// SessionState is a worker's liveness according to its session.
+type SessionState int32
 
 const (
 	// The worker has had no session.
-	SessionOpinion_SESSION_OPINION_UNSPECIFIED SessionOpinion = 0
+	SessionState_SESSION_STATE_UNSPECIFIED SessionState = 0
 	// The worker sent a message within the lease duration.
-	SessionOpinion_SESSION_OPINION_ALIVE SessionOpinion = 1
+	SessionState_SESSION_STATE_ALIVE SessionState = 1
 	// The worker is attached, but has been silent for too long, or keeps reconnecting without a heartbeat.
-	SessionOpinion_SESSION_OPINION_SILENT SessionOpinion = 2
+	SessionState_SESSION_STATE_SILENT SessionState = 2
 	// The session broke.
-	SessionOpinion_SESSION_OPINION_BROKEN SessionOpinion = 3
+	SessionState_SESSION_STATE_BROKEN SessionState = 3
 )
 
-// Enum value maps for SessionOpinion.
+// Enum value maps for SessionState.
 var (
-	SessionOpinion_name = map[int32]string{
-		0: "SESSION_OPINION_UNSPECIFIED",
-		1: "SESSION_OPINION_ALIVE",
-		2: "SESSION_OPINION_SILENT",
-		3: "SESSION_OPINION_BROKEN",
+	SessionState_name = map[int32]string{
+		0: "SESSION_STATE_UNSPECIFIED",
+		1: "SESSION_STATE_ALIVE",
+		2: "SESSION_STATE_SILENT",
+		3: "SESSION_STATE_BROKEN",
 	}
-	SessionOpinion_value = map[string]int32{
-		"SESSION_OPINION_UNSPECIFIED": 0,
-		"SESSION_OPINION_ALIVE":       1,
-		"SESSION_OPINION_SILENT":      2,
-		"SESSION_OPINION_BROKEN":      3,
+	SessionState_value = map[string]int32{
+		"SESSION_STATE_UNSPECIFIED": 0,
+		"SESSION_STATE_ALIVE":       1,
+		"SESSION_STATE_SILENT":      2,
+		"SESSION_STATE_BROKEN":      3,
 	}
 )
 
-func (x SessionOpinion) Enum() *SessionOpinion {
-	p := new(SessionOpinion)
+func (x SessionState) Enum() *SessionState {
+	p := new(SessionState)
 	*p = x
 	return p
 }
 
-func (x SessionOpinion) String() string {
+func (x SessionState) String() string {
 	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
 }
 
-func (SessionOpinion) Descriptor() protoreflect.EnumDescriptor {
+func (SessionState) Descriptor() protoreflect.EnumDescriptor {
 	return file_millrace_v1_fleet_service_proto_enumTypes[1].Descriptor()
 }
 
-func (SessionOpinion) Type() protoreflect.EnumType {
+func (SessionState) Type() protoreflect.EnumType {
 	return &file_millrace_v1_fleet_service_proto_enumTypes[1]
 }
 
-func (x SessionOpinion) Number() protoreflect.EnumNumber {
+func (x SessionState) Number() protoreflect.EnumNumber {
 	return protoreflect.EnumNumber(x)
 }
 
-// Deprecated: Use SessionOpinion.Descriptor instead.
-func (SessionOpinion) EnumDescriptor() ([]byte, []int) {
+// Deprecated: Use SessionState.Descriptor instead.
+func (SessionState) EnumDescriptor() ([]byte, []int) {
 	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{1}
 }
 
-// GossipOpinion is a worker's liveness according to gossip.
-type GossipOpinion int32
+// GossipState is a worker's liveness according to gossip.
+type GossipState int32
 
 const (
 	// Gossip doesn't know the worker.
-	GossipOpinion_GOSSIP_OPINION_UNSPECIFIED GossipOpinion = 0
+	GossipState_GOSSIP_STATE_UNSPECIFIED GossipState = 0
 	// The worker answers probes.
-	GossipOpinion_GOSSIP_OPINION_ALIVE GossipOpinion = 1
+	GossipState_GOSSIP_STATE_ALIVE GossipState = 1
 	// The worker missed a probe, and can still refute the suspicion.
-	GossipOpinion_GOSSIP_OPINION_SUSPECT GossipOpinion = 2
+	GossipState_GOSSIP_STATE_SUSPECT GossipState = 2
 	// The worker didn't refute a suspicion in time.
-	GossipOpinion_GOSSIP_OPINION_DEAD GossipOpinion = 3
+	GossipState_GOSSIP_STATE_DEAD GossipState = 3
 	// The worker left gracefully.
-	GossipOpinion_GOSSIP_OPINION_LEFT GossipOpinion = 4
+	GossipState_GOSSIP_STATE_LEFT GossipState = 4
 )
 
-// Enum value maps for GossipOpinion.
+// Enum value maps for GossipState.
 var (
-	GossipOpinion_name = map[int32]string{
-		0: "GOSSIP_OPINION_UNSPECIFIED",
-		1: "GOSSIP_OPINION_ALIVE",
-		2: "GOSSIP_OPINION_SUSPECT",
-		3: "GOSSIP_OPINION_DEAD",
-		4: "GOSSIP_OPINION_LEFT",
+	GossipState_name = map[int32]string{
+		0: "GOSSIP_STATE_UNSPECIFIED",
+		1: "GOSSIP_STATE_ALIVE",
+		2: "GOSSIP_STATE_SUSPECT",
+		3: "GOSSIP_STATE_DEAD",
+		4: "GOSSIP_STATE_LEFT",
 	}
-	GossipOpinion_value = map[string]int32{
-		"GOSSIP_OPINION_UNSPECIFIED": 0,
-		"GOSSIP_OPINION_ALIVE":       1,
-		"GOSSIP_OPINION_SUSPECT":     2,
-		"GOSSIP_OPINION_DEAD":        3,
-		"GOSSIP_OPINION_LEFT":        4,
+	GossipState_value = map[string]int32{
+		"GOSSIP_STATE_UNSPECIFIED": 0,
+		"GOSSIP_STATE_ALIVE":       1,
+		"GOSSIP_STATE_SUSPECT":     2,
+		"GOSSIP_STATE_DEAD":        3,
+		"GOSSIP_STATE_LEFT":        4,
 	}
 )
 
-func (x GossipOpinion) Enum() *GossipOpinion {
-	p := new(GossipOpinion)
+func (x GossipState) Enum() *GossipState {
+	p := new(GossipState)
 	*p = x
 	return p
 }
 
-func (x GossipOpinion) String() string {
+func (x GossipState) String() string {
 	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
 }
 
-func (GossipOpinion) Descriptor() protoreflect.EnumDescriptor {
+func (GossipState) Descriptor() protoreflect.EnumDescriptor {
 	return file_millrace_v1_fleet_service_proto_enumTypes[2].Descriptor()
 }
 
-func (GossipOpinion) Type() protoreflect.EnumType {
+func (GossipState) Type() protoreflect.EnumType {
 	return &file_millrace_v1_fleet_service_proto_enumTypes[2]
 }
 
-func (x GossipOpinion) Number() protoreflect.EnumNumber {
+func (x GossipState) Number() protoreflect.EnumNumber {
 	return protoreflect.EnumNumber(x)
 }
 
-// Deprecated: Use GossipOpinion.Descriptor instead.
-func (GossipOpinion) EnumDescriptor() ([]byte, []int) {
+// Deprecated: Use GossipState.Descriptor instead.
+func (GossipState) EnumDescriptor() ([]byte, []int) {
 	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{2}
 }
 
@@ -231,9 +231,9 @@ type Worker struct {
 	// The reason for the state; may be empty.
 	Reason string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
 	// Liveness according to the session.
-	SessionOpinion SessionOpinion `protobuf:"varint,4,opt,name=session_opinion,json=sessionOpinion,proto3,enum=millrace.v1.SessionOpinion" json:"session_opinion,omitempty"`
+	SessionState SessionState `protobuf:"varint,4,opt,name=session_state,json=sessionState,proto3,enum=millrace.v1.SessionState" json:"session_state,omitempty"`
 	// Liveness according to gossip.
-	GossipOpinion GossipOpinion `protobuf:"varint,5,opt,name=gossip_opinion,json=gossipOpinion,proto3,enum=millrace.v1.GossipOpinion" json:"gossip_opinion,omitempty"`
+	GossipState GossipState `protobuf:"varint,5,opt,name=gossip_state,json=gossipState,proto3,enum=millrace.v1.GossipState" json:"gossip_state,omitempty"`
 	// The number of batches that the worker can run at once.
 	Slots uint32 `protobuf:"varint,6,opt,name=slots,proto3" json:"slots,omitempty"`
 	// The number of running leases.
@@ -337,18 +337,18 @@ func (x *Worker) GetReason() string {
 	return ""
 }
 
-func (x *Worker) GetSessionOpinion() SessionOpinion {
+func (x *Worker) GetSessionState() SessionState {
 	if x != nil {
-		return x.SessionOpinion
+		return x.SessionState
 	}
-	return SessionOpinion_SESSION_OPINION_UNSPECIFIED
+	return SessionState_SESSION_STATE_UNSPECIFIED
 }
 
-func (x *Worker) GetGossipOpinion() GossipOpinion {
+func (x *Worker) GetGossipState() GossipState {
 	if x != nil {
-		return x.GossipOpinion
+		return x.GossipState
 	}
-	return GossipOpinion_GOSSIP_OPINION_UNSPECIFIED
+	return GossipState_GOSSIP_STATE_UNSPECIFIED
 }
 
 func (x *Worker) GetSlots() uint32 {
@@ -2035,13 +2035,13 @@ var File_millrace_v1_fleet_service_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_fleet_service_proto_rawDesc = "" +
 	"\n" +
-	"\x1fmillrace/v1/fleet_service.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\x9d\b\n" +
+	"\x1fmillrace/v1/fleet_service.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\x91\b\n" +
 	"\x06Worker\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12.\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x18.millrace.v1.WorkerStateR\x05state\x12\x16\n" +
-	"\x06reason\x18\x03 \x01(\tR\x06reason\x12D\n" +
-	"\x0fsession_opinion\x18\x04 \x01(\x0e2\x1b.millrace.v1.SessionOpinionR\x0esessionOpinion\x12A\n" +
-	"\x0egossip_opinion\x18\x05 \x01(\x0e2\x1a.millrace.v1.GossipOpinionR\rgossipOpinion\x12\x14\n" +
+	"\x06reason\x18\x03 \x01(\tR\x06reason\x12>\n" +
+	"\rsession_state\x18\x04 \x01(\x0e2\x19.millrace.v1.SessionStateR\fsessionState\x12;\n" +
+	"\fgossip_state\x18\x05 \x01(\x0e2\x18.millrace.v1.GossipStateR\vgossipState\x12\x14\n" +
 	"\x05slots\x18\x06 \x01(\rR\x05slots\x12\x18\n" +
 	"\arunning\x18\a \x01(\rR\arunning\x12\x18\n" +
 	"\awaiting\x18\b \x01(\rR\awaiting\x12!\n" +
@@ -2187,18 +2187,18 @@ const file_millrace_v1_fleet_service_proto_rawDesc = "" +
 	"\x16WORKER_STATE_SUSPECTED\x10\x05\x12\x15\n" +
 	"\x11WORKER_STATE_AWAY\x10\x06\x12\x1b\n" +
 	"\x17WORKER_STATE_UNATTACHED\x10\a\x12\x15\n" +
-	"\x11WORKER_STATE_DEAD\x10\b*\x84\x01\n" +
-	"\x0eSessionOpinion\x12\x1f\n" +
-	"\x1bSESSION_OPINION_UNSPECIFIED\x10\x00\x12\x19\n" +
-	"\x15SESSION_OPINION_ALIVE\x10\x01\x12\x1a\n" +
-	"\x16SESSION_OPINION_SILENT\x10\x02\x12\x1a\n" +
-	"\x16SESSION_OPINION_BROKEN\x10\x03*\x97\x01\n" +
-	"\rGossipOpinion\x12\x1e\n" +
-	"\x1aGOSSIP_OPINION_UNSPECIFIED\x10\x00\x12\x18\n" +
-	"\x14GOSSIP_OPINION_ALIVE\x10\x01\x12\x1a\n" +
-	"\x16GOSSIP_OPINION_SUSPECT\x10\x02\x12\x17\n" +
-	"\x13GOSSIP_OPINION_DEAD\x10\x03\x12\x17\n" +
-	"\x13GOSSIP_OPINION_LEFT\x10\x042\xd4\x06\n" +
+	"\x11WORKER_STATE_DEAD\x10\b*z\n" +
+	"\fSessionState\x12\x1d\n" +
+	"\x19SESSION_STATE_UNSPECIFIED\x10\x00\x12\x17\n" +
+	"\x13SESSION_STATE_ALIVE\x10\x01\x12\x18\n" +
+	"\x14SESSION_STATE_SILENT\x10\x02\x12\x18\n" +
+	"\x14SESSION_STATE_BROKEN\x10\x03*\x8b\x01\n" +
+	"\vGossipState\x12\x1c\n" +
+	"\x18GOSSIP_STATE_UNSPECIFIED\x10\x00\x12\x16\n" +
+	"\x12GOSSIP_STATE_ALIVE\x10\x01\x12\x18\n" +
+	"\x14GOSSIP_STATE_SUSPECT\x10\x02\x12\x15\n" +
+	"\x11GOSSIP_STATE_DEAD\x10\x03\x12\x15\n" +
+	"\x11GOSSIP_STATE_LEFT\x10\x042\xd4\x06\n" +
 	"\fFleetService\x12P\n" +
 	"\vListWorkers\x12\x1f.millrace.v1.ListWorkersRequest\x1a .millrace.v1.ListWorkersResponse\x12M\n" +
 	"\n" +
@@ -2228,8 +2228,8 @@ var file_millrace_v1_fleet_service_proto_enumTypes = make([]protoimpl.EnumInfo, 
 var file_millrace_v1_fleet_service_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
 var file_millrace_v1_fleet_service_proto_goTypes = []any{
 	(WorkerState)(0),                    // 0: millrace.v1.WorkerState
-	(SessionOpinion)(0),                 // 1: millrace.v1.SessionOpinion
-	(GossipOpinion)(0),                  // 2: millrace.v1.GossipOpinion
+	(SessionState)(0),                   // 1: millrace.v1.SessionState
+	(GossipState)(0),                    // 2: millrace.v1.GossipState
 	(*Worker)(nil),                      // 3: millrace.v1.Worker
 	(*WorkerKind)(nil),                  // 4: millrace.v1.WorkerKind
 	(*Pool)(nil),                        // 5: millrace.v1.Pool
@@ -2264,8 +2264,8 @@ var file_millrace_v1_fleet_service_proto_goTypes = []any{
 }
 var file_millrace_v1_fleet_service_proto_depIdxs = []int32{
 	0,  // 0: millrace.v1.Worker.state:type_name -> millrace.v1.WorkerState
-	1,  // 1: millrace.v1.Worker.session_opinion:type_name -> millrace.v1.SessionOpinion
-	2,  // 2: millrace.v1.Worker.gossip_opinion:type_name -> millrace.v1.GossipOpinion
+	1,  // 1: millrace.v1.Worker.session_state:type_name -> millrace.v1.SessionState
+	2,  // 2: millrace.v1.Worker.gossip_state:type_name -> millrace.v1.GossipState
 	29, // 3: millrace.v1.Worker.labels:type_name -> millrace.v1.Worker.LabelsEntry
 	32, // 4: millrace.v1.Worker.attached:type_name -> google.protobuf.Timestamp
 	32, // 5: millrace.v1.Worker.heard:type_name -> google.protobuf.Timestamp

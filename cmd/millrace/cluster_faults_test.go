@@ -199,7 +199,7 @@ func TestCordonOutlivesTheWorker(t *testing.T) {
 	c.start("w1")
 	c.eventually("the new w1 is cordoned", func() bool {
 		w := c.worker("w1")
-		return jobspec.ShortName(w.GetState()) == "cordoned" && w.GetSessionOpinion() == pb.SessionOpinion_SESSION_OPINION_ALIVE
+		return jobspec.ShortName(w.GetState()) == "cordoned" && w.GetSessionState() == pb.SessionState_SESSION_STATE_ALIVE
 	})
 }
 

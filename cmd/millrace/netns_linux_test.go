@@ -193,7 +193,7 @@ func TestWorkerBehindARouter(t *testing.T) {
 	if said := s.members["w2"].printed["gossip"]; !strings.HasPrefix(said, address+":") {
 		t.Errorf("it tells others that it gossips at %s, and is at %s", said, address)
 	}
-	s.eventually("gossip of w2 is alive", func() bool { return s.worker("w2").GetGossipOpinion() == pb.GossipOpinion_GOSSIP_OPINION_ALIVE })
+	s.eventually("gossip of w2 is alive", func() bool { return s.worker("w2").GetGossipState() == pb.GossipState_GOSSIP_STATE_ALIVE })
 	id := s.asks("line", 8)
 	held := map[string]*question{}
 	for len(held) < 2 {

@@ -136,12 +136,12 @@ type (
 		Worker  plan.WorkerID
 		Session plan.SessionID // the session that broke
 	}
-	// Gossiped: gossip changed its opinion of a worker's process. The shell reports every change, in order. When
-	// it creates a new ledger, it reports all current opinions.
+	// Gossiped: gossip changed the state of a worker's process. The shell reports every change, in order. When
+	// it creates a new ledger, it reports all current states.
 	Gossiped struct {
 		Worker      plan.WorkerID
 		Incarnation uint64
-		Opinion     pb.GossipOpinion
+		State       pb.GossipState
 	}
 )
 

@@ -206,7 +206,7 @@ func (h *harness) printDone(durable *state.Stage) {
 func (h *harness) printWorkers() {
 	for _, w := range h.l.Workers(h.at) {
 		s := fmt.Sprintf("%s is %s: session %s, gossip %s; %d running, %d waiting, %d done, %d failed",
-			w.Worker.Worker, states[w.State], sessions[w.Session], opinionName(w.Opinion()), w.Running, w.Waiting, w.Done, w.Failed)
+			w.Worker.Worker, states[w.State], sessions[w.Session], gossipStateName(w.GossipState()), w.Running, w.Waiting, w.Done, w.Failed)
 		if w.Reason != "" {
 			s += "; " + w.Reason
 		}
@@ -214,8 +214,8 @@ func (h *harness) printWorkers() {
 	}
 }
 
-func opinionName(o pb.GossipOpinion) string {
-	for name, x := range opinions {
+func gossipStateName(o pb.GossipState) string {
+	for name, x := range gossipStates {
 		if x == o {
 			return name
 		}

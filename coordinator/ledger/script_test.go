@@ -382,8 +382,8 @@ func workerIDs(names []string) (list []plan.WorkerID) {
 	return list
 }
 
-var opinions = map[string]pb.GossipOpinion{
-	"alive": pb.GossipOpinion_GOSSIP_OPINION_ALIVE, "suspect": pb.GossipOpinion_GOSSIP_OPINION_SUSPECT, "dead": pb.GossipOpinion_GOSSIP_OPINION_DEAD, "left": pb.GossipOpinion_GOSSIP_OPINION_LEFT, "unknown": pb.GossipOpinion_GOSSIP_OPINION_UNSPECIFIED,
+var gossipStates = map[string]pb.GossipState{
+	"alive": pb.GossipState_GOSSIP_STATE_ALIVE, "suspect": pb.GossipState_GOSSIP_STATE_SUSPECT, "dead": pb.GossipState_GOSSIP_STATE_DEAD, "left": pb.GossipState_GOSSIP_STATE_LEFT, "unknown": pb.GossipState_GOSSIP_STATE_UNSPECIFIED,
 }
 
 func (h *harness) workerEvent(a args) ledger.Event {
@@ -413,7 +413,7 @@ func (h *harness) workerEvent(a args) ledger.Event {
 	case "closed":
 		return ledger.WorkerPortClosed{Worker: w, Session: s}
 	case "gossip":
-		return ledger.Gossiped{Worker: w, Incarnation: uint64(a.num("inc")), Opinion: opinions[a.positional[1]]}
+		return ledger.Gossiped{Worker: w, Incarnation: uint64(a.num("inc")), State: gossipStates[a.positional[1]]}
 	case "drain":
 		return ledger.WorkerDraining{Worker: w, Session: s}
 	case "migrated":

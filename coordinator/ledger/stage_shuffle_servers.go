@@ -48,7 +48,7 @@ func (l *Ledger) shuffleServerGone(id plan.WorkerID, drained bool) {
 
 // hasDrained reports whether a worker that is gone had begun to leave, and so to move its outputs to the store.
 func hasDrained(worker *workers.Worker) bool {
-	return worker.Draining || worker.Opinion() == pb.GossipOpinion_GOSSIP_OPINION_LEFT
+	return worker.Draining || worker.GossipState() == pb.GossipState_GOSSIP_STATE_LEFT
 }
 
 // loseShuffleServer restarts a job if a batch that has yet to start needs an output of the lost worker.

@@ -60,7 +60,7 @@ func (d *deadWorkers) remove(id plan.WorkerID) {
 func (l *Ledger) noteLiveness(worker *workers.Worker) {
 	switch {
 	// The news can arrive after the worker's port has closed.
-	case worker.Opinion() == pb.GossipOpinion_GOSSIP_OPINION_LEFT:
+	case worker.GossipState() == pb.GossipState_GOSSIP_STATE_LEFT:
 		l.dead.remove(worker.Worker)
 	case !worker.Dead(l.now):
 	case !worker.Left():
@@ -72,7 +72,7 @@ func (l *Ledger) noteLiveness(worker *workers.Worker) {
 
 // noteVanished lists a worker as dead because it has been away for too long.
 func (l *Ledger) noteVanished(worker *workers.Worker) {
-	if worker.Opinion() != pb.GossipOpinion_GOSSIP_OPINION_LEFT {
+	if worker.GossipState() != pb.GossipState_GOSSIP_STATE_LEFT {
 		l.noteDeath(worker, worker.LivenessReason(l.now)+"; it did not return within "+l.cfg.Fleet.Gone.String())
 	}
 }
@@ -87,7 +87,7 @@ func (l *Ledger) noteDeath(worker *workers.Worker, cause string) {
 	}
 	last.Processors = nil // the list can be large
 	l.dead.add(why.Worker{
-		Worker: last, State: pb.WorkerState_WORKER_STATE_DEAD, Reason: cause, Session: worker.SessionOpinion(l.now), Died: l.now,
+		Worker: last, State: pb.WorkerState_WORKER_STATE_DEAD, Reason: cause, Session: worker.SessionState(l.now), Died: l.now,
 	})
 }
 

@@ -231,7 +231,7 @@ func (l *Ledger) workerPortClosed(e WorkerPortClosed) {
 }
 
 func (l *Ledger) gossiped(e Gossiped) {
-	worker := l.fleet.Gossiped(e.Worker, e.Incarnation, e.Opinion)
+	worker := l.fleet.Gossiped(e.Worker, e.Incarnation, e.State)
 	if worker == nil {
 		worker = l.fleet.Get(e.Worker)
 	}

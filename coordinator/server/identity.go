@@ -102,7 +102,7 @@ func (s *identityService) gossipKeys() ([]byte, error) {
 func (s *Server) coordinators() identity.Addresses {
 	all := identity.Addresses{Servers: []string{s.addr}, Gossip: []string{s.GossipAddr()}}
 	for _, m := range s.gossip.Members() {
-		if m.Role != gossip.Coordinator || m.Opinion != gossip.Alive || len(m.Addresses) == 0 {
+		if m.Role != gossip.Coordinator || m.State != gossip.Alive || len(m.Addresses) == 0 {
 			continue
 		}
 		if m.Term > 0 && m.Log != s.ledLog.Load() {

@@ -50,7 +50,7 @@ func (s *Server) meetCoordinators(ctx context.Context) (others []gossip.Member) 
 		case <-time.After(meetEvery):
 		}
 		for _, m := range s.gossip.Members() {
-			if m.Role == gossip.Coordinator && m.Opinion == gossip.Alive && m.Name != s.self.name {
+			if m.Role == gossip.Coordinator && m.State == gossip.Alive && m.Name != s.self.name {
 				others = append(others, m)
 			}
 		}

@@ -152,7 +152,7 @@ func TestWorkerAndCoordinatorMeetByGossip(t *testing.T) {
 	go func() { running <- member.Run(gossipCtx) }()
 	defer func() { leave(); <-running }()
 	awaitMember(t, found, func(m gossip.Member) bool {
-		return m.Role == gossip.Coordinator && m.Opinion == gossip.Alive && m.Addresses[0] == s.Addr() && m.Version == "4.5.6"
+		return m.Role == gossip.Coordinator && m.State == gossip.Alive && m.Addresses[0] == s.Addr() && m.Version == "4.5.6"
 	})
 	client := api.NewClient(dial(t, s.Addr(), insecure.NewCredentials()))
 	for {
@@ -166,13 +166,13 @@ func TestWorkerAndCoordinatorMeetByGossip(t *testing.T) {
 		}
 		w := workers[0]
 		if w.GetName() != "w1" || w.GetState() != pb.WorkerState_WORKER_STATE_UNATTACHED || w.GetIncarnation() != 7 || w.GetSlots() != 3 ||
-			w.GetVersion() != "1.2.3" || w.GetGossipOpinion() != pb.GossipOpinion_GOSSIP_OPINION_ALIVE {
+			w.GetVersion() != "1.2.3" || w.GetGossipState() != pb.GossipState_GOSSIP_STATE_ALIVE {
 			t.Errorf("the worker is %v", w)
 		}
 		break
 	}
 	stop()
-	awaitMember(t, found, func(m gossip.Member) bool { return m.Role == gossip.Coordinator && m.Opinion == gossip.Left })
+	awaitMember(t, found, func(m gossip.Member) bool { return m.Role == gossip.Coordinator && m.State == gossip.Left })
 }
 
 // logFilter collects the log lines that contain a text.

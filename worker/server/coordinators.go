@@ -146,15 +146,15 @@ func (c *coordinators) observe(m gossip.Member) (leads bool) {
 	defer c.mu.Unlock()
 	key := process{m.Name, m.Incarnation}
 	before, known := c.members[key]
-	if m.Opinion == gossip.Left || m.Opinion == gossip.Unknown {
+	if m.State == gossip.Left || m.State == gossip.Unknown {
 		delete(c.members, key)
 		return false
 	}
 	c.members[key] = m
-	if !known && m.Opinion == gossip.Alive {
+	if !known && m.State == gossip.Alive {
 		c.log.Info("coordinator found", "name", m.Name, "addresses", m.Addresses, "version", m.Version)
 	}
-	if m.Opinion != gossip.Alive || m.Term <= before.Term {
+	if m.State != gossip.Alive || m.Term <= before.Term {
 		return false
 	}
 	foreign := leadsAnother(m, c.ownLog())
@@ -201,7 +201,7 @@ func (c *coordinators) known() []string {
 // leaders of one log are ordered by descending term.
 func (c *coordinators) sorted() []gossip.Member {
 	return slices.SortedFunc(maps.Values(c.members), func(a, b gossip.Member) int {
-		if dead := a.Opinion == gossip.Dead; dead != (b.Opinion == gossip.Dead) {
+		if dead := a.State == gossip.Dead; dead != (b.State == gossip.Dead) {
 			return map[bool]int{true: 1, false: -1}[dead]
 		}
 		return cmp.Or(bytes.Compare(b.Log[:], a.Log[:]), cmp.Compare(b.Term, a.Term), strings.Compare(a.Name, b.Name))

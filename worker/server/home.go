@@ -110,7 +110,7 @@ func (c *coordinators) ownLog() gossip.LogName {
 	return c.home.Log
 }
 
-func isLiveLeader(m gossip.Member) bool { return m.Term > 0 && m.Opinion != gossip.Dead }
+func isLiveLeader(m gossip.Member) bool { return m.Term > 0 && m.State != gossip.Dead }
 
 // leadsAnother reports whether a member leads a log other than own. It is false while own is unknown.
 func leadsAnother(m gossip.Member, own gossip.LogName) bool {

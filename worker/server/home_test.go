@@ -33,9 +33,9 @@ func joining(t *testing.T, seed string) view {
 	return view{c, t}
 }
 
-func (v view) sees(host string, log gossip.LogName, term uint64, opinion gossip.Opinion) (leads bool) {
+func (v view) sees(host string, log gossip.LogName, term uint64, state gossip.State) (leads bool) {
 	return v.observe(gossip.Member{
-		Name: host, Role: gossip.Coordinator, Gossip: host + ":7401", Addresses: []string{host + ":7400"}, Log: log, Term: term, Opinion: opinion,
+		Name: host, Role: gossip.Coordinator, Gossip: host + ":7401", Addresses: []string{host + ":7400"}, Log: log, Term: term, State: state,
 	})
 }
 

@@ -289,9 +289,9 @@ func TestTheLeaderIsAskedFirst(t *testing.T) {
 	if _, err := c.dial(""); api.CodeOf(err) != api.Unavailable {
 		t.Errorf("nobody is known: %v", err)
 	}
-	saw := func(name string, term uint64, opinion gossip.Opinion, leads bool, want ...string) {
+	saw := func(name string, term uint64, state gossip.State, leads bool, want ...string) {
 		t.Helper()
-		m := gossip.Member{Name: name, Role: gossip.Coordinator, Term: term, Addresses: []string{name + ":1"}, Opinion: opinion}
+		m := gossip.Member{Name: name, Role: gossip.Coordinator, Term: term, Addresses: []string{name + ":1"}, State: state}
 		if got := c.observe(m); got != leads {
 			t.Errorf("%s is a new leader: %t", name, got)
 		}
@@ -343,8 +343,8 @@ func TestASilentCoordinatorIsLeft(t *testing.T) {
 
 func TestADrainedWorkerLeaves(t *testing.T) {
 	b := open(t, "127.0.0.1:0")
-	left := make(chan gossip.Opinion, 64)
-	b.gossip.Watch(func(m gossip.Member) { left <- m.Opinion })
+	left := make(chan gossip.State, 64)
+	b.gossip.Watch(func(m gossip.Member) { left <- m.State })
 	h := start(t, b.gossip.Addr())
 	hear(t, b, attach)
 	b.says <- answer()
@@ -352,8 +352,8 @@ func TestADrainedWorkerLeaves(t *testing.T) {
 	if err := h.wait(); err != nil {
 		t.Errorf("Run = %v", err)
 	}
-	for opinion := range left {
-		if opinion == gossip.Left {
+	for state := range left {
+		if state == gossip.Left {
 			break
 		}
 	}

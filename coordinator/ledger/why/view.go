@@ -184,7 +184,7 @@ type Worker struct {
 	State pb.WorkerState
 	// Reason explains the state, and may be empty.
 	Reason  string
-	Session pb.SessionOpinion
+	Session pb.SessionState
 	// Running counts the worker's leases that have a slot. Waiting counts the leases that wait for a slot.
 	Running, Waiting int
 	// BarredJobs is the number of jobs from which the worker's host is barred.
@@ -203,7 +203,7 @@ type Failure struct {
 
 // WorkerOf returns a view of a worker at a time.
 func WorkerOf(w *workers.Worker, at plan.Time) Worker {
-	v := Worker{Worker: w, State: w.State(), Session: w.SessionOpinion(at), Running: w.Leases}
+	v := Worker{Worker: w, State: w.State(), Session: w.SessionState(at), Running: w.Leases}
 	if w.Taken > w.Slots {
 		v.Waiting = min(w.Taken-w.Slots, w.Leases)
 		v.Running = w.Leases - v.Waiting

@@ -174,7 +174,7 @@ func (f *Fleet) Attach(h Hello, cordoned bool, at plan.Time) (*Worker, Refusal, 
 		f.attached++
 	}
 	if worker.Incarnation != h.Incarnation {
-		worker.opinion = worker.unattachedOpinion.of(h.Incarnation)
+		worker.gossipState = worker.unattachedState.of(h.Incarnation)
 		worker.disagreement = disagreement{}
 	}
 	worker.disagreement.since = 0
@@ -182,8 +182,8 @@ func (f *Fleet) Attach(h Hello, cordoned bool, at plan.Time) (*Worker, Refusal, 
 	if worker.Incarnation != h.Incarnation && !restarted {
 		worker.DrainBy = 0
 	}
-	if worker.unattachedOpinion.incarnation <= h.Incarnation {
-		worker.unattachedOpinion = unattachedOpinion{}
+	if worker.unattachedState.incarnation <= h.Incarnation {
+		worker.unattachedState = unattachedState{}
 	}
 	if worker.Session != 0 && worker.Incarnation == h.Incarnation {
 		worker.reconnects++
@@ -271,15 +271,15 @@ func (f *Fleet) Detach(worker *Worker, at plan.Time) {
 // name, Forget keeps that report.
 func (f *Fleet) Forget(worker *Worker) {
 	delete(f.workers, worker.Worker)
-	if worker.unattachedOpinion.alive() {
-		f.add(worker.Worker).unattachedOpinion = worker.unattachedOpinion
+	if worker.unattachedState.alive() {
+		f.add(worker.Worker).unattachedState = worker.unattachedState
 	}
 	f.Version++
 }
 
 // Gossiped records what gossip reports about a worker's process. If that process is the one that attached most
 // recently under the worker's name, Gossiped returns the worker. Otherwise it returns nil.
-func (f *Fleet) Gossiped(id plan.WorkerID, incarnation uint64, o pb.GossipOpinion) *Worker {
+func (f *Fleet) Gossiped(id plan.WorkerID, incarnation uint64, o pb.GossipState) *Worker {
 	worker := f.workers[id]
 	if worker == nil {
 		if meansDead(o) || len(f.workers) >= 2*f.cfg.MaxWorkers {
@@ -288,20 +288,20 @@ func (f *Fleet) Gossiped(id plan.WorkerID, incarnation uint64, o pb.GossipOpinio
 		worker = f.add(id)
 	}
 	if worker.Session != 0 && incarnation == worker.Incarnation {
-		if !worker.disagreement.overruled || o == pb.GossipOpinion_GOSSIP_OPINION_LEFT {
-			worker.opinion = o
+		if !worker.disagreement.overruled || o == pb.GossipState_GOSSIP_STATE_LEFT {
+			worker.gossipState = o
 		}
 		f.reindex(worker)
 		return worker
 	}
 	// Gossip soon forgets a member that has left. Remember the departure, or a worker that drained during a failover
 	// would be listed as dead when the new leader stops waiting for it.
-	hasLeft := worker.unattachedOpinion == unattachedOpinion{incarnation, pb.GossipOpinion_GOSSIP_OPINION_LEFT}
-	forgotten := hasLeft && o == pb.GossipOpinion_GOSSIP_OPINION_UNSPECIFIED
-	if incarnation >= worker.unattachedOpinion.incarnation && !forgotten {
-		worker.unattachedOpinion = unattachedOpinion{incarnation, o}
+	hasLeft := worker.unattachedState == unattachedState{incarnation, pb.GossipState_GOSSIP_STATE_LEFT}
+	forgotten := hasLeft && o == pb.GossipState_GOSSIP_STATE_UNSPECIFIED
+	if incarnation >= worker.unattachedState.incarnation && !forgotten {
+		worker.unattachedState = unattachedState{incarnation, o}
 	}
-	if worker.Session == 0 && !worker.Expected && !worker.unattachedOpinion.alive() {
+	if worker.Session == 0 && !worker.Expected && !worker.unattachedState.alive() {
 		delete(f.workers, id)
 	}
 	return nil

@@ -41,54 +41,54 @@ type Worker struct {
 	// DiskFull means that the worker's own check has failed at its last heartbeat.
 	DiskFull bool
 
-	opinion           pb.GossipOpinion
-	disagreement      disagreement
-	unattachedOpinion unattachedOpinion // gossip's report on another process with this worker's name
-	portClosed        bool              // its address has refused a connection since its session broke
-	silent            bool              // a lease expired, and no message has come since
-	reconnects        int               // how often its process has attached again since its last heartbeat
-	missedGrants      int               // how many of its sessions have lost a grant since its last outcome
-	cooldownEnd       plan.Time         // see Fleet.MissGrant; 0 without a cooldown
-	lastFailed        bool              // its last attempt has failed
-	ready             bool              // the value of Ready at the last reindex
-	free              int               // the number of free slots at the last reindex
-	listed            Demand            // the worker's demand at the last reindex
-	place             *list.Element     // the worker's element in Fleet.byDemand[listed], or nil
+	gossipState     pb.GossipState
+	disagreement    disagreement
+	unattachedState unattachedState // gossip's report on another process with this worker's name
+	portClosed      bool            // its address has refused a connection since its session broke
+	silent          bool            // a lease expired, and no message has come since
+	reconnects      int             // how often its process has attached again since its last heartbeat
+	missedGrants    int             // how many of its sessions have lost a grant since its last outcome
+	cooldownEnd     plan.Time       // see Fleet.MissGrant; 0 without a cooldown
+	lastFailed      bool            // its last attempt has failed
+	ready           bool            // the value of Ready at the last reindex
+	free            int             // the number of free slots at the last reindex
+	listed          Demand          // the worker's demand at the last reindex
+	place           *list.Element   // the worker's element in Fleet.byDemand[listed], or nil
 }
 
-var opinions = [...]string{
-	pb.GossipOpinion_GOSSIP_OPINION_UNSPECIFIED: "the other members don't know it",
-	pb.GossipOpinion_GOSSIP_OPINION_ALIVE:       "the other members reach it",
-	pb.GossipOpinion_GOSSIP_OPINION_SUSPECT:     "the other members can't reach it",
-	pb.GossipOpinion_GOSSIP_OPINION_DEAD:        "the other members report it dead",
-	pb.GossipOpinion_GOSSIP_OPINION_LEFT:        "the other members report that it left",
+var gossipStates = [...]string{
+	pb.GossipState_GOSSIP_STATE_UNSPECIFIED: "the other members don't know it",
+	pb.GossipState_GOSSIP_STATE_ALIVE:       "the other members reach it",
+	pb.GossipState_GOSSIP_STATE_SUSPECT:     "the other members can't reach it",
+	pb.GossipState_GOSSIP_STATE_DEAD:        "the other members report it dead",
+	pb.GossipState_GOSSIP_STATE_LEFT:        "the other members report that it left",
 }
 
-func meansDead(o pb.GossipOpinion) bool {
-	return o == pb.GossipOpinion_GOSSIP_OPINION_DEAD || o == pb.GossipOpinion_GOSSIP_OPINION_LEFT
+func meansDead(o pb.GossipState) bool {
+	return o == pb.GossipState_GOSSIP_STATE_DEAD || o == pb.GossipState_GOSSIP_STATE_LEFT
 }
 
-// unattachedOpinion is gossip's opinion of a process that has not attached.
-type unattachedOpinion struct {
+// unattachedState is the gossip state of a process that has not attached.
+type unattachedState struct {
 	incarnation uint64
-	opinion     pb.GossipOpinion
+	gossipState pb.GossipState
 }
 
-func (r unattachedOpinion) alive() bool {
-	return r.opinion == pb.GossipOpinion_GOSSIP_OPINION_ALIVE || r.opinion == pb.GossipOpinion_GOSSIP_OPINION_SUSPECT
+func (r unattachedState) alive() bool {
+	return r.gossipState == pb.GossipState_GOSSIP_STATE_ALIVE || r.gossipState == pb.GossipState_GOSSIP_STATE_SUSPECT
 }
 
-func (r unattachedOpinion) of(incarnation uint64) pb.GossipOpinion {
+func (r unattachedState) of(incarnation uint64) pb.GossipState {
 	if r.incarnation == incarnation {
-		return r.opinion
+		return r.gossipState
 	}
-	return pb.GossipOpinion_GOSSIP_OPINION_UNSPECIFIED
+	return pb.GossipState_GOSSIP_STATE_UNSPECIFIED
 }
 
 // State returns the worker's availability. If several states apply, it returns the first one in the switch below.
 func (worker *Worker) State() pb.WorkerState {
 	switch {
-	case worker.Session == 0 && !worker.Expected && worker.unattachedOpinion.alive():
+	case worker.Session == 0 && !worker.Expected && worker.unattachedState.alive():
 		return pb.WorkerState_WORKER_STATE_UNATTACHED
 	case !worker.Attached:
 		return pb.WorkerState_WORKER_STATE_AWAY
@@ -118,28 +118,30 @@ func (worker *Worker) Dead(at plan.Time) bool {
 // mayRestart reports whether the worker's supervisor may be replacing a crashed process. In that case, gossip's
 // verdict is about the old process only. The new process may still attach and report the crash.
 func (worker *Worker) mayRestart() bool {
-	gone := worker.portClosed || worker.opinion == pb.GossipOpinion_GOSSIP_OPINION_LEFT
+	gone := worker.portClosed || worker.gossipState == pb.GossipState_GOSSIP_STATE_LEFT
 	return worker.Supervisor != 0 && !worker.Attached && !gone
 }
 
 // reportedDead reports whether gossip calls the worker dead, or its port is closed. This is the sign of death that
 // doesn't depend on its session.
-func (worker *Worker) reportedDead() bool { return meansDead(worker.Opinion()) || worker.portClosed }
+func (worker *Worker) reportedDead() bool {
+	return meansDead(worker.GossipState()) || worker.portClosed
+}
 
 // Left reports whether the worker announced its shutdown and is gone.
 func (worker *Worker) Left() bool {
 	// Without gossip, there is no port to probe, so nothing confirms that a draining worker has exited. Assume
 	// that it has, because forgetting a live worker is usually harmless. The exceptions are a worker with leases,
 	// and a worker that may have missed an operator's order to drain.
-	unwatched := worker.opinion == pb.GossipOpinion_GOSSIP_OPINION_UNSPECIFIED && worker.Leases == 0 && worker.DrainBy == 0
+	unwatched := worker.gossipState == pb.GossipState_GOSSIP_STATE_UNSPECIFIED && worker.Leases == 0 && worker.DrainBy == 0
 	exited := worker.Draining && (worker.portClosed || unwatched)
-	return !worker.Attached && (exited || worker.opinion == pb.GossipOpinion_GOSSIP_OPINION_LEFT)
+	return !worker.Attached && (exited || worker.gossipState == pb.GossipState_GOSSIP_STATE_LEFT)
 }
 
 // RecheckAt returns when to check again whether the worker is dead. If gossip reports an attached worker as dead,
 // that is the time at which its session would count as silent. For all other workers, RecheckAt returns Never.
 func (worker *Worker) RecheckAt() plan.Time {
-	if worker.Attached && meansDead(worker.opinion) {
+	if worker.Attached && meansDead(worker.gossipState) {
 		return worker.silentAt()
 	}
 	return plan.Never
@@ -189,12 +191,12 @@ type disagreement struct {
 // get no leases.
 func (f *Fleet) weighDisagreement(worker *Worker) {
 	switch {
-	case worker.opinion != pb.GossipOpinion_GOSSIP_OPINION_SUSPECT && worker.opinion != pb.GossipOpinion_GOSSIP_OPINION_DEAD:
+	case worker.gossipState != pb.GossipState_GOSSIP_STATE_SUSPECT && worker.gossipState != pb.GossipState_GOSSIP_STATE_DEAD:
 		worker.disagreement.since = 0
 	case worker.disagreement.since == 0:
 		worker.disagreement.since = worker.Heard
 	case worker.Heard >= worker.disagreement.since.Add(f.cfg.Lease):
-		worker.opinion = pb.GossipOpinion_GOSSIP_OPINION_UNSPECIFIED
+		worker.gossipState = pb.GossipState_GOSSIP_STATE_UNSPECIFIED
 		worker.disagreement.overruled = true
 		f.reindex(worker)
 	}
@@ -257,12 +259,12 @@ func (worker *Worker) LivenessReason(at plan.Time) string {
 		return "its leases keep getting lost on the way to it, so its network may be dropping large packets (check the MTU)"
 	case worker.Flapping() && !worker.Dead(at):
 		return "it keeps reconnecting without delivering a heartbeat, so its network may be dropping large packets (check the MTU)"
-	case worker.SessionOpinion(at) == pb.SessionOpinion_SESSION_OPINION_SILENT && suspected:
-		return "it is silent, and " + opinions[worker.opinion]
-	case worker.SessionOpinion(at) == pb.SessionOpinion_SESSION_OPINION_SILENT:
+	case worker.SessionState(at) == pb.SessionState_SESSION_STATE_SILENT && suspected:
+		return "it is silent, and " + gossipStates[worker.gossipState]
+	case worker.SessionState(at) == pb.SessionState_SESSION_STATE_SILENT:
 		return "it is silent: its heartbeats have stopped"
 	case worker.Attached:
-		return opinions[worker.opinion] + ", but it is connected"
+		return gossipStates[worker.gossipState] + ", but it is connected"
 	case worker.Session == 0:
 		return "it has not attached since this coordinator became leader"
 	case worker.Draining && worker.portClosed:
@@ -272,30 +274,30 @@ func (worker *Worker) LivenessReason(at plan.Time) string {
 	case worker.portClosed:
 		return "its connection broke, and its address refuses connections"
 	case suspected:
-		return "its connection broke, and " + opinions[worker.opinion]
+		return "its connection broke, and " + gossipStates[worker.gossipState]
 	}
 	return "its connection broke"
 }
 
-// Opinion returns gossip's opinion of a worker.
-func (worker *Worker) Opinion() pb.GossipOpinion {
+// GossipState returns the gossip state of a worker.
+func (worker *Worker) GossipState() pb.GossipState {
 	if worker.Session == 0 {
-		return worker.unattachedOpinion.opinion
+		return worker.unattachedState.gossipState
 	}
-	return worker.opinion
+	return worker.gossipState
 }
 
-// SessionOpinion returns whether the worker seems alive, judging only by its session.
-func (worker *Worker) SessionOpinion(at plan.Time) pb.SessionOpinion {
+// SessionState returns whether the worker seems alive, judging only by its session.
+func (worker *Worker) SessionState(at plan.Time) pb.SessionState {
 	switch {
 	case worker.Session == 0:
-		return pb.SessionOpinion_SESSION_OPINION_UNSPECIFIED
+		return pb.SessionState_SESSION_STATE_UNSPECIFIED
 	case !worker.Attached:
-		return pb.SessionOpinion_SESSION_OPINION_BROKEN
+		return pb.SessionState_SESSION_STATE_BROKEN
 	case worker.silent || worker.Flapping() || at >= worker.silentAt():
-		return pb.SessionOpinion_SESSION_OPINION_SILENT
+		return pb.SessionState_SESSION_STATE_SILENT
 	}
-	return pb.SessionOpinion_SESSION_OPINION_ALIVE
+	return pb.SessionState_SESSION_STATE_ALIVE
 }
 
 // Fail records a failed attempt.
@@ -314,5 +316,5 @@ func (f *Fleet) Succeed(worker *Worker) {
 
 // gossipSuspects reports whether gossip says that the worker is suspect, is dead, or has left.
 func (worker *Worker) gossipSuspects() bool {
-	return worker.opinion != pb.GossipOpinion_GOSSIP_OPINION_UNSPECIFIED && worker.opinion != pb.GossipOpinion_GOSSIP_OPINION_ALIVE
+	return worker.gossipState != pb.GossipState_GOSSIP_STATE_UNSPECIFIED && worker.gossipState != pb.GossipState_GOSSIP_STATE_ALIVE
 }

@@ -11,10 +11,10 @@ import (
 // A worker behind NAT joins gossip, but never answers a probe. It must still get leases if its session stays
 // active.
 func TestAnActiveSessionOverrulesGossip(t *testing.T) {
-	const alive, dead = pb.GossipOpinion_GOSSIP_OPINION_ALIVE, pb.GossipOpinion_GOSSIP_OPINION_DEAD
+	const alive, dead = pb.GossipState_GOSSIP_STATE_ALIVE, pb.GossipState_GOSSIP_STATE_DEAD
 	f := New(Config{Lease: 10 * time.Second, Heartbeat: time.Second, MaxWorkers: 1, MaxSlots: 1})
 	worker, _, _ := f.Attach(Hello{Worker: "w", Session: 1, Incarnation: 1}, false, 0)
-	step := func(second plan.Time, o pb.GossipOpinion, ready bool) {
+	step := func(second plan.Time, o pb.GossipState, ready bool) {
 		t.Helper()
 		f.Gossiped("w", worker.Incarnation, o)
 		f.Hear(worker, second*plan.Time(time.Second))

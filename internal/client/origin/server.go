@@ -183,8 +183,8 @@ func (s *Server) caller(ctx context.Context) *host {
 }
 
 // observe tells the coordinator whether a host is alive. In a cluster, gossip does this.
-func (s *Server) observe(h *host, opinion gossip.Opinion) {
-	s.coordinator.Observe(gossip.Member{Name: h.worker, Role: gossip.Worker, Incarnation: h.incarnation, Opinion: opinion})
+func (s *Server) observe(h *host, state gossip.State) {
+	s.coordinator.Observe(gossip.Member{Name: h.worker, Role: gossip.Worker, Incarnation: h.incarnation, State: state})
 }
 
 // changed handles a change of a host's state. The batches of a lost host are rescheduled at once.

@@ -35,10 +35,10 @@ func TestTablesFitTheTerminal(t *testing.T) {
 		{Id: "k3x9a-3", State: pb.JobState_JOB_STATE_PLANNING, Paused: true, Submitted: timestamppb.New(now.Add(-72 * time.Hour))},
 	}, now)
 	workers := WorkerTable([]*pb.Worker{
-		{Name: "rack7-3", State: pb.WorkerState_WORKER_STATE_READY, SessionOpinion: 1, GossipOpinion: 1, Slots: 16, Running: 16, Waiting: 4,
+		{Name: "rack7-3", State: pb.WorkerState_WORKER_STATE_READY, SessionState: 1, GossipState: 1, Slots: 16, Running: 16, Waiting: 4,
 			Done: 12_345, Failed: 2, Zone: "rack 7", Labels: map[string]string{"gpu": "yes", "disk": "ssd"},
 			Version: "v0.2.0"},
-		{Name: "rack7-4", State: pb.WorkerState_WORKER_STATE_BARRED, SessionOpinion: 3, GossipOpinion: 2, Slots: 16,
+		{Name: "rack7-4", State: pb.WorkerState_WORKER_STATE_BARRED, SessionState: 3, GossipState: 2, Slots: 16,
 			BarredJobs: 2, Reason: "its disk is full, so it gets only batches that no other worker can run"},
 		{Name: "rack7-5", State: pb.WorkerState_WORKER_STATE_DEAD, Slots: 16, Reason: "its connection broke",
 			Died: timestamppb.New(time.Date(2026, 1, 31, 11, 40, 5, 0, time.Local))},

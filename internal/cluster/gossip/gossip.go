@@ -223,7 +223,7 @@ func (g *Gossip) pushPull(a netip.AddrPort) error {
 func (g *Gossip) Members() []Member { return g.table.list() }
 
 // Watch calls f once for every known member, and later for every change, one call at a time. When gossip forgets a
-// member that died or left, f is called with that member's Opinion set to Unknown. A worker may miss that a member
+// member that died or left, f is called with that member's State set to Unknown. A worker may miss that a member
 // is Suspect. f must not block or call methods of g other than Seeds.
 func (g *Gossip) Watch(f func(Member)) { g.table.watch(f) }
 

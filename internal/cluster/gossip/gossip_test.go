@@ -77,9 +77,9 @@ func (n *node) await(what string, want func(Member) bool) Member {
 	}
 }
 
-func (n *node) awaitOpinion(name string, o Opinion) Member {
+func (n *node) awaitState(name string, o State) Member {
 	n.t.Helper()
-	return n.await(fmt.Sprintf("%s is %v", name, o), func(m Member) bool { return m.Name == name && m.Opinion == o })
+	return n.await(fmt.Sprintf("%s is %v", name, o), func(m Member) bool { return m.Name == name && m.State == o })
 }
 
 // logBuffer collects log lines.
@@ -136,10 +136,10 @@ func TestMembersFindEachOther(t *testing.T) {
 	a := start(t, "a", func(cfg *Config) { cfg.Join, cfg.Slots, cfg.Incarnation = []string{c.Addr()}, 7, 42 })
 	b := start(t, "b", join(c.Addr()))
 
-	got := a.awaitOpinion("c", Alive)
+	got := a.awaitState("c", Alive)
 	want := Member{
 		Name: "c", Incarnation: 1, Role: Coordinator, Addresses: []string{"127.0.0.1:7070", "[::1]:7070"},
-		Gossip: c.Addr(), Zone: "rack 1", Version: "v9", Opinion: Alive,
+		Gossip: c.Addr(), Zone: "rack 1", Version: "v9", State: Alive,
 	}
 	if fmt.Sprint(got) != fmt.Sprint(want) {
 		t.Errorf("a knows c as %+v, want %+v", got, want)
@@ -152,17 +152,17 @@ func TestMembersFindEachOther(t *testing.T) {
 	if m := members[1]; m.Name != "c" {
 		t.Errorf("b's second member is %+v, want c", m)
 	}
-	c.awaitOpinion("b", Alive)
+	c.awaitState("b", Alive)
 }
 
 func TestLeaderIsAnnounced(t *testing.T) {
 	a := start(t, "a", func(c *Config) { c.Role = Coordinator })
 	b := start(t, "b", join(a.Addr()))
-	b.awaitOpinion("a", Alive)
+	b.awaitState("a", Alive)
 	for _, term := range []uint64{7, 0} {
 		log := LogName{byte(term)}
 		a.Lead(term, log)
-		b.await(fmt.Sprintf("a leads in term %d", term), func(m Member) bool { return m.Name == "a" && m.Opinion == Alive && m.Term == term && m.Log == log })
+		b.await(fmt.Sprintf("a leads in term %d", term), func(m Member) bool { return m.Name == "a" && m.State == Alive && m.Term == term && m.Log == log })
 	}
 }
 
@@ -170,7 +170,7 @@ func TestLateWatcherGetsKnownMembers(t *testing.T) {
 	t.Parallel()
 	c := start(t, "c", nil)
 	a := start(t, "a", join(c.Addr()))
-	a.awaitOpinion("c", Alive)
+	a.awaitState("c", Alive)
 	reported := make(chan Member, 1000) // changes may follow at any time
 	a.Watch(func(m Member) { reported <- m })
 	if len(reported) == 0 || (<-reported).Name != "c" {
@@ -185,27 +185,27 @@ func TestCrashAndLeave(t *testing.T) {
 	c := start(t, "c", nil)
 	a := start(t, "a", join(c.Addr()))
 	b := start(t, "b", join(c.Addr()))
-	c.awaitOpinion("a", Alive)
-	b.awaitOpinion("a", Alive)
+	c.awaitState("a", Alive)
+	b.awaitState("a", Alive)
 
 	a.stop()
-	c.awaitOpinion("a", Dead)
-	b.awaitOpinion("a", Dead)
+	c.awaitState("a", Dead)
+	b.awaitState("a", Dead)
 
 	again := start(t, "a", func(cfg *Config) { cfg.Join, cfg.Incarnation = []string{c.Addr()}, 2 })
 	if m := c.await("a is back", func(m Member) bool { return m.Incarnation == 2 }); m.Gossip != again.Addr() {
 		t.Errorf("the restarted member is %+v", m)
 	}
-	again.awaitOpinion("b", Alive)
+	again.awaitState("b", Alive)
 	b.await("a is back", func(m Member) bool { return m.Name == "a" && m.Incarnation == 2 })
 	if err := again.Leave(eventTimeout); err != nil {
 		t.Error(err)
 	}
-	m := c.await("a ends", func(m Member) bool { return m.Name == "a" && m.Incarnation == 2 && m.Opinion > Suspect })
-	if m.Opinion != Left {
-		t.Errorf("after Leave the member is %v, want left", m.Opinion)
+	m := c.await("a ends", func(m Member) bool { return m.Name == "a" && m.Incarnation == 2 && m.State > Suspect })
+	if m.State != Left {
+		t.Errorf("after Leave the member is %v, want left", m.State)
 	}
-	b.await("a left", func(m Member) bool { return m.Name == "a" && m.Incarnation == 2 && m.Opinion == Left })
+	b.await("a left", func(m Member) bool { return m.Name == "a" && m.Incarnation == 2 && m.State == Left })
 	if err := again.Leave(0); err != nil {
 		t.Errorf("leaving twice: %v", err)
 	}
@@ -246,12 +246,12 @@ func TestSeedsAreResolvedAgain(t *testing.T) {
 	a.await("both seeds are known", func(Member) bool { return len(a.Members()) == 2 })
 	first.stop()
 	second.stop()
-	a.awaitOpinion("c2", Dead)
+	a.awaitState("c2", Dead)
 
 	third := start(t, "c3", func(c *Config) { c.Bind = "127.0.0.3:" + port })
 	resolveTo("127.0.0.3")
-	a.awaitOpinion("c3", Alive)
-	third.awaitOpinion("a", Alive)
+	a.awaitState("c3", Alive)
+	third.awaitState("a", Alive)
 }
 
 // A seed is declared dead and then restarts. The other member joins it again.
@@ -259,13 +259,13 @@ func TestRestartedSeedIsRejoined(t *testing.T) {
 	t.Parallel()
 	c := start(t, "c", nil)
 	a := start(t, "a", join(c.Addr()))
-	c.awaitOpinion("a", Alive)
+	c.awaitState("a", Alive)
 	addr := c.Addr()
 	c.stop()
-	a.awaitOpinion("c", Dead)
+	a.awaitState("c", Dead)
 	again := start(t, "c", func(cfg *Config) { cfg.Bind, cfg.Incarnation = addr, 2 })
-	a.await("c is back", func(m Member) bool { return m.Incarnation == 2 && m.Opinion == Alive })
-	again.awaitOpinion("a", Alive)
+	a.await("c is back", func(m Member) bool { return m.Incarnation == 2 && m.State == Alive })
+	again.awaitState("a", Alive)
 }
 
 // Each unreachable seed is logged once.
@@ -283,15 +283,15 @@ func TestUnreachableSeedIsLogged(t *testing.T) {
 	}
 }
 
-// A member that changes all the time gets one log line for each opinion. Watchers get every change.
+// A member that changes all the time gets one log line for each state. Watchers get every change.
 func TestRepeatedChangesAreLoggedOnce(t *testing.T) {
 	log := newLogBuffer()
 	var members table
 	changes := 0
 	members.watch(func(Member) { changes++ })
 	for range 100 {
-		for _, opinion := range []Opinion{Alive, Suspect, Dead} {
-			members.update(map[string]Member{"a/1": {Name: "a", Incarnation: 1, Opinion: opinion}}, testLog(t, log))
+		for _, state := range []State{Alive, Suspect, Dead} {
+			members.update(map[string]Member{"a/1": {Name: "a", Incarnation: 1, State: state}}, testLog(t, log))
 		}
 	}
 	if len(log.lines) != 3 || changes != 300 {
@@ -341,8 +341,8 @@ func TestKeysRotate(t *testing.T) {
 	b := start(t, "b", func(c *Config) {
 		c.Profile, c.KeyFile, c.Logger, c.Join = "lan", files[1], testLog(t, logs[1]), []string{a.Addr()}
 	})
-	b.awaitOpinion("a", Alive)
-	a.awaitOpinion("b", Alive)
+	b.awaitState("a", Alive)
+	a.awaitState("b", Alive)
 	rotate := func(step string, keys ...string) {
 		t.Helper()
 		for i, f := range files {
@@ -359,8 +359,8 @@ func TestKeysRotate(t *testing.T) {
 	writeKeys(t, fresh, next)
 	start(t, "fresh", func(c *Config) { c.Profile, c.KeyFile, c.Join = "lan", fresh, []string{a.Addr()} })
 	a.await("fresh is alive", func(m Member) bool {
-		if m.Opinion > Suspect { // a slow member may be Suspect, but must not be declared dead
-			t.Errorf("%s is %v", m.Name, m.Opinion)
+		if m.State > Suspect { // a slow member may be Suspect, but must not be declared dead
+			t.Errorf("%s is %v", m.Name, m.State)
 		}
 		return m.Name == "fresh"
 	})
@@ -429,11 +429,11 @@ func TestIPv6(t *testing.T) {
 	}
 	c := start(t, "c", func(c *Config) { c.Bind = "[::1]:0" })
 	a := start(t, "a", func(cfg *Config) { cfg.Bind, cfg.Join = "[::]:0", []string{c.Addr()} })
-	m := c.awaitOpinion("a", Alive)
+	m := c.awaitState("a", Alive)
 	if host, _, _ := net.SplitHostPort(m.Gossip); host != "::1" {
 		t.Errorf("a advertises %s, want the host ::1", m.Gossip)
 	}
-	a.awaitOpinion("c", Alive)
+	a.awaitState("c", Alive)
 }
 
 // Other members learn the advertised address, not the bound one.
@@ -444,7 +444,7 @@ func TestAdvertisedAddressIsGossiped(t *testing.T) {
 		cfg.Bind, cfg.Advertise, cfg.Join = "0.0.0.0:0", "127.0.0.7", []string{c.Addr()}
 	})
 	_, port, _ := net.SplitHostPort(a.Addr())
-	if m := c.awaitOpinion("a", Alive); m.Gossip != "127.0.0.7:"+port || a.Addr() != m.Gossip {
+	if m := c.awaitState("a", Alive); m.Gossip != "127.0.0.7:"+port || a.Addr() != m.Gossip {
 		t.Errorf("c sees a at %s and a reports %s, want the host 127.0.0.7", m.Gossip, a.Addr())
 	}
 }

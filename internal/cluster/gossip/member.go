@@ -13,14 +13,14 @@ const (
 	Worker Role = "worker"
 )
 
-// Opinion is the failure detector's view of a member.
-type Opinion uint8
+// State is the failure detector's view of a member.
+type State uint8
 
-// The opinions.
+// The states.
 const (
 	// Unknown means that gossip has never seen the member, or has forgotten it some time after
 	// it died or left.
-	Unknown Opinion = iota
+	Unknown State = iota
 	// Alive means that the member answers probes.
 	Alive
 	// Suspect means that the member missed a probe, and can still refute the suspicion.
@@ -31,13 +31,13 @@ const (
 	Left
 )
 
-// String returns the opinion's name.
-func (o Opinion) String() string {
+// String returns the state's name.
+func (s State) String() string {
 	names := [...]string{Unknown: "unknown", Alive: "alive", Suspect: "suspect", Dead: "dead", Left: "left"}
-	if int(o) < len(names) {
-		return names[o]
+	if int(s) < len(names) {
+		return names[s]
 	}
-	return fmt.Sprintf("Opinion(%d)", o)
+	return fmt.Sprintf("State(%d)", s)
 }
 
 // LogName is the random name of a coordinator's log. Different stores have different names.
@@ -66,6 +66,6 @@ type Member struct {
 	Zone string
 	// Version is the version of Millrace that the member runs.
 	Version string
-	// Opinion is the failure detector's view of the member.
-	Opinion Opinion
+	// State is the failure detector's view of the member.
+	State State
 }

@@ -129,18 +129,18 @@ func TestPartitionHealsWithoutSeeds(t *testing.T) {
 		c.Role, c.Advertise = Coordinator, proxies["c"].addr()
 		c.Join, c.Resolve = []string{"w.example:" + port}, resolve
 	}))
-	c.awaitOpinion("w", Alive)
-	w.awaitOpinion("c", Alive)
+	c.awaitState("w", Alive)
+	w.awaitState("c", Alive)
 	gone.Store(true)
 	cut(true)
-	c.awaitOpinion("w", Dead)
-	w.awaitOpinion("c", Dead)
+	c.awaitState("w", Dead)
+	w.awaitState("c", Dead)
 	for _, p := range proxies {
 		for range 5 { // wait until the members have stopped gossiping about the death
 			await(t, p.dropped)
 		}
 	}
 	cut(false)
-	c.awaitOpinion("w", Alive)
-	w.awaitOpinion("c", Alive)
+	c.awaitState("w", Alive)
+	w.awaitState("c", Alive)
 }

@@ -30,7 +30,7 @@ func (t *table) update(now map[string]Member, log *slog.Logger) (someEnded bool)
 	var changes []Member
 	for name, old := range t.members {
 		if _, ok := now[name]; !ok {
-			old.Opinion = Unknown
+			old.State = Unknown
 			changes = append(changes, old)
 		}
 	}
@@ -51,10 +51,10 @@ func (t *table) update(now map[string]Member, log *slog.Logger) (someEnded bool)
 	return someEnded
 }
 
-// logChange logs each opinion of a member at most once a minute. On a starved machine, members suspect each other
+// logChange logs each state of a member at most once a minute. On a starved machine, members suspect each other
 // and refute that many times a second.
 func (t *table) logChange(m Member, log *slog.Logger) {
-	message := "member " + m.Opinion.String()
+	message := "member " + m.State.String()
 	suppressed, ok := t.logLimit.Allow(message+gossipName(m.Name, m.Incarnation), time.Now())
 	if !ok {
 		return
@@ -65,10 +65,10 @@ func (t *table) logChange(m Member, log *slog.Logger) {
 	log.Info(message, "name", m.Name, "incarnation", m.Incarnation, "role", m.Role, "gossip", m.Gossip)
 }
 
-func (m Member) ended() bool { return m.Opinion == Dead || m.Opinion == Left }
+func (m Member) ended() bool { return m.State == Dead || m.State == Left }
 
 func same(a, b Member) bool {
-	return a.Opinion == b.Opinion && a.Gossip == b.Gossip && a.Role == b.Role && a.Term == b.Term && a.Log == b.Log && a.Slots == b.Slots &&
+	return a.State == b.State && a.Gossip == b.Gossip && a.Role == b.Role && a.Term == b.Term && a.Log == b.Log && a.Slots == b.Slots &&
 		a.Zone == b.Zone && a.Version == b.Version && slices.Equal(a.Addresses, b.Addresses)
 }
 
@@ -85,11 +85,11 @@ func memberOf(n *memberlist.Node) (m Member, err error) {
 		return Member{}, err
 	}
 	m.Gossip = n.Address()
-	m.Opinion = opinionOf(n.State)
+	m.State = stateOf(n.State)
 	return m, nil
 }
 
-func opinionOf(s memberlist.NodeStateType) Opinion {
+func stateOf(s memberlist.NodeStateType) State {
 	switch s {
 	case memberlist.StateAlive:
 		return Alive
@@ -136,7 +136,7 @@ func (t *table) deadAddresses(role Role) (dead []netip.AddrPort) {
 	defer t.mu.Unlock()
 	for _, m := range t.members {
 		matters := role == Coordinator || m.Role == Coordinator
-		if a, err := netip.ParseAddrPort(m.Gossip); err == nil && matters && m.Opinion == Dead && !alive[m.Gossip] {
+		if a, err := netip.ParseAddrPort(m.Gossip); err == nil && matters && m.State == Dead && !alive[m.Gossip] {
 			dead = append(dead, a)
 		}
 	}

@@ -77,10 +77,10 @@ func (b *checker) checkReplacedLink(l *leader, old *link) {
 	k := old.worker
 	gone := func(g ledger.Gossiped) bool {
 		return g.Worker == k.id && g.Incarnation == k.incarnation &&
-			(g.Opinion == pb.GossipOpinion_GOSSIP_OPINION_DEAD || g.Opinion == pb.GossipOpinion_GOSSIP_OPINION_LEFT)
+			(g.State == pb.GossipState_GOSSIP_STATE_DEAD || g.State == pb.GossipState_GOSSIP_STATE_LEFT)
 	}
 	heard := old.heard > 0 && b.w.now-old.heard < 2*b.w.params.ledger.Fleet.Heartbeat
-	if k != l.arriving.worker && k.life == old.life && heard && !slices.ContainsFunc(l.opinions, gone) {
+	if k != l.arriving.worker && k.life == old.life && heard && !slices.ContainsFunc(l.gossipStates, gone) {
 		b.fail("%s takes the name of %s, which is alive", l.arriving.worker.name, k.name)
 	}
 }

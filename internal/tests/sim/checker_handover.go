@@ -37,7 +37,7 @@ func (h *handover) note(e ledger.Event) {
 	case ledger.WorkerAttached:
 		found = e.Worker
 	case ledger.Gossiped:
-		if e.Opinion == pb.GossipOpinion_GOSSIP_OPINION_DEAD || e.Opinion == pb.GossipOpinion_GOSSIP_OPINION_LEFT {
+		if e.State == pb.GossipState_GOSSIP_STATE_DEAD || e.State == pb.GossipState_GOSSIP_STATE_LEFT {
 			found = e.Worker
 		}
 	}

@@ -77,10 +77,10 @@ func (c *churn) loseMachine() {
 	}
 	switch c.losses % 3 {
 	case 0: // killed: its connection and its port close at once
-		k.stop(pb.GossipOpinion_GOSSIP_OPINION_DEAD)
+		k.stop(pb.GossipState_GOSSIP_STATE_DEAD)
 	case 1: // vanished: gossip notices the silence, and later the connection times out
 		k.freeze()
-		c.after(10*time.Second, func() { k.gossip(pb.GossipOpinion_GOSSIP_OPINION_DEAD) })
+		c.after(10*time.Second, func() { k.gossip(pb.GossipState_GOSSIP_STATE_DEAD) })
 		c.after(time.Minute, k.link.cut)
 	case 2: // frozen: only its heartbeats stop
 		k.freeze()

@@ -65,7 +65,7 @@ func (w *world) harm(shuffleServer *workpb.ShuffleServer, chance float64) {
 		case fault == 2:
 			w.killLeader()
 		default:
-			k.stop(pb.GossipOpinion_GOSSIP_OPINION_DEAD)
+			k.stop(pb.GossipState_GOSSIP_STATE_DEAD)
 		}
 	})
 }

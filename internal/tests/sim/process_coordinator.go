@@ -17,15 +17,15 @@ import (
 // ledger.
 type coordinator struct {
 	process
-	offset      time.Duration // its clock's offset from the true time
-	started     moment
-	log         *consensus.Machine
-	answers     []consensus.Answer // the store's answers that the log has yet to handle
-	steppingLog bool
-	replica     dispatch.Replica // follows the log while the coordinator is a standby
-	leader      *leader          // nil while the coordinator is a standby
-	led         consensus.Term
-	opinions    []ledger.Gossiped // gossip's opinion of each worker
+	offset       time.Duration // its clock's offset from the true time
+	started      moment
+	log          *consensus.Machine
+	answers      []consensus.Answer // the store's answers that the log has yet to handle
+	steppingLog  bool
+	replica      dispatch.Replica // follows the log while the coordinator is a standby
+	leader       *leader          // nil while the coordinator is a standby
+	led          consensus.Term
+	gossipStates []ledger.Gossiped // the gossip state of each worker
 }
 
 func (c *coordinator) clock() plan.Time {
@@ -47,7 +47,7 @@ func (c *coordinator) start() {
 	c.stepLog(nil)
 	c.watch()
 	if c.w.inProcess != nil {
-		c.opinions = nil
+		c.gossipStates = nil
 		c.w.startLocalWorkers()
 	}
 }
@@ -169,14 +169,14 @@ func (w *world) leader() *coordinator {
 	return nil
 }
 
-// recordGossip records gossip's opinion of a worker.
+// recordGossip records the gossip state of a worker.
 func (c *coordinator) recordGossip(g ledger.Gossiped) {
-	i := slices.IndexFunc(c.opinions, func(o ledger.Gossiped) bool { return o.Worker == g.Worker && o.Incarnation == g.Incarnation })
+	i := slices.IndexFunc(c.gossipStates, func(o ledger.Gossiped) bool { return o.Worker == g.Worker && o.Incarnation == g.Incarnation })
 	if i < 0 {
-		i = len(c.opinions)
-		c.opinions = append(c.opinions, g)
+		i = len(c.gossipStates)
+		c.gossipStates = append(c.gossipStates, g)
 	}
-	c.opinions[i] = g
+	c.gossipStates[i] = g
 	c.step(g)
 }
 

@@ -60,7 +60,7 @@ func (c *coordinator) lead(term plan.Term) {
 	l.dispatcher = dispatch.New(l.ledger, durable, c.log, l)
 	c.leader = l
 	c.step(ledger.Ticked{})
-	for _, g := range slices.Clone(c.opinions) {
+	for _, g := range slices.Clone(c.gossipStates) {
 		c.step(g)
 	}
 }

@@ -91,5 +91,5 @@ func (p *pool) stopWorker(i int) {
 	p.requested = slices.Delete(p.requested, i, i+1)
 	p.spare = append(p.spare, k)
 	k.dormant = true
-	k.stop(pb.GossipOpinion_GOSSIP_OPINION_LEFT)
+	k.stop(pb.GossipState_GOSSIP_STATE_LEFT)
 }

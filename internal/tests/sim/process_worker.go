@@ -38,7 +38,7 @@ type worker struct {
 	wasFull      bool    // its disk has been full at some time
 	lost         bool    // it is frozen or dead permanently
 	twin         *worker // another worker with the same name
-	opinion      pb.GossipOpinion
+	gossipState  pb.GossipState
 
 	supervisor uint64 // the supervisor's ID; 0 while no supervisor runs
 	crashes    uint32 // the number of crashes under the current supervisor
@@ -95,7 +95,7 @@ func (k *worker) start() {
 	k.returnedFrom = map[plan.Fence]int64{}
 	k.files = map[string]bool{}
 	k.migrated = map[plan.JobID]bool{}
-	k.gossip(pb.GossipOpinion_GOSSIP_OPINION_ALIVE)
+	k.gossip(pb.GossipState_GOSSIP_STATE_ALIVE)
 	k.step(session.Ticked{})
 }
 
@@ -115,20 +115,20 @@ func (k *worker) crash() {
 	}
 	k.crashes++
 	// Gossip may report the worker dead before the restart.
-	k.gossip(pb.GossipOpinion_GOSSIP_OPINION_DEAD)
+	k.gossip(pb.GossipState_GOSSIP_STATE_DEAD)
 	k.w.after(k.w.between(time.Millisecond, time.Second), k.revive)
 }
 
-// stop ends the worker's process and its supervisor. The parameter opinion is the state that gossip then reports:
+// stop ends the worker's process and its supervisor. The parameter gossipState is the state that gossip then reports:
 // LEFT or DEAD.
-func (k *worker) stop(opinion pb.GossipOpinion) {
+func (k *worker) stop(gossipState pb.GossipState) {
 	k.end()
 	k.supervisor = 0
 	if k.link != nil {
 		k.link.cut()
 	}
-	if opinion == pb.GossipOpinion_GOSSIP_OPINION_LEFT {
-		k.gossip(opinion)
+	if gossipState == pb.GossipState_GOSSIP_STATE_LEFT {
+		k.gossip(gossipState)
 	} else {
 		k.w.after(k.w.between(0, 3*time.Second), k.correctGossip)
 	}
@@ -188,9 +188,9 @@ func (k *worker) do(e session.Effect) {
 			k.dropHeld(o.Output.GetObject())
 		}
 	case session.Leave:
-		k.stop(pb.GossipOpinion_GOSSIP_OPINION_LEFT)
+		k.stop(pb.GossipState_GOSSIP_STATE_LEFT)
 	case session.GiveUp:
-		k.stop(pb.GossipOpinion_GOSSIP_OPINION_DEAD)
+		k.stop(pb.GossipState_GOSSIP_STATE_DEAD)
 	case session.WakeAt:
 		k.wakes++
 		wakes := k.wakes
@@ -287,7 +287,7 @@ func (k *worker) launch(a *attempt) {
 		case a.killed:
 		case k.dies(a) && a.revoked: // the lease was revoked, so Kill ends the attempt before it can crash
 		case k.dies(a) && k.w.params.losesSupervisors:
-			k.stop(pb.GossipOpinion_GOSSIP_OPINION_DEAD)
+			k.stop(pb.GossipState_GOSSIP_STATE_DEAD)
 		case k.dies(a):
 			k.crash()
 		default:
@@ -346,16 +346,16 @@ func (k *worker) finish(a *attempt, o *workpb.Outcome) {
 	k.step(session.Finished{Fence: fence(a.Fence), Result: o, Bytes: int64(len(o.Output.GetData()))})
 }
 
-// gossip spreads an opinion of the worker, such as ALIVE or DEAD. It does nothing for the worker inside the
+// gossip spreads a state of the worker, such as ALIVE or DEAD. It does nothing for the worker inside the
 // process of `run`.
-func (k *worker) gossip(o pb.GossipOpinion) {
+func (k *worker) gossip(o pb.GossipState) {
 	if k == k.w.inProcess {
 		return
 	}
-	k.opinion = o
+	k.gossipState = o
 	for _, c := range k.w.coordinators {
 		c.later(k.w.between(0, 500*time.Millisecond), func() {
-			c.recordGossip(ledger.Gossiped{Worker: k.id, Incarnation: k.incarnation, Opinion: k.opinion})
+			c.recordGossip(ledger.Gossiped{Worker: k.id, Incarnation: k.incarnation, State: k.gossipState})
 		})
 	}
 }
@@ -364,9 +364,9 @@ func (k *worker) gossip(o pb.GossipOpinion) {
 func (k *worker) correctGossip() {
 	switch {
 	case k.alive && (k.lost || !k.frozen):
-		k.gossip(pb.GossipOpinion_GOSSIP_OPINION_ALIVE)
-	case k.opinion != pb.GossipOpinion_GOSSIP_OPINION_LEFT:
-		k.gossip(pb.GossipOpinion_GOSSIP_OPINION_DEAD)
+		k.gossip(pb.GossipState_GOSSIP_STATE_ALIVE)
+	case k.gossipState != pb.GossipState_GOSSIP_STATE_LEFT:
+		k.gossip(pb.GossipState_GOSSIP_STATE_DEAD)
 	}
 }
 

@@ -169,7 +169,7 @@ func TestItemsStayParallelAfterTwoLostWorkers(t *testing.T) {
 		k.slots = 8
 		d := s.addItems(s.kind, 8, defaultRetries, 5*time.Minute)
 		for _, at := range []moment{time.Minute, 2 * time.Minute} {
-			s.after(at, func() { k.stop(pb.GossipOpinion_GOSSIP_OPINION_DEAD) })
+			s.after(at, func() { k.stop(pb.GossipState_GOSSIP_STATE_DEAD) })
 		}
 		r := s.finish(d)
 		if r.succeeded != 8 || r.starts(0, 8) != 3*8 {

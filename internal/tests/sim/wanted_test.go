@@ -43,7 +43,7 @@ func TestWantedSlotsConverge(t *testing.T) {
 				if k.alive && !k.lost {
 					if alive++; alive > wanted {
 						k.lost = true
-						k.stop(pb.GossipOpinion_GOSSIP_OPINION_LEFT)
+						k.stop(pb.GossipState_GOSSIP_STATE_LEFT)
 					}
 				}
 			}

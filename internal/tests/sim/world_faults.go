@@ -39,7 +39,7 @@ func (w *world) begin() {
 		} else if k.alive && w.chance(0.3) {
 			k.crash()
 		} else if k.alive {
-			k.stop(pb.GossipOpinion_GOSSIP_OPINION_DEAD)
+			k.stop(pb.GossipState_GOSSIP_STATE_DEAD)
 		}
 	})
 	w.repeat(l.freezes, func() { w.freezeWorker(one(w, w.workers)) })
@@ -103,13 +103,13 @@ func (w *world) endFaults() {
 		if k.twin != nil && k.twin.index < k.index {
 			k.lost = true
 			if k.alive {
-				k.stop(pb.GossipOpinion_GOSSIP_OPINION_DEAD)
+				k.stop(pb.GossipState_GOSSIP_STATE_DEAD)
 			}
 			continue
 		}
 		if k.frozen && k.index > 0 && w.chance(0.5) {
 			k.lost = true // it stays frozen forever, while gossip reports it alive
-			k.gossip(pb.GossipOpinion_GOSSIP_OPINION_ALIVE)
+			k.gossip(pb.GossipState_GOSSIP_STATE_ALIVE)
 			continue
 		}
 		if k.frozen {
@@ -185,13 +185,13 @@ func (w *world) freezeLeader() {
 	})
 }
 
-// spreadFalseGossip gives gossip a wrong opinion of a worker for a while.
+// spreadFalseGossip gives gossip a wrong state for a worker for a while.
 func (w *world) spreadFalseGossip() {
 	k := one(w, w.workers)
-	k.gossip(one(w, []pb.GossipOpinion{
-		pb.GossipOpinion_GOSSIP_OPINION_SUSPECT,
-		pb.GossipOpinion_GOSSIP_OPINION_DEAD,
-		pb.GossipOpinion_GOSSIP_OPINION_ALIVE,
+	k.gossip(one(w, []pb.GossipState{
+		pb.GossipState_GOSSIP_STATE_SUSPECT,
+		pb.GossipState_GOSSIP_STATE_DEAD,
+		pb.GossipState_GOSSIP_STATE_ALIVE,
 	}))
 	w.after(w.between(0, 10*time.Second), k.correctGossip)
 }

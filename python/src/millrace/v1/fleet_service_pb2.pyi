@@ -20,20 +20,20 @@ class WorkerState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     WORKER_STATE_UNATTACHED: _ClassVar[WorkerState]
     WORKER_STATE_DEAD: _ClassVar[WorkerState]
 
-class SessionOpinion(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+class SessionState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
-    SESSION_OPINION_UNSPECIFIED: _ClassVar[SessionOpinion]
-    SESSION_OPINION_ALIVE: _ClassVar[SessionOpinion]
-    SESSION_OPINION_SILENT: _ClassVar[SessionOpinion]
-    SESSION_OPINION_BROKEN: _ClassVar[SessionOpinion]
+    SESSION_STATE_UNSPECIFIED: _ClassVar[SessionState]
+    SESSION_STATE_ALIVE: _ClassVar[SessionState]
+    SESSION_STATE_SILENT: _ClassVar[SessionState]
+    SESSION_STATE_BROKEN: _ClassVar[SessionState]
 
-class GossipOpinion(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+class GossipState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
-    GOSSIP_OPINION_UNSPECIFIED: _ClassVar[GossipOpinion]
-    GOSSIP_OPINION_ALIVE: _ClassVar[GossipOpinion]
-    GOSSIP_OPINION_SUSPECT: _ClassVar[GossipOpinion]
-    GOSSIP_OPINION_DEAD: _ClassVar[GossipOpinion]
-    GOSSIP_OPINION_LEFT: _ClassVar[GossipOpinion]
+    GOSSIP_STATE_UNSPECIFIED: _ClassVar[GossipState]
+    GOSSIP_STATE_ALIVE: _ClassVar[GossipState]
+    GOSSIP_STATE_SUSPECT: _ClassVar[GossipState]
+    GOSSIP_STATE_DEAD: _ClassVar[GossipState]
+    GOSSIP_STATE_LEFT: _ClassVar[GossipState]
 WORKER_STATE_UNSPECIFIED: WorkerState
 WORKER_STATE_READY: WorkerState
 WORKER_STATE_CORDONED: WorkerState
@@ -43,18 +43,18 @@ WORKER_STATE_SUSPECTED: WorkerState
 WORKER_STATE_AWAY: WorkerState
 WORKER_STATE_UNATTACHED: WorkerState
 WORKER_STATE_DEAD: WorkerState
-SESSION_OPINION_UNSPECIFIED: SessionOpinion
-SESSION_OPINION_ALIVE: SessionOpinion
-SESSION_OPINION_SILENT: SessionOpinion
-SESSION_OPINION_BROKEN: SessionOpinion
-GOSSIP_OPINION_UNSPECIFIED: GossipOpinion
-GOSSIP_OPINION_ALIVE: GossipOpinion
-GOSSIP_OPINION_SUSPECT: GossipOpinion
-GOSSIP_OPINION_DEAD: GossipOpinion
-GOSSIP_OPINION_LEFT: GossipOpinion
+SESSION_STATE_UNSPECIFIED: SessionState
+SESSION_STATE_ALIVE: SessionState
+SESSION_STATE_SILENT: SessionState
+SESSION_STATE_BROKEN: SessionState
+GOSSIP_STATE_UNSPECIFIED: GossipState
+GOSSIP_STATE_ALIVE: GossipState
+GOSSIP_STATE_SUSPECT: GossipState
+GOSSIP_STATE_DEAD: GossipState
+GOSSIP_STATE_LEFT: GossipState
 
 class Worker(_message.Message):
-    __slots__ = ("name", "state", "reason", "session_opinion", "gossip_opinion", "slots", "running", "waiting", "memory_bytes", "labels", "zone", "version", "processors", "data_roots", "incarnation", "attached", "heard", "done", "failed", "crashes", "gpus", "until", "used_cores", "used_memory_bytes", "host", "address", "died", "barred_jobs")
+    __slots__ = ("name", "state", "reason", "session_state", "gossip_state", "slots", "running", "waiting", "memory_bytes", "labels", "zone", "version", "processors", "data_roots", "incarnation", "attached", "heard", "done", "failed", "crashes", "gpus", "until", "used_cores", "used_memory_bytes", "host", "address", "died", "barred_jobs")
     class LabelsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -65,8 +65,8 @@ class Worker(_message.Message):
     NAME_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
-    SESSION_OPINION_FIELD_NUMBER: _ClassVar[int]
-    GOSSIP_OPINION_FIELD_NUMBER: _ClassVar[int]
+    SESSION_STATE_FIELD_NUMBER: _ClassVar[int]
+    GOSSIP_STATE_FIELD_NUMBER: _ClassVar[int]
     SLOTS_FIELD_NUMBER: _ClassVar[int]
     RUNNING_FIELD_NUMBER: _ClassVar[int]
     WAITING_FIELD_NUMBER: _ClassVar[int]
@@ -93,8 +93,8 @@ class Worker(_message.Message):
     name: str
     state: WorkerState
     reason: str
-    session_opinion: SessionOpinion
-    gossip_opinion: GossipOpinion
+    session_state: SessionState
+    gossip_state: GossipState
     slots: int
     running: int
     waiting: int
@@ -118,7 +118,7 @@ class Worker(_message.Message):
     address: str
     died: _timestamp_pb2.Timestamp
     barred_jobs: int
-    def __init__(self, name: _Optional[str] = ..., state: _Optional[_Union[WorkerState, str]] = ..., reason: _Optional[str] = ..., session_opinion: _Optional[_Union[SessionOpinion, str]] = ..., gossip_opinion: _Optional[_Union[GossipOpinion, str]] = ..., slots: _Optional[int] = ..., running: _Optional[int] = ..., waiting: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., labels: _Optional[_Mapping[str, str]] = ..., zone: _Optional[str] = ..., version: _Optional[str] = ..., processors: _Optional[_Iterable[str]] = ..., data_roots: _Optional[_Iterable[str]] = ..., incarnation: _Optional[int] = ..., attached: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., heard: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., done: _Optional[int] = ..., failed: _Optional[int] = ..., crashes: _Optional[int] = ..., gpus: _Optional[int] = ..., until: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., used_cores: _Optional[float] = ..., used_memory_bytes: _Optional[int] = ..., host: _Optional[str] = ..., address: _Optional[str] = ..., died: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., barred_jobs: _Optional[int] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., state: _Optional[_Union[WorkerState, str]] = ..., reason: _Optional[str] = ..., session_state: _Optional[_Union[SessionState, str]] = ..., gossip_state: _Optional[_Union[GossipState, str]] = ..., slots: _Optional[int] = ..., running: _Optional[int] = ..., waiting: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., labels: _Optional[_Mapping[str, str]] = ..., zone: _Optional[str] = ..., version: _Optional[str] = ..., processors: _Optional[_Iterable[str]] = ..., data_roots: _Optional[_Iterable[str]] = ..., incarnation: _Optional[int] = ..., attached: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., heard: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., done: _Optional[int] = ..., failed: _Optional[int] = ..., crashes: _Optional[int] = ..., gpus: _Optional[int] = ..., until: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., used_cores: _Optional[float] = ..., used_memory_bytes: _Optional[int] = ..., host: _Optional[str] = ..., address: _Optional[str] = ..., died: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., barred_jobs: _Optional[int] = ...) -> None: ...
 
 class WorkerKind(_message.Message):
     __slots__ = ("labels", "slots", "gpus")

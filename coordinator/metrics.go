@@ -128,7 +128,7 @@ func (s *scrape) addJobs(f ledger.Figures) {
 	}
 	for use, spent := range map[string]time.Duration{
 		"useful": f.Time.Useful, "retried": f.Time.Retried, "bisected": f.Time.Bisected,
-		"raced": f.Time.Speculated, "refused": f.Time.Refused, "idle": f.Time.Idle, "link": f.Time.Link,
+		"speculated": f.Time.Speculated, "refused": f.Time.Refused, "idle": f.Time.Idle, "link": f.Time.Link,
 	} {
 		s.add("slot_seconds_total", "Slot time, by use.", spent.Seconds(), "use", use)
 	}

@@ -878,10 +878,10 @@ type SlotTime struct {
 	Useful *durationpb.Duration `protobuf:"bytes,1,opt,name=useful,proto3" json:"useful,omitempty"`
 	// Failed attempts whose batches were retried unchanged.
 	Retried *durationpb.Duration `protobuf:"bytes,2,opt,name=retried,proto3" json:"retried,omitempty"`
-	// Failed attempts whose batches were halved, and the search for the cuts.
+	// Failed attempts whose batches were bisected, and the search for the cuts.
 	Bisected *durationpb.Duration `protobuf:"bytes,3,opt,name=bisected,proto3" json:"bisected,omitempty"`
 	// Attempts that lost to another attempt of the same batch, in speculative execution.
-	Raced *durationpb.Duration `protobuf:"bytes,4,opt,name=raced,proto3" json:"raced,omitempty"`
+	Speculated *durationpb.Duration `protobuf:"bytes,4,opt,name=speculated,proto3" json:"speculated,omitempty"`
 	// Other attempts whose work was discarded.
 	Refused *durationpb.Duration `protobuf:"bytes,5,opt,name=refused,proto3" json:"refused,omitempty"`
 	// Idle slots of the cluster while the job ran.
@@ -943,9 +943,9 @@ func (x *SlotTime) GetBisected() *durationpb.Duration {
 	return nil
 }
 
-func (x *SlotTime) GetRaced() *durationpb.Duration {
+func (x *SlotTime) GetSpeculated() *durationpb.Duration {
 	if x != nil {
-		return x.Raced
+		return x.Speculated
 	}
 	return nil
 }
@@ -4091,12 +4091,14 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x05Items\x12\x12\n" +
 	"\x04unit\x18\x01 \x01(\tR\x04unit\x12\x12\n" +
 	"\x04done\x18\x02 \x01(\x03R\x04done\x12\x14\n" +
-	"\x05total\x18\x03 \x01(\x03R\x05total\"\xed\x02\n" +
+	"\x05total\x18\x03 \x01(\x03R\x05total\"\xf7\x02\n" +
 	"\bSlotTime\x121\n" +
 	"\x06useful\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x06useful\x123\n" +
 	"\aretried\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\aretried\x125\n" +
-	"\bbisected\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\bbisected\x12/\n" +
-	"\x05raced\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x05raced\x123\n" +
+	"\bbisected\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\bbisected\x129\n" +
+	"\n" +
+	"speculated\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\n" +
+	"speculated\x123\n" +
 	"\arefused\x18\x05 \x01(\v2\x19.google.protobuf.DurationR\arefused\x12-\n" +
 	"\x04idle\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\x04idle\x12-\n" +
 	"\x04link\x18\a \x01(\v2\x19.google.protobuf.DurationR\x04link\"\xf9\x04\n" +
@@ -4465,7 +4467,7 @@ var file_millrace_v1_job_service_proto_depIdxs = []int32{
 	61, // 22: millrace.v1.SlotTime.useful:type_name -> google.protobuf.Duration
 	61, // 23: millrace.v1.SlotTime.retried:type_name -> google.protobuf.Duration
 	61, // 24: millrace.v1.SlotTime.bisected:type_name -> google.protobuf.Duration
-	61, // 25: millrace.v1.SlotTime.raced:type_name -> google.protobuf.Duration
+	61, // 25: millrace.v1.SlotTime.speculated:type_name -> google.protobuf.Duration
 	61, // 26: millrace.v1.SlotTime.refused:type_name -> google.protobuf.Duration
 	61, // 27: millrace.v1.SlotTime.idle:type_name -> google.protobuf.Duration
 	61, // 28: millrace.v1.SlotTime.link:type_name -> google.protobuf.Duration

@@ -39,7 +39,7 @@ const (
 	OutcomeClass_OUTCOME_CLASS_RETRYABLE OutcomeClass = 3
 	// Failed; a retry would fail in the same way.
 	OutcomeClass_OUTCOME_CLASS_FATAL OutcomeClass = 4
-	// Killed for using too much memory. The batch is retried, and halved if possible.
+	// Killed for using too much memory. The batch is retried, and bisected if possible.
 	OutcomeClass_OUTCOME_CLASS_KILLED_MEMORY OutcomeClass = 5
 	// Killed for running too long.
 	OutcomeClass_OUTCOME_CLASS_KILLED_TIME OutcomeClass = 6
@@ -60,7 +60,7 @@ const (
 	// output folder is not the planned one. The worker gets no batch of the stage until it restarts.
 	// It costs no retry. The job fails when no worker is left.
 	OutcomeClass_OUTCOME_CLASS_UNABLE OutcomeClass = 12
-	// A record fails on any worker. The batch is halved until the record is isolated.
+	// A record fails on any worker. The batch is bisected until the record is isolated.
 	OutcomeClass_OUTCOME_CLASS_BAD_DATA OutcomeClass = 13
 	// The worker fell silent or was lost. Only the coordinator's log has this class.
 	OutcomeClass_OUTCOME_CLASS_EXPIRED OutcomeClass = 14
@@ -220,7 +220,7 @@ const (
 	LeaseKind_LEASE_KIND_MERGE LeaseKind = 3
 	// Find where to cut a failed batch, to isolate the bad record: around the record that the failure
 	// names, or else in the middle.
-	LeaseKind_LEASE_KIND_HALVE LeaseKind = 4
+	LeaseKind_LEASE_KIND_BISECT LeaseKind = 4
 	// Write the batch's records as dead letters, without running any step.
 	LeaseKind_LEASE_KIND_DEAD_LETTER LeaseKind = 5
 	// Run a stream's stateless steps over the bundles that its driver sends. The lease has no output.
@@ -234,7 +234,7 @@ var (
 		1: "LEASE_KIND_PLAN",
 		2: "LEASE_KIND_PROCESS",
 		3: "LEASE_KIND_MERGE",
-		4: "LEASE_KIND_HALVE",
+		4: "LEASE_KIND_BISECT",
 		5: "LEASE_KIND_DEAD_LETTER",
 		6: "LEASE_KIND_EXECUTE",
 	}
@@ -243,7 +243,7 @@ var (
 		"LEASE_KIND_PLAN":        1,
 		"LEASE_KIND_PROCESS":     2,
 		"LEASE_KIND_MERGE":       3,
-		"LEASE_KIND_HALVE":       4,
+		"LEASE_KIND_BISECT":      4,
 		"LEASE_KIND_DEAD_LETTER": 5,
 		"LEASE_KIND_EXECUTE":     6,
 	}
@@ -1788,13 +1788,13 @@ const file_millrace_v1_status_proto_rawDesc = "" +
 	"\x12ITEM_STATE_RUNNING\x10\x02\x12\x19\n" +
 	"\x15ITEM_STATE_UNFINISHED\x10\x03\x12\x16\n" +
 	"\x12ITEM_STATE_RETRIED\x10\x04\x12\x13\n" +
-	"\x0fITEM_STATE_DONE\x10\x05*\xb4\x01\n" +
+	"\x0fITEM_STATE_DONE\x10\x05*\xb5\x01\n" +
 	"\tLeaseKind\x12\x1a\n" +
 	"\x16LEASE_KIND_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fLEASE_KIND_PLAN\x10\x01\x12\x16\n" +
 	"\x12LEASE_KIND_PROCESS\x10\x02\x12\x14\n" +
-	"\x10LEASE_KIND_MERGE\x10\x03\x12\x14\n" +
-	"\x10LEASE_KIND_HALVE\x10\x04\x12\x1a\n" +
+	"\x10LEASE_KIND_MERGE\x10\x03\x12\x15\n" +
+	"\x11LEASE_KIND_BISECT\x10\x04\x12\x1a\n" +
 	"\x16LEASE_KIND_DEAD_LETTER\x10\x05\x12\x16\n" +
 	"\x12LEASE_KIND_EXECUTE\x10\x06*\x8c\x01\n" +
 	"\vStreamLimit\x12\x1c\n" +

@@ -274,7 +274,7 @@ func (r *Runner) dispatch(
 		}
 	case pb.LeaseKind_LEASE_KIND_EXECUTE:
 		err = r.execute(ctx, lease, job, files, live)
-	case pb.LeaseKind_LEASE_KIND_HALVE:
+	case pb.LeaseKind_LEASE_KIND_BISECT:
 		err = r.bisect(ctx, lease, job, files, outcome)
 	case pb.LeaseKind_LEASE_KIND_DEAD_LETTER:
 		err = r.deadLetter(ctx, lease, job, files, live, outcome)

@@ -106,7 +106,7 @@ func TestARecordThatBreaksACommandIsFound(t *testing.T) {
 		o := b.run(c, whole)
 		said, from, to := o.GetFailure(), o.GetRange().GetFrom(), o.GetRange().GetTo()
 		for {
-			o = b.run(c, whole, part(from, to), kind(pb.LeaseKind_LEASE_KIND_HALVE, said))
+			o = b.run(c, whole, part(from, to), kind(pb.LeaseKind_LEASE_KIND_BISECT, said))
 			b.done(o)
 			if len(o.GetCuts()) == 0 {
 				break
@@ -154,7 +154,7 @@ func TestFilesWithOutputsOfTheirOwnAreLeftOutWhole(t *testing.T) {
 	whole := b.over(c, "a.txt", "one\ntwo\n")
 	c.Spec.Sink = &pb.Sink{Files: &pb.FileSink{Folder: t.TempDir(), Name: "{name}"}}
 	said := &pb.Failure{Message: "it failed"}
-	if o := b.run(c, whole, kind(pb.LeaseKind_LEASE_KIND_HALVE, said)); len(o.GetCuts()) > 0 || o.GetFailure().GetBadRecords()[0].GetOffset() != 0 {
+	if o := b.run(c, whole, kind(pb.LeaseKind_LEASE_KIND_BISECT, said)); len(o.GetCuts()) > 0 || o.GetFailure().GetBadRecords()[0].GetOffset() != 0 {
 		t.Errorf("the file is to be cut: %v", o)
 	}
 	if l := b.letters(b.run(c, whole, kind(pb.LeaseKind_LEASE_KIND_DEAD_LETTER, said))); len(l) != 1 || string(l[0].GetRecord()) != "one\ntwo\n" {

@@ -75,7 +75,7 @@ func SlotTimeOf(m *pb.SlotTime) SlotTime {
 		m.Useful.AsDuration(),
 		m.Retried.AsDuration(),
 		m.Bisected.AsDuration(),
-		m.Raced.AsDuration(),
+		m.Speculated.AsDuration(),
 		m.Refused.AsDuration(),
 		m.Idle.AsDuration(),
 		m.Link.AsDuration(),
@@ -86,13 +86,13 @@ func SlotTimeOf(m *pb.SlotTime) SlotTime {
 func (t SlotTime) Proto() *pb.SlotTime {
 	d := durationpb.New
 	return &pb.SlotTime{
-		Useful:   d(t.Useful),
-		Retried:  d(t.Retried),
-		Bisected: d(t.Bisected),
-		Raced:    d(t.Speculated),
-		Refused:  d(t.Refused),
-		Idle:     d(t.Idle),
-		Link:     Limit(t.Link),
+		Useful:     d(t.Useful),
+		Retried:    d(t.Retried),
+		Bisected:   d(t.Bisected),
+		Speculated: d(t.Speculated),
+		Refused:    d(t.Refused),
+		Idle:       d(t.Idle),
+		Link:       Limit(t.Link),
 	}
 }
 

@@ -14,7 +14,7 @@ const (
 	KindPlan        = pb.LeaseKind_LEASE_KIND_PLAN
 	KindProcess     = pb.LeaseKind_LEASE_KIND_PROCESS
 	KindMerge       = pb.LeaseKind_LEASE_KIND_MERGE
-	KindBisect      = pb.LeaseKind_LEASE_KIND_HALVE
+	KindBisect      = pb.LeaseKind_LEASE_KIND_BISECT
 	KindDeadLetter  = pb.LeaseKind_LEASE_KIND_DEAD_LETTER
 	KindExecute     = pb.LeaseKind_LEASE_KIND_EXECUTE
 )

@@ -254,7 +254,7 @@ func slotTimes(t *pb.SlotTime) (uses []string) {
 		time *durationpb.Duration
 	}{
 		{"useful", t.GetUseful()}, {"waiting for the network", t.GetLink()}, {"retried", t.GetRetried()}, {"finding bad records", t.GetBisected()},
-		{"lost to faster attempts", t.GetRaced()}, {"discarded", t.GetRefused()}, {"idle", t.GetIdle()},
+		{"lost to faster attempts", t.GetSpeculated()}, {"discarded", t.GetRefused()}, {"idle", t.GetIdle()},
 	} {
 		if d := part.time.AsDuration(); d >= time.Millisecond {
 			uses = append(uses, Duration(d)+" "+part.name)

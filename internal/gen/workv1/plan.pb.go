@@ -2614,7 +2614,7 @@ type StagePlan struct {
 	Replans bool `protobuf:"varint,15,opt,name=replans,proto3" json:"replans,omitempty"`
 	// Set if a step calls the user's code record by record, or in groups of records.
 	Calls *Calls `protobuf:"bytes,16,opt,name=calls,proto3" json:"calls,omitempty"`
-	// Set if a step is a program, unless that is warm or gets batches that may be halved.
+	// Set if a step is a program, unless that is warm or gets batches that may be bisected.
 	Runs *Runs `protobuf:"bytes,230,opt,name=runs,proto3" json:"runs,omitempty"`
 	// The stage's records go to the client. UUID and JSON columns have Arrow's extension types there,
 	// and are text between stages.

@@ -1220,7 +1220,7 @@ type Outcome struct {
 	Elapsed *durationpb.Duration `protobuf:"bytes,8,opt,name=elapsed,proto3" json:"elapsed,omitempty"`
 	// The plan, for a planning lease. For a stage that replans, only the stages that follow it.
 	Plan *Plan `protobuf:"bytes,9,opt,name=plan,proto3" json:"plan,omitempty"`
-	// For a lease of kind HALVE: at most 2 ascending positions at which to cut the batch. Empty if
+	// For a lease of kind BISECT: at most 2 ascending positions at which to cut the batch. Empty if
 	// the batch is one record.
 	Cuts []int64 `protobuf:"varint,10,rep,packed,name=cuts,proto3" json:"cuts,omitempty"`
 	// The dead letters, as frames with one DeadLetter each.
@@ -2618,7 +2618,7 @@ type Lease struct {
 	MaySkip uint64 `protobuf:"varint,11,opt,name=may_skip,json=maySkip,proto3" json:"may_skip,omitempty"`
 	// The items of failed runs don't count against may_skip.
 	MaySkipRuns bool `protobuf:"varint,230,opt,name=may_skip_runs,json=maySkipRuns,proto3" json:"may_skip_runs,omitempty"`
-	// For the kinds HALVE and DEAD_LETTER: the failure of the last attempt that failed on the batch's
+	// For the kinds BISECT and DEAD_LETTER: the failure of the last attempt that failed on the batch's
 	// data.
 	Failure *millracev1.Failure `protobuf:"bytes,12,opt,name=failure,proto3" json:"failure,omitempty"`
 	// With `failure`: the number of such attempts.

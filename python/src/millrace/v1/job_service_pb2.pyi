@@ -179,22 +179,22 @@ class Items(_message.Message):
     def __init__(self, unit: _Optional[str] = ..., done: _Optional[int] = ..., total: _Optional[int] = ...) -> None: ...
 
 class SlotTime(_message.Message):
-    __slots__ = ("useful", "retried", "bisected", "raced", "refused", "idle", "link")
+    __slots__ = ("useful", "retried", "bisected", "speculated", "refused", "idle", "link")
     USEFUL_FIELD_NUMBER: _ClassVar[int]
     RETRIED_FIELD_NUMBER: _ClassVar[int]
     BISECTED_FIELD_NUMBER: _ClassVar[int]
-    RACED_FIELD_NUMBER: _ClassVar[int]
+    SPECULATED_FIELD_NUMBER: _ClassVar[int]
     REFUSED_FIELD_NUMBER: _ClassVar[int]
     IDLE_FIELD_NUMBER: _ClassVar[int]
     LINK_FIELD_NUMBER: _ClassVar[int]
     useful: _duration_pb2.Duration
     retried: _duration_pb2.Duration
     bisected: _duration_pb2.Duration
-    raced: _duration_pb2.Duration
+    speculated: _duration_pb2.Duration
     refused: _duration_pb2.Duration
     idle: _duration_pb2.Duration
     link: _duration_pb2.Duration
-    def __init__(self, useful: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., retried: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., bisected: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., raced: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., refused: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., idle: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., link: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+    def __init__(self, useful: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., retried: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., bisected: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., speculated: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., refused: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., idle: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., link: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class SubmitJobRequest(_message.Message):
     __slots__ = ("spec", "key", "plan_only", "keep_for", "user", "uploads", "replaces", "finish_by", "rereads", "temporary_key", "local_time_zone", "real_paths", "replaces_file", "plain_functions")

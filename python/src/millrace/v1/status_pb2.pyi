@@ -44,7 +44,7 @@ class LeaseKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     LEASE_KIND_PLAN: _ClassVar[LeaseKind]
     LEASE_KIND_PROCESS: _ClassVar[LeaseKind]
     LEASE_KIND_MERGE: _ClassVar[LeaseKind]
-    LEASE_KIND_HALVE: _ClassVar[LeaseKind]
+    LEASE_KIND_BISECT: _ClassVar[LeaseKind]
     LEASE_KIND_DEAD_LETTER: _ClassVar[LeaseKind]
     LEASE_KIND_EXECUTE: _ClassVar[LeaseKind]
 
@@ -82,7 +82,7 @@ LEASE_KIND_UNSPECIFIED: LeaseKind
 LEASE_KIND_PLAN: LeaseKind
 LEASE_KIND_PROCESS: LeaseKind
 LEASE_KIND_MERGE: LeaseKind
-LEASE_KIND_HALVE: LeaseKind
+LEASE_KIND_BISECT: LeaseKind
 LEASE_KIND_DEAD_LETTER: LeaseKind
 LEASE_KIND_EXECUTE: LeaseKind
 STREAM_LIMIT_UNSPECIFIED: StreamLimit

@@ -145,18 +145,18 @@ func (l *leader) workerChanged(id plan.WorkerID) {
 	because := k.reason
 	k.state = v.State
 	k.reason = v.Reason
-	news := v.State != before || v.State == pb.WorkerState_WORKER_STATE_AWAY && v.Reason != because
+	news := v.State != before || v.State == pb.WorkerState_WORKER_STATE_DISCONNECTED && v.Reason != because
 	if !news || before == pb.WorkerState_WORKER_STATE_UNSPECIFIED && v.State == pb.WorkerState_WORKER_STATE_READY {
 		return
 	}
 	v.Reason = k.withDisk(v, l.now)
-	if v.State == pb.WorkerState_WORKER_STATE_BARRED {
+	if v.State == pb.WorkerState_WORKER_STATE_DISK_PRESSURE {
 		if out := l.to(id, v.Worker.Session); out != nil {
-			out.Warning = "this worker is barred: " + v.Reason
+			out.Warning = "this worker is under disk pressure: " + v.Reason
 		}
 	}
 	level := slog.LevelInfo
-	if v.State == pb.WorkerState_WORKER_STATE_BARRED || v.State == pb.WorkerState_WORKER_STATE_SUSPECTED {
+	if v.State == pb.WorkerState_WORKER_STATE_DISK_PRESSURE || v.State == pb.WorkerState_WORKER_STATE_SUSPECTED {
 		level = slog.LevelWarn
 	}
 	l.logger.Log(context.Background(), level, "worker "+shown(v.State), "worker", string(id),

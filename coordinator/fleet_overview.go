@@ -29,7 +29,7 @@ const (
 const (
 	maxAttention = 20
 	// maxAlike limits how many attention items of one kind the overview lists. This keeps, for example, many
-	// failed jobs from crowding out a barred worker.
+	// failed jobs from crowding out a worker under disk pressure.
 	maxAlike       = 5
 	attentionBytes = 300
 	// failureShownFor is how long the overview lists a failed job.
@@ -150,13 +150,17 @@ func (in *inspection) aboutJobs(jobs []*state.Job, describe func(*state.Job) str
 }
 
 func needsAttention(s pb.WorkerState) bool {
-	return s == pb.WorkerState_WORKER_STATE_BARRED || s == pb.WorkerState_WORKER_STATE_SUSPECTED
+	return s == pb.WorkerState_WORKER_STATE_DISK_PRESSURE || s == pb.WorkerState_WORKER_STATE_SUSPECTED
 }
 
 func (in *inspection) aboutWorkers() (list []*pb.Attention) {
 	for _, w := range in.workers {
 		if len(list) < maxAlike && needsAttention(w.State) {
-			text, _ := mask.Secrets(nil).Start(fmt.Sprintf("It is %s: %s.", shown(w.State), w.Reason), attentionBytes)
+			state := shown(w.State)
+			if w.State == pb.WorkerState_WORKER_STATE_DISK_PRESSURE {
+				state = "under disk pressure"
+			}
+			text, _ := mask.Secrets(nil).Start(fmt.Sprintf("It is %s: %s.", state, w.Reason), attentionBytes)
 			list = append(list, &pb.Attention{Worker: w.Name, Text: text})
 		}
 	}

@@ -314,7 +314,7 @@ func TestWorkerStateChangesAreLogged(t *testing.T) {
 		`level=INFO msg="worker cordoned" worker=w before=ready`,
 		`level=INFO msg="worker ready" worker=w before=cordoned`,
 		`level=INFO msg="worker draining" worker=w before=ready`,
-		`level=INFO msg="worker away" worker=w before=draining`,
+		`level=INFO msg="worker disconnected" worker=w before=draining`,
 	} {
 		i := strings.Index(lines.String()[at:], want)
 		if i < 0 {

@@ -88,11 +88,11 @@ func TestALateStreamAsksForAttention(t *testing.T) {
 	})
 }
 
-func TestABarredWorkerAsksForAttention(t *testing.T) {
+func TestAWorkerUnderDiskPressureAsksForAttention(t *testing.T) {
 	in := inspection{workers: []*pb.Worker{
-		{Name: "a", State: pb.WorkerState_WORKER_STATE_CORDONED}, {Name: "b", State: pb.WorkerState_WORKER_STATE_BARRED, Reason: "it fails"},
+		{Name: "a", State: pb.WorkerState_WORKER_STATE_CORDONED}, {Name: "b", State: pb.WorkerState_WORKER_STATE_DISK_PRESSURE, Reason: "it fails"},
 	}}
-	if got := in.aboutWorkers(); len(got) != 1 || got[0].Worker != "b" || got[0].Text != "It is barred: it fails." {
+	if got := in.aboutWorkers(); len(got) != 1 || got[0].Worker != "b" || got[0].Text != "It is under disk pressure: it fails." {
 		t.Errorf("got %v", got)
 	}
 }

@@ -59,8 +59,8 @@ func TestJobsOutliveTheirCoordinator(t *testing.T) {
 		if again, err := w.client.Submit(w.ctx, spec(), "key"); err != nil || again.GetId() != job.GetId() || again.GetStats().GetBatchesDone() != 1 {
 			t.Errorf("the repeated submission got %v, %v, want the same job with one batch done", again, err)
 		}
-		if got := w.workers()["w1"]; got.GetState() != pb.WorkerState_WORKER_STATE_AWAY {
-			t.Errorf("got the worker %v, want it away", got)
+		if got := w.workers()["w1"]; got.GetState() != pb.WorkerState_WORKER_STATE_DISCONNECTED {
+			t.Errorf("got the worker %v, want it disconnected", got)
 		}
 		// The worker reconnects. It has finished one lease, and is still running the other lease.
 		back := w.dial()

@@ -265,7 +265,7 @@ func (l *leader) renewed(e ledger.Renewed) {
 	}
 }
 
-// endAbsent tells a reconnected worker which of its jobs ended while it was away. Unknown jobs count as ended.
+// endAbsent tells a reconnected worker which of its jobs ended while it was disconnected. Unknown jobs count as ended.
 func (l *leader) endAbsent(s *session, jobs []uint64) {
 	if l.sessions[s.worker] != s {
 		return // the ledger has refused the session

@@ -205,7 +205,7 @@ func TestMessagesHaveALimit(t *testing.T) {
 	})
 }
 
-// A returning worker learns which of its jobs ended while it was away. Unknown jobs count as ended.
+// A returning worker learns which of its jobs ended while it was disconnected. Unknown jobs count as ended.
 func TestReturningWorkerLearnsOfEndedJobs(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		old := w.attach("w", 1)

@@ -39,11 +39,11 @@ const (
 	WorkerState_WORKER_STATE_DRAINING WorkerState = 3
 	// The worker's own check fails, because its disk is full. It gets only batches that no other worker
 	// can run.
-	WorkerState_WORKER_STATE_BARRED WorkerState = 4
+	WorkerState_WORKER_STATE_DISK_PRESSURE WorkerState = 4
 	// The worker may be dead, or keeps reconnecting without a heartbeat. It gets no new leases.
 	WorkerState_WORKER_STATE_SUSPECTED WorkerState = 5
 	// The worker has no session. It keeps its leases if it reconnects in time.
-	WorkerState_WORKER_STATE_AWAY WorkerState = 6
+	WorkerState_WORKER_STATE_DISCONNECTED WorkerState = 6
 	// Gossip knows the worker, but it has never attached to this coordinator.
 	WorkerState_WORKER_STATE_UNATTACHED WorkerState = 7
 	// The worker has died or vanished. The leader lists it for an hour, from its memory.
@@ -57,22 +57,22 @@ var (
 		1: "WORKER_STATE_READY",
 		2: "WORKER_STATE_CORDONED",
 		3: "WORKER_STATE_DRAINING",
-		4: "WORKER_STATE_BARRED",
+		4: "WORKER_STATE_DISK_PRESSURE",
 		5: "WORKER_STATE_SUSPECTED",
-		6: "WORKER_STATE_AWAY",
+		6: "WORKER_STATE_DISCONNECTED",
 		7: "WORKER_STATE_UNATTACHED",
 		8: "WORKER_STATE_DEAD",
 	}
 	WorkerState_value = map[string]int32{
-		"WORKER_STATE_UNSPECIFIED": 0,
-		"WORKER_STATE_READY":       1,
-		"WORKER_STATE_CORDONED":    2,
-		"WORKER_STATE_DRAINING":    3,
-		"WORKER_STATE_BARRED":      4,
-		"WORKER_STATE_SUSPECTED":   5,
-		"WORKER_STATE_AWAY":        6,
-		"WORKER_STATE_UNATTACHED":  7,
-		"WORKER_STATE_DEAD":        8,
+		"WORKER_STATE_UNSPECIFIED":   0,
+		"WORKER_STATE_READY":         1,
+		"WORKER_STATE_CORDONED":      2,
+		"WORKER_STATE_DRAINING":      3,
+		"WORKER_STATE_DISK_PRESSURE": 4,
+		"WORKER_STATE_SUSPECTED":     5,
+		"WORKER_STATE_DISCONNECTED":  6,
+		"WORKER_STATE_UNATTACHED":    7,
+		"WORKER_STATE_DEAD":          8,
 	}
 )
 
@@ -2177,15 +2177,15 @@ const file_millrace_v1_fleet_service_proto_rawDesc = "" +
 	"\x06closed\x18\x01 \x01(\rR\x06closed\"\x11\n" +
 	"\x0fListBansRequest\"(\n" +
 	"\x10ListBansResponse\x12\x14\n" +
-	"\x05names\x18\x01 \x03(\tR\x05names*\xf9\x01\n" +
+	"\x05names\x18\x01 \x03(\tR\x05names*\x88\x02\n" +
 	"\vWorkerState\x12\x1c\n" +
 	"\x18WORKER_STATE_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12WORKER_STATE_READY\x10\x01\x12\x19\n" +
 	"\x15WORKER_STATE_CORDONED\x10\x02\x12\x19\n" +
-	"\x15WORKER_STATE_DRAINING\x10\x03\x12\x17\n" +
-	"\x13WORKER_STATE_BARRED\x10\x04\x12\x1a\n" +
-	"\x16WORKER_STATE_SUSPECTED\x10\x05\x12\x15\n" +
-	"\x11WORKER_STATE_AWAY\x10\x06\x12\x1b\n" +
+	"\x15WORKER_STATE_DRAINING\x10\x03\x12\x1e\n" +
+	"\x1aWORKER_STATE_DISK_PRESSURE\x10\x04\x12\x1a\n" +
+	"\x16WORKER_STATE_SUSPECTED\x10\x05\x12\x1d\n" +
+	"\x19WORKER_STATE_DISCONNECTED\x10\x06\x12\x1b\n" +
 	"\x17WORKER_STATE_UNATTACHED\x10\a\x12\x15\n" +
 	"\x11WORKER_STATE_DEAD\x10\b*z\n" +
 	"\fSessionState\x12\x1d\n" +

@@ -395,7 +395,7 @@ func (x *Overview) GetMayOperate() bool {
 	return false
 }
 
-// Attention is a failed or waiting job, a late stream, a barred worker or an expiring certificate.
+// Attention is a failed or waiting job, a late stream, a worker under disk pressure or an expiring certificate.
 type Attention struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// One sentence.

@@ -90,11 +90,11 @@ func TestAFullDiskFailsNoRun(t *testing.T) {
 		}
 	}
 
-	// While the disk stays full, the worker is barred from all jobs.
+	// While the disk stays full, the worker is under disk pressure, so all jobs avoid it.
 	if os.WriteFile(c.path("small/filler"), make([]byte, 2<<20), 0o600) == nil {
 		t.Fatal("the disk is not full")
 	}
-	c.eventually("n1 is barred", func() bool { return c.workerState("n1") == "barred" })
+	c.eventually("n1 is under disk pressure", func() bool { return c.workerState("n1") == "disk_pressure" })
 	c.done(c.submit("--shell", "--command", "[ $HOST != n1 ] && echo {}", "--retries", "0", ":::", "a", "b", "c", "d"), "a\nb\nc\nd\n")
 	if err := os.Remove(c.path("small/filler")); err != nil {
 		t.Fatal(err)

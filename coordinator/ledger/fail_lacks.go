@@ -111,7 +111,7 @@ func (l *Ledger) checkLacks(batch *batch) {
 	}
 }
 
-// hasCandidate reports whether any worker could run the batch, even one that is away. A worker whose disk was too
+// hasCandidate reports whether any worker could run the batch, even one that is disconnected. A worker whose disk was too
 // full for the batch doesn't count.
 func (l *Ledger) hasCandidate(batch *batch) bool {
 	return l.fleet.Some(func(worker *workers.Worker) bool {

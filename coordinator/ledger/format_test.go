@@ -72,7 +72,7 @@ var (
 	phases   = [...]string{"nowhere", "planning", "running", "committing", "done", "failed", "cancelled"}
 	codes    = [...]string{"ok", "not found", "forgotten", "ended", "full", "running", "nothing", "heavy", "being placed", "too many are kept", "stale", "busy"}
 	kinds    = [...]string{"", "plan", "process", "merge", "bisect", "dead-letter", "execute"}
-	states   = [...]string{"nothing", "ready", "cordoned", "draining", "barred", "suspected", "away", "unattached"}
+	states   = [...]string{"nothing", "ready", "cordoned", "draining", "disk_pressure", "suspected", "disconnected", "unattached"}
 	sessions = [...]string{"none", "alive", "silent", "broken"}
 )
 

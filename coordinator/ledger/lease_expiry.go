@@ -16,7 +16,7 @@ func (l *Ledger) goneAt(worker *workers.Worker) plan.Time {
 	if worker.Attached || !worker.Expected {
 		return plan.Never
 	}
-	return worker.AwaySince.Add(l.cfg.Fleet.Gone)
+	return worker.DisconnectedAt.Add(l.cfg.Fleet.Gone)
 }
 
 // scheduleCheck sets a worker's timer to the next time at which the worker's state can change without any event,

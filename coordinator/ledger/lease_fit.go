@@ -112,7 +112,7 @@ func (l *Ledger) whyNotNow(batch *batch, worker *workers.Worker) why.Reason {
 	case pb.WorkerState_WORKER_STATE_SUSPECTED:
 		return why.Reason{Kind: why.Suspected}
 	}
-	return why.Reason{Kind: why.Away}
+	return why.Reason{Kind: why.Disconnected}
 }
 
 // mayWaitAt reports whether a batch may be queued at a busy worker. This is not allowed on a worker that runs a

@@ -210,7 +210,7 @@ func (l *Ledger) newWorker(p *pool, stage *stage) *workers.Worker {
 		worker.Slots = sample.Slots
 	}
 	worker.Slots = cmp.Or(int(p.Kind.GetSlots()), worker.Slots)
-	if sample == nil || !sample.Attached && sample.AwaySince < max(stage.job.Began(), p.since) {
+	if sample == nil || !sample.Attached && sample.DisconnectedAt < max(stage.job.Began(), p.since) {
 		return worker
 	}
 	worker.Processors = sample.Processors

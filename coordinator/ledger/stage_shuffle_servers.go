@@ -145,7 +145,7 @@ func silentSince(worker *workers.Worker) plan.Time {
 	if worker.Flapping() {
 		return worker.Renewed
 	}
-	return max(worker.Heard, worker.AwaySince)
+	return max(worker.Heard, worker.DisconnectedAt)
 }
 
 func (l *Ledger) migrated(e Migrated) {

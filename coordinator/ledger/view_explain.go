@@ -71,7 +71,7 @@ func (l *Ledger) Workers(at plan.Time) []why.Worker {
 	for _, id := range l.state.Cordoned {
 		if l.fleet.Get(id) == nil {
 			absent := &workers.Worker{Hello: workers.Hello{Worker: id}, Cordoned: true}
-			list = append(list, why.Worker{Worker: absent, State: pb.WorkerState_WORKER_STATE_AWAY, Reason: "it is cordoned and not attached"})
+			list = append(list, why.Worker{Worker: absent, State: pb.WorkerState_WORKER_STATE_DISCONNECTED, Reason: "it is cordoned and not attached"})
 		}
 	}
 	slices.SortFunc(list, func(a, b why.Worker) int { return cmp.Compare(a.Worker.Worker, b.Worker.Worker) })

@@ -70,7 +70,7 @@ func (l *Ledger) noteLiveness(worker *workers.Worker) {
 	}
 }
 
-// noteVanished lists a worker as dead because it has been away for too long.
+// noteVanished lists a worker as dead because it has been disconnected for too long.
 func (l *Ledger) noteVanished(worker *workers.Worker) {
 	if worker.GossipState() != pb.GossipState_GOSSIP_STATE_LEFT {
 		l.noteDeath(worker, worker.LivenessReason(l.now)+"; it did not return within "+l.cfg.Fleet.Gone.String())

@@ -149,12 +149,12 @@ groups:
             Their batches run again on other workers. `millrace workers` shows when and why each one died.
             To remove a worker without raising this alert, use `millrace workers drain`.
 
-      - alert: MillraceWorkersBarred
-        expr: millrace_workers{state="barred"} > 0
+      - alert: MillraceWorkersDiskPressure
+        expr: millrace_workers{state="disk_pressure"} > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} workers are barred, because their disks are full"
+          summary: "{{ $value }} workers are under disk pressure, because their disks are full"
           description: >-
             `millrace workers` names them. Each gets only the batches that no other worker can
             run. Free some space in its temporary folder, or drain it.

@@ -216,11 +216,11 @@ func WorkerOf(w *workers.Worker, at plan.Time) Worker {
 		}
 	case pb.WorkerState_WORKER_STATE_CORDONED:
 		v.Reason = "an operator cordoned it: it gets no new batches"
-	case pb.WorkerState_WORKER_STATE_SUSPECTED, pb.WorkerState_WORKER_STATE_AWAY:
+	case pb.WorkerState_WORKER_STATE_SUSPECTED, pb.WorkerState_WORKER_STATE_DISCONNECTED:
 		v.Reason = w.LivenessReason(at)
 	case pb.WorkerState_WORKER_STATE_READY:
 		if w.DiskFull {
-			v.State = pb.WorkerState_WORKER_STATE_BARRED
+			v.State = pb.WorkerState_WORKER_STATE_DISK_PRESSURE
 			v.Reason = "the disk of its --temp-dir is full"
 		}
 	}

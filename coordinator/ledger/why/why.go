@@ -42,7 +42,7 @@ const (
 	LacksLabel     // the worker lacks the label in Name
 	LacksProcessor // the worker lacks the processor in Name
 	LacksGPUs      // the worker has fewer GPUs than the amount in Name
-	Away           // the worker has no session
+	Disconnected   // the worker has no session
 	Draining       // the worker is shutting down
 	Cordoned       // an operator has cordoned the worker
 	Suspected      // the session or gossip suggests that the worker is dead

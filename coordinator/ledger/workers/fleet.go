@@ -153,7 +153,7 @@ func (f *Fleet) add(id plan.WorkerID) *Worker {
 func (f *Fleet) Expect(id plan.WorkerID, at plan.Time) {
 	worker := f.add(id)
 	worker.Expected = true
-	worker.AwaySince = at
+	worker.DisconnectedAt = at
 }
 
 // Attach opens a worker's session. If it refuses the session, it returns the reason as a code and as text.
@@ -261,7 +261,7 @@ func (f *Fleet) heartbeat() time.Duration {
 // Detach ends a worker's session.
 func (f *Fleet) Detach(worker *Worker, at plan.Time) {
 	worker.Attached = false
-	worker.AwaySince = at
+	worker.DisconnectedAt = at
 	worker.Credit = 0
 	f.attached--
 	f.reindex(worker)

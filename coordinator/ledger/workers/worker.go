@@ -11,16 +11,16 @@ import (
 // Worker is the fleet's record of one worker. It counts the worker's leases, but doesn't know what they are for.
 type Worker struct {
 	Hello
-	Attached   bool
-	Expected   bool // it is attached, or may come back
-	Cordoned   bool // an operator has stopped new leases for it
-	Draining   bool
-	DrainBy    plan.Time // the deadline of an operator's drain; 0 for none
-	AttachedAt plan.Time
-	AwaySince  plan.Time // when it disconnected; valid only while it is not attached
-	Heard      plan.Time // the time of its last message
-	Renewed    plan.Time // when its leases were last renewed
-	Heartbeat  time.Duration
+	Attached       bool
+	Expected       bool // it is attached, or may come back
+	Cordoned       bool // an operator has stopped new leases for it
+	Draining       bool
+	DrainBy        plan.Time // the deadline of an operator's drain; 0 for none
+	AttachedAt     plan.Time
+	DisconnectedAt plan.Time // when it disconnected; valid only while it is not attached
+	Heard          plan.Time // the time of its last message
+	Renewed        plan.Time // when its leases were last renewed
+	Heartbeat      time.Duration
 
 	// Until is when the worker's allocation ends, or 0 if it has no end. Life is how much time the allocation had
 	// left when the worker first attached. Life is 0 if that happened under an earlier leader.
@@ -91,7 +91,7 @@ func (worker *Worker) State() pb.WorkerState {
 	case worker.Session == 0 && !worker.Expected && worker.unattachedState.alive():
 		return pb.WorkerState_WORKER_STATE_UNATTACHED
 	case !worker.Attached:
-		return pb.WorkerState_WORKER_STATE_AWAY
+		return pb.WorkerState_WORKER_STATE_DISCONNECTED
 	case worker.Draining:
 		return pb.WorkerState_WORKER_STATE_DRAINING
 	case worker.Cordoned:
@@ -251,7 +251,7 @@ func (f *Fleet) Return(worker *Worker, slots int) {
 // Free returns the worker's number of free slots.
 func (worker *Worker) Free() int { return max(worker.Slots-worker.Taken, 0) }
 
-// LivenessReason explains why a worker is suspected or away.
+// LivenessReason explains why a worker is suspected or disconnected.
 func (worker *Worker) LivenessReason(at plan.Time) string {
 	suspected := worker.gossipSuspects()
 	switch {

@@ -22,14 +22,14 @@ func (a *app) workersCommand() *cobra.Command {
 worker is disconnected and the other members find it dead, its batches are
 reassigned immediately.
 
-  ready        accepts batches
-  cordoned     gets no new batches until an operator uncordons it
-  draining     finishes its running batches, then exits
-  barred       has a full disk, and gets only batches that no other can run
-  suspected    may be dead, and gets no new batches
-  away         is disconnected; its batches and outputs wait for its return
-  unattached   is known to gossip, but never connected to this coordinator
-  dead         has died or vanished within the last hour
+  ready          accepts batches
+  cordoned       gets no new batches until an operator uncordons it
+  draining       finishes its running batches, then exits
+  disk_pressure  has a full disk, and gets only batches that no other can run
+  suspected      may be dead, and gets no new batches
+  disconnected   has no session; its batches and outputs wait for its return
+  unattached     is known to gossip, but never connected to this coordinator
+  dead           has died or vanished within the last hour
 
 BARRED counts the jobs that have excluded the worker's host, after four failures
 in a row that no other host has reproduced.

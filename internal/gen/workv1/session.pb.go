@@ -1887,7 +1887,7 @@ type SessionResponse struct {
 	// Jobs that have ended, but may be retried. The worker frees their programs and uploads,
 	// and keeps their contexts and uncommitted output files until ended_jobs names them.
 	StoppedJobs []uint64 `protobuf:"varint,10,rep,packed,name=stopped_jobs,json=stoppedJobs,proto3" json:"stopped_jobs,omitempty"`
-	// A warning for the worker's log, such as that it is barred.
+	// A warning for the worker's log, such as that it is under disk pressure.
 	Warning string `protobuf:"bytes,11,opt,name=warning,proto3" json:"warning,omitempty"`
 	// Answers to SessionRequest.permits: the calls that may start now. They may be more or fewer than
 	// the worker asked for.

@@ -53,7 +53,7 @@ func leader(minute int, standbys float64) series {
 	s, n := standby(minute), float64(minute)
 	s["leads"], s["standbys"], s["handed_over"] = 1, standbys, 0
 	s["slots"], s["slots_used"], s["longest_wait_seconds"] = 8, 8, 600
-	s[`workers state="draining"`], s[`workers state="barred"`], s["workers_dead"], s["worker_crashes_total"] = 0, 0, 0, 0
+	s[`workers state="draining"`], s[`workers state="disk_pressure"`], s["workers_dead"], s["worker_crashes_total"] = 0, 0, 0, 0
 	s[`jobs_ended_total state="failed"`], s[`pool_failing pool="p"`] = 0, 0
 	s["batches_done_total"], s[`batch_failures_total outcome="retryable"`] = 100*n, n
 	s[`log_write_seconds_bucket le="0.1"`], s[`log_write_seconds_bucket le="+Inf"`] = n, n

@@ -93,7 +93,7 @@ func (r room) functions() template.FuncMap {
 		"savedPolicy": savedPolicy,
 
 		"clip": r.clip, "tail": r.tail, "number": number, "count": count, "duration": duration, "size": view.Size,
-		"capital": capital, "word": jobspec.ShortName, "labels": view.Labels, "place": view.RecordPlace,
+		"capital": capital, "stateName": stateName, "word": jobspec.ShortName, "labels": view.Labels, "place": view.RecordPlace,
 		"fields": strings.Fields, "segment": url.PathEscape,
 
 		"title": title, "state": view.JobState, "percent": percent, "sentence": sentence, "pace": pace, "figures": figures,

@@ -120,6 +120,9 @@ func capital(text string) string {
 	return string(unicode.ToUpper(c)) + text[size:]
 }
 
+// stateName turns the short name of a state into a label, such as "Disk pressure".
+func stateName(state string) string { return capital(strings.ReplaceAll(state, "_", " ")) }
+
 // scale returns length * part / whole, clamped to the range from 0 to length.
 func scale(part, whole float64, length int) int {
 	if share := part / whole; whole > 0 && share > 0 {

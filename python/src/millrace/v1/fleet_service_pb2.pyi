@@ -14,9 +14,9 @@ class WorkerState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     WORKER_STATE_READY: _ClassVar[WorkerState]
     WORKER_STATE_CORDONED: _ClassVar[WorkerState]
     WORKER_STATE_DRAINING: _ClassVar[WorkerState]
-    WORKER_STATE_BARRED: _ClassVar[WorkerState]
+    WORKER_STATE_DISK_PRESSURE: _ClassVar[WorkerState]
     WORKER_STATE_SUSPECTED: _ClassVar[WorkerState]
-    WORKER_STATE_AWAY: _ClassVar[WorkerState]
+    WORKER_STATE_DISCONNECTED: _ClassVar[WorkerState]
     WORKER_STATE_UNATTACHED: _ClassVar[WorkerState]
     WORKER_STATE_DEAD: _ClassVar[WorkerState]
 
@@ -38,9 +38,9 @@ WORKER_STATE_UNSPECIFIED: WorkerState
 WORKER_STATE_READY: WorkerState
 WORKER_STATE_CORDONED: WorkerState
 WORKER_STATE_DRAINING: WorkerState
-WORKER_STATE_BARRED: WorkerState
+WORKER_STATE_DISK_PRESSURE: WorkerState
 WORKER_STATE_SUSPECTED: WorkerState
-WORKER_STATE_AWAY: WorkerState
+WORKER_STATE_DISCONNECTED: WorkerState
 WORKER_STATE_UNATTACHED: WorkerState
 WORKER_STATE_DEAD: WorkerState
 SESSION_STATE_UNSPECIFIED: SessionState

@@ -31,9 +31,9 @@ func (in *inspection) workerDetail(name string, all []why.Worker) *pb.WorkerDeta
 			detail.Failures = append(detail.Failures, in.workerFailure(f))
 		}
 	}
-	for _, job := range in.ledger.BarredFrom(all[i].Host) {
-		if in.mayRead(job) && len(detail.BarredFrom) < maxRows {
-			detail.BarredFrom = append(detail.BarredFrom, in.names.name(job))
+	for _, job := range in.ledger.ExcludedFrom(all[i].Host) {
+		if in.mayRead(job) && len(detail.ExcludedFrom) < maxRows {
+			detail.ExcludedFrom = append(detail.ExcludedFrom, in.names.name(job))
 		}
 	}
 	return detail

@@ -281,7 +281,7 @@ type Worker struct {
 	Died *timestamppb.Timestamp `protobuf:"bytes,27,opt,name=died,proto3" json:"died,omitempty"`
 	// The number of running jobs that have excluded the worker's host from a stage, after four failures
 	// in a row that no other host has reproduced.
-	BarredJobs    uint32 `protobuf:"varint,28,opt,name=barred_jobs,json=barredJobs,proto3" json:"barred_jobs,omitempty"`
+	ExcludedJobs  uint32 `protobuf:"varint,28,opt,name=excluded_jobs,json=excludedJobs,proto3" json:"excluded_jobs,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -505,9 +505,9 @@ func (x *Worker) GetDied() *timestamppb.Timestamp {
 	return nil
 }
 
-func (x *Worker) GetBarredJobs() uint32 {
+func (x *Worker) GetExcludedJobs() uint32 {
 	if x != nil {
-		return x.BarredJobs
+		return x.ExcludedJobs
 	}
 	return 0
 }
@@ -2035,7 +2035,7 @@ var File_millrace_v1_fleet_service_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_fleet_service_proto_rawDesc = "" +
 	"\n" +
-	"\x1fmillrace/v1/fleet_service.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\x91\b\n" +
+	"\x1fmillrace/v1/fleet_service.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\x95\b\n" +
 	"\x06Worker\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12.\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x18.millrace.v1.WorkerStateR\x05state\x12\x16\n" +
@@ -2068,9 +2068,8 @@ const file_millrace_v1_fleet_service_proto_rawDesc = "" +
 	"\x11used_memory_bytes\x18\x18 \x01(\x03R\x0fusedMemoryBytes\x12\x12\n" +
 	"\x04host\x18\x19 \x01(\tR\x04host\x12\x18\n" +
 	"\aaddress\x18\x1a \x01(\tR\aaddress\x12.\n" +
-	"\x04died\x18\x1b \x01(\v2\x1a.google.protobuf.TimestampR\x04died\x12\x1f\n" +
-	"\vbarred_jobs\x18\x1c \x01(\rR\n" +
-	"barredJobs\x1a9\n" +
+	"\x04died\x18\x1b \x01(\v2\x1a.google.protobuf.TimestampR\x04died\x12#\n" +
+	"\rexcluded_jobs\x18\x1c \x01(\rR\fexcludedJobs\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xbc\x01\n" +

@@ -678,8 +678,8 @@ type WorkerDetail struct {
 	Batches []*WorkerBatch `protobuf:"bytes,2,rep,name=batches,proto3" json:"batches,omitempty"`
 	// Its latest failed attempts, the newest first; at most 10.
 	Failures []*WorkerFailure `protobuf:"bytes,3,rep,name=failures,proto3" json:"failures,omitempty"`
-	// The IDs of the jobs from which its host is barred.
-	BarredFrom    []string `protobuf:"bytes,4,rep,name=barred_from,json=barredFrom,proto3" json:"barred_from,omitempty"`
+	// The IDs of the jobs from which its host is excluded.
+	ExcludedFrom  []string `protobuf:"bytes,4,rep,name=excluded_from,json=excludedFrom,proto3" json:"excluded_from,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -735,9 +735,9 @@ func (x *WorkerDetail) GetFailures() []*WorkerFailure {
 	return nil
 }
 
-func (x *WorkerDetail) GetBarredFrom() []string {
+func (x *WorkerDetail) GetExcludedFrom() []string {
 	if x != nil {
-		return x.BarredFrom
+		return x.ExcludedFrom
 	}
 	return nil
 }
@@ -1854,13 +1854,12 @@ const file_millrace_v1_inspect_service_proto_rawDesc = "" +
 	"\n" +
 	"WorkerList\x12-\n" +
 	"\aworkers\x18\x01 \x03(\v2\x13.millrace.v1.WorkerR\aworkers\x12\x1a\n" +
-	"\bmatching\x18\x02 \x01(\rR\bmatching\"\xc8\x01\n" +
+	"\bmatching\x18\x02 \x01(\rR\bmatching\"\xcc\x01\n" +
 	"\fWorkerDetail\x12+\n" +
 	"\x06worker\x18\x01 \x01(\v2\x13.millrace.v1.WorkerR\x06worker\x122\n" +
 	"\abatches\x18\x02 \x03(\v2\x18.millrace.v1.WorkerBatchR\abatches\x126\n" +
-	"\bfailures\x18\x03 \x03(\v2\x1a.millrace.v1.WorkerFailureR\bfailures\x12\x1f\n" +
-	"\vbarred_from\x18\x04 \x03(\tR\n" +
-	"barredFrom\"P\n" +
+	"\bfailures\x18\x03 \x03(\v2\x1a.millrace.v1.WorkerFailureR\bfailures\x12#\n" +
+	"\rexcluded_from\x18\x04 \x03(\tR\fexcludedFrom\"P\n" +
 	"\vWorkerBatch\x12\x10\n" +
 	"\x03job\x18\x01 \x01(\tR\x03job\x12/\n" +
 	"\x05batch\x18\x02 \x01(\v2\x19.millrace.v1.RunningBatchR\x05batch\"\x9c\x01\n" +

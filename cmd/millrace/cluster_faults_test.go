@@ -241,7 +241,7 @@ func TestSleepingWorker(t *testing.T) {
 	c.has(more, "more", 2) // only w1 could have run this job
 }
 
-// A host that fails every batch is barred from that job, and the reason is shown. Another job may still use it.
+// A host that fails every batch is excluded from that job, and the reason is shown. Another job may still use it.
 func TestHostThatFailsEverything(t *testing.T) {
 	c, g := asking(t, 0)
 	for _, name := range []string{"w1", "w2"} {
@@ -270,7 +270,7 @@ func TestHostThatFailsEverything(t *testing.T) {
 		held.pass()
 		passed++
 	}
-	if w := c.worker("w1"); !strings.Contains(w.Reason, "barred from 1 job") || !strings.Contains(w.Reason, "disk was full") || strings.Contains(w.Reason, "secret") {
+	if w := c.worker("w1"); !strings.Contains(w.Reason, "excluded from 1 job") || !strings.Contains(w.Reason, "disk was full") || strings.Contains(w.Reason, "secret") {
 		t.Errorf("%+v", w)
 	}
 	c.waitForLog(c.members["w1"], "full disk", "secret-")

@@ -97,9 +97,9 @@ func (l *Ledger) blameSuccess(stage *stage, lease *lease, worker *workers.Worker
 	}
 }
 
-// BarredFrom returns the running jobs that have excluded a host from one of their stages, in the order of their IDs.
+// ExcludedFrom returns the running jobs that have excluded a host from one of their stages, in the order of their IDs.
 // It omits a stage that no other host can run, because the exclusion has no effect there.
-func (l *Ledger) BarredFrom(host string) (jobs []plan.JobID) {
+func (l *Ledger) ExcludedFrom(host string) (jobs []plan.JobID) {
 	excludes := func(stage *stage) bool {
 		return stage.blame.Excludes(host) && l.hasOtherHost(&batch{stage: stage, kind: stage.kind()}, host)
 	}
@@ -145,7 +145,7 @@ func (l *Ledger) avoids(batch *batch, worker *workers.Worker) why.Reason {
 	case own >= blame.DiskFull:
 		return why.Reason{Kind: why.Full}
 	case own >= blame.Excluded:
-		return why.Reason{Kind: why.Barred, Name: worker.Host}
+		return why.Reason{Kind: why.Excluded, Name: worker.Host}
 	case own&blame.SameWorker != 0 || worker.Host == "":
 		return why.Reason{Kind: why.Failed}
 	}

@@ -144,7 +144,7 @@ func (l *Ledger) choose(stage *stage, worker *workers.Worker) (batch *batch, bus
 			return nil, true
 		case why.Alone:
 			l.reserve(stage.job, worker)
-		case why.Avoided, why.Barred:
+		case why.Avoided, why.Excluded:
 			avoided++
 		}
 	}

@@ -80,9 +80,9 @@ func (l *Ledger) Workers(at plan.Time) []why.Worker {
 
 func (l *Ledger) viewOf(worker *workers.Worker, at plan.Time) why.Worker {
 	v := why.WorkerOf(worker, max(at, l.now))
-	v.BarredJobs = len(l.BarredFrom(worker.Host))
-	if v.BarredJobs > 0 && v.Reason == "" {
-		v.Reason = "its host is barred from " + why.Count(v.BarredJobs, "job", "jobs") + ", after repeated failures that no other host has reproduced"
+	v.ExcludedJobs = len(l.ExcludedFrom(worker.Host))
+	if v.ExcludedJobs > 0 && v.Reason == "" {
+		v.Reason = "its host is excluded from " + why.Count(v.ExcludedJobs, "job", "jobs") + ", after repeated failures that no other host has reproduced"
 	}
 	return v
 }

@@ -36,7 +36,7 @@ func Worker(v why.Worker, skew plan.Duration) *pb.Worker {
 		Died:         timestampOrNil(v.Died, skew),
 		Done:         v.Done,
 		Failed:       v.Failed,
-		BarredJobs:   uint32(v.BarredJobs),
+		ExcludedJobs: uint32(v.ExcludedJobs),
 		Crashes:      v.Crash.Count,
 	}
 	if v.Attached {

@@ -187,8 +187,8 @@ type Worker struct {
 	Session pb.SessionState
 	// Running counts the worker's leases that have a slot. Waiting counts the leases that wait for a slot.
 	Running, Waiting int
-	// BarredJobs is the number of jobs from which the worker's host is barred.
-	BarredJobs int
+	// ExcludedJobs is the number of jobs from which the worker's host is excluded.
+	ExcludedJobs int
 	// Died is when the leader found the worker dead; 0 in any other state.
 	Died plan.Time
 }

@@ -46,7 +46,7 @@ const (
 	Draining       // the worker is shutting down
 	Cordoned       // an operator has cordoned the worker
 	Suspected      // the session or gossip suggests that the worker is dead
-	Barred         // the worker's host, which is in Name, is excluded from the stage
+	Excluded       // the worker's host, which is in Name, is excluded from the stage
 	Failed         // the worker has already failed this batch
 	Avoided        // the job has failed on the worker's host, which is in Name
 	NoInput        // the worker can't find the batch's input
@@ -72,7 +72,7 @@ var workerPhrases = [Kinds][2]string{
 	Draining:       {"is draining", "are draining"},
 	Cordoned:       {"is cordoned", "are cordoned"},
 	Suspected:      {"is suspected to be dead or cut off (see `millrace workers`)", "are suspected to be dead or cut off (see `millrace workers`)"},
-	Barred:         {"is on %s, which is excluded from the stage after repeated failures", "are on %s, which is excluded from the stage after repeated failures"},
+	Excluded:       {"is on %s, which is excluded from the stage after repeated failures", "are on %s, which is excluded from the stage after repeated failures"},
 	Failed:         {"has already failed the batch", "have already failed the batch"},
 	Avoided:        {"is on %s, where the job has failed, so another host is tried first", "are on %s, where the job has failed, so another host is tried first"},
 	NoInput:        {"does not find the batch's input", "do not find the batch's input"},

@@ -31,8 +31,8 @@ reassigned immediately.
   unattached     is known to gossip, but never connected to this coordinator
   dead           has died or vanished within the last hour
 
-BARRED counts the jobs that have excluded the worker's host, after four failures
-in a row that no other host has reproduced.
+EXCLUDED counts the jobs that have excluded the worker's host, after four
+failures in a row that no other host has reproduced.
 
 A second table lists the pools of millrace up, and why their workers wait.`,
 		Example: `  millrace workers

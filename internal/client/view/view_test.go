@@ -39,7 +39,7 @@ func TestTablesFitTheTerminal(t *testing.T) {
 			Done: 12_345, Failed: 2, Zone: "rack 7", Labels: map[string]string{"gpu": "yes", "disk": "ssd"},
 			Version: "v0.2.0"},
 		{Name: "rack7-4", State: pb.WorkerState_WORKER_STATE_DISK_PRESSURE, SessionState: 3, GossipState: 2, Slots: 16,
-			BarredJobs: 2, Reason: "its disk is full, so it gets only batches that no other worker can run"},
+			ExcludedJobs: 2, Reason: "its disk is full, so it gets only batches that no other worker can run"},
 		{Name: "rack7-5", State: pb.WorkerState_WORKER_STATE_DEAD, Slots: 16, Reason: "its connection broke",
 			Died: timestamppb.New(time.Date(2026, 1, 31, 11, 40, 5, 0, time.Local))},
 	})

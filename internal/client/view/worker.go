@@ -18,14 +18,14 @@ func WorkerTable(workers []*pb.Worker) *Table {
 		{Title: "NAME"}, {Title: "STATE"},
 		{Title: "SLOTS", Right: true}, {Title: "GPUS", Right: true, Optional: 3}, {Title: "RUNNING", Right: true, Optional: 2}, {Title: "WAITING", Right: true, Optional: 5},
 		{Title: "DONE", Right: true, Optional: 4}, {Title: "FAILED", Right: true, Optional: 4},
-		{Title: "CRASHES", Right: true, Optional: 3}, {Title: "BARRED", Right: true, Optional: 2},
+		{Title: "CRASHES", Right: true, Optional: 3}, {Title: "EXCLUDED", Right: true, Optional: 2},
 		{Title: "DIED", Optional: 1}, {Title: "UNTIL", Optional: 4}, {Title: "ZONE", Optional: 6},
 		{Title: "LABELS", Optional: 3}, {Title: "VERSION", Optional: 7}, {Title: "WHY", Optional: 1},
 	}}
 	for _, w := range workers {
 		t.Add(w.GetName(), jobspec.ShortName(w.GetState()),
 			number(w.GetSlots()), unlessZero(w.GetGpus()), number(w.GetRunning()), number(w.GetWaiting()),
-			Grouped(w.GetDone()), Grouped(w.GetFailed()), unlessZero(w.GetCrashes()), unlessZero(w.GetBarredJobs()),
+			Grouped(w.GetDone()), Grouped(w.GetFailed()), unlessZero(w.GetCrashes()), unlessZero(w.GetExcludedJobs()),
 			died(w), until(w), w.GetZone(), Labels(w.GetLabels()), w.GetVersion(), w.GetReason())
 	}
 	return t

@@ -102,7 +102,7 @@ func canariesIn(text string) (fields []string) {
 
 // sharedTexts are the only text fields that may reach a shared page.
 var sharedTexts = strings.Fields(`Items.unit Job.id Job.name Job.user Pool.name SlowReason.kind StripCell.worker
-	TimelineRow.worker Worker.name WorkerBatch.job WorkerDetail.barred_from WorkerFailure.job`)
+	TimelineRow.worker Worker.name WorkerBatch.job WorkerDetail.excluded_from WorkerFailure.job`)
 
 func (s *SharedSite) request(method, path string) *httptest.ResponseRecorder {
 	w := httptest.NewRecorder()

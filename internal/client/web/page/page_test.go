@@ -70,7 +70,7 @@ func filled(field protoreflect.FieldDescriptor, zero protoreflect.Value, text st
 	case protoreflect.Message:
 		fill(v, text, index)
 	case string:
-		if slices.Contains([]protoreflect.Name{"id", "job", "barred_from", "unit", "kind"}, field.Name()) {
+		if slices.Contains([]protoreflect.Name{"id", "job", "excluded_from", "unit", "kind"}, field.Name()) {
 			return protoreflect.ValueOf("k3x9a-10000")
 		}
 		if field.Name() == "worker" || field.FullName() == "millrace.v1.Worker.name" {
@@ -173,9 +173,9 @@ func TestAStreamShowsTheAgeOfItsOutput(t *testing.T) {
 	}
 }
 
-func TestAWorkersPageNamesItsBars(t *testing.T) {
-	html := render(t, Frame{Root: "/"}, Worker{Detail: &pb.WorkerDetail{Worker: &pb.Worker{BarredJobs: 2}, BarredFrom: []string{"k-1"}}})
-	if !strings.Contains(html, "barred from 2 jobs") || !strings.Contains(html, `href="/jobs/k-1"`) {
+func TestAWorkersPageNamesItsExclusions(t *testing.T) {
+	html := render(t, Frame{Root: "/"}, Worker{Detail: &pb.WorkerDetail{Worker: &pb.Worker{ExcludedJobs: 2}, ExcludedFrom: []string{"k-1"}}})
+	if !strings.Contains(html, "excluded from 2 jobs") || !strings.Contains(html, `href="/jobs/k-1"`) {
 		t.Errorf("got %s", html)
 	}
 }

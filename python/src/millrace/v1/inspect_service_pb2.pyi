@@ -126,16 +126,16 @@ class WorkerList(_message.Message):
     def __init__(self, workers: _Optional[_Iterable[_Union[_fleet_service_pb2.Worker, _Mapping]]] = ..., matching: _Optional[int] = ...) -> None: ...
 
 class WorkerDetail(_message.Message):
-    __slots__ = ("worker", "batches", "failures", "barred_from")
+    __slots__ = ("worker", "batches", "failures", "excluded_from")
     WORKER_FIELD_NUMBER: _ClassVar[int]
     BATCHES_FIELD_NUMBER: _ClassVar[int]
     FAILURES_FIELD_NUMBER: _ClassVar[int]
-    BARRED_FROM_FIELD_NUMBER: _ClassVar[int]
+    EXCLUDED_FROM_FIELD_NUMBER: _ClassVar[int]
     worker: _fleet_service_pb2.Worker
     batches: _containers.RepeatedCompositeFieldContainer[WorkerBatch]
     failures: _containers.RepeatedCompositeFieldContainer[WorkerFailure]
-    barred_from: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, worker: _Optional[_Union[_fleet_service_pb2.Worker, _Mapping]] = ..., batches: _Optional[_Iterable[_Union[WorkerBatch, _Mapping]]] = ..., failures: _Optional[_Iterable[_Union[WorkerFailure, _Mapping]]] = ..., barred_from: _Optional[_Iterable[str]] = ...) -> None: ...
+    excluded_from: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, worker: _Optional[_Union[_fleet_service_pb2.Worker, _Mapping]] = ..., batches: _Optional[_Iterable[_Union[WorkerBatch, _Mapping]]] = ..., failures: _Optional[_Iterable[_Union[WorkerFailure, _Mapping]]] = ..., excluded_from: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class WorkerBatch(_message.Message):
     __slots__ = ("job", "batch")

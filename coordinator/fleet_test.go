@@ -129,7 +129,7 @@ func TestMissingInputIsLoggedOnce(t *testing.T) {
 		blind.credit(3)
 		for range 3 {
 			o := outcome(blind.grant(), "")
-			o.Class, o.Failure = pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE, &pb.Failure{Message: "no file /data/x"}
+			o.Class, o.Failure = pb.OutcomeClass_OUTCOME_CLASS_INPUT_MISSING, &pb.Failure{Message: "no file /data/x"}
 			blind.report(o)
 			blind.ack()
 		}

@@ -352,7 +352,7 @@ type warning struct {
 }
 
 // warnings has the log message for each failure class that deserves a warning.
-var warnings = map[plan.Class]string{plan.ClassUnable: "worker can't run the job", plan.ClassInputGone: "input not seen"}
+var warnings = map[plan.Class]string{plan.ClassIneligible: "worker can't run the job", plan.ClassInputMissing: "input not seen"}
 
 // warn logs a warning if a worker can't run a job or can't see the job's input. Each warning is logged once.
 // Without it the problem would go unnoticed, because the batch simply runs on another worker.

@@ -47,7 +47,7 @@ const (
 	OutcomeClass_OUTCOME_CLASS_KILLED_SIGNAL OutcomeClass = 7
 	// On this worker, a file or folder is missing or differs from the plan. Another worker is tried,
 	// which costs no retry. The job fails when no worker is left.
-	OutcomeClass_OUTCOME_CLASS_INPUT_GONE OutcomeClass = 8
+	OutcomeClass_OUTCOME_CLASS_INPUT_MISSING OutcomeClass = 8
 	// Returned before it started, during a drain, after the worker repaired its temporary folder, or
 	// because it can't fetch its input from another worker. It costs no retry.
 	OutcomeClass_OUTCOME_CLASS_RETURNED OutcomeClass = 9
@@ -55,11 +55,11 @@ const (
 	OutcomeClass_OUTCOME_CLASS_CANCELLED OutcomeClass = 10
 	// A disk is full. The failure's note says which: worker_disk_full, store_full or output_full. It
 	// costs no retry. A cluster's job waits up to ten minutes for room.
-	OutcomeClass_OUTCOME_CLASS_NO_ROOM OutcomeClass = 11
+	OutcomeClass_OUTCOME_CLASS_DISK_FULL OutcomeClass = 11
 	// This worker can't run this stage of this job: a program is missing or not allowed, or the
 	// output folder is not the planned one. The worker gets no batch of the stage until it restarts.
 	// It costs no retry. The job fails when no worker is left.
-	OutcomeClass_OUTCOME_CLASS_UNABLE OutcomeClass = 12
+	OutcomeClass_OUTCOME_CLASS_INELIGIBLE OutcomeClass = 12
 	// A record fails on any worker. The batch is bisected until the record is isolated.
 	OutcomeClass_OUTCOME_CLASS_BAD_DATA OutcomeClass = 13
 	// The worker fell silent or was lost. Only the coordinator's log has this class.
@@ -83,11 +83,11 @@ var (
 		5:  "OUTCOME_CLASS_KILLED_MEMORY",
 		6:  "OUTCOME_CLASS_KILLED_TIME",
 		7:  "OUTCOME_CLASS_KILLED_SIGNAL",
-		8:  "OUTCOME_CLASS_INPUT_GONE",
+		8:  "OUTCOME_CLASS_INPUT_MISSING",
 		9:  "OUTCOME_CLASS_RETURNED",
 		10: "OUTCOME_CLASS_CANCELLED",
-		11: "OUTCOME_CLASS_NO_ROOM",
-		12: "OUTCOME_CLASS_UNABLE",
+		11: "OUTCOME_CLASS_DISK_FULL",
+		12: "OUTCOME_CLASS_INELIGIBLE",
 		13: "OUTCOME_CLASS_BAD_DATA",
 		14: "OUTCOME_CLASS_EXPIRED",
 		15: "OUTCOME_CLASS_CRASHED",
@@ -102,11 +102,11 @@ var (
 		"OUTCOME_CLASS_KILLED_MEMORY":   5,
 		"OUTCOME_CLASS_KILLED_TIME":     6,
 		"OUTCOME_CLASS_KILLED_SIGNAL":   7,
-		"OUTCOME_CLASS_INPUT_GONE":      8,
+		"OUTCOME_CLASS_INPUT_MISSING":   8,
 		"OUTCOME_CLASS_RETURNED":        9,
 		"OUTCOME_CLASS_CANCELLED":       10,
-		"OUTCOME_CLASS_NO_ROOM":         11,
-		"OUTCOME_CLASS_UNABLE":          12,
+		"OUTCOME_CLASS_DISK_FULL":       11,
+		"OUTCOME_CLASS_INELIGIBLE":      12,
 		"OUTCOME_CLASS_BAD_DATA":        13,
 		"OUTCOME_CLASS_EXPIRED":         14,
 		"OUTCOME_CLASS_CRASHED":         15,
@@ -1762,7 +1762,7 @@ const file_millrace_v1_status_proto_rawDesc = "" +
 	"\fClosedWindow\x120\n" +
 	"\x05start\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\x05start\x122\n" +
 	"\x06closed\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x06closed\x12\x12\n" +
-	"\x04rows\x18\x03 \x01(\x03R\x04rows*\xfc\x03\n" +
+	"\x04rows\x18\x03 \x01(\x03R\x04rows*\x85\x04\n" +
 	"\fOutcomeClass\x12\x1d\n" +
 	"\x19OUTCOME_CLASS_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12OUTCOME_CLASS_DONE\x10\x01\x12!\n" +
@@ -1771,13 +1771,13 @@ const file_millrace_v1_status_proto_rawDesc = "" +
 	"\x13OUTCOME_CLASS_FATAL\x10\x04\x12\x1f\n" +
 	"\x1bOUTCOME_CLASS_KILLED_MEMORY\x10\x05\x12\x1d\n" +
 	"\x19OUTCOME_CLASS_KILLED_TIME\x10\x06\x12\x1f\n" +
-	"\x1bOUTCOME_CLASS_KILLED_SIGNAL\x10\a\x12\x1c\n" +
-	"\x18OUTCOME_CLASS_INPUT_GONE\x10\b\x12\x1a\n" +
+	"\x1bOUTCOME_CLASS_KILLED_SIGNAL\x10\a\x12\x1f\n" +
+	"\x1bOUTCOME_CLASS_INPUT_MISSING\x10\b\x12\x1a\n" +
 	"\x16OUTCOME_CLASS_RETURNED\x10\t\x12\x1b\n" +
 	"\x17OUTCOME_CLASS_CANCELLED\x10\n" +
-	"\x12\x19\n" +
-	"\x15OUTCOME_CLASS_NO_ROOM\x10\v\x12\x18\n" +
-	"\x14OUTCOME_CLASS_UNABLE\x10\f\x12\x1a\n" +
+	"\x12\x1b\n" +
+	"\x17OUTCOME_CLASS_DISK_FULL\x10\v\x12\x1c\n" +
+	"\x18OUTCOME_CLASS_INELIGIBLE\x10\f\x12\x1a\n" +
 	"\x16OUTCOME_CLASS_BAD_DATA\x10\r\x12\x19\n" +
 	"\x15OUTCOME_CLASS_EXPIRED\x10\x0e\x12\x19\n" +
 	"\x15OUTCOME_CLASS_CRASHED\x10\x0f\x12\x1d\n" +

@@ -47,9 +47,9 @@ type attemptHistory struct {
 	// onlyLackedRoom means that all the failures behind lastFailure were full disks.
 	onlyLackedRoom bool
 
-	// noRoom is the batch's last failure, if that failure was a full disk. A later failure clears it, unless the
+	// diskFull is the batch's last failure, if that failure was a full disk. A later failure clears it, unless the
 	// worker couldn't even start the batch.
-	noRoom    attemptError
+	diskFull  attemptError
 	fullSince plan.Time // when the batch first waited for disk space; 0 for never
 
 	firstRetry uint32 // the retry number that the next lease starts at; see Lease.first_retry

@@ -110,7 +110,7 @@ func (l *Ledger) split(whole *batch, at []int64) {
 		part.lost = whole.lost
 		part.lastFailure = whole.lastFailure
 		// A part may fit on a worker where the whole batch did not.
-		part.lacks = slices.DeleteFunc(slices.Clone(whole.lacks), func(x lack) bool { return x.class == plan.ClassNoRoom })
+		part.lacks = slices.DeleteFunc(slices.Clone(whole.lacks), func(x lack) bool { return x.class == plan.ClassDiskFull })
 		from = part.to
 		if waits && part.spent < stage.attempts() {
 			l.backOff(part)

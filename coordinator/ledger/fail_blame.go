@@ -45,14 +45,14 @@ func (l *Ledger) blameFailure(batch *batch, worker *workers.Worker, e attemptErr
 		return
 	}
 	// A full disk says nothing about the input, so it neither reproduces another failure nor is reproduced by one.
-	noRoom := e.class == plan.ClassNoRoom
-	if noRoom && batch.lastFailure != nil && !batch.onlyLackedRoom {
+	diskFull := e.class == plan.ClassDiskFull
+	if diskFull && batch.lastFailure != nil && !batch.onlyLackedRoom {
 		return
 	}
-	if !noRoom && batch.onlyLackedRoom {
+	if !diskFull && batch.onlyLackedRoom {
 		batch.lastFailure = nil
 	}
-	batch.onlyLackedRoom = noRoom
+	batch.onlyLackedRoom = diskFull
 	batch.lastFailure = l.blameHost(stage, worker, batch.lastFailure)
 }
 
@@ -173,7 +173,7 @@ func (l *Ledger) hasWorker(batch *batch, test func(*workers.Worker) bool) bool {
 		if l.isStartingHost(worker) {
 			return !stage.group.plans
 		}
-		isFit := worker.Ready() && test(worker) && l.whyUnable(batch, worker).Kind == why.Nothing
+		isFit := worker.Ready() && test(worker) && l.whyIneligible(batch, worker).Kind == why.Nothing
 		if isFit {
 			stage.lastFit = worker
 		}

@@ -51,7 +51,7 @@ func (l *Ledger) withWorker(e attemptError) attemptError {
 // waited for space. It counts the failure even if the worker's lack has expired. Otherwise a slow batch could
 // alternate between two full workers, and never begin to wait.
 func (batch *batch) foundFull(worker *workers.Worker) bool {
-	return slices.ContainsFunc(batch.lacks, func(x lack) bool { return x.worker == worker.Worker && x.class == plan.ClassNoRoom })
+	return slices.ContainsFunc(batch.lacks, func(x lack) bool { return x.worker == worker.Worker && x.class == plan.ClassDiskFull })
 }
 
 // awaitRoom pauses a batch and its stage after a full disk, or fails the job if it has waited too long. Under
@@ -70,7 +70,7 @@ func (l *Ledger) awaitRoom(batch *batch) {
 		l.failForRoom(batch, fmt.Sprintf("the job has waited %d minutes for room", int(roomWait.Minutes())))
 	default:
 		pause := min(max(l.now.Sub(batch.fullSince)/4, shortestRoomPause), longestRoomPause, failsAt.Sub(l.now))
-		stage.fullDisk = fullDisk{reason: batch.noRoom.reason, tryAt: l.now.Add(pause), failsAt: failsAt}
+		stage.fullDisk = fullDisk{reason: batch.diskFull.reason, tryAt: l.now.Add(pause), failsAt: failsAt}
 		l.delay(batch, pause)
 		l.scheduleJob(stage.job, stage.fullDisk.tryAt, l.jobDue)
 		l.scheduleJob(stage.job, stage.fullDisk.tryAt.Add(l.cfg.Stuck), l.jobDue)
@@ -80,7 +80,7 @@ func (l *Ledger) awaitRoom(batch *batch) {
 // failForRoom fails a job with the error that names the full disk.
 func (l *Ledger) failForRoom(batch *batch, reason string) {
 	if !batch.unneeded() {
-		batch.lastErr = batch.noRoom
+		batch.lastErr = batch.diskFull
 	}
 	l.failJobBy(batch, reason)
 }
@@ -93,7 +93,7 @@ func (l *Ledger) awaitsRoom(stage *stage) why.Reason {
 	if f.tryAt == 0 || l.now >= f.tryAt && !isTrying {
 		return why.Reason{}
 	}
-	r := why.Reason{Kind: why.NoRoom, Name: f.reason}
+	r := why.Reason{Kind: why.DiskFull, Name: f.reason}
 	if f.failsAt != plan.Never {
 		r.For = max(f.failsAt.Sub(l.now), time.Second)
 	}

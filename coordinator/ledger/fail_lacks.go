@@ -61,12 +61,12 @@ func (l *Ledger) addLack(batch *batch, worker *workers.Worker, e attemptError) {
 		incarnation: worker.Incarnation, class: e.class, reason: e.reason, causes: e.failure.GetNotes(),
 	}
 	switch e.class {
-	case plan.ClassUnable:
+	case plan.ClassIneligible:
 		stage.lacks.add(x)
-	case plan.ClassInputGone:
+	case plan.ClassInputMissing:
 		batch.lacks.add(x)
 		stage.blame.Missed(worker.Worker)
-	case plan.ClassNoRoom:
+	case plan.ClassDiskFull:
 		x.until = l.now.Add(l.cfg.Fleet.Lease)
 		batch.lacks.add(x)
 	}
@@ -95,7 +95,7 @@ func (l *Ledger) checkLacks(batch *batch) {
 	if !batch.pending() || len(batch.lacks)+len(batch.stage.lacks) == 0 || l.hasCandidate(batch) {
 		return
 	}
-	lacksRoom := func(x lack) bool { return x.class == plan.ClassNoRoom }
+	lacksRoom := func(x lack) bool { return x.class == plan.ClassDiskFull }
 	switch {
 	case !slices.ContainsFunc(batch.lacks, lacksRoom):
 		if l.fitPool(batch) == nil {
@@ -104,7 +104,7 @@ func (l *Ledger) checkLacks(batch *batch) {
 	case !l.awaitsOtherHost(batch):
 		batch.lacks = slices.DeleteFunc(batch.lacks, lacksRoom)
 		l.newWork = true
-		if batch.noRoom.class == plan.ClassNoRoom {
+		if batch.diskFull.class == plan.ClassDiskFull {
 			l.awaitRoom(batch)
 		}
 		l.checkLacks(batch) // check again: the workers that lacked room may have left
@@ -123,15 +123,15 @@ func (l *Ledger) hasCandidate(batch *batch) bool {
 		}
 		// Assume that a worker that has never attached can run the batch, because its processors are still
 		// unknown.
-		return worker.Session == 0 || l.whyUnable(batch, worker).Kind == why.Nothing
+		return worker.Session == 0 || l.whyIneligible(batch, worker).Kind == why.Nothing
 	})
 }
 
 // failWithoutWorker fails a job because no worker can run one of its batches.
 func (l *Ledger) failWithoutWorker(batch *batch) {
-	batch.lastErr = attemptError{class: plan.ClassUnable}
+	batch.lastErr = attemptError{class: plan.ClassIneligible}
 	if len(batch.lacks) > 0 {
-		batch.lastErr.class = plan.ClassInputGone
+		batch.lastErr.class = plan.ClassInputMissing
 	}
 	if l.cfg.InProcessWorker {
 		l.failJobBy(batch, FailedPermanently)

@@ -45,8 +45,8 @@ func (l *Ledger) fail(lease *lease, e attemptError, took time.Duration) {
 	if l.jobs[stage.job.ID] != stage.job || lease.duplicate {
 		return
 	}
-	if each := took / time.Duration(max(lease.slots, 1)); e.class == plan.ClassNoRoom {
-		stage.meter.FoundNoRoom(each, reasonOf(e.failure))
+	if each := took / time.Duration(max(lease.slots, 1)); e.class == plan.ClassDiskFull {
+		stage.meter.FoundDiskFull(each, reasonOf(e.failure))
 	} else {
 		stage.meter.Failed(each)
 	}
@@ -84,7 +84,7 @@ func (l *Ledger) fail(lease *lease, e attemptError, took time.Duration) {
 	}
 	switch {
 	// Don't log a failure from a full disk, because the log may be on that same disk.
-	case e.class == plan.ClassNoRoom:
+	case e.class == plan.ClassDiskFull:
 		l.carryOut(batch, l.caseOf(batch).AfterFailure(e.class))
 	case !counted || stage.breaker.until == 0:
 		l.logFailure(batch, &facts.RangeFailed{
@@ -100,7 +100,7 @@ func (l *Ledger) fail(lease *lease, e attemptError, took time.Duration) {
 	case batch.phase == batchUndecided:
 		l.makeReady(batch)
 	}
-	if e.class == plan.ClassUnable {
+	if e.class == plan.ClassIneligible {
 		l.checkStageLacks(stage)
 	}
 	if batch.kind == plan.KindBisect && kind != plan.KindBisect {
@@ -119,7 +119,7 @@ func (l *Ledger) remember(batch *batch, e attemptError) {
 	if e.class == plan.ClassExpired {
 		batch.lost++
 		batch.isolated = batch.isolated || batch.lost >= isolateAfter
-	} else if e.class != plan.ClassNoRoom { // the worker survived, so reset the count of losses
+	} else if e.class != plan.ClassDiskFull { // the worker survived, so reset the count of losses
 		batch.lost = 0
 		batch.isolated = false
 	}
@@ -127,8 +127,8 @@ func (l *Ledger) remember(batch *batch, e attemptError) {
 	case row.Ends:
 		batch.lastErr = e
 	// A full disk says nothing about the batch, so keep the batch's earlier error.
-	case e.class == plan.ClassNoRoom:
-		batch.noRoom = l.withWorker(e)
+	case e.class == plan.ClassDiskFull:
+		batch.diskFull = l.withWorker(e)
 		if note.StoreFull.Caused(e.failure) {
 			l.storeFilled()
 		}
@@ -145,11 +145,11 @@ func (l *Ledger) remember(batch *batch, e attemptError) {
 	default:
 		batch.lastErr = e
 	}
-	if e.class != plan.ClassNoRoom {
+	if e.class != plan.ClassDiskFull {
 		batch.firstFailure = cmp.Or(batch.firstFailure, l.now)
 	}
-	if e.class != plan.ClassNoRoom && !plan.OfWorker(e.class) {
-		batch.noRoom = attemptError{}
+	if e.class != plan.ClassDiskFull && !plan.OfWorker(e.class) {
+		batch.diskFull = attemptError{}
 	}
 }
 
@@ -231,7 +231,7 @@ func (l *Ledger) failJobBy(batch *batch, reason string, causes ...*pb.Note) {
 // it returns a copy that names that host.
 func (l *Ledger) withLoneHost(batch *batch, failure *pb.Failure) *pb.Failure {
 	at, isOnly := batch.lastFailure.OnlyAt()
-	if !isOnly || batch.lastErr.class == plan.ClassNoRoom {
+	if !isOnly || batch.lastErr.class == plan.ClassDiskFull {
 		return failure
 	}
 	isOfHost := verdict.Policies[batch.lastErr.class].OfHost != "" || batch.failedAsRun(batch.lastErr)
@@ -274,7 +274,7 @@ func (l *Ledger) firstCause(batch *batch) *state.Failure {
 	case verdict.Policies[last].Ends || last == plan.ClassCrashed || batch.indivisible: // the last error is final, or names the bad record
 		return nil
 	// The last error is the real cause: without the outage or the full disk, the job might have continued.
-	case last == plan.ClassUnavailable, last == plan.ClassNoRoom:
+	case last == plan.ClassUnavailable, last == plan.ClassDiskFull:
 		return nil
 	case inReason(last) || inReason(x.Value.Class):
 		return nil

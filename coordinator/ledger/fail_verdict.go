@@ -16,7 +16,7 @@ func (l *Ledger) caseOf(batch *batch) verdict.Case {
 	c := verdict.Case{
 		LastError:  batch.lastErr.class,
 		OfRun:      batch.failedAsRun(batch.lastErr),
-		SharedDisk: isOfSharedDisk(batch.noRoom.failure),
+		SharedDisk: isOfSharedDisk(batch.diskFull.failure),
 
 		Exhausted:     l.exhausted(batch),
 		UsedUp:        batch.usedUp(),
@@ -112,7 +112,7 @@ func (l *Ledger) failFor(batch *batch, cause verdict.Cause) {
 		l.failJobBy(batch, strings.TrimSuffix(noSecondAttempt+": "+batch.lastErr.reason, ": "))
 	case verdict.Lost:
 		l.failJobAs(batch, note.BatchFailed.New("reason", lostReason(batch)))
-	case verdict.NoRoom:
+	case verdict.DiskFull:
 		l.failForRoom(batch, noSecondAttempt)
 	case verdict.TooManyBad:
 		l.failJobAs(batch, tooMany(job.countedBad()+1, job.MaxBad()))

@@ -190,7 +190,7 @@ func (h *harness) describe(id plan.JobID) string {
 	if v.Fault != nil {
 		s += fmt.Sprintf("; %s: %s", v.Fault.Reason, v.Fault.Detail.GetMessage())
 	}
-	for _, x := range v.Unable {
+	for _, x := range v.Ineligible {
 		s += fmt.Sprintf("; %s can't: %s", x.Worker, x.Reason)
 	}
 	return s

@@ -465,7 +465,7 @@ func (job *job) suspends(why *facts.Fault) bool {
 	case why.Interrupted:
 		return true
 	// Discard the progress, because the retry's staged files may be lost.
-	case why.Class == plan.ClassInputGone, why.Class == plan.ClassUnable:
+	case why.Class == plan.ClassInputMissing, why.Class == plan.ClassIneligible:
 		return false
 	}
 	return job.Stages[0].Complete() && slices.ContainsFunc(job.Plan.Stages, plan.RunsUsersCode)

@@ -31,7 +31,7 @@ func (l *Ledger) runnableDue(job *job) {
 		l.checkRunnableLater(job)
 		return
 	}
-	l.endJob(job, state.PhaseFailed, &facts.Fault{Class: plan.ClassUnable, Reason: fmt.Sprintf("no worker could run it for %v (the coordinator's --wait-for-worker): %s",
+	l.endJob(job, state.PhaseFailed, &facts.Fault{Class: plan.ClassIneligible, Reason: fmt.Sprintf("no worker could run it for %v (the coordinator's --wait-for-worker): %s",
 		l.cfg.WaitForWorker, why.Sentence(reasons))})
 }
 

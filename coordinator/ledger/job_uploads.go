@@ -38,5 +38,5 @@ func (l *Ledger) uploadDue(job *job) {
 		return
 	}
 	reason := "its client uploaded nothing for " + l.cfg.UploadGone.String() + ", and had not uploaded all files: submit it again"
-	l.endJob(job, state.PhaseFailed, &facts.Fault{Class: plan.ClassInputGone, Reason: reason})
+	l.endJob(job, state.PhaseFailed, &facts.Fault{Class: plan.ClassInputMissing, Reason: reason})
 }

@@ -130,7 +130,7 @@ func (l *Ledger) occupied(worker *workers.Worker) bool {
 
 // canRun returns why a worker gets no lease of a batch even with a free slot, or why.Nothing.
 func (l *Ledger) canRun(batch *batch, worker *workers.Worker) why.Reason {
-	if r := l.whyUnable(batch, worker); r.Kind != why.Nothing {
+	if r := l.whyIneligible(batch, worker); r.Kind != why.Nothing {
 		return r
 	}
 	return l.avoids(batch, worker)
@@ -144,8 +144,8 @@ func (l *Ledger) canFinish(batch *batch, worker *workers.Worker) why.Reason {
 	return l.lacksTime(batch, worker)
 }
 
-// whyUnable returns what a worker lacks to run a batch, or why.Nothing.
-func (l *Ledger) whyUnable(batch *batch, worker *workers.Worker) why.Reason {
+// whyIneligible returns what a worker lacks to run a batch, or why.Nothing.
+func (l *Ledger) whyIneligible(batch *batch, worker *workers.Worker) why.Reason {
 	stage := batch.stage
 	if r := stage.group.missing(worker); r.Kind != why.Nothing {
 		return r
@@ -154,7 +154,7 @@ func (l *Ledger) whyUnable(batch *batch, worker *workers.Worker) why.Reason {
 		return why.Reason{Kind: verdict.Policies[x.class].Lack, Name: x.reason}
 	}
 	switch x := batch.lacks.find(worker, l.now); {
-	case x == nil, x.class == plan.ClassNoRoom && plan.SearchesBadRecord(batch.kind):
+	case x == nil, x.class == plan.ClassDiskFull && plan.SearchesBadRecord(batch.kind):
 		return why.Reason{}
 	case batch.kind == plan.KindExecute:
 		return why.Reason{Kind: verdict.Policies[x.class].Lack, Name: x.reason}

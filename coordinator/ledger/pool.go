@@ -233,7 +233,7 @@ func (l *Ledger) newWorker(p *pool, stage *stage) *workers.Worker {
 func (l *Ledger) poolUnfit(p *pool, batch *batch) why.Reason {
 	runsThere := func(lease *lease) bool { return lease.started && l.poolOf(lease.worker) == p }
 	if x := l.lackOf(p, batch); x != nil && !slices.ContainsFunc(l.leasesOf(batch.stage.job), runsThere) {
-		return why.Reason{Kind: why.Unable, Name: cmp.Or(x.reason, "one has failed")}
+		return why.Reason{Kind: why.Ineligible, Name: cmp.Or(x.reason, "one has failed")}
 	}
 	return l.canFinish(batch, l.newWorker(p, batch.stage))
 }

@@ -104,7 +104,7 @@ func (l *Ledger) executorReported(lease *lease, o *workpb.Outcome) {
 		how = returned
 	case plan.OfWorker(o.Class):
 		l.totals.countFailure(o.Class)
-		pause = lack{class: plan.ClassUnable, until: plan.Never, reason: reasonOf(o.Failure), pool: l.poolOf(lease.worker)}
+		pause = lack{class: plan.ClassIneligible, until: plan.Never, reason: reasonOf(o.Failure), pool: l.poolOf(lease.worker)}
 	default:
 		l.totals.countFailure(o.Class)
 		pause.until = l.now.Add(l.cfg.Fleet.Lease)

@@ -42,8 +42,8 @@ func (l *Ledger) view(sj *state.Job, at plan.Time) why.Job {
 		v.Programs = l.programsOf(job)
 		for _, stage := range job.openStages {
 			l.addRunning(&v, stage, at)
-			if v.Unable == nil && len(stage.lacks)+len(stage.executors.lacks) > 0 {
-				v.Unable = l.unfit(&batch{stage: stage, lacks: stage.executors.lacks})
+			if v.Ineligible == nil && len(stage.lacks)+len(stage.executors.lacks) > 0 {
+				v.Ineligible = l.unfit(&batch{stage: stage, lacks: stage.executors.lacks})
 			}
 		}
 		v.Stats.Remaining = l.remaining(job, v.Stats.Remaining)

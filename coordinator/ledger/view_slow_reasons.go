@@ -30,7 +30,7 @@ func (l *Ledger) waitOf(stage *stage) slow.Wait {
 	switch job := stage.job; {
 	case job.queue != nil && job.leases == 0:
 		// The batch has hit a full disk, and waits for a worker with free space.
-		if len(stage.ready) > 0 && stage.ready[0].noRoom.class == plan.ClassNoRoom {
+		if len(stage.ready) > 0 && stage.ready[0].diskFull.class == plan.ClassDiskFull {
 			return slow.Room
 		}
 		return slow.Slot

@@ -22,8 +22,8 @@ import (
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
 
-// maxUnable limits how many workers are listed in a job's notes as unable to run the job.
-const maxUnable = 5
+// maxIneligible limits how many workers are listed in a job's notes as unable to run the job.
+const maxIneligible = 5
 
 // maxSkipped is how many skipped records a job shows.
 const maxSkipped = 20
@@ -180,10 +180,10 @@ func notes(v why.Job) []*pb.Note {
 	} else if v.LostShuffleServers > 0 {
 		parts = append(parts, note.LostShuffleServer.New("worker", v.LostShuffleServer))
 	}
-	for _, u := range v.Unable[:min(len(v.Unable), maxUnable)] {
+	for _, u := range v.Ineligible[:min(len(v.Ineligible), maxIneligible)] {
 		parts = append(parts, note.Scheduling.New("detail", fmt.Sprintf("worker %s gets no batches of this job: %s", u.Worker, u.Reason)))
 	}
-	if more := len(v.Unable) - maxUnable; more > 0 {
+	if more := len(v.Ineligible) - maxIneligible; more > 0 {
 		parts = append(parts, note.Scheduling.New("detail", fmt.Sprintf("and %d more workers", more)))
 	}
 	if v.CutOff.Attempts > 0 {

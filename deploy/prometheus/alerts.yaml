@@ -177,7 +177,7 @@ groups:
           description: >-
             The dashboard shows the outcomes, and `millrace get ID` a job's last failure. For
             killed_memory, give each slot more memory. For expired, look for workers that die or
-            lose the network. For input_gone, check the workers' mounts.
+            lose the network. For input_missing, check the workers' mounts.
 
       - alert: MillraceLogSlow
         expr: histogram_quantile(0.9, rate(millrace_log_write_seconds_bucket[10m])) > 1

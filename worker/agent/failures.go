@@ -34,7 +34,7 @@ func (a *Agent) noteFailure(o *workpb.Outcome) {
 	case pb.OutcomeClass_OUTCOME_CLASS_RETURNED, pb.OutcomeClass_OUTCOME_CLASS_CANCELLED:
 		return
 	}
-	if o.GetClass() == pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM {
+	if o.GetClass() == pb.OutcomeClass_OUTCOME_CLASS_DISK_FULL {
 		o.DiskFull = !note.StoreFull.Caused(failure) && !note.OutputFull.Caused(failure)
 	} else {
 		o.DiskFull = o.DiskFull || temp.MentionsFull(failure.GetMessage()+failure.GetDetail()) || a.temp.Full()

@@ -55,7 +55,7 @@ func TestProgramsThatAreNotAllowed(t *testing.T) {
 	trace := filepath.Join(t.TempDir(), "trace")
 	b.says <- work(1, "touch", trace)
 	refused := hear(t, b, outcome)
-	if refused.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_UNABLE || !strings.Contains(refused.GetFailure().GetMessage(), `"touch"`) {
+	if refused.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE || !strings.Contains(refused.GetFailure().GetMessage(), `"touch"`) {
 		t.Errorf("the outcome is %v", refused)
 	}
 	if _, err := os.Stat(trace); err == nil {
@@ -93,7 +93,7 @@ func TestFilesOutsideOfTheRoots(t *testing.T) {
 	written.Jobs[0].Spec.Sink = &pb.Sink{Files: &pb.FileSink{Folder: base + "/out"}}
 	written.Jobs[0].Stage.Output = workpb.OutputKind_OUTPUT_KIND_FILES
 	for class, says := range map[pb.OutcomeClass]*workpb.SessionResponse{
-		pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE: read, pb.OutcomeClass_OUTCOME_CLASS_UNABLE: written,
+		pb.OutcomeClass_OUTCOME_CLASS_INPUT_MISSING: read, pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE: written,
 	} {
 		b.says <- says
 		gone := hear(t, b, outcome)

@@ -23,7 +23,7 @@ import (
 // checkUser refuses a job if the worker doesn't serve the job's user.
 func (a *Agent) checkUser(job *workpb.JobContext) error {
 	if users := a.config.OnlyFor; len(users) > 0 && !slices.Contains(users, job.GetUser()) {
-		return processor.Unable("this worker is only for %s, and the job belongs to %s (--only-for)", strings.Join(users, ", "), job.GetUser())
+		return processor.Ineligible("this worker is only for %s, and the job belongs to %s (--only-for)", strings.Join(users, ", "), job.GetUser())
 	}
 	return nil
 }
@@ -44,7 +44,7 @@ func (a *Agent) allowedFor(job *workpb.JobContext) (command.Allowed, error) {
 	case c.Owner == "" || c.Owner == job.GetUser():
 		return a.offered(), nil
 	case len(c.AllowCommands) == 0:
-		return nil, processor.Unable("only %s may run programs on this worker, and the job belongs to %s (--allow-command allows programs for all users)", c.Owner, job.GetUser())
+		return nil, processor.Ineligible("only %s may run programs on this worker, and the job belongs to %s (--allow-command allows programs for all users)", c.Owner, job.GetUser())
 	default:
 		return c.AllowCommands, nil
 	}
@@ -117,7 +117,7 @@ func (a *Agent) allowedPython(job *workpb.JobContext, function *workpb.PythonSte
 	if name != "" {
 		env, ok := a.pythons[name]
 		if !ok {
-			return nil, processor.Unable("this worker has no Python environment %q (see its --python-env)", name)
+			return nil, processor.Ineligible("this worker has no Python environment %q (see its --python-env)", name)
 		}
 		function = proto.CloneOf(function)
 		function.Options = cmp.Or(function.Options, &pb.PythonOptions{})

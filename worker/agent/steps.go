@@ -189,11 +189,11 @@ func (a *Agent) makeProcessor(job *workpb.JobContext, step *workpb.Step) (proces
 	case *workpb.Step_Stream:
 		// A stream opens DuckDB itself for its state, so the engine can't refuse that.
 		if a.config.NoSQL && len(p.Stream.GetKept()) > 0 {
-			return nil, processor.Unable("%v", sql.ErrOff)
+			return nil, processor.Ineligible("%v", sql.ErrOff)
 		}
 		return a.follow(job, p.Stream), nil
 	}
-	return nil, processor.Unable("this worker knows no processor of kind %T: it is older than its coordinator", step.GetProcessor())
+	return nil, processor.Ineligible("this worker knows no processor of kind %T: it is older than its coordinator", step.GetProcessor())
 }
 
 func (a *Agent) savedRecords(job *workpb.JobContext) sink.SavedRecords {
@@ -268,7 +268,7 @@ func (a *Agent) query(engine *sql.Engine, job *workpb.JobContext, step *workpb.S
 			continue
 		}
 		if err := source.Served(t.GetSource(), a.config.Roots); err != nil {
-			return nil, processor.Unable("the table %s: %v", t.GetName(), err).OfTable()
+			return nil, processor.Ineligible("the table %s: %v", t.GetName(), err).OfTable()
 		}
 	}
 	return engine.Step(step, func(ctx context.Context) *uploads.Files { return a.runner.Uploads.Of(ctx, job) }), nil

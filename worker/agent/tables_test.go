@@ -60,7 +60,7 @@ func TestTablesOfOthers(t *testing.T) {
 		switch {
 		case path == table && (done.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_DONE || done.GetCounters().GetRecordsOut() != 6):
 			t.Errorf("a table: %v", done)
-		case path == swapped && (done.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE || !strings.Contains(done.GetFailure().GetMessage(), swapped+" lies outside")):
+		case path == swapped && (done.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_INPUT_MISSING || !strings.Contains(done.GetFailure().GetMessage(), swapped+" lies outside")):
 			t.Errorf("a link that took its place: %v", done)
 		}
 		b.says <- &workpb.SessionResponse{Acks: []*workpb.OutcomeAck{{Fence: done.GetFence()}}}

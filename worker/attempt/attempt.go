@@ -253,7 +253,7 @@ func (r *Runner) dispatch(
 		return context.Cause(ctx) // the attempt was cancelled before it began
 	}
 	if err := r.Temp.CheckRecent(); err != nil {
-		return processor.Unable("the folder for temporary files was replaced: %v; restart the worker", err)
+		return processor.Ineligible("the folder for temporary files was replaced: %v; restart the worker", err)
 	}
 	if job == nil {
 		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "the coordinator sent a lease without its job")

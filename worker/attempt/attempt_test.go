@@ -256,7 +256,7 @@ func TestFilesAreCommitted(t *testing.T) {
 	c := job(program("cat"))
 	c.Spec.Sink = &pb.Sink{Files: &pb.FileSink{Folder: folder}}
 	c.Stage.Output = workpb.OutputKind_OUTPUT_KIND_FILES
-	if o := b.run(c); o.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_UNABLE {
+	if o := b.run(c); o.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE {
 		t.Errorf("a worker that does not see the folder says %v", o)
 	}
 	var err error
@@ -317,11 +317,11 @@ func TestEveryFailureHasItsClass(t *testing.T) {
 	}{
 		"unknown":  {errors.New("broken wheel"), nil, pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "stage mill: broken wheel"},
 		"fatal":    {processor.Fatal("wrong"), nil, pb.OutcomeClass_OUTCOME_CLASS_FATAL, "wrong"},
-		"wrapped":  {fmt.Errorf("x: %w", processor.InputGone("no file")), nil, pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE, "no file"},
+		"wrapped":  {fmt.Errorf("x: %w", processor.InputMissing("no file")), nil, pb.OutcomeClass_OUTCOME_CLASS_INPUT_MISSING, "no file"},
 		"memory":   {processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_KILLED_MEMORY, "too much"), nil, pb.OutcomeClass_OUTCOME_CLASS_KILLED_MEMORY, "too much"},
-		"disk":     {fmt.Errorf("x: %w", full), nil, pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM, "the worker's disk is full (--temp-dir or TMPDIR): writing in /data/out"},
-		"quota":    {syscall.EDQUOT, nil, pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM, "the worker's disk is full"},
-		"store":    {fmt.Errorf("x: %w", store.FullError{Reason: "y"}), nil, pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM, "the store's disk is full"},
+		"disk":     {fmt.Errorf("x: %w", full), nil, pb.OutcomeClass_OUTCOME_CLASS_DISK_FULL, "the worker's disk is full (--temp-dir or TMPDIR): writing in /data/out"},
+		"quota":    {syscall.EDQUOT, nil, pb.OutcomeClass_OUTCOME_CLASS_DISK_FULL, "the worker's disk is full"},
+		"store":    {fmt.Errorf("x: %w", store.FullError{Reason: "y"}), nil, pb.OutcomeClass_OUTCOME_CLASS_DISK_FULL, "the store's disk is full"},
 		"revoked":  {errors.New("stopped"), ErrRevoked, pb.OutcomeClass_OUTCOME_CLASS_CANCELLED, ""},
 		"drained":  {errors.New("stopped"), ErrDrained, pb.OutcomeClass_OUTCOME_CLASS_RETURNED, ""},
 		"too long": {errors.New("stopped"), ErrTimeout, pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME, "longer than the 3s"},

@@ -62,7 +62,7 @@ func (r *Runner) classify(ctx context.Context, err error, lease *workpb.Lease, j
 	case classified:
 		return failure.Class, failure.Detail
 	case temp.IsFull(err):
-		full := processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM, r.fullDisk(err, job))
+		full := processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_DISK_FULL, r.fullDisk(err, job))
 		return full.Class, full.Detail
 	}
 	message := err.Error()
@@ -121,13 +121,13 @@ func (r *Runner) checkTemp(ctx context.Context, err error, generation int) error
 	return errors.Join(err, fault)
 }
 
-// withoutFreeRerun changes a failure's class from UNABLE to UNAVAILABLE if the batch allows no retries. The
-// failure then uses up the batch's only attempt. With UNABLE, the ledger would assume that the batch's program has
+// withoutFreeRerun changes a failure's class from INELIGIBLE to UNAVAILABLE if the batch allows no retries. The
+// failure then uses up the batch's only attempt. With INELIGIBLE, the ledger would assume that the batch's program has
 // not started, and would run the batch again on another worker.
 func withoutFreeRerun(failed *processor.Failure, lease *workpb.Lease, job *workpb.JobContext) *processor.Failure {
 	retries := jobspec.AllLimits(job.GetSpec()).OfBatches(job.GetStage()).Retries
 	noRetries := retries != nil && *retries == 0
-	if noRetries && lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS && failed.Class == pb.OutcomeClass_OUTCOME_CLASS_UNABLE {
+	if noRetries && lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS && failed.Class == pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE {
 		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_UNAVAILABLE, "%v", failed)
 	}
 	return failed

@@ -250,7 +250,7 @@ func TestAWorkerTakesPart(t *testing.T) {
 		t.Errorf("the outcome is %v", done)
 	}
 	b.says <- work(2, "rm", "-rf", "/")
-	if refused := hear(t, b, outcome); refused.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_UNABLE || !strings.Contains(refused.GetFailure().GetMessage(), "cat, sleep") {
+	if refused := hear(t, b, outcome); refused.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE || !strings.Contains(refused.GetFailure().GetMessage(), "cat, sleep") {
 		t.Errorf("a program that is not allowed: %v", refused)
 	}
 	// Probe the worker's gossip port, as a coordinator does after it loses the session.

@@ -36,11 +36,11 @@ const (
 	ClassKilledMemory  = pb.OutcomeClass_OUTCOME_CLASS_KILLED_MEMORY
 	ClassKilledTime    = pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME
 	ClassKilledSignal  = pb.OutcomeClass_OUTCOME_CLASS_KILLED_SIGNAL
-	ClassInputGone     = pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE
+	ClassInputMissing  = pb.OutcomeClass_OUTCOME_CLASS_INPUT_MISSING
 	ClassReturned      = pb.OutcomeClass_OUTCOME_CLASS_RETURNED
 	ClassCancelled     = pb.OutcomeClass_OUTCOME_CLASS_CANCELLED
-	ClassNoRoom        = pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM
-	ClassUnable        = pb.OutcomeClass_OUTCOME_CLASS_UNABLE
+	ClassDiskFull      = pb.OutcomeClass_OUTCOME_CLASS_DISK_FULL
+	ClassIneligible    = pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE
 	ClassBadData       = pb.OutcomeClass_OUTCOME_CLASS_BAD_DATA
 	ClassExpired       = pb.OutcomeClass_OUTCOME_CLASS_EXPIRED
 	ClassCrashed       = pb.OutcomeClass_OUTCOME_CLASS_CRASHED
@@ -52,7 +52,7 @@ func Succeeded(c Class) bool { return c == ClassDone || c == ClassDoneWithSkips 
 
 // OfWorker reports whether a class of failure is the worker's problem, and says nothing about the batch. This is
 // the case if the worker lacks the input or the program.
-func OfWorker(c Class) bool { return c == ClassInputGone || c == ClassUnable }
+func OfWorker(c Class) bool { return c == ClassInputMissing || c == ClassIneligible }
 
 // Replaces reports whether a new failure should replace the failure that is recorded for a batch. The argument
 // kept is the class of the recorded failure. The argument spends says whether the new failure uses up an attempt.

@@ -13,8 +13,8 @@ import (
 type Job struct {
 	*state.Job
 	Stats Stats
-	// Unable lists the workers that can't run one of the job's open stages.
-	Unable []Unfit
+	// Ineligible lists the workers that can't run one of the job's open stages.
+	Ineligible []Unfit
 	// CutOff counts the attempts that were lost under this leader because their workers left.
 	CutOff CutOff
 	// Slow lists the leases that are taking unusually long. If there are many, it has only the oldest.

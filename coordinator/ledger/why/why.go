@@ -26,7 +26,7 @@ const (
 	Quota                     // the user is at the quota of N slots
 	Delay                     // the job's delay has not ended
 	Alike                     // N batches failed with the error in Name, so the circuit breaker is open
-	NoRoom                    // the disk in Name is full; if For is set, the job fails after that time
+	DiskFull                  // the disk in Name is full; if For is set, the job fails after that time
 	Backoff                   // N batches wait for a retry
 	Suspect                   // N batches have no attempts left; other batches will show if the data is at fault
 	Leased                    // all remaining batches are leased; N is the number of leases
@@ -51,7 +51,7 @@ const (
 	Avoided        // the job has failed on the worker's host, which is in Name
 	NoInput        // the worker can't find the batch's input
 	Full           // the worker's disk is full
-	Unable         // the worker can't run the stage; Name says why
+	Ineligible     // the worker can't run the stage; Name says why
 	Ending         // the worker's allocation ends before the batch would finish
 	Alone          // the worker is busy, and the batch needs the whole worker
 	Cramped        // other stages of the job hold slots that the batch would use
@@ -77,7 +77,7 @@ var workerPhrases = [Kinds][2]string{
 	Avoided:        {"is on %s, where the job has failed, so another host is tried first", "are on %s, where the job has failed, so another host is tried first"},
 	NoInput:        {"does not find the batch's input", "do not find the batch's input"},
 	Full:           {"has a full disk", "have full disks"},
-	Unable:         {"can't run it: %s", "can't run it: %s"},
+	Ineligible:     {"can't run it: %s", "can't run it: %s"},
 	Ending:         {"ends too soon for the batch (--until)", "end too soon for the batch (--until)"},
 	Cramped:        {"runs another stage, and the batch waits to use all slots", "run another stage, and the batch waits to use all slots"},
 	Alone:          {"is busy, and the batch must run alone because it may have crashed workers", "are busy, and the batch must run alone because it may have crashed workers"},
@@ -132,7 +132,7 @@ func (r Reason) String() string {
 			again = fmt.Sprintf("retrying one in %v", Shown(r.For))
 		}
 		return fmt.Sprintf("%s failed with the same error, and none has succeeded since; %s: %s", Count(r.N, "batch has", "batches have"), again, r.Name)
-	case NoRoom:
+	case DiskFull:
 		if r.For == 0 {
 			return "the job waits for room: " + r.Name
 		}

@@ -488,8 +488,8 @@ func (r *reporter) retryHints() (hints []*pb.Note) {
 		}
 	}
 	class := job.GetFailureClass()
-	if lacksFile := class == pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE ||
-		class == pb.OutcomeClass_OUTCOME_CLASS_UNABLE; lacksFile && !api.HasResult(job) {
+	if lacksFile := class == pb.OutcomeClass_OUTCOME_CLASS_INPUT_MISSING ||
+		class == pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE; lacksFile && !api.HasResult(job) {
 		hints = append(hints, note.ClientHint.New("message", "if a file that the job needs can't be put back, start a new job; one with --key needs another key"))
 	}
 	return hints

@@ -85,7 +85,7 @@ type host struct {
 	// incarnation identifies the worker process that attached most recently. It is 0 until a worker attaches.
 	incarnation uint64
 	fault       error // the host's most recent failure
-	unable      bool  // the user has been told that the host can't run the job
+	ineligible  bool  // the user has been told that the host can't run the job
 	full        bool  // the user has been told that the host's disk was full
 
 	// worked means that the current worker process has reported a batch, and cleanedUp that it has since ended the
@@ -232,8 +232,8 @@ func (s *Server) checkRequest(ctx context.Context, request *workpb.SessionReques
 	h.cleanedUp = h.cleanedUp || len(request.GetFlushedLogs()) > 0
 	s.hostChanged.Broadcast()
 	for _, o := range request.GetOutcomes() {
-		if o.GetClass() == pb.OutcomeClass_OUTCOME_CLASS_UNABLE && !h.unable {
-			h.unable = true
+		if o.GetClass() == pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE && !h.ineligible {
+			h.ineligible = true
 			s.config.Notef("%s can't run the job: %s", h.Name, o.GetFailure().GetMessage())
 		}
 		// With a single host, no note is needed, because the job fails with this error anyway.

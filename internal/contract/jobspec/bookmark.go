@@ -45,7 +45,7 @@ func Continues(earlier, job *workpb.JobIdentity) bool {
 // FailedPermanently reports whether a retried earlier job (see Continues) has failed permanently, because its input, its
 // bookmark or its staged output has changed. The new job then runs in its place.
 func FailedPermanently(class pb.OutcomeClass) bool {
-	return class == pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE || class == pb.OutcomeClass_OUTCOME_CLASS_UNABLE
+	return class == pb.OutcomeClass_OUTCOME_CLASS_INPUT_MISSING || class == pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE
 }
 
 // incremental rejects the inputs and outputs that an incremental job can't use.

@@ -11,7 +11,7 @@
 // The invariants, which package connectortest checks:
 //
 //   - The splits of a listing have each record once, however the fragments are cut, and however often a split is read.
-//     If the input has changed, a read may fail with processor.InputGone instead. A source that can promise neither is
+//     If the input has changed, a read may fail with processor.InputMissing instead. A source that can promise neither is
 //     Traits.ReadOnce.
 //   - A filter may return more rows than the query wants, but never fewer.
 //   - The listings of an incremental job's runs add up to one listing of everything. List changes nothing: the bookmark

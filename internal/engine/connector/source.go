@@ -279,7 +279,7 @@ func (e Env) Open(ctx context.Context, src *pb.Source) (Source, *Connector, erro
 			return opened, c, err
 		}
 	}
-	return nil, nil, processor.Unable("this worker has no connector that reads the input")
+	return nil, nil, processor.Ineligible("this worker has no connector that reads the input")
 }
 
 // List returns all fragments of a source, with their sizes. Clients use it.

@@ -69,7 +69,7 @@ func (a Access) Redact(message string) string {
 // not be sent unencrypted.
 func (a Access) Password(withTLS bool) (string, error) {
 	if a.password == "" {
-		return "", processor.Unable("there is no password for %s: %s", a.address, a.PasswordRemedy())
+		return "", processor.Ineligible("there is no password for %s: %s", a.address, a.PasswordRemedy())
 	}
 	if err := a.checkEncrypted(withTLS); err != nil {
 		return "", err
@@ -81,7 +81,7 @@ func (a Access) Password(withTLS bool) (string, error) {
 // because other paths on the same host may belong to other tenants.
 func (a Access) CheckToken(url string, withTLS bool) error {
 	if a.variables == "" && url != a.tokenURL {
-		return processor.Unable("this worker sends no tokens from that token_url to %s: its operator can allow that with --allow-connect '%[1]s?token_url=%s'", a.address, url)
+		return processor.Ineligible("this worker sends no tokens from that token_url to %s: its operator can allow that with --allow-connect '%[1]s?token_url=%s'", a.address, url)
 	}
 	return a.checkEncrypted(withTLS)
 }
@@ -93,7 +93,7 @@ func (a Access) checkEncrypted(withTLS bool) error {
 	if withTLS || a.cleartext || a.IsLocal() {
 		return nil
 	}
-	return processor.Unable("this worker logs in to %s only with TLS: use TLS in the job, or its operator can add --allow-connect '%[1]s?tls=false'", a.address)
+	return processor.Ineligible("this worker logs in to %s only with TLS: use TLS in the job, or its operator can add --allow-connect '%[1]s?tls=false'", a.address)
 }
 
 // PasswordRemedy returns advice on how to configure the address's password.
@@ -119,17 +119,17 @@ func (a Access) TLS() (*tls.Config, error) {
 	if a.ca != "" {
 		text, err := os.ReadFile(a.ca)
 		if err != nil {
-			return nil, processor.Unable("read the CA of %s: %v", a.address, err)
+			return nil, processor.Ineligible("read the CA of %s: %v", a.address, err)
 		}
 		config.RootCAs = x509.NewCertPool()
 		if !config.RootCAs.AppendCertsFromPEM(text) {
-			return nil, processor.Unable("the CA of %s: %s has no certificate in PEM format: convert it with openssl or keytool", a.address, a.ca)
+			return nil, processor.Ineligible("the CA of %s: %s has no certificate in PEM format: convert it with openssl or keytool", a.address, a.ca)
 		}
 	}
 	if a.cert != "" || a.key != "" {
 		pair, err := tls.LoadX509KeyPair(a.cert, cmp.Or(a.key, a.cert))
 		if err != nil {
-			return nil, processor.Unable("read the client certificate for %s: %v: give it and its key in PEM format, without a passphrase", a.address, err)
+			return nil, processor.Ineligible("read the client certificate for %s: %v: give it and its key in PEM format, without a passphrase", a.address, err)
 		}
 		// Offer the certificate even if its issuer is not among those that the server accepts. The server's error
 		// then says what is wrong.
@@ -146,13 +146,13 @@ func (a Access) Explain(err error) error {
 	alert, _ := errors.AsType[*net.OpError](err)
 	switch {
 	case unknownCA:
-		return processor.Unable("the certificate of %s is from an unknown CA: %s", a.address, a.FilesRemedy("ca"))
+		return processor.Ineligible("the certificate of %s is from an unknown CA: %s", a.address, a.FilesRemedy("ca"))
 	case otherName:
-		return processor.Unable("connect to %s: %v: use a name that is in the certificate", a.address, err)
+		return processor.Ineligible("connect to %s: %v: use a name that is in the certificate", a.address, err)
 	case notTLS, errors.Is(err, http.ErrSchemeMismatch):
-		return processor.Unable("%s answers without TLS: check the port", a.address)
+		return processor.Ineligible("%s answers without TLS: check the port", a.address)
 	case alert != nil && alert.Op == "remote error" && strings.Contains(alert.Err.Error(), "certificate"):
-		return processor.Unable("%s needs a valid client certificate from a CA that it trusts (%v): %s", a.address, alert.Err, a.FilesRemedy("cert", "key"))
+		return processor.Ineligible("%s needs a valid client certificate from a CA that it trusts (%v): %s", a.address, alert.Err, a.FilesRemedy("cert", "key"))
 	}
 	return err
 }

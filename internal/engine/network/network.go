@@ -143,7 +143,7 @@ func (r *Rules) Access(service Service, address string) (Access, error) {
 	}
 	a, named := r.allowed[address]
 	if _, all := r.allowed[anyAddress]; !named && (!all || isSocket(address)) {
-		return Access{}, processor.Unable("this worker may not connect to %s: its operator can allow that with --allow-connect %[1]s", address)
+		return Access{}, processor.Ineligible("this worker may not connect to %s: its operator can allow that with --allow-connect %[1]s", address)
 	}
 	// Withhold a token endpoint's secret from other services. Otherwise a job could use one of them to request
 	// tokens for itself.
@@ -153,7 +153,7 @@ func (r *Rules) Access(service Service, address string) (Access, error) {
 		a = Access{ca: a.ca}
 	}
 	if r.forSource && !a.readable && !readableByDefault[service] {
-		return Access{}, processor.Unable("this worker may only write to %s: its operator can allow reading with --allow-connect '%[1]s?read=true'", address)
+		return Access{}, processor.Ineligible("this worker may only write to %s: its operator can allow reading with --allow-connect '%[1]s?read=true'", address)
 	}
 	a.address = address
 	return a, nil

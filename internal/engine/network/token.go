@@ -145,11 +145,11 @@ func explainRefusal(refusal *oauth2.RetrieveError, key tokenKey, endpoint Access
 	case status >= http.StatusMultipleChoices && status < http.StatusBadRequest:
 		return processor.Fatal("get a token: %s, and redirects are not followed: %s", answer, key.advice("give the final token_url"))
 	case key.Issuer != "" && (status == http.StatusBadRequest || status == http.StatusUnauthorized):
-		return processor.Unable("get a token for the scope %q: %s: check scope= in the URL, and the password's ID:SECRET; %s", key.Scope, answer, endpoint.PasswordRemedy())
+		return processor.Ineligible("get a token for the scope %q: %s: check scope= in the URL, and the password's ID:SECRET; %s", key.Scope, answer, endpoint.PasswordRemedy())
 	case key.Issuer != "":
-		return processor.Unable("get a token: %s: %s", answer, ownTokensOnly)
+		return processor.Ineligible("get a token: %s: %s", answer, ownTokensOnly)
 	}
-	return processor.Unable("get a token for %s: %s: check token_url, the client ID, the scope and the secret; %s", key.ClientID, answer, endpoint.PasswordRemedy())
+	return processor.Ineligible("get a token for %s: %s: check token_url, the client ID, the scope and the secret; %s", key.ClientID, answer, endpoint.PasswordRemedy())
 }
 
 // ownTokensOnly is the advice for a service that should issue its own tokens, but doesn't.

@@ -82,7 +82,7 @@ func (p *planner) follow(ctx context.Context) (err error) {
 func (p *planner) follower(ctx context.Context) (connector.Follower, error) {
 	of := p.spec.GetSource()
 	if p.deps.Begin == nil {
-		return nil, processor.Unable("this worker can't follow an input")
+		return nil, processor.Ineligible("this worker can't follow an input")
 	}
 	if of.GetFormat() == pb.Format_FORMAT_WEBDATASET {
 		return nil, processor.Fatal("a stream can't read WebDataset: to read only new shards, use --incremental in place of --follow")

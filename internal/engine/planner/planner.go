@@ -144,7 +144,7 @@ type Beginning struct {
 }
 
 // Plan makes a job's plan, and creates the staging area in the job's output. A failure has the class FATAL if it
-// would recur on a retry. It has the class INPUT_GONE if a worker that sees other files might succeed.
+// would recur on a retry. It has the class INPUT_MISSING if a worker that sees other files might succeed.
 func Plan(ctx context.Context, job *workpb.JobContext, deps Deps) (*workpb.Plan, error) {
 	return newPlanner(job, deps).run(ctx)
 }
@@ -205,7 +205,7 @@ func (p *planner) run(ctx context.Context) (*workpb.Plan, error) {
 func (p *planner) runOnce(ctx context.Context) (*workpb.Plan, error) {
 	defer p.close()
 	if err := jobspec.UnknownPart(p.spec); err != nil {
-		return nil, processor.Unable("%v: this worker is older than its coordinator, so upgrade it", err)
+		return nil, processor.Ineligible("%v: this worker is older than its coordinator, so upgrade it", err)
 	}
 	err := p.make(ctx)
 	if err == nil {
@@ -323,9 +323,9 @@ func failure(err error) error {
 	case !ok:
 		return err
 	case problem.Elsewhere() && !isUnservedURL(problem):
-		return processor.InputGone("%v", problem).WithKind(note.InputNotFound)
+		return processor.InputMissing("%v", problem).WithKind(note.InputNotFound)
 	case problem.Elsewhere(), errors.Is(problem, fs.ErrPermission):
-		return processor.InputGone("%v", problem)
+		return processor.InputMissing("%v", problem)
 	default:
 		return processor.Fatal("%v", problem)
 	}

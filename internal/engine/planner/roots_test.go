@@ -27,7 +27,7 @@ func TestFailuresOfFiles(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer r.Close()
-	fatal, gone := pb.OutcomeClass_OUTCOME_CLASS_FATAL, pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE
+	fatal, gone := pb.OutcomeClass_OUTCOME_CLASS_FATAL, pb.OutcomeClass_OUTCOME_CLASS_INPUT_MISSING
 	for _, c := range []struct {
 		file, folder string
 		class        pb.OutcomeClass

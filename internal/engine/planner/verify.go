@@ -220,7 +220,7 @@ func verifyTable(ctx context.Context, t *workpb.Table, spec *pb.JobSpec, tables 
 		return g.GetName() == t.GetName() && proto.Equal(g.GetSource(), t.GetSource())
 	}):
 		if !deps.hasSQL() && len(jobspec.Queries(spec)) > 0 {
-			return processor.Unable("the job needs SQL to find the table %q, but this worker has no SQL", t.GetName())
+			return processor.Ineligible("the job needs SQL to find the table %q, but this worker has no SQL", t.GetName())
 		}
 		return processor.Forged("it reads a table %q", t.GetName())
 	}

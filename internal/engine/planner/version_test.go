@@ -11,7 +11,7 @@ import (
 
 func TestAJobOfALaterVersionIsLeftToOtherWorkers(t *testing.T) {
 	_, err := Plan(t.Context(), &workpb.JobContext{Spec: &pb.JobSpec{Stages: []*pb.Stage{{Exchange: 99}}}}, Deps{})
-	if f, ok := errors.AsType[*processor.Failure](err); !ok || f.Class != pb.OutcomeClass_OUTCOME_CLASS_UNABLE {
+	if f, ok := errors.AsType[*processor.Failure](err); !ok || f.Class != pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE {
 		t.Errorf("got %v", err)
 	}
 }

@@ -157,7 +157,7 @@ type Part struct {
 	// Borrow returns the path of a copy of the file, for a program to read. It is nil except on a host of `run
 	// --ssh`. The caller must call release, even after an error.
 	Borrow func(ctx context.Context) (path string, release func(), err error)
-	// Check returns a failure of the class INPUT_GONE if the file has changed since planning. Call it after
+	// Check returns a failure of the class INPUT_MISSING if the file has changed since planning. Call it after
 	// reading the file by its path.
 	Check func() error
 
@@ -466,15 +466,15 @@ func Fatal(format string, args ...any) *Failure {
 	return Fail(pb.OutcomeClass_OUTCOME_CLASS_FATAL, format, args...)
 }
 
-// Unable returns the failure of a worker that can't run the stage, for example because it lacks a program or
+// Ineligible returns the failure of a worker that can't run the stage, for example because it lacks a program or
 // the output folder. Another worker may succeed.
-func Unable(format string, args ...any) *Failure {
-	return Fail(pb.OutcomeClass_OUTCOME_CLASS_UNABLE, format, args...)
+func Ineligible(format string, args ...any) *Failure {
+	return Fail(pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE, format, args...)
 }
 
-// InputGone returns the failure for a missing or changed input. Another worker may have the input.
-func InputGone(format string, args ...any) *Failure {
-	return Fail(pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE, format, args...)
+// InputMissing returns the failure for a missing or changed input. Another worker may have the input.
+func InputMissing(format string, args ...any) *Failure {
+	return Fail(pb.OutcomeClass_OUTCOME_CLASS_INPUT_MISSING, format, args...)
 }
 
 // Refuse returns the failure of class FATAL that a note explains.

@@ -166,11 +166,11 @@ func (d *Disk) reserve(e *excerpt, size int64) error {
 		}
 	}
 	if !fits() {
-		failure := processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM, "no room to fetch %d bytes of %s: %d of %d bytes are in use; "+
+		failure := processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_DISK_FULL, "no room to fetch %d bytes of %s: %d of %d bytes are in use; "+
 			"select fewer columns, or raise the workers' --temp-bytes", size, e.object.url, d.bytes, d.MaxBytes)
 		// The excerpt would not fit even on an empty disk, so fail instead of waiting for room.
 		if size > d.MaxBytes {
-			failure.Class = pb.OutcomeClass_OUTCOME_CLASS_UNABLE
+			failure.Class = pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE
 			return failure
 		}
 		return crowdedError{failure, size}

@@ -121,11 +121,11 @@ func TestBatchesWithoutRoom(t *testing.T) {
 			}
 			return batch
 		}
-		fetch(slices.Concat(a, b), pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM).Close()
+		fetch(slices.Concat(a, b), pb.OutcomeClass_OUTCOME_CLASS_DISK_FULL).Close()
 		fetch(slices.Concat(a, b, a), pb.OutcomeClass_OUTCOME_CLASS_KILLED_MEMORY).Close()
-		fetch(slices.Concat(a, a, huge), pb.OutcomeClass_OUTCOME_CLASS_UNABLE).Close()
+		fetch(slices.Concat(a, a, huge), pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE).Close()
 		other := fetch(a, 0)
-		fetch(b, pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM).Close()
+		fetch(b, pb.OutcomeClass_OUTCOME_CLASS_DISK_FULL).Close()
 		go func() { synctest.Wait(); other.Close() }()
 		fetch(b, 0).Close()
 	})

@@ -176,7 +176,7 @@ func ExplainByBookmark(ctx context.Context, s store.Store, draft *workpb.Bookmar
 func BookmarkFailure(id string, err error) error {
 	switch {
 	case errors.Is(err, bookmark.ErrMovedOn):
-		return processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE, note.BookmarkMovedOn.New("bookmark", id))
+		return processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_INPUT_MISSING, note.BookmarkMovedOn.New("bookmark", id))
 	case store.IsUnreadable(err):
 		return processor.Fatal("%v", err)
 	}

@@ -48,7 +48,7 @@ func inBucket(r *roots.Roots, l layout) *bucketFolder {
 	f.path = location.Clean(f.path)
 	f.bucket, f.prefix, f.refused = r.WritableBucket(f.path)
 	if f.refused != nil {
-		f.refused = processor.Unable("the output folder: %v", f.refused)
+		f.refused = processor.Ineligible("the output folder: %v", f.refused)
 	}
 	if f.prefix != "" {
 		f.prefix += "/"
@@ -158,7 +158,7 @@ func (f *bucketFolder) checkMarker(ctx context.Context) error {
 	}
 	marker, err := f.read(ctx, markerName, maxWordBytes)
 	if errors.Is(err, fs.ErrNotExist) || err == nil && marker != f.marker {
-		return unmarked{processor.Unable("this worker does not see the marker of the job in the output folder %s: "+
+		return unmarked{processor.Ineligible("this worker does not see the marker of the job in the output folder %s: "+
 			"another job has overwritten the folder, or the workers use different endpoints for the bucket", f.path)}
 	}
 	return err
@@ -224,7 +224,7 @@ func (f *bucketFolder) checkFiles(ctx context.Context, files []*workpb.OutputFil
 	}
 	for _, file := range files {
 		if size, ok := sizes[f.staged(file.GetAside())]; !ok || size != file.GetBytes() {
-			return processor.InputGone("the output file %s that worker %s wrote is gone from %s, or has changed: run the job again",
+			return processor.InputMissing("the output file %s that worker %s wrote is gone from %s, or has changed: run the job again",
 				file.GetAside(), file.GetWorker(), f.path)
 		}
 	}

@@ -52,16 +52,16 @@ func (d diskProgress) path(name string) string {
 func (d diskProgress) open(ctx context.Context) error {
 	f := d.folder
 	if err := f.roots.CheckWritable(f.path); err != nil {
-		return processor.Unable("%v", err)
+		return processor.Ineligible("%v", err)
 	}
 	if err := f.Check(ctx); err != nil {
 		return err
 	}
 	if err := f.roots.MkdirAll(d.path("")); err != nil {
-		return processor.Unable("%v", err)
+		return processor.Ineligible("%v", err)
 	}
 	if err := f.checkOwn(d.path("")); err != nil {
-		return processor.Unable("%v: use another output folder", err)
+		return processor.Ineligible("%v: use another output folder", err)
 	}
 	return f.sync(f.path)
 }

@@ -83,14 +83,14 @@ func (f *Folder) unusable(what string, err error) error {
 	switch {
 	case errors.As(err, &outside) && filepath.IsAbs(f.path):
 		outside.Path = f.path
-		return processor.InputGone("the output folder: %v", outside).WithKind(note.OutputUnreachable)
+		return processor.InputMissing("the output folder: %v", outside).WithKind(note.OutputUnreachable)
 	case errors.Is(err, syscall.ENOSPC), errors.Is(err, syscall.EDQUOT):
 		return fmt.Errorf("the output folder: %w", err)
 	}
 	if at, is := errors.AsType[*fs.PathError](err); is {
 		err = at.Err
 	}
-	fail := processor.InputGone
+	fail := processor.InputMissing
 	if outside != nil { // no worker accepts a relative path
 		fail = processor.Fatal
 	}

@@ -110,7 +110,7 @@ func (f *Folder) checkFiles(ctx context.Context, staging string, files []*workpb
 	for _, file := range files {
 		entry := there[file.GetAside()]
 		if entry == nil {
-			return processor.InputGone("the output file %s that worker %s wrote is not in %s: "+
+			return processor.InputMissing("the output file %s that worker %s wrote is not in %s: "+
 				"that worker, or this one, may have lost the share that the folder is on", file.GetAside(), file.GetWorker(), f.path)
 		}
 		info, err := entry.Info()
@@ -118,7 +118,7 @@ func (f *Folder) checkFiles(ctx context.Context, staging string, files []*workpb
 			return fmt.Errorf("the output file %s: %w", file.GetAside(), err)
 		}
 		if !isComplete(info, file) {
-			return processor.InputGone("the output file %s in %s has %d bytes, and worker %s wrote %d",
+			return processor.InputMissing("the output file %s in %s has %d bytes, and worker %s wrote %d",
 				file.GetAside(), f.path, info.Size(), file.GetWorker(), file.GetBytes())
 		}
 		if ctx.Err() != nil {

@@ -128,7 +128,7 @@ func (f *layout) claim(ctx context.Context, in markedFolder, list *workpb.Commit
 	case f.draft != nil && !proto.Equal(markers.Of(f.draft.GetName()), f.draft.GetFound()):
 		return bookmark.ErrMovedOn
 	case f.mode == overwrites && slices.ContainsFunc(markers.All, stays):
-		return processor.InputGone("an incremental job has written to %s during this job's commit: run this job again", f.path)
+		return processor.InputMissing("an incremental job has written to %s during this job's commit: run this job again", f.path)
 	}
 	return nil
 }

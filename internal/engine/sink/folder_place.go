@@ -263,7 +263,7 @@ func (f *Folder) checkPlaced(ctx context.Context, staging, to string, list *work
 			if f.draft != nil && f.exists(staging) && !f.isStaged(staging, file) {
 				continue
 			}
-			return processor.InputGone("the output file %s that worker %s wrote is gone from %s", file.GetName(), file.GetWorker(), f.path)
+			return processor.InputMissing("the output file %s that worker %s wrote is gone from %s", file.GetName(), file.GetWorker(), f.path)
 		}
 		if err := ctx.Err(); err != nil {
 			return err

@@ -188,7 +188,7 @@ func wasMoved(name string) bool {
 }
 
 func (f *layout) stale(change string) error {
-	return processor.InputGone("the output in %s was moved or replaced since the job wrote it (%s), so a retry could double rows or bring old ones back: "+
+	return processor.InputMissing("the output in %s was moved or replaced since the job wrote it (%s), so a retry could double rows or bring old ones back: "+
 		"put the files back, or run the records that were sent to the dead letters as a new job", f.path, change)
 }
 
@@ -229,7 +229,7 @@ func (f *layout) checkNoneNewer(ctx context.Context, walk walkFunc, entries [][]
 	err := walk(ctx, func(name string, modified time.Time) {
 		isOwn := strings.HasPrefix(filepath.Base(name), "part-"+f.repair.id+"-")
 		if liesIn(listed, name) && !isOwn && modified.UnixNano() > f.repair.submitted {
-			newer = processor.InputGone("%s in %s is newer than this job, so a retry would bring old rows back: "+
+			newer = processor.InputMissing("%s in %s is newer than this job, so a retry would bring old rows back: "+
 				"to replace it anyway, start a new job", name, f.path)
 		}
 	})

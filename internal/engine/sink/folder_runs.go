@@ -65,7 +65,7 @@ func (f *layout) checkReplacedRuns(ctx context.Context, walk walkFunc) error {
 	}
 	missing, err := missingParts(ctx, walk, f.draft.GetReplacedRuns())
 	if len(missing) > 0 {
-		return processor.InputGone("a file %s has left %s while the job ran, so its rows can't be replaced: "+
+		return processor.InputMissing("a file %s has left %s while the job ran, so its rows can't be replaced: "+
 			"put it back, and run the command again", missing[0], f.path)
 	}
 	return err

@@ -108,7 +108,7 @@ func (f *Folder) readMarker(staging string) (string, error) {
 // the planner's file system.
 func (f *Folder) find() (string, error) {
 	if err := f.roots.CheckWritable(f.path); errors.As(err, new(*roots.Outside)) {
-		return "", processor.Unable("the output folder: %v", err).WithKind(note.OutputUnreachable)
+		return "", processor.Ineligible("the output folder: %v", err).WithKind(note.OutputUnreachable)
 	}
 	inside, beside := f.stagingPaths()
 	marker, err := f.readMarker(inside)
@@ -122,13 +122,13 @@ func (f *Folder) find() (string, error) {
 	switch {
 	case errors.As(err, &outside):
 		outside.Path = f.path
-		return "", processor.Unable("the output folder: %v", outside).WithKind(note.OutputUnreachable)
+		return "", processor.Ineligible("the output folder: %v", outside).WithKind(note.OutputUnreachable)
 	case errors.Is(err, fs.ErrPermission):
-		return "", processor.Unable("this worker may not use the output folder: %v", err)
+		return "", processor.Ineligible("this worker may not use the output folder: %v", err)
 	case err != nil && !errors.Is(err, fs.ErrNotExist):
 		return "", fmt.Errorf("the output folder: %w", err)
 	}
-	return "", processor.Unable("this worker does not see the marker of the job in the output folder %s: "+
+	return "", processor.Ineligible("this worker does not see the marker of the job in the output folder %s: "+
 		"the folder must be on a file system that all workers share, and no other job may overwrite it meanwhile", f.path).WithKind(note.OutputUnreachable)
 }
 

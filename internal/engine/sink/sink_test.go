@@ -113,9 +113,9 @@ func isOf(err error, class pb.OutcomeClass) bool {
 }
 
 const (
-	unable = pb.OutcomeClass_OUTCOME_CLASS_UNABLE
-	gone   = pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE
-	fatal  = pb.OutcomeClass_OUTCOME_CLASS_FATAL
+	ineligible = pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE
+	gone       = pb.OutcomeClass_OUTCOME_CLASS_INPUT_MISSING
+	fatal      = pb.OutcomeClass_OUTCOME_CLASS_FATAL
 )
 
 // A new folder appears atomically, and holds only the winners' files.
@@ -136,7 +136,7 @@ func TestCommitShowsOnlyWinners(t *testing.T) {
 			t.Errorf("there are %s, want %s", got, want)
 		}
 	}
-	if _, err := f.Begin(t.Context(), "w", "3", nil); !isOf(err, unable) {
+	if _, err := f.Begin(t.Context(), "w", "3", nil); !isOf(err, ineligible) {
 		t.Errorf("an attempt after the commit: %v", err)
 	}
 	if err := in("j2", "", &pb.FileSink{Folder: around + "/deep/out"}).Check(t.Context()); !isOf(err, fatal) {
@@ -294,7 +294,7 @@ func TestTheMarkerIsNotSeen(t *testing.T) {
 		_, began := f.Begin(t.Context(), "w", "1", nil)
 		_, listed := f.List(t.Context(), nil)
 		for what, err := range map[string]error{"begun": began, "listed": listed, "placed": f.Place(t.Context(), &workpb.CommitList{})} {
-			if !isOf(err, unable) || !strings.Contains(err.Error(), f.path) || !strings.Contains(err.Error(), "share") {
+			if !isOf(err, ineligible) || !strings.Contains(err.Error(), f.path) || !strings.Contains(err.Error(), "share") {
 				t.Errorf("%s, %s: %v", name, what, err)
 			}
 		}
@@ -347,7 +347,7 @@ func TestFoldersOutsideOfTheRoots(t *testing.T) {
 				t.Errorf("%s %s: %v", what, folder, err)
 			}
 		}
-		if _, err := f.Begin(t.Context(), "w", "1", nil); !isOf(err, unable) {
+		if _, err := f.Begin(t.Context(), "w", "1", nil); !isOf(err, ineligible) {
 			t.Errorf("begin in %s: %v", folder, err)
 		}
 	}

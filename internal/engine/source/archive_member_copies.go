@@ -62,7 +62,7 @@ func takeCopy(ctx context.Context, key copyKey, o Options, unpack func() (io.Rea
 		err = ctx.Err()
 	}
 	if temp.IsFull(err) {
-		err = processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM, "%s: the disk has no room for its %d unpacked bytes: %v", key.path, key.size(), err)
+		err = processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_DISK_FULL, "%s: the disk has no room for its %d unpacked bytes: %v", key.path, key.size(), err)
 	}
 	if err != nil {
 		c.release()
@@ -73,7 +73,7 @@ func takeCopy(ctx context.Context, key copyKey, o Options, unpack func() (io.Rea
 
 func writeCopy(ctx context.Context, key copyKey, o Options, unpack func() (io.ReadCloser, error)) (*os.File, error) {
 	if o.MaxCopyBytes > 0 && key.size() > o.MaxCopyBytes {
-		return nil, processor.Unable("%s: needs an unpacked copy of %d bytes, and the limit is %d: raise the workers' --temp-bytes", key.path, key.size(), o.MaxCopyBytes)
+		return nil, processor.Ineligible("%s: needs an unpacked copy of %d bytes, and the limit is %d: raise the workers' --temp-bytes", key.path, key.size(), o.MaxCopyBytes)
 	}
 	content, err := unpack()
 	if err != nil {

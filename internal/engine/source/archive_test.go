@@ -225,7 +225,7 @@ func TestMembersAreReadAnywhereUntilTheArchiveChanges(t *testing.T) {
 			}
 		}
 		write(t, path, archive+" ")
-		if _, err := contentOf(t, fragments[0], 7); class(err) != pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE {
+		if _, err := contentOf(t, fragments[0], 7); class(err) != pb.OutcomeClass_OUTCOME_CLASS_INPUT_MISSING {
 			t.Errorf("%s has changed, and gives %v", name, err)
 		}
 	}

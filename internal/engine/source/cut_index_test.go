@@ -117,7 +117,7 @@ func TestIndexOfAFileThatChanged(t *testing.T) {
 		t.Fatal(err)
 	}
 	err := readerOf(files(path), s).Index(t.Context(), fragments, 1)
-	if class(err) != pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE {
+	if class(err) != pb.OutcomeClass_OUTCOME_CLASS_INPUT_MISSING {
 		t.Fatalf("got %v", err)
 	}
 }

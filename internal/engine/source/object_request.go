@@ -25,7 +25,7 @@ func RequestFailure(err error) *processor.Failure {
 	case errors.Is(err, bucket.ErrUnavailable):
 		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_UNAVAILABLE, "%v", err)
 	case errors.Is(err, fs.ErrPermission), errors.Is(err, bucket.ErrSetup), isOutside(err): // another worker may succeed
-		return processor.Unable("%v", err)
+		return processor.Ineligible("%v", err)
 	}
 	return processor.Fatal("%v", err)
 }

@@ -39,14 +39,14 @@ func openChecked(ctx context.Context, f *workpb.Fragment, o Options) (File, erro
 func openError(f *workpb.Fragment, err error) error {
 	switch {
 	case isOutside(err):
-		return processor.InputGone("%v", err)
+		return processor.InputMissing("%v", err)
 	case errors.Is(err, fs.ErrNotExist) && f.GetLake() != nil:
-		return processor.InputGone("%s is no longer there, as after a vacuum of its table: read the table's current version in a new job; "+
+		return processor.InputMissing("%s is no longer there, as after a vacuum of its table: read the table's current version in a new job; "+
 			"with --incremental, run once with --overwrite, which deletes the earlier output and reads the whole table", f.GetPath()).WithKind(note.InputChanged)
 	case errors.Is(err, fs.ErrNotExist):
 		return gone(f, "is no longer there")
 	case errors.Is(err, fs.ErrPermission):
-		return processor.InputGone("%v", unreadable(f.GetPath(), err))
+		return processor.InputMissing("%v", unreadable(f.GetPath(), err))
 	}
 	return err
 }
@@ -117,7 +117,7 @@ func stat(ctx context.Context, f *workpb.Fragment, in *roots.Roots) (*workpb.Fra
 }
 
 func gone(f *workpb.Fragment, text string) error {
-	return processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE, note.InputChanged.New("file", f.GetPath(), "change", text))
+	return processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_INPUT_MISSING, note.InputChanged.New("file", f.GetPath(), "change", text))
 }
 
 // decompressor reads the content of a file, and turns decompression errors into failures.

@@ -66,7 +66,7 @@ func (r *Reader) Input(splits []*workpb.Split) processor.Input {
 }
 
 // Parts returns one part for each split, without opening any file. If a file has changed since planning, its part
-// fails with class INPUT_GONE, either when it is opened or when its end is reached. Corrupt content fails with
+// fails with class INPUT_MISSING, either when it is opened or when its end is reached. Corrupt content fails with
 // class FATAL.
 func (r *Reader) Parts(splits []*workpb.Split) []processor.Part {
 	r = r.over(splits)
@@ -181,7 +181,7 @@ func splitBytes(s *workpb.Split) int64 {
 	return min(n, f.GetSizeBytes())
 }
 
-// check returns a failure of class INPUT_GONE if a file has changed since planning. An object in a bucket needs no
+// check returns a failure of class INPUT_MISSING if a file has changed since planning. An object in a bucket needs no
 // check, because each request asks for the planned version.
 func check(f *workpb.Fragment, o Options) error {
 	if IsObject(f) || atOrigin(f, o.Roots) {

@@ -152,7 +152,7 @@ func TestChangedFiles(t *testing.T) {
 	}
 	check := func(what string) {
 		t.Helper()
-		if err := read(); class(err) != pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE || !strings.Contains(err.Error(), path) {
+		if err := read(); class(err) != pb.OutcomeClass_OUTCOME_CLASS_INPUT_MISSING || !strings.Contains(err.Error(), path) {
 			t.Errorf("%s: got %v", what, err)
 		}
 	}
@@ -193,7 +193,7 @@ func TestChangedWhileRead(t *testing.T) {
 	for err == nil {
 		_, err = in.Read(buf)
 	}
-	if class(err) != pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE {
+	if class(err) != pb.OutcomeClass_OUTCOME_CLASS_INPUT_MISSING {
 		t.Fatalf("got %v", err)
 	}
 }

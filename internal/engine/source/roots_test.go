@@ -150,7 +150,7 @@ func TestReadOutsideOfRoots(t *testing.T) {
 				if (err == nil) != served {
 					t.Errorf("%s %s as %s: %v", what, path, format, err)
 				}
-				if gone := pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE; !served && slices.Contains([]string{"check", "open", "path", "records"}, what) && class(err) != gone {
+				if gone := pb.OutcomeClass_OUTCOME_CLASS_INPUT_MISSING; !served && slices.Contains([]string{"check", "open", "path", "records"}, what) && class(err) != gone {
 					t.Errorf("%s %s is of class %s", what, path, class(err))
 				}
 			}

@@ -156,7 +156,7 @@ func (o Options) Path(path string) (string, error) {
 	}
 	real, err := o.Roots.Real(path)
 	if err != nil {
-		err = processor.InputGone("%v", err)
+		err = processor.InputMissing("%v", err)
 	}
 	return real, err
 }

@@ -49,7 +49,7 @@ func tableFragments(ctx context.Context, t *workpb.Table, o Options) ([]*workpb.
 	if errors.Is(err, bucket.ErrUnavailable) { // report an outage as such, so that the stream waits for it to end
 		return nil, TableFailure(t, RequestFailure(err))
 	} else if err != nil {
-		return nil, processor.InputGone("the table %s: %v", t.GetName(), err).OfTable()
+		return nil, processor.InputMissing("the table %s: %v", t.GetName(), err).OfTable()
 	}
 	return fragments, nil
 }

@@ -52,7 +52,7 @@ func (o Options) checkRoom(files ...*workpb.Fragment) error {
 		size += f.GetSizeBytes()
 	}
 	if o.MaxCopyBytes > 0 && size > o.MaxCopyBytes {
-		return processor.Unable("the program needs a copy of %d bytes, and the limit is %d: raise the workers' --temp-bytes", size, o.MaxCopyBytes)
+		return processor.Ineligible("the program needs a copy of %d bytes, and the limit is %d: raise the workers' --temp-bytes", size, o.MaxCopyBytes)
 	}
 	return nil
 }

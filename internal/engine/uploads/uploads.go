@@ -155,10 +155,10 @@ func (u *Uploads) pin(j *job, path string, size int64, program bool) (*copied, e
 		u.drop(c)
 	}
 	if size > u.most { // the file can never fit, so waiting for space would not help
-		return nil, processor.Unable("no room to copy an uploaded file of %d bytes, because the limit is %d: raise the workers' --temp-bytes", size, u.most)
+		return nil, processor.Ineligible("no room to copy an uploaded file of %d bytes, because the limit is %d: raise the workers' --temp-bytes", size, u.most)
 	}
 	if u.bytes+size > u.most {
-		return nil, processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM,
+		return nil, processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_DISK_FULL,
 			"no room to copy an uploaded file of %d bytes: %d of %d bytes are in use (--temp-bytes)", size, u.bytes, u.most)
 	}
 	c := &copied{job: j, path: path, size: size, program: program, users: 1, turn: make(chan struct{}, 1)}

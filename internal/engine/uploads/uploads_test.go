@@ -132,7 +132,7 @@ func TestCopies(t *testing.T) {
 		t.Errorf("nobody needs it, and it takes room: %v", err)
 	}
 	var full *processor.Failure
-	if _, err := three.Path("/home/a"); !errors.As(err, &full) || full.Class != pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM {
+	if _, err := three.Path("/home/a"); !errors.As(err, &full) || full.Class != pb.OutcomeClass_OUTCOME_CLASS_DISK_FULL {
 		t.Errorf("there is no room for three: %v", err)
 	}
 	if _, err := os.Stat(filepath.Join(programs, "run")); err != nil {

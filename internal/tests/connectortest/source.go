@@ -82,13 +82,13 @@ func checkSplits(t testing.TB, newSource func(testing.TB) Source) {
 	var again []Row
 	for _, f := range fragments {
 		rows, err := r.read(t.Context(), &workpb.Split{Source: f, To: f.GetExtent()})
-		if failed, is := errors.AsType[*processor.Failure](err); is && failed.Class == pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE {
+		if failed, is := errors.AsType[*processor.Failure](err); is && failed.Class == pb.OutcomeClass_OUTCOME_CLASS_INPUT_MISSING {
 			return
 		}
 		succeeds(t, "read a split again", err)
 		again = append(again, rows...)
 	}
-	wantRows(t, "after the source has grown, a split has the same rows or fails with processor.InputGone, unless the source is ReadOnce", again, all)
+	wantRows(t, "after the source has grown, a split has the same rows or fails with processor.InputMissing, unless the source is ReadOnce", again, all)
 }
 
 // cutsOf returns the positions at which the coordinator may cut a fragment.

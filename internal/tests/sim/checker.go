@@ -489,7 +489,7 @@ func (b *checker) checkEnd(id plan.JobID) {
 			}
 		}
 	case state.PhaseFailed:
-		if class := job.Fault.Class; class != plan.ClassInputGone && class != plan.ClassUnable && !b.mayFail(j, job) {
+		if class := job.Fault.Class; class != plan.ClassInputMissing && class != plan.ClassIneligible && !b.mayFail(j, job) {
 			b.fail("job %d fails for no reason: %+v", id, job.Fault)
 		}
 	case state.PhaseCancelled:
@@ -518,7 +518,7 @@ func (b *checker) mayFail(j *jobModel, job *state.Job) bool {
 	if job.Fault.Class == plan.ClassCrashed {
 		return j.crashes >= 3
 	}
-	if job.Fault.Class == plan.ClassNoRoom && b.w.inProcess != nil {
+	if job.Fault.Class == plan.ClassDiskFull && b.w.inProcess != nil {
 		// `run` fails instead of waiting for room. checkUnrunnable has already checked that no other host has
 		// room.
 		return true

@@ -135,14 +135,14 @@ func (b *checker) checkRestart(id plan.JobID, f *facts.JobRestarted) {
 // checkUnrunnable checks that a job fails as unrunnable only if no attached worker can run it.
 func (b *checker) checkUnrunnable(l *leader, f *facts.JobEnded) {
 	class := f.Fault.GetClass()
-	if class != plan.ClassInputGone && class != plan.ClassUnable && class != plan.ClassNoRoom {
+	if class != plan.ClassInputMissing && class != plan.ClassIneligible && class != plan.ClassDiskFull {
 		return
 	}
 	j := l.ledger.State().Job(jobOf(f))
 	d := b.w.defOf(j.Spec)
 	stage := int(f.Fault.Range.GetStage())
 	// A job without retries can't try another worker, so it may fail.
-	if class == plan.ClassNoRoom && d.runsOnce() {
+	if class == plan.ClassDiskFull && d.runsOnce() {
 		return
 	}
 	// A pipeline fails only after its earlier records have passed through. A suitable worker may attach meanwhile,
@@ -151,7 +151,7 @@ func (b *checker) checkUnrunnable(l *leader, f *facts.JobEnded) {
 		return
 	}
 	for _, k := range b.w.workers {
-		if !k.mayRun(j.StagePlan(stage)) || class == plan.ClassNoRoom && k.wasFull {
+		if !k.mayRun(j.StagePlan(stage)) || class == plan.ClassDiskFull && k.wasFull {
 			continue
 		}
 		to := l.links[k.id]
@@ -346,7 +346,7 @@ func (b *checker) checkStart(k *worker, a *attempt) {
 	// rerun reports whether this attempt repeats r, which has started since the job's last retry or restart. Any
 	// leader may have granted r.
 	rerun := func(r *run) bool {
-		started := r.class != plan.ClassInputGone && r.class != plan.ClassUnable
+		started := r.class != plan.ClassInputMissing && r.class != plan.ClassIneligible
 		return again(r) && r.fence.RequiredFacts >= logged.RequiredFacts && started
 	}
 	usersCode := n > 0 && len(a.plan.Stages[n-1].Requires) > 0

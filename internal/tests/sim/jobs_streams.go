@@ -234,7 +234,7 @@ func (p *driver) receive(from queue.ExecutorID, got *answer) {
 // execute returns the outcome of an executor lease.
 func (k *worker) execute() *workpb.Outcome {
 	if k.broken || k.w.chance(0.1) {
-		return failure(one(k.w, []plan.Class{plan.ClassRetryable, plan.ClassFatal, plan.ClassUnable, plan.ClassKilledMemory}), "the executor broke")
+		return failure(one(k.w, []plan.Class{plan.ClassRetryable, plan.ClassFatal, plan.ClassIneligible, plan.ClassKilledMemory}), "the executor broke")
 	}
 	return &workpb.Outcome{Class: plan.ClassDone}
 }

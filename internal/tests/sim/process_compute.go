@@ -93,7 +93,7 @@ func (k *worker) dies(a *attempt) bool {
 func (k *worker) compute(a *attempt) *workpb.Outcome {
 	d := a.def
 	if d.needs != "" && !slices.Contains(k.processors, d.needs) {
-		return failure(plan.ClassUnable, "there is no "+d.needs)
+		return failure(plan.ClassIneligible, "there is no "+d.needs)
 	}
 	k.w.harmShuffleServer(a)
 	switch missed := k.missedShuffleServers(a); {
@@ -138,7 +138,7 @@ func failure(class plan.Class, message string) *workpb.Outcome {
 // bisect finds where to split a batch: around the flawed record if it is known, or in the middle.
 func (k *worker) bisect(a *attempt) *workpb.Outcome {
 	if k.lacksInput(a) {
-		return failure(plan.ClassInputGone, "there is no such file")
+		return failure(plan.ClassInputMissing, "there is no such file")
 	}
 	from, to := a.records(k.w)
 	o := &workpb.Outcome{Class: plan.ClassDone}
@@ -157,7 +157,7 @@ func (k *worker) bisect(a *attempt) *workpb.Outcome {
 // deadLetter turns all records of a batch into dead letters.
 func (k *worker) deadLetter(a *attempt) *workpb.Outcome {
 	if k.lacksInput(a) {
-		return failure(plan.ClassInputGone, "there is no such file")
+		return failure(plan.ClassInputMissing, "there is no such file")
 	}
 	from, to := a.records(k.w)
 	if from == to {
@@ -185,12 +185,12 @@ func (k *worker) scan(a *attempt) *workpb.Outcome {
 	bad := d.skipped[to] - d.skipped[from]
 	switch {
 	case k.lacksInput(a):
-		return failure(plan.ClassInputGone, "there is no such file")
+		return failure(plan.ClassInputMissing, "there is no such file")
 	case k.full:
-		return failure(plan.ClassNoRoom, "the disk is full")
+		return failure(plan.ClassDiskFull, "the disk is full")
 	case k.diskFull.contains(k.w.now):
 		k.w.note("full disk")
-		return failure(plan.ClassNoRoom, "the disk is full")
+		return failure(plan.ClassDiskFull, "the disk is full")
 	case a.failedRun:
 		return a.runFailure()
 	case d.memory > 0 && to-from > d.memory:

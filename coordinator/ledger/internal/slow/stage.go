@@ -145,8 +145,8 @@ func (s *Stage) Failed(took time.Duration) {
 	s.retrying += took
 }
 
-// FoundNoRoom adds the time and the error of an attempt that failed because a disk was full.
-func (s *Stage) FoundNoRoom(took time.Duration, reason string) {
+// FoundDiskFull adds the time and the error of an attempt that failed because a disk was full.
+func (s *Stage) FoundDiskFull(took time.Duration, reason string) {
 	s.busy += took
 	s.withoutRoom += took
 	s.fullDisk = reason

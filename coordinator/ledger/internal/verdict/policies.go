@@ -22,11 +22,11 @@ var Policies = map[plan.Class]struct {
 	plan.ClassKilledMemory: {Spends: true, Bisects: true, OfHost: "a batch ran out of memory there"},
 	plan.ClassKilledTime:   {Spends: true, Bisects: true, OfHost: "a batch ran out of time there"},
 	plan.ClassKilledSignal: {Spends: true, Bisects: true, Outage: true, OfHost: "a program was killed by a signal there"},
-	plan.ClassInputGone:    {Lack: why.NoInput, OfHost: "a job's file or folder was missing, different or unreadable there"},
+	plan.ClassInputMissing: {Lack: why.NoInput, OfHost: "a job's file or folder was missing, different or unreadable there"},
 	plan.ClassReturned:     {},
 	plan.ClassCancelled:    {},
-	plan.ClassNoRoom:       {Lack: why.Full, OfHost: "its disk was full"},
-	plan.ClassUnable:       {Lack: why.Unable, OfHost: "it lacked a job's program, output folder or permission"},
+	plan.ClassDiskFull:     {Lack: why.Full, OfHost: "its disk was full"},
+	plan.ClassIneligible:   {Lack: why.Ineligible, OfHost: "it lacked a job's program, output folder or permission"},
 	plan.ClassBadData:      {Spends: true, Certain: true, Bisects: true, Outage: true},
 	plan.ClassExpired:      {Lack: why.Failed},                 // see Case.lost
 	plan.ClassCrashed:      {OfHost: "a worker crashed there"}, // see Ledger.isolate

@@ -85,7 +85,7 @@ const (
 	OverBudget                   // the job has used up its retry budget
 	Interrupted                  // the only attempt that --retries 0 allows was interrupted
 	Lost                         // the batch has lost too many workers
-	NoRoom                       // the only attempt that --retries 0 allows found a full disk
+	DiskFull                     // the only attempt that --retries 0 allows found a full disk
 	TooManyBad                   // the job has more bad records than it allows
 	NoCallSucceeded              // the function fails for every record
 )
@@ -107,9 +107,9 @@ func (c Case) AfterFailure(class plan.Class) Verdict {
 		return c.fail(Permanent)
 	case c.Processes && c.InputChanged:
 		return Verdict{Action: LeaveToNextRun}
-	case class == plan.ClassNoRoom && c.UsedUp:
-		return c.fail(NoRoom)
-	case class == plan.ClassNoRoom && c.SharedDisk:
+	case class == plan.ClassDiskFull && c.UsedUp:
+		return c.fail(DiskFull)
+	case class == plan.ClassDiskFull && c.SharedDisk:
 		return Verdict{Action: AwaitRoom}
 	case policy.Spends && c.OverBudget:
 		return c.fail(OverBudget)

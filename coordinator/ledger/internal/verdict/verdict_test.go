@@ -23,7 +23,7 @@ func TestInvariants(t *testing.T) {
 		class := classes[r.IntN(len(classes))]
 		c.LastError = class
 		action := c.AfterFailure(class).Action
-		isOutsideCause := class == plan.ClassNoRoom || class == plan.ClassUnavailable || class == plan.ClassExpired && !c.LastCall
+		isOutsideCause := class == plan.ClassDiskFull || class == plan.ClassUnavailable || class == plan.ClassExpired && !c.LastCall
 		switch {
 		case c.UsedUp && slices.Contains([]Action{Retry, RetryWithAllSlots, BackOff, Halve}, action):
 			t.Fatalf("a batch that may not start again is retried: %+v", c)

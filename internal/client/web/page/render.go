@@ -215,10 +215,10 @@ var failureClasses = map[pb.OutcomeClass]string{
 	pb.OutcomeClass_OUTCOME_CLASS_KILLED_MEMORY: "out of memory",
 	pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME:   "out of time",
 	pb.OutcomeClass_OUTCOME_CLASS_KILLED_SIGNAL: "killed by a signal",
-	pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE:    "missing or changed input",
+	pb.OutcomeClass_OUTCOME_CLASS_INPUT_MISSING: "missing or changed input",
 	pb.OutcomeClass_OUTCOME_CLASS_EXPIRED:       "a lost worker",
-	pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM:       "a full disk",
-	pb.OutcomeClass_OUTCOME_CLASS_UNABLE:        "no worker can run it",
+	pb.OutcomeClass_OUTCOME_CLASS_DISK_FULL:     "a full disk",
+	pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE:    "no worker can run it",
 	pb.OutcomeClass_OUTCOME_CLASS_UNAVAILABLE:   "an unavailable bucket, server or network link, or an error in DuckDB",
 }
 

@@ -249,7 +249,7 @@ func (s *selector) checkInputsExist(l *growingListing, known *bookmarkpb.KnownFi
 			path = filepath.Dir(path)
 		}
 		if _, err := s.Files.Roots.Stat(path); errors.Is(err, fs.ErrNotExist) {
-			return processor.InputGone("the input %s doesn't exist: check its name, or mount or create it", in.GetPath()).WithKind(note.InputNotFound)
+			return processor.InputMissing("the input %s doesn't exist: check its name, or mount or create it", in.GetPath()).WithKind(note.InputNotFound)
 		}
 	}
 	return nil

@@ -78,9 +78,9 @@ func (c cluster) explainLogin(ctx context.Context, access network.Access, err er
 		return err
 	case errors.Is(err, kerr.SaslAuthenticationFailed) && c.spec.GetTokenUrl() != "":
 		network.ForgetTokens(c.grant())
-		return processor.Unable("the broker %s refuses the token of %s (%.300v): check token_url, scope and extensions", address, c.spec.GetUser(), err)
+		return processor.Ineligible("the broker %s refuses the token of %s (%.300v): check token_url, scope and extensions", address, c.spec.GetUser(), err)
 	case errors.Is(err, kerr.SaslAuthenticationFailed):
-		return processor.Unable("the broker %s refuses the user %s or the password, with %s: check both; %s", address, c.spec.GetUser(), c.Name(), access.PasswordRemedy())
+		return processor.Ineligible("the broker %s refuses the user %s or the password, with %s: check both; %s", address, c.spec.GetUser(), c.Name(), access.PasswordRemedy())
 	}
 	offered, askErr := c.mechanismsOf(ctx, access, withTLS)
 	if askErr == nil {

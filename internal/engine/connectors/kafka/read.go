@@ -67,7 +67,7 @@ func passGap(err error, r source.Reading) error {
 	case !isGap:
 		return err
 	case r.Source.GetOnGap() != pb.Gap_GAP_SKIP:
-		return processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE, gap.Cause())
+		return processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_INPUT_MISSING, gap.Cause())
 	case r.Note != nil:
 		r.Note(gap.Skipped())
 	}

@@ -77,7 +77,7 @@ func (k *Sink) Check(ctx context.Context) error {
 	if _, explained := errors.AsType[*processor.Failure](err); explained {
 		return err
 	} else if err != nil {
-		return processor.Unable("%v: check the brokers' addresses, and the settings tls and user", err)
+		return processor.Ineligible("%v: check the brokers' addresses, and the settings tls and user", err)
 	}
 	client.Close()
 	return nil

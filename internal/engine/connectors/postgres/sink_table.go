@@ -228,7 +228,7 @@ func (t *Table) readMarker(ctx context.Context, s *session) (marker string, err 
 func (t *Table) stagedColumns(ctx context.Context, s *session) ([]column, error) {
 	marker, err := t.readMarker(ctx, s)
 	if err != nil || marker == "" || marker != t.marker {
-		return nil, cmp.Or[error](err, processor.InputGone("the job's staging table %s is gone, or this worker reaches another database: "+
+		return nil, cmp.Or[error](err, processor.InputMissing("the job's staging table %s is gone, or this worker reaches another database: "+
 			"run the job again", s.beside(t.staging)))
 	}
 	columns, err := s.columns(ctx, s.beside(t.staging))
@@ -240,7 +240,7 @@ func (t *Table) stagedColumns(ctx context.Context, s *session) ([]column, error)
 func (t *Table) checkUnchanged(staged, existing []column) error {
 	for _, c := range staged {
 		if len(existing) > 0 && c != deleteFlag && !slices.Contains(existing, c) {
-			return processor.InputGone("the table %s has changed while the job ran, and has no column %s: run the job again", t.to.GetTable(), c.definition())
+			return processor.InputMissing("the table %s has changed while the job ran, and has no column %s: run the job again", t.to.GetTable(), c.definition())
 		}
 	}
 	return nil

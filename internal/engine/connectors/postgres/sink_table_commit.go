@@ -125,7 +125,7 @@ func (t *Table) winners(ctx context.Context, s *session, files []*workpb.OutputF
 	if err != nil || found == written {
 		return from, err
 	}
-	return "", processor.InputGone("the staging table %s has %d rows of the result, and workers wrote %d: run the job again", t.staging, found, written)
+	return "", processor.InputMissing("the staging table %s has %d rows of the result, and workers wrote %d: run the job again", t.staging, found, written)
 }
 
 // makeRoom prepares the output table for the commit. It creates a missing table, and empties a table that the job

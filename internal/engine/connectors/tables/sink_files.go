@@ -47,7 +47,7 @@ func (t *Table) describeFiles(ctx context.Context, columns []lake.Field, files [
 		calls.Go(func() error {
 			footer, err := readFooter(ctx, data, file)
 			if isAbsent(err) {
-				return processor.InputGone("the output file %s is gone from %s, or has changed: run the job again", file.GetName(), t.name)
+				return processor.InputMissing("the output file %s is gone from %s, or has changed: run the job again", file.GetName(), t.name)
 			} else if err != nil {
 				return err
 			}

@@ -149,6 +149,6 @@ func (t *Table) checkPartitionsAreOwn(ctx context.Context, c *lake.Change) error
 }
 
 func (t *Table) stale(change string) error {
-	return processor.InputGone("the table %s is not as the job has left it (%s), so a retry could double rows or bring old ones back: "+
+	return processor.InputMissing("the table %s is not as the job has left it (%s), so a retry could double rows or bring old ones back: "+
 		"run the job again, or only the records that were sent to the dead letters", t.name, change)
 }

@@ -24,7 +24,7 @@ func (w *Webhook) Check(ctx context.Context) error {
 	}
 	conn, err := (&net.Dialer{Timeout: sendWithin}).DialContext(ctx, "tcp", address)
 	if err != nil {
-		return processor.Unable("connect to the webhook: %v: check sink.webhook.url", err)
+		return processor.Ineligible("connect to the webhook: %v: check sink.webhook.url", err)
 	}
 	return conn.Close()
 }

@@ -344,7 +344,7 @@ func (r *runs) runOnce(ctx context.Context, a *processor.Attempt, values placeho
 	}
 	// A shell's status 126 or 127 normally means that this worker can't run the program. Here the item's value may
 	// be the cause, so treat it as an ordinary failure of the run.
-	if failure.Class == pb.OutcomeClass_OUTCOME_CLASS_UNABLE {
+	if failure.Class == pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE {
 		failure.Class = pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE
 	}
 	return failedRun{failure}

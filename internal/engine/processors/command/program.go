@@ -268,12 +268,12 @@ func (p *program) failureOf(proc *process) *processor.Failure {
 	}
 	code := proc.status.ExitStatus()
 	if code == 127 && envCarriageReturn.MatchString(proc.report.end()) {
-		return processor.Unable("%s can't be run: %s", p.name, carriageReturn)
+		return processor.Ineligible("%s can't be run: %s", p.name, carriageReturn)
 	}
 	class := pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE
 	hint := ""
 	if problem, known := shellStatuses[code]; known && jobspec.HasShell(p.step.GetOptions()) {
-		class = pb.OutcomeClass_OUTCOME_CLASS_UNABLE
+		class = pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE
 		hint = problem
 	}
 	if proc.lacksProcesses {
@@ -337,7 +337,7 @@ func (p *program) startWith(a *processor.Attempt, in processor.Input, l launch) 
 	cell.Share(l.visible, l.outFolder)
 	command, err := cell.Command(path, folder, a.TableFolder, l.argv, p.environment(a, in, cell, l.mark))
 	if err != nil {
-		return nil, errors.Join(processor.Unable("%s can't be run: %v", p.name, err), cell.Close())
+		return nil, errors.Join(processor.Ineligible("%s can't be run: %v", p.name, err), cell.Close())
 	}
 	var at *cursor
 	if p.hasCursor {

@@ -78,16 +78,16 @@ func (a Allowed) Check(step *workpb.CommandStep, uploaded bool, in *box.Box) err
 		return nil
 	}
 	if uploaded {
-		return processor.Unable("the job brings files for its programs, and this worker allows only some programs of its own: %s (--allow-command '*' allows all)",
+		return processor.Ineligible("the job brings files for its programs, and this worker allows only some programs of its own: %s (--allow-command '*' allows all)",
 			cmp.Or(strings.Join(a, ", "), "none"))
 	}
 	if name := Program(step); !slices.Contains(a, name) {
-		return processor.Unable("the program %q may not be run by this worker: it allows %s (see --allow-command)",
+		return processor.Ineligible("the program %q may not be run by this worker: it allows %s (see --allow-command)",
 			name, cmp.Or(strings.Join(a, ", "), "none"))
 	}
 	for _, name := range slices.Sorted(maps.Keys(step.GetOptions().GetEnv())) {
 		if !in.MaySet(name) {
-			return processor.Unable("the environment variable %s may not be set by a job: this worker allows only some programs "+
+			return processor.Ineligible("the environment variable %s may not be set by a job: this worker allows only some programs "+
 				"(--allow-command), and with it they could run others (--allow-env %s allows it)", name, name)
 		}
 	}

@@ -54,7 +54,7 @@ func TestAllowed(t *testing.T) {
 		switch {
 		case c.refused == "" && err != nil:
 			t.Errorf("%v %q: %v", c.allowed, c.argv, err)
-		case c.refused != "" && (!errors.As(err, &failure) || failure.Class != pb.OutcomeClass_OUTCOME_CLASS_UNABLE || !strings.Contains(err.Error(), c.refused)):
+		case c.refused != "" && (!errors.As(err, &failure) || failure.Class != pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE || !strings.Contains(err.Error(), c.refused)):
 			t.Errorf("%v %q: %v, want %q", c.allowed, c.argv, err, c.refused)
 		}
 	}
@@ -65,7 +65,7 @@ func TestAJobThatBringsProgramsNeedsAWorkerThatAllowsAll(t *testing.T) {
 	// The worker allows its own ./clean.sh, but must refuse an uploaded program of the same name.
 	err := Allowed{"./clean.sh"}.Check(step, true, &box.Box{})
 	var failure *processor.Failure
-	if !errors.As(err, &failure) || failure.Class != pb.OutcomeClass_OUTCOME_CLASS_UNABLE {
+	if !errors.As(err, &failure) || failure.Class != pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE {
 		t.Error(err)
 	}
 	if err := (Allowed{Any}).Check(step, true, &box.Box{}); err != nil {

@@ -21,8 +21,8 @@ import (
 )
 
 const (
-	retryable = pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE
-	unable    = pb.OutcomeClass_OUTCOME_CLASS_UNABLE
+	retryable  = pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE
+	ineligible = pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE
 )
 
 func TestBytesPassUntouched(t *testing.T) {
@@ -128,12 +128,12 @@ func TestProgramsThatCantBeRun(t *testing.T) {
 		"no-such-program-here": "PATH", "/no/such/file": "or install it", t.TempDir(): "can't be run", plain: "#! line",
 	} {
 		_, err := run(t, step(t, nil, name), texts("a\n"))
-		if f := failure(t, err, unable); !strings.Contains(f.GetMessage(), want) {
+		if f := failure(t, err, ineligible); !strings.Contains(f.GetMessage(), want) {
 			t.Errorf("%s: %s", name, f.GetMessage())
 		}
 	}
 	_, err := run(t, shell(t, nil, "no-such-program-here"), texts("a\n"))
-	failure(t, err, unable)
+	failure(t, err, ineligible)
 }
 
 func TestSignal(t *testing.T) {
@@ -240,12 +240,12 @@ func TestWithoutShellNothingIsExpanded(t *testing.T) {
 }
 
 func TestFailuresOfInputAndOutput(t *testing.T) {
-	gone := processor.InputGone("the file is gone")
+	gone := processor.InputMissing("the file is gone")
 	in := processor.Input{Format: pb.Format_FORMAT_LINES, Parts: []processor.Part{{
 		Open: func(context.Context) (io.ReadCloser, error) { return nil, gone },
 	}}}
 	_, err := run(t, step(t, nil, "cat"), in)
-	failure(t, err, pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE)
+	failure(t, err, pb.OutcomeClass_OUTCOME_CLASS_INPUT_MISSING)
 	full := errors.New("the disk is full")
 	err = shell(t, nil, "yes").Run(t.Context(), &newAttempt(t).Attempt, texts(""), &sink{fail: full})
 	if !errors.Is(err, full) {

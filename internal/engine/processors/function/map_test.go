@@ -365,8 +365,8 @@ func TestBatchFailsWhenItsInputDoes(t *testing.T) {
 	})
 	in := texts("a\n")
 	in.Parts[0].Open = func(context.Context) (io.ReadCloser, error) {
-		return nil, processor.InputGone("the file is gone")
+		return nil, processor.InputMissing("the file is gone")
 	}
 	_, _, err := run(t, f, mapPhase, in)
-	failure(t, err, pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE)
+	failure(t, err, pb.OutcomeClass_OUTCOME_CLASS_INPUT_MISSING)
 }

@@ -6,7 +6,7 @@ def need(package, purpose):
         return __import__(package)
     except ImportError as error:
         raise Refused("%s needs %s, which %s lacks (%s): install it there, or name another interpreter"
-                      % (purpose, package, sys.executable, error), "unable") from None
+                      % (purpose, package, sys.executable, error), "ineligible") from None
 
 
 def converter(to):

@@ -30,13 +30,13 @@ const (
 type faultKind string
 
 const (
-	faultBad     faultKind = "bad"     // the function raised BadRecord
-	faultTimeout faultKind = "timeout" // the call was interrupted
-	faultStuck   faultKind = "stuck"   // the call has timed out, and is still running
-	faultCrash   faultKind = "crash"   // the process has ended
-	faultFatal   faultKind = "fatal"   // no attempt can succeed
-	faultMissing faultKind = "missing" // the module lacks the function
-	faultUnable  faultKind = "unable"  // another worker may succeed
+	faultBad        faultKind = "bad"        // the function raised BadRecord
+	faultTimeout    faultKind = "timeout"    // the call was interrupted
+	faultStuck      faultKind = "stuck"      // the call has timed out, and is still running
+	faultCrash      faultKind = "crash"      // the process has ended
+	faultFatal      faultKind = "fatal"      // no attempt can succeed
+	faultMissing    faultKind = "missing"    // the module lacks the function
+	faultIneligible faultKind = "ineligible" // another worker may succeed
 )
 
 // fault describes a failed call.
@@ -56,8 +56,8 @@ func newFault(kind faultKind, reason, traceback string) *fault {
 	switch kind {
 	case faultMissing, faultFatal:
 		f.class = pb.OutcomeClass_OUTCOME_CLASS_FATAL
-	case faultUnable:
-		f.class = pb.OutcomeClass_OUTCOME_CLASS_UNABLE
+	case faultIneligible:
+		f.class = pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE
 	}
 	return f
 }
@@ -85,7 +85,7 @@ func (t *talk) failure(f *fault, bad *processor.BadRecord) *processor.Failure {
 		detail.BadRecords = []*pb.BadRecord{format.ReportOf(bad)}
 		detail.Call = bad.Call
 	}
-	if t.sandboxed && f.kind == faultUnable && strings.Contains(f.reason, "No module named") {
+	if t.sandboxed && f.kind == faultIneligible && strings.Contains(f.reason, "No module named") {
 		detail.Message += "; if it is installed, the worker's sandbox hides it: start the worker with --python-env default=VENV, " +
 			"and with --allow-read FOLDER for an editable install"
 	}

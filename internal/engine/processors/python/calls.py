@@ -362,7 +362,7 @@ def traceback_of(error):
 def load(settings, wait):
     """Returns the function to call, and whether it is asynchronous. wait runs a coroutine."""
     if sys.version_info < (3, 8):
-        raise Refused("Python is %s, and must be 3.8 or later" % sys.version.split()[0], "unable")
+        raise Refused("Python is %s, and must be 3.8 or later" % sys.version.split()[0], "ineligible")
     os.environ.pop("PYTHONSAFEPATH", None)  # not meant for the function's subprocesses
     convert = converter(settings["format"]) if settings["batches"] else None
     args = {name: parsed(text) for name, text in settings["args"].items()}
@@ -428,7 +428,7 @@ def find(module, path, function):
 def kind_of(error):
     """Classifies a failure to load: another worker may succeed, another attempt may, or none."""
     if isinstance(error, ImportError):
-        return "unable"
+        return "ineligible"
     return "raised" if isinstance(error, (OSError, MemoryError)) else "fatal"
 
 

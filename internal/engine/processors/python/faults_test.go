@@ -135,14 +135,14 @@ func TestModulesThatCantBeUsed(t *testing.T) {
 		"def pars(line): pass\nclass X: pass": {fatal, "clean.py has no function parse: it has pars, X"},
 		"parse = 5":                           {fatal, "is not a function, but a value of type int"},
 		"class parse: pass":                   {fatal, "has no method __call__"},
-		"import no_such_module\n":             {unable, "ModuleNotFoundError: No module named 'no_such_module'"},
+		"import no_such_module\n":             {ineligible, "ModuleNotFoundError: No module named 'no_such_module'"},
 		"1 / 0\n":                             {fatal, "ZeroDivisionError"},
 		"open('/no/such/model')\n":            {retryable, "FileNotFoundError"},
 	} {
 		module(t, text, nil).fails(lines("x\n"), want.class, want.part)
 	}
 	f := module(t, "", &pb.PythonOptions{Interpreter: "no-such-python"})
-	f.fails(lines("x\n"), unable, `the program "no-such-python" is not on the PATH`)
+	f.fails(lines("x\n"), ineligible, `the program "no-such-python" is not on the PATH`)
 }
 
 func TestProcessesThatEnd(t *testing.T) {
@@ -201,13 +201,13 @@ func TestVirtualEnvironmentIsUsed(t *testing.T) {
 	t.Setenv("VIRTUAL_ENV", folder)
 	module(t, "import sys\ndef parse(line): return sys.prefix", nil).gives(lines("x"), `{"line":"`+folder+"\"}\n")
 	f := module(t, "def parse(table): return table", &pb.PythonOptions{Batches: true})
-	f.fails(lines("x"), unable, "needs pyarrow, which "+folder+"/bin/python3 lacks")
+	f.fails(lines("x"), ineligible, "needs pyarrow, which "+folder+"/bin/python3 lacks")
 }
 
 func TestMissingModuleMentionsTheSandbox(t *testing.T) {
 	for _, sandboxed := range []bool{false, true} {
 		calls := &talk{function: &function{sandboxed: sandboxed}}
-		message := calls.failure(newFault(faultUnable, "No module named 'pandas'", ""), nil).Detail.GetMessage()
+		message := calls.failure(newFault(faultIneligible, "No module named 'pandas'", ""), nil).Detail.GetMessage()
 		if strings.Contains(message, "--allow-read") != sandboxed {
 			t.Errorf("in a sandbox: %t, message: %s", sandboxed, message)
 		}

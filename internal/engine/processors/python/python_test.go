@@ -141,9 +141,9 @@ func (c *call) fails(in processor.Input, class pb.OutcomeClass, parts ...string)
 }
 
 const (
-	retryable = pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE
-	fatal     = pb.OutcomeClass_OUTCOME_CLASS_FATAL
-	unable    = pb.OutcomeClass_OUTCOME_CLASS_UNABLE
+	retryable  = pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE
+	fatal      = pb.OutcomeClass_OUTCOME_CLASS_FATAL
+	ineligible = pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE
 )
 
 // lines is an input of text in a file.

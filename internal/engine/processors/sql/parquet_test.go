@@ -37,7 +37,7 @@ func parquetPart(t *testing.T, path string) processor.Part {
 	part := processor.Part{Name: path, Given: filepath.Base(path), Folders: filepath.Dir(path), Whole: true}
 	part.Check = func() error {
 		if _, err := os.Stat(path); err != nil {
-			return processor.InputGone("%v", err)
+			return processor.InputMissing("%v", err)
 		}
 		return nil
 	}
@@ -162,7 +162,7 @@ func TestParquetInFolders(t *testing.T) {
 func TestParquetGone(t *testing.T) {
 	in := parquetInput(columns("n BIGINT"), parquetPart(t, "/nowhere/x.parquet"))
 	_, err := runQuery(t, newAttempt(t), "FROM batch", in)
-	if f, ok := errors.AsType[*processor.Failure](err); !ok || f.Class != pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE {
+	if f, ok := errors.AsType[*processor.Failure](err); !ok || f.Class != pb.OutcomeClass_OUTCOME_CLASS_INPUT_MISSING {
 		t.Errorf("a file that is gone: %v", err)
 	}
 	broken := filepath.Join(t.TempDir(), "broken.parquet")

@@ -65,7 +65,7 @@ func (r *run) fetch(ctx context.Context, in processor.Input, request remoteparqu
 	}
 	in.Parts, err = r.excerpts.Fetch(ctx, in.Parts, request)
 	if temp.IsFull(err) {
-		err = processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM, "the disk has no room for the columns of remote Parquet files: %v", err)
+		err = processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_DISK_FULL, "the disk has no room for the columns of remote Parquet files: %v", err)
 	}
 	return in, err
 }

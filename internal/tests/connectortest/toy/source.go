@@ -125,7 +125,7 @@ func rowsOf(env connector.Env, r source.Reading) ([]row, error) {
 		return nil, processor.Forged("it names no rows of a toy table")
 	}
 	if to > int64(len(c.Rows)) {
-		return nil, processor.InputGone("the table %s has lost rows", t.path)
+		return nil, processor.InputMissing("the table %s has lost rows", t.path)
 	}
 	return c.Rows[from:to], nil
 }

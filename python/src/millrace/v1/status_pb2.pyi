@@ -19,11 +19,11 @@ class OutcomeClass(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     OUTCOME_CLASS_KILLED_MEMORY: _ClassVar[OutcomeClass]
     OUTCOME_CLASS_KILLED_TIME: _ClassVar[OutcomeClass]
     OUTCOME_CLASS_KILLED_SIGNAL: _ClassVar[OutcomeClass]
-    OUTCOME_CLASS_INPUT_GONE: _ClassVar[OutcomeClass]
+    OUTCOME_CLASS_INPUT_MISSING: _ClassVar[OutcomeClass]
     OUTCOME_CLASS_RETURNED: _ClassVar[OutcomeClass]
     OUTCOME_CLASS_CANCELLED: _ClassVar[OutcomeClass]
-    OUTCOME_CLASS_NO_ROOM: _ClassVar[OutcomeClass]
-    OUTCOME_CLASS_UNABLE: _ClassVar[OutcomeClass]
+    OUTCOME_CLASS_DISK_FULL: _ClassVar[OutcomeClass]
+    OUTCOME_CLASS_INELIGIBLE: _ClassVar[OutcomeClass]
     OUTCOME_CLASS_BAD_DATA: _ClassVar[OutcomeClass]
     OUTCOME_CLASS_EXPIRED: _ClassVar[OutcomeClass]
     OUTCOME_CLASS_CRASHED: _ClassVar[OutcomeClass]
@@ -63,11 +63,11 @@ OUTCOME_CLASS_FATAL: OutcomeClass
 OUTCOME_CLASS_KILLED_MEMORY: OutcomeClass
 OUTCOME_CLASS_KILLED_TIME: OutcomeClass
 OUTCOME_CLASS_KILLED_SIGNAL: OutcomeClass
-OUTCOME_CLASS_INPUT_GONE: OutcomeClass
+OUTCOME_CLASS_INPUT_MISSING: OutcomeClass
 OUTCOME_CLASS_RETURNED: OutcomeClass
 OUTCOME_CLASS_CANCELLED: OutcomeClass
-OUTCOME_CLASS_NO_ROOM: OutcomeClass
-OUTCOME_CLASS_UNABLE: OutcomeClass
+OUTCOME_CLASS_DISK_FULL: OutcomeClass
+OUTCOME_CLASS_INELIGIBLE: OutcomeClass
 OUTCOME_CLASS_BAD_DATA: OutcomeClass
 OUTCOME_CLASS_EXPIRED: OutcomeClass
 OUTCOME_CLASS_CRASHED: OutcomeClass

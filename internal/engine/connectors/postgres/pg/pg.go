@@ -48,7 +48,7 @@ func connect(ctx context.Context, rules *network.Rules, config *pgx.ConnConfig) 
 	conn, err := pgx.ConnectConfig(ctx, config)
 	if err != nil {
 		if rules != nil && lacksTLS(err) {
-			return nil, processor.Unable("PostgreSQL at %s has no TLS: turn it on, or let the worker send its password unencrypted with --allow-connect 'HOST:PORT=VARIABLE?tls=false'", config.Host)
+			return nil, processor.Ineligible("PostgreSQL at %s has no TLS: turn it on, or let the worker send its password unencrypted with --allow-connect 'HOST:PORT=VARIABLE?tls=false'", config.Host)
 		}
 		return nil, Describe("connect to PostgreSQL", err)
 	}

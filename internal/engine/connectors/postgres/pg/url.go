@@ -84,7 +84,7 @@ func applyRules(rules *network.Rules, config *pgx.ConnConfig) error {
 			first = address
 			config.Password = password
 		} else if password != config.Password {
-			return processor.Unable("the URL of PostgreSQL names %s and %s, which have different passwords on this worker (--allow-connect)", first, address)
+			return processor.Ineligible("the URL of PostgreSQL names %s and %s, which have different passwords on this worker (--allow-connect)", first, address)
 		}
 		if _, refusal = access.Password(try.TLSConfig != nil); refusal == nil || password == "" {
 			tries = append(tries, try)

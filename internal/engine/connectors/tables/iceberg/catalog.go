@@ -295,7 +295,7 @@ func (c *inCatalog) explain(status int, content []byte, token string) error {
 	r := refusal{status: status, isCatalogs: answer.Error.Message != "", error: processor.Fatal("%s", text)}
 	switch {
 	case status == http.StatusUnauthorized, status == http.StatusForbidden, status == statusTokenExpired:
-		r.error = processor.Unable("%s: it needs a password with the right to use this table, which is a valid token, or OAuth client credentials as ID:SECRET; %s", text, c.access.PasswordRemedy())
+		r.error = processor.Ineligible("%s: it needs a password with the right to use this table, which is a valid token, or OAuth client credentials as ID:SECRET; %s", text, c.access.PasswordRemedy())
 	case status/100 == 3:
 		r.error = processor.Fatal("%s, and redirects are not followed: name the final address", text)
 	case status/100 == 5 || slices.Contains([]int{

@@ -191,7 +191,7 @@ func TestStandbyExplainsWhyItWaits(t *testing.T) {
 			synctest.Wait()
 			got, err := w.client.DescribeCoordinator(w.ctx)
 			must.OK(w, err)
-			if got.GetLeads() != leads || got.GetTerm() != term || !strings.HasSuffix(got.GetReason(), reasonEnd) || reasonEnd == "" && got.GetReason() != "" {
+			if got.GetIsLeader() != leads || got.GetTerm() != term || !strings.HasSuffix(got.GetReason(), reasonEnd) || reasonEnd == "" && got.GetReason() != "" {
 				t.Errorf("got %v, want %v, term %d and a reason that ends in %q", got, leads, term, reasonEnd)
 			}
 		}

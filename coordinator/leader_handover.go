@@ -135,7 +135,7 @@ func (c *Coordinator) awaitFollower(ctx context.Context, address string, leader 
 			return fmt.Errorf("does not answer (%w)", api.AsError(err))
 		case err != nil:
 			return why
-		case peer.GetLeads() || peer.GetLog() != "" && peer.GetLog() != leader.GetLog():
+		case peer.GetIsLeader() || peer.GetLog() != "" && peer.GetLog() != leader.GetLog():
 			return errors.New("uses a different store")
 		case peer.GetTerm() == leader.GetTerm() && peer.GetEntry() >= leader.GetEntry():
 			return nil

@@ -174,7 +174,7 @@ func TestSlowCoordinatorsStayHealthy(t *testing.T) {
 			first.c.post(func() { advance(8 * time.Second) })
 		}
 		first.submit("")
-		if got, err := first.client.DescribeCoordinator(first.ctx); err != nil || !got.GetLeads() || got.GetTerm() != 1 || !healthy {
+		if got, err := first.client.DescribeCoordinator(first.ctx); err != nil || !got.GetIsLeader() || got.GetTerm() != 1 || !healthy {
 			t.Errorf("got %v, %v, want the leader of term 1; the busy standby was healthy: %v", got, err, healthy)
 		}
 	})

@@ -140,11 +140,11 @@ func (s *fleetService) DescribeCoordinator(ctx context.Context, r *pb.DescribeCo
 	if l := s.c.routing.Load().leader; l != nil && s.c.watchdog.expired.Load() {
 		c := &s.c.config
 		return &pb.DescribeCoordinatorResponse{
-			Leads:   true,
-			Term:    uint64(l.fence.Term),
-			Reason:  errHung.Message,
-			Version: c.Version,
-			Address: c.Address,
+			IsLeader: true,
+			Term:     uint64(l.fence.Term),
+			Reason:   errHung.Message,
+			Version:  c.Version,
+			Address:  c.Address,
 		}, nil
 	}
 	state, err := inspect(ctx, s.c, (*owner).describe)
@@ -161,10 +161,10 @@ func (c *Coordinator) describeLeader(ctx context.Context) (*pb.DescribeCoordinat
 func (o *owner) describe() *pb.DescribeCoordinatorResponse {
 	s := &o.standby
 	state := &pb.DescribeCoordinatorResponse{
-		Leads:   o.leader != nil,
-		Term:    uint64(max(s.term, s.led)),
-		Version: o.c.config.Version,
-		Address: o.c.config.Address,
+		IsLeader: o.leader != nil,
+		Term:     uint64(max(s.term, s.led)),
+		Version:  o.c.config.Version,
+		Address:  o.c.config.Address,
 	}
 	if log, entry := o.position(); entry > 0 {
 		state.Log = log.String()

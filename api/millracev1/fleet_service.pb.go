@@ -1750,7 +1750,7 @@ func (x *DescribeCoordinatorRequest) GetLeader() bool {
 type DescribeCoordinatorResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Whether it is the leader.
-	Leads bool `protobuf:"varint,1,opt,name=leads,proto3" json:"leads,omitempty"`
+	IsLeader bool `protobuf:"varint,1,opt,name=is_leader,json=isLeader,proto3" json:"is_leader,omitempty"`
 	// The latest term that it has read in the log or begun.
 	Term uint64 `protobuf:"varint,2,opt,name=term,proto3" json:"term,omitempty"`
 	// Why it doesn't lead, or why it can't serve as the leader; empty for a healthy leader.
@@ -1797,9 +1797,9 @@ func (*DescribeCoordinatorResponse) Descriptor() ([]byte, []int) {
 	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{21}
 }
 
-func (x *DescribeCoordinatorResponse) GetLeads() bool {
+func (x *DescribeCoordinatorResponse) GetIsLeader() bool {
 	if x != nil {
-		return x.Leads
+		return x.IsLeader
 	}
 	return false
 }
@@ -2159,9 +2159,9 @@ const file_millrace_v1_fleet_service_proto_rawDesc = "" +
 	"\x04ends\x18\x01 \x01(\tR\x04ends\x12\x12\n" +
 	"\x04next\x18\x02 \x01(\tR\x04next\"4\n" +
 	"\x1aDescribeCoordinatorRequest\x12\x16\n" +
-	"\x06leader\x18\x01 \x01(\bR\x06leader\"\xbb\x01\n" +
-	"\x1bDescribeCoordinatorResponse\x12\x14\n" +
-	"\x05leads\x18\x01 \x01(\bR\x05leads\x12\x12\n" +
+	"\x06leader\x18\x01 \x01(\bR\x06leader\"\xc2\x01\n" +
+	"\x1bDescribeCoordinatorResponse\x12\x1b\n" +
+	"\tis_leader\x18\x01 \x01(\bR\bisLeader\x12\x12\n" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12\x16\n" +
 	"\x06reason\x18\x03 \x01(\tR\x06reason\x12\x18\n" +
 	"\aversion\x18\x04 \x01(\tR\aversion\x12\x18\n" +

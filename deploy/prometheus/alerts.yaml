@@ -5,7 +5,7 @@ groups:
   - name: millrace
     rules:
       - alert: MillraceNoLeader
-        expr: (max(millrace_leads) or vector(0)) == 0
+        expr: (max(millrace_is_leader) or vector(0)) == 0
         for: 2m # a failover takes seconds, but Prometheus may need two scrapes to see the new leader
         labels: {severity: critical}
         annotations:
@@ -15,7 +15,7 @@ groups:
             Prometheus reaches it, and whether its log has errors of the store.
 
       - alert: MillraceTwoLeaders
-        expr: sum(millrace_leads) > 1
+        expr: sum(millrace_is_leader) > 1
         for: 2m
         labels: {severity: critical}
         annotations:

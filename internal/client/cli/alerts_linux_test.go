@@ -65,7 +65,7 @@ scrape_configs:
 
 // firing returns the firing alerts, sorted. Each entry is the alert's name, followed by its stream or pool.
 func (p prometheusServer) firing() (alerts []string, err error) {
-	answer, err := http.Get("http://" + p.address + "/api/v1/query?query=" + `ALERTS{alertstate="firing"}%20or%20millrace_leads`)
+	answer, err := http.Get("http://" + p.address + "/api/v1/query?query=" + `ALERTS{alertstate="firing"}%20or%20millrace_is_leader`)
 	if err != nil {
 		return nil, err
 	}

@@ -70,10 +70,12 @@ func TestCoordinatorsAreDescribed(t *testing.T) {
 	}
 	var list []struct {
 		Address, Error string
-		State          struct{ Leads bool }
+		State          struct {
+			IsLeader bool `json:"is_leader"`
+		}
 	}
 	got = c.ask("admin", "coordinators", "--json", "--server", c.coordinator.facts["listen"]+",127.0.0.1:1")
-	if json.Unmarshal([]byte(got.stdout), &list) != nil || len(list) != 2 || !list[0].State.Leads || list[1].Error == "" {
+	if json.Unmarshal([]byte(got.stdout), &list) != nil || len(list) != 2 || !list[0].State.IsLeader || list[1].Error == "" {
 		t.Errorf("%+v", got)
 	}
 }

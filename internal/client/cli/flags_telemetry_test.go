@@ -125,7 +125,7 @@ func TestMetrics(t *testing.T) {
 		name, label string
 		want        float64
 	}{
-		{"millrace_leads", "", 1}, {"millrace_slots", "", 2}, {"millrace_workers", "ready", 1},
+		{"millrace_is_leader", "", 1}, {"millrace_slots", "", 2}, {"millrace_workers", "ready", 1},
 		{"millrace_jobs", "done", 0}, {"millrace_jobs_ended_total", "done", 1}, {"millrace_batches_done_total", "", float64(job.Stats.BatchesDone)},
 		{"millrace_read_bytes_total", "", float64(job.Stats.Counters.BytesIn)}, {"millrace_read_records_total", "", float64(job.Stats.Counters.RecordsIn)},
 		{"millrace_slot_seconds_total", "useful", job.Stats.SlotTime.Useful.AsDuration().Seconds()},

@@ -103,7 +103,7 @@ func CoordinatorTable(coordinators []Coordinator) *Table {
 		if c.State == nil {
 			role = "unknown"
 			why = c.Error
-		} else if c.State.GetLeads() {
+		} else if c.State.GetIsLeader() {
 			role = "leader"
 		}
 		t.Add(c.Address, role, strconv.FormatUint(c.State.GetTerm(), 10), c.State.GetVersion(), why)

@@ -41,7 +41,7 @@ func process(minute int) series {
 
 func standby(minute int) series {
 	s := process(minute)
-	s["leads"], s["store_failing"], s["inbox_calls"], s["store_free_bytes"] = 0, 0, 3, 100e9
+	s["is_leader"], s["store_failing"], s["inbox_calls"], s["store_free_bytes"] = 0, 0, 3, 100e9
 	if at := minute % day; at >= 10 && at < 2*hour { // a daily job stores its results for a while
 		s["store_free_bytes"] = 90e9
 	}
@@ -51,7 +51,7 @@ func standby(minute int) series {
 // leader returns the series of a busy leader with a pool and a stream.
 func leader(minute int, standbys float64) series {
 	s, n := standby(minute), float64(minute)
-	s["leads"], s["standbys"], s["handed_over"] = 1, standbys, 0
+	s["is_leader"], s["standbys"], s["handed_over"] = 1, standbys, 0
 	s["slots"], s["slots_used"], s["longest_wait_seconds"] = 8, 8, 600
 	s[`workers state="draining"`], s[`workers state="disk_pressure"`], s["workers_dead"], s["worker_crashes_total"] = 0, 0, 0, 0
 	s[`jobs_ended_total state="failed"`], s[`pool_failing pool="p"`] = 0, 0
@@ -106,7 +106,7 @@ func TestAFailoverDoesNotReportOldRecordsAgain(t *testing.T) {
 	wantAlerts(t, hour, 7*hour, func(minute int) cluster {
 		c := healthy(minute)
 		for _, s := range c {
-			if s["leads"] == 1 {
+			if s["is_leader"] == 1 {
 				s[`stream_late_records_total id="s"`], s[`stream_dead_letters_total id="s"`] = 5, 5
 			}
 		}
@@ -133,7 +133,7 @@ func TestAlertsFromTheLeadersMetrics(t *testing.T) {
 		"the standby dies":        {"a", series{"standbys": 0}, "StandbyLost"},
 		"the leader dies":         {"b", series{"standbys": 0}, "StandbyLost"},
 		"the leader is drained":   {"b", series{"standbys": 0, "handed_over": 1}, ""},
-		"nobody leads":            {"a", series{"leads": 0}, "NoLeader"},
+		"nobody leads":            {"a", series{"is_leader": 0}, "NoLeader"},
 		"no worker fits":          {"a", series{"slots_used": 5}, "WorkWaits"},
 		"a renewal is due":        {"a", series{"certificate_expiry_timestamp_seconds": 56 * 3600}, ""},
 		"a renewal keeps failing": {"a", series{"certificate_expiry_timestamp_seconds": 24 * 3600}, "CertificateEnds"},

@@ -323,22 +323,22 @@ class DescribeCoordinatorRequest(_message.Message):
     def __init__(self, leader: bool = ...) -> None: ...
 
 class DescribeCoordinatorResponse(_message.Message):
-    __slots__ = ("leads", "term", "reason", "version", "address", "log", "entry")
-    LEADS_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("is_leader", "term", "reason", "version", "address", "log", "entry")
+    IS_LEADER_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     LOG_FIELD_NUMBER: _ClassVar[int]
     ENTRY_FIELD_NUMBER: _ClassVar[int]
-    leads: bool
+    is_leader: bool
     term: int
     reason: str
     version: str
     address: str
     log: str
     entry: int
-    def __init__(self, leads: bool = ..., term: _Optional[int] = ..., reason: _Optional[str] = ..., version: _Optional[str] = ..., address: _Optional[str] = ..., log: _Optional[str] = ..., entry: _Optional[int] = ...) -> None: ...
+    def __init__(self, is_leader: bool = ..., term: _Optional[int] = ..., reason: _Optional[str] = ..., version: _Optional[str] = ..., address: _Optional[str] = ..., log: _Optional[str] = ..., entry: _Optional[int] = ...) -> None: ...
 
 class BanRequest(_message.Message):
     __slots__ = ("name", "lift")

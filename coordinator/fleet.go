@@ -49,7 +49,7 @@ func (o *owner) observe(m gossip.Member) {
 // coordinator that leads with a different store, it logs a warning.
 func (l *leader) gossiped(m gossip.Member) {
 	if l.leadsAnotherLog(m) {
-		l.dispatcher.Promise(func() {
+		l.dispatcher.WhenDurable(func() {
 			l.logger.Warn("another coordinator of this cluster uses a different store: jobs and workers are split between the two; "+
 				"stop one of them and restart its workers, or give both the same --store", "name", m.Name, "addresses", m.Addresses)
 		})

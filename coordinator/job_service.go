@@ -174,7 +174,7 @@ func (l *leader) submit(
 		view, err := l.view(a.Job)
 		if err == nil {
 			l.jobOwners.Store(a.Job, ownershipOf(e.Settings))
-			l.dispatcher.Promise(func() {
+			l.dispatcher.WhenDurable(func() {
 				l.logger.Info("job submitted", "job", view.GetId(), "name", view.GetName(), "key", e.Key, "user", e.Settings.User)
 			})
 		}

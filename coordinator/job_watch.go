@@ -128,7 +128,7 @@ func (l *leader) publish(j *job) {
 	j.watchers.notBefore = l.now.Add(watchEvery)
 	u := l.update(j.id)
 	streams := slices.Collect(maps.Keys(j.watchers.streams))
-	l.dispatcher.Promise(func() {
+	l.dispatcher.WhenDurable(func() {
 		for _, stream := range streams {
 			next := u
 			select {

@@ -194,7 +194,7 @@ func answered[T any](ctx context.Context, l *leader, send func(context.Context, 
 		if allowsStale(ctx) {
 			close(replied)
 		} else {
-			l.dispatcher.Promise(func() { close(replied) })
+			l.dispatcher.WhenDurable(func() { close(replied) })
 		}
 	})
 	if err != nil {

@@ -97,7 +97,7 @@ func (o *owner) renewHealth() {
 	o.c.setHealth("", true)
 	if l := o.leader; l != nil {
 		l.stall(errHung)
-		l.dispatcher.Promise(func() {
+		l.dispatcher.WhenDurable(func() {
 			o.logger.Info("the leader makes progress again")
 			o.stall(o.stalled)
 		})

@@ -114,7 +114,7 @@ func (o *owner) finish(news <-chan struct{}) error {
 		return nil
 	}
 	written := false
-	o.leader.dispatcher.Promise(func() { written = true })
+	o.leader.dispatcher.WhenDurable(func() { written = true })
 	for {
 		o.leader.settle()
 		if written || o.stalled != nil {

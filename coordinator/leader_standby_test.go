@@ -220,7 +220,7 @@ func TestStoppingLeaderFlushesItsLog(t *testing.T) {
 	}
 }
 
-// A leader that can't write makes no promises and no new grants. A standby takes over, and the old
+// A leader that can't write delivers no deferred orders and makes no new grants. A standby takes over, and the old
 // leader becomes a standby when its store recovers.
 func TestLeaderWithoutItsStoreIsReplaced(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

@@ -53,7 +53,7 @@ func (s *scrape) add(name, help string, value float64, label ...string) {
 
 func (o *owner) metrics() (s scrape) {
 	s.add("is_leader", "Whether this coordinator leads: 0 for one that stands by.", oneIf(o.leader != nil))
-	s.add("store_failing", "Whether the store fails, so that nothing new is leased or promised.", oneIf(o.stalled != nil))
+	s.add("store_failing", "Whether the store fails, so that nothing new is leased or acknowledged.", oneIf(o.stalled != nil))
 	s.add("inbox_calls", "Calls that wait for the coordinator's one goroutine.", float64(len(o.c.inbox)))
 	if l := o.leader; l != nil {
 		s.add("standbys", "Other coordinators that gossip reports as alive.", float64(len(l.peers())))

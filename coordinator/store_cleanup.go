@@ -31,7 +31,7 @@ import (
 // A job that can be retried keeps its outputs until it is forgotten (state.Job.Keeps).
 //
 // The function remove below is the one place that deletes an object that the ledger knows, and
-// so every result. The ledger orders the deletion as a promise, so the fact behind it is durable.
+// so every result. The ledger issues the deletion as a deferred order, so the fact behind it is durable.
 // A new leader repeats the deletions of ended jobs that its predecessor may have missed (sweep).
 //
 // A creator may delete an object that the ledger never accepted: a worker deletes a rejected

@@ -26,8 +26,8 @@ type Shell interface {
 type Log interface {
 	// Append adds facts to the next entry.
 	Append(facts ...[]byte)
-	// Promise returns a mark: the number of the log entry that will make all appended facts durable.
-	Promise() consensus.Number
+	// Barrier returns a mark: the number of the log entry that will make all appended facts durable.
+	Barrier() consensus.Number
 }
 
 // Dispatcher holds the orders of one term that wait for the log. One goroutine owns it.
@@ -41,17 +41,17 @@ type Dispatcher struct {
 	shell  Shell
 
 	durable  uint64                       // the number of durable facts
-	promised []ledger.Order               // orders and callbacks that are not yet assigned to a log entry
+	deferred []ledger.Order               // orders and callbacks that are not yet assigned to a log entry
 	waiting  []batch                      // sorted by mark
 	held     map[plan.Fence]*workpb.Lease // grants that wait for the log
 	refunds  []ledger.CreditGranted       // credit to return to workers whose held grants were revoked
 }
 
-// batch is a group of promises that wait for the same log entry (their mark) to become durable.
+// batch is a group of deferred orders that wait for the same log entry (their mark) to become durable.
 type batch struct {
 	mark     consensus.Number
 	facts    uint64 // the total number of durable facts once that log entry is written
-	promised []ledger.Order
+	deferred []ledger.Order
 }
 
 // New returns the dispatcher for a term. The argument durable is the number of facts at the start of the term.
@@ -62,7 +62,7 @@ func New(l *ledger.Ledger, durable uint64, log Log, shell Shell) *Dispatcher {
 
 // Step passes an event to the ledger, appends the resulting facts to the log, and dispatches the resulting orders.
 // Call Settle after one or more steps. If the event is a request, Step returns the ledger's answer. The caller
-// must use Promise to delay its reply to that request.
+// must use WhenDurable to delay its reply to that request.
 func (d *Dispatcher) Step(e ledger.Event) *ledger.Answer {
 	decision := d.shell.Decide(e)
 	if d.log == nil {
@@ -73,7 +73,7 @@ func (d *Dispatcher) Step(e ledger.Event) *ledger.Answer {
 	for _, order := range decision.Orders {
 		d.dispatch(order)
 	}
-	d.promised = append(d.promised, decision.Promises...)
+	d.deferred = append(d.deferred, decision.Deferred...)
 	for len(d.refunds) > 0 {
 		credit := d.refunds[0]
 		d.refunds = d.refunds[1:]
@@ -82,19 +82,19 @@ func (d *Dispatcher) Step(e ledger.Event) *ledger.Answer {
 	return decision.Answer
 }
 
-// Promise calls f once all facts so far are durable, and the log has confirmed that this coordinator still leads.
-// The function f may call Promise again, but must not call Step.
-func (d *Dispatcher) Promise(f func()) { d.promised = append(d.promised, f) }
+// WhenDurable calls f once all facts so far are durable, and the log has confirmed that this coordinator still leads.
+// The function f may call WhenDurable again, but must not call Step.
+func (d *Dispatcher) WhenDurable(f func()) { d.deferred = append(d.deferred, f) }
 
-// Settle asks the log which entry will make all new facts durable, and makes the new promises wait for that entry.
+// Settle asks the log which entry will make all new facts durable, and makes the new deferred orders wait for that entry.
 func (d *Dispatcher) Settle() {
 	if d.log == nil {
-		// Don't use range, because a delivered promise may append to the list.
-		for i := 0; i < len(d.promised); i++ {
-			d.keep(d.promised[i])
+		// Don't use range, because a delivered order may append to the list.
+		for i := 0; i < len(d.deferred); i++ {
+			d.deliver(d.deferred[i])
 		}
-		clear(d.promised)
-		d.promised = d.promised[:0]
+		clear(d.deferred)
+		d.deferred = d.deferred[:0]
 		return
 	}
 	facts := d.ledger.State().Facts
@@ -102,13 +102,13 @@ func (d *Dispatcher) Settle() {
 	if n := len(d.waiting); n > 0 {
 		marked = d.waiting[n-1].facts
 	}
-	if len(d.promised) > 0 || facts > marked {
-		d.waiting = append(d.waiting, batch{d.log.Promise(), facts, d.promised})
-		d.promised = nil
+	if len(d.deferred) > 0 || facts > marked {
+		d.waiting = append(d.waiting, batch{d.log.Barrier(), facts, d.deferred})
+		d.deferred = nil
 	}
 }
 
-// Reached is called when the log entry with the given number has become durable. It delivers the promises that
+// Reached is called when the log entry with the given number has become durable. It delivers the deferred orders that
 // waited for that entry or an earlier one. Call Settle afterwards.
 func (d *Dispatcher) Reached(mark consensus.Number) {
 	for len(d.waiting) > 0 && d.waiting[0].mark <= mark {
@@ -116,8 +116,8 @@ func (d *Dispatcher) Reached(mark consensus.Number) {
 		d.waiting[0] = batch{}
 		d.waiting = d.waiting[1:]
 		d.durable = b.facts
-		for _, p := range b.promised {
-			d.keep(p)
+		for _, p := range b.deferred {
+			d.deliver(p)
 		}
 	}
 }
@@ -126,15 +126,15 @@ func (d *Dispatcher) Reached(mark consensus.Number) {
 // shell must not retry such a job, because the cleanup would delete the retry's outputs.
 func (d *Dispatcher) Ending(id plan.JobID) bool {
 	match := func(o ledger.Order) bool { e, ok := o.(ledger.JobEnded); return ok && e.Job == id }
-	return slices.ContainsFunc(d.promised, match) ||
-		slices.ContainsFunc(d.waiting, func(b batch) bool { return slices.ContainsFunc(b.promised, match) })
+	return slices.ContainsFunc(d.deferred, match) ||
+		slices.ContainsFunc(d.waiting, func(b batch) bool { return slices.ContainsFunc(b.deferred, match) })
 }
 
-func (d *Dispatcher) keep(promise ledger.Order) {
-	if f, ok := promise.(func()); ok {
+func (d *Dispatcher) deliver(order ledger.Order) {
+	if f, ok := order.(func()); ok {
 		f()
 	} else {
-		d.shell.Do(promise)
+		d.shell.Do(order)
 	}
 }
 
@@ -161,7 +161,7 @@ func (d *Dispatcher) dispatch(order ledger.Order) {
 func (d *Dispatcher) hold(g ledger.Grant) {
 	fence := plan.FenceOf(g.Lease.Fence)
 	d.held[fence] = g.Lease
-	d.Promise(func() {
+	d.WhenDurable(func() {
 		if d.held[fence] != nil && d.jobRuns(g) {
 			d.shell.Do(g)
 		}

@@ -35,7 +35,7 @@ func (s *script) Do(o ledger.Order) {
 
 func (s *script) Append(...[]byte) {}
 
-func (s *script) Promise() consensus.Number { s.marks++; return s.marks }
+func (s *script) Barrier() consensus.Number { s.marks++; return s.marks }
 
 func TestHeldGrants(t *testing.T) {
 	grant := func(job plan.JobID, after uint64) ledger.Grant {

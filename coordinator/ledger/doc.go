@@ -3,7 +3,7 @@
 // random seed, and returns what the shell must do.
 //
 // A fact is a state change. It is applied to the leader's [state.State] at once, and to each replica when the
-// replica reads the log. A promise is an order that others rely on, so the shell delays it until all earlier facts
+// replica reads the log. A deferred order is one that others rely on, so the shell delays it until all earlier facts
 // are durable. Sessions, leases and speeds exist only in the leader's memory; a new leader learns them from the
 // workers.
 //

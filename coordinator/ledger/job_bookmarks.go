@@ -83,5 +83,5 @@ func isReplaced(job *state.Job, by *facts.Settings) bool {
 
 func (l *Ledger) drop(job *state.Job) {
 	l.record(&facts.JobDropped{Job: uint64(job.ID)})
-	l.promiseEnd(job)
+	l.announceEnd(job)
 }

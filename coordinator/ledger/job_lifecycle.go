@@ -505,7 +505,7 @@ func (l *Ledger) closeJob(job *job) {
 	if job.user.jobs == 0 {
 		delete(l.users, job.user.name)
 	}
-	l.promiseEnd(job.Job)
+	l.announceEnd(job.Job)
 	l.spillRest(job.Job)
 	l.expireAt(l.usualExpiry(job.Job))
 	l.countEnded(job.Job, 1)
@@ -514,15 +514,15 @@ func (l *Ledger) closeJob(job *job) {
 	l.passOnEnd(job)
 }
 
-// promiseEnd announces a job's end, and deletes the outputs that the job no longer needs. Both happen once the end
+// announceEnd announces a job's end, and deletes the outputs that the job no longer needs. Both happen once the end
 // is durable.
-func (l *Ledger) promiseEnd(job *state.Job) {
+func (l *Ledger) announceEnd(job *state.Job) {
 	l.notifyJob(job.ID)
 	result, letters := job.Keeps()
 	if letters && !result {
 		for i := range job.Stages {
-			l.promise(DropStage{job.ID, i})
+			l.deferOrder(DropStage{job.ID, i})
 		}
 	}
-	l.promise(JobEnded{job.ID, job.Phase, !result && !letters})
+	l.deferOrder(JobEnded{job.ID, job.Phase, !result && !letters})
 }

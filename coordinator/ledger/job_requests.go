@@ -227,7 +227,7 @@ func (l *Ledger) forget(job *state.Job) {
 	delete(l.findings, job.ID)
 	l.dropHistory(job.ID)
 	l.record(&facts.JobForgotten{At: int64(l.now), Job: uint64(job.ID)})
-	l.promise(JobForgotten{job.ID})
+	l.deferOrder(JobForgotten{job.ID})
 }
 
 // expireAt schedules a call to expiryDue at the given time, unless an earlier call is already scheduled.

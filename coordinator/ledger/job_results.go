@@ -71,13 +71,13 @@ func (l *Ledger) spillLetters(job *job) {
 func (l *Ledger) outputSpilled(e OutputSpilled) {
 	job := l.state.Job(e.Range.Job)
 	if job == nil || !stillNeeds(job, e.Range) {
-		l.promise(DropObjects{[]string{e.Object}})
+		l.deferOrder(DropObjects{[]string{e.Object}})
 		return
 	}
 	// The new object is useless if the inline group has grown since it was spilled, or was spilled twice.
 	if !bytes.Equal(job.Inline(e.Range), e.Data) {
 		if e.Range.Stage != state.LetterStage && !l.state.Holds(e.Range, e.Object) {
-			l.promise(DropObjects{[]string{e.Object}})
+			l.deferOrder(DropObjects{[]string{e.Object}})
 		}
 		return
 	}
@@ -114,7 +114,7 @@ func (l *Ledger) lettersDropped(e LettersDropped) AnswerCode {
 		for i := range cmp.Or(job.ResultStage(), len(job.Stages)) {
 			forRetry := kept && job.Phase == state.PhaseDone && job.Retriable()
 			if forRetry && !job.AwaitsClient(i) {
-				l.promise(DropStage{job.ID, i})
+				l.deferOrder(DropStage{job.ID, i})
 			}
 		}
 		l.record(&facts.LettersDropped{Job: uint64(job.ID)})
@@ -131,7 +131,7 @@ func (l *Ledger) dropOutputs(list []state.Span, from, to plan.Position) {
 		}
 	}
 	if len(objects) > 0 {
-		l.promise(DropObjects{objects}) // delete in the store too: a shuffle server may have moved its objects there
+		l.deferOrder(DropObjects{objects}) // delete in the store too: a shuffle server may have moved its objects there
 	}
 	l.dropHeld(list, from, to)
 }

@@ -42,7 +42,7 @@ func (l *Ledger) outcome(worker *workers.Worker, o *workpb.Outcome) {
 	}
 	unknownExecutor := lease == nil && o.Kind == plan.KindExecute
 	if unknownExecutor || lease != nil && lease.executes() {
-		l.promise(Acknowledge{worker.Worker, worker.Session, fence, ""})
+		l.deferOrder(Acknowledge{worker.Worker, worker.Session, fence, ""})
 		if lease != nil {
 			l.executorReported(lease, o)
 		}
@@ -66,10 +66,10 @@ func (l *Ledger) outcome(worker *workers.Worker, o *workpb.Outcome) {
 	if refused != "" && (l.state.Holds(r, o.Output.GetObject()) || l.state.HoldsLetters(r.Job, o.Letters.GetObject())) {
 		// This outcome was already accepted, and the worker has only repeated its report, so acknowledge it as a
 		// success.
-		l.promise(Acknowledge{worker.Worker, worker.Session, fence, ""})
+		l.deferOrder(Acknowledge{worker.Worker, worker.Session, fence, ""})
 		return
 	}
-	l.promise(Acknowledge{worker.Worker, worker.Session, fence, refused})
+	l.deferOrder(Acknowledge{worker.Worker, worker.Session, fence, refused})
 	if lease != nil && refused == "" {
 		lease.report = o
 	}

@@ -77,10 +77,10 @@ type Decision struct {
 	Orders []Order
 	// Facts must be appended to the log, in order. They are already applied to the ledger's state.
 	Facts []state.Fact
-	// Promises are carried out when the facts of this step and all earlier steps are durable.
-	Promises []Order
+	// Deferred orders are carried out when the facts of this step and all earlier steps are durable.
+	Deferred []Order
 	// Answer is set if the event was a request. The shell builds its reply at once, and sends it
-	// when the promises are carried out.
+	// when the deferred orders are carried out.
 	Answer *Answer
 	// Wake is the time at which the shell must pass a [Ticked] event to Step, unless another event comes first.
 	Wake plan.Time
@@ -171,11 +171,11 @@ func (l *Ledger) Step(at plan.Time, seed uint64, e Event) Decision {
 
 func (l *Ledger) begin(at plan.Time, seed uint64) {
 	clear(l.decision.Orders)
-	clear(l.decision.Promises)
+	clear(l.decision.Deferred)
 	// Reuse the slices, except for Facts, which the log still uses.
 	l.decision = Decision{
 		Orders:   append(l.decision.Orders[:0], l.initial.Orders...),
-		Promises: append(l.decision.Promises[:0], l.initial.Promises...),
+		Deferred: append(l.decision.Deferred[:0], l.initial.Deferred...),
 		Facts:    l.initial.Facts,
 	}
 	l.initial = Decision{}
@@ -208,8 +208,8 @@ func (l *Ledger) record(f state.Fact) {
 	l.count(f)
 }
 
-func (l *Ledger) order(o Order)   { l.decision.Orders = append(l.decision.Orders, o) }
-func (l *Ledger) promise(o Order) { l.decision.Promises = append(l.decision.Promises, o) }
+func (l *Ledger) order(o Order)      { l.decision.Orders = append(l.decision.Orders, o) }
+func (l *Ledger) deferOrder(o Order) { l.decision.Deferred = append(l.decision.Deferred, o) }
 
 func (l *Ledger) answer(id plan.JobID, code AnswerCode) {
 	l.decision.Answer = &Answer{Code: code, Job: id}
@@ -220,7 +220,7 @@ func (l *Ledger) answer(id plan.JobID, code AnswerCode) {
 func (l *Ledger) notifyJob(id plan.JobID) {
 	if l.changed != id {
 		l.changed = id
-		l.promise(Changed{id})
+		l.deferOrder(Changed{id})
 	}
 }
 

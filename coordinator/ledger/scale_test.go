@@ -58,7 +58,7 @@ func (c *cluster) step(e ledger.Event) {
 			c.granted = append(c.granted, g)
 		}
 	}
-	for _, o := range d.Promises {
+	for _, o := range d.Deferred {
 		if e, ok := o.(ledger.JobEnded); ok && e.Phase == state.PhaseDone {
 			c.ended++
 		}

@@ -85,7 +85,7 @@ func (h *harness) step(e ledger.Event) {
 		// Call Detail after every step, to check that it works in every state and doesn't affect any decision.
 		h.l.Detail(job.ID, h.at)
 	}
-	all := slices.Concat(d.Orders, d.Promises)
+	all := slices.Concat(d.Orders, d.Deferred)
 	if d.Answer != nil {
 		all = append(all, *d.Answer)
 	}

@@ -146,7 +146,7 @@ func reportedRange(o *workpb.Outcome) plan.Range {
 // refuseStop fails an attempt that ended its batch early without permission. Only a faulty worker does that.
 func (l *Ledger) refuseStop(lease *lease, worker *workers.Worker, o *workpb.Outcome) {
 	const reason = "the worker has ended a batch early, which its stage doesn't allow"
-	l.promise(Acknowledge{worker.Worker, worker.Session, plan.FenceOf(o.Fence), reason})
+	l.deferOrder(Acknowledge{worker.Worker, worker.Session, plan.FenceOf(o.Fence), reason})
 	if lease != nil {
 		l.batchFailed(lease, &workpb.Outcome{
 			Class:   plan.ClassRetryable,

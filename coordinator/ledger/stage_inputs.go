@@ -188,7 +188,7 @@ func (l *Ledger) deleteDropped(job *job) {
 		case job.Rewrites(r.Stage):
 			l.dropOutputs(r.Outputs, 0, endOfInput)
 		default:
-			l.promise(DropStage{job.ID, r.Stage})
+			l.deferOrder(DropStage{job.ID, r.Stage})
 			l.dropHeld(r.Outputs, 0, endOfInput)
 		}
 	}

@@ -174,6 +174,6 @@ func (l *Ledger) dropHeld(list []state.Span, from, to plan.Position) {
 		}
 	}
 	for _, worker := range slices.Sorted(maps.Keys(held)) {
-		l.promise(DropHeld{plan.WorkerID(worker), held[worker]})
+		l.deferOrder(DropHeld{plan.WorkerID(worker), held[worker]})
 	}
 }

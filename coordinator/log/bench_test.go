@@ -102,19 +102,19 @@ func BenchmarkAppend(b *testing.B) {
 			default:
 			}
 		}
-		l.await(l.Promise())
+		l.await(l.Barrier())
 		b.ReportMetric(float64(b.N)/b.Elapsed().Seconds(), "facts/s")
 		b.ReportMetric(float64(b.N)/float64(l.durable), "facts/entry")
 	})
 }
 
-// BenchmarkPromise appends single facts, and waits until each fact is durable.
-func BenchmarkPromise(b *testing.B) {
+// BenchmarkBarrier appends single facts, and waits until each fact is durable.
+func BenchmarkBarrier(b *testing.B) {
 	eachStore(b, func(b *testing.B, s store.Store) {
 		l, fact := lead(b, s), make([]byte, 100)
 		for b.Loop() {
 			l.Append(fact)
-			l.await(l.Promise())
+			l.await(l.Barrier())
 		}
 	})
 }

@@ -12,7 +12,7 @@
 //		select {
 //		case call := <-inbox:
 //			call(ledger) // changes it at once, and appends what changed: l.Append(facts...)
-//			waiting.push(l.Promise(), answer)
+//			waiting.push(l.Barrier(), answer)
 //		case <-l.Ready():
 //		}
 //		for _, n := range l.Turn() {
@@ -34,7 +34,7 @@
 //		}
 //	}
 //
-// Facts are applied when they are appended, and promised when they are durable.
+// Facts are applied when they are appended, and confirmed when they are durable.
 // While one entry is being written, the next one collects facts.
 //
 // This package is not part of the public API, and makes no compatibility promise.
@@ -49,15 +49,15 @@
 //  1. Every coordinator restores the newest intact snapshot, and applies the later entries to its replica of the state.
 //  2. A standby keeps reading, and watches the leader's health service. It takes over when that service stops
 //     confirming the leadership, or gossip says that the leader has left (coordinator/leader_standby.go). A wrong
-//     suspicion costs a failover, but breaks no promise.
+//     suspicion costs a failover, but breaks no guarantee.
 //  3. The candidate reads to the log's end, and creates the entry that begins its term. It leads once it has checked
 //     that this entry is not stale. Its replica becomes the state of a new ledger.
 //  4. The leader applies each fact at once, and writes the facts in entries, one entry at a time. Ordinary grants are
-//     sent without waiting. Each promise waits for an entry whose write starts after the promise was made, even if that
+//     sent without waiting. Each deferred order waits for an entry whose write starts after the order was deferred, even if that
 //     entry is empty (package dispatch).
 //  5. From time to time, the leader saves a snapshot at a durable entry. It then deletes the older objects that the
 //     previous snapshot covers, except for the first entry of each term.
-//  6. A leader that finds its next number taken is deposed. It drops its waiting promises and its state, and returns to
+//  6. A leader that finds its next number taken is deposed. It drops its waiting deferred orders and its state, and returns to
 //     step 1.
 //
 // Invariants (TestSeeds is the simulation in package consensus, and a quoted name is a planted bug in that package's
@@ -66,10 +66,10 @@
 //   - A term has at most one leader, so the fences of two leaders differ. TestSeeds, TestCandidateForATakenTermFollows.
 //   - All replicas apply the same facts in the same order. A deposed leader forgets the facts that it failed to write.
 //     TestSeeds, TestTakeOver; "a deposed leader keeps the facts that it applied".
-//   - A promise is delivered only when all earlier facts are durable. TestLeaderWithoutItsStoreIsReplaced in
+//   - A deferred order is delivered only when all earlier facts are durable. TestLeaderWithoutItsStoreIsReplaced in
 //     package coordinator; "a missing entry counts as created".
-//   - A promise proves that its coordinator still led after making it, so an answer that waits for the log is never
-//     stale. TestSeeds; "a promise uses the entry that is already being written".
+//   - A deferred order proves that its coordinator still led after deferring it, so an answer that waits for the log is never
+//     stale. TestSeeds; "a deferred order uses the entry that is already being written".
 //   - Deleting entries never lets a paused coordinator lead from an old state. TestStaleTermEntry; "the entries that
 //     begin terms are deleted, too", "a diverged replica leads".
 //   - A snapshot holds exactly the facts up to its entry. TestSeeds; "a snapshot is written before its entry".
@@ -82,9 +82,9 @@
 //   - Of a standby: nothing changes, because a standby doesn't write the log.
 //   - Of a candidate, after it has created its entry: the log has a term without facts, and a standby takes over as
 //     from any leader. A coordinator that restarts at the last leader's address takes over at once.
-//   - Of the leader, before an entry is created: the entry's facts are lost, and no promise has relied on them. Grants
+//   - Of the leader, before an entry is created: the entry's facts are lost, and no deferred order has relied on them. Grants
 //     may have; "Leases and fences" in package ledger says what happens to these.
-//   - Of the leader, after that but before the promises are delivered: the facts count, though the callers have no
+//   - Of the leader, after that but before the deferred orders are delivered: the facts count, though the callers have no
 //     answer. A worker repeats its outcome, and a submission that is repeated with its key finds the same job.
 //   - Of the leader, during step 5: the previous snapshot and all later entries remain. The deletion after a later
 //     snapshot removes the leftovers.

@@ -141,11 +141,11 @@ func (l *Log) Append(facts ...[]byte) {
 	l.signal()
 }
 
-// Promise returns a mark, which is an entry number to wait for. A Durable event for that mark proves two things:
+// Barrier returns a mark, which is an entry number to wait for. A Durable event for that mark proves two things:
 // all facts appended before the call are durable, and this coordinator was still the leader after the call.
-func (l *Log) Promise() consensus.Number {
+func (l *Log) Barrier() consensus.Number {
 	defer l.signal()
-	return l.machine.Promise()
+	return l.machine.Barrier()
 }
 
 // Position returns the log's name, and the last entry that was read or written.

@@ -89,7 +89,7 @@ func (n *node) add(facts ...string) {
 // commit adds facts and waits until they are durable.
 func (n *node) commit(facts ...string) {
 	n.add(facts...)
-	mark := n.Promise()
+	mark := n.Barrier()
 	n.until(func() bool { return n.durable >= mark })
 }
 
@@ -150,7 +150,7 @@ func TestTakeOver(t *testing.T) {
 		b.commit("2")
 
 		a.add("lost")
-		a.Promise()
+		a.Barrier()
 		a.until(func() bool { return !a.leads })
 		a.Append([]byte("dropped"))
 		a.until(func() bool { led, ok := a.news[len(a.news)-1].(consensus.Led); return ok && led.Leader == "b" })

@@ -36,7 +36,7 @@ func Amend(ctx context.Context, s store.Store, decide func() ([][]byte, error)) 
 		return err
 	}
 	l.Append(facts...)
-	mark := l.Promise()
+	mark := l.Barrier()
 	return l.await(ctx, func(n consensus.News) bool {
 		durable, is := n.(consensus.Durable)
 		return is && durable.Mark >= mark

@@ -10,16 +10,16 @@ import (
 // checker is an independent model of the log. It sees every created object, and knows nothing of
 // how machines decide.
 type checker struct {
-	w        *world
-	entries  [][]byte     // the true history: for each number, the first entry that was created
-	facts    []uint64     // the facts of all entries
-	ends     []int        // how many facts there are up to each entry
-	fact     uint64       // the last fact that was generated
-	promised Number       // the highest mark of any delivered promise
-	term     Term         // the highest term that had a leader
-	leaders  map[Term]int // the ID of each term's leader
-	seen     counts
-	fault    string
+	w         *world
+	entries   [][]byte     // the true history: for each number, the first entry that was created
+	facts     []uint64     // the facts of all entries
+	ends      []int        // how many facts there are up to each entry
+	fact      uint64       // the last fact that was generated
+	confirmed Number       // the highest mark of any delivered order
+	term      Term         // the highest term that had a leader
+	leaders   map[Term]int // the ID of each term's leader
+	seen      counts
+	fault     string
 }
 
 // counts tallies interesting events. Each kind of event must occur with at least one seed, or else the simulation
@@ -75,26 +75,26 @@ func (c *checker) follows(p *proc) {
 	}
 }
 
-// durable checks that only a leader delivers promises, and that the promised facts are in the log's history.
+// durable checks that only a leader delivers deferred orders, and that their facts are in the log's history.
 func (c *checker) durable(p *proc, mark Number) {
 	if !p.leads {
-		c.fail("p%d promises up to entry %d, but doesn't lead", p.id, mark)
+		c.fail("p%d confirms up to entry %d, but doesn't lead", p.id, mark)
 	}
 	for len(p.waiting) > 0 && p.waiting[0].mark <= mark {
-		c.checkPromise(p, p.waiting[0])
+		c.checkDeferredOrder(p, p.waiting[0])
 		p.waiting = p.waiting[1:]
-		c.promised = max(c.promised, mark)
+		c.confirmed = max(c.confirmed, mark)
 	}
 }
 
-func (c *checker) checkPromise(p *proc, w promise) {
+func (c *checker) checkDeferredOrder(p *proc, w deferredOrder) {
 	switch {
 	case w.mark >= Number(len(c.ends)) || c.ends[w.mark] < w.facts:
-		c.fail("p%d promises %d facts up to entry %d, but the log lacks them", p.id, w.facts, w.mark)
+		c.fail("p%d confirms %d facts up to entry %d, but the log lacks them", p.id, w.facts, w.mark)
 	case !slices.Equal(p.facts[:w.facts], c.facts[:w.facts]):
-		c.fail("p%d promises facts up to entry %d that differ from the history", p.id, w.mark)
-	case w.mark < w.promised:
-		c.fail("p%d promises a stale state: entry %d was already promised", p.id, w.promised)
+		c.fail("p%d confirms facts up to entry %d that differ from the history", p.id, w.mark)
+	case w.mark < w.confirmed:
+		c.fail("p%d confirms a stale state: entry %d was already confirmed", p.id, w.confirmed)
 	}
 }
 

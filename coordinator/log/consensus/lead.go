@@ -52,9 +52,9 @@ func (m *Machine) Append(facts ...[]byte) {
 	}
 }
 
-// Promise returns a mark, which is an entry number to wait for. A Durable event for that mark proves two things:
+// Barrier returns a mark, which is an entry number to wait for. A Durable event for that mark proves two things:
 // all facts appended before the call are in the log, and this machine was still the leader after the call.
-func (m *Machine) Promise() Number {
+func (m *Machine) Barrier() Number {
 	if m.phase != leading {
 		return math.MaxUint64 // a mark that is never reached
 	}

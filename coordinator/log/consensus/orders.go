@@ -88,11 +88,11 @@ type (
 		Log  Name
 		Term Term
 	}
-	// Durable means that all facts up to the entry Mark are durable. The promises that wait for this mark may now
+	// Durable means that all facts up to the entry Mark are durable. The deferred orders that wait for this mark may now
 	// be delivered.
 	Durable struct{ Mark Number }
 	// Deposed means that another coordinator writes the log, which ends this coordinator's term or campaign.
-	// Waiting promises must be dropped. If appended facts may have been lost, Restored follows.
+	// Waiting deferred orders must be dropped. If appended facts may have been lost, Restored follows.
 	Deposed struct{}
 	// Stalled means that the store has failed or been silent for StallsAfter. A leader sends no new
 	// grants.

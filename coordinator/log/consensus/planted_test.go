@@ -24,7 +24,7 @@ var planted = []struct{ name, file, old, new string }{
 		"if a.Err == nil {", "if a.Err == nil || bug == 3 {"},
 	{"a missing entry counts as created", "lead.go",
 		"case a.Err != nil || len(a.Entries) == 0:", "case bug == 4 && a.Err == nil && len(a.Entries) == 0:\nm.made()\ncase a.Err != nil || len(a.Entries) == 0:"},
-	{"a promise uses the entry that is already being written", "lead.go",
+	{"a deferred order uses the entry that is already being written", "lead.go",
 		"return m.draft(0).number", "if bug == 5 && m.writing.sent != nil && len(m.writing.drafts) == 0 {\nreturn m.writing.sent.number\n}\nreturn m.draft(0).number"},
 	{"an entry is not checked against the previous one", "place.go",
 		"case !begins &&", "case !begins && bug == 6:\ncase !begins &&"},

@@ -21,16 +21,16 @@ func TestStaleTermEntry(t *testing.T) {
 		p.m.Lead(0)
 		p.step(nil)
 	}
-	promise := func(p *proc) {
+	deferOrder := func(p *proc) {
 		p.add(1)
-		p.promise()
+		p.deferOrder()
 		p.step(nil)
-		await("a promise", func() bool { return len(p.waiting) == 0 })
+		await("a deferred order", func() bool { return len(p.waiting) == 0 })
 	}
 
 	lead(a)
 	await("a leads", func() bool { return a.leads })
-	promise(a)
+	deferOrder(a)
 	await("all follow", func() bool { return w.agree() && !b.m.asked && !c.m.asked })
 	b.paused, c.paused = true, true
 	a.add(1)
@@ -48,7 +48,7 @@ func TestStaleTermEntry(t *testing.T) {
 	b.resume()
 	lead(b)
 	await("b leads", func() bool { return b.leads })
-	promise(b)
+	deferOrder(b)
 	await("c follows b", func() bool { return len(c.facts) == 3 })
 	if w.checker.fault != "" {
 		t.Error(w.checker.fault)

@@ -102,7 +102,7 @@ func (w *world) settle() {
 		w.checker.fail("no coordinator leads after the faults have stopped")
 	}
 	first.add(3)
-	first.promise()
+	first.deferOrder()
 	if !w.until(w.now+5*time.Minute, func() bool { return len(first.waiting) == 0 && w.agree() }) {
 		w.checker.fail("coordinators don't agree after the faults have stopped")
 	}
@@ -159,14 +159,14 @@ type proc struct {
 
 	facts   []uint64
 	leads   bool
-	waiting []promise
+	waiting []deferredOrder
 }
 
-// promise is a promise that waits for its mark to become durable.
-type promise struct {
-	mark     Number
-	facts    int    // the number of facts applied before the promise
-	promised Number // the highest mark already delivered when this promise was made
+// deferredOrder is a deferred order that waits for its mark to become durable.
+type deferredOrder struct {
+	mark      Number
+	facts     int    // the number of facts applied before the deferred order
+	confirmed Number // the highest mark already delivered when this order was deferred
 }
 
 func (p *proc) begin() {
@@ -193,7 +193,7 @@ func (p *proc) tick() {
 	case p.leads:
 		p.add(w.IntN(4))
 		if w.IntN(2) == 0 {
-			p.promise()
+			p.deferOrder()
 		}
 		if p.m.WantsSnapshot() {
 			p.m.Snapshot(snapshotOf(p.facts))
@@ -220,7 +220,7 @@ func (p *proc) resume() {
 	p.w.logf("p%d resumes", p.id)
 	p.paused = false
 	if p.leads && p.w.IntN(2) == 0 {
-		p.promise() // simulate a client's request that overtakes the calls missed during the pause
+		p.deferOrder() // simulate a client's request that overtakes the calls missed during the pause
 	}
 	missed := p.missed
 	p.missed = nil
@@ -269,8 +269,8 @@ func (p *proc) add(n int) {
 	}
 }
 
-func (p *proc) promise() {
-	p.waiting = append(p.waiting, promise{p.m.Promise(), len(p.facts), p.w.checker.promised})
+func (p *proc) deferOrder() {
+	p.waiting = append(p.waiting, deferredOrder{p.m.Barrier(), len(p.facts), p.w.checker.confirmed})
 }
 
 func (p *proc) handle(n News) {

@@ -83,7 +83,7 @@ func writeLog(t *testing.T, folder string, fact []byte) {
 			switch n := n.(type) {
 			case consensus.Leading:
 				l.Append(fact)
-				written = l.Promise()
+				written = l.Barrier()
 			case consensus.Durable:
 				if n.Mark >= written {
 					return

@@ -31,7 +31,7 @@ func (b *checker) checkDecision(l *leader, d *ledger.Decision) {
 		}
 		switch f.(type) {
 		case *facts.RangeDone, *facts.JobEnded, *facts.JobRestarted, *facts.PauseSet:
-			if !slices.Contains(d.Promises, ledger.Order(ledger.Changed{Job: jobOf(f)})) {
+			if !slices.Contains(d.Deferred, ledger.Order(ledger.Changed{Job: jobOf(f)})) {
 				b.fail("%s does not wake the watchers of job %d: %s", l.name, jobOf(f), printable{f})
 			}
 		}

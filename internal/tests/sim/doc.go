@@ -10,7 +10,7 @@
 //     match the done records;
 //   - a job ends as its data, its limits and its user require, and its result is the winning
 //     outputs in order;
-//   - everything promised, acknowledged or committed is in the log and is not repeated; if only
+//   - everything answered, acknowledged or committed is in the log and is not repeated; if only
 //     leaders die, only merges and preempted batches run twice;
 //   - without faults, no record is called twice or counted as repeated, however slow it is, except
 //     for the last call of a failed record; a slot sharer is granted only beside a slot owner;

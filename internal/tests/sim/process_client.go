@@ -154,7 +154,7 @@ func (c *client) pause(on bool) {
 func (c *client) poll() {
 	if leader := c.w.leader(); leader != nil && !c.pending {
 		if j := leader.leader.ledger.State().Job(c.id); j == nil {
-			leader.promise(func() { c.w.checker.checkForgotten(c) })
+			leader.whenDurable(func() { c.w.checker.checkForgotten(c) })
 		} else {
 			if j.Settings.Once && j.Read < c.readTo {
 				// Repeat the report of how far the client has read, because an earlier leader may have lost it.
@@ -197,7 +197,7 @@ func (c *client) read(leader *coordinator, j *state.Job) {
 		return
 	}
 	retries := c.retries
-	leader.promise(func() {
+	leader.whenDurable(func() {
 		if c.readTo != from || c.over || c.pending || c.retries != retries {
 			return // another poll has already read it
 		}
@@ -296,7 +296,7 @@ func (c *client) readSlowly(until moment, open *leader) {
 	if at != nil && at.leader != open {
 		open = at.leader
 		open.dispatcher.Step(ledger.ReaderOpened{Job: c.id})
-		at.promise(func() { model.reading = c.w.now < until })
+		at.whenDurable(func() { model.reading = c.w.now < until })
 	}
 	c.w.after(5*time.Second, func() { c.readSlowly(until, open) })
 }

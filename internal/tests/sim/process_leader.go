@@ -111,7 +111,7 @@ func (l *leader) noteRenewals(orders []ledger.Order) {
 	}
 }
 
-// settle starts the log write for new facts and promises.
+// settle starts the log write for new facts and deferred orders.
 func (l *leader) settle() {
 	l.dispatcher.Settle()
 	l.stepLog(nil)
@@ -257,14 +257,14 @@ func (c *coordinator) ask(e ledger.Event, reply func(ledger.Answer)) {
 		c.w.checker.fail("%s does not answer %s", c.name, printable{e})
 		return
 	}
-	c.promise(func() {
+	c.whenDurable(func() {
 		c.w.checker.checkAnswer(*a)
 		reply(*a)
 	})
 }
 
-// promise calls a function once all facts so far are durable.
-func (c *coordinator) promise(do func()) {
-	c.leader.dispatcher.Promise(do)
+// whenDurable calls a function once all facts so far are durable.
+func (c *coordinator) whenDurable(do func()) {
+	c.leader.dispatcher.WhenDurable(do)
 	c.leader.settle()
 }

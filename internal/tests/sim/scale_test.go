@@ -51,7 +51,7 @@ func (c *largeFleet) step(e ledger.Event) {
 			spills = append(spills, o)
 		}
 	}
-	for _, o := range d.Promises {
+	for _, o := range d.Deferred {
 		_, ended := o.(ledger.JobEnded)
 		c.over = c.over || ended
 	}

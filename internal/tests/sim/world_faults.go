@@ -223,7 +223,7 @@ func (w *world) announceLeader(e *consensus.Entry) {
 		c.later(w.between(0, 2*time.Second), func() {
 			if c.leader != nil && c.leader.term < plan.Term(e.Term) {
 				// Make the old leader write to the log. The write fails, which deposes it.
-				c.promise(func() {})
+				c.whenDurable(func() {})
 			}
 		})
 	}

@@ -271,7 +271,7 @@ func (l *leader) refusal(a *ledger.Answer) error {
 	case ledger.AnswerKept:
 		return rpc.Errorf(api.Full, "you have used your share of the %d jobs that may be kept by --keep (the coordinator's --max-jobs): "+
 			"remove some (millrace rm), or submit without --keep", l.c.config.MaxJobs)
-	case ledger.AnswerHeavy:
+	case ledger.AnswerMemoryFull:
 		return rpc.Errorf(api.Full, "you have used your share of the %d MiB for job definitions (the coordinator's --max-memory): remove finished "+
 			"jobs (millrace rm)", l.c.config.MaxMemory/memoryShares>>20)
 	}

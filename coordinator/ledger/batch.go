@@ -23,10 +23,10 @@ type batch struct {
 	lease   *lease     // set if and only if the phase is batchLeased
 	retryAt plan.Time  // set if and only if the phase is batchDelayed
 
-	slots       slotRule
-	isolated    bool // the batch may crash workers, so it runs alone
-	lacks       lacks
-	lastFailure *blame.Failure // nil until a failure that a worker or its host may have caused
+	slots           slotRule
+	isolated        bool // the batch may crash workers, so it runs alone
+	ineligibilities ineligibilities
+	lastFailure     *blame.Failure // nil until a failure that a worker or its host may have caused
 	attemptHistory
 	bisection
 }
@@ -109,7 +109,7 @@ func (p batchPhase) String() string {
 // that has used its only attempt becomes delayed instead of ready (see makeReady).
 var transitions = [...][]batchPhase{
 	batchUndecided: {batchReady, batchLeased, batchDelayed, batchSuspect, batchParked, batchDropped},
-	batchReady:     {batchLeased, batchDelayed, batchParked, batchDropped}, // checkLacks may delay or park a ready batch
+	batchReady:     {batchLeased, batchDelayed, batchParked, batchDropped}, // checkEligibility may delay or park a ready batch
 	batchLeased:    {batchUndecided},
 	// The verdict in batchDue may turn a delayed batch into a suspect.
 	batchDelayed: {batchReady, batchLeased, batchDelayed, batchSuspect, batchParked, batchDropped},

@@ -103,13 +103,13 @@
 //
 //   - ancestor: the original batch from which a smaller batch was split.
 //   - alone: as the only lease on a worker. A batch that may have crashed a worker is isolated: it must run alone.
-//   - recut: to stop a slow stage's few batches, and cut their ranges again for all slots.
+//   - rebalance: to stop a slow stage's few batches, and cut their ranges again for all slots.
 //   - stage of calls: a stage with a function, or a program for each record. Its batches can stop before any
 //     record.
 //   - return records: to give back the records of a batch that wait behind a running call.
 //   - postpone: to leave the retry of a failed call to a later lease.
 //   - rank: how strongly a batch avoids a worker, because of the failures of that worker and its host.
-//   - lack: a file, a program or room that one worker doesn't have.
+//   - ineligibility: a worker can't run a batch or a stage, because it lacks a file, a program or room.
 //   - inline group, spill: an inline group is a series of small neighbouring outputs in the ledger's state. To spill
 //     it is to move it into an object.
 //   - item: the file or value of a call, a bad record, or else the input of a batch.

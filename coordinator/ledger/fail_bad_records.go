@@ -110,7 +110,9 @@ func (l *Ledger) split(whole *batch, at []int64) {
 		part.lost = whole.lost
 		part.lastFailure = whole.lastFailure
 		// A part may fit on a worker where the whole batch did not.
-		part.lacks = slices.DeleteFunc(slices.Clone(whole.lacks), func(x lack) bool { return x.class == plan.ClassDiskFull })
+		part.ineligibilities = slices.DeleteFunc(slices.Clone(whole.ineligibilities), func(x ineligibility) bool {
+			return x.class == plan.ClassDiskFull
+		})
 		from = part.to
 		if waits && part.spent < stage.attempts() {
 			l.backOff(part)
@@ -120,7 +122,7 @@ func (l *Ledger) split(whole *batch, at []int64) {
 		parts = append(parts, part)
 	}
 	for _, batch := range parts {
-		l.checkLacks(batch)
+		l.checkEligibility(batch)
 	}
 }
 
@@ -143,7 +145,7 @@ func (l *Ledger) retrySuspects(stage *stage) {
 			l.makeReady(batch)
 		}
 	}
-	l.checkStageLacks(stage)
+	l.checkStageEligibility(stage)
 }
 
 // settleSuspects decides about the suspects, the batches whose failures may have been caused by an outage. It acts

@@ -14,7 +14,7 @@ import (
 )
 
 // This file applies package blame to the fleet and the pools: a worker receives a batch unless a worker with a better
-// rank is worth waiting for. Missing files (fail_lacks.go) and lost workers (fail_lost.go) count against no host.
+// rank is worth waiting for. Missing files (fail_ineligibility.go) and lost workers (fail_lost.go) count against no host.
 //
 // A wait can end because time has passed or because the better worker has left. That needs no timer, because each
 // heartbeat offers work to its worker.
@@ -34,7 +34,7 @@ func (l *Ledger) blameFailure(batch *batch, worker *workers.Worker, e attemptErr
 		return
 	}
 	l.blaming[stage.job.ID] = true
-	l.addLack(batch, worker, e)
+	l.addIneligibility(batch, worker, e)
 	// The next attempt gets more memory, which usually helps.
 	getsMemory := e.class == plan.ClassKilledMemory && batch.slots != allSlots
 	if row.OfHost == "" || getsMemory {

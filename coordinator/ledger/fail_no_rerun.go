@@ -38,7 +38,7 @@ func (batch *batch) usedUp() bool { return batch.ran && batch.kind == plan.KindP
 func (l *Ledger) interrupt(batch *batch, worker plan.WorkerID, reason string) {
 	batch.ran = true
 	batch.lastErr = attemptError{class: plan.ClassExpired, reason: reason, worker: worker, attempt: batch.tries}
-	l.logFailure(batch, &facts.RangeFailed{Class: plan.ClassExpired, Spends: true})
+	l.logFailure(batch, &facts.RangeFailed{Class: plan.ClassExpired, UsesAttempt: true})
 	l.makeReady(batch)
 }
 

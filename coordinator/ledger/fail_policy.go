@@ -91,7 +91,7 @@ func (l *Ledger) fail(lease *lease, e attemptError, took time.Duration) {
 			Fence:       e.fence.Proto(),
 			Class:       e.class,
 			Detail:      e.failure,
-			Spends:      row.Spends,
+			UsesAttempt: row.UsesAttempt,
 			CallRetries: e.callRetries,
 		})
 		l.carryOut(batch, l.caseOf(batch).AfterFailure(e.class))
@@ -101,7 +101,7 @@ func (l *Ledger) fail(lease *lease, e attemptError, took time.Duration) {
 		l.makeReady(batch)
 	}
 	if e.class == plan.ClassIneligible {
-		l.checkStageLacks(stage)
+		l.checkStageEligibility(stage)
 	}
 	if batch.kind == plan.KindBisect && kind != plan.KindBisect {
 		stage.job.time.Bisected += took
@@ -134,7 +134,7 @@ func (l *Ledger) remember(batch *batch, e attemptError) {
 		}
 	// Prefer the processing error that started the search for the bad record.
 	case plan.SearchesBadRecord(batch.kind):
-		if plan.Replaces(batch.lastErr.class, row.Spends) {
+		if plan.Replaces(batch.lastErr.class, row.UsesAttempt) {
 			batch.lastErr = e
 		}
 	// Keep the details of the earlier error, because they name the bad record.
@@ -156,10 +156,10 @@ func (l *Ledger) remember(batch *batch, e attemptError) {
 // logFailure counts a failure and records it in the log. A failed merge is not logged, because its inputs still
 // exist and nothing is lost.
 func (l *Ledger) logFailure(batch *batch, f *facts.RangeFailed) {
-	if f.Spends {
+	if f.UsesAttempt {
 		batch.spent++
 	}
-	if batch.stage.role != roleMerge && (f.Spends || f.Detail != nil) {
+	if batch.stage.role != roleMerge && (f.UsesAttempt || f.Detail != nil) {
 		f.Range = batch.rangeOf().Proto()
 		l.record(f)
 	}
@@ -293,7 +293,7 @@ func (l *Ledger) unpark(stage *stage) {
 	if i := stage.batches.After(stage.durable.Front); i < len(stage.batches.List) {
 		if batch := stage.batches.List[i].Value; batch.phase == batchParked && batch.from == stage.durable.Front {
 			l.makeReady(batch)
-			l.checkLacks(batch)
+			l.checkEligibility(batch)
 		}
 	}
 }

@@ -80,7 +80,7 @@ func (l *Ledger) carryOut(batch *batch, v verdict.Verdict) {
 	case verdict.DeadLetter:
 		l.changeKind(batch, plan.KindDeadLetter)
 	case verdict.LeaveToNextRun:
-		batch.lacks = nil // dead-lettering it doesn't read the input
+		batch.ineligibilities = nil // dead-lettering it doesn't read the input
 		l.changeKind(batch, plan.KindDeadLetter)
 	case verdict.Suspect:
 		l.park(batch, batchSuspect)
@@ -95,7 +95,7 @@ func (l *Ledger) carryOut(batch *batch, v verdict.Verdict) {
 		l.failFor(batch, v.Cause)
 	}
 	if v.Retried {
-		l.checkLacks(batch)
+		l.checkEligibility(batch)
 	}
 }
 

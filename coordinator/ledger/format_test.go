@@ -70,7 +70,7 @@ func (h *harness) format(o ledger.Order) string {
 
 var (
 	phases   = [...]string{"nowhere", "planning", "running", "committing", "done", "failed", "cancelled"}
-	codes    = [...]string{"ok", "not found", "forgotten", "ended", "full", "running", "nothing", "heavy", "being placed", "too many are kept", "stale", "busy"}
+	codes    = [...]string{"ok", "not found", "forgotten", "ended", "full", "running", "nothing", "memory full", "being placed", "too many are kept", "stale", "busy"}
 	kinds    = [...]string{"", "plan", "process", "merge", "bisect", "dead-letter", "execute"}
 	states   = [...]string{"nothing", "ready", "cordoned", "draining", "disk_pressure", "suspected", "disconnected", "unattached"}
 	sessions = [...]string{"none", "alive", "silent", "broken"}

@@ -98,18 +98,18 @@ type stage struct {
 
 	// withheld is the position up to which the previous leader may have granted leases. It is 0
 	// once that leader's workers have reported.
-	withheld      plan.Position
-	lacks         lacks               // workers that can't run the stage
-	requiredFacts uint64              // the number of facts that the stage's leases depend on
-	handOuts      []handOut           // this leader's HandedOut facts, ascending; about 16 per stage
-	spilling      map[plan.Range]bool // the start positions of the inline groups that are being spilled into objects
-	awaitsSpill   bool                // the inputs are too large for a lease until they are spilled
-	tooManyInputs bool                // the stage reads more than MaxOutputs outputs
-	wasRecut      bool                // the stage was cut again for idle slots; see recut
-	pace          pace
-	meter         slow.Stage
-	callPace      cut.CallPace
-	returnedAt    plan.Time // when a lease last gave back some of its positions
+	withheld        plan.Position
+	ineligibilities ineligibilities     // workers that can't run the stage
+	requiredFacts   uint64              // the number of facts that the stage's leases depend on
+	handOuts        []handOut           // this leader's HandedOut facts, ascending; about 16 per stage
+	spilling        map[plan.Range]bool // the start positions of the inline groups that are being spilled into objects
+	awaitsSpill     bool                // the inputs are too large for a lease until they are spilled
+	tooManyInputs   bool                // the stage reads more than MaxOutputs outputs
+	wasRebalanced   bool                // the stage was cut again for idle slots; see rebalance
+	pace            pace
+	meter           slow.Stage
+	callPace        cut.CallPace
+	returnedAt      plan.Time // when a lease last gave back some of its positions
 	// called holds the positions that the user's code has seen in attempts whose results were discarded.
 	called cut.Set
 	// firstBad is the first bad record that will fail the job, unless a LIMIT is reached before that record. It
@@ -279,7 +279,7 @@ func (l *Ledger) beginStage(job *job, index int) {
 	stage.blame = blame.New(l.cfg.Fleet.Lease, stage.endless())
 	stage.startMeter()
 	stage.callPace.Calls = stage.calls()
-	stage.callPace.Haste = stage.haste()
+	stage.callPace.Urgency = stage.urgency()
 	stage.callPace.SparesRuns = stage.sparesRuns()
 	l.spillInputs(stage)
 	stage.group = l.acquireGroup(stage)
@@ -406,7 +406,7 @@ func (l *Ledger) jobDue(job *job) {
 		return
 	}
 	for _, stage := range job.openStages {
-		l.checkStageLacks(stage)
+		l.checkStageEligibility(stage)
 	}
 	l.requeue(job)
 }

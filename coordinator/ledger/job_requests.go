@@ -55,7 +55,7 @@ func (l *Ledger) checkRoom(e *JobSubmitted) AnswerCode {
 		return AnswerKept
 	}
 	if !l.roomForBytes(user, submittedBytes(e.Settings, e.Spec, e.Uploads)) {
-		return AnswerHeavy
+		return AnswerMemoryFull
 	}
 	return AnswerOK
 }
@@ -201,7 +201,7 @@ func (l *Ledger) jobRetried(e JobRetried) AnswerCode {
 	case l.conflictingJob(job.Settings) != 0:
 		return AnswerBusy
 	case e.Revision != nil && !l.roomForRevision(job, e.Revision):
-		return AnswerHeavy
+		return AnswerMemoryFull
 	case !l.roomForLive(job.Settings.User):
 		return AnswerFull
 	default:
@@ -335,7 +335,7 @@ func (l *Ledger) workersCordoned(e WorkersCordoned) AnswerCode {
 			l.wake(worker)
 		}
 	}
-	l.checkAllLacks()
+	l.checkAllEligibility()
 	return AnswerOK
 }
 

@@ -150,16 +150,16 @@ func (l *Ledger) whyIneligible(batch *batch, worker *workers.Worker) why.Reason 
 	if r := stage.group.missing(worker); r.Kind != why.Nothing {
 		return r
 	}
-	if x := stage.lacks.find(worker, l.now); x != nil {
-		return why.Reason{Kind: verdict.Policies[x.class].Lack, Name: x.reason}
+	if x := stage.ineligibilities.find(worker, l.now); x != nil {
+		return why.Reason{Kind: verdict.Policies[x.class].Ineligibility, Name: x.reason}
 	}
-	switch x := batch.lacks.find(worker, l.now); {
+	switch x := batch.ineligibilities.find(worker, l.now); {
 	case x == nil, x.class == plan.ClassDiskFull && plan.SearchesBadRecord(batch.kind):
 		return why.Reason{}
 	case batch.kind == plan.KindExecute:
-		return why.Reason{Kind: verdict.Policies[x.class].Lack, Name: x.reason}
+		return why.Reason{Kind: verdict.Policies[x.class].Ineligibility, Name: x.reason}
 	default:
-		return why.Reason{Kind: verdict.Policies[x.class].Lack}
+		return why.Reason{Kind: verdict.Policies[x.class].Ineligibility}
 	}
 }
 
@@ -266,7 +266,7 @@ func (l *Ledger) askFor(stage *stage, speed float64) cut.Ask {
 		Speed:     speed,
 		Most:      stage.durable.Most,
 		Shared:    stage.input.Shared,
-		Costly:    stage.wasRecut || stage.runsUsersCode(),
+		Costly:    stage.wasRebalanced || stage.runsUsersCode(),
 		UsersCode: stage.runsUsersCode(),
 	}
 	// Raise the size limit to the largest successful batch. If such a batch fitted into memory, the earlier

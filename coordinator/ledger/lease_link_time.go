@@ -10,7 +10,7 @@ import (
 
 // Workers report how long each attempt has waited for a network link. That time says nothing about the batch or
 // its worker, and a smaller batch or a second attempt would only send more bytes. So batch sizes, speculation and
-// recuts are based on an attempt's own time: its total time minus the link time.
+// rebalances are based on an attempt's own time: its total time minus the link time.
 
 // linkDivisor sets the threshold at which a job's network links matter (job.linksMatter): an attempt must have
 // spent a tenth of its time waiting for a link.

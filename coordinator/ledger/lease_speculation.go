@@ -47,7 +47,7 @@ func (l *Ledger) speculate() {
 	if !l.catchingUp() {
 		for _, stage := range stages {
 			l.cancelSuperseded(stage)
-			l.recut(stage)
+			l.rebalance(stage)
 		}
 	}
 	l.match()

@@ -114,18 +114,18 @@ type AnswerCode uint8
 
 // The codes.
 const (
-	AnswerOK        AnswerCode = iota // the request succeeded
-	AnswerNotFound                    // there is no such job
-	AnswerForgotten                   // the key's job was forgotten
-	AnswerEnded                       // the job has ended
-	AnswerFull                        // a limit is reached: try again later
-	AnswerRunning                     // the job has not ended
-	AnswerNothing                     // the job has nothing to retry
-	AnswerHeavy                       // live and kept jobs take too much memory
-	AnswerPlacing                     // the job's files are being put in place
-	AnswerKept                        // too many jobs set their own keep time
-	AnswerStale                       // a later job has written the job's output
-	AnswerBusy                        // Answer.Job is live, and uses the same bookmark
+	AnswerOK         AnswerCode = iota // the request succeeded
+	AnswerNotFound                     // there is no such job
+	AnswerForgotten                    // the key's job was forgotten
+	AnswerEnded                        // the job has ended
+	AnswerFull                         // a limit is reached: try again later
+	AnswerRunning                      // the job has not ended
+	AnswerNothing                      // the job has nothing to retry
+	AnswerMemoryFull                   // live and kept jobs take too much memory
+	AnswerPlacing                      // the job's files are being put in place
+	AnswerKept                         // too many jobs set their own keep time
+	AnswerStale                        // a later job has written the job's output
+	AnswerBusy                         // Answer.Job is live, and uses the same bookmark
 )
 
 // Orders for the store, and for workers that keep data of a job.

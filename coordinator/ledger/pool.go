@@ -127,7 +127,7 @@ func (l *Ledger) poolReported(e PoolReported) AnswerCode {
 	p.expires = l.now.Add(reportLasts)
 	slices.SortFunc(l.pools, plainerFirst)
 	l.listPoolWorkers()
-	l.checkAllLacks()
+	l.checkAllEligibility()
 
 	placed := l.place(l.pools, p, l.now)
 	_, wanted := placed.count(own)
@@ -180,7 +180,7 @@ func (l *Ledger) poolDue(p *pool) {
 
 func (l *Ledger) forgetPool(p *pool) {
 	l.pools = without(l.pools, p)
-	l.checkAllLacks()
+	l.checkAllEligibility()
 }
 
 // takeSample remembers a newly attached worker as the example for all workers with the same labels.
@@ -232,22 +232,24 @@ func (l *Ledger) newWorker(p *pool, stage *stage) *workers.Worker {
 // or if the pool can still try another host.
 func (l *Ledger) poolUnfit(p *pool, batch *batch) why.Reason {
 	runsThere := func(lease *lease) bool { return lease.started && l.poolOf(lease.worker) == p }
-	if x := l.lackOf(p, batch); x != nil && !slices.ContainsFunc(l.leasesOf(batch.stage.job), runsThere) {
+	if x := l.ineligibilityOf(p, batch); x != nil && !slices.ContainsFunc(l.leasesOf(batch.stage.job), runsThere) {
 		return why.Reason{Kind: why.Ineligible, Name: cmp.Or(x.reason, "one has failed")}
 	}
 	return l.canFinish(batch, l.newWorker(p, batch.stage))
 }
 
-// lackOf returns the lack of a pool's worker that its new workers would probably have too, or nil. If only one host
-// has shown a lack, the pool may first try another.
-func (l *Ledger) lackOf(p *pool, batch *batch) *lack {
-	all := slices.DeleteFunc(slices.Concat(batch.stage.lacks, batch.lacks), func(x lack) bool { return !plan.OfWorker(x.class) })
-	i := slices.IndexFunc(all, func(x lack) bool { return x.pool == p })
+// ineligibilityOf returns the ineligibility of a pool's worker that its new workers would probably have too, or nil. If only one host
+// has shown an ineligibility, the pool may first try another.
+func (l *Ledger) ineligibilityOf(p *pool, batch *batch) *ineligibility {
+	all := slices.DeleteFunc(slices.Concat(batch.stage.ineligibilities, batch.ineligibilities), func(x ineligibility) bool {
+		return !plan.OfWorker(x.class)
+	})
+	i := slices.IndexFunc(all, func(x ineligibility) bool { return x.pool == p })
 	if i < 0 {
 		return nil
 	}
 	own := &all[i]
-	isAlone := !slices.ContainsFunc(all, func(x lack) bool { return x.host != own.host })
+	isAlone := !slices.ContainsFunc(all, func(x ineligibility) bool { return x.host != own.host })
 	if isAlone && l.now < own.since.Add(l.cfg.WaitForWorker) && l.mayBringOther(p, own.host) {
 		return nil
 	}
@@ -257,8 +259,8 @@ func (l *Ledger) lackOf(p *pool, batch *batch) *lack {
 // acquitPool is called when a worker finishes a batch, and stops blaming the worker's pool for the stage's earlier
 // failures. The success shows that individual machines caused those failures.
 func (l *Ledger) acquitPool(stage *stage, worker *workers.Worker) {
-	for i := range stage.lacks {
-		if x := &stage.lacks[i]; x.pool != nil && x.pool == l.poolOf(worker) {
+	for i := range stage.ineligibilities {
+		if x := &stage.ineligibilities[i]; x.pool != nil && x.pool == l.poolOf(worker) {
 			x.pool = nil
 		}
 	}
@@ -268,7 +270,7 @@ func (l *Ledger) acquitPool(stage *stage, worker *workers.Worker) {
 // has already failed.
 func (l *Ledger) fitPool(batch *batch) *pool {
 	for _, p := range l.pools {
-		if l.lackOf(p, batch) == nil && l.poolUnfit(p, batch).Kind == why.Nothing {
+		if l.ineligibilityOf(p, batch) == nil && l.poolUnfit(p, batch).Kind == why.Nothing {
 			return p
 		}
 	}

@@ -35,11 +35,11 @@ func (stage *stage) sizedByCalls() bool {
 	return bySpeed && stage.calls() != nil && stage.hasRecords()
 }
 
-// haste returns how urgently the stage's results are wanted.
-func (stage *stage) haste() cut.Haste {
+// urgency returns how urgently the stage's results are wanted.
+func (stage *stage) urgency() cut.Urgency {
 	switch {
 	case !stage.job.Unordered(stage.job.PipelineEnd(stage.index)):
-		return cut.NoHaste
+		return cut.NoUrgency
 	case slices.ContainsFunc(stage.plan.Steps, func(s *workpb.Step) bool { return s.GetCommand().GetEach() }):
 		return cut.EachCall
 	}
@@ -232,7 +232,7 @@ func (l *Ledger) callFailed(batch *batch, worker *workers.Worker, e attemptError
 		Fence:       e.fence.Proto(),
 		Class:       e.class,
 		Detail:      e.failure,
-		Spends:      true,
+		UsesAttempt: true,
 		Call:        true,
 		CallRetries: e.callRetries,
 	})

@@ -26,8 +26,8 @@ const (
 
 // executors is the state of a stream's executors.
 type executors struct {
-	leases []*lease // in grant order
-	lacks  lacks    // workers whose executors have failed
+	leases          []*lease        // in grant order
+	ineligibilities ineligibilities // workers whose executors have failed
 }
 
 // mostExecutors returns the maximum number of executors for a stream. It leaves one slot for the stream's driver.
@@ -55,7 +55,7 @@ func (l *Ledger) lacksExecutor(stage *stage) bool {
 
 // newExecutor returns the batch for a stream's next executor. The batch's range serves only to identify the stage.
 func (stage *stage) newExecutor() *batch {
-	return &batch{stage: stage, kind: plan.KindExecute, to: 1, lacks: stage.executors.lacks}
+	return &batch{stage: stage, kind: plan.KindExecute, to: 1, ineligibilities: stage.executors.ineligibilities}
 }
 
 // addExecutor records an executor that was just granted, or was adopted from an earlier leader.
@@ -80,7 +80,7 @@ func (l *Ledger) removeExecutor(lease *lease, how ending) {
 		stage.job.time.Useful += lease.slotTime(lease.age(l.now))
 	}
 	if how == crashed {
-		l.pauseExecutors(lease, lack{class: plan.ClassExpired, until: l.now.Add(l.cfg.Fleet.Lease)})
+		l.pauseExecutors(lease, ineligibility{class: plan.ClassExpired, until: l.now.Add(l.cfg.Fleet.Lease)})
 	}
 	l.newWork = true
 }
@@ -96,7 +96,7 @@ func (l *Ledger) endExecutors(stage *stage, reason string) {
 // the job itself is at fault, the driver fails too, because it runs the same steps.
 func (l *Ledger) executorReported(lease *lease, o *workpb.Outcome) {
 	how := reported
-	pause := lack{class: plan.ClassRetryable, until: lease.granted.Add(executorPause)}
+	pause := ineligibility{class: plan.ClassRetryable, until: lease.granted.Add(executorPause)}
 	switch {
 	case plan.Succeeded(o.Class):
 		l.keepProcess(lease, o.Loading.AsDuration())
@@ -104,7 +104,7 @@ func (l *Ledger) executorReported(lease *lease, o *workpb.Outcome) {
 		how = returned
 	case plan.OfWorker(o.Class):
 		l.totals.countFailure(o.Class)
-		pause = lack{class: plan.ClassIneligible, until: plan.Never, reason: reasonOf(o.Failure), pool: l.poolOf(lease.worker)}
+		pause = ineligibility{class: plan.ClassIneligible, until: plan.Never, reason: reasonOf(o.Failure), pool: l.poolOf(lease.worker)}
 	default:
 		l.totals.countFailure(o.Class)
 		pause.until = l.now.Add(l.cfg.Fleet.Lease)
@@ -116,8 +116,8 @@ func (l *Ledger) executorReported(lease *lease, o *workpb.Outcome) {
 
 // pauseExecutors keeps an executor's worker from running further executors. An existing pause that lasts
 // longer is kept.
-func (l *Ledger) pauseExecutors(lease *lease, e lack) {
-	list := &lease.batch.stage.executors.lacks
+func (l *Ledger) pauseExecutors(lease *lease, e ineligibility) {
+	list := &lease.batch.stage.executors.ineligibilities
 	worker := lease.worker
 	if old := list.find(worker, l.now); e.until <= l.now || old != nil && old.until >= e.until {
 		return
@@ -125,7 +125,7 @@ func (l *Ledger) pauseExecutors(lease *lease, e lack) {
 	e.worker = worker.Worker
 	e.incarnation = worker.Incarnation
 	// Clone the list, because batches share it.
-	*list = slices.DeleteFunc(slices.Clone(*list), func(old lack) bool { return old.until <= l.now })
+	*list = slices.DeleteFunc(slices.Clone(*list), func(old ineligibility) bool { return old.until <= l.now })
 	list.add(e)
 	l.scheduleJob(lease.batch.stage.job, e.until, func(*job) { l.newWork = true })
 }

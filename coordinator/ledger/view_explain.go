@@ -42,8 +42,8 @@ func (l *Ledger) view(sj *state.Job, at plan.Time) why.Job {
 		v.Programs = l.programsOf(job)
 		for _, stage := range job.openStages {
 			l.addRunning(&v, stage, at)
-			if v.Ineligible == nil && len(stage.lacks)+len(stage.executors.lacks) > 0 {
-				v.Ineligible = l.unfit(&batch{stage: stage, lacks: stage.executors.lacks})
+			if v.Ineligible == nil && len(stage.ineligibilities)+len(stage.executors.ineligibilities) > 0 {
+				v.Ineligible = l.unfit(&batch{stage: stage, ineligibilities: stage.executors.ineligibilities})
 			}
 		}
 		v.Stats.Remaining = l.remaining(job, v.Stats.Remaining)
@@ -232,9 +232,9 @@ func (l *Ledger) explainWorkers(batch *batch) []why.Reason {
 }
 
 // unfit returns the workers that lack something for a batch, sorted by name. It omits a detached worker, unless the
-// worker's lack applies to its whole pool.
+// worker's ineligibility applies to its whole pool.
 func (l *Ledger) unfit(batch *batch) (list []why.Unfit) {
-	for _, x := range slices.Concat(batch.stage.lacks, batch.lacks) {
+	for _, x := range slices.Concat(batch.stage.ineligibilities, batch.ineligibilities) {
 		worker := l.fleet.Get(x.worker)
 		if matters := x.pool != nil || worker != nil && worker.Attached; matters && x.reason != "" {
 			list = append(list, why.Unfit{Worker: x.worker, Reason: x.reason})

@@ -150,8 +150,8 @@ func (l *Ledger) slotsFor(stage *stage) int {
 		}
 	}
 	slots := g.slots
-	for i := range stage.lacks {
-		x := &stage.lacks[i]
+	for i := range stage.ineligibilities {
+		x := &stage.ineligibilities[i]
 		if worker := l.fleet.Get(x.worker); worker != nil && worker.Ready() && x.applies(worker, l.now) {
 			slots -= g.leasesAtOnce(worker)
 		}

@@ -239,7 +239,7 @@ func (l *Ledger) gossiped(e Gossiped) {
 		l.checkLiveness(worker)
 		l.wake(worker)
 	} else if l.cfg.Planner != "" { // recheck batches that waited for this host to start
-		l.checkAllLacks()
+		l.checkAllEligibility()
 	}
 }
 
@@ -284,7 +284,7 @@ func (l *Ledger) forgetWorker(worker *workers.Worker) {
 	l.fleet.Forget(worker)
 	l.stopAwaiting(worker.Worker)
 	l.notifyWorker(worker)
-	l.checkAllLacks()
+	l.checkAllEligibility()
 }
 
 // wake marks a worker as needing work, so that match offers it leases at the end of the step.
@@ -375,7 +375,7 @@ func (l *Ledger) workerDraining(e WorkerDraining) {
 	if worker := l.fleet.Of(e.Worker, e.Session); worker != nil && !worker.Draining {
 		l.fleet.Drain(worker)
 		l.notifyWorker(worker)
-		l.checkAllLacks()
+		l.checkAllEligibility()
 	}
 }
 
@@ -384,5 +384,5 @@ func (l *Ledger) drain(worker *workers.Worker) {
 	l.fleet.Drain(worker)
 	l.order(DrainWorker{worker.Worker, worker.Session, max(worker.DrainBy.Sub(l.now), 0)})
 	l.notifyWorker(worker)
-	l.checkAllLacks()
+	l.checkAllEligibility()
 }

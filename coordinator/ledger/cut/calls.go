@@ -21,8 +21,8 @@ func OfRecords(c *workpb.Cut, records plan.Position, bytes int64) *Layout {
 // surprisingly slow record, the size drops back to one call (as in TCP's slow start: V. Jacobson, SIGCOMM 1988).
 type CallPace struct {
 	// Calls has the stage's settings for its calls, from the plan.
-	Calls *workpb.Calls
-	Haste Haste
+	Calls   *workpb.Calls
+	Urgency Urgency
 	// SparesRuns means that each call runs a program, and that more batches don't make more output files. A slow
 	// run then gets a batch of its own, because an interruption loses all finished runs of a batch.
 	SparesRuns bool
@@ -38,13 +38,13 @@ type CallPace struct {
 	handsBack bool
 }
 
-// Haste says how urgently results are needed. A call's result is delivered only when its whole batch is done, so
-// more haste means shorter batches.
-type Haste uint8
+// Urgency says how urgently results are needed. A call's result is delivered only when its whole batch is done, so
+// more urgency means shorter batches.
+type Urgency uint8
 
 const (
-	// NoHaste gives batches their usual time.
-	NoHaste Haste = iota
+	// NoUrgency gives batches their usual time.
+	NoUrgency Urgency = iota
 	// Soon makes batches very short: about as long as a batch needs to find its first record.
 	Soon
 	// EachCall puts each call into a batch of its own. The exception is a file that every batch must read from the
@@ -158,7 +158,7 @@ func (p *CallPace) wanted(s *Sizes, a Ask, most float64) plan.Position {
 	if !p.handsBack {
 		seconds = max(seconds, fixedShare*p.quickest)
 	}
-	if p.Haste != NoHaste {
+	if p.Urgency != NoUrgency {
 		seconds = max(shortestBatch, p.seeking)
 	}
 	size := math.Ceil(float64(a.Left) / float64(2*max(a.Slots, 1)))
@@ -191,8 +191,8 @@ func (p *CallPace) End(y *Layout, from, end plan.Position, s *Sizes, a Ask) plan
 	want := p.wanted(s, a, y.bounds(s).most)
 	f := y.at(from)
 	readsFromStart := y.whole[f] && y.starts[f+1]-y.starts[f] > 1
-	isHasty := p.Haste == EachCall && !y.whole[f]
-	if isSlowRun := p.runDeservesBatch(a) && !readsFromStart; isHasty || isSlowRun {
+	isUrgent := p.Urgency == EachCall && !y.whole[f]
+	if isSlowRun := p.runDeservesBatch(a) && !readsFromStart; isUrgent || isSlowRun {
 		want = plan.Position(p.call())
 	}
 	last := min(y.starts[f+1], end)
@@ -220,7 +220,7 @@ func (p *CallPace) runDeservesBatch(a Ask) bool {
 // would have to decompress all earlier parts again.
 func (p *CallPace) takesWhole(size plan.Position, s *Sizes, a Ask) bool {
 	othersHaveWork := size <= a.Left/plan.Position(max(a.Slots, 1))
-	return othersHaveWork && p.Haste == NoHaste && float64(size) <= wholeTargets*min(p.window, p.speed()*p.target(s))
+	return othersHaveWork && p.Urgency == NoUrgency && float64(size) <= wholeTargets*min(p.window, p.speed()*p.target(s))
 }
 
 // CallFor returns the time limit of the batch [from, to). After running for this long, the batch starts no more

@@ -55,9 +55,9 @@ func Succeeded(c Class) bool { return c == ClassDone || c == ClassDoneWithSkips 
 func OfWorker(c Class) bool { return c == ClassInputMissing || c == ClassIneligible }
 
 // Replaces reports whether a new failure should replace the failure that is recorded for a batch. The argument
-// kept is the class of the recorded failure. The argument spends says whether the new failure uses up an attempt.
+// kept is the class of the recorded failure. The argument usesAttempt says whether the new failure uses up an attempt.
 // Such a failure replaces a recorded failure that was only the worker's problem (see OfWorker).
-func Replaces(kept Class, spends bool) bool { return spends && OfWorker(kept) }
+func Replaces(kept Class, usesAttempt bool) bool { return usesAttempt && OfWorker(kept) }
 
 // Fence is a workpb.Fence as a comparable Go value. It leaves out the coordinator's signature.
 type Fence struct {

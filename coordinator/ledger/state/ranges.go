@@ -386,13 +386,13 @@ func (job *Job) rangeFailed(f *facts.RangeFailed) error {
 	}
 	from := r.From
 	to := r.To
-	if f.Spends {
+	if f.UsesAttempt {
 		known.Spent++
 		if !f.Call || job.StagePlan(r.Stage).GetCalls().GetRetries() > 0 {
 			job.Retries++
 		}
 	}
-	if (f.Spends || f.Call) && f.Fence.GetLease() > 0 {
+	if (f.UsesAttempt || f.Call) && f.Fence.GetLease() > 0 {
 		known.Reported = append(slices.Clip(known.Reported), plan.FenceOf(f.Fence))
 	}
 	if f.Postponed != nil {
@@ -404,14 +404,14 @@ func (job *Job) rangeFailed(f *facts.RangeFailed) error {
 	}
 	job.Repeats += int64(f.CallRetries)
 	switch {
-	case f.Call && f.Spends:
+	case f.Call && f.UsesAttempt:
 		known.Calls = NoCallLeft
 	case f.Call:
 		known.Calls = ExtraCallLeft
-	case f.Spends:
+	case f.UsesAttempt:
 		job.Repeats++
 	}
-	if known.Detail == nil || f.Call || plan.Replaces(known.Class, f.Spends) {
+	if known.Detail == nil || f.Call || plan.Replaces(known.Class, f.UsesAttempt) {
 		known.Class = f.Class
 		known.Detail = f.Detail
 	}

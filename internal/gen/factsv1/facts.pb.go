@@ -1597,8 +1597,8 @@ type RangeFailed struct {
 	// The worker's error, if any.
 	Detail *millracev1.Failure `protobuf:"bytes,4,opt,name=detail" json:"detail,omitempty"`
 	// The batch has spent an attempt.
-	Spends bool `protobuf:"varint,5,opt,name=spends" json:"spends,omitempty"`
-	// The range is one record, which has failed in all its calls. Unless `spends` is set, it gets one
+	UsesAttempt bool `protobuf:"varint,5,opt,name=uses_attempt,json=usesAttempt" json:"uses_attempt,omitempty"`
+	// The range is one record, which has failed in all its calls. Unless `uses_attempt` is set, it gets one
 	// extra attempt.
 	Call bool `protobuf:"varint,6,opt,name=call" json:"call,omitempty"`
 	// If the range gets an extra attempt: the host that this attempt should avoid.
@@ -1669,9 +1669,9 @@ func (x *RangeFailed) GetDetail() *millracev1.Failure {
 	return nil
 }
 
-func (x *RangeFailed) GetSpends() bool {
+func (x *RangeFailed) GetUsesAttempt() bool {
 	if x != nil {
-		return x.Spends
+		return x.UsesAttempt
 	}
 	return false
 }
@@ -1838,7 +1838,7 @@ func (x *RangeCrashed) GetAlone() bool {
 }
 
 // LeaseLost: a worker died, crashed or fell silent while it ran a batch, and the batch runs again.
-// Users see a retry, but the batch spends no attempt, and the job none of its retry budget.
+// Users see a retry, but the batch uses no attempt, and the job none of its retry budget.
 type LeaseLost struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Job           uint64                 `protobuf:"varint,1,opt,name=job" json:"job,omitempty"`
@@ -2952,13 +2952,13 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	" \x01(\v2\x16.millrace.work.v1.PlanR\x04plan\x12\x12\n" +
 	"\x04last\x18\v \x01(\bR\x04last\x127\n" +
 	"\bends_job\x18\xe6\x01 \x01(\v2\x1b.millrace.facts.v1.JobEndedR\aendsJob\x12!\n" +
-	"\fcall_retries\x18\x19 \x01(\rR\vcallRetries\"\xe9\x02\n" +
+	"\fcall_retries\x18\x19 \x01(\rR\vcallRetries\"\xf4\x02\n" +
 	"\vRangeFailed\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12(\n" +
 	"\x05range\x18\x02 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12/\n" +
 	"\x05class\x18\x03 \x01(\x0e2\x19.millrace.v1.OutcomeClassR\x05class\x12,\n" +
-	"\x06detail\x18\x04 \x01(\v2\x14.millrace.v1.FailureR\x06detail\x12\x16\n" +
-	"\x06spends\x18\x05 \x01(\bR\x06spends\x12\x12\n" +
+	"\x06detail\x18\x04 \x01(\v2\x14.millrace.v1.FailureR\x06detail\x12!\n" +
+	"\fuses_attempt\x18\x05 \x01(\bR\vusesAttempt\x12\x12\n" +
 	"\x04call\x18\x06 \x01(\bR\x04call\x12\x12\n" +
 	"\x04host\x18\a \x01(\tR\x04host\x12?\n" +
 	"\tpostponed\x18\xf0\x01 \x01(\v2 .millrace.work.v1.PostponedRetryR\tpostponed\x12!\n" +

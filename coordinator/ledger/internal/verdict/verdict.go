@@ -111,7 +111,7 @@ func (c Case) AfterFailure(class plan.Class) Verdict {
 		return c.fail(DiskFull)
 	case class == plan.ClassDiskFull && c.SharedDisk:
 		return Verdict{Action: AwaitRoom}
-	case policy.Spends && c.OverBudget:
+	case policy.UsesAttempt && c.OverBudget:
 		return c.fail(OverBudget)
 	// An outage is not caused by a bad record, so fail the job instead of dead-lettering records.
 	case class == plan.ClassUnavailable && (c.UsedUp || c.Exhausted):
@@ -126,18 +126,18 @@ func (c Case) AfterFailure(class plan.Class) Verdict {
 	case policy.Bisects && !c.OfRun && c.Divisible && (c.CutsAnywhere || c.IsPart || c.Exhausted):
 		return Verdict{Action: Bisect}
 	default:
-		return c.retry(policy.Spends)
+		return c.retry(policy.UsesAttempt)
 	}
 }
 
 // AfterSearch decides about a failed batch that a worker could not split.
 func (c Case) AfterSearch() Verdict { return c.retry(true) }
 
-func (c Case) retry(spends bool) (v Verdict) {
+func (c Case) retry(usesAttempt bool) (v Verdict) {
 	switch {
 	case c.LastError == plan.ClassKilledMemory && !c.HasAllSlots:
 		v.Action = RetryWithAllSlots
-	case !spends:
+	case !usesAttempt:
 		v.Action = Retry
 	case c.Exhausted:
 		v = c.giveUp()
@@ -176,7 +176,7 @@ func (c Case) AfterLastStart() Verdict {
 		return Verdict{Action: AskLater}
 	case interrupted:
 		return c.fail(Interrupted)
-	case !c.AllowsBad || !Policies[c.LastError].Spends:
+	case !c.AllowsBad || !Policies[c.LastError].UsesAttempt:
 		return c.fail(Spent)
 	case c.Divisible:
 		return Verdict{Action: Bisect}

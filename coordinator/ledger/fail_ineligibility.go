@@ -11,22 +11,22 @@ import (
 	"github.com/millrace/millrace/internal/contract/note"
 )
 
-// lack keeps a worker from a batch or a stage, because it lacks a file, a program or room. The pause of a stream's
-// failed executor is a lack too.
-type lack struct {
+// ineligibility keeps a worker from a batch or a stage, because it lacks a file, a program or room. The pause of a stream's
+// failed executor is an ineligibility too.
+type ineligibility struct {
 	worker plan.WorkerID
 	host   string
-	// pool is the worker's pool, or nil. The pool's other workers may have the same lack.
+	// pool is the worker's pool, or nil. The pool's other workers may have the same ineligibility.
 	pool *pool
-	// A lack lasts from since to until. If until is Never, it ends with the worker's process of this incarnation.
+	// An ineligibility lasts from since to until. If until is Never, it ends with the worker's process of this incarnation.
 	since, until plan.Time
 	incarnation  uint64
-	class        plan.Class // the class of the failure that has shown the lack
+	class        plan.Class // the class of the failure that has shown the ineligibility
 	reason       string
 	causes       []*pb.Note
 }
 
-func (x *lack) applies(worker *workers.Worker, now plan.Time) bool {
+func (x *ineligibility) applies(worker *workers.Worker, now plan.Time) bool {
 	if x.worker != worker.Worker {
 		return false
 	}
@@ -36,10 +36,10 @@ func (x *lack) applies(worker *workers.Worker, now plan.Time) bool {
 	return now < x.until
 }
 
-type lacks []lack
+type ineligibilities []ineligibility
 
-// find returns the lack that applies to a worker now, or nil.
-func (list lacks) find(worker *workers.Worker, now plan.Time) *lack {
+// find returns the ineligibility that applies to a worker now, or nil.
+func (list ineligibilities) find(worker *workers.Worker, now plan.Time) *ineligibility {
 	for i := range list {
 		if x := &list[i]; x.applies(worker, now) {
 			return x
@@ -48,66 +48,66 @@ func (list lacks) find(worker *workers.Worker, now plan.Time) *lack {
 	return nil
 }
 
-// add adds a lack to the list. It replaces any earlier lack of the same worker.
-func (list *lacks) add(x lack) {
-	*list = append(slices.DeleteFunc(*list, func(o lack) bool { return o.worker == x.worker }), x)
+// add adds an ineligibility to the list. It replaces any earlier ineligibility of the same worker.
+func (list *ineligibilities) add(x ineligibility) {
+	*list = append(slices.DeleteFunc(*list, func(o ineligibility) bool { return o.worker == x.worker }), x)
 }
 
-// addLack keeps a worker from a batch or its stage, if the failure shows that the worker lacks something.
-func (l *Ledger) addLack(batch *batch, worker *workers.Worker, e attemptError) {
+// addIneligibility keeps a worker from a batch or its stage, if the failure shows that the worker lacks something.
+func (l *Ledger) addIneligibility(batch *batch, worker *workers.Worker, e attemptError) {
 	stage := batch.stage
-	x := lack{
+	x := ineligibility{
 		worker: worker.Worker, host: worker.Host, pool: l.poolOf(worker), since: l.now, until: plan.Never,
 		incarnation: worker.Incarnation, class: e.class, reason: e.reason, causes: e.failure.GetNotes(),
 	}
 	switch e.class {
 	case plan.ClassIneligible:
-		stage.lacks.add(x)
+		stage.ineligibilities.add(x)
 	case plan.ClassInputMissing:
-		batch.lacks.add(x)
+		batch.ineligibilities.add(x)
 		stage.blame.Missed(worker.Worker)
 	case plan.ClassDiskFull:
 		x.until = l.now.Add(l.cfg.Fleet.Lease)
-		batch.lacks.add(x)
+		batch.ineligibilities.add(x)
 	}
 }
 
-// checkAllLacks applies checkLacks to all jobs in which a worker may lack something. Call it when a worker or a pool is
+// checkAllEligibility applies checkEligibility to all jobs in which a worker may lack something. Call it when a worker or a pool is
 // no longer available.
-func (l *Ledger) checkAllLacks() {
+func (l *Ledger) checkAllEligibility() {
 	for _, id := range slices.Sorted(maps.Keys(l.blaming)) {
 		for _, stage := range l.jobs[id].openStages {
-			l.checkStageLacks(stage)
+			l.checkStageEligibility(stage)
 		}
 	}
 }
 
-func (l *Ledger) checkStageLacks(stage *stage) {
+func (l *Ledger) checkStageEligibility(stage *stage) {
 	// Don't use range, because the list is emptied if the job ends.
 	for i := 0; i < len(stage.batches.List); i++ {
-		l.checkLacks(stage.batches.List[i].Value)
+		l.checkEligibility(stage.batches.List[i].Value)
 	}
 }
 
-// checkLacks handles a waiting batch for which every possible worker lacks something. If one of them lacks only room,
+// checkEligibility handles a waiting batch for which every possible worker lacks something. If one of them lacks only room,
 // the batch waits for that. Otherwise the job fails.
-func (l *Ledger) checkLacks(batch *batch) {
-	if !batch.pending() || len(batch.lacks)+len(batch.stage.lacks) == 0 || l.hasCandidate(batch) {
+func (l *Ledger) checkEligibility(batch *batch) {
+	if !batch.pending() || len(batch.ineligibilities)+len(batch.stage.ineligibilities) == 0 || l.hasCandidate(batch) {
 		return
 	}
-	lacksRoom := func(x lack) bool { return x.class == plan.ClassDiskFull }
+	lacksRoom := func(x ineligibility) bool { return x.class == plan.ClassDiskFull }
 	switch {
-	case !slices.ContainsFunc(batch.lacks, lacksRoom):
+	case !slices.ContainsFunc(batch.ineligibilities, lacksRoom):
 		if l.fitPool(batch) == nil {
 			l.failWithoutWorker(batch)
 		}
 	case !l.awaitsOtherHost(batch):
-		batch.lacks = slices.DeleteFunc(batch.lacks, lacksRoom)
+		batch.ineligibilities = slices.DeleteFunc(batch.ineligibilities, lacksRoom)
 		l.newWork = true
 		if batch.diskFull.class == plan.ClassDiskFull {
 			l.awaitRoom(batch)
 		}
-		l.checkLacks(batch) // check again: the workers that lacked room may have left
+		l.checkEligibility(batch) // check again: the workers that lacked room may have left
 	}
 }
 
@@ -130,7 +130,7 @@ func (l *Ledger) hasCandidate(batch *batch) bool {
 // failWithoutWorker fails a job because no worker can run one of its batches.
 func (l *Ledger) failWithoutWorker(batch *batch) {
 	batch.lastErr = attemptError{class: plan.ClassIneligible}
-	if len(batch.lacks) > 0 {
+	if len(batch.ineligibilities) > 0 {
 		batch.lastErr.class = plan.ClassInputMissing
 	}
 	if l.cfg.InProcessWorker {
@@ -138,6 +138,6 @@ func (l *Ledger) failWithoutWorker(batch *batch) {
 		return
 	}
 	cause := note.NoEligibleWorker.New("reasons", describeUnfit(l.unfit(batch)))
-	first := slices.Concat(batch.lacks, batch.stage.lacks)[0]
+	first := slices.Concat(batch.ineligibilities, batch.stage.ineligibilities)[0]
 	l.failJobBy(batch, cause.Text, append([]*pb.Note{cause}, first.causes...)...)
 }

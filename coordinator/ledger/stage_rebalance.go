@@ -19,9 +19,9 @@ const (
 	leastParts = 2
 )
 
-// recut stops a stage's batches, and cuts their ranges into smaller batches that use all slots. It does so if
-// slots are idle while most of the stage runs much longer than its size suggests. A stage is recut at most once.
-func (l *Ledger) recut(stage *stage) {
+// rebalance stops a stage's batches, and cuts their ranges into smaller batches that use all slots. It does so if
+// slots are idle while most of the stage runs much longer than its size suggests. A stage is rebalanced at most once.
+func (l *Ledger) rebalance(stage *stage) {
 	if !stage.sizedByPieces() || stage.job.Paused || stage.job.user.full() {
 		return
 	}
@@ -42,7 +42,7 @@ func (l *Ledger) recut(stage *stage) {
 		return
 	}
 	// Reset the pace too. It was estimated from the bytes read, which overstates the speed of a costly query.
-	stage.wasRecut = true
+	stage.wasRebalanced = true
 	stage.pace = pace{}
 	for _, batch := range costly {
 		l.cancelRange(stage, batch.from, batch.to, "the batch is divided among idle slots")
@@ -53,7 +53,7 @@ func (l *Ledger) recut(stage *stage) {
 
 // sizedByPieces reports whether the stage's number of batches is limited by the size of an exchange.
 func (stage *stage) sizedByPieces() bool {
-	if !stage.runsSteps() || stage.wasRecut || stage.runsUsersCode() {
+	if !stage.runsSteps() || stage.wasRebalanced || stage.runsUsersCode() {
 		return false
 	}
 	return stage.cutsAnywhere() && (stage.input.Keyed || plan.Keyed(stage.plan))

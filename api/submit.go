@@ -37,7 +37,7 @@ func Rereading() SubmitOption {
 	return func(r *pb.SubmitJobRequest) { r.Rereads = true }
 }
 
-// ReplacingFile declares that the client will overwrite an existing file with the result. Any failed run of a
+// ReplacingFile declares that the client will overwrite an existing file with the result. Any failed invocation of a
 // program then fails the job, unless the job sets a limit on bad records.
 func ReplacingFile() SubmitOption {
 	return func(r *pb.SubmitJobRequest) { r.ReplacesFile = true }

@@ -135,7 +135,7 @@ func (r *replay) failed() (*workpb.Lease, error) {
 	at := plan.RangeOf(f.GetRange())
 	switch {
 	case f == nil:
-		return nil, rpc.Errorf(api.Conflict, "no batch of job %s has failed: name the batch to replay as FILE:FROM-TO, or a failed run as letter N", r.name)
+		return nil, rpc.Errorf(api.Conflict, "no batch of job %s has failed: name the batch to replay as FILE:FROM-TO, or a failed invocation as letter N", r.name)
 	case at.To == 0:
 		return nil, rpc.Errorf(api.Conflict, "job %s did not end because of a batch (%s): name the batch to replay as FILE:FROM-TO", r.name, cmp.Or(f.Reason, "it was cancelled"))
 	case at.Stage == 0:

@@ -227,7 +227,7 @@ func keepsNamedFiles(sj *state.Job, spec *pb.JobSpec) bool {
 func checkNamedRepair(sj *state.Job, spec *pb.JobSpec) error {
 	const refusal = "a retry can't complete the job's named files, because %s: repeat its command with %s"
 	switch _, onlyGrows := sj.RedoneCalls(); {
-	case jobspec.NumbersNamedRuns(spec):
+	case jobspec.NumbersNamedInvocations(spec):
 		return rpc.Errorf(api.Conflict, refusal, "the new items would change the numbers at {#}", "another output folder")
 	case jobspec.SkipsExisting(spec):
 	case !onlyGrows:

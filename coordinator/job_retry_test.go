@@ -213,7 +213,7 @@ func TestARetryStaysStaleWhenTheLaterJobIsGone(t *testing.T) {
 	})
 }
 
-func TestAKeyDoesNotRestartAnInterruptedRun(t *testing.T) {
+func TestAKeyDoesNotRestartAnInterruptedInvocation(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		once := func(s *pb.JobSpec) { s.Retries = new(uint32(0)) }
 		f, id, p := w.attach("w1", 1), w.kept("k", once).GetId(), planOf(1)

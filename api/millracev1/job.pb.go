@@ -1105,7 +1105,7 @@ type Source struct {
 	// Leave out the CSV and JSON records that can't be read. Unlike with `limits.max_bad`, they are
 	// neither counted nor kept.
 	IgnoreErrors bool `protobuf:"varint,20,opt,name=ignore_errors,json=ignoreErrors,proto3" json:"ignore_errors,omitempty"`
-	// Each combination of one value from each list is a record, or one run of a program; at most
+	// Each combination of one value from each list is a record, or one invocation of a program; at most
 	// 1 MiB of values in total. On the command line, each list follows `:::`.
 	Lists []*ValueList `protobuf:"bytes,21,rep,name=lists,proto3" json:"lists,omitempty"`
 	// Folders and patterns also include the names that begin with a dot or an underscore.
@@ -1966,13 +1966,13 @@ func (*Stage_Repeat) isStage_Processor() {}
 // The limits of one program or function, on all workers together.
 type StepLimits struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The most calls, runs or batches at once. Default: the job's `limits.concurrency`.
+	// The most calls, invocations or batches at once. Default: the job's `limits.concurrency`.
 	Concurrency uint32 `protobuf:"varint,1,opt,name=concurrency,proto3" json:"concurrency,omitempty"`
-	// The most calls or runs, such as 100/s. Default: the job's `limits.rate`.
+	// The most calls or invocations, such as 100/s. Default: the job's `limits.rate`.
 	Rate *Rate `protobuf:"bytes,2,opt,name=rate,proto3" json:"rate,omitempty"`
-	// Retries of a failed call, run or batch. Default: the job's `retries`.
+	// Retries of a failed call, invocation or batch. Default: the job's `retries`.
 	Retries *uint32 `protobuf:"varint,3,opt,name=retries,proto3,oneof" json:"retries,omitempty"`
-	// Stop a call, a run or a batch after this time. Default: the job's `limits.batch_timeout`.
+	// Stop a call, an invocation or a batch after this time. Default: the job's `limits.batch_timeout`.
 	Timeout       *durationpb.Duration `protobuf:"bytes,4,opt,name=timeout,proto3" json:"timeout,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2294,7 +2294,7 @@ type CommandOptions struct {
 	InputFormat Format `protobuf:"varint,1,opt,name=input_format,json=inputFormat,proto3,enum=millrace.v1.Format" json:"input_format,omitempty"`
 	// The format of standard output. Default: text, in which JSON and CSV are detected where records are needed.
 	OutputFormat Format `protobuf:"varint,2,opt,name=output_format,json=outputFormat,proto3,enum=millrace.v1.Format" json:"output_format,omitempty"`
-	// Put each run's values, or its file's name, before its output: as columns, or with a tab before each line of text.
+	// Put each invocation's values, or its file's name, before its output: as columns, or with a tab before each line of text.
 	Tag bool `protobuf:"varint,3,opt,name=tag,proto3" json:"tag,omitempty"`
 	// Exit statuses that mean success. Default: 0.
 	OkExit []uint32 `protobuf:"varint,4,rep,packed,name=ok_exit,json=okExit,proto3" json:"ok_exit,omitempty"`
@@ -2303,7 +2303,7 @@ type CommandOptions struct {
 	// Reuse the process for many batches, exchanged as Arrow IPC streams.
 	Warm bool `protobuf:"varint,6,opt,name=warm,proto3" json:"warm,omitempty"`
 	// Run the program once for each line or record, with its values in place of `{}`, `{1}` or
-	// `{name}`. A failed run is sent to the dead letters, and is repeated only if the job sets `retries`, or once on
+	// `{name}`. A failed invocation is sent to the dead letters, and is repeated only if the job sets `retries`, or once on
 	// another host.
 	EachLine bool `protobuf:"varint,7,opt,name=each_line,json=eachLine,proto3" json:"each_line,omitempty"`
 	// Extra environment variables.
@@ -2417,7 +2417,7 @@ type Sink struct {
 	Webhook *Webhook `protobuf:"bytes,6,opt,name=webhook,proto3" json:"webhook,omitempty"`
 	// An output of any other connector.
 	Url *UrlSink `protobuf:"bytes,7,opt,name=url,proto3" json:"url,omitempty"`
-	// Give results as the runs or calls end, instead of in the input's order.
+	// Give results as the invocations or calls end, instead of in the input's order.
 	Unordered bool `protobuf:"varint,8,opt,name=unordered,proto3" json:"unordered,omitempty"`
 	// How Parquet is written.
 	Parquet       *ParquetOptions `protobuf:"bytes,9,opt,name=parquet,proto3" json:"parquet,omitempty"`
@@ -2798,7 +2798,7 @@ type FileSink struct {
 	IfExists IfExists `protobuf:"varint,2,opt,name=if_exists,json=ifExists,proto3,enum=millrace.v1.IfExists" json:"if_exists,omitempty"`
 	// Write one file instead of one per batch.
 	Single bool `protobuf:"varint,3,opt,name=single,proto3" json:"single,omitempty"`
-	// Write one file for each input file, or for each run over `lists` or with `each_line`. The name has
+	// Write one file for each input file, or for each invocation over `lists` or with `each_line`. The name has
 	// a command's placeholders, as in `{dir}/{stem}.txt` or `{sample}.bam`.
 	Name string `protobuf:"bytes,4,opt,name=name,proto3" json:"name,omitempty"`
 	// How often a stream finishes a file; 1s to 10m. Default: 20s.
@@ -3005,21 +3005,21 @@ func (x *Batching) GetPartitions() uint32 {
 // A job's limits.
 type Limits struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The most calls, runs or batches of each step at once. Default: one per slot; 32 for a
+	// The most calls, invocations or batches of each step at once. Default: one per slot; 32 for a
 	// function whose calls share a process.
 	Concurrency uint32 `protobuf:"varint,1,opt,name=concurrency,proto3" json:"concurrency,omitempty"`
 	// Fail the job this long after its submission.
 	Deadline *durationpb.Duration `protobuf:"bytes,2,opt,name=deadline,proto3" json:"deadline,omitempty"`
-	// Stop a call, a run or a batch after this time. Default: no limit.
+	// Stop a call, an invocation or a batch after this time. Default: no limit.
 	BatchTimeout *durationpb.Duration `protobuf:"bytes,3,opt,name=batch_timeout,json=batchTimeout,proto3" json:"batch_timeout,omitempty"`
 	// The job's memory on each worker. Default: the worker's limit.
 	MaxMemoryBytes int64 `protobuf:"varint,4,opt,name=max_memory_bytes,json=maxMemoryBytes,proto3" json:"max_memory_bytes,omitempty"`
 	// How many bad records to send to the dead letters before failing: a number, or a share such as 1%. Default:
-	// 0; no limit in a stream, and for failed runs of programs.
+	// 0; no limit in a stream, and for failed invocations of programs.
 	MaxBad *BadRecordLimit `protobuf:"bytes,5,opt,name=max_bad,json=maxBad,proto3" json:"max_bad,omitempty"`
 	// How many attempts may fail in the whole job. Default: no limit.
 	RetryBudget uint64 `protobuf:"varint,6,opt,name=retry_budget,json=retryBudget,proto3" json:"retry_budget,omitempty"`
-	// The most calls or runs of each step, such as 100/s, 3000/m or 500/h. Default: no limit.
+	// The most calls or invocations of each step, such as 100/s, 3000/m or 500/h. Default: no limit.
 	Rate          *Rate `protobuf:"bytes,7,opt,name=rate,proto3" json:"rate,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

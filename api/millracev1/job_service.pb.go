@@ -147,7 +147,7 @@ type Job struct {
 	// In state FAILED or CANCELLED: the job was PARTIAL before a retry, and still has that result and
 	// those dead letters.
 	HasEarlierResult bool `protobuf:"varint,21,opt,name=has_earlier_result,json=hasEarlierResult,proto3" json:"has_earlier_result,omitempty"`
-	// The result lacks more than the bad records that `limits.max_bad` allows: the job has sent failed runs or
+	// The result lacks more than the bad records that `limits.max_bad` allows: the job has sent failed invocations or
 	// records to the dead letters without that limit, or see JobBookmark.leaves_input. The command line then exits with
 	// status 1, and an output folder has no `_SUCCESS`.
 	Incomplete bool `protobuf:"varint,22,opt,name=incomplete,proto3" json:"incomplete,omitempty"`
@@ -810,7 +810,7 @@ func (x *SlowReason) GetAdvice() string {
 // Items counts a job's input in the user's units.
 type Items struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// "file", "run" or "record".
+	// "file", "invocation" or "record".
 	Unit string `protobuf:"bytes,1,opt,name=unit,proto3" json:"unit,omitempty"`
 	// The items that are done or sent to the dead letters.
 	Done int64 `protobuf:"varint,2,opt,name=done,proto3" json:"done,omitempty"`
@@ -1010,7 +1010,7 @@ type SubmitJobRequest struct {
 	// The job's absolute paths that lead through symbolic links on the client, each with its real path. They only
 	// serve to compare jobs.
 	RealPaths map[string]string `protobuf:"bytes,12,rep,name=real_paths,json=realPaths,proto3" json:"real_paths,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// The client will replace an existing file with the result. Without limits.max_bad, a failed run of a
+	// The client will replace an existing file with the result. Without limits.max_bad, a failed invocation of a
 	// program then fails the job.
 	ReplacesFile bool `protobuf:"varint,13,opt,name=replaces_file,json=replacesFile,proto3" json:"replaces_file,omitempty"`
 	// The client has determined that none of the job's Python functions is async, so the planner doesn't start an

@@ -482,7 +482,7 @@ type Failure struct {
 	// The failed batch's input, if it was added to the message.
 	Input string `protobuf:"bytes,10,opt,name=input,proto3" json:"input,omitempty"`
 	// A program's process has failed: by its exit status, a signal or a time limit.
-	FailedRun bool `protobuf:"varint,11,opt,name=failed_run,json=failedRun,proto3" json:"failed_run,omitempty"`
+	FailedInvocation bool `protobuf:"varint,11,opt,name=failed_invocation,json=failedInvocation,proto3" json:"failed_invocation,omitempty"`
 	// The tail of a program's standard output; at most 2 KiB. Binary data is only counted.
 	Output        string `protobuf:"bytes,12,opt,name=output,proto3" json:"output,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -589,9 +589,9 @@ func (x *Failure) GetInput() string {
 	return ""
 }
 
-func (x *Failure) GetFailedRun() bool {
+func (x *Failure) GetFailedInvocation() bool {
 	if x != nil {
-		return x.FailedRun
+		return x.FailedInvocation
 	}
 	return false
 }
@@ -606,7 +606,7 @@ func (x *Failure) GetOutput() string {
 // RunningProgram is the latest news of a program that runs.
 type RunningProgram struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The run's values, or the batch's input; at most 400 bytes.
+	// The invocation's values, or the batch's input; at most 400 bytes.
 	Input string `protobuf:"bytes,1,opt,name=input,proto3" json:"input,omitempty"`
 	// The latest line of its standard output or standard error; at most 400 bytes.
 	Line string `protobuf:"bytes,2,opt,name=line,proto3" json:"line,omitempty"`
@@ -835,8 +835,8 @@ type BadRecord struct {
 	Record string `protobuf:"bytes,3,opt,name=record,proto3" json:"record,omitempty"`
 	// Why the record is bad.
 	Reason string `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"`
-	// The record is the item of a failed run. For a whole file, `record` is the file's name.
-	FailedRun bool `protobuf:"varint,5,opt,name=failed_run,json=failedRun,proto3" json:"failed_run,omitempty"`
+	// The record is the item of a failed invocation. For a whole file, `record` is the file's name.
+	FailedInvocation bool `protobuf:"varint,5,opt,name=failed_invocation,json=failedInvocation,proto3" json:"failed_invocation,omitempty"`
 	// The last lines of Failure.output, if a program has failed on the record; at most 400 bytes.
 	Output        string `protobuf:"bytes,6,opt,name=output,proto3" json:"output,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -901,9 +901,9 @@ func (x *BadRecord) GetReason() string {
 	return ""
 }
 
-func (x *BadRecord) GetFailedRun() bool {
+func (x *BadRecord) GetFailedInvocation() bool {
 	if x != nil {
-		return x.FailedRun
+		return x.FailedInvocation
 	}
 	return false
 }
@@ -1648,7 +1648,7 @@ const file_millrace_v1_status_proto_rawDesc = "" +
 	"\x05notes\x18\t \x03(\v2\x11.millrace.v1.NoteR\x05notes\x1a9\n" +
 	"\vCustomEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"\xa8\x03\n" +
+	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"\xb6\x03\n" +
 	"\aFailure\x12\x18\n" +
 	"\amessage\x18\x01 \x01(\tR\amessage\x12\x1f\n" +
 	"\vexit_status\x18\x02 \x01(\x05R\n" +
@@ -1662,9 +1662,8 @@ const file_millrace_v1_status_proto_rawDesc = "" +
 	"\x04call\x18\b \x01(\v2\x17.millrace.v1.PythonCallR\x04call\x12'\n" +
 	"\x05notes\x18\t \x03(\v2\x11.millrace.v1.NoteR\x05notes\x12\x14\n" +
 	"\x05input\x18\n" +
-	" \x01(\tR\x05input\x12\x1d\n" +
-	"\n" +
-	"failed_run\x18\v \x01(\bR\tfailedRun\x12\x16\n" +
+	" \x01(\tR\x05input\x12+\n" +
+	"\x11failed_invocation\x18\v \x01(\bR\x10failedInvocation\x12\x16\n" +
 	"\x06output\x18\f \x01(\tR\x06output\"_\n" +
 	"\x0eRunningProgram\x12\x14\n" +
 	"\x05input\x18\x01 \x01(\tR\x05input\x12\x12\n" +
@@ -1682,14 +1681,13 @@ const file_millrace_v1_status_proto_rawDesc = "" +
 	"\x04file\x18\x05 \x01(\tR\x04file\x12\x14\n" +
 	"\x05table\x18\x06 \x01(\tR\x05table\x12\x1f\n" +
 	"\vtime_format\x18\a \x01(\tR\n" +
-	"timeFormat\"\x9e\x01\n" +
+	"timeFormat\"\xac\x01\n" +
 	"\tBadRecord\x12\x12\n" +
 	"\x04file\x18\x01 \x01(\tR\x04file\x12\x16\n" +
 	"\x06offset\x18\x02 \x01(\x03R\x06offset\x12\x16\n" +
 	"\x06record\x18\x03 \x01(\tR\x06record\x12\x16\n" +
-	"\x06reason\x18\x04 \x01(\tR\x06reason\x12\x1d\n" +
-	"\n" +
-	"failed_run\x18\x05 \x01(\bR\tfailedRun\x12\x16\n" +
+	"\x06reason\x18\x04 \x01(\tR\x06reason\x12+\n" +
+	"\x11failed_invocation\x18\x05 \x01(\bR\x10failedInvocation\x12\x16\n" +
 	"\x06output\x18\x06 \x01(\tR\x06output\"\xcd\x02\n" +
 	"\n" +
 	"DeadLetter\x12\x12\n" +

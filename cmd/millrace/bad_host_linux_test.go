@@ -89,15 +89,15 @@ func TestPoolSSHAsksASecondHost(t *testing.T) {
 	}
 }
 
-func TestPoolSSHRepeatsNoRunWithoutRetries(t *testing.T) {
+func TestPoolSSHRepeatsNoInvocationWithoutRetries(t *testing.T) {
 	s := newBrokenSite(t)
 	s.withNewPool(func() {
 		got := s.onHead("submit", "--wait", "--retries", "0", "--shell", "--command", "echo {} >>/srv/ran; "+onGoodHost+"echo {}", ":::", "a", "b", "c")
 		if got.status != 1 || got.stdout != "b\nc\n" || !strings.Contains(got.stderr, "(on host n1)") {
-			t.Fatalf("want one failed run, which names n1: %+v", got)
+			t.Fatalf("want one failed invocation, which names n1: %+v", got)
 		}
 		if ran, _ := os.ReadFile(s.hosts.Shared() + "/ran"); len(strings.Fields(string(ran))) != 3 {
-			t.Errorf("a run was repeated: %q", ran)
+			t.Errorf("an invocation was repeated: %q", ran)
 		}
 	}, "--idle-exit=1h")
 }

@@ -21,7 +21,7 @@ func (w *world) onThreeHosts(flags ...string) *cluster {
 	return c
 }
 
-func TestABrokenHostFailsNoRun(t *testing.T) {
+func TestABrokenHostFailsNoInvocation(t *testing.T) {
 	c := parallel(t, nil).onThreeHosts()
 	values := numbered("value", 40)
 	lines := strings.Join(values, "\n") + "\n"
@@ -57,7 +57,7 @@ func TestABrokenHostSkipsExistingOutputs(t *testing.T) {
 func TestABadJobFailsOnEveryHost(t *testing.T) {
 	c := parallel(t, nil).onThreeHosts()
 	command := "echo {} >>'" + c.path("ran") + "'; exit 3"
-	c.fails(c.submit(append([]string{"--shell", "--command", command, ":::"}, numbered("value", 2000)...)...), "no run succeeded")
+	c.fails(c.submit(append([]string{"--shell", "--command", command, ":::"}, numbered("value", 2000)...)...), "no invocation succeeded")
 	times := map[string]int{}
 	for value := range strings.Lines(c.read("ran")) {
 		times[value]++
@@ -71,7 +71,7 @@ func TestABadJobFailsOnEveryHost(t *testing.T) {
 }
 
 // The program doesn't say why it fails, and the disk has room again once its {out} is removed.
-func TestAFullDiskFailsNoRun(t *testing.T) {
+func TestAFullDiskFailsNoInvocation(t *testing.T) {
 	w := parallel(t, nil)
 	c := w.onThreeHosts("--temp-dir", w.small("small", 1<<20))
 	const files = 12

@@ -7,7 +7,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
-// loggingFFmpeg is a wrapper for ffmpeg that logs each run. The first run for c.avi leaves a truncated output
+// loggingFFmpeg is a wrapper for ffmpeg that logs each invocation. The first invocation for c.avi leaves a truncated output
 // file, and then hangs.
 const loggingFFmpeg = `#!/bin/sh
 echo "$2" >>"$HOSTS/runs"
@@ -65,7 +65,7 @@ func TestFFmpegCompletesAHalfConvertedTree(t *testing.T) {
 			w.done(w.run(args...), "", "2 of 4")
 			wantVideos("adopted small/b.mp4 5 small/sub/c.mp4 5 small/sub/d.mp4 5")
 			if got := w.read("../hosts/runs"); got != "videos/b.avi\nvideos/sub/c.avi\nvideos/sub/c.avi\nvideos/sub/d.avi\n" {
-				t.Errorf("the runs are:\n%s", got)
+				t.Errorf("the invocations are:\n%s", got)
 			}
 			if left := w.list("small"); bucket == nil && len(left) != 3 {
 				t.Errorf("the folder holds %q", left)

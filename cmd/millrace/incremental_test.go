@@ -253,7 +253,7 @@ func TestStoredAppendAddsGoodRecordsOnce(t *testing.T) {
 	w := parallel(t, map[string]string{"list.txt": "a\nb\n", "a": "a\n"})
 	args := []string{"run", "--store", "state", "--key", "k", "--append", "-o", "out/", "--retries", "0", "--max-bad", "1", "--each-line", "--command", "cat {}", "list.txt"}
 	for range 2 {
-		w.done(w.run(args...), "", "1 run failed")
+		w.done(w.run(args...), "", "1 invocation failed")
 		w.holds("out", "a")
 	}
 	w.write("b", "b\n")

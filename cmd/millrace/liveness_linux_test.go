@@ -132,7 +132,7 @@ func (s *netSite) diagnose(id string) string {
 	return s.show("get", id) + s.show("get", "--leases", id) + s.show("workers")
 }
 
-// beginHeld submits a shell script, and waits until it has started on the worker w1. All runs of the script are held
+// beginHeld submits a shell script, and waits until it has started on the worker w1. All invocations of the script are held
 // until the test calls release, so that a fault can begin before there is any output.
 func (s *netSite) beginHeld(script string, args ...string) (id string, release func()) {
 	s.Helper()

@@ -310,9 +310,9 @@ func tableRetries(s *schema) {
 	failsOnZ := []string{"xy.txt", "z.txt", "--store", "runs", "--overwrite", "--columns", "line VARCHAR", "--command", "grep x"}
 	s.fails(s.load("plain", failsOnZ...), "would replace existing output")
 	s.is("TABLE plain", "x y")
-	s.done(s.run("retry", "--store", "runs", "--max-bad", "1"), "", "1 run failed")
+	s.done(s.run("retry", "--store", "runs", "--max-bad", "1"), "", "1 invocation failed")
 	s.is("TABLE plain", "x")
-	s.fails(s.load("fresh", failsOnZ...), "1 run failed")
+	s.fails(s.load("fresh", failsOnZ...), "1 invocation failed")
 	s.is("TABLE fresh", "x")
 
 	s.done(s.load("j", `SELECT '{"a": 1, "a": 2}'::JSON j`), "", "equal keys")

@@ -112,7 +112,7 @@ func TestRunSSHIsLikePlainRun(t *testing.T) {
 	}
 }
 
-// The two runs wait for each other, so each host must get one run. The second host logs in only after the first
+// The two invocations wait for each other, so each host must get one invocation. The second host logs in only after the first
 // has begun.
 func TestRunSSHCallsAnImportedCoroutineInOneProcess(t *testing.T) {
 	needTool(t, "python3", "Python")
@@ -210,11 +210,11 @@ func TestRunSSHGuideAsWritten(t *testing.T) {
 	w.followGuide(readGuide(t, guides+"ssh.md"))
 }
 
-// Every run fails immediately on the host "a". The host "b" logs in only after the first failures.
+// Every invocation fails immediately on the host "a". The host "b" logs in only after the first failures.
 func TestRunSSHAsksASecondHost(t *testing.T) {
 	t.Parallel()
 	const values = 30
-	// The values are the most runs for each item.
+	// The values are the most invocations for each item.
 	for flags, most := range map[string]int{"--retries 0": 1, "": 2, "--retries 2": 4} {
 		t.Run(flags, func(t *testing.T) {
 			w := withStandIns(t, map[string]string{"../hosts/b/login": `until [ -s "$HOSTS/ran" ]; do sleep 0.1; done`})
@@ -222,10 +222,10 @@ func TestRunSSHAsksASecondHost(t *testing.T) {
 				`run %s --shell --command 'echo {} >>"$HOSTS/ran"; [ $HOST = b ] && echo {}' ::: $(seq %d)`, flags, values))
 			lost := values - len(strings.Fields(got.stdout))
 			if most > 1 && (lost > 0 || got.status != 0) {
-				t.Errorf("want every run to succeed: %+v", got)
+				t.Errorf("want every invocation to succeed: %+v", got)
 			}
 			if most == 1 && (lost > values/3 || !strings.Contains(got.stderr, "(on host a)")) {
-				t.Errorf("want few failed runs, which name their host: %+v", got)
+				t.Errorf("want few failed invocations, which name their host: %+v", got)
 			}
 			ran, _ := os.ReadFile(w.path("../hosts/ran"))
 			times := map[string]int{}

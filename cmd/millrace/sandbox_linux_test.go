@@ -53,7 +53,7 @@ func (s sandboxed) startPeer(script, address, file string) {
 	})
 }
 
-// A run hands its {out} to a second job, which swaps a subfolder for a link after the worker has listed {out}.
+// An invocation hands its {out} to a second job, which swaps a subfolder for a link after the worker has listed {out}.
 func TestOutGivesNoFileOfTheWorker(t *testing.T) {
 	t.Parallel()
 	for kind, address := range map[string]string{"an abstract socket": fmt.Sprint("@pass", os.Getpid()), "a socket file": "pass.sock"} {
@@ -71,7 +71,7 @@ func TestOutGivesNoFileOfTheWorker(t *testing.T) {
 }
 
 // A peer swaps links and named pipes into {out} while the worker uses it. Each job may succeed or fail, but must end
-// without touching the keys. The scripts turn a run's moment into the entry to swap, and the time to swap it.
+// without touching the keys. The scripts turn an invocation's moment into the entry to swap, and the time to swap it.
 func TestAPeerSwapsTheFilesOfOut(t *testing.T) {
 	w := parallel(t, map[string]string{
 		"data/size.py": "def size(file):\n    return {'size': len(file['content'])}\n",
@@ -128,6 +128,6 @@ func TestAPeerSwapsTheFilesOfOut(t *testing.T) {
 		}
 	}
 	if refused == 0 {
-		t.Errorf("in %d runs, the worker never met a trap after it had listed {out}", run)
+		t.Errorf("in %d invocations, the worker never met a trap after it had listed {out}", run)
 	}
 }

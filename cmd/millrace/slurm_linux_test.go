@@ -268,16 +268,16 @@ func TestPoolSlurmCancelledWorkers(t *testing.T) {
 	s.write("job", `case $1 in *[12]) trap 'exit 143' TERM;; *[34]) trap 'exit 255' TERM;; *5) trap 'exit 1' TERM;; esac
 		echo $1 >>"$WORK/ran"; sleep 1 && echo $1`)
 	id := s.sh(fmt.Sprintf(`millrace submit --command "sh '$WORK/job'" ::: $(seq %d)`, values))
-	for runs := 1; runs < values; runs += 8 + rand.N(8) {
-		s.begun(runs)
+	for invocations := 1; invocations < values; invocations += 8 + rand.N(8) {
+		s.begun(invocations)
 		s.sh(fmt.Sprintf("sleep 0.%03d; scancel --me", rand.N(1000)))
 	}
 	s.begun(values)
 	s.done(s.try("millrace get --watch -q "+id+" >&2 && millrace result -q "+id), s.sh(fmt.Sprint("seq ", values))+"\n")
-	runs := strings.Count(s.read("ran"), "\n")
-	t.Logf("%d runs in %d allocations", runs, s.submitted())
-	if log := s.members["up"].log.String(); runs == values || strings.Contains(log, "failed to start") {
-		t.Errorf("after %d runs, the pool says:\n%s", runs, log)
+	invocations := strings.Count(s.read("ran"), "\n")
+	t.Logf("%d invocations in %d allocations", invocations, s.submitted())
+	if log := s.members["up"].log.String(); invocations == values || strings.Contains(log, "failed to start") {
+		t.Errorf("after %d invocations, the pool says:\n%s", invocations, log)
 	}
 }
 
@@ -294,7 +294,7 @@ func TestPoolSlurmAvoidsABrokenNode(t *testing.T) {
 	s.sh("millrace get --watch " + id)
 	got := s.sh("millrace result " + id)
 	if got != "a n3" && got != "a n4" {
-		t.Fatalf("got %q, want a run on n3 or n4", got)
+		t.Fatalf("got %q, want an invocation on n3 or n4", got)
 	}
 	s.shows("millrace workers", "\n"+got[2:]+"-")
 }

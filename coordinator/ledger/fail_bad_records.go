@@ -243,9 +243,9 @@ func (stage *stage) maxBad(o *workpb.Outcome) uint64 {
 		// The job has reached its row limit and never reads the rest of its input, so the total stays unknown.
 		case s.PrefixLimit != nil && out >= s.GetPrefixLimit():
 			return anyBad
-		// Count files, not records. A failed run on a file counts as one bad record, so a successful run must
+		// Count files, not records. A failed invocation on a file counts as one bad record, so a successful invocation must
 		// count as one record too.
-		case s.Runs.GetOfItems() && s.Cut.GetWholeFiles():
+		case s.Invocations.GetOfItems() && s.Cut.GetWholeFiles():
 			in = int64(job.Fragments)
 		}
 		all += in

@@ -76,9 +76,9 @@ func (l *Ledger) blameHost(stage *stage, worker *workers.Worker, earlier *blame.
 // blameSuccess takes note of a finished batch. The lease is nil if it has ended.
 func (l *Ledger) blameSuccess(stage *stage, lease *lease, worker *workers.Worker, o *workpb.Outcome) {
 	skipped := o.Counters.GetRecordsSkipped()
-	if worker.Host != "" && slices.ContainsFunc(o.Failure.GetBadRecords(), (*pb.BadRecord).GetFailedRun) {
+	if worker.Host != "" && slices.ContainsFunc(o.Failure.GetBadRecords(), (*pb.BadRecord).GetFailedInvocation) {
 		o.Failure = l.onHost(o.Failure, worker)
-		// A batch that has skipped all its runs is no success.
+		// A batch that has skipped all its invocations is no success.
 		if skipped >= o.Counters.GetRecordsIn() {
 			l.blaming[stage.job.ID] = true
 			if lease != nil {
@@ -88,7 +88,7 @@ func (l *Ledger) blameSuccess(stage *stage, lease *lease, worker *workers.Worker
 		}
 	}
 	// A batch whose outputs all exist has started no program.
-	if stage.plan.GetRuns() != nil && stage.calls() != nil && o.Counters.GetRecordsIn() == 0 {
+	if stage.plan.GetInvocations() != nil && stage.calls() != nil && o.Counters.GetRecordsIn() == 0 {
 		return
 	}
 	l.acquitPool(stage, worker)
@@ -226,7 +226,7 @@ func (l *Ledger) mayTryElsewhere(batch *batch, worker *workers.Worker) bool {
 	return batch.mayGetExtraAttempt() && failedOnlyHere && l.hasOtherHost(batch, worker.Host)
 }
 
-// tryElsewhere gives a failed run or call its extra attempt, which counts against no limit.
+// tryElsewhere gives a failed invocation or call its extra attempt, which counts against no limit.
 func (l *Ledger) tryElsewhere(batch *batch, worker *workers.Worker, e attemptError) {
 	batch.triedElsewhere = true
 	l.logFailure(batch, &facts.RangeFailed{

@@ -14,9 +14,9 @@ import (
 // A lost machine is not the fault of its batches, and costs them no attempt. But a batch may be taking its workers down.
 // So it runs alone after isolateAfter losses in a row, and is given up after Config.MaxLost.
 
-// giveUpLostItem treats a run or a call that keeps losing its worker as if it had failed.
+// giveUpLostItem treats an invocation or a call that keeps losing its worker as if it had failed.
 func (l *Ledger) giveUpLostItem(batch *batch) {
-	failure := &pb.Failure{Message: lostReason(batch), ExitStatus: -1, FailedRun: batch.stage.plan.GetRuns() != nil}
+	failure := &pb.Failure{Message: lostReason(batch), ExitStatus: -1, FailedInvocation: batch.stage.plan.GetInvocations() != nil}
 	failure.BadRecords = plan.Copy(cmp.Or(batch.lastErr.failure, failure)).BadRecords
 	for _, bad := range failure.BadRecords {
 		bad.Reason = failure.Message

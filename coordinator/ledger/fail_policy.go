@@ -58,10 +58,10 @@ func (l *Ledger) fail(lease *lease, e attemptError, took time.Duration) {
 	if !isLoss && !isRefusal {
 		l.fleet.Fail(lease.worker)
 	}
-	isRun := batch.kind == plan.KindProcess && batch.failedAsRun(e)
-	if isRun && !batch.repeatsRun(e.class) {
+	isInvocation := batch.kind == plan.KindProcess && batch.failedAsInvocation(e)
+	if isInvocation && !batch.repeatsInvocation(e.class) {
 		stage.job.time.Retried += took
-		l.lastRunFailed(batch, lease.worker, e)
+		l.lastInvocationFailed(batch, lease.worker, e)
 		return
 	}
 	if !isRefusal {
@@ -77,7 +77,7 @@ func (l *Ledger) fail(lease *lease, e attemptError, took time.Duration) {
 	} else {
 		l.blameFailure(batch, lease.worker, e)
 	}
-	counted := row.Outage && !isRun && batch.countsForBreaker()
+	counted := row.Outage && !isInvocation && batch.countsForBreaker()
 	kind := batch.kind
 	if counted {
 		l.updateBreaker(batch, e.failure)
@@ -234,7 +234,7 @@ func (l *Ledger) withLoneHost(batch *batch, failure *pb.Failure) *pb.Failure {
 	if !isOnly || batch.lastErr.class == plan.ClassDiskFull {
 		return failure
 	}
-	isOfHost := verdict.Policies[batch.lastErr.class].OfHost != "" || batch.failedAsRun(batch.lastErr)
+	isOfHost := verdict.Policies[batch.lastErr.class].OfHost != "" || batch.failedAsInvocation(batch.lastErr)
 	if worker := l.fleet.Get(at.Worker); worker != nil && isOfHost {
 		return l.onHost(failure, worker)
 	}

@@ -14,9 +14,9 @@ func (l *Ledger) caseOf(batch *batch) verdict.Case {
 	stage := batch.stage
 	job := stage.job
 	c := verdict.Case{
-		LastError:  batch.lastErr.class,
-		OfRun:      batch.failedAsRun(batch.lastErr),
-		SharedDisk: isOfSharedDisk(batch.diskFull.failure),
+		LastError:    batch.lastErr.class,
+		OfInvocation: batch.failedAsInvocation(batch.lastErr),
+		SharedDisk:   isOfSharedDisk(batch.diskFull.failure),
 
 		Exhausted:     l.exhausted(batch),
 		UsedUp:        batch.usedUp(),
@@ -48,7 +48,7 @@ func (l *Ledger) caseOf(batch *batch) verdict.Case {
 		c.OfRecords = !plan.Whole(stage.plan)
 		c.CutsAnywhere = stage.cutsAnywhere()
 		c.HasCalls = c.OfRecords && stage.calls() != nil && !stage.endless()
-		c.IsItem = c.HasCalls && (batch.indivisible || batch.to-batch.from == 1) || stage.plan.GetRuns().GetOfItems()
+		c.IsItem = c.HasCalls && (batch.indivisible || batch.to-batch.from == 1) || stage.plan.GetInvocations().GetOfItems()
 	}
 	return c
 }
@@ -58,8 +58,8 @@ func (l *Ledger) carryOut(batch *batch, v verdict.Verdict) {
 	if v.BadCall {
 		batch.noteBadCall()
 	}
-	if v.BadRun {
-		l.noteBadRun(batch)
+	if v.BadInvocation {
+		l.noteBadInvocation(batch)
 	}
 	switch v.Action {
 	case verdict.Retry:

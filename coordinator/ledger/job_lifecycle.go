@@ -114,8 +114,8 @@ type stage struct {
 	called cut.Set
 	// firstBad is the first bad record that will fail the job, unless a LIMIT is reached before that record. It
 	// may be nil.
-	firstBad  *batch
-	failedRun *facts.Fault // describes the first failed run that this leader has seen; may be nil
+	firstBad         *batch
+	failedInvocation *facts.Fault // describes the first failed invocation that this leader has seen; may be nil
 	// slotOwners are the leases that share their slots with slot sharers. The first slot owner gets the next slot sharer.
 	slotOwners []*lease
 	breaker    breaker
@@ -280,7 +280,7 @@ func (l *Ledger) beginStage(job *job, index int) {
 	stage.startMeter()
 	stage.callPace.Calls = stage.calls()
 	stage.callPace.Urgency = stage.urgency()
-	stage.callPace.SparesRuns = stage.sparesRuns()
+	stage.callPace.SparesInvocations = stage.sparesInvocations()
 	l.spillInputs(stage)
 	stage.group = l.acquireGroup(stage)
 	job.openStages = append(job.openStages, stage)

@@ -216,9 +216,9 @@ func (l *Ledger) grantSlots(batch *batch, worker *workers.Worker, slots int) {
 	lease := l.assign(batch, worker, plan.Fence{Log: l.log, Term: l.term, Lease: l.lastLease, RequiredFacts: stage.requiredFacts}, slots)
 	lease.gpus = gpus
 	l.takeProcess(lease)
-	// An item's failed run is never skipped anyway.
-	runs := stage.plan.GetRuns()
-	batch.promisedOtherHost = runs != nil && !runs.OfItems && l.mayTryElsewhere(batch, worker)
+	// An item's failed invocation is never skipped anyway.
+	invocations := stage.plan.GetInvocations()
+	batch.promisedOtherHost = invocations != nil && !invocations.OfItems && l.mayTryElsewhere(batch, worker)
 	if !plan.SearchesBadRecord(batch.kind) {
 		stage.blame.Leased(l.now, worker.Host)
 	}
@@ -362,12 +362,13 @@ func (l *Ledger) describe(lease *lease) *workpb.Lease {
 	d := &workpb.Lease{
 		Fence: lease.fence.Proto(), Kind: batch.kind, Range: batch.rangeOf().Proto(), Batch: batch.number, Attempt: batch.tries,
 		Timeout: plan.Limit(l.timeout(batch)), Slots: uint32(lease.slots), Gpus: uint64(lease.gpus), MayRestart: batch.mayRestart(),
-		CallFor: plan.Limit(lease.callFor), SlotSharer: lease.isSlotSharer(), LastCall: batch.lastCall, MaySkipRuns: batch.maySkipRuns(),
-		MayReturnRecords: lease.mayReturnRecords(),
-		TriesElsewhere:   batch.promisedOtherHost,
-		MayPostpone:      batch.mayPostpone(),
-		FirstRetry:       batch.firstRetry,
-		MayHold:          job.MayHold(stage.index),
+		CallFor: plan.Limit(lease.callFor), SlotSharer: lease.isSlotSharer(), LastCall: batch.lastCall,
+		MaySkipInvocations: batch.maySkipInvocations(),
+		MayReturnRecords:   lease.mayReturnRecords(),
+		TriesElsewhere:     batch.promisedOtherHost,
+		MayPostpone:        batch.mayPostpone(),
+		FirstRetry:         batch.firstRetry,
+		MayHold:            job.MayHold(stage.index),
 	}
 	if bad, may := uint64(job.countedBad()), stage.maxBad(nil); bad < may {
 		d.MaySkip = may - bad

@@ -264,7 +264,7 @@ func (l *Ledger) rangeDone(stage *stage, worker *workers.Worker, o *workpb.Outco
 	if o.Class == plan.ClassDoneWithSkips {
 		f.Skips = o.Failure
 	}
-	if fault := stage.runsFault(o); fault != nil {
+	if fault := stage.invocationsFault(o); fault != nil {
 		f.EndsJob = l.endOf(job, state.PhaseFailed, fault)
 	}
 	l.historyDone(stage, worker.Worker, o)
@@ -357,7 +357,7 @@ func (job *job) whyFatal(o *workpb.Outcome) string {
 // explains the failure. Otherwise it returns nil.
 func (job *job) tooManyWith(o *workpb.Outcome) *pb.Note {
 	if bad := job.countedBad() + job.newlyBad(o); bad > 0 &&
-		uint64(bad) > job.stageAt(int(o.Range.Stage)).maxBad(o) && !job.ExcusesRuns() {
+		uint64(bad) > job.stageAt(int(o.Range.Stage)).maxBad(o) && !job.ExcusesInvocations() {
 		return tooMany(bad, job.MaxBad())
 	}
 	return nil
@@ -405,7 +405,7 @@ func (l *Ledger) advance(job *job, stage *stage, o *workpb.Outcome) {
 		l.updateOpenStages(job, ended...)
 		l.newWork = true
 	case stage.stopsEarly():
-		l.endJob(job, state.PhaseFailed, stage.faultOfRuns(note.NoRunSucceeded.New("detail", fmt.Sprintf(" among the first %d, so the job stopped early (--max-bad 100%% runs all)", firstRuns))))
+		l.endJob(job, state.PhaseFailed, stage.faultOfInvocations(note.NoInvocationSucceeded.New("detail", fmt.Sprintf(" among the first %d, so the job stopped early (--max-bad 100%% runs all)", firstInvocations))))
 		return
 	default:
 		l.historyWanted(job)

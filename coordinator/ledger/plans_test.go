@@ -79,8 +79,8 @@ func makePlan(a args) *workpb.Plan {
 		last := made.Stages[len(made.Stages)-1]
 		last.Calls = &workpb.Calls{Positions: 1, MayStop: slices.Contains(how, "stop"), Shared: slices.Contains(how, "shared")}
 	}
-	if how := a.list("runs"); how != nil {
-		made.Stages[0].Runs = &workpb.Runs{OfItems: slices.Contains(how, "files"), Combined: slices.Contains(how, "combined")}
+	if how := a.list("invocations"); how != nil {
+		made.Stages[0].Invocations = &workpb.Invocations{OfItems: slices.Contains(how, "files"), Combined: slices.Contains(how, "combined")}
 	}
 	return made
 }

@@ -528,7 +528,7 @@ func (h *harness) outcome(a args, name string) *workpb.Outcome {
 		o.Fence = h.lease(other).Fence
 	}
 	if why, wider := a.named["why"], a.named["wider"]; why+wider != "" {
-		o.Failure = &pb.Failure{Message: why, FailedRun: a.has("run")}
+		o.Failure = &pb.Failure{Message: why, FailedInvocation: a.has("invocation")}
 		if kind := a.named["note"]; kind != "" {
 			o.Failure.Notes = []*pb.Note{{Kind: kind}}
 		}

@@ -46,14 +46,14 @@ func (stage *stage) urgency() cut.Urgency {
 	return cut.Soon
 }
 
-// sparesRuns returns the value of cut.CallPace.SparesRuns. It is false if the stage also has a query or a function,
+// sparesInvocations returns the value of cut.CallPace.SparesInvocations. It is false if the stage also has a query or a function,
 // whose start each batch would repeat.
-func (stage *stage) sparesRuns() bool {
+func (stage *stage) sparesInvocations() bool {
 	steps := stage.plan.GetSteps()
-	isRun := func(s *workpb.Step) bool { return s.GetCommand().GetEach() }
+	isInvocation := func(s *workpb.Step) bool { return s.GetCommand().GetEach() }
 	isCostly := func(s *workpb.Step) bool { return s.GetSql() != nil || s.GetPython() != nil || s.GetFunction() != nil }
 	writesFiles := stage.plan.GetOutput() == workpb.OutputKind_OUTPUT_KIND_FILES
-	return slices.ContainsFunc(steps, isRun) && !slices.ContainsFunc(steps, isCostly) && !writesFiles
+	return slices.ContainsFunc(steps, isInvocation) && !slices.ContainsFunc(steps, isCostly) && !writesFiles
 }
 
 // mayStop reports whether the stage's batches may end early.
@@ -214,7 +214,7 @@ func (stage *stage) isFree(from, to plan.Position) bool {
 	return i < len(stage.free.List) && stage.free.List[i].From <= from && to <= stage.free.List[i].To
 }
 
-// callFailed handles an item whose call or run has failed and has no retry left. The item is probably bad, but the host
+// callFailed handles an item whose call or invocation has failed and has no retry left. The item is probably bad, but the host
 // may be the cause, so the item may get an extra attempt. The breaker ignores these failures.
 func (l *Ledger) callFailed(batch *batch, worker *workers.Worker, e attemptError) {
 	batch.noteFailedCall()

@@ -137,7 +137,7 @@ func (l *Ledger) historyEnd(lease *lease, how ending, reason string) {
 	default:
 		outcome = pb.SpanOutcome_SPAN_OUTCOME_DONE
 	}
-	// A batch that has dead-lettered failed runs is done, but its worker may be at fault.
+	// A batch that has dead-lettered failed invocations is done, but its worker may be at fault.
 	skipped := outcome == pb.SpanOutcome_SPAN_OUTCOME_DONE && lease.kind == plan.KindProcess && len(o.GetFailure().GetBadRecords()) > 0
 	if outcome == pb.SpanOutcome_SPAN_OUTCOME_FAILED || skipped {
 		l.noteFailure(lease, how, reason)

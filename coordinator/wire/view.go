@@ -215,7 +215,7 @@ func retryNotes(j *state.Job) []*pb.Note {
 	if stage == 0 && j.RetryAppends() {
 		return []*pb.Note{note.RetryAppends.New()}
 	}
-	// No warning is needed if no call is repeated. That includes a done job in which each program run writes its
+	// No warning is needed if no call is repeated. That includes a done job in which each program invocation writes its
 	// own output file, because a retry keeps these files.
 	if stage == 0 || j.Phase == state.PhaseDone && jobspec.NamingStage(Spec(j.Spec)) != nil {
 		return nil

@@ -64,7 +64,7 @@ func count(ctx context.Context, client *api.Client, files []string, to io.Writer
 	}
 	defer result.Close()
 	if job.GetIncomplete() {
-		return fmt.Errorf("job %s has sent failed runs to the dead letters, so its result is incomplete", job.GetId())
+		return fmt.Errorf("job %s has sent failed invocations to the dead letters, so its result is incomplete", job.GetId())
 	}
 	if _, err := io.Copy(to, result); err != nil {
 		return err

@@ -13,7 +13,7 @@
 //	format         converts between a step's input or output and the file formats; pages encodes Parquet's flat columns
 //	rowgroups      carries a single Parquet file's row groups from the workers to the client
 //	cmdoutput      detects JSON or CSV in a program's output
-//	doneitems      tracks which runs of a program an incremental job has done
+//	doneitems      tracks which invocations of a program an incremental job has done
 //	processor      the contract of a step
 //	processors     the steps: sql, command, python, function; chain joins them
 //	keystate       the states of a function that has one for each key
@@ -33,7 +33,7 @@
 //
 //   - form: the properties of an Arrow field that DuckDB's types can't express, such as a tensor's shape.
 //   - widen: to replace a column's guessed type by one that holds more values.
-//   - run: one process of a program, for one item.
+//   - invocation: one process of a program, for one item.
 //   - held record: a stream's record whose calls have failed, and that waits until another call succeeds.
 //   - probe: a call that tests whether an outage is over.
 //   - label: an expression from which a window's start can be computed, such as the window's end.

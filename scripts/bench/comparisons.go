@@ -47,7 +47,7 @@ var otherComparisons = []comparison{
 		{name: "Millrace", command: checksummed("functions", "run --quiet --function sha")},
 		{name: "plain Go", wanted: 0.95, command: checksummed("baseline", "sha")},
 	}},
-	{"runs", "2,000 runs of true", func(b *bench) (string, error) { return b.numberFile(2000) }, []contender{
+	{"runs", "2,000 invocations of true", func(b *bench) (string, error) { return b.numberFile(2000) }, []contender{
 		{name: "Millrace", command: func(b *bench, files string) *exec.Cmd {
 			return exec.Command(b.program("millrace"), "run", "--quiet", "--each-line", "--command", "true {}", files)
 		}},

@@ -167,7 +167,7 @@ func (r *Runner) Run(ctx context.Context, lease *workpb.Lease, job *workpb.JobCo
 	ctx = source.WatchReads(ctx, &unread)
 	lease, job, err := r.complete(ctx, lease, job)
 	live.allowsBad = !jobspec.MaxBadOf(job.GetSpec()).None()
-	// A bookmark must not record a file's old content for a run over the new one.
+	// A bookmark must not record a file's old content for an invocation over the new one.
 	if err == nil && r.ReadsEdited && !protocol.LeavesChangedItems(job.GetPlan().GetBookmark()) {
 		lease, err = r.withEdits(ctx, lease, job)
 	}

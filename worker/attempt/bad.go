@@ -64,14 +64,14 @@ func filePerInput(job *workpb.JobContext) bool {
 	return jobspec.HasFilePerInput(job.GetSpec())
 }
 
-// failedRun reports whether a lease deals with a failed run of a program, whose input is to be dead-lettered.
-func failedRun(lease *workpb.Lease, job *workpb.JobContext) bool {
-	return lease.GetFailure().GetFailedRun() && job.GetStage().GetRuns() != nil
+// failedInvocation reports whether a lease deals with a failed invocation of a program, whose input is to be dead-lettered.
+func failedInvocation(lease *workpb.Lease, job *workpb.JobContext) bool {
+	return lease.GetFailure().GetFailedInvocation() && job.GetStage().GetInvocations() != nil
 }
 
-// failedOnFile is like failedRun, but also requires that the run's input is a whole file.
+// failedOnFile is like failedInvocation, but also requires that the invocation's input is a whole file.
 func failedOnFile(lease *workpb.Lease, job *workpb.JobContext) bool {
-	return failedRun(lease, job) && job.GetStage().GetRuns().GetOfItems() && job.GetStage().GetCut().GetWholeFiles()
+	return failedInvocation(lease, job) && job.GetStage().GetInvocations().GetOfItems() && job.GetStage().GetCut().GetWholeFiles()
 }
 
 // recordFinder splits a failed batch, and lists the records that can be dead-lettered. source.Reader is the
@@ -167,11 +167,11 @@ func (r *Runner) deadLetter(
 	err = reader.Each(ctx, lease.GetSplits(), maxLetter, func(record source.Record) error {
 		live.read(1, record.Size)
 		bad := badRecord(record, failure)
-		bad.FailedRun = failedRun(lease, job)
-		isFile := failedOnFile(lease, job) || bad.FailedRun && job.GetPlan().GetFormat() == pb.Format_FORMAT_FILES
+		bad.FailedInvocation = failedInvocation(lease, job)
+		isFile := failedOnFile(lease, job) || bad.FailedInvocation && job.GetPlan().GetFormat() == pb.Format_FORMAT_FILES
 		if splits := lease.GetSplits(); isFile && len(splits) > 0 {
 			bad.Record = format.Excerpt([]byte(givenName(splits[0].GetSource())), protocol.MaxBadRecordBytes)
-		} else if bad.FailedRun && overRecords(job) {
+		} else if bad.FailedInvocation && overRecords(job) {
 			bad.Record = format.Excerpt(asLine(record.Start), protocol.MaxBadRecordBytes)
 		}
 		if err := live.skip(bad, lease, false); err != nil {
@@ -191,7 +191,7 @@ func (r *Runner) deadLetter(
 	}
 	if hint := advice.ForStatus(failure, job.GetSpec()); hint != nil {
 		live.note(hint)
-	} else if failure.GetFailedRun() && note.CallTimedOut.Caused(failure) {
+	} else if failure.GetFailedInvocation() && note.CallTimedOut.Caused(failure) {
 		live.note(advice.RaiseTimeout(job.GetJobId(), job.GetSpec()))
 	}
 	if inputChanged(lease) {

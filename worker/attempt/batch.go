@@ -66,7 +66,7 @@ func (b *batch) describe(files *uploads.Files, reads []processor.Read) {
 	if cut.GetSerial() {
 		b.attempt.Stream, b.attempt.LogNote = live.setStream, func(n *pb.Note) { b.appendLog([]byte(n.GetText() + "\n")) }
 	}
-	b.attempt.MaySkipRuns = (b.attempt.MaySkip || lease.GetMaySkipRuns()) && !job.GetStage().GetRuns().GetOfItems()
+	b.attempt.MaySkipInvocations = (b.attempt.MaySkip || lease.GetMaySkipInvocations()) && !job.GetStage().GetInvocations().GetOfItems()
 	if job.GetStage().GetByItem() {
 		b.attempt.Single = &processor.Single{}
 	}

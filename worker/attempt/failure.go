@@ -46,8 +46,8 @@ func (r *Runner) classify(ctx context.Context, err error, lease *workpb.Lease, j
 			f.Detail.Detail = failure.Detail.GetDetail()
 			f.Detail.Output = failure.Detail.GetOutput()
 		}
-		f.Detail.FailedRun = isOneRun(job.GetStage())
-		if f.Detail.FailedRun {
+		f.Detail.FailedInvocation = isOneInvocation(job.GetStage())
+		if f.Detail.FailedInvocation {
 			f.TimedOut(lease.GetTimeout().AsDuration())
 		}
 		return f.Class, f.Detail

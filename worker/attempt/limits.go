@@ -37,7 +37,7 @@ func WithLimits(made processor.Step, planned *workpb.Step, job *workpb.JobContex
 	leaseIsTimed := all.OfBatches(stage).GetTimeout() != nil && !stage.GetCalls().GetTimed()
 	isTimed := leaseIsTimed || jobspec.TimesItsCalls(planned) || stage.GetCut().GetSerial()
 	if own.GetTimeout() != nil && !isTimed {
-		made = timed{made, number, own.GetTimeout().AsDuration(), isOneRun(stage)}
+		made = timed{made, number, own.GetTimeout().AsDuration(), isOneInvocation(stage)}
 	}
 	if !all.Uneven(stage) {
 		return made
@@ -48,10 +48,10 @@ func WithLimits(made processor.Step, planned *workpb.Step, job *workpb.JobContex
 	return counted{made, make(chan struct{}, cmp.Or(int(own.GetConcurrency()), cores))}
 }
 
-// isOneRun reports whether each batch of a stage is one run of its programs. A timeout of the batch then counts as
-// a failed run.
-func isOneRun(stage *workpb.StagePlan) bool {
-	return stage.GetRuns().GetOfItems() || stage.GetRuns() != nil && stage.GetCalls() == nil
+// isOneInvocation reports whether each batch of a stage is one invocation of its programs. A timeout of the batch then counts as
+// a failed invocation.
+func isOneInvocation(stage *workpb.StagePlan) bool {
+	return stage.GetInvocations().GetOfItems() || stage.GetInvocations() != nil && stage.GetCalls() == nil
 }
 
 // counted wraps a step, and limits how many batches run that step at once. All batches enter their steps in the
@@ -77,9 +77,9 @@ var errStepTimeout = errors.New("the step ran too long")
 // timed is a step with a time limit for each batch.
 type timed struct {
 	processor.Step
-	number uint32
-	limit  time.Duration
-	isRun  bool
+	number       uint32
+	limit        time.Duration
+	isInvocation bool
 }
 
 // Run runs the step, and stops it at its time limit.
@@ -96,7 +96,7 @@ func (s timed) Run(ctx context.Context, a *processor.Attempt, in processor.Input
 		late.Detail.Detail = killed.Detail.GetDetail()
 		late.Detail.Output = killed.Detail.GetOutput()
 	}
-	late.Detail.FailedRun = s.isRun
+	late.Detail.FailedInvocation = s.isInvocation
 	return late.TimedOut(s.limit)
 }
 
@@ -112,8 +112,8 @@ func (c *calling) withOwnRules(links []chain.Link, all jobspec.StepLimits) []cha
 			continue
 		}
 		retries := c.attempt.Calls.Rules().Retries
-		if isRun := step.GetCommand() != nil; !jobspec.SameRetries(own, first) || isRun != protocol.CallsProgram(stage) {
-			retries = int(jobspec.CallRetries(own.Retries, isRun))
+		if isInvocation := step.GetCommand() != nil; !jobspec.SameRetries(own, first) || isInvocation != protocol.CallsProgram(stage) {
+			retries = int(jobspec.CallRetries(own.Retries, isInvocation))
 		}
 		links[i].Step = adapted{
 			links[i].Step,

@@ -50,7 +50,7 @@ type Live struct {
 	call   *pb.PythonCall // the failed call of bad[0]; nil if it had none
 	trace  string         // the stack trace of that call
 
-	excused int64 // the bad records that are failed runs and don't count against the limit
+	excused int64 // the bad records that are failed invocations and don't count against the limit
 	// allowsBad means that the job has --max-bad. Other batches may have used up that allowance already.
 	allowsBad bool
 
@@ -192,7 +192,7 @@ func (l *Live) skip(bad *pb.BadRecord, lease *workpb.Lease, atOnce bool) error {
 	if len(l.bad) < protocol.MaxBadRecords {
 		l.bad = append(l.bad, bad)
 	}
-	if bad.GetFailedRun() && lease.GetMaySkipRuns() {
+	if bad.GetFailedInvocation() && lease.GetMaySkipInvocations() {
 		l.excused++
 	} else if limit := lease.GetMaySkip(); uint64(l.nbad) > limit && (atOnce || l.nbad >= protocol.MaxBadRecords) {
 		return l.failure(limit)

@@ -23,9 +23,9 @@ type CallPace struct {
 	// Calls has the stage's settings for its calls, from the plan.
 	Calls   *workpb.Calls
 	Urgency Urgency
-	// SparesRuns means that each call runs a program, and that more batches don't make more output files. A slow
-	// run then gets a batch of its own, because an interruption loses all finished runs of a batch.
-	SparesRuns bool
+	// SparesInvocations means that each call runs a program, and that more batches don't make more output files. A slow
+	// invocation then gets a batch of its own, because an interruption loses all finished invocations of a batch.
+	SparesInvocations bool
 
 	window float64 // the maximum size of the next batch, in positions; at least one call
 	// positions and seconds are sums over recent batches. The seconds don't include the time for seeking and
@@ -88,10 +88,10 @@ const (
 	// shortestCallFor is the shortest time limit that CallFor returns. It keeps a brief stall of the worker from
 	// ending a batch early.
 	shortestCallFor = 100 * time.Millisecond
-	// A run gets a batch of its own if it takes at least shortestOwnRun seconds, which is much more than a lease
-	// costs. To protect the coordinator, the stage must also finish at most maxOwnRunRate runs per second, and have
-	// at most maxOwnRuns runs left.
-	shortestOwnRun, maxOwnRunRate, maxOwnRuns = 0.02, 500, 100_000
+	// An invocation gets a batch of its own if it takes at least shortestOwnInvocation seconds, which is much more than a lease
+	// costs. To protect the coordinator, the stage must also finish at most maxOwnInvocationRate invocations per second, and have
+	// at most maxOwnInvocations invocations left.
+	shortestOwnInvocation, maxOwnInvocationRate, maxOwnInvocations = 0.02, 500, 100_000
 )
 
 // Learn updates the pace with the timing of a finished batch.
@@ -192,7 +192,7 @@ func (p *CallPace) End(y *Layout, from, end plan.Position, s *Sizes, a Ask) plan
 	f := y.at(from)
 	readsFromStart := y.whole[f] && y.starts[f+1]-y.starts[f] > 1
 	isUrgent := p.Urgency == EachCall && !y.whole[f]
-	if isSlowRun := p.runDeservesBatch(a) && !readsFromStart; isUrgent || isSlowRun {
+	if isSlowInvocation := p.invocationDeservesBatch(a) && !readsFromStart; isUrgent || isSlowInvocation {
 		want = plan.Position(p.call())
 	}
 	last := min(y.starts[f+1], end)
@@ -208,12 +208,12 @@ func (p *CallPace) End(y *Layout, from, end plan.Position, s *Sizes, a Ask) plan
 	return y.cutNear(f, from, last, from+want)
 }
 
-// runDeservesBatch reports whether the next run of a program should be a batch of its own. See SparesRuns.
-func (p *CallPace) runDeservesBatch(a Ask) bool {
-	if !p.SparesRuns || p.speed() == 0 || float64(a.Left) > maxOwnRuns*p.call() {
+// invocationDeservesBatch reports whether the next invocation of a program should be a batch of its own. See SparesInvocations.
+func (p *CallPace) invocationDeservesBatch(a Ask) bool {
+	if !p.SparesInvocations || p.speed() == 0 || float64(a.Left) > maxOwnInvocations*p.call() {
 		return false
 	}
-	return p.call()/p.speed() >= max(shortestOwnRun, seekShare*p.seeking, float64(a.Slots)/maxOwnRunRate)
+	return p.call()/p.speed() >= max(shortestOwnInvocation, seekShare*p.seeking, float64(a.Slots)/maxOwnInvocationRate)
 }
 
 // takesWhole reports whether the rest of a compressed file should be one batch. If the file were split, each part

@@ -259,16 +259,16 @@ func (job *Job) dropOutputs(current int) {
 // mayDeadLetter reports whether an unfinished stage may still dead-letter records, which would make the job Retriable.
 func (job *Job) mayDeadLetter() bool {
 	scansLater := func(_ int, s *workpb.StagePlan) bool { return plan.HasRecords(s) || s.Replans }
-	allowsBad := !job.MaxBad().None() || job.ExcusesRuns() || job.Plan.GetBookmark().GetFailedBefore() > 0
+	allowsBad := !job.MaxBad().None() || job.ExcusesInvocations() || job.Plan.GetBookmark().GetFailedBefore() > 0
 	return allowsBad && !job.Consumed() && job.anyUnfinished(scansLater)
 }
 
-// ExcusesRuns reports whether the job may dead-letter any number of failed program runs, although it allows no other
-// bad records. This is the case if a stage runs a program (see workpb.Runs), and the user has set no limit on bad
+// ExcusesInvocations reports whether the job may dead-letter any number of failed program invocations, although it allows no other
+// bad records. This is the case if a stage runs a program (see workpb.Invocations), and the user has set no limit on bad
 // records.
-func (job *Job) ExcusesRuns() bool {
-	hasRuns := func(s *workpb.StagePlan) bool { return s.Runs != nil }
-	return job.MaxBad().None() && job.Settings.Limits.GetMaxBad() == nil && slices.ContainsFunc(job.Plan.GetStages(), hasRuns)
+func (job *Job) ExcusesInvocations() bool {
+	hasInvocations := func(s *workpb.StagePlan) bool { return s.Invocations != nil }
+	return job.MaxBad().None() && job.Settings.Limits.GetMaxBad() == nil && slices.ContainsFunc(job.Plan.GetStages(), hasInvocations)
 }
 
 // continues reports whether a retry of dead letters may keep a stage's finished batches.

@@ -118,16 +118,16 @@ func (job *Job) HasProgress() bool {
 	if job.Settings.Stream {
 		return job.Plan != nil
 	}
-	noRunSucceeded := job.failedBy(note.NoRunSucceeded) && job.Stages[1].Done.Size == job.Stages[1].DeadLettered.Size
-	return job.SourceBatches() > 0 && !noRunSucceeded && !job.HasShuffleServers()
+	noInvocationSucceeded := job.failedBy(note.NoInvocationSucceeded) && job.Stages[1].Done.Size == job.Stages[1].DeadLettered.Size
+	return job.SourceBatches() > 0 && !noInvocationSucceeded && !job.HasShuffleServers()
 }
 
 // Sending reports whether the job has computed its whole result, but has not finished sending that result to the
 // sink.
 func (job *Job) Sending() bool {
 	n, unfinished := job.Current()
-	lacksRuns := job.failedBy(note.RunsMissing) || job.failedBy(note.NoRunSucceeded)
-	return unfinished != nil && plan.Sends(job.StagePlan(n)) && !lacksRuns
+	lacksInvocations := job.failedBy(note.InvocationsMissing) || job.failedBy(note.NoInvocationSucceeded)
+	return unfinished != nil && plan.Sends(job.StagePlan(n)) && !lacksInvocations
 }
 
 func (job *Job) failedBy(cause *note.Kind) bool {
@@ -392,7 +392,7 @@ func (stage *Stage) undo(committed bool) *Stage {
 	again.Bytes = 0
 	again.Sum = plan.Minus(stage.Sum, stage.DeadLetterSum)
 	if again.Sum != nil {
-		// Remove the hints about the failed program runs, because these runs are now retried.
+		// Remove the hints about the failed program invocations, because these invocations are now retried.
 		again.Sum.Notes = slices.DeleteFunc(again.Sum.Notes, note.StatusOne.Is)
 		again.Sum.Notes = slices.DeleteFunc(again.Sum.Notes, note.RetryWithLimit.Is)
 	}
@@ -450,7 +450,7 @@ func (job *Job) BadRecords() (n int64) {
 func (job *Job) LeavesInput() bool { return job.Plan.GetLeavesInput() && !job.PlanOnly }
 
 // Incomplete reports whether the job's result lacks more than the bad records that the user has allowed. A job
-// without an explicit limit may still dead-letter failed runs, and a stream any bad record.
+// without an explicit limit may still dead-letter failed invocations, and a stream any bad record.
 func (job *Job) Incomplete() bool {
 	return job.LeavesInput() || job.HasBadRecords() && !job.withinMaxBad()
 }
@@ -508,12 +508,12 @@ func (job *Job) SamePlan(p *workpb.Plan) bool {
 // sameFile reports whether a fragment in a new plan is the same file as a fragment in the earlier plan. For an
 // incremental job it ignores the path: the planner identifies files by their content, so a file may have been
 // renamed. For a stage that runs a program it compares only the path: the user may have corrected a file after a
-// failed run, and the worker checks that case.
+// failed invocation, and the worker checks that case.
 func (job *Job) sameFile(now, before *workpb.Fragment) bool {
 	if job.Incremental() {
 		now = plan.Copy(now)
 		now.Path = before.Path
-	} else if job.StagePlan(1).Runs != nil {
+	} else if job.StagePlan(1).Invocations != nil {
 		return now.Path == before.Path
 	}
 	return proto.Equal(plan.WithoutCuts(now), plan.WithoutCuts(before))

@@ -9,13 +9,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// Items is a job's progress in files, runs or records. Total is 0 if it is unknown.
+// Items is a job's progress in files, invocations or records. Total is 0 if it is unknown.
 type Items struct {
 	Unit        string
 	Done, Total int64
 }
 
-// CountItems returns the job's progress in files, runs or records. It counts the input of finished batches. The
+// CountItems returns the job's progress in files, invocations or records. It counts the input of finished batches. The
 // argument is the first stage's layout, or nil if that stage is not running.
 func (v *Job) CountItems(layout *cut.Layout) Items {
 	items := Items{Unit: protocol.UnitRecord, Done: v.Stats.Counters.RecordsIn}
@@ -33,7 +33,7 @@ func (v *Job) CountItems(layout *cut.Layout) Items {
 	case runsProgram && s.Cut.GetWholeFiles() && !runsEach:
 		items = Items{protocol.UnitFile, v.filesDone(layout), int64(v.Fragments)}
 	case runsEach:
-		items.Unit = protocol.UnitRun
+		items.Unit = protocol.UnitInvocation
 		items.Total = v.records()
 	default:
 		items.Total = v.records()

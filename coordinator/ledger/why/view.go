@@ -83,7 +83,7 @@ type Stats struct {
 	Status string
 	// Stream is the latest report of a stream, or nil.
 	Stream *pb.StreamStatus
-	// Items is the job's progress in units that users know: files, runs or records.
+	// Items is the job's progress in units that users know: files, invocations or records.
 	Items Items
 	// Retrying is the error of a batch that is being retried, if any.
 	Retrying string

@@ -11,11 +11,11 @@ import (
 // chainFiles has scripts that succeed or fail depending on the limits of the step that runs them.
 var chainFiles = map[string]string{
 	"one.txt": "a\n", "four.txt": "a\nb\nc\nd\n",
-	// This script fails if another run holds the lock.
+	// This script fails if another invocation holds the lock.
 	"alone.sh": `cd "$(dirname "$0")" && mkdir lock && sleep 0.05 && rmdir lock && echo "$1"`,
-	// This script ends only if four runs overlap.
+	// This script ends only if four invocations overlap.
 	"meet.sh": `cd "$(dirname "$0")"; touch "met.$1"; until [ "$(ls met.* | wc -l)" -eq 4 ]; do sleep 0.02; done; echo "$1"`,
-	// This script logs each run in the file $1, and fails until it has run $2 times.
+	// This script logs each invocation in the file $1, and fails until it has run $2 times.
 	"tries.sh": `cd "$(dirname "$0")"; echo x >>"$1"; [ "$(wc -l <"$1")" -ge "$2" ] && echo "$3"`,
 }
 

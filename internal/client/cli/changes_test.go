@@ -11,10 +11,10 @@ import (
 // upToOK are the flags of a job whose command logs each value in the file "ran", and fails for values above $OK.
 var upToOK = []string{"-j", "1", "--shell", "--command", "echo {} >>ran; test {} -le $OK && echo {}", "-o", "out/"}
 
-// wantRunsAndRows checks which values the job upToOK has run, and which rows it has written.
-func (w *world) wantRunsAndRows(runs, rows string) {
+// wantInvocationsAndRows checks which values the job upToOK has run, and which rows it has written.
+func (w *world) wantInvocationsAndRows(invocations, rows string) {
 	w.Helper()
-	w.wantText("ran", strings.ReplaceAll(runs, " ", "\n")+"\n")
+	w.wantText("ran", strings.ReplaceAll(invocations, " ", "\n")+"\n")
 	var got []string
 	parts, _ := filepath.Glob(filepath.Join(w.dir, "out/part*"))
 	for _, part := range parts {
@@ -30,9 +30,9 @@ func TestAFailedRetryKeepsItsCalls(t *testing.T) {
 	w := newWorld(t, nil)
 	w.want(w.run("", append(runArgs(upToOK...), "--env", "OK=1", ":::", "1", "2", "3", "4")...), 1, "")
 	w.want(w.run("", "retry", "--env", "OK=2", "--max-bad", "1"), 1, "", "the retry failed")
-	w.wantRunsAndRows("1 2 3 4 2 3 4", "1")
+	w.wantInvocationsAndRows("1 2 3 4 2 3 4", "1")
 	w.want(w.run("", "retry", "--env", "OK=4"), 0, "")
-	w.wantRunsAndRows("1 2 3 4 2 3 4 3 4", "1 2 3 4")
+	w.wantInvocationsAndRows("1 2 3 4 2 3 4 3 4", "1 2 3 4")
 }
 
 func TestIncrementalRunsTakeNewLimitsAndVariables(t *testing.T) {
@@ -42,7 +42,7 @@ func TestIncrementalRunsTakeNewLimitsAndVariables(t *testing.T) {
 	}
 	w.want(run("--env OK=1 --max-bad 0"), 1, "")
 	w.want(run("--env OK=2 --max-bad 1"), 0, "", "continuing")
-	w.wantRunsAndRows("1 2 2", "1 2")
+	w.wantInvocationsAndRows("1 2 2", "1 2")
 }
 
 func TestOnlyARetryRestartsAKilledRunWithoutRetries(t *testing.T) {
@@ -52,8 +52,8 @@ func TestOnlyARetryRestartsAKilledRunWithoutRetries(t *testing.T) {
 	if w.command(args...).Run() == nil {
 		t.Fatal("the run was not killed")
 	}
-	w.want(w.run("", args...), 1, "", "forbids starting its runs twice", "--store s runs the unfinished ones")
-	w.wantRunsAndRows("1 2", "")
+	w.want(w.run("", args...), 1, "", "forbids starting its invocations twice", "--store s runs the unfinished ones")
+	w.wantInvocationsAndRows("1 2", "")
 	w.want(w.run("", "retry", "--store=s"), 0, "")
-	w.wantRunsAndRows("1 2 2 3", "1 2 3")
+	w.wantInvocationsAndRows("1 2 2 3", "1 2 3")
 }

@@ -36,7 +36,7 @@ func (a *app) listCommand() *cobra.Command {
 	flags.StringVar(&filter.User, "user", "", "list only the jobs of the user with this `name`")
 	flags.BoolVar(&filter.Live, "live", false, "list only jobs that have not ended")
 	flags.BoolVar(&filter.Ended, "ended", false, "list only jobs that have ended")
-	flags.Var(stateFlag[pb.JobState]{&filter.State}, "state", "list only jobs in this `state`, such as failed, or partial for a job with failed runs or bad records")
+	flags.Var(stateFlag[pb.JobState]{&filter.State}, "state", "list only jobs in this `state`, such as failed, or partial for a job with failed invocations or bad records")
 	flags.StringVar(&filter.Search, "search", "", "list only jobs with this `text` in their ID, name or user")
 	flags.BoolVar(&filter.WithBadRecords, "bad", false, "list only jobs that have dead letters")
 	flags.Uint32Var(&filter.Skip, "skip", 0, "leave out the newest `N` jobs that match")
@@ -77,7 +77,7 @@ func (a *app) listCommand() *cobra.Command {
 func (p *places) noteIfPartial(ctx context.Context, failed *pb.ListJobsRequest) {
 	filter := &pb.ListJobsRequest{State: pb.JobState_JOB_STATE_PARTIAL, User: failed.User, Search: failed.Search, Limit: 1}
 	if jobs, _, _ := p.list(ctx, filter); len(jobs) > 0 {
-		fmt.Fprintln(p.app.stderr, "millrace: jobs that finished with failed runs or bad records are left out: --state partial lists them")
+		fmt.Fprintln(p.app.stderr, "millrace: jobs that finished with failed invocations or bad records are left out: --state partial lists them")
 	}
 }
 

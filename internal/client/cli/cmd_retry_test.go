@@ -158,7 +158,7 @@ func TestNothingToRetry(t *testing.T) {
 	c.want(c.ask("retry", "nonsense"), 1, "", "nonsense")
 }
 
-// logging returns the flags of a job whose program logs each of its runs. The program fails on 3.txt until the
+// logging returns the flags of a job whose program logs each of its invocations. The program fails on 3.txt until the
 // file "fixed" exists.
 func logging(dir string) []string {
 	return []string{"--max-bad", "0", "--concurrency", "1", "--shell", "--command",
@@ -167,8 +167,8 @@ func logging(dir string) []string {
 
 var fourFiles = map[string]string{"1.txt": "a\n", "2.txt": "b\n", "3.txt": "c\nd\n", "4.txt": "e\n"}
 
-// wantRuns checks that the program ran twice on the whole of the failed file, and once on each other file.
-func wantRuns(t *testing.T, dir string) {
+// wantInvocations checks that the program ran twice on the whole of the failed file, and once on each other file.
+func wantInvocations(t *testing.T, dir string) {
 	t.Helper()
 	if ran, err := os.ReadFile(filepath.Join(dir, "ran")); string(ran) != "a\nb\nc d\nc d\ne\n" {
 		t.Errorf("the program ran on %q (%v)", ran, err)
@@ -192,7 +192,7 @@ func TestAFailedJobContinues(t *testing.T) {
 	if got := c.parts(filepath.Join(c.dir, "out")); got != "a\nb\nc d\ne\n" {
 		t.Errorf("the result is %q", got)
 	}
-	wantRuns(t, c.dir)
+	wantInvocations(t, c.dir)
 }
 
 // A retry never uses an old plan to read a changed file.

@@ -15,7 +15,7 @@ import (
 
 var inputSeed = flag.Uint64("input-seed", 0, "the only seed of TestATableIsTheSameUnderEveryQuery")
 
-// randomText is the content of a file, or the output of a program's run.
+// randomText is the content of a file, or the output of a program's invocation.
 type randomText struct {
 	spelling string // csv, json or plain
 	lines    []string

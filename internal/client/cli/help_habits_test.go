@@ -102,12 +102,12 @@ func TestPythonTakesListsAndPipes(t *testing.T) {
 	}
 }
 
-func TestRepeatedRunsAreAnnounced(t *testing.T) {
+func TestRepeatedInvocationsAreAnnounced(t *testing.T) {
 	w := newWorld(t, map[string]string{"a": ""})
 	args := []string{"run", "--key", "k", "--retries", "1", "--command", "test -e", ":::", "a", "b"}
 	w.want(w.run("", args...), 1, "", "status 1 (input: b); trying again")
 	w.write("b", "")
-	w.want(w.run("", args...), 0, "", "1 failed run is tried again")
+	w.want(w.run("", args...), 0, "", "1 failed invocation is tried again")
 }
 
 func TestHabitsOfStreamEnginesGetHints(t *testing.T) {

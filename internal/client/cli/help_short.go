@@ -42,12 +42,12 @@ var (
 var commonFlags = map[string][]commonFlag{
 	"millrace run": slices.Concat(jobFlagsInBrief, []commonFlag{
 		{"each-line", "run the program once for each line"},
-		{"output-name", "name each run's file {out}, as in {stem}.png"},
+		{"output-name", "name each invocation's {out}, as in {stem}.png"},
 		{"incremental", "read only what is new since the last run"},
 		{"concurrency", "run this many programs or calls at once"},
 		{"ssh", "run the batches on these machines"},
 		{"retries", "retry a failure this many times"},
-		{"timeout", "stop a run or call after this time, as in 30s"},
+		{"timeout", "time limit per invocation or call, as in 30s"},
 		{"quiet", "print only warnings and errors"},
 	}),
 	"millrace describe": {
@@ -73,11 +73,11 @@ var commonFlags = map[string][]commonFlag{
 		serverInBrief, jsonInBrief,
 	},
 	"millrace retry": {
-		{"timeout", "stop a run or call after this time, as in 30s"},
+		{"timeout", "time limit per invocation or call, as in 30s"},
 		{"max-bad", "dead-letter up to N bad records"},
 		{"retries", "retry a failure this many times"},
 		{"concurrency", "run this many programs or calls at once"},
-		{"rate", "start at most this many calls or runs"},
+		{"rate", "start at most this many calls or invocations"},
 		{"env", "set a variable for the program or function"},
 		{"ssh", "run the rest on these machines"},
 		{"store", "the --store of the run"},

@@ -135,14 +135,14 @@ more than -j.
   # Search standard input in parts of 16 MB; grep exits with 1 without a match
   cat big.log | millrace run --command 'grep ERROR' --ok-exit 0,1 --batch 16MB -
 
-  # Give 100 small files to each run of a program
+  # Give 100 small files to each invocation of a program
   millrace run --command 'wc -l' --batch 100files 'logs/*.log'
 
   # In a stream, run it for 500 records, or 5 s after the first
   millrace run --follow --command 'wc -l' --batch 500,5s app.log`
 
 const hadoopHelp = `The mapper reads the input, and writes lines of key, tab and value. Millrace
-sorts these lines by key. All lines of one key go to the same run of the
+sorts these lines by key. All lines of one key go to the same invocation of the
 reducer.
 
   # Count words

@@ -46,7 +46,7 @@ case $1 in n0007 | n0300 | n0599) test -e mended || { echo "the server returned 
 echo $1`
 	w := newWorld(t, map[string]string{"names.txt": numbers(downloads), "get.sh": get})
 	w.env = []string{noCluster}
-	w.want(w.run("", "run", "--each-line", "--command", "sh get.sh {}", "names.txt", "-o", "pages.txt"), 1, "", "3 runs failed")
+	w.want(w.run("", "run", "--each-line", "--command", "sh get.sh {}", "names.txt", "-o", "pages.txt"), 1, "", "3 invocations failed")
 	w.write("mended", "")
 
 	id := w.listed("--bad")[0]

@@ -18,7 +18,7 @@ func TestAKeyAppendsEachRecordOnce(t *testing.T) {
 	w.write("b", "b\n")
 	elsewhere := w.command(w.words(job + "../list -o ../out --timeout 1m --retries 5")...)
 	elsewhere.Dir, elsewhere.Env = filepath.Join(w.dir, "sub"), append(elsewhere.Env, "TZ=Asia/Tokyo")
-	w.want(w.finish(elsewhere), 0, "", "1 failed run is tried again")
+	w.want(w.finish(elsewhere), 0, "", "1 failed invocation is tried again")
 	again := w.words(job + "./list -o out/")
 	w.output(w.run("", "rm", w.provoke(again, note.AlreadyComplete).GetValues()["job"]))
 	w.want(w.run("", again...), 0, "", "nothing runs")
@@ -36,7 +36,7 @@ func TestAKeyPrintsItsResultAgain(t *testing.T) {
 	w.want(w.run("", args...), 0, "a\nb\nc d\ne\n", "nothing runs, although the input has changed")
 	w.output(w.run("", "rm", w.provoke(args, note.AlreadyComplete).GetValues()["job"]))
 	w.want(w.run("", args...), 1, "", "was not kept")
-	wantRuns(t, w.dir)
+	wantInvocations(t, w.dir)
 }
 
 func TestAKeyIsLockedUntilItsRunDies(t *testing.T) {

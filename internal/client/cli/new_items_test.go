@@ -70,14 +70,14 @@ func TestAFailedFileStaysNew(t *testing.T) {
 			const noStdout = ""
 			w.want(w.line("retry"), statusDone, noStdout, "nothing to retry")
 			const finalOutput = "1 2 3 5" // the contents of a, b, c and e
-			w.wantRunsOf(finalOutput)
+			w.wantInvocationsOf(finalOutput)
 
 			// If the program fails for a changed file, the bookmark keeps the file's old content. A run without
 			// --if-changed therefore still rejects the change, and restoring the old content leaves nothing to do.
 			run(night{change: "echo 66 >in/b; echo b >broken", flags: "--if-changed add", wantStatus: statusFailed, wantCalls: "b"})
 			run(night{change: ": >broken", wantStatus: statusFailed, wantCalls: noCalls})
 			run(night{change: "echo 2 >in/b", wantStatus: statusDone, wantCalls: noCalls})
-			w.wantRunsOf(finalOutput)
+			w.wantInvocationsOf(finalOutput)
 		})
 	}
 }
@@ -92,7 +92,7 @@ func TestARetryDoublesNoFile(t *testing.T) {
 	if got := w.run("", retry...); got.status == 0 {
 		t.Errorf("the stale retry was accepted: %+v", got)
 	}
-	w.wantRunsOf("1 2 3")
+	w.wantInvocationsOf("1 2 3")
 }
 
 func TestOldFailuresDontStopNewValues(t *testing.T) {
@@ -106,7 +106,7 @@ func TestOldFailuresDontStopNewValues(t *testing.T) {
 	for _, night := range [][2]string{{"", ""}, {"", "b"}, {"", ""}, {"--max-bad 1", "c"}, {"--max-bad 1%", "d"}} {
 		w.want(w.line(fmt.Sprintf(command, night[0], night[1])), 1, "", "partly done")
 	}
-	w.wantRunsOf("a b c d")
+	w.wantInvocationsOf("a b c d")
 }
 
 func TestATypoInTheFirstRunNeedsNoFlag(t *testing.T) {
@@ -199,9 +199,9 @@ func TestAFailedReplacementKeepsTheOldRows(t *testing.T) {
 	run := w.nightly("run")
 	run(night{change: "echo 1 >in/a; echo 2 >in/b; echo 3 >in/c; echo c >broken", wantStatus: statusFailed, wantCalls: "a b c"})
 	run(night{change: "rm in/c; echo 11 >in/a; echo b >broken", flags: "--if-changed replace", wantStatus: statusFailed, wantCalls: "a b"})
-	w.wantRunsOf("1 2")
+	w.wantInvocationsOf("1 2")
 	run(night{change: ": >broken", flags: "--if-changed replace", wantStatus: statusDone, wantCalls: "b"})
-	w.wantRunsOf("11 2")
+	w.wantInvocationsOf("11 2")
 }
 
 func TestARunWarnsOfWhatIsGone(t *testing.T) {
@@ -286,7 +286,7 @@ func TestEveryRunWarnsOfWaitingRecords(t *testing.T) {
 				if got := w.run("", args...); got.status != 0 || got.stderr != "" {
 					t.Errorf("after %s: %+v", waiting.Remedies[remedy].Text, got)
 				}
-				w.wantRunsOf(want)
+				w.wantInvocationsOf(want)
 			})
 		}
 	}
@@ -319,8 +319,8 @@ func TestEveryRunWarnsOfUnreadableRecords(t *testing.T) {
 	}
 }
 
-// Only a retry can repeat a run of a later step, so no run of the job succeeds until then.
-func TestFailedRunsOfALaterStepKeepTheStatus(t *testing.T) {
+// Only a retry can repeat an invocation of a later step, so no run of the job succeeds until then.
+func TestFailedInvocationsOfALaterStepKeepTheStatus(t *testing.T) {
 	needSQL(t)
 	w := newWorld(t, valueFiles)
 	w.change(`printf 'v\na\nb\n' >in/1.csv`)
@@ -331,7 +331,7 @@ func TestFailedRunsOfALaterStepKeepTheStatus(t *testing.T) {
 	w.want(w.run("", args...), 1, "", "the output lacks")
 	w.output(w.run("", retry...))
 	w.want(w.run("", args...), 0, "", "nothing new")
-	w.wantRunsOf("a b")
+	w.wantInvocationsOf("a b")
 }
 
 // A job that has stopped keeps its finished calls, whatever happens to the files that it has not finished.
@@ -347,22 +347,22 @@ func TestAStoppedJobOutlivesAChangedFile(t *testing.T) {
 			run := w.nightly(verb, "--max-bad 0")
 			run(night{change: "echo 1 >in/a; echo 2 >in/b; echo b >broken", wantStatus: statusFailed, wantCalls: "a b"})
 			run(night{change: "echo 22 >in/b; : >broken", wantStatus: statusDone, wantCalls: "b"})
-			w.wantRunsOf("1 22")
+			w.wantInvocationsOf("1 22")
 
 			run(night{change: "echo 3 >in/c; echo 4 >in/d; echo 5 >in/e; echo e >broken", wantStatus: statusFailed, wantCalls: "c d e"})
 			run(night{change: "rm in/c in/e", wantStatus: statusDone, wantCalls: noCalls})
-			w.wantRunsOf("1 22 3 4")
+			w.wantInvocationsOf("1 22 3 4")
 
 			// The result of a file's old content is never committed.
 			run(night{change: "echo 6 >in/f; echo 7 >in/g; echo g >broken", wantStatus: statusFailed, wantCalls: "f g"})
 			run(night{change: "echo 66 >in/f; rm in/g", wantStatus: statusDone, wantCalls: "f"})
-			w.wantRunsOf("1 22 3 4 66")
+			w.wantInvocationsOf("1 22 3 4 66")
 
 			// A job that replaces earlier rows must not commit without one of their files.
 			run(night{change: "echo 8 >in/h; echo 9 >in/i", wantStatus: statusDone, wantCalls: "h i"})
 			run(night{change: "echo 88 >in/h; echo i >broken", flags: "--if-changed replace", wantStatus: statusFailed, wantCalls: "h i"})
 			run(night{change: "rm in/i", flags: "--if-changed replace", wantStatus: statusFailed, wantCalls: noCalls})
-			w.wantRunsOf("1 22 3 4 66 8 9")
+			w.wantInvocationsOf("1 22 3 4 66 8 9")
 		})
 	}
 }
@@ -373,7 +373,7 @@ func TestARetryLeavesAChangedFileToTheNextRun(t *testing.T) {
 	retry := w.continuing(run(night{change: "echo 1 >in/a; echo 2 >in/b; echo b >broken", wantStatus: statusFailed, wantCalls: "a b"}))
 	w.change("echo 22 >in/b; : >broken")
 	w.provoke(retry, note.ItemsChanged)
-	w.wantRunsOf("1")
+	w.wantInvocationsOf("1")
 	run(night{wantStatus: statusDone, wantCalls: "b"})
-	w.wantRunsOf("1 22")
+	w.wantInvocationsOf("1 22")
 }

@@ -16,8 +16,8 @@ import (
 // valueFiles has a program that prints its argument, unless the file "broken" lists that argument.
 var valueFiles = map[string]string{"v.sh": `! grep -qxF -e "$1" "${0%/*}/broken" && echo "$1"`, "broken": ""}
 
-// wantRunsOf checks that the output folder "out" has the given lines, in any order.
-func (w *world) wantRunsOf(want string) {
+// wantInvocationsOf checks that the output folder "out" has the given lines, in any order.
+func (w *world) wantInvocationsOf(want string) {
 	w.Helper()
 	var got []string
 	parts, _ := filepath.Glob(filepath.Join(w.dir, "out/part*"))
@@ -54,7 +54,7 @@ func TestOnlyNewValuesRun(t *testing.T) {
 				stopWriting := longtest.KeepTouching(filepath.Join(w.dir, step.file))
 				w.want(w.run("", args...), len(step.broken), "")
 				stopWriting()
-				w.wantRunsOf(step.want)
+				w.wantInvocationsOf(step.want)
 			}
 		})
 	}
@@ -76,13 +76,13 @@ func TestARetryDoublesNoValue(t *testing.T) {
 	retry := w.continuing(w.line(command))
 	w.write("broken", "d\n")
 	w.want(w.run("", retry...), 1, "")
-	w.wantRunsOf("a b c")
+	w.wantInvocationsOf("a b c")
 	w.write("broken", "")
 	w.want(w.line(command), 0, "")
 	if got := w.run("", retry...); got.status == 0 {
 		t.Errorf("the stale retry was accepted: %+v", got)
 	}
-	w.wantRunsOf("a b c d")
+	w.wantInvocationsOf("a b c d")
 }
 
 func TestAFailedValueOfAPrintedResultRunsAgain(t *testing.T) {
@@ -102,7 +102,7 @@ func TestAContinuedJobRunsNoRemovedValue(t *testing.T) {
 		w.write("a.txt", text)
 		w.want(w.line("run --incremental --each-line --max-bad 0 -j 1 --command 'sh ./v.sh' a.txt -o out/"), 1-i, "")
 	}
-	w.wantRunsOf("a c")
+	w.wantInvocationsOf("a c")
 }
 
 func TestRecordsAreKnownByTheValuesThatTheProgramGets(t *testing.T) {
@@ -115,7 +115,7 @@ func TestRecordsAreKnownByTheValuesThatTheProgramGets(t *testing.T) {
 	for _, file := range []string{"a.csv", "b.csv", "c.jsonl", "d.json", "e.parquet"} {
 		w.want(w.line("run --incremental --each-line --command 'echo {url}{#}' -o out/ "+file), 0, "")
 	}
-	w.wantRunsOf("a1 b2 c2 d1 e3")
+	w.wantInvocationsOf("a1 b2 c2 d1 e3")
 
 	const changed = "run --incremental --if-changed keep --output=out/ b.csv "
 	w.provoke(w.words(changed+"--command cat"), note.ValuesDiffer)
@@ -124,7 +124,7 @@ func TestRecordsAreKnownByTheValuesThatTheProgramGets(t *testing.T) {
 	w.write("out/old.txt", "old\n")
 	w.follow(args, refusal, 0, followed{choice: "other/"})
 	w.follow(args, refusal, 1, followed{})
-	w.wantRunsOf("7 8")
+	w.wantInvocationsOf("7 8")
 }
 
 func TestTotalsFollowValues(t *testing.T) {
@@ -141,6 +141,6 @@ func TestTotalsFollowValues(t *testing.T) {
 			status = 0
 		}
 		w.want(w.line("run --incremental j.yaml -o out/ "+step.flags), status, "")
-		w.wantRunsOf(step.want)
+		w.wantInvocationsOf(step.want)
 	}
 }

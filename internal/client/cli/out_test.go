@@ -57,25 +57,25 @@ func TestOutGetsItsName(t *testing.T) {
 	w.want(w.run("in,out\n1,2\n", "run", "--each-line", "--command", "echo {in} {out}"), 0, "1 2\n")
 }
 
-func TestAFailedRunLeavesNoOut(t *testing.T) {
+func TestAFailedInvocationLeavesNoOut(t *testing.T) {
 	w := newWorld(t, nil)
 	const script = `test -e mended && exec touch {out}; case {} in good) echo ok >{out};; half) echo half >{out}; exit 3;;
 		link) ln -s /etc/passwd {out};; inner) mkdir {out}; ln -s / {out}/l;; pipe) mkfifo {out};; other) : >{out}.txt;; esac`
 	got := w.runNamed(script, "out", "{}", ":::", "good", "half", "link", "inner", "pipe", "other", "none")
-	w.want(got, 1, "", "6 runs failed", "{out} a link", "{out}/l a link", "in place of {out}", "wrote nothing")
+	w.want(got, 1, "", "6 invocations failed", "{out} a link", "{out}/l a link", "in place of {out}", "wrote nothing")
 	w.wantTree("out", "good=ok")
 	w.write("mended", "")
 	w.want(w.run("", "retry"), 0, "")
 	w.wantTree("out", "good=ok half= inner= link= none= other= pipe=")
 }
 
-func TestFailedNamedRunsAreAShareOfAllRuns(t *testing.T) {
+func TestFailedNamedInvocationsAreAShareOfAllInvocations(t *testing.T) {
 	w := newWorld(t, nil)
 	w.want(w.runNamed("test {} != b", "out", "{}", "--max-bad", "50%", ":::", "a", "b", "c"), 0, "")
 	w.wantTree("out", "a= c=")
 }
 
-func TestNamesAreRefusedBeforeAnyRun(t *testing.T) {
+func TestNamesAreRefusedBeforeAnyInvocation(t *testing.T) {
 	w := newWorld(t, map[string]string{"in/a": "", "in/b": "", "out/b": "old", "sheet.csv": "id,n\na,1\na,2\n"})
 	const log = "echo {} >>out/calls"
 	w.want(w.runNamed(log, "out", "{name}", "in", "--append"), 1, "", "already holds b", "--skip-existing")
@@ -99,7 +99,7 @@ func TestSkipExistingRunsWhatIsMissing(t *testing.T) {
 	for name, input := range map[string][]string{"files": {"in"}, "values": {":::", "in/a", "in/b", "in/c"}} {
 		t.Run(name, func(t *testing.T) {
 			w := newWorld(t, map[string]string{"in/a": "1", "in/b": "2", "in/c": "3", "out/a": "old"})
-			// The run for c reads the output of b. This proves that each output appears as soon as its run ends.
+			// The invocation for c reads the output of b. This proves that each output appears as soon as its invocation ends.
 			run := func(flag string) outcome {
 				return w.runNamed("printf {name} >>calls; [ {name} != c ] || cat out/b mended && cp {} {out}", "out", "{name}",
 					append([]string{"--skip-existing", flag}, input...)...)
@@ -107,7 +107,7 @@ func TestSkipExistingRunsWhatIsMissing(t *testing.T) {
 			if got := run("--dry-run"); strings.Count(got.stdout, "\n") != 2 || !strings.Contains(got.stdout, "cp in/b out/b\n") {
 				t.Errorf("the dry run gives %+v", got)
 			}
-			w.want(run("-j1"), 1, "", "1 run failed")
+			w.want(run("-j1"), 1, "", "1 invocation failed")
 			w.wantTree("out", "a=old b=2")
 			w.write("mended", "")
 			w.want(w.run("", "retry"), 0, "")
@@ -165,7 +165,7 @@ func TestOutIsTheNextProgramsInput(t *testing.T) {
 	w.want(w.line("run --tag --command 'seq {} >{out}' --shell --command 'wc -l' ::: 2 3"), 0, "2\t2\n3\t3\n")
 	got := w.run("", "run", "--each-line", "--shell", "sheet.csv", "--command", "echo {reads} | tee -a calls >{out}.sam",
 		"--command", "[ {sample} = s1 -o -e mended ] && cp {} {out}", "-o", "bam", "--output-name", "{sample}.bam")
-	w.want(got, 1, "", "1 run failed", "s2")
+	w.want(got, 1, "", "1 invocation failed", "s2")
 	w.wantTree("bam", "s1.bam=007")
 	w.write("mended", "")
 	w.write("calls", "")
@@ -225,13 +225,13 @@ func TestOutIsTheNextFunctionsInput(t *testing.T) {
 
 // The first row succeeds only after the second row has run. There is only one slot, so the first row must free it
 // while it waits for its retry.
-func TestANamedRunWaitsForItsRetryWithoutASlot(t *testing.T) {
+func TestANamedInvocationWaitsForItsRetryWithoutASlot(t *testing.T) {
 	w := newWorld(t, library)
 	w.want(w.runNamed("touch {sample}; cp s2 {out}", "out", "{sample}", "--each-line", "-j1", "--retries", "3", "sheet.csv"), 0, "")
 	w.wantTree("out", "s1= s2=")
 }
 
-func TestRunsAtOnceHaveTheirOwnSlots(t *testing.T) {
+func TestInvocationsAtOnceHaveTheirOwnSlots(t *testing.T) {
 	w := newWorld(t, nil)
 	if err := syscall.Mkfifo(w.dir+"/meet", 0o600); err != nil {
 		t.Fatal(err)

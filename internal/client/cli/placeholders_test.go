@@ -47,7 +47,7 @@ func TestAFileIsDeadLetteredAsAWhole(t *testing.T) {
 	w.want(w.runProgram(count, "--retries", "0", "--max-bad", "5", "*.txt", "-o", "out/", "--output-name", "{stem}.n"), 0, "", "2.txt")
 	w.wantContent("out/3.n", "2\n")
 	if got := strings.Join(w.list("out"), " "); strings.Contains(got, "2.n") {
-		t.Errorf("the failed run has a file: %s", got)
+		t.Errorf("the failed invocation has a file: %s", got)
 	}
 }
 
@@ -106,14 +106,14 @@ func TestEachLineKeepsItsHeaderInIncrementalRuns(t *testing.T) {
 	}
 }
 
-func TestFailedRunsAreDeadLetteredAndListed(t *testing.T) {
+func TestFailedInvocationsAreDeadLetteredAndListed(t *testing.T) {
 	w := newWorld(t, nil)
 	w.want(w.runProgram("echo {} | tee -a once; exit {}", "--shell", "-j", "1", ":::", "3", "0", "127"), 1, "0\n",
-		"2 runs failed", "  3: exited with status 3", "  127: exited with status 127")
+		"2 invocations failed", "  3: exited with status 3", "  127: exited with status 127")
 	w.wantContent("once", "3\n0\n127\n")
-	w.want(w.runProgram("echo {} >>twice; false", "--shell", "--retries", "1", ":::", "a"), 1, "", "1 run failed")
+	w.want(w.runProgram("echo {} >>twice; false", "--shell", "--retries", "1", ":::", "a"), 1, "", "1 invocation failed")
 	w.wantContent("twice", "a\na\n")
-	w.want(w.run(strings.Repeat("x\n", 60), "run", "-q", "--max-bad", "100%", "--each-line", "--command", "false"), 0, "", "60 runs failed")
+	w.want(w.run(strings.Repeat("x\n", 60), "run", "-q", "--max-bad", "100%", "--each-line", "--command", "false"), 0, "", "60 invocations failed")
 }
 
 func TestEachLineKeepsTheTextOfValues(t *testing.T) {
@@ -130,7 +130,7 @@ func TestEachLineKeepsTheTextOfValues(t *testing.T) {
 	w.want(w.runProgram("echo {}", "-"), 2, "", "--each-line")
 }
 
-func TestRunsAreNumberedAcrossFilesAndStages(t *testing.T) {
+func TestInvocationsAreNumberedAcrossFilesAndStages(t *testing.T) {
 	var lines, want string
 	for i := 1; i <= 60; i++ {
 		lines, want = lines+fmt.Sprintln(i), want+fmt.Sprintln(i, i)

@@ -54,19 +54,19 @@ func TestAColumnNamedLineIsAColumnOfTheOutput(t *testing.T) {
 	w.want(w.line("run kept.yaml"), 0, "n\n12\n", "a kept table takes the program's output as lines")
 }
 
-func TestAllRunsDecideTheFormatOfJSONResults(t *testing.T) {
+func TestAllInvocationsDecideTheFormatOfJSONResults(t *testing.T) {
 	w := newInProcessWorld(t, map[string]string{"a.txt": "k,v\n1,x\n", "none.txt": "k,v\n", "plain.txt": "hi\n"})
 	const record, lines = `{"k":1,"v":"x"}` + "\n", `{"line":"k,v"}` + "\n" + `{"line":"1,x"}` + "\n" + `{"line":"hi"}` + "\n"
 	for _, reader := range []string{"--output-format json", "--command cat --command-format json"} {
 		w.want(w.line("run --batch 1files a.txt none.txt --command cat "+reader), 0, record)
-		w.want(w.line("run --batch 1files a.txt plain.txt --command cat "+reader), 0, lines, "all runs are read as lines")
+		w.want(w.line("run --batch 1files a.txt plain.txt --command cat "+reader), 0, lines, "all invocations are read as lines")
 	}
 }
 
 func TestASweepGrows(t *testing.T) {
 	w := newWorld(t, simulations)
 	const first, second = "1,id,score\n1,007,1.50\n", "2,007,2.50\n"
-	w.want(w.runProgram("sh flaky.sh", "--tag", "-o", "retried.csv", ":::", "1", "2"), 1, "", "1 run failed")
+	w.want(w.runProgram("sh flaky.sh", "--tag", "-o", "retried.csv", ":::", "1", "2"), 1, "", "1 invocation failed")
 	w.wantContent("retried.csv", first)
 	w.write("fixed", "")
 	w.want(w.run("", "retry"), 0, "")
@@ -94,7 +94,7 @@ func TestEachKindOfItemHasTags(t *testing.T) {
 	w.want(w.runProgram("cat", "--tag", "--batch", "2files", "a.txt"), 2, "", "leave out --batch")
 }
 
-func TestAFilterCombinesNoRuns(t *testing.T) {
+func TestAFilterCombinesNoInvocations(t *testing.T) {
 	needSQL(t)
 	w := newWorld(t, simulations)
 	const filter = "SELECT nullif(input.id, '') AS id FROM input WHERE score > 1"
@@ -104,7 +104,7 @@ func TestAFilterCombinesNoRuns(t *testing.T) {
 	} {
 		w.want(w.runProgram("sh flaky.sh", "--sql", query, ":::", "1", "2"), 1, "", "combines the results")
 	}
-	w.want(w.runProgram("sh flaky.sh", "--sql", filter, "-o", "all.csv", ":::", "1", "2"), 1, "", "1 run failed")
+	w.want(w.runProgram("sh flaky.sh", "--sql", filter, "-o", "all.csv", ":::", "1", "2"), 1, "", "1 invocation failed")
 	w.wantContent("all.csv", "id\n007\n")
 	w.write("fixed", "")
 	w.want(w.run("", "retry"), 0, "")

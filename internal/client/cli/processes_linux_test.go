@@ -25,13 +25,13 @@ func TestAFailureShowsStandardOutput(t *testing.T) {
 	w.want(w.line("run -q --retries 0 --command 'diff a -' b"), 1, "", "| > two")
 }
 
-func TestAKilledChildFailsARunWithOut(t *testing.T) {
+func TestAKilledChildFailsAnInvocationWithOut(t *testing.T) {
 	longtest.Skip(t)
 	w := newWorld(t, nil)
 	const script = `echo some >{out}; exec >/dev/null 2>&1
 		case {} in child) sleep 1000 & ;; writer) setsid sleep 1000 >>{out} & ;; daemon) setsid sleep 1000 & ;; esac
 		until grep -qx sleep /proc/$!/comm; do :; done`
-	w.want(w.runNamed(script, "out", "{}", "-j", "3", ":::", "daemon", "child", "writer"), 1, "", "2 runs failed", "may be incomplete")
+	w.want(w.runNamed(script, "out", "{}", "-j", "3", ":::", "daemon", "child", "writer"), 1, "", "2 invocations failed", "may be incomplete")
 	w.wantTree("out", "daemon=some")
 }
 
@@ -44,12 +44,12 @@ func TestExportedBashFunctions(t *testing.T) {
 	}
 }
 
-// Each program signals itself and its worker, but only in its first run.
+// Each program signals itself and its worker, but only in its first invocation.
 func TestASignalToWorkerAndProgramIsALostWorker(t *testing.T) {
 	longtest.Skip(t)
 	const once = "if ! mkdir \"${0%/*}/ran\" 2>&-; then echo ok; exit; fi; "
 	const afterExit = "setsid sh -c \"while kill -0 $$; do :; done; kill $PPID\" >&- 2>&- & until kill -0 -$! 2>&-; do :; done; "
-	const killGuard = `kill $(grep -ls "MILLRACE_RUN=${MILLRACE_RUN%.*}[.]" /proc/[0-9]*/cmdline | cut -d/ -f3); `
+	const killGuard = `kill $(grep -ls "MILLRACE_INVOCATION=${MILLRACE_INVOCATION%.*}[.]" /proc/[0-9]*/cmdline | cut -d/ -f3); `
 	const function = `import os, time
 def f(ran):
     if os.path.exists(ran):

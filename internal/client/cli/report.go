@@ -524,8 +524,8 @@ func (r *reporter) printProblems() {
 		view.WriteFailure(stderr, view.Subject(job), r.live.withoutShown(job.GetFailure()), reword)
 		r.printHints(stderr, r.failureHints(job))
 	}
-	if view.OnlyRunsFailed(job.GetStats()) {
-		view.WriteFailedRuns(stderr, job.GetStats(), len(r.spec.GetStages()), r.lettersHint())
+	if view.OnlyInvocationsFailed(job.GetStats()) {
+		view.WriteFailedInvocations(stderr, job.GetStats(), len(r.spec.GetStages()), r.lettersHint())
 	} else {
 		view.WriteDeadLettered(stderr, job.GetStats(), r.lettersHint())
 	}

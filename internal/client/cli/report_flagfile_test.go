@@ -70,7 +70,7 @@ func TestAFlagReplacesOnlyItsOwnOutput(t *testing.T) {
 			"--dead-letters", deadLetters, "--events", events}, inputs...)...)
 	}
 	for range 2 {
-		w.want(run("bad", "events", "?.txt"), 0, "good\n", "1 run failed")
+		w.want(run("bad", "events", "?.txt"), 0, "good\n", "1 invocation failed")
 	}
 	const null = os.DevNull
 	w.want(run("events", null, "?.txt"), 2, "", "doesn't hold dead letters")

@@ -141,8 +141,8 @@ func (l *liveText) withoutShown(f *pb.Failure) *pb.Failure {
 }
 
 // shownError returns a line of a program's standard error that the report of a job's problems need not quote: the
-// line right above the report, or the last line of the failure's detail. With several failed runs, the quotes tell
-// which run has said what.
+// line right above the report, or the last line of the failure's detail. With several failed invocations, the quotes tell
+// which invocation has said what.
 func (l *liveText) shownError(job *pb.Job) string {
 	switch f := job.GetFailure(); {
 	case f == nil && job.GetStats().GetCounters().GetRecordsSkipped() > 1:

@@ -342,7 +342,7 @@ func (s *barStatus) jobFigures(age time.Duration) []string {
 	if items.GetDone() > 0 {
 		parts = append(parts, view.Speed(float64(items.GetDone())/elapsed, items.GetUnit()))
 	}
-	if bytes := stats.GetCounters().GetBytesIn(); bytes > 0 && items.GetUnit() != protocol.UnitRun {
+	if bytes := stats.GetCounters().GetBytesIn(); bytes > 0 && items.GetUnit() != protocol.UnitInvocation {
 		parts = append(parts, view.Size(int64(float64(bytes)/elapsed))+"/s")
 	}
 	if left := stats.GetRemaining(); left != nil {

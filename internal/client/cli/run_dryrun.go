@@ -16,7 +16,7 @@ import (
 // doesn't touch the outputs or the saved progress of real runs.
 func makeDryRun(job *newJob, o *runOptions) error {
 	spec := job.Spec
-	hasCommands := func(s *pb.Stage) bool { return jobspec.RunsOf(spec, s) != jobspec.RunsPerBatch }
+	hasCommands := func(s *pb.Stage) bool { return jobspec.InvocationsOf(spec, s) != jobspec.InvocationsPerBatch }
 	first := slices.IndexFunc(spec.GetStages(), func(s *pb.Stage) bool { return s.GetSql() == "" })
 	switch {
 	case !slices.ContainsFunc(jobspec.Stages(spec), hasCommands) && (spec.GetFollow() != nil || endpoint.OutputOf(spec.GetSink()).Alerts):

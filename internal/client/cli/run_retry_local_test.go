@@ -66,7 +66,7 @@ func TestRetryAFailedRun(t *testing.T) {
 	elsewhere := w.command(w.continuing(first, "--retries", "1")...)
 	elsewhere.Dir = t.TempDir()
 	w.want(w.finish(elsewhere), 0, "a\nb\nc d\ne\n", "printed again from its start", ": 4 files")
-	wantRuns(t, w.dir)
+	wantInvocations(t, w.dir)
 	w.want(w.run("", w.continuing(first)...), 1, "", "is complete")
 	if w.holds("state/millrace", "top-secret") || w.holds("state/millrace", "c d\n") {
 		t.Error("the complete job has its variable or its result")
@@ -102,7 +102,7 @@ func TestRetryRefusesAFileThatChangedInAnInterruptedRun(t *testing.T) {
 			w := newWorld(t, twoFiles)
 			cmd, _, _ := w.started("run", "-j1", "--shell", "--command", "grep -q a {} || { echo more >>{}; test -e again || { "+hangs+"; }; }", "?.txt")
 			w.stop(cmd, by)
-			w.want(w.run("", "retry"), 1, "", "interrupted runs start again", "has changed")
+			w.want(w.run("", "retry"), 1, "", "interrupted invocations start again", "has changed")
 			w.wantText("2.txt", "b\nmore\n")
 		})
 	}
@@ -270,10 +270,10 @@ func TestRetryAfterAChange(t *testing.T) {
 	}
 }
 
-func TestRetryRepeatsOnlyFailedRuns(t *testing.T) {
+func TestRetryRepeatsOnlyFailedInvocations(t *testing.T) {
 	w := newWorld(t, nil)
 	first := w.run("", runArgs("-j", "1", "--shell", "--command", "echo {} >>ran; echo $T >&2; test {} != 2 -o $T = new", "--env=T=old-token", ":::", "1", "2", "3")...)
-	w.want(w.run("", w.continuing(first, "-j", "2", "--env=T=new")...), 0, "", ": 3 runs")
+	w.want(w.run("", w.continuing(first, "-j", "2", "--env=T=new")...), 0, "", ": 3 invocations")
 	if w.holds("state/millrace", "old-token") {
 		t.Error("the journal has the variable that the program has printed")
 	}
@@ -350,7 +350,7 @@ func TestASignalSavesARunInAPipeline(t *testing.T) {
 	}
 }
 
-func TestAFailedRunIsNoRetry(t *testing.T) {
+func TestAFailedInvocationIsNoRetry(t *testing.T) {
 	w := newWorld(t, twoFiles)
 	w.want(w.run("", "run", "-j", "1", "--retries", "0", "--command", "grep -q a {}", "?.txt"), 1, "", ", 0 retries")
 }

@@ -8,7 +8,7 @@ import (
 
 // The call for the first record blocks until the test has seen the second record's result. So the test passes only
 // if results can arrive out of order.
-func TestUnorderedResultsComeAsRunsEnd(t *testing.T) {
+func TestUnorderedResultsComeAsInvocationsEnd(t *testing.T) {
 	w := newWorld(t, map[string]string{
 		"in.txt": "gate\n/dev/null\n",
 		"run.sh": "cat $1; echo $1\n",

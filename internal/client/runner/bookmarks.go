@@ -22,7 +22,7 @@ import (
 // checkIncremental refuses an incremental job whose input reaches the planner only as a temporary copy, such as a
 // pipe. The exception is a program that runs once per record, because its records are identified by their values.
 func checkIncremental(spec *pb.JobSpec) error {
-	if !spec.GetIncremental() || jobspec.RunsOf(spec, spec.GetStages()[0]) == jobspec.RunsPerRecord {
+	if !spec.GetIncremental() || jobspec.InvocationsOf(spec, spec.GetStages()[0]) == jobspec.InvocationsPerRecord {
 		return nil
 	}
 	pipes := pipeInputs(spec)

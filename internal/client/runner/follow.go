@@ -196,9 +196,9 @@ func (r *run) report(calls context.Context, job *pb.Job) (err error) {
 	}
 	r.noteChanges(job)
 	r.emitNotices(job)
-	// Warn that some outputs may lack records. That isn't so if only whole program runs failed, because a failed
-	// run writes no output.
-	if jobspec.SkipsExisting(r.spec) && recordsDeadLettered(job) > 0 && !view.OnlyRunsFailed(job.GetStats()) {
+	// Warn that some outputs may lack records. That isn't so if only whole program invocations failed, because a failed
+	// invocation writes no output.
+	if jobspec.SkipsExisting(r.spec) && recordsDeadLettered(job) > 0 && !view.OnlyInvocationsFailed(job.GetStats()) {
 		r.note(note.IncompleteOutputs.New())
 	}
 	dropsLate := r.spec.GetFollow() != nil && !r.spec.GetFollow().GetKeepLate()

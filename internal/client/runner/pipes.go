@@ -110,7 +110,7 @@ func (r *run) adviseFollow() (stop func() bool) {
 // drainPipes copies pipes to files in folder. It reads all pipes concurrently, because one program may
 // write to several. If standard input is redirected from a file, drainPipes creates a symbolic link to
 // that file instead of a copy. A program that runs for each whole line still gets a copy, because the file's
-// extension must not make its runs differ from those for a pipe.
+// extension must not make its invocations differ from those for a pipe.
 func (r *run) drainPipes(ctx context.Context, folder string, pipes map[string]string) error {
 	var copied atomic.Int64
 	names := slices.Sorted(maps.Keys(pipes))
@@ -207,7 +207,7 @@ func (r *run) restoreNames(job *pb.Job) {
 	for _, bad := range slices.Concat(f.GetBadRecords(), job.GetStats().GetSkipped()) {
 		bad.File = cmp.Or(r.copies[bad.File], bad.File)
 		bad.Reason = r.withNames(bad.Reason)
-		if bad.FailedRun {
+		if bad.FailedInvocation {
 			bad.Record = r.withNames(bad.Record)
 		}
 	}
@@ -287,7 +287,7 @@ func (r *run) inlineStdin(ctx context.Context) error {
 	s.Files = nil
 	s.Stdin = false
 	s.Records = strings.Split(strings.TrimSuffix(string(data), "\n"), "\n")
-	if jobspec.HasRuns(r.spec, jobspec.RunsPerRecord) {
+	if jobspec.HasInvocations(r.spec, jobspec.InvocationsPerRecord) {
 		return nil
 	}
 	if r.spec.Batch == nil {

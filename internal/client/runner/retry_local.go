@@ -199,7 +199,7 @@ func (c *journaledRun) findKey(ctx context.Context) (isComplete bool, err error)
 	if inputChanged {
 		changed = append(changed, "the input")
 	}
-	onlyFailed := note.NoRunSucceeded.Caused(old.Job.GetFailure()) && len(c.spec.GetStages()) == 1
+	onlyFailed := note.NoInvocationSucceeded.Caused(old.Job.GetFailure()) && len(c.spec.GetStages()) == 1
 	plansAgain := old.Job.GetStats() != nil && old.Job.GetStats().GetBatchesDone() == 0 || onlyFailed
 	switch {
 	case action == retries.Report:
@@ -305,9 +305,9 @@ func (c *journaledRun) goOn(ctx, calls context.Context) error {
 		c.latest.Store(retry.GetJob())
 	}
 	c.announce(retry)
-	if hasRuns := jobspec.HasRuns(c.spec, jobspec.RunsPerFile) ||
-		jobspec.HasRuns(c.spec, jobspec.RunsPerRecord); hasRuns && wasInterrupted(job) {
-		c.hintf("interrupted runs start again; very short runs, and runs for -o FOLDER/, share batches, so the last finished ones may run again too")
+	if hasInvocations := jobspec.HasInvocations(c.spec, jobspec.InvocationsPerFile) ||
+		jobspec.HasInvocations(c.spec, jobspec.InvocationsPerRecord); hasInvocations && wasInterrupted(job) {
+		c.hintf("interrupted invocations start again; very short invocations, and invocations for -o FOLDER/, share batches, so the last finished ones may run again too")
 	}
 	defer c.cancelOnInterrupt(ctx, calls)()
 	err = c.follow(ctx, calls)
@@ -345,7 +345,7 @@ func (c *journaledRun) readsEdited(ctx context.Context) bool {
 	}
 }
 
-// takesWholeFiles reports whether each file of a job's input is one run of a program, or one record.
+// takesWholeFiles reports whether each file of a job's input is one invocation of a program, or one record.
 func takesWholeFiles(spec *pb.JobSpec) bool {
 	src := spec.GetSource()
 	isText := func(pattern string) bool { return !formats.IsMedia(location.Ext(pattern)) }
@@ -356,7 +356,7 @@ func takesWholeFiles(spec *pb.JobSpec) bool {
 		return true
 	}
 	first := spec.GetStages()[0]
-	return first.GetCommand() != "" && jobspec.RunsOf(spec, first) == jobspec.RunsPerBatch && spec.GetBatch() == nil
+	return first.GetCommand() != "" && jobspec.InvocationsOf(spec, first) == jobspec.InvocationsPerBatch && spec.GetBatch() == nil
 }
 
 // lacksCommit reports whether an incremental job has yet to deliver its first result. A retry of its dead-lettered
@@ -370,8 +370,8 @@ func (c *journaledRun) announce(retry *pb.RetryJobResponse) {
 	text := "continuing job " + retry.GetJob().GetId()
 	if n := retry.GetRecords(); n > 0 {
 		unit := "failed record"
-		if view.OnlyRunsFailed(c.header.Job.GetStats()) {
-			unit = "failed run"
+		if view.OnlyInvocationsFailed(c.header.Job.GetStats()) {
+			unit = "failed invocation"
 		}
 		text += ": " + view.Count(n, unit+" is", unit+"s are") + " tried again"
 	} else if retry.GetJob().GetFollows() {

@@ -36,7 +36,7 @@ func WriteFailure(to io.Writer, subject string, f *pb.Failure, reword func(strin
 	writeOutput(to, "  standard output:\n", f.GetOutput())
 	if bad := f.GetBadRecords(); len(bad) == 1 && strings.Contains(message, bad[0].GetReason()) {
 		place := RecordPlace(bad[0])
-		if bad[0].GetFailedRun() && bad[0].GetOffset() <= 0 { // a whole file or a value has no place
+		if bad[0].GetFailedInvocation() && bad[0].GetOffset() <= 0 { // a whole file or a value has no place
 			place = "input"
 		}
 		fmt.Fprintf(to, "  %s: %q\n", Plain(place), bad[0].GetRecord())
@@ -59,8 +59,8 @@ func WriteDeadLettered(to io.Writer, stats *pb.JobStats, hint string) {
 	if bad == 0 {
 		return
 	}
-	if OnlyRunsFailed(stats) {
-		WriteFailedRuns(to, stats, 0, hint)
+	if OnlyInvocationsFailed(stats) {
+		WriteFailedInvocations(to, stats, 0, hint)
 		return
 	}
 	fmt.Fprintf(to, "millrace: %s sent to the dead letters; %s\n", Count(bad, "bad record was", "bad records were"), Plain(hint))
@@ -92,18 +92,18 @@ func writeUnlisted(to io.Writer, bad int64, listed int) {
 	}
 }
 
-// OnlyRunsFailed reports whether a job lists at least one bad record, and each of them is the input of a failed
-// run of a program.
-func OnlyRunsFailed(stats *pb.JobStats) bool {
+// OnlyInvocationsFailed reports whether a job lists at least one bad record, and each of them is the input of a failed
+// invocation of a program.
+func OnlyInvocationsFailed(stats *pb.JobStats) bool {
 	listed := stats.GetSkipped()
-	return len(listed) > 0 && !slices.ContainsFunc(listed, func(bad *pb.BadRecord) bool { return !bad.GetFailedRun() })
+	return len(listed) > 0 && !slices.ContainsFunc(listed, func(bad *pb.BadRecord) bool { return !bad.GetFailedInvocation() })
 }
 
-// WriteFailedRuns is like WriteDeadLettered, for failed runs of a program. Each line has a run's input and says how
-// the run ended. If the job has several steps, the line also names the command.
-func WriteFailedRuns(to io.Writer, stats *pb.JobStats, steps int, hint string) {
+// WriteFailedInvocations is like WriteDeadLettered, for failed invocations of a program. Each line has an invocation's input and says how
+// the invocation ended. If the job has several steps, the line also names the command.
+func WriteFailedInvocations(to io.Writer, stats *pb.JobStats, steps int, hint string) {
 	failed := stats.GetCounters().GetRecordsSkipped()
-	fmt.Fprintf(to, "millrace: %s failed; %s\n", Count(failed, "run", "runs"), Plain(hint))
+	fmt.Fprintf(to, "millrace: %s failed; %s\n", Count(failed, "invocation", "invocations"), Plain(hint))
 	for _, bad := range stats.GetSkipped() {
 		reason := bad.GetReason()
 		if steps == 1 {

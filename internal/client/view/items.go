@@ -20,11 +20,11 @@ func Items(stats *pb.JobStats) string {
 }
 
 // inputDone returns the text of Items, followed by the bytes read. It omits the bytes if they are unknown, or if
-// the job counts runs of a program.
+// the job counts invocations of a program.
 func inputDone(stats *pb.JobStats) string {
 	// Some inputs, such as rows from a database, have no size in bytes.
 	lacksBytes := stats.GetCounters().GetRecordsIn() > 0 && stats.GetCounters().GetBytesIn() == 0
-	if stats.GetItems().GetUnit() == protocol.UnitRun || lacksBytes {
+	if stats.GetItems().GetUnit() == protocol.UnitInvocation || lacksBytes {
 		return Items(stats)
 	}
 	return Items(stats) + ", " + Size(stats.GetCounters().GetBytesIn())

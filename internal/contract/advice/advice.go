@@ -33,7 +33,7 @@ var (
 func ForCommand(spec *pb.JobSpec) *pb.Note {
 	for _, stage := range jobspec.Stages(spec) {
 		line := stage.GetCommand()
-		if hint := runsHint(line, jobspec.RunsOf(spec, stage)); hint != nil {
+		if hint := invocationsHint(line, jobspec.InvocationsOf(spec, stage)); hint != nil {
 			return hint
 		}
 		halves := spec.GetFollow() != nil || spec.GetBatch() != nil && spec.GetLimits().GetMaxBad() != nil
@@ -69,13 +69,13 @@ func namesVariable(spec *pb.JobSpec, word string) bool {
 // HasOwnBraces reports whether a command's {} probably belongs to the program, as in xargs -I {}.
 func HasOwnBraces(command string) bool { return ownBraces.MatchString(command) }
 
-// runsHint describes a likely mistake in a command line: a misused {} placeholder, or a wrong assumption about how
+// invocationsHint describes a likely mistake in a command line: a misused {} placeholder, or a wrong assumption about how
 // often the command runs. It returns nil if it finds no mistake.
-func runsHint(line string, runs jobspec.Runs) *pb.Note {
+func invocationsHint(line string, invocations jobspec.Invocations) *pb.Note {
 	switch {
-	case runs == jobspec.RunsPerBatch && readsOneLine.MatchString(line):
+	case invocations == jobspec.InvocationsPerBatch && readsOneLine.MatchString(line):
 		return note.ReadsOneLine.New()
-	case runs == jobspec.RunsPerBatch:
+	case invocations == jobspec.InvocationsPerBatch:
 	case ownBraces.MatchString(line):
 		return note.OwnBraces.New()
 	}
@@ -94,7 +94,7 @@ func failureHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 	if hint := dialectHint(f, spec); hint != nil {
 		return hint
 	}
-	hasArguments := jobspec.HasRuns(spec, jobspec.RunsPerFile) || jobspec.HasRuns(spec, jobspec.RunsPerRecord)
+	hasArguments := jobspec.HasInvocations(spec, jobspec.InvocationsPerFile) || jobspec.HasInvocations(spec, jobspec.InvocationsPerRecord)
 	switch status, mistake := f.GetExitStatus(), ForCommand(spec); {
 	case status > 0 && mistake != nil:
 		return mistake
@@ -103,7 +103,7 @@ func failureHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 		return ForStatus(f, spec)
 	case status > 0 && usageError.MatchString(f.GetDetail()) && !hasArguments:
 		return note.CheckArguments.New()
-	case note.NoRunSucceeded.Caused(f), note.RunsMissing.Caused(f): // ForLimit gives the hint for these failures
+	case note.NoInvocationSucceeded.Caused(f), note.InvocationsMissing.Caused(f): // ForLimit gives the hint for these failures
 	case note.WorkerCrashed.Caused(f):
 		return note.SeeWorkerLog.New()
 	case f.GetAfterSource():
@@ -131,7 +131,7 @@ func failureHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 // the job has several steps, the hint says to set the flag only for the failed step. Setting it for the whole job
 // would also hide the failures of the other steps.
 func ForStatus(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
-	if !f.GetFailedRun() || f.GetExitStatus() != 1 || f.GetDetail() != "" {
+	if !f.GetFailedInvocation() || f.GetExitStatus() != 1 || f.GetDetail() != "" {
 		return nil
 	}
 	_, rest, _ := strings.Cut(f.GetMessage(), note.CommandLabel)
@@ -154,7 +154,7 @@ func outputHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 	}
 	switch message := f.GetMessage(); {
 	case !missingColumn.MatchString(message), !jobspec.HasProgram(spec), note.HasColumns.Caused(f):
-	case strings.Contains(message, `column "filename" not found`) && !jobspec.HasRuns(spec, jobspec.RunsPerRecord):
+	case strings.Contains(message, `column "filename" not found`) && !jobspec.HasInvocations(spec, jobspec.InvocationsPerRecord):
 		return note.WantsTag.New()
 	case strings.Contains(message, "--columns"): // the message has its own advice
 	case slices.ContainsFunc(jobspec.Stages(spec), isGuessed):
@@ -216,21 +216,21 @@ func ForLimit(job *pb.Job, spec *pb.JobSpec) *pb.Note {
 	}
 	switch f := job.GetFailure(); {
 	case !job.GetRetriable():
-	case note.RunsMissing.Caused(f):
-		return note.RetryWithoutRuns.New("job", job.GetId(), "limit", note.RunsMissing.In(f.GetNotes()).Values["limit"])
+	case note.InvocationsMissing.Caused(f):
+		return note.RetryWithoutInvocations.New("job", job.GetId(), "limit", note.InvocationsMissing.In(f.GetNotes()).Values["limit"])
 	case note.MissedDeadline.Caused(f):
 		return raise("deadline", "TIME")
 	case note.CallTimedOut.Caused(f), job.GetFailureClass() == pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME:
 		return RaiseTimeout(job.GetId(), spec)
 	case note.TooManyBad.Caused(f), note.BadRecord.Caused(f), note.DeadLetter.Caused(f):
 		return raise("max-bad", "N")
-	case f == nil: // the job didn't fail, but its notes may suggest a retry for program runs that timed out
+	case f == nil: // the job didn't fail, but its notes may suggest a retry for program invocations that timed out
 		return note.RetryWithLimit.In(job.GetNotes())
 	}
 	return nil
 }
 
-// RaiseTimeout suggests a retry command that gives a job's program runs or function calls more time.
+// RaiseTimeout suggests a retry command that gives a job's program invocations or function calls more time.
 func RaiseTimeout(job string, spec *pb.JobSpec) *pb.Note {
 	return note.With(note.RetryWithLimit.New("job", job, "flag", "timeout", "limit", "TIME"), "step", timedStep(spec))
 }

@@ -55,7 +55,7 @@ func (c *checker) incremental(spec *pb.JobSpec) {
 	}
 	s := spec.GetSource()
 	stages := spec.GetStages()
-	knowsValues := len(stages) > 0 && RunsOf(spec, stages[0]) == RunsPerRecord
+	knowsValues := len(stages) > 0 && InvocationsOf(spec, stages[0]) == InvocationsPerRecord
 	isInline := len(s.GetRecords()) > 0 || s.GetRange() != nil
 	if isInline || s.GetStdin() && !knowsValues {
 		c.add("incremental", "can't tell what is new in standard input, inline records or a range", "name files, a folder, a pattern or a topic")

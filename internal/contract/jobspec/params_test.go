@@ -31,7 +31,7 @@ func TestFaultsOfParams(t *testing.T) {
 		{map[string]string{"a\n": "1"}, "not a valid name"},
 		{map[string]string{"1": "1"}, "not a valid name"},
 		{map[string]string{"": "1"}, "empty name"},
-		{map[string]string{"MILLRACE_RUN": "1"}, "own variables"},
+		{map[string]string{"MILLRACE_INVOCATION": "1"}, "own variables"},
 		{map[string]string{"day": "1", "DAY": "2"}, "only in case"},
 		{map[string]string{"TOKEN": "1"}, "also set by --env"},
 		{map[string]string{"day": "a\x00"}, "NUL"},

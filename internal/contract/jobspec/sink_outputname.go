@@ -31,7 +31,7 @@ func NamePattern(spec *pb.JobSpec) string {
 }
 
 // ItemPattern returns the name pattern of a job that writes one output file per item, where an item is an input
-// file or a run of a program. For other jobs it returns "".
+// file or an invocation of a program. For other jobs it returns "".
 func ItemPattern(spec *pb.JobSpec) string {
 	if HasFilePerRecord(spec) {
 		return ""
@@ -39,7 +39,7 @@ func ItemPattern(spec *pb.JobSpec) string {
 	return spec.GetSink().GetFiles().GetName()
 }
 
-// NamingStage returns the stage that produces one output file per run of its program. This is the last stage whose
+// NamingStage returns the stage that produces one output file per invocation of its program. This is the last stage whose
 // program runs once per record. It returns nil if the job names its output files after its input files, or doesn't
 // name them at all.
 func NamingStage(spec *pb.JobSpec) *pb.Stage {
@@ -48,16 +48,16 @@ func NamingStage(spec *pb.JobSpec) *pb.Stage {
 	}
 	for _, s := range slices.Backward(spec.GetStages()) {
 		getsFiles := readsSource(spec, s) && spec.GetSource().GetFormat() == pb.Format_FORMAT_FILES
-		if RunsOf(spec, s) == RunsPerRecord && !getsFiles {
+		if InvocationsOf(spec, s) == InvocationsPerRecord && !getsFiles {
 			return s
 		}
 	}
 	return nil
 }
 
-// NumbersNamedRuns reports whether the placeholder {#} occurs in the NamingStage's command or in its outputs'
+// NumbersNamedInvocations reports whether the placeholder {#} occurs in the NamingStage's command or in its outputs'
 // names.
-func NumbersNamedRuns(spec *pb.JobSpec) bool {
+func NumbersNamedInvocations(spec *pb.JobSpec) bool {
 	return hasNumber(spec.GetSink().GetFiles().GetName()) || hasNumber(NamingStage(spec).GetCommand())
 }
 
@@ -68,7 +68,7 @@ func HasFilePerInput(spec *pb.JobSpec) bool {
 	return ItemPattern(spec) != "" && NamingStage(spec) == nil
 }
 
-// SkipsExisting reports whether a job skips each input file or run whose output file already exists.
+// SkipsExisting reports whether a job skips each input file or invocation whose output file already exists.
 func SkipsExisting(spec *pb.JobSpec) bool {
 	return IfExistsOf(spec.GetSink()) == pb.IfExists_IF_EXISTS_SKIP_EXISTING
 }
@@ -117,7 +117,7 @@ func (c *checker) outputName(spec *pb.JobSpec, name string) {
 }
 
 // namedOutputs checks the options for naming output files. With sink.files.name, each output file must come from
-// exactly one input file or one run of a program.
+// exactly one input file or one invocation of a program.
 func (c *checker) namedOutputs(spec *pb.JobSpec) {
 	files := spec.GetSink().GetFiles()
 	source := spec.GetSource()

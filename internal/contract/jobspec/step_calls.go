@@ -10,13 +10,13 @@ func SharesProcess(step *workpb.PythonStep) bool {
 	return step.GetAsync() || step.GetOptions().GetThreads()
 }
 
-// CallRetries returns how many times a failed call is retried, given a job's `retries` setting. The argument isRun
+// CallRetries returns how many times a failed call is retried, given a job's `retries` setting. The argument isInvocation
 // is true if the call runs a program.
-func CallRetries(retries *uint32, isRun bool) uint32 {
+func CallRetries(retries *uint32, isInvocation bool) uint32 {
 	switch {
 	case retries != nil:
 		return *retries
-	case isRun:
+	case isInvocation:
 		return 0
 	}
 	return DefaultRetries

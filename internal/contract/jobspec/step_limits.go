@@ -115,7 +115,7 @@ func UsersSteps(steps []*workpb.Step) (found []*workpb.Step) {
 	return found
 }
 
-// TimesItsCalls reports whether a step applies its timeout to each call or run, and not to a whole batch.
+// TimesItsCalls reports whether a step applies its timeout to each call or invocation, and not to a whole batch.
 func TimesItsCalls(step *workpb.Step) bool {
 	return step.GetPython() != nil || step.GetCommand().GetEach()
 }

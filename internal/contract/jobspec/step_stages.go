@@ -77,7 +77,7 @@ func (c *checker) stages(spec *pb.JobSpec) {
 	all = firstStages(all)
 	for i, stage := range all {
 		c.stage(stage.at, stage.Stage)
-		c.runs(stage.at, spec, stage.Stage)
+		c.invocations(stage.at, spec, stage.Stage)
 		c.pythonState(spec, stage, all[:i])
 		c.stageName(spec, all, i)
 		c.reads(spec, all, i)

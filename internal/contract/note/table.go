@@ -47,11 +47,11 @@ var (
 	GuessedNoHeader = row("guessed_no_header", Warning,
 		"guessed that $file has no header ($1 reads its first line as one)", set("source.csv.header", "true"))
 	GuessedOutputHeader = row("guessed_output_header", Warning,
-		"guessed that the program prints CSV with the header $header, so that line is dropped from each run's rows ($1 keeps all lines, as text)", printsLines)
+		"guessed that the program prints CSV with the header $header, so that line is dropped from each invocation's rows ($1 keeps all lines, as text)", printsLines)
 	GuessedOutputType = row("guessed_output_type", Warning,
 		"guessed $type for the program's column $column, which has $has (--columns declares the types)")
 	MixedOutputs = row("mixed_outputs", Warning,
-		"all runs are read as lines: some print JSON or CSV, but $output is neither, and begins with $start ($1 after the command confirms that)", printsLines)
+		"all invocations are read as lines: some print JSON or CSV, but $output is neither, and begins with $start ($1 after the command confirms that)", printsLines)
 	OutputStaysLines = row("output_stays_lines", Warning,
 		"$reader takes the program's output as lines: "+declareOutput)
 	OutputNeedsFormat = row("output_needs_format", Error,
@@ -213,7 +213,7 @@ var (
 	SkippedPreamble = row("skipped_preamble", Warning,
 		"skipped a preamble of $lines in each file, from $first in $file ($1 reads it)", set("source.csv.skip", "0"))
 	SkippedHeader = row("skipped_header", Warning,
-		"the first line of $file is taken for a header, so it gets no run ($1 runs it)", set("source.csv.header", "false"))
+		"the first line of $file is taken for a header, so it gets no invocation ($1 runs it)", set("source.csv.header", "false"))
 	SkippedComments = row("skipped_comments", Warning,
 		"skipped lines that begin with $mark as comments ($1 reads them)", set("source.csv.comment", ""))
 	SkippedFolderNames = row("skipped_folder_names", Warning,
@@ -248,7 +248,7 @@ var (
 	DryRunEnds        = row("dry_run_ends", Notice, "the dry run ends with step $stage, because the later ones depend on its output")
 	SharedConcurrency = row("shared_concurrency", Warning,
 		"the steps up to $stage take each item on one machine, so the lowest -j among them, $most, holds for all")
-	JoinedRuns = row("joined_runs", Warning, "step $stage runs once, over the outputs of all runs before it: "+
+	JoinedInvocations = row("joined_invocations", Warning, "step $stage runs once, over the outputs of all invocations before it: "+
 		"to run it for each, join the two commands with | and --shell, or let the first write to {out}")
 	BesideOut = row("beside_out", Notice,
 		"$program also made $files beside {out}, and only {out} is kept: to keep them all, make {out} a folder, by writing each file to {out}/NAME")
@@ -525,16 +525,16 @@ var (
 
 // The causes of failures and refusals. Failed covers every cause that has no more specific kind.
 var (
-	Failed           = row("failed", Error, "$reason")
-	BatchFailed      = row("batch_failed", Error, "$reason")
-	NoBatchSucceeded = row("no_batch_succeeded", Error, "no batch succeeded$detail")
-	NoCallSucceeded  = row("no_call_succeeded", Error, "no call succeeded")
-	UnknownForQuery  = row("unknown_for_query", Error, "a query names the column \"$column\", but the function's results have only: $columns. Correct the name, or declare a rare column (--columns, or columns= in Python)")
-	TypesForQuery    = row("types_for_query", Error, "a query reads \"$column\", which is both $types in a function's results, so the answer would depend on the batches. Return one type, or declare the function's columns (--columns, or columns= in Python)")
-	NoRunSucceeded   = row("no_run_succeeded", Error, "no run succeeded$detail")
-	RunsMissing      = row("runs_missing", Error, "$runs failed and $reason, so nothing was written (--max-bad allows failed runs)")
-	NoEligibleWorker = row("no_eligible_worker", Error, "no eligible worker can run it: $reasons")
-	WorkerCrashed    = row("worker_crashed", Error,
+	Failed                = row("failed", Error, "$reason")
+	BatchFailed           = row("batch_failed", Error, "$reason")
+	NoBatchSucceeded      = row("no_batch_succeeded", Error, "no batch succeeded$detail")
+	NoCallSucceeded       = row("no_call_succeeded", Error, "no call succeeded")
+	UnknownForQuery       = row("unknown_for_query", Error, "a query names the column \"$column\", but the function's results have only: $columns. Correct the name, or declare a rare column (--columns, or columns= in Python)")
+	TypesForQuery         = row("types_for_query", Error, "a query reads \"$column\", which is both $types in a function's results, so the answer would depend on the batches. Return one type, or declare the function's columns (--columns, or columns= in Python)")
+	NoInvocationSucceeded = row("no_invocation_succeeded", Error, "no invocation succeeded$detail")
+	InvocationsMissing    = row("invocations_missing", Error, "$invocations failed and $reason, so nothing was written (--max-bad allows failed invocations)")
+	NoEligibleWorker      = row("no_eligible_worker", Error, "no eligible worker can run it: $reasons")
+	WorkerCrashed         = row("worker_crashed", Error,
 		"$stage crashed a worker $times times while it ran there alone; the last time, $crash")
 	ProgramExited = row("program_exited", Error, "$program exited with status $status")
 	BadRecord     = row("bad_record", Error,
@@ -601,7 +601,7 @@ var (
 	BookmarkBusy = row("bookmark_busy", Error,
 		"job $job still uses this bookmark, which has one job at a time: try again when that job has ended")
 	StartedOnce = row("started_once", Error,
-		"job $job was interrupted, and --retries 0 forbids starting its runs twice: check what they have done, then $1 runs the unfinished ones",
+		"job $job was interrupted, and --retries 0 forbids starting its invocations twice: check what they have done, then $1 runs the unfinished ones",
 		remedy{command: run("retry", "$job").command, settings: option("store", "$store").settings})
 )
 
@@ -640,7 +640,7 @@ var (
 	HasColumns = row("has_columns", Hint,
 		"$file is read as lines because of its name, but looks like $title: to get its columns, add $1", asInner)
 	GuessedOutput = row("guessed_output", Hint,
-		"the format of the program's output was guessed, and is lines if any run prints plain text: name it with $1 (lines, csv or json), right after the command",
+		"the format of the program's output was guessed, and is lines if any invocation prints plain text: name it with $1 (lines, csv or json), right after the command",
 		choose(setBy("stages[].command_options.output_format", "", "command-output", "")))
 	WantsTag = row("wants_tag", Hint, "to get the name of the program's input in the column filename, add $1 right after the command",
 		setBy("stages[].command_options.tag", "true", "tag", "true"))
@@ -659,10 +659,10 @@ var AlreadyComplete = row("already_complete", Notice, "job $job with the key \"$
 
 // The notes about limits that fail a job, and how to raise them.
 var (
-	CallTimedOut     = row("call_timed_out", Error, "the call ran longer than the $timeout allowed (raise --timeout)")
-	MissedDeadline   = row("missed_deadline", Error, "the job was not done $deadline after its submission")
-	TooManyBad       = row("too_many_bad", Error, "$records bad, but --max-bad allows $allowed")
-	RetryWithoutRuns = row("retry_without_runs", Hint, "to finish without the runs that fail again: $1",
+	CallTimedOut            = row("call_timed_out", Error, "the call ran longer than the $timeout allowed (raise --timeout)")
+	MissedDeadline          = row("missed_deadline", Error, "the job was not done $deadline after its submission")
+	TooManyBad              = row("too_many_bad", Error, "$records bad, but --max-bad allows $allowed")
+	RetryWithoutInvocations = row("retry_without_invocations", Hint, "to finish without the invocations that fail again: $1",
 		remedy{command: run("retry", "$job", "--max-bad", "$limit").command, settings: option("store", "$store").settings})
 	RetryWithLimit = row("retry_with_limit", Hint,
 		"to continue with a higher limit: $1",
@@ -702,12 +702,12 @@ var (
 // The notes about a program's processes.
 var (
 	PipelineStatus = row("pipeline_status", Warning,
-		"$program printed messages, but only the last program of a pipe decides whether it has succeeded: with $1, any program in it can fail the run",
+		"$program printed messages, but only the last program of a pipe decides whether it has succeeded: with $1, any program in it can fail the invocation",
 		setBy("stages[].command_options.shell", "bash", "shell", "bash"))
 	ChildKilled = row("child_killed", Notice,
 		"$program left a child running ($child), which was killed: if its work matters, end the script with wait")
 	ChildAwaited = row("child_awaited", Notice,
-		"the program for $input has exited, and its run waits for a child ($child) that keeps its output open: "+
+		"the program for $input has exited, and its invocation waits for a child ($child) that keeps its output open: "+
 			"if the child never ends, start it with >/dev/null 2>&1")
 	FunctionNotSent = row("function_not_sent", Notice,
 		"$function is a function of your shell, and other machines and workers don't get it: put it into a script")

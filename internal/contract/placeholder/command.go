@@ -86,7 +86,7 @@ func (c *Command) UsesFileName() bool { return c.Uses(ofFile) }
 // UsesSlot reports whether the command has {%}.
 func (c *Command) UsesSlot() bool { return c.Uses(slot) }
 
-// Argv returns the program and its arguments for one run. It fails only if a value is unacceptable.
+// Argv returns the program and its arguments for one invocation. It fails only if a value is unacceptable.
 func (c *Command) Argv(v Values) (argv []string, err error) {
 	if err := c.check(v); err != nil {
 		return nil, err
@@ -113,7 +113,7 @@ func (w word) arguments(v Values) []string {
 // isAlone reports whether a word is one placeholder and nothing else.
 func (w word) isAlone() bool { return len(w.holes) == 1 && w.holes[0].before+w.rest == "" }
 
-// Describe returns the values of one run, for messages.
+// Describe returns the values of one invocation, for messages.
 func (v Values) Describe() string {
 	texts := slices.Clone(v.Whole)
 	for i, text := range texts {

@@ -2,7 +2,7 @@ package placeholder
 
 import "strings"
 
-// Line returns the command of one run as a user would type it in a shell. Like Argv, it fails only if a value is
+// Line returns the command of one invocation as a user would type it in a shell. Like Argv, it fails only if a value is
 // unacceptable.
 func (c *Command) Line(v Values) (string, error) {
 	if err := c.check(v); err != nil {

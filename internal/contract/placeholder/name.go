@@ -71,7 +71,7 @@ func DirOf(file, folder string) string {
 	return strings.Trim(below.Bucket+"/"+below.Key, "/")
 }
 
-// WithFile returns the values for a later run whose item is a file that this run has made. The columns, {#} and
+// WithFile returns the values for a later invocation whose item is a file that this invocation has made. The columns, {#} and
 // {dir} keep their values. {stem} also keeps its value, unless inFolder is true.
 func (v Values) WithFile(path string, inFolder bool) Values {
 	next := Values{Whole: []string{path}, Columns: v.Columns, Number: v.Number, Paths: true, Dir: v.dir()}

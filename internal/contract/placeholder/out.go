@@ -57,7 +57,7 @@ func takeOut(words []word) (found *Out, _ error) {
 	for _, extension := range extensions {
 		if !strings.HasPrefix(extension+".", found.Extension+".") {
 			return nil, &Mistake{
-				"has {out}" + found.Extension + " and {out}" + extension + ", but a run has one output",
+				"has {out}" + found.Extension + " and {out}" + extension + ", but an invocation has one output",
 				"make it a folder, as in {out}/a" + found.Extension + " and {out}/b" + extension,
 			}
 		}

@@ -15,7 +15,7 @@ import (
 // Names are the columns or lists that placeholders can refer to, by name or by number.
 type Names []string
 
-// Values holds the values of the placeholders for one run of a command.
+// Values holds the values of the placeholders for one invocation of a command.
 type Values struct {
 	// Whole stands for {}: a line, a path, or the values of all columns.
 	Whole []string

@@ -11,7 +11,7 @@ import (
 type Items struct {
 	// Names are the names of the items' columns or lists.
 	Names Names
-	// Files means that each item is a file. The item may still have the columns of the run that made the file.
+	// Files means that each item is a file. The item may still have the columns of the invocation that made the file.
 	Files bool
 }
 

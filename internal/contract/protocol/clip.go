@@ -60,7 +60,7 @@ func ClipFailure(f *pb.Failure) *pb.Failure {
 		Message: Clip(f.GetMessage(), MaxFailureBytes), ExitStatus: f.GetExitStatus(),
 		Signal: Clip(f.GetSignal(), maxSignalBytes), Detail: Clip(f.GetDetail(), MaxDetailBytes),
 		Input: Clip(f.GetInput(), MaxFailureBytes), Notes: ClipNotes(f.GetNotes(), maxCauses), Output: Tail(f.GetOutput(), MaxOutputBytes),
-		FailedRun: f.GetFailedRun(),
+		FailedInvocation: f.GetFailedInvocation(),
 	}
 	bad := f.GetBadRecords()
 	for _, record := range bad[:min(len(bad), MaxBadRecords)] {
@@ -81,7 +81,7 @@ func ClipBadRecord(bad *pb.BadRecord) *pb.BadRecord {
 	return &pb.BadRecord{
 		File: Clip(bad.GetFile(), maxBadRecordFileBytes), Offset: bad.GetOffset(),
 		Record: Clip(bad.GetRecord(), MaxBadRecordBytes), Reason: Clip(bad.GetReason(), MaxReasonBytes),
-		Output: lastLines(bad.GetOutput()), FailedRun: bad.GetFailedRun(),
+		Output: lastLines(bad.GetOutput()), FailedInvocation: bad.GetFailedInvocation(),
 	}
 }
 

@@ -13,9 +13,9 @@ import (
 
 // The units in which a job counts its input: see Items.unit.
 const (
-	UnitFile   = "file"
-	UnitRun    = "run"
-	UnitRecord = "record"
+	UnitFile       = "file"
+	UnitInvocation = "invocation"
+	UnitRecord     = "record"
 )
 
 // MaxCallItems limits the items in one outcome.

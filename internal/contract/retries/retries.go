@@ -89,7 +89,7 @@ func Decide(request Request, submitted *workpb.JobIdentity, job Job) (Action, er
 		return Refuse, conflict("job %s was killed before it began: run its command again", id)
 	case job.NeverBegan:
 		return StartNew, nil
-	// With --retries 0, only the user may start a run twice. A command may be repeated just because its container
+	// With --retries 0, only the user may start an invocation twice. A command may be repeated just because its container
 	// was restarted.
 	case request != ByUser && note.StartedOnce.Caused(job.Status.GetFailure()):
 		return Refuse, rpc.Refusal(api.Conflict, note.StartedOnce.New("job", id, "store", job.Store))

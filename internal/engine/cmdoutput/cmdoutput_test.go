@@ -33,12 +33,12 @@ func (r *result) WriteRecords(batch arrow.RecordBatch) error {
 }
 
 // united runs Unite over outputs that are separated by "|". It returns the result, followed by the reasons for bad
-// records and any error. If tag is set, the runs are numbered.
-func united(t *testing.T, step *workpb.Printed, tag, outputs string, runsInPart int) string {
+// records and any error. If tag is set, the invocations are numbered.
+func united(t *testing.T, step *workpb.Printed, tag, outputs string, invocationsInPart int) string {
 	in, number := processor.Input{MaxRecordBytes: 1 << 20}, 0
-	for runs := range slices.Chunk(strings.Split(outputs, "|"), runsInPart) {
+	for invocations := range slices.Chunk(strings.Split(outputs, "|"), invocationsInPart) {
 		var framed bytes.Buffer
-		for _, text := range runs {
+		for _, text := range invocations {
 			number++
 			to := Framed(&framed, []Tag{{tag, strconv.Itoa(number)}}[:min(len(tag), 1)], nil)
 			for piece := range slices.Chunk([]byte(text), 3+len(text)/100) {
@@ -76,35 +76,35 @@ func TestOutputsBecomeOneTable(t *testing.T) {
 		step               *workpb.Printed
 		tag, outputs, want string
 	}{
-		"JSON":                 {toCSV, "n", "{\n \"a\": 1.50\n}\n||\n|[]|[{\"b\":\"x,\\u0079\"},{\"a\":null,\"b\":[1, 2]}]", "n,a,b\n1,1.50,\n5,,\"x,y\"\n5,,\"[1,2]\"\n"},
-		"other headers":        {toCSV, "n", "a,b\n|\ufeffa,b\r\n007,x\r\n|c\ta\n1\t2", "n,a,b,c\n2,007,x,\n3,2,,1\n"},
-		"one column":           {toCSV, "n", "a\n1\n|a\n2\n", "n,a\n1,1\n2,2\n"},
-		"two columns of one":   {toCSV, "n", "a\n1\n|b\n2\n", "n,line\n1,a\n1,1\n2,b\n2,2\n"},
-		"words and a header":   {toCSV, "", "a;b\n|a;b\nx;y\n", "a,b\nx,y\n"},
-		"two unproven headers": {toCSV, "", "a;b\nx;y\n|c;d\nz;y\n", "line\na;b\nx;y\nc;d\nz;y\n"},
-		"text after a table":   {toCSV, "", "a;b\n1;2\n|\n|done\n", "line\na;b\n1;2\n\"\"\ndone\n"},
-		"the output of R":      {toCSV, "", "[1] 5\n|[1] 6\n", "line\n[1] 5\n[1] 6\n"},
-		"only words":           {toCSV, "", "a,b\nx,y\n|a,b\nz,y\n", "a,b\nx,y\nz,y\n"},
-		"no header":            {toCSV, "", "a,b\nx,y\n|c,d\n|1,2\n", "line\n\"a,b\"\n\"x,y\"\n\"c,d\"\n\"1,2\"\n"},
-		"equal lines":          {toCSV, "", "a,b\n|a,b\n", "line\n\"a,b\"\n\"a,b\"\n"},
-		"prose":                {toCSV, "", "Yes, sir\n\nNo, sir\n", "line\n\"Yes, sir\"\n\"\"\n\"No, sir\"\n"},
-		"one run of text":      {toCSV, "n", `{"a":1}|{} diverged`, "n,line\n1,\"{\"\"a\"\":1}\"\n2,{} diverged\n"},
-		"a short row":          {toCSV, "", "a,b\n1,2\n|a,b\n3,4\n5\n", "a,b\n1,2\n3,4\n!in a program's output: " + reader.FieldCount{Has: 1, Wanted: 2}.Error() + guessedAdvice},
-		"declared words":       {joined, "", "a,x\na,y\n|b,x\nb,y\n", "a,x\na,y\nb,x\nb,y\n"},
-		"declared equal rows":  {joined, "", "a,x\n|a,x\n", "a,x\na,x\n"},
-		"a tag's name":         {toCSV, "n", `{"n":5,"N":6}`, "n,n_1,N_2\n1,5,6\n"},
-		"a key twice":          {toCSV, "n", `{"a":1,"a":2}`, "n,a\n!in the output for 1: the name \"a\" occurs twice" + guessedAdvice},
-		"a late misfit":        {toCSV, "", strings.Repeat(`{"a":"`+long+"\"}\n", 10) + "7\n", "a\n" + strings.Repeat(long+"\n", 10) + "!in a program's output: the record is not a JSON object" + guessedAdvice},
-		"declared CSV":         {&workpb.Printed{From: csv, To: csv}, "", "a\nx\n|b\ny\n|1\n", "a,b,column0\nx,,\n,y,\n,,1\n"},
-		"spelling in JSON":     {toJSON, "", "a,b,c\n1.50,007,\n2,8,12e3\n", `{"a":1.50,"b":"007","c":null}` + "\n" + `{"a":2,"b":"8","c":"12e3"}` + "\n"},
-		"a file of text":       {named, "", "1,2|a,b\n1,2\n|\xff\x00", "1,2\na,b\n1,2\n\xff\x00"},
-		"a file of CSV":        {named, "", "a;b\n\"1\";2|\na;b\n3;4\n", "a;b\n\"1\";2\n3;4\n"},
-		"a file of two CSVs":   {named, "", "a,b\n1,2|b,a\n3,4\n", "a,b\n1,2\n4,3\n"},
-		"types":                {typed, "n", "a,b,c,d\n1,1,1,3.1\n1,1,1,3.10|" + `{"a":1.5,"b":"007","c":12345678901234567890,"e":[1]}`, "n BIGINT;a DOUBLE;b VARCHAR;c HUGEINT;d VARCHAR;e BIGINT[];"},
+		"JSON":                   {toCSV, "n", "{\n \"a\": 1.50\n}\n||\n|[]|[{\"b\":\"x,\\u0079\"},{\"a\":null,\"b\":[1, 2]}]", "n,a,b\n1,1.50,\n5,,\"x,y\"\n5,,\"[1,2]\"\n"},
+		"other headers":          {toCSV, "n", "a,b\n|\ufeffa,b\r\n007,x\r\n|c\ta\n1\t2", "n,a,b,c\n2,007,x,\n3,2,,1\n"},
+		"one column":             {toCSV, "n", "a\n1\n|a\n2\n", "n,a\n1,1\n2,2\n"},
+		"two columns of one":     {toCSV, "n", "a\n1\n|b\n2\n", "n,line\n1,a\n1,1\n2,b\n2,2\n"},
+		"words and a header":     {toCSV, "", "a;b\n|a;b\nx;y\n", "a,b\nx,y\n"},
+		"two unproven headers":   {toCSV, "", "a;b\nx;y\n|c;d\nz;y\n", "line\na;b\nx;y\nc;d\nz;y\n"},
+		"text after a table":     {toCSV, "", "a;b\n1;2\n|\n|done\n", "line\na;b\n1;2\n\"\"\ndone\n"},
+		"the output of R":        {toCSV, "", "[1] 5\n|[1] 6\n", "line\n[1] 5\n[1] 6\n"},
+		"only words":             {toCSV, "", "a,b\nx,y\n|a,b\nz,y\n", "a,b\nx,y\nz,y\n"},
+		"no header":              {toCSV, "", "a,b\nx,y\n|c,d\n|1,2\n", "line\n\"a,b\"\n\"x,y\"\n\"c,d\"\n\"1,2\"\n"},
+		"equal lines":            {toCSV, "", "a,b\n|a,b\n", "line\n\"a,b\"\n\"a,b\"\n"},
+		"prose":                  {toCSV, "", "Yes, sir\n\nNo, sir\n", "line\n\"Yes, sir\"\n\"\"\n\"No, sir\"\n"},
+		"one invocation of text": {toCSV, "n", `{"a":1}|{} diverged`, "n,line\n1,\"{\"\"a\"\":1}\"\n2,{} diverged\n"},
+		"a short row":            {toCSV, "", "a,b\n1,2\n|a,b\n3,4\n5\n", "a,b\n1,2\n3,4\n!in a program's output: " + reader.FieldCount{Has: 1, Wanted: 2}.Error() + guessedAdvice},
+		"declared words":         {joined, "", "a,x\na,y\n|b,x\nb,y\n", "a,x\na,y\nb,x\nb,y\n"},
+		"declared equal rows":    {joined, "", "a,x\n|a,x\n", "a,x\na,x\n"},
+		"a tag's name":           {toCSV, "n", `{"n":5,"N":6}`, "n,n_1,N_2\n1,5,6\n"},
+		"a key twice":            {toCSV, "n", `{"a":1,"a":2}`, "n,a\n!in the output for 1: the name \"a\" occurs twice" + guessedAdvice},
+		"a late misfit":          {toCSV, "", strings.Repeat(`{"a":"`+long+"\"}\n", 10) + "7\n", "a\n" + strings.Repeat(long+"\n", 10) + "!in a program's output: the record is not a JSON object" + guessedAdvice},
+		"declared CSV":           {&workpb.Printed{From: csv, To: csv}, "", "a\nx\n|b\ny\n|1\n", "a,b,column0\nx,,\n,y,\n,,1\n"},
+		"spelling in JSON":       {toJSON, "", "a,b,c\n1.50,007,\n2,8,12e3\n", `{"a":1.50,"b":"007","c":null}` + "\n" + `{"a":2,"b":"8","c":"12e3"}` + "\n"},
+		"a file of text":         {named, "", "1,2|a,b\n1,2\n|\xff\x00", "1,2\na,b\n1,2\n\xff\x00"},
+		"a file of CSV":          {named, "", "a;b\n\"1\";2|\na;b\n3;4\n", "a;b\n\"1\";2\n3;4\n"},
+		"a file of two CSVs":     {named, "", "a,b\n1,2|b,a\n3,4\n", "a,b\n1,2\n4,3\n"},
+		"types":                  {typed, "n", "a,b,c,d\n1,1,1,3.1\n1,1,1,3.10|" + `{"a":1.5,"b":"007","c":12345678901234567890,"e":[1]}`, "n BIGINT;a DOUBLE;b VARCHAR;c HUGEINT;d VARCHAR;e BIGINT[];"},
 	} {
-		for _, runsInPart := range []int{1, 100} {
-			if got := united(t, c.step, c.tag, c.outputs, runsInPart); got != c.want {
-				t.Errorf("%s, %d runs in a part: got %.200q, want %.200q", name, runsInPart, got, c.want)
+		for _, invocationsInPart := range []int{1, 100} {
+			if got := united(t, c.step, c.tag, c.outputs, invocationsInPart); got != c.want {
+				t.Errorf("%s, %d invocations in a part: got %.200q, want %.200q", name, invocationsInPart, got, c.want)
 			}
 		}
 	}
@@ -143,7 +143,7 @@ func TestColumnsAreLimited(t *testing.T) {
 }
 
 // The column types are inferred from all values, so the JSON reader that converts the rows must never reject a
-// value. Its errors can be recognized because they say "a program's output" instead of naming a run.
+// value. Its errors can be recognized because they say "a program's output" instead of naming an invocation.
 func FuzzUnite(f *testing.F) {
 	for _, seed := range []string{"a,b\n1,2\n|a,b\n 1.5,2026-01-02", `{"a":[1,{"b":null}]}|[{"a":"x"}]`, `6R"a""b"2Tx`, "a,b\n1, \nnan,1e3"} {
 		f.Add(seed)

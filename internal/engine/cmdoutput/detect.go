@@ -13,13 +13,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// sampleBytes is how many leading bytes of a program run's output are used to detect its format.
+// sampleBytes is how many leading bytes of a program invocation's output are used to detect its format.
 const sampleBytes = 64 << 10
 
 // maxHeaderBytes limits the total size of the distinct headers that are remembered.
 const maxHeaderBytes = 16 << 20
 
-// layout describes the format of the output of one run of a program.
+// layout describes the format of the output of one invocation of a program.
 type layout struct {
 	reader.Dialect
 	// first is the output's first CSV record. If that record looks like a header, header holds the same text.
@@ -35,7 +35,7 @@ func isGuessed(step *workpb.Printed) bool {
 	return step.GetFrom() == pb.Format_FORMAT_UNSPECIFIED && len(step.GetColumns()) == 0
 }
 
-// layoutOf detects the layout of one run's output, without considering other runs.
+// layoutOf detects the layout of one invocation's output, without considering other invocations.
 func layoutOf(step *workpb.Printed, sample reader.Sample) layout {
 	switch step.GetFrom() {
 	case pb.Format_FORMAT_LINES:
@@ -57,7 +57,7 @@ func csvDialect(delimiter string) reader.Dialect {
 var objectStart = regexp.MustCompile(`^\s*(\[\s*)?\{\s*["}]|^\s*\[\s*\]`)
 
 // guessedLayout guesses an output's layout like that of a file without an extension. Plain text gets a layout of CSV
-// without a header, because another run may show that its first line is one.
+// without a header, because another invocation may show that its first line is one.
 func guessedLayout(sample []byte) layout {
 	guess := source.GuessText(sample)
 	if guess.Format == pb.Format_FORMAT_JSON && objectStart.Match(sample) {
@@ -130,16 +130,16 @@ func hasNumber(fields []string) bool {
 	return slices.ContainsFunc(fields, new(reader.Dialect).IsNumber)
 }
 
-// headers decides whether the first line of a run's output is a header. If the output itself is inconclusive, the
-// other runs decide: the line is a header if another run's output proves it, or if all outputs begin with it.
+// headers decides whether the first line of an invocation's output is a header. If the output itself is inconclusive, the
+// other invocations decide: the line is a header if another invocation's output proves it, or if all outputs begin with it.
 type headers struct {
 	proven      map[string]string // the delimiter of each proven header
 	provenBytes int
 
-	runs      int    // the number of runs that didn't print JSON
-	common    string // the line that all these runs begin with; empty if they differ
-	delimiter string // the delimiter of a run whose first line looks like a header; empty if there is no such run
-	hasRows   bool
+	invocations int    // the number of invocations that didn't print JSON
+	common      string // the line that all these invocations begin with; empty if they differ
+	delimiter   string // the delimiter of an invocation whose first line looks like a header; empty if there is no such invocation
+	hasRows     bool
 }
 
 func (h *headers) add(l layout) {
@@ -150,8 +150,8 @@ func (h *headers) add(l layout) {
 		h.proven[l.header] = l.Delimiter
 		h.provenBytes += len(l.header)
 	}
-	h.runs++
-	if h.runs == 1 {
+	h.invocations++
+	if h.invocations == 1 {
 		h.common = l.first
 	} else if h.common != l.first {
 		h.common = ""
@@ -170,7 +170,7 @@ func (h *headers) shared() string {
 	return h.common
 }
 
-// settle returns the dialect of a run's output, including whether it has a header. An output without a header is
+// settle returns the dialect of an invocation's output, including whether it has a header. An output without a header is
 // plain lines, unless the job asks for CSV.
 func (h *headers) settle(step *workpb.Printed, l layout) reader.Dialect {
 	d := l.Dialect

@@ -1,4 +1,4 @@
-// Package cmdoutput combines the outputs of a program's runs into one table. It decides whether an output is JSON,
+// Package cmdoutput combines the outputs of a program's invocations into one table. It decides whether an output is JSON,
 // CSV or lines, and which columns and types the table has. The planner, not this package, decides whether a table
 // is needed.
 package cmdoutput
@@ -14,24 +14,24 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-// The output of a program's runs is stored as a sequence of frames. A frame consists of the content's length in
+// The output of a program's invocations is stored as a sequence of frames. A frame consists of the content's length in
 // decimal digits, one of the following kind bytes, and the content. Framing adds no newlines, so a stage's line
 // count still equals the number of lines that its program printed.
 const (
-	runFrame  = 'R' // begins a run; holds the quoted names and values of its tags
-	textFrame = 'T'
-	dataFrame = 'D' // says that the run's first line is no header; it is empty, and precedes the end of that line
+	invocationFrame = 'R' // begins an invocation; holds the quoted names and values of its tags
+	textFrame       = 'T'
+	dataFrame       = 'D' // says that the invocation's first line is no header; it is empty, and precedes the end of that line
 )
 
-// maxFrameBytes limits the size of a frame. The tags of one run must fit into a single frame.
+// maxFrameBytes limits the size of a frame. The tags of one invocation must fit into a single frame.
 const maxFrameBytes = 64 << 20
 
 var errFrame = errors.New("the stored output of a program is damaged")
 
-// Tag is a named input value of a program's run. It labels that run's output.
+// Tag is a named input value of a program's invocation. It labels that invocation's output.
 type Tag struct{ Name, Value string }
 
-// Framed returns a writer for the output of one run, as Unite reads it. A run without output writes nothing.
+// Framed returns a writer for the output of one invocation, as Unite reads it. An invocation without output writes nothing.
 // If the first line looks like a header, the writer asks isData whether its fields come from a record of the
 // program's input. isData may be nil.
 func Framed(to io.Writer, tags []Tag, isData func(fields []string) bool) io.Writer {
@@ -39,7 +39,7 @@ func Framed(to io.Writer, tags []Tag, isData func(fields []string) bool) io.Writ
 	for _, t := range tags {
 		head = strconv.AppendQuote(strconv.AppendQuote(head, t.Name), t.Value)
 	}
-	return &framer{to: to, pending: appendFrame(nil, runFrame, head), isData: isData}
+	return &framer{to: to, pending: appendFrame(nil, invocationFrame, head), isData: isData}
 }
 
 type framer struct {
@@ -104,22 +104,22 @@ func (t *tagger) Write(p []byte) (int, error) {
 	return len(p), t.to.Flush()
 }
 
-// frames splits a framed output into the outputs of the individual runs. Its Read method returns the text of the
-// current run.
+// frames splits a framed output into the outputs of the individual invocations. Its Read method returns the text of the
+// current invocation.
 type frames struct {
 	ctx  context.Context
 	from *bufio.Reader
 	kind byte
 	left int // unread bytes of the current frame
 
-	beginsWithData bool // the current run has had a dataFrame
+	beginsWithData bool // the current invocation has had a dataFrame
 }
 
-// nextRun skips the rest of the current run, and returns the tags of the next one, or io.EOF.
-func (f *frames) nextRun() (tags []Tag, err error) {
+// nextInvocation skips the rest of the current invocation, and returns the tags of the next one, or io.EOF.
+func (f *frames) nextInvocation() (tags []Tag, err error) {
 	if _, err := io.Copy(io.Discard, f); err != nil {
 		return nil, err
-	} else if f.kind != runFrame {
+	} else if f.kind != invocationFrame {
 		return nil, io.EOF
 	}
 	head := make([]byte, f.left)
@@ -145,12 +145,12 @@ func (f *frames) nextRun() (tags []Tag, err error) {
 }
 
 func (f *frames) Read(p []byte) (int, error) {
-	for f.left == 0 && f.kind != runFrame {
+	for f.left == 0 && f.kind != invocationFrame {
 		if err := f.nextFrame(); err != nil {
 			return 0, err
 		}
 	}
-	if f.kind == runFrame {
+	if f.kind == invocationFrame {
 		return 0, io.EOF
 	}
 	n, err := f.from.Read(p[:min(len(p), f.left)])
@@ -168,7 +168,7 @@ func (f *frames) nextFrame() error {
 			return errFrame
 		case err != nil:
 			return err
-		case c == runFrame, c == textFrame:
+		case c == invocationFrame, c == textFrame:
 			f.kind = c
 			f.left = size
 			return context.Cause(f.ctx)

@@ -73,7 +73,7 @@ func (t *table) newTitle(name string) string {
 	return title
 }
 
-// rows parses the records of one run.
+// rows parses the records of one invocation.
 type rows struct {
 	*table
 	dialect reader.Dialect
@@ -84,8 +84,8 @@ type rows struct {
 
 var errNoRow = errors.New("a header or an empty line")
 
-// readRows passes the rows of a run to visit, and its bad records to skip.
-func (t *table) readRows(of run, visit func([]cell) error, skip format.Skip) error {
+// readRows passes the rows of an invocation to visit, and its bad records to skip.
+func (t *table) readRows(of invocation, visit func([]cell) error, skip format.Skip) error {
 	r := rows{table: t, dialect: t.dialectOf(of), tags: len(of.tags)}
 	for _, tag := range of.tags {
 		r.row = append(r.row, cell{t.columnOf(columnKey{tag.Name, true}), tag.Value, reader.CSV})

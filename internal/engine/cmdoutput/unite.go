@@ -27,7 +27,7 @@ type table struct {
 
 	headers headers
 	hasJSON bool
-	// allLines means that the format is guessed, and that a run has printed plain text. All runs are then lines.
+	// allLines means that the format is guessed, and that an invocation has printed plain text. All invocations are then lines.
 	allLines bool
 
 	columns []*column // in the order of their first appearance
@@ -55,7 +55,7 @@ func Unite(step *workpb.Printed) processor.Step {
 }
 
 func (t *table) unite(ctx context.Context, out processor.Output) error {
-	err := t.eachRun(ctx, func(r run) error {
+	err := t.eachInvocation(ctx, func(r invocation) error {
 		if !r.isBlank {
 			t.headers.add(r.layout)
 			t.hasJSON = t.hasJSON || r.Format == reader.JSON
@@ -103,16 +103,16 @@ func (t *table) note(n *pb.Note) {
 	}
 }
 
-// findPlainText sets t.allLines. If other runs print tables, it emits a note about the first run of plain text.
+// findPlainText sets t.allLines. If other invocations print tables, it emits a note about the first invocation of plain text.
 func (t *table) findPlainText(ctx context.Context) error {
 	switch {
-	case !isGuessed(t.step), t.headers.runs == 0, t.headers.shared() != "":
+	case !isGuessed(t.step), t.headers.invocations == 0, t.headers.shared() != "":
 		return nil
 	case !t.hasTables():
 		t.allLines = true
 		return nil
 	}
-	return t.eachRun(ctx, func(r run) error {
+	return t.eachInvocation(ctx, func(r invocation) error {
 		if !t.allLines && t.dialectOf(r).Format == reader.Lines {
 			start, _ := r.text.Peek(shownBytes)
 			t.note(note.MixedOutputs.New("output", r.describe(), "start", strconv.Quote(string(start))))
@@ -136,7 +136,7 @@ func (t *table) hasTables() bool {
 	return t.hasJSON || len(t.headers.proven) > 0 || t.headers.shared() != "" && t.headers.hasRows
 }
 
-func (t *table) dialectOf(r run) reader.Dialect {
+func (t *table) dialectOf(r invocation) reader.Dialect {
 	d := t.headers.settle(t.step, r.layout)
 	if t.allLines {
 		d = reader.Dialect{Format: reader.Lines}
@@ -157,8 +157,8 @@ func (t *table) keepsText(ctx context.Context) (bool, error) {
 		return false, nil
 	}
 	hasText := false
-	fits := t.headers.runs == 0 || toCSV && t.headers.shared() != ""
-	err := t.eachRun(ctx, func(r run) error {
+	fits := t.headers.invocations == 0 || toCSV && t.headers.shared() != ""
+	err := t.eachInvocation(ctx, func(r invocation) error {
 		if d := t.dialectOf(r); !r.isBlank && d.Format != reader.JSON {
 			hasText = hasText || !d.Header
 			// The delimiters must match, unless the wanted delimiter is a comma: a .csv file may have any
@@ -174,7 +174,7 @@ func (t *table) keepsText(ctx context.Context) (bool, error) {
 func (t *table) copyText(ctx context.Context, out io.Writer) error {
 	joined := &protocol.Joiner{To: out}
 	hasHeader := false
-	return t.eachRun(ctx, func(r run) error {
+	return t.eachInvocation(ctx, func(r invocation) error {
 		if d := t.dialectOf(r); d.Header && t.headers.shared() != "" && !r.isBlank {
 			if hasHeader {
 				t.noteHeader()
@@ -208,7 +208,7 @@ func (t *table) findColumns(ctx context.Context) error {
 	}
 	// Ignore bad records in this pass. writeRows reports them later.
 	ignore := func(*processor.BadRecord) error { return nil }
-	err := t.eachRun(ctx, func(r run) error { return t.readRows(r, observe, ignore) })
+	err := t.eachInvocation(ctx, func(r invocation) error { return t.readRows(r, observe, ignore) })
 	for _, c := range t.columns {
 		c.isNumeric = c.values.Type() != "VARCHAR"
 	}
@@ -223,7 +223,7 @@ func (t *table) writeRows(ctx context.Context, out io.Writer, appendRow func([]b
 		_, err := to.Write(appendRow(to.AvailableBuffer(), row))
 		return err
 	}
-	if err := t.eachRun(ctx, func(r run) error { return t.readRows(r, write, t.attempt.Skip) }); err != nil {
+	if err := t.eachInvocation(ctx, func(r invocation) error { return t.readRows(r, write, t.attempt.Skip) }); err != nil {
 		return err
 	}
 	return to.Flush()
@@ -263,7 +263,7 @@ func (t *table) writeRecords(ctx context.Context, out processor.Output) error {
 	request.Skip = func(bad *processor.BadRecord) error {
 		// Rebuild the reason without the reader's hints. They suggest flags that apply only to the job's source,
 		// not to a program's output.
-		bad.Reason = "in " + run{}.describe() + ": " + bad.Cause.Error()
+		bad.Reason = "in " + invocation{}.describe() + ": " + bad.Cause.Error()
 		return a.Skip(bad)
 	}
 	return request.Copy(ctx, processor.Input{

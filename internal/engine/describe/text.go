@@ -176,8 +176,8 @@ type csvFiles struct {
 	table  *reader.Table
 }
 
-// keepDoubtfulHeader makes a doubtful header a record if a program runs for each line. A run too many is easy to
-// see, but a missing run is not.
+// keepDoubtfulHeader makes a doubtful header a record if a program runs for each line. An invocation too many is easy to
+// see, but a missing invocation is not.
 func (f *csvFiles) keepDoubtfulHeader(samples []reader.Sample, settled reader.Given) {
 	isDoubtful := f.table.Header && f.table.HeaderInDoubt
 	if isDoubtful && f.EachLine && !f.NeedsHeader {
@@ -382,7 +382,7 @@ func (f *csvFiles) difference(own *reader.Table, s fileStart) string {
 	return ""
 }
 
-// noteSkipped tells the user about a detected preamble, detected comments, and a header that gets no run.
+// noteSkipped tells the user about a detected preamble, detected comments, and a header that gets no invocation.
 func (f *csvFiles) noteSkipped() {
 	t := f.table
 	leader := f.starts[f.table.Leader]

@@ -1,5 +1,5 @@
 // Package doneitems supports incremental jobs that run a program once per record. It decides which records still need
-// a run, and encodes their values for the job's batches. Package command determines which of a record's values the
+// an invocation, and encodes their values for the job's batches. Package command determines which of a record's values the
 // program gets.
 package doneitems
 
@@ -18,7 +18,7 @@ const hashBytes = 16
 
 type hash [hashBytes]byte
 
-// Selection collects the input records for which the program has not yet run successfully. Each earlier run is
+// Selection collects the input records for which the program has not yet run successfully. Each earlier invocation is
 // matched with only one record, so the program runs twice for a value that occurs twice.
 type Selection struct {
 	// Seen counts all records passed to Add or Match. Left counts the new records that were left out because the selection
@@ -26,11 +26,11 @@ type Selection struct {
 	Seen, Left int64
 
 	room         int             // the remaining capacity, in bytes
-	done         []byte          // the hashes of the successful runs
+	done         []byte          // the hashes of the successful invocations
 	fresh, again picked          // the selected records: new records, and records that have failed before
 	paths        []string        // NewValues.paths
-	failed       map[hash]uint32 // like unmatched, for the failed runs
-	unmatched    map[hash]uint32 // for each hash, the number of earlier runs that no record has matched yet
+	failed       map[hash]uint32 // like unmatched, for the failed invocations
+	unmatched    map[hash]uint32 // for each hash, the number of earlier invocations that no record has matched yet
 	hasher       hasher
 }
 
@@ -41,7 +41,7 @@ type picked struct {
 }
 
 // NewSelection starts a selection that is limited to about maxBytes. The argument `hashes` identifies the earlier
-// runs, and `failed` lists the ranges of them that failed. See KnownValues and KeptJob for the formats.
+// invocations, and `failed` lists the ranges of them that failed. See KnownValues and KeptJob for the formats.
 func NewSelection(hashes []byte, failed []int64, maxBytes int) *Selection {
 	count := len(hashes) / hashBytes
 	s := &Selection{
@@ -64,7 +64,7 @@ func NewSelection(hashes []byte, failed []int64, maxBytes int) *Selection {
 	return s
 }
 
-// Add selects a record, unless an earlier run had the same key. A record with a nil key is always new.
+// Add selects a record, unless an earlier invocation had the same key. A record with a nil key is always new.
 func (s *Selection) Add(key []string, value func() processor.Value) error {
 	if s.Match(key) {
 		return nil
@@ -72,7 +72,7 @@ func (s *Selection) Add(key []string, value func() processor.Value) error {
 	return s.Select(key, value)
 }
 
-// Match counts a record, and reports whether a successful run had its key. Each run matches only once.
+// Match counts a record, and reports whether a successful invocation had its key. Each invocation matches only once.
 func (s *Selection) Match(key []string) bool {
 	s.Seen++
 	return key != nil && take(s.unmatched, s.hasher.of(key))
@@ -111,7 +111,7 @@ func (s *Selection) Select(key []string, value func() processor.Value) error {
 	return err
 }
 
-// FailedUnseen returns the number of failed runs whose records were not selected again.
+// FailedUnseen returns the number of failed invocations whose records were not selected again.
 func (s *Selection) FailedUnseen() (n int) {
 	for _, count := range s.failed {
 		n += int(count)
@@ -124,7 +124,7 @@ func (s *Selection) Selected() (_ *bookmarkpb.NewValues, failedBefore int) {
 	return &bookmarkpb.NewValues{Values: slices.Concat(s.fresh.values, s.again.values), Paths: s.paths}, len(s.again.values)
 }
 
-// Hashes returns the hashes of the selected records and of the earlier successful runs. The bookmark stores them
+// Hashes returns the hashes of the selected records and of the earlier successful invocations. The bookmark stores them
 // as its next KnownValues.
 func (s *Selection) Hashes() []byte { return slices.Concat(s.fresh.hashes, s.again.hashes, s.done) }
 

@@ -127,7 +127,7 @@ func NewBadRecord(file string, offset int64, record []byte, reason string) *proc
 func ReportOf(bad *processor.BadRecord) *pb.BadRecord {
 	return protocol.ClipBadRecord(&pb.BadRecord{
 		File: bad.File, Offset: bad.Offset, Record: Excerpt(bad.Record, protocol.MaxBadRecordBytes), Reason: bad.Reason, Output: bad.Output,
-		FailedRun: bad.FailedRun,
+		FailedInvocation: bad.FailedInvocation,
 	})
 }
 

@@ -64,7 +64,7 @@ func (p *planner) ifChanged(choice pb.IfChanged) bool {
 // programGetsFiles reports whether a program reads one whole file in each batch. See settleCut.
 func (p *planner) programGetsFiles() bool {
 	readsBatches := func(s *pb.Stage) bool {
-		return s.GetCommand() != "" && jobspec.RunsOf(p.spec, s) == jobspec.RunsPerBatch
+		return s.GetCommand() != "" && jobspec.InvocationsOf(p.spec, s) == jobspec.InvocationsPerBatch
 	}
 	return p.cut().GetRule() == workpb.CutRule_CUT_RULE_LATE && slices.ContainsFunc(jobspec.Stages(p.spec), readsBatches)
 }
@@ -193,8 +193,8 @@ func (p *planner) markFilesAsItems() {
 		return
 	}
 	first := p.plan.GetStages()[0]
-	hasRunPerFile := first.GetRuns().GetOfItems() && first.GetCut().GetWholeFiles()
-	isItem := hasRunPerFile || p.hasFilePerInput() || p.plan.GetFormat() == pb.Format_FORMAT_FILES
+	hasInvocationPerFile := first.GetInvocations().GetOfItems() && first.GetCut().GetWholeFiles()
+	isItem := hasInvocationPerFile || p.hasFilePerInput() || p.plan.GetFormat() == pb.Format_FORMAT_FILES
 	files := p.plan.GetFragments()
 	if first.GetScan() != nil {
 		files = files[:first.GetScan().GetCount()]

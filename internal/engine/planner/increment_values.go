@@ -40,7 +40,7 @@ func (p *planner) knowsByValue() bool {
 	isOnlyReader := p.graph.source.readers == 1 && slices.Contains(first.inputs, p.graph.source)
 	hasResultPerFile := p.hasFilePerInput() || jobspec.GivesPaths(p.spec) || src.GetFormat() == pb.Format_FORMAT_FILES
 	hasRecords := len(src.GetLists()) > 0 || len(src.GetFiles()) > 0 && !hasResultPerFile
-	return isOnlyReader && hasRecords && jobspec.RunsOf(p.spec, first.stage) == jobspec.RunsPerRecord
+	return isOnlyReader && hasRecords && jobspec.InvocationsOf(p.spec, first.stage) == jobspec.InvocationsPerRecord
 }
 
 // readValues makes the values that no earlier run has processed the source of the plan.
@@ -108,7 +108,7 @@ func (p *planner) selectValues(ctx context.Context) (*bookmarkpb.NewValues, erro
 	return own, nil
 }
 
-// visitValues passes the source's records to a selection. If the runs have named outputs, it compares each record with
+// visitValues passes the source's records to a selection. If the invocations have named outputs, it compares each record with
 // its output as Make does. It reports whether it has adopted an output.
 func (p *planner) visitValues(
 	ctx context.Context, s *doneitems.Selection, writers *doneitems.Writers, lister *command.Lister,
@@ -117,7 +117,7 @@ func (p *planner) visitValues(
 	if !p.namesOutputs(stage) {
 		return false, p.listValues(ctx, stage, lister)
 	}
-	written, err := p.runOutputTimes(ctx, stage)
+	written, err := p.invocationOutputTimes(ctx, stage)
 	if err != nil {
 		return false, err
 	}
@@ -128,10 +128,10 @@ func (p *planner) visitValues(
 	var adopted, stale []sink.Named
 	lister.Visit = func(key []string, value func() processor.Value) error {
 		v := value()
-		output := p.outputOfRun(lister.Columns, v)
+		output := p.outputOfInvocation(lister.Columns, v)
 		at, exists := written[output.Name]
 		s.Match(key)
-		// A run that has failed has not written this output.
+		// An invocation that has failed has not written this output.
 		if exists && s.MatchFailed(key) {
 			writers.Forget(output.Name)
 		}
@@ -161,10 +161,10 @@ func (p *planner) visitValues(
 	return len(adopted) > 0, err
 }
 
-// runOutputTimes checks the output names of all of the source's records, and returns each existing output's time.
+// invocationOutputTimes checks the output names of all of the source's records, and returns each existing output's time.
 // No output counts if the job overwrites its folder.
-func (p *planner) runOutputTimes(ctx context.Context, stage *pb.Stage) (map[string]time.Time, error) {
-	outputs, err := p.outputsOfRuns(ctx, stage)
+func (p *planner) invocationOutputTimes(ctx context.Context, stage *pb.Stage) (map[string]time.Time, error) {
+	outputs, err := p.outputsOfInvocations(ctx, stage)
 	if err == nil {
 		err = sink.CheckNames(outputs)
 	}

@@ -53,7 +53,7 @@ func (b *builder) separateLimits() {
 
 // isPiped reports whether s is a program that reads the batches of the previous stage. The stage s may be nil.
 func (b *builder) isPiped(s *pb.Stage) bool {
-	return s.GetCommand() != "" && jobspec.RunsOf(b.spec, s) == jobspec.RunsPerBatch && jobspec.Forwards(s.GetExchange())
+	return s.GetCommand() != "" && jobspec.InvocationsOf(b.spec, s) == jobspec.InvocationsPerBatch && jobspec.Forwards(s.GetExchange())
 }
 
 // checkLimits refuses a plan in which a step's limits can't be enforced.

@@ -33,7 +33,7 @@ func (b *builder) itemsOf(s *pb.Stage) (_ placeholder.Items, known bool) {
 	switch {
 	case b.flow.made != nil:
 		return b.flow.made.Items, b.flow.made.known
-	case jobspec.RunsOf(b.spec, s) != jobspec.RunsPerRecord, b.flow.source && b.plan.GetFormat() == pb.Format_FORMAT_FILES:
+	case jobspec.InvocationsOf(b.spec, s) != jobspec.InvocationsPerRecord, b.flow.source && b.plan.GetFormat() == pb.Format_FORMAT_FILES:
 		return placeholder.Items{Files: true}, true
 	case b.flow.source && b.plan.GetFormat() == pb.Format_FORMAT_LINES && !b.knowsByValue():
 		return placeholder.Items{Names: placeholder.Names{"line"}}, true
@@ -145,26 +145,26 @@ func (b *builder) checkOut(s *pb.Stage, use workpb.OutUse, out *placeholder.Out)
 	return nil
 }
 
-// addFileRuns adds a program that runs once for each file that the previous program has written.
-func (b *builder) addFileRuns(ctx context.Context, s *pb.Stage) error {
+// addFileInvocations adds a program that runs once for each file that the previous program has written.
+func (b *builder) addFileInvocations(ctx context.Context, s *pb.Stage) error {
 	if err := b.prepareCalls(caller{timed: b.current.GetCalls() != nil, program: true, wholeBatch: true}); err != nil {
 		return err
 	}
 	if err := b.addProgram(ctx, s, commandOptions(s.GetCommandOptions(), b.flow.format)); err != nil {
 		return err
 	}
-	// As in addRuns, hide the batch boundaries from later programs.
+	// As in addInvocations, hide the batch boundaries from later programs.
 	b.spreadAnswer = hasOneRecord(b.current) && !b.keepsItems()
 	return b.addSideTables(ctx, false)
 }
 
-// cutByItem cuts the current stage so that each batch is exactly one run of the program that was just added.
+// cutByItem cuts the current stage so that each batch is exactly one invocation of the program that was just added.
 func (b *builder) cutByItem(hasPositions bool) error {
 	stage := b.current
 	stage.ByItem = true
 	switch {
 	case !hasPositions, b.cut().GetRule() != workpb.CutRule_CUT_RULE_LATE:
-		return processor.Fatal("stage %s needs a batch for each of its runs: leave out its exchange and the job's batch size", b.name)
+		return processor.Fatal("stage %s needs a batch for each of its invocations: leave out its exchange and the job's batch size", b.name)
 	case scansInput(stage) && b.plan.GetFormat() == pb.Format_FORMAT_FILES:
 		stage.Cut.WholeFiles = true
 		stage.Cut.MaxFiles = 1

@@ -112,7 +112,7 @@ func (p *planner) withoutOutputs(files []*workpb.Fragment) []*workpb.Fragment {
 	return others
 }
 
-// namesOutputs reports whether the output files are named after the runs of the program in stage s. It identifies
+// namesOutputs reports whether the output files are named after the invocations of the program in stage s. It identifies
 // stages by their index, so that it also works for a dry run, whose first stages are the same as in the real job.
 func (p *planner) namesOutputs(s *pb.Stage) bool {
 	real := p.realSpec()
@@ -155,14 +155,14 @@ func (b *builder) makeDry(s *pb.Stage, step *workpb.CommandStep) {
 	}
 }
 
-// checkRunNames checks the output names of a stage's runs, as far as they are known before the job runs.
-func (b *builder) checkRunNames(ctx context.Context, s *pb.Stage, readsSource bool) error {
+// checkInvocationNames checks the output names of a stage's invocations, as far as they are known before the job runs.
+func (b *builder) checkInvocationNames(ctx context.Context, s *pb.Stage, readsSource bool) error {
 	items, known := b.itemsOf(s)
 	if !known {
 		return nil
 	}
 	err := sink.CheckPattern(b.outputName(), items)
-	if jobspec.RunsOf(b.spec, b.input.stage) == jobspec.RunsPerRecord {
+	if jobspec.InvocationsOf(b.spec, b.input.stage) == jobspec.InvocationsPerRecord {
 		return reword(err, func(message string) string {
 			return message + "\nThe files are named after the last step with --each-line: if only the first needs that flag, put it after that step"
 		})
@@ -170,32 +170,32 @@ func (b *builder) checkRunNames(ctx context.Context, s *pb.Stage, readsSource bo
 	if err != nil || !readsSource || b.source.traits.Layout == connector.Messages {
 		return err
 	}
-	return b.nameRuns(ctx, s)
+	return b.nameInvocations(ctx, s)
 }
 
-// nameRuns checks the output names of a program that runs for each record of the source.
-func (p *planner) nameRuns(ctx context.Context, s *pb.Stage) error {
-	outputs, err := p.outputsOfRuns(ctx, s)
+// nameInvocations checks the output names of a program that runs for each record of the source.
+func (p *planner) nameInvocations(ctx context.Context, s *pb.Stage) error {
+	outputs, err := p.outputsOfInvocations(ctx, s)
 	if err == nil {
 		_, err = p.checkOutputs(ctx, outputs)
 	}
 	return err
 }
 
-// outputOfRun names the output of the run for a record with the given columns.
-func (p *planner) outputOfRun(columns []string, v processor.Value) sink.Named {
+// outputOfInvocation names the output of the invocation for a record with the given columns.
+func (p *planner) outputOfInvocation(columns []string, v processor.Value) sink.Named {
 	values := placeholder.Values{Whole: v.Whole, Columns: v.Columns, Number: v.Number}
 	return sink.Named{Name: placeholder.Names(columns).OutputName(p.outputName(), values), Item: values.Describe()}
 }
 
-// outputsOfRuns names the outputs of a program that runs for each record of the source.
-func (p *planner) outputsOfRuns(ctx context.Context, s *pb.Stage) ([]sink.Named, error) {
+// outputsOfInvocations names the outputs of a program that runs for each record of the source.
+func (p *planner) outputsOfInvocations(ctx context.Context, s *pb.Stage) ([]sink.Named, error) {
 	var outputs []sink.Named
 	lister := &command.Lister{}
 	add := func(v processor.Value) error {
-		// Skip a faulty value. Its run will fail, so it needs no output name.
+		// Skip a faulty value. Its invocation will fail, so it needs no output name.
 		if v.Fault == "" {
-			outputs = append(outputs, p.outputOfRun(lister.Columns, v))
+			outputs = append(outputs, p.outputOfInvocation(lister.Columns, v))
 		}
 		if len(outputs) > jobspec.MaxFragments {
 			return processor.Fatal("a job can name at most %d output files: divide the input", jobspec.MaxFragments)
@@ -216,7 +216,7 @@ func (p *planner) outputsOfRuns(ctx context.Context, s *pb.Stage) ([]sink.Named,
 	return outputs, err
 }
 
-// checkNamedFiles fails if one of a run's argument values names a local file that overwriting the output folder
+// checkNamedFiles fails if one of an invocation's argument values names a local file that overwriting the output folder
 // would remove.
 func (p *planner) checkNamedFiles(values []string) error {
 	if !p.replacesOutput || p.before != nil || p.folder == nil {

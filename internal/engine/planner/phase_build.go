@@ -40,7 +40,7 @@ type flow struct {
 	printed *printing
 	// undeclared means that the flow is a program's text, and that the job says nothing about its format.
 	undeclared bool
-	// framed is set if each record holds the raw text of one run of a program. A UniteStep later parses that text.
+	// framed is set if each record holds the raw text of one invocation of a program. A UniteStep later parses that text.
 	framed *workpb.Printed
 	// made is set if the output is files on the worker's disk.
 	made *madeFiles

@@ -33,7 +33,7 @@ func mayFeed(producer, consumer *workpb.StagePlan) bool {
 // callsPythonBySpeed reports whether a stage calls Python and no program, and its batch sizes follow the measured
 // speed instead of being set by the user.
 func callsPythonBySpeed(s *workpb.StagePlan) bool {
-	if s.GetCalls() == nil || s.GetRuns() != nil || !mayEndEarly(s) {
+	if s.GetCalls() == nil || s.GetInvocations() != nil || !mayEndEarly(s) {
 		return false
 	}
 	return s.GetCut().GetRule().IsLate() &&

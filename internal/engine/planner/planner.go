@@ -112,7 +112,7 @@ type Deps struct {
 	// DryRun means that a stream ends with the existing data, and that a webhook's requests are only printed.
 	DryRun bool
 	// DryRunOf is the real job whose commands this dry run prints, or nil. The real job determines which inputs
-	// need a run.
+	// need an invocation.
 	DryRunOf *pb.JobSpec
 }
 

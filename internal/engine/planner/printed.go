@@ -20,7 +20,7 @@ import (
 )
 
 // A program's output stays text until a step or the sink needs records. If one does, the program's step notes
-// where each run's output begins and ends. A UniteStep then parses these outputs and gives them one schema, as it
+// where each invocation's output begins and ends. A UniteStep then parses these outputs and gives them one schema, as it
 // does for the undeclared results of a Python function.
 
 // printing describes a program whose text output may still have to be converted to records.
@@ -36,9 +36,9 @@ func (p *printing) isTagged() bool { return p != nil && p.step.GetOptions().GetT
 // hasColumns reports whether the job declares all columns of the records.
 func (p *printing) hasColumns() bool { return p != nil && len(p.columns) > 0 && !p.isTagged() }
 
-// suitsRuns reports whether the next program should run once for each parsed record of this program's text, rather
+// suitsInvocations reports whether the next program should run once for each parsed record of this program's text, rather
 // than once for each line. The argument is the text with the next program's placeholders.
-func (p *printing) suitsRuns(placeholders string) bool {
+func (p *printing) suitsInvocations(placeholders string) bool {
 	if p == nil {
 		return false
 	}
@@ -66,7 +66,7 @@ func (b *builder) programFlow(step *workpb.CommandStep, declared pb.Format, colu
 	return out
 }
 
-// frame makes a program's step mark where each run's output begins and ends, so that a UniteStep can parse the
+// frame makes a program's step mark where each invocation's output begins and ends, so that a UniteStep can parse the
 // outputs. It returns the settings for that UniteStep.
 func (b *builder) frame() *workpb.Printed {
 	p := b.flow.printed
@@ -84,7 +84,7 @@ func (b *builder) printedTable(ctx context.Context, allText bool) error {
 	}
 	b.frame().AllText = allText
 	if !p.hasColumns() {
-		b.collectRuns()
+		b.collectInvocations()
 		b.unite()
 		return nil
 	}
@@ -96,18 +96,18 @@ func (b *builder) printedTable(ctx context.Context, allText bool) error {
 	return b.selectAll(ctx, p.columns)
 }
 
-// collectRuns brings the outputs of all runs into one batch, unless each input has its own output file.
-func (b *builder) collectRuns() {
+// collectInvocations brings the outputs of all invocations into one batch, unless each input has its own output file.
+func (b *builder) collectInvocations() {
 	if !b.hasOutputNames {
-		b.collect(protocol.OneBatchLabel + "the outputs of all runs become one table")
+		b.collect(protocol.OneBatchLabel + "the outputs of all invocations become one table")
 	}
 }
 
-// collectGuessed is like collectRuns, but only if the format of the program's text must be guessed: all runs decide
-// that together. A stream or an incremental job never sees all runs.
+// collectGuessed is like collectInvocations, but only if the format of the program's text must be guessed: all invocations decide
+// that together. A stream or an incremental job never sees all invocations.
 func (b *builder) collectGuessed() {
 	if b.flow.undeclared && b.spec.GetFollow() == nil && !b.spec.GetIncremental() {
-		b.collectRuns()
+		b.collectInvocations()
 	}
 }
 
@@ -144,8 +144,8 @@ func (b *builder) offerPrinted() {
 }
 
 // addRowByRow adds a query whose input columns are unknown, if the job has a program and the query processes each
-// row independently. The query may still wait for all runs of the program, to learn the columns. But none of its
-// results depends on several runs, so it doesn't count as combining them.
+// row independently. The query may still wait for all invocations of the program, to learn the columns. But none of its
+// results depends on several invocations, so it doesn't count as combining them.
 func (b *builder) addRowByRow(ctx context.Context, d *derive.Derivation) (added bool, err error) {
 	if len(b.flow.columns) > 0 || d.Kind != derive.One || !jobspec.HasProgram(b.spec) {
 		return false, nil
@@ -155,7 +155,7 @@ func (b *builder) addRowByRow(ctx context.Context, d *derive.Derivation) (added 
 		return false, err
 	}
 	b.last.derived = &derive.Derivation{Kind: derive.Direct, Whole: query, Traits: d.Traits}
-	b.collectRuns()
+	b.collectInvocations()
 	return true, b.answer(query, nil, b.last.derived, "")
 }
 
@@ -194,7 +194,7 @@ func (b *builder) readsProgramLines() bool {
 }
 
 func errTagsUnknown() error {
-	return processor.Fatal("with --tag, the columns are known only after the last run, which is too late for a stream, an incremental job's query "+
+	return processor.Fatal("with --tag, the columns are known only after the last invocation, which is too late for a stream, an incremental job's query "+
 		"and a kept table: write the result as JSON, and read that in a second job; or let the program print its values, and declare the columns, %s", columnsHint)
 }
 
@@ -238,9 +238,9 @@ func (b *builder) printForSink(want pb.Format, name string, isJoined bool) error
 	case grows && delimiter != 0:
 		return processor.Fatal("an incremental job can't add a program's table to a %s file: use .csv, .json or a folder", name)
 	case b.spec.GetFollow() != nil, keepsText && !isJoined:
-	// Convert all runs in one batch, because the header for one run's output may depend on the other runs.
+	// Convert all invocations in one batch, because the header for one invocation's output may depend on the other invocations.
 	case want == pb.Format_FORMAT_CSV, p.step.GetEach() && p.format != pb.Format_FORMAT_JSON:
-		b.collectRuns()
+		b.collectInvocations()
 	default:
 		b.collectGuessed()
 	}

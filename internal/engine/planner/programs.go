@@ -30,13 +30,13 @@ import (
 // addCommand adds a program to the current stage.
 func (b *builder) addCommand(ctx context.Context, s *pb.Stage) (err error) {
 	if b.flow.made != nil {
-		return b.addFileRuns(ctx, s)
+		return b.addFileInvocations(ctx, s)
 	}
-	if jobspec.RunsOf(b.spec, s) != jobspec.RunsPerBatch {
-		return b.addRuns(ctx, s)
+	if jobspec.InvocationsOf(b.spec, s) != jobspec.InvocationsPerBatch {
+		return b.addInvocations(ctx, s)
 	}
 	if b.spreadAnswer && !b.isOneBatch() && b.input.stage.GetCommand() != "" {
-		b.addNote(note.JoinedRuns.New("stage", b.name))
+		b.addNote(note.JoinedInvocations.New("stage", b.name))
 	}
 	b.gather()
 	b.noteArchive(s)
@@ -140,7 +140,7 @@ func (b *builder) addProgram(ctx context.Context, s *pb.Stage, options *pb.Comma
 // for each file that the previous program has written.
 func commandStep(spec *pb.JobSpec, s *pb.Stage, getsFiles bool) (_ *workpb.CommandStep, err error) {
 	line := s.GetCommand()
-	hasArguments := jobspec.RunsOf(spec, s) != jobspec.RunsPerBatch
+	hasArguments := jobspec.InvocationsOf(spec, s) != jobspec.InvocationsPerBatch
 	step := &workpb.CommandStep{Each: hasArguments || getsFiles, GetsFiles: getsFiles}
 	switch {
 	case hasArguments:

@@ -274,7 +274,7 @@ func (b *builder) settleStages() {
 		if scansInput(stage) {
 			b.settleCut(stage)
 		}
-		stage.Runs = b.runsOf(i)
+		stage.Invocations = b.invocationsOf(i)
 	}
 	b.plan.Stages = b.stages
 }

@@ -99,7 +99,7 @@ func (b *builder) spread(
 	if !needed && !wanted || d.PerMicroBatch || b.spec.GetFollow() != nil {
 		return nil, "", nil
 	}
-	lenient := !jobspec.MaxBadOf(b.spec).None() || jobspec.HasRuns(b.spec, jobspec.RunsPerRecord)
+	lenient := !jobspec.MaxBadOf(b.spec).None() || jobspec.HasInvocations(b.spec, jobspec.InvocationsPerRecord)
 	if !lenient {
 		b.offerSourceAsTable(tables[0])
 	}

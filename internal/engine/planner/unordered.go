@@ -11,7 +11,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-const cantBeUnordered = "results can't come as the runs or calls end, because %s: %sleave out the job's sink.unordered"
+const cantBeUnordered = "results can't come as the invocations or calls end, because %s: %sleave out the job's sink.unordered"
 
 func isUsersCode(s *workpb.Step) bool {
 	return s.GetCommand() != nil || s.GetPython() != nil || s.GetFunction() != nil

@@ -306,7 +306,7 @@ func (a *Attempt) GiveUp(at Mark, bad *BadRecord, failure *Failure) error {
 	// The batch ends before this record. The coordinator dead-letters the record, so that it can be retried alone.
 	case c.stop(at, failure):
 		return ErrStopped
-	case bad.FailedRun && a.MaySkipRuns, !bad.FailedRun && a.MaySkip:
+	case bad.FailedInvocation && a.MaySkipInvocations, !bad.FailedInvocation && a.MaySkip:
 		if c.rules.BeforeSkip != nil {
 			if err := c.rules.BeforeSkip(at, failure); err != nil {
 				return err

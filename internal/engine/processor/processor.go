@@ -97,7 +97,7 @@ type Input struct {
 	Values []Value
 }
 
-// Value is the input of one run of a program.
+// Value is the input of one invocation of a program.
 type Value struct {
 	// File, Offset and Record are as in BadRecord.
 	File   string
@@ -352,9 +352,9 @@ type Attempt struct {
 	Divisible bool
 	// MaySkip means that the job may skip bad records.
 	MaySkip bool
-	// MaySkipRuns means that the job may skip a record on which a program has failed. It applies to such records
+	// MaySkipInvocations means that the job may skip a record on which a program has failed. It applies to such records
 	// instead of MaySkip.
-	MaySkipRuns bool
+	MaySkipInvocations bool
 	// TriesElsewhere means that another host tries the batch if it fails. See Lease.tries_elsewhere.
 	TriesElsewhere bool
 	// CheckDisk notes whether the worker's disk is full. A step calls it when a program has failed, before it removes
@@ -409,8 +409,8 @@ type BadRecord struct {
 	// Cause is the text reader's error, such as reader.Misfits. It is nil if the record was readable, but a step
 	// rejected it.
 	Cause error
-	// FailedRun means that the record is bad because a program's run for it has failed.
-	FailedRun bool
+	// FailedInvocation means that the record is bad because a program's invocation for it has failed.
+	FailedInvocation bool
 	// Call and Trace describe the failed call if a Python function has failed on the record. If a program has
 	// failed, Trace holds its standard error.
 	Call  *pb.PythonCall
@@ -442,7 +442,7 @@ func (f *Failure) WithKind(kind *note.Kind) *Failure {
 	return f
 }
 
-// TimedOut marks the failure of a run as a timeout, and returns the failure.
+// TimedOut marks the failure of an invocation as a timeout, and returns the failure.
 func (f *Failure) TimedOut(limit time.Duration) *Failure {
 	f.Detail.Notes = []*pb.Note{note.CallTimedOut.New("timeout", limit.String())}
 	return f

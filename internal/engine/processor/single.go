@@ -23,7 +23,7 @@ type Single struct {
 
 // NamedOutput is the output file of one item.
 type NamedOutput interface {
-	// Claim sets the output file's name from the values of a run. It need not be called if the output is named
+	// Claim sets the output file's name from the values of an invocation. It need not be called if the output is named
 	// after an input file. It returns ErrNothingToDo if the file exists and the job skips existing outputs.
 	Claim(placeholder.Names, placeholder.Values) error
 	// Path returns the file's final path or URL.
@@ -33,4 +33,4 @@ type NamedOutput interface {
 }
 
 // ErrNothingToDo ends a single-item batch successfully, without an output. No later step starts.
-var ErrNothingToDo = errors.New("the item needs no run")
+var ErrNothingToDo = errors.New("the item needs no invocation")

@@ -51,26 +51,26 @@ func (m mode) removes() bool { return m == overwrites || m == overwritesPartitio
 // layout has the rules that folders and buckets share: how a job's files are named, and which other files its
 // commit may touch. It changes no file.
 type layout struct {
-	path        string
-	mode        mode
-	job         string // the job's ID and its retry number
-	extension   string
-	encoding    *workpb.EncodeStep // nil before the job is planned
-	columns     []*workpb.Column   // the result's columns; nil if they are unknown
-	timeZone    string
-	readable    *roots.Roots // used only to read the folder
-	marker      string       // see Target.Mark
-	partitionBy []string     // the columns that name subfolders
-	pattern     string       // the name pattern for one file per item; empty for numbered files
-	perRecord   bool         // the pattern names one file per record of the result
-	namesRuns   bool         // the pattern names one file per run of a program
-	namesLate   bool         // the items come from an earlier stage, so the planner can't name them
-	publishes   bool         // see jobspec.PublishesOutputs
-	inputs      string       // the folder that {dir} is relative to
-	incomplete  bool         // the commit removes the success mark, and writes none; see JobContext.incomplete
-	repair      repair
-	draft       *workpb.BookmarkDraft // nil without a bookmark
-	replaceable []string              // BookmarkDraft.replaceable_files, sorted
+	path             string
+	mode             mode
+	job              string // the job's ID and its retry number
+	extension        string
+	encoding         *workpb.EncodeStep // nil before the job is planned
+	columns          []*workpb.Column   // the result's columns; nil if they are unknown
+	timeZone         string
+	readable         *roots.Roots // used only to read the folder
+	marker           string       // see Target.Mark
+	partitionBy      []string     // the columns that name subfolders
+	pattern          string       // the name pattern for one file per item; empty for numbered files
+	perRecord        bool         // the pattern names one file per record of the result
+	namesInvocations bool         // the pattern names one file per invocation of a program
+	namesLate        bool         // the items come from an earlier stage, so the planner can't name them
+	publishes        bool         // see jobspec.PublishesOutputs
+	inputs           string       // the folder that {dir} is relative to
+	incomplete       bool         // the commit removes the success mark, and writes none; see JobContext.incomplete
+	repair           repair
+	draft            *workpb.BookmarkDraft // nil without a bookmark
+	replaceable      []string              // BookmarkDraft.replaceable_files, sorted
 
 	// The following fields are set only if the folder holds a Delta or Iceberg table.
 	owner          string // see IsPartOf
@@ -89,26 +89,26 @@ func layoutOf(r *roots.Roots, job *workpb.JobContext) layout {
 		ifExists = appends
 	}
 	return layout{
-		path:        files.GetFolder(),
-		mode:        ifExists,
-		incomplete:  job.GetIncomplete(),
-		repair:      repairOf(job),
-		encoding:    job.GetPlan().GetFileEncoding(),
-		columns:     job.GetPlan().GetResultColumns(),
-		timeZone:    job.GetSpec().GetTimeZone(),
-		readable:    r,
-		draft:       job.GetPlan().GetBookmark(),
-		replaceable: slices.Sorted(slices.Values(job.GetPlan().GetBookmark().GetReplaceableFiles())),
-		job:         name,
-		extension:   extensionOf(job.GetPlan()),
-		marker:      job.GetPlan().GetSinkMarker(),
-		pattern:     jobspec.NamePattern(job.GetSpec()),
-		perRecord:   jobspec.HasFilePerRecord(job.GetSpec()),
-		namesRuns:   jobspec.NamingStage(job.GetSpec()) != nil,
-		publishes:   jobspec.PublishesOutputs(job.GetSpec()),
-		namesLate:   !job.GetPlan().GetNamesChecked(),
-		partitionBy: partitionsOf(job),
-		inputs:      job.GetPlan().GetInputFolder(),
+		path:             files.GetFolder(),
+		mode:             ifExists,
+		incomplete:       job.GetIncomplete(),
+		repair:           repairOf(job),
+		encoding:         job.GetPlan().GetFileEncoding(),
+		columns:          job.GetPlan().GetResultColumns(),
+		timeZone:         job.GetSpec().GetTimeZone(),
+		readable:         r,
+		draft:            job.GetPlan().GetBookmark(),
+		replaceable:      slices.Sorted(slices.Values(job.GetPlan().GetBookmark().GetReplaceableFiles())),
+		job:              name,
+		extension:        extensionOf(job.GetPlan()),
+		marker:           job.GetPlan().GetSinkMarker(),
+		pattern:          jobspec.NamePattern(job.GetSpec()),
+		perRecord:        jobspec.HasFilePerRecord(job.GetSpec()),
+		namesInvocations: jobspec.NamingStage(job.GetSpec()) != nil,
+		publishes:        jobspec.PublishesOutputs(job.GetSpec()),
+		namesLate:        !job.GetPlan().GetNamesChecked(),
+		partitionBy:      partitionsOf(job),
+		inputs:           job.GetPlan().GetInputFolder(),
 	}
 }
 
@@ -149,10 +149,10 @@ func (f *layout) mayReplace(name string) bool {
 // publishesFile reports whether an attempt puts the named output in place. Otherwise the commit does.
 func (f *layout) publishesFile(name string) bool { return f.publishes && !f.mayReplace(name) }
 
-// publishesBatch is like publishesFile, for the output of a batch. A run's output has no name yet, but never replaces
+// publishesBatch is like publishesFile, for the output of a batch. An invocation's output has no name yet, but never replaces
 // a file.
 func (f *layout) publishesBatch(splits []*workpb.Split) bool {
-	if !f.publishes || f.namesRuns || len(splits) != 1 {
+	if !f.publishes || f.namesInvocations || len(splits) != 1 {
 		return f.publishes
 	}
 	return f.publishesFile(NameOf(f.pattern, splits[0].GetSource(), int(splits[0].GetFragment()), f.inputs).Name)

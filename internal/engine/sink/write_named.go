@@ -46,7 +46,7 @@ func (f *layout) begin(staging namedStager, worker, attempt string, splits []*wo
 	switch w := (namedWriter{files, staging}); {
 	case f.pattern == "", f.perRecord:
 		return files, nil
-	case f.namesRuns:
+	case f.namesInvocations:
 		return w, nil
 	case len(splits) != 1:
 		return nil, processor.Fatal("a batch of %d inputs can't have a file that is named after one", len(splits))

@@ -148,7 +148,7 @@ func (st *stateless) newExecution(ctx context.Context, a *processor.Attempt, s *
 		a:         new(*a),
 	}
 	e.a.MaySkip = s.maySkip
-	e.a.MaySkipRuns = s.maySkip
+	e.a.MaySkipInvocations = s.maySkip
 	e.a.Read = func(records, bytes int64) {
 		e.lock.Lock()
 		defer e.lock.Unlock()

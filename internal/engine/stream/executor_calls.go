@@ -105,7 +105,7 @@ func (c *callingStep) Run(ctx context.Context, a *processor.Attempt, in processo
 		rules.BeforeSkip = func(at processor.Mark, f *processor.Failure) error { return w.beforeSkip(c, at, f) }
 		// the step may always try to skip; Skip enforces the job's limit
 		own.MaySkip = true
-		own.MaySkipRuns = true
+		own.MaySkipInvocations = true
 		own.Read = func(records, bytes int64) { passed.Add(records); a.Read(records, bytes) }
 		own.Skip = func(bad *processor.BadRecord) error { passed.Add(-1); return a.Skip(bad) }
 	}

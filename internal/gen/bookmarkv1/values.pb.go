@@ -24,7 +24,7 @@ const (
 // KnownValues are the values for which a program was run.
 type KnownValues struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// 16 bytes for each run. The last job's runs come first, in the order of their positions.
+	// 16 bytes for each invocation. The last job's invocations come first, in the order of their positions.
 	// KeptJob.failed_items says which of them don't count.
 	Hashes []byte `protobuf:"bytes,1,opt,name=hashes,proto3" json:"hashes,omitempty"`
 	// The names of the columns that the hashes cover.
@@ -150,7 +150,7 @@ func (x *NewValues) GetPaths() []string {
 	return nil
 }
 
-// Value is the input of one run of a program.
+// Value is the input of one invocation of a program.
 type Value struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The record's text, for messages and dead letters.

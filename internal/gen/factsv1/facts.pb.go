@@ -859,7 +859,7 @@ type Settings struct {
 	Limits *millracev1.Limits `protobuf:"bytes,4,opt,name=limits" json:"limits,omitempty"`
 	// The target time from which the wanted slots are computed, on the wall clock; 0 for none.
 	FinishBy int64 `protobuf:"varint,5,opt,name=finish_by,json=finishBy" json:"finish_by,omitempty"`
-	// A batch's retries + 1. 0 means 4, but 1 for a program's run, and no limit in a serial stage.
+	// A batch's retries + 1. 0 means 4, but 1 for a program's invocation, and no limit in a serial stage.
 	MaxAttempts uint32 `protobuf:"varint,6,opt,name=max_attempts,json=maxAttempts" json:"max_attempts,omitempty"`
 	// As in JobSpec.
 	Speculate *bool `protobuf:"varint,7,opt,name=speculate" json:"speculate,omitempty"`

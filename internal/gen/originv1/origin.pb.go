@@ -813,7 +813,7 @@ func (x *ClaimOutputRequest) GetItem() []byte {
 	return nil
 }
 
-// ClaimOutputResponse says whether the item needs a run.
+// ClaimOutputResponse says whether the item needs an invocation.
 type ClaimOutputResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The output folder has the name.

@@ -622,7 +622,7 @@ type Plan struct {
 	InputFolder string `protobuf:"bytes,12,opt,name=input_folder,json=inputFolder,proto3" json:"input_folder,omitempty"`
 	// The planner has compared the names of all output files.
 	NamesChecked bool `protobuf:"varint,200,opt,name=names_checked,json=namesChecked,proto3" json:"names_checked,omitempty"`
-	// In a dry run: the output folder of the real job, if that names its files after the printed runs.
+	// In a dry run: the output folder of the real job, if that names its files after the printed invocations.
 	DryOutput *millracev1.FileSink `protobuf:"bytes,201,opt,name=dry_output,json=dryOutput,proto3" json:"dry_output,omitempty"`
 	// The Parquet files differ in their columns or types. Each is converted to `columns`.
 	Mixed bool `protobuf:"varint,13,opt,name=mixed,proto3" json:"mixed,omitempty"`
@@ -2615,7 +2615,7 @@ type StagePlan struct {
 	// Set if a step calls the user's code record by record, or in groups of records.
 	Calls *Calls `protobuf:"bytes,16,opt,name=calls,proto3" json:"calls,omitempty"`
 	// Set if a step is a program, unless that is warm or gets batches that may be bisected.
-	Runs *Runs `protobuf:"bytes,230,opt,name=runs,proto3" json:"runs,omitempty"`
+	Invocations *Invocations `protobuf:"bytes,230,opt,name=invocations,proto3" json:"invocations,omitempty"`
 	// The stage's records go to the client. UUID and JSON columns have Arrow's extension types there,
 	// and are text between stages.
 	Exports bool `protobuf:"varint,17,opt,name=exports,proto3" json:"exports,omitempty"`
@@ -2784,9 +2784,9 @@ func (x *StagePlan) GetCalls() *Calls {
 	return nil
 }
 
-func (x *StagePlan) GetRuns() *Runs {
+func (x *StagePlan) GetInvocations() *Invocations {
 	if x != nil {
-		return x.Runs
+		return x.Invocations
 	}
 	return nil
 }
@@ -2978,12 +2978,12 @@ func (x *Calls) GetOneCall() bool {
 	return false
 }
 
-// Runs has the facts that decide what a program's failed run means for its job.
-type Runs struct {
+// Invocations has the facts that decide what a program's failed invocation means for its job.
+type Invocations struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Each batch is one item, such as a file, which a failed run dead-letters as a whole.
+	// Each batch is one item, such as a file, which a failed invocation dead-letters as a whole.
 	OfItems bool `protobuf:"varint,1,opt,name=of_items,json=ofItems,proto3" json:"of_items,omitempty"`
-	// A later step combines the results of several runs.
+	// A later step combines the results of several invocations.
 	Combined bool `protobuf:"varint,2,opt,name=combined,proto3" json:"combined,omitempty"`
 	// The job's commit deletes data that its folder or table held during planning.
 	ReplacesOutput bool `protobuf:"varint,3,opt,name=replaces_output,json=replacesOutput,proto3" json:"replaces_output,omitempty"`
@@ -2991,20 +2991,20 @@ type Runs struct {
 	sizeCache      protoimpl.SizeCache
 }
 
-func (x *Runs) Reset() {
-	*x = Runs{}
+func (x *Invocations) Reset() {
+	*x = Invocations{}
 	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Runs) String() string {
+func (x *Invocations) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Runs) ProtoMessage() {}
+func (*Invocations) ProtoMessage() {}
 
-func (x *Runs) ProtoReflect() protoreflect.Message {
+func (x *Invocations) ProtoReflect() protoreflect.Message {
 	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -3016,26 +3016,26 @@ func (x *Runs) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Runs.ProtoReflect.Descriptor instead.
-func (*Runs) Descriptor() ([]byte, []int) {
+// Deprecated: Use Invocations.ProtoReflect.Descriptor instead.
+func (*Invocations) Descriptor() ([]byte, []int) {
 	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{22}
 }
 
-func (x *Runs) GetOfItems() bool {
+func (x *Invocations) GetOfItems() bool {
 	if x != nil {
 		return x.OfItems
 	}
 	return false
 }
 
-func (x *Runs) GetCombined() bool {
+func (x *Invocations) GetCombined() bool {
 	if x != nil {
 		return x.Combined
 	}
 	return false
 }
 
-func (x *Runs) GetReplacesOutput() bool {
+func (x *Invocations) GetReplacesOutput() bool {
 	if x != nil {
 		return x.ReplacesOutput
 	}
@@ -5588,7 +5588,7 @@ type CommandStep struct {
 	GetsFiles bool `protobuf:"varint,201,opt,name=gets_files,json=getsFiles,proto3" json:"gets_files,omitempty"`
 	// The program reads standard input, and yet `argv` has placeholders and escapes for the worker.
 	ReadsStdin bool `protobuf:"varint,202,opt,name=reads_stdin,json=readsStdin,proto3" json:"reads_stdin,omitempty"`
-	// The values of the batch's run name its output file.
+	// The values of the batch's invocation name its output file.
 	NamesOutput bool `protobuf:"varint,203,opt,name=names_output,json=namesOutput,proto3" json:"names_output,omitempty"`
 	// The step prints the commands, and runs none.
 	Prints bool `protobuf:"varint,204,opt,name=prints,proto3" json:"prints,omitempty"`
@@ -5598,9 +5598,9 @@ type CommandStep struct {
 	Options *millracev1.CommandOptions `protobuf:"bytes,2,opt,name=options,proto3" json:"options,omitempty"`
 	// The program runs once for each record or file. The worker replaces the placeholders in `argv`.
 	Each bool `protobuf:"varint,10,opt,name=each,proto3" json:"each,omitempty"`
-	// With `each`: the declared columns of CSV output, to recognize the header of each run.
+	// With `each`: the declared columns of CSV output, to recognize the header of each invocation.
 	Header []string `protobuf:"bytes,11,rep,name=header,proto3" json:"header,omitempty"`
-	// The output keeps the bounds and the tags of the runs, for a UniteStep.
+	// The output keeps the bounds and the tags of the invocations, for a UniteStep.
 	Framed        bool `protobuf:"varint,220,opt,name=framed,proto3" json:"framed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -5880,7 +5880,7 @@ func (x *PythonStep) GetKeepsEmptyColumns() bool {
 	return false
 }
 
-// UniteStep unites the undeclared columns of a Python function's batches, or of a program's runs, by name.
+// UniteStep unites the undeclared columns of a Python function's batches, or of a program's invocations, by name.
 type UniteStep struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Set if the input is the framed output of a program.
@@ -5944,10 +5944,10 @@ func (x *UniteStep) GetReadsSchema() bool {
 	return false
 }
 
-// Printed says how the outputs of a program's runs become one table.
+// Printed says how the outputs of a program's invocations become one table.
 type Printed struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The format of the outputs. If it is unspecified, it is guessed from all runs.
+	// The format of the outputs. If it is unspecified, it is guessed from all invocations.
 	From millracev1.Format `protobuf:"varint,1,opt,name=from,proto3,enum=millrace.v1.Format" json:"from,omitempty"`
 	// ARROW for records. CSV or JSON for text, in which the values keep their spelling.
 	To millracev1.Format `protobuf:"varint,2,opt,name=to,proto3,enum=millrace.v1.Format" json:"to,omitempty"`
@@ -6523,7 +6523,7 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x06number\x18\x03 \x01(\x05R\x06number\x12\x12\n" +
 	"\x04from\x18\x04 \x01(\x03R\x04from\x12\x0e\n" +
 	"\x02to\x18\x05 \x01(\x03R\x02to\x12\x14\n" +
-	"\x05bytes\x18\x06 \x01(\x03R\x05bytes\"\xe6\x06\n" +
+	"\x05bytes\x18\x06 \x01(\x03R\x05bytes\"\xfb\x06\n" +
 	"\tStagePlan\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12,\n" +
 	"\x05steps\x18\x02 \x03(\v2\x16.millrace.work.v1.StepR\x05steps\x122\n" +
@@ -6545,8 +6545,8 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"partitions\x18\x0e \x01(\rR\n" +
 	"partitions\x12\x18\n" +
 	"\areplans\x18\x0f \x01(\bR\areplans\x12-\n" +
-	"\x05calls\x18\x10 \x01(\v2\x17.millrace.work.v1.CallsR\x05calls\x12+\n" +
-	"\x04runs\x18\xe6\x01 \x01(\v2\x16.millrace.work.v1.RunsR\x04runs\x12\x18\n" +
+	"\x05calls\x18\x10 \x01(\v2\x17.millrace.work.v1.CallsR\x05calls\x12@\n" +
+	"\vinvocations\x18\xe6\x01 \x01(\v2\x1d.millrace.work.v1.InvocationsR\vinvocations\x12\x18\n" +
 	"\aexports\x18\x11 \x01(\bR\aexports\x12\x16\n" +
 	"\x06pieces\x18\x13 \x01(\bR\x06pieces\x12\x14\n" +
 	"\x05feeds\x18\x12 \x01(\bR\x05feedsB\x0f\n" +
@@ -6562,8 +6562,8 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\aretries\x18\x04 \x01(\rR\aretries\x12\x16\n" +
 	"\x06shared\x18\x06 \x01(\bR\x06shared\x12\x14\n" +
 	"\x05timed\x18\a \x01(\bR\x05timed\x12\x1a\n" +
-	"\bone_call\x18\xb0\x04 \x01(\bR\aoneCall\"f\n" +
-	"\x04Runs\x12\x19\n" +
+	"\bone_call\x18\xb0\x04 \x01(\bR\aoneCall\"m\n" +
+	"\vInvocations\x12\x19\n" +
 	"\bof_items\x18\x01 \x01(\bR\aofItems\x12\x1a\n" +
 	"\bcombined\x18\x02 \x01(\bR\bcombined\x12'\n" +
 	"\x0freplaces_output\x18\x03 \x01(\bR\x0ereplacesOutput\"a\n" +
@@ -6962,7 +6962,7 @@ var file_millrace_work_v1_plan_proto_goTypes = []any{
 	(*StagePlan)(nil),                 // 28: millrace.work.v1.StagePlan
 	(*ListedTable)(nil),               // 29: millrace.work.v1.ListedTable
 	(*Calls)(nil),                     // 30: millrace.work.v1.Calls
-	(*Runs)(nil),                      // 31: millrace.work.v1.Runs
+	(*Invocations)(nil),               // 31: millrace.work.v1.Invocations
 	(*Scan)(nil),                      // 32: millrace.work.v1.Scan
 	(*Read)(nil),                      // 33: millrace.work.v1.Read
 	(*Cut)(nil),                       // 34: millrace.work.v1.Cut
@@ -7065,7 +7065,7 @@ var file_millrace_work_v1_plan_proto_depIdxs = []int32{
 	33,  // 47: millrace.work.v1.StagePlan.reads:type_name -> millrace.work.v1.Read
 	32,  // 48: millrace.work.v1.StagePlan.scan:type_name -> millrace.work.v1.Scan
 	30,  // 49: millrace.work.v1.StagePlan.calls:type_name -> millrace.work.v1.Calls
-	31,  // 50: millrace.work.v1.StagePlan.runs:type_name -> millrace.work.v1.Runs
+	31,  // 50: millrace.work.v1.StagePlan.invocations:type_name -> millrace.work.v1.Invocations
 	58,  // 51: millrace.work.v1.ListedTable.table:type_name -> millrace.work.v1.Table
 	58,  // 52: millrace.work.v1.Scan.table:type_name -> millrace.work.v1.Table
 	1,   // 53: millrace.work.v1.Read.mode:type_name -> millrace.work.v1.ReadMode

@@ -1228,7 +1228,7 @@ type Outcome struct {
 	// In a serial stage: the input has ended, and this batch is the last. After a RepeatStep: this
 	// round is the last.
 	Last bool `protobuf:"varint,12,opt,name=last,proto3" json:"last,omitempty"`
-	// The attempt or its last run has failed, probably because the worker's own disk is full.
+	// The attempt or its last invocation has failed, probably because the worker's own disk is full.
 	DiskFull bool `protobuf:"varint,15,opt,name=disk_full,json=diskFull,proto3" json:"disk_full,omitempty"`
 	// Set if a successful batch of calls ended early.
 	Stop *Stop `protobuf:"bytes,16,opt,name=stop,proto3" json:"stop,omitempty"`
@@ -2616,8 +2616,8 @@ type Lease struct {
 	Slots uint32 `protobuf:"varint,10,opt,name=slots,proto3" json:"slots,omitempty"`
 	// The number of records that the job may still dead-letter.
 	MaySkip uint64 `protobuf:"varint,11,opt,name=may_skip,json=maySkip,proto3" json:"may_skip,omitempty"`
-	// The items of failed runs don't count against may_skip.
-	MaySkipRuns bool `protobuf:"varint,230,opt,name=may_skip_runs,json=maySkipRuns,proto3" json:"may_skip_runs,omitempty"`
+	// The items of failed invocations don't count against may_skip.
+	MaySkipInvocations bool `protobuf:"varint,230,opt,name=may_skip_invocations,json=maySkipInvocations,proto3" json:"may_skip_invocations,omitempty"`
 	// For the kinds BISECT and DEAD_LETTER: the failure of the last attempt that failed on the batch's
 	// data.
 	Failure *millracev1.Failure `protobuf:"bytes,12,opt,name=failure,proto3" json:"failure,omitempty"`
@@ -2651,7 +2651,7 @@ type Lease struct {
 	MayReturnRecords bool `protobuf:"varint,240,opt,name=may_return_records,json=mayReturnRecords,proto3" json:"may_return_records,omitempty"`
 	// The batch may stop instead of pausing before a retry: see Stop.postponed.
 	MayPostpone bool `protobuf:"varint,241,opt,name=may_postpone,json=mayPostpone,proto3" json:"may_postpone,omitempty"`
-	// A failed run gets another try on another host. So it is not skipped, unless a run of this batch
+	// A failed invocation gets another try on another host. So it is not skipped, unless an invocation of this batch
 	// has succeeded.
 	TriesElsewhere bool `protobuf:"varint,320,opt,name=tries_elsewhere,json=triesElsewhere,proto3" json:"tries_elsewhere,omitempty"`
 	// The batch is one record, and its first call is the retry with this number; otherwise 0.
@@ -2769,9 +2769,9 @@ func (x *Lease) GetMaySkip() uint64 {
 	return 0
 }
 
-func (x *Lease) GetMaySkipRuns() bool {
+func (x *Lease) GetMaySkipInvocations() bool {
 	if x != nil {
-		return x.MaySkipRuns
+		return x.MaySkipInvocations
 	}
 	return false
 }
@@ -3460,7 +3460,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\bOverflow\x12\x16\n" +
 	"\x06object\x18\x01 \x01(\tR\x06object\x12!\n" +
 	"\fobject_bytes\x18\x02 \x01(\x03R\vobjectBytes\x12\x16\n" +
-	"\x06sha256\x18\x03 \x01(\fR\x06sha256\"\xe5\b\n" +
+	"\x06sha256\x18\x03 \x01(\fR\x06sha256\"\xf3\b\n" +
 	"\x05Lease\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12*\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
@@ -3473,8 +3473,8 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\atimeout\x18\t \x01(\v2\x19.google.protobuf.DurationR\atimeout\x12\x14\n" +
 	"\x05slots\x18\n" +
 	" \x01(\rR\x05slots\x12\x19\n" +
-	"\bmay_skip\x18\v \x01(\x04R\amaySkip\x12#\n" +
-	"\rmay_skip_runs\x18\xe6\x01 \x01(\bR\vmaySkipRuns\x12.\n" +
+	"\bmay_skip\x18\v \x01(\x04R\amaySkip\x121\n" +
+	"\x14may_skip_invocations\x18\xe6\x01 \x01(\bR\x12maySkipInvocations\x12.\n" +
 	"\afailure\x18\f \x01(\v2\x14.millrace.v1.FailureR\afailure\x12\x16\n" +
 	"\x06failed\x18\r \x01(\rR\x06failed\x12%\n" +
 	"\x0efailed_attempt\x18\x0e \x01(\rR\rfailedAttempt\x12\x1f\n" +

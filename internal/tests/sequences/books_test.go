@@ -252,7 +252,7 @@ func (b *books) take(flags []string, job string) (v verdictOfRun) {
 	}
 	b.isResumed, b.mended = false, ""
 	v.bad = len(b.failed) + len(deadLettered.ids)
-	// A command whose runs have all failed has made no output, so it stays a changed one.
+	// A command whose invocations have all failed has made no output, so it stays a changed one.
 	if len(chosen) == 0 || len(v.calls) > 0 {
 		b.accepted = b.version
 	}

@@ -81,26 +81,26 @@ func (b *checker) mayFailByCalls(j *jobModel, job *state.Job) bool {
 	return overShare || sharesLimit || !slices.ContainsFunc(t.done, succeeded)
 }
 
-// hasRuns reports whether the job's calls are runs of a program.
-func (j *jobModel) hasRuns() bool {
-	return slices.ContainsFunc(j.plan.Stages, func(s *workpb.StagePlan) bool { return s.Runs != nil })
+// hasInvocations reports whether the job's calls are invocations of a program.
+func (j *jobModel) hasInvocations() bool {
+	return slices.ContainsFunc(j.plan.Stages, func(s *workpb.StagePlan) bool { return s.Invocations != nil })
 }
 
-// checkFailedRuns checks a job that runs programs and has no limit on bad records. Each bad record must come from
-// a failed run of a program. If a run has failed and a later stage combines the runs' results, the job must fail.
-func (b *checker) checkFailedRuns(j *jobModel, job *state.Job, bad int) {
+// checkFailedInvocations checks a job that runs programs and has no limit on bad records. Each bad record must come from
+// a failed invocation of a program. If an invocation has failed and a later stage combines the invocations' results, the job must fail.
+func (b *checker) checkFailedInvocations(j *jobModel, job *state.Job, bad int) {
 	failed := len(j.def.calls.failed)
-	// An item that keeps killing its worker ends as a failed run too.
+	// An item that keeps killing its worker ends as a failed invocation too.
 	if j.def.items != 0 && b.w.lost >= int(b.w.params.ledger.MaxLost) {
 		failed++
 	}
 	if bad > failed {
-		b.fail("job %d has %d bad records, but only %d failed runs", job.ID, bad, failed)
+		b.fail("job %d has %d bad records, but only %d failed invocations", job.ID, bad, failed)
 	}
 	for i, t := range j.stages {
-		lacksRuns := bad > 0 && t.complete() && j.plan.Stages[i].Runs.GetCombined()
-		if lacksRuns && job.Phase != state.PhaseFailed {
-			b.fail("job %d continues without %d runs of stage %d", job.ID, bad, i+1)
+		lacksInvocations := bad > 0 && t.complete() && j.plan.Stages[i].Invocations.GetCombined()
+		if lacksInvocations && job.Phase != state.PhaseFailed {
+			b.fail("job %d continues without %d invocations of stage %d", job.ID, bad, i+1)
 		}
 	}
 }

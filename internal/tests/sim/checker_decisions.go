@@ -269,7 +269,7 @@ func (b *checker) checkGrant(l *leader, g ledger.Grant) {
 		b.fail("job %d has %d leases, want at most %d", r.Job, running, limit)
 	case s.HasCordoned(g.Worker) || w.Draining:
 		b.fail("%s gets a lease while cordoned or draining", g.Worker)
-	case g.Lease.Kind == plan.KindDeadLetter && j.MaxBad().None() && !g.Lease.MaySkipRuns:
+	case g.Lease.Kind == plan.KindDeadLetter && j.MaxBad().None() && !g.Lease.MaySkipInvocations:
 		b.fail("%v is to be dead-lettered, but its job allows no bad records", r)
 	case g.Lease.Kind != plan.KindMerge && inputs > b.w.params.ledger.MaxOutputs && !isFed(j.Plan, r.Stage):
 		b.fail("%v reads %d outputs, want at most %d", r, inputs, b.w.params.ledger.MaxOutputs)
@@ -333,7 +333,7 @@ func (b *checker) checkStart(k *worker, a *attempt) {
 		return a.Kind != plan.KindMerge && r.kind == a.Kind && r.Stage == n &&
 			r.From < a.Range.To && a.Range.From < r.To && !gone && !retried
 	}
-	// A failed run gets one try on another host, which is its last call too.
+	// A failed invocation gets one try on another host, which is its last call too.
 	lastCall := a.LastCall
 	needless := func(r *run) bool {
 		isExcused := b.preempted[r.fence] || r.missedShuffleServer || lastCall

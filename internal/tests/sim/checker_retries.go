@@ -46,7 +46,7 @@ type retryModel struct {
 
 // itemHistory is what has happened to one item.
 type itemHistory struct {
-	failures            int      // failed calls or runs, including the retries inside a worker
+	failures            int      // failed calls or invocations, including the retries inside a worker
 	hosts               []string // where they have failed
 	firstFailed, failed moment
 	owedExtra           bool // its latest failure has entitled it to the extra attempt
@@ -145,7 +145,7 @@ func (m *retryModel) noteOutcome(host string, o *workpb.Outcome) {
 		return
 	}
 	m.firstFailure = cmp.Or(m.firstFailure, m.w.now)
-	if !o.Failure.GetFailedRun() && o.Stop.GetFailure() == nil {
+	if !o.Failure.GetFailedInvocation() && o.Stop.GetFailure() == nil {
 		return
 	}
 	failed := m.w.checker.failedItems[plan.FenceOf(o.Fence)]

@@ -123,8 +123,8 @@ func (j *jobModel) sending() bool {
 // that depend on other stages.
 func (b *checker) reopened(j *jobModel, committed bool) {
 	j.over = false
-	noRunSucceeded := note.NoRunSucceeded.In(j.causes) != nil
-	lacksRuns := noRunSucceeded || note.RunsMissing.In(j.causes) != nil
+	noInvocationSucceeded := note.NoInvocationSucceeded.In(j.causes) != nil
+	lacksInvocations := noInvocationSucceeded || note.InvocationsMissing.In(j.causes) != nil
 	adds := j.def.settings.Identity.GetIncremental()
 	switch {
 	case j.suspended != nil:
@@ -145,11 +145,11 @@ func (b *checker) reopened(j *jobModel, committed bool) {
 			return
 		}
 	// Part of the result may have been sent already, so the retry only continues sending.
-	case j.sending() && !lacksRuns:
+	case j.sending() && !lacksInvocations:
 		b.w.note("continued send")
 		return
 	// In these cases, the retry plans the job again.
-	case j.needsHeld(), noRunSucceeded && j.plan.Stages[0].Runs != nil,
+	case j.needsHeld(), noInvocationSucceeded && j.plan.Stages[0].Invocations != nil,
 		len(j.scanned()) == 0 && !slices.ContainsFunc(j.stages, func(t stageModel) bool { return t.wasUndone }):
 		j.stages = nil
 		return
@@ -269,7 +269,7 @@ func (b *checker) checkStageEnd(j *jobModel, r plan.Range) {
 	}
 	job := b.durable.Job(r.Job)
 	for n, g := range job.Stages[:front+1] {
-		forRetry := hasRecords(j.plan, n) && (!job.MaxBad().None() || j.hasRuns())
+		forRetry := hasRecords(j.plan, n) && (!job.MaxBad().None() || j.hasInvocations())
 		if g.Bytes > 0 && !needed[n] && !j.nextRoundReads(n) && !forRetry {
 			b.fail("job %d keeps the outputs of stage %d after their last reader", r.Job, n)
 		}
@@ -325,8 +325,8 @@ func (b *checker) checkCounters(j *jobModel, id plan.JobID) {
 	if letters := job.Letters.Records - int64(job.Gone.Size); letters != int64(bad) {
 		b.fail("job %d has %d dead letters, want %d", id, letters, bad)
 	}
-	if job.MaxBad().None() && j.hasRuns() {
-		b.checkFailedRuns(j, job, bad)
+	if job.MaxBad().None() && j.hasInvocations() {
+		b.checkFailedInvocations(j, job, bad)
 		return
 	}
 	// A limit that is a share of all records can be checked only when the job is done.

@@ -135,7 +135,7 @@ func (c *churn) join() *jobDef {
 	return d
 }
 
-// items returns a job that runs a program for ten items per worker. Each run takes an hour.
+// items returns a job that runs a program for ten items per worker. Each invocation takes an hour.
 func (c *churn) items() *jobDef {
 	n := 10 * c.size
 	return &jobDef{
@@ -145,7 +145,7 @@ func (c *churn) items() *jobDef {
 			Fragments: []*workpb.Fragment{{Unit: workpb.Unit_UNIT_RECORDS, Extent: int64(n)}},
 			Stages: []*workpb.StagePlan{{
 				Input: workpb.StageInput_STAGE_INPUT_SOURCE, Output: workpb.OutputKind_OUTPUT_KIND_BYTES, Requires: []string{function},
-				Calls: &workpb.Calls{MayStop: true, Positions: 1, Timed: true}, Runs: &workpb.Runs{},
+				Calls: &workpb.Calls{MayStop: true, Positions: 1, Timed: true}, Invocations: &workpb.Invocations{},
 			}},
 		},
 	}

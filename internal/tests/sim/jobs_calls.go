@@ -26,7 +26,7 @@ type callsDef struct {
 	flaky    map[int]uint32        // for each flaky record, how many of its first calls fail
 	perBatch time.Duration         // the time that a batch takes after its calls
 	failed   map[int]bool          // the records that have failed so far, for any reason
-	skipped  map[uint64]int        // the number of failed runs that each attempt has skipped, by attempt ID
+	skipped  map[uint64]int        // the number of failed invocations that each attempt has skipped, by attempt ID
 }
 
 // addCalls gives a job with a linear plan a stage that calls the user's code for each record.
@@ -64,7 +64,7 @@ func (w *world) addCalls(d *jobDef) {
 		Retries: cmp.Or(d.settings.MaxAttempts, 4) - 1, Shared: w.chance(0.4), Timed: !d.hangs(),
 	}
 	if w.chance(0.3) {
-		s.Runs = &workpb.Runs{Combined: w.chance(0.5)}
+		s.Invocations = &workpb.Invocations{Combined: w.chance(0.5)}
 	}
 	if s.Calls.Shared {
 		d.settings.Limits.Concurrency = one(w, []uint32{0, 1, 5, 70})
@@ -118,9 +118,9 @@ func (a *attempt) calls() *workpb.Calls {
 	return a.plan.Stages[a.Range.Stage-1].Calls
 }
 
-// hasRuns reports whether the calls of an attempt's stage are runs of a program.
-func (a *attempt) hasRuns() bool {
-	return a.Range.Stage > 0 && a.plan.Stages[a.Range.Stage-1].Runs != nil
+// hasInvocations reports whether the calls of an attempt's stage are invocations of a program.
+func (a *attempt) hasInvocations() bool {
+	return a.Range.Stage > 0 && a.plan.Stages[a.Range.Stage-1].Invocations != nil
 }
 
 // positionOf returns the position at which a record begins in an attempt's stage.
@@ -156,7 +156,7 @@ func (k *worker) makeCalls(a *attempt) (took time.Duration) {
 			k.w.note("failed call")
 			d.calls.failed[r] = true
 			a.stop = &workpb.Stop{At: a.positionOf(k.w, r), FailedTo: next, Postponed: retry, Failure: &pb.Failure{Message: "the call fails"}}
-			a.stop.Failure.FailedRun = a.hasRuns()
+			a.stop.Failure.FailedInvocation = a.hasInvocations()
 			k.noteFailedItem(a, r)
 		}
 	}

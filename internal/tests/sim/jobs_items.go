@@ -18,10 +18,10 @@ import (
 type itemKind uint8
 
 const (
-	functionCalls    itemKind = iota + 1 // a batch stops at a failed call
-	programRuns                          // a batch stops at a failed run
-	programPerFile                       // a batch is one run, which only the ledger retries
-	unstoppableBatch                     // a batch of runs cannot stop early, so it skips a failed run or fails as a whole
+	functionCalls      itemKind = iota + 1 // a batch stops at a failed call
+	programInvocations                     // a batch stops at a failed invocation
+	programPerFile                         // a batch is one invocation, which only the ledger retries
+	unstoppableBatch                       // a batch of invocations cannot stop early, so it skips a failed invocation or fails as a whole
 )
 
 // defaultRetries stands for a job that doesn't set --retries.
@@ -44,18 +44,18 @@ func (w *world) addClient(d *jobDef) *client {
 func (w *world) addItems(kind itemKind, items, retries int, each time.Duration) *jobDef {
 	s := &workpb.StagePlan{
 		Name: "items", Input: workpb.StageInput_STAGE_INPUT_SOURCE, Output: workpb.OutputKind_OUTPUT_KIND_ARROW,
-		Requires: []string{function}, Cut: &workpb.Cut{}, Runs: &workpb.Runs{},
+		Requires: []string{function}, Cut: &workpb.Cut{}, Invocations: &workpb.Invocations{},
 		Calls: &workpb.Calls{MayStop: true, Positions: 1, Timed: true, Retries: uint32(max(retries, 0))},
 	}
 	switch kind {
 	case functionCalls:
-		s.Runs = nil
+		s.Invocations = nil
 		if retries == defaultRetries {
 			s.Calls.Retries = 3
 		}
 	case programPerFile:
 		s.Calls = nil
-		s.Runs.OfItems = true
+		s.Invocations.OfItems = true
 		s.Cut = &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1, Seen: true}
 	case unstoppableBatch:
 		s.Calls.MayStop = false
@@ -76,7 +76,7 @@ func (w *world) addItems(kind itemKind, items, retries int, each time.Duration) 
 
 // drawItems adds a random job of items.
 func (w *world) drawItems() {
-	kind := one(w, []itemKind{functionCalls, programRuns, programRuns, programPerFile, unstoppableBatch})
+	kind := one(w, []itemKind{functionCalls, programInvocations, programInvocations, programPerFile, unstoppableBatch})
 	retries := one(w, []int{defaultRetries, defaultRetries, defaultRetries, 0, 1, 2})
 	d := w.addItems(kind, w.pick(1, 40), retries, one(w, []time.Duration{50 * time.Millisecond, time.Second, 4 * time.Second}))
 	d.submitAt = w.between(0, 20*time.Second)
@@ -86,7 +86,7 @@ func (w *world) drawItems() {
 	if w.chance(0.2) {
 		d.calls.slow = map[int]time.Duration{w.IntN(d.records): w.between(time.Minute, 3*time.Minute)}
 	}
-	// Skipped runs are simulated only for jobs without --max-bad.
+	// Skipped invocations are simulated only for jobs without --max-bad.
 	if kind != unstoppableBatch && w.chance(0.4) {
 		d.settings.MaxBad = &facts.Allowance{Records: uint64(one(w, []int{2, 100, 100}))}
 	}
@@ -96,7 +96,7 @@ func (w *world) drawItems() {
 	}
 }
 
-// call returns how long a call or a run takes if it starts now, and whether it fails.
+// call returns how long a call or an invocation takes if it starts now, and whether it fails.
 func (k *worker) call(d *jobDef, record int) (took time.Duration, fails bool) {
 	if k.failsItems.contains(k.w.now) {
 		k.w.note("call on a broken host")
@@ -105,7 +105,7 @@ func (k *worker) call(d *jobDef, record int) (took time.Duration, fails bool) {
 	return time.Duration(float64(cmp.Or(d.calls.slow[record], d.perRecord)) / k.speed), d.calls.bad[record] && !d.fixed
 }
 
-// runWholeBatch simulates the runs of a batch that cannot stop early, and returns how long they take.
+// runWholeBatch simulates the invocations of a batch that cannot stop early, and returns how long they take.
 func (k *worker) runWholeBatch(a *attempt) (total time.Duration) {
 	d := a.def
 	hasSuccess := false
@@ -118,13 +118,13 @@ func (k *worker) runWholeBatch(a *attempt) (total time.Duration) {
 			continue
 		}
 		d.calls.failed[r] = true
-		maySkip := d.items == unstoppableBatch && a.MaySkipRuns && (hasSuccess || !a.TriesElsewhere)
+		maySkip := d.items == unstoppableBatch && a.MaySkipInvocations && (hasSuccess || !a.TriesElsewhere)
 		if !maySkip {
-			a.failedRun = true
+			a.failedInvocation = true
 			k.noteFailedItem(a, r)
 			break
 		}
-		k.w.note("skipped run")
+		k.w.note("skipped invocation")
 		d.calls.skipped[a.attemptID()]++
 	}
 	return total
@@ -139,10 +139,10 @@ func (k *worker) noteFailedItem(a *attempt, record int) {
 	k.w.checker.failedItems[a.Fence] = failedItem{record, starts}
 }
 
-// runFailure returns the outcome of a batch that a failed run has ended.
-func (a *attempt) runFailure() *workpb.Outcome {
-	o := failure(plan.ClassRetryable, "the run fails")
-	o.Failure.FailedRun = true
+// invocationFailure returns the outcome of a batch that a failed invocation has ended.
+func (a *attempt) invocationFailure() *workpb.Outcome {
+	o := failure(plan.ClassRetryable, "the invocation fails")
+	o.Failure.FailedInvocation = true
 	if a.def.items == unstoppableBatch {
 		o.Class = plan.ClassFatal // the worker has already made the retries
 	}

@@ -21,7 +21,7 @@ func (w *world) makePipelines() {
 		calls := p.Stages[1]
 		scan.Feeds = true
 		scan.PrefixLimit = nil
-		calls.Runs = nil
+		calls.Invocations = nil
 		calls.Cut = &workpb.Cut{}
 		if w.chance(0.5) {
 			calls.Steps = []*workpb.Step{{Processor: &workpb.Step_Python{Python: &workpb.PythonStep{}}}}
@@ -54,7 +54,7 @@ func isLimited(p *workpb.Plan, stage int) bool {
 // stage a record has failed, so it counts the record once for each stage of calls.
 func (d *jobDef) failedCalls() (n int) {
 	for _, s := range d.plan.Stages {
-		if s.Calls != nil || s.Runs != nil {
+		if s.Calls != nil || s.Invocations != nil {
 			n += len(d.calls.failed)
 		}
 	}

@@ -191,8 +191,8 @@ func (k *worker) scan(a *attempt) *workpb.Outcome {
 	case k.diskFull.contains(k.w.now):
 		k.w.note("full disk")
 		return failure(plan.ClassDiskFull, "the disk is full")
-	case a.failedRun:
-		return a.runFailure()
+	case a.failedInvocation:
+		return a.invocationFailure()
 	case d.memory > 0 && to-from > d.memory:
 		return failure(plan.ClassKilledMemory, "it is too large")
 	case from < d.misfit && d.misfit <= to && !isWidened(a.plan):
@@ -208,8 +208,8 @@ func (k *worker) scan(a *attempt) *workpb.Outcome {
 		class := [flawKinds]plan.Class{fails: plan.ClassRetryable, badData: plan.ClassBadData, needsMemory: plan.ClassKilledMemory}
 		return failure(class[f.kind], fmt.Sprint("it breaks by harm", f.kind))
 	}
-	skippedRuns := d.calls.skipped[a.attemptID()]
-	bad += skippedRuns
+	skippedInvocations := d.calls.skipped[a.attemptID()]
+	bad += skippedInvocations
 	o := &workpb.Outcome{Class: plan.ClassDone, Counters: &pb.Counters{
 		RecordsIn: int64(to - from), RecordsOut: int64(d.passed[to] - d.passed[from]), RecordsSkipped: int64(bad),
 		Custom: map[string]int64{fmt.Sprint("batch-", a.Range.From%3): 1, "records": int64(to - from)},
@@ -217,8 +217,8 @@ func (k *worker) scan(a *attempt) *workpb.Outcome {
 	if bad > 0 {
 		o.Class = plan.ClassDoneWithSkips
 		o.Failure = &pb.Failure{Message: "skipped"}
-		if skippedRuns > 0 {
-			o.Failure.BadRecords = []*pb.BadRecord{{FailedRun: true}}
+		if skippedInvocations > 0 {
+			o.Failure.BadRecords = []*pb.BadRecord{{FailedInvocation: true}}
 		}
 		k.addDeadLetters(a, o, from, to)
 	}

@@ -54,10 +54,10 @@ type worker struct {
 // attempt is a running lease.
 type attempt struct {
 	work
-	killed    bool
-	revoked   bool         // it is about to be killed
-	stop      *workpb.Stop // set if its calls end early
-	failedRun bool         // a failed run fails the whole batch
+	killed           bool
+	revoked          bool         // it is about to be killed
+	stop             *workpb.Stop // set if its calls end early
+	failedInvocation bool         // a failed invocation fails the whole batch
 	// returnsFrom is the position from which the attempt gives up its range once a slow call makes it overdue, or 0.
 	returnsFrom int64
 	run         *run

@@ -21,7 +21,7 @@ type retryCase struct {
 // eachRetryCase runs a test on hosts with one slot, for both kinds of programs and with several seeds, which vary the
 // order of events.
 func eachRetryCase(t *testing.T, hosts int, test func(*testing.T, retryCase)) {
-	for name, kind := range map[string]itemKind{"values": programRuns, "files": programPerFile} {
+	for name, kind := range map[string]itemKind{"values": programInvocations, "files": programPerFile} {
 		for seed := range longtest.Size[uint64](2, 20) {
 			t.Run(fmt.Sprintf("%d hosts, %s, seed %d", hosts, name, seed), func(t *testing.T) {
 				w := emptyWorld(seed)

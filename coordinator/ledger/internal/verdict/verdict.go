@@ -16,9 +16,9 @@ import "github.com/millrace/millrace/coordinator/ledger/plan"
 type Case struct {
 	// LastError is the class of the error that the batch reports. It is an earlier attempt's error if the latest attempt
 	// found a full disk or only searched for a bad record.
-	LastError  plan.Class
-	OfRun      bool // that error is the failure of a program's run
-	SharedDisk bool // the batch found the store's or the output's disk full
+	LastError    plan.Class
+	OfInvocation bool // that error is the failure of a program's invocation
+	SharedDisk   bool // the batch found the store's or the output's disk full
 
 	// The batch's history.
 	Exhausted     bool // its attempts are spent, or another attempt would fail for certain
@@ -33,7 +33,7 @@ type Case struct {
 	// The batch's contents.
 	Processes    bool // it processes input, as opposed to planning, merging or searching for a bad record
 	OfRecords    bool // its records can be dead-lettered
-	IsItem       bool // it is the input of one run or one call
+	IsItem       bool // it is the input of one invocation or one call
 	HasCalls     bool // it calls the user's code for each record
 	Divisible    bool // it may be bisected
 	Indivisible  bool // a worker has found no place to split it
@@ -96,8 +96,8 @@ type Verdict struct {
 	Cause  Cause // set only for FailJob
 	// Retried means that the batch may run again, so the ledger must check that some worker can still run it.
 	Retried bool
-	// BadCall means that an item has failed for the last time, and BadRun that it is a program's item.
-	BadCall, BadRun bool
+	// BadCall means that an item has failed for the last time, and BadInvocation that it is a program's item.
+	BadCall, BadInvocation bool
 }
 
 // AfterFailure decides about a batch whose attempt has just failed with the given class.
@@ -123,7 +123,7 @@ func (c Case) AfterFailure(class plan.Class) Verdict {
 	case class == plan.ClassKilledMemory && c.HasHalves:
 		return Verdict{Action: Halve}
 	// If the user chose the batch's bounds or can see them, the batch uses up its attempts first.
-	case policy.Bisects && !c.OfRun && c.Divisible && (c.CutsAnywhere || c.IsPart || c.Exhausted):
+	case policy.Bisects && !c.OfInvocation && c.Divisible && (c.CutsAnywhere || c.IsPart || c.Exhausted):
 		return Verdict{Action: Bisect}
 	default:
 		return c.retry(policy.UsesAttempt)
@@ -189,9 +189,9 @@ func (c Case) AfterLastCall() (v Verdict) {
 	switch {
 	case c.OverBudget:
 		v = c.fail(OverBudget)
-	case c.OfRun:
+	case c.OfInvocation:
 		v = c.AfterDiagnosis()
-		v.BadRun = true
+		v.BadInvocation = true
 	case c.AllowsBad && !c.FailedBefore && c.OnlyFails:
 		v = c.fail(NoCallSucceeded)
 	default:

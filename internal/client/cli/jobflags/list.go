@@ -169,7 +169,7 @@ func (f *Flags) sink() {
 	f.ifExists("overwrite", pb.IfExists_IF_EXISTS_OVERWRITE, "replace the output file, or everything in the output folder or table, once the result is complete")
 	f.ifExists("append", pb.IfExists_IF_EXISTS_APPEND, "add to the output folder or table, and delete nothing; new files get the folder's format, columns and partitions")
 	f.ifExists("overwrite-partitions", pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS, "in a partitioned folder, replace only the partitions that the result has rows for")
-	f.field("unordered", "sink.unordered", "give results as the runs or calls end, instead of in the input's order")
+	f.field("unordered", "sink.unordered", "give results as the invocations or calls end, instead of in the input's order")
 	f.boolean("keep-order", "", "keep the input's order, which is the default").apply = keepOrder
 	f.cmd.Flags().Lookup("keep-order").Hidden = true
 	f.field("single", "sink.files.single", "in the output folder, write one file instead of one per batch")
@@ -195,8 +195,8 @@ func (f *Flags) batching() {
 
 func (f *Flags) limits() {
 	f.field("retries", "retries", "retry a failed batch or call this many times (default 3, but a program's item is retried only if you set this flag); 0 also forbids the extra attempt on another host, and running your code again after a lost worker")
-	f.field("timeout", "limits.batch_timeout", "stop a call, a run or a batch attempt that runs longer than this")
-	flag(f, "rate", "limits.rate", "N/s", "start at most this many calls or runs of a step, on all workers together, such as 100/s, 3000/m or 500/h", parseValue[*pb.Rate])
+	f.field("timeout", "limits.batch_timeout", "stop a call, an invocation or a batch attempt that runs longer than this")
+	flag(f, "rate", "limits.rate", "N/s", "start at most this many calls or invocations of a step, on all workers together, such as 100/s, 3000/m or 500/h", parseValue[*pb.Rate])
 	f.field("deadline", "limits.deadline", "fail the job if it takes longer than this")
 	f.maxBad()
 	f.field("concurrency", "limits.concurrency", "run this many calls, programs or batches of a step at once, on all workers together (default: one per slot; 32 for async def)")
@@ -204,7 +204,7 @@ func (f *Flags) limits() {
 }
 
 func (f *Flags) maxBad() {
-	flag(f, "max-bad", "limits.max_bad", "N or N%", "send up to this many bad records or failed runs to the dead letters instead of failing; without this flag, the first bad record fails the job, but a program's other runs continue after a failed one; 0 stops at the first of either", parseValue[*pb.BadRecordLimit])
+	flag(f, "max-bad", "limits.max_bad", "N or N%", "send up to this many bad records or failed invocations to the dead letters instead of failing; without this flag, the first bad record fails the job, but a program's other invocations continue after a failed one; 0 stops at the first of either", parseValue[*pb.BadRecordLimit])
 }
 
 // AddSharing adds the flags that control how a job shares a cluster with other jobs, such as --priority.
@@ -221,7 +221,7 @@ func (f *Flags) command() {
 	f.alias("colsep", "csv-delimiter", "each-line")
 	f.enum("command-format", "stages[].command_options.input_format", "convert the program's input to this format").inStages(mapperStages)
 	f.enum("command-output", "stages[].command_options.output_format", "the format of the program's output (default: text, in which JSON and CSV are detected)").inStages(commandStages)
-	f.field("tag", "stages[].command_options.tag", "put each run's values or file name before its output, as columns").inStages(mapperStages)
+	f.field("tag", "stages[].command_options.tag", "put each invocation's values or file name before its output, as columns").inStages(mapperStages)
 	flag(f, "ok-exit", "stages[].command_options.ok_exit", "statuses", "the exit statuses that mean success, such as 0,1 for grep (default 0)", parseStatuses).inStages(commandStages)
 	flag(f, "shell", "stages[].command_options.shell", "bool", "run the command with /bin/sh, for pipes, redirection and variables; --shell=bash uses bash with pipefail", parseShell).inStages(commandStages)
 	f.cmd.Flags().Lookup("shell").NoOptDefVal = "true"

@@ -135,7 +135,7 @@ func takeLists(args []string) (lists []*pb.ValueList, before []string, err error
 		case arg == listMark:
 			lists = append(lists, &pb.ValueList{})
 		case arg == "::::" || arg == ":::+" || arg == "::::+":
-			return nil, nil, fmt.Errorf("%s is not supported: use --each-line with a file that has a line or a CSV record for each run", arg)
+			return nil, nil, fmt.Errorf("%s is not supported: use --each-line with a file that has a line or a CSV record for each invocation", arg)
 		case len(lists) == 0:
 			before = append(before, arg)
 		default:

@@ -64,8 +64,8 @@ func failures(stats *pb.JobStats) string {
 	switch bad := stats.GetCounters().GetRecordsSkipped(); {
 	case bad == 0:
 		return ""
-	case stats.GetItems().GetUnit() == protocol.UnitRun:
-		return count(bad, "run", "runs") + " failed."
+	case stats.GetItems().GetUnit() == protocol.UnitInvocation:
+		return count(bad, "invocation", "invocations") + " failed."
 	default:
 		return count(bad, "item", "items") + " failed."
 	}
@@ -125,7 +125,7 @@ func figures(job *pb.Job) []figure {
 	input := figure{Label: capital(done.GetUnit()) + "s", Value: number(done.GetDone())}
 	if done.GetTotal() > done.GetDone() {
 		input.Note = "of " + number(done.GetTotal())
-	} else if counters.GetBytesIn() > 0 && done.GetUnit() != protocol.UnitRun {
+	} else if counters.GetBytesIn() > 0 && done.GetUnit() != protocol.UnitInvocation {
 		input.Note = "(" + view.Size(counters.GetBytesIn()) + ")"
 	}
 	rate, unit, _ := strings.Cut(speed(stats), " ")

@@ -10,7 +10,7 @@ import (
 	bookmarkpb "github.com/millrace/millrace/internal/gen/bookmarkv1"
 )
 
-// A job enters its files in the bookmark before they run. The next job takes back the entries of the files whose runs
+// A job enters its files in the bookmark before they run. The next job takes back the entries of the files whose invocations
 // have failed, and so sees them as the failed job did.
 
 // attempted returns what the next job needs to take back the entries of this job's files.

@@ -270,7 +270,7 @@ func TestProgramsReachNoKeyrings(t *testing.T) {
 	}
 }
 
-// A program may do anything to its sandbox's init process. The sandbox still ends with the run.
+// A program may do anything to its sandbox's init process. The sandbox still ends with the invocation.
 func TestAProgramCantHideItsSandbox(t *testing.T) {
 	beImpatient(t)
 	stay := filepath.Join(t.TempDir(), "stay")

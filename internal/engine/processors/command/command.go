@@ -3,7 +3,7 @@
 // means. The plan decides the formats. docs/reference/programs.md describes what programs see, and the protocol
 // for warm programs, which keep running across batches.
 //
-// A run ends when the program has exited and its children have closed its output. Its process group is then
+// An invocation ends when the program has exited and its children have closed its output. Its process group is then
 // killed. On Linux, descendants that have left the group are killed too, and a sandbox is ended as a whole. If the
 // worker itself is killed, a guard process kills its programs.
 package command

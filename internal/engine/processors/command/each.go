@@ -30,22 +30,22 @@ type each struct {
 	logged *atomic.Bool // set once a retry has been logged; later retries aren't logged
 }
 
-// runs holds the state of one batch of an `each` step, which runs the program once per item.
-type runs struct {
+// invocations holds the state of one batch of an `each` step, which runs the program once per item.
+type invocations struct {
 	filler
 	logged *atomic.Bool // shared with each.logged
 	in     processor.Input
-	output *runOutput
+	output *invocationOutput
 	take   func(context.Context, item) error // handles one item; runItem, except in a dry run or a Lister
 	others string                            // see Lister.Others
-	// launch holds the process settings that all runs share. They also share one mark (see markName), so that
-	// detached processes are searched for once per batch. A search after each run would cost more than a short
-	// run.
+	// launch holds the process settings that all invocations share. They also share one mark (see markName), so that
+	// detached processes are searched for once per batch. A search after each invocation would cost more than a short
+	// invocation.
 	launch   launch
-	firstPID int // the PID of the batch's first run; 0 before that run
+	firstPID int // the PID of the batch's first invocation; 0 before that invocation
 
-	values   placeholder.Values // the values of the latest run
-	finished bool               // at least one run has succeeded
+	values   placeholder.Values // the values of the latest invocation
+	finished bool               // at least one invocation has succeeded
 	index    int64              // the index of the next record in the input
 
 	// input is the folder of the current item's file, if that is a copy, or if the previous program made it.
@@ -53,7 +53,7 @@ type runs struct {
 
 	// The following fields are used when the items are files that the previous program made.
 	madeName string // the name of the current file
-	// gathered is the folder that collects the outputs of all runs; see gather. It is nil unless the previous
+	// gathered is the folder that collects the outputs of all invocations; see gather. It is nil unless the previous
 	// program made a folder.
 	gathered *outFile
 }
@@ -65,7 +65,9 @@ func (e each) Run(ctx context.Context, a *processor.Attempt, in processor.Input,
 		return err
 	}
 	defer empty.Close()
-	r := &runs{filler: filler{program: e.program, attempt: a}, logged: e.logged, in: in, output: newRunOutput(e.program, a, out)}
+	r := &invocations{
+		filler: filler{program: e.program, attempt: a}, logged: e.logged, in: in, output: newInvocationOutput(e.program, a, out),
+	}
 	r.launch = launch{stdin: empty, mark: newMark()}
 	r.take = r.runItem
 	defer r.close()
@@ -89,7 +91,7 @@ func (e each) Run(ctx context.Context, a *processor.Attempt, in processor.Input,
 	return nil
 }
 
-func (r *runs) close() {
+func (r *invocations) close() {
 	if r.firstPID != 0 {
 		r.endDetached(r.attempt, r.launch.mark, r.firstPID)
 	}
@@ -99,21 +101,21 @@ func (r *runs) close() {
 	r.dropInput()
 }
 
-// setInput lends the folder of an item's file to the next runs.
-func (r *runs) setInput(folder *sandboxdir.Folder) {
+// setInput lends the folder of an item's file to the next invocations.
+func (r *invocations) setInput(folder *sandboxdir.Folder) {
 	r.input = folder
 	r.launch.visible = folder.Path(".")
 }
 
 // dropInput removes the folder that was passed to setInput, if there is one.
-func (r *runs) dropInput() {
+func (r *invocations) dropInput() {
 	_ = r.input.Discard() // ignore errors: the attempt's folder is removed later anyway
 	r.input = nil
 	r.launch.visible = ""
 }
 
 // setNames parses the command's placeholders for records with the given column names.
-func (r *runs) setNames(names placeholder.Names) (err error) {
+func (r *invocations) setNames(names placeholder.Names) (err error) {
 	if r.command != nil && slices.Equal(names, r.names) {
 		return nil
 	}
@@ -132,12 +134,12 @@ func (r *runs) setNames(names placeholder.Names) (err error) {
 	return nil
 }
 
-// failedRun is the error for a failed run of the program, which may be retried or skipped. Any other error ends
+// failedInvocation is the error for a failed invocation of the program, which may be retried or skipped. Any other error ends
 // the batch.
-type failedRun struct{ *processor.Failure }
+type failedInvocation struct{ *processor.Failure }
 
 // runItem runs the program for the next record, and passes its output on.
-func (r *runs) runItem(ctx context.Context, it item) error {
+func (r *invocations) runItem(ctx context.Context, it item) error {
 	a := r.attempt
 	a.Calls.Begin()
 	if a.Calls.Returned(r.index) {
@@ -147,7 +149,7 @@ func (r *runs) runItem(ctx context.Context, it item) error {
 		if r.handBack(it) {
 			return processor.ErrStopped
 		}
-		return processor.Fatal("%s needs a batch for each of its runs, but this input can't be cut so: put --sql 'FROM input' before it", r.name)
+		return processor.Fatal("%s needs a batch for each of its invocations, but this input can't be cut so: put --sql 'FROM input' before it", r.name)
 	}
 	mayHandBack := r.firstPID != 0 && a.Calls.Rules().MayStop
 	if mayHandBack && a.Calls.Overdue() && r.handBack(it) {
@@ -159,18 +161,18 @@ func (r *runs) runItem(ctx context.Context, it item) error {
 	stop := a.Calls.WhenLate(func() { a.Calls.ReturnRecords(at) })
 	err := r.runWithRetries(ctx, it, shown)
 	stop()
-	switch failed, ok := errors.AsType[failedRun](err); {
+	switch failed, ok := errors.AsType[failedInvocation](err); {
 	case ok:
 		err = shown.GaveUp(failed.Error(), r.giveUp(it, failed.Failure))
 	case err == nil:
 		shown.Succeeded()
 		r.finished, err = true, r.pass(ctx)
-	// The item's output already exists, so the item doesn't count as a run.
+	// The item's output already exists, so the item doesn't count as an invocation.
 	case errors.Is(err, processor.ErrNothingToDo):
 		r.index++
 		return nil
 	case errors.Is(err, processor.ErrStopped): // the item's retry is postponed
-	// The error isn't the item's fault. End the batch before this item, so that the finished runs are kept. If the
+	// The error isn't the item's fault. End the batch before this item, so that the finished invocations are kept. If the
 	// error persists, the next batch reports it.
 	case mayHandBack && ctx.Err() == nil && r.handBack(it):
 		return processor.ErrStopped
@@ -182,8 +184,8 @@ func (r *runs) runItem(ctx context.Context, it item) error {
 	return err
 }
 
-// pass hands the output of the latest run to the next step.
-func (r *runs) pass(ctx context.Context) error {
+// pass hands the output of the latest invocation to the next step.
+func (r *invocations) pass(ctx context.Context) error {
 	switch {
 	case r.made == nil:
 		if r.in.Files {
@@ -198,7 +200,7 @@ func (r *runs) pass(ctx context.Context) error {
 
 // valuesOf returns an item's placeholder values. If the job names its output files after these values, valuesOf
 // also sets the name of the item's output.
-func (r *runs) valuesOf(it item) (placeholder.Values, error) {
+func (r *invocations) valuesOf(it item) (placeholder.Values, error) {
 	values, err := it.values()
 	values.Number = cmp.Or(values.Number, r.attempt.Position+r.index+1)
 	if err == nil && r.step.GetNamesOutput() {
@@ -208,7 +210,7 @@ func (r *runs) valuesOf(it item) (placeholder.Values, error) {
 }
 
 // printItem prints the command line for an item instead of running it. It replaces runItem in a dry run.
-func (r *runs) printItem(_ context.Context, it item) error {
+func (r *invocations) printItem(_ context.Context, it item) error {
 	r.attempt.Calls.Begin()
 	values, err := r.valuesOf(it)
 	values.Slot = 1
@@ -223,7 +225,7 @@ func (r *runs) printItem(_ context.Context, it item) error {
 			err = r.cantRun(err)
 		}
 	}
-	switch failed, ok := errors.AsType[failedRun](err); {
+	switch failed, ok := errors.AsType[failedInvocation](err); {
 	case ok:
 		err = r.giveUp(it, failed.Failure)
 	case err == nil:
@@ -238,35 +240,35 @@ func (r *runs) printItem(_ context.Context, it item) error {
 	return err
 }
 
-func (r *runs) mark(record *processor.BadRecord) processor.Mark {
+func (r *invocations) mark(record *processor.BadRecord) processor.Mark {
 	return processor.Mark{Index: r.index, File: record.File, Offset: record.Offset}
 }
 
-func (r *runs) handBack(it item) bool { return r.attempt.Calls.HandBack(r.mark(it.record())) }
+func (r *invocations) handBack(it item) bool { return r.attempt.Calls.HandBack(r.mark(it.record())) }
 
-// blame records in a run's failure which item has failed, and returns that item as a bad record.
+// blame records in an invocation's failure which item has failed, and returns that item as a bad record.
 func blame(it item, failure *processor.Failure) *processor.BadRecord {
 	bad := it.record()
 	bad.Reason = failure.Error()
 	bad.Trace = failure.Detail.GetDetail()
 	bad.Output = failure.Detail.GetOutput()
-	bad.FailedRun = true
-	failure.Detail.FailedRun = true
+	bad.FailedInvocation = true
+	failure.Detail.FailedInvocation = true
 	failure.Detail.BadRecords = []*pb.BadRecord{format.ReportOf(bad)}
 	return bad
 }
 
-func (r *runs) giveUp(it item, failure *processor.Failure) error {
+func (r *invocations) giveUp(it item, failure *processor.Failure) error {
 	bad := blame(it, failure)
 	a := *r.attempt
-	// If no run of this batch has succeeded yet, fail the whole batch instead of skipping the item, so that it gets its
+	// If no invocation of this batch has succeeded yet, fail the whole batch instead of skipping the item, so that it gets its
 	// extra attempt on another host. After a success, that would repeat finished work.
-	a.MaySkipRuns = a.MaySkipRuns && (r.finished || !a.TriesElsewhere)
+	a.MaySkipInvocations = a.MaySkipInvocations && (r.finished || !a.TriesElsewhere)
 	return a.GiveUp(r.mark(bad), bad, failure)
 }
 
-// runWithRetries runs the program for a record until a run succeeds, or the retries are used up.
-func (r *runs) runWithRetries(ctx context.Context, it item, shown *processor.Item) error {
+// runWithRetries runs the program for a record until an invocation succeeds, or the retries are used up.
+func (r *invocations) runWithRetries(ctx context.Context, it item, shown *processor.Item) error {
 	values, err := r.valuesOf(it)
 	if err != nil {
 		return err
@@ -286,7 +288,7 @@ func (r *runs) runWithRetries(ctx context.Context, it item, shown *processor.Ite
 			reason = err.Error()
 		}
 		shown.Called(time.Since(began), reason)
-		run, failed := errors.AsType[failedRun](err)
+		invocation, failed := errors.AsType[failedInvocation](err)
 		if !failed || retries >= calls.Rules().Retries {
 			if retries > 0 {
 				calls.Retried(1, err == nil)
@@ -297,12 +299,12 @@ func (r *runs) runWithRetries(ctx context.Context, it item, shown *processor.Ite
 		if a.Log != nil && !r.logged.Swap(true) {
 			a.Log(fmt.Appendf(nil, "%v (input: %s); trying again\n", err, format.Excerpt([]byte(values.Describe()), slowBytes)))
 		}
-		if calls.Postpone(retries+1, r.mark(blame(it, run.Failure)), run.Failure) {
+		if calls.Postpone(retries+1, r.mark(blame(it, invocation.Failure)), invocation.Failure) {
 			return shown.GaveUp(reason, processor.ErrStopped)
 		}
 		select {
 		case <-time.After(calls.Pause(retries + 1)):
-			a.Number++ // the next run sees this number in MILLRACE_ATTEMPT
+			a.Number++ // the next invocation sees this number in MILLRACE_ATTEMPT
 		case <-ctx.Done():
 			return context.Cause(ctx)
 		}
@@ -310,7 +312,7 @@ func (r *runs) runWithRetries(ctx context.Context, it item, shown *processor.Ite
 }
 
 // runOnce runs one process, and leaves its output in r.output.
-func (r *runs) runOnce(ctx context.Context, a *processor.Attempt, values placeholder.Values, l launch) error {
+func (r *invocations) runOnce(ctx context.Context, a *processor.Attempt, values placeholder.Values, l launch) error {
 	r.output.reset()
 	if r.step.GetReadsStdin() {
 		if _, err := l.stdin.Seek(0, io.SeekStart); err != nil {
@@ -331,7 +333,7 @@ func (r *runs) runOnce(ctx context.Context, a *processor.Attempt, values placeho
 	case err != nil:
 		return err
 	case timedOut:
-		return failedRun{proc.failure(pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME,
+		return failedInvocation{proc.failure(pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME,
 			"%s ran longer than the %s that the job allows", r.name, a.Calls.Rules().Timeout).TimedOut(a.Calls.Rules().Timeout)}
 	}
 	failure, failed := errors.AsType[*processor.Failure](r.exitFailure(proc))
@@ -343,15 +345,15 @@ func (r *runs) runOnce(ctx context.Context, a *processor.Attempt, values placeho
 		return nil
 	}
 	// A shell's status 126 or 127 normally means that this worker can't run the program. Here the item's value may
-	// be the cause, so treat it as an ordinary failure of the run.
+	// be the cause, so treat it as an ordinary failure of the invocation.
 	if failure.Class == pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE {
 		failure.Class = pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE
 	}
-	return failedRun{failure}
+	return failedInvocation{failure}
 }
 
 // await collects the output of a process until it has ended.
-func (r *runs) await(ctx context.Context, proc *process, values placeholder.Values) (timedOut bool, err error) {
+func (r *invocations) await(ctx context.Context, proc *process, values placeholder.Values) (timedOut bool, err error) {
 	defer proc.finish()
 	copied := make(chan error, 1)
 	exited := make(chan struct{})
@@ -362,7 +364,7 @@ func (r *runs) await(ctx context.Context, proc *process, values placeholder.Valu
 		}
 		copied <- err
 	}()
-	go func() { defer close(exited); r.awaitRun(proc) }()
+	go func() { defer close(exited); r.awaitInvocation(proc) }()
 	describe := func() string { return format.Excerpt([]byte(values.Describe()), slowBytes) }
 	proc.news.setInput(describe)
 	calls := r.attempt.Calls
@@ -390,5 +392,5 @@ func (r *runs) await(ctx context.Context, proc *process, values placeholder.Valu
 	}
 }
 
-// slowBytes limits the length of a run's placeholder values in messages about a slow or failed run.
+// slowBytes limits the length of an invocation's placeholder values in messages about a slow or failed invocation.
 const slowBytes = 200

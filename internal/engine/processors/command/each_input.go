@@ -31,7 +31,7 @@ type item struct {
 }
 
 // runPart runs the program for each item of a part.
-func (r *runs) runPart(ctx context.Context, part processor.Part) error {
+func (r *invocations) runPart(ctx context.Context, part processor.Part) error {
 	switch {
 	case r.in.Values != nil:
 		return r.runValues(ctx)
@@ -43,7 +43,7 @@ func (r *runs) runPart(ctx context.Context, part processor.Part) error {
 	return r.runText(ctx, part)
 }
 
-func (r *runs) runFile(ctx context.Context, part processor.Part) error {
+func (r *invocations) runFile(ctx context.Context, part processor.Part) error {
 	if err := r.setNames(nil); err != nil {
 		return err
 	}
@@ -67,7 +67,7 @@ func (r *runs) runFile(ctx context.Context, part processor.Part) error {
 
 // pathOf returns the path at which the program finds a file. It uses the user's own spelling of the path where
 // that works.
-func (r *runs) pathOf(ctx context.Context, part processor.Part) (string, error) {
+func (r *invocations) pathOf(ctx context.Context, part processor.Part) (string, error) {
 	if err := part.Check(); err != nil {
 		return "", err
 	}
@@ -95,8 +95,8 @@ func (r *runs) pathOf(ctx context.Context, part processor.Part) (string, error) 
 const maxNameBytes = 255
 
 // placeCopy creates a folder that the program can access in its sandbox, and returns the path in it to which the
-// part's file should be copied. The path is safe to open only until the first run starts.
-func (r *runs) placeCopy(part processor.Part) (string, error) {
+// part's file should be copied. The path is safe to open only until the first invocation starts.
+func (r *invocations) placeCopy(part processor.Part) (string, error) {
 	folder, err := newLentFolder(r.attempt, "input-")
 	if err != nil {
 		return "", err
@@ -110,7 +110,7 @@ func (r *runs) placeCopy(part processor.Part) (string, error) {
 }
 
 // copyUpload gives the program its own copy of an uploaded file, under the file's original name.
-func (r *runs) copyUpload(part processor.Part) (string, error) {
+func (r *invocations) copyUpload(part processor.Part) (string, error) {
 	cached, err := part.Path()
 	if err != nil {
 		return "", err
@@ -133,7 +133,7 @@ func (r *runs) copyUpload(part processor.Part) (string, error) {
 }
 
 // runRows runs the program for each row of Arrow records.
-func (r *runs) runRows(ctx context.Context) error {
+func (r *invocations) runRows(ctx context.Context) error {
 	for rows, err := range format.PlacedRecords(ctx, r.attempt, r.in) {
 		if err == nil && rows.NumRows() > 0 {
 			err = r.runBatch(ctx, rows)
@@ -145,7 +145,7 @@ func (r *runs) runRows(ctx context.Context) error {
 	return nil
 }
 
-func (r *runs) runBatch(ctx context.Context, rows format.Rows) error {
+func (r *invocations) runBatch(ctx context.Context, rows format.Rows) error {
 	textOf := format.ValueTexts(rows.RecordBatch)
 	err := r.setNames(format.Distinct(rows.Schema()))
 	for row := 0; row < int(rows.NumRows()) && err == nil; row++ {
@@ -165,7 +165,7 @@ func (r *runs) runBatch(ctx context.Context, rows format.Rows) error {
 
 // runText runs the program for each record of lines, CSV or JSON. It converts no value, so 007, 1.50 and
 // bytes that are not UTF-8 reach the program as they are.
-func (r *runs) runText(ctx context.Context, part processor.Part) error {
+func (r *invocations) runText(ctx context.Context, part processor.Part) error {
 	columns := r.in.Columns
 	if r.in.Format == pb.Format_FORMAT_LINES {
 		columns = format.LineColumns()[:1]
@@ -212,7 +212,7 @@ func isFiller(d *reader.Dialect, line []byte) bool {
 }
 
 // textValues returns the values of a record. The line argument is the record without its line ending.
-func (r *runs) textValues(d *reader.Dialect, part processor.Part, record, line []byte) (v placeholder.Values, err error) {
+func (r *invocations) textValues(d *reader.Dialect, part processor.Part, record, line []byte) (v placeholder.Values, err error) {
 	v.Whole = []string{string(line)}
 	switch d.Format {
 	case reader.CSV:
@@ -232,7 +232,7 @@ func (r *runs) textValues(d *reader.Dialect, part processor.Part, record, line [
 
 // csvValues parses a CSV record, and returns its value for each column in r.names. The header argument lists the
 // file's own columns if they differ from r.names, and is nil otherwise.
-func (r *runs) csvValues(d *reader.Dialect, header []string, record []byte) ([]string, error) {
+func (r *invocations) csvValues(d *reader.Dialect, header []string, record []byte) ([]string, error) {
 	fields, err := d.Fields(record)
 	if err != nil {
 		return nil, err
@@ -257,7 +257,7 @@ func (r *runs) csvValues(d *reader.Dialect, header []string, record []byte) ([]s
 
 // jsonValues returns the placeholder values for a JSON record. A string loses its quotes, null becomes empty, and
 // other values keep their JSON text. Fields that aren't needed are left empty.
-func (r *runs) jsonValues(record []byte) ([]string, error) {
+func (r *invocations) jsonValues(record []byte) ([]string, error) {
 	needsAll := r.step.GetOptions().GetTag() || r.step.GetNamesOutput() || r.attempt.Single != nil
 	var fields map[string]json.RawMessage
 	values := make([]string, len(r.names))

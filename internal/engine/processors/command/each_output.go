@@ -12,29 +12,29 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// heldBytes is how much of a run's output stays in memory. The rest goes to a temporary file.
+// heldBytes is how much of an invocation's output stays in memory. The rest goes to a temporary file.
 const heldBytes = 256 << 10
 
-// runOutput buffers the output of a run until the run has succeeded. It is reused for the next run.
-type runOutput struct {
+// invocationOutput buffers the output of an invocation until the invocation has succeeded. It is reused for the next invocation.
+type invocationOutput struct {
 	program *program
 	attempt *processor.Attempt
 	out     processor.Output
 	text    protocol.Joiner
-	passed  bool // an earlier run had output
+	passed  bool // an earlier invocation had output
 
-	tags      []cmdoutput.Tag // the tags of the current run
+	tags      []cmdoutput.Tag // the tags of the current invocation
 	start     []byte
-	file      *os.File // holds the output beyond heldBytes; nil until a run needs it
+	file      *os.File // holds the output beyond heldBytes; nil until an invocation needs it
 	fileBytes int64
 }
 
-func newRunOutput(p *program, a *processor.Attempt, out processor.Output) *runOutput {
-	return &runOutput{program: p, attempt: a, out: out, text: protocol.Joiner{To: out}}
+func newInvocationOutput(p *program, a *processor.Attempt, out processor.Output) *invocationOutput {
+	return &invocationOutput{program: p, attempt: a, out: out, text: protocol.Joiner{To: out}}
 }
 
-// Write adds to the current run's output.
-func (o *runOutput) Write(p []byte) (int, error) {
+// Write adds to the current invocation's output.
+func (o *invocationOutput) Write(p []byte) (int, error) {
 	if len(o.start) < heldBytes {
 		o.start = append(o.start, p...)
 		return len(p), nil
@@ -53,15 +53,15 @@ func (o *runOutput) Write(p []byte) (int, error) {
 	return n, err
 }
 
-// reset drops the output of the previous run.
-func (o *runOutput) reset() {
+// reset drops the output of the previous invocation.
+func (o *invocationOutput) reset() {
 	o.start = o.start[:0]
 	o.fileBytes = 0
 }
 
-// pass passes the current run's output on. Only the first run of a batch keeps its CSV header. The argument
+// pass passes the current invocation's output on. Only the first invocation of a batch keeps its CSV header. The argument
 // isData is as in cmdoutput.Framed.
-func (o *runOutput) pass(isData func([]string) bool) error {
+func (o *invocationOutput) pass(isData func([]string) bool) error {
 	start := o.start
 	step := o.program.step
 	if len(start) == 0 {
@@ -89,7 +89,7 @@ func (o *runOutput) pass(isData func([]string) bool) error {
 	return err
 }
 
-func (o *runOutput) close() {
+func (o *invocationOutput) close() {
 	if o.file != nil {
 		o.file.Close()
 	}

@@ -25,7 +25,7 @@ func runEach(t *testing.T, a *attempt, rules processor.CallRules, script, lines 
 	return out.String(), a.Calls.Report()
 }
 
-func TestOnlyAFailedRunIsRepeatedAndItsOutputIsDropped(t *testing.T) {
+func TestOnlyAFailedInvocationIsRepeatedAndItsOutputIsDropped(t *testing.T) {
 	a, permits := newAttempt(t), 0
 	a.Permit = func(context.Context) error { permits++; return nil }
 	got, report := runEach(t, a, processor.CallRules{Retries: 1},
@@ -41,21 +41,21 @@ func TestOnlyAFailedRunIsRepeatedAndItsOutputIsDropped(t *testing.T) {
 	}
 }
 
-func TestLargeOutputsOfRunsAreComplete(t *testing.T) {
+func TestLargeOutputsOfInvocationsAreComplete(t *testing.T) {
 	got, _ := runEach(t, newAttempt(t), processor.CallRules{}, "yes {} | head -n {}00000", "9\n4\n")
 	if got != strings.Repeat("9\n", 900000)+strings.Repeat("4\n", 400000) {
 		t.Errorf("got %d bytes", len(got))
 	}
 }
 
-func TestAnOverdueBatchHandsItsRunsBack(t *testing.T) {
+func TestAnOverdueBatchHandsItsInvocationsBack(t *testing.T) {
 	got, report := runEach(t, newAttempt(t), processor.CallRules{For: time.Nanosecond}, "echo", "a\nb\n")
 	if got != "a\n" || report.Stop == nil || report.Stop.Index != 1 || report.Failure != nil {
 		t.Errorf("got %q and %+v", got, report)
 	}
 }
 
-func TestARecordCanFailItsRunWithoutAStatus(t *testing.T) {
+func TestARecordCanFailItsInvocationWithoutAStatus(t *testing.T) {
 	for want, line := range map[string]string{"ran longer": "1000", "NUL": "a\x00", "longer than the system": strings.Repeat("x", 1<<19)} {
 		_, report := runEach(t, newAttempt(t), processor.CallRules{Timeout: time.Millisecond}, "exec sleep {} #{}{}{}", line)
 		if report.Failure == nil || !strings.Contains(report.Failure.Error(), want) {

@@ -13,7 +13,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// Lister lists the values that each run of a program would get, without starting any process.
+// Lister lists the values that each invocation of a program would get, without starting any process.
 type Lister struct {
 	// Step is the program.
 	Step *workpb.CommandStep
@@ -32,7 +32,7 @@ type Lister struct {
 
 // Run visits the records of an input.
 func (l *Lister) Run(ctx context.Context, a *processor.Attempt, in processor.Input, _ processor.Output) error {
-	r := &runs{filler: filler{program: namedProgram(l.Step), attempt: a}, in: in, others: l.Others}
+	r := &invocations{filler: filler{program: namedProgram(l.Step), attempt: a}, in: in, others: l.Others}
 	r.take = func(_ context.Context, it item) error { return l.visit(r, it) }
 	for _, part := range in.Parts {
 		if err := r.runPart(ctx, part); err != nil {
@@ -42,7 +42,7 @@ func (l *Lister) Run(ctx context.Context, a *processor.Attempt, in processor.Inp
 	return nil
 }
 
-func (l *Lister) visit(r *runs, it item) error {
+func (l *Lister) visit(r *invocations, it item) error {
 	if l.Columns == nil {
 		l.chooseKey(r)
 	}
@@ -50,7 +50,7 @@ func (l *Lister) visit(r *runs, it item) error {
 	values, err := it.values()
 	v := processor.Value{Number: r.index, Whole: values.Whole, Columns: values.Columns}
 	key := values.Whole
-	switch _, isUnreadable := errors.AsType[failedRun](err); {
+	switch _, isUnreadable := errors.AsType[failedInvocation](err); {
 	case isUnreadable:
 		v.Fault = err.Error()
 		key = nil
@@ -74,7 +74,7 @@ func (l *Lister) visit(r *runs, it item) error {
 
 // chooseKey decides which columns form the key that identifies a record. It takes only the columns that
 // placeholders use, sorted by name. The key then stays the same if the user adds, edits or reorders other columns.
-func (l *Lister) chooseKey(r *runs) {
+func (l *Lister) chooseKey(r *invocations) {
 	l.Columns = r.names
 	switch isJSON := r.in.Format == pb.Format_FORMAT_JSON; {
 	case r.in.Format == pb.Format_FORMAT_LINES, isJSON && r.command.UsesWhole():
@@ -99,7 +99,7 @@ func (l *Lister) chooseKey(r *runs) {
 }
 
 // runValues runs the program for records that a Lister has found.
-func (r *runs) runValues(ctx context.Context) error {
+func (r *invocations) runValues(ctx context.Context) error {
 	if err := r.setNames(format.NamesOf(r.in.Columns)); err != nil {
 		return err
 	}
@@ -110,7 +110,7 @@ func (r *runs) runValues(ctx context.Context) error {
 			record: func() *processor.BadRecord { return format.NewBadRecord(v.File, v.Offset, v.Record, "") },
 			values: func() (_ placeholder.Values, err error) {
 				if v.Fault != "" {
-					err = failedRun{processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "%s", v.Fault)}
+					err = failedInvocation{processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "%s", v.Fault)}
 				}
 				return placeholder.Values{Whole: v.Whole, Columns: v.Columns, Number: v.Number}, err
 			},

@@ -22,12 +22,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// outFile is the file or folder that one run creates at {out}. It is the only entry of a lent folder.
+// outFile is the file or folder that one invocation creates at {out}. It is the only entry of a lent folder.
 type outFile struct {
 	folder  *sandboxdir.Folder
 	name    string
 	premade bool
-	files   []string // all its regular files, relative to folder; set after the run succeeds
+	files   []string // all its regular files, relative to folder; set after the invocation succeeds
 }
 
 func (o *outFile) path() string { return o.folder.Path(o.name) }
@@ -70,7 +70,7 @@ func outName(final string, out *placeholder.Out, v placeholder.Values) string {
 	return cmp.Or(stem, v.Stem(), "out") + out.Extension
 }
 
-// list fills in o.files, and returns the names of any entries that the run left next to {out}. An error's text
+// list fills in o.files, and returns the names of any entries that the invocation left next to {out}. An error's text
 // starts with a verb, as in "made …", because the caller prefixes it with the program's name.
 func (o *outFile) list() (others []string, _ error) {
 	made := false
@@ -109,8 +109,8 @@ const maxPatterns = 20
 // longNumber matches a number such as a frame's or a process ID, but not that in an extension such as mp4.
 var longNumber = regexp.MustCompile(`[0-9]{2,}`)
 
-// patternsOf lists the names of the files that a run has left beside {out}. A * replaces long numbers, and the stem
-// of one of the run's own names, so that all runs of a program share one note.
+// patternsOf lists the names of the files that an invocation has left beside {out}. A * replaces long numbers, and the stem
+// of one of the invocation's own names, so that all invocations of a program share one note.
 func patternsOf(files []string, own ...string) string {
 	var patterns []string
 	for _, file := range files {
@@ -132,14 +132,14 @@ func patternsOf(files []string, own ...string) string {
 	return strings.Join(patterns, ", ")
 }
 
-// filler fills in the placeholders that differ from run to run, such as {out} and {%}. It also hands the file that
-// a run writes at {out} to the next step.
+// filler fills in the placeholders that differ from invocation to invocation, such as {out} and {%}. It also hands the file that
+// an invocation writes at {out} to the next step.
 type filler struct {
 	*program
 	attempt *processor.Attempt
 	command *placeholder.Command
 	names   placeholder.Names
-	made    *outFile // the {out} of the latest run; nil if the command has no {out}
+	made    *outFile // the {out} of the latest invocation; nil if the command has no {out}
 	// inFolder means that the current item is one of several files in a folder that the previous program made. Its
 	// output is then only a part of the final output.
 	inFolder bool
@@ -148,7 +148,7 @@ type filler struct {
 // busySlots holds the slot numbers that this worker's running processes have been given for the placeholder {%}.
 var busySlots sync.Map
 
-// takeSlot returns the lowest slot number that no other run of the step is using.
+// takeSlot returns the lowest slot number that no other invocation of the step is using.
 func (f *filler) takeSlot() (slot int, free func()) {
 	type key struct {
 		job, program string
@@ -162,7 +162,7 @@ func (f *filler) takeSlot() (slot int, free func()) {
 }
 
 // fill fills in the placeholders in the command's arguments, and calls run with the resulting launch. Afterwards
-// it checks what the program wrote at {out}. The error may be a failedRun.
+// it checks what the program wrote at {out}. The error may be a failedInvocation.
 func (f *filler) fill(l launch, v placeholder.Values, run func(launch) error) (err error) {
 	if f.command.UsesSlot() {
 		slot, free := f.takeSlot()
@@ -196,12 +196,12 @@ func (f *filler) fill(l launch, v placeholder.Values, run func(launch) error) (e
 }
 
 func (p *program) failed(reason any) error {
-	return failedRun{processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "%s %v", p.name, reason)}
+	return failedInvocation{processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "%s %v", p.name, reason)}
 }
 
 func (p *program) cantRun(reason any) error { return p.failed(fmt.Sprint("can't be run: ", reason)) }
 
-// finalName returns the base name under which a run's {out} ends up in the output, or "" if that name isn't
+// finalName returns the base name under which an invocation's {out} ends up in the output, or "" if that name isn't
 // determined here.
 func (f *filler) finalName(v placeholder.Values) string {
 	switch {
@@ -218,9 +218,9 @@ func (p *program) staysFile() bool {
 	return p.step.GetOut() == workpb.OutUse_OUT_USE_RESULT || p.step.GetOut() == workpb.OutUse_OUT_USE_NEXT_PROGRAM
 }
 
-// passOut hands the {out} of a successful run to its consumer: the next program, the job's output, or the next
+// passOut hands the {out} of a successful invocation to its consumer: the next program, the job's output, or the next
 // step.
-func (f *filler) passOut(ctx context.Context, v placeholder.Values, in processor.Input, to *runOutput) error {
+func (f *filler) passOut(ctx context.Context, v placeholder.Values, in processor.Input, to *invocationOutput) error {
 	made := f.made
 	f.made = nil
 	use := f.step.GetOut()
@@ -267,12 +267,12 @@ func (p *program) runWithStdin(ctx context.Context, a *processor.Attempt, in pro
 	}
 	defer func() { f.made.remove() }()
 	err = f.fill(launch{}, values, func(l launch) error { return p.runBatch(ctx, a, in, out, l) })
-	if failed, ok := errors.AsType[failedRun](err); ok {
-		return asFailedRun(failed.Failure)
+	if failed, ok := errors.AsType[failedInvocation](err); ok {
+		return asFailedInvocation(failed.Failure)
 	} else if err != nil || f.made == nil {
 		return err
 	}
-	to := newRunOutput(p, a, out)
+	to := newInvocationOutput(p, a, out)
 	defer to.close()
 	to.tags = fileTags(in)
 	return f.passOut(ctx, values, in, to)

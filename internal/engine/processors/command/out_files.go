@@ -21,7 +21,7 @@ import (
 
 // passFile passes one file of {out} to the next step. Depending on the plan, it passes either the file's content
 // or a record that describes the file.
-func (f *filler) passFile(ctx context.Context, folder *sandboxdir.Folder, name string, in processor.Input, to *runOutput) error {
+func (f *filler) passFile(ctx context.Context, folder *sandboxdir.Folder, name string, in processor.Input, to *invocationOutput) error {
 	src := &pb.Source{MaxRecordBytes: &in.MaxRecordBytes}
 	shown := name
 	use := f.step.GetOut()
@@ -57,7 +57,7 @@ func (f *filler) passFile(ctx context.Context, folder *sandboxdir.Folder, name s
 // runMade runs the program for each file that the previous program made. If these files are in a folder, their
 // outputs are collected in a folder too. There is one exception: a program that writes the job's final output
 // itself, such as tar, is run once for the whole folder.
-func (r *runs) runMade(ctx context.Context) error {
+func (r *invocations) runMade(ctx context.Context) error {
 	previous := *r.attempt.Single
 	if previous.Folder == nil {
 		return processor.Fatal("%s has no files of an earlier program", r.name)
@@ -95,7 +95,7 @@ func (r *runs) runMade(ctx context.Context) error {
 	return r.passOut(ctx, previous.Values, r.in, r.output)
 }
 
-func (r *runs) runMadeFile(ctx context.Context, name string, previous processor.Single) error {
+func (r *invocations) runMadeFile(ctx context.Context, name string, previous processor.Single) error {
 	path := r.input.Path(name)
 	r.in.Parts = []processor.Part{{Name: path, Given: previous.Item}}
 	r.madeName = name
@@ -122,10 +122,10 @@ func (r *runs) runMadeFile(ctx context.Context, name string, previous processor.
 	})
 }
 
-// watchInput returns a check to call at the end of a run. The check fails if the program printed nothing, but
+// watchInput returns a check to call at the end of an invocation. The check fails if the program printed nothing, but
 // changed its input file or wrote a file next to it, as sed -i and gzip do. The input is only a temporary file, so
 // without the check that work would be lost, and the job's output would be empty.
-func (r *runs) watchInput() (check func() error) {
+func (r *invocations) watchInput() (check func() error) {
 	if !r.step.GetGetsFiles() || r.command.Out != nil || r.attempt.Output == nil {
 		return func() error { return nil }
 	}
@@ -142,9 +142,9 @@ func (r *runs) watchInput() (check func() error) {
 	}
 }
 
-// gather moves the latest run's {out} into the folder r.gathered. The output goes into the same subfolder as the
-// run's input file had.
-func (r *runs) gather() error {
+// gather moves the latest invocation's {out} into the folder r.gathered. The output goes into the same subfolder as the
+// invocation's input file had.
+func (r *invocations) gather() error {
 	_, inner, _ := strings.Cut(r.madeName, "/")
 	to := filepath.Join(r.gathered.name, filepath.Dir(inner), r.made.name)
 	if _, err := r.gathered.folder.Lstat(to); err == nil {

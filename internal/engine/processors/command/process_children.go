@@ -13,8 +13,8 @@ import (
 )
 
 const (
-	// pollMillis is how often, in milliseconds, the worker checks whether a run was killed while it waits for the
-	// run's children.
+	// pollMillis is how often, in milliseconds, the worker checks whether an invocation was killed while it waits for the
+	// invocation's children.
 	pollMillis = 100
 	// unknownChild is used in place of a process name that can't be found.
 	unknownChild = "unknown"
@@ -22,16 +22,16 @@ const (
 
 // These durations are variables so that tests can change them.
 var (
-	// childGrace is how long a child process may keep running after its run has ended.
+	// childGrace is how long a child process may keep running after its invocation has ended.
 	childGrace = time.Second
-	// quietWait is how long a run waits for its children before it reports that it is waiting.
+	// quietWait is how long an invocation waits for its children before it reports that it is waiting.
 	quietWait = 3 * time.Second
 )
 
-// awaitRun waits until a program has exited. If the program succeeded, it also waits until the program's children
+// awaitInvocation waits until a program has exited. If the program succeeded, it also waits until the program's children
 // have closed its output. It then kills the rest of the process group. It avoids the cost of searching for
-// processes if the run leaves no children.
-func (p *program) awaitRun(proc *process) {
+// processes if the invocation leaves no children.
+func (p *program) awaitInvocation(proc *process) {
 	defer proc.end()
 	proc.reap()
 	if p.succeeded(proc) {
@@ -49,8 +49,8 @@ func (p *program) awaitRun(proc *process) {
 	}
 }
 
-// endFamily kills all remaining children of a run that writes to {out}, so that the file is complete when the worker
-// reads it. Killing a child fails the run, because {out} may be incomplete. The exception is a daemon such as
+// endFamily kills all remaining children of an invocation that writes to {out}, so that the file is complete when the worker
+// reads it. Killing a child fails the invocation, because {out} may be incomplete. The exception is a daemon such as
 // gpg-agent, which has left the process group and doesn't have {out} open.
 func (p *program) endFamily(proc *process) {
 	family := func() []int { return slices.Concat(proc.members(), proc.orphans(), marked(proc.mark, proc.pid)) }
@@ -87,7 +87,7 @@ func (p *program) outlasts(a *processor.Attempt, list func() []int) bool {
 	return len(left) > 0
 }
 
-// awaitOutput waits until no child holds the program's standard output or standard error, or the run is killed.
+// awaitOutput waits until no child holds the program's standard output or standard error, or the invocation is killed.
 func (p *process) awaitOutput() {
 	began := time.Now()
 	for searched := began; !isClosed(p.stdout.File) || !isClosed(p.stderr); {

@@ -91,16 +91,16 @@ func everyWay(t *testing.T, test func(t *testing.T, folder string, step func(scr
 	}
 }
 
-// The test makes 100 runs, 25 at a time, so that they compete for the cores.
+// The test makes 100 invocations, 25 at a time, so that they compete for the cores.
 func TestChildrenFinishTheirFiles(t *testing.T) {
 	longtest.Skip(t)
 	defer func(before time.Duration) { childGrace = before }(childGrace)
 	childGrace = time.Minute // under this load, even exiting may take a child long
 	everyWay(t, func(t *testing.T, folder string, step func(string) processor.Step) {
 		s := step("seq 30000 | tee >(gzip >$MILLRACE_BATCH.gz) >/dev/null")
-		var runs sync.WaitGroup
+		var invocations sync.WaitGroup
 		for i := range uint64(25) {
-			runs.Go(func() {
+			invocations.Go(func() {
 				a := newAttempt(t)
 				a.Batch, a.Note = i, func(n *pb.Note) { t.Error(n.GetText()) }
 				err := s.Run(t.Context(), &a.Attempt, texts("a\n"), &sink{})
@@ -110,7 +110,7 @@ func TestChildrenFinishTheirFiles(t *testing.T) {
 				}
 			})
 		}
-		runs.Wait()
+		invocations.Wait()
 	})
 }
 
@@ -120,7 +120,7 @@ func beImpatient(t *testing.T) {
 	childGrace, quietWait = 50*time.Millisecond, 0
 }
 
-func TestARunNamesTheChildThatItWaitsFor(t *testing.T) {
+func TestAnInvocationNamesTheChildThatItWaitsFor(t *testing.T) {
 	beImpatient(t)
 	everyWay(t, func(t *testing.T, folder string, step func(string) processor.Step) {
 		a, out := newAttempt(t), &sink{}

@@ -17,7 +17,7 @@ import (
 
 // markName is the name of an environment variable whose value, the mark, identifies a started program. Child
 // processes inherit it, so the worker can find all of a program's descendants.
-const markName = "MILLRACE_RUN"
+const markName = "MILLRACE_INVOCATION"
 
 var (
 	workerMark = sync.OnceValue(rand.Text) // the unguessable prefix of all marks that this worker creates

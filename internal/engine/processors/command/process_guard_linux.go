@@ -34,7 +34,7 @@ var guard struct {
 	holders int
 	process *os.Process
 	pipe    *os.File
-	// status is the guard's status file in /proc. It stays open, because it is read at the end of every run.
+	// status is the guard's status file in /proc. It stays open, because it is read at the end of every invocation.
 	status *os.File
 	text   bytes.Buffer // the buffer for reading the status file
 }

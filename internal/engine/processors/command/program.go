@@ -106,7 +106,7 @@ func (p *program) runBatch(ctx context.Context, a *processor.Attempt, in process
 	return p.run(ctx, proc, input, textOutput{out, p.textOf(fileTags(in), recordFinder(ctx, in), out)})
 }
 
-// permit waits until the job's rate allows one more run.
+// permit waits until the job's rate allows one more invocation.
 func permit(ctx context.Context, a *processor.Attempt) error {
 	if a.Permit == nil || ctx.Err() != nil {
 		return context.Cause(ctx)
@@ -121,7 +121,7 @@ func (p *program) run(ctx context.Context, proc *process, input *input, out proc
 	exited := make(chan struct{})
 	go func() {
 		defer close(exited)
-		p.awaitRun(proc)
+		p.awaitInvocation(proc)
 		p.endDetached(proc.report.current(), proc.mark, proc.pid)
 		input.ended()
 	}()
@@ -146,7 +146,7 @@ func (p *program) run(ctx context.Context, proc *process, input *input, out proc
 		return outErr
 	}
 	if err := p.judge(ctx, proc); err != nil {
-		return asFailedRun(err)
+		return asFailedInvocation(err)
 	}
 	p.notePipeline(proc)
 	return outErr
@@ -169,10 +169,10 @@ func (p *program) notePipeline(proc *process) {
 	}
 }
 
-// asFailedRun marks a process's failure as a failed run.
-func asFailedRun(err error) error {
+// asFailedInvocation marks a process's failure as a failed invocation.
+func asFailedInvocation(err error) error {
 	if failure, ok := errors.AsType[*processor.Failure](err); ok {
-		failure.Detail.FailedRun = true
+		failure.Detail.FailedInvocation = true
 	}
 	return err
 }
@@ -238,7 +238,7 @@ func (p *program) exitFailure(proc *process) error {
 	return f
 }
 
-// diskAdvice returns the end of a failed run's message if a full temporary folder may be the cause, and "" otherwise.
+// diskAdvice returns the end of a failed invocation's message if a full temporary folder may be the cause, and "" otherwise.
 func diskAdvice(a *processor.Attempt, stderr string) string {
 	if a.CheckDisk == nil {
 		return ""

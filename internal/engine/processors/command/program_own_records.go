@@ -18,7 +18,7 @@ import (
 // searchedBytes limits how much of the input is searched.
 const searchedBytes = 1 << 20
 
-// recordFinder returns a function that reports whether some fields are all values of one record in a run's CSV
+// recordFinder returns a function that reports whether some fields are all values of one record in an invocation's CSV
 // file. The function returns false for the file's column names, and if it can't read the file.
 func recordFinder(ctx context.Context, in processor.Input) func(fields []string) bool {
 	if len(in.Parts) == 0 || in.Parts[0].File == nil { // the output of an earlier step can be read only once

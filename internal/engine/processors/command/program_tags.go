@@ -9,7 +9,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// textOf returns the writer for the text of one run. The argument isData is as in cmdoutput.Framed.
+// textOf returns the writer for the text of one invocation. The argument isData is as in cmdoutput.Framed.
 func (p *program) textOf(tags []cmdoutput.Tag, isData func([]string) bool, to io.Writer) io.Writer {
 	switch isTagged := p.step.GetOptions().GetTag(); {
 	case p.step.GetFramed() && isTagged:
@@ -22,7 +22,7 @@ func (p *program) textOf(tags []cmdoutput.Tag, isData func([]string) bool, to io
 	return to
 }
 
-// fileTags returns the tags of a run over one file.
+// fileTags returns the tags of an invocation over one file.
 func fileTags(in processor.Input) []cmdoutput.Tag {
 	name := in.MadeOf
 	if name == "" && len(in.Parts) > 0 {
@@ -31,10 +31,10 @@ func fileTags(in processor.Input) []cmdoutput.Tag {
 	return []cmdoutput.Tag{{Name: "filename", Value: name}}
 }
 
-// tagsOf returns the tags of a run for one item. If the item is a plain line of input, its tag is named "1" rather
+// tagsOf returns the tags of an invocation for one item. If the item is a plain line of input, its tag is named "1" rather
 // than "line", because the output may have its own column named `line`. A single list of values has the name "1"
 // too.
-func (r *runs) tagsOf(values placeholder.Values) (tags []cmdoutput.Tag) {
+func (r *invocations) tagsOf(values placeholder.Values) (tags []cmdoutput.Tag) {
 	switch {
 	case !r.step.GetOptions().GetTag():
 		return nil

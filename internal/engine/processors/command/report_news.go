@@ -15,7 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// newsEvery is how often a program's latest line is sent to the progress display. A run shorter than this is not
+// newsEvery is how often a program's latest line is sent to the progress display. An invocation shorter than this is not
 // displayed.
 const newsEvery = 400 * time.Millisecond
 
@@ -23,7 +23,7 @@ const newsEvery = 400 * time.Millisecond
 type news struct {
 	mu      sync.Mutex
 	timer   *time.Timer        // nil after stopNews
-	input   func() string      // describes the run's values; nil if the run reads the whole batch
+	input   func() string      // describes the invocation's values; nil if the invocation reads the whole batch
 	awaited string             // the name of a child that keeps the output open after the program's exit
 	shownIn *processor.Attempt // the attempt that displays the entry; nil before it is first shown
 }

@@ -121,7 +121,7 @@ class Counters(_message.Message):
     def __init__(self, records_in: _Optional[int] = ..., bytes_in: _Optional[int] = ..., records_out: _Optional[int] = ..., bytes_out: _Optional[int] = ..., records_skipped: _Optional[int] = ..., custom: _Optional[_Mapping[str, int]] = ..., records_repeated: _Optional[int] = ..., files_out: _Optional[int] = ..., notes: _Optional[_Iterable[_Union[_note_pb2.Note, _Mapping]]] = ...) -> None: ...
 
 class Failure(_message.Message):
-    __slots__ = ("message", "exit_status", "signal", "detail", "bad_records", "widenings", "after_source", "call", "notes", "input", "failed_run", "output")
+    __slots__ = ("message", "exit_status", "signal", "detail", "bad_records", "widenings", "after_source", "call", "notes", "input", "failed_invocation", "output")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     EXIT_STATUS_FIELD_NUMBER: _ClassVar[int]
     SIGNAL_FIELD_NUMBER: _ClassVar[int]
@@ -132,7 +132,7 @@ class Failure(_message.Message):
     CALL_FIELD_NUMBER: _ClassVar[int]
     NOTES_FIELD_NUMBER: _ClassVar[int]
     INPUT_FIELD_NUMBER: _ClassVar[int]
-    FAILED_RUN_FIELD_NUMBER: _ClassVar[int]
+    FAILED_INVOCATION_FIELD_NUMBER: _ClassVar[int]
     OUTPUT_FIELD_NUMBER: _ClassVar[int]
     message: str
     exit_status: int
@@ -144,9 +144,9 @@ class Failure(_message.Message):
     call: PythonCall
     notes: _containers.RepeatedCompositeFieldContainer[_note_pb2.Note]
     input: str
-    failed_run: bool
+    failed_invocation: bool
     output: str
-    def __init__(self, message: _Optional[str] = ..., exit_status: _Optional[int] = ..., signal: _Optional[str] = ..., detail: _Optional[str] = ..., bad_records: _Optional[_Iterable[_Union[BadRecord, _Mapping]]] = ..., widenings: _Optional[_Iterable[_Union[Widening, _Mapping]]] = ..., after_source: bool = ..., call: _Optional[_Union[PythonCall, _Mapping]] = ..., notes: _Optional[_Iterable[_Union[_note_pb2.Note, _Mapping]]] = ..., input: _Optional[str] = ..., failed_run: bool = ..., output: _Optional[str] = ...) -> None: ...
+    def __init__(self, message: _Optional[str] = ..., exit_status: _Optional[int] = ..., signal: _Optional[str] = ..., detail: _Optional[str] = ..., bad_records: _Optional[_Iterable[_Union[BadRecord, _Mapping]]] = ..., widenings: _Optional[_Iterable[_Union[Widening, _Mapping]]] = ..., after_source: bool = ..., call: _Optional[_Union[PythonCall, _Mapping]] = ..., notes: _Optional[_Iterable[_Union[_note_pb2.Note, _Mapping]]] = ..., input: _Optional[str] = ..., failed_invocation: bool = ..., output: _Optional[str] = ...) -> None: ...
 
 class RunningProgram(_message.Message):
     __slots__ = ("input", "line", "awaited_child")
@@ -185,20 +185,20 @@ class Widening(_message.Message):
     def __init__(self, column: _Optional[str] = ..., guessed: _Optional[str] = ..., wider: _Optional[str] = ..., value: _Optional[str] = ..., file: _Optional[str] = ..., table: _Optional[str] = ..., time_format: _Optional[str] = ...) -> None: ...
 
 class BadRecord(_message.Message):
-    __slots__ = ("file", "offset", "record", "reason", "failed_run", "output")
+    __slots__ = ("file", "offset", "record", "reason", "failed_invocation", "output")
     FILE_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     RECORD_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
-    FAILED_RUN_FIELD_NUMBER: _ClassVar[int]
+    FAILED_INVOCATION_FIELD_NUMBER: _ClassVar[int]
     OUTPUT_FIELD_NUMBER: _ClassVar[int]
     file: str
     offset: int
     record: str
     reason: str
-    failed_run: bool
+    failed_invocation: bool
     output: str
-    def __init__(self, file: _Optional[str] = ..., offset: _Optional[int] = ..., record: _Optional[str] = ..., reason: _Optional[str] = ..., failed_run: bool = ..., output: _Optional[str] = ...) -> None: ...
+    def __init__(self, file: _Optional[str] = ..., offset: _Optional[int] = ..., record: _Optional[str] = ..., reason: _Optional[str] = ..., failed_invocation: bool = ..., output: _Optional[str] = ...) -> None: ...
 
 class DeadLetter(_message.Message):
     __slots__ = ("file", "offset", "record", "binary_record", "record_bytes", "failure", "attempts", "range", "batch", "attempt")

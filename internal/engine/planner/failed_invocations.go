@@ -13,12 +13,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// The ledger decides how a failed run of a program affects the job. This file supplies the information for that
-// decision, in StagePlan.runs.
+// The ledger decides how a failed invocation of a program affects the job. This file supplies the information for that
+// decision, in StagePlan.invocations.
 
-// runsOf describes how a stage runs its program, so that the ledger can handle a failed run. The stage's cut must
-// be final. runsOf returns nil if the stage has no program, or if the ledger may split a failed batch in half.
-func (b *builder) runsOf(index int) *workpb.Runs {
+// invocationsOf describes how a stage runs its program, so that the ledger can handle a failed invocation. The stage's cut must
+// be final. invocationsOf returns nil if the stage has no program, or if the ledger may split a failed batch in half.
+func (b *builder) invocationsOf(index int) *workpb.Invocations {
 	stage := b.stages[index]
 	cut := stage.GetCut()
 	steps := stage.GetSteps()
@@ -34,7 +34,7 @@ func (b *builder) runsOf(index int) *workpb.Runs {
 	}
 	perLine := steps[0].GetCommand().GetEach() && b.plan.GetFormat() != pb.Format_FORMAT_FILES
 	isFile := hasRecords && perFile && !perLine
-	return &workpb.Runs{OfItems: isFile || hasOneRecord(stage), Combined: index < b.combined, ReplacesOutput: b.replacesOutput}
+	return &workpb.Invocations{OfItems: isFile || hasOneRecord(stage), Combined: index < b.combined, ReplacesOutput: b.replacesOutput}
 }
 
 func isColdProgram(s *workpb.Step) bool {
@@ -56,7 +56,7 @@ func (b *builder) combines(n *node) bool {
 		info, _ := b.function(s.GetFunction()) // can't fail: addFunction has already found the function
 		return info.Keyed
 	default:
-		return s.GetPython() == "" && jobspec.RunsOf(b.spec, s) == jobspec.RunsPerBatch && b.isOneBatch()
+		return s.GetPython() == "" && jobspec.InvocationsOf(b.spec, s) == jobspec.InvocationsPerBatch && b.isOneBatch()
 	}
 }
 

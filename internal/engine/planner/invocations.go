@@ -12,9 +12,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// addRuns adds a program that runs once for each record or file.
-func (b *builder) addRuns(ctx context.Context, s *pb.Stage) error {
-	if jobspec.RunsOf(b.spec, s) == jobspec.RunsPerFile && !b.flow.source {
+// addInvocations adds a program that runs once for each record or file.
+func (b *builder) addInvocations(ctx context.Context, s *pb.Stage) error {
+	if jobspec.InvocationsOf(b.spec, s) == jobspec.InvocationsPerFile && !b.flow.source {
 		return processor.Fatal("stage %s gets no files: the stage before it needs an {out} that is no column, and no other reader", b.name)
 	}
 	readsSource := b.flow.source
@@ -23,7 +23,7 @@ func (b *builder) addRuns(ctx context.Context, s *pb.Stage) error {
 	}
 	namesOutputs := b.namesOutputs(s)
 	if namesOutputs {
-		if err := b.checkRunNames(ctx, s, readsSource); err != nil {
+		if err := b.checkInvocationNames(ctx, s, readsSource); err != nil {
 			return err
 		}
 	}
@@ -48,7 +48,7 @@ func (b *builder) addRuns(ctx context.Context, s *pb.Stage) error {
 		return cmp.Or(b.cutByItem(hasPositions), b.addSideTables(ctx, false))
 	}
 	// Hide the batch boundaries from later programs, because the boundaries depend on timing.
-	b.spreadAnswer = jobspec.RunsOf(b.spec, s) == jobspec.RunsPerRecord && b.spec.GetFollow() == nil
+	b.spreadAnswer = jobspec.InvocationsOf(b.spec, s) == jobspec.InvocationsPerRecord && b.spec.GetFollow() == nil
 	return b.addSideTables(ctx, false)
 }
 
@@ -66,7 +66,7 @@ func (b *builder) findValues(ctx context.Context, s *pb.Stage) error {
 		return b.table(ctx, func(*workpb.Column) string { return "VARCHAR" })
 	case b.flow.source && b.flow.isText():
 		return b.queryable(ctx)
-	case b.flow.printed.suitsRuns(b.placeholdersOf(s)):
+	case b.flow.printed.suitsInvocations(b.placeholdersOf(s)):
 		return b.printedTable(ctx, true)
 	}
 	b.flow.printed = nil

@@ -49,32 +49,32 @@ func (w *world) wantItemsRun(want string) {
 	w.Helper()
 	log, _ := os.ReadFile(filepath.Join(w.dir, "ran"))
 	if got := strings.Join(slices.Sorted(strings.FieldsSeq(string(log))), ""); got != want {
-		w.Errorf("the runs were %s, want %s", got, want)
+		w.Errorf("the invocations were %s, want %s", got, want)
 	}
 }
 
-func TestFailedRunIsDeadLettered(t *testing.T) {
+func TestFailedInvocationIsDeadLettered(t *testing.T) {
 	eachWay(t, func(w *world, run func(string) outcome) {
-		w.want(run(""), 1, "a\nc\n", "1 run failed", "exited with status 3")
+		w.want(run(""), 1, "a\nc\n", "1 invocation failed", "exited with status 3")
 		w.wantItemsRun("abc")
-		w.want(w.run("", "retry", "--retries", "1"), 1, "a\nc\n", "1 run failed")
+		w.want(w.run("", "retry", "--retries", "1"), 1, "a\nc\n", "1 invocation failed")
 		w.wantItemsRun("abbbc")
 	})
 }
 
-func TestFailedRunIsNotCombined(t *testing.T) {
+func TestFailedInvocationIsNotCombined(t *testing.T) {
 	needSQL(t)
 	eachWay(t, func(w *world, run func(string) outcome) {
 		w.want(run("--sql 'SELECT count(*) n FROM input' -o n.csv"), 1, "", "a later step combines", "--max-bad 1")
 		w.wantText("n.csv", "")
 		w.wantItemsRun("abc")
-		w.want(w.run("", "retry", "--max-bad", "1"), 0, "", "1 run failed")
+		w.want(w.run("", "retry", "--max-bad", "1"), 0, "", "1 invocation failed")
 		w.wantText("n.csv", "n\n2\n")
 		w.wantItemsRun("abbc")
 	})
 }
 
-func TestFailedRunReplacesNothing(t *testing.T) {
+func TestFailedInvocationReplacesNothing(t *testing.T) {
 	for _, c := range []struct{ output, file, partial, whole string }{
 		{"out.txt", "out.txt", "a\nc\n", "a\nb\nc\n"},
 		{"out/ --output-name {name}", "out/c", "c\n", "c\n"},
@@ -98,24 +98,24 @@ func TestFailedRunReplacesNothing(t *testing.T) {
 	}
 }
 
-func TestFailedRunsStopAJobEarly(t *testing.T) {
+func TestFailedInvocationsStopAJobEarly(t *testing.T) {
 	files := texts{"z.log": "ERROR\n"}
 	for i := range 30 {
 		files[fmt.Sprint(i, ".log")] = "1\n2\n"
 	}
 	w := newWorld(t, files)
 	grep := runArgs("-j", "1", "--command", "grep ERROR", "*.log")
-	w.want(w.run("", grep...), 1, "", "stopped early", "20 runs failed", "--ok-exit")
-	w.want(w.run("", "retry"), 1, "ERROR\n", "30 runs failed")
-	w.want(w.run("", append(grep, "--max-bad", "1000")...), 0, "ERROR\n", "30 runs failed", "--ok-exit")
+	w.want(w.run("", grep...), 1, "", "stopped early", "20 invocations failed", "--ok-exit")
+	w.want(w.run("", "retry"), 1, "ERROR\n", "30 invocations failed")
+	w.want(w.run("", append(grep, "--max-bad", "1000")...), 0, "ERROR\n", "30 invocations failed", "--ok-exit")
 }
 
-func TestFailedRunsAreAShareOfFiles(t *testing.T) {
+func TestFailedInvocationsAreAShareOfFiles(t *testing.T) {
 	w := newWorld(t, texts{"a": strings.Repeat("a\n", 100), "b": "b\n"})
 	w.want(w.run("", w.words("run --command 'grep a' a b --max-bad 40% -o out.txt")...), 1, "", "allows 40%")
 }
 
-func TestFailedRunGivesItsHintAtOnce(t *testing.T) {
+func TestFailedInvocationGivesItsHintAtOnce(t *testing.T) {
 	w := newWorld(t, nil)
 	w.fifo("never")
 	cmd := w.command("run", "-j", "2", "--command", "grep x", ":::", os.DevNull, "never")
@@ -135,7 +135,7 @@ func TestFailedRunGivesItsHintAtOnce(t *testing.T) {
 	}
 }
 
-func TestFailedRunGetsItsCorrectedFile(t *testing.T) {
+func TestFailedInvocationGetsItsCorrectedFile(t *testing.T) {
 	for _, command := range []string{"grep a", "grep a {}"} {
 		t.Run(command, func(t *testing.T) {
 			w := newWorld(t, threeItems)
@@ -155,39 +155,39 @@ func TestFailedRunGetsItsCorrectedFile(t *testing.T) {
 	}
 }
 
-func TestRetryRefusesAFileThatTheFailedRunHasChanged(t *testing.T) {
+func TestRetryRefusesAFileThatTheFailedInvocationHasChanged(t *testing.T) {
 	w := newWorld(t, threeItems)
 	w.want(w.line("run --shell --command 'test {} = a -o -e fixed || { : >{}; exit 1; }' a b -o out/"), 1, "")
 	w.write("fixed", "")
 	w.want(w.line("retry"), 1, "", "has changed")
 }
 
-func TestFailedRunByTimeout(t *testing.T) {
+func TestFailedInvocationByTimeout(t *testing.T) {
 	for _, before := range []string{"", "--command cat"} {
 		t.Run(before, func(t *testing.T) {
 			w := newWorld(t, threeItems)
-			w.want(w.run("", w.words("run a b "+before+" --command 'sleep 1000' --timeout 1s")...), 1, "", "2 runs failed", " 0 retries")
+			w.want(w.run("", w.words("run a b "+before+" --command 'sleep 1000' --timeout 1s")...), 1, "", "2 invocations failed", " 0 retries")
 		})
 	}
 }
 
-func TestFailedRunsCanBeAccepted(t *testing.T) {
+func TestFailedInvocationsCanBeAccepted(t *testing.T) {
 	w := newWorld(t, threeItems)
 	w.write("out.txt", "old")
-	advice := w.provoke(w.words("run --command 'sh p.sh' a b c --overwrite -o out.txt"), note.RetryWithoutRuns)
-	w.want(w.run("", advice.GetRemedies()[0].GetCommand()[1:]...), 0, "", "1 run failed")
+	advice := w.provoke(w.words("run --command 'sh p.sh' a b c --overwrite -o out.txt"), note.RetryWithoutInvocations)
+	w.want(w.run("", advice.GetRemedies()[0].GetCommand()[1:]...), 0, "", "1 invocation failed")
 	w.wantText("out.txt", "a\nc\n")
 }
 
-func TestFailedRunsOfALaterStepKeepTheEarlierOnes(t *testing.T) {
+func TestFailedInvocationsOfALaterStepKeepTheEarlierOnes(t *testing.T) {
 	w := newWorld(t, threeItems)
-	w.want(w.run("", w.words("run a b c --command 'sh p.sh' --command 'test -e fixed -a {}' --each-line")...), 1, "", "no run succeeded")
+	w.want(w.run("", w.words("run a b c --command 'sh p.sh' --command 'test -e fixed -a {}' --each-line")...), 1, "", "no invocation succeeded")
 	w.write("fixed", "")
 	w.want(w.run("", "retry"), 0, "")
 	w.wantItemsRun("abbc")
 }
 
-func TestFailedRunGetsItsCorrectedLine(t *testing.T) {
+func TestFailedInvocationGetsItsCorrectedLine(t *testing.T) {
 	w := newWorld(t, threeItems)
 	w.want(w.line("run --command 'sh p.sh' --each-line lines.txt -o out/"), 1, "")
 	w.write("lines.txt", "a\nxx\nc\n")
@@ -200,7 +200,7 @@ func TestFailedRunGetsItsCorrectedLine(t *testing.T) {
 
 // When a retry changes the first step's output, the second step runs again for all lines. If it now fails on a
 // line, the earlier result for that line must not be lost.
-func TestFailedRunOfARetryLosesNoEarlierResult(t *testing.T) {
+func TestFailedInvocationOfARetryLosesNoEarlierResult(t *testing.T) {
 	for _, output := range []string{"out/", "out.txt"} {
 		t.Run(output, func(t *testing.T) {
 			w := newWorld(t, threeItems)
@@ -219,7 +219,7 @@ func TestFailedRunOfARetryLosesNoEarlierResult(t *testing.T) {
 
 const twoSteps = "run lines.txt --each-line --command 'sh p.sh' --command 'sh p.sh 2{}' -o out/ "
 
-func TestFailedRunHintSaysWhatRunsAgain(t *testing.T) {
+func TestFailedInvocationHintSaysWhatRunsAgain(t *testing.T) {
 	w := newWorld(t, threeItems)
 	w.provoke(w.words(twoSteps), note.RetryInFull, note.RetryRepeats)
 }
@@ -236,7 +236,7 @@ func TestRetryOfAPipelineAppendsItsRecords(t *testing.T) {
 	w.wantText("out.csv", "x\na\nc\nb\n")
 }
 
-func TestFailedRunBeforeNamedOutputs(t *testing.T) {
+func TestFailedInvocationBeforeNamedOutputs(t *testing.T) {
 	w := newWorld(t, threeItems)
 	w.provoke(w.words(twoSteps+"--output-name {}"), note.RetryRun)
 	w.want(w.line("retry"), 1, "", "1 dead-lettered again")
@@ -247,7 +247,7 @@ func TestFailedRunBeforeNamedOutputs(t *testing.T) {
 	w.want(w.line("run --command cat out/"), 0, "2a\n2b\n2c\n")
 }
 
-func TestFailedRunBeforeNamesThatMayBeTaken(t *testing.T) {
+func TestFailedInvocationBeforeNamesThatMayBeTaken(t *testing.T) {
 	for flags, reason := range map[string]string{
 		"--output-name {#}":                    "change the numbers",
 		"--output-name {} --append":            "other jobs",
@@ -263,7 +263,7 @@ func TestFailedRunBeforeNamesThatMayBeTaken(t *testing.T) {
 	w.want(w.line(twoSteps+"--output-name {#} --skip-existing"), 2, "", "number changes")
 }
 
-func TestFailedRunsInTwoIncrementalSteps(t *testing.T) {
+func TestFailedInvocationsInTwoIncrementalSteps(t *testing.T) {
 	w := newWorld(t, threeItems)
 	w.write("q.sh", `[ $1 != c -o -e fixed ] && echo $1`)
 	const run = "run lines.txt --each-line --command 'sh p.sh' --command 'sh q.sh' -o out/ --incremental"
@@ -276,7 +276,7 @@ func TestFailedRunsInTwoIncrementalSteps(t *testing.T) {
 	w.want(w.line("run --command cat out/"), 0, "a\nb\nc\n")
 }
 
-func TestFailedRunHintsNameTheStep(t *testing.T) {
+func TestFailedInvocationHintsNameTheStep(t *testing.T) {
 	w := newWorld(t, threeItems)
 	w.want(w.line("run a b --command cat --command 'grep a'"), 1, "a\n", `--ok-exit 0,1 right after the step "grep a"`)
 	w.want(w.line("run a --command cat --command 'sleep 1000' --timeout 10ms"), 1, "", "--timeout TIME --step 2")
@@ -290,11 +290,11 @@ func TestTheSuccessMarkFollowsTheStatus(t *testing.T) {
 		status  int
 		warning string
 	}{
-		{"run --command 'grep a {}' 'in/*' -o out --output-name {name}", 1, "1 run failed"},
-		{"retry --max-bad 1", 0, "1 run failed"},
-		{"run --command 'grep a {}' 'in/*' -o out --output-name {name}.b --append", 1, "1 run failed"},
-		{"run --command 'grep a {}' 'in/*' -o out --overwrite --max-bad 1", 0, "1 run failed"},
-		{"run --command 'grep -f words {}' 'in/*' -o out --append", 1, "1 run failed"},
+		{"run --command 'grep a {}' 'in/*' -o out --output-name {name}", 1, "1 invocation failed"},
+		{"retry --max-bad 1", 0, "1 invocation failed"},
+		{"run --command 'grep a {}' 'in/*' -o out --output-name {name}.b --append", 1, "1 invocation failed"},
+		{"run --command 'grep a {}' 'in/*' -o out --overwrite --max-bad 1", 0, "1 invocation failed"},
+		{"run --command 'grep -f words {}' 'in/*' -o out --append", 1, "1 invocation failed"},
 		{"retry", 0, ""},
 	} {
 		w.want(w.line(step.command+" -q"), step.status, "", step.warning)

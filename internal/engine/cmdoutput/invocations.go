@@ -16,19 +16,19 @@ import (
 const (
 	// heldBytes is how much of a pipe's content is held in memory. Longer content goes to a temporary file.
 	heldBytes = 1 << 20
-	// shownBytes limits how much of a header, or of a run's tags, is shown in a message.
+	// shownBytes limits how much of a header, or of an invocation's tags, is shown in a message.
 	shownBytes = 100
 )
 
-// run is the output of one run of the user's program.
-type run struct {
+// invocation is the output of one invocation of the user's program.
+type invocation struct {
 	layout
 	tags    []Tag
 	text    *bufio.Reader
 	isBlank bool
 }
 
-func (r run) describe() string {
+func (r invocation) describe() string {
 	if len(r.tags) == 0 {
 		return "a program's output"
 	}
@@ -43,14 +43,14 @@ func joinValues(tags []Tag) string {
 	return strings.Join(values, " ")
 }
 
-func (r run) skipBOM() {
+func (r invocation) skipBOM() {
 	if start, _ := r.text.Peek(len(reader.BOM)); string(start) == reader.BOM {
 		_, _ = r.text.Discard(len(start)) // can't fail, because Peek has buffered these bytes
 	}
 }
 
-// eachRun calls visit for the output of each program run, in all parts of the input.
-func (t *table) eachRun(ctx context.Context, visit func(run) error) error {
+// eachInvocation calls visit for the output of each program invocation, in all parts of the input.
+func (t *table) eachInvocation(ctx context.Context, visit func(invocation) error) error {
 	text := bufio.NewReaderSize(nil, sampleBytes)
 	for _, part := range t.in.Parts {
 		framed, err := part.Open(ctx)
@@ -58,8 +58,8 @@ func (t *table) eachRun(ctx context.Context, visit func(run) error) error {
 			return err
 		}
 		for f := (&frames{from: bufio.NewReader(framed), ctx: ctx}); err == nil; {
-			var r run
-			if r, err = t.nextRun(f, text); err == nil {
+			var r invocation
+			if r, err = t.nextInvocation(f, text); err == nil {
 				err = visit(r)
 			}
 		}
@@ -71,15 +71,15 @@ func (t *table) eachRun(ctx context.Context, visit func(run) error) error {
 	return nil
 }
 
-func (t *table) nextRun(f *frames, text *bufio.Reader) (run, error) {
-	tags, err := f.nextRun()
+func (t *table) nextInvocation(f *frames, text *bufio.Reader) (invocation, error) {
+	tags, err := f.nextInvocation()
 	if err != nil {
-		return run{}, err
+		return invocation{}, err
 	}
 	text.Reset(f)
 	sample, err := text.Peek(sampleBytes)
 	if err != nil && err != io.EOF {
-		return run{}, err
+		return invocation{}, err
 	}
 	s := reader.Sample{Text: bytes.TrimPrefix(sample, []byte(reader.BOM)), Whole: err == io.EOF}
 	l := layoutOf(t.step, s)
@@ -89,7 +89,7 @@ func (t *table) nextRun(f *frames, text *bufio.Reader) (run, error) {
 		l.header = ""
 		l.proven = false
 	}
-	return run{layout: l, tags: tags, text: text, isBlank: s.Whole && len(bytes.TrimSpace(s.Text)) == 0}, nil
+	return invocation{layout: l, tags: tags, text: text, isBlank: s.Whole && len(bytes.TrimSpace(s.Text)) == 0}, nil
 }
 
 // holdPipe makes the input readable several times. If the input has a single part, it may be a pipe from the

@@ -11,34 +11,34 @@ import (
 	"github.com/millrace/millrace/internal/contract/placeholder"
 )
 
-// Runs says how often a stage's program runs.
-type Runs int
+// Invocations says how often a stage's program runs.
+type Invocations int
 
 const (
-	// RunsPerBatch gives the program a batch on standard input. RunsOf also returns it for stages that are not
+	// InvocationsPerBatch gives the program a batch on standard input. InvocationsOf also returns it for stages that are not
 	// programs.
-	RunsPerBatch Runs = iota
-	// RunsPerFile gives the program a file's path as an argument.
-	RunsPerFile
-	// RunsPerRecord gives the program a record's values as arguments.
-	RunsPerRecord
+	InvocationsPerBatch Invocations = iota
+	// InvocationsPerFile gives the program a file's path as an argument.
+	InvocationsPerFile
+	// InvocationsPerRecord gives the program a record's values as arguments.
+	InvocationsPerRecord
 )
 
-// RunsOf returns how often a stage's program runs: once per batch, per file or per record.
-func RunsOf(spec *pb.JobSpec, s *pb.Stage) Runs {
+// InvocationsOf returns how often a stage's program runs: once per batch, per file or per record.
+func InvocationsOf(spec *pb.JobSpec, s *pb.Stage) Invocations {
 	switch {
 	case s.GetCommand() == "":
 	case s.GetCommandOptions().GetEachLine(), len(spec.GetSource().GetLists()) > 0 && readsSource(spec, s):
-		return RunsPerRecord
+		return InvocationsPerRecord
 	case len(placeholder.In(s.GetCommand())) > 0:
-		return RunsPerFile
+		return InvocationsPerFile
 	}
-	return RunsPerBatch
+	return InvocationsPerBatch
 }
 
-// HasRuns reports whether any of a job's programs runs in the given way.
-func HasRuns(spec *pb.JobSpec, runs Runs) bool {
-	return slices.ContainsFunc(Stages(spec), func(s *pb.Stage) bool { return RunsOf(spec, s) == runs })
+// HasInvocations reports whether any of a job's programs runs in the given way.
+func HasInvocations(spec *pb.JobSpec, invocations Invocations) bool {
+	return slices.ContainsFunc(Stages(spec), func(s *pb.Stage) bool { return InvocationsOf(spec, s) == invocations })
 }
 
 // HasProgram reports whether one of a job's stages is a program.
@@ -48,7 +48,9 @@ func HasProgram(spec *pb.JobSpec) bool {
 
 // GivesPaths reports whether one of a job's programs gets the paths of the source's files.
 func GivesPaths(spec *pb.JobSpec) bool {
-	return slices.ContainsFunc(Stages(spec), func(s *pb.Stage) bool { return RunsOf(spec, s) == RunsPerFile && readsSource(spec, s) })
+	return slices.ContainsFunc(Stages(spec), func(s *pb.Stage) bool {
+		return InvocationsOf(spec, s) == InvocationsPerFile && readsSource(spec, s)
+	})
 }
 
 // MayGetFiles reports whether a stage can run once for each file that a preceding program writes to {out}. It
@@ -106,20 +108,20 @@ func (c *checker) lists(spec *pb.JobSpec) {
 	}
 }
 
-// runs checks the placeholders in a stage's command. Placeholders that name columns are checked later, by the
+// invocations checks the placeholders in a stage's command. Placeholders that name columns are checked later, by the
 // planner.
-func (c *checker) runs(at string, spec *pb.JobSpec, s *pb.Stage) {
-	runs := RunsOf(spec, s)
+func (c *checker) invocations(at string, spec *pb.JobSpec, s *pb.Stage) {
+	invocations := InvocationsOf(spec, s)
 	options := s.GetCommandOptions()
 	found := placeholder.In(s.GetCommand())
 	c.tag(at+".command_options", spec, s)
 	followsOut := FollowsOut(spec, s)
-	if runs != RunsPerRecord && !followsOut && c.addMistake(at+".command", placeholder.Items{Files: true}.CheckCommand(s.GetCommand())) {
+	if invocations != InvocationsPerRecord && !followsOut && c.addMistake(at+".command", placeholder.Items{Files: true}.CheckCommand(s.GetCommand())) {
 		return
 	}
-	if runs == RunsPerBatch {
+	if invocations == InvocationsPerBatch {
 		if options.GetWarm() && placeholder.Any(s.GetCommand()) {
-			c.add(at+".command", "has {out} or {%}, which differ for each run", "leave out "+at+".command_options.warm")
+			c.add(at+".command", "has {out} or {%}, which differ for each invocation", "leave out "+at+".command_options.warm")
 		}
 		return
 	}
@@ -128,7 +130,7 @@ func (c *checker) runs(at string, spec *pb.JobSpec, s *pb.Stage) {
 	switch mistake, misplaced := errors.AsType[*placeholder.Mistake](err); {
 	case misplaced && !errors.Is(err, placeholder.ErrNoPlace):
 		c.add(at+".command", mistake.Problem, mistake.Advice)
-	case runs == RunsPerFile && !readsFiles(spec, s) && !followsOut:
+	case invocations == InvocationsPerFile && !readsFiles(spec, s) && !followsOut:
 		c.add(at+".command", "has "+found[0]+", but its input is not whole files",
 			"add "+at+".command_options.each_line to run it for each line or record, let the program before it write to {out}, or write {"+found[0]+"} to pass the braces on")
 	case options.GetWarm() || options.GetInputFormat() != pb.Format_FORMAT_UNSPECIFIED:
@@ -167,7 +169,7 @@ func HasProgramOnSource(spec *pb.JobSpec) bool {
 // runsPerInput reports whether a stage's program runs once per input file. The program's input is either the file
 // itself, or what the earlier programs have printed for that file.
 func runsPerInput(spec *pb.JobSpec, s *pb.Stage) bool {
-	if s.GetCommand() == "" || RunsOf(spec, s) == RunsPerRecord || !Forwards(s.GetExchange()) {
+	if s.GetCommand() == "" || InvocationsOf(spec, s) == InvocationsPerRecord || !Forwards(s.GetExchange()) {
 		return false
 	}
 	i := slices.Index(spec.GetStages(), s)
@@ -175,7 +177,7 @@ func runsPerInput(spec *pb.JobSpec, s *pb.Stage) bool {
 	return readsSource(spec, s) || followsPrevious && runsPerInput(spec, spec.GetStages()[i-1])
 }
 
-// tag checks the option command_options.tag. The program must print text, and each of its runs must get either one
+// tag checks the option command_options.tag. The program must print text, and each of its invocations must get either one
 // input file or one record's values.
 func (c *checker) tag(at string, spec *pb.JobSpec, s *pb.Stage) {
 	options := s.GetCommandOptions()
@@ -185,10 +187,10 @@ func (c *checker) tag(at string, spec *pb.JobSpec, s *pb.Stage) {
 	case !options.GetTag():
 	case options.GetWarm(), options.GetOutputFormat() == pb.Format_FORMAT_ARROW:
 		c.add(at+".tag", "needs a program that prints text", "let this one add the columns to its Arrow records")
-	case RunsOf(spec, s) != RunsPerBatch, FollowsOut(spec, s):
+	case InvocationsOf(spec, s) != InvocationsPerBatch, FollowsOut(spec, s):
 	case !hasFiles, !runsPerInput(spec, s):
-		c.add(at+".tag", "needs a file or values for each run", "add "+at+".each_line, or tag an earlier step")
+		c.add(at+".tag", "needs a file or values for each invocation", "add "+at+".each_line, or tag an earlier step")
 	case spec.GetBatch().GetFiles() > 1:
-		c.add(at+".tag", "needs one file for each run", "leave out batch.files")
+		c.add(at+".tag", "needs one file for each invocation", "leave out batch.files")
 	}
 }

@@ -1,0 +1,185 @@
+package ledger
+
+import (
+	"strconv"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/internal/verdict"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
+	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	facts "github.com/millrace/millrace/internal/gen/factsv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// An invocation is one process of a program for one item: a file, a line or a value. If an invocation fails, its item is blamed.
+// So the invocation is repeated only if the job sets a number of retries, or once on another host (see
+// mayTryElsewhere). The item is never bisected, and the breaker ignores the failure. The item is dead-lettered, and the
+// other invocations continue.
+//
+// If a job has a limit on bad records, failed invocations count against that limit. Any other job may have any number of
+// failed invocations, but fails if its result would be misleading: see invocationsFault.
+//
+// An incremental job runs the items that have failed in the run before after all others. If they fail again, they
+// count against no limit, so that they never keep new input out of the output. Neither do the unfinished items of a
+// continued job whose input has changed since: they are left to the next run, so that the finished ones are committed.
+
+// firstInvocations is the threshold for stopping a job early. The job stops if this many invocations at the start of a stage
+// have all failed.
+const firstInvocations = 20
+
+// failedAsInvocation reports whether an error means that an invocation of the batch's program has failed.
+func (batch *batch) failedAsInvocation(e attemptError) bool {
+	// Only these classes of failure come from the program. The other classes blame the worker.
+	ofProgram := verdict.Policies[e.class].Bisects || e.class == plan.ClassFatal
+	return batch.stage.plan.GetInvocations() != nil && e.failure.GetFailedInvocation() && ofProgram
+}
+
+// repeatsInvocation reports whether a batch gets another attempt after its program's invocation has failed. It doesn't after
+// ClassFatal, which means that the worker has already made the retries.
+func (batch *batch) repeatsInvocation(class plan.Class) bool {
+	return class != plan.ClassFatal && batch.spent+1 < batch.stage.maxAttempts()
+}
+
+// lastInvocationFailed handles a batch whose invocation has failed and has no retry left. If the batch is a file, it is
+// dead-lettered as an item. Any other batch, such as a reducer's batch, fails its job.
+func (l *Ledger) lastInvocationFailed(batch *batch, worker *workers.Worker, e attemptError) {
+	defer l.requeue(batch.stage.job)
+	if batch.stage.plan.Invocations.OfItems {
+		l.callFailed(batch, worker, e)
+		return
+	}
+	l.totals.countFailure(e.class)
+	l.blameFailure(batch, worker, e.asRetryable())
+	batch.lastErr = e
+	// If the worker was forbidden to skip the invocation, the batch must run again, even if the other host has left since.
+	if batch.promisedOtherHost || l.mayTryElsewhere(batch, worker) {
+		l.tryElsewhere(batch, worker, e)
+		return
+	}
+	l.failJobBy(batch, FailedPermanently)
+}
+
+// asRetryable returns a failed call's error without its class, which says only how the worker has reported it.
+func (e attemptError) asRetryable() attemptError {
+	e.class = plan.ClassRetryable
+	return e
+}
+
+// noteBadInvocation remembers the stage's first failed invocation.
+func (l *Ledger) noteBadInvocation(batch *batch) {
+	stage := batch.stage
+	batch.lastErr.failure = l.withLoneHost(batch, batch.lastErr.failure)
+	if stage.failedInvocation == nil || int64(batch.from) < stage.failedInvocation.Range.From {
+		stage.failedInvocation = &facts.Fault{Class: batch.lastErr.class, Detail: batch.lastErr.failure}
+		batch.describeIn(stage.failedInvocation)
+	}
+}
+
+// isExcused reports whether a failed batch can be dead-lettered whatever the job's limit on bad records. It is an item that
+// has failed before, or a failed invocation in a job without a limit.
+func (batch *batch) isExcused() bool {
+	isFailedInvocation := batch.lastCall && batch.failedAsInvocation(batch.lastErr)
+	return batch.failedBefore() || isFailedInvocation && batch.stage.job.ExcusesInvocations()
+}
+
+func (batch *batch) failedBefore() bool {
+	return batch.from >= batch.stage.job.FirstFailedBefore(batch.stage.index)
+}
+
+// isLeftToNextRun reports whether the batch has failed because its input has changed, and the job can commit without it.
+func (batch *batch) isLeftToNextRun() bool {
+	job := batch.stage.job
+	mayLeave := job.Reopened != 0 && protocol.LeavesChangedItems(job.Plan.GetBookmark())
+	return mayLeave && batch.stage.index == 1 && note.InputChanged.Caused(batch.lastErr.failure)
+}
+
+// maySkipInvocations reports whether the worker may skip a failed invocation and continue with the batch (Lease.may_skip_invocations).
+// A retry never repeats a skipped record, so a stage that needs every invocation must not skip any.
+func (batch *batch) maySkipInvocations() bool {
+	stage := batch.stage
+	mayLackInvocations := batch.kind == plan.KindDeadLetter || stage.whyAllInvocations() == ""
+	return stage.plan.GetInvocations() != nil && stage.job.ExcusesInvocations() && mayLackInvocations
+}
+
+// whyAllInvocations returns the reason why every invocation of the stage must succeed, or "" if the job can tolerate failed
+// invocations.
+func (stage *stage) whyAllInvocations() string {
+	switch invocations := stage.plan.GetInvocations(); {
+	// The retry reruns the whole stage. An invocation that fails now may have succeeded before, and its result would be
+	// lost.
+	case stage.job.RedoesStage(stage.index):
+		return "the retry would replace the earlier result"
+	// Failures are tolerable in a retry of dead letters, because the earlier result already lacks these invocations.
+	case stage.job.Before != nil:
+		return ""
+	case invocations.GetCombined():
+		return "a later step combines the results"
+	case invocations.GetReplacesOutput(), stage.job.Settings.ReplacesFile:
+		return "the result would replace existing output"
+	}
+	return ""
+}
+
+// invocationsFault is called for an outcome that may complete the stage. It decides whether the stage's failed invocations make
+// the whole job fail, and returns the fault or nil.
+func (stage *stage) invocationsFault(o *workpb.Outcome) *facts.Fault {
+	if stage.plan.GetInvocations() == nil || !stage.mayEndWith(plan.RangeOf(o.Range)) || !stage.job.ExcusesInvocations() {
+		return nil
+	}
+	failed := stage.durable.DeadLetterSum.GetRecordsSkipped() - stage.durable.Excused
+	allFailed := stage.allInvocationsFailed()
+	if o.Kind == plan.KindDeadLetter {
+		failed += stage.job.newlyBad(o)
+	} else {
+		allFailed = false
+	}
+	switch reason := stage.whyAllInvocations(); {
+	case failed == 0:
+	// Fail the job if all invocations failed. An incremental job is exempt, because a bad new file must not block all
+	// later runs of that job.
+	case allFailed && (reason != "" || !stage.job.Incremental()):
+		return stage.faultOfInvocations(note.NoInvocationSucceeded.New())
+	case reason != "":
+		ofAllStages := strconv.FormatInt(stage.job.countedBad()+stage.job.newlyBad(o), 10)
+		return stage.faultOfInvocations(note.InvocationsMissing.New("invocations", why.Count(int(failed), "invocation", "invocations"), "reason", reason, "limit", ofAllStages))
+	}
+	return nil
+}
+
+// allInvocationsFailed reports whether all finished ranges of the stage were dead-lettered.
+func (stage *stage) allInvocationsFailed() bool {
+	return stage.durable.Done.Size == stage.durable.DeadLettered.Size && stage.job.Before == nil
+}
+
+// stopsEarly reports whether the stage's first invocations have all failed. It looks at the first invocations in input order,
+// not the first to finish, because failures are often faster than successes. A retry never stops early.
+func (stage *stage) stopsEarly() bool {
+	if stage.failedInvocation == nil || stage.job.Reopened != 0 || !stage.job.ExcusesInvocations() {
+		return false
+	}
+	newInvocations := stage.durable.Done.After(min(stage.durable.Front, stage.job.FirstFailedBefore(stage.index)))
+	return stage.allInvocationsFailed() && newInvocations >= firstInvocations
+}
+
+// newlyBad returns the number of an outcome's bad records that count against the job's limit.
+func (job *job) newlyBad(o *workpb.Outcome) int64 {
+	if o.Kind == plan.KindDeadLetter && job.Excuses(plan.RangeOf(o.Range), o.Counters) {
+		return 0
+	}
+	return o.Counters.GetRecordsSkipped()
+}
+
+// faultOfInvocations returns the fault for a job that fails because of failed invocations. It includes the details of the
+// stage's first failed invocation, if this leader has seen that invocation.
+func (stage *stage) faultOfInvocations(cause *pb.Note) *facts.Fault {
+	fault := &facts.Fault{Class: plan.ClassRetryable}
+	if stage.failedInvocation != nil {
+		fault = plan.Copy(stage.failedInvocation)
+	}
+	fault.Reason = cause.Text
+	fault.Causes = []*pb.Note{cause}
+	return fault
+}

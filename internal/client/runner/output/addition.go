@@ -11,11 +11,15 @@ import (
 	"io"
 	"io/fs"
 	"net/url"
+	"os"
+	"path/filepath"
+	"strings"
 	"unicode/utf8"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/storage/bookmark"
 )
@@ -27,13 +31,36 @@ import (
 // the file, and refuses to change it.
 
 // BookmarkName returns the name of the bookmark for an output file whose job has no --key. The name is the file's
-// absolute path, so that it is the same in any working directory.
+// absolute path, so that it is the same in any working directory. A device such as /dev/null has no name, because
+// unrelated jobs would share its bookmark.
 func BookmarkName(path string) string {
 	abs, _ := location.Abs(path) // empty without a working directory, in which case the job needs a key
-	if !utf8.ValidString(abs) {
-		return url.PathEscape(abs)
+	if filepath.IsAbs(abs) {
+		if info, err := os.Stat(path); err == nil && !info.Mode().IsRegular() {
+			return ""
+		}
+		abs = resolveFolder(path)
 	}
-	return location.Redacted(abs)
+	name := location.Redacted(abs)
+	if !utf8.ValidString(name) {
+		name = url.PathEscape(name)
+	}
+	if len(name) > jobspec.MaxKeyBytes {
+		prefix := fmt.Sprintf("%.16x...", sha256.Sum256([]byte(name)))
+		name = prefix + strings.ToValidUTF8(name[len(name)-jobspec.MaxKeyBytes+len(prefix):], "")
+	}
+	return name
+}
+
+// resolveFolder returns a file's absolute path, with the symbolic links in its folder resolved. It doesn't clean the
+// path first, because ".." after a link refers to the parent of the link's target.
+func resolveFolder(path string) string {
+	if workDir, err := os.Getwd(); err == nil && !filepath.IsAbs(path) {
+		path = workDir + "/" + path
+	}
+	folder, file := filepath.Split(path)
+	resolved, _ := filepath.EvalSymlinks(folder) // empty for a missing folder, in which the file can't be created
+	return filepath.Join(cmp.Or(resolved, folder), file)
 }
 
 // receipt describes a version of an output file. It is zero for a missing file.
@@ -231,6 +258,9 @@ func (a *addition) commit() (_ int64, err error) {
 }
 
 func (a *addition) differs() error {
+	if a.namesBookmark && a.committed.Sum == "" {
+		return a.needsRebuild("no earlier run is known to have written it (if one did, use that run's --key or store)")
+	}
 	if a.namesBookmark {
 		return a.needsRebuild("it was written or changed by something other than this job's earlier runs")
 	}

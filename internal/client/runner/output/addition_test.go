@@ -7,11 +7,13 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"unicode/utf8"
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/jobspec"
 )
 
 func TestATerminalShowsAllNewRows(t *testing.T) {
@@ -51,6 +53,28 @@ func TestOnlyConfirmedRowsStayInAFile(t *testing.T) {
 		}
 		if got, _ := os.ReadFile(path); err != nil || string(got) != run.want {
 			t.Fatalf("%+v: got %q, %v", run, got, err)
+		}
+	}
+}
+
+func TestBookmarkNames(t *testing.T) {
+	t.Chdir(t.TempDir())
+	if err := cmp.Or(os.MkdirAll("a/b", 0o700), os.Symlink("a/b", "link")); err != nil {
+		t.Fatal(err)
+	}
+	if name := BookmarkName(os.DevNull); name != "" {
+		t.Errorf("a device has the name %q", name)
+	}
+	for linked, direct := range map[string]string{"link/o.csv": "a/b/o.csv", "link/../o.csv": "a/o.csv"} {
+		if got, want := BookmarkName(linked), BookmarkName(direct); got != want {
+			t.Errorf("%s has the name %q, want %q", linked, got, want)
+		}
+	}
+	for _, end := range []string{".csv", ".json", "\xff"} {
+		long := strings.Repeat("é", 110) + end
+		name := BookmarkName("a" + long)
+		if len(name) > jobspec.MaxKeyBytes || !utf8.ValidString(name) || name == BookmarkName("b"+long) {
+			t.Errorf("the name %q is too long, invalid or shared", name)
 		}
 	}
 }

@@ -152,6 +152,25 @@ func TestAnOutputFileNamesItsBookmark(t *testing.T) {
 	}
 }
 
+func TestRefusalsOfAnOutputFileExplainThemselves(t *testing.T) {
+	w := newWorld(t, map[string]string{"in/1.txt": "a\n"})
+	const run = "run --incremental --command cat in -o "
+	const begun = "calls for new input may already have begun"
+	w.want(w.line(run+"/dev/null"), 2, "", "add --key")
+	w.want(w.line(run+"all.txt --key k"), 0, "")
+	w.want(w.line(run+"all.txt"), 1, "", "use that run's --key or store", begun)
+	w.want(w.line(run+"all.txt --key k"), 0, "", "nothing new")
+
+	long := strings.Repeat("x", 210) + ".txt"
+	w.want(w.line(run+long), 0, "")
+	w.change("rm " + long)
+	if got := w.line(run + long); got.status != 1 || strings.Contains(got.stderr, begun) {
+		t.Errorf("without new input, got %+v", got)
+	}
+	w.write("in/2.txt", "b\n")
+	w.want(w.line(run+long), 1, "", "deleted", begun)
+}
+
 func TestARetryAddsToOneFileAfterLaterRuns(t *testing.T) {
 	for _, start := range []string{"run", "submit --wait"} {
 		t.Run(start, func(t *testing.T) {

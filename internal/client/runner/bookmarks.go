@@ -3,6 +3,7 @@ package runner
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"io/fs"
 	"slices"
@@ -110,6 +111,10 @@ func (r *run) continueOutput(calls context.Context, id string) error {
 		if hasFailed := api.Ended(job.GetState()) && !api.Finished(job.GetState()); job.GetBookmark() != nil && !hasFailed {
 			if err = r.Output.Continue(job.GetBookmark()); err != nil {
 				r.cancel(calls, "its output can't take the result")
+				// Only the plan describes the expected output, and workers start as soon as the plan exists.
+				if !job.GetBookmark().GetNothingNew() && slices.ContainsFunc(jobspec.Stages(r.spec), jobspec.RunsUsersCode) {
+					err = fmt.Errorf("%w%scalls for new input may already have begun, and the next run will repeat them", err, note.LineBreak)
+				}
 			}
 			return err
 		}

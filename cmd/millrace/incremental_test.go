@@ -99,7 +99,7 @@ func TestIncrementalRuns(t *testing.T) {
 		t.Errorf("a preview has failed, or has changed files: %+v", got)
 	}
 	w.done(run("cat {}"), "", "wrote 1 file")
-	if got := run("cat {}"); got != (outcome{stderr: "millrace: nothing new in 2 files\n"}) {
+	if got := run("cat {}"); got != (outcome{stderr: "millrace: nothing new in 2 files (other files that your code opens are not checked)\n"}) {
 		t.Errorf("%+v", got)
 	}
 	if got := run("cat {}", "--json"); !json.Valid([]byte(got.stdout)) {

@@ -116,3 +116,14 @@ func TestFinishingAnEarlierJobIsNotCalledNothingNew(t *testing.T) {
 	}
 	w.want(run(night{wantStatus: statusDone, wantCalls: noCalls}), 0, "", "nothing new")
 }
+
+func TestFilesThatCodeOpensNeedAParameter(t *testing.T) {
+	w := newWorld(t, map[string]string{"in/1.txt": "a\n", "model": "old\n"})
+	const run = "run --incremental --command 'cat model -' in -o all.txt --param model="
+	w.want(w.line(run+"1"), 0, "")
+	w.write("model", "new\n")
+	w.want(w.line(run+"1"), 0, "", "nothing new in 1 file (other files that your code opens are not checked)")
+	w.want(w.line(run+"2"), 1, "", "(--param) has changed")
+	w.want(w.line(run+"2 --overwrite"), 0, "")
+	w.wantText("all.txt", "new\na\n")
+}

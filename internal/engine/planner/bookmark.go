@@ -109,6 +109,9 @@ func (p *planner) nothingNew(where string) error {
 		return processor.Fatal("there is nothing new %s, and only a run with new input can check a changed query against its totals or "+
 			"distinct keys: repeat this command when there is some", where)
 	}
+	if slices.ContainsFunc(jobspec.Stages(p.realSpec()), jobspec.RunsUsersCode) {
+		where += " (other files that your code opens are not checked)"
+	}
 	p.addNote(note.NothingNew.New("where", where))
 	return errNothingNew
 }

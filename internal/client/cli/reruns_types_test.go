@@ -72,3 +72,33 @@ func TestAnEmptyListThatArrivesLaterWarns(t *testing.T) {
 		w.provoke(w.words(run), note.EmptyAsText)
 	}
 }
+
+func TestRenamedColumnsWithoutValuesWarn(t *testing.T) {
+	needSQL(t)
+	record := func(value string) string {
+		return strings.ReplaceAll(`{"v":?,"u":{"age":?,"name":"a","unused":null}}`, "?", value) + "\n"
+	}
+	for _, format := range []string{"parquet", "delta"} {
+		for _, path := range []string{"u.age", "v"} {
+			w := newInProcessWorld(t, map[string]string{"in/1.jsonl": record("null")})
+			start := "run --incremental in --output-format " + format
+			run := start + " --sql 'SELECT " + path + " AS w FROM input' -o "
+			typed := start + " --sql 'SELECT u.name, u.age::INT n FROM input WHERE u.unused IS NULL' -o typed/"
+			warning := w.provoke(w.words(run+"out/"), note.EmptyAsText)
+			if got := warning.GetValues()["columns"]; got != path {
+				t.Errorf("the warning names %s, want %s", got, path)
+			}
+			declared := append(w.words(run+"declared/"), warning.GetRemedies()[0].GetFlags()...)
+			w.want(w.run("", declared...), 0, "")
+			w.wantSilence(typed)
+			w.write("in/2.jsonl", record("null")+record("null"))
+			w.wantSilence(run + "out/")
+
+			w.write("in/3.jsonl", record("9")+record("10"))
+			w.provoke(w.words(run+"out/"), note.NumbersAsText)
+			w.wantSilence(typed)
+			w.want(w.run("", declared...), 0, "")
+			w.want(w.line("run 'SELECT max(w)::INT n FROM input' --output-format csv declared"), 0, "n\n10\n")
+		}
+	}
+}

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"sync"
 
 	"github.com/apache/arrow-go/v18/arrow"
 
@@ -14,6 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/describe"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/source"
@@ -59,12 +61,12 @@ func (b *builder) fitTo(ctx context.Context, step *workpb.EncodeStep) (err error
 // noteUntyped warns if an incremental job stores columns or nested fields as text because they have no values, since a
 // later run can't change the stored type. It also reports the nested fields whose numbers are read as text for that
 // reason. Other numbers are converted, and reported, when they are written.
-func (b *builder) noteUntyped() {
+func (b *builder) noteUntyped(ctx context.Context) {
 	storesTypes := b.plan.GetFileEncoding() != nil && !formats.Of(b.plan.GetFileEncoding().GetFormat()).Text
 	if b.increment == nil || b.source.described == nil || !storesTypes || b.bookmark.GetReplacesResult() {
 		return
 	}
-	var empty, types []string
+	var empty, types, text, newText []string
 	for _, c := range b.plan.GetResultColumns() {
 		u := b.source.described.Untyped(c, b.plan.GetFileEncoding().GetExisting().GetColumns())
 		for _, path := range u.Numbers {
@@ -72,15 +74,61 @@ func (b *builder) noteUntyped() {
 		}
 		// An existing lake table gains a column only once that has values, except for a list.
 		hasName := func(f *workpb.LakeField) bool { return sqlname.Equal(f.GetName(), c.GetName()) }
-		isInTable := slices.ContainsFunc(b.plan.GetOutputTable().GetColumns(), hasName)
+		isInTable := b.tableGivesColumns() && slices.ContainsFunc(b.plan.GetOutputTable().GetColumns(), hasName)
 		isNewList := strings.HasSuffix(c.GetType(), "[]") && !isInTable
 		if len(u.Empty) > 0 && (isNewList || !b.tableGivesColumns()) {
 			empty = append(empty, u.Empty...)
 			types = append(types, reader.FieldName(c.GetName())+" "+u.Example)
 		}
+		if strings.Contains(c.GetType(), "VARCHAR") {
+			text = append(text, c.GetName())
+			if !isInTable && format.Find(b.plan.GetFileEncoding().GetExisting().GetColumns(), c.GetName()) == nil {
+				newText = append(newText, c.GetName())
+			}
+		}
+	}
+	// The remaining input columns may reach the output under another name, or as part of an expression.
+	inText := b.pathsFeeding(ctx, text)
+	inNewText := b.pathsFeeding(ctx, newText)
+	for i, c := range b.source.columns {
+		if format.Find(b.plan.GetResultColumns(), c.GetName()).GetType() == c.GetType() {
+			continue
+		}
+		u := b.source.described.Untyped(c, nil)
+		for _, path := range inText(i, u.Numbers) {
+			b.addNote(note.NumbersAsText.New("column", path))
+		}
+		if paths := inNewText(i, u.Empty); len(paths) > 0 {
+			empty = append(empty, paths...)
+			types = append(types, reader.FieldName(c.GetName())+" "+u.Example)
+		}
 	}
 	if len(empty) > 0 {
 		b.addNote(note.EmptyAsText.New("columns", note.List(empty), "types", strings.Join(types, ", ")))
+	}
+}
+
+// pathsFeeding returns a filter for paths within a source column, such as user.age. The filter keeps the paths from
+// which the named result columns are computed. It keeps none if a stage is not a query, because code can't be traced.
+func (b *builder) pathsFeeding(ctx context.Context, results []string) func(column int, paths []string) []string {
+	var queries []string
+	for _, s := range b.spec.GetStages() {
+		queries = append(queries, s.GetSql())
+	}
+	if len(results) == 0 || b.queries == nil || slices.Contains(queries, "") {
+		return func(int, []string) []string { return nil }
+	}
+	feeds := sync.OnceValue(func() func(int, ...string) bool {
+		return derive.Feeds(ctx, b.queries, queries, b.sourceTable(b.source.columns), results)
+	})
+	return func(column int, paths []string) []string {
+		c := b.source.columns[column]
+		return slices.DeleteFunc(paths, func(path string) bool {
+			if strings.Contains(c.GetName()+c.GetType(), ".") { // a dot in a name makes the path ambiguous
+				return !feeds()(column)
+			}
+			return !feeds()(column, strings.Split(path, ".")[1:]...)
+		})
 	}
 }
 

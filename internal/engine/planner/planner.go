@@ -395,7 +395,7 @@ func (p *planner) make(ctx context.Context) (err error) {
 		err = cmp.Or(p.unparsed, p.checkValueStage(), p.checkLimits(b.stages), b.placeScans(ctx))
 	}
 	if err == nil {
-		b.noteUntyped()
+		b.noteUntyped(ctx)
 		b.linkPipelines()
 		err = p.draftBookmark(ctx)
 	}

@@ -55,6 +55,13 @@ func (p fieldPath) overlaps(other fieldPath) bool {
 // Uses finds the uses of all columns.
 func (p *Plan) Uses() *Uses { return p.newUses(nil).answer() }
 
+// ValueUses is like Uses, but leaves out the columns that only determine which rows the answer has.
+func (p *Plan) ValueUses() *Uses {
+	u := p.newUses(nil)
+	u.computed(p.root.out)
+	return u
+}
+
 func (p *Plan) newUses(observe func(object, []columnID)) *Uses {
 	return &Uses{plan: p, columns: map[columnID][]demand{}, visited: map[*operator]bool{}, observe: observe}
 }

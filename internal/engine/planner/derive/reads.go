@@ -123,9 +123,25 @@ func PassedOn(ctx context.Context, q Querier, queries []string, in Table) (names
 	return names, ctx.Err()
 }
 
+// Feeds returns a function that reports whether an input column, or a field in it, contributes to the values of the
+// named result columns of a chain of queries.
+func Feeds(ctx context.Context, q Querier, queries []string, in Table, results []string) func(column int, fields ...string) bool {
+	var list []string
+	for _, name := range results {
+		list = append(list, quote(name))
+	}
+	queries = append(slices.Clone(queries), "SELECT "+strings.Join(list, ", ")+" FROM input")
+	use := (&deriver{q: q, in: in}).usesBy(ctx, (*bound.Plan).ValueUses, queries)
+	return func(column int, fields ...string) bool { return use(column, fields...) != bound.Unread }
+}
+
 // uses returns a function that reports how a chain of queries uses an input column, or a field in it. If the
 // chain's plan is not understood, all columns count as Computed.
 func (d *deriver) uses(ctx context.Context, queries ...string) func(column int, fields ...string) bound.Use {
+	return d.usesBy(ctx, (*bound.Plan).Uses, queries)
+}
+
+func (d *deriver) usesBy(ctx context.Context, trace func(*bound.Plan) *bound.Uses, queries []string) func(int, ...string) bound.Use {
 	root, err := d.chain(ctx, queries)
 	var plan *bound.Plan
 	if err == nil {
@@ -134,7 +150,7 @@ func (d *deriver) uses(ctx context.Context, queries ...string) func(column int, 
 	if err != nil {
 		return func(int, ...string) bound.Use { return bound.Computed }
 	}
-	uses := plan.Uses()
+	uses := trace(plan)
 	tables := tablesBelow(root)
 	return func(column int, fields ...string) (use bound.Use) {
 		for i, table := range tables {

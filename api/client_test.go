@@ -126,8 +126,8 @@ func TestSubmitAndPlanSendAKey(t *testing.T) {
 	if _, err := client.Plan(t.Context(), &pb.JobSpec{}); err != nil {
 		t.Fatal(err)
 	}
-	if got[0].GetKey() != "key" || got[0].GetPlanOnly() || !got[1].GetPlanOnly() || len(got[1].GetKey()) < 20 {
-		t.Errorf("got the requests %v, want one with the given key and a plan with a random key", got)
+	if got[0].GetKey() != "key" || got[0].GetPlanOnly() || !got[1].GetPlanOnly() || len(got[1].GetRequestId()) < 20 {
+		t.Errorf("got the requests %v, want one with the given key and a plan with a request ID", got)
 	}
 }
 

@@ -147,7 +147,7 @@ func (l *leaderConn) failOver(from *link, err error) {
 }
 
 // Invoke makes a unary call, and retries it for up to callRetryTimeout. Every call of the API
-// can be repeated: a submission is deduplicated by its key.
+// can be repeated: a submission is deduplicated by its key or request ID.
 func (l *leaderConn) Invoke(ctx context.Context, method string, in, out any, options ...grpc.CallOption) error {
 	var r backoff
 	for until := time.Now().Add(callRetryTimeout); ; {

@@ -1,6 +1,7 @@
 package api
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"io"
@@ -54,7 +55,7 @@ func (o *member) SubmitJob(_ context.Context, r *pb.SubmitJobRequest) (*pb.Submi
 	if err := o.checkLeader(); err != nil {
 		return nil, err
 	}
-	o.keys = append(o.keys, r.GetKey())
+	o.keys = append(o.keys, cmp.Or(r.GetKey(), r.GetRequestId()))
 	if o.lostResponses > 0 {
 		o.lostResponses--
 		o.leader, o.nextLeader, o.takeover = "", "b", time.Now().Add(time.Second)

@@ -67,8 +67,8 @@ func InLocalTimeZone() SubmitOption {
 }
 
 // Submit adds a job. The key makes the call safe to repeat: if a job with this key exists, Submit returns that
-// job. If that job has ended without completing its work, Submit also retries it, with the limits in spec. An
-// empty key is replaced with a random key, so that the client's internal retries never add a second job.
+// job. If that job has ended without completing its work, Submit also retries it, with the limits in spec. If
+// the key is empty, the client sends a random request ID, so that its internal retries never add a second job.
 func (c *Client) Submit(ctx context.Context, spec *pb.JobSpec, key string, options ...SubmitOption) (*pb.Job, error) {
 	response, err := c.Ensure(ctx, spec, key, options...)
 	return response.GetJob(), err
@@ -98,9 +98,8 @@ func (c *Client) submit(ctx context.Context, request *pb.SubmitJobRequest, optio
 	if err := hashUploads(ctx, request.GetUploads()); err != nil {
 		return nil, clientError(err)
 	}
-	if request.Key == "" {
-		request.Key = rand.Text()
-		request.TemporaryKey = true
+	if request.Key == "" && request.RequestId == "" {
+		request.RequestId = rand.Text()
 	}
 	if proto.Size(request) > maxSmallSubmission {
 		response, err := c.submitLarge(traced(ctx), request)

@@ -221,6 +221,9 @@ func checkSubmission(r *pb.SubmitJobRequest, inProcessWorker bool) error {
 	if len(r.GetKey()) > jobspec.MaxKeyBytes {
 		return rpc.Errorf(api.Invalid, "the key has %d bytes; at most %d are allowed", len(r.GetKey()), jobspec.MaxKeyBytes)
 	}
+	if len(r.GetRequestId()) > jobspec.MaxKeyBytes {
+		return rpc.Errorf(api.Invalid, "request_id has %d bytes; at most %d are allowed", len(r.GetRequestId()), jobspec.MaxKeyBytes)
+	}
 	if len(r.GetUser()) > maxName {
 		return rpc.Errorf(api.Invalid, "the user's name has %d bytes; at most %d are allowed", len(r.GetUser()), maxName)
 	}

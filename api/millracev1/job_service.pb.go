@@ -1002,9 +1002,10 @@ type SubmitJobRequest struct {
 	// they go to a temporary file. The job may then start again with wider column types after
 	// it has sent rows. ReadResult fails with ABORTED, and the client reads from the beginning.
 	Rereads bool `protobuf:"varint,9,opt,name=rereads,proto3" json:"rereads,omitempty"`
-	// The client made up `key`, only to repeat this call if its answer is lost. Such a key outlives
-	// its job by 10 minutes instead of 30 days, and never displaces other keys. Its job is neither compared nor retried.
-	TemporaryKey bool `protobuf:"varint,10,opt,name=temporary_key,json=temporaryKey,proto3" json:"temporary_key,omitempty"`
+	// A random string of at most 200 bytes, such as a UUID, that makes this call safe to repeat if its
+	// response is lost. A repeated call returns the first call's job, without comparing or retrying it.
+	// The ID is remembered for 10 minutes after its job is removed. It is ignored if `key` is set.
+	RequestId string `protobuf:"bytes,10,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	// The client has filled in spec.time_zone from its machine. The job of a used key then keeps its own zone.
 	LocalTimeZone bool `protobuf:"varint,11,opt,name=local_time_zone,json=localTimeZone,proto3" json:"local_time_zone,omitempty"`
 	// The job's absolute paths that lead through symbolic links on the client, each with its real path. They only
@@ -1113,11 +1114,11 @@ func (x *SubmitJobRequest) GetRereads() bool {
 	return false
 }
 
-func (x *SubmitJobRequest) GetTemporaryKey() bool {
+func (x *SubmitJobRequest) GetRequestId() string {
 	if x != nil {
-		return x.TemporaryKey
+		return x.RequestId
 	}
-	return false
+	return ""
 }
 
 func (x *SubmitJobRequest) GetLocalTimeZone() bool {
@@ -4101,7 +4102,7 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"speculated\x123\n" +
 	"\arefused\x18\x05 \x01(\v2\x19.google.protobuf.DurationR\arefused\x12-\n" +
 	"\x04idle\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\x04idle\x12-\n" +
-	"\x04link\x18\a \x01(\v2\x19.google.protobuf.DurationR\x04link\"\xf9\x04\n" +
+	"\x04link\x18\a \x01(\v2\x19.google.protobuf.DurationR\x04link\"\xf3\x04\n" +
 	"\x10SubmitJobRequest\x12(\n" +
 	"\x04spec\x18\x01 \x01(\v2\x14.millrace.v1.JobSpecR\x04spec\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x1b\n" +
@@ -4111,9 +4112,10 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\auploads\x18\x06 \x03(\v2\x13.millrace.v1.UploadR\auploads\x12\x1a\n" +
 	"\breplaces\x18\a \x01(\tR\breplaces\x127\n" +
 	"\tfinish_by\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\bfinishBy\x12\x18\n" +
-	"\arereads\x18\t \x01(\bR\arereads\x12#\n" +
-	"\rtemporary_key\x18\n" +
-	" \x01(\bR\ftemporaryKey\x12&\n" +
+	"\arereads\x18\t \x01(\bR\arereads\x12\x1d\n" +
+	"\n" +
+	"request_id\x18\n" +
+	" \x01(\tR\trequestId\x12&\n" +
 	"\x0flocal_time_zone\x18\v \x01(\bR\rlocalTimeZone\x12K\n" +
 	"\n" +
 	"real_paths\x18\f \x03(\v2,.millrace.v1.SubmitJobRequest.RealPathsEntryR\trealPaths\x12#\n" +

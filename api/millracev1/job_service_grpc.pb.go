@@ -54,7 +54,7 @@ const (
 // status with the reason "CONFLICT" means that the job's state doesn't allow the call.
 //
 // After NOT_LEADER or UNAVAILABLE, pause, and repeat the call at the named leader or at another
-// coordinator. SubmitJob is safe to repeat with SubmitJobRequest.key (see also temporary_key), and
+// coordinator. SubmitJob is safe to repeat with SubmitJobRequest.request_id or key, and
 // ReadResult continues after ReadResultRequest.resume_token.
 //
 // In grpc.health.v1.Health, the service "millrace.v1.JobService" is SERVING on the leader, and
@@ -382,7 +382,7 @@ func (c *jobServiceClient) RemoveBookmark(ctx context.Context, in *RemoveBookmar
 // status with the reason "CONFLICT" means that the job's state doesn't allow the call.
 //
 // After NOT_LEADER or UNAVAILABLE, pause, and repeat the call at the named leader or at another
-// coordinator. SubmitJob is safe to repeat with SubmitJobRequest.key (see also temporary_key), and
+// coordinator. SubmitJob is safe to repeat with SubmitJobRequest.request_id or key, and
 // ReadResult continues after ReadResultRequest.resume_token.
 //
 // In grpc.health.v1.Health, the service "millrace.v1.JobService" is SERVING on the leader, and

@@ -207,9 +207,9 @@ func (v *caller) call(ctx context.Context, at pb.JobServiceClient, r request) (*
 			Source: &pb.Source{Records: []string{"a"}},
 			Stages: []*pb.Stage{{Processor: &pb.Stage_Function{Function: "same"}}},
 		}
-		// Use a temporary key. With a permanent key, the submission would also retry a cancelled job, and so
+		// Use a request ID. With a key, the submission would also retry a cancelled job, and so
 		// perform two operations in one call.
-		response, err := at.SubmitJob(ctx, &pb.SubmitJobRequest{Spec: spec, Key: r.key, TemporaryKey: true}, wait)
+		response, err := at.SubmitJob(ctx, &pb.SubmitJobRequest{Spec: spec, RequestId: r.key}, wait)
 		return response.GetJob(), err
 	case "get":
 		response, err := at.GetJob(ctx, &pb.GetJobRequest{Id: r.job}, wait)

@@ -1,6 +1,7 @@
 package wire
 
 import (
+	"cmp"
 	"crypto/sha256"
 	"fmt"
 	"math"
@@ -39,8 +40,8 @@ func Submission(r *pb.SubmitJobRequest, user string, groups ...string) ledger.Jo
 		settings.RetainBytes = retainedUnordered
 	}
 	return ledger.JobSubmitted{
-		Key:          r.GetKey(),
-		TemporaryKey: r.GetTemporaryKey(),
+		Key:          cmp.Or(r.GetKey(), r.GetRequestId()),
+		TemporaryKey: r.GetKey() == "" && r.GetRequestId() != "",
 		Settings:     settings,
 		Spec:         plan.Marshal(r.GetSpec()),
 		PlanOnly:     r.GetPlanOnly(),

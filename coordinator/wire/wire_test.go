@@ -296,3 +296,15 @@ func TestLoadingAndSeekingArePartsOfElapsed(t *testing.T) {
 		t.Errorf("got %v, want no loading and a second of seeking", o)
 	}
 }
+
+func TestKeyOverridesRequestID(t *testing.T) {
+	for _, c := range []struct {
+		key, requestID, want string
+		temporary            bool
+	}{{"", "", "", false}, {"k", "", "k", false}, {"", "r", "r", true}, {"k", "r", "k", false}} {
+		e := Submission(&pb.SubmitJobRequest{Spec: &pb.JobSpec{}, Key: c.key, RequestId: c.requestID}, "ann")
+		if e.Key != c.want || e.TemporaryKey != c.temporary {
+			t.Errorf("%+v: got the key %q, temporary = %t", c, e.Key, e.TemporaryKey)
+		}
+	}
+}

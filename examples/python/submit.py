@@ -57,8 +57,8 @@ def ask_leader(servers, call):
 servers, command, files = sys.argv[1].split(","), sys.argv[2], sys.argv[3:]
 spec = job_pb2.JobSpec(source=job_pb2.Source(files=files), stages=[job_pb2.Stage(command=command)])
 
-# With a key, a repeated submission adds no second job.
-submit = pb.SubmitJobRequest(spec=spec, key=str(uuid.uuid4()), temporary_key=True)
+# With a request ID, a repeated submission adds no second job.
+submit = pb.SubmitJobRequest(spec=spec, request_id=str(uuid.uuid4()))
 [submitted] = ask_leader(servers, lambda jobs: [jobs.SubmitJob(submit)])
 
 watch = pb.WatchJobRequest(id=submitted.job.id)

@@ -171,7 +171,10 @@ func (a *app) submit(ctx context.Context, job *newJob, args []string, o *submitO
 		return usage("new input counts as done once this command has printed its result: add --wait, or write to a folder with -o")
 	}
 	o.Key = job.TakeKey(o.Key, o.temporaryKey)
-	o.Request = append(o.Request, api.As(cmp.Or(o.user, loginName())), func(r *pb.SubmitJobRequest) { r.TemporaryKey = o.temporaryKey })
+	o.Request = append(o.Request, api.As(cmp.Or(o.user, loginName())))
+	if o.temporaryKey {
+		o.Request = append(o.Request, func(r *pb.SubmitJobRequest) { r.RequestId, r.Key = r.Key, "" })
+	}
 	if job.LocalTimeZone {
 		o.Request = append(o.Request, api.InLocalTimeZone())
 	}

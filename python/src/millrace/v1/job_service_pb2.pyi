@@ -197,7 +197,7 @@ class SlotTime(_message.Message):
     def __init__(self, useful: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., retried: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., bisected: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., speculated: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., refused: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., idle: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., link: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class SubmitJobRequest(_message.Message):
-    __slots__ = ("spec", "key", "plan_only", "keep_for", "user", "uploads", "replaces", "finish_by", "rereads", "temporary_key", "local_time_zone", "real_paths", "replaces_file", "plain_functions")
+    __slots__ = ("spec", "key", "plan_only", "keep_for", "user", "uploads", "replaces", "finish_by", "rereads", "request_id", "local_time_zone", "real_paths", "replaces_file", "plain_functions")
     class RealPathsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -214,7 +214,7 @@ class SubmitJobRequest(_message.Message):
     REPLACES_FIELD_NUMBER: _ClassVar[int]
     FINISH_BY_FIELD_NUMBER: _ClassVar[int]
     REREADS_FIELD_NUMBER: _ClassVar[int]
-    TEMPORARY_KEY_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     LOCAL_TIME_ZONE_FIELD_NUMBER: _ClassVar[int]
     REAL_PATHS_FIELD_NUMBER: _ClassVar[int]
     REPLACES_FILE_FIELD_NUMBER: _ClassVar[int]
@@ -228,12 +228,12 @@ class SubmitJobRequest(_message.Message):
     replaces: str
     finish_by: _timestamp_pb2.Timestamp
     rereads: bool
-    temporary_key: bool
+    request_id: str
     local_time_zone: bool
     real_paths: _containers.ScalarMap[str, str]
     replaces_file: bool
     plain_functions: bool
-    def __init__(self, spec: _Optional[_Union[_job_pb2.JobSpec, _Mapping]] = ..., key: _Optional[str] = ..., plan_only: bool = ..., keep_for: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., user: _Optional[str] = ..., uploads: _Optional[_Iterable[_Union[Upload, _Mapping]]] = ..., replaces: _Optional[str] = ..., finish_by: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., rereads: bool = ..., temporary_key: bool = ..., local_time_zone: bool = ..., real_paths: _Optional[_Mapping[str, str]] = ..., replaces_file: bool = ..., plain_functions: bool = ...) -> None: ...
+    def __init__(self, spec: _Optional[_Union[_job_pb2.JobSpec, _Mapping]] = ..., key: _Optional[str] = ..., plan_only: bool = ..., keep_for: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., user: _Optional[str] = ..., uploads: _Optional[_Iterable[_Union[Upload, _Mapping]]] = ..., replaces: _Optional[str] = ..., finish_by: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., rereads: bool = ..., request_id: _Optional[str] = ..., local_time_zone: bool = ..., real_paths: _Optional[_Mapping[str, str]] = ..., replaces_file: bool = ..., plain_functions: bool = ...) -> None: ...
 
 class SubmitJobResponse(_message.Message):
     __slots__ = ("job", "existed", "retry", "forgotten", "changes_ignored")

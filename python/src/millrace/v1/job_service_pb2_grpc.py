@@ -14,7 +14,7 @@ class JobServiceStub(object):
     status with the reason "CONFLICT" means that the job's state doesn't allow the call.
 
     After NOT_LEADER or UNAVAILABLE, pause, and repeat the call at the named leader or at another
-    coordinator. SubmitJob is safe to repeat with SubmitJobRequest.key (see also temporary_key), and
+    coordinator. SubmitJob is safe to repeat with SubmitJobRequest.request_id or key, and
     ReadResult continues after ReadResultRequest.resume_token.
 
     In grpc.health.v1.Health, the service "millrace.v1.JobService" is SERVING on the leader, and
@@ -133,7 +133,7 @@ class JobServiceServicer(object):
     status with the reason "CONFLICT" means that the job's state doesn't allow the call.
 
     After NOT_LEADER or UNAVAILABLE, pause, and repeat the call at the named leader or at another
-    coordinator. SubmitJob is safe to repeat with SubmitJobRequest.key (see also temporary_key), and
+    coordinator. SubmitJob is safe to repeat with SubmitJobRequest.request_id or key, and
     ReadResult continues after ReadResultRequest.resume_token.
 
     In grpc.health.v1.Health, the service "millrace.v1.JobService" is SERVING on the leader, and
@@ -417,7 +417,7 @@ class JobService(object):
     status with the reason "CONFLICT" means that the job's state doesn't allow the call.
 
     After NOT_LEADER or UNAVAILABLE, pause, and repeat the call at the named leader or at another
-    coordinator. SubmitJob is safe to repeat with SubmitJobRequest.key (see also temporary_key), and
+    coordinator. SubmitJob is safe to repeat with SubmitJobRequest.request_id or key, and
     ReadResult continues after ReadResultRequest.resume_token.
 
     In grpc.health.v1.Health, the service "millrace.v1.JobService" is SERVING on the leader, and

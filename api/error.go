@@ -64,7 +64,7 @@ var codeInfos = [...]struct {
 	Conflict:    {"CONFLICT", codes.FailedPrecondition},
 	Stale:       {"STALE", codes.Aborted},
 	Full:        {"FULL", codes.ResourceExhausted},
-	NotLeader:   {"NOT_LEADER", codes.FailedPrecondition},
+	NotLeader:   {"NOT_LEADER", codes.Unavailable},
 	Unavailable: {"UNAVAILABLE", codes.Unavailable},
 	Failed:      {"FAILED", codes.Aborted},
 	Cancelled:   {"CANCELLED", codes.Canceled},
@@ -242,6 +242,8 @@ func statusCode(c codes.Code) Code {
 		return Conflict
 	case codes.Unauthenticated:
 		return Forbidden
+	case codes.Unavailable: // only the error details can identify a standby
+		return Unavailable
 	case codes.Unknown:
 		return Internal
 	}

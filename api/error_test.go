@@ -5,6 +5,7 @@ import (
 	"errors"
 	"testing"
 
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	"github.com/millrace/millrace/api"
@@ -24,5 +25,16 @@ func TestErrorsFollowGoConventions(t *testing.T) {
 	ofJob := &api.Error{Code: api.Cancelled, Message: "the job was cancelled"}
 	if errors.Is(api.AsError(ofJob.GRPCStatus().Err()), context.Canceled) {
 		t.Error("a cancelled job matches a cancelled context")
+	}
+}
+
+// Plain gRPC clients retry on the status alone, while workers and the Go client redirect on the details.
+func TestAStandbyIsUnavailableAndNamesTheLeader(t *testing.T) {
+	sent := (&api.Error{Code: api.NotLeader, Leader: "head2:7400"}).GRPCStatus()
+	if sent.Code() != codes.Unavailable {
+		t.Errorf("got the status %v, want Unavailable", sent.Code())
+	}
+	if got := api.AsError(sent.Err()); got.Code != api.NotLeader || got.Leader != "head2:7400" {
+		t.Errorf("got %v and the leader %q, want NOT_LEADER and head2:7400", got.Code, got.Leader)
 	}
 }

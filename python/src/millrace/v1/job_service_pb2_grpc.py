@@ -9,11 +9,10 @@ class JobServiceStub(object):
     """JobService lets clients submit, watch and control jobs, and read their results.
 
     A coordinator's error has a google.rpc.ErrorInfo among the details of its status, with the domain
-    "millrace". Only the leader serves calls. A standby answers FAILED_PRECONDITION with the reason
-    "NOT_LEADER", and with the leader's address in metadata["leader"] if it knows that address. The same
-    status with the reason "CONFLICT" means that the job's state doesn't allow the call.
+    "millrace". Only the leader serves calls. A standby answers UNAVAILABLE with the reason
+    "NOT_LEADER", and with the leader's address in metadata["leader"] if it knows that address.
 
-    After NOT_LEADER or UNAVAILABLE, pause, and repeat the call at the named leader or at another
+    After UNAVAILABLE, pause, and repeat the call on a new connection, to the named leader or to another
     coordinator. SubmitJob is safe to repeat with SubmitJobRequest.request_id or key, and
     ReadResult continues after ReadResultRequest.resume_token.
 
@@ -128,11 +127,10 @@ class JobServiceServicer(object):
     """JobService lets clients submit, watch and control jobs, and read their results.
 
     A coordinator's error has a google.rpc.ErrorInfo among the details of its status, with the domain
-    "millrace". Only the leader serves calls. A standby answers FAILED_PRECONDITION with the reason
-    "NOT_LEADER", and with the leader's address in metadata["leader"] if it knows that address. The same
-    status with the reason "CONFLICT" means that the job's state doesn't allow the call.
+    "millrace". Only the leader serves calls. A standby answers UNAVAILABLE with the reason
+    "NOT_LEADER", and with the leader's address in metadata["leader"] if it knows that address.
 
-    After NOT_LEADER or UNAVAILABLE, pause, and repeat the call at the named leader or at another
+    After UNAVAILABLE, pause, and repeat the call on a new connection, to the named leader or to another
     coordinator. SubmitJob is safe to repeat with SubmitJobRequest.request_id or key, and
     ReadResult continues after ReadResultRequest.resume_token.
 
@@ -412,11 +410,10 @@ class JobService(object):
     """JobService lets clients submit, watch and control jobs, and read their results.
 
     A coordinator's error has a google.rpc.ErrorInfo among the details of its status, with the domain
-    "millrace". Only the leader serves calls. A standby answers FAILED_PRECONDITION with the reason
-    "NOT_LEADER", and with the leader's address in metadata["leader"] if it knows that address. The same
-    status with the reason "CONFLICT" means that the job's state doesn't allow the call.
+    "millrace". Only the leader serves calls. A standby answers UNAVAILABLE with the reason
+    "NOT_LEADER", and with the leader's address in metadata["leader"] if it knows that address.
 
-    After NOT_LEADER or UNAVAILABLE, pause, and repeat the call at the named leader or at another
+    After UNAVAILABLE, pause, and repeat the call on a new connection, to the named leader or to another
     coordinator. SubmitJob is safe to repeat with SubmitJobRequest.request_id or key, and
     ReadResult continues after ReadResultRequest.resume_token.
 

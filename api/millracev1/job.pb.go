@@ -2408,6 +2408,8 @@ type Sink struct {
 	// The extension of the file in which the client saves the result, such as `.csv`. `-o FILE` sets it. JSON or CSV
 	// that a program prints is converted to fit it, and other text stays unchanged. With `.parquet` and the format
 	// `arrow`, workers encode the file's row groups: see "Results in pieces" in the reference of the API.
+	// In an incremental job, `.arrow` means that the client saves the records in a binary file, to which later runs
+	// can't append.
 	Extension string `protobuf:"bytes,3,opt,name=extension,proto3" json:"extension,omitempty"`
 	// A topic. Each row becomes a JSON message; a program's lines are sent unchanged.
 	Kafka *Kafka `protobuf:"bytes,4,opt,name=kafka,proto3" json:"kafka,omitempty"`

@@ -15,6 +15,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/protocol"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // SubmitOption is an option of Submit. Options hold the settings that are not part of the job's spec.
@@ -29,19 +30,6 @@ func KeepFor(d time.Duration) SubmitOption {
 // ReadOnce makes the job's result readable only once. The result is streamed to one reader while the job runs, and
 // each part is deleted after it has been read.
 func ReadOnce() SubmitOption { return KeepFor(0) }
-
-// Rereading declares that the reader of a ReadOnce result is able to discard the rows that it has read and start
-// over. This allows the job to restart with wider column types even after it has sent rows. After such a restart,
-// the read fails with the code Stale, and the reader must open the result again.
-func Rereading() SubmitOption {
-	return func(r *pb.SubmitJobRequest) { r.Rereads = true }
-}
-
-// ReplacingFile declares that the client will overwrite an existing file with the result. Any failed invocation of a
-// program then fails the job, unless the job sets a limit on bad records.
-func ReplacingFile() SubmitOption {
-	return func(r *pb.SubmitJobRequest) { r.ReplacesFile = true }
-}
 
 // As sets the submitting user's name, of at most 63 bytes. A client certificate overrides it.
 func As(user string) SubmitOption {
@@ -60,12 +48,6 @@ func Replacing(id string) SubmitOption {
 	return func(r *pb.SubmitJobRequest) { r.Replaces = id }
 }
 
-// InLocalTimeZone declares that the job's time zone was taken from this machine, and not chosen by the user. If a
-// job with the same key already exists, that job keeps its own time zone.
-func InLocalTimeZone() SubmitOption {
-	return func(r *pb.SubmitJobRequest) { r.LocalTimeZone = true }
-}
-
 // Submit adds a job. The key makes the call safe to repeat: if a job with this key exists, Submit returns that
 // job. If that job has ended without completing its work, Submit also retries it, with the limits in spec. If
 // the key is empty, the client sends a random request ID, so that its internal retries never add a second job.
@@ -79,7 +61,7 @@ func (c *Client) Submit(ctx context.Context, spec *pb.JobSpec, key string, optio
 func (c *Client) Ensure(ctx context.Context, spec *pb.JobSpec, key string, options ...SubmitOption) (*pb.SubmitJobResponse, error) {
 	request := &pb.SubmitJobRequest{Spec: spec, Key: key}
 	if key != "" || !jobspec.GoesToClient(spec.GetSink()) {
-		request.RealPaths = jobspec.RealPaths(spec)
+		jobspec.WithClientOptions(&workpb.ClientOptions{RealPaths: jobspec.RealPaths(spec)})(request)
 	}
 	return c.submit(ctx, request, options)
 }

@@ -13,6 +13,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/admission"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
@@ -270,7 +271,7 @@ func (h *hostile) submit() {
 	if h.pick(2) == 0 {
 		r.KeepFor = durationpb.New(0)
 	}
-	e := wire.Submission(r, h.id())
+	e := wire.Submission(r, nil, h.id())
 	e.Settings.Restartable = true
 	h.step(e)
 }
@@ -379,13 +380,17 @@ func FuzzSubmission(f *testing.F) {
 		if proto.Unmarshal(b, r) != nil {
 			t.Skip()
 		}
-		if err := checkSubmission(r, false); err != nil {
+		client, err := admission.ClientOptions(r)
+		if err == nil {
+			err = checkSubmission(r, false)
+		}
+		if err != nil {
 			if api.CodeOf(err) != api.Invalid {
 				t.Errorf("got %v, want an INVALID error", err)
 			}
 			return
 		}
-		e := wire.Submission(r, "u")
+		e := wire.Submission(r, client, "u")
 		if !proto.Equal(wire.Spec(e.Spec), r.GetSpec()) {
 			t.Error("the stored spec differs from the submitted one")
 		}

@@ -10,6 +10,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/admission"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
@@ -63,6 +64,10 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 	if err := checkUploads(r.GetUploads(), s.c.config.MaxUpload); err != nil {
 		return nil, err
 	}
+	client, err := admission.ClientOptions(r)
+	if err != nil {
+		return nil, err
+	}
 	owned, err := submitter(ctx, r)
 	if err != nil {
 		return nil, err
@@ -76,7 +81,7 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 	}
 	fits, release := s.c.reserveSpace(proto.Size(r))
 	defer release()
-	e := wire.Submission(r, owned.user, owned.groups...)
+	e := wire.Submission(r, client, owned.user, owned.groups...)
 	e.Settings.Replaces = uint64(old)
 	e.Settings.RetainBytes = max(e.Settings.RetainBytes, s.c.config.RetainBytes)
 	large := wire.Shorten(&e, r)

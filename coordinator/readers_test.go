@@ -153,7 +153,7 @@ func TestDroppedLettersEndTheirReadWithAnError(t *testing.T) {
 func TestAResumedReaderLearnsOfARestart(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		f := w.attachWithCredit()
-		job, err := w.client.Submit(w.ctx, spec(sqlOnly), "", api.ReadOnce(), api.Rereading())
+		job, err := w.client.Submit(w.ctx, spec(sqlOnly), "", api.ReadOnce(), jobspec.WithClientOptions(&workpb.ClientOptions{Rereads: true}))
 		must.OK(w, err)
 		f.plan(typedPlan("BIGINT"))
 		leases := f.grants(2)

@@ -8,6 +8,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/jobspec"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/tests/must"
 )
@@ -88,7 +89,7 @@ func TestARestartIsHiddenFromTheReader(t *testing.T) {
 func TestRereadingClientLearnsOfARestart(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		f := w.attachWithCredit()
-		job, err := w.client.Submit(w.ctx, spec(sqlOnly), "", api.ReadOnce(), api.Rereading())
+		job, err := w.client.Submit(w.ctx, spec(sqlOnly), "", api.ReadOnce(), jobspec.WithClientOptions(&workpb.ClientOptions{Rereads: true}))
 		must.OK(w, err)
 		f.plan(typedPlan("BIGINT"))
 		first := f.grants(2)

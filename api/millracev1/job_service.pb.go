@@ -11,6 +11,7 @@ package millracev1
 import (
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
+	anypb "google.golang.org/protobuf/types/known/anypb"
 	durationpb "google.golang.org/protobuf/types/known/durationpb"
 	timestamppb "google.golang.org/protobuf/types/known/timestamppb"
 	reflect "reflect"
@@ -998,27 +999,14 @@ type SubmitJobRequest struct {
 	// The target time of completion, from which ListWorkers computes wanted_workers. The job keeps
 	// running after this time. Without it, the job wants a slot for every 5 s of its work.
 	FinishBy *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=finish_by,json=finishBy,proto3" json:"finish_by,omitempty"`
-	// With keep_for 0: the client can discard the rows that it has read, for example because
-	// they go to a temporary file. The job may then start again with wider column types after
-	// it has sent rows. ReadResult fails with ABORTED, and the client reads from the beginning.
-	Rereads bool `protobuf:"varint,9,opt,name=rereads,proto3" json:"rereads,omitempty"`
+	// Private options of Millrace's own clients, which may change in any release. Leave this field unset.
+	ClientOptions *anypb.Any `protobuf:"bytes,9,opt,name=client_options,json=clientOptions,proto3" json:"client_options,omitempty"`
 	// A random string of at most 200 bytes, such as a UUID, that makes this call safe to repeat if its
 	// response is lost. A repeated call returns the first call's job, without comparing or retrying it.
 	// The ID is remembered for 10 minutes after its job is removed. It is ignored if `key` is set.
-	RequestId string `protobuf:"bytes,10,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
-	// The client has filled in spec.time_zone from its machine. The job of a used key then keeps its own zone.
-	LocalTimeZone bool `protobuf:"varint,11,opt,name=local_time_zone,json=localTimeZone,proto3" json:"local_time_zone,omitempty"`
-	// The job's absolute paths that lead through symbolic links on the client, each with its real path. They only
-	// serve to compare jobs.
-	RealPaths map[string]string `protobuf:"bytes,12,rep,name=real_paths,json=realPaths,proto3" json:"real_paths,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// The client will replace an existing file with the result. Without limits.max_bad, a failed invocation of a
-	// program then fails the job.
-	ReplacesFile bool `protobuf:"varint,13,opt,name=replaces_file,json=replacesFile,proto3" json:"replaces_file,omitempty"`
-	// The client has determined that none of the job's Python functions is async, so the planner doesn't start an
-	// interpreter to find out. If a function is async after all, its calls don't overlap, and the job gets a note.
-	PlainFunctions bool `protobuf:"varint,14,opt,name=plain_functions,json=plainFunctions,proto3" json:"plain_functions,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	RequestId     string `protobuf:"bytes,10,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SubmitJobRequest) Reset() {
@@ -1107,11 +1095,11 @@ func (x *SubmitJobRequest) GetFinishBy() *timestamppb.Timestamp {
 	return nil
 }
 
-func (x *SubmitJobRequest) GetRereads() bool {
+func (x *SubmitJobRequest) GetClientOptions() *anypb.Any {
 	if x != nil {
-		return x.Rereads
+		return x.ClientOptions
 	}
-	return false
+	return nil
 }
 
 func (x *SubmitJobRequest) GetRequestId() string {
@@ -1119,34 +1107,6 @@ func (x *SubmitJobRequest) GetRequestId() string {
 		return x.RequestId
 	}
 	return ""
-}
-
-func (x *SubmitJobRequest) GetLocalTimeZone() bool {
-	if x != nil {
-		return x.LocalTimeZone
-	}
-	return false
-}
-
-func (x *SubmitJobRequest) GetRealPaths() map[string]string {
-	if x != nil {
-		return x.RealPaths
-	}
-	return nil
-}
-
-func (x *SubmitJobRequest) GetReplacesFile() bool {
-	if x != nil {
-		return x.ReplacesFile
-	}
-	return false
-}
-
-func (x *SubmitJobRequest) GetPlainFunctions() bool {
-	if x != nil {
-		return x.PlainFunctions
-	}
-	return false
 }
 
 // SubmitJobResponse answers SubmitJob.
@@ -2401,7 +2361,7 @@ type ReadResultRequest struct {
 	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	// To resume after a broken connection: the token of the last chunk that arrived. The call sends the
 	// bytes after that chunk. It fails if the result has changed since: with FAILED_PRECONDITION after
-	// RetryJob, and with ABORTED after a restart (see SubmitJobRequest.rereads).
+	// RetryJob, and with ABORTED after the job has restarted with wider column types.
 	ResumeToken []byte `protobuf:"bytes,2,opt,name=resume_token,json=resumeToken,proto3" json:"resume_token,omitempty"`
 	// See GetJobRequest.allow_stale. Such a read is for display, and fails if the result has a secret of
 	// the job near its start.
@@ -4011,7 +3971,7 @@ var File_millrace_v1_job_service_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\n" +
-	"\x1dmillrace/v1/job_service.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/note.proto\x1a\x18millrace/v1/status.proto\"\xbe\a\n" +
+	"\x1dmillrace/v1/job_service.proto\x12\vmillrace.v1\x1a\x19google/protobuf/any.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/note.proto\x1a\x18millrace/v1/status.proto\"\xbe\a\n" +
 	"\x03Job\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12+\n" +
@@ -4102,7 +4062,7 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"speculated\x123\n" +
 	"\arefused\x18\x05 \x01(\v2\x19.google.protobuf.DurationR\arefused\x12-\n" +
 	"\x04idle\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\x04idle\x12-\n" +
-	"\x04link\x18\a \x01(\v2\x19.google.protobuf.DurationR\x04link\"\xf3\x04\n" +
+	"\x04link\x18\a \x01(\v2\x19.google.protobuf.DurationR\x04link\"\x95\x03\n" +
 	"\x10SubmitJobRequest\x12(\n" +
 	"\x04spec\x18\x01 \x01(\v2\x14.millrace.v1.JobSpecR\x04spec\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x1b\n" +
@@ -4111,19 +4071,11 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x04user\x18\x05 \x01(\tR\x04user\x12-\n" +
 	"\auploads\x18\x06 \x03(\v2\x13.millrace.v1.UploadR\auploads\x12\x1a\n" +
 	"\breplaces\x18\a \x01(\tR\breplaces\x127\n" +
-	"\tfinish_by\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\bfinishBy\x12\x18\n" +
-	"\arereads\x18\t \x01(\bR\arereads\x12\x1d\n" +
+	"\tfinish_by\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\bfinishBy\x12;\n" +
+	"\x0eclient_options\x18\t \x01(\v2\x14.google.protobuf.AnyR\rclientOptions\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\n" +
-	" \x01(\tR\trequestId\x12&\n" +
-	"\x0flocal_time_zone\x18\v \x01(\bR\rlocalTimeZone\x12K\n" +
-	"\n" +
-	"real_paths\x18\f \x03(\v2,.millrace.v1.SubmitJobRequest.RealPathsEntryR\trealPaths\x12#\n" +
-	"\rreplaces_file\x18\r \x01(\bR\freplacesFile\x12'\n" +
-	"\x0fplain_functions\x18\x0e \x01(\bR\x0eplainFunctions\x1a<\n" +
-	"\x0eRealPathsEntry\x12\x10\n" +
-	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xcd\x01\n" +
+	" \x01(\tR\trequestId\"\xcd\x01\n" +
 	"\x11SubmitJobResponse\x12\"\n" +
 	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\x12\x18\n" +
 	"\aexisted\x18\x02 \x01(\bR\aexisted\x123\n" +
@@ -4371,7 +4323,7 @@ func file_millrace_v1_job_service_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_v1_job_service_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_millrace_v1_job_service_proto_msgTypes = make([]protoimpl.MessageInfo, 55)
+var file_millrace_v1_job_service_proto_msgTypes = make([]protoimpl.MessageInfo, 54)
 var file_millrace_v1_job_service_proto_goTypes = []any{
 	(JobState)(0),                   // 0: millrace.v1.JobState
 	(*Job)(nil),                     // 1: millrace.v1.Job
@@ -4426,58 +4378,58 @@ var file_millrace_v1_job_service_proto_goTypes = []any{
 	(*Place)(nil),                   // 50: millrace.v1.Place
 	(*Upload)(nil),                  // 51: millrace.v1.Upload
 	(*Column)(nil),                  // 52: millrace.v1.Column
-	nil,                             // 53: millrace.v1.SubmitJobRequest.RealPathsEntry
-	nil,                             // 54: millrace.v1.RetryJobRequest.EnvEntry
-	nil,                             // 55: millrace.v1.RetryJobRequest.ModulesEntry
-	(*Failure)(nil),                 // 56: millrace.v1.Failure
-	(OutcomeClass)(0),               // 57: millrace.v1.OutcomeClass
-	(*timestamppb.Timestamp)(nil),   // 58: google.protobuf.Timestamp
-	(*Note)(nil),                    // 59: millrace.v1.Note
-	(*Counters)(nil),                // 60: millrace.v1.Counters
-	(*durationpb.Duration)(nil),     // 61: google.protobuf.Duration
-	(*BadRecord)(nil),               // 62: millrace.v1.BadRecord
-	(*StreamStatus)(nil),            // 63: millrace.v1.StreamStatus
-	(*RunningProgram)(nil),          // 64: millrace.v1.RunningProgram
-	(*JobSpec)(nil),                 // 65: millrace.v1.JobSpec
+	nil,                             // 53: millrace.v1.RetryJobRequest.EnvEntry
+	nil,                             // 54: millrace.v1.RetryJobRequest.ModulesEntry
+	(*Failure)(nil),                 // 55: millrace.v1.Failure
+	(OutcomeClass)(0),               // 56: millrace.v1.OutcomeClass
+	(*timestamppb.Timestamp)(nil),   // 57: google.protobuf.Timestamp
+	(*Note)(nil),                    // 58: millrace.v1.Note
+	(*Counters)(nil),                // 59: millrace.v1.Counters
+	(*durationpb.Duration)(nil),     // 60: google.protobuf.Duration
+	(*BadRecord)(nil),               // 61: millrace.v1.BadRecord
+	(*StreamStatus)(nil),            // 62: millrace.v1.StreamStatus
+	(*RunningProgram)(nil),          // 63: millrace.v1.RunningProgram
+	(*JobSpec)(nil),                 // 64: millrace.v1.JobSpec
+	(*anypb.Any)(nil),               // 65: google.protobuf.Any
 	(LeaseKind)(0),                  // 66: millrace.v1.LeaseKind
 	(Format)(0),                     // 67: millrace.v1.Format
 	(*DeadLetter)(nil),              // 68: millrace.v1.DeadLetter
 }
 var file_millrace_v1_job_service_proto_depIdxs = []int32{
 	0,  // 0: millrace.v1.Job.state:type_name -> millrace.v1.JobState
-	56, // 1: millrace.v1.Job.failure:type_name -> millrace.v1.Failure
-	57, // 2: millrace.v1.Job.failure_class:type_name -> millrace.v1.OutcomeClass
+	55, // 1: millrace.v1.Job.failure:type_name -> millrace.v1.Failure
+	56, // 2: millrace.v1.Job.failure_class:type_name -> millrace.v1.OutcomeClass
 	3,  // 3: millrace.v1.Job.stats:type_name -> millrace.v1.JobStats
-	58, // 4: millrace.v1.Job.submitted:type_name -> google.protobuf.Timestamp
-	58, // 5: millrace.v1.Job.ended:type_name -> google.protobuf.Timestamp
-	59, // 6: millrace.v1.Job.notes:type_name -> millrace.v1.Note
-	58, // 7: millrace.v1.Job.expires:type_name -> google.protobuf.Timestamp
-	58, // 8: millrace.v1.Job.finish_by:type_name -> google.protobuf.Timestamp
+	57, // 4: millrace.v1.Job.submitted:type_name -> google.protobuf.Timestamp
+	57, // 5: millrace.v1.Job.ended:type_name -> google.protobuf.Timestamp
+	58, // 6: millrace.v1.Job.notes:type_name -> millrace.v1.Note
+	57, // 7: millrace.v1.Job.expires:type_name -> google.protobuf.Timestamp
+	57, // 8: millrace.v1.Job.finish_by:type_name -> google.protobuf.Timestamp
 	2,  // 9: millrace.v1.Job.bookmark:type_name -> millrace.v1.JobBookmark
-	60, // 10: millrace.v1.JobStats.counters:type_name -> millrace.v1.Counters
-	61, // 11: millrace.v1.JobStats.batch_time:type_name -> google.protobuf.Duration
-	61, // 12: millrace.v1.JobStats.delay_time:type_name -> google.protobuf.Duration
-	61, // 13: millrace.v1.JobStats.elapsed:type_name -> google.protobuf.Duration
-	61, // 14: millrace.v1.JobStats.remaining:type_name -> google.protobuf.Duration
-	62, // 15: millrace.v1.JobStats.skipped:type_name -> millrace.v1.BadRecord
+	59, // 10: millrace.v1.JobStats.counters:type_name -> millrace.v1.Counters
+	60, // 11: millrace.v1.JobStats.batch_time:type_name -> google.protobuf.Duration
+	60, // 12: millrace.v1.JobStats.delay_time:type_name -> google.protobuf.Duration
+	60, // 13: millrace.v1.JobStats.elapsed:type_name -> google.protobuf.Duration
+	60, // 14: millrace.v1.JobStats.remaining:type_name -> google.protobuf.Duration
+	61, // 15: millrace.v1.JobStats.skipped:type_name -> millrace.v1.BadRecord
 	6,  // 16: millrace.v1.JobStats.slot_time:type_name -> millrace.v1.SlotTime
 	5,  // 17: millrace.v1.JobStats.items:type_name -> millrace.v1.Items
 	27, // 18: millrace.v1.JobStats.slow:type_name -> millrace.v1.RunningBatch
 	4,  // 19: millrace.v1.JobStats.reasons:type_name -> millrace.v1.SlowReason
-	63, // 20: millrace.v1.JobStats.stream:type_name -> millrace.v1.StreamStatus
-	64, // 21: millrace.v1.JobStats.programs:type_name -> millrace.v1.RunningProgram
-	61, // 22: millrace.v1.SlotTime.useful:type_name -> google.protobuf.Duration
-	61, // 23: millrace.v1.SlotTime.retried:type_name -> google.protobuf.Duration
-	61, // 24: millrace.v1.SlotTime.bisected:type_name -> google.protobuf.Duration
-	61, // 25: millrace.v1.SlotTime.speculated:type_name -> google.protobuf.Duration
-	61, // 26: millrace.v1.SlotTime.refused:type_name -> google.protobuf.Duration
-	61, // 27: millrace.v1.SlotTime.idle:type_name -> google.protobuf.Duration
-	61, // 28: millrace.v1.SlotTime.link:type_name -> google.protobuf.Duration
-	65, // 29: millrace.v1.SubmitJobRequest.spec:type_name -> millrace.v1.JobSpec
-	61, // 30: millrace.v1.SubmitJobRequest.keep_for:type_name -> google.protobuf.Duration
+	62, // 20: millrace.v1.JobStats.stream:type_name -> millrace.v1.StreamStatus
+	63, // 21: millrace.v1.JobStats.programs:type_name -> millrace.v1.RunningProgram
+	60, // 22: millrace.v1.SlotTime.useful:type_name -> google.protobuf.Duration
+	60, // 23: millrace.v1.SlotTime.retried:type_name -> google.protobuf.Duration
+	60, // 24: millrace.v1.SlotTime.bisected:type_name -> google.protobuf.Duration
+	60, // 25: millrace.v1.SlotTime.speculated:type_name -> google.protobuf.Duration
+	60, // 26: millrace.v1.SlotTime.refused:type_name -> google.protobuf.Duration
+	60, // 27: millrace.v1.SlotTime.idle:type_name -> google.protobuf.Duration
+	60, // 28: millrace.v1.SlotTime.link:type_name -> google.protobuf.Duration
+	64, // 29: millrace.v1.SubmitJobRequest.spec:type_name -> millrace.v1.JobSpec
+	60, // 30: millrace.v1.SubmitJobRequest.keep_for:type_name -> google.protobuf.Duration
 	51, // 31: millrace.v1.SubmitJobRequest.uploads:type_name -> millrace.v1.Upload
-	58, // 32: millrace.v1.SubmitJobRequest.finish_by:type_name -> google.protobuf.Timestamp
-	53, // 33: millrace.v1.SubmitJobRequest.real_paths:type_name -> millrace.v1.SubmitJobRequest.RealPathsEntry
+	57, // 32: millrace.v1.SubmitJobRequest.finish_by:type_name -> google.protobuf.Timestamp
+	65, // 33: millrace.v1.SubmitJobRequest.client_options:type_name -> google.protobuf.Any
 	1,  // 34: millrace.v1.SubmitJobResponse.job:type_name -> millrace.v1.Job
 	45, // 35: millrace.v1.SubmitJobResponse.retry:type_name -> millrace.v1.RetryJobResponse
 	1,  // 36: millrace.v1.SubmitLargeJobResponse.job:type_name -> millrace.v1.Job
@@ -4492,24 +4444,24 @@ var file_millrace_v1_job_service_proto_depIdxs = []int32{
 	1,  // 45: millrace.v1.ResumeJobResponse.job:type_name -> millrace.v1.Job
 	66, // 46: millrace.v1.RunningBatch.kind:type_name -> millrace.v1.LeaseKind
 	50, // 47: millrace.v1.RunningBatch.place:type_name -> millrace.v1.Place
-	61, // 48: millrace.v1.RunningBatch.age:type_name -> google.protobuf.Duration
-	61, // 49: millrace.v1.RunningBatch.usual:type_name -> google.protobuf.Duration
-	61, // 50: millrace.v1.RunningBatch.left:type_name -> google.protobuf.Duration
+	60, // 48: millrace.v1.RunningBatch.age:type_name -> google.protobuf.Duration
+	60, // 49: millrace.v1.RunningBatch.usual:type_name -> google.protobuf.Duration
+	60, // 50: millrace.v1.RunningBatch.left:type_name -> google.protobuf.Duration
 	30, // 51: millrace.v1.ReadResultResponse.header:type_name -> millrace.v1.ResultHeader
 	67, // 52: millrace.v1.ResultHeader.format:type_name -> millrace.v1.Format
 	52, // 53: millrace.v1.ResultHeader.columns:type_name -> millrace.v1.Column
-	58, // 54: millrace.v1.Bookmark.updated:type_name -> google.protobuf.Timestamp
+	57, // 54: millrace.v1.Bookmark.updated:type_name -> google.protobuf.Timestamp
 	35, // 55: millrace.v1.ListBookmarksResponse.bookmarks:type_name -> millrace.v1.Bookmark
 	68, // 56: millrace.v1.ReadDeadLettersResponse.letters:type_name -> millrace.v1.DeadLetter
-	65, // 57: millrace.v1.RetryJobRequest.changes:type_name -> millrace.v1.JobSpec
-	54, // 58: millrace.v1.RetryJobRequest.env:type_name -> millrace.v1.RetryJobRequest.EnvEntry
-	55, // 59: millrace.v1.RetryJobRequest.modules:type_name -> millrace.v1.RetryJobRequest.ModulesEntry
+	64, // 57: millrace.v1.RetryJobRequest.changes:type_name -> millrace.v1.JobSpec
+	53, // 58: millrace.v1.RetryJobRequest.env:type_name -> millrace.v1.RetryJobRequest.EnvEntry
+	54, // 59: millrace.v1.RetryJobRequest.modules:type_name -> millrace.v1.RetryJobRequest.ModulesEntry
 	51, // 60: millrace.v1.RetryJobRequest.programs:type_name -> millrace.v1.Upload
-	65, // 61: millrace.v1.RetryJobRequest.like:type_name -> millrace.v1.JobSpec
+	64, // 61: millrace.v1.RetryJobRequest.like:type_name -> millrace.v1.JobSpec
 	1,  // 62: millrace.v1.RetryJobResponse.job:type_name -> millrace.v1.Job
 	48, // 63: millrace.v1.ReadLogsResponse.page:type_name -> millrace.v1.LogPage
 	49, // 64: millrace.v1.LogPage.entries:type_name -> millrace.v1.LogEntry
-	58, // 65: millrace.v1.LogEntry.time:type_name -> google.protobuf.Timestamp
+	57, // 65: millrace.v1.LogEntry.time:type_name -> google.protobuf.Timestamp
 	7,  // 66: millrace.v1.JobService.SubmitJob:input_type -> millrace.v1.SubmitJobRequest
 	9,  // 67: millrace.v1.JobService.SubmitLargeJob:input_type -> millrace.v1.SubmitLargeJobRequest
 	11, // 68: millrace.v1.JobService.UploadFile:input_type -> millrace.v1.UploadFileRequest
@@ -4570,7 +4522,7 @@ func file_millrace_v1_job_service_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_job_service_proto_rawDesc), len(file_millrace_v1_job_service_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   55,
+			NumMessages:   54,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -450,7 +450,7 @@ func identityOf(a args) *workpb.JobIdentity {
 			spec.Sink.Files.IfExists = pb.IfExists_IF_EXISTS_OVERWRITE
 		}
 	}
-	return jobspec.IdentityOf(&pb.SubmitJobRequest{Spec: spec, PlanOnly: a.has("plan-only")})
+	return jobspec.IdentityOf(&pb.SubmitJobRequest{Spec: spec, PlanOnly: a.has("plan-only")}, nil)
 }
 
 func (h *harness) submitted(a args) ledger.JobSubmitted {

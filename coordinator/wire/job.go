@@ -20,20 +20,20 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// Submission converts a user's request into a ledger event. The spec must be valid.
-func Submission(r *pb.SubmitJobRequest, user string, groups ...string) ledger.JobSubmitted {
+// Submission converts a user's request and its decoded client_options into a ledger event. The spec must be valid.
+func Submission(r *pb.SubmitJobRequest, client *workpb.ClientOptions, user string, groups ...string) ledger.JobSubmitted {
 	settings := Settings(r.GetSpec())
 	settings.User = user
 	settings.Groups = groups
-	settings.Summary, settings.Identity = Summary(r.GetSpec()), jobspec.IdentityOf(r)
+	settings.Summary, settings.Identity = Summary(r.GetSpec()), jobspec.IdentityOf(r, client)
 	settings.KeepFor = plan.Limit(r.GetKeepFor().AsDuration())
 	if r.GetFinishBy() != nil {
 		settings.FinishBy = r.GetFinishBy().AsTime().UnixNano()
 	}
 	settings.Once = r.KeepFor != nil && settings.KeepFor == nil
-	settings.PlainFunctions = r.GetPlainFunctions()
-	settings.Rereads = r.GetRereads()
-	settings.ReplacesFile = r.GetReplacesFile()
+	settings.PlainFunctions = client.GetPlainFunctions()
+	settings.Rereads = client.GetRereads()
+	settings.ReplacesFile = client.GetReplacesFile()
 	settings.Unordered = r.GetSpec().GetSink().GetUnordered() && jobspec.GoesToClient(r.GetSpec().GetSink())
 	if settings.Unordered && !settings.Once {
 		settings.Once = true

@@ -83,7 +83,7 @@ func TestResultRetention(t *testing.T) {
 		if c.r.Spec == nil {
 			c.r.Spec = &pb.JobSpec{}
 		}
-		e := Submission(c.r, "anna")
+		e := Submission(c.r, nil, "anna")
 		job := Job(view(func(j *state.Job) { j.Spec, j.Settings, j.PlanOnly = e.Spec, e.Settings, e.PlanOnly }), "id")
 		if job.GetKept() != c.kept || e.Settings.KeepFor.AsDuration() != c.keepFor || job.GetUser() != "anna" {
 			t.Errorf("%s: got KeepFor %v and job %v, want KeepFor %v and kept %v", name, e.Settings.KeepFor.AsDuration(), job, c.keepFor, c.kept)

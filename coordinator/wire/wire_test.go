@@ -94,7 +94,7 @@ func validPlan() *workpb.Plan {
 
 func TestARevisionForgetsThatFunctionsWerePlain(t *testing.T) {
 	spec := &pb.JobSpec{Source: &pb.Source{}}
-	submitted := Submission(&pb.SubmitJobRequest{Spec: spec, PlainFunctions: true}, "ann").Settings
+	submitted := Submission(&pb.SubmitJobRequest{Spec: spec}, &workpb.ClientOptions{PlainFunctions: true}, "ann").Settings
 	if revised, _ := Revision(submitted, spec, nil); !submitted.PlainFunctions || revised.Settings.PlainFunctions {
 		t.Errorf("got %v and then %v, want true and then false", submitted.PlainFunctions, revised.Settings.PlainFunctions)
 	}
@@ -302,7 +302,7 @@ func TestKeyOverridesRequestID(t *testing.T) {
 		key, requestID, want string
 		temporary            bool
 	}{{"", "", "", false}, {"k", "", "k", false}, {"", "r", "r", true}, {"k", "r", "k", false}} {
-		e := Submission(&pb.SubmitJobRequest{Spec: &pb.JobSpec{}, Key: c.key, RequestId: c.requestID}, "ann")
+		e := Submission(&pb.SubmitJobRequest{Spec: &pb.JobSpec{}, Key: c.key, RequestId: c.requestID}, nil, "ann")
 		if e.Key != c.want || e.TemporaryKey != c.temporary {
 			t.Errorf("%+v: got the key %q, temporary = %t", c, e.Key, e.TemporaryKey)
 		}

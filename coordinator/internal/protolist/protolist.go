@@ -13,7 +13,7 @@ import (
 
 // The estimated bytes of memory for one entry of a decoded list or map, not counting the content of strings.
 const (
-	messageEntryBytes = 256
+	MessageEntryBytes = 256
 	scalarEntryBytes  = 32
 	packedEntryBytes  = 8 // no allowance for growth, as a packed list is allocated at its exact size
 )
@@ -76,7 +76,7 @@ func entryBytes(content []byte, field protoreflect.FieldDescriptor) int64 {
 	case field.Cardinality() != protoreflect.Repeated:
 		return 0
 	case field.Message() != nil:
-		return messageEntryBytes
+		return MessageEntryBytes
 	case field.IsPacked():
 		return scalarEntryBytes + packedEntryBytes*countVarints(content)
 	}

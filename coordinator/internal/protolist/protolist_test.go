@@ -27,7 +27,7 @@ func TestBytesLimitsItsDepth(t *testing.T) {
 	}
 	slices.Reverse(reversed)
 	got, err := Bytes(reversed, stage)
-	if stages, want := got/messageEntryBytes, int64(protowire.DefaultRecursionLimit/2); stages != want {
+	if stages, want := got/MessageEntryBytes, int64(protowire.DefaultRecursionLimit/2); stages != want {
 		t.Errorf("%d nested stages were counted (%v), want %d", stages, err, want)
 	}
 }

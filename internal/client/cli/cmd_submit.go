@@ -20,6 +20,7 @@ import (
 	"github.com/millrace/millrace/internal/client/view"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	journalpb "github.com/millrace/millrace/internal/gen/journalv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 const submitName = "submit"
@@ -176,7 +177,7 @@ func (a *app) submit(ctx context.Context, job *newJob, args []string, o *submitO
 		o.Request = append(o.Request, func(r *pb.SubmitJobRequest) { r.RequestId, r.Key = r.Key, "" })
 	}
 	if job.LocalTimeZone {
-		o.Request = append(o.Request, api.InLocalTimeZone())
+		o.Request = append(o.Request, jobspec.WithClientOptions(&workpb.ClientOptions{LocalTimeZone: true}))
 	}
 	formatIsOpen := job.OutputFile == "" && job.report.format == "" && job.Spec.GetSink().GetFormat() == pb.Format_FORMAT_UNSPECIFIED
 	return a.withConnection(ctx, o.client, func(conn *connection) error {

@@ -31,6 +31,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/source"
 	journalpb "github.com/millrace/millrace/internal/gen/journalv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 const (
@@ -125,8 +126,7 @@ func (r *run) newHeader(local Local) *journalpb.Header {
 		// or to a pipe.
 		spec.Sink = nil
 	}
-	h.Identity = jobspec.IdentityOf(&pb.SubmitJobRequest{
-		Spec:          spec,
+	h.Identity = jobspec.IdentityOf(&pb.SubmitJobRequest{Spec: spec}, &workpb.ClientOptions{
 		LocalTimeZone: local.FilledTimeZone,
 		RealPaths:     jobspec.RealPaths(spec),
 	})

@@ -10,6 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/client/embedded"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/processors/python/outline"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 const (
@@ -105,7 +106,8 @@ func writtenKind(s *pb.Stage) outline.Kind {
 // markPlainFunctions is a submit option that spares the planner from starting Python, if the outlines of the job's
 // modules show that no function is async.
 func markPlainFunctions(r *pb.SubmitJobRequest) {
-	r.PlainFunctions = !slices.ContainsFunc(jobspec.Stages(r.GetSpec()), func(s *pb.Stage) bool { return writtenKind(s) != outline.Plain })
+	plain := !slices.ContainsFunc(jobspec.Stages(r.GetSpec()), func(s *pb.Stage) bool { return writtenKind(s) != outline.Plain })
+	jobspec.WithClientOptions(&workpb.ClientOptions{PlainFunctions: plain})(r)
 }
 
 // hostStages returns a copy of a job's stages for one host. Each stage's concurrency is divided by the number of

@@ -23,6 +23,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/temp"
 	journalpb "github.com/millrace/millrace/internal/gen/journalv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // Submission configures a job that runs on a cluster.
@@ -133,11 +134,11 @@ func (r *run) submitToCluster(ctx context.Context, s Submission, uploads []*pb.U
 func (r *run) submit(ctx context.Context, key string, options ...api.SubmitOption) (err error) {
 	r.started = time.Now()
 	if r.Output.CanReset() {
-		options = append(options, api.Rereading())
+		options = append(options, jobspec.WithClientOptions(&workpb.ClientOptions{Rereads: true}))
 	}
 	addsToFile := r.spec.GetIncremental() && !r.spec.GetStartOver()
 	if jobspec.HasProgram(r.spec) && !addsToFile && FileVersion(r.Output.Path()) != "" {
-		options = append(options, api.ReplacingFile())
+		options = append(options, jobspec.WithClientOptions(&workpb.ClientOptions{ReplacesFile: true}))
 	}
 	var job *pb.Job
 	if r.Explain {

@@ -37,7 +37,7 @@ func TestRulesOfBookmarks(t *testing.T) {
 func TestALaterRunMeetsAnEarlierOne(t *testing.T) {
 	const same = `incremental: true sink {files {folder: "/o"}} `
 	identity := func(text string) *workpb.JobIdentity {
-		return IdentityOf(&pb.SubmitJobRequest{Spec: specOfText(t, text)})
+		return IdentityOf(&pb.SubmitJobRequest{Spec: specOfText(t, text)}, nil)
 	}
 	type meeting struct{ shares, continues, endsRetries bool }
 	for later, want := range map[string]meeting{

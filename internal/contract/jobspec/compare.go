@@ -23,9 +23,9 @@ import (
 
 // IdentityOf returns the hashes by which a submitted job is compared with other jobs. The job's source.folder and
 // output must be absolute paths. The identity omits the options that a retry may change. A stream can't be
-// retried, so its identity includes all options.
-func IdentityOf(r *pb.SubmitJobRequest) *workpb.JobIdentity {
-	realPath := func(path string) string { return cmp.Or(r.GetRealPaths()[path], path) }
+// retried, so its identity includes all options. The argument client is the request's decoded client_options, or nil.
+func IdentityOf(r *pb.SubmitJobRequest, client *workpb.ClientOptions) *workpb.JobIdentity {
+	realPath := func(path string) string { return cmp.Or(client.GetRealPaths()[path], path) }
 	spec := resolved(r.GetSpec(), realPath)
 	isStream := r.GetSpec().GetFollow() != nil
 	id := &workpb.JobIdentity{
@@ -33,7 +33,7 @@ func IdentityOf(r *pb.SubmitJobRequest) *workpb.JobIdentity {
 		Output:        outputOf(spec.GetSink()),
 		Overwrites:    IfExistsOf(spec.GetSink()) == pb.IfExists_IF_EXISTS_OVERWRITE,
 		ReadsOutput:   readsOutput(spec),
-		LocalTimeZone: r.GetLocalTimeZone() && !isStream,
+		LocalTimeZone: client.GetLocalTimeZone() && !isStream,
 	}
 	for path, sum := range hashOptions(spec, func(field protoreflect.FieldDescriptor) bool { return isStream || !mayChange(field) }) {
 		id.Fields[entryOf(path)] += sum
@@ -258,20 +258,20 @@ func resolved(spec *pb.JobSpec, realPath func(string) string) *pb.JobSpec {
 	return spec
 }
 
-// maxRealPaths is how many of a job's paths RealPaths resolves. Further paths are compared without resolving
+// MaxRealPaths is how many of a job's paths RealPaths resolves. Further paths are compared without resolving
 // symbolic links.
-const maxRealPaths = 1_000
+const MaxRealPaths = 1_000
 
 // RealPaths maps each of a job's paths that leads through a symbolic link on this machine to its real path. The
-// result is the value for SubmitJobRequest.real_paths.
+// result is the value for ClientOptions.real_paths.
 func RealPaths(spec *pb.JobSpec) map[string]string {
 	found := map[string]string{}
-	left := maxRealPaths
+	left := MaxRealPaths
 	resolved(spec, func(path string) string {
 		left--
 		if left >= 0 && filepath.IsAbs(path) {
 			if target := realPath(path); target != path {
-				found[path] = strings.ToValidUTF8(target, "?")
+				found[strings.ToValidUTF8(path, "?")] = strings.ToValidUTF8(target, "?")
 			}
 		}
 		return path

@@ -21,8 +21,7 @@ func identityWith(t *testing.T, pairs ...string) *workpb.JobIdentity {
 	if err := prototext.Unmarshal([]byte(strings.NewReplacer(pairs...).Replace(base)), r); err != nil {
 		t.Fatal(err)
 	}
-	r.RealPaths = RealPaths(r.Spec)
-	return IdentityOf(r)
+	return IdentityOf(r, &workpb.ClientOptions{RealPaths: RealPaths(r.Spec)})
 }
 
 func TestCompare(t *testing.T) {
@@ -34,7 +33,6 @@ func TestCompare(t *testing.T) {
 		{"", `"/w"`, `"/w/sub"`, "in/*", "../in/./*", "/w/out", "/w//out/"},
 		{"", `"/w`, `"` + root + "/w"},
 		{"", `"UTC"`, `"UTC" name:"x" retries:0 limits{rate{calls:1}}`, `"cat"`, `"cat" cpus:2 command_options{env{key:"A" value:"1"}}`},
-		{"", "UTC", "CET", "spec", "local_time_zone:true spec"},
 		{"", "spec", "uploads{program:true size_bytes:1} spec"},
 		{"uploads", "spec", "uploads{size_bytes:1} spec"},
 		{"time_zone", "UTC", "CET"},
@@ -46,6 +44,14 @@ func TestCompare(t *testing.T) {
 		if got := strings.Join(Compare(identityWith(t), identityWith(t, c[1:]...)), " "); got != c[0] {
 			t.Errorf("%q: got %q, want %q", c[1:], got, c[0])
 		}
+	}
+}
+
+func TestALocalTimeZoneMakesNoOtherJob(t *testing.T) {
+	first := IdentityOf(&pb.SubmitJobRequest{Spec: &pb.JobSpec{TimeZone: "UTC"}}, nil)
+	again := IdentityOf(&pb.SubmitJobRequest{Spec: &pb.JobSpec{TimeZone: "CET"}}, &workpb.ClientOptions{LocalTimeZone: true})
+	if got := Compare(first, again); len(got) > 0 {
+		t.Errorf("the jobs differ in %q", got)
 	}
 }
 

@@ -48,14 +48,14 @@ func TestParamsTellJobsApart(t *testing.T) {
 	request := func(params map[string]string, token string) *pb.SubmitJobRequest {
 		return &pb.SubmitJobRequest{Spec: jobWithParams(params, token)}
 	}
-	monday := IdentityOf(request(map[string]string{"day": "mon"}, "a"))
+	monday := IdentityOf(request(map[string]string{"day": "mon"}, "a"), nil)
 	for _, params := range []map[string]string{nil, {"day": "tue"}, {"day": "mon", "n": ""}} {
-		other := IdentityOf(request(params, "a"))
+		other := IdentityOf(request(params, "a"), nil)
 		if got := Compare(monday, other); !slices.Equal(got, []string{"params"}) || Supersedes(other, monday, true, true) {
 			t.Errorf("%v differs in %v, or supersedes the job", params, got)
 		}
 	}
-	if again := IdentityOf(request(map[string]string{"day": "mon"}, "b")); !Supersedes(again, monday, true, true) {
+	if again := IdentityOf(request(map[string]string{"day": "mon"}, "b"), nil); !Supersedes(again, monday, true, true) {
 		t.Error("another variable makes another job")
 	}
 	change := &pb.RetryJobRequest{Changes: &pb.JobSpec{Params: map[string]string{"day": "tue"}}}
@@ -72,7 +72,7 @@ func TestAPathInAParamDependsOnTheFolder(t *testing.T) {
 			Params: map[string]string{"path": "a.csv"},
 		}}
 	}
-	if len(Compare(IdentityOf(in("/a")), IdentityOf(in("/b")))) == 0 {
+	if len(Compare(IdentityOf(in("/a"), nil), IdentityOf(in("/b"), nil))) == 0 {
 		t.Error("/a/a.csv and /b/a.csv are the same input")
 	}
 }

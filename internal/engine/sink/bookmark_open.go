@@ -111,7 +111,7 @@ func (o *opening) find(ctx context.Context) error {
 	}
 	place := d.Output
 	if !isFolder {
-		place = fmt.Sprint(jobspec.IdentityOf(&pb.SubmitJobRequest{Spec: outputJob(o.job, "", 0).GetSpec()}).GetOutput())
+		place = fmt.Sprint(jobspec.IdentityOf(&pb.SubmitJobRequest{Spec: outputJob(o.job, "", 0).GetSpec()}, nil).GetOutput())
 	}
 	id, earlier, err := bookmark.NewID(ctx, o.Store, d.Owner, place)
 	if err != nil {

@@ -877,7 +877,7 @@ type Settings struct {
 	Restartable bool `protobuf:"varint,12,opt,name=restartable" json:"restartable,omitempty"`
 	// The reader of a read-once result can discard the rows that it has read.
 	Rereads bool `protobuf:"varint,13,opt,name=rereads" json:"rereads,omitempty"`
-	// As in SubmitJobRequest.
+	// As in ClientOptions.
 	ReplacesFile bool `protobuf:"varint,230,opt,name=replaces_file,json=replacesFile" json:"replaces_file,omitempty"`
 	// The job follows an input that never ends.
 	Stream bool `protobuf:"varint,14,opt,name=stream" json:"stream,omitempty"`
@@ -912,7 +912,7 @@ type Settings struct {
 	StepLimits []*millracev1.StepLimits `protobuf:"bytes,210,rep,name=step_limits,json=stepLimits" json:"step_limits,omitempty"`
 	// As in JobContext. It is set together with planned_limits.
 	PlannedStepLimits []*millracev1.StepLimits `protobuf:"bytes,211,rep,name=planned_step_limits,json=plannedStepLimits" json:"planned_step_limits,omitempty"`
-	// As in SubmitJobRequest. A retry that changes the job clears it, because the code may have changed.
+	// As in ClientOptions. A retry that changes the job clears it, because the code may have changed.
 	PlainFunctions bool `protobuf:"varint,940,opt,name=plain_functions,json=plainFunctions" json:"plain_functions,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache

@@ -30,7 +30,7 @@ type JobIdentity struct {
 	Output uint64 `protobuf:"fixed64,2,opt,name=output,proto3" json:"output,omitempty"`
 	// The job replaces all data in its output.
 	Overwrites bool `protobuf:"varint,3,opt,name=overwrites,proto3" json:"overwrites,omitempty"`
-	// As in SubmitJobRequest.
+	// As in ClientOptions.
 	LocalTimeZone bool `protobuf:"varint,4,opt,name=local_time_zone,json=localTimeZone,proto3" json:"local_time_zone,omitempty"`
 	// A hash of the bookmark's name, or else `output`; 0 if the job changes no bookmark.
 	Bookmark uint64 `protobuf:"fixed64,5,opt,name=bookmark,proto3" json:"bookmark,omitempty"`

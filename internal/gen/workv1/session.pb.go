@@ -2250,7 +2250,7 @@ type JobContext struct {
 	// For planning after a retry has changed the job: the limits of the job, and then of each of its stages, that
 	// shaped the finished batches.
 	PlannedStepLimits []*millracev1.StepLimits `protobuf:"bytes,210,rep,name=planned_step_limits,json=plannedStepLimits,proto3" json:"planned_step_limits,omitempty"`
-	// In a planning lease: as in SubmitJobRequest.
+	// In a planning lease: as in ClientOptions.
 	PlainFunctions bool `protobuf:"varint,340,opt,name=plain_functions,json=plainFunctions,proto3" json:"plain_functions,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache

@@ -1,3 +1,4 @@
+from google.protobuf import any_pb2 as _any_pb2
 from google.protobuf import duration_pb2 as _duration_pb2
 from google.protobuf import timestamp_pb2 as _timestamp_pb2
 from millrace.v1 import job_pb2 as _job_pb2
@@ -197,14 +198,7 @@ class SlotTime(_message.Message):
     def __init__(self, useful: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., retried: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., bisected: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., speculated: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., refused: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., idle: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., link: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class SubmitJobRequest(_message.Message):
-    __slots__ = ("spec", "key", "plan_only", "keep_for", "user", "uploads", "replaces", "finish_by", "rereads", "request_id", "local_time_zone", "real_paths", "replaces_file", "plain_functions")
-    class RealPathsEntry(_message.Message):
-        __slots__ = ("key", "value")
-        KEY_FIELD_NUMBER: _ClassVar[int]
-        VALUE_FIELD_NUMBER: _ClassVar[int]
-        key: str
-        value: str
-        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    __slots__ = ("spec", "key", "plan_only", "keep_for", "user", "uploads", "replaces", "finish_by", "client_options", "request_id")
     SPEC_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     PLAN_ONLY_FIELD_NUMBER: _ClassVar[int]
@@ -213,12 +207,8 @@ class SubmitJobRequest(_message.Message):
     UPLOADS_FIELD_NUMBER: _ClassVar[int]
     REPLACES_FIELD_NUMBER: _ClassVar[int]
     FINISH_BY_FIELD_NUMBER: _ClassVar[int]
-    REREADS_FIELD_NUMBER: _ClassVar[int]
+    CLIENT_OPTIONS_FIELD_NUMBER: _ClassVar[int]
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
-    LOCAL_TIME_ZONE_FIELD_NUMBER: _ClassVar[int]
-    REAL_PATHS_FIELD_NUMBER: _ClassVar[int]
-    REPLACES_FILE_FIELD_NUMBER: _ClassVar[int]
-    PLAIN_FUNCTIONS_FIELD_NUMBER: _ClassVar[int]
     spec: _job_pb2.JobSpec
     key: str
     plan_only: bool
@@ -227,13 +217,9 @@ class SubmitJobRequest(_message.Message):
     uploads: _containers.RepeatedCompositeFieldContainer[Upload]
     replaces: str
     finish_by: _timestamp_pb2.Timestamp
-    rereads: bool
+    client_options: _any_pb2.Any
     request_id: str
-    local_time_zone: bool
-    real_paths: _containers.ScalarMap[str, str]
-    replaces_file: bool
-    plain_functions: bool
-    def __init__(self, spec: _Optional[_Union[_job_pb2.JobSpec, _Mapping]] = ..., key: _Optional[str] = ..., plan_only: bool = ..., keep_for: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., user: _Optional[str] = ..., uploads: _Optional[_Iterable[_Union[Upload, _Mapping]]] = ..., replaces: _Optional[str] = ..., finish_by: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., rereads: bool = ..., request_id: _Optional[str] = ..., local_time_zone: bool = ..., real_paths: _Optional[_Mapping[str, str]] = ..., replaces_file: bool = ..., plain_functions: bool = ...) -> None: ...
+    def __init__(self, spec: _Optional[_Union[_job_pb2.JobSpec, _Mapping]] = ..., key: _Optional[str] = ..., plan_only: bool = ..., keep_for: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., user: _Optional[str] = ..., uploads: _Optional[_Iterable[_Union[Upload, _Mapping]]] = ..., replaces: _Optional[str] = ..., finish_by: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., client_options: _Optional[_Union[_any_pb2.Any, _Mapping]] = ..., request_id: _Optional[str] = ...) -> None: ...
 
 class SubmitJobResponse(_message.Message):
     __slots__ = ("job", "existed", "retry", "forgotten", "changes_ignored")

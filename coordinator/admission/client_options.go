@@ -1,0 +1,36 @@
+package admission
+
+import (
+	"google.golang.org/protobuf/proto"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/internal/protolist"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/rpc"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// ClientOptions decodes a submission's client_options. Their bytes have already counted towards the request's size
+// limit, but an Any is opaque to the limit on lists, so this function counts their entries before decoding them.
+func ClientOptions(r *pb.SubmitJobRequest) (*workpb.ClientOptions, error) {
+	options := &workpb.ClientOptions{}
+	packed := r.GetClientOptions()
+	if packed == nil {
+		return options, nil
+	}
+	if !packed.MessageIs(options) {
+		return nil, rpc.Errorf(api.Invalid, "client_options is reserved for Millrace's own clients; leave it unset")
+	}
+	lists, err := protolist.Bytes(packed.GetValue(), options.ProtoReflect().Descriptor())
+	if lists > jobspec.MaxRealPaths*protolist.MessageEntryBytes {
+		return nil, rpc.Errorf(api.Invalid, "client_options has too many paths; at most %d are allowed", jobspec.MaxRealPaths)
+	}
+	if err == nil {
+		err = proto.Unmarshal(packed.GetValue(), options)
+	}
+	if err != nil {
+		return nil, rpc.Errorf(api.Invalid, "client_options can't be decoded: %v", err)
+	}
+	return options, nil
+}

@@ -1,0 +1,21 @@
+package jobspec
+
+import (
+	"google.golang.org/protobuf/types/known/anypb"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// WithClientOptions returns a submit option that merges the given options into a request's client_options.
+func WithClientOptions(options *workpb.ClientOptions) func(*pb.SubmitJobRequest) {
+	return func(r *pb.SubmitJobRequest) {
+		packed, err := anypb.New(options)
+		if err != nil {
+			panic(err) // only invalid UTF-8 can cause this, and RealPaths returns none
+		}
+		// Protobuf merges concatenated messages when it decodes them.
+		packed.Value = append(packed.Value, r.GetClientOptions().GetValue()...)
+		r.ClientOptions = packed
+	}
+}

@@ -213,9 +213,9 @@ func (l *leader) replaced(s *facts.Settings) (plan.JobID, error) {
 	case sj == nil:
 		return 0, l.unknown(old)
 	case wire.Spec(sj.Spec).GetFollow() == nil:
-		return 0, rpc.Errorf(api.Invalid, "job %s does not follow its input, so it can't be replaced: submit the new job separately", l.names.name(old))
+		return 0, rpc.Errorf(api.Invalid, "replaces: job %s does not follow its input, so it can't be replaced: submit the new job separately", l.names.name(old))
 	case !s.Stream:
-		return 0, rpc.Errorf(api.Invalid, "job %s follows its input, so its replacement must too: add follow: {} (--follow)", l.names.name(old))
+		return 0, rpc.Errorf(api.Invalid, "replaces: job %s follows its input, so its replacement must too: add follow: {} (--follow)", l.names.name(old))
 	}
 	return cmp.Or(plan.JobID(sj.Settings.Writer), old), nil
 }
@@ -224,23 +224,23 @@ func (l *leader) replaced(s *facts.Settings) (plan.JobID, error) {
 // process.
 func checkSubmission(r *pb.SubmitJobRequest, inProcessWorker bool) error {
 	if len(r.GetKey()) > jobspec.MaxKeyBytes {
-		return rpc.Errorf(api.Invalid, "the key has %d bytes; at most %d are allowed", len(r.GetKey()), jobspec.MaxKeyBytes)
+		return rpc.Errorf(api.Invalid, "key has %d bytes; at most %d are allowed", len(r.GetKey()), jobspec.MaxKeyBytes)
 	}
 	if len(r.GetRequestId()) > jobspec.MaxKeyBytes {
 		return rpc.Errorf(api.Invalid, "request_id has %d bytes; at most %d are allowed", len(r.GetRequestId()), jobspec.MaxKeyBytes)
 	}
 	if len(r.GetUser()) > maxName {
-		return rpc.Errorf(api.Invalid, "the user's name has %d bytes; at most %d are allowed", len(r.GetUser()), maxName)
+		return rpc.Errorf(api.Invalid, "user has %d bytes; at most %d are allowed", len(r.GetUser()), maxName)
 	}
 	if d := r.GetKeepFor(); d != nil && (d.CheckValid() != nil || d.AsDuration() < 0 || d.AsDuration() > maxKeep) {
-		return rpc.Errorf(api.Invalid, "the retention time is %s; it must be from 0s to %s (--keep, or keep_for)", jobspec.FormatDuration(d.AsDuration()), jobspec.FormatDuration(maxKeep))
+		return rpc.Errorf(api.Invalid, "keep_for is %s; it must be from 0s to %s", jobspec.FormatDuration(d.AsDuration()), jobspec.FormatDuration(maxKeep))
 	}
 	if by := r.GetFinishBy(); by != nil &&
 		(by.CheckValid() != nil || by.AsTime().Before(time.Unix(0, 0)) || time.Until(by.AsTime()) > maxKeep) {
-		return rpc.Errorf(api.Invalid, "the finish time is %s; it must be within 10 years (--finish-by)", by.AsTime().Format(time.RFC3339))
+		return rpc.Errorf(api.Invalid, "finish_by is %s; it must be within 10 years", by.AsTime().Format(time.RFC3339))
 	}
 	if r.GetSpec() == nil {
-		return rpc.Errorf(api.Invalid, "the request has no job")
+		return rpc.Errorf(api.Invalid, "spec is missing; set it to the job that you want to run")
 	}
 	if err := rpc.Invalid(jobspec.CheckSubmitted(r.GetSpec())); err != nil {
 		return err
@@ -278,7 +278,7 @@ func (l *leader) refusal(a *ledger.Answer) error {
 		return rpc.Errorf(api.Full, "you have used your share of the %d unfinished jobs allowed (the coordinator's --max-jobs): try again when some have ended", l.c.config.MaxJobs)
 	case ledger.AnswerKept:
 		return rpc.Errorf(api.Full, "you have used your share of the %d jobs that may be kept by --keep (the coordinator's --max-jobs): "+
-			"remove some (millrace rm), or submit without --keep", l.c.config.MaxJobs)
+			"remove some (millrace rm), or submit without --keep (keep_for)", l.c.config.MaxJobs)
 	case ledger.AnswerMemoryFull:
 		return rpc.Errorf(api.Full, "you have used your share of the %d MiB for job definitions (the coordinator's --max-memory): remove finished "+
 			"jobs (millrace rm)", l.c.config.MaxMemory/memoryShares>>20)
@@ -312,7 +312,7 @@ func (s *jobService) WatchJob(r *pb.WatchJobRequest, stream grpc.ServerStreaming
 // CancelJob ends a job.
 func (s *jobService) CancelJob(ctx context.Context, r *pb.CancelJobRequest) (*pb.CancelJobResponse, error) {
 	if len(r.GetReason()) > maxReason {
-		return nil, rpc.Errorf(api.Invalid, "the reason has %d bytes; at most %d are allowed", len(r.GetReason()), maxReason)
+		return nil, rpc.Errorf(api.Invalid, "reason has %d bytes; at most %d are allowed", len(r.GetReason()), maxReason)
 	}
 	view, err := s.order(ctx, r.GetId(), func(id plan.JobID) ledger.Event { return ledger.JobCancelled{Job: id, Reason: r.GetReason()} })
 	return &pb.CancelJobResponse{Job: view}, err

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"google.golang.org/protobuf/types/known/durationpb"
+	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -337,6 +338,23 @@ func TestAStreamThatEndsInAFunctionNeedsNoSink(t *testing.T) {
 		stream := &pb.JobSpec{Source: &pb.Source{Files: []string{"/in"}}, Follow: &pb.Follow{}, Stages: stages}
 		if err := checkSubmission(&pb.SubmitJobRequest{Spec: stream}, false); (err != nil) != refused {
 			t.Errorf("%v: got %v", stages, err)
+		}
+	}
+}
+
+func TestARefusedSubmissionNamesItsField(t *testing.T) {
+	long := strings.Repeat("x", jobspec.MaxKeyBytes+1)
+	for field, r := range map[string]*pb.SubmitJobRequest{
+		"key":        {Key: long},
+		"request_id": {RequestId: long},
+		"user":       {User: long},
+		"keep_for":   {KeepFor: durationpb.New(-time.Second)},
+		"finish_by":  {FinishBy: timestamppb.New(time.Now().AddDate(100, 0, 0))},
+		"spec":       {},
+	} {
+		err := checkSubmission(r, false)
+		if api.CodeOf(err) != api.Invalid || !strings.HasPrefix(err.Error(), field+" ") || strings.Contains(err.Error(), "--") {
+			t.Errorf("got %v, want a refusal that names %s and no flag", err, field)
 		}
 	}
 }

@@ -7,6 +7,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
+	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -14,6 +15,7 @@ import (
 	"sync"
 	"testing"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
@@ -64,20 +66,57 @@ func TestGuideShowsThePythonClient(t *testing.T) {
 	if !strings.Contains(string(guide), "```python\n"+code+"```") {
 		t.Errorf("docs/guides/api.md must show the code of %s", pythonClient)
 	}
+	if lines := strings.FieldsFunc(code, func(r rune) bool { return r == '\n' }); len(lines) > 30 {
+		t.Errorf("%s has %d lines of code, want at most 30", pythonClient, len(lines))
+	}
 }
 
-// The client knows only the standby, so it must take the leader's address from the error.
 func TestPythonClientFindsTheLeader(t *testing.T) {
-	needPython(t, "grpc_status")
+	needPython(t, "grpc, google.protobuf")
 	p := parallel(t, map[string]string{"a.txt": "one two\nthree\n", "b.txt": "four\n"}).newPair(1)
-	standby := p.standby.printed["listen"]
-	p.prints(p.python(pythonClient, standby, "wc -w", p.path("*.txt")), "3\n1\n")
-	p.exits(p.python(pythonClient, standby, "wc -w", p.path("none.txt")), 1, "JOB_STATE_FAILED", "none.txt")
+	servers := p.standby.printed["listen"] + "," + p.server()
+	p.prints(p.python(pythonClient, servers, "wc -w", p.path("*.txt")), "3\n1\n")
+	p.exits(p.python(pythonClient, servers, "wc -w", p.path("none.txt")), 1, "none.txt")
 }
 
-// One leader is killed while a batch runs, and the next one while the client reads the result.
+// startTCPBalancer starts a load balancer, and returns its address. It forwards connections to the servers in turn,
+// without health checks, so its clients also reach standbys and dead coordinators.
+func startTCPBalancer(t *testing.T, servers ...string) string {
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { listener.Close() })
+	forward := func(to, from net.Conn) {
+		io.Copy(to, from)
+		to.Close()
+	}
+	go func() {
+		for i := 0; ; i++ {
+			client, err := listener.Accept()
+			if err != nil {
+				return
+			}
+			server, err := net.Dial("tcp", servers[i%len(servers)])
+			if err != nil {
+				client.Close()
+				continue
+			}
+			go forward(server, client)
+			go forward(client, server)
+		}
+	}()
+	return listener.Addr().String()
+}
+
 func TestPythonClientSurvivesKilledLeaders(t *testing.T) {
-	needPython(t, "grpc_status")
+	needPython(t, "grpc, google.protobuf")
+	t.Run("directly", func(t *testing.T) { killLeadersOfPythonClient(t, false) })
+	t.Run("behind a TCP load balancer", func(t *testing.T) { killLeadersOfPythonClient(t, true) })
+}
+
+// killLeadersOfPythonClient kills one leader while a batch runs, and the next one while the client reads the result.
+func killLeadersOfPythonClient(t *testing.T, balanced bool) {
 	// The result has 70 MB. That is more than gRPC buffers, so the second kill breaks the read.
 	const last = 9_000_000
 	p := parallel(t, map[string]string{
@@ -88,11 +127,13 @@ func TestPythonClientSurvivesKilledLeaders(t *testing.T) {
 	p.fifo("running")
 	p.fifo("proceed")
 	p.start("w1", "--sandbox", "off")
-	first, second := p.server(), p.standby.printed["listen"]
+	servers := []string{p.standby.printed["listen"], p.server()}
+	if balanced {
+		servers = []string{startTCPBalancer(t, servers...)}
+	}
 	command := fmt.Sprintf("sh %q %q", p.path("count.sh"), p.dir)
-	client := p.python(pythonClient, first+","+second, command, p.path("*.txt"))
+	client := p.python(pythonClient, strings.Join(servers, ","), command, p.path("*.txt"))
 
-	p.waitForLog(client, "batches done")
 	p.waitForReady("running")
 	p.coordinator.kill()
 	p.succeeds()
@@ -109,7 +150,11 @@ func TestPythonClientSurvivesKilledLeaders(t *testing.T) {
 		want = fmt.Appendln(want, n)
 	}
 	p.prints(client, string(want))
-	p.exits(client, 0, first+": no answer", second+": no answer")
+	listed := &pb.ListJobsResponse{}
+	p.decode(listed, "list")
+	if len(listed.Jobs) != 1 {
+		t.Errorf("the client has submitted %d jobs, want 1", len(listed.Jobs))
+	}
 }
 
 func TestOtherClientsReadWholeResults(t *testing.T) {

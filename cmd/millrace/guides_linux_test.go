@@ -160,7 +160,7 @@ func needToolsOf(t *testing.T, steps []guideStep) {
 			needPython(t, "huggingface_hub, onnxruntime, pyarrow; from tokenizers import Padding")
 		}
 		if strings.Contains(s.command, pythonClient) {
-			needPython(t, "grpc_status")
+			needPython(t, "grpc, google.protobuf")
 		}
 	}
 }

@@ -4,72 +4,36 @@
     python3 examples/python/submit.py head1:7400,head2:7400 'wc -w' '/data/books/*.txt'
 """
 
-import sys
-import time
-import uuid
-
+import json, sys, time, uuid
 import grpc
-from google.rpc.error_details_pb2 import ErrorInfo
-from grpc_status import rpc_status
-from millrace.v1 import job_pb2, job_service_pb2 as pb, job_service_pb2_grpc
-
-# A frozen coordinator keeps its connections open. Pings notice that.
-PINGS = [
-    ("grpc.keepalive_time_ms", 10_000),
-    ("grpc.http2.ping_timeout_ms", 5_000),
-    ("grpc.http2.max_pings_without_data", 0),
-]
-
-
-def error_info(error):
-    """Returns the ErrorInfo of a coordinator's error. It is empty if no coordinator has answered."""
-    status, info = rpc_status.from_call(error), ErrorInfo()
-    for detail in status.details if status else []:
-        if detail.Unpack(info) and info.domain == "millrace":
-            return info
-    return ErrorInfo()
-
-
-def ask_leader(servers, call):
-    """Yields the answers of call(stub), and repeats the call after a failover. Puts the leader first in servers."""
-    failures = 0
-    while True:
-        address = servers[0]
-        with grpc.insecure_channel(address, PINGS) as channel:
-            try:
-                for answer in call(job_service_pb2_grpc.JobServiceStub(channel)):
-                    failures = 0
-                    yield answer
-                return
-            except grpc.RpcError as error:
-                info = error_info(error)
-                is_failover = info.reason == "NOT_LEADER" or error.code() == grpc.StatusCode.UNAVAILABLE
-                failures += 1
-                if not is_failover or failures > 120:
-                    sys.exit(f"{address}: {error.details()}")
-                print(f"{address}: {info.reason or 'no answer'}", file=sys.stderr)
-        servers.append(servers.pop(0))
-        if leader := info.metadata.get("leader"):
-            servers[:] = [leader] + [other for other in servers if other != leader]
-        time.sleep(0.5)
-
+from millrace.v1 import job_pb2, job_service_pb2 as pb, job_service_pb2_grpc as rpc
 
 servers, command, files = sys.argv[1].split(","), sys.argv[2], sys.argv[3:]
+config = {"loadBalancingConfig": [{"round_robin": {}}],
+          "healthCheckConfig": {"serviceName": "millrace.v1.JobService"}}
+options = [("grpc.service_config", json.dumps(config)), ("grpc.keepalive_time_ms", 10_000),
+           ("grpc.http2.ping_timeout_ms", 5_000), ("grpc.http2.max_pings_without_data", 0)]
+
+def on_leader(call):
+    for _ in range(120):  # a new connection lets a load balancer choose again
+        with grpc.insecure_channel(servers[0], options) as channel:
+            try:
+                return call(rpc.JobServiceStub(channel))
+            except grpc.RpcError as error:
+                if error.code() != grpc.StatusCode.UNAVAILABLE:
+                    sys.exit(error.details())
+        servers.append(servers.pop(0))
+        time.sleep(0.5)
+    sys.exit("no leader")
+
+def copy_result(jobs):
+    for chunk in jobs.ReadResult(read):  # waits for the job
+        sys.stdout.buffer.write(chunk.data)
+        read.resume_token = chunk.resume_token
+
 spec = job_pb2.JobSpec(source=job_pb2.Source(files=files), stages=[job_pb2.Stage(command=command)])
-
-# With a request ID, a repeated submission adds no second job.
 submit = pb.SubmitJobRequest(spec=spec, request_id=str(uuid.uuid4()))
-[submitted] = ask_leader(servers, lambda jobs: [jobs.SubmitJob(submit)])
-
-watch = pb.WatchJobRequest(id=submitted.job.id)
-for news in ask_leader(servers, lambda jobs: jobs.WatchJob(watch)):
-    job = news.job
-    print(f"{job.id}: {job.stats.batches_done} batches done", file=sys.stderr)
-if job.state != pb.JOB_STATE_DONE:
-    sys.exit(f"{job.id}: {pb.JobState.Name(job.state)} {job.failure.message}")
-
-# With the last chunk's token, a repeated read sends no byte twice.
-read = pb.ReadResultRequest(id=job.id)
-for chunk in ask_leader(servers, lambda jobs: jobs.ReadResult(read)):
-    sys.stdout.buffer.write(chunk.data)
-    read.resume_token = chunk.resume_token
+read = pb.ReadResultRequest(id=on_leader(lambda jobs: jobs.SubmitJob(submit)).job.id)
+on_leader(copy_result)
+if on_leader(lambda jobs: jobs.GetJob(pb.GetJobRequest(id=read.id))).job.incomplete:
+    sys.exit("the result is incomplete")

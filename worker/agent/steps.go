@@ -107,7 +107,7 @@ func (a *Agent) sqlOptions() sql.Options {
 
 // processors returns what this worker can run, by the names that plans require.
 func (a *Agent) processors() []string {
-	list := append(a.offered().Processors(), protocol.PlanVersion)
+	list := append(a.offered().Processors(), protocol.SupportedPlans()...)
 	if duckdb.Built && !a.config.NoSQL {
 		list = append(list, "sql")
 	}

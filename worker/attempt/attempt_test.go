@@ -296,7 +296,7 @@ func TestAnEndedJobLeavesNoFilesAside(t *testing.T) {
 func TestAPlanIsMade(t *testing.T) {
 	b := newBench(t)
 	o := b.run(job(), reads(pb.LeaseKind_LEASE_KIND_PLAN))
-	if b.done(o) != nil || len(o.GetPlan().GetNotes()) != 1 || !slices.Contains(o.GetPlan().GetStages()[0].GetRequires(), protocol.PlanVersion) {
+	if b.done(o) != nil || len(o.GetPlan().GetNotes()) != 1 || !slices.Contains(o.GetPlan().GetStages()[0].GetRequires(), protocol.PlanRequirement()) {
 		t.Errorf("the outcome is %v", o)
 	}
 	b.Config.Plan = func(context.Context, *workpb.JobContext, *uploads.Files, int) (*workpb.Plan, error) { panic("no plan") }

@@ -27,8 +27,8 @@ func (r *Runner) plan(ctx context.Context, lease *workpb.Lease, job *workpb.JobC
 // finishPlan adds the plan's version to the requirements of its stages, and checks the plan.
 func finishPlan(plan *workpb.Plan) error {
 	for _, stage := range plan.GetStages() {
-		if !slices.Contains(stage.GetRequires(), protocol.PlanVersion) {
-			stage.Requires = append(stage.Requires, protocol.PlanVersion)
+		if !slices.Contains(stage.GetRequires(), protocol.PlanRequirement()) {
+			stage.Requires = append(stage.Requires, protocol.PlanRequirement())
 		}
 	}
 	return checkPlan(plan)

@@ -109,7 +109,7 @@ func TestAStageReplansWithMeasuredSizes(t *testing.T) {
 	if b.done(o) != nil || len(o.GetPlan().GetStages()) != 1 {
 		t.Fatalf("got %v", o)
 	}
-	if next := o.GetPlan().GetStages()[0]; next.GetName() != fmt.Sprint(6, 2*x.GetBytes()) || !slices.Contains(next.GetRequires(), protocol.PlanVersion) {
+	if next := o.GetPlan().GetStages()[0]; next.GetName() != fmt.Sprint(6, 2*x.GetBytes()) || !slices.Contains(next.GetRequires(), protocol.PlanRequirement()) {
 		t.Errorf("got %v", next)
 	}
 	// The step must stay open while batches of its own stage run. It must be closed when a batch of the next stage

@@ -59,10 +59,16 @@ type Entry struct {
 	digest Sum
 }
 
+// formatVersion is the format in which entries and snapshots are written. Each object names its own format, because
+// after an upgrade the new leader appends to the log that the old leader wrote.
+const formatVersion = 3
+
+// oldestFormat is the first format that is still read. It stays when formatVersion is raised.
+const oldestFormat = 3
+
 const (
-	entryMagic    = "mlog"
-	formatVersion = 2
-	fixedHeader   = len(entryMagic) + 1 + 1 + 16 + 8 + 8 + 16 + 16 + 1
+	entryMagic  = "mlog"
+	fixedHeader = len(entryMagic) + 1 + 1 + 16 + 8 + 8 + 16 + 16 + 1
 )
 
 var (
@@ -71,8 +77,7 @@ var (
 	errShort = errors.New("its length does not match its fields")
 )
 
-// FormatError is the error for an intact object in another format than this binary's. Its value is that format.
-// The facts in format 1 number their fields differently, so they would be misread.
+// FormatError is the error for an intact object in a format that this build can't read. Its value is that format.
 type FormatError byte
 
 // Error names both formats.
@@ -184,7 +189,7 @@ func open(data []byte, magic string) (*reader, error) {
 		return nil, errAlien
 	case end <= len(magic) || digest(data[:end]) != Sum(data[end:]):
 		return nil, errTorn
-	case data[len(magic)] != formatVersion:
+	case data[len(magic)] < oldestFormat || data[len(magic)] > formatVersion:
 		return nil, FormatError(data[len(magic)])
 	}
 	return &reader{rest: data[len(magic)+1 : end]}, nil

@@ -10,8 +10,8 @@ import (
 	"testing"
 )
 
-// v2Objects are the objects in testdata/v2.txt.
-var v2Objects = []struct {
+// v3Objects are the objects in testdata/v3.txt.
+var v3Objects = []struct {
 	name     string
 	entry    *Entry
 	snapshot *Snapshot
@@ -34,14 +34,14 @@ func encode(e *Entry) []byte {
 	return d.data
 }
 
-// Format 2 must stay readable. A later format gets its own file in testdata.
+// Format 3 must stay readable. A later format gets its own file in testdata.
 func TestFormat(t *testing.T) {
-	file, err := os.ReadFile("testdata/v2.txt")
+	file, err := os.ReadFile("testdata/v3.txt")
 	if err != nil {
 		t.Fatal(err)
 	}
 	lines := strings.Split(strings.TrimSpace(string(file)), "\n")
-	for i, w := range v2Objects {
+	for i, w := range v3Objects {
 		name, text, _ := strings.Cut(lines[i], " ")
 		data, err := hex.DecodeString(text)
 		if err != nil || name != w.name {
@@ -75,8 +75,8 @@ func TestFormat(t *testing.T) {
 }
 
 func TestOtherFormatsAreRefused(t *testing.T) {
-	for format, want := range map[byte]string{formatVersion - 1: "an older version", formatVersion + 1: "a newer version"} {
-		data := encode(v2Objects[1].entry)
+	for format, want := range map[byte]string{oldestFormat - 1: "an older version", formatVersion + 1: "a newer version"} {
+		data := encode(v3Objects[1].entry)
 		data = data[:len(data)-len(Sum{})]
 		data[len(entryMagic)] = format
 		sum := digest(data)
@@ -88,11 +88,11 @@ func TestOtherFormatsAreRefused(t *testing.T) {
 
 // No input makes a decoder panic, even with a valid checksum.
 func FuzzDecode(f *testing.F) {
-	for _, w := range v2Objects[:3] {
+	for _, w := range v3Objects[:3] {
 		data := encode(w.entry)
 		f.Add(data[:len(data)-len(Sum{})])
 	}
-	f.Add(v2Objects[3].snapshot.head())
+	f.Add(v3Objects[3].snapshot.head())
 	f.Fuzz(func(t *testing.T, data []byte) {
 		sum := digest(data)
 		data = append(data, sum[:]...)

@@ -106,7 +106,7 @@ func (r *run) newHeader(local Local) *journalpb.Header {
 			Id: journal.NewID(), Name: r.spec.GetName(), Title: cmp.Or(r.spec.GetName(), wire.Summary(r.spec)),
 			Submitted: timestamppb.Now(), Follows: r.spec.GetFollow() != nil,
 		},
-		Keep: durationpb.New(local.Keep), Key: local.Key, TemporaryKey: local.TemporaryKey, Version: protocol.PlanVersion,
+		Keep: durationpb.New(local.Keep), Key: local.Key, TemporaryKey: local.TemporaryKey, Version: protocol.PlanRequirement(),
 		Output: r.Output.Describe(), Code: fingerprintWith(r.spec, nil).Code, Definitions: local.Definitions,
 		ExplicitTimeZone: !local.FilledTimeZone,
 	}

@@ -117,7 +117,7 @@ func examine(ctx context.Context, past *journal.Journal, job *retries.Job) (_ *p
 	}
 	job.TakenOver = !past.CanRetry(ctx)
 	switch stored, err := past.Stored(ctx); {
-	case past.Version != protocol.PlanVersion:
+	case !slices.Contains(protocol.SupportedPlans(), past.Version):
 		job.Obstacle = "another version of millrace has planned it"
 	case err != nil:
 		return nil, err

@@ -171,7 +171,7 @@ func writeSteps(to io.Writer, stage *workpb.StagePlan) {
 	if stage.GetCombine() != nil {
 		writeStep(to, "merges adjacent outputs with", stage.GetCombine())
 	}
-	isVersion := func(name string) bool { return name == protocol.PlanVersion }
+	isVersion := func(name string) bool { return strings.HasPrefix(name, protocol.PlanPrefix) }
 	if needs := slices.DeleteFunc(slices.Clone(stage.GetRequires()), isVersion); len(needs) > 0 {
 		fmt.Fprintf(to, "  needs: %s\n", Plain(strings.Join(needs, ", ")))
 	}

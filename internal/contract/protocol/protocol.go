@@ -4,6 +4,7 @@ package protocol
 
 import (
 	"cmp"
+	"strconv"
 	"strings"
 	"time"
 
@@ -18,10 +19,27 @@ const Version uint32 = 2
 // OldestVersion is the first version of the protocol whose messages this binary reads correctly.
 const OldestVersion uint32 = 2
 
-// PlanVersion keeps older workers away from plans that they would misread. Each worker advertises this version in
-// its list of processors. The planning worker makes the version a requirement of every stage. Change it whenever
-// plans change incompatibly.
-const PlanVersion = "plan:5"
+// PlanVersion keeps older workers away from plans that they would misread. The planning worker makes its version a
+// requirement of every stage. Raise it whenever an older worker could not run the new plans correctly.
+const PlanVersion = 6
+
+// oldestPlanVersion is the first version of plans that a worker still runs. It stays when PlanVersion is raised,
+// because a job keeps its plan through an upgrade.
+const oldestPlanVersion = 6
+
+// PlanPrefix precedes a plan's version in a stage's requirements and in a worker's list of processors.
+const PlanPrefix = "plan:"
+
+// PlanRequirement returns the requirement that names PlanVersion.
+func PlanRequirement() string { return PlanPrefix + strconv.Itoa(PlanVersion) }
+
+// SupportedPlans returns the requirement of each plan version that this build runs. A worker advertises all of them.
+func SupportedPlans() (names []string) {
+	for version := oldestPlanVersion; version <= PlanVersion; version++ {
+		names = append(names, PlanPrefix+strconv.Itoa(version))
+	}
+	return names
+}
 
 // MaxInlineFiles is the maximum number of input files (fragments) that a worker lists in the plan itself. A longer
 // list goes into a separate object in the store.

@@ -109,8 +109,9 @@ func (r Replan) Run(ctx context.Context, a *processor.Attempt, _ processor.Input
 	if !sameChanges {
 		return nil
 	}
+	// The version is compared too, so a job from before an upgrade keeps its plan instead of mixing two versions.
 	for _, stage := range plan.GetStages() {
-		stage.Requires = append(stage.Requires, protocol.PlanVersion)
+		stage.Requires = append(stage.Requires, protocol.PlanRequirement())
 	}
 	if slices.EqualFunc(plan.Stages[:done], old.Stages[:done], func(a, b *workpb.StagePlan) bool { return proto.Equal(a, b) }) {
 		a.Replan(plan.Stages[done:])

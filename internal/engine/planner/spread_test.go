@@ -137,7 +137,7 @@ func TestPlanningAgain(t *testing.T) {
 		t.Fatalf("got %s (%v), want %s", got, err, want)
 	}
 	for _, stage := range plan.GetStages() {
-		stage.Requires = append(stage.Requires, protocol.PlanVersion)
+		stage.Requires = append(stage.Requires, protocol.PlanRequirement())
 	}
 	job.Plan = plan
 	again := func(bytes int64) (tail string) {

@@ -25,7 +25,8 @@ import (
 // each. The first request has no records, and makes the executor start its programs. At the end of its lease, the
 // executor announces that it is leaving. The driver closes the connection once it has all outstanding replies.
 //
-// Any change to these messages needs a new protocol.PlanVersion. All workers of a job have the same version.
+// Any change to these messages needs a new protocol.PlanVersion. During an upgrade, old and new workers share a
+// stream, so a new worker must keep using the old messages for a plan of an older version.
 
 // message is a hello, a request or a reply.
 type message interface{ fields(*peer.Codec) }

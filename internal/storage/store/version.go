@@ -7,11 +7,15 @@ import (
 )
 
 // version is the format of the protobuf messages that outlast a job: bookmarks, commit lists in an output, and the
-// journals of runs. Raise it if this binary would misread the earlier ones. The log has a version of its own.
+// journals of runs. Raise it if an earlier build would misread the new ones. The log has a version of its own.
 //
 // A stored message begins with a zero byte and the version. No protobuf message begins with zero, so a message
 // without this prefix is in format 1, and a binary that knows only format 1 can't parse the later ones.
-const version = 2
+const version = 3
+
+// oldestVersion is the first format that CutVersion accepts. It stays when version is raised, so that stored messages
+// survive an upgrade.
+const oldestVersion = 3
 
 // ErrVersion means that another version of Millrace has written an object, in a format that this one can't read.
 var ErrVersion = errors.New("version of Millrace has written it")
@@ -19,14 +23,14 @@ var ErrVersion = errors.New("version of Millrace has written it")
 // AddVersion returns an encoded message in the form in which it is stored.
 func AddVersion(message []byte) []byte { return slices.Concat([]byte{0, version}, message) }
 
-// CutVersion reverses AddVersion. If the data has another version, the error matches ErrVersion. Its text refers to
+// CutVersion reverses AddVersion. If the format is too old or new, the error matches ErrVersion. Its text refers to
 // the object as "it", so the caller must name the object.
 func CutVersion(data []byte) (message []byte, _ error) {
 	found := byte(1)
 	if len(data) >= 2 && data[0] == 0 {
 		found = data[1]
 	}
-	if found == version {
+	if oldestVersion <= found && found <= version {
 		return data[2:], nil
 	}
 	age := "a newer"

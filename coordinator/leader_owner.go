@@ -205,8 +205,14 @@ func (o *owner) handleNews(n consensus.News) error {
 		o.logger.Info("the store works again")
 		o.stall(nil)
 	case consensus.Skipped:
+		if err := log.RefuseFormat(n.Err); err != nil {
+			return err
+		}
 		o.logger.Warn("a snapshot is damaged; reading the entries that it covers", "error", n.Err)
 	case consensus.Damaged:
+		if err := log.RefuseFormat(n.Err); err != nil {
+			return err
+		}
 		o.logger.Error("the log is damaged; later entries are not read", "error", n.Err)
 		o.stall(rpc.Errorf(api.Internal, "the coordinator's log is damaged: %v; run millrace admin store check, and restore a backup", n.Err))
 		o.c.config.Damaged(n.Err)

@@ -1,6 +1,7 @@
 package log
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -38,14 +39,14 @@ var errChanged = errors.New("the log was shortened while it was checked; check i
 // emit the same Restored and Facts events that a coordinator would get from the log. An error means that the store
 // could not be read.
 func Check(ctx context.Context, s store.Store, emit func(consensus.News)) (Report, error) {
-	if err := CheckFormat(ctx, s); err != nil {
-		return Report{}, err
-	}
 	var a audit
 	// Start over if a coordinator deletes objects during the check. That is rare, so a retry usually succeeds.
 	for range 3 {
 		a = audit{objects: objects{store: s}, emit: emit}
 		err := a.run(ctx)
+		if a.refusal != nil {
+			return Report{}, a.refusal
+		}
 		if err == nil {
 			return a.report, nil
 		}
@@ -64,7 +65,8 @@ type audit struct {
 	snapshots []*consensus.Snapshot // the snapshots that are not damaged
 	newest    consensus.Number      // the highest entry number in the name of any snapshot
 	place     consensus.Place
-	broken    bool // damage keeps the audit from reading past its current place
+	broken    bool  // damage keeps the audit from reading past its current place
+	refusal   error // set if an object has an unsupported format
 }
 
 func (a *audit) run(ctx context.Context) error {
@@ -97,6 +99,7 @@ func (a *audit) run(ctx context.Context) error {
 }
 
 func (a *audit) find(object string, err error) {
+	a.refusal = cmp.Or(a.refusal, RefuseFormat(err))
 	a.report.Findings = append(a.report.Findings, Finding{object, err.Error()})
 }
 

@@ -10,7 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
-// CheckFormat returns an error if another version of Millrace has begun the log in a store. It reads only the log's
+// CheckFormat returns an error if the log in a store begins in an unsupported format. It reads only the log's
 // first object, and changes nothing. It ignores damage and failures of the store, because the log's reader reports
 // them.
 func CheckFormat(ctx context.Context, s store.Store) error {
@@ -24,8 +24,15 @@ func CheckFormat(ctx context.Context, s store.Store) error {
 	} else {
 		_, err = consensus.DecodeEntry(data)
 	}
-	if errors.As(err, new(consensus.FormatError)) {
-		return fmt.Errorf("the store's log can't be read, because %w: use that version; or start without its jobs, with another --store", err)
+	return RefuseFormat(err)
+}
+
+// RefuseFormat returns an error for the operator if err is about an intact object in an unsupported format, and
+// otherwise nil. After an upgrade, newer objects follow readable ones. They must not be reported as damage, because
+// restoring a backup would needlessly lose jobs.
+func RefuseFormat(err error) error {
+	if format, ok := errors.AsType[consensus.FormatError](err); ok {
+		return fmt.Errorf("the store's log can't be read, because %w: use that version; or start without its jobs, with another --store", format)
 	}
 	return nil
 }

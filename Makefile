@@ -158,7 +158,7 @@ lint: ## Check the format and one action per line; run vet with and without cgo,
 	$(TOOL) staticcheck ./...
 	@if command -v actionlint >/dev/null; then actionlint; else echo "actionlint is not installed, so the workflows were not checked"; fi
 
-upgrade: ## Upgrade a running cluster from the last release, or from FROM=revision.
+upgrade: ## Upgrade a running cluster from the last release or FROM=revision, or else to a simulated next version.
 	scripts/upgrade $(FROM)
 
 proto: ## Check the contract: lint, format, breaking changes, generated code.

@@ -121,41 +121,41 @@ var transitions = [...][]batchPhase{
 
 // enter changes a batch's phase, and is the only function that does so. It updates the stage's lists, and clears
 // the fields of the old phase. The caller sets the lease or the retry time for the new phase.
-func (batch *batch) enter(next batchPhase) {
-	if !slices.Contains(transitions[batch.phase], next) {
-		panic(fmt.Sprintf("ledger: batch %d of job %d is %v, and can't become %v", batch.number, batch.stage.job.ID, batch.phase, next))
+func (b *batch) enter(next batchPhase) {
+	if !slices.Contains(transitions[b.phase], next) {
+		panic(fmt.Sprintf("ledger: batch %d of job %d is %v, and can't become %v", b.number, b.stage.job.ID, b.phase, next))
 	}
-	stage := batch.stage
-	if batch.phase == batchReady {
-		i := stage.readyIndex(batch)
+	stage := b.stage
+	if b.phase == batchReady {
+		i := stage.readyIndex(b)
 		stage.ready = slices.Delete(stage.ready, i, i+1)
 	}
-	batch.phase = next
-	batch.lease = nil
-	batch.retryAt = 0
+	b.phase = next
+	b.lease = nil
+	b.retryAt = 0
 	switch next {
 	case batchReady:
-		stage.ready = slices.Insert(stage.ready, stage.readyIndex(batch), batch)
+		stage.ready = slices.Insert(stage.ready, stage.readyIndex(b), b)
 	case batchSuspect:
 		stage.suspects = true
 	case batchDropped:
-		i := stage.batches.After(batch.from)
+		i := stage.batches.After(b.from)
 		stage.batches.Remove(i, i+1)
 	}
 }
 
 // readyIndex returns the batch's place in the list of ready batches.
-func (stage *stage) readyIndex(wanted *batch) int {
-	i, _ := slices.BinarySearchFunc(stage.ready, wanted, func(a, b *batch) int { return cmp.Compare(a.from, b.from) })
+func (s *stage) readyIndex(wanted *batch) int {
+	i, _ := slices.BinarySearchFunc(s.ready, wanted, func(a, b *batch) int { return cmp.Compare(a.from, b.from) })
 	return i
 }
 
 // pending reports whether the batch waits only for a worker, or for its delay to pass.
-func (batch *batch) pending() bool { return batch.phase == batchReady || batch.phase == batchDelayed }
+func (b *batch) pending() bool { return b.phase == batchReady || b.phase == batchDelayed }
 
 // waitsForOthers reports whether the batch waits for the outcomes of other batches.
-func (batch *batch) waitsForOthers() bool {
-	return batch.phase == batchSuspect || batch.phase == batchParked
+func (b *batch) waitsForOthers() bool {
+	return b.phase == batchSuspect || b.phase == batchParked
 }
 
 // addBatch cuts a batch from the stage's free positions, and returns it. The caller must then set the batch's
@@ -207,6 +207,6 @@ func (l *Ledger) batchDue(batch *batch) {
 }
 
 // rangeOf returns the batch's range.
-func (batch *batch) rangeOf() plan.Range {
-	return plan.Range{Job: batch.stage.job.ID, Stage: batch.stage.index, From: batch.from, To: batch.to}
+func (b *batch) rangeOf() plan.Range {
+	return plan.Range{Job: b.stage.job.ID, Stage: b.stage.index, From: b.from, To: b.to}
 }

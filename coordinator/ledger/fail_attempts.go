@@ -8,8 +8,8 @@ import (
 )
 
 // attempts returns how many attempts each batch of the stage is allowed.
-func (stage *stage) attempts() uint32 {
-	if most := stage.maxAttempts(); most > 0 {
+func (s *stage) attempts() uint32 {
+	if most := s.maxAttempts(); most > 0 {
 		return most
 	}
 	return 4
@@ -73,6 +73,6 @@ func (l *Ledger) exhausted(batch *batch) bool {
 }
 
 // overBudget reports whether the job has exceeded its retry budget.
-func (job *job) overBudget() bool {
-	return job.Settings.Limits.GetRetryBudget() > 0 && uint64(job.Retries-job.EarlierRetries) > job.Settings.Limits.GetRetryBudget()
+func (j *job) overBudget() bool {
+	return j.Settings.Limits.GetRetryBudget() > 0 && uint64(j.Retries-j.EarlierRetries) > j.Settings.Limits.GetRetryBudget()
 }

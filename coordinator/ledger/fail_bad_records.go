@@ -21,40 +21,40 @@ import (
 // record boundary for the cut, the ledger grants a worker a lease of KindBisect.
 
 // ofRecords reports whether the batch processes records that can be told apart by their positions.
-func (batch *batch) ofRecords() bool {
-	return batch.kind == plan.KindProcess && batch.stage.hasRecords()
+func (b *batch) ofRecords() bool {
+	return b.kind == plan.KindProcess && b.stage.hasRecords()
 }
 
 // wantsAll reports whether the batch needs a whole worker.
-func (batch *batch) wantsAll() bool {
-	return batch.isolated || batch.slots == allSlots && batch.kind == plan.KindProcess
+func (b *batch) wantsAll() bool {
+	return b.isolated || b.slots == allSlots && b.kind == plan.KindProcess
 }
 
 // divisible reports whether the batch may be bisected at all. If the user's code can see where batches begin and
 // end, bisection is allowed only with --max-bad.
-func (batch *batch) divisible() bool {
-	if !batch.ofRecords() || batch.indivisible {
+func (b *batch) divisible() bool {
+	if !b.ofRecords() || b.indivisible {
 		return false
 	}
-	s := batch.stage.plan
-	return !plan.Whole(s) && (!s.Cut.GetSeen() || batch.stage.job.allowsBad())
+	s := b.stage.plan
+	return !plan.Whole(s) && (!s.Cut.GetSeen() || b.stage.job.allowsBad())
 }
 
 // hasHalves reports whether the batch is a range of partitions that the ledger may cut in the middle.
-func (batch *batch) hasHalves() bool {
-	stage := batch.stage
-	if !stage.partitioned() || batch.to-batch.from == 1 {
+func (b *batch) hasHalves() bool {
+	stage := b.stage
+	if !stage.partitioned() || b.to-b.from == 1 {
 		return false
 	}
 	return !plan.Whole(stage.plan) && !stage.plan.Cut.GetSeen()
 }
 
 // allowsBad reports whether the job may skip bad records and keep them as dead letters.
-func (job *job) allowsBad() bool { return !job.MaxBad().None() }
+func (j *job) allowsBad() bool { return !j.MaxBad().None() }
 
 // cutsAnywhere reports whether the source may be cut at any record.
-func (stage *stage) cutsAnywhere() bool {
-	c := stage.plan.Cut
+func (s *stage) cutsAnywhere() bool {
+	c := s.plan.Cut
 	return c.GetRule().IsLate() && !c.GetWholeFiles() && !c.GetSeen()
 }
 
@@ -187,17 +187,17 @@ func (l *Ledger) maySucceed(stage *stage) bool {
 }
 
 // countedBad is the number of dead-lettered records that count against the job's limit.
-func (job *job) countedBad() int64 {
-	n := job.BadRecords()
-	for _, durable := range job.Stages {
+func (j *job) countedBad() int64 {
+	n := j.BadRecords()
+	for _, durable := range j.Stages {
 		n -= durable.Excused
 	}
 	return n
 }
 
 // othersBad is the number of records that the job's other stages have dead-lettered.
-func (stage *stage) othersBad() uint64 {
-	return uint64(stage.job.BadRecords() - stage.durable.Sum.GetRecordsSkipped())
+func (s *stage) othersBad() uint64 {
+	return uint64(s.job.BadRecords() - s.durable.Sum.GetRecordsSkipped())
 }
 
 // anyBad stands for no limit on bad records. It is used until a percentage limit can be applied.
@@ -206,17 +206,17 @@ const anyBad = math.MaxInt64
 // maxBad returns how many bad records the job may have. If the outcome o is not nil, its records are counted too.
 // A percentage limit refers to the total number of records. That total is known only when all input has been read,
 // because a compressed file can hold any number of records. Until then there is no limit.
-func (stage *stage) maxBad(o *workpb.Outcome) uint64 {
-	job := stage.job
+func (s *stage) maxBad(o *workpb.Outcome) uint64 {
+	job := s.job
 	if job.MaxBad().Share == 0 || job.Plan == nil {
 		return job.MaxBad().Records
 	}
-	if stage.durable.Growing {
+	if s.durable.Growing {
 		return anyBad
 	}
 	// For this kind of stage, the percentage refers to the stage's own records, not to the job's input.
-	if stage.overRecords() {
-		return stage.othersBad() + stage.badShare()
+	if s.overRecords() {
+		return s.othersBad() + s.badShare()
 	}
 	var all, allowed int64
 	for n, durable := range job.Stages {
@@ -230,7 +230,7 @@ func (stage *stage) maxBad(o *workpb.Outcome) uint64 {
 		out := durable.Sum.GetRecordsOut()
 		grows := n == int(o.GetRange().GetStage()) && (o.GetKind() == plan.KindProcess || o.GetKind() == plan.KindDeadLetter)
 		if grows {
-			done = done + plan.Position(o.Range.To-o.Range.From)
+			done += plan.Position(o.Range.To - o.Range.From)
 			in += o.Counters.GetRecordsIn()
 			out += o.Counters.GetRecordsOut()
 		}
@@ -257,13 +257,13 @@ func (stage *stage) maxBad(o *workpb.Outcome) uint64 {
 // records. This cutoff is twice what the percentage allows for the estimated size of the input. Each search costs
 // several attempts, so without the cutoff, a stage that fails on most records would take days to reach the end of
 // its input.
-func (stage *stage) badRecordCutoff() uint64 {
-	job := stage.job
+func (s *stage) badRecordCutoff() uint64 {
+	job := s.job
 	if job.MaxBad().Share == 0 || job.Plan == nil {
 		return anyBad
 	}
-	if stage.overRecords() {
-		return stage.othersBad() + max(job.MaxBad().Of(2*job.ExpectedWidth(stage.index)), fewBad)
+	if s.overRecords() {
+		return s.othersBad() + max(job.MaxBad().Of(2*job.ExpectedWidth(s.index)), fewBad)
 	}
 	var records, read, size float64
 	for n, durable := range job.Scans() {

@@ -215,8 +215,8 @@ func (l *Ledger) awaitsOtherHost(batch *batch) bool {
 }
 
 // mayGetExtraAttempt reports whether the batch may still get the one attempt beyond its retries.
-func (batch *batch) mayGetExtraAttempt() bool {
-	return batch.kind == plan.KindProcess && !batch.stage.endless() && !batch.runsOnce() && !batch.triedElsewhere
+func (b *batch) mayGetExtraAttempt() bool {
+	return b.kind == plan.KindProcess && !b.stage.endless() && !b.runsOnce() && !b.triedElsewhere
 }
 
 // mayTryElsewhere reports whether an item of the batch that fails on this worker gets an extra attempt on another host.

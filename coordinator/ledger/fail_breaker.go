@@ -41,35 +41,35 @@ func (b *breaker) add(from, to plan.Position, fingerprint string) {
 }
 
 // noSuccess reports whether no batch of the stage has succeeded since the job's start or its last retry.
-func (stage *stage) noSuccess() bool { return stage.durable.Batches == stage.durable.EarlierBatches }
+func (s *stage) noSuccess() bool { return s.durable.Batches == s.durable.EarlierBatches }
 
 // countsForBreaker reports whether a failure of the batch can indicate an outage. Failures of retried dead letters
 // don't count, because these records are expected to fail again with the same error.
-func (batch *batch) countsForBreaker() bool {
-	switch stage := batch.stage; {
-	case !batch.ofRecords() || stage.retriesLetters() || stage.breaker.disabled:
+func (b *batch) countsForBreaker() bool {
+	switch stage := b.stage; {
+	case !b.ofRecords() || stage.retriesLetters() || stage.breaker.disabled:
 		return false
 	case stage.mayAllBeBad():
-		return !batch.divisible()
+		return !b.divisible()
 	}
-	return !batch.usedUp()
+	return !b.usedUp()
 }
 
 // retriesLetters reports whether the stage may be running only former dead letters. This is true during the retry
 // of a done job. It is also true during the retry of a failed job, until a batch succeeds.
-func (stage *stage) retriesLetters() bool {
-	retriedWithoutSuccess := stage.durable.EarlierBatches > 0 && stage.noSuccess()
-	return stage.job.Before != nil || retriedWithoutSuccess && stage.job.allowsBad()
+func (s *stage) retriesLetters() bool {
+	retriedWithoutSuccess := s.durable.EarlierBatches > 0 && s.noSuccess()
+	return s.job.Before != nil || retriedWithoutSuccess && s.job.allowsBad()
 }
 
 // suggestsBadData reports whether a batch has probably failed because of its own data. This requires that other
 // batches of the stage have succeeded. It also requires one of the following: the failure is permanent, the batch
 // was split from a failed batch, or other batches succeeded while this batch was failing.
-func (batch *batch) suggestsBadData() bool {
-	if batch.stage.noSuccess() {
+func (b *batch) suggestsBadData() bool {
+	if b.stage.noSuccess() {
 		return false
 	}
-	return verdict.Policies[batch.lastErr.class].Certain || batch.inherited > 0 || batch.stage.doneAt > batch.firstFailure
+	return verdict.Policies[b.lastErr.class].Certain || b.inherited > 0 || b.stage.doneAt > b.firstFailure
 }
 
 // updateBreaker counts a failure. It opens the breaker after many identical errors, and doubles the wait after a
@@ -114,8 +114,8 @@ const trialsWithoutSuccess = 1
 
 // mayAllBeBad reports whether the failures so far could come from a bad record in every batch, instead of from an
 // outage. That is assumed if no batch has succeeded and the job allows bad records.
-func (stage *stage) mayAllBeBad() bool {
-	return stage.durable.Batches == 0 && stage.job.allowsBad()
+func (s *stage) mayAllBeBad() bool {
+	return s.durable.Batches == 0 && s.job.allowsBad()
 }
 
 // breakerBlocks reports whether the breaker currently forbids new leases for a stage. While a trial batch runs,

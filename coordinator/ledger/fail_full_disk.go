@@ -50,8 +50,8 @@ func (l *Ledger) withWorker(e attemptError) attemptError {
 // foundFull reports whether the batch has failed on this worker because of a full disk, since the batch last
 // waited for space. It counts the failure even if the worker's ineligibility has expired. Otherwise a slow batch could
 // alternate between two full workers, and never begin to wait.
-func (batch *batch) foundFull(worker *workers.Worker) bool {
-	return slices.ContainsFunc(batch.ineligibilities, func(x ineligibility) bool {
+func (b *batch) foundFull(worker *workers.Worker) bool {
+	return slices.ContainsFunc(b.ineligibilities, func(x ineligibility) bool {
 		return x.worker == worker.Worker && x.class == plan.ClassDiskFull
 	})
 }

@@ -17,21 +17,21 @@ const noSecondAttempt = "a batch was interrupted, and --retries 0 forbids a seco
 
 // runsOnce reports whether the stage runs a user's program or function, and has no retries.
 // A stream is exempt: it replays its input from the last checkpoint by design.
-func (stage *stage) runsOnce() bool {
-	return stage.maxAttempts() == 1 && stage.runsUsersCode() && stage.role != roleStream
+func (s *stage) runsOnce() bool {
+	return s.maxAttempts() == 1 && s.runsUsersCode() && s.role != roleStream
 }
 
 // runsUsersCode reports whether the stage's batches run a program or a function.
-func (stage *stage) runsUsersCode() bool {
-	return stage.runsSteps() && plan.RunsUsersCode(stage.plan)
+func (s *stage) runsUsersCode() bool {
+	return s.runsSteps() && plan.RunsUsersCode(s.plan)
 }
 
 // runsOnce reports whether the batch may be started only once.
-func (batch *batch) runsOnce() bool { return batch.kind == plan.KindProcess && batch.stage.runsOnce() }
+func (b *batch) runsOnce() bool { return b.kind == plan.KindProcess && b.stage.runsOnce() }
 
 // usedUp reports whether the batch may not be started again, because it has had its only attempt, its record has
 // had its last call, or it has lost too many workers.
-func (batch *batch) usedUp() bool { return batch.ran && batch.kind == plan.KindProcess }
+func (b *batch) usedUp() bool { return b.ran && b.kind == plan.KindProcess }
 
 // interrupt records that a batch's only allowed attempt was stopped by an outside cause, and did not fail by
 // itself.

@@ -82,6 +82,6 @@ func (l *Ledger) failIn(failed *job, delay time.Duration) {
 }
 
 // runsBefore reports whether a stage before the given one has a lease.
-func (job *job) runsBefore(index int) bool {
-	return job.findStage(func(stage *stage) bool { return stage.index < index && stage.leases > 0 }) != nil
+func (j *job) runsBefore(index int) bool {
+	return j.findStage(func(stage *stage) bool { return stage.index < index && stage.leases > 0 }) != nil
 }

@@ -166,11 +166,11 @@ func (l *Ledger) logFailure(batch *batch, f *facts.RangeFailed) {
 }
 
 // ancestor returns the number of the original batch: the batch itself, or the batch that it was split from.
-func (batch *batch) ancestor() uint32 {
-	if batch.partOf > 0 {
-		return batch.partOf
+func (b *batch) ancestor() uint32 {
+	if b.partOf > 0 {
+		return b.partOf
 	}
-	return batch.number
+	return b.number
 }
 
 // FailedPermanently is the reason given for a job that has failed with a permanent error. It is short because the
@@ -284,8 +284,8 @@ func (l *Ledger) firstCause(batch *batch) *state.Failure {
 
 // unneeded reports whether the job may be able to finish without this batch, because earlier batches may satisfy
 // its LIMIT.
-func (batch *batch) unneeded() bool {
-	return batch.stage.limited() && batch.from > batch.stage.durable.Front
+func (b *batch) unneeded() bool {
+	return b.stage.limited() && b.from > b.stage.durable.Front
 }
 
 // unpark retries a failed batch that was parked, once it turns out that the job's LIMIT needs the batch.
@@ -299,22 +299,22 @@ func (l *Ledger) unpark(stage *stage) {
 }
 
 // describeIn fills in the fields of a fault that identify the batch.
-func (batch *batch) describeIn(f *facts.Fault) {
+func (b *batch) describeIn(f *facts.Fault) {
 	const maxInputs = 100 // the most input splits that are kept for replaying the batch
-	splits := batch.splits()
-	f.Kind = batch.purpose()
-	f.Range = batch.rangeOf().Proto()
-	f.Batch = batch.number
-	f.Attempt = max(batch.lastErr.attempt, 1)
+	splits := b.splits()
+	f.Kind = b.purpose()
+	f.Range = b.rangeOf().Proto()
+	f.Batch = b.number
+	f.Attempt = max(b.lastErr.attempt, 1)
 	f.Inputs = slices.Clone(splits[:min(len(splits), maxInputs)])
 }
 
 // purpose returns the batch's original kind, even while the batch is being bisected or dead-lettered.
-func (batch *batch) purpose() plan.Kind {
-	if plan.SearchesBadRecord(batch.kind) {
+func (b *batch) purpose() plan.Kind {
+	if plan.SearchesBadRecord(b.kind) {
 		return plan.KindProcess
 	}
-	return batch.kind
+	return b.kind
 }
 
 // backOff delays a batch's next attempt, with exponential backoff. If the batch was split from a batch that had no

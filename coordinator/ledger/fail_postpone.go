@@ -16,20 +16,20 @@ const waitingBatches, waitingPerLease = 100, 4
 
 // mayPostpone reports whether a batch may stop at a failed call, instead of keeping its slot while it backs off.
 // It returns false if the user has chosen the batch's bounds.
-func (batch *batch) mayPostpone() bool {
-	stage := batch.stage
-	hasRetries := stage.calls().GetRetries() > 0 && !batch.runsOnce()
-	if !hasRetries || !batch.ofRecords() || !stage.mayStop() {
+func (b *batch) mayPostpone() bool {
+	stage := b.stage
+	hasRetries := stage.calls().GetRetries() > 0 && !b.runsOnce()
+	if !hasRetries || !b.ofRecords() || !stage.mayStop() {
 		return false
 	}
-	hasRoom := batch.firstRetry > 0 || len(stage.batches.List)-stage.leases < waitingBatches+waitingPerLease*stage.leases
-	isOneItem := batch.to-batch.from == 1 || stage.plan.ByItem
+	hasRoom := b.firstRetry > 0 || len(stage.batches.List)-stage.leases < waitingBatches+waitingPerLease*stage.leases
+	isOneItem := b.to-b.from == 1 || stage.plan.ByItem
 	return hasRoom && (stage.sizedByCalls() || isOneItem)
 }
 
 // hasRetry reports whether the batch's record may still make the postponed retry p. The argument may be nil.
-func (batch *batch) hasRetry(p *workpb.PostponedRetry) bool {
-	return !batch.lastCall && batch.firstRetry < p.GetNumber() && p.GetNumber() <= batch.stage.calls().GetRetries()
+func (b *batch) hasRetry(p *workpb.PostponedRetry) bool {
+	return !b.lastCall && b.firstRetry < p.GetNumber() && p.GetNumber() <= b.stage.calls().GetRetries()
 }
 
 // postpone logs a failed call, and makes its record wait for its retry.

@@ -31,16 +31,16 @@ import (
 const firstInvocations = 20
 
 // failedAsInvocation reports whether an error means that an invocation of the batch's program has failed.
-func (batch *batch) failedAsInvocation(e attemptError) bool {
+func (b *batch) failedAsInvocation(e attemptError) bool {
 	// Only these classes of failure come from the program. The other classes blame the worker.
 	ofProgram := verdict.Policies[e.class].Bisects || e.class == plan.ClassFatal
-	return batch.stage.plan.GetInvocations() != nil && e.failure.GetFailedInvocation() && ofProgram
+	return b.stage.plan.GetInvocations() != nil && e.failure.GetFailedInvocation() && ofProgram
 }
 
 // repeatsInvocation reports whether a batch gets another attempt after its program's invocation has failed. It doesn't after
 // ClassFatal, which means that the worker has already made the retries.
-func (batch *batch) repeatsInvocation(class plan.Class) bool {
-	return class != plan.ClassFatal && batch.spent+1 < batch.stage.maxAttempts()
+func (b *batch) repeatsInvocation(class plan.Class) bool {
+	return class != plan.ClassFatal && b.spent+1 < b.stage.maxAttempts()
 }
 
 // lastInvocationFailed handles a batch whose invocation has failed and has no retry left. If the batch is a file, it is
@@ -80,44 +80,44 @@ func (l *Ledger) noteBadInvocation(batch *batch) {
 
 // isExcused reports whether a failed batch can be dead-lettered whatever the job's limit on bad records. It is an item that
 // has failed before, or a failed invocation in a job without a limit.
-func (batch *batch) isExcused() bool {
-	isFailedInvocation := batch.lastCall && batch.failedAsInvocation(batch.lastErr)
-	return batch.failedBefore() || isFailedInvocation && batch.stage.job.ExcusesInvocations()
+func (b *batch) isExcused() bool {
+	isFailedInvocation := b.lastCall && b.failedAsInvocation(b.lastErr)
+	return b.failedBefore() || isFailedInvocation && b.stage.job.ExcusesInvocations()
 }
 
-func (batch *batch) failedBefore() bool {
-	return batch.from >= batch.stage.job.FirstFailedBefore(batch.stage.index)
+func (b *batch) failedBefore() bool {
+	return b.from >= b.stage.job.FirstFailedBefore(b.stage.index)
 }
 
 // isLeftToNextRun reports whether the batch has failed because its input has changed, and the job can commit without it.
-func (batch *batch) isLeftToNextRun() bool {
-	job := batch.stage.job
+func (b *batch) isLeftToNextRun() bool {
+	job := b.stage.job
 	mayLeave := job.Reopened != 0 && protocol.LeavesChangedItems(job.Plan.GetBookmark())
-	return mayLeave && batch.stage.index == 1 && note.InputChanged.Caused(batch.lastErr.failure)
+	return mayLeave && b.stage.index == 1 && note.InputChanged.Caused(b.lastErr.failure)
 }
 
 // maySkipInvocations reports whether the worker may skip a failed invocation and continue with the batch (Lease.may_skip_invocations).
 // A retry never repeats a skipped record, so a stage that needs every invocation must not skip any.
-func (batch *batch) maySkipInvocations() bool {
-	stage := batch.stage
-	mayLackInvocations := batch.kind == plan.KindDeadLetter || stage.whyAllInvocations() == ""
+func (b *batch) maySkipInvocations() bool {
+	stage := b.stage
+	mayLackInvocations := b.kind == plan.KindDeadLetter || stage.whyAllInvocations() == ""
 	return stage.plan.GetInvocations() != nil && stage.job.ExcusesInvocations() && mayLackInvocations
 }
 
 // whyAllInvocations returns the reason why every invocation of the stage must succeed, or "" if the job can tolerate failed
 // invocations.
-func (stage *stage) whyAllInvocations() string {
-	switch invocations := stage.plan.GetInvocations(); {
+func (s *stage) whyAllInvocations() string {
+	switch invocations := s.plan.GetInvocations(); {
 	// The retry reruns the whole stage. An invocation that fails now may have succeeded before, and its result would be
 	// lost.
-	case stage.job.RedoesStage(stage.index):
+	case s.job.RedoesStage(s.index):
 		return "the retry would replace the earlier result"
 	// Failures are tolerable in a retry of dead letters, because the earlier result already lacks these invocations.
-	case stage.job.Before != nil:
+	case s.job.Before != nil:
 		return ""
 	case invocations.GetCombined():
 		return "a later step combines the results"
-	case invocations.GetReplacesOutput(), stage.job.Settings.ReplacesFile:
+	case invocations.GetReplacesOutput(), s.job.Settings.ReplacesFile:
 		return "the result would replace existing output"
 	}
 	return ""
@@ -125,48 +125,48 @@ func (stage *stage) whyAllInvocations() string {
 
 // invocationsFault is called for an outcome that may complete the stage. It decides whether the stage's failed invocations make
 // the whole job fail, and returns the fault or nil.
-func (stage *stage) invocationsFault(o *workpb.Outcome) *facts.Fault {
-	if stage.plan.GetInvocations() == nil || !stage.mayEndWith(plan.RangeOf(o.Range)) || !stage.job.ExcusesInvocations() {
+func (s *stage) invocationsFault(o *workpb.Outcome) *facts.Fault {
+	if s.plan.GetInvocations() == nil || !s.mayEndWith(plan.RangeOf(o.Range)) || !s.job.ExcusesInvocations() {
 		return nil
 	}
-	failed := stage.durable.DeadLetterSum.GetRecordsSkipped() - stage.durable.Excused
-	allFailed := stage.allInvocationsFailed()
+	failed := s.durable.DeadLetterSum.GetRecordsSkipped() - s.durable.Excused
+	allFailed := s.allInvocationsFailed()
 	if o.Kind == plan.KindDeadLetter {
-		failed += stage.job.newlyBad(o)
+		failed += s.job.newlyBad(o)
 	} else {
 		allFailed = false
 	}
-	switch reason := stage.whyAllInvocations(); {
+	switch reason := s.whyAllInvocations(); {
 	case failed == 0:
 	// Fail the job if all invocations failed. An incremental job is exempt, because a bad new file must not block all
 	// later runs of that job.
-	case allFailed && (reason != "" || !stage.job.Incremental()):
-		return stage.faultOfInvocations(note.NoInvocationSucceeded.New())
+	case allFailed && (reason != "" || !s.job.Incremental()):
+		return s.faultOfInvocations(note.NoInvocationSucceeded.New())
 	case reason != "":
-		ofAllStages := strconv.FormatInt(stage.job.countedBad()+stage.job.newlyBad(o), 10)
-		return stage.faultOfInvocations(note.InvocationsMissing.New("invocations", why.Count(int(failed), "invocation", "invocations"), "reason", reason, "limit", ofAllStages))
+		ofAllStages := strconv.FormatInt(s.job.countedBad()+s.job.newlyBad(o), 10)
+		return s.faultOfInvocations(note.InvocationsMissing.New("invocations", why.Count(int(failed), "invocation", "invocations"), "reason", reason, "limit", ofAllStages))
 	}
 	return nil
 }
 
 // allInvocationsFailed reports whether all finished ranges of the stage were dead-lettered.
-func (stage *stage) allInvocationsFailed() bool {
-	return stage.durable.Done.Size == stage.durable.DeadLettered.Size && stage.job.Before == nil
+func (s *stage) allInvocationsFailed() bool {
+	return s.durable.Done.Size == s.durable.DeadLettered.Size && s.job.Before == nil
 }
 
 // stopsEarly reports whether the stage's first invocations have all failed. It looks at the first invocations in input order,
 // not the first to finish, because failures are often faster than successes. A retry never stops early.
-func (stage *stage) stopsEarly() bool {
-	if stage.failedInvocation == nil || stage.job.Reopened != 0 || !stage.job.ExcusesInvocations() {
+func (s *stage) stopsEarly() bool {
+	if s.failedInvocation == nil || s.job.Reopened != 0 || !s.job.ExcusesInvocations() {
 		return false
 	}
-	newInvocations := stage.durable.Done.After(min(stage.durable.Front, stage.job.FirstFailedBefore(stage.index)))
-	return stage.allInvocationsFailed() && newInvocations >= firstInvocations
+	newInvocations := s.durable.Done.After(min(s.durable.Front, s.job.FirstFailedBefore(s.index)))
+	return s.allInvocationsFailed() && newInvocations >= firstInvocations
 }
 
 // newlyBad returns the number of an outcome's bad records that count against the job's limit.
-func (job *job) newlyBad(o *workpb.Outcome) int64 {
-	if o.Kind == plan.KindDeadLetter && job.Excuses(plan.RangeOf(o.Range), o.Counters) {
+func (j *job) newlyBad(o *workpb.Outcome) int64 {
+	if o.Kind == plan.KindDeadLetter && j.Excuses(plan.RangeOf(o.Range), o.Counters) {
 		return 0
 	}
 	return o.Counters.GetRecordsSkipped()
@@ -174,10 +174,10 @@ func (job *job) newlyBad(o *workpb.Outcome) int64 {
 
 // faultOfInvocations returns the fault for a job that fails because of failed invocations. It includes the details of the
 // stage's first failed invocation, if this leader has seen that invocation.
-func (stage *stage) faultOfInvocations(cause *pb.Note) *facts.Fault {
+func (s *stage) faultOfInvocations(cause *pb.Note) *facts.Fault {
 	fault := &facts.Fault{Class: plan.ClassRetryable}
-	if stage.failedInvocation != nil {
-		fault = plan.Copy(stage.failedInvocation)
+	if s.failedInvocation != nil {
+		fault = plan.Copy(s.failedInvocation)
 	}
 	fault.Reason = cause.Text
 	fault.Causes = []*pb.Note{cause}

@@ -192,9 +192,9 @@ func (l *Ledger) leasesOf(job *job) (leases []*lease) {
 }
 
 // activeLeases returns a stage's leases, in no order.
-func (stage *stage) activeLeases() []*lease {
-	leases := slices.Concat(stage.duplicates, stage.executors.leases)
-	for _, x := range stage.batches.List {
+func (s *stage) activeLeases() []*lease {
+	leases := slices.Concat(s.duplicates, s.executors.leases)
+	for _, x := range s.batches.List {
 		if x.Value.phase == batchLeased {
 			leases = append(leases, x.Value.lease)
 		}
@@ -386,11 +386,11 @@ func (l *Ledger) hasLeasable(stage *stage) bool {
 
 // placing reports whether a worker has begun to move the job's files into place. That step can't be
 // cancelled, because the old output may be partly gone.
-func (job *job) placing() bool { return job.oldest().role == rolePlace && job.oldest().begun() }
+func (j *job) placing() bool { return j.oldest().role == rolePlace && j.oldest().begun() }
 
 // begun reports whether a batch of the stage was leased, or may have been by a previous leader.
-func (stage *stage) begun() bool {
-	return stage.withheld > 0 || slices.ContainsFunc(stage.batches.List, func(s cut.Span[*batch]) bool { return s.Value.tries > 0 })
+func (s *stage) begun() bool {
+	return s.withheld > 0 || slices.ContainsFunc(s.batches.List, func(s cut.Span[*batch]) bool { return s.Value.tries > 0 })
 }
 
 // jobDue fails a job if its deadline has passed. Otherwise it checks whether the job can run again.
@@ -456,10 +456,10 @@ func (l *Ledger) resumable(job *job) bool {
 
 // suspends reports whether a running retry of dead letters would keep its progress if it failed now with the given
 // fault.
-func (job *job) suspends(why *facts.Fault) bool {
+func (j *job) suspends(why *facts.Fault) bool {
 	switch {
 	// Either this is no retry of dead letters, or resumable decides these cases.
-	case job.Before == nil, job.Consumed(), job.Sending(), job.oldest().role == rolePlace:
+	case j.Before == nil, j.Consumed(), j.Sending(), j.oldest().role == rolePlace:
 		return false
 	// Keep the progress, because no worker is left to remove the retry's staged files.
 	case why.Interrupted:
@@ -468,7 +468,7 @@ func (job *job) suspends(why *facts.Fault) bool {
 	case why.Class == plan.ClassInputMissing, why.Class == plan.ClassIneligible:
 		return false
 	}
-	return job.Stages[0].Complete() && slices.ContainsFunc(job.Plan.Stages, plan.RunsUsersCode)
+	return j.Stages[0].Complete() && slices.ContainsFunc(j.Plan.Stages, plan.RunsUsersCode)
 }
 
 // endInterrupted ends a job that was still running when the previous process of a local run stopped. The caller

@@ -31,20 +31,20 @@ func (l *Ledger) limitsOf(stage *stage) *pb.StepLimits {
 }
 
 // maxAttempts returns the max_attempts setting that applies to the stage.
-func (stage *stage) maxAttempts() uint32 { return stage.job.MaxAttempts(stage.limits) }
+func (s *stage) maxAttempts() uint32 { return s.job.MaxAttempts(s.limits) }
 
 // countedLeases returns the number of leases that count against the stage's concurrency limit.
-func (stage *stage) countedLeases() int {
-	if len(stage.steps) > 0 && stage.role != roleStream || stage.inPipeline() {
-		return stage.leases
+func (s *stage) countedLeases() int {
+	if len(s.steps) > 0 && s.role != roleStream || s.inPipeline() {
+		return s.leases
 	}
-	return stage.job.leases
+	return s.job.leases
 }
 
 // full reports whether the stage is at its concurrency limit.
-func (stage *stage) full() bool {
-	limit := stage.concurrency()
-	return limit > 0 && stage.countedLeases() >= limit
+func (s *stage) full() bool {
+	limit := s.concurrency()
+	return limit > 0 && s.countedLeases() >= limit
 }
 
 // fillsCores reports whether a stage without a concurrency limit already uses one slot for each of a worker's

@@ -23,37 +23,37 @@ type rate struct {
 }
 
 // startRates sets up the rate limit of each of the job's steps.
-func (job *job) startRates() {
-	job.rates = make([]rate, len(job.limits))
-	for step, limits := range job.limits {
-		job.rates[step].interval = jobspec.Interval(limits.GetRate())
+func (j *job) startRates() {
+	j.rates = make([]rate, len(j.limits))
+	for step, limits := range j.limits {
+		j.rates[step].interval = jobspec.Interval(limits.GetRate())
 	}
 }
 
 // inheritRates delays a new leader's first permits, because the previous leader may have just granted permits.
-func (job *job) inheritRates(now plan.Time) {
-	for step, r := range job.rates {
-		job.rates[step].next = now.Add(r.interval)
+func (j *job) inheritRates(now plan.Time) {
+	for step, r := range j.rates {
+		j.rates[step].next = now.Add(r.interval)
 	}
 }
 
 // rateOf returns the rate of a step, or nil if it has none.
-func (job *job) rateOf(step uint32) *rate {
-	if step >= uint32(len(job.rates)) || job.rates[step].interval == 0 {
+func (j *job) rateOf(step uint32) *rate {
+	if step >= uint32(len(j.rates)) || j.rates[step].interval == 0 {
 		return nil
 	}
-	return &job.rates[step]
+	return &j.rates[step]
 }
 
 // stageOfStep returns the open stage that contains a step, or the oldest open stage if none does.
-func (job *job) stageOfStep(step uint32) *stage {
-	return job.openStages[max(slices.IndexFunc(job.openStages, func(stage *stage) bool { return stage.hasStep(step) }), 0)]
+func (j *job) stageOfStep(step uint32) *stage {
+	return j.openStages[max(slices.IndexFunc(j.openStages, func(stage *stage) bool { return stage.hasStep(step) }), 0)]
 }
 
 // hasStep reports whether the stage contains the step with the given number. A stage without a program or function
 // counts as containing step 0.
-func (stage *stage) hasStep(step uint32) bool {
-	return step == 0 && len(stage.steps) == 0 || slices.ContainsFunc(stage.steps, func(s *workpb.Step) bool { return s.JobStage == step })
+func (s *stage) hasStep(step uint32) bool {
+	return step == 0 && len(s.steps) == 0 || slices.ContainsFunc(s.steps, func(s *workpb.Step) bool { return s.JobStage == step })
 }
 
 // permitsAsked queues a worker's request for permits. If the worker already has a request in the queue, the new

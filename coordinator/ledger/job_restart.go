@@ -8,7 +8,7 @@ import (
 )
 
 // mayRestart reports whether an attempt at the batch can make its job start again.
-func (batch *batch) mayRestart() bool { return batch.ofRecords() && batch.stage.job.MayRestart() }
+func (b *batch) mayRestart() bool { return b.ofRecords() && b.stage.job.MayRestart() }
 
 // asksForWiderTypes reports whether an attempt failed because a guessed column type was too narrow.
 func asksForWiderTypes(o *workpb.Outcome) bool {
@@ -18,8 +18,8 @@ func asksForWiderTypes(o *workpb.Outcome) bool {
 // restartsJob reports whether the job should restart if this lease asks for wider column types. It doesn't restart
 // for a duplicate lease, whose failure doesn't count. Nor does it restart for a batch beyond a LIMIT, which must
 // not change the types of the result.
-func (lease *lease) restartsJob() bool {
-	return !lease.duplicate && lease.batch.mayRestart() && !lease.batch.unneeded()
+func (ls *lease) restartsJob() bool {
+	return !ls.duplicate && ls.batch.mayRestart() && !ls.batch.unneeded()
 }
 
 // restartAfter ends an attempt whose outcome makes its job start again, and restarts the job.

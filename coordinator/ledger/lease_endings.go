@@ -123,11 +123,11 @@ func (l *Ledger) endAll(worker *workers.Worker, match func(*lease) bool, end fun
 
 // waits reports whether a lease is probably still queued at its worker. The ledger infers this from the grant
 // order, in which workers start their leases.
-func (lease *lease) waits() bool { return !lease.running && !lease.started }
+func (ls *lease) waits() bool { return !ls.running && !ls.started }
 
 // slotTime returns an attempt's elapsed time, multiplied by its slots.
-func (lease *lease) slotTime(elapsed time.Duration) time.Duration {
-	return elapsed * time.Duration(lease.slots)
+func (ls *lease) slotTime(elapsed time.Duration) time.Duration {
+	return elapsed * time.Duration(ls.slots)
 }
 
 // takeSlotTime returns the slot time that the job has used since it was last logged, and resets that counter.

@@ -210,13 +210,13 @@ func (l *Ledger) dequeue(job *job) {
 // charge adds work, in nanoseconds, to a job's virtual time. The cost may be negative. A stream is not charged.
 // Its virtual time follows the share's clock instead, which keeps the stream near the front of its queue. See
 // fairTurns.
-func (job *job) charge(cost int64) {
-	if job.oldest().role == roleStream {
-		job.virtualTime = job.share.clock
+func (j *job) charge(cost int64) {
+	if j.oldest().role == roleStream {
+		j.virtualTime = j.share.clock
 	} else {
-		job.virtualTime += float64(cost) / float64(job.weight)
+		j.virtualTime += float64(cost) / float64(j.weight)
 	}
-	if job.queue != nil {
-		heap.Fix(job.queue, job.index)
+	if j.queue != nil {
+		heap.Fix(j.queue, j.index)
 	}
 }

@@ -165,9 +165,9 @@ func (l *Ledger) whyIneligible(batch *batch, worker *workers.Worker) why.Reason 
 
 // hasUnleased reports whether the stage has necessary work without a lease: free positions, or a batch that is
 // ready to run.
-func (stage *stage) hasUnleased() bool {
-	last := stage.enoughAt()
-	return stage.free.Size > 0 && stage.free.List[0].From <= last || len(stage.ready) > 0 && stage.ready[0].from <= last
+func (s *stage) hasUnleased() bool {
+	last := s.enoughAt()
+	return s.free.Size > 0 && s.free.List[0].From <= last || len(s.ready) > 0 && s.ready[0].from <= last
 }
 
 // next returns the stage's next batch to lease, or nil.
@@ -210,7 +210,7 @@ func (l *Ledger) leasable(batch *batch) bool {
 }
 
 // inputsFit reports whether the stage's inputs are few and small enough to be sent in a lease.
-func (stage *stage) inputsFit() bool { return !stage.awaitsSpill && !stage.tooManyInputs }
+func (s *stage) inputsFit() bool { return !s.awaitsSpill && !s.tooManyInputs }
 
 // unorderedLead is the factor by which UnreadOutputs is raised for an unordered result. Such a result needs a
 // higher limit: the outputs that follow a slow batch count as unread even after they have been sent.
@@ -354,27 +354,27 @@ func (p *pace) withLink(worker *workers.Worker) float64 {
 }
 
 // estimate returns the batch's expected duration on a worker, or 0 if it is unknown.
-func (batch *batch) estimate(worker *workers.Worker) plan.Duration {
-	return batch.timeAt(batch.stage.pace.withLink(worker))
+func (b *batch) estimate(worker *workers.Worker) plan.Duration {
+	return b.timeAt(b.stage.pace.withLink(worker))
 }
 
 // ownEstimate is like estimate, but excludes the time spent waiting for a network link.
-func (batch *batch) ownEstimate(worker *workers.Worker) plan.Duration {
-	return batch.timeAt(batch.stage.pace.of(worker))
+func (b *batch) ownEstimate(worker *workers.Worker) plan.Duration {
+	return b.timeAt(b.stage.pace.of(worker))
 }
 
 // timeAt returns the batch's duration at a pace, or 0 if it is unknown.
-func (batch *batch) timeAt(speed float64) plan.Duration {
+func (b *batch) timeAt(speed float64) plan.Duration {
 	// The pace applies only to the stage's normal batches, not to executors or to searches for a bad record.
-	if speed == 0 || batch.kind != batch.stage.kind() {
+	if speed == 0 || b.kind != b.stage.kind() {
 		return 0
 	}
-	return plan.Duration(min(float64(batch.to-batch.from)/speed, 3600) * 1e9)
+	return plan.Duration(min(float64(b.to-b.from)/speed, 3600) * 1e9)
 }
 
 // short reports whether a batch is short enough to be queued at a busy worker. Long batches wait at the
 // coordinator instead, where the next free slot on any worker can take them.
-func (batch *batch) short(worker *workers.Worker) bool {
-	d := batch.estimate(worker)
-	return d > 0 && d <= worker.Ahead && !batch.mayShare()
+func (b *batch) short(worker *workers.Worker) bool {
+	d := b.estimate(worker)
+	return d > 0 && d <= worker.Ahead && !b.mayShare()
 }

@@ -264,8 +264,8 @@ type handOut struct {
 // handedOutBy returns how many facts must be durable before a lease may extend to the given position. If the lease
 // were sent earlier, the next leader might not know that the position was handed out, and would grant the range
 // again.
-func (stage *stage) handedOutBy(to plan.Position) uint64 {
-	for _, h := range slices.Backward(stage.handOuts) {
+func (s *stage) handedOutBy(to plan.Position) uint64 {
+	for _, h := range slices.Backward(s.handOuts) {
 		if to > h.beyond {
 			return h.facts
 		}
@@ -274,9 +274,9 @@ func (stage *stage) handedOutBy(to plan.Position) uint64 {
 }
 
 // coversStage reports whether the batch covers its whole stage.
-func (batch *batch) coversStage() bool {
-	durable := batch.stage.durable
-	return batch.kind == plan.KindProcess && batch.to-batch.from == durable.Width && !durable.Growing
+func (b *batch) coversStage() bool {
+	durable := b.stage.durable
+	return b.kind == plan.KindProcess && b.to-b.from == durable.Width && !durable.Growing
 }
 
 // bytesOf is the size of a batch's input.
@@ -418,16 +418,16 @@ func (l *Ledger) describe(lease *lease) *workpb.Lease {
 
 // splits returns the parts of the source that a batch reads, if any. If the plan keeps its files in a file list,
 // the result has only the first and the last split, without file names.
-func (batch *batch) splits() []*workpb.Split {
-	stage := batch.stage
-	p := batch.stage.job.Plan
+func (b *batch) splits() []*workpb.Split {
+	stage := b.stage
+	p := b.stage.job.Plan
 	switch {
 	case !stage.scans():
 		return nil
 	case p.FileList != nil:
-		return stage.layout.Ends(batch.from, batch.to)
+		return stage.layout.Ends(b.from, b.to)
 	}
-	splits := stage.layout.Splits(batch.from, batch.to)
+	splits := stage.layout.Splits(b.from, b.to)
 	for _, s := range splits {
 		s.Source = plan.WithoutCuts(p.Fragments[s.Fragment])
 	}

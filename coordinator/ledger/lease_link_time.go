@@ -44,22 +44,22 @@ func sharedLinkTime(wait *workpb.LinkWait) time.Duration {
 
 // heldUp returns an upper estimate of how long a lease has waited for a network link. If the job's attempts are
 // known to wait for links, the estimate includes the time since the latest report, up to two heartbeats.
-func (lease *lease) heldUp(at plan.Time) time.Duration {
-	held := linkTime(lease.link.wait)
-	if lease.batch.stage.job.linksMatter {
-		held += min(at.Sub(cmp.Or(lease.link.at, lease.began, lease.granted)), 2*lease.worker.Heartbeat)
+func (ls *lease) heldUp(at plan.Time) time.Duration {
+	held := linkTime(ls.link.wait)
+	if ls.batch.stage.job.linksMatter {
+		held += min(at.Sub(cmp.Or(ls.link.at, ls.began, ls.granted)), 2*ls.worker.Heartbeat)
 	}
-	return min(held, lease.age(at))
+	return min(held, ls.age(at))
 }
 
 // ownTime returns the time since a lease's grant, minus the time that it may have spent waiting for a link.
-func (lease *lease) ownTime(at plan.Time) time.Duration {
+func (ls *lease) ownTime(at plan.Time) time.Duration {
 	// Count from the lease's start and not from its grant, because a slow link may have delayed the previous lease
 	// in the same slot.
-	if lease.batch.stage.job.linksMatter {
-		return lease.age(at) - lease.heldUp(at)
+	if ls.batch.stage.job.linksMatter {
+		return ls.age(at) - ls.heldUp(at)
 	}
-	return at.Sub(lease.granted) - lease.heldUp(at)
+	return at.Sub(ls.granted) - ls.heldUp(at)
 }
 
 // ownTimeOf returns an attempt's workTime, minus the time that the attempt waited for a network link.

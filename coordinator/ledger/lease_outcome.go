@@ -120,14 +120,14 @@ func (l *Ledger) batchFailed(lease *lease, o *workpb.Outcome) {
 // whyNotOf checks that an outcome describes the same work as its lease. If it doesn't, whyNotOf returns the
 // reason for refusing the outcome. Only a faulty worker sends such an outcome. The result is "" if the outcome
 // matches, or if lease is nil.
-func (lease *lease) whyNotOf(o *workpb.Outcome) string {
-	if lease == nil {
+func (ls *lease) whyNotOf(o *workpb.Outcome) string {
+	if ls == nil {
 		return ""
 	}
 	// Also accept a shorter range: if a lease is adopted after it has stopped early, it covers only the positions
 	// up to the stop.
 	called := plan.Kept(o.Range, max(o.Stop.GetAt(), o.Stop.GetFailedTo()))
-	if own := lease.batch.rangeOf(); o.Kind == lease.kind && (own == plan.RangeOf(o.Range) || own == plan.RangeOf(called)) {
+	if own := ls.batch.rangeOf(); o.Kind == ls.kind && (own == plan.RangeOf(o.Range) || own == plan.RangeOf(called)) {
 		return ""
 	}
 	return "its lease was granted for other work"
@@ -207,27 +207,27 @@ func (l *Ledger) batchDone(lease *lease, worker *workers.Worker, o *workpb.Outco
 
 // queryFault returns an error if an outcome, together with the earlier ones, shows that a query over a function's
 // undeclared results has no reliable answer. Otherwise it returns nil.
-func (stage *stage) queryFault(o *workpb.Outcome) *pb.Note {
+func (s *stage) queryFault(o *workpb.Outcome) *pb.Note {
 	if slices.ContainsFunc(o.Counters.GetNotes(), note.IsSighting) {
-		if mixed := note.MixedTypes(note.Gather(stage.durable.Sum.GetNotes(), o.Counters.GetNotes()...)); mixed != nil {
+		if mixed := note.MixedTypes(note.Gather(s.durable.Sum.GetNotes(), o.Counters.GetNotes()...)); mixed != nil {
 			return mixed
 		}
 	}
-	return stage.misspelled(o)
+	return s.misspelled(o)
 }
 
 // misspelled looks for misspelled column names when an outcome completes its stage. It returns an error if a
 // completed query uses a column that never appeared in the input. Otherwise it returns nil.
-func (stage *stage) misspelled(o *workpb.Outcome) *pb.Note {
+func (s *stage) misspelled(o *workpb.Outcome) *pb.Note {
 	r := plan.RangeOf(o.Range)
-	durable := stage.durable
-	if completes := durable.Done.Size+r.To-r.From == durable.Width && !durable.Growing; !completes || stage.job.Before != nil {
+	durable := s.durable
+	if completes := durable.Done.Size+r.To-r.From == durable.Width && !durable.Growing; !completes || s.job.Before != nil {
 		return nil
 	}
 	notes := note.Gather(durable.Sum.GetNotes(), o.Counters.GetNotes()...)
 	// Include the notes of other complete stages, which may have ended through a LIMIT or at the end of their
 	// input.
-	for _, other := range stage.job.Stages {
+	for _, other := range s.job.Stages {
 		if other != durable && other.Complete() {
 			notes = slices.Concat(notes, other.Sum.GetNotes())
 		}
@@ -287,12 +287,12 @@ func (l *Ledger) rangeDone(stage *stage, worker *workers.Worker, o *workpb.Outco
 }
 
 // mayEndWith reports whether finishing the given range could complete the stage.
-func (stage *stage) mayEndWith(r plan.Range) bool {
-	return stage.durable.Done.Size+r.To-r.From == stage.durable.Width || stage.limited()
+func (s *stage) mayEndWith(r plan.Range) bool {
+	return s.durable.Done.Size+r.To-r.From == s.durable.Width || s.limited()
 }
 
 // limited reports whether the stage ends once it has enough records for a LIMIT.
-func (stage *stage) limited() bool { return stage.plan != nil && stage.plan.PrefixLimit != nil }
+func (s *stage) limited() bool { return s.plan != nil && s.plan.PrefixLimit != nil }
 
 // replace is called when a new stream has taken over from an old stream. It cancels the old stream, and all
 // earlier jobs in the same chain of replacements.
@@ -329,7 +329,7 @@ func (l *Ledger) succeeded(stage *stage, lease *lease, worker *workers.Worker, o
 
 // whyFatal returns the reason if an outcome must fail its job although the attempt succeeded. Otherwise it returns
 // "".
-func (job *job) whyFatal(o *workpb.Outcome) string {
+func (j *job) whyFatal(o *workpb.Outcome) string {
 	r := plan.RangeOf(o.Range)
 	if o.Kind == plan.KindPlan {
 		if o.Plan == nil {
@@ -338,27 +338,27 @@ func (job *job) whyFatal(o *workpb.Outcome) string {
 		if err := plan.Check(o.Plan); err != nil {
 			return "the planner's plan is broken: " + err.Error()
 		}
-		if job.Before != nil && !job.SamePlan(o.Plan) {
+		if j.Before != nil && !j.SamePlan(o.Plan) {
 			return "the input has changed since the records were dead-lettered: put it back as it was, or start a new job"
 		}
 	}
 	if o.Kind == plan.KindProcess && o.Plan != nil {
-		if err := job.CheckTail(r.Stage, o.Plan); err != nil {
-			return fmt.Sprintf("the new plan of stage %s is broken: %v", job.StagePlan(r.Stage).Name, err)
+		if err := j.CheckTail(r.Stage, o.Plan); err != nil {
+			return fmt.Sprintf("the new plan of stage %s is broken: %v", j.StagePlan(r.Stage).Name, err)
 		}
 	}
 	if o.Kind == plan.KindBisect && !cutsInside(o) {
 		return fmt.Sprintf("a batch can't be cut at %v", o.Cuts)
 	}
-	return job.tooManyWith(o).GetText()
+	return j.tooManyWith(o).GetText()
 }
 
 // tooManyWith checks whether an outcome's bad records take the job over its limit. If so, it returns a note that
 // explains the failure. Otherwise it returns nil.
-func (job *job) tooManyWith(o *workpb.Outcome) *pb.Note {
-	if bad := job.countedBad() + job.newlyBad(o); bad > 0 &&
-		uint64(bad) > job.stageAt(int(o.Range.Stage)).maxBad(o) && !job.ExcusesInvocations() {
-		return tooMany(bad, job.MaxBad())
+func (j *job) tooManyWith(o *workpb.Outcome) *pb.Note {
+	if bad := j.countedBad() + j.newlyBad(o); bad > 0 &&
+		uint64(bad) > j.stageAt(int(o.Range.Stage)).maxBad(o) && !j.ExcusesInvocations() {
+		return tooMany(bad, j.MaxBad())
 	}
 	return nil
 }

@@ -48,7 +48,7 @@ func (l *Ledger) recall() {
 }
 
 // recallFor tries to move work from a busy worker to an idle worker. It recalls the busy worker's newest lease,
-// if that lease has been queued for a long time and could run on w.
+// if that lease has been queued for a long time and could run on the idle worker.
 func (l *Ledger) recallFor(worker, from *workers.Worker) bool {
 	list := l.loads[from].leases
 	for list[len(list)-1].isSlotSharer() {

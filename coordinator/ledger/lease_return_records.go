@@ -11,15 +11,15 @@ import (
 
 // mayReturnRecords reports whether a lease may shrink. A range with a logged failure must keep its bounds, because the
 // next leader recreates the range's batch from the log.
-func (lease *lease) mayReturnRecords() bool {
-	batch := lease.batch
-	return lease.callFor > 0 && batch.to-batch.from > 1 && !batch.stage.durable.Failed.Overlaps(batch.from, batch.to)
+func (ls *lease) mayReturnRecords() bool {
+	batch := ls.batch
+	return ls.callFor > 0 && batch.to-batch.from > 1 && !batch.stage.durable.Failed.Overlaps(batch.from, batch.to)
 }
 
 // canEndAt reports whether a batch can be shortened to end at the given position.
-func (batch *batch) canEndAt(at plan.Position) bool {
-	inside := batch.from < at && at < batch.to
-	return inside && batch.kind == plan.KindProcess && batch.stage.mayStop()
+func (b *batch) canEndAt(at plan.Position) bool {
+	inside := b.from < at && at < b.to
+	return inside && b.kind == plan.KindProcess && b.stage.mayStop()
 }
 
 // returnRecords shrinks a lease if its worker has given back more of the lease's positions.

@@ -23,30 +23,30 @@ const callsPerSlotOwner = 64
 const maxSharedCalls = 10_000
 
 // shared reports whether the stage's leases on a worker share a slot.
-func (stage *stage) shared() bool { return stage.calls().GetShared() && stage.hasRecords() }
+func (s *stage) shared() bool { return s.calls().GetShared() && s.hasRecords() }
 
 // concurrency returns the maximum number of leases that the stage may have at once, or 0 for no limit.
-func (stage *stage) concurrency() int {
-	limit := int(stage.limits.GetConcurrency())
-	if stage.shared() {
+func (s *stage) concurrency() int {
+	limit := int(s.limits.GetConcurrency())
+	if s.shared() {
 		return min(cmp.Or(limit, jobspec.DefaultSharedCalls), maxSharedCalls)
 	}
 	return limit
 }
 
 // mostSlots returns the maximum number of slots that the stage can use, or 0 for no limit.
-func (stage *stage) mostSlots() int {
-	if stage.shared() {
-		return (stage.concurrency()-1)/callsPerSlotOwner + 1
+func (s *stage) mostSlots() int {
+	if s.shared() {
+		return (s.concurrency()-1)/callsPerSlotOwner + 1
 	}
-	return stage.concurrency()
+	return s.concurrency()
 }
 
 // mayShare reports whether the batch's lease may share a slot with other leases, as its owner or as a sharer.
-func (batch *batch) mayShare() bool { return batch.stage.shared() && !batch.wantsAll() }
+func (b *batch) mayShare() bool { return b.stage.shared() && !b.wantsAll() }
 
 // isSlotSharer reports whether the lease has no slot of its own, and runs in the slot of another lease (its slot owner).
-func (lease *lease) isSlotSharer() bool { return lease.slots == 0 }
+func (ls *lease) isSlotSharer() bool { return ls.slots == 0 }
 
 // needsNoSlot reports whether a batch should run as a slot sharer instead of taking a slot on a worker. That is the case if the worker
 // already has a slot owner that can take the batch, or if the stage has enough such slot owners elsewhere.

@@ -55,11 +55,11 @@ func (l *Ledger) speculate() {
 
 // speculates reports whether the stage's batches may get speculative attempts, so that a batch runs twice at the
 // same time. If the stage runs the user's code, which may have side effects, the user must have allowed this.
-func (stage *stage) speculates() bool {
-	if given := stage.job.Settings.Speculate; given != nil {
+func (s *stage) speculates() bool {
+	if given := s.job.Settings.Speculate; given != nil {
 		return *given
 	}
-	return !stage.runsUsersCode()
+	return !s.runsUsersCode()
 }
 
 // speculatingStages returns the stages that have leases and allow speculation, sorted by job and stage.
@@ -150,9 +150,9 @@ func (l *Ledger) slowest(worker *workers.Worker, stages []*stage, slots int) (fo
 const speculationDivisor = 2
 
 // maySpeculate reports whether a batch is running and may get a speculative attempt.
-func (batch *batch) maySpeculate() bool {
-	switch stage := batch.stage; {
-	case batch.phase != batchLeased || batch.lease.waits():
+func (b *batch) maySpeculate() bool {
+	switch stage := b.stage; {
+	case b.phase != batchLeased || b.lease.waits():
 		return false
 	// A stream is never run speculatively: it is slow only because it waits for input.
 	case stage.endless():
@@ -162,10 +162,10 @@ func (batch *batch) maySpeculate() bool {
 		return false
 	// A batch that has failed or crashed before is probably slow because of its data, so another worker wouldn't
 	// help.
-	case batch.firstFailure > 0 || batch.isolated:
+	case b.firstFailure > 0 || b.isolated:
 		return false
 	}
-	return !batch.stage.speculated.Overlaps(batch.from, batch.to)
+	return !b.stage.speculated.Overlaps(b.from, b.to)
 }
 
 // timeSaved returns how much sooner a running batch would finish if the given worker ran it from the start. It returns

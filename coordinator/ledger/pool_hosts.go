@@ -31,8 +31,8 @@ func (l *Ledger) tellPool(job *job, worker *workers.Worker, reason string) {
 }
 
 // untellPool undoes tellPool.
-func (job *job) untellPool(host string) {
-	job.badHosts = slices.DeleteFunc(job.badHosts, func(b badHost) bool { return b.host == host })
+func (j *job) untellPool(host string) {
+	j.badHosts = slices.DeleteFunc(j.badHosts, func(b badHost) bool { return b.host == host })
 }
 
 // badHosts returns Pool.bad_hosts.

@@ -174,7 +174,7 @@ func (m *placement) grow(g *growth, batch *batch, n int) int {
 			g.last.worker = worker
 			taken := g.last.take(stage, n)
 			n -= taken
-			g.slots = g.slots + taken*stage.needs.Slots(worker.Slots)
+			g.slots += taken * stage.needs.Slots(worker.Slots)
 		}
 		if n == 0 || len(g.pool.workers)+g.workers >= int(g.pool.Max) {
 			return n
@@ -192,8 +192,8 @@ func (b *bin) take(stage *stage, n int) int {
 		n = min(n, stage.needs.GPUs.FitsInto(b.worker.GPUs)-int((b.gpus+stage.needs.GPUs-1)/stage.needs.GPUs))
 	}
 	n = max(n, 0)
-	b.slots = b.slots + n*each
-	b.gpus = b.gpus + needs.Share(n)*stage.needs.GPUs
+	b.slots += n * each
+	b.gpus += needs.Share(n) * stage.needs.GPUs
 	return n
 }
 

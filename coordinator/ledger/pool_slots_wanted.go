@@ -58,8 +58,8 @@ func (l *Ledger) activityOf(stage *stage, at plan.Time) (a activity) {
 }
 
 // age returns how long a lease has been running.
-func (lease *lease) age(at plan.Time) time.Duration {
-	return at.Sub(cmp.Or(lease.began, lease.granted))
+func (ls *lease) age(at plan.Time) time.Duration {
+	return at.Sub(cmp.Or(ls.began, ls.granted))
 }
 
 // want is how many leases a stage should have at once.
@@ -148,21 +148,21 @@ func (l *Ledger) leasesForWork(stage *stage, a activity, at plan.Time) float64 {
 // secondsLeft estimates the slot time needed for the rest of a stage and for the later stages. At least one batch
 // of the stage must have finished. The estimate uses processing rates that exclude idle time, so the number of
 // slots converges in a few steps (V. Kalavri et al., Three steps is all you need, OSDI 2018).
-func (stage *stage) secondsLeft(a activity) float64 {
-	durable := stage.durable
+func (s *stage) secondsLeft(a activity) float64 {
+	durable := s.durable
 	perPosition := durable.Elapsed.Seconds() / float64(durable.Done.Size)
-	perPosition *= 1 - float64(stage.onSharedLink)/float64(max(stage.worked, 1))
+	perPosition *= 1 - float64(s.onSharedLink)/float64(max(s.worked, 1))
 	// Also consider the running batches, because the finished batches may have been the quick ones.
 	if a.costly > 0 {
 		perPosition = max(perPosition, a.age.Seconds()/float64(a.positions))
 	}
-	left := stage.job.ExpectedWidth(stage.index) - float64(durable.Done.Size)
-	if made := durable.Sum.GetRecordsOut(); stage.limited() && made > 0 {
-		return perPosition * min(left, float64(durable.Done.Size)*float64(stage.plan.GetPrefixLimit()-made)/float64(made))
+	left := s.job.ExpectedWidth(s.index) - float64(durable.Done.Size)
+	if made := durable.Sum.GetRecordsOut(); s.limited() && made > 0 {
+		return perPosition * min(left, float64(durable.Done.Size)*float64(s.plan.GetPrefixLimit()-made)/float64(made))
 	}
-	for _, later := range stage.job.Stages[stage.index+1:] {
+	for _, later := range s.job.Stages[s.index+1:] {
 		// Add the later stages only to the oldest stage's estimate, so that each stage is counted once.
-		if stage == stage.job.oldest() && later.Done.Size == 0 {
+		if s == s.job.oldest() && later.Done.Size == 0 {
 			left += float64(durable.Width) * float64(later.Weight) / float64(max(durable.Weight, 1))
 		}
 	}
@@ -183,22 +183,22 @@ func (l *Ledger) timePerSlot(stage *stage, at plan.Time) time.Duration {
 }
 
 // meanBatchTime returns the mean duration of the stage's finished batches, or 0 if no batch has finished.
-func (stage *stage) meanBatchTime() time.Duration {
-	return stage.durable.Elapsed / time.Duration(max(stage.durable.Batches, 1))
+func (s *stage) meanBatchTime() time.Duration {
+	return s.durable.Elapsed / time.Duration(max(s.durable.Batches, 1))
 }
 
 // leasesForRate returns how many leases a stage's rate limits can keep busy: the duration of a call, divided by
 // the interval between two calls. The measured duration includes waiting for permits, so it is ignored while a
 // call is waiting.
-func (stage *stage) leasesForRate(a activity) float64 {
+func (s *stage) leasesForRate(a activity) float64 {
 	most := math.Inf(1)
-	for step, r := range stage.job.rates {
-		switch permits := stage.permits[uint32(step)]; {
-		case r.interval == 0, !stage.hasStep(uint32(step)), stage.calls() == nil && permits == 0:
+	for step, r := range s.job.rates {
+		switch permits := s.permits[uint32(step)]; {
+		case r.interval == 0, !s.hasStep(uint32(step)), s.calls() == nil && permits == 0:
 		case len(r.asks) > 0:
 			most = min(most, float64(len(a.running)))
 		default:
-			most = min(most, float64(stage.worked+a.age)/float64(max(permits, 1))/float64(r.interval))
+			most = min(most, float64(s.worked+a.age)/float64(max(permits, 1))/float64(r.interval))
 		}
 	}
 	return most

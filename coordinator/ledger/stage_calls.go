@@ -20,27 +20,27 @@ import (
 
 // calls returns the plan's description of how the stage calls the user's code, or nil if the stage makes no such
 // calls.
-func (stage *stage) calls() *workpb.Calls {
-	if !stage.runsSteps() {
+func (s *stage) calls() *workpb.Calls {
+	if !s.runsSteps() {
 		return nil
 	}
-	return stage.plan.Calls
+	return s.plan.Calls
 }
 
 // sizedByCalls reports whether the stage's batches are sized by the measured duration of its calls
 // (stage.callPace).
-func (stage *stage) sizedByCalls() bool {
-	c := stage.plan.GetCut()
+func (s *stage) sizedByCalls() bool {
+	c := s.plan.GetCut()
 	bySpeed := c.GetRule().IsLate() && !c.GetWholeFiles()
-	return bySpeed && stage.calls() != nil && stage.hasRecords()
+	return bySpeed && s.calls() != nil && s.hasRecords()
 }
 
 // urgency returns how urgently the stage's results are wanted.
-func (stage *stage) urgency() cut.Urgency {
+func (s *stage) urgency() cut.Urgency {
 	switch {
-	case !stage.job.Unordered(stage.job.PipelineEnd(stage.index)):
+	case !s.job.Unordered(s.job.PipelineEnd(s.index)):
 		return cut.NoUrgency
-	case slices.ContainsFunc(stage.plan.Steps, func(s *workpb.Step) bool { return s.GetCommand().GetEach() }):
+	case slices.ContainsFunc(s.plan.Steps, func(s *workpb.Step) bool { return s.GetCommand().GetEach() }):
 		return cut.EachCall
 	}
 	return cut.Soon
@@ -48,17 +48,17 @@ func (stage *stage) urgency() cut.Urgency {
 
 // sparesInvocations returns the value of cut.CallPace.SparesInvocations. It is false if the stage also has a query or a function,
 // whose start each batch would repeat.
-func (stage *stage) sparesInvocations() bool {
-	steps := stage.plan.GetSteps()
+func (s *stage) sparesInvocations() bool {
+	steps := s.plan.GetSteps()
 	isInvocation := func(s *workpb.Step) bool { return s.GetCommand().GetEach() }
 	isCostly := func(s *workpb.Step) bool { return s.GetSql() != nil || s.GetPython() != nil || s.GetFunction() != nil }
-	writesFiles := stage.plan.GetOutput() == workpb.OutputKind_OUTPUT_KIND_FILES
+	writesFiles := s.plan.GetOutput() == workpb.OutputKind_OUTPUT_KIND_FILES
 	return slices.ContainsFunc(steps, isInvocation) && !slices.ContainsFunc(steps, isCostly) && !writesFiles
 }
 
 // mayStop reports whether the stage's batches may end early.
-func (stage *stage) mayStop() bool {
-	return stage.calls().GetMayStop() && stage.hasRecords() && !plan.Whole(stage.plan)
+func (s *stage) mayStop() bool {
+	return s.calls().GetMayStop() && s.hasRecords() && !plan.Whole(s.plan)
 }
 
 // callFor returns how long a batch may keep starting new calls, or 0 for no limit. The duration is chosen so that
@@ -72,16 +72,16 @@ func (l *Ledger) callFor(batch *batch) time.Duration {
 }
 
 // learnCalls records the timing of a successful batch in stage.callPace, which sizes later batches.
-func (stage *stage) learnCalls(lease *lease, o *workpb.Outcome) {
+func (s *stage) learnCalls(lease *lease, o *workpb.Outcome) {
 	seeking := o.Seeking.AsDuration()
 	// The wait for the link may overlap the seeking and the loading, so subtract them to avoid counting time
 	// twice.
 	onLink := max(linkTime(o.LinkWait)-seeking-o.Loading.AsDuration(), 0)
-	stage.callPace.Learn(cut.Timing{
+	s.callPace.Learn(cut.Timing{
 		Positions: plan.Position(o.Range.To - o.Range.From), Records: o.Counters.GetRecordsIn(),
 		Calling: workTime(o) - seeking - onLink, Seeking: seeking,
 		HandedBack: o.Stop != nil && o.Stop.Failure == nil || o.ReturnedFrom > 0, CallFor: lease.callFor,
-		Outdated: lease.granted < stage.returnedAt,
+		Outdated: lease.granted < s.returnedAt,
 	})
 }
 
@@ -92,36 +92,36 @@ func workTime(o *workpb.Outcome) time.Duration {
 
 // callsForLimit returns the maximum batch size for a stage that ends when it reaches a LIMIT. It estimates how
 // many more positions will produce the missing results, and divides them among the slots.
-func (stage *stage) callsForLimit(slots int) plan.Position {
-	made := stage.durable.Sum.GetRecordsOut()
+func (s *stage) callsForLimit(slots int) plan.Position {
+	made := s.durable.Sum.GetRecordsOut()
 	// If there are no results yet, assume that as many positions are needed again as are already done.
-	needed := float64(stage.durable.Done.Size)
+	needed := float64(s.durable.Done.Size)
 	if made > 0 {
-		needed *= float64(max(stage.plan.GetPrefixLimit()-made, 1)) / float64(made)
+		needed *= float64(max(s.plan.GetPrefixLimit()-made, 1)) / float64(made)
 	}
-	return plan.Position(max(min(needed/float64(2*slots), float64(stage.durable.Width)), 1))
+	return plan.Position(max(min(needed/float64(2*slots), float64(s.durable.Width)), 1))
 }
 
 // enoughAt returns the last position that may have to be processed to satisfy a LIMIT. Once the finished batches
 // have enough results, only the gaps between these batches still have to be processed. The result is also never
 // past a bad record that would fail the job.
-func (stage *stage) enoughAt() plan.Position {
-	durable := stage.durable
-	last := stage.durable.Width
-	if stage.calls() == nil || !stage.limited() {
+func (s *stage) enoughAt() plan.Position {
+	durable := s.durable
+	last := s.durable.Width
+	if s.calls() == nil || !s.limited() {
 		return last
 	}
-	if batch := stage.firstBad; batch != nil && batch.phase != batchDropped {
+	if batch := s.firstBad; batch != nil && batch.phase != batchDropped {
 		last = batch.from
 	}
 	// Usually the limit is not reached yet, so skip the search.
-	if durable.Sum.GetRecordsOut() < stage.plan.GetPrefixLimit() {
+	if durable.Sum.GetRecordsOut() < s.plan.GetPrefixLimit() {
 		return last
 	}
 	made := durable.Records
 	for _, x := range durable.Done.List[durable.Done.After(durable.Front):] {
 		made += x.Value.GetRecords()
-		if made >= stage.plan.GetPrefixLimit() {
+		if made >= s.plan.GetPrefixLimit() {
 			return min(last, x.From)
 		}
 	}
@@ -209,9 +209,9 @@ func (l *Ledger) batchStopped(lease *lease, worker *workers.Worker, o *workpb.Ou
 }
 
 // isFree reports whether all positions of a range are free.
-func (stage *stage) isFree(from, to plan.Position) bool {
-	i := stage.free.After(from)
-	return i < len(stage.free.List) && stage.free.List[i].From <= from && to <= stage.free.List[i].To
+func (s *stage) isFree(from, to plan.Position) bool {
+	i := s.free.After(from)
+	return i < len(s.free.List) && s.free.List[i].From <= from && to <= s.free.List[i].To
 }
 
 // callFailed handles an item whose call or invocation has failed and has no retry left. The item is probably bad, but the host
@@ -241,58 +241,58 @@ func (l *Ledger) callFailed(batch *batch, worker *workers.Worker, e attemptError
 
 // noteFailedCall adds a failed attempt to the batch's history. In that attempt, all calls for the batch's record
 // have failed.
-func (batch *batch) noteFailedCall() {
-	retries := batch.stage.calls().GetRetries()
-	if !batch.lastCall {
-		batch.spent += retries
+func (b *batch) noteFailedCall() {
+	retries := b.stage.calls().GetRetries()
+	if !b.lastCall {
+		b.spent += retries
 	}
 	if retries > 0 {
-		batch.stage.called.Add(batch.from, batch.to)
+		b.stage.called.Add(b.from, b.to)
 	}
-	batch.indivisible = true
-	batch.lastCall = true
-	batch.firstRetry = 0
+	b.indivisible = true
+	b.lastCall = true
+	b.firstRetry = 0
 }
 
 // noteBadCall stops the stage at a failed record that will fail the job, unless a LIMIT is reached before it.
-func (batch *batch) noteBadCall() {
-	if stage := batch.stage; !stage.job.allowsBad() && !batch.isExcused() && batch.from < stage.enoughAt() {
-		stage.firstBad = batch
+func (b *batch) noteBadCall() {
+	if stage := b.stage; !stage.job.allowsBad() && !b.isExcused() && b.from < stage.enoughAt() {
+		stage.firstBad = b
 	}
 }
 
 // onlyFails reports whether the user's function seems to be broken, as opposed to some records being bad. This
 // requires that no call of the stage has succeeded. In addition, failedBatch must be the stage's last batch, or many records
 // must have failed.
-func (stage *stage) onlyFails(failedBatch *batch) bool {
-	durable := stage.durable
+func (s *stage) onlyFails(failedBatch *batch) bool {
+	durable := s.durable
 	failed := durable.DeadLetterSum.GetRecordsIn()
 	if durable.Sum.GetRecordsIn() > failed {
 		return false
 	}
 	mayWork := func(x cut.Span[*batch]) bool { return x.Value != failedBatch && x.Value.kind != plan.KindDeadLetter }
-	hasMore := stage.free.Size > 0 || durable.Growing
-	return failed >= fewBad || !hasMore && !slices.ContainsFunc(stage.batches.List, mayWork)
+	hasMore := s.free.Size > 0 || durable.Growing
+	return failed >= fewBad || !hasMore && !slices.ContainsFunc(s.batches.List, mayWork)
 }
 
 // noteCalled records that the user's code has seen a lease's records, although the lease's results are lost.
-func (lease *lease) noteCalled() {
-	if stage := lease.batch.stage; lease.kind == plan.KindProcess && stage.runsUsersCode() && stage.role != roleStream {
-		stage.called.Add(lease.batch.from, lease.batch.to)
+func (ls *lease) noteCalled() {
+	if stage := ls.batch.stage; ls.kind == plan.KindProcess && stage.runsUsersCode() && stage.role != roleStream {
+		stage.called.Add(ls.batch.from, ls.batch.to)
 	}
 }
 
 // withRepeats returns an outcome's counters, after raising RecordsRepeated by the records that were also given to
 // earlier attempts. The number is an upper bound, because it is unknown how far those attempts got.
-func (stage *stage) withRepeats(o *workpb.Outcome) *pb.Counters {
+func (s *stage) withRepeats(o *workpb.Outcome) *pb.Counters {
 	r := plan.RangeOf(o.Range)
-	before := stage.called.Size
-	if o.Counters == nil || !stage.called.Overlaps(r.From, r.To) {
+	before := s.called.Size
+	if o.Counters == nil || !s.called.Overlaps(r.From, r.To) {
 		return o.Counters
 	}
-	stage.called.Cut(r.From, r.To)
+	s.called.Cut(r.From, r.To)
 	c := plan.Copy(o.Counters)
-	share := float64(before-stage.called.Size) / float64(r.To-r.From)
+	share := float64(before-s.called.Size) / float64(r.To-r.From)
 	c.RecordsRepeated = max(c.RecordsRepeated, int64(math.Round(share*float64(c.RecordsIn))))
 	return c
 }

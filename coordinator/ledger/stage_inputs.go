@@ -13,34 +13,34 @@ import (
 // into objects, but doesn't change their order or sizes. So a range gets the same inputs under every leader.
 
 // scans reports whether the stage's batches read fragments of the job's source.
-func (stage *stage) scans() bool { return stage.runsSteps() && plan.Scans(stage.plan) }
+func (s *stage) scans() bool { return s.runsSteps() && plan.Scans(s.plan) }
 
 // overRecords reports whether the stage's positions are the records of earlier stages.
-func (stage *stage) overRecords() bool { return stage.runsSteps() && plan.OverRecords(stage.plan) }
+func (s *stage) overRecords() bool { return s.runsSteps() && plan.OverRecords(s.plan) }
 
 // hasRecords reports whether the stage's positions refer to records, either in the source or in the outputs of
 // earlier stages.
-func (stage *stage) hasRecords() bool { return stage.scans() || stage.overRecords() }
+func (s *stage) hasRecords() bool { return s.scans() || s.overRecords() }
 
 // partitioned reports whether the stage's batches are ranges of partitions.
-func (stage *stage) partitioned() bool { return stage.runsSteps() && plan.Partitioned(stage.plan) }
+func (s *stage) partitioned() bool { return s.runsSteps() && plan.Partitioned(s.plan) }
 
 // repeats reports whether the stage is part of a round of an iteration.
-func (stage *stage) repeats() bool {
-	step := plan.IterationOf(stage.job.Plan, stage.opens)
-	return step != nil && stage.opens >= int(step.First)
+func (s *stage) repeats() bool {
+	step := plan.IterationOf(s.job.Plan, s.opens)
+	return step != nil && s.opens >= int(step.First)
 }
 
 // outputs yields the inputs of the read r. Each input is a range with an output, along with the number of the
 // stage that produced it.
-func (job *job) outputs(r *workpb.Read) iter.Seq2[int, *state.Span] {
+func (j *job) outputs(r *workpb.Read) iter.Seq2[int, *state.Span] {
 	return func(yield func(int, *state.Span) bool) {
 		for _, stage := range r.Stages {
 			// Skip a stage that feeds a pipeline, because its outputs are read through a queue.
-			if job.Feeds(int(stage)) {
+			if j.Feeds(int(stage)) {
 				continue
 			}
-			list := job.Stages[stage].Done.List
+			list := j.Stages[stage].Done.List
 			for i := range list {
 				if list[i].Value != nil && !yield(int(stage), &list[i]) {
 					return
@@ -51,15 +51,15 @@ func (job *job) outputs(r *workpb.Read) iter.Seq2[int, *state.Span] {
 }
 
 // inputOf returns the total sizes and the number of the outputs that a stage reads.
-func (job *job) inputOf(index int) (input cut.Exchange, count int) {
-	input = cut.Exchange{Cut: job.StagePlan(index).Cut, Width: job.Stages[index].Width}
-	for _, r := range plan.Reads(job.Plan, index) {
+func (j *job) inputOf(index int) (input cut.Exchange, count int) {
+	input = cut.Exchange{Cut: j.StagePlan(index).Cut, Width: j.Stages[index].Width}
+	for _, r := range plan.Reads(j.Plan, index) {
 		sum := &input.Shared
 		if plan.Divided(r) {
 			sum = &input.Divided
 		}
 		input.Keyed = input.Keyed || plan.ByKey(r)
-		for _, x := range job.outputs(r) {
+		for _, x := range j.outputs(r) {
 			count++
 			if count > mostCounted {
 				return input, count
@@ -117,26 +117,26 @@ func (l *Ledger) spillInputs(stage *stage) {
 
 // numberInputs assigns a position to each input record, for a stage that reads the records of earlier stages. If
 // there are no records, the stage gets one position with an empty output, from which it learns the columns.
-func (stage *stage) numberInputs() {
-	stage.layout = cut.OfRecords(stage.plan.Cut, stage.durable.Width, stage.input.Divided)
+func (s *stage) numberInputs() {
+	s.layout = cut.OfRecords(s.plan.Cut, s.durable.Width, s.input.Divided)
 	var last *state.Span
-	for _, last = range stage.job.outputs(stage.plan.Reads[0]) {
-		if at, n := stage.numbered.Size, state.RecordsOf(last.Value); n > 0 {
-			stage.numbered.Put(at, at+n, last)
+	for _, last = range s.job.outputs(s.plan.Reads[0]) {
+		if at, n := s.numbered.Size, state.RecordsOf(last.Value); n > 0 {
+			s.numbered.Put(at, at+n, last)
 		}
 	}
-	if stage.numbered.Size == 0 && last != nil {
-		stage.numbered.Put(0, 1, last)
+	if s.numbered.Size == 0 && last != nil {
+		s.numbered.Put(0, 1, last)
 	}
 }
 
 // numberedInputs returns the outputs that contain a batch's records. It also returns the position of the first
 // record of the first output.
-func (batch *batch) numberedInputs() (list []*workpb.Output, from int64) {
-	if batch.stage.isFed() {
-		return inputsAt(batch, &batch.stage.durable.Queue, func(o *workpb.Output) *workpb.Output { return o })
+func (b *batch) numberedInputs() (list []*workpb.Output, from int64) {
+	if b.stage.isFed() {
+		return inputsAt(b, &b.stage.durable.Queue, func(o *workpb.Output) *workpb.Output { return o })
 	}
-	return inputsAt(batch, &batch.stage.numbered, func(x *state.Span) *workpb.Output { return x.Value })
+	return inputsAt(b, &b.stage.numbered, func(x *state.Span) *workpb.Output { return x.Value })
 }
 
 func inputsAt[T any](batch *batch, all *cut.Spans[T], outputOf func(T) *workpb.Output) (list []*workpb.Output, from int64) {
@@ -153,8 +153,8 @@ func inputsAt[T any](batch *batch, all *cut.Spans[T], outputOf func(T) *workpb.O
 }
 
 // inputs returns the outputs that a batch receives from the read r.
-func (batch *batch) inputs(r *workpb.Read) (list []*workpb.Output) {
-	job := batch.stage.job
+func (b *batch) inputs(r *workpb.Read) (list []*workpb.Output) {
+	job := b.stage.job
 	if r.Mode != workpb.ReadMode_READ_MODE_FORWARD {
 		for _, x := range job.outputs(r) {
 			list = append(list, x.Value)
@@ -167,7 +167,7 @@ func (batch *batch) inputs(r *workpb.Read) (list []*workpb.Output) {
 		total += size(x)
 	}
 	for _, x := range job.outputs(r) {
-		if at := cut.Forwarded(before, size(x), total, batch.stage.durable.Width); batch.from <= at && at < batch.to {
+		if at := cut.Forwarded(before, size(x), total, b.stage.durable.Width); b.from <= at && at < b.to {
 			list = append(list, x.Value)
 		}
 		before += size(x)

@@ -31,10 +31,10 @@ func (l *Ledger) merges(stage *stage) (from int, runs [][2]plan.Position) {
 }
 
 // keyedInputs returns the earlier stages whose outputs the stage s reads by key.
-func (job *job) keyedInputs(s *workpb.StagePlan) (stages []uint32) {
+func (j *job) keyedInputs(s *workpb.StagePlan) (stages []uint32) {
 	for _, r := range s.Reads {
 		for _, n := range r.Stages {
-			if plan.ByKey(r) && plan.Keyed(job.StagePlan(int(n))) {
+			if plan.ByKey(r) && plan.Keyed(j.StagePlan(int(n))) {
 				stages = append(stages, n)
 			}
 		}
@@ -45,8 +45,8 @@ func (job *job) keyedInputs(s *workpb.StagePlan) (stages []uint32) {
 
 // numbersRecordsOf reports whether a later stage numbers the output records of the given stage, and uses the
 // numbers as its positions. If so, the order of those records must not change.
-func (job *job) numbersRecordsOf(stage uint32) bool {
-	return slices.ContainsFunc(job.Plan.Stages, func(s *workpb.StagePlan) bool {
+func (j *job) numbersRecordsOf(stage uint32) bool {
+	return slices.ContainsFunc(j.Plan.Stages, func(s *workpb.StagePlan) bool {
 		return plan.OverRecords(s) && slices.Contains(s.Reads[0].Stages, stage)
 	})
 }
@@ -55,9 +55,9 @@ func (job *job) numbersRecordsOf(stage uint32) bool {
 // which would otherwise take twice the space. It also applies to a stage that may run again, because deleteDropped
 // would not know the names of the merged inputs. During a retry of dead letters, an exchange's inputs are kept,
 // because the retry may be undone.
-func (stage *stage) dropsMerged() bool {
-	isExchange := plan.Keyed(stage.plan) && stage.job.Before == nil
-	return stage.role == roleMerge && (isExchange || stage.job.Rewrites(stage.index))
+func (s *stage) dropsMerged() bool {
+	isExchange := plan.Keyed(s.plan) && s.job.Before == nil
+	return s.role == roleMerge && (isExchange || s.job.Rewrites(s.index))
 }
 
 // rangesToCombine returns the ranges of a stage's inputs that should be merged before the stage starts. Inputs are

@@ -13,29 +13,29 @@ import (
 
 // oldest returns the job's oldest open stage. For a stream or a commit, which always run alone, this is the only
 // open stage.
-func (job *job) oldest() *stage { return job.openStages[0] }
+func (j *job) oldest() *stage { return j.openStages[0] }
 
 // stageAt returns the open stage whose leases have the given stage number in their ranges, or nil.
-func (job *job) stageAt(index int) *stage {
-	return job.findStage(func(stage *stage) bool { return stage.index == index })
+func (j *job) stageAt(index int) *stage {
+	return j.findStage(func(stage *stage) bool { return stage.index == index })
 }
 
 // firstOffered returns the oldest open stage that has a batch to lease, or nil.
-func (job *job) firstOffered() *stage {
-	return job.findStage(func(stage *stage) bool { return stage.offered })
+func (j *job) firstOffered() *stage {
+	return j.findStage(func(stage *stage) bool { return stage.offered })
 }
 
 // findStage returns the oldest open stage for which match returns true, or nil.
-func (job *job) findStage(match func(*stage) bool) *stage {
-	if i := slices.IndexFunc(job.openStages, match); i >= 0 {
-		return job.openStages[i]
+func (j *job) findStage(match func(*stage) bool) *stage {
+	if i := slices.IndexFunc(j.openStages, match); i >= 0 {
+		return j.openStages[i]
 	}
 	return nil
 }
 
 // findReady returns the job's first ready batch that matches, or nil.
-func (job *job) findReady(match func(*batch) bool) *batch {
-	for _, stage := range job.openStages {
+func (j *job) findReady(match func(*batch) bool) *batch {
+	for _, stage := range j.openStages {
 		if i := slices.IndexFunc(stage.ready, match); i >= 0 {
 			return stage.ready[i]
 		}

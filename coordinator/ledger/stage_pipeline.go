@@ -42,15 +42,15 @@ type flow struct {
 	warmWorkers
 }
 
-func (stage *stage) inPipeline() bool { return stage.flow.anyGroup != nil }
-func (stage *stage) isFed() bool      { return stage.runsSteps() && stage.job.IsFed(stage.index) }
+func (s *stage) inPipeline() bool { return s.flow.anyGroup != nil }
+func (s *stage) isFed() bool      { return s.runsSteps() && s.job.IsFed(s.index) }
 
 // consumer returns the stage that reads this stage's records through a queue, or nil.
-func (stage *stage) consumer() *stage {
-	if !stage.plan.GetFeeds() {
+func (s *stage) consumer() *stage {
+	if !s.plan.GetFeeds() {
 		return nil
 	}
-	return stage.job.stageAt(stage.index + 1)
+	return s.job.stageAt(s.index + 1)
 }
 
 // beginFlow sets up a stage of a pipeline.
@@ -94,35 +94,35 @@ func (l *Ledger) grow(stage *stage) {
 
 // endingWith takes a stage that has just ended. It returns that stage, and the other stages of the same pipeline
 // that are now complete too.
-func (job *job) endingWith(ended *stage) []*stage {
+func (j *job) endingWith(ended *stage) []*stage {
 	if !ended.inPipeline() {
 		return []*stage{ended}
 	}
-	return slices.DeleteFunc(slices.Clone(job.openStages), func(other *stage) bool { return !other.durable.Complete() })
+	return slices.DeleteFunc(slices.Clone(j.openStages), func(other *stage) bool { return !other.durable.Complete() })
 }
 
 // callPositions returns the number of positions that one call of the user's code processes.
-func (stage *stage) callPositions() plan.Position {
-	return plan.Position(max(stage.calls().GetPositions(), 1))
+func (s *stage) callPositions() plan.Position {
+	return plan.Position(max(s.calls().GetPositions(), 1))
 }
 
 // wholeCalls rounds down the end of a free range so that the range holds only complete calls. It applies to the
 // last range of a stage whose input is still growing, so that a call waits until all its records have arrived.
-func (stage *stage) wholeCalls(from, to plan.Position) plan.Position {
-	if !stage.durable.Growing || to < stage.durable.Width || stage.job.failing != nil {
+func (s *stage) wholeCalls(from, to plan.Position) plan.Position {
+	if !s.durable.Growing || to < s.durable.Width || s.job.failing != nil {
 		return to
 	}
 	// Hold back one record, so that the stage has a final batch whose outcome triggers the check of the bad-record
 	// percentage.
-	if stage.job.MaxBad().Share > 0 {
+	if s.job.MaxBad().Share > 0 {
 		to--
 	}
-	return to - (to-from)%stage.callPositions()
+	return to - (to-from)%s.callPositions()
 }
 
 // yield returns how many output records the stage produces per input position, or 0 if that is unknown.
-func (stage *stage) yield() float64 {
-	return float64(stage.durable.Sum.GetRecordsOut()) / float64(max(stage.durable.Done.Size, 1))
+func (s *stage) yield() float64 {
+	return float64(s.durable.Sum.GetRecordsOut()) / float64(max(s.durable.Done.Size, 1))
 }
 
 // sizeQueues updates the target size of each queue of a job. Each size depends on the size of the next queue.
@@ -196,8 +196,8 @@ func (l *Ledger) feedable(stage, consumer *stage) plan.Position {
 
 // offeredGroup returns the group of workers to which a job is offered. The argument is the job's first open stage
 // that has a batch to lease.
-func (job *job) offeredGroup(first *stage) *group {
-	if job.findStage(func(stage *stage) bool { return stage.offered && stage.group != first.group }) == nil {
+func (j *job) offeredGroup(first *stage) *group {
+	if j.findStage(func(stage *stage) bool { return stage.offered && stage.group != first.group }) == nil {
 		return first.group
 	}
 	return cmp.Or(first.flow.anyGroup, first.group)
@@ -205,14 +205,14 @@ func (job *job) offeredGroup(first *stage) *group {
 
 // badShare returns how many records a stage may dead-letter under a percentage limit. The stages of a pipeline share
 // one limit.
-func (stage *stage) badShare() uint64 {
-	job := stage.job
+func (s *stage) badShare() uint64 {
+	job := s.job
 	good := 1.0
-	for n := stage.index - 1; job.Feeds(n); n-- {
+	for n := s.index - 1; job.Feeds(n); n-- {
 		sum := job.Stages[n].Sum
 		good *= 1 - float64(sum.GetRecordsSkipped())/float64(max(sum.GetRecordsIn(), 1))
 	}
-	width := float64(stage.durable.Width)
+	width := float64(s.durable.Width)
 	// Estimate how many records this stage would get if the earlier stages had no bad records.
 	all := math.Round(width / max(good, 1e-9))
 	return uint64(max(float64(job.MaxBad().Of(all))-(all-width), 0))

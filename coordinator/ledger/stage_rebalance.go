@@ -52,11 +52,11 @@ func (l *Ledger) rebalance(stage *stage) {
 }
 
 // sizedByPieces reports whether the stage's number of batches is limited by the size of an exchange.
-func (stage *stage) sizedByPieces() bool {
-	if !stage.runsSteps() || stage.wasRebalanced || stage.runsUsersCode() {
+func (s *stage) sizedByPieces() bool {
+	if !s.runsSteps() || s.wasRebalanced || s.runsUsersCode() {
 		return false
 	}
-	return stage.cutsAnywhere() && (stage.input.Keyed || plan.Keyed(stage.plan))
+	return s.cutsAnywhere() && (s.input.Keyed || plan.Keyed(s.plan))
 }
 
 // isCostly reports whether a batch has run, without a failure, for much longer than its size would suggest.

@@ -55,24 +55,24 @@ func roleOf(job *state.Job, index int) role {
 }
 
 // kind returns the kind of the stage's new batches.
-func (stage *stage) kind() plan.Kind { return roles[stage.role].kind }
+func (s *stage) kind() plan.Kind { return roles[s.role].kind }
 
 // endless reports whether the stage's leases may never end, because they wait for a stream's input.
-func (stage *stage) endless() bool { return roles[stage.role].endless }
+func (s *stage) endless() bool { return roles[s.role].endless }
 
 // commits reports whether the stage is one of the steps that commit the job's output files.
-func (stage *stage) commits() bool { return roles[stage.role].commits }
+func (s *stage) commits() bool { return roles[s.role].commits }
 
 // runsSteps reports whether the stage runs the steps of its plan. Planning and merges don't.
-func (stage *stage) runsSteps() bool { return stage.kind() == plan.KindProcess }
+func (s *stage) runsSteps() bool { return s.kind() == plan.KindProcess }
 
 // grants reports whether the stage's batches can have leases of a kind.
-func (stage *stage) grants(kind plan.Kind) bool {
-	return kind == stage.kind() || stage.runsSteps() && plan.SearchesBadRecord(kind)
+func (s *stage) grants(kind plan.Kind) bool {
+	return kind == s.kind() || s.runsSteps() && plan.SearchesBadRecord(kind)
 }
 
 // drives reports whether the lease is a stream's driver.
-func (lease *lease) drives() bool { return lease.batch.stage.role == roleStream && !lease.executes() }
+func (ls *lease) drives() bool { return ls.batch.stage.role == roleStream && !ls.executes() }
 
 // executes reports whether the lease is one of a stream's executors.
-func (lease *lease) executes() bool { return lease.kind == plan.KindExecute }
+func (ls *lease) executes() bool { return ls.kind == plan.KindExecute }

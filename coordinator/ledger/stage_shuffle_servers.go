@@ -77,18 +77,18 @@ type migration struct {
 }
 
 // migrationOf returns the job's migration request to the given worker, or nil.
-func (job *job) migrationOf(worker plan.WorkerID) *migration {
-	return job.findMigration(func(m *migration) bool { return m.worker == worker })
+func (j *job) migrationOf(worker plan.WorkerID) *migration {
+	return j.findMigration(func(m *migration) bool { return m.worker == worker })
 }
 
 // awaitedShuffleServer returns one of the job's unanswered migration requests, or nil if there is none.
-func (job *job) awaitedShuffleServer() *migration {
-	return job.findMigration(func(m *migration) bool { return !m.over })
+func (j *job) awaitedShuffleServer() *migration {
+	return j.findMigration(func(m *migration) bool { return !m.over })
 }
 
-func (job *job) findMigration(match func(*migration) bool) *migration {
-	if i := slices.IndexFunc(job.migrations, match); i >= 0 {
-		return job.migrations[i]
+func (j *job) findMigration(match func(*migration) bool) *migration {
+	if i := slices.IndexFunc(j.migrations, match); i >= 0 {
+		return j.migrations[i]
 	}
 	return nil
 }

@@ -24,18 +24,18 @@ type streamSlots struct {
 }
 
 // driver returns the lease of a stream's driver, or nil.
-func (stage *stage) driver() *lease {
-	if stage.role != roleStream || len(stage.batches.List) == 0 {
+func (s *stage) driver() *lease {
+	if s.role != roleStream || len(s.batches.List) == 0 {
 		return nil
 	}
-	return stage.batches.List[0].Value.lease
+	return s.batches.List[0].Value.lease
 }
 
 // leavesStreamSlots reports whether the slots of a successful lease should be reserved for the next driver lease of its
 // job. Besides driver leases, this applies to the planning lease of a job that replaces a stream, because the
 // planning may have run in the old stream's slot.
-func (lease *lease) leavesStreamSlots() bool {
-	return lease.drives() || lease.kind == plan.KindPlan && lease.batch.stage.job.Settings.Replaces != 0
+func (ls *lease) leavesStreamSlots() bool {
+	return ls.drives() || ls.kind == plan.KindPlan && ls.batch.stage.job.Settings.Replaces != 0
 }
 
 // holdStreamSlots reserves the slots of an ended lease for the next driver lease of its job.

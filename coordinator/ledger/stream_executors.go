@@ -54,8 +54,8 @@ func (l *Ledger) lacksExecutor(stage *stage) bool {
 }
 
 // newExecutor returns the batch for a stream's next executor. The batch's range serves only to identify the stage.
-func (stage *stage) newExecutor() *batch {
-	return &batch{stage: stage, kind: plan.KindExecute, to: 1, ineligibilities: stage.executors.ineligibilities}
+func (s *stage) newExecutor() *batch {
+	return &batch{stage: s, kind: plan.KindExecute, to: 1, ineligibilities: s.executors.ineligibilities}
 }
 
 // addExecutor records an executor that was just granted, or was adopted from an earlier leader.

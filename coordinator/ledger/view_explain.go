@@ -181,14 +181,14 @@ func (l *Ledger) neediest(job *job) *stage {
 }
 
 // leasedBatches returns the number of the stage's leases, not counting duplicates from speculative execution.
-func (stage *stage) leasedBatches() int { return stage.leases - len(stage.duplicates) }
+func (s *stage) leasedBatches() int { return s.leases - len(s.duplicates) }
 
 // awaitsInputs reports whether the given stage exists, reads the outputs of other stages, and has not begun.
-func (job *job) awaitsInputs(index int) bool {
-	if index >= len(job.Stages) || plan.Scans(job.StagePlan(index)) {
+func (j *job) awaitsInputs(index int) bool {
+	if index >= len(j.Stages) || plan.Scans(j.StagePlan(index)) {
 		return false
 	}
-	return job.stageAt(index) == nil && !job.Stages[index].Complete()
+	return j.stageAt(index) == nil && !j.Stages[index].Complete()
 }
 
 // explainWorkers returns the reasons why no worker takes a batch. It uses the same check (fit) as granting a lease

@@ -15,7 +15,7 @@ import (
 // scheduling decision depends on the history.
 
 const (
-	// keptHistories is how many ended jobs keep their historys. A full timeline takes 70 kB.
+	// keptHistories is how many ended jobs keep their histories. A full timeline takes 70 kB.
 	keptHistories = 500
 	// If manyJobs other jobs are live when a job starts, its timeline is limited to fewColumns columns.
 	manyJobs, fewColumns = 500, 30
@@ -54,9 +54,9 @@ func (l *Ledger) Detail(id plan.JobID, at plan.Time) *pb.JobDetail {
 	return history.New(sj, 0).Detail(nil, 0, sj.Ended, l.state.Skew)
 }
 
-func (lease *lease) forHistory() history.Running {
-	hasItems := lease.kind == plan.KindProcess && !lease.duplicate && lease.batch.stage.role != roleStream
-	return history.Running{Attempt: &lease.attempt, Worker: lease.worker.Worker, Range: lease.batch.rangeOf(), HasItems: hasItems}
+func (ls *lease) forHistory() history.Running {
+	hasItems := ls.kind == plan.KindProcess && !ls.duplicate && ls.batch.stage.role != roleStream
+	return history.Running{Attempt: &ls.attempt, Worker: ls.worker.Worker, Range: ls.batch.rangeOf(), HasItems: hasItems}
 }
 
 // openHistory starts a new history for a job. A retried job gets a new history too.

@@ -102,11 +102,11 @@ func (l *Ledger) Streams(at plan.Time) (list []StreamFigures) {
 
 // lag returns a stream's lag, as reported by its driver. There is no reliable report while the stream has no
 // driver, or while its drivers keep failing. The lag is then assumed to grow with the clock.
-func (job *job) lag(at plan.Time) plan.Duration {
-	stage := job.oldest()
+func (j *job) lag(at plan.Time) plan.Duration {
+	stage := j.oldest()
 	lag := stage.stream.GetLag().AsDuration()
-	if job.queue != nil && job.leases == 0 {
-		lag += at.Sub(job.waitingSince)
+	if j.queue != nil && j.leases == 0 {
+		lag += at.Sub(j.waitingSince)
 	}
 	if batches := stage.batches.List; len(batches) > 0 && batches[0].Value.firstFailure > 0 {
 		lag = max(lag, at.Sub(batches[0].Value.firstFailure))

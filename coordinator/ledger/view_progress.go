@@ -112,22 +112,22 @@ func (l *Ledger) noteStream(stage *stage, s *pb.StreamStatus) {
 }
 
 // shareDone returns the fraction of a lease's work that its worker has reported as done, or 0 if it is unknown.
-func (lease *lease) shareDone() float64 {
+func (ls *lease) shareDone() float64 {
 	// This comparison also rejects NaN.
-	if share := float64(lease.share); share > 0 {
+	if share := float64(ls.share); share > 0 {
 		return min(share, mostDone)
 	}
 	return 0
 }
 
 // isSlow reports whether a lease of the user's code takes unusually long.
-func (lease *lease) isSlow(at plan.Time) bool {
-	stage := lease.batch.stage
+func (ls *lease) isSlow(at plan.Time) bool {
+	stage := ls.batch.stage
 	limit := slowFirstAfter
 	if durable := stage.durable; durable.Batches > 0 {
 		limit = max(slowAfter, slowTimes*durable.Elapsed/plan.Duration(durable.Batches))
 	}
-	return lease.started && at.Sub(lease.began)-lease.heldUp(at) > limit && stage.runsUsersCode()
+	return ls.started && at.Sub(ls.began)-ls.heldUp(at) > limit && stage.runsUsersCode()
 }
 
 // showProgress notifies the watchers of a lease's job if a progress report changes the job's view.

@@ -15,13 +15,13 @@ import (
 // not logged, so they begin again after a failover.
 
 // startMeter begins to measure a stage.
-func (stage *stage) startMeter() {
-	stage.meter = slow.Stage{Plan: stage.job.Plan, Limits: stage.limits}
-	if stage.runsSteps() && !stage.commits() {
-		stage.meter.Number = stage.index
+func (s *stage) startMeter() {
+	s.meter = slow.Stage{Plan: s.job.Plan, Limits: s.limits}
+	if s.runsSteps() && !s.commits() {
+		s.meter.Number = s.index
 	}
-	if stage.scans() {
-		stage.meter.Layout = stage.layout
+	if s.scans() {
+		s.meter.Layout = s.layout
 	}
 }
 
@@ -90,19 +90,19 @@ func (l *Ledger) meterFetch(stage *stage, reader *workers.Worker, wait *workpb.L
 }
 
 // measured returns a lease's measurements in the form that package slow uses.
-func (lease *lease) measured(to plan.Position, records int64, took plan.Duration) slow.Batch {
+func (ls *lease) measured(to plan.Position, records int64, took plan.Duration) slow.Batch {
 	b := slow.Batch{
-		Number:  lease.batch.number,
-		Worker:  lease.worker.Worker,
-		From:    lease.batch.from,
+		Number:  ls.batch.number,
+		Worker:  ls.worker.Worker,
+		From:    ls.batch.from,
 		To:      to,
-		Slots:   lease.slots,
+		Slots:   ls.slots,
 		Records: records,
 		Took:    took,
 	}
-	b.Input = cmp.Or(lease.report.GetInput(), lease.attempt.Input())
-	b.OnLink = linkTime(lease.link.wait)
-	for _, call := range lease.report.GetCalls() {
+	b.Input = cmp.Or(ls.report.GetInput(), ls.attempt.Input())
+	b.OnLink = linkTime(ls.link.wait)
+	for _, call := range ls.report.GetCalls() {
 		if call.Time.AsDuration() > took/2 {
 			b.SlowRecord = cmp.Or(call.Name, call.File)
 		}

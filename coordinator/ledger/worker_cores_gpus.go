@@ -60,12 +60,12 @@ func (l *Ledger) lacksRoom(stage *stage, worker *workers.Worker) why.Reason {
 }
 
 // slotsOn returns the slots for a stage's next lease on a worker.
-func (stage *stage) slotsOn(worker *workers.Worker) int {
+func (s *stage) slotsOn(worker *workers.Worker) int {
 	free := worker.Free()
-	if u := stage.job.user; u.quota > 0 {
+	if u := s.job.user; u.quota > 0 {
 		free = min(free, u.quota-u.slots)
 	}
-	return stage.needs.Slots(free)
+	return s.needs.Slots(free)
 }
 
 // freeGPUs returns the GPUs for a stage's next lease on a worker. The result is empty if the GPUs are taken or the

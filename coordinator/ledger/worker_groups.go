@@ -89,8 +89,8 @@ func (l *Ledger) acquireGroup(stage *stage) *group {
 }
 
 // plansOrCommits reports whether a stage lists or moves the user's files, or changes the plan.
-func (stage *stage) plansOrCommits() bool {
-	return stage.plan == nil || stage.plan.GetReplans() || stage.plan.GetCommits()
+func (s *stage) plansOrCommits() bool {
+	return s.plan == nil || s.plan.GetReplans() || s.plan.GetCommits()
 }
 
 // releaseGroup deletes a group when its last stage has ended.

@@ -63,21 +63,21 @@ func (l *Ledger) mayEndInTime(batch *batch, worker *workers.Worker) bool {
 
 // usualTime returns a batch's expected duration on a worker. Unlike estimate, it is not capped at an hour. It
 // returns 0 for a stream, which can stop at any time.
-func (batch *batch) usualTime(worker *workers.Worker) time.Duration {
+func (b *batch) usualTime(worker *workers.Worker) time.Duration {
 	const year = 365 * 24 * 3600
-	speed := batch.stage.pace.withLink(worker)
-	if speed == 0 || batch.kind != plan.KindProcess || batch.stage.role == roleStream {
+	speed := b.stage.pace.withLink(worker)
+	if speed == 0 || b.kind != plan.KindProcess || b.stage.role == roleStream {
 		return 0
 	}
-	return time.Duration(min(float64(batch.to-batch.from)/speed, year) * 1e9)
+	return time.Duration(min(float64(b.to-b.from)/speed, year) * 1e9)
 }
 
 // leastTime returns a lower bound on a batch's duration, based on earlier attempts.
-func (batch *batch) leastTime(worker *workers.Worker) time.Duration {
-	if batch.stage.durable.Batches == 0 {
-		return batch.stage.takesAtLeast
+func (b *batch) leastTime(worker *workers.Worker) time.Duration {
+	if b.stage.durable.Batches == 0 {
+		return b.stage.takesAtLeast
 	}
-	return max(batch.takesAtLeast, min(batch.usualTime(worker), batch.stage.meanBatchTime()))
+	return max(b.takesAtLeast, min(b.usualTime(worker), b.stage.meanBatchTime()))
 }
 
 // noteCutOff records an attempt that was lost because its worker left.

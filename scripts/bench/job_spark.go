@@ -53,7 +53,7 @@ func onSpark(b *bench, tasks []task) error {
 		printSeconds(tasks[i].name, median(runs), result.Nanos[0])
 		fmt.Println()
 		warm += median(runs)
-		first = first + result.Nanos[0]
+		first += result.Nanos[0]
 	}
 	printSeconds("sum", warm, first)
 	fmt.Println()

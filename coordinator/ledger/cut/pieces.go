@@ -87,7 +87,7 @@ func runsOf(list []Span[*workpb.Output], apart *Set, target, fanIn int64) (runs 
 		var count, bytes int64
 		n := i
 		for full := false; !full && n < len(list) && joins(i, n); n++ {
-			count = count + list[n].Value.GetCount()
+			count += list[n].Value.GetCount()
 			bytes += OutputBytes(list[n].Value)
 			full = count >= fanIn || bytes >= target
 		}

@@ -118,7 +118,7 @@ func (c *History) End(a *Attempt, how pb.SpanOutcome, at plan.Time) {
 	r.running--
 	c.line.drawAttempt(r, a, how)
 	s := c.stage(a.stage)
-	s.slotTime = s.slotTime + at.Sub(a.began)*time.Duration(a.slots)
+	s.slotTime += at.Sub(a.began) * time.Duration(a.slots)
 	s.last = at
 }
 

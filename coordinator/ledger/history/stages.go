@@ -87,7 +87,7 @@ func (c *History) stageStats(running []Running, at plan.Time) (list []*pb.StageS
 		for _, x := range running {
 			if x.stage == n {
 				m.Running++
-				s.slotTime = s.slotTime + at.Sub(x.began)*time.Duration(x.slots)
+				s.slotTime += at.Sub(x.began) * time.Duration(x.slots)
 				s.last = at
 			}
 		}

@@ -46,10 +46,10 @@ func newScript(w word, shell string) (word, error) {
 		// Close the single quotes, and put the placeholder in double quotes, which keep several values in one
 		// word.
 		case q.in(single):
-			h.before = h.before + `'"`
+			h.before += `'"`
 			reopen = `"'`
 		case q.in(dollarSingle):
-			h.before = h.before + `'"`
+			h.before += `'"`
 			reopen = `"$'`
 		case escaping:
 			h.before += `\`

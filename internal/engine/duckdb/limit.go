@@ -99,7 +99,7 @@ func (l Limits) await(done <-chan any) (exceeded string) {
 		if l.MemoryBytes > 0 && now.peakBytes-first.peakBytes > l.MemoryBytes {
 			return fmt.Sprintf("%d MiB", l.MemoryBytes>>20)
 		}
-		spent = spent + charge(now.busy-last.busy)
+		spent += charge(now.busy - last.busy)
 		last = now
 	}
 	return l.Time.String()

@@ -70,7 +70,7 @@ func (g *grouper) hold(batch arrow.RecordBatch, from, to int) {
 	batch.Retain()
 	g.rows = append(g.rows, excerpt{len(g.batches), from, to})
 	g.batches = append(g.batches, batch)
-	g.count = g.count + int64(to-from)
+	g.count += int64(to - from)
 }
 
 // flush writes a record for each group that is held.

@@ -208,7 +208,7 @@ func (x *indexer) shorten() {
 		}
 		*key = (*key)[:min(len(*key), max(before, after)+ownKeyBytes)]
 		before = after
-		total = total + len(*key)
+		total += len(*key)
 	}
 	if total > maxIndexBytes/2 {
 		for _, key := range keys {

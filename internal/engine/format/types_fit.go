@@ -36,7 +36,7 @@ func typeMisfit(own, theirs arrow.Field, cause error) error {
 	}
 	wanted := FieldType(theirs)
 	if cause != nil && hasOtherUnit(theirs) && wanted == FieldType(own) {
-		wanted = wanted + inUnit(theirs.Type.(*arrow.TimestampType).Unit)
+		wanted += inUnit(theirs.Type.(*arrow.TimestampType).Unit)
 		advice = "round it with date_trunc()"
 	}
 	return Misfit("the column %.60q is %.200s in the folder, but %.200s in the result%s; %s", theirs.Name, wanted, FieldType(own), detail, advice)

@@ -22,7 +22,7 @@ func (d *Decoder) addLines(block Block) (used int) {
 	for room := d.room(); room > 0 && used < len(text); room-- {
 		from := used
 		if block.Messages != nil {
-			used = used + block.Messages[0].Bytes
+			used += block.Messages[0].Bytes
 			block.Messages = block.Messages[1:]
 		} else if d.options.RecordStart != nil {
 			used += d.options.End(text[used:], true)

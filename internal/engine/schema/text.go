@@ -87,7 +87,7 @@ func appendDecimal(to, unscaled []byte, scale int64) ([]byte, error) {
 	negative := len(unscaled) > 0 && unscaled[0] >= 0x80
 	var n int64
 	if negative {
-		start = start + len("-")
+		start += len("-")
 		n = -1
 	}
 	if len(unscaled) <= 8 {

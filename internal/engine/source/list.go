@@ -263,7 +263,7 @@ func givenName(path, entry, folder string) string {
 	}
 	up := ""
 	for rest := filepath.Clean(entry) + "/"; strings.HasPrefix(rest, "../"); rest = rest[len("../"):] {
-		up = up + "../"
+		up += "../"
 		folder = filepath.Dir(folder)
 	}
 	if relative, err := filepath.Rel(folder, path); err == nil {

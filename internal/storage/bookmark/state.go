@@ -193,7 +193,7 @@ func List(ctx context.Context, s store.Store) (all []Summary, _ error) {
 		}
 		if id := IDOf(o.Name); id != "" {
 			ids = append(ids, id)
-			sizes[id] = sizes[id] + o.Size
+			sizes[id] += o.Size
 		}
 	}
 	for _, id := range slices.Compact(ids) {

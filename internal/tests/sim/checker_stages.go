@@ -93,7 +93,7 @@ func (t *stageModel) cutOff(limit int64) bool {
 	i := 0
 	for ; i < len(t.done) && t.done[i].from == at; i++ {
 		at = t.done[i].to
-		records = records + t.done[i].records
+		records += t.done[i].records
 	}
 	if records >= limit {
 		t.done = t.done[:i]

@@ -75,7 +75,7 @@ func (w *writer) WriteRecords(batch arrow.RecordBatch) error {
 		before := len(w.waiting.text) + len(leading)
 		add(leading, row)
 		w.rows++
-		w.bytes = w.bytes + int64(len(w.waiting.text)-before)
+		w.bytes += int64(len(w.waiting.text) - before)
 		if len(w.waiting.text) >= copyBytes {
 			if err := w.flush(); err != nil {
 				return err

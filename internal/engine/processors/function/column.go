@@ -52,7 +52,7 @@ func columnsOf(t reflect.Type) ([]column, error) {
 			if outer.Kind() != reflect.Struct {
 				return nil, fmt.Errorf("%v embeds a pointer: embed the struct itself", t)
 			}
-			c.offset = c.offset + outer.Field(i).Offset
+			c.offset += outer.Field(i).Offset
 			outer = outer.Field(i).Type
 		}
 		if seen[sqlname.Fold(name)] {

@@ -348,7 +348,7 @@ func checkEmptyRows(table arrow.RecordBatch) error {
 	allowed := maxEmptyRows
 	for _, column := range table.Columns() {
 		most = max(most, countValues(column.Data()))
-		allowed = allowed + 8*int(column.Data().SizeInBytes())
+		allowed += 8 * int(column.Data().SizeInBytes())
 	}
 	if most > allowed {
 		return fmt.Errorf("a table has more than %d values without content: give its columns of NULLs a type", maxEmptyRows)

@@ -67,8 +67,8 @@ func (s *Bundles) Learn(bytes int64, took time.Duration) {
 	s.smallest = math.Inf(1)
 	s.largest = 0
 	for _, t := range s.recent {
-		mean.bytes = mean.bytes + t.bytes/n
-		mean.seconds = mean.seconds + t.seconds/n
+		mean.bytes += t.bytes / n
+		mean.seconds += t.seconds / n
 		s.smallest = min(s.smallest, t.bytes)
 		s.largest = max(s.largest, t.bytes)
 		fastest = min(fastest, t.seconds)
@@ -114,9 +114,9 @@ func intercept(timings []timing, mean timing) (low, high float64) {
 	for _, t := range timings {
 		x := t.bytes - mean.bytes
 		y := t.seconds - mean.seconds
-		xx = xx + x*x
-		xy = xy + x*y
-		yy = yy + y*y
+		xx += x * x
+		xy += x * y
+		yy += y * y
 	}
 	n := float64(len(timings))
 	slope := xy / xx

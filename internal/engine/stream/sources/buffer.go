@@ -57,7 +57,7 @@ func (p Piece) Cut(n int) (head, tail Piece) {
 		count := 0
 		size := 0
 		for head.To = p.From; size < n; count++ {
-			size = size + p.Ends[count].Bytes
+			size += p.Ends[count].Bytes
 			head.To = p.Ends[count].Position
 		}
 		head.Ends = p.Ends[:count]

@@ -92,11 +92,13 @@ func TestPoolSSHAsksASecondHost(t *testing.T) {
 func TestPoolSSHRepeatsNoInvocationWithoutRetries(t *testing.T) {
 	s := newBrokenSite(t)
 	s.withNewPool(func() {
-		got := s.onHead("submit", "--wait", "--retries", "0", "--shell", "--command", "echo {} >>/srv/ran; "+onGoodHost+"echo {}", ":::", "a", "b", "c")
-		if got.status != 1 || got.stdout != "b\nc\n" || !strings.Contains(got.stderr, "(on host n1)") {
-			t.Fatalf("want one failed invocation, which names n1: %+v", got)
+		got := s.onHead("submit", "--wait", "--retries", "0", "--shell", "--command", "echo {} >>/srv/ran; "+onGoodHost+"echo {}",
+			":::", "a", "b", "c", "d", "e", "f", "g", "h")
+		// The first four failures exclude n1, and the pool then starts a worker on another host.
+		if got.status != 1 || !strings.HasSuffix(got.stdout, "g\nh\n") || !strings.Contains(got.stderr, "(on host n1)") {
+			t.Fatalf("want failed invocations only on n1: %+v", got)
 		}
-		if ran, _ := os.ReadFile(s.hosts.Shared() + "/ran"); len(strings.Fields(string(ran))) != 3 {
+		if ran, _ := os.ReadFile(s.hosts.Shared() + "/ran"); len(strings.Fields(string(ran))) != 8 {
 			t.Errorf("an invocation was repeated: %q", ran)
 		}
 	}, "--idle-exit=1h")

@@ -455,8 +455,8 @@ var (
 		"stage $stage would carry totals or keys that depend on the time of each run, as with now(): group by the records' own time "+
 			"and read the clock in a later stage; write FROM batch for a result of each batch, or change the flag to $1 to read all input in each run", allInput)
 	ClockCondition = row("clock_condition", Error,
-		"stage $stage has a WHERE or join condition that depends on the current time, as with now(), but --incremental tests each record only once, "+
-			"so the output would go stale: move the condition to the query that reads the output, or change the flag to $1 to read all input in each run", allInput)
+		"stage $stage has a WHERE or join condition that depends on the current time, but --incremental tests each record only once: "+
+			"move the condition to the query that reads the output; or change the flag to $1 to read all input in each run", allInput)
 	TotalsNeedKey = row("totals_need_key", Error,
 		"each run updates the table's totals by key, but $problem; or choose a folder as $1, whose totals each run replaces", otherOutput)
 	TotalsNeedStream = row("totals_need_stream", Error,

@@ -87,11 +87,11 @@ type progress struct {
 
 // adopt makes the driver continue after the sink's last committed offsets, which are given in data. The results up to them
 // are already written, so the driver must bring its state up to the offsets without writing the results again.
-func (k *driver) adopt(ctx context.Context, data []byte) error {
+func (d *driver) adopt(ctx context.Context, data []byte) error {
 	if len(data) == 0 {
 		// The sink has no committed offsets, so continue from the progress in the replaced job's checkpoint.
-		if k.replacedProgress != nil {
-			return k.inherit(ctx, &committedOffsets{progress: *k.replacedProgress})
+		if d.replacedProgress != nil {
+			return d.inherit(ctx, &committedOffsets{progress: *d.replacedProgress})
 		}
 		return nil
 	}
@@ -99,21 +99,21 @@ func (k *driver) adopt(ctx context.Context, data []byte) error {
 	if err != nil {
 		return fmt.Errorf("read the sink's progress: %w", err)
 	}
-	m.SoleWriter = m.SoleWriter && m.By == k.job.GetJobId()
+	m.SoleWriter = m.SoleWriter && m.By == d.job.GetJobId()
 	switch {
-	case m.Job != k.Job && m.PerKey && k.logsChanges():
+	case m.Job != d.Job && m.PerKey && d.logsChanges():
 		return errOtherStates()
-	case m.Job != k.Job:
-		return k.inherit(ctx, m)
-	case m.Epoch <= k.Epoch:
-	case k.perKey != nil:
-		return k.applyChanges(ctx, m)
-	case k.kept == nil || m.Over: // there is no state to rebuild
-		k.progress = m.progress
-	case m.After > k.Epoch:
-		return fmt.Errorf("the results are at epoch %d, but the window history begins at %d, after the checkpoint at %d", m.Epoch, m.After, k.Epoch)
+	case m.Job != d.Job:
+		return d.inherit(ctx, m)
+	case m.Epoch <= d.Epoch:
+	case d.perKey != nil:
+		return d.applyChanges(ctx, m)
+	case d.kept == nil || m.Over: // there is no state to rebuild
+		d.progress = m.progress
+	case m.After > d.Epoch:
+		return fmt.Errorf("the results are at epoch %d, but the window history begins at %d, after the checkpoint at %d", m.Epoch, m.After, d.Epoch)
 	default:
-		k.catchUpTo = m
+		d.catchUpTo = m
 	}
 	return nil
 }
@@ -140,41 +140,41 @@ func readCheckpoint(from io.Reader) (*checkpoint, error) {
 }
 
 // load restores a checkpoint, which may be nil.
-func (k *driver) load(ctx context.Context, from *checkpoint) error {
+func (d *driver) load(ctx context.Context, from *checkpoint) error {
 	if from == nil {
 		return nil
 	}
-	k.missing = from.head.Missing
-	fits := from.head.fits(k.plan, k.specDigest())
-	sameTypes := slices.Equal(from.head.Types, keptTypes(k.plan))
+	d.missing = from.head.Missing
+	fits := from.head.fits(d.plan, d.specDigest())
+	sameTypes := slices.Equal(from.head.Types, keptTypes(d.plan))
 	from.head.Types = nil
 	from.head.Grown = nil
 	// --since applies only when this job replaces a running job. A job that just continues a bookmark ignores it.
-	restarts := k.plan.Since != nil && k.prepares()
-	if k.first && (!fits || restarts) { // the earlier job's state can't be reused, so don't load it
-		k.Sink = from.head.Sink
-		k.replacedProgress = from.head
+	restarts := d.plan.Since != nil && d.prepares()
+	if d.first && (!fits || restarts) { // the earlier job's state can't be reused, so don't load it
+		d.Sink = from.head.Sink
+		d.replacedProgress = from.head
 		return nil
 	}
-	k.progress = *from.head
-	k.SoleWriter = k.SoleWriter && !k.first
-	if k.Clock != nil {
-		k.Clock.Late = k.clock.Late
-		k.Clock.Idle = k.clock.Idle
-		k.Clock.Patient = k.clock.Patient
-		k.clock = k.Clock
+	d.progress = *from.head
+	d.SoleWriter = d.SoleWriter && !d.first
+	if d.Clock != nil {
+		d.Clock.Late = d.clock.Late
+		d.Clock.Idle = d.clock.Idle
+		d.Clock.Patient = d.clock.Patient
+		d.clock = d.Clock
 	}
-	if k.perKey != nil {
-		return k.loadStates(from.rest)
+	if d.perKey != nil {
+		return d.loadStates(from.rest)
 	}
-	if k.kept == nil {
+	if d.kept == nil {
 		return nil
 	}
-	if err := k.tables.load(from.head.Tables, from.rest); err != nil {
+	if err := d.tables.load(from.head.Tables, from.rest); err != nil {
 		return fmt.Errorf("read a checkpoint: %w", err)
 	}
-	if k.kept.seen != nil {
-		if err := k.kept.seen.Load(from.rest); err != nil {
+	if d.kept.seen != nil {
+		if err := d.kept.seen.Load(from.rest); err != nil {
 			return fmt.Errorf("read a checkpoint: %w", err)
 		}
 	}
@@ -182,14 +182,14 @@ func (k *driver) load(ctx context.Context, from *checkpoint) error {
 		if err != nil {
 			return fmt.Errorf("read a checkpoint: %w", err)
 		}
-		add := k.kept.addWritten
-		if k.kept.rows < from.head.PendingRows {
-			add = k.kept.add
+		add := d.kept.addWritten
+		if d.kept.rows < from.head.PendingRows {
+			add = d.kept.add
 		}
 		if sameTypes {
 			err = add(ctx, []arrow.RecordBatch{batch})
 		} else {
-			err = k.kept.addCast(ctx, batch, add)
+			err = d.kept.addCast(ctx, batch, add)
 		}
 		if err != nil {
 			return err
@@ -203,22 +203,22 @@ func (k *driver) load(ctx context.Context, from *checkpoint) error {
 const forgetAfter = 24 * time.Hour
 
 // forgetDeleted drops the positions of files that have been gone for forgetAfter.
-func (k *driver) forgetDeleted(now time.Time) {
-	deleted, known := k.buffer.Deleted(k.Positions)
-	if !known || k.catchUpTo != nil {
+func (d *driver) forgetDeleted(now time.Time) {
+	deleted, known := d.buffer.Deleted(d.Positions)
+	if !known || d.catchUpTo != nil {
 		return
 	}
 	missing := map[string]int64{}
 	for _, fragment := range deleted {
-		if since := cmp.Or(k.missing[fragment], now.Unix()); now.Sub(time.Unix(since, 0)) < forgetAfter {
+		if since := cmp.Or(d.missing[fragment], now.Unix()); now.Sub(time.Unix(since, 0)) < forgetAfter {
 			missing[fragment] = since
 			continue
 		}
-		delete(k.Positions, fragment)
-		delete(k.moved, fragment)
-		k.buffer.Forget(fragment)
+		delete(d.Positions, fragment)
+		delete(d.moved, fragment)
+		d.buffer.Forget(fragment)
 	}
-	k.missing = missing
+	d.missing = missing
 }
 
 // After a crash, a new driver repeats all work since the last checkpoint. To limit the repeated work, a lease may
@@ -235,15 +235,15 @@ const (
 
 // savesCheaply reports whether writing a checkpoint is cheap. That is the case if the state is small, and if the
 // checkpoint would not force the sink to write a result file.
-func (k *driver) savesCheaply() bool {
-	if k.kept == nil || k.gathers() {
+func (d *driver) savesCheaply() bool {
+	if d.kept == nil || d.gathers() {
 		return false
 	}
 	tables := int64(0)
-	for _, s := range k.tables.snapshots {
+	for _, s := range d.tables.snapshots {
 		tables += s.Bytes
 	}
-	return k.kept.size() <= smallState && tables <= smallTables
+	return d.kept.size() <= smallState && tables <= smallTables
 }
 
 // worthSaving reports whether the lease should end early with a checkpoint, so that a replay after a crash stays
@@ -255,18 +255,18 @@ func (l *lease) worthSaving(now time.Time) bool {
 // forgetEnds trims k.ends, the history of when windows were closed, to the entries that a replay may still need. A
 // replay may start from the previous checkpoint. If leases are short, it may start from an even earlier
 // checkpoint, because a replacement job takes time to prepare.
-func (k *driver) forgetEnds(now time.Time) {
-	if now.Sub(k.savedAt) >= k.every {
-		k.ends = endsAfter(k.ends, k.saved)
-		k.since = k.saved
-		k.saved = k.Epoch
-		k.savedAt = now
+func (d *driver) forgetEnds(now time.Time) {
+	if now.Sub(d.savedAt) >= d.every {
+		d.ends = endsAfter(d.ends, d.saved)
+		d.since = d.saved
+		d.saved = d.Epoch
+		d.savedAt = now
 	}
 }
 
 // save writes a checkpoint for the next lease.
-func (k *driver) save(ctx context.Context, to io.Writer) error {
-	write, err := k.beginSave(ctx, to)
+func (d *driver) save(ctx context.Context, to io.Writer) error {
+	write, err := d.beginSave(ctx, to)
 	if err != nil {
 		return err
 	}
@@ -274,29 +274,29 @@ func (k *driver) save(ctx context.Context, to io.Writer) error {
 }
 
 // beginSave writes a checkpoint's progress and tables. It returns a function that writes the state.
-func (k *driver) beginSave(ctx context.Context, to io.Writer) (frozen, error) {
-	err := k.flush(ctx)
+func (d *driver) beginSave(ctx context.Context, to io.Writer) (frozen, error) {
+	err := d.flush(ctx)
 	if err == nil {
-		err = k.saveChanges(ctx)
+		err = d.saveChanges(ctx)
 	}
-	if k.alerter != nil && err == nil {
-		k.Sink, err = k.alerter.Remember()
+	if d.alerter != nil && err == nil {
+		d.Sink, err = d.alerter.Remember()
 	}
 	if err == nil {
-		k.PendingRows, err = k.kept.pendingRows(ctx)
+		d.PendingRows, err = d.kept.pendingRows(ctx)
 	}
 	if err != nil {
 		return nil, err
 	}
-	k.forgetDeleted(time.Now())
-	k.Name = rand.Text()
-	k.Clock = k.clock
-	k.Missing = k.missing
-	k.Known = k.buffer.Known(k.Positions)
-	k.Tables = k.tables.snapshots
-	head := k.progress
-	head.Types = keptTypes(k.plan)
-	head.Grown = k.grown
+	d.forgetDeleted(time.Now())
+	d.Name = rand.Text()
+	d.Clock = d.clock
+	d.Missing = d.missing
+	d.Known = d.buffer.Known(d.Positions)
+	d.Tables = d.tables.snapshots
+	head := d.progress
+	head.Types = keptTypes(d.plan)
+	head.Grown = d.grown
 	line, err := json.Marshal(&head)
 	if err != nil {
 		return nil, err
@@ -304,15 +304,15 @@ func (k *driver) beginSave(ctx context.Context, to io.Writer) (frozen, error) {
 	if _, err := to.Write(append(line, '\n')); err != nil {
 		return nil, err
 	}
-	k.forgetEnds(time.Now())
-	if k.perKey != nil {
-		return k.perKey.states.WriteAll, nil
+	d.forgetEnds(time.Now())
+	if d.perKey != nil {
+		return d.perKey.states.WriteAll, nil
 	}
-	if k.kept == nil {
+	if d.kept == nil {
 		return func(io.Writer) error { return nil }, nil
 	}
-	if err := k.tables.save(to); err != nil {
+	if err := d.tables.save(to); err != nil {
 		return nil, err
 	}
-	return k.kept.freeze(ctx)
+	return d.kept.freeze(ctx)
 }

@@ -125,29 +125,29 @@ func (s *step) startOf(ctx context.Context, a *processor.Attempt, in processor.I
 
 // checkBookmark fails if a later job has continued the stream from its bookmark. Without this check, a new driver
 // of the old job would take the sink away from the later job.
-func (k *driver) checkBookmark(ctx context.Context) (err error) {
-	if k.draft != nil {
-		_, err = bookmark.Continue(ctx, k.store, k.draft)
+func (d *driver) checkBookmark(ctx context.Context) (err error) {
+	if d.draft != nil {
+		_, err = bookmark.Continue(ctx, d.store, d.draft)
 	}
 	return err
 }
 
 // publish copies a checkpoint and the plan into the bookmark.
-func (k *driver) publish(ctx context.Context, checkpoint io.Reader) error {
-	of := k.job.GetPlan()
+func (d *driver) publish(ctx context.Context, checkpoint io.Reader) error {
+	of := d.job.GetPlan()
 	plan, err := proto.Marshal(&workpb.Plan{Format: of.GetFormat(), Columns: of.GetColumns(), FileEncoding: of.GetFileEncoding()})
 	if err != nil {
 		return err
 	}
 	change := &workpb.BookmarkChange{Part: bookmarkPart}
 	for _, content := range []io.Reader{planObject: bytes.NewReader(plan), checkpointObject: checkpoint} {
-		object, err := bookmark.Put(ctx, k.store, k.draft, content)
+		object, err := bookmark.Put(ctx, d.store, d.draft, content)
 		if err != nil {
 			return fmt.Errorf("save the stream's bookmark: %w", err)
 		}
 		change.Objects = append(change.Objects, object)
 	}
-	return bookmark.Amend(ctx, k.store, k.draft, change)
+	return bookmark.Amend(ctx, d.store, d.draft, change)
 }
 
 // beginPublishing starts copying the lease's starting checkpoint into the bookmark. It returns a function that

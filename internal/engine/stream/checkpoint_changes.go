@@ -34,20 +34,20 @@ import (
 // A sink without committed offsets needs no objects. Its stream continues from the checkpoint, and repeats the later results.
 
 // logsChanges reports whether the driver stores the changes of its function's states.
-func (k *driver) logsChanges() bool {
-	_, keepsOffsets := k.sink.(sink.Marked)
-	return k.perKey != nil && k.draft != nil && keepsOffsets
+func (d *driver) logsChanges() bool {
+	_, keepsOffsets := d.sink.(sink.Marked)
+	return d.perKey != nil && d.draft != nil && keepsOffsets
 }
 
 // saveChanges stores the changed keys (step 1).
-func (k *driver) saveChanges(ctx context.Context) error {
-	if !k.logsChanges() || !k.perKey.states.Changed() {
+func (d *driver) saveChanges(ctx context.Context) error {
+	if !d.logsChanges() || !d.perKey.states.Changed() {
 		return nil
 	}
 	var content bytes.Buffer
-	err := errors.Join(json.NewEncoder(&content).Encode(k.Changes), k.perKey.states.WriteChanges(&content))
+	err := errors.Join(json.NewEncoder(&content).Encode(d.Changes), d.perKey.states.WriteChanges(&content))
 	if err == nil {
-		k.Changes, err = bookmark.PutChanges(ctx, k.store, k.draft.GetMarker().GetId(), k.Epoch, &content)
+		d.Changes, err = bookmark.PutChanges(ctx, d.store, d.draft.GetMarker().GetId(), d.Epoch, &content)
 	}
 	if err != nil {
 		return fmt.Errorf("save the changes of the function's states: %w", err)
@@ -56,37 +56,37 @@ func (k *driver) saveChanges(ctx context.Context) error {
 }
 
 // applyChanges brings the states from the checkpoint up to later committed offsets (step 3).
-func (k *driver) applyChanges(ctx context.Context, m *committedOffsets) error {
+func (d *driver) applyChanges(ctx context.Context, m *committedOffsets) error {
 	// Standard output knows its last committed offsets as long as this process lives. It gets no result twice in one run.
-	if !k.logsChanges() {
+	if !d.logsChanges() {
 		return processor.Fatal("the stream has failed after results whose states are not saved: run it again, " +
 			"and it repeats the results since its last checkpoint")
 	}
 	var objects []bookmark.Changes
-	for at := m.Changes; at != k.Changes; {
+	for at := m.Changes; at != d.Changes; {
 		if at.Name == "" || slices.Contains(objects, at) {
 			return errOtherStates()
 		}
 		objects = append(objects, at)
 		var err error
-		at, err = k.readChanges(ctx, at, func(*bufio.Reader) error { return nil })
+		at, err = d.readChanges(ctx, at, func(*bufio.Reader) error { return nil })
 		if err != nil {
 			return err
 		}
 	}
 	for _, object := range slices.Backward(objects) {
-		if _, err := k.readChanges(ctx, object, k.loadStates); err != nil {
+		if _, err := d.readChanges(ctx, object, d.loadStates); err != nil {
 			return err
 		}
 	}
-	k.progress = m.progress
+	d.progress = m.progress
 	return nil
 }
 
 // readChanges gives the changes in an object to the function read, and returns the previous object.
-func (k *driver) readChanges(ctx context.Context, of bookmark.Changes, read func(*bufio.Reader) error) (bookmark.Changes, error) {
+func (d *driver) readChanges(ctx context.Context, of bookmark.Changes, read func(*bufio.Reader) error) (bookmark.Changes, error) {
 	var previous bookmark.Changes
-	file, err := of.Open(ctx, k.store)
+	file, err := of.Open(ctx, d.store)
 	if err != nil {
 		return previous, err
 	}
@@ -102,8 +102,8 @@ func (k *driver) readChanges(ctx context.Context, of bookmark.Changes, read func
 }
 
 // loadStates applies saved states or changes.
-func (k *driver) loadStates(from *bufio.Reader) error {
-	err := k.perKey.states.Load(from)
+func (d *driver) loadStates(from *bufio.Reader) error {
+	err := d.perKey.states.Load(from)
 	if errors.Is(err, keystate.ErrTooLarge) {
 		return processor.Fatal("%v", err)
 	}
@@ -111,9 +111,9 @@ func (k *driver) loadStates(from *bufio.Reader) error {
 }
 
 // deleteChanges deletes the objects up to an epoch (step 4).
-func (k *driver) deleteChanges(ctx context.Context, upToEpoch uint64) {
-	if k.logsChanges() {
-		bookmark.DeleteChanges(ctx, k.store, k.draft.GetMarker().GetId(), upToEpoch)
+func (d *driver) deleteChanges(ctx context.Context, upToEpoch uint64) {
+	if d.logsChanges() {
+		bookmark.DeleteChanges(ctx, d.store, d.draft.GetMarker().GetId(), upToEpoch)
 	}
 }
 

@@ -38,16 +38,16 @@ type committedOffsets struct {
 }
 
 // encodeOffsets encodes the offsets for the next commit.
-func (k *driver) encodeOffsets() ([]byte, error) {
-	m := committedOffsets{progress: k.progress, By: k.job.GetJobId(), Ends: k.ends, After: k.since}
-	m.Pending = k.kept != nil && k.kept.pending
+func (d *driver) encodeOffsets() ([]byte, error) {
+	m := committedOffsets{progress: d.progress, By: d.job.GetJobId(), Ends: d.ends, After: d.since}
+	m.Pending = d.kept != nil && d.kept.pending
 	m.Name = ""
 	m.Clock = nil
 	m.Missing = nil
 	m.Tables = nil
 	m.Sink = nil
-	m.Known = k.buffer.Known(k.Positions)
-	return k.offsets.encode(m)
+	m.Known = d.buffer.Known(d.Positions)
+	return d.offsets.encode(m)
 }
 
 // addChecksum wraps the head of the committed offsets in JSON, together with the CRC-32 of the base and the head. The argument baseSum

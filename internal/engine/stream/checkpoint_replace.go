@@ -21,7 +21,7 @@ import (
 // next lease takes over the sink, and catches up with the results that the old job has written meanwhile.
 
 // prepares reports whether this job is preparing to replace another job that is still running.
-func (k *driver) prepares() bool { return k.first && k.job.GetWriter() != "" }
+func (d *driver) prepares() bool { return d.first && d.job.GetWriter() != "" }
 
 // stateDigest returns a digest of the steps that build a plan's state. Plans with equal digests build the same
 // state, so one can continue with the other's state.
@@ -43,11 +43,11 @@ func stateDigest(plan *workpb.StreamStep) string {
 
 // specDigest returns a digest that identifies the job's definition. Two runs of the same job have the same digest,
 // even if their input samples or their paths differ.
-func (k *driver) specDigest() string {
-	if k.draft != nil {
-		return bookmarkedDigest(k.plan, k.draft)
+func (d *driver) specDigest() string {
+	if d.draft != nil {
+		return bookmarkedDigest(d.plan, d.draft)
 	}
-	s := proto.CloneOf(k.job.GetSpec())
+	s := proto.CloneOf(d.job.GetSpec())
 	for _, stage := range jobspec.Stages(s) {
 		clearCallSize(stage.GetPythonOptions())
 	}
@@ -57,7 +57,7 @@ func (k *driver) specDigest() string {
 	source.Since = nil
 	source.OnGap = 0
 	source.Types = "" // leave the types out too; progress.fits compares them
-	return layoutDigest(k.plan) + digest(&pb.JobSpec{
+	return layoutDigest(d.plan) + digest(&pb.JobSpec{
 		Source:       source,
 		Stages:       s.GetStages(),
 		Params:       s.GetParams(),
@@ -100,59 +100,59 @@ func digest(m proto.Message) string {
 
 // inherit makes the driver continue after the last committed offsets of the job that it replaces. The state is rebuilt from the
 // input up to those offsets, leaving out the windows whose results are already written.
-func (k *driver) inherit(ctx context.Context, m *committedOffsets) error {
+func (d *driver) inherit(ctx context.Context, m *committedOffsets) error {
 	inherited := fmt.Sprint(m.Job, "/", m.By, "/", m.Epoch)
-	if k.SoleWriter || k.Inherited == inherited {
+	if d.SoleWriter || d.Inherited == inherited {
 		return nil
 	}
 	// Start no later than the old job's committed offsets, so that --since can't skip records whose results haven't been
 	// written.
-	for fragment, at := range k.Positions {
+	for fragment, at := range d.Positions {
 		if written, known := m.Positions[fragment]; !known {
-			delete(k.Positions, fragment)
-		} else if k.first && written < at {
-			k.Positions[fragment] = written
+			delete(d.Positions, fragment)
+		} else if d.first && written < at {
+			d.Positions[fragment] = written
 		}
 	}
-	next := k.progress
+	next := d.progress
 	next.Inherited = inherited
 	next.Known = m.Known
 	next.Commits = m.Commits
 	next.Bookmark = m.Bookmark
 	to := end{Epoch: m.Epoch, Positions: m.Positions, Ended: clock.Never}
-	if m.Ended != clock.Never && k.plan.GetWindow() != nil {
-		start, err := k.kept.window(ctx, int64(m.Ended))
+	if m.Ended != clock.Never && d.plan.GetWindow() != nil {
+		start, err := d.kept.window(ctx, int64(m.Ended))
 		if err != nil {
 			return err
 		}
 		to.Ended = clock.Micros(start)
 		// If the windows are unchanged, keep m.Ended exactly. It may lie just after the start of a closed window,
 		// and rounding it down would reopen that window.
-		if m.Window == k.Window {
+		if m.Window == d.Window {
 			to.Ended = m.Ended
-		} else if k.job.GetWriter() != "" { // only for a replacement; otherwise the planner adds this note
-			k.losses.tell(note.OtherWindows.New())
+		} else if d.job.GetWriter() != "" { // only for a replacement; otherwise the planner adds this note
+			d.losses.tell(note.OtherWindows.New())
 		}
 		switch {
-		case hasSessions(k.plan): // replay everything: an open session may have begun at any time
-		case k.hasGroups() && k.plan.GetWindow().GetStart() == "": // replay everything: totals after a DISTINCT span all its windows
-		case k.plan.GetDistinct() != nil: // replay from further back: keys may outlast their window
-			if start, err = k.kept.window(ctx, int64(to.Ended.Add(-2*k.clock.Late))); err != nil {
+		case hasSessions(d.plan): // replay everything: an open session may have begun at any time
+		case d.hasGroups() && d.plan.GetWindow().GetStart() == "": // replay everything: totals after a DISTINCT span all its windows
+		case d.plan.GetDistinct() != nil: // replay from further back: keys may outlast their window
+			if start, err = d.kept.window(ctx, int64(to.Ended.Add(-2*d.clock.Late))); err != nil {
 				return err
 			}
-			k.Since = max(k.Since, clock.Micros(start))
+			d.Since = max(d.Since, clock.Micros(start))
 		default:
-			k.Since = max(k.Since, to.Ended)
+			d.Since = max(d.Since, to.Ended)
 		}
 	}
 	next.Epoch = m.Epoch
 	next.Positions = m.Positions
 	next.Ended = to.Ended
-	if k.kept == nil || m.Over { // there is no state to rebuild
-		k.progress = next
+	if d.kept == nil || m.Over { // there is no state to rebuild
+		d.progress = next
 		return nil
 	}
-	k.catchUpTo = &committedOffsets{progress: next, Ends: []end{to}, After: k.Epoch, Pending: m.Pending}
+	d.catchUpTo = &committedOffsets{progress: next, Ends: []end{to}, After: d.Epoch, Pending: m.Pending}
 	return nil
 }
 

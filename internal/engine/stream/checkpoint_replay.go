@@ -64,7 +64,7 @@ func (l *lease) catchUp() error {
 
 // rebuilds reports whether the driver is rebuilding the state of an earlier job. This happens only in a job's
 // first lease.
-func (k *driver) rebuilds() bool { return k.prepares() || k.replacedProgress != nil }
+func (d *driver) rebuilds() bool { return d.prepares() || d.replacedProgress != nil }
 
 // feedReplay queues the bundles of a replay and the window closes that the first run recorded, as long as executors
 // have room. If the source has not delivered enough records yet, it returns the positions that the source must
@@ -108,10 +108,10 @@ func (l *lease) replayHasMore(ends []end) bool {
 }
 
 // uncut returns those of the target positions in until that the bundles cut so far have not reached.
-func (k *driver) uncut(until sources.Positions) sources.Positions {
+func (d *driver) uncut(until sources.Positions) sources.Positions {
 	missing := maps.Clone(until)
-	maps.DeleteFunc(missing, func(fragment string, at int64) bool { return k.Positions[fragment] >= at })
-	for s := range k.crew.bundles {
+	maps.DeleteFunc(missing, func(fragment string, at int64) bool { return d.Positions[fragment] >= at })
+	for s := range d.crew.bundles {
 		for _, p := range s.pieces {
 			if p.To >= missing[p.Fragment] {
 				delete(missing, p.Fragment)
@@ -151,12 +151,12 @@ func (l *lease) replayEpoch() error {
 }
 
 // skipGone advances the positions past records that can't be read again. It fails unless the job allows such gaps.
-func (k *driver) skipGone(missing sources.Positions) error {
+func (d *driver) skipGone(missing sources.Positions) error {
 	for name, at := range missing {
-		if !k.skips(name) {
-			return fmt.Errorf("%s can't be read again from %d to %d, which open windows and groups need; if it is gone, on_gap: skip (--on-gap) continues without it", name, k.Positions[name], at)
+		if !d.skips(name) {
+			return fmt.Errorf("%s can't be read again from %d to %d, which open windows and groups need; if it is gone, on_gap: skip (--on-gap) continues without it", name, d.Positions[name], at)
 		}
-		k.Positions[name] = at
+		d.Positions[name] = at
 	}
 	return nil
 }
@@ -164,8 +164,8 @@ func (k *driver) skipGone(missing sources.Positions) error {
 // skips reports whether a replay may leave out a fragment that is gone, such as a log file that was rotated and
 // compressed. This is always allowed if the job replaces another job, or builds a different state than the earlier
 // job did.
-func (k *driver) skips(fragment string) bool {
-	rests, known := k.buffer.Fragments()[fragment]
-	maySkip := k.rebuilds() || k.job.GetSpec().GetSource().GetOnGap() == pb.Gap_GAP_SKIP
+func (d *driver) skips(fragment string) bool {
+	rests, known := d.buffer.Fragments()[fragment]
+	maySkip := d.rebuilds() || d.job.GetSpec().GetSource().GetOnGap() == pb.Gap_GAP_SKIP
 	return maySkip && (!known || !rests.IsZero())
 }

@@ -151,52 +151,52 @@ func durationOr(given *durationpb.Duration, otherwise time.Duration) time.Durati
 }
 
 // read begins to read the input.
-func (k *driver) read(input sources.Source) {
-	if spreads(k.plan) {
-		k.crew.dialect = k.dialect
+func (d *driver) read(input sources.Source) {
+	if spreads(d.plan) {
+		d.crew.dialect = d.dialect
 	}
-	if splitsPieces := spreads(k.plan) || k.perKey != nil || k.batches.Named(); splitsPieces {
-		k.buffer.Dialect = k.dialect
+	if splitsPieces := spreads(d.plan) || d.perKey != nil || d.batches.Named(); splitsPieces {
+		d.buffer.Dialect = d.dialect
 	}
-	if k.batches.Named() {
-		k.buffer.Batch = k.batches.Complete()
+	if d.batches.Named() {
+		d.buffer.Batch = d.batches.Complete()
 	}
-	text := sources.Text{Dialect: *k.dialect, Envelope: envelopeColumns(k.plan)}
-	if k.grows() {
-		text.Growing = k.job.GetPlan().GetColumns()
+	text := sources.Text{Dialect: *d.dialect, Envelope: envelopeColumns(d.plan)}
+	if d.grows() {
+		text.Growing = d.job.GetPlan().GetColumns()
 	}
 	if text.Header {
-		text.Columns = format.NamesOf(k.job.GetPlan().GetColumns())
+		text.Columns = format.NamesOf(d.job.GetPlan().GetColumns())
 	}
 	ctx, stop := context.WithCancel(context.Background())
-	k.stop = stop
-	k.done = make(chan struct{})
-	k.began = time.Now()
-	from := maps.Clone(k.Positions)
-	known := k.Known
-	if k.catchUpTo != nil {
-		known = k.catchUpTo.Known
+	d.stop = stop
+	d.done = make(chan struct{})
+	d.began = time.Now()
+	from := maps.Clone(d.Positions)
+	known := d.Known
+	if d.catchUpTo != nil {
+		known = d.catchUpTo.Known
 	}
-	k.buffer.Recall(known)
+	d.buffer.Recall(known)
 	go func() {
-		defer close(k.done)
-		k.buffer.End(input.Run(ctx, text, from, k.buffer))
+		defer close(d.done)
+		d.buffer.End(input.Run(ctx, text, from, d.buffer))
 	}()
 }
 
-func (k *driver) close() error {
-	if k.stop != nil {
-		k.stop()
-		<-k.done
+func (d *driver) close() error {
+	if d.stop != nil {
+		d.stop()
+		<-d.done
 	}
-	k.crew.close()
-	errs := []error{k.stateless.close(), chain.Close(k.distinct), chain.Close(k.merge), k.perKey.close()}
-	k.waiting.Release()
-	if k.kept != nil {
-		errs = append(errs, k.kept.close())
+	d.crew.close()
+	errs := []error{d.stateless.close(), chain.Close(d.distinct), chain.Close(d.merge), d.perKey.close()}
+	d.waiting.Release()
+	if d.kept != nil {
+		errs = append(errs, d.kept.close())
 	}
-	if k.sink != nil {
-		errs = append(errs, k.sink.Close())
+	if d.sink != nil {
+		errs = append(errs, d.sink.Close())
 	}
 	return errors.Join(errs...)
 }
@@ -332,8 +332,8 @@ func (l *lease) savesFirst() bool { return l.tables.unsaved || l.draft != nil &&
 
 // gathers reports whether results are collected until the next checkpoint instead of being committed in each
 // epoch. This is done for sinks that create a file at every commit.
-func (k *driver) gathers() bool {
-	_, is := k.sink.(sink.Gatherer)
+func (d *driver) gathers() bool {
+	_, is := d.sink.(sink.Gatherer)
 	return is
 }
 
@@ -354,27 +354,27 @@ func (l *lease) reportLost() (err error) {
 }
 
 // pass marks the pieces as processed, by advancing the stream's positions past them.
-func (k *driver) pass(pieces []sources.Piece) {
+func (d *driver) pass(pieces []sources.Piece) {
 	for _, p := range pieces {
-		k.Positions[p.Fragment] = p.To
-		k.moved[p.Fragment] = p.To
+		d.Positions[p.Fragment] = p.To
+		d.moved[p.Fragment] = p.To
 	}
-	k.forgetEarly()
+	d.forgetEarly()
 }
 
 // tick updates the clock that computes the watermark. It passes on which fragments have had nothing to read, and
 // when the source last answered.
-func (k *driver) tick() {
-	heard := k.buffer.Heard() // read this first, so that the result of k.quiet isn't older
-	k.clock.Rotated = k.buffer.Rotated()
-	k.clock.Update(k.quiet(), heard)
+func (d *driver) tick() {
+	heard := d.buffer.Heard() // read this first, so that the result of k.quiet isn't older
+	d.clock.Rotated = d.buffer.Rotated()
+	d.clock.Update(d.quiet(), heard)
 }
 
 // quiet returns, for each fragment, the time since which it has had nothing to read. The time is zero for a fragment
 // with unread records, or with bundles in the queue.
-func (k *driver) quiet() map[string]time.Time {
-	quiet := k.buffer.Fragments()
-	for s := range k.crew.bundles {
+func (d *driver) quiet() map[string]time.Time {
+	quiet := d.buffer.Fragments()
+	for s := range d.crew.bundles {
 		for _, p := range s.pieces {
 			quiet[p.Fragment] = time.Time{}
 		}
@@ -456,30 +456,30 @@ func (l *lease) commit() (err error) {
 	return err
 }
 
-func (k *driver) write(ctx context.Context, results *sink.Results) error {
-	if err := k.saveChanges(ctx); err != nil {
+func (d *driver) write(ctx context.Context, results *sink.Results) error {
+	if err := d.saveChanges(ctx); err != nil {
 		return err
 	}
-	k.Commits++
-	k.Bookmark = k.draft.GetMarker().GetId()
-	offsets, err := k.encodeOffsets()
+	d.Commits++
+	d.Bookmark = d.draft.GetMarker().GetId()
+	offsets, err := d.encodeOffsets()
 	if err != nil {
 		return err
 	}
-	results.Note = k.note
+	results.Note = d.note
 	hasOutput := !results.Empty()
-	err = k.sink.Commit(ctx, results, offsets)
+	err = d.sink.Commit(ctx, results, offsets)
 	if err == nil && hasOutput {
-		k.recent.visible.Store(timestamppb.Now())
+		d.recent.visible.Store(timestamppb.Now())
 	}
 	return err
 }
 
 // flush writes the gathered results.
-func (k *driver) flush(ctx context.Context) error {
-	defer k.waiting.Release()
-	if k.waiting.Empty() {
+func (d *driver) flush(ctx context.Context) error {
+	defer d.waiting.Release()
+	if d.waiting.Empty() {
 		return nil
 	}
-	return k.write(ctx, &k.waiting)
+	return d.write(ctx, &d.waiting)
 }

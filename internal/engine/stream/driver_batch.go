@@ -33,16 +33,16 @@ func wantedBy(plan *workpb.StreamStep, spec *pb.JobSpec) pace.Wanted {
 }
 
 // cutsBatches reports whether the job's size and interval decide the next bundle.
-func (k *driver) cutsBatches() bool { return k.batches.Named() && !k.cutsSingly() }
+func (d *driver) cutsBatches() bool { return d.batches.Named() && !d.cutsSingly() }
 
 // take removes the next bundle's records from the buffer. The bundle has about the measured size in bytes, unless the
 // job names a size or an interval. For the other arguments, see sources.Buffer.Take.
-func (k *driver) take(measured int64, before time.Time, until sources.Positions) []sources.Piece {
-	if !k.cutsBatches() {
-		return k.buffer.Take(measured, before, until)
+func (d *driver) take(measured int64, before time.Time, until sources.Positions) []sources.Piece {
+	if !d.cutsBatches() {
+		return d.buffer.Take(measured, before, until)
 	}
-	records := k.batches.Most(k.buffer.Records(measured, before))
-	return k.buffer.TakeRecords(records, sources.MaxBatchBytes, before, until)
+	records := d.batches.Most(d.buffer.Records(measured, before))
+	return d.buffer.TakeRecords(records, sources.MaxBatchBytes, before, until)
 }
 
 // cutNew cuts a bundle of new input, and reports whether there was any. It remembers the size and the wait of a

@@ -30,29 +30,29 @@ func firstBundleBytes(plan *workpb.StreamStep) int64 {
 }
 
 // nextBundle returns how many bytes the next bundle may have, and how long a record may wait for the bundle to fill.
-func (k *driver) nextBundle(behind bool) (bytes int64, interval time.Duration) {
-	if k.cutsSingly() {
+func (d *driver) nextBundle(behind bool) (bytes int64, interval time.Duration) {
+	if d.cutsSingly() {
 		return 1, 0
 	}
-	if spreads(k.plan) {
-		return min(k.bundles.Size(behind), k.perKey.epochBytes()), min(k.pace.Interval(), k.bundles.LongestWait())
+	if spreads(d.plan) {
+		return min(d.bundles.Size(behind), d.perKey.epochBytes()), min(d.pace.Interval(), d.bundles.LongestWait())
 	}
-	return min(k.pace.Most(), k.perKey.epochBytes()), k.pace.Interval()
+	return min(d.pace.Most(), d.perKey.epochBytes()), d.pace.Interval()
 }
 
 // nextCut returns when the next bundle should be cut, and the measured size for it; see take. The time is zero if
 // no record is waiting.
-func (k *driver) nextCut(now time.Time) (due time.Time, most int64) {
-	size, since, ended, _ := k.buffer.Waiting() //nolint:errcheck // the caller's loop handles it
+func (d *driver) nextCut(now time.Time) (due time.Time, most int64) {
+	size, since, ended, _ := d.buffer.Waiting() //nolint:errcheck // the caller's loop handles it
 	if size == 0 {
 		return due, 0
 	}
-	due = since.Add(k.delay)
-	most, interval := k.nextBundle(now.Sub(due) > k.pace.Ceiling)
-	if k.cutsBatches() {
-		first, complete := k.buffer.Gathered(k.delay)
-		due, _ = k.batches.Due(first, complete, &k.bundles)
-	} else if full := size >= most || ended && k.delay == 0; !full {
+	due = since.Add(d.delay)
+	most, interval := d.nextBundle(now.Sub(due) > d.pace.Ceiling)
+	if d.cutsBatches() {
+		first, complete := d.buffer.Gathered(d.delay)
+		due, _ = d.batches.Due(first, complete, &d.bundles)
+	} else if full := size >= most || ended && d.delay == 0; !full {
 		due = due.Add(interval)
 	}
 	if due.Before(now) {
@@ -89,12 +89,12 @@ func (l *lease) dispatch(now time.Time) (room bool) {
 
 // enlargedBundle returns the bundle size at which the waiting bytes would be divided evenly among the slots. It
 // returns 0 if the stream's bundles may not be enlarged.
-func (k *driver) enlargedBundle() int64 {
-	if !spreads(k.plan) || k.delay > 0 || k.cutsSingly() {
+func (d *driver) enlargedBundle() int64 {
+	if !spreads(d.plan) || d.delay > 0 || d.cutsSingly() {
 		return 0
 	}
-	size, _, _, _ := k.buffer.Waiting() //nolint:errcheck // the caller's loop handles it
-	return k.bundles.Enlarged(size / int64(max(k.crew.queue.Slots(), k.crew.queue.Lanes)))
+	size, _, _, _ := d.buffer.Waiting() //nolint:errcheck // the caller's loop handles it
+	return d.bundles.Enlarged(size / int64(max(d.crew.queue.Slots(), d.crew.queue.Lanes)))
 }
 
 // cut adds pieces of input to the queue as one bundle. It returns false if there are no pieces.
@@ -113,18 +113,18 @@ func (l *lease) cut(pieces []sources.Piece, now time.Time) bool {
 
 // passEmpty advances the positions over input that has no records. No bundle is cut for such input, so without this
 // step its fragments would never count as idle.
-func (k *driver) passEmpty() {
-	if k.crew.queue.Len() == 0 {
-		k.pass(k.buffer.TakeEmpty())
-		k.buffer.SetProcessed(k.Positions)
+func (d *driver) passEmpty() {
+	if d.crew.queue.Len() == 0 {
+		d.pass(d.buffer.TakeEmpty())
+		d.buffer.SetProcessed(d.Positions)
 	}
 }
 
 // learn updates the driver's speed estimates with the time that the steps took for a bundle of the given size.
-func (k *driver) learn(bytes int64, took time.Duration) {
-	k.bundles.Learn(bytes, took)
-	k.scaler.answered(bytes, took)
-	k.typicalBundle.learn(bytes, took)
+func (d *driver) learn(bytes int64, took time.Duration) {
+	d.bundles.Learn(bytes, took)
+	d.scaler.answered(bytes, took)
+	d.typicalBundle.learn(bytes, took)
 }
 
 // typicalBundle is the moving average of the size and duration of recent bundles.

@@ -79,9 +79,9 @@ func (l *lease) stops(now time.Time) bool {
 }
 
 // halted reports whether the job has been told to stop.
-func (k *driver) halted() bool {
+func (d *driver) halted() bool {
 	select {
-	case <-k.halt:
+	case <-d.halt:
 		return true
 	default:
 		return false
@@ -90,8 +90,8 @@ func (k *driver) halted() bool {
 
 // oldest returns the arrival time of the oldest record that is not applied yet. The argument is the arrival time
 // of the oldest record in the buffer.
-func (k *driver) oldest(buffered time.Time) time.Time {
-	for s := range k.crew.bundles {
+func (d *driver) oldest(buffered time.Time) time.Time {
+	for s := range d.crew.bundles {
 		return s.pieces[0].Came
 	}
 	return buffered

@@ -23,62 +23,62 @@ type scaler struct {
 }
 
 // mostSlots returns how many slots the stream can use.
-func (k *driver) mostSlots() int {
-	switch lanes := k.crew.queue.Lanes; {
-	case !spreads(k.plan):
+func (d *driver) mostSlots() int {
+	switch lanes := d.crew.queue.Lanes; {
+	case !spreads(d.plan):
 		return 1
 	case lanes > 1:
 		return (lanes-1)/lanesPerSlot + 1
 	}
-	return cmp.Or(int(jobspec.AllLimits(k.job.GetSpec()).OfBatches(k.job.GetStage()).GetConcurrency()), math.MaxInt32)
+	return cmp.Or(int(jobspec.AllLimits(d.job.GetSpec()).OfBatches(d.job.GetStage()).GetConcurrency()), math.MaxInt32)
 }
 
 // behind reports whether results are overdue because records are queueing up. The records' age alone doesn't show
 // that, because records may already be old when they arrive.
-func (k *driver) behind(waiting int64, oldest, now time.Time) bool {
-	if waiting == 0 || now.Sub(oldest)-k.delay <= k.pace.Ceiling {
+func (d *driver) behind(waiting int64, oldest, now time.Time) bool {
+	if waiting == 0 || now.Sub(oldest)-d.delay <= d.pace.Ceiling {
 		return false
 	}
-	if k.cutsBatches() { // an incomplete batch waits on purpose
-		_, complete := k.buffer.Gathered(k.delay)
-		return !complete.IsZero() || k.crew.queue.Unstarted() > 0
+	if d.cutsBatches() { // an incomplete batch waits on purpose
+		_, complete := d.buffer.Gathered(d.delay)
+		return !complete.IsZero() || d.crew.queue.Unstarted() > 0
 	}
-	full, _ := k.nextBundle(false)
-	return waiting > full || !k.crew.queue.Room(now)
+	full, _ := d.nextBundle(false)
+	return waiting > full || !d.crew.queue.Room(now)
 }
 
 // rescale takes a sample if one is due, and reports whether the wanted number of slots has changed.
-func (k *driver) rescale(behind bool, now time.Time) (changed bool) {
-	c := &k.scaler
-	c.work.Elapsed = now.Sub(cmp.Or(c.sampled, k.began))
+func (d *driver) rescale(behind bool, now time.Time) (changed bool) {
+	c := &d.scaler
+	c.work.Elapsed = now.Sub(cmp.Or(c.sampled, d.began))
 	if c.work.Elapsed < sampleEvery {
 		return false
 	}
-	slots := k.crew.queue.Slots()
-	atOnce := max(k.crew.queue.Lanes/slots, 1) // the number of bundles that run at once on each slot
-	c.Most = k.mostSlots()
+	slots := d.crew.queue.Slots()
+	atOnce := max(d.crew.queue.Lanes/slots, 1) // the number of bundles that run at once on each slot
+	c.Most = d.mostSlots()
 	c.work.Steps /= time.Duration(atOnce)
-	if !spreads(k.plan) { // plain SQL runs on the driver's slot
+	if !spreads(d.plan) { // plain SQL runs on the driver's slot
 		c.work.Driver += c.work.Steps
 		c.work.Steps = 0
 	}
-	arrived, backlog := k.buffer.Flow()
+	arrived, backlog := d.buffer.Flow()
 	before := c.Wanted()
 	sample := pace.Sample{
 		Work:    c.work,
 		Slots:   slots,
 		Arrived: arrived - c.arrived,
-		Backlog: backlog + k.crew.queue.Unstarted(),
+		Backlog: backlog + d.crew.queue.Unstarted(),
 		Behind:  behind,
 	}
-	waits := k.crew.queue.Outage().InARow >= queue.Several
+	waits := d.crew.queue.Outage().InARow >= queue.Several
 	if !waits { // ignore the cost during an outage, because more slots wouldn't help
-		sample.Cost = k.cost(behind) / float64(atOnce)
-		sample.Settled = k.bundles.Settled()
+		sample.Cost = d.cost(behind) / float64(atOnce)
+		sample.Settled = d.bundles.Settled()
 	}
 	c.Learn(sample)
 	// Records are waiting, but the calls are so slow that none has finished and been measured. Double the slots.
-	if noAnswers := behind && c.work.Bundles == 0; k.unordered() && noAnswers && !waits {
+	if noAnswers := behind && c.work.Bundles == 0; d.unordered() && noAnswers && !waits {
 		c.Raise(2 * slots)
 	}
 	c.work = pace.Work{}
@@ -89,12 +89,12 @@ func (k *driver) rescale(behind bool, now time.Time) (changed bool) {
 
 // cost returns the time that the steps take per byte, in seconds. A backlog makes bundles larger and cheaper, unless
 // the job names their size.
-func (k *driver) cost(behind bool) float64 {
-	measured := k.bundles.Cost(behind)
-	if k.batches.Records == 0 || measured == 0 {
+func (d *driver) cost(behind bool) float64 {
+	measured := d.bundles.Cost(behind)
+	if d.batches.Records == 0 || measured == 0 {
 		return measured
 	}
-	return k.typicalBundle.seconds / k.typicalBundle.bytes
+	return d.typicalBundle.seconds / d.typicalBundle.bytes
 }
 
 // answered records the size of an answered bundle and the time that the steps took for it.
@@ -108,11 +108,11 @@ func (c *scaler) applied(began, commitBegan time.Time) {
 }
 
 // limit returns which part of the stream is currently its bottleneck.
-func (k *driver) limit() pb.StreamLimit {
-	if k.notice.status != "" {
+func (d *driver) limit() pb.StreamLimit {
+	if d.notice.status != "" {
 		return pb.StreamLimit_STREAM_LIMIT_STEPS
 	}
-	switch k.scaler.Limit() {
+	switch d.scaler.Limit() {
 	case pace.Source:
 		return pb.StreamLimit_STREAM_LIMIT_SOURCE
 	case pace.Sink:

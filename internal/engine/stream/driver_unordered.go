@@ -18,26 +18,26 @@ type early struct {
 	From, To int64
 }
 
-func (k *driver) unordered() bool { return k.job.GetSpec().GetSink().GetUnordered() }
+func (d *driver) unordered() bool { return d.job.GetSpec().GetSink().GetUnordered() }
 
 // cutsSingly reports whether each bundle must be a single record. This is the case in an unordered stream. It is
 // also the case while k.Early still lists records that an earlier, unordered job wrote.
-func (k *driver) cutsSingly() bool { return k.unordered() || len(k.Early) > 0 }
+func (d *driver) cutsSingly() bool { return d.unordered() || len(d.Early) > 0 }
 
 // wroteEarly reports whether the results of a bundle are written already.
-func (k *driver) wroteEarly(s *bundle) bool {
-	return len(k.Early) > 0 && !slices.ContainsFunc(s.pieces, func(p sources.Piece) bool {
+func (d *driver) wroteEarly(s *bundle) bool {
+	return len(d.Early) > 0 && !slices.ContainsFunc(s.pieces, func(p sources.Piece) bool {
 		covers := func(e early) bool { return e.Fragment == p.Fragment && e.From <= p.From && p.To <= e.To }
-		return len(p.Text) > 0 && !slices.ContainsFunc(k.Early, covers)
+		return len(p.Text) > 0 && !slices.ContainsFunc(d.Early, covers)
 	})
 }
 
 // addEarly records in k.Early that a piece's results were written out of order. It merges the piece's range with
 // adjacent ranges.
-func (k *driver) addEarly(p sources.Piece) {
+func (d *driver) addEarly(p sources.Piece) {
 	added := early{p.Fragment, p.From, p.To}
 	var others []early
-	for _, e := range k.Early {
+	for _, e := range d.Early {
 		if e.Fragment == p.Fragment && e.From <= p.To && p.From <= e.To {
 			added.From = min(added.From, e.From)
 			added.To = max(added.To, e.To)
@@ -45,12 +45,12 @@ func (k *driver) addEarly(p sources.Piece) {
 			others = append(others, e)
 		}
 	}
-	k.Early = append(others, added)
+	d.Early = append(others, added)
 }
 
 // forgetEarly removes from k.Early the ranges that now lie before the stream's positions.
-func (k *driver) forgetEarly() {
-	k.Early = slices.DeleteFunc(k.Early, func(e early) bool { return e.To <= k.Positions[e.Fragment] })
+func (d *driver) forgetEarly() {
+	d.Early = slices.DeleteFunc(d.Early, func(e early) bool { return e.To <= d.Positions[e.Fragment] })
 }
 
 // writeEarly commits the results of all answered bundles, even if earlier bundles are unfinished. The exception is a

@@ -145,23 +145,23 @@ func (c *callingStep) runTimed(ctx context.Context, a *processor.Attempt, in pro
 
 // checkFirstRecords fails if a job's first records are all bad and no call has succeeded since. Without this
 // check, a broken function would cause the whole input to be dead-lettered.
-func (k *driver) checkFirstRecords(got *answer) error {
+func (d *driver) checkFirstRecords(got *answer) error {
 	failed := int64(len(got.bad))
-	laterPassed := got.failed != nil && k.crew.queue.Proven(got.failed.step)
-	k.Passed = k.Passed || got.records > failed || got.late > 0 || laterPassed
-	if k.Passed || failed == 0 || k.allMayFail() {
+	laterPassed := got.failed != nil && d.crew.queue.Proven(got.failed.step)
+	d.Passed = d.Passed || got.records > failed || got.late > 0 || laterPassed
+	if d.Passed || failed == 0 || d.allMayFail() {
 		return nil
 	}
-	k.Failed += failed
-	if k.Failed <= allAlike {
+	d.Failed += failed
+	if d.Failed <= allAlike {
 		return nil
 	}
-	return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "all of the first %d records failed (--max-bad allows that): %s", k.Failed, got.bad[0].Reason)
+	return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "all of the first %d records failed (--max-bad allows that): %s", d.Failed, got.bad[0].Reason)
 }
 
 // allMayFail reports whether a job may continue although all of its first records fail. For example, a program that
 // runs once for each record may fail every time.
-func (k *driver) allMayFail() bool {
-	each := slices.ContainsFunc(k.plan.GetRows(), func(s *workpb.Step) bool { return s.GetCommand().GetEach() })
-	return each || !spreads(k.plan) || k.job.GetSpec().GetLimits().GetMaxBad() != nil
+func (d *driver) allMayFail() bool {
+	each := slices.ContainsFunc(d.plan.GetRows(), func(s *workpb.Step) bool { return s.GetCommand().GetEach() })
+	return each || !spreads(d.plan) || d.job.GetSpec().GetLimits().GetMaxBad() != nil
 }

@@ -13,39 +13,39 @@ import (
 )
 
 // admit accepts connections from executors until the driver is closed.
-func (k *driver) admit(accept func(context.Context) (io.ReadWriteCloser, error)) {
-	if accept == nil || !spreads(k.plan) {
+func (d *driver) admit(accept func(context.Context) (io.ReadWriteCloser, error)) {
+	if accept == nil || !spreads(d.plan) {
 		return
 	}
-	k.crew.running.Go(func() {
+	d.crew.running.Go(func() {
 		for {
-			raw, err := accept(k.crew.ctx)
+			raw, err := accept(d.crew.ctx)
 			if err != nil {
 				return
 			}
-			k.crew.running.Go(func() { k.employ(peer.New(k.crew.ctx, raw)) })
+			d.crew.running.Go(func() { d.employ(peer.New(d.crew.ctx, raw)) })
 		}
 	})
 }
 
 // employ serves one executor's connection. It waits until the executor has started its programs, and then sends
 // bundles until the executor leaves or is lost.
-func (k *driver) employ(conn *peer.Conn) {
+func (d *driver) employ(conn *peer.Conn) {
 	defer conn.Close(nil)
-	x, err := greet(conn, k.planned)
+	x, err := greet(conn, d.planned)
 	if err != nil {
 		return
 	}
-	k.crew.post(func() {
-		start := &bundle{snapshots: maps.Clone(k.tables.snapshots), grown: k.grown}
-		k.crew.running.Go(func() {
-			if _, err := x.execute(k.crew.ctx, start); err == nil {
-				context.AfterFunc(x.stays, k.crew.join(x))
+	d.crew.post(func() {
+		start := &bundle{snapshots: maps.Clone(d.tables.snapshots), grown: d.grown}
+		d.crew.running.Go(func() {
+			if _, err := x.execute(d.crew.ctx, start); err == nil {
+				context.AfterFunc(x.stays, d.crew.join(x))
 			}
 		})
 	})
 	if err := x.listen(); errors.Is(err, peer.ErrSilent) || errors.Is(err, peer.ErrMalformed) || errors.Is(err, peer.ErrTooLarge) {
-		if a := k.own.attempt.Load(); a != nil && a.Log != nil {
+		if a := d.own.attempt.Load(); a != nil && a.Log != nil {
 			a.Log(fmt.Appendf(nil, "an executor is lost, and its records run again: %v\n", err))
 		}
 	}

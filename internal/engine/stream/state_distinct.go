@@ -16,7 +16,7 @@ import (
 )
 
 // hasGroups reports whether the stream's state includes GROUP BY groups, rather than only the keys of a DISTINCT.
-func (k *driver) hasGroups() bool { return len(k.plan.GetMerge()) > 0 }
+func (d *driver) hasGroups() bool { return len(d.plan.GetMerge()) > 0 }
 
 // admit adds the rows of an epoch to the state. If the query has a DISTINCT, only the first row of each key is
 // kept. If no GROUP BY follows the DISTINCT, that row also becomes a result, except during a replay.
@@ -46,13 +46,13 @@ func (l *lease) admit(rows []arrow.RecordBatch) error {
 }
 
 // firstRows returns the rows whose keys are new, and remembers these keys.
-func (k *driver) firstRows(batches []arrow.RecordBatch) (first sink.Results, _ error) {
-	k.kept.seen.Drop(int64(k.Ended)) // forget the keys of closed windows, whose new rows are late anyway
+func (d *driver) firstRows(batches []arrow.RecordBatch) (first sink.Results, _ error) {
+	d.kept.seen.Drop(int64(d.Ended)) // forget the keys of closed windows, whose new rows are late anyway
 	// If the DISTINCT has an ORDER BY, a key is remembered for as long as the allowed lateness. Otherwise the
 	// window is part of the key.
-	distance := k.clock.Late.Microseconds()
+	distance := d.clock.Late.Microseconds()
 	for _, batch := range batches {
-		keys, starts := k.keyColumns(batch)
+		keys, starts := d.keyColumns(batch)
 		if keys == nil || starts == nil {
 			return first, processor.Fatal("the rows of a DISTINCT have no key: %v", batch.Schema())
 		}
@@ -62,7 +62,7 @@ func (k *driver) firstRows(batches []arrow.RecordBatch) (first sink.Results, _ e
 			if starts.IsValid(int(i)) {
 				start = starts.Value(int(i))
 			}
-			if k.kept.seen.Add(start, distance, keys.Value(int(i))) {
+			if d.kept.seen.Add(start, distance, keys.Value(int(i))) {
 				runs = withRow(runs, i)
 			}
 		}
@@ -76,18 +76,18 @@ func (k *driver) firstRows(batches []arrow.RecordBatch) (first sink.Results, _ e
 		first.Records = append(first.Records, picked)
 	}
 	// Don't fail if the state also has keyed.Groups, because these free their memory at their next change.
-	if !k.kept.fits() && k.kept.groups == nil {
+	if !d.kept.fits() && d.kept.groups == nil {
 		return first, processor.Fatal("the %d keys of DISTINCT don't fit into memory: forget them sooner, "+
-			"as in ORDER BY ts with --late 10m, or raise --max-memory", k.kept.seen.Size().Rows)
+			"as in ORDER BY ts with --late 10m, or raise --max-memory", d.kept.seen.Size().Rows)
 	}
 	return first, nil
 }
 
 // keyColumns returns two columns of a batch: each row's DISTINCT key, and the start of each row's window. They are
 // nil if the batch lacks them.
-func (k *driver) keyColumns(batch arrow.RecordBatch) (keys *array.Binary, starts *array.Int64) {
+func (d *driver) keyColumns(batch arrow.RecordBatch) (keys *array.Binary, starts *array.Int64) {
 	at := int(batch.NumCols()) - 2
-	if k.plan.GetWindow() != nil {
+	if d.plan.GetWindow() != nil {
 		at -= 2
 	}
 	if at >= 0 {

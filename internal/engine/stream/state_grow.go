@@ -25,8 +25,8 @@ import (
 
 // grows reports whether the stream accepts new columns. A stream that writes CSV files doesn't, because all files
 // of a folder need the same header.
-func (k *driver) grows() bool {
-	return len(k.plan.GetKept()) == 0 && k.job.GetPlan().GetFileEncoding().GetFormat() != pb.Format_FORMAT_CSV
+func (d *driver) grows() bool {
+	return len(d.plan.GetKept()) == 0 && d.job.GetPlan().GetFileEncoding().GetFormat() != pb.Format_FORMAT_CSV
 }
 
 // planFor returns the stream's plan and job context for new input columns. If columns is nil, it returns the

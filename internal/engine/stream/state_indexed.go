@@ -21,9 +21,9 @@ import (
 var largeRows int64 = 100_000
 
 // looksUp reports whether each epoch has to look up the partial aggregates of individual groups.
-func (k *driver) looksUp() bool {
-	hasKeys := k.plan.GetCombine() != nil && k.plan.GetKeys() > 0
-	return hasKeys && k.plan.GetChanges()
+func (d *driver) looksUp() bool {
+	hasKeys := d.plan.GetCombine() != nil && d.plan.GetKeys() > 0
+	return hasKeys && d.plan.GetChanges()
 }
 
 // keyedBytes is the total memory that all streams in this process use for keyed.Groups and keyed.Seen.

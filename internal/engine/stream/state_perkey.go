@@ -36,16 +36,16 @@ type perKey struct {
 }
 
 // openPerKey makes the function with state, if the plan has one.
-func (k *driver) openPerKey(makeStep func(*workpb.Step) (processor.Step, error), memory allowance) (err error) {
-	steps := k.plan.GetStateful()
+func (d *driver) openPerKey(makeStep func(*workpb.Step) (processor.Step, error), memory allowance) (err error) {
+	steps := d.plan.GetStateful()
 	if len(steps) == 0 {
 		return nil
 	}
 	p := &perKey{memory: memory, ttl: steps[0].GetPython().GetOptions().GetStateTtl().AsDuration(), readTo: time.Now()}
 	p.states = keystate.New(p.memory.use)
 	p.states.MostExpired = 1
-	p.speed = pace.Bundles{Target: k.pace.Ceiling, First: 1, OneByOne: true}
-	k.perKey = p
+	p.speed = pace.Bundles{Target: d.pace.Ceiling, First: 1, OneByOne: true}
+	d.perKey = p
 	p.links, err = chain.New(steps, makeStep)
 	return err
 }
@@ -67,31 +67,31 @@ func (p *perKey) epochBytes() int64 {
 }
 
 // hasFullEpoch reports whether the answered bundles are all that the function can take in one epoch.
-func (k *driver) hasFullEpoch() bool {
-	if k.perKey == nil {
+func (d *driver) hasFullEpoch() bool {
+	if d.perKey == nil {
 		return false
 	}
-	ready := k.crew.queue.Ready()
+	ready := d.crew.queue.Ready()
 	bytes := int64(0)
-	for e := range k.crew.queue.All() {
+	for e := range d.crew.queue.All() {
 		if ready == 0 {
 			break
 		}
 		bytes += e.Value.bytes
 		ready--
 	}
-	return bytes >= k.perKey.epochBytes()
+	return bytes >= d.perKey.epochBytes()
 }
 
 // watch advances the clock of expiry, and returns the present time on it. A gap counts for at most sources.Outage,
 // since nothing is known about the source during a longer one.
-func (k *driver) watch(now time.Time) time.Duration {
-	p := k.perKey
-	p.watched = max(p.watched, k.Watched) // a new driver continues from the saved time
+func (d *driver) watch(now time.Time) time.Duration {
+	p := d.perKey
+	p.watched = max(p.watched, d.Watched) // a new driver continues from the saved time
 	if p.ttl == 0 {
 		return p.watched
 	}
-	if readTo := k.buffer.ReadUpTo(); readTo.After(p.readTo) {
+	if readTo := d.buffer.ReadUpTo(); readTo.After(p.readTo) {
 		p.watched += min(readTo.Sub(p.readTo), sources.Outage)
 		p.readTo = readTo
 	}

@@ -41,10 +41,10 @@ func (l *lease) observe(now time.Time) {
 
 // writesAtClose reports whether results wait for their window to close. A DISTINCT and a stream of changes write
 // at once, and have windows only to forget old keys.
-func (k *driver) writesAtClose() bool { return k.plan.GetWindow() != nil && !k.plan.GetChanges() }
+func (d *driver) writesAtClose() bool { return d.plan.GetWindow() != nil && !d.plan.GetChanges() }
 
 // resultsWait reports whether an open window holds back results now. Only then may a status say that windows wait.
-func (k *driver) resultsWait() bool { return k.writesAtClose() && k.kept.rows > 0 }
+func (d *driver) resultsWait() bool { return d.writesAtClose() && d.kept.rows > 0 }
 
 // noteStall logs a warning, once, if windows stay open because a quiet fragment has only old records. Old records
 // look like a replay of historical data, for which there is no default idle timeout. The user must be told,
@@ -81,71 +81,71 @@ func (l *lease) noteLostState() {
 }
 
 // measure updates the rate of records per second.
-func (k *driver) measure(now time.Time) {
-	took := max(now.Sub(k.statusAt), time.Millisecond).Seconds()
-	came := float64(k.appliedSinceStatus) / took
-	if k.rate == 0 {
-		k.rate = came
+func (d *driver) measure(now time.Time) {
+	took := max(now.Sub(d.statusAt), time.Millisecond).Seconds()
+	came := float64(d.appliedSinceStatus) / took
+	if d.rate == 0 {
+		d.rate = came
 	}
-	k.rate += (1 - math.Exp(-took/rateWindow.Seconds())) * (came - k.rate)
-	k.appliedSinceStatus = 0
+	d.rate += (1 - math.Exp(-took/rateWindow.Seconds())) * (came - d.rate)
+	d.appliedSinceStatus = 0
 }
 
 // status returns the stream's status line. It describes the latency, the cores that this latency costs, the
 // backlog, and the fragment that keeps windows open.
-func (k *driver) status(waiting int64, since time.Time, now time.Time) string {
+func (d *driver) status(waiting int64, since time.Time, now time.Time) string {
 	switch {
-	case k.notice.status != "":
-		return k.notice.status
-	case k.catchUpTo != nil:
+	case d.notice.status != "":
+		return d.notice.status
+	case d.catchUpTo != nil:
 		return "it reads records again, to rebuild its groups"
-	case k.age == 0 && k.crew.queue.Len() > 0:
+	case d.age == 0 && d.crew.queue.Len() > 0:
 		return "the first records are in the steps"
-	case k.age == 0 && waiting > 0 && k.batches.Named():
+	case d.age == 0 && waiting > 0 && d.batches.Named():
 		return "the first records wait for their batch"
-	case k.age == 0 && k.Epoch == 0:
+	case d.age == 0 && d.Epoch == 0:
 		return "no record has come yet"
-	case k.age == 0:
+	case d.age == 0:
 		return "no new record has come since the stream resumed"
 	}
-	parts := []string{fmt.Sprintf("%.0f records/s, results %s old", k.rate, k.age.Round(time.Millisecond))}
-	if k.batches.Named() {
-		parts = append(parts, k.batches.String())
+	parts := []string{fmt.Sprintf("%.0f records/s, results %s old", d.rate, d.age.Round(time.Millisecond))}
+	if d.batches.Named() {
+		parts = append(parts, d.batches.String())
 	}
-	if behind := now.Sub(since) - k.delay; waiting > 0 && behind > 2*time.Second+k.batches.Wait(&k.bundles) {
-		_, backlog := k.buffer.Flow()
-		backlog += k.crew.queue.Unstarted()
+	if behind := now.Sub(since) - d.delay; waiting > 0 && behind > 2*time.Second+d.batches.Wait(&d.bundles) {
+		_, backlog := d.buffer.Flow()
+		backlog += d.crew.queue.Unstarted()
 		parts = append(parts, fmt.Sprintf("%.1f MB wait, %s behind", float64(backlog)/1e6, behind.Round(time.Second)))
 	}
-	if p := k.perKey; p != nil {
+	if p := d.perKey; p != nil {
 		parts = append(parts, fmt.Sprintf("states of %d keys take %.1f MB", p.states.Len(), float64(p.states.Bytes())/1e6))
-	} else if k.scaler.Futile() {
+	} else if d.scaler.Futile() {
 		parts = append(parts, "more slots gained nothing")
-	} else if !spreads(k.plan) && !k.batches.Named() {
-		parts = append(parts, k.prices())
+	} else if !spreads(d.plan) && !d.batches.Named() {
+		parts = append(parts, d.prices())
 	}
-	if !k.resultsWait() {
+	if !d.resultsWait() {
 		return strings.Join(parts, "; ")
 	}
-	if silent := now.Sub(k.buffer.Heard()); silent > sources.Outage && waiting == 0 {
+	if silent := now.Sub(d.buffer.Heard()); silent > sources.Outage && waiting == 0 {
 		parts = append(parts, fmt.Sprintf("windows wait for the input, which has not answered for %s", silent.Round(time.Second)))
-	} else if fragment, high := k.clock.Holds(); fragment != "" {
+	} else if fragment, high := d.clock.Holds(); fragment != "" {
 		at := "no time yet"
 		if high != clock.Never {
 			at = time.UnixMicro(int64(high)).UTC().Format(time.DateTime)
 		}
-		parts = append(parts, fmt.Sprintf("windows wait for %s, which is at %s", k.buffer.Name(fragment), at))
+		parts = append(parts, fmt.Sprintf("windows wait for %s, which is at %s", d.buffer.Name(fragment), at))
 	}
 	return strings.Join(parts, "; ")
 }
 
 // prices says how many cores each of several latency targets would take, for a stream on one slot.
-func (k *driver) prices() string {
+func (d *driver) prices() string {
 	var prices []string
-	for i, ceiling := range append([]time.Duration{k.pace.Ceiling}, ceilings...) {
-		cores, held := k.pace.Cost(ceiling, k.rate)
+	for i, ceiling := range append([]time.Duration{d.pace.Ceiling}, ceilings...) {
+		cores, held := d.pace.Cost(ceiling, d.rate)
 		switch {
-		case i > 0 && ceiling == k.pace.Ceiling:
+		case i > 0 && ceiling == d.pace.Ceiling:
 		case !held:
 			prices = append(prices, fmt.Sprintf("%s can't be kept here", ceiling))
 		case i == 0:

@@ -131,17 +131,17 @@ func (l *lease) report(oldest, now time.Time) {
 
 // partitions returns the status of the fragments to report. The fragment that holds the watermark back comes
 // first, followed by the fragments with the largest backlog.
-func (k *driver) partitions() (list []*pb.StreamPartition) {
-	holder, _ := k.clock.Holds()
-	heard := k.buffer.Heard()
-	all := k.buffer.Backlogs(holder, reportedPartitions)
+func (d *driver) partitions() (list []*pb.StreamPartition) {
+	holder, _ := d.clock.Holds()
+	heard := d.buffer.Heard()
+	all := d.buffer.Backlogs(holder, reportedPartitions)
 	for _, b := range all {
 		p := &pb.StreamPartition{
-			Name:    k.nameOf(b.Fragment),
+			Name:    d.nameOf(b.Fragment),
 			Backlog: b.Size,
-			Idle:    !b.Quiet.IsZero() && heard.Sub(b.Quiet) >= k.clock.IdleAfter(b.Fragment),
+			Idle:    !b.Quiet.IsZero() && heard.Sub(b.Quiet) >= d.clock.IdleAfter(b.Fragment),
 		}
-		if high, known := k.clock.Highs[b.Fragment]; known {
+		if high, known := d.clock.Highs[b.Fragment]; known {
 			p.EventTime = timestampOf(high)
 		}
 		list = append(list, p)
@@ -149,8 +149,8 @@ func (k *driver) partitions() (list []*pb.StreamPartition) {
 	return list
 }
 
-func (k *driver) nameOf(fragment string) string {
-	return protocol.Clip(k.buffer.Name(fragment), protocol.MaxProgressBytes)
+func (d *driver) nameOf(fragment string) string {
+	return protocol.Clip(d.buffer.Name(fragment), protocol.MaxProgressBytes)
 }
 
 // timestampOf converts a time to a Protobuf timestamp. It returns nil for clock.Never.

@@ -2981,7 +2981,7 @@ func (x *Calls) GetOneCall() bool {
 // Invocations has the facts that decide what a program's failed invocation means for its job.
 type Invocations struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Each batch is one item, such as a file, which a failed invocation dead-letters as a whole.
+	// Each batch is one item, such as a file, which is dead-lettered as a whole if its invocation fails.
 	OfItems bool `protobuf:"varint,1,opt,name=of_items,json=ofItems,proto3" json:"of_items,omitempty"`
 	// A later step combines the results of several invocations.
 	Combined bool `protobuf:"varint,2,opt,name=combined,proto3" json:"combined,omitempty"`

@@ -11,6 +11,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// maxRealPathBytes allows each real path the greatest length that Linux supports.
+const maxRealPathBytes = jobspec.MaxRealPaths * 4096
+
 // ClientOptions decodes a submission's client_options. Their bytes have already counted towards the request's size
 // limit, but an Any is opaque to the limit on lists, so this function counts their entries before decoding them.
 func ClientOptions(r *pb.SubmitJobRequest) (*workpb.ClientOptions, error) {
@@ -31,6 +34,9 @@ func ClientOptions(r *pb.SubmitJobRequest) (*workpb.ClientOptions, error) {
 	}
 	if err != nil {
 		return nil, rpc.Errorf(api.Invalid, "client_options can't be decoded: %v", err)
+	}
+	if jobspec.RealPathBytes(r.GetSpec(), options) > maxRealPathBytes {
+		return nil, rpc.Errorf(api.Invalid, "client_options expands the job's paths to more than %d bytes; name the files without symbolic links", maxRealPathBytes)
 	}
 	return options, nil
 }

@@ -3,6 +3,8 @@ package admission
 import (
 	"bytes"
 	"fmt"
+	"slices"
+	"strings"
 	"testing"
 
 	"google.golang.org/protobuf/proto"
@@ -40,4 +42,11 @@ func TestForgedClientOptionsAreRefused(t *testing.T) {
 		_, err := ClientOptions(&pb.SubmitJobRequest{ClientOptions: packed})
 		wantError(t, want, err, api.Invalid, "client_options "+want)
 	}
+}
+
+func TestARepeatedRealPathCannotExhaustMemory(t *testing.T) {
+	r := &pb.SubmitJobRequest{Spec: &pb.JobSpec{Source: &pb.Source{Files: slices.Repeat([]string{"/a/b"}, 2000)}}}
+	jobspec.WithClientOptions(&workpb.ClientOptions{RealPaths: map[string]string{"/a/b": strings.Repeat("/x", 2000)}})(r)
+	_, err := ClientOptions(r)
+	wantError(t, "a repeated path", err, api.Invalid, "client_options expands")
 }

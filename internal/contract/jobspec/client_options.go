@@ -19,3 +19,16 @@ func WithClientOptions(options *workpb.ClientOptions) func(*pb.SubmitJobRequest)
 		r.ClientOptions = packed
 	}
 }
+
+// RealPathBytes returns the total size of the real paths that IdentityOf would substitute into a job. It can far
+// exceed the size of the request, because a job may name the same path many times.
+func RealPathBytes(spec *pb.JobSpec, client *workpb.ClientOptions) (total int) {
+	if spec == nil || len(client.GetRealPaths()) == 0 {
+		return 0
+	}
+	resolved(spec, func(path string) string {
+		total += len(client.GetRealPaths()[path])
+		return path
+	})
+	return total
+}

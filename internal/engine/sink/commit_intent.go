@@ -56,6 +56,9 @@ func decodeList(data []byte) (*workpb.CommitList, error) {
 
 // unreadableCommit returns the failure for an unfinished commit whose stored list can't be decoded.
 func (f *layout) unreadableCommit(cause error) error {
+	if errors.Is(cause, store.ErrNewer) {
+		return processor.Fatal("the record of the commit can't be read, because %v: upgrade Millrace on this machine, and run the job again", cause)
+	}
 	if errors.Is(cause, store.ErrVersion) {
 		return processor.Fatal("the record of the commit can't be read, because %v: run `millrace admin finish` with that version; "+
 			"or write all of %s again with --overwrite", cause, f.path)

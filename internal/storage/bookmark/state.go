@@ -82,6 +82,9 @@ func decodeState(id string, data []byte, into *bookmarkpb.State) error {
 		return damaged(id, "its state doesn't match its checksum")
 	}
 	message, err := store.CutVersion(body)
+	if errors.Is(err, store.ErrNewer) {
+		return fmt.Errorf("the bookmark %s can't be read, because %w: upgrade Millrace on this machine, and run the job again", id, err)
+	}
 	if err != nil {
 		return fmt.Errorf("the bookmark %s can't be read, because %w: use that version; "+
 			"or remove it with `millrace rm %[1]s` and build the output again with --overwrite", id, err)

@@ -20,6 +20,10 @@ const oldestVersion = 3
 // ErrVersion means that another version of Millrace has written an object, in a format that this one can't read.
 var ErrVersion = errors.New("version of Millrace has written it")
 
+// ErrNewer is the ErrVersion for a newer format. An old worker meets it during a rolling upgrade, when nothing is wrong
+// with the object, so callers must not advise removing it.
+var ErrNewer = fmt.Errorf("a newer %w", ErrVersion)
+
 // AddVersion returns an encoded message in the form in which it is stored.
 func AddVersion(message []byte) []byte { return slices.Concat([]byte{0, version}, message) }
 
@@ -33,11 +37,11 @@ func CutVersion(data []byte) (message []byte, _ error) {
 	if oldestVersion <= found && found <= version {
 		return data[2:], nil
 	}
-	age := "a newer"
+	cause := ErrNewer
 	if found < version {
-		age = "an older"
+		cause = fmt.Errorf("an older %w", ErrVersion)
 	}
-	return nil, fmt.Errorf("%s %w, in format %d, and this one reads format %d", age, ErrVersion, found, version)
+	return nil, fmt.Errorf("%w, in format %d, and this one reads format %d", cause, found, version)
 }
 
 // IsUnreadable reports whether an error means that an object is damaged, or has another version.

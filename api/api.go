@@ -1,5 +1,5 @@
-// Package api is Millrace's Go client and its job-file parser. It decides what each error
-// code means. It doesn't run jobs: it calls the services of api/millracev1.
+// Package api is Millrace's Go client and job-file parser, and defines the error codes. It doesn't run jobs itself,
+// but calls a coordinator through the gRPC services in api/millracev1.
 //
 // This package is part of the public API, with api/millracev1, worker and cmd/cli. A program that
 // submits jobs needs only this package and the messages in api/millracev1:

@@ -88,7 +88,7 @@ func (c *Client) Cancel(ctx context.Context, id, reason string) (*pb.Job, error)
 	return response.GetJob(), clientError(err)
 }
 
-// Pause stops granting leases for a job. Running batches finish.
+// Pause stops assigning a job's batches to workers. Batches that are already running finish.
 func (c *Client) Pause(ctx context.Context, id string) (*pb.Job, error) {
 	response, err := c.jobs.PauseJob(ctx, &pb.PauseJobRequest{Id: id})
 	return response.GetJob(), clientError(err)

@@ -16,8 +16,8 @@ import (
 // connections open.
 const keepaliveTime, keepaliveTimeout = 10 * time.Second, 5 * time.Second
 
-// Dial returns a client of the coordinator at addr ("host:port"). The client uses TLS if it gets
-// the option [WithTLS] or [WithPKI]. Without TLS it trusts any process at addr, like millrace --server.
+// Dial returns a client for the coordinator at addr ("host:port"). The client uses TLS if you pass [WithTLS] or
+// [WithPKI]. Without TLS, it trusts any process that listens at addr, as millrace --server does.
 //
 // Addr may list several coordinators of one cluster, separated by commas. Calls go to the
 // leader, and follow a failover. Dial doesn't connect, so a wrong address fails the first

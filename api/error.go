@@ -20,7 +20,7 @@ type Code int
 
 // The error codes.
 const (
-	// OK is the code of a nil error. No Error has it.
+	// OK is the code of a nil error. It never appears in an Error.
 	OK Code = iota
 	// Internal means a bug or a broken disk. Report it.
 	Internal
@@ -34,7 +34,7 @@ const (
 	// Stale means that newer work has replaced the caller's work, for example because its lease was reassigned or
 	// its job was restarted. Discard the old work.
 	Stale
-	// Full means that a limit is reached for now. Retry after a pause.
+	// Full means that a limit has been reached temporarily. Retry after a pause.
 	Full
 	// NotLeader means that the coordinator is a standby. Send the request to the address in Error.Leader.
 	NotLeader

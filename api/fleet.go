@@ -10,8 +10,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// Workers returns all workers that the coordinator or gossip knows, sorted by name. For an hour, the list includes the
-// workers that have died, in the state DEAD.
+// Workers returns all workers known to the coordinator or discovered through gossip, sorted by name. A worker that
+// has died remains in the list for an hour, in the state DEAD.
 func (c *Client) Workers(ctx context.Context) ([]*pb.Worker, error) {
 	response, err := c.Fleet(ctx)
 	return response.GetWorkers(), err
@@ -79,8 +79,8 @@ func (c *Client) pool(ctx context.Context, name string) (*pb.Pool, error) {
 	return nil, err
 }
 
-// Drain asks workers to finish their running leases, return their queued leases, and leave. The argument within is
-// the time limit for running leases; a negative value means 30 s. Drain returns the selected workers without
+// Drain asks workers to finish their running batches, return their queued batches, and exit. The argument within is
+// the time limit for running batches; a negative value means 30 s. Drain returns the selected workers without
 // waiting for them.
 func (c *Client) Drain(ctx context.Context, selector *pb.WorkerSelector, within time.Duration) ([]*pb.Worker, error) {
 	request := &pb.DrainWorkersRequest{Workers: selector}

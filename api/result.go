@@ -35,8 +35,9 @@ type Result struct {
 // ResultOption is an option of [Client.Result].
 type ResultOption func(*pb.ReadResultRequest)
 
-// AcceptingPieces declares that the caller can read a result in pieces of a Parquet file, as the command line asks
-// for with -o FILE.parquet. Without this option, reading such a result fails with the code Conflict.
+// AcceptingPieces declares that the caller can assemble a Parquet file from pieces that the workers have encoded.
+// The command line requests this kind of result for -o FILE.parquet. Without this option, reading such a result
+// fails with the code Conflict.
 func AcceptingPieces() ResultOption {
 	return func(r *pb.ReadResultRequest) { r.AcceptsPieces = true }
 }

@@ -36,8 +36,8 @@ func As(user string) SubmitOption {
 	return func(r *pb.SubmitJobRequest) { r.User = user }
 }
 
-// FinishBy sets the job's target completion time. The job then wants only as many workers as it
-// needs to finish by that time. A late job keeps running.
+// FinishBy sets the job's target completion time. For autoscaling, the job then requests only as many workers as it
+// needs to finish by that time. A job that misses the target keeps running.
 func FinishBy(t time.Time) SubmitOption {
 	return func(r *pb.SubmitJobRequest) { r.FinishBy = timestamppb.New(t) }
 }

@@ -39,8 +39,9 @@ const slots = 2
 // waitForWorker is short, because no other worker will come to run a job that needs more than Config allows.
 const waitForWorker = 200 * time.Millisecond
 
-// Config says what jobs may use besides the functions. As with [worker.Config], the zero value allows no file, no
-// query and no program. A job that needs more fails, and its error names the missing flag of `millrace worker`.
+// Config specifies what jobs may use in addition to the Go functions. As with [worker.Config], the zero value
+// allows no file access, queries or programs. A job that needs one of these fails with an error that names the
+// equivalent `millrace worker` flag.
 type Config struct {
 	// DataRoots are the folders whose files jobs may read and write, such as "testdata:ro".
 	DataRoots []string
@@ -48,7 +49,7 @@ type Config struct {
 	SQL bool
 	// AllowCommands lists the programs that jobs may run, without a sandbox. "*" allows all.
 	AllowCommands []string
-	// Logger gets the logs of the coordinator and the worker. Default: no log.
+	// Logger receives the logs of the coordinator and the worker. By default, logs are discarded.
 	Logger *slog.Logger
 }
 
@@ -106,8 +107,8 @@ func (c *Cluster) start(config Config, functions []worker.Function) error {
 	return nil
 }
 
-// Run runs the job that the text of a job file describes, and returns its result. Relative paths of the input start
-// at the working directory. A result with columns is an Arrow stream, unless the job names a format, as in
+// Run runs a job, given as the text of a job file, and returns its result. Relative input paths are resolved
+// against the working directory. A result with columns is an Arrow stream, unless the job specifies a format, as in
 // "sink: {format: csv}".
 //
 // If the job fails, or sends records to the dead letters without limits.max_bad, the error has the code api.Failed. If ctx ends

@@ -18,8 +18,8 @@ import (
 // defaultMemory is the default of Config.MemoryBytes. It is modest, because the rest of the program needs memory too.
 const defaultMemory = 512 << 20
 
-// Config configures [Run]. It needs Token or Join. Errors name a field by the flag of `millrace worker` that is given
-// here in parentheses.
+// Config configures [Run]. You must set Token or Join. Error messages refer to each field by the equivalent
+// `millrace worker` flag, which is shown here in parentheses.
 type Config struct {
 	// Token is the text of a token for workers, from `millrace admin token create` (--token). The worker exchanges it
 	// for a certificate, which it keeps in the user's state folder and renews. All connections then use TLS.
@@ -31,12 +31,12 @@ type Config struct {
 	// DataRoots are the folders and URLs whose files jobs may read and write (--data-root). A root that ends in ":ro"
 	// is read-only.
 	DataRoots []string
-	// SQL lets jobs run queries, and read Parquet files whose columns differ or come from their folders' names.
-	// DuckDB then runs in this process, and a query that crashes DuckDB ends the process.
+	// SQL lets jobs run queries. It is also required for reading Parquet files that have differing columns or Hive
+	// partition columns. DuckDB then runs in this process, so a query that crashes DuckDB terminates the process.
 	SQL bool
-	// AllowCommands lists the programs that jobs may run, spelled as in the job (--allow-command). "*" allows all, and
-	// "python3" allows Python functions. Programs have no memory limit. With Token, they need bubblewrap as their
-	// sandbox.
+	// AllowCommands lists the programs that jobs may run, spelled as in the job (--allow-command). "*" allows all
+	// programs, and "python3" allows Python functions. Programs have no memory limit. If Token is set, they run in a
+	// sandbox, which requires bubblewrap.
 	AllowCommands []string
 	// AllowConnect lists the addresses of the Kafka brokers, databases and webhooks that jobs may use (--allow-connect).
 	AllowConnect []string
@@ -49,7 +49,7 @@ type Config struct {
 	// DrainWithin is how long running batches may continue after Run's context has ended (--drain-within).
 	// Default: 30 seconds.
 	DrainWithin time.Duration
-	// Logger gets a line for each change of the worker's state. Default: slog.Default.
+	// Logger receives a message whenever the worker's state changes. Default: slog.Default.
 	Logger *slog.Logger
 }
 
@@ -61,8 +61,9 @@ type Config struct {
 // Run returns nil after a drain, when all functions have returned, and the worker's ports and temporary files are
 // gone. It returns an error if the worker can't start, or if the cluster refuses it.
 //
-// Run reads no arguments, installs no signal handler, and never starts this program again. So the worker has no
-// supervisor: a crash ends the process, and a function that never returns keeps its slot, and blocks Run.
+// Run doesn't read command-line arguments, install signal handlers or re-execute the program. This means that the
+// worker has no supervisor: a crash terminates the process, and a function that hangs keeps its slot and prevents
+// Run from returning.
 func Run(ctx context.Context, config Config, functions ...Function) error {
 	if config.Token == "" && len(config.Join) == 0 {
 		return errors.New("the worker has no cluster to join: set Token or Join in worker.Config")

@@ -30,18 +30,18 @@
 // # Records
 //
 // The record type R is one of these:
-//   - A string type gets the record's text, without the line ending. Parquet and Arrow records
-//     arrive as JSON. A string that you keep holds about 256 KiB in memory, so clone it first.
-//   - []byte gets the same text. It is valid only until the function returns.
-//   - A struct gets its exported fields from the columns of CSV, text, Parquet or Arrow.
+//   - A string type receives the record's text, without the line ending. Parquet and Arrow records
+//     arrive as JSON. Clone a string before retaining it, or it keeps a buffer of about 256 KiB alive.
+//   - []byte receives the same text. It is valid only until the function returns.
+//   - A struct's exported fields are filled from the columns of CSV, text, Parquet or Arrow.
 //     JSON lines are decoded as by encoding/json, so a null or missing value leaves its field zero.
 //
 // These rules apply to a struct:
 //   - A field's column name is its json tag, else its csv tag, else its own name. Case is ignored.
 //   - A column without a field is ignored. A field without a column is an error, unless the field
 //     is a pointer or its tag has omitempty.
-//   - A value that doesn't fit its field makes a bad record (see [BadRecord]). NULL fits only a
-//     pointer, a string or a []byte.
+//   - If a value can't be converted to its field's type, the record is bad (see [BadRecord]). NULL can be
+//     stored only in a pointer, a string or a []byte.
 //   - Other slices, maps and nested structs are stored as JSON in a text column.
 //
 // # Outputs
@@ -51,13 +51,13 @@
 //
 // # Concurrency
 //
-// Each batch calls its function from one goroutine, and the function must call emit from that
-// goroutine. Several batches run at once, so shared state needs a lock. A panic fails the batch,
-// and the error shows the stack. A panic in a goroutine that the function started crashes the worker's
-// process, and so does os.Exit. Under cli.Main, the worker restarts it, and fails the job after three such crashes.
+// Each batch calls its function from one goroutine, and the function must call emit from that goroutine. Several
+// batches run at once, so shared state needs a lock. A panic fails the batch, and the error shows the stack.
+// However, calling os.Exit or panicking in a goroutine that the function started crashes the worker's process.
+// Under cli.Main, the process is restarted, and the job fails after three such crashes.
 //
-// Under cli.Main, a worker runs the program twice, as a supervisor and as its child. So the code before
-// cli.Main runs in both, and again after each crash. [Run] has no supervisor.
+// Under cli.Main, a worker consists of two processes of your program: a supervisor and its child. Any code before
+// cli.Main therefore runs in both, and again after each crash. [Run] has no supervisor.
 package worker
 
 import (
@@ -67,8 +67,8 @@ import (
 )
 
 // Function is a Go function together with the name by which jobs call it. The method Name returns that name. Pass
-// the Function to cli.Main or [Run]. If its record, key, value or output type is not supported, they report this
-// when they start.
+// the Function to cli.Main or [Run], which report an error at startup if its record, key, value or output type is
+// not supported.
 type Function = function.Function
 
 // BadRecord is the error that a function returns for a record that it can't use. Its only field is
@@ -79,8 +79,8 @@ type Function = function.Function
 // The record is sent to the dead letters if the job allows that (--max-bad), and fails the job otherwise. Any
 // other error fails the attempt.
 //
-// Return a BadRecord before you call emit for that record. Otherwise the job fails, unless a [Map]
-// function's values are still in its buffer and can be discarded.
+// Return a BadRecord before you call emit for that record. If you have already emitted values, the job fails,
+// unless they came from a [Map] function and are still buffered, in which case they are discarded.
 type BadRecord = function.BadRecord
 
 // Map creates a function that is called for each record, and emits any number of outputs. The

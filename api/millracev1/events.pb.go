@@ -226,7 +226,7 @@ type Event_Activity struct {
 }
 
 type Event_Waiting struct {
-	// Why no batch of the job runs.
+	// Why none of the job's batches are running.
 	Waiting *Waiting `protobuf:"bytes,4,opt,name=waiting,proto3,oneof"`
 }
 
@@ -241,9 +241,9 @@ type Event_ProgramOutput struct {
 }
 
 type Event_DeadLetter struct {
-	// A record that the job sent to the dead letters. These events come after the job has ended, because a restart
-	// can change them. Until then, `progress` has their count and the first 20. A stream's events come
-	// with each checkpoint.
+	// A record that the job sent to the dead letters. These events are emitted after the job has ended,
+	// because a restart can change which records fail. Until then, `progress` reports the number of bad
+	// records and lists the first 20 of them. A stream emits these events at each checkpoint.
 	DeadLetter *DeadLetter `protobuf:"bytes,7,opt,name=dead_letter,json=deadLetter,proto3,oneof"`
 }
 
@@ -266,7 +266,7 @@ func (*Event_DeadLetter) isEvent_Kind() {}
 
 func (*Event_End) isEvent_Kind() {}
 
-// Activity is the progress of work that the client does itself. Except for CANCELLING, it ends
+// Activity is the progress of work that the client does itself. Every activity except CANCELLING ends
 // with the next `activity` or `progress` event.
 type Activity struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -389,8 +389,8 @@ func (x *Waiting) GetReasons() []string {
 // Summary is the outcome of a command that runs or follows a job. --json prints it too.
 type Summary struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The job's last known status. It is absent if the job was refused, and has not ended if the
-	// client stopped waiting.
+	// The job's last known status. Absent if the job was rejected. If the client stopped waiting, the
+	// status shows a job that has not ended.
 	Job *Job `protobuf:"bytes,1,opt,name=job,proto3" json:"job,omitempty"`
 	// Why the command failed; empty if it succeeded. Job.failure has the details of a failed job.
 	// Records that were sent to the dead letters are not an error: see Counters.records_skipped.
@@ -400,13 +400,13 @@ type Summary struct {
 	ErrorCode string `protobuf:"bytes,3,opt,name=error_code,json=errorCode,proto3" json:"error_code,omitempty"`
 	// The time from the submission until the result was written.
 	WallTime *durationpb.Duration `protobuf:"bytes,4,opt,name=wall_time,json=wallTime,proto3" json:"wall_time,omitempty"`
-	// The file or folder that has the result.
+	// The file or folder that contains the result.
 	Output *SavedOutput `protobuf:"bytes,5,opt,name=output,proto3" json:"output,omitempty"`
 	// Present if the job ran in the client's own process.
 	Local *LocalRun `protobuf:"bytes,6,opt,name=local,proto3" json:"local,omitempty"`
 	// Present if the command retried the job.
 	Retry *RetryOutcome `protobuf:"bytes,7,opt,name=retry,proto3" json:"retry,omitempty"`
-	// The error as a note, if the command was refused for a reason that has a kind.
+	// The error as a structured note, if the command was rejected for a reason that has a Note.kind.
 	Refusal       *Note `protobuf:"bytes,8,opt,name=refusal,proto3" json:"refusal,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -498,7 +498,7 @@ func (x *Summary) GetRefusal() *Note {
 	return nil
 }
 
-// SavedOutput is the file or folder that has a job's result.
+// SavedOutput is the file or folder that contains a job's result.
 type SavedOutput struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The path of the file or folder.
@@ -507,7 +507,8 @@ type SavedOutput struct {
 	Bytes int64 `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	// The number of files in the folder; 0 for a single file, or if only the workers see the folder.
 	Files int64 `protobuf:"varint,3,opt,name=files,proto3" json:"files,omitempty"`
-	// The output takes rows, as a table or a topic does. `path` then has its name, such as "the table sales".
+	// True if the output stores rows rather than files, as a table or a topic does. `path` then contains
+	// a description, such as "the table sales".
 	TakesRows     bool `protobuf:"varint,4,opt,name=takes_rows,json=takesRows,proto3" json:"takes_rows,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -580,9 +581,11 @@ type LocalRun struct {
 	PeakMemoryBytes int64 `protobuf:"varint,2,opt,name=peak_memory_bytes,json=peakMemoryBytes,proto3" json:"peak_memory_bytes,omitempty"`
 	// The peak memory of the largest program that the job ran; 0 unless it exceeds peak_memory_bytes.
 	PeakChildMemoryBytes int64 `protobuf:"varint,3,opt,name=peak_child_memory_bytes,json=peakChildMemoryBytes,proto3" json:"peak_child_memory_bytes,omitempty"`
-	// The same command continues the job, because it has --key, or keeps its progress in --store.
+	// True if running the same command again resumes the job, because the command uses --key or saves its
+	// progress in --store.
 	Resumable bool `protobuf:"varint,4,opt,name=resumable,proto3" json:"resumable,omitempty"`
-	// The ID for commands such as `millrace get` and `millrace retry`; empty if the run has left no journal.
+	// The ID to pass to commands such as `millrace get` and `millrace retry`. Empty if no record of the
+	// run was saved.
 	Journal       string `protobuf:"bytes,5,opt,name=journal,proto3" json:"journal,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -660,9 +663,9 @@ type RetryOutcome struct {
 	Records int64 `protobuf:"varint,1,opt,name=records,proto3" json:"records,omitempty"`
 	// How many of them succeeded; 0 until the retry is done.
 	Succeeded int64 `protobuf:"varint,2,opt,name=succeeded,proto3" json:"succeeded,omitempty"`
-	// For a job that writes files: the folder that gets the output of the retried records.
+	// If the job writes files, the folder to which the results of the retried records are written.
 	Folder string `protobuf:"bytes,3,opt,name=folder,proto3" json:"folder,omitempty"`
-	// `folder` gets the job's whole result.
+	// True if the job's whole result is written to `folder`, rather than only the retried records.
 	Whole         bool `protobuf:"varint,4,opt,name=whole,proto3" json:"whole,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -25,28 +25,29 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// WorkerState says whether a worker can get leases.
+// WorkerState indicates whether batches can be assigned (leased) to a worker.
 type WorkerState int32
 
 const (
 	// Unknown.
 	WorkerState_WORKER_STATE_UNSPECIFIED WorkerState = 0
-	// The worker takes leases.
+	// The worker accepts new batches.
 	WorkerState_WORKER_STATE_READY WorkerState = 1
-	// An operator has stopped new leases for the worker.
+	// An operator has cordoned the worker, so it receives no new batches.
 	WorkerState_WORKER_STATE_CORDONED WorkerState = 2
-	// The worker finishes its running leases, and then exits.
+	// The worker is finishing its running batches, and will then exit.
 	WorkerState_WORKER_STATE_DRAINING WorkerState = 3
-	// The worker's own check fails, because its disk is full. It gets only batches that no other worker
-	// can run.
+	// The worker's health check is failing because its disk is full. It receives only batches that no
+	// other worker can run.
 	WorkerState_WORKER_STATE_DISK_PRESSURE WorkerState = 4
 	// The worker may be dead, or keeps reconnecting without a heartbeat. It gets no new leases.
 	WorkerState_WORKER_STATE_SUSPECTED WorkerState = 5
-	// The worker has no session. It keeps its leases if it reconnects in time.
+	// The worker has lost its connection to the coordinator. It keeps its leases if it reconnects in
+	// time.
 	WorkerState_WORKER_STATE_DISCONNECTED WorkerState = 6
-	// Gossip knows the worker, but it has never attached to this coordinator.
+	// The worker was discovered through gossip, but has never connected to this coordinator.
 	WorkerState_WORKER_STATE_UNATTACHED WorkerState = 7
-	// The worker has died or vanished. The leader lists it for an hour, from its memory.
+	// The worker has died or disappeared. The leader keeps this entry in memory for an hour.
 	WorkerState_WORKER_STATE_DEAD WorkerState = 8
 )
 
@@ -103,7 +104,7 @@ func (WorkerState) EnumDescriptor() ([]byte, []int) {
 	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{0}
 }
 
-// SessionState is a worker's liveness according to its session.
+// SessionState is a worker's liveness according to its session (its connection to the coordinator).
 type SessionState int32
 
 const (
@@ -164,7 +165,7 @@ func (SessionState) EnumDescriptor() ([]byte, []int) {
 type GossipState int32
 
 const (
-	// Gossip doesn't know the worker.
+	// The worker has not been seen in gossip.
 	GossipState_GOSSIP_STATE_UNSPECIFIED GossipState = 0
 	// The worker answers probes.
 	GossipState_GOSSIP_STATE_ALIVE GossipState = 1
@@ -226,7 +227,7 @@ type Worker struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The worker's name.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// Whether the worker can get leases.
+	// Whether the worker can receive batches.
 	State WorkerState `protobuf:"varint,2,opt,name=state,proto3,enum=millrace.v1.WorkerState" json:"state,omitempty"`
 	// The reason for the state; may be empty.
 	Reason string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
@@ -236,9 +237,9 @@ type Worker struct {
 	GossipState GossipState `protobuf:"varint,5,opt,name=gossip_state,json=gossipState,proto3,enum=millrace.v1.GossipState" json:"gossip_state,omitempty"`
 	// The number of batches that the worker can run at once.
 	Slots uint32 `protobuf:"varint,6,opt,name=slots,proto3" json:"slots,omitempty"`
-	// The number of running leases.
+	// The number of batches that the worker is running.
 	Running uint32 `protobuf:"varint,7,opt,name=running,proto3" json:"running,omitempty"`
-	// The number of leases that wait for a slot on the worker.
+	// The number of batches that are queued on the worker, waiting for a slot.
 	Waiting uint32 `protobuf:"varint,8,opt,name=waiting,proto3" json:"waiting,omitempty"`
 	// Memory for batches, in bytes.
 	MemoryBytes int64 `protobuf:"varint,9,opt,name=memory_bytes,json=memoryBytes,proto3" json:"memory_bytes,omitempty"`
@@ -267,20 +268,20 @@ type Worker struct {
 	Crashes uint32 `protobuf:"varint,20,opt,name=crashes,proto3" json:"crashes,omitempty"`
 	// The number of the worker's GPUs.
 	Gpus uint32 `protobuf:"varint,21,opt,name=gpus,proto3" json:"gpus,omitempty"`
-	// The end of the worker's allocation; absent if it has none.
+	// When the worker's time allocation ends, for example under Slurm. Absent if it has no time limit.
 	Until *timestamppb.Timestamp `protobuf:"bytes,22,opt,name=until,proto3" json:"until,omitempty"`
 	// The cores that the worker and its programs have used between its last two heartbeats.
 	UsedCores float32 `protobuf:"fixed32,23,opt,name=used_cores,json=usedCores,proto3" json:"used_cores,omitempty"`
 	// The memory that the worker and its programs use.
 	UsedMemoryBytes int64 `protobuf:"varint,24,opt,name=used_memory_bytes,json=usedMemoryBytes,proto3" json:"used_memory_bytes,omitempty"`
-	// The name of the worker's machine, as its pool knows it.
+	// The name by which the worker's pool identifies its machine.
 	Host string `protobuf:"bytes,25,opt,name=host,proto3" json:"host,omitempty"`
 	// The network address from which the worker has attached.
 	Address string `protobuf:"bytes,26,opt,name=address,proto3" json:"address,omitempty"`
 	// When the leader found the worker dead; absent in any other state. `reason` has the cause.
 	Died *timestamppb.Timestamp `protobuf:"bytes,27,opt,name=died,proto3" json:"died,omitempty"`
-	// The number of running jobs that have excluded the worker's host from a stage, after four failures
-	// in a row that no other host has reproduced.
+	// The number of running jobs that have excluded the worker's host from a stage. A job excludes a host
+	// after four consecutive failures there, unless those failures also occur on another host.
 	ExcludedJobs  uint32 `protobuf:"varint,28,opt,name=excluded_jobs,json=excludedJobs,proto3" json:"excluded_jobs,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -515,11 +516,13 @@ func (x *Worker) GetExcludedJobs() uint32 {
 // WorkerKind describes workers that could be started.
 type WorkerKind struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Their labels.
+	// The workers' labels.
 	Labels map[string]string `protobuf:"bytes,1,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// The slots of each. 0 means as many as the attached workers of this kind have.
+	// The number of slots per worker. If it is 0, the number is taken from the attached workers of this
+	// kind.
 	Slots uint32 `protobuf:"varint,2,opt,name=slots,proto3" json:"slots,omitempty"`
-	// The GPUs of each. If it is absent, they have as many as the attached workers of this kind.
+	// The number of GPUs per worker. If it is absent, the number is taken from the attached workers of
+	// this kind.
 	Gpus          *uint32 `protobuf:"varint,3,opt,name=gpus,proto3,oneof" json:"gpus,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -576,35 +579,38 @@ func (x *WorkerKind) GetGpus() uint32 {
 	return 0
 }
 
-// Pool is the state of a loop that starts workers of one kind. They have the label pool=NAME.
+// Pool is the state of an autoscaler that starts workers of one kind. Its workers have the label
+// pool=NAME.
 type Pool struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The pool's name, unique in the cluster.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// How it starts workers: local, ssh, slurm, kubernetes or script.
+	// How the pool starts workers: local, ssh, slurm, kubernetes or script.
 	Launcher string `protobuf:"bytes,2,opt,name=launcher,proto3" json:"launcher,omitempty"`
-	// Its workers.
+	// The kind of workers that the pool starts.
 	Kind *WorkerKind `protobuf:"bytes,3,opt,name=kind,proto3" json:"kind,omitempty"`
-	// The number of workers that it keeps without any job.
+	// The minimum number of workers, which the pool keeps running even when there are no jobs.
 	Min uint32 `protobuf:"varint,4,opt,name=min,proto3" json:"min,omitempty"`
-	// The most workers that it runs. It drains any workers above this number.
+	// The maximum number of workers. The pool drains any workers above this number.
 	Max uint32 `protobuf:"varint,5,opt,name=max,proto3" json:"max,omitempty"`
-	// The workers that it has asked for, and that have not attached yet.
+	// The number of workers that the pool has requested, but that have not attached yet.
 	Pending uint32 `protobuf:"varint,6,opt,name=pending,proto3" json:"pending,omitempty"`
-	// Why workers don't start: the queue's reason, or a failed worker's last line; at most 1,000
-	// bytes. It may be empty.
+	// Why workers are not starting: the reason reported by the cluster manager's queue, or the last line
+	// of output from a failed worker. It is at most 1,000 bytes, and may be empty.
 	Reason string `protobuf:"bytes,7,opt,name=reason,proto3" json:"reason,omitempty"`
-	// The number of its attached workers. The coordinator sets it.
+	// The number of the pool's workers that are attached. Set by the coordinator.
 	Attached uint32 `protobuf:"varint,8,opt,name=attached,proto3" json:"attached,omitempty"`
-	// The number of workers that it should have, from min to max. The coordinator sets it.
+	// The number of workers that the pool should have, between min and max. Set by the coordinator.
 	Wanted uint32 `protobuf:"varint,9,opt,name=wanted,proto3" json:"wanted,omitempty"`
-	// Up to two hosts on which it can have a worker now. An empty name stands for any host that a cluster
-	// manager chooses. A batch that has failed on one host waits for another only if there is one here.
+	// Up to two hosts on which the pool can currently run a worker. An empty name means any host that a
+	// cluster manager chooses. A batch that has failed on one host waits for a different host only if
+	// this list contains a different host.
 	UsableHosts []string `protobuf:"bytes,10,rep,name=usable_hosts,json=usableHosts,proto3" json:"usable_hosts,omitempty"`
-	// The hosts that it tries last, the worst last; at most 100. The coordinator sets them.
+	// Up to 100 hosts that the pool should use only as a last resort, ordered from best to worst. Set by
+	// the coordinator.
 	BadHosts []*BadHost `protobuf:"bytes,11,rep,name=bad_hosts,json=badHosts,proto3" json:"bad_hosts,omitempty"`
-	// Its latest attempt to start a worker has failed, or the worker doesn't reach the coordinator. Waiting in a
-	// queue is no failure.
+	// True if the pool's latest attempt to start a worker failed, or if that worker can't reach the
+	// coordinator. Waiting in a queue doesn't count as a failure.
 	Failing bool `protobuf:"varint,12,opt,name=failing,proto3" json:"failing,omitempty"`
 	// The highest max that ScalePool may request, such as the number of ssh hosts. 0 means that the
 	// pool can't be scaled.
@@ -612,7 +618,8 @@ type Pool struct {
 	// For a local pool, the number of workers whose memory limits together fit in the machine's
 	// memory. It is absent for other pools, and if the size of the memory is unknown.
 	MemoryCapacity *uint32 `protobuf:"varint,14,opt,name=memory_capacity,json=memoryCapacity,proto3,oneof" json:"memory_capacity,omitempty"`
-	// The range that ScalePool has requested, until the pool reports that range. The coordinator sets it.
+	// The range that ScalePool has requested. The coordinator sets this field, and clears it once the
+	// pool reports that range.
 	Requested     *PoolRange `protobuf:"bytes,15,opt,name=requested,proto3" json:"requested,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -813,7 +820,7 @@ type BadHost struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The host's name, as in its workers' --host.
 	Host string `protobuf:"bytes,1,opt,name=host,proto3" json:"host,omitempty"`
-	// The kind of error. It quotes no job, because all users see it.
+	// The kind of error. It includes no details of the job, because it is visible to all users.
 	Reason        string `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -863,12 +870,12 @@ func (x *BadHost) GetReason() string {
 	return ""
 }
 
-// ReportPoolRequest has a pool's state.
+// ReportPoolRequest contains a pool's state.
 type ReportPoolRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The state.
 	Pool *Pool `protobuf:"bytes,1,opt,name=pool,proto3" json:"pool,omitempty"`
-	// The pool ends, and the leader forgets it.
+	// True if the pool is shutting down, in which case the leader removes it.
 	Ends          bool `protobuf:"varint,2,opt,name=ends,proto3" json:"ends,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -927,8 +934,8 @@ type ReportPoolResponse struct {
 	Workers []string `protobuf:"bytes,2,rep,name=workers,proto3" json:"workers,omitempty"`
 	// The names in Pool.bad_hosts. New workers should start elsewhere.
 	BadHosts []string `protobuf:"bytes,3,rep,name=bad_hosts,json=badHosts,proto3" json:"bad_hosts,omitempty"`
-	// An idle worker that the pool should drain, because its limit leaves no room for a worker on another
-	// host. It is usually empty.
+	// An idle worker that the pool should drain, so that the pool can start a replacement on another host
+	// without exceeding its maximum. Usually empty.
 	WorkerToReplace string `protobuf:"bytes,4,opt,name=worker_to_replace,json=workerToReplace,proto3" json:"worker_to_replace,omitempty"`
 	// A new range, which the pool should adopt and include in its next reports. It is usually absent.
 	Requested *PoolRange `protobuf:"bytes,5,opt,name=requested,proto3" json:"requested,omitempty"`
@@ -1180,7 +1187,7 @@ type ListWorkersResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The workers, sorted by name.
 	Workers []*Worker `protobuf:"bytes,1,rep,name=workers,proto3" json:"workers,omitempty"`
-	// The slots that the batches which could run now would use, for autoscaling.
+	// The number of slots needed for the batches that could run now. Use it for autoscaling.
 	WantedSlots uint32 `protobuf:"varint,2,opt,name=wanted_slots,json=wantedSlots,proto3" json:"wanted_slots,omitempty"`
 	// wanted_slots as a number of workers.
 	WantedWorkers uint32 `protobuf:"varint,3,opt,name=wanted_workers,json=wantedWorkers,proto3" json:"wanted_workers,omitempty"`
@@ -1252,7 +1259,8 @@ func (x *ListWorkersResponse) GetPools() []*Pool {
 // selector is invalid.
 type WorkerSelector struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Worker names. A name that no worker has selects the workers on that host; without any, it is an error.
+	// Worker names. A name that matches no worker is treated as a host name, and selects all workers on
+	// that host. It is an error if the name matches neither.
 	Names []string `protobuf:"bytes,1,rep,name=names,proto3" json:"names,omitempty"`
 	// Labels that must all match.
 	Labels        map[string]string `protobuf:"bytes,2,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
@@ -1589,8 +1597,8 @@ func (x *UncordonWorkersResponse) GetWorkers() []*Worker {
 	return nil
 }
 
-// DrainCoordinatorRequest names the leader to stop, as DescribeCoordinator reports it. If another
-// coordinator leads a later term, the call succeeds without an effect.
+// DrainCoordinatorRequest identifies the leader to stop, as reported by DescribeCoordinator. If another
+// coordinator has already become the leader in a later term, the call succeeds and does nothing.
 type DrainCoordinatorRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The leader's address.
@@ -1751,9 +1759,10 @@ type DescribeCoordinatorResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Whether it is the leader.
 	IsLeader bool `protobuf:"varint,1,opt,name=is_leader,json=isLeader,proto3" json:"is_leader,omitempty"`
-	// The latest term that it has read in the log or begun.
+	// The latest leadership term that this coordinator has started or read from the log.
 	Term uint64 `protobuf:"varint,2,opt,name=term,proto3" json:"term,omitempty"`
-	// Why it doesn't lead, or why it can't serve as the leader; empty for a healthy leader.
+	// For a standby, why it is not the leader. For the leader, why it can't serve requests. Empty for a
+	// healthy leader.
 	Reason string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
 	// The version of its binary.
 	Version string `protobuf:"bytes,4,opt,name=version,proto3" json:"version,omitempty"`
@@ -1852,7 +1861,7 @@ type BanRequest struct {
 	// The common name of a certificate, or the name of a token. A token's name
 	// covers every certificate that was obtained with it.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// Lift the ban. NOT_FOUND: the name is not banned.
+	// Lift the ban instead of adding it. The call fails with NOT_FOUND if the name is not banned.
 	Lift          bool `protobuf:"varint,2,opt,name=lift,proto3" json:"lift,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1902,7 +1911,7 @@ func (x *BanRequest) GetLift() bool {
 	return false
 }
 
-// BanResponse is sent when the change is in the log.
+// BanResponse is sent once the change has been written to the coordinator's log.
 type BanResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The number of connections that the leader closed.

@@ -39,32 +39,36 @@ const (
 //
 // FleetService lets operators inspect and drain workers and coordinators, scale pools, and ban names.
 type FleetServiceClient interface {
-	// ListWorkers returns all workers that the coordinator or gossip knows, and those that have died recently.
+	// ListWorkers returns all workers known to the coordinator or discovered through gossip, including
+	// those that died recently.
 	ListWorkers(ctx context.Context, in *ListWorkersRequest, opts ...grpc.CallOption) (*ListWorkersResponse, error)
-	// ReportPool shows a pool's state to the cluster's users, and returns how many workers the pool
-	// should have. The leader keeps a report only in memory, and forgets it unless it is repeated.
+	// ReportPool publishes a pool's state to the cluster's users, and returns how many workers the pool
+	// should have. The leader keeps reports only in memory and expires them, so a pool must report
+	// periodically.
 	ReportPool(ctx context.Context, in *ReportPoolRequest, opts ...grpc.CallOption) (*ReportPoolResponse, error)
 	// ScalePool asks a pool to change its min and max, and returns without waiting for the pool. The
-	// change has taken effect once ListWorkers shows it. Until then, only the leader's memory holds
-	// the request, so repeat the call if Pool.requested disappears while the old range remains.
-	// NOT_FOUND: the pool has not reported to this leader. INVALID_ARGUMENT: it can't have that size.
+	// change has taken effect once ListWorkers shows it. Until then, the request exists only in the
+	// leader's memory, so a failover can lose it. Repeat the call if Pool.requested disappears while the
+	// old range remains. The call fails with NOT_FOUND if the pool has not reported to this leader, and
+	// with INVALID_ARGUMENT if the pool doesn't support the requested size.
 	ScalePool(ctx context.Context, in *ScalePoolRequest, opts ...grpc.CallOption) (*ScalePoolResponse, error)
-	// DrainWorkers makes workers finish their running leases, return their waiting ones, and exit.
+	// DrainWorkers makes workers finish their running batches, return their queued batches, and exit.
 	DrainWorkers(ctx context.Context, in *DrainWorkersRequest, opts ...grpc.CallOption) (*DrainWorkersResponse, error)
-	// CordonWorkers stops new leases for workers until they are uncordoned. The cordon also applies
-	// to a later worker with the same name.
+	// CordonWorkers stops assigning batches to the selected workers until they are uncordoned. The cordon
+	// also applies to a worker that later joins under the same name.
 	CordonWorkers(ctx context.Context, in *CordonWorkersRequest, opts ...grpc.CallOption) (*CordonWorkersResponse, error)
-	// UncordonWorkers lets cordoned workers get leases again.
+	// UncordonWorkers lets cordoned workers receive batches again.
 	UncordonWorkers(ctx context.Context, in *UncordonWorkersRequest, opts ...grpc.CallOption) (*UncordonWorkersResponse, error)
-	// DrainCoordinator stops the leader, and a standby takes over all jobs. FAILED_PRECONDITION:
-	// no standby follows the leader's log. A repeated call doesn't stop the successor.
+	// DrainCoordinator stops the leader so that a standby takes over all jobs. It fails with
+	// FAILED_PRECONDITION if no standby is following the leader's log. Repeating the call doesn't stop
+	// the new leader.
 	DrainCoordinator(ctx context.Context, in *DrainCoordinatorRequest, opts ...grpc.CallOption) (*DrainCoordinatorResponse, error)
-	// DescribeCoordinator returns the state of the coordinator that is called. Unlike
-	// other calls, it works on a standby and while the store fails.
+	// DescribeCoordinator returns the state of the coordinator that receives the call. Unlike other
+	// calls, it also works on a standby, and while the store is unavailable.
 	DescribeCoordinator(ctx context.Context, in *DescribeCoordinatorRequest, opts ...grpc.CallOption) (*DescribeCoordinatorResponse, error)
-	// Ban makes all coordinators refuse a name and close its connections, or lifts
-	// the ban. FAILED_PRECONDITION: the cluster has no certificates, or the ban would
-	// hit the caller.
+	// Ban makes all coordinators reject the named person, worker or token and close its connections. It
+	// can also lift a ban. It fails with FAILED_PRECONDITION if the cluster doesn't use certificates, or
+	// if the ban would lock out the caller.
 	Ban(ctx context.Context, in *BanRequest, opts ...grpc.CallOption) (*BanResponse, error)
 	// ListBans returns the banned names.
 	ListBans(ctx context.Context, in *ListBansRequest, opts ...grpc.CallOption) (*ListBansResponse, error)
@@ -184,32 +188,36 @@ func (c *fleetServiceClient) ListBans(ctx context.Context, in *ListBansRequest, 
 //
 // FleetService lets operators inspect and drain workers and coordinators, scale pools, and ban names.
 type FleetServiceServer interface {
-	// ListWorkers returns all workers that the coordinator or gossip knows, and those that have died recently.
+	// ListWorkers returns all workers known to the coordinator or discovered through gossip, including
+	// those that died recently.
 	ListWorkers(context.Context, *ListWorkersRequest) (*ListWorkersResponse, error)
-	// ReportPool shows a pool's state to the cluster's users, and returns how many workers the pool
-	// should have. The leader keeps a report only in memory, and forgets it unless it is repeated.
+	// ReportPool publishes a pool's state to the cluster's users, and returns how many workers the pool
+	// should have. The leader keeps reports only in memory and expires them, so a pool must report
+	// periodically.
 	ReportPool(context.Context, *ReportPoolRequest) (*ReportPoolResponse, error)
 	// ScalePool asks a pool to change its min and max, and returns without waiting for the pool. The
-	// change has taken effect once ListWorkers shows it. Until then, only the leader's memory holds
-	// the request, so repeat the call if Pool.requested disappears while the old range remains.
-	// NOT_FOUND: the pool has not reported to this leader. INVALID_ARGUMENT: it can't have that size.
+	// change has taken effect once ListWorkers shows it. Until then, the request exists only in the
+	// leader's memory, so a failover can lose it. Repeat the call if Pool.requested disappears while the
+	// old range remains. The call fails with NOT_FOUND if the pool has not reported to this leader, and
+	// with INVALID_ARGUMENT if the pool doesn't support the requested size.
 	ScalePool(context.Context, *ScalePoolRequest) (*ScalePoolResponse, error)
-	// DrainWorkers makes workers finish their running leases, return their waiting ones, and exit.
+	// DrainWorkers makes workers finish their running batches, return their queued batches, and exit.
 	DrainWorkers(context.Context, *DrainWorkersRequest) (*DrainWorkersResponse, error)
-	// CordonWorkers stops new leases for workers until they are uncordoned. The cordon also applies
-	// to a later worker with the same name.
+	// CordonWorkers stops assigning batches to the selected workers until they are uncordoned. The cordon
+	// also applies to a worker that later joins under the same name.
 	CordonWorkers(context.Context, *CordonWorkersRequest) (*CordonWorkersResponse, error)
-	// UncordonWorkers lets cordoned workers get leases again.
+	// UncordonWorkers lets cordoned workers receive batches again.
 	UncordonWorkers(context.Context, *UncordonWorkersRequest) (*UncordonWorkersResponse, error)
-	// DrainCoordinator stops the leader, and a standby takes over all jobs. FAILED_PRECONDITION:
-	// no standby follows the leader's log. A repeated call doesn't stop the successor.
+	// DrainCoordinator stops the leader so that a standby takes over all jobs. It fails with
+	// FAILED_PRECONDITION if no standby is following the leader's log. Repeating the call doesn't stop
+	// the new leader.
 	DrainCoordinator(context.Context, *DrainCoordinatorRequest) (*DrainCoordinatorResponse, error)
-	// DescribeCoordinator returns the state of the coordinator that is called. Unlike
-	// other calls, it works on a standby and while the store fails.
+	// DescribeCoordinator returns the state of the coordinator that receives the call. Unlike other
+	// calls, it also works on a standby, and while the store is unavailable.
 	DescribeCoordinator(context.Context, *DescribeCoordinatorRequest) (*DescribeCoordinatorResponse, error)
-	// Ban makes all coordinators refuse a name and close its connections, or lifts
-	// the ban. FAILED_PRECONDITION: the cluster has no certificates, or the ban would
-	// hit the caller.
+	// Ban makes all coordinators reject the named person, worker or token and close its connections. It
+	// can also lift a ban. It fails with FAILED_PRECONDITION if the cluster doesn't use certificates, or
+	// if the ban would lock out the caller.
 	Ban(context.Context, *BanRequest) (*BanResponse, error)
 	// ListBans returns the banned names.
 	ListBans(context.Context, *ListBansRequest) (*ListBansResponse, error)

@@ -72,7 +72,7 @@ func (x *RenewCertificateRequest) GetSigningRequest() []byte {
 	return nil
 }
 
-// RenewCertificateResponse has the credentials and addresses that a cluster member stores.
+// RenewCertificateResponse contains the credentials and addresses that a cluster member stores.
 type RenewCertificateResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The certificate, in DER.
@@ -148,11 +148,12 @@ func (x *RenewCertificateResponse) GetCoordinators() []string {
 // CreateTokenRequest describes the certificate that the token is exchanged for.
 type CreateTokenRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The person's name. Workers choose their own names, and this names the token.
+	// The person's name. For a worker token, this is the name of the token itself, because workers choose
+	// their own names.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// One or more of client, operator and worker.
 	Roles []string `protobuf:"bytes,2,rep,name=roles,proto3" json:"roles,omitempty"`
-	// The groups whose jobs the person shares.
+	// The groups that the person belongs to. Members of a group share access to their jobs.
 	Groups []string `protobuf:"bytes,3,rep,name=groups,proto3" json:"groups,omitempty"`
 	// How long the token can be used.
 	Valid         *durationpb.Duration `protobuf:"bytes,4,opt,name=valid,proto3" json:"valid,omitempty"`

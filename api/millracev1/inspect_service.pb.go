@@ -4,7 +4,7 @@
 // 	protoc        (unknown)
 // source: millrace/v1/inspect_service.proto
 
-// The public service for pages and monitors.
+// The public service for dashboards and monitoring tools.
 
 package millracev1
 
@@ -25,7 +25,7 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// SpanOutcome is the end of an attempt.
+// SpanOutcome is the outcome of an attempt.
 type SpanOutcome int32
 
 const (
@@ -86,7 +86,7 @@ func (SpanOutcome) EnumDescriptor() ([]byte, []int) {
 	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{0}
 }
 
-// InspectRequest asks several questions at once, at most 16 of each kind.
+// InspectRequest combines multiple queries in one call. Each field accepts at most 16 entries.
 type InspectRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The IDs of jobs to show in detail.
@@ -159,18 +159,18 @@ func (x *InspectRequest) GetWorkers() []string {
 	return nil
 }
 
-// InspectResponse has the answers, in the order of the questions.
+// InspectResponse contains one entry for each query, in the order of the request.
 type InspectResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The whole cluster.
 	Overview *Overview `protobuf:"bytes,1,opt,name=overview,proto3" json:"overview,omitempty"`
-	// An unknown job's detail is empty.
+	// The details of each requested job. The entry for an unknown job is empty.
 	Jobs []*JobDetail `protobuf:"bytes,2,rep,name=jobs,proto3" json:"jobs,omitempty"`
-	// Each has at most 100 jobs, whose texts are shortened.
+	// The requested job lists. Each contains at most 100 jobs, with long text fields truncated.
 	JobLists []*ListJobsResponse `protobuf:"bytes,3,rep,name=job_lists,json=jobLists,proto3" json:"job_lists,omitempty"`
 	// The workers that match.
 	WorkerLists []*WorkerList `protobuf:"bytes,4,rep,name=worker_lists,json=workerLists,proto3" json:"worker_lists,omitempty"`
-	// An unknown worker's detail is empty.
+	// The details of each requested worker. The entry for an unknown worker is empty.
 	Workers       []*WorkerDetail `protobuf:"bytes,5,rep,name=workers,proto3" json:"workers,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -241,30 +241,30 @@ func (x *InspectResponse) GetWorkers() []*WorkerDetail {
 	return nil
 }
 
-// Overview is a cluster in numbers.
+// Overview contains summary statistics for a cluster.
 type Overview struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The coordinator's time.
 	Now *timestamppb.Timestamp `protobuf:"bytes,1,opt,name=now,proto3" json:"now,omitempty"`
-	// The attached workers.
+	// The number of attached workers.
 	Workers uint32 `protobuf:"varint,2,opt,name=workers,proto3" json:"workers,omitempty"`
 	// As in ListWorkersResponse.
 	WantedWorkers uint32 `protobuf:"varint,3,opt,name=wanted_workers,json=wantedWorkers,proto3" json:"wanted_workers,omitempty"`
 	// The slots of the attached workers.
 	Slots uint32 `protobuf:"varint,4,opt,name=slots,proto3" json:"slots,omitempty"`
-	// The slots that run a batch.
+	// The number of slots that are running a batch.
 	BusySlots uint32 `protobuf:"varint,5,opt,name=busy_slots,json=busySlots,proto3" json:"busy_slots,omitempty"`
-	// The jobs with a running batch.
+	// The number of jobs that have a running batch.
 	RunningJobs uint32 `protobuf:"varint,6,opt,name=running_jobs,json=runningJobs,proto3" json:"running_jobs,omitempty"`
-	// The other jobs that have not ended.
+	// The number of jobs that have not ended, but have no running batch.
 	WaitingJobs uint32 `protobuf:"varint,7,opt,name=waiting_jobs,json=waitingJobs,proto3" json:"waiting_jobs,omitempty"`
-	// The streams whose results are older than their latency target.
+	// The number of streams whose lag exceeds their latency target.
 	StreamsBehind uint32 `protobuf:"varint,8,opt,name=streams_behind,json=streamsBehind,proto3" json:"streams_behind,omitempty"`
 	// The largest lag of those streams.
 	LongestLag *durationpb.Duration `protobuf:"bytes,9,opt,name=longest_lag,json=longestLag,proto3" json:"longest_lag,omitempty"`
 	// What an operator should look at, the most urgent first; at most 20.
 	Attention []*Attention `protobuf:"bytes,10,rep,name=attention,proto3" json:"attention,omitempty"`
-	// The last 10 minutes, oldest first; at most 120.
+	// Up to 120 samples that cover the last 10 minutes, oldest first.
 	History []*ClusterSample `protobuf:"bytes,11,rep,name=history,proto3" json:"history,omitempty"`
 	// The pools.
 	Pools []*Pool `protobuf:"bytes,12,rep,name=pools,proto3" json:"pools,omitempty"`
@@ -395,10 +395,11 @@ func (x *Overview) GetMayOperate() bool {
 	return false
 }
 
-// Attention is a failed or waiting job, a late stream, a worker under disk pressure or an expiring certificate.
+// Attention is a problem that an operator should look at: a failed or waiting job, a lagging stream, a
+// worker under disk pressure or an expiring certificate.
 type Attention struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// One sentence.
+	// A one-sentence description of the problem.
 	Text string `protobuf:"bytes,1,opt,name=text,proto3" json:"text,omitempty"`
 	// The job's ID, if it is about a job.
 	Job string `protobuf:"bytes,2,opt,name=job,proto3" json:"job,omitempty"`
@@ -468,7 +469,7 @@ func (x *Attention) GetTitle() string {
 	return ""
 }
 
-// ClusterSample is the use of a cluster in one interval.
+// ClusterSample is a cluster's utilization during one interval.
 type ClusterSample struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The end of the interval.
@@ -477,7 +478,7 @@ type ClusterSample struct {
 	Slots uint32 `protobuf:"varint,2,opt,name=slots,proto3" json:"slots,omitempty"`
 	// The mean number of busy slots.
 	BusySlots float32 `protobuf:"fixed32,3,opt,name=busy_slots,json=busySlots,proto3" json:"busy_slots,omitempty"`
-	// The attached workers.
+	// The number of attached workers.
 	Workers uint32 `protobuf:"varint,4,opt,name=workers,proto3" json:"workers,omitempty"`
 	// As in ListWorkersResponse.
 	WantedWorkers uint32 `protobuf:"varint,5,opt,name=wanted_workers,json=wantedWorkers,proto3" json:"wanted_workers,omitempty"`
@@ -617,7 +618,7 @@ func (x *WorkerFilter) GetSkip() uint32 {
 // WorkerList is a page of workers.
 type WorkerList struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// At most 100 workers: first those that get no batches, then by name.
+	// Up to 100 workers, sorted by name, except that workers that can't receive batches come first.
 	Workers []*Worker `protobuf:"bytes,1,rep,name=workers,proto3" json:"workers,omitempty"`
 	// The number of all workers that match.
 	Matching      uint32 `protobuf:"varint,2,opt,name=matching,proto3" json:"matching,omitempty"`
@@ -669,7 +670,8 @@ func (x *WorkerList) GetMatching() uint32 {
 	return 0
 }
 
-// WorkerDetail is what a worker does, and what has failed there. It has only jobs that the caller may see.
+// WorkerDetail lists a worker's current batches and recent failures. It includes only jobs that the
+// caller may see.
 type WorkerDetail struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The worker.
@@ -742,7 +744,7 @@ func (x *WorkerDetail) GetExcludedFrom() []string {
 	return nil
 }
 
-// WorkerBatch is a lease of a worker.
+// WorkerBatch is a batch that is leased to a worker.
 type WorkerBatch struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The job's ID.
@@ -870,7 +872,7 @@ func (x *WorkerFailure) GetMessage() string {
 	return ""
 }
 
-// JobDetail is everything that the coordinator knows of a job's work.
+// JobDetail is the detailed status of a job.
 type JobDetail struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The status.
@@ -878,7 +880,7 @@ type JobDetail struct {
 	// The job as it was submitted. Passwords and the values of environment variables are masked, and
 	// long lists and texts are shortened.
 	Spec *JobSpec `protobuf:"bytes,2,opt,name=spec,proto3" json:"spec,omitempty"`
-	// `spec` is shortened.
+	// True if lists or text in `spec` were truncated.
 	SpecShortened bool `protobuf:"varint,3,opt,name=spec_shortened,json=specShortened,proto3" json:"spec_shortened,omitempty"`
 	// The caller may pause, resume, cancel and retry the job.
 	Changeable bool `protobuf:"varint,4,opt,name=changeable,proto3" json:"changeable,omitempty"`
@@ -886,9 +888,10 @@ type JobDetail struct {
 	Waiting []string `protobuf:"bytes,5,rep,name=waiting,proto3" json:"waiting,omitempty"`
 	// The oldest running batches, at most 20.
 	Running []*RunningBatch `protobuf:"bytes,6,rep,name=running,proto3" json:"running,omitempty"`
-	// The whole source in order, in at most 400 cells of equal size.
+	// A progress map of the job's source, which is divided in order into at most 400 cells of equal size.
 	Strip []*StripCell `protobuf:"bytes,7,rep,name=strip,proto3" json:"strip,omitempty"`
-	// At most 100 stages: the running ones, and those that took the longest; in the plan's order.
+	// Up to 100 stages, in plan order. If the job has more than 100, the list contains the running stages
+	// and the stages that took longest.
 	Stages []*StageStats `protobuf:"bytes,8,rep,name=stages,proto3" json:"stages,omitempty"`
 	// The number of all stages.
 	StageCount uint32 `protobuf:"varint,9,opt,name=stage_count,json=stageCount,proto3" json:"stage_count,omitempty"`
@@ -1021,10 +1024,11 @@ type ItemTable struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// At most 1,000 items, or fewer if their texts are long. They are sorted by state, then slowest first.
 	Rows []*Item `protobuf:"bytes,1,rep,name=rows,proto3" json:"rows,omitempty"`
-	// The items that have no row, by state.
+	// The number of items in each state that are not listed in `rows`.
 	Unlisted []*ItemCount `protobuf:"bytes,2,rep,name=unlisted,proto3" json:"unlisted,omitempty"`
-	// The job has an earlier history, such as before a retry or a failover. Of that history, the table
-	// has only the items that still count as failed, without their times.
+	// True if part of the job's history is unavailable, for example after a retry or a failover. From
+	// that earlier period, the table includes only the items that are still failed, without their
+	// durations.
 	LacksHistory  bool `protobuf:"varint,3,opt,name=lacks_history,json=lacksHistory,proto3" json:"lacks_history,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1136,7 +1140,8 @@ func (x *ItemCount) GetItems() int64 {
 	return 0
 }
 
-// StripCell is a part of a job's source. Its shares are from 0 to 1; the rest has not started.
+// StripCell is the progress of one part of a job's source. `done` and `running` are fractions from 0 to
+// 1, and the remainder has not started.
 type StripCell struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The share that is done.
@@ -1145,7 +1150,8 @@ type StripCell struct {
 	Running float32 `protobuf:"fixed32,2,opt,name=running,proto3" json:"running,omitempty"`
 	// The cell has bad records, or a batch that has failed.
 	Bad bool `protobuf:"varint,3,opt,name=bad,proto3" json:"bad,omitempty"`
-	// The end of the name of the cell's first file; empty if the coordinator doesn't keep it.
+	// The name of the cell's first file. A long name is shortened to its last part. Empty if the
+	// coordinator doesn't store the name.
 	File string `protobuf:"bytes,4,opt,name=file,proto3" json:"file,omitempty"`
 	// The worker of the cell's oldest running batch.
 	Worker string `protobuf:"bytes,5,opt,name=worker,proto3" json:"worker,omitempty"`
@@ -1232,7 +1238,7 @@ type StageStats struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The stage's index in the plan.
 	Index uint32 `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"`
-	// The stage's name, in the user's words.
+	// The stage's display name.
 	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
 	// The indexes of the stages that it reads.
 	Reads []uint32 `protobuf:"varint,3,rep,packed,name=reads,proto3" json:"reads,omitempty"`
@@ -1357,7 +1363,7 @@ func (x *StageStats) GetSteps() []*StepStats {
 // StepStats is the work of one step of a stage.
 type StepStats struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// What the step does, in the user's words.
+	// A description of the step, for display.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// The total time of the step, without its waits for other steps.
 	Time          *durationpb.Duration `protobuf:"bytes,2,opt,name=time,proto3" json:"time,omitempty"`
@@ -1409,7 +1415,8 @@ func (x *StepStats) GetTime() *durationpb.Duration {
 	return nil
 }
 
-// Timeline divides a job's time into at most 240 columns, whose width doubles when they are full.
+// Timeline divides a job's running time into at most 240 intervals, called columns. When the job
+// outgrows them, the column width doubles.
 type Timeline struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The start of the first column.
@@ -1482,7 +1489,8 @@ func (x *Timeline) GetRows() []*TimelineRow {
 	return nil
 }
 
-// JobSample is a job's work in one column. Figures of batches are 0 if none ended there.
+// JobSample is a job's activity during one timeline column. The batch statistics are 0 if no batch
+// finished in that interval.
 type JobSample struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The batches that finished.
@@ -1591,10 +1599,11 @@ func (x *JobSample) GetLagSeconds() float32 {
 	return 0
 }
 
-// TimelineRow is the work of one slot, of one worker, or of all further workers together.
+// TimelineRow is the activity of one slot, of one worker, or of all the remaining workers combined.
 type TimelineRow struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The worker's name; empty for the further workers. Rows of one worker's slots are neighbours.
+	// The worker's name, or empty in the row that combines the remaining workers. Rows for slots of the
+	// same worker are adjacent.
 	Worker string `protobuf:"bytes,1,opt,name=worker,proto3" json:"worker,omitempty"`
 	// The spans, in order and without overlap.
 	Spans         []*Span `protobuf:"bytes,2,rep,name=spans,proto3" json:"spans,omitempty"`
@@ -1651,7 +1660,7 @@ type Span struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The first column.
 	From uint32 `protobuf:"varint,1,opt,name=from,proto3" json:"from,omitempty"`
-	// The column after the last.
+	// The column at which the span ends (exclusive).
 	To uint32 `protobuf:"varint,2,opt,name=to,proto3" json:"to,omitempty"`
 	// The index of the stage that took most of its time.
 	Stage uint32 `protobuf:"varint,3,opt,name=stage,proto3" json:"stage,omitempty"`
@@ -1728,16 +1737,16 @@ func (x *Span) GetAttempts() uint32 {
 	return 0
 }
 
-// ErrorCount is one kind of error.
+// ErrorCount counts the occurrences of one kind of error.
 type ErrorCount struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The newest message of this kind.
 	Message string `protobuf:"bytes,1,opt,name=message,proto3" json:"message,omitempty"`
-	// The attempts and calls that failed with it.
+	// The number of attempts and calls that failed with this error.
 	Failures int64 `protobuf:"varint,2,opt,name=failures,proto3" json:"failures,omitempty"`
-	// The records that were sent to the dead letters for it.
+	// The number of records that were sent to the dead letters because of this error.
 	BadRecords int64 `protobuf:"varint,3,opt,name=bad_records,json=badRecords,proto3" json:"bad_records,omitempty"`
-	// The time of the newest.
+	// When the error last occurred.
 	Newest        *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=newest,proto3" json:"newest,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

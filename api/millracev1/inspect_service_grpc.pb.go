@@ -4,7 +4,7 @@
 // - protoc             (unknown)
 // source: millrace/v1/inspect_service.proto
 
-// The public service for pages and monitors.
+// The public service for dashboards and monitoring tools.
 
 package millracev1
 
@@ -28,8 +28,8 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// InspectService shows a cluster's work. The size of an answer doesn't depend on the number of
-// batches, jobs or workers.
+// InspectService reports what a cluster is doing. The size of a response is bounded, regardless of the
+// number of batches, jobs or workers.
 type InspectServiceClient interface {
 	// Inspect answers from the leader's memory, and writes nothing to the store. Histories and
 	// timelines begin again after a failover.
@@ -58,8 +58,8 @@ func (c *inspectServiceClient) Inspect(ctx context.Context, in *InspectRequest, 
 // All implementations must embed UnimplementedInspectServiceServer
 // for forward compatibility.
 //
-// InspectService shows a cluster's work. The size of an answer doesn't depend on the number of
-// batches, jobs or workers.
+// InspectService reports what a cluster is doing. The size of a response is bounded, regardless of the
+// number of batches, jobs or workers.
 type InspectServiceServer interface {
 	// Inspect answers from the leader's memory, and writes nothing to the store. Histories and
 	// timelines begin again after a failover.

@@ -25,7 +25,7 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// What a job does about a change since the earlier runs of its bookmark.
+// What a job does if it or its data has changed since the earlier runs that used the same bookmark.
 type IfChanged int32
 
 const (
@@ -33,12 +33,15 @@ const (
 	IfChanged_IF_CHANGED_UNSPECIFIED IfChanged = 0
 	// Keep the earlier output, and apply the changed job to new input only.
 	IfChanged_IF_CHANGED_KEEP IfChanged = 1
-	// Read all files of the run that read a changed file again, and replace that run's part files.
+	// Redo the run that originally read the changed file: read all of that run's input files again, and
+	// replace its output files.
 	IfChanged_IF_CHANGED_REPLACE IfChanged = 2
-	// Add all of a changed file's new content to the output. Also read a file that may repeat a missing one.
+	// Append the entire content of a changed file to the output. If a new file may be a copy of an
+	// earlier file that has disappeared, read it anyway.
 	IfChanged_IF_CHANGED_ADD IfChanged = 3
-	// Ignore a changed file until it changes again. Also count a file that may repeat a missing one as read.
-	// Of a Delta or Iceberg table, ignore each commit that updates or deletes rows, with the rows that it inserts.
+	// Ignore a changed file until it changes again. If a new file may be a copy of an earlier file that
+	// has disappeared, treat it as already read. In a Delta or Iceberg table, ignore every commit that
+	// updates or deletes rows, including any rows that the commit inserts.
 	IfChanged_IF_CHANGED_SKIP IfChanged = 4
 )
 
@@ -209,13 +212,15 @@ const (
 	Format_FORMAT_PARQUET Format = 4
 	// Apache Arrow IPC, file or stream.
 	Format_FORMAT_ARROW Format = 5
-	// Each file is one record, with the columns path, size and content. An output needs no size.
+	// Each file is one record, with the columns `path`, `size` and `content`. When writing, `size` is
+	// optional.
 	Format_FORMAT_FILES Format = 6
 	// A Delta Lake table.
 	Format_FORMAT_DELTA Format = 7
 	// An Apache Iceberg table.
 	Format_FORMAT_ICEBERG Format = 8
-	// Tar files in which neighbours with one stem are a record, with a column for each extension.
+	// WebDataset tar files. Consecutive members with the same base name form one record, with a column
+	// for each file extension.
 	Format_FORMAT_WEBDATASET Format = 9
 	// An Apache Avro object container file. Only for input.
 	Format_FORMAT_AVRO Format = 10
@@ -580,7 +585,7 @@ func (ParquetCodec) EnumDescriptor() ([]byte, []int) {
 type IfExists int32
 
 const (
-	// Fail. A stream appends.
+	// The job fails, unless it is a stream, which appends.
 	IfExists_IF_EXISTS_UNSPECIFIED IfExists = 0
 	// Add the result, and delete nothing.
 	IfExists_IF_EXISTS_APPEND IfExists = 1
@@ -588,8 +593,8 @@ const (
 	IfExists_IF_EXISTS_OVERWRITE IfExists = 2
 	// Replace only the folders of `partition_by` that the job writes to.
 	IfExists_IF_EXISTS_OVERWRITE_PARTITIONS IfExists = 3
-	// With a folder's `name`: run only the items whose output is missing, and put each output in place
-	// as soon as it is done.
+	// Process only the inputs whose output file doesn't exist yet, and move each output file into place
+	// as soon as it is complete. Requires `sink.files.name`.
 	IfExists_IF_EXISTS_SKIP_EXISTING IfExists = 4
 )
 
@@ -638,62 +643,72 @@ func (IfExists) EnumDescriptor() ([]byte, []int) {
 	return file_millrace_v1_job_proto_rawDescGZIP(), []int{9}
 }
 
-// A job: its source, its stages and its sink. A job file has the same fields.
+// A job reads records from a source, processes them in stages, and writes the result to a sink. A job
+// file contains these fields.
 type JobSpec struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// A display name. It need not be unique.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// The input. A query over tables needs none; the format options here then apply to its tables.
+	// The job's input. You can omit the input if a query reads only tables, in which case the format
+	// options here apply to those tables.
 	Source *Source `protobuf:"bytes,2,opt,name=source,proto3" json:"source,omitempty"`
 	// The processing steps, in order.
 	Stages []*Stage `protobuf:"bytes,3,rep,name=stages,proto3" json:"stages,omitempty"`
-	// Where results go. Default: to the client.
+	// Where the result is written. By default, it is returned to the client.
 	Sink *Sink `protobuf:"bytes,4,opt,name=sink,proto3" json:"sink,omitempty"`
-	// The batch size. Default: by measured speed.
+	// How the input is divided into batches. By default, the batch size adapts to the measured processing
+	// speed.
 	Batch *Batching `protobuf:"bytes,5,opt,name=batch,proto3" json:"batch,omitempty"`
-	// Wait this long after submission; in a stream, until each record is this old.
+	// How long to wait after submission before processing starts. A stream instead holds back each record
+	// until it is this old.
 	Delay *durationpb.Duration `protobuf:"bytes,6,opt,name=delay,proto3" json:"delay,omitempty"`
-	// How often a failed batch or call is retried. The default is 3, but a program's item is retried
-	// only if this field is set. An explicit 0 also forbids the extra attempt on another host, and
-	// running your code again after a lost worker.
+	// How many times a failed batch or function call is retried. The default is 3. However, unless you
+	// set this field, a program that fails on a single file, line or value gets only one extra attempt,
+	// on another host. A value of 0 disables that attempt too, and prevents your code from running again
+	// after a worker is lost.
 	Retries *uint32 `protobuf:"varint,7,opt,name=retries,proto3,oneof" json:"retries,omitempty"`
 	// Limits on time, memory and failures.
 	Limits *Limits `protobuf:"bytes,8,opt,name=limits,proto3" json:"limits,omitempty"`
 	// Run only on workers that have all these labels.
 	Labels map[string]string `protobuf:"bytes,9,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// Higher priorities run first; -1000 to 1000.
+	// The scheduling priority, from -1000 to 1000. Jobs with a higher priority run first.
 	Priority int32 `protobuf:"varint,10,opt,name=priority,proto3" json:"priority,omitempty"`
-	// The share among the user's jobs of equal priority. Default: 1.
+	// This job's share of the workers, relative to the same user's other jobs of equal priority. Default:
+	// 1.
 	Weight *float64 `protobuf:"fixed64,11,opt,name=weight,proto3,oneof" json:"weight,omitempty"`
 	// The time zone of queries, programs and Python functions, such as Europe/Vienna. Default: UTC;
 	// the command line fills in the local zone.
 	TimeZone string `protobuf:"bytes,12,opt,name=time_zone,json=timeZone,proto3" json:"time_zone,omitempty"`
-	// Keep reading new data. Without it, the job reads the data that exists when it starts.
+	// Run the job as a stream, which keeps reading new data as it arrives. By default, a job reads only
+	// the data that exists when it starts.
 	Follow *Follow `protobuf:"bytes,13,opt,name=follow,proto3" json:"follow,omitempty"`
 	// Named tables, each a file, folder or pattern. Queries can also name files directly.
 	Tables map[string]string `protobuf:"bytes,14,rep,name=tables,proto3" json:"tables,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// Named text values, such as the day to process. A query gets one as `$day`, and a program or a
-	// Python function as an environment variable. Jobs with other values are other jobs.
+	// Named text parameters, such as the day to process. A query refers to a parameter as `$day`, while
+	// programs and Python functions receive it as an environment variable. Parameters are part of a job's
+	// identity, so changing a value creates a new job.
 	Params map[string]string `protobuf:"bytes,15,rep,name=params,proto3" json:"params,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// Run stragglers on idle workers too; the first result wins. Default: only for queries.
+	// Start a second copy of unusually slow batches on idle workers, and use whichever copy finishes
+	// first. By default, this is enabled only for queries.
 	Speculate *bool `protobuf:"varint,16,opt,name=speculate,proto3,oneof" json:"speculate,omitempty"`
-	// Format options by table: a name from `tables`, or a path as a query has it. The fields are
-	// those of `source`, without its input.
+	// Format options for individual tables. Each key is a name from `tables`, or a path exactly as it is
+	// written in a query. Each value accepts the fields of `source`, except those that select the input.
 	TableOptions map[string]*Source `protobuf:"bytes,17,rep,name=table_options,json=tableOptions,proto3" json:"table_options,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// Read only the input that is new since the earlier runs, and add the result to theirs.
+	// Read only the input that earlier runs have not processed, and add the result to their output.
 	Incremental bool `protobuf:"varint,18,opt,name=incremental,proto3" json:"incremental,omitempty"`
-	// The name of the bookmark that says what is done; `--key` sets it. Default: the output names
-	// its bookmark.
+	// The name of the job's bookmark, which records the input that has already been processed. `--key`
+	// sets this field. By default, the bookmark is identified by the job's output.
 	Bookmark string `protobuf:"bytes,19,opt,name=bookmark,proto3" json:"bookmark,omitempty"`
-	// What to do about changes since the earlier runs: keep accepts a changed query or input, and missing
-	// part files. For a changed file, replace corrects its rows in a folder, add adds all of its
-	// content, and skip ignores it. For a Delta or Iceberg table, skip ignores the commits that update
-	// or delete rows.
+	// What to do if the job or its data has changed since the earlier runs. `keep` continues despite a
+	// changed query, a different input or missing output files. If an input file was modified, `replace`
+	// corrects its rows in the output folder, `add` appends its entire content, and `skip` ignores it.
+	// For a Delta or Iceberg table, `skip` ignores commits that update or delete rows.
 	IfChanged []IfChanged `protobuf:"varint,20,rep,packed,name=if_changed,json=ifChanged,proto3,enum=millrace.v1.IfChanged" json:"if_changed,omitempty"`
-	// Forget the earlier runs, and read all input. For a folder or a table, `overwrite` does that.
+	// Discard the progress of earlier runs, and read all input again. If the output is a folder or a
+	// table, use `overwrite` instead.
 	StartOver bool `protobuf:"varint,21,opt,name=start_over,json=startOver,proto3" json:"start_over,omitempty"`
-	// Keep the idle processes of Python functions and warm programs for this long, at most an hour, so
-	// that the same user's next job with this option and an identical step can reuse them. A reused
+	// Keep the idle processes of Python functions and warm programs for this long, at most an hour. The
+	// same user's next job can reuse them if it also sets this option and has an identical step. A reused
 	// process doesn't notice changes to files that it has loaded. Default: processes end with their job.
 	KeepWarm      *durationpb.Duration `protobuf:"bytes,22,opt,name=keep_warm,json=keepWarm,proto3" json:"keep_warm,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -887,14 +902,16 @@ func (x *JobSpec) GetKeepWarm() *durationpb.Duration {
 // The options of a stream: a job whose input never ends.
 type Follow struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The target time from a record to its result, not counting `delay`; 1ms to 1h. Default:
-	// 200ms, or more if `batch.interval` needs it.
+	// The target latency between a record's arrival and its result, excluding `delay`, from 1ms to 1h.
+	// Default: 200ms, or longer if `batch.interval` requires it.
 	Latency *durationpb.Duration `protobuf:"bytes,1,opt,name=latency,proto3" json:"latency,omitempty"`
 	// How long a window stays open for late records. Default: 1s.
 	Late *durationpb.Duration `protobuf:"bytes,2,opt,name=late,proto3" json:"late,omitempty"`
-	// How long windows wait for a silent file, partition or pipe. Default: 5s.
+	// How long a file, partition or pipe can deliver no records before windows stop waiting for it.
+	// Default: 5s.
 	Idle *durationpb.Duration `protobuf:"bytes,3,opt,name=idle,proto3" json:"idle,omitempty"`
-	// When groups are written. Default: final for windows, otherwise changes.
+	// When an aggregation writes a group: `final` writes it once, when its window closes, and `changes`
+	// writes it after every change. Default: `final` for queries with windows, otherwise `changes`.
 	Results Results `protobuf:"varint,4,opt,name=results,proto3,enum=millrace.v1.Results" json:"results,omitempty"`
 	// Send late records to the dead letters. By default they are only counted.
 	KeepLate      bool `protobuf:"varint,5,opt,name=keep_late,json=keepLate,proto3" json:"keep_late,omitempty"`
@@ -967,10 +984,11 @@ func (x *Follow) GetKeepLate() bool {
 	return false
 }
 
-// The time at which a job starts to read. A job file has it as one value, such as 7d.
+// The point in time from which a job reads its input. In a job file, write it as a single value, such
+// as 7d.
 type Since struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Exactly one.
+	// Set exactly one of these fields.
 	//
 	// Types that are valid to be assigned to Start:
 	//
@@ -1054,20 +1072,20 @@ func (*Since_Time) isSince_Start() {}
 
 func (*Since_Age) isSince_Start() {}
 
-// The input: exactly one of files, stdin, records, range, lists and kafka. A stream may have both
-// files and kafka.
+// The job's input. Set exactly one of `files`, `stdin`, `records`, `range`, `lists` and `kafka`.
+// However, a stream may combine `files` and `kafka`.
 type Source struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Files, folders and patterns (also `**`), read in this order. Matches are sorted by name,
-	// except that rotated logs precede their successor.
-	// Each is a path, or a URL with s3://, gs://, az:// or https://. A table in PostgreSQL is
-	// postgres://user@host/database?table=name, and must be the only entry.
+	// The files, folders and glob patterns (including `**`) to read, in order. Each entry is a path, or a
+	// URL that starts with s3://, gs://, az:// or https://. Matching files are sorted by name, except
+	// that rotated logs come before the log that replaced them. To read a PostgreSQL table, specify
+	// postgres://user@host/database?table=name as the only entry.
 	Files []string `protobuf:"bytes,1,rep,name=files,proto3" json:"files,omitempty"`
 	// Read the client's standard input. The client submits it as a file or as `records`.
 	Stdin bool `protobuf:"varint,2,opt,name=stdin,proto3" json:"stdin,omitempty"`
-	// Inline lines; at most 1 MiB in total.
+	// Lines of input that are included in the job itself, up to 1 MiB in total.
 	Records []string `protobuf:"bytes,3,rep,name=records,proto3" json:"records,omitempty"`
-	// A range of integers, as lines.
+	// A range of integers, each of which becomes one line of input.
 	Range *IntegerRange `protobuf:"bytes,4,opt,name=range,proto3" json:"range,omitempty"`
 	// The file format. Default: detected.
 	Format Format `protobuf:"varint,5,opt,name=format,proto3,enum=millrace.v1.Format" json:"format,omitempty"`
@@ -1075,40 +1093,45 @@ type Source struct {
 	Compression Compression `protobuf:"varint,6,opt,name=compression,proto3,enum=millrace.v1.Compression" json:"compression,omitempty"`
 	// The CSV dialect.
 	Csv *Csv `protobuf:"bytes,7,opt,name=csv,proto3" json:"csv,omitempty"`
-	// The longest record; at most 1 GiB. Default: 16 MiB; 256 MiB for the format files.
+	// The maximum size of a record, up to 1 GiB. Default: 16 MiB, or 256 MiB with `format: files`.
 	MaxRecordBytes *int64 `protobuf:"varint,8,opt,name=max_record_bytes,json=maxRecordBytes,proto3,oneof" json:"max_record_bytes,omitempty"`
-	// Allow CSV files with different columns, and match them by name. Other formats always are.
+	// Allow CSV files to have different columns, and match the columns by name. In other formats, columns
+	// are always matched by name.
 	UnionByName bool `protobuf:"varint,9,opt,name=union_by_name,json=unionByName,proto3" json:"union_by_name,omitempty"`
 	// The text encoding, such as utf-16 or latin-1. Default: utf-8.
 	Encoding string `protobuf:"bytes,10,opt,name=encoding,proto3" json:"encoding,omitempty"`
-	// Read folder names such as country=AT as columns. Default: unless the files have such a column.
+	// Read folder names such as country=AT as columns. This is enabled by default, unless the files
+	// already contain a column of that name.
 	HivePartitioning *bool `protobuf:"varint,11,opt,name=hive_partitioning,json=hivePartitioning,proto3,oneof" json:"hive_partitioning,omitempty"`
-	// The base of relative paths in `files`, in `tables` and in queries. Default: the worker's working directory;
-	// `submit` fills in its own.
+	// The folder against which relative paths in `files`, `tables` and queries are resolved. The default
+	// is the worker's working directory, but `submit` sets this field to the directory in which you run
+	// it.
 	Folder string `protobuf:"bytes,12,opt,name=folder,proto3" json:"folder,omitempty"`
-	// Topics, in which each message is a record. Without `follow`, the job reads them to their
-	// current end.
+	// The Kafka topics to read. Each message is one record. Without `follow`, the job stops at the
+	// current end of each topic.
 	Kafka *Kafka `protobuf:"bytes,13,opt,name=kafka,proto3" json:"kafka,omitempty"`
 	// Skip data before this time: 2026-01-31T07:00:00Z, a date, an age such as 7d, or `now`.
 	Since *Since `protobuf:"bytes,14,opt,name=since,proto3" json:"since,omitempty"`
-	// What to do if input is gone that the job still needs, such as messages that Kafka has
-	// deleted. Default: fail.
+	// What to do if input that the job still needs no longer exists, for example because Kafka has
+	// deleted the messages. Default: fail.
 	OnGap Gap `protobuf:"varint,15,opt,name=on_gap,json=onGap,proto3,enum=millrace.v1.Gap" json:"on_gap,omitempty"`
-	// Overrides detected CSV and JSON types: `price DOUBLE, seen TIMESTAMP`.
+	// Column types that override those detected in CSV and JSON, such as `price DOUBLE, seen TIMESTAMP`.
 	Types string `protobuf:"bytes,16,opt,name=types,proto3" json:"types,omitempty"`
-	// A regular expression that matches the first line of each record, such as `^>`. It implies the format lines.
+	// For multi-line records, a regular expression that matches the first line of each record, such as
+	// `^>`. It implies `format: lines`.
 	RecordStart string `protobuf:"bytes,17,opt,name=record_start,json=recordStart,proto3" json:"record_start,omitempty"`
 	// Read all CSV and JSON columns as text, except those in `types`.
 	AllText bool `protobuf:"varint,18,opt,name=all_text,json=allText,proto3" json:"all_text,omitempty"`
-	// Make `filename` a column like the files' own, which `*` includes.
+	// Add `filename` as a regular column, so that `SELECT *` includes it.
 	Filename bool `protobuf:"varint,19,opt,name=filename,proto3" json:"filename,omitempty"`
-	// Leave out the CSV and JSON records that can't be read. Unlike with `limits.max_bad`, they are
-	// neither counted nor kept.
+	// Silently skip CSV and JSON records that can't be parsed. To count and keep such records, use
+	// `limits.max_bad` instead.
 	IgnoreErrors bool `protobuf:"varint,20,opt,name=ignore_errors,json=ignoreErrors,proto3" json:"ignore_errors,omitempty"`
-	// Each combination of one value from each list is a record, or one invocation of a program; at most
-	// 1 MiB of values in total. On the command line, each list follows `:::`.
+	// Lists of values whose Cartesian product is the input. Each combination becomes one record, or one
+	// invocation of a program. The values are limited to 1 MiB in total. On the command line, each list
+	// follows `:::`.
 	Lists []*ValueList `protobuf:"bytes,21,rep,name=lists,proto3" json:"lists,omitempty"`
-	// Folders and patterns also include the names that begin with a dot or an underscore.
+	// When expanding folders and patterns, include names that begin with a dot or an underscore.
 	Hidden        bool `protobuf:"varint,22,opt,name=hidden,proto3" json:"hidden,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1351,30 +1374,30 @@ type Kafka struct {
 	Brokers []string `protobuf:"bytes,1,rep,name=brokers,proto3" json:"brokers,omitempty"`
 	// The topics to read, or the one topic to write.
 	Topics []string `protobuf:"bytes,2,rep,name=topics,proto3" json:"topics,omitempty"`
-	// A consumer group that gets the job's offsets, for monitoring.
+	// A consumer group to which the job reports its offsets, so that you can monitor its progress.
 	Group string `protobuf:"bytes,3,opt,name=group,proto3" json:"group,omitempty"`
-	// Connect with TLS. Default: only if the broker has a certificate or a CA, or if a login goes to
-	// another machine.
+	// Connect with TLS. By default, TLS is used only if a certificate or CA is configured for the broker,
+	// or if credentials would be sent to another machine.
 	Tls *bool `protobuf:"varint,4,opt,name=tls,proto3,oneof" json:"tls,omitempty"`
 	// The SASL user, or OAuth's client ID. The password comes from MILLRACE_KAFKA_PASSWORD, or on a
 	// worker from `--allow-connect`.
 	User string `protobuf:"bytes,5,opt,name=user,proto3" json:"user,omitempty"`
 	// PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 or OAUTHBEARER. Default: PLAIN, or OAUTHBEARER with `token_url`.
 	Mechanism string `protobuf:"bytes,6,opt,name=mechanism,proto3" json:"mechanism,omitempty"`
-	// The OAuth endpoint that gives a token for the client ID and its secret. The secret comes from
-	// MILLRACE_OAUTH_PASSWORD, or on a worker from `--allow-connect`.
+	// The OAuth endpoint that exchanges the client ID and secret for a token. The secret is read from
+	// MILLRACE_OAUTH_PASSWORD or, on a worker, from `--allow-connect`.
 	TokenUrl string `protobuf:"bytes,7,opt,name=token_url,json=tokenUrl,proto3" json:"token_url,omitempty"`
 	// The scopes of the OAuth token, separated by spaces.
 	Scope string `protobuf:"bytes,8,opt,name=scope,proto3" json:"scope,omitempty"`
-	// SASL extensions that the broker gets with the OAuth token, as NAME=VALUE.
+	// SASL extensions to send to the broker with the OAuth token, each as NAME=VALUE.
 	Extensions []string `protobuf:"bytes,9,rep,name=extensions,proto3" json:"extensions,omitempty"`
 	// The column that becomes the message key.
 	Key string `protobuf:"bytes,10,opt,name=key,proto3" json:"key,omitempty"`
 	// Read only these partitions of each topic. Default: all.
 	Partitions []uint32 `protobuf:"varint,11,rep,packed,name=partitions,proto3" json:"partitions,omitempty"`
-	// The URL of a schema registry, as in `https://user@registry:8081`. Input is then Avro, Protobuf
-	// or JSON with the registry's schemas, and output is Avro. The user's password comes from
-	// MILLRACE_REGISTRY_PASSWORD, or on a worker from `--allow-connect`.
+	// The URL of a schema registry, as in `https://user@registry:8081`. The registry's schemas are then
+	// used to read Avro, Protobuf or JSON messages. Output is written as Avro. The user's password comes
+	// from MILLRACE_REGISTRY_PASSWORD, or on a worker from `--allow-connect`.
 	Registry      string `protobuf:"bytes,12,opt,name=registry,proto3" json:"registry,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1499,7 +1522,7 @@ type IntegerRange struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The first integer.
 	From int64 `protobuf:"varint,1,opt,name=from,proto3" json:"from,omitempty"`
-	// The integer after the last.
+	// The end of the range (exclusive).
 	To            int64 `protobuf:"varint,2,opt,name=to,proto3" json:"to,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1552,13 +1575,13 @@ func (x *IntegerRange) GetTo() int64 {
 // A CSV dialect. Missing options are detected from a sample.
 type Csv struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The bytes between fields, or `\s+` for any run of spaces and tabs.
+	// The field delimiter, or `\s+` for any sequence of spaces and tabs.
 	Delimiter *string `protobuf:"bytes,1,opt,name=delimiter,proto3,oneof" json:"delimiter,omitempty"`
-	// The quote byte; empty for none. Default: `"`.
+	// The quote character (one byte). An empty string disables quoting. Default: `"`.
 	Quote *string `protobuf:"bytes,2,opt,name=quote,proto3,oneof" json:"quote,omitempty"`
-	// The byte that escapes a quote. Default: the quote.
+	// The character (one byte) that escapes a quote. Default: the quote character.
 	Escape *string `protobuf:"bytes,3,opt,name=escape,proto3,oneof" json:"escape,omitempty"`
-	// Each file starts with the column names.
+	// Whether each file starts with a header row of column names.
 	Header *bool `protobuf:"varint,4,opt,name=header,proto3,oneof" json:"header,omitempty"`
 	// The byte that starts a comment line.
 	Comment *string `protobuf:"bytes,5,opt,name=comment,proto3,oneof" json:"comment,omitempty"`
@@ -1572,17 +1595,18 @@ type Csv struct {
 	Strict *bool `protobuf:"varint,9,opt,name=strict,proto3,oneof" json:"strict,omitempty"`
 	// Set to \r if a carriage return alone ends each record.
 	NewLine *string `protobuf:"bytes,10,opt,name=new_line,json=newLine,proto3,oneof" json:"new_line,omitempty"`
-	// Values that mean NULL, such as NA. An empty field always does.
+	// Values to read as NULL, such as NA. An empty field is always NULL.
 	Nulls []string `protobuf:"bytes,11,rep,name=nulls,proto3" json:"nulls,omitempty"`
-	// The byte before the decimal places of numbers. Default: `.`.
+	// The decimal separator (one byte). Default: `.`.
 	Decimal *string `protobuf:"bytes,12,opt,name=decimal,proto3,oneof" json:"decimal,omitempty"`
-	// The byte between groups of digits. Default: none.
+	// The thousands separator (one byte). Default: none.
 	Thousands *string `protobuf:"bytes,13,opt,name=thousands,proto3,oneof" json:"thousands,omitempty"`
-	// Accept records without their last fields, which are then NULL.
+	// Accept records with too few fields, and fill the missing trailing columns with NULL.
 	NullPadding *bool `protobuf:"varint,14,opt,name=null_padding,json=nullPadding,proto3,oneof" json:"null_padding,omitempty"`
-	// A comment line with as many fields as a record is a bad record. Default: true if comments were detected.
+	// Report a comment line as a bad record if it has as many fields as a data row, since it may really
+	// be data. Default: true if the comment character was detected automatically.
 	CheckComments *bool `protobuf:"varint,15,opt,name=check_comments,json=checkComments,proto3,oneof" json:"check_comments,omitempty"`
-	// The names of the first columns, in place of those in the header.
+	// Column names that override the header, starting from the first column.
 	Names         []string `protobuf:"bytes,16,rep,name=names,proto3" json:"names,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1730,12 +1754,13 @@ func (x *Csv) GetNames() []string {
 	return nil
 }
 
-// One processing step: exactly one of sql, command, function, python and repeat.
+// One processing step. Set exactly one of `sql`, `command`, `function`, `python` and `repeat`.
 type Stage struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The stage's name. Later stages can read it, and their queries can use it as a table.
+	// The stage's name. Later stages use it to read this stage's output, either in `reads` or as a table
+	// name in a query.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// The processor: exactly one.
+	// What the stage runs. Set exactly one of these fields.
 	//
 	// Types that are valid to be assigned to Processor:
 	//
@@ -1748,20 +1773,21 @@ type Stage struct {
 	// The stage's input: an earlier stage, a table, or `input` for the source. Default: the previous
 	// stage.
 	Reads string `protobuf:"bytes,7,opt,name=reads,proto3" json:"reads,omitempty"`
-	// With collect, the previous stage's whole output becomes one batch. With sort, its lines are
-	// sorted by the text before the first tab, and equal keys are in one batch. Default: forward.
+	// How the previous stage's output reaches this stage. `forward`, the default, passes on each batch as
+	// it is. `collect` combines the whole output into one batch. `sort` sorts the lines by key (the text
+	// before the first tab), and puts lines with the same key in the same batch.
 	Exchange Exchange `protobuf:"varint,8,opt,name=exchange,proto3,enum=millrace.v1.Exchange" json:"exchange,omitempty"`
 	// Options for `command`.
 	CommandOptions *CommandOptions `protobuf:"bytes,9,opt,name=command_options,json=commandOptions,proto3" json:"command_options,omitempty"`
-	// The output columns of a program or Python function: `id BIGINT, seen TIMESTAMP`. Without
-	// them, the names and types come from the output.
+	// The output columns of a program or Python function, such as `id BIGINT, seen TIMESTAMP`. By
+	// default, the names and types are inferred from the output.
 	Columns string `protobuf:"bytes,10,opt,name=columns,proto3" json:"columns,omitempty"`
 	// Options for `python`.
 	PythonOptions *PythonOptions `protobuf:"bytes,11,opt,name=python_options,json=pythonOptions,proto3" json:"python_options,omitempty"`
-	// The cores of each process: it takes this many slots, and its libraries use this many threads.
-	// Default: 1.
+	// The number of CPU cores for each process. The process occupies this many of the worker's slots, and
+	// its libraries use this many threads. Default: 1.
 	Cpus uint32 `protobuf:"varint,12,opt,name=cpus,proto3" json:"cpus,omitempty"`
-	// The GPUs of each process: a whole number, or a share of one GPU such as 0.5.
+	// The number of GPUs for each process: a whole number, or a fraction of one GPU such as 0.5.
 	Gpus float64 `protobuf:"fixed64,13,opt,name=gpus,proto3" json:"gpus,omitempty"`
 	// Run this program or function only on workers that have all these labels.
 	Labels map[string]string `protobuf:"bytes,14,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
@@ -1928,13 +1954,15 @@ type isStage_Processor interface {
 }
 
 type Stage_Sql struct {
-	// A query. `FROM input` is the whole input, `FROM batch` one batch.
+	// A SQL query. Use `FROM input` to query the whole input, or `FROM batch` to query each batch
+	// separately.
 	Sql string `protobuf:"bytes,2,opt,name=sql,proto3,oneof"`
 }
 
 type Stage_Command struct {
-	// A program. It reads standard input, or gets each file's path for `{}`. It writes standard output, or
-	// a file or folder at `{out}`.
+	// A program to run. It reads records from standard input, unless the command contains `{}`, which
+	// is replaced with each file's path. It writes its result to standard output, or to a file or
+	// folder at `{out}`.
 	Command string `protobuf:"bytes,3,opt,name=command,proto3,oneof"`
 }
 
@@ -1949,7 +1977,7 @@ type Stage_Python struct {
 }
 
 type Stage_Repeat struct {
-	// Stages that run in rounds.
+	// A loop that runs a list of stages repeatedly.
 	Repeat *Repeat `protobuf:"bytes,6,opt,name=repeat,proto3,oneof"`
 }
 
@@ -1963,12 +1991,14 @@ func (*Stage_Python) isStage_Processor() {}
 
 func (*Stage_Repeat) isStage_Processor() {}
 
-// The limits of one program or function, on all workers together.
+// The limits for one program or function. They apply across all workers combined.
 type StepLimits struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The most calls, invocations or batches at once. Default: the job's `limits.concurrency`.
+	// The maximum number of function calls, program invocations or batches that run at once. Default: the
+	// job's `limits.concurrency`.
 	Concurrency uint32 `protobuf:"varint,1,opt,name=concurrency,proto3" json:"concurrency,omitempty"`
-	// The most calls or invocations, such as 100/s. Default: the job's `limits.rate`.
+	// The maximum rate of function calls or program invocations, such as 100/s. Default: the job's
+	// `limits.rate`.
 	Rate *Rate `protobuf:"bytes,2,opt,name=rate,proto3" json:"rate,omitempty"`
 	// Retries of a failed call, invocation or batch. Default: the job's `retries`.
 	Retries *uint32 `protobuf:"varint,3,opt,name=retries,proto3,oneof" json:"retries,omitempty"`
@@ -2036,15 +2066,16 @@ func (x *StepLimits) GetTimeout() *durationpb.Duration {
 	return nil
 }
 
-// An iteration. Its state is first the stage's input, and then the result of the latest round. The
-// stage's name stands for the state.
+// A loop that runs its stages in rounds. The loop's state starts as the stage's input, and is replaced
+// by the result of each round. Use the stage's name to refer to the current state.
 type Repeat struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The stages of one round. The first reads the state, and the last makes the next state.
+	// The stages that run in each round. The first stage reads the current state, and the last stage
+	// produces the next state.
 	Stages []*Stage `protobuf:"bytes,1,rep,name=stages,proto3" json:"stages,omitempty"`
 	// A query that runs after each round, and returns true to stop. `FROM input` is the new state.
 	Until string `protobuf:"bytes,2,opt,name=until,proto3" json:"until,omitempty"`
-	// The most rounds. The job fails if `until` is still false after them.
+	// The maximum number of rounds. The job fails if `until` is still false after the last round.
 	MaxRounds     uint32 `protobuf:"varint,3,opt,name=max_rounds,json=maxRounds,proto3" json:"max_rounds,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2110,9 +2141,9 @@ type PythonOptions struct {
 	Interpreter string `protobuf:"bytes,2,opt,name=interpreter,proto3" json:"interpreter,omitempty"`
 	// Call the function with many records at once.
 	Batches bool `protobuf:"varint,3,opt,name=batches,proto3" json:"batches,omitempty"`
-	// The records in each call. Default: by measured speed.
+	// The number of records passed to each call. By default, it adapts to the measured processing speed.
 	Size uint32 `protobuf:"varint,4,opt,name=size,proto3" json:"size,omitempty"`
-	// Run the calls of a plain function in threads of one process. The calls of an `async def`
+	// Run the calls of a synchronous function in threads of one process. The calls of an `async def`
 	// function always share a process.
 	Threads bool `protobuf:"varint,5,opt,name=threads,proto3" json:"threads,omitempty"`
 	// Keyword arguments for the class, or for each call of the function. A value that is JSON, such
@@ -2122,24 +2153,27 @@ type PythonOptions struct {
 	Format PythonFormat `protobuf:"varint,7,opt,name=format,proto3,enum=millrace.v1.PythonFormat" json:"format,omitempty"`
 	// Extra environment variables.
 	Env map[string]string `protobuf:"bytes,8,rep,name=env,proto3" json:"env,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// The Python environment, by the name that workers give it with --python-env.
+	// The name of the Python environment to use, as defined on the workers with --python-env.
 	Environment string `protobuf:"bytes,9,opt,name=environment,proto3" json:"environment,omitempty"`
-	// The columns that the function gets, one argument each. Default: one argument with all columns.
+	// The columns to pass to the function, each as a separate argument. By default, the function receives
+	// one argument that contains all columns.
 	Inputs []string `protobuf:"bytes,10,rep,name=inputs,proto3" json:"inputs,omitempty"`
-	// The function's result becomes this column. The other columns stay as they are.
+	// The column in which to store the function's return value. The other columns are unchanged.
 	Column string `protobuf:"bytes,11,opt,name=column,proto3" json:"column,omitempty"`
-	// The function's result says whether a record stays.
+	// Use the function as a filter, which keeps a record only if the function returns true.
 	Filter bool `protobuf:"varint,12,opt,name=filter,proto3" json:"filter,omitempty"`
-	// Each call gets all records that have the same values in these columns.
+	// Group the records by these columns, and call the function once for each group.
 	GroupBy []string `protobuf:"bytes,13,rep,name=group_by,json=groupBy,proto3" json:"group_by,omitempty"`
-	// Each record is a split of a source, and gets a batch of its own. The function also gets the declared
-	// columns that later stages use, and may yield tables.
+	// Use the function to read a custom source. Each input record describes one split of that source, and
+	// runs in its own batch. The function also receives the list of declared columns that later stages
+	// use, and may yield tables.
 	Splits bool `protobuf:"varint,14,opt,name=splits,proto3" json:"splits,omitempty"`
-	// Keep a state for each combination of values in these columns. The function gets a record and its key's state,
-	// a dict that it may change.
+	// Keep separate state for each key, where a key is a combination of values in these columns. The
+	// function receives a record and the state for its key, as a dict that it may modify.
 	StateBy []string `protobuf:"bytes,15,rep,name=state_by,json=stateBy,proto3" json:"state_by,omitempty"`
-	// Drop a key's state once the key has had no record for this long, or the input has ended. The function first
-	// gets a last call, with None as the record. Default: keep it.
+	// Delete a key's state when no record has arrived for that key for this long, or when the input ends.
+	// Before the state is deleted, the function is called once more with None as the record. By default,
+	// state never expires.
 	StateTtl      *durationpb.Duration `protobuf:"bytes,16,opt,name=state_ttl,json=stateTtl,proto3" json:"state_ttl,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2290,21 +2324,24 @@ func (x *PythonOptions) GetStateTtl() *durationpb.Duration {
 // How to run a program.
 type CommandOptions struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The format of standard input. Default: the source's; CSV for Parquet and Arrow.
+	// The format of the program's standard input. Default: the source's format, or CSV if the source is
+	// Parquet or Arrow.
 	InputFormat Format `protobuf:"varint,1,opt,name=input_format,json=inputFormat,proto3,enum=millrace.v1.Format" json:"input_format,omitempty"`
-	// The format of standard output. Default: text, in which JSON and CSV are detected where records are needed.
+	// The format of the program's standard output. By default, the output is treated as text, and JSON or
+	// CSV is detected if the job needs structured records.
 	OutputFormat Format `protobuf:"varint,2,opt,name=output_format,json=outputFormat,proto3,enum=millrace.v1.Format" json:"output_format,omitempty"`
-	// Put each invocation's values, or its file's name, before its output: as columns, or with a tab before each line of text.
+	// Prefix each invocation's output with its input values or file name. In structured output, the
+	// prefix is added as columns. In text output, it starts each line and is followed by a tab.
 	Tag bool `protobuf:"varint,3,opt,name=tag,proto3" json:"tag,omitempty"`
 	// Exit statuses that mean success. Default: 0.
 	OkExit []uint32 `protobuf:"varint,4,rep,packed,name=ok_exit,json=okExit,proto3" json:"ok_exit,omitempty"`
-	// Run the command as a script of this shell. In a job file, `true` means `sh`.
+	// The shell with which to run the command. In a job file, `true` means `sh`.
 	Shell Shell `protobuf:"varint,5,opt,name=shell,proto3,enum=millrace.v1.Shell" json:"shell,omitempty"`
 	// Reuse the process for many batches, exchanged as Arrow IPC streams.
 	Warm bool `protobuf:"varint,6,opt,name=warm,proto3" json:"warm,omitempty"`
-	// Run the program once for each line or record, with its values in place of `{}`, `{1}` or
-	// `{name}`. A failed invocation is sent to the dead letters, and is repeated only if the job sets `retries`, or once on
-	// another host.
+	// Run the program once for each line or record, substituting the record's values for `{}`, `{1}` or
+	// `{name}`. If an invocation fails, its record is sent to the dead letters. Unless the job sets
+	// `retries`, the invocation is retried at most once, on another host.
 	EachLine bool `protobuf:"varint,7,opt,name=each_line,json=eachLine,proto3" json:"each_line,omitempty"`
 	// Extra environment variables.
 	Env           map[string]string `protobuf:"bytes,8,rep,name=env,proto3" json:"env,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
@@ -2398,28 +2435,28 @@ func (x *CommandOptions) GetEnv() map[string]string {
 	return nil
 }
 
-// Where results go.
+// Where the job's result is written.
 type Sink struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Files in a folder.
 	Files *FileSink `protobuf:"bytes,1,opt,name=files,proto3" json:"files,omitempty"`
 	// The result's format. Default: that of the last stage.
 	Format Format `protobuf:"varint,2,opt,name=format,proto3,enum=millrace.v1.Format" json:"format,omitempty"`
-	// The extension of the file in which the client saves the result, such as `.csv`. `-o FILE` sets it. JSON or CSV
-	// that a program prints is converted to fit it, and other text stays unchanged. With `.parquet` and the format
-	// `arrow`, workers encode the file's row groups: see "Results in pieces" in the reference of the API.
-	// In an incremental job, `.arrow` means that the client saves the records in a binary file, to which later runs
-	// can't append.
+	// The extension of the file in which the client saves the result, such as `.csv`. `-o FILE` sets this
+	// field. If a program prints JSON or CSV, its output is converted to the format that the extension
+	// implies; other text is unchanged. With `.parquet` and the format `arrow`, the workers encode the
+	// file's row groups (see "Results in pieces" in the API reference). In an incremental job, `.arrow`
+	// means that the client saves the records in a binary file, to which later runs can't append.
 	Extension string `protobuf:"bytes,3,opt,name=extension,proto3" json:"extension,omitempty"`
 	// A topic. Each row becomes a JSON message; a program's lines are sent unchanged.
 	Kafka *Kafka `protobuf:"bytes,4,opt,name=kafka,proto3" json:"kafka,omitempty"`
 	// A PostgreSQL table.
 	Postgres *PostgresSink `protobuf:"bytes,5,opt,name=postgres,proto3" json:"postgres,omitempty"`
-	// A receiver of alerts.
+	// An HTTP endpoint that receives alerts.
 	Webhook *Webhook `protobuf:"bytes,6,opt,name=webhook,proto3" json:"webhook,omitempty"`
-	// An output of any other connector.
+	// An output for any other connector, specified by its URL.
 	Url *UrlSink `protobuf:"bytes,7,opt,name=url,proto3" json:"url,omitempty"`
-	// Give results as the invocations or calls end, instead of in the input's order.
+	// Emit results as soon as each invocation or call finishes, instead of in input order.
 	Unordered bool `protobuf:"varint,8,opt,name=unordered,proto3" json:"unordered,omitempty"`
 	// How Parquet is written.
 	Parquet       *ParquetOptions `protobuf:"bytes,9,opt,name=parquet,proto3" json:"parquet,omitempty"`
@@ -2525,8 +2562,9 @@ type ParquetOptions struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The compression of the columns. Default: snappy.
 	Compression ParquetCodec `protobuf:"varint,1,opt,name=compression,proto3,enum=millrace.v1.ParquetCodec" json:"compression,omitempty"`
-	// The most rows in a row group. Default: 122880, or fewer if they exceed 32 MiB; in one file, a batch's last group
-	// may have up to twice as many.
+	// The maximum number of rows in a row group. Default: 122880, or fewer if the group would exceed 32
+	// MiB. When the result is a single file, the last group of each batch may contain up to twice as many
+	// rows.
 	RowGroupSize  uint32 `protobuf:"varint,2,opt,name=row_group_size,json=rowGroupSize,proto3" json:"row_group_size,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2576,18 +2614,18 @@ func (x *ParquetOptions) GetRowGroupSize() uint32 {
 	return 0
 }
 
-// A webhook gets a JSON request when an alert starts or ends. An alert lasts while consecutive
-// windows have a row with its key. Without windows, or with `results: changes`, it gets one request
-// for each row. So it does in a job that ends.
+// A webhook receives a JSON request when an alert starts or ends. An alert stays active for as long as
+// consecutive windows contain a row with the alert's key. However, if the job is not a stream, has no
+// windows, or uses `results: changes`, the webhook receives one request for each row.
 type Webhook struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// An http:// or https:// address.
 	Url string `protobuf:"bytes,1,opt,name=url,proto3" json:"url,omitempty"`
 	// The columns that identify an alert. Default: all rows are one alert.
 	Key []string `protobuf:"bytes,2,rep,name=key,proto3" json:"key,omitempty"`
-	// Send an alert only after it has lasted this long. It needs windows.
+	// Send an alert only after it has been active for this long. Requires a query with windows.
 	Hold *durationpb.Duration `protobuf:"bytes,3,opt,name=hold,proto3" json:"hold,omitempty"`
-	// Resend an active alert at this interval. It needs windows.
+	// Resend an active alert at this interval. Requires a query with windows.
 	Repeat        *durationpb.Duration `protobuf:"bytes,4,opt,name=repeat,proto3" json:"repeat,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2657,15 +2695,17 @@ type PostgresSink struct {
 	// The database, as postgres://user@host/name, without a password. `?table=sales&key=day,shop`
 	// sets `table` and `key`.
 	Url string `protobuf:"bytes,1,opt,name=url,proto3" json:"url,omitempty"`
-	// The table, optionally with its schema. It is created if missing. A job that ends needs `key`
-	// or `if_exists` if the table has rows.
+	// The table's name, optionally with its schema. The table is created if it doesn't exist. If it
+	// already contains rows, you must set `key` or `if_exists`, unless the job is a stream.
 	Table string `protobuf:"bytes,2,opt,name=table,proto3" json:"table,omitempty"`
-	// A row replaces an earlier row with the same values in these columns.
+	// The key columns for upserts. A new row replaces an existing row that has the same values in these
+	// columns.
 	Key []string `protobuf:"bytes,3,rep,name=key,proto3" json:"key,omitempty"`
-	// What happens to the table's rows: append or overwrite. A stream always appends.
+	// Whether to append to the table's existing rows or overwrite them. A stream always appends.
 	IfExists IfExists `protobuf:"varint,4,opt,name=if_exists,json=ifExists,proto3,enum=millrace.v1.IfExists" json:"if_exists,omitempty"`
-	// A BOOLEAN column of the result. A row in which it is true deletes the table's row with its
-	// `key`. The column is not stored. Also as `?delete=COLUMN` in the URL.
+	// The name of a BOOLEAN result column that marks deletions. If it is true in a result row, the table
+	// row with the same `key` is deleted. The column itself is not stored. You can also specify it as
+	// `?delete=COLUMN` in the URL.
 	Delete        string `protobuf:"bytes,5,opt,name=delete,proto3" json:"delete,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2741,7 +2781,7 @@ type UrlSink struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The URL, without a password.
 	Url string `protobuf:"bytes,1,opt,name=url,proto3" json:"url,omitempty"`
-	// What happens to the output's rows: append or overwrite. A stream always appends.
+	// Whether to append to the output's existing rows or overwrite them. A stream always appends.
 	IfExists      IfExists `protobuf:"varint,2,opt,name=if_exists,json=ifExists,proto3,enum=millrace.v1.IfExists" json:"if_exists,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2796,24 +2836,27 @@ type FileSink struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The folder: a path, or a URL with s3://, gs:// or az://. By default it must be empty or missing.
 	Folder string `protobuf:"bytes,1,opt,name=folder,proto3" json:"folder,omitempty"`
-	// What happens to the folder's files. A stream always appends.
+	// What to do if the folder already contains files. A stream always appends.
 	IfExists IfExists `protobuf:"varint,2,opt,name=if_exists,json=ifExists,proto3,enum=millrace.v1.IfExists" json:"if_exists,omitempty"`
 	// Write one file instead of one per batch.
 	Single bool `protobuf:"varint,3,opt,name=single,proto3" json:"single,omitempty"`
-	// Write one file for each input file, or for each invocation over `lists` or with `each_line`. The name has
-	// a command's placeholders, as in `{dir}/{stem}.txt` or `{sample}.bam`.
+	// A template for output file names, such as `{dir}/{stem}.txt` or `{sample}.bam`, with the same
+	// placeholders as a command. If it is set, the job writes one file per input file, or one per
+	// invocation when you use `lists` or `each_line`.
 	Name string `protobuf:"bytes,4,opt,name=name,proto3" json:"name,omitempty"`
 	// How often a stream finishes a file; 1s to 10m. Default: 20s.
 	Every *durationpb.Duration `protobuf:"bytes,5,opt,name=every,proto3" json:"every,omitempty"`
 	// Write one file for each value of these columns, in folders such as `country=AT/year=2026`.
 	PartitionBy []string `protobuf:"bytes,6,rep,name=partition_by,json=partitionBy,proto3" json:"partition_by,omitempty"`
-	// How the files are compressed: gzip, zstd or none. Default: as the files that the job adds to,
-	// and otherwise none, or snappy for Parquet.
+	// How the files are compressed: gzip, zstd or none. By default, a job that appends uses the same
+	// compression as the existing files. Otherwise, Parquet uses snappy and other formats are
+	// uncompressed.
 	Compression Compression `protobuf:"varint,7,opt,name=compression,proto3,enum=millrace.v1.Compression" json:"compression,omitempty"`
-	// The end of the files' names, such as `.csv.gz`. It implies their format and compression.
+	// The extension of the output files, such as `.csv.gz`. It implies their format and compression.
 	Extension string `protobuf:"bytes,8,opt,name=extension,proto3" json:"extension,omitempty"`
-	// The format of records if neither the job nor the folder's files give one. Default: the input's.
-	// A stream ignores it for a Python function that returns records without declared columns, and writes JSON lines.
+	// The output format to use if neither the job nor the folder's existing files determine one. Default:
+	// the input's format. If a stream's Python function returns records without declaring its columns,
+	// the stream ignores this field and writes JSON lines.
 	DefaultFormat Format `protobuf:"varint,9,opt,name=default_format,json=defaultFormat,proto3,enum=millrace.v1.Format" json:"default_format,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2912,21 +2955,24 @@ func (x *FileSink) GetDefaultFormat() Format {
 	return Format_FORMAT_UNSPECIFIED
 }
 
-// The batch size: at most one of batches, records and bytes. A stream may have records, an interval, or both.
+// How the input is divided into batches. Set at most one of `batches`, `records` and `bytes`. A stream
+// may set `records`, `interval` or both.
 type Batching struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The number of batches.
 	Batches uint64 `protobuf:"varint,1,opt,name=batches,proto3" json:"batches,omitempty"`
 	// Input records per batch.
 	Records uint64 `protobuf:"varint,2,opt,name=records,proto3" json:"records,omitempty"`
-	// End a batch this long after its first record, unless `records` has ended it earlier.
+	// Close a batch this long after its first record arrives, or earlier if it reaches the size in
+	// `records`.
 	Interval *durationpb.Duration `protobuf:"bytes,3,opt,name=interval,proto3" json:"interval,omitempty"`
 	// Approximate bytes per batch.
 	Bytes int64 `protobuf:"varint,4,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	// The most whole files per batch. Default: 1 for programs and `FROM batch`, otherwise as many
-	// as fit.
+	// The maximum number of whole files in a batch. Default: 1 for programs and `FROM batch` queries,
+	// otherwise as many as fit in the batch size.
 	Files uint32 `protobuf:"varint,5,opt,name=files,proto3" json:"files,omitempty"`
-	// Spread queries over this many partitions, also if the data is small or on one machine. Default: by size.
+	// The number of shuffle partitions. If it is set, queries are distributed even when the data is small
+	// or there is only one machine. By default, the partitioning depends on the size of the data.
 	Partitions    uint32 `protobuf:"varint,6,opt,name=partitions,proto3" json:"partitions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3007,21 +3053,23 @@ func (x *Batching) GetPartitions() uint32 {
 // A job's limits.
 type Limits struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The most calls, invocations or batches of each step at once. Default: one per slot; 32 for a
-	// function whose calls share a process.
+	// The maximum number of function calls, program invocations or batches that each step runs at once.
+	// Default: one per worker slot, or 32 for an async or threaded function.
 	Concurrency uint32 `protobuf:"varint,1,opt,name=concurrency,proto3" json:"concurrency,omitempty"`
-	// Fail the job this long after its submission.
+	// Fail the job if it has not finished this long after its submission.
 	Deadline *durationpb.Duration `protobuf:"bytes,2,opt,name=deadline,proto3" json:"deadline,omitempty"`
 	// Stop a call, an invocation or a batch after this time. Default: no limit.
 	BatchTimeout *durationpb.Duration `protobuf:"bytes,3,opt,name=batch_timeout,json=batchTimeout,proto3" json:"batch_timeout,omitempty"`
-	// The job's memory on each worker. Default: the worker's limit.
+	// The maximum memory that the job may use on each worker. Default: the worker's limit.
 	MaxMemoryBytes int64 `protobuf:"varint,4,opt,name=max_memory_bytes,json=maxMemoryBytes,proto3" json:"max_memory_bytes,omitempty"`
-	// How many bad records to send to the dead letters before failing: a number, or a share such as 1%. Default:
-	// 0; no limit in a stream, and for failed invocations of programs.
+	// How many bad records the job may skip and save as dead letters before it fails, as a number or a
+	// percentage such as 1%. The default is 0. However, if this field is unset, there is no limit for
+	// streams or for failed program invocations.
 	MaxBad *BadRecordLimit `protobuf:"bytes,5,opt,name=max_bad,json=maxBad,proto3" json:"max_bad,omitempty"`
 	// How many attempts may fail in the whole job. Default: no limit.
 	RetryBudget uint64 `protobuf:"varint,6,opt,name=retry_budget,json=retryBudget,proto3" json:"retry_budget,omitempty"`
-	// The most calls or invocations of each step, such as 100/s, 3000/m or 500/h. Default: no limit.
+	// The maximum rate of function calls or program invocations for each step, such as 100/s, 3000/m or
+	// 500/h. Default: no limit.
 	Rate          *Rate `protobuf:"bytes,7,opt,name=rate,proto3" json:"rate,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3106,10 +3154,11 @@ func (x *Limits) GetRate() *Rate {
 	return nil
 }
 
-// How many bad records a job may send to the dead letters. A job file has it as one value, such as 100 or 1%.
+// How many bad records a job may send to the dead letters. In a job file, write it as a single value,
+// such as 100 or 1%.
 type BadRecordLimit struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Exactly one.
+	// Set exactly one of these fields.
 	//
 	// Types that are valid to be assigned to Limit:
 	//
@@ -3193,7 +3242,7 @@ func (*BadRecordLimit_Records) isBadRecordLimit_Limit() {}
 
 func (*BadRecordLimit_Percent) isBadRecordLimit_Limit() {}
 
-// A number of calls in a period, from 1 per hour to 1,000,000 per second. A job file has it as one
+// A rate limit, from 1 call per hour to 1,000,000 per second. In a job file, write it as a single
 // value, such as 100/s.
 type Rate struct {
 	state protoimpl.MessageState `protogen:"open.v1"`

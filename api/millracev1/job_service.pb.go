@@ -26,16 +26,16 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// JobState says whether a job runs, and how it has ended. A job that restarts with wider
-// column types returns to PLANNING.
+// JobState is a job's current phase, or its outcome once it has ended. A job returns to PLANNING if it
+// has to restart with wider column types.
 type JobState int32
 
 const (
 	// Unknown.
 	JobState_JOB_STATE_UNSPECIFIED JobState = 0
-	// A worker lists the source and makes the plan.
+	// A worker is listing the input and planning the job.
 	JobState_JOB_STATE_PLANNING JobState = 1
-	// Batches run.
+	// The job has been planned, and workers are processing its batches.
 	JobState_JOB_STATE_RUNNING JobState = 2
 	// The output files are being moved into the sink's folder.
 	JobState_JOB_STATE_COMMITTING JobState = 3
@@ -45,8 +45,8 @@ const (
 	JobState_JOB_STATE_FAILED JobState = 5
 	// The job, or its latest retry, was cancelled.
 	JobState_JOB_STATE_CANCELLED JobState = 6
-	// The job has ended, and its result lacks the bad records that it has sent to the dead letters, or other input: see
-	// JobBookmark.leaves_input.
+	// The job has ended with a partial result, because it sent bad records to the dead letters or left
+	// other input unprocessed (see JobBookmark.leaves_input).
 	JobState_JOB_STATE_PARTIAL JobState = 7
 )
 
@@ -110,9 +110,9 @@ type Job struct {
 	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
 	// The job's phase.
 	State JobState `protobuf:"varint,3,opt,name=state,proto3,enum=millrace.v1.JobState" json:"state,omitempty"`
-	// The job gets no new leases until it is resumed.
+	// True if the job is paused. No more of its batches are assigned to workers until it is resumed.
 	Paused bool `protobuf:"varint,4,opt,name=paused,proto3" json:"paused,omitempty"`
-	// In state FAILED, the cause; absent in every other state.
+	// The cause of the failure. Set only in the state FAILED.
 	Failure *Failure `protobuf:"bytes,5,opt,name=failure,proto3" json:"failure,omitempty"`
 	// The class of the failure.
 	FailureClass OutcomeClass `protobuf:"varint,6,opt,name=failure_class,json=failureClass,proto3,enum=millrace.v1.OutcomeClass" json:"failure_class,omitempty"`
@@ -128,12 +128,12 @@ type Job struct {
 	User string `protobuf:"bytes,11,opt,name=user,proto3" json:"user,omitempty"`
 	// The result is kept, and can be read repeatedly.
 	Kept bool `protobuf:"varint,12,opt,name=kept,proto3" json:"kept,omitempty"`
-	// When the ended job and its result are deleted. It is absent while its bookmark keeps it, and for a failed
-	// stream that RetryJob can continue.
+	// When the ended job and its result will be deleted. Absent if the job is being retained for its
+	// bookmark (see JobBookmark.keeps_job), or is a failed stream that RetryJob can continue.
 	Expires *timestamppb.Timestamp `protobuf:"bytes,13,opt,name=expires,proto3" json:"expires,omitempty"`
 	// The size of the kept result.
 	ResultBytes int64 `protobuf:"varint,14,opt,name=result_bytes,json=resultBytes,proto3" json:"result_bytes,omitempty"`
-	// The job waits for its uploads and for StartJob.
+	// True if the job is waiting for its uploads and for StartJob.
 	Uploading bool `protobuf:"varint,15,opt,name=uploading,proto3" json:"uploading,omitempty"`
 	// SubmitJobRequest.finish_by, if the client set it.
 	FinishBy *timestamppb.Timestamp `protobuf:"bytes,16,opt,name=finish_by,json=finishBy,proto3" json:"finish_by,omitempty"`
@@ -141,24 +141,27 @@ type Job struct {
 	Retriable bool `protobuf:"varint,17,opt,name=retriable,proto3" json:"retriable,omitempty"`
 	// The job had dead letters, and DropDeadLetters has deleted them.
 	DeadLettersDropped bool `protobuf:"varint,18,opt,name=dead_letters_dropped,json=deadLettersDropped,proto3" json:"dead_letters_dropped,omitempty"`
-	// The name, or else the start of the job's query, program or function; at most 100 bytes.
+	// The job's name or, if it has none, the beginning of its query, program or function; at most 100
+	// bytes.
 	Title string `protobuf:"bytes,19,opt,name=title,proto3" json:"title,omitempty"`
 	// The job is a stream.
 	Follows bool `protobuf:"varint,20,opt,name=follows,proto3" json:"follows,omitempty"`
-	// In state FAILED or CANCELLED: the job was PARTIAL before a retry, and still has that result and
-	// those dead letters.
+	// True if a FAILED or CANCELLED job was PARTIAL before it was retried. The earlier result and dead
+	// letters are still available.
 	HasEarlierResult bool `protobuf:"varint,21,opt,name=has_earlier_result,json=hasEarlierResult,proto3" json:"has_earlier_result,omitempty"`
-	// The result lacks more than the bad records that `limits.max_bad` allows: the job has sent failed invocations or
-	// records to the dead letters without that limit, or see JobBookmark.leaves_input. The command line then exits with
-	// status 1, and an output folder has no `_SUCCESS`.
+	// True if the result is missing input that `limits.max_bad` did not permit the job to skip. This
+	// happens if that limit was unset and the job sent failed invocations or records to the dead letters.
+	// It also happens if JobBookmark.leaves_input is true. The command line then exits with status 1, and
+	// the output folder contains no `_SUCCESS` file.
 	Incomplete bool `protobuf:"varint,22,opt,name=incomplete,proto3" json:"incomplete,omitempty"`
-	// The format of the files in the output folder, such as `parquet` or `csv.gz`. It is empty before
-	// the job is planned, and for a program's own text.
+	// The format of the files in the output folder, such as `parquet` or `csv.gz`. Empty if the job has
+	// not been planned yet, or if the files contain a program's unconverted text output.
 	FileFormat string `protobuf:"bytes,23,opt,name=file_format,json=fileFormat,proto3" json:"file_format,omitempty"`
 	// The job's bookmark; absent if it has none, or is not planned yet.
 	Bookmark *JobBookmark `protobuf:"bytes,24,opt,name=bookmark,proto3" json:"bookmark,omitempty"`
-	// The ID of an unfinished run of the same incremental job, which the submission has continued. This
-	// job waits for it, and fails with it unless its input has changed.
+	// The ID of an unfinished earlier run of the same incremental job, if this submission resumed one.
+	// This job waits for the earlier run. If that run fails, this job fails too, unless the input has
+	// changed.
 	EarlierJob    string `protobuf:"bytes,25,opt,name=earlier_job,json=earlierJob,proto3" json:"earlier_job,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -369,29 +372,33 @@ func (x *Job) GetEarlierJob() string {
 	return ""
 }
 
-// JobBookmark describes a job's commit to its bookmark.
+// JobBookmark describes a job's update (commit) to its bookmark, the record of which input has been
+// processed.
 type JobBookmark struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The bookmark's ID.
 	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	// Identifies the commit. It changes whenever the job is planned again.
 	Commit string `protobuf:"bytes,2,opt,name=commit,proto3" json:"commit,omitempty"`
-	// The receipt of the bookmark's last confirmed result.
+	// The ConfirmResultRequest.receipt that was sent with the bookmark's last confirmed result.
 	Receipt []byte `protobuf:"bytes,3,opt,name=receipt,proto3" json:"receipt,omitempty"`
 	// The input has nothing new, so the earlier results stay as they are.
 	NothingNew bool `protobuf:"varint,4,opt,name=nothing_new,json=nothingNew,proto3" json:"nothing_new,omitempty"`
-	// The result has totals, which replace the earlier results.
+	// True if the result contains updated totals, and therefore replaces the earlier results.
 	ReplacesResult bool `protobuf:"varint,5,opt,name=replaces_result,json=replacesResult,proto3" json:"replaces_result,omitempty"`
 	// The job reads all input, so its result replaces the earlier ones.
 	StartsOver bool `protobuf:"varint,6,opt,name=starts_over,json=startsOver,proto3" json:"starts_over,omitempty"`
-	// The earlier commits whose rows and dead letters the job replaces, as `if_changed` says.
+	// The earlier commits whose rows and dead letters this job replaces because of `if_changed`.
 	ReplacedCommits []string `protobuf:"bytes,7,rep,name=replaced_commits,json=replacedCommits,proto3" json:"replaced_commits,omitempty"`
-	// The result goes to the client, and counts only after ConfirmResult. That call doesn't clear this field.
+	// True if the result is returned to the client, which must call ConfirmResult to advance the
+	// bookmark. The field remains true after that call.
 	NeedsConfirmation bool `protobuf:"varint,8,opt,name=needs_confirmation,json=needsConfirmation,proto3" json:"needs_confirmation,omitempty"`
-	// The output lacks some input, such as changed files that wait for `if_changed`, or records that
-	// earlier jobs have sent to the dead letters without `max_bad`. The job's notes name it.
+	// True if some input is missing from the output. For example, files may have changed while
+	// `if_changed` was unset, or earlier jobs may have sent records to the dead letters without
+	// `max_bad`. The job's notes identify the missing input.
 	LeavesInput bool `protobuf:"varint,9,opt,name=leaves_input,json=leavesInput,proto3" json:"leaves_input,omitempty"`
-	// The job doesn't expire, because the bookmark waits for records of it that could still succeed.
+	// True if the job is being kept past its expiry time because it has failed records that can still be
+	// retried.
 	KeepsJob      bool `protobuf:"varint,10,opt,name=keeps_job,json=keepsJob,proto3" json:"keeps_job,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -503,17 +510,17 @@ type JobStats struct {
 	// Batches done, in all stages; planning, merges and commits are not
 	// counted.
 	BatchesDone int64 `protobuf:"varint,1,opt,name=batches_done,json=batchesDone,proto3" json:"batches_done,omitempty"`
-	// Batches leased now.
+	// The number of batches currently leased to workers.
 	BatchesRunning int64 `protobuf:"varint,2,opt,name=batches_running,json=batchesRunning,proto3" json:"batches_running,omitempty"`
-	// Positions done in the source stage. A position is a byte, row or record. If
-	// several stages have batches, these are the estimated bytes of all of them.
+	// How much of the source has been processed, in positions (bytes, rows or records, depending on the
+	// source). If multiple stages run batches, this is the estimated number of bytes across all of them.
 	PositionsDone int64 `protobuf:"varint,3,opt,name=positions_done,json=positionsDone,proto3" json:"positions_done,omitempty"`
 	// The total for positions_done. It can change when a stage replans.
 	PositionsTotal int64 `protobuf:"varint,4,opt,name=positions_total,json=positionsTotal,proto3" json:"positions_total,omitempty"`
-	// Sum over winning attempts of the stages that read files (input) and of the last
-	// stage (output).
+	// The totals of all accepted attempts. The input counters cover the stages that read files, and the
+	// output counters cover the last stage.
 	Counters *Counters `protobuf:"bytes,5,opt,name=counters,proto3" json:"counters,omitempty"`
-	// How often a failed call or batch was tried again, or a batch that lost its worker.
+	// The number of retries of failed calls, failed batches and batches whose worker was lost.
 	Retries int64 `protobuf:"varint,6,opt,name=retries,proto3" json:"retries,omitempty"`
 	// Finished attempts whose work was discarded.
 	Wasted int64 `protobuf:"varint,7,opt,name=wasted,proto3" json:"wasted,omitempty"`
@@ -535,9 +542,9 @@ type JobStats struct {
 	Merges int64 `protobuf:"varint,15,opt,name=merges,proto3" json:"merges,omitempty"`
 	// How the job used its slots.
 	SlotTime *SlotTime `protobuf:"bytes,16,opt,name=slot_time,json=slotTime,proto3" json:"slot_time,omitempty"`
-	// A stream's status line: how far its results lag, and why its windows wait.
+	// A stream's status line, which shows how far its results lag and what is keeping its windows open.
 	Status string `protobuf:"bytes,17,opt,name=status,proto3" json:"status,omitempty"`
-	// The progress in the user's units. Unlike `counters`, it includes running batches.
+	// The progress in files, invocations or records. Unlike `counters`, it includes running batches.
 	Items *Items `protobuf:"bytes,18,opt,name=items,proto3" json:"items,omitempty"`
 	// The oldest batches that take unusually long, at most 3.
 	Slow []*RunningBatch `protobuf:"bytes,19,rep,name=slow,proto3" json:"slow,omitempty"`
@@ -547,7 +554,7 @@ type JobStats struct {
 	Reasons []*SlowReason `protobuf:"bytes,21,rep,name=reasons,proto3" json:"reasons,omitempty"`
 	// A stream's latest report.
 	Stream *StreamStatus `protobuf:"bytes,22,opt,name=stream,proto3" json:"stream,omitempty"`
-	// The running programs that have news, the oldest first; at most 16.
+	// The running programs that have recent activity to report, oldest first; at most 16.
 	Programs      []*RunningProgram `protobuf:"bytes,23,rep,name=programs,proto3" json:"programs,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -747,9 +754,9 @@ func (x *JobStats) GetPrograms() []*RunningProgram {
 // SlowReason is one answer to "why is it slow?".
 type SlowReason struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// A fixed word for programs, such as "retries".
+	// A stable, machine-readable identifier, such as "retries".
 	Kind string `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
-	// One sentence with the cause and its number.
+	// One sentence that states the cause and the measurement behind it.
 	Finding string `protobuf:"bytes,2,opt,name=finding,proto3" json:"finding,omitempty"`
 	// One sentence on what to do.
 	Advice        string `protobuf:"bytes,3,opt,name=advice,proto3" json:"advice,omitempty"`
@@ -808,7 +815,7 @@ func (x *SlowReason) GetAdvice() string {
 	return ""
 }
 
-// Items counts a job's input in the user's units.
+// Items counts a job's input in files, invocations or records.
 type Items struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// "file", "invocation" or "record".
@@ -872,14 +879,16 @@ func (x *Items) GetTotal() int64 {
 	return 0
 }
 
-// SlotTime divides a job's slot time by use. Two slots for one second count as two seconds.
+// SlotTime breaks down how a job's time on worker slots was spent. Using two slots for one second
+// counts as two seconds.
 type SlotTime struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Winning attempts, without their time in `link`.
+	// Attempts whose results were accepted, excluding the time counted in `link`.
 	Useful *durationpb.Duration `protobuf:"bytes,1,opt,name=useful,proto3" json:"useful,omitempty"`
 	// Failed attempts whose batches were retried unchanged.
 	Retried *durationpb.Duration `protobuf:"bytes,2,opt,name=retried,proto3" json:"retried,omitempty"`
-	// Failed attempts whose batches were bisected, and the search for the cuts.
+	// Failed attempts whose batches were split to isolate a bad record, plus the time spent finding the
+	// split points.
 	Bisected *durationpb.Duration `protobuf:"bytes,3,opt,name=bisected,proto3" json:"bisected,omitempty"`
 	// Attempts that lost to another attempt of the same batch, in speculative execution.
 	Speculated *durationpb.Duration `protobuf:"bytes,4,opt,name=speculated,proto3" json:"speculated,omitempty"`
@@ -887,7 +896,7 @@ type SlotTime struct {
 	Refused *durationpb.Duration `protobuf:"bytes,5,opt,name=refused,proto3" json:"refused,omitempty"`
 	// Idle slots of the cluster while the job ran.
 	Idle *durationpb.Duration `protobuf:"bytes,6,opt,name=idle,proto3" json:"idle,omitempty"`
-	// The time in which winning attempts waited for a network link.
+	// The time that accepted attempts spent waiting for the network.
 	Link          *durationpb.Duration `protobuf:"bytes,7,opt,name=link,proto3" json:"link,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -977,7 +986,8 @@ type SubmitJobRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The job.
 	Spec *JobSpec `protobuf:"bytes,1,opt,name=spec,proto3" json:"spec,omitempty"`
-	// An optional idempotency key, at most 200 bytes. A repeated key creates no second job.
+	// An optional idempotency key of at most 200 bytes. Submitting the same key again doesn't create a
+	// second job.
 	Key string `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	// Make the plan and stop.
 	PlanOnly bool `protobuf:"varint,3,opt,name=plan_only,json=planOnly,proto3" json:"plan_only,omitempty"`
@@ -996,14 +1006,18 @@ type SubmitJobRequest struct {
 	// writing results, and continues from the old job's position. The old job is cancelled. An ended
 	// stream can be replaced as long as it is kept.
 	Replaces string `protobuf:"bytes,7,opt,name=replaces,proto3" json:"replaces,omitempty"`
-	// The target time of completion, from which ListWorkers computes wanted_workers. The job keeps
-	// running after this time. Without it, the job wants a slot for every 5 s of its work.
+	// The target completion time, from which ListWorkers computes wanted_workers for autoscaling. A job
+	// that misses the target keeps running. By default, a job requests one slot for every 5 s of work.
 	FinishBy *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=finish_by,json=finishBy,proto3" json:"finish_by,omitempty"`
 	// Private options of Millrace's own clients, which may change in any release. Leave this field unset.
 	ClientOptions *anypb.Any `protobuf:"bytes,9,opt,name=client_options,json=clientOptions,proto3" json:"client_options,omitempty"`
 	// A random string of at most 200 bytes, such as a UUID, that makes this call safe to repeat if its
-	// response is lost. A repeated call returns the first call's job, without comparing or retrying it.
-	// The ID is remembered for 10 minutes after its job is removed. It is ignored if `key` is set.
+	// response is lost. A repeated call returns the job that the first call created, without comparing
+	// the specs or retrying the job. The ID is remembered for 10 minutes after its job is removed, and is
+	// ignored if `key` is set.
+	//
+	// Request IDs share a namespace with `key`, so don't use the same string as both a request ID and a
+	// key.
 	RequestId     string `protobuf:"bytes,10,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1118,9 +1132,11 @@ type SubmitJobResponse struct {
 	Existed bool `protobuf:"varint,2,opt,name=existed,proto3" json:"existed,omitempty"`
 	// Set if the existing job was incomplete, and this call has retried it.
 	Retry *RetryJobResponse `protobuf:"bytes,3,opt,name=retry,proto3" json:"retry,omitempty"`
-	// The existing job is complete, and is not kept any more. `job` has only its ID, user and state.
+	// True if the existing job completed and has since been deleted. `job` then contains only its ID,
+	// user and state.
 	Forgotten bool `protobuf:"varint,4,opt,name=forgotten,proto3" json:"forgotten,omitempty"`
-	// The existing job still runs, with other limits, variables or code than this call has.
+	// True if this request's changes to limits, environment variables or code were ignored because the
+	// existing job is still running.
 	ChangesIgnored bool `protobuf:"varint,5,opt,name=changes_ignored,json=changesIgnored,proto3" json:"changes_ignored,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -1194,7 +1210,7 @@ func (x *SubmitJobResponse) GetChangesIgnored() bool {
 // SubmitLargeJobRequest is a piece of an encoded SubmitJobRequest.
 type SubmitLargeJobRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The size of all pieces together; in the first message, which has no data.
+	// The total size of all pieces. Set it in the first message, which must contain no data.
 	SizeBytes int64 `protobuf:"varint,1,opt,name=size_bytes,json=sizeBytes,proto3" json:"size_bytes,omitempty"`
 	// The next bytes, at most 1 MiB.
 	Data          []byte `protobuf:"bytes,2,opt,name=data,proto3" json:"data,omitempty"`
@@ -1255,9 +1271,11 @@ type SubmitLargeJobResponse struct {
 	Existed bool `protobuf:"varint,2,opt,name=existed,proto3" json:"existed,omitempty"`
 	// Set if the existing job was incomplete, and this call has retried it.
 	Retry *RetryJobResponse `protobuf:"bytes,3,opt,name=retry,proto3" json:"retry,omitempty"`
-	// The existing job is complete, and is not kept any more. `job` has only its ID, user and state.
+	// True if the existing job completed and has since been deleted. `job` then contains only its ID,
+	// user and state.
 	Forgotten bool `protobuf:"varint,4,opt,name=forgotten,proto3" json:"forgotten,omitempty"`
-	// The existing job still runs, with other limits, variables or code than this call has.
+	// True if this request's changes to limits, environment variables or code were ignored because the
+	// existing job is still running.
 	ChangesIgnored bool `protobuf:"varint,5,opt,name=changes_ignored,json=changesIgnored,proto3" json:"changes_ignored,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -1337,7 +1355,8 @@ type UploadFileRequest struct {
 	Upload uint32 `protobuf:"varint,2,opt,name=upload,proto3" json:"upload,omitempty"`
 	// Bytes, at most 1 MiB.
 	Data []byte `protobuf:"bytes,3,opt,name=data,proto3" json:"data,omitempty"`
-	// In place of `upload`: the name of a program's file. After a retry, the client doesn't know its index.
+	// The name of a program file, as an alternative to `upload`. Use it after a retry, when the file's
+	// index is not known to the client.
 	Program       string `protobuf:"bytes,4,opt,name=program,proto3" json:"program,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1655,7 +1674,7 @@ type ListJobsRequest struct {
 	WithBadRecords bool `protobuf:"varint,9,opt,name=with_bad_records,json=withBadRecords,proto3" json:"with_bad_records,omitempty"`
 	// The number of matching jobs to skip.
 	Skip uint32 `protobuf:"varint,10,opt,name=skip,proto3" json:"skip,omitempty"`
-	// Also return the matching jobs beyond the limit that have not ended; at most 1,000.
+	// Also return up to 1,000 matching jobs that have not ended, even if this exceeds `limit`.
 	AllLive       bool `protobuf:"varint,11,opt,name=all_live,json=allLive,proto3" json:"all_live,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2213,7 +2232,8 @@ type RunningBatch struct {
 	Kind LeaseKind `protobuf:"varint,4,opt,name=kind,proto3,enum=millrace.v1.LeaseKind" json:"kind,omitempty"`
 	// The name of the stage.
 	Stage string `protobuf:"bytes,5,opt,name=stage,proto3" json:"stage,omitempty"`
-	// The batch's first source file and its range there, if the batch reads the source.
+	// The batch's first input file and the range that it reads in that file. Set only if the batch reads
+	// the job's source.
 	Place *Place `protobuf:"bytes,6,opt,name=place,proto3" json:"place,omitempty"`
 	// The number of files that the batch reads.
 	Files int32 `protobuf:"varint,7,opt,name=files,proto3" json:"files,omitempty"`
@@ -2227,7 +2247,7 @@ type RunningBatch struct {
 	Left *durationpb.Duration `protobuf:"bytes,11,opt,name=left,proto3" json:"left,omitempty"`
 	// Records read so far.
 	Records int64 `protobuf:"varint,12,opt,name=records,proto3" json:"records,omitempty"`
-	// The record of a call that has taken over a second so far.
+	// The record being processed by a call that has been running for more than a second, if any.
 	SlowRecord    string `protobuf:"bytes,13,opt,name=slow_record,json=slowRecord,proto3" json:"slow_record,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2360,13 +2380,14 @@ type ReadResultRequest struct {
 	// The job's ID.
 	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	// To resume after a broken connection: the token of the last chunk that arrived. The call sends the
-	// bytes after that chunk. It fails if the result has changed since: with FAILED_PRECONDITION after
-	// RetryJob, and with ABORTED after the job has restarted with wider column types.
+	// bytes after that chunk. It fails if the result has changed in the meantime. The status is
+	// FAILED_PRECONDITION after RetryJob, or ABORTED if the job has restarted with wider column types.
 	ResumeToken []byte `protobuf:"bytes,2,opt,name=resume_token,json=resumeToken,proto3" json:"resume_token,omitempty"`
-	// See GetJobRequest.allow_stale. Such a read is for display, and fails if the result has a secret of
-	// the job near its start.
+	// See GetJobRequest.allow_stale. Stale reads are intended for display, so the call fails if one of
+	// the job's secrets appears near the start of the result.
 	AllowStale bool `protobuf:"varint,3,opt,name=allow_stale,json=allowStale,proto3" json:"allow_stale,omitempty"`
-	// The caller can read a result in pieces (see Sink.extension). Without this, such a result is refused.
+	// Set this if the caller can assemble a Parquet file from pieces that the workers have encoded (see
+	// Sink.extension). Otherwise, reading such a result fails.
 	AcceptsPieces bool `protobuf:"varint,4,opt,name=accepts_pieces,json=acceptsPieces,proto3" json:"accepts_pieces,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2435,7 +2456,7 @@ type ReadResultResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The result's format and columns; in the first message.
 	Header *ResultHeader `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
-	// The next bytes of the result; from none to 1 MiB.
+	// The next bytes of the result, up to 1 MiB. May be empty.
 	Data []byte `protobuf:"bytes,2,opt,name=data,proto3" json:"data,omitempty"`
 	// An opaque value for ReadResultRequest.resume_token.
 	ResumeToken   []byte `protobuf:"bytes,3,opt,name=resume_token,json=resumeToken,proto3" json:"resume_token,omitempty"`
@@ -2639,7 +2660,8 @@ type ConfirmResultRequest struct {
 	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	// JobBookmark.commit of the job when it ended.
 	Commit string `protobuf:"bytes,2,opt,name=commit,proto3" json:"commit,omitempty"`
-	// Any data of the client, such as the size of its output file; at most 4 KiB. The next job shows it.
+	// Up to 4 KiB of arbitrary client data, such as the size of the output file. The next job returns it
+	// in JobBookmark.receipt.
 	Receipt       []byte `protobuf:"bytes,3,opt,name=receipt,proto3" json:"receipt,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2733,16 +2755,16 @@ func (*ConfirmResultResponse) Descriptor() ([]byte, []int) {
 	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{33}
 }
 
-// Bookmark says what the runs of an incremental job or a stream have done.
+// Bookmark records which input the runs of an incremental job or a stream have processed.
 type Bookmark struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The bookmark's ID.
 	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	// JobSpec.bookmark; empty if only the output names the bookmark.
+	// The name from JobSpec.bookmark. Empty if the bookmark is identified only by its output.
 	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
 	// The owner, as in Job.user.
 	User string `protobuf:"bytes,3,opt,name=user,proto3" json:"user,omitempty"`
-	// The output of the last commit; empty for a client.
+	// The output that the last commit wrote to. Empty if the result was returned to a client.
 	Output string `protobuf:"bytes,4,opt,name=output,proto3" json:"output,omitempty"`
 	// The number of commits.
 	Commits uint64 `protobuf:"varint,5,opt,name=commits,proto3" json:"commits,omitempty"`
@@ -2750,7 +2772,8 @@ type Bookmark struct {
 	Updated *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=updated,proto3" json:"updated,omitempty"`
 	// The size in the store.
 	SizeBytes int64 `protobuf:"varint,7,opt,name=size_bytes,json=sizeBytes,proto3" json:"size_bytes,omitempty"`
-	// The newest jobs whose dead letters it waits for, at most 20.
+	// The jobs that are being retained because their dead letters can still be retried. Only the newest
+	// 20 are listed.
 	KeptJobs []string `protobuf:"bytes,8,rep,name=kept_jobs,json=keptJobs,proto3" json:"kept_jobs,omitempty"`
 	// The bookmark is damaged, or another version of Millrace has written it. Only `id` and `size_bytes` are set.
 	Unreadable    bool `protobuf:"varint,9,opt,name=unreadable,proto3" json:"unreadable,omitempty"`
@@ -3040,12 +3063,13 @@ type ReadDeadLettersRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The job's ID.
 	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	// When a reader resumes: the version of the letters that it has. FAILED_PRECONDITION: letters
-	// were retried or dropped since.
+	// To resume reading, set this to the `version` of the pages that you have received. The call fails
+	// with FAILED_PRECONDITION if dead letters have been retried or dropped since then.
 	Version *uint64 `protobuf:"fixed64,2,opt,name=version,proto3,oneof" json:"version,omitempty"`
-	// See GetJobRequest.allow_stale. Such a read is for display, so the job's secrets are masked.
+	// See GetJobRequest.allow_stale. Stale reads are intended for display, so the job's secrets are
+	// masked.
 	AllowStale bool `protobuf:"varint,3,opt,name=allow_stale,json=allowStale,proto3" json:"allow_stale,omitempty"`
-	// To read only new letters: `next` of the last page that the reader has.
+	// To read only new dead letters, set this to `next` from the last page that you received.
 	From          int64 `protobuf:"varint,4,opt,name=from,proto3" json:"from,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3114,7 +3138,7 @@ type ReadDeadLettersResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The records.
 	Letters []*DeadLetter `protobuf:"bytes,1,rep,name=letters,proto3" json:"letters,omitempty"`
-	// Identifies the list of letters. It stays the same while letters are only added.
+	// The version of the list of dead letters. Appending to the list doesn't change the version.
 	Version uint64 `protobuf:"fixed64,2,opt,name=version,proto3" json:"version,omitempty"`
 	// The position after the page's last letter, for ReadDeadLettersRequest.from.
 	Next          int64 `protobuf:"varint,3,opt,name=next,proto3" json:"next,omitempty"`
@@ -3256,17 +3280,19 @@ func (*DropDeadLettersResponse) Descriptor() ([]byte, []int) {
 	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{42}
 }
 
-// RetryJobRequest names a job, and the changes for the rest of its work. They also hold for later retries.
+// RetryJobRequest specifies a job to retry, and any changes to apply to its remaining work. The changes
+// also apply to later retries.
 type RetryJobRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The job's ID.
 	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	// New values for options of the classes LIMIT and LABEL, outside `stages` and `table_options`. Options
-	// that are not set stay as they are.
+	// New values for options of the classes LIMIT and LABEL (see OptionClass), except those under
+	// `stages` and `table_options`. Options that are not set keep their current values.
 	Changes *JobSpec `protobuf:"bytes,2,opt,name=changes,proto3" json:"changes,omitempty"`
-	// Options to take from `changes` even if they are not set there, such as `priority` or `limits.rate`.
+	// The options to copy from `changes` even if they are unset there, such as `priority` or
+	// `limits.rate`. Use this to reset an option.
 	Fields []string `protobuf:"bytes,3,rep,name=fields,proto3" json:"fields,omitempty"`
-	// Variables to add to all programs and Python functions, or to replace.
+	// Environment variables to add or replace in all programs and Python functions.
 	Env map[string]string `protobuf:"bytes,4,rep,name=env,proto3" json:"env,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// The current source code of Python stages, by Stage.python.
 	Modules map[string]string `protobuf:"bytes,5,rep,name=modules,proto3" json:"modules,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
@@ -3275,13 +3301,17 @@ type RetryJobRequest struct {
 	Programs []*Upload `protobuf:"bytes,6,rep,name=programs,proto3" json:"programs,omitempty"`
 	// The caller's name, as in SubmitJobRequest.user.
 	User string `protobuf:"bytes,7,opt,name=user,proto3" json:"user,omitempty"`
-	// For a job that has an earlier result: discard the finished calls of its failed retry.
+	// If Job.has_earlier_result is true, discard the results of the calls that finished during the failed
+	// retry.
 	DiscardFailedRetry bool `protobuf:"varint,8,opt,name=discard_failed_retry,json=discardFailedRetry,proto3" json:"discard_failed_retry,omitempty"`
-	// Before the other changes: take all limits, labels, variables and modules from this version of the job, stage by
-	// stage, as a repeated key does. Its other options are ignored.
+	// A version of the job from which to copy all limits, labels, environment variables and Python
+	// modules, stage by stage, as SubmitJob does for a repeated key. They are applied before this
+	// request's other changes. All other options in this spec are ignored.
 	Like *JobSpec `protobuf:"bytes,9,opt,name=like,proto3" json:"like,omitempty"`
-	// The programs and functions that get `env`, and the concurrency, rate, retries and timeout of `changes`. Each is
-	// a stage's name, or its number from 1. Default: the whole job, which is refused for a limit that a stage sets.
+	// The program or function stages to change. This selection applies to `env`, and to the concurrency,
+	// rate, retries and timeout in `changes`. Each entry is a stage's name or its number, starting at 1.
+	// By default, the changes apply to the whole job. In that case, the call fails if a stage has its own
+	// value for a changed limit.
 	Steps         []string `protobuf:"bytes,10,rep,name=steps,proto3" json:"steps,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3392,13 +3422,14 @@ type RetryJobResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The job. The retried records no longer count as bad.
 	Job *Job `protobuf:"bytes,1,opt,name=job,proto3" json:"job,omitempty"`
-	// For a job that writes files: the folder that gets the results of the retried records. It is
-	// the job's own output folder.
+	// If the job writes files, the folder to which the results of the retried records are written. This
+	// is the job's own output folder.
 	Folder string `protobuf:"bytes,2,opt,name=folder,proto3" json:"folder,omitempty"`
 	// The number of dead letters that are retried. For a failed or cancelled job it is 0, and
 	// `folder` is empty.
 	Records int64 `protobuf:"varint,3,opt,name=records,proto3" json:"records,omitempty"`
-	// `folder` gets the job's whole result, because its rows can depend on several batches.
+	// True if the job's whole result is written to `folder` again, because a result row can depend on
+	// multiple batches.
 	Whole bool `protobuf:"varint,4,opt,name=whole,proto3" json:"whole,omitempty"`
 	// The Python files and uploaded programs that this call has changed.
 	ChangedCode   []string `protobuf:"bytes,5,rep,name=changed_code,json=changedCode,proto3" json:"changed_code,omitempty"`
@@ -3478,7 +3509,8 @@ type ReadLogsRequest struct {
 	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	// Keep streaming until the job ends.
 	Follow bool `protobuf:"varint,2,opt,name=follow,proto3" json:"follow,omitempty"`
-	// See GetJobRequest.allow_stale. Such a read is for display, so the job's secrets are masked.
+	// See GetJobRequest.allow_stale. Stale reads are intended for display, so the job's secrets are
+	// masked.
 	AllowStale    bool `protobuf:"varint,3,opt,name=allow_stale,json=allowStale,proto3" json:"allow_stale,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3734,7 +3766,7 @@ type Place struct {
 	File string `protobuf:"bytes,1,opt,name=file,proto3" json:"file,omitempty"`
 	// The first position.
 	From int64 `protobuf:"varint,2,opt,name=from,proto3" json:"from,omitempty"`
-	// The position after the last.
+	// The end of the range (exclusive).
 	To            int64 `protobuf:"varint,3,opt,name=to,proto3" json:"to,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3791,7 +3823,7 @@ func (x *Place) GetTo() int64 {
 	return 0
 }
 
-// Upload is a file that goes from the job's client to the coordinator's store.
+// Upload describes a file that the client uploads to the coordinator's store.
 type Upload struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The file's absolute path on the client; at most 4,096 bytes.
@@ -3808,8 +3840,8 @@ type Upload struct {
 	SameAs uint32 `protobuf:"varint,5,opt,name=same_as,json=sameAs,proto3" json:"same_as,omitempty"`
 	// The file is for the job's programs, and is not an input.
 	Program bool `protobuf:"varint,6,opt,name=program,proto3" json:"program,omitempty"`
-	// The SHA-256 of the content. The coordinator checks it when the file arrives, and
-	// a worker when it copies the file. It may be absent, as for large inputs.
+	// The SHA-256 of the content. The coordinator checks it when the file arrives, and a worker checks it
+	// when copying the file. It may be absent, for example for large inputs.
 	Sha256 []byte `protobuf:"bytes,7,opt,name=sha256,proto3" json:"sha256,omitempty"`
 	// The file is one of the job's tables, and is not an input.
 	Table bool `protobuf:"varint,8,opt,name=table,proto3" json:"table,omitempty"`

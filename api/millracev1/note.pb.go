@@ -33,7 +33,8 @@ const (
 	Severity_SEVERITY_REMARK Severity = 1
 	// Advice, or a guess about a mistake. --quiet hides it unless the job has failed.
 	Severity_SEVERITY_HINT Severity = 2
-	// The result may differ from what the user expects. --quiet hides only routine ones, such as skipped_existing.
+	// The result may differ from what the user expects. --quiet hides only routine warnings, such as
+	// skipped_existing.
 	Severity_SEVERITY_WARNING Severity = 3
 	// A fact that the user must see, even with --quiet.
 	Severity_SEVERITY_NOTICE Severity = 4
@@ -96,9 +97,9 @@ type Note struct {
 	Kind string `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
 	// How much the note matters.
 	Severity Severity `protobuf:"varint,2,opt,name=severity,proto3,enum=millrace.v1.Severity" json:"severity,omitempty"`
-	// The note in English, with its remedies as flags.
+	// The message in English, with any remedies written as command-line flags.
 	Text string `protobuf:"bytes,3,opt,name=text,proto3" json:"text,omitempty"`
-	// The facts by name, such as file and column.
+	// The named values that the message refers to, such as `file` and `column`.
 	Values map[string]string `protobuf:"bytes,4,rep,name=values,proto3" json:"values,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// What the user can do. The remedies are alternatives, and the first never deletes data.
 	Remedies      []*Remedy `protobuf:"bytes,5,rep,name=remedies,proto3" json:"remedies,omitempty"`
@@ -176,15 +177,16 @@ type Remedy struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The changes to make together. Empty for a command, and for an option of the client such as --upload.
 	Changes []*JobChange `protobuf:"bytes,1,rep,name=changes,proto3" json:"changes,omitempty"`
-	// The same as flags of the command line, each as --name=value.
+	// The same remedy as command-line flags, each in the form --name=value.
 	Flags []string `protobuf:"bytes,2,rep,name=flags,proto3" json:"flags,omitempty"`
 	// A command to run: the program and its arguments.
 	Command []string `protobuf:"bytes,3,rep,name=command,proto3" json:"command,omitempty"`
-	// The user must choose the value. The one given is empty, or a placeholder such as N.
+	// True if the user must supply a value. The value in the remedy is then empty, or a placeholder such
+	// as N.
 	NeedsValue bool `protobuf:"varint,4,opt,name=needs_value,json=needsValue,proto3" json:"needs_value,omitempty"`
 	// The remedy deletes data. Don't apply it without asking.
 	DeletesData bool `protobuf:"varint,5,opt,name=deletes_data,json=deletesData,proto3" json:"deletes_data,omitempty"`
-	// The remedy as it stands in Note.text, for a client that spells it differently.
+	// The remedy exactly as it appears in Note.text, so that a client can replace it with its own syntax.
 	Text          string `protobuf:"bytes,6,opt,name=text,proto3" json:"text,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -265,12 +267,13 @@ func (x *Remedy) GetText() string {
 // JobChange sets one field of a job.
 type JobChange struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The field's path in a job file, such as source.csv.header. stages[] means the stages to which the
-	// field applies.
+	// The field's path in a job file, such as source.csv.header. In a path, `stages[]` means every stage
+	// to which the field applies.
 	Field string `protobuf:"bytes,1,opt,name=field,proto3" json:"field,omitempty"`
-	// The value as in a job file; a string has no quotes. For source.types, add it to the declared types.
+	// The value as it would be written in a job file, but without quotes around strings. For
+	// source.types, append the value to the types already declared.
 	Value string `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
-	// If set, this table's entry in table_options takes the place of `source` in the path.
+	// If set, apply the change to this table's entry in table_options instead of to `source`.
 	Table         string `protobuf:"bytes,3,opt,name=table,proto3" json:"table,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

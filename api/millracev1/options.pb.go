@@ -4,7 +4,7 @@
 // 	protoc        (unknown)
 // source: millrace/v1/options.proto
 
-// What each field of a job declares about itself.
+// Annotations that describe what each field of a job affects, and where it is valid.
 
 package millracev1
 
@@ -24,7 +24,7 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// What an option decides.
+// The aspect of a job that an option affects.
 type OptionClass int32
 
 const (
@@ -40,8 +40,8 @@ const (
 	OptionClass_OPTION_CLASS_LIMIT OptionClass = 4
 	// How the job is shown.
 	OptionClass_OPTION_CLASS_LABEL OptionClass = 5
-	// The class of the field that holds the message. Kafka's brokers are input in a source, and output
-	// in a sink.
+	// The field inherits the class of its parent field. For example, Kafka.brokers has the class INPUT in
+	// a source, and OUTPUT in a sink.
 	OptionClass_OPTION_CLASS_INHERITED OptionClass = 6
 )
 
@@ -100,7 +100,7 @@ type Scope int32
 const (
 	// Not valid.
 	Scope_SCOPE_UNSPECIFIED Scope = 0
-	// A job without `follow`. A stream reads its tables in this way too.
+	// A job without `follow`. This scope also covers the tables that a stream reads.
 	Scope_SCOPE_JOB_FINITE Scope = 1
 	// A job with `source.kafka`.
 	Scope_SCOPE_JOB_TOPICS Scope = 2
@@ -108,7 +108,8 @@ const (
 	Scope_SCOPE_JOB_INCREMENTAL Scope = 3
 	// A job with `follow`.
 	Scope_SCOPE_JOB_STREAM Scope = 4
-	// A query. In this group, a field outside `stages` needs one such stage in the job.
+	// A query. For a field outside `stages`, a STEP scope matches if the job has at least one stage of
+	// that kind.
 	Scope_SCOPE_STEP_SQL Scope = 5
 	// A program.
 	Scope_SCOPE_STEP_COMMAND Scope = 6
@@ -120,7 +121,7 @@ const (
 	Scope_SCOPE_STEP_PYTHON_BATCHES Scope = 9
 	// A stage whose input is sorted by key, or whose output is partitioned.
 	Scope_SCOPE_STEP_SORTED Scope = 10
-	// Files, which may be those of tables.
+	// Input files, including the files of tables.
 	Scope_SCOPE_INPUT_FILES Scope = 11
 	// Standard input.
 	Scope_SCOPE_INPUT_STDIN Scope = 12
@@ -130,7 +131,7 @@ const (
 	Scope_SCOPE_INPUT_RANGE Scope = 14
 	// Kafka topics.
 	Scope_SCOPE_INPUT_KAFKA Scope = 15
-	// Input in lines. In this group, a source without a `format` matches every scope.
+	// Line-based input. A source that doesn't specify a `format` matches every FORMAT scope.
 	Scope_SCOPE_FORMAT_LINES Scope = 16
 	// Input in CSV.
 	Scope_SCOPE_FORMAT_CSV Scope = 17
@@ -256,13 +257,13 @@ var file_millrace_v1_options_proto_extTypes = []protoimpl.ExtensionInfo{
 
 // Extension fields to descriptorpb.FieldOptions.
 var (
-	// What the field decides. Every field of a job has a class.
+	// Which aspect of the job the field affects. Every field of a job has a class.
 	//
 	// optional millrace.v1.OptionClass option_class = 51001;
 	E_OptionClass = &file_millrace_v1_options_proto_extTypes[0]
-	// Where the field has an effect. A job that sets it elsewhere is refused. Scopes come in groups, and
-	// the job must match one scope of each group that the field names. A field without scopes applies
-	// wherever its message does.
+	// Where the field is valid. A job that sets it anywhere else is rejected. Scopes are divided into
+	// groups, such as JOB and STEP. For each group that appears in this list, the job must match one of
+	// that group's listed scopes. A field without scopes is valid wherever its message is.
 	//
 	// repeated millrace.v1.Scope applies_to = 51002;
 	E_AppliesTo = &file_millrace_v1_options_proto_extTypes[1]

@@ -43,29 +43,35 @@ const (
 	OutcomeClass_OUTCOME_CLASS_KILLED_MEMORY OutcomeClass = 5
 	// Killed for running too long.
 	OutcomeClass_OUTCOME_CLASS_KILLED_TIME OutcomeClass = 6
-	// Died by a signal that Millrace did not send.
+	// Killed by a signal that Millrace did not send.
 	OutcomeClass_OUTCOME_CLASS_KILLED_SIGNAL OutcomeClass = 7
-	// On this worker, a file or folder is missing or differs from the plan. Another worker is tried,
-	// which costs no retry. The job fails when no worker is left.
+	// A file or folder is missing on this worker, or differs from the one seen during planning. The batch
+	// is tried on another worker, without counting as a retry. The job fails if there is no worker left
+	// to try.
 	OutcomeClass_OUTCOME_CLASS_INPUT_MISSING OutcomeClass = 8
-	// Returned before it started, during a drain, after the worker repaired its temporary folder, or
-	// because it can't fetch its input from another worker. It costs no retry.
+	// The worker returned the batch to the coordinator. This happens before the batch starts, during a
+	// drain, after the worker has repaired its temporary folder, or if the input can't be fetched from
+	// another worker. It doesn't count as a retry.
 	OutcomeClass_OUTCOME_CLASS_RETURNED OutcomeClass = 9
-	// Revoked by the coordinator. It costs no retry.
+	// The coordinator revoked the lease. This doesn't count as a retry.
 	OutcomeClass_OUTCOME_CLASS_CANCELLED OutcomeClass = 10
-	// A disk is full. The failure's note says which: worker_disk_full, store_full or output_full. It
-	// costs no retry. A cluster's job waits up to ten minutes for room.
+	// A disk is full. The failure's note identifies the disk: worker_disk_full, store_full or
+	// output_full. This doesn't count as a retry. On a cluster, the job waits up to ten minutes for free
+	// space.
 	OutcomeClass_OUTCOME_CLASS_DISK_FULL OutcomeClass = 11
-	// This worker can't run this stage of this job: a program is missing or not allowed, or the
-	// output folder is not the planned one. The worker gets no batch of the stage until it restarts.
-	// It costs no retry. The job fails when no worker is left.
+	// This worker can't run the stage, because a program is missing or not allowed, or because the output
+	// folder is not the one seen during planning. The worker receives no more batches of this stage until
+	// the worker restarts. This doesn't count as a retry, but the job fails if no eligible worker is
+	// left.
 	OutcomeClass_OUTCOME_CLASS_INELIGIBLE OutcomeClass = 12
-	// A record fails on any worker. The batch is bisected until the record is isolated.
+	// The batch contains a record that would fail on every worker. The batch is bisected until that
+	// record is isolated.
 	OutcomeClass_OUTCOME_CLASS_BAD_DATA OutcomeClass = 13
-	// The worker fell silent or was lost. Only the coordinator's log has this class.
+	// The worker stopped responding or was lost. This class appears only in the coordinator's log.
 	OutcomeClass_OUTCOME_CLASS_EXPIRED OutcomeClass = 14
-	// The worker's process crashed, and its supervisor started another. The batch runs again, alone on
-	// a worker. It costs no retry. Only the coordinator sets this class.
+	// The worker's process crashed and was restarted by its supervisor. The batch runs again with no
+	// other batches on its worker, to find out whether it caused the crash. This doesn't count as a
+	// retry. Only the coordinator sets this class.
 	OutcomeClass_OUTCOME_CLASS_CRASHED OutcomeClass = 15
 	// A bucket, a server or the link to the coordinator kept failing, or DuckDB had an internal error.
 	// The batch is retried, and no record is sent to the dead letters.
@@ -147,11 +153,11 @@ type ItemState int32
 const (
 	// Unknown.
 	ItemState_ITEM_STATE_UNSPECIFIED ItemState = 0
-	// The item was sent to the dead letters, or has failed its job.
+	// The item was sent to the dead letters, or caused the job to fail.
 	ItemState_ITEM_STATE_FAILED ItemState = 1
-	// An attempt runs.
+	// An attempt is running.
 	ItemState_ITEM_STATE_RUNNING ItemState = 2
-	// An attempt has failed or was stopped, and no other one runs.
+	// An attempt failed or was stopped, and no other attempt is running.
 	ItemState_ITEM_STATE_UNFINISHED ItemState = 3
 	// The item is done, after more than one attempt.
 	ItemState_ITEM_STATE_RETRIED ItemState = 4
@@ -210,20 +216,21 @@ func (ItemState) EnumDescriptor() ([]byte, []int) {
 type LeaseKind int32
 
 const (
-	// Process.
+	// Treated as LEASE_KIND_PROCESS.
 	LeaseKind_LEASE_KIND_UNSPECIFIED LeaseKind = 0
 	// Make the job's plan.
 	LeaseKind_LEASE_KIND_PLAN LeaseKind = 1
-	// Run a stage's steps over splits of the source or outputs.
+	// Run a stage's steps on part of the source, or on the output of earlier stages.
 	LeaseKind_LEASE_KIND_PROCESS LeaseKind = 2
 	// Merge adjacent outputs of a stage into one.
 	LeaseKind_LEASE_KIND_MERGE LeaseKind = 3
-	// Find where to cut a failed batch, to isolate the bad record: around the record that the failure
-	// names, or else in the middle.
+	// Find where to split a failed batch in order to isolate a bad record. The batch is split around the
+	// record if the failure identifies one, and otherwise in the middle.
 	LeaseKind_LEASE_KIND_BISECT LeaseKind = 4
 	// Write the batch's records as dead letters, without running any step.
 	LeaseKind_LEASE_KIND_DEAD_LETTER LeaseKind = 5
-	// Run a stream's stateless steps over the bundles that its driver sends. The lease has no output.
+	// Run a stream's stateless steps on records sent by its driver, the task that reads the stream's
+	// source. The lease has no output of its own.
 	LeaseKind_LEASE_KIND_EXECUTE LeaseKind = 6
 )
 
@@ -276,7 +283,7 @@ func (LeaseKind) EnumDescriptor() ([]byte, []int) {
 	return file_millrace_v1_status_proto_rawDescGZIP(), []int{2}
 }
 
-// StreamLimit is the part that limits a stream's speed.
+// StreamLimit identifies a stream's bottleneck.
 type StreamLimit int32
 
 const (
@@ -286,7 +293,7 @@ const (
 	StreamLimit_STREAM_LIMIT_SOURCE StreamLimit = 1
 	// The programs and functions.
 	StreamLimit_STREAM_LIMIT_STEPS StreamLimit = 2
-	// The driver's own work: plain SQL and state.
+	// The driver's own work: running queries and maintaining state.
 	StreamLimit_STREAM_LIMIT_DRIVER StreamLimit = 3
 	// The commits to the sink.
 	StreamLimit_STREAM_LIMIT_SINK StreamLimit = 4
@@ -337,7 +344,8 @@ func (StreamLimit) EnumDescriptor() ([]byte, []int) {
 	return file_millrace_v1_status_proto_rawDescGZIP(), []int{3}
 }
 
-// Counters are the totals of one attempt. A job's counters are the sum over its winning attempts.
+// Counters are the totals of one attempt to run a batch. A job's counters are the sum over the attempts
+// whose results were accepted.
 type Counters struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Records read from the input.
@@ -350,13 +358,14 @@ type Counters struct {
 	BytesOut int64 `protobuf:"varint,4,opt,name=bytes_out,json=bytesOut,proto3" json:"bytes_out,omitempty"`
 	// Records skipped as bad.
 	RecordsSkipped int64 `protobuf:"varint,5,opt,name=records_skipped,json=recordsSkipped,proto3" json:"records_skipped,omitempty"`
-	// The processor's own counters; at most 100, names of at most 100 bytes.
+	// Up to 100 custom counters set by the stage's code. Each name is at most 100 bytes.
 	Custom map[string]int64 `protobuf:"bytes,6,rep,name=custom,proto3" json:"custom,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
-	// Records that a program or function got more than once. All records of a lost batch count.
+	// Records that were passed to a program or function more than once. If a batch is lost, all of its
+	// records are counted.
 	RecordsRepeated int64 `protobuf:"varint,7,opt,name=records_repeated,json=recordsRepeated,proto3" json:"records_repeated,omitempty"`
 	// Output files that were written.
 	FilesOut int64 `protobuf:"varint,8,opt,name=files_out,json=filesOut,proto3" json:"files_out,omitempty"`
-	// The attempts' notes. Clients find them in Job.notes, and not here.
+	// The notes that the attempts produced. Clients receive them in Job.notes instead of in this field.
 	Notes         []*Note `protobuf:"bytes,9,rep,name=notes,proto3" json:"notes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -468,22 +477,23 @@ type Failure struct {
 	Detail string `protobuf:"bytes,4,opt,name=detail,proto3" json:"detail,omitempty"`
 	// The first bad records, at most 20.
 	BadRecords []*BadRecord `protobuf:"bytes,5,rep,name=bad_records,json=badRecords,proto3" json:"bad_records,omitempty"`
-	// The columns that need wider types, at most 100. With class FATAL and a lease that has
-	// may_restart, the job starts again with these types.
+	// Up to 100 columns whose inferred types are too narrow. If the outcome is FATAL and the lease
+	// permits a restart (may_restart), the job restarts with the wider types.
 	Widenings []*Widening `protobuf:"bytes,6,rep,name=widenings,proto3" json:"widenings,omitempty"`
-	// The failed batch read outputs of earlier stages, so it has no records to send to the dead letters. Only the
-	// coordinator sets this.
+	// True if the failed batch was reading the output of an earlier stage, so there are no source records
+	// to send to the dead letters. Only the coordinator sets this field.
 	AfterSource bool `protobuf:"varint,7,opt,name=after_source,json=afterSource,proto3" json:"after_source,omitempty"`
 	// The failed call, if a Python function has failed on one record.
 	Call *PythonCall `protobuf:"bytes,8,opt,name=call,proto3" json:"call,omitempty"`
-	// The causes, which have the severity ERROR and are part of the message. A failed job has at least
-	// one. Its advice follows, with the severity HINT.
+	// The causes of the failure (severity ERROR), followed by any advice (severity HINT). The causes also
+	// appear in `message`. A failed job has at least one cause.
 	Notes []*Note `protobuf:"bytes,9,rep,name=notes,proto3" json:"notes,omitempty"`
 	// The failed batch's input, if it was added to the message.
 	Input string `protobuf:"bytes,10,opt,name=input,proto3" json:"input,omitempty"`
-	// A program's process has failed: by its exit status, a signal or a time limit.
+	// True if a program exited with a failure status, was killed by a signal, or exceeded a time limit.
 	FailedInvocation bool `protobuf:"varint,11,opt,name=failed_invocation,json=failedInvocation,proto3" json:"failed_invocation,omitempty"`
-	// The tail of a program's standard output; at most 2 KiB. Binary data is only counted.
+	// The tail of a program's standard output; at most 2 KiB. For binary output, only the size is
+	// reported.
 	Output        string `protobuf:"bytes,12,opt,name=output,proto3" json:"output,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -603,14 +613,14 @@ func (x *Failure) GetOutput() string {
 	return ""
 }
 
-// RunningProgram is the latest news of a program that runs.
+// RunningProgram is the latest status of a running program.
 type RunningProgram struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The invocation's values, or the batch's input; at most 400 bytes.
 	Input string `protobuf:"bytes,1,opt,name=input,proto3" json:"input,omitempty"`
 	// The latest line of its standard output or standard error; at most 400 bytes.
 	Line string `protobuf:"bytes,2,opt,name=line,proto3" json:"line,omitempty"`
-	// The name of a child that keeps the output open, if the program itself has exited.
+	// If the program has exited but a child process is keeping its output open, the name of that child.
 	AwaitedChild  string `protobuf:"bytes,3,opt,name=awaited_child,json=awaitedChild,proto3" json:"awaited_child,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -667,13 +677,13 @@ func (x *RunningProgram) GetAwaitedChild() string {
 	return ""
 }
 
-// PythonCall is a call of a Python function, for a client that repeats it.
+// PythonCall describes a call to a Python function, so that a client can reproduce it.
 type PythonCall struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The function, as its stage names it.
 	Function string `protobuf:"bytes,1,opt,name=function,proto3" json:"function,omitempty"`
-	// The record with its types: a pickled list of one record, or an Arrow IPC stream for a function
-	// of batches. Empty if it exceeds 64 KiB.
+	// The function's argument, with its types preserved. It is a pickled list containing one record, or
+	// an Arrow IPC stream if the function takes batches. Empty if it exceeds 64 KiB.
 	Argument      []byte `protobuf:"bytes,2,opt,name=argument,proto3" json:"argument,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -835,7 +845,8 @@ type BadRecord struct {
 	Record string `protobuf:"bytes,3,opt,name=record,proto3" json:"record,omitempty"`
 	// Why the record is bad.
 	Reason string `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"`
-	// The record is the item of a failed invocation. For a whole file, `record` is the file's name.
+	// True if the record was the input of a failed program invocation. If that input was a whole file,
+	// `record` is the file's name.
 	FailedInvocation bool `protobuf:"varint,5,opt,name=failed_invocation,json=failedInvocation,proto3" json:"failed_invocation,omitempty"`
 	// The last lines of Failure.output, if a program has failed on the record; at most 400 bytes.
 	Output        string `protobuf:"bytes,6,opt,name=output,proto3" json:"output,omitempty"`
@@ -920,7 +931,7 @@ type DeadLetter struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The file; empty if the source has none.
 	File string `protobuf:"bytes,1,opt,name=file,proto3" json:"file,omitempty"`
-	// The record's offset in the file, in the file's Unit; -1 if unknown.
+	// The record's offset in the file, in bytes or rows depending on the format; -1 if unknown.
 	Offset int64 `protobuf:"varint,2,opt,name=offset,proto3" json:"offset,omitempty"`
 	// The record's original bytes, or a row as JSON; truncated to 1 MiB.
 	//
@@ -1074,7 +1085,8 @@ func (*DeadLetter_Record) isDeadLetter_Content() {}
 
 func (*DeadLetter_BinaryRecord) isDeadLetter_Content() {}
 
-// Item is the file or value of a call, a bad record, or else the input of a batch.
+// Item is a unit of input whose progress is reported: the file or value passed to a call, a bad record,
+// or the input of a whole batch.
 type Item struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The start of the value, or the name of the input; at most 400 bytes.
@@ -1085,11 +1097,11 @@ type Item struct {
 	Offset int64 `protobuf:"varint,3,opt,name=offset,proto3" json:"offset,omitempty"`
 	// The state.
 	State ItemState `protobuf:"varint,4,opt,name=state,proto3,enum=millrace.v1.ItemState" json:"state,omitempty"`
-	// The calls or attempts, including a running one; 0 if unknown.
+	// The number of calls or attempts, including one that is still running; 0 if unknown.
 	Attempts uint32 `protobuf:"varint,5,opt,name=attempts,proto3" json:"attempts,omitempty"`
-	// Their time together, without pauses; absent if unknown.
+	// The total duration of those attempts, excluding the pauses between them; absent if unknown.
 	Time *durationpb.Duration `protobuf:"bytes,6,opt,name=time,proto3" json:"time,omitempty"`
-	// The latest error, also if a later attempt has succeeded; at most 400 bytes.
+	// The latest error, even if a later attempt succeeded; at most 400 bytes.
 	Error string `protobuf:"bytes,7,opt,name=error,proto3" json:"error,omitempty"`
 	// The worker of the latest attempt; empty if unknown.
 	Worker string `protobuf:"bytes,8,opt,name=worker,proto3" json:"worker,omitempty"`
@@ -1199,9 +1211,9 @@ type Range struct {
 	Job uint64 `protobuf:"varint,1,opt,name=job,proto3" json:"job,omitempty"`
 	// The stage: 0 is planning, and n is the plan's nth stage.
 	Stage uint32 `protobuf:"varint,2,opt,name=stage,proto3" json:"stage,omitempty"`
-	// The first position, counted over all fragments.
+	// The first position, counted across the stage's entire input.
 	From int64 `protobuf:"varint,3,opt,name=from,proto3" json:"from,omitempty"`
-	// The position after the last.
+	// The end of the range (exclusive).
 	To            int64 `protobuf:"varint,4,opt,name=to,proto3" json:"to,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1280,36 +1292,36 @@ type StreamStatus struct {
 	LateRecords int64 `protobuf:"varint,5,opt,name=late_records,json=lateRecords,proto3" json:"late_records,omitempty"`
 	// The time of the last checkpoint.
 	Checkpoint *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=checkpoint,proto3" json:"checkpoint,omitempty"`
-	// The mean size of the latest epochs.
+	// The mean number of records in recent epochs (the stream's micro-batches).
 	EpochRecords float32 `protobuf:"fixed32,7,opt,name=epoch_records,json=epochRecords,proto3" json:"epoch_records,omitempty"`
-	// Their mean time.
+	// The mean processing time of recent epochs.
 	EpochTime *durationpb.Duration `protobuf:"bytes,8,opt,name=epoch_time,json=epochTime,proto3" json:"epoch_time,omitempty"`
-	// The mean time between their starts.
+	// The mean interval between the starts of recent epochs.
 	EpochDelay *durationpb.Duration `protobuf:"bytes,9,opt,name=epoch_delay,json=epochDelay,proto3" json:"epoch_delay,omitempty"`
 	// The files or partitions that are furthest behind, at most 20.
 	Partitions []*StreamPartition `protobuf:"bytes,10,rep,name=partitions,proto3" json:"partitions,omitempty"`
-	// The latest closes of windows, at most 10.
+	// The most recent window closings, at most 10.
 	Windows []*ClosedWindow `protobuf:"bytes,11,rep,name=windows,proto3" json:"windows,omitempty"`
-	// The slots that the stream wants, with the driver's.
+	// The number of slots that the stream is requesting, including the driver's slot.
 	WantedSlots uint32 `protobuf:"varint,12,opt,name=wanted_slots,json=wantedSlots,proto3" json:"wanted_slots,omitempty"`
-	// The slots that run its steps now, with the driver's.
+	// The number of slots that are running the stream's steps, including the driver's slot.
 	Executors uint32 `protobuf:"varint,13,opt,name=executors,proto3" json:"executors,omitempty"`
-	// The part that limits the stream's speed.
+	// The stream's bottleneck.
 	Limit StreamLimit `protobuf:"varint,14,opt,name=limit,proto3,enum=millrace.v1.StreamLimit" json:"limit,omitempty"`
 	// The records that were sent to the dead letters. Unlike Counters.records_skipped, it doesn't wait for a checkpoint.
 	BadRecords int64 `protobuf:"varint,15,opt,name=bad_records,json=badRecords,proto3" json:"bad_records,omitempty"`
-	// The driver's latest notes about lost records, fields and state, the oldest first; at most 20. Clients
-	// find them in Job.notes, and not here.
+	// The driver's latest notes about lost records, fields and state, oldest first; at most 20. Clients
+	// receive them in Job.notes instead of in this field.
 	Notes []*Note `protobuf:"bytes,16,rep,name=notes,proto3" json:"notes,omitempty"`
-	// When output last became visible to its readers; absent before the first.
+	// When output last became visible to readers; absent if there has been no output yet.
 	Visible *timestamppb.Timestamp `protobuf:"bytes,17,opt,name=visible,proto3" json:"visible,omitempty"`
-	// The records per batch that the job names; 0 if the size follows the measurements.
+	// The number of records per batch that the job specifies; 0 if the size is chosen automatically.
 	WantedRecords uint64 `protobuf:"varint,18,opt,name=wanted_records,json=wantedRecords,proto3" json:"wanted_records,omitempty"`
-	// The interval that the job names; absent if the delay follows the measurements.
+	// The batch interval that the job specifies; absent if the interval is chosen automatically.
 	WantedInterval *durationpb.Duration `protobuf:"bytes,19,opt,name=wanted_interval,json=wantedInterval,proto3" json:"wanted_interval,omitempty"`
-	// The keys for which a function with `state_by` has a state.
+	// The number of keys for which a function with `state_by` is holding state.
 	StateKeys int64 `protobuf:"varint,20,opt,name=state_keys,json=stateKeys,proto3" json:"state_keys,omitempty"`
-	// The memory that these states take.
+	// The memory used by the state of those keys.
 	StateBytes    int64 `protobuf:"varint,21,opt,name=state_bytes,json=stateBytes,proto3" json:"state_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1501,7 +1513,7 @@ type StreamPartition struct {
 	Backlog int64 `protobuf:"varint,2,opt,name=backlog,proto3" json:"backlog,omitempty"`
 	// The latest event time; absent if unknown.
 	EventTime *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=event_time,json=eventTime,proto3" json:"event_time,omitempty"`
-	// It has no new records, and doesn't hold the watermark back.
+	// True if the file or partition has no new records, and is not holding the watermark back.
 	Idle          bool `protobuf:"varint,4,opt,name=idle,proto3" json:"idle,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1565,12 +1577,12 @@ func (x *StreamPartition) GetIdle() bool {
 	return false
 }
 
-// ClosedWindow is one close of windows.
+// ClosedWindow describes one or more windows that closed at the same time.
 type ClosedWindow struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The start of the latest of these windows, in event time.
 	Start *timestamppb.Timestamp `protobuf:"bytes,1,opt,name=start,proto3" json:"start,omitempty"`
-	// The time of the close.
+	// When the windows closed.
 	Closed *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=closed,proto3" json:"closed,omitempty"`
 	// The rows that were written.
 	Rows          int64 `protobuf:"varint,3,opt,name=rows,proto3" json:"rows,omitempty"`

@@ -38,7 +38,7 @@ func TestCommandsThatFail(t *testing.T) {
 		"aborted":    {[]string{"--retries", "0", "--shell", "--command", "kill -ABRT $$"}, []string{"killed by SIGABRT"}},
 		"hangs":      {[]string{"--retries", "0", "--timeout", "2s", "--shell", "--command", "echo last >&2; sleep 1000"}, []string{"longer than the 2s", "last\n"}},
 		"hangs deaf": {[]string{"--retries", "0", "--timeout", "200ms", "--shell", "--command", "trap '' TERM INT HUP; sleep 1000; sleep 1000"}, []string{"longer than the 200ms"}},
-		"deadline":   {[]string{"--deadline", "300ms", "--command", "sleep 1000"}, []string{"not done 300ms after its submission"}},
+		"deadline":   {[]string{"--deadline", "300ms", "--command", "sleep 1000"}, []string{"did not finish within 300ms of its submission"}},
 		"no Arrow": {[]string{"--retries", "0", "--command", "echo hi", "--command-output", "arrow", "--output-format", "csv"},
 			[]string{"echo hi", "should write an Arrow IPC stream"}},
 		"no JSON":       {[]string{"--command", "echo hi", "--command-output", "json", "--columns", "a INT", "--output-format", "csv"}, []string{"in a program's output", `"hi"`}},
@@ -116,7 +116,7 @@ func TestCommandsThatLeaveChildren(t *testing.T) {
 					t.Skip("no program setsid")
 				}
 			}
-			w.want(w.run("run", "-q", "--shell", "--command", shell, "a.txt"), 0, "done\n", "left a child running")
+			w.want(w.run("run", "-q", "--shell", "--command", shell, "a.txt"), 0, "done\n", "left a child process running")
 			w.nothingRuns()
 		})
 	}

@@ -127,7 +127,7 @@ func TestGuidesAsWritten(t *testing.T) {
 	}
 	for _, path := range paths {
 		name := filepath.Base(path)
-		if slices.Contains(slices.Concat(networkGuides...), name) || slices.Contains(serverGuides, name) {
+		if slices.Contains(networkGuides, name) || slices.Contains(serverGuides, name) {
 			continue
 		}
 		t.Run(name, func(t *testing.T) {

@@ -8,9 +8,8 @@ import (
 	"testing"
 )
 
-// networkGuides are the guides that run on several machines, which their prompts name. Within each inner list, a
-// guide continues where the previous guide has ended.
-var networkGuides = [][]string{{"shared-cluster.md"}, {"standby.md", "upgrade.md"}}
+// networkGuides are the guides that run on several machines, which their prompts name.
+var networkGuides = []string{"shared-cluster.md", "standby.md"}
 
 // onMachine is the start of a script that simulates one machine. It mounts the machine's own disk at /srv and, on
 // coordinators, a shared disk at /mnt. It replaces scp with a plain copy to the other machine's disk.
@@ -27,13 +26,9 @@ func TestNetworkGuidesAsWritten(t *testing.T) {
 	if err := exec.Command("bwrap", "--unshare-user", "--disable-userns", "--ro-bind", "/", "/", "test", "-d", "/srv").Run(); err != nil {
 		t.Skipf("SKIPPED: the guides need bubblewrap: %v", err)
 	}
-	for _, names := range networkGuides {
-		t.Run(names[0], func(t *testing.T) {
-			var steps []guideStep
-			for _, name := range names {
-				steps = append(steps, readGuide(t, guides+name)...)
-			}
-			newNetwork(parallel(t, nil)).followGuideOnMachines(steps)
+	for _, name := range networkGuides {
+		t.Run(name, func(t *testing.T) {
+			newNetwork(parallel(t, nil)).followGuideOnMachines(readGuide(t, guides+name))
 		})
 	}
 }

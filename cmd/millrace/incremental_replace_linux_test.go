@@ -42,7 +42,7 @@ func TestReplaceTakesBackRetriesAndWaitingRecords(t *testing.T) {
 				t.Errorf("records still wait: %+v", got)
 			}
 			w.write("bad", "")
-			w.fails(w.run(retry...), "has written its output since")
+			w.fails(w.run(retry...), "has since written to the same output")
 			w.holds("out", "d x y")
 		})
 	}

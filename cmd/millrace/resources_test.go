@@ -84,7 +84,7 @@ stages: [{command: cat, gpus: 1}, {command: cat, gpus: 0.5}, {python: "f.py:f", 
 func TestLowRateStartsAtOnce(t *testing.T) {
 	w := parallel(t, map[string]string{"a.txt": "a\n", "b.txt": "b\n"})
 	w.done(w.run("run", "-q", "--rate", "1/h", "--command", "cat", "a.txt"), "a\n")
-	w.fails(w.run("run", "-q", "--rate", "1/h", "--deadline", "500ms", "--command", "true", "a.txt", "b.txt"), "not done")
+	w.fails(w.run("run", "-q", "--rate", "1/h", "--deadline", "500ms", "--command", "true", "a.txt", "b.txt"), "did not finish within")
 }
 
 func TestRateHoldsWhenAWorkerIsKilled(t *testing.T) {

@@ -51,7 +51,7 @@ func documentedQueries(t *testing.T, page string) (queries []documentedQuery) {
 		if late := lateFlag.FindStringSubmatch(line); late != nil {
 			q.late = late[1]
 		}
-		q.ends = page == "reference/topics.md" || strings.Contains(line, "--until now") || strings.Contains(line, "--incremental")
+		q.ends = page == "reference/kafka.md" || strings.Contains(line, "--until now") || strings.Contains(line, "--incremental")
 		if readsInput.MatchString(q.sql) {
 			queries = append(queries, q)
 		}
@@ -107,7 +107,7 @@ func TestDocumentedStreamQueries(t *testing.T) {
 	c.start("w1", "--slots", "2")
 	w.write("old/a.json", produceEvents(t, broker))
 	var queries []documentedQuery
-	for _, page := range []string{"guides/stream.md", "reference/streams.md", "reference/windows.md", "reference/topics.md"} {
+	for _, page := range []string{"guides/stream.md", "reference/streams.md", "reference/kafka.md"} {
 		found := documentedQueries(t, page)
 		if queries = append(queries, found...); len(found) == 0 {
 			t.Errorf("%s has no query", page)

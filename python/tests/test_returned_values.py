@@ -110,7 +110,7 @@ def test_likely_mistakes_get_a_note(capsys):
     data = mill.range(1).map(lambda _: {"lable": 1, "s": {"y": 1}}, columns="label INT, s STRUCT(x INT)")
     assert list(data.map_batches(lambda _: [{"tokens": [5, 6, 7]}])) == [{"tokens": [5, 6, 7]}]
     notes = capsys.readouterr().err
-    assert '"lable"' in notes and '"s.y"' in notes and "each is taken for one record" in notes
+    assert '"lable"' in notes and '"s.y"' in notes and "each dict is treated as one record" in notes
 
 
 def test_no_call_is_repeated_because_of_its_result(tmp_path):

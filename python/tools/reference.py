@@ -14,8 +14,9 @@ INTRODUCTION = """\
 # The Python package
 <!-- scripts/python reference writes this page from the docstrings. -->
 
-After `import millrace as mill`, you have the names below. [The guide](../guides/python-package.md) shows \
-them at work, and [the job file's reference](job-file.md) explains the flags behind the options."""
+This page describes the functions and classes of the `millrace` package, which the examples import as \
+`mill`. [The guide](../guides/python-package.md) shows how to use them, and \
+[the job file reference](job-file.md) explains the flags that the options correspond to."""
 
 TABLES = {"Args": "parameter", "Attributes": "attribute", "Raises": "error"}
 PUBLIC_PROTOCOLS = ("__iter__", "__arrow_c_stream__")
@@ -63,7 +64,7 @@ def describe(name, value, owner=millrace):
         yield signature(value.__name__, parse(value))
     yield from markdown(inspect.cleandoc(value.__doc__))
     if aliases := [n for n in dir(owner) if getattr(owner, n) is value and n != name.split(".")[-1]]:
-        yield f"Also named {', '.join(f'`{alias}`' for alias in aliases)}."
+        yield f"Also available as {', '.join(f'`{alias}`' for alias in aliases)}."
     if value is millrace.Options:
         fields = [field for field in parse(value).body if isinstance(field, ast.AnnAssign)]
         yield table(["option", "type"], [(f.target.id, f"`{ast.unparse(f.annotation)}`") for f in fields])

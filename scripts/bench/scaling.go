@@ -92,7 +92,7 @@ func (p curvePoint) speedup(base curvePoint) float64 {
 }
 
 // scaling times whole jobs on clusters of several sizes. The method and its limits are explained in
-// docs/reference/scale.md.
+// docs/performance.md.
 func (b *bench) scaling() error {
 	capacity, err := b.curve.capacity()
 	if err != nil {

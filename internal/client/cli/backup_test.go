@@ -32,10 +32,10 @@ func (w *world) backUp(prelude, to string) outcome {
 }
 
 func TestBackupGuideShowsTheScript(t *testing.T) {
-	guide, err := os.ReadFile("../../../docs/guides/backup.md")
+	guide, err := os.ReadFile("../../../docs/guides/monitor.md")
 	must.OK(t, err)
 	if !strings.Contains(string(guide), backupScript(t)) {
-		t.Error("docs/guides/backup.md must show the code of deploy/backup-store")
+		t.Error("docs/guides/monitor.md must show the code of deploy/backup-store")
 	}
 }
 

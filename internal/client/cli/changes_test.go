@@ -52,7 +52,7 @@ func TestOnlyARetryRestartsAKilledRunWithoutRetries(t *testing.T) {
 	if w.command(args...).Run() == nil {
 		t.Fatal("the run was not killed")
 	}
-	w.want(w.run("", args...), 1, "", "forbids starting its invocations twice", "--store s runs the unfinished ones")
+	w.want(w.run("", args...), 1, "", "forbids starting its invocations twice", "--store s to run the unfinished ones")
 	w.wantInvocationsAndRows("1 2", "")
 	w.want(w.run("", "retry", "--store=s"), 0, "")
 	w.wantInvocationsAndRows("1 2 2 3", "1 2 3")

@@ -329,8 +329,9 @@ func (a *app) rootWith(addCommands func(root *cobra.Command)) *cobra.Command {
 		Use:   "millrace",
 		Short: "Run a query, a program or a function over many files",
 		Long: `Millrace runs a query, a program or a Python function over your files, on every
-core of one machine or on many machines. It splits the input into batches,
-retries failed batches, and returns the results in order.`,
+core of one machine or on many machines. It splits the input into batches and
+retries those that fail. By default, results keep the order of the input. After
+a join, a window, GROUP BY or DISTINCT, you need ORDER BY for a fixed order.`,
 		Example: `  # Run a query over all files, a program for each file, or a job file
   millrace run "SELECT max(bytes) FROM 'logs/*.csv'"
   millrace run --command 'wc -w' 'books/**/*.txt'
@@ -345,8 +346,8 @@ retries failed batches, and returns the results in order.`,
   millrace run --help
 
 Exit statuses:
-  0    success, also with the bad records that --max-bad allows
-  1    the job or the command failed, or other input was left out
+  0    success, even if bad records were skipped within the --max-bad limit
+  1    the job or command failed, or input was left out for another reason
   2    invalid command line, job file or setting
   130  interrupted (143 for SIGTERM)`,
 		SilenceErrors: true, SilenceUsage: true,

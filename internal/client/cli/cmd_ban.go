@@ -14,16 +14,17 @@ import (
 func (a *app) banCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "ban NAME", Short: "Lock a person, a worker or a token out of the cluster",
-		Long: `Lock a name out of the cluster. All coordinators close its connections and
-refuse its certificates and tokens, until millrace admin unban lifts the ban.
-The person's jobs keep running unless you add --cancel.
+		Long: `Lock a person, a worker or a token out of the cluster by name. All coordinators
+close that name's connections and refuse its certificates and tokens, until
+millrace admin unban lifts the ban. A banned person's jobs keep running unless
+you add --cancel.
 
-NAME is the name in a certificate or token, or the token itself, or its file,
-as in ./anna.token. Banning a token also bans every worker that joined with it.
-Only operators can ban.`,
+NAME is the name in a certificate or token. You can also pass the token itself,
+or a token file such as ./anna.token. Banning a token also bans every worker
+that joined with it. Only operators can ban.`,
 		Example: "  millrace admin ban anna --cancel\n  millrace admin ban rack7-3\n  millrace admin ban --list",
 	}
-	cancel := cmd.Flags().Bool("cancel", false, "also cancel the person's live jobs")
+	cancel := cmd.Flags().Bool("cancel", false, "also cancel the person's unfinished jobs")
 	listing := cmd.Flags().Bool("list", false, "print the banned names")
 	cmd.MarkFlagsMutuallyExclusive("cancel", "list")
 	cmd.Args = func(cmd *cobra.Command, args []string) error {
@@ -97,8 +98,9 @@ func (a *app) listBans(ctx context.Context, conn *connection) error {
 func (a *app) unbanCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "unban NAME", Short: "Lift a ban",
-		Long: `Lift a ban. The name's certificates work again until they expire, stolen copies
-too. After a theft, keep the ban and give the owner a token with another name.`,
+		Long: `Lift a ban. All certificates issued to the name, including any stolen copies,
+work again until they expire. If credentials were stolen, keep the ban and give
+the owner a token with another name.`,
 		Example: "  millrace admin unban anna",
 		Args:    exactlyOne("which name? millrace admin ban --list shows the banned names"),
 	}

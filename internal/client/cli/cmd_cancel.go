@@ -13,13 +13,14 @@ import (
 func (a *app) cancelCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "cancel [ID…]", Short: "Cancel jobs", SuggestFor: []string{"kill", "stop"},
-		Long: `End jobs before they are done. Running batches are stopped, and no output is
-committed. Give the IDs or names of jobs, or select a cluster's jobs with --user
-or --live. A name that several live jobs share is refused.`,
+		Long: `Cancel jobs that have not finished. Running batches are stopped, and no output
+is committed. Give the IDs or names of jobs, or select a cluster's jobs with
+--user or --live. If several unfinished jobs share a name, use their IDs
+instead.`,
 		Example: "  millrace cancel k3x9a-7 --reason 'wrong input'\n  millrace cancel --user anna",
 	}
-	user := cmd.Flags().String("user", "", "cancel the live jobs of the user with this `name`")
-	live := cmd.Flags().Bool("live", false, "cancel all live jobs that you may cancel; for an operator, the jobs of all users")
+	user := cmd.Flags().String("user", "", "cancel the unfinished jobs of the user with this `name`")
+	live := cmd.Flags().Bool("live", false, "cancel every unfinished job that you are allowed to cancel; for an operator, this includes all users' jobs")
 	reason := cmd.Flags().String("reason", "", "record this `text` as the reason")
 	cmd.Args = func(cmd *cobra.Command, ids []string) error {
 		switch {

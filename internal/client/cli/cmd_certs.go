@@ -56,20 +56,23 @@ func (a *app) certsCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "certs folder", Short: "Create or renew the keys of a cluster",
 		Long: `Create the keys of a cluster in a folder: a certificate authority, a certificate
-for each role, and the keys for gossip and leases. A coordinator uses the folder
-with --pki. With --name, one more certificate is made.
+for each role, and the keys for gossip and leases. Pass the folder to the
+coordinator with --pki. Use --name to create an additional certificate.
 
-Repeat a command to renew its certificates. Those that have expired or are in
-the last third of their lifetime are renewed for the time given by --valid.
-The authority, all keys and the other certificates stay the same.
+To renew certificates, repeat the command that created them. Certificates that
+have expired or are in the last third of their lifetime are renewed for the time
+given by --valid. The authority, all keys and the other certificates stay the
+same.
 
-A certificate holds a name, roles and groups. The name is the user who owns
-jobs. The role decides what is permitted: a worker can't submit jobs, a client
-can't lease batches, a monitor only reads metrics. Members of a group share
-their jobs. Servers are recognized by role, not by host name.
+A certificate contains a name, roles and groups. The name identifies the user,
+who owns the jobs submitted with the certificate. The role decides what is
+permitted: a worker can't submit jobs, a client can't lease batches, and a
+monitor can only read metrics. Members of a group share their jobs. Servers are
+recognized by role, not by host name.
 
-You can also use an authority of your own: the name is the common name (CN), and
-roles are organizational units (OU) such as millrace:worker.`,
+You can also use your own certificate authority. In that case, the name is the
+common name (CN), and roles are organizational units (OU) such as
+millrace:worker.`,
 		Example: `  millrace admin certs pki
   millrace admin certs pki --name anna --role client --group data
   millrace admin certs pki --name rack7-3 --role worker --valid 30d`,

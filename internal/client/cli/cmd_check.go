@@ -13,13 +13,14 @@ func (a *app) checkCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "check (job.yaml | query.sql | QUERY)…", Short: "Check job files and queries for errors",
 		Long: `Check job files and queries, and print each error with its line, its column and
-a suggested fix: wrong fields and values, the syntax of SQL, and missing Python
-files and functions. Nothing runs, and no data is read. To check the paths of
-the input and the names of its columns too, use millrace run --explain.`,
+a suggested fix. The check finds invalid fields and values, SQL syntax errors,
+and missing Python files and functions. Nothing runs, and no data is read. To
+check the paths of the input and the names of its columns too, use millrace run
+--explain.`,
 		Example: `  millrace check job.yaml
   millrace check --json *.yaml *.sql
 
-  # Let an editor complete and check job files. Then start each one with:
+  # For completion in an editor, save the schema and start each job file with:
   # yaml-language-server: $schema=job.schema.json
   millrace check --schema >job.schema.json`,
 	}

@@ -67,12 +67,12 @@ func (a *app) configCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: configName, Short: "Show the current settings and their sources",
 		Long: `Show each setting's value and source, for all commands or for one command with
-its flags. The first of these sources wins:
+its flags. The sources are, from highest to lowest precedence:
 
   1. a flag                          --keep-for 2h
   2. the environment                 MILLRACE_KEEP_FOR=2h
   3. the command's config section    coordinator: {keep-for: 2h}
-  4. the top of the config file      keep-for: 2h
+  4. the config file, top level      keep-for: 2h
   5. the default
 
 --config or MILLRACE_CONFIG names the config file. Otherwise Millrace looks for

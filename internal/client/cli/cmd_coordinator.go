@@ -44,7 +44,7 @@ with millrace admin certs and pass their folder to --pki.
 
 Jobs and results are kept in the store. After a restart, jobs continue without
 repeating finished work. If coordinators share a store, one leads and the others
-are standbys. Connect them with --join.`
+are standbys. Connect the coordinators to each other with --join.`
 
 const coordinatorExample = `  # Serve this machine only
   millrace coordinator
@@ -102,8 +102,8 @@ func addCoordinatorFlags(cmd *cobra.Command) *coordinatorOptions {
 	c.CertValid = server.DefaultCertValid
 	f.Text(&c.CAKey, "tls-ca-key", "file", "", "the private key of --tls-ca, for signing tokens and certificates")
 	f.Duration(&c.CertValid, "cert-valid", "", time.Hour, "how long issued certificates are valid; they renew after two thirds of this time")
-	f.Text(&c.LeaseKeyFile, "lease-key-file", "file", "lease.key beside --tls-key", "with TLS, sign leases with the keys in this file; the same on all coordinators")
-	f.Switch(&c.ShareStore, "share-store", "with TLS, let workers open the store themselves; each can then read and change all jobs")
+	f.Text(&c.LeaseKeyFile, "lease-key-file", "file", "lease.key beside --tls-key", "with TLS, sign leases with the keys in this file, which must be the same on all coordinators")
+	f.Switch(&c.ShareStore, "share-store", "with TLS, let workers access the store directly; every worker can then read and change all jobs")
 	o.jobFlags(f)
 	o.workerFlags(f)
 	addMonitoringFlags(f, &c.Watch)
@@ -119,15 +119,15 @@ func (o *coordinatorOptions) jobFlags(f settings.Flags) {
 	c.MaxJobs = defaults.MaxJobs
 	c.MaxUpload = coordinator.DefaultMaxUpload
 	c.WaitForWorker = defaults.WaitForWorker
-	f.Duration(&c.KeepFor, "keep-for", "", time.Millisecond, "how long to keep an ended job and its result, unless it was submitted with --keep or is a failed stream; a job that can be retried stays for at least 7d")
+	f.Duration(&c.KeepFor, "keep-for", "", time.Millisecond, "how long to keep a job and its result after the job ends, unless it was submitted with --keep or is a failed stream; a job that can be retried stays for at least 7d")
 	f.Count(&c.KeepJobs, "keep-jobs", "", 1, "the maximum number of ended jobs to keep, not counting jobs submitted with --keep")
-	f.Count(&c.MaxJobs, "max-jobs", "", 1, "the maximum number of live jobs; a user can take only as many as remain for others")
-	f.Bytes(&c.MaxMemory, "max-memory", "70% of free memory", 64<<20, "memory for requests, jobs and results; a user can take only as much as remains for others")
+	f.Count(&c.MaxJobs, "max-jobs", "", 1, "the maximum number of unfinished jobs; one user can use at most half of the capacity that other users leave free")
+	f.Bytes(&c.MaxMemory, "max-memory", "70% of free memory", 64<<20, "memory for requests, jobs and results; one user can use at most half of the memory that other users leave free")
 	f.Bytes(&c.MaxUpload, "max-upload", "", 1, "the maximum size of a job's uploaded files")
 	f.Choice((*string)(&c.Access), "access", "own", "with TLS, the access that users have to other users' jobs",
 		string(coordinator.AccessOwn), string(coordinator.AccessRead), string(coordinator.AccessAll))
 	f.Duration(&c.WaitForWorker, "wait-for-worker", "", time.Second, "fail a job if no worker is able to run it for this long")
-	f.Duration(&c.MaxBatchTime, "max-batch-time", "no limit", time.Millisecond, "stop any batch that runs longer, regardless of its job's --timeout")
+	f.Duration(&c.MaxBatchTime, "max-batch-time", "no limit", time.Millisecond, "stop any batch that runs longer than this, regardless of its job's --timeout")
 	f.Pairs(&o.quotas, "quota", "user=slots", "limit the slots that a user can use at once; * means every other user", func(user, slots string) error {
 		if n, err := strconv.Atoi(slots); err != nil || n < 1 {
 			return fmt.Errorf("%s=%s: slots must be a whole number, 1 or more", user, slots)
@@ -142,7 +142,7 @@ func (o *coordinatorOptions) workerFlags(f settings.Flags) {
 	c.Lease = defaults.Fleet.Lease
 	c.TargetLease = defaults.Sizes.Target
 	c.MaxSessions = defaults.Fleet.MaxWorkers
-	f.Duration(&c.Lease, "lease", "", 100*time.Millisecond, "reassign a batch if its worker is silent for this long")
+	f.Duration(&c.Lease, "lease", "", 100*time.Millisecond, "reassign a batch if its worker sends no heartbeat for this long")
 	f.Duration(&c.Heartbeat, "heartbeat", "1s, or a third of --lease", 10*time.Millisecond, "how often workers send a heartbeat")
 	f.Duration(&c.WorkerGone, "worker-gone", "30s, or three times --lease", time.Millisecond, "treat a worker as gone after it is disconnected for this long")
 	f.Duration(&c.TargetLease, "target-lease", "", time.Millisecond, "size batches so that each takes about this long")

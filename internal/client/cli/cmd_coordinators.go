@@ -13,11 +13,12 @@ import (
 func (a *app) coordinatorsCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "coordinators", Short: "Show which coordinator leads, and why the others don't",
-		Long: `Ask each coordinator in --server for its state. This needs no leader.
+		Long: `Ask each coordinator in --server for its state. This works even if the cluster
+has no leader.
 
   leader   serves jobs
-  standby  doesn't lead; WHY says what it is waiting for
-  unknown  did not answer; WHY has the error`,
+  standby  doesn't lead; the WHY column shows what it is waiting for
+  unknown  did not answer; the WHY column shows the error`,
 		Example: "  millrace admin coordinators --server a,b",
 		Args:    cobra.NoArgs,
 	}

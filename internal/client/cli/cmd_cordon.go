@@ -15,7 +15,8 @@ func (a *app) cordonCommand() *cobra.Command {
 	cmd, _ := a.selectorCommand("cordon", "Stop giving new batches to workers",
 		`Stop giving new batches to workers until you uncordon them. Running batches
 finish, and their outputs stay readable. A cordon applies to the worker's name,
-so it survives a restart. A host's name selects the workers that it has now.`,
+so the worker stays cordoned after a restart. A host name selects only the
+workers that are currently on that host.`,
 		"  millrace workers cordon rack7-3\n  millrace workers cordon --label rack=7",
 		func(ctx context.Context, conn *connection, selector *pb.WorkerSelector) (workersResponse, error) {
 			workers, err := conn.Cordon(ctx, selector)

@@ -65,10 +65,11 @@ func (conn *connection) eachLetter(ctx context.Context, id string, visit func(in
 func (a *app) deadListCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "list ID", Short: "List the errors, most frequent first", Aliases: []string{"ls"},
-		Long: `List the errors of a job's bad records, most frequent first, each with its first
-record. Errors that differ only in numbers, paths or quoted text share a row.
-Pass a record's number to millrace dead show for details. With --json, every
-record is printed as one line of JSON, in the order of the numbers.`,
+		Long: `List the errors of a job's bad records, most frequent first. Each row shows an
+error and the first record that had it. Errors that differ only in numbers,
+paths or quoted text share a row. Pass a record's number to millrace dead show
+for details. With --json, every record is printed as one line of JSON, ordered
+by record number.`,
 		Example: "  millrace dead list k3x9a-7\n  millrace dead list --json k3x9a-7 | jq -r .file | sort | uniq -c",
 		Args:    exactlyOne(whichJob),
 	}
@@ -182,13 +183,15 @@ func (a *app) deadExportCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "export ID", Short: "Export the bad records, so you can fix and rerun them",
 		Long: `Export a job's bad records in the format and encoding of its input, so you can
-fix them and run the same job on the file.
+fix them and run the same job on the exported file.
 
-CSV gets a header, after one empty line for each line that the job skips.
-Parquet rows are exported as JSON.
+Exported CSV includes a header. If the job skips lines at the start of each
+file, the same number of empty lines precedes the header, so that the job skips
+no data. Parquet rows are exported as JSON.
 
-A record that failed in a later step may already be the result of earlier steps.
-The export leaves such records out, and exits with 1: use millrace retry.`,
+A record that failed in a later step may have been transformed by earlier steps,
+so it can't be used as input again. The export omits these records and exits
+with status 1. Use millrace retry to process them.`,
 		Example: "  millrace dead export k3x9a-7 -o bad.csv\n  millrace dead export k3x9a-7 | less",
 		Args:    exactlyOne(whichJob),
 	}

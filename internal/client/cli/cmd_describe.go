@@ -21,18 +21,19 @@ import (
 )
 
 const describeLong = `Show how Millrace reads an input: its format, its CSV dialect, and its columns
-with their types. These appear at once. Then all records are read, for a summary
-of each column: NULLs, distinct values, minimum, maximum, mean and standard
-deviation. In a large input, the number of distinct values is an estimate.
+with their types. The command prints these immediately, and then reads all
+records to summarize each column: NULLs, distinct values, minimum, maximum, mean
+and standard deviation. In a large input, the number of distinct values is an
+estimate.
 
-The input is files, folders, patterns, a Delta or Iceberg table, or - for
-standard input. As in millrace run, all files together are one table.`
+The input can be files, folders, patterns, a Delta or Iceberg table, or - for
+standard input. As in millrace run, all files are read as a single table.`
 
 const describeExample = `  # Describe a file, or all files of a folder
   millrace describe orders.csv
   millrace describe logs/
 
-  # Correct a guess
+  # Override the detected NULL value and a column's type
   millrace describe orders.csv --csv-null NA --types 'zip VARCHAR'
 
   # List the columns that have NULLs

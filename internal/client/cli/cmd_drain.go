@@ -19,8 +19,9 @@ Batches that are still running after --within restart on other workers. The
 command lists the selected workers. A host's name selects all its workers.
 A drain can't be undone; to take a worker out for a while, use cordon.
 
-With --coordinator, the leader stops instead. It refuses unless a standby has
-read its whole log from the same store.`,
+With --coordinator, the command stops the leading coordinator instead, so that a
+standby takes over. The request is refused unless a standby has read the
+leader's entire log from the same store.`,
 		"  millrace workers drain rack7-3 rack7-4\n  millrace workers drain --label rack=7 --within 5m\n  millrace workers drain --coordinator",
 		func(ctx context.Context, conn *connection, selector *pb.WorkerSelector) (workersResponse, error) {
 			workers, err := conn.Drain(ctx, selector, within)

@@ -8,12 +8,14 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink"
 )
 
-const finishLong = `Finish the commit of a job that was killed while it put its files in place.
-Until then, Millrace refuses to read the folder. Afterwards the folder has the
-job's whole result, or else its previous files if staged files were lost.
+const finishLong = `Finish the commit of a job that was killed while moving its files into the
+output folder. Until the commit is finished, Millrace refuses to read the
+folder. Afterwards the folder contains the job's complete result. However, if
+any staged files were lost, the folder is left with its previous contents.
 
-The next job that writes to the folder does the same. It is safe while jobs
-run. The command needs no cluster, and uses your own access to the folder.`
+The next job that writes to the folder also finishes the commit automatically.
+This command is safe to use while jobs are running. It needs no cluster, and
+accesses the folder with your own credentials.`
 
 func (a *app) finishCommand() *cobra.Command {
 	return &cobra.Command{

@@ -20,12 +20,13 @@ import (
 const getLong = `Show a job's state, its statistics, and why it is waiting or has failed. Batches
 that ran again because their output was lost are counted separately.
 
-In place of an ID, all commands take a job's --name or --key. That means your
-newest job of this name.
+Any command that accepts a job ID also accepts the job's --name or --key, and
+then selects your newest job with that name.
 
---watch, or millrace wait ID, shows the progress until the job ends, and then a
-summary. The exit status is 1 if the job failed, was cancelled, or lacks more
-than --max-bad allows. Ctrl-C stops watching; the job keeps running.
+--watch (or millrace wait ID) shows the progress until the job ends, and then
+prints a summary. The exit status is 1 if the job failed or was cancelled. It is
+also 1 if any input is unprocessed, apart from the bad records that --max-bad
+allows. Ctrl-C stops watching; the job keeps running.
 
 --explain shows the job's stages and queries, how its input is split into
 batches, and why it is waiting. To see a plan without running a job, use
@@ -34,8 +35,8 @@ millrace run --explain or millrace submit --explain.
 --leases lists the running batches, oldest first, each with its worker, its
 input, and its elapsed, typical and remaining time.
 
-With --json, the job is printed as the protocol's Job message. Each change of
---watch and each running batch is then one line.`
+With --json, the job is printed as the protocol's Job message. --watch then
+prints one line per update, and --leases prints one line per running batch.`
 
 const getExample = `  millrace get k3x9a-7
   millrace get --watch k3x9a-7

@@ -58,7 +58,7 @@ func helpCommand(root *cobra.Command) *cobra.Command {
 // topicList returns the section of a help text that names the help topics.
 func topicList() string {
 	var b strings.Builder
-	b.WriteString("\nMore flags of a job, shown by millrace help TOPIC:\n")
+	b.WriteString("\nMore job flags, shown by millrace help TOPIC:\n")
 	for _, topic := range helpTopics {
 		fmt.Fprintf(&b, "  %-9s %s\n", topic.name, topic.short)
 	}

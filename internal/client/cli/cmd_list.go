@@ -26,7 +26,7 @@ func (a *app) listCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "list", Short: "List jobs, newest first", Aliases: []string{"ls", "jobs", "history"}, SuggestFor: []string{"bookmarks"},
 		Long: `List your runs on this machine and the jobs of the cluster, newest first. With
---server or --store, only that place is listed.`,
+--server or --store, only the jobs of that cluster or store are listed.`,
 		Example: "  millrace list\n  millrace list --bookmarks\n  millrace list --user anna --live\n  millrace list --live --json | jq -r '.jobs[].id'",
 		Args:    noSubcommand,
 	}
@@ -40,7 +40,7 @@ func (a *app) listCommand() *cobra.Command {
 	flags.StringVar(&filter.Search, "search", "", "list only jobs with this `text` in their ID, name or user")
 	flags.BoolVar(&filter.WithBadRecords, "bad", false, "list only jobs that have dead letters")
 	flags.Uint32Var(&filter.Skip, "skip", 0, "leave out the newest `N` jobs that match")
-	bookmarks := flags.Bool("bookmarks", false, "list the bookmarks of incremental jobs and streams, in place of jobs")
+	bookmarks := flags.Bool("bookmarks", false, "instead of jobs, list bookmarks: the saved progress of incremental jobs and streams")
 	for _, ofJobs := range []string{"limit", "live", "ended", "state", "bad", "skip"} {
 		cmd.MarkFlagsMutuallyExclusive("bookmarks", ofJobs)
 	}

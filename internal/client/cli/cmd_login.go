@@ -29,11 +29,12 @@ func (a *app) loginCommand() *cobra.Command {
 		Use: "login token", Short: "Log in to a cluster with a token",
 		Long: `Exchange a token for a certificate. The certificate is kept in
 $XDG_STATE_HOME/millrace and renews itself when you use it. All commands then
-use it and the cluster's coordinators, unless --pki, --tls-cert or --server say
-otherwise.
+connect to this cluster with the certificate, unless you override that with
+--pki, --tls-cert or --server.
 
 The argument is the token, or a file that holds it. The token includes the
-coordinators' addresses; give --server if you reach them by another one.`,
+coordinators' addresses; specify --server if you reach them at a different
+address.`,
 		Example: `  millrace login anna.token
   millrace login mr1-MIID… --server coordinator.example`,
 		Args: exactlyOne("missing the token: an operator can create one with millrace admin token create"),

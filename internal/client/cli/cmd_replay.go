@@ -35,13 +35,13 @@ is 1 if the batch fails. The job and its output are not changed.
 BATCH is one of:
   (nothing)      the batch that failed the job, or that is failing now
   FILE:FROM-TO   part of a file, as error messages show it; use FILE for a whole
-                 file, or FROM-TO if the job has only one
+                 file, or FROM-TO if the job has only one input file
   letter N       a bad record, by its number in millrace dead list
 
 Input files must be on this machine and unchanged. Data in the coordinator's
-store is downloaded, and so is a bad record whose file is missing here. The
-job's program runs with your permissions and without a sandbox, so another
-person's job needs --trust.`
+store is downloaded. If a bad record's file is missing here, the record is
+downloaded too. The job's program runs with your permissions and without a
+sandbox, so you must pass --trust to replay another person's job.`
 
 // batchChoice selects the batch to replay.
 type batchChoice struct {

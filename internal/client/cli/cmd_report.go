@@ -16,8 +16,9 @@ import (
 func (a *app) reportCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "report ID", Short: "Save a job's web page as one file",
-		Long: `Save a job's web page as one HTML file that works offline. It holds no key, but
-it shows the first rows of the result, bad records and program output.`,
+		Long: `Save a job's web page as one HTML file that works offline. The file contains no
+access key, but it does show the first rows of the result, bad records and
+program output.`,
 		Example: "  millrace report k3x9a-7\n  millrace report k3x9a-7 -o nightly.html",
 		Args:    exactlyOne(whichJob),
 	}

@@ -16,10 +16,10 @@ read the result again as long as the job is kept.
 
 Records are printed as a table on a terminal, and as CSV in a pipe. A program's
 output is passed on unchanged. If the job was submitted with the output format
-lines, csv or json, its result is available in that format only.
+"lines", "csv" or "json", its result is available in that format only.
 
-The exit status is 1 if the job failed, was cancelled, or lacks more than
---max-bad allows.`
+The exit status is 1 if the job failed or was cancelled. It is also 1 if any
+input is unprocessed, apart from the bad records that --max-bad allows.`
 
 func (a *app) resultCommand() *cobra.Command {
 	cmd := &cobra.Command{

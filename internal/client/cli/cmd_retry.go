@@ -27,30 +27,34 @@ import (
 
 const retryName = "retry"
 
-const retryLong = `Continue a job that failed, was interrupted, or has dead letters. Only the
-missing work runs, where the job ran, and it completes the job's own output. A
-result for standard output is printed again from its start. An incremental job
-adds only the result of its dead letters, even after later runs. A stream
-continues from its checkpoint.
+const retryLong = `Continue a job that failed, was interrupted, or has dead letters. The retry runs
+only the missing work, on the same machine or cluster as before, and completes
+the job's original output. If the result goes to standard output, it is printed
+again from the beginning. Retrying an incremental job adds only the results for
+its dead letters, and works even after later runs. A stream continues from its
+checkpoint.
 
-Without an ID, this takes the newest job that run or submit has started in the
-working directory. It does nothing if that job is complete or running. If it is
-complete, but an earlier job of the directory can be retried, the command names
-that job, and exits with 1.
+Without an ID, the command selects the newest job that was started in the
+working directory. If that job is running or complete, nothing is retried. If it
+is complete, the command also looks for an earlier job from this directory that
+can be retried. If it finds one, it names that job and exits with status 1.
 
-The flags change the job's limits, variables and hosts. An edited script or
-Python file applies to the rest of the work. Another query, command, input or
-output needs a new job: a job file or a .sql file is not read again. The retry
-is refused if a later job has replaced the output, or if the same job has
-succeeded there since.
+Use the flags to change the job's limits, environment variables and hosts. If
+you have edited a script or Python file, the remaining work uses the new code.
+To change the query, command, input or output, start a new job, because a retry
+does not reread job files or .sql files. The retry is refused if a later job has
+replaced the output. It is also refused if a later run of the same job has
+successfully written to that output.
 
-On a cluster, only the job's owner may change variables, labels or code. Edited
-code is sent, and -o FILE is written, only on the machine that submitted it.
+On a cluster, only the job's owner may change variables, labels or code. The
+retry uploads edited code and writes -o FILE only if you run it on the machine
+that submitted the job.
 
-The command waits for the job, unless it is a stream on a cluster. The exit
-status is 1 if the job fails, or still lacks more than --max-bad allows.`
+The command waits for the job to end, unless the job is a stream on a cluster.
+The exit status is 1 if the job fails. It is also 1 if any input is still
+unprocessed, apart from the bad records that --max-bad allows.`
 
-const retryExample = `  # Continue the newest job of this directory
+const retryExample = `  # Continue the newest job that was started in this directory
   millrace retry
 
   # Give each call more time, and run fewer at once
@@ -96,7 +100,7 @@ func (a *app) retryCommand() *cobra.Command {
 	changes := jobflags.AddChanges(cmd)
 	forRuns := &cobra.Command{}
 	o := &retryOptions{machine: addMachineFlags(forRuns)}
-	forRuns.Flags().StringVar(&o.machine.IfChanged, ifChangedFlag, "", "with the `action` keep, read corrected input files as they are now; each record must still be at its place")
+	forRuns.Flags().StringVar(&o.machine.IfChanged, ifChangedFlag, "", "with the `action` 'keep', read input files that you have corrected since the job ran; each record must still be at its original position")
 	complete(forRuns, ifChangedFlag, runner.Keep)
 	cmd.Flags().AddFlagSet(forRuns.Flags())
 	cmd.Flags().BoolVar(&o.noWait, "no-wait", false, "on a cluster, do not wait for the job")

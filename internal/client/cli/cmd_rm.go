@@ -11,7 +11,7 @@ import (
 func (a *app) removeCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "rm ID…", Short: "Remove ended jobs and their stored results, or bookmarks", Aliases: []string{"delete", "remove"},
-		Long:    "Remove ended jobs and their stored results. Their output files are kept.\n\nAn ID from millrace list --bookmarks removes that bookmark. Its output is kept\ntoo, but the next run into it needs --overwrite.",
+		Long:    "Remove ended jobs and their stored results. Their output files are kept.\n\nTo remove a bookmark (the saved progress of an incremental job or stream), pass\nits ID from millrace list --bookmarks. The output is kept, but the next run\nthat writes to that output needs --overwrite.",
 		Example: "  millrace rm k3x9a-7\n  millrace list --json |\n    jq -r '.jobs[] | select(.state == \"JOB_STATE_FAILED\") |\n      select(.has_earlier_result | not).id' |\n    xargs millrace rm",
 		Args:    oneOrMore(whichJobs),
 	}

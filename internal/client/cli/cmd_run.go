@@ -32,16 +32,17 @@ import (
 const runName, ifChangedFlag = "run", jobflags.IfChanged
 
 // keyOfBookmark is the last part of the help text for --key.
-const keyOfBookmark = "; with --incremental or --follow, it names the bookmark of all runs"
+const keyOfBookmark = "; with --incremental or --follow, it names the bookmark that saves progress between runs"
 
 // jobArgs describes the arguments of `run`, `submit` and `update` in their usage lines.
 const jobArgs = "[QUERY | query.sql | job.yaml] [file…]"
 
-const runLong = `Run a job on all cores of this machine. The input is files, folders, patterns
-(** matches subfolders), URLs such as s3://logs/, or - for standard input.
+const runLong = `Run a job on all cores of this machine. The input can be files, folders,
+patterns (** matches subfolders), URLs such as s3://logs/, or - for standard
+input.
 
 Each of these flags adds a step, which reads the output of the step before it:
-  --sql       A DuckDB query over the table input. A query can also name its
+  --sql       A DuckDB query over the table "input". A query can also name its
               files itself, as in FROM 'orders/*.parquet' JOIN 'users.csv'.
   --command   A program that runs for each file. {} stands for the file's path,
               for a line with --each-line, or for a value after :::.
@@ -49,7 +50,8 @@ Each of these flags adds a step, which reads the output of the step before it:
               text). It returns a record or None, or yields several records.
 
 Without these flags, the first argument is a query, a .sql file or a job file.
-Flags override a job file's settings, and files after it replace its input.
+Flags override a job file's settings, and any files that you list after the job
+file replace its input.
 
 The result goes to standard output unless you use -o. Records are printed as a
 table on a terminal, and as CSV in a pipe. After a failure or an interruption,
@@ -73,7 +75,7 @@ const runExample = `  # Count requests by status
   millrace run --command 'ffmpeg -i {} {out}' 'videos/**/*.avi' \
     -o small --output-name '{dir}/{stem}.mp4' --skip-existing
 
-  # Add the errors of the files that are new since the last run
+  # Read only the files added since the last run, and append their error rows
   millrace run --incremental 'logs/**/*.json.gz' -o errors/ \
     --sql 'FROM input WHERE status >= 500'
 
@@ -132,13 +134,13 @@ type runOptions struct {
 func addRunFlags(cmd *cobra.Command) *runOptions {
 	o := addMachineFlags(cmd)
 	f := settings.Flags{FlagSet: cmd.Flags()}
-	f.BoolVar(&o.dryRun, "dry-run", false, "only print the command for each file, line or value, a webhook's requests, or a stream's results for the existing data")
-	f.StringVar(&o.Store, "store", "", "keep the job and its bookmark in this `folder` or bucket URL, and not in your state folder")
-	f.StringVar(&o.Key, "key", "", "give the job this `name`: the same command then continues it, and does no work once it is complete"+keyOfBookmark)
-	f.BoolVar(&o.TemporaryKey, "temporary-key", false, "the key was made up for this run")
+	f.BoolVar(&o.dryRun, "dry-run", false, "preview the job: print the commands that it would run, the requests that it would send to a webhook, or a stream's results for the existing data")
+	f.StringVar(&o.Store, "store", "", "keep the job and its bookmark in this `folder` or bucket URL instead of your local state directory")
+	f.StringVar(&o.Key, "key", "", "identify the job by this `name`, so that repeating the command continues the job, or does no work if it is complete"+keyOfBookmark)
+	f.BoolVar(&o.TemporaryKey, "temporary-key", false, "the key was generated for this run")
 	f.Lookup("temporary-key").Hidden = true
 	o.Keep = journal.DefaultKeep
-	f.Duration(&o.Keep, "keep", "", 0, "how long to keep the run's journal; 0 keeps nothing")
+	f.Duration(&o.Keep, "keep", "", 0, "how long to keep the run's saved state, which millrace list and retry use; 0 keeps nothing")
 	return o
 }
 
@@ -148,7 +150,7 @@ func addMachineFlags(cmd *cobra.Command) *runOptions {
 	o := addResourceFlags(cmd)
 	f := settings.Flags{FlagSet: cmd.Flags()}
 	addGPUFlag(f, &o.gpuDevices)
-	f.StringVar(&o.hosts, "ssh", "", "run the batches on these `hosts`, such as node1,ada@node2; 4/node1 runs four at once there")
+	f.StringVar(&o.hosts, "ssh", "", "run the batches on these `hosts`, such as node1,ada@node2; 4/node1 runs four batches at once on node1")
 	o.hostsFlag = f.Lookup("ssh")
 	addExchangeFlag(f, &o.exchangePort)
 	f.StringArrayVar(&o.Files, "upload-file", nil, "with --ssh, also send this `file` or folder for the program or function, such as a model (repeatable)")

@@ -32,8 +32,8 @@ workers to start or exit. The size lasts until millrace up restarts.`,
 			return err
 		}), name, text)
 	}
-	bound(&request.Min, "min", "keep this many workers without any job (default: unchanged)")
-	bound(&request.Max, "max", "the most workers at once (default: unchanged)")
+	bound(&request.Min, "min", "the minimum number of workers, kept even when there are no jobs (default: unchanged)")
+	bound(&request.Max, "max", "the maximum number of workers (default: unchanged)")
 	cmd.Flags().StringVar(&request.Pool, "pool", "", "the pool's `name`, if the cluster has several pools")
 	return a.connected(cmd, func(ctx context.Context, conn *connection, _ []string) error {
 		p, err := conn.ScalePool(ctx, request)

@@ -27,28 +27,29 @@ import (
 const storeLong = `Maintain a coordinator's store: the folder or bucket (--store) that holds the
 job log and the results.
 
-To back up a store, copy its folders log, jobs and bookmarks in that order, and
-check the copy; docs/guides/backup.md has a script for this. To restore it,
-copy the backup to a new location, run millrace admin store restored on the
-copy, and start the coordinators with it.`
+To back up a store, copy its folders log/, jobs/ and bookmarks/ in that order,
+and check the copy; docs/guides/monitor.md has a script for this. To restore the
+store, copy the backup to a new location, run millrace admin store restored on
+the copy, and start the coordinators with that copy as their --store.`
 
 const storeCheckLong = `Read every object in a store, and verify its checksums: the log, its snapshots,
-the bookmarks, and the jobs' outputs, uploads and logs. Check that the objects
-that kept jobs need exist and have the right size. Each problem gets one line
-that names the object. The exit status is 1 if there is a problem.
+the bookmarks, and the jobs' outputs, uploads and logs. Also check that every
+object needed by a retained job exists and has the right size. Each problem is
+reported on one line, with the object's name. The exit status is 1 if there is a
+problem.
 
-The check only reads. Coordinators can keep running, and the store can be a
-read-only backup.`
+The check changes nothing, so coordinators can keep running, and the store can
+be a read-only backup.`
 
-const storeRestoredLong = `Prepare a copy of a backup, before any coordinator uses it. If the command fails
-or is interrupted, run it again.
+const storeRestoredLong = `Prepare a copy of a backup for use as a store. Do this before you start any
+coordinator on the copy. If the command fails or is interrupted, run it again.
 
 Every unfinished job is paused, because it may have finished or been cancelled
 after the backup. Continue a job with millrace resume, which repeats the work
 done since the backup, even with --retries 0. Bans made after the backup are
 gone, so repeat them with millrace admin ban.
 
-The log also gets a new name, so that new leases can't be confused with leases
+The job log is also renamed, so that new leases can't be confused with leases
 granted after the backup. This changes the job IDs.`
 
 const (

@@ -30,21 +30,23 @@ millrace run, except those that describe machines: --ssh, --slots, --store,
 --gpu-devices and --exchange-port.
 
 With --wait or --web, the command shows progress and prints the result. Ctrl-C
-stops the waiting, but the job keeps running. Otherwise, fetch the result with
-millrace result. By default it expires an hour after the job ends: see --keep.
+stops waiting, but the job keeps running. Without these flags, fetch the result
+with millrace result. By default, the result expires an hour after the job ends:
+see --keep.
 
-Workers read the input and write output folders, so these paths must be below
-their data roots. Relative paths start at your working directory. A single
-output file (-o out.parquet) is written on this machine, and needs --wait.
+Workers read the input and write output folders, so these paths must be inside
+the workers' --data-root folders. Relative paths are resolved against your
+working directory. A single output file (-o out.parquet) is written on this
+machine, and needs --wait.
 
 Programs and --shell need workers with --allow-command, and Python functions
 need workers with --python-env: see millrace worker --help.
 
 Use --upload if the workers can't see your files. It copies the input and the
-tables to the coordinator's store, along with files that the command names by a
-relative path and local modules that a Python file imports. --upload-file adds
-other files, such as a model. Up to 1 MiB of text or JSON lines on standard
-input is sent even without --upload.`
+tables to the coordinator's store. It also copies any files that the command
+names by a relative path, and the local modules that a Python file imports.
+--upload-file adds other files, such as a model. Up to 1 MiB of text or JSON
+lines on standard input is sent even without --upload.`
 
 const submitExample = `  # Count requests by status, and wait for the result
   millrace submit --wait '/data/logs/*.csv' --sql \
@@ -57,10 +59,10 @@ const submitExample = `  # Count requests by status, and wait for the result
   # Upload a script and files that the workers don't have
   millrace submit --wait --upload --command ./clean.sh data/*.csv
 
-  # If this command is repeated, it runs only what is missing
+  # Make the command safe to repeat: it then runs only what is missing
   millrace submit --key nightly-2026-01-31 job.yaml
 
-  # Add the errors of the files that are new since the last run
+  # Read only the files added since the last run, and append their error rows
   millrace submit --incremental /data/logs -o /data/errors/ \
     --sql 'FROM input WHERE status >= 500'
 
@@ -116,11 +118,11 @@ func addSubmitFlags(cmd *cobra.Command) *submitOptions {
 	f.BoolVar(&o.CancelOnInterrupt, "cancel-on-interrupt", false, "with --wait, cancel the job on Ctrl-C or SIGTERM")
 	f.BoolVar(&o.Upload, "upload", false, "upload the input, the tables and the program's files, if the workers can't see them")
 	f.StringArrayVar(&o.Files, "upload-file", nil, "also upload this `file` or folder for the program or function, such as a model; implies --upload (repeatable)")
-	f.StringArrayVar(&o.Tables, "upload-table", nil, "upload only the --table of this `name`, while the workers read the other files (repeatable)")
-	f.StringVar(&o.Key, "key", "", "make the command safe to repeat: the same `name` continues an incomplete job, and does nothing after a success"+keyOfBookmark)
-	f.BoolVar(&o.temporaryKey, "temporary-key", false, "the key is made up, and need not outlive its job")
+	f.StringArrayVar(&o.Tables, "upload-table", nil, "upload only the --table with this `name`; the workers read all other files directly (repeatable)")
+	f.StringVar(&o.Key, "key", "", "make the command safe to repeat: submitting with the same `name` continues the job if it is incomplete, and does nothing if it has succeeded"+keyOfBookmark)
+	f.BoolVar(&o.temporaryKey, "temporary-key", false, "the key was generated, and need not outlive its job")
 	f.Lookup("temporary-key").Hidden = true
-	f.BoolVar(&o.dryRun, "dry-run", false, "submit nothing, and do what millrace run --dry-run does on this machine")
+	f.BoolVar(&o.dryRun, "dry-run", false, "preview the job on this machine without submitting it, like millrace run --dry-run")
 	// This --max-memory limits a job, whereas the variable MILLRACE_MAX_MEMORY limits a process. So the flag is
 	// not registered as a setting, and takes no value from the environment.
 	f.Var(settings.Func("size", func(s string) (err error) {
@@ -133,13 +135,13 @@ func addSubmitFlags(cmd *cobra.Command) *submitOptions {
 		o.Request = append(o.Request, api.KeepFor(keep))
 		o.hasKeep = true
 		return err
-	}), "keep", "", "how long to keep the ended job and its result; 0 streams the result once (default: the coordinator's --keep-for, usually 1h; 7d if it can be retried)")
+	}), "keep", "", "how long to keep the job and its result after it ends; with 0, the result is streamed and can be read only once (default: the coordinator's --keep-for, usually 1h; 7d if it can be retried)")
 	settings.Mark(cmd.Flags().Lookup("keep"), "the coordinator's --keep-for, usually 1h")
 	f.VarP(settings.Func("time", func(s string) error {
 		target, err := jobspec.ParseUntil(s, time.Now())
 		o.Request = append(o.Request, api.FinishBy(target))
 		return err
-	}), "finish-by", "", "want only enough workers to finish by then: 07:00 local time, 2h, or 2030-12-31T07:00")
+	}), "finish-by", "", "request only as many workers as the job needs to finish by this time: 07:00 local time, 2h, or 2030-12-31T07:00")
 	return o
 }
 

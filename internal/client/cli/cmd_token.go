@@ -49,10 +49,10 @@ func (a *app) tokenCreateCommand() *cobra.Command {
 	o := &tokenOptions{ownerOptions: ownerOptions{valid: tokenValidity}}
 	cmd := &cobra.Command{
 		Use: "create", Short: "Create a token and print it",
-		Long: `Print a token: a line of text that is exchanged for a certificate. Workers use
-it with --token, people with millrace login. A coordinator signs the token and
-adds the coordinators' addresses. You must be logged in as an operator, or name
-the key folder with --pki.
+		Long: `Print a token: a line of text that is exchanged for a certificate. Workers pass
+it to --token, and people pass it to millrace login. A coordinator signs the
+token and adds the coordinators' addresses. You must be logged in as an
+operator, or name the key folder with --pki.
 
 Treat a token like a password. It can be used any number of times until it
 expires, and a token for workers includes the gossip keys.`,
@@ -63,7 +63,7 @@ expires, and a token for workers includes the gossip keys.`,
 	f := settings.Flags{FlagSet: cmd.Flags()}
 	o.addFlags(cmd, "the person's `name`; for workers, the token's name", "how long the token is valid (default 1h)")
 	o.client = addClientFlags(cmd)
-	f.Text(&o.ca, "ca", "folder", "", "sign without a coordinator, with ca.key in this folder; the token then has no addresses")
+	f.Text(&o.ca, "ca", "folder", "", "sign without a coordinator, with ca.key in this folder; the token then contains no coordinator addresses")
 	f.Text(&o.gossipKeyFile, "gossip-key-file", "file", "gossip.key in the --ca folder, if it exists", "with --ca, give workers the keys in this file")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error { return a.createToken(cmd.Context(), o) }
 	return cmd

@@ -19,7 +19,7 @@ const redraw = "\x1b[H\x1b[J"
 func (a *app) topCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "top", Short: "Show a live view of jobs and workers",
-		Long: `Show live jobs, workers and the cluster's load, and refresh until you press
+		Long: `Show unfinished jobs, workers and cluster load, and refresh until you press
 Ctrl-C. In a pipe or with --json, the view is printed once.`,
 		Example: "  millrace top\n  millrace top --every 5s",
 		Args:    cobra.NoArgs,

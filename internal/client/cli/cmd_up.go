@@ -40,10 +40,11 @@ func (a *app) upCommand() *cobra.Command {
 		Use: upName, Short: "Start a cluster that grows and shrinks by itself",
 		Long: `Start a coordinator and a pool of workers. While the command runs, you are
 logged in to this cluster. The pool starts workers when jobs need them, and idle
-workers leave. Ctrl-C ends all; the same command continues the jobs later.
+workers exit. Ctrl-C stops the whole cluster, and running the same command again
+continues the unfinished jobs.
 
-Only you may run programs, unless you give --allow-command. With --server, the
-command adds a pool to a cluster that exists.`,
+Only your own jobs may run programs on the workers, unless you add
+--allow-command. With --server, the command adds a pool to an existing cluster.`,
 		Example: `  millrace up local --workers 3
   millrace up ssh node1 node2 --data-root /data
   millrace up slurm --max 20 --data-root /data -- --time=4:00:00

@@ -20,11 +20,11 @@ import (
 )
 
 const upKubernetesLong = `Print the manifests of a cluster for kubectl apply, and the commands to log in.
-The manifests hold no key: the coordinator's pod makes the keys on its volume.
-That pod also runs the pool, which starts each worker as a Job.
+The manifests contain no keys, because the coordinator's pod generates them on
+its volume. That pod also runs the pool, which starts each worker as a Job.
 
 To change the cluster, apply new manifests. To remove it with all its workers,
-pipe them into kubectl delete -f -.`
+pipe the manifests into kubectl delete -f -.`
 
 const upKubernetesExample = `  millrace up kubernetes --image IMAGE --max 50 --data-root s3://lake \
     --env-from lake-keys | kubectl apply -f -`
@@ -40,7 +40,7 @@ func (a *app) upKubernetesCommand() *cobra.Command {
 	var m kubernetes.Manifests
 	f := settings.Flags{FlagSet: cmd.Flags()}
 	f.Text(&m.Image, "image", "image", "", "a container image with millrace on its PATH")
-	f.Pairs(&m.Resources, "resources", "name=amount", "for each worker (default: cpu=2,memory=4Gi)", checkResource)
+	f.Pairs(&m.Resources, "resources", "name=amount", "the resources of each worker (default: cpu=2,memory=4Gi)", checkResource)
 	f.List(&m.EnvFrom, "env-from", "secret", "", "give workers the variables in this Secret")
 	f.Text(&m.ServiceAccount, "service-account", "name", "", "run workers with this service account")
 	f.Text(&m.DataClaim, "data-claim", "name", "", "mount this volume claim at "+kubernetes.DataFolder+", for jobs")

@@ -25,12 +25,14 @@ const (
 func (a *app) upLocalCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "local", Short: "Start workers on this machine, to try a cluster",
-		Long: `Start a coordinator and some workers on this machine. Each worker is a process
-of its own, which joins by gossip. The command prints their names and process
-IDs. Kill one, and its batches run elsewhere, while a new worker replaces it.
+		Long: `Start a coordinator and some workers on this machine. Each worker is a separate
+process that joins the cluster through gossip. The command prints their names
+and process IDs. If you kill a worker, its batches are reassigned and a new
+worker replaces it.
 
-The workers divide the cores and the memory, and jobs can use the files in the
-current folder. Everything listens on loopback, and ends with the command.`,
+This machine's cores and memory are divided among the workers. Jobs can use the
+files in the current folder. All processes listen only on loopback, and stop
+when the command exits.`,
 		Example: `  millrace up local --workers 3
   millrace up local --workers 8 --slots 1 --data-root /data`,
 		Args: cobra.NoArgs,

@@ -15,13 +15,13 @@ func (a *app) upScriptCommand() *cobra.Command {
 		Long: `Start a cluster whose workers come from your own script, for PBS, LSF or cloud
 machines. The pool calls the script in three ways:
 
-  start NAME COMMAND…   have COMMAND run somewhere, and return at once
+  start NAME COMMAND…   launch COMMAND on a machine, without waiting for it
   list                  print a line for each worker, oldest first:
                         ID NAME pending|running|ended [REASON]
   cancel ID             withdraw a worker that is pending
 
-The script gets the variables POOL_ID, POOL_FOLDER and POOL_TOKEN_FILE. COMMAND
-reads that token file when it starts.`,
+The script receives the environment variables POOL_ID, POOL_FOLDER and
+POOL_TOKEN_FILE. COMMAND reads that token file when it starts.`,
 		Example: `  millrace up script examples/launcher/local --max 2 --data-root .`,
 		Args:    exactlyOne("missing the script that starts workers"),
 	}

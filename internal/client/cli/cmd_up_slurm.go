@@ -15,9 +15,11 @@ func (a *app) upSlurmCommand() *cobra.Command {
 		Use: "slurm [flags] [-- sbatch options]", Short: "Start workers as Slurm jobs",
 		Long: `Start a cluster whose workers are Slurm jobs. The options after -- go to sbatch,
 and describe one worker on one node. The worker uses the cores, memory and GPUs
-of its allocation, and takes no batch that won't finish within its time limit.
+of its allocation, and accepts only batches that it expects to finish within the
+allocation's time limit.
 
-The nodes must see this binary and your home folder, and reach this machine.`,
+The nodes need access to this binary and your home folder, and must be able to
+connect to this machine.`,
 		Example: `  millrace up slurm --max 20 --data-root /data -- \
     --partition=short --time=4:00:00 --cpus-per-task=16`,
 		Args: func(cmd *cobra.Command, args []string) error {
@@ -30,8 +32,8 @@ The nodes must see this binary and your home folder, and reach this machine.`,
 	o := addUpFlags(cmd)
 	for name, text := range map[string]string{
 		"slots":       "run this many batches at once (default: the allocation's cores)",
-		"max-memory":  "the memory limit for batches (default: 70% of the allocation's)",
-		"gpu-devices": "the GPUs for stages with --gpus, or none (default: the allocation's)",
+		"max-memory":  "the memory limit for batches (default: 70% of the allocated memory)",
+		"gpu-devices": "the GPUs for stages with --gpus, or none (default: the allocated GPUs)",
 	} {
 		cmd.Flags().Lookup(name).Usage = text
 	}

@@ -19,11 +19,12 @@ func (a *app) upSSHCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "ssh host...", Short: "Start workers on machines that you reach with ssh",
 		Long: `Start a cluster with up to one worker on each host. A host needs only an ssh
-login that works without a prompt. The command copies this binary there, and
-talks to it through ssh. The workers end with the command.
+login that works without a prompt. The command copies this binary to each host,
+and communicates with the workers through ssh. The workers stop when the command
+exits.
 
-A host is HOST, USER@HOST or HOST:PORT. 4/HOST runs four batches at once there.
-Keys and jump hosts come from ~/.ssh/config.`,
+A host is HOST, USER@HOST or HOST:PORT. Write 4/HOST to run four batches at once
+on that host. Keys and jump hosts come from ~/.ssh/config.`,
 		Example: `  millrace up ssh node1 node2 --data-root /data
   millrace up ssh 4/ada@node1 16/node2 --data-root s3://lake`,
 	}

@@ -8,12 +8,13 @@ import (
 )
 
 const updateLong = `Replace a streaming job, to change its query, types, output or batch size. The
-new job reuses the old job's state if it is compatible, and otherwise rereads
-the input. Then the old job is cancelled. No record is lost or counted twice.
-To continue a failed stream unchanged, use millrace retry.
+new job reuses the old job's state if that state is compatible, and otherwise
+rereads the input. Then the old job is cancelled. No record is lost or counted
+twice. To continue a failed stream unchanged, use millrace retry.
 
---since 7d rereads at most seven days, and --since now rereads nothing. You can
-replace an ended job as long as it is kept. A failed one doesn't expire.`
+--since 7d rereads at most seven days of input, and --since now rereads nothing.
+You can also replace a job that has ended, until it expires. Failed streams
+never expire.`
 
 const updateExample = `  # Switch to the query in job.yaml
   millrace update xk3fp-17 job.yaml

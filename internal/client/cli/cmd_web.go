@@ -29,16 +29,18 @@ func (a *app) webCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "web [ID]", Short: "Show jobs and workers in a browser",
 		Long: `Serve a web page that shows jobs, streams, workers and bad records, and says why
-a job is slow. Without --share, it is reachable only from this machine. With an
-ID, the link leads to that job, which may also be a run on this machine.
+a job is slow. Without --share, the page is reachable only from this machine.
+If you pass the ID of a cluster job or a local run, the printed link opens that
+job.
 
 Keep the printed link to yourself: it lets a browser pause, cancel and retry
-jobs, and cordon and drain workers, with your permissions. An address that is
-copied from the page shows the same, but grants no action.
+jobs, and cordon and drain workers, with your permissions. A URL that you copy
+from the open page shows the same information, but is read-only.
 
-With --share, the page is for a team: read-only, under any host name, and with
-a link that survives a restart. It shows no query, command, error text or data.
-It speaks plain HTTP, so put a proxy with TLS in front of it.`,
+Use --share to serve a read-only page for a team. The shared page accepts any
+host name, and its link stays valid after a restart. It shows no query, command,
+error text or data. It is served over plain HTTP, so put a proxy with TLS in
+front of it.`,
 		Example: `  millrace web
   millrace web k3x9a7qz-1
   ssh -L 7480:127.0.0.1:7480 gateway millrace web   # for a browser elsewhere
@@ -50,7 +52,7 @@ It speaks plain HTTP, so put a proxy with TLS in front of it.`,
 	var insecure bool
 	f := settings.Flags{FlagSet: cmd.Flags()}
 	f.Text(&listen, "page", "host:port", "", "the address for the page; port 0 picks a free port")
-	f.Text(&secretFile, "share", "file", "", "serve a read-only page for a team, whose link has the secret in this file; a missing file is created")
+	f.Text(&secretFile, "share", "file", "", "serve a read-only page for a team; its link contains the secret from this file, which is created if it is missing")
 	f.Switch(&insecure, "insecure", "let --share listen beyond loopback, where its secret crosses the network without TLS")
 	return a.inPlaces(cmd, func(ctx context.Context, p *places, args []string) error {
 		switch isLocal := identity.IsLocal(listen); {

@@ -32,19 +32,21 @@ address of any cluster member, or use a --token. The worker prints its name and
 gossip address, and logs to standard error.
 
 Jobs can use only the files below --data-root and the programs listed with
---allow-command; --shell needs sh. All workers should see the same files at the
-same paths.
+--allow-command. To permit --shell, add --allow-command sh. All workers should
+see the same files at the same paths.
 
-Python functions need --python-env, or --allow-command python3. A job that
-chooses no environment gets the one named default, else python3 if that is
-allowed. Keep environments outside the writable data roots.
+Python functions need --python-env, or --allow-command python3. If a job
+specifies no environment, the worker uses the environment named "default". If
+that doesn't exist, the worker runs python3, provided that it is allowed. Keep
+environments outside the writable data roots, where jobs could modify them.
 
-Batches run in a child process. If a job crashes it, or it exceeds --max-memory
-by a third (at least 768 MiB), the worker starts another within a second.
+Batches run in a child process. If that process crashes, the worker starts
+another within a second. The worker also replaces the process if it exceeds
+--max-memory by a third or by 768 MiB, whichever is more.
 
 The first Ctrl-C, SIGTERM or SIGHUP drains the worker: it takes no new batches,
-waits up to --drain-within for running ones, hands back the rest, and exits. A
-second Ctrl-C or SIGTERM stops it immediately.`
+waits up to --drain-within for running ones, returns unfinished batches to the
+coordinator, and exits. A second Ctrl-C or SIGTERM stops it immediately.`
 
 const workerExample = `  # Join a coordinator on this machine, for queries only
   millrace worker --data-root /data
@@ -106,7 +108,7 @@ func addWorkerFlags(cmd *cobra.Command) *server.Config {
 	f.SortFlags = false
 	f.List(&c.Join, "join", "host:port", "from --token, or "+defaultGossip, "the gossip address of any cluster member; host names are resolved again periodically")
 	f.Text(&c.Name, "name", "name", "the host name plus random letters", "the worker's unique name, in which {host} stands for --host; cordons apply to this name")
-	f.Text(&c.Host, "host", "name", "the host name", "the machine's name, by which hosts are told apart")
+	f.Text(&c.Host, "host", "name", "the host name", "the machine's name, which identifies the workers that share a host")
 	f.Pairs(&c.Labels, "label", "name=value", "add a label that jobs can require", checkLabel)
 	f.Text(&c.Zone, "zone", "zone", "", "the worker's location, such as a rack or a building")
 	f.Count(&c.Slots, "slots", "all cores", 1, "run this many batches at once")
@@ -115,28 +117,28 @@ func addWorkerFlags(cmd *cobra.Command) *server.Config {
 	f.Text(&c.TempDir, "temp-dir", "folder", "TMPDIR, or /tmp", "the folder for temporary files")
 	f.Bytes(&c.TempBytes, "temp-bytes", "", 1<<20, "the disk space limit for large queries, and for copies of input")
 	f.Text(&c.Programs.Cache, "cache-dir", "folder", "~/.cache/millrace/programs", "keep each user's ~/.cache here, for the models that programs download")
-	f.List(&c.DataRoots, "data-root", "folder", "", "let jobs read and write files below this folder or URL, such as s3://logs/2026; FOLDER:ro for reading only")
+	f.List(&c.DataRoots, "data-root", "folder", "", "let jobs read and write files below this folder or URL, such as s3://logs/2026; FOLDER:ro is read-only")
 	f.List(&c.AllowCommands, "allow-command", "program", "", "let jobs run this program, spelled as in the job; * allows all")
-	f.Text(&c.Owner, "owner", "user", "", "let this user's jobs run any program; without --allow-command, other users run none, and --sandbox defaults to auto")
+	f.Text(&c.Owner, "owner", "user", "", "let this user's jobs run any program; without --allow-command, other users can't run programs, and --sandbox defaults to auto")
 	f.List(&c.OnlyFor, "only-for", "user", "all users", "run only this user's jobs")
-	f.List(&c.AllowConnect, "allow-connect", "address", "", "let jobs connect to this HOST:PORT; HOST:PORT=VARIABLE takes its password from the environment; add ?cert=FILE&key=FILE&ca=FILE for TLS, or ?read=true to let jobs read PostgreSQL; * for all")
+	f.List(&c.AllowConnect, "allow-connect", "address", "", "let jobs connect to this HOST:PORT; HOST:PORT=VARIABLE takes its password from the environment; add ?cert=FILE&key=FILE&ca=FILE for TLS, or ?read=true to let jobs read PostgreSQL; * allows all addresses")
 	f.List((*[]string)(&c.Programs.Env), "allow-env", "name", "", "pass this environment variable to programs, and let jobs set it; NAME* matches a prefix")
 	f.List(&c.Programs.Read, "allow-read", "path", "", "also let programs read this folder, file or device")
-	f.Pairs(&c.PythonEnvs, "python-env", "name=path", "let jobs run Python functions in this virtual environment or interpreter; jobs that choose none get the one named default", checkPythonEnv)
+	f.Pairs(&c.PythonEnvs, "python-env", "name=path", "let jobs run Python functions in this virtual environment or interpreter; jobs that specify no environment use the one named default", checkPythonEnv)
 	f.Choice(&c.Programs.Sandbox, "sandbox", "on with TLS or a token, else auto", "restrict programs to the allowed files (auto: if the system supports it)", box.Sandboxes...)
-	f.Text(&c.Gossip, "gossip", "host:port", "port 7403; a free one if that is taken, or on loopback", "the address for gossip")
+	f.Text(&c.Gossip, "gossip", "host:port", "port 7403; a free port if 7403 is taken or the address is loopback", "the address for gossip")
 	addExchangeFlag(f, &c.ExchangePort)
 	addNetworkFlags(f, networkSettings{&c.Advertise, &c.GossipKeyFile, &c.GossipProfile, &c.Insecure, &c.TLS}, "the local address that reaches --join")
 	f.Secret(&c.Token, "token", "token", "join with this token or token file instead of a certificate and keys")
 	addMonitoringFlags(f, &c.Watch)
 	f.Duration(&c.IdleExit, "idle-exit", "never", 0, "exit after this long without a batch, or without a coordinator")
-	f.Deadline(&c.Until, "until", "exit by this time (RFC 3339, or from now: 4h), and take no batch that won't fit")
+	f.Deadline(&c.Until, "until", "exit by this time (RFC 3339, or a duration such as 4h), and accept only batches that should finish by then")
 	f.Duration(&c.DrainWithin, "drain-within", "", 0, "how long a drain waits for running batches")
 	return c
 }
 
 func addExchangeFlag(f settings.Flags, port *string) {
-	f.Text(port, "exchange-port", "port", "any free one", "the port at which workers fetch each other's parts of a large join, group or sort; none forbids it")
+	f.Text(port, "exchange-port", "port", "any free one", "the port on which workers exchange shuffle data for large joins, aggregations and sorts; none disables direct transfers")
 }
 
 func addGPUFlag(f settings.Flags, list *string) {

@@ -18,23 +18,25 @@ import (
 func (a *app) workersCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "workers", Short: "List workers, or scale, cordon and drain them", SuggestFor: []string{"nodes", "status"},
-		Long: `List workers and their states. WHY explains a state other than ready. If a
-worker is disconnected and the other members find it dead, its batches are
-reassigned immediately.
+		Long: `List workers and their states. If a worker isn't ready, the WHY column shows the
+reason. If a worker is disconnected and gossip reports it as dead, its batches
+are reassigned immediately.
 
   ready          accepts batches
   cordoned       gets no new batches until an operator uncordons it
   draining       finishes its running batches, then exits
-  disk_pressure  has a full disk, and gets only batches that no other can run
+  disk_pressure  has a full disk; runs only batches that no other worker can
   suspected      may be dead, and gets no new batches
-  disconnected   has no session; its batches and outputs wait for its return
+  disconnected   lost its connection; keeps its batches and outputs for now
   unattached     is known to gossip, but never connected to this coordinator
   dead           has died or vanished within the last hour
 
-EXCLUDED counts the jobs that have excluded the worker's host, after four
-failures in a row that no other host has reproduced.
+The EXCLUDED column counts the jobs that avoid the worker's host because it may
+be faulty. A job excludes a host after four consecutive failures there, unless
+those failures also occur on another host.
 
-A second table lists the pools of millrace up, and why their workers wait.`,
+A second table lists the pools of millrace up. If a pool's workers have not
+started yet, the table shows why.`,
 		Example: `  millrace workers
   millrace workers scale 6            # resize the pool of millrace up
   millrace workers cordon rack7-3     # give it no new batches
@@ -50,7 +52,7 @@ A second table lists the pools of millrace up, and why their workers wait.`,
 	wanted := flags.Bool("wanted", false, "print only the number of workers that the jobs could use now")
 	flags.StringToStringVarP(&kind.Labels, "label", "l", nil, "with --wanted: count workers that have this label, `name=value` (repeatable)")
 	cmd.Flag("label").DefValue = ""
-	flags.Uint32Var(&kind.Slots, "slots", 0, "with --wanted: a new worker has `n` slots (default: like the latest worker)")
+	flags.Uint32Var(&kind.Slots, "slots", 0, "with --wanted: assume that a new worker has `n` slots (default: the same as the latest worker)")
 	filter := &pb.WorkerFilter{}
 	flags.Var(stateFlag[pb.WorkerState]{&filter.State}, "state", "list only workers in this `state`")
 	flags.StringVar(&filter.Search, "search", "", "list only workers with this `text` in their name, host, zone or labels")

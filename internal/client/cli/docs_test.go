@@ -216,12 +216,12 @@ func docsApp(t *testing.T) *app {
 
 // The reference documents every field of the events. This covers the summary that --json prints too.
 func TestDocsListTheFieldsOfEvents(t *testing.T) {
-	text := page(t, docs+"reference/json.md")
+	text := page(t, docs+"reference/monitoring.md")
 	messages := pb.File_millrace_v1_events_proto.Messages()
 	for i := range messages.Len() {
 		for fields, j := messages.Get(i).Fields(), 0; j < fields.Len(); j++ {
 			if name := string(fields.Get(j).Name()); !regexp.MustCompile("[`.]" + name + "[`.]").MatchString(text) {
-				t.Errorf("json.md lacks the field %s", fields.Get(j).FullName())
+				t.Errorf("monitoring.md lacks the field %s", fields.Get(j).FullName())
 			}
 		}
 	}

@@ -49,7 +49,7 @@ func addNetworkFlags(f settings.Flags, e networkSettings, advertise string) {
 	f.Text(e.gossipKeyFile, "gossip-key-file", "file", "", "encrypt gossip with the keys in this file; the first key is used for sending")
 	f.Choice(e.gossipProfile, "gossip-profile", "chosen by address", "the network type, which sets how fast gossip detects a dead member", gossipProfiles...)
 	addTLSFlags(f, e.tls)
-	f.Switch(e.insecure, "insecure", "talk to other users and machines without TLS or a gossip key; anyone who can connect gets full control")
+	f.Switch(e.insecure, "insecure", "communicate with other users and machines without TLS or a gossip key; anyone who can connect gets full control")
 }
 
 // securityFlags are the flags in the Security group of the help.

@@ -10,9 +10,9 @@ func TestOneRuleFindsTheFormat(t *testing.T) {
 	w.want(w.run("", "run", "--sql", count+"input", "a.dat"), 0, "n\n1\n")
 	w.want(w.run(table, "run", "--sql", count+"input", "-"), 0, "n\n1\n")
 	w.want(w.run("नाम,price ($),temp [°C]\na,1,2\n", "run", "--sql", count+"input", "-"), 0, "n\n1\n")
-	w.want(w.run("Oslo;5.0\nRome;9.5\n", "run", "--sql", count+"input", "-"), 0, "n\n2\n", "is lines", "--format csv")
+	w.want(w.run("Oslo;5.0\nRome;9.5\n", "run", "--sql", count+"input", "-"), 0, "n\n2\n", "is plain text", "--format csv")
 	w.want(w.run(table, "run", "--follow", "--sql", "SELECT v FROM input", "-"), 0, "v\n10\n")
-	w.want(w.run("", "run", "--sql", "SELECT max(line) AS line FROM input, 'a.dat'", "app.1"), 0, "line\n\"2,c,d\"\n", "app.1 is lines", "--format csv", "a.dat.format=lines")
+	w.want(w.run("", "run", "--sql", "SELECT max(line) AS line FROM input, 'a.dat'", "app.1"), 0, "line\n\"2,c,d\"\n", "app.1 is plain text", "--format csv", "a.dat.format=lines")
 	w.want(w.run(table, "run", "--batch", "1", "--command", "wc -l", "-"), 0, "1\n1\n") // a program gets no header
 }
 

@@ -79,7 +79,7 @@ func TestAStreamNotesItsGuessesWhileItRuns(t *testing.T) {
 	w := newWorld(t, map[string]string{"a.csv": "AD,Andorra\nAT,Austria\n"})
 	const note = "begins with a header (--csv-header=false"
 	got := w.interrupted(w.command("run", "--follow", "--sql", "SELECT DISTINCT *, now() FROM input", "a.csv"), note, syscall.SIGINT)
-	for _, want := range []string{note, "DISTINCT remembers every key", "now() stays"} {
+	for _, want := range []string{note, "DISTINCT remembers every key", "now() always returns"} {
 		if strings.Count(got.stderr, want) != 1 {
 			t.Error(got.stderr)
 		}

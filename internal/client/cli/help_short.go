@@ -24,9 +24,9 @@ var jobFlagsInBrief = []commonFlag{
 	{"python", "call a Python function for each record"},
 	{"shell", "allow pipes and variables in --command"},
 	{"table", "add another file as a table for the query"},
-	{"output", "write a file (a.csv), or a folder: in the input's format, or as in 'lake/*.parquet'"},
+	{"output", "write to a file (a.csv) or a folder (out/, or 'lake/*.parquet' to set its format)"},
 	{"format", "the input's format, if it is not detected"},
-	{"max-bad", "dead-letter up to N bad records"},
+	{"max-bad", "set aside up to N bad records"},
 	{"follow", "keep reading as the input grows"},
 	{"explain", "show the plan without running the job"},
 }
@@ -42,7 +42,7 @@ var (
 var commonFlags = map[string][]commonFlag{
 	"millrace run": slices.Concat(jobFlagsInBrief, []commonFlag{
 		{"each-line", "run the program once for each line"},
-		{"output-name", "name each invocation's {out}, as in {stem}.png"},
+		{"output-name", "the name of each output file ({out}), such as {stem}.png"},
 		{"incremental", "read only what is new since the last run"},
 		{"concurrency", "run this many programs or calls at once"},
 		{"ssh", "run the batches on these machines"},
@@ -56,7 +56,7 @@ var commonFlags = map[string][]commonFlag{
 		{"csv-delimiter", "the field separator, if it is not detected"},
 		{"csv-header", "the first line is a header; =false if it is data"},
 		{"csv-null", "a value that means NULL, such as NA"},
-		{"max-bad", "dead-letter up to N bad records"},
+		{"max-bad", "set aside up to N bad records"},
 		jsonInBrief,
 	},
 	"millrace submit": slices.Concat([]commonFlag{
@@ -69,18 +69,18 @@ var commonFlags = map[string][]commonFlag{
 		{"watch", "show the job's progress until it ends"},
 		{"explain", "show the job's plan, and why it is waiting"},
 		{"leases", "list the running batches"},
-		{"store", "the --store of the run"},
+		{"store", "the --store that the run used"},
 		serverInBrief, jsonInBrief,
 	},
 	"millrace retry": {
 		{"timeout", "time limit per invocation or call, as in 30s"},
-		{"max-bad", "dead-letter up to N bad records"},
+		{"max-bad", "set aside up to N bad records"},
 		{"retries", "retry a failure this many times"},
 		{"concurrency", "run this many programs or calls at once"},
 		{"rate", "start at most this many calls or invocations"},
 		{"env", "set a variable for the program or function"},
-		{"ssh", "run the rest on these machines"},
-		{"store", "the --store of the run"},
+		{"ssh", "continue on these machines"},
+		{"store", "the --store that the run used"},
 		serverInBrief,
 	},
 	"millrace update": {

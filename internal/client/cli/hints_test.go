@@ -80,7 +80,7 @@ func TestSkippedLinesAreReported(t *testing.T) {
 	needSQL(t)
 	w := newWorld(t, map[string]string{"a.csv": "Sales of May\na,b\n1,2\n# checked\n3,4\n"})
 	w.want(w.run("", "run", "--max-bad", "1", "--sql", "FROM input", "a.csv"), 0, "a,b\n1,2\n3,4\n",
-		`skipped a preamble of 1 line in each file, from "Sales of May" in a.csv`, "skipped lines that begin with # as comments")
+		`skipped a preamble of 1 line in each file, starting with "Sales of May" in a.csv`, "skipped lines that begin with # as comments")
 }
 
 // Column types are guessed from a sample. If a later value could be misread in the guessed type, the job fails

@@ -32,7 +32,7 @@ type places struct {
 
 // inPlaces makes cmd a command that works on both local runs and a cluster's jobs, and returns cmd.
 func (a *app) inPlaces(cmd *cobra.Command, do func(ctx context.Context, p *places, args []string) error) *cobra.Command {
-	cmd.Flags().String("store", "", "look in this `folder` or bucket URL, which millrace run --store has used")
+	cmd.Flags().String("store", "", "look for jobs in this `folder` or bucket URL, as given to millrace run --store")
 	addClientFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		p, err := a.openPlaces(cmd.Context(), cmd)

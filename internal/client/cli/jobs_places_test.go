@@ -219,7 +219,7 @@ func TestAStaleRetryExplainsVariables(t *testing.T) {
 			day("mon")
 			id := c.listed()[0]
 			c.output(day("tue"))
-			c.want(c.line("retry "+id), 1, "", "counts as the same job", "--env doesn't", "--param does")
+			c.want(c.line("retry "+id), 1, "", "counts as the same job", "--param is part", "--env is not")
 			c.want(day("mon"), 1, "", "counts as the same job")
 			c.want(c.line("retry"), 0, "", "is complete")
 		})

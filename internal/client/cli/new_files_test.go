@@ -250,8 +250,8 @@ func TestALastRowWithoutANewline(t *testing.T) {
 	needSQL(t)
 	const command = "run -q --incremental --key k 'FROM input' in/a.csv"
 	w := newWorld(t, map[string]string{"in/a.csv": "id,v\n1,10\n2,2"})
-	w.want(w.whileWriting("in/a.csv", command), 0, "id,v\n1,10\n", "a.csv, may still be written")
-	w.want(w.whileWriting("in/a.csv", command), 0, "", "a.csv, may still be written")
+	w.want(w.whileWriting("in/a.csv", command), 0, "id,v\n1,10\n", "a.csv, may not be completely written")
+	w.want(w.whileWriting("in/a.csv", command), 0, "", "a.csv, may not be completely written")
 	w.write("in/a.csv", "id,v\n1,10\n2,20")
 	written := time.Now().Add(-8 * time.Second)
 	if err := os.Chtimes(filepath.Join(w.dir, "in/a.csv"), written, written); err != nil {
@@ -291,7 +291,7 @@ func TestAFileThatMayRepeatADeletedOne(t *testing.T) {
 				w.change("cd in; " + change + "; rm mon.csv")
 				if repeats {
 					for range 2 {
-						w.want(w.line(command), 1, "", "may repeat mon.csv")
+						w.want(w.line(command), 1, "", "may duplicate mon.csv")
 						w.change("test ! -e out/_SUCCESS")
 					}
 					w.want(w.line(command+" --if-changed "+choice), 0, "")

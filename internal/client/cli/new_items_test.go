@@ -208,7 +208,7 @@ func TestARunWarnsOfWhatIsGone(t *testing.T) {
 	w := newWorld(t, itemFiles)
 	run := w.nightly("run", "-q")
 	run(night{change: "echo 1 >in/a; echo 2 >in/b; echo b >broken", wantStatus: statusFailed, wantCalls: "a b"})
-	w.want(run(night{change: "rm in/b; echo 3 >in/c", wantStatus: statusDone, wantCalls: "c"}), 0, "", "1 file that had failed")
+	w.want(run(night{change: "rm in/b; echo 3 >in/c", wantStatus: statusDone, wantCalls: "c"}), 0, "", "1 file that failed earlier")
 	w.want(run(night{change: "rm out/part*", wantStatus: statusDone, wantCalls: noCalls}), 0, "", "lacks a file part-")
 	w.provoke(append(w.words("run --incremental in -o out/ --command"), w.script("f.sh")+" {}"), note.PartsGone)
 	w.want(run(night{change: "echo 4 >in/d", wantStatus: statusDone, wantCalls: "d"}), 0, "", "lacks a file part-")

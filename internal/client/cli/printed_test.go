@@ -51,7 +51,7 @@ func TestAColumnNamedLineIsAColumnOfTheOutput(t *testing.T) {
 	w.want(w.line(job), 0, "n\n2\n")
 	w.want(w.line(job+" --incremental --key k"), 1, "", "can't detect the format")
 	w.write("kept.yaml", `{source: {files: [l.csv]}, stages: [{name: kept, command: cat}, {reads: input, sql: "SELECT count(*) n FROM kept, input"}]}`)
-	w.want(w.line("run kept.yaml"), 0, "n\n12\n", "a kept table takes the program's output as lines")
+	w.want(w.line("run kept.yaml"), 0, "n\n12\n", "a kept table reads the program's output as lines")
 }
 
 func TestAllInvocationsDecideTheFormatOfJSONResults(t *testing.T) {
@@ -59,7 +59,7 @@ func TestAllInvocationsDecideTheFormatOfJSONResults(t *testing.T) {
 	const record, lines = `{"k":1,"v":"x"}` + "\n", `{"line":"k,v"}` + "\n" + `{"line":"1,x"}` + "\n" + `{"line":"hi"}` + "\n"
 	for _, reader := range []string{"--output-format json", "--command cat --command-format json"} {
 		w.want(w.line("run --batch 1files a.txt none.txt --command cat "+reader), 0, record)
-		w.want(w.line("run --batch 1files a.txt plain.txt --command cat "+reader), 0, lines, "all invocations are read as lines")
+		w.want(w.line("run --batch 1files a.txt plain.txt --command cat "+reader), 0, lines, "every invocation is read as lines")
 	}
 }
 

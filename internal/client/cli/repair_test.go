@@ -177,7 +177,7 @@ func TestACommitThatMayNotDeleteIsFinishedLater(t *testing.T) {
 		w.wantValues(out, "x")
 
 		denied(overwrite)
-		w.want(w.run("", "run", "SELECT 1", "-o", out), 1, "", "first finished the commit")
+		w.want(w.run("", "run", "SELECT 1", "-o", out), 1, "", "finished the interrupted commit")
 
 		denied(overwrite)
 		w.provoke([]string{"run", "SELECT 'y' k, 'y' v", "--output-format=json", "--append", "-o", out}, note.FinishedCommit)

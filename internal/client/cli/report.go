@@ -92,7 +92,7 @@ func addFormatFlag(cmd *cobra.Command, format *string, further ...string) {
 	names := strings.Join(formats, ", ")
 	formats = append(formats, further...)
 	if len(further) > 0 {
-		names += ", compressed text such as csv.gz and json.zst, delta for a table in a folder, or files for a file from each record's path and content"
+		names += ", compressed text such as csv.gz and json.zst, delta for a table in a folder, or files to write each record as a file, using its path and content columns"
 	}
 	cmd.Flags().Var(settings.Func("format", func(s string) error {
 		*format = s

@@ -139,7 +139,7 @@ func TestASuccessEndsEarlierAttempts(t *testing.T) {
 			if w.wantNoStaging(); w.holds("state/millrace", "unmistakable") {
 				t.Error("the first run's batch is left")
 			}
-			w.want(w.run("", w.continuing(first)...), 1, "", "has written its output since")
+			w.want(w.run("", w.continuing(first)...), 1, "", "has since written to the same output")
 		})
 	}
 }
@@ -151,7 +151,7 @@ func TestASuccessInAStoreEndsEarlierAttempts(t *testing.T) {
 	stored = w.run("", w.continuing(stored)...) // this retry fails too, and its advice must include --store again
 	w.write("fixed", "")
 	w.want(w.run("", w.continuing(stored)...), 0, "")
-	w.want(w.run("", w.continuing(first)...), 1, "", "has written its output since")
+	w.want(w.run("", w.continuing(first)...), 1, "", "has since written to the same output")
 }
 
 func TestNoRetryWhileTheSameJobRuns(t *testing.T) {
@@ -197,7 +197,7 @@ func TestThePlainCommandStartsAgain(t *testing.T) {
 	w.write("fixed", "")
 	w.write("ran", "")
 	w.want(w.run("", args...), 0, "", "wrote 4 files")
-	w.want(w.run("", w.continuing(first)...), 1, "", "has written its output since")
+	w.want(w.run("", w.continuing(first)...), 1, "", "has since written to the same output")
 	w.wantText("ran", "a\nb\nc d\ne\n")
 }
 

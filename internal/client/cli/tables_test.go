@@ -80,7 +80,7 @@ func TestParquetFilesThatDiffer(t *testing.T) {
 		w.want(w.run("", "run", "--sql", "SELECT "+values+" FROM input", "a.txt", "-o", file), 0, "")
 	}
 	w.want(w.run("", "run", "--sql", "SELECT * EXCLUDE (s), s.* FROM input", "1.parquet", "2.parquet"), 0,
-		"a,n,f,b,x,y\n1.0,,16777217.0,,1.0,\n1.5,x,0.5,new,2.5,3\n", "united files that differ", "1.parquet", "2.parquet")
+		"a,n,f,b,x,y\n1.0,,16777217.0,,1.0,\n1.5,x,0.5,new,2.5,3\n", "columns were matched by name", "1.parquet", "2.parquet")
 }
 
 func TestUnitedFilesRoundNoInteger(t *testing.T) {

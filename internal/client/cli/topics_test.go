@@ -321,7 +321,7 @@ func topicRemadeInJob(w *topicWorld) {
 	w.create(nil)
 	w.numbers(0, 3, 5)
 	gate.Close()
-	if cmd.Wait() == nil || !strings.Contains(stderr.String(), "made again") {
+	if cmd.Wait() == nil || !strings.Contains(stderr.String(), "recreated") {
 		w.Fatal(stderr)
 	}
 	w.want(w.run("", w.continuing(outcome{stderr: stderr.String()}, "--on-gap", "skip")...), 0, "", "skipped any unread messages")
@@ -344,12 +344,12 @@ func topicRemadeInStream(w *topicWorld) {
 	_ = cmd.Wait()
 	w.create(nil)
 	w.numbers(0, 2, 4)
-	w.want(w.run("", args...), 1, "", "made again", "--on-gap skip")
+	w.want(w.run("", args...), 1, "", "recreated", "--on-gap skip")
 
 	another := &topicWorld{w.world, w.broker, w.topic + "-mirror", nil}
 	another.create(nil)
 	another.numbers(0, 1, 1)
-	w.want(w.run("", another.args("run --command cat --key k")...), 1, "", "name the same topic")
+	w.want(w.run("", another.args("run --command cat --key k")...), 1, "", "specify the same topic")
 
 	skipping, stdout, _ := w.start(append(slices.Clip(args), "--on-gap", "skip")...)
 	failing, other, stderr := w.start(w.args("run --command cat")...)

@@ -41,8 +41,8 @@ var (
 
 	upFlagsInBrief = []commonFlag{
 		{"workers", "the number of workers"},
-		{"max", "the most workers at once"},
-		{"min", "keep this many workers without any job"},
+		{"max", "the maximum number of workers"},
+		{"min", "the minimum number of workers"},
 		{"data-root", "let jobs use the files below this folder"},
 		{"allow-command", "let all users run this program"},
 		{"name", "the pool's name"},
@@ -76,9 +76,9 @@ type upOptions struct {
 func addUpFlags(cmd *cobra.Command) *upOptions {
 	o := &upOptions{cmd: cmd}
 	f := settings.Flags{FlagSet: cmd.Flags()}
-	f.Count(&o.min, "min", "", 0, "keep this many workers without any job")
-	f.Count(&o.max, "max", "10, or one for each host", 1, "the most workers at once")
-	f.Duration(&o.idleExit, "idle-exit", "15s; 10m for the workers of --min", time.Second, "a worker leaves after this time without a batch")
+	f.Count(&o.min, "min", "", 0, "the minimum number of workers, kept even when there are no jobs")
+	f.Count(&o.max, "max", "10, or one for each host", 1, "the maximum number of workers")
+	f.Duration(&o.idleExit, "idle-exit", "15s; 10m for workers kept by --min", time.Second, "stop a worker after it has been idle for this long")
 	o.addSharedFlags()
 	return o
 }
@@ -88,7 +88,7 @@ func (o *upOptions) addSharedFlags() {
 	cmd := o.cmd
 	f := settings.Flags{FlagSet: cmd.Flags()}
 	f.SortFlags = false
-	f.StringVar(&o.name, "name", cmd.Name(), "the pool's `name`; without --server, each name is a cluster of its own")
+	f.StringVar(&o.name, "name", cmd.Name(), "the pool's `name`; without --server, each name starts a separate cluster")
 	var ofPool []string
 	f.VisitAll(func(flag *pflag.Flag) { ofPool = append(ofPool, flag.Name) })
 
@@ -101,17 +101,17 @@ func (o *upOptions) addSharedFlags() {
 	f.AddFlagSet(groupOf(coordinator, upCoordinatorFlags))
 	for name, text := range map[string]string{
 		"owner":    "you, on your own cluster without --allow-command",
-		"only-for": "you if jobs can reach your keys, else all users",
+		"only-for": "only you if jobs can access your keys, otherwise all users",
 		"sandbox":  "auto if only the owner runs programs, else on",
 		"listen":   sharedListen + ", or a free port",
 		"store":    "a folder in $XDG_STATE_HOME/millrace/up",
 	} {
 		describeDefault(f.Lookup(name), text)
 	}
-	f.Lookup("server").Usage = "start no coordinator, and add the pool to this cluster"
+	f.Lookup("server").Usage = "add the pool to this cluster instead of starting a coordinator"
 	groupFlags(cmd, []flagGroup{
-		{"The pool", ofPool}, {"Its workers", upWorkerFlags}, {"The coordinator", upCoordinatorFlags},
-		{"Join a cluster that exists", clientFlags}, {"Other flags", []string{"help"}},
+		{"The pool", ofPool}, {"The pool's workers", upWorkerFlags}, {"The coordinator", upCoordinatorFlags},
+		{"Join an existing cluster", clientFlags}, {"Other flags", []string{"help"}},
 	})
 }
 

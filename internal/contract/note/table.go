@@ -34,40 +34,44 @@ var (
 var (
 	GuessedCSV   = row("guessed_csv", Warning, "guessed that $file is CSV ($1, or $2)", asCSV, asLines)
 	GuessedLines = row("guessed_lines", Warning,
-		"guessed that $file is lines: they have $fields fields each, but no header ($1, or $2)", asLines, asCSV)
+		"guessed that $file is plain text with one record per line: the lines have $fields fields each, but no header ($1, or $2)", asLines, asCSV)
 	UnreadColumns = row("unread_columns", Warning,
 		"$file is read as lines because of its name, but looks like $title ($1, or $2)", asInner, asLines)
 	GuessedDelimiter = row("guessed_delimiter", Warning,
 		"guessed the delimiter $delimiter for $file ($1 fits too)", otherDelimiter)
 	GuessedOneColumn  = row("guessed_one_column", Warning, "guessed that $file has one column ($1 fits too)", otherDelimiter)
 	GuessedNoPreamble = row("guessed_no_preamble", Warning,
-		"guessed where the table in $file begins, but it may have a preamble up to line $lines ($1 skips that)", set("source.csv.skip", "$lines"))
+		"guessed where the table in $file begins, but it may have a preamble up to line $lines ($1 skips those lines)", set("source.csv.skip", "$lines"))
 	GuessedHeader = row("guessed_header", Warning,
 		"guessed that $file begins with a header ($1 reads it as a record)", set("source.csv.header", "false"))
 	GuessedNoHeader = row("guessed_no_header", Warning,
-		"guessed that $file has no header ($1 reads its first line as one)", set("source.csv.header", "true"))
+		"guessed that $file has no header ($1 reads its first line as the header)", set("source.csv.header", "true"))
 	GuessedOutputHeader = row("guessed_output_header", Warning,
 		"guessed that the program prints CSV with the header $header, so that line is dropped from each invocation's rows ($1 keeps all lines, as text)", printsLines)
 	GuessedOutputType = row("guessed_output_type", Warning,
 		"guessed $type for the program's column $column, which has $has (--columns declares the types)")
 	MixedOutputs = row("mixed_outputs", Warning,
-		"all invocations are read as lines: some print JSON or CSV, but $output is neither, and begins with $start ($1 after the command confirms that)", printsLines)
+		"the output of every invocation is read as lines: some print JSON or CSV, but $output is "+
+			"neither, and begins with $start ($1 after the command confirms this format)", printsLines)
 	OutputStaysLines = row("output_stays_lines", Warning,
-		"$reader takes the program's output as lines: "+declareOutput)
+		"$reader reads the program's output as lines: "+declareOutput)
 	OutputNeedsFormat = row("output_needs_format", Error,
-		"an incremental job can't detect the format of a program's output, because it never sees all of it: "+declareOutput)
+		"an incremental job can't detect the format of a program's output, because each run sees only part of that output: "+declareOutput)
 	UnplannedAsync = row("unplanned_async", Warning,
-		"$function turned out to be async after the job was planned, so each running call takes a process: with --threads, they share one")
+		"$function turned out to be async after the job was planned, so each running call uses "+
+			"its own process: add --threads so that the calls share one process")
 	NotKeptWarm = row("not_kept_warm", Warning,
-		"--keep-warm has no effect on a step that uses $files, because they are deleted with the job: let your code read them from a folder that the workers can see")
+		"--keep-warm has no effect on a step that uses $files, because they are deleted with the "+
+			"job: have your code read them from a folder that the workers can access")
 	MissingTimeZone = row("missing_time_zone", Warning,
 		"a worker has no file for the time zone $zone, so its programs and Python functions may use UTC instead: install tzdata on every machine, and check the zone's spelling")
 	MixedBuilds = row("mixed_builds", Warning,
 		"the job was planned by build $planned, but its Go functions ran on build $build, so the result may mix two versions of your code: to choose one build, give its workers and the job the same --label")
 	LimitWaits = row("limit_waits", Warning,
-		"the LIMIT can't stop the program, because all of its output decides the columns: give the program --columns, or --command-output lines")
+		"the LIMIT can't stop the program early, because the columns are inferred from all of "+
+			"its output: give the program --columns, or --command-output lines")
 	PackedInput = row("packed_input", Notice,
-		"$file is $kind, and the program gets it still packed: if it needs the content, unpack the file in the command")
+		"$file is $kind, and the program receives it without unpacking: if the program needs the content, unpack the file in the command")
 	UnpackedInput = row("unpacked_input", Notice,
 		"$program gets the decompressed content of $file on standard input: to give it the file itself, add {} to the command")
 	GuessedType = row("guessed_type", Warning,
@@ -75,7 +79,7 @@ var (
 	GuessedText = row("guessed_text", Warning,
 		"guessed $type for the column $column, which has $has ($1 sorts and compares it as numbers)", set("source.types", "$column $other"))
 	GuessedMoreTypes = row("guessed_more_types", Warning,
-		"guessed the types of $columns in doubt ($1 reads all as text)", set("source.all_text", "true"))
+		"guessed the types of $columns with ambiguous values ($1 reads all columns as text)", set("source.all_text", "true"))
 	GuessedTableTypes = row("guessed_table_types", Warning,
 		"the table $name gets guessed types, which later values must fit: $columns (--types, --columns or a CAST declares others)")
 	GuessedDateOrder = row("guessed_date_order", Warning,
@@ -88,9 +92,10 @@ var (
 	Restarted = row("restarted", Warning,
 		"started again: $reasons; $1 avoids the second run", both(set("source.types", "$types"), timeFormat))
 	LostShuffleServer = row("lost_shuffle_server", Notice,
-		"started again, because worker $worker was lost with its part of an exchange")
+		"started again, because worker $worker was lost along with its shuffle data")
 	LostShuffleServers = row("lost_shuffle_servers", Notice,
-		"started again twice, because workers were lost with their parts of an exchange, last $worker; this run keeps its exchanges in the store")
+		"started again twice, because workers were lost along with their shuffle data (most "+
+			"recently $worker); this run writes its shuffle data to the store")
 )
 
 // The remedies for an output that doesn't match its bookmark. $sink names the field of pb.Sink that has the output.
@@ -103,7 +108,7 @@ var (
 
 const declareOutput = "if it is JSON or CSV with a header, add $flags; otherwise add --command-output lines"
 
-const rebuilds = ", which deletes all its rows and builds it from the input that exists now"
+const rebuilds = ", which deletes all rows and rebuilds the output from the input that exists now"
 
 // RepeatsCalls accompanies advice to recompute the output of an incremental job that runs programs or functions.
 var RepeatsCalls = row("repeats_calls", Hint, repeatsCalls)
@@ -116,88 +121,89 @@ var (
 	NothingNew   = row("nothing_new", Hint, "nothing new $where")
 	FilesGone    = row("files_gone", Hint, "$files gone, and $their rows stay in the output")
 	BookmarkLost = row("bookmark_lost", Error,
-		"$output was written with the bookmark $bookmark, which is not in this store: use the cluster or the --store of the earlier runs; "+
-			"choose another $1, or run once with $2"+rebuilds, otherOutput, rebuildOutput)
+		"$output was written with the bookmark $bookmark, which is not in this store: use the cluster or the "+
+			"--store of the earlier runs; or choose another $1, or run once with $2"+rebuilds, otherOutput, rebuildOutput)
 	BookmarkForeign = row("bookmark_foreign", Error,
-		"$output was written with the bookmark $bookmark, which is another user's: run the job as that user; "+
-			"choose another $1, or run once with $2"+rebuilds, otherOutput, rebuildOutput)
+		"$output was written with the bookmark $bookmark, which belongs to another user: run the "+
+			"job as that user; or choose another $1, or run once with $2"+rebuilds, otherOutput, rebuildOutput)
 	BookmarkDiffers = row("bookmark_differs", Error,
 		"$output is at commit $found, but its bookmark $bookmark is at $known, so one of them is a copy or a backup: use the output and the store "+
-			"of the last run; choose another $1, or run once with $2"+rebuilds, otherOutput, rebuildOutput)
+			"of the last run; or choose another $1, or run once with $2"+rebuilds, otherOutput, rebuildOutput)
 	TableEmptied = row("table_emptied", Error,
-		"$output was emptied, set back or made again, so it lacks the rows of earlier runs: choose another $1, or run once with $2"+rebuilds,
+		"$output was truncated, rolled back or recreated, so it lacks the rows of earlier runs: choose another $1, or run once with $2"+rebuilds,
 		otherOutput, rebuildOutput)
 	TableRefilled = row("table_refilled", Warning,
 		"another program has replaced all rows of $output since the last run, so the rows of earlier runs may be missing: "+
 			"if they are, choose another $1; or run once with $2"+rebuilds, otherOutput, rebuildOutput)
 	MarkerMissing = row("marker_missing", Error,
-		"the key \"$key\" stands for earlier runs, but $output lacks their marker: name their output; choose another $1 to read all input again$detail, "+
-			"or run once with $2"+rebuilds, otherKey, rebuildOutput)
+		"the key \"$key\" was used by earlier runs, but $output lacks the marker that they wrote: specify the output "+
+			"of those runs; or choose another $1 to read all input again$detail, or run once with $2"+rebuilds, otherKey, rebuildOutput)
 	OutputUnmarked = row("output_unmarked", Error,
-		"$output is not empty, and has no bookmark: choose another $1$detail; add $2 once if all of this input is new to it; "+
+		"$output is not empty, and has no bookmark: choose another $1$detail; add $2 once if all of this input is new to the output; "+
 			"or add $3 once, which deletes all its rows", otherOutput, adoptOutput, rebuildOutput)
 	OutputHasBookmark = row("output_has_bookmark", Error,
-		"$output was written $how --key, with the bookmark $bookmark: do the same to continue those runs; for another job, choose another $1, "+
-			"run once with $2 if all of this input is new to it, or with $3"+rebuilds, otherOutput, adoptOutput, rebuildOutput)
+		"$output was written $how --key, with the bookmark $bookmark: do the same to continue those runs; for a different job, "+
+			"choose another $1; run once with $2 if all of this input is new to the output; or run once with $3"+rebuilds, otherOutput, adoptOutput, rebuildOutput)
 	OutputShared = row("output_shared", Error,
-		"$output also has the rows of other keys, which an overwrite would delete: choose another $1; or to build all of them again, "+
-			"first remove the output, and then give each job a new --key", otherOutput)
+		"$output also contains rows from jobs with other keys, which an overwrite would delete: choose another $1; to rebuild the "+
+			"rows of all these jobs instead, first remove the output, and then give each job a new --key", otherOutput)
 	OutputWasRemoved = row("output_was_removed", Notice,
-		"$output no longer has the marker of the bookmark $bookmark, so this run starts from nothing; if the earlier output is permanently gone, $1 frees that bookmark",
+		"$output no longer has the marker of the bookmark $bookmark, so this run starts from "+
+			"scratch; if the earlier output is permanently gone, $1 frees that bookmark",
 		run("rm", "$bookmark"))
 	RecordsWait = row("records_wait", Warning,
 		"the output lacks the records that $jobs sent to the dead letters: $1 runs them again, and $2 deletes them",
 		run("retry", "$job"), deleting(run("dead", "drop", "$job")))
 	RecordsUnreadable = row("records_unreadable", Warning,
-		"the output lacks the bad records that $jobs sent to the dead letters, and that no retry can add: $1 saves them, so that you can correct them; "+
-			"or $2 deletes them",
+		"the output lacks the bad records that $jobs sent to the dead letters, and a retry can't "+
+			"recover them: $1 saves them, so that you can correct them; or $2 deletes them",
 		run("dead", "export", "$job"), deleting(run("dead", "drop", "$job")))
 	TopicBookmark = row("topic_bookmark", Error,
-		"$output doesn't fit the bookmark $bookmark, because $problem: use the topic and the store of the last run, "+
-			"or choose a new $1, which sends all input again", otherKey)
+		"$output doesn't match the bookmark $bookmark, because $problem: use the topic and the "+
+			"store of the last run, or choose a new $1, which sends all input again", otherKey)
 	QueryChanged = row("query_changed", Error,
-		"$what has changed since the earlier runs: add $1 once $use; or give another job its own output or --key; "+
-			"or use $2, which deletes the earlier result and reads all input again",
+		"$what has changed since the earlier runs: add $1 once $use; or, if this is a different job, give it its own "+
+			"output or --key; or use $2, which deletes the earlier result and reads all input again",
 		setBy("if_changed", "[keep]", "if-changed", "keep"), deleting(option("overwrite", "true")))
 	OtherMode = row("other_mode", Error,
-		"the bookmark $bookmark belongs to runs with --$mode, and only they can continue it: keep that flag; choose another $1 or --key, "+
+		"the bookmark $bookmark belongs to runs with --$mode, and only they can continue it: keep that flag; or choose another $1 or --key, "+
 			"or run once with $2, which deletes the earlier result and reads all input again", otherOutput, deleting(option("overwrite", "true")))
 	TableChanged = row("table_changed", Notice,
-		"the table $name has changed since the earlier runs, and only new input gets its new rows: to apply them to all input, choose another $1, "+
-			"or run once with $2, which deletes the earlier result",
+		"the table $name has changed since the earlier runs, and its new rows apply only to new input: to apply them "+
+			"to all input, choose another $1, or run once with $2, which deletes the earlier result",
 		otherOutput, deleting(option("overwrite", "true")))
 	CodeChanged = row("code_changed", Notice,
-		"$code has changed since the earlier runs, and only new input gets the new code: to apply it to all input, choose another $1, "+
-			"or run once with $2, which deletes the earlier result",
+		"$code has changed since the earlier runs, and the new code applies only to new input: to apply it to all "+
+			"input, choose another $1, or run once with $2, which deletes the earlier result",
 		otherOutput, deleting(option("overwrite", "true")))
 	ContinuedStream = row("continued_stream", Hint, "continuing the stream from its bookmark $bookmark")
 	RebuiltWindows  = row("rebuilt_windows", Notice,
-		"$change, so it first reads its input again to build its open windows: they will lack any records that are gone. The output keeps its rows, "+
-			"so if the windows have another size, old and new ones overlap and count records twice: then choose another $1, "+
-			"or run once with $2, which deletes the earlier result and reads all input again", otherOutput, deleting(option("overwrite", "true")))
+		"$change, so it first reads its input again to rebuild its open windows, which will lack any records that are no longer available. "+
+			"The output keeps its rows, so if the window size has changed, old and new windows overlap and count records twice: in that case "+
+			"choose another $1, or run once with $2, which deletes the earlier result and reads all input again", otherOutput, deleting(option("overwrite", "true")))
 	StreamDiffers = row("stream_differs", Error,
-		"$output doesn't fit the bookmark $bookmark, because $problem: use the output and the store of the last run; choose another $1, "+
-			"or run once with $2"+rebuilds, otherOutput, deleting(option("overwrite", "true")))
+		"$output doesn't match the bookmark $bookmark, because $problem: use the output and the "+
+			"store of the last run; or choose another $1, or run once with $2"+rebuilds, otherOutput, deleting(option("overwrite", "true")))
 	BookmarkMovedOn = row("bookmark_moved_on", Error,
 		"another job has changed the bookmark $bookmark or its output since this job was planned: run the command again to read what is still new")
 	AlertRefused = row("alert_refused", Error,
-		"$reason; this run's input stays new, and the next run repeats the earlier requests with their Idempotency-Keys: "+
-			"correct the record, or leave it out by a query with $1", keepInputs)
+		"$reason; this run's input is not marked as processed, and the next run repeats the earlier requests with "+
+			"their Idempotency-Keys: correct the record, or filter it out in a query and add $1", keepInputs)
 	UnfinishedSend = row("unfinished_send", Error,
-		"$reason; $sent of $all records were sent: fix the cause, and the next run sends the rest first; a new $1 sends all input again", otherKey)
+		"$reason; $sent of $all records were sent: fix the cause, and the next run sends the "+
+			"rest first; with a new $1, the job sends all input again", otherKey)
 )
 
 // The notes about the single output file of an incremental job.
 var (
 	FileDiffers = row("file_differs", Error,
-		"$file is not the file that the last run with this --key has left: move it away or choose another $1, "+
-			"or run once with $2"+rebuilds, otherOutput, deleting(option("overwrite", "true")))
+		"$file is not the file that the last run with this --key wrote, so this run can't update it: "+
+			"move the file away or choose another $1; or run once with $2"+rebuilds, otherOutput, deleting(option("overwrite", "true")))
 	FileCannotGrow = row("file_cannot_grow", Error,
-		"the new rows can't be added to $file, because $reason: move it away or choose another $1 for them, "+
-			"or run once with $2"+rebuilds, otherOutput, deleting(option("overwrite", "true")))
+		"the new rows can't be added to $file, because $reason: move the file "+
+			"away or choose another $1; or run once with $2"+rebuilds, otherOutput, deleting(option("overwrite", "true")))
 	FileNeedsRebuild = row("file_needs_rebuild", Error,
-		"--incremental can't continue $file, because $reason: choose another $1, for which all input is read again, "+
-			"or run once with $2"+rebuilds, otherOutput, deleting(option("overwrite", "true")))
+		"--incremental can't update $file, because $reason: choose another $1, for which all input is read again, or run once with $2"+rebuilds, otherOutput, deleting(option("overwrite", "true")))
 	RowsNeedFolder = row("rows_need_folder", Error,
 		"later runs with --incremental could not add their rows to a single file of this format: "+
 			"choose a folder as $1, such as 'out/*.parquet', or a .csv or .jsonl file", otherOutput)
@@ -206,27 +212,27 @@ var (
 
 // FinishedCommit tells a user who reruns a killed job that the killed job's commit was completed first, so its
 // result is in the output too.
-var FinishedCommit = row("finished_commit", Notice, "first finished the commit of job $job, so $folder has that job's whole result too")
+var FinishedCommit = row("finished_commit", Notice, "finished the interrupted commit of job $job first, so $folder also contains that job's whole result")
 
 // The notes about input that a job leaves out.
 var (
 	SkippedPreamble = row("skipped_preamble", Warning,
-		"skipped a preamble of $lines in each file, from $first in $file ($1 reads it)", set("source.csv.skip", "0"))
+		"skipped a preamble of $lines in each file, starting with $first in $file ($1 reads it)", set("source.csv.skip", "0"))
 	SkippedHeader = row("skipped_header", Warning,
-		"the first line of $file is taken for a header, so it gets no invocation ($1 runs it)", set("source.csv.header", "false"))
+		"the first line of $file is treated as a header, so the program is not run for it ($1 includes it)", set("source.csv.header", "false"))
 	SkippedComments = row("skipped_comments", Warning,
 		"skipped lines that begin with $mark as comments ($1 reads them)", set("source.csv.comment", ""))
 	SkippedFolderNames = row("skipped_folder_names", Warning,
-		"skipped the folder names $column=…, because the files have that column ($1 takes the folders' values)",
+		"skipped the folder names $column=…, because the files have that column ($1 uses the values in the folder names)",
 		set("source.hive_partitioning", "true"))
 	SkippedHidden = row("skipped_hidden", Warning,
 		"skipped $files $file: names that begin with _ or . are read only if the path or pattern has that character, or with --hidden")
 	StaleHint = row("stale_hint", Warning,
-		"the version hint of $name leads to $hinted, so rows of the newer $newer may be missing: "+
-			"name the table by its catalog; or, unless that file is from a failed commit, name the file in place of the folder")
+		"the version hint of $name points to $hinted, so rows of the newer $newer may be missing: read the table through its "+
+			"catalog. You can also specify the newer file instead of the folder, unless that file is from a failed commit")
 	UncommittedFiles = row("uncommitted_files", Warning,
-		"$folder is the output of a Spark stream, and its log _spark_metadata is ignored, so files that the stream has not committed "+
-			"may double rows: let Spark copy the folder's rows to another folder; or let the stream write a Delta or Iceberg table")
+		"$folder is the output of a Spark stream, and its log _spark_metadata is ignored, so files that the stream has not committed may cause "+
+			"duplicate rows: use Spark to copy the folder's rows to another folder; or have the stream write a Delta or Iceberg table")
 	SkippedCompanions = row("skipped_companions", Warning, "skipped $files $file")
 	SkippedLinks      = row("skipped_links", Warning, "skipped $links, the first because $reason")
 	SkippedSpecial    = row("skipped_special", Warning, "skipped $files $file")
@@ -235,26 +241,26 @@ var (
 			"a separate job with $1 reads all input", option("until", "now"))
 	RowSecurity = row("row_security", Warning,
 		"row-level security may hide rows of $name from the user $user ($reason): to read all rows, connect as a user with BYPASSRLS; "+
-			"a view's owner needs that too")
+			"if you read a view, its owner also needs BYPASSRLS")
 	SurplusFields = row("surplus_fields", Warning,
 		"left out the last fields of records that have more fields than the table has columns: if the CSV is read strictly, they are bad records")
 	RepeatedHeader = row("repeated_header", Warning,
-		"$file repeats its header, as if several files were joined by cat, and such a line is read as a row: "+
-			"give them as separate files, or remove those lines")
+		"$file repeats its header, as if several files were joined by cat, and such a line is read "+
+			"as a row: pass the original files separately, or remove those lines")
 	RepeatedFiles     = row("repeated_files", Warning, "$files $file: a file is read each time that the input names it")
 	IncompleteOutputs = row("incomplete_outputs", Notice,
-		"the outputs lack the bad records, and --skip-existing takes them for complete: to make an output again, delete it first")
+		"the outputs lack the bad records, and --skip-existing treats these outputs as complete: to regenerate an output, delete it first")
 	SkippedExisting   = row("skipped_existing", Warning, "$count of $items skipped: the output exists")
 	DryRunEnds        = row("dry_run_ends", Notice, "the dry run ends with step $stage, because the later ones depend on its output")
 	SharedConcurrency = row("shared_concurrency", Warning,
-		"the steps up to $stage take each item on one machine, so the lowest -j among them, $most, holds for all")
-	JoinedInvocations = row("joined_invocations", Warning, "step $stage runs once, over the outputs of all invocations before it: "+
-		"to run it for each, join the two commands with | and --shell, or let the first write to {out}")
+		"the steps up to $stage process each item on the same machine, so the lowest -j among them, $most, applies to all of them")
+	JoinedInvocations = row("joined_invocations", Warning, "step $stage runs once, over the outputs of all invocations before it: to run it once per invocation, "+
+		"join the two commands with | and --shell, or have the first command write to {out}")
 	BesideOut = row("beside_out", Notice,
-		"$program also made $files beside {out}, and only {out} is kept: to keep them all, make {out} a folder, by writing each file to {out}/NAME")
+		"$program also created $files beside {out}, and only {out} is kept: to keep them all, make {out} a folder, by writing each file to {out}/NAME")
 	UnlistedFiles = row("unlisted_files", Warning,
-		"the files of $name have changed while an earlier stage ran, and the job reads only those that it listed at its start: "+
-			"if a stage writes them, let a program write to {out}, and read its files with FROM input, or run two jobs")
+		"the files of $name have changed while an earlier stage ran, and the job reads only those that it listed at its start. If a stage writes "+
+			"these files, have its program write to {out}, and read them with FROM input. Alternatively, run two jobs")
 	DroppedLate = row("dropped_late", Notice,
 		"$records dropped; $1 keeps windows open longer, and $2 sends such records to the dead letters",
 		choose(set("follow.late", "")), set("follow.keep_late", "true"))
@@ -269,22 +275,22 @@ var (
 		"$time UTC: dropped $records that came too late; $1 keeps windows open longer, and $2 sends such records to the dead letters",
 		choose(set("follow.late", "")), set("follow.keep_late", "true"))
 	StreamInput = row("stream_input", Notice, "$time UTC: $message")
-	StreamWaits = row("stream_waits", Notice, "$time UTC: the stream waits and keeps trying, because $cause. "+
-		"A record is sent to the dead letters if it still fails after another call has succeeded (with $1, at once). The last error: $error", setBy("retries", "0", "retries", "0"))
+	StreamWaits = row("stream_waits", Notice, "$time UTC: the stream waits and keeps trying, because $cause. A record is sent to the dead letters if it still "+
+		"fails after another call has succeeded (or immediately, with $1). The last error: $error", setBy("retries", "0", "retries", "0"))
 	StreamContinues = row("stream_continues", Notice, "$time UTC: the stream continues, after waiting for $duration")
 	ShortBatches    = row("short_batches", Notice,
 		"a batch has only $records of its $size records, because the latency target is $latency: with a higher $1, batches wait longer",
 		choose(set("follow.latency", "")))
 	StreamUnsaved = row("stream_unsaved", Notice,
-		"the stream can't write a checkpoint while a step after groups or DISTINCT waits, so its next run may repeat up to 20 s of results")
+		"the stream can't write a checkpoint while a step after GROUP BY or DISTINCT is waiting, so its next run may repeat up to 20 s of results")
 	StreamTimeless = row("stream_timeless", Notice,
-		"$time UTC: found $records without a time, and the window NULL is written only if the input ends: drop such records in an earlier stage "+
-			"(WHERE ts IS NOT NULL), give them a time with coalesce(), or use another time, such as kafka_time")
+		"$time UTC: found $records without a timestamp. They belong to the NULL window, which is written only if the input ends: drop such records in an "+
+			"earlier stage (WHERE ts IS NOT NULL), give them a timestamp with coalesce(), or use another time column, such as kafka_time")
 	StreamFutureTimes = row("stream_future_times", Notice,
 		"some records have timestamps more than $duration in the future. They count in their windows but don't close any, so results "+
 			"may be delayed; check the clock and the time zone of the system that writes them")
 	StreamStartsOver = row("stream_starts_over", Notice,
-		"this stream has no bookmark, so each start reads everything again, and repeats the function's calls: $1 names one", otherKey)
+		"this stream has no bookmark, so each start reads everything again, and repeats the function's calls: add $1 to give it a bookmark", otherKey)
 	StreamDropsResults = row("stream_drops_results", Notice,
 		"the stream has no output, so the results of its function are dropped: to keep them, add $1; otherwise return nothing", otherFolder)
 	UnknownField = row("unknown_field", Notice,
@@ -292,10 +298,11 @@ var (
 	UnknownFieldsSum = row("unknown_fields_sum", Notice,
 		"$time UTC: the stream still leaves out unknown fields, such as $field; $1 reads them", set("source.types", "$types"))
 	OtherWindows = row("other_windows", Notice,
-		"the update has other windows, and the output keeps its rows, so old and new windows may overlap and count records twice: to keep them apart, "+
-			"give the new query another $1", otherOutput)
+		"the updated query defines different windows, and the output keeps its rows, so old and new windows may "+
+			"overlap and count records twice: to keep them apart, give the new query another $1", otherOutput)
 	StateLost = row("state_lost", Warning,
-		"$function starts over: values that it has kept from earlier records are not saved; keep totals in a query with GROUP BY, or in a state with --state-by")
+		"$function starts over: values that it has kept from earlier records are not saved; keep "+
+			"totals in a query with GROUP BY, or in per-key state with --state-by")
 )
 
 // The notes about topics as input.
@@ -304,8 +311,8 @@ var (
 		"the offsets $first to $last of $partition were deleted before the job read them: check the topic's retention; $1 continues without them",
 		set("source.on_gap", "skip"))
 	TopicReplaced = row("topic_replaced", Error,
-		"the topic $topic was made again or cut back, so its unread messages may be lost, and it may repeat earlier ones: "+
-			"$1 continues with the topic as it is now", set("source.on_gap", "skip"))
+		"the topic $topic was recreated or truncated, so its unread messages may be lost, and it "+
+			"may repeat earlier ones: $1 continues with the topic as it is now", set("source.on_gap", "skip"))
 	SkippedMessages = row("skipped_messages", Notice, "skipped $messages, which Kafka has deleted")
 	NeedsRegistry   = row("needs_registry", Error,
 		"the messages begin with the ID of a schema, as Avro, Protobuf and JSON behind a schema registry do: add ?registry=URL to the topic's URL, "+
@@ -313,39 +320,42 @@ var (
 	RegistryUnused = row("registry_unused", Warning,
 		"the messages begin with the ID of a schema: to get their fields, add ?registry=URL to the topic's URL, and leave out the format")
 	EarlierSchema = row("earlier_schema", Notice,
-		"the messages with the schema $id have NULL for these fields of the latest one, so use coalesce if you need them: $fields")
+		"the messages with the schema $id have NULL for these fields of the latest schema, so use coalesce if you need them: $fields")
 	SchemaChanged    = row("schema_changed", Notice, "the topic's schema has changed, so from here on the input has $columns")
 	TableLacksColumn = row("table_lacks_column", Notice,
-		"the table $table lacks a field of the topic's schema, so its rows leave that out until you run: $statement")
+		"the table $table lacks a field of the topic's schema, so that field is not written until you run: $statement")
 	NullKey = row("null_key", Notice,
-		"a row's whole key is NULL, and all such rows share one row of the table $name. If they stand for deletes, as in Debezium's messages, the deleted rows stay: "+
-			"take the key from kafka_key, select op = 'd' AS gone, and add &delete=gone to the URL (see \"Apply a database's changes\" in the Kafka guide)")
+		"a row's whole key is NULL, and all such rows share one row of the table $name. If they represent deletes, as in "+
+			"Debezium's messages, the deleted rows remain in the table: take the key from kafka_key, select op = 'd' AS gone, and "+
+			"add &delete=gone to the URL (see \"Apply a database's changes\" in the Kafka guide)")
 	UntilStartsOver = row("until_starts_over", Error,
-		"--until now reads all input, also with --$flag: add $1 to read only what is new in each run, "+
-			"or write --follow=false in its place for a job over all input", option("incremental", "true"))
+		"--until now reads all input, even with --$flag: add $1 to read only what is new in each run, "+
+			"or replace --until now with --follow=false to run a job over all input", option("incremental", "true"))
 )
 
 // The notes about the input files of an incremental job.
 var (
 	RenamedFiles = row("renamed_files", Warning, "$files renamed since the last run, so only new records are read: $old is now $file")
 	MayRepeat    = row("may_repeat", Notice,
-		"left out $files $file, because it may repeat $old, a file that was read and is gone: $1 reads the file as a new one; "+
-			"or $2 counts it as one that was read",
+		"left out $files $file, because it may duplicate $old, which was read earlier and no longer "+
+			"exists: $1 reads the file as a new one; or $2 treats it as already read",
 		addChanged, skipChanged)
 	PartsReplaced = row("parts_replaced", Notice,
-		"new part files have replaced all that the stream has read in $folder: if they are new totals or an overwrite, it now reads the same records again")
+		"new part files have replaced all the files that the stream has read in $folder: if they come from "+
+			"updated totals or an overwrite, the stream now reads the same records again")
 	InputRebuilt = row("input_rebuilt", Error,
-		"new part files have replaced those that earlier runs have read in $folder, as by new totals or an overwrite: if the new files repeat no "+
-			"record, $1 adds them; otherwise $2 deletes this job's result and reads all input again, as a job over totals must in each run",
+		"new part files have replaced those that earlier runs have read in $folder, for example after updated totals or an "+
+			"overwrite: if the new files contain only new records, $1 adds them; otherwise $2 deletes this job's result and "+
+			"reads all input again; if the input consists of totals, every run needs that option",
 		addChanged, deleting(option("overwrite", "true")))
 	WaitingInput = row("waiting_input", Warning,
-		"$what may still be written, so it is left for the next run")
+		"$what may not be completely written yet, so it is left for the next run")
 	SampledFiles = row("sampled_files", Notice,
-		"$files $file, was touched but has the same size, start and end, and counts as unchanged: an edit in its middle is not read")
-	SkippedChanged = row("skipped_changed", Warning, "skipped $files $file, as --if-changed says")
+		"$files $file, was touched but has the same size, start and end, so it counts as unchanged: an edit in the middle of the file would be missed")
+	SkippedChanged = row("skipped_changed", Warning, "skipped $files $file, as specified by --if-changed")
 	AddedTwice     = row("added_twice", Warning,
-		"reading $files $file, again from the start, as --if-changed says, so the output gets the earlier rows twice: "+
-			"to correct that, choose another $1, or run once with $2"+rebuilds, otherOutput, deleting(option("overwrite", "true")))
+		"reading $files $file, again from the start, as specified by --if-changed, so the output gets the "+
+			"earlier rows twice: to correct that, choose another $1, or run once with $2"+rebuilds, otherOutput, deleting(option("overwrite", "true")))
 	BrokenLinks   = row("broken_links", Notice, "skipped $links $file")
 	MisnamedFiles = row("misnamed_files", Notice, "skipped $files $file: rename it")
 	MoreFiles     = row("more_files", Notice, "left out $files, because one job reads at most $most: run the same command again")
@@ -354,7 +364,7 @@ var (
 			"earlier output and builds it from the files that exist now",
 		addChanged, skipChanged, deleting(option("overwrite", "true")))
 	ChangedReplaceable = row("changed_replaceable", Notice,
-		"left out $files $file: for a correction, $1 reads $again again and drops the old rows; $2 adds all of the new content to "+
+		"left out $files $file: if the change is a correction, $1 reads $again again and drops the old rows; otherwise $2 adds all of the new content to "+
 			"the earlier output, $3 ignores it, and $4 deletes the earlier output and builds it from the files that exist now",
 		replaceChanged, addChanged, skipChanged, deleting(option("overwrite", "true")))
 	ReplacedRuns = row("replaced_runs", Warning,
@@ -363,73 +373,77 @@ var (
 		"can't replace the rows of $files $file, because $reason: instead, $1 ignores the change, and $2 deletes the "+
 			"earlier output and builds it from the files that exist now", skipChanged, deleting(option("overwrite", "true")))
 	GrownReplaceable = row("grown_replaceable", Notice,
-		"left out $files $file, because the program gets whole files: $1 reads $again again and drops the old rows; if the program handles "+
-			"each record alone, as grep does, $2 gives it only the new records; $3 adds the whole file's rows again, and $4 ignores the change",
+		"left out $files $file, because the program receives whole files: $1 reads $again again and drops the "+
+			"old rows; if the program handles each record independently, as grep does, $2 gives it only the new "+
+			"records; alternatively, $3 adds the whole file's rows again, and $4 ignores the change",
 		replaceChanged, setBy("batch.bytes", "16MB", "batch", "16MB"), addChanged, skipChanged)
 	GrownFiles = row("grown_files", Notice,
-		"left out $files $file, because the program gets whole files: if it handles each record alone, as grep does, $1 gives it "+
-			"only the new records; otherwise $2 runs it over the whole file again, and $3 ignores them",
+		"left out $files $file, because the program receives whole files: if it handles each record independently, as grep does, $1 "+
+			"gives it only the new records; otherwise $2 runs it over the whole file again, and $3 ignores the change",
 		setBy("batch.bytes", "16MB", "batch", "16MB"), addChanged, skipChanged)
 	ChangedInTotals = row("changed_in_totals", Notice,
 		"left out $files $file, because the totals include the old content: $1 ignores the change, and $2 deletes the totals and "+
 			"builds them from the files that exist now", skipChanged, deleting(option("overwrite", "true")))
 	ValuesDiffer = row("values_differ", Error,
-		"earlier runs knew their input by $old, and this run would by $now, so it can't tell what is new: keep the columns and the "+
-			"placeholders as they were; choose another $1, or run once with $2"+rebuilds, otherOutput, deleting(option("overwrite", "true")))
+		"earlier runs identified their input by $old, but this run would use $now, so it can't tell what is new: keep "+
+			"the columns and the placeholders as they were; or choose another $1, or run once with $2"+rebuilds, otherOutput, deleting(option("overwrite", "true")))
 	TopicsDiffer = row("topics_differ", Error,
-		"earlier runs read the topic $topic, and this one doesn't: name the same topic; give this job its own output or --key, "+
-			"or add $1 once if the messages of this input are new", keepInputs)
+		"earlier runs read the topic $topic, and this one doesn't: specify the same topic; or give this job "+
+			"its own output or --key, or add $1 once if the messages of this input are new", keepInputs)
 	InputsDiffer = row("inputs_differ", Error,
-		"earlier runs read $folder, but none of its known files are in this input: name the same input, or add $1 once to continue with this one",
+		"earlier runs read $folder, but none of the files that they read there are in this input: "+
+			"specify the same input, or add $1 once to continue with this one",
 		keepInputs)
 	OtherTable = row("other_table", Error,
-		"$name is another table than earlier runs have read, or was created again: name the same table; add $1 once if all of its rows "+
-			"are new; or run once with $2"+rebuilds, keepInputs, deleting(option("overwrite", "true")))
+		"$name is not the table that earlier runs read, or it was recreated: specify the same "+
+			"table; add $1 once if all of its rows are new; or run once with $2"+rebuilds, keepInputs, deleting(option("overwrite", "true")))
 	UnseenChanges = row("unseen_changes", Notice,
 		"later runs read the rows of $table whose $column is $range: they don't see deleted rows, $unseen")
 	CursorFell = row("cursor_fell", Warning,
 		"earlier runs have read $table up to $column = $value, but it now has only smaller values: new rows below that value are not read; "+
 			"if the database was restored from a backup, choose another $1, or run once with $2"+rebuilds, otherOutput, deleting(option("overwrite", "true")))
 	CursorAhead = row("cursor_ahead", Notice,
-		"earlier runs have read $name up to $column = $value, which is in the future by the database's clock and time zone, so all rows are read again")
+		"earlier runs have read $name up to $column = $value, which is in the future according "+
+			"to the database's clock and time zone, so all rows are read again")
 	WaitingForTransactions = row("waiting_for_transactions", Notice,
 		"waiting up to $limit for open transactions in PostgreSQL, which may still add rows to $table: $transactions")
 	KeptMarker = row("kept_marker", Warning,
-		"the job rewrites $name from itself, so incremental jobs continue there, and won't write any rows again that this job leaves out")
+		"the job rewrites $name from its own rows, so incremental jobs that write to it continue "+
+			"where they left off, and won't restore any rows that this job leaves out")
 	RowsChanged = row("rows_changed", Error,
-		"$problem, and --incremental reads only appended rows: add $1 to pass over such commits, with the rows that they insert; "+
-			"choose another $2 to read the whole table as it is now; or run once with $3"+rebuilds,
+		"$problem, and --incremental reads only appended rows: add $1 to skip such commits, including the rows that "+
+			"they insert; choose another $2 to read the whole table as it is now; or run once with $3"+rebuilds,
 		skipChanged, otherOutput, deleting(option("overwrite", "true")))
 	SkippedCommits = row("skipped_commits", Notice,
-		"skipped $commits of $name, as --if-changed says: the output lacks the updates, deletes and inserts of version $versions")
+		"skipped $commits of $name, as specified by --if-changed: the output lacks the updates, deletes and inserts of version $versions")
 	AppendMayRepeat = row("append_may_repeat", Warning,
 		"the snapshot $append of $name may be the second half of the skipped $skipped, as in pyiceberg's overwrite, so its rows may repeat "+
-			"earlier ones: check the output for duplicates; choose another $1 to read the whole table as it is now; "+
-			"or run once with $2"+rebuilds, otherOutput, rebuildOutput)
+			"earlier ones: check the output for duplicates; if there are any, choose another $1 to "+
+			"read the whole table as it is now, or run once with $2"+rebuilds, otherOutput, rebuildOutput)
 	NotOnlyAppended = row("not_only_appended", Error,
 		"$problem: to read the whole table as it is now, choose another $1, or run once with $2"+rebuilds,
 		otherOutput, deleting(option("overwrite", "true")))
 	DirMoved = row("dir_moved", Error,
-		"{dir} started from $old in earlier runs, and would start from $folder now: name the same input, and quote patterns; or choose "+
-			"another $1; or use $2, which deletes the earlier output", otherFolder, deleting(overwriteFiles))
+		"{dir} was relative to $old in earlier runs, but would now be relative to $folder: specify the same input, "+
+			"and quote patterns; or choose another $1; or use $2, which deletes the earlier output", otherFolder, deleting(overwriteFiles))
 	FailedGone = row("failed_gone", Warning,
-		"the output lacks $items that had failed, and that the input no longer has: to try again, put such input back")
+		"the output lacks $items that failed earlier and can no longer be found in the input: to try again, restore the missing input")
 	PartsGone = row("parts_gone", Warning,
 		"the output folder lacks a file $part that an earlier run has written: put it back; add $1 once if you have moved it on purpose; "+
 			"choose another $2; or run once with $3"+rebuilds, keepInputs, otherFolder, rebuildOutput)
 	AdoptedOutputs = row("adopted_outputs", Warning, "kept $outputs $name, and counted their input as done")
 	OlderOutputs   = row("older_outputs", Notice,
-		"left out $items $item, because the output $name exists, but is older than this input: delete such outputs to make them again, "+
-			"or accept them with $1", skipChanged)
+		"left out $items $item, because the output $name exists, but is older than this input: "+
+			"delete such outputs to regenerate them, or accept them with $1", skipChanged)
 	OutputNameTaken = row("output_name_taken", Error,
 		"the output file of $file would be $name, which an earlier run has written for $old: delete that output, rename the new file, or choose another $1 "+
 			"and an --output-name such as {dir}/{name}", otherFolder)
 	TypeChanged = row("type_changed", Notice,
-		"the column \"$column\" is $type now, and was $old in earlier runs, whose output stays as it is: to read all input alike, "+
-			"choose another $1; or if the output is no table, use $2, which deletes the earlier output", choose(option("output", "")), deleting(option("overwrite", "true")))
+		"the column \"$column\" is $type now, and was $old in earlier runs, whose output stays as it is: to read all input with the "+
+			"same type, choose another $1; or if the output is not a table, use $2, which deletes the earlier output", choose(option("output", "")), deleting(option("overwrite", "true")))
 	EmptyAsText = row("empty_as_text", Warning,
-		"found no values for $columns, so the output stores text there, even if later runs bring numbers: "+
-			"to store another type, declare it as in $1; together with that, choose another $2; or run once with $3"+rebuilds,
+		"found no values for $columns, so the output stores text there, even if later runs find numbers: to store "+
+			"another type, declare it as in $1; you must then also choose another $2, or run once with $3"+rebuilds,
 		set("source.types", "$types"), otherOutput, deleting(option("overwrite", "true")))
 	NumbersAsText = row("numbers_as_text", Notice,
 		"the numbers in \"$column\" are stored as text to fit the existing output, so 10 sorts before 9: "+
@@ -449,11 +463,13 @@ var (
 // The reasons for refusing an incremental job whose runs would not add up to one run over all input.
 var (
 	CombinesRuns = row("combines_runs", Error,
-		"stage $stage would combine the records of different runs ($reason); --incremental carries only DISTINCT and totals "+
-			"such as count, sum, avg and arg_max, which gives a key's latest value: $way for a result of each batch, or change the flag to $1 to read all input in each run", allInput)
+		"stage $stage would combine the records of different runs ($reason); --incremental carries over only "+
+			"DISTINCT and aggregates such as count, sum, avg and arg_max (for a key's latest value): $way for a "+
+			"separate result per batch, or change the flag to $1 to read all input in each run", allInput)
 	CarriedClock = row("carried_clock", Error,
-		"stage $stage would carry totals or keys that depend on the time of each run, as with now(): group by the records' own time "+
-			"and read the clock in a later stage; write FROM batch for a result of each batch, or change the flag to $1 to read all input in each run", allInput)
+		"stage $stage would carry over totals or keys that depend on the time of each run, as with now(): group by "+
+			"the records' own timestamps and use the current time only in a later stage; alternatively, write FROM batch for a separate "+
+			"result per batch, or change the flag to $1 to read all input in each run", allInput)
 	ClockCondition = row("clock_condition", Error,
 		"stage $stage has a WHERE or join condition that depends on the current time, but --incremental tests each record only once: "+
 			"move the condition to the query that reads the output; or change the flag to $1 to read all input in each run", allInput)
@@ -463,7 +479,7 @@ var (
 		"a topic or a webhook can't replace the totals of earlier runs: $1 sends each change, and a folder as $2 holds the current totals",
 		both(allInput, setBy("follow", "{}", "follow", "true")), otherOutput)
 	CarriedDiffers = row("carried_differs", Error,
-		"the totals or distinct keys can't be continued, because $reason: undo that change; choose another $1 or --key, "+
+		"the totals or distinct keys can't be continued, because $reason: undo that change; or choose another $1 or --key, "+
 			"or use $2, which deletes the earlier result and reads all input again", otherOutput, deleting(option("overwrite", "true")))
 
 	allInput = setBy("incremental", "false", "incremental", "false")
@@ -471,21 +487,21 @@ var (
 
 // The notes about columns that change as they are read or written.
 var (
-	UnitedFiles      = row("united_files", Warning, "united files that differ by column name: $difference")
+	UnitedFiles      = row("united_files", Warning, "the files have different schemas, so their columns were matched by name: $difference")
 	ChangedOnRead    = row("changed_on_read", Warning, "the column \"$column\" $change")
 	IgnoredMeaning   = row("ignored_meaning", Warning, "ignored $meaning for $files, so $change $columns: $advice")
 	ChangedForPython = row("changed_for_python", Notice, "the column \"$column\" $change in Python")
-	RoundedArgument  = row("rounded_argument", Warning, "the macro's parameter $parameter rounds any argument that has more decimals, which DuckDB would refuse: cast the argument in the macro's body if you want that")
+	RoundedArgument  = row("rounded_argument", Warning, "the macro's parameter $parameter rounds any argument that has more decimals, which DuckDB would refuse: if you want rounding, cast the argument in the macro's body")
 	LostForms        = row("lost_forms", Notice, "a query may return its arrays, tensors, tuples and sets as plain lists, because DuckDB doesn't show where its columns come from")
-	MissingForQuery  = row("missing_for_query", Notice, "a query reads the column \"$column\" as NULL where a function's results lack it")
-	ComputedTypes    = row("computed_types", Notice, "a query computes the column \"$column\" as both $types, because some of a function's results have only NULLs, which show no type: declare the function's columns (--columns, or columns= in Python)")
+	MissingForQuery  = row("missing_for_query", Notice, "a query reads the column \"$column\" as NULL wherever it is missing from a function's results")
+	ComputedTypes    = row("computed_types", Notice, "a query computes the column \"$column\" as both $types, because some of a function's results contain only NULLs, from which no type can be inferred: declare the function's columns (--columns, or columns= in Python)")
 	ChangedOnWrite   = row("changed_on_write", Notice, "the column \"$column\" $change")
 	ChangedResult    = row("changed_result", Warning, "the column \"$column\" of a Python function's results $change")
-	UndeclaredKey    = row("undeclared_key", Warning, "$function returns \"$key\", which is dropped because the declared columns lack it")
+	UndeclaredKey    = row("undeclared_key", Warning, "$function returns \"$key\", which is dropped because it is not among the declared columns")
 	ReturnsBool      = row("returns_bool", Warning, "$function returns True or False, and that value replaces the record: to filter, return the record to keep it, and None to drop it")
-	ListOfRecords    = row("list_of_records", Warning, "$function returns a list of dicts, and each is taken for one record: to return several tables, yield them")
+	ListOfRecords    = row("list_of_records", Warning, "$function returns a list of dicts, and each dict is treated as one record: to return several tables, yield them")
 	Misnamed         = row("misnamed", Notice, "the output is named *$extension, but its content is $content: give it a name that fits, as in -o FILE.EXT or -o 'FOLDER/*.EXT'")
-	MoreColumns      = row("more_columns", Notice, "the types or values of more columns change than these notes name")
+	MoreColumns      = row("more_columns", Notice, "the types or values of additional columns also change, but there are too many to list")
 	DroppedMetadata  = row("dropped_metadata", Remark, "the input's metadata is not copied: $keys")
 )
 
@@ -493,26 +509,27 @@ var (
 var (
 	PlanDetail     = row("plan_detail", Remark, "$detail")
 	LargeBroadcast = row("large_broadcast", Warning,
-		"each batch reads all of $name, which may not fit in memory; a join by = divides it")
-	UnusedTable  = row("unused_table", Warning, "no stage reads the table $name: name it in a query, or leave it out")
+		"each batch reads all of $name, which may not fit in memory; an equality join (=) would partition it instead")
+	UnusedTable  = row("unused_table", Warning, "no stage reads the table $name: use it in a query, or leave it out")
 	JoinReorders = row("join_reorders", Warning,
-		"stage $stage joins, which can change the order of the rows, so an older row of a key may replace a newer one in the table: "+
-			"if keys repeat, read batch in place of input, and sort it, as in FROM batch JOIN … ORDER BY kafka_offset")
+		"stage $stage contains a join, which can change the order of the rows, so an older row of a key may replace a newer one in the table: if "+
+			"keys repeat, use FROM batch instead of FROM input and sort the result, as in FROM batch JOIN … ORDER BY kafka_offset")
 	UnboundedDistinct = row("unbounded_distinct", Warning,
-		"in this stream, DISTINCT remembers every key, in about 40 bytes each: to forget old keys, name the records' time and a "+
-			"limit, as in ORDER BY ts with --late 1h")
+		"in this stream, DISTINCT remembers every key, using about 40 bytes each: to forget old keys, "+
+			"specify the time column and a lateness limit, as in ORDER BY ts with --late 1h")
 	RunningTotals = row("running_totals", Warning,
-		"this stream groups without a time window, so it writes running totals: a group's row comes again whenever it changes. "+
-			"For one row per window, GROUP BY time_bucket(INTERVAL '1 minute', ts); if you want totals, $1 hides this note", set("follow.results", "changes"))
+		"this stream groups without a time window, so it writes running totals: a group's row is written again whenever it changes. For "+
+			"one row per window, GROUP BY time_bucket(INTERVAL '1 minute', ts); if you want totals, $1 hides this note", set("follow.results", "changes"))
 	StaleRows = row("stale_rows", Warning,
-		"stage $stage filters groups that can still change, and a stream retracts no rows: if a group stops passing, its last row stays in the output. "+
-			"Select the condition in place of the filter, as in (total < 5) IS NOT TRUE AS gone; PostgreSQL then deletes such rows if its URL has &delete=gone")
+		"stage $stage filters groups that can still change, and a stream never retracts rows: if a group stops passing the "+
+			"filter, its last row stays in the output. Select the condition as a column instead of filtering, as in (total < 5) "+
+			"IS NOT TRUE AS gone; PostgreSQL then deletes such rows if its URL has &delete=gone")
 	TimeAfterFilter = row("time_after_filter", Warning,
-		"a function or program makes the windows' time and drops records, so while input arrives, a window closes only when a later "+
-			"record passes: return every record, and filter in a query after it")
+		"a function or program computes the timestamps for the windows and also drops records. Dropped records can't close a window, so while input "+
+			"arrives, each window waits for a later record that the step keeps: return every record, and filter in a later query")
 	StoppedClock = row("stopped_clock", Warning,
-		"in this stream, now() stays at the job's start up to the last stage with groups or DISTINCT: use a time in the "+
-			"records, or call now() in a later stage")
+		"in this stream, now() always returns the job's start time, up to the last stage with GROUP BY or "+
+			"DISTINCT: use a timestamp from the records, or call now() in a later stage")
 )
 
 // The notes about a job's progress.
@@ -529,8 +546,8 @@ var (
 	BatchFailed           = row("batch_failed", Error, "$reason")
 	NoBatchSucceeded      = row("no_batch_succeeded", Error, "no batch succeeded$detail")
 	NoCallSucceeded       = row("no_call_succeeded", Error, "no call succeeded")
-	UnknownForQuery       = row("unknown_for_query", Error, "a query names the column \"$column\", but the function's results have only: $columns. Correct the name, or declare a rare column (--columns, or columns= in Python)")
-	TypesForQuery         = row("types_for_query", Error, "a query reads \"$column\", which is both $types in a function's results, so the answer would depend on the batches. Return one type, or declare the function's columns (--columns, or columns= in Python)")
+	UnknownForQuery       = row("unknown_for_query", Error, "a query names the column \"$column\", but the function's results have only: $columns. Correct the name, or declare the column if it is only rarely returned (--columns, or columns= in Python)")
+	TypesForQuery         = row("types_for_query", Error, "a query reads \"$column\", which is both $types in a function's results, so the answer would depend on how records are batched. Return one type, or declare the function's columns (--columns, or columns= in Python)")
 	NoInvocationSucceeded = row("no_invocation_succeeded", Error, "no invocation succeeded$detail")
 	InvocationsMissing    = row("invocations_missing", Error, "$invocations failed and $reason, so nothing was written (--max-bad allows failed invocations)")
 	NoEligibleWorker      = row("no_eligible_worker", Error, "no eligible worker can run it: $reasons")
@@ -548,7 +565,7 @@ var (
 	PartlySent = row("partly_sent", Error,
 		"$reason; $sent of $all records were sent: continue this job to send the rest, because a new job sends all records again")
 	WorkerDiskFull    = row("worker_disk_full", Error, "the worker's disk is full (--temp-dir or TMPDIR): $reason")
-	HostDiskFull      = row("host_disk_full", Error, "the host's disk is full (make room, or set temp-dir in ~/.config/millrace/config.yaml there): $reason")
+	HostDiskFull      = row("host_disk_full", Error, "the host's disk is full (free some space, or set temp-dir in ~/.config/millrace/config.yaml there): $reason")
 	StoreFull         = row("store_full", Error, "the store's disk is full (--store): $reason")
 	OutputFull        = row("output_full", Error, "the output's disk is full: $reason")
 	OutputUnreachable = row("output_unreachable", Error, "$reason")
@@ -557,7 +574,7 @@ var (
 		choose(option("output", "")), deleting(option("overwrite", "true")))
 	TableNotEmpty = row("table_not_empty", Error,
 		"the table $name is not empty: replace rows by their key with &key=COLUMNS in the URL; add the whole result to its rows with $1; "+
-			"give a job --incremental from its first run, to add only new input; or use $2, which deletes all its rows",
+			"use --incremental from a job's first run, to add only new input; or use $2, which deletes all its rows",
 		setBy("sink.postgres.if_exists", "append", "append", "true"),
 		deleting(setBy("sink.postgres.if_exists", "overwrite", "overwrite", "true")))
 	DeltaNotEmpty = row("delta_not_empty", Error,
@@ -579,10 +596,10 @@ var (
 			"from then on, --incremental alone adds the input files that are new",
 		choose(option("output", "")), deleting(both(option("incremental", "true"), option("overwrite", "true"))))
 	OutputDiffers = row("output_differs", Error,
-		"the result doesn't fit the files in the output folder: $reason; or choose another $1", otherFolder)
+		"the result doesn't match the files in the output folder: $reason; or choose another $1", otherFolder)
 	OutputManaged = row("output_managed", Error,
-		"$folder is $table, whose readers would miss new files and fail on deleted ones: choose another $1; "+
-			"Millrace writes a Delta table by the name of its own folder, and an Iceberg table as iceberg://HOST/NAMESPACE/TABLE", otherFolder)
+		"$folder is $table, whose readers would miss new files and fail on deleted ones: choose another $1; to write a Delta "+
+			"table, specify its root folder, and to write an Iceberg table, specify iceberg://HOST/NAMESPACE/TABLE", otherFolder)
 )
 
 // The reasons for refusing to continue a job.
@@ -591,17 +608,19 @@ var (
 		"the key \"$key\" belongs to job $job, which differs from this one in $fields: repeat that job's command, or choose another $1",
 		choose(option("key", "")))
 	KeyExpired = row("key_expired", Error,
-		"the key \"$key\" belongs to job $job, which was incomplete and is not kept any more: check its output, and choose another $1 to run all of it again",
+		"the key \"$key\" belongs to job $job, which was incomplete and is no longer stored: "+
+			"check its output, and choose another $1 to run all of it again",
 		choose(option("key", "")))
 	StaleRetry = row("stale_retry", Error,
-		"job $job can't continue, because job $later has written its output since, and replaces it or counts as the same job: "+
-			"$1 shows that job; if it lacks rows that you need, run those as a new job; "+
-			"--env doesn't tell jobs apart, but --param does",
+		"job $job can't continue, because job $later has since written to the same output, and either replaces "+
+			"job $job or counts as the same job: $1 shows the later job; if it lacks rows that you need, process them "+
+			"in a new job; note that --param is part of a job's identity, but --env is not",
 		run("get", "$later"))
 	BookmarkBusy = row("bookmark_busy", Error,
-		"job $job still uses this bookmark, which has one job at a time: try again when that job has ended")
+		"job $job still uses this bookmark, which only one job can use at a time: try again when that job has ended")
 	StartedOnce = row("started_once", Error,
-		"job $job was interrupted, and --retries 0 forbids starting its invocations twice: check what they have done, then $1 runs the unfinished ones",
+		"job $job was interrupted, and --retries 0 forbids starting its invocations twice: "+
+			"check what they have done, then use $1 to run the unfinished ones",
 		remedy{command: run("retry", "$job").command, settings: option("store", "$store").settings})
 )
 
@@ -611,27 +630,27 @@ var (
 		"$word is passed to the program as an argument: add $1 for pipes, redirections and variables",
 		setBy("stages[].command_options.shell", "sh", "shell", "true"))
 	GrepInStream = row("grep_in_stream", Hint,
-		"grep exits with 1 if nothing in a batch matches, which makes its records bad: add $1", okExit)
+		"grep exits with 1 if nothing in a batch matches, so the batch's records are treated as bad: add $1", okExit)
 	StatusOne    = row("status_one", Hint, "if status 1 is not an error, as with grep when nothing matches, add $1$detail", okExit)
 	ReadsOneLine = row("reads_one_line", Hint,
-		"read takes only the first line of each file or batch: to run a program for each line, use --each-line, with {} for the line")
+		"the shell's \"read\" takes only the first line of each file or batch: to run a program for each line, use --each-line, with {} for the line")
 	WaitsForPipe = row("waits_for_pipe", Hint,
-		"the program starts only when standard input ends: if it handles each line alone, $1 runs it as the lines arrive",
+		"the program starts only when standard input ends: if it handles each line independently, $1 runs it as the lines arrive",
 		setBy("follow", "{}", "follow", "true"))
 	OwnBraces = row("own_braces", Hint,
-		"{} is replaced before the program starts, and standard input is empty: write {{}} for braces that the program should get")
+		"{} is replaced before the program starts, and standard input is empty: write {{}} to pass literal braces to the program")
 	CheckArguments = row("check_arguments", Hint,
-		"check the program's arguments: it gets the file on standard input; for its path, write {}")
+		"check the program's arguments: it receives the file on standard input; to pass the file's path instead, write {}")
 	OtherDialect = row("other_dialect", Hint, "$advice")
 	SeeWorkerLog = row("see_worker_log", Hint,
 		"that worker's log has the details; in a query, look for very deep JSON and deeply nested expressions")
 	DeadLetter = row("dead_letter", Hint, "$1 sends up to N bad records to the dead letters and finishes the rest", maxBad)
 	FindBad    = row("find_bad", Hint, "if only a few records cause this, $1 finds up to N and sends them to the dead letters", maxBad)
 	AllBad     = row("all_bad", Hint,
-		"if all these records are really bad, let a function mark them with BadRecord, or let a program skip them")
+		"if all these records are really bad, mark them with BadRecord in your function, or skip them in your program")
 	FirstBad = row("first_bad", Hint,
-		"--max-bad sends failing records to the dead letters only once a batch has succeeded; if the first records are really bad, let a "+
-			"function mark them with BadRecord, or let a program skip them")
+		"--max-bad sends failing records to the dead letters only once a batch has succeeded; if the first records "+
+			"are really bad, mark them with BadRecord in your function, or skip them in your program")
 	BadAfterSource = row("bad_after_source", Hint,
 		"--max-bad applies only while the input is read, and this stage runs after a join, group or sort: check the values in "+
 			"an earlier stage, or use TRY(...) in a query")
@@ -640,18 +659,19 @@ var (
 	HasColumns = row("has_columns", Hint,
 		"$file is read as lines because of its name, but looks like $title: to get its columns, add $1", asInner)
 	GuessedOutput = row("guessed_output", Hint,
-		"the format of the program's output was guessed, and is lines if any invocation prints plain text: name it with $1 (lines, csv or json), right after the command",
+		"the format of the program's output was guessed, and falls back to lines if any invocation prints "+
+			"plain text: specify it with $1 (lines, csv or json), right after the command",
 		choose(setBy("stages[].command_options.output_format", "", "command-output", "")))
-	WantsTag = row("wants_tag", Hint, "to get the name of the program's input in the column filename, add $1 right after the command",
+	WantsTag = row("wants_tag", Hint, "to get a \"filename\" column that shows which input each row came from, add $1 right after the command",
 		setBy("stages[].command_options.tag", "true", "tag", "true"))
-	WantsLines = row("wants_lines", Hint, "to get each line of $input in the column line, add $1", asLines)
+	WantsLines = row("wants_lines", Hint, "to get each line of $input in a column named \"line\", add $1", asLines)
 )
 
 // The notes for an incremental run that first finishes the job of an earlier run.
 var (
-	ContinuedJob       = row("continued_job", Hint, "first continuing job $job, which an earlier run has left unfinished")
-	ItemsChanged       = row("items_changed", Notice, "some input has changed before it had succeeded: the next run of the command takes it as it is then")
-	EarlierDeadLetters = row("earlier_dead_letters", Notice, "job $job, which this run has finished first, has sent records to the dead letters")
+	ContinuedJob       = row("continued_job", Hint, "first continuing job $job, which an earlier run left unfinished")
+	ItemsChanged       = row("items_changed", Notice, "some input changed before it was processed successfully: the next run of the command reads its latest content")
+	EarlierDeadLetters = row("earlier_dead_letters", Notice, "this run first finished the earlier job $job, which sent records to the dead letters")
 )
 
 // AlreadyComplete tells the user that the job with the given key is already complete.
@@ -660,7 +680,7 @@ var AlreadyComplete = row("already_complete", Notice, "job $job with the key \"$
 // The notes about limits that fail a job, and how to raise them.
 var (
 	CallTimedOut            = row("call_timed_out", Error, "the call ran longer than the $timeout allowed (raise --timeout)")
-	MissedDeadline          = row("missed_deadline", Error, "the job was not done $deadline after its submission")
+	MissedDeadline          = row("missed_deadline", Error, "the job did not finish within $deadline of its submission")
 	TooManyBad              = row("too_many_bad", Error, "$records bad, but --max-bad allows $allowed")
 	RetryWithoutInvocations = row("retry_without_invocations", Hint, "to finish without the invocations that fail again: $1",
 		remedy{command: run("retry", "$job", "--max-bad", "$limit").command, settings: option("store", "$store").settings})
@@ -676,12 +696,12 @@ var (
 	RetryInFull = row("retry_in_full", Hint, "to complete the result: $1",
 		remedy{command: run("retry", "$job").command, settings: option("store", "$store").settings})
 	RetryRepeats    = row("retry_repeats", Notice, "a retry runs the later steps again in full, because their input changes")
-	RetryStartsOver = row("retry_starts_over", Notice, "a retry starts from the beginning, because the job's exchanges were on the workers' own disks")
-	RetryAppends    = row("retry_appends", Notice, "a retry repeats no finished call, so the records that it recovers come after the others")
-	RetryCannotAdd  = row("retry_cannot_add", Notice, "a retry can't add what this incremental job lacks, as when two of its steps have had failures: "+
-		"repeat its command with another $1, or once with $2"+rebuilds+"; "+repeatsCalls, otherOutput, deleting(option("overwrite", "true")))
+	RetryStartsOver = row("retry_starts_over", Notice, "a retry starts from the beginning, because the job's shuffle data was on the workers' own disks")
+	RetryAppends    = row("retry_appends", Notice, "a retry doesn't repeat finished calls, so the records that it recovers come after the others")
+	RetryCannotAdd  = row("retry_cannot_add", Notice, "a retry can't add this incremental job's missing records, for example because two of its "+
+		"steps had failures: repeat its command with another $1, or once with $2"+rebuilds+"; "+repeatsCalls, otherOutput, deleting(option("overwrite", "true")))
 	EditedInput = row("edited_input", Hint,
-		"if you have corrected the input, and each record is still at its place: $1",
+		"if you have corrected the input, and each record is still at the same position: $1",
 		remedy{command: run("retry", "$job").command, settings: both(option("store", "$store"), option("if-changed", "keep")).settings})
 )
 
@@ -693,22 +713,23 @@ var (
 		"if the code needs a file from this machine, such as a model, $1 sends it to the workers",
 		choose(option("upload-file", "PATH")))
 	HostLacksFile = row("host_lacks_file", Hint,
-		"a host gets only the input and the files that the command names: send others with $1", choose(option("upload-file", "FILE")))
+		"a host receives only the input and the files that the command names: send other files with $1", choose(option("upload-file", "FILE")))
 	OutputOnWorkers = row("output_on_workers", Notice,
-		"-o FOLDER is a path on the workers, also with --upload: to get the result here, use -o FILE, or millrace run --ssh")
+		"-o FOLDER is a path on the workers, even with --upload: to get the result here, use -o FILE, or millrace run --ssh")
 	Retry = row("retry", Hint, "fix the cause, then continue with: $1", run("retry", "$job"))
 )
 
 // The notes about a program's processes.
 var (
 	PipelineStatus = row("pipeline_status", Warning,
-		"$program printed messages, but only the last program of a pipe decides whether it has succeeded: with $1, any program in it can fail the invocation",
+		"$program printed messages, but only the last program of a pipeline determines its exit "+
+			"status: with $1, any program in the pipeline can fail the invocation",
 		setBy("stages[].command_options.shell", "bash", "shell", "bash"))
 	ChildKilled = row("child_killed", Notice,
-		"$program left a child running ($child), which was killed: if its work matters, end the script with wait")
+		"$program left a child process running ($child), which was killed: if its work matters, end the script with wait")
 	ChildAwaited = row("child_awaited", Notice,
-		"the program for $input has exited, and its invocation waits for a child ($child) that keeps its output open: "+
-			"if the child never ends, start it with >/dev/null 2>&1")
+		"the program for $input has exited, and its invocation waits for a child process ($child) that "+
+			"keeps its output open: if the child never ends, start it with >/dev/null 2>&1")
 	FunctionNotSent = row("function_not_sent", Notice,
-		"$function is a function of your shell, and other machines and workers don't get it: put it into a script")
+		"$function is a function of your shell, so it is not available on other machines or workers: put it into a script")
 )

@@ -40,7 +40,7 @@ func guessesAt(t *testing.T, options string, files []string) (notes, types strin
 func TestDoubtfulGuessesAreNoted(t *testing.T) {
 	const header = "that 0.csv begins with a header (--csv-header=false reads it as a record)"
 	skip := func(lines int) string {
-		return fmt.Sprintf("where the table in 0.csv begins, but it may have a preamble up to line %d (--csv-skip %[1]d skips that)", lines)
+		return fmt.Sprintf("where the table in 0.csv begins, but it may have a preamble up to line %d (--csv-skip %[1]d skips those lines)", lines)
 	}
 	for _, c := range []struct{ files, options, notes, types string }{ // ¶ separates files; empty types are not checked
 		{"AD,Andorra\nAT,Austria\nBE,Belgium\n", "", header, ""},
@@ -57,7 +57,7 @@ func TestDoubtfulGuessesAreNoted(t *testing.T) {
 		{"Tier\n" + strings.Repeat("Hund\nKatze\n", 9), "", "", ""},
 		{"land,2024,2025\nAT,1,2\n", "", "", ""},
 		{"Vienna,1\nRome,2\n", "", "", ""},
-		{"country,2024\nAustria,5\n", "", "that 0.csv has no header (--csv-header reads its first line as one)", ""},
+		{"country,2024\nAustria,5\n", "", "that 0.csv has no header (--csv-header reads its first line as the header)", ""},
 
 		{"id   size  cut\n1    0.23  good\n2    0.21  fair\n", "", "that 0.csv has one column (--csv-delimiter whitespace fits too)", ""},
 		{"root:x:0\nbin:x:1\n", "", "that 0.csv has one column (--csv-delimiter ':' fits too)", ""},

@@ -99,7 +99,7 @@ func TestLargeTablesAreBroadcastOnlyWithANote(t *testing.T) {
 	for on, want := range map[string]string{
 		"a.id = b.id JOIN 'c.csv' c ON b.few = c.id": "source, source, partitions hash[2] hash[1], source, partitions hash[4] hash[3], partitions hash[5]",
 		"a.id + 1 = b.id": "source, source, partitions hash[1] hash[2], partitions hash[3]",
-		"a.id < b.id":     "source, partitions hash[1]; each batch reads all of b, which may not fit in memory; a join by = divides it",
+		"a.id < b.id":     "source, partitions hash[1]; each batch reads all of b, which may not fit in memory; an equality join (=) would partition it instead",
 	} {
 		job := jobOf(t, `stages: [{sql: "SELECT a.few, count(*) FROM input a JOIN b ON `+on+` GROUP BY ALL"}]`)
 		plan, err := Plan(t.Context(), job, Deps{FleetSlots: 1000, SlotBytes: 2 << 30})

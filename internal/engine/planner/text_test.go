@@ -27,7 +27,7 @@ func TestTextFiles(t *testing.T) {
 		files                []string
 		want                 string // a part of the plan or of the error
 	}{
-		{"preamble", "", "", []string{"Sales\na,b\n1,2\n"}, `skipped a preamble of 1 line in each file, from "Sales" in 0.csv`},
+		{"preamble", "", "", []string{"Sales\na,b\n1,2\n"}, `skipped a preamble of 1 line in each file, starting with "Sales" in 0.csv`},
 		{"only skipped lines in the first file", "csv: {skip: 1, header: false}", "", []string{"x\n", "x\n1,2\n"}, "column0 BIGINT, column1 BIGINT"},
 		{"comments", "", "", []string{"a,b\n# c\n1,2\n"}, "skipped lines that begin with # as comments"},
 		{"only comments", "csv: {comment: '#'}", "", []string{"# c\n"}, "an empty table with the column column0"},

@@ -217,7 +217,7 @@ func (c *churn) slotTimes() (times slotTimes) {
 }
 
 // TestChurn checks that long jobs finish exactly, and waste little work, while their machines keep being lost.
-// docs/reference/scale.md has its figures at the full size.
+// docs/performance.md has its figures at the full size.
 func TestChurn(t *testing.T) {
 	for _, job := range []struct {
 		name   string

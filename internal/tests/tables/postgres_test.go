@@ -205,7 +205,7 @@ func (c client) newRows() {
 	c.psql("DELETE FROM t WHERE id > 2")
 	run(note.CursorFell, rows...)
 	c.psql("TRUNCATE t RESTART IDENTITY; INSERT INTO t (n) VALUES (6)")
-	c.refused("is another table", append([]string{"run", "--incremental"}, rows...)...)
+	c.refused("is not the table", append([]string{"run", "--incremental"}, rows...)...)
 	run(nil, append(rows, "--overwrite")...)
 	c.gives("1,6", "run", "FROM input", "rows")
 }

@@ -15,7 +15,7 @@ _STATE = (
 )
 _WINDOW = (
     "group by a window in SQL, as in sql(\"SELECT time_bucket(INTERVAL '1 minute', ts) AS minute, count(*) "
-    'FROM input GROUP BY ALL"); docs/reference/windows.md has hopping windows and sessions'
+    'FROM input GROUP BY ALL"); docs/reference/streams.md has hopping windows and sessions'
 )
 _FOLLOW = 'use read("kafka://BROKER/TOPIC", follow=True), or the same with growing files'
 _OF_STREAMS = {

@@ -35,7 +35,10 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 @dataclass(frozen=True, kw_only=True)
 class ActorPoolStrategy:
-    """Ray Data's value for `compute=`. Its `size` or `max_size` is the step's `concurrency`."""
+    """A value for `compute=`, provided for compatibility with Ray Data.
+
+    Its `size` or `max_size` sets the step's `concurrency`.
+    """
 
     size: int | None = None
     min_size: int | None = None

@@ -26,7 +26,11 @@ T = TypeVar("T")
 
 
 class Client(Readers):
-    """Runs jobs in one place. `connect` and `ssh` return one. It needs no closing."""
+    """Runs jobs on a particular cluster or set of hosts.
+
+    Create a client with `connect` or `ssh`, and use its `map`, `read` and `sql` methods as you would the
+    top-level functions. You don't need to close it.
+    """
 
     def __init__(self, target: Target) -> None:
         self._target = target
@@ -60,16 +64,19 @@ class Client(Readers):
         gpus: float | None = None,
         **options: Unpack[Options],
     ) -> Results[Any]:
-        """Calls a function for each item, and yields the results in order, as they come.
+        """Calls a function for each item, and yields the results in order as they become available.
 
         Args:
-            function: May be a lambda, async, or a class that is made once in each process.
+            function: The function to call. It can be a lambda, an async function, or a callable class,
+                which is instantiated once per process.
             items: Any values that can be pickled. All are read before the first call.
-            args: Arguments for the class, or for each call after the item.
-            kwargs: The same by name.
-            threads: Runs the calls in threads of one process, for a function that mostly waits.
-            cpus: The cores of each process.
-            gpus: The GPUs of each process, or a share of one such as 0.5.
+            args: Extra positional arguments, passed to each call after the item. If `function` is a class,
+                they are passed to its constructor instead.
+            kwargs: Extra keyword arguments, passed in the same way as `args`.
+            threads: Runs the calls in multiple threads of a single process, which suits I/O-bound
+                functions.
+            cpus: The number of CPU cores per process.
+            gpus: The number of GPUs per process. Use a fraction such as 0.5 to share a GPU.
             **options: The job's options, such as `concurrency`, `rate`, `max_bad` and `key`.
 
         Examples:
@@ -98,16 +105,18 @@ class Client(Readers):
 def connect(
     server: str | Sequence[str] | None = None, *, trust: bool = False, **options: Unpack[Options]
 ) -> Client:
-    """Returns a client of a cluster. It uses the certificate from `millrace login`.
+    """Returns a client that runs jobs on a cluster, using the certificate from `millrace login`.
 
-    Functions, items and DataFrames travel with each job. Paths are those of the workers, unless you set
-    `upload=True`. A single output file is written on this machine, and an output folder by the workers.
+    Your functions, items and DataFrames are sent to the cluster with each job. Input paths refer to files
+    on the workers, unless you set `upload=True` to upload local files. If the output is a single file, it
+    is written on this machine; if it is a folder, the workers write it.
 
     Args:
-        server: The coordinators, as `HOST` or `HOST:PORT`. The default comes from `MILLRACE_SERVER`, your
-            login or `millrace up`.
-        trust: Accepts any object as a result, not only plain values and arrays. Unpickling lets the
-            workers run code on this machine.
+        server: The addresses of the coordinators, each as `HOST` or `HOST:PORT`. The default comes from
+            `MILLRACE_SERVER`, `millrace login` or `millrace up`.
+        trust: Allows results to be arbitrary objects, rather than only plain values and arrays. Enable this
+            only if you trust the workers, because unpickling their results lets them run code on this
+            machine.
         **options: Options for all jobs, such as `upload`, `python_env` and `pki`.
 
     Examples:
@@ -119,14 +128,16 @@ def connect(
 
 
 def ssh(hosts: str | Sequence[str], *, trust: bool = False, **options: Unpack[Options]) -> Client:
-    """Returns a client that runs each job on other machines. Input and output stay on this one.
+    """Returns a client that runs jobs on other machines over SSH. Input and output stay on this machine.
 
-    The hosts need an ssh login, your version of Python, and the packages that your functions import.
+    You need SSH access to each host. The hosts must have the same version of Python as this machine, and
+    the packages that your functions import.
 
     Args:
-        hosts: Each is `[SLOTS/][USER@]HOST[:PORT]`.
-        trust: Accepts any object as a result, not only plain values and arrays. Unpickling lets the
-            hosts run code on this machine.
+        hosts: The hosts to use, each in the form `[SLOTS/][USER@]HOST[:PORT]`.
+        trust: Allows results to be arbitrary objects, rather than only plain values and arrays. Enable this
+            only if you trust the workers, because unpickling their results lets them run code on this
+            machine.
         **options: Options for all jobs, such as `python_interpreter` and `upload_file`.
 
     Examples:

@@ -47,7 +47,7 @@ def _total(name: str) -> Callable[..., Any]:
 
     method.__name__, method.__doc__ = (
         name,
-        f"Returns `Groups.{name}` of a whole column, or a `dict` for a list.",
+        f"Like `Groups.{name}`, but over all records. Returns one value, or a `dict` for a list of columns.",
     )
     return needs_end(USE_WINDOW)(method)
 
@@ -61,32 +61,42 @@ def _writer_of(format: str) -> Callable[..., Any]:
 
     method.__name__ = f"write_{format}"
     modes = '`"append"`' if format == "iceberg" else '`"append"` or `"overwrite"`'
-    method.__doc__ = f'Is `write` with `output_format="{format}"`. `mode` may be {modes}.'
+    method.__doc__ = f'Calls `write` with `output_format="{format}"`. `mode` may be {modes}.'
     return also(root_dir="path", write_mode="mode", partition_cols="partition_by", min_rows_per_file=None)(
         method
     )
 
 
 class Dataset(Verbs):
-    """Records that a job will produce. `read` and `sql` make one.
+    """A lazily evaluated collection of records, created by functions such as `read` and `sql`.
 
-    A method that returns a Dataset runs nothing, except `materialize`. Every other use runs the job again,
-    so `materialize` or `write` a result that was expensive. `StepOptions` hold for their step. Other
-    options, such as `max_bad`, hold for the whole job, and the last value wins.
+    Methods that return a Dataset only add a step to the job, without running it (the exception is
+    `materialize`). Every action, such as counting or iterating over the records, runs the job again, so use
+    `materialize` or `write` to keep a result that is expensive to compute.
 
-    With `follow=True`, a Dataset is a stream, which never ends. Loop over it, or use `take`, `write`,
-    `for_each` or `for_each_batch`. A method that needs the end of the input raises a `TypeError`.
+    `StepOptions` apply only to the step that you pass them to. Other options, such as `max_bad`, apply to
+    the whole job, and if you set one more than once, the last value is used.
 
-    If one action uses a Dataset twice, as in `a.join(a, "id")`, and that Dataset has a function or a random
-    step, it is materialized first, in a job of its own. `distinct` with columns counts as random, and so
-    does a `limit` after a join, a sort or groups. The bad records of that job are in `bad`, but not in
-    `dead_letters`. Later functions still get each record with its own keys and values, but a column whose
-    Arrow type differs between calls may get a wider one. If SQL computes a column between a function and a
-    `sample`, or between two functions of which the second is `filter` or `with_column`, the column's values
-    may pass through Python: an interval then loses its months, and a year after 9999 is a bad record.
+    If you read with `follow=True`, the Dataset is an unbounded stream. You can iterate over it, or use
+    `take`, `write`, `for_each` or `for_each_batch`. Methods that need the complete input, such as `sort`,
+    raise a `TypeError`.
+
+    An action can use the same Dataset twice, as in `a.join(a, "id")`. If that Dataset contains a Python
+    function or a nondeterministic step, Millrace first materializes it in a separate job, so that both uses
+    see the same records. Besides random steps, this applies to `distinct` on specific columns, and to a
+    `limit` that follows a join, a sort or a grouping. Bad records from the separate job appear in `bad`,
+    but are not written to `dead_letters`.
+
+    After this automatic materialization, later functions still receive each record with its original keys
+    and values. However, if different calls returned different Arrow types for a column, the column may be
+    converted to a wider type.
+
+    In addition, a column that SQL computes after a function may be converted to Python values and back if
+    it is followed by `sample`, or by a `filter` or `with_column` that calls a function. In this conversion,
+    an interval loses its months component, and a date after the year 9999 causes a bad record.
 
     Attributes:
-        run: The statistics of the latest job that this Dataset has finished, or None.
+        run: The statistics of this Dataset's most recently finished job, or None if no job has finished.
 
     Examples:
         >>> import millrace as mill
@@ -115,7 +125,7 @@ class Dataset(Verbs):
 
     @property
     def bad(self) -> Sequence[BadInput]:
-        """The records that the latest finished job has sent to the dead letters, with `max_bad`."""
+        """The records that the most recently finished job saved as dead letters under `max_bad`."""
         return self.run.bad if self.run else []
 
     @overload
@@ -149,17 +159,21 @@ class Dataset(Verbs):
     ) -> Run | RunningStream:
         """Writes the records, and returns the job's statistics and bad records.
 
-        A stream runs until Ctrl-C, and the same script continues from its bookmark.
+        A stream runs until you press Ctrl-C. If you run the script again, the stream resumes from its
+        bookmark, which is its saved position in the input.
 
         Args:
-            output: A file such as `out.parquet`, a folder such as `out/` or `s3://bucket/out/`, a
-                Delta, Iceberg or PostgreSQL table, or a Kafka topic. A new folder gets Parquet files,
-                unless you set `output_format`, for example to `"delta"`. Here, `format` means the same.
-                A stream that ends with a `map` without `columns` writes JSON lines instead.
-            mode: For an output that exists: `"append"`, `"overwrite"` or `"overwrite-partitions"`.
-            wait: False starts a stream, and returns a `RunningStream` at once.
-            **options: The job's options. With `key`, the same line continues after a crash, and does
-                nothing after a success. With `incremental=True`, it reads only the input that is new.
+            output: A file such as `out.parquet`, a folder such as `out/` or `s3://bucket/out/`, a Delta,
+                Iceberg or PostgreSQL table, or a Kafka topic. By default, a new folder is written as
+                Parquet, or as JSON Lines for a stream whose last step is a `map` without `columns`. To
+                choose another format, such as `"delta"`, set `output_format` or its alias `format`.
+            mode: What to do if the output already exists: `"error"`, `"append"`, `"overwrite"` or
+                `"overwrite-partitions"`.
+            wait: For streams only. If False, the stream runs in the background, and the method immediately
+                returns a `RunningStream`.
+            **options: The job's options. If you set `key`, repeating the call resumes the job after a
+                crash, and does nothing if the job has already succeeded. With `incremental=True`, each run
+                reads only new input.
         """
         if mode not in ("error", "append", "overwrite", "overwrite-partitions"):
             raise ValueError(f"mode must be error, append, overwrite or overwrite-partitions, not {mode!r}")
@@ -202,14 +216,16 @@ class Dataset(Verbs):
     def for_each(
         self, function: Callable[..., Any], *, wait: bool = True, **options: Unpack[StepOptions]
     ) -> Run | RunningStream:
-        """Runs the job, and calls a function for each record, at least once. There is no output.
+        """Runs the job and calls a function at least once for each record, without producing any output.
 
         Args:
-            function: As in `map`, but it returns nothing. It runs in the workers' processes, so it can't
-                change the caller's variables.
-            wait: False starts a stream, and returns a `RunningStream` at once.
-            **options: The options of the step and of the job. `key` names a stream's bookmark. Without
-                it, each start reads everything again.
+            function: A function like that of `map`, except that it returns nothing. Because it runs in
+                worker processes, it can't modify the caller's variables.
+            wait: For streams only. If False, the stream runs in the background, and the method immediately
+                returns a `RunningStream`.
+            **options: Options for this step and for the whole job. For a stream, set `key` to save its
+                position in the input (its bookmark) under that name. Without `key`, the stream reads all of
+                its input again each time it starts.
         """
         return self._start(self._call("for_each", function, options, drops_results=True)._pipeline, wait)
 
@@ -222,12 +238,13 @@ class Dataset(Verbs):
         wait: bool = True,
         **options: Unpack[StepOptions],
     ) -> Run | RunningStream:
-        """Is `for_each` with batches, for a bulk insert. No batch is empty.
+        """Like `for_each`, but passes the function a batch of records, which is useful for bulk inserts.
 
-        A batch is a list with a `dict` for each record, which needs pyarrow. Other formats are as in
-        `map_batches`.
+        By default, a batch is a list with one `dict` per record; this format requires pyarrow. You can also
+        set `batch_format` to any format that `map_batches` supports. Batches are never empty.
 
-        In a stream, a call waits for `batch_size` records as long as `latency` allows.
+        In a stream, the function is called when `batch_size` records have arrived, or earlier if that is
+        necessary to meet `latency`.
         """
         given = {"batch_size": batch_size, "batch_format": batch_format or "arrow", **options}
         return self._start(self._call("for_each_batch", function, given, drops_results=True)._pipeline, wait)
@@ -243,13 +260,14 @@ class Dataset(Verbs):
     def write_webdataset(
         self, path: str | os.PathLike[str], *, encoder: _webdataset.Coder = True, **options: Any
     ) -> Run:
-        """Writes a folder of tar files, in which each value is the file `KEY.COLUMN`.
+        """Writes a folder of WebDataset tar files, storing each value as a file named `KEY.COLUMN`.
 
         Args:
             path: The folder.
-            encoder: Turns arrays into the pictures or `npy` that their columns name, and gives records
-                without `__key__` a random one. None is faster if neither is needed. A function, or a list
-                of them, gets and returns each sample instead.
+            encoder: By default, arrays are encoded as images or `npy` files according to their column
+                names, and records without a `__key__` are assigned a random key. If you need neither, pass
+                None, which is faster. To encode samples yourself, pass a function that receives and returns
+                a sample, or a list of such functions.
             **options: As in `write`.
         """
         data = self
@@ -262,7 +280,10 @@ class Dataset(Verbs):
     def write_images(
         self, path: str | os.PathLike[str], column: str, file_format: str = "png", **options: Any
     ) -> Run:
-        """Writes a column of arrays as pictures, named after the column `path`, or else at random."""
+        """Writes a column of arrays as image files.
+
+        File names are taken from the column `path` if there is one, and are random otherwise.
+        """
 
         def encode(record: Any) -> Any:  # nested, because workers lack this module
             import io
@@ -279,9 +300,10 @@ class Dataset(Verbs):
 
     @needs_end(USE_LOOP)
     def materialize(self) -> Dataset:
-        """Runs the job now, and returns a Dataset of its result, whose uses repeat none of the work.
+        """Runs the job now, and returns its result as a Dataset that you can reuse without recomputing it.
 
-        The records wait in a temporary file on this machine, until no Dataset needs them or Python ends.
+        The records are stored in a temporary file on this machine, which is deleted when no Dataset needs
+        it any more, or when Python exits.
         """
         self._refuse_incremental("a temporary file")
         pipeline, self.run = self._repeatable()._pipeline.materialized()
@@ -294,7 +316,10 @@ class Dataset(Verbs):
     @needs_end(USE_LOOP)
     @also(locality_hints=None)
     def split(self, n: int, *, equal: bool = False) -> list[Dataset]:
-        """Materializes the records, and cuts them into `n` parts. `equal` leaves out the remainder."""
+        """Materializes the records, and splits them into `n` Datasets.
+
+        With `equal=True`, leftover records are dropped so that all parts are the same size.
+        """
         if operator.index(n) < 1:
             raise ValueError(f"n must be at least 1, not {n}")
         data = self.materialize()
@@ -304,12 +329,12 @@ class Dataset(Verbs):
 
     @needs_end(USE_LOOP)
     def split_at_indices(self, indices: Sequence[int]) -> list[Dataset]:
-        """Materializes the records, and cuts them before each of these ascending positions."""
+        """Materializes the records, and splits them before each index. The indices must be ascending."""
         return self.materialize()._cut(indices)
 
     @needs_end(USE_LOOP)
     def split_proportionately(self, proportions: Sequence[float]) -> list[Dataset]:
-        """Materializes the records, and returns a part for each share, and one for the rest."""
+        """Materializes the records, and returns a Dataset for each proportion, plus one for the remainder."""
         if min(proportions) <= 0 or sum(proportions) >= 1:
             raise ValueError(f"the shares must be positive, and less than 1 together, not {proportions}")
         data = self.materialize()
@@ -327,7 +352,10 @@ class Dataset(Verbs):
     def train_test_split(
         self, test_size: float, *, shuffle: bool = False, seed: int | None = None
     ) -> tuple[Dataset, Dataset]:
-        """Materializes the records, and cuts them in two. `test_size` is the second part's share or count."""
+        """Materializes the records, and splits them into a training set and a test set.
+
+        `test_size` is the size of the test set, either as a fraction or as a number of records.
+        """
         if test_size <= 0 or (test_size >= 1 and isinstance(test_size, float)):
             raise ValueError(f"test_size must be a share between 0 and 1, or a positive int, not {test_size}")
         data = (self.shuffle(seed) if shuffle else self).materialize()
@@ -337,7 +365,7 @@ class Dataset(Verbs):
         return data.limit(count - test), data.limit(test, offset=count - test)
 
     def explain(self) -> str:
-        """Returns the job's plan, and calls no function."""
+        """Returns the job's execution plan without calling any of your functions."""
         if tables := self._pipeline.computed_tables():
             plans = [f"table {name}:\n{Dataset(table).explain()}" for name, table in tables.items()]
             return _Text("".join(plans) + "The job that reads them is planned once these tables exist.\n")
@@ -348,10 +376,11 @@ class Dataset(Verbs):
         return _Text(plan)
 
     def head(self, n: int = 5) -> list[dict[str, Any]]:
-        """Returns the first `n` records. Functions stop soon after there are enough.
+        """Returns the first `n` records. Your functions stop soon after producing enough records.
 
-        A function still gets all records if a later query sorts or aggregates its results. A stream
-        waits until it has `n` records, and leaves its bookmark alone.
+        However, a function still processes all records if a later step sorts or aggregates its results. On
+        a stream, `head` waits until `n` records have arrived, and doesn't advance the stream's bookmark
+        (its saved position in the input).
         """
         if self._pipeline.is_stream:
             with contextlib.closing(iter(Dataset(self._pipeline.without_store()))) as records:
@@ -360,7 +389,7 @@ class Dataset(Verbs):
 
     @also(n="limit")
     def take(self, limit: int = 20) -> list[dict[str, Any]]:
-        """Is `head` with another default."""
+        """Like `head`, but returns 20 records by default."""
         return self.head(limit)
 
     @needs_end(USE_LOOP)
@@ -370,7 +399,7 @@ class Dataset(Verbs):
 
     @needs_end(USE_LOOP)
     def to_pydict(self) -> dict[str, list[Any]]:
-        """Returns a list of values for each column."""
+        """Returns a `dict` that maps each column name to a list of its values."""
         data = self.materialize()
         records = list(data)
         return {name: [r[name] for r in records] for name in (records[0] if records else data.columns())}
@@ -382,7 +411,10 @@ class Dataset(Verbs):
             print(record)
 
     def schema(self) -> Schema:
-        """Returns a `dict` with the SQL type of each column. Functions run until there is a first record."""
+        """Returns a `dict` that maps each column name to its SQL type.
+
+        If the Dataset contains Python functions, they are run until they produce the first record.
+        """
         if self._pipeline.is_stream:
             return Dataset(self._pipeline.until_now()).schema()
         real = "column_name != 'json' OR column_type != 'JSON' OR (SELECT count(*) FROM input) > 0"
@@ -393,7 +425,7 @@ class Dataset(Verbs):
         return Schema((column["column_name"], column["column_type"]) for column in self._look(first))
 
     def columns(self) -> list[str]:
-        """Returns the names in `schema()`."""
+        """Returns the column names from `schema()`."""
         return list(self.schema())
 
     @needs_end(USE_WINDOW)
@@ -409,7 +441,7 @@ class Dataset(Verbs):
 
     @needs_end("loop over select(column).distinct()")
     def unique(self, column: str) -> list[Any]:
-        """Returns the distinct values of a column, in order."""
+        """Returns the distinct values of a column, in sorted order."""
         return [record.popitem()[1] for record in self._look(self.groupby(column).aggregate())]
 
     def _look(self, derived: Dataset) -> list[dict[str, Any]]:
@@ -419,24 +451,28 @@ class Dataset(Verbs):
         return records
 
     def __iter__(self) -> Generator[dict[str, Any], None, None]:
-        """Yields each record as a `dict`. Leaving the loop stops the job, and moves no bookmark."""
+        """Yields each record as a `dict`.
+
+        Leaving the loop early stops the job. Iterating never advances a stream's bookmark (its saved
+        position in the input).
+        """
         for records in self._converted(self._pipeline, "records", _RECORDS_AT_ONCE):
             yield from records
 
     def batches(
         self, size: int, *, format: str = "numpy", shuffle: int | bool | None = None, drop_last: bool = False
     ) -> Generator[Any, None, None]:
-        """Yields a batch for each `size` records, for a training loop.
+        """Yields batches of `size` records, for example to feed a training loop.
 
-        A batch is what `map_batches` gives to a function. In numpy, lists of numbers that have one
-        length also get the shape (size, length).
+        The batches have the same form as those that `map_batches` passes to a function. In addition, the
+        numpy format converts a column of equally long lists of numbers to an array of shape (size, length).
 
         Args:
-            size: The records in each batch but the last.
+            size: The number of records per batch. The last batch may be smaller.
             format: `"numpy"` for a `dict` of arrays, `"pandas"`, `"polars"` or `"arrow"`.
-            shuffle: A seed, such as the epoch's number, or True for a random one. All records are
-                shuffled, also if they exceed the memory.
-            drop_last: Leaves out the last batch if it is short.
+            shuffle: To shuffle the records, pass a seed such as the epoch number, or True for a random
+                seed. The whole Dataset is shuffled, even if it doesn't fit in memory.
+            drop_last: Drops the last batch if it contains fewer than `size` records.
 
         Examples:
             >>> import millrace as mill
@@ -462,7 +498,10 @@ class Dataset(Verbs):
         local_shuffle_buffer_size: int | None = None,
         local_shuffle_seed: int | None = None,
     ) -> Generator[Any, None, None]:
-        """Is `batches` with Ray Data's parameters. A buffer of any size shuffles all records."""
+        """Like `batches`, but with Ray Data's parameter names.
+
+        Setting `local_shuffle_buffer_size` shuffles the whole Dataset, regardless of the size you specify.
+        """
         form, seed = BATCH_FORMATS.get(batch_format, batch_format), local_shuffle_seed
         shuffle = bool(local_shuffle_buffer_size) and (seed is None or seed)
         return self.batches(batch_size, format=form, shuffle=shuffle, drop_last=drop_last)
@@ -470,7 +509,10 @@ class Dataset(Verbs):
     def iter_torch_batches(
         self, *, dtypes: Any = None, device: Any = None, collate_fn: Any = None, **options: Any
     ) -> Generator[Any, None, None]:
-        """Is `iter_batches` with a PyTorch tensor for each column, or with the results of `collate_fn`."""
+        """Like `iter_batches`, but converts each column to a PyTorch tensor.
+
+        If you pass `collate_fn`, this method yields `collate_fn(batch)` for each batch instead.
+        """
         torch = need("torch", "iter_torch_batches()")
 
         def tensor(name: str, array: Any) -> Any:
@@ -508,7 +550,10 @@ class Dataset(Verbs):
 
     @needs_end(USE_LOOP)
     def to_pandas(self) -> Any:
-        """Returns the records as a pandas DataFrame. Numbers with NULLs have types such as `Int64`."""
+        """Returns the records as a pandas DataFrame.
+
+        Numeric columns that contain NULLs use nullable types such as `Int64`.
+        """
         need("pandas", "to_pandas()")
         with self._result() as file:
             return _results.whole(file, "pandas")
@@ -522,10 +567,11 @@ class Dataset(Verbs):
 
     @needs_end(USE_LOOP)
     def __arrow_c_stream__(self, requested_schema: object = None) -> object:
-        """Gives the records to any library that reads Arrow.
+        """Exports the records to any library that supports the Arrow C stream interface.
 
-        The result waits in a temporary file until the job has succeeded, so no reader gets only a part.
-        Each call runs the job, so give `to_arrow()` to a library that reads its input several times.
+        The result is buffered in a temporary file until the job has succeeded, so the library never sees a
+        partial result. Each call runs the job again, so if a library reads its input more than once, pass
+        it the result of `to_arrow()` instead.
         """
         import nanoarrow as na
 

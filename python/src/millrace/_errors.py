@@ -31,12 +31,12 @@ def plain(text: str) -> str:
 
 
 class BadInput:
-    """An input on which a job has failed, or which `max_bad=` has sent to the dead letters.
+    """An input that caused a job to fail, or that was saved as a dead letter under `max_bad=`.
 
     Attributes:
-        error: The error, with its place.
+        error: The error message, including where the error occurred.
         trace: The last lines that the function printed, and Python's traceback.
-        file: The file that holds the input.
+        file: The file that contains the input.
         offset: The input's position in that file; -1 if unknown.
     """
 
@@ -49,11 +49,14 @@ class BadInput:
 
     @property
     def input(self) -> Any:
-        """The function's argument, read at each use. If no function has failed, it is the record's text."""
+        """The argument of the failed call, which is loaded again each time you access this property.
+
+        If the failure didn't occur in a function, this is the text of the record.
+        """
         return self._load()[0]
 
     def replay(self) -> Any:
-        """Repeats the call in this process, where a debugger can follow it, and returns its result."""
+        """Repeats the failed call in this process so that you can debug it, and returns its result."""
         argument, function = self._load()
         if not function:
             raise ValueError(f"there is no Python call to repeat: {plain(self.error)}")
@@ -108,8 +111,8 @@ class Run:
         id: The job's ID.
         records_in: The number of records that were read.
         records_out: The number of records in the result.
-        seconds: The job's time, including writing the result.
-        bad: The inputs that `max_bad=` has sent to the dead letters.
+        seconds: The job's elapsed time, including the time to write the result.
+        bad: The inputs that were saved as dead letters under `max_bad=`.
         stats: All statistics, as `millrace run --json` prints them.
     """
 
@@ -129,11 +132,14 @@ class Run:
 
 
 class JobError(Exception):
-    """A job has failed, or was refused. The message has Python's own traceback and the input.
+    """Raised when a job fails or is rejected.
+
+    If one of your functions failed, the message includes its traceback and the input that caused the
+    failure.
 
     Attributes:
         run: The statistics and the bad inputs up to the failure.
-        code: The class of the error, such as `FAILED`, `CANCELLED` or `INVALID`.
+        code: The error code, such as `FAILED`, `CANCELLED` or `INVALID`.
         trace: The last lines that the function printed, and Python's traceback; empty if there is none.
     """
 
@@ -148,11 +154,11 @@ class JobError(Exception):
 
     @property
     def input(self) -> Any:
-        """The input on which the job has failed; None if no single input is to blame."""
+        """The input that caused the job to fail, or None if the failure wasn't caused by a single input."""
         return self._culprit.input if self._culprit else None
 
     def replay(self) -> Any:
-        """Repeats the failed call in this process, where a debugger can follow it."""
+        """Repeats the failed call in this process so that you can debug it."""
         if not self._culprit:
             raise ValueError("there is no Python call to repeat: the job didn't fail on a single input")
         return self._culprit.replay()

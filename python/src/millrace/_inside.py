@@ -11,7 +11,9 @@ class BadRecord(Exception):
 
 
 def cpus() -> int:
-    """Returns the number of threads that the function may use. Outside a job, that is all cores.
+    """Returns the number of threads that the calling function may use.
+
+    Outside a job, it returns the number of cores on the machine.
 
     Examples:
         >>> import millrace as mill
@@ -22,7 +24,9 @@ def cpus() -> int:
 
 
 def table(name: str) -> list[Any]:
-    """Returns the records of one of the job's tables. Every call returns the same list.
+    """Returns the records of one of the job's tables, such as a lookup table passed in `tables=`.
+
+    Call this from inside a function that the job runs. Every call returns the same list object.
 
     Raises:
         LookupError: The job has no such table, or the function runs outside a job.

@@ -34,10 +34,10 @@ LONG_LINE = 1 << 20  # characters from which the job sets its own limit on recor
 
 
 class Results(Iterator[T]):
-    """The results of `map`, in the order of the items. They can be read once.
+    """An iterator over the results of `map`, in the same order as the items. It can be read only once.
 
-    The job runs ahead of the loop that reads them. Closing or dropping this iterator stops the job, so
-    read it to its end even if you need no results.
+    The job runs in the background while you read the results. It stops if the iterator is closed or garbage
+    collected, so read the iterator to the end even if you don't need the results.
 
     Examples:
         >>> import millrace as mill
@@ -56,13 +56,17 @@ class Results(Iterator[T]):
 
     @property
     def bad(self) -> list[BadInput]:
-        """The items that `max_bad=` has dead-lettered. They have no result, so use `pairs`, not `zip`."""
+        """The items that failed and were saved as dead letters under `max_bad=`.
+
+        Because these items have no result, `zip(items, results)` would match items with the wrong results.
+        Use `pairs` instead.
+        """
         if not self._outcome:
             raise RuntimeError("the bad items are known when the job is done: read all results first")
         return self._outcome[0]
 
     def pairs(self) -> Iterator[tuple[Any, T]]:
-        """Yields each item with its result, and skips the bad items. The first pair comes when the job ends.
+        """Waits for the job to finish, and then yields `(item, result)` pairs, skipping the bad items.
 
         Examples:
             >>> import millrace as mill

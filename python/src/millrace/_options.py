@@ -28,13 +28,18 @@ STREAM_OPTIONS = ("latency", "late", "idle", "results", "keep_late", "batch_inte
 
 
 class Options(TypedDict, total=False):
-    """The options of a job. Each is a flag of `millrace run` or `millrace submit`.
+    """Job options, which correspond to the flags of `millrace run` and `millrace submit`.
 
-    `millrace help flags` explains them. `batches` and the four `batch_` options are the forms of `--batch`.
-    `max_bad="1%"` is `--max-bad 1%`. A list repeats its flag, a dict gives `NAME=VALUE` pairs, and `None`
-    leaves the default. A time is a number of seconds, a `timedelta`, or text such as `"5m"`.
-    `param={"day": day}` gives `$day` in queries, and `os.environ["day"]` in functions, both as text.
-    `quiet=True` hides the progress bar and hints.
+    For example, `max_bad="1%"` is equivalent to `--max-bad 1%`. Run `millrace help flags` for a description
+    of each flag. The options `batches`, `batch_records`, `batch_bytes`, `batch_files` and `batch_interval`
+    correspond to the different forms of `--batch`.
+
+    Pass a list for a flag that can be repeated, a dict for a flag that accepts `NAME=VALUE` pairs, or
+    `None` to use the default. A duration can be a number of seconds, a `timedelta`, or a string such as
+    `"5m"`.
+
+    With `param={"day": day}`, the value is available as `$day` in queries and as `os.environ["day"]` in
+    functions, in both cases as a string. `quiet=True` hides the progress bar and hints.
     """
 
     max_bad: int | str
@@ -128,23 +133,27 @@ class Options(TypedDict, total=False):
 
 
 class StepOptions(Options, total=False):
-    """The options of one function in a Dataset. Its limits count across all workers.
+    """Options for a single step of a Dataset that calls a function.
 
-    On `read` or `write`, the limits are defaults for all steps. A step also takes the job's `Options`.
+    Limits such as `concurrency` and `rate` apply to all workers combined. If you pass a limit to `read` or
+    `write`, it becomes the default for every step. A step also accepts the job-wide `Options`.
 
     Attributes:
-        concurrency: The most calls at once. With 1, a class is made once.
-        rate: The most calls in a period, such as `"50/s"`.
-        retries: How often a failed call is repeated.
-        timeout: Stops a call after this time.
-        args: Arguments for the class, or for each call after the record or the batch.
-        kwargs: The same by name.
-        tables: Paths, DataFrames or Datasets by name, which the function gets from `mill.table(name)`.
-        columns: The columns of the results, such as `"id BIGINT, vector FLOAT[384]"`. By default they
-            come from the values.
-        threads: Runs the calls in threads of one process, for a function that mostly waits.
-        cpus: The cores of each process.
-        gpus: The GPUs of each process, or a share of one such as 0.5.
+        concurrency: The maximum number of concurrent calls. If it is 1, a callable class is instantiated
+            only once.
+        rate: The maximum rate of calls, such as `"50/s"`.
+        retries: The number of times that a failed call is retried.
+        timeout: The time limit for each call.
+        args: Extra positional arguments, passed to each call after the record or batch. If the function is
+            a class, they are passed to its constructor instead.
+        kwargs: Extra keyword arguments, passed in the same way as `args`.
+        tables: Lookup tables, as a `dict` that maps each name to a path, a DataFrame or a Dataset. The
+            function reads them with `mill.table(name)`.
+        columns: The schema of the results, such as `"id BIGINT, vector FLOAT[384]"`. By default, it is
+            inferred from the returned values.
+        threads: Runs the calls in multiple threads of a single process, which suits I/O-bound functions.
+        cpus: The number of CPU cores per process.
+        gpus: The number of GPUs per process. Use a fraction such as 0.5 to share a GPU.
     """
 
     args: Sequence[Any]

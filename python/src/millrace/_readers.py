@@ -49,7 +49,8 @@ def _reader_of(format: str) -> Callable[..., Dataset]:
 
     method.__name__ = f"read_{format}"
     method.__doc__ = (
-        f'Is `read` with `format="{format}"`. `columns` selects, and `include_paths` adds `path`.'
+        f'Calls `read` with `format="{format}"`. Use `columns` to select columns, and '
+        "`include_paths` to add a `path` column with the file that each record came from."
     )
     return _reader(method)
 
@@ -71,11 +72,12 @@ class Readers:
     _target: Target
 
     def sql(self, query: str, tables: Mapping[str, Any] | None = None, **options: Unpack[Options]) -> Dataset:
-        """Returns the answer of a query, which runs when you use the answer.
+        """Returns a Dataset for the result of a query. The query doesn't run until you use the result.
 
         Args:
-            query: DuckDB's SQL. It may name files, as in `FROM 'logs/*.csv'`.
-            tables: Tables by name: each a path, a pattern, a DataFrame or a Dataset.
+            query: A query in DuckDB's SQL dialect. It can read files directly, as in `FROM 'logs/*.csv'`.
+            tables: The tables that the query can use, as a `dict` that maps each name to a path, a glob
+                pattern, a DataFrame or a Dataset.
             **options: The job's options.
 
         Examples:
@@ -87,13 +89,14 @@ class Readers:
 
     @_reader
     def read(self, source: Any, **options: Unpack[Options]) -> Dataset:
-        """Returns the records of files, of a Kafka topic or of a DataFrame.
+        """Returns a Dataset that reads from files, a Kafka topic or a DataFrame.
 
         Args:
             source: A file, a folder, a pattern or a URL; a DataFrame or an Arrow table; or a list of them.
-            **options: The job's options. With `format="files"`, each file is one record with `path`,
-                `size` and `content`. That is the default for pictures, sound, video and PDFs. With
-                `follow=True`, growing files or a topic are a stream. Otherwise they end where they are now.
+            **options: The job's options. With `format="files"`, which is the default for images, audio,
+                video and PDFs, each file becomes one record with the columns `path`, `size` and `content`.
+                With `follow=True`, the Dataset is a stream that keeps reading as the files or the topic
+                grow. Otherwise, the job reads only the data that already exists.
         """
         if isinstance(source, Dataset):
             raise TypeError("the source already is a Dataset: use it as it is, or call its materialize()")
@@ -119,8 +122,8 @@ class Readers:
 
         Args:
             source: The table's folder or URL, or a `deltalake.DeltaTable`.
-            version: An older version, by its number or by a time.
-            columns: Selects columns.
+            version: The version to read, as a version number or a timestamp.
+            columns: The columns to read. By default, all columns are read.
             **options: The job's options.
         """
         if hasattr(source, "table_uri"):
@@ -135,9 +138,10 @@ class Readers:
         """Returns the rows of an Iceberg table.
 
         Args:
-            source: `iceberg://HOST/NAMESPACE/TABLE`, a metadata file, a folder, or a table of pyiceberg.
-            snapshot_id: An older snapshot.
-            columns: Selects columns.
+            source: An `iceberg://HOST/NAMESPACE/TABLE` URL, a metadata file, a folder, or a PyIceberg
+                table.
+            snapshot_id: The ID of the snapshot to read instead of the current one.
+            columns: The columns to read. By default, all columns are read.
             **options: The job's options.
         """
         source = getattr(source, "metadata_location", source)
@@ -149,10 +153,10 @@ class Readers:
         """Returns the rows of a table, a view or a query in PostgreSQL.
 
         Args:
-            sql: A table's or a view's name, or a query. A cluster reads only tables and views.
-            conn: The database, as in `postgres://user@host/name`. The password comes from `PGPASSWORD` or
-                `~/.pgpass`.
-            columns: Selects columns.
+            sql: The name of a table or view, or a query. Queries are not supported on a cluster.
+            conn: The database URL, such as `postgres://user@host/name`. The password is read from
+                `PGPASSWORD` or `~/.pgpass`.
+            columns: The columns to read. By default, all columns are read.
             **options: The job's options.
         """
         scheme, _, rest = conn.partition("://") if isinstance(conn, str) else ("", "", "")
@@ -170,7 +174,7 @@ class Readers:
     def read_text(
         self, source: Any, *, drop_empty_lines: bool = True, include_paths: bool = False, **options: Any
     ) -> Dataset:
-        """Returns the lines of files, in the column `text`, and optionally their `path`."""
+        """Returns a record for each line, with the column `text`, and optionally the file's `path`."""
         path = {"path": "filename"} if include_paths else {}
         lines = self.read(source, format="lines", **options).select(text="line", **path)
         return lines.filter(r"regexp_matches(text, '\S')") if drop_empty_lines else lines
@@ -195,12 +199,12 @@ class Readers:
         include_paths: bool = False,
         **options: Any,
     ) -> Dataset:
-        """Returns each picture as an array, in the column `image`. The workers need Pillow and numpy.
+        """Returns each image as an array, in the column `image`. The workers need Pillow and numpy.
 
         Args:
             source: The files, as in `read`. Text files such as `labels.csv` are skipped.
-            size: Resizes each picture to this height and width.
-            mode: Converts each picture to a mode of Pillow, such as `"RGB"`.
+            size: Resizes each image to this `(height, width)`.
+            mode: Converts each image to this Pillow mode, such as `"RGB"`.
             include_paths: Adds the column `path`.
             **options: The job's options.
         """
@@ -228,19 +232,24 @@ class Readers:
         columns: Names | Mapping[str, str] | None = None,
         **options: Any,
     ) -> Dataset:
-        """Returns the records of a source of your own. Workers call `read` for each split, on its own.
+        """Returns a Dataset that reads from a custom data source.
 
-        The results of a call wait on the worker's disk, and count only if it ends well.
+        You divide the source into independent parts, called splits, and the workers call `read` separately
+        for each split. The output of a call is buffered on the worker's disk, and is discarded if the call
+        fails.
 
         Args:
-            splits: Any values that can be pickled, such as paths or ranges of keys. They are listed now.
-            read: Is called as `read(split, columns)`, or as `read(split)`. It yields or returns Arrow
-                batches or tables, DataFrames, records, or lists of them. A `dict` with only lists or
-                arrays is a table, unless it is in a list. It may be async, or a class as in `map`.
-            columns: The columns and their types, such as `"id BIGINT, name VARCHAR"`. Then `read` gets
-                the names of those that later steps use, and at least one. A list of names is passed on
-                whole, and selects. By default, `read` gets None.
-            **options: The options of the step and of the job.
+            splits: Picklable values that identify the splits, such as paths or key ranges. The iterable is
+                consumed immediately.
+            read: The function that reads a split, called as `read(split, columns)` or `read(split)`. As in
+                `map`, it can be async or a callable class. It yields or returns Arrow batches or tables,
+                DataFrames, records, or lists of these. A `dict` whose values are all lists or arrays is
+                treated as a table, so wrap it in a list if you mean a single record.
+            columns: A schema such as `"id BIGINT, name VARCHAR"`, or a list of column names. With a schema,
+                `read` receives the names of the columns that later steps use (always at least one). With a
+                list, `read` receives the whole list, and the Dataset contains only those columns. By
+                default, `read` receives None.
+            **options: Options for this step (see `StepOptions`) and for the whole job (see `Options`).
 
         Examples:
             >>> import millrace as mill
@@ -264,13 +273,17 @@ class Readers:
         include_paths: bool = False,
         **options: Any,
     ) -> Dataset:
-        """Returns the samples of tar files, with the column `__key__` and a column for each extension.
+        """Reads tar files in the WebDataset format.
+
+        Each sample becomes a record with the column `__key__` and one column per file extension.
 
         Args:
-            source: The shards, as in `read`. A name may have a range, as in `train-{000..099}.tar`.
-            decoder: Turns pictures and `npy` into arrays, for which the workers need Pillow and numpy. With
-                None, they stay bytes. A function, or a list of them, gets and returns each sample instead.
-                `txt`, `cls` and `json` are always decoded.
+            source: The shards, specified as in `read`. A name can contain a range, such as
+                `train-{000..099}.tar`.
+            decoder: By default, images and `npy` files are decoded into arrays, which requires Pillow and
+                numpy on the workers. Pass None to keep them as bytes. To decode them yourself, pass a
+                function that receives and returns a sample, or a list of such functions. `txt`, `cls` and
+                `json` files are always decoded.
             suffixes: Keeps only these extensions.
             include_paths: Adds the column `__url__`, with the shard's path.
             **options: The job's options.
@@ -292,9 +305,10 @@ class Readers:
 
     @_reader
     def from_items(self, items: Iterable[Any], **options: Unpack[Options]) -> Dataset:
-        """Returns a record for each `dict`. Any other value goes into the column `item`.
+        """Returns a Dataset with one record for each item.
 
-        The values may be all that a function can return.
+        A `dict` becomes a record, and any other item is stored in the column `item`. The values can be of
+        any type that a function in a Dataset can return.
         """
         refuse_endless_items(items, "from_items", "use the Dataset as it is")
         records = [dict(item) if isinstance(item, Mapping) else {"item": item} for item in items]

@@ -52,11 +52,12 @@ class Steps:
         self._pipeline = pipeline
 
     def sql(self, query: str, tables: Mapping[str, Any] | None = None, **options: Unpack[Options]) -> Self:
-        """Adds a query, in which these records are the table `input`.
+        """Applies a SQL query, which can refer to this Dataset as the table `input`.
 
         Args:
-            query: DuckDB's SQL.
-            tables: Further tables by name: each a path, a pattern, a DataFrame or a Dataset.
+            query: A query in DuckDB's SQL dialect.
+            tables: Additional tables that the query can use, as a `dict` that maps each name to a path, a
+                glob pattern, a DataFrame or a Dataset.
             **options: The job's options.
         """
         return self._then(query, tables, **options)
@@ -66,10 +67,11 @@ class Steps:
         """Calls a function for each record.
 
         Args:
-            function: Gets a `dict`, or a `str` for a line of a text file. It returns a record, None or a
-                list of records, or yields records. It may be async, or a class that is made once in each
-                process. A return annotation that is a dataclass, a TypedDict or a NamedTuple sets `columns`.
-            **options: The options of the step and of the job.
+            function: Receives each record as a `dict`, or as a `str` for a line of a text file. It can
+                return a record, a list of records or None, or it can yield records. It can also be an async
+                function, or a callable class, which is instantiated once per process. If its return type is
+                annotated as a dataclass, a TypedDict or a NamedTuple, that type determines `columns`.
+            **options: Options for this step (see `StepOptions`) and for the whole job (see `Options`).
         """
         from ._hints import columns_of
 
@@ -84,16 +86,18 @@ class Steps:
         batch_format: BatchFormat = "numpy",
         **options: Unpack[StepOptions],
     ) -> Self:
-        """Calls a function with many records at once.
+        """Calls a function for each batch of records.
 
         Args:
-            function: Returns a `dict` of arrays, a DataFrame or an Arrow table. An array of the shape
-                (records, 384) becomes one column. A class is made once in each process.
-            batch_size: The records in each call. By default, calls start with one record and grow with
-                the measured speed, so a statistic of a batch differs between runs.
+            function: Receives a batch, and returns a `dict` of arrays, a DataFrame or an Arrow table. A
+                two-dimensional array, such as embeddings of shape (records, 384), becomes a single column.
+                If you pass a callable class, it is instantiated once per process.
+            batch_size: The number of records per call. By default, the size starts at one record and grows
+                according to the function's measured speed. This means that a value computed over a whole
+                batch, such as a mean, can differ between runs.
             batch_format: The type of the argument: `"numpy"` for a `dict` with an array for each column,
                 `"arrow"`, `"pandas"` or `"polars"`.
-            **options: The options of the step and of the job.
+            **options: Options for this step (see `StepOptions`) and for the whole job (see `Options`).
         """
         batches = {"batch_size": batch_size, "batch_format": batch_format or "arrow"}
         return self._call("map_batches", function, {**batches, **options})
@@ -110,10 +114,12 @@ class Steps:
         """Keeps the records for which a condition is true.
 
         Args:
-            condition: SQL such as `"price > 5"`, or a function of a record.
-            expr: A condition as Ray Data spells it, in which `"tea"` is a text and not a column.
-            inputs: The columns that the function gets in place of the record, one argument each.
-            **options: The options of the step and of the job.
+            condition: A SQL expression such as `"price > 5"`, or a function that receives a record and
+                returns whether to keep it.
+            expr: A condition in Ray Data's syntax, where double quotes, as in `"tea"`, denote a string
+                rather than a column name.
+            inputs: Columns to pass to the function as separate arguments, instead of the whole record.
+            **options: Options for this step (see `StepOptions`) and for the whole job (see `Options`).
         """
         if (condition == "") == (expr == ""):
             raise TypeError('filter needs one condition, as in filter("price > 5")')
@@ -135,11 +141,13 @@ class Steps:
 
         Args:
             column_name: The column's name.
-            expr: SQL such as `"price * 2"`, or a function that returns the value for a record.
-            inputs: The columns that the function gets in place of the record, one argument each.
-            batch_size: Calls the function with this many records at once. It returns a value for each.
+            expr: A SQL expression such as `"price * 2"`, or a function that receives a record and returns
+                the column's value.
+            inputs: Columns to pass to the function as separate arguments, instead of the whole record.
+            batch_size: Calls the function with this many records at a time. The function must return one
+                value per record.
             batch_format: Calls the function with batches of this type, as in `map_batches`.
-            **options: The options of the step and of the job.
+            **options: Options for this step (see `StepOptions`) and for the whole job (see `Options`).
         """
         if isinstance(expr, str):
             return self._then(_with_columns({column_name: expr}), **options)
@@ -149,13 +157,13 @@ class Steps:
         )
 
     def with_columns(self, columns: Mapping[str, str]) -> Self:
-        """Adds or replaces several columns, each with SQL over the present ones."""
+        """Adds or replaces multiple columns, each defined by a SQL expression over the existing columns."""
         if not all(isinstance(sql, str) for sql in columns.values()):
             raise TypeError("with_columns takes SQL: give each function to with_column")
         return self._then(_with_columns(columns)) if columns else self
 
     def add_column(self, col: str, fn: Callable[..., Any], **options: Any) -> Self:
-        """Is `with_column` with `batch_format="pandas"` as the default."""
+        """Like `with_column`, but `batch_format` defaults to `"pandas"`."""
         return self.with_column(col, fn, **{"batch_format": "pandas", **options})
 
     def _call(

@@ -59,9 +59,10 @@ def needs_end(advice: str) -> Callable[[F], F]:
 
 
 class RunningStream:
-    """A stream that was started with `wait=False`. It runs until `stop`, or until the script ends.
+    """A stream that was started with `wait=False`. It runs until you call `stop` or the script exits.
 
-    A `with` block calls `stop` at its end. A failure is printed at once, and `wait` and `stop` raise it.
+    If you use it as a context manager, `stop` is called at the end of the `with` block. If the stream
+    fails, the error is printed immediately, and is also raised by `wait` and `stop`.
     """
 
     def __init__(self, started: contextlib.AbstractContextManager[Job]) -> None:
@@ -100,10 +101,10 @@ class RunningStream:
             self._ended.set()
 
     def wait(self, timeout: float | None = None) -> Run | None:
-        """Waits until the stream has ended, and returns its statistics; None after `timeout` seconds.
+        """Waits for the stream to end, and returns its statistics, or None if `timeout` seconds pass first.
 
         Raises:
-            JobError: The stream has failed, or was refused.
+            JobError: The stream failed or was rejected.
         """
         if not self._ended.wait(timeout):
             return None
@@ -112,9 +113,10 @@ class RunningStream:
         return self._outcome
 
     def stop(self) -> Run:
-        """Ends the stream as Ctrl-C does, and returns its statistics. The same script continues it.
+        """Stops the stream as Ctrl-C would, and returns its statistics. Run the script again to resume it.
 
-        A cluster's stream saves no checkpoint at this point, so the next run repeats up to 40 s of calls.
+        On a cluster, stopping a stream doesn't save a checkpoint, so the next run repeats up to 40 seconds'
+        worth of function calls.
         """
         self._job.interrupt()
         return cast(Run, self.wait())

@@ -61,7 +61,10 @@ class Verbs(Steps):
     """The part of Dataset that writes SQL for the caller."""
 
     def select(self, /, *names: Names, **computed: str) -> Self:
-        """Keeps these columns, and adds those that SQL computes: `select("id", total="price * count")`."""
+        """Selects columns by name, and computes new columns from SQL expressions.
+
+        For example, `select("id", total="price * count")` returns the columns `id` and `total`.
+        """
         if isinstance(computed.get("cols"), list):  # Ray Data's keyword
             names = (*names, computed.pop("cols"))
         return self._then(f"SELECT {', '.join(_select_list(names, computed))} FROM input")
@@ -72,7 +75,10 @@ class Verbs(Steps):
         return self._then(f"SELECT * EXCLUDE ({names}) FROM input") if names else self
 
     def rename_columns(self, names: Mapping[str, str] | Sequence[str]) -> Self:
-        """Renames columns: `rename_columns({"old": "new"})`. A list names them from the left."""
+        """Renames columns, as in `rename_columns({"old": "new"})`.
+
+        If you pass a list of new names instead, they are assigned to the columns from left to right.
+        """
         if not isinstance(names, Mapping):
             return self._then(f"FROM (FROM input) AS renamed({', '.join(_select_list([names]))})")
         pairs = ", ".join(f"{quoted(old)} AS {quoted(new)}" for old, new in names.items())
@@ -84,7 +90,7 @@ class Verbs(Steps):
         return self.rename_columns({existing: new})
 
     def drop_null(self, *cols: Names) -> Self:
-        """Removes the records that have NULL in one of these columns, by default in any."""
+        """Removes records with NULL in any of the given columns. By default, all columns are checked."""
         return self.filter(" AND ".join(f"{c} IS NOT NULL" for c in _select_list(cols) or ["COLUMNS(*)"]))
 
     @needs_end("use since= to skip old input")
@@ -94,9 +100,11 @@ class Verbs(Steps):
 
     @also(num="num_blocks", target_num_rows_per_block=None)
     def repartition(self, num_blocks: int | None = None, *, shuffle: bool = False) -> Self:
-        """With 1, a folder gets one file, and a function of batches without `batch_size` gets all records.
+        """Combines all records into a single partition if `num_blocks` is 1.
 
-        With any other number, the job divides the work itself.
+        After `repartition(1)`, writing to a folder produces one file, and a batch function without a
+        `batch_size` receives all records in one call. Any other number is ignored, because Millrace
+        partitions the work automatically.
         """
         if num_blocks == 1:
             refuse_stream(self._pipeline, "repartition(1)", "leave it out")
@@ -104,7 +112,11 @@ class Verbs(Steps):
         return data.shuffle() if shuffle else data
 
     def into_batches(self, batch_size: int) -> Self:
-        """Lets the job divide the work itself. To fix the size of calls, give `batch_size` to their step."""
+        """Exists for compatibility, and ignores `batch_size` because Millrace sizes batches automatically.
+
+        To control how many records a function receives per call, pass `batch_size` to that function's step,
+        for example to `map_batches`.
+        """
         return self.repartition()
 
     @needs_end(USE_TAKE)
@@ -118,9 +130,9 @@ class Verbs(Steps):
     @needs_end(USE_STATE)
     @also(by="key", desc="descending")
     def sort(self, key: Names, descending: bool | Sequence[bool] = False) -> Self:
-        """Sorts by one column or by a list, with NULL last. Equal records come in any order.
+        """Sorts by one or more columns, with NULLs last. The order of ties is unspecified.
 
-        `descending` may have a value for each column.
+        `descending` can be a single value, or a list with one value per column.
         """
         keys = _select_list([key])
         flags = descending if isinstance(descending, Sequence) else [descending] * len(keys)
@@ -132,7 +144,7 @@ class Verbs(Steps):
     @needs_end("shuffle each batch in map_batches")
     @also(num_blocks=None)
     def shuffle(self, seed: int | None = None) -> Self:
-        """Puts all records in random order, also if they exceed the memory. A seed repeats the order."""
+        """Shuffles all records, even if they don't fit in memory. Pass `seed` for a reproducible order."""
         data = self if seed is None else self._repeatable()
         return data._then(f"FROM input ORDER BY {_random(seed)}")
 
@@ -140,7 +152,11 @@ class Verbs(Steps):
     def sample(
         self, fraction: float | None = None, *, size: int | None = None, seed: int | None = None
     ) -> Self:
-        """Keeps each record with the probability `fraction`, or `size` records. A seed repeats the choice."""
+        """Returns a random sample of the records.
+
+        Pass either `fraction`, the probability of keeping each record, or `size`, the number of records to
+        keep. Pass `seed` to make the sample reproducible.
+        """
         if size is not None or seed is not None:
             refuse_stream(self._pipeline, "sample with size= or seed=", "give only a fraction")
         if fraction is None and size is not None:
@@ -154,7 +170,7 @@ class Verbs(Steps):
 
     @needs_end("filter by a hash of a column")
     def shard(self, num_shards: int, index: int) -> Self:
-        """Keeps one of every `num_shards` records. Each record is in one shard; `index` counts from 0."""
+        """Divides the records round-robin into `num_shards` shards, and keeps shard `index` (zero-based)."""
         if not 0 <= operator.index(index) < operator.index(num_shards):
             raise ValueError(f"index must be from 0 to {num_shards - 1}, not {index}")
         if any(isinstance(stage, str) and _random(None) in stage for stage in self._pipeline.stages):
@@ -164,19 +180,29 @@ class Verbs(Steps):
         )
 
     def distinct(self, *on: Names) -> Self:
-        """Keeps any one of the records that are equal in these columns, by default in all."""
+        """Removes duplicates, comparing the given columns, or all columns by default.
+
+        An arbitrary record is kept from each set of duplicates.
+        """
         keys = ", ".join(_select_list(on))
         return self._unordered(f"SELECT DISTINCT {keys and f'ON ({keys}) '}* FROM input")
 
     def explode(self, column: Names, *more: str) -> Self:
-        """Makes a record of each item of a list. An empty list gives NULL, and several lists are zipped."""
+        """Expands a list column into one record per element.
+
+        An empty list produces one record with NULL in that column. If you specify multiple columns, their
+        lists are zipped together.
+        """
         items = ", ".join(f"unnest({name}) AS {name}" for name in _select_list([column, *more]))
         padded = f"SELECT * REPLACE ({items}), unnest([0]) AS __padding FROM input"
         return self._then(f"SELECT * EXCLUDE __padding FROM ({padded})")
 
     @needs_end("name all files or topics in one read")
     def union(self, *others: Any) -> Self:
-        """Appends Datasets, DataFrames or files. Columns are matched by name, and a missing one is NULL."""
+        """Appends the records of other Datasets, DataFrames or files.
+
+        Columns are matched by name, and missing columns are filled with NULL.
+        """
         data = self
         for other in others:
             name = data._new_table()
@@ -189,10 +215,11 @@ class Verbs(Steps):
 
     @also(ds="other", left_on="on", join_type="how", num_partitions=None)
     def join(self, other: Any, on: Names = (), how: str = "inner", *, right_on: Names | None = None) -> Self:
-        """Pairs the records that have equal keys, in any order. NULL equals nothing.
+        """Joins this Dataset with `other` on equal keys. NULL keys never match, and the result is unordered.
 
         Args:
-            other: A Dataset, a DataFrame or a path. Its column `x` becomes `x_1` if that name is taken.
+            other: A Dataset, a DataFrame or a path. If both sides contribute a column named `x`, the one
+                from `other` is renamed to `x_1`.
             on: The key columns.
             how: `"inner"`, `"left"`, `"right"`, `"outer"`, `"semi"`, `"anti"` or `"cross"`.
             right_on: The key columns of `other`, if their names differ.
@@ -212,11 +239,11 @@ class Verbs(Steps):
 
     @also(num_partitions=None)
     def groupby(self, key: Names | None, *more: str) -> Groups:
-        """Groups the records that are equal in these columns. NULL is a value like any other."""
+        """Groups the records by the given columns. NULL is grouped like any other value."""
         return Groups(cast("Dataset", self), listed(key or (), *more))
 
     def aggregate(self, /, *sql: Names, **named: str) -> Dataset:
-        """Returns a Dataset with one record, as `Groups.aggregate` does for each group."""
+        """Like `Groups.aggregate`, but aggregates the whole Dataset into a single record."""
         return self.groupby(None).aggregate(*sql, **named)
 
     def _new_table(self) -> str:
@@ -256,7 +283,8 @@ def _aggregation(name: str, function: str) -> Callable[..., Dataset]:
             return self.aggregate(rf'{function}(COLUMNS({others})) AS "{name}(\0)"')
         return self.aggregate(**{f"{name}({c})": f"{function}({quoted(c)})" for c in listed(on, *more)})
 
-    method.__name__, method.__doc__ = name, f"Returns SQL's `{function}` of each column `x`, as `{name}(x)`."
+    method.__name__ = name
+    method.__doc__ = f"Computes SQL's `{function}` per group. The result for column `x` is named `{name}(x)`."
     return method
 
 
@@ -274,10 +302,14 @@ Mean, Std = _aggregate_as_sql("mean", "avg"), _aggregate_as_sql("std", "stddev_s
 
 
 class Groups:
-    """The result of `Dataset.groupby`. Aggregates come after the keys, are sorted by them, and skip NULL.
+    """Grouped records, as returned by `Dataset.groupby`.
 
-    In a stream, aggregates are running totals: a group's record comes again whenever it changes. For one
-    record per window, group by a `time_bucket` that `select` has computed, or use `sql`.
+    The result of an aggregation contains the key columns followed by the aggregates, and is sorted by key.
+    Aggregates ignore NULL values.
+
+    In a stream, aggregates are running totals, so a group's record is emitted again whenever it changes. To
+    produce one record per time window instead, compute a `time_bucket` column with `select` and group by
+    it, or use `sql`.
     """
 
     def __init__(self, data: Dataset, keys: list[str]) -> None:
@@ -289,7 +321,7 @@ class Groups:
             raise _advice.no_attribute("'Groups' object", name, _advice.GROUPS)
 
     def aggregate(self, /, *sql: Names, **named: str) -> Dataset:
-        """Computes SQL's aggregates for each group: `aggregate("max(day)", total="sum(price)")`."""
+        """Computes SQL aggregates for each group, as in `aggregate("max(day)", total="sum(price)")`."""
         if not all(isinstance(text, str) for text in (*listed(*sql), *named.values())):
             raise TypeError('an aggregate is SQL, as in aggregate(total="sum(price)")')
         keys = _select_list(self._keys)
@@ -300,7 +332,11 @@ class Groups:
         return self._data._then(f"SELECT {columns} FROM input {groups}")
 
     def count(self, *on: Names) -> Dataset:
-        """Counts each group's records as `count()`, or the values of each column `x` as `count(x)`."""
+        """Counts the records in each group, and names the result column `count()`.
+
+        If you specify columns, it counts their non-NULL values instead. The result for a column `x` is
+        named `count(x)`.
+        """
         counts = {f"count({c})": f"count({quoted(c)})" for c in listed(*on)}
         return self.aggregate(**(counts or {"count()": "count(*)"}))
 
@@ -318,7 +354,10 @@ class Groups:
         batch_format: BatchFormat = "numpy",
         **options: Unpack[StepOptions],
     ) -> Dataset:
-        """Calls a function once for each group, with all its records as a batch of `map_batches`."""
+        """Calls a function once per group, passing all of the group's records as one batch.
+
+        The function receives and returns batches in the same way as in `map_batches`.
+        """
         refuse_stream(self._data._pipeline, "map_groups", "use map_with_state")
         if not self._keys:
             raise ValueError('map_groups needs a key: for one group, add with_column("all", "true")')
@@ -332,17 +371,20 @@ class Groups:
         ttl: float | str | timedelta | None = None,
         **options: Unpack[StepOptions],
     ) -> Dataset:
-        """Calls `function(record, state)` for each record, in order, with a `dict` that lasts for each key.
+        """Calls `function(record, state)` for each record in order, keeping a separate state for each key.
 
-        A stream saves the states together with its results. Finite input starts with empty states.
+        `state` is a `dict` that persists between calls for the same key. A stream saves the states together
+        with its results, whereas a job over finite input starts with empty states.
 
         Args:
-            function: Changes `state`, which holds only plain data, and returns or yields records as in
-                `map`. An emptied state is dropped. The function can't be async.
-            ttl: Drops a key that has had no record for this long, and all keys at the end of the input. The
-                function first gets a last call, with None as the record.
-            **options: The options of the step and of the job, except for batches, `threads` and
-                `concurrency`.
+            function: Modifies `state` in place, and returns or yields records as in `map`. The state can
+                contain only plain data, and is deleted if the function leaves it empty. The function can't
+                be async.
+            ttl: If set, a key's state expires when no record has arrived for that key for this long, or
+                when the input ends. Before the state is deleted, the function is called one last time, with
+                None as the record.
+            **options: Options for this step and for the whole job. `batch_size`, `batch_format`, `threads`
+                and `concurrency` are not supported.
         """
         from ._hints import columns_of
 

@@ -15,7 +15,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// signs lists all reasons why a job can be slow. A cause comes before its symptoms. docs/reference/speed.md has
+// signs lists all reasons why a job can be slow. A cause comes before its symptoms. docs/reference/monitoring.md has
 // the same table.
 var signs = []struct {
 	kind      string

@@ -199,7 +199,7 @@ func TestOnlyTheMostCostlyReasonsAreShown(t *testing.T) {
 }
 
 func TestReferenceListsAllSigns(t *testing.T) {
-	page, err := os.ReadFile("../../../../docs/reference/speed.md")
+	page, err := os.ReadFile("../../../../docs/reference/monitoring.md")
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -18,8 +18,8 @@ import (
 // batch adds --batch, which sets the size of batches, the maximum number of files in a batch, and a stream's
 // interval.
 func (f *Flags) batch() {
-	const usage = "the size of each batch: 1000 records, 64MB, 10files, or 1/8 of the input; a limit on files can follow, as in 64MB,10files; " +
-		"in a stream, 500 records, 5s after the first record, or 500,5s for whichever comes first"
+	const usage = "the size of each batch, such as 1000 (records), 64MB, 10files or 1/8 (of the input). You can add a limit on files, as in 64MB,10files. " +
+		"In a stream, use 500 (records), 5s (after the first record), or 500,5s for whichever comes first"
 	given := &pb.Batching{}
 	added := repeatable(f, "batch", "", "size", usage, func(s string) (*pb.Batching, error) {
 		for part := range strings.SplitSeq(s, ",") {
@@ -98,7 +98,7 @@ func batchTypes() []string { return jobspec.Choices(fieldAt(batchTypePath)) }
 
 // pythonBatches adds --python-batches. Its optional value is the type of the function's argument.
 func (f *Flags) pythonBatches() {
-	const usage = "call the function with many records at once, as an Arrow table; =pandas, =polars or =numpy gives that type instead"
+	const usage = "call the function with many records at once, as an Arrow table; =pandas, =polars or =numpy passes that type instead"
 	added := flag(f, "python-batches", "stages[].python_options.batches", "bool", usage, func(s string) (string, error) {
 		if _, err := strconv.ParseBool(s); err != nil && !slices.Contains(batchTypes(), s) {
 			return "", fmt.Errorf("%q is not one of %s", s, strings.Join(batchTypes(), ", "))

@@ -20,8 +20,8 @@ func (f *Flags) bookmark() {
 	enum := pb.IfChanged(0).Descriptor()
 	names := append(jobspec.ShortNames(enum), "restart")
 	var choices []any
-	const usage = "after a change since the earlier run: keep its work despite a new query, replace, add or skip changed files, " +
-		"skip a table's updates and deletes, or restart an unfinished run on this machine (repeatable)"
+	const usage = "what to do if something has changed since the previous run. For a changed query, keep retains the earlier work. For changed files, choose replace, add or skip. " +
+		"For a table, skip ignores updates and deletes. For an unfinished run on this machine, restart starts over (repeatable)"
 	repeatable(f, IfChanged, "if_changed", "action", usage, func(s string) ([]any, error) {
 		for name := range strings.SplitSeq(s, ",") {
 			if !slices.Contains(names, name) {

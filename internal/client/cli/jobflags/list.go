@@ -69,7 +69,7 @@ func (f *Flags) anyGiven(names ...string) bool {
 
 func (f *Flags) processors() {
 	f.stepFlag("sql", "query", "run a SQL query, or the one in a .sql file; FROM input reads the whole input, FROM batch one batch at a time")
-	f.stepFlag("command", "program", "run a program for each file or batch; it reads standard input, or gets the file's path for {}, and writes standard output or {out}")
+	f.stepFlag("command", "program", "run a program for each file or batch; it reads standard input or the file {}, and writes to standard output or the file {out}")
 	f.stepFlag("python", "FILE.py:FUNCTION", "call a Python function for each record")
 	f.stepFlag("function", "name", "call a Go function that is compiled into this binary")
 	f.mapReduce()
@@ -82,7 +82,7 @@ func (f *Flags) processors() {
 }
 
 func (f *Flags) params() {
-	f.field("param", "params", "set a parameter: day=2026-01-31 is $day in queries, and a variable in programs and functions (repeatable)")
+	f.field("param", "params", "set a parameter: day=2026-01-31 is available as $day in queries, and as an environment variable in programs and functions (repeatable)")
 }
 
 func (f *Flags) timeZone() {
@@ -90,9 +90,9 @@ func (f *Flags) timeZone() {
 }
 
 func (f *Flags) source() {
-	f.field("format", "source.format", "the input format (detected by default); with files, each file is one record")
+	f.field("format", "source.format", "the input format (detected by default; the format files reads each file as one record)")
 	f.field("input-compression", "source.compression", "the input compression (detected by default)")
-	f.text("record-start", "source.record_start", "regexp", "read records of several lines; each begins with a line that matches, such as '^>'")
+	f.text("record-start", "source.record_start", "regexp", "read multi-line records, each starting at a line that matches this pattern, such as '^>'")
 	f.csv()
 	f.text("types", "source.types", "'name TYPE, …'", "override the detected column types, such as 'zip VARCHAR'")
 	f.field("hidden", "source.hidden", "also read files and folders whose names begin with . or _")
@@ -155,29 +155,29 @@ func (f *Flags) stream() {
 	}
 	f.field("latency", "follow.latency", "the target time from a record's arrival to its result (default 200ms, or twice the interval of --batch)")
 	f.field("late", "follow.late", "how late a record can be and still count in its window (default 1s)")
-	f.field("idle", "follow.idle", "how long windows wait for an idle file or partition (default 5s; if the records are over a minute old, their age)")
+	f.field("idle", "follow.idle", "how long windows wait for an idle file or partition (default 5s, or the age of the records if they are over a minute old)")
 	flag(f, "since", "source.since", "time", "skip input before this time: 2026-01-31, an age such as 7d, or now", parseValue[*pb.Since])
 	// The flag --until sets no field here. The method settleFollow applies it later.
-	flag(f, "until", "", "now", "read to the current end of the input, as an ordinary job and not as a stream", parseUntil).apply = func(*pb.JobSpec, any) {}
+	flag(f, "until", "", "now", "read to the current end of the input, as an ordinary job instead of a stream", parseUntil).apply = func(*pb.JobSpec, any) {}
 	f.field("results", "follow.results", "when to emit groups (default final for time windows, otherwise changes)")
 	f.field("on-gap", "source.on_gap", "the action to take if unread messages were deleted (default fail)")
 	f.field("keep-late", "follow.keep_late", "send late records to the dead letters instead of dropping them")
 }
 
 func (f *Flags) sink() {
-	f.text("output", "sink.files.folder", "path", "write to one file (out.parquet, out.csv.gz), to a folder (out/, 'out/*.csv.gz', s3://bucket/out/), to a table (postgres://user@host/db?table=name, iceberg://host/namespace/table, the folder of a Delta table), to a topic (kafka://host:9092/topic?key=column), or to standard output (-). A name without a format's extension is a folder. A new folder gets the input's format, or else CSV; -o 'lake/*.parquet' chooses one")
+	f.text("output", "sink.files.folder", "path", "write to one file (out.parquet, out.csv.gz), to a folder (out/, 'out/*.csv.gz', s3://bucket/out/), to a table (postgres://user@host/db?table=name, iceberg://host/namespace/table, the folder of a Delta table), to a topic (kafka://host:9092/topic?key=column), or to standard output (-). A path without a known extension is treated as a folder. A new folder uses the input's format if possible, and CSV otherwise; to choose the format, write -o 'lake/*.parquet'")
 	f.ifExists("overwrite", pb.IfExists_IF_EXISTS_OVERWRITE, "replace the output file, or everything in the output folder or table, once the result is complete")
-	f.ifExists("append", pb.IfExists_IF_EXISTS_APPEND, "add to the output folder or table, and delete nothing; new files get the folder's format, columns and partitions")
+	f.ifExists("append", pb.IfExists_IF_EXISTS_APPEND, "add to the output folder or table, and delete nothing; new files use the folder's format, columns and partitions")
 	f.ifExists("overwrite-partitions", pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS, "in a partitioned folder, replace only the partitions that the result has rows for")
-	f.field("unordered", "sink.unordered", "give results as the invocations or calls end, instead of in the input's order")
+	f.field("unordered", "sink.unordered", "emit results as the invocations or calls finish, instead of in the input's order")
 	f.boolean("keep-order", "", "keep the input's order, which is the default").apply = keepOrder
 	f.cmd.Flags().Lookup("keep-order").Hidden = true
 	f.field("single", "sink.files.single", "in the output folder, write one file instead of one per batch")
 	f.text("output-name", "sink.files.name", "pattern", "in the output folder, write one file for each input file, line or value, named with placeholders such as {dir}/{stem}.txt")
-	f.ifExists("skip-existing", pb.IfExists_IF_EXISTS_SKIP_EXISTING, "with --output-name, run only the items whose output is missing, and put each in place when it is done")
+	f.ifExists("skip-existing", pb.IfExists_IF_EXISTS_SKIP_EXISTING, "with --output-name, process only the files, lines or values whose output is missing, and save each output as soon as it is complete")
 	flag(f, "partition-by", "sink.files.partition_by", "columns", "in the output folder, write one file per value of these columns, in folders such as country=AT/year=2026", parseList)
 	f.field("compression", "sink.parquet.compression", "the compression of Parquet output (default snappy), or of the text files in a folder")
-	f.field("row-group-size", "sink.parquet.row_group_size", "the most rows in a row group of Parquet output (default: about 122880)")
+	f.field("row-group-size", "sink.parquet.row_group_size", "the maximum number of rows in a row group of Parquet output (default: about 122880)")
 }
 
 // keepOrder applies --keep-order (-k, as in GNU parallel), which overrides --unordered.
@@ -189,35 +189,35 @@ func keepOrder(spec *pb.JobSpec, keep any) {
 
 func (f *Flags) batching() {
 	f.batch()
-	f.field("partitions", "batch.partitions", "spread joins, groups and sorts over this many partitions (default: by size)")
+	f.field("partitions", "batch.partitions", "spread joins, groups and sorts over this many partitions (default: based on the data size)")
 	f.field("start-after", "delay", "wait this long before the job starts; in a stream, each record waits until it is this old")
 }
 
 func (f *Flags) limits() {
-	f.field("retries", "retries", "retry a failed batch or call this many times (default 3, but a program's item is retried only if you set this flag); 0 also forbids the extra attempt on another host, and running your code again after a lost worker")
+	f.field("retries", "retries", "retry a failed batch or call this many times (default 3, but a program that fails for a file, line or value is retried only if you set this flag); with 0, Millrace also makes no extra attempt on another host, and doesn't rerun your code after losing a worker")
 	f.field("timeout", "limits.batch_timeout", "stop a call, an invocation or a batch attempt that runs longer than this")
-	flag(f, "rate", "limits.rate", "N/s", "start at most this many calls or invocations of a step, on all workers together, such as 100/s, 3000/m or 500/h", parseValue[*pb.Rate])
+	flag(f, "rate", "limits.rate", "N/s", "start at most this many calls or invocations of a step, across all workers, such as 100/s, 3000/m or 500/h", parseValue[*pb.Rate])
 	f.field("deadline", "limits.deadline", "fail the job if it takes longer than this")
 	f.maxBad()
-	f.field("concurrency", "limits.concurrency", "run this many calls, programs or batches of a step at once, on all workers together (default: one per slot; 32 for async def)")
-	f.field("speculate", "speculate", "also start a slow batch in an idle slot and use the first result (default: only for queries)")
+	f.field("concurrency", "limits.concurrency", "run this many calls, programs or batches of a step at once, across all workers (default: one per slot; 32 for async def)")
+	f.field("speculate", "speculate", "run a second copy of a slow batch in an idle slot, and use whichever finishes first (default: only for queries)")
 }
 
 func (f *Flags) maxBad() {
-	flag(f, "max-bad", "limits.max_bad", "N or N%", "send up to this many bad records or failed invocations to the dead letters instead of failing; without this flag, the first bad record fails the job, but a program's other invocations continue after a failed one; 0 stops at the first of either", parseValue[*pb.BadRecordLimit])
+	flag(f, "max-bad", "limits.max_bad", "N or N%", "set aside up to this many bad records or failed program invocations as dead letters instead of failing the job. Without this flag, the first bad record fails the job, but a failed invocation doesn't stop the others. With 0, the job stops at the first failure of either kind", parseValue[*pb.BadRecordLimit])
 }
 
 // AddSharing adds the flags that control how a job shares a cluster with other jobs, such as --priority.
 func (f *Flags) AddSharing() {
 	f.field("priority", "priority", "jobs with a higher priority run first; -1000 to 1000 (default 0)")
 	f.field("weight", "weight", "the job's share of slots among your jobs of the same priority (default 1)")
-	f.field("keep-warm", "keep_warm", "keep idle Python and --warm processes this long, at most 1h, for your next job with this flag and the same step; they don't notice changed files")
-	f.text("python-env", "stages[].python_options.environment", "name", "call the function in the Python environment that workers have under this name").inStages(pythonStages)
+	f.field("keep-warm", "keep_warm", "keep idle Python and --warm processes for this long (at most 1h), so that your next job with this flag and the same step can reuse them; reused processes don't reload changed files")
+	f.text("python-env", "stages[].python_options.environment", "name", "call the function in the workers' Python environment with this name").inStages(pythonStages)
 	f.field("label", "labels", "run only on workers that have this label (repeatable; all must match)")
 }
 
 func (f *Flags) command() {
-	f.field("each-line", "stages[].command_options.each_line", "run the program once for each line or record, with its values for {}, {1} or {name}").inStages(mapperStages)
+	f.field("each-line", "stages[].command_options.each_line", "run the program once for each line or record, substituting its values for {}, {1} or {name}").inStages(mapperStages)
 	f.alias("colsep", "csv-delimiter", "each-line")
 	f.enum("command-format", "stages[].command_options.input_format", "convert the program's input to this format").inStages(mapperStages)
 	f.enum("command-output", "stages[].command_options.output_format", "the format of the program's output (default: text, in which JSON and CSV are detected)").inStages(commandStages)
@@ -232,13 +232,13 @@ func (f *Flags) command() {
 func (f *Flags) python() {
 	f.pythonBatches()
 	f.alias("batch-format", "python-batches")
-	f.field("batch-size", "stages[].python_options.size", "with --python-batches, the records in each call (default: by measured speed)").inStages(batchStages)
+	f.field("batch-size", "stages[].python_options.size", "with --python-batches, the number of records per call (default: based on measured speed)").inStages(batchStages)
 	f.field("python-arg", "stages[].python_options.args", "pass a keyword argument to the class or function, such as model=small (repeatable)").inStages(pythonStages)
 	f.field("threads", "stages[].python_options.threads", "run the calls in threads of one process, for a function that mostly waits").inStages(pythonStages)
 	flag(f, "state-by", "stages[].python_options.state_by", "columns",
 		"keep a state for each value of these columns, and call the function as f(record, state)", parseList).inStages(pythonStages)
 	f.field("state-ttl", "stages[].python_options.state_ttl",
-		"call the function with None for a key that has had no record for this long, and drop its state").inStages(pythonStages)
+		"when a key has received no record for this long, call the function with None and drop the key's state").inStages(pythonStages)
 	f.text("python-interpreter", "stages[].python_options.interpreter", "program", "the Python to run (default: the active virtual environment, or python3)").inStages(pythonStages)
 }
 

@@ -11,7 +11,7 @@ import (
 // mapReduce adds --mapper and --reducer, which run programs as Hadoop Streaming does.
 func (f *Flags) mapReduce() {
 	// --mapper and --reducer create whole stages instead of setting one field, so their field path is "".
-	mapper := flag(f, "mapper", "", "command", "run a shell command for each file or batch; it writes lines of key, tab and value (default cat)", shellCommand)
+	mapper := flag(f, "mapper", "", "command", "run a shell command for each file or batch; it writes a tab-separated key and value on each line (default cat)", shellCommand)
 	mapper.apply = func(s *pb.JobSpec, v any) { setField(mapReduceStages(s)[0].ProtoReflect(), "command", v) }
 	reducer := flag(f, "reducer", "", "command", "run a shell command over the mapper's lines, sorted by key, as in Hadoop Streaming (default cat)", shellCommand)
 	reducer.apply = func(s *pb.JobSpec, v any) { setField(mapReduceStages(s)[1].ProtoReflect(), "command", v) }

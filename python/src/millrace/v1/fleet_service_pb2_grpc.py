@@ -72,15 +72,17 @@ class FleetServiceServicer(object):
     """
 
     def ListWorkers(self, request, context):
-        """ListWorkers returns all workers that the coordinator or gossip knows, and those that have died recently.
+        """ListWorkers returns all workers known to the coordinator or discovered through gossip, including
+        those that died recently.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReportPool(self, request, context):
-        """ReportPool shows a pool's state to the cluster's users, and returns how many workers the pool
-        should have. The leader keeps a report only in memory, and forgets it unless it is repeated.
+        """ReportPool publishes a pool's state to the cluster's users, and returns how many workers the pool
+        should have. The leader keeps reports only in memory and expires them, so a pool must report
+        periodically.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -88,56 +90,58 @@ class FleetServiceServicer(object):
 
     def ScalePool(self, request, context):
         """ScalePool asks a pool to change its min and max, and returns without waiting for the pool. The
-        change has taken effect once ListWorkers shows it. Until then, only the leader's memory holds
-        the request, so repeat the call if Pool.requested disappears while the old range remains.
-        NOT_FOUND: the pool has not reported to this leader. INVALID_ARGUMENT: it can't have that size.
+        change has taken effect once ListWorkers shows it. Until then, the request exists only in the
+        leader's memory, so a failover can lose it. Repeat the call if Pool.requested disappears while the
+        old range remains. The call fails with NOT_FOUND if the pool has not reported to this leader, and
+        with INVALID_ARGUMENT if the pool doesn't support the requested size.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DrainWorkers(self, request, context):
-        """DrainWorkers makes workers finish their running leases, return their waiting ones, and exit.
+        """DrainWorkers makes workers finish their running batches, return their queued batches, and exit.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CordonWorkers(self, request, context):
-        """CordonWorkers stops new leases for workers until they are uncordoned. The cordon also applies
-        to a later worker with the same name.
+        """CordonWorkers stops assigning batches to the selected workers until they are uncordoned. The cordon
+        also applies to a worker that later joins under the same name.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def UncordonWorkers(self, request, context):
-        """UncordonWorkers lets cordoned workers get leases again.
+        """UncordonWorkers lets cordoned workers receive batches again.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DrainCoordinator(self, request, context):
-        """DrainCoordinator stops the leader, and a standby takes over all jobs. FAILED_PRECONDITION:
-        no standby follows the leader's log. A repeated call doesn't stop the successor.
+        """DrainCoordinator stops the leader so that a standby takes over all jobs. It fails with
+        FAILED_PRECONDITION if no standby is following the leader's log. Repeating the call doesn't stop
+        the new leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DescribeCoordinator(self, request, context):
-        """DescribeCoordinator returns the state of the coordinator that is called. Unlike
-        other calls, it works on a standby and while the store fails.
+        """DescribeCoordinator returns the state of the coordinator that receives the call. Unlike other
+        calls, it also works on a standby, and while the store is unavailable.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Ban(self, request, context):
-        """Ban makes all coordinators refuse a name and close its connections, or lifts
-        the ban. FAILED_PRECONDITION: the cluster has no certificates, or the ban would
-        hit the caller.
+        """Ban makes all coordinators reject the named person, worker or token and close its connections. It
+        can also lift a ban. It fails with FAILED_PRECONDITION if the cluster doesn't use certificates, or
+        if the ban would lock out the caller.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -6,8 +6,8 @@ from millrace.v1 import inspect_service_pb2 as millrace_dot_v1_dot_inspect__serv
 
 
 class InspectServiceStub(object):
-    """InspectService shows a cluster's work. The size of an answer doesn't depend on the number of
-    batches, jobs or workers.
+    """InspectService reports what a cluster is doing. The size of a response is bounded, regardless of the
+    number of batches, jobs or workers.
     """
 
     def __init__(self, channel):
@@ -24,8 +24,8 @@ class InspectServiceStub(object):
 
 
 class InspectServiceServicer(object):
-    """InspectService shows a cluster's work. The size of an answer doesn't depend on the number of
-    batches, jobs or workers.
+    """InspectService reports what a cluster is doing. The size of a response is bounded, regardless of the
+    number of batches, jobs or workers.
     """
 
     def Inspect(self, request, context):
@@ -52,8 +52,8 @@ def add_InspectServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class InspectService(object):
-    """InspectService shows a cluster's work. The size of an answer doesn't depend on the number of
-    batches, jobs or workers.
+    """InspectService reports what a cluster is doing. The size of a response is bounded, regardless of the
+    number of batches, jobs or workers.
     """
 
     @staticmethod

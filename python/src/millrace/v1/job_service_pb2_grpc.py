@@ -8,9 +8,9 @@ from millrace.v1 import job_service_pb2 as millrace_dot_v1_dot_job__service__pb2
 class JobServiceStub(object):
     """JobService lets clients submit, watch and control jobs, and read their results.
 
-    A coordinator's error has a google.rpc.ErrorInfo among the details of its status, with the domain
-    "millrace". Only the leader serves calls. A standby answers UNAVAILABLE with the reason
-    "NOT_LEADER", and with the leader's address in metadata["leader"] if it knows that address.
+    When a coordinator returns an error, the status details contain a google.rpc.ErrorInfo with the
+    domain "millrace". Only the leader serves calls. A standby returns UNAVAILABLE with the reason
+    "NOT_LEADER", and puts the leader's address, if known, in metadata["leader"].
 
     After UNAVAILABLE, pause, and repeat the call on a new connection, to the named leader or to another
     coordinator. SubmitJob is safe to repeat with SubmitJobRequest.request_id or key, and
@@ -126,9 +126,9 @@ class JobServiceStub(object):
 class JobServiceServicer(object):
     """JobService lets clients submit, watch and control jobs, and read their results.
 
-    A coordinator's error has a google.rpc.ErrorInfo among the details of its status, with the domain
-    "millrace". Only the leader serves calls. A standby answers UNAVAILABLE with the reason
-    "NOT_LEADER", and with the leader's address in metadata["leader"] if it knows that address.
+    When a coordinator returns an error, the status details contain a google.rpc.ErrorInfo with the
+    domain "millrace". Only the leader serves calls. A standby returns UNAVAILABLE with the reason
+    "NOT_LEADER", and puts the leader's address, if known, in metadata["leader"].
 
     After UNAVAILABLE, pause, and repeat the call on a new connection, to the named leader or to another
     coordinator. SubmitJob is safe to repeat with SubmitJobRequest.request_id or key, and
@@ -139,15 +139,16 @@ class JobServiceServicer(object):
     """
 
     def SubmitJob(self, request, context):
-        """SubmitJob adds a job. A repeated key returns the existing job, and retries it if it is incomplete, with
-        the new limits, labels, variables, Python modules and uploaded programs. INVALID_ARGUMENT: the key's job
-        differs in another field, or is a stream and differs in any.
+        """SubmitJob creates a job. If the key has been used before, it returns the existing job instead. If
+        that job is incomplete, it is retried with this request's limits, labels, environment variables,
+        Python modules and uploaded programs. The call fails with INVALID_ARGUMENT if the existing job
+        differs in any other field. A stream must match in every field.
 
-        A bookmark has one job at a time: FAILED_PRECONDITION names the job that still runs. See also
-        Job.earlier_job.
+        Only one job can use a bookmark at a time. If another job is still using it, the call fails with
+        FAILED_PRECONDITION and names that job. See also Job.earlier_job.
 
-        The request may have 1 MiB, and about 8,000 messages or 60,000 strings in its lists. Send a
-        larger one with SubmitLargeJob. Above 4 MiB, gRPC itself refuses any request with
+        The request is limited to 1 MiB, and to about 8,000 messages or 60,000 strings in its repeated
+        fields. Use SubmitLargeJob for a larger request. Above 4 MiB, gRPC itself rejects any request with
         RESOURCE_EXHAUSTED, "received message larger than max".
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -207,7 +208,7 @@ class JobServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def PauseJob(self, request, context):
-        """PauseJob stops new leases; running ones finish.
+        """PauseJob stops assigning the job's batches to workers. Batches that are already running finish.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -221,17 +222,17 @@ class JobServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ReadResult(self, request, context):
-        """ReadResult streams the result of a job without a file sink, in source order. The chunks,
-        joined, are one file in the header's format: for Arrow, one IPC stream. The call fails if the job
-        ends without a result, possibly after some chunks. FAILED_PRECONDITION: a program has written
-        different Arrow columns for different batches.
+        """ReadResult streams the result of a job that has no file sink, in input order. Concatenating the
+        chunks produces one file in the format that the header specifies (for Arrow, one IPC stream). The
+        call fails if the job ends without a result, possibly after some chunks have been sent. It fails
+        with FAILED_PRECONDITION if a program wrote different Arrow columns for different batches.
 
         A kept result (see SubmitJobRequest.keep_for) can be read any number of times after the job is
         done. Any other result can be read once, while the job produces it.
 
-        A job doesn't expire while a call reads its result, dead letters or logs, nor for 15 minutes
-        afterwards, so that the reader can resume. Readers delay the expiry by at most 24 hours.
-        RemoveJob doesn't wait for them.
+        A job doesn't expire while a call reads its result, dead letters or logs. It is also kept for 15
+        minutes after the call, so that the reader can resume. Readers delay the expiry by at most 24
+        hours. RemoveJob doesn't wait for readers.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -260,10 +261,13 @@ class JobServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def RetryJob(self, request, context):
-        """RetryJob continues a job that has ended. Finished batches stay finished; failed,
-        dead-lettered and unfinished ones run. A stream continues from its checkpoint. If the retry of a PARTIAL job fails, the job is FAILED,
-        and keeps its earlier result. FAILED_PRECONDITION: the job is not retriable, or a later job has
-        written its output. PERMISSION_DENIED: only the job's owner may change variables, code and labels.
+        """RetryJob continues a job that has ended. It runs the failed, dead-lettered and unfinished batches,
+        but not those that succeeded. A stream continues from its checkpoint. If the retry of a PARTIAL job
+        fails, the job becomes FAILED but keeps its earlier result.
+
+        The call fails with FAILED_PRECONDITION if the job is not retriable, or if a later job has written
+        to the same output. It fails with PERMISSION_DENIED if anyone but the job's owner tries to change
+        environment variables, code or labels.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -278,24 +282,25 @@ class JobServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ConfirmResult(self, request, context):
-        """ConfirmResult tells an incremental job that its client has stored the whole result. Only then does its
-        input count as done. The call may be repeated. FAILED_PRECONDITION: the job was retried, or another
-        job has changed the bookmark; discard the result.
+        """ConfirmResult confirms that the client has stored the whole result of an incremental job. The job's
+        input is marked as processed only after this call, which is safe to repeat. If it fails with
+        FAILED_PRECONDITION, discard the result, because the job was retried or another job has changed the
+        bookmark.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListBookmarks(self, request, context):
-        """ListBookmarks returns the bookmarks that the caller may see, by ID.
+        """ListBookmarks returns the bookmarks that the caller may see, sorted by ID.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RemoveBookmark(self, request, context):
-        """RemoveBookmark deletes a bookmark and the jobs that it keeps, but not its output.
-        FAILED_PRECONDITION: a job that uses it has not ended.
+        """RemoveBookmark deletes a bookmark and the jobs that were retained for it, but not their output. It
+        fails with FAILED_PRECONDITION if a job that uses the bookmark has not ended.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -409,9 +414,9 @@ def add_JobServiceServicer_to_server(servicer, server):
 class JobService(object):
     """JobService lets clients submit, watch and control jobs, and read their results.
 
-    A coordinator's error has a google.rpc.ErrorInfo among the details of its status, with the domain
-    "millrace". Only the leader serves calls. A standby answers UNAVAILABLE with the reason
-    "NOT_LEADER", and with the leader's address in metadata["leader"] if it knows that address.
+    When a coordinator returns an error, the status details contain a google.rpc.ErrorInfo with the
+    domain "millrace". Only the leader serves calls. A standby returns UNAVAILABLE with the reason
+    "NOT_LEADER", and puts the leader's address, if known, in metadata["leader"].
 
     After UNAVAILABLE, pause, and repeat the call on a new connection, to the named leader or to another
     coordinator. SubmitJob is safe to repeat with SubmitJobRequest.request_id or key, and

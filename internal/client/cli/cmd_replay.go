@@ -38,9 +38,9 @@ BATCH is one of:
                  file, or FROM-TO if the job has only one input file
   letter N       a bad record, by its number in millrace dead list
 
-Input files must be on this machine and unchanged. Data in the coordinator's
-store is downloaded. If a bad record's file is missing here, the record is
-downloaded too. The job's program runs with your permissions and without a
+To replay a batch, its input files must be on this machine and unchanged. A bad
+record or intermediate data can instead be downloaded from the coordinator's
+store. The job's program runs with your permissions and without a
 sandbox, so you must pass --trust to replay another person's job.`
 
 // batchChoice selects the batch to replay.

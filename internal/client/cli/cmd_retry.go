@@ -35,9 +35,9 @@ its dead letters, and works even after later runs. A stream continues from its
 checkpoint.
 
 Without an ID, the command selects the newest job that was started in the
-working directory. If that job is running or complete, nothing is retried. If it
-is complete, the command also looks for an earlier job from this directory that
-can be retried. If it finds one, it names that job and exits with status 1.
+working directory. If that job is running or complete, nothing is retried.
+When the newest job is complete but an earlier one could be retried, the command
+names the earlier job and exits with status 1.
 
 Use the flags to change the job's limits, environment variables and hosts. If
 you have edited a script or Python file, the remaining work uses the new code.
@@ -46,9 +46,9 @@ does not reread job files or .sql files. The retry is refused if a later job has
 replaced the output. It is also refused if a later run of the same job has
 successfully written to that output.
 
-On a cluster, only the job's owner may change variables, labels or code. The
-retry uploads edited code and writes -o FILE only if you run it on the machine
-that submitted the job.
+On a cluster, only the job's owner may change variables, labels or code. To
+upload edited code or to write -o FILE, run the retry on the machine that
+submitted the job.
 
 The command waits for the job to end, unless the job is a stream on a cluster.
 The exit status is 1 if the job fails. It is also 1 if any input is still

@@ -38,7 +38,7 @@ see the same files at the same paths.
 Python functions need --python-env, or --allow-command python3. If a job
 specifies no environment, the worker uses the environment named "default". If
 that doesn't exist, the worker runs python3, provided that it is allowed. Keep
-environments outside the writable data roots, where jobs could modify them.
+environments outside the writable data roots, so that jobs cannot modify them.
 
 Batches run in a child process. If that process crashes, the worker starts
 another within a second. The worker also replaces the process if it exceeds

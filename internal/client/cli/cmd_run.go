@@ -134,7 +134,7 @@ type runOptions struct {
 func addRunFlags(cmd *cobra.Command) *runOptions {
 	o := addMachineFlags(cmd)
 	f := settings.Flags{FlagSet: cmd.Flags()}
-	f.BoolVar(&o.dryRun, "dry-run", false, "preview the job: print the commands that it would run, the requests that it would send to a webhook, or a stream's results for the existing data")
+	f.BoolVar(&o.dryRun, "dry-run", false, "preview the job: print its commands, its webhook requests, or a stream's results for the existing data")
 	f.StringVar(&o.Store, "store", "", "keep the job and its bookmark in this `folder` or bucket URL instead of your local state directory")
 	f.StringVar(&o.Key, "key", "", "identify the job by this `name`, so that repeating the command continues the job, or does no work if it is complete"+keyOfBookmark)
 	f.BoolVar(&o.TemporaryKey, "temporary-key", false, "the key was generated for this run")

@@ -138,7 +138,7 @@ func addWorkerFlags(cmd *cobra.Command) *server.Config {
 }
 
 func addExchangeFlag(f settings.Flags, port *string) {
-	f.Text(port, "exchange-port", "port", "any free one", "the port on which workers exchange shuffle data for large joins, aggregations and sorts; none disables direct transfers")
+	f.Text(port, "exchange-port", "port", "any free one", "the port on which workers exchange shuffle data; none disables direct transfers")
 }
 
 func addGPUFlag(f settings.Flags, list *string) {

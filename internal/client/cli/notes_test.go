@@ -26,7 +26,8 @@ import (
 )
 
 var noteFiles = map[string]string{
-	"a.csv": "k,v\n1,7\n2,x\n", "a.txt": "a\nb\n", "table": "k,v\n1,7\n2,8\n", "numbers": "1,2,3\n4,5,6\n7,8,9\n",
+	"cat.yaml": "source: {files: [a.txt]}\nstages: [{command: cat}]\n",
+	"a.csv":    "k,v\n1,7\n2,x\n", "a.txt": "a\nb\n", "table": "k,v\n1,7\n2,8\n", "numbers": "1,2,3\n4,5,6\n7,8,9\n",
 	"two.csv": "1,a;b\n2,c;d\n", "one.csv": "root:x:0\nbin:x:1\n", "names.csv": "AD,Andorra\nAT,Austria\n", "year.csv": "country,2024\nAustria,5\n",
 	"table.txt":   "k,v\n1,7\n2,8\n",
 	"set.py":      "def f(r): return {'v': {1}}\n",
@@ -127,7 +128,7 @@ var noteCases = []struct {
 	{note.SkippedHeader, "--each-line --command echo ids.csv", prints("id\n1\n")},
 	{note.ReturnsBool, "--python bool.py:f a.txt", nil},
 	{note.PlanDetail, "'SELECT random() FROM input' a.csv", nil},
-	{note.ClientNotice, "--command cat a.txt --time-zone UTC", nil},
+	{note.ClientNotice, "--command cat cat.yaml", nil},
 	{note.NothingNew, "--command cat '*.new' --incremental -o new/", nil},
 	{note.Failed, "'SELECT nope FROM input' a.csv", nil},
 	{note.BatchFailed, "--command false a.txt --batch 1/1 --retries 0", nil},

@@ -43,5 +43,5 @@ func TestUnknownTimeZonesAreRefused(t *testing.T) {
 	w.want(w.run("", "run", "mars.yaml"), 2, "", `time_zone is "Mars/X"`)
 	w.want(w.run("", "run", "--time-zone", "Mars/X", "--sql", "FROM input", "a.txt"), 2, "", `--time-zone is "Mars/X"`)
 	w.want(w.run("", "run", "-q", "--time-zone", "UTC", "mars.yaml"), 0, "line\na\n")
-	w.want(w.run("", "check", "pst.yaml"), 0, "") // only DuckDB knows this name
+	w.want(w.run("", "check", "pst.yaml"), 2, "", `time_zone is "PST"`) // DuckDB knows this name, but programs would use UTC
 }

@@ -47,7 +47,7 @@ func TestDecide(t *testing.T) {
 		"needs a rebuild": {complete(&pb.Job{State: partial, Notes: []*pb.Note{note.RetryCannotAdd.New()}}), nothing, "can't add"},
 		"gone, complete":  {Job{Status: &pb.Job{State: done}, Complete: true, Gone: true}, nothing, "is complete"},
 
-		"gone":        {Job{Status: &pb.Job{}, Gone: true}, [4]Action{Refuse, Refuse, Refuse, StartNew}, "not kept any more"},
+		"gone":        {Job{Status: &pb.Job{}, Gone: true}, [4]Action{Refuse, Refuse, Refuse, StartNew}, "no longer stored"},
 		"stale":       {Job{Status: &pb.Job{State: partial}, Committed: true, SupersededBy: "later"}, impossible, "--param"},
 		"soon stale":  {Job{Status: retriable, RunningSuccessor: "later"}, impossible, "job later is writing"},
 		"obstacle":    {Job{Status: retriable, Obstacle: "of this", Key: "k"}, impossible, "because of this: start a new job with another --key"},

@@ -676,9 +676,9 @@ type WorkerDetail struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The worker.
 	Worker *Worker `protobuf:"bytes,1,opt,name=worker,proto3" json:"worker,omitempty"`
-	// Its leases, the oldest first; at most 100.
+	// The worker's leases, the oldest first; at most 100.
 	Batches []*WorkerBatch `protobuf:"bytes,2,rep,name=batches,proto3" json:"batches,omitempty"`
-	// Its latest failed attempts, the newest first; at most 10.
+	// The worker's latest failed attempts, the newest first; at most 10.
 	Failures []*WorkerFailure `protobuf:"bytes,3,rep,name=failures,proto3" json:"failures,omitempty"`
 	// The IDs of the jobs from which its host is excluded.
 	ExcludedFrom  []string `protobuf:"bytes,4,rep,name=excluded_from,json=excludedFrom,proto3" json:"excluded_from,omitempty"`
@@ -1495,9 +1495,9 @@ type JobSample struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The batches that finished.
 	Batches uint32 `protobuf:"varint,1,opt,name=batches,proto3" json:"batches,omitempty"`
-	// Their mean size, in records.
+	// The mean number of records in a finished batch.
 	BatchRecords float32 `protobuf:"fixed32,2,opt,name=batch_records,json=batchRecords,proto3" json:"batch_records,omitempty"`
-	// Their mean time.
+	// The mean duration of a finished batch, in seconds.
 	BatchSeconds float32 `protobuf:"fixed32,3,opt,name=batch_seconds,json=batchSeconds,proto3" json:"batch_seconds,omitempty"`
 	// The speed of all slots together.
 	RecordsPerSecond float32 `protobuf:"fixed32,4,opt,name=records_per_second,json=recordsPerSecond,proto3" json:"records_per_second,omitempty"`

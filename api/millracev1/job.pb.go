@@ -908,7 +908,7 @@ type Follow struct {
 	// How long a window stays open for late records. Default: 1s.
 	Late *durationpb.Duration `protobuf:"bytes,2,opt,name=late,proto3" json:"late,omitempty"`
 	// How long a file, partition or pipe can deliver no records before windows stop waiting for it.
-	// Default: 5s.
+	// Default: 5s, or the age of the records if they are over a minute old.
 	Idle *durationpb.Duration `protobuf:"bytes,3,opt,name=idle,proto3" json:"idle,omitempty"`
 	// When an aggregation writes a group: `final` writes it once, when its window closes, and `changes`
 	// writes it after every change. Default: `final` for queries with windows, otherwise `changes`.
@@ -2614,9 +2614,9 @@ func (x *ParquetOptions) GetRowGroupSize() uint32 {
 	return 0
 }
 
-// A webhook receives a JSON request when an alert starts or ends. An alert stays active for as long as
-// consecutive windows contain a row with the alert's key. However, if the job is not a stream, has no
-// windows, or uses `results: changes`, the webhook receives one request for each row.
+// A webhook normally receives one JSON request for each row of the result. A stream with windows sends
+// alerts instead, unless it uses `results: changes`. It sends one request when a key first appears in a
+// window, and another when a later window no longer contains that key.
 type Webhook struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// An http:// or https:// address.

@@ -463,18 +463,19 @@ var (
 // The reasons for refusing an incremental job whose runs would not add up to one run over all input.
 var (
 	CombinesRuns = row("combines_runs", Error,
-		"stage $stage would combine the records of different runs ($reason); --incremental carries over only "+
-			"DISTINCT and aggregates such as count, sum, avg and arg_max (for a key's latest value): $way for a "+
-			"separate result per batch, or change the flag to $1 to read all input in each run", allInput)
+		"stage $stage would have to combine the records of different runs ($reason); --incremental can do that only for "+
+			"DISTINCT and for aggregates such as count, sum, avg and arg_max: $way to get a "+
+			"separate result per batch, or use $1 to read all input in each run", allInput)
 	CarriedClock = row("carried_clock", Error,
 		"stage $stage would carry over totals or keys that depend on the time of each run, as with now(): group by "+
 			"the records' own timestamps and use the current time only in a later stage; alternatively, write FROM batch for a separate "+
-			"result per batch, or change the flag to $1 to read all input in each run", allInput)
+			"result per batch, or use $1 to read all input in each run", allInput)
 	ClockCondition = row("clock_condition", Error,
 		"stage $stage has a WHERE or join condition that depends on the current time, but --incremental tests each record only once: "+
-			"move the condition to the query that reads the output; or change the flag to $1 to read all input in each run", allInput)
+			"move the condition to the query that reads the output; or use $1 to read all input in each run", allInput)
 	TotalsNeedKey = row("totals_need_key", Error,
-		"each run updates the table's totals by key, but $problem; or choose a folder as $1, whose totals each run replaces", otherOutput)
+		"each run must update the totals in the table by key, but $problem; alternatively, use a folder as $1, "+
+			"so that each run replaces all totals", otherOutput)
 	TotalsNeedStream = row("totals_need_stream", Error,
 		"a topic or a webhook can't replace the totals of earlier runs: $1 sends each change, and a folder as $2 holds the current totals",
 		both(allInput, setBy("follow", "{}", "follow", "true")), otherOutput)
@@ -521,9 +522,9 @@ var (
 		"this stream groups without a time window, so it writes running totals: a group's row is written again whenever it changes. For "+
 			"one row per window, GROUP BY time_bucket(INTERVAL '1 minute', ts); if you want totals, $1 hides this note", set("follow.results", "changes"))
 	StaleRows = row("stale_rows", Warning,
-		"stage $stage filters groups that can still change, and a stream never retracts rows: if a group stops passing the "+
-			"filter, its last row stays in the output. Select the condition as a column instead of filtering, as in (total < 5) "+
-			"IS NOT TRUE AS gone; PostgreSQL then deletes such rows if its URL has &delete=gone")
+		"the output may keep outdated rows, because a stream doesn't delete the row of a group that stops passing the filter in "+
+			"stage $stage. To mark such groups, replace the filter with a column, as in (total < 5) IS NOT TRUE AS gone. "+
+			"If the output is PostgreSQL, add &delete=gone to its URL to delete the marked rows")
 	TimeAfterFilter = row("time_after_filter", Warning,
 		"a function or program computes the timestamps for the windows and also drops records. Dropped records can't close a window, so while input "+
 			"arrives, each window waits for a later record that the step keeps: return every record, and filter in a later query")
@@ -573,8 +574,8 @@ var (
 		"$file already exists: choose another name ($1), or add $2, which deletes the old file",
 		choose(option("output", "")), deleting(option("overwrite", "true")))
 	TableNotEmpty = row("table_not_empty", Error,
-		"the table $name is not empty: replace rows by their key with &key=COLUMNS in the URL; add the whole result to its rows with $1; "+
-			"use --incremental from a job's first run, to add only new input; or use $2, which deletes all its rows",
+		"the table $name is not empty: to update existing rows, add &key=COLUMNS to the URL; to add rows, use $1; "+
+			"for a recurring job, start with an empty table and use --incremental; to start over, use $2, which deletes all rows",
 		setBy("sink.postgres.if_exists", "append", "append", "true"),
 		deleting(setBy("sink.postgres.if_exists", "overwrite", "overwrite", "true")))
 	DeltaNotEmpty = row("delta_not_empty", Error,
@@ -649,8 +650,8 @@ var (
 	AllBad     = row("all_bad", Hint,
 		"if all these records are really bad, mark them with BadRecord in your function, or skip them in your program")
 	FirstBad = row("first_bad", Hint,
-		"--max-bad sends failing records to the dead letters only once a batch has succeeded; if the first records "+
-			"are really bad, mark them with BadRecord in your function, or skip them in your program")
+		"no batch has succeeded yet, so the code itself may be broken, and --max-bad doesn't apply. If the input really begins "+
+			"with bad records, mark them with BadRecord in your function, or skip them in your program")
 	BadAfterSource = row("bad_after_source", Hint,
 		"--max-bad applies only while the input is read, and this stage runs after a join, group or sort: check the values in "+
 			"an earlier stage, or use TRY(...) in a query")

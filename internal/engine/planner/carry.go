@@ -187,9 +187,9 @@ func (b *builder) checkTotalsSink(to endpoint.Output) error {
 	case to.Commit != endpoint.Rows:
 		return nil
 	case len(b.tableKey()) == 0:
-		return needsKey("the output names none: add &key= with the columns of the GROUP BY, or with a constant column if there is no GROUP BY")
+		return needsKey("the output URL specifies no key: add &key= with the columns of the GROUP BY, or with a constant column if there is no GROUP BY")
 	case b.last.lasting == nil:
-		return needsKey("a row may have to vanish later, as after HAVING, LIMIT, an inner join or a program: do that in the database")
+		return needsKey("HAVING, LIMIT, an inner join or a program may drop a row that an earlier run wrote: do that step in the database")
 	case b.changedQuery && b.hasTotals():
 		return carriedDiffers("the job has changed, and rows with the earlier keys would stay in the table")
 	}

@@ -103,8 +103,11 @@ func (c *cluster) whole(waiting *process, name string) {
 		c.Errorf("%s: %v, %d bytes of %d:\n%s", name, err, len(text), len(c.read(name+".txt")), c.logs())
 	}
 	c.exits(waiting, 0)
-	if said := waiting.log.String(); said != "" {
-		c.Errorf("it said: %s", said)
+	for line := range strings.Lines(waiting.log.String()) {
+		// Whether an outage lasts long enough for this warning depends on the machine's speed.
+		if !strings.Contains(line, "waiting for the coordinator") {
+			c.Errorf("the client logged: %s", line)
+		}
 	}
 }
 

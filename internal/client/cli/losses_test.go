@@ -253,3 +253,12 @@ func TestQuietHidesOnlyRoutineWarnings(t *testing.T) {
 		t.Errorf("a run that skips an existing output says: %s", got.stderr)
 	}
 }
+
+func TestAnInterruptedStreamDoesNotAnnounceStatusOne(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, map[string]string{"a.jsonl": "{\"a\":1}\n{\"a\":2}\n{oops\n{\"a\":3}\n"})
+	got := w.interrupted(w.command("run", "--follow", "FROM input", "a.jsonl"), "dead letters", syscall.SIGINT)
+	if got.status != 128+int(syscall.SIGINT) || strings.Contains(got.stderr, "the exit status is 1") {
+		t.Errorf("exit status %d: %s", got.status, got.stderr)
+	}
+}

@@ -529,7 +529,9 @@ func (r *reporter) printProblems() {
 	} else {
 		view.WriteDeadLettered(stderr, job.GetStats(), r.lettersHint())
 	}
-	if api.Finished(job.GetState()) && r.isIncomplete() && !job.GetBookmark().GetLeavesInput() {
+	// An error, such as the interruption of a stream, determines the exit status regardless of --max-bad.
+	endedNormally := api.Finished(job.GetState()) && r.summary.GetError() == ""
+	if endedNormally && r.isIncomplete() && !job.GetBookmark().GetLeavesInput() {
 		view.WriteHints(stderr, "the exit status is 1; with --max-bad N, it is 0 for up to N failures")
 	}
 }

@@ -908,7 +908,8 @@ type Follow struct {
 	// How long a window stays open for late records. Default: 1s.
 	Late *durationpb.Duration `protobuf:"bytes,2,opt,name=late,proto3" json:"late,omitempty"`
 	// How long a file, partition or pipe can deliver no records before windows stop waiting for it.
-	// Default: 5s, or the age of the records if they are over a minute old.
+	// Default: 5s. If the records are over a minute old, the default is their age, so windows wait a day
+	// for a file of day-old records.
 	Idle *durationpb.Duration `protobuf:"bytes,3,opt,name=idle,proto3" json:"idle,omitempty"`
 	// When an aggregation writes a group: `final` writes it once, when its window closes, and `changes`
 	// writes it after every change. Default: `final` for queries with windows, otherwise `changes`.
@@ -2615,8 +2616,8 @@ func (x *ParquetOptions) GetRowGroupSize() uint32 {
 }
 
 // A webhook normally receives one JSON request for each row of the result. A stream with windows sends
-// alerts instead, unless it uses `results: changes`. It sends one request when a key first appears in a
-// window, and another when a later window no longer contains that key.
+// alerts instead, unless it uses `results: changes`. An alert starts when a key appears in a window, and
+// ends when a later window lacks that key. The webhook receives a request for each start and end.
 type Webhook struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// An http:// or https:// address.

@@ -144,7 +144,7 @@ record    8 B
 	}
 	c.want(c.ask("dead", "export", id, "-o", "no/bad.csv"), 1, "", "no/bad.csv")
 	c.want(c.ask("dead", "drop", id), 0, "dropped the dead letters of job "+id+"\n")
-	if got := c.ask("get", id).stdout; !strings.Contains(got, "sent to the dead letters; they have since been dropped") || strings.Contains(got, "dead list") {
+	if got := c.ask("get", id).stdout; !strings.Contains(got, "sent to the dead letters; the dead letters have since been dropped") || strings.Contains(got, "dead list") {
 		t.Errorf("after the drop, get prints %s", got)
 	}
 	c.want(c.ask("replay", id, "letter", "1"), 1, "", "the dead letters of job "+id+" were dropped")

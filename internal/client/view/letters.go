@@ -105,7 +105,7 @@ func IsTruncated(letter *pb.DeadLetter) bool {
 // the hint says so instead.
 func LettersHint(job *pb.Job) string {
 	if job.GetDeadLettersDropped() {
-		return "they have since been dropped"
+		return "the dead letters have since been dropped"
 	}
 	return "for details, run: millrace dead list " + job.GetId()
 }

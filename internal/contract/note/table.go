@@ -465,14 +465,14 @@ var (
 	CombinesRuns = row("combines_runs", Error,
 		"stage $stage would have to combine the records of different runs ($reason); --incremental can do that only for "+
 			"DISTINCT and for aggregates such as count, sum, avg and arg_max: $way to get a "+
-			"separate result per batch, or use $1 to read all input in each run", allInput)
+			"separate result per batch, or change the flag to $1 to read all input in each run", allInput)
 	CarriedClock = row("carried_clock", Error,
 		"stage $stage would carry over totals or keys that depend on the time of each run, as with now(): group by "+
 			"the records' own timestamps and use the current time only in a later stage; alternatively, write FROM batch for a separate "+
-			"result per batch, or use $1 to read all input in each run", allInput)
+			"result per batch, or change the flag to $1 to read all input in each run", allInput)
 	ClockCondition = row("clock_condition", Error,
 		"stage $stage has a WHERE or join condition that depends on the current time, but --incremental tests each record only once: "+
-			"move the condition to the query that reads the output; or use $1 to read all input in each run", allInput)
+			"move the condition to the query that reads the output; or change the flag to $1 to read all input in each run", allInput)
 	TotalsNeedKey = row("totals_need_key", Error,
 		"each run must update the totals in the table by key, but $problem; alternatively, use a folder as $1, "+
 			"so that each run replaces all totals", otherOutput)
@@ -650,7 +650,7 @@ var (
 	AllBad     = row("all_bad", Hint,
 		"if all these records are really bad, mark them with BadRecord in your function, or skip them in your program")
 	FirstBad = row("first_bad", Hint,
-		"no batch has succeeded yet, so the code itself may be broken, and --max-bad doesn't apply. If the input really begins "+
+		"--max-bad doesn't apply until a batch has succeeded, because the fault may be in your code. If the input really begins "+
 			"with bad records, mark them with BadRecord in your function, or skip them in your program")
 	BadAfterSource = row("bad_after_source", Hint,
 		"--max-bad applies only while the input is read, and this stage runs after a join, group or sort: check the values in "+

@@ -147,8 +147,15 @@ func (b *books) filesOf(run int) []string {
 func (b *books) canReplace() bool {
 	return !slices.ContainsFunc(b.changed(), func(name string) bool {
 		runs := b.known[name].runs
-		return len(runs) != 1 || len(b.filesOf(runs[0])) < b.sizes[runs[0]]
+		return len(runs) != 1 || len(b.filesOf(runs[0])) < b.sizes[runs[0]] || b.altersUnchangedFiles(runs[0])
 	})
+}
+
+// altersUnchangedFiles reports whether replacing a run would apply an edited command to a file that hasn't changed.
+func (b *books) altersUnchangedFiles(run int) bool {
+	hasOtherCommand := func(r outputRow) bool { return r.run == run && r.Version != b.version }
+	isUnchanged := func(name string) bool { return !slices.Contains(b.changed(), name) }
+	return slices.ContainsFunc(b.rows, hasOtherCommand) && slices.ContainsFunc(b.filesOf(run), isUnchanged)
 }
 
 func (b *books) refusesCommand(flags []string) bool {

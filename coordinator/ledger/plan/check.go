@@ -33,7 +33,7 @@ const (
 )
 
 // Check validates a plan. It returns the first error from each part of the plan, joined into one error. An invalid
-// plan fails its job.
+// plan fails its job. Replaying the log checks each plan again, so a new rule must accept the plans of older versions.
 func Check(p *workpb.Plan) error {
 	var faults []error
 	if n := Count(p); n > jobspec.MaxFragments {

@@ -212,6 +212,10 @@ func (job *Job) planned(p *workpb.Plan) error {
 	if p == nil {
 		return fmt.Errorf("job %d has no plan", job.ID)
 	}
+	// The leader checked the plan before logging it, so this fails only if the fact is damaged.
+	if err := plan.Check(p); err != nil {
+		return fmt.Errorf("job %d has an invalid plan: %w", job.ID, err)
+	}
 	// The job is retrying its dead letters, so it keeps the fragments of its earlier plan.
 	if job.Before != nil {
 		again := plan.Copy(p)

@@ -88,6 +88,7 @@ func FuzzFact(f *testing.F) {
 		&facts.TermBegan{Term: 1},
 		&facts.JobAdded{Key: "k", Settings: &facts.Settings{User: "u"}},
 		&facts.RangeDone{Range: planning, Plan: &workpb.Plan{Fragments: []*workpb.Fragment{{Extent: 9}}, Stages: []*workpb.StagePlan{{}}}},
+		&facts.RangeDone{Range: planning, Plan: &workpb.Plan{}},
 		&facts.RangeFailed{Range: planning, UsesAttempt: true, Detail: &pb.Failure{Message: "m"}},
 		&facts.RangeSplit{Range: planning, Cuts: []int64{1}},
 		&facts.JobEnded{Job: 1, Phase: pb.JobState_JOB_STATE_FAILED, Fault: &facts.Fault{Spent: true}},

@@ -216,7 +216,8 @@ func TestLimitStopsTheCalls(t *testing.T) {
 			w := moodyWorld(t, "source: {range: {to: 100000}}\nstages: [{python: 'moody.py:each'"+columns+"}, {sql: FROM input LIMIT 20 OFFSET 2}]\n",
 				map[string]string{"fixed": ""})
 			w.want(w.run("", "run", "--slots", "2", "job.yaml"), 0, "line\n"+formatEach("%d\n", 2, 22))
-			if calls := len(w.loggedCalls()); calls > 30 {
+			// If one slot is slow, the other makes all 22 results, and the slow slot's batch adds to them.
+			if calls := len(w.loggedCalls()); calls > 2*22 {
 				t.Errorf("%d calls for 22 records", calls)
 			}
 		})

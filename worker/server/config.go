@@ -21,6 +21,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/function"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
+	"github.com/millrace/millrace/worker/session"
 )
 
 // Config configures a worker process. A supervisor passes it to its child as JSON.
@@ -152,7 +153,7 @@ func (c Config) withHost() Config {
 // withDefaults fills in all defaults except addresses.
 func (c Config) withDefaults() Config {
 	c.Name = cmp.Or(c.Name, randomName())
-	c.Slots = cmp.Or(c.Slots, runtime.GOMAXPROCS(0))
+	c.Slots = cmp.Or(c.Slots, min(runtime.GOMAXPROCS(0), session.MaxSlots))
 	// Only the owner may run programs, so the sandbox is optional.
 	if c.Owner != "" && len(c.AllowCommands) == 0 {
 		c.Programs.Sandbox = cmp.Or(c.Programs.Sandbox, box.Auto)

@@ -15,14 +15,14 @@ import (
 var system = os.DirFS("/")
 
 // Cores returns how many cores this process can use, given its CPU affinity and the quotas of its cgroups.
-// The variable GOMAXPROCS overrides both.
+// The variable GOMAXPROCS overrides both. The result is at most MaxSlots, because it is the default number of slots.
 func Cores() int {
 	if os.Getenv("GOMAXPROCS") != "" {
-		return runtime.GOMAXPROCS(0)
+		return min(runtime.GOMAXPROCS(0), MaxSlots)
 	}
 	// Check the cgroups too, because Go's default GOMAXPROCS ignores the quota of a parent cgroup, and is never
 	// less than 2 because of a quota.
-	return min(runtime.GOMAXPROCS(0), groupCores(system))
+	return min(runtime.GOMAXPROCS(0), groupCores(system), MaxSlots)
 }
 
 // groupCores returns the lowest CPU quota of this process's cgroups, rounded up to whole cores. It returns
@@ -38,6 +38,10 @@ func groupCores(root fs.FS) int {
 	return cores
 }
 
+// unlimitedMemory is the lowest value that counts as no limit. Where cgroup v2 reports "max", v1 reports a number
+// just below math.MaxInt64 that depends on the page size.
+const unlimitedMemory = 1 << 62
+
 // groupMemory returns how many more bytes this process may use before it reaches a cgroup's memory limit. It
 // returns math.MaxInt64 if there is no limit. The page cache counts as free memory, because the kernel drops it
 // when needed.
@@ -51,7 +55,7 @@ func groupMemory(root fs.FS) int64 {
 			number(g.words("memory.max", "memory.limit_in_bytes"), 0), number(g.words("memory.high"), 0),
 			field(stat, "hierarchical_memory_limit"), // covers parent cgroups that a container can't see
 		} {
-			if limit > 0 {
+			if limit > 0 && limit < unlimitedMemory {
 				left = min(left, max(limit-used, 0))
 			}
 		}

@@ -3,7 +3,6 @@ package embedded
 import (
 	"bufio"
 	"math"
-	"os"
 	"strconv"
 	"strings"
 )
@@ -17,15 +16,22 @@ const (
 	minDefaultMemory = 64 << 20
 )
 
+// fallbackMemory is the default limit, in bytes, if the free memory is unknown. For example, /proc/meminfo is missing
+// on macOS and under systemd's ProcSubset=pid.
+const fallbackMemory = 1 << 30
+
 // DefaultMemory returns the default memory limit of a local run, in bytes. The limit is the result of
 // FreeMemory, capped at 768 MiB.
 func DefaultMemory() int64 { return min(FreeMemory(), maxDefaultMemory) }
 
 // FreeMemory returns the default memory limit of a cluster's worker, in bytes. The limit is 70 % of the
 // free memory of the machine or of the cgroup, whichever is less. It is rounded down to whole MiB, and
-// is at least 64 MiB.
+// is at least 64 MiB. If neither amount is known, the limit is 1 GiB.
 func FreeMemory() int64 {
 	free := min(groupMemory(system), machineMemory("MemAvailable:"))
+	if free == math.MaxInt64 {
+		return fallbackMemory
+	}
 	return int64(max(float64(free)*memoryShare, minDefaultMemory)) &^ (1<<20 - 1)
 }
 
@@ -38,7 +44,7 @@ func TotalMemory() (bytes int64, known bool) {
 
 // machineMemory returns a field of /proc/meminfo in bytes, or math.MaxInt64 if the number is unknown.
 func machineMemory(field string) int64 {
-	file, err := os.Open("/proc/meminfo")
+	file, err := system.Open("proc/meminfo")
 	if err != nil {
 		return math.MaxInt64
 	}

@@ -103,8 +103,9 @@ func startProcess(cell *box.Cell, command *box.Command, folder string, l launch,
 		if l.outFolder != "" {
 			files[1] = files[2]
 		}
-		attr := &os.ProcAttr{Dir: folder, Env: command.Env, Files: files, Sys: attributes(cell)}
-		err = cell.Start(command, func() error { return p.spawn(command, attr) })
+		err = cell.Start(command, func(sys *syscall.SysProcAttr) error {
+			return p.spawn(command, &os.ProcAttr{Dir: folder, Env: command.Env, Files: files, Sys: sys})
+		})
 	}
 	for i, f := range theirs {
 		if f != nil && (i > 0 || l.stdin == nil) {

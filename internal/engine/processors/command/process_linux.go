@@ -3,7 +3,6 @@ package command
 import (
 	"bytes"
 	"errors"
-	"math"
 	"os"
 	"path/filepath"
 	"strconv"
@@ -11,28 +10,10 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
-
-	"github.com/millrace/millrace/internal/engine/processors/command/box"
 )
 
 // widePipe is the size of an enlarged pipe, in bytes.
 const widePipe = 1 << 20
-
-// attributes returns the attributes that start a program in its own process group, and in its cell's cgroup. A
-// sandboxed program also gets its own session, so that it can't inject commands into the worker's terminal.
-func attributes(cell *box.Cell) *syscall.SysProcAttr {
-	// Mark all descriptors close-on-exec, so that the program doesn't get files that the worker inherited or that
-	// a library opened.
-	if cell != nil {
-		_ = unix.CloseRange(3, math.MaxUint32, unix.CLOSE_RANGE_CLOEXEC)
-	}
-	sys := &syscall.SysProcAttr{Setpgid: !cell.Sandboxed(), Setsid: cell.Sandboxed()}
-	if group := cell.Group(); group != nil {
-		sys.UseCgroupFD = true
-		sys.CgroupFD = int(group.Fd())
-	}
-	return sys
-}
 
 // enlarge makes a pipe larger, if the system allows.
 func enlarge(pipe *os.File) {

@@ -5,12 +5,7 @@ package command
 import (
 	"os"
 	"syscall"
-
-	"github.com/millrace/millrace/internal/engine/processors/command/box"
 )
-
-// attributes returns the attributes that start a program in its own process group.
-func attributes(*box.Cell) *syscall.SysProcAttr { return &syscall.SysProcAttr{Setpgid: true} }
 
 // enlarge does nothing, because pipes have a fixed size on this platform.
 func enlarge(*os.File) {}

@@ -11,6 +11,7 @@ package box
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"os"
@@ -18,6 +19,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"syscall"
 	"time"
 )
 
@@ -93,7 +95,7 @@ func Open(config Config) (*Box, error) {
 	}
 	b.openCache()
 	if err := b.openSandbox(); err != nil {
-		const hint = "install bubblewrap, and let the worker's user make user namespaces"
+		hint := sandboxHint(err)
 		if b.Sandbox == On {
 			return nil, fmt.Errorf("no sandbox for programs (--sandbox on, the default with TLS or a token): %w: %s; "+
 				"or use --sandbox off if every client may read this worker's key", err, hint)
@@ -110,23 +112,62 @@ func Open(config Config) (*Box, error) {
 	if b.bwrap == "" && len(b.ReadOnly) > 0 {
 		b.Logger.Warn("without a sandbox, programs can write to read-only data roots", "roots", b.ReadOnly)
 	}
-	if b.NoGroups {
-		return b, nil
+	// Enable the control groups only after the sandbox has been chosen. Otherwise their failure would look like
+	// that of the sandbox, and Auto would run programs unconfined.
+	if !b.NoGroups {
+		if err := b.enableGroups(); err != nil {
+			b.Logger.Warn("programs run without memory and process limits", "reason", err, "hint", groupsHint(err))
+		}
 	}
-	var err error
-	b.groups, err = openGroups(b.Config.Group)
-	if err != nil {
-		b.Logger.Warn("programs run without memory and process limits",
-			"reason", err, "hint", "run the worker in a control group of its own, as systemd's Delegate=yes makes it")
+	if b.Sandboxed() {
+		b.etc = b.newEtcCopy()
 	}
 	return b, nil
+}
+
+// sandboxHint returns advice for an error of openSandbox.
+func sandboxHint(err error) string {
+	switch {
+	case errors.Is(err, exec.ErrNotFound):
+		return "install bubblewrap"
+	case errors.As(err, new(*exec.ExitError)):
+		return "check that the worker's user may create user namespaces, " +
+			"and that no systemd setting such as RestrictNamespaces= or RestrictSUIDSGID= blocks bubblewrap"
+	}
+	return "correct this problem"
+}
+
+// groupsHint returns advice for an error of enableGroups.
+func groupsHint(err error) string {
+	if errors.Is(err, syscall.ENOSYS) || errors.Is(err, syscall.E2BIG) {
+		return "limits need the clone3 system call of Linux 5.7 or later; " +
+			"remove RestrictNamespaces= from the worker's systemd unit, or allow clone3 in its seccomp profile"
+	}
+	return "run the worker in a control group of its own, as systemd's Delegate=yes makes it"
+}
+
+// enableGroups gives each program a control group, unless that would prevent programs from starting.
+func (b *Box) enableGroups() error {
+	opened, err := openGroups(b.Group)
+	if err != nil {
+		return err
+	}
+	withoutGroups := *b
+	b.groups = opened
+
+	// If the probe also fails without a group, for example because there is no /bin/sh, the groups are not the cause.
+	if err := b.runProbe(); err != nil && withoutGroups.runProbe() == nil {
+		b.groups = ""
+		return fmt.Errorf("cannot start a program in a control group: %w", err)
+	}
+	return nil
 }
 
 // Sandboxed reports whether programs run in a sandbox.
 func (b *Box) Sandboxed() bool { return b != nil && b.bwrap != "" }
 
-// tryWithin is the timeout for testing the sandbox.
-const tryWithin = 10 * time.Second
+// probeTimeout is the timeout for testing the sandbox.
+const probeTimeout = 10 * time.Second
 
 // openSandbox finds bubblewrap, and tests it.
 func (b *Box) openSandbox() (err error) {
@@ -143,8 +184,7 @@ func (b *Box) openSandbox() (err error) {
 		return err
 	}
 	b.ownSockets = true
-	b.ownSockets = b.try() == nil // it fails on old kernels, and with a setuid bwrap
-	b.etc = b.newEtcCopy()
+	b.ownSockets = b.runProbe() == nil // it fails on old kernels, and with a setuid bwrap
 	return nil
 }
 
@@ -153,12 +193,12 @@ func (b *Box) openSandbox() (err error) {
 func (b *Box) chooseNamespaces() error {
 	basic := b.system
 	b.system = append([]string{"--unshare-user", "--disable-userns"}, basic...)
-	strict := b.try()
+	strict := b.runProbe()
 	if strict == nil {
 		return nil
 	}
 	b.system = basic
-	if err := b.try(); err != nil {
+	if err := b.runProbe(); err != nil {
 		return err
 	}
 	b.Logger.Warn("the sandbox can't stop programs from creating user namespaces, which expose more of the kernel",
@@ -179,8 +219,8 @@ func (b *Box) findBwrap() (string, error) {
 	return path, nil
 }
 
-// try tests the sandbox by running a program in it.
-func (b *Box) try() error {
+// runProbe tests the protections that are enabled so far, by starting a program in the same way as a job does.
+func (b *Box) runProbe() error {
 	cell, err := b.Cell(0)
 	if err != nil {
 		return err
@@ -190,17 +230,21 @@ func (b *Box) try() error {
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), tryWithin)
+	ctx, cancel := context.WithTimeout(context.Background(), probeTimeout)
 	defer cancel()
-	try := exec.CommandContext(ctx, command.Path, command.Argv[1:]...)
-	try.ExtraFiles = command.More
+	probe := exec.CommandContext(ctx, command.Path, command.Argv[1:]...)
+	probe.ExtraFiles = command.More
 	var out bytes.Buffer
-	try.Stderr = &out
-	if err := cell.Start(command, try.Start); err != nil {
+	probe.Stderr = &out
+	err = cell.Start(command, func(sys *syscall.SysProcAttr) error {
+		probe.SysProcAttr = sys
+		return probe.Start()
+	})
+	if err != nil {
 		return err
 	}
 	defer cell.Kill()
-	if err := try.Wait(); err != nil {
+	if err := probe.Wait(); err != nil {
 		return fmt.Errorf("%w: %s", err, bytes.TrimSpace(out.Bytes()))
 	}
 	return nil

@@ -35,9 +35,11 @@ func (c *Command) openHandshake() error {
 	return nil
 }
 
-// Start calls the function start, which must start the command as a child process. It closes the command.
-func (c *Cell) Start(command *Command, start func() error) error {
+// Start calls the function spawn, which must start the command as a child process with the given attributes. It
+// closes the command.
+func (c *Cell) Start(command *Command, spawn func(*syscall.SysProcAttr) error) error {
 	defer command.Close()
+	start := func() error { return spawn(c.processAttributes()) }
 	if !c.Sandboxed() {
 		return start()
 	}

@@ -8,7 +8,8 @@ import (
 )
 
 // systemFolders are the folders that programs need. /run and /var are left out, because they hold the sockets and
-// data of other services. The only exception is the folder with the DNS settings. For /etc, see etcCopy.
+// data of other services. The only exception is the folder of systemd-resolved, whose socket the C library may use to
+// resolve names. For /etc, see etcCopy.
 var systemFolders = []string{
 	"/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/libx32", "/opt", "/nix", "/snap", "/sys", "/run/systemd/resolve",
 }

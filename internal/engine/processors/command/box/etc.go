@@ -119,11 +119,12 @@ func isPublic(path string, mode fs.FileMode) bool {
 }
 
 // isCopied reports whether the copy of /etc would contain an absolute path.
-func isCopied(path string) bool {
-	if !inside(etc, path) {
-		return false
-	}
-	for ; path != etc; path = filepath.Dir(path) {
+func isCopied(path string) bool { return inside(etc, path) && isPublicFrom(etc, path) }
+
+// isPublicFrom reports whether an absolute path and its parents are public, apart from the folder start and the
+// parents of start.
+func isPublicFrom(start, path string) bool {
+	for ; !inside(path, start); path = filepath.Dir(path) {
 		if info, err := os.Lstat(path); err != nil || !isPublic(path, info.Mode()) {
 			return false
 		}
@@ -191,6 +192,13 @@ func (e *etcCopy) copyEntry(from *os.Root, name string, inPublicFolder bool) err
 		}
 		return e.copyFolder(below, name, public)
 	case info.Mode().Type() == fs.ModeSymlink:
+		// The DNS settings are often a link into /run, which the sandbox hides. No other link is followed, because
+		// that could reveal private files.
+		if name == "resolv.conf" {
+			if err := e.copyLinkTarget(name, to); err != errOmitted {
+				return err
+			}
+		}
 		return e.copyLink(from, info.Name(), to)
 	case public:
 		return e.copyFile(from, info, to)
@@ -216,6 +224,27 @@ func (e *etcCopy) copyLink(from *os.Root, name, to string) error {
 		return nil
 	}
 	return e.replace(to, func(staged string) error { return os.Symlink(target, staged) })
+}
+
+// copyLinkTarget copies the file to which a link in /etc leads. It returns errOmitted unless that is a regular file
+// that every user can reach and read.
+func (e *etcCopy) copyLinkTarget(name, to string) error {
+	source := resolved(e.source)
+	target, err := filepath.EvalSymlinks(filepath.Join(source, name))
+	if err != nil || slices.Contains(e.secrets, target) || !isPublicFrom(source, filepath.Dir(target)) {
+		return errOmitted
+	}
+
+	folder, err := os.OpenRoot(filepath.Dir(target))
+	if err != nil {
+		return omitUnreadable(err)
+	}
+	defer folder.Close()
+	info, err := folder.Lstat(filepath.Base(target))
+	if err != nil || !info.Mode().IsRegular() || !isPublic(target, info.Mode()) {
+		return errOmitted
+	}
+	return e.copyFile(folder, info, to)
 }
 
 // copyFile copies a regular file. Like rsync, it skips the file if its size and modification time are unchanged.

@@ -108,3 +108,27 @@ func TestAKnownSecretStaysOutIfItBecomesPublic(t *testing.T) {
 	must.OK(t, e.refresh())
 	e.check(t, listing{})
 }
+
+func TestEtcCopy_FollowsResolvConfOnlyToPublicFile(t *testing.T) {
+	const link = "-> ../run/dns"
+	for name, c := range map[string]struct{ change, want string }{
+		"unchanged":      {":", "old"},
+		"edited":         {"echo newer >dns", "newer"},
+		"absolute chain": {`echo newer >next; ln -sf "$PWD/next" dns`, "newer"},
+		"private file":   {"chmod 600 dns", link},
+		"private folder": {"chmod 700 .", link},
+		"known secret":   {"echo secret >key; ln -sf key dns", link},
+		"missing":        {"rm dns", link},
+		"loop":           {"rm dns; ln -s dns dns", link},
+		"pipe":           {"rm dns; mkfifo dns", link},
+		"folder":         {"rm dns; mkdir dns", link},
+	} {
+		t.Run(name, func(t *testing.T) {
+			e := newCopy(t, `mkdir ../run; echo old >../run/dns; ln -s ../run/dns resolv.conf; ln -s ../run/dns other`)
+			e.secrets = []string{filepath.Join(resolved(e.source), "../run/key")}
+			e.changeSource(t, "cd ../run; "+c.change)
+			must.OK(t, e.refresh())
+			e.check(t, listing{"resolv.conf": c.want, "other": link})
+		})
+	}
+}

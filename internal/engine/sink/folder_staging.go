@@ -87,17 +87,28 @@ func (f *Folder) checkOwn(staging string) error {
 		return err
 	}
 	if err := private.CheckFolder(staging, info); err != nil {
+		if info.IsDir() {
+			return fmt.Errorf("%w: the staging folder %w; %s", fs.ErrPermission, err, sameUserHint)
+		}
 		return fmt.Errorf("%w: %w", fs.ErrPermission, err)
 	}
 	return nil
 }
 
+// sameUserHint is the advice for a worker that may not use a staging folder that another worker has created.
+const sameUserHint = "workers that share an output folder need the same numeric user ID"
+
 // readMarker returns a staging folder's marker.
 func (f *Folder) readMarker(staging string) (string, error) {
-	if err := f.checkOwn(staging); err != nil {
+	if err := f.checkOwn(staging); errors.Is(err, fs.ErrPermission) {
+		return "", err
+	} else if err != nil {
 		return "", errors.Join(err, fs.ErrNotExist)
 	}
 	entries, err := f.roots.ReadDir(filepath.Join(staging, markerName))
+	if errors.Is(err, fs.ErrPermission) { // checkOwn accepts a folder of root
+		return "", fmt.Errorf("%w; %s", err, sameUserHint)
+	}
 	if err != nil || len(entries) != 1 {
 		return "", errors.Join(err, fs.ErrNotExist)
 	}
@@ -115,9 +126,15 @@ func (f *Folder) find() (string, error) {
 	if err == nil && marker == f.marker {
 		return inside, nil
 	}
-	if marker, err := f.readMarker(beside); err == nil && marker == f.marker {
+	marker, besideErr := f.readMarker(beside)
+	if besideErr == nil && marker == f.marker {
 		return beside, nil
 	}
+	// Other errors are expected beside the output folder, because that place may be outside the data roots.
+	if errors.Is(besideErr, fs.ErrPermission) {
+		err = besideErr
+	}
+
 	var outside *roots.Outside
 	switch {
 	case errors.As(err, &outside):

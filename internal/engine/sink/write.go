@@ -206,6 +206,9 @@ type diskStager struct {
 
 func (d *diskStager) create(name string) (err error) {
 	d.file, err = d.roots.Create(filepath.Join(d.folder, name))
+	if errors.Is(err, os.ErrPermission) { // checkOwn accepts a folder of root
+		return fmt.Errorf("%w; %s", err, sameUserHint)
+	}
 	if err != nil {
 		return err
 	}

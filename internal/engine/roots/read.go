@@ -19,7 +19,7 @@ func (r *Roots) Open(path string) (*os.File, error) {
 		return nil, err
 	}
 	if r.Plain() {
-		return open(os.OpenFile, path, os.O_RDONLY)
+		return openUnconfined(path, os.O_RDONLY)
 	}
 	return reach(r, path, func(dir *os.Root, name string) (*os.File, error) { return open(dir.OpenFile, name, os.O_RDONLY) })
 }
@@ -65,7 +65,7 @@ func (i *Info) Mode() fs.FileMode {
 // OpenAt opens a file for reads at offsets. It is faster than Open for many tiny files.
 func (r *Roots) OpenAt(path string) (File, error) {
 	if r.Plain() && r.checkLocal(path) == nil {
-		return openFile(path)
+		return withRevalidation(path, openFile)
 	}
 	return r.Open(path)
 }
@@ -74,6 +74,11 @@ func (r *Roots) OpenAt(path string) (File, error) {
 // because the program could reopen the descriptor for writing through /proc.
 func (r *Roots) OpenForProgram(path string) (*os.File, error) {
 	return r.openWritable(path, os.O_RDONLY)
+}
+
+// openUnconfined is like open, for a path that need not be inside a root.
+func openUnconfined(path string, flags int) (*os.File, error) {
+	return withRevalidation(path, func(path string) (*os.File, error) { return open(os.OpenFile, path, flags) })
 }
 
 // open opens a regular file or a folder. It refuses a named pipe, which would block for ever.
@@ -122,7 +127,7 @@ func (r *Roots) Stat(path string) (fs.FileInfo, error) {
 		return nil, err
 	}
 	if r.Plain() {
-		return os.Stat(path)
+		return withRevalidation(path, os.Stat)
 	}
 	return reach(r, path, (*os.Root).Stat)
 }
@@ -133,13 +138,13 @@ func (r *Roots) Lstat(path string) (fs.FileInfo, error) {
 		return nil, err
 	}
 	if r.Plain() {
-		return os.Lstat(path)
+		return withRevalidation(path, os.Lstat)
 	}
 	at, err := findEntry(path, r.find)
 	if err != nil {
 		return nil, err
 	}
-	info, err := at.dir.Lstat(at.rel)
+	info, err := withRevalidation(path, func(string) (fs.FileInfo, error) { return at.dir.Lstat(at.rel) })
 	return info, named(err, path)
 }
 

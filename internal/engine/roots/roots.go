@@ -124,7 +124,6 @@ func (r *Roots) CheckFixed(path string) error {
 	if err != nil {
 		return err
 	}
-	const maxLinks = 255 // a path with a longer chain of links can't be opened anyway
 	dir := "/"
 	rest := strings.Split(absolute, "/")
 	for links := 0; len(rest) > 0 && links <= maxLinks; {
@@ -247,7 +246,7 @@ func (r *Roots) Real(path string) (string, error) {
 		return "", err
 	}
 	if r.Plain() {
-		return realPath(path)
+		return withRevalidation(path, realPath)
 	}
 	at, err := r.find(path)
 	if err != nil {
@@ -289,7 +288,7 @@ func (r *Roots) find(path string) (place, error) {
 	}
 	there := filepath.Clean(path)
 	rest := ""
-	real, err := filepath.EvalSymlinks(there)
+	real, err := withRevalidation(there, filepath.EvalSymlinks)
 	for missing(err) && there != "/" {
 		if info, failed := os.Lstat(there); failed == nil && info.Mode()&fs.ModeSymlink != 0 {
 			return place{}, r.outside(path, "passes through a link that leads to nothing, or out of the folders that this worker serves")

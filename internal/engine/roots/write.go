@@ -40,7 +40,7 @@ func (r *Roots) openWritable(path string, flags int) (*os.File, error) {
 		return nil, err
 	}
 	if r.Plain() {
-		return open(os.OpenFile, path, flags)
+		return openUnconfined(path, flags)
 	}
 	at, err := r.findWritable(path)
 	if err != nil {

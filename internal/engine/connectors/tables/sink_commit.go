@@ -53,6 +53,9 @@ func (t *Table) Mark(ctx context.Context) (string, error) {
 	if err != nil {
 		return "", err
 	}
+	if err := t.checkConditionalWrites(ctx); err != nil {
+		return "", err
+	}
 	return t.data().Mark(ctx, "_"+strconv.FormatInt(after, 10))
 }
 

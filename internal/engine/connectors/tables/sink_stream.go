@@ -21,7 +21,12 @@ func (t *Table) stream() sink.Gatherer {
 }
 
 // Fence implements sink.Sink.
-func (t *Table) Fence(ctx context.Context) ([]byte, error) { return t.stream().Fence(ctx) }
+func (t *Table) Fence(ctx context.Context) ([]byte, error) {
+	if err := t.checkConditionalWrites(ctx); err != nil {
+		return nil, err
+	}
+	return t.stream().Fence(ctx)
+}
 
 // Last implements sink.Sink. It needs no plan.
 func (t *Table) Last(ctx context.Context) ([]byte, error) {

@@ -4,6 +4,7 @@
 //	awake      a clock that stands still during Ctrl-Z
 //	buildid    identifies the build of the running binary
 //	connlimit  bounds the connections that a process accepts
+//	durable    publishes a file so that it survives a power cut
 //	linkwait   measures the time spent waiting for the network
 //	location   what a path or a URL means
 //	mtls       what a certificate grants

@@ -18,6 +18,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/durable"
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
@@ -198,7 +199,7 @@ func shortSum(h hash.Hash) string { return fmt.Sprintf("%.16x", h.Sum(nil)) }
 
 // undoName names the undo file for a version of the output.
 func (a *addition) undoName(sum string) string {
-	return fmt.Sprintf("%sundo-%.16x", tempPrefix, sha256.Sum256(fmt.Appendln(nil, location.Base(a.path), a.committed.Sum, sum)))
+	return fmt.Sprintf("%sundo-%.16x", durable.TempPrefix, sha256.Sum256(fmt.Appendln(nil, location.Base(a.path), a.committed.Sum, sum)))
 }
 
 // Write implements draft.

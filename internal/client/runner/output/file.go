@@ -35,7 +35,7 @@ type draft interface {
 	io.Writer
 	// truncate discards the bytes.
 	truncate() error
-	// commit makes the file appear, and returns its size in bytes.
+	// commit publishes the file durably, and returns its size in bytes.
 	commit() (int64, error)
 	// close removes any temporary files.
 	close()
@@ -46,9 +46,6 @@ type draft interface {
 	put(name string, content []byte) error
 	remove(name string)
 }
-
-// tempPrefix begins a temporary file's name. The dot hides it from the input patterns of other jobs.
-const tempPrefix = ".millrace-"
 
 // Create returns a Writer for the file at a path or URL. The extension selects the format and the
 // compression. The file appears only when Commit is called. The caller must close the Writer.

@@ -2,7 +2,6 @@ package output
 
 import (
 	"cmp"
-	"crypto/rand"
 	"errors"
 	"fmt"
 	"io"
@@ -11,6 +10,7 @@ import (
 	"path/filepath"
 
 	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/base/durable"
 	"github.com/millrace/millrace/internal/contract/rpc"
 )
 
@@ -20,11 +20,9 @@ type localFile struct {
 	path      string // as the user typed it
 	overwrite bool
 
-	target   string // the final destination: path, with symbolic links resolved
-	temp     *os.File
-	tempPath string
-	unnamed  bool // temp has no name yet (O_TMPFILE); commit links it to tempPath
-	unsent   int  // bytes written since the last call of startWriteback
+	target string // the final destination: path, with symbolic links resolved
+	temp   *durable.Draft
+	unsent int // bytes written since the last call of startWriteback
 }
 
 func createLocal(path string, overwrite bool) (*localFile, error) {
@@ -39,33 +37,24 @@ func createLocal(path string, overwrite bool) (*localFile, error) {
 	case !overwrite:
 		return nil, errExists(f.path)
 	}
-	if err := f.createTemp(old); err != nil {
-		return nil, fmt.Errorf("can't create a file in the folder %s: %w", filepath.Dir(f.target), cmp.Or(errors.Unwrap(err), err))
-	}
-	// Make the paths absolute, because continuing an earlier job may change the working directory.
-	if workDir, err := os.Getwd(); err == nil && !filepath.IsAbs(f.target) {
-		f.target = workDir + "/" + f.target
-		f.tempPath = workDir + "/" + f.tempPath
-	}
-	return f, nil
-}
 
-// createTemp creates the temporary file. The parameter old describes the file that the output replaces,
-// and is nil for a new file. The temporary file gets the old file's permissions.
-func (f *localFile) createTemp(old fs.FileInfo) (err error) {
-	resolved, _ := filepath.EvalSymlinks(f.path) // empty for a new file
-	f.target = cmp.Or(resolved, f.path)
-	folder, _ := filepath.Split(f.target)
-	f.tempPath = folder + tempPrefix + rand.Text()
 	mode := fs.FileMode(0o666)
 	if old != nil {
 		mode = old.Mode().Perm()
 	}
-	f.temp, f.unnamed = createUnnamed(folder+".", mode)
-	if !f.unnamed {
-		f.temp, err = os.OpenFile(f.tempPath, os.O_WRONLY|os.O_CREATE|os.O_EXCL, mode)
+	resolved, _ := filepath.EvalSymlinks(path) // empty for a new file
+	f.target = cmp.Or(resolved, path)
+	folder := filepath.Dir(f.target)
+	// Make the path absolute, because continuing an earlier job may change the working directory.
+	if workDir, err := os.Getwd(); err == nil && !filepath.IsAbs(f.target) {
+		f.target = workDir + "/" + f.target
 	}
-	return err
+
+	f.temp, err = durable.NewDraft(f.target, mode)
+	if err != nil {
+		return nil, fmt.Errorf("can't create a file in the folder %s: %w", folder, cmp.Or(errors.Unwrap(err), err))
+	}
+	return f, nil
 }
 
 // writebackBytes is how much output accumulates before the kernel is asked to write it to disk. Writing
@@ -77,43 +66,31 @@ func (f *localFile) Write(p []byte) (n int, err error) {
 	f.unsent += len(p)
 	if f.unsent >= writebackBytes {
 		f.unsent = 0
-		startWriteback(f.temp)
+		startWriteback(f.temp.File)
 	}
 	return f.temp.Write(p)
 }
 
-// commit syncs the temporary file and moves it into place.
+// commit publishes the temporary file. Without --overwrite, it fails if another file with the same name has appeared
+// while the job ran.
 func (f *localFile) commit() (int64, error) {
 	info, err := f.temp.Stat()
-	if err = errors.Join(err, f.temp.Sync()); err == nil && f.unnamed {
-		err = linkUnnamed(f.temp, f.tempPath)
-	}
 	if err != nil {
 		return 0, err
 	}
-	return info.Size(), f.rename()
-}
 
-func (f *localFile) close() {
-	f.temp.Close()
-	os.Remove(f.tempPath)
-}
-
-// rename gives the temporary file its final name. Without --overwrite, rename fails if another file with
-// that name has appeared while the job ran.
-func (f *localFile) rename() error {
-	if !f.overwrite {
-		if os.Link(f.tempPath, f.target) == nil {
-			return nil
-		}
-		// The link failed. Either the target exists, or the file system lacks hard links and needs
-		// os.Rename.
-		if _, err := os.Lstat(f.target); err == nil {
-			return errExists(f.path)
-		}
+	ifExists := durable.Refuse
+	if f.overwrite {
+		ifExists = durable.Replace
 	}
-	return os.Rename(f.tempPath, f.target)
+	err = f.temp.Publish(ifExists)
+	if errors.Is(err, fs.ErrExist) && !f.overwrite {
+		return 0, errExists(f.path)
+	}
+	return info.Size(), err
 }
+
+func (f *localFile) close() { f.temp.Close() }
 
 // truncate empties the temporary file.
 func (f *localFile) truncate() error {

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/base/durable"
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/contract/rpc"
 	"github.com/millrace/millrace/internal/engine/roots"
@@ -50,7 +51,7 @@ func createObject(ctx context.Context, url string, overwrite bool) (*object, err
 	o := &object{ctx: ctx, url: url, bucket: b, key: key, uploaded: bucket.Object{Key: key}}
 	if overwrite {
 		folder, _ := path.Split(key)
-		o.uploaded.Key = folder + tempPrefix + rand.Text()
+		o.uploaded.Key = folder + durable.TempPrefix + rand.Text()
 	}
 	o.upload = sink.StartUpload(ctx, b, o.uploaded.Key)
 	return o, nil

@@ -1,0 +1,163 @@
+// Package durable decides how a local file is published, so that it survives a power cut once a command has reported
+// success. It serves output files, keys and logins. The store and the sinks have their own code, because they work
+// within confined roots.
+//
+// A file is written as a Draft, which readers cannot see. Publishing syncs the content, gives the file its name, and
+// syncs the folder. Without the first sync a power cut could leave an empty file, and without the last it could bring
+// back the previous one.
+//
+// Paths are never cleaned, because ".." after a symbolic link refers to the parent of the link's target.
+package durable
+
+import (
+	"cmp"
+	"crypto/rand"
+	"errors"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"strings"
+	"syscall"
+)
+
+// TempPrefix begins a temporary file's name. The dot hides the file from the input patterns of jobs.
+const TempPrefix = ".millrace-"
+
+// IfExists specifies what happens when a file is published under a name that is taken.
+type IfExists int
+
+const (
+	// Refuse keeps the existing file, and fails with an error that matches fs.ErrExist.
+	Refuse IfExists = iota
+	// Replace replaces the existing file atomically.
+	Replace
+)
+
+// Draft is a temporary file that appears at its destination when it is published.
+type Draft struct {
+	*os.File
+	path      string
+	tempPath  string
+	isUnnamed bool // the file was opened with O_TMPFILE, and Publish links it to tempPath
+}
+
+// NewDraft creates a draft of the file at path, with the given mode before the umask. The caller must close the
+// draft, and must pass an absolute path if the working directory may change in the meantime.
+func NewDraft(path string, mode fs.FileMode) (*Draft, error) {
+	folder, _ := filepath.Split(path)
+	tempPath := folder + TempPrefix + rand.Text()
+	if file, ok := createUnnamed(folder+".", mode); ok {
+		return &Draft{File: file, path: path, tempPath: tempPath, isUnnamed: true}, nil
+	}
+
+	file, err := os.OpenFile(tempPath, os.O_WRONLY|os.O_CREATE|os.O_EXCL, mode)
+	if err != nil {
+		return nil, &fs.PathError{Op: "create", Path: path, Err: errors.Unwrap(err)}
+	}
+	return &Draft{File: file, path: path, tempPath: tempPath}, nil
+}
+
+// Publish moves the draft to its destination, and returns once its content and its name are durable. After an error,
+// the destination is either unchanged or contains the whole draft.
+func (d *Draft) Publish(ifExists IfExists) error {
+	if err := d.Sync(); err != nil {
+		return err
+	}
+	if err := d.moveIntoPlace(ifExists); err != nil {
+		return err
+	}
+
+	// Linking has changed the file's link count, which a sync of the folder need not cover. On journaling file
+	// systems this second sync also commits the new name, which matters if the folder cannot be synced.
+	if err := d.Sync(); err != nil {
+		return err
+	}
+	return SyncParent(d.path)
+}
+
+func (d *Draft) moveIntoPlace(ifExists IfExists) error {
+	if d.isUnnamed {
+		if err := linkUnnamed(d.File, d.tempPath); err != nil {
+			return &fs.PathError{Op: "create", Path: d.path, Err: err}
+		}
+	}
+	if ifExists == Replace {
+		return os.Rename(d.tempPath, d.path)
+	}
+
+	if err := os.Link(d.tempPath, d.path); err == nil {
+		_ = os.Remove(d.tempPath) // Close tries again
+		return nil
+	}
+	// Either the destination exists, or the file system lacks hard links and needs a rename.
+	if _, err := os.Lstat(d.path); err == nil {
+		return &fs.PathError{Op: "create", Path: d.path, Err: fs.ErrExist}
+	}
+	return os.Rename(d.tempPath, d.path)
+}
+
+// Close closes the draft, and discards it unless it was published.
+func (d *Draft) Close() {
+	d.File.Close()
+	os.Remove(d.tempPath)
+}
+
+// WriteFile publishes a file with the given content.
+func WriteFile(path string, content []byte, mode fs.FileMode, ifExists IfExists) error {
+	draft, err := NewDraft(path, mode)
+	if err != nil {
+		return err
+	}
+	defer draft.Close()
+
+	if _, err := draft.Write(content); err != nil {
+		return err
+	}
+	return draft.Publish(ifExists)
+}
+
+// MkdirAll is like os.MkdirAll, but also syncs the parent of each folder that it creates.
+func MkdirAll(path string, mode fs.FileMode) error {
+	var missing []string
+	for folder := path; folder != parentOf(folder); folder = parentOf(folder) {
+		if _, err := os.Stat(folder); !errors.Is(err, fs.ErrNotExist) {
+			break
+		}
+		missing = append(missing, folder)
+	}
+
+	if err := os.MkdirAll(path, mode); err != nil {
+		return err
+	}
+	for _, folder := range missing {
+		if err := SyncParent(folder); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// SyncParent syncs the folder that contains path, which makes the creation, renaming or removal of path durable. It
+// skips a folder that the user may write but not read, and one whose file system cannot sync folders, because
+// failing there would make such folders unusable.
+func SyncParent(path string) error {
+	folder, err := os.Open(parentOf(path))
+	if errors.Is(err, fs.ErrPermission) {
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	defer folder.Close()
+
+	err = folder.Sync()
+	if errors.Is(err, syscall.EINVAL) || errors.Is(err, errors.ErrUnsupported) {
+		return nil
+	}
+	return err
+}
+
+func parentOf(path string) string {
+	parent, _ := filepath.Split(strings.TrimRight(path, "/"))
+	return cmp.Or(parent, ".")
+}

@@ -10,6 +10,7 @@ import (
 	"strings"
 	"syscall"
 
+	"github.com/millrace/millrace/internal/base/durable"
 	"github.com/millrace/millrace/internal/cluster/identity"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/storage/store"
@@ -99,7 +100,7 @@ func (c Config) lockCertFolder(state string) (dir string, lock *os.File, err err
 
 // lockFolder creates a folder if necessary, and locks it until the returned file is closed.
 func lockFolder(dir string) (*os.File, error) {
-	if err := os.MkdirAll(dir, 0o700); err != nil {
+	if err := durable.MkdirAll(dir, 0o700); err != nil {
 		return nil, err
 	}
 	f, err := os.OpenFile(filepath.Join(dir, "lock"), os.O_CREATE|os.O_RDWR, 0o600)

@@ -10,6 +10,8 @@ import (
 	"path/filepath"
 	"sync"
 	"syscall"
+
+	"github.com/millrace/millrace/internal/base/durable"
 )
 
 // CheckOwner returns an error if the file at path belongs to another user. The parameter info must describe that
@@ -108,7 +110,7 @@ func OpenFolder(path string, checked fs.FileInfo) (*os.Root, error) {
 // MakeFolder creates a folder and its parents with mode 700. If the folder exists, MakeFolder verifies its owner
 // with Stat and changes its mode to 700.
 func MakeFolder(path string) error {
-	if err := os.MkdirAll(path, 0o700); err != nil {
+	if err := durable.MkdirAll(path, 0o700); err != nil {
 		return err
 	}
 	info, err := Stat(path)

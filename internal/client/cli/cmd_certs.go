@@ -12,6 +12,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/millrace/millrace/internal/base/durable"
 	"github.com/millrace/millrace/internal/base/mtls"
 	"github.com/millrace/millrace/internal/base/private"
 	"github.com/millrace/millrace/internal/client/cli/settings"
@@ -121,7 +122,7 @@ func (a *app) certs(folder string, o *certsOptions) error {
 	if err := o.check(); err != nil {
 		return err
 	}
-	if err := os.MkdirAll(folder, 0o700); err != nil {
+	if err := durable.MkdirAll(folder, 0o700); err != nil {
 		return failed(err)
 	}
 	// Check that the folder is private. Skip the check for root, who also manages key folders that belong to
@@ -236,7 +237,7 @@ func (m *keyMaker) hosts(name string, roles []identity.Role) []string {
 
 func (m *keyMaker) key(name string) {
 	if m.missing(name) {
-		m.err = os.WriteFile(filepath.Join(m.folder, name), []byte(gossip.NewKey()+"\n"), 0o600)
+		m.err = durable.WriteFile(filepath.Join(m.folder, name), []byte(gossip.NewKey()+"\n"), 0o600, durable.Refuse)
 		m.made = append(m.made, name)
 	}
 }

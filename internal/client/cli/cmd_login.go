@@ -15,6 +15,7 @@ import (
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
 
+	"github.com/millrace/millrace/internal/base/durable"
 	"github.com/millrace/millrace/internal/client/cli/settings"
 	"github.com/millrace/millrace/internal/cluster/identity"
 	"github.com/millrace/millrace/internal/storage/store"
@@ -51,10 +52,13 @@ func (a *app) logoutCommand() *cobra.Command {
 		Use: "logout", Short: "Log out and delete the saved certificate", Args: cobra.NoArgs,
 		RunE: func(*cobra.Command, []string) error {
 			dir, err := loginFolder()
-			if err == nil {
-				err = os.RemoveAll(dir)
-			}
 			if err != nil {
+				return failed(err)
+			}
+			if err := os.RemoveAll(dir); err != nil {
+				return failed(err)
+			}
+			if err := durable.SyncParent(dir); err != nil && !errors.Is(err, fs.ErrNotExist) {
 				return failed(err)
 			}
 			return nil
@@ -104,17 +108,27 @@ func (a *app) login(ctx context.Context, o *clientOptions, arg string) error {
 	if err := a.refresh(ctx, own, server); err != nil {
 		return err
 	}
-	err = os.WriteFile(filepath.Join(staging, loginServer), []byte(server+"\n"), 0o600)
-	if err = errors.Join(err, os.RemoveAll(dir)); err == nil {
-		err = os.Rename(staging, dir)
-	}
-	if err != nil {
+	if err := publishLogin(staging, dir, server); err != nil {
 		return failed(err)
 	}
 	if a.json {
 		return a.printJSON(map[string]string{"server": server, "name": token.Name()})
 	}
 	return a.print("Logged in at %s as %s\n", server, token.Name())
+}
+
+// publishLogin adds the coordinators' addresses to the login in the staging folder, and moves that folder to dir.
+func publishLogin(staging, dir, server string) error {
+	if err := durable.WriteFile(filepath.Join(staging, loginServer), []byte(server+"\n"), 0o600, durable.Refuse); err != nil {
+		return err
+	}
+	if err := os.RemoveAll(dir); err != nil {
+		return err
+	}
+	if err := os.Rename(staging, dir); err != nil {
+		return err
+	}
+	return durable.SyncParent(dir)
 }
 
 // sharesServer reports whether two comma-separated lists of addresses have an address in common.

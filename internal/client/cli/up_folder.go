@@ -11,6 +11,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/millrace/millrace/internal/base/durable"
 	"github.com/millrace/millrace/internal/base/mtls"
 	"github.com/millrace/millrace/internal/cluster/gossip"
 	"github.com/millrace/millrace/internal/cluster/identity"
@@ -134,7 +135,10 @@ func (f clusterFolder) makeKeys(owner string) error {
 	if err != nil {
 		return err
 	}
-	return errors.Join(os.Rename(made.Key, operator.Key), os.Rename(made.Cert, operator.Cert))
+	if err := errors.Join(os.Rename(made.Key, operator.Key), os.Rename(made.Cert, operator.Cert)); err != nil {
+		return err
+	}
+	return durable.SyncParent(operator.Cert)
 }
 
 // clusterAddresses says where a cluster's coordinator runs, or ran last.
@@ -150,7 +154,7 @@ func (f clusterFolder) saveAddresses(at clusterAddresses) error {
 	if err != nil {
 		return err
 	}
-	return os.WriteFile(f.path(clusterAddressFile), text, 0o600)
+	return durable.WriteFile(f.path(clusterAddressFile), text, 0o600, durable.Replace)
 }
 
 func (f clusterFolder) addresses() (at clusterAddresses, err error) {

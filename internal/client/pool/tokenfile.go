@@ -2,9 +2,9 @@ package pool
 
 import (
 	"context"
-	"errors"
 	"os"
-	"path/filepath"
+
+	"github.com/millrace/millrace/internal/base/durable"
 )
 
 // TokenFile is a TokenPlace that keeps the token in the file at this path. Only the file's owner can read it.
@@ -12,16 +12,7 @@ type TokenFile string
 
 // PutToken replaces the file atomically.
 func (f TokenFile) PutToken(_ context.Context, token string) error {
-	next, err := os.CreateTemp(filepath.Dir(string(f)), ".token-")
-	if err != nil {
-		return err
-	}
-	defer os.Remove(next.Name())
-	_, err = next.WriteString(token + "\n")
-	if err = errors.Join(err, next.Close()); err != nil {
-		return err
-	}
-	return os.Rename(next.Name(), string(f))
+	return durable.WriteFile(string(f), []byte(token+"\n"), 0o600, durable.Replace)
 }
 
 // Close removes the file.

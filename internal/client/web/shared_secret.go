@@ -12,6 +12,7 @@ import (
 	"strings"
 	"sync"
 
+	"github.com/millrace/millrace/internal/base/durable"
 	"github.com/millrace/millrace/internal/base/private"
 )
 
@@ -51,14 +52,9 @@ func LoadSecret(path string, log *slog.Logger) (string, error) {
 }
 
 func createSecret(path string) (string, error) {
-	file, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
-	if err != nil {
-		return "", err
-	}
 	secret := rand.Text()
-	_, err = fmt.Fprintln(file, secret)
-	if err := errors.Join(err, file.Sync(), file.Close()); err != nil {
-		return "", errors.Join(err, os.Remove(path))
+	if err := durable.WriteFile(path, []byte(secret+"\n"), 0o600, durable.Refuse); err != nil {
+		return "", err
 	}
 	return secret, nil
 }

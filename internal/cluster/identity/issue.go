@@ -18,6 +18,7 @@ import (
 	"time"
 	"unicode"
 
+	"github.com/millrace/millrace/internal/base/durable"
 	"github.com/millrace/millrace/internal/base/mtls"
 )
 
@@ -47,7 +48,7 @@ const caExpirySlack = 24 * time.Hour
 // MakeCA creates a certificate authority in dir: the public ca.crt and the secret ca.key. It
 // creates dir if necessary, and never overwrites a file.
 func MakeCA(dir string, validity time.Duration) error {
-	if err := os.MkdirAll(dir, 0o700); err != nil {
+	if err := durable.MkdirAll(dir, 0o700); err != nil {
 		return err
 	}
 	der, key, err := newAuthority(validity)
@@ -204,12 +205,9 @@ func writePair(certPath, keyPath string, der []byte, key *ecdsa.PrivateKey) erro
 }
 
 func writePEM(path, kind string, der []byte, mode fs.FileMode) error {
-	f, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, mode)
+	err := durable.WriteFile(path, pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: der}), mode, durable.Refuse)
 	if errors.Is(err, fs.ErrExist) {
 		return fmt.Errorf("%s already exists: move it away first", path)
 	}
-	if err != nil {
-		return err
-	}
-	return errors.Join(pem.Encode(f, &pem.Block{Type: kind, Bytes: der}), f.Close())
+	return err
 }

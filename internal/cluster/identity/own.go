@@ -24,6 +24,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/durable"
 	"github.com/millrace/millrace/internal/base/mtls"
 )
 
@@ -56,7 +57,7 @@ type Own struct {
 // replaces the folder's certificate. But an unexpired certificate is kept in two cases: if the token has expired,
 // or if the certificate is from the same cluster and newer than the token.
 func OpenOwn(dir string, token *Token) (*Own, error) {
-	if err := os.MkdirAll(dir, 0o700); err != nil {
+	if err := durable.MkdirAll(dir, 0o700); err != nil {
 		return nil, err
 	}
 	o := &Own{dir: dir}
@@ -196,32 +197,13 @@ func (o *Own) save(c Content) error {
 	}
 	for _, name := range []string{ownServers, ownKeys, mtls.CAFile, ownPair} {
 		if path := filepath.Join(o.dir, name); len(c[name]) > 0 {
-			err = replaceFile(path, c[name], nil)
+			err = durable.WriteFile(path, c[name], 0o600, durable.Replace)
 		} else if err = os.Remove(path); errors.Is(err, fs.ErrNotExist) {
 			err = nil
 		}
 		if err != nil {
 			return err
 		}
-	}
-	return nil
-}
-
-// replaceFile writes a file atomically. The new file has the permissions of `like`, or is private if that is nil.
-func replaceFile(path string, text []byte, like fs.FileInfo) error {
-	f, err := os.CreateTemp(filepath.Dir(path), "."+filepath.Base(path)+"-")
-	if err != nil {
-		return err
-	}
-	_, err = f.Write(text)
-	if err == nil && like != nil {
-		err = copyPermissions(f, like)
-	}
-	if err = errors.Join(err, f.Sync(), f.Close()); err == nil {
-		err = os.Rename(f.Name(), path)
-	}
-	if err != nil {
-		return errors.Join(err, os.Remove(f.Name()))
 	}
 	return nil
 }

@@ -11,6 +11,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/millrace/millrace/internal/base/durable"
 	"github.com/millrace/millrace/internal/base/mtls"
 )
 
@@ -106,7 +107,19 @@ func (a *issuer) replace(path string, old, c *x509.Certificate) error {
 		}
 		text = append(text, pem.EncodeToMemory(block)...)
 	}
-	return replaceFile(path, text, info)
+
+	draft, err := durable.NewDraft(path, 0o600)
+	if err != nil {
+		return err
+	}
+	defer draft.Close()
+	if _, err := draft.Write(text); err != nil {
+		return err
+	}
+	if err := copyPermissions(draft.File, info); err != nil {
+		return err
+	}
+	return draft.Publish(durable.Replace)
 }
 
 // copyPermissions gives f the mode of another file. Root also copies the owner, so that a service can still read a

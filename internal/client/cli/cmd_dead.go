@@ -219,7 +219,11 @@ with status 1. Use millrace retry to process them.`,
 		}
 		out := newOutput(to, conn, nil)
 		out.Guard(job)
-		return a.exportLetters(ctx, conn, job, out)
+		exportErr := a.exportLetters(ctx, conn, job, out) // an export that skips records still writes the others
+		if err := file.syncContent(); err != nil {
+			return failed(err)
+		}
+		return exportErr
 	})
 }
 

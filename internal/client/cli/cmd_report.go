@@ -33,6 +33,9 @@ program output.`,
 		if err := writeReport(ctx, file, conn.webSource(ctx, args[0]), args[0]); err != nil {
 			return err
 		}
+		if err := file.syncContent(); err != nil {
+			return failed(err)
+		}
 		if _, isStream := descriptorOf(path); isStream {
 			return nil
 		}

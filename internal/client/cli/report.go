@@ -381,6 +381,9 @@ func (r *reporter) finishLetters() error {
 	if replacesLetters && ranJob && r.lettersErr == nil {
 		r.lettersErr = r.deadLetters.discardOld() // empty the file if the job had no dead letters
 	}
+	if r.lettersErr == nil {
+		r.lettersErr = r.deadLetters.syncContent()
+	}
 	if r.lettersErr != nil {
 		return failed(fmt.Errorf("write the dead letters: %w", r.lettersErr))
 	}

@@ -18,6 +18,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/durable"
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/base/private"
 	"github.com/millrace/millrace/internal/client/cli/jobflags"
@@ -50,9 +51,10 @@ type contentRule struct {
 // flagFile is the output file of a flag such as --events. It is open for writing, but keeps its old
 // content until the first write. It gets mode 600, because a job's text and errors can hold secrets.
 type flagFile struct {
-	file    *os.File
-	created bool // this command created the file
-	stale   bool // nothing was written yet, and the first write must truncate the file
+	file      *os.File
+	isRegular bool // the flag names a regular file, rather than a pipe, a device or a descriptor
+	created   bool // this command created the file
+	stale     bool // nothing was written yet, and the first write must truncate the file
 }
 
 // openFlagFile opens the output file of a flag such as --events. It returns nil if the flag is not set.
@@ -98,7 +100,16 @@ func openForWriting(path string) (*flagFile, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &flagFile{file: file, created: created, stale: created || old.Mode().IsRegular()}, nil
+
+	isRegular := created || old.Mode().IsRegular()
+	f := &flagFile{file: file, isRegular: isRegular, created: created, stale: isRegular}
+	// Sync a new file's name now, because continuing an earlier job may change the working directory.
+	if target, err := filepath.EvalSymlinks(path); err == nil && created {
+		if err := durable.SyncParent(target); err != nil {
+			return nil, errors.Join(err, f.Close())
+		}
+	}
+	return f, nil
 }
 
 // descriptorOf returns the file descriptor that a path such as /dev/fd/3 stands for.
@@ -293,6 +304,14 @@ func (f *flagFile) Write(p []byte) (int, error) {
 		return 0, err
 	}
 	return f.file.Write(p)
+}
+
+// syncContent makes the data written to a regular file durable. It does nothing for a nil flagFile.
+func (f *flagFile) syncContent() error {
+	if f == nil || !f.isRegular {
+		return nil
+	}
+	return f.file.Sync()
 }
 
 // Close closes the file. It also removes the file if this command created it and never wrote to it.

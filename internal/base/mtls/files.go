@@ -59,6 +59,9 @@ func (f Files) Read() (*Keys, error) {
 	if err := errors.Join(errCert, errKey, errCA); err != nil {
 		return nil, err
 	}
+	if f.Key == f.Cert {
+		key = cert // another process may have replaced the file with a renewed pair between the two reads
+	}
 	return f.Parse(cert, key, ca)
 }
 

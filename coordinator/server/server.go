@@ -55,7 +55,7 @@ type Config struct {
 	// CAKey is the file with the private key of one of the CAs in TLS.CA. If it is set, the coordinator signs new
 	// certificates for callers that present a certificate or a token.
 	CAKey string
-	// CertValid is how long the certificates that the coordinator signs are valid. The default is 7 days.
+	// CertValid is how long the certificates that the coordinator signs are valid. The default is 30 days.
 	CertValid time.Duration
 	// GossipKeyFile holds the keys that encrypt gossip. Without it, gossip is not encrypted.
 	GossipKeyFile string
@@ -102,8 +102,8 @@ type Server struct {
 }
 
 // DefaultCertValid is how long signed certificates are valid by default. It is long enough that certificates don't
-// expire if the coordinator is down for a weekend.
-const DefaultCertValid = 7 * 24 * time.Hour
+// expire while a user is on holiday.
+const DefaultCertValid = 30 * 24 * time.Hour
 
 // Timeouts for starting and stopping.
 const (

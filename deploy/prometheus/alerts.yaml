@@ -199,7 +199,8 @@ groups:
             At 4,096 the queue is full, and further calls wait. The dashboard shows the calls by
             method. If the process keeps a whole core busy, take a profile with --pprof.
 
-      # The threshold must stay below a third of --cert-valid, when workers renew. By default, that is 56 hours.
+      # Workers renew their certificates daily, when 29 of the default 30 days are left. If you set --cert-valid to
+      # two days or less, lower the threshold to less than a third of it.
       - alert: MillraceCertificateEnds
         expr: millrace_certificate_expiry_timestamp_seconds - time() < 24 * 3600
         for: 1h

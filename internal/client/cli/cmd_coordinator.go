@@ -101,7 +101,7 @@ func addCoordinatorFlags(cmd *cobra.Command) *coordinatorOptions {
 	addNetworkFlags(f, networkSettings{&c.Advertise, &c.GossipKeyFile, &c.GossipProfile, &c.Insecure, &c.TLS}, "detected")
 	c.CertValid = server.DefaultCertValid
 	f.Text(&c.CAKey, "tls-ca-key", "file", "", "the private key of --tls-ca, for signing tokens and certificates")
-	f.Duration(&c.CertValid, "cert-valid", "", time.Hour, "how long issued certificates are valid; they renew after two thirds of this time")
+	f.Duration(&c.CertValid, "cert-valid", "", time.Hour, "how long issued certificates are valid; they renew after a day, or after two thirds of this time if that is sooner")
 	f.Text(&c.LeaseKeyFile, "lease-key-file", "file", "lease.key beside --tls-key", "with TLS, sign leases with the keys in this file, which must be the same on all coordinators")
 	f.Switch(&c.ShareStore, "share-store", "with TLS, let workers access the store directly; every worker can then read and change all jobs")
 	o.jobFlags(f)

@@ -39,6 +39,10 @@ const (
 // renewTimeout limits one request for a certificate.
 const renewTimeout = 5 * time.Second
 
+// maxRenewalAge is the age at which a certificate from a token is renewed, however long it remains valid. Renewing
+// early means that a holder can stay away for almost the whole lifetime after any use.
+const maxRenewalAge = 24 * time.Hour
+
 // Conn is a connection to a coordinator that can be closed.
 type Conn interface {
 	grpc.ClientConnInterface
@@ -114,9 +118,16 @@ func (o *Own) leaf() (*x509.Certificate, error) {
 	return pair.Leaf, err
 }
 
-// Refresh requests a new certificate from a coordinator if the current one is still a token, or if two thirds of
-// its lifetime have passed. The name matters only when a worker's token is exchanged: it becomes the new
-// certificate's name. If the request fails while the current certificate is still usable, Refresh logs the error
+// refreshTime returns when a certificate from a token becomes due for renewal: a day after it was issued, or after two
+// thirds of its lifetime if that is sooner.
+func refreshTime(cert *x509.Certificate) time.Time {
+	issued := cert.NotBefore.Add(backdate)
+	return issued.Add(min(maxRenewalAge, cert.NotAfter.Sub(issued)/3*2))
+}
+
+// Refresh requests a new certificate and the coordinators' addresses if the current certificate is still a token, or
+// if its refreshTime has passed. The name matters only when a worker's token is exchanged: it becomes the new
+// certificate's name. If the renewal fails while the current certificate is still usable, Refresh logs the error
 // and returns nil.
 func (o *Own) Refresh(ctx context.Context, name string, log *slog.Logger, dial func() (Conn, error)) error {
 	o.mu.Lock()
@@ -127,7 +138,7 @@ func (o *Own) Refresh(ctx context.Context, name string, log *slog.Logger, dial f
 	}
 	isToken := mtls.PeerOf(cert).Has(Newcomer)
 	now := time.Now()
-	if !isToken && !dueForRenewal(cert, now) {
+	if !isToken && now.Before(refreshTime(cert)) {
 		return nil
 	}
 	got, err := o.renew(ctx, name, dial)

@@ -1,14 +1,18 @@
 package identity
 
 import (
+	"bytes"
 	"log/slog"
 	"os"
+	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/base/mtls"
 	"github.com/millrace/millrace/internal/contract/rpc"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // refresh calls Refresh against the server at an address.
@@ -26,38 +30,65 @@ func tryRefresh(t *testing.T, o *Own, address, name string) error {
 	})
 }
 
-// A token is exchanged for a certificate. The certificate is renewed with a new key, only
-// after two thirds of its lifetime.
-func TestRefreshRenewsWhenDue(t *testing.T) {
-	dir := newCA(t)
-	// This signer's certificates are due for renewal at once, because their lifetime includes an hour of
-	// backdating.
-	short, _ := startSigner(t, dir, time.Minute)
-	long, _ := startSigner(t, dir, 24*time.Hour)
-	o := ownWithToken(t, dir, "token-1", nil, Worker)
-	serial := func() string {
-		leaf, err := o.leaf()
-		if err != nil {
-			t.Fatal(err)
-		}
-		return leaf.SerialNumber.String() + " " + leaf.Subject.CommonName
-	}
-	seen := map[string]bool{serial(): true}
-	for _, address := range []string{short, short, long} {
+// ageCertificate simulates the passing of time, by signing the certificate again with earlier dates.
+func ageCertificate(t *testing.T, o *Own, caDir string, elapsed time.Duration) {
+	t.Helper()
+	ca := must.Get(openIssuer(AuthorityIn(caDir).Cert, AuthorityIn(caDir).Key))
+	cert := must.Get(o.leaf())
+	cert.NotBefore = cert.NotBefore.Add(-elapsed)
+	cert.NotAfter = cert.NotAfter.Add(-elapsed)
+	must.OK(t, ca.replace(o.Files().Cert, cert, cert))
+}
+
+func TestRefresh_RenewsAfterOneDayOrTwoThirdsOfLifetime(t *testing.T) {
+	const day = 24 * time.Hour
+	dir := t.TempDir()
+	must.OK(t, MakeCA(dir, 365*day))
+	for lifetime, dueAfter := range map[time.Duration]time.Duration{
+		time.Hour: 40 * time.Minute, day: 16 * time.Hour, 7 * day: day, 30 * day: day,
+	} {
+		address, _ := startSigner(t, dir, lifetime)
+		o := ownWithToken(t, dir, "token-1", nil, Worker)
 		refresh(t, o, address, "w1")
-		if now := serial(); seen[now] {
-			t.Errorf("the certificate %s was not renewed", now)
-		} else {
-			seen[now] = true
+		firstKey := must.Get(o.leaf()).RawSubjectPublicKeyInfo
+		hasNewKey := func() bool { return !bytes.Equal(must.Get(o.leaf()).RawSubjectPublicKeyInfo, firstKey) }
+
+		ageCertificate(t, o, dir, dueAfter-10*time.Minute)
+		refresh(t, o, address, "w1")
+		if hasNewKey() {
+			t.Errorf("a certificate for %v was renewed before %v", lifetime, dueAfter)
+		}
+
+		ageCertificate(t, o, dir, 10*time.Minute)
+		refresh(t, o, address, "w1")
+		if !hasNewKey() {
+			t.Errorf("a certificate for %v was not renewed after %v", lifetime, dueAfter)
+		}
+		if mode := must.Get(os.Stat(o.Files().Key)).Mode(); mode != 0o600 {
+			t.Errorf("the key has the mode %v, want 0600", mode)
 		}
 	}
-	refresh(t, o, long, "w1")
-	if !seen[serial()] {
-		t.Error("the certificate was renewed before it was due")
-	}
-	info, err := os.Stat(o.Files().Key)
-	if err != nil || info.Mode().Perm() != 0o600 {
-		t.Errorf("the key has the mode %v, %v; want 0600", info.Mode(), err)
+}
+
+// Commands that start together share one login, so one may read it while another renews it.
+func TestOwn_IsReadableDuringRenewal(t *testing.T) {
+	dir := newCA(t)
+	files := ownWithToken(t, dir, "anna", nil, Client).Files()
+	versions := [2][]byte{read(t, files.Cert), read(t, ownWithToken(t, dir, "anna", nil, Client).Files().Cert)}
+
+	var isDone atomic.Bool
+	var renewals sync.WaitGroup
+	defer renewals.Wait()
+	defer isDone.Store(true)
+	renewals.Go(func() {
+		for i := 0; !isDone.Load(); i++ {
+			must.Do(os.WriteFile(files.Cert+".new", versions[i%2], 0o600))
+			must.Do(os.Rename(files.Cert+".new", files.Cert))
+		}
+	})
+	for range 500 {
+		_, err := files.Read()
+		must.OK(t, err)
 	}
 }
 
@@ -107,11 +138,12 @@ func TestExpiredToken(t *testing.T) {
 // certificate is still valid.
 func TestRenewalWithoutACoordinator(t *testing.T) {
 	dir := newCA(t)
-	short, _ := startSigner(t, dir, time.Minute)
+	short, _ := startSigner(t, dir, time.Hour)
 	o := ownWithToken(t, dir, "anna", nil, Client)
 	unreachable := func() (Conn, error) { return nil, rpc.Errorf(api.Unavailable, "no coordinator answers") }
 	wantError(t, o.Refresh(t.Context(), "", slog.New(slog.DiscardHandler), unreachable), "no coordinator answers")
 	refresh(t, o, short, "")
+	ageCertificate(t, o, dir, 45*time.Minute)
 	if err := o.Refresh(t.Context(), "", slog.New(slog.DiscardHandler), unreachable); err != nil {
 		t.Error(err)
 	}

@@ -20,7 +20,7 @@ import (
 // CA that signed the certificate.
 func RenewOwn(f Files, caKeyFile string) error {
 	old, err := readLeaf(f.Cert)
-	if err != nil || !dueForRenewal(old, time.Now()) {
+	if err != nil || !isInLastThird(old, time.Now()) {
 		return err
 	}
 	ca, err := openIssuer(f.CA, caKeyFile)
@@ -40,7 +40,7 @@ func RenewOwn(f Files, caKeyFile string) error {
 func Reissue(dir, name string, roles []Role, validity time.Duration, groups ...string) (renewed bool, err error) {
 	f := mtls.FilesIn(dir, name)
 	old, err := readLeaf(f.Cert)
-	if err != nil || !dueForRenewal(old, time.Now()) {
+	if err != nil || !isInLastThird(old, time.Now()) {
 		return false, err
 	}
 	owner := mtls.PeerOf(old)
@@ -61,6 +61,11 @@ func Reissue(dir, name string, roles []Role, validity time.Duration, groups ...s
 	}
 	err = ca.replace(f.Cert, old, c)
 	return err == nil, err
+}
+
+// isInLastThird reports whether two thirds of a certificate's lifetime are over.
+func isInLastThird(c *x509.Certificate, now time.Time) bool {
+	return c.NotAfter.Sub(now) <= c.NotAfter.Sub(c.NotBefore)/3
 }
 
 func sameSet[S ~string](a, b []S) bool {

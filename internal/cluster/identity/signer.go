@@ -127,11 +127,6 @@ func (s *Signer) Renew(ctx context.Context, request []byte) ([]byte, Peer, error
 	return der, owner, err
 }
 
-// dueForRenewal reports whether two thirds of a certificate's lifetime are over.
-func dueForRenewal(c *x509.Certificate, now time.Time) bool {
-	return c.NotAfter.Sub(now) <= c.NotAfter.Sub(c.NotBefore)/3
-}
-
 // readRequest parses a signing request and checks that its sender holds the private key.
 func readRequest(der []byte) (*x509.CertificateRequest, error) {
 	if len(der) > maxRequestBytes {

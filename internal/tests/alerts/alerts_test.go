@@ -32,10 +32,10 @@ type series map[string]float64
 // cluster is one scrape of all instances. An instance that is down has no series.
 type cluster map[string]series
 
-// process returns the series of a process that renews its certificate after two thirds of a week.
+// process returns the series of a process that renews its certificate every day.
 func process(minute int) series {
-	const valid = 7 * day
-	issued := minute - minute%(valid*2/3)
+	const valid = 30 * day
+	issued := minute - minute%day
 	return series{"certificate_expiry_timestamp_seconds": float64(issued+valid) * 60}
 }
 
@@ -135,7 +135,7 @@ func TestAlertsFromTheLeadersMetrics(t *testing.T) {
 		"the leader is drained":   {"b", series{"standbys": 0, "handed_over": 1}, ""},
 		"nobody leads":            {"a", series{"is_leader": 0}, "NoLeader"},
 		"no worker fits":          {"a", series{"slots_used": 5}, "WorkWaits"},
-		"a renewal is due":        {"a", series{"certificate_expiry_timestamp_seconds": 56 * 3600}, ""},
+		"a renewal is due":        {"a", series{"certificate_expiry_timestamp_seconds": 29 * 24 * 3600}, ""},
 		"a renewal keeps failing": {"a", series{"certificate_expiry_timestamp_seconds": 24 * 3600}, "CertificateEnds"},
 		"a record is late":        {"a", series{`stream_late_records_total id="s"`: 1}, "StreamHasLateRecords"},
 		"a new stream is lossy":   {"a", series{`stream_dead_letters_total id="new"`: 1}, "StreamHasDeadLetters"},

@@ -1,0 +1,123 @@
+package cli
+
+import (
+	"crypto/rand"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/pem"
+	"os"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/millrace/millrace/internal/cluster/identity"
+	"github.com/millrace/millrace/internal/tests/harness"
+	"github.com/millrace/millrace/internal/tests/must"
+)
+
+// ageCertificate simulates the passing of time for a certificate in the state folder, by signing it again with
+// earlier dates. The holder is "login" or "worker-NAME".
+func (w *world) ageCertificate(holder string, elapsed time.Duration) {
+	path := w.certificatePath(holder)
+	ca := must.Get(tls.LoadX509KeyPair(filepath.Join(w.dir, "pki/ca.crt"), filepath.Join(w.dir, "pki/ca.key")))
+	cert := w.savedCertificate(holder)
+	cert.NotBefore = cert.NotBefore.Add(-elapsed)
+	cert.NotAfter = cert.NotAfter.Add(-elapsed)
+	der := must.Get(x509.CreateCertificate(rand.Reader, cert, ca.Leaf, cert.PublicKey, ca.PrivateKey))
+
+	key, _ := pem.Decode(must.Get(os.ReadFile(path)))
+	text := append(pem.EncodeToMemory(key), pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})...)
+	must.OK(w, os.WriteFile(path+".new", text, 0o600), os.Rename(path+".new", path))
+}
+
+func (w *world) certificatePath(holder string) string {
+	return filepath.Join(w.folders().State, "millrace", holder, "own.pem")
+}
+
+func (w *world) savedCertificate(holder string) *x509.Certificate {
+	text := must.Get(os.ReadFile(w.certificatePath(holder)))
+	return must.Get(tls.X509KeyPair(text, text)).Leaf
+}
+
+func (c *cluster) logInAs(name string) {
+	c.Helper()
+	c.token("user.token", "--role", "client", "--name", name)
+	c.output(c.ask("login", "user.token"))
+}
+
+func TestLogin_LastsAsLongAsItIsUsed(t *testing.T) {
+	c := tlsCluster(t)
+	c.logInAs("anna")
+	// The pauses between commands: a working week, a weekend and a long holiday.
+	for _, hours := range []time.Duration{8, 24, 24, 24, 25, 64, 29 * 24} {
+		c.ageCertificate("login", hours*time.Hour)
+		if got := c.run("", "workers"); got.status != 0 || strings.Contains(got.stderr, "certificate") {
+			t.Fatalf("after a pause of %d hours: %+v", hours, got)
+		}
+	}
+
+	c.ageCertificate("login", 31*24*time.Hour)
+	c.want(c.run("", "workers"), 1, "", "expired")
+}
+
+func TestLogin_IsNotRenewedAfterBan(t *testing.T) {
+	c := tlsCluster(t)
+	c.logInAs("anna")
+	c.output(c.ask("admin", "ban", "--pki", "pki", "anna"))
+	c.ageCertificate("login", 29*24*time.Hour)
+	before := c.savedCertificate("login")
+
+	c.want(c.run("", "workers"), 1, "", "banned")
+	if !c.savedCertificate("login").Equal(before) {
+		t.Error("a banned user's certificate was renewed")
+	}
+}
+
+func TestLogin_WorksIfRenewalCannotBeSaved(t *testing.T) {
+	c := tlsCluster(t)
+	c.logInAs("anna")
+	c.ageCertificate("login", 25*time.Hour)
+	// A folder in the place of a file makes saving fail even for root, unlike a read-only mode.
+	c.world.write("state/millrace/login/gossip.key/obstacle", "")
+
+	if got := c.run("", "workers"); got.status != 0 || !strings.Contains(got.stderr, "not renewed") {
+		t.Errorf("got %+v, want success with a warning", got)
+	}
+}
+
+func TestLogin_FindsLaterStandbyAfterOneDay(t *testing.T) {
+	w := newWorld(t, nil)
+	w.output(w.run("", "admin", "certs", "pki"))
+	leader := w.cluster("--pki", "pki", "--store", "store")
+	leader.logInAs("anna")
+	standby := w.cluster("--pki", "pki", "--store", "store", "--join", leader.coordinator.facts["gossip"])
+	hasJoined := func() bool {
+		token := w.output(leader.ask("admin", "token", "create", "--pki", "pki", "--role", "worker"))
+		return len(must.Get(identity.ReadToken(strings.TrimSpace(token))).Addresses().Servers) == 2
+	}
+	if !harness.Eventually(patience, hasJoined) {
+		t.Fatal("the leader has not found the standby")
+	}
+
+	w.ageCertificate("login", 25*time.Hour)
+	w.output(w.run("", "workers"))
+	leader.coordinator.Signal(syscall.SIGKILL)
+	leader.coordinator.wait()
+	w.output(standby.ask("workers", "--pki", "pki"))
+	w.output(w.run("", "workers"))
+}
+
+func TestWorker_RenewsCertificateAfterOneDay(t *testing.T) {
+	c := tlsCluster(t)
+	c.token("worker.token", "--role", "worker")
+	worker := c.serve("worker", "--token", "worker.token", "--name", "w1", "--data-root", ".")
+	must.OK(t, worker.AwaitAttached())
+	serial := c.savedCertificate("worker-w1").SerialNumber
+
+	c.ageCertificate("worker-w1", 25*time.Hour)
+	if !harness.Eventually(patience, func() bool { return c.savedCertificate("worker-w1").SerialNumber.Cmp(serial) != 0 }) {
+		t.Error("the running worker has not renewed its certificate")
+	}
+}

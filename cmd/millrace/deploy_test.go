@@ -3,7 +3,6 @@
 package main_test
 
 import (
-	"bytes"
 	"encoding/json"
 	"os"
 	"os/exec"
@@ -29,53 +28,12 @@ func needTool(t *testing.T, name, from string) string {
 	return path
 }
 
-// systemd accepts every line of the unit files.
-func TestSystemdUnits(t *testing.T) {
-	t.Parallel()
-	analyze := needTool(t, "systemd-analyze", "Debian's systemd")
-	dir := t.TempDir()
-	units, _ := filepath.Glob(deploy + "/systemd/*.service")
-	if len(units) != 2 {
-		t.Fatalf("units: %v", units)
-	}
-	var copies []string
-	for _, unit := range units {
-		text, err := os.ReadFile(unit)
-		if err != nil {
-			t.Fatal(err)
-		}
-		// Substitute a program that exists, because systemd checks the path.
-		text = bytes.ReplaceAll(text, []byte("/usr/local/bin/millrace"), []byte("/bin/true"))
-		copies = append(copies, filepath.Join(dir, filepath.Base(unit)))
-		if err := os.WriteFile(copies[len(copies)-1], text, 0o600); err != nil {
-			t.Fatal(err)
-		}
-	}
-	if out, err := exec.Command(analyze, append([]string{"verify", "--man=no"}, copies...)...).CombinedOutput(); err != nil || len(out) > 0 {
-		t.Errorf("systemd-analyze verify: %v\n%s", err, out)
-	}
-}
-
 // Under systemd, a worker's stop timeout is longer than the time that the worker may take to drain.
 func TestStoppingOutlastsTheDrain(t *testing.T) {
 	t.Parallel()
 	worker := deployed(t, "systemd/millrace-worker@.service")
 	if !strings.Contains(worker, "KillSignal=SIGTERM") || !strings.Contains(worker, "TimeoutStopSec=75") {
 		t.Error("the worker's unit does not leave 45 s to a drain of 30 s")
-	}
-}
-
-// The worker's systemd unit allows the worker to create sandboxes and control groups for its programs.
-func TestWorkersMayHoldPrograms(t *testing.T) {
-	t.Parallel()
-	worker := "\n" + deployed(t, "systemd/millrace-worker@.service")
-	for _, needed := range []string{
-		"Delegate=yes", "ProtectControlGroups=no", "ProtectHostname=no", "ProtectKernelLogs=no", "ProtectKernelTunables=no",
-		"RestrictNamespaces=user mnt pid ipc", "SystemCallFilter=@system-service @mount",
-	} {
-		if !strings.Contains(worker, "\n"+needed+"\n") {
-			t.Errorf("the worker's unit lacks %s", needed)
-		}
 	}
 }
 

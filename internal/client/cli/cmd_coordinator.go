@@ -13,6 +13,7 @@ import (
 	"strconv"
 	"time"
 
+	"github.com/coreos/go-systemd/v22/daemon"
 	"github.com/spf13/cobra"
 
 	"github.com/millrace/millrace/coordinator"
@@ -243,6 +244,11 @@ func (a *app) runCoordinator(ctx context.Context, o *coordinatorOptions) error {
 	if err != nil {
 		return failed(err)
 	}
+	// Under systemd, this ends the wait of `systemctl start`. Elsewhere it does nothing.
+	if _, err := daemon.SdNotify(false, daemon.SdNotifyReady); err != nil {
+		logger.Warn("cannot notify systemd that the coordinator has started", "error", err)
+	}
+
 	switch err := abandonAfter(ctx, coordinatorStopTimeout, func() error { return s.Run(ctx) }); {
 	case errors.Is(err, errStuck):
 		// Exiting now is as safe as a crash. Use the logger for the message, because the logger doesn't block if

@@ -5,7 +5,7 @@ TOOL = go tool -modfile=scripts/tools/go.mod
 
 # These targets and .ci/run use the same Go flags, so that they share compiled packages.
 TEST_TARGETS = test skipped long long-cli smoke race race-quick sim sim-compare combos sequences routines attacks tpc rounds buckets tables \
-	inputs pools fleet chaos streams alerts large upgrade fuzz lint proto nocgo macos python pythons notebook pictures test-env
+	inputs pools vm fleet chaos streams alerts large upgrade fuzz lint proto nocgo macos python pythons notebook pictures test-env
 
 # Compile without debug information, and libraries without inlining, which halves the time. The binaries are
 # slower as a result, so builds, releases and benchmarks must not use these flags.
@@ -124,6 +124,10 @@ inputs: ## Test sources at full size: a split of 5 GB, and archives on an ssh ho
 pools: ## Test pools on real sshd hosts, Slurm and Kubernetes. It needs root (see scripts/hosts).
 	LONG_TESTS=1 POOL_TESTS=full go test -v -run '^TestPool' -parallel 6 -timeout 0 ./cmd/millrace
 
+vm: ## Install the Debian package on three virtual hosts, follow the guide, and cut their power (RUN=pattern). It needs root.
+	image=$$(scripts/hosts/vm-image) && LONG_TESTS=1 go test ./cmd/millrace -v -exec 'unshare --net' \
+		-run '^TestVM$$/$(value RUN)' -vm-image="$$image" -program='$(abspath $(PROGRAM))'
+
 fleet: ## Freeze 50 workers for a minute during a job, and wake them.
 	LONG_TESTS=1 nice go test ./cmd/millrace -v -run '^TestFrozenFleet$$' -frozen-workers 50 -timeout 15m
 
@@ -204,4 +208,4 @@ bench: ## Measure: ratios against other programs, side by side.
 # CI=true makes some tests fail, instead of being skipped, when a tool is missing.
 check: ## Install the servers, and run everything in .ci/run plus all long tests and other builds. It needs root.
 	.ci/install all
-	CI=true $(MAKE) --keep-going lint proto test python long race nocgo macos large
+	CI=true $(MAKE) --keep-going lint proto test python long race nocgo macos large vm

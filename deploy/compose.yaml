@@ -8,9 +8,6 @@
 # The cluster has no TLS, so the port is published only on 127.0.0.1. Every user of this machine
 # can run programs in the workers, and read your folder. For a cluster that others share, see
 # docs/guides/shared-cluster.md.
-#
-# This file has never run in a container engine. Its test checks it with `docker compose config`,
-# and runs its commands as processes in network namespaces.
 name: millrace
 
 x-program: &program

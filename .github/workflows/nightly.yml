@@ -19,7 +19,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [long, race, nocgo, macos, large, python]
+        target: [long, race, nocgo, macos, large, vm, python]
     steps:
       - uses: actions/checkout@v5
         with:

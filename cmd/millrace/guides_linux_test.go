@@ -18,8 +18,8 @@ import (
 
 const guides = "../../docs/guides/"
 
-// serverGuides are the guides that need a cluster manager or a broker. They have their own tests.
-var serverGuides = []string{"ssh.md", "slurm.md", "kafka.md", "postgres.md"}
+// serverGuides are the guides that need systemd, a cluster manager or a broker. They have their own tests.
+var serverGuides = []string{"install.md", "ssh.md", "slurm.md", "kafka.md", "postgres.md"}
 
 // guideStep is one command in a guide. It includes the machine named in the command's prompt, and the output that
 // the guide shows.

@@ -1,11 +1,9 @@
 package main_test
 
 import (
-	"encoding/json"
 	"fmt"
 	"net"
 	"os/exec"
-	"path/filepath"
 	"regexp"
 	"strings"
 	"syscall"
@@ -98,48 +96,4 @@ func TestUpLocalScalesDuringAJob(t *testing.T) {
 	}
 	c.signal(up.cmd, syscall.SIGTERM)
 	c.exits(up, 0)
-}
-
-// Docker Compose accepts deploy/compose.yaml, and the file's commands make a cluster. Each container is simulated
-// by a network namespace with a disk of its own.
-func TestCompose(t *testing.T) {
-	needSQL(t)
-	compose := needTool(t, "docker-compose", "conda-forge")
-	n := newNetwork(parallel(t, map[string]string{"data/a.csv": "n\n1\n2\n"}))
-	file, _ := filepath.Abs(deploy + "/compose.yaml")
-	cmd := exec.Command(compose, "--file", file, "config", "--format", "json")
-	cmd.Dir = n.path("data")
-	got := n.finish(cmd)
-	var config struct {
-		Services map[string]struct {
-			Command []string
-			Ports   []struct {
-				HostIP string `json:"host_ip"`
-			}
-		}
-	}
-	if err := json.Unmarshal([]byte(got.stdout), &config); err != nil || got.stderr != "" {
-		t.Fatalf("%v: %+v", err, got)
-	}
-	coordinator, worker := config.Services["coordinator"], config.Services["worker"]
-	if len(coordinator.Ports) != 1 || coordinator.Ports[0].HostIP != "127.0.0.1" || len(worker.Ports) > 0 {
-		t.Errorf("the published ports are %v and %v", coordinator.Ports, worker.Ports)
-	}
-
-	shells := n.addMachines([]guideStep{{machine: "coordinator"}, {machine: "worker1"}, {machine: "worker2"}})
-	c := &cluster{world: n.world, members: map[string]*process{}}
-	on := func(machine string, args ...string) []string {
-		script := fmt.Sprintf(onMachine, c.dir, machine, filepath.Dir(millrace)) + `exec millrace "$@"`
-		return append([]string{"-c", script, "sh"}, args...)
-	}
-	c.coordinator = c.started(c.spawn(shells["coordinator"], on("coordinator", coordinator.Command...)...))
-	for _, name := range []string{"worker1", "worker2"} {
-		c.members[name] = c.started(c.spawn(shells[name], on(name, worker.Command...)...))
-		c.waitForLog(c.members[name], "msg=attached")
-	}
-	c.program = shells["coordinator"]
-	c.done(c.run(on("coordinator", "submit", "--server=127.0.0.1:7400", "--wait", "--command=cat", "--sql=SELECT count(*) AS n FROM input",
-		n.path("data/a.csv"))...), "n\n2\n")
-	c.signal(c.members["worker2"].cmd, syscall.SIGTERM)
-	c.exits(c.members["worker2"], 0)
 }

@@ -47,7 +47,7 @@ func isAlias(o owner, path string) bool {
 	if _, known := aliases.Load(o); known {
 		return true
 	}
-	probe, err := os.CreateTemp(filepath.Dir(filepath.Clean(path)), ".millrace-")
+	probe, err := os.CreateTemp(filepath.Dir(filepath.Clean(path)), durable.TempPrefix)
 	if err != nil {
 		return false
 	}

@@ -149,7 +149,7 @@ func (o *Own) Refresh(ctx context.Context, name string, log *slog.Logger, dial f
 	if isToken || now.After(cert.NotAfter) {
 		return err
 	}
-	log.Warn("certificate not renewed; retrying", "name", cert.Subject.CommonName, "expires", cert.NotAfter, "error", err)
+	log.Warn("certificate not renewed; using the current one for now", "name", cert.Subject.CommonName, "expires", cert.NotAfter, "error", err)
 	return nil
 }
 

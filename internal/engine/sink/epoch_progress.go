@@ -61,7 +61,7 @@ func (d diskProgress) open(ctx context.Context) error {
 		return processor.Ineligible("%v", err)
 	}
 	if err := f.checkOwn(d.path("")); err != nil {
-		return processor.Ineligible("%v; correct this, or use another output folder", err)
+		return processor.Ineligible("%v; use another output folder", err)
 	}
 	return f.sync(f.path)
 }

@@ -127,14 +127,11 @@ func Open(config Config) (*Box, error) {
 
 // sandboxHint returns advice for an error of openSandbox.
 func sandboxHint(err error) string {
-	switch {
-	case errors.Is(err, exec.ErrNotFound):
+	if errors.Is(err, exec.ErrNotFound) {
 		return "install bubblewrap"
-	case errors.As(err, new(*exec.ExitError)):
-		return "check that the worker's user may create user namespaces, " +
-			"and that no systemd setting such as RestrictNamespaces= or RestrictSUIDSGID= blocks bubblewrap"
 	}
-	return "correct this problem"
+	return "check that the worker's user may run bubblewrap and create user namespaces, " +
+		"and that no systemd setting such as RestrictNamespaces= or RestrictSUIDSGID= prevents it"
 }
 
 // groupsHint returns advice for an error of enableGroups.
@@ -155,8 +152,9 @@ func (b *Box) enableGroups() error {
 	withoutGroups := *b
 	b.groups = opened
 
-	// If the probe also fails without a group, for example because there is no /bin/sh, the groups are not the cause.
-	if err := b.runProbe(); err != nil && withoutGroups.runProbe() == nil {
+	// The groups are not the cause if the probe has started and then failed or timed out. Nor are they if it also
+	// fails without a group, for example because there is no /bin/sh.
+	if err := b.runProbe(); errors.As(err, new(syscall.Errno)) && withoutGroups.runProbe() == nil {
 		b.groups = ""
 		return fmt.Errorf("cannot start a program in a control group: %w", err)
 	}

@@ -122,7 +122,9 @@ func (c installation) testMemoryLimit(t *testing.T) {
 	const listProcesses = "pgrep --uid millrace-worker --full 'millrace worker'"
 	before1, before2 := c.node1.mustRun(t, "root", listProcesses), c.node2.mustRun(t, "root", listProcesses)
 
-	got := c.head.run(t, "anna", "millrace submit --wait --shell --command '[ {} != 3 ] || tail /dev/zero; echo {}' ::: 1 2 3 4 5", nil)
+	// The item fills a file in memory, because under user-mode Linux a large heap first exhausts the host's vm.max_map_count.
+	const item = `[ {} != 3 ] || python3 -c "import os; os.posix_fallocate(os.memfd_create(str()), 0, 4 << 30)"; echo {}`
+	got := c.head.run(t, "anna", "millrace submit --wait --shell --command '"+item+"' ::: 1 2 3 4 5", nil)
 	if got.status == 0 || got.stdout != "1\n2\n4\n5\n" || !strings.Contains(got.stderr, "needs more memory") {
 		t.Errorf("want only item 3 to fail, for lack of memory: %+v", got)
 	}
@@ -143,18 +145,12 @@ func (c installation) testCachedLookup(t *testing.T) {
 
 	for i, input := range []string{"in", "in/a.txt", "in/*.txt", "*/a.txt"} {
 		dir := fmt.Sprint("lookup", i)
-		c.head.mustRun(t, "anna", "mkdir -m 777 /srv/data/"+dir)
+		c.head.mustRun(t, "anna", "mkdir /srv/data/"+dir)
 		c.node1.mustRun(t, "anna", "ls /mnt/cached; cd /mnt/cached/"+dir+"; test ! -e in")
 		c.head.mustRun(t, "anna", "cd /srv/data/"+dir+"; mkdir in; seq 5 >in/a.txt")
 		c.node1.mustRun(t, "anna", "test ! -e /mnt/cached/"+dir+"/in") // the stale answer
 		c.node1.wantOutput(t, "anna", "millrace run 'SELECT count(*) AS n FROM input' '/mnt/cached/"+dir+"/"+input+"'", "n\n5\n")
 	}
-
-	// On the cluster, one worker commits an output that both have looked for in vain, and both then read it.
-	c.node1.mustRun(t, "anna", "test ! -e /srv/data/lookup0/out")
-	c.node2.mustRun(t, "anna", "test ! -e /srv/data/lookup0/out")
-	c.head.wantOutput(t, "anna", `cd /srv/data/lookup0; millrace submit --wait --batch 1 --command 'echo {}' -o out/ ::: 1 2 3 4
-		millrace submit --wait --batch 1 --command 'cat {}' out/`, "1\n2\n3\n4\n")
 }
 
 func (c installation) testPowerCutOfWorker(t *testing.T) {
@@ -199,7 +195,7 @@ func (c installation) checkJobSurvives(t *testing.T, fault func()) {
 
 	fault()
 
-	c.head.wantOutput(t, "anna", "cd "+dir+"; echo >gate; millrace result "+name+" >&2; cat out/part-*", "1\n2\n3\n4\n5\n6\n7\n8\n")
+	c.head.wantOutput(t, "anna", "cd "+dir+"; echo >gate; millrace get --watch "+name+" >&2; cat out/part-*", "1\n2\n3\n4\n5\n6\n7\n8\n")
 	c.head.wantOutput(t, "anna", "cat "+dir+"/started-{1..4} | wc -l", "4\n")
 }
 

@@ -126,7 +126,7 @@ pools: ## Test pools on real sshd hosts, Slurm and Kubernetes. It needs root (se
 
 vm: ## Install the Debian package on three virtual hosts, follow the guide, and cut their power (RUN=pattern). It needs root.
 	image=$$(scripts/hosts/vm-image) && LONG_TESTS=1 go test ./cmd/millrace -v -exec 'unshare --net' \
-		-run '^TestVM$$/$(value RUN)' -vm-image="$$image" -program='$(abspath $(PROGRAM))'
+		-run '^TestVM$$/($(value RUN))' -vm-image="$$image" -program='$(abspath $(PROGRAM))'
 
 fleet: ## Freeze 50 workers for a minute during a job, and wake them.
 	LONG_TESTS=1 nice go test ./cmd/millrace -v -run '^TestFrozenFleet$$' -frozen-workers 50 -timeout 15m

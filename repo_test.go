@@ -65,7 +65,7 @@ func TestPurePackagesTouchNothing(t *testing.T) {
 		"math/rand", "math/rand/v2", "crypto/rand", "io/fs", "syscall",
 	}
 	pure := []string{
-		"coordinator/dispatch", "coordinator/log/consensus", "worker/session",
+		"coordinator/dispatch", "coordinator/election", "coordinator/log/consensus", "worker/session",
 		"coordinator/ledger", "coordinator/ledger/cut", "coordinator/ledger/history", "coordinator/ledger/internal/slow",
 		"coordinator/ledger/plan", "coordinator/ledger/state", "coordinator/ledger/why", "coordinator/ledger/workers",
 		"coordinator/ledger/internal/blame", "coordinator/ledger/internal/verdict",

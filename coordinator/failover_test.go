@@ -197,8 +197,9 @@ func TestStandbyExplainsWhyItWaits(t *testing.T) {
 		}
 		expect(first, true, 1, "")
 		expect(second, false, 1, "connect them with --join")
-		second.c.Observe(peerAt(one, 1, gossip.Alive))
-		expect(second, false, 1, one+" leads; it takes over when that one stops answering as the leader for 500ms")
+		first.c.Observe(peerAt(two, 0, gossip.Alive))
+		advance(time.Second)
+		expect(second, false, 1, one+" leads; this standby takes over if the leader is silent for 1.5s")
 		own.closed.Store(true)
 		first.kill()
 		advance(2 * time.Second)

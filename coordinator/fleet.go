@@ -37,7 +37,7 @@ func (o *owner) observe(m gossip.Member) {
 		o.members[m.Name] = m
 	}
 	if m.Role == gossip.Coordinator {
-		o.checkLeaderGossip(m)
+		o.observeCoordinator(m)
 		o.checkNewerLeader()
 	}
 	if o.leader != nil {

@@ -28,7 +28,7 @@ func (s *fleetService) DrainCoordinator(ctx context.Context, r *pb.DrainCoordina
 	}
 	c := s.c
 	// askLeader also writes a log entry, which the standby must then read.
-	peers, err := askLeader(ctx, c, func(l *leader) ([]string, error) { return l.peers(), nil })
+	peers, err := askLeader(ctx, c, func(*leader) ([]string, error) { return c.owner.peers(), nil })
 	if err != nil {
 		return nil, err
 	}
@@ -76,9 +76,9 @@ func (o *owner) noteHandover(m gossip.Member) {
 }
 
 // peers returns the addresses of the other live coordinators.
-func (l *leader) peers() (addresses []string) {
-	for _, name := range slices.Sorted(maps.Keys(l.members)) {
-		if m := l.members[name]; isLiveCoordinator(m) && !slices.Contains(m.Addresses, l.c.config.Address) {
+func (o *owner) peers() (addresses []string) {
+	for _, name := range slices.Sorted(maps.Keys(o.members)) {
+		if m := o.members[name]; isLiveCoordinator(m) && !slices.Contains(m.Addresses, o.c.config.Address) {
 			addresses = append(addresses, m.Addresses[0])
 		}
 	}

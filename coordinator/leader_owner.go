@@ -160,7 +160,7 @@ func (o *owner) serve(k inboxItem) {
 	}
 }
 
-// follow handles new events from the log, and starts a snapshot when one is due.
+// follow handles new events from the log, applies the election rule, and starts a snapshot when one is due.
 func (o *owner) follow() error {
 	for _, n := range o.log.Turn() {
 		if err := o.handleNews(n); err != nil {
@@ -170,6 +170,8 @@ func (o *owner) follow() error {
 			o.c.config.Bans.Set(o.replica.State.Banned)
 		}
 	}
+	o.challengeLostLeader()
+	o.recordLiveness()
 	if o.log.WantsSnapshot() {
 		o.log.Snapshot(o.leader.ledger.State().Freeze())
 	}

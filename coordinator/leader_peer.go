@@ -7,9 +7,12 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/credentials/insecure"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/keepalive"
+
+	"github.com/millrace/millrace/coordinator/election"
 )
 
 const (
@@ -17,7 +20,7 @@ const (
 	// includes the name lookup and the TLS handshake. A refused connection fails at once.
 	firstAnswerWithin = 5 * time.Second
 	// askEvery is how long a standby pauses before it asks the leader about its health again.
-	askEvery = 50 * time.Millisecond
+	askEvery = 200 * time.Millisecond
 )
 
 // dialPeer makes a connection to another coordinator. It ignores https_proxy, which is meant for traffic that
@@ -25,6 +28,10 @@ const (
 func dialPeer(address string, options []grpc.DialOption) (*grpc.ClientConn, error) {
 	return grpc.NewClient(address, append([]grpc.DialOption{
 		grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithDisableServiceConfig(), grpc.WithNoProxy(),
+		// By default, gRPC would wait for up to two minutes to reconnect after a long partition.
+		grpc.WithConnectParams(grpc.ConnectParams{
+			Backoff: backoff.Config{BaseDelay: askEvery, Multiplier: 1, MaxDelay: askEvery}, MinConnectTimeout: firstAnswerWithin,
+		}),
 		// Send keepalive pings to detect a frozen peer.
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: keepaliveAnswer, Timeout: keepaliveMin}),
 	}, options...)...)
@@ -37,7 +44,7 @@ func CheckAddressFree(ctx context.Context, address string, options []grpc.DialOp
 		return fmt.Errorf("--advertise %s: %w", address, err)
 	}
 	defer conn.Close()
-	if answers(ctx, conn, firstAnswerWithin) {
+	if _, err := checkLeadership(ctx, conn, firstAnswerWithin); err == nil {
 		return errAddressTaken(address)
 	}
 	return nil
@@ -47,76 +54,37 @@ func errAddressTaken(address string) error {
 	return fmt.Errorf("another running coordinator has the address %s: give each coordinator its own with --advertise", address)
 }
 
-// answers reports whether a coordinator, leader or standby, answers in time.
-func answers(ctx context.Context, conn *grpc.ClientConn, within time.Duration) bool {
-	ctx, cancel := context.WithTimeout(ctx, within)
+// checkLeadership asks a coordinator whether it serves as the leader. It returns an error if none answers in time.
+func checkLeadership(ctx context.Context, conn *grpc.ClientConn, timeout time.Duration) (leads bool, err error) {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	_, err := healthpb.NewHealthClient(conn).Check(ctx, &healthpb.HealthCheckRequest{Service: leadership})
-	return err == nil
+	response, err := healthpb.NewHealthClient(conn).Check(ctx, &healthpb.HealthCheckRequest{Service: leadership})
+	return response.GetStatus() == healthpb.HealthCheckResponse_SERVING, err
 }
 
-// waitForLeaderLoss watches the leader on behalf of a standby. It returns true when the leader is lost, and false
-// when the context ends.
-func (c *Coordinator) waitForLeaderLoss(ctx context.Context, s standby) bool {
-	conn, err := dialPeer(s.leader, c.config.Peers)
+// checkLeaderHealth keeps asking the coordinator at an address whether it leads, until the context ends. It calls
+// report with each result.
+func (c *Coordinator) checkLeaderHealth(ctx context.Context, address string, report func(passed bool)) {
+	// The leader has no real address to dial if the log comes from "millrace run" or from a backup.
+	if _, _, err := net.SplitHostPort(address); err != nil {
+		report(false)
+		return
+	}
+	conn, err := dialPeer(address, c.config.Peers)
 	if err != nil {
-		c.config.Logger.Error("the leader's address is invalid", "leader", s.leader, "error", err)
-		return true
+		c.config.Logger.Error("the leader's address is invalid", "leader", address, "error", err)
+		report(false)
+		return
 	}
 	defer conn.Close()
-	wait := max(firstAnswerWithin, s.takeoverDelay)
-	// The leader has no real address to dial, because the log comes from "millrace run" or from a backup.
-	if _, _, err := net.SplitHostPort(s.leader); err != nil {
-		wait = s.takeoverDelay
-	}
-	pause := time.NewTicker(askEvery)
-	defer pause.Stop()
-	for heard := time.Now(); ; {
-		switch confirmed, frozen := followLeader(ctx, conn, wait, s.suspected); {
-		case frozen, !confirmed && time.Since(heard) >= s.takeoverDelay:
-			return ctx.Err() == nil
-		case confirmed:
-			heard = time.Now()
-			wait = s.takeoverDelay
-		}
-		select {
-		case <-pause.C:
-		case <-s.suspected:
-			return true
-		case <-ctx.Done():
-			return false
-		}
-	}
-}
 
-// followLeader waits until the peer confirms that it leads, and then blocks until the peer stops leading. The
-// result named frozen is true if gossip reported the peer dead and the peer then failed to answer.
-func followLeader(ctx context.Context, conn *grpc.ClientConn, wait time.Duration, suspected <-chan struct{}) (confirmed, frozen bool) {
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	silence := time.AfterFunc(wait, cancel)
-	stream, err := healthpb.NewHealthClient(conn).Watch(ctx, &healthpb.HealthCheckRequest{Service: leadership})
-	if err == nil {
-		// Ignore the error: the answer is then nil, which counts as not serving.
-		answer, _ := stream.Recv()
-		confirmed = answer.GetStatus() == healthpb.HealthCheckResponse_SERVING
-	}
-	silence.Stop()
-	if !confirmed {
-		return false, false
-	}
-	go func() {
-		defer cancel()
-		_, _ = stream.Recv() // blocks until the health status changes
-	}()
-	for {
+	for timeout := firstAnswerWithin; ; timeout = election.SilenceTimeout {
+		leads, _ := checkLeadership(ctx, conn, timeout)
+		report(leads)
 		select {
+		case <-time.After(askEvery):
 		case <-ctx.Done():
-			return true, false
-		case <-suspected:
-			if !answers(ctx, conn, takeoverDelay) {
-				return true, true
-			}
+			return
 		}
 	}
 }

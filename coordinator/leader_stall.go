@@ -80,8 +80,8 @@ func newerLeader(members iter.Seq[gossip.Member], log gossip.LogName, term uint6
 }
 
 // checkNewerLeader checks whether another coordinator has taken over. It runs when gossip has news about a
-// coordinator. An idle leader writes nothing, so it would not otherwise notice that it is deposed or has lost its
-// store.
+// coordinator. An idle leader that writes no heartbeats would not otherwise notice that it is deposed or has lost
+// its store.
 func (o *owner) checkNewerLeader() {
 	switch {
 	case o.stalled != nil:

@@ -8,32 +8,23 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/election"
+	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/log/consensus"
 	"github.com/millrace/millrace/internal/cluster/gossip"
 	"github.com/millrace/millrace/internal/cluster/identity"
 )
 
-// A standby watches the leader's health service, and takes over when that service stops confirming the leadership.
-// If the old leader is in fact alive, the store breaks the tie. Only one of the two coordinators can write the
-// next log entry, and the other becomes the standby.
-
-const (
-	// takeoverDelay is how long a standby waits for the leader's confirmation before it takes over. The delay
-	// doubles after each short term, up to maxTakeoverDelay.
-	takeoverDelay, maxTakeoverDelay = 500 * time.Millisecond, 20 * time.Second
-	// shortTerm is the duration below which a leader's term counts as short. Short terms suggest that coordinators
-	// keep deposing each other.
-	shortTerm = 30 * time.Second
-)
+// This file is the shell around package election, which explains when a standby takes over.
 
 // standby is what a coordinator knows about the leadership.
 type standby struct {
-	term          consensus.Term // the latest term in the log
-	leader        string
-	since         time.Time
-	takeoverDelay time.Duration
-	stop          context.CancelFunc // stops watching the leader; nil while none is watched
-	suspected     chan struct{}      // holds a token when gossip reports that the watched leader is dead
+	term     consensus.Term // the latest term in the log
+	leader   string
+	since    time.Time // when this coordinator learned of that term
+	detector election.Detector
+	stop     context.CancelFunc // stops watching the leader; nil while none is watched
+	peerNews election.PeerNews
 
 	led   consensus.Term // the last term in which this process led
 	asked consensus.Term // the highest term that this process has tried to take over
@@ -46,7 +37,7 @@ func (o *owner) led(n consensus.Led) error {
 	s.term = n.Term
 	s.leader = n.Leader
 	s.since = time.Now()
-	s.takeoverDelay = max(s.takeoverDelay, takeoverDelay)
+	s.detector = election.Detector{}
 	switch {
 	// This process was deposed and is rereading old log entries. Wait for the later term, which follows in the
 	// log.
@@ -55,6 +46,9 @@ func (o *owner) led(n consensus.Led) error {
 		o.c.route(nil, o.stalled)
 	case n.Leader != o.c.config.Address:
 		o.logger.Info("another coordinator leads", "leader", n.Leader, "term", uint64(n.Term))
+		if s.led > 0 || s.peerNews == election.LastPeerLeft { // that coordinator has won against this process
+			s.peerNews = election.PeerNoticed
+		}
 		o.watch()
 	case s.led > 0 && n.Term > s.asked:
 		return errAddressTaken(n.Leader)
@@ -65,13 +59,17 @@ func (o *owner) led(n consensus.Led) error {
 	return nil
 }
 
-// takeOver asks the log to begin the next term with this coordinator as the leader. Calls wait until the outcome
-// is known, unless the store fails.
+// takeOver asks the log to begin the next term with this coordinator as the leader.
 func (o *owner) takeOver() {
+	o.becomeCandidate()
+	o.log.Lead(o.standby.term + 1)
+}
+
+// becomeCandidate makes calls wait until the outcome of a campaign is known, unless the store fails.
+func (o *owner) becomeCandidate() {
 	o.unwatch()
 	o.c.route(nil, o.stalled)
 	o.standby.asked = max(o.standby.asked, o.standby.term+1)
-	o.log.Lead(o.standby.term + 1)
 }
 
 func (o *owner) unwatch() {
@@ -90,41 +88,72 @@ func (o *owner) watch() {
 	ctx, cancel := context.WithCancel(context.Background())
 	o.handover.from = o.standby.leader
 	o.standby.stop = cancel
-	o.standby.suspected = make(chan struct{}, 1)
-	s := o.standby
-	o.c.work.run(func() {
-		defer cancel()
-		if o.c.waitForLeaderLoss(ctx, s) {
-			o.c.post(func() { o.leaderLost(s.term, "it does not respond as the leader") })
-		}
-	})
+
+	address := o.standby.leader
+	report := func(passed bool) {
+		o.c.post(func() {
+			if ctx.Err() == nil {
+				o.standby.detector.RecordHealthCheck(time.Since(o.standby.since), passed)
+				o.challengeLostLeader()
+			}
+		})
+	}
+	o.c.work.run(func() { o.c.checkLeaderHealth(ctx, address, report) })
 }
 
-// leaderLost takes over from the lost leader of the given term, unless a later term has already begun.
-func (o *owner) leaderLost(term consensus.Term, why string) {
+// recordWorkerCall records that a worker has tried to attach while this coordinator stood by.
+func (o *owner) recordWorkerCall() {
+	o.standby.detector.RecordWorkerCall(time.Since(o.standby.since), o.replica.State.Liveness)
+}
+
+// challengeLostLeader starts a campaign if the watched leader is silent or isolated.
+func (o *owner) challengeLostLeader() {
 	s := &o.standby
-	if s.stop == nil || s.term != term {
+	verdict := s.detector.Judge(time.Since(s.since), o.log.Silence(), o.replica.State.Liveness)
+	if s.stop == nil || verdict == election.LeaderServes {
 		return
 	}
-	o.logger.Info("the leader is lost: this coordinator tries to take over", "leader", s.leader, "term", uint64(term), "reason", why)
-	s.takeoverDelay = min(2*s.takeoverDelay, maxTakeoverDelay)
-	if time.Since(s.since) > shortTerm {
-		s.takeoverDelay = takeoverDelay
-	}
-	o.takeOver()
+	o.logger.Info("the leader is lost: this coordinator tries to take over", "leader", s.leader, "term", uint64(s.term), "reason", string(verdict))
+	o.becomeCandidate()
+	o.log.Challenge()
 }
 
-// checkLeaderGossip takes over if gossip says that the leader has left. If gossip says that the leader is dead,
-// the standby first checks with the leader itself, because gossip is often wrong on a busy machine.
-func (o *owner) checkLeaderGossip(m gossip.Member) {
-	if !slices.Contains(m.Addresses, o.standby.leader) || m.Incarnation < o.members[m.Name].Incarnation {
+// recordLiveness brings the leader's heartbeats, and what the log says about the leader, up to date.
+func (o *owner) recordLiveness() {
+	l := o.leader
+	if l == nil || o.log == nil {
 		return
 	}
-	switch m.State {
-	case gossip.Left:
-		o.leaderLost(o.standby.term, "gossip reports that it left")
-	case gossip.Dead:
-		token(o.standby.suspected)
+	l.tick()
+	logged := l.ledger.State().Liveness
+	next := election.NextLiveness(logged, o.standby.peerNews, l.ledger.HearsWorkers(l.now))
+	o.log.SetHeartbeats(next.HasStandby)
+	if next != logged {
+		l.step(ledger.LivenessChanged{Liveness: next})
+	}
+}
+
+// observeCoordinator handles gossip about another coordinator, and takes over if the leader has left. It ignores a
+// reported death, because this coordinator may be the one that is cut off.
+func (o *owner) observeCoordinator(m gossip.Member) {
+	if m.Incarnation < o.members[m.Name].Incarnation {
+		return
+	}
+	s := &o.standby
+	hasLeaderLeft := m.State == gossip.Left && s.stop != nil && slices.Contains(m.Addresses, s.leader)
+	hasStandbyLeft := m.State == gossip.Left && o.leader != nil
+
+	switch {
+	case isLiveCoordinator(m) && m.Term == 0:
+		s.peerNews = election.PeerNoticed
+	case (hasLeaderLeft || hasStandbyLeft) && len(o.peers()) == 0:
+		s.peerNews = election.LastPeerLeft
+	}
+	o.recordLiveness()
+
+	if hasLeaderLeft {
+		o.logger.Info("the leader has left: this coordinator tries to take over", "leader", s.leader, "term", uint64(s.term))
+		o.takeOver()
 	}
 }
 
@@ -177,20 +206,10 @@ func (o *owner) describe() *pb.DescribeCoordinatorResponse {
 	case s.stop == nil:
 		state.Reason = "it is reading the log, and takes over unless another coordinator leads"
 	default:
-		state.Reason = fmt.Sprintf("%s leads; it takes over when that one stops answering as the leader for %v", s.leader, s.takeoverDelay)
-		if !o.gossipsWith(s.leader) {
-			state.Reason += ". Gossip doesn't know the leader, so a frozen one is noticed late: connect them with --join"
+		state.Reason = fmt.Sprintf("%s leads; this standby takes over if the leader is silent for %v", s.leader, election.SilenceTimeout)
+		if !o.replica.State.Liveness.HasStandby {
+			state.Reason += ". The leader has not noticed this standby: connect them with --join"
 		}
 	}
 	return state
-}
-
-// gossipsWith reports whether gossip knows a member at an address.
-func (o *owner) gossipsWith(address string) bool {
-	for _, m := range o.members {
-		if slices.Contains(m.Addresses, address) {
-			return true
-		}
-	}
-	return false
 }

@@ -134,8 +134,8 @@ func TestStandbyTakesOver(t *testing.T) {
 		killed := time.Now()
 		_, err = client.List(second.ctx, 0)
 		must.OK(second, err)
-		if took := time.Since(killed); took > 2*time.Second {
-			t.Errorf("the failover took %v, want at most 2s", took)
+		if took := time.Since(killed); took > 3*time.Second { // includes a pause of the client
+			t.Errorf("the failover took %v, want at most 3s", took)
 		}
 		back := second.dial()
 		back.handshake(&workpb.Attach{

@@ -56,7 +56,8 @@ func (o *owner) metrics() (s scrape) {
 	s.add("store_failing", "Whether the store fails, so that nothing new is leased or acknowledged.", oneIf(o.stalled != nil))
 	s.add("inbox_calls", "Calls that wait for the coordinator's one goroutine.", float64(len(o.c.inbox)))
 	if l := o.leader; l != nil {
-		s.add("standbys", "Other coordinators that gossip reports as alive.", float64(len(l.peers())))
+		s.add("standbys", "Other coordinators that gossip reports as alive.", float64(len(o.peers())))
+		s.add("term", "The leader's term, which increases with each failover or restart.", float64(l.fence.Term))
 		s.add("handed_over", "Whether the previous leader left in an orderly way, and no coordinator has come or gone since.", oneIf(o.handover.isLatest))
 		s.addFleet(l)
 		s.addJobs(l.ledger.Figures(l.now))

@@ -35,6 +35,9 @@ type workerService struct {
 func (s *workerService) Session(stream grpc.BidiStreamingServer[workpb.SessionRequest, workpb.SessionResponse]) error {
 	l, err := s.c.leading(stream.Context())
 	if err != nil {
+		if api.CodeOf(err) == api.NotLeader {
+			s.c.post(s.c.owner.recordWorkerCall)
+		}
 		return err
 	}
 	return l.serveCall(stream.Context(), l.ctx, func(ctx context.Context) error { return l.session(ctx, stream) })

@@ -3,6 +3,7 @@ package ledger
 import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -99,6 +100,8 @@ type (
 		Pool  string
 		Range *pb.PoolRange
 	}
+	// LivenessChanged: the leader has gained or lost its standbys or its workers.
+	LivenessChanged struct{ state.Liveness }
 	// NameBanned: an operator banned a name, or lifted the ban.
 	NameBanned struct {
 		Name   string

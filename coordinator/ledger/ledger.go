@@ -155,6 +155,11 @@ func (l *Ledger) Now() plan.Time { return l.now }
 // State returns the durable state. The caller must not change it.
 func (l *Ledger) State() *state.State { return l.state }
 
+// HearsWorkers reports whether any worker is attached and sends its heartbeats.
+func (l *Ledger) HearsWorkers(at plan.Time) bool {
+	return l.fleet.Some(func(worker *workers.Worker) bool { return worker.IsHeard(at) })
+}
+
 // Step handles an event at the given time, with a fresh random seed, and returns what the shell must do.
 func (l *Ledger) Step(at plan.Time, seed uint64, e Event) Decision {
 	l.begin(at, seed)
@@ -258,6 +263,8 @@ func (l *Ledger) handle(e Event) {
 		l.outputSpilled(e)
 	case NameBanned:
 		l.record(&facts.BanSet{Name: e.Name, Banned: e.Banned})
+	case LivenessChanged:
+		l.record(&facts.LivenessSet{HasStandby: e.HasStandby, LacksWorkers: e.LacksWorkers})
 	case WorkersCordoned:
 		l.answer(0, l.workersCordoned(e))
 	case PoolReported:

@@ -47,9 +47,8 @@
 // even after a lost reply or a long pause.
 //
 //  1. Every coordinator restores the newest intact snapshot, and applies the later entries to its replica of the state.
-//  2. A standby keeps reading, and watches the leader's health service. It takes over when that service stops
-//     confirming the leadership, or gossip says that the leader has left (coordinator/leader_standby.go). A wrong
-//     suspicion costs a failover, but breaks no guarantee.
+//  2. A standby keeps reading. It takes over when package election judges that the leader is lost, or gossip says that
+//     the leader has left. A wrong suspicion costs a failover, but breaks no guarantee.
 //  3. The candidate reads to the log's end, and creates the entry that begins its term. It leads once it has checked
 //     that this entry is not stale. Its replica becomes the state of a new ledger.
 //  4. The leader applies each fact at once, and writes the facts in entries, one entry at a time. Ordinary grants are

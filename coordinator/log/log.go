@@ -134,6 +134,18 @@ func (l *Log) Lead(term consensus.Term) {
 	l.signal()
 }
 
+// Challenge is like Lead for the next term, but ends with Deposed if the log has grown since it was last read.
+func (l *Log) Challenge() {
+	l.machine.Challenge()
+	l.signal()
+}
+
+// SetHeartbeats specifies whether this leader writes empty entries while it is idle. It takes effect with the next Turn.
+func (l *Log) SetHeartbeats(enabled bool) { l.machine.SetHeartbeats(enabled) }
+
+// Silence returns how long this standby has watched the log without finding a new entry.
+func (l *Log) Silence() time.Duration { return l.machine.Silence() }
+
 // Append adds facts to the log, after the ledger has applied them. It copies the facts, and puts them into the
 // same entry if they total less than MaxFact bytes. If this coordinator is not the leader, Append drops the facts.
 func (l *Log) Append(facts ...[]byte) {

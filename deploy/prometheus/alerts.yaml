@@ -24,6 +24,16 @@ groups:
             They have different stores, so jobs and workers are split between them. Stop one and restart its workers,
             or give both the same --store.
 
+      # A rolling upgrade changes the leader once or twice.
+      - alert: MillraceFrequentFailovers
+        expr: max(millrace_term) - min(min_over_time(millrace_term[1h])) > 3
+        labels: {severity: warning}
+        annotations:
+          summary: The leader has changed or restarted {{ $value }} times in an hour
+          description: >-
+            Each change interrupts scheduling for a few seconds. Search the coordinators' logs for "the leader is lost",
+            which gives the reason, and check for crashes, a slow store, and faults of the network between them.
+
       # max() drops the instance label, because another coordinator reports the count after a failover.
       - alert: MillraceStandbyLost
         expr: max(millrace_standbys) < max(max_over_time(millrace_standbys[1d])) - max(millrace_handed_over)

@@ -51,6 +51,8 @@ func (s *State) apply(f Fact) error {
 		return s.jobAdded(f)
 	case *facts.KeysDropped:
 		s.keysDropped(f)
+	case *facts.LivenessSet:
+		s.Liveness = Liveness{HasStandby: f.HasStandby, LacksWorkers: f.LacksWorkers}
 	case *facts.SkewSet:
 		s.Skew = plan.Duration(f.Skew)
 		s.SkewedAt = plan.Time(f.At)

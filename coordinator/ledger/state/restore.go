@@ -26,6 +26,7 @@ func Restore(snapshot []byte) (*State, error) {
 	s.Cordoned = names[plan.WorkerID](m.Cordoned)
 	s.Workers = names[plan.WorkerID](m.Workers)
 	s.Banned = m.Banned
+	s.Liveness = Liveness{HasStandby: m.HasStandby, LacksWorkers: m.LacksWorkers}
 	s.Certified = convert(m.Certified, certifiedFrom)
 	s.Skew = plan.Duration(m.Skew)
 	s.SkewedAt = plan.Time(m.SkewedAt)

@@ -29,6 +29,9 @@ func (s *State) Freeze() (snapshot func() []byte) {
 		Certified: convert(s.Certified, Certified.stored),
 		Skew:      int64(s.Skew),
 		SkewedAt:  int64(s.SkewedAt),
+
+		HasStandby:   s.Liveness.HasStandby,
+		LacksWorkers: s.Liveness.LacksWorkers,
 	}
 	return func() []byte { return plan.Marshal(m) }
 }

@@ -37,9 +37,16 @@ type State struct {
 	// Skew is how far the wall clock is ahead of the ledger's time, as measured at SkewedAt.
 	Skew     plan.Duration
 	SkewedAt plan.Time
+	Liveness Liveness
 
 	jobs map[plan.JobID]*Job
 	keys map[keyOf]*Key
+}
+
+// Liveness is what the leader records for package election.
+type Liveness struct {
+	HasStandby   bool // the cluster has a second coordinator, so the leader writes heartbeats
+	LacksWorkers bool // the leader hears no worker; always false without a standby
 }
 
 // Term marks the start of a leader's term.

@@ -233,7 +233,7 @@ func (worker *Worker) setEnd(h Hello, at plan.Time) {
 // clocks can be set back. So a higher number from another process wins only while that process is still attached
 // and sending messages.
 func (worker *Worker) supersedes(h Hello, at plan.Time) bool {
-	if h.Incarnation != worker.Incarnation && (!worker.Attached || at >= worker.silentAt()) {
+	if h.Incarnation != worker.Incarnation && !worker.IsHeard(at) {
 		return h.Session == worker.Session
 	}
 	return h.Session <= worker.Session

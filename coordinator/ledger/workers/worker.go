@@ -110,9 +110,12 @@ func (worker *Worker) Flapping() bool { return worker.reconnects > 1 }
 // silentAt is when the worker counts as silent: three heartbeat intervals after its last message.
 func (worker *Worker) silentAt() plan.Time { return worker.Heard.Add(3 * worker.Heartbeat) }
 
+// IsHeard reports whether the worker has a session that has not fallen silent.
+func (worker *Worker) IsHeard(at plan.Time) bool { return worker.Attached && at < worker.silentAt() }
+
 // Dead reports whether the worker shows both signs of death.
 func (worker *Worker) Dead(at plan.Time) bool {
-	return worker.reportedDead() && (!worker.Attached || at >= worker.silentAt()) && !worker.mayRestart()
+	return worker.reportedDead() && !worker.IsHeard(at) && !worker.mayRestart()
 }
 
 // mayRestart reports whether the worker's supervisor may be replacing a crashed process. In that case, gossip's

@@ -22,6 +22,9 @@ type reading struct {
 	// read up to that entry.
 	term   Number
 	damage // unlike the other fields, this survives a restart
+
+	lastRead Time // when a read last succeeded
+	silence  Time // see Machine.Silence
 }
 
 // damage is what a machine knows about objects that it could not use.
@@ -114,6 +117,7 @@ func (m *Machine) restore(s *Snapshot) {
 	m.phase = following
 	m.reading.window = 1
 	m.reading.marks = nil
+	m.reading.silence = 0
 	m.keeping = keeping{last: s.Ref(), size: len(s.State)}
 	m.unblock()
 	m.emit(Restored{s.State})
@@ -130,6 +134,7 @@ func (m *Machine) read(a Fetched) {
 		return
 	}
 	m.served()
+	m.countSilence(len(a.Entries))
 	bytes := 0
 	for _, data := range a.Entries {
 		if err := m.follow(data); err != nil {
@@ -161,7 +166,9 @@ func (m *Machine) follow(data []byte) error {
 	if err := m.place.Follow(e); err != nil {
 		return err
 	}
-	m.pause = 0
+	if len(e.Facts) > 0 { // a heartbeat is no reason to poll faster
+		m.pause = 0
+	}
 	m.unblock()
 	m.keeping.count(len(data))
 	switch {
@@ -259,7 +266,9 @@ func (m *Machine) confirm(a Looked) {
 // stay is called when the machine has read to the end of the log. If the machine wants to lead and the wanted term
 // has not begun yet, stay starts a campaign. Otherwise the machine waits for the next entry.
 func (m *Machine) stay() {
-	if m.wantsLead && m.wantedTerm != 0 && m.place.Term >= m.wantedTerm {
+	isTermTaken := m.wantedTerm != 0 && m.place.Term >= m.wantedTerm
+	isChallengeOutdated := m.challengedAt != 0 && m.place.Number != m.challengedAt
+	if m.wantsLead && (isTermTaken || isChallengeOutdated) {
 		m.giveUp()
 	}
 	if m.wantsLead {

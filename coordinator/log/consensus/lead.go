@@ -17,6 +17,8 @@ type writing struct {
 	unsure  bool     // the write's result is unknown, so the entry must be read back
 	drafts  []*draft // the entries that wait to be written; the last one collects new facts
 	drafted Number   // the entry number of the last draft
+
+	hasHeartbeats bool
 }
 
 // Lead asks to become the leader in the given term, or in the next term if term is 0. A later Step returns Leading
@@ -25,6 +27,7 @@ func (m *Machine) Lead(term Term) {
 	if m.phase != leading {
 		m.wantsLead = true
 		m.wantedTerm = term
+		m.challengedAt = 0
 		m.Wake()
 	}
 }
@@ -109,6 +112,9 @@ func (m *Machine) header(d *draft, k Kind, t Term) *Entry {
 // of the last write is unknown.
 func (m *Machine) write() {
 	w := &m.writing
+	if at, ok := m.nextHeartbeat(); ok && m.now >= at {
+		m.draft(0)
+	}
 	if w.sent == nil && len(w.drafts) > 0 {
 		w.sent = w.drafts[0]
 		w.since = m.now

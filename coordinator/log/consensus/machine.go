@@ -35,7 +35,7 @@ const (
 	StallsAfter = 5 * time.Second
 
 	firstPause = 20 * time.Millisecond // the first pause before a retry; it doubles up to lastPause
-	lastPause  = 2 * time.Second
+	lastPause  = HeartbeatInterval / 2
 	maxWindow  = 16 // the maximum number of entries that are read at once
 )
 
@@ -79,11 +79,12 @@ type Machine struct {
 	stalled  bool
 	err      error // the store's last error
 
-	reading    reading
-	wantsLead  bool
-	wantedTerm Term // the term that Lead asked for; 0 means the next term
-	writing    writing
-	keeping    keeping
+	reading      reading
+	wantsLead    bool
+	wantedTerm   Term   // the term that Lead asked for; 0 means the next term
+	challengedAt Number // the last entry that was read before Challenge; 0 after Lead
+	writing      writing
+	keeping      keeping
 
 	orders []Order
 	news   []News
@@ -212,6 +213,9 @@ func (m *Machine) Due() (Time, bool) {
 		due = min(due, m.since+StallsAfter)
 	}
 	if at, ok := m.keeping.reclaimAt(); ok && at > m.now {
+		due = min(due, at)
+	}
+	if at, ok := m.nextHeartbeat(); ok {
 		due = min(due, at)
 	}
 	return due, due != math.MaxInt64

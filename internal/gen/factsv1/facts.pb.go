@@ -63,6 +63,7 @@ type Fact struct {
 	//	*Fact_RangeStarted
 	//	*Fact_JobDropped
 	//	*Fact_LeaseLost
+	//	*Fact_LivenessSet
 	Change        isFact_Change `protobuf_oneof:"change"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -339,6 +340,15 @@ func (x *Fact) GetLeaseLost() *LeaseLost {
 	return nil
 }
 
+func (x *Fact) GetLivenessSet() *LivenessSet {
+	if x != nil {
+		if x, ok := x.Change.(*Fact_LivenessSet); ok {
+			return x.LivenessSet
+		}
+	}
+	return nil
+}
+
 type isFact_Change interface {
 	isFact_Change()
 }
@@ -447,6 +457,10 @@ type Fact_LeaseLost struct {
 	LeaseLost *LeaseLost `protobuf:"bytes,26,opt,name=lease_lost,json=leaseLost,oneof"`
 }
 
+type Fact_LivenessSet struct {
+	LivenessSet *LivenessSet `protobuf:"bytes,27,opt,name=liveness_set,json=livenessSet,oneof"`
+}
+
 func (*Fact_TermBegan) isFact_Change() {}
 
 func (*Fact_WorkerJoined) isFact_Change() {}
@@ -498,6 +512,8 @@ func (*Fact_RangeStarted) isFact_Change() {}
 func (*Fact_JobDropped) isFact_Change() {}
 
 func (*Fact_LeaseLost) isFact_Change() {}
+
+func (*Fact_LivenessSet) isFact_Change() {}
 
 // TermBegan: a leader began its term.
 type TermBegan struct {
@@ -696,6 +712,61 @@ func (x *CordonSet) GetCordoned() bool {
 	return false
 }
 
+// LivenessSet: something has changed by which standbys judge the leader.
+type LivenessSet struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The cluster has a second coordinator, so the leader writes heartbeats.
+	HasStandby bool `protobuf:"varint,1,opt,name=has_standby,json=hasStandby" json:"has_standby,omitempty"`
+	// The leader hears no worker. This is recorded only while there is a standby.
+	LacksWorkers  bool `protobuf:"varint,2,opt,name=lacks_workers,json=lacksWorkers" json:"lacks_workers,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LivenessSet) Reset() {
+	*x = LivenessSet{}
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LivenessSet) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LivenessSet) ProtoMessage() {}
+
+func (x *LivenessSet) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LivenessSet.ProtoReflect.Descriptor instead.
+func (*LivenessSet) Descriptor() ([]byte, []int) {
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *LivenessSet) GetHasStandby() bool {
+	if x != nil {
+		return x.HasStandby
+	}
+	return false
+}
+
+func (x *LivenessSet) GetLacksWorkers() bool {
+	if x != nil {
+		return x.LacksWorkers
+	}
+	return false
+}
+
 // BanSet: an operator banned a name, or lifted the ban.
 type BanSet struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -707,7 +778,7 @@ type BanSet struct {
 
 func (x *BanSet) Reset() {
 	*x = BanSet{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[5]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -719,7 +790,7 @@ func (x *BanSet) String() string {
 func (*BanSet) ProtoMessage() {}
 
 func (x *BanSet) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[5]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -732,7 +803,7 @@ func (x *BanSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BanSet.ProtoReflect.Descriptor instead.
 func (*BanSet) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{5}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *BanSet) GetName() string {
@@ -769,7 +840,7 @@ type JobAdded struct {
 
 func (x *JobAdded) Reset() {
 	*x = JobAdded{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[6]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -781,7 +852,7 @@ func (x *JobAdded) String() string {
 func (*JobAdded) ProtoMessage() {}
 
 func (x *JobAdded) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[6]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -794,7 +865,7 @@ func (x *JobAdded) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobAdded.ProtoReflect.Descriptor instead.
 func (*JobAdded) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{6}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *JobAdded) GetAt() int64 {
@@ -920,7 +991,7 @@ type Settings struct {
 
 func (x *Settings) Reset() {
 	*x = Settings{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[7]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -932,7 +1003,7 @@ func (x *Settings) String() string {
 func (*Settings) ProtoMessage() {}
 
 func (x *Settings) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[7]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -945,7 +1016,7 @@ func (x *Settings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Settings.ProtoReflect.Descriptor instead.
 func (*Settings) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{7}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Settings) GetPriority() int32 {
@@ -1184,7 +1255,7 @@ type Allowance struct {
 
 func (x *Allowance) Reset() {
 	*x = Allowance{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[8]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1196,7 +1267,7 @@ func (x *Allowance) String() string {
 func (*Allowance) ProtoMessage() {}
 
 func (x *Allowance) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[8]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1209,7 +1280,7 @@ func (x *Allowance) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Allowance.ProtoReflect.Descriptor instead.
 func (*Allowance) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{8}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Allowance) GetRecords() uint64 {
@@ -1239,7 +1310,7 @@ type StoredSpec struct {
 
 func (x *StoredSpec) Reset() {
 	*x = StoredSpec{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[9]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1251,7 +1322,7 @@ func (x *StoredSpec) String() string {
 func (*StoredSpec) ProtoMessage() {}
 
 func (x *StoredSpec) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[9]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1264,7 +1335,7 @@ func (x *StoredSpec) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredSpec.ProtoReflect.Descriptor instead.
 func (*StoredSpec) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{9}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *StoredSpec) GetObjectBytes() int64 {
@@ -1298,7 +1369,7 @@ type FilesUploaded struct {
 
 func (x *FilesUploaded) Reset() {
 	*x = FilesUploaded{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[10]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1310,7 +1381,7 @@ func (x *FilesUploaded) String() string {
 func (*FilesUploaded) ProtoMessage() {}
 
 func (x *FilesUploaded) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[10]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1323,7 +1394,7 @@ func (x *FilesUploaded) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FilesUploaded.ProtoReflect.Descriptor instead.
 func (*FilesUploaded) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{10}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *FilesUploaded) GetJob() uint64 {
@@ -1345,7 +1416,7 @@ type PauseSet struct {
 
 func (x *PauseSet) Reset() {
 	*x = PauseSet{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[11]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1357,7 +1428,7 @@ func (x *PauseSet) String() string {
 func (*PauseSet) ProtoMessage() {}
 
 func (x *PauseSet) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[11]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1370,7 +1441,7 @@ func (x *PauseSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseSet.ProtoReflect.Descriptor instead.
 func (*PauseSet) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{11}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *PauseSet) GetJob() uint64 {
@@ -1404,7 +1475,7 @@ type HandedOut struct {
 
 func (x *HandedOut) Reset() {
 	*x = HandedOut{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[12]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1416,7 +1487,7 @@ func (x *HandedOut) String() string {
 func (*HandedOut) ProtoMessage() {}
 
 func (x *HandedOut) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[12]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1429,7 +1500,7 @@ func (x *HandedOut) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HandedOut.ProtoReflect.Descriptor instead.
 func (*HandedOut) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{12}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *HandedOut) GetRange() *millracev1.Range {
@@ -1468,7 +1539,7 @@ type RangeDone struct {
 
 func (x *RangeDone) Reset() {
 	*x = RangeDone{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[13]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1480,7 +1551,7 @@ func (x *RangeDone) String() string {
 func (*RangeDone) ProtoMessage() {}
 
 func (x *RangeDone) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[13]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1493,7 +1564,7 @@ func (x *RangeDone) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeDone.ProtoReflect.Descriptor instead.
 func (*RangeDone) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{13}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *RangeDone) GetAt() int64 {
@@ -1613,7 +1684,7 @@ type RangeFailed struct {
 
 func (x *RangeFailed) Reset() {
 	*x = RangeFailed{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[14]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1625,7 +1696,7 @@ func (x *RangeFailed) String() string {
 func (*RangeFailed) ProtoMessage() {}
 
 func (x *RangeFailed) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[14]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1638,7 +1709,7 @@ func (x *RangeFailed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeFailed.ProtoReflect.Descriptor instead.
 func (*RangeFailed) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{14}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *RangeFailed) GetFence() *workv1.Fence {
@@ -1719,7 +1790,7 @@ type RangeStarted struct {
 
 func (x *RangeStarted) Reset() {
 	*x = RangeStarted{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[15]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1731,7 +1802,7 @@ func (x *RangeStarted) String() string {
 func (*RangeStarted) ProtoMessage() {}
 
 func (x *RangeStarted) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[15]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1744,7 +1815,7 @@ func (x *RangeStarted) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeStarted.ProtoReflect.Descriptor instead.
 func (*RangeStarted) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{15}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *RangeStarted) GetRange() *millracev1.Range {
@@ -1788,7 +1859,7 @@ type RangeCrashed struct {
 
 func (x *RangeCrashed) Reset() {
 	*x = RangeCrashed{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[16]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1800,7 +1871,7 @@ func (x *RangeCrashed) String() string {
 func (*RangeCrashed) ProtoMessage() {}
 
 func (x *RangeCrashed) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[16]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1813,7 +1884,7 @@ func (x *RangeCrashed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeCrashed.ProtoReflect.Descriptor instead.
 func (*RangeCrashed) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{16}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *RangeCrashed) GetKind() millracev1.LeaseKind {
@@ -1848,7 +1919,7 @@ type LeaseLost struct {
 
 func (x *LeaseLost) Reset() {
 	*x = LeaseLost{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[17]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1860,7 +1931,7 @@ func (x *LeaseLost) String() string {
 func (*LeaseLost) ProtoMessage() {}
 
 func (x *LeaseLost) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[17]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1873,7 +1944,7 @@ func (x *LeaseLost) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseLost.ProtoReflect.Descriptor instead.
 func (*LeaseLost) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{17}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *LeaseLost) GetJob() uint64 {
@@ -1894,7 +1965,7 @@ type RangeSplit struct {
 
 func (x *RangeSplit) Reset() {
 	*x = RangeSplit{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[18]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1906,7 +1977,7 @@ func (x *RangeSplit) String() string {
 func (*RangeSplit) ProtoMessage() {}
 
 func (x *RangeSplit) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[18]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1919,7 +1990,7 @@ func (x *RangeSplit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeSplit.ProtoReflect.Descriptor instead.
 func (*RangeSplit) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{18}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *RangeSplit) GetRange() *millracev1.Range {
@@ -1947,7 +2018,7 @@ type RangePacked struct {
 
 func (x *RangePacked) Reset() {
 	*x = RangePacked{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[19]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1959,7 +2030,7 @@ func (x *RangePacked) String() string {
 func (*RangePacked) ProtoMessage() {}
 
 func (x *RangePacked) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[19]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1972,7 +2043,7 @@ func (x *RangePacked) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangePacked.ProtoReflect.Descriptor instead.
 func (*RangePacked) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{19}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *RangePacked) GetRange() *millracev1.Range {
@@ -2001,7 +2072,7 @@ type ResultRead struct {
 
 func (x *ResultRead) Reset() {
 	*x = ResultRead{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[20]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2013,7 +2084,7 @@ func (x *ResultRead) String() string {
 func (*ResultRead) ProtoMessage() {}
 
 func (x *ResultRead) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[20]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2026,7 +2097,7 @@ func (x *ResultRead) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResultRead.ProtoReflect.Descriptor instead.
 func (*ResultRead) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{20}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ResultRead) GetRange() *millracev1.Range {
@@ -2064,7 +2135,7 @@ type JobEnded struct {
 
 func (x *JobEnded) Reset() {
 	*x = JobEnded{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[21]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2076,7 +2147,7 @@ func (x *JobEnded) String() string {
 func (*JobEnded) ProtoMessage() {}
 
 func (x *JobEnded) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[21]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2089,7 +2160,7 @@ func (x *JobEnded) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobEnded.ProtoReflect.Descriptor instead.
 func (*JobEnded) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{21}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *JobEnded) GetAt() int64 {
@@ -2176,7 +2247,7 @@ type Fault struct {
 
 func (x *Fault) Reset() {
 	*x = Fault{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[22]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2188,7 +2259,7 @@ func (x *Fault) String() string {
 func (*Fault) ProtoMessage() {}
 
 func (x *Fault) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[22]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2201,7 +2272,7 @@ func (x *Fault) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Fault.ProtoReflect.Descriptor instead.
 func (*Fault) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{22}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Fault) GetClass() millracev1.OutcomeClass {
@@ -2296,7 +2367,7 @@ type JobReopened struct {
 
 func (x *JobReopened) Reset() {
 	*x = JobReopened{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[23]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2308,7 +2379,7 @@ func (x *JobReopened) String() string {
 func (*JobReopened) ProtoMessage() {}
 
 func (x *JobReopened) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[23]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2321,7 +2392,7 @@ func (x *JobReopened) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobReopened.ProtoReflect.Descriptor instead.
 func (*JobReopened) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{23}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *JobReopened) GetAt() int64 {
@@ -2369,7 +2440,7 @@ type Revision struct {
 
 func (x *Revision) Reset() {
 	*x = Revision{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[24]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2381,7 +2452,7 @@ func (x *Revision) String() string {
 func (*Revision) ProtoMessage() {}
 
 func (x *Revision) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[24]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2394,7 +2465,7 @@ func (x *Revision) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Revision.ProtoReflect.Descriptor instead.
 func (*Revision) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{24}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *Revision) GetSettings() *Settings {
@@ -2451,7 +2522,7 @@ type JobRestarted struct {
 
 func (x *JobRestarted) Reset() {
 	*x = JobRestarted{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[25]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2463,7 +2534,7 @@ func (x *JobRestarted) String() string {
 func (*JobRestarted) ProtoMessage() {}
 
 func (x *JobRestarted) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[25]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2476,7 +2547,7 @@ func (x *JobRestarted) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobRestarted.ProtoReflect.Descriptor instead.
 func (*JobRestarted) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{25}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *JobRestarted) GetJob() uint64 {
@@ -2524,7 +2595,7 @@ type JobDropped struct {
 
 func (x *JobDropped) Reset() {
 	*x = JobDropped{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[26]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2536,7 +2607,7 @@ func (x *JobDropped) String() string {
 func (*JobDropped) ProtoMessage() {}
 
 func (x *JobDropped) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[26]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2549,7 +2620,7 @@ func (x *JobDropped) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobDropped.ProtoReflect.Descriptor instead.
 func (*JobDropped) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{26}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *JobDropped) GetJob() uint64 {
@@ -2569,7 +2640,7 @@ type LettersDropped struct {
 
 func (x *LettersDropped) Reset() {
 	*x = LettersDropped{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[27]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2581,7 +2652,7 @@ func (x *LettersDropped) String() string {
 func (*LettersDropped) ProtoMessage() {}
 
 func (x *LettersDropped) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[27]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2594,7 +2665,7 @@ func (x *LettersDropped) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LettersDropped.ProtoReflect.Descriptor instead.
 func (*LettersDropped) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{27}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *LettersDropped) GetJob() uint64 {
@@ -2615,7 +2686,7 @@ type JobForgotten struct {
 
 func (x *JobForgotten) Reset() {
 	*x = JobForgotten{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[28]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2627,7 +2698,7 @@ func (x *JobForgotten) String() string {
 func (*JobForgotten) ProtoMessage() {}
 
 func (x *JobForgotten) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[28]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2640,7 +2711,7 @@ func (x *JobForgotten) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobForgotten.ProtoReflect.Descriptor instead.
 func (*JobForgotten) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{28}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *JobForgotten) GetAt() int64 {
@@ -2668,7 +2739,7 @@ type KeysDropped struct {
 
 func (x *KeysDropped) Reset() {
 	*x = KeysDropped{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[29]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2680,7 +2751,7 @@ func (x *KeysDropped) String() string {
 func (*KeysDropped) ProtoMessage() {}
 
 func (x *KeysDropped) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[29]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2693,7 +2764,7 @@ func (x *KeysDropped) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeysDropped.ProtoReflect.Descriptor instead.
 func (*KeysDropped) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{29}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *KeysDropped) GetJobs() []uint64 {
@@ -2715,7 +2786,7 @@ type ReadingSet struct {
 
 func (x *ReadingSet) Reset() {
 	*x = ReadingSet{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[30]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2727,7 +2798,7 @@ func (x *ReadingSet) String() string {
 func (*ReadingSet) ProtoMessage() {}
 
 func (x *ReadingSet) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[30]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2740,7 +2811,7 @@ func (x *ReadingSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadingSet.ProtoReflect.Descriptor instead.
 func (*ReadingSet) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{30}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ReadingSet) GetAt() int64 {
@@ -2776,7 +2847,7 @@ type SkewSet struct {
 
 func (x *SkewSet) Reset() {
 	*x = SkewSet{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[31]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2788,7 +2859,7 @@ func (x *SkewSet) String() string {
 func (*SkewSet) ProtoMessage() {}
 
 func (x *SkewSet) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[31]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2801,7 +2872,7 @@ func (x *SkewSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SkewSet.ProtoReflect.Descriptor instead.
 func (*SkewSet) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{31}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *SkewSet) GetAt() int64 {
@@ -2822,7 +2893,7 @@ var File_millrace_facts_v1_facts_proto protoreflect.FileDescriptor
 
 const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\n" +
-	"\x1dmillrace/facts/v1/facts.proto\x12\x11millrace.facts.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x16millrace/v1/note.proto\x1a\x18millrace/v1/status.proto\x1a\x1fmillrace/work/v1/identity.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"\xdc\r\n" +
+	"\x1dmillrace/facts/v1/facts.proto\x12\x11millrace.facts.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x16millrace/v1/note.proto\x1a\x18millrace/v1/status.proto\x1a\x1fmillrace/work/v1/identity.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"\xa1\x0e\n" +
 	"\x04Fact\x12=\n" +
 	"\n" +
 	"term_began\x18\x01 \x01(\v2\x1c.millrace.facts.v1.TermBeganH\x00R\ttermBegan\x12F\n" +
@@ -2859,7 +2930,8 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\vjob_dropped\x18\x19 \x01(\v2\x1d.millrace.facts.v1.JobDroppedH\x00R\n" +
 	"jobDropped\x12=\n" +
 	"\n" +
-	"lease_lost\x18\x1a \x01(\v2\x1c.millrace.facts.v1.LeaseLostH\x00R\tleaseLostB\b\n" +
+	"lease_lost\x18\x1a \x01(\v2\x1c.millrace.facts.v1.LeaseLostH\x00R\tleaseLost\x12C\n" +
+	"\fliveness_set\x18\x1b \x01(\v2\x1e.millrace.facts.v1.LivenessSetH\x00R\vlivenessSetB\b\n" +
 	"\x06change\"\x1f\n" +
 	"\tTermBegan\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\"H\n" +
@@ -2870,7 +2942,11 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x06worker\x18\x01 \x01(\tR\x06worker\"A\n" +
 	"\tCordonSet\x12\x18\n" +
 	"\aworkers\x18\x01 \x03(\tR\aworkers\x12\x1a\n" +
-	"\bcordoned\x18\x02 \x01(\bR\bcordoned\"4\n" +
+	"\bcordoned\x18\x02 \x01(\bR\bcordoned\"S\n" +
+	"\vLivenessSet\x12\x1f\n" +
+	"\vhas_standby\x18\x01 \x01(\bR\n" +
+	"hasStandby\x12#\n" +
+	"\rlacks_workers\x18\x02 \x01(\bR\flacksWorkers\"4\n" +
 	"\x06BanSet\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06banned\x18\x02 \x01(\bR\x06banned\"\xd5\x01\n" +
@@ -3055,138 +3131,140 @@ func file_millrace_facts_v1_facts_proto_rawDescGZIP() []byte {
 	return file_millrace_facts_v1_facts_proto_rawDescData
 }
 
-var file_millrace_facts_v1_facts_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
+var file_millrace_facts_v1_facts_proto_msgTypes = make([]protoimpl.MessageInfo, 34)
 var file_millrace_facts_v1_facts_proto_goTypes = []any{
 	(*Fact)(nil),                  // 0: millrace.facts.v1.Fact
 	(*TermBegan)(nil),             // 1: millrace.facts.v1.TermBegan
 	(*WorkerJoined)(nil),          // 2: millrace.facts.v1.WorkerJoined
 	(*WorkerForgotten)(nil),       // 3: millrace.facts.v1.WorkerForgotten
 	(*CordonSet)(nil),             // 4: millrace.facts.v1.CordonSet
-	(*BanSet)(nil),                // 5: millrace.facts.v1.BanSet
-	(*JobAdded)(nil),              // 6: millrace.facts.v1.JobAdded
-	(*Settings)(nil),              // 7: millrace.facts.v1.Settings
-	(*Allowance)(nil),             // 8: millrace.facts.v1.Allowance
-	(*StoredSpec)(nil),            // 9: millrace.facts.v1.StoredSpec
-	(*FilesUploaded)(nil),         // 10: millrace.facts.v1.FilesUploaded
-	(*PauseSet)(nil),              // 11: millrace.facts.v1.PauseSet
-	(*HandedOut)(nil),             // 12: millrace.facts.v1.HandedOut
-	(*RangeDone)(nil),             // 13: millrace.facts.v1.RangeDone
-	(*RangeFailed)(nil),           // 14: millrace.facts.v1.RangeFailed
-	(*RangeStarted)(nil),          // 15: millrace.facts.v1.RangeStarted
-	(*RangeCrashed)(nil),          // 16: millrace.facts.v1.RangeCrashed
-	(*LeaseLost)(nil),             // 17: millrace.facts.v1.LeaseLost
-	(*RangeSplit)(nil),            // 18: millrace.facts.v1.RangeSplit
-	(*RangePacked)(nil),           // 19: millrace.facts.v1.RangePacked
-	(*ResultRead)(nil),            // 20: millrace.facts.v1.ResultRead
-	(*JobEnded)(nil),              // 21: millrace.facts.v1.JobEnded
-	(*Fault)(nil),                 // 22: millrace.facts.v1.Fault
-	(*JobReopened)(nil),           // 23: millrace.facts.v1.JobReopened
-	(*Revision)(nil),              // 24: millrace.facts.v1.Revision
-	(*JobRestarted)(nil),          // 25: millrace.facts.v1.JobRestarted
-	(*JobDropped)(nil),            // 26: millrace.facts.v1.JobDropped
-	(*LettersDropped)(nil),        // 27: millrace.facts.v1.LettersDropped
-	(*JobForgotten)(nil),          // 28: millrace.facts.v1.JobForgotten
-	(*KeysDropped)(nil),           // 29: millrace.facts.v1.KeysDropped
-	(*ReadingSet)(nil),            // 30: millrace.facts.v1.ReadingSet
-	(*SkewSet)(nil),               // 31: millrace.facts.v1.SkewSet
-	nil,                           // 32: millrace.facts.v1.Settings.LabelsEntry
-	(*durationpb.Duration)(nil),   // 33: google.protobuf.Duration
-	(*millracev1.Limits)(nil),     // 34: millrace.v1.Limits
-	(*workv1.JobIdentity)(nil),    // 35: millrace.work.v1.JobIdentity
-	(*millracev1.StepLimits)(nil), // 36: millrace.v1.StepLimits
-	(*millracev1.Range)(nil),      // 37: millrace.v1.Range
-	(millracev1.LeaseKind)(0),     // 38: millrace.v1.LeaseKind
-	(*workv1.Output)(nil),         // 39: millrace.work.v1.Output
-	(*millracev1.Counters)(nil),   // 40: millrace.v1.Counters
-	(*millracev1.Failure)(nil),    // 41: millrace.v1.Failure
-	(*millracev1.SlotTime)(nil),   // 42: millrace.v1.SlotTime
-	(*workv1.Plan)(nil),           // 43: millrace.work.v1.Plan
-	(*workv1.Fence)(nil),          // 44: millrace.work.v1.Fence
-	(millracev1.OutcomeClass)(0),  // 45: millrace.v1.OutcomeClass
-	(*workv1.PostponedRetry)(nil), // 46: millrace.work.v1.PostponedRetry
-	(millracev1.JobState)(0),      // 47: millrace.v1.JobState
-	(*workv1.Split)(nil),          // 48: millrace.work.v1.Split
-	(*millracev1.Note)(nil),       // 49: millrace.v1.Note
+	(*LivenessSet)(nil),           // 5: millrace.facts.v1.LivenessSet
+	(*BanSet)(nil),                // 6: millrace.facts.v1.BanSet
+	(*JobAdded)(nil),              // 7: millrace.facts.v1.JobAdded
+	(*Settings)(nil),              // 8: millrace.facts.v1.Settings
+	(*Allowance)(nil),             // 9: millrace.facts.v1.Allowance
+	(*StoredSpec)(nil),            // 10: millrace.facts.v1.StoredSpec
+	(*FilesUploaded)(nil),         // 11: millrace.facts.v1.FilesUploaded
+	(*PauseSet)(nil),              // 12: millrace.facts.v1.PauseSet
+	(*HandedOut)(nil),             // 13: millrace.facts.v1.HandedOut
+	(*RangeDone)(nil),             // 14: millrace.facts.v1.RangeDone
+	(*RangeFailed)(nil),           // 15: millrace.facts.v1.RangeFailed
+	(*RangeStarted)(nil),          // 16: millrace.facts.v1.RangeStarted
+	(*RangeCrashed)(nil),          // 17: millrace.facts.v1.RangeCrashed
+	(*LeaseLost)(nil),             // 18: millrace.facts.v1.LeaseLost
+	(*RangeSplit)(nil),            // 19: millrace.facts.v1.RangeSplit
+	(*RangePacked)(nil),           // 20: millrace.facts.v1.RangePacked
+	(*ResultRead)(nil),            // 21: millrace.facts.v1.ResultRead
+	(*JobEnded)(nil),              // 22: millrace.facts.v1.JobEnded
+	(*Fault)(nil),                 // 23: millrace.facts.v1.Fault
+	(*JobReopened)(nil),           // 24: millrace.facts.v1.JobReopened
+	(*Revision)(nil),              // 25: millrace.facts.v1.Revision
+	(*JobRestarted)(nil),          // 26: millrace.facts.v1.JobRestarted
+	(*JobDropped)(nil),            // 27: millrace.facts.v1.JobDropped
+	(*LettersDropped)(nil),        // 28: millrace.facts.v1.LettersDropped
+	(*JobForgotten)(nil),          // 29: millrace.facts.v1.JobForgotten
+	(*KeysDropped)(nil),           // 30: millrace.facts.v1.KeysDropped
+	(*ReadingSet)(nil),            // 31: millrace.facts.v1.ReadingSet
+	(*SkewSet)(nil),               // 32: millrace.facts.v1.SkewSet
+	nil,                           // 33: millrace.facts.v1.Settings.LabelsEntry
+	(*durationpb.Duration)(nil),   // 34: google.protobuf.Duration
+	(*millracev1.Limits)(nil),     // 35: millrace.v1.Limits
+	(*workv1.JobIdentity)(nil),    // 36: millrace.work.v1.JobIdentity
+	(*millracev1.StepLimits)(nil), // 37: millrace.v1.StepLimits
+	(*millracev1.Range)(nil),      // 38: millrace.v1.Range
+	(millracev1.LeaseKind)(0),     // 39: millrace.v1.LeaseKind
+	(*workv1.Output)(nil),         // 40: millrace.work.v1.Output
+	(*millracev1.Counters)(nil),   // 41: millrace.v1.Counters
+	(*millracev1.Failure)(nil),    // 42: millrace.v1.Failure
+	(*millracev1.SlotTime)(nil),   // 43: millrace.v1.SlotTime
+	(*workv1.Plan)(nil),           // 44: millrace.work.v1.Plan
+	(*workv1.Fence)(nil),          // 45: millrace.work.v1.Fence
+	(millracev1.OutcomeClass)(0),  // 46: millrace.v1.OutcomeClass
+	(*workv1.PostponedRetry)(nil), // 47: millrace.work.v1.PostponedRetry
+	(millracev1.JobState)(0),      // 48: millrace.v1.JobState
+	(*workv1.Split)(nil),          // 49: millrace.work.v1.Split
+	(*millracev1.Note)(nil),       // 50: millrace.v1.Note
 }
 var file_millrace_facts_v1_facts_proto_depIdxs = []int32{
 	1,  // 0: millrace.facts.v1.Fact.term_began:type_name -> millrace.facts.v1.TermBegan
 	2,  // 1: millrace.facts.v1.Fact.worker_joined:type_name -> millrace.facts.v1.WorkerJoined
 	3,  // 2: millrace.facts.v1.Fact.worker_forgotten:type_name -> millrace.facts.v1.WorkerForgotten
 	4,  // 3: millrace.facts.v1.Fact.cordon_set:type_name -> millrace.facts.v1.CordonSet
-	6,  // 4: millrace.facts.v1.Fact.job_added:type_name -> millrace.facts.v1.JobAdded
-	11, // 5: millrace.facts.v1.Fact.pause_set:type_name -> millrace.facts.v1.PauseSet
-	12, // 6: millrace.facts.v1.Fact.handed_out:type_name -> millrace.facts.v1.HandedOut
-	13, // 7: millrace.facts.v1.Fact.range_done:type_name -> millrace.facts.v1.RangeDone
-	14, // 8: millrace.facts.v1.Fact.range_failed:type_name -> millrace.facts.v1.RangeFailed
-	19, // 9: millrace.facts.v1.Fact.range_packed:type_name -> millrace.facts.v1.RangePacked
-	20, // 10: millrace.facts.v1.Fact.result_read:type_name -> millrace.facts.v1.ResultRead
-	21, // 11: millrace.facts.v1.Fact.job_ended:type_name -> millrace.facts.v1.JobEnded
-	28, // 12: millrace.facts.v1.Fact.job_forgotten:type_name -> millrace.facts.v1.JobForgotten
-	29, // 13: millrace.facts.v1.Fact.keys_dropped:type_name -> millrace.facts.v1.KeysDropped
-	10, // 14: millrace.facts.v1.Fact.files_uploaded:type_name -> millrace.facts.v1.FilesUploaded
-	18, // 15: millrace.facts.v1.Fact.range_split:type_name -> millrace.facts.v1.RangeSplit
-	27, // 16: millrace.facts.v1.Fact.letters_dropped:type_name -> millrace.facts.v1.LettersDropped
-	23, // 17: millrace.facts.v1.Fact.job_reopened:type_name -> millrace.facts.v1.JobReopened
-	5,  // 18: millrace.facts.v1.Fact.ban_set:type_name -> millrace.facts.v1.BanSet
-	25, // 19: millrace.facts.v1.Fact.job_restarted:type_name -> millrace.facts.v1.JobRestarted
-	30, // 20: millrace.facts.v1.Fact.reading_set:type_name -> millrace.facts.v1.ReadingSet
-	31, // 21: millrace.facts.v1.Fact.skew_set:type_name -> millrace.facts.v1.SkewSet
-	16, // 22: millrace.facts.v1.Fact.range_crashed:type_name -> millrace.facts.v1.RangeCrashed
-	15, // 23: millrace.facts.v1.Fact.range_started:type_name -> millrace.facts.v1.RangeStarted
-	26, // 24: millrace.facts.v1.Fact.job_dropped:type_name -> millrace.facts.v1.JobDropped
-	17, // 25: millrace.facts.v1.Fact.lease_lost:type_name -> millrace.facts.v1.LeaseLost
-	7,  // 26: millrace.facts.v1.JobAdded.settings:type_name -> millrace.facts.v1.Settings
-	33, // 27: millrace.facts.v1.Settings.delay:type_name -> google.protobuf.Duration
-	34, // 28: millrace.facts.v1.Settings.limits:type_name -> millrace.v1.Limits
-	8,  // 29: millrace.facts.v1.Settings.max_bad:type_name -> millrace.facts.v1.Allowance
-	33, // 30: millrace.facts.v1.Settings.keep_for:type_name -> google.protobuf.Duration
-	32, // 31: millrace.facts.v1.Settings.labels:type_name -> millrace.facts.v1.Settings.LabelsEntry
-	9,  // 32: millrace.facts.v1.Settings.overflow:type_name -> millrace.facts.v1.StoredSpec
-	35, // 33: millrace.facts.v1.Settings.identity:type_name -> millrace.work.v1.JobIdentity
-	34, // 34: millrace.facts.v1.Settings.planned_limits:type_name -> millrace.v1.Limits
-	36, // 35: millrace.facts.v1.Settings.step_limits:type_name -> millrace.v1.StepLimits
-	36, // 36: millrace.facts.v1.Settings.planned_step_limits:type_name -> millrace.v1.StepLimits
-	37, // 37: millrace.facts.v1.HandedOut.range:type_name -> millrace.v1.Range
-	38, // 38: millrace.facts.v1.RangeDone.kind:type_name -> millrace.v1.LeaseKind
-	37, // 39: millrace.facts.v1.RangeDone.range:type_name -> millrace.v1.Range
-	39, // 40: millrace.facts.v1.RangeDone.output:type_name -> millrace.work.v1.Output
-	40, // 41: millrace.facts.v1.RangeDone.counters:type_name -> millrace.v1.Counters
-	33, // 42: millrace.facts.v1.RangeDone.elapsed:type_name -> google.protobuf.Duration
-	41, // 43: millrace.facts.v1.RangeDone.skips:type_name -> millrace.v1.Failure
-	39, // 44: millrace.facts.v1.RangeDone.letters:type_name -> millrace.work.v1.Output
-	42, // 45: millrace.facts.v1.RangeDone.time:type_name -> millrace.v1.SlotTime
-	43, // 46: millrace.facts.v1.RangeDone.plan:type_name -> millrace.work.v1.Plan
-	21, // 47: millrace.facts.v1.RangeDone.ends_job:type_name -> millrace.facts.v1.JobEnded
-	44, // 48: millrace.facts.v1.RangeFailed.fence:type_name -> millrace.work.v1.Fence
-	37, // 49: millrace.facts.v1.RangeFailed.range:type_name -> millrace.v1.Range
-	45, // 50: millrace.facts.v1.RangeFailed.class:type_name -> millrace.v1.OutcomeClass
-	41, // 51: millrace.facts.v1.RangeFailed.detail:type_name -> millrace.v1.Failure
-	46, // 52: millrace.facts.v1.RangeFailed.postponed:type_name -> millrace.work.v1.PostponedRetry
-	37, // 53: millrace.facts.v1.RangeStarted.range:type_name -> millrace.v1.Range
-	44, // 54: millrace.facts.v1.RangeStarted.fence:type_name -> millrace.work.v1.Fence
-	38, // 55: millrace.facts.v1.RangeCrashed.kind:type_name -> millrace.v1.LeaseKind
-	37, // 56: millrace.facts.v1.RangeCrashed.range:type_name -> millrace.v1.Range
-	37, // 57: millrace.facts.v1.RangeSplit.range:type_name -> millrace.v1.Range
-	37, // 58: millrace.facts.v1.RangePacked.range:type_name -> millrace.v1.Range
-	37, // 59: millrace.facts.v1.ResultRead.range:type_name -> millrace.v1.Range
-	47, // 60: millrace.facts.v1.JobEnded.phase:type_name -> millrace.v1.JobState
-	22, // 61: millrace.facts.v1.JobEnded.fault:type_name -> millrace.facts.v1.Fault
-	42, // 62: millrace.facts.v1.JobEnded.time:type_name -> millrace.v1.SlotTime
-	45, // 63: millrace.facts.v1.Fault.class:type_name -> millrace.v1.OutcomeClass
-	41, // 64: millrace.facts.v1.Fault.detail:type_name -> millrace.v1.Failure
-	38, // 65: millrace.facts.v1.Fault.kind:type_name -> millrace.v1.LeaseKind
-	37, // 66: millrace.facts.v1.Fault.range:type_name -> millrace.v1.Range
-	48, // 67: millrace.facts.v1.Fault.inputs:type_name -> millrace.work.v1.Split
-	49, // 68: millrace.facts.v1.Fault.causes:type_name -> millrace.v1.Note
-	24, // 69: millrace.facts.v1.JobReopened.revision:type_name -> millrace.facts.v1.Revision
-	7,  // 70: millrace.facts.v1.Revision.settings:type_name -> millrace.facts.v1.Settings
-	41, // 71: millrace.facts.v1.JobRestarted.cause:type_name -> millrace.v1.Failure
-	42, // 72: millrace.facts.v1.JobRestarted.time:type_name -> millrace.v1.SlotTime
-	73, // [73:73] is the sub-list for method output_type
-	73, // [73:73] is the sub-list for method input_type
-	73, // [73:73] is the sub-list for extension type_name
-	73, // [73:73] is the sub-list for extension extendee
-	0,  // [0:73] is the sub-list for field type_name
+	7,  // 4: millrace.facts.v1.Fact.job_added:type_name -> millrace.facts.v1.JobAdded
+	12, // 5: millrace.facts.v1.Fact.pause_set:type_name -> millrace.facts.v1.PauseSet
+	13, // 6: millrace.facts.v1.Fact.handed_out:type_name -> millrace.facts.v1.HandedOut
+	14, // 7: millrace.facts.v1.Fact.range_done:type_name -> millrace.facts.v1.RangeDone
+	15, // 8: millrace.facts.v1.Fact.range_failed:type_name -> millrace.facts.v1.RangeFailed
+	20, // 9: millrace.facts.v1.Fact.range_packed:type_name -> millrace.facts.v1.RangePacked
+	21, // 10: millrace.facts.v1.Fact.result_read:type_name -> millrace.facts.v1.ResultRead
+	22, // 11: millrace.facts.v1.Fact.job_ended:type_name -> millrace.facts.v1.JobEnded
+	29, // 12: millrace.facts.v1.Fact.job_forgotten:type_name -> millrace.facts.v1.JobForgotten
+	30, // 13: millrace.facts.v1.Fact.keys_dropped:type_name -> millrace.facts.v1.KeysDropped
+	11, // 14: millrace.facts.v1.Fact.files_uploaded:type_name -> millrace.facts.v1.FilesUploaded
+	19, // 15: millrace.facts.v1.Fact.range_split:type_name -> millrace.facts.v1.RangeSplit
+	28, // 16: millrace.facts.v1.Fact.letters_dropped:type_name -> millrace.facts.v1.LettersDropped
+	24, // 17: millrace.facts.v1.Fact.job_reopened:type_name -> millrace.facts.v1.JobReopened
+	6,  // 18: millrace.facts.v1.Fact.ban_set:type_name -> millrace.facts.v1.BanSet
+	26, // 19: millrace.facts.v1.Fact.job_restarted:type_name -> millrace.facts.v1.JobRestarted
+	31, // 20: millrace.facts.v1.Fact.reading_set:type_name -> millrace.facts.v1.ReadingSet
+	32, // 21: millrace.facts.v1.Fact.skew_set:type_name -> millrace.facts.v1.SkewSet
+	17, // 22: millrace.facts.v1.Fact.range_crashed:type_name -> millrace.facts.v1.RangeCrashed
+	16, // 23: millrace.facts.v1.Fact.range_started:type_name -> millrace.facts.v1.RangeStarted
+	27, // 24: millrace.facts.v1.Fact.job_dropped:type_name -> millrace.facts.v1.JobDropped
+	18, // 25: millrace.facts.v1.Fact.lease_lost:type_name -> millrace.facts.v1.LeaseLost
+	5,  // 26: millrace.facts.v1.Fact.liveness_set:type_name -> millrace.facts.v1.LivenessSet
+	8,  // 27: millrace.facts.v1.JobAdded.settings:type_name -> millrace.facts.v1.Settings
+	34, // 28: millrace.facts.v1.Settings.delay:type_name -> google.protobuf.Duration
+	35, // 29: millrace.facts.v1.Settings.limits:type_name -> millrace.v1.Limits
+	9,  // 30: millrace.facts.v1.Settings.max_bad:type_name -> millrace.facts.v1.Allowance
+	34, // 31: millrace.facts.v1.Settings.keep_for:type_name -> google.protobuf.Duration
+	33, // 32: millrace.facts.v1.Settings.labels:type_name -> millrace.facts.v1.Settings.LabelsEntry
+	10, // 33: millrace.facts.v1.Settings.overflow:type_name -> millrace.facts.v1.StoredSpec
+	36, // 34: millrace.facts.v1.Settings.identity:type_name -> millrace.work.v1.JobIdentity
+	35, // 35: millrace.facts.v1.Settings.planned_limits:type_name -> millrace.v1.Limits
+	37, // 36: millrace.facts.v1.Settings.step_limits:type_name -> millrace.v1.StepLimits
+	37, // 37: millrace.facts.v1.Settings.planned_step_limits:type_name -> millrace.v1.StepLimits
+	38, // 38: millrace.facts.v1.HandedOut.range:type_name -> millrace.v1.Range
+	39, // 39: millrace.facts.v1.RangeDone.kind:type_name -> millrace.v1.LeaseKind
+	38, // 40: millrace.facts.v1.RangeDone.range:type_name -> millrace.v1.Range
+	40, // 41: millrace.facts.v1.RangeDone.output:type_name -> millrace.work.v1.Output
+	41, // 42: millrace.facts.v1.RangeDone.counters:type_name -> millrace.v1.Counters
+	34, // 43: millrace.facts.v1.RangeDone.elapsed:type_name -> google.protobuf.Duration
+	42, // 44: millrace.facts.v1.RangeDone.skips:type_name -> millrace.v1.Failure
+	40, // 45: millrace.facts.v1.RangeDone.letters:type_name -> millrace.work.v1.Output
+	43, // 46: millrace.facts.v1.RangeDone.time:type_name -> millrace.v1.SlotTime
+	44, // 47: millrace.facts.v1.RangeDone.plan:type_name -> millrace.work.v1.Plan
+	22, // 48: millrace.facts.v1.RangeDone.ends_job:type_name -> millrace.facts.v1.JobEnded
+	45, // 49: millrace.facts.v1.RangeFailed.fence:type_name -> millrace.work.v1.Fence
+	38, // 50: millrace.facts.v1.RangeFailed.range:type_name -> millrace.v1.Range
+	46, // 51: millrace.facts.v1.RangeFailed.class:type_name -> millrace.v1.OutcomeClass
+	42, // 52: millrace.facts.v1.RangeFailed.detail:type_name -> millrace.v1.Failure
+	47, // 53: millrace.facts.v1.RangeFailed.postponed:type_name -> millrace.work.v1.PostponedRetry
+	38, // 54: millrace.facts.v1.RangeStarted.range:type_name -> millrace.v1.Range
+	45, // 55: millrace.facts.v1.RangeStarted.fence:type_name -> millrace.work.v1.Fence
+	39, // 56: millrace.facts.v1.RangeCrashed.kind:type_name -> millrace.v1.LeaseKind
+	38, // 57: millrace.facts.v1.RangeCrashed.range:type_name -> millrace.v1.Range
+	38, // 58: millrace.facts.v1.RangeSplit.range:type_name -> millrace.v1.Range
+	38, // 59: millrace.facts.v1.RangePacked.range:type_name -> millrace.v1.Range
+	38, // 60: millrace.facts.v1.ResultRead.range:type_name -> millrace.v1.Range
+	48, // 61: millrace.facts.v1.JobEnded.phase:type_name -> millrace.v1.JobState
+	23, // 62: millrace.facts.v1.JobEnded.fault:type_name -> millrace.facts.v1.Fault
+	43, // 63: millrace.facts.v1.JobEnded.time:type_name -> millrace.v1.SlotTime
+	46, // 64: millrace.facts.v1.Fault.class:type_name -> millrace.v1.OutcomeClass
+	42, // 65: millrace.facts.v1.Fault.detail:type_name -> millrace.v1.Failure
+	39, // 66: millrace.facts.v1.Fault.kind:type_name -> millrace.v1.LeaseKind
+	38, // 67: millrace.facts.v1.Fault.range:type_name -> millrace.v1.Range
+	49, // 68: millrace.facts.v1.Fault.inputs:type_name -> millrace.work.v1.Split
+	50, // 69: millrace.facts.v1.Fault.causes:type_name -> millrace.v1.Note
+	25, // 70: millrace.facts.v1.JobReopened.revision:type_name -> millrace.facts.v1.Revision
+	8,  // 71: millrace.facts.v1.Revision.settings:type_name -> millrace.facts.v1.Settings
+	42, // 72: millrace.facts.v1.JobRestarted.cause:type_name -> millrace.v1.Failure
+	43, // 73: millrace.facts.v1.JobRestarted.time:type_name -> millrace.v1.SlotTime
+	74, // [74:74] is the sub-list for method output_type
+	74, // [74:74] is the sub-list for method input_type
+	74, // [74:74] is the sub-list for extension type_name
+	74, // [74:74] is the sub-list for extension extendee
+	0,  // [0:74] is the sub-list for field type_name
 }
 
 func init() { file_millrace_facts_v1_facts_proto_init() }
@@ -3221,6 +3299,7 @@ func file_millrace_facts_v1_facts_proto_init() {
 		(*Fact_RangeStarted)(nil),
 		(*Fact_JobDropped)(nil),
 		(*Fact_LeaseLost)(nil),
+		(*Fact_LivenessSet)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
@@ -3228,7 +3307,7 @@ func file_millrace_facts_v1_facts_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_facts_v1_facts_proto_rawDesc), len(file_millrace_facts_v1_facts_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   33,
+			NumMessages:   34,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

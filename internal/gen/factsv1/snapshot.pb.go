@@ -42,6 +42,8 @@ type Snapshot struct {
 	Certified     []*Certified           `protobuf:"bytes,9,rep,name=certified" json:"certified,omitempty"`
 	Skew          int64                  `protobuf:"zigzag64,10,opt,name=skew" json:"skew,omitempty"`
 	SkewedAt      int64                  `protobuf:"varint,11,opt,name=skewed_at,json=skewedAt" json:"skewed_at,omitempty"`
+	HasStandby    bool                   `protobuf:"varint,12,opt,name=has_standby,json=hasStandby" json:"has_standby,omitempty"`
+	LacksWorkers  bool                   `protobuf:"varint,13,opt,name=lacks_workers,json=lacksWorkers" json:"lacks_workers,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -151,6 +153,20 @@ func (x *Snapshot) GetSkewedAt() int64 {
 		return x.SkewedAt
 	}
 	return 0
+}
+
+func (x *Snapshot) GetHasStandby() bool {
+	if x != nil {
+		return x.HasStandby
+	}
+	return false
+}
+
+func (x *Snapshot) GetLacksWorkers() bool {
+	if x != nil {
+		return x.LacksWorkers
+	}
+	return false
 }
 
 // Term marks the start of a leader's term.
@@ -1338,7 +1354,7 @@ var File_millrace_facts_v1_snapshot_proto protoreflect.FileDescriptor
 
 const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\n" +
-	" millrace/facts/v1/snapshot.proto\x12\x11millrace.facts.v1\x1a\x1dmillrace/facts/v1/facts.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x18millrace/v1/status.proto\x1a\x1fmillrace/work/v1/identity.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"\xfd\x02\n" +
+	" millrace/facts/v1/snapshot.proto\x12\x11millrace.facts.v1\x1a\x1dmillrace/facts/v1/facts.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x18millrace/v1/status.proto\x1a\x1fmillrace/work/v1/identity.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"\xc3\x03\n" +
 	"\bSnapshot\x12\x14\n" +
 	"\x05facts\x18\x01 \x01(\x04R\x05facts\x12-\n" +
 	"\x05terms\x18\x02 \x03(\v2\x17.millrace.facts.v1.TermR\x05terms\x12\x19\n" +
@@ -1351,7 +1367,10 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\tcertified\x18\t \x03(\v2\x1c.millrace.facts.v1.CertifiedR\tcertified\x12\x12\n" +
 	"\x04skew\x18\n" +
 	" \x01(\x12R\x04skew\x12\x1b\n" +
-	"\tskewed_at\x18\v \x01(\x03R\bskewedAt\"4\n" +
+	"\tskewed_at\x18\v \x01(\x03R\bskewedAt\x12\x1f\n" +
+	"\vhas_standby\x18\f \x01(\bR\n" +
+	"hasStandby\x12#\n" +
+	"\rlacks_workers\x18\r \x01(\bR\flacksWorkers\"4\n" +
 	"\x04Term\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x14\n" +
 	"\x05facts\x18\x02 \x01(\x04R\x05facts\"\xc8\x01\n" +

@@ -51,7 +51,7 @@ func standby(minute int) series {
 // leader returns the series of a busy leader with a pool and a stream.
 func leader(minute int, standbys float64) series {
 	s, n := standby(minute), float64(minute)
-	s["is_leader"], s["standbys"], s["handed_over"] = 1, standbys, 0
+	s["is_leader"], s["standbys"], s["handed_over"], s["term"] = 1, standbys, 0, 7
 	s["slots"], s["slots_used"], s["longest_wait_seconds"] = 8, 8, 600
 	s[`workers state="draining"`], s[`workers state="disk_pressure"`], s["workers_dead"], s["worker_crashes_total"] = 0, 0, 0, 0
 	s[`jobs_ended_total state="failed"`], s[`pool_failing pool="p"`] = 0, 0
@@ -130,6 +130,8 @@ func TestAlertsFromTheLeadersMetrics(t *testing.T) {
 		want   string
 	}{
 		"a worker dies":           {"a", series{"workers_dead": 1}, "WorkersDead"},
+		"a rolling upgrade":       {"b", series{"term": 9}, ""},
+		"the leadership flaps":    {"b", series{"term": 11}, "FrequentFailovers"},
 		"the standby dies":        {"a", series{"standbys": 0}, "StandbyLost"},
 		"the leader dies":         {"b", series{"standbys": 0}, "StandbyLost"},
 		"the leader is drained":   {"b", series{"standbys": 0, "handed_over": 1}, ""},

@@ -2,7 +2,8 @@
 // of several coordinators over one store, and the sessions of several workers. A seed determines
 // the jobs, the data, the requests and every fault, so the same seed gives the same run. Some seeds
 // also run as `millrace run` or `run --ssh`; see [Setup]. Every seed also has a world of
-// broken hosts, full disks, pools and endless streams, which exercises the retry policy.
+// broken hosts, full disks, pools and endless streams, which exercises the retry policy, and a world
+// that exercises the election rule.
 //
 // The checker is an independent model. It reads the log and knows the data, but none of the
 // ledger's rules. After every step it checks that:

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/coordinator/dispatch"
+	"github.com/millrace/millrace/coordinator/election"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
@@ -26,6 +27,10 @@ type coordinator struct {
 	leader       *leader          // nil while the coordinator is a standby
 	led          consensus.Term
 	gossipStates []ledger.Gossiped // the gossip state of each worker
+
+	ledSince   moment // when the coordinator learned of the term led
+	detector   election.Detector
+	isIsolated bool
 }
 
 func (c *coordinator) clock() plan.Time {
@@ -45,7 +50,11 @@ func (c *coordinator) start() {
 	binary.BigEndian.PutUint64(config.Fresh[:], c.w.Uint64())
 	c.log = consensus.New(config)
 	c.stepLog(nil)
-	c.watch()
+	if c.w.params.electsLeaders {
+		c.runElection()
+	} else {
+		c.watch()
+	}
 	if c.w.inProcess != nil {
 		c.gossipStates = nil
 		c.w.startLocalWorkers()
@@ -103,6 +112,8 @@ func (c *coordinator) handleNews(n consensus.News) {
 		}
 	case consensus.Led:
 		c.led = n.Term
+		c.ledSince = c.w.now
+		c.detector = election.Detector{}
 	case consensus.Leading:
 		c.lead(plan.Term(n.Term))
 	case consensus.Durable:

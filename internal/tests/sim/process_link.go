@@ -27,12 +27,15 @@ func (k *worker) dial(c *coordinator, n session.Number) {
 	l := &link{w: k.w, worker: k, life: k.life, leaderLife: c.life, session: n}
 	k.link = l
 	k.w.after(l.arrival(&l.up), func() {
-		if !c.alive {
+		if !c.alive || c.isIsolated {
 			l.deliver(session.Broken{Session: n})
 			return
 		}
 		c.run(l.leaderLife, func() {
 			if c.leader == nil {
+				if c.led > 0 {
+					c.detector.RecordWorkerCall(c.w.now-c.ledSince, c.replica.State.Liveness)
+				}
 				l.deliver(session.Broken{Session: n, Why: session.Elsewhere})
 				return
 			}

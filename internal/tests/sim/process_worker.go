@@ -172,6 +172,9 @@ func (k *worker) do(e session.Effect) {
 		if c == nil || k.w.fails(0.2) {
 			c = one(k.w, k.w.coordinators)
 		}
+		for c.isIsolated { // a worker connects to the first coordinator that answers
+			c = one(k.w, k.w.coordinators)
+		}
 		k.dial(c, e.Session)
 	case session.Send:
 		l := k.link

@@ -46,6 +46,8 @@ func worldOf(seed uint64, setup Setup) *world {
 		w.makeLocal(setup)
 	case Retries:
 		w.makeRetries()
+	case Elections:
+		w.makeElections()
 	}
 	return w
 }

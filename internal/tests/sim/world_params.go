@@ -27,6 +27,7 @@ type params struct {
 
 	faultless        bool // only the jobs' own data causes failures
 	losesSupervisors bool // a record that kills a worker's process kills its supervisor too
+	electsLeaders    bool // see makeElections
 	oneCoordinator   bool // there is one coordinator
 	// steady means that the world has only one kind of fault: dying leaders, freezing leaders, wrong gossip, or
 	// outages.

@@ -32,6 +32,8 @@ const (
 	// Retries is a cluster that runs programs and functions on hosts that break, fill their disks, belong to a pool or
 	// are occupied by a stream.
 	Retries Setup = "retries"
+	// Elections is a cluster whose coordinators follow the real election rule, and fail one at a time.
+	Elections Setup = "elections"
 )
 
 // makeLocal turns a cluster into the processes of `run`, and configures the ledger as package embedded does.

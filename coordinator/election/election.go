@@ -1,0 +1,108 @@
+// Package election decides when a standby tries to replace the leader, and when the leader writes heartbeats. It is
+// pure, so the simulator runs it too. Package consensus decides who wins an attempt, which means that a wrong suspicion
+// here costs a failover, but breaks no guarantee.
+//
+// A standby that cannot reach the leader doesn't know which of the two is cut off. However, both share the store, so
+// the log serves as the leader's heartbeat:
+//
+//  1. Once the leader has noticed a standby, it records that in the log, and writes an entry at least twice a second.
+//     It continues when the standby disappears, because that standby may be the one that is cut off. Buckets charge
+//     for writes, so it stops when the last other coordinator has left on purpose.
+//  2. A standby takes over if the leader fails its health checks and the log has stopped growing.
+//  3. An isolated leader keeps writing, and would lead forever. It therefore also records whether it hears any worker.
+//     If it hears none and fails its health checks, a standby that workers keep calling takes over.
+//
+// Invariants, which the simulator's setup "elections" checks:
+//
+//   - A fault that is confined to a standby causes no failover. A standby that the leader has never noticed is the
+//     exception: it deposes the leader once, which the leader notices, and the leader then takes over again.
+//   - A leader that is dead, frozen or isolated is replaced.
+//   - An idle coordinator that never had a standby writes nothing.
+//
+// This package is not part of the public API, and makes no compatibility promise.
+package election
+
+import (
+	"time"
+
+	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/coordinator/log/consensus"
+)
+
+const (
+	// SilenceTimeout is how long the leader may neither write to the log nor pass a health check.
+	SilenceTimeout = 3 * consensus.HeartbeatInterval
+	// isolationTimeout is how long workers must keep calling a standby before the leader counts as isolated. A worker
+	// that is redirected, for example to a new leader, needs less time to attach and to appear in the log.
+	isolationTimeout = 5 * time.Second
+)
+
+// Verdict is a standby's judgement of the leader, in words for the standby's log.
+type Verdict string
+
+// The standby takes over after any verdict but LeaderServes.
+const (
+	LeaderServes   Verdict = "it serves"
+	LeaderSilent   Verdict = "it neither writes to the log nor passes health checks"
+	LeaderIsolated Verdict = "neither this coordinator nor any worker reaches it"
+)
+
+// Detector is a standby's failure detector for the leader of one term. Its times count from the moment at which the
+// standby learned of that term, and its zero value is ready for use.
+type Detector struct {
+	lastHealthy     time.Duration
+	lastCheckFailed bool
+
+	// Workers have been calling the standby from firstCall to lastCall, while the leader had no workers.
+	firstCall, lastCall time.Duration
+}
+
+// RecordHealthCheck records whether the leader has confirmed that it leads. A check that timed out has not passed.
+func (d *Detector) RecordHealthCheck(now time.Duration, passed bool) {
+	d.lastCheckFailed = !passed
+	if passed {
+		d.lastHealthy = now
+	}
+}
+
+// RecordWorkerCall records that a worker has tried to attach to the standby. The argument logged comes from the
+// standby's replica of the state.
+func (d *Detector) RecordWorkerCall(now time.Duration, logged state.Liveness) {
+	continuesCalls := d.lastCall > 0 && now-d.lastCall < isolationTimeout
+	if !continuesCalls || !logged.LacksWorkers {
+		d.firstCall = now
+	}
+	d.lastCall = now
+}
+
+// Judge returns the verdict on the leader. The argument logSilence comes from consensus.Machine.Silence.
+func (d *Detector) Judge(now, logSilence time.Duration, logged state.Liveness) Verdict {
+	isUnreachable := d.lastCheckFailed && now-d.lastHealthy >= SilenceTimeout
+	workersKeepCalling := d.lastCall-d.firstCall >= isolationTimeout && now-d.lastCall < isolationTimeout
+	switch {
+	case isUnreachable && logSilence >= SilenceTimeout:
+		return LeaderSilent
+	case isUnreachable && logged.LacksWorkers && workersKeepCalling:
+		return LeaderIsolated
+	}
+	return LeaderServes
+}
+
+// PeerNews is the latest thing that a coordinator has learned about other coordinators from outside the log's facts.
+type PeerNews int
+
+const (
+	// NoPeerNews leaves the log's record as it is. An earlier leader at another address is no news, because a lone
+	// coordinator may have moved.
+	NoPeerNews PeerNews = iota
+	// PeerNoticed means that gossip has reported a standby, or that this coordinator was deposed while it ran.
+	PeerNoticed
+	// LastPeerLeft means that a coordinator was stopped on purpose, and that gossip reports no other one alive.
+	LastPeerLeft
+)
+
+// NextLiveness returns what the leader's log should say about it.
+func NextLiveness(logged state.Liveness, news PeerNews, hearsWorkers bool) state.Liveness {
+	hasStandby := news == PeerNoticed || news == NoPeerNews && logged.HasStandby
+	return state.Liveness{HasStandby: hasStandby, LacksWorkers: hasStandby && !hearsWorkers}
+}

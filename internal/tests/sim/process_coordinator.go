@@ -23,6 +23,7 @@ type coordinator struct {
 	log          *consensus.Machine
 	answers      []consensus.Answer // the store's answers that the log has yet to handle
 	steppingLog  bool
+	logTimers    int              // the number of timers set for the log so far; only the latest timer fires
 	replica      dispatch.Replica // follows the log while the coordinator is a standby
 	leader       *leader          // nil while the coordinator is a standby
 	led          consensus.Term
@@ -95,7 +96,13 @@ func (c *coordinator) stepLog(a consensus.Answer) {
 	}
 	c.steppingLog = false
 	if due, is := c.log.Due(); is {
-		c.later(c.started+due-c.w.now, func() { c.stepLog(nil) })
+		c.logTimers++
+		timer := c.logTimers
+		c.later(c.started+due-c.w.now, func() {
+			if c.logTimers == timer {
+				c.stepLog(nil)
+			}
+		})
 	}
 }
 

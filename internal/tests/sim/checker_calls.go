@@ -90,9 +90,9 @@ func (j *jobModel) hasInvocations() bool {
 // a failed invocation of a program. If an invocation has failed and a later stage combines the invocations' results, the job must fail.
 func (b *checker) checkFailedInvocations(j *jobModel, job *state.Job, bad int) {
 	failed := len(j.def.calls.failed)
-	// An item that keeps killing its worker ends as a failed invocation too.
-	if j.def.items != 0 && b.w.lost >= int(b.w.params.ledger.MaxLost) {
-		failed++
+	// Each item that keeps killing its worker ends as a failed invocation too.
+	if j.def.items != 0 {
+		failed += b.w.lost / int(b.w.params.ledger.MaxLost)
 	}
 	if bad > failed {
 		b.fail("job %d has %d bad records, but only %d failed invocations", job.ID, bad, failed)

@@ -368,6 +368,7 @@ func (l *Ledger) describe(lease *lease) *workpb.Lease {
 		TriesElsewhere:     batch.promisedOtherHost,
 		MayPostpone:        batch.mayPostpone(),
 		FirstRetry:         batch.firstRetry,
+		HasSuccessfulCall:  stage.hasSuccessfulCall(),
 		MayHold:            job.MayHold(stage.index),
 	}
 	if bad, may := uint64(job.countedBad()), stage.maxBad(nil); bad < may {

@@ -261,6 +261,11 @@ func (b *batch) noteBadCall() {
 	}
 }
 
+// hasSuccessfulCall reports whether the stage makes calls, and has finished a record without skipping it.
+func (s *stage) hasSuccessfulCall() bool {
+	return s.calls() != nil && s.durable.Sum.GetRecordsIn() > s.durable.Sum.GetRecordsSkipped()
+}
+
 // onlyFails reports whether the user's function seems to be broken, as opposed to some records being bad. This
 // requires that no call of the stage has succeeded. In addition, failedBatch must be the stage's last batch, or many records
 // must have failed.

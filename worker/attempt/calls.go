@@ -48,6 +48,7 @@ func (c *calling) run(ctx context.Context, futile *atomic.Int64, links []chain.L
 		MayStop:    planned.GetMayStop() && c.source.MayLocate(c.lease.GetSplits()),
 		Locate:     func(mark processor.Mark) bool { return c.locate(ctx, mark) },
 		FirstRetry: int(c.lease.GetFirstRetry()), MayPostpone: c.lease.GetMayPostpone(),
+		HasSuccessfulCall: c.lease.GetHasSuccessfulCall(),
 	}
 	if c.lease.GetMayReturnRecords() {
 		rules.ReturnRecords = func(last processor.Mark) bool { return c.returnRecords(ctx, last) }

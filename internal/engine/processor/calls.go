@@ -55,6 +55,9 @@ type CallRules struct {
 	// ReturnRecords gives up the part of the batch after the given record, so that other batches can process it. It
 	// reports whether that was possible. It may be nil.
 	ReturnRecords func(last Mark) bool
+	// HasSuccessfulCall means that a call of the stage has succeeded, possibly on another worker. It lengthens the
+	// pauses between retries.
+	HasSuccessfulCall bool
 	// Futile counts the consecutive records of the stage for which all calls failed instantly. A high count
 	// shortens the pauses between retries. It may be nil.
 	Futile *atomic.Int64
@@ -247,23 +250,38 @@ func (c *Calls) Failed(took time.Duration, message string) {
 	}
 }
 
-// The pause before a retry starts at firstPause, and grows fourfold up to longestPause.
-const firstPause, longestPause = 100 * time.Millisecond, 30 * time.Second
+// The backoff between calls depends on whether the code has ever worked. If it has, the cause of a failure may be an
+// outage, so the pauses are at least 1, 2 and 4 seconds. Otherwise it is probably a mistake that the user wants to see
+// quickly, so they are at most 0.1, 0.4 and 1.6 seconds. Both series continue up to longestPause, before jitter.
+const (
+	firstPauseAfterSuccess  = time.Second
+	firstPauseBeforeSuccess = 100 * time.Millisecond
+	longestPause            = 30 * time.Second
+)
 
 // pause returns a randomized wait before the given retry, counted from 1. The wait is halved for each consecutive
 // earlier record whose calls all failed instantly. Otherwise, retrying thousands of bad records would take hours.
-func (c *Calls) pause(retry int) time.Duration {
-	pause := min(firstPause<<(2*min(retry-1, 10)), longestPause)
+func (c *Calls) pause(retry int, stepHasSucceeded bool) (pause time.Duration) {
+	exponent := min(retry-1, 10)
+	if stepHasSucceeded || c.Rules().HasSuccessfulCall {
+		pause = min(firstPauseAfterSuccess<<exponent, longestPause)
+		pause += rand.N(pause / 4)
+	} else {
+		pause = min(firstPauseBeforeSuccess<<(2*exponent), longestPause)
+		pause -= rand.N(pause / 2)
+	}
+
 	if futile := c.Rules().Futile; futile != nil {
 		pause >>= futile.Load()
 	}
-	return pause - rand.N(pause/2+1)
+	return pause
 }
 
 // Pause records that the step is about to retry a call rather than postpone it, and returns how long to wait
-// first.
-func (c *Calls) Pause(retry int) time.Duration {
-	pause := c.pause(retry)
+// first. The argument stepHasSucceeded specifies whether the step has made a successful call in any batch on this
+// worker. Each step tracks that itself, so that a working function doesn't delay the error of a broken one after it.
+func (c *Calls) Pause(retry int, stepHasSucceeded bool) time.Duration {
+	pause := c.pause(retry, stepHasSucceeded)
 	c.locked(func() {
 		c.retryAt = time.Now().Add(pause)
 		c.report.RetryTime += pause

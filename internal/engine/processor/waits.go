@@ -72,12 +72,12 @@ func (c *Calls) Returned(index int64) bool {
 
 // Postpone tries to end the batch before a failed record, so that a later batch makes the retry and the pause
 // doesn't occupy a slot. It reports whether it ended the batch. If so, the step must pass ErrStopped to GaveUp on
-// the record's Item. The failure argument is as for GiveUp.
-func (c *Calls) Postpone(retry int, at Mark, failure *Failure) bool {
+// the record's Item. The argument stepHasSucceeded is as for Pause, and failure is as for GiveUp.
+func (c *Calls) Postpone(retry int, stepHasSucceeded bool, at Mark, failure *Failure) bool {
 	if !c.Rules().MayPostpone {
 		return false
 	}
-	pause := c.pause(retry)
+	pause := c.pause(retry, stepHasSucceeded)
 	if isShort := pause < max(shortestPostponed, 2*c.seeking()); isShort || !c.stop(at, failure) {
 		return false
 	}

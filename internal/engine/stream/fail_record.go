@@ -107,7 +107,7 @@ func mayBeOutage(f *processor.Failure) bool {
 }
 
 // retryRun retries a run that has failed as a whole, in the same way that other steps retry a single call. It
-// returns the last error.
+// returns the last error. The pauses are always short, because the stream holds the records if the retries fail.
 func retryRun(ctx context.Context, err error, run func() error) error {
 	first, is := errors.AsType[*callFailure](err)
 	if !is || first.calls == nil {
@@ -115,7 +115,7 @@ func retryRun(ctx context.Context, err error, run func() error) error {
 	}
 	for retry := 1; retry <= first.calls.Rules().Retries && errors.As(err, new(*callFailure)); retry++ {
 		select {
-		case <-time.After(first.calls.Pause(retry)):
+		case <-time.After(first.calls.Pause(retry, false)):
 			err = run()
 		case <-ctx.Done():
 			return context.Cause(ctx)

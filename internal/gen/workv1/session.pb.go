@@ -2657,9 +2657,11 @@ type Lease struct {
 	// The batch is one record, and its first call is the retry with this number; otherwise 0.
 	FirstRetry uint32 `protobuf:"varint,242,opt,name=first_retry,json=firstRetry,proto3" json:"first_retry,omitempty"`
 	// The output is keyed, and the job can start again if it is lost. So the worker may be its shuffle server.
-	MayHold       bool `protobuf:"varint,330,opt,name=may_hold,json=mayHold,proto3" json:"may_hold,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	MayHold bool `protobuf:"varint,330,opt,name=may_hold,json=mayHold,proto3" json:"may_hold,omitempty"`
+	// A call of this stage has succeeded on some worker, so failed calls wait longer before a retry.
+	HasSuccessfulCall bool `protobuf:"varint,331,opt,name=has_successful_call,json=hasSuccessfulCall,proto3" json:"has_successful_call,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *Lease) Reset() {
@@ -2898,6 +2900,13 @@ func (x *Lease) GetFirstRetry() uint32 {
 func (x *Lease) GetMayHold() bool {
 	if x != nil {
 		return x.MayHold
+	}
+	return false
+}
+
+func (x *Lease) GetHasSuccessfulCall() bool {
+	if x != nil {
+		return x.HasSuccessfulCall
 	}
 	return false
 }
@@ -3460,7 +3469,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\bOverflow\x12\x16\n" +
 	"\x06object\x18\x01 \x01(\tR\x06object\x12!\n" +
 	"\fobject_bytes\x18\x02 \x01(\x03R\vobjectBytes\x12\x16\n" +
-	"\x06sha256\x18\x03 \x01(\fR\x06sha256\"\xf3\b\n" +
+	"\x06sha256\x18\x03 \x01(\fR\x06sha256\"\xa4\t\n" +
 	"\x05Lease\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12*\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
@@ -3498,7 +3507,8 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\x0ftries_elsewhere\x18\xc0\x02 \x01(\bR\x0etriesElsewhere\x12 \n" +
 	"\vfirst_retry\x18\xf2\x01 \x01(\rR\n" +
 	"firstRetry\x12\x1a\n" +
-	"\bmay_hold\x18\xca\x02 \x01(\bR\amayHold\"=\n" +
+	"\bmay_hold\x18\xca\x02 \x01(\bR\amayHold\x12/\n" +
+	"\x13has_successful_call\x18\xcb\x02 \x01(\bR\x11hasSuccessfulCall\"=\n" +
 	"\aOutputs\x122\n" +
 	"\aoutputs\x18\x01 \x03(\v2\x18.millrace.work.v1.OutputR\aoutputs\"{\n" +
 	"\x05Split\x12\x1a\n" +

@@ -21,7 +21,7 @@ import (
 func New(step *workpb.CommandStep, in *box.Box) processor.Step {
 	p := newProgram(step, in)
 	if step.GetEach() {
-		return each{p, new(atomic.Bool)}
+		return each{program: p, logged: new(atomic.Bool), hasSucceeded: new(atomic.Bool)}
 	}
 	if step.GetOptions().GetWarm() {
 		return &warm{program: p}

@@ -27,12 +27,15 @@ import (
 // describes.
 type each struct {
 	*program
-	logged *atomic.Bool // set once a retry has been logged; later retries aren't logged
+	logged       *atomic.Bool // set once a retry has been logged; later retries aren't logged
+	hasSucceeded *atomic.Bool // set once an invocation of any batch has succeeded
 }
 
 // invocations holds the state of one batch of an `each` step, which runs the program once per item.
 type invocations struct {
 	filler
+	hasSucceeded *atomic.Bool // shared with each.hasSucceeded
+
 	logged *atomic.Bool // shared with each.logged
 	in     processor.Input
 	output *invocationOutput
@@ -67,6 +70,7 @@ func (e each) Run(ctx context.Context, a *processor.Attempt, in processor.Input,
 	defer empty.Close()
 	r := &invocations{
 		filler: filler{program: e.program, attempt: a}, logged: e.logged, in: in, output: newInvocationOutput(e.program, a, out),
+		hasSucceeded: e.hasSucceeded,
 	}
 	r.launch = launch{stdin: empty, mark: newMark()}
 	r.take = r.runItem
@@ -166,6 +170,7 @@ func (r *invocations) runItem(ctx context.Context, it item) error {
 		err = shown.GaveUp(failed.Error(), r.giveUp(it, failed.Failure))
 	case err == nil:
 		shown.Succeeded()
+		r.hasSucceeded.Store(true)
 		r.finished, err = true, r.pass(ctx)
 	// The item's output already exists, so the item doesn't count as an invocation.
 	case errors.Is(err, processor.ErrNothingToDo):
@@ -299,11 +304,11 @@ func (r *invocations) runWithRetries(ctx context.Context, it item, shown *proces
 		if a.Log != nil && !r.logged.Swap(true) {
 			a.Log(fmt.Appendf(nil, "%v (input: %s); trying again\n", err, format.Excerpt([]byte(values.Describe()), slowBytes)))
 		}
-		if calls.Postpone(retries+1, r.mark(blame(it, invocation.Failure)), invocation.Failure) {
+		if calls.Postpone(retries+1, r.hasSucceeded.Load(), r.mark(blame(it, invocation.Failure)), invocation.Failure) {
 			return shown.GaveUp(reason, processor.ErrStopped)
 		}
 		select {
-		case <-time.After(calls.Pause(retries + 1)):
+		case <-time.After(calls.Pause(retries+1, r.hasSucceeded.Load())):
 			a.Number++ // the next invocation sees this number in MILLRACE_ATTEMPT
 		case <-ctx.Done():
 			return context.Cause(ctx)

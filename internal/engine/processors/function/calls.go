@@ -133,6 +133,10 @@ func (c *caller[R]) try(record R) (err error) {
 		err = c.fault("failed", err, nil)
 	}
 	c.each = false
+	// Load first, so that concurrent batches don't contend for the cache line.
+	if err == nil && !c.hasSucceeded.Load() {
+		c.hasSucceeded.Store(true)
+	}
 	return err
 }
 
@@ -172,11 +176,11 @@ func (c *caller[R]) settle(record R, err error) error {
 		if retry == 1 && c.Log != nil && !c.logged.Swap(true) {
 			c.Log(fmt.Appendf(nil, "%v; trying again\n", failure))
 		}
-		if c.Calls.Postpone(retry, c.mark(), failure) {
+		if c.Calls.Postpone(retry, c.hasSucceeded.Load(), c.mark(), failure) {
 			return shown.GaveUp(reason, processor.ErrStopped)
 		}
 		select {
-		case <-time.After(c.Calls.Pause(retry)):
+		case <-time.After(c.Calls.Pause(retry, c.hasSucceeded.Load())):
 		case <-c.ctx.Done():
 			return context.Cause(c.ctx)
 		}

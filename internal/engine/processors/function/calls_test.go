@@ -4,6 +4,7 @@ import (
 	"errors"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -103,6 +104,44 @@ func TestSlowCallReturnsLaterRecords(t *testing.T) {
 			t.Errorf("got %v after %d calls, and a release after %+v", err, calls, last)
 		}
 	})
+}
+
+func TestBackoff_IsLongOnlyAfterSuccess(t *testing.T) {
+	for name, c := range map[string]struct {
+		earlierBatch, batch string
+		succeededElsewhere  bool
+		futile              int64
+		min, max            time.Duration
+	}{
+		"no success":       {batch: "bad\n", min: time.Second, max: 2100 * time.Millisecond},
+		"same batch":       {batch: "a\nbad\n", min: 7 * time.Second, max: 9 * time.Second},
+		"earlier batch":    {earlierBatch: "a\n", batch: "bad\n", min: 7 * time.Second, max: 9 * time.Second},
+		"other worker":     {succeededElsewhere: true, batch: "bad\n", min: 7 * time.Second, max: 9 * time.Second},
+		"many bad records": {futile: 10, batch: "a\nbad\n", max: 10 * time.Millisecond},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			step := stepOf(t, Map("f", func(line string, _ func(string)) error {
+				if line == "bad" {
+					return errors.New("always")
+				}
+				return nil
+			}), workpb.FunctionPhase_FUNCTION_PHASE_MAP)
+			rules := processor.CallRules{Retries: 3, MayStop: true, HasSuccessfulCall: c.succeededElsewhere, Futile: new(atomic.Int64)}
+			rules.Futile.Store(c.futile)
+
+			began := time.Now()
+			for _, lines := range []string{c.earlierBatch, c.batch} {
+				a := newAttempt(t)
+				a.Calls = processor.NewCalls(rules)
+				if err := step.Run(t.Context(), &a.Attempt, texts(lines), &sink{}); err != nil {
+					t.Fatal(err)
+				}
+			}
+			if took := time.Since(began); took < c.min || took > c.max {
+				t.Errorf("%s: the retries took %v, want %v to %v", name, took, c.min, c.max)
+			}
+		})
+	}
 }
 
 func TestPostponedRetriesContinueTheirCount(t *testing.T) {

@@ -22,13 +22,13 @@ const grace = 5 * time.Second
 // New returns the step that runs one phase of a function. When the context ends, the function has a grace period
 // in which to return. After that the step abandons it, because a goroutine can't be killed.
 func New(step *workpb.FunctionStep, functions *Registry) processor.Step {
-	var logged atomic.Bool
+	var logged, hasSucceeded atomic.Bool
 	return processor.StepFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 		run := functions.functions[step.GetName()].phases[step.GetPhase()]
 		if run == nil {
 			return processor.Fatal("this worker's binary has no function %q with a phase %v", step.GetName(), step.GetPhase())
 		}
-		e := &env{name: step.GetName(), Attempt: a, in: in, out: gate{out: out}, logged: &logged}
+		e := &env{name: step.GetName(), Attempt: a, in: in, out: gate{out: out}, logged: &logged, hasSucceeded: &hasSucceeded}
 		done := make(chan error, 1)
 		go func() {
 			growStack(0)
@@ -75,6 +75,8 @@ type env struct {
 	out  gate
 	// logged means that the step has already logged a failed call. Logging later failures would flood the log.
 	logged *atomic.Bool
+	// hasSucceeded means that a call of the step has succeeded, in any batch.
+	hasSucceeded *atomic.Bool
 	// each is true while the function is being called for one record. A failure then names that record.
 	each bool
 	// careful is true if the current call is timed, and its output can be undone. See carefulCalls.

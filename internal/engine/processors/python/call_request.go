@@ -139,6 +139,9 @@ func (t *talk) request(b *block, end int) (*fault, error) {
 	if a.fault == nil {
 		t.callsSucceeded(b, finished, took)
 	}
+	if finished > 0 {
+		t.succeededFor.Store(t.attempt.JobID)
+	}
 	if t.merger != nil && finished > 0 {
 		t.merger.expect(b.slice(b.next, b.next+finished))
 	}

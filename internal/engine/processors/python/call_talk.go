@@ -253,10 +253,11 @@ func (t *talk) retry(b *block, end int, f *fault) (_ *fault, err error) {
 		calls.Retried(0, false)
 	}
 	for n := made + 1; again && f.kind != faultBad; n++ {
-		if t.mayPostpone(b, f) && calls.Postpone(n, t.mark(b), t.failure(f, t.failedRecord(f, b, b.next))) {
+		hasSucceeded := t.succeededFor.Load() == t.attempt.JobID
+		if t.mayPostpone(b, f) && calls.Postpone(n, hasSucceeded, t.mark(b), t.failure(f, t.failedRecord(f, b, b.next))) {
 			return nil, t.retried.GaveUp(f.reason, processor.ErrStopped)
 		}
-		if err := t.pause(calls.Pause(n)); err != nil {
+		if err := t.pause(calls.Pause(n, hasSucceeded)); err != nil {
 			return nil, err
 		}
 		b.repeats = max(b.repeats, end)

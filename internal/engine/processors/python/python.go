@@ -194,6 +194,8 @@ type function struct {
 	pace       atomic.Int64  // how many records go into a request
 	askedLast  atomic.Bool   // the latest call asked for the content of its files
 	loggedFor  atomic.Value  // the ID of the latest job for which a failed call was logged
+	// succeededFor is the ID of the latest job for which a call has succeeded.
+	succeededFor atomic.Value
 
 	sharesProcess bool
 	joining       chan struct{} // a lock, held while a batch finds or starts the shared process

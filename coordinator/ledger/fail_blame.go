@@ -117,11 +117,13 @@ func (l *Ledger) rankOf(batch *batch, worker *workers.Worker) (rank blame.Rank) 
 	if worker.DiskFull {
 		rank = blame.DiskFull
 	}
-	// The search for a bad record runs none of the user's code.
-	if plan.SearchesBadRecord(batch.kind) {
-		return rank
+	// The search for a bad record is new work until it fails itself. If it counted as a retry, saving a dead letter could
+	// wait for hours behind the items of another host.
+	failure := batch.lastFailure
+	if plan.SearchesBadRecord(batch.kind) && batch.spent == 0 {
+		failure = nil
 	}
-	return rank | batch.stage.blame.Rank(l.now, placeOf(worker), batch.lastFailure)
+	return rank | batch.stage.blame.Rank(l.now, placeOf(worker), failure)
 }
 
 // avoids returns why a batch waits for a worker with a better rank than this one, or why.Nothing.

@@ -132,9 +132,11 @@ func (l *Ledger) remember(batch *batch, e attemptError) {
 		if note.StoreFull.Caused(e.failure) {
 			l.storeFilled()
 		}
-	// Prefer the processing error that started the search for the bad record.
+	// Prefer the processing error that started the search for the bad record, unless the job is about to fail because
+	// the search cannot read its input.
 	case plan.SearchesBadRecord(batch.kind):
-		if plan.Replaces(batch.lastErr.class, row.UsesAttempt) {
+		failsJob := batch.spent+1 >= l.allowanceOf(batch).attempts && !batch.unneeded()
+		if plan.Replaces(batch.lastErr.class, row.UsesAttempt) || failsJob && e.class == plan.ClassUnavailable {
 			batch.lastErr = e
 		}
 	// Keep the details of the earlier error, because they name the bad record.
@@ -223,13 +225,19 @@ func (l *Ledger) failJobBy(batch *batch, reason string, causes ...*pb.Note) {
 		fault.Detail = first.Detail
 		fault.Attempt = 1
 	}
-	fault.Detail = l.withLoneHost(batch, fault.Detail)
+	fault.Detail = l.withHosts(batch, fault.Detail)
 	l.failAt(batch, fault)
 }
 
-// withLoneHost takes a batch's final error, which may be nil. If only one of several hosts has seen the batch fail,
-// it returns a copy that names that host.
-func (l *Ledger) withLoneHost(batch *batch, failure *pb.Failure) *pb.Failure {
+// withHosts takes a batch's final error, which may be nil. If only one of several hosts has seen the batch fail,
+// it returns a copy that names that host. An error that cannot be the data's fault names every host that was tried.
+func (l *Ledger) withHosts(batch *batch, failure *pb.Failure) *pb.Failure {
+	if hosts := batch.lastFailure.Hosts(); failure != nil && len(hosts) > 1 && batch.lastErr.class == plan.ClassUnavailable {
+		failure = plan.Copy(failure)
+		failure.Message += " (tried on hosts " + strings.Join(hosts, ", ") + ")"
+		return failure
+	}
+
 	at, isOnly := batch.lastFailure.OnlyAt()
 	if !isOnly || batch.lastErr.class == plan.ClassDiskFull {
 		return failure

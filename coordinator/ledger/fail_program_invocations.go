@@ -71,7 +71,7 @@ func (e attemptError) asRetryable() attemptError {
 // noteBadInvocation remembers the stage's first failed invocation.
 func (l *Ledger) noteBadInvocation(batch *batch) {
 	stage := batch.stage
-	batch.lastErr.failure = l.withLoneHost(batch, batch.lastErr.failure)
+	batch.lastErr.failure = l.withHosts(batch, batch.lastErr.failure)
 	if stage.failedInvocation == nil || int64(batch.from) < stage.failedInvocation.Range.From {
 		stage.failedInvocation = &facts.Fault{Class: batch.lastErr.class, Detail: batch.lastErr.failure}
 		batch.describeIn(stage.failedInvocation)

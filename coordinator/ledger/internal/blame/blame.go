@@ -14,6 +14,7 @@
 package blame
 
 import (
+	"slices"
 	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger/plan"
@@ -95,7 +96,16 @@ type streak struct {
 type Failure struct {
 	place         Place // of the latest failure
 	first, latest plan.Time
-	counted       *streak // the streak that includes this failure; nil once another host has reproduced it
+	counted       *streak  // the streak that includes this failure; nil once another host has reproduced it
+	hosts         []string // all hosts on which the batch has failed, sorted
+}
+
+// Hosts returns the hosts on which the batch has failed, in alphabetical order.
+func (f *Failure) Hosts() []string {
+	if f == nil {
+		return nil
+	}
+	return f.hosts
 }
 
 // OnlyAt returns the place of the latest failure, and reports whether the batch has failed on that host alone.
@@ -127,7 +137,7 @@ func (s *Stage) Failed(now plan.Time, at Place, f *Failure) *Failure {
 		if host.failures == excludeAfter {
 			host.probeAt = now.Add(host.cooldown)
 		}
-		return &Failure{place: at, first: now, latest: now, counted: host}
+		return &Failure{place: at, first: now, latest: now, counted: host, hosts: []string{at.Host}}
 	case f.place.Host == at.Host:
 		f.place = at
 		f.latest = now
@@ -136,7 +146,9 @@ func (s *Stage) Failed(now plan.Time, at Place, f *Failure) *Failure {
 		f.counted.failures--
 		f.counted = nil
 	}
-	return &Failure{place: at, first: f.first, latest: now}
+	hosts := append(slices.Clone(f.hosts), at.Host)
+	slices.Sort(hosts)
+	return &Failure{place: at, first: f.first, latest: now, hosts: slices.Compact(hosts)}
 }
 
 // Succeeded records a finished batch, which clears its host's failures. It reports whether the host had any.

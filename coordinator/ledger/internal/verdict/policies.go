@@ -30,5 +30,5 @@ var Policies = map[plan.Class]struct {
 	plan.ClassBadData:      {UsesAttempt: true, Certain: true, Bisects: true, Outage: true},
 	plan.ClassExpired:      {Ineligibility: why.Failed},        // see Case.lost
 	plan.ClassCrashed:      {OfHost: "a worker crashed there"}, // see Ledger.isolate
-	plan.ClassUnavailable:  {UsesAttempt: true, OfHost: "it could not exchange data with a bucket, a server or the coordinator, or DuckDB failed there"},
+	plan.ClassUnavailable:  {UsesAttempt: true, OfHost: "it could not read a file or exchange data with a bucket, a server or the coordinator, or DuckDB failed there"},
 }

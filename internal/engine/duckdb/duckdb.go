@@ -9,6 +9,7 @@ import (
 	"errors"
 	"fmt"
 	"strings"
+	"syscall"
 
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -90,6 +91,12 @@ type Error struct {
 
 // Error is DuckDB's message.
 func (e *Error) Error() string { return e.Message }
+
+// Is matches an error of KindIO with the system's error that caused it, which DuckDB reports only as text.
+func (e *Error) Is(target error) bool {
+	errno, isErrno := target.(syscall.Errno)
+	return isErrno && e.Kind == KindIO && strings.Contains(strings.ToLower(e.Message), ": "+strings.ToLower(errno.Error()))
+}
 
 // KindOf returns the kind of err, and whether err came from DuckDB.
 func KindOf(err error) (Kind, bool) {

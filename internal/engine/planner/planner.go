@@ -144,7 +144,8 @@ type Beginning struct {
 }
 
 // Plan makes a job's plan, and creates the staging area in the job's output. A failure has the class FATAL if it
-// would recur on a retry. It has the class INPUT_MISSING if a worker that sees other files might succeed.
+// would recur on a retry. It has the class INPUT_MISSING if a worker that sees other files might succeed, and
+// UNAVAILABLE after an I/O error or an outage.
 func Plan(ctx context.Context, job *workpb.JobContext, deps Deps) (*workpb.Plan, error) {
 	return newPlanner(job, deps).run(ctx)
 }
@@ -307,13 +308,16 @@ func (p *planner) engine(ctx context.Context) (*sql.Planner, error) {
 	return p.queries, err
 }
 
-// failure converts an error to a *processor.Failure, if it is a problem with the source, a failed request, or a
-// refused query.
+// failure converts an error to a *processor.Failure, if it is a problem with the source, a failed request, an I/O
+// error or a refused query.
 func failure(err error) error {
 	if known, ok := errors.AsType[*processor.Failure](err); ok {
 		return known
 	}
 	if failed := source.RequestFailure(err); failed != nil {
+		return failed
+	}
+	if failed := processor.IOFailure(err); failed != nil {
 		return failed
 	}
 	if refused, ok := errors.AsType[*derive.Refusal](err); ok {

@@ -77,7 +77,7 @@ func (l lakeFormat) refuseOutput(ctx context.Context, in *roots.Roots, folder st
 // holds is like isIn, but the folder may be in a bucket.
 func (l lakeFormat) holds(ctx context.Context, in *roots.Roots, folder string) (bool, error) {
 	if !location.IsURL(folder) {
-		return l.isIn(folder, in), nil
+		return l.isIn(folder, in)
 	}
 	b, _, refused := in.Bucket(location.Join(folder, l.log))
 	if refused != nil {
@@ -93,19 +93,29 @@ func managed(folder, table string) error {
 	return processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_FATAL, note.OutputManaged.New("folder", folder, "table", table))
 }
 
-// isIn reports whether a folder is a table of the format.
-func (l lakeFormat) isIn(folder string, in *roots.Roots) bool {
+// isIn reports whether a folder is a table of the format. A log that cannot be read doesn't count as a table. However,
+// an I/O error is returned, because a faulty host would otherwise read a table's deleted rows as plain files.
+func (l lakeFormat) isIn(folder string, in *roots.Roots) (bool, error) {
 	log := filepath.Join(folder, l.log)
-	if info, err := in.Stat(log); err != nil {
+	info, err := in.Stat(log)
+	if failure := processor.IOFailure(err); failure != nil {
+		return false, failure
+	}
+	if err != nil {
 		// Stat fails for a link that is broken or leaves the roots, so check whether the link itself exists.
 		_, err = in.Lstat(log)
-		return err == nil && l.entry == ""
-	} else if !info.IsDir() || l.entry == "" {
-		return info.IsDir()
+		return err == nil && l.entry == "", nil
 	}
-	entries, _ := in.ReadDir(log) // an unreadable log doesn't count as a table
+	if !info.IsDir() || l.entry == "" {
+		return info.IsDir(), nil
+	}
+
+	entries, err := in.ReadDir(log)
+	if failure := processor.IOFailure(err); failure != nil {
+		return false, failure
+	}
 	name := regexp.MustCompile(l.entry)
-	return slices.ContainsFunc(entries, func(e fs.DirEntry) bool { return name.MatchString(e.Name()) })
+	return slices.ContainsFunc(entries, func(e fs.DirEntry) bool { return name.MatchString(e.Name()) }), nil
 }
 
 // MayBeInLake reports whether a Delta, Hudi or Iceberg table can contain files of the given format. This includes
@@ -130,8 +140,14 @@ func LakeProblem(src *pb.Source, files []*workpb.Fragment, in *roots.Roots) erro
 			}
 		}
 		for _, folder := range folders {
-			if i := slices.IndexFunc(lakeFormats, func(l lakeFormat) bool { return l.isIn(folder, in) }); i >= 0 {
-				return lakeFormats[i].problem(folder)
+			for _, l := range lakeFormats {
+				isTable, err := l.isIn(folder, in)
+				if err != nil {
+					return err
+				}
+				if isTable {
+					return l.problem(folder)
+				}
 			}
 		}
 	}

@@ -57,7 +57,7 @@ func (o Options) Measure(ctx context.Context, list []*workpb.Fragment) error {
 		}
 		info, err := o.Roots.Stat(list[i].GetPath())
 		if err != nil {
-			return unreadable(list[i].GetPath(), err)
+			return ReportIOError(ctx, unreadable(list[i].GetPath(), err))
 		}
 		measure(list[i], info)
 		return nil
@@ -349,7 +349,7 @@ func (w *walker) entry(entry, place string) (paths []string, isFile bool, err er
 	case isOutside(failed):
 		err = outside(place, failed)
 	case !missing(failed):
-		err = unreadable(entry, failed)
+		err = ReportIOError(w.ctx, unreadable(entry, failed))
 	default:
 		w.met.addWithParents(filepath.Dir(path))
 		if _, failed := w.roots.Lstat(path); failed == nil && w.brokenLink != nil {

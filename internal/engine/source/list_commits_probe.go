@@ -12,6 +12,7 @@ import (
 
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/base/private"
+	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
@@ -124,6 +125,9 @@ func (m *outputs) probeFolder(_ context.Context, folder string) (mark int64, cha
 		for _, suffix := range []string{"", UndoneSuffix} {
 			path := filepath.Join(folder, StagingPrefix+job+suffix, RecordName)
 			record, err := m.roots.Lstat(path)
+			if failure := processor.IOFailure(err); failure != nil {
+				return 0, false, failure
+			}
 			if err != nil {
 				continue
 			}

@@ -109,7 +109,7 @@ func (w *walker) match(path string, parts []string, up *trail) error {
 	case missing(err) && w.brokenLink != nil:
 		w.brokenLink(path)
 	case err != nil:
-		return unreadable(path, err)
+		return ReportIOError(w.ctx, unreadable(path, err))
 	case info.Mode().IsRegular() && len(parts) == 0:
 		w.files = append(w.files, path)
 	case info.IsDir() && !up.holds(info):
@@ -125,7 +125,7 @@ func (w *walker) match(path string, parts []string, up *trail) error {
 func (w *walker) matchEntries(folder string, parts []string, here *trail) error {
 	entries, err := w.roots.ReadDir(folder)
 	if err != nil {
-		return unreadable(folder, err)
+		return ReportIOError(w.ctx, unreadable(folder, err))
 	}
 	w.met.addListed(folder, here.info, entries)
 	part := "**"

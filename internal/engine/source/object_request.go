@@ -32,9 +32,9 @@ func RequestFailure(err error) *processor.Failure {
 
 type watchKey struct{}
 
-// WatchReads returns a context that records read failures. When a read of an object fails under this context, the
-// failure is stored in *first, unless that is already set. The caller can't rely on the returned error alone: it
-// passes through decoders, DuckDB and the user's code, any of which may mistake it for bad data.
+// WatchReads returns a context that records read failures. When a request for an object fails under this context, or
+// a local input has an I/O error, the failure is stored in *first, unless that is already set. The caller can't rely on
+// the returned error alone: it passes through decoders, DuckDB and the user's code, which may mistake it for bad data.
 func WatchReads(ctx context.Context, first *atomic.Pointer[processor.Failure]) context.Context {
 	return context.WithValue(ctx, watchKey{}, first)
 }

@@ -104,7 +104,7 @@ func stat(ctx context.Context, f *workpb.Fragment, in *roots.Roots) (*workpb.Fra
 			now.SizeBytes = info.Size()
 			now.ModifiedUnixNanos = info.ModTime().UnixNano()
 		}
-		return now, err
+		return now, ReportIOError(ctx, err)
 	}
 	b, key, err := in.Bucket(f.GetPath())
 	if err != nil {
@@ -277,6 +277,9 @@ func (d *decompressor) Read(p []byte) (int, error) {
 func (d *decompressor) failed(err error) error {
 	if errors.Is(err, context.Canceled) {
 		return err
+	}
+	if failure, ok := errors.AsType[*processor.Failure](err); ok && failure.Class == pb.OutcomeClass_OUTCOME_CLASS_UNAVAILABLE {
+		return failure
 	}
 	if changed := verify(d.file, d.fragment); changed != nil {
 		return changed

@@ -155,6 +155,9 @@ func (o Options) Path(path string) (string, error) {
 		return path, nil
 	}
 	real, err := o.Roots.Real(path)
+	if failure := processor.IOFailure(err); failure != nil {
+		return "", failure
+	}
 	if err != nil {
 		err = processor.InputMissing("%v", err)
 	}
@@ -205,7 +208,11 @@ func (o Options) openStored(ctx context.Context, f *workpb.Fragment) (File, erro
 	case o.uploaded():
 		return o.Uploads.Open(f.GetPath())
 	}
-	return o.Roots.OpenAt(f.GetPath())
+	file, err := o.Roots.OpenAt(f.GetPath())
+	if err != nil {
+		return nil, ReportIOError(ctx, err)
+	}
+	return WatchFile(ctx, file), nil
 }
 
 // Problem is an error in a job's source that the user can correct.

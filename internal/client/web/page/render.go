@@ -219,7 +219,7 @@ var failureClasses = map[pb.OutcomeClass]string{
 	pb.OutcomeClass_OUTCOME_CLASS_EXPIRED:       "a lost worker",
 	pb.OutcomeClass_OUTCOME_CLASS_DISK_FULL:     "a full disk",
 	pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE:    "no worker can run it",
-	pb.OutcomeClass_OUTCOME_CLASS_UNAVAILABLE:   "an unavailable bucket, server or network link, or an error in DuckDB",
+	pb.OutcomeClass_OUTCOME_CLASS_UNAVAILABLE:   "an unavailable file system, bucket, server or network link, or an error in DuckDB",
 }
 
 // failureClass describes the class of a job's failure, such as "bad data". It returns "" if the job has not failed.

@@ -53,6 +53,9 @@ func (r *run) failure(ctx context.Context, err error) error {
 		// No record is to blame. This class is retried, but neither a job nor a stream searches it for bad records.
 		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_UNAVAILABLE, "DuckDB failed with an internal error: %s", message)
 	case duckdb.KindIO:
+		if failure := processor.IOFailure(err); failure != nil {
+			return failure
+		}
 		if strings.Contains(sqlname.Fold(message), "no space left") {
 			return fmt.Errorf("%w (%s)", syscall.ENOSPC, message)
 		}

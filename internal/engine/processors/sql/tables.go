@@ -135,7 +135,9 @@ func (t *table) failure(err error) error {
 	if kind, _ := duckdb.KindOf(err); err == nil || t.GetOfStages() || kind == duckdb.KindInternal {
 		return err
 	}
-	if !errors.As(err, new(*processor.Failure)) {
+	if failure := processor.IOFailure(err); failure != nil {
+		err = failure
+	} else if !errors.As(err, new(*processor.Failure)) {
 		err = processor.Fatal("%v", err)
 	}
 	return source.TableFailure(t.Table, err)

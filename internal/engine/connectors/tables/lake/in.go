@@ -16,6 +16,7 @@ import (
 
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
 
@@ -35,7 +36,7 @@ func (s storage) List(ctx context.Context, folder, after string) iter.Seq2[Entry
 			list = s.listObjects
 		}
 		if err := list(ctx, folder, after, func(e Entry) bool { return yield(e, nil) }); err != nil {
-			yield(Entry{}, err)
+			yield(Entry{}, source.ReportIOError(ctx, err))
 		}
 	}
 }
@@ -95,10 +96,11 @@ func (s storage) Open(ctx context.Context, path string) (Opened, error) {
 		}
 		return &object{ctx: ctx, from: origin, Object: o}, nil
 	}
-	opened, err := s.roots.Open(path)
+	local, err := s.roots.Open(path)
 	if err != nil {
-		return nil, err
+		return nil, source.ReportIOError(ctx, err)
 	}
+	opened := source.WatchFile(ctx, local)
 	info, err := opened.Stat()
 	if err != nil {
 		return nil, errors.Join(err, opened.Close())

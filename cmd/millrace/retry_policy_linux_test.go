@@ -13,7 +13,7 @@ func (c *cluster) startWithIOErrors(name, path, calls, errno string) {
 		c.Skipf("SKIPPED: strace is not usable: %v", err)
 	}
 	// With -D, the worker remains the test's child, so that the test's cleanup kills it.
-	c.members[name] = c.launch("strace", "-D", "-f", "-o", "/dev/null", "-P", c.path(path),
+	c.members[name] = c.launch("strace", "-D", "-f", "--seccomp-bpf", "-o", "/dev/null", "-P", c.path(path),
 		"-e", "trace="+calls, "-e", "inject="+calls+":error="+errno,
 		c.program, "worker", "--join", c.gossip(), "--name", name, "--host", name, "--slots", "1",
 		"--data-root", c.dir, "--temp-dir", c.TempDir())

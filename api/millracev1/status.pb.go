@@ -73,7 +73,7 @@ const (
 	// other batches on its worker, to find out whether it caused the crash. This doesn't count as a
 	// retry. Only the coordinator sets this class.
 	OutcomeClass_OUTCOME_CLASS_CRASHED OutcomeClass = 15
-	// A bucket, a server or the link to the coordinator kept failing, or DuckDB had an internal error.
+	// An input file, a bucket, a server or the coordinator could not be accessed, or DuckDB had an internal error.
 	// The batch is retried, and no record is sent to the dead letters.
 	OutcomeClass_OUTCOME_CLASS_UNAVAILABLE OutcomeClass = 16
 )

@@ -47,6 +47,7 @@ func Dial(addr string, options ...DialOption) (*Client, error) {
 	}
 	client := NewClient(leader)
 	client.leader = leader
+	client.waits = leader.waits
 	client.waits.report = onWait
 	return client, nil
 }

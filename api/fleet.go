@@ -46,7 +46,7 @@ func (c *Client) ScalePool(ctx context.Context, request *pb.ScalePoolRequest) (*
 	}
 	name, want := response.GetPool().GetName(), response.GetPool().GetRequested()
 	var r backoff
-	for until := time.Now().Add(callRetryTimeout); time.Now().Before(until); {
+	for until := time.Now().Add(DefaultRetryTimeout); time.Now().Before(until); {
 		if !r.wait(ctx) {
 			return nil, clientError(context.Cause(ctx))
 		}
@@ -65,7 +65,7 @@ func (c *Client) ScalePool(ctx context.Context, request *pb.ScalePoolRequest) (*
 			return nil, clientError(err)
 		}
 	}
-	silent := AsError(errorf(Unavailable, "pool %s has not confirmed its new size within %s, but may still adopt it: check that its millrace up is running", name, callRetryTimeout))
+	silent := AsError(errorf(Unavailable, "pool %s has not confirmed its new size within %s, but may still adopt it: check that its millrace up is running", name, DefaultRetryTimeout))
 	silent.Answered = true
 	return nil, silent
 }

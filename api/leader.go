@@ -29,6 +29,7 @@ type leaderConn struct {
 	options  []grpc.DialOption
 	answered atomic.Bool // a coordinator has answered at least once
 	secured  handshakes
+	waits    *waitReporter
 
 	mu        sync.Mutex
 	addresses []string      // as given to Dial
@@ -47,7 +48,7 @@ type link struct {
 // newLeaderConn returns a leaderConn for a comma-separated list of addresses. It validates the addresses, but
 // doesn't connect.
 func newLeaderConn(addresses string, options []grpc.DialOption) (*leaderConn, error) {
-	l := &leaderConn{links: make(map[*link]int)}
+	l := &leaderConn{links: make(map[*link]int), waits: &waitReporter{}}
 	l.options = append(options, grpc.WithStatsHandler(&l.secured))
 	for address := range strings.SplitSeq(addresses, ",") {
 		l.addresses = append(l.addresses, strings.TrimSpace(address))
@@ -125,9 +126,8 @@ func (l *leaderConn) failOver(from *link, err error) {
 	if e.Code != NotLeader && e.Code != Unavailable {
 		return
 	}
-	// A standby's error counts as an answer. It shows that the cluster exists, so later failures are worth
-	// retrying.
-	if e.Code == NotLeader || e.Leader != "" {
+	// A coordinator's own error shows that the cluster exists, so later failures are worth retrying.
+	if e.Answered {
 		l.answered.Store(true)
 	}
 	l.mu.Lock()
@@ -146,39 +146,37 @@ func (l *leaderConn) failOver(from *link, err error) {
 	_ = l.switchTo(next) // if the leader's address is malformed, the next call asks the same coordinator again
 }
 
-// Invoke makes a unary call, and retries it for up to callRetryTimeout. Every call of the API
-// can be repeated: a submission is deduplicated by its key or request ID.
+// Invoke makes a unary call, and retries it. Every call of the API can be repeated: a submission is deduplicated by its
+// key or request ID.
 func (l *leaderConn) Invoke(ctx context.Context, method string, in, out any, options ...grpc.CallOption) error {
-	var r backoff
-	for until := time.Now().Add(callRetryTimeout); ; {
+	return l.retryCall(ctx, method, func() (sent bool, err error) {
 		conn, err := l.acquire()
 		if err != nil {
-			return err
+			return false, err
 		}
-		err = conn.Invoke(ctx, method, in, out, options...)
+		var server peer.Peer
+		err = conn.Invoke(ctx, method, in, out, append(slices.Clip(options), grpc.Peer(&server))...)
 		l.release(conn)
-		if err == nil {
-			l.answered.Store(true)
-			return nil
+		if err != nil {
+			l.failOver(conn, err)
+			return server.Addr != nil, conn.mentionProxy(err)
 		}
-		l.failOver(conn, err)
-		if time.Now().After(until) || !l.retryable(err, &r) || !r.wait(ctx) {
-			return conn.mentionProxy(err)
-		}
-	}
+		l.answered.Store(true)
+		return true, nil
+	})
 }
 
-// retryable reports whether a retry could succeed. Once a coordinator has answered, an outage is assumed to be a
-// restart or a failover. Until then, each address gets one try.
+// retryable reports whether a retry could succeed. Once a coordinator has answered, an outage is assumed to be
+// temporary. Until then, each address gets one try.
 //
 // A call is also retried if its connection broke after the TLS handshake. When a client is banned, the server
 // closes its connections without giving a reason, and only the next handshake reports the ban.
 func (l *leaderConn) retryable(err error, r *backoff) bool {
-	switch e := AsError(err); e.Code {
+	switch CodeOf(err) {
 	case NotLeader:
 		return true
 	case Unavailable:
-		return l.answered.Load() || l.secured.Load() && !e.Answered || r.tries+1 < len(l.addresses)
+		return l.answered.Load() || l.secured.Load() || r.tries+1 < len(l.addresses)
 	}
 	return false
 }
@@ -257,9 +255,6 @@ func (l *leaderConn) Close() error {
 	l.current = nil
 	return errors.Join(errs...)
 }
-
-// callRetryTimeout limits the retries of a unary call. Streams retry until their context ends.
-const callRetryTimeout = 30 * time.Second
 
 // minPause and maxPause are the shortest and the longest pause between retries.
 const minPause, maxPause = 50 * time.Millisecond, time.Second

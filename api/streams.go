@@ -6,6 +6,7 @@ import (
 	"errors"
 	"io"
 	"iter"
+	"time"
 
 	"google.golang.org/grpc"
 
@@ -18,7 +19,7 @@ const fullRetries = 6
 
 // receive opens a stream and calls the function take for each message, until take returns false or the stream
 // ends. It reopens the stream if the connection breaks. It also reopens the stream after an error of code Full, at
-// most whenFull times in a row.
+// most whenFull times in a row. The retry timeout of ctx applies until the first message arrives.
 func receive[M any](
 	ctx context.Context,
 	c *Client,
@@ -28,6 +29,7 @@ func receive[M any](
 ) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+	began := time.Now()
 	connected := false
 	retry := backoff{}
 	var breaks streak
@@ -50,7 +52,8 @@ func receive[M any](
 		if CodeOf(err) == Full && retry.tries < whenFull && retry.wait(ctx) {
 			continue
 		}
-		if !c.shouldReconnect(ctx, err, connected, &retry) {
+		timedOut := !connected && time.Since(began) >= retryTimeout(ctx)
+		if timedOut || !c.shouldReconnect(ctx, err, connected, &retry) {
 			return clientError(err)
 		}
 		c.waits.streamBroke(&breaks, err)
@@ -75,6 +78,7 @@ func HasResult(job *pb.Job) bool { return Finished(job.GetState()) || job.GetHas
 // state or an error. Once the first state has arrived, Watch reconnects after broken connections until ctx ends.
 // Each value is a full state, so a reconnect loses nothing.
 func (c *Client) Watch(ctx context.Context, id string) iter.Seq2[*pb.Job, error] {
+	ctx = WithRetryTimeout(ctx, RetryForever)
 	return func(yield func(*pb.Job, error) bool) {
 		more := true
 		err := receive(ctx, c, fullRetries, func(ctx context.Context) (pb.JobService_WatchJobClient, error) {
@@ -93,6 +97,9 @@ func (c *Client) Watch(ctx context.Context, id string) iter.Seq2[*pb.Job, error]
 // Logs returns the standard error of a job's programs, roughly in time order. If follow is true, it keeps yielding
 // new pages until the job ends. An error ends the sequence.
 func (c *Client) Logs(ctx context.Context, id string, follow bool) iter.Seq2[*pb.LogPage, error] {
+	if follow {
+		ctx = WithRetryTimeout(ctx, RetryForever)
+	}
 	return func(yield func(*pb.LogPage, error) bool) {
 		seen := map[string]bool{}
 		err := receive(ctx, c, 0, func(ctx context.Context) (pb.JobService_ReadLogsClient, error) {

@@ -7,7 +7,9 @@ import (
 	"time"
 
 	"go.opentelemetry.io/otel/propagation"
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/peer"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
 	"google.golang.org/protobuf/types/known/timestamppb"
@@ -102,18 +104,21 @@ func (c *Client) submitLarge(ctx context.Context, request *pb.SubmitJobRequest) 
 	if err != nil {
 		return nil, errorf(Invalid, "encode the job: %v", err)
 	}
-	var r backoff
-	for until := time.Now().Add(callRetryTimeout); ; {
-		response, err := c.sendPieces(ctx, encoded)
-		if err == nil || time.Now().After(until) || !c.shouldReconnect(ctx, err, false, &r) {
-			return response, err
-		}
+	if c.leader == nil {
+		return c.sendPieces(ctx, encoded)
 	}
+	var response *pb.SubmitJobResponse
+	err = c.leader.retryCall(ctx, pb.JobService_SubmitLargeJob_FullMethodName, func() (sent bool, err error) {
+		var server peer.Peer
+		response, err = c.sendPieces(ctx, encoded, grpc.Peer(&server))
+		return server.Addr != nil, err
+	})
+	return response, err
 }
 
 // sendPieces makes one call of SubmitLargeJob.
-func (c *Client) sendPieces(ctx context.Context, encoded []byte) (*pb.SubmitJobResponse, error) {
-	stream, err := c.jobs.SubmitLargeJob(ctx)
+func (c *Client) sendPieces(ctx context.Context, encoded []byte, options ...grpc.CallOption) (*pb.SubmitJobResponse, error) {
+	stream, err := c.jobs.SubmitLargeJob(ctx, options...)
 	if err != nil {
 		return nil, err
 	}

@@ -107,7 +107,7 @@ func (c *Client) Upload(ctx context.Context, id string, files []*pb.Upload, sent
 	if err := group.Wait(); err != nil {
 		return clientError(err)
 	}
-	_, err := c.jobs.StartJob(ctx, &pb.StartJobRequest{Id: id})
+	_, err := c.jobs.StartJob(WithRetryTimeout(ctx, RetryForever), &pb.StartJobRequest{Id: id})
 	return clientError(err)
 }
 
@@ -156,11 +156,11 @@ func (u *upload) run(ctx context.Context) error {
 // countBreak records a failed transfer, and returns an error if the network evidently can't carry the file. A
 // failure counts only if the leader answers afterward, so an outage counts once however long it lasts.
 func (u *upload) countBreak(ctx context.Context, cause *Error) error {
-	if cause.Answered {
-		return nil
-	}
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
+	if cause.Answered {
+		return u.countRejection(ctx, cause)
+	}
 	// Ask for no job at all, because every client may do so, and the leader's refusal fits in a small packet.
 	var leader peer.Peer
 	_, err := u.client.jobs.GetJob(ctx, &pb.GetJobRequest{AllowStale: true}, grpc.Peer(&leader))
@@ -175,6 +175,19 @@ func (u *upload) countBreak(ctx context.Context, cause *Error) error {
 		u.file.GetPath(), leader.Addr, u.breaks.count, cause)
 	e.Answered = true
 	return e
+}
+
+// countRejection is countBreak for an error from the coordinator itself, such as a failure of its store. The failure
+// counts only if the leader can write its log, which it does before it answers Get.
+func (u *upload) countRejection(ctx context.Context, cause *Error) error {
+	if _, err := u.client.jobs.GetJob(ctx, &pb.GetJobRequest{Id: u.job}); err != nil {
+		return nil
+	}
+	u.breaks.add()
+	if u.breaks.hasLasted(giveUpAfter) {
+		return cause
+	}
+	return nil
 }
 
 // checkUnchanged returns an error if the file's size or modification time has changed since the job was submitted.

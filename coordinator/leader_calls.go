@@ -10,6 +10,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/internal/cluster/identity"
+	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
 // routing says whether this coordinator currently serves calls, rejects them, or makes them wait.
@@ -209,7 +210,7 @@ func answered[T any](ctx context.Context, l *leader, send func(context.Context, 
 		// is unknown.
 		unsure := !errors.Is(context.Cause(up), context.Cause(l.ctx))
 		if unsure && !admission.ReadOnly(ctx) {
-			why.Message += "; the request may still take effect, so check before you repeat it"
+			why.Message += protocol.MayTakeEffect
 		}
 		return none, &why
 	case <-ctx.Done():

@@ -10,6 +10,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/client/journal"
 )
@@ -40,9 +41,27 @@ func (a *app) inPlaces(cmd *cobra.Command, do func(ctx context.Context, p *place
 			return err
 		}
 		defer p.close()
-		return do(cmd.Context(), p, args)
+		ctx := cmd.Context()
+		if waitsForJob(cmd) {
+			ctx = api.WithRetryTimeout(ctx, api.RetryForever)
+		}
+		return do(ctx, p, args)
 	}
 	return cmd
+}
+
+// waitsForJob reports whether a command waits until its job ends, and should therefore also wait out an outage.
+func waitsForJob(cmd *cobra.Command) bool {
+	isSet := func(flag string) bool { return cmd.Flag(flag) != nil && cmd.Flag(flag).Value.String() == "true" }
+	switch cmd.Name() {
+	case "result":
+		return true
+	case "logs":
+		return isSet("follow")
+	case retryName:
+		return !isSet("no-wait")
+	}
+	return isSet("watch") || isSet("wait")
 }
 
 // onJob is inPlaces for a command whose first argument is a job. The function gets the job's ID in its place.

@@ -262,7 +262,7 @@ func (r *run) explainWaits(ctx context.Context, id string, idleSince, heardAt *a
 		since := idleSince.Load()
 		if isIdle := since != nil && time.Since(*since) >= explainInterval; isIdle || time.Since(*heardAt.Load()) >= silenceToExplain {
 			// Only an error from the coordinator's store is shown here. r.watch reports all other errors.
-			switch waiting, err := rpc.Waiting(ctx, r.client, id); {
+			switch waiting, err := rpc.Waiting(api.WithRetryTimeout(ctx, 0), r.client, id); {
 			case err != nil && api.CodeOf(err) == api.Unavailable && api.AsError(err).Answered:
 				reasons = []string{api.AsError(err).Message}
 			case isIdle:
@@ -280,7 +280,7 @@ func (r *run) explainWaits(ctx context.Context, id string, idleSince, heardAt *a
 // the job has already ended.
 func (r *run) cancel(calls context.Context, reason string) {
 	id := r.latest.Load().GetId()
-	_, err := r.client.Cancel(calls, id, reason)
+	_, err := r.client.Cancel(api.WithRetryTimeout(calls, api.DefaultRetryTimeout), id, reason)
 	if err != nil && api.CodeOf(err) != api.Conflict && r.latest.Load().GetEnded() == nil {
 		r.notef("job %s could not be cancelled: %v", id, err)
 		if r.abandon != nil && api.CodeOf(err) == api.Unavailable {
@@ -301,7 +301,7 @@ func (r *run) cancelAfter(ctx, calls context.Context, delay time.Duration) {
 // wait, and the job keeps running.
 func (r *run) followOnCluster(ctx context.Context, job *pb.Job, cancelOnInterrupt bool) error {
 	r.latest.Store(job)
-	calls, endCalls := context.WithCancel(context.Background())
+	calls, endCalls := context.WithCancel(api.WithRetryTimeout(context.Background(), api.RetryForever))
 	defer endCalls()
 	defer context.AfterFunc(ctx, func() {
 		if cancelOnInterrupt {

@@ -65,6 +65,7 @@ func (r *run) reopen(ctx context.Context, c ClusterRetry) (*pb.RetryJobResponse,
 	}
 	retry, err := r.client.RetryWith(ctx, c.Request)
 	if err != nil {
+		r.warnIfInterrupted(ctx)
 		return nil, err
 	}
 	r.latest.Store(retry.GetJob())

@@ -55,6 +55,9 @@ type Submission struct {
 // Submit submits a job to a cluster. It may modify spec.
 func Submit(ctx context.Context, client *api.Client, spec *pb.JobSpec, s Submission, o Options) error {
 	r := newRun(client, spec, o)
+	if s.Wait || r.Explain {
+		ctx = api.WithRetryTimeout(ctx, api.RetryForever)
+	}
 	if err := r.submitWithInputs(ctx, s); err != nil {
 		return r.end(ctx, orInterrupted(ctx, err))
 	}
@@ -118,7 +121,11 @@ func (r *run) submitWithInputs(ctx context.Context, s Submission) error {
 func (r *run) submitToCluster(ctx context.Context, s Submission, uploads []*pb.Upload) error {
 	ctx, span := telemetry.StartSpan(ctx, "submit")
 	defer span.End()
+	if len(uploads) > 0 { // giving up could leave a job that waits for files from a client that has exited
+		ctx = api.WithRetryTimeout(ctx, api.RetryForever)
+	}
 	if err := r.submit(ctx, s.Key, append(s.Request, api.With(uploads), markPlainFunctions)...); err != nil {
+		r.warnIfInterrupted(ctx)
 		return err
 	}
 	if s.Key != "" && r.answer.GetExisted() {
@@ -128,6 +135,14 @@ func (r *run) submitToCluster(ctx context.Context, s Submission, uploads []*pb.U
 	}
 	r.startReceipt(ctx, s, uploads)
 	return nil
+}
+
+// warnIfInterrupted is called when a request that starts a job has failed. If the user has interrupted the request,
+// the coordinator may have received it nevertheless.
+func (r *run) warnIfInterrupted(ctx context.Context) {
+	if ctx.Err() != nil {
+		r.notice(note.ClientNotice.New("message", "the coordinator has not confirmed the job, but may still run it: check with millrace list"))
+	}
 }
 
 // submit sends r.spec to the coordinator, and stores the returned job in r.latest.

@@ -115,3 +115,7 @@ func Unsuccessful(c pb.OutcomeClass) bool {
 	return c != pb.OutcomeClass_OUTCOME_CLASS_UNSPECIFIED &&
 		c != pb.OutcomeClass_OUTCOME_CLASS_DONE && c != pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS
 }
+
+// MayTakeEffect ends the message of an error after which the effect of a request is unknown. A client that repeats the
+// request carries the warning over to its final error.
+const MayTakeEffect = "; the request may still take effect, so check before you repeat it"

@@ -1,0 +1,74 @@
+package api
+
+import (
+	"context"
+	"math"
+	"strings"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/protocol"
+)
+
+const (
+	// DefaultRetryTimeout is how long a call is repeated during an outage, unless you use [WithRetryTimeout].
+	DefaultRetryTimeout = 30 * time.Second
+	// RetryForever makes a call wait until its context ends, and report the wait to the function of [OnWait].
+	RetryForever time.Duration = math.MaxInt64
+)
+
+type retryTimeoutKey struct{}
+
+// WithRetryTimeout returns a context in which calls such as Submit and Get are repeated for up to d while the
+// coordinator or its store is unavailable. If no coordinator has ever answered the client, a call still fails at once.
+// Watch, Result and Upload ignore d, because they always reconnect until their context ends.
+func WithRetryTimeout(ctx context.Context, d time.Duration) context.Context {
+	return context.WithValue(ctx, retryTimeoutKey{}, d)
+}
+
+func retryTimeout(ctx context.Context) time.Duration {
+	if d, ok := ctx.Value(retryTimeoutKey{}).(time.Duration); ok {
+		return d
+	}
+	return DefaultRetryTimeout
+}
+
+// startsJob contains the methods that can make a job run.
+var startsJob = map[string]bool{
+	pb.JobService_SubmitJob_FullMethodName:      true,
+	pb.JobService_SubmitLargeJob_FullMethodName: true,
+	pb.JobService_StartJob_FullMethodName:       true,
+	pb.JobService_RetryJob_FullMethodName:       true,
+	pb.JobService_ResumeJob_FullMethodName:      true,
+}
+
+// retryCall repeats a call until it succeeds, fails permanently or reaches its retry timeout. The function try reports
+// whether its request was sent to a server. If any try may still take effect, the final error says so.
+func (l *leaderConn) retryCall(ctx context.Context, method string, try func() (sent bool, err error)) error {
+	began := time.Now()
+	timeout := retryTimeout(ctx)
+	var pauses backoff
+	var failures streak
+	inDoubt := false
+	for {
+		sent, err := try()
+		if err == nil {
+			return nil
+		}
+		failure := *AsError(err)
+		hasWarning := strings.HasSuffix(failure.Message, protocol.MayTakeEffect)
+		mayStartJob := sent && startsJob[method] && failure.Code == Unavailable
+		inDoubt = inDoubt || hasWarning || mayStartJob
+
+		if time.Since(began) >= timeout || !l.retryable(err, &pauses) || !pauses.wait(ctx) {
+			if inDoubt && !hasWarning {
+				failure.Message += protocol.MayTakeEffect
+				return &failure
+			}
+			return err
+		}
+		if timeout == RetryForever {
+			l.waits.failed(&failures, err)
+		}
+	}
+}

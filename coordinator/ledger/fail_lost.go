@@ -52,6 +52,9 @@ func (l *Ledger) failAfterOthers(lost *batch) {
 }
 
 func lostReason(batch *batch) string {
+	if isReported := batch.lastErr.fence != (plan.Fence{}); isReported {
+		return fmt.Sprintf("a batch's output was lost %s in a row", why.Count(int(batch.lost), "time", "times"))
+	}
 	return fmt.Sprintf("a batch was lost with its worker %s in a row (the last was %s, which died or stopped responding); the batch may be taking workers down",
 		why.Count(int(batch.lost), "time", "times"), batch.lastErr.worker)
 }

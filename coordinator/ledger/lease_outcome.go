@@ -105,6 +105,9 @@ func (l *Ledger) batchFailed(lease *lease, o *workpb.Outcome) {
 		l.end(lease, stopped, "")
 	case handedBack || lease.readopted:
 		l.end(lease, returned, "")
+	// The worker has lost the output of the only attempt that the batch may make.
+	case o.Class == plan.ClassExpired && lease.batch.runsOnce():
+		l.end(lease, lost, reasonOf(o.Failure))
 	case asksForWiderTypes(o) && lease.restartsJob():
 		l.restartAfter(lease, o, &facts.JobRestarted{Cause: &pb.Failure{Widenings: o.Failure.Widenings}})
 	default:

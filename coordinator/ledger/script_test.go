@@ -501,7 +501,7 @@ func (h *harness) attached(a args) ledger.Event {
 }
 
 var classes = map[string]plan.Class{
-	"plan": plan.ClassDone, "done": plan.ClassDone, "skip": plan.ClassDoneWithSkips,
+	"output-lost": plan.ClassExpired, "plan": plan.ClassDone, "done": plan.ClassDone, "skip": plan.ClassDoneWithSkips,
 	"retryable": plan.ClassRetryable, "fatal": plan.ClassFatal, "memory": plan.ClassKilledMemory, "diskfull": plan.ClassDiskFull, "unavailable": plan.ClassUnavailable,
 	"missing": plan.ClassInputMissing, "ineligible": plan.ClassIneligible, "broken": plan.ClassBadData, "bisected": plan.ClassDone, "dead-lettered": plan.ClassDone, "killed": plan.ClassKilledTime, "return": plan.ClassReturned, "stopped": plan.ClassCancelled,
 }

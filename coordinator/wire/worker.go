@@ -131,7 +131,7 @@ func checkOutcome(o *workpb.Outcome, worker plan.WorkerID) {
 	o.Failure = protocol.ClipFailure(o.Failure)
 	switch known(o.Class) {
 	// The class is unknown, or is a class that only the ledger may assign. Treat the failure as retryable.
-	case plan.ClassUnspecified, plan.ClassExpired, plan.ClassCrashed:
+	case plan.ClassUnspecified, plan.ClassCrashed:
 		o.Class = plan.ClassRetryable
 	}
 	if r := o.Range; r != nil {

@@ -115,7 +115,7 @@ func (c *Coordinator) Register(server *grpc.Server) grpc.ServiceRegistrar {
 	pb.RegisterInspectServiceServer(services, &inspectService{c: c})
 	workpb.RegisterWorkerServiceServer(services, c.WorkerService())
 	workpb.RegisterRelayServiceServer(services, &relayService{c: c})
-	remote.Register(services, c.config.Store, c.permitObject, c.checkReader)
+	remote.Register(services, c.config.Store, c.permitObject, c.checkReader, c.awaitLog)
 	healthpb.RegisterHealthServer(services, c.health)
 	reflection.Register(publicServices{services})
 	return services

@@ -112,7 +112,7 @@ func (u *upload) take(ctx context.Context, _ *subscriber) error {
 	in := u.l.c.config.Store
 	name := output.UploadName(uint64(u.job), int(u.at))
 	if stored, err := u.stored(ctx, name); stored || err != nil {
-		return err
+		return retryableStoreError(err)
 	}
 	err = in.Create(ctx, name, output.FrameUpload(output.VerifyUpload(u.file, u)))
 	// If the job has ended meanwhile, repeat its cleanup, which may have run before this object existed.
@@ -129,7 +129,7 @@ func (u *upload) take(ctx context.Context, _ *subscriber) error {
 	case isFull(err):
 		return rpc.Errorf(api.Full, "there is no room for %s in the coordinator's store: %v", u.file.GetPath(), err)
 	}
-	return err
+	return retryableStoreError(err)
 }
 
 // programIndex returns the index of the latest upload of the named program. It returns len(files) if there is no
@@ -235,7 +235,7 @@ func (l *leader) uploads(ctx context.Context, id plan.JobID) ([]*pb.Upload, erro
 	if listed, err = l.c.overflows.Context(ctx, listed); errors.Is(err, store.ErrDamaged) {
 		return nil, rpc.Errorf(api.Conflict, "job %s: %v; submit it again", l.names.name(id), err)
 	}
-	return listed.GetUploads(), err
+	return listed.GetUploads(), retryableStoreError(err)
 }
 
 // StartJob starts a job whose uploads are complete.
@@ -266,7 +266,7 @@ func (l *leader) checkArrived(ctx context.Context, id plan.JobID) error {
 	if len(files) > 0 {
 		for object, err := range l.c.config.Store.List(ctx, prefix, "") {
 			if err != nil {
-				return clientError(err)
+				return retryableStoreError(err)
 			}
 			if at, err := strconv.Atoi(strings.TrimPrefix(object.Name, prefix)); err == nil && at >= 0 && at < len(stored) {
 				stored[at] = true

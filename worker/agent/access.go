@@ -25,13 +25,13 @@ import (
 )
 
 // access is the worker's store.Store. It uses the coordinator's store directly if the worker can
-// open it, and otherwise goes through the coordinator.
+// open it, and goes through the coordinator otherwise, or after direct access has failed.
 type access struct {
-	direct  atomic.Pointer[store.Store] // nil while calls go through the coordinator
+	direct  atomic.Pointer[remote.Fallback] // nil while calls go through the coordinator
 	remote  *remote.Client
 	data    *remote.Link // carries the calls of remote, and the streams that the coordinator relays
 	distant atomic.Bool  // the coordinator is on another machine, or its store is a bucket
-	// indirect means that calls go through the coordinator because direct access is disabled or has failed. It is
+	// indirect means that calls go through the coordinator because direct access is disabled or its probe has failed. It is
 	// false while the first search for the store is still running.
 	indirect atomic.Bool
 	// toCoordinator is the network link to the coordinator. On a host of run --ssh, it leads to the user's
@@ -103,8 +103,8 @@ func onAnotherMachine(p *peer.Peer) bool {
 	return !to.IP.IsLoopback() && !to.IP.Equal(from.IP)
 }
 
-// findStore tries once a minute to access the coordinator's store directly, until it succeeds or the context
-// search ends. The agent doesn't wait for findStore at exit, because a file system may hang.
+// findStore tries once a minute to access the coordinator's store directly, whenever the worker lacks direct
+// access, until the context search ends. The agent doesn't wait for findStore at exit, because a file system may hang.
 func (a *Agent) findStore(search context.Context, address, probe string, opened store.Store) {
 	for level := slog.LevelInfo; ; level = slog.LevelDebug {
 		err := checkFolder(address, probe)
@@ -124,22 +124,40 @@ func (a *Agent) findStore(search context.Context, address, probe string, opened 
 			err = checkWritable(a.ctx, opened, probe+"-"+a.config.Name)
 		}
 		if err == nil {
-			break
+			a.useDirectUntilFault(search, opened)
+		} else {
+			a.access.indirect.Store(true)
+			a.log.Log(a.ctx, level, "outputs go through the coordinator", "store", address, "reason", err)
 		}
-		a.access.indirect.Store(true)
-		a.log.Log(a.ctx, level, "outputs go through the coordinator", "store", address, "reason", err)
 		select {
 		case <-time.After(time.Minute):
 		case <-search.Done():
 			return
 		}
 	}
+}
+
+// useDirectUntilFault switches the worker to direct access, and returns when a call has failed or the search ends.
+// After a failure, new calls go through the coordinator.
+func (a *Agent) useDirectUntilFault(search context.Context, opened store.Store) {
+	working, stop := context.WithCancel(search)
+	defer stop()
+	direct := &remote.Fallback{Direct: opened, Relay: a.access.remote}
+	direct.OnFault = func(err error) {
+		if wasInUse := a.access.direct.CompareAndSwap(direct, nil); wasInUse {
+			a.log.Warn("direct access to the store has failed, so outputs go through the coordinator", "error", err)
+		}
+		stop()
+	}
+
 	a.post(func() {
-		if a.access.probe == probe {
-			a.access.direct.Store(&opened)
+		if search.Err() == nil {
+			a.access.direct.Store(direct)
 			a.access.indirect.Store(false)
+			a.log.Debug("outputs go directly to the store")
 		}
 	})
+	<-working.Done()
 }
 
 // inDataRoot reports whether a store's folder lies in a data root, where jobs can read its objects as files.
@@ -193,7 +211,7 @@ func checkProbe(ctx context.Context, in store.Store, probe string) error {
 
 func (s *access) current() store.Store {
 	if direct := s.direct.Load(); direct != nil {
-		return *direct
+		return direct
 	}
 	return s.remote
 }
@@ -215,7 +233,12 @@ func (s *access) Create(ctx context.Context, name string, content io.Reader) err
 	if s.CrossesNetwork() {
 		defer linkwait.On(ctx, s.link())()
 	}
-	return s.current().Create(ctx, name, content)
+	err := s.current().Create(ctx, name, content)
+	if errors.Is(err, remote.ErrOutputLost) {
+		// Tell the attempt directly, because the step that writes the output may replace the error with its own.
+		return source.ReportFailure(ctx, err)
+	}
+	return err
 }
 
 // Read returns a part of an object.

@@ -194,3 +194,52 @@ func TestOutputsAreCompressedOnlyForANetwork(t *testing.T) {
 		h.stop()
 	}
 }
+
+// brokenMount is direct access that passes the probe, but fails at the end of each output.
+type brokenMount struct {
+	store.Store
+	failures atomic.Int32
+}
+
+func (s *brokenMount) Create(ctx context.Context, name string, content io.Reader) error {
+	if strings.HasPrefix(name, "store/probe") {
+		return s.Store.Create(ctx, name, content)
+	}
+	_, _ = io.Copy(io.Discard, content)
+	s.failures.Add(1)
+	return errors.New("input/output error")
+}
+
+func TestDirectAccess_FallsBackToTheCoordinator(t *testing.T) {
+	mount := &brokenMount{}
+	b, h := start(t, func(config *agent.Config) {
+		config.OpenStore = func(context.Context, string) (store.Store, error) { return mount, nil }
+	})
+	defer h.stop()
+	mount.Store = b.store
+	if err := b.store.Create(t.Context(), "store/probe", strings.NewReader("store/probe")); err != nil {
+		t.Fatal(err)
+	}
+	hear(t, b, attach)
+	hello := answer()
+	hello.Attached.Store, hello.Attached.StoreProbe = "s3://store", "store/probe"
+	b.says <- hello
+
+	lease := uint64(0)
+	runBatch := func() {
+		lease++
+		b.says <- large(lease)
+		done := hear(t, b, outcome)
+		if _, err := b.store.Read(t.Context(), done.GetOutput().GetObject(), 0, 1); err != nil {
+			t.Fatalf("the outcome is %v: %v", done, err)
+		}
+		b.says <- &workpb.SessionResponse{Acks: []*workpb.OutcomeAck{{Fence: done.GetFence()}}}
+	}
+	for mount.failures.Load() == 0 { // until the worker has found the store
+		runBatch()
+	}
+	runBatch()
+	if n := mount.failures.Load(); n != 1 {
+		t.Errorf("direct access was tried %d times, want once", n)
+	}
+}

@@ -57,7 +57,7 @@ func newBoss(t *testing.T) *boss {
 	}
 	server := grpc.NewServer()
 	workpb.RegisterWorkerServiceServer(server, b)
-	remote.Register(server, b.store, func(context.Context, remote.Op, string, *workpb.LeaseProof) error { return nil }, nil)
+	remote.Register(server, b.store, func(context.Context, remote.Op, string, *workpb.LeaseProof) error { return nil }, nil, nil)
 	go server.Serve(b.listener)
 	t.Cleanup(server.Stop)
 	return b

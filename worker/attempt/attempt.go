@@ -171,6 +171,9 @@ func (r *Runner) Run(ctx context.Context, lease *workpb.Lease, job *workpb.JobCo
 	if err == nil && r.ReadsEdited && !protocol.LeavesChangedItems(job.GetPlan().GetBookmark()) {
 		lease, err = r.withEdits(ctx, lease, job)
 	}
+	if isQueryStage(job.GetStage()) {
+		ctx = remote.WithoutSpool(ctx)
+	}
 	ctx = r.withShuffleServers(ctx, lease)
 	files := r.Uploads.Of(ctx, job)
 	defer files.Close()
@@ -224,6 +227,12 @@ func (r *Runner) Run(ctx context.Context, lease *workpb.Lease, job *workpb.JobCo
 		outcome.Failure = bad
 	}
 	return outcome
+}
+
+// isQueryStage reports whether a stage is neither a stream nor runs the user's code. Repeating one of its batches after
+// a rare failure of the store is cheaper than spooling all of their outputs.
+func isQueryStage(stage *workpb.StagePlan) bool {
+	return stage != nil && !stage.GetCut().GetSerial() && len(jobspec.UsersSteps(stage.GetSteps())) == 0
 }
 
 // Unfinished returns the outcome of an attempt whose context has ended, without waiting for the attempt.

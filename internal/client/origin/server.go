@@ -127,7 +127,7 @@ func newServer(config Config, c *coordinator.Coordinator, objects store.Store) *
 	s.grpc = grpc.NewServer(grpc.MaxRecvMsgSize(protocol.MaxMessageBytes), grpc.MaxConcurrentStreams(maxCalls), grpc.WaitForHandlers(true))
 	originpb.RegisterOriginServiceServer(s.grpc, s)
 	workpb.RegisterWorkerServiceServer(s.grpc, c.HostService(s.checkRequest))
-	remote.Register(s.grpc, objects, s.permit, s.checkReader)
+	remote.Register(s.grpc, objects, s.permit, s.checkReader, nil)
 	return s
 }
 

@@ -39,7 +39,10 @@ func (c *Client) retry(ctx context.Context, call func(workpb.StoreServiceClient)
 func (c *Client) Create(ctx context.Context, name string, content io.Reader) error {
 	spooled := newSpool(c.temp, content)
 	defer spooled.close()
-	tries := 0
+	return c.createFromSpool(ctx, name, spooled)
+}
+
+func (c *Client) createFromSpool(ctx context.Context, name string, spooled *spool) error {
 	err := c.retry(ctx, func(client workpb.StoreServiceClient) error {
 		ctx, cancel := context.WithCancel(ctx)
 		defer cancel() // abort the stream on errors, so that the server doesn't see a clean end
@@ -51,7 +54,6 @@ func (c *Client) Create(ctx context.Context, name string, content io.Reader) err
 		if err != nil {
 			return err
 		}
-		tries++
 		err = send(ctx, stream, name, data)
 		if spooled.failed() {
 			return nil
@@ -61,7 +63,7 @@ func (c *Client) Create(ctx context.Context, name string, content io.Reader) err
 	switch {
 	case spooled.failed():
 		err = spooled.readErr
-	case tries > 1 && status.Code(err) == codes.AlreadyExists:
+	case spooled.opens > 1 && status.Code(err) == codes.AlreadyExists:
 		err = nil
 	}
 	return storeError("create", name, err)
@@ -90,13 +92,18 @@ func send(ctx context.Context, stream workpb.StoreService_CreateObjectClient, na
 
 // Read implements Store. The reader resumes at its offset after an interruption.
 func (c *Client) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
-	ctx, cancel := context.WithCancel(ctx)
-	r := &reader{client: c, ctx: ctx, cancel: cancel, name: name, offset: offset, left: length}
+	r := c.newReader(ctx, name, offset, length)
 	if err := r.fill(); err != nil && !errors.Is(err, io.EOF) {
-		cancel()
+		r.cancel()
 		return nil, err
 	}
 	return r, nil
+}
+
+// newReader returns a reader that makes no call before its first Read.
+func (c *Client) newReader(ctx context.Context, name string, offset, length int64) *reader {
+	ctx, cancel := context.WithCancel(ctx)
+	return &reader{client: c, ctx: ctx, cancel: cancel, name: name, offset: offset, left: length}
 }
 
 // reader reads an object from a ReadObject stream.
@@ -165,11 +172,16 @@ func (r *reader) receive(client workpb.StoreServiceClient) (err error) {
 		return err
 	}
 	r.rest = chunk.GetData()
-	r.offset += int64(len(r.rest))
-	if r.left > 0 {
-		r.left = max(r.left-int64(len(r.rest)), 0)
-	}
+	r.advance(len(r.rest))
 	return nil
+}
+
+// advance removes n bytes from the start of the range that is still to be requested.
+func (r *reader) advance(n int) {
+	r.offset += int64(n)
+	if r.left > 0 {
+		r.left = max(r.left-int64(n), 0)
+	}
 }
 
 // List implements Store, but works only for a bookmark's folder. The returned objects have only their Name set.

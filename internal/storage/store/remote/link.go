@@ -28,7 +28,7 @@ const (
 )
 
 // ErrLink means that a call was given up, because it kept failing while the worker had a session.
-var ErrLink = errors.New("the link to the coordinator keeps failing")
+var ErrLink = errors.New("a transfer was given up")
 
 // Conn is a connection to a coordinator.
 type Conn interface {
@@ -52,7 +52,7 @@ type Leader struct {
 //   - The connection leads to the leader of the latest session, and never falls back to another coordinator.
 //   - Only failures count, so a transfer may be arbitrarily slow. Keepalive turns a dead connection into a failure.
 //   - Time counts only while the worker has a session, and a new leader resets the count. An outage of the coordinator
-//     therefore ends no call, however long it lasts.
+//     therefore ends no call, however long it lasts. Neither does an outage of the store; see AwaitLog.
 type Link struct {
 	// Dial connects to exactly one address, without waiting for an answer.
 	Dial func(address string) (Conn, error)
@@ -167,8 +167,8 @@ func (f *failures) allowTry(now moment) bool {
 }
 
 // Retry repeats a call until it succeeds or fails permanently, or ctx ends. If the call keeps failing because of the
-// network, the error wraps ErrLink. Each use of Retry has its own count, so a transfer that can resume uses it once for
-// each chunk.
+// network or the store, the error wraps ErrLink. Each use of Retry has its own count, so a transfer that can resume uses
+// it once for each chunk.
 func (l *Link) Retry(ctx context.Context, call func(grpc.ClientConnInterface) error) (err error) {
 	var failed failures
 	for {
@@ -181,7 +181,9 @@ func (l *Link) Retry(ctx context.Context, call func(grpc.ClientConnInterface) er
 			if !retryable(err) || ctx.Err() != nil {
 				return err
 			}
-			failed.add(now, l.moment())
+			if faultReasonOf(err) != logStalled {
+				failed.add(now, l.moment())
+			}
 		} else if now.uptime-failed.last >= noticeWithin {
 			return l.giveUp(ctx, now.leader, err)
 		}
@@ -194,8 +196,12 @@ func (l *Link) Retry(ctx context.Context, call func(grpc.ClientConnInterface) er
 }
 
 func (l *Link) giveUp(ctx context.Context, leader *Leader, last error) error {
-	err := fmt.Errorf("%w (%s): check the MTU, firewalls and proxies on the way to %s",
+	err := fmt.Errorf("%w, because the link to the coordinator keeps failing (%s): check the MTU, firewalls and proxies on the way to %s",
 		ErrLink, api.AsError(last).Message, leader.Address)
+	if faultReasonOf(last) == objectFailed {
+		err = fmt.Errorf("%w, because the store keeps failing (%s): check the --store of the coordinator at %s",
+			ErrLink, api.AsError(last).Message, leader.Address)
+	}
 	if l.GaveUp != nil {
 		l.GaveUp(ctx, err)
 	}

@@ -32,7 +32,7 @@ func start(t *testing.T, s store.Store) coordinator {
 	t.Helper()
 	listener := bufconn.Listen(1 << 20)
 	server := grpc.NewServer()
-	remote.Register(server, s, func(context.Context, remote.Op, string, *workpb.LeaseProof) error { return nil }, nil)
+	remote.Register(server, s, func(context.Context, remote.Op, string, *workpb.LeaseProof) error { return nil }, nil, nil)
 	go server.Serve(listener)
 	t.Cleanup(server.Stop)
 	conn, err := grpc.NewClient("passthrough:///store", grpc.WithTransportCredentials(insecure.NewCredentials()),

@@ -51,9 +51,10 @@ type CheckReader func(context.Context, *workpb.CheckReaderRequest) error
 // ReadFunc is the type of store.Store's Read.
 type ReadFunc func(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error)
 
-// Register serves the objects of jobs on a gRPC server.
-func Register(server grpc.ServiceRegistrar, objects store.Store, permit Permit, checkReader CheckReader) {
-	workpb.RegisterStoreServiceServer(server, &service{readService{read: objects.Read, permit: permit}, objects, checkReader})
+// Register serves the objects of jobs on a gRPC server. If awaitLog is nil, clients don't retry a failure of the store.
+func Register(server grpc.ServiceRegistrar, objects store.Store, permit Permit, checkReader CheckReader, awaitLog AwaitLog) {
+	reads := readService{read: objects.Read, permit: permit, awaitLog: awaitLog}
+	workpb.RegisterStoreServiceServer(server, &service{reads, objects, checkReader})
 }
 
 // RegisterReads is like Register, but serves only ReadObject. Workers use it to serve the outputs that they hold
@@ -64,8 +65,9 @@ func RegisterReads(server grpc.ServiceRegistrar, read ReadFunc, permit Permit) {
 
 type readService struct {
 	workpb.UnimplementedStoreServiceServer
-	read   ReadFunc
-	permit Permit
+	read     ReadFunc
+	permit   Permit
+	awaitLog AwaitLog // may be nil
 }
 
 type service struct {
@@ -92,7 +94,7 @@ func (s *service) CreateObject(stream grpc.ClientStreamingServer[workpb.CreateOb
 		return err
 	}
 	if err := s.store.Create(stream.Context(), first.GetName(), &incoming{stream, first.GetData()}); err != nil {
-		return rpcError(err)
+		return s.awaitRecovery(stream.Context(), err)
 	}
 	return stream.SendAndClose(&workpb.CreateObjectResponse{})
 }
@@ -132,7 +134,7 @@ func (s *readService) ReadObject(r *workpb.ReadObjectRequest, stream grpc.Server
 	}
 	object, err := s.read(stream.Context(), r.GetName(), r.GetOffset(), length)
 	if err != nil {
-		return rpcError(err)
+		return s.awaitRecovery(stream.Context(), err)
 	}
 	defer object.Close()
 	chunk := make([]byte, chunkBytes)
@@ -147,7 +149,7 @@ func (s *readService) ReadObject(r *workpb.ReadObjectRequest, stream grpc.Server
 		case err == io.EOF:
 			return nil
 		case err != nil:
-			return rpcError(err)
+			return s.awaitRecovery(stream.Context(), err)
 		}
 	}
 }
@@ -157,7 +159,7 @@ func (s *service) DeleteObject(ctx context.Context, r *workpb.DeleteObjectReques
 	if err := s.check(ctx, Delete, r.GetName(), r.GetLease()); err != nil {
 		return nil, err
 	}
-	return &workpb.DeleteObjectResponse{}, rpcError(s.store.Delete(ctx, r.GetName()))
+	return &workpb.DeleteObjectResponse{}, s.awaitRecovery(ctx, s.store.Delete(ctx, r.GetName()))
 }
 
 // ListObjects returns one page of the object names in a bookmark's folder.
@@ -166,13 +168,13 @@ func (s *service) ListObjects(ctx context.Context, r *workpb.ListObjectsRequest)
 		return nil, rpc.Errorf(api.Forbidden, "workers can list only the folder of a bookmark")
 	}
 	if err := s.permit(ctx, List, r.GetPrefix(), r.GetLease()); err != nil {
-		return nil, err
+		return nil, s.awaitRecovery(ctx, err)
 	}
 	page := &workpb.ListObjectsResponse{}
 	for object, err := range s.store.List(ctx, r.GetPrefix(), r.GetAfter()) {
 		page.More = len(page.Names) == namesPerPage
 		if page.More || err != nil {
-			return page, rpcError(err)
+			return page, s.awaitRecovery(ctx, err)
 		}
 		page.Names = append(page.Names, object.Name)
 	}
@@ -193,7 +195,11 @@ func (s *readService) check(ctx context.Context, op Op, name string, lease *work
 	if op != Read && strings.HasPrefix(strings.ToLower(name)+"/", output.UploadPrefix(output.JobOf(name))) {
 		return rpc.Errorf(api.Forbidden, "workers may not %s %s: uploads are read-only", op, name)
 	}
-	return s.permit(ctx, op, name, lease)
+	err := s.permit(ctx, op, name, lease)
+	if isBookmark(path.Dir(name)) { // authorization reads the bookmark's owner from the store
+		return s.awaitRecovery(ctx, err)
+	}
+	return err
 }
 
 // rpcError converts an error of package store to a gRPC status. See storeError.

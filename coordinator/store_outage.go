@@ -1,0 +1,40 @@
+package coordinator
+
+import (
+	"context"
+
+	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/contract/rpc"
+)
+
+// awaitLog implements remote.AwaitLog. Unlike ask, it keeps waiting while the log is stalled. Because it forces a
+// write, even an idle leader notices the outage, and reports it to the job's clients.
+func (c *Coordinator) awaitLog(ctx context.Context) (stalled bool, err error) {
+	l, err := c.leading(ctx)
+	if err != nil {
+		return false, err
+	}
+	period := l.healthy.Load()
+	ctx, stop := during(ctx, l.ctx)
+	defer stop()
+
+	durable := make(chan struct{})
+	if err := l.post(ctx, func() { l.dispatcher.WhenDurable(func() { close(durable) }) }); err != nil {
+		return false, err
+	}
+	select {
+	case <-durable:
+		return period.ctx.Err() != nil, nil
+	case <-ctx.Done():
+		return false, context.Cause(ctx)
+	}
+}
+
+// retryableStoreError gives a failure of the store the code Unavailable, so that the client repeats its call. It leaves
+// nil and errors that already have a code unchanged.
+func retryableStoreError(err error) error {
+	if api.CodeOf(err) != api.Internal {
+		return clientError(err)
+	}
+	return rpc.Errorf(api.Unavailable, "the coordinator's store fails: %v", err)
+}

@@ -1,0 +1,135 @@
+package coordinator
+
+import (
+	"context"
+	"errors"
+	"io"
+	"strings"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/storage/store"
+	"github.com/millrace/millrace/internal/storage/store/remote"
+	"github.com/millrace/millrace/internal/tests/must"
+)
+
+// outageStore fails to create and read the objects below a prefix, until some time.
+type outageStore struct {
+	store.Store
+	prefix string
+	until  atomic.Int64 // in Unix nanoseconds
+	// relapses is the number of outages of a minute that still begin when a job's object is created.
+	relapses atomic.Int32
+}
+
+func (s *outageStore) failFor(d time.Duration) { s.until.Store(time.Now().Add(d).UnixNano()) }
+
+func (s *outageStore) fails(name string) bool {
+	return strings.HasPrefix(name, s.prefix) && time.Now().UnixNano() < s.until.Load()
+}
+
+func (s *outageStore) Create(ctx context.Context, name string, content io.Reader) error {
+	if strings.HasPrefix(name, "jobs/") && s.relapses.Add(-1) >= 0 {
+		s.failFor(time.Minute)
+	}
+	if s.fails(name) {
+		return syscall.EIO
+	}
+	return s.Store.Create(ctx, name, content)
+}
+
+func (s *outageStore) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
+	if s.fails(name) {
+		return nil, syscall.EIO
+	}
+	return s.Store.Read(ctx, name, offset, length)
+}
+
+// withOutageStore runs a test with an idle leader that has one job, and a client that has made no call yet.
+func withOutageStore(t *testing.T, prefix string, test func(*world, *outageStore, *api.Client), options ...api.DialOption) {
+	synctest.Test(t, func(t *testing.T) {
+		s, net := &outageStore{Store: store.NewMemory(), prefix: prefix}, &network{}
+		w := newWorld(t, net, lasting(s, one))
+		defer w.close()
+		w.submit("first")
+		client := must.Get(api.Dial(one, append(options, api.WithGRPC(net.options()...))...))
+		defer client.Close()
+		test(w, s, client)
+	})
+}
+
+func TestStoreOutage_TransfersWaitForTheLog(t *testing.T) {
+	withOutageStore(t, "", func(w *world, s *outageStore, _ *api.Client) {
+		objects, want := remote.New(w.TempDir(), remote.LinkOver(w.conn, one)), strings.Repeat("abc", 500_000)
+		s.relapses.Store(4)
+		must.OK(w, objects.Create(w.ctx, "jobs/1/o", strings.NewReader(want)))
+		for _, outage := range []time.Duration{3 * time.Second, 2 * time.Minute} {
+			s.failFor(outage)
+			object, err := objects.Read(w.ctx, "jobs/1/o", 0, -1)
+			must.OK(w, err)
+			if string(must.Get(io.ReadAll(object))) != want {
+				t.Error("the object differs from its content")
+			}
+			object.Close()
+		}
+	})
+}
+
+func TestStoreOutage_TransfersEndWhileTheLogWorks(t *testing.T) {
+	files := filesOf(t, "text")
+	withOutageStore(t, "jobs/", func(w *world, s *outageStore, client *api.Client) {
+		s.failFor(time.Hour)
+		_, err := remote.New(w.TempDir(), remote.LinkOver(w.conn, one)).Read(w.ctx, "jobs/1/o", 0, -1)
+		if !errors.Is(err, remote.ErrLink) || !strings.Contains(err.Error(), "--store") {
+			t.Errorf("got %v, want ErrLink with advice about the store", err)
+		}
+		job := must.Get(client.Submit(w.ctx, spec(), "", api.With(files)))
+		w.wantError("the upload", client.Upload(w.ctx, job.GetId(), files, nil), api.Unavailable)
+	})
+}
+
+func TestStoreOutage_WaitingClientSubmitsOnce(t *testing.T) {
+	files := filesOf(t, "text")
+	var reports atomic.Int32
+	withOutageStore(t, "", func(w *world, s *outageStore, client *api.Client) {
+		s.failFor(2 * time.Minute)
+		job, err := client.Submit(api.WithRetryTimeout(w.ctx, api.RetryForever), spec(), "", api.With(files))
+		must.OK(w, err)
+		if jobs := must.Get(client.List(w.ctx, 0)); len(jobs) != 2 || reports.Load() != 1 {
+			t.Errorf("got %d jobs and %d reports of the wait, want 2 and 1", len(jobs), reports.Load())
+		}
+		s.relapses.Store(2)
+		must.OK(w, client.Upload(w.ctx, job.GetId(), files, nil))
+	}, api.OnWait(func(error) { reports.Add(1) }))
+}
+
+func TestStoreOutage_OtherCallsTimeOut(t *testing.T) {
+	withOutageStore(t, "", func(w *world, s *outageStore, client *api.Client) {
+		id := w.submit("first").GetId()
+		check := func(call string, err error, wantsWarning bool) {
+			if e := w.wantError(call, err, api.Unavailable); strings.Contains(e.Message, protocol.MayTakeEffect) != wantsWarning {
+				t.Errorf("%s: got %q, want a warning: %v", call, e.Message, wantsWarning)
+			}
+		}
+		s.failFor(3 * time.Minute)
+		_, err := client.Pause(w.ctx, id)
+		check("Pause", err, true)
+		_, err = client.Get(w.ctx, id)
+		check("Get", err, false)
+		for _, err = range client.Logs(w.ctx, id, false) {
+		}
+		check("Logs", err, false)
+		killed := make(chan struct{})
+		time.AfterFunc(time.Second, func() { w.kill(); close(killed) })
+		_, err = client.Submit(w.ctx, spec(), "")
+		check("Submit to a coordinator that dies", err, true)
+		<-killed
+		_, err = client.Submit(w.ctx, spec(), "")
+		check("Submit to a dead coordinator", err, false)
+	})
+}

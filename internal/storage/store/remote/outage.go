@@ -1,0 +1,84 @@
+package remote
+
+import (
+	"context"
+	"errors"
+	"io"
+	"syscall"
+
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/millrace/millrace/internal/storage/store"
+)
+
+// A transfer must outlast an outage of the store, but one unreadable object must not hang its job. A worker cannot tell
+// these cases apart, whereas the leader can, because its log is in the same store:
+//
+//  1. If a worker's direct access fails, the worker repeats the call through the coordinator. See Fallback.
+//  2. If the call fails there too, the leader writes a log entry, and delays its response until that entry is durable.
+//     The worker therefore waits for the whole outage, without sending its data again and again.
+//  3. The response is UNAVAILABLE, so the Link repeats the call. The failure counts toward the Link's limit, unless the
+//     log has stalled in step 2.
+
+// AwaitLog writes an entry to the leader's log, waits until it is durable, and reports whether the log has stalled in
+// the meantime. It fails if ctx ends, or if the coordinator does not lead.
+type AwaitLog func(ctx context.Context) (stalled bool, err error)
+
+// faultReason says, in the ErrorInfo of a status, why the coordinator could not use its store.
+type faultReason string
+
+const (
+	objectFailed faultReason = "OBJECT_FAILED" // the call failed although the log works
+	logStalled   faultReason = "LOG_STALLED"   // the call failed in an outage, which is now over
+
+	faultDomain = "millrace.store"
+)
+
+// isStoreFault reports whether an error means that a store is not working. A missing object or a full disk is not a
+// fault, because repeating the call would give the same answer.
+func isStoreFault(ctx context.Context, err error) bool {
+	if err == nil || err == io.EOF || ctx.Err() != nil {
+		return false
+	}
+	for _, definite := range []error{store.ErrExists, store.ErrMissing, store.ErrName, store.ErrDamaged, syscall.ENOSPC} {
+		if errors.Is(err, definite) {
+			return false
+		}
+	}
+	return true
+}
+
+// awaitRecovery converts the error of a call to a gRPC status. If the store is at fault, it first waits for the log.
+func (s *readService) awaitRecovery(ctx context.Context, cause error) error {
+	code := status.Code(cause)
+	isRefusal := code != codes.Unknown && code != codes.Unavailable
+	if s.awaitLog == nil || isRefusal || !isStoreFault(ctx, cause) {
+		return rpcError(cause)
+	}
+
+	stalled, err := s.awaitLog(ctx)
+	if err != nil {
+		return rpcError(err)
+	}
+	info := &errdetails.ErrorInfo{Domain: faultDomain, Reason: string(objectFailed)}
+	if stalled {
+		info.Reason = string(logStalled)
+	}
+	fault, err := status.New(codes.Unavailable, cause.Error()).WithDetails(info)
+	if err != nil {
+		return rpcError(err)
+	}
+	return fault.Err()
+}
+
+// faultReasonOf returns the reason that awaitRecovery has put into an error, or "".
+func faultReasonOf(err error) faultReason {
+	for _, detail := range status.Convert(err).Details() {
+		if info, ok := detail.(*errdetails.ErrorInfo); ok && info.GetDomain() == faultDomain {
+			return faultReason(info.GetReason())
+		}
+	}
+	return ""
+}

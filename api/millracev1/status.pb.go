@@ -67,7 +67,8 @@ const (
 	// The batch contains a record that would fail on every worker. The batch is bisected until that
 	// record is isolated.
 	OutcomeClass_OUTCOME_CLASS_BAD_DATA OutcomeClass = 13
-	// The worker stopped responding or was lost. This class appears only in the coordinator's log.
+	// The worker stopped responding or was lost, or it could not store an output of which it had no copy.
+	// This doesn't count as a retry.
 	OutcomeClass_OUTCOME_CLASS_EXPIRED OutcomeClass = 14
 	// The worker's process crashed and was restarted by its supervisor. The batch runs again with no
 	// other batches on its worker, to find out whether it caused the crash. This doesn't count as a

@@ -20,10 +20,9 @@ import (
 	"github.com/millrace/millrace/internal/contract/rpc"
 )
 
-// Limits and defaults of operators' requests.
+// Limits of operators' requests.
 const (
 	maxSelected   = 10_000
-	defaultDrain  = 30 * time.Second
 	maxNamesShown = 8
 )
 
@@ -61,17 +60,21 @@ func (s *fleetService) DrainWorkers(ctx context.Context, r *pb.DrainWorkersReque
 		return nil, err
 	}
 	workers, err := s.order(ctx, r.GetWorkers(), func(l *leader, ids []plan.WorkerID) error {
-		l.logger.Info("workers are drained", "workers", ids, "within", within)
+		logger := l.logger
+		if within != plan.Forever {
+			logger = logger.With("within", within)
+		}
+		logger.Info("workers are drained", "workers", ids)
 		l.step(ledger.WorkersDrained{Workers: ids, Within: within})
 		return nil
 	})
 	return &pb.DrainWorkersResponse{Workers: workers}, err
 }
 
-// drainTime validates the timeout of a drain, and applies its default.
+// drainTime validates the timeout of a drain. By default, a drain has no deadline.
 func drainTime(d *durationpb.Duration) (time.Duration, error) {
 	if d == nil {
-		return defaultDrain, nil
+		return plan.Forever, nil
 	}
 	if d.CheckValid() != nil || d.AsDuration() < 0 || d.AsDuration() > protocol.MaxDrain {
 		return 0, rpc.Errorf(api.Invalid, "the drain timeout is %s; it must be from 0s to %s (--within)", jobspec.FormatDuration(d.AsDuration()), jobspec.FormatDuration(protocol.MaxDrain))

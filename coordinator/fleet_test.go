@@ -3,6 +3,7 @@ package coordinator
 import (
 	"fmt"
 	"log/slog"
+	"math"
 	"slices"
 	"strings"
 	"testing"
@@ -325,4 +326,26 @@ func TestWorkerStateChangesAreLogged(t *testing.T) {
 	if n := strings.Count(lines.String(), "msg=\"worker ready"); n != 2 {
 		t.Errorf("got %d \"worker ready\" lines, want 2, in\n%s", n, lines.String())
 	}
+}
+
+func TestDrainDeadline_IsAbsentByDefaultAndOnlyShrinks(t *testing.T) {
+	inWorld(t, Config{}, func(w *world) {
+		f := w.attach("w", 1)
+		drain := func(within time.Duration) time.Duration {
+			_, err := w.client.Drain(w.ctx, named("w"), within)
+			must.OK(w, err)
+			f.catchUp()
+			return f.received.DrainWithin.AsDuration()
+		}
+		if got := drain(-1); got != math.MaxInt64 {
+			t.Errorf("by default, the worker has %v, want no deadline", got)
+		}
+		drain(time.Hour)
+		if got := drain(-1); got > time.Hour {
+			t.Errorf("a later drain has extended the deadline to %v", got)
+		}
+		if got := drain(0); got != time.Nanosecond {
+			t.Errorf("with --within 0s, the worker has %v", got)
+		}
+	})
 }

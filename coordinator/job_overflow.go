@@ -59,10 +59,12 @@ func (l *leader) shorten(ctx context.Context, m *workpb.SessionResponse) {
 		}
 		if stored := write(c.GetJob(), output.JobPrefix(c.GetJob()), c); stored != nil {
 			// Keep these fields in the message. The worker needs them to find the stored context, to spare the
-			// kept processes that the job might reuse, and to clean up after the job.
+			// kept processes that the job might reuse, to recognize a stream during a drain, and to clean up after
+			// the job.
 			m.Jobs[i] = &workpb.JobContext{
 				Digest: c.GetDigest(), Job: c.GetJob(), JobId: c.GetJobId(), Retry: c.GetRetry(), Trace: c.GetTrace(),
-				User: c.GetUser(), Spec: &pb.JobSpec{Sink: c.GetSpec().GetSink(), KeepWarm: c.GetSpec().GetKeepWarm()}, Overflow: stored,
+				User: c.GetUser(), Overflow: stored,
+				Spec: &pb.JobSpec{Sink: c.GetSpec().GetSink(), KeepWarm: c.GetSpec().GetKeepWarm(), Follow: c.GetSpec().GetFollow()},
 			}
 		}
 	}

@@ -64,7 +64,7 @@ func TestUpLocalScalesDuringAJob(t *testing.T) {
 	c := &cluster{world: parallel(t, nil)}
 	g := c.newGate()
 	// No machine has enough memory for six of these workers, so scaling up prints a warning.
-	up := c.spawn(functions, "up", "local", "--workers", "2", "--slots", "1", "--max-memory", "1024GiB", "--drain-within", "10m")
+	up := c.spawn(functions, "up", "local", "--workers", "2", "--slots", "1", "--max-memory", "1024GiB")
 	c.coordinator = up
 	c.waitForLog(up, "2 attached")
 	const items = 40
@@ -94,6 +94,30 @@ func TestUpLocalScalesDuringAJob(t *testing.T) {
 	if len(localWorkers(up)) != 6 || strings.Contains(up.log.String(), "failed to start") {
 		t.Errorf("want six workers in total, and no failed start:\n%s", up.log)
 	}
+	c.signal(up.cmd, syscall.SIGTERM)
+	c.exits(up, 0)
+}
+
+// One worker is scaled away and one is drained, during items that outlast the 30 seconds that a signal allows.
+func TestUpLocalScaleDown_FinishesLongItems(t *testing.T) {
+	c := &cluster{world: parallel(t, nil)}
+	up := c.spawn(millrace, "up", "local", "--workers", "2", "--slots", "1", "--sandbox", "off")
+	c.coordinator = up
+	c.waitForLog(up, "2 attached")
+	script := fmt.Sprintf("echo >>%q; sleep 45; echo {}", c.path("starts"))
+	id := c.begin("--retries", "0", "--shell", "--command", script, ":::", "1", "2")
+	c.waitForLines("starts", 2)
+
+	c.done(c.run("workers", "scale", "1"), "pool local is set to 1 worker\n", "finished")
+	c.eventually("a worker drains", func() bool { return strings.Contains(c.run("workers").stdout, "draining") })
+	for _, w := range localWorkers(up) {
+		if c.workerState(w.name) == "ready" {
+			c.done(outcome{status: c.run("workers", "drain", w.name).status}, "")
+		}
+	}
+	c.done(c.run("result", id), "1\n2\n")
+	c.waitForLines("starts", 2)
+	c.waitForLog(up, "1 wanted, 1 attached")
 	c.signal(up.cmd, syscall.SIGTERM)
 	c.exits(up, 0)
 }

@@ -111,7 +111,7 @@ type (
 	// ones within a time, and leave. Detached workers are ignored.
 	WorkersDrained struct {
 		Workers []plan.WorkerID
-		Within  plan.Duration
+		Within  plan.Duration // plan.Forever for no deadline
 	}
 )
 

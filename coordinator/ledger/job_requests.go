@@ -342,7 +342,10 @@ func (l *Ledger) workersCordoned(e WorkersCordoned) AnswerCode {
 func (l *Ledger) workersDrained(e WorkersDrained) {
 	for _, id := range e.Workers {
 		if worker := l.fleet.Get(id); worker != nil && worker.Attached {
-			worker.DrainBy = l.now.Add(e.Within)
+			// A later request can only shorten a drain, as on the worker.
+			if deadline := l.now.Add(e.Within); worker.DrainBy == 0 || deadline < worker.DrainBy {
+				worker.DrainBy = deadline
+			}
 			l.drain(worker)
 		}
 	}

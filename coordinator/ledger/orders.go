@@ -80,7 +80,7 @@ type (
 	DrainWorker struct {
 		Worker  plan.WorkerID
 		Session plan.SessionID
-		Within  plan.Duration
+		Within  plan.Duration // positive; plan.Forever for no deadline
 	}
 )
 

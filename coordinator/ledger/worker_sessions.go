@@ -2,6 +2,7 @@ package ledger
 
 import (
 	"slices"
+	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
@@ -381,8 +382,13 @@ func (l *Ledger) workerDraining(e WorkerDraining) {
 
 // drain asks a worker to leave, on an operator's request.
 func (l *Ledger) drain(worker *workers.Worker) {
+	within := plan.Forever
+	if worker.DrainBy != plan.Never {
+		within = max(worker.DrainBy.Sub(l.now), time.Nanosecond) // zero would select the worker's own default
+	}
+
 	l.fleet.Drain(worker)
-	l.order(DrainWorker{worker.Worker, worker.Session, max(worker.DrainBy.Sub(l.now), 0)})
+	l.order(DrainWorker{worker.Worker, worker.Session, within})
 	l.notifyWorker(worker)
 	l.checkAllEligibility()
 }

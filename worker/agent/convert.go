@@ -32,9 +32,10 @@ func (a *Agent) decode(r *workpb.SessionResponse) session.Response {
 }
 
 func (a *Agent) decodeLease(lease *workpb.Lease) session.Lease {
+	job := a.known[lease.GetRange().GetJob()].complete(lease)
 	return session.Lease{
 		Fence: fence(lease.GetFence()), Slots: int(lease.GetSlots()), SlotSharer: lease.GetSlotSharer(),
-		Work: &running{lease: lease, job: a.known[lease.GetRange().GetJob()].complete(lease)},
+		Stream: job.GetSpec().GetFollow() != nil, Work: &running{lease: lease, job: job},
 	}
 }
 

@@ -7,9 +7,15 @@ type drain struct {
 	on       bool
 	why      Reason
 	killed   bool   // the deadline has passed, and the running leases were killed
-	deadline Time   // the end of the grace period
+	deadline Time   // the end of the grace period, or never
 	beat     uint64 // once this heartbeat is answered, no grant is in flight
+	// streamDeadline is when a drain without a deadline kills the leases of streams; otherwise it is never. Such a
+	// lease can last for minutes, and loses no work, because its stream resumes from a checkpoint on another worker.
+	streamDeadline Time
 }
+
+// hasDeadline reports whether a drain is in progress that ends even if its leases don't.
+func (d *drain) hasDeadline() bool { return d.on && d.deadline != never }
 
 // startDrain gives the waiting leases back to the coordinator, and lets the running leases finish. A second call
 // can only shorten the grace period.
@@ -23,7 +29,10 @@ func (m *Machine) startDrain(within time.Duration) {
 		m.expireDrain()
 		return
 	}
-	m.drain = drain{on: true, deadline: deadline}
+	m.drain = drain{on: true, deadline: deadline, streamDeadline: never}
+	if deadline == never {
+		m.drain.streamDeadline = m.now.Add(DefaultDrain)
+	}
 	waited := m.leases.waiting
 	m.leases.waiting = nil
 	for _, e := range waited {
@@ -44,12 +53,13 @@ func (m *Machine) leaveAfterBeat() {
 }
 
 func (m *Machine) expireDrain() {
-	if !m.drain.on || m.drain.killed || m.now < m.drain.deadline {
+	if !m.drain.on || m.drain.killed || m.now < m.nextOfDrain() {
 		return
 	}
-	m.drain.killed = true
+	m.drain.killed = m.now >= m.drain.deadline
+	m.drain.streamDeadline = never
 	for _, e := range m.leases.all() {
-		if e.phase == running {
+		if e.phase == running && (m.drain.killed || e.lease.Stream) {
 			m.kill(e, true)
 		}
 	}
@@ -71,7 +81,7 @@ func (m *Machine) nextOfDrain() Time {
 	case !m.drain.on:
 		return never
 	case !m.drain.killed:
-		return m.drain.deadline
+		return min(m.drain.deadline, m.drain.streamDeadline)
 	}
 	return m.drain.deadline.Add(LeaveAfter)
 }

@@ -46,7 +46,7 @@ func (m *Machine) idleExit() (Time, Reason) {
 	holds := len(m.leases.held) > 0 || m.holding
 	patience := outcomePatience * min(limit, time.Duration(never)/outcomePatience)
 	switch {
-	case limit == 0, m.drain.on, holds && m.Attached():
+	case limit == 0, m.drain.hasDeadline(), holds && m.Attached():
 		return never, Asked
 	case m.Attached():
 		return m.idleSince.Add(limit), Idle

@@ -133,6 +133,10 @@ func responseOf(t *testing.T, words []string) Response {
 			r.Heartbeat = uint64(number(t, value))
 		case "drain":
 			r.Drain, r.DrainWithin = true, time.Duration(number(t, value))*time.Second
+		case "drain-without-deadline":
+			r.Drain, r.DrainWithin = true, time.Duration(never)
+		case "grant-stream":
+			r.Grants = append(r.Grants, Lease{Fence: fenceOf(t, value), Stream: true})
 		default:
 			t.Fatalf("%q is nothing that a coordinator says", w)
 		}

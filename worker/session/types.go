@@ -45,6 +45,8 @@ type Lease struct {
 	// SlotSharer means that the lease shares another lease's process. It uses no slot and no credit, and starts at
 	// once. Slots is then 0.
 	SlotSharer bool
+	// Stream means that the lease belongs to a stream.
+	Stream bool
 	// Work describes the batch. Only the shell reads it.
 	Work any
 }
@@ -125,6 +127,7 @@ type Response struct {
 	// Heartbeat is the sequence number of the last heartbeat received; 0 for none.
 	Heartbeat uint64
 	Drain     bool
-	// DrainWithin, set with Drain, is the grace period for running leases; 0 means Config.Drain.
+	// DrainWithin, set with Drain, is the grace period for running leases; 0 means Config.Drain, and the largest
+	// duration means no deadline.
 	DrainWithin time.Duration
 }

@@ -24,6 +24,9 @@ type Time int64
 // Never is later than every real time.
 const Never = Time(1<<63 - 1)
 
+// Forever is the duration that stands for no deadline. Adding it to a moment gives Never.
+const Forever = Duration(Never)
+
 // Add returns the moment d later, or Never if that is out of range.
 func (t Time) Add(d Duration) Time {
 	if d > 0 && t > Never-Time(d) {

@@ -211,7 +211,9 @@ func WorkerOf(w *workers.Worker, at plan.Time) Worker {
 	switch v.State {
 	case pb.WorkerState_WORKER_STATE_DRAINING:
 		v.Reason = "it is shutting down"
-		if w.DrainBy > 0 {
+		if w.DrainBy == plan.Never {
+			v.Reason = "an operator is draining it: it leaves when its running batches have finished"
+		} else if w.DrainBy > 0 {
 			v.Reason = "an operator is draining it: it leaves within " + Shown(max(w.DrainBy.Sub(at), 0)).String()
 		}
 	case pb.WorkerState_WORKER_STATE_CORDONED:

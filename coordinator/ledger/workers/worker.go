@@ -15,7 +15,7 @@ type Worker struct {
 	Expected       bool // it is attached, or may come back
 	Cordoned       bool // an operator has stopped new leases for it
 	Draining       bool
-	DrainBy        plan.Time // the deadline of an operator's drain; 0 for none
+	DrainBy        plan.Time // the deadline of an operator's drain, which may be plan.Never; 0 without such a drain
 	AttachedAt     plan.Time
 	DisconnectedAt plan.Time // when it disconnected; valid only while it is not attached
 	Heard          plan.Time // the time of its last message

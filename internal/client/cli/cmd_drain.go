@@ -15,8 +15,10 @@ func (a *app) drainCommand() *cobra.Command {
 	within := time.Duration(-1)
 	cmd, o := a.selectorCommand("drain", "Let workers finish their batches and exit",
 		`Drain workers: they take no new batches, finish the running ones, and exit.
-Batches that are still running after --within restart on other workers. The
-command lists the selected workers. A host's name selects all its workers.
+The command lists the selected workers and returns at once. A host's name
+selects all its workers. Running batches may take any time unless you set
+--within, after which they restart on other workers. To shorten a drain, repeat
+the command with --within.
 A drain can't be undone; to take a worker out for a while, use cordon.
 
 With --coordinator, the command stops the leading coordinator instead, so that a
@@ -47,7 +49,7 @@ leader's entire log from the same store.`,
 	cmd.Flags().Var(settings.Func("time", func(s string) (err error) {
 		within, err = settings.Time(0)(s)
 		return err
-	}), "within", "how long to wait for running batches (default 30s)")
+	}), "within", "how long to wait for running batches (default: until they finish)")
 	return cmd
 }
 

@@ -3,6 +3,7 @@ package cli
 import (
 	"context"
 	"fmt"
+	"slices"
 	"strconv"
 
 	"github.com/spf13/cobra"
@@ -18,7 +19,8 @@ func (a *app) scaleCommand() *cobra.Command {
 		Use: "scale [N]", Short: "Change the number of workers in a pool",
 		Long: `Resize a pool that millrace up is running. N fixes the number of workers, while
 --min and --max set a range within which the pool follows the jobs' demand.
-Workers above the maximum are drained, beginning with the idle ones.
+Workers above the maximum are drained, beginning with the idle ones. They finish
+their running batches, however long those take.
 
 The command returns once the pool has adopted the new size, without waiting for
 workers to start or exit. The size lasts until millrace up restarts.`,
@@ -36,6 +38,10 @@ workers to start or exit. The size lasts until millrace up restarts.`,
 	bound(&request.Max, "max", "the maximum number of workers (default: unchanged)")
 	cmd.Flags().StringVar(&request.Pool, "pool", "", "the pool's `name`, if the cluster has several pools")
 	return a.connected(cmd, func(ctx context.Context, conn *connection, _ []string) error {
+		before, err := conn.Fleet(ctx)
+		if err != nil {
+			return conn.callError(ctx, err)
+		}
 		p, err := conn.ScalePool(ctx, request)
 		if err != nil {
 			return conn.callError(ctx, err)
@@ -46,6 +52,10 @@ workers to start or exit. The size lasts until millrace up restarts.`,
 		}
 		if a.json {
 			return a.printJSON(p)
+		}
+		shrinks := func(old *pb.Pool) bool { return old.GetName() == p.GetName() && old.GetMax() > p.GetMax() }
+		if slices.ContainsFunc(before.GetPools(), shrinks) {
+			defer fmt.Fprintln(a.stderr, "Surplus workers leave when their running batches have finished.")
 		}
 		return a.print("pool %s is set to %s\n", view.Plain(p.GetName()), poolSize(int(p.GetMin()), int(p.GetMax())))
 	})

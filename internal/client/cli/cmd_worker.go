@@ -133,7 +133,7 @@ func addWorkerFlags(cmd *cobra.Command) *server.Config {
 	addMonitoringFlags(f, &c.Watch)
 	f.Duration(&c.IdleExit, "idle-exit", "never", 0, "exit after this long without a batch, or without a coordinator")
 	f.Deadline(&c.Until, "until", "exit by this time (RFC 3339, or a duration such as 4h), and accept only batches that should finish by then")
-	f.Duration(&c.DrainWithin, "drain-within", "", 0, "how long a drain waits for running batches")
+	f.Duration(&c.DrainWithin, "drain-within", "", 0, "how long running batches may continue after a signal to stop")
 	return c
 }
 

@@ -247,7 +247,7 @@ func (o *upOptions) poolConfig(id string) pool.Config {
 	}
 	return pool.Config{
 		Name: o.name, ID: id, Launcher: o.cmd.Name(), Kind: kind, Min: o.min, Max: o.max, Hosts: o.hosts, IdleExit: o.idleExit,
-		Capacity: o.capacity(), MemoryCapacity: o.memoryCapacity, DrainWithin: o.worker.DrainWithin,
+		Capacity: o.capacity(), MemoryCapacity: o.memoryCapacity,
 		IsLocal: o.isLocal, Args: append(o.workerArgs(), "--label="+protocol.PoolLabel+"="+o.name),
 	}
 }

@@ -21,6 +21,9 @@ type Cluster interface {
 	Drain(ctx context.Context, worker string, within time.Duration) error
 }
 
+// noDeadline is the argument of Cluster.Drain that lets running batches take any time.
+const noDeadline time.Duration = -1
+
 // Remote implements Cluster with an API client that has an operator's credentials.
 type Remote struct {
 	Client *api.Client

@@ -29,9 +29,6 @@ const (
 	// The defaults of Config.IdleExit. idleExitForMin applies to the workers that satisfy Config.Min. The pool
 	// replaces those workers when they exit, so their timeout serves only to stop them if the pool is killed.
 	defaultIdleExit, idleExitForMin = 15 * time.Second, 10 * time.Minute
-	// replaceWithin is the drain time of an idle worker that makes room for a worker on another host. The worker
-	// may have received a batch since the coordinator selected it.
-	replaceWithin = 30 * time.Second
 	// endGrace is the extra time that End waits for workers after the drain time has passed.
 	endGrace = 10 * time.Second
 	// maxReasonBytes is the limit of pb.Pool.Reason.
@@ -55,8 +52,6 @@ type Config struct {
 	Capacity int
 	// MemoryCapacity is how many local workers fit in this machine's memory, or nil if that is unknown.
 	MemoryCapacity *uint32
-	// DrainWithin is how long a worker above the maximum may take to finish its batches.
-	DrainWithin time.Duration
 	// Hosts lists machines that take one worker each, and fail independently. The pool chooses among them, and
 	// pauses each host separately. It is empty if a cluster manager chooses the machines.
 	Hosts []string
@@ -122,9 +117,9 @@ func (p *Pool) step(ctx context.Context) string {
 	s.answered(time.Now(), int(answer.GetWanted()), answer.GetWorkers())
 	s.avoid(answer.GetBadHosts())
 	if name := answer.GetWorkerToReplace(); name != "" {
-		p.retire(ctx, replaceWithin, name)
+		p.retire(ctx, name)
 	}
-	p.retire(ctx, min(p.config.DrainWithin, protocol.MaxDrain), answer.GetExcessWorkers()...)
+	p.retire(ctx, answer.GetExcessWorkers()...)
 	if r := answer.GetRequested(); r != nil {
 		s.scaled(time.Now(), int(r.GetMin()), int(r.GetMax()))
 	}
@@ -138,13 +133,13 @@ func (p *Pool) step(ctx context.Context) string {
 	return strings.TrimSuffix(fmt.Sprintf("workers: %d wanted, %d attached, %d pending: %s", s.wanted, len(s.attached), s.pending(), p.reason()), ": ")
 }
 
-// retire drains workers without counting their exits as failed starts.
-func (p *Pool) retire(ctx context.Context, within time.Duration, workers ...string) {
+// retire drains workers, however long their batches take, and doesn't count their exits as failed starts.
+func (p *Pool) retire(ctx context.Context, workers ...string) {
 	ctx, cancel := context.WithTimeout(ctx, clusterTimeout)
 	defer cancel()
 	for _, worker := range workers {
 		p.state.excuse(worker)
-		_ = p.cluster.Drain(ctx, worker, within) // if this fails, the next answer names the worker again
+		_ = p.cluster.Drain(ctx, worker, noDeadline) // if this fails, the next answer names the worker again
 	}
 }
 

@@ -172,6 +172,9 @@ func (w *world) List(context.Context) (list []Allocation, _ error) {
 func (w *world) Cancel(_ context.Context, a Allocation) error { return w.end(a.ID, 0, &w.cancelled) }
 
 func (w *world) Drain(_ context.Context, name string, within time.Duration) error {
+	if within == noDeadline {
+		within = time.Second // the worker's batches finish
+	}
 	return w.end(name, within, &w.drained)
 }
 
@@ -420,7 +423,7 @@ func TestAScaledPoolKeepsItsRangeUntilItRestarts(t *testing.T) {
 }
 
 func TestScalingDownIsNoFailedStart(t *testing.T) {
-	simulate(t, Config{Max: 3, DrainWithin: time.Second}, func(w *world) {
+	simulate(t, Config{Max: 3}, func(w *world) {
 		w.wanted = 3
 		w.after(6*time.Second, 3)
 		w.wanted, w.excess = 1, []string{w.workers[1].Name, w.workers[2].Name}

@@ -40,8 +40,8 @@ var actions = []action{
 		return c.Uncordon(ctx, workerNamed(name))
 	}},
 	{onWorkers, "drain", false, func(ctx context.Context, c *api.Client, name string) (any, error) {
-		const defaultTime = -1
-		return c.Drain(ctx, workerNamed(name), defaultTime)
+		const noDeadline = -1
+		return c.Drain(ctx, workerNamed(name), noDeadline)
 	}},
 }
 

@@ -163,7 +163,7 @@ func (l *leader) Do(o ledger.Order) {
 			to.reach(func() { to.worker.dropHeld(o.Objects...) })
 		}
 	case ledger.DrainWorker:
-		l.send(o.Worker, o.Session, session.Response{Drain: true, DrainWithin: max(o.Within, 1)})
+		l.send(o.Worker, o.Session, session.Response{Drain: true, DrainWithin: o.Within})
 	default:
 		l.doInStore(o)
 	}

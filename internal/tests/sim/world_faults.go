@@ -145,6 +145,9 @@ func (w *world) freezeWorker(k *worker) {
 func (w *world) drainWorker(k *worker) {
 	within := w.between(0, 10*time.Second)
 	if w.chance(0.5) {
+		if within > 7*time.Second {
+			within = plan.Forever
+		}
 		if c := w.leader(); c != nil {
 			c.step(ledger.WorkersDrained{Workers: []plan.WorkerID{k.id}, Within: within})
 		}

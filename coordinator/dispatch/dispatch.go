@@ -161,7 +161,9 @@ func (d *Dispatcher) dispatch(order ledger.Order) {
 func (d *Dispatcher) hold(g ledger.Grant) {
 	fence := plan.FenceOf(g.Lease.Fence)
 	d.held[fence] = g.Lease
+	d.ledger.HoldGrant(g)
 	d.WhenDurable(func() {
+		d.ledger.ReleaseGrant(g)
 		if d.held[fence] != nil && d.jobRuns(g) {
 			d.shell.Do(g)
 		}

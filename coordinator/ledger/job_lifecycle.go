@@ -172,6 +172,8 @@ type lease struct {
 	// readopted is true if the lease ended earlier in this term and was adopted again. Its failure has already
 	// been counted.
 	readopted bool
+	// heldFor is the session to which the lease's grant has yet to be sent, or 0; see lease_unsent.go.
+	heldFor plan.SessionID
 
 	attempt history.Attempt
 	// ranUnseen is true if the lease was adopted while it was running, and has not reported progress since.

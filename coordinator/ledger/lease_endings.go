@@ -45,7 +45,12 @@ func (l *Ledger) end(lease *lease, how ending, reason string) {
 	batch := lease.batch
 	worker := lease.worker
 	job := lease.batch.stage.job
-	waited := lease.waits()
+	waited := lease.waits() || lease.isUnsent()
+	silent := how == expired
+	if lease.isUnsent() && how != reported && how != superseded {
+		how = returned
+	}
+
 	l.historyEnd(lease, how, reason)
 	delete(l.leases, lease.fence)
 	l.loads[worker].remove(lease)
@@ -69,10 +74,12 @@ func (l *Ledger) end(lease *lease, how ending, reason string) {
 
 	class := endings[how].class
 	took := lease.slotTime(l.now.Sub(lease.granted))
-	if how == expired {
+	if silent {
 		l.fleet.Silence(worker)
 	}
-	if endings[how].revokes {
+	if lease.isUnsent() {
+		l.order(Revoke{worker.Worker, lease.heldFor, lease.fence, false, reason})
+	} else if endings[how].revokes {
 		l.revoke(lease, reason)
 	}
 	switch {

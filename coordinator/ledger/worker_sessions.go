@@ -220,6 +220,7 @@ func (l *Ledger) endGrace() {
 func (l *Ledger) sessionLost(e SessionLost) {
 	if worker := l.fleet.Of(e.Worker, e.Session); worker != nil {
 		l.fleet.Detach(worker, l.now)
+		l.withdrawUnsent(worker)
 		l.checkLiveness(worker)
 	}
 }
@@ -375,6 +376,7 @@ func (l *Ledger) creditGranted(e CreditGranted) {
 func (l *Ledger) workerDraining(e WorkerDraining) {
 	if worker := l.fleet.Of(e.Worker, e.Session); worker != nil && !worker.Draining {
 		l.fleet.Drain(worker)
+		l.withdrawUnsent(worker)
 		l.notifyWorker(worker)
 		l.checkAllEligibility()
 	}
@@ -388,6 +390,7 @@ func (l *Ledger) drain(worker *workers.Worker) {
 	}
 
 	l.fleet.Drain(worker)
+	l.withdrawUnsent(worker)
 	l.order(DrainWorker{worker.Worker, worker.Session, within})
 	l.notifyWorker(worker)
 	l.checkAllEligibility()

@@ -45,8 +45,8 @@ func (m *Machine) startDrain(within time.Duration) {
 }
 
 // leaveAfterBeat schedules a heartbeat to go with the message that announces the drain. Any lease that the
-// coordinator granted before this message arrives before the heartbeat's answer. So after that answer, no grant is
-// in flight.
+// coordinator granted before this message either arrives before the heartbeat's answer, or is withdrawn without
+// being sent. So after that answer, no grant is in flight.
 func (m *Machine) leaveAfterBeat() {
 	m.link.nextBeat = m.now
 	m.drain.beat = m.link.sequence + 1

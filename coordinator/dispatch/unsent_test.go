@@ -1,0 +1,103 @@
+package dispatch
+
+import (
+	"slices"
+	"testing"
+
+	"github.com/millrace/millrace/coordinator/ledger"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
+	facts "github.com/millrace/millrace/internal/gen/factsv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// slowLeader runs a real ledger, whose log is written only when the test calls writeLog.
+type slowLeader struct {
+	*Dispatcher
+	fakeLog script
+	now     plan.Time
+	sent    []ledger.Grant
+}
+
+func (s *slowLeader) Decide(e ledger.Event) ledger.Decision { return s.ledger.Step(s.now, 0, e) }
+
+func (s *slowLeader) Do(o ledger.Order) {
+	if g, ok := o.(ledger.Grant); ok {
+		s.sent = append(s.sent, g)
+	}
+}
+
+func (s *slowLeader) writeLog() {
+	s.Settle()
+	s.Reached(s.fakeLog.marks)
+}
+
+func (s *slowLeader) attach(name plan.WorkerID, incarnation uint64) {
+	s.Step(ledger.WorkerAttached{Hello: workers.Hello{
+		Worker: name, Session: plan.SessionID(incarnation), Incarnation: incarnation, Slots: 1, Processors: []string{"command:*"},
+		Supervisor: 1, Crash: workers.Crash{Count: uint32(incarnation - 1)},
+	}})
+}
+
+func (s *slowLeader) expireLeases() {
+	s.now = s.now.Add(ledger.DefaultConfig().Fleet.Lease)
+	s.Step(ledger.Ticked{})
+}
+
+// newSlowLeader returns a leader that holds a grant for worker a. It is the only batch of a job with --retries 0.
+func newSlowLeader() *slowLeader {
+	config := ledger.DefaultConfig()
+	config.StandStill = 0
+	l := ledger.New(config, state.New(), 1, 1, 1)
+	s := &slowLeader{now: l.Now()}
+	s.Dispatcher = New(l, 0, &s.fakeLog, s)
+	s.attach("a", 1)
+	s.Step(ledger.CreditGranted{Worker: "a", Session: 1, Leases: 2})
+	s.Step(ledger.JobSubmitted{Settings: &facts.Settings{MaxAttempts: 1}})
+	s.writeLog()
+
+	planning := s.sent[0].Lease
+	s.sent = nil
+	s.Step(ledger.OutcomesReported{Worker: "a", Session: 1, Outcomes: []*workpb.Outcome{{
+		Fence: planning.Fence, Kind: planning.Kind, Range: planning.Range, Class: plan.ClassDone,
+		Plan: &workpb.Plan{
+			Fragments: []*workpb.Fragment{{Unit: workpb.Unit_UNIT_RECORDS, Extent: 1}},
+			Stages:    []*workpb.StagePlan{{Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1}, Requires: []string{"command:x"}}},
+		},
+	}}})
+	return s
+}
+
+func TestGrant_CountsAsAStartOnlyIfSent(t *testing.T) {
+	for name, loseWorker := range map[string]func(*slowLeader){
+		"signal": func(s *slowLeader) { s.Step(ledger.WorkerDraining{Worker: "a", Session: 1}) },
+		"operator": func(s *slowLeader) {
+			s.Step(ledger.WorkersDrained{Workers: []plan.WorkerID{"a"}, Within: plan.Forever})
+		},
+		"lost session": func(s *slowLeader) { s.Step(ledger.SessionLost{Worker: "a", Session: 1}) },
+		"crash":        func(s *slowLeader) { s.attach("a", 2) },
+		"silence":      (*slowLeader).expireLeases,
+	} {
+		for wasSent, want := range map[bool]plan.WorkerID{true: "a", false: "b"} {
+			s := newSlowLeader()
+			if wasSent {
+				s.writeLog()
+			}
+			loseWorker(s)
+			s.writeLog()
+			s.expireLeases()
+
+			s.attach("b", 1)
+			s.Step(ledger.CreditGranted{Worker: "b", Session: 1, Leases: 1})
+			s.writeLog()
+			var got []plan.WorkerID
+			for _, g := range s.sent {
+				got = append(got, g.Worker)
+			}
+			if !slices.Equal(got, []plan.WorkerID{want}) {
+				t.Errorf("%s: the batch was sent to %v, want only %s", name, got, want)
+			}
+		}
+	}
+}

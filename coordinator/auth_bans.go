@@ -9,6 +9,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/internal/cluster/identity"
 	"github.com/millrace/millrace/internal/contract/rpc"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // maxBans is how many names can be banned at a time.
@@ -33,8 +34,17 @@ func (s *fleetService) Ban(ctx context.Context, r *pb.BanRequest) (*pb.BanRespon
 			return nil, rpc.Errorf(api.Full, "%d names are banned already: unban names whose certificates have expired", maxBans)
 		}
 		l.step(ledger.NameBanned{Name: name, Banned: !r.GetLift()})
+		bans := l.bansForWorkers()
+		for _, attached := range l.sessions {
+			l.to(attached.worker, attached.number).Bans = bans
+		}
 		return &pb.BanResponse{Closed: uint32(s.c.config.Bans.Set(l.ledger.State().Banned))}, nil
 	})
+}
+
+// bansForWorkers returns the message that makes workers end the kept processes of banned users.
+func (l *leader) bansForWorkers() *workpb.Bans {
+	return &workpb.Bans{Names: slices.Clone(l.ledger.State().Banned)}
 }
 
 // ListBans returns the banned names.

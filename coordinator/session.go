@@ -251,7 +251,9 @@ func (l *leader) attached(e ledger.Attached) {
 	for _, f := range e.Drop {
 		answer.Drop = append(answer.Drop, f.Proto())
 	}
-	l.to(e.Worker, e.Session).Attached = answer
+	out := l.to(e.Worker, e.Session)
+	out.Attached = answer
+	out.Bans = l.bansForWorkers()
 }
 
 // renewed answers a heartbeat. If the store probe was created after the worker attached, the answer also names the

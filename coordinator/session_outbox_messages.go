@@ -18,7 +18,7 @@ func countItems(m *workpb.SessionResponse) int {
 	if len(m.DropHeld) > 0 {
 		n++
 	}
-	if m.Attached != nil || m.Heartbeat != 0 || m.Drain || m.Warning+m.StoreProbe != "" {
+	if m.Attached != nil || m.Bans != nil || m.Heartbeat != 0 || m.Drain || m.Warning+m.StoreProbe != "" {
 		n++
 	}
 	return n
@@ -42,6 +42,7 @@ func joinMessages(m, later *workpb.SessionResponse) {
 	m.Drain = m.Drain || later.Drain
 	m.Warning = cmp.Or(later.Warning, m.Warning)
 	m.StoreProbe = cmp.Or(later.StoreProbe, m.StoreProbe)
+	m.Bans = cmp.Or(later.Bans, m.Bans)
 	if later.DrainWithin != nil {
 		m.DrainWithin = later.DrainWithin
 	}
@@ -77,6 +78,8 @@ func splitMessage(m *workpb.SessionResponse, room int) (first *workpb.SessionRes
 	m.Warning = ""
 	first.StoreProbe = m.StoreProbe
 	m.StoreProbe = ""
+	first.Bans = m.Bans
+	m.Bans = nil
 	first.Permits = m.Permits
 	m.Permits = nil
 	first.EndedStages = m.EndedStages

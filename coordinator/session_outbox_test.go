@@ -160,3 +160,13 @@ func TestJobEndIsSentBeforeItsNewContext(t *testing.T) {
 		t.Errorf("second message: got %v, want the new context and no end", m)
 	}
 }
+
+func TestOutbox_SendsTheLatestBans(t *testing.T) {
+	b := newOutbox(100)
+	putOrders(t, b, &workpb.SessionResponse{Bans: &workpb.Bans{Names: []string{"ben"}}})
+	putOrders(t, b, &workpb.SessionResponse{Bans: &workpb.Bans{}})
+	putOrders(t, b, &workpb.SessionResponse{Heartbeat: 1})
+	if m := takeOrders(t, b); m.Bans == nil || len(m.Bans.Names) > 0 {
+		t.Fatalf("got %v, want an empty list of bans", m)
+	}
+}

@@ -71,3 +71,34 @@ func TestKeepWarmReusesFunctionsAndPrograms(t *testing.T) {
 		})
 	}
 }
+
+// lingeringFunction returns its process's ID, and starts a thread that keeps the process from exiting.
+const lingeringFunction = `import os, threading
+def f(x):
+    threading.Thread(target=threading.Event().wait, daemon=False).start()
+    return str(os.getpid())
+`
+
+func TestKeptFunction_YieldsToJobsAndBans(t *testing.T) {
+	c := secured(t)
+	c.write("f.py", lingeringFunction)
+	c.as("operator", "workers", "cordon", "w1")
+	worker := c.startProgram(millrace, "w2", append(certificate("worker"), "--data-root", c.dir, "--sandbox", "off", "--allow-command", "*")...)
+	keep := func(role string) (pid int) {
+		got := c.as(role, "submit", "-q", "--wait", "--keep-warm", "1h", "--python", "f.py:f", "--output-format", "lines", ":::", "1")
+		if _, err := fmt.Sscan(got.stdout, &pid); err != nil {
+			t.Fatalf("%+v", got)
+		}
+		return pid
+	}
+
+	keep("operator")
+	pid := keep("client")
+	c.waitForLog(worker, "did not exit cleanly")
+	if strings.Contains(worker.log.String(), "did not exit within") {
+		t.Fatal("the second job waited for the whole exit grace of the first job's process")
+	}
+
+	c.done(outcome{status: c.run(append([]string{"admin", "ban", "client"}, asClient("operator")...)...).status}, "")
+	c.eventually("the banned user's process has ended", func() bool { return syscall.Kill(pid, 0) != nil })
+}

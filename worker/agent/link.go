@@ -223,6 +223,9 @@ func (a *Agent) received(l *link, r *workpb.SessionResponse) {
 	if attached := r.GetAttached(); attached != nil {
 		a.attached(attached)
 	}
+	if bans := r.GetBans(); bans != nil {
+		a.processes.SetBans(bans.GetNames())
+	}
 	// Handle the stopped jobs before the grants, because a grant may belong to the retry of such a job.
 	for _, job := range r.GetStoppedJobs() {
 		a.release(job)

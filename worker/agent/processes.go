@@ -33,6 +33,7 @@ type processPool struct {
 	changed   sync.Cond         // signalled when a process becomes idle or ends
 	processes []*process        // the least recently used first
 	closing   []*backgroundStep // the steps that are closing in the background
+	banned    []string          // the users whose processes aren't kept
 }
 
 // process is one instance of a step. It runs one batch at a time, unless the step's batches share a process.
@@ -46,8 +47,10 @@ type process struct {
 	used    time.Time
 	ending  bool
 
-	key    reuseKey    // zero if no other job may use the process
-	expiry *time.Timer // ends a process that has outlived its step; nil while the step is open
+	key     reuseKey    // zero if no other job may use the process
+	expiry  *time.Timer // ends a process that has outlived its step; nil while the step is open
+	evict   func()      // closes evicted, which shortens the process's time to exit; may be called repeatedly
+	evicted <-chan struct{}
 }
 
 func (x *process) idle() bool { return x.batches == 0 && !x.ending }
@@ -124,6 +127,7 @@ func (s *pooledStep) Run(ctx context.Context, a *processor.Attempt, in processor
 		return err
 	}
 	defer s.pool.release(x)
+	own.Shutdown.Evicted = x.evicted
 	err = x.Run(ctx, &own, in, out)
 	if err != nil || a.Calls.Report().Failure != nil {
 		s.pool.forbidReuse(x)
@@ -154,11 +158,16 @@ func (s *pooledStep) acquire(ctx context.Context, a *processor.Attempt) (*proces
 		case victim != nil:
 			victims = append(victims, p.end(func(x *process) bool { return x == victim })...)
 		case gpuFull || p.hasAny(victims):
+			p.evictKept(s.job, func(x *process) bool { return slices.Contains(victims, x) || gpuFull && x.lease&a.LeasedGPUs != 0 })
 			release := awake.Hold(ctx)
 			p.wait(ctx)
 			release()
 		default:
-			x := &process{Step: s.make(a.GPUs), of: s, lease: a.LeasedGPUs, batches: 1, key: key}
+			evicted := make(chan struct{})
+			x := &process{
+				Step: s.make(a.GPUs), of: s, lease: a.LeasedGPUs, batches: 1, key: key,
+				evicted: evicted, evict: sync.OnceFunc(func() { close(evicted) }),
+			}
 			p.processes = append(p.processes, x)
 			return x, nil
 		}
@@ -239,6 +248,7 @@ func (p *processPool) EndStale(ctx context.Context, job *workpb.JobContext, now 
 		stale := !x.of.streams() && now.Sub(x.used) > staleAfter
 		return x.of.job.GetJob() != job.GetJob() && stale && !x.mayServe(job)
 	})
+	p.evictKept(job, func(x *process) bool { return slices.Contains(ended, x) })
 	for p.hasAny(ended) && ctx.Err() == nil {
 		p.wait(ctx)
 	}
@@ -251,6 +261,7 @@ func (s *pooledStep) Close() error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	s.keep()
+	p.endBanned()
 	p.end(func(x *process) bool { return x.of == s && !x.reusable() })
 	for slices.ContainsFunc(p.processes, func(x *process) bool { return x.of == s && x.ending }) {
 		p.changed.Wait()

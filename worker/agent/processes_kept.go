@@ -2,7 +2,7 @@ package agent
 
 // With --keep-warm, a process stays in the pool after its step has closed. It still counts against the worker's
 // slots and GPUs, and gives way like any idle process. A step of another job adopts the process if that step would
-// otherwise start an identical one. The coordinator takes no part in this.
+// otherwise start an identical one. The coordinator takes no part in this, except that it names the banned users.
 
 import (
 	"crypto/sha256"
@@ -101,6 +101,33 @@ func (s *pooledStep) expire() {
 	s.pool.mu.Lock()
 	defer s.pool.mu.Unlock()
 	s.pool.end(func(x *process) bool { return x.of == s })
+}
+
+// evictKept shortens the exit grace of other jobs' kept processes that are ending and in the way of the given job.
+// The caller holds the mutex.
+func (p *processPool) evictKept(waiting *workpb.JobContext, inTheWay func(*process) bool) {
+	for _, x := range p.processes {
+		keptByOther := x.reusable() && x.of.job.GetJob() != waiting.GetJob()
+		if keptByOther && x.ending && inTheWay(x) {
+			x.evict()
+		}
+	}
+}
+
+// SetBans replaces the list of banned users, and ends their kept processes. A banned user's job may continue, in
+// which case its processes end with their steps.
+func (p *processPool) SetBans(names []string) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.banned = names
+	p.endBanned()
+}
+
+// endBanned evicts the processes of banned users that have outlived their steps. The caller holds the mutex.
+func (p *processPool) endBanned() {
+	for _, x := range p.end(func(x *process) bool { return x.expiry != nil && slices.Contains(p.banned, x.key.user) }) {
+		x.evict()
+	}
 }
 
 func (x *process) cancelExpiry() {

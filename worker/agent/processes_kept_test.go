@@ -183,3 +183,59 @@ func TestTextBetweenJobsIsDiscarded(t *testing.T) {
 		t.Errorf("the job's log has %q", logged.String())
 	}
 }
+
+func TestBan_EndsKeptProcesses(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := &poolWatcher{T: t, pool: newProcessPool(1, nil)}
+		ban := func(names ...string) { w.pool.SetBans(names); synctest.Wait() }
+		w.finish(newWarmJob(1))
+		ban("bob")
+		w.want("+1")
+		ban("ann", "bob")
+		w.want("-1")
+
+		// A job that continues has its process until its step ends.
+		step := w.begin(newWarmJob(2))
+		ban("ann")
+		w.want("+2")
+		_ = step.Close()
+		w.want("-2")
+
+		ban()
+		w.finish(newWarmJob(3))
+		w.want("+3")
+	})
+}
+
+// If the pool waits for the process without evicting it, synctest reports a deadlock.
+func TestKeptProcess_IsEvictedWhenInTheWay(t *testing.T) {
+	for name, displace := range map[string]func(*poolWatcher){
+		"stale": func(w *poolWatcher) {
+			w.pool.EndStale(w.Context(), &workpb.JobContext{Job: 2}, time.Now().Add(2*staleAfter))
+		},
+		"slot":                 func(w *poolWatcher) { w.run(w.step(2, 0), 0, func() {}) },
+		"GPU":                  func(w *poolWatcher) { w.run(w.step(2, 1000), 1, func() {}) },
+		"GPU after its expiry": func(w *poolWatcher) { <-time.After(2 * keptFor); w.run(w.step(2, 1000), 1, func() {}) },
+		"ban":                  func(w *poolWatcher) { w.pool.SetBans([]string{"ann"}) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				w := &poolWatcher{T: t, pool: newProcessPool(1, []string{"a"})}
+				j := newWarmJob(1)
+				j.planned.Needs = &workpb.Needs{Cpus: 1, MilliGpus: 1000}
+				var evicted <-chan struct{}
+				step := w.pool.Step(j.JobContext, j.planned, func([]string) processor.Step {
+					return scriptedProcess{fakeProcess{func() { <-evicted }}, func(a *processor.Attempt) error {
+						evicted = a.Shutdown.Evicted
+						return nil
+					}}
+				})
+				w.run(step, 1, nil)
+				_ = step.Close()
+
+				displace(w)
+				<-evicted
+			})
+		})
+	}
+}

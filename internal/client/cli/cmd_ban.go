@@ -17,7 +17,7 @@ func (a *app) banCommand() *cobra.Command {
 		Long: `Lock a person, a worker or a token out of the cluster by name. All coordinators
 close that name's connections and refuse its certificates and tokens, until
 millrace admin unban lifts the ban. A banned person's jobs keep running unless
-you add --cancel.
+you add --cancel. Workers end the processes that --keep-warm has left behind.
 
 NAME is the name in a certificate or token. You can also pass the token itself,
 or a token file such as ./anna.token. Banning a token also bans every worker

@@ -18,6 +18,8 @@ type Shutdown struct {
 	HandBack func()
 	// Interrupted is closed when the user no longer wants to wait for the exit handlers of idle processes.
 	Interrupted <-chan struct{}
+	// Evicted is closed when the attempt's process was kept for later jobs, and must now exit quickly.
+	Evicted <-chan struct{}
 }
 
 // Check returns nil if the failure f is the fault of the user's code. If the worker is shutting down instead,

@@ -1880,7 +1880,7 @@ type SessionResponse struct {
 	// The worker must finish its running leases, return its waiting ones, and exit.
 	Drain bool `protobuf:"varint,7,opt,name=drain,proto3" json:"drain,omitempty"`
 	// With `drain`: the grace period, after which running leases are returned. Default: the worker's
-	// setting.
+	// setting. A drain without a deadline has the largest duration that fits in 64-bit nanoseconds.
 	DrainWithin *durationpb.Duration `protobuf:"bytes,8,opt,name=drain_within,json=drainWithin,proto3" json:"drain_within,omitempty"`
 	// Jobs that have ended permanently. The worker can delete all their state.
 	EndedJobs []uint64 `protobuf:"varint,9,rep,packed,name=ended_jobs,json=endedJobs,proto3" json:"ended_jobs,omitempty"`
@@ -1899,7 +1899,10 @@ type SessionResponse struct {
 	// Jobs whose outputs the worker must move to the store, because another worker can't reach it.
 	Migrate []uint64 `protobuf:"varint,330,rep,packed,name=migrate,proto3" json:"migrate,omitempty"`
 	// Objects that the worker holds, and can delete.
-	DropHeld      []string `protobuf:"bytes,331,rep,name=drop_held,json=dropHeld,proto3" json:"drop_held,omitempty"`
+	DropHeld []string `protobuf:"bytes,331,rep,name=drop_held,json=dropHeld,proto3" json:"drop_held,omitempty"`
+	// The cluster's bans, which replace the ones that the worker knows. They accompany `attached`, and
+	// are sent again whenever they change.
+	Bans          *Bans `protobuf:"bytes,340,opt,name=bans,proto3" json:"bans,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2046,6 +2049,59 @@ func (x *SessionResponse) GetDropHeld() []string {
 	return nil
 }
 
+func (x *SessionResponse) GetBans() *Bans {
+	if x != nil {
+		return x.Bans
+	}
+	return nil
+}
+
+// Bans lists the banned names. A worker keeps no process of these users beyond the end of its step.
+type Bans struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The names, sorted.
+	Names         []string `protobuf:"bytes,1,rep,name=names,proto3" json:"names,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Bans) Reset() {
+	*x = Bans{}
+	mi := &file_millrace_work_v1_session_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Bans) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Bans) ProtoMessage() {}
+
+func (x *Bans) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_work_v1_session_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Bans.ProtoReflect.Descriptor instead.
+func (*Bans) Descriptor() ([]byte, []int) {
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *Bans) GetNames() []string {
+	if x != nil {
+		return x.Names
+	}
+	return nil
+}
+
 // Attached answers an attach.
 type Attached struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2081,7 +2137,7 @@ type Attached struct {
 
 func (x *Attached) Reset() {
 	*x = Attached{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[17]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2093,7 +2149,7 @@ func (x *Attached) String() string {
 func (*Attached) ProtoMessage() {}
 
 func (x *Attached) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[17]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2106,7 +2162,7 @@ func (x *Attached) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Attached.ProtoReflect.Descriptor instead.
 func (*Attached) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{17}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Attached) GetTerm() uint64 {
@@ -2258,7 +2314,7 @@ type JobContext struct {
 
 func (x *JobContext) Reset() {
 	*x = JobContext{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[18]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2270,7 +2326,7 @@ func (x *JobContext) String() string {
 func (*JobContext) ProtoMessage() {}
 
 func (x *JobContext) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[18]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2283,7 +2339,7 @@ func (x *JobContext) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobContext.ProtoReflect.Descriptor instead.
 func (*JobContext) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{18}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *JobContext) GetDigest() string {
@@ -2476,7 +2532,7 @@ type Commit struct {
 
 func (x *Commit) Reset() {
 	*x = Commit{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[19]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2488,7 +2544,7 @@ func (x *Commit) String() string {
 func (*Commit) ProtoMessage() {}
 
 func (x *Commit) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[19]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2501,7 +2557,7 @@ func (x *Commit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Commit.ProtoReflect.Descriptor instead.
 func (*Commit) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{19}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Commit) GetRetry() uint32 {
@@ -2541,7 +2597,7 @@ type Overflow struct {
 
 func (x *Overflow) Reset() {
 	*x = Overflow{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[20]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2553,7 +2609,7 @@ func (x *Overflow) String() string {
 func (*Overflow) ProtoMessage() {}
 
 func (x *Overflow) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[20]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2566,7 +2622,7 @@ func (x *Overflow) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Overflow.ProtoReflect.Descriptor instead.
 func (*Overflow) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{20}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Overflow) GetObject() string {
@@ -2666,7 +2722,7 @@ type Lease struct {
 
 func (x *Lease) Reset() {
 	*x = Lease{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[21]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2678,7 +2734,7 @@ func (x *Lease) String() string {
 func (*Lease) ProtoMessage() {}
 
 func (x *Lease) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[21]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2691,7 +2747,7 @@ func (x *Lease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lease.ProtoReflect.Descriptor instead.
 func (*Lease) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{21}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Lease) GetFence() *Fence {
@@ -2922,7 +2978,7 @@ type Outputs struct {
 
 func (x *Outputs) Reset() {
 	*x = Outputs{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[22]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2934,7 +2990,7 @@ func (x *Outputs) String() string {
 func (*Outputs) ProtoMessage() {}
 
 func (x *Outputs) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[22]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2947,7 +3003,7 @@ func (x *Outputs) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Outputs.ProtoReflect.Descriptor instead.
 func (*Outputs) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{22}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Outputs) GetOutputs() []*Output {
@@ -2974,7 +3030,7 @@ type Split struct {
 
 func (x *Split) Reset() {
 	*x = Split{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[23]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2986,7 +3042,7 @@ func (x *Split) String() string {
 func (*Split) ProtoMessage() {}
 
 func (x *Split) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[23]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2999,7 +3055,7 @@ func (x *Split) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Split.ProtoReflect.Descriptor instead.
 func (*Split) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{23}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Split) GetFragment() uint32 {
@@ -3044,7 +3100,7 @@ type OutcomeAck struct {
 
 func (x *OutcomeAck) Reset() {
 	*x = OutcomeAck{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[24]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3056,7 +3112,7 @@ func (x *OutcomeAck) String() string {
 func (*OutcomeAck) ProtoMessage() {}
 
 func (x *OutcomeAck) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[24]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3069,7 +3125,7 @@ func (x *OutcomeAck) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutcomeAck.ProtoReflect.Descriptor instead.
 func (*OutcomeAck) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{24}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *OutcomeAck) GetFence() *Fence {
@@ -3101,7 +3157,7 @@ type Revoke struct {
 
 func (x *Revoke) Reset() {
 	*x = Revoke{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[25]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3113,7 +3169,7 @@ func (x *Revoke) String() string {
 func (*Revoke) ProtoMessage() {}
 
 func (x *Revoke) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[25]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3126,7 +3182,7 @@ func (x *Revoke) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Revoke.ProtoReflect.Descriptor instead.
 func (*Revoke) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{25}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *Revoke) GetFence() *Fence {
@@ -3170,7 +3226,7 @@ type LeftOut struct {
 
 func (x *LeftOut) Reset() {
 	*x = LeftOut{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[26]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3182,7 +3238,7 @@ func (x *LeftOut) String() string {
 func (*LeftOut) ProtoMessage() {}
 
 func (x *LeftOut) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[26]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3195,7 +3251,7 @@ func (x *LeftOut) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeftOut.ProtoReflect.Descriptor instead.
 func (*LeftOut) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{26}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *LeftOut) GetFailedItems() []int64 {
@@ -3397,7 +3453,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\"=\n" +
 	"\tSeekPoint\x12\x18\n" +
 	"\arecords\x18\x01 \x01(\x03R\arecords\x12\x16\n" +
-	"\x06offset\x18\x02 \x01(\x03R\x06offset\"\xa7\x05\n" +
+	"\x06offset\x18\x02 \x01(\x03R\x06offset\"\xd4\x05\n" +
 	"\x0fSessionResponse\x126\n" +
 	"\battached\x18\x01 \x01(\v2\x1a.millrace.work.v1.AttachedR\battached\x120\n" +
 	"\x04jobs\x18\x02 \x03(\v2\x1c.millrace.work.v1.JobContextR\x04jobs\x12/\n" +
@@ -3417,7 +3473,10 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\vstore_probe\x18\xac\x02 \x01(\tR\n" +
 	"storeProbe\x12\x19\n" +
 	"\amigrate\x18\xca\x02 \x03(\x04R\amigrate\x12\x1c\n" +
-	"\tdrop_held\x18\xcb\x02 \x03(\tR\bdropHeld\"\x86\x03\n" +
+	"\tdrop_held\x18\xcb\x02 \x03(\tR\bdropHeld\x12+\n" +
+	"\x04bans\x18\xd4\x02 \x01(\v2\x16.millrace.work.v1.BansR\x04bans\"\x1c\n" +
+	"\x04Bans\x12\x14\n" +
+	"\x05names\x18\x01 \x03(\tR\x05names\"\x86\x03\n" +
 	"\bAttached\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x12/\n" +
 	"\x05lease\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x05lease\x127\n" +
@@ -3563,7 +3622,7 @@ func file_millrace_work_v1_session_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_work_v1_session_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_millrace_work_v1_session_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
+var file_millrace_work_v1_session_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
 var file_millrace_work_v1_session_proto_goTypes = []any{
 	(Link)(0),                         // 0: millrace.work.v1.Link
 	(Repair)(0),                       // 1: millrace.work.v1.Repair
@@ -3584,35 +3643,36 @@ var file_millrace_work_v1_session_proto_goTypes = []any{
 	(*ShuffleServer)(nil),             // 16: millrace.work.v1.ShuffleServer
 	(*SeekPoint)(nil),                 // 17: millrace.work.v1.SeekPoint
 	(*SessionResponse)(nil),           // 18: millrace.work.v1.SessionResponse
-	(*Attached)(nil),                  // 19: millrace.work.v1.Attached
-	(*JobContext)(nil),                // 20: millrace.work.v1.JobContext
-	(*Commit)(nil),                    // 21: millrace.work.v1.Commit
-	(*Overflow)(nil),                  // 22: millrace.work.v1.Overflow
-	(*Lease)(nil),                     // 23: millrace.work.v1.Lease
-	(*Outputs)(nil),                   // 24: millrace.work.v1.Outputs
-	(*Split)(nil),                     // 25: millrace.work.v1.Split
-	(*OutcomeAck)(nil),                // 26: millrace.work.v1.OutcomeAck
-	(*Revoke)(nil),                    // 27: millrace.work.v1.Revoke
-	(*LeftOut)(nil),                   // 28: millrace.work.v1.LeftOut
-	nil,                               // 29: millrace.work.v1.Attach.LabelsEntry
-	(*durationpb.Duration)(nil),       // 30: google.protobuf.Duration
-	(millracev1.LeaseKind)(0),         // 31: millrace.v1.LeaseKind
-	(*millracev1.Range)(nil),          // 32: millrace.v1.Range
-	(*millracev1.StreamStatus)(nil),   // 33: millrace.v1.StreamStatus
-	(*millracev1.Item)(nil),           // 34: millrace.v1.Item
-	(*millracev1.RunningProgram)(nil), // 35: millrace.v1.RunningProgram
-	(millracev1.OutcomeClass)(0),      // 36: millrace.v1.OutcomeClass
-	(*millracev1.Counters)(nil),       // 37: millrace.v1.Counters
-	(*millracev1.Failure)(nil),        // 38: millrace.v1.Failure
-	(*Plan)(nil),                      // 39: millrace.work.v1.Plan
-	(OutputKind)(0),                   // 40: millrace.work.v1.OutputKind
-	(*millracev1.JobSpec)(nil),        // 41: millrace.v1.JobSpec
-	(*StagePlan)(nil),                 // 42: millrace.work.v1.StagePlan
-	(*millracev1.Upload)(nil),         // 43: millrace.v1.Upload
-	(*millracev1.Widening)(nil),       // 44: millrace.v1.Widening
-	(*FileList)(nil),                  // 45: millrace.work.v1.FileList
-	(*millracev1.StepLimits)(nil),     // 46: millrace.v1.StepLimits
-	(*Fragment)(nil),                  // 47: millrace.work.v1.Fragment
+	(*Bans)(nil),                      // 19: millrace.work.v1.Bans
+	(*Attached)(nil),                  // 20: millrace.work.v1.Attached
+	(*JobContext)(nil),                // 21: millrace.work.v1.JobContext
+	(*Commit)(nil),                    // 22: millrace.work.v1.Commit
+	(*Overflow)(nil),                  // 23: millrace.work.v1.Overflow
+	(*Lease)(nil),                     // 24: millrace.work.v1.Lease
+	(*Outputs)(nil),                   // 25: millrace.work.v1.Outputs
+	(*Split)(nil),                     // 26: millrace.work.v1.Split
+	(*OutcomeAck)(nil),                // 27: millrace.work.v1.OutcomeAck
+	(*Revoke)(nil),                    // 28: millrace.work.v1.Revoke
+	(*LeftOut)(nil),                   // 29: millrace.work.v1.LeftOut
+	nil,                               // 30: millrace.work.v1.Attach.LabelsEntry
+	(*durationpb.Duration)(nil),       // 31: google.protobuf.Duration
+	(millracev1.LeaseKind)(0),         // 32: millrace.v1.LeaseKind
+	(*millracev1.Range)(nil),          // 33: millrace.v1.Range
+	(*millracev1.StreamStatus)(nil),   // 34: millrace.v1.StreamStatus
+	(*millracev1.Item)(nil),           // 35: millrace.v1.Item
+	(*millracev1.RunningProgram)(nil), // 36: millrace.v1.RunningProgram
+	(millracev1.OutcomeClass)(0),      // 37: millrace.v1.OutcomeClass
+	(*millracev1.Counters)(nil),       // 38: millrace.v1.Counters
+	(*millracev1.Failure)(nil),        // 39: millrace.v1.Failure
+	(*Plan)(nil),                      // 40: millrace.work.v1.Plan
+	(OutputKind)(0),                   // 41: millrace.work.v1.OutputKind
+	(*millracev1.JobSpec)(nil),        // 42: millrace.v1.JobSpec
+	(*StagePlan)(nil),                 // 43: millrace.work.v1.StagePlan
+	(*millracev1.Upload)(nil),         // 44: millrace.v1.Upload
+	(*millracev1.Widening)(nil),       // 45: millrace.v1.Widening
+	(*FileList)(nil),                  // 46: millrace.work.v1.FileList
+	(*millracev1.StepLimits)(nil),     // 47: millrace.v1.StepLimits
+	(*Fragment)(nil),                  // 48: millrace.work.v1.Fragment
 }
 var file_millrace_work_v1_session_proto_depIdxs = []int32{
 	4,  // 0: millrace.work.v1.SessionRequest.attach:type_name -> millrace.work.v1.Attach
@@ -3620,93 +3680,94 @@ var file_millrace_work_v1_session_proto_depIdxs = []int32{
 	12, // 2: millrace.work.v1.SessionRequest.outcomes:type_name -> millrace.work.v1.Outcome
 	9,  // 3: millrace.work.v1.SessionRequest.heartbeat:type_name -> millrace.work.v1.Heartbeat
 	3,  // 4: millrace.work.v1.SessionRequest.permits:type_name -> millrace.work.v1.Permits
-	29, // 5: millrace.work.v1.Attach.labels:type_name -> millrace.work.v1.Attach.LabelsEntry
+	30, // 5: millrace.work.v1.Attach.labels:type_name -> millrace.work.v1.Attach.LabelsEntry
 	7,  // 6: millrace.work.v1.Attach.leases:type_name -> millrace.work.v1.HeldLease
 	12, // 7: millrace.work.v1.Attach.outcomes:type_name -> millrace.work.v1.Outcome
 	5,  // 8: millrace.work.v1.Attach.crash:type_name -> millrace.work.v1.Crash
-	30, // 9: millrace.work.v1.Attach.time_left:type_name -> google.protobuf.Duration
+	31, // 9: millrace.work.v1.Attach.time_left:type_name -> google.protobuf.Duration
 	6,  // 10: millrace.work.v1.HeldLease.fence:type_name -> millrace.work.v1.Fence
-	31, // 11: millrace.work.v1.HeldLease.kind:type_name -> millrace.v1.LeaseKind
-	32, // 12: millrace.work.v1.HeldLease.range:type_name -> millrace.v1.Range
-	30, // 13: millrace.work.v1.Credit.ahead:type_name -> google.protobuf.Duration
+	32, // 11: millrace.work.v1.HeldLease.kind:type_name -> millrace.v1.LeaseKind
+	33, // 12: millrace.work.v1.HeldLease.range:type_name -> millrace.v1.Range
+	31, // 13: millrace.work.v1.Credit.ahead:type_name -> google.protobuf.Duration
 	10, // 14: millrace.work.v1.Heartbeat.progress:type_name -> millrace.work.v1.Progress
 	6,  // 15: millrace.work.v1.Progress.fence:type_name -> millrace.work.v1.Fence
-	33, // 16: millrace.work.v1.Progress.stream:type_name -> millrace.v1.StreamStatus
-	34, // 17: millrace.work.v1.Progress.call:type_name -> millrace.v1.Item
-	35, // 18: millrace.work.v1.Progress.programs:type_name -> millrace.v1.RunningProgram
+	34, // 16: millrace.work.v1.Progress.stream:type_name -> millrace.v1.StreamStatus
+	35, // 17: millrace.work.v1.Progress.call:type_name -> millrace.v1.Item
+	36, // 18: millrace.work.v1.Progress.programs:type_name -> millrace.v1.RunningProgram
 	11, // 19: millrace.work.v1.Progress.link_wait:type_name -> millrace.work.v1.LinkWait
-	30, // 20: millrace.work.v1.LinkWait.time:type_name -> google.protobuf.Duration
+	31, // 20: millrace.work.v1.LinkWait.time:type_name -> google.protobuf.Duration
 	0,  // 21: millrace.work.v1.LinkWait.link:type_name -> millrace.work.v1.Link
-	30, // 22: millrace.work.v1.LinkWait.shuffle_server_time:type_name -> google.protobuf.Duration
+	31, // 22: millrace.work.v1.LinkWait.shuffle_server_time:type_name -> google.protobuf.Duration
 	6,  // 23: millrace.work.v1.Outcome.fence:type_name -> millrace.work.v1.Fence
-	31, // 24: millrace.work.v1.Outcome.kind:type_name -> millrace.v1.LeaseKind
-	32, // 25: millrace.work.v1.Outcome.range:type_name -> millrace.v1.Range
-	36, // 26: millrace.work.v1.Outcome.class:type_name -> millrace.v1.OutcomeClass
+	32, // 24: millrace.work.v1.Outcome.kind:type_name -> millrace.v1.LeaseKind
+	33, // 25: millrace.work.v1.Outcome.range:type_name -> millrace.v1.Range
+	37, // 26: millrace.work.v1.Outcome.class:type_name -> millrace.v1.OutcomeClass
 	15, // 27: millrace.work.v1.Outcome.output:type_name -> millrace.work.v1.Output
-	37, // 28: millrace.work.v1.Outcome.counters:type_name -> millrace.v1.Counters
-	38, // 29: millrace.work.v1.Outcome.failure:type_name -> millrace.v1.Failure
-	30, // 30: millrace.work.v1.Outcome.elapsed:type_name -> google.protobuf.Duration
-	39, // 31: millrace.work.v1.Outcome.plan:type_name -> millrace.work.v1.Plan
+	38, // 28: millrace.work.v1.Outcome.counters:type_name -> millrace.v1.Counters
+	39, // 29: millrace.work.v1.Outcome.failure:type_name -> millrace.v1.Failure
+	31, // 30: millrace.work.v1.Outcome.elapsed:type_name -> google.protobuf.Duration
+	40, // 31: millrace.work.v1.Outcome.plan:type_name -> millrace.work.v1.Plan
 	15, // 32: millrace.work.v1.Outcome.letters:type_name -> millrace.work.v1.Output
 	13, // 33: millrace.work.v1.Outcome.stop:type_name -> millrace.work.v1.Stop
-	30, // 34: millrace.work.v1.Outcome.seeking:type_name -> google.protobuf.Duration
-	30, // 35: millrace.work.v1.Outcome.loading:type_name -> google.protobuf.Duration
-	30, // 36: millrace.work.v1.Outcome.step_times:type_name -> google.protobuf.Duration
-	30, // 37: millrace.work.v1.Outcome.rate_wait:type_name -> google.protobuf.Duration
-	30, // 38: millrace.work.v1.Outcome.retry_time:type_name -> google.protobuf.Duration
-	34, // 39: millrace.work.v1.Outcome.calls:type_name -> millrace.v1.Item
+	31, // 34: millrace.work.v1.Outcome.seeking:type_name -> google.protobuf.Duration
+	31, // 35: millrace.work.v1.Outcome.loading:type_name -> google.protobuf.Duration
+	31, // 36: millrace.work.v1.Outcome.step_times:type_name -> google.protobuf.Duration
+	31, // 37: millrace.work.v1.Outcome.rate_wait:type_name -> google.protobuf.Duration
+	31, // 38: millrace.work.v1.Outcome.retry_time:type_name -> google.protobuf.Duration
+	35, // 39: millrace.work.v1.Outcome.calls:type_name -> millrace.v1.Item
 	11, // 40: millrace.work.v1.Outcome.link_wait:type_name -> millrace.work.v1.LinkWait
-	38, // 41: millrace.work.v1.Stop.failure:type_name -> millrace.v1.Failure
-	34, // 42: millrace.work.v1.Stop.call:type_name -> millrace.v1.Item
+	39, // 41: millrace.work.v1.Stop.failure:type_name -> millrace.v1.Failure
+	35, // 42: millrace.work.v1.Stop.call:type_name -> millrace.v1.Item
 	14, // 43: millrace.work.v1.Stop.postponed:type_name -> millrace.work.v1.PostponedRetry
-	30, // 44: millrace.work.v1.PostponedRetry.pause:type_name -> google.protobuf.Duration
-	40, // 45: millrace.work.v1.Output.kind:type_name -> millrace.work.v1.OutputKind
+	31, // 44: millrace.work.v1.PostponedRetry.pause:type_name -> google.protobuf.Duration
+	41, // 45: millrace.work.v1.Output.kind:type_name -> millrace.work.v1.OutputKind
 	17, // 46: millrace.work.v1.Output.seek_points:type_name -> millrace.work.v1.SeekPoint
 	16, // 47: millrace.work.v1.Output.shuffle_server:type_name -> millrace.work.v1.ShuffleServer
-	19, // 48: millrace.work.v1.SessionResponse.attached:type_name -> millrace.work.v1.Attached
-	20, // 49: millrace.work.v1.SessionResponse.jobs:type_name -> millrace.work.v1.JobContext
-	23, // 50: millrace.work.v1.SessionResponse.grants:type_name -> millrace.work.v1.Lease
-	26, // 51: millrace.work.v1.SessionResponse.acks:type_name -> millrace.work.v1.OutcomeAck
-	27, // 52: millrace.work.v1.SessionResponse.revokes:type_name -> millrace.work.v1.Revoke
-	30, // 53: millrace.work.v1.SessionResponse.drain_within:type_name -> google.protobuf.Duration
+	20, // 48: millrace.work.v1.SessionResponse.attached:type_name -> millrace.work.v1.Attached
+	21, // 49: millrace.work.v1.SessionResponse.jobs:type_name -> millrace.work.v1.JobContext
+	24, // 50: millrace.work.v1.SessionResponse.grants:type_name -> millrace.work.v1.Lease
+	27, // 51: millrace.work.v1.SessionResponse.acks:type_name -> millrace.work.v1.OutcomeAck
+	28, // 52: millrace.work.v1.SessionResponse.revokes:type_name -> millrace.work.v1.Revoke
+	31, // 53: millrace.work.v1.SessionResponse.drain_within:type_name -> google.protobuf.Duration
 	3,  // 54: millrace.work.v1.SessionResponse.permits:type_name -> millrace.work.v1.Permits
-	32, // 55: millrace.work.v1.SessionResponse.ended_stages:type_name -> millrace.v1.Range
-	30, // 56: millrace.work.v1.Attached.lease:type_name -> google.protobuf.Duration
-	30, // 57: millrace.work.v1.Attached.heartbeat:type_name -> google.protobuf.Duration
-	6,  // 58: millrace.work.v1.Attached.keep:type_name -> millrace.work.v1.Fence
-	6,  // 59: millrace.work.v1.Attached.drop:type_name -> millrace.work.v1.Fence
-	41, // 60: millrace.work.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
-	42, // 61: millrace.work.v1.JobContext.stage:type_name -> millrace.work.v1.StagePlan
-	39, // 62: millrace.work.v1.JobContext.plan:type_name -> millrace.work.v1.Plan
-	43, // 63: millrace.work.v1.JobContext.uploads:type_name -> millrace.v1.Upload
-	44, // 64: millrace.work.v1.JobContext.widenings:type_name -> millrace.v1.Widening
-	45, // 65: millrace.work.v1.JobContext.file_list:type_name -> millrace.work.v1.FileList
-	22, // 66: millrace.work.v1.JobContext.overflow:type_name -> millrace.work.v1.Overflow
-	1,  // 67: millrace.work.v1.JobContext.repair:type_name -> millrace.work.v1.Repair
-	21, // 68: millrace.work.v1.JobContext.commits:type_name -> millrace.work.v1.Commit
-	28, // 69: millrace.work.v1.JobContext.left_out:type_name -> millrace.work.v1.LeftOut
-	46, // 70: millrace.work.v1.JobContext.planned_step_limits:type_name -> millrace.v1.StepLimits
-	6,  // 71: millrace.work.v1.Lease.fence:type_name -> millrace.work.v1.Fence
-	31, // 72: millrace.work.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
-	32, // 73: millrace.work.v1.Lease.range:type_name -> millrace.v1.Range
-	25, // 74: millrace.work.v1.Lease.splits:type_name -> millrace.work.v1.Split
-	15, // 75: millrace.work.v1.Lease.inputs:type_name -> millrace.work.v1.Output
-	30, // 76: millrace.work.v1.Lease.timeout:type_name -> google.protobuf.Duration
-	38, // 77: millrace.work.v1.Lease.failure:type_name -> millrace.v1.Failure
-	24, // 78: millrace.work.v1.Lease.tables:type_name -> millrace.work.v1.Outputs
-	22, // 79: millrace.work.v1.Lease.overflow:type_name -> millrace.work.v1.Overflow
-	30, // 80: millrace.work.v1.Lease.call_for:type_name -> google.protobuf.Duration
-	15, // 81: millrace.work.v1.Outputs.outputs:type_name -> millrace.work.v1.Output
-	47, // 82: millrace.work.v1.Split.source:type_name -> millrace.work.v1.Fragment
-	6,  // 83: millrace.work.v1.OutcomeAck.fence:type_name -> millrace.work.v1.Fence
-	6,  // 84: millrace.work.v1.Revoke.fence:type_name -> millrace.work.v1.Fence
-	2,  // 85: millrace.work.v1.WorkerService.Session:input_type -> millrace.work.v1.SessionRequest
-	18, // 86: millrace.work.v1.WorkerService.Session:output_type -> millrace.work.v1.SessionResponse
-	86, // [86:87] is the sub-list for method output_type
-	85, // [85:86] is the sub-list for method input_type
-	85, // [85:85] is the sub-list for extension type_name
-	85, // [85:85] is the sub-list for extension extendee
-	0,  // [0:85] is the sub-list for field type_name
+	33, // 55: millrace.work.v1.SessionResponse.ended_stages:type_name -> millrace.v1.Range
+	19, // 56: millrace.work.v1.SessionResponse.bans:type_name -> millrace.work.v1.Bans
+	31, // 57: millrace.work.v1.Attached.lease:type_name -> google.protobuf.Duration
+	31, // 58: millrace.work.v1.Attached.heartbeat:type_name -> google.protobuf.Duration
+	6,  // 59: millrace.work.v1.Attached.keep:type_name -> millrace.work.v1.Fence
+	6,  // 60: millrace.work.v1.Attached.drop:type_name -> millrace.work.v1.Fence
+	42, // 61: millrace.work.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
+	43, // 62: millrace.work.v1.JobContext.stage:type_name -> millrace.work.v1.StagePlan
+	40, // 63: millrace.work.v1.JobContext.plan:type_name -> millrace.work.v1.Plan
+	44, // 64: millrace.work.v1.JobContext.uploads:type_name -> millrace.v1.Upload
+	45, // 65: millrace.work.v1.JobContext.widenings:type_name -> millrace.v1.Widening
+	46, // 66: millrace.work.v1.JobContext.file_list:type_name -> millrace.work.v1.FileList
+	23, // 67: millrace.work.v1.JobContext.overflow:type_name -> millrace.work.v1.Overflow
+	1,  // 68: millrace.work.v1.JobContext.repair:type_name -> millrace.work.v1.Repair
+	22, // 69: millrace.work.v1.JobContext.commits:type_name -> millrace.work.v1.Commit
+	29, // 70: millrace.work.v1.JobContext.left_out:type_name -> millrace.work.v1.LeftOut
+	47, // 71: millrace.work.v1.JobContext.planned_step_limits:type_name -> millrace.v1.StepLimits
+	6,  // 72: millrace.work.v1.Lease.fence:type_name -> millrace.work.v1.Fence
+	32, // 73: millrace.work.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
+	33, // 74: millrace.work.v1.Lease.range:type_name -> millrace.v1.Range
+	26, // 75: millrace.work.v1.Lease.splits:type_name -> millrace.work.v1.Split
+	15, // 76: millrace.work.v1.Lease.inputs:type_name -> millrace.work.v1.Output
+	31, // 77: millrace.work.v1.Lease.timeout:type_name -> google.protobuf.Duration
+	39, // 78: millrace.work.v1.Lease.failure:type_name -> millrace.v1.Failure
+	25, // 79: millrace.work.v1.Lease.tables:type_name -> millrace.work.v1.Outputs
+	23, // 80: millrace.work.v1.Lease.overflow:type_name -> millrace.work.v1.Overflow
+	31, // 81: millrace.work.v1.Lease.call_for:type_name -> google.protobuf.Duration
+	15, // 82: millrace.work.v1.Outputs.outputs:type_name -> millrace.work.v1.Output
+	48, // 83: millrace.work.v1.Split.source:type_name -> millrace.work.v1.Fragment
+	6,  // 84: millrace.work.v1.OutcomeAck.fence:type_name -> millrace.work.v1.Fence
+	6,  // 85: millrace.work.v1.Revoke.fence:type_name -> millrace.work.v1.Fence
+	2,  // 86: millrace.work.v1.WorkerService.Session:input_type -> millrace.work.v1.SessionRequest
+	18, // 87: millrace.work.v1.WorkerService.Session:output_type -> millrace.work.v1.SessionResponse
+	87, // [87:88] is the sub-list for method output_type
+	86, // [86:87] is the sub-list for method input_type
+	86, // [86:86] is the sub-list for extension type_name
+	86, // [86:86] is the sub-list for extension extendee
+	0,  // [0:86] is the sub-list for field type_name
 }
 
 func init() { file_millrace_work_v1_session_proto_init() }
@@ -3721,7 +3782,7 @@ func file_millrace_work_v1_session_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_work_v1_session_proto_rawDesc), len(file_millrace_work_v1_session_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   28,
+			NumMessages:   29,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

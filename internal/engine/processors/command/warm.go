@@ -15,8 +15,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/chain"
 )
 
-// briefGrace replaces protocol.ExitGrace after an interruption. It isn't zero, because Ctrl-C is the usual way to
-// end a stream, whose quick exit handlers should still run.
+// briefGrace replaces protocol.ExitGrace after an interruption or an eviction. It isn't zero, because Ctrl-C is the
+// usual way to end a stream, whose quick exit handlers should still run.
 const briefGrace = 2 * time.Second
 
 // ErrUncleanExit is wrapped by the error from closing a step if an idle process had to be killed, or exited with an
@@ -186,7 +186,7 @@ func (w *warm) Close() error {
 // retire closes the standard input of an idle program, and kills the program if it doesn't exit in time.
 func (w *warm) retire(k *warmProcess) error {
 	k.stdin.Close()
-	late := k.awaitExit(k.report.current().Shutdown.Interrupted)
+	late := k.awaitExit(k.report.current().Shutdown)
 	k.Discard()
 	switch {
 	case late != nil:
@@ -198,7 +198,7 @@ func (w *warm) retire(k *warmProcess) error {
 }
 
 // awaitExit waits for a program whose input is closed. If it gives up, it returns the reason.
-func (k *warmProcess) awaitExit(interrupted <-chan struct{}) error {
+func (k *warmProcess) awaitExit(shutdown processor.Shutdown) error {
 	full, stop := awake.WithTimeout(context.Background(), protocol.ExitGrace, nil)
 	defer stop()
 	brief, stopBrief := awake.WithTimeout(full, briefGrace, nil)
@@ -214,7 +214,9 @@ func (k *warmProcess) awaitExit(interrupted <-chan struct{}) error {
 	select {
 	case <-k.exited:
 		return nil
-	case <-interrupted:
+	case <-shutdown.Evicted:
+		return errors.New("another job needed its resources, or its user was banned")
+	case <-shutdown.Interrupted:
 		return errors.New("the wait for its exit was interrupted")
 	case <-full.Done():
 		return fmt.Errorf("it did not exit within %v", protocol.ExitGrace)

@@ -6,6 +6,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -13,20 +14,22 @@ func TestAnIdleProgramGetsTimeToExit(t *testing.T) {
 	closed := make(chan struct{})
 	close(closed)
 	for _, c := range []struct {
-		needs             time.Duration
-		interrupted       chan struct{}
-		cancelled, killed bool
+		needs                time.Duration
+		interrupted, evicted chan struct{}
+		cancelled, killed    bool
 	}{
 		{needs: 29 * time.Second},
 		{needs: 31 * time.Second, killed: true},
 		{needs: time.Second, interrupted: closed},
 		{needs: 3 * time.Second, interrupted: closed, killed: true},
+		{needs: time.Second, evicted: closed},
+		{needs: 3 * time.Second, evicted: closed, killed: true},
 		{needs: 3 * time.Second, cancelled: true, killed: true},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			k := &warmProcess{exited: make(chan struct{}), Cancelled: c.cancelled}
 			time.AfterFunc(c.needs, func() { close(k.exited) })
-			if err := k.awaitExit(c.interrupted); (err != nil) != c.killed {
+			if err := k.awaitExit(processor.Shutdown{Interrupted: c.interrupted, Evicted: c.evicted}); (err != nil) != c.killed {
 				t.Errorf("%+v: got %v", c, err)
 			}
 		})

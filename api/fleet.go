@@ -80,7 +80,7 @@ func (c *Client) pool(ctx context.Context, name string) (*pb.Pool, error) {
 }
 
 // Drain asks workers to finish their running batches, return their queued batches, and exit. The argument within is
-// the time limit for running batches; a negative value means 30 s. Drain returns the selected workers without
+// the time limit for running batches; a negative value means no limit. Drain returns the selected workers without
 // waiting for them.
 func (c *Client) Drain(ctx context.Context, selector *pb.WorkerSelector, within time.Duration) ([]*pb.Worker, error) {
 	request := &pb.DrainWorkersRequest{Workers: selector}

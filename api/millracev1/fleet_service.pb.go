@@ -1317,7 +1317,7 @@ type DrainWorkersRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The workers to drain.
 	Workers *WorkerSelector `protobuf:"bytes,1,opt,name=workers,proto3" json:"workers,omitempty"`
-	// The grace period for running leases. Default: 30s.
+	// The grace period for running leases. Default: they may take any time.
 	Within        *durationpb.Duration `protobuf:"bytes,2,opt,name=within,proto3" json:"within,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -46,7 +46,7 @@ func (l *Ledger) end(lease *lease, how ending, reason string) {
 	worker := lease.worker
 	job := lease.batch.stage.job
 	waited := lease.waits() || lease.isUnsent()
-	silent := how == expired
+	hasExpired := how == expired
 	if lease.isUnsent() && how != reported && how != superseded {
 		how = returned
 	}
@@ -74,11 +74,11 @@ func (l *Ledger) end(lease *lease, how ending, reason string) {
 
 	class := endings[how].class
 	took := lease.slotTime(l.now.Sub(lease.granted))
-	if silent {
+	if hasExpired {
 		l.fleet.Silence(worker)
 	}
 	if lease.isUnsent() {
-		l.order(Revoke{worker.Worker, lease.heldFor, lease.fence, false, reason})
+		l.order(Revoke{Worker: worker.Worker, Session: lease.heldFor, Fence: lease.fence, Reason: reason})
 	} else if endings[how].revokes {
 		l.revoke(lease, reason)
 	}

@@ -16,7 +16,7 @@ func (a *app) drainCommand() *cobra.Command {
 	cmd, o := a.selectorCommand("drain", "Let workers finish their batches and exit",
 		`Drain workers: they take no new batches, finish the running ones, and exit.
 The command lists the selected workers and returns at once. A host's name
-selects all its workers. Running batches may take any time unless you set
+selects all its workers. Running batches have no deadline unless you set
 --within, after which they restart on other workers. To shorten a drain, repeat
 the command with --within.
 A drain can't be undone; to take a worker out for a while, use cordon.

@@ -85,8 +85,8 @@ func TestStoreOutage_TransfersEndWhileTheLogWorks(t *testing.T) {
 	withOutageStore(t, "jobs/", func(w *world, s *outageStore, client *api.Client) {
 		s.failFor(time.Hour)
 		_, err := remote.New(w.TempDir(), remote.LinkOver(w.conn, one)).Read(w.ctx, "jobs/1/o", 0, -1)
-		if !errors.Is(err, remote.ErrLink) || !strings.Contains(err.Error(), "--store") {
-			t.Errorf("got %v, want ErrLink with advice about the store", err)
+		if !errors.Is(err, remote.ErrTransferAbandoned) || !strings.Contains(err.Error(), "--store") {
+			t.Errorf("got %v, want ErrTransferAbandoned with advice about the store", err)
 		}
 		job := must.Get(client.Submit(w.ctx, spec(), "", api.With(files)))
 		w.wantError("the upload", client.Upload(w.ctx, job.GetId(), files, nil), api.Unavailable)

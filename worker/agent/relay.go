@@ -72,7 +72,7 @@ func (a *Agent) dialDriver(ctx context.Context, job uint64) (io.ReadWriteCloser,
 		case a.access == nil:
 			pause(ctx, driverPause)
 		default:
-			if conn, err := a.callRelay(ctx, remote.LeaseOf(ctx)); err == nil || errors.Is(err, remote.ErrLink) {
+			if conn, err := a.callRelay(ctx, remote.LeaseOf(ctx)); err == nil || errors.Is(err, remote.ErrTransferAbandoned) {
 				return conn, err
 			}
 		}

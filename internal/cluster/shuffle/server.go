@@ -312,7 +312,7 @@ func (s *Server) move(ctx context.Context, files []*file) bool {
 			} else if ctx.Err() == nil {
 				s.config.Logger.Warn("an output can't be moved to the store, so its job may start again", "object", f.object, "error", err)
 			}
-			if errors.Is(err, remote.ErrLink) {
+			if errors.Is(err, remote.ErrTransferAbandoned) {
 				abandon()
 			}
 			return err

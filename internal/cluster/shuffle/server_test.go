@@ -238,7 +238,7 @@ func (s *unreachableStore) Create(ctx context.Context, _ string, _ io.Reader) er
 		return ctx.Err()
 	}
 	s.givenUp.Add(1)
-	return remote.ErrLink
+	return remote.ErrTransferAbandoned
 }
 
 func TestAMigrationEndsWithItsLink(t *testing.T) {

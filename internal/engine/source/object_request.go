@@ -20,7 +20,7 @@ func RequestFailure(err error) *processor.Failure {
 	switch {
 	case errors.Is(err, remotestore.ErrOutputLost):
 		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_EXPIRED, "%v", err)
-	case errors.Is(err, remotestore.ErrLink):
+	case errors.Is(err, remotestore.ErrTransferAbandoned):
 		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_UNAVAILABLE, "%v", err)
 	case !errors.As(err, new(*bucket.Error)):
 		return nil

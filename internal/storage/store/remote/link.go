@@ -27,8 +27,8 @@ const (
 	maxOutages = 10
 )
 
-// ErrLink means that a call was given up, because it kept failing while the worker had a session.
-var ErrLink = errors.New("a transfer was given up")
+// ErrTransferAbandoned means that a call was given up, because it kept failing while the worker had a session.
+var ErrTransferAbandoned = errors.New("a transfer was given up")
 
 // Conn is a connection to a coordinator.
 type Conn interface {
@@ -167,7 +167,7 @@ func (f *failures) allowTry(now moment) bool {
 }
 
 // Retry repeats a call until it succeeds or fails permanently, or ctx ends. If the call keeps failing because of the
-// network or the store, the error wraps ErrLink. Each use of Retry has its own count, so a transfer that can resume uses
+// network or the store, the error wraps ErrTransferAbandoned. Each use of Retry has its own count, so a transfer that can resume uses
 // it once for each chunk.
 func (l *Link) Retry(ctx context.Context, call func(grpc.ClientConnInterface) error) (err error) {
 	var failed failures
@@ -197,10 +197,10 @@ func (l *Link) Retry(ctx context.Context, call func(grpc.ClientConnInterface) er
 
 func (l *Link) giveUp(ctx context.Context, leader *Leader, last error) error {
 	err := fmt.Errorf("%w, because the link to the coordinator keeps failing (%s): check the MTU, firewalls and proxies on the way to %s",
-		ErrLink, api.AsError(last).Message, leader.Address)
+		ErrTransferAbandoned, api.AsError(last).Message, leader.Address)
 	if faultReasonOf(last) == objectFailed {
 		err = fmt.Errorf("%w, because the store keeps failing (%s): check the --store of the coordinator at %s",
-			ErrLink, api.AsError(last).Message, leader.Address)
+			ErrTransferAbandoned, api.AsError(last).Message, leader.Address)
 	}
 	if l.GaveUp != nil {
 		l.GaveUp(ctx, err)

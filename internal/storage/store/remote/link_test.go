@@ -80,7 +80,7 @@ func TestWhenACallIsGivenUp(t *testing.T) {
 				<-time.After(o.lasts)
 				link.Attach(remote.Leader{Term: o.term})
 			}
-			if err := <-result; errors.Is(err, remote.ErrLink) != c.givenUp || !c.givenUp && err != nil {
+			if err := <-result; errors.Is(err, remote.ErrTransferAbandoned) != c.givenUp || !c.givenUp && err != nil {
 				t.Errorf("%s: got %v", name, err)
 			}
 		})
@@ -133,8 +133,8 @@ func TestOnlyDataThatIsKeptResetsTheCount(t *testing.T) {
 		if read(t, c, "jobs/1/in", 0, int64(len(want))) != want {
 			t.Error("the download differs from the object")
 		}
-		if err := c.Create(t.Context(), "jobs/1/out", strings.NewReader(want)); !errors.Is(err, remote.ErrLink) {
-			t.Errorf("the upload ended with %v, want ErrLink", err)
+		if err := c.Create(t.Context(), "jobs/1/out", strings.NewReader(want)); !errors.Is(err, remote.ErrTransferAbandoned) {
+			t.Errorf("the upload ended with %v, want ErrTransferAbandoned", err)
 		}
 	})
 }

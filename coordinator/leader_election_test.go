@@ -66,15 +66,23 @@ func TestElection_StoreOutageIsNoSilence(t *testing.T) {
 }
 
 func TestElection_IsolatedLeaderIsReplacedOnce(t *testing.T) {
-	inPartition(t, store.NewMemory(), func(leader, standby *world) {
-		leader.attach("w1", 1) // the session stays open, but falls silent
-		for range 12 {
-			standby.dial()
-			advance(time.Second)
-		}
-		advance(time.Minute)
-		standby.wantLeaderOfTerm(2)
-	})
+	for _, isStoreSlow := range []bool{false, true} {
+		s := &gated{Store: store.NewMemory()}
+		inPartition(t, s, func(leader, standby *world) {
+			leader.attach("w1", 1) // the session stays open, but falls silent
+			s.slow.Store(isStoreSlow)
+			for range 15 {
+				if standby.c.routing.Load().reject != nil {
+					standby.dial()
+				}
+				advance(time.Second)
+			}
+			s.slow.Store(false)
+			standby.wantLeaderOfTerm(2)
+			advance(time.Minute)
+			standby.wantLeaderOfTerm(2)
+		})
+	}
 }
 
 func TestElection_UnknownStandbyCausesOneChangeAndOneBack(t *testing.T) {

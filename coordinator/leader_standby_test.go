@@ -158,7 +158,7 @@ func TestStandbyTakesOver(t *testing.T) {
 	})
 }
 
-// gated is a store with a gate. Its writes block while the gate is closed, and take a second each while the store
+// gated is a store with a gate. Its writes block while the gate is closed, and take 600 ms each while the store
 // is set to be slow.
 type gated struct {
 	store.Store
@@ -171,7 +171,7 @@ func (g *gated) Create(ctx context.Context, name string, content io.Reader) erro
 	} else if g.slow.Load() {
 		select {
 		case <-ctx.Done():
-		case <-time.After(time.Second):
+		case <-time.After(600 * time.Millisecond):
 		}
 	}
 	if ctx.Err() != nil {

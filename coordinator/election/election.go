@@ -5,14 +5,14 @@
 // A standby that cannot reach the leader doesn't know which of the two is cut off. However, both share the store, so
 // the log serves as the leader's heartbeat:
 //
-//  1. Once the leader has noticed a standby, it records that in the log, and writes an entry at least twice a second.
+//  1. Once the leader has noticed a standby, it records that in the log, and writes an entry about twice a second.
 //     It continues when the standby disappears, because that standby may be the one that is cut off. Buckets charge
 //     for writes, so it stops when the last other coordinator has left on purpose.
 //  2. A standby takes over if the leader fails its health checks and the log has stopped growing.
 //  3. An isolated leader keeps writing, and would lead forever. It therefore also records whether it hears any worker.
 //     If it hears none and fails its health checks, a standby that workers keep calling takes over.
 //
-// Invariants, which the simulator's setup "elections" checks:
+// Invariants, which the simulator's setup Elections checks:
 //
 //   - A fault that is confined to a standby causes no failover. A standby that the leader has never noticed is the
 //     exception: it deposes the leader once, which the leader notices, and the leader then takes over again.

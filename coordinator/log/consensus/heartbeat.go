@@ -2,7 +2,8 @@ package consensus
 
 import "time"
 
-// HeartbeatInterval is the longest time between the starts of two writes by a leader that writes heartbeats.
+// HeartbeatInterval is how long an idle leader waits before it writes a heartbeat. It counts from the end of the previous
+// write. On a slow store, an isolated leader would otherwise write without a gap, and win every race against a standby.
 const HeartbeatInterval = 500 * time.Millisecond
 
 // SetHeartbeats specifies whether the leader writes empty entries while it is idle. Each term begins without them.
@@ -15,7 +16,7 @@ func (m *Machine) nextHeartbeat() (Time, bool) {
 	// A nearly full store needs its reserve for the facts that free space, so heartbeats pause if no snapshot
 	// reclaims them.
 	wouldUseReserve := m.keeping.lowSpace && m.keeping.entries >= 2*reclaimEntries
-	return w.since + HeartbeatInterval, w.hasHeartbeats && isIdleLeader && !wouldUseReserve
+	return w.idleSince + HeartbeatInterval, w.hasHeartbeats && isIdleLeader && !wouldUseReserve
 }
 
 // Silence returns how long a follower has watched the log without finding a new entry.

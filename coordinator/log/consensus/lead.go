@@ -19,6 +19,7 @@ type writing struct {
 	drafted Number   // the entry number of the last draft
 
 	hasHeartbeats bool
+	idleSince     Time // when the last write ended
 }
 
 // Lead asks to become the leader in the given term, or in the next term if term is 0. A later Step returns Leading
@@ -174,6 +175,7 @@ func (m *Machine) made() {
 	}
 	d := m.writing.sent
 	m.writing.sent = nil
+	m.writing.idleSince = m.now
 	m.place.pass(d.number, d.digest)
 	m.keeping.count(len(d.data))
 	m.keeping.time(m.now - m.writing.since)

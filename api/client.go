@@ -2,6 +2,7 @@ package api
 
 import (
 	"context"
+	"crypto/rand"
 
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
@@ -117,6 +118,11 @@ func (c *Client) Retry(ctx context.Context, id string) (*pb.RetryJobResponse, er
 func (c *Client) RetryWith(ctx context.Context, request *pb.RetryJobRequest) (*pb.RetryJobResponse, error) {
 	if err := hashUploads(ctx, request.GetPrograms()); err != nil {
 		return nil, clientError(err)
+	}
+	if request.GetRequestId() == "" {
+		original := request
+		request = &pb.RetryJobRequest{RequestId: rand.Text()}
+		proto.Merge(request, original)
 	}
 	response, err := c.jobs.RetryJob(ctx, request)
 	return response, clientError(err)

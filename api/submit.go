@@ -82,7 +82,7 @@ func (c *Client) submit(ctx context.Context, request *pb.SubmitJobRequest, optio
 	if err := hashUploads(ctx, request.GetUploads()); err != nil {
 		return nil, clientError(err)
 	}
-	if request.Key == "" && request.RequestId == "" {
+	if request.RequestId == "" {
 		request.RequestId = rand.Text()
 	}
 	if proto.Size(request) > maxSmallSubmission {

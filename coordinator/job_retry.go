@@ -30,6 +30,9 @@ func (s *jobService) RetryJob(ctx context.Context, r *pb.RetryJobRequest) (*pb.R
 	if len(r.GetChanges().GetStages()) > 0 {
 		return nil, rpc.Errorf(api.Invalid, "a retry can't change the stages of a job: leave them out, or start a new job")
 	}
+	if err := checkRequestID(r.GetRequestId()); err != nil {
+		return nil, err
+	}
 	change, err := l.revise(ctx, id, r)
 	if err != nil {
 		return nil, err
@@ -38,6 +41,12 @@ func (s *jobService) RetryJob(ctx context.Context, r *pb.RetryJobRequest) (*pb.R
 		return nil, rpc.Errorf(api.Conflict, "job %s has ended before all of its files had arrived: repeat the command that was sending them", r.GetId())
 	}
 	return l.retry(ctx, change)
+}
+
+// wasStartedBy reports whether a request is a copy of the one that last started a job. A client resends a request whose
+// answer was lost, and the job may have failed in between, so the copy must not run the job again.
+func wasStartedBy(sj *state.Job, requestID string) bool {
+	return requestID != "" && sj.Settings.RequestId == requestID
 }
 
 // forRetry returns the facts that decide whether a job is continued.
@@ -71,12 +80,14 @@ func (l *leader) answerKnownKey(e ledger.JobSubmitted) (*pb.SubmitJobResponse, r
 	key := l.ledger.State().Key(e.Settings.User, e.Key)
 	forgotten := &pb.Job{Id: l.names.name(key.Job), User: key.User, State: pb.JobState_JOB_STATE_DONE}
 	job := retries.Job{Status: forgotten, Identity: key.Identity, Complete: key.Complete, Gone: true}
+	isCopy := false
 	if sj := l.ledger.State().Job(key.Job); sj != nil {
 		job = l.forRetry(sj)
+		isCopy = wasStartedBy(sj, e.Settings.RequestId)
 	}
 	job.Key = e.Key
 	request := retries.ByKey
-	if e.TemporaryKey || e.Settings.Stream {
+	if e.TemporaryKey || e.Settings.Stream || isCopy {
 		request = retries.ByResend
 	}
 	if e.TemporaryKey && key.Temporary { // a client generates a key for one job only
@@ -89,7 +100,8 @@ func (l *leader) answerKnownKey(e ledger.JobSubmitted) (*pb.SubmitJobResponse, r
 // continueKey retries the job that has a submission's key, with the submission's limits, variables and code, and
 // fills in the response. A running job stays as it is.
 func (l *leader) continueKey(ctx context.Context, id plan.JobID, r *pb.SubmitJobRequest, response *pb.SubmitJobResponse) error {
-	change, err := l.revise(ctx, id, &pb.RetryJobRequest{Like: r.GetSpec(), Programs: r.GetUploads(), User: r.GetUser()})
+	retry := &pb.RetryJobRequest{Like: r.GetSpec(), Programs: r.GetUploads(), User: r.GetUser(), RequestId: r.GetRequestId()}
+	change, err := l.revise(ctx, id, retry)
 	if err != nil {
 		return err
 	}
@@ -158,6 +170,9 @@ func (l *leader) cleanedUp(id plan.JobID) <-chan struct{} {
 // reopen asks the ledger to reopen a job for a retry. If the retry is already running, a repeated request changes
 // nothing.
 func (l *leader) reopen(sj *state.Job, c *change) (*pb.RetryJobResponse, error) {
+	if wasStartedBy(sj, c.RequestID) {
+		return l.describeRetry(sj, c)
+	}
 	if hasRunSince := c.live || sj.RequiredFacts != c.requiredFacts; hasRunSince && c.Revision != nil && sj.Phase.Over() {
 		return nil, rpc.Errorf(api.Conflict, "job %s has just ended: look at it with millrace get %[1]s, and retry again", l.names.name(sj.ID))
 	}
@@ -174,6 +189,11 @@ func (l *leader) reopen(sj *state.Job, c *change) (*pb.RetryJobResponse, error) 
 	case a.Code != ledger.AnswerRunning:
 		return nil, l.refusal(a)
 	}
+	return l.describeRetry(sj, c)
+}
+
+// describeRetry returns the answer to the request that has reopened a job.
+func (l *leader) describeRetry(sj *state.Job, c *change) (*pb.RetryJobResponse, error) {
 	view, err := l.view(sj.ID)
 	response := &pb.RetryJobResponse{Job: view, ChangedCode: c.code}
 	if sj.Before != nil {

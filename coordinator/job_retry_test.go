@@ -265,3 +265,27 @@ func TestForgottenVariablesLeaveNoTrace(t *testing.T) {
 		t.Errorf("a token is left, or the log or the spec is lost: %v", err)
 	}
 }
+
+// The answer to a request is lost, and the job ends before the client sends the request again.
+func TestResentRequest_DoesNotRestartEndedJob(t *testing.T) {
+	inWorld(t, Config{}, func(w *world) {
+		var id string
+		submit := func(requestID string) *pb.Job {
+			return must.Get(w.client.Submit(w.ctx, spec(), "key", func(r *pb.SubmitJobRequest) { r.RequestId = requestID }))
+		}
+		retry := func(requestID string) *pb.Job {
+			return must.Get(w.client.RetryWith(w.ctx, &pb.RetryJobRequest{Id: id, RequestId: requestID})).GetJob()
+		}
+		for i, send := range []func(string) *pb.Job{submit, submit, retry, retry} {
+			requestID := strings.Repeat("r", i+1)
+			job := send(requestID)
+			if api.Ended(job.GetState()) {
+				t.Errorf("request %d did not start the job", i)
+			}
+			id = w.cancelled(job)
+			if got := send(requestID).GetState(); got != pb.JobState_JOB_STATE_CANCELLED {
+				t.Errorf("after a copy of request %d, the job is %v", i, got)
+			}
+		}
+	})
+}

@@ -41,13 +41,13 @@ type change struct {
 
 // revise applies a retry request's changes to a copy of the job's definition, and validates the changed copy.
 func (l *leader) revise(ctx context.Context, id plan.JobID, r *pb.RetryJobRequest) (*change, error) {
-	c := &change{JobRetried: ledger.JobRetried{Job: id, DiscardFailedRetry: r.GetDiscardFailedRetry()}}
+	c := &change{JobRetried: ledger.JobRetried{Job: id, DiscardFailedRetry: r.GetDiscardFailedRetry(), RequestID: r.GetRequestId()}}
 	var suspended *workpb.BookmarkDraft
 	old, err := askJob(ctx, l, id, func(sj *state.Job) (*workpb.JobContext, error) {
 		c.requiredFacts = sj.RequiredFacts
 		c.settings = sj.Settings
 		c.live = !sj.Phase.Over()
-		if err := l.checkRetry(sj); err != nil {
+		if err := l.checkRetry(sj); err != nil && !wasStartedBy(sj, c.RequestID) {
 			return nil, err
 		}
 		c.keepsPlan = !c.live && sj.HasProgress()

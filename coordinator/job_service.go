@@ -121,6 +121,13 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 	return response, err
 }
 
+func checkRequestID(id string) error {
+	if len(id) > jobspec.MaxKeyBytes {
+		return rpc.Errorf(api.Invalid, "request_id has %d bytes; at most %d are allowed", len(id), jobspec.MaxKeyBytes)
+	}
+	return nil
+}
+
 func checkPriority(ctx context.Context, spec *pb.JobSpec) error {
 	if caller, secured := identity.PeerOf(ctx); secured && spec.GetPriority() > 0 && !caller.Has(identity.Operator) {
 		return rpc.Errorf(api.Forbidden, "a priority of %d needs an operator's certificate: use 0 or less", spec.GetPriority())
@@ -226,8 +233,8 @@ func checkSubmission(r *pb.SubmitJobRequest, inProcessWorker bool) error {
 	if len(r.GetKey()) > jobspec.MaxKeyBytes {
 		return rpc.Errorf(api.Invalid, "key has %d bytes; at most %d are allowed", len(r.GetKey()), jobspec.MaxKeyBytes)
 	}
-	if len(r.GetRequestId()) > jobspec.MaxKeyBytes {
-		return rpc.Errorf(api.Invalid, "request_id has %d bytes; at most %d are allowed", len(r.GetRequestId()), jobspec.MaxKeyBytes)
+	if err := checkRequestID(r.GetRequestId()); err != nil {
+		return err
 	}
 	if len(r.GetUser()) > maxName {
 		return rpc.Errorf(api.Invalid, "user has %d bytes; at most %d are allowed", len(r.GetUser()), maxName)

@@ -1013,8 +1013,8 @@ type SubmitJobRequest struct {
 	ClientOptions *anypb.Any `protobuf:"bytes,9,opt,name=client_options,json=clientOptions,proto3" json:"client_options,omitempty"`
 	// A random string of at most 200 bytes, such as a UUID, that makes this call safe to repeat if its
 	// response is lost. A repeated call returns the job that the first call created, without comparing
-	// the specs or retrying the job. The ID is remembered for 10 minutes after its job is removed, and is
-	// ignored if `key` is set.
+	// the specs or retrying the job. The ID is remembered for 10 minutes after its job is removed. If `key`
+	// is set, the key selects the job, and the ID only keeps a repeated call from retrying that job.
 	//
 	// Request IDs share a namespace with `key`, so don't use the same string as both a request ID and a
 	// key.
@@ -3312,7 +3312,10 @@ type RetryJobRequest struct {
 	// rate, retries and timeout in `changes`. Each entry is a stage's name or its number, starting at 1.
 	// By default, the changes apply to the whole job. In that case, the call fails if a stage has its own
 	// value for a changed limit.
-	Steps         []string `protobuf:"bytes,10,rep,name=steps,proto3" json:"steps,omitempty"`
+	Steps []string `protobuf:"bytes,10,rep,name=steps,proto3" json:"steps,omitempty"`
+	// A random string of at most 200 bytes that makes this call safe to repeat. If the job's latest retry
+	// had the same ID, the call returns the job without retrying it again.
+	RequestId     string `protobuf:"bytes,11,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3415,6 +3418,13 @@ func (x *RetryJobRequest) GetSteps() []string {
 		return x.Steps
 	}
 	return nil
+}
+
+func (x *RetryJobRequest) GetRequestId() string {
+	if x != nil {
+		return x.RequestId
+	}
+	return ""
 }
 
 // RetryJobResponse answers RetryJob.
@@ -4248,7 +4258,7 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x04next\x18\x03 \x01(\x03R\x04next\"(\n" +
 	"\x16DropDeadLettersRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\"\x19\n" +
-	"\x17DropDeadLettersResponse\"\x92\x04\n" +
+	"\x17DropDeadLettersResponse\"\xb1\x04\n" +
 	"\x0fRetryJobRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12.\n" +
 	"\achanges\x18\x02 \x01(\v2\x14.millrace.v1.JobSpecR\achanges\x12\x16\n" +
@@ -4260,7 +4270,9 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x14discard_failed_retry\x18\b \x01(\bR\x12discardFailedRetry\x12(\n" +
 	"\x04like\x18\t \x01(\v2\x14.millrace.v1.JobSpecR\x04like\x12\x14\n" +
 	"\x05steps\x18\n" +
-	" \x03(\tR\x05steps\x1a6\n" +
+	" \x03(\tR\x05steps\x12\x1d\n" +
+	"\n" +
+	"request_id\x18\v \x01(\tR\trequestId\x1a6\n" +
 	"\bEnvEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a:\n" +

@@ -58,6 +58,7 @@ type (
 		// The remaining fields have the same meaning as in facts.JobReopened.
 		Revision           *facts.Revision
 		DiscardFailedRetry bool
+		RequestID          string
 	}
 	// ReaderOpened: a client began to read a job's result, dead letters or logs.
 	ReaderOpened struct{ Job plan.JobID }

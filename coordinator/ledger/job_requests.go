@@ -207,7 +207,9 @@ func (l *Ledger) jobRetried(e JobRetried) AnswerCode {
 	default:
 		l.memory.add(job, -1)
 		stages := job.Stages
-		l.record(&facts.JobReopened{At: int64(l.now), Job: uint64(e.Job), Revision: e.Revision, DiscardFailedRetry: e.DiscardFailedRetry})
+		l.record(&facts.JobReopened{
+			At: int64(l.now), Job: uint64(e.Job), Revision: e.Revision, DiscardFailedRetry: e.DiscardFailedRetry, RequestId: e.RequestID,
+		})
 		if job.Phase == state.PhasePlanning {
 			l.dropStages(stages)
 		}

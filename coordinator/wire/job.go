@@ -39,6 +39,9 @@ func Submission(r *pb.SubmitJobRequest, client *workpb.ClientOptions, user strin
 		settings.Once = true
 		settings.RetainBytes = retainedUnordered
 	}
+	if r.GetKey() != "" {
+		settings.RequestId = r.GetRequestId()
+	}
 	return ledger.JobSubmitted{
 		Key:          cmp.Or(r.GetKey(), r.GetRequestId()),
 		TemporaryKey: r.GetKey() == "" && r.GetRequestId() != "",

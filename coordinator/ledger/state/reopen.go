@@ -143,6 +143,8 @@ func (job *Job) reopen(f *facts.JobReopened) error {
 		return fmt.Errorf("job %d is revised without settings", job.ID)
 	}
 	job.revise(f.Revision)
+	job.Settings = plan.Copy(job.Settings) // a snapshot in progress may share the old settings
+	job.Settings.RequestId = f.RequestId
 	committed := false
 	interrupted := job.Fault.GetInterrupted()
 	// Evaluate both now, because they depend on job.Fault, which is cleared below.

@@ -985,8 +985,10 @@ type Settings struct {
 	PlannedStepLimits []*millracev1.StepLimits `protobuf:"bytes,211,rep,name=planned_step_limits,json=plannedStepLimits" json:"planned_step_limits,omitempty"`
 	// As in ClientOptions. A retry that changes the job clears it, because the code may have changed.
 	PlainFunctions bool `protobuf:"varint,940,opt,name=plain_functions,json=plainFunctions" json:"plain_functions,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// The ID of the keyed submission or the retry that last started the job; empty for none.
+	RequestId     string `protobuf:"bytes,37,opt,name=request_id,json=requestId" json:"request_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Settings) Reset() {
@@ -1241,6 +1243,13 @@ func (x *Settings) GetPlainFunctions() bool {
 		return x.PlainFunctions
 	}
 	return false
+}
+
+func (x *Settings) GetRequestId() string {
+	if x != nil {
+		return x.RequestId
+	}
+	return ""
 }
 
 // Allowance is a number of records, or a share of all.
@@ -2361,8 +2370,10 @@ type JobReopened struct {
 	Revision *Revision `protobuf:"bytes,3,opt,name=revision" json:"revision,omitempty"`
 	// As in RetryJobRequest.
 	DiscardFailedRetry bool `protobuf:"varint,4,opt,name=discard_failed_retry,json=discardFailedRetry" json:"discard_failed_retry,omitempty"`
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	// It replaces Settings.request_id.
+	RequestId     string `protobuf:"bytes,5,opt,name=request_id,json=requestId" json:"request_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *JobReopened) Reset() {
@@ -2421,6 +2432,13 @@ func (x *JobReopened) GetDiscardFailedRetry() bool {
 		return x.DiscardFailedRetry
 	}
 	return false
+}
+
+func (x *JobReopened) GetRequestId() string {
+	if x != nil {
+		return x.RequestId
+	}
+	return ""
 }
 
 // Revision is a job's definition after the changes of a retry.
@@ -2957,7 +2975,7 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x04spec\x18\x04 \x01(\fR\x04spec\x12\x1b\n" +
 	"\tplan_only\x18\x05 \x01(\bR\bplanOnly\x12\x18\n" +
 	"\auploads\x18\x06 \x01(\fR\auploads\x12#\n" +
-	"\rtemporary_key\x18\a \x01(\bR\ftemporaryKey\"\xa3\n" +
+	"\rtemporary_key\x18\a \x01(\bR\ftemporaryKey\"\xc2\n" +
 	"\n" +
 	"\bSettings\x12\x1a\n" +
 	"\bpriority\x18\x01 \x01(\x05R\bpriority\x12\x16\n" +
@@ -2993,7 +3011,9 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\vstep_limits\x18\xd2\x01 \x03(\v2\x17.millrace.v1.StepLimitsR\n" +
 	"stepLimits\x12H\n" +
 	"\x13planned_step_limits\x18\xd3\x01 \x03(\v2\x17.millrace.v1.StepLimitsR\x11plannedStepLimits\x12(\n" +
-	"\x0fplain_functions\x18\xac\a \x01(\bR\x0eplainFunctions\x1a9\n" +
+	"\x0fplain_functions\x18\xac\a \x01(\bR\x0eplainFunctions\x12\x1d\n" +
+	"\n" +
+	"request_id\x18% \x01(\tR\trequestId\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\";\n" +
@@ -3082,12 +3102,14 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x06inputs\x18\t \x03(\v2\x17.millrace.work.v1.SplitR\x06inputs\x12)\n" +
 	"\x06causes\x18\n" +
 	" \x03(\v2\x11.millrace.v1.NoteR\x06causes\x12 \n" +
-	"\vinterrupted\x18\v \x01(\bR\vinterrupted\"\x9a\x01\n" +
+	"\vinterrupted\x18\v \x01(\bR\vinterrupted\"\xb9\x01\n" +
 	"\vJobReopened\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12\x10\n" +
 	"\x03job\x18\x02 \x01(\x04R\x03job\x127\n" +
 	"\brevision\x18\x03 \x01(\v2\x1b.millrace.facts.v1.RevisionR\brevision\x120\n" +
-	"\x14discard_failed_retry\x18\x04 \x01(\bR\x12discardFailedRetry\"\xb0\x01\n" +
+	"\x14discard_failed_retry\x18\x04 \x01(\bR\x12discardFailedRetry\x12\x1d\n" +
+	"\n" +
+	"request_id\x18\x05 \x01(\tR\trequestId\"\xb0\x01\n" +
 	"\bRevision\x127\n" +
 	"\bsettings\x18\x01 \x01(\v2\x1b.millrace.facts.v1.SettingsR\bsettings\x12\x12\n" +
 	"\x04spec\x18\x02 \x01(\fR\x04spec\x12\x18\n" +

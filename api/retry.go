@@ -13,7 +13,7 @@ import (
 const (
 	// DefaultRetryTimeout is how long a call is repeated during an outage, unless you use [WithRetryTimeout].
 	DefaultRetryTimeout = 30 * time.Second
-	// RetryForever makes a call wait until its context ends, and report the wait to the function of [OnWait].
+	// RetryForever makes a call wait until the outage or its context ends, and report the wait to the function of [OnWait].
 	RetryForever time.Duration = math.MaxInt64
 )
 
@@ -48,7 +48,7 @@ func (l *leaderConn) retryCall(ctx context.Context, method string, try func() (s
 	began := time.Now()
 	timeout := retryTimeout(ctx)
 	var pauses backoff
-	var failures streak
+	var failures, rejections streak
 	inDoubt := false
 	for {
 		sent, err := try()
@@ -60,7 +60,14 @@ func (l *leaderConn) retryCall(ctx context.Context, method string, try func() (s
 		mayStartJob := sent && startsJob[method] && failure.Code == Unavailable
 		inDoubt = inDoubt || hasWarning || mayStartJob
 
-		if time.Since(began) >= timeout || !l.retryable(err, &pauses) || !pauses.wait(ctx) {
+		// An error that persists although the leader can write its log is no outage, so the call doesn't wait it out.
+		isRejection := failure.Code == Unavailable && failure.Answered
+		if timeout == RetryForever && isRejection && l.canWriteLog(ctx) {
+			rejections.add()
+		}
+
+		hasExpired := time.Since(began) >= timeout || rejections.hasLasted(giveUpAfter)
+		if hasExpired || !l.retryable(err, &pauses) || !pauses.wait(ctx) {
 			if inDoubt && !hasWarning {
 				failure.Message += protocol.MayTakeEffect
 				return &failure
@@ -71,4 +78,12 @@ func (l *leaderConn) retryCall(ctx context.Context, method string, try func() (s
 			l.waits.failed(&failures, err)
 		}
 	}
+}
+
+// canWriteLog reports whether the leader answers a consistent read, for which it writes a log entry.
+func (l *leaderConn) canWriteLog(ctx context.Context) bool {
+	ctx, cancel := context.WithTimeout(WithRetryTimeout(ctx, 0), probeTimeout)
+	defer cancel()
+	_, err := pb.NewJobServiceClient(l).ListJobs(ctx, &pb.ListJobsRequest{Limit: 1})
+	return err == nil
 }

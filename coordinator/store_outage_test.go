@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/internal/storage/store/remote"
@@ -131,5 +132,16 @@ func TestStoreOutage_OtherCallsTimeOut(t *testing.T) {
 		<-killed
 		_, err = client.Submit(w.ctx, spec(), "")
 		check("Submit to a dead coordinator", err, false)
+	})
+}
+
+func TestStoreOutage_WaitingCallGivesUpWhileLogWorks(t *testing.T) {
+	withOutageStore(t, "jobs/", func(w *world, s *outageStore, client *api.Client) {
+		s.failFor(10 * time.Minute)
+		large := spec(func(s *pb.JobSpec) {
+			s.Stages[0].Processor = &pb.Stage_Command{Command: "echo " + strings.Repeat("x", 70_000)}
+		})
+		_, err := client.Submit(api.WithRetryTimeout(w.ctx, api.RetryForever), large, "")
+		w.wantError("a submission whose spec cannot be stored", err, api.Unavailable)
 	})
 }

@@ -11,10 +11,10 @@ import (
 	"slices"
 	"strings"
 	"time"
-)
 
-// chaosRetries is more than the faults of one round can use up, so that every job has to succeed.
-const chaosRetries = "20"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/tests/must"
+)
 
 var errStuck = errors.New("it is stuck")
 
@@ -34,10 +34,10 @@ func (r *chaosRound) prepareJobs() []chaosJob {
 	}
 	for file := range files {
 		text := strings.Join(rows[file*rowsPerFile:][:rowsPerFile], "")
-		r.write(fmt.Sprintf("data/rows/%d.csv", file), "v,id\n"+text)
+		r.write(fmt.Sprintf("data/in/rows/%d.csv", file), "v,id\n"+text)
 		r.write(fmt.Sprintf("laptop/%d.txt", file), text)
 	}
-	r.write("data/numbers.csv", "n\n"+seqOutput(300))
+	r.write("data/in/numbers.csv", "n\n"+seqOutput(300))
 	r.write("data/square.py", "def square(record):\n    return {'square': int(record['n']) ** 2}\n")
 	squares := "square\n"
 	for n := 1; n <= 300; n++ {
@@ -57,11 +57,11 @@ func (r *chaosRound) prepareJobs() []chaosJob {
 		want: strings.ToUpper(strings.Join(rows, "")),
 	}, {
 		kind: "shuffle",
-		args: []string{"--batch", "1files", "--partitions", "4", "SELECT v, id FROM input ORDER BY v", "data/rows"},
+		args: []string{"--batch", "1files", "--partitions", "4", "SELECT v, id FROM input ORDER BY v", "data/in/rows"},
 		want: "v,id\n" + strings.Join(slices.Sorted(slices.Values(rows)), ""),
 	}, {
 		kind: "function",
-		args: []string{"--python", "data/square.py:square", "--batch", "100", "--output-format", "csv", "data/numbers.csv"},
+		args: []string{"--python", "data/square.py:square", "--batch", "100", "--output-format", "csv", "data/in/numbers.csv"},
 		want: squares,
 	}}
 }
@@ -82,48 +82,82 @@ func (r *chaosRound) stormOutlasts(ctx context.Context, wait time.Duration) bool
 func (r *chaosRound) repeatJob(ctx context.Context, job chaosJob, draw *rand.Rand) {
 	for n, stormy := 1, true; stormy && ctx.Err() == nil; n++ {
 		stormy = r.stormOutlasts(ctx, time.Duration(1+draw.IntN(12))*time.Second)
-		id, err := r.runJob(ctx, job, fmt.Sprint(job.kind, "-", n))
-		r.conclude(job.kind, id, err)
+		r.runJob(ctx, job, fmt.Sprint(job.kind, "-", n))
 	}
 }
 
 // conclude counts a job, and fails the test if the job has an error.
-func (r *chaosRound) conclude(kind, id string, err error) {
+func (r *chaosRound) conclude(kind, name string, err error) {
 	if err != nil {
 		r.count("stuck, failed or wrong job: " + kind)
-		r.Errorf("seed %d, job %s (%s): %v\n%s", r.seed, id, kind, err, r.diagnose(id))
+		r.Errorf("seed %d, job %s: %v\n%s", r.seed, name, err, r.diagnose(name))
 		return
 	}
 	r.count("exact job: " + kind)
 }
 
-// runJob submits a job and checks its result. The key makes the submission safe to repeat, and stands in for the ID
-// if the submission fails.
-func (r *chaosRound) runJob(ctx context.Context, job chaosJob, key string) (id string, err error) {
-	id, err = r.insist(ctx, append([]string{"submit", "--key", key, "--retries", chaosRetries}, job.args...)...)
-	if err != nil {
-		return key, err
+// runJob runs a job with one command, which it never repeats, and checks the result. It leaves a failure to
+// checkFailedCommands.
+func (r *chaosRound) runJob(ctx context.Context, job chaosJob, name string) {
+	cmd := exec.CommandContext(ctx, r.program, append([]string{"submit", "-q", "--wait", "--name", name}, job.args...)...)
+	cmd.Dir, cmd.Env = r.dir, r.folders.Env(r.world.env...)
+	var stderr strings.Builder
+	cmd.Stderr = &stderr
+	began := time.Now()
+	out, err := cmd.Output()
+
+	switch {
+	case err == nil:
+		r.conclude(job.kind, name, compareResult(string(out), job.want))
+	case ctx.Err() != nil:
+		r.conclude(job.kind, name, fmt.Errorf("%w\n%s", errStuck, &stderr))
+	case cmd.ProcessState.ExitCode() != 1:
+		r.conclude(job.kind, name, fmt.Errorf("%w\n%s", err, &stderr))
+	default:
+		r.mu.Lock()
+		defer r.mu.Unlock()
+		r.failedCommands = append(r.failedCommands, failedCommand{job.kind, name, stderr.String(), began, time.Now()})
 	}
-	id = strings.TrimSpace(id)
-	got, err := r.insist(ctx, "result", "-q", id)
-	if err != nil {
-		return id, err
-	}
-	return id, compareResult(got, job.want)
 }
 
-// beginStream submits a stream that copies a growing file. It does so before the storm, because a stream's
-// submission cannot be repeated.
+// checkFailedCommands fails the test for each failure that the documentation doesn't predict. It runs at the end of a
+// round, when the cluster can tell what became of the commands' jobs.
+func (r *chaosRound) checkFailedCommands(waves []chaosWave) {
+	ctx, cancel := context.WithTimeout(r.Context(), r.patience)
+	defer cancel()
+	jobs, err := r.client.List(ctx, 1000)
+	must.OK(r, err)
+	jobsByName := map[string]*pb.Job{}
+	for _, job := range jobs {
+		jobsByName[job.GetName()] = job
+	}
+
+	for _, c := range r.failedCommands {
+		failure := fmt.Errorf("the command ran from %sZ to %sZ, and failed:\n%s",
+			c.began.UTC().Format(time.TimeOnly), c.ended.UTC().Format(time.TimeOnly), strings.TrimSpace(c.stderr))
+		reason := findPrediction(c, jobsByName[c.jobName], waves)
+		if reason == "" {
+			r.conclude(c.kind, c.jobName, failure)
+			continue
+		}
+		r.count("predicted failure: " + reason)
+		r.Logf("job %s, as predicted (%s): %v", c.jobName, reason, failure)
+	}
+}
+
+// beginStream submits a stream that copies a growing file. It waits until the stream has been planned, because from
+// then on no fault may end it.
 func (r *chaosRound) beginStream() {
-	r.write("data/log.csv", "n\n1\n")
-	r.write("stream.yaml", `{source: {files: [data/log.csv], format: csv}, follow: {}, stages: [{sql: SELECT n FROM input}],
+	r.write("data/in/log.csv", "n\n1\n")
+	r.write("stream.yaml", `{source: {files: [data/in/log.csv], format: csv}, follow: {}, stages: [{sql: SELECT n FROM input}],
   sink: {format: csv, files: {folder: data/copy, every: 2s}}}`)
-	r.begin("--name", "stream", "--retries", chaosRetries, "stream.yaml")
+	r.begin("--name", "stream", "stream.yaml")
+	r.eventually("the stream has written its first row", func() bool { return len(r.parts("data/copy")) > 0 })
 }
 
 // runStream appends numbers to the stream's input during the storm, and checks that each of them is copied once.
 func (r *chaosRound) runStream(ctx context.Context) error {
-	log, err := os.OpenFile(r.path("data/log.csv"), os.O_WRONLY|os.O_APPEND, 0)
+	log, err := os.OpenFile(r.path("data/in/log.csv"), os.O_WRONLY|os.O_APPEND, 0)
 	if err != nil {
 		return err
 	}
@@ -136,40 +170,21 @@ func (r *chaosRound) runStream(ctx context.Context) error {
 		}
 	}
 	for !slices.Contains(r.parts("data/copy"), fmt.Sprint(len(want))) {
+		if job, _ := r.client.Get(ctx, "stream"); job.GetState() == pb.JobState_JOB_STATE_FAILED {
+			return errors.New("the stream has failed")
+		}
 		select {
 		case <-time.After(time.Second):
 		case <-ctx.Done():
 			return errStuck
 		}
 	}
-	if _, err := r.insist(ctx, "cancel", "stream"); err != nil {
-		return err
+	if got := r.run("cancel", "stream"); got.status != 0 {
+		return fmt.Errorf("cancel: %+v", got)
 	}
 	got := slices.DeleteFunc(r.parts("data/copy"), func(word string) bool { return word == "n" })
 	slices.Sort(want)
 	return compareResult(strings.Join(got, " "), strings.Join(want, " "))
-}
-
-// insist repeats a client's command until it succeeds, and returns its output. A client may give up while it is cut
-// off from the leader, so a failure is final only if the command began after the storm.
-func (r *chaosRound) insist(ctx context.Context, args ...string) (string, error) {
-	for mayFail := true; ; mayFail = r.stormOutlasts(ctx, 5*time.Second) {
-		cmd := exec.CommandContext(ctx, r.program, args...)
-		cmd.Dir, cmd.Env = r.dir, r.folders.Env(r.world.env...)
-		var stderr strings.Builder
-		cmd.Stderr = &stderr
-		out, err := cmd.Output()
-		switch {
-		case err == nil:
-			return string(out), nil
-		case ctx.Err() != nil:
-			return "", fmt.Errorf("%w in %q\n%s", errStuck, args, &stderr)
-		case !mayFail || strings.Contains(stderr.String(), "panic:"):
-			return "", fmt.Errorf("%q: %w\n%s", args, err, &stderr)
-		}
-		r.count("repeated command: " + args[0])
-		r.Logf("repeating %q after: %s", args[:min(3, len(args))], firstLine(stderr.String()))
-	}
 }
 
 // compareResult returns an error that shows the first difference between a result and the right answer.

@@ -9,9 +9,10 @@ import (
 	"slices"
 	"strings"
 	"sync"
-	"syscall"
 	"testing"
 	"time"
+
+	"github.com/millrace/millrace/api"
 )
 
 var (
@@ -24,7 +25,8 @@ var (
 // often frees a stuck job, which would hide the bug.
 const stormTime = 90 * time.Second
 
-// Every job ends with an exact result despite random faults. CONTRIBUTING.md explains how to run this test.
+// With default flags, every job ends with an exact result despite random faults, unless the documentation predicts
+// its failure. CONTRIBUTING.md explains how to run this test.
 func TestChaos(t *testing.T) {
 	if *chaosTime == 0 {
 		t.Skip("SKIPPED: make chaos runs this test")
@@ -35,11 +37,14 @@ func TestChaos(t *testing.T) {
 		seed = 1 + rand.Uint64N(1_000_000)
 	}
 	counts := map[string]int{}
+	availability := availabilityReport{}
 	for began := time.Now(); time.Since(began) < *chaosTime && !t.Failed(); seed++ {
 		var r *chaosRound
 		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
-			site := newTLSSite(place(t, nil), "w1", "w2", "w3")
-			r = &chaosRound{netSite: site, seed: seed, counts: counts}
+			w := place(t, nil)
+			w.mountTmpfs("store")
+			w.mountTmpfs("data/in")
+			r = &chaosRound{netSite: newTLSSite(w, "w1", "w2", "w3"), seed: seed, counts: counts, availability: availability}
 			r.play()
 		})
 		if r == nil {
@@ -49,28 +54,37 @@ func TestChaos(t *testing.T) {
 	for _, what := range slices.Sorted(maps.Keys(counts)) {
 		t.Logf("%5d  %s", counts[what], what)
 	}
+	t.Log(availability)
 }
 
 // chaosRound is one cluster's life: a storm of faults and jobs, followed by a wait for the jobs that remain.
 type chaosRound struct {
 	*netSite
-	seed    uint64
-	calm    chan struct{} // closed once all temporary faults have been repaired
-	history []string      // the faults and their repairs
+	seed         uint64
+	calm         chan struct{} // closed once all temporary faults have been repaired
+	history      []string      // the faults and their repairs
+	client       *api.Client
+	availability availabilityReport // of all rounds
 
-	mu     sync.Mutex
-	counts map[string]int // the faults and jobs of all rounds, by kind
+	mu             sync.Mutex
+	counts         map[string]int // the jobs, waves and permanent faults of all rounds, by kind
+	failedCommands []failedCommand
 }
 
 func (r *chaosRound) play() {
+	began := time.Now()
 	defer func() {
+		r.Logf("the round took %v:\n%s", time.Since(began).Round(time.Second), strings.Join(r.history, "\n"))
 		if r.Failed() {
-			r.Logf("repeat this round with: make chaos DURATION=1s SEED=%d\n%s", r.seed, strings.Join(r.history, "\n"))
+			r.Logf("repeat this round with: make chaos DURATION=1s SEED=%d", r.seed)
 		}
 	}()
+	r.client = r.dialFromClient("c1", "c2")
+	defer r.client.Close()
 	r.calm = make(chan struct{})
 	jobs := r.prepareJobs()
 	r.beginStream()
+
 	var clients sync.WaitGroup
 	defer clients.Wait()
 	ctx, giveUp := context.WithCancel(r.Context())
@@ -79,10 +93,12 @@ func (r *chaosRound) play() {
 		clients.Go(func() { r.repeatJob(ctx, job, rand.New(rand.NewPCG(r.seed, uint64(i+1)))) })
 	}
 	clients.Go(func() { r.conclude("stream", "stream", r.runStream(ctx)) })
-	r.storm(rand.New(rand.NewPCG(r.seed, 0)))
+
+	waves := r.storm(rand.New(rand.NewPCG(r.seed, 0)))
 	close(r.calm)
 	defer time.AfterFunc(*chaosPatience, giveUp).Stop()
 	clients.Wait()
+	r.checkFailedCommands(waves)
 }
 
 func (r *chaosRound) count(what string) {
@@ -92,109 +108,84 @@ func (r *chaosRound) count(what string) {
 }
 
 // record adds an event to the history. Its time is in UTC, whatever the zones of the test and the processes are.
-func (r *chaosRound) record(event string) {
-	r.history = append(r.history, time.Now().UTC().Format("15:04:05.000Z ")+event)
+func (r *chaosRound) record(format string, args ...any) {
+	r.history = append(r.history, time.Now().UTC().Format("15:04:05.000Z ")+fmt.Sprintf(format, args...))
 }
 
-// chaosFault is a kind of fault that a host can have.
-type chaosFault struct {
-	name string
-	// set injects or repairs the fault. The peer is another host, which only matters if hasPeer is set.
-	set     func(s *netSite, host, peer string, on bool)
-	hasPeer bool
-	// stopsProcesses marks the faults that the client's host is spared, because the clients check the results.
-	stopsProcesses bool
-}
-
-var chaosFaults = []chaosFault{
-	{name: "kill", set: setKilled, stopsProcesses: true},
-	{name: "large outgoing packets dropped", set: setLink(from, wrongMTU)},
-	{name: "large incoming packets dropped", set: setLink(to, wrongMTU)},
-	{name: "resets", set: setLink(from|to, fault{resets: 0.05})},
-	{name: "slow link", set: setLink(from|to, fault{bytesPerSecond: 200_000, delay: 40 * time.Millisecond})},
-	{name: "partition from one host", set: setPartition(from | to), hasPeer: true},
-	{name: "one-way partition from one host", set: setPartition(from), hasPeer: true},
-	{name: "freeze", set: setFrozen, stopsProcesses: true},
-	{name: "all packets dropped", set: setLink(from|to, fault{loss: 1})},
-	{name: "all outgoing packets dropped", set: setLink(from, fault{loss: 1})},
-	{name: "all incoming packets dropped", set: setLink(to, fault{loss: 1})},
-	// A wrong MTU also blocks TLS handshakes, so its worker soon drops out. With these faults, a worker keeps taking work.
-	{name: "long outgoing transfers stall", set: setLink(from, fault{stallAfterBytes: 500_000})},
-	{name: "long incoming transfers stall", set: setLink(to, fault{stallAfterBytes: 500_000})},
-}
-
-func setKilled(s *netSite, host, _ string, on bool) {
-	if on {
-		s.powerOff(host)
-	} else {
-		s.boot(host)
-	}
-}
-
-func setFrozen(s *netSite, host, _ string, on bool) {
-	if on {
-		s.net.signalHost(host, syscall.SIGSTOP)
-	} else {
-		s.net.signalHost(host, syscall.SIGCONT)
-	}
-}
-
-func setLink(w way, f fault) func(*netSite, string, string, bool) {
-	return func(s *netSite, host, _ string, on bool) {
-		if on {
-			s.net.spoil(host, w, f)
-		} else {
-			s.net.spoil(host, w, fault{})
-		}
-	}
-}
-
-func setPartition(w way) func(*netSite, string, string, bool) {
-	return func(s *netSite, host, peer string, on bool) { s.net.setApart(host, peer, w, on) }
-}
-
-// inject starts a fault, and returns the function that repairs it.
-func (r *chaosRound) inject(class string, f chaosFault, host, peer string) (repair func()) {
-	what := host + ": " + f.name
-	if f.hasPeer {
-		what += ", " + peer
-	}
-	r.count(class + ": " + f.name)
-	r.record(class + " of " + what)
-	f.set(r.netSite, host, peer, true)
-	return func() {
-		f.set(r.netSite, host, peer, false)
-		r.record("repair of " + what)
-	}
-}
-
-// storm injects waves of temporary faults. The worker w3 is reserved for the permanent fault, whose kind rotates with
-// the seed so that consecutive rounds cover every kind, and also its absence. The schedule adds up its own durations
-// instead of reading the clock, which makes it depend on the seed alone.
-func (r *chaosRound) storm(draw *rand.Rand) {
-	hosts := []string{"c1", "c2", "client", "w1", "w2"}
-	// These lengths lie on both sides of the timeouts for heartbeats, leases, absent workers and keepalive.
-	seconds := []time.Duration{1, 2, 2, 3, 5, 5, 8, 12, 20, 45}
-	permanent := chaosFaults[r.seed%uint64(len(chaosFaults)+1):]
+// storm injects waves of temporary faults, and lets the cluster recover after each, so that a failure or a failover can
+// be attributed to a wave. The kind of w3's permanent fault rotates with the seed, so that consecutive rounds cover
+// every kind, and also its absence. The schedule adds up its own durations instead of reading the clock, which makes it
+// depend on the seed alone.
+func (r *chaosRound) storm(draw *rand.Rand) (waves []chaosWave) {
+	pending := faultsByTarget["w3"][r.seed%uint64(len(faultsByTarget["w3"])+1):]
 	permanentAt := time.Duration(draw.Int64N(int64(stormTime * 2 / 3)))
+	var permanent []targetedFault
+	workers := []string{"w1", "w2", "w3"}
+	roles := r.awaitHealthy(workers...)
+
 	for elapsed := time.Duration(0); elapsed < stormTime; {
+		// These lengths lie on both sides of the timeouts for heartbeats, leases, absent workers and keepalive.
+		length := drawOne[time.Duration](draw, 1, 2, 2, 3, 5, 5, 8, 12, 20, 45) * time.Second
 		pause := time.Duration(2000+draw.IntN(6000)) * time.Millisecond
-		length := seconds[draw.IntN(len(seconds))] * time.Second
-		elapsed += pause + length
-		<-time.After(pause)
-		if len(permanent) > 0 && elapsed > permanentAt {
-			r.inject("permanent fault", permanent[0], "w3", []string{"c1", "w1"}[draw.IntN(2)])
-			permanent = nil
+		elapsed += length + pause
+		if permanent == nil && len(pending) > 0 && elapsed > permanentAt {
+			f := targetedFault{pending[0], "w3", drawOne(draw, "leader", "w1")}
+			r.count("permanent fault: " + f.name)
+			r.record("permanently: %v", f)
+			r.injectFaults(roles, f)
+			permanent = []targetedFault{f}
+			workers = []string{"w1", "w2"}
 		}
-		draw.Shuffle(len(hosts), func(i, j int) { hosts[i], hosts[j] = hosts[j], hosts[i] })
-		var repairs []func()
-		for i, host := range hosts[:1+draw.IntN(3)] {
-			f := chaosFaults[draw.IntN(len(chaosFaults))]
-			if host != "client" || !f.stopsProcesses {
-				repairs = append(repairs, r.inject("fault", f, host, hosts[i+1]))
-			}
-		}
+
+		faults := drawFaults(draw)
+		wave := chaosWave{faults: slices.Concat(faults, permanent), began: time.Now()}
+		r.record("for %v, while %s leads term %d: %q", length, roles.leader, roles.term, faults)
+		repair := r.injectFaults(roles, faults...)
+		waitForCalls := r.startCalls(length)
 		<-time.After(length)
+		repair()
+
+		paused := time.After(pause)
+		r.awaitHealthy(workers...)
+		wave.recovered = time.Now()
+		calls := waitForCalls()
+		r.availability.add(faults, calls)
+		r.record("  recovered; %v calls succeeded", calls)
+		<-paused
+
+		before := roles
+		roles = r.awaitHealthy(workers...)
+		wave.hadFailover = roles.term != before.term
+		r.checkFailover(wave)
+		waves = append(waves, wave)
+		// A permanent partition stays with its host when the coordinators swap roles.
+		if permanent != nil && roles.leader != before.leader {
+			permanent[0].peer = strings.NewReplacer("leader", "standby", "standby", "leader").Replace(permanent[0].peer)
+		}
+	}
+	return waves
+}
+
+func (r *chaosRound) checkFailover(wave chaosWave) {
+	if wave.allowsFailover() {
+		return
+	}
+	r.count("wave that must cause no failover")
+	if wave.hadFailover {
+		r.Errorf("seed %d: a healthy leader was deposed during %q", r.seed, wave.faults)
+	}
+}
+
+// injectFaults starts faults on the hosts that currently have their targets' roles.
+func (r *chaosRound) injectFaults(roles leadership, faults ...targetedFault) (repair func()) {
+	toHosts := strings.NewReplacer("leader", roles.leader, "standby", roles.standby, bothCoordinators, "c1 c2")
+	var repairs []func()
+	for _, f := range faults {
+		for _, host := range strings.Fields(toHosts.Replace(f.target)) {
+			repairs = append(repairs, f.inject(r.netSite, host, toHosts.Replace(f.peer)))
+		}
+	}
+	return func() {
 		for _, repair := range repairs {
 			repair()
 		}

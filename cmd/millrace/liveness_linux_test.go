@@ -77,10 +77,11 @@ func newTLSSite(w *world, workers ...string) *netSite {
 // boot starts a host's coordinator or worker, without waiting for it.
 func (s *netSite) boot(name string) *process {
 	s.Helper()
-	program := millrace
+	// On a busy machine, a coordinator that waits for a core would look like a frozen one.
+	program := "nice -n -10 " + millrace
 	if s.args[name][0] == "worker" {
 		// Only this worker sees the mount, because "ip netns exec" also creates a mount namespace.
-		program = `sh -c 'mount -t tmpfs none store && exec "$@"' sh ` + program
+		program = `sh -c 'mount -t tmpfs none store && exec "$@"' sh ` + millrace
 	}
 	p := s.spawn(s.net.on(name, program), append(s.args[name], "--log", "debug")...)
 	p.sick = true

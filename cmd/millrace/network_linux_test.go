@@ -109,7 +109,7 @@ func (n *network) probe() error {
 		return err
 	}
 	defer try("ip", "netns", "delete", name)
-	tun, err := openTUN(name)
+	tun, err := inNamespace(name, openTUN)
 	if err != nil {
 		return err
 	}
@@ -125,29 +125,32 @@ func try(args ...string) error {
 	return nil
 }
 
-// openTUN creates the device eth0 in a namespace, and returns this process's end of it.
-func openTUN(namespace string) (tun *os.File, err error) {
+// inNamespace calls a function on a thread in a network namespace. Sockets and devices that the function opens stay
+// in that namespace.
+func inNamespace[T any](namespace string, open func() (T, error)) (opened T, err error) {
+	ns, err := os.Open("/run/netns/" + namespace)
+	if err != nil {
+		return opened, err
+	}
+	defer ns.Close()
+
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
 		// Never unlock the thread, so that it ends with this goroutine and is not reused in the wrong namespace.
 		runtime.LockOSThread()
-		tun, err = openTUNHere("/run/netns/" + namespace)
+		if err = unix.Setns(int(ns.Fd()), unix.CLONE_NEWNET); err != nil {
+			err = fmt.Errorf("enter %s: %w", namespace, err)
+			return
+		}
+		opened, err = open()
 	}()
 	<-done
-	return tun, err
+	return opened, err
 }
 
-// openTUNHere moves the calling thread into a namespace, and creates the device.
-func openTUNHere(namespace string) (*os.File, error) {
-	ns, err := os.Open(namespace)
-	if err != nil {
-		return nil, err
-	}
-	defer ns.Close()
-	if err := unix.Setns(int(ns.Fd()), unix.CLONE_NEWNET); err != nil {
-		return nil, fmt.Errorf("enter %s: %w", namespace, err)
-	}
+// openTUN creates the device eth0 in the calling thread's namespace, and returns this process's end of it.
+func openTUN() (*os.File, error) {
 	fd, err := unix.Open("/dev/net/tun", unix.O_RDWR|unix.O_NONBLOCK|unix.O_CLOEXEC, 0)
 	if err != nil {
 		return nil, fmt.Errorf("open /dev/net/tun: %w", err)
@@ -197,7 +200,7 @@ func (n *network) add(name, address string) {
 	n.Helper()
 	namespace := n.prefix + name
 	n.do("ip", "netns", "add", namespace)
-	tun, err := openTUN(namespace)
+	tun, err := inNamespace(namespace, openTUN)
 	if err != nil {
 		n.Fatal(err)
 	}
@@ -278,7 +281,7 @@ func (n *network) signalHost(name string, signal syscall.Signal) int {
 	}
 	count := 0
 	for _, word := range strings.Fields(string(out)) {
-		// The test process is listed too if openTUN happened to run on its main thread.
+		// The test process is listed too if inNamespace happened to run on its main thread.
 		if pid, err := strconv.Atoi(word); err == nil && pid != os.Getpid() {
 			syscall.Kill(pid, signal) // the process may have exited meanwhile
 			count++

@@ -163,7 +163,8 @@ func (r *chaosRound) storm(draw *rand.Rand) (waves []chaosWave) {
 			permanent[0].peer = strings.NewReplacer("leader", "standby", "standby", "leader").Replace(permanent[0].peer)
 		}
 	}
-	return waves
+	// The permanent fault outlasts the storm.
+	return append(waves, chaosWave{faults: permanent, began: time.Now(), recovered: time.Now().Add(untilRepair)})
 }
 
 func (r *chaosRound) checkFailover(wave chaosWave) {

@@ -54,6 +54,10 @@ func findPrediction(c failedCommand, job *pb.Job, waves []chaosWave) string {
 		if anyWave(ended.Add(-maxAttemptTime), ended, chaosWave.allowsInputFailure) {
 			return "only hosts with I/O errors were available"
 		}
+		// "Where a retry runs": a retry waits only so long for a host that other jobs occupy.
+		if ended.Sub(job.GetSubmitted().AsTime()) >= time.Minute && anyWave(c.began, ended, chaosWave.breaksInput) {
+			return "a retry returned to a host with I/O errors after a minute"
+		}
 	}
 	return ""
 }
@@ -62,11 +66,15 @@ func (w chaosWave) cutsOffClient() bool {
 	return w.separates("client", "leader") && w.separates("client", "standby")
 }
 
+func (w chaosWave) breaksInput() bool {
+	return w.breaks("w1", inputLayer) || w.breaks("w3", inputLayer)
+}
+
 // allowsInputFailure reports whether all attempts of a batch may meet an I/O error. That happens if two hosts are
 // broken, or if the broken host is the only one that is attached, as it can be just after a failover.
 func (w chaosWave) allowsInputFailure() bool {
-	first, second := w.breaks("w1", inputLayer), w.breaks("w3", inputLayer)
-	return first && second || (first || second) && (w.hadFailover || !w.leaderHasHealthyWorker())
+	breaksBoth := w.breaks("w1", inputLayer) && w.breaks("w3", inputLayer)
+	return breaksBoth || w.breaksInput() && (w.hadFailover || !w.leaderHasHealthyWorker())
 }
 
 // allowsFailover reports whether the leader may be replaced. It must stay while it has its store and a worker,

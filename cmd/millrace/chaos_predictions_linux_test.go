@@ -54,7 +54,7 @@ func findPrediction(c failedCommand, job *pb.Job, waves []chaosWave) string {
 		if anyWave(ended.Add(-maxAttemptTime), ended, chaosWave.allowsInputFailure) {
 			return "only hosts with I/O errors were available"
 		}
-		// "Where a retry runs": a retry waits only so long for a host that other jobs occupy.
+		// "Where a retry runs": a retry waits only so long for a host that the stream occupies.
 		if ended.Sub(job.GetSubmitted().AsTime()) >= time.Minute && anyWave(c.began, ended, chaosWave.breaksInput) {
 			return "a retry returned to a host with I/O errors after a minute"
 		}

@@ -161,6 +161,11 @@ func (l *Ledger) isWorthWaitingFor(batch *batch, worker *workers.Worker) bool {
 	}
 	runsStage := func(lease *lease) bool { return lease.batch.stage == batch.stage && !lease.waits() }
 	isWorking := slices.ContainsFunc(l.loads[worker].leases, runsStage)
+	// A host with a stale mount is always idle. If it received the last attempt too, it would fail every job on a busy
+	// cluster. That attempt therefore also waits behind other jobs, though not behind streams, which never end.
+	if batch.lastErr.class == plan.ClassUnavailable && batch.spent+1 >= l.allowanceOf(batch).attempts {
+		isWorking = slices.ContainsFunc(l.loads[worker].leases, func(lease *lease) bool { return !lease.batch.stage.endless() })
+	}
 	if batch.stage.blame.AwaitsBusyHost(l.now, worker.Host, isWorking, batch.lastFailure) {
 		return true
 	}

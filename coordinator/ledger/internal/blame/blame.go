@@ -211,7 +211,7 @@ func (s *Stage) Rank(now plan.Time, at Place, f *Failure) (rank Rank) {
 }
 
 // AwaitsBusyHost reports whether a batch waits for a better host that has no room for it. The argument isWorking
-// specifies whether that host is running a lease of the stage, in which case it will eventually free a slot. The
+// specifies whether that host is running a lease, usually of this stage, whose slot is worth any wait. The
 // batch's own waiting time starts at its first failure, so that retries and bisection do not multiply it.
 func (s *Stage) AwaitsBusyHost(now plan.Time, host string, isWorking bool, f *Failure) bool {
 	if s.isStream {

@@ -180,7 +180,7 @@ func (l *Ledger) maySucceed(stage *stage) bool {
 		if batch.waitsForOthers() {
 			return false
 		}
-		return batch.phase == batchLeased || batch.retryAt > l.now || l.leasable(batch)
+		return batch.phase == batchLeased || l.leasable(batch)
 	}
 	_, _, uncut := l.uncut(stage)
 	return uncut || slices.ContainsFunc(stage.batches.List, willRun)

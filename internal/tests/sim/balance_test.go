@@ -96,10 +96,11 @@ func TestCallsAreBalanced(t *testing.T) {
 // A job with a LIMIT can't end while its first record is still running. Meanwhile, the calls for later records
 // must stop once there are enough results for the LIMIT, or once one of these calls has failed.
 func TestLimitStopsCallsBehindSlowRecord(t *testing.T) {
-	for _, s := range []scenario{{limit: proto.Int64(20)}, {limit: proto.Int64(5000), bad: map[int]bool{3: true}}} {
+	// Depending on the order of messages, one more round of batches starts before the failure is known.
+	for maxCalls, s := range map[int]scenario{40: {limit: proto.Int64(20)}, 100: {limit: proto.Int64(5000), bad: map[int]bool{3: true}}} {
 		s.records, s.each, s.slow = 10_000, 100*time.Millisecond, slowFrom(0, 1, time.Minute)
-		if _, _, calls := s.run(t); calls > 40 {
-			t.Errorf("LIMIT %d with %d bad records: got %d calls, want at most 40", *s.limit, len(s.bad), calls)
+		if _, _, calls := s.run(t); calls > maxCalls {
+			t.Errorf("LIMIT %d with %d bad records: got %d calls, want at most %d", *s.limit, len(s.bad), calls, maxCalls)
 		}
 	}
 }

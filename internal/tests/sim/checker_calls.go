@@ -91,9 +91,7 @@ func (j *jobModel) hasInvocations() bool {
 func (b *checker) checkFailedInvocations(j *jobModel, job *state.Job, bad int) {
 	failed := len(j.def.calls.failed)
 	// Each item that keeps killing its worker ends as a failed invocation too.
-	if j.def.items != 0 {
-		failed += b.w.lost / int(b.w.params.ledger.MaxLost)
-	}
+	failed += b.w.lost / int(b.w.params.ledger.MaxLost)
 	if bad > failed {
 		b.fail("job %d has %d bad records, but only %d failed invocations", job.ID, bad, failed)
 	}

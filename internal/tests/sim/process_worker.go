@@ -365,8 +365,10 @@ func (k *worker) gossip(o pb.GossipState) {
 
 // correctGossip makes gossip report the worker's true state.
 func (k *worker) correctGossip() {
+	// Gossip may report a frozen worker as alive forever, whereas `run --ssh` closes the tunnel of a silent host.
+	deceivesGossip := k.lost && k.w.inProcess == nil
 	switch {
-	case k.alive && (k.lost || !k.frozen):
+	case k.alive && (deceivesGossip || !k.frozen):
 		k.gossip(pb.GossipState_GOSSIP_STATE_ALIVE)
 	case k.gossipState != pb.GossipState_GOSSIP_STATE_LEFT:
 		k.gossip(pb.GossipState_GOSSIP_STATE_DEAD)

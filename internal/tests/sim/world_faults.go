@@ -108,8 +108,8 @@ func (w *world) endFaults() {
 			continue
 		}
 		if k.frozen && k.index > 0 && w.chance(0.5) {
-			k.lost = true // it stays frozen forever, while gossip reports it alive
-			k.gossip(pb.GossipState_GOSSIP_STATE_ALIVE)
+			k.lost = true // it stays frozen forever
+			k.correctGossip()
 			continue
 		}
 		if k.frozen {

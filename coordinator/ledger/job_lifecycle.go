@@ -107,6 +107,7 @@ type stage struct {
 	tooManyInputs   bool                // the stage reads more than MaxOutputs outputs
 	wasRebalanced   bool                // the stage was cut again for idle slots; see rebalance
 	pace            pace
+	costs           stageCosts
 	meter           slow.Stage
 	callPace        cut.CallPace
 	returnedAt      plan.Time // when a lease last gave back some of its positions
@@ -252,6 +253,7 @@ func (l *Ledger) beginStage(job *job, index int) {
 		plan:          job.StagePlan(index),
 		requiredFacts: l.state.Facts,
 		permits:       map[uint32]int{},
+		costs:         stageCosts{byWorker: map[plan.WorkerID]*cut.CostModel{}},
 	}
 	stage.pace.guess(float64(durable.Done.Size), durable.Elapsed)
 	from, merges := l.merges(stage)

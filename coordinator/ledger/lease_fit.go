@@ -246,7 +246,8 @@ func (l *Ledger) readable(stage *stage) plan.Position {
 // cutFor returns a batch that starts at the beginning of a free range, and is sized for the given worker. It
 // doesn't add the batch to the stage's batches.
 func (l *Ledger) cutFor(stage *stage, worker *workers.Worker, from, to plan.Position) batch {
-	ask := l.askFor(stage, stage.pace.of(worker))
+	ask := l.askForWorker(stage, worker)
+	ask.AllowsTrial = true
 	batch := batch{stage: stage, kind: stage.kind(), from: from, to: l.batchEnd(stage, from, to, ask)}
 	if ask.Speed > 0 && !l.endsInTime(&batch, worker, 1) {
 		// Size the batch for only half of the worker's remaining time, because the batch may end at a later
@@ -258,16 +259,26 @@ func (l *Ledger) cutFor(stage *stage, worker *workers.Worker, from, to plan.Posi
 	return batch
 }
 
+// askForWorker is like askFor, with the measurements of one worker.
+func (l *Ledger) askForWorker(stage *stage, worker *workers.Worker) cut.Ask {
+	ask := l.askFor(stage, stage.pace.of(worker))
+	ask.Cost = stage.costs.on(worker)
+	return ask
+}
+
 // askFor collects the values that package cut needs to size a stage's next batch for a worker of the given speed.
 func (l *Ledger) askFor(stage *stage, speed float64) cut.Ask {
 	ask := cut.Ask{
-		Left:      stage.free.Size,
-		Slots:     l.slotsFor(stage),
-		Speed:     speed,
-		Most:      stage.durable.Most,
-		Shared:    stage.input.Shared,
-		Costly:    stage.wasRebalanced || stage.runsUsersCode(),
-		UsersCode: stage.runsUsersCode(),
+		Left:       stage.free.Size,
+		Slots:      l.slotsFor(stage),
+		InputGrows: stage.durable.Growing,
+		Speed:      speed,
+		Cost:       stage.costs.latest,
+		TimeLimit:  l.sizingTimeLimit(stage),
+		Most:       stage.durable.Most,
+		Shared:     stage.input.Shared,
+		Costly:     stage.wasRebalanced || stage.runsUsersCode(),
+		UsersCode:  stage.runsUsersCode(),
 	}
 	// Raise the size limit to the largest successful batch. If such a batch fitted into memory, the earlier
 	// failure was caused by a record and not by the batch size.

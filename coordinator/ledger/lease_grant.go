@@ -298,7 +298,7 @@ func (l *Ledger) assign(batch *batch, worker *workers.Worker, fence plan.Fence, 
 		granted: l.now,
 		slots:   slots,
 		limit:   l.timeout(batch),
-		callFor: l.callFor(batch),
+		callFor: l.callFor(batch, worker),
 	}
 	if lease.isSlotSharer() {
 		lease.running = true

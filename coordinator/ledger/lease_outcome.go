@@ -319,9 +319,7 @@ func (l *Ledger) succeeded(stage *stage, lease *lease, worker *workers.Worker, o
 		))
 		stage.worked += workTime(o)
 		stage.onSharedLink += min(sharedLinkTime(o.LinkWait), workTime(o))
-		if stage.sizedByCalls() {
-			stage.learnCalls(lease, o)
-		}
+		l.learnCost(stage, lease, o)
 	}
 	l.fleet.Succeed(worker)
 	l.blameSuccess(stage, lease, worker, o)

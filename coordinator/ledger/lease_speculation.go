@@ -207,8 +207,8 @@ func (l *Ledger) tooLarge(batch *batch, worker *workers.Worker, takes time.Durat
 	if takes < 2*l.cfg.Sizes.Target || !batch.ofRecords() || !batch.stage.cutsAnywhere() {
 		return false
 	}
-	next := l.cutFor(batch.stage, worker, batch.from, batch.to)
-	return next.kind == plan.KindProcess && next.to-batch.from < (batch.to-batch.from)/2
+	end := l.batchEnd(batch.stage, batch.from, batch.to, l.askForWorker(batch.stage, worker))
+	return end-batch.from < (batch.to-batch.from)/2
 }
 
 // timeLeft estimates a lease's remaining time, excluding link time. It makes one estimate from the lease's

@@ -63,26 +63,13 @@ func (s *stage) mayStop() bool {
 
 // callFor returns how long a batch may keep starting new calls, or 0 for no limit. The duration is chosen so that
 // the batch ends well before its time limit.
-func (l *Ledger) callFor(batch *batch) time.Duration {
+func (l *Ledger) callFor(batch *batch, worker *workers.Worker) time.Duration {
 	stage := batch.stage
 	if batch.kind != plan.KindProcess || !stage.sizedByCalls() || !stage.mayStop() {
 		return 0
 	}
-	return min(stage.callPace.CallFor(stage.layout, batch.from, batch.to, &l.cfg.Sizes), cmp.Or(l.timeout(batch)/4, math.MaxInt64))
-}
-
-// learnCalls records the timing of a successful batch in stage.callPace, which sizes later batches.
-func (s *stage) learnCalls(lease *lease, o *workpb.Outcome) {
-	seeking := o.Seeking.AsDuration()
-	// The wait for the link may overlap the seeking and the loading, so subtract them to avoid counting time
-	// twice.
-	onLink := max(linkTime(o.LinkWait)-seeking-o.Loading.AsDuration(), 0)
-	s.callPace.Learn(cut.Timing{
-		Positions: plan.Position(o.Range.To - o.Range.From), Records: o.Counters.GetRecordsIn(),
-		Calling: workTime(o) - seeking - onLink, Seeking: seeking,
-		HandedBack: o.Stop != nil && o.Stop.Failure == nil || o.ReturnedFrom > 0, CallFor: lease.callFor,
-		Outdated: lease.granted < s.returnedAt,
-	})
+	callFor := stage.callPace.CallFor(stage.layout, batch.from, batch.to, &l.cfg.Sizes, stage.costs.on(worker))
+	return min(callFor, cmp.Or(l.timeout(batch)/4, math.MaxInt64))
 }
 
 // workTime returns the duration of an attempt, minus the time needed to start its process.

@@ -154,9 +154,10 @@ func (l *Ledger) queueSize(producer, consumer *stage) float64 {
 func (l *Ledger) usualBatch(stage *stage) float64 {
 	most := l.mostFor(stage)
 	if stage.sizedByCalls() {
-		return float64(stage.callPace.Usual(&l.cfg.Sizes, most))
+		return float64(stage.callPace.Usual(&l.cfg.Sizes, most, stage.costs.latest))
 	}
-	return min(max(stage.pace.mean*l.cfg.Sizes.Target.Seconds(), queriedRecords), float64(cmp.Or(most, endOfInput)))
+	seconds := max(l.cfg.Sizes.Target.Seconds(), stage.costs.latest.AmortizedSeconds())
+	return min(max(stage.pace.mean*seconds, queriedRecords), float64(cmp.Or(most, endOfInput)))
 }
 
 // mostFor returns the maximum size of a stage's batch in positions, or 0 for no maximum. A batch should produce no

@@ -42,6 +42,7 @@ func (l *Ledger) view(sj *state.Job, at plan.Time) why.Job {
 		v.Programs = l.programsOf(job)
 		for _, stage := range job.openStages {
 			l.addRunning(&v, stage, at)
+			l.addFixedCost(&v, stage)
 			if v.Ineligible == nil && len(stage.ineligibilities)+len(stage.executors.ineligibilities) > 0 {
 				v.Ineligible = l.unfit(&batch{stage: stage, ineligibilities: stage.executors.ineligibilities})
 			}

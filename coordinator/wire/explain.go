@@ -127,6 +127,10 @@ func cutting(v why.Job) []string {
 			parts = append(parts, fmt.Sprintf("Stage %d: %s", n, text))
 		}
 	}
+	for _, cost := range v.FixedCosts {
+		parts = append(parts, fmt.Sprintf("Each batch of stage %d has a fixed cost of about %s, so batches are made larger to amortize it.",
+			cost.Stage, roughly(cost.PerBatch)))
+	}
 	if s := v.Stats; s.BatchTime > 0 {
 		parts = append(parts, fmt.Sprintf("So far, the average source batch has %.0f records and takes %s.",
 			s.BatchRecords, roughly(s.BatchTime)))

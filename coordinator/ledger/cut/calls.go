@@ -1,7 +1,6 @@
 package cut
 
 import (
-	"cmp"
 	"math"
 	"time"
 
@@ -32,10 +31,6 @@ type CallPace struct {
 	// loading.
 	positions, seconds float64
 	seeking            float64 // how long recent batches took to find their first record, in seconds
-	quickest           float64 // the duration of the quickest batch, in seconds
-	cheapest           float64 // the lowest time per call in any batch, in seconds
-	// handsBack is set once a batch has run out of time, even though it was about as quick as the quickest batch.
-	handsBack bool
 }
 
 // Urgency says how urgently results are needed. A call's result is delivered only when its whole batch is done, so
@@ -52,15 +47,20 @@ const (
 	EachCall
 )
 
-// Timing is the measurement of one batch of calls.
+// Timing is the measurement of one batch.
 type Timing struct {
+	// From is the batch's first position.
+	From plan.Position
 	// Positions is the number of positions that the batch has finished. Records is the number of records at these
-	// positions.
+	// positions, and is set only for a batch of calls.
 	Positions plan.Position
 	Records   int64
-	// Calling is how long the batch ran after it had found its first record. Seeking is how long it took to find
+	// Running is how long the batch ran after it had found its first record. Seeking is how long it took to find
 	// that record.
-	Calling, Seeking time.Duration
+	Running, Seeking time.Duration
+	// Paused is the part of Running in which calls waited for a rate limit or were retried. It lowers the speed, but is
+	// never a fixed cost.
+	Paused time.Duration
 	// HandedBack means that the batch reached its time limit, CallFor, and gave its remaining records back.
 	HandedBack bool
 	CallFor    time.Duration
@@ -75,8 +75,8 @@ const (
 	// memory is the weight of the earlier measurements when a new measurement is added.
 	memory = 0.7
 	// To keep overhead low, a batch should run at least seekShare times as long as it takes to find its first
-	// record. It should also run at least fixedShare times as long as the fixed work that every batch repeats.
-	seekShare, fixedShare = 10, 5
+	// record.
+	seekShare = 10
 	// patience sets the time limit of a batch. Once a batch has run this many times as long as expected, it gives
 	// its remaining records back.
 	patience = 2
@@ -97,7 +97,7 @@ const (
 // Learn updates the pace with the timing of a finished batch.
 func (p *CallPace) Learn(t Timing) {
 	size := float64(t.Positions)
-	seconds := max(t.Calling.Seconds(), 1e-6)
+	seconds := max(t.Running.Seconds(), 1e-6)
 	if !t.Outdated {
 		p.window = max(p.window, growth*min(size, max(p.window, p.call())))
 	}
@@ -107,16 +107,12 @@ func (p *CallPace) Learn(t Timing) {
 		p.positions += size
 		return
 	}
-	perCall := seconds / max(min(size/p.call(), float64(t.Records)), 1)
-	p.quickest = min(cmp.Or(p.quickest, seconds), seconds)
-	p.cheapest = min(cmp.Or(p.cheapest, perCall), perCall)
 	if t.HandedBack {
 		p.positions = 0
 		p.seconds = 0
-		p.handsBack = p.handsBack || seconds < patience*p.quickest
 		// The batch ran far over its time limit, so its last record was very slow. The mean speed would hide that,
 		// so start again with one call per batch.
-		if t.Calling > patience*t.CallFor {
+		if t.Running > patience*t.CallFor {
 			p.window = 0
 		}
 	}
@@ -139,56 +135,60 @@ func (p *CallPace) speed() float64 {
 	return p.positions / p.seconds
 }
 
-// fixed estimates the fixed overhead of a batch in seconds, apart from seeking.
-func (p *CallPace) fixed() float64 { return p.quickest - p.cheapest }
-
-// target returns how many seconds a batch should spend on calls.
+// target returns how many seconds a batch should spend on calls, unless it has a high fixed cost.
 func (p *CallPace) target(s *Sizes) float64 {
-	return max(s.Target.Seconds(), seekShare*p.seeking, fixedShare*p.fixed())
+	return max(s.Target.Seconds(), seekShare*p.seeking)
 }
 
-// wanted returns the size of the next batch in positions. It is a whole number of calls, and is capped by the
-// argument most.
-func (p *CallPace) wanted(s *Sizes, a Ask, most float64) plan.Position {
+// wanted returns the size of the next batch in positions, before the limits of wholeCalls.
+func (p *CallPace) wanted(s *Sizes, a Ask) float64 {
+	shortest := p.speed() * max(shortestBatch, p.seeking)
+	switch {
+	case p.speed() == 0:
+		return a.tailSize()
+	case p.Urgency != NoUrgency:
+		return shortest
+	}
+	return a.timedSize(p.speed()*p.target(s), shortest)
+}
+
+// wholeCalls applies the limits of a batch to a size, and rounds it down to a whole number of calls.
+func (p *CallPace) wholeCalls(size float64, a Ask) plan.Position {
 	if p.Calls.GetOneCall() {
 		return plan.Position(p.call())
 	}
-	seconds := p.target(s)
-	// The quickest batch may have spent all of its time on overhead, so make batches several times as long.
-	if !p.handsBack {
-		seconds = max(seconds, fixedShare*p.quickest)
-	}
-	if p.Urgency != NoUrgency {
-		seconds = max(shortestBatch, p.seeking)
-	}
-	size := math.Ceil(float64(a.Left) / float64(2*max(a.Slots, 1)))
-	if speed := p.speed(); speed > 0 {
-		size = min(max(size, speed*max(shortestBatch, p.seeking+p.fixed())), speed*seconds)
-	}
 	if a.Most > 0 {
-		most = min(most, float64(a.Most))
+		size = min(size, float64(a.Most))
 	}
 	// Limit the batch to a.Enough, but don't make it so small that most of its time goes into finding its first
 	// record.
 	if a.Enough > 0 {
-		most = min(most, max(float64(a.Enough), p.speed()*p.seeking))
+		size = min(size, max(float64(a.Enough), p.speed()*p.seeking))
 	}
-	return plan.Position(max(math.Floor(min(size, p.window, most)/p.call()), 1) * p.call())
+	return plan.Position(max(math.Floor(min(size, p.window)/p.call()), 1) * p.call())
 }
 
-// Usual returns the size that batches eventually reach while plenty of positions are left. The argument enough has
-// the same meaning as Ask.Enough.
-func (p *CallPace) Usual(s *Sizes, enough plan.Position) plan.Position {
+// Usual returns the size that batches eventually reach while plenty of positions are left. The arguments enough and
+// cost have the same meaning as in Ask.
+func (p *CallPace) Usual(s *Sizes, enough plan.Position, cost Cost) plan.Position {
 	grown := *p
 	if p.speed() > 0 {
 		grown.window = 1 << 40
 	}
-	return grown.wanted(s, Ask{Left: math.MaxInt64, Enough: enough}, math.Inf(1))
+	ask := Ask{Left: math.MaxInt64, Enough: enough, Cost: cost}
+	return grown.wholeCalls(grown.wanted(s, ask), ask)
 }
 
 // End returns where the next batch ends. The batch starts at the beginning of the free range [from, end).
 func (p *CallPace) End(y *Layout, from, end plan.Position, s *Sizes, a Ask) plan.Position {
-	want := p.wanted(s, a, y.bounds(s).most)
+	a.AllowsTrial = a.AllowsTrial && p.Urgency == NoUrgency
+	return a.endOrTrial(from, p.wanted(s, a), func(size float64) plan.Position {
+		return p.endNear(y, from, end, p.wholeCalls(min(size, y.bounds(s).most), a), s, a)
+	})
+}
+
+// endNear returns the end of a batch of about want positions, at the beginning of [from, end).
+func (p *CallPace) endNear(y *Layout, from, end, want plan.Position, s *Sizes, a Ask) plan.Position {
 	f := y.at(from)
 	readsFromStart := y.whole[f] && y.starts[f+1]-y.starts[f] > 1
 	isUrgent := p.Urgency == EachCall && !y.whole[f]
@@ -225,11 +225,11 @@ func (p *CallPace) takesWhole(size plan.Position, s *Sizes, a Ask) bool {
 
 // CallFor returns the time limit of the batch [from, to). After running for this long, the batch starts no more
 // calls.
-func (p *CallPace) CallFor(y *Layout, from, to plan.Position, s *Sizes) time.Duration {
+func (p *CallPace) CallFor(y *Layout, from, to plan.Position, s *Sizes, cost Cost) time.Duration {
 	if p.speed() == 0 {
 		return shortestCallFor
 	}
-	longest := p.target(s)
+	longest := max(p.target(s), cost.AmortizedSeconds())
 	if f := y.at(from); y.whole[f] && to == y.starts[f+1] {
 		longest *= wholeTargets
 	}

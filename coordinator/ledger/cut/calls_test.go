@@ -24,7 +24,7 @@ func TestSlowInvocationsGetTheirOwnBatches(t *testing.T) {
 		"output files":      {false, slow, 10_000, 8, false},
 	} {
 		p := &CallPace{Calls: &workpb.Calls{MayStop: true}, SparesInvocations: c.sparesInvocations}
-		p.Learn(Timing{Positions: 1, Records: 1, Calling: c.invocation})
+		p.Learn(Timing{Positions: 1, Records: 1, Running: c.invocation})
 		sizes := &Sizes{Target: time.Second, Max: 1 << 30, MaxRecords: 1 << 30, MaxFiles: 10}
 		end := p.End(OfRecords(&workpb.Cut{}, c.invocations, int64(c.invocations)), 0, c.invocations, sizes, Ask{Left: c.invocations, Slots: c.slots})
 		if (end == 1) != c.isAlone {

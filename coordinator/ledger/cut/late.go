@@ -60,8 +60,16 @@ type Ask struct {
 	// Left is the number of free positions. Slots is how many batches could run at a time.
 	Left  plan.Position
 	Slots int
+	// InputGrows means that an earlier stage of a pipeline will add to the free positions.
+	InputGrows bool
 	// Speed is the worker's speed in positions per second; 0 while it is unknown.
 	Speed float64
+	// Cost is the cost of the worker's recent batches.
+	Cost Cost
+	// AllowsTrial means that the batch may have an unusual size, in order to measure the fixed cost.
+	AllowsTrial bool
+	// TimeLimit is how long a batch may take before it fails, or 0 for no limit.
+	TimeLimit time.Duration
 	// Most caps the batch size; 0 means no cap. It is set after a batch ran out of memory, and while small batches
 	// test how much input a LIMIT needs.
 	Most plan.Position
@@ -75,18 +83,23 @@ type Ask struct {
 }
 
 // End returns where the next batch ends. The batch starts at the beginning of the free range [from, end), and is
-// sized to take the target time at its worker's speed. Batches shrink toward the end of the stage, so that all
-// workers finish together. While the speed is unknown, each slot gets a fair share. If the user has set a fixed
-// batch size, that setting overrides all of this.
+// sized to take the target time at its worker's speed, or longer if it has a high fixed cost. Batches shrink toward the
+// end of the stage, so that all workers finish together. While the speed is unknown, each slot gets a fair share. If
+// the user has set a fixed batch size, that setting overrides all of this.
 func (y *Layout) End(from, end plan.Position, s *Sizes, a Ask) plan.Position {
 	if y.pieces != nil {
 		return min(y.Next(from), end)
 	}
-	want := max(a.wanted(y.bounds(s), s), y.share(a), y.leastProducer(s, a))
-	if a.Most > 0 {
-		want = min(want, a.Most)
-	}
-	return y.late(from, end, max(want, 1), s.MaxFiles, y.keepsGroups(a))
+
+	limits := y.bounds(s)
+	minSize := max(y.share(a), y.leastProducer(s, a), 1)
+	return a.endOrTrial(from, a.wanted(limits, s), func(size float64) plan.Position {
+		want := max(plan.Position(min(size, limits.most)), minSize)
+		if a.Most > 0 {
+			want = min(want, a.Most)
+		}
+		return y.late(from, end, want, s.MaxFiles, y.keepsGroups(a))
+	})
 }
 
 // keepsGroups reports whether the next batch must end between two row groups. Each batch that starts or ends inside
@@ -121,15 +134,17 @@ func (y *Layout) share(a Ask) plan.Position {
 	return plan.Position(math.Ceil(float64(a.Left) / left))
 }
 
-func (a Ask) wanted(b bounds, s *Sizes) plan.Position {
-	left := float64(a.Left)
-	slots := float64(max(a.Slots, 1))
+func (a Ask) wanted(b bounds, s *Sizes) float64 {
 	if a.Speed == 0 {
-		return plan.Position(min(max(min(b.first, math.Ceil(left/(4*slots))), b.least), b.most))
+		return max(min(b.first, math.Ceil(a.tailSize()/2)), b.least)
 	}
-	target := a.Speed * s.Target.Seconds()
-	least := a.Speed * s.Least.Seconds()
-	return plan.Position(min(max(min(target, math.Ceil(left/(2*slots))), least), b.most))
+
+	// After a slowdown, the average speed stays too high for many batches.
+	speed := a.Speed
+	if a.Cost.batches > 0 {
+		speed = min(speed, clearRatio*a.Cost.sizeFor(1))
+	}
+	return a.timedSize(speed*max(s.Target, s.Least).Seconds(), speed*s.Least.Seconds())
 }
 
 // Probe returns the maximum batch size for a job that needs only its first records, as with a LIMIT. The size

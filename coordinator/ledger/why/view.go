@@ -23,10 +23,18 @@ type Job struct {
 	Programs []*pb.RunningProgram
 	// Reasons say why the job is slower than it could be.
 	Reasons []*pb.SlowReason
+	// FixedCosts lists the open stages whose batches are enlarged because of a fixed cost.
+	FixedCosts []FixedCost
 	// Expires is when an ended job is forgotten; 0 before it has ended.
 	Expires plan.Time
 	// Skew is added to the ledger's times to get wall-clock times.
 	Skew plan.Duration
+}
+
+// FixedCost is the time that each batch of a stage takes regardless of its size.
+type FixedCost struct {
+	Stage    int
+	PerBatch plan.Duration
 }
 
 // Lease is a view of an active lease.

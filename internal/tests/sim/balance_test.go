@@ -78,7 +78,7 @@ func TestCallsAreBalanced(t *testing.T) {
 		"cheap records":                  {scenario{records: 200_000, each: time.Microsecond}, 100 * ms, 500},
 		"one slow record":                {scenario{records: 5000, each: ms, slow: slowFrom(2500, 2501, 90*s)}, 91 * s, 250},
 		"slow records after fast ones":   {scenario{records: 5080, each: 10 * time.Microsecond, slow: slowFrom(5000, 5080, 5*s)}, 61 * s, 200},
-		"fast records after slow ones":   {scenario{records: 50_000, each: 100 * time.Microsecond, slow: slowFrom(0, 16, 5*s)}, 17 * s, 200},
+		"fast records after slow ones":   {scenario{records: 50_000, each: 100 * time.Microsecond, slow: slowFrom(0, 16, 5*s)}, 13 * s, 250},
 		"a fixed cost":                   {scenario{records: 50_000, each: 10 * ms, perBatch: 2 * s}, 110 * s, 200},
 		"a fixed cost and a slow record": {scenario{records: 50_000, each: 10 * ms, perBatch: 2 * s, slow: slowFrom(8, 9, 30*s)}, 120 * s, 200},
 		"calls that share a process":     {scenario{records: 2000, each: 50 * ms, shared: 64}, 1900 * ms, 700},

@@ -119,6 +119,7 @@ type stage struct {
 	failedInvocation *facts.Fault // describes the first failed invocation that this leader has seen; may be nil
 	// slotOwners are the leases that share their slots with slot sharers. The first slot owner gets the next slot sharer.
 	slotOwners []*lease
+	throttle   throttle
 	breaker    breaker
 	fullDisk   fullDisk
 	blame      *blame.Stage
@@ -282,6 +283,7 @@ func (l *Ledger) beginStage(job *job, index int) {
 	stage.limits = l.limitsOf(stage)
 	stage.blame = blame.New(l.cfg.Fleet.Lease, stage.endless())
 	stage.startMeter()
+	stage.startThrottle()
 	stage.callPace.Calls = stage.calls()
 	stage.callPace.Urgency = stage.urgency()
 	stage.callPace.SparesInvocations = stage.sparesInvocations()
@@ -350,6 +352,9 @@ func (l *Ledger) requeue(job *job) {
 		l.checkFailing(job)
 	}
 	for _, stage := range job.openStages {
+		if live && stage.isThrottled() {
+			l.raiseThrottle(stage)
+		}
 		offered := live && l.stageBlocked(stage).Kind == why.Nothing && l.hasLeasable(stage)
 		l.newWork = l.newWork || offered && !stage.offered
 		if offered && !stage.offered && l.prefersWarmWorkers(stage) {

@@ -104,6 +104,87 @@ func (l *Ledger) permit(limited *job, step uint32) {
 	}
 }
 
+// throttle limits a stage with a rate to the leases that the rate can keep busy, because a call that waits for a
+// permit holds its slot. The limit starts at one lease. It rises whenever a permit goes unused, and falls whenever a
+// lease ends while another call is waiting. For example, calls of 5 s at one call per second gain a lease each second,
+// until the first call ends and its slot can use the next permit.
+type throttle struct {
+	rates       []*rate // the rates of the stage's steps; without any, the stage is never throttled
+	extraLeases int     // how many leases the stage may have besides its first
+	// raiseAt is the earliest time at which the limit may rise again, which gives the newest lease one interval to ask
+	// for its permit. It is 0 until that lease is granted.
+	raiseAt plan.Time
+	timerAt plan.Time // when raiseThrottle's latest timer fires
+}
+
+// startThrottle finds the rates that apply to a stage.
+func (s *stage) startThrottle() {
+	for _, step := range s.steps {
+		if r := s.job.rateOf(step.JobStage); r != nil {
+			s.throttle.rates = append(s.throttle.rates, r)
+		}
+	}
+}
+
+// leasesWithSlots counts the stage's leases, apart from slot sharers.
+func (s *stage) leasesWithSlots() int {
+	if s.shared() {
+		return len(s.slotOwners)
+	}
+	return s.leases
+}
+
+// isThrottled reports whether the stage has all the slots that its rates need. A stream always needs its driver.
+func (s *stage) isThrottled() bool {
+	if len(s.throttle.rates) == 0 || s.role == roleStream && s.driver() == nil {
+		return false
+	}
+	return s.leasesWithSlots() > s.throttle.extraLeases
+}
+
+// hasWaitingCall reports whether a call waits for a permit.
+func (r *rate) hasWaitingCall() bool { return len(r.asks) > 0 }
+
+// unusedAt returns when a permit counts as unused, unless another call asks for it first. At a high rate, permits
+// become due while a worker's next request is still on its way, so that request gets half of the slack to arrive.
+func (r *rate) unusedAt() plan.Time {
+	at := r.next.Add(RateSlack.Truncate(r.interval) / 2)
+	if r.hasWaitingCall() {
+		return at.Add(r.interval)
+	}
+	return at
+}
+
+// raiseThrottle allows a throttled stage one more lease if each of its rates has an unused permit. Otherwise it sets
+// a timer to check again.
+func (l *Ledger) raiseThrottle(stage *stage) {
+	t := &stage.throttle
+	isNewLease := t.raiseAt == 0
+	for _, r := range t.rates {
+		t.raiseAt = max(t.raiseAt, r.unusedAt())
+		if isNewLease {
+			t.raiseAt = max(t.raiseAt, l.now.Add(r.interval))
+		}
+	}
+
+	if t.raiseAt <= l.now {
+		t.extraLeases = stage.leasesWithSlots()
+		t.raiseAt = 0
+		l.newWork = true
+	} else if t.timerAt <= l.now {
+		t.timerAt = t.raiseAt
+		l.scheduleJob(stage.job, t.timerAt, l.requeue)
+	}
+}
+
+// lowerThrottle is called when a lease has ended. If a call is already waiting for the next permit, it prevents the
+// lease from being replaced.
+func (s *stage) lowerThrottle() {
+	if slices.ContainsFunc(s.throttle.rates, (*rate).hasWaitingCall) {
+		s.throttle.extraLeases = max(s.leasesWithSlots()-1, 0)
+	}
+}
+
 // runsOn reports whether a job has a lease on a worker. The worker may be nil.
 func (l *Ledger) runsOn(job *job, worker *workers.Worker) bool {
 	return worker != nil && slices.ContainsFunc(l.loads[worker].leases, func(lease *lease) bool { return lease.batch.stage.job == job })

@@ -170,6 +170,7 @@ func (l *Ledger) settle(lease *lease) {
 		}
 	}
 	lease.batch.stage.leases--
+	lease.batch.stage.lowerThrottle()
 	job.leases--
 	job.user.slots -= lease.slots
 	if lease.running {

@@ -50,6 +50,10 @@ func (l *Ledger) stageBlocked(stage *stage) why.Reason {
 			For:  max(stage.breaker.until.Sub(l.now), 0),
 		}
 	}
+	// A throttled stage may still get slot sharers; see needsNoSlot.
+	if stage.isThrottled() && !stage.shared() && l.hasLeasable(stage) {
+		return why.Reason{Kind: why.Rate, N: stage.leases}
+	}
 	return l.awaitsRoom(stage)
 }
 

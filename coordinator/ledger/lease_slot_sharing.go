@@ -63,7 +63,7 @@ func (l *Ledger) needsNoSlot(batch *batch, worker *workers.Worker) bool {
 			}
 		}
 	}
-	return slotOwners >= batch.stage.mostSlots()
+	return slotOwners >= batch.stage.mostSlots() || slotOwners > 0 && batch.stage.isThrottled()
 }
 
 // canShareSlot reports whether a batch may run as the slot sharer of a slot owner.

@@ -23,6 +23,7 @@ const (
 	Paused                    // the job is paused
 	Gathering                 // a new leader waits for N workers that may be running the job
 	Limit                     // the job is at its limit of N leases
+	Rate                      // the job's rate can keep only N leases busy
 	Quota                     // the user is at the quota of N slots
 	Delay                     // the job's delay has not ended
 	Alike                     // N batches failed with the error in Name, so the circuit breaker is open
@@ -116,6 +117,8 @@ func (r Reason) String() string {
 		return fmt.Sprintf("the leader is new: %s may still be running the job, and %s given %v to reconnect", Count(r.N, "worker", "workers"), isAre(r.N), Shown(r.For))
 	case Limit:
 		return fmt.Sprintf("the job is at its concurrency limit: %d", r.N)
+	case Rate:
+		return "the job is at its rate limit (--rate), which needs only " + Count(r.N, "batch", "batches") + " at a time"
 	case Quota:
 		return fmt.Sprintf("the user `%s` is at the slot quota: %d", r.Name, r.N)
 	case Delay:

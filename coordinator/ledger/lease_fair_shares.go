@@ -150,6 +150,12 @@ func (l *Ledger) hasDemand() bool {
 	return slices.ContainsFunc(l.waiting, func(s *share) bool { return !s.user.full() && s.servable() })
 }
 
+// hasCPUDemand is like hasDemand, for a free slot on a worker without GPUs.
+func (l *Ledger) hasCPUDemand() bool {
+	suitsCPUWorker := func(q *queue) bool { return q.group.hadCPUMember }
+	return slices.ContainsFunc(l.waiting, func(s *share) bool { return !s.user.full() && slices.ContainsFunc(s.queues, suitsCPUWorker) })
+}
+
 // clockFor returns the virtual time that a job gets when it joins a queue. Normally this is the virtual time of
 // the job that was served last. If a queued job with the same labels has a lower virtual time, that lower time is
 // used.

@@ -51,7 +51,29 @@ func (l *Ledger) match() {
 // slots before any of it is queued at a busy worker.
 func (l *Ledger) feedWoken() {
 	for _, worker := range l.woken {
+		isGPUWorker := worker.GPUs > 0 && worker.Ready()
+		// A stream's driver keeps its slot, even on a worker with GPUs.
+		if l.newWork && isGPUWorker && len(l.loads[worker].streamSlots) == 0 {
+			l.fillCPUWorkers()
+		}
 		for (worker.Demand() != workers.Ahead || !l.newWork) && l.feed(worker) {
+		}
+	}
+}
+
+// fillCPUWorkers grants leases to the free slots of workers without GPUs, until these take no more. It runs before new
+// work is offered to a worker with GPUs. Older work needs no such search, because every free slot has refused it.
+func (l *Ledger) fillCPUWorkers() {
+	for again := true; again; {
+		again = false
+		for worker := range l.fleet.WithDemand(workers.Idle, workers.Spare) {
+			if !l.hasCPUDemand() {
+				return
+			}
+			if granted := l.feed(worker); granted {
+				l.fleet.MoveToBack(worker)
+				again = true
+			}
 		}
 	}
 }
@@ -59,10 +81,15 @@ func (l *Ledger) feedWoken() {
 // offerRound offers one lease to each worker that wants work. If any worker takes a lease, it schedules another
 // round.
 func (l *Ledger) offerRound() {
+	first := workers.Idle
+	if l.fleet.HasFreeGPUWorker() {
+		l.fillCPUWorkers()
+		first = workers.IdleGPU
+	}
 	if !l.hasDemand() {
 		return
 	}
-	for h := range workers.Demands {
+	for h := first; h < workers.Demands; h++ {
 		for worker := range l.fleet.WithDemand(h) {
 			if granted := l.feed(worker); granted {
 				l.fleet.MoveToBack(worker)

@@ -30,7 +30,7 @@ func (l *Ledger) recall() {
 		return
 	}
 	from := 0
-	for worker := range l.fleet.WithDemand(workers.Idle) {
+	for worker := range l.fleet.WithDemand(workers.Idle, workers.IdleGPU) {
 		if l.recallAt <= l.now {
 			l.recallAt = l.now.Add(l.cfg.RecallAfter/2 + 1)
 			l.tickAt(l.recallAt)

@@ -33,7 +33,7 @@ func (l *Ledger) speculate() {
 	for worker := range l.loads {
 		slots += worker.Slots
 	}
-	for _, h := range []workers.Demand{workers.Idle, workers.Spare} {
+	for _, h := range []workers.Demand{workers.Idle, workers.Spare, workers.IdleGPU, workers.SpareGPU} {
 		for worker := range l.fleet.WithDemand(h) {
 			batch := l.slowest(worker, stages, slots)
 			if batch == nil {

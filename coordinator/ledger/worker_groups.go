@@ -27,8 +27,10 @@ type group struct {
 	queues    []*queue          // the group's non-empty job queues, in no order
 	stages    int               // how many stages use the group
 	hadMember bool
-	slots     int    // total slots of the ready members
-	slotsAt   uint64 // the cluster's version when the slots were last counted
+	// hadCPUMember is true once a worker without GPUs has joined.
+	hadCPUMember bool
+	slots        int    // total slots of the ready members
+	slotsAt      uint64 // the cluster's version when the slots were last counted
 }
 
 // Names of processors that run programs.
@@ -112,6 +114,7 @@ func (g *group) admit(worker *workers.Worker, load *workerLoad) {
 	if worker.Session != 0 && g.missing(worker).Kind == why.Nothing {
 		g.members = append(g.members, worker)
 		g.hadMember = true
+		g.hadCPUMember = g.hadCPUMember || worker.GPUs == 0
 		load.groups = append(load.groups, g)
 	}
 }

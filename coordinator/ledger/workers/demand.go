@@ -9,11 +9,14 @@ import (
 // Demand is how urgently a worker needs a lease.
 type Demand int
 
-// The levels of demand, from most urgent to least urgent.
+// The levels of demand, in the order in which workers are offered leases. Workers with GPUs come after those without,
+// so that their slots stay free for the work that needs them.
 const (
-	Idle  Demand = iota // the worker has no lease
-	Spare               // the worker has a free slot
-	Ahead               // the worker is busy, but can queue short leases
+	Idle     Demand = iota // the worker has no lease
+	Spare                  // the worker has a free slot
+	IdleGPU                // like Idle, for a worker with GPUs
+	SpareGPU               // like Spare, for a worker with GPUs
+	Ahead                  // the worker is busy, but can queue short leases
 	Demands
 	NoDemand Demand = -1
 )
@@ -23,12 +26,16 @@ func (worker *Worker) Demand() Demand {
 	switch {
 	case !worker.Ready() || worker.Credit <= 0:
 		return NoDemand
+	case worker.Taken >= worker.Slots:
+		return Ahead
+	case worker.GPUs > 0 && worker.Leases == 0:
+		return IdleGPU
+	case worker.GPUs > 0:
+		return SpareGPU
 	case worker.Leases == 0:
 		return Idle
-	case worker.Taken < worker.Slots:
-		return Spare
 	}
-	return Ahead
+	return Spare
 }
 
 // Ready reports whether the worker's state allows new leases.
@@ -60,7 +67,7 @@ func (f *Fleet) reindex(worker *Worker) {
 	switch {
 	case h == NoDemand:
 		worker.place = nil
-	case h == Idle && worker.Done > 0 && !worker.lastFailed:
+	case worker.Leases == 0 && worker.Done > 0 && !worker.lastFailed:
 		worker.place = f.byDemand[h].PushFront(worker)
 	default:
 		worker.place = f.byDemand[h].PushBack(worker)
@@ -74,18 +81,25 @@ func (f *Fleet) MoveToBack(worker *Worker) {
 	}
 }
 
-// WithDemand yields the workers that have the given demand. The loop body may move the current worker within the
-// list, or out of it.
-func (f *Fleet) WithDemand(h Demand) iter.Seq[*Worker] {
+// HasFreeGPUWorker reports whether a worker with GPUs could start a lease now.
+func (f *Fleet) HasFreeGPUWorker() bool {
+	return f.byDemand[IdleGPU].Len()+f.byDemand[SpareGPU].Len() > 0
+}
+
+// WithDemand yields the workers that have the given demands, one level after another. The loop body may move the
+// current worker within its list, or out of it.
+func (f *Fleet) WithDemand(levels ...Demand) iter.Seq[*Worker] {
 	return func(yield func(*Worker) bool) {
-		for e := f.byDemand[h].Front(); e != nil; {
-			next := e.Next()
-			if !yield(e.Value.(*Worker)) {
-				return
-			}
-			e = next
-			if e != nil && e.Value.(*Worker).place != e {
-				e = f.byDemand[h].Front() // the next worker has left the list, so start over
+		for _, h := range levels {
+			for e := f.byDemand[h].Front(); e != nil; {
+				next := e.Next()
+				if !yield(e.Value.(*Worker)) {
+					return
+				}
+				e = next
+				if e != nil && e.Value.(*Worker).place != e {
+					e = f.byDemand[h].Front() // the next worker has left the list, so start over
+				}
 			}
 		}
 	}

@@ -120,7 +120,7 @@ type throttle struct {
 // startThrottle finds the rates that apply to a stage.
 func (s *stage) startThrottle() {
 	for _, step := range s.steps {
-		if r := s.job.rateOf(step.JobStage); r != nil {
+		if r := s.job.rateOf(step.JobStage); r != nil && s.runsSteps() {
 			s.throttle.rates = append(s.throttle.rates, r)
 		}
 	}

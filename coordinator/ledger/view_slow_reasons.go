@@ -45,6 +45,8 @@ func (l *Ledger) waitOf(stage *stage) slow.Wait {
 		return slow.Tail
 	case l.readable(stage) < 0:
 		return slow.Reader
+	case stage.isThrottled() && !stage.full():
+		return slow.Rate
 	case stage.limits.GetConcurrency() > 0 && stage.full() && l.hasSpareSlots(stage):
 		return slow.Limit
 	}

@@ -88,7 +88,8 @@ func noSlot(e *evidence) finding {
 }
 
 func rateLimit(e *evidence) finding {
-	waited := share(e.rateWait, e.busy)
+	// Calls wait for the rate either in a slot, or before they get one.
+	waited := max(share(e.rateWait, e.busy), share(e.lost[Rate], e.active))
 	if waited <= limitShare {
 		return finding{}
 	}

@@ -17,6 +17,7 @@ const (
 	Nothing Wait = iota // it has its share of the slots, or it is paused
 	Slot                // it has no slot at all
 	Limit               // it is at its concurrency limit, and slots are free
+	Rate                // it has all the slots that its rate needs
 	Reader              // too much of its result is unread
 	Backoff             // failed batches wait for their retry
 	Room                // a disk is full

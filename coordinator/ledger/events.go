@@ -27,6 +27,8 @@ type (
 		// Spec is the job as its user wrote it. Equal jobs have equal bytes.
 		Spec     []byte
 		PlanOnly bool
+		// FirstCPUs is the number of cores that the job's first step asks for, or 0.
+		FirstCPUs int
 		// Uploads is the encoded list of files that the client will upload, if any. The job gets no
 		// lease until they have arrived.
 		Uploads []byte

@@ -89,15 +89,14 @@ func (l *Ledger) endLongIsolation(worker *workers.Worker) {
 // only if nothing but streams runs there. The streams continue from their checkpoints.
 func (l *Ledger) evictStreams(worker *workers.Worker) {
 	load := l.loads[worker]
-	job := load.reservation.job
 	stays := func(lease *lease) bool { return !lease.batch.stage.endless() || lease.alone }
-	if job == nil || worker.Demand() == workers.NoDemand || slices.ContainsFunc(load.leases, stays) {
+	if !load.isBeingEmptied() || worker.Demand() == workers.NoDemand || slices.ContainsFunc(load.leases, stays) {
 		return
 	}
 	waits := func(batch *batch) bool {
 		return batch.isolated && l.leasable(batch) && l.fit(batch, worker).Kind == why.Alone
 	}
-	batch := job.findReady(waits)
+	batch := load.reservation.batch.stage.job.findReady(waits)
 	if batch == nil {
 		return
 	}

@@ -47,13 +47,16 @@ type job struct {
 	pendingCost  int64     // the estimated cost of the job's active leases, in nanoseconds
 	waitingSince plan.Time // when the job was last queued or got a lease
 
-	// reserved is a worker that is being emptied for a batch that needs a whole worker, or nil.
-	reserved *workers.Worker
-	limits   jobspec.StepLimits
-	rates    []rate // the rate limit of each step, parallel to the field limits
-	cutOff   why.CutOff
-	failing  *failing  // a failure that will soon end the job, or nil
-	badHosts []badHost // the hosts that their pools should try last, the latest last
+	// firstCPUs is JobSubmitted.FirstCPUs. It only spares preemptions, so it isn't logged, and is 0 after a failover.
+	firstCPUs int
+
+	// reservation is the claim of one of the job's batches on a worker, or nil.
+	reservation *reservation
+	limits      jobspec.StepLimits
+	rates       []rate // the rate limit of each step, parallel to the field limits
+	cutOff      why.CutOff
+	failing     *failing  // a failure that will soon end the job, or nil
+	badHosts    []badHost // the hosts that their pools should try last, the latest last
 
 	migrations []*migration // requests to the shuffle servers that a reader could not reach
 	// shuffleServers has the workers whose current process has kept an output of this run, and has not migrated it. The
@@ -371,20 +374,9 @@ func (l *Ledger) requeue(job *job) {
 		l.enqueue(job, job.offeredGroup(first))
 	}
 	l.meterWait(job)
-	mayLease := ready && !job.user.full()
-	// Cancel the reservation if the job no longer needs the whole worker.
-	if job.reserved != nil && (!mayLease || !l.needsAll(job, job.reserved)) {
-		l.unreserve(job)
+	if job.reservation != nil {
+		l.reviewReservation(job.reservation)
 	}
-}
-
-// needsAll reports whether a ready batch needs a whole worker and can run on this one.
-func (l *Ledger) needsAll(job *job, worker *workers.Worker) bool {
-	could := func(batch *batch) bool {
-		leasable := batch.stage.offered && l.leasable(batch)
-		return batch.wantsAll() && leasable && l.canFinish(batch, worker).Kind == why.Nothing
-	}
-	return job.findReady(could) != nil
 }
 
 // hasLeasable reports whether a stage has a batch that could be leased now.

@@ -16,13 +16,15 @@ import (
 // workerLoad is the ledger's scheduling state for one worker. Its leases are in grant order.
 type workerLoad struct {
 	leases      []*lease
-	groups      []*group  // the groups that the worker is a member of
-	due         plan.Time // when the worker's next timer fires
-	reservation reservation
-	awaited     awaited
+	groups      []*group     // the groups that the worker is a member of
+	due         plan.Time    // when the worker's next timer fires
+	reservation *reservation // nil if the worker is not reserved
 	streamSlots []streamSlots
 	drivers     int           // how many of the leases are drivers
 	idle        []idleProcess // the worker's idle processes, oldest first
+	// wholeYieldsUntil is set when a whole-worker batch is preempted on this worker. Until that time, other batches of
+	// the same priority go first. Otherwise the preempted batch would take the worker back at once.
+	wholeYieldsUntil plan.Time
 	// stalled stops the ledger from queueing leases at the worker, until the worker has a free slot again.
 	stalled bool
 	// failures holds the latest failed attempts, the newest first. They are only for display.
@@ -109,29 +111,40 @@ func (l *Ledger) offerRound() {
 // long to be queued there, the worker gets no lease at all. If it got a shorter batch instead, short batches would
 // take every slot that becomes free, and the long batch would starve.
 func (l *Ledger) feed(worker *workers.Worker) bool {
+	load := l.loads[worker]
+	if load != nil && load.reservation != nil {
+		l.updateStall(load.reservation)
+		l.reviewReservation(load.reservation)
+	}
 	if worker.Demand() == workers.NoDemand {
 		return false
 	}
-	l.loads[worker].awaited = awaited{}
 	if hasDriver := l.fillStreamSlots(worker); hasDriver {
 		return true
 	}
 	// whole is a batch that needs the whole worker. Other batches of the same priority go first.
 	var whole *batch
+	// passedOver is the first user with a running job that lacks room here. That job isn't starving, so it reserves
+	// nothing, but other users must not reserve the worker ahead of their turn either.
+	var passedOver *user
 	for job := range l.fairTurns(worker) {
 		if whole != nil && job.Settings.Priority < whole.stage.job.Settings.Priority {
 			break
 		}
 		switch batch, busy := l.chooseOf(job, worker); {
-		case batch != nil && batch.wantsAll() && l.loads[worker].reservation.yields(l.now):
+		case batch != nil && batch.wantsAll() && l.now < load.wholeYieldsUntil:
 			whole = cmp.Or(whole, batch)
 		case batch != nil:
 			l.grant(batch, worker)
 			return true
 		case busy:
 			return false
-		default:
-			l.await(job.firstOffered(), worker)
+		case passedOver == nil || passedOver == job.user:
+			if large := l.nextLargeBatch(job.firstOffered(), worker); large != nil && job.leases > 0 {
+				passedOver = job.user
+			} else if large != nil {
+				l.tryReserve(large, worker)
+			}
 		}
 	}
 	if whole != nil {
@@ -170,7 +183,7 @@ func (l *Ledger) choose(stage *stage, worker *workers.Worker) (batch *batch, bus
 		case why.Busy:
 			return nil, true
 		case why.Alone:
-			l.reserve(stage.job, worker)
+			l.tryReserve(ready, worker)
 		case why.Avoided, why.Excluded:
 			avoided++
 		}
@@ -363,6 +376,9 @@ func (l *Ledger) assign(batch *batch, worker *workers.Worker, fence plan.Fence, 
 	l.scheduleCheck(worker)
 
 	job := batch.stage.job
+	if r := job.reservation; r != nil && r.isFor(batch) && !lease.isSlotSharer() {
+		l.unreserve(r)
+	}
 	batch.stage.leases++
 	job.leases++
 	job.user.slots += slots

@@ -7,14 +7,21 @@ import (
 
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
+	"github.com/millrace/millrace/internal/contract/needs"
 )
 
 // costlyWait is the factor by which PreemptAfter is raised for a batch that is costly to preempt. Such a batch has
 // no retries, or needs a whole worker.
 const costlyWait = 10
 
-// preempt frees slots for the users who have waited too long. Each such user gets one slot at a time, and must take
-// it before another is freed. No timer is needed, because preempt runs on every step, and heartbeats cause steps.
+// preemption is a set of leases on one worker whose slots would let a waiting batch start.
+type preemption struct {
+	batch   *batch
+	victims []*lease // sorted by compareVictims; never empty
+}
+
+// preempt frees slots for the users who have waited too long. Each such user gets room for one batch at a time, and must
+// take it before more is freed. No timer is needed, because preempt runs on every step, and heartbeats cause steps.
 func (l *Ledger) preempt() {
 	due := func(s *share) bool { return s.preemptAt <= l.now }
 	for len(l.users) > 1 {
@@ -23,43 +30,126 @@ func (l *Ledger) preempt() {
 			return
 		}
 		s := l.waiting[i]
-		lease := l.victim(s)
+		p := l.choosePreemption(s)
 		s.preemptAt = l.now.Add(l.cfg.PreemptAfter)
-		s.owed = lease != nil
-		if lease != nil {
-			// Count the lease's time as wasted, unless it is an executor, whose results have already been used.
-			if !lease.executes() {
-				lease.batch.stage.job.time.Refused += l.now.Sub(lease.began) * time.Duration(lease.slots)
-			}
-			lease.batch.slots = max(lease.batch.slots, oneSlot)
-			if lease.batch.wantsAll() {
-				l.loads[lease.worker].reservation.yieldsUntil = l.now.Add(l.preemptAfter(lease))
-			}
-			l.end(lease, preempted, "another user has waited for its slot")
-			l.match()
-			if l.canEmpty(s, lease.worker) {
-				s.preemptAt = l.now
-			}
+		s.owed = p != nil
+		if p == nil {
+			continue
 		}
+
+		// Reserve the worker, because it may have no credit until the victims have stopped.
+		worker := p.victims[0].worker
+		l.reserve(&reservation{batch: p.batch, worker: worker, since: l.now, patience: l.cfg.PreemptAfter, hasPreempted: true})
+		l.endAll(worker, func(lease *lease) bool { return slices.Contains(p.victims, lease) }, l.preemptLease)
+		l.match()
 	}
 }
 
-// victim returns the lease to preempt so that the share s gets a slot, or nil. It prefers leases that are cheap to
-// preempt, then leases of the user with the most slots, then the youngest lease.
-func (l *Ledger) victim(s *share) (found *lease) {
-	// The random map order doesn't affect the result, because compareVictims is a total order.
+// preemptLease ends a lease whose slots go to another user.
+func (l *Ledger) preemptLease(lease *lease) {
+	// Count the lease's time as wasted, unless it is an executor, whose results have already been used.
+	if !lease.executes() {
+		lease.batch.stage.job.time.Refused += l.now.Sub(lease.began) * time.Duration(lease.slots)
+	}
+	lease.batch.slots = max(lease.batch.slots, oneSlot)
+	if lease.batch.wantsAll() {
+		l.loads[lease.worker].wholeYieldsUntil = l.now.Add(l.preemptAfter(lease))
+	}
+	l.end(lease, preempted, "another user has waited for its slot")
+}
+
+// choosePreemption returns the cheapest preemption that lets a batch of the share start, or nil.
+func (l *Ledger) choosePreemption(s *share) (best *preemption) {
+	isCheaper := func(victims []*lease) bool { return best == nil || l.compareVictimSets(victims, best.victims) < 0 }
+	// The random map order doesn't affect the result, because compareVictimSets is a total order.
 	for worker, load := range l.loads {
-		best := found
+		// Queued leases would take the freed slots, so wait until recallStalled has taken them back.
+		hasQueue := slices.ContainsFunc(load.leases, (*lease).waits)
+		if hasQueue || !worker.Ready() || load.reservation != nil && load.reservation.hasPreempted {
+			continue
+		}
+		var candidates []*lease
 		for _, lease := range load.leases {
-			if l.mustYield(lease, s) && (best == nil || l.compareVictims(lease, best) < 0) {
-				best = lease
+			if l.mustYield(lease, s) {
+				candidates = append(candidates, lease)
 			}
 		}
-		if best != found && (l.canUse(s, worker) || l.canEmpty(s, worker)) {
-			found = best
+		slices.SortFunc(candidates, l.compareVictims)
+		if len(candidates) == 0 || !isCheaper(candidates[:1]) {
+			continue
+		}
+		if p := l.preemptionOn(worker, s, candidates); p != nil && isCheaper(p.victims) {
+			best = p
 		}
 	}
-	return found
+	return best
+}
+
+// preemptionOn returns a preemption for the share's first batch for which the candidates can make room on their
+// worker, or nil.
+func (l *Ledger) preemptionOn(worker *workers.Worker, s *share, candidates []*lease) *preemption {
+	for _, q := range s.queues {
+		if q.group.missing(worker).Kind != why.Nothing {
+			continue
+		}
+		for _, job := range q.list {
+			for _, stage := range job.openStages {
+				batch := l.next(stage)
+				if batch == nil || !l.lacksOnlySlots(batch, worker) || l.plansInVain(stage, worker, candidates) {
+					continue
+				}
+				if victims := l.chooseVictims(batch, worker, candidates); len(victims) > 0 {
+					return &preemption{batch, victims}
+				}
+			}
+		}
+	}
+	return nil
+}
+
+// lacksOnlySlots reports whether a batch could run on a worker if enough slots were free.
+func (l *Ledger) lacksOnlySlots(batch *batch, worker *workers.Worker) bool {
+	lacks := l.fit(batch, worker).Kind
+	return lacks == why.Busy || lacks == why.FewSlots || lacks == why.Alone && l.now >= l.loads[worker].wholeYieldsUntil
+}
+
+// plansInVain reports whether a stage would only plan a job for whose first step the candidates can't make room.
+func (l *Ledger) plansInVain(waiting *stage, worker *workers.Worker, candidates []*lease) bool {
+	job := waiting.job
+	if waiting.plan != nil || job.firstCPUs <= 1 {
+		return false
+	}
+	first := &stage{job: job, group: waiting.group, needs: needs.Sum{CPUs: job.firstCPUs}}
+	return len(l.chooseVictims(&batch{stage: first}, worker, candidates)) == 0
+}
+
+// chooseVictims returns the candidates that must end for a batch to start on their worker, or nil if they can't make
+// room for it. Only users who have more slots than the batch's user will have lose leases, and only until they fall
+// below that number. Otherwise they would preempt the batch in turn.
+func (l *Ledger) chooseVictims(batch *batch, worker *workers.Worker, candidates []*lease) (victims []*lease) {
+	target := batch.stage.job.user.running + batch.slotsNeeded(worker)
+	lostSlots := map[*user]int{}
+	ends := map[*lease]bool{}
+	hasRoom := func() bool { return l.hasRoomBeside(batch, worker, func(lease *lease) bool { return !ends[lease] }) }
+	for _, lease := range candidates {
+		if u := lease.batch.stage.job.user; u.running > target && u.running-lostSlots[u] >= target && !hasRoom() {
+			lostSlots[u] += lease.slots
+			ends[lease] = true
+			victims = append(victims, lease)
+		}
+	}
+	if !hasRoom() {
+		return nil
+	}
+
+	// A victim with several slots may have made earlier ones unnecessary.
+	for _, lease := range slices.Backward(victims) {
+		ends[lease] = false
+		if !hasRoom() {
+			ends[lease] = true
+		}
+	}
+	return slices.DeleteFunc(victims, func(lease *lease) bool { return !ends[lease] })
 }
 
 // preemptAfter returns the minimum time before a lease may be preempted. The lease must have run for that long,
@@ -86,6 +176,7 @@ func (l *Ledger) mustYield(lease *lease, s *share) bool {
 	return outranked && l.now.Sub(max(lease.began, s.since)) >= l.preemptAfter(lease)
 }
 
+// compareVictims prefers leases that are cheap to preempt, then those of the user with the most slots, then the youngest.
 func (l *Ledger) compareVictims(a, b *lease) int {
 	return cmp.Or(cmp.Compare(l.preemptAfter(a), l.preemptAfter(b)), cmp.Compare(
 		b.batch.stage.job.user.running, a.batch.stage.job.user.running,
@@ -93,26 +184,10 @@ func (l *Ledger) compareVictims(a, b *lease) int {
 		cmp.Compare(b.fence.Term, a.fence.Term), cmp.Compare(b.fence.Lease, a.fence.Lease))
 }
 
-// canUse reports whether one of the share's jobs could run on the worker if the worker had a free slot.
-func (l *Ledger) canUse(s *share, worker *workers.Worker) bool {
-	lacksSlot := func(stage *stage) bool {
-		batch := l.next(stage)
-		return batch != nil && slices.Contains([]why.Kind{why.Busy, why.FewSlots}, l.fit(batch, worker).Kind)
-	}
-	needsSlot := func(job *job) bool { return slices.ContainsFunc(job.openStages, lacksSlot) }
-	return slices.ContainsFunc(s.queues, func(q *queue) bool {
-		return q.group.missing(worker).Kind == why.Nothing && slices.ContainsFunc(q.list, needsSlot)
-	})
-}
-
-// canEmpty reports whether all of a worker's leases may be preempted for a job of the share that has reserved the
-// worker. Afterwards, no preempted user may be more than one slot behind the share's user, because that user would
-// then preempt in turn.
-func (l *Ledger) canEmpty(s *share, worker *workers.Worker) bool {
-	stays := func(lease *lease) bool {
-		return !l.mustYield(lease, s) || lease.batch.stage.job.user.running-worker.Taken+1 < s.user.running+worker.Slots
-	}
-	return l.reservedFor(s, worker) && !slices.ContainsFunc(l.loads[worker].leases, stays)
+// compareVictimSets compares sorted sets by their costliest victims. Among equally cheap sets, it prefers the smaller.
+func (l *Ledger) compareVictimSets(a, b []*lease) int {
+	lastA, lastB := a[len(a)-1], b[len(b)-1]
+	return cmp.Or(cmp.Compare(l.preemptAfter(lastA), l.preemptAfter(lastB)), cmp.Compare(len(a), len(b)), l.compareVictims(lastA, lastB))
 }
 
 // recallStalled takes back leases that have been queued at a worker for a long time, behind batches that may never

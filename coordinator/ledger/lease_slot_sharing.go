@@ -72,7 +72,8 @@ func (l *Ledger) canShareSlot(slotOwner *lease, batch *batch) bool {
 	if !slotOwner.running || !worker.Ready() || !batch.mayShare() {
 		return false
 	}
-	return l.canFinish(batch, worker).Kind == why.Nothing && !l.reservedForOthers(worker, batch)
+	isBarred := l.loads[worker].isBeingEmptied() && l.reservedForOthers(worker, batch)
+	return !isBarred && l.canFinish(batch, worker).Kind == why.Nothing
 }
 
 // addSlotOwner registers a lease that has a slot, so that slot sharers can share the slot.

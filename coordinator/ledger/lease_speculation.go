@@ -80,7 +80,7 @@ func (l *Ledger) speculatingStages() (stages []*stage) {
 // waits for that whole worker.
 func (l *Ledger) cancelSuperseded(stage *stage) {
 	for _, lease := range slices.Clone(stage.duplicates) {
-		needed := l.fleet.Free == 0 || l.loads[lease.worker].reservation.job != nil
+		needed := l.fleet.Free == 0 || l.loads[lease.worker].isBeingEmptied()
 		if needed && l.now.Sub(lease.progressAt) > 2*l.cfg.Stuck {
 			l.end(lease, superseded, "the batch was split, and its parts need the slot")
 		}

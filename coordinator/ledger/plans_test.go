@@ -67,9 +67,10 @@ func makePlan(a args) *workpb.Plan {
 			n, _ := strconv.ParseInt(prefix, 10, 64)
 			s.PrefixLimit = &n
 		}
-		if i == 0 && (a.has("warm") || a.num("gpus")+a.num("cpus") > 0) {
+		if i == 0 && (a.has("warm") || a.num("gpus")+a.num("cpus")+a.num("step") > 0) {
 			s.Steps = []*workpb.Step{{
 				Processor: &workpb.Step_Command{Command: &workpb.CommandStep{Options: &pb.CommandOptions{Warm: a.has("warm")}}},
+				JobStage:  uint32(a.num("step")),
 				Needs:     &workpb.Needs{Cpus: uint32(a.num("cpus")), MilliGpus: uint32(a.num("gpus")), Labels: labels(a.list("labels"))},
 			}}
 		}

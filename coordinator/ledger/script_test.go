@@ -395,7 +395,7 @@ func (h *harness) workerEvent(a args) ledger.Event {
 		n, _ := strconv.Atoi(a.positional[1])
 		return ledger.CreditGranted{Worker: w, Session: s, Leases: n, Ahead: a.time("ahead")}
 	case "permits":
-		return ledger.PermitsAsked{Worker: w, Session: s, Job: plan.JobID(a.num("job")), Calls: int(a.num("calls"))}
+		return ledger.PermitsAsked{Worker: w, Session: s, Job: plan.JobID(a.num("job")), Step: uint32(a.num("step")), Calls: int(a.num("calls"))}
 	case "beat":
 		e := ledger.Heartbeat{Worker: w, Session: s, Sequence: h.seed, DiskFull: a.has("full")}
 		for _, name := range a.list("runs") {
@@ -455,8 +455,13 @@ func identityOf(a args) *workpb.JobIdentity {
 
 func (h *harness) submitted(a args) ledger.JobSubmitted {
 	weight, _ := strconv.ParseFloat(a.named["weight"], 64)
+	var stepLimits []*pb.StepLimits
+	if rate := a.named["step-rate"]; rate != "" {
+		stepLimits = []*pb.StepLimits{{Rate: rateOf(rate), Concurrency: uint32(a.num("limit"))}}
+	}
 	return ledger.JobSubmitted{
-		Key: a.named["key"], TemporaryKey: a.has("temporary"), Spec: []byte(a.named["spec"]), PlanOnly: a.has("plan-only"), Uploads: []byte(a.named["uploads"]),
+		FirstCPUs: int(a.num("cpus")),
+		Key:       a.named["key"], TemporaryKey: a.has("temporary"), Spec: []byte(a.named["spec"]), PlanOnly: a.has("plan-only"), Uploads: []byte(a.named["uploads"]),
 		Settings: &facts.Settings{
 			Priority: int32(a.num("priority")), Weight: weight, Delay: plan.Limit(a.time("delay")),
 			MaxAttempts: uint32(a.num("attempts")), MaxBad: &facts.Allowance{Records: uint64(a.num("bad")), Share: float64(a.num("share")) / 100},
@@ -466,7 +471,7 @@ func (h *harness) submitted(a args) ledger.JobSubmitted {
 				Deadline: plan.Limit(a.time("deadline")), BatchTimeout: plan.Limit(a.time("timeout")),
 				RetryBudget: uint64(a.num("budget")), Concurrency: uint32(a.num("limit")), Rate: rateOf(a.named["rate"]),
 			},
-			Identity: identityOf(a),
+			Identity: identityOf(a), StepLimits: stepLimits,
 			FinishBy: int64(a.time("by")), Stream: a.has("stream"), Restartable: a.has("sql"), Rereads: a.has("rereads"),
 			Replaces: uint64(a.num("replaces")), Writer: uint64(a.num("replaces")),
 		},

@@ -2,6 +2,7 @@ package ledger
 
 import (
 	"cmp"
+	"math/bits"
 	"slices"
 
 	"github.com/millrace/millrace/coordinator/ledger/why"
@@ -13,34 +14,41 @@ import (
 // the worker's leases. Workers report their leases when they attach, so a failover loses no information about
 // GPUs.
 
-// awaited is a reservation of a worker's slots or GPUs for a job that has no lease yet. Without it, smaller
-// batches would take each slot or share of a GPU as it becomes free, and the job would starve.
-type awaited struct {
-	stage *stage   // the stage that waits; nil if nothing is reserved
-	lacks why.Kind // what the stage lacks: FewSlots or GPUsTaken
+// slotsNeeded returns how many of a worker's slots a batch waits for.
+func (b *batch) slotsNeeded(worker *workers.Worker) int {
+	if b.wantsAll() {
+		return worker.Slots
+	}
+	return b.stage.needs.Slots(worker.Slots)
 }
 
-// bars reports whether the reservation forbids the stage to use the reserved slots or GPUs.
-func (a awaited) bars(stage *stage) bool {
-	return a.stage != nil && a.stage != stage && (a.lacks == why.FewSlots || stage.needs.GPUs > 0)
-}
+// hasRoomBeside reports whether a worker would have the slots and GPUs for a batch if only some of its leases stayed.
+func (l *Ledger) hasRoomBeside(batch *batch, worker *workers.Worker, stays func(*lease) bool) bool {
+	var remaining workerLoad
+	free := worker.Slots
+	onlyDrivers := true
+	for _, lease := range l.loads[worker].leases {
+		if stays(lease) {
+			remaining.leases = append(remaining.leases, lease)
+			free -= lease.slots
+			onlyDrivers = onlyDrivers && lease.drives()
+		}
+	}
 
-// await reserves a worker's slots or GPUs for a stage, if they are all that the stage lacks to run there. The
-// reservation lasts until the worker is next offered leases.
-func (l *Ledger) await(stage *stage, worker *workers.Worker) {
-	load := l.loads[worker]
-	fitsAnySlot := stage.needs.CPUs <= 1 && stage.needs.GPUs == 0
-	if load.awaited.stage != nil || stage.job.leases > 0 || fitsAnySlot {
-		return
+	if share := batch.stage.needs.GPUs; share > 0 {
+		used, shared := remaining.gpuUsage()
+		taken := bits.OnesCount64(uint64(used.Lacking(allGPUs(worker), share)))
+		if shared[batch.stage] == 0 && worker.GPUs-taken < share.Devices() {
+			return false
+		}
 	}
-	batch := l.next(stage)
-	if batch == nil {
-		return
+	switch {
+	case batch.isolated:
+		return len(remaining.leases) == 0
+	case onlyDrivers: // as in lacksRoom, the batch takes the slots that the streams leave
+		return free > 0
 	}
-	endless := func(lease *lease) bool { return lease.gpus != 0 && lease.drives() }
-	if lacks := l.fit(batch, worker).Kind; lacks == why.FewSlots || lacks == why.GPUsTaken && !slices.ContainsFunc(load.leases, endless) {
-		load.awaited = awaited{stage, lacks}
-	}
+	return !batch.wantsAll() && free >= batch.slotsNeeded(worker)
 }
 
 // lacksRoom checks whether a worker has enough free GPUs and slots for a stage's next lease. It returns what is
@@ -49,8 +57,6 @@ func (l *Ledger) lacksRoom(stage *stage, worker *workers.Worker) why.Reason {
 	switch {
 	case stage.needs.GPUs > 0 && l.freeGPUs(stage, worker) == 0:
 		return why.Reason{Kind: why.GPUsTaken, Name: stage.needs.GPUs.String()}
-	case l.loads[worker].awaited.bars(stage):
-		return why.Reason{Kind: why.Awaited}
 	// Wait for more slots only if the worker runs ordinary batches, because streams' drivers never free their
 	// slots.
 	case stage.needs.CPUs > 1 && worker.Free() < stage.needs.Slots(worker.Slots) && l.occupied(worker):

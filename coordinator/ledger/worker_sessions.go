@@ -277,8 +277,8 @@ func (l *Ledger) forgetWorker(worker *workers.Worker) {
 	if _, known := slices.BinarySearch(l.state.Workers, worker.Worker); known {
 		l.record(&facts.WorkerForgotten{Worker: string(worker.Worker)})
 	}
-	if load := l.loads[worker]; load != nil && load.reservation.job != nil {
-		l.unreserve(load.reservation.job)
+	if load := l.loads[worker]; load != nil {
+		l.unreserve(load.reservation)
 	}
 	l.leaveGroups(worker)
 	l.keepFailures(worker)

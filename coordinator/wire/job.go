@@ -42,12 +42,17 @@ func Submission(r *pb.SubmitJobRequest, client *workpb.ClientOptions, user strin
 	if r.GetKey() != "" {
 		settings.RequestId = r.GetRequestId()
 	}
+	firstCPUs := 0
+	if stages := jobspec.Stages(r.GetSpec()); len(stages) > 0 && !r.GetPlanOnly() {
+		firstCPUs = int(stages[0].GetCpus())
+	}
 	return ledger.JobSubmitted{
 		Key:          cmp.Or(r.GetKey(), r.GetRequestId()),
 		TemporaryKey: r.GetKey() == "" && r.GetRequestId() != "",
 		Settings:     settings,
 		Spec:         plan.Marshal(r.GetSpec()),
 		PlanOnly:     r.GetPlanOnly(),
+		FirstCPUs:    firstCPUs,
 		Uploads:      uploads(r.GetUploads()),
 	}
 }

@@ -56,10 +56,9 @@ const (
 	Ending         // the worker's allocation ends before the batch would finish
 	Alone          // the worker is busy, and the batch needs the whole worker
 	Cramped        // other stages of the job hold slots that the batch would use
-	Reserved       // the worker is reserved for another batch that must run alone
+	Reserved       // the worker is reserved for another batch
 	GPUsTaken      // the worker's free GPU capacity is less than the amount in Name
 	FewSlots       // the worker has fewer free slots than the stage needs cores
-	Awaited        // the worker keeps its slots or GPUs free for another job
 	NotLoaded      // the worker has not loaded the stage's function, but other workers have
 	Streaming      // all of the worker's slots are taken by the drivers of streams
 	Busy           // the worker has no free slot
@@ -82,12 +81,11 @@ var workerPhrases = [Kinds][2]string{
 	Ending:         {"ends too soon for the batch (--until)", "end too soon for the batch (--until)"},
 	Cramped:        {"runs another stage, and the batch waits to use all slots", "run another stage, and the batch waits to use all slots"},
 	Alone:          {"is busy, and the batch must run alone because it may have crashed workers", "are busy, and the batch must run alone because it may have crashed workers"},
-	Reserved:       {"is reserved for a batch that must run alone", "are reserved for batches that must run alone"},
+	Reserved:       {"is reserved for a batch that waits for slots or GPUs", "are reserved for batches that wait for slots or GPUs"},
 	LacksGPUs:      {"lacks the %s that the stage needs", "lack the %s that the stage needs"},
 	GPUsTaken:      {"has its GPUs in use (--gpus %s)", "have their GPUs in use (--gpus %s)"},
 	FewSlots:       {"has too few free slots for --cpus", "have too few free slots for --cpus"},
 	NotLoaded:      {"has not loaded the function, and other workers have", "have not loaded the function, and other workers have"},
-	Awaited:        {"is making room for another job's --cpus or --gpus", "are making room for another job's --cpus or --gpus"},
 	Streaming:      {"has a stream in every slot (add a worker, or pause a stream)", "have a stream in every slot (add a worker, or pause a stream)"},
 	Busy:           {"is busy", "are busy"},
 }

@@ -2,8 +2,8 @@
 // of several coordinators over one store, and the sessions of several workers. A seed determines
 // the jobs, the data, the requests and every fault, so the same seed gives the same run. Some seeds
 // also run as `millrace run` or `run --ssh`; see [Setup]. Every seed also has a world of
-// broken hosts, full disks, pools and endless streams, which exercises the retry policy, and a world
-// that exercises the election rule.
+// broken hosts, full disks, pools and endless streams, which exercises the retry policy, a world
+// that exercises the election rule, and one in which several users compete for slots.
 //
 // The checker is an independent model. It reads the log and knows the data, but none of the
 // ledger's rules. After every step it checks that:
@@ -28,6 +28,8 @@
 //   - a job keeps its stored spec and its file list while it is live or can be retried;
 //   - replicas and snapshots equal the log's state, byte for byte;
 //   - no worker idles while it could run waiting work, and every wait has a reason;
+//   - a slot is held, reserved or preempted only for work that can then start, a large batch doesn't
+//     starve, and work that needs no GPU prefers workers without one;
 //   - a stream's real queue and clock write each record once and in order, and close only whole windows;
 //   - a stream keeps its slot, and gets no more executors than it wants;
 //   - with hosts, only the in-process worker plans and commits; in `run`, queries stay within the cores;

@@ -35,6 +35,7 @@ func Run(seed uint64, setup Setup, tracer func(string)) Outcome {
 // worldOf draws the world of a seed in a setup.
 func worldOf(seed uint64, setup Setup) *world {
 	w := newWorld(seed)
+	w.setup = setup
 	switch setup {
 	case Incremental:
 		w.makeIncremental()
@@ -61,6 +62,10 @@ func (w *world) simulate() (o Outcome) {
 			panic(p)
 		}
 	}()
+	if w.setup == Slots {
+		w.simulateSlots()
+		return Outcome{w.hashes, w.checker.fault, w.seen}
+	}
 	w.begin()
 	if !w.run(w.params.faultsEnd+settleTime+w.params.hostWaits+w.hangTime(), w.settled) {
 		w.checker.fail("the world does not settle: %s", w.unsettled())

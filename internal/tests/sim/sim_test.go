@@ -14,7 +14,7 @@ import (
 var (
 	firstSeed = flag.Uint64("seed", 1, "the first seed")
 	seedCount = flag.Int("seeds", 0, "how many seeds; 40 when 0, or 300 in make long")
-	onlySetup = flag.String("setup", "", "run every seed in this setup only: cluster, run, ssh, incremental, pipelines, shuffle, retries or elections")
+	onlySetup = flag.String("setup", "", "run every seed in this setup only: cluster, run, ssh, incremental, pipelines, shuffle, retries, elections or slots")
 	onlyFirst = flag.Bool("first", false, "stop at the first fault")
 )
 
@@ -34,13 +34,13 @@ func setupsOf(seed uint64) []Setup {
 		return []Setup{Setup(*onlySetup)}
 	}
 	second := []Setup{Shuffle, Local, SSH, Incremental, Shuffle, Pipelines, Pipelines}[seed%7]
-	return []Setup{Cluster, second, Retries, Elections}
+	return []Setup{Cluster, second, Retries, Elections, Slots}
 }
 
 // TestSeeds simulates worlds. Two runs of a seed must have the same events.
 func TestSeeds(t *testing.T) {
-	if !slices.Contains([]Setup{"", Cluster, Local, SSH, Incremental, Pipelines, Shuffle, Retries, Elections}, Setup(*onlySetup)) {
-		t.Fatalf("-setup=%s: want cluster, run, ssh, incremental, pipelines, shuffle, retries or elections", *onlySetup)
+	if !slices.Contains([]Setup{"", Cluster, Local, SSH, Incremental, Pipelines, Shuffle, Retries, Elections, Slots}, Setup(*onlySetup)) {
+		t.Fatalf("-setup=%s: want cluster, run, ssh, incremental, pipelines, shuffle, retries, elections or slots", *onlySetup)
 	}
 	seeds := cmp.Or(*seedCount, longtest.Size(40, 300))
 	var tracer func(string)

@@ -23,6 +23,7 @@ type world struct {
 
 	decisions *encoder // receives every decision of a ledger; nil for none
 
+	setup        Setup
 	params       params
 	faulty       bool // faults may happen
 	down         bool // the service that some jobs need is down

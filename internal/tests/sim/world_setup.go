@@ -34,6 +34,8 @@ const (
 	Retries Setup = "retries"
 	// Elections is a cluster whose coordinators follow the real election rule, and fail one at a time.
 	Elections Setup = "elections"
+	// Slots is a cluster without faults, whose users compete for slots with rates, large batches and long items.
+	Slots Setup = "slots"
 )
 
 // makeLocal turns a cluster into the processes of `run`, and configures the ledger as package embedded does.

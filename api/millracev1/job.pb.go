@@ -1793,7 +1793,10 @@ type Stage struct {
 	// Run this program or function only on workers that have all these labels.
 	Labels map[string]string `protobuf:"bytes,14,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// The limits of this program or function. Default: those of the job.
-	Limits        *StepLimits `protobuf:"bytes,15,opt,name=limits,proto3" json:"limits,omitempty"`
+	Limits *StepLimits `protobuf:"bytes,15,opt,name=limits,proto3" json:"limits,omitempty"`
+	// The memory that each process needs, such as 4GiB. The process occupies as many of the worker's slots as
+	// hold this much memory, and never runs on a worker that has less. Default: the memory of its slots.
+	MemoryBytes   int64 `protobuf:"varint,16,opt,name=memory_bytes,json=memoryBytes,proto3" json:"memory_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1948,6 +1951,13 @@ func (x *Stage) GetLimits() *StepLimits {
 		return x.Limits
 	}
 	return nil
+}
+
+func (x *Stage) GetMemoryBytes() int64 {
+	if x != nil {
+		return x.MemoryBytes
+	}
+	return 0
 }
 
 type isStage_Processor interface {
@@ -3451,7 +3461,7 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\n" +
 	"_thousandsB\x0f\n" +
 	"\r_null_paddingB\x11\n" +
-	"\x0f_check_comments\"\x81\x06\n" +
+	"\x0f_check_comments\"\xb1\x06\n" +
 	"\x05Stage\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\xc8\xf3\x18\x02R\x04name\x12\x18\n" +
 	"\x03sql\x18\x02 \x01(\tB\x04\xc8\xf3\x18\x02H\x00R\x03sql\x12 \n" +
@@ -3470,7 +3480,8 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x04gpus\x18\r \x01(\x01B\n" +
 	"\xc8\xf3\x18\x04\xd2\xf3\x18\x02\x06\bR\x04gpus\x12C\n" +
 	"\x06labels\x18\x0e \x03(\v2\x1e.millrace.v1.Stage.LabelsEntryB\v\xc8\xf3\x18\x04\xd2\xf3\x18\x03\x06\b\aR\x06labels\x12<\n" +
-	"\x06limits\x18\x0f \x01(\v2\x17.millrace.v1.StepLimitsB\v\xc8\xf3\x18\x04\xd2\xf3\x18\x03\x06\b\aR\x06limits\x1a9\n" +
+	"\x06limits\x18\x0f \x01(\v2\x17.millrace.v1.StepLimitsB\v\xc8\xf3\x18\x04\xd2\xf3\x18\x03\x06\b\aR\x06limits\x12.\n" +
+	"\fmemory_bytes\x18\x10 \x01(\x03B\v\xc8\xf3\x18\x04\xd2\xf3\x18\x03\x06\b\aR\vmemoryBytes\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\v\n" +

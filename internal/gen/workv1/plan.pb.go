@@ -3840,7 +3840,9 @@ type Needs struct {
 	// Thousandths of a GPU. More than one GPU is a multiple of 1,000.
 	MilliGpus uint32 `protobuf:"varint,2,opt,name=milli_gpus,json=milliGpus,proto3" json:"milli_gpus,omitempty"`
 	// As in Stage.
-	Labels        map[string]string `protobuf:"bytes,3,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Labels map[string]string `protobuf:"bytes,3,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// As in Stage.
+	MemoryBytes   int64 `protobuf:"varint,4,opt,name=memory_bytes,json=memoryBytes,proto3" json:"memory_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3894,6 +3896,13 @@ func (x *Needs) GetLabels() map[string]string {
 		return x.Labels
 	}
 	return nil
+}
+
+func (x *Needs) GetMemoryBytes() int64 {
+	if x != nil {
+		return x.MemoryBytes
+	}
+	return 0
 }
 
 // ReplanStep plans a job again with the size of its stage's input, if that is large.
@@ -6619,12 +6628,13 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\n" +
 	"SavedTable\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12:\n" +
-	"\aobjects\x18\x02 \x03(\v2 .millrace.work.v1.BookmarkObjectR\aobjects\"\xb2\x01\n" +
+	"\aobjects\x18\x02 \x03(\v2 .millrace.work.v1.BookmarkObjectR\aobjects\"\xd5\x01\n" +
 	"\x05Needs\x12\x12\n" +
 	"\x04cpus\x18\x01 \x01(\rR\x04cpus\x12\x1d\n" +
 	"\n" +
 	"milli_gpus\x18\x02 \x01(\rR\tmilliGpus\x12;\n" +
-	"\x06labels\x18\x03 \x03(\v2#.millrace.work.v1.Needs.LabelsEntryR\x06labels\x1a9\n" +
+	"\x06labels\x18\x03 \x03(\v2#.millrace.work.v1.Needs.LabelsEntryR\x06labels\x12!\n" +
+	"\fmemory_bytes\x18\x04 \x01(\x03R\vmemoryBytes\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xbc\x01\n" +

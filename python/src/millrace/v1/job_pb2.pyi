@@ -363,7 +363,7 @@ class Csv(_message.Message):
     def __init__(self, delimiter: _Optional[str] = ..., quote: _Optional[str] = ..., escape: _Optional[str] = ..., header: bool = ..., comment: _Optional[str] = ..., skip: _Optional[int] = ..., date_format: _Optional[str] = ..., timestamp_format: _Optional[str] = ..., strict: bool = ..., new_line: _Optional[str] = ..., nulls: _Optional[_Iterable[str]] = ..., decimal: _Optional[str] = ..., thousands: _Optional[str] = ..., null_padding: bool = ..., check_comments: bool = ..., names: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Stage(_message.Message):
-    __slots__ = ("name", "sql", "command", "function", "python", "repeat", "reads", "exchange", "command_options", "columns", "python_options", "cpus", "gpus", "labels", "limits")
+    __slots__ = ("name", "sql", "command", "function", "python", "repeat", "reads", "exchange", "command_options", "columns", "python_options", "cpus", "gpus", "labels", "limits", "memory_bytes")
     class LabelsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -386,6 +386,7 @@ class Stage(_message.Message):
     GPUS_FIELD_NUMBER: _ClassVar[int]
     LABELS_FIELD_NUMBER: _ClassVar[int]
     LIMITS_FIELD_NUMBER: _ClassVar[int]
+    MEMORY_BYTES_FIELD_NUMBER: _ClassVar[int]
     name: str
     sql: str
     command: str
@@ -401,7 +402,8 @@ class Stage(_message.Message):
     gpus: float
     labels: _containers.ScalarMap[str, str]
     limits: StepLimits
-    def __init__(self, name: _Optional[str] = ..., sql: _Optional[str] = ..., command: _Optional[str] = ..., function: _Optional[str] = ..., python: _Optional[str] = ..., repeat: _Optional[_Union[Repeat, _Mapping]] = ..., reads: _Optional[str] = ..., exchange: _Optional[_Union[Exchange, str]] = ..., command_options: _Optional[_Union[CommandOptions, _Mapping]] = ..., columns: _Optional[str] = ..., python_options: _Optional[_Union[PythonOptions, _Mapping]] = ..., cpus: _Optional[int] = ..., gpus: _Optional[float] = ..., labels: _Optional[_Mapping[str, str]] = ..., limits: _Optional[_Union[StepLimits, _Mapping]] = ...) -> None: ...
+    memory_bytes: int
+    def __init__(self, name: _Optional[str] = ..., sql: _Optional[str] = ..., command: _Optional[str] = ..., function: _Optional[str] = ..., python: _Optional[str] = ..., repeat: _Optional[_Union[Repeat, _Mapping]] = ..., reads: _Optional[str] = ..., exchange: _Optional[_Union[Exchange, str]] = ..., command_options: _Optional[_Union[CommandOptions, _Mapping]] = ..., columns: _Optional[str] = ..., python_options: _Optional[_Union[PythonOptions, _Mapping]] = ..., cpus: _Optional[int] = ..., gpus: _Optional[float] = ..., labels: _Optional[_Mapping[str, str]] = ..., limits: _Optional[_Union[StepLimits, _Mapping]] = ..., memory_bytes: _Optional[int] = ...) -> None: ...
 
 class StepLimits(_message.Message):
     __slots__ = ("concurrency", "rate", "retries", "timeout")

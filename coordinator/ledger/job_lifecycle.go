@@ -47,8 +47,8 @@ type job struct {
 	pendingCost  int64     // the estimated cost of the job's active leases, in nanoseconds
 	waitingSince plan.Time // when the job was last queued or got a lease
 
-	// firstCPUs is JobSubmitted.FirstCPUs. It only spares preemptions, so it isn't logged, and is 0 after a failover.
-	firstCPUs int
+	// firstNeeds is JobSubmitted.FirstNeeds. It only spares preemptions, so it isn't logged, and a failover loses it.
+	firstNeeds needs.Sum
 
 	// reservation is the claim of one of the job's batches on a worker, or nil.
 	reservation *reservation

@@ -78,6 +78,9 @@ func (l *Ledger) fit(batch *batch, worker *workers.Worker) why.Reason {
 // whyNotNow returns the reason why a worker's current load or state leaves no room for a batch, or why.Nothing.
 // Because avoids calls it, it must use no check that depends on avoids, such as canRun or needsNoSlot.
 func (l *Ledger) whyNotNow(batch *batch, worker *workers.Worker) why.Reason {
+	if r := l.checkMemorySlots(batch, worker); r.Kind != why.Nothing {
+		return r
+	}
 	if batch.isolated && worker.Leases > 0 || batch.wantsAll() && l.occupied(worker) {
 		return why.Reason{Kind: why.Alone}
 	}
@@ -153,6 +156,9 @@ func (l *Ledger) whyIneligible(batch *batch, worker *workers.Worker) why.Reason 
 	stage := batch.stage
 	if r := stage.group.missing(worker); r.Kind != why.Nothing {
 		return r
+	}
+	if quota := stage.job.user.quota; quota > 0 && stage.group.memorySlots(worker) > quota {
+		return why.Reason{Kind: why.MemoryOverQuota}
 	}
 	if x := stage.ineligibilities.find(worker, l.now); x != nil {
 		return why.Reason{Kind: verdict.Policies[x.class].Ineligibility, Name: x.reason}

@@ -116,10 +116,10 @@ func (l *Ledger) lacksOnlySlots(batch *batch, worker *workers.Worker) bool {
 // plansInVain reports whether a stage would only plan a job for whose first step the candidates can't make room.
 func (l *Ledger) plansInVain(waiting *stage, worker *workers.Worker, candidates []*lease) bool {
 	job := waiting.job
-	if waiting.plan != nil || job.firstCPUs <= 1 {
+	if waiting.plan != nil {
 		return false
 	}
-	first := &stage{job: job, group: waiting.group, needs: needs.Sum{CPUs: job.firstCPUs}}
+	first := &stage{job: job, group: &group{needs: job.firstNeeds, maxMemoryBytes: needs.UsableMemory(worker.Memory, job.Settings.Limits)}}
 	return len(l.chooseVictims(&batch{stage: first}, worker, candidates)) == 0
 }
 

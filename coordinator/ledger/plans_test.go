@@ -67,11 +67,11 @@ func makePlan(a args) *workpb.Plan {
 			n, _ := strconv.ParseInt(prefix, 10, 64)
 			s.PrefixLimit = &n
 		}
-		if i == 0 && (a.has("warm") || a.num("gpus")+a.num("cpus")+a.num("step") > 0) {
+		if i == 0 && (a.has("warm") || a.num("gpus")+a.num("cpus")+a.num("mib")+a.num("step") > 0) {
 			s.Steps = []*workpb.Step{{
 				Processor: &workpb.Step_Command{Command: &workpb.CommandStep{Options: &pb.CommandOptions{Warm: a.has("warm")}}},
 				JobStage:  uint32(a.num("step")),
-				Needs:     &workpb.Needs{Cpus: uint32(a.num("cpus")), MilliGpus: uint32(a.num("gpus")), Labels: labels(a.list("labels"))},
+				Needs:     &workpb.Needs{Cpus: uint32(a.num("cpus")), MemoryBytes: a.num("mib") << 20, MilliGpus: uint32(a.num("gpus")), Labels: labels(a.list("labels"))},
 			}}
 		}
 		made.Stages = append(made.Stages, s)

@@ -200,7 +200,9 @@ func (l *Ledger) takeSample(worker *workers.Worker) {
 func (l *Ledger) newWorker(p *pool, stage *stage) *workers.Worker {
 	worker := &workers.Worker{
 		Speed: 1,
-		Hello: workers.Hello{Labels: p.labels, Slots: unknownSize, GPUs: unknownSize, Processors: stage.group.processors},
+		Hello: workers.Hello{
+			Labels: p.labels, Slots: unknownSize, GPUs: unknownSize, Memory: math.MaxInt64, Processors: stage.group.processors,
+		},
 	}
 	if p.declaresGPUs() {
 		worker.GPUs = p.gpus()
@@ -214,6 +216,7 @@ func (l *Ledger) newWorker(p *pool, stage *stage) *workers.Worker {
 		return worker
 	}
 	worker.Processors = sample.Processors
+	worker.Memory = sample.Memory
 	worker.GPUs = p.gpus()
 	// Trust the example worker's GPUs over the pool's declaration, because all workers of a pool are alike.
 	if p.Name != "" {

@@ -112,7 +112,7 @@ func (m *placement) keep(running []*lease, most int) (n int) {
 // add places n more leases of a stage, as far as its user's quota and the pools allow.
 func (m *placement) add(stage *stage, n int) {
 	u := stage.job.user
-	each := max(stage.needs.CPUs, 1)
+	each := stage.group.estimateSlotsPerLease()
 	if u.quota > 0 {
 		n = min(n, max(u.quota-m.slots[u]+each-1, 0)/each)
 	}
@@ -174,7 +174,7 @@ func (m *placement) grow(g *growth, batch *batch, n int) int {
 			g.last.worker = worker
 			taken := g.last.take(stage, n)
 			n -= taken
-			g.slots += taken * stage.needs.Slots(worker.Slots)
+			g.slots += taken * stage.group.slotsPerLease(worker)
 		}
 		if n == 0 || len(g.pool.workers)+g.workers >= int(g.pool.Max) {
 			return n
@@ -186,7 +186,7 @@ func (m *placement) grow(g *growth, batch *batch, n int) int {
 
 // take places up to n leases of a stage on the bin's worker, and returns how many it has placed.
 func (b *bin) take(stage *stage, n int) int {
-	each := stage.needs.Slots(b.worker.Slots)
+	each := stage.group.slotsPerLease(b.worker)
 	n = min(n, (b.worker.Slots-b.slots)/each)
 	if stage.needs.GPUs > 0 {
 		n = min(n, stage.needs.GPUs.FitsInto(b.worker.GPUs)-int((b.gpus+stage.needs.GPUs-1)/stage.needs.GPUs))

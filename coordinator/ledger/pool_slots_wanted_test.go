@@ -74,7 +74,7 @@ func (p *loop) work(w *loopWorker) {
 	switch age := p.now - w.since; {
 	case p.now < w.attaches:
 	case p.now == w.attaches:
-		p.do("attach %s labels=pool:p processors=command:* left=%ds", w.name, p.life)
+		p.do("attach %s labels=pool:p processors=command:* mib=1024 left=%ds", w.name, p.life)
 		p.do("credit %s 1", w.name)
 	case w.lease != nil && age >= p.takes(w.lease):
 		result := "done %s %[1]s took=%ds output=/out bytes=8000000"
@@ -158,6 +158,7 @@ func TestAJobThatCannotRunStopsWantingWorkers(t *testing.T) {
 		{loopCase{name: "lack the label `gpu=yes`", submit: "labels=gpu:yes"}, 0},
 		{loopCase{name: "have no Python environment named `ml`", submit: "requires=python:ml"}, 1},
 		{loopCase{name: "lack the 1 GPU", plan: wholeFiles(9) + " gpus=1000"}, 1},
+		{loopCase{name: "lack the 2GiB", plan: wholeFiles(9) + " mib=2048"}, 1},
 		{loopCase{name: "even new ones", plan: wholeFiles(9), stages: []int{900}, max: 1, life: 60}, 1},
 	} {
 		p := &loop{loopCase: c.loopCase}

@@ -18,6 +18,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/needs"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/tests/scripttest"
@@ -460,15 +461,15 @@ func (h *harness) submitted(a args) ledger.JobSubmitted {
 		stepLimits = []*pb.StepLimits{{Rate: rateOf(rate), Concurrency: uint32(a.num("limit"))}}
 	}
 	return ledger.JobSubmitted{
-		FirstCPUs: int(a.num("cpus")),
-		Key:       a.named["key"], TemporaryKey: a.has("temporary"), Spec: []byte(a.named["spec"]), PlanOnly: a.has("plan-only"), Uploads: []byte(a.named["uploads"]),
+		FirstNeeds: needs.Sum{CPUs: int(a.num("cpus")), MemoryBytes: a.num("step-mib") << 20},
+		Key:        a.named["key"], TemporaryKey: a.has("temporary"), Spec: []byte(a.named["spec"]), PlanOnly: a.has("plan-only"), Uploads: []byte(a.named["uploads"]),
 		Settings: &facts.Settings{
 			Priority: int32(a.num("priority")), Weight: weight, Delay: plan.Limit(a.time("delay")),
 			MaxAttempts: uint32(a.num("attempts")), MaxBad: &facts.Allowance{Records: uint64(a.num("bad")), Share: float64(a.num("share")) / 100},
 			Labels: labels(a.list("labels")), Requires: a.list("requires"),
 			User: a.named["user"], Once: a.has("once"), RetainBytes: a.num("retain"), Speculate: speculate(a.has("speculate"), a.has("no-speculate")), KeepFor: plan.Limit(a.time("for")),
 			Limits: &pb.Limits{
-				Deadline: plan.Limit(a.time("deadline")), BatchTimeout: plan.Limit(a.time("timeout")),
+				Deadline: plan.Limit(a.time("deadline")), BatchTimeout: plan.Limit(a.time("timeout")), MaxMemoryBytes: a.num("mib") << 20,
 				RetryBudget: uint64(a.num("budget")), Concurrency: uint32(a.num("limit")), Rate: rateOf(a.named["rate"]),
 			},
 			Identity: identityOf(a), StepLimits: stepLimits,
@@ -487,7 +488,7 @@ func (h *harness) attached(a args) ledger.Event {
 	}
 	e := ledger.WorkerAttached{Hello: workers.Hello{
 		Worker: w, Session: session, Incarnation: uint64(a.num("inc")), Slots: int(max(a.num("slots"), 1)),
-		Labels: labels(a.list("labels")), Processors: a.list("processors"), GPUs: int(a.num("gpus")),
+		Labels: labels(a.list("labels")), Processors: a.list("processors"), GPUs: int(a.num("gpus")), Memory: a.num("mib") << 20,
 		Supervisor: uint64(a.num("supervisor")), TimeLeft: a.time("left"), Host: a.named["host"],
 		Crash: workers.Crash{Count: uint32(a.num("crashes")), Reason: "was killed by SIGSEGV", Deliberate: a.named["fatal"] != ""},
 	}}

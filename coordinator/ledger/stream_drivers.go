@@ -61,7 +61,7 @@ func (l *Ledger) fillStreamSlots(worker *workers.Worker) bool {
 		stage := s.job.oldest()
 		batch := l.nextDriver(s.job)
 		lacksGPUs := stage.needs.GPUs > 0 && l.freeGPUs(stage, worker) == 0
-		fits := batch != nil && !lacksGPUs
+		fits := batch != nil && !lacksGPUs && stage.group.memorySlots(worker) <= max(s.slots, 1)
 		if !fits || s.job.user.full() || !l.mayUseStreamSlots(batch, worker) {
 			continue
 		}

@@ -192,7 +192,7 @@ func (l *Ledger) historyWanted(job *job) {
 
 func (l *Ledger) slotsWanted(job *job, at plan.Time) (slots int) {
 	for _, x := range l.wantsOf(job, max(maxPlaced/len(l.jobs), 1), at) {
-		slots += x.leases * max(x.stage.needs.CPUs, 1)
+		slots += x.leases * x.stage.group.estimateSlotsPerLease()
 	}
 	return slots
 }

@@ -19,7 +19,7 @@ func (b *batch) slotsNeeded(worker *workers.Worker) int {
 	if b.wantsAll() {
 		return worker.Slots
 	}
-	return b.stage.needs.Slots(worker.Slots)
+	return b.stage.group.slotsPerLease(worker)
 }
 
 // hasRoomBeside reports whether a worker would have the slots and GPUs for a batch if only some of its leases stayed.
@@ -46,7 +46,7 @@ func (l *Ledger) hasRoomBeside(batch *batch, worker *workers.Worker, stays func(
 	case batch.isolated:
 		return len(remaining.leases) == 0
 	case onlyDrivers: // as in lacksRoom, the batch takes the slots that the streams leave
-		return free > 0
+		return free >= max(batch.stage.group.memorySlots(worker), 1)
 	}
 	return !batch.wantsAll() && free >= batch.slotsNeeded(worker)
 }
@@ -61,6 +61,8 @@ func (l *Ledger) lacksRoom(stage *stage, worker *workers.Worker) why.Reason {
 	// slots.
 	case stage.needs.CPUs > 1 && worker.Free() < stage.needs.Slots(worker.Slots) && l.occupied(worker):
 		return why.Reason{Kind: why.FewSlots}
+	case stage.group.memorySlots(worker) > max(worker.Free(), 1):
+		return why.Reason{Kind: why.FewSlots}
 	}
 	return why.Reason{}
 }
@@ -71,7 +73,7 @@ func (s *stage) slotsOn(worker *workers.Worker) int {
 	if u := s.job.user; u.quota > 0 {
 		free = min(free, u.quota-u.slots)
 	}
-	return s.needs.Slots(free)
+	return max(s.needs.Slots(free), s.group.memorySlots(worker))
 }
 
 // freeGPUs returns the GPUs for a stage's next lease on a worker. The result is empty if the GPUs are taken or the
@@ -122,7 +124,7 @@ func (load *workerLoad) gpuUsage() (used needs.Usage, shared map[*stage]needs.De
 
 // leasesAtOnce returns how many leases with the group's requirements a worker can run at the same time.
 func (p *group) leasesAtOnce(worker *workers.Worker) int {
-	n := worker.Slots / p.needs.Slots(worker.Slots)
+	n := worker.Slots / p.slotsPerLease(worker)
 	if p.needs.GPUs > 0 {
 		return min(n, p.needs.GPUs.FitsInto(worker.GPUs))
 	}

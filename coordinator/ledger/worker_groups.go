@@ -12,7 +12,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/needs"
 )
 
-// group is the set of workers that have certain labels, GPUs and processors. Stages with the same
+// group is the set of workers that have certain labels, GPUs, memory and processors. Stages with the same
 // requirements share a group, and a worker looks only at the queues of its own groups.
 type group struct {
 	key        string
@@ -21,6 +21,8 @@ type group struct {
 	processors []string
 	needs      needs.Sum
 	planner    string // Config.Planner
+	// maxMemoryBytes is the memory limit of the stages' jobs on each worker. It is 0 unless the stages declare memory.
+	maxMemoryBytes int64
 	// plans is true if the group's only member is the planner. Otherwise the planner is not a member.
 	plans     bool
 	members   []*workers.Worker // in no order
@@ -58,6 +60,9 @@ func (g *group) missing(worker *workers.Worker) why.Reason {
 	if n := g.needs.GPUs.Devices(); worker.GPUs < n {
 		return why.Reason{Kind: why.LacksGPUs, Name: why.Count(n, "GPU", "GPUs")}
 	}
+	if g.memorySlots(worker) > worker.Slots {
+		return why.Reason{Kind: why.LacksMemory, Name: needs.FormatMemory(g.needs.MemoryBytes)}
+	}
 	for _, want := range g.processors {
 		if !slices.Contains(worker.Processors, want) &&
 			!(strings.HasPrefix(want, program) && slices.Contains(worker.Processors, anyProgram)) {
@@ -75,12 +80,17 @@ func (l *Ledger) acquireGroup(stage *stage) *group {
 		processors = stage.plan.Requires
 	}
 	plans := l.cfg.Planner != "" && stage.plansOrCommits()
-	key := fmt.Sprintf("%q%q%d %d %t", labels, processors, stage.needs.CPUs, stage.needs.GPUs, plans)
+	var maxMemoryBytes int64
+	if stage.needs.MemoryBytes > 0 {
+		maxMemoryBytes = needs.UsableMemory(math.MaxInt64, stage.job.Settings.Limits)
+	}
+	key := fmt.Sprintf("%q%q%d %d %t %d %d", labels, processors, stage.needs.CPUs, stage.needs.GPUs, plans, stage.needs.MemoryBytes, maxMemoryBytes)
 	g := l.groups[key]
 	if g == nil {
 		g = &group{key: key, labels: labels, labelKeys: slices.Sorted(maps.Keys(labels)), processors: processors, needs: stage.needs}
 		g.planner = l.cfg.Planner
 		g.plans = plans
+		g.maxMemoryBytes = maxMemoryBytes
 		l.groups[key] = g
 		for worker, load := range l.loads {
 			g.admit(worker, load)

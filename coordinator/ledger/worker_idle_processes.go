@@ -73,7 +73,9 @@ func (l *Ledger) endProcesses(stage *stage) {
 }
 
 // displaces reports whether starting a lease of this stage may end another stage's idle process.
-func (s *stage) displaces() bool { return s.needs.Warm > 0 || s.needs.GPUs > 0 }
+func (s *stage) displaces() bool {
+	return s.needs.Warm > 0 || s.needs.GPUs > 0 || s.needs.MemoryBytes > 0
+}
 
 // chooseWarm is like choose, but first serves a stage whose idle process on the worker is still within its time
 // slice.

@@ -167,7 +167,7 @@ func (l *Ledger) batchToAdopt(worker *workers.Worker, h *workpb.HeldLease) *batc
 	}
 	// If the lease has more slots than usual, assume that the batch needs all of a worker's memory. The log
 	// doesn't record that need.
-	if int(h.Slots) > stage.needs.Slots(worker.Slots) && !l.spreads(batch) && !batch.isolated {
+	if int(h.Slots) > stage.group.slotsPerLease(worker) && !l.spreads(batch) && !batch.isolated {
 		batch.slots = allSlots
 	}
 	return batch

@@ -15,6 +15,7 @@ import (
 	"github.com/millrace/millrace/coordinator/raw"
 	"github.com/millrace/millrace/internal/contract/endpoint"
 	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/needs"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -42,9 +43,9 @@ func Submission(r *pb.SubmitJobRequest, client *workpb.ClientOptions, user strin
 	if r.GetKey() != "" {
 		settings.RequestId = r.GetRequestId()
 	}
-	firstCPUs := 0
+	var firstNeeds needs.Sum
 	if stages := jobspec.Stages(r.GetSpec()); len(stages) > 0 && !r.GetPlanOnly() {
-		firstCPUs = int(stages[0].GetCpus())
+		firstNeeds = needs.Sum{CPUs: int(stages[0].GetCpus()), MemoryBytes: stages[0].GetMemoryBytes()}
 	}
 	return ledger.JobSubmitted{
 		Key:          cmp.Or(r.GetKey(), r.GetRequestId()),
@@ -52,7 +53,7 @@ func Submission(r *pb.SubmitJobRequest, client *workpb.ClientOptions, user strin
 		Settings:     settings,
 		Spec:         plan.Marshal(r.GetSpec()),
 		PlanOnly:     r.GetPlanOnly(),
-		FirstCPUs:    firstCPUs,
+		FirstNeeds:   firstNeeds,
 		Uploads:      uploads(r.GetUploads()),
 	}
 }

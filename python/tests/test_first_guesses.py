@@ -1,6 +1,7 @@
 """Workloads as a user of Ray Data types them, and arrays in every verb."""
 
 import io
+import os
 import pickle
 import sys
 import wave
@@ -31,6 +32,18 @@ def test_crawl_to_vectors():
         Embed, batch_size=2, fn_constructor_args=(2,), concurrency=(1, 2), num_cpus=0.5
     )
     assert vectors.take_batch()["vector"].tolist() == [[8, 8], [6, 6], [15, 15]]
+
+
+def test_memory_limits_the_copies_of_a_model():
+    class Model:
+        def __call__(self, batch):
+            return {"pid": [os.getpid()]}
+
+    limits = {"slots": 4, "max_memory": "1GiB"}
+    rows = mill.range(160).map_batches(Model, batch_size=8, memory=5e8, **limits).take_all()
+    assert len({row["pid"] for row in rows}) <= 2
+    with pytest.raises(Exception, match="needs 2GiB"):
+        list(mill.map(abs, [1], memory="2GiB", **limits))
 
 
 def test_arguments_for_the_calls_of_a_class(cluster):

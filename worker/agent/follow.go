@@ -11,6 +11,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/needs"
 	"github.com/millrace/millrace/internal/contract/rpc"
 	"github.com/millrace/millrace/internal/engine/connector"
 	"github.com/millrace/millrace/internal/engine/planner"
@@ -51,7 +52,7 @@ func (a *Agent) follow(job *workpb.JobContext, step *workpb.StreamStep) processo
 	return stream.New(step, job, stream.Deps{
 		Stop: console.Stop, Draining: a.draining.Done(), DryRun: console.DryRun, Store: a.store, Roots: a.config.Roots,
 		TempDir: a.temp.Path(), TempBytes: a.config.TempBytes, Every: job.GetSpec().GetSink().GetFiles().GetEvery().AsDuration(),
-		MemoryBytes: min(a.config.MemoryBytes, cmp.Or(job.GetSpec().GetLimits().GetMaxMemoryBytes(), a.config.MemoryBytes)),
+		MemoryBytes: needs.UsableMemory(a.config.MemoryBytes, job.GetSpec().GetLimits()),
 		Make: func(step *workpb.Step) (processor.Step, error) {
 			if step.GetSql() != nil {
 				return a.query(engine, job, step.GetSql())

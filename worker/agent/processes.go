@@ -26,6 +26,8 @@ const staleAfter = 30 * time.Second
 type processPool struct {
 	slots int
 	gpus  []string
+	// memoryBytes is the memory that the slots divide among them.
+	memoryBytes int64
 	// warn reports that a process did not exit cleanly, or that its files remain.
 	warn func(*workpb.JobContext, error)
 
@@ -68,8 +70,10 @@ type pooledStep struct {
 	job   *workpb.JobContext
 	cpus  int
 	share needs.Share
+	// memoryBytes is the memory that the step declares for each process, or 0.
+	memoryBytes int64
 	// slots is how many slots one process occupies. If several steps of a lease keep a process running, they
-	// divide the lease's slots among them.
+	// divide the slots for the lease's cores among them, but each occupies at least the slots for its own memory.
 	slots  float64
 	shared bool // one instance serves concurrent batches
 	make   func(gpus []string) processor.Step
@@ -91,9 +95,15 @@ func (p *processPool) Step(job *workpb.JobContext, planned *workpb.Step, makeSte
 		cpus:  int(planned.GetNeeds().GetCpus()),
 		share: needs.Share(planned.GetNeeds().GetMilliGpus()),
 		make:  makeStep,
+
+		memoryBytes: planned.GetNeeds().GetMemoryBytes(),
 	}
 	if sum := needs.Of(job.GetStage()); needs.IsWarm(planned) {
 		s.slots = float64(sum.Slots(p.slots)) / float64(max(sum.Warm, 1))
+	}
+	if s.memoryBytes > 0 {
+		usable := needs.UsableMemory(p.memoryBytes, job.GetSpec().GetLimits())
+		s.slots = max(s.slots, float64(p.slots)*float64(s.memoryBytes)/float64(usable))
 	}
 	inLanes := s.streams() && jobspec.SharesProcess(planned.GetPython())
 	hasNoSlot := s.slots == 0 && s.share == 0
@@ -110,6 +120,8 @@ func (s *pooledStep) Run(ctx context.Context, a *processor.Attempt, in processor
 	if s.cpus > 0 || !a.OnlyBatch {
 		own.Threads = min(max(s.cpus, 1), s.pool.slots)
 	}
+	// A lease that shares another lease's slots has the memory of only one slot, but it sets the limit of their process.
+	own.MemoryBytes = max(a.MemoryBytes, s.memoryBytes)
 	for i := range a.LeasedGPUs.All() {
 		if s.share > 0 && i < len(s.pool.gpus) {
 			own.GPUs = append(own.GPUs, s.pool.gpus[i])

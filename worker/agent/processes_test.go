@@ -33,6 +33,10 @@ func (f fakeProcess) Close() error { f.ended(); return nil }
 
 func (w *poolWatcher) step(job uint64, milliGPUs uint32) processor.Step {
 	planned := &workpb.Step{Processor: &workpb.Step_Python{Python: &workpb.PythonStep{}}, Needs: &workpb.Needs{MilliGpus: milliGPUs}}
+	return w.plannedStep(job, planned)
+}
+
+func (w *poolWatcher) plannedStep(job uint64, planned *workpb.Step) processor.Step {
 	return w.pool.Step(&workpb.JobContext{Job: job, Stage: &workpb.StagePlan{Steps: []*workpb.Step{planned}}}, planned, func(gpus []string) processor.Step {
 		name := fmt.Sprint(job, strings.Join(gpus, ""))
 		w.events = append(w.events, "+"+name)
@@ -65,6 +69,22 @@ func TestProcessesStayWithinTheSlots(t *testing.T) {
 	w.want("-1")
 	_ = three.Close()
 	w.want("-3")
+}
+
+func TestProcessPool_CountsDeclaredMemory(t *testing.T) {
+	w := &poolWatcher{T: t, pool: newProcessPool(4, nil)}
+	w.pool.memoryBytes = 1000
+	function := func(job uint64, bytes int64) processor.Step {
+		return w.plannedStep(job, &workpb.Step{Processor: &workpb.Step_Python{Python: &workpb.PythonStep{}}, Needs: &workpb.Needs{MemoryBytes: bytes}})
+	}
+	for _, s := range []processor.Step{function(1, 500), function(2, 500), function(3, 0)} {
+		w.run(s, 0, func() {})
+	}
+	w.want("+1 +2 -1 +3")
+
+	program := &workpb.Step{Processor: &workpb.Step_Command{Command: &workpb.CommandStep{}}, Needs: &workpb.Needs{MemoryBytes: 700}}
+	w.run(w.plannedStep(4, program), 0, func() {})
+	w.want("-2 +4")
 }
 
 func TestProcessHoldsItsGPU(t *testing.T) {

@@ -99,7 +99,7 @@ func (a *Agent) isAsync(ctx context.Context, job *workpb.JobContext, s *pb.Stage
 	trial.TempDir = func() (string, error) { return a.temp.Path(), nil }
 	trial.Status = func(string) {}
 	trial.Count = func(string, int64) {}
-	mayRunHere := s.GetGpus() == 0 && len(s.GetLabels()) == 0
+	mayRunHere := s.GetGpus() == 0 && s.GetMemoryBytes() == 0 && len(s.GetLabels()) == 0
 	return python.IsAsync(ctx, trial, function, a.box.For(job.GetUser(), nil), mayRunHere)
 }
 

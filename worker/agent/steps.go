@@ -41,6 +41,7 @@ func (a *Agent) makeRunner() {
 		a.engine.Warm()
 	}
 	a.processes = newProcessPool(c.Slots, c.GPUs)
+	a.processes.memoryBytes = c.MemoryBytes
 	a.processes.warn = a.warnOfExit
 	maxCopyBytes := c.TempBytes
 	// Don't limit the copies in `run`, which has no flag to raise the limit.
@@ -238,10 +239,29 @@ func (a *Agent) plan(ctx context.Context, job *workpb.JobContext, files *uploads
 		return step.Run(ctx, trial, in, out)
 	}
 	plan, err := planner.Plan(ctx, job, deps)
+	if err := a.checkLocalMemory(job, plan); err != nil {
+		return nil, err
+	}
 	if plan != nil && slices.ContainsFunc(jobspec.Stages(job.GetSpec()), func(s *pb.Stage) bool { return s.GetFunction() != "" }) {
 		plan.Build = buildid.Own()
 	}
 	return plan, err
+}
+
+// checkLocalMemory refuses the plan of a local run if the steps of a stage together declare more memory than the only
+// worker has. The job would otherwise wait for a larger worker. The plan may be nil.
+func (a *Agent) checkLocalMemory(job *workpb.JobContext, plan *workpb.Plan) error {
+	if !a.config.SingleUser || a.config.Hosts > 0 {
+		return nil
+	}
+	usable := needs.UsableMemory(a.config.MemoryBytes, job.GetSpec().GetLimits())
+	for _, stage := range plan.GetStages() {
+		if needed := needs.Of(stage).MemoryBytes; needed > usable {
+			return processor.Fatal("steps that run together need %s of memory, and the job may use %s on this machine: lower --memory, or raise --max-memory",
+				needs.FormatMemory(needed), needs.FormatMemory(usable))
+		}
+	}
+	return nil
 }
 
 func (a *Agent) plannerDeps(files *uploads.Files) planner.Deps {

@@ -18,6 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/cluster/joblog"
 	"github.com/millrace/millrace/internal/cluster/shuffle"
 	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/needs"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/connector"
 	"github.com/millrace/millrace/internal/engine/exchange"
@@ -296,10 +297,7 @@ func (r *Runner) dispatch(
 func (r *Runner) env() connector.Env { return connector.Env{Roots: r.Roots, Network: r.Network} }
 
 func (r *Runner) memory(job *workpb.JobContext) int64 {
-	if limit := job.GetSpec().GetLimits().GetMaxMemoryBytes(); limit > 0 {
-		return min(limit, r.MemoryBytes)
-	}
-	return r.MemoryBytes
+	return needs.UsableMemory(r.MemoryBytes, job.GetSpec().GetLimits())
 }
 
 func (r *Runner) reader(job *workpb.JobContext, files *uploads.Files) *source.Reader {

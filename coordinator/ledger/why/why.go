@@ -15,7 +15,7 @@ import (
 // Kind is a kind of reason why a batch is not leased.
 type Kind uint8
 
-// The kinds of reasons. The first group applies to a job, and the second group to a worker.
+// The kinds of reasons. The first group applies to a job, and the other groups to a worker.
 const (
 	Nothing       Kind = iota // the batch can be leased
 	Uploading                 // the job's client has not uploaded all files yet
@@ -58,10 +58,15 @@ const (
 	Cramped        // other stages of the job hold slots that the batch would use
 	Reserved       // the worker is reserved for another batch
 	GPUsTaken      // the worker's free GPU capacity is less than the amount in Name
-	FewSlots       // the worker has fewer free slots than the stage needs cores
+	FewSlots       // the worker has fewer free slots than the stage needs for its cores or memory
 	NotLoaded      // the worker has not loaded the stage's function, but other workers have
 	Streaming      // all of the worker's slots are taken by the drivers of streams
 	Busy           // the worker has no free slot
+
+	LacksMemory       // the job may use less memory on the worker than the amount in Name
+	MemoryOverQuota   // the slots that hold the stage's memory on the worker would exceed the user's quota
+	StreamsHoldMemory // the drivers of streams leave too few of the worker's slots for the stage's memory
+
 	Kinds
 )
 
@@ -84,10 +89,14 @@ var workerPhrases = [Kinds][2]string{
 	Reserved:       {"is reserved for a batch that waits for slots or GPUs", "are reserved for batches that wait for slots or GPUs"},
 	LacksGPUs:      {"lacks the %s that the stage needs", "lack the %s that the stage needs"},
 	GPUsTaken:      {"has its GPUs in use (--gpus %s)", "have their GPUs in use (--gpus %s)"},
-	FewSlots:       {"has too few free slots for --cpus", "have too few free slots for --cpus"},
+	FewSlots:       {"has too few free slots for --cpus or --memory", "have too few free slots for --cpus or --memory"},
 	NotLoaded:      {"has not loaded the function, and other workers have", "have not loaded the function, and other workers have"},
 	Streaming:      {"has a stream in every slot (add a worker, or pause a stream)", "have a stream in every slot (add a worker, or pause a stream)"},
 	Busy:           {"is busy", "are busy"},
+
+	LacksMemory:       {"lacks the %s that the stage needs (lower --memory, or raise --max-memory)", "lack the %s that the stage needs (lower --memory, or raise --max-memory)"},
+	MemoryOverQuota:   {"needs more slots for --memory than the user's quota leaves", "need more slots for --memory than the user's quota leaves"},
+	StreamsHoldMemory: {"has too few slots for --memory beside its streams (add a worker, or pause a stream)", "have too few slots for --memory beside their streams (add a worker, or pause a stream)"},
 }
 
 // Reason is why a batch or a job waits.

@@ -162,7 +162,7 @@ func addResourceFlags(cmd *cobra.Command) *runOptions {
 	o := &runOptions{}
 	f := settings.Flags{FlagSet: cmd.Flags()}
 	f.Count(&o.Slots, "slots", "all cores, or as many as -j needs", 1, "run this many batches at once")
-	f.Bytes(&o.MemoryBytes, "max-memory", "70% of free memory, at most 768MiB", 1, "the memory limit for batches")
+	f.Bytes(&o.MemoryBytes, "max-memory", "70% of free memory, at most 768MiB without --memory", 1, "the memory limit for batches")
 	return o
 }
 
@@ -289,6 +289,10 @@ func (a *app) run(ctx context.Context, job *newJob, o *runOptions) (err error) {
 // runHere configures this process for a job, and runs the job. The reporter gets the job's events and result.
 func (a *app) runHere(ctx context.Context, r *reporter, job *newJob, o *runOptions) error {
 	o.MemoryBytes = cmp.Or(o.MemoryBytes, job.Spec.GetLimits().GetMaxMemoryBytes())
+	// The usual default is capped to keep the engine small, which is no reason to refuse a process that fits the machine.
+	if o.MemoryBytes == 0 && jobspec.MaxStepMemory(job.Spec) > 0 {
+		o.MemoryBytes = embedded.FreeMemory()
+	}
 	o.AddSlots = o.Slots == 0
 	if err := o.finish(); err != nil {
 		return err

@@ -40,6 +40,7 @@ var flagHabits = []habit{
 	{"cores cpu cpus memory gpus", "resources", "use --resources, such as cpu=4,memory=8Gi,nvidia.com/gpu=1"},
 	{"jobs P max-procs", "concurrency", "use -j N (--concurrency)"},
 	{"j jobs", "slots", ""},
+	{"mem mem-per-cpu", "memory", ""},
 	{"mem memory mem-per-cpu", "max-memory", ""},
 	{"array", "command", "give the values after the command, as in --command 'PROGRAM {}' ::: $(seq 1 10)"},
 	{"dependency after depends-on", "upload", "run millrace wait ID && millrace submit …"},

@@ -59,7 +59,7 @@ func TestHabitsOfClusterManagersGetHints(t *testing.T) {
 	w := newInProcessWorld(t, nil)
 	for typed, hint := range map[string]string{
 		"cancel --all": "--live", "list -w": "millrace top", "whoami": "millrace login", "squeue": "millrace list",
-		"submit --array 1-9": ":::", "submit --mem 1G": "--max-memory", "submit --dependency a": "millrace wait",
+		"submit --array 1-9": ":::", "submit --mem 1G": "--memory", "submit --dependency a": "millrace wait",
 		"submit --keep-for 1h": "--keep?", "coordinator --keep 1h": "--keep-for?",
 		"admin token list": "admin ban", "admin token revoke a": "admin ban", "workers list": "alone", "admin tokens": "did you mean token?",
 	} {

@@ -30,7 +30,7 @@ var helpTopics = []helpTopic{
 	}},
 	{"tuning", "batch sizes, memory, cores and GPUs", tuningHelp, []flagGroup{
 		{"Tune batches", []string{"batch", "partitions", "speculate", "start-after"}},
-		{"Tune resources", []string{"slots", "max-memory", "cpus", "gpus", "gpu-devices", "exchange-port"}},
+		{"Tune resources", []string{"slots", "max-memory", "cpus", "memory", "gpus", "gpu-devices", "exchange-port"}},
 	}},
 	{"hadoop", "the mappers and reducers of Hadoop Streaming", hadoopHelp, []flagGroup{
 		{"Run Hadoop Streaming's programs", []string{"mapper", "reducer"}},

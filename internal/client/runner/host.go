@@ -39,7 +39,7 @@ func RunHost(ctx context.Context, config agent.Config) error {
 		if err != nil {
 			return err
 		}
-		if err := checkNeeds(client.Setup.GetSpec(), len(config.GPUs)); err != nil {
+		if err := checkNeeds(client.Setup.GetSpec(), len(config.GPUs), config.MemoryBytes); err != nil {
 			return err
 		}
 		if err := enterWorkDir(ctx, client); err != nil {

@@ -92,10 +92,12 @@ func Run(ctx context.Context, spec *pb.JobSpec, local Local, o Options) error {
 	r.summary.Local = &pb.LocalRun{Slots: int32(local.Slots)}
 	dropStageLabels(spec)
 	gpus := len(local.GPUs)
-	if len(local.Hosts) > 0 { // skip the check for GPUs here, because each host checks its own
+	memoryBytes := local.MemoryBytes
+	if len(local.Hosts) > 0 { // skip the checks for GPUs and memory here, because each host checks its own
 		gpus = math.MaxInt
+		memoryBytes = math.MaxInt64
 	}
-	err := cmp.Or(checkLocal(spec, local.Functions), checkNeeds(spec, gpus), checkIncremental(spec), checkStore(spec, local))
+	err := cmp.Or(checkLocal(spec, local.Functions), checkNeeds(spec, gpus, memoryBytes), checkIncremental(spec), checkStore(spec, local))
 	if err == nil {
 		err = r.runLocal(ctx, local)
 	}

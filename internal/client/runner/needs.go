@@ -31,8 +31,8 @@ func slotsForNeeds(spec *pb.JobSpec, local Local) int {
 	return min(max(cpus, 1)*leases, embedded.MaxSlots)
 }
 
-// checkNeeds returns an error if a job needs GPUs or a Python environment that this process lacks.
-func checkNeeds(spec *pb.JobSpec, gpus int) error {
+// checkNeeds returns an error if a job needs GPUs, memory or a Python environment that this process lacks.
+func checkNeeds(spec *pb.JobSpec, gpus int, memoryBytes int64) error {
 	for _, stage := range jobspec.Stages(spec) {
 		switch name := stage.GetPythonOptions().GetEnvironment(); {
 		case name != "":
@@ -41,6 +41,9 @@ func checkNeeds(spec *pb.JobSpec, gpus int) error {
 			return invalid("the job needs a GPU (--gpus %v), and none was found in CUDA_VISIBLE_DEVICES or /dev: use --gpus 0, or name the devices with --gpu-devices", stage.GetGpus())
 		case stage.GetGpus() > float64(gpus):
 			return invalid("each process needs %v GPUs, and this machine has %d: lower --gpus, or name the devices with --gpu-devices", stage.GetGpus(), gpus)
+		case stage.GetMemoryBytes() > memoryBytes:
+			return invalid("each process needs %s of memory, and the job may use %s on this machine: lower --memory, or raise --max-memory",
+				needs.FormatMemory(stage.GetMemoryBytes()), needs.FormatMemory(memoryBytes))
 		}
 	}
 	return nil

@@ -21,6 +21,22 @@ func (c *checker) stageLabels(spec *pb.JobSpec) {
 	}
 }
 
+// memoryLimit rejects a job whose own memory limit leaves no room for one of its processes.
+func (c *checker) memoryLimit(spec *pb.JobSpec) {
+	limit := spec.GetLimits().GetMaxMemoryBytes()
+	if limit > 0 && MaxStepMemory(spec) > limit {
+		c.add("limits.max_memory_bytes", "is less than the memory that one process needs", "raise --max-memory, or lower --memory")
+	}
+}
+
+// MaxStepMemory returns the most memory that one of a job's programs or functions declares, in bytes; 0 if none does.
+func MaxStepMemory(spec *pb.JobSpec) (bytes int64) {
+	for _, stage := range Stages(spec) {
+		bytes = max(bytes, stage.GetMemoryBytes())
+	}
+	return bytes
+}
+
 // needs checks the GPUs and the environment that a stage asks for.
 func (c *checker) needs(at string, stage *pb.Stage) {
 	if gpus := stage.GetGpus(); gpus > 1 && gpus != math.Trunc(gpus) {

@@ -29,6 +29,7 @@ func (c *checker) rules(spec *pb.JobSpec) {
 	c.incremental(spec)
 	c.ifChanged(spec)
 	c.stageLabels(spec)
+	c.memoryLimit(spec)
 	c.params(spec)
 }
 

@@ -122,6 +122,7 @@ var bounds = sync.OnceValue(func() map[protoreflect.FullName]bound {
 		"millrace.v1.Stage.command":                 {1, MaxCommandBytes, 0},
 		"millrace.v1.Stage.python":                  {1, MaxPathBytes, 0},
 		"millrace.v1.Stage.cpus":                    {0, needs.MaxCPUs, 0},
+		"millrace.v1.Stage.memory_bytes":            {0, needs.MaxMemoryBytes, 0},
 		"millrace.v1.Stage.gpus":                    {0.01, needs.MaxGPUs, 0},
 		"millrace.v1.Stage.labels":                  {0, MaxLabels, MaxLabelBytes},
 		"millrace.v1.PythonOptions.env":             {0, MaxEnvironment, MaxEnvironmentBytes},

@@ -1,5 +1,5 @@
-// Package needs says what the programs and functions of a stage need: cores, GPUs and labels. The planner, the
-// ledger and the workers all use it to count resources. It doesn't decide where a batch runs.
+// Package needs says what the programs and functions of a stage need: cores, memory, GPUs and labels. The planner,
+// the ledger and the workers all use it to count resources. It doesn't decide where a batch runs.
 package needs
 
 import (
@@ -72,13 +72,18 @@ func (u *Usage) Lacking(on Devices, s Share) (full Devices) {
 
 // OfSpec returns the needs of a job's stage, or nil if it has none.
 func OfSpec(s *pb.Stage) *workpb.Needs {
-	if s.GetCpus() == 0 && s.GetGpus() == 0 && len(s.GetLabels()) == 0 {
+	if s.GetCpus() == 0 && s.GetMemoryBytes() == 0 && s.GetGpus() == 0 && len(s.GetLabels()) == 0 {
 		return nil
 	}
 	// The share is rounded down, so that six shares of 0.1666 fit on one GPU. This small offset keeps a float
 	// error from rounding an exact value down.
 	const inexact = 1e-6
-	return &workpb.Needs{Cpus: s.GetCpus(), MilliGpus: uint32(math.Floor(s.GetGpus()*float64(Whole) + inexact)), Labels: s.GetLabels()}
+	return &workpb.Needs{
+		Cpus:        s.GetCpus(),
+		MemoryBytes: s.GetMemoryBytes(),
+		MilliGpus:   uint32(math.Floor(s.GetGpus()*float64(Whole) + inexact)),
+		Labels:      s.GetLabels(),
+	}
 }
 
 // Sum holds the total resources that one lease of a stage needs.
@@ -87,6 +92,8 @@ type Sum struct {
 	CPUs   int
 	GPUs   Share
 	Labels map[string]string
+	// MemoryBytes counts only the memory that steps declare; it may be 0.
+	MemoryBytes int64
 	// Warm is the number of processes that keep running after the lease ends.
 	Warm int
 }
@@ -101,6 +108,7 @@ func (s *Sum) add(steps []*workpb.Step) {
 	for _, step := range steps {
 		n := step.GetNeeds()
 		s.CPUs = min(s.CPUs+int(n.GetCpus()), MaxCPUs)
+		s.MemoryBytes += min(n.GetMemoryBytes(), MaxMemoryBytes)
 		s.GPUs += Share(n.GetMilliGpus())
 		s.Labels = Union(s.Labels, n.GetLabels())
 		if IsWarm(step) {
@@ -117,8 +125,8 @@ func StepsOf(s *workpb.StreamStep) []*workpb.Step {
 	return slices.Concat(s.GetRows(), s.GetStateful(), s.GetDistinct().GetRows(), s.GetPartial(), s.GetMerge())
 }
 
-// Slots returns how many slots a lease takes, given the worker's total number of slots. If the worker has too few,
-// the lease takes all of them.
+// Slots returns how many slots a lease takes for its cores, given the worker's total number of slots. If the worker
+// has too few, the lease takes all of them.
 func (s Sum) Slots(ofWorker int) int { return max(min(s.CPUs, ofWorker), 1) }
 
 // Admits reports whether a step with the needs n can join the stage without making it harder to find a worker than

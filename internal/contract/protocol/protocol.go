@@ -21,7 +21,7 @@ const OldestVersion uint32 = 2
 
 // PlanVersion keeps older workers away from plans that they would misread. The planning worker makes its version a
 // requirement of every stage. Raise it whenever an older worker could not run the new plans correctly.
-const PlanVersion = 6
+const PlanVersion = 7
 
 // oldestPlanVersion is the first version of plans that a worker still runs. It stays when PlanVersion is raised,
 // because a job keeps its plan through an upgrade.

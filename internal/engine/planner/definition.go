@@ -265,6 +265,7 @@ func (p *planner) define(what string, spellings ...string) error {
 // stage's definition.
 func keepDefinition(s *pb.Stage) {
 	s.Cpus = 0
+	s.MemoryBytes = 0
 	s.Gpus = 0
 	s.Labels = nil
 	if path, name, ok := jobspec.SplitPython(s.GetPython()); ok {

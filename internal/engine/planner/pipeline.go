@@ -8,16 +8,20 @@ import (
 )
 
 // linkPipelines lets each stage of Python functions run at the same time as the stage that produces its input. A
-// pipeline has at most one stage with GPUs, because two such stages would keep unloading each other's models.
+// pipeline has at most one stage with GPUs and one that declares its memory, because two such stages would keep
+// unloading each other's models.
 func (b *builder) linkPipelines() {
 	hasGPUs := false
+	hasMemory := false
 	for i := 1; i < len(b.stages); i++ {
 		producer := b.stages[i-1]
 		consumer := b.stages[i]
 		hasGPUs = hasGPUs || needs.Of(producer).GPUs > 0
-		competes := hasGPUs && needs.Of(consumer).GPUs > 0
+		hasMemory = hasMemory || needs.Of(producer).MemoryBytes > 0
+		competes := hasGPUs && needs.Of(consumer).GPUs > 0 || hasMemory && needs.Of(consumer).MemoryBytes > 0
 		producer.Feeds = !competes && mayFeed(producer, consumer) && b.onlyNextReads(uint32(i))
 		hasGPUs = hasGPUs && producer.Feeds
+		hasMemory = hasMemory && producer.Feeds
 	}
 }
 

@@ -142,7 +142,7 @@ func verifyNeeds(step *workpb.Step, spec *pb.JobSpec) error {
 	if len(stages) == 0 && step.GetNeeds() == nil || slices.ContainsFunc(stages, same) {
 		return nil
 	}
-	return processor.Forged("a step has other cores, GPUs or labels")
+	return processor.Forged("a step has other cores, memory, GPUs or labels")
 }
 
 // usersCodeOf returns the program or function of a step, or nil.

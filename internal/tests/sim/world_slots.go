@@ -14,6 +14,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/needs"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -110,7 +111,7 @@ func (s *slotWorld) submit(j *slotJob) {
 	s.trace("job %+v", *j)
 	rate, _ := jobspec.ParseValue[*pb.Rate](j.rate) // the rate is valid
 	settings := &facts.Settings{User: j.user, Speculate: new(false), StepLimits: []*pb.StepLimits{{Rate: rate}}}
-	s.step(ledger.JobSubmitted{Settings: settings, FirstCPUs: j.cpus})
+	s.step(ledger.JobSubmitted{Settings: settings, FirstNeeds: needs.Sum{CPUs: j.cpus}})
 }
 
 func (s *slotWorld) sendHeartbeats(k *slotWorker) {

@@ -21,7 +21,7 @@ _STEP_OPTIONS = {
     "num_gpus": "gpus",
     "compute": "concurrency",
     "max_retries": "retries",
-    **dict.fromkeys(("zero_copy_batch", "retry_exceptions", "memory")),
+    **dict.fromkeys(("zero_copy_batch", "retry_exceptions")),
 }
 BATCH_FORMATS = {"pyarrow": "arrow", "default": "numpy"}
 JOINS = {
@@ -111,4 +111,6 @@ def step_options(given: Mapping[str, Any]) -> dict[str, Any]:
         options["concurrency"] = pool.size or pool.max_size
     if "cpus" in options:
         options["cpus"] = math.ceil(options["cpus"])
+    if isinstance(options.get("memory"), float):  # such as 2e9
+        options["memory"] = math.ceil(options["memory"])
     return {name: value for name, value in options.items() if value is not None}

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
         kwargs: Mapping[str, Any] | None
         threads: bool
         cpus: int | None
+        memory: int | str | None
         gpus: float | None
 
 
@@ -61,6 +62,7 @@ class Client(Readers):
         kwargs: Mapping[str, Any] | None = None,
         threads: bool = False,
         cpus: int | None = None,
+        memory: int | str | None = None,
         gpus: float | None = None,
         **options: Unpack[Options],
     ) -> Results[Any]:
@@ -76,6 +78,7 @@ class Client(Readers):
             threads: Runs the calls in multiple threads of a single process, which suits I/O-bound
                 functions.
             cpus: The number of CPU cores per process.
+            memory: The memory that each process needs, in bytes or as a size such as `"4GiB"`.
             gpus: The number of GPUs per process. Use a fraction such as 0.5 to share a GPU.
             **options: The job's options, such as `concurrency`, `rate`, `max_bad` and `key`.
 
@@ -97,6 +100,7 @@ class Client(Readers):
             kwargs=kwargs,
             threads=threads,
             cpus=cpus,
+            memory=memory,
             gpus=gpus,
             **options,
         )

@@ -153,6 +153,7 @@ class StepOptions(Options, total=False):
             inferred from the returned values.
         threads: Runs the calls in multiple threads of a single process, which suits I/O-bound functions.
         cpus: The number of CPU cores per process.
+        memory: The memory that each process needs, in bytes or as a size such as `"4GiB"`.
         gpus: The number of GPUs per process. Use a fraction such as 0.5 to share a GPU.
     """
 
@@ -162,6 +163,7 @@ class StepOptions(Options, total=False):
     columns: str | None
     threads: bool
     cpus: int | None
+    memory: int | str | None
     gpus: float | None
 
 

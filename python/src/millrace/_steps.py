@@ -184,6 +184,7 @@ class Steps:
         shipped.gets_records = gets_records
         shipped.skips_empty = drops_results and "batch_format" in options
         fields = {name: options.pop(name, None) for name in ("columns", "cpus", "gpus")}
+        fields["memory_bytes"] = options.pop("memory", None)
         fields["limits"] = take_limits(options) or None
         mode["threads"] = options.pop("threads", None) or None
         if {"batch_size", "batch_format"} & set(options):

@@ -244,6 +244,7 @@ func (f *Flags) python() {
 
 func (f *Flags) needs() {
 	f.field("cpus", "stages[].cpus", "give each process this many slots and threads (default 1)").inStages(processStages)
+	f.field("memory", "stages[].memory_bytes", "give each process as many slots as hold this much memory, such as 4GiB").inStages(processStages)
 	f.field("gpus", "stages[].gpus", "give each process this many GPUs, or a share of one such as 0.5").inStages(processStages)
 }
 

@@ -56,6 +56,9 @@ type attemptHistory struct {
 	// retryLogged is the number of facts up to and including the fact that postponed this retry.
 	retryLogged uint64
 
+	// exceededMemoryBytes is the most memory that the batch has run out of while it had a whole worker; 0 if it never has.
+	exceededMemoryBytes int64
+
 	// takesAtLeast is a lower bound on the batch's duration. It comes from attempts that were cut off when their
 	// workers left.
 	takesAtLeast time.Duration

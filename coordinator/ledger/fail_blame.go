@@ -40,6 +40,9 @@ func (l *Ledger) blameFailure(batch *batch, worker *workers.Worker, e attemptErr
 	if row.OfHost == "" || getsMemory {
 		return
 	}
+	if e.class == plan.ClassKilledMemory && batch.kind == plan.KindProcess {
+		batch.exceededMemoryBytes = max(batch.exceededMemoryBytes, l.wholeWorkerMemory(batch, worker))
+	}
 	l.tellPool(stage.job, worker, row.OfHost)
 	if plan.OfWorker(e.class) {
 		return
@@ -126,13 +129,21 @@ func (l *Ledger) rankOf(batch *batch, worker *workers.Worker) (rank blame.Rank) 
 	return rank | batch.stage.blame.Rank(l.now, placeOf(worker), failure)
 }
 
-// avoids returns why a batch waits for a worker with a better rank than this one, or why.Nothing.
+// avoids returns why a batch waits for a worker with more memory or a better rank than this one, or why.Nothing.
 func (l *Ledger) avoids(batch *batch, worker *workers.Worker) why.Reason {
+	needsLarger := l.awaitsLargerWorker(batch)
+	if needsLarger && !l.isClearlyLarger(batch, worker) {
+		return why.Reason{Kind: why.TooSmall}
+	}
 	own := l.rankOf(batch, worker)
 	if own == 0 {
 		return why.Reason{}
 	}
 	isBetter := func(other *workers.Worker) bool {
+		// Memory comes before rank. Otherwise a small and a large worker could each leave the batch to the other.
+		if needsLarger && !l.isClearlyLarger(batch, other) {
+			return false
+		}
 		// A full disk is avoided however busy the other workers are.
 		if worker.DiskFull && !other.DiskFull {
 			return true

@@ -42,6 +42,7 @@ func (l *Ledger) caseOf(batch *batch) verdict.Case {
 		OverBudget: job.overBudget(),
 		AllowsBad:  job.allowsBad(),
 	}
+	c.HasLargerWorker = l.awaitsLargerWorker(batch)
 	c.OnlyFails = batch.lastCall && stage.onlyFails(batch)
 	c.HasRoomForBad = batch.isExcused() || uint64(job.countedBad()) < min(stage.maxBad(nil), stage.badRecordCutoff())
 	if batch.ofRecords() {

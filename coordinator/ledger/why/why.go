@@ -66,6 +66,7 @@ const (
 	LacksMemory       // the job may use less memory on the worker than the amount in Name
 	MemoryOverQuota   // the slots that hold the stage's memory on the worker would exceed the user's quota
 	StreamsHoldMemory // the drivers of streams leave too few of the worker's slots for the stage's memory
+	TooSmall          // the batch has run out of memory, and waits for a clearly larger worker
 
 	Kinds
 )
@@ -85,7 +86,7 @@ var workerPhrases = [Kinds][2]string{
 	Ineligible:     {"can't run it: %s", "can't run it: %s"},
 	Ending:         {"ends too soon for the batch (--until)", "end too soon for the batch (--until)"},
 	Cramped:        {"runs another stage, and the batch waits to use all slots", "run another stage, and the batch waits to use all slots"},
-	Alone:          {"is busy, and the batch must run alone because it may have crashed workers", "are busy, and the batch must run alone because it may have crashed workers"},
+	Alone:          {"is busy, and the batch must run alone because it ran out of memory or may have crashed workers", "are busy, and the batch must run alone because it ran out of memory or may have crashed workers"},
 	Reserved:       {"is reserved for a batch that waits for slots or GPUs", "are reserved for batches that wait for slots or GPUs"},
 	LacksGPUs:      {"lacks the %s that the stage needs", "lack the %s that the stage needs"},
 	GPUsTaken:      {"has its GPUs in use (--gpus %s)", "have their GPUs in use (--gpus %s)"},
@@ -97,6 +98,7 @@ var workerPhrases = [Kinds][2]string{
 	LacksMemory:       {"lacks the %s that the stage needs (lower --memory, or raise --max-memory)", "lack the %s that the stage needs (lower --memory, or raise --max-memory)"},
 	MemoryOverQuota:   {"needs more slots for --memory than the user's quota leaves", "need more slots for --memory than the user's quota leaves"},
 	StreamsHoldMemory: {"has too few slots for --memory beside its streams (add a worker, or pause a stream)", "have too few slots for --memory beside their streams (add a worker, or pause a stream)"},
+	TooSmall:          {"has too little memory for the batch, which waits for a larger worker", "have too little memory for the batch, which waits for a larger worker"},
 }
 
 // Reason is why a batch or a job waits.

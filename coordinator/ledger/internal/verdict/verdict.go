@@ -30,6 +30,9 @@ type Case struct {
 	LostTooOften  bool // it has reached the limit on lost workers
 	OthersSucceed bool // another batch has succeeded since its first failure
 
+	// HasLargerWorker means that the batch has run out of a whole worker's memory, and a clearly larger worker could run it.
+	HasLargerWorker bool
+
 	// The batch's contents.
 	Processes    bool // it processes input, as opposed to planning, merging or searching for a bad record
 	OfRecords    bool // its records can be dead-lettered
@@ -137,7 +140,8 @@ func (c Case) retry(usesAttempt bool) (v Verdict) {
 	switch {
 	case c.LastError == plan.ClassKilledMemory && !c.HasAllSlots:
 		v.Action = RetryWithAllSlots
-	case !usesAttempt:
+	// The larger worker gets its attempt even if splitting the batch has used up the retries.
+	case !usesAttempt, c.LastError == plan.ClassKilledMemory && c.HasLargerWorker:
 		v.Action = Retry
 	case c.Exhausted:
 		v = c.giveUp()

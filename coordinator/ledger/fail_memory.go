@@ -1,0 +1,37 @@
+package ledger
+
+import (
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
+	"github.com/millrace/millrace/internal/contract/needs"
+)
+
+// A batch that runs out of memory is first split, and then retried with a whole worker. If that fails too, a retry on
+// a worker of the same size is futile, so the batch waits for a clearly larger one, however busy that worker is.
+
+// largerMemoryFactor is how much more memory makes a worker clearly larger. Identical machines report slightly
+// different sizes, because a worker's default limit depends on the memory that was free when it started.
+const largerMemoryFactor = 1.5
+
+// wholeWorkerMemory returns the bytes that a batch can use if it has all of a worker's slots that streams leave.
+func (l *Ledger) wholeWorkerMemory(batch *batch, worker *workers.Worker) int64 {
+	usable := needs.UsableMemory(worker.Memory, batch.stage.job.Settings.Limits)
+	return usable / int64(max(worker.Slots, 1)) * int64(l.slotsBesideDrivers(worker))
+}
+
+// isClearlyLarger reports whether a worker offers a batch clearly more memory than the batch has run out of.
+func (l *Ledger) isClearlyLarger(batch *batch, worker *workers.Worker) bool {
+	return float64(l.wholeWorkerMemory(batch, worker)) >= largerMemoryFactor*float64(batch.exceededMemoryBytes)
+}
+
+// awaitsLargerWorker reports whether a batch has run out of a whole worker's memory, and a clearly larger worker could
+// run it. A stream never waits like this, because it produces no results in the meantime.
+func (l *Ledger) awaitsLargerWorker(batch *batch) bool {
+	if batch.exceededMemoryBytes == 0 || batch.kind != plan.KindProcess || batch.stage.endless() {
+		return false
+	}
+	return l.hasWorker(batch, func(worker *workers.Worker) bool {
+		return l.isClearlyLarger(batch, worker) && !worker.DiskFull && l.lacksTime(batch, worker).Kind == why.Nothing
+	})
+}

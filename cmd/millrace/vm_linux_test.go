@@ -136,6 +136,23 @@ func (c installation) testMemoryLimit(t *testing.T) {
 	if !regexp.MustCompile(`^(constraint=CONSTRAINT_MEMCG\n)+$`).MatchString(kills) {
 		t.Errorf("want the item's cgroup to run out of memory, and never a whole host: %q", kills)
 	}
+
+	// A program that exceeds one slot's memory is told to use --memory, which gives it both slots.
+	const settings = "/etc/millrace/worker-main.env"
+	const restart = "; systemctl restart millrace-worker@main"
+	const showsAttached = "journalctl --invocation 0 --unit millrace-worker@main | grep attached"
+	for _, node := range []*guest{c.node1, c.node2} {
+		node.mustRun(t, "root", "echo MILLRACE_SLOTS=2 >>"+settings+restart)
+		defer node.await(t, "root", showsAttached)
+		defer node.mustRun(t, "root", "sed -i '$d' "+settings+restart)
+		node.await(t, "root", showsAttached)
+	}
+	const submit = `millrace submit --wait --max-memory 700MiB --shell ` +
+		`--command 'python3 -c "import os; os.posix_fallocate(os.memfd_create(str()), 0, 400 << 20)" && echo {}' `
+	if got := c.head.run(t, "anna", submit+"::: 1", nil); got.status == 0 || !strings.Contains(got.stderr, "--memory") {
+		t.Errorf("want a failure that recommends --memory: %+v", got)
+	}
+	c.head.wantOutput(t, "anna", submit+"--memory 500MiB ::: 1", "1\n")
 }
 
 // A job finds an input that another host has just created, although the NFS client remembers that it was missing.

@@ -144,9 +144,19 @@ func (s *stage) invocationsFault(o *workpb.Outcome) *facts.Fault {
 		return s.faultOfInvocations(note.NoInvocationSucceeded.New())
 	case reason != "":
 		ofAllStages := strconv.FormatInt(s.job.countedBad()+s.job.newlyBad(o), 10)
-		return s.faultOfInvocations(note.InvocationsMissing.New("invocations", why.Count(int(failed), "invocation", "invocations"), "reason", reason, "limit", ofAllStages))
+		return s.faultOfInvocations(note.InvocationsMissing.New("invocations", why.Count(int(failed), "invocation", "invocations"), "reason", reason, "limit", ofAllStages,
+			"detail", s.maxBadAdvice("--max-bad allows failed invocations")))
 	}
 	return nil
+}
+
+// maxBadAdvice formats advice about --max-bad for the end of a message. It returns "" if the invocation that the stage
+// reports has run out of memory, because that error names a better remedy.
+func (s *stage) maxBadAdvice(advice string) string {
+	if note.BlamesMemory(s.failedInvocation.GetDetail().GetMessage()) {
+		return ""
+	}
+	return " (" + advice + ")"
 }
 
 // allInvocationsFailed reports whether all finished ranges of the stage were dead-lettered.

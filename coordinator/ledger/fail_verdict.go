@@ -116,7 +116,11 @@ func (l *Ledger) failFor(batch *batch, cause verdict.Cause) {
 	case verdict.DiskFull:
 		l.failForRoom(batch, noSecondAttempt)
 	case verdict.TooManyBad:
-		l.failJobAs(batch, tooMany(job.countedBad()+1, job.MaxBad()))
+		cause := tooMany(job.countedBad()+1, job.MaxBad())
+		if !job.allowsBad() && note.BlamesMemory(batch.lastErr.failure.GetMessage()) {
+			cause.Text = "a record failed"
+		}
+		l.failJobAs(batch, cause)
 	case verdict.NoCallSucceeded:
 		l.failJobAs(batch, note.NoCallSucceeded.New())
 	}

@@ -8,6 +8,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/awake"
+	"github.com/millrace/millrace/internal/contract/advice"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/needs"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -71,7 +72,8 @@ type pooledStep struct {
 	cpus  int
 	share needs.Share
 	// memoryBytes is the memory that the step declares for each process, or 0.
-	memoryBytes int64
+	memoryBytes  int64
+	memoryRemedy string // see processor.Attempt
 	// slots is how many slots one process occupies. If several steps of a lease keep a process running, they
 	// divide the slots for the lease's cores among them, but each occupies at least the slots for its own memory.
 	slots  float64
@@ -96,7 +98,8 @@ func (p *processPool) Step(job *workpb.JobContext, planned *workpb.Step, makeSte
 		share: needs.Share(planned.GetNeeds().GetMilliGpus()),
 		make:  makeStep,
 
-		memoryBytes: planned.GetNeeds().GetMemoryBytes(),
+		memoryBytes:  planned.GetNeeds().GetMemoryBytes(),
+		memoryRemedy: advice.ForProcessMemory(planned),
 	}
 	if sum := needs.Of(job.GetStage()); needs.IsWarm(planned) {
 		s.slots = float64(sum.Slots(p.slots)) / float64(max(sum.Warm, 1))
@@ -122,6 +125,7 @@ func (s *pooledStep) Run(ctx context.Context, a *processor.Attempt, in processor
 	}
 	// A lease that shares another lease's slots has the memory of only one slot, but it sets the limit of their process.
 	own.MemoryBytes = max(a.MemoryBytes, s.memoryBytes)
+	own.MemoryRemedy = s.memoryRemedy
 	for i := range a.LeasedGPUs.All() {
 		if s.share > 0 && i < len(s.pool.gpus) {
 			own.GPUs = append(own.GPUs, s.pool.gpus[i])

@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/advice"
 	"github.com/millrace/millrace/internal/contract/needs"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/format"
@@ -70,6 +71,7 @@ func (b *batch) describe(files *uploads.Files, reads []processor.Read) {
 	if job.GetStage().GetByItem() {
 		b.attempt.Single = &processor.Single{}
 	}
+	b.attempt.MemoryRemedy = advice.ForQueryMemory(job.GetSpec(), job.GetStage())
 	b.attempt.LeasedGPUs = needs.Devices(lease.GetGpus())
 	if r.Permit != nil {
 		b.attempt.PermitStep = b.permit

@@ -226,6 +226,8 @@ func (l *Live) failure(limit uint64) error {
 		cause := note.TooManyBad.New("records", records, "allowed", allowed)
 		f = processor.Fatal("a bad record%s: %s; %s", place, reason, cause.GetText())
 		f.Detail.Notes = []*pb.Note{cause}
+	} else if note.BlamesMemory(reason) {
+		f = processor.Fatal("a record failed%s: %s", place, reason)
 	}
 	f.Detail.BadRecords = l.bad
 	f.Detail.Call = l.call

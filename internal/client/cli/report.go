@@ -534,7 +534,10 @@ func (r *reporter) printProblems() {
 	}
 	// An error, such as the interruption of a stream, determines the exit status regardless of --max-bad.
 	endedNormally := api.Finished(job.GetState()) && r.summary.GetError() == ""
-	if endedNormally && r.isIncomplete() && !job.GetBookmark().GetLeavesInput() {
+	lackedMemory := slices.ContainsFunc(job.GetStats().GetSkipped(), func(bad *pb.BadRecord) bool {
+		return note.BlamesMemory(bad.GetReason())
+	})
+	if endedNormally && r.isIncomplete() && !job.GetBookmark().GetLeavesInput() && !lackedMemory {
 		view.WriteHints(stderr, "the exit status is 1; with --max-bad N, it is 0 for up to N failures")
 	}
 }

@@ -96,6 +96,7 @@ func failureHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 	}
 	hasArguments := jobspec.HasInvocations(spec, jobspec.InvocationsPerFile) || jobspec.HasInvocations(spec, jobspec.InvocationsPerRecord)
 	switch status, mistake := f.GetExitStatus(), ForCommand(spec); {
+	case note.BlamesMemory(f.GetMessage()):
 	case status > 0 && mistake != nil:
 		return mistake
 	case note.PartlySent.Caused(f):
@@ -215,7 +216,7 @@ func ForLimit(job *pb.Job, spec *pb.JobSpec) *pb.Note {
 		return note.RetryWithLimit.New("job", job.GetId(), "flag", flag, "limit", limit)
 	}
 	switch f := job.GetFailure(); {
-	case !job.GetRetriable():
+	case !job.GetRetriable(), note.BlamesMemory(f.GetMessage()):
 	case note.InvocationsMissing.Caused(f):
 		return note.RetryWithoutInvocations.New("job", job.GetId(), "limit", note.InvocationsMissing.In(f.GetNotes()).Values["limit"])
 	case note.MissedDeadline.Caused(f):

@@ -122,6 +122,13 @@ func Add(notes []*pb.Note, more ...*pb.Note) []*pb.Note {
 // CommandLabel precedes the quoted command in a program's failure.
 const CommandLabel = "the command "
 
+// MemoryLabel is part of each message about a query or a process that has run out of memory, or probably has.
+const MemoryLabel = "needs more memory"
+
+// BlamesMemory reports whether the message of a failure or the reason of a bad record has MemoryLabel. Such a message names
+// its own remedy, and skipping records is none. A kind of note can't mark it, because bad records carry no notes.
+func BlamesMemory(message string) bool { return strings.Contains(message, MemoryLabel) }
+
 // MaxGathered limits how many notes are collected from a job's attempts.
 const MaxGathered = 50
 

@@ -550,7 +550,7 @@ var (
 	UnknownForQuery       = row("unknown_for_query", Error, "a query names the column \"$column\", but the function's results have only: $columns. Correct the name, or declare the column if it is only rarely returned (--columns, or columns= in Python)")
 	TypesForQuery         = row("types_for_query", Error, "a query reads \"$column\", which is both $types in a function's results, so the answer would depend on how records are batched. Return one type, or declare the function's columns (--columns, or columns= in Python)")
 	NoInvocationSucceeded = row("no_invocation_succeeded", Error, "no invocation succeeded$detail")
-	InvocationsMissing    = row("invocations_missing", Error, "$invocations failed and $reason, so nothing was written (--max-bad allows failed invocations)")
+	InvocationsMissing    = row("invocations_missing", Error, "$invocations failed and $reason, so nothing was written$detail")
 	NoEligibleWorker      = row("no_eligible_worker", Error, "no eligible worker can run it: $reasons")
 	WorkerCrashed         = row("worker_crashed", Error,
 		"$stage crashed a worker $times times while it ran there alone; the last time, $crash")

@@ -256,13 +256,18 @@ func (p *program) failureOf(proc *process) *processor.Failure {
 		return proc.failure(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "%s left a child running (%s), so {out} may be incomplete: "+
 			"end the script with wait, or kill the child", p.name, proc.unfinished)
 	}
+	memoryCause := fmt.Sprintf("because it %s (%s)", note.MemoryLabel, cmp.Or(proc.report.current().MemoryRemedy, "raise --max-memory"))
 	if proc.lacksMemory {
-		return proc.failure(pb.OutcomeClass_OUTCOME_CLASS_KILLED_MEMORY,
-			"%s was killed: it needs more memory than one slot has (raise --max-memory, or lower --slots)", p.name)
+		return proc.failure(pb.OutcomeClass_OUTCOME_CLASS_KILLED_MEMORY, "%s was killed %s", p.name, memoryCause)
+	}
+	// The kernel's OOM killer sends SIGKILL, which a shell reports as status 137.
+	hint := ""
+	if proc.signal() == unix.SIGKILL || proc.status.ExitStatus() == 128+int(unix.SIGKILL) {
+		hint = ", probably " + memoryCause
 	}
 	if signal := proc.signal(); signal != 0 {
 		name := cmp.Or(unix.SignalName(signal), fmt.Sprintf("signal %d", signal))
-		f := proc.failure(pb.OutcomeClass_OUTCOME_CLASS_KILLED_SIGNAL, "%s was killed by %s", p.name, name)
+		f := proc.failure(pb.OutcomeClass_OUTCOME_CLASS_KILLED_SIGNAL, "%s was killed by %s%s", p.name, name, hint)
 		f.Detail.Signal = name
 		return f
 	}
@@ -271,7 +276,6 @@ func (p *program) failureOf(proc *process) *processor.Failure {
 		return processor.Ineligible("%s can't be run: %s", p.name, carriageReturn)
 	}
 	class := pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE
-	hint := ""
 	if problem, known := shellStatuses[code]; known && jobspec.HasShell(p.step.GetOptions()) {
 		class = pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE
 		hint = problem

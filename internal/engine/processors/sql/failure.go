@@ -1,6 +1,7 @@
 package sql
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -11,6 +12,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/sqlname"
+	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -44,7 +46,8 @@ func (r *run) failure(ctx context.Context, err error) error {
 		if strings.Contains(r.q.sql, SortAlias) {
 			what = "the sort for the reducers or for --partition-by"
 		}
-		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_KILLED_MEMORY, "%s needs more memory than one slot has (raise --max-memory, or lower --slots): %s", what, message)
+		remedy := cmp.Or(r.a.MemoryRemedy, "raise --max-memory")
+		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_KILLED_MEMORY, "%s %s (%s): %s", what, note.MemoryLabel, remedy, message)
 	case duckdb.KindQuery, duckdb.KindPermission:
 		return processor.Fatal("%s", message)
 	case duckdb.KindData:

@@ -1,0 +1,18 @@
+package advice
+
+import (
+	"strings"
+	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+func TestForProcessMemory_SuggestsBatchSizeOnlyForBatches(t *testing.T) {
+	for options, want := range map[*pb.PythonOptions]bool{{}: false, {Batches: true}: true, {Batches: true, GroupBy: []string{"k"}}: false} {
+		got := ForProcessMemory(&workpb.Step{Processor: &workpb.Step_Python{Python: &workpb.PythonStep{Options: options}}})
+		if strings.Contains(got, "--batch-size") != want {
+			t.Errorf("%v: %s", options, got)
+		}
+	}
+}

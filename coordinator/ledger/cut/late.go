@@ -103,8 +103,8 @@ func (y *Layout) End(from, end plan.Position, s *Sizes, a Ask) plan.Position {
 }
 
 // keepsGroups reports whether the next batch must end between two row groups. Each batch that starts or ends inside
-// a group decompresses the group again. That lowers the measured speed, which would shrink the next batch further.
-// So the measured speed never cuts a group: only the user's code, a cap, or slots that would stay idle do.
+// a group decompresses the group again, and in a bucket downloads it again. Amortizing that cost is worse than avoiding
+// it, so the measured speed never cuts a group: only the user's code, a cap, or slots that would stay idle do.
 func (y *Layout) keepsGroups(a Ask) bool {
 	mustCut := a.UsersCode || a.Most > 0 || y.groups < a.Slots
 	return y.unit == workpb.Unit_UNIT_ROWS && !mustCut

@@ -145,9 +145,6 @@ func (b *builder) enlargeBatches() {
 		}
 		if slices.ContainsFunc(fragments, source.IsObject) {
 			stage.Cut.LeastBytes = max(stage.Cut.GetLeastBytes(), leastObjectBytes)
-			if stage.GetInputFormat() == pb.Format_FORMAT_PARQUET {
-				stage.Cut.LeastBytes = max(stage.Cut.GetLeastBytes(), leastParquetBytes)
-			}
 		}
 	}
 }

@@ -14,10 +14,6 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// leastParquetBytes is the minimum size of a batch that reads Parquet objects. It is larger than leastObjectBytes,
-// because a query often fetches only a tenth of a Parquet file.
-const leastParquetBytes = 128 << 20
-
 func (b *builder) isRemoteParquet(files *workpb.Plan) bool {
 	return files.GetFormat() == pb.Format_FORMAT_PARQUET && (b.deps.ForHosts || slices.ContainsFunc(files.GetFragments(), source.IsObject))
 }

@@ -28,8 +28,8 @@ type (
 		// Spec is the job as its user wrote it. Equal jobs have equal bytes.
 		Spec     []byte
 		PlanOnly bool
-		// FirstNeeds has the cores and the memory that the job's first step asks for.
-		FirstNeeds needs.Sum
+		// FirstStepNeeds has the cores and the memory that the job's first step asks for.
+		FirstStepNeeds needs.Sum
 		// Uploads is the encoded list of files that the client will upload, if any. The job gets no
 		// lease until they have arrived.
 		Uploads []byte

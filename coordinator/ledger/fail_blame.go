@@ -133,7 +133,7 @@ func (l *Ledger) rankOf(batch *batch, worker *workers.Worker) (rank blame.Rank) 
 func (l *Ledger) avoids(batch *batch, worker *workers.Worker) why.Reason {
 	needsLarger := l.awaitsLargerWorker(batch)
 	if needsLarger && !l.isClearlyLarger(batch, worker) {
-		return why.Reason{Kind: why.TooSmall}
+		return why.Reason{Kind: why.AwaitsLargerWorker}
 	}
 	own := l.rankOf(batch, worker)
 	if own == 0 {

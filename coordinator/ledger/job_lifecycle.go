@@ -47,8 +47,8 @@ type job struct {
 	pendingCost  int64     // the estimated cost of the job's active leases, in nanoseconds
 	waitingSince plan.Time // when the job was last queued or got a lease
 
-	// firstNeeds is JobSubmitted.FirstNeeds. It only spares preemptions, so it isn't logged, and a failover loses it.
-	firstNeeds needs.Sum
+	// firstStepNeeds is JobSubmitted.FirstStepNeeds. It serves only to avoid futile preemptions, so it isn't logged.
+	firstStepNeeds needs.Sum
 
 	// reservation is the claim of one of the job's batches on a worker, or nil.
 	reservation *reservation
@@ -356,7 +356,7 @@ func (l *Ledger) requeue(job *job) {
 	}
 	for _, stage := range job.openStages {
 		if live && stage.isThrottled() {
-			l.raiseThrottle(stage)
+			l.tryRaiseLeaseLimit(stage)
 		}
 		offered := live && l.stageBlocked(stage).Kind == why.Nothing && l.hasLeasable(stage)
 		l.newWork = l.newWork || offered && !stage.offered
@@ -375,7 +375,7 @@ func (l *Ledger) requeue(job *job) {
 	}
 	l.meterWait(job)
 	if job.reservation != nil {
-		l.reviewReservation(job.reservation)
+		l.dropStaleReservation(job.reservation)
 	}
 }
 

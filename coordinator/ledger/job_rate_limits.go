@@ -114,7 +114,7 @@ type throttle struct {
 	// raiseAt is the earliest time at which the limit may rise again, which gives the newest lease one interval to ask
 	// for its permit. It is 0 until that lease is granted.
 	raiseAt plan.Time
-	timerAt plan.Time // when raiseThrottle's latest timer fires
+	timerAt plan.Time // when tryRaiseLeaseLimit's latest timer fires
 }
 
 // startThrottle finds the rates that apply to a stage.
@@ -155,9 +155,9 @@ func (r *rate) unusedAt() plan.Time {
 	return at
 }
 
-// raiseThrottle allows a throttled stage one more lease if each of its rates has an unused permit. Otherwise it sets
+// tryRaiseLeaseLimit allows a throttled stage one more lease if each of its rates has an unused permit. Otherwise it sets
 // a timer to check again.
-func (l *Ledger) raiseThrottle(stage *stage) {
+func (l *Ledger) tryRaiseLeaseLimit(stage *stage) {
 	t := &stage.throttle
 	isNewLease := t.raiseAt == 0
 	for _, r := range t.rates {
@@ -177,9 +177,9 @@ func (l *Ledger) raiseThrottle(stage *stage) {
 	}
 }
 
-// lowerThrottle is called when a lease has ended. If a call is already waiting for the next permit, it prevents the
+// tryLowerLeaseLimit is called when a lease has ended. If a call is already waiting for the next permit, it prevents the
 // lease from being replaced.
-func (s *stage) lowerThrottle() {
+func (s *stage) tryLowerLeaseLimit() {
 	if slices.ContainsFunc(s.throttle.rates, (*rate).hasWaitingCall) {
 		s.throttle.extraLeases = max(s.leasesWithSlots()-1, 0)
 	}

@@ -39,7 +39,7 @@ func (l *Ledger) jobSubmitted(e JobSubmitted) *Answer {
 	l.record(added)
 	l.pruneKeys()
 	job := l.startJob(l.state.Job(l.state.LastJob))
-	job.firstNeeds = e.FirstNeeds
+	job.firstStepNeeds = e.FirstStepNeeds
 	l.memory.add(job.Job, 1)
 	l.notifyJob(job.ID)
 	return &Answer{Job: job.ID}

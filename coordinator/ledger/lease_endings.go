@@ -170,7 +170,7 @@ func (l *Ledger) settle(lease *lease) {
 		}
 	}
 	lease.batch.stage.leases--
-	lease.batch.stage.lowerThrottle()
+	lease.batch.stage.tryLowerLeaseLimit()
 	job.leases--
 	job.user.slots -= lease.slots
 	if lease.running {

@@ -40,7 +40,7 @@ type share struct {
 
 	since     plan.Time // when the share's jobs began to wait
 	preemptAt plan.Time // the earliest time of the next preemption for this share
-	owed      bool      // a slot was preempted for this share, which has had no lease since
+	owed      bool      // leases were preempted for this share, which has had no lease since
 }
 
 // queue holds those jobs of a share that have a batch for one particular group of workers. The jobs are ordered by

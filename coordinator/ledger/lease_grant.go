@@ -81,7 +81,7 @@ func (l *Ledger) fillCPUWorkers() {
 }
 
 // offerRound offers one lease to each worker that wants work. If any worker takes a lease, it schedules another
-// round.
+// round. If a worker with GPUs has a free slot, it first fills the workers without GPUs.
 func (l *Ledger) offerRound() {
 	first := workers.Idle
 	if l.fleet.HasFreeGPUWorker() {
@@ -114,7 +114,7 @@ func (l *Ledger) feed(worker *workers.Worker) bool {
 	load := l.loads[worker]
 	if load != nil && load.reservation != nil {
 		l.updateStall(load.reservation)
-		l.reviewReservation(load.reservation)
+		l.dropStaleReservation(load.reservation)
 	}
 	if worker.Demand() == workers.NoDemand {
 		return false
@@ -140,9 +140,13 @@ func (l *Ledger) feed(worker *workers.Worker) bool {
 		case busy:
 			return false
 		case passedOver == nil || passedOver == job.user:
-			if large := l.nextLargeBatch(job.firstOffered(), worker); large != nil && job.leases > 0 {
+			large := l.nextLargeBatch(job.firstOffered(), worker)
+			if large == nil {
+				continue
+			}
+			if job.leases > 0 {
 				passedOver = job.user
-			} else if large != nil {
+			} else {
 				l.tryReserve(large, worker)
 			}
 		}

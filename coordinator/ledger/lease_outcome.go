@@ -406,7 +406,8 @@ func (l *Ledger) advance(job *job, stage *stage, o *workpb.Outcome) {
 		l.updateOpenStages(job, ended...)
 		l.newWork = true
 	case stage.stopsEarly():
-		l.endJob(job, state.PhaseFailed, stage.faultOfInvocations(note.NoInvocationSucceeded.New("detail", fmt.Sprintf(" among the first %d, so the job stopped early%s", firstInvocations, stage.maxBadAdvice("--max-bad 100% runs all")))))
+		detail := fmt.Sprintf(" among the first %d, so the job stopped early%s", firstInvocations, stage.maxBadAdvice("--max-bad 100% runs all"))
+		l.endJob(job, state.PhaseFailed, stage.faultOfInvocations(note.NoInvocationSucceeded.New("detail", detail)))
 		return
 	default:
 		l.historyWanted(job)

@@ -39,7 +39,7 @@ func (l *Ledger) preempt() {
 
 		// Reserve the worker, because it may have no credit until the victims have stopped.
 		worker := p.victims[0].worker
-		l.reserve(&reservation{batch: p.batch, worker: worker, since: l.now, patience: l.cfg.PreemptAfter, hasPreempted: true})
+		l.reserve(&reservation{batch: p.batch, worker: worker, since: l.now, moveBackoff: l.cfg.PreemptAfter, hasPreempted: true})
 		l.endAll(worker, func(lease *lease) bool { return slices.Contains(p.victims, lease) }, l.preemptLease)
 		l.match()
 	}
@@ -95,7 +95,7 @@ func (l *Ledger) preemptionOn(worker *workers.Worker, s *share, candidates []*le
 		for _, job := range q.list {
 			for _, stage := range job.openStages {
 				batch := l.next(stage)
-				if batch == nil || !l.lacksOnlySlots(batch, worker) || l.plansInVain(stage, worker, candidates) {
+				if batch == nil || !l.lacksOnlySlots(batch, worker) || l.isPlanningFutile(stage, worker, candidates) {
 					continue
 				}
 				if victims := l.chooseVictims(batch, worker, candidates); len(victims) > 0 {
@@ -113,13 +113,14 @@ func (l *Ledger) lacksOnlySlots(batch *batch, worker *workers.Worker) bool {
 	return lacks == why.Busy || lacks == why.FewSlots || lacks == why.Alone && l.now >= l.loads[worker].wholeYieldsUntil
 }
 
-// plansInVain reports whether a stage would only plan a job for whose first step the candidates can't make room.
-func (l *Ledger) plansInVain(waiting *stage, worker *workers.Worker, candidates []*lease) bool {
+// isPlanningFutile reports whether preempting would only get a new job planned. Planning needs one slot, but the
+// job's first step may need more than the candidates can free.
+func (l *Ledger) isPlanningFutile(waiting *stage, worker *workers.Worker, candidates []*lease) bool {
 	job := waiting.job
 	if waiting.plan != nil {
 		return false
 	}
-	first := &stage{job: job, group: &group{needs: job.firstNeeds, maxMemoryBytes: needs.UsableMemory(worker.Memory, job.Settings.Limits)}}
+	first := &stage{job: job, group: &group{needs: job.firstStepNeeds, maxMemoryBytes: needs.UsableMemory(worker.Memory, job.Settings.Limits)}}
 	return len(l.chooseVictims(&batch{stage: first}, worker, candidates)) == 0
 }
 
@@ -130,7 +131,9 @@ func (l *Ledger) chooseVictims(batch *batch, worker *workers.Worker, candidates 
 	target := batch.stage.job.user.running + batch.slotsNeeded(worker)
 	lostSlots := map[*user]int{}
 	ends := map[*lease]bool{}
-	hasRoom := func() bool { return l.hasRoomBeside(batch, worker, func(lease *lease) bool { return !ends[lease] }) }
+	hasRoom := func() bool {
+		return l.hasCapacityBeside(batch, worker, func(lease *lease) bool { return !ends[lease] })
+	}
 	for _, lease := range candidates {
 		if u := lease.batch.stage.job.user; u.running > target && u.running-lostSlots[u] >= target && !hasRoom() {
 			lostSlots[u] += lease.slots
@@ -194,12 +197,12 @@ func (l *Ledger) compareVictimSets(a, b []*lease) int {
 // end. The recalled batches then wait at the coordinator, where they can trigger a preemption.
 func (l *Ledger) recallStalled(worker *workers.Worker) {
 	load := l.loads[worker]
-	patience := l.cfg.PreemptAfter
+	moveBackoff := l.cfg.PreemptAfter
 	// Recall sooner if slots are free, because a new worker may have been started for these very leases.
 	if l.fleet.Free > 0 {
-		patience = min(patience, worthASlot)
+		moveBackoff = min(moveBackoff, worthASlot)
 	}
-	stalled := func(lease *lease) bool { return !lease.running && l.now.Sub(lease.granted) >= patience }
+	stalled := func(lease *lease) bool { return !lease.running && l.now.Sub(lease.granted) >= moveBackoff }
 	if slices.ContainsFunc(load.leases, stalled) {
 		load.stalled = true
 		l.recallWaiting(worker, "it has waited for a slot for too long")

@@ -461,8 +461,8 @@ func (h *harness) submitted(a args) ledger.JobSubmitted {
 		stepLimits = []*pb.StepLimits{{Rate: rateOf(rate), Concurrency: uint32(a.num("limit"))}}
 	}
 	return ledger.JobSubmitted{
-		FirstNeeds: needs.Sum{CPUs: int(a.num("cpus")), MemoryBytes: a.num("step-mib") << 20},
-		Key:        a.named["key"], TemporaryKey: a.has("temporary"), Spec: []byte(a.named["spec"]), PlanOnly: a.has("plan-only"), Uploads: []byte(a.named["uploads"]),
+		FirstStepNeeds: needs.Sum{CPUs: int(a.num("cpus")), MemoryBytes: a.num("step-mib") << 20},
+		Key:            a.named["key"], TemporaryKey: a.has("temporary"), Spec: []byte(a.named["spec"]), PlanOnly: a.has("plan-only"), Uploads: []byte(a.named["uploads"]),
 		Settings: &facts.Settings{
 			Priority: int32(a.num("priority")), Weight: weight, Delay: plan.Limit(a.time("delay")),
 			MaxAttempts: uint32(a.num("attempts")), MaxBad: &facts.Allowance{Records: uint64(a.num("bad")), Share: float64(a.num("share")) / 100},

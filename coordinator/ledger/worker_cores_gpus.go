@@ -22,8 +22,8 @@ func (b *batch) slotsNeeded(worker *workers.Worker) int {
 	return b.stage.group.slotsPerLease(worker)
 }
 
-// hasRoomBeside reports whether a worker would have the slots and GPUs for a batch if only some of its leases stayed.
-func (l *Ledger) hasRoomBeside(batch *batch, worker *workers.Worker, stays func(*lease) bool) bool {
+// hasCapacityBeside reports whether a worker would have the slots and GPUs for a batch if only some of its leases stayed.
+func (l *Ledger) hasCapacityBeside(batch *batch, worker *workers.Worker, stays func(*lease) bool) bool {
 	var remaining workerLoad
 	free := worker.Slots
 	onlyDrivers := true

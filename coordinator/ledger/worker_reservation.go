@@ -11,7 +11,8 @@ import (
 
 // A large batch needs several slots, GPUs or a whole worker. It would starve if smaller batches took each slot as it
 // became free, so it reserves a worker, which bars smaller batches of the same or a lower priority. A job has at most
-// one reservation, and so has a worker. If another worker has room first, the batch runs there instead.
+// one reservation, and so has a worker. If another worker has room first, the batch runs there instead. Unless the batch
+// needs a whole worker, its job reserves only while it has no lease. After a preemption, a reservation bars every priority.
 //
 // A reservation is stalled while leases that have run for PreemptAfter leave no room for its batch. Because these may
 // run for hours, other jobs may then use the free slots. The jobs of the long leases stay barred, or one job with
@@ -22,9 +23,9 @@ type reservation struct {
 	batch  *batch // may be a placeholder for its stage's next batch
 	worker *workers.Worker
 	since  plan.Time
-	// patience is how long the reservation stays before it may move to another worker. A move gives up the slots that
-	// have become free, so the patience doubles each time, until it outlasts the leases in the way.
-	patience time.Duration
+	// moveBackoff is how long the reservation stays before it may move to another worker. A move gives up the slots that
+	// have become free, so the backoff doubles each time, until it outlasts the leases in the way.
+	moveBackoff time.Duration
 	// stalledBy lists the jobs that stalled the reservation when the worker was last offered leases.
 	stalledBy []*job
 	// hasPreempted means that leases were preempted for the batch, so that nothing else may take their slots.
@@ -60,18 +61,18 @@ func (l *Ledger) nextLargeBatch(stage *stage, worker *workers.Worker) *batch {
 
 // tryReserve reserves a worker that has no room for a batch, unless the job or the worker has a better reservation.
 func (l *Ledger) tryReserve(batch *batch, worker *workers.Worker) {
-	r := &reservation{batch: batch, worker: worker, since: l.now, patience: l.cfg.PreemptAfter}
+	r := &reservation{batch: batch, worker: worker, since: l.now, moveBackoff: l.cfg.PreemptAfter}
 	if old := batch.stage.job.reservation; old != nil && old.worker.Ready() {
 		// Move only to a worker that would have room by now if the batch had reserved it instead.
-		mayMove := old.worker != worker && l.now.Sub(old.since) >= old.patience
-		if !mayMove || len(l.jobsInTheWay(batch, worker, old.since)) > 0 {
+		mayMove := old.worker != worker && l.now.Sub(old.since) >= old.moveBackoff
+		if !mayMove || len(l.blockingJobs(batch, worker, old.since)) > 0 {
 			return
 		}
-		r.patience = 2 * old.patience
+		r.moveBackoff = 2 * old.moveBackoff
 	}
 
 	l.updateStall(r)
-	if current := l.loads[worker].reservation; (current == nil || r.outranks(current)) && l.isUseful(r) {
+	if current := l.loads[worker].reservation; (current == nil || r.outranks(current)) && l.isReservationNeeded(r) {
 		l.reserve(r)
 	}
 }
@@ -95,15 +96,15 @@ func (l *Ledger) unreserve(r *reservation) {
 	}
 }
 
-// reviewReservation ends a reservation that is no longer useful.
-func (l *Ledger) reviewReservation(r *reservation) {
-	if !l.isUseful(r) {
+// dropStaleReservation ends a reservation that is no longer useful.
+func (l *Ledger) dropStaleReservation(r *reservation) {
+	if !l.isReservationNeeded(r) {
 		l.unreserve(r)
 	}
 }
 
-// isUseful reports whether a reservation's batch still waits, and could start once other batches have ended.
-func (l *Ledger) isUseful(r *reservation) bool {
+// isReservationNeeded reports whether a reservation's batch still waits, and could start once other batches have ended.
+func (l *Ledger) isReservationNeeded(r *reservation) bool {
 	batch := r.batch
 	job := batch.stage.job
 	isOffered := job.queue != nil && batch.stage.offered && slices.Contains(job.openStages, batch.stage)
@@ -123,26 +124,26 @@ func (l *Ledger) isUseful(r *reservation) bool {
 	case why.Nothing, why.Alone:
 		return true
 	case why.Busy, why.FewSlots, why.GPUsTaken:
-		return l.hasRoomBeside(batch, r.worker, (*lease).drives)
+		return l.hasCapacityBeside(batch, r.worker, (*lease).drives)
 	}
 	return false
 }
 
 // updateStall records which jobs stall a reservation now.
 func (l *Ledger) updateStall(r *reservation) {
-	r.stalledBy = l.jobsInTheWay(r.batch, r.worker, l.now.Add(-l.cfg.PreemptAfter))
+	r.stalledBy = l.blockingJobs(r.batch, r.worker, l.now.Add(-l.cfg.PreemptAfter))
 }
 
-// jobsInTheWay returns the jobs whose leases have run on a worker since the given time, or nil if these leases leave
+// blockingJobs returns the jobs whose leases have run on a worker since the given time, or nil if these leases leave
 // room for the batch. A stream's driver always counts, because each of its leases inherits the slot of the last.
-func (l *Ledger) jobsInTheWay(batch *batch, worker *workers.Worker, since plan.Time) (jobs []*job) {
+func (l *Ledger) blockingJobs(batch *batch, worker *workers.Worker, since plan.Time) (jobs []*job) {
 	stays := func(lease *lease) bool {
 		if batch.isolated && lease.batch.stage.endless() {
 			return false // see evictStreams
 		}
 		return lease.drives() || lease.running && lease.began <= since
 	}
-	if l.hasRoomBeside(batch, worker, stays) {
+	if l.hasCapacityBeside(batch, worker, stays) {
 		return nil
 	}
 	for _, lease := range l.loads[worker].leases {

@@ -43,18 +43,18 @@ func Submission(r *pb.SubmitJobRequest, client *workpb.ClientOptions, user strin
 	if r.GetKey() != "" {
 		settings.RequestId = r.GetRequestId()
 	}
-	var firstNeeds needs.Sum
+	var firstStepNeeds needs.Sum
 	if stages := jobspec.Stages(r.GetSpec()); len(stages) > 0 && !r.GetPlanOnly() {
-		firstNeeds = needs.Sum{CPUs: int(stages[0].GetCpus()), MemoryBytes: stages[0].GetMemoryBytes()}
+		firstStepNeeds = needs.Sum{CPUs: int(stages[0].GetCpus()), MemoryBytes: stages[0].GetMemoryBytes()}
 	}
 	return ledger.JobSubmitted{
-		Key:          cmp.Or(r.GetKey(), r.GetRequestId()),
-		TemporaryKey: r.GetKey() == "" && r.GetRequestId() != "",
-		Settings:     settings,
-		Spec:         plan.Marshal(r.GetSpec()),
-		PlanOnly:     r.GetPlanOnly(),
-		FirstNeeds:   firstNeeds,
-		Uploads:      uploads(r.GetUploads()),
+		Key:            cmp.Or(r.GetKey(), r.GetRequestId()),
+		TemporaryKey:   r.GetKey() == "" && r.GetRequestId() != "",
+		Settings:       settings,
+		Spec:           plan.Marshal(r.GetSpec()),
+		PlanOnly:       r.GetPlanOnly(),
+		FirstStepNeeds: firstStepNeeds,
+		Uploads:        uploads(r.GetUploads()),
 	}
 }
 

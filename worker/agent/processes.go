@@ -123,7 +123,7 @@ func (s *pooledStep) Run(ctx context.Context, a *processor.Attempt, in processor
 	if s.cpus > 0 || !a.OnlyBatch {
 		own.Threads = min(max(s.cpus, 1), s.pool.slots)
 	}
-	// A lease that shares another lease's slots has the memory of only one slot, but it sets the limit of their process.
+	// A slot sharer is granted only one slot's memory, which must not lower the shared process's limit below --memory.
 	own.MemoryBytes = max(a.MemoryBytes, s.memoryBytes)
 	own.MemoryRemedy = s.memoryRemedy
 	for i := range a.LeasedGPUs.All() {

@@ -239,17 +239,20 @@ func (a *Agent) plan(ctx context.Context, job *workpb.JobContext, files *uploads
 		return step.Run(ctx, trial, in, out)
 	}
 	plan, err := planner.Plan(ctx, job, deps)
+	if err != nil {
+		return plan, err
+	}
 	if err := a.checkLocalMemory(job, plan); err != nil {
 		return nil, err
 	}
-	if plan != nil && slices.ContainsFunc(jobspec.Stages(job.GetSpec()), func(s *pb.Stage) bool { return s.GetFunction() != "" }) {
+	if slices.ContainsFunc(jobspec.Stages(job.GetSpec()), func(s *pb.Stage) bool { return s.GetFunction() != "" }) {
 		plan.Build = buildid.Own()
 	}
-	return plan, err
+	return plan, nil
 }
 
 // checkLocalMemory refuses the plan of a local run if the steps of a stage together declare more memory than the only
-// worker has. The job would otherwise wait for a larger worker. The plan may be nil.
+// worker has. The job would otherwise wait for a larger worker.
 func (a *Agent) checkLocalMemory(job *workpb.JobContext, plan *workpb.Plan) error {
 	if !a.config.SingleUser || a.config.Hosts > 0 {
 		return nil

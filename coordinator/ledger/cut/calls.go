@@ -140,7 +140,7 @@ func (p *CallPace) target(s *Sizes) float64 {
 	return max(s.Target.Seconds(), seekShare*p.seeking)
 }
 
-// wanted returns the size of the next batch in positions, before the limits of wholeCalls.
+// wanted returns the size of the next batch in positions, before the limits of capAndRoundToCalls.
 func (p *CallPace) wanted(s *Sizes, a Ask) float64 {
 	shortest := p.speed() * max(shortestBatch, p.seeking)
 	switch {
@@ -152,8 +152,8 @@ func (p *CallPace) wanted(s *Sizes, a Ask) float64 {
 	return a.timedSize(p.speed()*p.target(s), shortest)
 }
 
-// wholeCalls applies the limits of a batch to a size, and rounds it down to a whole number of calls.
-func (p *CallPace) wholeCalls(size float64, a Ask) plan.Position {
+// capAndRoundToCalls caps a size by a.Most, a.Enough and the window, and rounds it down to a whole number of calls.
+func (p *CallPace) capAndRoundToCalls(size float64, a Ask) plan.Position {
 	if p.Calls.GetOneCall() {
 		return plan.Position(p.call())
 	}
@@ -176,14 +176,14 @@ func (p *CallPace) Usual(s *Sizes, enough plan.Position, cost Cost) plan.Positio
 		grown.window = 1 << 40
 	}
 	ask := Ask{Left: math.MaxInt64, Enough: enough, Cost: cost}
-	return grown.wholeCalls(grown.wanted(s, ask), ask)
+	return grown.capAndRoundToCalls(grown.wanted(s, ask), ask)
 }
 
 // End returns where the next batch ends. The batch starts at the beginning of the free range [from, end).
 func (p *CallPace) End(y *Layout, from, end plan.Position, s *Sizes, a Ask) plan.Position {
 	a.AllowsTrial = a.AllowsTrial && p.Urgency == NoUrgency
 	return a.endOrTrial(from, p.wanted(s, a), func(size float64) plan.Position {
-		return p.endNear(y, from, end, p.wholeCalls(min(size, y.bounds(s).most), a), s, a)
+		return p.endNear(y, from, end, p.capAndRoundToCalls(min(size, y.bounds(s).most), a), s, a)
 	})
 }
 

@@ -29,6 +29,10 @@ const (
 	clearRatio = 2
 	// timingNoise is the assumed relative error of one batch's time.
 	timingNoise = 0.2
+	// newBatchWeight is the weight of the latest batch in the moving averages of Cost.
+	newBatchWeight = 0.5
+	// unconfirmedTargets limits an estimate that slower records could also explain; see fitFixedCost.
+	unconfirmedTargets = 2
 )
 
 // Cost is what a worker's recent batches have shown about a stage. The zero value means that nothing is known.
@@ -79,7 +83,7 @@ func (m *CostModel) Learn(t Timing, s *Sizes) {
 	}
 	m.recent = append(slices.Delete(m.recent, 0, outdated), sample)
 
-	weight := 0.5
+	weight := newBatchWeight
 	if len(m.recent) == 1 {
 		weight = 1
 	}
@@ -99,8 +103,9 @@ func (s batchSample) isClearlySlowerThan(other batchSample) bool {
 //
 // Larger batches that follow the smallest one in the input are good evidence. Those that precede it are not, because
 // records that become slower also make a smaller batch take just as long. If the model believed that, it would lengthen
-// the batches again and again on an input that is sorted by cost. Such evidence therefore justifies a batch of at most
-// two target times for each multiple by which the size has shrunk, and a later batch must show the rest.
+// the batches again and again on an input that is sorted by cost. The estimate from such batches is therefore capped
+// until a later batch confirms it. For example, if batches have shrunk to a third, the next may take at most
+// 3 × unconfirmedTargets times the target.
 func (m *CostModel) fitFixedCost(s *Sizes) float64 {
 	smallest := slices.MinFunc(m.recent, func(a, b batchSample) int { return cmp.Compare(a.size, b.size) })
 	var small, largeBefore, largeAfter sampleMean
@@ -120,7 +125,7 @@ func (m *CostModel) fitFixedCost(s *Sizes) float64 {
 	case largeAfter.count > 0:
 		fixed = intercept(small, largeAfter, fixed)
 	case largeBefore.count > 0:
-		justified := 2 * s.Target.Seconds() * largeBefore.size / small.size / fixedCostMultiple
+		justified := unconfirmedTargets * s.Target.Seconds() * largeBefore.size / small.size / fixedCostMultiple
 		fixed = min(intercept(small, largeBefore, fixed), max(fixed, justified))
 	}
 	return min(fixed, small.seconds)

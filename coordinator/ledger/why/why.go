@@ -63,10 +63,10 @@ const (
 	Streaming      // all of the worker's slots are taken by the drivers of streams
 	Busy           // the worker has no free slot
 
-	LacksMemory       // the job may use less memory on the worker than the amount in Name
-	MemoryOverQuota   // the slots that hold the stage's memory on the worker would exceed the user's quota
-	StreamsHoldMemory // the drivers of streams leave too few of the worker's slots for the stage's memory
-	TooSmall          // the batch has run out of memory, and waits for a clearly larger worker
+	LacksMemory        // the job may use less memory on the worker than the amount in Name
+	MemoryOverQuota    // the slots that hold the stage's memory on the worker would exceed the user's quota
+	StreamsHoldMemory  // the drivers of streams leave too few of the worker's slots for the stage's memory
+	AwaitsLargerWorker // the batch has run out of memory, and waits for a clearly larger worker
 
 	Kinds
 )
@@ -95,10 +95,10 @@ var workerPhrases = [Kinds][2]string{
 	Streaming:      {"has a stream in every slot (add a worker, or pause a stream)", "have a stream in every slot (add a worker, or pause a stream)"},
 	Busy:           {"is busy", "are busy"},
 
-	LacksMemory:       {"lacks the %s that the stage needs (lower --memory, or raise --max-memory)", "lack the %s that the stage needs (lower --memory, or raise --max-memory)"},
-	MemoryOverQuota:   {"needs more slots for --memory than the user's quota leaves", "need more slots for --memory than the user's quota leaves"},
-	StreamsHoldMemory: {"has too few slots for --memory beside its streams (add a worker, or pause a stream)", "have too few slots for --memory beside their streams (add a worker, or pause a stream)"},
-	TooSmall:          {"has too little memory for the batch, which waits for a larger worker", "have too little memory for the batch, which waits for a larger worker"},
+	LacksMemory:        {"lacks the %s that the stage needs (lower --memory, or raise --max-memory)", "lack the %s that the stage needs (lower --memory, or raise --max-memory)"},
+	MemoryOverQuota:    {"needs more slots for --memory than the user's quota leaves", "need more slots for --memory than the user's quota leaves"},
+	StreamsHoldMemory:  {"has too few slots for --memory beside its streams (add a worker, or pause a stream)", "have too few slots for --memory beside their streams (add a worker, or pause a stream)"},
+	AwaitsLargerWorker: {"has too little memory for the batch, which waits for a larger worker", "have too little memory for the batch, which waits for a larger worker"},
 }
 
 // Reason is why a batch or a job waits.

@@ -43,10 +43,13 @@ func ForQueryMemory(spec *pb.JobSpec, stage *workpb.StagePlan) string {
 // nothing to partition by, as in a query that collects all rows in one list.
 func hasShuffleKey(step *workpb.Step) bool {
 	query := step.GetSql()
-	readsInput := len(query.GetTables()) > 0 || strings.Contains(query.GetQuery(), "batch") // the planner's name for the input
-	if query.GetRecursive() || !readsInput {
+	if query.GetRecursive() {
 		return false
 	}
+	if mayJoin := len(query.GetTables()) > 0; mayJoin {
+		return true
+	}
+	readsInput := strings.Contains(query.GetQuery(), "batch") // the planner's name for the input
 	isKeyword := func(word string) bool { return word == "BY" || word == "JOIN" || strings.Contains(word, "DISTINCT") }
-	return len(query.GetTables()) > 0 || slices.ContainsFunc(strings.Fields(strings.ToUpper(query.GetQuery())), isKeyword)
+	return readsInput && slices.ContainsFunc(strings.Fields(strings.ToUpper(query.GetQuery())), isKeyword)
 }

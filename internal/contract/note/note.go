@@ -126,7 +126,7 @@ const CommandLabel = "the command "
 const MemoryLabel = "needs more memory"
 
 // BlamesMemory reports whether the message of a failure or the reason of a bad record has MemoryLabel. Such a message names
-// its own remedy, and skipping records is none. A kind of note can't mark it, because bad records carry no notes.
+// its own remedy, so callers don't suggest --max-bad. It matches text because bad records carry no notes.
 func BlamesMemory(message string) bool { return strings.Contains(message, MemoryLabel) }
 
 // MaxGathered limits how many notes are collected from a job's attempts.

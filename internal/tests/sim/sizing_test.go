@@ -326,7 +326,7 @@ func TestSizing_AmortizesFixedCost(t *testing.T) {
 			random := emptyWorld(j.seed)
 			j.cost = func(int, float64) batchCost { return batchCost{2 * random.ExpFloat64(), 1e-3} }
 		},
-		"of every other batch": func(j *sizingJob) {
+		"of a random half of the batches": func(j *sizingJob) {
 			random := emptyWorld(j.seed)
 			j.cost = func(int, float64) batchCost { return batchCost{3 * float64(random.IntN(2)), 1e-3} }
 		},

@@ -111,7 +111,7 @@ func (s *slotWorld) submit(j *slotJob) {
 	s.trace("job %+v", *j)
 	rate, _ := jobspec.ParseValue[*pb.Rate](j.rate) // the rate is valid
 	settings := &facts.Settings{User: j.user, Speculate: new(false), StepLimits: []*pb.StepLimits{{Rate: rate}}}
-	s.step(ledger.JobSubmitted{Settings: settings, FirstNeeds: needs.Sum{CPUs: j.cpus}})
+	s.step(ledger.JobSubmitted{Settings: settings, FirstStepNeeds: needs.Sum{CPUs: j.cpus}})
 }
 
 func (s *slotWorld) sendHeartbeats(k *slotWorker) {

@@ -2,6 +2,7 @@ package ledger
 
 import (
 	"cmp"
+	"math"
 	"slices"
 	"time"
 
@@ -109,8 +110,13 @@ func (l *Ledger) preemptionOn(worker *workers.Worker, s *share, candidates []*le
 
 // lacksOnlySlots reports whether a batch could run on a worker if enough slots were free.
 func (l *Ledger) lacksOnlySlots(batch *batch, worker *workers.Worker) bool {
-	lacks := l.fit(batch, worker).Kind
-	return lacks == why.Busy || lacks == why.FewSlots || lacks == why.Alone && l.now >= l.loads[worker].wholeYieldsUntil
+	switch l.fit(batch, worker).Kind {
+	case why.Busy, why.FewSlots, why.StreamsHoldMemory:
+		return true
+	case why.Alone:
+		return l.now >= l.loads[worker].wholeYieldsUntil
+	}
+	return false
 }
 
 // isPlanningFutile reports whether preempting would only get a new job planned. Planning needs one slot, but the
@@ -120,13 +126,18 @@ func (l *Ledger) isPlanningFutile(waiting *stage, worker *workers.Worker, candid
 	if waiting.plan != nil {
 		return false
 	}
-	first := &stage{job: job, group: &group{needs: job.firstStepNeeds, maxMemoryBytes: needs.UsableMemory(worker.Memory, job.Settings.Limits)}}
+	first := &stage{job: job, group: job.firstStepGroup()}
 	return len(l.chooseVictims(&batch{stage: first}, worker, candidates)) == 0
 }
 
+// firstStepGroup returns a group without members that has the needs of the job's first step.
+func (j *job) firstStepGroup() *group {
+	return &group{needs: j.firstStepNeeds, maxMemoryBytes: needs.UsableMemory(math.MaxInt64, j.Settings.Limits)}
+}
+
 // chooseVictims returns the candidates that must end for a batch to start on their worker, or nil if they can't make
-// room for it. Only users who have more slots than the batch's user will have lose leases, and only until they fall
-// below that number. Otherwise they would preempt the batch in turn.
+// room for it. Users lose leases only until they have fewer slots than the batch's user will have.
+// Otherwise they would preempt the batch in turn.
 func (l *Ledger) chooseVictims(batch *batch, worker *workers.Worker, candidates []*lease) (victims []*lease) {
 	target := batch.stage.job.user.running + batch.slotsNeeded(worker)
 	lostSlots := map[*user]int{}
@@ -135,7 +146,9 @@ func (l *Ledger) chooseVictims(batch *batch, worker *workers.Worker, candidates 
 		return l.hasCapacityBeside(batch, worker, func(lease *lease) bool { return !ends[lease] })
 	}
 	for _, lease := range candidates {
-		if u := lease.batch.stage.job.user; u.running > target && u.running-lostSlots[u] >= target && !hasRoom() {
+		u := lease.batch.stage.job.user
+		wouldSwapPlaces := u.running == target && lease.slots > 1
+		if u.running-lostSlots[u] >= target && !wouldSwapPlaces && !hasRoom() {
 			lostSlots[u] += lease.slots
 			ends[lease] = true
 			victims = append(victims, lease)

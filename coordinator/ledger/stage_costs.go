@@ -70,6 +70,13 @@ func (s *stage) timingOf(lease *lease, o *workpb.Outcome) cut.Timing {
 		// A single call waits for a single permit, so a smaller batch would wait just as long.
 		timing.Running -= o.RateWait.AsDuration()
 	}
+
+	// Steps report their time multiplied by the slots.
+	for i, step := range s.plan.Steps {
+		if i < len(o.StepTimes) && jobspec.TimesItsCalls(step) && s.callsPerRecord(step) {
+			timing.InCalls = max(timing.InCalls, o.StepTimes[i].AsDuration()/time.Duration(max(lease.slots, 1)))
+		}
+	}
 	return timing
 }
 

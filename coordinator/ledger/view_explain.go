@@ -210,6 +210,10 @@ func (l *Ledger) explainWorkers(batch *batch) []why.Reason {
 		if r.Kind == why.Nothing {
 			continue
 		}
+		// Nothing is preempted to plan a job that could not run afterwards, so say why it couldn't.
+		if lacks := batch.stage.job.firstStepGroup().missing(worker); batch.stage.plan == nil && lacks.Kind == why.LacksMemory {
+			r = lacks
+		}
 		if r.Kind == why.Busy && l.starves(batch, worker) {
 			r.Kind = why.Streaming
 		}

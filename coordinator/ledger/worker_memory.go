@@ -46,7 +46,8 @@ func (l *Ledger) checkMemorySlots(batch *batch, worker *workers.Worker) why.Reas
 	switch user := stage.job.user; {
 	case slots <= 1:
 	case batch.isolated: // it evicts the streams, and takes all slots regardless of the quota
-	case user.quota > 0 && user.slots+slots > user.quota:
+	// A job without leases may exceed the quota, or the user's other jobs would take each slot as it became free.
+	case stage.job.leases > 0 && user.quota > 0 && user.slots+slots > user.quota:
 		return why.Reason{Kind: why.MemoryOverQuota}
 	case slots > l.slotsBesideDrivers(worker):
 		return why.Reason{Kind: why.StreamsHoldMemory}

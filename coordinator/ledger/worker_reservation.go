@@ -26,13 +26,13 @@ type reservation struct {
 	// moveBackoff is how long the reservation stays before it may move to another worker. A move gives up the slots that
 	// have become free, so the backoff doubles each time, until it outlasts the leases in the way.
 	moveBackoff time.Duration
-	// stalledBy lists the jobs that stalled the reservation when the worker was last offered leases.
+	// isStalled is the state when the worker was last offered leases. stalledBy lists every job that has ever stalled the
+	// reservation, or two jobs could take turns forever.
+	isStalled bool
 	stalledBy []*job
 	// hasPreempted means that leases were preempted for the batch, so that nothing else may take their slots.
 	hasPreempted bool
 }
-
-func (r *reservation) isStalled() bool { return len(r.stalledBy) > 0 }
 
 func (r *reservation) priority() int32 { return r.batch.stage.job.Settings.Priority }
 
@@ -41,8 +41,8 @@ func (r *reservation) outranks(current *reservation) bool {
 	switch {
 	case current.hasPreempted:
 		return false
-	case r.isStalled() != current.isStalled():
-		return current.isStalled()
+	case r.isStalled != current.isStalled:
+		return current.isStalled
 	}
 	return r.priority() > current.priority()
 }
@@ -131,7 +131,13 @@ func (l *Ledger) isReservationNeeded(r *reservation) bool {
 
 // updateStall records which jobs stall a reservation now.
 func (l *Ledger) updateStall(r *reservation) {
-	r.stalledBy = l.blockingJobs(r.batch, r.worker, l.now.Add(-l.cfg.PreemptAfter))
+	blocking := l.blockingJobs(r.batch, r.worker, l.now.Add(-l.cfg.PreemptAfter))
+	r.isStalled = len(blocking) > 0
+	for _, job := range blocking {
+		if !slices.Contains(r.stalledBy, job) {
+			r.stalledBy = append(r.stalledBy, job)
+		}
+	}
 }
 
 // blockingJobs returns the jobs whose leases have run on a worker since the given time, or nil if these leases leave
@@ -170,7 +176,7 @@ func (l *Ledger) reservedForOthers(worker *workers.Worker, batch *batch) bool {
 	switch {
 	case r.hasPreempted:
 		return true
-	case job.Settings.Priority > r.priority(), r.isStalled() && !slices.Contains(r.stalledBy, job):
+	case job.Settings.Priority > r.priority(), r.isStalled && !slices.Contains(r.stalledBy, job):
 		return false
 	// Whenever this batch has room, so has the waiting one, and fair sharing decides between them.
 	case batch.needsAsMuchAs(r.batch, worker):

@@ -58,9 +58,9 @@ type Timing struct {
 	// Running is how long the batch ran after it had found its first record. Seeking is how long it took to find
 	// that record.
 	Running, Seeking time.Duration
-	// Paused is the part of Running in which calls waited for a rate limit or were retried. It lowers the speed, but is
-	// never a fixed cost.
-	Paused time.Duration
+	// Paused is the part of Running in which calls waited for a rate limit or were retried, and InCalls is the part
+	// spent in a step that is called for each record. They overlap, and neither is ever a fixed cost.
+	Paused, InCalls time.Duration
 	// HandedBack means that the batch reached its time limit, CallFor, and gave its remaining records back.
 	HandedBack bool
 	CallFor    time.Duration

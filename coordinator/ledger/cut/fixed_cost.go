@@ -31,6 +31,8 @@ const (
 	timingNoise = 0.2
 	// newBatchWeight is the weight of the latest batch in the moving averages of Cost.
 	newBatchWeight = 0.5
+	// maximumDecay is the factor by which a maximum over recent batches fades with each new batch.
+	maximumDecay = 0.97
 	// unconfirmedTargets limits an estimate that slower records could also explain; see fitFixedCost.
 	unconfirmedTargets = 2
 )
@@ -41,6 +43,7 @@ type Cost struct {
 	FixedSeconds float64
 
 	positions, seconds float64 // moving averages over the recent batches
+	longestSeconds     float64 // the time of the longest recent batch
 	batches            int     // the number of batches that have ever been measured
 }
 
@@ -56,11 +59,20 @@ func (c Cost) sizeFor(seconds float64) float64 {
 	return seconds * c.positions / c.seconds
 }
 
+// sizeWithin is like sizeFor, for a time that must not be exceeded. Because the times of records may vary, batches grow
+// only as far as the longest recent batch could have grown.
+func (c Cost) sizeWithin(seconds float64) float64 {
+	return min(c.sizeFor(seconds), c.positions*max(seconds/c.longestSeconds, 1))
+}
+
 // CostModel estimates the Cost of a stage on one worker. Workers can't share a model: a fast and a slow worker finish
 // batches of different sizes in the same time, which would look like a fixed cost.
 type CostModel struct {
 	Cost
 	recent []batchSample // oldest first
+	// maxFixedSeconds is the most time that a recent batch has spent outside its calls. Without this bound, a few slow
+	// calls in a small batch would look like a fixed cost.
+	maxFixedSeconds float64
 }
 
 type batchSample struct {
@@ -89,8 +101,11 @@ func (m *CostModel) Learn(t Timing, s *Sizes) {
 	}
 	m.positions += weight * (float64(t.Positions) - m.positions)
 	m.seconds = (1-weight)*m.seconds + weight*max(t.Running.Seconds(), 1e-6)
+	m.longestSeconds = max(m.longestSeconds*maximumDecay, t.Running.Seconds(), m.seconds)
 	m.batches++
-	m.FixedSeconds = m.fitFixedCost(s)
+
+	m.maxFixedSeconds = max(m.maxFixedSeconds*maximumDecay, (t.Running - t.InCalls).Seconds())
+	m.FixedSeconds = min(m.fitFixedCost(s), m.maxFixedSeconds)
 }
 
 // isClearlySlowerThan reports whether a batch was much slower than another, both in total and for its size. No single
@@ -167,7 +182,7 @@ func (a Ask) timedSize(middle, last float64) float64 {
 	last = max(last, a.Cost.sizeFor(minFixedCostMultiple*a.Cost.FixedSeconds))
 	// Fill only half of the time that the fixed cost leaves, because later records may be slower.
 	if a.TimeLimit > 0 && a.Cost.batches > 0 {
-		middle = min(middle, a.Cost.sizeFor((a.Cost.FixedSeconds+a.TimeLimit.Seconds())/2))
+		middle = min(middle, a.Cost.sizeWithin((a.Cost.FixedSeconds+a.TimeLimit.Seconds())/2))
 	}
 	return min(middle, max(a.tailSize(), last))
 }
@@ -194,7 +209,7 @@ func (a Ask) endOrTrial(from plan.Position, size float64, endFor func(size float
 	}
 
 	if a.TimeLimit > 0 {
-		maxSize = min(maxSize, a.Cost.sizeFor((1-timingNoise)*a.TimeLimit.Seconds()))
+		maxSize = min(maxSize, a.Cost.sizeWithin((1-timingNoise)*a.TimeLimit.Seconds()))
 	}
 	return endFor(min(growth*float64(end-from), maxSize))
 }

@@ -111,7 +111,8 @@ func (s *slotWorld) checkStalledReservations(j *slotJob) {
 		startsSoon := func(other *slotJob) bool {
 			return other != j && other.mayReserve() && k.hasRoom(other, longAgo-slotHeartbeat)
 		}
-		if k.hasRoom(j, s.now) && !slices.ContainsFunc(k.items, isOwnLongItem) && !slices.ContainsFunc(s.jobs, startsSoon) {
+		mayBeBarred := k.hadLongItem[j] || slices.ContainsFunc(k.items, isOwnLongItem)
+		if k.hasRoom(j, s.now) && !mayBeBarred && !slices.ContainsFunc(s.jobs, startsSoon) {
 			s.checker.fail("job %d waits while %s keeps slots free behind a long item", j.id, k.Worker)
 		}
 	}

@@ -52,6 +52,8 @@ type sizingJob struct {
 	groups       float64 // if set, a batch pays the fixed cost only for the share of these groups that it contains
 	timeout      time.Duration
 	seed         uint64
+	// drawRecord, if set, returns the seconds of one record, and replaces cost and noise.
+	drawRecord func(*world) float64
 }
 
 func constantCost(fixed, perRecord float64) func(int, float64) batchCost {
@@ -158,9 +160,12 @@ func (r *sizingRun) step(event ledger.Event) {
 func (r *sizingRun) start(grant ledger.Grant) {
 	lease := grant.Lease
 	outcome := &workpb.Outcome{Fence: lease.Fence, Kind: lease.Kind, Range: lease.Range}
-	if lease.Kind == plan.KindPlan {
+	switch {
+	case lease.Kind == plan.KindPlan:
 		outcome.Plan = r.plan()
-	} else {
+	case r.drawRecord != nil:
+		r.processEachRecord(lease, outcome)
+	default:
 		r.process(grant, outcome)
 	}
 	r.running[plan.FenceOf(lease.Fence)] = outcome
@@ -184,7 +189,28 @@ func (r *sizingRun) process(grant ledger.Grant, outcome *workpb.Outcome) {
 		cost.fixed *= 1 - math.Exp(-float64(records)/r.groups)
 	}
 	seconds := (cost.fixed + float64(records)*cost.perRecord) * noise
+	r.report(outcome, records, seconds, float64(records)*cost.perRecord*noise)
+}
+
+// processEachRecord is like process, for records whose times differ.
+func (r *sizingRun) processEachRecord(lease *workpb.Lease, outcome *workpb.Outcome) {
+	seconds := 0.0
+	at := lease.Range.From
+	for ; at < lease.Range.To; at++ {
+		if r.kind == recordFunction && seconds > lease.CallFor.AsDuration().Seconds() {
+			outcome.Stop = &workpb.Stop{At: at}
+			break
+		}
+		seconds += r.drawRecord(r.world)
+	}
+	r.report(outcome, at-lease.Range.From, seconds, seconds)
+}
+
+func (r *sizingRun) report(outcome *workpb.Outcome, records int64, seconds, callSeconds float64) {
 	r.batchSeconds = append(r.batchSeconds, seconds)
+	if r.kind == recordFunction {
+		outcome.StepTimes = []*durationpb.Duration{durationpb.New(time.Duration(callSeconds * 1e9))}
+	}
 	outcome.Counters = &pb.Counters{RecordsIn: records}
 	outcome.RateWait = durationpb.New(time.Duration(r.rateWait * 1e9))
 	outcome.Elapsed = durationpb.New(time.Duration((seconds + r.rateWait) * 1e9))
@@ -374,6 +400,24 @@ func TestSizing_GrowthStaysWithinTimeout(t *testing.T) {
 		if longest := slices.Max(r.batchSeconds); !r.isDone || longest >= 4 {
 			t.Errorf("%s: the job takes %.0f s, and its longest batch %.1f s", kind, r.seconds(), longest)
 		}
+	}
+}
+
+func TestSizing_UnevenRecordsStayWithinTimeout(t *testing.T) {
+	job := sizingJob{kind: batchFunction, slots: 2, records: 1000, timeout: 30 * time.Second}
+	job.drawRecord = func(w *world) float64 { return min(w.ExpFloat64(), 5) }
+	for job.seed = range 10 {
+		if longest := slices.Max(job.run(1e4).batchSeconds); longest >= 30 {
+			t.Errorf("seed %d: a batch takes %.1f s", job.seed, longest)
+		}
+	}
+}
+
+func TestSizing_SlowCallsAreNoFixedCost(t *testing.T) {
+	job := sizingJob{kind: recordFunction, slots: 2, records: 5000}
+	job.drawRecord = func(w *world) float64 { return one(w, []float64{0.01, 0.01, 0.01, 0.01, 5}) }
+	if longest := slices.Max(job.run(1e4).batchSeconds); longest > 7 {
+		t.Errorf("a batch takes %.1f s, although it should start no call after 2 s", longest)
 	}
 }
 

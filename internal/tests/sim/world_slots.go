@@ -40,7 +40,8 @@ type slotWorld struct {
 
 type slotWorker struct {
 	workers.Hello
-	items []*slotItem
+	items       []*slotItem
+	hadLongItem map[*slotJob]bool // the jobs whose finished items here have run for PreemptAfter
 }
 
 // slotJob is a job that makes one call for each item.
@@ -74,6 +75,7 @@ func (w *world) simulateSlots() {
 	for i := range w.pick(1, 4) {
 		id := plan.WorkerID(fmt.Sprint("w", i+1))
 		k := &slotWorker{Hello: workers.Hello{Worker: id, Session: 1, Slots: w.pick(2, 6), GPUs: w.maybeNumber(0.3, 1, 2)}}
+		k.hadLongItem = map[*slotJob]bool{}
 		gpus = max(gpus, k.GPUs)
 		s.fleet = append(s.fleet, k)
 		s.step(ledger.WorkerAttached{Hello: k.Hello})
@@ -247,6 +249,9 @@ func (s *slotWorld) revoke(k *slotWorker, f plan.Fence) *slotItem {
 // release frees an item's slots.
 func (s *slotWorld) release(k *slotWorker, item *slotItem) {
 	k.items = slices.DeleteFunc(k.items, func(other *slotItem) bool { return other == item })
+	if s.now-item.began >= s.params.ledger.PreemptAfter {
+		k.hadLongItem[item.job] = true
+	}
 	item.job.leases--
 	item.job.idleSince = s.now
 	s.send(ledger.CreditGranted{Worker: k.Worker, Session: 1, Leases: 1})

@@ -22,15 +22,17 @@ func (c *Client) Confirm(ctx context.Context, job *pb.Job, receipt []byte) error
 // Bookmarks returns all bookmarks that the caller may see, sorted by ID.
 func (c *Client) Bookmarks(ctx context.Context) ([]*pb.Bookmark, error) {
 	var all []*pb.Bookmark
-	for after := ""; ; after = all[len(all)-1].GetId() {
-		page, err := c.jobs.ListBookmarks(ctx, &pb.ListBookmarksRequest{After: after})
+	request := &pb.ListBookmarksRequest{}
+	for {
+		page, err := c.jobs.ListBookmarks(ctx, request)
 		if err != nil {
 			return nil, clientError(err)
 		}
 		all = append(all, page.Bookmarks...)
-		if !page.More || len(page.Bookmarks) == 0 {
+		if page.NextPageToken == "" {
 			return all, nil
 		}
+		request.PageToken = page.NextPageToken
 	}
 }
 

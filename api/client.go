@@ -59,16 +59,16 @@ func (c *Client) Get(ctx context.Context, id string) (*pb.Job, error) {
 // List returns up to limit jobs, newest first. A limit of 0 means 100, and the maximum is
 // 1,000.
 func (c *Client) List(ctx context.Context, limit int) ([]*pb.Job, error) {
-	return c.Find(ctx, &pb.ListJobsRequest{Limit: uint32(max(limit, 0))})
+	return c.Find(ctx, &pb.ListJobsRequest{PageSize: uint32(max(limit, 0))})
 }
 
-// Find lists the jobs that match a filter, newest first.
+// Find returns one page of the jobs that match a filter, newest first.
 func (c *Client) Find(ctx context.Context, filter *pb.ListJobsRequest) ([]*pb.Job, error) {
 	response, err := c.Page(ctx, filter)
 	return response.GetJobs(), err
 }
 
-// Page is like Find, but also returns the total number of matching jobs.
+// Page is like Find, but also returns the total number of matching jobs, and the token of the next page.
 func (c *Client) Page(ctx context.Context, filter *pb.ListJobsRequest) (*pb.ListJobsResponse, error) {
 	request := &pb.ListJobsRequest{AllowStale: c.stale}
 	proto.Merge(request, filter)

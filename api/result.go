@@ -42,9 +42,16 @@ func AcceptingPieces() ResultOption {
 	return func(r *pb.ReadResultRequest) { r.AcceptsPieces = true }
 }
 
+// AllowPartial lets the caller read a result even if Job.Incomplete is true, for example because some invocations of a
+// program have failed.
+func AllowPartial() ResultOption {
+	return func(r *pb.ReadResultRequest) { r.AllowPartial = true }
+}
+
 // Result opens the result of a job that has no file sink, and waits for its header. The caller
 // must Close it. If the job fails, the result ends with an error of code Failed, possibly
-// after some data. An incomplete result is not an error: check Job.Incomplete.
+// after some data. Without [AllowPartial], an incomplete result likewise gives an error, of code
+// Conflict and with the note "result_incomplete".
 //
 // The result has the job's Sink.Format, which [Result.Header] reports. By default, a program's
 // output is unchanged, and a query's records are an Arrow IPC stream. To get text from a query,

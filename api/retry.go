@@ -84,6 +84,6 @@ func (l *leaderConn) retryCall(ctx context.Context, method string, try func() (s
 func (l *leaderConn) canWriteLog(ctx context.Context) bool {
 	ctx, cancel := context.WithTimeout(WithRetryTimeout(ctx, 0), probeTimeout)
 	defer cancel()
-	_, err := pb.NewJobServiceClient(l).ListJobs(ctx, &pb.ListJobsRequest{Limit: 1})
+	_, err := pb.NewJobServiceClient(l).ListJobs(ctx, &pb.ListJobsRequest{PageSize: 1})
 	return err == nil
 }

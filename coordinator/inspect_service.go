@@ -51,6 +51,11 @@ func (s *inspectService) Inspect(ctx context.Context, r *pb.InspectRequest) (*pb
 	if err != nil {
 		return nil, err
 	}
+	for _, filter := range r.GetJobLists() {
+		if _, err := l.parseJobsToken(filter.GetPageToken()); err != nil {
+			return nil, err
+		}
+	}
 	in := &inspection{leader: l, call: ctx}
 	// Call CertificateExpires here and not in the owner goroutine, because it may read a file.
 	if expires := s.c.config.CertificateExpires; expires != nil {
@@ -142,8 +147,8 @@ func withoutTexts(j *pb.Job) *pb.Job {
 }
 
 func (in *inspection) jobList(filter *pb.ListJobsRequest) *pb.ListJobsResponse {
-	jobs, matching := in.findJobs(in.call, filter, maxRows)
-	list := &pb.ListJobsResponse{Matching: matching, Jobs: make([]*pb.Job, len(jobs))}
+	jobs, list, _ := in.findJobs(in.call, filter, maxRows) // Inspect has checked the page token
+	list.Jobs = make([]*pb.Job, len(jobs))
 	for i, j := range jobs {
 		view := in.listed(in.call, j)
 		ref := specRefOf(j)

@@ -114,7 +114,7 @@ func TestFiltersOfJobs(t *testing.T) {
 			{Search: "from IN"}:                      "1, FROM input",
 			{Search: bad}:                            "1, test",
 			{WithBadRecords: true}:                   "1, test",
-			{Skip: 1, Limit: 1}:                      "3, cat",
+			{Skip: 1, PageSize: 1}:                   "3, cat",
 			{Skip: 9}:                                "3",
 		} {
 			list, err := pb.NewJobServiceClient(w.conn).ListJobs(w.ctx, filter)

@@ -1,6 +1,7 @@
 package coordinator
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -24,15 +25,24 @@ const bookmarksPerPage = 500
 
 // ListBookmarks returns a page of the bookmarks that the caller may see.
 func (s *jobService) ListBookmarks(ctx context.Context, r *pb.ListBookmarksRequest) (*pb.ListBookmarksResponse, error) {
+	lastID, err := bookmarkPages.parseToken(r.GetPageToken())
+	if err != nil {
+		return nil, err
+	}
 	all, err := bookmark.List(ctx, s.c.config.Store)
 	if err != nil {
 		return nil, bookmarkError("", err)
 	}
 	all = slices.DeleteFunc(all, func(b bookmark.Summary) bool {
-		return b.Id <= r.GetAfter() || !s.c.config.Access.allows(ctx, bookmarkOwnership(b.State), toRead)
+		return b.Id <= lastID || !s.c.config.Access.allows(ctx, bookmarkOwnership(b.State), toRead)
 	})
-	page := &pb.ListBookmarksResponse{More: len(all) > bookmarksPerPage}
-	for _, b := range all[:min(len(all), bookmarksPerPage)] {
+
+	page := &pb.ListBookmarksResponse{}
+	if pageSize := min(int(cmp.Or(r.GetPageSize(), bookmarksPerPage)), bookmarksPerPage); len(all) > pageSize {
+		all = all[:pageSize]
+		page.NextPageToken = bookmarkPages.tokenAfter(all[pageSize-1].Id)
+	}
+	for _, b := range all {
 		page.Bookmarks = append(page.Bookmarks, b.Public())
 	}
 	return page, nil

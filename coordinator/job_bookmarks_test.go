@@ -38,6 +38,31 @@ func (w *world) runWithChange(f *fakeWorker, owner string) *pb.Job {
 	return w.waitForState(job.GetId(), pb.JobState_JOB_STATE_PARTIAL)
 }
 
+func TestListBookmarks_ReturnsPages(t *testing.T) {
+	inWorld(t, Config{}, func(w *world) {
+		worker := w.attach("w1", 1)
+		for _, name := range []string{"a", "b", "c"} {
+			job := w.kept("", incremental, func(s *pb.JobSpec) { s.Bookmark = name })
+			plan := planOf(1)
+			plan.Bookmark = &workpb.BookmarkDraft{Name: name}
+			bookmark.NewDraft(w.store, bookmark.NamedID("", name), nil, plan.Bookmark)
+			worker.credit(2)
+			worker.plan(plan)
+			worker.done(worker.grant(), "row")
+			must.OK(w, w.client.Confirm(w.ctx, w.waitForState(job.Id, pb.JobState_JOB_STATE_DONE), nil))
+		}
+
+		jobs := pb.NewJobServiceClient(w.conn)
+		first := must.Get(jobs.ListBookmarks(w.ctx, &pb.ListBookmarksRequest{PageSize: 2}))
+		last := must.Get(jobs.ListBookmarks(w.ctx, &pb.ListBookmarksRequest{PageSize: 2, PageToken: first.NextPageToken}))
+		if len(first.Bookmarks) != 2 || len(last.Bookmarks) != 1 || last.Bookmarks[0].Id <= first.Bookmarks[1].Id || last.NextPageToken != "" {
+			t.Errorf("got the pages %v and %v", first, last)
+		}
+		_, err := jobs.ListBookmarks(w.ctx, &pb.ListBookmarksRequest{PageToken: first.Bookmarks[0].Id})
+		w.wantError("an ID as the token", err, api.Invalid)
+	})
+}
+
 func TestOnlyAConfirmedResultCounts(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		f := w.attach("w1", 1)

@@ -3,28 +3,27 @@ package coordinator
 import (
 	"cmp"
 	"context"
+	"math"
 	"slices"
 	"strings"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/wire"
-	"github.com/millrace/millrace/internal/contract/rpc"
 )
 
 // ListJobs lists jobs, newest first.
 func (s *jobService) ListJobs(ctx context.Context, r *pb.ListJobsRequest) (*pb.ListJobsResponse, error) {
-	if r.GetLimit() > maxListed {
-		return nil, rpc.Errorf(api.Invalid, "the limit is %d; at most %d jobs are listed", r.GetLimit(), maxListed)
-	}
 	l, err := s.c.leading(ctx)
 	if err != nil {
 		return nil, err
 	}
 	return ask(allowingStale(ctx, r.GetAllowStale()), l, func() (*pb.ListJobsResponse, error) {
-		jobs, matching := l.findJobs(ctx, r, maxListed)
-		list := &pb.ListJobsResponse{Matching: matching}
+		jobs, list, err := l.findJobs(ctx, r, maxListed)
+		if err != nil {
+			return nil, err
+		}
 		for _, j := range jobs {
 			list.Jobs = append(list.Jobs, l.listed(ctx, j))
 		}
@@ -32,21 +31,50 @@ func (s *jobService) ListJobs(ctx context.Context, r *pb.ListJobsRequest) (*pb.L
 	})
 }
 
-// findJobs returns one page of the matching jobs, newest first. It also returns the total number of matches.
-func (l *leader) findJobs(ctx context.Context, r *pb.ListJobsRequest, most int) (page []*state.Job, matching uint32) {
-	limit := min(int(cmp.Or(r.GetLimit(), defaultListed)), most)
+// findJobs returns one page of the matching jobs, newest first, and a response that lacks only the views of these jobs.
+func (l *leader) findJobs(ctx context.Context, r *pb.ListJobsRequest, maxPageSize int) ([]*state.Job, *pb.ListJobsResponse, error) {
+	before, err := l.parseJobsToken(r.GetPageToken())
+	if err != nil {
+		return nil, nil, err
+	}
+
+	pageSize := min(int(cmp.Or(r.GetPageSize(), defaultListed)), maxPageSize)
 	search := strings.ToLower(r.GetSearch())
+	skip := r.GetSkip()
+	var page []*state.Job
+	response := &pb.ListJobsResponse{}
 	for _, j := range slices.Backward(l.ledger.State().Jobs) {
 		if !l.passes(ctx, j, r) || search != "" && !l.mentions(ctx, j, search) {
 			continue
 		}
-		fits := len(page) < limit || r.GetAllLive() && !j.Phase.Over() && len(page) < limit+most
-		matching++
-		if matching > r.GetSkip() && fits {
+		response.Matching++
+		switch {
+		case j.ID >= before:
+		case skip > 0:
+			skip--
+		case len(page) < pageSize:
 			page = append(page, j)
+		case response.NextPageToken == "":
+			response.NextPageToken = jobPages.tokenAfter(l.names.name(page[len(page)-1].ID))
 		}
 	}
-	return page, matching
+	return page, response, nil
+}
+
+// parseJobsToken returns the number below which a page's jobs lie.
+func (l *leader) parseJobsToken(token string) (plan.JobID, error) {
+	if token == "" {
+		return math.MaxUint64, nil
+	}
+	name, err := jobPages.parseToken(token)
+	if err != nil {
+		return 0, err
+	}
+	id, err := l.names.number(name)
+	if err != nil {
+		return 0, errBadPageToken
+	}
+	return id, nil
 }
 
 // passes reports whether a job passes all of the request's filters except the search text. A filter must not

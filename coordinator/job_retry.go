@@ -14,6 +14,7 @@ import (
 	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/internal/contract/endpoint"
 	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/retries"
 	"github.com/millrace/millrace/internal/contract/rpc"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -80,17 +81,25 @@ func (l *leader) answerKnownKey(e ledger.JobSubmitted) (*pb.SubmitJobResponse, r
 	key := l.ledger.State().Key(e.Settings.User, e.Key)
 	forgotten := &pb.Job{Id: l.names.name(key.Job), User: key.User, State: pb.JobState_JOB_STATE_DONE}
 	job := retries.Job{Status: forgotten, Identity: key.Identity, Complete: key.Complete, Gone: true}
-	isCopy := false
+	isResend := e.TemporaryKey
+	originalHash := key.RequestHash
 	if sj := l.ledger.State().Job(key.Job); sj != nil {
 		job = l.forRetry(sj)
-		isCopy = wasStartedBy(sj, e.Settings.RequestId)
+		if wasStartedBy(sj, e.Settings.RequestId) {
+			isResend = true
+			originalHash = sj.Settings.RequestHash
+		}
 	}
+	if isResend && originalHash != 0 && originalHash != e.Settings.RequestHash {
+		return nil, retries.Refuse, rpc.Refusal(api.Invalid, note.RequestIDReused.New("job", l.names.name(key.Job)))
+	}
+
 	job.Key = e.Key
 	request := retries.ByKey
-	if e.TemporaryKey || e.Settings.Stream || isCopy {
+	if isResend || e.Settings.Stream {
 		request = retries.ByResend
 	}
-	if e.TemporaryKey && key.Temporary { // a client generates a key for one job only
+	if e.TemporaryKey && key.Temporary { // a request ID keeps no identity, and its hash has been compared
 		job.Identity = e.Settings.Identity
 	}
 	action, err := retries.Decide(request, e.Settings.Identity, job)
@@ -99,7 +108,9 @@ func (l *leader) answerKnownKey(e ledger.JobSubmitted) (*pb.SubmitJobResponse, r
 
 // continueKey retries the job that has a submission's key, with the submission's limits, variables and code, and
 // fills in the response. A running job stays as it is.
-func (l *leader) continueKey(ctx context.Context, id plan.JobID, r *pb.SubmitJobRequest, response *pb.SubmitJobResponse) error {
+func (l *leader) continueKey(
+	ctx context.Context, id plan.JobID, r *pb.SubmitJobRequest, requestHash uint64, response *pb.SubmitJobResponse,
+) error {
 	retry := &pb.RetryJobRequest{Like: r.GetSpec(), Programs: r.GetUploads(), User: r.GetUser(), RequestId: r.GetRequestId()}
 	change, err := l.revise(ctx, id, retry)
 	if err != nil {
@@ -109,9 +120,22 @@ func (l *leader) continueKey(ctx context.Context, id plan.JobID, r *pb.SubmitJob
 		response.ChangesIgnored = change.Revision != nil
 		return nil
 	}
+	change.RequestHash = requestHash
 	response.Retry, err = l.retry(ctx, change)
 	response.Job = response.Retry.GetJob()
 	return err
+}
+
+// reportIfComplete answers a keyed submission whose job could not be continued. If the job has become complete since
+// the submission arrived, it returns that job. Otherwise it returns the refusal.
+func (l *leader) reportIfComplete(ctx context.Context, id plan.JobID, refusal error) (*pb.SubmitJobResponse, error) {
+	return askJob(ctx, l, id, func(sj *state.Job) (*pb.SubmitJobResponse, error) {
+		job := l.forRetry(sj)
+		if !job.Complete {
+			return nil, refusal
+		}
+		return &pb.SubmitJobResponse{Job: job.Status, Existed: true}, nil
+	})
 }
 
 // retry applies a change to an ended job and reopens it.

@@ -231,16 +231,6 @@ func TestAKeyDoesNotRestartAnInterruptedInvocation(t *testing.T) {
 	})
 }
 
-func TestACutListHasTheRunningJobs(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
-		running, _, newest := w.kept("").GetId(), w.cancelled(w.kept("")), w.cancelled(w.kept(""))
-		page, err := w.client.Page(w.ctx, &pb.ListJobsRequest{Limit: 1, AllLive: true})
-		if must.OK(w, err); page.Matching != 3 || len(page.Jobs) != 2 || page.Jobs[0].Id != newest || page.Jobs[1].Id != running {
-			t.Errorf("got %v", page)
-		}
-	})
-}
-
 func TestForgottenVariablesLeaveNoTrace(t *testing.T) {
 	ctx, objects := t.Context(), store.NewMemory()
 	large := spec(program("new-token"), func(s *pb.JobSpec) {

@@ -117,8 +117,6 @@ func TestBadRequestsAreRefused(t *testing.T) {
 		w.wantError("a long key", err, api.Invalid)
 		_, err = w.client.Submit(w.ctx, spec(func(s *pb.JobSpec) { s.Source = &pb.Source{Stdin: true} }), "")
 		w.wantError("standard input", err, api.Invalid)
-		_, err = w.client.List(w.ctx, 1001)
-		w.wantError("a long list", err, api.Invalid)
 
 		job := w.submit("")
 		_, err = w.client.Submit(w.ctx, spec(), "")

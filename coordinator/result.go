@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"strings"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -16,8 +17,10 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/contract/rpc"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -67,7 +70,8 @@ type reading struct {
 	id plan.JobID
 	to resultWriter
 
-	peeks bool // this is a stale read, so it doesn't consume a read-once result
+	allowsPartial bool // the client accepts an incomplete result
+	peeks         bool // this is a stale read, so it doesn't consume a read-once result
 	// version is the job's RequiredFacts at the time when the client got its first header. It is nil until then.
 	version *uint64
 	// opened is true once the fields at and skip are set. Only the owner goroutine uses it.
@@ -109,7 +113,7 @@ type found struct {
 
 // read writes the result of a job to a resultWriter. It skips the outputs that the client already has, according
 // to the resume token. For an unordered result, it also records the sent ranges in the token.
-func (l *leader) read(ctx context.Context, id plan.JobID, from *workpb.ResumeToken, to resultWriter) error {
+func (l *leader) read(ctx context.Context, id plan.JobID, from *workpb.ResumeToken, to resultWriter, allowsPartial bool) error {
 	if allowsStale(ctx) {
 		secrets, err := l.askSecrets(ctx, id)
 		if err != nil {
@@ -117,7 +121,7 @@ func (l *leader) read(ctx context.Context, id plan.JobID, from *workpb.ResumeTok
 		}
 		to = withheld{to, secrets}
 	}
-	r := &reading{l: l, id: id, to: to, peeks: allowsStale(ctx), buffer: l.c.newFrameBuffer(ctx)}
+	r := &reading{l: l, id: id, to: to, peeks: allowsStale(ctx), allowsPartial: allowsPartial, buffer: l.c.newFrameBuffer(ctx)}
 	r.token = from
 	r.version = r.token.Version
 	r.skip = r.token.Outputs
@@ -213,6 +217,10 @@ func (r *reading) find() (found, error) {
 	}
 	g := sj.Result()
 	done := sj.Phase == state.PhaseDone
+	// A read-once result may have been sent in part by now, so this error replaces the end of its stream.
+	if done && sj.Incomplete() && !r.allowsPartial {
+		return found{}, rpc.Refusal(api.Conflict, note.ResultIncomplete.New("job", l.names.name(r.id), "reason", whyIncomplete(sj)))
+	}
 	if g == nil || !done && !sj.Settings.Once {
 		return found{}, nil
 	}
@@ -249,6 +257,24 @@ func (r *reading) find() (found, error) {
 	}
 	f.last = done && r.at == g.Width
 	return f, nil
+}
+
+// whyIncomplete says what the result of an incomplete job lacks.
+func whyIncomplete(sj *state.Job) string {
+	var reasons []string
+	if failed := sj.BadRecords(); failed > 0 {
+		var items int64
+		for _, stage := range sj.Stages {
+			if stage != nil && stage.Total().Sum.GetRecordsSkipped() > 0 {
+				items += stage.Total().Sum.GetRecordsIn()
+			}
+		}
+		reasons = append(reasons, fmt.Sprintf("%s failed, out of %d", why.Count(int(failed), "item", "items"), max(items, failed)))
+	}
+	if sj.LeavesInput() {
+		reasons = append(reasons, "the job has skipped input that needs your decision (see its notes)")
+	}
+	return strings.Join(reasons, ", and ")
 }
 
 // open sets the position at which the read starts, and checks that the result still exists from that position on.

@@ -36,7 +36,7 @@ func (l *leader) readFile(ctx context.Context, id plan.JobID, r *pb.ReadResultRe
 		f.out.skip = from.Bytes
 	}
 	from.Job = uint64(id)
-	if err := l.read(ctx, id, from, f); err != nil {
+	if err := l.read(ctx, id, from, f, r.GetAllowPartial()); err != nil {
 		return err
 	}
 	return f.close()

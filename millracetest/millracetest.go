@@ -24,7 +24,6 @@ import (
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/client/embedded"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/contract/rpc"
 	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/engine/processors/command"
 	"github.com/millrace/millrace/internal/engine/processors/function"
@@ -111,8 +110,8 @@ func (c *Cluster) start(config Config, functions []worker.Function) error {
 // against the working directory. A result with columns is an Arrow stream, unless the job specifies a format, as in
 // "sink: {format: csv}".
 //
-// If the job fails, or sends records to the dead letters without limits.max_bad, the error has the code api.Failed. If ctx ends
-// first, the job is cancelled. For dead letters and counters, use the Client.
+// If the job fails, the error has the code api.Failed. If it sends records to the dead letters without limits.max_bad, the
+// code is api.Conflict. If ctx ends first, the job is cancelled. For dead letters and counters, use the Client.
 func (c *Cluster) Run(ctx context.Context, jobFile string) (string, error) {
 	spec, err := api.ParseJob([]byte(jobFile), "job.yaml")
 	if err != nil {
@@ -137,25 +136,7 @@ func (c *Cluster) Run(ctx context.Context, jobFile string) (string, error) {
 	}
 	defer result.Close()
 	text, err := io.ReadAll(result)
-	if err == nil {
-		err = c.checkComplete(ctx, job.GetId())
-	}
 	return string(text), err
-}
-
-// checkComplete returns an error if a job's result lacks more records than the job allows.
-func (c *Cluster) checkComplete(ctx context.Context, id string) error {
-	var last *pb.Job
-	for job, err := range c.Client.Watch(ctx, id) {
-		if err != nil {
-			return err
-		}
-		last = job
-	}
-	if last.GetIncomplete() {
-		return rpc.Errorf(api.Failed, "the result of job %s is incomplete: read its dead letters with the Client; or set limits.max_bad", id)
-	}
-	return nil
 }
 
 // setFolder makes the folder of a job's input absolute, if the job can read files.

@@ -67,7 +67,7 @@ func TestAnAllowedProgramRuns(t *testing.T) {
 func TestAnIncompleteResultIsAnError(t *testing.T) {
 	cluster := start(t, millracetest.Config{AllowCommands: []string{"expr"}})
 	const job = `{source: {records: ["1", "0", "2"]}, stages: [{command: "expr 2 / {}", command_options: {each_line: true}}], retries: 0`
-	if got, err := cluster.Run(t.Context(), job+"}"); got != "2\n1\n" || api.CodeOf(err) != api.Failed {
+	if got, err := cluster.Run(t.Context(), job+"}"); got != "" || api.CodeOf(err) != api.Conflict || !strings.Contains(err.Error(), "1 item failed, out of 3") {
 		t.Errorf("got %q, %v", got, err)
 	}
 	if got, err := cluster.Run(t.Context(), job+", limits: {max_bad: 1}}"); got != "2\n1\n" || err != nil {

@@ -1012,9 +1012,10 @@ type SubmitJobRequest struct {
 	// Private options of Millrace's own clients, which may change in any release. Leave this field unset.
 	ClientOptions *anypb.Any `protobuf:"bytes,9,opt,name=client_options,json=clientOptions,proto3" json:"client_options,omitempty"`
 	// A random string of at most 200 bytes, such as a UUID, that makes this call safe to repeat if its
-	// response is lost. A repeated call returns the job that the first call created, without comparing
-	// the specs or retrying the job. The ID is remembered for 10 minutes after its job is removed. If `key`
-	// is set, the key selects the job, and the ID only keeps a repeated call from retrying that job.
+	// response is lost. A repeated call returns the job that the first call created, without retrying
+	// the job. If its spec or uploads differ in any way, the call fails with INVALID_ARGUMENT. The ID is
+	// remembered for 10 minutes after its job is removed. If `key` is set,
+	// the key selects the job, and the ID only keeps a repeated call from retrying that job.
 	//
 	// Request IDs share a namespace with `key`, so don't use the same string as both a request ID and a
 	// key.
@@ -1654,8 +1655,8 @@ func (x *GetJobResponse) GetJob() *Job {
 // ListJobsRequest asks for jobs.
 type ListJobsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The most jobs to return, up to 1,000. Default: 100.
-	Limit uint32 `protobuf:"varint,1,opt,name=limit,proto3" json:"limit,omitempty"`
+	// The most jobs to return. Values above 1,000 count as 1,000. Default: 100.
+	PageSize uint32 `protobuf:"varint,1,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
 	// Only jobs that have not ended.
 	Live bool `protobuf:"varint,2,opt,name=live,proto3" json:"live,omitempty"`
 	// Only this user's jobs.
@@ -1672,10 +1673,11 @@ type ListJobsRequest struct {
 	Ended bool `protobuf:"varint,8,opt,name=ended,proto3" json:"ended,omitempty"`
 	// Only jobs that have sent records to the dead letters.
 	WithBadRecords bool `protobuf:"varint,9,opt,name=with_bad_records,json=withBadRecords,proto3" json:"with_bad_records,omitempty"`
-	// The number of matching jobs to skip.
+	// The number of matching jobs to skip, counted from page_token if that is set.
 	Skip uint32 `protobuf:"varint,10,opt,name=skip,proto3" json:"skip,omitempty"`
-	// Also return up to 1,000 matching jobs that have not ended, even if this exceeds `limit`.
-	AllLive       bool `protobuf:"varint,11,opt,name=all_live,json=allLive,proto3" json:"all_live,omitempty"`
+	// The next_page_token of the previous page, which must have had the same filters. Jobs that arrive or
+	// expire between two pages cause no other job to be repeated or skipped.
+	PageToken     string `protobuf:"bytes,12,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1710,9 +1712,9 @@ func (*ListJobsRequest) Descriptor() ([]byte, []int) {
 	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{16}
 }
 
-func (x *ListJobsRequest) GetLimit() uint32 {
+func (x *ListJobsRequest) GetPageSize() uint32 {
 	if x != nil {
-		return x.Limit
+		return x.PageSize
 	}
 	return 0
 }
@@ -1780,11 +1782,11 @@ func (x *ListJobsRequest) GetSkip() uint32 {
 	return 0
 }
 
-func (x *ListJobsRequest) GetAllLive() bool {
+func (x *ListJobsRequest) GetPageToken() string {
 	if x != nil {
-		return x.AllLive
+		return x.PageToken
 	}
-	return false
+	return ""
 }
 
 // ListJobsResponse answers ListJobs.
@@ -1792,8 +1794,10 @@ type ListJobsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The jobs, newest first.
 	Jobs []*Job `protobuf:"bytes,1,rep,name=jobs,proto3" json:"jobs,omitempty"`
-	// The number of all jobs that match.
-	Matching      uint32 `protobuf:"varint,2,opt,name=matching,proto3" json:"matching,omitempty"`
+	// The number of matching jobs on all pages.
+	Matching uint32 `protobuf:"varint,2,opt,name=matching,proto3" json:"matching,omitempty"`
+	// An opaque value for ListJobsRequest.page_token. It is empty on the last page.
+	NextPageToken string `protobuf:"bytes,3,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1840,6 +1844,13 @@ func (x *ListJobsResponse) GetMatching() uint32 {
 		return x.Matching
 	}
 	return 0
+}
+
+func (x *ListJobsResponse) GetNextPageToken() string {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return ""
 }
 
 // WatchJobRequest names a job.
@@ -2389,6 +2400,10 @@ type ReadResultRequest struct {
 	// Set this if the caller can assemble a Parquet file from pieces that the workers have encoded (see
 	// Sink.extension). Otherwise, reading such a result fails.
 	AcceptsPieces bool `protobuf:"varint,4,opt,name=accepts_pieces,json=acceptsPieces,proto3" json:"accepts_pieces,omitempty"`
+	// Set this to read the result even if Job.incomplete is true, for example because some invocations of
+	// a program have failed. Otherwise, the call fails with FAILED_PRECONDITION and the note
+	// `result_incomplete`. A job that stayed within its limits.max_bad doesn't need this field.
+	AllowPartial  bool `protobuf:"varint,5,opt,name=allow_partial,json=allowPartial,proto3" json:"allow_partial,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2447,6 +2462,13 @@ func (x *ReadResultRequest) GetAllowStale() bool {
 func (x *ReadResultRequest) GetAcceptsPieces() bool {
 	if x != nil {
 		return x.AcceptsPieces
+	}
+	return false
+}
+
+func (x *ReadResultRequest) GetAllowPartial() bool {
+	if x != nil {
+		return x.AllowPartial
 	}
 	return false
 }
@@ -2877,8 +2899,10 @@ func (x *Bookmark) GetUnreadable() bool {
 // ListBookmarksRequest asks for a page of bookmarks.
 type ListBookmarksRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The last ID of the previous page, if any.
-	After         string `protobuf:"bytes,1,opt,name=after,proto3" json:"after,omitempty"`
+	// The next_page_token of the previous page, if any.
+	PageToken string `protobuf:"bytes,1,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	// The most bookmarks to return. Values above 500 count as 500, which is also the default.
+	PageSize      uint32 `protobuf:"varint,2,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2913,20 +2937,27 @@ func (*ListBookmarksRequest) Descriptor() ([]byte, []int) {
 	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{35}
 }
 
-func (x *ListBookmarksRequest) GetAfter() string {
+func (x *ListBookmarksRequest) GetPageToken() string {
 	if x != nil {
-		return x.After
+		return x.PageToken
 	}
 	return ""
+}
+
+func (x *ListBookmarksRequest) GetPageSize() uint32 {
+	if x != nil {
+		return x.PageSize
+	}
+	return 0
 }
 
 // ListBookmarksResponse answers ListBookmarks.
 type ListBookmarksResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// At most 500 bookmarks.
+	// The bookmarks, sorted by ID.
 	Bookmarks []*Bookmark `protobuf:"bytes,1,rep,name=bookmarks,proto3" json:"bookmarks,omitempty"`
-	// Another page follows.
-	More          bool `protobuf:"varint,2,opt,name=more,proto3" json:"more,omitempty"`
+	// An opaque value for ListBookmarksRequest.page_token. It is empty on the last page.
+	NextPageToken string `protobuf:"bytes,3,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2968,11 +2999,11 @@ func (x *ListBookmarksResponse) GetBookmarks() []*Bookmark {
 	return nil
 }
 
-func (x *ListBookmarksResponse) GetMore() bool {
+func (x *ListBookmarksResponse) GetNextPageToken() string {
 	if x != nil {
-		return x.More
+		return x.NextPageToken
 	}
-	return false
+	return ""
 }
 
 // RemoveBookmarkRequest names a bookmark.
@@ -4149,9 +4180,9 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\vallow_stale\x18\x02 \x01(\bR\n" +
 	"allowStale\"4\n" +
 	"\x0eGetJobResponse\x12\"\n" +
-	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\"\xc4\x02\n" +
-	"\x0fListJobsRequest\x12\x14\n" +
-	"\x05limit\x18\x01 \x01(\rR\x05limit\x12\x12\n" +
+	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\"\xd5\x02\n" +
+	"\x0fListJobsRequest\x12\x1b\n" +
+	"\tpage_size\x18\x01 \x01(\rR\bpageSize\x12\x12\n" +
 	"\x04live\x18\x02 \x01(\bR\x04live\x12\x12\n" +
 	"\x04user\x18\x03 \x01(\tR\x04user\x12\x1e\n" +
 	"\n" +
@@ -4164,11 +4195,13 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x05ended\x18\b \x01(\bR\x05ended\x12(\n" +
 	"\x10with_bad_records\x18\t \x01(\bR\x0ewithBadRecords\x12\x12\n" +
 	"\x04skip\x18\n" +
-	" \x01(\rR\x04skip\x12\x19\n" +
-	"\ball_live\x18\v \x01(\bR\aallLive\"T\n" +
+	" \x01(\rR\x04skip\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\f \x01(\tR\tpageTokenJ\x04\b\v\x10\f\"|\n" +
 	"\x10ListJobsResponse\x12$\n" +
 	"\x04jobs\x18\x01 \x03(\v2\x10.millrace.v1.JobR\x04jobs\x12\x1a\n" +
-	"\bmatching\x18\x02 \x01(\rR\bmatching\"!\n" +
+	"\bmatching\x18\x02 \x01(\rR\bmatching\x12&\n" +
+	"\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken\"!\n" +
 	"\x0fWatchJobRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\"6\n" +
 	"\x10WatchJobResponse\x12\"\n" +
@@ -4201,13 +4234,14 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x04left\x18\v \x01(\v2\x19.google.protobuf.DurationR\x04left\x12\x18\n" +
 	"\arecords\x18\f \x01(\x03R\arecords\x12\x1f\n" +
 	"\vslow_record\x18\r \x01(\tR\n" +
-	"slowRecord\"\x8e\x01\n" +
+	"slowRecord\"\xb3\x01\n" +
 	"\x11ReadResultRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12!\n" +
 	"\fresume_token\x18\x02 \x01(\fR\vresumeToken\x12\x1f\n" +
 	"\vallow_stale\x18\x03 \x01(\bR\n" +
 	"allowStale\x12%\n" +
-	"\x0eaccepts_pieces\x18\x04 \x01(\bR\racceptsPieces\"~\n" +
+	"\x0eaccepts_pieces\x18\x04 \x01(\bR\racceptsPieces\x12#\n" +
+	"\rallow_partial\x18\x05 \x01(\bR\fallowPartial\"~\n" +
 	"\x12ReadResultResponse\x121\n" +
 	"\x06header\x18\x01 \x01(\v2\x19.millrace.v1.ResultHeaderR\x06header\x12\x12\n" +
 	"\x04data\x18\x02 \x01(\fR\x04data\x12!\n" +
@@ -4235,12 +4269,14 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\tkept_jobs\x18\b \x03(\tR\bkeptJobs\x12\x1e\n" +
 	"\n" +
 	"unreadable\x18\t \x01(\bR\n" +
-	"unreadable\",\n" +
-	"\x14ListBookmarksRequest\x12\x14\n" +
-	"\x05after\x18\x01 \x01(\tR\x05after\"`\n" +
+	"unreadable\"R\n" +
+	"\x14ListBookmarksRequest\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x01 \x01(\tR\tpageToken\x12\x1b\n" +
+	"\tpage_size\x18\x02 \x01(\rR\bpageSize\"z\n" +
 	"\x15ListBookmarksResponse\x123\n" +
-	"\tbookmarks\x18\x01 \x03(\v2\x15.millrace.v1.BookmarkR\tbookmarks\x12\x12\n" +
-	"\x04more\x18\x02 \x01(\bR\x04more\"'\n" +
+	"\tbookmarks\x18\x01 \x03(\v2\x15.millrace.v1.BookmarkR\tbookmarks\x12&\n" +
+	"\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageTokenJ\x04\b\x02\x10\x03\"'\n" +
 	"\x15RemoveBookmarkRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\"\x18\n" +
 	"\x16RemoveBookmarkResponse\"\x88\x01\n" +

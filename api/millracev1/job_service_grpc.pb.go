@@ -95,7 +95,8 @@ type JobServiceClient interface {
 	// ReadResult streams the result of a job that has no file sink, in input order. Concatenating the
 	// chunks produces one file in the format that the header specifies (for Arrow, one IPC stream). The
 	// call fails if the job ends without a result, possibly after some chunks have been sent. It fails
-	// with FAILED_PRECONDITION if a program wrote different Arrow columns for different batches.
+	// with FAILED_PRECONDITION if a program wrote different Arrow columns for different batches, or if
+	// the result is incomplete (see ReadResultRequest.allow_partial).
 	//
 	// A kept result (see SubmitJobRequest.keep_for) can be read any number of times after the job is
 	// done. Any other result can be read once, while the job produces it.
@@ -427,7 +428,8 @@ type JobServiceServer interface {
 	// ReadResult streams the result of a job that has no file sink, in input order. Concatenating the
 	// chunks produces one file in the format that the header specifies (for Arrow, one IPC stream). The
 	// call fails if the job ends without a result, possibly after some chunks have been sent. It fails
-	// with FAILED_PRECONDITION if a program wrote different Arrow columns for different batches.
+	// with FAILED_PRECONDITION if a program wrote different Arrow columns for different batches, or if
+	// the result is incomplete (see ReadResultRequest.allow_partial).
 	//
 	// A kept result (see SubmitJobRequest.keep_for) can be read any number of times after the job is
 	// done. Any other result can be read once, while the job produces it.

@@ -62,6 +62,7 @@ type (
 		Revision           *facts.Revision
 		DiscardFailedRetry bool
 		RequestID          string
+		RequestHash        uint64
 	}
 	// ReaderOpened: a client began to read a job's result, dead letters or logs.
 	ReaderOpened struct{ Job plan.JobID }

@@ -209,7 +209,8 @@ func (l *Ledger) jobRetried(e JobRetried) AnswerCode {
 		l.memory.add(job, -1)
 		stages := job.Stages
 		l.record(&facts.JobReopened{
-			At: int64(l.now), Job: uint64(e.Job), Revision: e.Revision, DiscardFailedRetry: e.DiscardFailedRetry, RequestId: e.RequestID,
+			At: int64(l.now), Job: uint64(e.Job), Revision: e.Revision, DiscardFailedRetry: e.DiscardFailedRetry,
+			RequestId: e.RequestID, RequestHash: e.RequestHash,
 		})
 		if job.Phase == state.PhasePlanning {
 			l.dropStages(stages)

@@ -3,6 +3,7 @@ package wire
 import (
 	"cmp"
 	"crypto/sha256"
+	"encoding/binary"
 	"fmt"
 	"math"
 	"slices"
@@ -43,6 +44,7 @@ func Submission(r *pb.SubmitJobRequest, client *workpb.ClientOptions, user strin
 	if r.GetKey() != "" {
 		settings.RequestId = r.GetRequestId()
 	}
+	settings.RequestHash = hashSubmission(r)
 	var firstStepNeeds needs.Sum
 	if stages := jobspec.Stages(r.GetSpec()); len(stages) > 0 && !r.GetPlanOnly() {
 		firstStepNeeds = needs.Sum{CPUs: int(stages[0].GetCpus()), MemoryBytes: stages[0].GetMemoryBytes()}
@@ -56,6 +58,14 @@ func Submission(r *pb.SubmitJobRequest, client *workpb.ClientOptions, user strin
 		FirstStepNeeds: firstStepNeeds,
 		Uploads:        uploads(r.GetUploads()),
 	}
+}
+
+// hashSubmission returns a hash of everything that defines a submission's result. Unlike a job's identity, it includes
+// what a retry may change, such as code and variables. It doesn't depend on the order of map entries.
+func hashSubmission(r *pb.SubmitJobRequest) uint64 {
+	definition := &pb.SubmitJobRequest{Spec: r.GetSpec(), Uploads: r.GetUploads(), PlanOnly: r.GetPlanOnly(), Replaces: r.GetReplaces()}
+	sum := sha256.Sum256(plan.Marshal(definition))
+	return binary.BigEndian.Uint64(sum[:])
 }
 
 // retainedUnordered limits how many bytes of an unordered result are kept after the client has read them. They are

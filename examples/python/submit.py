@@ -35,5 +35,3 @@ spec = job_pb2.JobSpec(source=job_pb2.Source(files=files), stages=[job_pb2.Stage
 submit = pb.SubmitJobRequest(spec=spec, request_id=str(uuid.uuid4()))
 read = pb.ReadResultRequest(id=on_leader(lambda jobs: jobs.SubmitJob(submit)).job.id)
 on_leader(copy_result)
-if on_leader(lambda jobs: jobs.GetJob(pb.GetJobRequest(id=read.id))).job.incomplete:
-    sys.exit("the result is incomplete")

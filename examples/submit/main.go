@@ -60,12 +60,9 @@ func count(ctx context.Context, client *api.Client, files []string, to io.Writer
 	}
 	result, err := client.Result(ctx, job.GetId())
 	if err != nil {
-		return err // if the job failed, this is the job's error
+		return err // the job has failed, or its result is incomplete
 	}
 	defer result.Close()
-	if job.GetIncomplete() {
-		return fmt.Errorf("job %s has sent failed invocations to the dead letters, so its result is incomplete", job.GetId())
-	}
 	if _, err := io.Copy(to, result); err != nil {
 		return err
 	}

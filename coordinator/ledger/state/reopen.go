@@ -145,6 +145,7 @@ func (job *Job) reopen(f *facts.JobReopened) error {
 	job.revise(f.Revision)
 	job.Settings = plan.Copy(job.Settings) // a snapshot in progress may share the old settings
 	job.Settings.RequestId = f.RequestId
+	job.Settings.RequestHash = f.RequestHash
 	committed := false
 	interrupted := job.Fault.GetInterrupted()
 	// Evaluate both now, because they depend on job.Fault, which is cleared below.

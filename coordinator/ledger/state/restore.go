@@ -46,13 +46,14 @@ func termFrom(m *facts.Term) Term { return Term{Number: plan.Term(m.Number), Fac
 
 func keyFrom(m *facts.Key) *Key {
 	return &Key{
-		Name:      m.Name,
-		User:      m.User,
-		Job:       plan.JobID(m.Job),
-		Gone:      plan.Time(m.Gone),
-		Temporary: m.Temporary,
-		Identity:  m.Identity,
-		Complete:  m.Complete,
+		Name:        m.Name,
+		User:        m.User,
+		Job:         plan.JobID(m.Job),
+		Gone:        plan.Time(m.Gone),
+		Temporary:   m.Temporary,
+		RequestHash: m.RequestHash,
+		Identity:    m.Identity,
+		Complete:    m.Complete,
 	}
 }
 

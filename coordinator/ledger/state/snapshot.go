@@ -40,13 +40,14 @@ func (t Term) stored() *facts.Term { return &facts.Term{Number: uint64(t.Number)
 
 func (k *Key) stored() *facts.Key {
 	return &facts.Key{
-		Name:      k.Name,
-		User:      k.User,
-		Job:       uint64(k.Job),
-		Gone:      int64(k.Gone),
-		Temporary: k.Temporary,
-		Identity:  k.Identity,
-		Complete:  k.Complete,
+		Name:        k.Name,
+		User:        k.User,
+		Job:         uint64(k.Job),
+		Gone:        int64(k.Gone),
+		Temporary:   k.Temporary,
+		RequestHash: k.RequestHash,
+		Identity:    k.Identity,
+		Complete:    k.Complete,
 	}
 }
 

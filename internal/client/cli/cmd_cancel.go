@@ -59,7 +59,7 @@ func (a *app) cancelJobs(ctx context.Context, p *places, ids []string, reason st
 // so cancelLive may need several rounds.
 func (a *app) cancelLive(ctx context.Context, conn *connection, user, reason string) (errs error) {
 	for tried := map[string]bool{}; ; {
-		jobs, err := conn.Find(ctx, &pb.ListJobsRequest{Limit: maxListed, Live: true, User: user, Changeable: true})
+		jobs, err := conn.Find(ctx, &pb.ListJobsRequest{PageSize: maxListed, Live: true, User: user, Changeable: true})
 		if err != nil {
 			return conn.callError(ctx, err)
 		}

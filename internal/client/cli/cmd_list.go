@@ -51,7 +51,7 @@ func (a *app) listCommand() *cobra.Command {
 		if *limit < 1 || *limit > maxListed {
 			return usage("--limit is %d, but must be from 1 to 1000", *limit)
 		}
-		filter.Limit = uint32(*limit)
+		filter.PageSize = uint32(*limit)
 		jobs, isCut, err := p.list(ctx, filter)
 		defer p.noteIfDown(err, "runs")
 		if p.listsWithout(err) {
@@ -61,7 +61,7 @@ func (a *app) listCommand() *cobra.Command {
 			return err
 		}
 		if isCut {
-			defer fmt.Fprintf(a.stderr, "millrace: older jobs are left out: --skip %d lists them\n", filter.Skip+filter.Limit)
+			defer fmt.Fprintf(a.stderr, "millrace: older jobs are left out: --skip %d lists them\n", filter.Skip+filter.PageSize)
 		}
 		if filter.State == pb.JobState_JOB_STATE_FAILED && err == nil {
 			defer p.noteIfPartial(ctx, filter)
@@ -75,7 +75,7 @@ func (a *app) listCommand() *cobra.Command {
 
 // noteIfPartial says that a list of failed jobs lacks the partial ones.
 func (p *places) noteIfPartial(ctx context.Context, failed *pb.ListJobsRequest) {
-	filter := &pb.ListJobsRequest{State: pb.JobState_JOB_STATE_PARTIAL, User: failed.User, Search: failed.Search, Limit: 1}
+	filter := &pb.ListJobsRequest{State: pb.JobState_JOB_STATE_PARTIAL, User: failed.User, Search: failed.Search, PageSize: 1}
 	if jobs, _, _ := p.list(ctx, filter); len(jobs) > 0 {
 		fmt.Fprintln(p.app.stderr, "millrace: jobs that finished with failed invocations or bad records are left out: --state partial lists them")
 	}
@@ -120,7 +120,7 @@ func (p *places) isDown(err error) bool {
 // unfinished jobs. If list fails, it still returns the jobs that it has found.
 func (p *places) list(ctx context.Context, filter *pb.ListJobsRequest) (page []*pb.Job, isCut bool, err error) {
 	skip := int(filter.Skip)
-	end := skip + int(filter.Limit)
+	end := skip + int(filter.PageSize)
 	runs, runsErr := p.listRuns(ctx, filter, end+1)
 	jobs, isCut, err := p.listCluster(ctx, filter, end)
 	for i := 0; len(runs)+len(jobs) > 0; i++ {
@@ -185,19 +185,40 @@ func (p *places) listCluster(ctx context.Context, filter *pb.ListJobsRequest, n 
 	if err != nil {
 		return nil, false, err
 	}
+	return conn.listNewestJobs(ctx, filter, n)
+}
+
+// listNewestJobs returns the newest n jobs that match a filter, and reports whether more jobs match. It skips none itself.
+// If the filter is for a first page, it appends older jobs that have not ended.
+func (conn *connection) listNewestJobs(ctx context.Context, filter *pb.ListJobsRequest, n int) (jobs []*pb.Job, isCut bool, err error) {
 	request := proto.CloneOf(filter)
-	for isCut = true; isCut && len(jobs) < n; {
-		request.Skip = uint32(len(jobs))
-		request.Limit = uint32(min(n-len(jobs), maxListed))
-		request.AllLive = filter.Skip == 0
+	request.Skip = 0
+	matching := 0
+	for len(jobs) < n {
+		request.PageSize = uint32(min(n-len(jobs), maxListed))
 		page, err := conn.Page(ctx, request)
 		if err != nil {
 			return nil, false, conn.callError(ctx, err)
 		}
 		jobs = append(jobs, page.GetJobs()...)
-		isCut = len(page.GetJobs()) > 0 && int(page.GetMatching()) > len(jobs)
+		matching = int(page.GetMatching())
+		request.PageToken = page.GetNextPageToken()
+		if request.PageToken == "" {
+			return jobs, false, nil
+		}
 	}
-	return jobs, isCut, nil
+	if filter.Skip > 0 {
+		return jobs, true, nil
+	}
+
+	request.Live = true
+	request.PageSize = maxListed
+	older, err := conn.Find(ctx, request)
+	if err != nil {
+		return nil, false, conn.callError(ctx, err)
+	}
+	jobs = append(jobs, older...)
+	return jobs, matching > len(jobs), nil
 }
 
 // stateFlag is a flag whose value is the state of a job or a worker.

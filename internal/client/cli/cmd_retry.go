@@ -229,7 +229,7 @@ func (p *places) endedJobs(ctx context.Context, receipt *journal.Journal) []*pb.
 		return nil
 	}
 	defer conn.Close()
-	page, _ := conn.Page(ctx, &pb.ListJobsRequest{Ended: true, User: receipt.Job.GetUser(), Limit: maxListed})
+	page, _ := conn.Page(ctx, &pb.ListJobsRequest{Ended: true, User: receipt.Job.GetUser(), PageSize: maxListed})
 	return page.GetJobs()
 }
 

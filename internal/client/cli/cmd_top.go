@@ -68,7 +68,7 @@ func (a *app) top(ctx context.Context, conn *connection, every time.Duration) er
 // clusterState returns the cluster's living workers and its unfinished jobs.
 func (conn *connection) clusterState(ctx context.Context) (view.Cluster, error) {
 	polling := conn.AllowStale()
-	jobs, err := polling.Find(ctx, &pb.ListJobsRequest{Limit: maxListed, Live: true})
+	jobs, err := polling.Find(ctx, &pb.ListJobsRequest{PageSize: maxListed, Live: true})
 	if err != nil {
 		return view.Cluster{}, err
 	}

@@ -117,7 +117,7 @@ func (a *app) fetchNames(cmd *cobra.Command, source nameSource) ([]cobra.Complet
 func jobIDs(filter func(*pb.Job) bool) nameSource {
 	return func(ctx context.Context, p *places) (ids []cobra.Completion, err error) {
 		// Ignore errors, because a partial list, such as only the local jobs, is still useful.
-		jobs, _, _ := p.list(ctx, &pb.ListJobsRequest{Limit: maxListed, AllowStale: true})
+		jobs, _, _ := p.list(ctx, &pb.ListJobsRequest{PageSize: maxListed, AllowStale: true})
 		for _, job := range jobs {
 			if filter == nil || filter(job) {
 				ids = append(ids, described(job.GetId(), view.JobState(job)+" "+job.GetName()))

@@ -106,9 +106,9 @@ func (p *places) clusterJobsNamed(ctx context.Context, word string, receipts []*
 	if err != nil {
 		return nil, nil, err
 	}
-	jobs, err := conn.Find(ctx, &pb.ListJobsRequest{Limit: maxListed, AllLive: true, Search: word})
+	jobs, _, err := conn.listNewestJobs(ctx, &pb.ListJobsRequest{Search: word}, maxListed)
 	if err != nil {
-		return nil, nil, conn.callError(ctx, err)
+		return nil, nil, err
 	}
 	submittedHere := map[string]bool{}
 	for _, receipt := range receipts {

@@ -123,7 +123,7 @@ func WorkersWriteResult(spec *pb.JobSpec) bool {
 // output is a file, readResult empties the file and copies the new result.
 func (r *run) readResult(calls context.Context, job *pb.Job) error {
 	read := func() error {
-		result, err := r.client.Result(calls, job.GetId(), api.AcceptingPieces())
+		result, err := r.client.Result(calls, job.GetId(), api.AcceptingPieces(), api.AllowPartial())
 		if err != nil {
 			return err
 		}

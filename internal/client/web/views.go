@@ -62,8 +62,8 @@ func (v views) home(r *http.Request) (page.View, *pb.Overview, error) {
 	f := v.filterOf(r)
 	state, _ := jobspec.ParseEnum(pb.JobState(0).Descriptor(), f.State)
 	got, err := v.poller.ask(r.Context(), &pb.InspectRequest{JobLists: []*pb.ListJobsRequest{
-		{Limit: page.Rows, Search: f.Search, Live: true},
-		{Limit: page.Rows, Search: f.Search, Ended: true, State: pb.JobState(state), Skip: uint32(f.Skip)},
+		{PageSize: page.Rows, Search: f.Search, Live: true},
+		{PageSize: page.Rows, Search: f.Search, Ended: true, State: pb.JobState(state), Skip: uint32(f.Skip)},
 	}})
 	if err != nil {
 		return nil, nil, err
@@ -98,7 +98,7 @@ func (v views) worker(r *http.Request) (page.View, *pb.Overview, error) {
 func (s *Site) badRecords(r *http.Request) (page.View, *pb.Overview, error) {
 	f := s.filterOf(r)
 	got, err := s.poller.ask(r.Context(), &pb.InspectRequest{
-		JobLists: []*pb.ListJobsRequest{{Limit: page.BadJobs, Search: f.Search, WithBadRecords: true, Skip: uint32(f.Skip)}},
+		JobLists: []*pb.ListJobsRequest{{PageSize: page.BadJobs, Search: f.Search, WithBadRecords: true, Skip: uint32(f.Skip)}},
 	})
 	if err != nil {
 		return nil, nil, err

@@ -617,6 +617,10 @@ var (
 			"job $job or counts as the same job: $1 shows the later job; if it lacks rows that you need, process them "+
 			"in a new job; note that --param is part of a job's identity, but --env is not",
 		run("get", "$later"))
+	RequestIDReused = row("request_id_reused", Error,
+		"this request_id was already used for job $job, whose spec or uploads differ: generate a new request_id for each submission")
+	ResultIncomplete = row("result_incomplete", Error,
+		"the result of job $job is incomplete, because $reason: set allow_partial to read it anyway")
 	BookmarkBusy = row("bookmark_busy", Error,
 		"job $job still uses this bookmark, which only one job can use at a time: try again when that job has ended")
 	StartedOnce = row("started_once", Error,

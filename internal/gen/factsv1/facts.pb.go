@@ -986,7 +986,9 @@ type Settings struct {
 	// As in ClientOptions. A retry that changes the job clears it, because the code may have changed.
 	PlainFunctions bool `protobuf:"varint,940,opt,name=plain_functions,json=plainFunctions" json:"plain_functions,omitempty"`
 	// The ID of the keyed submission or the retry that last started the job; empty for none.
-	RequestId     string `protobuf:"bytes,37,opt,name=request_id,json=requestId" json:"request_id,omitempty"`
+	RequestId string `protobuf:"bytes,37,opt,name=request_id,json=requestId" json:"request_id,omitempty"`
+	// A hash of the submission that last started the job; 0 if it is unknown.
+	RequestHash   uint64 `protobuf:"fixed64,38,opt,name=request_hash,json=requestHash" json:"request_hash,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1250,6 +1252,13 @@ func (x *Settings) GetRequestId() string {
 		return x.RequestId
 	}
 	return ""
+}
+
+func (x *Settings) GetRequestHash() uint64 {
+	if x != nil {
+		return x.RequestHash
+	}
+	return 0
 }
 
 // Allowance is a number of records, or a share of all.
@@ -2371,7 +2380,9 @@ type JobReopened struct {
 	// As in RetryJobRequest.
 	DiscardFailedRetry bool `protobuf:"varint,4,opt,name=discard_failed_retry,json=discardFailedRetry" json:"discard_failed_retry,omitempty"`
 	// It replaces Settings.request_id.
-	RequestId     string `protobuf:"bytes,5,opt,name=request_id,json=requestId" json:"request_id,omitempty"`
+	RequestId string `protobuf:"bytes,5,opt,name=request_id,json=requestId" json:"request_id,omitempty"`
+	// It replaces Settings.request_hash.
+	RequestHash   uint64 `protobuf:"fixed64,6,opt,name=request_hash,json=requestHash" json:"request_hash,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2439,6 +2450,13 @@ func (x *JobReopened) GetRequestId() string {
 		return x.RequestId
 	}
 	return ""
+}
+
+func (x *JobReopened) GetRequestHash() uint64 {
+	if x != nil {
+		return x.RequestHash
+	}
+	return 0
 }
 
 // Revision is a job's definition after the changes of a retry.
@@ -2975,7 +2993,7 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x04spec\x18\x04 \x01(\fR\x04spec\x12\x1b\n" +
 	"\tplan_only\x18\x05 \x01(\bR\bplanOnly\x12\x18\n" +
 	"\auploads\x18\x06 \x01(\fR\auploads\x12#\n" +
-	"\rtemporary_key\x18\a \x01(\bR\ftemporaryKey\"\xc2\n" +
+	"\rtemporary_key\x18\a \x01(\bR\ftemporaryKey\"\xe5\n" +
 	"\n" +
 	"\bSettings\x12\x1a\n" +
 	"\bpriority\x18\x01 \x01(\x05R\bpriority\x12\x16\n" +
@@ -3013,7 +3031,8 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x13planned_step_limits\x18\xd3\x01 \x03(\v2\x17.millrace.v1.StepLimitsR\x11plannedStepLimits\x12(\n" +
 	"\x0fplain_functions\x18\xac\a \x01(\bR\x0eplainFunctions\x12\x1d\n" +
 	"\n" +
-	"request_id\x18% \x01(\tR\trequestId\x1a9\n" +
+	"request_id\x18% \x01(\tR\trequestId\x12!\n" +
+	"\frequest_hash\x18& \x01(\x06R\vrequestHash\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\";\n" +
@@ -3102,14 +3121,15 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x06inputs\x18\t \x03(\v2\x17.millrace.work.v1.SplitR\x06inputs\x12)\n" +
 	"\x06causes\x18\n" +
 	" \x03(\v2\x11.millrace.v1.NoteR\x06causes\x12 \n" +
-	"\vinterrupted\x18\v \x01(\bR\vinterrupted\"\xb9\x01\n" +
+	"\vinterrupted\x18\v \x01(\bR\vinterrupted\"\xdc\x01\n" +
 	"\vJobReopened\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12\x10\n" +
 	"\x03job\x18\x02 \x01(\x04R\x03job\x127\n" +
 	"\brevision\x18\x03 \x01(\v2\x1b.millrace.facts.v1.RevisionR\brevision\x120\n" +
 	"\x14discard_failed_retry\x18\x04 \x01(\bR\x12discardFailedRetry\x12\x1d\n" +
 	"\n" +
-	"request_id\x18\x05 \x01(\tR\trequestId\"\xb0\x01\n" +
+	"request_id\x18\x05 \x01(\tR\trequestId\x12!\n" +
+	"\frequest_hash\x18\x06 \x01(\x06R\vrequestHash\"\xb0\x01\n" +
 	"\bRevision\x127\n" +
 	"\bsettings\x18\x01 \x01(\v2\x1b.millrace.facts.v1.SettingsR\bsettings\x12\x12\n" +
 	"\x04spec\x18\x02 \x01(\fR\x04spec\x12\x18\n" +

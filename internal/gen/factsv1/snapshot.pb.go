@@ -232,6 +232,7 @@ type Key struct {
 	Temporary     bool                   `protobuf:"varint,6,opt,name=temporary" json:"temporary,omitempty"`
 	Identity      *workv1.JobIdentity    `protobuf:"bytes,7,opt,name=identity" json:"identity,omitempty"`
 	Complete      bool                   `protobuf:"varint,8,opt,name=complete" json:"complete,omitempty"`
+	RequestHash   uint64                 `protobuf:"fixed64,9,opt,name=request_hash,json=requestHash" json:"request_hash,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -313,6 +314,13 @@ func (x *Key) GetComplete() bool {
 		return x.Complete
 	}
 	return false
+}
+
+func (x *Key) GetRequestHash() uint64 {
+	if x != nil {
+		return x.RequestHash
+	}
+	return 0
 }
 
 // Certified is a worker with the name in its certificate.
@@ -1373,7 +1381,7 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\rlacks_workers\x18\r \x01(\bR\flacksWorkers\"4\n" +
 	"\x04Term\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x14\n" +
-	"\x05facts\x18\x02 \x01(\x04R\x05facts\"\xc8\x01\n" +
+	"\x05facts\x18\x02 \x01(\x04R\x05facts\"\xeb\x01\n" +
 	"\x03Key\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04user\x18\x02 \x01(\tR\x04user\x12\x10\n" +
@@ -1381,7 +1389,8 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\x04gone\x18\x05 \x01(\x03R\x04gone\x12\x1c\n" +
 	"\ttemporary\x18\x06 \x01(\bR\ttemporary\x129\n" +
 	"\bidentity\x18\a \x01(\v2\x1d.millrace.work.v1.JobIdentityR\bidentity\x12\x1a\n" +
-	"\bcomplete\x18\b \x01(\bR\bcomplete\"E\n" +
+	"\bcomplete\x18\b \x01(\bR\bcomplete\x12!\n" +
+	"\frequest_hash\x18\t \x01(\x06R\vrequestHash\"E\n" +
 	"\tCertified\x12\x16\n" +
 	"\x06worker\x18\x01 \x01(\tR\x06worker\x12 \n" +
 	"\vcertificate\x18\x02 \x01(\tR\vcertificate\"\xf4\f\n" +

@@ -64,7 +64,7 @@ func checkAnswers(t *testing.T, c *Cluster) {
 		return answer
 	}
 	job := func(id string) *pb.Job { return inspect(&pb.InspectRequest{Jobs: []string{id}}).Jobs[0].Job }
-	jobs := inspect(&pb.InspectRequest{JobLists: []*pb.ListJobsRequest{{Limit: Jobs}}}).JobLists[0].Matching
+	jobs := inspect(&pb.InspectRequest{JobLists: []*pb.ListJobsRequest{{PageSize: Jobs}}}).JobLists[0].Matching
 	workers := inspect(&pb.InspectRequest{WorkerLists: []*pb.WorkerFilter{{}}}).WorkerLists[0].Matching
 	if batches := job(c.Large).Stats.PositionsTotal; jobs != Jobs || workers != Workers || batches != Batches {
 		t.Errorf("got %d jobs, %d workers and %d batches", jobs, workers, batches)

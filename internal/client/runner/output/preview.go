@@ -52,7 +52,7 @@ func (w *Writer) SetPreview(p *Preview) {
 
 // ReadPreview reads the first rows of a job's stored result.
 func ReadPreview(ctx context.Context, client *api.Client, job *pb.Job) (*Preview, error) {
-	result, err := client.Result(ctx, job.GetId(), api.AcceptingPieces())
+	result, err := client.Result(ctx, job.GetId(), api.AcceptingPieces(), api.AllowPartial())
 	if err != nil {
 		return nil, err
 	}

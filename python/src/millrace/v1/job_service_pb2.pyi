@@ -300,8 +300,8 @@ class GetJobResponse(_message.Message):
     def __init__(self, job: _Optional[_Union[Job, _Mapping]] = ...) -> None: ...
 
 class ListJobsRequest(_message.Message):
-    __slots__ = ("limit", "live", "user", "changeable", "allow_stale", "state", "search", "ended", "with_bad_records", "skip", "all_live")
-    LIMIT_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("page_size", "live", "user", "changeable", "allow_stale", "state", "search", "ended", "with_bad_records", "skip", "page_token")
+    PAGE_SIZE_FIELD_NUMBER: _ClassVar[int]
     LIVE_FIELD_NUMBER: _ClassVar[int]
     USER_FIELD_NUMBER: _ClassVar[int]
     CHANGEABLE_FIELD_NUMBER: _ClassVar[int]
@@ -311,8 +311,8 @@ class ListJobsRequest(_message.Message):
     ENDED_FIELD_NUMBER: _ClassVar[int]
     WITH_BAD_RECORDS_FIELD_NUMBER: _ClassVar[int]
     SKIP_FIELD_NUMBER: _ClassVar[int]
-    ALL_LIVE_FIELD_NUMBER: _ClassVar[int]
-    limit: int
+    PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    page_size: int
     live: bool
     user: str
     changeable: bool
@@ -322,16 +322,18 @@ class ListJobsRequest(_message.Message):
     ended: bool
     with_bad_records: bool
     skip: int
-    all_live: bool
-    def __init__(self, limit: _Optional[int] = ..., live: bool = ..., user: _Optional[str] = ..., changeable: bool = ..., allow_stale: bool = ..., state: _Optional[_Union[JobState, str]] = ..., search: _Optional[str] = ..., ended: bool = ..., with_bad_records: bool = ..., skip: _Optional[int] = ..., all_live: bool = ...) -> None: ...
+    page_token: str
+    def __init__(self, page_size: _Optional[int] = ..., live: bool = ..., user: _Optional[str] = ..., changeable: bool = ..., allow_stale: bool = ..., state: _Optional[_Union[JobState, str]] = ..., search: _Optional[str] = ..., ended: bool = ..., with_bad_records: bool = ..., skip: _Optional[int] = ..., page_token: _Optional[str] = ...) -> None: ...
 
 class ListJobsResponse(_message.Message):
-    __slots__ = ("jobs", "matching")
+    __slots__ = ("jobs", "matching", "next_page_token")
     JOBS_FIELD_NUMBER: _ClassVar[int]
     MATCHING_FIELD_NUMBER: _ClassVar[int]
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     jobs: _containers.RepeatedCompositeFieldContainer[Job]
     matching: int
-    def __init__(self, jobs: _Optional[_Iterable[_Union[Job, _Mapping]]] = ..., matching: _Optional[int] = ...) -> None: ...
+    next_page_token: str
+    def __init__(self, jobs: _Optional[_Iterable[_Union[Job, _Mapping]]] = ..., matching: _Optional[int] = ..., next_page_token: _Optional[str] = ...) -> None: ...
 
 class WatchJobRequest(_message.Message):
     __slots__ = ("id",)
@@ -414,16 +416,18 @@ class RunningBatch(_message.Message):
     def __init__(self, batch: _Optional[int] = ..., attempt: _Optional[int] = ..., worker: _Optional[str] = ..., kind: _Optional[_Union[_status_pb2.LeaseKind, str]] = ..., stage: _Optional[str] = ..., place: _Optional[_Union[Place, _Mapping]] = ..., files: _Optional[int] = ..., waiting: bool = ..., age: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., usual: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., left: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., records: _Optional[int] = ..., slow_record: _Optional[str] = ...) -> None: ...
 
 class ReadResultRequest(_message.Message):
-    __slots__ = ("id", "resume_token", "allow_stale", "accepts_pieces")
+    __slots__ = ("id", "resume_token", "allow_stale", "accepts_pieces", "allow_partial")
     ID_FIELD_NUMBER: _ClassVar[int]
     RESUME_TOKEN_FIELD_NUMBER: _ClassVar[int]
     ALLOW_STALE_FIELD_NUMBER: _ClassVar[int]
     ACCEPTS_PIECES_FIELD_NUMBER: _ClassVar[int]
+    ALLOW_PARTIAL_FIELD_NUMBER: _ClassVar[int]
     id: str
     resume_token: bytes
     allow_stale: bool
     accepts_pieces: bool
-    def __init__(self, id: _Optional[str] = ..., resume_token: _Optional[bytes] = ..., allow_stale: bool = ..., accepts_pieces: bool = ...) -> None: ...
+    allow_partial: bool
+    def __init__(self, id: _Optional[str] = ..., resume_token: _Optional[bytes] = ..., allow_stale: bool = ..., accepts_pieces: bool = ..., allow_partial: bool = ...) -> None: ...
 
 class ReadResultResponse(_message.Message):
     __slots__ = ("header", "data", "resume_token")
@@ -490,18 +494,20 @@ class Bookmark(_message.Message):
     def __init__(self, id: _Optional[str] = ..., name: _Optional[str] = ..., user: _Optional[str] = ..., output: _Optional[str] = ..., commits: _Optional[int] = ..., updated: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., size_bytes: _Optional[int] = ..., kept_jobs: _Optional[_Iterable[str]] = ..., unreadable: bool = ...) -> None: ...
 
 class ListBookmarksRequest(_message.Message):
-    __slots__ = ("after",)
-    AFTER_FIELD_NUMBER: _ClassVar[int]
-    after: str
-    def __init__(self, after: _Optional[str] = ...) -> None: ...
+    __slots__ = ("page_token", "page_size")
+    PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    PAGE_SIZE_FIELD_NUMBER: _ClassVar[int]
+    page_token: str
+    page_size: int
+    def __init__(self, page_token: _Optional[str] = ..., page_size: _Optional[int] = ...) -> None: ...
 
 class ListBookmarksResponse(_message.Message):
-    __slots__ = ("bookmarks", "more")
+    __slots__ = ("bookmarks", "next_page_token")
     BOOKMARKS_FIELD_NUMBER: _ClassVar[int]
-    MORE_FIELD_NUMBER: _ClassVar[int]
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     bookmarks: _containers.RepeatedCompositeFieldContainer[Bookmark]
-    more: bool
-    def __init__(self, bookmarks: _Optional[_Iterable[_Union[Bookmark, _Mapping]]] = ..., more: bool = ...) -> None: ...
+    next_page_token: str
+    def __init__(self, bookmarks: _Optional[_Iterable[_Union[Bookmark, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
 
 class RemoveBookmarkRequest(_message.Message):
     __slots__ = ("id",)

@@ -1,0 +1,54 @@
+package coordinator
+
+import (
+	"io"
+	"strings"
+	"testing"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/tests/must"
+)
+
+func (w *world) wantIncomplete(err error, reason string) {
+	w.Helper()
+	refusal := w.wantError("an incomplete result", err, api.Conflict)
+	if !note.ResultIncomplete.Is(refusal.Note) || !strings.Contains(refusal.Message, reason) {
+		w.Errorf("got %v, want the reason %q", err, reason)
+	}
+}
+
+func TestReadResult_RefusesSkippedInput(t *testing.T) {
+	inWorld(t, Config{}, func(w *world) {
+		id := w.runWithChange(w.attach("w1", 1), "").Id
+		_, err := w.client.Result(w.ctx, id)
+		w.wantIncomplete(err, "because the job has skipped input")
+
+		result := must.Get(w.client.Result(w.ctx, id, api.AllowPartial()))
+		defer result.Close()
+		if text := must.Get(io.ReadAll(result)); string(text) != "row" {
+			t.Errorf("got %q", text)
+		}
+	})
+}
+
+func TestReadResult_ErrorReplacesEndOfStream(t *testing.T) {
+	inWorld(t, Config{}, func(w *world) {
+		worker := w.attach("w1", 1)
+		id := w.submit("").Id
+		plan := planOf(2)
+		plan.LeavesInput = true
+		worker.credit(3)
+		worker.plan(plan)
+		worker.done(worker.grant(), "first\n")
+		result := must.Get(w.client.Result(w.ctx, id))
+		defer result.Close()
+		must.Get(result.Read(make([]byte, 1)))
+
+		worker.done(worker.grant(), "second\n")
+		w.waitForState(id, pb.JobState_JOB_STATE_PARTIAL)
+		_, err := io.ReadAll(result)
+		w.wantIncomplete(err, "allow_partial")
+	})
+}

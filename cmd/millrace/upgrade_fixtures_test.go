@@ -6,6 +6,7 @@ import (
 	"os"
 	"slices"
 	"strings"
+	"syscall"
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -59,5 +60,52 @@ func TestUpgradeFromAStoredBookmark(t *testing.T) {
 		if !slices.Equal(got, job.want) {
 			t.Errorf("%s contains %q, want %q", job.output, got, job.want)
 		}
+	}
+}
+
+// Only snapshots describe the jobs in this store, because the log entries that created them have been deleted. Both
+// jobs print each of their values with the worker's variable RELEASE. On a worker with RELEASE=old, the running job has
+// finished the values 1 and 2 of 4, and the partial job, which has the key nightly, has failed for 2 and 3.
+//
+// The partial job has the longest possible --keep, and expires in December 2036. The store's request ID lasts only ten
+// minutes, so TestUpgradeFromAStoredRequestID in package coordinator tests it with a simulated clock.
+func TestUpgradeFromAStoredSnapshot(t *testing.T) {
+	const partial, running = "5fdto-1", "5fdto-3"
+	c := fixtureWorld(t, "snapshot").newCluster(0, "--lease", "3s")
+	if state := c.job(running).GetState(); state != pb.JobState_JOB_STATE_RUNNING {
+		t.Errorf("the running job is %v", state)
+	}
+	c.ends(partial, "partial")
+	c.want(c.run("result", partial), 1, "1 old\n", "2 invocations failed")
+
+	const script = "test {} = 1 -o $RELEASE = new && echo {} $RELEASE"
+	if id := c.begin("--user", "anna", "--key", "nightly", "--shell", "--command", script, ":::", "1", "2", "3"); id != partial {
+		t.Fatalf("the key of job %s now names job %s", partial, id)
+	}
+
+	c.env = []string{"RELEASE=new"}
+	c.start("w1", "--allow-env", "RELEASE")
+	c.done(c.run("result", partial), "1 old\n2 new\n3 new\n")
+	c.done(c.run("result", running), "1 old\n2 old\n3 new\n4 new\n")
+}
+
+// A stream has read three records from in/1.csv and written the total of the first minute. Its checkpoint contains the
+// open window of the second minute, whose total so far is 320.
+func TestUpgradeFromAStoredCheckpoint(t *testing.T) {
+	needSQL(t)
+	s := &streamRuns{cluster: &cluster{world: fixtureWorld(t, "stream")}, project: "."}
+	s.write("in/1.csv", s.read("in/1.csv")+"2026-01-01 00:01:30,4000\n2026-01-01 00:02:10,50000\n")
+
+	const query = "SELECT time_bucket(INTERVAL '1 minute', ts) AS minute, sum(n) AS n FROM input GROUP BY minute"
+	p := s.spawn(millrace, s.command(query, "--key", "totals", "--store", "store")...)
+	totals := func() []string {
+		return slices.DeleteFunc(s.parts("out"), func(word string) bool { return word == "minute,n" || word == "2026-01-01" })
+	}
+	s.eventually("the second window is written", func() bool { return len(totals()) > 1 || p.Exited() })
+	s.stop(p, syscall.SIGINT)
+
+	s.exits(p, 130, ": 2 records,")
+	if got, want := totals(), []string{"00:00:00,1", "00:01:00,4320"}; !slices.Equal(got, want) {
+		t.Errorf("the output contains %q, want %q", got, want)
 	}
 }

@@ -208,4 +208,4 @@ bench: ## Measure: ratios against other programs, side by side.
 # CI=true makes some tests fail, instead of being skipped, when a tool is missing.
 check: ## Install the servers, and run everything in .ci/run plus all long tests and other builds. It needs root.
 	.ci/install all
-	CI=true $(MAKE) --keep-going lint proto test python long race nocgo macos large vm
+	CI=true $(MAKE) --keep-going lint proto test python long race nocgo macos large upgrade vm

@@ -19,10 +19,11 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [long, race, nocgo, macos, large, vm, python]
+        target: [long, race, nocgo, macos, large, upgrade, vm, python]
     steps:
       - uses: actions/checkout@v5
         with:
+          fetch-depth: 0 # `make upgrade` starts from the last release tag
           persist-credentials: false
       - uses: actions/setup-go@v6
         with:

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/millrace/millrace/internal/base/durable"
+	"github.com/millrace/millrace/internal/base/private"
 	"github.com/millrace/millrace/internal/client/cli/settings"
 	"github.com/millrace/millrace/internal/cluster/identity"
 	"github.com/millrace/millrace/internal/storage/store"
@@ -67,7 +68,7 @@ func (a *app) logoutCommand() *cobra.Command {
 }
 
 func loginFolder() (string, error) {
-	state, err := store.StateFolder()
+	state, err := private.StateFolder()
 	return filepath.Join(state, "login"), err
 }
 

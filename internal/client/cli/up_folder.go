@@ -13,6 +13,7 @@ import (
 
 	"github.com/millrace/millrace/internal/base/durable"
 	"github.com/millrace/millrace/internal/base/mtls"
+	"github.com/millrace/millrace/internal/base/private"
 	"github.com/millrace/millrace/internal/cluster/gossip"
 	"github.com/millrace/millrace/internal/cluster/identity"
 	"github.com/millrace/millrace/internal/storage/store"
@@ -190,7 +191,7 @@ func (at clusterAddresses) matches(server string) bool {
 // picks the cluster that started last, unless the user has logged in elsewhere since then. It fails if the cluster
 // has crashed, so that jobs are not sent to another cluster by accident.
 func findOwnCluster(server string) (found clusterFolder, address string, err error) {
-	state, err := store.StateFolder()
+	state, err := private.StateFolder()
 	if err != nil {
 		return "", "", nil
 	}

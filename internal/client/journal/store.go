@@ -34,6 +34,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/base/private"
 	journalpb "github.com/millrace/millrace/internal/gen/journalv1"
 	"github.com/millrace/millrace/internal/storage/bookmark"
 	"github.com/millrace/millrace/internal/storage/store"
@@ -89,7 +90,7 @@ func OpenSynced(ctx context.Context, at string) (*Store, error) { return openSto
 func Existing(ctx context.Context, at string) (_ *Store, err error) {
 	folder := at
 	if at == "" {
-		if folder, err = store.StateFolder(); err != nil {
+		if folder, err = private.StateFolder(); err != nil {
 			return nil, err
 		}
 	}

@@ -12,6 +12,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/base/private"
 	"github.com/millrace/millrace/internal/client/view"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
@@ -136,7 +137,7 @@ func (r *run) commitResult(calls context.Context, job *pb.Job) error {
 // ownFolders returns the folders where Millrace keeps the user's journals and bookmarks. Jobs never read these
 // folders as input.
 func (l Local) ownFolders() (folders []string) {
-	if home, err := store.StateFolder(); err == nil {
+	if home, err := private.StateFolder(); err == nil {
 		folders = append(folders, home)
 	}
 	if l.Store != "" {
@@ -150,7 +151,7 @@ func (l Local) ownFolders() (folders []string) {
 func (l Local) viewBookmarks(ctx context.Context) (_ store.Store, err error) {
 	at := l.Store
 	if at == "" {
-		if at, err = store.StateFolder(); err != nil {
+		if at, err = private.StateFolder(); err != nil {
 			return nil, err
 		}
 	}

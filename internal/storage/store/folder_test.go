@@ -8,6 +8,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/millrace/millrace/internal/base/private"
 	"github.com/millrace/millrace/internal/tests/otheruser"
 )
 
@@ -103,7 +104,7 @@ func TestAnotherUsersStateFolderIsRefused(t *testing.T) {
 		t.Fatal(err)
 	}
 	otheruser.Give(t, state)
-	if _, err := StateFolder(); !strings.Contains(fmt.Sprint(err), "belongs to another user") {
+	if _, err := private.StateFolder(); !strings.Contains(fmt.Sprint(err), "belongs to another user") {
 		t.Errorf("got %v", err)
 	}
 }

@@ -7,8 +7,9 @@
 //	durable    publishes a file so that it survives a power cut
 //	linkwait   measures the time spent waiting for the network
 //	location   what a path or a URL means
+//	login      reads the folder that millrace login saves
 //	mtls       what a certificate grants
-//	private    whether a file belongs to this user
+//	private    whether a file belongs to this user, and where the user's state is kept
 //	sameuser   whether a connection comes from this user
 //	sqlname    whether two names of columns are equal
 //	sqltype    which of DuckDB's types holds the values of which other

@@ -16,14 +16,11 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/millrace/millrace/internal/base/durable"
-	"github.com/millrace/millrace/internal/base/private"
+	"github.com/millrace/millrace/internal/base/login"
 	"github.com/millrace/millrace/internal/client/cli/settings"
 	"github.com/millrace/millrace/internal/cluster/identity"
 	"github.com/millrace/millrace/internal/storage/store"
 )
-
-// loginServer is the name of the file in which `millrace login` saves the coordinators' addresses.
-const loginServer = "server"
 
 func (a *app) loginCommand() *cobra.Command {
 	o := &clientOptions{}
@@ -52,7 +49,7 @@ func (a *app) logoutCommand() *cobra.Command {
 	return &cobra.Command{
 		Use: "logout", Short: "Log out and delete the saved certificate", Args: cobra.NoArgs,
 		RunE: func(*cobra.Command, []string) error {
-			dir, err := loginFolder()
+			dir, err := login.Folder()
 			if err != nil {
 				return failed(err)
 			}
@@ -65,11 +62,6 @@ func (a *app) logoutCommand() *cobra.Command {
 			return nil
 		},
 	}
-}
-
-func loginFolder() (string, error) {
-	state, err := private.StateFolder()
-	return filepath.Join(state, "login"), err
 }
 
 // login exchanges a token for a certificate, and saves the certificate for later commands. It writes
@@ -90,7 +82,7 @@ func (a *app) login(ctx context.Context, o *clientOptions, arg string) error {
 	if err != nil {
 		return err
 	}
-	dir, err := loginFolder()
+	dir, err := login.Folder()
 	if err == nil {
 		_, err = store.MakeStateFolder()
 	}
@@ -120,7 +112,7 @@ func (a *app) login(ctx context.Context, o *clientOptions, arg string) error {
 
 // publishLogin adds the coordinators' addresses to the login in the staging folder, and moves that folder to dir.
 func publishLogin(staging, dir, server string) error {
-	if err := durable.WriteFile(filepath.Join(staging, loginServer), []byte(server+"\n"), 0o600, durable.Refuse); err != nil {
+	if err := durable.WriteFile(filepath.Join(staging, login.ServerFile), []byte(server+"\n"), 0o600, durable.Refuse); err != nil {
 		return err
 	}
 	if err := os.RemoveAll(dir); err != nil {
@@ -165,7 +157,7 @@ type closableConn struct {
 // nothing if the options already have a certificate. It also ignores the login if --server is a loopback address
 // that the login doesn't list, because such a server probably belongs to another cluster.
 func (a *app) useLogin(ctx context.Context, o *clientOptions) error {
-	dir, err := loginFolder()
+	dir, err := login.Folder()
 	if err != nil || o.tls.Set() {
 		return nil // the user has no home folder to hold a login, or o already has a certificate
 	}
@@ -177,8 +169,8 @@ func (a *app) useLogin(ctx context.Context, o *clientOptions) error {
 		o.isOwn = true
 		return nil
 	}
-	saved, err := os.ReadFile(filepath.Join(dir, loginServer))
-	if errors.Is(err, fs.ErrNotExist) {
+	server, err := login.ReadServers(dir)
+	if errors.Is(err, login.ErrNotFound) {
 		return nil
 	}
 	if err != nil {
@@ -187,12 +179,6 @@ func (a *app) useLogin(ctx context.Context, o *clientOptions) error {
 	own, err := identity.OpenOwn(dir, nil)
 	if err != nil {
 		return failed(err)
-	}
-	server := strings.TrimSpace(string(saved))
-	for _, other := range own.Servers() {
-		if address, err := serverAddresses(other); err == nil && !sharesServer(address, server) {
-			server += "," + address
-		}
 	}
 	o.server = cmp.Or(o.server, server)
 	at, err := serverAddresses(o.server)

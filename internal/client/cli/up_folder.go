@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/internal/base/durable"
+	"github.com/millrace/millrace/internal/base/login"
 	"github.com/millrace/millrace/internal/base/mtls"
 	"github.com/millrace/millrace/internal/base/private"
 	"github.com/millrace/millrace/internal/cluster/gossip"
@@ -226,8 +227,8 @@ var errUpIsDown = errors.New("is down: its millrace up has crashed or was killed
 
 // loginTime returns the time of the last `millrace login`. It is zero without a saved login.
 func loginTime() time.Time {
-	dir, _ := loginFolder()
-	return modTime(filepath.Join(dir, loginServer))
+	dir, _ := login.Folder()
+	return modTime(filepath.Join(dir, login.ServerFile))
 }
 
 // modTime returns when a file was written. It is zero for a missing file.

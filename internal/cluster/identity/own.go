@@ -25,15 +25,15 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/durable"
+	"github.com/millrace/millrace/internal/base/login"
 	"github.com/millrace/millrace/internal/base/mtls"
 )
 
-// The files in an Own's folder, besides ca.crt. The certificate and its key share a file, so
-// that they are replaced together.
+// The files in an Own's folder, besides ca.crt. A worker's folder uses the same names as a login.
 const (
-	ownPair    = "own.pem"
+	ownPair    = login.KeyPairFile
 	ownKeys    = "gossip.key"
-	ownServers = "coordinators"
+	ownServers = login.CoordinatorsFile
 )
 
 // renewTimeout limits one request for a certificate.
@@ -79,10 +79,7 @@ func OpenOwn(dir string, token *Token) (*Own, error) {
 }
 
 // Files returns the paths of the certificate, its key and the CAs.
-func (o *Own) Files() Files {
-	pair := filepath.Join(o.dir, ownPair)
-	return Files{Cert: pair, Key: pair, CA: filepath.Join(o.dir, mtls.CAFile)}
-}
+func (o *Own) Files() Files { return login.TLSFiles(o.dir) }
 
 // GossipKeyFile returns the path of the cluster's gossip keys, or "" if there are none.
 func (o *Own) GossipKeyFile() string {

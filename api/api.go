@@ -13,5 +13,5 @@
 //	result, err := client.Result(ctx, job.Id)
 //	_, err = io.Copy(os.Stdout, result)
 //
-// For a cluster with TLS, give [Dial] the option [WithPKI] or [WithTLS].
+// For a cluster with TLS, give [Dial] the option [WithLogin], [WithPKI] or [WithTLS].
 package api

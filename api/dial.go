@@ -1,6 +1,7 @@
 package api
 
 import (
+	"cmp"
 	"sync/atomic"
 	"time"
 
@@ -8,6 +9,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/keepalive"
 
+	"github.com/millrace/millrace/internal/base/login"
 	"github.com/millrace/millrace/internal/base/mtls"
 	"github.com/millrace/millrace/internal/contract/protocol"
 )
@@ -16,8 +18,8 @@ import (
 // connections open.
 const keepaliveTime, keepaliveTimeout = 10 * time.Second, 5 * time.Second
 
-// Dial returns a client for the coordinator at addr ("host:port"). The client uses TLS if you pass [WithTLS] or
-// [WithPKI]. Without TLS, it trusts any process that listens at addr, as millrace --server does.
+// Dial returns a client for the coordinator at addr ("host:port"). The client uses TLS if you pass [WithLogin],
+// [WithPKI] or [WithTLS]. Without TLS, it trusts any process that listens at addr, as millrace --server does.
 //
 // Addr may list several coordinators of one cluster, separated by commas. Calls go to the
 // leader, and follow a failover. Dial doesn't connect, so a wrong address fails the first
@@ -32,16 +34,18 @@ func Dial(addr string, options ...DialOption) (*Client, error) {
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: keepaliveTime, Timeout: keepaliveTimeout}),
 	}
 	var onWait func(error)
+	var defaultAddr string
 	for _, option := range options {
 		if option.err != nil {
 			return nil, option.err
 		}
 		all = append(all, option.grpc...)
+		defaultAddr = cmp.Or(option.defaultAddr, defaultAddr)
 		if option.onWait != nil {
 			onWait = option.onWait
 		}
 	}
-	leader, err := newLeaderConn(addr, all)
+	leader, err := newLeaderConn(cmp.Or(addr, defaultAddr), all)
 	if err != nil {
 		return nil, err
 	}
@@ -54,9 +58,10 @@ func Dial(addr string, options ...DialOption) (*Client, error) {
 
 // DialOption is an option of [Dial]. A later option overrides an earlier one.
 type DialOption struct {
-	grpc   []grpc.DialOption
-	onWait func(error)
-	err    error // returned by Dial
+	grpc        []grpc.DialOption
+	onWait      func(error)
+	defaultAddr string // used if the address given to Dial is empty
+	err         error  // returned by Dial
 }
 
 // WithGRPC passes options to gRPC, such as an interceptor or a dialer.
@@ -106,3 +111,30 @@ func WithTLS(files TLSFiles) DialOption {
 // WithPKI is like [WithTLS], but takes a folder created by the command "millrace admin certs". It uses the files
 // ca.crt, NAME.crt and NAME.key in that folder. The names "client" and "operator" are always available.
 func WithPKI(folder, name string) DialOption { return WithTLS(TLSFiles(mtls.FilesIn(folder, name))) }
+
+// WithLogin is like [WithTLS], but uses the certificate that the command "millrace login" saved for the current user.
+// If the address given to [Dial] is empty, the client also uses the saved addresses of the coordinators. Dial fails
+// with the code Invalid if there is no usable login.
+//
+// Only the command line renews a login. For an unattended client, run a command such as "millrace list" at least
+// weekly, or use [WithPKI] instead. The client picks up a renewed certificate without a restart.
+func WithLogin() DialOption {
+	dir, err := login.Folder()
+	if err != nil {
+		return DialOption{err: errorf(Invalid, "cannot use the folder of millrace login: %v", err)}
+	}
+	servers, err := login.ReadServers(dir)
+	if err != nil {
+		return unusableLogin(err)
+	}
+	option := WithTLS(TLSFiles(login.TLSFiles(dir)))
+	if option.err != nil {
+		return unusableLogin(option.err)
+	}
+	option.defaultAddr = servers
+	return option
+}
+
+func unusableLogin(cause error) DialOption {
+	return DialOption{err: errorf(Invalid, "%v; ask an operator for a token, then run millrace login", cause)}
+}

@@ -99,3 +99,51 @@ func TestNewConnectionsUseARenewedCertificate(t *testing.T) {
 		t.Errorf("with both files renewed: got the user %q and the error %v", user, err)
 	}
 }
+
+// saveLogin gives the test a new state folder with a login that consists of the given files.
+func saveLogin(t *testing.T, files map[string]string) {
+	state := t.TempDir()
+	t.Setenv("XDG_STATE_HOME", state)
+	dir := filepath.Join(state, "millrace", "login")
+	for name, text := range files {
+		must.Do(os.MkdirAll(dir, 0o700))
+		must.Do(os.WriteFile(filepath.Join(dir, name), []byte(text), 0o600))
+	}
+}
+
+func TestWithLogin_UsesSavedIdentityAndAddresses(t *testing.T) {
+	addr, keys, stop := startCoordinatorWithTLS()
+	defer stop()
+	read := func(name string) string { return string(must.Get(os.ReadFile(filepath.Join(keys, name)))) }
+	const deadAddr = "127.0.0.1:1"
+	for name, test := range map[string]struct{ explicit, server, coordinators, wantUser string }{
+		"saved address":                    {"", addr, "", "client"},
+		"coordinator that was added later": {"", deadAddr, addr, "client"},
+		"explicit address":                 {addr, deadAddr, "", "client"},
+		"no fallback to the saved address": {deadAddr, addr, addr, ""},
+	} {
+		saveLogin(t, map[string]string{
+			"ca.crt": read("ca.crt"), "own.pem": read("client.key") + read("client.crt"),
+			"server": test.server + "\n", "coordinators": test.coordinators,
+		})
+		// The second option must not erase the addresses of the first.
+		if user, err := submit(t, test.explicit, api.WithLogin(), api.WithGRPC()); user != test.wantUser {
+			t.Errorf("%s: got the user %q and the error %v, want the user %q", name, user, err, test.wantUser)
+		}
+	}
+}
+
+func TestWithLogin_RecommendsLoggingIn(t *testing.T) {
+	for cause, files := range map[string]map[string]string{
+		"no saved login": nil,
+		"own.pem":        {"server": "127.0.0.1:1\n", "ca.crt": ""},
+	} {
+		saveLogin(t, files)
+		for _, addr := range []string{"", "127.0.0.1:1"} {
+			_, err := api.Dial(addr, api.WithLogin())
+			if api.CodeOf(err) != api.Invalid || !strings.Contains(err.Error(), cause) || !strings.Contains(err.Error(), "run millrace login") {
+				t.Errorf("Dial(%q): got %v, want the code Invalid, %q and the advice to log in", addr, err, cause)
+			}
+		}
+	}
+}

@@ -9,7 +9,7 @@ import (
 	"github.com/millrace/millrace/worker"
 )
 
-func shout(line string, emit func(string)) error {
+func shout(_ context.Context, line string, emit func(string)) error {
 	emit(strings.ToUpper(line))
 	return nil
 }
@@ -31,7 +31,7 @@ type sale struct {
 	Cents int64  `json:"cents"`
 }
 
-func double(s sale, emit func(sale)) error {
+func double(_ context.Context, s sale, emit func(sale)) error {
 	emit(sale{s.Item, 2 * s.Cents})
 	return nil
 }

@@ -38,7 +38,7 @@ func start(t *testing.T, config millracetest.Config, functions ...worker.Functio
 
 // A job that the cluster can't run must fail, and not let the user's test wait for another worker.
 func TestAJobFailsIfItIsNotAllowed(t *testing.T) {
-	broken := worker.Map("broken", func(string, func(string)) error { return errors.New("out of flour") })
+	broken := worker.Map("broken", func(context.Context, string, func(string)) error { return errors.New("out of flour") })
 	cluster := start(t, millracetest.Config{}, worker.Map("shout", shout), broken)
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
@@ -81,7 +81,7 @@ func TestAFieldGetsItsValueOrTheJobFails(t *testing.T) {
 		Ratio float32
 	}
 	folder := t.TempDir()
-	show := worker.Map("show", func(r record, emit func(string)) error { emit(fmt.Sprint(r)); return nil })
+	show := worker.Map("show", func(_ context.Context, r record, emit func(string)) error { emit(fmt.Sprint(r)); return nil })
 	cluster := start(t, millracetest.Config{DataRoots: []string{folder}}, show)
 	for _, c := range []struct{ name, text, want string }{
 		{"max.csv", "id,ratio\n18446744073709551615,0.5\n", "{18446744073709551615 0.5}"},
@@ -119,7 +119,7 @@ func TestParquetThatNeedsAQueryIsRefusedWithoutSQL(t *testing.T) {
 	type name struct {
 		Item string `json:"item"`
 	}
-	onlyName := worker.Map("name", func(s sale, emit func(name)) error { emit(name{s.Item}); return nil })
+	onlyName := worker.Map("name", func(_ context.Context, s sale, emit func(name)) error { emit(name{s.Item}); return nil })
 	cluster := start(t, millracetest.Config{DataRoots: []string{"testdata:ro", folder}}, worker.Map("double", double), onlyName)
 	for path, function := range map[string]string{"year=2026/a": "double", "mixed/a": "double", "mixed/b": "name"} {
 		parquet, err := cluster.Run(t.Context(), "{source: {files: [testdata/sales.csv]}, stages: [{function: "+function+"}], sink: {format: parquet}}")

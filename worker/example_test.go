@@ -13,7 +13,7 @@ func ExampleRun() {
 	gossip, client, stop := startCoordinator() // a real program joins a running cluster
 	defer stop()
 
-	shout := worker.Map("shout", func(line string, emit func(string)) error {
+	shout := worker.Map("shout", func(_ context.Context, line string, emit func(string)) error {
 		emit(strings.ToUpper(line))
 		return nil
 	})
@@ -35,7 +35,7 @@ func ExampleRun() {
 //
 //	./program run --function words 'books/*.txt'
 func ExampleKeyed() {
-	words := worker.Keyed("words", func(line string, emit func(string, int64)) error {
+	words := worker.Keyed("words", func(_ context.Context, line string, emit func(string, int64)) error {
 		for word := range strings.FieldsSeq(line) {
 			emit(word, 1)
 		}
@@ -60,7 +60,7 @@ func ExampleMap() {
 		Item string `json:"item"`
 		Tax  int64  `json:"tax"`
 	}
-	taxes := worker.Map("taxes", func(s sale, emit func(tax)) error {
+	taxes := worker.Map("taxes", func(_ context.Context, s sale, emit func(tax)) error {
 		if s.Cents >= 1000 {
 			emit(tax{s.Item, s.Cents / 5})
 		}
@@ -75,7 +75,7 @@ func ExampleMap() {
 
 // Dead-letter a record. The job allows one bad record, so it finishes the others.
 func ExampleBadRecord() {
-	domains := worker.Map("domains", func(address string, emit func(string)) error {
+	domains := worker.Map("domains", func(_ context.Context, address string, emit func(string)) error {
 		_, domain, found := strings.Cut(address, "@")
 		if !found {
 			return &worker.BadRecord{Reason: "the address has no @"}

@@ -10,13 +10,14 @@
 //	package main
 //
 //	import (
+//		"context"
 //		"strings"
 //
 //		"github.com/millrace/millrace/cmd/cli"
 //		"github.com/millrace/millrace/worker"
 //	)
 //
-//	func words(line string, emit func(string, int64)) error {
+//	func words(_ context.Context, line string, emit func(string, int64)) error {
 //		for word := range strings.FieldsSeq(line) {
 //			emit(word, 1)
 //		}
@@ -48,6 +49,12 @@
 //
 // The output type O is a string or a []byte, which is written as a line, or a struct, which is
 // written as columns.
+//
+// # Cancellation
+//
+// A function receives the context of its batch. The context ends when the job is cancelled, when the batch exceeds
+// --timeout, or when the worker gives up the batch, for example at the deadline of a drain. Pass it to anything that
+// may block, and return the resulting error. The batch then ends for the context's reason, not as a failed call.
 //
 // # Concurrency
 //
@@ -85,7 +92,7 @@ type BadRecord = function.BadRecord
 
 // Map creates a function that is called for each record, and emits any number of outputs. The
 // result keeps the order of the input.
-func Map[R, O any](name string, f func(record R, emit func(O)) error) Function {
+func Map[R, O any](name string, f func(ctx context.Context, record R, emit func(O)) error) Function {
 	return function.Map(name, f)
 }
 
@@ -109,12 +116,13 @@ type Key interface {
 //
 // The function combine must be associative. Its left argument comes from earlier in the input. It
 // may change and return either argument. Several goroutines may call it at once, for different keys.
-func Keyed[R any, K Key, V any](name string, f func(record R, emit func(K, V)) error, combine func(a, b V) V) Function {
+func Keyed[R any, K Key, V any](
+	name string, f func(ctx context.Context, record R, emit func(K, V)) error, combine func(a, b V) V,
+) Function {
 	return function.Keyed(name, f, combine)
 }
 
 // Batch creates a function that is called once per batch, and reads the batch's records itself.
-// The context ends when the batch is cancelled or times out.
 func Batch[R, O any](name string, f func(ctx context.Context, batch *Input[R], emit func(O)) error) Function {
 	return function.Batch(name, func(ctx context.Context, batch *function.Input[R], emit func(O)) error {
 		return f(ctx, &Input[R]{batch}, emit)

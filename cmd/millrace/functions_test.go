@@ -45,7 +45,7 @@ func askFor(ctx context.Context, line string) error {
 	}
 	switch answer, err := bufio.NewReader(conn).ReadString('\n'); {
 	case ctx.Err() != nil:
-		return context.Cause(ctx)
+		return ctx.Err()
 	case err != nil:
 		return err
 	case answer != "pass\n":
@@ -57,7 +57,7 @@ func askFor(ctx context.Context, line string) error {
 // runWithFunctions runs the command line with Go functions, some of which misbehave, and exits.
 func runWithFunctions() {
 	cli.Main(
-		worker.Map("panics", func(line string, emit func(string)) error {
+		worker.Map("panics", func(_ context.Context, line string, emit func(string)) error {
 			if strings.Contains(line, "boom") {
 				panic("struck " + line)
 			}
@@ -73,17 +73,21 @@ func runWithFunctions() {
 			return nil
 		}),
 		worker.Batch("ask", ask),
-		worker.Keyed("count", func(line string, emit func(string, int64)) error {
+		worker.Map("wait", func(ctx context.Context, line string, emit func(string)) error {
+			emit(line)
+			return askFor(ctx, line)
+		}),
+		worker.Keyed("count", func(ctx context.Context, line string, emit func(string, int64)) error {
 			emit("lines", 1)
-			return askFor(context.Background(), line)
+			return askFor(ctx, line)
 		}, func(a, b int64) int64 { return a + b }),
-		worker.Map("same", func(line string, emit func(string)) error {
+		worker.Map("same", func(_ context.Context, line string, emit func(string)) error {
 			emit(line)
 			return nil
 		}),
-		worker.Map("deaf", func(string, func(string)) error { select {} }),
-		worker.Map("silent", func(string, func(string)) error { return nil }),
-		worker.Map("double", func(r row, emit func(row)) error {
+		worker.Map("deaf", func(context.Context, string, func(string)) error { select {} }),
+		worker.Map("silent", func(context.Context, string, func(string)) error { return nil }),
+		worker.Map("double", func(_ context.Context, r row, emit func(row)) error {
 			emit(row{r.K, 2 * r.V})
 			return nil
 		}),

@@ -15,7 +15,7 @@ import (
 	"github.com/millrace/millrace/worker"
 )
 
-func shout(line string, emit func(string)) error {
+func shout(_ context.Context, line string, emit func(string)) error {
 	emit(strings.ToUpper(line))
 	return nil
 }

@@ -5,13 +5,14 @@
 package main
 
 import (
+	"context"
 	"strings"
 
 	"github.com/millrace/millrace/cmd/cli"
 	"github.com/millrace/millrace/worker"
 )
 
-func words(line string, emit func(string, int64)) error {
+func words(_ context.Context, line string, emit func(string, int64)) error {
 	for word := range strings.FieldsSeq(line) {
 		emit(word, 1)
 	}

@@ -1,6 +1,7 @@
 package agent_test
 
 import (
+	"context"
 	"strings"
 	"testing"
 
@@ -64,7 +65,7 @@ func TestDefaultEnvironment(t *testing.T) {
 
 func TestAGoFunctionWarnsOnAnotherBuild(t *testing.T) {
 	register := func(c *agent.Config) {
-		c.Functions = must.Get(function.NewRegistry(function.Map("f", func(string, func(string)) error { return nil })))
+		c.Functions = must.Get(function.NewRegistry(function.Map("f", func(context.Context, string, func(string)) error { return nil })))
 	}
 	grant := func(build string) *workpb.SessionResponse {
 		g := work(1, "f")

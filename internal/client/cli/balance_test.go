@@ -3,6 +3,7 @@ package cli
 import (
 	"bytes"
 	"compress/gzip"
+	"context"
 	"errors"
 	"fmt"
 	"os"
@@ -45,7 +46,7 @@ var (
 	seenByMoody sync.Map
 )
 
-func moody(record string, emit func(string)) error {
+func moody(_ context.Context, record string, emit func(string)) error {
 	n, _ := strconv.Atoi(firstNumber.FindString(record))
 	log, err := os.OpenFile("calls", os.O_WRONLY|os.O_APPEND|os.O_CREATE, 0o600)
 	if err != nil {

@@ -2,6 +2,7 @@ package cli
 
 import (
 	"bytes"
+	"context"
 	"errors"
 	"io"
 	"os"
@@ -20,17 +21,17 @@ import (
 func TestMain(m *testing.M) {
 	if harness.IsProgram() {
 		Main(
-			worker.Map("upper", func(line string, emit func(string)) error {
+			worker.Map("upper", func(_ context.Context, line string, emit func(string)) error {
 				emit(strings.ToUpper(line))
 				return nil
 			}),
-			worker.Keyed("words", func(line string, emit func(string, int64)) error {
+			worker.Keyed("words", func(_ context.Context, line string, emit func(string, int64)) error {
 				for word := range strings.FieldsSeq(line) {
 					emit(word, 1)
 				}
 				return nil
 			}, func(a, b int64) int64 { return a + b }),
-			worker.Map("forever", func(string, func(string)) error {
+			worker.Map("forever", func(context.Context, string, func(string)) error {
 				if err := os.WriteFile("running", []byte("running\n"), 0o600); err != nil {
 					return err
 				}
@@ -39,7 +40,7 @@ func TestMain(m *testing.M) {
 			worker.Map("moody", moody),
 			worker.Batch("zipped", zipped),
 			worker.Batch("today", today),
-			worker.Map("panics", func(string, func(string)) error { panic("oh no") }),
+			worker.Map("panics", func(context.Context, string, func(string)) error { panic("oh no") }),
 		)
 	}
 	os.Setenv("TZ", awkward.Zone) // for commands that run in this process; Go reads the variable only once

@@ -1,6 +1,7 @@
 package planner
 
 import (
+	"context"
 	"testing"
 
 	"github.com/millrace/millrace/internal/contract/jobspec"
@@ -15,9 +16,9 @@ func functions(t *testing.T) *function.Registry {
 		Size int64  `json:"size"`
 	}
 	r, err := function.NewRegistry(
-		function.Keyed("words", func(string, func(string, int64)) error { return nil }, func(a, b int64) int64 { return a + b }),
-		function.Map("upper", func(string, func(string)) error { return nil }),
-		function.Map("rows", func(string, func(row)) error { return nil }),
+		function.Keyed("words", func(context.Context, string, func(string, int64)) error { return nil }, func(a, b int64) int64 { return a + b }),
+		function.Map("upper", func(context.Context, string, func(string)) error { return nil }),
+		function.Map("rows", func(context.Context, string, func(row)) error { return nil }),
 	)
 	if err != nil {
 		t.Fatal(err)

@@ -80,7 +80,7 @@ func (r *rig) Commit(_ context.Context, results *sink.Results, _ []byte) error {
 // makeStep returns the rig's Go function as the step, whichever step the plan asks for.
 func (r *rig) makeStep(*workpb.Step) (processor.Step, error) {
 	r.made.Add(1)
-	functions, err := function.NewRegistry(function.Map("f", func(line string, emit func(string)) error {
+	functions, err := function.NewRegistry(function.Map("f", func(_ context.Context, line string, emit func(string)) error {
 		n, _ := strconv.Atoi(line)
 		if call := r.calls[n].Add(1); r.fails != nil && r.fails(n, int(call)) {
 			return errors.New("refused")

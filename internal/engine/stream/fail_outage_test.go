@@ -154,7 +154,7 @@ func (n *night) makeStep(planned *workpb.Step) (processor.Step, error) {
 		if n.kind == "connected" && n.isDown() {
 			return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "it can't start")
 		}
-		functions, err := function.NewRegistry(function.Map("f", func(line string, emit func(string)) error {
+		functions, err := function.NewRegistry(function.Map("f", func(_ context.Context, line string, emit func(string)) error {
 			emit(line)
 			return n.call(ctx, line)
 		}))

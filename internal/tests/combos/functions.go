@@ -35,17 +35,20 @@ type total struct {
 // Functions returns the Go functions that the jobs name.
 func Functions() []worker.Function {
 	return []worker.Function{
-		worker.Map("same", func(r record, emit func(record)) error { emit(r); return nil }),
+		worker.Map("same", func(_ context.Context, r record, emit func(record)) error { emit(r); return nil }),
 		worker.Map("twice", twice),
 		worker.Batch("all", all),
 		worker.Keyed("totals", totals, add),
-		worker.Map("double", func(line string, emit func(string)) error { emit(strings.ReplaceAll(line, "a", "aa")); return nil }),
+		worker.Map("double", func(_ context.Context, line string, emit func(string)) error {
+			emit(strings.ReplaceAll(line, "a", "aa"))
+			return nil
+		}),
 		worker.Keyed("words", words, func(a, b int64) int64 { return a + b }),
 	}
 }
 
 // twice emits each record twice, the second time without its key.
-func twice(r record, emit func(record)) error {
+func twice(_ context.Context, r record, emit func(record)) error {
 	emit(r)
 	r.K = nil
 	emit(r)
@@ -59,7 +62,7 @@ func all(_ context.Context, batch *worker.Input[record], emit func(record)) erro
 	return nil
 }
 
-func totals(r record, emit func(string, total)) error {
+func totals(_ context.Context, r record, emit func(string, total)) error {
 	if r.K == nil {
 		return nil
 	}
@@ -76,7 +79,7 @@ func totals(r record, emit func(string, total)) error {
 
 func add(a, b total) total { return total{a.Count + b.Count, a.N + b.N, a.X + b.X, a.First} }
 
-func words(line string, emit func(string, int64)) error {
+func words(_ context.Context, line string, emit func(string, int64)) error {
 	for word := range strings.SplitSeq(line, " ") {
 		emit(word, 1)
 	}

@@ -4,6 +4,7 @@ package sequences
 
 import (
 	"cmp"
+	"context"
 	"fmt"
 	"maps"
 	"os"
@@ -41,7 +42,7 @@ type order struct {
 }
 
 // charge does for a record what testdata/charge.sh does for an item.
-func charge(o order, emit func(answer)) error {
+func charge(_ context.Context, o order, emit func(answer)) error {
 	if _, err := os.Stat(filepath.Join(o.Dir, "locks", fmt.Sprint(o.ID))); err == nil {
 		return fmt.Errorf("record %d is locked", o.ID)
 	}

@@ -3,6 +3,7 @@
 package sequences
 
 import (
+	"context"
 	"errors"
 	"flag"
 	"fmt"
@@ -60,7 +61,7 @@ type gated struct {
 }
 
 // gate fails on a record for as long as the record's lock file exists.
-func gate(r gated, emit func(gated)) error {
+func gate(_ context.Context, r gated, emit func(gated)) error {
 	if _, err := os.Stat(r.Lock); err == nil {
 		return fmt.Errorf("record %d is locked", r.ID)
 	}

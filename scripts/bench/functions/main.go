@@ -17,7 +17,7 @@ import (
 	"github.com/millrace/millrace/worker"
 )
 
-func words(line string, emit func(string, int64)) error {
+func words(_ context.Context, line string, emit func(string, int64)) error {
 	for word := range strings.FieldsSeq(line) {
 		emit(word, 1)
 	}
@@ -27,7 +27,7 @@ func words(line string, emit func(string, int64)) error {
 func add(a, b int64) int64 { return a + b }
 
 // sha emits the result of twenty rounds of SHA-256 over a line.
-func sha(line []byte, emit func(string)) error {
+func sha(_ context.Context, line []byte, emit func(string)) error {
 	sum := sha256.Sum256(line)
 	for range 19 {
 		sum = sha256.Sum256(sum[:])
@@ -38,7 +38,7 @@ func sha(line []byte, emit func(string)) error {
 
 // task waits for 20 ms, and logs when it begins and when it ends. Two input lines simulate faults: for
 // "task kills" it exits the process, and for "task hangs" it never returns.
-func task(line string, emit func(string)) error {
+func task(_ context.Context, line string, emit func(string)) error {
 	if err := logEvent("begin", line); err != nil {
 		return err
 	}
@@ -79,7 +79,7 @@ var pending struct {
 
 // sleep waits for the duration at the start of the line, multiplied by $BENCH_SLOW if that is set. It
 // combines short durations into one wait of at least 1 ms, and logs how many lines each wait covers.
-func sleep(line string, emit func(string)) error {
+func sleep(_ context.Context, line string, emit func(string)) error {
 	emit(line)
 	text, _, _ := strings.Cut(line, " ")
 	each, err := time.ParseDuration(text)
@@ -107,12 +107,12 @@ var slowness = func() time.Duration {
 }()
 
 // sleepAndCount sleeps like sleep, and counts the lines.
-func sleepAndCount(line string, emit func(string, int64)) error {
-	return sleep(line, func(string) { emit("lines", 1) })
+func sleepAndCount(ctx context.Context, line string, emit func(string, int64)) error {
+	return sleep(ctx, line, func(string) { emit("lines", 1) })
 }
 
 // thousands emits the values that are multiples of 1,000. It fails if a value is not a number.
-func thousands(row struct{ Value string }, emit func(string)) error {
+func thousands(_ context.Context, row struct{ Value string }, emit func(string)) error {
 	n, err := strconv.Atoi(row.Value[1:])
 	if n%1000 == 0 && err == nil {
 		emit(row.Value)
@@ -123,7 +123,7 @@ func thousands(row struct{ Value string }, emit func(string)) error {
 func nothing(context.Context, *worker.Input[[]byte], func([]byte)) error { return nil }
 
 // clock emits the current time, in nanoseconds since 1970.
-func clock(_ []byte, emit func(string)) error {
+func clock(_ context.Context, _ []byte, emit func(string)) error {
 	emit(strconv.FormatInt(time.Now().UnixNano(), 10))
 	return nil
 }

@@ -145,6 +145,12 @@ func (c *caller[R]) try(record R) (err error) {
 func (c *caller[R]) settle(record R, err error) error {
 	shown := c.Calls.Item(format.ReportOf(c.bad("")))
 	for retry := c.Calls.Rules().FirstRetry + 1; ; retry++ {
+		// An interrupted call says nothing about its record. Check the context rather than the error, because
+		// libraries report a cancellation in many ways.
+		if err != nil && c.ctx.Err() != nil {
+			return context.Cause(c.ctx)
+		}
+
 		failure, failed := err.(*processor.Failure)
 		var reason string
 		if failed {

@@ -1,6 +1,7 @@
 package function
 
 import (
+	"context"
 	"errors"
 	"slices"
 	"strings"
@@ -33,8 +34,8 @@ func TestFailedCallLeavesNoValues(t *testing.T) {
 		return nil
 	}
 	for _, f := range []Function{
-		Map("rows", func(line string, emit func(row)) error { emit(row{line}); return fail(line) }),
-		Keyed("keys", func(line string, emit func(string, int64)) error { emit(line, 1); return fail(line) }, add[int64]),
+		Map("rows", func(_ context.Context, line string, emit func(row)) error { emit(row{line}); return fail(line) }),
+		Keyed("keys", func(_ context.Context, line string, emit func(string, int64)) error { emit(line, 1); return fail(line) }, add[int64]),
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			calls = map[string]int{}
@@ -50,11 +51,71 @@ func TestFailedCallLeavesNoValues(t *testing.T) {
 	}
 }
 
+// A call that its context interrupts says nothing about its record, however the function reacts.
+func TestInterruptedCall_EndsAttemptWithoutBlamingRecord(t *testing.T) {
+	reactions := map[string]func(error) error{
+		"context error": func(err error) error { return err },
+		"other error":   func(error) error { return errors.New("connection closed") },
+		"bad record":    func(err error) error { return &BadRecord{Reason: err.Error()} },
+		"panic":         func(err error) error { panic(err) },
+		"no error":      func(error) error { return nil },
+	}
+	situations := map[string]struct {
+		rules    processor.CallRules
+		failures int // how often the call fails before it waits
+	}{
+		"may skip":     {},
+		"may stop":     {rules: processor.CallRules{MayStop: true}},
+		"may postpone": {rules: processor.CallRules{Retries: 3, MayStop: true, MayPostpone: true}},
+		"last retry":   {rules: processor.CallRules{Retries: 1, MayStop: true}, failures: 1},
+	}
+	for reaction, react := range reactions {
+		for name, situation := range situations {
+			t.Run(reaction+"/"+name, func(t *testing.T) { checkInterruptedCall(t, situation.rules, situation.failures, react) })
+		}
+	}
+}
+
+func checkInterruptedCall(t *testing.T, rules processor.CallRules, failures int, react func(error) error) {
+	var calls int
+	wait := func(ctx context.Context) error {
+		calls++
+		if calls <= failures {
+			return errors.New("flaky")
+		}
+		<-ctx.Done()
+		return react(ctx.Err())
+	}
+	for _, f := range []Function{
+		Map("map", func(ctx context.Context, _ string, _ func(string)) error { return wait(ctx) }),
+		Keyed("keyed", func(ctx context.Context, _ string, _ func(string, int64)) error { return wait(ctx) }, add),
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			calls = 0
+			drained := errors.New("drained")
+			ctx, cancel := context.WithTimeoutCause(t.Context(), time.Hour, drained)
+			defer cancel()
+			a := newAttempt(t)
+			a.Calls = processor.NewCalls(rules)
+			a.MaySkip = true
+			a.Skip = func(bad *processor.BadRecord) error {
+				t.Errorf("%s skipped a record: %v", f.Name(), bad)
+				return nil
+			}
+
+			err := stepOf(t, f, mapPhase).Run(ctx, &a.Attempt, texts("a\nb\n"), &sink{})
+			if report := a.Calls.Report(); !errors.Is(err, drained) || report.Stop != nil || calls != failures+1 {
+				t.Errorf("%s: got %v after %d calls, and %+v", f.Name(), err, calls, report)
+			}
+		})
+	}
+}
+
 // A fast keyed call combines its values with others at once, and they can't be taken back. So if such a call
 // fails, the whole batch must fail.
 func TestCheapKeyedCallFailsItsBatch(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f := Keyed("keys", func(line string, emit func(string, int64)) error {
+		f := Keyed("keys", func(_ context.Context, line string, emit func(string, int64)) error {
 			if emit(line, 1); line == "bad" {
 				return errors.New("always")
 			}
@@ -69,7 +130,7 @@ func TestSlowCallIsShownAndEndsItsBatch(t *testing.T) {
 	for _, fast := range []int{3, 10 * carefulCalls} {
 		synctest.Test(t, func(t *testing.T) {
 			rules, shown := processor.NewCalls(processor.CallRules{MayStop: true, For: time.Second}), ""
-			f := Map("slow", func(line string, _ func(string)) error {
+			f := Map("slow", func(_ context.Context, line string, _ func(string)) error {
 				if line == "slow" {
 					<-time.After(time.Hour)
 					shown = rules.Report().SlowRecord
@@ -92,7 +153,7 @@ func TestSlowCallReturnsLaterRecords(t *testing.T) {
 		const fast = 2 * carefulCalls
 		released, calls := make(chan processor.Mark), 0
 		var last processor.Mark
-		f := Map("slow", func(line string, emit func(string)) error {
+		f := Map("slow", func(_ context.Context, line string, emit func(string)) error {
 			if calls++; line == "slow" {
 				last = <-released
 			}
@@ -120,7 +181,7 @@ func TestBackoff_IsLongOnlyAfterSuccess(t *testing.T) {
 		"many bad records": {futile: 10, batch: "a\nbad\n", max: 10 * time.Millisecond},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			step := stepOf(t, Map("f", func(line string, _ func(string)) error {
+			step := stepOf(t, Map("f", func(_ context.Context, line string, _ func(string)) error {
 				if line == "bad" {
 					return errors.New("always")
 				}
@@ -147,7 +208,7 @@ func TestBackoff_IsLongOnlyAfterSuccess(t *testing.T) {
 func TestPostponedRetriesContinueTheirCount(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		calls := 0
-		f := Map("bad", func(string, func(string)) error { calls++; return errors.New("always") })
+		f := Map("bad", func(context.Context, string, func(string)) error { calls++; return errors.New("always") })
 		for first, next := range []uint32{1, 2, 0} {
 			rules := processor.NewCalls(processor.CallRules{Retries: 2, FirstRetry: first, MayStop: true, MayPostpone: true})
 			_, err := runCalls(t, f, rules, "a\n")

@@ -1,6 +1,7 @@
 package function
 
 import (
+	"context"
 	"fmt"
 	"slices"
 	"strings"
@@ -64,7 +65,7 @@ func TestAnExchangeDividesTheKeys(t *testing.T) {
 }
 
 func TestAnExchangeOfTheEmptyKey(t *testing.T) {
-	f := Keyed("all", func(_ string, emit func(string, int64)) error { emit("", 1); return nil }, add)
+	f := Keyed("all", func(_ context.Context, _ string, emit func(string, int64)) error { emit("", 1); return nil }, add)
 	if got := reduced(t, f, texts("a\n"), texts("b\n")); !slices.Equal(got, []string{",2"}) {
 		t.Errorf("got %q", got)
 	}

@@ -20,7 +20,7 @@ import (
 )
 
 func TestErrorsSayWhere(t *testing.T) {
-	f := Map("picky", func(line string, emit func(string)) error {
+	f := Map("picky", func(_ context.Context, line string, emit func(string)) error {
 		if line == "bad" {
 			return errors.New("no such luck")
 		}
@@ -52,7 +52,7 @@ func TestFunctionsOfBatchesBlameNoRecord(t *testing.T) {
 }
 
 func TestBadRecordsOfAFunction(t *testing.T) {
-	f := Map("picky", func(line string, emit func(string)) error {
+	f := Map("picky", func(_ context.Context, line string, emit func(string)) error {
 		emit(line)
 		if line == "bad" {
 			return fmt.Errorf("wrapped: %w", &BadRecord{Reason: "it is bad"})
@@ -74,7 +74,7 @@ func TestBadRecordsOfAFunction(t *testing.T) {
 }
 
 func TestAKeyedFunctionMayEmitNothingForABadRecord(t *testing.T) {
-	count := Keyed("count", func(line string, emit func(string, int64)) error {
+	count := Keyed("count", func(_ context.Context, line string, emit func(string, int64)) error {
 		if line != "early" {
 			emit(line, 1)
 		}
@@ -95,7 +95,7 @@ func TestAKeyedFunctionMayEmitNothingForABadRecord(t *testing.T) {
 }
 
 func TestGoexitFailsTheJob(t *testing.T) {
-	_, _, err := run(t, Map("exits", func(string, func(string)) error { runtime.Goexit(); return nil }), mapPhase, texts("1\n"))
+	_, _, err := run(t, Map("exits", func(context.Context, string, func(string)) error { runtime.Goexit(); return nil }), mapPhase, texts("1\n"))
 	failure(t, err, fatal)
 }
 
@@ -178,7 +178,7 @@ func TestAValueLosesNoFieldAtAnyDepth(t *testing.T) {
 	}
 }
 
-func panics(line string, emit func(string, int64)) error {
+func panics(_ context.Context, line string, emit func(string, int64)) error {
 	if line == "2" {
 		_ = []string{}[len(line)]
 	}
@@ -238,7 +238,7 @@ func TestUnknownFunction(t *testing.T) {
 func TestCancelledBetweenRecords(t *testing.T) {
 	ctx, cancel := context.WithCancelCause(t.Context())
 	stop := errors.New("revoked")
-	f := Map("slow", func(line string, emit func(string)) error { cancel(stop); return nil })
+	f := Map("slow", func(_ context.Context, line string, emit func(string)) error { cancel(stop); return nil })
 	out := &sink{}
 	err := stepOf(t, f, mapPhase).Run(ctx, &newAttempt(t).Attempt, texts(strings.Repeat("a\n", 1<<20)), out)
 	if !errors.Is(err, stop) {
@@ -250,7 +250,7 @@ func TestASlowFunctionSaysHowFarItIsAndIsStopped(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithCancelCause(t.Context())
 		a, stop, calls := newAttempt(t), errors.New("revoked"), 0
-		f := Map("slow", func(line string, emit func(string)) error {
+		f := Map("slow", func(_ context.Context, line string, emit func(string)) error {
 			<-time.After(2 * pulse)
 			if calls++; calls == 3 {
 				cancel(stop)
@@ -267,7 +267,7 @@ func TestASlowFunctionSaysHowFarItIsAndIsStopped(t *testing.T) {
 func TestAFunctionThatRunsForEverIsAbandoned(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		release := make(chan struct{})
-		f := Map("stuck", func(line string, emit func(string)) error {
+		f := Map("stuck", func(_ context.Context, line string, emit func(string)) error {
 			<-release
 			emit("too late")
 			return nil
@@ -289,11 +289,11 @@ func TestAFunctionThatRunsForEverIsAbandoned(t *testing.T) {
 }
 
 func TestAFunctionThatEmitsNothing(t *testing.T) {
-	nothing := Keyed("nothing", func(string, func(string, int64)) error { return nil }, add)
+	nothing := Keyed("nothing", func(context.Context, string, func(string, int64)) error { return nil }, add)
 	if got := reduced(t, nothing, texts("a\n"), texts("b\n")); len(got) != 0 {
 		t.Errorf("got %q", got)
 	}
-	out, _, err := run(t, Map("quiet", func(string, func(string)) error { return nil }), mapPhase, texts("a\n"))
+	out, _, err := run(t, Map("quiet", func(context.Context, string, func(string)) error { return nil }), mapPhase, texts("a\n"))
 	if err != nil || out.text.Len() != 0 {
 		t.Errorf("got %q, %v", out.text.String(), err)
 	}

@@ -56,7 +56,7 @@ type phase func(ctx context.Context, e *env) error
 func (f Function) Name() string { return f.name }
 
 // Map makes a function that is called for each record.
-func Map[R, O any](name string, f func(record R, emit func(O)) error) Function {
+func Map[R, O any](name string, f func(ctx context.Context, record R, emit func(O)) error) Function {
 	read, record, faultIn := recordsOf[R]()
 	emitter, columns, faultOut := emitterOf[O]()
 	return Function{
@@ -64,7 +64,7 @@ func Map[R, O any](name string, f func(record R, emit func(O)) error) Function {
 		phases: map[workpb.FunctionPhase]phase{
 			workpb.FunctionPhase_FUNCTION_PHASE_MAP: func(ctx context.Context, e *env) error {
 				emit, results := emitter(ctx, e)
-				if err := callEach(ctx, e, read, results, func(record R) error { return f(record, emit) }); err != nil {
+				if err := callEach(ctx, e, read, results, func(record R) error { return f(ctx, record, emit) }); err != nil {
 					return err
 				}
 				return results.finish()
@@ -96,7 +96,9 @@ func Batch[R, O any](name string, f func(ctx context.Context, batch *Input[R], e
 }
 
 // Keyed makes a function that emits values under keys.
-func Keyed[R any, K Key, V any](name string, f func(record R, emit func(K, V)) error, combine func(a, b V) V) Function {
+func Keyed[R any, K Key, V any](
+	name string, f func(ctx context.Context, record R, emit func(K, V)) error, combine func(a, b V) V,
+) Function {
 	read, record, faultIn := recordsOf[R]()
 	k := keyed[R, K, V]{read: read, f: f, combine: combine}
 	columns, faultOut := k.prepare()

@@ -20,7 +20,7 @@ import (
 // keyed is a function that emits values under keys.
 type keyed[R any, K Key, V any] struct {
 	read    reader[R]
-	f       func(record R, emit func(K, V)) error
+	f       func(ctx context.Context, record R, emit func(K, V)) error
 	combine func(a, b V) V
 
 	codec sorted.Codec[V]
@@ -67,9 +67,9 @@ func (k *keyed[R, K, V]) mapTo(ctx context.Context, e *env, write func(arrow.Rec
 	err := callEach(ctx, e, k.read, r, func(record R) error {
 		r.before = g.Added()
 		if !e.careful {
-			return k.f(record, r.add)
+			return k.f(ctx, record, r.add)
 		}
-		err := k.f(record, hold)
+		err := k.f(ctx, record, hold)
 		// Keep the held values, so that a bad record's values fail the job as they do in an ordinary call.
 		// Otherwise the outcome would depend on timing.
 		if _, isBad := errors.AsType[*BadRecord](err); isBad {

@@ -1,6 +1,7 @@
 package function
 
 import (
+	"context"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -13,7 +14,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-func words(line string, emit func(string, int64)) error {
+func words(_ context.Context, line string, emit func(string, int64)) error {
 	for word := range strings.FieldsSeq(line) {
 		emit(word, 1)
 	}
@@ -71,7 +72,7 @@ func reduced2(t *testing.T, f Function, outs ...*sink) []string {
 }
 
 func TestIntegerKeys(t *testing.T) {
-	signed := Keyed("signed", func(line string, emit func(int32, uint8)) error {
+	signed := Keyed("signed", func(_ context.Context, line string, emit func(int32, uint8)) error {
 		n, err := strconv.Atoi(line)
 		emit(int32(n), 1)
 		return err
@@ -80,7 +81,7 @@ func TestIntegerKeys(t *testing.T) {
 	if want := []string{"-70000,1", "-1,1", "5,2", "300,1"}; !slices.Equal(got, want) {
 		t.Errorf("got %q", got)
 	}
-	unsigned := Keyed("unsigned", func(line string, emit func(uint64, float64)) error {
+	unsigned := Keyed("unsigned", func(_ context.Context, line string, emit func(uint64, float64)) error {
 		n, err := strconv.ParseUint(line, 10, 64)
 		emit(n, 0.5)
 		return err
@@ -99,7 +100,7 @@ type stats struct {
 }
 
 func TestStructValues(t *testing.T) {
-	f := Keyed("stats", func(line string, emit func(string, stats)) error {
+	f := Keyed("stats", func(_ context.Context, line string, emit func(string, stats)) error {
 		key, text, _ := strings.Cut(line, "=")
 		n, err := strconv.ParseFloat(text, 64)
 		emit(key, stats{Low: n, Seen: []string{text}, Any: n > 2, Last: int64(n)})
@@ -131,7 +132,7 @@ func (s *span) UnmarshalBinary(b []byte) error {
 func (s span) MarshalText() ([]byte, error) { return fmt.Appendf(nil, "%d-%d", s.from, s.to), nil }
 
 func TestValuesWithACodecOfTheirOwn(t *testing.T) {
-	f := Keyed("spans", func(line string, emit func(string, span)) error {
+	f := Keyed("spans", func(_ context.Context, line string, emit func(string, span)) error {
 		n, err := strconv.Atoi(line)
 		emit("all", span{uint32(n), uint32(n)})
 		return err
@@ -143,7 +144,7 @@ func TestValuesWithACodecOfTheirOwn(t *testing.T) {
 }
 
 func TestValuesKeepTheOrderOfTheSource(t *testing.T) {
-	f := Keyed("order", func(line string, emit func(string, string)) error { emit("k", line); return nil },
+	f := Keyed("order", func(_ context.Context, line string, emit func(string, string)) error { emit("k", line); return nil },
 		func(a, b string) string { return a + b })
 	if got := reduced(t, f, texts("a\nb\n"), texts("c\n"), texts("d\n"), texts("e\n")); !slices.Equal(got, []string{"k,abcde"}) {
 		t.Errorf("got %q", got)
@@ -159,11 +160,11 @@ func TestRegistryTellsAllFaults(t *testing.T) {
 	good := Keyed("words", words, add)
 	_, err := NewRegistry(
 		good, good,
-		Map("", func(string, func(string)) error { return nil }),
-		Map("in", func(int, func(string)) error { return nil }),
-		Map("out", func(string, func(map[string]int)) error { return nil }),
-		Keyed("value", func(string, func(string, chan int)) error { return nil }, func(a, _ chan int) chan int { return a }),
-		Keyed("lossy", func(string, func(string, lossy)) error { return nil }, func(a, _ lossy) lossy { return a }),
+		Map("", func(context.Context, string, func(string)) error { return nil }),
+		Map("in", func(context.Context, int, func(string)) error { return nil }),
+		Map("out", func(context.Context, string, func(map[string]int)) error { return nil }),
+		Keyed("value", func(context.Context, string, func(string, chan int)) error { return nil }, func(a, _ chan int) chan int { return a }),
+		Keyed("lossy", func(context.Context, string, func(string, lossy)) error { return nil }, func(a, _ lossy) lossy { return a }),
 	)
 	for _, want := range []string{
 		"words is given twice", "1 to 63 bytes", "not int", "not map[string]int", "can't be of type chan int", "lost would be lost",

@@ -43,7 +43,10 @@ func copied(batch arrow.RecordBatch) arrow.RecordBatch {
 }
 
 func quoted() Function {
-	return Map("quoted", func(line string, emit func(string)) error { emit(fmt.Sprintf("%q", line)); return nil })
+	return Map("quoted", func(_ context.Context, line string, emit func(string)) error {
+		emit(fmt.Sprintf("%q", line))
+		return nil
+	})
 }
 
 func TestLines(t *testing.T) {
@@ -68,8 +71,8 @@ func TestLinesOfAnyLength(t *testing.T) {
 		text.WriteString(strings.Repeat(string(rune('a'+r.IntN(26))), r.IntN(60)) + "\n")
 	}
 	var kept []string
-	keeps := Map("keeps", func(line string, emit func(string)) error { kept = append(kept, line); return nil })
-	copies := Map("copies", func(line []byte, emit func([]byte)) error { emit(line); return nil })
+	keeps := Map("keeps", func(_ context.Context, line string, emit func(string)) error { kept = append(kept, line); return nil })
+	copies := Map("copies", func(_ context.Context, line []byte, emit func([]byte)) error { emit(line); return nil })
 	if _, _, err := run(t, keeps, mapPhase, texts(text.String())); err != nil {
 		t.Fatal(err)
 	}
@@ -140,7 +143,7 @@ type order struct {
 }
 
 func shown() Function {
-	return Map("shown", func(o order, emit func(string)) error {
+	return Map("shown", func(_ context.Context, o order, emit func(string)) error {
 		note := "-"
 		if o.Note != nil {
 			note = *o.Note
@@ -284,7 +287,7 @@ type result struct {
 
 func TestStructsAsOutput(t *testing.T) {
 	score := float32(0.5)
-	f := Map("rows", func(line string, emit func(result)) error {
+	f := Map("rows", func(_ context.Context, line string, emit func(result)) error {
 		emit(result{Name: line, Count: 3, Raw: []byte("x"), At: time.UnixMicro(1_700_000_000_000_000), Tags: map[string]string{"a": "b"}})
 		emit(result{Name: line + "2", Score: &score})
 		return nil
@@ -304,7 +307,7 @@ func TestStructsAsOutput(t *testing.T) {
 	if rows := out.rows(); len(rows) != 2 || !strings.HasPrefix(rows[0], "a,3,(null),") || !strings.HasSuffix(rows[0], `{"a":"b"}`) {
 		t.Errorf("got %q", rows)
 	}
-	back := Map("back", func(r result, emit func(string)) error {
+	back := Map("back", func(_ context.Context, r result, emit func(string)) error {
 		emit(fmt.Sprintf("%v %v %v %s %v %v", r.Name, r.Count, r.Score != nil, r.Raw, r.At.Unix(), r.Tags))
 		return nil
 	})

@@ -2,13 +2,14 @@
 package main
 
 import (
+	"context"
 	"strings"
 
 	"github.com/millrace/millrace/cmd/cli"
 	"github.com/millrace/millrace/worker"
 )
 
-func lengths(line string, emit func(int, int64)) error {
+func lengths(_ context.Context, line string, emit func(int, int64)) error {
 	for word := range strings.FieldsSeq(line) {
 		emit(len(word), 1)
 	}

@@ -49,7 +49,7 @@ func (l *leader) findJobs(ctx context.Context, r *pb.ListJobsRequest, maxPageSiz
 		}
 		response.Matching++
 		switch {
-		case j.ID >= before:
+		case j.ID >= before: // on an earlier page, or submitted since
 		case skip > 0:
 			skip--
 		case len(page) < pageSize:
@@ -61,7 +61,7 @@ func (l *leader) findJobs(ctx context.Context, r *pb.ListJobsRequest, maxPageSiz
 	return page, response, nil
 }
 
-// parseJobsToken returns the number below which a page's jobs lie.
+// parseJobsToken returns the last job of the previous page, or the largest possible ID for the first page.
 func (l *leader) parseJobsToken(token string) (plan.JobID, error) {
 	if token == "" {
 		return math.MaxUint64, nil

@@ -84,7 +84,6 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 	e := wire.Submission(r, client, owned.user, owned.groups...)
 	e.Settings.Replaces = uint64(old)
 	e.Settings.RetainBytes = max(e.Settings.RetainBytes, s.c.config.RetainBytes)
-	requestHash := e.Settings.RequestHash
 	large := wire.Shorten(&e, r)
 	earlier, err := l.continuation(ctx, e, r)
 	if err != nil {
@@ -107,8 +106,8 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 		err = l.storeSpec(ctx, id, large)
 	}
 	if err == nil && (next == retries.Continue || next == retries.Wait) {
-		err = l.continueKey(ctx, id, r, requestHash, response)
-		if err != nil && api.CodeOf(err) == api.Conflict {
+		err = l.continueKey(ctx, id, r, e.Settings.RequestHash, response)
+		if api.CodeOf(err) == api.Conflict {
 			return l.reportIfComplete(ctx, id, err)
 		}
 	}

@@ -151,8 +151,8 @@ type Job struct {
 	HasEarlierResult bool `protobuf:"varint,21,opt,name=has_earlier_result,json=hasEarlierResult,proto3" json:"has_earlier_result,omitempty"`
 	// True if the result is missing input that `limits.max_bad` did not permit the job to skip. This
 	// happens if that limit was unset and the job sent failed invocations or records to the dead letters.
-	// It also happens if JobBookmark.leaves_input is true. The command line then exits with status 1, and
-	// the output folder contains no `_SUCCESS` file.
+	// It also happens if JobBookmark.leaves_input is true. ReadResult then fails without `allow_partial`,
+	// the command line exits with status 1, and the output folder contains no `_SUCCESS` file.
 	Incomplete bool `protobuf:"varint,22,opt,name=incomplete,proto3" json:"incomplete,omitempty"`
 	// The format of the files in the output folder, such as `parquet` or `csv.gz`. Empty if the job has
 	// not been planned yet, or if the files contain a program's unconverted text output.
@@ -1014,8 +1014,8 @@ type SubmitJobRequest struct {
 	// A random string of at most 200 bytes, such as a UUID, that makes this call safe to repeat if its
 	// response is lost. A repeated call returns the job that the first call created, without retrying
 	// the job. If its spec or uploads differ in any way, the call fails with INVALID_ARGUMENT. The ID is
-	// remembered for 10 minutes after its job is removed. If `key` is set,
-	// the key selects the job, and the ID only keeps a repeated call from retrying that job.
+	// remembered for at least 10 minutes after its job is removed. If `key` is set, the key selects the
+	// job, and the ID keeps a repeated call from retrying that job.
 	//
 	// Request IDs share a namespace with `key`, so don't use the same string as both a request ID and a
 	// key.
@@ -1677,7 +1677,7 @@ type ListJobsRequest struct {
 	Skip uint32 `protobuf:"varint,10,opt,name=skip,proto3" json:"skip,omitempty"`
 	// The next_page_token of the previous page, which must have had the same filters. Jobs that arrive or
 	// expire between two pages cause no other job to be repeated or skipped.
-	PageToken     string `protobuf:"bytes,12,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	PageToken     string `protobuf:"bytes,11,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2393,6 +2393,7 @@ type ReadResultRequest struct {
 	// To resume after a broken connection: the token of the last chunk that arrived. The call sends the
 	// bytes after that chunk. It fails if the result has changed in the meantime. The status is
 	// FAILED_PRECONDITION after RetryJob, or ABORTED if the job has restarted with wider column types.
+	// Unlike these errors, the one for an incomplete result carries a note (see `allow_partial`).
 	ResumeToken []byte `protobuf:"bytes,2,opt,name=resume_token,json=resumeToken,proto3" json:"resume_token,omitempty"`
 	// See GetJobRequest.allow_stale. Stale reads are intended for display, so the call fails if one of
 	// the job's secrets appears near the start of the result.
@@ -2957,7 +2958,7 @@ type ListBookmarksResponse struct {
 	// The bookmarks, sorted by ID.
 	Bookmarks []*Bookmark `protobuf:"bytes,1,rep,name=bookmarks,proto3" json:"bookmarks,omitempty"`
 	// An opaque value for ListBookmarksRequest.page_token. It is empty on the last page.
-	NextPageToken string `protobuf:"bytes,3,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4180,7 +4181,7 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\vallow_stale\x18\x02 \x01(\bR\n" +
 	"allowStale\"4\n" +
 	"\x0eGetJobResponse\x12\"\n" +
-	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\"\xd5\x02\n" +
+	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\"\xcf\x02\n" +
 	"\x0fListJobsRequest\x12\x1b\n" +
 	"\tpage_size\x18\x01 \x01(\rR\bpageSize\x12\x12\n" +
 	"\x04live\x18\x02 \x01(\bR\x04live\x12\x12\n" +
@@ -4197,7 +4198,7 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x04skip\x18\n" +
 	" \x01(\rR\x04skip\x12\x1d\n" +
 	"\n" +
-	"page_token\x18\f \x01(\tR\tpageTokenJ\x04\b\v\x10\f\"|\n" +
+	"page_token\x18\v \x01(\tR\tpageToken\"|\n" +
 	"\x10ListJobsResponse\x12$\n" +
 	"\x04jobs\x18\x01 \x03(\v2\x10.millrace.v1.JobR\x04jobs\x12\x1a\n" +
 	"\bmatching\x18\x02 \x01(\rR\bmatching\x12&\n" +
@@ -4273,10 +4274,10 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x14ListBookmarksRequest\x12\x1d\n" +
 	"\n" +
 	"page_token\x18\x01 \x01(\tR\tpageToken\x12\x1b\n" +
-	"\tpage_size\x18\x02 \x01(\rR\bpageSize\"z\n" +
+	"\tpage_size\x18\x02 \x01(\rR\bpageSize\"t\n" +
 	"\x15ListBookmarksResponse\x123\n" +
 	"\tbookmarks\x18\x01 \x03(\v2\x15.millrace.v1.BookmarkR\tbookmarks\x12&\n" +
-	"\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageTokenJ\x04\b\x02\x10\x03\"'\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"'\n" +
 	"\x15RemoveBookmarkRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\"\x18\n" +
 	"\x16RemoveBookmarkResponse\"\x88\x01\n" +

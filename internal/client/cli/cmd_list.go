@@ -188,8 +188,8 @@ func (p *places) listCluster(ctx context.Context, filter *pb.ListJobsRequest, n 
 	return conn.listNewestJobs(ctx, filter, n)
 }
 
-// listNewestJobs returns the newest n jobs that match a filter, and reports whether more jobs match. It skips none itself.
-// If the filter is for a first page, it appends older jobs that have not ended.
+// listNewestJobs returns the newest n jobs that match a filter, and reports whether more jobs match. The caller applies
+// filter.Skip. If that is 0, the result also includes up to maxListed older jobs that have not ended.
 func (conn *connection) listNewestJobs(ctx context.Context, filter *pb.ListJobsRequest, n int) (jobs []*pb.Job, isCut bool, err error) {
 	request := proto.CloneOf(filter)
 	request.Skip = 0

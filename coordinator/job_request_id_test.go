@@ -48,3 +48,18 @@ func TestRequestID_RefusesDifferentJob(t *testing.T) {
 		w.wantOnlyResend("", "r", "old", "new")
 	})
 }
+
+func TestRequestID_OfKeyedJobOutlastsRetries(t *testing.T) {
+	inWorld(t, Config{}, func(w *world) {
+		job := must.Get(w.submitWithID("k", "r", "old")).Job
+		retry := &pb.RetryJobRequest{Id: w.cancelled(job), RequestId: "r2", Env: map[string]string{"TOKEN": "new"}}
+		must.Get(w.client.RetryWith(w.ctx, retry))
+		w.cancelled(job)
+		w.wantOnlyResend("k", "r", "old", "new")
+
+		must.Get(w.client.RetryWith(w.ctx, retry))
+		retry.Env["TOKEN"] = "third"
+		_, err := w.client.RetryWith(w.ctx, retry)
+		w.wantError("another retry", err, api.Invalid)
+	})
+}

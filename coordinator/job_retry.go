@@ -41,6 +41,7 @@ func (s *jobService) RetryJob(ctx context.Context, r *pb.RetryJobRequest) (*pb.R
 	if change.lacksUploads && len(r.GetPrograms()) == 0 {
 		return nil, rpc.Errorf(api.Conflict, "job %s has ended before all of its files had arrived: repeat the command that was sending them", r.GetId())
 	}
+	change.RequestHash = wire.HashRequest(r)
 	return l.retry(ctx, change)
 }
 
@@ -81,7 +82,7 @@ func (l *leader) answerKnownKey(e ledger.JobSubmitted) (*pb.SubmitJobResponse, r
 	key := l.ledger.State().Key(e.Settings.User, e.Key)
 	forgotten := &pb.Job{Id: l.names.name(key.Job), User: key.User, State: pb.JobState_JOB_STATE_DONE}
 	job := retries.Job{Status: forgotten, Identity: key.Identity, Complete: key.Complete, Gone: true}
-	isResend := e.TemporaryKey
+	isResend := e.TemporaryKey || key.RequestID != "" && key.RequestID == e.Settings.RequestId
 	originalHash := key.RequestHash
 	if sj := l.ledger.State().Job(key.Job); sj != nil {
 		job = l.forRetry(sj)
@@ -195,6 +196,9 @@ func (l *leader) cleanedUp(id plan.JobID) <-chan struct{} {
 // nothing.
 func (l *leader) reopen(sj *state.Job, c *change) (*pb.RetryJobResponse, error) {
 	if wasStartedBy(sj, c.RequestID) {
+		if original := sj.Settings.RequestHash; original != 0 && original != c.RequestHash {
+			return nil, rpc.Refusal(api.Invalid, note.RequestIDReused.New("job", l.names.name(sj.ID)))
+		}
 		return l.describeRetry(sj, c)
 	}
 	if hasRunSince := c.live || sj.RequiredFacts != c.requiredFacts; hasRunSince && c.Revision != nil && sj.Phase.Over() {

@@ -176,7 +176,10 @@ func (s *State) jobAdded(f *facts.JobAdded) error {
 	s.Jobs = append(s.Jobs, job)
 	s.jobs[job.ID] = job
 	if f.Key != "" {
-		k := &Key{Name: f.Key, User: job.Settings.User, Job: job.ID, Temporary: f.TemporaryKey, RequestHash: f.Settings.RequestHash}
+		k := &Key{
+			Name: f.Key, User: job.Settings.User, Job: job.ID, Temporary: f.TemporaryKey,
+			RequestID: f.Settings.RequestId, RequestHash: f.Settings.RequestHash,
+		}
 		s.Keys = append(s.Keys, k)
 		s.keys[keyOf{k.User, k.Name}] = k
 	}

@@ -51,6 +51,7 @@ func keyFrom(m *facts.Key) *Key {
 		Job:         plan.JobID(m.Job),
 		Gone:        plan.Time(m.Gone),
 		Temporary:   m.Temporary,
+		RequestID:   m.RequestId,
 		RequestHash: m.RequestHash,
 		Identity:    m.Identity,
 		Complete:    m.Complete,

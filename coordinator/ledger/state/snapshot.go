@@ -45,6 +45,7 @@ func (k *Key) stored() *facts.Key {
 		Job:         uint64(k.Job),
 		Gone:        int64(k.Gone),
 		Temporary:   k.Temporary,
+		RequestId:   k.RequestID,
 		RequestHash: k.RequestHash,
 		Identity:    k.Identity,
 		Complete:    k.Complete,

@@ -73,7 +73,8 @@ type Key struct {
 	// Temporary means that the user didn't choose the key. The client generated it, so that the client can safely
 	// repeat its call.
 	Temporary bool
-	// RequestHash identifies the submission that created the job, and no retry changes it. It is 0 in older logs.
+	// RequestID and RequestHash are those of the job's first Settings, so no retry changes them. Older logs lack them.
+	RequestID   string
 	RequestHash uint64
 	// Identity and Complete describe the job after the ledger has forgotten it. Identity stays nil for a temporary
 	// key.

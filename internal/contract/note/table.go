@@ -618,7 +618,7 @@ var (
 			"in a new job; note that --param is part of a job's identity, but --env is not",
 		run("get", "$later"))
 	RequestIDReused = row("request_id_reused", Error,
-		"this request_id was already used for job $job, whose spec or uploads differ: generate a new request_id for each submission")
+		"this request_id was already used for a different request about job $job: generate a new request_id for each request")
 	ResultIncomplete = row("result_incomplete", Error,
 		"the result of job $job is incomplete, because $reason: set allow_partial to read it anyway")
 	BookmarkBusy = row("bookmark_busy", Error,

@@ -987,7 +987,7 @@ type Settings struct {
 	PlainFunctions bool `protobuf:"varint,940,opt,name=plain_functions,json=plainFunctions" json:"plain_functions,omitempty"`
 	// The ID of the keyed submission or the retry that last started the job; empty for none.
 	RequestId string `protobuf:"bytes,37,opt,name=request_id,json=requestId" json:"request_id,omitempty"`
-	// A hash of the submission that last started the job; 0 if it is unknown.
+	// A hash of the request that last started the job; 0 if it is unknown.
 	RequestHash   uint64 `protobuf:"fixed64,38,opt,name=request_hash,json=requestHash" json:"request_hash,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

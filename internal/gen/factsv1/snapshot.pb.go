@@ -233,6 +233,7 @@ type Key struct {
 	Identity      *workv1.JobIdentity    `protobuf:"bytes,7,opt,name=identity" json:"identity,omitempty"`
 	Complete      bool                   `protobuf:"varint,8,opt,name=complete" json:"complete,omitempty"`
 	RequestHash   uint64                 `protobuf:"fixed64,9,opt,name=request_hash,json=requestHash" json:"request_hash,omitempty"`
+	RequestId     string                 `protobuf:"bytes,10,opt,name=request_id,json=requestId" json:"request_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -321,6 +322,13 @@ func (x *Key) GetRequestHash() uint64 {
 		return x.RequestHash
 	}
 	return 0
+}
+
+func (x *Key) GetRequestId() string {
+	if x != nil {
+		return x.RequestId
+	}
+	return ""
 }
 
 // Certified is a worker with the name in its certificate.
@@ -1381,7 +1389,7 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\rlacks_workers\x18\r \x01(\bR\flacksWorkers\"4\n" +
 	"\x04Term\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x14\n" +
-	"\x05facts\x18\x02 \x01(\x04R\x05facts\"\xeb\x01\n" +
+	"\x05facts\x18\x02 \x01(\x04R\x05facts\"\x8a\x02\n" +
 	"\x03Key\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04user\x18\x02 \x01(\tR\x04user\x12\x10\n" +
@@ -1390,7 +1398,10 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\ttemporary\x18\x06 \x01(\bR\ttemporary\x129\n" +
 	"\bidentity\x18\a \x01(\v2\x1d.millrace.work.v1.JobIdentityR\bidentity\x12\x1a\n" +
 	"\bcomplete\x18\b \x01(\bR\bcomplete\x12!\n" +
-	"\frequest_hash\x18\t \x01(\x06R\vrequestHash\"E\n" +
+	"\frequest_hash\x18\t \x01(\x06R\vrequestHash\x12\x1d\n" +
+	"\n" +
+	"request_id\x18\n" +
+	" \x01(\tR\trequestId\"E\n" +
 	"\tCertified\x12\x16\n" +
 	"\x06worker\x18\x01 \x01(\tR\x06worker\x12 \n" +
 	"\vcertificate\x18\x02 \x01(\tR\vcertificate\"\xf4\f\n" +

@@ -86,6 +86,11 @@ func (s *Stored) Bytes() int64 { return s.job.StoredBytes() }
 // Write deletes that data from the store.
 func (s *Stored) ForgetBatches(ctx context.Context, keepsResult bool) error {
 	s.job.ForgetBatches(keepsResult)
+	// The hashes cover the variables, so they would confirm a guess at a forgotten secret.
+	s.job.Settings.RequestHash = 0
+	for _, key := range s.state.Keys {
+		key.RequestHash = 0
+	}
 	return forgetVariables(ctx, s.store, s.job)
 }
 

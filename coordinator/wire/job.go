@@ -63,7 +63,9 @@ func Submission(r *pb.SubmitJobRequest, client *workpb.ClientOptions, user strin
 // hashSubmission returns a hash of everything that defines a submission's result. Unlike a job's identity, it includes
 // what a retry may change, such as code and variables.
 func hashSubmission(r *pb.SubmitJobRequest) uint64 {
-	return HashRequest(&pb.SubmitJobRequest{Spec: r.GetSpec(), Uploads: r.GetUploads(), PlanOnly: r.GetPlanOnly(), Replaces: r.GetReplaces()})
+	return HashRequest(&pb.SubmitJobRequest{
+		Spec: r.GetSpec(), Uploads: r.GetUploads(), PlanOnly: r.GetPlanOnly(), Replaces: r.GetReplaces(),
+	})
 }
 
 // HashRequest returns a value for Settings.request_hash. It doesn't depend on the order of map entries.

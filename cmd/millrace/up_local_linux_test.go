@@ -3,6 +3,7 @@ package main_test
 import (
 	"fmt"
 	"net"
+	"os"
 	"os/exec"
 	"regexp"
 	"strings"
@@ -101,7 +102,7 @@ func TestUpLocalScalesDuringAJob(t *testing.T) {
 // One worker is scaled away and one is drained, during items that outlast the 30 seconds that a signal allows.
 func TestUpLocalScaleDown_FinishesLongItems(t *testing.T) {
 	c := &cluster{world: parallel(t, nil)}
-	up := c.spawn(millrace, "up", "local", "--workers", "2", "--slots", "1", "--sandbox", "off")
+	up := c.spawn(millrace, "up", "local", "--workers", "2", "--slots", "1")
 	c.coordinator = up
 	c.waitForLog(up, "2 attached")
 	script := fmt.Sprintf("echo >>%q; sleep 45; echo {}", c.path("starts"))
@@ -120,4 +121,30 @@ func TestUpLocalScaleDown_FinishesLongItems(t *testing.T) {
 	c.waitForLog(up, "1 wanted, 1 attached")
 	c.signal(up.cmd, syscall.SIGTERM)
 	c.exits(up, 0)
+}
+
+func TestPrivateCluster_UsesOwnersEnvironmentAndRefusesOthers(t *testing.T) {
+	const function = `import os, sys
+def f(name): return os.path.basename(sys.prefix if name == "prefix" else os.getenv(name, "unset"))`
+	c := &cluster{world: parallel(t, map[string]string{"project/f.py": function})}
+	venv := c.path("project/.venv")
+	c.done(c.finish(exec.Command(needTool(t, "python3", "Debian's python3"), "-m", "venv", "--without-pip", venv)), "")
+	c.env = []string{"VIRTUAL_ENV=" + venv, "HOME=" + c.path("ann"), "HF_HOME=/models", "MILLRACE_KAFKA_PASSWORD=secret"}
+	c.coordinator = c.spawn(millrace, "up", "local", "--workers=1", "--data-root=project", "--python-env=named="+venv)
+	c.waitForLog(c.coordinator, "1 attached")
+
+	job := []string{"--python=project/f.py:f", ":::", "prefix", "HOME", "HF_HOME", "MILLRACE_KAFKA_PASSWORD", "MILLRACE_UNCONFINED"}
+	const want = "line\n.venv\nann\nmodels\nunset\nunset\n"
+	c.done(c.submit(job...), want)
+	c.done(c.submit(append([]string{"--python-env=named"}, job...)...), want)
+
+	c.write("token", c.run("admin", "token", "create", "--role=client", "--name=ben").stdout)
+	c.env = []string{"XDG_STATE_HOME=" + t.TempDir()}
+	c.done(outcome{status: c.run("login", "token").status}, "")
+	c.fails(c.submit("SELECT 1", "-o", venv+"/planted/"), "--only-for")
+	if _, err := os.Stat(venv + "/planted"); err == nil {
+		t.Error("another user has written into the owner's environment")
+	}
+	c.signal(c.coordinator.cmd, syscall.SIGTERM)
+	c.exits(c.coordinator, 0)
 }

@@ -135,11 +135,16 @@ func (a *Agent) hasDefaultPython() bool {
 	return has
 }
 
-// findPythons inspects the worker's Python environments. It refuses an environment that a job could change.
+// findPythons inspects the worker's Python environments. If the worker confines programs, it refuses an environment
+// that a job could change.
 func (a *Agent) findPythons() error {
+	checkPath := a.config.Roots.CheckUnwritable
+	if a.config.Programs == nil {
+		checkPath = func(string) error { return nil }
+	}
 	a.pythons = map[string]python.Environment{}
 	for name, path := range a.config.PythonEnvs {
-		env, err := python.Inspect(path, a.config.Roots.CheckUnwritable)
+		env, err := python.Inspect(path, checkPath)
 		if err != nil {
 			return fmt.Errorf("--python-env %s=%s: %w", name, path, err)
 		}

@@ -7,6 +7,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/millrace/millrace/internal/engine/processors/command/box"
 	"github.com/millrace/millrace/internal/engine/roots"
 )
 
@@ -64,7 +65,7 @@ func TestPythonEnvironmentThatJobsCanChangeIsRefused(t *testing.T) {
 				t.Fatal(err)
 			}
 			defer data.Close()
-			a := &Agent{log: slog.New(slog.DiscardHandler), config: Config{Roots: data, PythonEnvs: map[string]string{"default": dir + "/venv"}}}
+			a := &Agent{log: slog.New(slog.DiscardHandler), config: Config{Roots: data, Programs: &box.Config{}, PythonEnvs: map[string]string{"default": dir + "/venv"}}}
 			err = a.findPythons()
 			if (err == nil) != (c.want == "") || err != nil && !strings.Contains(err.Error(), c.want) {
 				t.Errorf("got %v, want %q", err, c.want)

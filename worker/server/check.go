@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -49,6 +50,7 @@ func (c Config) check() error {
 		"the host %.80q: it has at most %d bytes, in UTF-8, without slashes or spaces (--host)", c.Host, protocol.MaxHostBytes)
 	require(c.Owner == "" || c.hasTLS(), "--owner needs --token or a certificate: without TLS, every caller can claim that name")
 	require(len(c.OnlyFor) == 0 || c.hasTLS(), "--only-for needs --token or a certificate: without TLS, every caller can claim those names")
+	require(!c.Unconfined || slices.Equal(c.OnlyFor, []string{c.Owner}), "a worker that doesn't confine programs must serve only its owner (--only-for)")
 
 	require(len(c.Labels) <= jobspec.MaxLabels, "%d labels: a worker has at most %d (--label)", len(c.Labels), jobspec.MaxLabels)
 	for name, value := range c.Labels {

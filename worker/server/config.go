@@ -99,6 +99,9 @@ type Config struct {
 	// Programs configures the sandbox for the jobs' programs. The worker adds its keys to the
 	// Secrets. With TLS or a token, the sandbox defaults to box.On.
 	Programs box.Config
+	// Unconfined ignores Programs, and starts programs with the worker's own environment, home folder and rights. It
+	// requires that OnlyFor lists only the Owner.
+	Unconfined bool
 	// PythonEnvs maps the name of each Python environment that jobs may use to its folder or its interpreter.
 	PythonEnvs map[string]string
 	// Labels are matched against the labels that jobs require.

@@ -141,8 +141,11 @@ func (s *Server) makeAgent() error {
 	if err != nil {
 		return err
 	}
-	programs := c.Programs
-	programs.Secrets = s.secrets()
+	var programs *box.Config
+	if !c.Unconfined {
+		programs = new(c.Programs)
+		programs.Secrets = s.secrets()
+	}
 	s.agent, err = agent.New(agent.Config{
 		Name: c.Name, Slots: c.Slots, MemoryBytes: c.MemoryBytes, TempDir: c.TempDir, TempBytes: c.TempBytes,
 		Labels: c.Labels, Host: c.Host, Zone: c.Zone, Version: c.versionAndBuild(), Incarnation: s.incarnation, Network: s.network,
@@ -150,7 +153,7 @@ func (s *Server) makeAgent() error {
 		Roots:         s.roots,
 		AllowCommands: command.Allowed(c.AllowCommands).WithShells(),
 		Owner:         c.Owner,
-		Programs:      &programs,
+		Programs:      programs,
 		Functions:     c.Functions,
 		NoSQL:         c.NoSQL,
 		DrainWithin:   c.DrainWithin,

@@ -152,7 +152,9 @@ func (a *app) runPool(ctx context.Context, o *upOptions, c upCluster, open openL
 		defer closer.Close()
 	}
 	o.trust(c.owner)
-	if w := o.worker; len(w.OnlyFor) == 0 {
+	if w := o.worker; o.isPrivate {
+		w.OnlyFor = []string{w.Owner}
+	} else if len(w.OnlyFor) == 0 {
 		if exposure := o.exposure(c.conn.tls.Key, site.folder); exposure != "" {
 			w.OnlyFor = []string{cmp.Or(w.Owner, c.user)}
 			logger.Warn(fmt.Sprintf("the pool is only for %s, because %s; to share it, give a narrower folder", w.OnlyFor[0], exposure))
@@ -190,8 +192,13 @@ func (a *app) greet(o *upOptions, c upCluster, site poolSite) error {
 	if len(o.worker.AllowCommands) > 0 {
 		programs = append(programs, strings.Join(o.worker.AllowCommands, ", ")+" for all users")
 	}
-	return a.print("%s  pool      %s, %s\n  files     %s\n  programs  %s\nIn another terminal, use millrace submit and millrace workers. Ctrl-C stops.\n",
+	privacy := ""
+	if o.isPrivate {
+		privacy = "The cluster is private: it runs only your jobs, with your environment and no sandbox.\n" +
+			"To share it, restart with --only-for " + o.worker.Owner + ",USER or --allow-command PROGRAM.\n"
+	}
+	return a.print("%s  pool      %s, %s\n  files     %s\n  programs  %s\n%sIn another terminal, use millrace submit and millrace workers. Ctrl-C stops.\n",
 		c.greeting, o.name, poolSize(o.min, o.max),
 		cmp.Or(strings.Join(o.worker.DataRoots, ", "), "none: start with --data-root FOLDER, or use submit --upload"),
-		cmp.Or(strings.Join(programs, "; "), "none (see --allow-command)"))
+		cmp.Or(strings.Join(programs, "; "), "none (see --allow-command)"), privacy)
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/millrace/millrace/internal/client/embedded"
 	"github.com/millrace/millrace/internal/client/pool"
 	"github.com/millrace/millrace/internal/client/pool/local"
+	"github.com/millrace/millrace/internal/engine/processors/command/box"
 )
 
 const (
@@ -32,7 +33,12 @@ worker replaces it.
 
 This machine's cores and memory are divided among the workers. Jobs can use the
 files in the current folder. All processes listen only on loopback, and stop
-when the command exits.`,
+when the command exits.
+
+The cluster is private: it runs only your jobs, and starts programs as millrace
+run does, with your environment and home folder and without a sandbox. With
+--server, --allow-command, --only-for, or --sandbox on or auto, the workers
+confine programs like those of any other pool, and can serve other users.`,
 		Example: `  millrace up local --workers 3
   millrace up local --workers 8 --slots 1 --data-root /data`,
 		Args: cobra.NoArgs,
@@ -46,6 +52,8 @@ when the command exits.`,
 		"slots":      "the cores, divided among the workers",
 		"max-memory": "70% of free memory, divided among the workers",
 		"listen":     "a free port on 127.0.0.1",
+		"only-for":   "only you, unless you give --server, --allow-command, or --sandbox on or auto",
+		"sandbox":    "off on a private cluster; auto if only the owner runs programs, else on",
 	} {
 		describeDefault(f.Lookup(name), text)
 	}
@@ -63,6 +71,7 @@ when the command exits.`,
 		}
 		return a.up(cmd.Context(), o, func(site poolSite) (pool.Launcher, pool.TokenPlace, error) {
 			launcher, err := local.New(program, site.folder, a.sayWithTime)
+			launcher.Unconfined = o.isPrivate
 			return launcher, launcher, err
 		})
 	}
@@ -84,4 +93,9 @@ func (o *upOptions) fillLocalDefaults(cores int, memoryBytes int64) {
 		w.DataRoots = []string{"."}
 	}
 	o.coordinator.config.Listen = cmp.Or(o.coordinator.config.Listen, "127.0.0.1:0")
+
+	// Unconfined programs load code from the data roots, such as a .venv or the project's modules. Even SQL can write
+	// there, so workers that run such programs must refuse all jobs of other users.
+	wantsSandbox := w.Programs.Sandbox == box.On || w.Programs.Sandbox == box.Auto
+	o.isPrivate = !wantsSandbox && len(w.AllowCommands) == 0 && len(w.OnlyFor) == 0
 }

@@ -31,3 +31,22 @@ func TestLocalWorkersDivideTheMachine(t *testing.T) {
 		}
 	}
 }
+
+func TestUpLocal_IsPrivateUnlessSharedOrSandboxed(t *testing.T) {
+	t.Parallel()
+	for flags, want := range map[string]bool{
+		"": true, "--sandbox=off": true, "--owner=ann --listen=:7400 --python-env=default=.venv": true,
+		"--sandbox=on": false, "--sandbox=auto": false, "--allow-command=wc --owner=ann": false,
+		"--server=other --owner=ann": false, "--owner=ann --only-for=ann --sandbox=off": false,
+	} {
+		o := &upOptions{cmd: &cobra.Command{}, max: 1}
+		o.addSharedFlags()
+		if err := o.cmd.ParseFlags(strings.Fields(flags)); err != nil {
+			t.Fatal(err)
+		}
+		o.fillLocalDefaults(1, 1<<30)
+		if o.isPrivate != want {
+			t.Errorf("with %q, isPrivate is %t", flags, o.isPrivate)
+		}
+	}
+}

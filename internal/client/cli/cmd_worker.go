@@ -15,6 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/client/cli/settings"
 	"github.com/millrace/millrace/internal/client/embedded"
+	"github.com/millrace/millrace/internal/client/pool/local"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
 	"github.com/millrace/millrace/worker/agent"
@@ -188,6 +189,7 @@ func (a *app) workerConfig(c *server.Config) error {
 	if info, err := os.Stat(c.Token); err == nil && info.Mode().IsRegular() {
 		c.Programs.Secrets = append(c.Programs.Secrets, box.Secret{What: "token file (--token)", Path: c.Token})
 	}
+	c.Unconfined = local.IsUnconfinedWorker()
 	c.Version = Version
 	return nil
 }

@@ -64,6 +64,8 @@ type upOptions struct {
 	hosts   []string // see pool.Config.Hosts
 	isLocal bool     // see pool.Config.IsLocal
 	script  string   // the path of the user's launcher
+	// isPrivate means that the workers serve only the owner, and don't confine programs. Only `up local` sets it.
+	isPrivate bool
 	// memoryCapacity is pool.Config.MemoryCapacity.
 	memoryCapacity *uint32
 	// keepsWorkers leaves the workers running when the command ends, so that the pool's next process can take them

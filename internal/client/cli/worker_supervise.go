@@ -76,7 +76,7 @@ func (a *app) superviseWorker(ctx context.Context, c *server.Config) error {
 			return failed(err)
 		}
 	}
-	if len(c.AllowCommands) > 0 || c.Owner != "" {
+	if !c.Unconfined && (len(c.AllowCommands) > 0 || c.Owner != "") {
 		c.Programs.Group, _ = box.DivideGroup() // ignore the error, because the child prints a warning about it
 	}
 	reserve := memoryReserve(c.MemoryBytes)

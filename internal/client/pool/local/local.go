@@ -21,9 +21,19 @@ import (
 	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
+// unconfinedVariable passes Launcher.Unconfined to a worker. It is not a setting of `millrace worker`, because a
+// worker cannot tell whether its owner also controls the coordinator, which decides who has the owner's name.
+const unconfinedVariable = "MILLRACE_UNCONFINED"
+
+// IsUnconfinedWorker reports whether this process was started by a Launcher with Unconfined set.
+func IsUnconfinedWorker() bool { return os.Getenv(unconfinedVariable) == "true" }
+
 // Launcher starts workers as children of this process. It is also the pool's TokenPlace.
 type Launcher struct {
 	pool.TokenFile
+	// Unconfined makes the workers start programs as `millrace run` does. Set it before the first call of Start.
+	Unconfined bool
+
 	program string
 	logs    string
 	say     func(line string)
@@ -54,6 +64,7 @@ func (l *Launcher) Start(_ context.Context, w pool.Worker) error {
 	}
 	defer log.Close()
 	cmd := exec.Command(l.program, slices.Concat([]string{"worker", "--token=" + string(l.TokenFile)}, w.Args)...)
+	cmd.Env = append(os.Environ(), unconfinedVariable+"="+strconv.FormatBool(l.Unconfined))
 	cmd.Stderr = log
 	cmd.SysProcAttr = attributes()
 	stdout, err := cmd.StdoutPipe()

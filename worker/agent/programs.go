@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"maps"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -124,8 +125,18 @@ func (a *Agent) allowedPython(job *workpb.JobContext, function *workpb.PythonSte
 		function.Options.Interpreter = env.Interpreter
 		allowed = append(slices.Clone(allowed), env.Interpreter)
 	}
-	return function, allowed.Check(python.Command(function), false, a.box)
+
+	// A function can run any code, so restricting its variables would protect nothing. However, a job may name any
+	// allowed program as its interpreter, and must not get to run wc, for example, with LD_PRELOAD.
+	checked := python.Command(function)
+	if name != "" || pythonProgram.MatchString(filepath.Base(command.Program(checked))) {
+		checked.Options.Env = nil
+	}
+	return function, allowed.Check(checked, false, a.box)
 }
+
+// pythonProgram matches the file names of Python interpreters, such as python3.13t.
+var pythonProgram = regexp.MustCompile(`^(python|pypy)([0-9.]+t?)?$`)
 
 // defaultEnvironment is the name of the Python environment for functions that choose none.
 const defaultEnvironment = "default"

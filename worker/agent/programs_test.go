@@ -7,8 +7,11 @@ import (
 	"strings"
 	"testing"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/engine/processors/python"
 	"github.com/millrace/millrace/internal/engine/roots"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // pythonSetup begins each script below. It runs in a folder that has the writable root `data`, and makes the
@@ -74,5 +77,22 @@ func TestPythonEnvironmentThatJobsCanChangeIsRefused(t *testing.T) {
 				t.Error("planted code has run")
 			}
 		})
+	}
+}
+
+func TestAllowedPython_LetsOnlyRealInterpretersSetAnyVariable(t *testing.T) {
+	a := &Agent{
+		config:  Config{AllowCommands: []string{"wc", "python3-config", "python3", "/opt/bin/python3.12"}},
+		pythons: map[string]python.Environment{defaultEnvironment: {Interpreter: "/opt/wrapper"}},
+		box:     &box.Box{},
+	}
+	for interpreter, want := range map[string]bool{
+		"": true, "python3": true, "/opt/bin/python3.12": true, "wc": false, "python3-config": false, "/data/python3": false,
+	} {
+		options := &pb.PythonOptions{Interpreter: interpreter, Env: map[string]string{"HF_TOKEN": "x"}}
+		step, err := a.allowedPython(nil, &workpb.PythonStep{Options: options})
+		if got := err == nil && step.GetOptions().GetEnv()["HF_TOKEN"] == "x"; got != want {
+			t.Errorf("interpreter %q: allowed is %t (%v)", interpreter, got, err)
+		}
 	}
 }

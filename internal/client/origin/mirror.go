@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"io/fs"
 	"os"
 	"path/filepath"
 	"strings"
@@ -19,6 +18,7 @@ import (
 
 	"github.com/millrace/millrace/internal/base/linkwait"
 	"github.com/millrace/millrace/internal/base/private"
+	"github.com/millrace/millrace/internal/engine/sandboxdir"
 	originpb "github.com/millrace/millrace/internal/gen/originv1"
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
@@ -30,10 +30,10 @@ type mirror struct {
 	root   string
 	keepAs string // the folder is renamed to this path at the end, if programs have written files in it
 
-	mu        sync.Mutex
-	copies    map[string]*copied // the copies in use, by their path on the origin
-	written   bool               // the user has been told that programs write files here
-	nextCheck time.Time
+	mu      sync.Mutex
+	copies  map[string]*copied // the copies in use, by their path on the origin
+	written bool               // the user has been told that programs write files here
+	writes  sandboxdir.WriteDetector
 }
 
 // copied is the state of a copy that programs use or wait for.
@@ -153,23 +153,21 @@ func (m *mirror) release(path string) {
 
 // findWritten looks for a file that a program has created or changed. It returns the corresponding path on the
 // origin, or "" if there is no such file.
-func (m *mirror) findWritten() (found string) {
-	_ = filepath.WalkDir(m.root, func(path string, entry fs.DirEntry, err error) error {
-		switch {
-		case err != nil: // skip the entry, which a program has removed during the walk
-		case entry.IsDir() && entry.Name() == pythonCache:
-			return fs.SkipDir
-		case !entry.IsDir() && m.isWritten(path):
-			found = strings.TrimPrefix(path, m.root)
-			return fs.SkipAll
-		}
-		return nil
+func (m *mirror) findWritten() string {
+	folder, err := sandboxdir.Open(m.root)
+	if err != nil {
+		return ""
+	}
+	defer folder.Close()
+	// Hidden entries count here, because the working directory itself may be below a hidden folder.
+	name := m.writes.FindFile(folder, func(name string) bool {
+		return filepath.Base(name) == sandboxdir.PythonCache || !m.isWritten(folder.Path(name))
 	})
-	return found
+	if name == "" {
+		return ""
+	}
+	return "/" + name
 }
-
-// pythonCache is the folder in which Python caches bytecode. Its files don't count as written by a program.
-const pythonCache = "__pycache__"
 
 // isWritten reports whether a program has made or changed a file.
 func (m *mirror) isWritten(path string) bool {
@@ -187,21 +185,16 @@ func (c *copied) differsFrom(path string) bool {
 	return c.version != nil && !sameVersion(versionOf(path), c.version)
 }
 
-// checkShare limits the cost of CheckWritten, which spends at most 1/checkShare of the elapsed time on its checks.
-const checkShare = 20
-
 // CheckWritten warns the user, once, if programs have written files on this host. The user would otherwise expect
 // those files on the origin. Call it after each batch.
 func (c *Client) CheckWritten(ctx context.Context) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	began := time.Now()
-	if c.written || began.Before(c.nextCheck) {
+	if c.written {
 		return
 	}
 	path := c.findWritten()
 	c.written = path != ""
-	c.nextCheck = began.Add(checkShare * time.Since(began))
 	if c.written {
 		// Rel can't fail, because both paths are absolute.
 		name, _ := filepath.Rel(c.Setup.GetWorkDir(), path)
@@ -216,10 +209,10 @@ func (m *mirror) KeepWritten() error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	removeOldKept(filepath.Dir(m.keepAs))
-	if m.findWritten() == "" {
+	m.removeCopies(m.root)
+	if written, _ := os.ReadDir(m.root); len(written) == 0 {
 		return nil
 	}
-	m.removeCopies(m.root)
 	return errors.Join(os.Chtimes(m.root, time.Time{}, time.Now()), os.Rename(m.root, m.keepAs))
 }
 
@@ -229,7 +222,7 @@ func (m *mirror) removeCopies(folder string) {
 	entries, _ := os.ReadDir(folder)
 	for _, entry := range entries {
 		switch path := filepath.Join(folder, entry.Name()); {
-		case entry.IsDir() && entry.Name() == pythonCache:
+		case entry.IsDir() && entry.Name() == sandboxdir.PythonCache:
 			_ = os.RemoveAll(path)
 		case entry.IsDir():
 			m.removeCopies(path)

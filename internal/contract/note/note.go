@@ -136,6 +136,9 @@ const MaxGathered = 50
 // with a single final note.
 func Gather(notes []*pb.Note, more ...*pb.Note) []*pb.Note {
 	for _, n := range more {
+		if DeletedFiles.Is(n) && DeletedFiles.In(notes) != nil { // each batch may name another file, and one example is enough
+			continue
+		}
 		notes = addMerged(notes, n)
 	}
 	if len(notes) > MaxGathered {

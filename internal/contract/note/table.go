@@ -730,6 +730,9 @@ var (
 		"$program printed messages, but only the last program of a pipeline determines its exit "+
 			"status: with $1, any program in the pipeline can fail the invocation",
 		setBy("stages[].command_options.shell", "bash", "shell", "bash"))
+	DeletedFiles = row("deleted_files", Warning,
+		"your code wrote $file in a temporary folder that the worker deletes: to keep files, write them to {out}, "+
+			"or to an absolute path in a data root; for scratch files, use TMPDIR")
 	ChildKilled = row("child_killed", Notice,
 		"$program left a child process running ($child), which was killed: if its work matters, end the script with wait")
 	ChildAwaited = row("child_awaited", Notice,

@@ -99,6 +99,15 @@ func (f *Folder) Lstat(name string) (fs.FileInfo, error) { return f.root.Lstat(n
 // MkdirAll creates a folder and its missing parents.
 func (f *Folder) MkdirAll(name string) error { return f.root.MkdirAll(name, 0o777) }
 
+// MakeSubfolder creates and opens a subfolder. Call it before the first program starts. The result keeps referring to
+// that subfolder even if a program replaces its name. Close it rather than discarding it, because its path is hostile.
+func (f *Folder) MakeSubfolder(name string) (*Folder, error) {
+	if err := f.root.Mkdir(name, 0o700); err != nil {
+		return nil, err
+	}
+	return Open(f.Path(name))
+}
+
 // Create creates a new file and its missing parents, and opens it for writing. It never writes into a file, link
 // or pipe that already has the name, but removes it.
 func (f *Folder) Create(name string, mode fs.FileMode) (*os.File, error) {

@@ -47,6 +47,7 @@ type driver struct {
 	notice        waitNotice
 	dropNotice    sync.Once // tells the user that results go nowhere
 	futureNotice  sync.Once // tells the user that timestamps lie in the future
+	deleteNotice  sync.Once // tells the user that written files will be deleted
 
 	buffer *sources.Buffer
 	began  time.Time          // when the reading began
@@ -241,6 +242,8 @@ func newLease(ctx context.Context, k *driver, a *processor.Attempt, length time.
 			k.losses.changeColumn(n, time.Now())
 		} else if note.StreamFutureTimes.Is(n) {
 			k.futureNotice.Do(func() { k.losses.tell(n) })
+		} else if note.DeletedFiles.Is(n) {
+			k.deleteNotice.Do(func() { k.losses.tell(n) })
 		}
 		if n != nil && a.Note != nil {
 			a.Note(n)

@@ -11,6 +11,7 @@ import (
 	"strings"
 	"sync"
 	"syscall"
+	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/linkwait"
@@ -128,8 +129,7 @@ func (f *Files) Programs() (string, error) {
 	if !f.HasPrograms() {
 		return "", nil
 	}
-	// A retried job appends its changed files to the list of uploads, so the list's length identifies the version.
-	folder := filepath.Join(f.folder, "version-"+strconv.Itoa(len(f.files)), "programs")
+	folder := f.programFolder()
 	f.mu.Lock()
 	f.names = append(f.names, folder+"/", "")
 	f.mu.Unlock()
@@ -145,6 +145,11 @@ func (f *Files) Programs() (string, error) {
 		}
 	}
 	return folder, nil
+}
+
+func (j *job) programFolder() string {
+	// A retried job appends its changed files to the list of uploads, so the list's length identifies the version.
+	return filepath.Join(j.folder, "version-"+strconv.Itoa(len(j.files)), "programs")
 }
 
 // Close releases the copies that f holds, so that they can be evicted.
@@ -181,7 +186,13 @@ func (f *Files) copy(i int, folder, name string) error {
 	if info, err := in.Lstat(name); err == nil && info.Size() == c.size {
 		return nil
 	}
-	return f.fetch(linkwait.With(f.ctx, &c.link), i, in, name)
+	if err := f.fetch(linkwait.With(f.ctx, &c.link), i, in, name); err != nil {
+		return err
+	}
+	if info, err := in.Lstat(name); err == nil {
+		c.modTime = info.ModTime()
+	}
+	return nil
 }
 
 // copied is a local copy of a file, or the space reserved for one.
@@ -193,7 +204,11 @@ type copied struct {
 	users   int            // the number of pins; guarded by Uploads.mu
 	turn    chan struct{}  // a cancellable mutex for checking and fetching the copy
 	link    linkwait.Meter // measures how long the fetch waits for the network
+	modTime time.Time      // the modification time after the fetch; guarded by turn
 }
+
+// partSuffix ends the name of a copy while it is being fetched.
+const partSuffix = ".part"
 
 // fetch downloads upload i to a local file. The file is renamed to its final name only after its hash is verified.
 func (f *Files) fetch(ctx context.Context, i int, in *sandboxdir.Folder, name string) error {
@@ -202,7 +217,7 @@ func (f *Files) fetch(ctx context.Context, i int, in *sandboxdir.Folder, name st
 		return err
 	}
 	defer frames.Close()
-	part := name + ".part"
+	part := name + partSuffix
 	file, err := in.Create(part, 0o700)
 	if err != nil {
 		return err

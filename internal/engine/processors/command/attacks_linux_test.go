@@ -134,7 +134,7 @@ func TestWhatProgramsCanDo(t *testing.T) {
 	f := newFort(t)
 	out, err := f.run(t, `set -e
 		cat; cat @/data/in.txt; echo written > @/data/out.txt
-		echo own > /tmp/x; cat "$TMPDIR/x" "$HOME/x"; cat /dev/stdin < @/data/out.txt
+		echo own > /tmp/x; cp /tmp/x "$HOME"; cat "$TMPDIR/x" "$HOME/x"; cat /dev/stdin < @/data/out.txt
 		mkdir /tmp/locked; touch /tmp/locked/x; chmod 0 /tmp/locked`)
 	if want := "a\nthe content of data/in.txt\nown\nown\nwritten\n"; err != nil || out != want {
 		t.Errorf("got %q, %v; want %q", out, err, want)

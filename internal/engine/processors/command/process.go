@@ -6,6 +6,7 @@ import (
 	"log/slog"
 	"os"
 	"slices"
+	"strconv"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -13,6 +14,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/awake"
+	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
@@ -284,8 +286,16 @@ func (p *process) finish() {
 	p.stopNews()
 	p.close()
 	p.lacksMemory, p.lacksProcesses = p.cell.LimitsReached()
+	WarnOfDeletion(p.report.current(), p.cell.FindWritten())
 	if err := p.cell.Close(); err != nil {
 		slog.Warn("cleaning up after a program failed", "error", err)
+	}
+}
+
+// WarnOfDeletion warns that a file which the user's code has written will be deleted. It ignores an empty name.
+func WarnOfDeletion(a *processor.Attempt, file string) {
+	if file != "" && a.Note != nil {
+		a.Note(note.DeletedFiles.New("file", strconv.Quote(shorten(file))))
 	}
 }
 

@@ -60,9 +60,9 @@ func variables(a *processor.Attempt, in processor.Input) map[string]string {
 // batch, because it serves many batches. Likewise, a process that may serve many jobs doesn't get the job's ID.
 func (p *program) environment(a *processor.Attempt, in processor.Input, cell *box.Cell, mark string) []string {
 	env := append(p.withDefaults(withResources(p.base(), a), a), markName+"="+mark)
-	for _, name := range []string{"HOME", "TMPDIR"} {
-		if _, set := p.step.GetOptions().GetEnv()[name]; !set && cell.Home() != "" {
-			env = append(env, name+"="+cell.Home())
+	for name, folder := range cell.FolderVariables() {
+		if _, set := p.step.GetOptions().GetEnv()[name]; !set {
+			env = append(env, name+"="+folder)
 		}
 	}
 	described := variables(a, in)

@@ -77,6 +77,7 @@ func (w *warm) keep(k *warmProcess) {
 	if k.report.current().KeepWarm {
 		k.report.flush()
 	}
+	WarnOfDeletion(k.report.current(), k.cell.FindWritten())
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.idle = append(w.idle, k)

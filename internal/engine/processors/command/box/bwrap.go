@@ -102,11 +102,11 @@ func readable(paths []string) (arguments []string) {
 func (b *Box) arguments(c *Cell, folder, tables string) []string {
 	system := slices.Concat(b.system, []string{"--ro-bind", b.etcPath(), etc})
 	own := c.own.Path(".")
-	home := []string{"--bind", own, c.home}
-	all := slices.Concat(system, home, b.data)
-	// Mount the home folder last, because it may be inside a read-only data root.
-	if c.home == own {
-		all = slices.Concat(system, b.data, home)
+	temp := []string{"--bind", own, c.temp}
+	all := slices.Concat(system, temp, b.data)
+	// Mount the private folder last, because it may be inside a read-only data root.
+	if c.temp == own {
+		all = slices.Concat(system, b.data, temp)
 	}
 	for _, path := range append([]string{folder}, c.shared...) {
 		if path != "" {

@@ -66,5 +66,5 @@ func (c *Cell) linkCache() error {
 	if err := private.MakeFolder(c.box.cache); err != nil {
 		return fmt.Errorf("make a cache folder in the worker's --cache-dir: %w", err)
 	}
-	return os.Symlink(c.box.cache, c.own.Path(".cache"))
+	return os.Symlink(c.box.cache, c.home.Path(".cache"))
 }

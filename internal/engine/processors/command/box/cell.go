@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 
@@ -14,12 +15,19 @@ import (
 type Cell struct {
 	box   *Box
 	own   *sandboxdir.Folder // the program's private folder
-	home  string             // the path of the private folder inside the sandbox
+	temp  string             // the path of the private folder inside the sandbox
+	home  *sandboxdir.Folder // the subfolder homeName of the private folder
 	group *group             // nil without control groups
 	init  *os.Process        // the sandbox's first process; nil without a sandbox, and before Start
 
 	shared []string // the extra folders that were passed to Share
+
+	writes sandboxdir.WriteDetector // searches the home folder
 }
+
+// homeName is the name of a program's HOME inside its private folder, which is its TMPDIR. The two differ so that
+// results can be told apart from temporary files. The name is hidden so that it survives `rm -r $TMPDIR/*`.
+const homeName = ".home"
 
 // Cell makes a cell with a memory limit, in bytes; 0 means no limit.
 func (b *Box) Cell(memory int64) (*Cell, error) {
@@ -35,9 +43,13 @@ func (b *Box) Cell(memory int64) (*Cell, error) {
 	if err != nil {
 		return nil, fmt.Errorf("make a folder for a program: %w", err)
 	}
-	c := &Cell{box: b, own: own, home: own.Path(".")}
+	c := &Cell{box: b, own: own, temp: own.Path(".")}
 	if c.Sandboxed() && !b.sees("/tmp") {
-		c.home = "/tmp"
+		c.temp = "/tmp"
+	}
+	c.home, err = own.MakeSubfolder(homeName)
+	if err != nil {
+		return nil, errors.Join(fmt.Errorf("make a home folder for a program: %w", err), c.Close())
 	}
 	if err := c.linkCache(); err != nil {
 		return nil, errors.Join(err, c.Close())
@@ -49,12 +61,23 @@ func (b *Box) Cell(memory int64) (*Cell, error) {
 	return c, nil
 }
 
-// Home returns the path at which the program sees its private folder, or "" if it has no such folder.
-func (c *Cell) Home() string {
+// FolderVariables returns the program's HOME and TMPDIR, or nil if the program inherits them.
+func (c *Cell) FolderVariables() map[string]string {
+	if c == nil {
+		return nil
+	}
+	return map[string]string{"HOME": filepath.Join(c.temp, homeName), "TMPDIR": c.temp}
+}
+
+// FindWritten returns a file in the program's home folder that Close will delete, as ~/NAME, or "" if it finds none.
+func (c *Cell) FindWritten() string {
 	if c == nil {
 		return ""
 	}
-	return c.home
+	if name := c.writes.FindFile(c.home, sandboxdir.IsHiddenOrCache); name != "" {
+		return "~/" + name
+	}
+	return ""
 }
 
 // Share lets the program use more folders. It ignores empty paths. Call it before Command.
@@ -187,6 +210,9 @@ func (c *Cell) Close() error {
 	}
 	if c.init != nil {
 		_ = c.init.Release()
+	}
+	if c.home != nil {
+		c.home.Close()
 	}
 	return errors.Join(c.group.close(), c.own.Discard())
 }

@@ -1,0 +1,44 @@
+package uploads
+
+import (
+	"strings"
+
+	"github.com/millrace/millrace/internal/engine/sandboxdir"
+)
+
+// FindWritten returns the name of a file that programs have created or changed in the working directory that Programs
+// returns, or "" if it finds none.
+func (f *Files) FindWritten() string {
+	if !f.HasPrograms() {
+		return ""
+	}
+	folder, err := sandboxdir.Open(f.programFolder())
+	if err != nil { // no program has started
+		return ""
+	}
+	defer folder.Close()
+	return f.writes.FindFile(folder, func(name string) bool {
+		return sandboxdir.IsHiddenOrCache(name) || f.uploads.isUnchangedCopy(folder, name)
+	})
+}
+
+// isUnchangedCopy reports whether an entry is an upload that is still being fetched, or hasn't changed since then.
+func (u *Uploads) isUnchangedCopy(folder *sandboxdir.Folder, name string) bool {
+	path := folder.Path(name)
+	u.mu.Lock()
+	c := u.copies[path]
+	isPartial := c == nil && u.copies[strings.TrimSuffix(path, partSuffix)] != nil
+	u.mu.Unlock()
+	if c == nil {
+		return isPartial
+	}
+
+	select {
+	case c.turn <- struct{}{}:
+		defer func() { <-c.turn }()
+	default:
+		return true
+	}
+	info, err := folder.Lstat(name)
+	return err != nil || info.Size() == c.size && !info.ModTime().After(c.modTime)
+}

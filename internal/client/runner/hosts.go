@@ -17,6 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/connector"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/planner/catalog"
+	"github.com/millrace/millrace/internal/engine/processors/python/outline"
 	"github.com/millrace/millrace/internal/engine/source"
 	originpb "github.com/millrace/millrace/internal/gen/originv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -25,10 +26,12 @@ import (
 // runOnHosts calls runOn for a job whose batches run on Local.Hosts. If all hosts are lost, the job stops as if it
 // had been interrupted, so a later run can continue it.
 func (r *run) runOnHosts(ctx context.Context, local Local, config embedded.Config, runOn runFunc) error {
-	setup, programs, err := hostSetup(r.spec, local)
+	var selection outline.Selection
+	setup, programs, err := hostSetup(r.spec, local, &selection)
 	if err != nil {
 		return err
 	}
+	r.warnAboutOmissions(&selection)
 	r.noteUnsentValues(setup)
 	running, giveUp := context.WithCancelCause(ctx)
 	defer giveUp(nil)
@@ -74,7 +77,7 @@ func inputScopes(ctx context.Context, spec *pb.JobSpec) (scopes []*source.Scope)
 }
 
 // hostSetup returns the settings for a job's hosts. Its second result is the value for origin.Config.Programs.
-func hostSetup(spec *pb.JobSpec, local Local) (*originpb.GetSetupResponse, map[string]string, error) {
+func hostSetup(spec *pb.JobSpec, local Local, selection *outline.Selection) (*originpb.GetSetupResponse, map[string]string, error) {
 	workDir, err := os.Getwd()
 	if err != nil {
 		return nil, nil, fmt.Errorf("find the working directory: %w", err)
@@ -89,12 +92,15 @@ func hostSetup(spec *pb.JobSpec, local Local) (*originpb.GetSetupResponse, map[s
 			return nil, nil, invalid("--upload-file: %v", err)
 		}
 	}
+	for _, path := range paths {
+		selection.Exempt(path)
+	}
 	folders := pythonPath()
 	for _, stage := range jobspec.Stages(spec) {
 		if path, _, ok := jobspec.SplitPython(stage.GetPython()); ok && filepath.IsAbs(path) {
 			folders = append(folders, filepath.Dir(path))
 		}
-		paths = append(paths, filesOf(stage, folders).sent...)
+		paths = append(paths, selectStageFiles(selection, stage, folders).sent...)
 	}
 	for _, path := range attachments(spec) {
 		paths = append(paths, path)

@@ -145,6 +145,9 @@ func (r *run) addCode(request *pb.RetryJobRequest, h *journalpb.Header) error {
 	}
 	u := newUploadList(h.GetWorkDir())
 	for _, file := range h.GetPrograms() {
+		u.selection.Exempt(file.GetPath())
+	}
+	for _, file := range h.GetPrograms() {
 		var err error
 		switch info, statErr := os.Stat(file.GetPath()); {
 		case statErr != nil:
@@ -158,6 +161,7 @@ func (r *run) addCode(request *pb.RetryJobRequest, h *journalpb.Header) error {
 			return err
 		}
 	}
+	r.warnAboutOmissions(&u.selection)
 	if unreadable != nil {
 		r.notef("the job keeps its earlier version of a file: %v", unreadable)
 	}

@@ -6,10 +6,12 @@ import (
 	"path/filepath"
 	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/processors/python/outline"
 )
 
@@ -24,7 +26,12 @@ type stageFiles struct {
 
 // filesOf decides which files a stage needs: the files that its command or function names, and the local modules
 // that these files import. It searches the given folders and the working directory for modules.
-func filesOf(stage *pb.Stage, folders []string) (files stageFiles) {
+func filesOf(stage *pb.Stage, folders []string) stageFiles {
+	return selectStageFiles(new(outline.Selection), stage, folders)
+}
+
+// selectStageFiles is like filesOf, but uses the selection that all stages of a job share.
+func selectStageFiles(selection *outline.Selection, stage *pb.Stage, folders []string) (files stageFiles) {
 	if self, err := os.Executable(); err == nil && stage.GetFunction() != "" {
 		return stageFiles{code: []string{self}}
 	}
@@ -47,7 +54,11 @@ func filesOf(stage *pb.Stage, folders []string) (files stageFiles) {
 			}
 		}
 		isLocal := isPython || !filepath.IsAbs(word)
-		for _, path := range append(outline.LocalImports(word, folders...), word) {
+		findImports := outline.LocalImports
+		if isLocal {
+			findImports = selection.LocalImports
+		}
+		for _, path := range append(findImports(word, folders...), word) {
 			if slices.Contains(scripts, path) || jobspec.IsScript(path) {
 				files.code = append(files.code, path)
 			}
@@ -57,6 +68,17 @@ func filesOf(stage *pb.Stage, folders []string) (files stageFiles) {
 		}
 	}
 	return files
+}
+
+// warnAboutOmissions reports the files of Python packages that the job doesn't send.
+func (r *run) warnAboutOmissions(selection *outline.Selection) {
+	for _, omission := range selection.Omissions {
+		files := strconv.Quote(omission.Paths[0])
+		if more := len(omission.Paths) - 1; more > 0 {
+			files += " (and " + strconv.Itoa(more) + " more)"
+		}
+		r.notice(note.PackageDataOmitted.New("file", files, "reason", omission.Reason))
+	}
 }
 
 func pythonPath() []string { return filepath.SplitList(os.Getenv("PYTHONPATH")) }
@@ -113,7 +135,7 @@ func interpreted(words, folders []string) (files []string) {
 		case words[i-1] == "-m":
 			top, _, _ := strings.Cut(word, ".")
 			for _, folder := range folders {
-				files = append(files, outline.OnlyModules(outline.ModuleFiles(filepath.Join(folder, top)))...)
+				files = append(files, outline.OnlyModules(new(outline.Selection).ModuleFiles(filepath.Join(folder, top)))...)
 			}
 		default:
 			files = append(files, word)

@@ -149,6 +149,8 @@ type uploadList struct {
 	files    []*pb.Upload
 	numbers  map[string]uint32 // maps a path (symbolic links resolved) to its position in files, from 1
 	programs map[string]bool   // the program files that are already listed, by path relative to workDir
+
+	selection outline.Selection
 }
 
 func newUploadList(workDir string) *uploadList {
@@ -190,12 +192,18 @@ func (r *run) collectUploads(ctx context.Context, spec *pb.JobSpec, more ...stri
 			return nil, invalid("--upload-file: %v", err)
 		}
 	}
+	for _, file := range u.files {
+		if file.GetProgram() {
+			u.selection.Exempt(file.GetPath())
+		}
+	}
 	for _, stage := range jobspec.Stages(spec) {
 		if err := u.addPrograms(stage); err != nil {
 			return nil, err
 		}
 	}
 	err = u.addAttachments(r.spec)
+	r.warnAboutOmissions(&u.selection)
 	return u.files, err
 }
 
@@ -296,7 +304,7 @@ func lakeProblem(ctx context.Context, src *pb.Source, files []*workpb.Fragment) 
 // addPrograms adds the files that a stage's program or function needs.
 func (u *uploadList) addPrograms(stage *pb.Stage) error {
 	// Don't search this machine's PYTHONPATH, because workers have their own.
-	files := filesOf(stage, nil).sent
+	files := selectStageFiles(&u.selection, stage, nil).sent
 	if path, function, ok := jobspec.SplitPython(stage.GetPython()); ok {
 		if isGenerated(stage) || len(files) <= 1 && len(u.programs) == 0 {
 			return nil // nothing to upload: the spec already contains the Python file's text
@@ -318,7 +326,7 @@ func (u *uploadList) addPrograms(stage *pb.Stage) error {
 // addWithImports adds a program's file to the list. For a Python file, it also adds the local modules that the
 // file imports.
 func (u *uploadList) addWithImports(path string) error {
-	for _, file := range append(outline.LocalImports(path), path) {
+	for _, file := range append(u.selection.LocalImports(path), path) {
 		if err := u.addProgramFile(file); err != nil {
 			return err
 		}

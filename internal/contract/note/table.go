@@ -60,6 +60,8 @@ var (
 	UnplannedAsync = row("unplanned_async", Warning,
 		"$function turned out to be async after the job was planned, so each running call uses "+
 			"its own process: add --threads so that the calls share one process")
+	PackageDataOmitted = row("package_data_omitted", Notice,
+		"$file is not sent to the workers, because $reason: if your code needs it, add it with --upload-file")
 	NotKeptWarm = row("not_kept_warm", Warning,
 		"--keep-warm has no effect on a step that uses $files, because they are deleted with the "+
 			"job: have your code read them from a folder that the workers can access")

@@ -1,17 +1,21 @@
 package outline
 
 import (
-	"io/fs"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
 )
 
-// LocalImports returns the files that a Python file imports from its own folder or package, directly or
-// indirectly. For an imported package, it returns all files of the package. Installed modules are omitted. The
-// optional arguments are further folders to search.
+// LocalImports calls Selection.LocalImports for a caller that doesn't report omissions.
 func LocalImports(path string, more ...string) []string {
+	return new(Selection).LocalImports(path, more...)
+}
+
+// LocalImports returns the files that a Python file imports from its own folder or package, directly or
+// indirectly. For an imported package, it returns all of its selected files. Installed modules are omitted. The
+// optional arguments are further folders to search.
+func (s *Selection) LocalImports(path string, more ...string) []string {
 	if filepath.Ext(path) != ".py" {
 		return nil
 	}
@@ -28,7 +32,7 @@ func LocalImports(path string, more ...string) []string {
 		isFirst := next == 0
 		next = len(found)
 		for _, module := range All(texts) {
-			for _, file := range importedFiles(module, filepath.Dir(path), more, isFirst) {
+			for _, file := range s.importedFiles(module, filepath.Dir(path), more, isFirst) {
 				if !slices.Contains(found, file) {
 					found = append(found, file)
 				}
@@ -45,23 +49,22 @@ func OnlyModules(files []string) []string {
 
 // importedFiles returns the files that a module imports directly. The parameter folder is not this module's
 // folder, but the folder of the file that was passed to LocalImports.
-func importedFiles(module Module, folder string, more []string, isFirst bool) (all []string) {
+func (s *Selection) importedFiles(module Module, folder string, more []string, isFirst bool) (all []string) {
 	if !module.Parsed && isFirst { // the imports are unknown, so any file in the folder may be needed
-		all, _ = filepath.Glob(filepath.Join(folder, "*.py"))
+		all, _ = filepath.Glob(filepath.Join(folder, "[^.]*.py"))
 	}
 	for _, name := range module.Imports {
 		var files []string
 		if name[0] != '.' {
-			files = ModuleFiles(filepath.Join(folder, name))
+			files = s.resolveImport(module, folder, name)
 		} else if !isFirst { // skip a relative import, because the module's whole package is already listed
 			continue
 		}
 		if top := packageOf(folder, name); top != "" && len(files) == 0 {
-			// Take only Python files, because the folder may also hold the job's data and results.
-			files = OnlyModules(ModuleFiles(top + "/"))
+			files = s.PackageFiles(top, top)
 		}
 		for i := 0; i < len(more) && len(files) == 0; i++ {
-			files = ModuleFiles(filepath.Join(more[i], name))
+			files = s.resolveImport(module, more[i], name)
 		}
 		all = append(all, files...)
 	}
@@ -87,24 +90,19 @@ func packageOf(folder, name string) string {
 	return ""
 }
 
-// ModuleFiles returns the files of a Python module or package. If path+".py" exists, that file is the
-// module. Otherwise ModuleFiles returns all files in the folder at path.
-func ModuleFiles(path string) (files []string) {
-	if isFile(path + ".py") {
-		return []string{path + ".py"}
-	}
-	_ = filepath.WalkDir(path, func(file string, entry fs.DirEntry, err error) error {
-		switch {
-		case err != nil:
-			return nil // skip the entry: if the program needs it, Python reports the failed import
-		case entry.IsDir() && entry.Name() == "__pycache__":
-			return filepath.SkipDir
-		case entry.Type().IsRegular():
-			files = append(files, file)
-		}
-		return nil
+// resolveImport returns the files that a module's import of a top-level name finds in a folder. A subfolder without
+// an __init__.py counts only if the module imports something that the subfolder contains. Otherwise it merely shares
+// the name of an installed module, as secrets/ does.
+func (s *Selection) resolveImport(module Module, folder, name string) []string {
+	path := filepath.Join(folder, name)
+	containsMember := slices.ContainsFunc(module.ImportedMembers, func(dotted string) bool {
+		member, ok := strings.CutPrefix(dotted, name+".")
+		return ok && (isFile(filepath.Join(path, member+".py")) || isFolder(filepath.Join(path, member)))
 	})
-	return files
+	if !containsMember && !isRegularPackage(path) && !isFile(path+".py") {
+		return nil
+	}
+	return s.ModuleFiles(path)
 }
 
 func isFile(path string) bool {

@@ -17,14 +17,19 @@ import (
 //go:embed outline.py
 var Code string
 
-// printer is a Python program that prints one line for each module text. The line has the module's imports, a
-// semicolon, and each global name with its Kind.
+// printer is a Python program that prints one line for each module text. The line has the module's imports, its
+// imported members, and each global name with its Kind, separated by semicolons.
 const printer = `
 import sys
+def members(module):
+    for node in module.walk(module.tree):
+        if type(node) is _ast.Import or type(node) is _ast.ImportFrom and not node.level:
+            prefix = node.module + "." if type(node) is _ast.ImportFrom else ""
+            yield from (".".join((prefix + alias.name).split(".")[:2]) for alias in node.names)
 for text in sys.stdin.buffer.read().split(b"\0"):
     try:
         module = Outline(text)
-        print(*module.imports(), ";", *(name + "=" + module.kind(name) for name in module.names))
+        print(*module.imports(), ";", *members(module), ";", *(name + "=" + module.kind(name) for name in module.names))
     except Exception:
         print()
 `
@@ -48,6 +53,8 @@ type Module struct {
 	// Imports lists the top-level package of each absolute import. For a relative import, it lists the leading
 	// dots.
 	Imports []string
+	// ImportedMembers lists up to two parts of each absolute import: a.b for "import a.b.c" or "from a import b".
+	ImportedMembers []string
 	// Names are the module's globals.
 	Names map[string]Kind
 }
@@ -93,8 +100,9 @@ func parse(texts []string) {
 		return
 	}
 	for i, line := range lines {
-		imports, names, parsed := strings.Cut(line, ";")
-		m := Module{Parsed: parsed, Imports: strings.Fields(imports), Names: map[string]Kind{}}
+		imports, rest, parsed := strings.Cut(line, ";")
+		members, names, _ := strings.Cut(rest, ";")
+		m := Module{Parsed: parsed, Imports: strings.Fields(imports), ImportedMembers: strings.Fields(members), Names: map[string]Kind{}}
 		for pair := range strings.FieldsSeq(names) {
 			name, kind, _ := strings.Cut(pair, "=")
 			m.Names[name] = Kind(kind)

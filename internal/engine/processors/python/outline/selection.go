@@ -1,0 +1,209 @@
+package outline
+
+// Any worker can read a job's files, so the command line and the Python package share these rules for the files that
+// they send without being asked:
+//
+//   - Hidden files, bytecode caches and virtual environments are skipped silently.
+//   - All other .py files of a package are sent.
+//   - A data file is sent only from a package that has an __init__.py and doesn't enclose the user's script, because
+//     such a folder may hold the job's input and results. The file must not link out of the package, and must fit
+//     within the job's limits. Otherwise it is reported as an Omission.
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"unicode/utf8"
+)
+
+// These limits apply to the data files of all packages of a job together.
+const (
+	maxDataBytes = 32 << 20
+	maxDataFiles = 1000
+)
+
+// Selection chooses the files of the Python modules that one job sends. The zero value is ready to use.
+type Selection struct {
+	// Omissions has one entry for each reason for which files were left out.
+	Omissions []Omission
+
+	isSent    map[string]bool // the decision about each data file so far, by absolute path
+	dataBytes int64
+	dataFiles int
+}
+
+// Omission describes the files that were left out for one reason.
+type Omission struct {
+	Reason string
+	Paths  []string
+}
+
+// Exempt records that the caller sends a file anyway, so that the file is neither limited nor reported.
+func (s *Selection) Exempt(path string) { s.recordDecision(path, false) }
+
+// ModuleFiles returns the files to send for the module or package that Python would import from path, which has no
+// extension.
+func (s *Selection) ModuleFiles(path string) []string {
+	if !isRegularPackage(path) && isFile(path+".py") {
+		return []string{path + ".py"}
+	}
+	return s.PackageFiles(path, "")
+}
+
+// PackageFiles returns the files to send from a package's folder. The script's folder may be empty.
+func (s *Selection) PackageFiles(folder, scriptFolder string) []string {
+	walk := packageWalk{Selection: s, root: realPath(folder)}
+	walk.enclosesScript = scriptFolder != "" && strings.HasPrefix(realPath(scriptFolder)+"/", walk.root+"/")
+	return walk.selectFiles(folder)
+}
+
+// packageWalk is the state of a walk in one folder. Each subfolder receives a copy.
+type packageWalk struct {
+	*Selection
+	root           string   // the real path of the package, which links must not leave
+	ancestors      []string // the real paths of the enclosing folders, to detect cycles
+	hasInit        bool     // this folder or an enclosing one has an __init__.py
+	enclosesScript bool
+}
+
+func (w packageWalk) selectFiles(folder string) (files []string) {
+	resolved := realPath(folder)
+	if !isFolder(folder) || isEnvironment(folder) || slices.Contains(w.ancestors, resolved) {
+		return nil
+	}
+	if w.leavesPackage(folder) {
+		if !isRegularPackage(folder) {
+			w.omitLinkedFolder(folder)
+			return nil
+		}
+		w.root = resolved
+	}
+	w.ancestors = append(slices.Clip(w.ancestors), resolved)
+	w.hasInit = w.hasInit || isRegularPackage(folder)
+
+	entries, err := os.ReadDir(folder)
+	if err != nil {
+		w.omit(folder, reasonUnreadable)
+	}
+	for _, entry := range entries {
+		switch path := filepath.Join(folder, entry.Name()); {
+		case isHidden(entry.Name()):
+		case !utf8.ValidString(entry.Name()):
+			w.omit(path, "its name is not UTF-8 text")
+		case isFolder(path):
+			files = append(files, w.selectFiles(path)...)
+		case filepath.Ext(path) == ".py" && isFile(path):
+			files = append(files, path)
+		default:
+			w.decideDataFile(path)
+			if w.isSent[absolutePath(path)] {
+				files = append(files, path)
+			}
+		}
+	}
+	return files
+}
+
+const (
+	reasonLink       = "it links to a hidden file or out of its package"
+	reasonUnreadable = "it can't be read"
+)
+
+// decideDataFile records whether a file is sent, unless an earlier import has already led to the file.
+func (w packageWalk) decideDataFile(path string) {
+	if _, decided := w.isSent[absolutePath(path)]; decided {
+		return
+	}
+	switch info, err := os.Stat(path); {
+	case w.enclosesScript:
+		w.omit(path, "its package contains your script, and may also contain input and results")
+	case !w.hasInit:
+		w.omit(path, "its package has no __init__.py")
+	case err != nil || !info.Mode().IsRegular() || !isReadable(path):
+		w.omit(path, reasonUnreadable)
+	case w.dataBytes+info.Size() > maxDataBytes || w.dataFiles == maxDataFiles:
+		w.omit(path, fmt.Sprintf("a job's package data is limited to %d MiB and %d files", maxDataBytes>>20, maxDataFiles))
+	case w.leavesPackage(path):
+		w.omit(path, reasonLink)
+	default:
+		w.dataBytes += info.Size()
+		w.dataFiles++
+		w.recordDecision(path, true)
+	}
+}
+
+// leavesPackage reports whether a path resolves to a place outside the package, or to one that the walk skips.
+func (w packageWalk) leavesPackage(path string) bool {
+	for at := realPath(path); at != w.root; at = filepath.Dir(at) {
+		if at == filepath.Dir(at) || isHidden(filepath.Base(at)) || isEnvironment(at) {
+			return true
+		}
+	}
+	return false
+}
+
+// omitLinkedFolder reports a folder that links out of its package, unless the user has named files in it.
+func (s *Selection) omitLinkedFolder(folder string) {
+	prefix := absolutePath(folder) + "/"
+	for path := range s.isSent {
+		if strings.HasPrefix(path, prefix) {
+			return
+		}
+	}
+	s.omit(folder, reasonLink)
+}
+
+func (s *Selection) omit(path, reason string) {
+	if _, decided := s.isSent[absolutePath(path)]; decided {
+		return
+	}
+	s.recordDecision(path, false)
+	i := slices.IndexFunc(s.Omissions, func(o Omission) bool { return o.Reason == reason })
+	if i < 0 {
+		i = len(s.Omissions)
+		s.Omissions = append(s.Omissions, Omission{Reason: reason})
+	}
+	s.Omissions[i].Paths = append(s.Omissions[i].Paths, path)
+}
+
+func (s *Selection) recordDecision(path string, isSent bool) {
+	if s.isSent == nil {
+		s.isSent = map[string]bool{}
+	}
+	s.isSent[absolutePath(path)] = isSent
+}
+
+func isHidden(name string) bool { return strings.HasPrefix(name, ".") || name == "__pycache__" }
+
+func isEnvironment(folder string) bool {
+	return isFile(filepath.Join(folder, "pyvenv.cfg")) || isFolder(filepath.Join(folder, "conda-meta"))
+}
+
+func isRegularPackage(folder string) bool { return isFile(filepath.Join(folder, "__init__.py")) }
+
+func isFolder(path string) bool {
+	info, err := os.Stat(path)
+	return err == nil && info.IsDir()
+}
+
+func isReadable(path string) bool {
+	file, err := os.Open(path)
+	if err != nil {
+		return false
+	}
+	file.Close()
+	return true
+}
+
+func absolutePath(path string) string {
+	absolute, _ := filepath.Abs(path) // without a working directory, no relative path can be read either
+	return absolute
+}
+
+// realPath returns an absolute path without links, or "" if the file is missing.
+func realPath(path string) string {
+	resolved, _ := filepath.EvalSymlinks(absolutePath(path))
+	return resolved
+}

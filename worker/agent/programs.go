@@ -57,7 +57,7 @@ func (a *Agent) makeCommand(job *workpb.JobContext, step *workpb.Step) (processo
 	if err != nil {
 		return nil, err
 	}
-	if err := allowed.Check(step.GetCommand(), slices.ContainsFunc(job.GetUploads(), (*pb.Upload).GetProgram), a.box); err != nil {
+	if err := allowed.Check(step.GetCommand(), slices.ContainsFunc(job.GetUploads(), jobspec.IsWorkDirUpload), a.box); err != nil {
 		return nil, err
 	}
 	pooled := a.processes.Step(job, step, func(gpus []string) processor.Step {
@@ -97,6 +97,7 @@ func (a *Agent) isAsync(ctx context.Context, job *workpb.JobContext, s *pb.Stage
 	trial := a.runner.Trial(job)
 	trial.DefaultEnv = a.config.Environment.defaults(job)
 	trial.Programs = a.runner.Uploads.Of(ctx, job).Programs
+	trial.ModuleRoot = a.runner.Uploads.Of(ctx, job).ModuleRoot
 	trial.TempDir = func() (string, error) { return a.temp.Path(), nil }
 	trial.Status = func(string) {}
 	trial.Count = func(string, int64) {}

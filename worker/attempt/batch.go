@@ -55,7 +55,7 @@ func (b *batch) describe(files *uploads.Files, reads []processor.Read) {
 		Batch: uint64(lease.GetBatch()), Number: lease.GetAttempt(),
 		Position: lease.GetRange().GetFrom(), EndPosition: lease.GetRange().GetTo(),
 		TimeZone: job.GetSpec().GetTimeZone(), Threads: slots, MemoryBytes: r.memory(job) * int64(slots) / int64(r.Slots),
-		OnlyBatch: onlyBatch(lease, job.GetStage()), Reads: reads, Programs: files.Programs,
+		OnlyBatch: onlyBatch(lease, job.GetStage()), Reads: reads, Programs: files.Programs, ModuleRoot: files.ModuleRoot,
 		Read: live.read, Delivered: live.delivered, Status: live.setStatus, Count: live.count, Note: live.note,
 		MaySkip: lease.GetMaySkip() > 0, Divisible: cut.GetRule() != workpb.CutRule_CUT_RULE_ONE && !cut.GetSeen() && !cut.GetSerial(),
 		Skip: b.skip, Log: b.log, TempDir: b.tempDir, Show: live.show, Shutdown: live.Shutdown,
@@ -63,6 +63,9 @@ func (b *batch) describe(files *uploads.Files, reads []processor.Read) {
 		CheckDisk:      func(stderr string) string { return r.checkDisk(live, stderr) },
 		Last:           func() { b.outcome.Last = true },
 		Replan:         func(stages []*workpb.StagePlan) { b.outcome.Plan = &workpb.Plan{Stages: stages} },
+	}
+	if origin := r.Roots.Origin(); origin != nil {
+		b.attempt.ModuleRoot = func() (string, error) { return origin.Path("/"), nil }
 	}
 	if cut.GetSerial() {
 		b.attempt.Stream, b.attempt.LogNote = live.setStream, func(n *pb.Note) { b.appendLog([]byte(n.GetText() + "\n")) }

@@ -1,11 +1,15 @@
 package runner
 
 import (
+	"encoding/json"
 	"os"
 	"path/filepath"
+	"slices"
+	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/engine/processors/python/outline"
 )
 
 func isGenerated(stage *pb.Stage) bool { return jobspec.IsGenerated(stage.GetPython()) }
@@ -35,6 +39,70 @@ func (u *uploadList) addAttachments(spec *pb.JobSpec) error {
 			ModifiedUnixNanos: info.ModTime().UnixNano(),
 			Program:           true,
 		})
+	}
+	return nil
+}
+
+func sendsModules(stage *pb.Stage) bool { return jobspec.Directive(stage, "modules") != "" }
+
+// selectModuleFiles returns the absolute paths of the files of the modules that a job's generated stages import. The
+// result includes those of the named files, from --upload-file, that are inside one of the packages.
+func selectModuleFiles(selection *outline.Selection, spec *pb.JobSpec, named []string) (files []string, _ error) {
+	for _, stage := range jobspec.Stages(spec) {
+		if !sendsModules(stage) {
+			continue
+		}
+		var modules struct {
+			Files        []string `json:"files"`
+			Packages     []string `json:"packages"`
+			ScriptFolder string   `json:"script_folder"`
+		}
+		if err := json.Unmarshal([]byte(jobspec.Directive(stage, "modules")), &modules); err != nil {
+			return nil, invalid("the list of modules of a Python function: %v", err)
+		}
+
+		files = append(files, modules.Files...)
+		for _, folder := range modules.Packages {
+			for _, path := range respellInside(folder, named) {
+				selection.Exempt(path)
+				files = append(files, path)
+			}
+			files = append(files, selection.PackageFiles(folder, modules.ScriptFolder)...)
+		}
+	}
+	slices.Sort(files)
+	return slices.Compact(files), nil
+}
+
+// respellInside returns the paths that are inside a folder, spelled with the folder's path. Comparing prefixes isn't
+// enough, because Python resolves the links in its working directory and Go doesn't.
+func respellInside(folder string, paths []string) (inside []string) {
+	wanted, err := os.Stat(folder)
+	if err != nil {
+		return nil
+	}
+	for _, path := range paths {
+		path, _ = filepath.Abs(path) // the caller has already found the working directory
+		for parent := filepath.Dir(path); parent != filepath.Dir(parent); parent = filepath.Dir(parent) {
+			if info, err := os.Stat(parent); err == nil && os.SameFile(info, wanted) {
+				inside = append(inside, folder+strings.TrimPrefix(path, parent))
+				break
+			}
+		}
+	}
+	return inside
+}
+
+// addModules adds the files from selectModuleFiles to the upload list.
+func (u *uploadList) addModules(spec *pb.JobSpec, named []string) error {
+	paths, err := selectModuleFiles(&u.selection, spec, named)
+	if err != nil {
+		return err
+	}
+	for _, path := range paths {
+		if err := u.addProgramAs(jobspec.ModuleUploadPrefix+path, path); err != nil {
+			return invalid("a module of a Python function: %v", err)
+		}
 	}
 	return nil
 }

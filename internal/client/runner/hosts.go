@@ -95,6 +95,11 @@ func hostSetup(spec *pb.JobSpec, local Local, selection *outline.Selection) (*or
 	for _, path := range paths {
 		selection.Exempt(path)
 	}
+	modules, err := selectModuleFiles(selection, spec, paths)
+	if err != nil {
+		return nil, nil, err
+	}
+	paths = append(paths, modules...)
 	folders := pythonPath()
 	for _, stage := range jobspec.Stages(spec) {
 		if path, _, ok := jobspec.SplitPython(stage.GetPython()); ok && filepath.IsAbs(path) {

@@ -46,7 +46,7 @@ func (r *run) startReceipt(ctx context.Context, s Submission, uploads []*pb.Uplo
 	h.Code = sharedScripts(r.spec)
 	temporary := attachments(r.spec)
 	for _, file := range uploads {
-		if file.GetProgram() && !slices.Contains(temporary, file.GetPath()) {
+		if jobspec.IsWorkDirUpload(file) && !slices.Contains(temporary, file.GetPath()) {
 			h.Programs = append(h.Programs, file)
 		}
 	}

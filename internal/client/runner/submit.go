@@ -93,7 +93,7 @@ func (r *run) submitWithInputs(ctx context.Context, s Submission) error {
 	if err := makePathsAbsolute(r.spec); err != nil {
 		return err
 	}
-	if !s.Upload && len(s.Tables)+len(attachments(r.spec)) == 0 {
+	if !s.Upload && len(s.Tables)+len(attachments(r.spec)) == 0 && !slices.ContainsFunc(jobspec.Stages(r.spec), sendsModules) {
 		return r.submitToCluster(ctx, s, nil)
 	}
 	return temp.With(func(folder string) error {

@@ -192,15 +192,20 @@ func (r *run) collectUploads(ctx context.Context, spec *pb.JobSpec, more ...stri
 			return nil, invalid("--upload-file: %v", err)
 		}
 	}
+	var named []string
 	for _, file := range u.files {
 		if file.GetProgram() {
 			u.selection.Exempt(file.GetPath())
+			named = append(named, file.GetPath())
 		}
 	}
 	for _, stage := range jobspec.Stages(spec) {
 		if err := u.addPrograms(stage); err != nil {
 			return nil, err
 		}
+	}
+	if err := u.addModules(r.spec, named); err != nil {
+		return nil, err
 	}
 	err = u.addAttachments(r.spec)
 	r.warnAboutOmissions(&u.selection)
@@ -358,6 +363,10 @@ func (u *uploadList) addProgramFile(path string) error {
 	if err != nil || !filepath.IsLocal(name) {
 		return invalid("can't upload %s, because it is outside the working directory: run the command from a folder that contains it", path)
 	}
+	return u.addProgramAs(name, path)
+}
+
+func (u *uploadList) addProgramAs(name, path string) error {
 	if u.programs[name] {
 		return nil
 	}

@@ -62,6 +62,7 @@ var (
 			"its own process: add --threads so that the calls share one process")
 	PackageDataOmitted = row("package_data_omitted", Notice,
 		"$file is not sent to the workers, because $reason: if your code needs it, add it with --upload-file")
+	PackageData = row("package_data", Remark, "data files sent with the code ($count): $files")
 	NotKeptWarm = row("not_kept_warm", Warning,
 		"--keep-warm has no effect on a step that uses $files, because they are deleted with the "+
 			"job: have your code read them from a folder that the workers can access")

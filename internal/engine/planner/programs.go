@@ -131,6 +131,7 @@ func (b *builder) addProgram(ctx context.Context, s *pb.Stage, options *pb.Comma
 	if b.deps.Uploads.HasPrograms() {
 		// Require a worker that allows every program, because the program may be an uploaded file, or may run one.
 		program = command.Any
+		b.notePackageData()
 	}
 	b.add(&workpb.Step{JobStage: b.numberOf(s), Needs: needs.OfSpec(s), Processor: &workpb.Step_Command{Command: step}}, "command:"+program, out)
 	return nil
@@ -278,6 +279,7 @@ func (b *builder) addPython(ctx context.Context, s *pb.Stage) error {
 		step.Json = true
 		out = flow{format: pb.Format_FORMAT_JSON}
 	}
+	b.notePackageData()
 	arguments := b.flow.shownColumns()
 	b.add(
 		&workpb.Step{JobStage: b.numberOf(s), Needs: needs.OfSpec(s), Processor: &workpb.Step_Python{Python: step}},

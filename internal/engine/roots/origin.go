@@ -21,6 +21,8 @@ type Origin interface {
 	// user wrote it. If that path is relative, Borrow returns the same relative path. The caller must call
 	// release, even after an error.
 	Borrow(ctx context.Context, file bucket.Object, spelling string) (path string, release func(), err error)
+	// Path returns the place of the host's copy for an absolute path of the origin.
+	Path(path string) string
 	// Stage creates a file in a staging folder. The file is durable when Close succeeds. If packed is set, the
 	// bytes are a tar archive of a file or a folder.
 	Stage(ctx context.Context, file Staged, packed bool) (io.WriteCloser, error)

@@ -184,6 +184,10 @@ func (x *ownExecutor) renew(lease *processor.Attempt) {
 		folder, err := lease.Programs()
 		a.Programs = func() (string, error) { return folder, err }
 	}
+	if lease.ModuleRoot != nil {
+		folder, err := lease.ModuleRoot()
+		a.ModuleRoot = func() (string, error) { return folder, err }
+	}
 	x.attempt.Store(&a)
 }
 

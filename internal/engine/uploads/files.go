@@ -15,6 +15,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/linkwait"
+	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sandboxdir"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -51,8 +52,8 @@ func (f *Files) Table(t *workpb.Table) *Files {
 	return &Files{job: f.job, source: f.tables[t.GetName()], uploads: f.uploads, ctx: f.ctx}
 }
 
-// HasPrograms reports whether any upload is for the job's programs.
-func (f *Files) HasPrograms() bool { return f != nil && len(f.programs) > 0 }
+// HasPrograms reports whether any upload belongs in the working directory of the job's programs.
+func (f *Files) HasPrograms() bool { return f != nil && f.hasPrograms }
 
 // Has reports whether path names an uploaded input or table file.
 func (f *Files) Has(path string) (there bool) {
@@ -134,7 +135,7 @@ func (f *Files) Programs() (string, error) {
 	f.names = append(f.names, folder+"/", "")
 	f.mu.Unlock()
 	for i, file := range f.files {
-		if !file.GetProgram() || f.programs[file.GetName()] != i {
+		if !jobspec.IsWorkDirUpload(file) || f.programs[file.GetName()] != i {
 			continue
 		}
 		if !filepath.IsLocal(file.GetName()) {

@@ -5,6 +5,7 @@
 package uploads
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"os"
@@ -13,6 +14,7 @@ import (
 	"sync"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sandboxdir"
@@ -27,21 +29,23 @@ type Uploads struct {
 	folder string // holds the copies, in one subfolder per job
 	most   int64  // the limit for all copies, in bytes
 
-	mu     sync.Mutex
-	jobs   map[uint64]*job
-	copies map[string]*copied // by local path
-	bytes  int64              // the size of all copies
+	mu       sync.Mutex
+	jobs     map[uint64]*job
+	copies   map[string]*copied    // by local path
+	retained map[uint64]*retention // by job
+	bytes    int64                 // the size of all copies
 }
 
 // job holds the uploads of one job.
 type job struct {
-	number   uint64
-	folder   string
-	files    []*pb.Upload
-	inputs   []*pb.Upload
-	tables   map[string][]*pb.Upload // by name
-	programs map[string]int          // index into files by program file name; see output.LatestPrograms
-	at       map[string]int          // index into files by client path, for inputs and tables
+	number      uint64
+	folder      string
+	files       []*pb.Upload
+	inputs      []*pb.Upload
+	tables      map[string][]*pb.Upload // by name
+	hasPrograms bool                    // some file belongs in the working directory
+	programs    map[string]int          // index into files by program file name; see output.LatestPrograms
+	at          map[string]int          // index into files by client path, for inputs and tables
 
 	writes sandboxdir.WriteDetector // searches the programs' working directory
 }
@@ -57,7 +61,10 @@ func New(from store.Store, folder string, most int64) *Uploads {
 	if whole, err := filepath.Abs(folder); err == nil {
 		folder = whole
 	}
-	return &Uploads{store: from, folder: folder, most: most, jobs: map[uint64]*job{}, copies: map[string]*copied{}}
+	return &Uploads{
+		store: from, folder: folder, most: most, jobs: map[uint64]*job{}, copies: map[string]*copied{},
+		retained: map[uint64]*retention{},
+	}
 }
 
 // Of returns a job's uploads for one attempt, or nil if the job has none. Reads stop when ctx ends.
@@ -68,6 +75,9 @@ func (u *Uploads) Of(ctx context.Context, of *workpb.JobContext) *Files {
 	}
 	u.mu.Lock()
 	defer u.mu.Unlock()
+	if r := u.retained[of.GetJob()]; r != nil {
+		r.jobEnded = false // a retry needs the files again
+	}
 	j := u.jobs[of.GetJob()]
 	// A different number of uploads means that the job was retried. This worker may have missed the end of the
 	// earlier try, so replace the old entry.
@@ -88,6 +98,7 @@ func newJob(of *workpb.JobContext, folder string) *job {
 		files: of.GetUploads(), programs: output.LatestPrograms(of.GetUploads()), at: map[string]int{}, tables: map[string][]*pb.Upload{},
 	}
 	for i, file := range j.files {
+		j.hasPrograms = j.hasPrograms || jobspec.IsWorkDirUpload(file)
 		if !file.GetProgram() {
 			j.at[file.GetPath()] = i
 		}
@@ -103,19 +114,57 @@ func newJob(of *workpb.JobContext, folder string) *job {
 // IsInput reports whether an upload belongs to the job's source.
 func IsInput(u *pb.Upload) bool { return !u.GetProgram() && !u.GetTable() }
 
-// End removes the copies of a job's files. They must not be in use.
+// End removes the copies of a job's files. They must not be in use, except by the callers of Retain.
 func (u *Uploads) End(number uint64) error {
 	if u == nil {
 		return nil
 	}
+	u.mu.Lock()
+	folder := u.forget(number)
+	u.mu.Unlock()
 	// Don't hold the mutex meanwhile, because a hostile program can prolong the removal.
-	return sandboxdir.Discard(u.forget(number))
+	return sandboxdir.Discard(folder)
 }
 
-// forget drops a job and its copies, and returns their folder, or "" if the job is unknown.
-func (u *Uploads) forget(number uint64) string {
+// retention postpones the removal of a job's files.
+type retention struct {
+	holders  int
+	jobEnded bool
+}
+
+// Retain makes a running job's files outlast End, until release is called.
+func (u *Uploads) Retain(number uint64) (release func() error) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
+	r := cmp.Or(u.retained[number], &retention{})
+	u.retained[number] = r
+	r.holders++
+	return func() error { return sandboxdir.Discard(u.release(number)) }
+}
+
+// release undoes one call of Retain, and returns the folder to remove, if any.
+func (u *Uploads) release(number uint64) string {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	r := u.retained[number]
+	r.holders--
+	if r.holders > 0 {
+		return ""
+	}
+	delete(u.retained, number)
+	if !r.jobEnded {
+		return ""
+	}
+	return u.forget(number)
+}
+
+// forget drops a job and its copies, and returns their folder, or "" if the job is unknown or retained. The caller
+// holds the mutex.
+func (u *Uploads) forget(number uint64) string {
+	if r := u.retained[number]; r != nil {
+		r.jobEnded = true
+		return ""
+	}
 	j := u.jobs[number]
 	if j == nil {
 		return ""

@@ -19,6 +19,7 @@ from . import _loader
 
 if TYPE_CHECKING:
     from ._job import Job
+    from ._modules import Shipment
     from ._pack import Packed
 
 _INLINE_BYTES = 512 << 10  # a larger parcel is a file, because the engine limits a module's size
@@ -82,7 +83,7 @@ class Function:
         Raises:
             TypeError: A value can't be pickled.
         """
-        from ._modules import loaded
+        from ._modules import Shipment, loaded, plan_shipment
         from ._pack import pack, warn
 
         packed = pack(self.name, *self._call, self._given)
@@ -95,23 +96,25 @@ class Function:
         name = "shared_" if self.name == "shared" else self.name
         label = f"<script-{len(job.versions) + 1}>:{name}" if job.versions else f"<script>:{name}"
         job.versions[label] = functools.partial(self._version, packed.imports)
-        options: dict[str, Any] = {"module": _module(name, self._parcel(packed, job), job.folder)}
+        shipment = Shipment({}, {}) if job.target.kind == "local" else plan_shipment(packed.imports)
+        module = _module(name, self._parcel(packed, shipment, job), job.folder)
+        options: dict[str, Any] = {"module": shipment.directive() + module}
         if job.target.kind == "local":
             options["interpreter"] = sys.executable
         if self.shares_process:
             options["threads"] = True
         return {"python": label, "python_options": options}
 
-    def _parcel(self, packed: Packed, job: Job) -> bytes:
+    def _parcel(self, packed: Packed, shipment: Shipment, job: Job) -> bytes:
         """Returns all that `_loader.load` needs."""
-        from ._modules import loaded, search_path, travelling
+        from ._modules import loaded, search_path
 
-        imports: dict[str, Any]
+        imports: dict[str, Any] = {"modules": shipment.inline, "copied": shipment.copied}
         if job.target.kind == "local":
             path = search_path(loaded(packed.imports))
-            imports = {"interpreter": sys.executable, "path": path, "modules": {}}
+            imports |= {"interpreter": sys.executable, "path": path}
         else:
-            imports = {"interpreter": None, "path": [], "modules": travelling(packed.imports)}
+            imports |= {"interpreter": None, "path": []}
         function = {"pickles": packed.pickles, "sources": packed.sources, "asynchronous": self.asynchronous}
         spawns = any(name.startswith(("multiprocessing", "concurrent")) for name in packed.imports)
         effects = {name: getattr(self, name) for name in ("drops_results", "skips_empty", "gets_records")}
@@ -121,7 +124,7 @@ class Function:
         from ._identity import digest
         from ._modules import travelling
 
-        modules = travelling(imports, tools=(), compiled=True)
+        modules = travelling(imports, tools=())
         sources = [(name, source) for name, (_, source) in modules.items()]
         return digest((self._call, self._given, sources)).hex()
 

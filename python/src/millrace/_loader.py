@@ -35,7 +35,7 @@ def load(version: str, inline: str, attached: str) -> tuple[Any, list[object]]:
     parcel = _pickle.loads(read(attached) if attached else zlib.decompress(binascii.a2b_base64(inline)))
     is_callers = parcel["interpreter"] == sys.executable
     sys.path[:] = parcel["path"] + sys.path if is_callers else sys.path + parcel["path"]
-    sys.meta_path[:0] = SOURCES, Importer(parcel["modules"])
+    sys.meta_path[:0] = SOURCES, Importer(parcel["modules"]), CopyFinder(parcel["copied"])
     for path, text in parcel["sources"].items():
         SOURCES.remember(path, text)
     unpickler = _pickle.Unpickler(io.BytesIO(parcel["pickles"]))
@@ -113,8 +113,26 @@ class Sources:
 SOURCES = Sources()
 
 
+class CopyFinder:
+    """Finds the copies of the caller's own modules before any installed ones. See `Shipment.copied`."""
+
+    def __init__(self, copied: dict[str, tuple[str, list[str]]]) -> None:
+        self.copied, self.root = copied, os.environ.get("MILLRACE_MODULE_ROOT", "")
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> Any:
+        if name not in self.copied:
+            return None
+        from importlib.machinery import ModuleSpec
+        from importlib.util import spec_from_file_location
+
+        file, folders = self.copied[name]
+        spec: Any = spec_from_file_location(name, self.root + file) if file else ModuleSpec(name, None)
+        spec.submodule_search_locations = [self.root + folder for folder in folders] or None
+        return spec
+
+
 class Importer:
-    """Imports the modules that came with the function. `modules` has each one's path and source."""
+    """Imports cloudpickle and millrace from the job. `modules` has each one's path and source."""
 
     def __init__(self, modules: dict[str, tuple[str, bytes]]) -> None:
         self.modules = modules

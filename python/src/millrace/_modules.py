@@ -7,6 +7,8 @@ import contextlib
 import csv
 import functools
 import importlib.util
+import itertools
+import json
 import os
 import sys
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -20,14 +22,11 @@ _STUBS = "millrace.v1"
 _MOST_LOADED = 100  # modules; an editable install may have thousands
 
 
-def travelling(
-    imports: Iterable[str], tools: Collection[str] = _TOOLS, compiled: bool = False
-) -> dict[str, tuple[str, bytes]]:
+def travelling(imports: Iterable[str], tools: Collection[str] = _TOOLS) -> dict[str, tuple[str, bytes]]:
     """Returns the path and the source of each own module that some imports need, also indirectly.
 
-    The packages in `tools` are included although they are installed. Those with compiled code must be
-    installed on the workers, and are left out unless `compiled` is set. The gRPC stubs would double the size
-    of each job, so they are included only if an import names them.
+    The packages in `tools` are included although they are installed. The gRPC stubs would double the size of
+    each job, so they are included only if an import names them.
     """
     from ._pack import imported
 
@@ -42,13 +41,65 @@ def travelling(
             continue
         seen.add(name)
         if name in tools:
-            modules |= _read(name, compiled)
+            modules |= _read(name)
         elif is_own(name):
-            modules |= (package := _read(name, compiled))
+            modules |= (package := _read(name))
             for path, source in package.values():
                 with contextlib.suppress(SyntaxError, ValueError):  # the file may never be imported
                     waiting += imported(compile(source, path, "exec", dont_inherit=True))
     return {name: modules[name] for name in sorted(modules) if needs_stubs or not name.startswith(_STUBS)}
+
+
+class Shipment(NamedTuple):
+    """The modules that accompany a function to other machines.
+
+    Attributes:
+        inline: The path and the source of each module of the tools, so that a lambda needs no upload.
+        copied: The file and the folders of each own top-level module, which the binary sends. A plain module
+            has no folders, and a namespace package has no file.
+    """
+
+    inline: dict[str, tuple[str, bytes]]
+    copied: dict[str, tuple[str, list[str]]]
+
+    def directive(self) -> str:
+        """Returns the comment that asks the binary to send the modules. The binary selects their files."""
+        if not self.copied:
+            return ""
+        script = getattr(sys.modules["__main__"], "__file__", None)
+        request = {
+            "files": [file for file, folders in self.copied.values() if not folders],
+            "packages": [folder for _, folders in self.copied.values() for folder in folders],
+            "script_folder": os.path.dirname(os.path.abspath(script)) if script else os.getcwd(),
+        }
+        return f"# millrace-modules: {json.dumps(request)}\n"
+
+
+def plan_shipment(imports: Iterable[str]) -> Shipment:
+    """Returns the modules to send for some imports, and warns about those that workers must have installed."""
+    from ._pack import warn
+
+    modules, shipment = travelling(imports), Shipment({}, {})
+    for top, names in itertools.groupby(modules, lambda name: name.partition(".")[0]):
+        package = {name: modules[name] for name in names}
+        if top in _TOOLS:
+            shipment.inline.update(package)
+            continue
+        spec = _spec(top)
+        assert spec
+        file = os.path.abspath(str(spec.origin)) if spec.has_location else ""
+        folders = [os.path.abspath(folder) for folder in spec.submodule_search_locations or []]
+        # Compiled code may not suit the workers, and a module in a zip file has no file of its own.
+        obstacles = [path for path, _ in package.values() if path.endswith((".so", ".pyc"))]
+        obstacles += [file] if file and not os.path.isfile(file) else []
+        if obstacles:
+            warn(
+                f"{top} is not sent to the workers, because {obstacles[0]} is not a plain source file. "
+                "They use their own installation, which may be another version."
+            )
+        else:
+            shipment.copied[top] = file, folders
+    return shipment
 
 
 def loaded(imports: Iterable[str]) -> list[ModuleType]:
@@ -159,24 +210,24 @@ def _spec(name: str) -> ModuleSpec | None:
     return importlib.util.find_spec(name) if name else None
 
 
-def _read(name: str, compiled: bool) -> dict[str, tuple[str, bytes]]:
+def _read(name: str) -> dict[str, tuple[str, bytes]]:
     """Reads a module or a whole package."""
     spec = _spec(name)
     assert spec
     folders = spec.submodule_search_locations or []
     files = [file for folder in folders for file in _files(name, Path(folder))]
     files = files or [(name, Path(str(spec.origin)))]
-    if not compiled and any(path.suffix != ".py" for _, path in files):
-        return {}
     return {module: (str(path), path.read_bytes() if path.exists() else b"") for module, path in files}
 
 
 def _files(package: str, folder: Path) -> Iterator[tuple[str, Path]]:
     """Yields the modules below a folder. The `__init__.py` of a namespace package doesn't exist."""
     for parent, folders, names in os.walk(folder):
-        folders[:] = filter(str.isidentifier, folders)
+        folders[:] = [
+            f for f in folders if f.isidentifier() and not os.path.exists(f"{parent}/{f}/pyvenv.cfg")
+        ]
         parts = Path(parent).relative_to(folder).parts
-        files = [Path(parent, name) for name in names if name.endswith((".py", ".so"))]
+        files = [Path(parent, name) for name in names if name.endswith((".py", ".so")) and name[0] != "."]
         for depth in range(len(parts) + 1 if files else 0):
             yield ".".join([package, *parts[:depth]]), Path(folder, *parts[:depth], "__init__.py")
         yield from ((".".join([package, *parts, f.stem]), f) for f in files if f.name != "__init__.py")

@@ -333,13 +333,21 @@ func (p *program) startWith(a *processor.Attempt, in processor.Input, l launch) 
 	if err != nil {
 		return nil, err
 	}
+	moduleRoot, err := p.fetchModules(a)
+	if err != nil {
+		return nil, err
+	}
 	p.guarded.Do(func() { p.guard = holdGuard() })
 	cell, err := p.box.Cell(a.MemoryBytes)
 	if err != nil {
 		return nil, err
 	}
-	cell.Share(l.visible, l.outFolder)
-	command, err := cell.Command(path, folder, a.TableFolder, l.argv, p.environment(a, in, cell, l.mark))
+	cell.Share(l.visible, l.outFolder, moduleRoot)
+	env := p.environment(a, in, cell, l.mark)
+	if moduleRoot != "" {
+		env = append(env, "MILLRACE_MODULE_ROOT="+moduleRoot)
+	}
+	command, err := cell.Command(path, folder, a.TableFolder, l.argv, env)
 	if err != nil {
 		return nil, errors.Join(processor.Ineligible("%s can't be run: %v", p.name, err), cell.Close())
 	}
@@ -359,6 +367,15 @@ func (p *program) startWith(a *processor.Attempt, in processor.Input, l launch) 
 	proc.mark = l.mark
 	proc.cursor = at
 	return proc, nil
+}
+
+// fetchModules returns Attempt.ModuleRoot for a Pool's Python process. Other programs get "", because a worker that
+// restricts programs must not let them run uploaded files.
+func (p *program) fetchModules(a *processor.Attempt) (string, error) {
+	if !p.hasCursor || a.ModuleRoot == nil {
+		return "", nil
+	}
+	return a.ModuleRoot()
 }
 
 // locate returns the program's executable and its working directory. An empty directory means the worker's own.

@@ -354,7 +354,8 @@ def traceback_of(error):
             linecache.cache[path] = (len(text), None, text.splitlines(True), path)
         report = traceback.TracebackException.from_exception(error)
         report.stack[:] = [line for line in report.stack if not line.filename.startswith(("<string>", "<frozen importlib"))]
-        return "".join(report.format())[-8000:]
+        copies = 'File "' + os.environ.get("MILLRACE_MODULE_ROOT", "")  # name the user's own files instead
+        return "".join(report.format()).replace(copies, 'File "')[-8000:]
     except Exception:  # a module of the user's hides one of Python's
         return ""
 

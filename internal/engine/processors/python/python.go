@@ -18,6 +18,8 @@
 //   - __millrace_read__(function, record, columns) makes the call for a split.
 //   - The comment "# millrace-version: TEXT" makes a retry compare TEXT instead of the module's source.
 //   - The comment "# millrace-attach: PATH" sends a file to a cluster or to ssh hosts, into a folder of sys.path.
+//   - The comment "# millrace-modules: JSON" names the user's modules and packages, whose files are sent by the rules
+//     of package outline. A copy's path is $MILLRACE_MODULE_ROOT followed by the original's path.
 package python
 
 import (

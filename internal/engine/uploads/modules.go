@@ -1,0 +1,40 @@
+package uploads
+
+import (
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// maxModuleFetches is how many files of modules an attempt downloads at once.
+const maxModuleFetches = 8
+
+// ModuleRoot copies the job's Python modules into a folder, in which each file has its path on the client. It returns
+// that folder, or "" if the job has no such files.
+func (f *Files) ModuleRoot() (string, error) {
+	if f == nil || !slices.ContainsFunc(f.files, jobspec.IsModuleUpload) {
+		return "", nil
+	}
+	var fetches errgroup.Group
+	fetches.SetLimit(maxModuleFetches)
+	for _, i := range f.programs {
+		if !jobspec.IsModuleUpload(f.files[i]) {
+			continue
+		}
+		fetches.Go(func() error {
+			name := strings.TrimPrefix(f.files[i].GetName(), jobspec.ModuleUploadPrefix+"/")
+			if !filepath.IsLocal(name) {
+				return processor.Fatal("the uploaded file %q would be outside the folder for modules", name)
+			}
+			return f.copy(i, f.moduleFolder(), filepath.Clean(name))
+		})
+	}
+	return f.moduleFolder(), fetches.Wait()
+}
+
+func (j *job) moduleFolder() string { return filepath.Join(filepath.Dir(j.programFolder()), "modules") }

@@ -1,0 +1,65 @@
+"""The caller's packages reach workers that can't see them, as real files."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from millrace import _program
+
+RULES = """
+import importlib.resources, os
+def files(_):
+    return sorted(set(os.listdir(os.path.dirname(__file__))) - {"__pycache__"})
+def read(name):
+    return (importlib.resources.files("rules") / name).read_text()
+def folder(_):
+    return os.getcwd()
+"""
+
+
+@pytest.fixture
+def run(cluster, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    os.mkdir("rules")
+    for name, text in {"__init__.py": RULES, "en.txt": "spam", ".env": "secret"}.items():
+        Path("rules", name).write_text(text)
+
+    def run(lines):
+        script = f"import millrace as mill, os, rules\nclient = mill.connect({cluster.server!r})\n{lines}"
+        done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
+        assert done.returncode == 0, done.stderr
+        return done
+
+    return run
+
+
+def test_a_package_arrives_with_its_data_and_without_secrets(run, cluster):
+    done = run("""
+results = client.map(rules.read, ["en.txt", ".env"], max_bad=1, retries=0)
+assert list(results) == ["spam"]
+assert f'File "{rules.__file__}"' in results.bad[0].trace
+assert list(client.map(rules.folder, [1])) == list(client.map(lambda _: os.getcwd(), [1]))
+print(results.run.id)
+""")
+    command = [_program.find(), "get", done.stdout.strip(), "--server", cluster.server]
+    assert "rules/en.txt" in subprocess.check_output(command, text=True)
+
+
+def test_omitted_data_is_reported_and_can_be_named(run):
+    Path("outside").touch()
+    for name in ("named", "other"):
+        os.symlink("../outside", f"rules/{name}")
+    done = run("print(*client.map(rules.files, [1], upload_file='rules/named'))")
+    assert done.stdout == "['__init__.py', 'en.txt', 'named']\n"
+    assert 'rules/other" is not sent' in done.stderr and "named" not in done.stderr
+
+
+def test_a_package_with_compiled_code_is_reported(run):
+    Path("rules/fast.so").touch()
+    done = run("def f(n):\n    if not n: import rules\nlist(client.map(f, [1]))")
+    assert "rules is not sent to the workers" in done.stderr

@@ -16,7 +16,10 @@ from millrace import _program
 
 LINES = """
 import pathlib
-pathlib.Path("helper.py").write_text("def invert(n): return 6 // n")
+pathlib.Path("helper").mkdir()
+pathlib.Path("helper/n").write_text("6")
+code = "def invert(n): return int(open(__path__[0] + '/n').read()) // n"
+pathlib.Path("helper/__init__.py").write_text(code)
 pathlib.Path("in.csv").write_text("n\\n1\\n2\\n0\\n3\\n")
 import helper
 

@@ -43,7 +43,7 @@ def test_a_package_arrives_with_its_data_and_without_secrets(run, cluster):
 results = client.map(rules.read, ["en.txt", ".env"], max_bad=1, retries=0)
 assert list(results) == ["spam"]
 assert f'File "{rules.__file__}"' in results.bad[0].trace
-assert list(client.map(rules.folder, [1])) == list(client.map(lambda _: os.getcwd(), [1]))
+assert "/uploads-" not in list(client.map(rules.folder, [1]))[0]
 print(results.run.id)
 """)
     command = [_program.find(), "get", done.stdout.strip(), "--server", cluster.server]
@@ -63,3 +63,22 @@ def test_a_package_with_compiled_code_is_reported(run):
     Path("rules/fast.so").touch()
     done = run("def f(n):\n    if not n: import rules\nlist(client.map(f, [1]))")
     assert "rules is not sent to the workers" in done.stderr
+
+
+def test_actions_share_a_kept_model_until_its_data_changes(run, cluster):
+    done = run(f"""
+log = {str(cluster.root / os.urandom(8).hex())!r}
+class Model:
+    def __init__(self):
+        with open(log, "a") as file:
+            file.write("x")
+    def __call__(self, record):
+        return dict(word=rules.read("en.txt"))
+data = mill.connect({cluster.server!r}, keep_warm=600).range(1).map(Model)
+assert data.take(3) == data.take_all() == [dict(word="spam")] and data.count() == 1
+assert os.path.getsize(log) <= 2  # the cluster has two workers
+with open("rules/en.txt", "w") as file:
+    file.write("eggs")
+assert data.take(3) == [dict(word="eggs")]
+""")
+    assert "reused a process" in done.stderr

@@ -31,6 +31,8 @@ type processPool struct {
 	memoryBytes int64
 	// warn reports that a process did not exit cleanly, or that its files remain.
 	warn func(*workpb.JobContext, error)
+	// retainUploads is uploads.Uploads.Retain.
+	retainUploads func(job uint64) (release func() error)
 
 	mu        sync.Mutex
 	changed   sync.Cond         // signalled when a process becomes idle or ends
@@ -54,6 +56,8 @@ type process struct {
 	expiry  *time.Timer // ends a process that has outlived its step; nil while the step is open
 	evict   func()      // closes evicted, which shortens the process's time to exit; may be called repeatedly
 	evicted <-chan struct{}
+
+	releaseUploads []func() error // see retainingUploads
 }
 
 func (x *process) idle() bool { return x.batches == 0 && !x.ending }
@@ -80,6 +84,7 @@ type pooledStep struct {
 	shared bool // one instance serves concurrent batches
 	make   func(gpus []string) processor.Step
 
+	planned *workpb.Step
 	digest  string   // identifies the planned step; empty unless its processes may be kept
 	notKept *pb.Note // explains why the job's --keep-warm doesn't apply to this step; may be nil
 
@@ -111,6 +116,7 @@ func (p *processPool) Step(job *workpb.JobContext, planned *workpb.Step, makeSte
 	inLanes := s.streams() && jobspec.SharesProcess(planned.GetPython())
 	hasNoSlot := s.slots == 0 && s.share == 0
 	s.shared = job.GetStage().GetCalls().GetShared() || inLanes || hasNoSlot
+	s.planned = planned
 	s.digest, s.notKept = digestToKeep(job, planned)
 	return s
 }
@@ -144,6 +150,9 @@ func (s *pooledStep) Run(ctx context.Context, a *processor.Attempt, in processor
 	}
 	defer s.pool.release(x)
 	own.Shutdown.Evicted = x.evicted
+	if own.KeepWarm {
+		own.Programs = s.retainingUploads(x, a.Programs)
+	}
 	err = x.Run(ctx, &own, in, out)
 	if err != nil || a.Calls.Report().Failure != nil {
 		s.pool.forbidReuse(x)
@@ -167,7 +176,7 @@ func (s *pooledStep) acquire(ctx context.Context, a *processor.Attempt) (*proces
 				return x, nil
 			}
 		}
-		if x := s.adopt(key); x != nil {
+		if x := s.adopt(key, a); x != nil {
 			return x, nil
 		}
 		switch victim, gpuFull := s.inTheWay(a.LeasedGPUs); {

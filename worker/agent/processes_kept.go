@@ -5,7 +5,10 @@ package agent
 // otherwise start an identical one. The coordinator takes no part in this, except that it names the banned users.
 
 import (
+	"cmp"
 	"crypto/sha256"
+	"errors"
+	"fmt"
 	"slices"
 	"time"
 
@@ -15,14 +18,14 @@ import (
 	"github.com/millrace/millrace/internal/contract/needs"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/python"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // reuseKey contains everything that is fixed when a process starts. Processes with equal keys are interchangeable.
 type reuseKey struct {
 	user        string
-	step        string // the digest of the planned step, including its code, arguments and environment variables
-	stage       string // the value of MILLRACE_STAGE
+	step        string // the digest of the step's code, options and uploaded files
 	timeZone    string // the default of TZ
 	gpus        needs.Devices
 	threads     int
@@ -41,15 +44,58 @@ func digestToKeep(job *workpb.JobContext, planned *workpb.Step) (string, *pb.Not
 		return "", nil
 	case len(planned.GetTables()) > 0:
 		return "", note.NotKeptWarm.New("files", "lookup tables")
-	case slices.ContainsFunc(job.GetUploads(), (*pb.Upload).GetProgram):
-		return "", note.NotKeptWarm.New("files", "uploaded files or large captured values")
 	}
-	encoded, err := proto.MarshalOptions{Deterministic: true}.Marshal(planned)
+	encoded, err := proto.MarshalOptions{Deterministic: true}.Marshal(processSettings(planned))
 	if err != nil {
 		return "", nil // the step can still run in a process of its own
 	}
-	sum := sha256.Sum256(encoded)
-	return string(sum[:]), nil
+
+	digest := sha256.New()
+	digest.Write(encoded)
+	files := job.GetUploads()
+	for i, file := range files {
+		if !file.GetProgram() {
+			continue
+		}
+		content := files[cmp.Or(int(file.GetSameAs()), i+1)-1].GetSha256()
+		// Without a checksum, nothing shows that another job has the same file.
+		fmt.Fprintf(digest, "%q %q", file.GetName(), cmp.Or(string(content), fmt.Sprint(job.GetJob())))
+	}
+	return string(digest.Sum(nil)), nil
+}
+
+// processSettings returns a step without the fields that depend on the rest of the job and don't reach the process.
+// All other fields, including any that are added later, must be equal for a process to be reused.
+func processSettings(planned *workpb.Step) *workpb.Step {
+	step := proto.CloneOf(planned)
+	step.JobStage = 0
+	if function := step.GetPython(); function != nil {
+		python.ClearJobSettings(function)
+	}
+	return step
+}
+
+// retainingUploads wraps an attempt's Programs, which is called whenever x starts an operating system process, so that
+// the job's files last as long as x. That can also happen in a later job, if the first process has exited.
+func (s *pooledStep) retainingUploads(x *process, programs func() (string, error)) func() (string, error) {
+	if programs == nil || !slices.ContainsFunc(s.job.GetUploads(), (*pb.Upload).GetProgram) {
+		return programs
+	}
+	return func() (string, error) {
+		s.pool.mu.Lock()
+		x.releaseUploads = append(x.releaseUploads, s.pool.retainUploads(s.job.GetJob()))
+		s.pool.mu.Unlock()
+		return programs()
+	}
+}
+
+// Close ends the process, and then releases the uploads that it has used.
+func (x *process) Close() error {
+	err := x.Step.Close()
+	for _, release := range x.releaseUploads {
+		err = errors.Join(err, release())
+	}
+	return err
 }
 
 // reuseKey returns the key of the process that an attempt needs, or zero if the step's processes aren't kept.
@@ -58,7 +104,7 @@ func (s *pooledStep) reuseKey(a *processor.Attempt) reuseKey {
 		return reuseKey{}
 	}
 	return reuseKey{
-		user: s.job.GetUser(), step: s.digest, stage: a.Stage, gpus: a.LeasedGPUs, threads: a.Threads,
+		user: s.job.GetUser(), step: s.digest, gpus: a.LeasedGPUs, threads: a.Threads,
 		timeout: a.Calls.Rules().Timeout, memoryBytes: s.job.GetSpec().GetLimits().GetMaxMemoryBytes(),
 		timeZone: s.job.GetSpec().GetTimeZone(),
 	}
@@ -75,10 +121,14 @@ func (x *process) mayServe(job *workpb.JobContext) bool {
 // adopt takes over an idle process with the given key for one batch, or returns nil. The process's previous step
 // may still be open, because a queued job can start before the worker learns that the previous job has ended. The
 // caller holds the pool's mutex.
-func (s *pooledStep) adopt(key reuseKey) *process {
+func (s *pooledStep) adopt(key reuseKey, a *processor.Attempt) *process {
 	for _, x := range slices.Backward(s.pool.processes) {
 		if x.idle() && x.reusable() && x.key == key {
 			x.cancelExpiry()
+			if x.of.job.GetJob() != s.job.GetJob() && a.Note != nil {
+				a.Note(note.ReusedProcess.New())
+			}
+			python.ApplyJobSettings(x.Step, s.planned.GetPython())
 			x.of = s
 			x.batches++
 			return x

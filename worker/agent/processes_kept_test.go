@@ -70,7 +70,6 @@ func TestKeptProcessServesOnlyIdenticalSteps(t *testing.T) {
 		"code":      func(j *warmJob) { j.options.Module = "other" },
 		"arguments": func(j *warmJob) { j.options.Args = map[string]string{"n": "1"} },
 		"variables": func(j *warmJob) { j.options.Env["A"] = "2" },
-		"stage":     func(j *warmJob) { j.attempt.Stage = "other" },
 		"time zone": func(j *warmJob) { j.Spec.TimeZone = "Asia/Tokyo" },
 		"GPUs":      func(j *warmJob) { j.attempt.LeasedGPUs = 1 },
 		"threads":   func(j *warmJob) { j.attempt.Threads = 2 },
@@ -91,6 +90,29 @@ func TestKeptProcessServesOnlyIdenticalSteps(t *testing.T) {
 			w.want("-1 +3 -3")
 		})
 	}
+}
+
+func TestKeptProcess_ServesOtherPlansWithTheSameFiles(t *testing.T) {
+	w := &poolWatcher{T: t, pool: newProcessPool(1, nil)}
+	w.pool.retainUploads = func(job uint64) func() error {
+		return func() error { w.events = append(w.events, fmt.Sprint("released", job)); return nil }
+	}
+	for i, checksum := range []string{"a", "a", "b", "", ""} {
+		j := newWarmJob(uint64(i))
+		j.Uploads = []*pb.Upload{{Sha256: []byte(checksum)}, {Name: "data", Program: true, SameAs: 1}}
+		j.attempt.Stage = fmt.Sprint(i)
+		j.attempt.Note = func(n *pb.Note) { w.events = append(w.events, n.GetKind()) }
+		j.attempt.Programs = func() (string, error) { return "", nil }
+		j.planned.JobStage = uint32(i)
+		j.planned.GetPython().Function = "<script>:f"
+		j.planned.GetPython().Json = i == 1
+		j.options.Module = fmt.Sprintf("# millrace-version: %d\ncode", i)
+		if i == 0 {
+			j.batch = func(a *processor.Attempt) error { _, err := a.Programs(); return err }
+		}
+		w.finish(j)
+	}
+	w.want("+0 reused_process -0 released0 released1 +2 -2 +3 -3 +4")
 }
 
 func TestKeptProcessExpiresAfterItsLastJob(t *testing.T) {
@@ -139,7 +161,7 @@ func TestProcessesThatAreNotKept(t *testing.T) {
 		want   string
 	}{
 		"uploaded input": {func(j *warmJob) { j.Uploads = []*pb.Upload{{}} }, "+1"},
-		"uploaded code":  {func(j *warmJob) { j.Uploads = []*pb.Upload{{Program: true}} }, "note +1 -1"},
+		"uploaded code":  {func(j *warmJob) { j.Uploads = []*pb.Upload{{Program: true}} }, "+1"},
 		"tables":         {func(j *warmJob) { j.planned.Tables = []*workpb.Table{{}} }, "note +1 -1"},
 		"plain program":  {func(j *warmJob) { j.planned.Processor = &workpb.Step_Command{} }, "+1 -1"},
 		"failed call": {func(j *warmJob) {

@@ -41,6 +41,7 @@ func (a *Agent) makeRunner() {
 		a.engine.Warm()
 	}
 	a.processes = newProcessPool(c.Slots, c.GPUs)
+	a.processes.retainUploads = func(job uint64) func() error { return a.runner.Uploads.Retain(job) }
 	a.processes.memoryBytes = c.MemoryBytes
 	a.processes.warn = a.warnOfExit
 	maxCopyBytes := c.TempBytes

@@ -303,6 +303,7 @@ func (r *reporter) printWarnings(job *pb.Job) {
 // routineWarnings are about speed or memory, or recur in the runs of a healthy job. Under cron, each would cause a mail.
 var routineWarnings = []*note.Kind{
 	note.Restarted, note.UnboundedDistinct, note.LargeBroadcast, note.SharedConcurrency, note.UnplannedAsync, note.LimitWaits,
+	note.ReusedProcess,
 	note.SkippedExisting, note.SkippedCompanions, note.SkippedChanged, note.RenamedFiles,
 }
 

@@ -28,17 +28,9 @@ func attachments(spec *pb.JobSpec) (paths []string) {
 // job's programs run.
 func (u *uploadList) addAttachments(spec *pb.JobSpec) error {
 	for _, path := range attachments(spec) {
-		info, err := os.Stat(path)
-		if err != nil {
+		if err := u.addProgramAs(filepath.Base(path), path); err != nil {
 			return invalid("the attachment of a Python module: %v", err)
 		}
-		u.add(&pb.Upload{
-			Path:              path,
-			Name:              filepath.Base(path),
-			SizeBytes:         info.Size(),
-			ModifiedUnixNanos: info.ModTime().UnixNano(),
-			Program:           true,
-		})
 	}
 	return nil
 }

@@ -66,6 +66,8 @@ var (
 	NotKeptWarm = row("not_kept_warm", Warning,
 		"--keep-warm has no effect on a step that uses $files, because they are deleted with the "+
 			"job: have your code read them from a folder that the workers can access")
+	ReusedProcess = row("reused_process", Warning,
+		"the job reused a process that an earlier job kept warm, with the models and variables that it had loaded")
 	MissingTimeZone = row("missing_time_zone", Warning,
 		"a worker has no file for the time zone $zone, so its programs and Python functions may use UTC instead: install tzdata on every machine, and check the zone's spelling")
 	MixedBuilds = row("mixed_builds", Warning,

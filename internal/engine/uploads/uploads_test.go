@@ -225,3 +225,40 @@ func TestAChangedProgramIsNotCopied(t *testing.T) {
 		}
 	}
 }
+
+func TestModuleRoot_RefusesNamesThatLeaveIt(t *testing.T) {
+	for _, name := range []string{"../programs/run", "/etc/run", "a/../../run", ""} {
+		in := store.NewMemory()
+		files := New(in, t.TempDir(), 100).Of(t.Context(), uploaded(t, in, "./<modules>/"+name, "x"))
+		if _, err := files.ModuleRoot(); err == nil || files.HasPrograms() {
+			t.Errorf("%q was accepted", name)
+		}
+	}
+}
+
+func TestRetain_KeepsFilesUntilTheJobAndAllHoldersEnd(t *testing.T) {
+	for _, script := range []string{"end release release", "release release end", "end retry release release end"} {
+		in := store.NewMemory()
+		job := uploaded(t, in, "./<modules>/home/a.py", "x")
+		u := New(in, t.TempDir(), 100)
+		root, err := u.Of(t.Context(), job).ModuleRoot()
+		releases := []func() error{u.Retain(7), u.Retain(7)}
+		for action := range strings.FieldsSeq(script) {
+			if _, missing := os.Stat(root + "/home/a.py"); err != nil || missing != nil {
+				t.Fatalf("%s, before %s: %v, %v", script, action, err, missing)
+			}
+			switch action {
+			case "end":
+				err = u.End(7)
+			case "retry":
+				u.Of(t.Context(), job)
+			case "release":
+				err = releases[0]()
+				releases = releases[1:]
+			}
+		}
+		if _, err := os.Stat(root); err == nil {
+			t.Errorf("%s: the files remain", script)
+		}
+	}
+}

@@ -16,6 +16,7 @@ from ._errors import plain
 from ._options import note_text, with_option_names
 
 _LOG_LINES = 40  # kept for the error of a binary that has crashed
+_ROUTINE = ("state_lost", "reused_process")  # the warnings that quiet=True hides
 _END_SECONDS = 2  # for reading the last events of a binary that has stopped
 
 
@@ -119,7 +120,7 @@ class Events:
                 self.hints.append(note_text(note))
             case {"note": note}:
                 is_hint = note["severity"] not in ("SEVERITY_NOTICE", "SEVERITY_WARNING")
-                is_routine = note["kind"] == "state_lost" and note["severity"] == "SEVERITY_WARNING"
+                is_routine = note["kind"] in _ROUTINE and note["severity"] == "SEVERITY_WARNING"
                 self.note(note_text(note), hint=is_hint or is_routine)
             case {"program_output": {"text": text}}:
                 self._progress.print(text if self._trusted else plain(text))

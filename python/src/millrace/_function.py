@@ -5,14 +5,12 @@ from __future__ import annotations
 import binascii
 import functools
 import inspect
-import os
 import pickle
 import re
 import sys
 import zlib
 from collections.abc import Callable, Mapping, Sequence
 from copy import deepcopy
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from . import _loader
@@ -97,7 +95,7 @@ class Function:
         label = f"<script-{len(job.versions) + 1}>:{name}" if job.versions else f"<script>:{name}"
         job.versions[label] = functools.partial(self._version, packed.imports)
         shipment = Shipment({}, {}) if job.target.kind == "local" else plan_shipment(packed.imports)
-        module = _module(name, self._parcel(packed, shipment, job), job.folder)
+        module = _module(name, self._parcel(packed, shipment, job), job)
         options: dict[str, Any] = {"module": shipment.directive() + module}
         if job.target.kind == "local":
             options["interpreter"] = sys.executable
@@ -154,15 +152,19 @@ def is_async(function: object) -> bool:
     return inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
 
 
-def _module(name: str, parcel: bytes, folder: Path) -> str:
+def _module(name: str, parcel: bytes, job: Job) -> str:
     """Returns the text of the module that loads a parcel."""
     header = inline = attached = ""
     if len(parcel) <= _INLINE_BYTES:
         inline = binascii.b2a_base64(zlib.compress(parcel, 1)).decode()
     else:
-        attached = str(folder / f"function-{os.urandom(16).hex()}.pickle")
-        Path(attached).write_bytes(parcel)
-        header = f"# millrace-attach: {attached}\n"
+        import hashlib
+
+        path = job.folder / f"function-{hashlib.sha256(parcel).hexdigest()}.pickle"
+        path.write_bytes(parcel)
+        header = f"# millrace-attach: {path}\n"
+        # The folder differs in each job, and would prevent a cluster from reusing a process.
+        attached = path.name if job.target.kind == "cluster" else str(path)
     arguments = _loader.python_version(), inline, attached
     return header + _MODULE.format(arguments=arguments, loader=inspect.getsource(_loader), name=name)
 

@@ -57,7 +57,7 @@ func variables(a *processor.Attempt, in processor.Input) map[string]string {
 }
 
 // environment returns the environment for a new process. A warm program doesn't get the variables that describe a
-// batch, because it serves many batches. Likewise, a process that may serve many jobs doesn't get the job's ID.
+// batch, because it serves many batches. Likewise, a process that may serve many jobs doesn't get the job's ID or stage.
 func (p *program) environment(a *processor.Attempt, in processor.Input, cell *box.Cell, mark string) []string {
 	env := append(p.withDefaults(withResources(p.base(), a), a), markName+"="+mark)
 	for name, folder := range cell.FolderVariables() {
@@ -68,6 +68,7 @@ func (p *program) environment(a *processor.Attempt, in processor.Input, cell *bo
 	described := variables(a, in)
 	if a.KeepWarm {
 		delete(described, "MILLRACE_JOB")
+		delete(described, "MILLRACE_STAGE")
 	}
 	for name, value := range described {
 		if name == "MILLRACE_JOB" || name == "MILLRACE_STAGE" || value != "" && !p.step.GetOptions().GetWarm() {

@@ -9,8 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from millrace import _program
-
 RULES = """
 import importlib.resources, os
 def files(_):
@@ -38,16 +36,13 @@ def run(cluster, tmp_path, monkeypatch):
     return run
 
 
-def test_a_package_arrives_with_its_data_and_without_secrets(run, cluster):
-    done = run("""
+def test_a_package_arrives_with_its_data_and_without_secrets(run):
+    run("""
 results = client.map(rules.read, ["en.txt", ".env"], max_bad=1, retries=0)
 assert list(results) == ["spam"]
 assert f'File "{rules.__file__}"' in results.bad[0].trace
 assert "/uploads-" not in list(client.map(rules.folder, [1]))[0]
-print(results.run.id)
 """)
-    command = [_program.find(), "get", done.stdout.strip(), "--server", cluster.server]
-    assert "rules/en.txt" in subprocess.check_output(command, text=True)
 
 
 def test_omitted_data_is_reported_and_can_be_named(run):

@@ -76,7 +76,7 @@ class Shipment(NamedTuple):
 
 
 def plan_shipment(imports: Iterable[str]) -> Shipment:
-    """Returns the modules to send for some imports, and warns about those that workers must have installed."""
+    """Returns the modules to send for some imports, and warns about those that must be installed."""
     from ._pack import warn
 
     modules, shipment = travelling(imports), Shipment({}, {})

@@ -1,0 +1,26 @@
+package cli
+
+import (
+	"os"
+	"os/exec"
+	"testing"
+
+	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/tests/must"
+)
+
+func TestUploadedPackage_IsReportedAndOutlastsItsJob(t *testing.T) {
+	if _, err := exec.LookPath("python3"); err != nil {
+		t.Skip(err)
+	}
+	c := retryCluster(t, texts{
+		"a.txt": "a\n", "pk/__init__.py": "", "pk/words": "", "pk/.env": "",
+		"f.py": "import os, pk\ndef f(_): return [name for name in os.listdir('pk') if name[0] != '_']",
+	})
+	must.OK(t, os.Symlink("../f.py", c.dir+"/pk/link"))
+	const submit = "submit --wait --upload --keep-warm 1m --python f.py:f a.txt --output-format lines"
+	for _, kind := range []*note.Kind{note.PackageData, note.PackageDataOmitted, note.ReusedProcess} {
+		c.provoke(c.words(submit), kind)
+	}
+	c.want(c.line(submit), 0, "words\n")
+}

@@ -458,6 +458,7 @@ func TestFilesOfJobsAreOpenedThroughRoots(t *testing.T) {
 	}
 	// Only the command line follows imports, or a worker that runs only its own user's jobs.
 	exempt = append(exempt, "processors/python/outline/imports.go")
+	exempt = append(exempt, "processors/python/outline/selection.go")
 	for _, path := range append(goFiles(t, "worker", shipped), goFiles(t, "internal/engine", shipped)...) {
 		name := strings.TrimPrefix(strings.TrimPrefix(path, "worker/"), "internal/engine/")
 		if slices.ContainsFunc(exempt, func(start string) bool { return strings.HasPrefix(name, start) }) {

@@ -47,7 +47,8 @@ type job struct {
 	programs    map[string]int          // index into files by program file name; see output.LatestPrograms
 	at          map[string]int          // index into files by client path, for inputs and tables
 
-	writes sandboxdir.WriteDetector // searches the programs' working directory
+	writes       sandboxdir.WriteDetector // searches the programs' working directory
+	moduleWrites sandboxdir.WriteDetector // searches the copies of Python modules
 }
 
 // New returns an Uploads that reads from a store and caches copies in a folder. The argument `most` limits the

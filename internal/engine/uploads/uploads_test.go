@@ -262,3 +262,18 @@ func TestRetain_KeepsFilesUntilTheJobAndAllHoldersEnd(t *testing.T) {
 		}
 	}
 }
+
+func TestFindWritten_CoversModules(t *testing.T) {
+	in := store.NewMemory()
+	files := New(in, t.TempDir(), 100).Of(t.Context(), uploaded(t, in, "./<modules>/home/a.py", "x"))
+	root, err := files.ModuleRoot()
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := os.WriteFile(root+"/home/saved", nil, 0o600); err != nil {
+		t.Fatal(err)
+	}
+	if got := files.FindWritten(); got != "/home/saved" {
+		t.Errorf("found %q", got)
+	}
+}

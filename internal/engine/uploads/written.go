@@ -6,18 +6,28 @@ import (
 	"github.com/millrace/millrace/internal/engine/sandboxdir"
 )
 
-// FindWritten returns the name of a file that programs have created or changed in the working directory that Programs
-// returns, or "" if it finds none.
+// FindWritten returns the name of a file that programs have created or changed in the folder that Programs or
+// ModuleRoot returns, or "" if it finds none.
 func (f *Files) FindWritten() string {
-	if !f.HasPrograms() {
+	if f == nil || len(f.programs) == 0 {
 		return ""
 	}
-	folder, err := sandboxdir.Open(f.programFolder())
+	if name := f.findWrittenIn(f.programFolder(), &f.writes); name != "" {
+		return name
+	}
+	if name := f.findWrittenIn(f.moduleFolder(), &f.moduleWrites); name != "" {
+		return "/" + name // the path on the client
+	}
+	return ""
+}
+
+func (f *Files) findWrittenIn(path string, writes *sandboxdir.WriteDetector) string {
+	folder, err := sandboxdir.Open(path)
 	if err != nil { // no program has started
 		return ""
 	}
 	defer folder.Close()
-	return f.writes.FindFile(folder, func(name string) bool {
+	return writes.FindFile(folder, func(name string) bool {
 		return sandboxdir.IsHiddenOrCache(name) || f.uploads.isUnchangedCopy(folder, name)
 	})
 }

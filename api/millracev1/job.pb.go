@@ -2185,7 +2185,10 @@ type PythonOptions struct {
 	// Delete a key's state when no record has arrived for that key for this long, or when the input ends.
 	// Before the state is deleted, the function is called once more with None as the record. By default,
 	// state never expires.
-	StateTtl      *durationpb.Duration `protobuf:"bytes,16,opt,name=state_ttl,json=stateTtl,proto3" json:"state_ttl,omitempty"`
+	StateTtl *durationpb.Duration `protobuf:"bytes,16,opt,name=state_ttl,json=stateTtl,proto3" json:"state_ttl,omitempty"`
+	// The packages to install with uv on each worker, as the text of a requirements file. The command line
+	// replaces a line such as "-r requirements.txt" with the content of that file.
+	Requirements  string `protobuf:"bytes,17,opt,name=requirements,proto3" json:"requirements,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2330,6 +2333,13 @@ func (x *PythonOptions) GetStateTtl() *durationpb.Duration {
 		return x.StateTtl
 	}
 	return nil
+}
+
+func (x *PythonOptions) GetRequirements() string {
+	if x != nil {
+		return x.Requirements
+	}
+	return ""
 }
 
 // How to run a program.
@@ -3498,7 +3508,7 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x06stages\x18\x01 \x03(\v2\x12.millrace.v1.StageB\x04\xc8\xf3\x18\x02R\x06stages\x12\x1a\n" +
 	"\x05until\x18\x02 \x01(\tB\x04\xc8\xf3\x18\x02R\x05until\x12#\n" +
 	"\n" +
-	"max_rounds\x18\x03 \x01(\rB\x04\xc8\xf3\x18\x02R\tmaxRounds\"\x85\x06\n" +
+	"max_rounds\x18\x03 \x01(\rB\x04\xc8\xf3\x18\x02R\tmaxRounds\"\xaf\x06\n" +
 	"\rPythonOptions\x12\x1c\n" +
 	"\x06module\x18\x01 \x01(\tB\x04\xc8\xf3\x18\x02R\x06module\x12&\n" +
 	"\vinterpreter\x18\x02 \x01(\tB\x04\xc8\xf3\x18\x02R\vinterpreter\x12\x1e\n" +
@@ -3516,7 +3526,8 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\bgroup_by\x18\r \x03(\tB\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\tR\agroupBy\x12\x1c\n" +
 	"\x06splits\x18\x0e \x01(\bB\x04\xc8\xf3\x18\x02R\x06splits\x12\x1f\n" +
 	"\bstate_by\x18\x0f \x03(\tB\x04\xc8\xf3\x18\x02R\astateBy\x12<\n" +
-	"\tstate_ttl\x18\x10 \x01(\v2\x19.google.protobuf.DurationB\x04\xc8\xf3\x18\x04R\bstateTtl\x1a7\n" +
+	"\tstate_ttl\x18\x10 \x01(\v2\x19.google.protobuf.DurationB\x04\xc8\xf3\x18\x04R\bstateTtl\x12(\n" +
+	"\frequirements\x18\x11 \x01(\tB\x04\xc8\xf3\x18\x02R\frequirements\x1a7\n" +
 	"\tArgsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a6\n" +

@@ -132,6 +132,7 @@ var bounds = sync.OnceValue(func() map[protoreflect.FullName]bound {
 		"millrace.v1.Repeat.max_rounds":             {1, MaxRounds, 0},
 		"millrace.v1.Stage.columns":                 {0, maxColumnsBytes, 0},
 		"millrace.v1.PythonOptions.module":          {0, MaxInlineBytes, 0},
+		"millrace.v1.PythonOptions.requirements":    {0, MaxInlineBytes, 0},
 		"millrace.v1.PythonOptions.interpreter":     {0, MaxPathBytes, 0},
 		"millrace.v1.PythonOptions.size":            {0, maxCallRecords, 0},
 		"millrace.v1.PythonOptions.inputs":          {0, maxNamedColumns, MaxKeyBytes},

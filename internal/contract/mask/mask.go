@@ -34,14 +34,30 @@ const ellipsis = "…"
 // still hides passwords that are written in a common syntax, and the values in a message's `env` fields.
 type Secrets []string
 
-// Of returns a job's secrets: the values of its environment variables, and any secret of its output.
+// Of returns a job's secrets: the values of its environment variables, the credentials in its requirements, and any
+// secret of its output.
 func Of(spec *pb.JobSpec) Secrets {
 	var values []string
 	for _, stage := range jobspec.Stages(spec) {
 		values = slices.AppendSeq(values, maps.Values(stage.GetCommandOptions().GetEnv()))
 		values = slices.AppendSeq(values, maps.Values(stage.GetPythonOptions().GetEnv()))
+		values = append(values, urlCredentials(stage.GetPythonOptions().GetRequirements())...)
 	}
 	return Secrets{endpoint.OutputOf(spec.GetSink()).Secret}.With(spellings(values))
+}
+
+// urlCredentials returns the password of each URL in a text. If a URL has only a user name, it returns that name,
+// because package indexes and Git hosts accept a token there.
+func urlCredentials(text string) (values []string) {
+	for word := range strings.FieldsSeq(text) {
+		_, rest, _ := strings.Cut(word, "://")
+		authority, _, _ := strings.Cut(rest, "/")
+		if at := strings.LastIndexByte(authority, '@'); at >= 0 {
+			user, password, _ := strings.Cut(authority[:at], ":")
+			values = append(values, cmp.Or(password, user))
+		}
+	}
+	return values
 }
 
 // spellings returns the values together with other forms in which they may appear. An error message may escape a

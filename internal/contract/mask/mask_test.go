@@ -112,3 +112,11 @@ func TestAnExcerptFits(t *testing.T) {
 		}
 	}
 }
+
+func TestOf_HidesCredentialsInRequirements(t *testing.T) {
+	const text = "-i https://ann:hunter2@host/simple\nx @ git+https://0123abcd@host/x@release\n"
+	spec := &pb.JobSpec{Stages: []*pb.Stage{{PythonOptions: &pb.PythonOptions{Requirements: text}}}}
+	if got := Of(spec).Text(text); got != "-i https://ann:(hidden)@host/simple\nx @ git+https://(hidden)@host/x@release\n" {
+		t.Errorf("got %q", got)
+	}
+}

@@ -428,7 +428,7 @@ class Repeat(_message.Message):
     def __init__(self, stages: _Optional[_Iterable[_Union[Stage, _Mapping]]] = ..., until: _Optional[str] = ..., max_rounds: _Optional[int] = ...) -> None: ...
 
 class PythonOptions(_message.Message):
-    __slots__ = ("module", "interpreter", "batches", "size", "threads", "args", "format", "env", "environment", "inputs", "column", "filter", "group_by", "splits", "state_by", "state_ttl")
+    __slots__ = ("module", "interpreter", "batches", "size", "threads", "args", "format", "env", "environment", "inputs", "column", "filter", "group_by", "splits", "state_by", "state_ttl", "requirements")
     class ArgsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -459,6 +459,7 @@ class PythonOptions(_message.Message):
     SPLITS_FIELD_NUMBER: _ClassVar[int]
     STATE_BY_FIELD_NUMBER: _ClassVar[int]
     STATE_TTL_FIELD_NUMBER: _ClassVar[int]
+    REQUIREMENTS_FIELD_NUMBER: _ClassVar[int]
     module: str
     interpreter: str
     batches: bool
@@ -475,7 +476,8 @@ class PythonOptions(_message.Message):
     splits: bool
     state_by: _containers.RepeatedScalarFieldContainer[str]
     state_ttl: _duration_pb2.Duration
-    def __init__(self, module: _Optional[str] = ..., interpreter: _Optional[str] = ..., batches: bool = ..., size: _Optional[int] = ..., threads: bool = ..., args: _Optional[_Mapping[str, str]] = ..., format: _Optional[_Union[PythonFormat, str]] = ..., env: _Optional[_Mapping[str, str]] = ..., environment: _Optional[str] = ..., inputs: _Optional[_Iterable[str]] = ..., column: _Optional[str] = ..., filter: bool = ..., group_by: _Optional[_Iterable[str]] = ..., splits: bool = ..., state_by: _Optional[_Iterable[str]] = ..., state_ttl: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+    requirements: str
+    def __init__(self, module: _Optional[str] = ..., interpreter: _Optional[str] = ..., batches: bool = ..., size: _Optional[int] = ..., threads: bool = ..., args: _Optional[_Mapping[str, str]] = ..., format: _Optional[_Union[PythonFormat, str]] = ..., env: _Optional[_Mapping[str, str]] = ..., environment: _Optional[str] = ..., inputs: _Optional[_Iterable[str]] = ..., column: _Optional[str] = ..., filter: bool = ..., group_by: _Optional[_Iterable[str]] = ..., splits: bool = ..., state_by: _Optional[_Iterable[str]] = ..., state_ttl: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., requirements: _Optional[str] = ...) -> None: ...
 
 class CommandOptions(_message.Message):
     __slots__ = ("input_format", "output_format", "tag", "ok_exit", "shell", "warm", "each_line", "env")

@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"maps"
+	"os/exec"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -166,11 +167,14 @@ func (a *Agent) findPythons() error {
 	return nil
 }
 
-// programPaths returns the files and folders of the Python environments, and of the allowed programs that are
-// given as paths. It leaves out any path that a job could replace with a symbolic link.
+// programPaths returns the files and folders of the Python environments, of their installer, and of the allowed
+// programs that are given as paths. It leaves out any path that a job could replace with a symbolic link.
 func (a *Agent) programPaths() (paths []string) {
 	for _, name := range slices.Sorted(maps.Keys(a.pythons)) {
 		paths = append(paths, a.pythons[name].Paths...)
+	}
+	if installer, err := exec.LookPath(python.Installer); err == nil {
+		paths = append(paths, installer)
 	}
 	return slices.DeleteFunc(append(paths, a.config.AllowCommands...), func(path string) bool {
 		return filepath.Base(path) == path || a.config.Roots.CheckFixed(path) != nil

@@ -94,6 +94,9 @@ func (t *talk) borrow() (*process, error) {
 	warm.State = p
 	p.loaded = p.expect(t.attempt)
 	err = p.send(t.ctx, p.loaded, func(to io.Writer) error {
+		if err := t.sendRequirements(to, p.loaded.request); err != nil {
+			return err
+		}
 		if err := writeFrame(to, 'P', 0, []byte(t.runner)); err != nil {
 			return err
 		}

@@ -3,6 +3,7 @@
 #
 # A frame starts with a letter, the number of its request, and the length of its content.
 # The worker sends:
+#   I  the requirements, if any, which requirements.py installs before this program starts
 #   P  the source of this program, which boot.py reads
 #   K  its cached bytecode, if any; boot.py answers with a frame K, which is empty unless it had to compile
 #   N  a table's name, pickled; the frames C up to the next N or M have its records

@@ -27,12 +27,13 @@ var compiledRunners = runnerCache{code: map[runnerKey][]byte{}}
 type runnerKey struct {
 	user    string
 	uploads string            // the job's own folder of uploaded programs, if any
-	start   [sha256.Size]byte // a hash of the interpreter's path, the environment variables and the runner's source
+	start   [sha256.Size]byte // a hash of the interpreter's path, the variables, the requirements and the runner's source
 }
 
 // runnerKey returns the key for a process that the batch starts.
 func (t *talk) runnerKey() runnerKey {
-	key := runnerKey{user: t.user, start: sha256.Sum256(fmt.Appendf(nil, "%q %q %s", t.interpreter, t.options.GetEnv(), t.runner))}
+	start := fmt.Appendf(nil, "%q %q %q %s", t.interpreter, t.options.GetEnv(), t.options.GetRequirements(), t.runner)
+	key := runnerKey{user: t.user, start: sha256.Sum256(start)}
 	if t.attempt.Programs != nil {
 		key.uploads, _ = t.attempt.Programs() // after an error, the process wouldn't have started
 	}

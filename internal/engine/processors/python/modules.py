@@ -94,7 +94,9 @@ class Probe:
         place_module(settings)
         kind = written_kind(settings)
         self.asynchronous = kind == "async"
-        if kind == "unknown" and self.may_import:
+        if kind == "unknown":
+            if not self.may_import:
+                raise Refused("only an import can tell whether the function is async", "ineligible")
             self.asynchronous = wraps_async(find(run_module(settings), settings["path"], settings["function"])[2])
 
     def serve(self):

@@ -141,6 +141,10 @@ func newFunction(step *workpb.PythonStep, start string, in *box.Box) *function {
 	f.keepsEmptyColumns = step.GetKeepsEmptyColumns()
 	f.unused = step.GetUnused()
 	f.sandboxed = in.Sandboxed()
+	if requirements := f.options.GetRequirements(); requirements != "" {
+		program.Argv = []string{f.interpreter, "-c", requirementsCode}
+		f.installSettings = installSettings(requirements, in)
+	}
 	if f.options.GetFilter() {
 		f.columns = []*workpb.Column{verdict}
 	}
@@ -185,6 +189,8 @@ type function struct {
 	unused       []string         // the declared columns that no later stage uses
 
 	keepsEmptyColumns bool // see workpb.PythonStep.KeepsEmptyColumns
+
+	installSettings pickle // nil unless the step has requirements
 
 	runner      string // the source of the Python program that calls the function
 	interpreter string

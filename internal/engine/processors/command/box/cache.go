@@ -37,6 +37,10 @@ func (b *Box) User() string {
 	return b.user
 }
 
+// UserCache returns the cache folder of the user that was passed to For, or "" if programs have no cache. That user's
+// programs control the folder's content.
+func (b *Box) UserCache() string { return b.cache }
+
 // openCache creates the folder that contains each user's cache folder. If that fails, programs run without a
 // cache.
 func (b *Box) openCache() {

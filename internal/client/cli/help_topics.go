@@ -19,7 +19,7 @@ var helpTopics = []helpTopic{
 	}},
 	{"steps", "placeholders, chains, and more about programs and functions", stepsHelp, []flagGroup{
 		{"Run a program", []string{"tag", "unordered", "keep-order", "colsep", "batch-format", "command-format", "command-output", "columns", "warm", "upload-file"}},
-		{"Call a function", []string{"python-arg", "threads", "state-by", "state-ttl", "python-interpreter", "function"}},
+		{"Call a function", []string{"python-arg", "threads", "state-by", "state-ttl", "requirements", "python-interpreter", "function"}},
 	}},
 	{"scripts", "repeating a run, and saving events and bad records to files", scriptsHelp, []flagGroup{
 		{"Repeat a run", []string{ifChangedFlag, "temporary-key", "keep", "store", "name"}},

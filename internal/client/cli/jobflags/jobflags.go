@@ -138,6 +138,9 @@ func (f *Flags) finish(job *Job) (*Job, error) {
 	if err := embedModules(spec); err != nil {
 		return nil, err
 	}
+	if err := embedRequirements(spec); err != nil {
+		return nil, err
+	}
 	job.LocalTimeZone = spec.GetTimeZone() == ""
 	if job.LocalTimeZone {
 		spec.TimeZone = LocalTimeZone()

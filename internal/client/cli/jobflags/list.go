@@ -239,6 +239,9 @@ func (f *Flags) python() {
 		"keep a state for each value of these columns, and call the function as f(record, state)", parseList).inStages(pythonStages)
 	f.field("state-ttl", "stages[].python_options.state_ttl",
 		"when a key has received no record for this long, call the function with None and drop the key's state").inStages(pythonStages)
+	flag(f, "requirements", "stages[].python_options.requirements", "file",
+		"install the packages in this requirements file for the function; each worker needs uv",
+		func(path string) (string, error) { return readRequirements(path, nil) }).inStages(pythonStages)
 	f.text("python-interpreter", "stages[].python_options.interpreter", "program", "the Python to run (default: the active virtual environment, or python3)").inStages(pythonStages)
 }
 

@@ -99,6 +99,8 @@ class Job:
         if flags.get("env") and not any("python" in stage for stage in spec.get("stages", [])):
             raise TypeError("env= can only be used with a function: give it to map or map_batches")
         flags = {**self.target.options, **{name: value for name, value in flags.items() if value is not None}}
+        if not any("python" in stage for stage in spec.get("stages", [])):
+            flags.pop("requirements", None)  # a client with this option also runs plain queries
         if "ssh" in flags and self.target.kind == "local":  # it would trust the hosts like this machine
             raise TypeError("ssh= is not an option of a job: use mill.ssh(hosts).map, .read or .sql")
         self._is_incremental = bool(flags.get("incremental"))

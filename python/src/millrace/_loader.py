@@ -25,6 +25,16 @@ def python_version() -> str:
     return f"{sys.implementation.name} {sys.version_info[0]}.{sys.version_info[1]}"
 
 
+def merge_paths(callers: list[str]) -> list[str]:
+    """Returns the import path for an interpreter other than the caller's, such as one with requirements.
+
+    The caller's folders before the standard library contain its own modules, so they stay first.
+    """
+    first_standard = f"/python{sys.version_info[0]}{sys.version_info[1]}.zip"
+    library = next((n for n, folder in enumerate(callers) if folder.endswith(first_standard)), 0)
+    return callers[:library] + sys.path + callers[library:]
+
+
 def load(version: str, inline: str, attached: str) -> tuple[Any, list[object]]:
     """Returns what the engine calls, and the shared values. The parcel is inline or an attached file."""
     if version != python_version():  # after an ImportError, the engine tries another worker
@@ -34,7 +44,7 @@ def load(version: str, inline: str, attached: str) -> tuple[Any, list[object]]:
         )
     parcel = _pickle.loads(read(attached) if attached else zlib.decompress(binascii.a2b_base64(inline)))
     is_callers = parcel["interpreter"] == sys.executable
-    sys.path[:] = parcel["path"] + sys.path if is_callers else sys.path + parcel["path"]
+    sys.path[:] = parcel["path"] + sys.path if is_callers else merge_paths(parcel["path"])
     sys.meta_path[:0] = SOURCES, Importer(parcel["modules"]), CopyFinder(parcel["copied"])
     for path, text in parcel["sources"].items():
         SOURCES.remember(path, text)

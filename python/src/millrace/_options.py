@@ -119,6 +119,7 @@ class Options(TypedDict, total=False):
     exchange_port: int | str
     python_interpreter: str
     python_env: str
+    requirements: str | os.PathLike[str]
     label: Mapping[str, str]
     priority: int
     weight: float

@@ -30,7 +30,10 @@ _STORE_OPTIONS = ("store", "key", "if_changed", "incremental")
 # These options also hold for the jobs of a Dataset's tables, and after `materialize`.
 _SHARED_OPTIONS = ("quiet", "max_bad", "time_zone", "slots", "max_memory")
 # These options also hold for the functions of a Dataset's tables.
-_CALL_OPTIONS = ("concurrency", "rate", "retries", "timeout", "env", "python_env", "python_interpreter")
+_CALL_OPTIONS = (
+    *("concurrency", "rate", "retries", "timeout", "env"),
+    *("python_env", "python_interpreter", "requirements"),
+)
 # If a shared step cuts a job in two, only the first part gets these options, and those of CSV.
 _SOURCE_OPTIONS = (
     *("format", "types", "all_text", "union_by_name", "encoding", "input_compression", "hive_partitioning"),

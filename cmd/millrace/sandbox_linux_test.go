@@ -19,13 +19,19 @@ type sandboxed struct {
 	keys *canary.Canary
 }
 
+// needBubblewrap skips the test unless systemPython can run in a sandbox.
+func needBubblewrap(t *testing.T) {
+	t.Helper()
+	if exec.Command("bwrap", "--unshare-pid", "--ro-bind", "/", "/", systemPython, "-c", "").Run() != nil {
+		t.Skip("SKIPPED: bubblewrap doesn't work here, or " + systemPython + " is missing")
+	}
+}
+
 // newSandboxed starts the cluster. Its data root has the scripts of testdata/sandbox.
 func (w *world) newSandboxed(flags ...string) sandboxed {
 	w.Helper()
 	needSQL(w.T)
-	if exec.Command("bwrap", "--unshare-pid", "--ro-bind", "/", "/", systemPython, "-c", "").Run() != nil {
-		w.Skip("SKIPPED: bubblewrap doesn't work here, or " + systemPython + " is missing")
-	}
+	needBubblewrap(w.T)
 	if err := os.CopyFS(w.path("data"), os.DirFS("testdata/sandbox")); err != nil {
 		w.Fatal(err)
 	}

@@ -55,6 +55,7 @@ func (c *calling) run(ctx context.Context, futile *atomic.Int64, links []chain.L
 	}
 	if c.lease.GetLastCall() {
 		rules.Retries = 0
+		rules.IsExtraAttempt = true
 	}
 	limits := jobspec.AllLimits(c.job.GetSpec())
 	rules.Timeout = limits.OfCalls(c.job.GetStage()).GetTimeout().AsDuration()

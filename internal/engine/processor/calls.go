@@ -40,6 +40,8 @@ type CallRules struct {
 	// FirstRetry is set if the batch consists of one record whose retry an earlier batch postponed. It is the
 	// number of the retry with which this batch continues. It is 0 for other batches.
 	FirstRetry int
+	// IsExtraAttempt means that the batch consists of one record that has used up its retries on another host.
+	IsExtraAttempt bool
 	// MayPostpone means that a retry can be left to a later batch, provided that MayStop is set too.
 	MayPostpone bool
 	// Timeout limits each call; 0 for no limit.

@@ -31,6 +31,9 @@ func (p *process) members() []int {
 	return []int{p.pid}
 }
 
+// MayHaveChildren returns true, because a program's children can't be listed on this platform.
+func (*process) MayHaveChildren() bool { return true }
+
 // killMarked does nothing, because processes that have left their group can't be found on this platform.
 func killMarked(string, int) {}
 

@@ -54,6 +54,12 @@ func (p *process) family() []int {
 	return slices.Concat(found, p.members(), p.orphans())
 }
 
+// MayHaveChildren reports whether anything other than the program and its sandbox is running in the program's family.
+func (p *process) MayHaveChildren() bool {
+	pids := slices.DeleteFunc(p.family(), func(pid int) bool { return nameOfAny([]int{pid}) == "" })
+	return len(slices.Compact(pids)) > 1
+}
+
 // writers lists the program's descendants that have its standard output, its standard error or {out} open.
 func (p *process) writers() []int {
 	var pipes []string

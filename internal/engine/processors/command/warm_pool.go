@@ -6,6 +6,7 @@ import (
 	"io"
 	"os"
 	"sync/atomic"
+	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/mask"
@@ -68,6 +69,16 @@ func (k *warmProcess) ReportTo(a *processor.Attempt) {
 	k.report.mu.Lock()
 	defer k.report.mu.Unlock()
 	k.report.attempt = a
+}
+
+// Stop is like Discard, but first gives an idle process some time to run its exit handlers and flush its files.
+func (k *warmProcess) Stop() {
+	k.stdin.Close()
+	select {
+	case <-k.exited:
+	case <-time.After(briefGrace):
+	}
+	k.Discard()
 }
 
 // Discard stops the process, and waits until it has ended. It may be called several times.

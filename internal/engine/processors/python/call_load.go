@@ -6,6 +6,7 @@ import (
 	"path/filepath"
 	"time"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 )
@@ -37,7 +38,12 @@ func (t *talk) acquire() error {
 	if err := t.attempt.Shutdown.Check(t.ctx, loaded.fault.exit, time.Since(began)); err != nil {
 		return err
 	}
-	return t.failure(t.explain(new(*loaded.fault)), nil)
+	f := t.explain(new(*loaded.fault))
+	// The same code has loaded before, so the outage that failed its calls may now be failing its constructor.
+	if f.kind == faultFatal && t.isReplacing() {
+		f.class = pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE
+	}
+	return t.failure(f, nil)
 }
 
 // join finds a process for the batch, and registers the batch as its user. That is either the process that the
@@ -82,7 +88,9 @@ func (t *talk) joinCommon() bool {
 
 // borrow takes a process from the pool. A newly started process is sent the runner, the tables and the module.
 func (t *talk) borrow() (*process, error) {
+	t.stopping.Lock()
 	warm, err := t.pool.Borrow(t.attempt, t.in)
+	t.stopping.Unlock()
 	if err != nil {
 		return nil, err
 	}

@@ -30,9 +30,10 @@ const (
 type faultKind string
 
 const (
+	faultRaised     faultKind = "raised"     // the function raised an ordinary exception
 	faultBad        faultKind = "bad"        // the function raised BadRecord
 	faultTimeout    faultKind = "timeout"    // the call was interrupted
-	faultStuck      faultKind = "stuck"      // the call has timed out, and is still running
+	faultStuck      faultKind = "stuck"      // the call has timed out, and it or one of its threads is still running
 	faultCrash      faultKind = "crash"      // the process has ended
 	faultFatal      faultKind = "fatal"      // no attempt can succeed
 	faultMissing    faultKind = "missing"    // the module lacks the function
@@ -44,6 +45,7 @@ type fault struct {
 	kind              faultKind
 	class             pb.OutcomeClass
 	reason, traceback string
+	site              errorSite
 	printed           string      // the end of the process's standard error
 	exit              *pb.Failure // set after a crash
 	took              time.Duration
@@ -105,11 +107,19 @@ func (t *talk) timedOut() *pb.Note {
 }
 
 // request calls the function for the block's records from b.next up to `end`. It marks a record as finished if its
-// call succeeds. It returns a fault if a call failed, or an error if the batch can't continue.
-func (t *talk) request(b *block, end int) (*fault, error) {
-	if err := t.awaitTurn(); err != nil {
+// call succeeds. It returns a fault if a call failed, or an error if the batch can't continue. The argument retry is
+// the number of the retry, or 0 for a first call.
+func (t *talk) request(b *block, end, retry int) (*fault, error) {
+	role := t.roleOf(end-b.next, retry)
+	endCall, err := t.admitCall(role)
+	if err != nil {
 		return nil, err
 	}
+	if err := t.awaitTurn(); err != nil {
+		endCall()
+		return nil, err
+	}
+	failuresAtStart := t.processFailures()
 	a := t.process.expect(t.attempt)
 	began := time.Now()
 	endOffer := t.offerContent(a, b.unread(b.next, end))
@@ -119,6 +129,12 @@ func (t *talk) request(b *block, end int) (*fault, error) {
 		err = readErr
 	}
 	took := time.Since(began)
+	// A call without records says nothing about the process, since many models refuse or skip an empty table.
+	if f == nil && err == nil && end > b.next {
+		t.recordHealth(a, role, failuresAtStart)
+	}
+	endCall()
+
 	if f != nil {
 		t.callFailed(f, took)
 	}
@@ -152,6 +168,9 @@ func (t *talk) request(b *block, end int) (*fault, error) {
 		return nil, err
 	}
 	f = t.explain(a.fault)
+	if t.process.retired.Load() {
+		t.release() // don't leave anything running during the pause before a retry
+	}
 	t.callFailed(f, lastCall(took, finished+1))
 	// After a fatal fault, such as a result that can't be written, further calls would be wasted. Fail the batch
 	// now.
@@ -210,7 +229,7 @@ func (t *talk) setPace(sent, finished int) {
 
 // requestAlone is like request, but uses a process that runs no other call. A crash of a shared process fails all
 // of its calls, so only a call that runs alone shows whether its record causes the crash.
-func (t *talk) requestAlone(b *block, end int) (*fault, error) {
+func (t *talk) requestAlone(b *block, end, retry int) (*fault, error) {
 	t.release()
 	select {
 	case t.aloneSlots <- struct{}{}:
@@ -223,7 +242,7 @@ func (t *talk) requestAlone(b *block, end int) (*fault, error) {
 		t.alone = false
 		<-t.aloneSlots
 	}()
-	return t.request(b, end)
+	return t.request(b, end, retry)
 }
 
 // awaitTurn waits until a process has loaded the function, and then until the job's rate limit allows a call.
@@ -304,15 +323,15 @@ func (t *talk) describe(b *block, end int) string {
 }
 
 // explain adds details to a fault, such as the text that the process printed. If the failed call is still running,
-// explain also retires the process.
+// or has timed out and may have left a child process running, explain also retires the process.
 func (t *talk) explain(f *fault) *fault {
 	switch f.kind {
 	case faultBad:
 		return f
-	case faultStuck:
-		t.process.retired.Store(true)
-		fallthrough
-	case faultTimeout:
+	case faultStuck, faultTimeout:
+		if f.kind == faultStuck || t.process.MayHaveChildren() {
+			t.process.retired.Store(true)
+		}
 		f.reason = t.timedOut().GetText()
 	case faultCrash:
 		f.reason = "its process" + strings.TrimPrefix(f.reason, t.called)

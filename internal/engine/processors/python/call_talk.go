@@ -115,7 +115,7 @@ func (t *talk) callEmpty(b *block) (err error) {
 	case rules.For == 0 && !rules.Endless:
 		err = t.callBatch(b, 0)
 	case t.attempt.Position == 0, rules.Endless:
-		_, err = t.request(b, 0)
+		_, err = t.request(b, 0, 0)
 	}
 	return err
 }
@@ -154,7 +154,7 @@ func (t *talk) mayRepeat() bool {
 // resume runs a retry that an earlier batch postponed. The record to retry is this batch's only record.
 func (t *talk) resume(b *block) error {
 	b.repeats = b.next + 1
-	f, err := t.request(b, b.next+1)
+	f, err := t.request(b, b.next+1, t.attempt.Calls.Rules().FirstRetry)
 	if f != nil {
 		return t.settle(b, f)
 	}
@@ -165,7 +165,7 @@ func (t *talk) resume(b *block) error {
 // callEach calls a per-record function for the block's next record, and possibly for further records up to index
 // `end`.
 func (t *talk) callEach(b *block, end int) error {
-	f, err := t.request(b, end)
+	f, err := t.request(b, end, 0)
 	if f == nil {
 		return err
 	}
@@ -185,7 +185,7 @@ func (t *talk) callEach(b *block, end int) error {
 // callBatch calls a batch function with the block's records from b.next up to `end`. If the call fails, it splits
 // the records in half and calls the function for each half.
 func (t *talk) callBatch(b *block, end int) error {
-	f, err := t.request(b, end)
+	f, err := t.request(b, end, 0)
 	if f == nil {
 		return err
 	}
@@ -262,9 +262,9 @@ func (t *talk) retry(b *block, end int, f *fault) (_ *fault, err error) {
 		}
 		b.repeats = max(b.repeats, end)
 		if n >= retries && t.endsAlone(f) {
-			f, err = t.requestAlone(b, end)
+			f, err = t.requestAlone(b, end, n)
 		} else {
-			f, err = t.request(b, end)
+			f, err = t.request(b, end, n)
 		}
 		again = f != nil && (n < retries || f.shared)
 		if !again {

@@ -17,7 +17,7 @@
 #   R  a piece of the results, any number of times: whole pickles
 #   S  the new states of a function with state; see states.py
 #   D  the number of finished calls, and the bytes of their results. If the next call has failed,
-#      the failure's kind, message and traceback follow, separated by NUL.
+#      the failure's kind, message, traceback and site follow, separated by NUL.
 import _signal  # the modules signal and threading take milliseconds to import
 import _thread
 import faulthandler
@@ -190,6 +190,16 @@ def interrupt(_, frame):
     _signal.setitimer(_signal.ITIMER_REAL, 0.001)  # a frame may be half written
 
 
+def timeout_kind(threads_before):
+    """Classifies an interrupted call. It is stuck if its work may continue in a new thread or in an executor."""
+    for frame in sys._current_frames().values():
+        while frame:
+            if frame.f_code.co_name == "run" and frame.f_globals.get("__name__") == "concurrent.futures.thread":
+                return "stuck"
+            frame = frame.f_back
+    return "stuck" if _thread._count() > threads_before else "timeout"
+
+
 class Serial:
     """Answers one request at a time, in the main thread."""
 
@@ -225,6 +235,7 @@ class Serial:
                 _signal.signal(_signal.SIGALRM, interrupt)
                 _signal.setitimer(_signal.ITIMER_REAL, self.timeout + self.window)
             self.request = request
+            threads = _thread._count()
             outcome = call(arguments, results(self.wire, request))
             with self.fetching:
                 self.request = None
@@ -233,7 +244,8 @@ class Serial:
                 _signal.setitimer(_signal.ITIMER_REAL, 0)
             self.cursor[1] = 0
             self.cursor[0] = 0
-            self.wire.answer(request, *outcome)
+            kind = timeout_kind(threads) if isinstance(outcome[2], TimedOut) else "raised"
+            self.wire.answer(request, *outcome, kind)
             del arguments, outcome
 
     def call_each(self, groups, results):
@@ -342,8 +354,18 @@ def describe(error, kind):
     elif any(base.__name__ == "BadRecord" for base in type(error).__mro__):
         parts = "bad", text_of(error), ""
     else:
-        parts = "timeout" if isinstance(error, TimedOut) else kind, brief(error), traceback_of(error)
+        parts = kind, brief(error), traceback_of(error)
+    parts += (kind if kind == "timeout" else site_of(error),)  # a timeout interrupts an arbitrary line
     return b"\0".join(part.replace("\0", "").encode("utf-8", "replace") for part in parts)
+
+
+def site_of(error):
+    """Returns an error's type and the line that raised it."""
+    place, entry = "", error.__traceback__
+    while entry:
+        place = "%s:%s" % (entry.tb_frame.f_code.co_filename, entry.tb_lineno)
+        entry = entry.tb_next
+    return type(error).__name__ + " " + place
 
 
 def traceback_of(error):

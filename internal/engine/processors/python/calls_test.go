@@ -131,7 +131,7 @@ seen = set()
 
 func TestARetryGetsTheOriginalRecord(t *testing.T) {
 	f := module(t, "calls = []\ndef parse(r):\n    calls.append(r.pop('n'))\n    return str(calls[1])", nil)
-	f.under(processor.CallRules{Retries: 1}).yields(table(t, `[{"n": 7}]`, field("n", arrow.PrimitiveTypes.Int64)), "7")
+	f.under(processor.CallRules{Retries: 2}).yields(table(t, `[{"n": 7}]`, field("n", arrow.PrimitiveTypes.Int64)), "7")
 }
 
 func TestASlowRecordIsShownAndEndsItsBatch(t *testing.T) {

@@ -33,6 +33,7 @@ type process struct {
 	loaded  *answer        // the answer to the M request, which loads the function
 	users   map[*talk]bool // the batches that use the process; guarded by function.mu
 	retired atomic.Bool    // the process gets no new requests, and ends when its last user leaves
+	health  processHealth  // guarded by function.mu
 
 	runnerKey runnerKey // where the process's bytecode is cached
 
@@ -209,8 +210,9 @@ func (p *process) readFrame(letters string) bool {
 	default:
 		a.calls = int(binary.LittleEndian.Uint32(content))
 		a.results.valid = int64(binary.LittleEndian.Uint64(content[4:]))
-		if parts := strings.SplitN(strings.ToValidUTF8(string(content[doneBytes:]), "?"), "\x00", 3); len(parts) == 3 {
+		if parts := strings.SplitN(strings.ToValidUTF8(string(content[doneBytes:]), "?"), "\x00", 4); len(parts) == 4 {
 			a.fault = newFault(faultKind(parts[0]), p.Secrets().Whole(parts[1]), p.Secrets().Whole(parts[2]))
+			a.fault.site = errorSite(parts[3])
 		}
 		delete(p.open, a.request)
 		close(a.done)

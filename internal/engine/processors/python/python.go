@@ -32,6 +32,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"golang.org/x/sync/semaphore"
+
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -158,6 +160,8 @@ func newFunction(step *workpb.PythonStep, start string, in *box.Box) *function {
 		f.blockBytes = sharedBlockBytes
 		f.joining = make(chan struct{}, 1)
 		f.aloneSlots = make(chan struct{}, mostAlone)
+		f.admitting = semaphore.NewWeighted(1)
+		f.gate = semaphore.NewWeighted(wholeGate)
 	}
 	return f
 }
@@ -210,6 +214,11 @@ type function struct {
 	aloneSlots    chan struct{} // semaphore with one item for each call in requestAlone
 	mu            sync.Mutex
 	common        *process // the shared process; nil while no batch uses it
+
+	policy    replacementPolicy   // guarded by mu
+	admitting *semaphore.Weighted // a lock, held while a call is admitted to the shared process
+	gate      *semaphore.Weighted // held by the calls in the shared process; see wholeGate
+	stopping  sync.Mutex          // held while a replaced process exits, so that its successor waits
 }
 
 // takesWholeBatch reports whether the function gets each batch in one call.

@@ -71,6 +71,7 @@ class Shared:
             self.tasks[request].cancel()
 
         kind, in_thread = "raised", not self.asynchronous
+        threads = _thread._count()
         timer = self.timeout and self.loop.call_later(self.timeout, expire)
         try:
             pending, failure = await self.in_thread(call) if in_thread else (call(), None)
@@ -81,7 +82,7 @@ class Shared:
                 await settle(pending, results)
             self.wire.answer(request, 1, results.flush())
         except BaseException as error:
-            self.wire.answer(request, error=error, kind=kind)
+            self.wire.answer(request, error=error, kind=timeout_kind(threads) if kind == "timeout" else kind)
         if timer:
             timer.cancel()
 

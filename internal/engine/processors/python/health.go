@@ -1,0 +1,143 @@
+package python
+
+// An exception can break a process for all later calls, as a GPU's error state or a lost connection does. Much more
+// often, however, only the record is bad, and a new process would load a model for nothing. This file decides when to
+// replace a process, and call_replace.go does it. Neither adds a call.
+//
+//  1. A process is suspect from an exception or a timeout until a later call succeeds in it. That success shows that
+//     the error is harmless, so the same error makes no process suspect again.
+//  2. A suspect process is replaced before a record's last retry, and before a stream's probe.
+//  3. Any process is replaced once four records in a row have failed in it. The number doubles if the next call fails
+//     too, and returns to four if that call succeeds.
+//  4. If several records and several new processes have failed since the last success, the cause is probably an outage
+//     or a run of bad records. Rule 2 then applies only as often as rule 3.
+
+const (
+	// initialFailureLimit is the number of records in rule 3.
+	initialFailureLimit = 4
+	// maxProbeFailures caps that number for probes, so that a long outage doesn't delay a stream's next recovery.
+	maxProbeFailures = 64
+	// outageThreshold is the number of records, and of processes, in rule 4.
+	outageThreshold = 4
+	// maxErrorSites limits each set of errors, because generated code can raise from any number of places.
+	maxErrorSites = 1024
+)
+
+// errorSite identifies an error by its type and the line that raised it. It omits the message, which often quotes the
+// record.
+type errorSite string
+
+// callRole is the place of a call among the attempts at its records.
+type callRole int
+
+const (
+	roleFirst          callRole = iota // the first call for a single record
+	roleIntermediate                   // a retry other than the last, or a call for several records that have retries
+	roleUnretriedBatch                 // a call for several records that have no retries
+	roleLastRetry
+	roleProbe
+)
+
+// processHealth is the recent history of one process. The zero value describes a new process.
+type processHealth struct {
+	failures int // all failed calls, which also serves to order calls and errors
+	// suspectErrors contains the errors that make the process suspect, each with the value of failures before its
+	// first occurrence.
+	suspectErrors map[errorSite]int
+	// These count the failures since the process's last success.
+	failedRecords, failedLastRetries int
+}
+
+// replacementPolicy applies the rules to the successive processes of a function. The zero value is ready to use.
+type replacementPolicy struct {
+	harmlessErrors map[errorSite]bool
+	latestError    errorSite
+	doublings      int  // how often the number in rule 3 has doubled
+	isOnTrial      bool // rule 3 has replaced a process, and no call has ended since
+	// These count the events since the last success in any process.
+	failedRecords, replacements int
+}
+
+// shouldReplace reports whether a process must be replaced before a call.
+func (r *replacementPolicy) shouldReplace(p *processHealth, role callRole) bool {
+	isDecisive := role == roleLastRetry || role == roleProbe
+	return r.hasReachedLimit(p, role) || isDecisive && len(p.suspectErrors) > 0 && !r.isOutage()
+}
+
+// shouldRunExclusively reports whether a call must not overlap with others in a shared process, because one of them
+// might break the process during a record's last chance.
+func (r *replacementPolicy) shouldRunExclusively(role callRole) bool {
+	return role == roleLastRetry && r.latestError != "" && !r.harmlessErrors[r.latestError] && !r.isOutage()
+}
+
+func (r *replacementPolicy) hasReachedLimit(p *processHealth, role callRole) bool {
+	limit := initialFailureLimit << r.doublings
+	if role == roleProbe {
+		limit = min(limit, maxProbeFailures)
+	}
+	return max(p.failedRecords, p.failedLastRetries) >= limit
+}
+
+func (r *replacementPolicy) isOutage() bool {
+	return min(r.failedRecords, r.replacements) >= outageThreshold
+}
+
+// recordReplacement records that a process was ended on the advice of shouldReplace.
+func (r *replacementPolicy) recordReplacement(p *processHealth) {
+	r.isOnTrial = r.hasReachedLimit(p, roleFirst)
+	r.replacements++
+}
+
+// recordSuccess records a successful call that began when p.failures was failuresAtStart. In a shared process, the
+// call proves nothing about errors that were raised while it ran.
+func (r *replacementPolicy) recordSuccess(p *processHealth, failuresAtStart int) {
+	for site, failuresBefore := range p.suspectErrors {
+		if failuresBefore < failuresAtStart {
+			r.harmlessErrors = withSite(r.harmlessErrors, site, true)
+			delete(p.suspectErrors, site)
+		}
+	}
+	p.failedRecords, p.failedLastRetries = 0, 0
+	r.failedRecords, r.replacements = 0, 0
+
+	if r.isOnTrial {
+		r.doublings = 0
+		r.isOnTrial = false
+	}
+}
+
+// recordFailure records a call that has raised an exception or timed out.
+func (r *replacementPolicy) recordFailure(p *processHealth, role callRole, site errorSite) {
+	isSuspect := !r.harmlessErrors[site]
+	if isSuspect {
+		p.suspectErrors = withSite(p.suspectErrors, site, p.failures)
+	}
+	p.failures++
+	r.latestError = site
+
+	// Halving a batch fails many times in a row for one bad record, so these calls count only if no retry can rescue
+	// the good records later.
+	switch {
+	case role == roleFirst, role == roleProbe, role == roleUnretriedBatch && isSuspect:
+		p.failedRecords++
+		r.failedRecords++
+	case role == roleLastRetry && isSuspect:
+		p.failedLastRetries++
+	}
+
+	if r.isOnTrial {
+		r.doublings++
+		r.isOnTrial = false
+	}
+}
+
+// withSite adds an entry to a map that may be nil, unless the map is full or already contains the site.
+func withSite[V any](sites map[errorSite]V, site errorSite, value V) map[errorSite]V {
+	if sites == nil {
+		sites = map[errorSite]V{}
+	}
+	if _, exists := sites[site]; !exists && len(sites) < maxErrorSites {
+		sites[site] = value
+	}
+	return sites
+}

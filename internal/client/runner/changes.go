@@ -14,6 +14,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/connector"
 	"github.com/millrace/millrace/internal/engine/planner/catalog"
@@ -125,6 +126,16 @@ func changedCode(before, now map[string]string) []string {
 func (r *run) noteNewCode(files []string) {
 	if len(files) > 0 {
 		r.notef("%s: finished batches keep their results, and the new code runs the rest", haveChanged(files))
+	}
+}
+
+// warnOfEditedCode warns if a code file no longer has the version that it had when the job started.
+func (r *run) warnOfEditedCode(atStart map[string]string) {
+	// Replacing this binary doesn't affect its running Go functions, and the job may itself have created a file.
+	self, _ := os.Executable()
+	isHarmless := func(path string) bool { return path == self || atStart[path] == "" }
+	if edited := slices.DeleteFunc(changedCode(atStart, fingerprintWith(r.spec, nil).Code), isHarmless); len(edited) > 0 {
+		r.notice(note.CodeEdited.New("changes", haveChanged(edited)))
 	}
 }
 

@@ -188,6 +188,7 @@ func (c *journaledRun) runOn(ctx context.Context, config embedded.Config) error 
 	} else if err == nil {
 		err = c.runOnce(ctx, cluster.Alive())
 	}
+	c.warnOfEditedCode(c.header.Code)
 	ending := journal.Ending{Detail: c.inspect(cluster.Alive()), Printed: c.printsResult(c.local)}
 	err = cmp.Or(err, c.stopCluster(ctx, cluster))
 	// This run's lock has expired and another run has taken over the job, so leave the journal alone.

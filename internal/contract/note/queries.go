@@ -128,9 +128,10 @@ func MixedTypes(notes []*pb.Note) *pb.Note {
 
 // ForClients removes the internal notes made by Sighting from a list. In their place, it adds a note for each
 // query that has written a column with two types. That can happen although each input column has one type, because
-// a column of NULLs has none.
+// a column of NULLs has none. It likewise replaces the notes made by PythonVersion.
 func ForClients(notes []*pb.Note) []*pb.Note {
 	shown := slices.DeleteFunc(slices.Clone(notes), sighting.Is)
+	shown = Add(slices.DeleteFunc(shown, pythonVersion.Is), mixedPythons(notes))
 	for _, n := range notes {
 		if MixedTypes([]*pb.Note{n}) == nil {
 			shown = Add(shown, aboutTwoTypes(ComputedTypes, n, writtenKey))

@@ -72,6 +72,10 @@ var (
 		"a worker has no file for the time zone $zone, so its programs and Python functions may use UTC instead: install tzdata on every machine, and check the zone's spelling")
 	MixedBuilds = row("mixed_builds", Warning,
 		"the job was planned by build $planned, but its Go functions ran on build $build, so the result may mix two versions of your code: to choose one build, give its workers and the job the same --label")
+	MixedPythons = row("mixed_pythons", Warning,
+		"$function ran under both Python $first and Python $second, whose results can differ: give all workers the same version, or choose some with --label")
+	CodeEdited = row("code_edited", Warning,
+		"$changes while the job was running, so the result may mix two versions of your code: run the job again if that matters")
 	LimitWaits = row("limit_waits", Warning,
 		"the LIMIT can't stop the program early, because the columns are inferred from all of "+
 			"its output: give the program --columns, or --command-output lines")

@@ -107,9 +107,14 @@ class Codec:
             return line[1:-1]
         if line[0] != "g":  # the first letter of every pickle
             return int(line)
-        unpickler = Unpickler(io.BytesIO(binascii.a2b_base64(line)))
+        data = binascii.a2b_base64(line)
+        unpickler = Unpickler(io.BytesIO(data))
         unpickler.shared = self.shared
-        return unpickler.load()
+        try:
+            return unpickler.load()
+        except Exception as error:
+            vars(error)["millrace_pickle"] = data  # the engine looks for the packages that it needs
+            raise
 
     def bind(self, function: Callable[[Any], Any], lines: list[str]) -> tuple[Callable[[Any], Any], Any]:
         """Returns what to call for the lines. Unpickling is part of each call, because it can fail."""

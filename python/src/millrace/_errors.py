@@ -168,6 +168,23 @@ def _failure(run: Run) -> dict[str, Any]:
     return dict(run.stats.get("job", {}).get("failure", {}))
 
 
+def _version_differences(message: str) -> list[str]:
+    """Compares the versions that workers report after a failed import or unpickling with this machine's."""
+    reported = ", ".join(re.findall(r"\(the worker has ([^()]+)\)", message))
+    if not reported:
+        return []
+    from importlib import metadata
+
+    distributions, differences = metadata.packages_distributions(), []
+    for theirs in dict.fromkeys(reported.split(", ")):
+        name = theirs.removeprefix("no ").partition(" ")[0]
+        for distribution in filter(None, distributions.get(name, [])[:1]):
+            if theirs != (ours := f"{name} {metadata.version(distribution)}"):
+                advice = "install the same version there, for example with requirements="
+                differences.append(f"this machine has {ours}, but a worker has {theirs}: {advice}")
+    return differences
+
+
 def error_of(run: Run, message: str, hints: list[str], restore: Restore | None) -> JobError:
     """Builds the error of a failed run."""
     failure, culprit = _failure(run), None
@@ -178,6 +195,7 @@ def error_of(run: Run, message: str, hints: list[str], restore: Restore | None) 
         message = for_unknown_flag(refusal["values"]["flag"])
     elif refusal and refusal["kind"] == "key_taken":
         message = for_taken_key(refusal["values"])
+    hints = [*_version_differences(message), *hints]
     parts = [message, failure.get("detail", "").rstrip(), failure.get("output", "").rstrip()]
     if failure.get("bad_records") or failure.get("call"):
         letter = {**(failure["bad_records"] or [{}])[0], "failure": failure}

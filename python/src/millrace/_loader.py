@@ -49,7 +49,11 @@ def load(version: str, inline: str, attached: str) -> tuple[Any, list[object]]:
     for path, text in parcel["sources"].items():
         SOURCES.remember(path, text)
     unpickler = _pickle.Unpickler(io.BytesIO(parcel["pickles"]))
-    (function, args, kwargs, _), shared, script = (unpickler.load() for _ in range(3))
+    try:
+        (function, args, kwargs, _), shared, script = (unpickler.load() for _ in range(3))
+    except Exception as error:
+        vars(error)["millrace_pickle"] = parcel["pickles"]  # the engine looks for the packages that it needs
+        raise
     vars(sys.modules["__main__"]).update(script)  # pickle looks there, as for a Pool in the function
     if parcel["spawns"] or "multiprocessing" in sys.modules:
         from multiprocessing import current_process

@@ -2,6 +2,7 @@ package python
 
 import (
 	"context"
+	"fmt"
 	"io"
 	"path/filepath"
 	"time"
@@ -31,6 +32,10 @@ func (t *talk) acquire() error {
 	if loaded.fault == nil {
 		if t.process.isAsync() && !t.sharesProcess && t.attempt.Note != nil {
 			t.attempt.Note(note.UnplannedAsync.New("function", t.name))
+		}
+		// A function from the Python package refuses to load under another version.
+		if function := t.path + ":" + t.name; !jobspec.IsGenerated(function) && t.attempt.Note != nil {
+			t.attempt.Note(note.PythonVersion(function, fmt.Sprint("3.", loaded.results.valid)))
 		}
 		return nil
 	}

@@ -172,6 +172,14 @@ func (t *talk) request(b *block, end, retry int) (*fault, error) {
 		t.release() // don't leave anything running during the pause before a retry
 	}
 	t.callFailed(f, lastCall(took, finished+1))
+	// The worker's packages are at fault, so blame no record. Another worker would repeat the batch's calls, which
+	// --retries 0 forbids.
+	if f.kind == faultIneligible {
+		if t.attempt.Calls.Rules().Retries == 0 {
+			f.class = pb.OutcomeClass_OUTCOME_CLASS_FATAL
+		}
+		return nil, t.failure(f, nil)
+	}
 	// After a fatal fault, such as a result that can't be written, further calls would be wasted. Fail the batch
 	// now.
 	if f.kind == faultFatal {

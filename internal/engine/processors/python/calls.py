@@ -7,7 +7,8 @@
 #   P  the source of this program, which boot.py reads
 #   K  its cached bytecode, if any; boot.py answers with a frame K, which is empty unless it had to compile
 #   N  a table's name, pickled; the frames C up to the next N or M have its records
-#   M  the request to load the module, with pickled settings; its answer counts one call if the function is async
+#   M  the request to load the module, with pickled settings; its answer counts one call if the function is async,
+#      and has Python's minor version in place of the bytes
 #   C  the request to call the function for each record; a pickled list of pickled groups
 #   T  the request to call the function once; an Arrow IPC stream or a message of arguments.py follows the empty frame
 #   X  the cancellation of a request; only in a shared process
@@ -354,7 +355,8 @@ def describe(error, kind):
     elif any(base.__name__ == "BadRecord" for base in type(error).__mro__):
         parts = "bad", text_of(error), ""
     else:
-        parts = kind, brief(error), traceback_of(error)
+        kind, reason = with_versions(error, kind)
+        parts = kind, reason, traceback_of(error)
     parts += (kind if kind == "timeout" else site_of(error),)  # a timeout interrupts an arbitrary line
     return b"\0".join(part.replace("\0", "").encode("utf-8", "replace") for part in parts)
 
@@ -477,5 +479,5 @@ def main(server):
         return wire.answer(request, error=error, kind=kind_of(error))
     owner = os.getpid()  # a forked child must not use the wire
     HELPERS.fetch = lambda request: serving.fetch(request) if os.getpid() == owner else None
-    wire.answer(request, serving.asynchronous)
+    wire.answer(request, serving.asynchronous, sys.version_info[1])
     serving.serve()

@@ -53,6 +53,8 @@ var (
 	resultsCode string
 	//go:embed calls.py
 	callsCode string
+	//go:embed versions.py
+	versionsCode string
 	//go:embed modules.py
 	modulesCode string
 	//go:embed arguments.py
@@ -72,7 +74,7 @@ var (
 // definitions returns the Python program for a step, without the code that starts the program. It includes only
 // the parts that the step needs, because every new process has to load the program.
 func definitions(step *workpb.PythonStep) string {
-	code := startCode + resultsCode + callsCode + modulesCode + fmt.Sprintf("HELPERS = on_demand(%q, %q)\n", helpers, argumentsCode)
+	code := startCode + resultsCode + versionsCode + callsCode + modulesCode + fmt.Sprintf("HELPERS = on_demand(%q, %q)\n", helpers, argumentsCode)
 	if o := step.GetOptions(); jobspec.KeepsRecords(o) || len(o.GetInputs()) > 0 {
 		code += modesCode
 	}

@@ -3,6 +3,7 @@ package sim
 import (
 	"math"
 	"slices"
+	"strings"
 
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
@@ -67,9 +68,9 @@ func (b *checker) mayFailByCalls(j *jobModel, job *state.Job) bool {
 	if failed == 0 || !hasRecords(j.plan, stage) {
 		return false
 	}
-	// A record's last call failed in an outage. The job's error must report that failure.
+	// A record's last call failed in an outage. The job's error must report that failure, and may add the hosts.
 	if job.Fault.Class == plan.ClassUnavailable {
-		return job.Fault.Detail.GetMessage() == "by chance"
+		return strings.HasPrefix(job.Fault.Detail.GetMessage(), "by chance")
 	}
 	t := &j.stages[stage-1]
 	succeeded := func(x doneRange) bool {

@@ -13,7 +13,7 @@ def ensure_installation(settings):
     """Returns the folder of a complete virtual environment that contains the requirements."""
     cache = os.path.realpath(os.path.expanduser(settings["cache"] or os.environ.get("XDG_CACHE_HOME") or "~/.cache"))
     installations = cache + "/millrace/requirements"
-    for folder in os.path.dirname(installations), installations:
+    for folder in cache + "/uv", cache + "/millrace", installations:
         os.makedirs(folder, 0o700, exist_ok=True)
         if os.lstat(folder).st_uid not in (0, os.geteuid()):
             raise RuntimeError(folder + " belongs to another user; set XDG_CACHE_HOME to a folder of your own")
@@ -31,10 +31,19 @@ def ensure_installation(settings):
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not os.path.exists(marker):
             install(settings, folder, base_sites, lock)
-            os.sync()  # after a power cut, the marker must not exist without the files
+            sync_file_system(lock)  # after a power cut, the marker must not exist without the files
             open(marker, "w").close()
         fcntl.flock(lock, fcntl.LOCK_UN)  # a daemon that a build has started may still have the file open
     return folder
+
+
+def sync_file_system(file):
+    """Flushes the file system that contains an open file. Flushing all of them would wait for any stalled mount."""
+    try:
+        import ctypes
+        ctypes.CDLL(None).syncfs(file.fileno())
+    except (ImportError, AttributeError):  # only Linux has syncfs
+        os.sync()
 
 
 def install(settings, folder, base_sites, lock):
@@ -75,7 +84,7 @@ def report_failure(request, error):
 
     output = re.sub(r"://[^\s/]+@", "://(hidden)@", str(error).replace("\0", ""))
     summary = " ".join(output.split())
-    parts = "ineligible", "cannot install its requirements: " + summary[:600], output[-8000:] if summary[600:] else ""
+    parts = "ineligible", "cannot install its requirements: " + summary[:600], output[-8000:] if summary[600:] else "", ""
     answer = bytes(12) + "\0".join(parts).encode(errors="replace")
     sys.stdout.buffer.write(HEADER.pack(b"K", 0, 0) + HEADER.pack(b"D", request, len(answer)) + answer)
 

@@ -195,7 +195,7 @@ func (a *app) greet(o *upOptions, c upCluster, site poolSite) error {
 	privacy := ""
 	if o.isPrivate {
 		privacy = "The cluster is private: it runs only your jobs, with your environment and no sandbox.\n" +
-			"To share it, restart with --only-for " + o.worker.Owner + ",USER or --allow-command PROGRAM.\n"
+			"To share it, restart with --only-for " + o.worker.Owner + ",USER and a --data-root that contains none of your code.\n"
 	}
 	return a.print("%s  pool      %s, %s\n  files     %s\n  programs  %s\n%sIn another terminal, use millrace submit and millrace workers. Ctrl-C stops.\n",
 		c.greeting, o.name, poolSize(o.min, o.max),

@@ -3,6 +3,8 @@ package cli
 import (
 	"cmp"
 	"os"
+	"slices"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -37,8 +39,9 @@ when the command exits.
 
 The cluster is private: it runs only your jobs, and starts programs as millrace
 run does, with your environment and home folder and without a sandbox. With
---server, --allow-command, --only-for, or --sandbox on or auto, the workers
-confine programs like those of any other pool, and can serve other users.`,
+--server, or a flag that names users or restricts programs, such as --only-for,
+--allow-command or --sandbox on, the workers confine programs like those of any
+other pool, and can serve other users.`,
 		Example: `  millrace up local --workers 3
   millrace up local --workers 8 --slots 1 --data-root /data`,
 		Args: cobra.NoArgs,
@@ -52,8 +55,6 @@ confine programs like those of any other pool, and can serve other users.`,
 		"slots":      "the cores, divided among the workers",
 		"max-memory": "70% of free memory, divided among the workers",
 		"listen":     "a free port on 127.0.0.1",
-		"only-for":   "only you, unless you give --server, --allow-command, or --sandbox on or auto",
-		"sandbox":    "off on a private cluster; auto if only the owner runs programs, else on",
 	} {
 		describeDefault(f.Lookup(name), text)
 	}
@@ -97,5 +98,8 @@ func (o *upOptions) fillLocalDefaults(cores int, memoryBytes int64) {
 	// Unconfined programs load code from the data roots, such as a .venv or the project's modules. Even SQL can write
 	// there, so workers that run such programs must refuse all jobs of other users.
 	wantsSandbox := w.Programs.Sandbox == box.On || w.Programs.Sandbox == box.Auto
-	o.isPrivate = !wantsSandbox && len(w.AllowCommands) == 0 && len(w.OnlyFor) == 0
+	namesUsers := w.Owner != "" || len(w.OnlyFor) > 0
+	restrictsPrograms := len(w.AllowCommands)+len(w.Programs.Env)+len(w.Programs.Read) > 0 ||
+		slices.ContainsFunc(w.DataRoots, func(root string) bool { return strings.HasSuffix(root, ":ro") })
+	o.isPrivate = !wantsSandbox && !namesUsers && !restrictsPrograms
 }

@@ -35,9 +35,10 @@ func TestLocalWorkersDivideTheMachine(t *testing.T) {
 func TestUpLocal_IsPrivateUnlessSharedOrSandboxed(t *testing.T) {
 	t.Parallel()
 	for flags, want := range map[string]bool{
-		"": true, "--sandbox=off": true, "--owner=ann --listen=:7400 --python-env=default=.venv": true,
-		"--sandbox=on": false, "--sandbox=auto": false, "--allow-command=wc --owner=ann": false,
-		"--server=other --owner=ann": false, "--owner=ann --only-for=ann --sandbox=off": false,
+		"": true, "--sandbox=off": true, "--listen=:7400 --python-env=default=.venv": true,
+		"--owner=ben": false, "--data-root=in:ro": false, "--allow-env=A": false, "--allow-read=/srv": false,
+		"--sandbox=on": false, "--sandbox=auto": false, "--allow-command=wc": false,
+		"--server=other": false, "--only-for=ann --sandbox=off": false,
 	} {
 		o := &upOptions{cmd: &cobra.Command{}, max: 1}
 		o.addSharedFlags()

@@ -54,6 +54,28 @@ def test_omitted_data_is_reported_and_can_be_named(run):
     assert 'rules/other" is not sent' in done.stderr and "named" not in done.stderr
 
 
+@pytest.mark.parametrize(("module", "folder"), [("plain", "parent"), ("rules.deep", "parents[1]")])
+def test_data_beside_the_modules_is_reported_and_can_be_named(run, module, folder):
+    Path("en.txt").touch()
+    source = f"import pathlib\ndef f(glob): return len([*pathlib.Path(__file__).{folder}.glob(glob)])"
+    Path(module.replace(".", "/") + ".py").write_text(source)
+    script = f"import {module} as m\nprint(*client.map(m.f, ['*.txt'], %s))"
+    assert "through __file__" in run(script % "").stderr
+    done = run(script % "upload_file='en.txt'")
+    assert done.stdout == "1\n" and "not sent" not in done.stderr
+
+
+def test_imports_are_followed_into_linked_packages_and_used_folders_only(run):
+    files = {"lib/__init__.py": "import logs\nfrom used import m", "used/m.py": "", "logs/keys.py": ""}
+    for name, text in files.items():
+        Path(name).parent.mkdir()
+        Path(name).write_text(text)
+    os.symlink("../lib", "rules/linked")
+    os.symlink("../rules", "lib/cycle")
+    done = run("print(*client.map(lambda up: sorted(os.listdir(rules.__path__[0] + up)), ['/..']))")
+    assert done.stdout == "['rules', 'used']\n"
+
+
 def test_a_package_with_compiled_code_is_reported(run):
     Path("rules/fast.so").touch()
     done = run("def f(n):\n    if not n: import rules\nlist(client.map(f, [1]))")

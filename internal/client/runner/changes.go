@@ -41,7 +41,7 @@ type fingerprint struct {
 func fingerprintWith(spec *pb.JobSpec, files []*workpb.Fragment) fingerprint {
 	f := fingerprint{Code: map[string]string{}}
 	for _, stage := range jobspec.Stages(spec) {
-		for _, path := range filesOf(stage, pythonPath()).code {
+		for _, path := range codeFiles(stage) {
 			f.Code[path] = fileVersion(path)
 		}
 	}
@@ -125,7 +125,8 @@ func changedCode(before, now map[string]string) []string {
 
 func (r *run) noteNewCode(files []string) {
 	if len(files) > 0 {
-		r.notef("%s: finished batches keep their results, and the new code runs the rest", haveChanged(files))
+		changes := strings.ReplaceAll(haveChanged(files), jobspec.ModuleUploadPrefix, "")
+		r.notef("%s: finished batches keep their results, and the new code runs the rest", changes)
 	}
 }
 

@@ -6,6 +6,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"syscall"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
@@ -38,8 +39,10 @@ func (u *uploadList) addAttachments(spec *pb.JobSpec) error {
 func sendsModules(stage *pb.Stage) bool { return jobspec.Directive(stage, "modules") != "" }
 
 // selectModuleFiles returns the absolute paths of the files of the modules that a job's generated stages import. The
-// result includes those of the named files, from --upload-file, that are inside one of the packages.
+// result includes those of the named files, from --upload-file, that are inside one of the packages. If a module
+// might locate them through __file__, it includes all of them.
 func selectModuleFiles(selection *outline.Selection, spec *pb.JobSpec, named []string) (files []string, _ error) {
+	usesFile := false
 	for _, stage := range jobspec.Stages(spec) {
 		if !sendsModules(stage) {
 			continue
@@ -53,17 +56,30 @@ func selectModuleFiles(selection *outline.Selection, spec *pb.JobSpec, named []s
 			return nil, invalid("the list of modules of a Python function: %v", err)
 		}
 
-		files = append(files, modules.Files...)
-		for _, folder := range modules.Packages {
-			for _, path := range respellInside(folder, named) {
-				selection.Exempt(path)
-				files = append(files, path)
-			}
-			files = append(files, selection.PackageFiles(folder, modules.ScriptFolder)...)
+		for _, file := range modules.Files {
+			files = append(files, file)
+			usesFile = selection.InspectFileReferences(file, []string{file}) || usesFile
 		}
+		for _, folder := range modules.Packages {
+			namedInside := respellInside(folder, named)
+			selection.Exempt(namedInside...)
+			selected := selection.PackageFiles(folder, modules.ScriptFolder)
+			files = slices.Concat(files, namedInside, selected)
+			usesFile = selection.InspectFileReferences(folder, selected) || usesFile
+		}
+	}
+
+	if usesFile {
+		files = append(files, respellInside(resolvedWorkDir(), named)...)
 	}
 	slices.Sort(files)
 	return slices.Compact(files), nil
+}
+
+// resolvedWorkDir returns the working directory as Python spells it, or "" if it no longer exists.
+func resolvedWorkDir() string {
+	folder, _ := syscall.Getwd()
+	return folder
 }
 
 // respellInside returns the paths that are inside a folder, spelled with the folder's path. Comparing prefixes isn't

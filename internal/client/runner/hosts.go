@@ -92,9 +92,7 @@ func hostSetup(spec *pb.JobSpec, local Local, selection *outline.Selection) (*or
 			return nil, nil, invalid("--upload-file: %v", err)
 		}
 	}
-	for _, path := range paths {
-		selection.Exempt(path)
-	}
+	selection.Exempt(paths...)
 	modules, err := selectModuleFiles(selection, spec, paths)
 	if err != nil {
 		return nil, nil, err

@@ -87,7 +87,7 @@ func keepFirstPaths(ctx context.Context, h *journalpb.Header, job *pb.Job) {
 func sharedScripts(spec *pb.JobSpec) map[string]string {
 	versions := map[string]string{}
 	for _, stage := range jobspec.Stages(spec) {
-		for _, path := range filesOf(stage, pythonPath()).code {
+		for _, path := range codeFiles(stage) {
 			if filepath.IsAbs(path) && strings.Contains(stage.GetCommand(), path) {
 				versions[path] = FileVersion(path)
 			}

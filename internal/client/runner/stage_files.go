@@ -24,13 +24,13 @@ type stageFiles struct {
 	code []string
 }
 
-// filesOf decides which files a stage needs: the files that its command or function names, and the local modules
-// that these files import. It searches the given folders and the working directory for modules.
-func filesOf(stage *pb.Stage, folders []string) stageFiles {
-	return selectStageFiles(new(outline.Selection), stage, folders)
+// codeFiles returns the files whose content determines what a stage does.
+func codeFiles(stage *pb.Stage) []string {
+	return selectStageFiles(new(outline.Selection), stage, pythonPath()).code
 }
 
-// selectStageFiles is like filesOf, but uses the selection that all stages of a job share.
+// selectStageFiles decides which files a stage needs: the files that its command or function names, and the local
+// modules that these files import. It searches the given folders and the working directory for modules.
 func selectStageFiles(selection *outline.Selection, stage *pb.Stage, folders []string) (files stageFiles) {
 	if self, err := os.Executable(); err == nil && stage.GetFunction() != "" {
 		return stageFiles{code: []string{self}}

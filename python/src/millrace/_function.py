@@ -107,12 +107,10 @@ class Function:
         """Returns all that `_loader.load` needs."""
         from ._modules import loaded, search_path
 
-        imports: dict[str, Any] = {"modules": shipment.inline, "copied": shipment.copied}
+        imports: dict[str, Any] = {"interpreter": None, "path": []}
         if job.target.kind == "local":
-            path = search_path(loaded(packed.imports))
-            imports |= {"interpreter": sys.executable, "path": path}
-        else:
-            imports |= {"interpreter": None, "path": []}
+            imports = {"interpreter": sys.executable, "path": search_path(loaded(packed.imports))}
+        imports |= {"modules": shipment.inline, "copied": shipment.copied}
         function = {"pickles": packed.pickles, "sources": packed.sources, "asynchronous": self.asynchronous}
         spawns = any(name.startswith(("multiprocessing", "concurrent")) for name in packed.imports)
         effects = {name: getattr(self, name) for name in ("drops_results", "skips_empty", "gets_records")}

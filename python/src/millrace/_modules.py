@@ -28,8 +28,6 @@ def travelling(imports: Iterable[str], tools: Collection[str] = _TOOLS) -> dict[
     The packages in `tools` are included although they are installed. The gRPC stubs would double the size of
     each job, so they are included only if an import names them.
     """
-    from ._pack import imported
-
     modules: dict[str, tuple[str, bytes]] = {}
     waiting, seen = ["cloudpickle", *imports], set()
     needs_stubs = False
@@ -37,7 +35,7 @@ def travelling(imports: Iterable[str], tools: Collection[str] = _TOOLS) -> dict[
         full_name = waiting.pop()
         needs_stubs |= full_name.startswith(_STUBS)
         name = full_name.partition(".")[0]
-        if name in seen:
+        if name in seen or _is_unrelated_folder(full_name):
             continue
         seen.add(name)
         if name in tools:
@@ -45,9 +43,33 @@ def travelling(imports: Iterable[str], tools: Collection[str] = _TOOLS) -> dict[
         elif is_own(name):
             modules |= (package := _read(name))
             for path, source in package.values():
-                with contextlib.suppress(SyntaxError, ValueError):  # the file may never be imported
-                    waiting += imported(compile(source, path, "exec", dont_inherit=True))
+                waiting += _imports_of(path, source)
     return {name: modules[name] for name in sorted(modules) if needs_stubs or not name.startswith(_STUBS)}
+
+
+@functools.lru_cache(4096)
+def _imports_of(path: str, source: bytes) -> Collection[str]:
+    from ._pack import imported
+
+    try:
+        return imported(compile(source, path, "exec", dont_inherit=True))
+    except (SyntaxError, ValueError):  # the file may never be imported
+        return ()
+
+
+def _is_unrelated_folder(full_name: str) -> bool:
+    """Reports whether an import finds only a folder without an `__init__.py`, and uses no module in it.
+
+    That happens if a folder of logs, for example, is named after a package that only the workers have.
+    """
+    name, *members = full_name.split(".")
+    spec = _spec(name)
+    if not spec or spec.has_location or not (folders := spec.submodule_search_locations):
+        return False
+    if any(module.startswith(name + ".") for module in list(sys.modules)):
+        return False
+    paths = [Path(folder, member) for folder in folders for member in members[:1]]
+    return not any(os.path.isfile(f"{path}.py") or any(_files("", path)) for path in paths)
 
 
 class Shipment(NamedTuple):
@@ -220,12 +242,19 @@ def _read(name: str) -> dict[str, tuple[str, bytes]]:
     return {module: (str(path), path.read_bytes() if path.exists() else b"") for module, path in files}
 
 
+def _may_contain_modules(folder: Path) -> bool:
+    """Reports whether to search a package's subfolder. A link must lead to a package, and form no cycle."""
+    if not folder.name.isidentifier() or os.path.exists(folder / "pyvenv.cfg"):
+        return False
+    if not os.path.islink(folder):
+        return True
+    return os.path.exists(folder / "__init__.py") and not any(map(folder.samefile, folder.parents))
+
+
 def _files(package: str, folder: Path) -> Iterator[tuple[str, Path]]:
     """Yields the modules below a folder. The `__init__.py` of a namespace package doesn't exist."""
-    for parent, folders, names in os.walk(folder):
-        folders[:] = [
-            f for f in folders if f.isidentifier() and not os.path.exists(f"{parent}/{f}/pyvenv.cfg")
-        ]
+    for parent, folders, names in os.walk(folder, followlinks=True):
+        folders[:] = [name for name in folders if _may_contain_modules(Path(parent, name))]
         parts = Path(parent).relative_to(folder).parts
         files = [Path(parent, name) for name in names if name.endswith((".py", ".so")) and name[0] != "."]
         for depth in range(len(parts) + 1 if files else 0):

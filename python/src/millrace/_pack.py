@@ -197,14 +197,27 @@ def nested(code: CodeType) -> Iterator[CodeType]:
             yield from nested(constant)
 
 
+def _instructions(code: CodeType, operation: str) -> Iterator[dis.Instruction]:
+    """Yields all instructions of those parts of some code that contain an operation, because dis is slow."""
+    for part in nested(code):
+        if dis.opmap[operation] in part.co_code[::2]:
+            yield from dis.get_instructions(part)
+
+
 def _operands(code: CodeType, operation: str) -> set[str]:
-    parts = (part for part in nested(code) if dis.opmap[operation] in part.co_code[::2])  # dis is slow
-    return {step.argval for part in parts for step in dis.get_instructions(part) if step.opname == operation}
+    return {step.argval for step in _instructions(code, operation) if step.opname == operation}
 
 
 def imported(code: CodeType) -> set[str]:
-    """Returns the modules that the import statements of some code name."""
-    return _operands(code, "IMPORT_NAME")
+    """Returns the modules that some code may import: a and a.b for "from a import b"."""
+    names, module = set(), ""
+    for step in _instructions(code, "IMPORT_NAME"):
+        if step.opname == "IMPORT_NAME":
+            module = step.argval
+            names.add(module)
+        elif step.opname == "IMPORT_FROM":
+            names.add(f"{module}.{step.argval}")
+    return names
 
 
 def _sources(codes: Iterable[CodeType]) -> dict[str, str]:

@@ -91,13 +91,13 @@ func packageOf(folder, name string) string {
 }
 
 // resolveImport returns the files that a module's import of a top-level name finds in a folder. A subfolder without
-// an __init__.py counts only if the module imports something that the subfolder contains. Otherwise it merely shares
+// an __init__.py counts only if the module imports Python code that the subfolder contains. Otherwise it merely shares
 // the name of an installed module, as secrets/ does.
 func (s *Selection) resolveImport(module Module, folder, name string) []string {
 	path := filepath.Join(folder, name)
 	containsMember := slices.ContainsFunc(module.ImportedMembers, func(dotted string) bool {
 		member, ok := strings.CutPrefix(dotted, name+".")
-		return ok && (isFile(filepath.Join(path, member+".py")) || isFolder(filepath.Join(path, member)))
+		return ok && len(new(Selection).ModuleFiles(filepath.Join(path, member))) > 0
 	})
 	if !containsMember && !isRegularPackage(path) && !isFile(path+".py") {
 		return nil

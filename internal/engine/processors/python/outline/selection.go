@@ -13,8 +13,11 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
+	"strconv"
 	"strings"
+	"sync"
 	"unicode/utf8"
 )
 
@@ -30,6 +33,7 @@ type Selection struct {
 	Omissions []Omission
 
 	isSent    map[string]bool // the decision about each data file so far, by absolute path
+	exempted  []string        // the absolute paths that were passed to Exempt
 	dataBytes int64
 	dataFiles int
 }
@@ -40,8 +44,13 @@ type Omission struct {
 	Paths  []string
 }
 
-// Exempt records that the caller sends a file anyway, so that the file is neither limited nor reported.
-func (s *Selection) Exempt(path string) { s.recordDecision(path, false) }
+// Exempt records that the caller sends some files anyway, so that they are neither limited nor reported.
+func (s *Selection) Exempt(paths ...string) {
+	for _, path := range paths {
+		s.recordDecision(path, false)
+		s.exempted = append(s.exempted, absolutePath(path))
+	}
+}
 
 // ModuleFiles returns the files to send for the module or package that Python would import from path, which has no
 // extension.
@@ -57,6 +66,35 @@ func (s *Selection) PackageFiles(folder, scriptFolder string) []string {
 	walk := packageWalk{Selection: s, root: realPath(folder)}
 	walk.enclosesScript = scriptFolder != "" && strings.HasPrefix(realPath(scriptFolder)+"/", walk.root+"/")
 	return walk.selectFiles(folder)
+}
+
+// parentStep matches the usual ways to move from a path to its folder. It captures the index of pathlib's parents.
+var parentStep = sync.OnceValue(func() *regexp.Regexp {
+	return regexp.MustCompile(`\.parents\[(\d)\]|\.parent\b|dirname\(|with_name\(|\.\.[/'"]`)
+})
+
+// InspectFileReferences reports whether any of the files of a module or package uses __file__, which points at a copy
+// on a worker. If a line such as Path(__file__).parent.parent leads out of what is sent, it also records an Omission,
+// because listing that folder would silently find nothing.
+func (s *Selection) InspectFileReferences(moduleOrPackage string, files []string) (usesFile bool) {
+	for _, file := range OnlyModules(slices.Clone(files)) {
+		text, _ := os.ReadFile(file) // sending the file reports the error
+		for line := range strings.Lines(string(text)) {
+			if !strings.Contains(line, "__file__") || strings.Contains(line, "sys.path") {
+				continue
+			}
+			usesFile = true
+			reached := file
+			for _, step := range parentStep().FindAllStringSubmatch(line, -1) {
+				index, _ := strconv.Atoi(step[1])
+				reached = filepath.Join(reached, strings.Repeat("../", index+1))
+			}
+			if !strings.HasPrefix(reached, moduleOrPackage) {
+				s.omitFolder(reached, "it is not part of a package, although "+filepath.Base(file)+" refers to it through __file__")
+			}
+		}
+	}
+	return usesFile
 }
 
 // packageWalk is the state of a walk in one folder. Each subfolder receives a copy.
@@ -75,7 +113,7 @@ func (w packageWalk) selectFiles(folder string) (files []string) {
 	}
 	if w.leavesPackage(folder) {
 		if !isRegularPackage(folder) {
-			w.omitLinkedFolder(folder)
+			w.omitFolder(folder, reasonLink)
 			return nil
 		}
 		w.root = resolved
@@ -94,7 +132,7 @@ func (w packageWalk) selectFiles(folder string) (files []string) {
 			w.omit(path, "its name is not UTF-8 text")
 		case isFolder(path):
 			files = append(files, w.selectFiles(path)...)
-		case filepath.Ext(path) == ".py" && isFile(path):
+		case filepath.Ext(path) == ".py" && filepath.Ext(realPath(path)) == ".py" && isFile(path):
 			files = append(files, path)
 		default:
 			w.decideDataFile(path)
@@ -144,15 +182,15 @@ func (w packageWalk) leavesPackage(path string) bool {
 	return false
 }
 
-// omitLinkedFolder reports a folder that links out of its package, unless the user has named files in it.
-func (s *Selection) omitLinkedFolder(folder string) {
+// omitFolder reports a folder that is not sent, unless the user has named files in it.
+func (s *Selection) omitFolder(folder, reason string) {
 	prefix := absolutePath(folder) + "/"
-	for path := range s.isSent {
+	for _, path := range s.exempted {
 		if strings.HasPrefix(path, prefix) {
 			return
 		}
 	}
-	s.omit(folder, reasonLink)
+	s.omit(folder, reason)
 }
 
 func (s *Selection) omit(path, reason string) {

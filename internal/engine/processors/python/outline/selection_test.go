@@ -8,6 +8,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // makeProject creates empty files in a new working directory. LINK>TARGET is a link, and two .big files exceed the limit.
@@ -15,22 +17,15 @@ func makeProject(t *testing.T, files string) {
 	t.Chdir(t.TempDir())
 	for entry := range strings.FieldsSeq(files) {
 		path, target, isLink := strings.Cut(entry, ">")
-		check(t, os.MkdirAll(filepath.Dir(path), 0o755))
+		must.OK(t, os.MkdirAll(filepath.Dir(path), 0o755))
 		if isLink {
-			check(t, os.Symlink(target, path))
+			must.OK(t, os.Symlink(target, path))
 			continue
 		}
-		check(t, os.WriteFile(path, nil, 0o644))
+		must.OK(t, os.WriteFile(path, nil, 0o644))
 		if filepath.Ext(path) == ".big" {
-			check(t, os.Truncate(path, maxDataBytes/2+1))
+			must.OK(t, os.Truncate(path, maxDataBytes/2+1))
 		}
-	}
-}
-
-func check(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
 	}
 }
 
@@ -47,12 +42,14 @@ func TestSelection_SendsOnlyWhatBelongsToAPackage(t *testing.T) {
 		"linked package": {"lib/__init__.py lib/x p>lib", "p/__init__.py p/x", ""},
 		"links inside":   {"p/__init__.py p/x p/y>x p/loop>.", "p/__init__.py p/x p/y", ""},
 		"links outside":  {"p/__init__.py o/k p/.env p/a>../o/k p/b>../o p/c>.env p/d>gone", "p/__init__.py", "p/a p/b p/c p/d"},
+		"linked secret":  {"p/__init__.py .netrc p/n.py>../.netrc", "p/__init__.py", "p/n.py"},
+		"member of data": {"q/m/log q/keys.py", "", ""},
 		"too large":      {"p/__init__.py p/a.big q/__init__.py q/b.big q/c", "p/__init__.py p/a.big q/__init__.py q/c", "q/b.big"},
 		"named":          {"p/__init__.py p/named.big p/z.big", "p/__init__.py p/z.big", ""},
 	} {
 		t.Run(name, func(t *testing.T) {
 			makeProject(t, c.files)
-			check(t, os.WriteFile("main.py", []byte("import p, secrets\nfrom q import m"), 0o644))
+			must.OK(t, os.WriteFile("main.py", []byte("import p, secrets\nfrom q import m"), 0o644))
 			var s Selection
 			s.Exempt("p/named.big")
 			s.LocalImports("main.py") // an earlier stage must not use up the limit
@@ -79,7 +76,7 @@ func TestSelection_OmitsDataAroundTheScript(t *testing.T) {
 func TestSelection_LimitsTheNumberOfDataFiles(t *testing.T) {
 	makeProject(t, "p/__init__.py")
 	for i := range maxDataFiles + 1 {
-		check(t, os.Link("p/__init__.py", fmt.Sprint("p/", i)))
+		must.OK(t, os.Link("p/__init__.py", fmt.Sprint("p/", i)))
 	}
 	var s Selection
 	if sent := s.ModuleFiles("p"); len(sent) != 1+maxDataFiles || len(s.Omissions) != 1 {

@@ -138,6 +138,11 @@ def f(name): return os.path.basename(sys.prefix if name == "prefix" else os.gete
 	c.done(c.submit(job...), want)
 	c.done(c.submit(append([]string{"--python-env=named"}, job...)...), want)
 
+	// The folder in which the cluster was started must not supply modules to a function that comes from elsewhere.
+	c.write("colorsys.py", "raise SystemExit('planted')")
+	c.write("job.json", `{"stages": [{"python": "<script>:f", "python_options": {"module": "import colorsys\nf = str"}}]}`)
+	c.done(c.submit("-f", "job.json", ":::", "a"), "line\na\n")
+
 	c.write("token", c.run("admin", "token", "create", "--role=client", "--name=ben").stdout)
 	c.env = []string{"XDG_STATE_HOME=" + t.TempDir()}
 	c.done(outcome{status: c.run("login", "token").status}, "")

@@ -55,8 +55,9 @@ func (e Environment) defaults(job *workpb.JobContext) map[string]string {
 // userStep is a step that runs the user's code.
 type userStep struct {
 	processor.Step
-	defaults map[string]string
-	warning  *pb.Note // explains why this worker's results may differ from those of others; may be nil
+	onCluster bool
+	defaults  map[string]string
+	warning   *pb.Note // explains why this worker's results may differ from those of others; may be nil
 }
 
 // Run runs a batch with the default variables. Every attempt reports the warning, because any attempt may be
@@ -67,12 +68,13 @@ func (s userStep) Run(ctx context.Context, a *processor.Attempt, in processor.In
 	}
 	own := *a
 	own.DefaultEnv = s.defaults
+	own.OnCluster = s.onCluster
 	return s.Step.Run(ctx, &own, in, out)
 }
 
 // withEnvironment adds the default variables to a program or Python function, whose own variables are in jobEnv.
 func (a *Agent) withEnvironment(step processor.Step, job *workpb.JobContext, jobEnv map[string]string) processor.Step {
-	s := userStep{Step: step, defaults: a.config.Environment.defaults(job)}
+	s := userStep{Step: step, onCluster: !a.config.SingleUser, defaults: a.config.Environment.defaults(job)}
 	_, setsZone := jobEnv["TZ"]
 	if zone := s.defaults["TZ"]; !setsZone && jobEnv["TZDIR"] == "" && a.lacksZoneFile(zone) {
 		// The note doesn't name the worker, because one note for each worker would crowd out the job's other notes.

@@ -12,6 +12,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/needs"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/uploads"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -31,6 +32,8 @@ type processPool struct {
 	memoryBytes int64
 	// warn reports that a process did not exit cleanly, or that its files remain.
 	warn func(*workpb.JobContext, error)
+	// uploads is searched for files that the processes have written. It may be nil.
+	uploads *uploads.Uploads
 	// retainUploads is uploads.Uploads.Retain.
 	retainUploads func(job uint64) (release func() error)
 
@@ -57,7 +60,7 @@ type process struct {
 	evict   func()      // closes evicted, which shortens the process's time to exit; may be called repeatedly
 	evicted <-chan struct{}
 
-	releaseUploads []func() error // see retainingUploads
+	retained []retainedUploads // see retainingUploads
 }
 
 func (x *process) idle() bool { return x.batches == 0 && !x.ending }
@@ -154,6 +157,7 @@ func (s *pooledStep) Run(ctx context.Context, a *processor.Attempt, in processor
 		own.Programs = s.retainingUploads(x, a.Programs)
 	}
 	err = x.Run(ctx, &own, in, out)
+	s.warnOfWrittenFiles(x, a)
 	if err != nil || a.Calls.Report().Failure != nil {
 		s.pool.forbidReuse(x)
 	}

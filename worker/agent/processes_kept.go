@@ -18,6 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/needs"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/command"
 	"github.com/millrace/millrace/internal/engine/processors/python"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -43,7 +44,7 @@ func digestToKeep(job *workpb.JobContext, planned *workpb.Step) (string, *pb.Not
 	case keepWarm(job) <= 0 || !needs.IsWarm(planned):
 		return "", nil
 	case len(planned.GetTables()) > 0:
-		return "", note.NotKeptWarm.New("files", "lookup tables")
+		return "", note.NotKeptWarm.New()
 	}
 	encoded, err := proto.MarshalOptions{Deterministic: true}.Marshal(processSettings(planned))
 	if err != nil {
@@ -75,6 +76,12 @@ func processSettings(planned *workpb.Step) *workpb.Step {
 	return step
 }
 
+// retainedUploads is a process's hold on the uploaded files of a job.
+type retainedUploads struct {
+	job     uint64
+	release func() error
+}
+
 // retainingUploads wraps an attempt's Programs, which is called whenever x starts an operating system process, so that
 // the job's files last as long as x. That can also happen in a later job, if the first process has exited.
 func (s *pooledStep) retainingUploads(x *process, programs func() (string, error)) func() (string, error) {
@@ -83,17 +90,39 @@ func (s *pooledStep) retainingUploads(x *process, programs func() (string, error
 	}
 	return func() (string, error) {
 		s.pool.mu.Lock()
-		x.releaseUploads = append(x.releaseUploads, s.pool.retainUploads(s.job.GetJob()))
+		x.retained = append(x.retained, retainedUploads{job: s.job.GetJob(), release: s.pool.retainUploads(s.job.GetJob())})
 		s.pool.mu.Unlock()
 		return programs()
+	}
+}
+
+// warnOfWrittenFiles warns if x has written files among the uploads, which the worker will delete. A reused process
+// still works in the folders of the job that started it.
+func (s *pooledStep) warnOfWrittenFiles(x *process, a *processor.Attempt) {
+	job := s.job.GetJob()
+	s.pool.mu.Lock()
+	if n := len(x.retained); n > 0 {
+		job = x.retained[n-1].job
+	}
+	s.pool.mu.Unlock()
+	command.WarnOfDeletion(a, s.pool.uploads.FindWritten(job))
+}
+
+// EvictUploadHolders ends the processes that have outlived their steps and hold uploaded files, so that a finished job
+// never takes disk space from a running one.
+func (p *processPool) EvictUploadHolders() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for _, x := range p.end(func(x *process) bool { return x.expiry != nil && len(x.retained) > 0 }) {
+		x.evict()
 	}
 }
 
 // Close ends the process, and then releases the uploads that it has used.
 func (x *process) Close() error {
 	err := x.Step.Close()
-	for _, release := range x.releaseUploads {
-		err = errors.Join(err, release())
+	for _, r := range x.retained {
+		err = errors.Join(err, r.release())
 	}
 	return err
 }

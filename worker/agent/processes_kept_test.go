@@ -115,6 +115,23 @@ func TestKeptProcess_ServesOtherPlansWithTheSameFiles(t *testing.T) {
 	w.want("+0 reused_process -0 released0 released1 +2 -2 +3 -3 +4")
 }
 
+func TestKeptProcess_EndsWhenItsFilesAreInTheWay(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := &poolWatcher{T: t, pool: newProcessPool(1, nil)}
+		w.pool.retainUploads = func(uint64) func() error {
+			return func() error { w.events = append(w.events, "released"); return nil }
+		}
+		j := newWarmJob(1)
+		j.Uploads = []*pb.Upload{{Name: "data", Program: true}}
+		j.attempt.Programs = func() (string, error) { return "", nil }
+		j.batch = func(a *processor.Attempt) error { _, err := a.Programs(); return err }
+		w.finish(j)
+		w.pool.EvictUploadHolders()
+		synctest.Wait()
+		w.want("+1 -1 released")
+	})
+}
+
 func TestKeptProcessExpiresAfterItsLastJob(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := &poolWatcher{T: t, pool: newProcessPool(1, nil)}

@@ -64,7 +64,7 @@ func (a *Agent) makeCommand(job *workpb.JobContext, step *workpb.Step) (processo
 	pooled := a.processes.Step(job, step, func(gpus []string) processor.Step {
 		return command.New(step.GetCommand(), a.box.For(job.GetUser(), gpus))
 	})
-	return a.withEnvironment(a.withWriteCheck(pooled, job), job, step.GetCommand().GetOptions().GetEnv()), nil
+	return a.withEnvironment(pooled, job, step.GetCommand().GetOptions().GetEnv()), nil
 }
 
 // makePython makes the step of a Python function.
@@ -76,7 +76,7 @@ func (a *Agent) makePython(job *workpb.JobContext, step *workpb.Step) (processor
 	pooled := a.processes.Step(job, step, func(gpus []string) processor.Step {
 		return python.New(function, a.box.For(job.GetUser(), gpus))
 	})
-	return a.withEnvironment(a.withWriteCheck(pooled, job), job, function.GetOptions().GetEnv()), nil
+	return a.withEnvironment(pooled, job, function.GetOptions().GetEnv()), nil
 }
 
 // isAsync asks Python whether a stage's function is async. Python runs with the same permissions and sandbox as
@@ -97,6 +97,7 @@ func (a *Agent) isAsync(ctx context.Context, job *workpb.JobContext, s *pb.Stage
 	}
 	trial := a.runner.Trial(job)
 	trial.DefaultEnv = a.config.Environment.defaults(job)
+	trial.OnCluster = !a.config.SingleUser
 	trial.Programs = a.runner.Uploads.Of(ctx, job).Programs
 	trial.ModuleRoot = a.runner.Uploads.Of(ctx, job).ModuleRoot
 	trial.TempDir = func() (string, error) { return a.temp.Path(), nil }

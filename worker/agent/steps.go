@@ -41,7 +41,10 @@ func (a *Agent) makeRunner() {
 		a.engine.Warm()
 	}
 	a.processes = newProcessPool(c.Slots, c.GPUs)
-	a.processes.retainUploads = func(job uint64) func() error { return a.runner.Uploads.Retain(job) }
+	copies := uploads.New(a.store, a.temp.Path(), c.TempBytes)
+	copies.OnFull = a.processes.EvictUploadHolders
+	a.processes.retainUploads = copies.Retain
+	a.processes.uploads = copies
 	a.processes.memoryBytes = c.MemoryBytes
 	a.processes.warn = a.warnOfExit
 	maxCopyBytes := c.TempBytes
@@ -51,7 +54,7 @@ func (a *Agent) makeRunner() {
 	}
 	a.runner = attempt.NewRunner(attempt.Config{
 		Worker: c.Name, Slots: c.Cores, MemoryBytes: c.MemoryBytes, Store: a.store, Temp: a.temp, MaxCopyBytes: maxCopyBytes,
-		Roots: c.Roots, Network: c.Network, Uploads: uploads.New(a.store, a.temp.Path(), c.TempBytes), Plan: a.plan, Steps: a.makeStep,
+		Roots: c.Roots, Network: c.Network, Uploads: copies, Plan: a.plan, Steps: a.makeStep,
 		ProgramOutput: c.ProgramOutput, ReadsEdited: c.ReadsEdited, ShuffleServer: a.shuffleServer,
 	})
 	// Verify plans on a cluster. `run` normally skips this, because its plans are the user's own.

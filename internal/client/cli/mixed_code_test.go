@@ -3,11 +3,13 @@ package cli
 import (
 	"strings"
 	"testing"
+
+	"github.com/millrace/millrace/internal/contract/note"
 )
 
 func TestRun_WarnsOfEditedScript(t *testing.T) {
 	w := newWorld(t, map[string]string{"s.sh": "[ $1 = keep ] || echo '# edited' >>s.sh\n"})
-	w.want(w.run("", w.words("run --command 'sh s.sh {}' ::: edit")...), 0, "", "s.sh has changed while the job was running")
+	w.provoke(w.words("run --command 'sh s.sh {}' ::: edit"), note.CodeEdited)
 	if got := w.run("", w.words("run --command 'sh s.sh {}' ::: keep")...); strings.Contains(got.stderr, "has changed") {
 		t.Errorf("an unchanged script gives %s", got.stderr)
 	}
@@ -26,7 +28,9 @@ def f(x):
     return x
 `})
 	args := w.words("run --slots 1 --python f.py:f ::: a b")
-	w.want(w.run("", args...), 0, "a\nb\n", "ran under both Python 3.8 and Python 3.")
+	if n := w.provoke(args, note.MixedPythons); n.Values["first"] != "3.8" {
+		t.Errorf("the warning is %q", n.Text)
+	}
 	if got := w.run("", args...); strings.Contains(got.stderr, "Python 3.") {
 		t.Errorf("one version gives %s", got.stderr)
 	}

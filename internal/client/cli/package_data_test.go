@@ -24,3 +24,13 @@ func TestUploadedPackage_IsReportedAndOutlastsItsJob(t *testing.T) {
 	}
 	c.want(c.line(submit), 0, "words\n")
 }
+
+func TestReusedProcess_WarnsOfWrittenFiles(t *testing.T) {
+	if _, err := exec.LookPath("python3"); err != nil {
+		t.Skip(err)
+	}
+	c := retryCluster(t, texts{"helper.py": "", "f.py": "import helper\ndef f(name): open(name, 'w').close()"})
+	const submit = "submit --wait --upload --keep-warm 1m --python f.py:f ::: "
+	c.want(c.line(submit+".hidden"), 0, "")
+	c.provoke(c.words(submit+"model.bin"), note.ReusedProcess, note.DeletedFiles)
+}

@@ -64,7 +64,7 @@ var (
 		"$file is not sent to the workers, because $reason: if your code needs it, add it with --upload-file")
 	PackageData = row("package_data", Remark, "data files sent with the code ($count): $files")
 	NotKeptWarm = row("not_kept_warm", Warning,
-		"--keep-warm has no effect on a step that uses $files, because they are deleted with the "+
+		"--keep-warm has no effect on a step that uses lookup tables, because they are deleted with the "+
 			"job: have your code read them from a folder that the workers can access")
 	ReusedProcess = row("reused_process", Warning,
 		"the job reused a process that an earlier job kept warm, with the models and variables that it had loaded")

@@ -296,6 +296,8 @@ type Attempt struct {
 	// Programs returns the working directory for the job's programs, which holds the files that were uploaded with
 	// the job. If this field is nil, or the function returns "", programs run in the worker's directory.
 	Programs func() (folder string, err error)
+	// OnCluster means that the worker's directory is not the one from which the user started the job.
+	OnCluster bool
 	// ModuleRoot returns the folder with the copies of the user's Python modules, each under its absolute path on the
 	// client. If this field is nil, or the function returns "", there are no copies.
 	ModuleRoot func() (folder string, err error)

@@ -2,6 +2,7 @@ package uploads
 
 import (
 	"context"
+	"crypto/rand"
 	"errors"
 	"io"
 	"io/fs"
@@ -164,6 +165,9 @@ func (f *Files) Close() {
 func (f *Files) copy(i int, folder, name string) error {
 	c, err := f.uploads.pin(f.job, filepath.Join(folder, name), f.files[i].GetSizeBytes(), f.files[i].GetProgram())
 	if err != nil {
+		if f.uploads.OnFull != nil && f.files[i].GetSizeBytes() <= f.uploads.most {
+			f.uploads.OnFull()
+		}
 		return err
 	}
 	f.mu.Lock()
@@ -208,9 +212,6 @@ type copied struct {
 	modTime time.Time      // the modification time after the fetch; guarded by turn
 }
 
-// partSuffix ends the name of a copy while it is being fetched.
-const partSuffix = ".part"
-
 // fetch downloads upload i to a local file. The file is renamed to its final name only after its hash is verified.
 func (f *Files) fetch(ctx context.Context, i int, in *sandboxdir.Folder, name string) error {
 	frames, err := output.OpenRange(ctx, f.uploads.store, f.object(i), 0, -1)
@@ -218,7 +219,7 @@ func (f *Files) fetch(ctx context.Context, i int, in *sandboxdir.Folder, name st
 		return err
 	}
 	defer frames.Close()
-	part := name + partSuffix
+	part := filepath.Join(filepath.Dir(name), ".part-"+rand.Text()) // hidden from FindWritten, and unlike any upload's name
 	file, err := in.Create(part, 0o700)
 	if err != nil {
 		return err

@@ -19,7 +19,7 @@ func TestAnUploadIsNotWrittenIntoAPipe(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := errors.Join(os.Remove(folder+"/run"), syscall.Mkfifo(folder+"/run.part", 0o600)); err != nil {
+	if err := errors.Join(os.Remove(folder+"/run"), syscall.Mkfifo(folder+"/run", 0o600)); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := files.Programs(); err != nil {

@@ -25,6 +25,9 @@ import (
 
 // Uploads is a worker's cache of uploaded files. It is safe for concurrent use.
 type Uploads struct {
+	// OnFull, if set, is called when a copy doesn't fit, so that the callers of Retain can release their files.
+	OnFull func()
+
 	store  store.Store
 	folder string // holds the copies, in one subfolder per job
 	most   int64  // the limit for all copies, in bytes

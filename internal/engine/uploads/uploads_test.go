@@ -273,7 +273,7 @@ func TestFindWritten_CoversModules(t *testing.T) {
 	if err := os.WriteFile(root+"/home/saved", nil, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if got := files.FindWritten(); got != "/home/saved" {
+	if got := files.uploads.FindWritten(7); got != "/home/saved" {
 		t.Errorf("found %q", got)
 	}
 }

@@ -1,34 +1,39 @@
 package uploads
 
 import (
-	"strings"
-
 	"github.com/millrace/millrace/internal/engine/sandboxdir"
 )
 
 // FindWritten returns the name of a file that programs have created or changed in the folder that Programs or
 // ModuleRoot returns, or "" if it finds none.
-func (f *Files) FindWritten() string {
-	if f == nil || len(f.programs) == 0 {
+func (u *Uploads) FindWritten(job uint64) string {
+	if u == nil {
 		return ""
 	}
-	if name := f.findWrittenIn(f.programFolder(), &f.writes); name != "" {
+	u.mu.Lock()
+	j := u.jobs[job]
+	u.mu.Unlock()
+	if j == nil || len(j.programs) == 0 {
+		return ""
+	}
+
+	if name := u.findWrittenIn(j.programFolder(), &j.writes); name != "" {
 		return name
 	}
-	if name := f.findWrittenIn(f.moduleFolder(), &f.moduleWrites); name != "" {
+	if name := u.findWrittenIn(j.moduleFolder(), &j.moduleWrites); name != "" {
 		return "/" + name // the path on the client
 	}
 	return ""
 }
 
-func (f *Files) findWrittenIn(path string, writes *sandboxdir.WriteDetector) string {
+func (u *Uploads) findWrittenIn(path string, writes *sandboxdir.WriteDetector) string {
 	folder, err := sandboxdir.Open(path)
 	if err != nil { // no program has started
 		return ""
 	}
 	defer folder.Close()
 	return writes.FindFile(folder, func(name string) bool {
-		return sandboxdir.IsHiddenOrCache(name) || f.uploads.isUnchangedCopy(folder, name)
+		return sandboxdir.IsHiddenOrCache(name) || u.isUnchangedCopy(folder, name)
 	})
 }
 
@@ -37,10 +42,9 @@ func (u *Uploads) isUnchangedCopy(folder *sandboxdir.Folder, name string) bool {
 	path := folder.Path(name)
 	u.mu.Lock()
 	c := u.copies[path]
-	isPartial := c == nil && u.copies[strings.TrimSuffix(path, partSuffix)] != nil
 	u.mu.Unlock()
 	if c == nil {
-		return isPartial
+		return false
 	}
 
 	select {

@@ -200,10 +200,10 @@ func newPickle() pickle { return pickle{0x80, 4} }
 
 // search returns where the module's folder goes in Python's import path: "first", "last" or "never". On a shared
 // worker the folder can't always come first, because another job could write a file there that shadows an
-// installed module.
+// installed module. Even on a private cluster, the worker's working folder is unrelated to the job.
 func (t *talk) search() string {
 	switch {
-	case !t.shared:
+	case !t.shared && (!t.attempt.OnCluster || filepath.IsAbs(t.path)):
 		return "first"
 	case filepath.IsAbs(t.path):
 		return "last"

@@ -99,7 +99,7 @@ func (o *upOptions) fillLocalDefaults(cores int, memoryBytes int64) {
 	// there, so workers that run such programs must refuse all jobs of other users.
 	wantsSandbox := w.Programs.Sandbox == box.On || w.Programs.Sandbox == box.Auto
 	namesUsers := w.Owner != "" || len(w.OnlyFor) > 0
-	restrictsPrograms := len(w.AllowCommands)+len(w.Programs.Env)+len(w.Programs.Read) > 0 ||
+	restrictsPrograms := len(w.AllowCommands) > 0 ||
 		slices.ContainsFunc(w.DataRoots, func(root string) bool { return strings.HasSuffix(root, ":ro") })
 	o.isPrivate = !wantsSandbox && !namesUsers && !restrictsPrograms
 }

@@ -37,7 +37,7 @@ var measurements = []measurement{
 	{"page", "each view of the web page with 1,000 workers, 10,000 jobs and a job of 10,000,000 batches (wanted: at most 200 kB, 100 ms and 5 % of a core)", (*bench).page},
 	{"files", "a query over 1,000,000 files, nearly all empty; -size scales their number (wanted: the coordinator takes at most 200 MB)", (*bench).files},
 	{"known", "an incremental run over 100,000 known files and a new one (wanted: under 2 s)", (*bench).known},
-	{"scaling", "Python functions, a CSV scan, a group by, a join and a sort, once each, on 1 to 16 workers with equal CPU quotas (which needs root) or on the hosts of -ssh", (*bench).scaling},
+	{"scaling", "Python functions, a CSV scan, a group by, joins of sorted and unsorted tables and a sort, three times each, on 1 to 16 workers with equal CPU quotas (which needs root) or on the hosts of -ssh", (*bench).scaling},
 	{"faults", "2,000 tasks of 20 ms on three workers, while a worker or the coordinator is killed or stopped (wanted: all results complete, no gap over 2 s)", (*bench).faults},
 	{"failover", "the same, and a standby takes over from a killed leader (wanted: a complete result, no task run twice, no gap over 2 s)", (*bench).failover},
 	{"slow", "jobs on four workers of which one is ten times slower, against three healthy ones (wanted: at most 1.25 times their time, at most 5 % started twice)", (*bench).slow},

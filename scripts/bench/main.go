@@ -47,7 +47,7 @@ var packages = map[string]string{"millrace": "./cmd/millrace", "functions": "./s
 
 func main() {
 	b := &bench{given: map[string]string{}}
-	flag.IntVar(&b.runs, "runs", 5, "measured runs of each program, after one to warm up")
+	flag.IntVar(&b.runs, "runs", 5, "measured runs of each program, after one to warm up; at most 3 in scaling")
 	flag.Float64Var(&b.size, "size", 1, "scale the inputs of comparisons by this `factor`")
 	flag.StringVar(&b.folder, "folder", filepath.Join(os.TempDir(), "millrace-bench"), "the `folder` that keeps inputs between runs")
 	flag.DurationVar(&b.crowded, "crowded", 10*time.Second, "how long crowd lasts")

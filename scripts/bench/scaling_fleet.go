@@ -28,23 +28,38 @@ type fleet struct {
 	server    string // the coordinator's address
 	processes []*harness.Process
 	cgroups   []cgroup
+	network   *fleetNetwork // nil with ssh hosts, and for a local run
 }
 
-// start returns when all workers are ready. The caller must call stop even if start fails.
+// start returns when all workers are ready and warm. The caller must call stop even if start fails.
 func (f *fleet) start(ctx context.Context) (err error) {
 	f.folder, err = os.MkdirTemp("", "millrace-scaling-")
 	if err != nil {
 		return err
 	}
-	if f.bench.curve.hosts != nil {
+	switch {
+	case f.bench.curve.isLocalRun(f.workers):
+		_, err := f.addCgroup("run")
+		return err
+	case f.bench.curve.hosts != nil:
 		err = f.startOnHosts()
-	} else {
+	default:
 		err = f.startInCgroups()
 	}
 	if err != nil {
 		return err
 	}
-	return f.awaitWorkers(ctx)
+	if err := f.awaitWorkers(ctx); err != nil {
+		return err
+	}
+	return f.warmUp(ctx)
+}
+
+// warmUp runs a query with several tiny batches for each worker, so that no measurement includes starting DuckDB.
+func (f *fleet) warmUp(ctx context.Context) error {
+	args := []string{"--batch", "1", "--sql", "SELECT count(*) FROM input", ":::"}
+	_, err := f.runJob(ctx, append(args, slices.Repeat([]string{"x"}, 4*f.workers)...))
+	return err
 }
 
 func (f *fleet) startOnHosts() error {
@@ -60,8 +75,15 @@ func (f *fleet) startInCgroups() error {
 	if err != nil {
 		return err
 	}
-	// A throttled worker can answer a whole period late, which the gossip profile for loopback doesn't tolerate.
-	coordinator, err := f.serve("coordinator", "--listen", "127.0.0.1:0", "--gossip", "127.0.0.1:0", "--gossip-profile", "lan",
+	name := netNamespace(filepath.Base(f.folder))
+	f.network = &fleetNetwork{name + "-head", name + "-workers"}
+	if err := f.network.create(); err != nil {
+		return fmt.Errorf("cannot create network namespaces: %w; run as root, or use -ssh", err)
+	}
+
+	// Stretch the batches, so that each contains as much work as it would on a whole core.
+	targetLease := time.Duration(float64(time.Second) / f.bench.curve.quota).Round(time.Millisecond)
+	coordinator, err := f.serve("coordinator", "--insecure", "--listen", headIP+":7400", "--target-lease", targetLease.String(),
 		"--store", filepath.Join(f.folder, "store"))
 	if err != nil {
 		return err
@@ -69,19 +91,40 @@ func (f *fleet) startInCgroups() error {
 	f.server = coordinator.Printed["listen"]
 	for i := range f.workers {
 		host := fmt.Sprint("host", i+1)
-		g := newCgroup(cgroupRoot, filepath.Base(f.folder)+"-"+host)
-		f.cgroups = append(f.cgroups, g)
-		if err := g.create(f.bench.curve.quota); err != nil {
-			return fmt.Errorf("cannot set a CPU quota: %w; run as root, or use -ssh", err)
-		}
-		_, err := f.launch(g.wrap("env", "GOMAXPROCS=1", f.bench.program("millrace"), "worker", "--join", coordinator.Printed["gossip"],
-			"--host", host, "--slots", "1", "--max-memory", "1GiB", "--gossip-profile", "lan",
-			"--data-root", f.bench.folder, "--python-env", "default="+strings.TrimSpace(python.output)))
+		g, err := f.addCgroup(host)
 		if err != nil {
+			return err
+		}
+		worker := f.throttledCommand(g, "worker", "--insecure", "--join", coordinator.Printed["gossip"], "--gossip", workersIP+":0",
+			"--host", host, "--data-root", f.bench.folder, "--python-env", "default="+strings.TrimSpace(python.output))
+		if _, err := f.launch(f.network.workers.wrap(worker...)); err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+func (f *fleet) addCgroup(name string) (cgroup, error) {
+	g := newCgroup(cgroupRoot, filepath.Base(f.folder)+"-"+name)
+	f.cgroups = append(f.cgroups, g)
+	if err := g.create(f.bench.curve.quota); err != nil {
+		return g, fmt.Errorf("cannot set a CPU quota: %w; run as root, or use -ssh", err)
+	}
+	return g, nil
+}
+
+// throttledCommand returns the command line of a Millrace command that has the resources of one worker.
+func (f *fleet) throttledCommand(g cgroup, command string, args ...string) []string {
+	return append(g.wrap("env", "GOMAXPROCS=1", f.bench.program("millrace"), command, "--slots", "1", "--max-memory", "1GiB"), args...)
+}
+
+// headCommand returns the command line of a Millrace command that runs on the coordinator's host, without a quota.
+func (f *fleet) headCommand(args ...string) []string {
+	args = append([]string{f.bench.program("millrace")}, args...)
+	if f.network == nil {
+		return args
+	}
+	return f.network.head.wrap(args...)
 }
 
 // env points commands at this fleet, and hides the user's own clusters and logins.
@@ -102,15 +145,24 @@ func (f *fleet) launch(args []string) (*harness.Process, error) {
 
 // serve starts a Millrace command that runs a coordinator, and waits until it has printed its addresses.
 func (f *fleet) serve(args ...string) (*harness.Process, error) {
-	p, err := f.launch(append([]string{f.bench.program("millrace")}, args...))
+	p, err := f.launch(f.headCommand(args...))
 	if err != nil {
 		return nil, err
 	}
 	return p, p.AwaitStartup()
 }
 
-func (f *fleet) client(ctx context.Context, args ...string) (measured, error) {
-	cmd := exec.CommandContext(ctx, f.bench.program("millrace"), args...)
+// runJob runs a job to its end, and returns its result as CSV.
+func (f *fleet) runJob(ctx context.Context, args []string) (measured, error) {
+	args = append([]string{"--quiet", "--output-format", "csv"}, args...)
+	if f.bench.curve.isLocalRun(f.workers) {
+		return f.runCommand(ctx, f.throttledCommand(f.cgroups[0], "run", args...))
+	}
+	return f.runCommand(ctx, append(f.headCommand("submit", "--wait"), args...))
+}
+
+func (f *fleet) runCommand(ctx context.Context, args []string) (measured, error) {
+	cmd := exec.CommandContext(ctx, args[0], args[1:]...)
 	cmd.Env = f.env()
 	return measure(cmd)
 }
@@ -118,7 +170,7 @@ func (f *fleet) client(ctx context.Context, args ...string) (measured, error) {
 func (f *fleet) awaitWorkers(ctx context.Context) error {
 	deadline := time.Now().Add(fleetStartLimit)
 	for ctx.Err() == nil {
-		listed, err := f.client(ctx, "workers", "--json")
+		listed, err := f.runCommand(ctx, f.headCommand("workers", "--json"))
 		if strings.Count(listed.output, `"WORKER_STATE_READY"`) == f.workers {
 			return nil
 		}
@@ -139,7 +191,7 @@ func (f *fleet) measure(ctx context.Context, job checkedJob) (curvePoint, error)
 	if err != nil {
 		return curvePoint{}, err
 	}
-	run, err := f.client(ctx, append([]string{"submit", "--quiet", "--wait", "--output-format", "csv"}, job.args...)...)
+	run, err := f.runJob(ctx, job.args)
 	if err != nil {
 		return curvePoint{}, err
 	}
@@ -174,6 +226,9 @@ func (f *fleet) stop() (err error) {
 	}
 	for _, g := range f.cgroups {
 		err = errors.Join(err, g.remove())
+	}
+	if f.network != nil {
+		err = errors.Join(err, f.network.remove())
 	}
 	return errors.Join(err, os.RemoveAll(f.folder))
 }

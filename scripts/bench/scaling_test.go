@@ -118,7 +118,7 @@ func TestTinyBenchmarks(t *testing.T) {
 		hosts := sshhosts.StartLinked(t, program, 2, "none")
 		hosts.Write("head", "bench", string(must.Get(os.ReadFile(harness.Self()))))
 		expectRows(t, hosts.Command("head", asProgram, "./bench", "-millrace", "/run/bin/millrace",
-			"-ssh", "n1,n2", "-folder", "/srv/bench", "-size", "0.01", "scaling"), `^\w+ +[12]( +[\d.]+){3}$`, 12)
+			"-ssh", "n1,n2", "-folder", "/srv/bench", "-size", "0.01", "-runs", "1", "scaling"), `^\w+ +[12]( +[\d.]+){5}$`, 14)
 	})
 }
 

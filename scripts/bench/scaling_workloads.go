@@ -25,6 +25,9 @@ const (
 // curveFiles is the number of files in each table.
 const curveFiles = 16
 
+// scanRepeats is how often the scan's input repeats each row, so that fixed costs don't dominate this cheap query.
+const scanRepeats = 10
+
 // The Python function repeats a modular multiplication, whose result Go can check with one exponentiation.
 const (
 	longRounds  = 48_000 // about 20 ms on a slow core
@@ -47,35 +50,50 @@ type workload struct {
 
 // checkedJob is a job whose answer was computed without Millrace or DuckDB.
 type checkedJob struct {
-	args    []string // for millrace submit
+	args    []string // for millrace submit or run
 	records int
 	answer  string
+}
+
+// curveInput is one way to store the rows that the queries read.
+type curveInput struct {
+	name    string
+	repeats int // how often the files contain each row
+	write   func(folder string, rows []curveRow) error
 }
 
 // workloads prepares the inputs and answers of the selected workloads. It does so in advance, so that this work
 // doesn't compete with a measurement.
 func (b *bench) workloads() (list []workload, _ error) {
 	rows := sync.OnceValue(b.randomRows)
-	query := func(format, sql string, answer func([]curveRow) string) func(int) (checkedJob, error) {
+	query := func(input curveInput, sql string, answer func([]curveRow) string) func(int) (checkedJob, error) {
 		expected := sync.OnceValue(func() string { return answer(rows()) })
 		return func(int) (checkedJob, error) {
-			folder, err := b.sized("scaling", func(folder string) error { return b.writeTables(folder, rows()) })
-			args := []string{"--sql", sql, filepath.Join(folder, "input-*."+format)}
+			folder, err := b.sized("scaling-"+input.name, func(folder string) error { return input.write(folder, rows()) })
+			args := []string{"--sql", sql, filepath.Join(folder, "input-*")}
 			if strings.Contains(sql, "JOIN b") {
-				args = append(args, "--table", "b="+filepath.Join(folder, "b-*."+format))
+				args = append(args, "--table", "b="+filepath.Join(folder, "b-*"))
 			}
-			return checkedJob{args, len(rows()), expected()}, err
+			return checkedJob{args, input.repeats * len(rows()), expected()}, err
 		}
 	}
+	text := curveInput{"text", scanRepeats, writeScanInput}
+	sorted := curveInput{"sorted", 1, func(folder string, rows []curveRow) error { return b.writeTables(folder, rows, rows) }}
+	unsorted := curveInput{"unsorted", 1, func(folder string, rows []curveRow) error {
+		return b.writeTables(folder, permuteRows(rows, 1), permuteRows(rows, 2))
+	}}
+
+	const joinSQL = "SELECT count(*) n, sum(v * w) total FROM input JOIN b USING (id)"
 	known := map[string]func(workers int) (checkedJob, error){
 		"python": func(workers int) (checkedJob, error) {
 			return b.pythonJob(workers*b.scaled(callsPerWorker), longRounds)
 		},
-		"short": func(int) (checkedJob, error) { return b.pythonJob(b.scaled(shortCalls), shortRounds) },
-		"scan":  query("csv", "SELECT count(*) n, sum(k * v) total FROM input", scanAnswer),
-		"group": query("parquet", "SELECT count(*) n, sum(s * s) total FROM (SELECT k, sum(v) s FROM input GROUP BY k)", groupAnswer),
-		"join":  query("parquet", "SELECT count(*) n, sum(v * w) total FROM input JOIN b USING (id)", joinAnswer),
-		"sort":  query("parquet", "SELECT id FROM input ORDER BY k, id", sortAnswer),
+		"short":    func(int) (checkedJob, error) { return b.pythonJob(b.scaled(shortCalls), shortRounds) },
+		"scan":     query(text, "SELECT count(*) n, sum(k * v) total FROM input", scanAnswer),
+		"group":    query(sorted, "SELECT count(*) n, sum(s * s) total FROM (SELECT k, sum(v) s FROM input GROUP BY k)", groupAnswer),
+		"join":     query(sorted, joinSQL, joinAnswer),
+		"unsorted": query(unsorted, joinSQL, joinAnswer),
+		"sort":     query(sorted, "SELECT id FROM input ORDER BY k, id", sortAnswer),
 	}
 	for name := range strings.SplitSeq(b.curve.workloads, ",") {
 		if known[name] == nil {
@@ -125,27 +143,60 @@ func (b *bench) randomRows() []curveRow {
 	return rows
 }
 
-// writeTables writes the rows as CSV, and derives the Parquet files of both tables from that.
-func (b *bench) writeTables(folder string, rows []curveRow) error {
-	for i, part := range slices.Collect(slices.Chunk(rows, len(rows)/curveFiles)) {
-		csv := filepath.Join(folder, fmt.Sprintf("input-%02d.csv", i))
-		err := writeFile(csv, func(w *bufio.Writer) {
-			w.WriteString("id,k,v,w\n")
-			for _, r := range part {
-				fmt.Fprintf(w, "%d,%d,%d,%d\n", r.id, r.k, r.v, r.w)
-			}
-		})
-		if err != nil {
-			return err
+func permuteRows(rows []curveRow, seed uint64) []curveRow {
+	rows = slices.Clone(rows)
+	rand.New(rand.NewPCG(seed, 0)).Shuffle(len(rows), func(i, j int) { rows[i], rows[j] = rows[j], rows[i] })
+	return rows
+}
+
+// splitIntoFiles returns the rows of each file of a table.
+func splitIntoFiles(rows []curveRow) [][]curveRow {
+	return slices.Collect(slices.Chunk(rows, len(rows)/curveFiles))
+}
+
+func writeCurveCSV(path string, rows []curveRow, repeats int) error {
+	var lines []byte
+	for _, r := range rows {
+		lines = fmt.Appendf(lines, "%d,%d,%d,%d\n", r.id, r.k, r.v, r.w)
+	}
+	return writeFile(path, func(w *bufio.Writer) {
+		w.WriteString("id,k,v,w\n")
+		for range repeats {
+			w.Write(lines)
 		}
-		for table, sql := range map[string]string{"input": "SELECT id, k, v FROM input", "b": "SELECT id, w FROM input"} {
-			parquet := filepath.Join(folder, fmt.Sprintf("%s-%02d.parquet", table, i))
-			if _, err := measure(exec.Command(b.program("millrace"), "run", "--quiet", sql, csv, "-o", parquet)); err != nil {
-				return err
-			}
+	})
+}
+
+func writeScanInput(folder string, rows []curveRow) error {
+	for i, part := range splitIntoFiles(rows) {
+		if err := writeCurveCSV(filepath.Join(folder, fmt.Sprintf("input-%02d.csv", i)), part, scanRepeats); err != nil {
+			return err
 		}
 	}
 	return nil
+}
+
+// writeTables writes the tables input and b as Parquet, each in the order of its rows.
+func (b *bench) writeTables(folder string, inputRows, bRows []curveRow) error {
+	if err := b.writeParquetFiles(filepath.Join(folder, "input"), "id, k, v", inputRows); err != nil {
+		return err
+	}
+	return b.writeParquetFiles(filepath.Join(folder, "b"), "id, w", bRows)
+}
+
+func (b *bench) writeParquetFiles(prefix, columns string, rows []curveRow) error {
+	csv := prefix + ".csv"
+	for i, part := range splitIntoFiles(rows) {
+		if err := writeCurveCSV(csv, part, 1); err != nil {
+			return err
+		}
+		parquet := fmt.Sprintf("%s-%02d.parquet", prefix, i)
+		convert := exec.Command(b.program("millrace"), "run", "--quiet", "SELECT "+columns+" FROM input", csv, "-o", parquet)
+		if _, err := measure(convert); err != nil {
+			return err
+		}
+	}
+	return os.Remove(csv)
 }
 
 func countAndTotal(count, total int) string { return fmt.Sprintf("n,total\n%d,%d\n", count, total) }
@@ -155,7 +206,7 @@ func scanAnswer(rows []curveRow) string {
 	for _, r := range rows {
 		total += r.k * r.v
 	}
-	return countAndTotal(len(rows), total)
+	return countAndTotal(scanRepeats*len(rows), scanRepeats*total)
 }
 
 func groupAnswer(rows []curveRow) string {

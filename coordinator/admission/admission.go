@@ -43,17 +43,19 @@ type Gate struct {
 	calls    *Budget // bytes of open calls
 	permits  *Budget // permits to read a request
 	messages *Budget // bytes of large submissions and answers
+	chunks   *Budget // bytes of the large chunks that workers upload
 }
 
 // New returns a gate. Open calls and large messages each get a budget of the given number of bytes. Requests that
-// are being received get half as much. Each caller is also guaranteed a few permits to read requests, and some
-// memory for large messages, so that a few callers can't lock out the others.
+// are being received get half as much, and so do the large chunks of workers' uploads. Each caller is also guaranteed a
+// few permits to read requests, and some memory for large messages, so that a few callers can't lock out the others.
 func New(log *slog.Logger, memory int64) *Gate {
 	g := &Gate{
 		log:      log,
 		calls:    NewBudget(memory, "too many calls are open"),
 		permits:  NewBudget(max(memory/2/permitBytes, minPermits), "too many requests are being read"),
 		messages: NewBudget(memory, NoMemory),
+		chunks:   NewBudget(memory/2, NoMemory),
 	}
 	g.permits.minimum = minPermits
 	g.messages.minimum = minMessageBytes

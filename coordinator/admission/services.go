@@ -8,6 +8,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/millrace/millrace/api"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // Services wraps a gRPC server, and adds admission control to each service that is registered through it.
@@ -35,6 +36,8 @@ func (s *Services) RegisterService(desc *grpc.ServiceDesc, server any) {
 		// forever.
 		if name := fullName(desc, stream.StreamName); !trusted(name) {
 			stream.Handler = s.gate.stream(name, stream.Handler)
+		} else if name == workpb.StoreService_CreateObject_FullMethodName {
+			stream.Handler = s.gate.offerLargeChunks(stream.Handler)
 		}
 		guarded.Streams[i] = stream
 	}

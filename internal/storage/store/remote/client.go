@@ -1,6 +1,7 @@
 package remote
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -13,7 +14,6 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/internal/contract/protocol"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
 )
@@ -72,14 +72,17 @@ func (c *Client) createFromSpool(ctx context.Context, name string, spooled *spoo
 // send makes one attempt to send an object.
 func send(ctx context.Context, stream workpb.StoreService_CreateObjectClient, name string, content io.Reader) error {
 	message := &workpb.CreateObjectRequest{Name: name, Lease: LeaseOf(ctx)}
-	chunk := make([]byte, chunkBytes)
+	chunkLimit := watchChunkLimit(stream)
+	chunk := bytes.NewBuffer(make([]byte, 0, chunkBytes))
 	for {
-		n, err := protocol.ReadChunk(content, chunk)
-		last := err == io.EOF
-		if err != nil && !last {
+		limit := chunkLimit.Load()
+		chunk.Reset()
+		n, err := chunk.ReadFrom(io.LimitReader(content, limit))
+		if err != nil {
 			return err
 		}
-		message.Data = chunk[:n]
+		last := n < limit
+		message.Data = chunk.Bytes()
 		// Finish after the last chunk or a failed Send. In the second case, CloseAndRecv returns the cause.
 		if stream.Send(message) != nil || last {
 			_, err := stream.CloseAndRecv()

@@ -24,7 +24,7 @@ import (
 )
 
 const (
-	// chunkBytes is the maximum amount of object data in one message.
+	// chunkBytes is the maximum amount of object data in one message of ReadObject.
 	chunkBytes   = 256 << 10
 	maxNameBytes = 512
 	namesPerPage = 1_000

@@ -104,7 +104,7 @@ type CreateObjectRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The object's name; in the first message.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// Bytes, at most 1 MiB.
+	// Bytes, at most 1 MiB. After the response header millrace-large-chunks, the message may have up to 4 MiB.
 	Data []byte `protobuf:"bytes,2,opt,name=data,proto3" json:"data,omitempty"`
 	// The caller's lease; in the first message.
 	Lease         *LeaseProof `protobuf:"bytes,3,opt,name=lease,proto3" json:"lease,omitempty"`

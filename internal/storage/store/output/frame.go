@@ -32,8 +32,9 @@ const (
 type codec byte
 
 const (
-	codecRaw  codec = iota
-	codecZstd       // one Zstandard frame; used only if it is smaller than the content
+	codecRaw    codec = iota
+	codecZstd         // one Zstandard frame; used only if it is smaller than the content
+	codecPacked       // bit packing (see packBits); likewise
 )
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
@@ -79,7 +80,7 @@ func parseHeader(b []byte, owed int) (header, error) {
 	switch {
 	case left > MaxFrame, owed > 0 && h.left != owed:
 		return h, errors.New("a frame has an invalid length")
-	case h.codec > codecZstd:
+	case h.codec > codecPacked:
 		return h, errors.New("a frame has an unknown codec")
 	case !h.fits():
 		return h, errors.New("a piece of a frame has an invalid length")

@@ -197,7 +197,7 @@ func TestForgedPiecesAreRefused(t *testing.T) {
 		"a compressed frame has an invalid length": piece(pieceBytes, codecZstd, compress(nil, text(600))),
 		"a frame can't be decompressed":            piece(pieceBytes, codecZstd, compress(nil, make([]byte, 16<<20))),
 		"can't be decompressed":                    piece(100, codecZstd, []byte{100, 0xff}),
-		"unknown codec":                            piece(1, codecZstd+1, []byte{1}),
+		"unknown codec":                            piece(1, codecPacked+1, []byte{1}),
 		"a piece of a frame has an invalid length": piece(1, codecRaw, []byte{1, 2}),
 		": a frame has an invalid length":          append(piece(pieceBytes+2, codecRaw, text(pieceBytes)), piece(1, codecRaw, []byte{1})...),
 	} {

@@ -183,6 +183,12 @@ func (r *Reader) load(p []byte) error {
 	if err := r.fill(r.body, r.next.bodyIntact); err != nil {
 		return err
 	}
+	if r.next.codec == codecPacked {
+		if !unpackBits(p, r.body) {
+			return r.Damaged("a frame can't be decompressed")
+		}
+		return nil
+	}
 	switch content, err := decoder.DecodeAll(r.body, p[:0:len(p)]); {
 	case err != nil:
 		return r.Damaged("a frame can't be decompressed")

@@ -18,6 +18,8 @@ type Writer struct {
 	To io.Writer
 	// Compress stores each piece compressed if that makes it smaller.
 	Compress bool
+	// PackIntegers makes Compress try bit packing first, which is much faster for columns of integers.
+	PackIntegers bool
 
 	buffer  []byte // bytes not yet written to To
 	flushed int64
@@ -113,7 +115,7 @@ func (w *Writer) finishPiece(left int) {
 	if w.rawPieces > 0 {
 		w.rawPieces--
 	} else if w.Compress && len(body) >= minCompressBytes {
-		w.scratch = compress(w.scratch[:0], body)
+		used := w.compressPiece(body)
 		if len(w.scratch) > len(body)/8*7 {
 			w.rawPieces = w.pause
 			w.pause = min(2*w.pause+1, maxPause)
@@ -121,7 +123,7 @@ func (w *Writer) finishPiece(left int) {
 			w.pause = 0
 		}
 		if len(w.scratch) < len(body) {
-			h.codec = codecZstd
+			h.codec = used
 			body = body[:copy(body, w.scratch)]
 		}
 	}
@@ -130,6 +132,20 @@ func (w *Writer) finishPiece(left int) {
 	h.put(w.buffer[start:])
 	w.buffer = w.buffer[:start+HeaderBytes+len(body)]
 	w.open = 0
+}
+
+// compressPiece compresses a piece's content into w.scratch, and returns the codec that it has used.
+func (w *Writer) compressPiece(content []byte) codec {
+	if w.PackIntegers && len(content) >= blockBytes {
+		var isPacked bool
+		w.scratch, isPacked = packBits(w.scratch[:0], content)
+		// The bytes after the last block are not packed, and they can make up half of a short piece.
+		if isPacked && len(w.scratch) <= len(content)/8*7 {
+			return codecPacked
+		}
+	}
+	w.scratch = compress(w.scratch[:0], content)
+	return codecZstd
 }
 
 func (w *Writer) flushIfDue() error {

@@ -55,7 +55,7 @@ func (a *Agent) makeRunner() {
 	a.runner = attempt.NewRunner(attempt.Config{
 		Worker: c.Name, Slots: c.Cores, MemoryBytes: c.MemoryBytes, Store: a.store, Temp: a.temp, MaxCopyBytes: maxCopyBytes,
 		Roots: c.Roots, Network: c.Network, Uploads: copies, Plan: a.plan, Steps: a.makeStep,
-		ProgramOutput: c.ProgramOutput, ReadsEdited: c.ReadsEdited, ShuffleServer: a.shuffleServer,
+		ProgramOutput: c.ProgramOutput, ReadsEdited: c.ReadsEdited, ShuffleServer: a.shuffleServer, MaxSpillBytes: c.TempBytes,
 	})
 	// Verify plans on a cluster. `run` normally skips this, because its plans are the user's own.
 	if !c.SingleUser || a.verifiesOwnPlans() {

@@ -67,6 +67,8 @@ type Config struct {
 	Temp *temp.Folder
 	// MaxCopyBytes limits the size of each input file that is copied into Temp; 0 means no limit.
 	MaxCopyBytes int64
+	// MaxSpillBytes limits the size of the rows that one attempt's shuffle spills into Temp; 0 means no limit.
+	MaxSpillBytes int64
 	// Roots are the folders whose files jobs may read and write. Nil allows all folders.
 	Roots *roots.Roots
 	// Logs keeps the programs' messages. It may be nil.

@@ -5,6 +5,7 @@ import (
 	"context"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/exchange"
 	"github.com/millrace/millrace/internal/engine/uploads"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -24,7 +25,8 @@ func (r *Runner) merge(
 	if job.GetStage().GetOutput() != workpb.OutputKind_OUTPUT_KIND_KEYED {
 		return r.process(ctx, lease, job, files, live, outcome)
 	}
-	outcome.Output, err = exchange.Merge(ctx, r.outputs(ctx), output.Name(lease.GetRange(), lease.GetFence()), lease.GetInputs(), live.read)
+	name := output.Name(lease.GetRange(), lease.GetFence())
+	outcome.Output, err = exchange.Merge(ctx, r.outputs(ctx), name, lease.GetInputs(), protocol.AllowsBitPacking(job.GetStage()), live.read)
 	outcome.Counters = &pb.Counters{RecordsOut: outcome.GetOutput().GetRecords(), BytesOut: outcome.GetOutput().GetBytes()}
 	return cmp.Or(err, ctx.Err())
 }

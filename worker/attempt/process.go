@@ -74,6 +74,9 @@ func (r *Runner) process(
 	from = from.WithNotes(b.noteOfSource)
 	links, last := b.tap.insert(stage.links)
 	b.describe(files, reads)
+	if w, ok := out.(*exchange.Writer); ok && job.GetStage().GetOutput() == workpb.OutputKind_OUTPUT_KIND_KEYED {
+		b.configureShuffle(w)
+	}
 	b.attempt.Output, _ = out.(processor.NamedOutput)
 	if b.attempt.Output == nil {
 		b.attempt.Output = sink.Preview(ctx, r.Roots, job, lease.GetSplits(), out)
@@ -91,6 +94,20 @@ func (r *Runner) process(
 		err = b.runSteps(ctx, links, in, last)
 	}
 	return b.finish(ctx, cmp.Or(b.wider.failure(), err), out, name, links[len(links)-1].Headed)
+}
+
+// sortMemoryShare is the fraction of an attempt's memory, one part in this many, in which its output is sorted.
+const sortMemoryShare = 8
+
+// configureShuffle chooses the codec of a keyed output, and sets memory aside for sorting its rows by partition.
+func (b *batch) configureShuffle(w *exchange.Writer) {
+	if protocol.AllowsBitPacking(b.job.GetStage()) {
+		w.PackIntegers()
+	}
+	b.attempt.OutputMemoryBytes = min(b.attempt.MemoryBytes/sortMemoryShare, exchange.MaxSortBytes)
+	w.SortPartitions(exchange.SortLimits{
+		MemoryBytes: b.attempt.OutputMemoryBytes, TempDir: b.runner.Temp.Path(), MaxTempBytes: b.runner.MaxSpillBytes,
+	})
 }
 
 // finish ends a batch whose steps have returned. It runs all checks before it finishes the output, because a

@@ -21,7 +21,7 @@ const OldestVersion uint32 = 2
 
 // PlanVersion keeps older workers away from plans that they would misread. The planning worker makes its version a
 // requirement of every stage. Raise it whenever an older worker could not run the new plans correctly.
-const PlanVersion = 7
+const PlanVersion = 8
 
 // oldestPlanVersion is the first version of plans that a worker still runs. It stays when PlanVersion is raised,
 // because a job keeps its plan through an upgrade.
@@ -39,6 +39,21 @@ func SupportedPlans() (names []string) {
 		names = append(names, PlanPrefix+strconv.Itoa(version))
 	}
 	return names
+}
+
+// bitPackingPlanVersion is the first version of plans whose workers can all read bit-packed frames.
+const bitPackingPlanVersion = 8
+
+// AllowsBitPacking reports whether a stage's keyed outputs may use bit packing. Those of a job from before an upgrade
+// may not, because older workers may still read them.
+func AllowsBitPacking(stage *workpb.StagePlan) bool {
+	for _, requirement := range stage.GetRequires() {
+		if number, isVersion := strings.CutPrefix(requirement, PlanPrefix); isVersion {
+			version, err := strconv.Atoi(number)
+			return err == nil && version >= bitPackingPlanVersion
+		}
+	}
+	return false
 }
 
 // MaxInlineFiles is the maximum number of input files (fragments) that a worker lists in the plan itself. A longer

@@ -293,7 +293,14 @@ func (s selection) children(excerpts []excerpt) (children []arrow.ArrayData, _ e
 // checkDictionaries fails unless all sources have the same dictionary.
 func (s selection) checkDictionaries() error {
 	for _, other := range s.sources[1:] {
-		if !array.Equal(array.MakeFromData(s.sources[0].Dictionary()), array.MakeFromData(other.Dictionary())) {
+		if other.Dictionary() == s.sources[0].Dictionary() {
+			continue
+		}
+		want, got := array.MakeFromData(s.sources[0].Dictionary()), array.MakeFromData(other.Dictionary())
+		isEqual := array.Equal(want, got)
+		want.Release()
+		got.Release()
+		if !isEqual {
 			return errors.New("its dictionary changes; cast the column to VARCHAR")
 		}
 	}

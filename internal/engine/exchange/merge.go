@@ -22,39 +22,44 @@ const (
 	// mergedBlocks is the maximum number of blocks in a merged output. The blocks have equal sizes, because the
 	// total size is known in advance.
 	mergedBlocks = 8192
-	// mergedRows is the maximum number of rows in a merged frame. It equals DuckDB's vector size.
-	mergedRows = 2048
 )
 
 // Merge merges keyed outputs into a single output that is sorted by key. Records with equal keys keep their order.
-// Merge holds about one frame of each input in memory, and calls progress for each frame that it writes.
+// Merge holds about one frame of each input in memory, and calls progress for each frame that it writes. For
+// packIntegers, see Writer.PackIntegers.
 func Merge(
-	ctx context.Context, in store.Store, name string, outputs []*workpb.Output, progress func(records, bytes int64),
+	ctx context.Context, in store.Store, name string, outputs []*workpb.Output, packIntegers bool, progress func(records, bytes int64),
 ) (*workpb.Output, error) {
 	size, rows := totals(outputs)
 	m := &merger{to: Create(ctx, in, name, workpb.OutputKind_OUTPUT_KIND_KEYED), progress: progress}
 	m.to.index.blockBytes = size / mergedBlocks
+	m.to.frames.PackIntegers = packIntegers
 	m.to.output.Records = rows
 	defer m.to.Abandon()
+	if err := m.mergeOutputs(ctx, in, outputs); err != nil {
+		return nil, err
+	}
+	return m.to.Finish()
+}
+
+// mergeOutputs writes the rows of all outputs.
+func (m *merger) mergeOutputs(ctx context.Context, in store.Store, outputs []*workpb.Output) error {
 	outputs, err := unpack(ctx, in, outputs)
 	if err != nil {
-		return nil, err
+		return err
 	}
 	indexes, err := loadIndexes(ctx, in, outputs)
 	if err != nil {
-		return nil, err
+		return err
 	}
 	for i, o := range outputs {
 		next, stop := iter.Pull2(withKeys(ctx, in, o, indexes[i][0], mergeBufferBytes/int64(len(outputs))))
 		defer stop()
 		if err := m.add(ctx, &cursor{of: o, order: i, next: next}); err != nil {
-			return nil, err
+			return err
 		}
 	}
-	if err := m.run(ctx); err != nil {
-		return nil, err
-	}
-	return m.to.Finish()
+	return m.run(ctx)
 }
 
 // unpack replaces each pack (several small outputs, concatenated) by the outputs that it contains. It returns
@@ -189,7 +194,7 @@ func (m *merger) run(ctx context.Context) error {
 		if err := m.advance(ctx); err != nil {
 			return err
 		}
-		if full := m.rows == mergedRows || m.bytes >= keyedFrameBytes; full || len(m.inputs) == 0 {
+		if full := m.rows == vectorRows || m.bytes >= keyedFrameBytes; full || len(m.inputs) == 0 {
 			if err := m.flush(); err != nil {
 				return err
 			}
@@ -217,6 +222,9 @@ func (m *merger) take(c *cursor) {
 func (m *merger) advance(ctx context.Context) error {
 	c := m.inputs[0]
 	c.row++
+	if c.row < len(c.keys.numbers) && c.keys.numbers[c.row] == c.keys.numbers[c.row-1] {
+		return nil // the partition is the same, so the cursor stays first
+	}
 	if c.row < int(c.frame.NumRows()) {
 		c.key = c.keys.at(c.row)
 	} else if hasRows, err := c.load(ctx); !hasRows {

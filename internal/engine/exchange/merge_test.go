@@ -23,7 +23,7 @@ func TestAMergeIsAStableSort(t *testing.T) {
 		if len(outputs) == 0 {
 			continue
 		}
-		merged, err := Merge(t.Context(), in, "merged", packNeighbours(t, in, random, outputs), noProgress)
+		merged, err := Merge(t.Context(), in, "merged", packNeighbours(t, in, random, outputs), true, noProgress)
 		if err != nil {
 			t.Fatal(seed, err)
 		}
@@ -68,7 +68,7 @@ func TestAMergeReportsDamage(t *testing.T) {
 	in := store.NewMemory()
 	o := writeRows(t, in, "a", byRange, []row{{"first", "a"}, {"second", "b"}}, 1)
 	o.Data[strings.Index(string(o.Data), "second")]++
-	if merged, err := Merge(t.Context(), in, "merged", []*workpb.Output{o, o}, noProgress); err == nil {
+	if merged, err := Merge(t.Context(), in, "merged", []*workpb.Output{o, o}, true, noProgress); err == nil {
 		t.Errorf("got %v, want an error", merged)
 	}
 }

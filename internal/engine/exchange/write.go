@@ -41,6 +41,9 @@ type Writer struct {
 	schema  *arrow.Schema // the schema of the current stream
 	index   *indexer      // nil unless the output is keyed
 	records int64         // the number of records so far, for a queued output
+
+	sorter        *partitionSorter // nil unless SortPartitions was called
+	expectedBytes int64            // the size of all rows of a keyed output; 0 if it is not known in advance
 }
 
 // Create starts an output. A large output becomes the object with the given name. Its frames are
@@ -53,6 +56,9 @@ func Create(ctx context.Context, in store.Store, name string, kind workpb.Output
 	}
 	return w
 }
+
+// PackIntegers lets the output use bit packing, which all its readers must support; see protocol.AllowsBitPacking.
+func (w *Writer) PackIntegers() { w.frames.PackIntegers = true }
 
 // Write writes a program's bytes.
 func (w *Writer) Write(p []byte) (int, error) {
@@ -68,6 +74,9 @@ func (w *Writer) Write(p []byte) (int, error) {
 func (w *Writer) WriteRecords(batch arrow.RecordBatch) error {
 	if w.IsQueued {
 		return w.writeSeekable(batch)
+	}
+	if w.sorter != nil && partitionNumbers(batch) != nil {
+		return w.sorter.addBatch(w.ctx, batch)
 	}
 	return w.write(batch)
 }
@@ -105,9 +114,9 @@ func (w *Writer) write(batch arrow.RecordBatch) error {
 const (
 	// keyedFrameBytes is the size to which large batches of a keyed output are cut.
 	keyedFrameBytes = 128 << 10
-	// If the output crosses a network, each frame is 1/frameShare of the size of the output so far. But a frame
-	// has at least minFrameBytes. It also has at least columnFrameBytes per column, because every frame carries
-	// metadata for each column.
+	// If the output crosses a network, each frame is 1/frameShare of the output's expected size, or else of its size
+	// so far. But a frame has at least minFrameBytes. It also has at least columnFrameBytes per column, because every
+	// frame carries metadata for each column.
 	frameShare, minFrameBytes, columnFrameBytes = 128, 16 << 10, 1 << 10
 )
 
@@ -117,7 +126,8 @@ func (w *Writer) frameBytes(batch arrow.RecordBatch) (size, whole int) {
 	if !w.frames.Compress {
 		return keyedFrameBytes, 4 * keyedFrameBytes
 	}
-	size = int(min(max(w.index.size/frameShare, minFrameBytes, batch.NumCols()*columnFrameBytes), keyedFrameBytes))
+	outputBytes := max(w.index.size, w.expectedBytes)
+	size = int(min(max(outputBytes/frameShare, minFrameBytes, batch.NumCols()*columnFrameBytes), keyedFrameBytes))
 	return size, 2 * size
 }
 
@@ -178,6 +188,13 @@ func (w *Writer) Finish() (*workpb.Output, error) {
 }
 
 func (w *Writer) end() error {
+	if sorter := w.sorter; sorter != nil {
+		w.sorter = nil
+		defer sorter.close()
+		if err := sorter.writeAllRows(w); err != nil {
+			return err
+		}
+	}
 	if w.stream != nil {
 		if err := w.endRecords(); err != nil {
 			return fmt.Errorf("end an output: %w", err)
@@ -221,6 +238,10 @@ func (w *Writer) endRecords() error {
 
 // Abandon discards the output. After Finish it does nothing.
 func (w *Writer) Abandon() {
+	if w.sorter != nil {
+		w.sorter.close()
+		w.sorter = nil
+	}
 	if w.object != nil {
 		w.object.finish(errAbandoned) //nolint:errcheck // it returns errAbandoned
 		w.object = nil

@@ -133,12 +133,11 @@ func (b *builder) shareCopies(from uint32) {
 	}
 }
 
-// covers reports whether the first copy of a table can replace the second, because it has the same key, all its
-// columns, and any order that it keeps.
+// covers reports whether the first copy of a table can replace the second, because it has the same key and all its
+// columns.
 func (b *builder) covers(one, other *workpb.StagePlan) bool {
 	lacks := func(c *workpb.Column) bool { return format.Find(lastQuery(one).GetResult(), c.GetName()) == nil }
-	keepsOrder := derive.KeepsOrder(lastQuery(one).GetQuery()) || !derive.KeepsOrder(lastQuery(other).GetQuery())
-	return b.copies[one] == b.copies[other] && keepsOrder && !slices.ContainsFunc(lastQuery(other).GetResult(), lacks)
+	return b.copies[one] == b.copies[other] && !slices.ContainsFunc(lastQuery(other).GetResult(), lacks)
 }
 
 // redirect makes the readers of one stage read another stage instead. The column order may differ, because queries

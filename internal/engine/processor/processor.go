@@ -281,6 +281,8 @@ type Attempt struct {
 	GPUs []string
 	// MemoryBytes is how much memory the step may use.
 	MemoryBytes int64
+	// OutputMemoryBytes is the part of MemoryBytes in which the stage's output holds rows. A query leaves it unused.
+	OutputMemoryBytes int64
 	// MemoryRemedy names the job's flags that help if the step runs out of memory. It is empty if none does.
 	MemoryRemedy string
 	// TimeZone is the job's time zone. If it is empty, UTC is used.

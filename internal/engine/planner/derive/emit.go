@@ -17,8 +17,6 @@ type division struct {
 	key []*workpb.Column
 	// needed means that a key value can appear in the answer only if it occurs in this table.
 	needed bool
-	// alone means that this is the only divided table of the query.
-	alone bool
 }
 
 // standFor registers a placeholder table that represents a division, and returns the placeholder's name.
@@ -41,7 +39,7 @@ func (s *spreader) mark(query node, w way) {
 		if !divided {
 			continue
 		}
-		d := division{Read: Read{Relation: relations[i], Mode: forward}, needed: slices.Contains(w.needed, i), alone: len(c.Tables) == 1}
+		d := division{Read: Read{Relation: relations[i], Mode: forward}, needed: slices.Contains(w.needed, i)}
 		d.MaySplit = slices.Contains(w.splits, i)
 		for k, index := range key {
 			typ := relations[c.Types[k].Table].Columns[c.Types[k].Index].GetType()

@@ -53,7 +53,7 @@ func (s *spreader) exchange(ctx context.Context, query node) error {
 		}
 		name := stored.Name
 		if e.Mode == hashed {
-			s.hashBy(stored, e.key, e.alone)
+			s.hashBy(stored, e.key)
 			name = s.standFor(division{Read: Read{stored, hashed, e.Key, e.MaySplit}})
 		}
 		if keys == "" && e.Mode == hashed && e.needed && filtered && e.bytes() <= s.fleet.MemoryBytes && !s.fleet.Once {
@@ -76,9 +76,9 @@ func (s *spreader) extracts(ctx context.Context, query node) (extracts []*extrac
 		d, divided := s.divided[tableName(at.node)]
 		switch table := s.relations[tableName(at.node)]; {
 		case d.Mode == hashed && d.partial:
-			s.hashBy(table, d.key, false)
+			s.hashBy(table, d.key)
 		case d.Mode == hashed && d.awaitsKey:
-			s.hashBy(table, d.key, d.alone)
+			s.hashBy(table, d.key)
 			table.awaitsKey = false
 		case d.Mode == hashed || !divided && !table.Whole:
 			extracts = append(extracts, &extract{
@@ -167,17 +167,17 @@ func (r *Relation) keyValues(key []*workpb.Column) []string {
 	return values
 }
 
-// hashBy changes the stage that writes r, so that it appends each row's partition number and sorts by it.
+// hashBy changes the stage that writes r, so that it appends each row's partition number.
 // Partition 0 is reserved for the NULL key. The key is hashed twice, because DuckDB's own hash tables use the low
-// bits of the first hash. If stable is set, the rows of a partition stay in source order, which matters for
-// aggregates such as list and first.
-func (s *spreader) hashBy(r *Relation, key []*workpb.Column, stable bool) {
+// bits of the first hash.
+func (s *spreader) hashBy(r *Relation, key []*workpb.Column) {
 	isNull := strings.Join(r.keyValues(key), " IS NULL AND ") + " IS NULL"
-	stage := r.keyBy(fmt.Sprintf("CAST(CASE WHEN %s THEN 0 ELSE hash(%s) %% %d + 1 END AS UINTEGER)", isNull, r.hash(key), s.fleet.Partitions))
-	stage.Query, stage.Result = byPartition(stage.Query, stage.Result, stage.Key)
-	if stable {
-		stage.Query += inSourceOrder
+	number := fmt.Sprintf("hash(%s) %% %d", r.hash(key), s.fleet.Partitions)
+	if n := s.fleet.Partitions; n&(n-1) == 0 { // the same number, without a 64-bit division
+		number = fmt.Sprintf("(hash(%s) & %d)", r.hash(key), n-1)
 	}
+	stage := r.keyBy(fmt.Sprintf("CAST(CASE WHEN %s THEN 0 ELSE %s + 1 END AS UINTEGER)", isNull, number))
+	stage.Query, stage.Result = WithPartition(stage.Query, stage.Result, stage.Key)
 }
 
 // restored returns an expression that casts a column of a stage's output back to its original type.
@@ -202,22 +202,8 @@ func withKey(query string, columns []*workpb.Column, key, typ string) (string, [
 	return fmt.Sprintf("SELECT *, %s AS %s FROM (%s)", key, name, query), columns
 }
 
-// byPartition extends a query so that it appends a partition number to each row and sorts by it.
-func byPartition(query string, columns []*workpb.Column, key string) (string, []*workpb.Column) {
-	query, columns = withKey(query, columns, key, "UINTEGER")
-	return fmt.Sprintf("%s ORDER BY %d", query, len(columns)), columns
-}
-
-// inSourceOrder is appended to the ORDER BY of a byPartition query, so that rows with equal keys keep their order.
-const inSourceOrder = ", row_number() OVER ()"
-
-// WithPartition extends a query so that it appends a partition number to each row and sorts by it. Rows of the
-// same partition keep their order. The key argument is the SQL expression for the partition number. It is the
-// Stage.Key of a stage that would otherwise copy these rows.
+// WithPartition extends a query so that it appends a partition number to each row. The key argument is the SQL
+// expression for that number. The exchange's writer sorts the rows by it, and keeps the order within a partition.
 func WithPartition(query string, columns []*workpb.Column, key string) (string, []*workpb.Column) {
-	query, columns = byPartition(query, columns, key)
-	return query + inSourceOrder, columns
+	return withKey(query, columns, key, "UINTEGER")
 }
-
-// KeepsOrder reports whether the query of a keyed stage keeps the order of rows with equal keys.
-func KeepsOrder(query string) bool { return strings.HasSuffix(query, inSourceOrder) }

@@ -152,9 +152,12 @@ func (f *fleet) run(stages []*Stage, n int) *answer {
 	return got
 }
 
-// checkKeyOrder checks that the table with one batch's output is sorted by its key, as an exchange requires.
+// checkKeyOrder checks that the table with one batch's output is sorted by its key, as a range exchange requires.
 func (f *fleet) checkKeyOrder(s *Stage, table string) {
 	f.t.Helper()
+	if s.Result[len(s.Result)-1].GetType() == "UINTEGER" {
+		return // the exchange's writer sorts by partition
+	}
 	rows, err := f.db.Rows(f.t.Context(), "SELECT hex(__key) FROM "+table+" QUALIFY __key < lag(__key) OVER (ORDER BY rowid)")
 	if err != nil || len(rows) > 0 {
 		f.t.Errorf("%s returns the keys %v out of order (%v)", s.Query, rows, err)

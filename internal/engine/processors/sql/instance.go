@@ -93,6 +93,9 @@ type instance struct {
 	options duckdb.Options
 	memory  int64  // the memory limit of the attempts that the instance serves
 	job     string // the job that used the instance last
+	// outputMemory is the part of memory that the instance leaves for an attempt's output. The instance also serves
+	// attempts whose output needs less, because otherwise a slot would open a new instance around every shuffle.
+	outputMemory int64
 	// dirty means that no other job may use the instance, because its job has run its own statements, or because
 	// the instance can read that job's uploads.
 	dirty   bool
@@ -145,7 +148,7 @@ func (i *instance) unloadClosed() (err error) {
 
 // serves reports whether the instance can run a batch. The instance must hold no traces of another job.
 func (i *instance) serves(k kind, a *processor.Attempt) bool {
-	if k.tracked && !i.options.Progress {
+	if k.tracked && !i.options.Progress || i.outputMemory < a.OutputMemoryBytes {
 		return false
 	}
 	return (i.job == a.JobID || !i.dirty && len(i.tables) == 0 && i.options.TimeZone == a.TimeZone) &&
@@ -206,7 +209,7 @@ func (i *instance) close() error { return errors.Join(i.db.Close(), os.RemoveAll
 func (e *Engine) open(ctx context.Context, k kind, a *processor.Attempt) (*instance, error) {
 	s := duckdb.Settings{
 		Threads:      a.Threads,
-		MemoryBytes:  a.MemoryBytes,
+		MemoryBytes:  a.MemoryBytes - a.OutputMemoryBytes,
 		MaxTempBytes: e.opts.MaxTempBytes,
 		TimeZone:     a.TimeZone,
 		Progress:     k.tracked,
@@ -219,7 +222,7 @@ func (e *Engine) open(ctx context.Context, k kind, a *processor.Attempt) (*insta
 	}
 	i := &instance{
 		options: duckdb.Options{AllowedFolders: k.folders, Settings: s},
-		memory:  a.MemoryBytes, job: a.JobID, dirty: !includes(e.folders(""), k.folders),
+		memory:  a.MemoryBytes, outputMemory: a.OutputMemoryBytes, job: a.JobID, dirty: !includes(e.folders(""), k.folders),
 		tables: map[string]loadedTable{}, footers: changeTimes{},
 	}
 	return i, e.start(ctx, i)

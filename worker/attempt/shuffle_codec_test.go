@@ -1,0 +1,43 @@
+package attempt
+
+import (
+	"encoding/binary"
+	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/store"
+	"github.com/millrace/millrace/internal/storage/store/output"
+)
+
+// compressingStore is a store whose outputs are compressed.
+type compressingStore struct{ store.Store }
+
+func (compressingStore) CrossesNetwork() bool { return true }
+
+// newestCodec returns the highest codec number in the headers of an inline output.
+func newestCodec(o *workpb.Output) (codec byte) {
+	for data := o.GetData(); len(data) > 0; data = data[output.HeaderBytes+binary.BigEndian.Uint32(data[4:])&0xffffff:] {
+		codec = max(codec, data[4])
+	}
+	return codec
+}
+
+func TestKeyedOutput_IsBitPackedOnlyForNewPlans(t *testing.T) {
+	const zstd, packed = 1, 2
+	for version, want := range map[string]byte{"plan:6": zstd, "plan:7": zstd, protocol.PlanRequirement(): packed} {
+		b := newBench(t)
+		b.Store = compressingStore{b.Store}
+		b.keyedOutput("x", make([]uint32, 2000)...) // defines the step
+		c := job(function("x"))
+		c.Stage.Output = workpb.OutputKind_OUTPUT_KIND_KEYED
+		c.Stage.Requires = []string{"sql", version}
+
+		produced := b.done(b.run(c))
+		merged := b.done(b.run(c, reads(pb.LeaseKind_LEASE_KIND_MERGE, produced, produced)))
+		if newestCodec(produced) != want || newestCodec(merged) != want {
+			t.Errorf("%s: a batch wrote the codec %d and a merge %d, want %d", version, newestCodec(produced), newestCodec(merged), want)
+		}
+	}
+}

@@ -9,7 +9,8 @@
 // divide the rows without losing or doubling one.
 //
 //  1. The plan fixes the key and the number of partitions, before the first producer runs.
-//  2. Each producer writes one keyed output: its rows sorted by key, and then an index ([Writer]).
+//  2. Each producer writes one keyed output: its rows sorted by key, and then an index ([Writer]). Its query
+//     sorts by a range key, whereas the writer itself sorts by a partition number ([Writer.SortPartitions]).
 //  3. In a job of only SQL, a worker that reaches the store through the coordinator may keep that output on its own
 //     disk. The worker is then the output's shuffle server, and serves it to the job's other leases.
 //  4. The ledger logs one winning output for each range. Before the first reader starts, a [Merge] may replace

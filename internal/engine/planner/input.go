@@ -33,6 +33,8 @@ type input struct {
 
 	// listing is nil until the input is listed. Once the input is described, it has no fragments.
 	listing *connector.Listing
+	// prefetched is the result of prefetchTable, until planner.list has used it. It may be nil.
+	prefetched *listResult
 	// heldBack holds the objects that the query doesn't seem to need (see holdBack). It is nil once the builder has
 	// confirmed that.
 	heldBack []*workpb.Fragment
@@ -78,6 +80,16 @@ func (p *planner) openTable(ctx context.Context, t *workpb.Table) (*input, error
 	if in := p.inputs[t.GetName()]; in != nil {
 		return in, nil
 	}
+	in, err := p.newTableInput(ctx, t)
+	if err != nil {
+		return nil, err
+	}
+	p.inputs[t.GetName()] = in
+	return in, nil
+}
+
+// newTableInput opens a table without changing the planner.
+func (p *planner) newTableInput(ctx context.Context, t *workpb.Table) (*input, error) {
 	in, err := p.open(ctx, t.GetName(), t.GetSource(), p.deps.Uploads.Table(t))
 	if err != nil {
 		return nil, err
@@ -91,7 +103,6 @@ func (p *planner) openTable(ctx context.Context, t *workpb.Table) (*input, error
 			in = other
 		}
 	}
-	p.inputs[t.GetName()] = in
 	return in, nil
 }
 

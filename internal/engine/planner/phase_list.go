@@ -6,7 +6,10 @@ import (
 	"errors"
 	"slices"
 
+	"golang.org/x/sync/errgroup"
+
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
@@ -88,9 +91,35 @@ func noTable() *workpb.Table { return &workpb.Table{Source: &pb.Source{Range: &p
 // readsNothing reports whether the job's source is noTable.
 func (p *planner) readsNothing() bool { return p.plan.GetTable().GetSource().GetRange() != nil }
 
-// listTables lists each table that is not listed yet, and sets its Files.
+// maxConcurrentListings limits how many tables are listed at once.
+const maxConcurrentListings = 16
+
+// listTables lists each table that is not listed yet, and sets its Files. A remote table takes several round trips, so
+// these requests run concurrently. Their results are applied in the tables' order, which keeps the plan, its notes and
+// any error deterministic.
 func (p *planner) listTables(ctx context.Context, tables []*workpb.Table) error {
-	for _, t := range tables {
+	inputs := make([]*input, len(tables))
+	errs := make([]error, len(tables))
+	var requests errgroup.Group
+	requests.SetLimit(maxConcurrentListings)
+	for i, t := range tables {
+		isNew := t.GetFiles() == nil && p.inputs[t.GetName()] == nil
+		if isNew && slices.ContainsFunc(t.GetSource().GetFiles(), location.IsURL) {
+			requests.Go(func() error {
+				inputs[i], errs[i] = p.prefetchTable(ctx, t)
+				return nil
+			})
+		}
+	}
+	_ = requests.Wait() // the errors are in errs
+
+	for i, t := range tables {
+		if errs[i] != nil {
+			return errs[i]
+		}
+		if inputs[i] != nil {
+			p.inputs[t.GetName()] = inputs[i]
+		}
 		if t.GetFiles() == nil {
 			if err := p.listTable(ctx, t); err != nil {
 				return err
@@ -98,6 +127,28 @@ func (p *planner) listTables(ctx context.Context, tables []*workpb.Table) error 
 		}
 	}
 	return nil
+}
+
+// listResult is the outcome of a connector's List.
+type listResult struct {
+	listing *connector.Listing
+	notes   []*pb.Note
+	err     error
+}
+
+// prefetchTable opens a table, and lists it if it consists of plain files. It doesn't change the planner. Other tables
+// must be listed in turn, because one listing may pin the version that the next one reads.
+func (p *planner) prefetchTable(ctx context.Context, t *workpb.Table) (*input, error) {
+	in, err := p.newTableInput(ctx, t)
+	if err != nil || in.traits.Layout != connector.Files {
+		return in, err
+	}
+	result := &listResult{}
+	r := p.request(in)
+	r.Files.Note = func(n *pb.Note) { result.notes = append(result.notes, n) }
+	result.listing, result.err = in.List(ctx, r)
+	in.prefetched = result
+	return in, nil
 }
 
 func (p *planner) listTable(ctx context.Context, t *workpb.Table) error {
@@ -137,6 +188,12 @@ func (p *planner) listTable(ctx context.Context, t *workpb.Table) error {
 // list sets an input's listing. It records the listed version of a table in the plan, so that the job reads one version
 // however often it names the table or is planned.
 func (p *planner) list(ctx context.Context, in *input, r connector.Request) (err error) {
+	if result := in.prefetched; result != nil {
+		in.prefetched = nil
+		in.listing = result.listing
+		p.plan.Notes = note.Add(p.plan.Notes, result.notes...)
+		return result.err
+	}
 	in.listing, err = in.List(ctx, r)
 	if err != nil || in.listing.Snapshot == nil {
 		return err

@@ -166,6 +166,19 @@ func sumWire(kind string) string {
 	return ""
 }
 
+// total returns the expression that combines the column's partials.
+func (p *part) total() string { return fmt.Sprintf(p.combine, p.name) }
+
+// totalFromWire is like total, but for partials that may still have their sumWire type. DuckDB's cast from that type
+// makes a slow 128-bit division, so a sum below 10^15 goes through a DOUBLE, which is exact up to 2^53.
+func (p *part) totalFromWire() string {
+	if p.wire == "" || p.typ != "HUGEINT" {
+		return p.total()
+	}
+	return fmt.Sprintf("CASE WHEN abs(CAST(%[1]s AS DOUBLE)) < 1000000000000000 "+
+		"THEN CAST(CAST(CAST(%[1]s AS DOUBLE) AS BIGINT) AS HUGEINT) ELSE CAST(%[1]s AS HUGEINT) END", p.total())
+}
+
 // extremeBy maps aggregates such as arg_min and max_by to "min" or "max".
 var extremeBy = map[string]string{"arg_min": "min", "argmin": "min", "min_by": "min", "arg_max": "max", "argmax": "max", "max_by": "max"}
 

@@ -168,6 +168,13 @@ func TestCorners(t *testing.T) {
 	}
 }
 
+func TestMergedSums_AreExactAtEveryMagnitude(t *testing.T) {
+	f := openFleet(t)
+	f.checkAnswer(`SELECT n, sum(CASE WHEN id = 1 THEN n ELSE 0 END)::VARCHAR, sum(CASE WHEN id = 1 THEN -n END)::VARCHAR, sum(n)::VARCHAR
+		FROM input, (VALUES (NULL), (0), (1), (999999999999999), (1000000000000000), (9007199254740993), (9223372036854775807)) v(n)
+		GROUP BY n ORDER BY n`, Fleet{Partitions: 2})
+}
+
 // TestAverages checks that averages equal DuckDB's, except for the last digit.
 func TestAverages(t *testing.T) {
 	longtest.Skip(t)

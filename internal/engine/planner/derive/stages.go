@@ -141,9 +141,11 @@ func (g *grouping) queries(ctx context.Context, top node) (*Derivation, error) {
 		keys = slices.Concat(keys, g.valueNames())
 		reason = "distinct values and " + reason
 	}
+	// A stream's checkpoint records a digest of Partial and Combine, so a change to their text invalidates saved state.
+	combine := g.combinedBy((*part).total, restored, keys, nil) + groupBy(len(keys))
 	return &Derivation{
 		Partial:        fmt.Sprintf("SELECT %s FROM (%s)", castList(made, wire), partial),
-		Combine:        fmt.Sprintf("SELECT %s FROM (%s)", castList(made, wire), g.combined(restored, keys, nil)+groupBy(len(keys))),
+		Combine:        fmt.Sprintf("SELECT %s FROM (%s)", castList(made, wire), combine),
 		PartialColumns: wire, Reason: reason,
 		merging: merging{
 			restored:   made,
@@ -238,9 +240,14 @@ func groupBy(n int) string {
 // combined returns a query that combines the aggregate states in the partials. It selects the keys, the combined
 // states, and the extra items in `more`. The caller must append the GROUP BY clause.
 func (g *grouping) combined(partials string, keys, more []string) string {
+	return g.combinedBy((*part).totalFromWire, partials, keys, more)
+}
+
+// combinedBy is like combined, but calls total for the expression that combines each state.
+func (g *grouping) combinedBy(total func(*part) string, partials string, keys, more []string) string {
 	items := slices.Clone(keys)
 	for _, p := range g.parts.list {
-		items = append(items, fmt.Sprintf("CAST(%s AS %s) AS %s", fmt.Sprintf(p.combine, p.name), p.typ, p.name))
+		items = append(items, fmt.Sprintf("CAST(%s AS %s) AS %s", total(p), p.typ, p.name))
 	}
 	if len(g.parts.list) == 0 {
 		items = append(items, "CAST(coalesce(sum(__n), 0) AS BIGINT) AS __n")

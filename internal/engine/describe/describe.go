@@ -120,6 +120,22 @@ func New(ctx context.Context, r Request, l *connector.Listing) (*Input, error) {
 	return in, nil
 }
 
+// KeyRanges returns a column's range in each of the given files that has values. It returns nil unless all these
+// ranges are known; see source.Sniffed.ValueRange.
+func (in *Input) KeyRanges(files []*workpb.Fragment, column string) (ranges []derive.KeyRange) {
+	for _, f := range files {
+		low, high, isKnown := in.sniffed.ValueRange(f.GetPath(), column)
+		switch {
+		case f.GetExtent() == 0:
+		case !isKnown:
+			return nil
+		case low <= high:
+			ranges = append(ranges, derive.KeyRange{Min: low, Max: high})
+		}
+	}
+	return ranges
+}
+
 // ToSniff returns the options by which the format of a listing's files is found.
 func ToSniff(src *pb.Source, l *connector.Listing) *pb.Source {
 	if l.AsFiles {

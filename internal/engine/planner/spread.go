@@ -58,6 +58,9 @@ func (b *builder) relations(d *derive.Derivation) []*derive.Relation {
 		Columns: d.BatchColumns, Bytes: b.sizeOf(b.input),
 		Columnar: formats.Of(b.flow.format).Scanned, Earlier: !b.flow.source,
 	}}
+	if b.flow.source {
+		b.addFileStatistics(list[0], b.source, b.plan)
+	}
 	for _, t := range b.tablesIn(d.Whole) {
 		fragments := t.GetFiles().GetFragments()
 		list = append(list, &derive.Relation{
@@ -66,8 +69,17 @@ func (b *builder) relations(d *derive.Derivation) []*derive.Relation {
 			Whole:    len(fragments) <= protocol.MaxInlineFiles,
 			Earlier:  t.GetOfStages(),
 		})
+		b.addFileStatistics(lastOf(list), b.inputs[t.GetName()], t.GetFiles())
 	}
 	return list
+}
+
+// addFileStatistics sets the fields of a relation from which the cost of a broadcast is estimated.
+func (b *builder) addFileStatistics(r *derive.Relation, in *input, files *workpb.Plan) {
+	r.IsRemote = b.isRemoteParquet(files)
+	if in.isDescribed() {
+		r.KeyRanges = func(column string) []derive.KeyRange { return in.described.KeyRanges(files.GetFragments(), column) }
+	}
 }
 
 func bytesOf(tables []*derive.Relation) (bytes int64) {

@@ -14,6 +14,8 @@ type Summary struct {
 	// math.MinInt64 if the statistics don't tell, and math.MaxInt64 if all values are NULL. It is nil if the file has
 	// no row group.
 	Least []int64
+	// Greatest has the maximum of each leaf. It ignores chunks without statistics, and so is only good for estimates.
+	Greatest []int64
 
 	groups      int64
 	end         int64 // the offset at which the last chunk, Bloom filter or page index ends
@@ -38,6 +40,7 @@ func (s *Summary) add(m *metadata.FileMetaData) {
 		s.groups++
 		if missing := len(g.Columns) - len(s.Least); missing > 0 {
 			s.Least = append(s.Least, slices.Repeat([]int64{math.MaxInt64}, missing)...)
+			s.Greatest = append(s.Greatest, slices.Repeat([]int64{math.MinInt64}, missing)...)
 		}
 		for i, column := range g.Columns {
 			c := column.MetaData
@@ -57,16 +60,18 @@ func (s *Summary) add(m *metadata.FileMetaData) {
 			case stats == nil:
 				s.Least[i] = math.MinInt64
 			case stats.MinValue == nil:
-				s.Least[i] = min(s.Least[i], lowerBound(stats.Min))
+				s.Least[i] = min(s.Least[i], decodeBound(stats.Min))
+				s.Greatest[i] = max(s.Greatest[i], decodeBound(stats.Max))
 			default:
-				s.Least[i] = min(s.Least[i], lowerBound(stats.MinValue))
+				s.Least[i] = min(s.Least[i], decodeBound(stats.MinValue))
+				s.Greatest[i] = max(s.Greatest[i], decodeBound(stats.MaxValue))
 			}
 		}
 	}
 }
 
-// lowerBound decodes the minimum of an INT32 or INT64 chunk. For other bytes it returns math.MinInt64.
-func lowerBound(encoded []byte) int64 {
+// decodeBound decodes the minimum or maximum of an INT32 or INT64 chunk. For other bytes it returns math.MinInt64.
+func decodeBound(encoded []byte) int64 {
 	switch len(encoded) {
 	case 4:
 		return int64(int32(binary.LittleEndian.Uint32(encoded)))

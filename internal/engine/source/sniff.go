@@ -50,6 +50,8 @@ type Sniffed struct {
 	Packed error
 	// Archive describes the first file that Millrace can't unpack. It is nil if there is no such file.
 	Archive *Archive
+
+	rangesByPath map[string][]columnRange // see ValueRange
 }
 
 // peekSize is how many bytes of each file are read to detect its format.
@@ -145,7 +147,9 @@ type traits struct {
 
 	oldTimes     []string // the columns whose values may differ in Spark's old calendar
 	rangeIndexes []string // see rangeIndexesIn
-	avroSchema   string   // empty for other formats
+
+	ranges     []columnRange // see Sniffed.ValueRange
+	avroSchema string        // empty for other formats
 }
 
 // peek reads the first bytes of file i, and records the file's traits.

@@ -21,6 +21,7 @@ import (
 	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/remoteparquet"
@@ -99,7 +100,11 @@ func (s *sniffer) readShapes() error {
 	if err != nil {
 		return err
 	}
+	s.rangesByPath = map[string][]columnRange{}
 	for i, shape := range shapes {
+		if ranges := s.traits[i].ranges; ranges != nil {
+			s.rangesByPath[s.fragments[i].GetPath()] = ranges
+		}
 		if shape.Path == "" {
 			shape.Path = s.fragments[i].GetPath()
 			s.Shapes = append(s.Shapes, shape)
@@ -275,6 +280,9 @@ func (s *sniffer) readSummary(
 	in File, i int, stored *schema.Schema, recorded metadata.KeyValueMetadata, summary remoteparquet.Summary,
 ) error {
 	s.traits[i].oldTimes = oldTimesIn(stored, recorded, summary)
+	if len(s.fragments) <= protocol.MaxInlineFiles {
+		s.traits[i].ranges = columnRanges(stored, summary)
+	}
 	if pandas := recorded.FindValue("pandas"); pandas != nil {
 		s.traits[i].rangeIndexes = rangeIndexesIn(*pandas, func(name string) bool { return stored.Root().FieldIndexByName(name) >= 0 })
 	}

@@ -132,6 +132,8 @@ func oneFamily(a, b object) bool {
 	return sameType(a, b) || rank(a) > 0 && rank(a)/100 == rank(b)/100
 }
 
+func isInteger(typ object) bool { return rank(typ) > 0 && rank(typ) <= keyRanks["UBIGINT"] }
+
 // isExact reports whether a type is an integer or a DECIMAL.
 func isExact(typ object) bool { return rank(typ) > 0 && rank(typ) <= keyRanks["DECIMAL"] }
 

@@ -64,7 +64,7 @@ func (s *spreader) sortedWays(ctx context.Context, query node) (ways []way, cann
 	}
 	tables, bytes := s.sizes(query, plan)
 	cannot = unsplittable("each batch would repeat most of the work")
-	alone := s.cost(tables, bytes, bound.Choice{})
+	alone := s.cost(nil, tables, bytes, bound.Choice{})
 	inSteps := s.costInSteps(tables, bytes)
 	// spills means that the hash tables wouldn't fit in memory if the query ran as one batch.
 	spills := total(bytes)-slices.Max(bytes) > s.fleet.room()
@@ -78,7 +78,7 @@ func (s *spreader) sortedWays(ctx context.Context, query node) (ways []way, cann
 			cannot = unsplittable(err.Error())
 		}
 		for _, c := range part.Choices(bytes) {
-			w := way{plan: plan, top: top(t), choice: c, cost: s.cost(tables, bytes, c), oversized: s.oversized(tables, bytes, c)}
+			w := way{plan: plan, top: top(t), choice: c, cost: s.cost(part, tables, bytes, c), oversized: s.oversized(tables, bytes, c)}
 			if better := w.cost < worthwhile*alone || spills && w.oversized == nil; better || len(tables) == 1 || s.fleet.Force != nil {
 				w.needed, w.splits = part.Needed(c), part.Splittable(c)
 				w.heavy = w.oversized != nil || w.cost > inSteps
@@ -161,7 +161,7 @@ func (s *spreader) costInSteps(tables []*Relation, bytes []int64) (cost float64)
 // needsSteps reports whether running a query in several stages with exchanges may be better than running it as one
 // batch.
 func (s *spreader) needsSteps(tables []*Relation, bytes []int64) bool {
-	return len(tables) == 1 || total(bytes) > s.fleet.room() || s.cost(tables, bytes, bound.Choice{}) > s.costInSteps(tables, bytes)
+	return len(tables) == 1 || total(bytes) > s.fleet.room() || s.cost(nil, tables, bytes, bound.Choice{}) > s.costInSteps(tables, bytes)
 }
 
 // readCost returns the cost of reading a table, given the size of the columns that are used.
@@ -177,8 +177,9 @@ func (r *Relation) sizeOf(columns []int) int64 {
 	return int64(float64(r.Bytes)*float64(max(len(columns), 1))/float64(len(r.Columns))) + 1
 }
 
-// cost returns the cost of a choice. For each table, bytes has the size of the columns that the query uses.
-func (s *spreader) cost(tables []*Relation, bytes []int64, c bound.Choice) (cost float64) {
+// cost returns the cost of a choice. For each table, bytes has the size of the columns that the query uses. The plan
+// may be nil if the choice divides no table.
+func (s *spreader) cost(plan *bound.Plan, tables []*Relation, bytes []int64, c bound.Choice) (cost float64) {
 	slots := s.fleet.slots()
 	largest := slices.Index(bytes, slices.Max(bytes))
 	for i, r := range tables {
@@ -197,6 +198,8 @@ func (s *spreader) cost(tables []*Relation, bytes []int64, c bound.Choice) (cost
 			cost += (read + work) / slots
 		case divided:
 			cost += exchanged + work/slots
+		case r.Whole && bytes[i] <= s.fleet.MemoryBytes:
+			cost += s.broadcastCost(plan, tables, bytes, c, i)
 		case r.Whole || len(c.Tables) == 0:
 			cost += read + work
 		default:

@@ -17,6 +17,10 @@ type Relation struct {
 	// this query, by earlier stages of the job. If neither is set, the table consists of files.
 	Stages  []*Stage
 	Earlier bool
+	// KeyRanges returns a column's range in each of the table's files, or nil if that is unknown. It may be nil.
+	KeyRanges func(column string) []KeyRange
+	// IsRemote means that a worker downloads the used columns of all files, even if the query then skips some files.
+	IsRemote bool
 
 	// partial means that the table holds partial results that only the next stage reads. That stage may still
 	// choose the key by which the table is exchanged.
@@ -76,8 +80,8 @@ type Stage struct {
 	// Result lists the result columns of Query. In every stage but the last, their types can be stored in Arrow
 	// without loss.
 	Result []*workpb.Column
-	// Keyed means that the last column is the key of an exchange, and that the rows are sorted by it in ascending
-	// order.
+	// Keyed means that the last column is the key of an exchange. The query sorts by a range key, whereas the
+	// exchange's writer sorts by a partition number.
 	Keyed bool
 	// Key is the SQL expression of the key column.
 	Key string

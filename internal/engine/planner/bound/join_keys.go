@@ -1,0 +1,60 @@
+package bound
+
+import "slices"
+
+// JoinKey is a pair of columns that a join compares with `=`. Each is an index into the columns of its table.
+type JoinKey struct{ Split, Broadcast int }
+
+// FilteringKeys returns the join keys by which DuckDB can filter the scan of a broadcast table, given a small batch
+// of the split table. It hashes the batch, and passes the range of the batch's keys down to that scan. This works
+// for inner and left joins. DuckDB reads the whole table for a semi or anti join, for IS NOT DISTINCT FROM, and if the
+// table is first aggregated or has a window.
+func (p *Plan) FilteringKeys(split, broadcast int) (keys []JoinKey) {
+	equal := newClasses(len(p.columns))
+	p.root.each(func(o *operator) {
+		if len(o.equal) == 0 {
+			return
+		}
+		var scanned []columnID
+		for _, table := range o.directlyJoinedTables() {
+			scanned = append(scanned, p.tables[table]...)
+		}
+		for _, e := range o.equal {
+			left, right := p.withoutIntegerCasts(e.left), p.withoutIntegerCasts(e.right)
+			if !e.nullSafe && slices.Contains(scanned, left) && slices.Contains(scanned, right) {
+				equal.join(left, right)
+			}
+		}
+	})
+
+	for i, own := range p.tables[split] {
+		if k := slices.IndexFunc(p.tables[broadcast], func(id columnID) bool { return equal.same(own, id) }); k >= 0 {
+			keys = append(keys, JoinKey{Split: i, Broadcast: k})
+		}
+	}
+	return keys
+}
+
+// directlyJoinedTables returns the tables whose rows reach o's output only through filters, projections, and inner or
+// left joins.
+func (o *operator) directlyJoinedTables() (tables []int) {
+	isLeftJoin := o.name == "COMPARISON_JOIN" && text(o.node, "join_type") == "LEFT"
+	if o.combines != innerJoin && !isLeftJoin || len(o.groups) > 0 {
+		return nil
+	}
+	if o.table >= 0 {
+		return []int{o.table}
+	}
+	for _, child := range o.children {
+		tables = append(tables, child.directlyJoinedTables()...)
+	}
+	return tables
+}
+
+// withoutIntegerCasts follows casts between integer types backwards, and returns the original column.
+func (p *Plan) withoutIntegerCasts(id columnID) columnID {
+	for c := p.columns[id]; c.cast && isInteger(c.typ) && isInteger(p.columns[c.from].typ); c = p.columns[id] {
+		id = c.from
+	}
+	return id
+}

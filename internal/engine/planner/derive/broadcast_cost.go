@@ -1,0 +1,89 @@
+package derive
+
+// If a batch of the split table is smaller than a broadcast table, DuckDB builds its hash table from the batch. It then
+// skips the broadcast table's files that lie outside the range of the batch's keys, and drops such rows from the other
+// files before the join. For example, if both tables are stored in key order, each of 16 batches reads and joins a
+// sixteenth of the broadcast table, so no work is repeated. This file estimates these fractions from the key range of
+// each file. The estimates only choose among valid plans, and so wrong statistics cannot change an answer.
+
+import (
+	"slices"
+
+	"github.com/millrace/millrace/internal/engine/planner/bound"
+)
+
+// KeyRange has the smallest and the largest value of a column in one file.
+type KeyRange struct{ Min, Max int64 }
+
+// width returns the number of integers in the range, which may exceed an int64.
+func (r KeyRange) width() float64 { return float64(uint64(r.Max-r.Min)) + 1 }
+
+// broadcastCost returns what one batch of a choice spends on an undivided table that fits in its memory.
+func (s *spreader) broadcastCost(plan *bound.Plan, tables []*Relation, bytes []int64, c bound.Choice, broadcast int) float64 {
+	table := tables[broadcast]
+	used := float64(bytes[broadcast])
+	cost := table.readCost(bytes[broadcast]) + workCost*used
+
+	// Large is 0 if the job has set a number of partitions, which is a request for exchanges.
+	split := splitTable(c)
+	if split < 0 || s.fleet.Large == 0 || !table.Columnar || !tables[split].Columnar {
+		return cost
+	}
+	batchBytes := float64(bytes[split]) / s.fleet.slots()
+	if batchBytes >= used {
+		return cost
+	}
+
+	for _, key := range plan.FilteringKeys(split, broadcast) {
+		read, joined := overlapFractions(tables[split].keyRangesOf(key.Split), table.keyRangesOf(key.Broadcast), int(s.fleet.slots()))
+		if table.IsRemote {
+			read = 1
+		}
+		// Probing is half of a join's work, and hashing the smaller side is the other half.
+		probed := joined * used
+		cost = min(cost, read*used+workCost*(probed+min(probed, batchBytes))/2)
+	}
+	return cost
+}
+
+// splitTable returns the table that a choice splits at arbitrary rows, or -1 if there is none.
+func splitTable(c bound.Choice) int {
+	for table, key := range c.Tables {
+		if len(key) == 0 {
+			return table
+		}
+	}
+	return -1
+}
+
+func (r *Relation) keyRangesOf(column int) []KeyRange {
+	if r.KeyRanges == nil {
+		return nil
+	}
+	return r.KeyRanges(r.Columns[column].GetName())
+}
+
+// overlapFractions divides the split table's files into batches. It returns the largest fraction of the broadcast
+// table that a batch reads, and the largest that a batch joins. It assumes files of equal size with evenly spread keys.
+func overlapFractions(split, broadcast []KeyRange, batches int) (maxRead, maxJoined float64) {
+	if len(split) == 0 || len(broadcast) == 0 {
+		return 1, 1
+	}
+	for files := range slices.Chunk(split, (len(split)-1)/batches+1) {
+		batch := files[0]
+		for _, file := range files {
+			batch = KeyRange{min(batch.Min, file.Min), max(batch.Max, file.Max)}
+		}
+
+		var read, joined float64
+		for _, file := range broadcast {
+			if common := (KeyRange{max(batch.Min, file.Min), min(batch.Max, file.Max)}); common.Min <= common.Max {
+				read++
+				joined += common.width() / file.width()
+			}
+		}
+		maxRead = max(maxRead, read/float64(len(broadcast)))
+		maxJoined = max(maxJoined, joined/float64(len(broadcast)))
+	}
+	return maxRead, maxJoined
+}

@@ -23,7 +23,7 @@ done
 declare -A queries=(
   [sort]="SELECT id, a FROM '/srv/a' ORDER BY a"
   [group]="SELECT a, count(*) AS id FROM '/srv/a' GROUP BY a"
-  [join]="SELECT id, a || b AS a FROM '/srv/a' JOIN '/srv/b' USING (id)"
+  [join]="SELECT id, a || b AS a FROM '/srv/a' FULL JOIN '/srv/b' USING (id)" # an inner join would be broadcast
 )
 
 head_bytes() { bytes head | awk '{ print $1 + $2 }'; }

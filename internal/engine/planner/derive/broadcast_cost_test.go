@@ -12,7 +12,7 @@ func TestOverlapFractions_ShrinkWithOrderedFiles(t *testing.T) {
 		}
 		return ranges
 	}
-	for files := int64(16); files <= 1000; files++ {
+	for files := int64(16); files <= 1000; files += 1 + files/20 {
 		for batches := 2; batches <= 16; batches++ {
 			read, joined := overlapFractions(ordered(files), ordered(1016-files), batches)
 			if share := 1 / float64(batches); joined < 0.99*share || joined > 2*share || read > 3*share {

@@ -16,7 +16,7 @@ import (
 )
 
 // permitObject authorizes a call to StoreService. A client may read an object if it may see the job or bookmark
-// that owns the object. A worker needs a signed lease that covers the object.
+// that owns the object. A worker needs a signed lease that covers the object, unless it is the object's partner.
 func (c *Coordinator) permitObject(ctx context.Context, op remote.Op, object string, lease *workpb.LeaseProof) error {
 	peer, secured := identity.PeerOf(ctx)
 	if !secured || op == remote.Read && peer.Has(identity.Operator) {
@@ -26,6 +26,8 @@ func (c *Coordinator) permitObject(ctx context.Context, op remote.Op, object str
 	switch {
 	case err != nil:
 		return err
+	case peer.Has(identity.Worker) && isPartnerClaim(lease):
+		return c.permitPartner(ctx, op, object, lease)
 	case peer.Has(identity.Worker) && c.leaseSigner(ctx, lease.GetWorker()).valid(lease):
 		return l.permitLease(ctx, lease, op, object)
 	case op == remote.Read && peer.Has(identity.Client):
@@ -35,6 +37,27 @@ func (c *Coordinator) permitObject(ctx context.Context, op remote.Op, object str
 		return l.permit(ctx, plan.JobID(output.JobOf(object)), toRead)
 	}
 	return rpc.Errorf(api.Forbidden, "%s needs a lease with a valid signature to %s %s; all coordinators must have the same --lease-key-file", peer.Name, op, object)
+}
+
+// isPartnerClaim reports whether a proof comes from a partner, which has no lease for its copy.
+func isPartnerClaim(proof *workpb.LeaseProof) bool { return proof != nil && proof.Fence == nil }
+
+// permitPartner lets the logged partner of an output look for that output in the store, and upload its copy.
+func (c *Coordinator) permitPartner(ctx context.Context, op remote.Op, object string, claim *workpb.LeaseProof) error {
+	l, err := c.leading(ctx)
+	if err != nil {
+		return err
+	}
+	peer, _ := identity.PeerOf(ctx)
+	worker := plan.WorkerID(claim.GetWorker())
+	return l.authorize(ctx, func() error {
+		state := l.ledger.State()
+		isPartner := state.CertificateOf(worker) == peer.Name && state.IsPartner(worker, plan.RangeOf(claim.GetRange()), object)
+		if !isPartner || op != remote.Create && op != remote.Read {
+			return rpc.Errorf(api.Forbidden, "worker %.63s needs a lease with a valid signature to %s %s", worker, op, object)
+		}
+		return nil
+	})
 }
 
 // checkReader checks whether a worker may read an output that another worker holds. It applies the same rules as

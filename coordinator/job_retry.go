@@ -311,6 +311,7 @@ func (l *leader) tellJobEnded(s *session, id plan.JobID) {
 	switch out := l.to(s.worker, s.number); {
 	case out == nil:
 	case keepsFiles(l.ledger.State().Job(id)):
+		s.known[id].isPartner = false
 		out.StoppedJobs = append(out.StoppedJobs, uint64(id))
 	default:
 		delete(s.known, id)

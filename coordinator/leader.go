@@ -23,6 +23,7 @@ import (
 	"github.com/millrace/millrace/internal/cluster/relay"
 	"github.com/millrace/millrace/internal/contract/rpc"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/store/output"
 )
 
 // leader is the state of a coordinator during one term as the leader. Any goroutine may use the first group of
@@ -176,11 +177,17 @@ func (l *leader) Do(order ledger.Order) {
 			out.Permits = append(out.Permits, &workpb.Permits{Job: uint64(e.Job), Step: e.Step, Calls: uint32(e.Calls)})
 		}
 	case ledger.Migrate:
-		l.logger.Warn("a reader can't fetch outputs from another worker, which moves them to the store: check --exchange-port and the firewalls of both",
-			"reader", string(e.Reader), "worker", string(e.Worker), "job", l.names.name(e.Job))
+		l.logger.Warn("a worker can't exchange outputs with another worker, which moves them to the store: check --exchange-port and the firewalls of both",
+			"reporter", string(e.Reporter), "worker", string(e.Worker), "job", l.names.name(e.Job))
 		if out := l.to(e.Worker, e.Session); out != nil {
 			out.Migrate = append(out.Migrate, uint64(e.Job))
 		}
+	case ledger.Repair:
+		if out := l.to(e.Worker, e.Session); out != nil {
+			out.Repair = append(out.Repair, e.Object)
+		}
+	case ledger.DropCopy:
+		l.Do(ledger.DropHeld{Worker: e.Worker, Objects: []string{output.Name(e.Range.Proto(), e.Fence.Proto())}})
 	case ledger.DropHeld:
 		if s := l.sessions[e.Worker]; s != nil {
 			out := l.to(e.Worker, s.number)
@@ -236,6 +243,7 @@ func (l *leader) flush() {
 // sentData.
 func (l *leader) grant(e ledger.Grant) {
 	lease := e.Lease
+	l.notifyPartner(lease)
 	out := l.to(e.Worker, e.Session)
 	sj := l.ledger.State().Job(plan.JobID(lease.Range.Job))
 	if out == nil {
@@ -269,4 +277,24 @@ func (l *leader) grant(e ledger.Grant) {
 		l.logger.Debug("lease granted", "job", j.name, "batch", lease.Batch, "attempt", lease.Attempt,
 			"stage", lease.Range.Stage, "worker", string(e.Worker), "lease", lease.Fence.Lease)
 	}
+}
+
+// notifyPartner tells a lease's partner to accept copies for the job, unless it has been told in this session.
+func (l *leader) notifyPartner(lease *workpb.Lease) {
+	s := l.sessions[plan.WorkerID(lease.Partner.GetWorker())]
+	if s == nil {
+		return
+	}
+	job := lease.Range.Job
+	sent := l.hold(s, plan.JobID(job))
+	if sent.isPartner {
+		return
+	}
+
+	sent.isPartner = true
+	if slices.Contains(s.out.GetEndedJobs(), job) { // the job has been retried since; see reopensJob
+		l.flush()
+	}
+	out := l.to(s.worker, s.number)
+	out.PartnerJobs = append(out.PartnerJobs, job)
 }

@@ -69,8 +69,9 @@ type knownJobs map[plan.JobID]*sentData
 // session, change only with a grant, and are dropped when the job ends. The worker sees every grant of its session in
 // order, also one that it refuses. A message that can't be sent ends the session.
 type sentData struct {
-	contexts map[uint32]string // for each stage, the digest of its latest grant's context
-	inputs   sharedInputs      // the inputs of the job's latest grant
+	contexts  map[uint32]string // for each stage, the digest of its latest grant's context
+	inputs    sharedInputs      // the inputs of the job's latest grant
+	isPartner bool              // the worker has been told to accept copies of the job's outputs
 }
 
 // hasContext reports whether the worker keeps the context with the given digest.

@@ -19,6 +19,9 @@ func (c *Coordinator) HostService(check func(context.Context, *workpb.SessionReq
 
 // PermitHost authorizes a host's call to StoreService, by the same rules as a worker's call in a secured cluster.
 func (c *Coordinator) PermitHost(ctx context.Context, op remote.Op, object string, lease *workpb.LeaseProof) error {
+	if isPartnerClaim(lease) {
+		return c.permitPartner(ctx, op, object, lease)
+	}
 	if !c.leaseSigner(ctx, lease.GetWorker()).valid(lease) {
 		return rpc.Errorf(api.Forbidden, "a host needs a lease with a valid signature to %s %s", op, object)
 	}

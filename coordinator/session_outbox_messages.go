@@ -13,9 +13,9 @@ import (
 func countItems(m *workpb.SessionResponse) int {
 	n := len(m.Jobs) + len(m.Grants) + len(m.Acks) + len(m.Revokes) +
 		len(m.EndedJobs) + len(m.StoppedJobs) + len(m.Permits) + len(m.EndedStages)
-	// The whole DropHeld list counts as one item, because it may be longer than the queue's limit.
-	n += len(m.Migrate)
-	if len(m.DropHeld) > 0 {
+	n += len(m.Migrate) + len(m.PartnerJobs)
+	// The lists of objects count as one item, because they may be longer than the queue's limit.
+	if len(m.DropHeld)+len(m.Repair) > 0 {
 		n++
 	}
 	if m.Attached != nil || m.Bans != nil || m.Heartbeat != 0 || m.Drain || m.Warning+m.StoreProbe != "" {
@@ -24,13 +24,13 @@ func countItems(m *workpb.SessionResponse) int {
 	return n
 }
 
-// reopensJob reports whether m announces the end of a job, and the later message carries a context for that same
+// reopensJob reports whether m announces the end of a job, and the later message gives the worker a part in that
 // job. Two such messages can't be merged: a worker handles a message's ended jobs last, so it would drop the
 // reopened job.
 func reopensJob(m, later *workpb.SessionResponse) bool {
-	return len(m.EndedJobs) > 0 && slices.ContainsFunc(later.Jobs, func(c *workpb.JobContext) bool {
-		return slices.Contains(m.EndedJobs, c.GetJob())
-	})
+	hasEnded := func(job uint64) bool { return slices.Contains(m.EndedJobs, job) }
+	return slices.ContainsFunc(later.PartnerJobs, hasEnded) ||
+		slices.ContainsFunc(later.Jobs, func(c *workpb.JobContext) bool { return hasEnded(c.GetJob()) })
 }
 
 // joinMessages appends a later message to m.
@@ -53,6 +53,8 @@ func joinMessages(m, later *workpb.SessionResponse) {
 	m.Permits = append(m.Permits, later.Permits...)
 	m.EndedStages = append(m.EndedStages, later.EndedStages...)
 	m.Migrate = append(m.Migrate, later.Migrate...)
+	m.PartnerJobs = append(m.PartnerJobs, later.PartnerJobs...)
+	m.Repair = append(m.Repair, later.Repair...)
 	m.DropHeld = append(m.DropHeld, later.DropHeld...)
 	m.StoppedJobs = append(m.StoppedJobs, later.StoppedJobs...)
 	m.EndedJobs = append(m.EndedJobs, later.EndedJobs...)
@@ -89,11 +91,13 @@ func splitMessage(m *workpb.SessionResponse, room int) (first *workpb.SessionRes
 	first.Acks, m.Acks = takeFront(&room, m.Acks, ackSize)
 	// Take the stopped jobs before the grants, because a job's stop must arrive before the grants of its retry.
 	first.StoppedJobs, m.StoppedJobs = takeFront(&room, m.StoppedJobs, jobSize)
+	first.PartnerJobs, m.PartnerJobs = takeFront(&room, m.PartnerJobs, jobSize)
 	first.Jobs, m.Jobs = takeFront(&room, m.Jobs, contextSize)
 	first.Grants, m.Grants = takeFront(&room, m.Grants, leaseSize)
 	first.Revokes, m.Revokes = takeFront(&room, m.Revokes, revokeSize)
 	first.EndedJobs, m.EndedJobs = takeFront(&room, m.EndedJobs, jobSize)
-	first.DropHeld, m.DropHeld = takeFront(&room, m.DropHeld, func(object string) int { return len(object) })
+	first.DropHeld, m.DropHeld = takeFront(&room, m.DropHeld, nameSize)
+	first.Repair, m.Repair = takeFront(&room, m.Repair, nameSize)
 	return first
 }
 
@@ -128,3 +132,5 @@ func leaseSize(l *workpb.Lease) int {
 func revokeSize(r *workpb.Revoke) int { return fixedBytes + len(r.Reason) }
 
 func jobSize(uint64) int { return 10 }
+
+func nameSize(object string) int { return len(object) }

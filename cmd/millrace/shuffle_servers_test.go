@@ -5,6 +5,7 @@ package main_test
 import (
 	"crypto/md5"
 	"fmt"
+	"maps"
 	"net/http"
 	"net/http/httptest"
 	"os"
@@ -12,7 +13,6 @@ import (
 	"regexp"
 	"slices"
 	"strings"
-	"sync"
 	"syscall"
 	"testing"
 	"time"
@@ -25,6 +25,7 @@ import (
 	"github.com/millrace/millrace/internal/cluster/identity"
 	"github.com/millrace/millrace/internal/contract/note"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 const sortedFiles = 12
@@ -37,34 +38,45 @@ func (s *heldSort) sortedPart(file int) (lines []string) {
 	return lines
 }
 
-// heldSort is a sort on several workers, with TLS and a private store. Its input is on a web server, which withholds
+// heldSort is a sort on several workers of one host, with TLS and a private store. Its input is on a web server, which withholds
 // the last file while the test injects a fault.
 type heldSort struct {
 	*cluster
 	id            string
 	rows          int    // in each file
 	shuffleServer string // a worker that holds outputs on its own disk
+	inputURL      string
+	lost          []string // the workers that were killed, and so leave their files behind
 	goOn          chan struct{}
-	// stale has the held files of earlier runs. A killed worker leaves its files behind.
-	stale sync.Map
 }
 
 func startHeldSort(t *testing.T, workerFlags map[string][]string, flags ...string) *heldSort {
 	return startSortOn(t, 3, 4_000, workerFlags, flags...)
 }
 
-func startSortOn(t *testing.T, workers, rows int, workerFlags map[string][]string, flags ...string) *heldSort {
+// newPrivateCluster starts a coordinator with TLS, whose store the workers can't access.
+func newPrivateCluster(t *testing.T) *cluster {
 	w := parallel(t, nil)
 	w.want(outcome{status: w.run("admin", "certs", "pki").status}, 0, "")
-	s := &heldSort{cluster: w.newCluster(0, certificate("coordinator")...), rows: rows, goOn: make(chan struct{})}
-	s.hideStore()
+	c := w.newCluster(0, certificate("coordinator")...)
+	c.hideStore()
 	w.env = append(w.env, "MILLRACE_TLS_CA="+w.path("pki/ca.crt"), "MILLRACE_TLS_CERT="+w.path("pki/operator.crt"), "MILLRACE_TLS_KEY="+w.path("pki/operator.key"))
+	return c
+}
+
+func (c *cluster) startPrivateWorker(name string, flags ...string) {
+	c.startProgram(millrace, name, slices.Concat(certificate("worker"), []string{"--data-root", c.dir}, flags)...).sick = true
+	c.attached(name)
+}
+
+func startSortOn(t *testing.T, workers, rows int, workerFlags map[string][]string, flags ...string) *heldSort {
+	s := &heldSort{cluster: newPrivateCluster(t), rows: rows, goOn: make(chan struct{})}
 	web := httptest.NewServer(http.HandlerFunc(s.serve))
 	t.Cleanup(web.Close)
+	s.inputURL = web.URL
 	for n := range workers {
 		name := fmt.Sprint("w", n+1)
-		s.startProgram(millrace, name, slices.Concat(certificate("worker"), []string{"--data-root", web.URL, "--data-root", w.dir}, workerFlags[name])...).sick = true
-		s.attached(name)
+		s.startPrivateWorker(name, append(workerFlags[name], "--data-root", web.URL)...)
 	}
 	args := append([]string{"--batch", "1files", "--partitions", "6", "FROM input ORDER BY v"}, flags...)
 	for file := range sortedFiles {
@@ -78,6 +90,7 @@ func startSortOn(t *testing.T, workers, rows int, workerFlags map[string][]strin
 // chooseShuffleServer waits until the job waits for its last file, and chooses the worker with the most outputs.
 func (s *heldSort) chooseShuffleServer() {
 	s.eventually("all but the last file are read", func() bool { return s.job(s.id).GetStats().GetBatchesDone() >= sortedFiles-1 })
+	s.eventually("the copies of losing attempts are deleted", func() bool { return len(s.held("*")) <= 2*(sortedFiles-1) })
 	for name := range s.members {
 		if len(s.held(name)) > len(s.held(s.shuffleServer)) {
 			s.shuffleServer = name
@@ -85,20 +98,30 @@ func (s *heldSort) chooseShuffleServer() {
 	}
 }
 
-// loseShuffleServer injects a fault, and waits for the note of a restart. No reader has started yet, so only the
-// coordinator can notice the loss.
-func (s *heldSort) loseShuffleServer(fault func(*heldSort), kind *note.Kind) {
-	files := s.held("*")
-	fault(s)
-	s.eventually("the job starts again", func() bool { return kind.In(s.job(s.id).GetNotes()) != nil })
-	for _, file := range files {
-		s.stale.Store(file, true)
-	}
+func (s *heldSort) killWorker(name string) {
+	s.members[name].kill()
+	s.lost = append(s.lost, name)
 }
 
-func killShuffleServer(s *heldSort) { s.members[s.shuffleServer].kill() }
+func killShuffleServer(s *heldSort) { s.killWorker(s.shuffleServer) }
 
-func freezeShuffleServer(s *heldSort) { s.signalWorker(s.shuffleServer, syscall.SIGSTOP) }
+// awaitRepair waits until the store has the content of all files that the shuffle server has left behind.
+func (s *heldSort) awaitRepair() {
+	s.eventually("the outputs are repaired", func() bool { return len(s.storedOutputs()) >= len(s.held(s.shuffleServer)) })
+}
+
+func (c *cluster) storedOutputs() []string {
+	files, _ := filepath.Glob(c.path("store/jobs/*/stage-1/[0-9a-f]*"))
+	return files
+}
+
+func replaceLeader(s *heldSort) {
+	s.signalAll(syscall.SIGSTOP) // pause the workers until the new leader's store is hidden
+	s.coordinator.kill()
+	s.coordinator = s.startCoordinator(s.server(), s.gossip())
+	s.hideStore()
+	s.signalAll(syscall.SIGCONT)
+}
 
 func drainShuffleServer(s *heldSort) {
 	s.run("workers", "drain", s.shuffleServer)
@@ -123,22 +146,25 @@ func (s *heldSort) serve(w http.ResponseWriter, r *http.Request) {
 	http.ServeContent(w, r, "", time.Unix(1e9, 0), strings.NewReader("v,id\n"+strings.Join(s.sortedPart(file), "")))
 }
 
-// held returns the output files of this run that a worker holds on its own disk.
-func (s *heldSort) held(worker string) []string {
-	files, _ := filepath.Glob(s.path("temp-" + worker + "/*/held-*"))
-	return slices.DeleteFunc(files, func(file string) bool {
-		_, isStale := s.stale.Load(file)
-		return isStale
-	})
+// held returns the output files that a worker holds on its own disk.
+func (c *cluster) held(worker string) []string {
+	files, _ := filepath.Glob(c.path("temp-" + worker + "/*/held-*"))
+	return files
+}
+
+// survivors returns the names of the workers that are not lost, in order.
+func (s *heldSort) survivors() []string {
+	return slices.DeleteFunc(slices.Sorted(maps.Keys(s.members)), func(name string) bool { return slices.Contains(s.lost, name) })
 }
 
 func (s *heldSort) signalAll(signal syscall.Signal) {
-	for name := range s.members {
+	for _, name := range s.survivors() {
 		s.signalWorker(name, signal)
 	}
 }
 
-// finishes lets the job end, and checks its result. It also checks how often the job has restarted.
+// finishes lets the job end, and checks its result. It also checks how often the job has restarted, and that no
+// shuffle data is left.
 func (s *heldSort) finishes(restarts int) {
 	s.Helper()
 	close(s.goOn)
@@ -155,6 +181,9 @@ func (s *heldSort) finishes(restarts int) {
 	once, twice := note.LostShuffleServer.In(notes) != nil, note.LostShuffleServers.In(notes) != nil
 	if once != (restarts == 1) || twice != (restarts == 2) {
 		s.Errorf("the job has the notes %v\n%s", notes, s.logs())
+	}
+	for _, name := range s.survivors() {
+		s.eventually("the files are deleted", func() bool { return len(s.held(name))+len(s.storedOutputs()) == 0 })
 	}
 }
 
@@ -198,21 +227,39 @@ func TestShuffleServersSurvive(t *testing.T) {
 		restarts int
 		do       func(*heldSort)
 	}{
-		"killed": {1, func(s *heldSort) { s.loseShuffleServer(killShuffleServer, note.LostShuffleServer) }},
-		"frozen": {1, func(s *heldSort) { s.loseShuffleServer(freezeShuffleServer, note.LostShuffleServer) }},
-		"damaged": {1, func(s *heldSort) {
-			if err := os.Truncate(s.held(s.shuffleServer)[0], 1000); err != nil {
-				s.Fatal(err)
+		"two losses with a repair between them": {0, func(s *heldSort) {
+			killShuffleServer(s)
+			s.awaitRepair()
+			s.killWorker(s.survivors()[0])
+		}},
+		"both copies lost": {1, func(s *heldSort) {
+			s.signalAll(syscall.SIGSTOP)
+			for _, name := range s.survivors() {
+				s.signalWorker(name, syscall.SIGKILL)
+				s.killWorker(name)
+			}
+			s.startPrivateWorker("new", "--data-root", s.inputURL)
+		}},
+		"leader lost during a repair": {0, func(s *heldSort) {
+			s.signalAll(syscall.SIGSTOP)
+			killShuffleServer(s)
+			s.eventually("the worker is gone", func() bool { return s.workerState(s.shuffleServer) != "ready" })
+			replaceLeader(s)
+			s.awaitRepair()
+			s.killWorker(s.survivors()[0])
+		}},
+		"damaged": {0, func(s *heldSort) {
+			for _, file := range s.held(s.shuffleServer) {
+				must.OK(s, os.Truncate(file, 1000))
 			}
 		}},
 		"drained": {0, drainShuffleServer},
-		"new leader": {0, func(s *heldSort) {
-			s.signalAll(syscall.SIGSTOP) // pause the workers until the new leader's store is hidden
-			s.coordinator.kill()
-			s.coordinator = s.startCoordinator(s.server(), s.gossip())
-			s.hideStore()
-			s.signalAll(syscall.SIGCONT)
+		"all drained": {0, func(s *heldSort) {
+			s.run("workers", "drain", "--within", "1s", "w1", "w2", "w3")
+			s.eventually("the outputs are in the store", func() bool { return len(s.held("*")) == 0 })
+			s.startPrivateWorker("new", "--data-root", s.inputURL)
 		}},
+		"new leader": {0, replaceLeader},
 		"cancelled and retried": {0, func(s *heldSort) {
 			s.run("cancel", s.id)
 			s.eventually("the outputs are deleted", func() bool { return len(s.held("*")) == 0 })
@@ -232,61 +279,17 @@ func TestShuffleServersSurvive(t *testing.T) {
 	}
 }
 
-func TestTheSecondRunHasShuffleServersToo(t *testing.T) {
-	t.Parallel()
-	for name, second := range map[string]struct {
-		restarts int
-		do       func(*heldSort)
-	}{
-		"killed":  {2, func(s *heldSort) { s.loseShuffleServer(killShuffleServer, note.LostShuffleServers) }},
-		"frozen":  {2, func(s *heldSort) { s.loseShuffleServer(freezeShuffleServer, note.LostShuffleServers) }},
-		"drained": {1, drainShuffleServer},
-	} {
-		t.Run(name, func(t *testing.T) {
-			s := startSortOn(t, 4, 4_000, nil)
-			s.loseShuffleServer(killShuffleServer, note.LostShuffleServer)
-			s.chooseShuffleServer()
-			if len(s.held(s.shuffleServer)) == 0 {
-				t.Fatal("no worker holds an output")
-			}
-			second.do(s)
-			s.finishes(second.restarts)
-		})
-	}
-}
-
-// carried returns the bytes that the coordinator has read and written so far, on the network and on its disk.
-func (s *heldSort) carried() int64 {
-	text, err := os.ReadFile(fmt.Sprintf("/proc/%d/io", s.coordinator.cmd.Process.Pid))
-	if err != nil {
-		s.Skipf("SKIPPED: this system doesn't count the bytes of a process: %v", err)
-	}
-	var read, written int64
-	if _, err := fmt.Sscanf(string(text), "rchar: %d\nwchar: %d", &read, &written); err != nil {
-		s.Fatal(err)
-	}
-	return read + written
-}
-
+// Without a fault, no output passes the coordinator, not even those of the first batches. After a loss, only the
+// outputs of which the lost worker had a copy do.
 func TestALostShuffleServerKeepsTheExchangeOffTheCoordinator(t *testing.T) {
-	s := startSortOn(t, 8, 30_000, nil, "-o", "out/")
-	var exchange int64 // without the last file
-	for _, file := range s.held("*") {
-		if info, err := os.Stat(file); err == nil {
-			exchange += info.Size()
-		}
+	s := startSortOn(t, 4, 4_000, nil)
+	if held, stored := len(s.held("*")), len(s.storedOutputs()); held < 2*(sortedFiles-1) || stored > 0 {
+		t.Fatalf("%d outputs have %d files on workers, and %d in the store", sortedFiles-1, held, stored)
 	}
-	before := s.carried()
 	killShuffleServer(s)
-	close(s.goOn)
-	s.ends(s.id, "done")
-	carried := s.carried() - before
-	job := s.job(s.id)
-	if note.LostShuffleServer.In(job.GetNotes()) == nil || job.GetStats().GetCounters().GetRecordsOut() != int64(sortedFiles*s.rows) {
-		t.Errorf("want one restart and all rows, got %v", job)
+	s.awaitRepair()
+	if lost, stored := len(s.held(s.shuffleServer)), len(s.storedOutputs()); stored != lost {
+		t.Errorf("%d copies were lost, but %d outputs are in the store", lost, stored)
 	}
-	t.Logf("the coordinator has carried %d bytes for an exchange of %d", carried, exchange)
-	if carried >= exchange/10 {
-		t.Error("that is a tenth or more")
-	}
+	s.finishes(0)
 }

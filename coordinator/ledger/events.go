@@ -167,6 +167,8 @@ type (
 		UsedCores  float32
 		UsedMemory int64
 		DiskFull   bool // see Heartbeat.disk_full
+
+		RefusesCopies bool // see Heartbeat.refuses_copies
 	}
 	// CreditGranted: a worker can take more leases. If the worker has no free slot, a lease may be queued there
 	// only if its expected duration is less than Ahead.

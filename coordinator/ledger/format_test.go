@@ -52,6 +52,10 @@ func (h *harness) format(o ledger.Order) string {
 		return fmt.Sprintf("drop the outputs of stage %d of job %d", o.Stage, o.Job)
 	case ledger.Migrate:
 		return fmt.Sprintf("ask %s to migrate the outputs of job %d", o.Worker, o.Job)
+	case ledger.Repair:
+		return fmt.Sprintf("ask %s to repair %s", o.Worker, o.Object)
+	case ledger.DropCopy:
+		return fmt.Sprintf("drop the copy of stage %d [%d,%d) on %s", o.Range.Stage, o.Range.From, o.Range.To, o.Worker)
 	case ledger.DropHeld:
 		return fmt.Sprintf("drop %v on %s", o.Objects, o.Worker)
 	case ledger.DropObjects:
@@ -104,8 +108,8 @@ func (h *harness) formatGrant(o ledger.Grant) string {
 	} else if x.MaySkip > 0 {
 		s += fmt.Sprintf(", may skip %d", x.MaySkip)
 	}
-	if x.MayHold {
-		s += ", may hold"
+	if x.Partner != nil {
+		s += ", copy to " + x.Partner.Worker
 	}
 	if x.MayRestart {
 		s += ", may restart"

@@ -58,10 +58,8 @@ type job struct {
 	failing     *failing  // a failure that will soon end the job, or nil
 	badHosts    []badHost // the hosts that their pools should try last, the latest last
 
-	migrations []*migration // requests to the shuffle servers that a reader could not reach
-	// shuffleServers has the workers whose current process has kept an output of this run, and has not migrated it. The
-	// log can't tell that, because an output names its shuffle server even after it has moved to the store.
-	shuffleServers map[plan.WorkerID]bool
+	migrations      []*migration // requests to the shuffle servers that a reader could not reach
+	unclaimedCopies []unclaimedCopy
 
 	arriving   plan.Time // when the job's client last uploaded data
 	runnableAt plan.Time // when a worker last ran the job, or was able to run it
@@ -154,6 +152,7 @@ type lease struct {
 	granted plan.Time
 	slots   int
 	gpus    needs.Devices
+	partner *workpb.ShuffleServer // nil if the output goes to the store, or if the lease was adopted
 	// sliceEnd is when the time slice of the lease's reused process ends. It is 0 if the lease starts a new
 	// process.
 	sliceEnd plan.Time
@@ -215,7 +214,6 @@ func (l *Ledger) startJob(sj *state.Job) *job {
 	if w := sj.Settings.Weight; w > 0 {
 		job.weight = max(int64(w*1000), 1)
 	}
-	job.shuffleServers = l.inheritedShuffleServers(sj)
 	job.limits = sj.StepLimits()
 	job.startRates()
 	job.share = l.shareFor(job)

@@ -43,7 +43,7 @@ func (l *Ledger) restart(job *job, f *facts.JobRestarted) {
 	job.lettersSpilled = 0
 	job.sent = 0
 	job.migrations = nil
-	clear(job.shuffleServers)
+	l.dropLosingCopies(job)
 	job.history.Restart()
 	l.updateOpenStages(job, job.openStages...)
 	l.newWork = true

@@ -53,6 +53,7 @@ func (l *Ledger) end(lease *lease, how ending, reason string) {
 
 	l.historyEnd(lease, how, reason)
 	delete(l.leases, lease.fence)
+	job.noteUnclaimedCopy(lease)
 	l.loads[worker].remove(lease)
 	l.removeSlotOwner(lease)
 	l.fillSlots(worker)

@@ -259,6 +259,7 @@ func (l *Ledger) grantSlots(batch *batch, worker *workers.Worker, slots int) {
 	gpus := l.freeGPUs(stage, worker)
 	lease := l.assign(batch, worker, plan.Fence{Log: l.log, Term: l.term, Lease: l.lastLease, RequiredFacts: stage.requiredFacts}, slots)
 	lease.gpus = gpus
+	lease.partner = l.choosePartner(stage, worker)
 	l.takeProcess(lease)
 	// An item's failed invocation is never skipped anyway.
 	invocations := stage.plan.GetInvocations()
@@ -416,7 +417,7 @@ func (l *Ledger) describe(lease *lease) *workpb.Lease {
 		MayPostpone:        batch.mayPostpone(),
 		FirstRetry:         batch.firstRetry,
 		HasSuccessfulCall:  stage.hasSuccessfulCall(),
-		MayHold:            job.MayHold(stage.index),
+		Partner:            lease.partner,
 	}
 	if bad, may := uint64(job.countedBad()), stage.maxBad(nil); bad < may {
 		d.MaySkip = may - bad

@@ -29,6 +29,8 @@ func (l *Ledger) outcomesReported(e OutcomesReported) {
 	l.wake(worker)
 }
 
+const misplacedOutput = "its output must be in the store"
+
 // outcome handles the end of an attempt. A success counts if its range is still needed, even if it
 // is late or another leader granted the lease.
 func (l *Ledger) outcome(worker *workers.Worker, o *workpb.Outcome) {
@@ -51,12 +53,13 @@ func (l *Ledger) outcome(worker *workers.Worker, o *workpb.Outcome) {
 	if lease != nil {
 		l.returnRecords(lease, o.ReturnedFrom)
 		l.noteLink(lease, o.LinkWait, elapsed)
+		l.suspendPartner(lease, o.UnreachablePartner)
 	}
 	refused := ""
 	if plan.Succeeded(o.Class) {
 		refused = cmp.Or(l.whyStale(fence, o.Kind, r), lease.whyNotOf(o))
-		if refused == "" && o.Output.GetShuffleServer() != nil && !l.jobs[r.Job].MayHold(r.Stage) {
-			refused = "its output must be in the store"
+		if refused == "" && !l.jobs[r.Job].AllowsLocation(r.Stage, o.Output) {
+			refused = misplacedOutput
 		}
 		if early := o.Stop != nil || o.ReturnedFrom > 0; refused == "" && early && !l.stageOf(r).mayStop() {
 			l.refuseStop(lease, worker, o)
@@ -75,11 +78,17 @@ func (l *Ledger) outcome(worker *workers.Worker, o *workpb.Outcome) {
 	}
 	switch {
 	case refused != "":
+		if partner := o.Output.GetPartner(); partner != nil {
+			l.deferOrder(DropCopy{plan.WorkerID(partner.Worker), r, fence})
+		}
 		if job := l.jobs[r.Job]; job != nil {
 			job.wasted++
 			job.time.Refused += elapsed
 		}
-		if lease != nil {
+		// The batch is still needed, and a cancelled merge would not be created again.
+		if lease != nil && refused == misplacedOutput {
+			l.end(lease, returned, "")
+		} else if lease != nil {
 			l.end(lease, reported, "")
 			l.cancelRange(lease.batch.stage, lease.batch.from, lease.batch.to, refused)
 			l.requeue(lease.batch.stage.job)
@@ -272,9 +281,8 @@ func (l *Ledger) rangeDone(stage *stage, worker *workers.Worker, o *workpb.Outco
 	}
 	l.historyDone(stage, worker.Worker, o)
 	l.record(f)
-	if o.Output.GetShuffleServer() != nil {
-		job.shuffleServers[worker.Worker] = true
-	}
+	l.claimCopy(job, o)
+	l.dropLosingCopies(job)
 	if stage.role == roleStream {
 		stage.requiredFacts = l.state.Facts // the next batch depends on this one's output
 		// For the same reason, no lease from an earlier leader can still be valid, so stop waiting for such

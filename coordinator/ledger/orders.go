@@ -73,8 +73,15 @@ type (
 		Worker  plan.WorkerID
 		Session plan.SessionID
 		Job     plan.JobID
-		// Reader is the worker that could not fetch an output.
-		Reader plan.WorkerID
+		// Reporter is the worker that could not reach Worker.
+		Reporter plan.WorkerID
+	}
+	// Repair asks a worker to upload an output whose other copy is lost. It needs no answer, because the worker keeps
+	// trying, and the order is repeated in each of its sessions.
+	Repair struct {
+		Worker  plan.WorkerID
+		Session plan.SessionID
+		Object  string
 	}
 	// DrainWorker asks a worker to finish its running leases within a time, and leave.
 	DrainWorker struct {
@@ -147,6 +154,12 @@ type (
 	DropHeld struct {
 		Worker  plan.WorkerID
 		Objects []string
+	}
+	// DropCopy is like DropHeld, for a partner's copy of the output of an attempt that can no longer win.
+	DropCopy struct {
+		Worker plan.WorkerID
+		Range  plan.Range
+		Fence  plan.Fence
 	}
 	// StageEnded announces the end of a stage whose processes stay loaded between batches. Workers then stop those
 	// processes.

@@ -398,7 +398,7 @@ func (h *harness) workerEvent(a args) ledger.Event {
 	case "permits":
 		return ledger.PermitsAsked{Worker: w, Session: s, Job: plan.JobID(a.num("job")), Step: uint32(a.num("step")), Calls: int(a.num("calls"))}
 	case "beat":
-		e := ledger.Heartbeat{Worker: w, Session: s, Sequence: h.seed, DiskFull: a.has("full")}
+		e := ledger.Heartbeat{Worker: w, Session: s, Sequence: h.seed, DiskFull: a.has("full"), RefusesCopies: a.has("refuses")}
 		for _, name := range a.list("runs") {
 			e.Progress = append(e.Progress, &workpb.Progress{Fence: h.lease(name).Fence, Bytes: a.num("read"), Status: a.named["status"], Records: a.num("records"), SlowRecord: a.named["slow"], ShareDone: float32(a.num("share")) / 100})
 		}
@@ -492,6 +492,9 @@ func (h *harness) attached(a args) ledger.Event {
 		Supervisor: uint64(a.num("supervisor")), TimeLeft: a.time("left"), Host: a.named["host"],
 		Crash: workers.Crash{Count: uint32(a.num("crashes")), Reason: "was killed by SIGSEGV", Deliberate: a.named["fatal"] != ""},
 	}}
+	if a.has("port") {
+		e.ExchangeAddress = string(w) + ":1"
+	}
 	for _, state := range []string{"runs", "waits"} {
 		for _, name := range a.list(state) {
 			x := h.lease(name)
@@ -551,7 +554,11 @@ func (h *harness) outcome(a args, name string) *workpb.Outcome {
 		}
 		if o.Counters.BytesOut = o.Output.Bytes; a.has("held") {
 			o.Output.ShuffleServer = &workpb.ShuffleServer{Worker: a.positional[0]}
+			o.Output.Partner = x.Partner
 		}
+	}
+	if a.has("partner-unreachable") {
+		o.UnreachablePartner = x.Partner
 	}
 	o.UnreachableShuffleServers = a.list("unreachable")
 	if a.verb == "plan" || a.named["stages"] != "" {

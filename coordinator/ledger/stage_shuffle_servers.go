@@ -4,7 +4,6 @@ import (
 	"maps"
 	"slices"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
@@ -12,60 +11,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// The comment of package exchange explains what happens when a shuffle server is lost.
-
-// inheritedShuffleServers returns the shuffle servers of a job that an earlier leader has run. It omits forgotten workers: had they
-// not drained, that leader would have restarted the job.
-func (l *Ledger) inheritedShuffleServers(sj *state.Job) map[plan.WorkerID]bool {
-	shuffleServers := sj.ShuffleServers()
-	maps.DeleteFunc(shuffleServers, func(id plan.WorkerID, _ bool) bool {
-		_, known := slices.BinarySearch(l.state.Workers, id)
-		return !known
-	})
-	return shuffleServers
-}
-
-// shuffleServerGone handles the end of a worker's process, whose leases have ended already. The outputs on its disk are
-// lost, unless the worker has drained. If a drain was cut short, a reader finds out.
-func (l *Ledger) shuffleServerGone(id plan.WorkerID, drained bool) {
-	var affected []plan.JobID
-	for _, job := range l.jobs {
-		if job.shuffleServers[id] {
-			delete(job.shuffleServers, id)
-			affected = append(affected, job.ID)
-		}
-	}
-	if drained {
-		return
-	}
-	slices.Sort(affected)
-	for _, number := range affected {
-		if job := l.jobs[number]; job != nil && job.Phase == state.PhaseRunning && job.failing == nil {
-			l.loseShuffleServer(job, id)
-		}
-	}
-}
-
-// hasDrained reports whether a worker that is gone had begun to leave, and so to move its outputs to the store.
-func hasDrained(worker *workers.Worker) bool {
-	return worker.Draining || worker.GossipState() == pb.GossipState_GOSSIP_STATE_LEFT
-}
-
-// loseShuffleServer restarts a job if a batch that has yet to start needs an output of the lost worker.
-func (l *Ledger) loseShuffleServer(job *job, id plan.WorkerID) {
-	readers := job.ReadersOf(id)
-	hasYetToStart := func(index int) bool {
-		stage := job.stageAt(index)
-		return stage == nil || stage.hasUnleased()
-	}
-	switch {
-	case slices.ContainsFunc(readers, hasYetToStart):
-		l.restart(job, &facts.JobRestarted{LostShuffleServer: string(id)})
-	// The last readers are running, and may have fetched their rows. If one misses an output, no migration can help.
-	case len(readers) > 0 && job.migrationOf(id) == nil:
-		job.migrations = append(job.migrations, &migration{worker: id, over: true})
-	}
-}
+// This file handles a reader that finds no copy of an output. The comment of package exchange explains the protocol.
 
 // migration is a request for a shuffle server to move a job's outputs to the store.
 type migration struct {
@@ -99,7 +45,11 @@ func (l *Ledger) shuffleServersUnreachable(lease *lease, o *workpb.Outcome) {
 	job := lease.batch.stage.job
 	missed := plan.WorkerID(o.UnreachableShuffleServers[0])
 	shuffleServers := job.ShuffleServers()
-	if m := job.migrationOf(missed); shuffleServers[missed] && m != nil && l.cameAfter(lease, m) {
+	mayStillMigrate := func(name string) bool {
+		m := job.migrationOf(plan.WorkerID(name))
+		return shuffleServers[plan.WorkerID(name)] && (m == nil || !l.cameAfter(lease, m))
+	}
+	if shuffleServers[missed] && !slices.ContainsFunc(o.UnreachableShuffleServers, mayStillMigrate) {
 		l.restartAfter(lease, o, &facts.JobRestarted{LostShuffleServer: string(missed)})
 		return
 	}
@@ -151,7 +101,6 @@ func silentSince(worker *workers.Worker) plan.Time {
 func (l *Ledger) migrated(e Migrated) {
 	if job := l.jobs[e.Job]; job != nil {
 		if m := job.migrationOf(e.Worker); m != nil && !m.over && m.session == e.Session {
-			delete(job.shuffleServers, e.Worker)
 			l.endMigration(job, m)
 		}
 	}
@@ -169,8 +118,11 @@ func (l *Ledger) endMigration(job *job, m *migration) {
 func (l *Ledger) dropHeld(list []state.Span, from, to plan.Position) {
 	held := map[string][]string{}
 	for i := 0; i < len(list) && list[i].To <= to; i++ {
-		if o := list[i].Value; o.GetShuffleServer() != nil && list[i].From >= from {
-			held[o.ShuffleServer.Worker] = append(held[o.ShuffleServer.Worker], o.Object)
+		if list[i].From < from {
+			continue
+		}
+		for _, server := range state.ShuffleServersOf(list[i].Value) {
+			held[server.Worker] = append(held[server.Worker], list[i].Value.Object)
 		}
 	}
 	for _, worker := range slices.Sorted(maps.Keys(held)) {

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/contract/needs"
@@ -33,6 +34,9 @@ type group struct {
 	hadCPUMember bool
 	slots        int    // total slots of the ready members
 	slotsAt      uint64 // the cluster's version when the slots were last counted
+
+	partners   map[plan.WorkerID]*workers.Worker // see pairWorkers
+	partnersAt uint64                            // the cluster's version when the workers were last paired
 }
 
 // Names of processors that run programs.

@@ -20,8 +20,6 @@ func (l *Ledger) workerAttached(e WorkerAttached) {
 	}
 	before := l.fleet.Get(e.Worker)
 	unheld := unheldEnding(before, e.Hello)
-	replaces := before != nil && before.Session != 0 && before.Incarnation != e.Incarnation
-	drained := replaces && hasDrained(before)
 	worker, refused, reason := l.fleet.Attach(e.Hello, l.state.HasCordoned(e.Worker), l.now)
 	if refused != workers.Accepted {
 		l.order(RefuseSession{e.Worker, e.Session, refused, reason})
@@ -55,9 +53,7 @@ func (l *Ledger) workerAttached(e WorkerAttached) {
 	if unheld == returned && worker.Leases < granted {
 		l.fleet.MissGrant(worker, l.now)
 	}
-	if replaces {
-		l.shuffleServerGone(worker.Worker, drained)
-	}
+	l.repairOutputsOf(worker.Worker)
 	if worker.DrainBy > 0 {
 		l.drain(worker)
 	}
@@ -258,7 +254,7 @@ func (l *Ledger) checkLiveness(worker *workers.Worker) {
 			l.revoke(lease, "the worker is silent, and gossip reports it dead")
 			l.end(lease, lost, "")
 		})
-		l.shuffleServerGone(worker.Worker, hasDrained(worker))
+		l.repairOutputsOf(worker.Worker)
 		l.stopAwaiting(worker.Worker)
 	}
 	if worker.Left() {
@@ -273,7 +269,6 @@ func (l *Ledger) forgetWorker(worker *workers.Worker) {
 		// Keep the worker until its leases have expired.
 		return
 	}
-	l.shuffleServerGone(worker.Worker, hasDrained(worker))
 	if _, known := slices.BinarySearch(l.state.Workers, worker.Worker); known {
 		l.record(&facts.WorkerForgotten{Worker: string(worker.Worker)})
 	}
@@ -284,6 +279,7 @@ func (l *Ledger) forgetWorker(worker *workers.Worker) {
 	l.keepFailures(worker)
 	delete(l.loads, worker)
 	l.fleet.Forget(worker)
+	l.repairOutputsOf(worker.Worker)
 	l.stopAwaiting(worker.Worker)
 	l.notifyWorker(worker)
 	l.checkAllEligibility()
@@ -307,6 +303,7 @@ func (l *Ledger) heartbeat(e Heartbeat) {
 	}
 	worker.UsedCores = e.UsedCores
 	worker.UsedMemory = e.UsedMemory
+	l.fleet.SetRefusesCopies(worker, e.RefusesCopies)
 	if worker.DiskFull != e.DiskFull {
 		worker.DiskFull = e.DiskFull
 		l.notifyWorker(worker)

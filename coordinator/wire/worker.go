@@ -39,19 +39,20 @@ func Attached(a *workpb.Attach) ledger.WorkerAttached {
 		timeLeft = min(max(timeLeft, 1), maxTimeLeft)
 	}
 	return ledger.WorkerAttached{Leases: a.GetLeases(), Outcomes: a.GetOutcomes(), Hello: workers.Hello{
-		Worker:      plan.WorkerID(a.GetWorker()),
-		Session:     plan.SessionID(a.GetSession()),
-		Incarnation: a.GetIncarnation(),
-		Slots:       int(a.GetSlots()),
-		Cores:       int(a.GetCores()),
-		GPUs:        int(a.GetGpus()),
-		Memory:      a.GetMemoryBytes(),
-		Labels:      a.GetLabels(),
-		Processors:  a.GetProcessors(),
-		Host:        a.GetHost(),
-		Zone:        a.GetZone(),
-		TimeLeft:    timeLeft,
-		Supervisor:  a.GetSupervisor(),
+		Worker:          plan.WorkerID(a.GetWorker()),
+		Session:         plan.SessionID(a.GetSession()),
+		Incarnation:     a.GetIncarnation(),
+		Slots:           int(a.GetSlots()),
+		Cores:           int(a.GetCores()),
+		GPUs:            int(a.GetGpus()),
+		Memory:          a.GetMemoryBytes(),
+		Labels:          a.GetLabels(),
+		Processors:      a.GetProcessors(),
+		Host:            a.GetHost(),
+		Zone:            a.GetZone(),
+		TimeLeft:        timeLeft,
+		Supervisor:      a.GetSupervisor(),
+		ExchangeAddress: checkedAddress(a.GetExchangeAddress()),
 		Crash: workers.Crash{
 			Count:      crash.GetCount(),
 			Reason:     protocol.Clip(crash.GetReason(), maxCrashBytes),
@@ -89,6 +90,7 @@ func Events(worker plan.WorkerID, session plan.SessionID, r *workpb.SessionReque
 		events = append(events, ledger.Heartbeat{
 			Worker: worker, Session: session, Sequence: h.Sequence, Progress: h.Progress,
 			DiskFull: h.DiskFull, UsedCores: clipFloat(h.UsedCores, maxFigure), UsedMemory: max(h.UsedMemoryBytes, 0),
+			RefusesCopies: h.RefusesCopies,
 		})
 	}
 	if r.GetDrain() {
@@ -166,12 +168,14 @@ func checkOutcome(o *workpb.Outcome, worker plan.WorkerID) {
 	}
 	var err error
 	shuffleServer := o.Output.GetShuffleServer()
+	partner := o.Output.GetPartner()
 	o.Output, err = checkedOutput(o.Output, o.Range, o.Fence)
 	if err == nil && o.Letters != nil {
 		o.Letters, err = checkedOutput(o.Letters, output.Letters(o.Range), o.Fence)
 	}
 	if err == nil && shuffleServer != nil && o.Output.GetObject() != "" {
-		o.Output.ShuffleServer, err = checkedShuffleServer(shuffleServer, worker)
+		shuffleServer.Worker = string(worker)
+		err = setShuffleServers(o.Output, shuffleServer, partner)
 	}
 	if err == nil && o.Stop != nil {
 		err = checkStop(o)
@@ -277,14 +281,32 @@ func checkedOutput(m *workpb.Output, r *pb.Range, f *workpb.Fence) (_ *workpb.Ou
 	return m, nil
 }
 
-// checkedShuffleServer validates the address at which a worker says that it holds an output. It returns a ShuffleServer with
-// that address and the worker's name.
-func checkedShuffleServer(m *workpb.ShuffleServer, worker plan.WorkerID) (*workpb.ShuffleServer, error) {
-	address, err := netip.ParseAddrPort(protocol.Clip(m.GetAddress(), maxNameBytes))
-	if err != nil {
-		return nil, fmt.Errorf("the address at which the worker holds its output: %w", err)
+// setShuffleServers validates the workers that are said to hold an output, and adds them to it. The ledger refuses an
+// output that is left without a partner.
+func setShuffleServers(o *workpb.Output, producer, partner *workpb.ShuffleServer) (err error) {
+	o.ShuffleServer, err = checkedShuffleServer(producer)
+	if err != nil || partner == nil || partner.Worker == producer.Worker {
+		return err
 	}
-	return &workpb.ShuffleServer{Worker: string(worker), Address: address.String()}, nil
+	o.Partner, err = checkedShuffleServer(partner)
+	return err
+}
+
+func checkedShuffleServer(m *workpb.ShuffleServer) (*workpb.ShuffleServer, error) {
+	address := checkedAddress(m.Address)
+	if address == "" {
+		return nil, fmt.Errorf("the output is held at %.80q, which is not an IP address with a port", m.Address)
+	}
+	return &workpb.ShuffleServer{Worker: protocol.Clip(m.Worker, maxNameBytes), Address: address, Incarnation: m.Incarnation}, nil
+}
+
+// checkedAddress returns an IP address with its port, or "" if the text is anything else.
+func checkedAddress(text string) string {
+	address, err := netip.ParseAddrPort(protocol.Clip(text, maxNameBytes))
+	if err != nil {
+		return ""
+	}
+	return address.String()
 }
 
 // checkPlan rejects a plan if its file list belongs to another lease, or if it has an enum value that this version

@@ -67,6 +67,7 @@ func (a *Agent) send(m session.Message) {
 // heartbeat queues a heartbeat, which replaces any unsent heartbeat.
 func (a *Agent) heartbeat(e session.SendHeartbeat) {
 	beat := &workpb.Heartbeat{Sequence: e.Sequence, UsedCores: a.usage.cores, UsedMemoryBytes: a.usage.memory, DiskFull: a.usage.diskFull}
+	beat.RefusesCopies = a.refusesCopies()
 	a.measureUsage()
 	if e.Progress {
 		for _, r := range a.running {
@@ -98,7 +99,7 @@ func (a *Agent) encodeAttach(attach *session.Attach) *workpb.Attach {
 		Host:        c.Host,
 		Zone:        c.Zone,
 		Processors:  a.processors(), DataRoots: c.Roots.All(), Jobs: a.jobs(),
-		ReadsPrivateStore: a.private.readable.Load(), TimeLeft: left,
+		ReadsPrivateStore: a.private.readable.Load(), TimeLeft: left, ExchangeAddress: a.shuffleServer.Address(),
 		Leases: mapped(attach.Leases, func(held session.Held) *workpb.HeldLease {
 			r := held.Lease.Work.(*running)
 			lease := r.lease

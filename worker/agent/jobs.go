@@ -23,16 +23,22 @@ type knownJob struct {
 
 // learn stores a job's context, so that later grants can refer to it.
 func (a *Agent) learn(c *workpb.JobContext) {
-	k := a.known[c.GetJob()]
+	k := a.trackJob(c.GetJob())
+	k.arrived = append(k.arrived, c)
+}
+
+// trackJob returns a job's state, and creates it if necessary. The coordinator announces the end of every such job.
+func (a *Agent) trackJob(job uint64) *knownJob {
+	k := a.known[job]
 	if k == nil {
 		k = &knownJob{
 			ofStage: map[uint32]*workpb.JobContext{},
 			ofRetry: map[uint32]*workpb.JobContext{},
 			permits: map[uint32]*permits{},
 		}
-		a.known[c.GetJob()] = k
+		a.known[job] = k
 	}
-	k.arrived = append(k.arrived, c)
+	return k
 }
 
 // forgetContexts drops the contexts of an earlier session. A new session sends each context again.
@@ -107,6 +113,7 @@ func (a *Agent) end(job uint64) {
 
 // release queues a cleanup that ends a job's programs and removes its uploaded files. The job's output files stay.
 func (a *Agent) release(job uint64) *cleanup {
+	a.dropHeld(a.shuffleServer.StopAcceptingCopies(job))
 	c := &cleanup{job: job, done: make(chan struct{})}
 	for _, r := range a.running {
 		if r.lease.GetRange().GetJob() == job {

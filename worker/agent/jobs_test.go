@@ -8,6 +8,7 @@ import (
 	"unicode"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/cluster/shuffle"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -26,7 +27,7 @@ func TestOneContextIsKeptForEachStage(t *testing.T) {
 		{name: "new sessions", script: "AaXx|AaB|Aa", kept: "A", cleaned: "A"},
 		{name: "an end in a new session", script: "Aa|", cleaned: "A"},
 	} {
-		a := &Agent{known: map[uint64]*knownJob{}}
+		a := &Agent{shuffleServer: shuffle.New(shuffle.Config{}), known: map[uint64]*knownJob{}}
 		for _, letter := range c.script {
 			digest := string(unicode.ToUpper(letter))
 			switch {

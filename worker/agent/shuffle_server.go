@@ -15,7 +15,7 @@ const migrateBefore = time.Minute
 
 func (a *Agent) newShuffleServer() *shuffle.Server {
 	return shuffle.New(shuffle.Config{
-		Network: a.config.Exchange, Worker: a.config.Name, Store: a.store, Logger: a.log,
+		Network: a.config.Exchange, Worker: a.config.Name, Incarnation: a.config.Incarnation, Store: a.store, Logger: a.log,
 		Folder: a.temp.Path(), MaxBytes: a.config.TempBytes, Free: a.temp.Free,
 		Wanted: func() bool { return a.access != nil && a.access.indirect.Load() },
 		CheckReader: func(ctx context.Context, r *workpb.CheckReaderRequest) error {
@@ -24,6 +24,12 @@ func (a *Agent) newShuffleServer() *shuffle.Server {
 		},
 		Changed: func() { a.post(func() { a.step(session.Holding{Outputs: a.shuffleServer.Holds()}) }) },
 	})
+}
+
+// refusesCopies reports whether the worker should not be named as a partner. While the worker is still looking for
+// the store, it accepts copies, so that the first batches on a new cluster find partners.
+func (a *Agent) refusesCopies() bool {
+	return a.access == nil || a.access.direct.Load() != nil || a.shuffleServer.IsPaused()
 }
 
 // migrateAtDrain waits until the worker is about to leave, and moves its outputs to the store.
@@ -44,8 +50,13 @@ func (a *Agent) migrateAtDrain() {
 // receiveHolding carries out the coordinator's orders about held outputs. It works in the background, because a
 // slow disk must not block the session.
 func (a *Agent) receiveHolding(r *workpb.SessionResponse) {
-	if objects := r.GetDropHeld(); len(objects) > 0 {
-		a.workers.Go(func() { a.shuffleServer.Drop(objects...) })
+	for _, job := range r.GetPartnerJobs() {
+		a.trackJob(job)
+		a.shuffleServer.AcceptCopies(job)
+	}
+	a.dropHeld(r.GetDropHeld())
+	if objects := r.GetRepair(); len(objects) > 0 {
+		a.workers.Go(func() { a.shuffleServer.Repair(a.ctx, objects) })
 	}
 	for _, job := range r.GetMigrate() {
 		a.workers.Go(func() {
@@ -57,5 +68,11 @@ func (a *Agent) receiveHolding(r *workpb.SessionResponse) {
 				}
 			})
 		})
+	}
+}
+
+func (a *Agent) dropHeld(objects []string) {
+	if len(objects) > 0 {
+		a.workers.Go(func() { a.shuffleServer.Drop(objects...) })
 	}
 }

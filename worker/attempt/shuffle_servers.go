@@ -35,7 +35,7 @@ func (r *Runner) outputs(ctx context.Context) store.Store {
 	return r.Store
 }
 
-// reportShuffleServers records in an outcome which worker holds the attempt's output, and for which shuffle server the attempt has
+// reportShuffleServers records in an outcome which workers hold the attempt's output, and for which shuffle server the attempt has
 // waited longest. If the attempt couldn't reach the workers that hold its inputs, it records those workers. It
 // returns the attempt's error. The parameter damage may be nil.
 func reportShuffleServers(ctx context.Context, outcome *workpb.Outcome, damage *store.Damage, err error) error {
@@ -56,7 +56,7 @@ func reportShuffleServers(ctx context.Context, outcome *workpb.Outcome, damage *
 		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETURNED, "its input can't be fetched from worker %s", missed[0])
 	}
 	if err == nil {
-		held.Mark(outcome.GetOutput())
+		held.Mark(outcome)
 	}
 	return err
 }

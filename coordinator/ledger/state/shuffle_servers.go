@@ -1,6 +1,7 @@
 package state
 
 import (
+	"iter"
 	"slices"
 
 	"github.com/millrace/millrace/coordinator/ledger/plan"
@@ -27,9 +28,15 @@ func (job *Job) MayHold(index int) bool {
 	return index < len(job.Stages)-1 && job.usesShuffleServers()
 }
 
-// usesShuffleServers reports whether the job's keyed outputs may stay on the workers that produce them. Losing such a
-// worker restarts the job, at most MaxLostShuffleServers times. Jobs with an iteration don't use shuffle servers, because a
-// restart would lose all of their rounds.
+// AllowsLocation reports whether a stage's output is where it may be: inline, in the store, or on two workers if the
+// stage allows that.
+func (job *Job) AllowsLocation(index int, o *workpb.Output) bool {
+	return o.GetShuffleServer() == nil || o.Partner != nil && job.MayHold(index)
+}
+
+// usesShuffleServers reports whether the job's keyed outputs may stay on the workers that produce them. Losing both
+// copies of one restarts the job, at most MaxLostShuffleServers times. Jobs with an iteration don't use shuffle servers,
+// because a restart would lose all of their rounds.
 func (job *Job) usesShuffleServers() bool {
 	mayLose := job.LostShuffleServers < MaxLostShuffleServers && job.Before == nil
 	if !job.Settings.Restartable || !mayLose || job.Phase != PhaseRunning {
@@ -48,29 +55,52 @@ func (job *Job) HasShuffleServers() bool {
 // ShuffleServers returns the workers that hold outputs which the job still needs.
 func (job *Job) ShuffleServers() map[plan.WorkerID]bool {
 	shuffleServers := map[plan.WorkerID]bool{}
-	for _, stage := range job.Stages {
-		for _, x := range stage.Done.List {
-			if h := x.Value.GetShuffleServer(); h != nil {
-				shuffleServers[plan.WorkerID(h.Worker)] = true
-			}
+	for o := range job.HeldOutputs() {
+		for _, server := range ShuffleServersOf(o) {
+			shuffleServers[plan.WorkerID(server.Worker)] = true
 		}
 	}
 	return shuffleServers
 }
 
-// ReadersOf returns the numbers of the unfinished stages that read an output which the given worker holds.
-func (job *Job) ReadersOf(worker plan.WorkerID) (readers []int) {
-	isHeldThere := func(x Span) bool { return x.Value.GetShuffleServer().GetWorker() == string(worker) }
-	hasOutputThere := func(from int) bool { return slices.ContainsFunc(job.Stages[from].Done.List, isHeldThere) }
-	for n := 1; n < len(job.Stages); n++ {
-		if !job.Stages[n].Complete() && job.readsAny(n, hasOutputThere) {
-			readers = append(readers, n)
+// HeldOutputs returns the outputs that the job still needs, and that were written to the disks of workers.
+func (job *Job) HeldOutputs() iter.Seq[*workpb.Output] {
+	return func(yield func(*workpb.Output) bool) {
+		for _, stage := range job.Stages {
+			if !stage.Held {
+				continue
+			}
+			for _, x := range stage.Done.List {
+				if x.Value.GetShuffleServer() != nil && !yield(x.Value) {
+					return
+				}
+			}
 		}
 	}
-	return readers
 }
 
-// MayLoseResult reports whether the job could still lose a shuffle server, which would restart the job and discard its
+// ShuffleServersOf returns the workers to whose disks an output was written, the producer first.
+func ShuffleServersOf(o *workpb.Output) []*workpb.ShuffleServer {
+	switch {
+	case o.GetShuffleServer() == nil:
+		return nil
+	case o.Partner == nil: // an earlier version has logged the output
+		return []*workpb.ShuffleServer{o.ShuffleServer}
+	}
+	return []*workpb.ShuffleServer{o.ShuffleServer, o.Partner}
+}
+
+// IsPartner reports whether an object is the accepted output of a range, and a worker has its second copy.
+func (s *State) IsPartner(worker plan.WorkerID, r plan.Range, object string) bool {
+	stage := s.stageOf(r)
+	if stage == nil || !stage.holds(r.From, object) || s.Job(r.Job).Phase.Over() {
+		return false
+	}
+	partner := stage.Done.List[stage.Done.After(r.From)].Value.Partner
+	return partner != nil && partner.Worker == string(worker)
+}
+
+// MayLoseResult reports whether the job could still lose a held output, which would restart the job and discard its
 // result so far. No client may read the result while this is true. Once the first batch of the result is done, no
 // new keyed outputs appear, not even from merges.
 func (job *Job) MayLoseResult() bool {

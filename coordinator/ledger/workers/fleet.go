@@ -44,7 +44,7 @@ type Fleet struct {
 	workers  map[plan.WorkerID]*Worker
 	attached int
 	byDemand [Demands]list.List
-	// Version increases whenever the set of ready workers or their number of slots may have changed.
+	// Version increases whenever the set of ready workers, their slots or their RefusesCopies may have changed.
 	Version uint64
 	// Free is the number of free slots on ready workers.
 	Free int
@@ -70,6 +70,8 @@ type Hello struct {
 	Processors []string
 	// Host is the name of the worker's machine.
 	Host string
+	// ExchangeAddress is the worker's port for other workers, or "" if it has none.
+	ExchangeAddress string
 	// Zone is the worker's location, and Address is the remote address of its session. Both are for display.
 	Zone, Address string
 	// Supervisor identifies the process that restarts the worker after a crash; 0 if there is none.
@@ -176,6 +178,7 @@ func (f *Fleet) Attach(h Hello, cordoned bool, at plan.Time) (*Worker, Refusal, 
 	if worker.Incarnation != h.Incarnation {
 		worker.gossipState = worker.unattachedState.of(h.Incarnation)
 		worker.disagreement = disagreement{}
+		worker.RefusesCopies = false
 	}
 	worker.disagreement.since = 0
 	// A restart after a crash doesn't end an operator's drain.

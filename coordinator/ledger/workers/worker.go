@@ -40,6 +40,8 @@ type Worker struct {
 	UsedMemory int64
 	// DiskFull means that the worker's own check has failed at its last heartbeat.
 	DiskFull bool
+	// RefusesCopies means that the worker currently keeps no shuffle outputs on its disk.
+	RefusesCopies bool
 
 	gossipState     pb.GossipState
 	disagreement    disagreement
@@ -213,6 +215,14 @@ func (f *Fleet) Silence(worker *Worker) {
 
 // MarkPortClosed records that a worker's address refused a connection after its session broke.
 func (f *Fleet) MarkPortClosed(worker *Worker) { worker.portClosed = true }
+
+// SetRefusesCopies updates Worker.RefusesCopies.
+func (f *Fleet) SetRefusesCopies(worker *Worker, refuses bool) {
+	if worker.RefusesCopies != refuses {
+		worker.RefusesCopies = refuses
+		f.Version++
+	}
+}
 
 // Cordon stops or resumes new leases for a worker.
 func (f *Fleet) Cordon(worker *Worker, cordoned bool) {

@@ -274,7 +274,7 @@ func (s *Server) permit(ctx context.Context, op remote.Op, object string, lease 
 
 // checkReader authorizes a host's read from another host.
 func (s *Server) checkReader(ctx context.Context, r *workpb.CheckReaderRequest) error {
-	if r.GetLease().GetWorker() != r.GetCertificate() {
+	if r.GetLease().GetWorker() != r.GetCertificate() || r.GetLease().GetFence() == nil {
 		return errOthersLease
 	}
 	return s.coordinator.PermitHost(ctx, remote.Read, r.GetName(), r.GetLease())

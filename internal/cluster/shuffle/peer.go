@@ -29,34 +29,48 @@ const (
 	pingAfter, pingAnswer = 10 * time.Second, 10 * time.Second
 )
 
-// reconnect replaces gRPC's default backoff, which grows to two minutes.
-var reconnect = backoff.Config{BaseDelay: time.Second, Multiplier: 1.6, Jitter: 0.2, MaxDelay: connectWithin}
+// reconnect replaces gRPC's default backoff, which grows to two minutes. The first retry is quick, because a partner
+// may open its port a moment after the producer has received its lease.
+var reconnect = backoff.Config{BaseDelay: 100 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: connectWithin}
 
 // peer is a job's connection to another shuffle server.
 type peer struct {
 	conn    *grpc.ClientConn // nil if this worker has no way to connect to the other shuffle server
 	isLocal bool
 	facts   uint64      // the required facts of the lease that opened the connection; later stages require more
-	failed  atomic.Bool // the shuffle server is unreachable, so the stage's later reads go to the store
+	failed  atomic.Bool // the shuffle server is unreachable, so the stage's later calls don't wait for it
+}
+
+// peerKey identifies one of a job's connections.
+type peerKey struct {
+	address     string
+	incarnation uint64
+	// Copies have their own connection. Otherwise they could take all of its streams (see maxReads), while the
+	// attempts that write them wait to read.
+	sendsCopies bool
+}
+
+func readKey(from *workpb.ShuffleServer) peerKey {
+	return peerKey{address: from.GetAddress(), incarnation: from.GetIncarnation()}
 }
 
 // peer returns a job's connection to an address. A new connection starts to connect at once. A later stage
 // replaces a broken connection, because the job may have started again, with a new shuffle server at that address.
-func (s *Server) peer(job uint64, address string, facts uint64) *peer {
+func (s *Server) peer(job uint64, key peerKey, facts uint64) *peer {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	peers := s.job(job).peers
-	if old := peers[address]; old != nil {
+	if old := peers[key]; old != nil {
 		if facts <= old.facts || !old.broken() {
 			return old
 		}
 		old.close()
 	}
-	p := &peer{isLocal: identity.IsLocal(address), facts: facts}
-	peers[address] = p
+	p := &peer{isLocal: identity.IsLocal(key.address), facts: facts}
+	peers[key] = p
 	if s.config.Client != nil {
 		// The error is ignored: p.conn then stays nil, which marks the peer as failed below.
-		p.conn, _ = grpc.NewClient("passthrough:///"+address, grpc.WithTransportCredentials(s.config.Client),
+		p.conn, _ = grpc.NewClient("passthrough:///"+key.address, grpc.WithTransportCredentials(s.config.Client),
 			grpc.WithNoProxy(), grpc.WithDisableServiceConfig(),
 			grpc.WithConnectParams(grpc.ConnectParams{Backoff: reconnect, MinConnectTimeout: connectWithin}),
 			grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: pingAfter, Timeout: pingAnswer}))
@@ -88,7 +102,41 @@ func (p *peer) broken() bool {
 	return p.failed.Load() || p.conn.GetState() == connectivity.TransientFailure
 }
 
-var errFailedBefore = errors.New("an earlier read has failed")
+var errNoConnection = errors.New("the worker's port can't be reached")
+
+// awaitConnection waits until the connection is ready, or marks the peer as failed.
+func (p *peer) awaitConnection(ctx context.Context) error {
+	if p.conn == nil {
+		return errNoConnection
+	}
+	limited, cancel := context.WithTimeout(ctx, connectWithin)
+	defer cancel()
+	for state := p.conn.GetState(); state != connectivity.Ready; state = p.conn.GetState() {
+		if state == connectivity.Shutdown { // a later stage has replaced the connection
+			return errFailedBefore
+		}
+		if p.failed.Load() {
+			return errNoConnection
+		}
+		p.conn.Connect()
+		hasChanged := p.conn.WaitForStateChange(limited, state)
+		if err := ctx.Err(); err != nil {
+			return err
+		}
+		if !hasChanged {
+			p.failed.Store(true)
+			return errNoConnection
+		}
+	}
+	return nil
+}
+
+// isConnectionError reports whether an error comes from the connection, rather than from the worker at its other end.
+func (p *peer) isConnectionError(err error) bool {
+	return errors.Is(err, errNoConnection) || status.Code(err) == codes.Unavailable && p.conn.GetState() != connectivity.Ready
+}
+
+var errFailedBefore = errors.New("an earlier call has failed")
 
 // open reads a range of an output, like store.Store's Read. It doesn't retry.
 func (p *peer) open(ctx context.Context, object string, offset, length int64) (io.ReadCloser, error) {

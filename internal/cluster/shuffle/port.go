@@ -68,8 +68,8 @@ const (
 	maxHandshakes = 1_024
 	// maxReads limits the open reads of one connection. Further reads wait on the reader's side.
 	maxReads = 64
-	// maxRequestBytes leaves room for an object's name and a lease.
-	maxRequestBytes = 16 << 10
+	// maxRequestBytes leaves room for an object's name, a lease and a chunk of a copy.
+	maxRequestBytes = 16<<10 + copyChunkBytes
 	// allowedFor is how long the coordinator's permission for a reader is cached. A ban can take this long to have
 	// an effect.
 	allowedFor = time.Minute
@@ -82,27 +82,49 @@ var askWithin = 20 * time.Second
 
 // port serves the outputs to other workers.
 type port struct {
-	address  string
 	listener net.Listener
 	server   *grpc.Server
 }
 
+const portWarning = "exchanges go through the coordinator, because the port for other workers can't be opened: check --exchange-port"
+
+// ensurePort opens the port if it is closed. If that fails, the worker pauses. The caller holds the mutex.
+func (s *Server) ensurePort() {
+	if s.port != nil || s.Address() == "" {
+		return
+	}
+	var err error
+	s.port, err = s.openPort()
+	if err != nil {
+		s.config.Logger.Warn(portWarning, "error", err)
+		s.holdAgain = time.Now().Add(pauseFor)
+	}
+}
+
+// closeIdlePort closes the port if no other worker needs it. The caller holds the mutex.
+func (s *Server) closeIdlePort() {
+	if len(s.files)+len(s.partnerJobs) == 0 && s.port != nil {
+		s.port.close()
+		s.port = nil
+	}
+}
+
 func (s *Server) openPort() (*port, error) {
-	at, err := net.Listen("tcp", s.config.Listen)
+	at, err := net.Listen("tcp", s.reserved.local)
 	if err != nil {
 		return nil, err
 	}
-	bound := at.Addr().(*net.TCPAddr).AddrPort()
 	files := connlimit.MaxFiles()
 	limited := connlimit.Listen(at, min(files/8, maxHandshakes), files/4, s.config.Logger)
 	p := &port{
-		address: netip.AddrPortFrom(cmp.Or(s.config.Advertise, bound.Addr().Unmap()), bound.Port()).String(), listener: at,
+		listener: at,
 		server: grpc.NewServer(grpc.Creds(s.config.Server), grpc.StatsHandler(connections{limited, files / 4}),
 			grpc.MaxConcurrentStreams(maxReads), grpc.MaxRecvMsgSize(maxRequestBytes),
+			grpc.StaticStreamWindowSize(copyWindowBytes), grpc.StaticConnWindowSize(4*copyWindowBytes),
 			grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: pingAfter / 2})),
 	}
-	s.config.Logger.Info("the port for other workers is open", "address", p.address)
-	remote.RegisterReads(p.server, s.open, s.permit)
+	s.config.Logger.Info("the port for other workers is open", "address", s.Address())
+	workpb.RegisterStoreServiceServer(p.server, copyService{remote.ReadServer(s.open, s.permit), s})
 	go p.server.Serve(limited) //nolint:errcheck // readers report a port that has failed
 	return p, nil
 }
@@ -128,12 +150,7 @@ func (s *Server) permit(ctx context.Context, _ remote.Op, object string, lease *
 	if isAllowed {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, askWithin)
-	defer cancel()
-	err := s.config.CheckReader(ctx, &workpb.CheckReaderRequest{Name: object, Lease: lease, Certificate: caller.Name, Token: caller.Token})
-	if err != nil && ctx.Err() != nil {
-		return status.Error(codes.Unavailable, "the shuffle server can't reach the coordinator")
-	}
+	err := s.checkLease(ctx, object, lease)
 	if err == nil && j != nil {
 		s.mu.Lock()
 		defer s.mu.Unlock()
@@ -141,6 +158,18 @@ func (s *Server) permit(ctx context.Context, _ remote.Op, object string, lease *
 			clear(j.readers)
 		}
 		j.readers[reader] = time.Now()
+	}
+	return err
+}
+
+// checkLease asks the coordinator whether the caller has this lease, is not banned, and works on the object's job.
+func (s *Server) checkLease(ctx context.Context, object string, lease *workpb.LeaseProof) error {
+	caller, _ := identity.PeerOf(ctx)
+	ctx, cancel := context.WithTimeout(ctx, askWithin)
+	defer cancel()
+	err := s.config.CheckReader(ctx, &workpb.CheckReaderRequest{Name: object, Lease: lease, Certificate: caller.Name, Token: caller.Token})
+	if err != nil && ctx.Err() != nil {
+		return status.Error(codes.Unavailable, "the shuffle server can't reach the coordinator")
 	}
 	return err
 }

@@ -1,13 +1,15 @@
-// Package shuffle keeps a worker's keyed outputs on its own disk, serves them to the workers that read them, and
-// fetches the outputs of other workers. It decides when an output goes to the store instead. The coordinator
-// decides which outputs may stay, who may read them, and what happens when one is lost.
+// Package shuffle keeps a worker's keyed outputs on its own disk and on a partner's, serves them to the workers that
+// read them, and fetches the outputs of other workers. It decides when an output goes to the store instead. The
+// coordinator decides which outputs may stay, who the partner is, who may read them, and what happens when one is lost.
 package shuffle
 
 import (
 	"bytes"
 	"context"
 	"errors"
+	"hash/crc32"
 	"io"
+	"io/fs"
 	"log/slog"
 	"maps"
 	"os"
@@ -34,8 +36,9 @@ const (
 // Config configures a Server.
 type Config struct {
 	Network
-	// Worker is the worker's name.
-	Worker string
+	// Worker is the worker's name, and Incarnation identifies its process.
+	Worker      string
+	Incarnation uint64
 	// Store is the cluster's store.
 	Store store.Store
 	// Folder holds the outputs, and MaxBytes limits their total size. The total also may not exceed the disk's
@@ -56,43 +59,67 @@ type Config struct {
 
 // Server is a worker's side of the exchanges between workers. It is safe for concurrent use.
 type Server struct {
-	config Config
+	config    Config
+	reserved  reservedPort
+	repairing sync.Mutex // serializes the calls of Repair, to limit the concurrent uploads
 
-	mu        sync.Mutex
-	files     map[string]*file // by the object's name, including unfinished files
-	bytes     int64            // the total size of the files
-	port      *port            // nil while there is no file
-	jobs      map[uint64]*job
-	leaving   bool
-	holdAgain time.Time // no new outputs are held before this time; see pauseFor
+	mu          sync.Mutex
+	files       map[string]*file // by the object's name, including unfinished files
+	bytes       int64            // the total size of the files
+	port        *port            // nil while there is no file, and no job whose copies are accepted
+	partnerJobs map[uint64]bool  // the jobs whose copies are accepted
+	jobs        map[uint64]*job
+	leaving     bool
+	holdAgain   time.Time // no new outputs are held before this time; see pauseFor
 }
 
 // file is an output on the worker's disk.
 type file struct {
-	object string
-	lease  *workpb.LeaseProof // the lease of the attempt that wrote the file; it authorizes a later upload
-	path   string
-	bytes  int64
-	whole  bool
-	moving sync.Mutex
+	object   string
+	lease    *workpb.LeaseProof // authorizes a later upload
+	isCopy   bool               // another worker has produced the output
+	path     string
+	bytes    int64
+	whole    bool
+	checksum uint32
+	// lifetime ends when the file is dropped.
+	lifetime  context.Context
+	cancel    context.CancelFunc
+	uploading sync.Mutex
 }
 
 // job is the shuffle server's state for one job.
 type job struct {
-	migrated bool                 // Migrate was called, so the job's outputs go to the store
-	peers    map[string]*peer     // by address
+	migrated bool // Migrate was called, so the job's outputs go to the store
+	peers    map[peerKey]*peer
 	readers  map[string]time.Time // when the coordinator allowed each reader's lease
 }
 
-// New returns a shuffle server without outputs. It opens its port only when it holds an output.
+// New returns a shuffle server without outputs. It opens its port only when it takes part in a shuffle.
 func New(config Config) *Server {
-	return &Server{config: config, files: map[string]*file{}, jobs: map[uint64]*job{}}
+	s := &Server{config: config, files: map[string]*file{}, jobs: map[uint64]*job{}, partnerJobs: map[uint64]bool{}}
+	var err error
+	s.reserved, err = reservePort(config.Network)
+	if err != nil {
+		config.Logger.Warn(portWarning, "error", err)
+	}
+	return s
+}
+
+// Address returns the address at which other workers reach this one, or "" if it has no port.
+func (s *Server) Address() string { return s.reserved.advertised }
+
+// IsPaused reports whether the worker currently keeps no new outputs.
+func (s *Server) IsPaused() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.leaving || time.Now().Before(s.holdAgain)
 }
 
 // job returns a job's state. The caller holds the mutex.
 func (s *Server) job(number uint64) *job {
 	if s.jobs[number] == nil {
-		s.jobs[number] = &job{peers: map[string]*peer{}, readers: map[string]time.Time{}}
+		s.jobs[number] = &job{peers: map[peerKey]*peer{}, readers: map[string]time.Time{}}
 	}
 	return s.jobs[number]
 }
@@ -109,105 +136,108 @@ func (s *Server) mayKeep(object string) bool {
 	return !s.leaving && !s.job(output.JobOf(object)).migrated
 }
 
-// create writes an output to the disk, and returns the address at which it is served. If the output can't stay on
-// the disk, it goes to the store, and the address is empty.
-func (s *Server) create(ctx context.Context, object string, content io.Reader) (address string, err error) {
-	f, disk, address := s.add(object, remote.LeaseOf(ctx))
-	if f == nil {
-		return "", s.config.Store.Create(ctx, object, content)
-	}
-	s.config.Changed()
-	defer disk.Close()
-	written, unwritten, err := s.fill(f, disk, content)
-	if err == nil && unwritten == nil && s.keep(f) {
-		return address, nil
-	}
-	defer s.Drop(object)
-	if err != nil {
-		return "", err
-	}
-	parts := []io.Reader{io.NewSectionReader(disk, 0, written)}
-	if unwritten != nil {
-		parts = append(parts, unwritten)
-	}
-	return "", s.config.Store.Create(ctx, object, io.MultiReader(parts...))
+var errNotKept = errors.New("the worker can't keep this output on its disk")
+
+// fileWriter writes a new file, within the limit for the total size of all files.
+type fileWriter struct {
+	server *Server
+	file   *file
+	disk   *os.File
 }
 
-// add creates the local file for an output, and opens the port for other workers if necessary. It returns nil if
-// the output must go to the store.
-func (s *Server) add(object string, lease *workpb.LeaseProof) (_ *file, disk *os.File, address string) {
+// createFile adds an unfinished file, and opens the port for other workers if necessary. The caller must close the
+// writer's disk file, and either keep or drop the output.
+func (s *Server) createFile(f *file) (*fileWriter, error) {
+	defer s.config.Changed()
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.config.Listen == "" || time.Now().Before(s.holdAgain) || !s.mayKeep(object) {
-		return nil, nil, ""
+	isExpected := s.files[f.object] == nil && (!f.isCopy || s.partnerJobs[output.JobOf(f.object)])
+	if !isExpected || time.Now().Before(s.holdAgain) || !s.mayKeep(f.object) {
+		return nil, errNotKept
+	}
+	s.ensurePort()
+	if s.port == nil {
+		return nil, errNotKept
 	}
 	disk, err := os.CreateTemp(s.config.Folder, "held-")
-	// Fall back to the store. If the attempt needs this folder for anything else, it will report the error itself.
 	if err != nil {
-		return nil, nil, ""
+		s.closeIdlePort()
+		return nil, err
 	}
-	if s.port == nil {
-		s.port, err = s.openPort()
-		if err != nil {
-			s.config.Logger.Warn("exchanges go through the coordinator, because the port for other workers can't be opened: check --exchange-port",
-				"error", errors.Join(err, disk.Close(), os.Remove(disk.Name())))
-			s.holdAgain = time.Now().Add(pauseFor)
-			return nil, nil, ""
-		}
-	}
-	s.files[object] = &file{object: object, lease: lease, path: disk.Name()}
-	return s.files[object], disk, s.port.address
+
+	f.path = disk.Name()
+	f.lifetime, f.cancel = context.WithCancel(context.Background())
+	s.files[f.object] = f
+	return &fileWriter{s, f, disk}, nil
 }
 
-// fill copies content to a file. If it runs out of disk space, it also returns a reader for the unwritten content.
-func (s *Server) fill(f *file, disk io.Writer, content io.Reader) (written int64, unwritten io.Reader, _ error) {
+func (w *fileWriter) append(data []byte) error {
+	if err := w.server.reserve(w.file, len(data)); err != nil {
+		return err
+	}
+	w.file.checksum = crc32.Update(w.file.checksum, crc32.IEEETable, data)
+	_, err := w.disk.Write(data)
+	return err
+}
+
+// fill copies content to the file, and reports its growing size. If it runs out of disk space, it also returns a
+// reader for the unwritten content.
+func (w *fileWriter) fill(content io.Reader, onGrowth func(size int64)) (written int64, unwritten io.Reader, _ error) {
 	buffer := make([]byte, output.FlushBytes)
 	for {
 		n, err := content.Read(buffer)
 		if err != nil && err != io.EOF {
 			return written, nil, err
 		}
-		fits := s.reserve(f, n)
-		if fits {
-			_, full := disk.Write(buffer[:n])
-			fits = full == nil
-		}
-		if !fits {
+		if full := w.append(buffer[:n]); full != nil {
 			return written, io.MultiReader(bytes.NewReader(buffer[:n]), content), nil
 		}
 		written += int64(n)
+		onGrowth(written)
 		if err == io.EOF {
 			return written, nil, nil
 		}
 	}
 }
 
-// reserve adds n bytes to a file's size, and reports whether the total size of all files is still within the
-// limit.
-func (s *Server) reserve(f *file, n int) bool {
-	most := min(s.config.MaxBytes, s.config.Free())
+// reserve adds n bytes to a file's size, unless the file was dropped or all files together would exceed the limit.
+func (s *Server) reserve(f *file, n int) error {
+	limit := min(s.config.MaxBytes, s.config.Free())
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	if s.files[f.object] != f || s.bytes+int64(n) > limit {
+		return errNotKept
+	}
 	f.bytes += int64(n)
 	s.bytes += int64(n)
-	return s.bytes <= most
+	return nil
 }
 
-// keep makes a finished file available to readers, unless a migration began while it was written.
-func (s *Server) keep(f *file) bool {
+// keep makes a finished file available to readers, unless it was dropped or a migration began while it was written.
+func (s *Server) keep(f *file) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	f.whole = s.mayKeep(f.object)
-	return f.whole
+	if s.files[f.object] != f || !s.mayKeep(f.object) {
+		return errNotKept
+	}
+	f.whole = true
+	return nil
+}
+
+// wholeFile returns an object's finished file, or nil.
+func (s *Server) wholeFile(object string) *file {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if f := s.files[object]; f != nil && f.whole {
+		return f
+	}
+	return nil
 }
 
 // open reads a range of an output on the disk, like store.Store's Read.
 func (s *Server) open(_ context.Context, object string, offset, length int64) (io.ReadCloser, error) {
-	s.mu.Lock()
-	f := s.files[object]
-	whole := f != nil && f.whole
-	s.mu.Unlock()
-	if !whole {
+	f := s.wholeFile(object)
+	if f == nil {
 		return nil, store.ErrMissing
 	}
 	disk, err := os.Open(f.path)
@@ -223,22 +253,19 @@ func (s *Server) open(_ context.Context, object string, offset, length int64) (i
 	}{io.NewSectionReader(disk, offset, length), disk}, nil
 }
 
-// Drop deletes outputs from the disk, and ignores objects that this worker doesn't hold. It closes the port when
-// no output is left.
+// Drop deletes outputs from the disk, and ignores objects that this worker doesn't hold.
 func (s *Server) Drop(objects ...string) {
 	var paths []string
 	s.mu.Lock()
 	for _, object := range objects {
 		if f := s.files[object]; f != nil {
 			delete(s.files, object)
+			f.cancel()
 			paths = append(paths, f.path)
 			s.bytes -= f.bytes
 		}
 	}
-	if len(s.files) == 0 && s.port != nil {
-		s.port.close()
-		s.port = nil
-	}
+	s.closeIdlePort()
 	s.mu.Unlock()
 	for _, path := range paths {
 		_ = os.Remove(path) // if this fails, the file is removed with the worker's folder
@@ -264,9 +291,9 @@ func (s *Server) Migrate(ctx context.Context, job uint64) {
 	s.mu.Lock()
 	s.job(job).migrated = true
 	files := s.wholeFiles(job)
-	// Pause only if this worker has the files. Otherwise they were lost with the worker's previous process, and
-	// this process may well be reachable.
-	if len(files) > 0 {
+	// Pause only if this process has a part in the job. Otherwise the files were lost with the worker's previous
+	// process, and this one may well be reachable.
+	if len(files) > 0 || s.partnerJobs[job] {
 		s.holdAgain = time.Now().Add(pauseFor)
 	}
 	s.mu.Unlock()
@@ -304,9 +331,15 @@ func (s *Server) move(ctx context.Context, files []*file) bool {
 	group.SetLimit(uploads)
 	for _, f := range files {
 		group.Go(func() error {
-			f.moving.Lock()
-			defer f.moving.Unlock()
 			err := s.upload(ctx, f)
+			// The coordinator refuses a copy whose output it has not accepted yet. That copy must stay, unless this
+			// worker is leaving, in which case the coordinator asks the producer for a repair.
+			if f.isCopy && errors.Is(err, fs.ErrPermission) {
+				if s.isLeaving() {
+					s.Drop(f.object)
+				}
+				return err
+			}
 			if err == nil {
 				s.Drop(f.object)
 			} else if ctx.Err() == nil {
@@ -321,25 +354,62 @@ func (s *Server) move(ctx context.Context, files []*file) bool {
 	return group.Wait() == nil
 }
 
-func (s *Server) upload(ctx context.Context, f *file) error {
-	content, err := s.open(ctx, f.object, 0, -1)
-	// There is nothing to upload. Either the file was dropped in the meantime, or it is lost and its reader will
-	// report that.
-	if err != nil {
-		return nil
-	}
-	defer content.Close()
-	return s.config.Store.Create(remote.WithLease(ctx, f.lease), f.object, content)
+func (s *Server) isLeaving() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.leaving
 }
 
-// EndJob deletes a job's outputs, and closes its connections. No attempt of the job may be running.
+// upload copies a file to the store, unless it is there already. It also succeeds if there is nothing to upload,
+// because the file has been dropped or is damaged.
+func (s *Server) upload(ctx context.Context, f *file) error {
+	f.uploading.Lock()
+	defer f.uploading.Unlock()
+	ctx, cancel := context.WithCancel(remote.WithLease(ctx, f.lease))
+	defer cancel()
+	defer context.AfterFunc(f.lifetime, cancel)()
+
+	_, err := store.ReadAll(ctx, s.config.Store, f.object, 0, 1)
+	if errors.Is(err, store.ErrMissing) {
+		err = s.uploadIfIntact(ctx, f)
+	}
+	if errors.Is(err, store.ErrExists) || f.lifetime.Err() != nil {
+		return nil
+	}
+	return err
+}
+
+// uploadIfIntact drops a damaged file instead of uploading it, because it would take the place of the other copy.
+func (s *Server) uploadIfIntact(ctx context.Context, f *file) error {
+	disk, err := os.Open(f.path)
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	defer disk.Close()
+
+	sum := crc32.NewIEEE()
+	if _, err := io.CopyN(sum, disk, f.bytes); err != nil || sum.Sum32() != f.checksum {
+		s.config.Logger.Warn("an output on this worker is damaged: check the disk of --temp-dir", "object", f.object)
+		s.Drop(f.object)
+		return nil
+	}
+	return s.config.Store.Create(ctx, f.object, io.NewSectionReader(disk, 0, f.bytes))
+}
+
+// EndJob deletes the outputs that this worker has produced for a job, and closes the job's connections. No attempt of
+// the job may be running. For the copies, see StopAcceptingCopies.
 func (s *Server) EndJob(number uint64) {
 	s.mu.Lock()
 	j := s.jobs[number]
 	delete(s.jobs, number)
 	var objects []string
 	for _, f := range s.wholeFiles(number) {
-		objects = append(objects, f.object)
+		if !f.isCopy {
+			objects = append(objects, f.object)
+		}
 	}
 	s.mu.Unlock()
 	if j == nil {
@@ -355,7 +425,11 @@ func (s *Server) EndJob(number uint64) {
 func (s *Server) Close() {
 	s.mu.Lock()
 	jobs := slices.Collect(maps.Keys(s.jobs))
+	objects := slices.Collect(maps.Keys(s.files))
+	clear(s.partnerJobs)
 	s.mu.Unlock()
+	s.Drop(objects...)
+	s.reserved.socket.Close()
 	for _, number := range jobs {
 		s.EndJob(number)
 	}

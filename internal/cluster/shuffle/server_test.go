@@ -9,7 +9,6 @@ import (
 	"math/rand/v2"
 	"net"
 	"slices"
-	"strconv"
 	"sync/atomic"
 	"testing"
 	"testing/iotest"
@@ -20,11 +19,19 @@ import (
 	"github.com/millrace/millrace/internal/cluster/identity"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
+	"github.com/millrace/millrace/internal/storage/store/output"
 	"github.com/millrace/millrace/internal/storage/store/remote"
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-const object = "jobs/1/stage-1/a"
+// proofOf returns the lease with the given number in job 1, and objectOf returns the name of its output.
+func proofOf(lease int) *workpb.LeaseProof {
+	return &workpb.LeaseProof{Range: &pb.Range{Job: 1, Stage: 1}, Fence: &workpb.Fence{Lease: uint64(lease)}}
+}
+
+func objectOf(lease int) string { return output.Name(proofOf(lease).Range, proofOf(lease).Fence) }
+
+var object = objectOf(0)
 
 // content is test data that is too large for gRPC to buffer ahead of the reader.
 var content = func() []byte {
@@ -52,7 +59,7 @@ func (s site) worker(name string, maxBytes int) *Server {
 		Network: Secured("127.0.0.1:0", keys), Worker: name, Store: s.store, Folder: s.TempDir(), MaxBytes: int64(maxBytes),
 		Free: func() int64 { return 1 << 40 }, Wanted: func() bool { return true }, Changed: func() {}, Logger: slog.New(slog.DiscardHandler),
 		CheckReader: func(_ context.Context, r *workpb.CheckReaderRequest) error {
-			if r.Certificate != "reader" {
+			if r.Certificate == "other" {
 				return errors.New("no lease")
 			}
 			return nil
@@ -62,15 +69,31 @@ func (s site) worker(name string, maxBytes int) *Server {
 	return server
 }
 
-// write writes an attempt's output on a worker, and returns its description as the coordinator would log it.
-func (s site) write(server *Server, name string) *workpb.Output {
-	outputs, written := server.For(&workpb.Lease{MayHold: true, Range: &pb.Range{Job: 1}}), &workpb.Output{Object: name}
-	if err := outputs.Create(s.Context(), name, bytes.NewReader(content)); err != nil {
-		s.Fatal(err)
+// partner returns a worker that accepts the copies of job 1.
+func (s site) partner(maxBytes int) *Server {
+	partner := s.worker("partner", maxBytes)
+	partner.AcceptCopies(1)
+	return partner
+}
+
+// produce writes the output of a lease, and returns the attempt's outcome.
+func (s site) produce(producer, partner *Server, lease int, content io.Reader) (*workpb.Outcome, error) {
+	outputs := producer.For(&workpb.Lease{Range: proofOf(lease).Range, Partner: &workpb.ShuffleServer{Worker: "partner", Address: partner.Address()}})
+	err := outputs.Create(remote.WithLease(s.Context(), proofOf(lease)), objectOf(lease), content)
+	outcome := &workpb.Outcome{Output: &workpb.Output{Object: objectOf(lease)}}
+	outputs.Mark(outcome)
+	if held := outcome.Output.ShuffleServer; held != nil {
+		held.Worker = producer.config.Worker // as the coordinator does
 	}
-	if outputs.Mark(written); written.ShuffleServer != nil {
-		written.ShuffleServer.Worker = server.config.Worker
-	}
+	return outcome, err
+}
+
+// write writes an output, and leaves only the producer's copy.
+func (s site) write(server *Server, lease int) *workpb.Output {
+	partner := s.partner(len(content))
+	written := must.Get(s.produce(server, partner, lease, bytes.NewReader(content))).Output
+	partner.Drop(written.Object)
+	written.Partner = nil
 	return written
 }
 
@@ -88,7 +111,7 @@ func (s site) wantContent(from store.Store) {
 func TestAnOutputStaysOnItsWorker(t *testing.T) {
 	s := newSite(t)
 	writer := s.worker("writer", len(content))
-	written := s.write(writer, object)
+	written := s.write(writer, 0)
 	s.wantContent(reading(writer, written))
 	s.wantContent(reading(s.worker("reader", 0), written))
 	for name, stranger := range map[string]*Server{"without a lease": s.worker("other", 0), "of another run": newSite(t).worker("reader", 0)} {
@@ -105,7 +128,7 @@ func TestAnOutputStaysOnItsWorker(t *testing.T) {
 func TestAnOutputWithoutRoomGoesToTheStore(t *testing.T) {
 	s := newSite(t)
 	writer := s.worker("writer", len(content)-1)
-	if written := s.write(writer, object); written.ShuffleServer != nil || writer.Holds() {
+	if written := s.write(writer, 0); written.ShuffleServer != nil || writer.Holds() {
 		t.Errorf("the worker holds %v", written)
 	}
 	s.wantContent(s.store)
@@ -115,8 +138,10 @@ func TestAnAbandonedOutputIsNowhere(t *testing.T) {
 	s := newSite(t)
 	writer := s.worker("writer", len(content))
 	broken := io.MultiReader(bytes.NewReader(content), iotest.ErrReader(io.ErrClosedPipe))
-	err := writer.For(&workpb.Lease{MayHold: true}).Create(t.Context(), object, broken)
-	if _, missing := s.store.Read(t.Context(), object, 0, 1); err == nil || missing == nil || writer.Holds() {
+	partner := s.partner(len(content))
+	_, err := s.produce(writer, partner, 0, broken)
+	partner.port.server.GracefulStop() // waits for the handler
+	if _, missing := s.store.Read(t.Context(), object, 0, 1); err == nil || missing == nil || writer.Holds() || partner.Holds() {
 		t.Errorf("got the errors %v and %v", err, missing)
 	}
 }
@@ -124,7 +149,7 @@ func TestAnAbandonedOutputIsNowhere(t *testing.T) {
 func TestAReadContinuesInTheStoreWhenItsShuffleServerLeaves(t *testing.T) {
 	s := newSite(t)
 	writer := s.worker("writer", len(content))
-	from := must.Get(reading(s.worker("reader", 0), s.write(writer, object)).Read(t.Context(), object, 1, int64(len(content)-2)))
+	from := must.Get(reading(s.worker("reader", 0), s.write(writer, 0)).Read(t.Context(), object, 1, int64(len(content)-2)))
 	first := must.Get(io.ReadAll(io.LimitReader(from, 1000)))
 	server := writer.port.server
 	writer.Leave(t.Context())
@@ -132,7 +157,7 @@ func TestAReadContinuesInTheStoreWhenItsShuffleServerLeaves(t *testing.T) {
 	if got := append(first, must.Get(io.ReadAll(from))...); !bytes.Equal(got, content[1:len(content)-1]) || !from.(*reader).inStore {
 		t.Errorf("got %d other bytes, or none from the store", len(got))
 	}
-	if later := s.write(writer, object+"b"); later.ShuffleServer != nil {
+	if later := s.write(writer, 1); later.ShuffleServer != nil {
 		t.Error("a worker that leaves holds a new output")
 	}
 }
@@ -141,9 +166,9 @@ func TestAllUnreachableShuffleServersAreReportedAtOnce(t *testing.T) {
 	s := newSite(t)
 	var writers []*Server
 	var written []*workpb.Output
-	for _, name := range []string{"", "b", "c"} {
+	for i, name := range []string{"", "b", "c"} {
 		writers = append(writers, s.worker("w"+name, len(content)))
-		written = append(written, s.write(writers[len(writers)-1], object+name))
+		written = append(written, s.write(writers[len(writers)-1], i))
 	}
 	writers[0].port.close()
 	writers[2].port.close()
@@ -157,7 +182,7 @@ func TestAllUnreachableShuffleServersAreReportedAtOnce(t *testing.T) {
 	}
 	writers[0].Migrate(t.Context(), 1)
 	s.wantContent(reading(reader, written...))
-	if later := s.write(writers[0], "jobs/2/stage-1/a"); later.ShuffleServer != nil {
+	if !writers[0].IsPaused() {
 		t.Error("a worker that can't be reached holds the output of the next job")
 	}
 }
@@ -165,8 +190,8 @@ func TestAllUnreachableShuffleServersAreReportedAtOnce(t *testing.T) {
 func TestALaterStageTriesAFailedAddressAgain(t *testing.T) {
 	s := newSite(t)
 	writer, reader := s.worker("writer", len(content)), s.worker("reader", 0)
-	written := s.write(writer, object)
-	reading(reader, written).peers[written.ShuffleServer.Address].failed.Store(true)
+	written := s.write(writer, 0)
+	reading(reader, written).peers[readKey(written.ShuffleServer)].failed.Store(true)
 	if _, err := store.ReadAll(t.Context(), reading(reader, written), object, 0, 1); err == nil {
 		t.Error("the same stage has tried the address again")
 	}
@@ -198,7 +223,7 @@ func TestAShuffleServerWithoutACoordinatorStallsNoReader(t *testing.T) {
 		<-ctx.Done()
 		return ctx.Err()
 	}
-	outputs := reading(s.worker("reader", 0), s.write(writer, object))
+	outputs := reading(s.worker("reader", 0), s.write(writer, 0))
 	if _, err := store.ReadAll(t.Context(), outputs, object, 0, 1); err == nil || outputs.Unreachable(t.Context()) == nil {
 		t.Errorf("got the error %v, and no unreachable shuffle server", err)
 	}
@@ -213,15 +238,15 @@ func TestOutputsLeaveRoomOnTheDisk(t *testing.T) {
 	s := newSite(t)
 	writer := s.worker("writer", 9*len(content))
 	writer.config.Free = func() int64 { return int64(len(content)) }
-	written := s.write(writer, object)
-	if second := s.write(writer, object+"b"); written.ShuffleServer == nil || second.ShuffleServer != nil {
+	written := s.write(writer, 0)
+	if second := s.write(writer, 1); written.ShuffleServer == nil || second.ShuffleServer != nil {
 		t.Fatalf("got %v and %v, want only the first on the disk", written, second)
 	}
 	if writer.config.Store = (fullStore{s.store}); writer.MakeRoom(t.Context()) {
 		t.Error("a full store has taken the output")
 	}
 	s.wantContent(reading(s.worker("reader", 0), written))
-	if writer.config.Store = s.store; !writer.MakeRoom(t.Context()) || s.write(writer, object+"c").ShuffleServer != nil || writer.Holds() {
+	if writer.config.Store = s.store; !writer.MakeRoom(t.Context()) || s.write(writer, 2).ShuffleServer != nil || writer.Holds() {
 		t.Error("an output is on the disk")
 	}
 	s.wantContent(s.store)
@@ -242,12 +267,12 @@ func (s *unreachableStore) Create(ctx context.Context, _ string, _ io.Reader) er
 }
 
 func TestAMigrationEndsWithItsLink(t *testing.T) {
-	s, broken := newSite(t), &unreachableStore{}
+	s, broken := newSite(t), &unreachableStore{Store: store.NewMemory()}
 	s.store = broken
 	writer := s.worker("writer", len(content))
+	partner := s.partner(len(content))
 	for i := range 5 * uploads {
-		outputs := writer.For(&workpb.Lease{MayHold: true, Range: &pb.Range{Job: 1}})
-		must.OK(t, outputs.Create(t.Context(), object+strconv.Itoa(i), bytes.NewReader(content[:10])))
+		must.Get(s.produce(writer, partner, i, bytes.NewReader(content[:10])))
 	}
 	writer.Migrate(t.Context(), 1)
 	if n := broken.givenUp.Load(); n == 0 || n > uploads {

@@ -12,7 +12,7 @@
 //  2. Each producer writes one keyed output: its rows sorted by key, and then an index ([Writer]). Its query
 //     sorts by a range key, whereas the writer itself sorts by a partition number ([Writer.SortPartitions]).
 //  3. In a job of only SQL, a worker that reaches the store through the coordinator may keep that output on its own
-//     disk. The worker is then the output's shuffle server, and serves it to the job's other leases.
+//     disk, and on that of the partner that its lease names. These two shuffle servers serve it to the job's leases.
 //  4. The ledger logs one winning output for each range. Before the first reader starts, a [Merge] may replace
 //     neighbouring outputs by one, in a single fact.
 //  5. Each reader computes the bounds of its [Share] from the indexes of all outputs, and fetches only the frames
@@ -30,8 +30,13 @@
 //     its neighbours too".
 //   - A damaged output or a broken transfer gives an error, never other rows. TestAChangedByteIsNeverRead,
 //     TestAClosedConnectionIsNotTheEndOfAnOutput.
-//   - A lost output is never computed again alone, because its new index could move the bounds beside finished
-//     readers. The whole job starts over, and uses shuffle servers again. Its third run keeps all outputs in the store.
+//   - An accepted output is inline, in the store, or complete on two workers, which are on different hosts if the
+//     stage has several. shuffle-copies.txt; "shuffle: a report counts before its copy is complete", "shuffle: both
+//     copies are on one of several hosts", "shuffle: a merge needs no copy".
+//   - An output that has lost one copy is uploaded to the store. shuffle-servers-gone.txt; "shuffle: a repair is
+//     forgotten with its session or its leader".
+//   - An output that has lost every copy is never computed again alone, because its new index could move the bounds
+//     beside finished readers. The whole job starts over. Its third run keeps all outputs in the store.
 //     shuffle-servers-gone.txt, TestShuffleServersSurvive; "shuffle: the third run keeps its outputs on workers too".
 //   - A shuffle server that is alive but unreachable is asked to migrate its outputs before they count as lost. shuffle-servers.txt; "shuffle: a closed
 //     port is taken for a loss".
@@ -40,16 +45,15 @@
 //
 // After a crash:
 //
-//   - Of a producer or a merge, before its report arrives: the batch runs again. No reader sees the first output.
-//   - Of a shuffle server: the job starts over as soon as the worker is dead, forgotten, or replaced by a new process, if a
-//     batch that has yet to start needs one of its outputs. Running readers go on, because they may have their rows.
-//     A shuffle server that drains migrates its outputs first, and its readers continue in the store.
-//   - Of a shuffle server, unknown to the ledger, as in a drain that was cut short: a reader fails at the shuffle server and then in
-//     the store. The job waits until the shuffle server has migrated its outputs, or turns out to be gone. If the next reader still
-//     misses the output, the job starts over.
+//   - Of a producer or a merge, before its report arrives: the batch runs again. No reader sees the first output, and
+//     the partner's copy is deleted when another attempt wins.
+//   - Of a partner, during a write: the producer writes the output to the store, within the same attempt.
+//   - Of one shuffle server: readers continue with the other copy. As soon as the worker is dead, forgotten or replaced
+//     by a new process, the ledger has that copy uploaded to the store.
+//   - Of both, before the upload: a reader fails at both and then in the store. The job waits until each has migrated
+//     its outputs, or turns out to be gone. If the next reader still misses the output, the job starts over.
 //   - Of a reader: its batch runs again over the same outputs, and so gets the same bounds.
-//   - Of the leader: the winning outputs and a restart are in the log, but a wait for a shuffle server is not. The reader
-//     fails once more, and the next leader asks the shuffle server again. It also restarts the job for a shuffle server that doesn't
-//     return. But only a reader notices a shuffle server whose process was replaced between two leaders. And a
-//     new leader doesn't know of a finished migration, so that shuffle server's death still restarts the job.
+//   - Of the leader: the log names the processes that hold each winning output, so the next leader orders the same
+//     repairs. A wait for a migration is not logged, so the reader fails once more. The copy of an attempt that never
+//     reports to the new leader stays until its job ends.
 package exchange

@@ -391,9 +391,12 @@ type Attach struct {
 	Host string `protobuf:"bytes,320,opt,name=host,proto3" json:"host,omitempty"`
 	// The name of the log of the worker's cluster, as in Attached.log. The leader of any other log
 	// refuses the session before it looks at the leases. Empty if the worker accepts any log here.
-	RequiredLog   []byte `protobuf:"bytes,321,opt,name=required_log,json=requiredLog,proto3" json:"required_log,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	RequiredLog []byte `protobuf:"bytes,321,opt,name=required_log,json=requiredLog,proto3" json:"required_log,omitempty"`
+	// The worker's port for other workers, as IP:PORT; empty if it has none. The port is open only
+	// while the worker takes part in a shuffle.
+	ExchangeAddress string `protobuf:"bytes,330,opt,name=exchange_address,json=exchangeAddress,proto3" json:"exchange_address,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *Attach) Reset() {
@@ -578,6 +581,13 @@ func (x *Attach) GetRequiredLog() []byte {
 		return x.RequiredLog
 	}
 	return nil
+}
+
+func (x *Attach) GetExchangeAddress() string {
+	if x != nil {
+		return x.ExchangeAddress
+	}
+	return ""
 }
 
 // Crash describes how a worker's previous process ended.
@@ -908,7 +918,9 @@ type Heartbeat struct {
 	// The memory that they use.
 	UsedMemoryBytes int64 `protobuf:"varint,4,opt,name=used_memory_bytes,json=usedMemoryBytes,proto3" json:"used_memory_bytes,omitempty"`
 	// The disk of the worker's temporary folder is full.
-	DiskFull      bool `protobuf:"varint,5,opt,name=disk_full,json=diskFull,proto3" json:"disk_full,omitempty"`
+	DiskFull bool `protobuf:"varint,5,opt,name=disk_full,json=diskFull,proto3" json:"disk_full,omitempty"`
+	// The worker currently keeps no outputs on its disk, so it neither needs a partner nor can be one.
+	RefusesCopies bool `protobuf:"varint,330,opt,name=refuses_copies,json=refusesCopies,proto3" json:"refuses_copies,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -974,6 +986,13 @@ func (x *Heartbeat) GetUsedMemoryBytes() int64 {
 func (x *Heartbeat) GetDiskFull() bool {
 	if x != nil {
 		return x.DiskFull
+	}
+	return false
+}
+
+func (x *Heartbeat) GetRefusesCopies() bool {
+	if x != nil {
+		return x.RefusesCopies
 	}
 	return false
 }
@@ -1256,11 +1275,13 @@ type Outcome struct {
 	LinkWait *LinkWait `protobuf:"bytes,310,opt,name=link_wait,json=linkWait,proto3" json:"link_wait,omitempty"`
 	// As in Progress.
 	ReturnedFrom int64 `protobuf:"varint,240,opt,name=returned_from,json=returnedFrom,proto3" json:"returned_from,omitempty"`
-	// With the class RETURNED: the shuffle servers from which the attempt can't read. An output of the first
-	// one is not in the store either.
+	// With the class RETURNED: the shuffle servers from which the attempt can't read. The list begins
+	// with those of an output that is not in the store either.
 	UnreachableShuffleServers []string `protobuf:"bytes,330,rep,name=unreachable_shuffle_servers,json=unreachableShuffleServers,proto3" json:"unreachable_shuffle_servers,omitempty"`
-	unknownFields             protoimpl.UnknownFields
-	sizeCache                 protoimpl.SizeCache
+	// Lease.partner, if the attempt could not connect to it and wrote its output to the store instead.
+	UnreachablePartner *ShuffleServer `protobuf:"bytes,331,opt,name=unreachable_partner,json=unreachablePartner,proto3" json:"unreachable_partner,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *Outcome) Reset() {
@@ -1482,6 +1503,13 @@ func (x *Outcome) GetUnreachableShuffleServers() []string {
 	return nil
 }
 
+func (x *Outcome) GetUnreachablePartner() *ShuffleServer {
+	if x != nil {
+		return x.UnreachablePartner
+	}
+	return nil
+}
+
 // Stop says where a batch of calls ended, because its time was over or a call failed. The output
 // and the counters cover only the positions before `at`. Later positions are leased again.
 type Stop struct {
@@ -1648,6 +1676,9 @@ type Output struct {
 	// The worker that keeps the object on its own disk; absent if the object was written to the store.
 	// A shuffle server may have moved the object to the store since.
 	ShuffleServer *ShuffleServer `protobuf:"bytes,330,opt,name=shuffle_server,json=shuffleServer,proto3" json:"shuffle_server,omitempty"`
+	// The worker that keeps a second copy. It accompanies `shuffle_server`, except in the logs of
+	// earlier versions.
+	Partner       *ShuffleServer `protobuf:"bytes,331,opt,name=partner,proto3" json:"partner,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1752,13 +1783,22 @@ func (x *Output) GetShuffleServer() *ShuffleServer {
 	return nil
 }
 
+func (x *Output) GetPartner() *ShuffleServer {
+	if x != nil {
+		return x.Partner
+	}
+	return nil
+}
+
 // ShuffleServer is a worker that serves its outputs with StoreService.ReadObject.
 type ShuffleServer struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The worker's name. The coordinator sets it.
+	// The worker's name.
 	Worker string `protobuf:"bytes,1,opt,name=worker,proto3" json:"worker,omitempty"`
 	// Its port for other workers, as IP:PORT.
-	Address       string `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"`
+	Address string `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"`
+	// The worker's process, as in Attach.incarnation. A later process has none of its outputs.
+	Incarnation   uint64 `protobuf:"varint,3,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1805,6 +1845,13 @@ func (x *ShuffleServer) GetAddress() string {
 		return x.Address
 	}
 	return ""
+}
+
+func (x *ShuffleServer) GetIncarnation() uint64 {
+	if x != nil {
+		return x.Incarnation
+	}
+	return 0
 }
 
 // SeekPoint is the start of an Arrow stream inside an output.
@@ -1900,6 +1947,11 @@ type SessionResponse struct {
 	Migrate []uint64 `protobuf:"varint,330,rep,packed,name=migrate,proto3" json:"migrate,omitempty"`
 	// Objects that the worker holds, and can delete.
 	DropHeld []string `protobuf:"bytes,331,rep,name=drop_held,json=dropHeld,proto3" json:"drop_held,omitempty"`
+	// Jobs in whose leases this worker is the partner. It accepts copies of their outputs until they
+	// stop or end.
+	PartnerJobs []uint64 `protobuf:"varint,332,rep,packed,name=partner_jobs,json=partnerJobs,proto3" json:"partner_jobs,omitempty"`
+	// Objects that the worker must upload to the store and keep serving, because their other copy is lost.
+	Repair []string `protobuf:"bytes,333,rep,name=repair,proto3" json:"repair,omitempty"`
 	// The cluster's bans, which replace the ones that the worker knows. They accompany `attached`, and
 	// are sent again whenever they change.
 	Bans          *Bans `protobuf:"bytes,340,opt,name=bans,proto3" json:"bans,omitempty"`
@@ -2045,6 +2097,20 @@ func (x *SessionResponse) GetMigrate() []uint64 {
 func (x *SessionResponse) GetDropHeld() []string {
 	if x != nil {
 		return x.DropHeld
+	}
+	return nil
+}
+
+func (x *SessionResponse) GetPartnerJobs() []uint64 {
+	if x != nil {
+		return x.PartnerJobs
+	}
+	return nil
+}
+
+func (x *SessionResponse) GetRepair() []string {
+	if x != nil {
+		return x.Repair
 	}
 	return nil
 }
@@ -2712,8 +2778,9 @@ type Lease struct {
 	TriesElsewhere bool `protobuf:"varint,320,opt,name=tries_elsewhere,json=triesElsewhere,proto3" json:"tries_elsewhere,omitempty"`
 	// The batch is one record, and its first call is the retry with this number; otherwise 0.
 	FirstRetry uint32 `protobuf:"varint,242,opt,name=first_retry,json=firstRetry,proto3" json:"first_retry,omitempty"`
-	// The output is keyed, and the job can start again if it is lost. So the worker may be its shuffle server.
-	MayHold bool `protobuf:"varint,330,opt,name=may_hold,json=mayHold,proto3" json:"may_hold,omitempty"`
+	// The worker may keep the output on its disk, provided that it writes a second copy to this
+	// partner. Without a partner, the output goes to the store.
+	Partner *ShuffleServer `protobuf:"bytes,332,opt,name=partner,proto3" json:"partner,omitempty"`
 	// A call of this stage has succeeded on some worker, so failed calls wait longer before a retry.
 	HasSuccessfulCall bool `protobuf:"varint,331,opt,name=has_successful_call,json=hasSuccessfulCall,proto3" json:"has_successful_call,omitempty"`
 	unknownFields     protoimpl.UnknownFields
@@ -2953,11 +3020,11 @@ func (x *Lease) GetFirstRetry() uint32 {
 	return 0
 }
 
-func (x *Lease) GetMayHold() bool {
+func (x *Lease) GetPartner() *ShuffleServer {
 	if x != nil {
-		return x.MayHold
+		return x.Partner
 	}
-	return false
+	return nil
 }
 
 func (x *Lease) GetHasSuccessfulCall() bool {
@@ -3309,7 +3376,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\aPermits\x12\x10\n" +
 	"\x03job\x18\x01 \x01(\x04R\x03job\x12\x14\n" +
 	"\x05calls\x18\x02 \x01(\rR\x05calls\x12\x13\n" +
-	"\x04step\x18\xd2\x01 \x01(\rR\x04step\"\xb2\x06\n" +
+	"\x04step\x18\xd2\x01 \x01(\rR\x04step\"\xde\x06\n" +
 	"\x06Attach\x12\x16\n" +
 	"\x06worker\x18\x01 \x01(\tR\x06worker\x12\x18\n" +
 	"\asession\x18\x02 \x01(\x04R\asession\x12 \n" +
@@ -3338,7 +3405,8 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\ttime_left\x18\x13 \x01(\v2\x19.google.protobuf.DurationR\btimeLeft\x12\x15\n" +
 	"\x05cores\x18\xd2\x01 \x01(\rR\x05cores\x12\x13\n" +
 	"\x04host\x18\xc0\x02 \x01(\tR\x04host\x12\"\n" +
-	"\frequired_log\x18\xc1\x02 \x01(\fR\vrequiredLog\x1a9\n" +
+	"\frequired_log\x18\xc1\x02 \x01(\fR\vrequiredLog\x12*\n" +
+	"\x10exchange_address\x18\xca\x02 \x01(\tR\x0fexchangeAddress\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"U\n" +
@@ -3367,14 +3435,15 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\rreturned_from\x18\xf0\x01 \x01(\x03R\freturnedFrom\"Q\n" +
 	"\x06Credit\x12\x16\n" +
 	"\x06leases\x18\x01 \x01(\rR\x06leases\x12/\n" +
-	"\x05ahead\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x05ahead\"\xc7\x01\n" +
+	"\x05ahead\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x05ahead\"\xef\x01\n" +
 	"\tHeartbeat\x12\x1a\n" +
 	"\bsequence\x18\x01 \x01(\x04R\bsequence\x126\n" +
 	"\bprogress\x18\x02 \x03(\v2\x1a.millrace.work.v1.ProgressR\bprogress\x12\x1d\n" +
 	"\n" +
 	"used_cores\x18\x03 \x01(\x02R\tusedCores\x12*\n" +
 	"\x11used_memory_bytes\x18\x04 \x01(\x03R\x0fusedMemoryBytes\x12\x1b\n" +
-	"\tdisk_full\x18\x05 \x01(\bR\bdiskFull\"\xcb\x03\n" +
+	"\tdisk_full\x18\x05 \x01(\bR\bdiskFull\x12&\n" +
+	"\x0erefuses_copies\x18\xca\x02 \x01(\bR\rrefusesCopies\"\xcb\x03\n" +
 	"\bProgress\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12\x18\n" +
 	"\arecords\x18\x02 \x01(\x03R\arecords\x12\x14\n" +
@@ -3394,7 +3463,8 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\x04time\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x04time\x12*\n" +
 	"\x04link\x18\x02 \x01(\x0e2\x16.millrace.work.v1.LinkR\x04link\x12%\n" +
 	"\x0eshuffle_server\x18\x03 \x01(\tR\rshuffleServer\x12I\n" +
-	"\x13shuffle_server_time\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x11shuffleServerTime\"\xb6\t\n" +
+	"\x13shuffle_server_time\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x11shuffleServerTime\"\x89\n" +
+	"\n" +
 	"\aOutcome\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12*\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
@@ -3425,7 +3495,8 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\trecovered\x18\x1a \x01(\rR\trecovered\x128\n" +
 	"\tlink_wait\x18\xb6\x02 \x01(\v2\x1a.millrace.work.v1.LinkWaitR\blinkWait\x12$\n" +
 	"\rreturned_from\x18\xf0\x01 \x01(\x03R\freturnedFrom\x12?\n" +
-	"\x1bunreachable_shuffle_servers\x18\xca\x02 \x03(\tR\x19unreachableShuffleServers\"\xcb\x01\n" +
+	"\x1bunreachable_shuffle_servers\x18\xca\x02 \x03(\tR\x19unreachableShuffleServers\x12Q\n" +
+	"\x13unreachable_partner\x18\xcb\x02 \x01(\v2\x1f.millrace.work.v1.ShuffleServerR\x12unreachablePartner\"\xcb\x01\n" +
 	"\x04Stop\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12.\n" +
 	"\afailure\x18\x02 \x01(\v2\x14.millrace.v1.FailureR\afailure\x12\x1b\n" +
@@ -3434,7 +3505,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\tpostponed\x18\xf0\x01 \x01(\v2 .millrace.work.v1.PostponedRetryR\tpostponed\"Y\n" +
 	"\x0ePostponedRetry\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\rR\x06number\x12/\n" +
-	"\x05pause\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x05pause\"\xf8\x02\n" +
+	"\x05pause\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x05pause\"\xb4\x03\n" +
 	"\x06Output\x120\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x1c.millrace.work.v1.OutputKindR\x04kind\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x03R\x05bytes\x12\x18\n" +
@@ -3447,13 +3518,15 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"seekPoints\x12 \n" +
 	"\vindex_bytes\x18\xac\x02 \x01(\x03R\n" +
 	"indexBytes\x12G\n" +
-	"\x0eshuffle_server\x18\xca\x02 \x01(\v2\x1f.millrace.work.v1.ShuffleServerR\rshuffleServer\"A\n" +
+	"\x0eshuffle_server\x18\xca\x02 \x01(\v2\x1f.millrace.work.v1.ShuffleServerR\rshuffleServer\x12:\n" +
+	"\apartner\x18\xcb\x02 \x01(\v2\x1f.millrace.work.v1.ShuffleServerR\apartner\"c\n" +
 	"\rShuffleServer\x12\x16\n" +
 	"\x06worker\x18\x01 \x01(\tR\x06worker\x12\x18\n" +
-	"\aaddress\x18\x02 \x01(\tR\aaddress\"=\n" +
+	"\aaddress\x18\x02 \x01(\tR\aaddress\x12 \n" +
+	"\vincarnation\x18\x03 \x01(\x04R\vincarnation\"=\n" +
 	"\tSeekPoint\x12\x18\n" +
 	"\arecords\x18\x01 \x01(\x03R\arecords\x12\x16\n" +
-	"\x06offset\x18\x02 \x01(\x03R\x06offset\"\xd4\x05\n" +
+	"\x06offset\x18\x02 \x01(\x03R\x06offset\"\x91\x06\n" +
 	"\x0fSessionResponse\x126\n" +
 	"\battached\x18\x01 \x01(\v2\x1a.millrace.work.v1.AttachedR\battached\x120\n" +
 	"\x04jobs\x18\x02 \x03(\v2\x1c.millrace.work.v1.JobContextR\x04jobs\x12/\n" +
@@ -3473,7 +3546,9 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\vstore_probe\x18\xac\x02 \x01(\tR\n" +
 	"storeProbe\x12\x19\n" +
 	"\amigrate\x18\xca\x02 \x03(\x04R\amigrate\x12\x1c\n" +
-	"\tdrop_held\x18\xcb\x02 \x03(\tR\bdropHeld\x12+\n" +
+	"\tdrop_held\x18\xcb\x02 \x03(\tR\bdropHeld\x12\"\n" +
+	"\fpartner_jobs\x18\xcc\x02 \x03(\x04R\vpartnerJobs\x12\x17\n" +
+	"\x06repair\x18\xcd\x02 \x03(\tR\x06repair\x12+\n" +
 	"\x04bans\x18\xd4\x02 \x01(\v2\x16.millrace.work.v1.BansR\x04bans\"\x1c\n" +
 	"\x04Bans\x12\x14\n" +
 	"\x05names\x18\x01 \x03(\tR\x05names\"\x86\x03\n" +
@@ -3528,7 +3603,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\bOverflow\x12\x16\n" +
 	"\x06object\x18\x01 \x01(\tR\x06object\x12!\n" +
 	"\fobject_bytes\x18\x02 \x01(\x03R\vobjectBytes\x12\x16\n" +
-	"\x06sha256\x18\x03 \x01(\fR\x06sha256\"\xa4\t\n" +
+	"\x06sha256\x18\x03 \x01(\fR\x06sha256\"\xcc\t\n" +
 	"\x05Lease\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12*\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
@@ -3565,9 +3640,9 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\fmay_postpone\x18\xf1\x01 \x01(\bR\vmayPostpone\x12(\n" +
 	"\x0ftries_elsewhere\x18\xc0\x02 \x01(\bR\x0etriesElsewhere\x12 \n" +
 	"\vfirst_retry\x18\xf2\x01 \x01(\rR\n" +
-	"firstRetry\x12\x1a\n" +
-	"\bmay_hold\x18\xca\x02 \x01(\bR\amayHold\x12/\n" +
-	"\x13has_successful_call\x18\xcb\x02 \x01(\bR\x11hasSuccessfulCall\"=\n" +
+	"firstRetry\x12:\n" +
+	"\apartner\x18\xcc\x02 \x01(\v2\x1f.millrace.work.v1.ShuffleServerR\apartner\x12/\n" +
+	"\x13has_successful_call\x18\xcb\x02 \x01(\bR\x11hasSuccessfulCallJ\x06\b\xca\x02\x10\xcb\x02\"=\n" +
 	"\aOutputs\x122\n" +
 	"\aoutputs\x18\x01 \x03(\v2\x18.millrace.work.v1.OutputR\aoutputs\"{\n" +
 	"\x05Split\x12\x1a\n" +
@@ -3716,58 +3791,61 @@ var file_millrace_work_v1_session_proto_depIdxs = []int32{
 	31, // 38: millrace.work.v1.Outcome.retry_time:type_name -> google.protobuf.Duration
 	35, // 39: millrace.work.v1.Outcome.calls:type_name -> millrace.v1.Item
 	11, // 40: millrace.work.v1.Outcome.link_wait:type_name -> millrace.work.v1.LinkWait
-	39, // 41: millrace.work.v1.Stop.failure:type_name -> millrace.v1.Failure
-	35, // 42: millrace.work.v1.Stop.call:type_name -> millrace.v1.Item
-	14, // 43: millrace.work.v1.Stop.postponed:type_name -> millrace.work.v1.PostponedRetry
-	31, // 44: millrace.work.v1.PostponedRetry.pause:type_name -> google.protobuf.Duration
-	41, // 45: millrace.work.v1.Output.kind:type_name -> millrace.work.v1.OutputKind
-	17, // 46: millrace.work.v1.Output.seek_points:type_name -> millrace.work.v1.SeekPoint
-	16, // 47: millrace.work.v1.Output.shuffle_server:type_name -> millrace.work.v1.ShuffleServer
-	20, // 48: millrace.work.v1.SessionResponse.attached:type_name -> millrace.work.v1.Attached
-	21, // 49: millrace.work.v1.SessionResponse.jobs:type_name -> millrace.work.v1.JobContext
-	24, // 50: millrace.work.v1.SessionResponse.grants:type_name -> millrace.work.v1.Lease
-	27, // 51: millrace.work.v1.SessionResponse.acks:type_name -> millrace.work.v1.OutcomeAck
-	28, // 52: millrace.work.v1.SessionResponse.revokes:type_name -> millrace.work.v1.Revoke
-	31, // 53: millrace.work.v1.SessionResponse.drain_within:type_name -> google.protobuf.Duration
-	3,  // 54: millrace.work.v1.SessionResponse.permits:type_name -> millrace.work.v1.Permits
-	33, // 55: millrace.work.v1.SessionResponse.ended_stages:type_name -> millrace.v1.Range
-	19, // 56: millrace.work.v1.SessionResponse.bans:type_name -> millrace.work.v1.Bans
-	31, // 57: millrace.work.v1.Attached.lease:type_name -> google.protobuf.Duration
-	31, // 58: millrace.work.v1.Attached.heartbeat:type_name -> google.protobuf.Duration
-	6,  // 59: millrace.work.v1.Attached.keep:type_name -> millrace.work.v1.Fence
-	6,  // 60: millrace.work.v1.Attached.drop:type_name -> millrace.work.v1.Fence
-	42, // 61: millrace.work.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
-	43, // 62: millrace.work.v1.JobContext.stage:type_name -> millrace.work.v1.StagePlan
-	40, // 63: millrace.work.v1.JobContext.plan:type_name -> millrace.work.v1.Plan
-	44, // 64: millrace.work.v1.JobContext.uploads:type_name -> millrace.v1.Upload
-	45, // 65: millrace.work.v1.JobContext.widenings:type_name -> millrace.v1.Widening
-	46, // 66: millrace.work.v1.JobContext.file_list:type_name -> millrace.work.v1.FileList
-	23, // 67: millrace.work.v1.JobContext.overflow:type_name -> millrace.work.v1.Overflow
-	1,  // 68: millrace.work.v1.JobContext.repair:type_name -> millrace.work.v1.Repair
-	22, // 69: millrace.work.v1.JobContext.commits:type_name -> millrace.work.v1.Commit
-	29, // 70: millrace.work.v1.JobContext.left_out:type_name -> millrace.work.v1.LeftOut
-	47, // 71: millrace.work.v1.JobContext.planned_step_limits:type_name -> millrace.v1.StepLimits
-	6,  // 72: millrace.work.v1.Lease.fence:type_name -> millrace.work.v1.Fence
-	32, // 73: millrace.work.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
-	33, // 74: millrace.work.v1.Lease.range:type_name -> millrace.v1.Range
-	26, // 75: millrace.work.v1.Lease.splits:type_name -> millrace.work.v1.Split
-	15, // 76: millrace.work.v1.Lease.inputs:type_name -> millrace.work.v1.Output
-	31, // 77: millrace.work.v1.Lease.timeout:type_name -> google.protobuf.Duration
-	39, // 78: millrace.work.v1.Lease.failure:type_name -> millrace.v1.Failure
-	25, // 79: millrace.work.v1.Lease.tables:type_name -> millrace.work.v1.Outputs
-	23, // 80: millrace.work.v1.Lease.overflow:type_name -> millrace.work.v1.Overflow
-	31, // 81: millrace.work.v1.Lease.call_for:type_name -> google.protobuf.Duration
-	15, // 82: millrace.work.v1.Outputs.outputs:type_name -> millrace.work.v1.Output
-	48, // 83: millrace.work.v1.Split.source:type_name -> millrace.work.v1.Fragment
-	6,  // 84: millrace.work.v1.OutcomeAck.fence:type_name -> millrace.work.v1.Fence
-	6,  // 85: millrace.work.v1.Revoke.fence:type_name -> millrace.work.v1.Fence
-	2,  // 86: millrace.work.v1.WorkerService.Session:input_type -> millrace.work.v1.SessionRequest
-	18, // 87: millrace.work.v1.WorkerService.Session:output_type -> millrace.work.v1.SessionResponse
-	87, // [87:88] is the sub-list for method output_type
-	86, // [86:87] is the sub-list for method input_type
-	86, // [86:86] is the sub-list for extension type_name
-	86, // [86:86] is the sub-list for extension extendee
-	0,  // [0:86] is the sub-list for field type_name
+	16, // 41: millrace.work.v1.Outcome.unreachable_partner:type_name -> millrace.work.v1.ShuffleServer
+	39, // 42: millrace.work.v1.Stop.failure:type_name -> millrace.v1.Failure
+	35, // 43: millrace.work.v1.Stop.call:type_name -> millrace.v1.Item
+	14, // 44: millrace.work.v1.Stop.postponed:type_name -> millrace.work.v1.PostponedRetry
+	31, // 45: millrace.work.v1.PostponedRetry.pause:type_name -> google.protobuf.Duration
+	41, // 46: millrace.work.v1.Output.kind:type_name -> millrace.work.v1.OutputKind
+	17, // 47: millrace.work.v1.Output.seek_points:type_name -> millrace.work.v1.SeekPoint
+	16, // 48: millrace.work.v1.Output.shuffle_server:type_name -> millrace.work.v1.ShuffleServer
+	16, // 49: millrace.work.v1.Output.partner:type_name -> millrace.work.v1.ShuffleServer
+	20, // 50: millrace.work.v1.SessionResponse.attached:type_name -> millrace.work.v1.Attached
+	21, // 51: millrace.work.v1.SessionResponse.jobs:type_name -> millrace.work.v1.JobContext
+	24, // 52: millrace.work.v1.SessionResponse.grants:type_name -> millrace.work.v1.Lease
+	27, // 53: millrace.work.v1.SessionResponse.acks:type_name -> millrace.work.v1.OutcomeAck
+	28, // 54: millrace.work.v1.SessionResponse.revokes:type_name -> millrace.work.v1.Revoke
+	31, // 55: millrace.work.v1.SessionResponse.drain_within:type_name -> google.protobuf.Duration
+	3,  // 56: millrace.work.v1.SessionResponse.permits:type_name -> millrace.work.v1.Permits
+	33, // 57: millrace.work.v1.SessionResponse.ended_stages:type_name -> millrace.v1.Range
+	19, // 58: millrace.work.v1.SessionResponse.bans:type_name -> millrace.work.v1.Bans
+	31, // 59: millrace.work.v1.Attached.lease:type_name -> google.protobuf.Duration
+	31, // 60: millrace.work.v1.Attached.heartbeat:type_name -> google.protobuf.Duration
+	6,  // 61: millrace.work.v1.Attached.keep:type_name -> millrace.work.v1.Fence
+	6,  // 62: millrace.work.v1.Attached.drop:type_name -> millrace.work.v1.Fence
+	42, // 63: millrace.work.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
+	43, // 64: millrace.work.v1.JobContext.stage:type_name -> millrace.work.v1.StagePlan
+	40, // 65: millrace.work.v1.JobContext.plan:type_name -> millrace.work.v1.Plan
+	44, // 66: millrace.work.v1.JobContext.uploads:type_name -> millrace.v1.Upload
+	45, // 67: millrace.work.v1.JobContext.widenings:type_name -> millrace.v1.Widening
+	46, // 68: millrace.work.v1.JobContext.file_list:type_name -> millrace.work.v1.FileList
+	23, // 69: millrace.work.v1.JobContext.overflow:type_name -> millrace.work.v1.Overflow
+	1,  // 70: millrace.work.v1.JobContext.repair:type_name -> millrace.work.v1.Repair
+	22, // 71: millrace.work.v1.JobContext.commits:type_name -> millrace.work.v1.Commit
+	29, // 72: millrace.work.v1.JobContext.left_out:type_name -> millrace.work.v1.LeftOut
+	47, // 73: millrace.work.v1.JobContext.planned_step_limits:type_name -> millrace.v1.StepLimits
+	6,  // 74: millrace.work.v1.Lease.fence:type_name -> millrace.work.v1.Fence
+	32, // 75: millrace.work.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
+	33, // 76: millrace.work.v1.Lease.range:type_name -> millrace.v1.Range
+	26, // 77: millrace.work.v1.Lease.splits:type_name -> millrace.work.v1.Split
+	15, // 78: millrace.work.v1.Lease.inputs:type_name -> millrace.work.v1.Output
+	31, // 79: millrace.work.v1.Lease.timeout:type_name -> google.protobuf.Duration
+	39, // 80: millrace.work.v1.Lease.failure:type_name -> millrace.v1.Failure
+	25, // 81: millrace.work.v1.Lease.tables:type_name -> millrace.work.v1.Outputs
+	23, // 82: millrace.work.v1.Lease.overflow:type_name -> millrace.work.v1.Overflow
+	31, // 83: millrace.work.v1.Lease.call_for:type_name -> google.protobuf.Duration
+	16, // 84: millrace.work.v1.Lease.partner:type_name -> millrace.work.v1.ShuffleServer
+	15, // 85: millrace.work.v1.Outputs.outputs:type_name -> millrace.work.v1.Output
+	48, // 86: millrace.work.v1.Split.source:type_name -> millrace.work.v1.Fragment
+	6,  // 87: millrace.work.v1.OutcomeAck.fence:type_name -> millrace.work.v1.Fence
+	6,  // 88: millrace.work.v1.Revoke.fence:type_name -> millrace.work.v1.Fence
+	2,  // 89: millrace.work.v1.WorkerService.Session:input_type -> millrace.work.v1.SessionRequest
+	18, // 90: millrace.work.v1.WorkerService.Session:output_type -> millrace.work.v1.SessionResponse
+	90, // [90:91] is the sub-list for method output_type
+	89, // [89:90] is the sub-list for method input_type
+	89, // [89:89] is the sub-list for extension type_name
+	89, // [89:89] is the sub-list for extension extendee
+	0,  // [0:89] is the sub-list for field type_name
 }
 
 func init() { file_millrace_work_v1_session_proto_init() }

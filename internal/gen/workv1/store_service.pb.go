@@ -31,7 +31,8 @@ type LeaseProof struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The worker's name.
 	Worker string `protobuf:"bytes,1,opt,name=worker,proto3" json:"worker,omitempty"`
-	// The lease's fence, with its signature.
+	// The lease's fence, with its signature. A partner that uploads its copy has no lease, so it sends
+	// only its own name and the output's range, which the coordinator checks against its log.
 	Fence *Fence `protobuf:"bytes,2,opt,name=fence,proto3" json:"fence,omitempty"`
 	// The lease's kind.
 	Kind millracev1.LeaseKind `protobuf:"varint,3,opt,name=kind,proto3,enum=millrace.v1.LeaseKind" json:"kind,omitempty"`
@@ -530,7 +531,7 @@ func (x *ListObjectsResponse) GetMore() bool {
 	return false
 }
 
-// CheckReaderRequest describes a call of ReadObject that a ShuffleServer has received.
+// CheckReaderRequest describes a call of ReadObject or CreateObject that a ShuffleServer has received.
 type CheckReaderRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The object's name.

@@ -34,7 +34,8 @@ const (
 //
 // StoreService gives workers access to the coordinator's store, on a separate connection. It serves
 // only the objects of jobs and bookmarks, and uploads are read-only. With TLS, a worker reaches only the objects
-// that its LeaseProof covers. A ShuffleServer serves ReadObject too, for its own outputs.
+// that its LeaseProof covers. A ShuffleServer serves ReadObject too, for the outputs on its disk, and
+// CreateObject for the copies that it keeps as a partner.
 type StoreServiceClient interface {
 	// CreateObject creates an object atomically. ALREADY_EXISTS: the name is taken.
 	CreateObject(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[CreateObjectRequest, CreateObjectResponse], error)
@@ -124,7 +125,8 @@ func (c *storeServiceClient) CheckReader(ctx context.Context, in *CheckReaderReq
 //
 // StoreService gives workers access to the coordinator's store, on a separate connection. It serves
 // only the objects of jobs and bookmarks, and uploads are read-only. With TLS, a worker reaches only the objects
-// that its LeaseProof covers. A ShuffleServer serves ReadObject too, for its own outputs.
+// that its LeaseProof covers. A ShuffleServer serves ReadObject too, for the outputs on its disk, and
+// CreateObject for the copies that it keeps as a partner.
 type StoreServiceServer interface {
 	// CreateObject creates an object atomically. ALREADY_EXISTS: the name is taken.
 	CreateObject(grpc.ClientStreamingServer[CreateObjectRequest, CreateObjectResponse]) error

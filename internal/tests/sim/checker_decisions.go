@@ -19,12 +19,15 @@ import (
 
 // checkDecision checks a decision.
 func (b *checker) checkDecision(l *leader, d *ledger.Decision) {
+	if b.w.setup == Shuffle {
+		b.checkCopies(l, d)
+	}
 	for _, f := range d.Facts {
 		if f, is := f.(*facts.JobEnded); is {
 			b.checkUnrunnable(l, f)
 		}
 		if f, is := f.(*facts.JobRestarted); is {
-			b.checkMigration(l, f)
+			b.checkMigration(f)
 		}
 		if f, is := f.(*facts.RangeFailed); is && f.Class == plan.ClassKilledTime {
 			b.timeOut(plan.RangeOf(f.Range), d.Orders)

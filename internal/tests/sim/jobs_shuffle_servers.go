@@ -9,6 +9,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/state"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store/output"
@@ -49,12 +50,26 @@ func (w *world) harmShuffleServer(a *attempt) {
 	}
 }
 
+// killBothCopies kills an output's producer and its partner at once, with the given probability.
+func (w *world) killBothCopies(o *workpb.Output, chance float64) {
+	if w.params.faultless || w.params.steady || !w.fails(chance) {
+		return
+	}
+	w.after(0, func() {
+		for _, server := range state.ShuffleServersOf(o) {
+			if k := w.workerAt(server); k.alive && w.faulty {
+				k.stop(pb.GossipState_GOSSIP_STATE_DEAD)
+			}
+		}
+	})
+}
+
 // harm kills, freezes or drains a shuffle server, or kills the leader, with the given probability.
 func (w *world) harm(shuffleServer *workpb.ShuffleServer, chance float64) {
 	if w.params.faultless || w.params.steady || !w.fails(chance) {
 		return
 	}
-	k := w.workers[slices.IndexFunc(w.workers, func(k *worker) bool { return k.address() == shuffleServer.Address })]
+	k := w.workerAt(shuffleServer)
 	w.after(w.between(0, 100*time.Millisecond), func() {
 		switch fault := w.pick(0, 4); {
 		case !w.faulty || !k.alive:
@@ -73,18 +88,78 @@ func (w *world) harm(shuffleServer *workpb.ShuffleServer, chance float64) {
 // address is where a worker serves its outputs.
 func (k *worker) address() string { return fmt.Sprintf("10.0.0.%d:1", k.index) }
 
-// save writes an attempt's object to the worker's disk or to the store.
+// exchangeAddress returns the address that the worker announces.
+func (k *worker) exchangeAddress() string {
+	if !k.holds {
+		return ""
+	}
+	return k.address()
+}
+
+// workerAt returns the machine of a shuffle server.
+func (w *world) workerAt(server *workpb.ShuffleServer) *worker {
+	return w.workers[slices.IndexFunc(w.workers, func(k *worker) bool { return k.address() == server.Address })]
+}
+
+func (k *worker) mayKeep(job plan.JobID) bool {
+	return k.alive && !k.machine.Draining() && !k.migrated[job]
+}
+
+// save writes an attempt's object to the disks of the worker and its partner, or else to the store.
 func (k *worker) save(a *attempt, out *workpb.Output, data []byte) {
-	if stays := k.holds && !k.machine.Draining() && !k.migrated[a.Range.Job]; !a.MayHold || !stays {
+	if a.Partner == nil || !k.mayKeep(a.Range.Job) {
 		k.w.store.outputs[out.Object] = data
 		return
 	}
-	out.ShuffleServer = &workpb.ShuffleServer{Address: k.address()}
+	partner := k.w.workerAt(a.Partner)
+	if partner.portClosed || partner.frozen || !partner.alive {
+		a.unreachablePartner = a.Partner
+	}
+	if a.unreachablePartner != nil || !partner.mayKeep(a.Range.Job) {
+		k.w.store.outputs[out.Object] = data
+		return
+	}
+
 	k.w.held[out.Object] = data
-	k.files[out.Object] = true
+	k.addFile(out.Object)
+	out.ShuffleServer = &workpb.ShuffleServer{Address: k.address(), Incarnation: k.incarnation}
+	// A faulty or older worker reports without a complete second copy, which the ledger must refuse.
+	if !k.w.params.faultless && !k.w.params.steady && k.w.fails(0.1) {
+		return
+	}
+	partner.addFile(out.Object)
+	out.Partner = a.Partner
+	k.w.harm(a.Partner, 0.02)
+}
+
+func (k *worker) addFile(object string) {
+	k.files[object] = true
 	if len(k.files) == 1 {
 		k.step(session.Holding{Outputs: true})
 	}
+}
+
+// hasLastCopy reports whether the worker has an output that exists nowhere else.
+func (k *worker) hasLastCopy() bool {
+	return slices.ContainsFunc(k.filesOf(0), func(object string) bool {
+		hasCopy := func(other *worker) bool { return other != k && other.alive && other.files[object] }
+		return k.w.store.outputs[object] == nil && !slices.ContainsFunc(k.w.workers, hasCopy)
+	})
+}
+
+// repair sends a Repair order to a worker, which uploads the output after a delay.
+func (l *leader) repair(o ledger.Repair) {
+	to := l.links[o.Worker]
+	if to == nil || to.session != session.Number(o.Session) {
+		return
+	}
+	to.reach(func() {
+		to.worker.later(l.w.between(0, 500*time.Millisecond), func() {
+			if to.worker.files[o.Object] {
+				l.w.store.outputs[o.Object] = l.w.held[o.Object]
+			}
+		})
+	})
 }
 
 // dropHeld deletes outputs from the worker's disk. The worker's session learns of this a moment later, as it does
@@ -132,10 +207,11 @@ func (l *leader) migrate(o ledger.Migrate) {
 	})
 }
 
-// serves reports whether the worker reader can fetch an output from worker k.
-func (k *worker) serves(o *workpb.Output, reader *worker) bool {
-	reachable := k == reader || !k.portClosed && !k.frozen
-	return k.alive && reachable && k.address() == o.ShuffleServer.Address && k.files[o.Object]
+// canFetch reports whether the worker can read an object from a shuffle server.
+func (k *worker) canFetch(object string, server *workpb.ShuffleServer) bool {
+	from := k.w.workerAt(server)
+	reachable := from == k || !from.portClosed && !from.frozen
+	return from.alive && reachable && from.files[object]
 }
 
 // missedShuffleServers returns the workers that hold inputs of an attempt, but that k can't fetch them from. The list
@@ -146,17 +222,19 @@ func (k *worker) missedShuffleServers(a *attempt) (missed []string) {
 		inputs = slices.Concat(inputs, table.Outputs)
 	}
 	for _, o := range inputs {
-		if o.ShuffleServer == nil || k.w.store.outputs[o.Object] != nil || slices.Contains(missed, o.ShuffleServer.Worker) {
+		servers := state.ShuffleServersOf(o)
+		hasCopy := func(server *workpb.ShuffleServer) bool { return k.canFetch(o.Object, server) }
+		if k.w.store.outputs[o.Object] != nil || slices.ContainsFunc(servers, hasCopy) {
 			continue
 		}
-		if !slices.ContainsFunc(k.w.workers, func(h *worker) bool { return h.serves(o, k) }) {
-			missed = append(missed, o.ShuffleServer.Worker)
+		for _, server := range servers {
+			missed = append(missed, server.Worker)
 		}
 	}
 	return missed
 }
 
-// checkLoss checks a job that restarts because a shuffle server has lost an output. This may happen only twice, and only if
+// checkLoss checks a job that restarts because every copy of an output is lost. This may happen only twice, and only if
 // the client has not received any rows. A shuffle server's closed port or drain doesn't count as a loss.
 func (b *checker) checkLoss(id plan.JobID, f *facts.JobRestarted) {
 	j := b.jobs[id]
@@ -173,16 +251,68 @@ func (b *checker) checkLoss(id plan.JobID, f *facts.JobRestarted) {
 	}
 }
 
-// checkMigration checks that a ready shuffle server with a closed port can migrate its outputs before its job restarts.
-func (b *checker) checkMigration(l *leader, f *facts.JobRestarted) {
-	job := plan.JobID(f.Job)
-	to := l.links[plan.WorkerID(f.LostShuffleServer)]
-	holdsBehindClosedPort := to != nil && to.worker.portClosed && len(to.worker.filesOf(job)) > 0
-	if !holdsBehindClosedPort || b.misses[job] >= 2 {
+// checkMigration checks that a job restarts only after a second reader has missed an output.
+func (b *checker) checkMigration(f *facts.JobRestarted) {
+	if f.LostShuffleServer != "" && b.misses[plan.JobID(f.Job)] < 2 {
+		b.fail("job %d restarts before %s could migrate its outputs", f.Job, f.LostShuffleServer)
+	}
+}
+
+// checkCopies checks a decision's partners, and that no output is left with one copy unless its repair was ordered.
+func (b *checker) checkCopies(l *leader, d *ledger.Decision) {
+	for _, o := range d.Orders {
+		switch o := o.(type) {
+		case ledger.Repair:
+			l.repairs = append(l.repairs, o)
+		case ledger.Grant:
+			b.checkPartner(l, o)
+		}
+	}
+	for _, o := range d.Deferred {
+		o, is := o.(ledger.DropCopy)
+		if is && l.ledger.State().IsPartner(o.Worker, o.Range, output.Name(o.Range.Proto(), o.Fence.Proto())) {
+			b.fail("the copy of %v is dropped, but its attempt has won", o.Range)
+		}
+	}
+	for _, job := range l.ledger.State().Jobs {
+		for o := range job.HeldOutputs() {
+			if o.Partner != nil && !job.Phase.Over() {
+				b.checkRepair(l, o.Object, o.ShuffleServer, o.Partner)
+				b.checkRepair(l, o.Object, o.Partner, o.ShuffleServer)
+			}
+		}
+	}
+}
+
+// checkPartner checks that both copies share a host only if no other host could run the job.
+func (b *checker) checkPartner(l *leader, g ledger.Grant) {
+	if g.Lease.Partner == nil {
 		return
 	}
-	if v, _ := l.ledger.Worker(to.worker.id, 0); v.Attached && v.Worker.State() == pb.WorkerState_WORKER_STATE_READY {
-		b.fail("job %d restarts before %s could migrate its outputs", job, f.LostShuffleServer)
+	producer, _ := l.ledger.Worker(g.Worker, 0)
+	if b.w.workerAt(g.Lease.Partner).host() != producer.Host {
+		return
+	}
+	for _, other := range l.ledger.Workers(0) {
+		isEquivalent := maps.Equal(other.Labels, producer.Labels) && slices.Equal(other.Processors, producer.Processors) &&
+			other.GPUs == producer.GPUs
+		if other.Ready() && isEquivalent && other.Host != producer.Host {
+			b.fail("both copies of %v are on %s, although %s is ready", plan.RangeOf(g.Lease.Range), producer.Host, other.Host)
+		}
+	}
+}
+
+// checkRepair checks that a survivor was asked for a repair in its current session, if the leader has forgotten the
+// other worker or has seen its new process.
+func (b *checker) checkRepair(l *leader, object string, survivor, other *workpb.ShuffleServer) {
+	if v, isKnown := l.ledger.Worker(plan.WorkerID(other.Worker), 0); isKnown && (!v.Attached || v.Incarnation == other.Incarnation) {
+		return
+	}
+	id := plan.WorkerID(survivor.Worker)
+	v, isKnown := l.ledger.Worker(id, 0)
+	hasCopy := isKnown && v.Attached && v.Incarnation == survivor.Incarnation
+	if hasCopy && !slices.Contains(l.repairs, ledger.Repair{Worker: id, Session: v.Worker.Session, Object: object}) {
+		b.fail("%s has the last copy of %s, but was not asked to repair it", id, object)
 	}
 }
 
@@ -192,14 +322,18 @@ func (b *checker) checkHeld(j *jobModel, f *facts.RangeDone) {
 		return
 	}
 	b.w.note("held output")
+	if f.Output.Partner == nil {
+		b.fail("%v is accepted with a single copy", plan.RangeOf(f.Range))
+	}
 	if j.lostShuffleServers >= 2 || j.before != nil || !j.def.settings.Restartable {
 		b.fail("%v is held, but its job can't start again", plan.RangeOf(f.Range))
 	}
 	j.stages[f.Range.Stage-1].held = true
-	// A job that has lost one shuffle server rarely loses another by chance.
+	b.w.killBothCopies(f.Output, 0.03)
+	// A job that has lost one output rarely loses another by chance.
 	if j.lostShuffleServers == 1 {
 		b.w.note("held output after a restart")
-		b.w.harm(f.Output.ShuffleServer, 0.1)
+		b.w.killBothCopies(f.Output, 0.3)
 	}
 }
 

@@ -27,7 +27,8 @@ type leader struct {
 	handover   handover
 	slotOwners slotOwners
 	retries    map[plan.JobID]*retryModel
-	wakes      int // the number of timers set so far; only the latest timer fires
+	repairs    []ledger.Repair // all that this leader has ordered
+	wakes      int             // the number of timers set so far; only the latest timer fires
 
 	began         plan.Time
 	lastInherited plan.JobID
@@ -158,6 +159,10 @@ func (l *leader) Do(o ledger.Order) {
 		l.send(o.Worker, o.Session, session.Response{Acks: []session.Ack{{Fence: fence(o.Fence), Refused: o.Refused != ""}}})
 	case ledger.Migrate:
 		l.migrate(o)
+	case ledger.Repair:
+		l.repair(o)
+	case ledger.DropCopy:
+		l.Do(ledger.DropHeld{Worker: o.Worker, Objects: []string{output.Name(o.Range.Proto(), o.Fence.Proto())}})
 	case ledger.DropHeld:
 		if to := l.links[o.Worker]; to != nil {
 			to.reach(func() { to.worker.dropHeld(o.Objects...) })

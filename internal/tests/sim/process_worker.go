@@ -65,6 +65,8 @@ type attempt struct {
 	began       moment
 	lasts       time.Duration // how long the attempt takes to read its input
 	reads       int64         // the bytes that the attempt reads in total
+
+	unreachablePartner *workpb.ShuffleServer
 }
 
 // read returns how many bytes an attempt has read.
@@ -101,7 +103,7 @@ func (k *worker) start() {
 
 // end ends the worker's process. The outputs that it holds are lost.
 func (k *worker) end() {
-	k.w.lostFiles = k.w.lostFiles || len(k.files) > 0
+	k.w.lostFiles = k.w.lostFiles || k.hasLastCopy()
 	k.process.end()
 }
 
@@ -241,6 +243,7 @@ func (l *link) receive(m session.Message) {
 			Labels:      k.labels,
 			Processors:  append(slices.Clip(k.processors), function),
 			Supervisor:  k.supervisor, Crash: workers.Crash{Count: k.crashes}, TimeLeft: m.Attach.TimeLeft,
+			ExchangeAddress: k.exchangeAddress(),
 		}}
 		for _, h := range m.Attach.Leases {
 			x := h.Lease.Work.(work)
@@ -297,6 +300,7 @@ func (k *worker) launch(a *attempt) {
 			o := k.compute(a)
 			if plan.Succeeded(o.Class) {
 				o.Stop = a.stop
+				o.UnreachablePartner = a.unreachablePartner
 				k.returnedFrom[a.Fence] = a.returnsFrom
 			}
 			o.Elapsed = durationpb.New(k.w.now - a.began)

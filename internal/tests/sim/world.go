@@ -35,7 +35,7 @@ type world struct {
 	checker      *checker
 	lists        map[string][]*workpb.Fragment // the content of file lists, by object
 	held         map[string][]byte             // the content of all outputs that were written to workers, by object
-	lostFiles    bool                          // a process has ended while it held outputs
+	lostFiles    bool                          // a process has ended while it had the last copy of an output
 }
 
 // scheduled is a scheduled function.

@@ -57,10 +57,10 @@ func Register(server grpc.ServiceRegistrar, objects store.Store, permit Permit, 
 	workpb.RegisterStoreServiceServer(server, &service{reads, objects, checkReader})
 }
 
-// RegisterReads is like Register, but serves only ReadObject. Workers use it to serve the outputs that they hold
+// ReadServer returns a StoreService that serves only ReadObject. Workers use it to serve the outputs that they hold
 // on their own disk.
-func RegisterReads(server grpc.ServiceRegistrar, read ReadFunc, permit Permit) {
-	workpb.RegisterStoreServiceServer(server, &readService{read: read, permit: permit})
+func ReadServer(read ReadFunc, permit Permit) workpb.StoreServiceServer {
+	return &readService{read: read, permit: permit}
 }
 
 type readService struct {

@@ -1,0 +1,49 @@
+package coordinator
+
+import (
+	"slices"
+	"testing"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/remote"
+	"github.com/millrace/millrace/internal/tests/must"
+)
+
+func TestPermitPartner_CoversOnlyTheLoggedCopy(t *testing.T) {
+	inWorld(t, Config{LeaseKeys: keysOf("key")}, func(w *world) {
+		attach := func(name string) *fakeWorker {
+			f := w.dial()
+			f.handshake(&workpb.Attach{
+				Protocol: protocol.Version, Worker: name, Session: 1, Slots: 1, Processors: []string{"sql"}, ExchangeAddress: "10.0.0.1:1",
+			})
+			return f
+		}
+		producer := attach("producer")
+		attach("partner")
+		must.Get(w.client.Submit(w.ctx, spec(func(s *pb.JobSpec) { s.Stages[0].Processor = &pb.Stage_Sql{Sql: "FROM input"} }), ""))
+		shuffling := planOf(2)
+		shuffling.Stages = slices.Concat(shuffling.Stages, planOf(2).Stages)
+		shuffling.Stages[0].Output = workpb.OutputKind_OUTPUT_KIND_KEYED
+		producer.credit(3)
+		producer.plan(shuffling)
+		lease := producer.grant()
+		object := output.Name(lease.Range, lease.Fence)
+		check := func(worker string, op remote.Op, object string) error {
+			return w.c.PermitHost(w.ctx, op, object, &workpb.LeaseProof{Worker: worker, Range: lease.Range})
+		}
+		w.wantError("before the report", check("partner", remote.Create, object), api.Forbidden)
+
+		done := outcome(lease, "")
+		done.Output = &workpb.Output{Object: object, ShuffleServer: &workpb.ShuffleServer{Address: "10.0.0.2:1"}, Partner: lease.Partner}
+		producer.report(done)
+		producer.grant()
+		must.OK(w, check("partner", remote.Create, object))
+		w.wantError("another worker", check("producer", remote.Create, object), api.Forbidden)
+		w.wantError("another object", check("partner", remote.Create, object+"0"), api.Forbidden)
+		w.wantError("a deletion", check("partner", remote.Delete, object), api.Forbidden)
+	})
+}

@@ -1,0 +1,177 @@
+package ledger
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// An output that stays on its worker has a second copy on that worker's partner. This file
+//
+//  1. names the partner in each lease (choosePartner),
+//  2. has the copies of losing attempts deleted (dropLosingCopies), and
+//  3. has an output uploaded to the store when one of its copies is lost (repairOutput).
+//
+// The ledger doesn't track repairs. They follow from the logged outputs and from the workers that are alive, so a new
+// leader orders the same ones, and a worker skips those that it has already made.
+
+// choosePartner returns the partner for a worker's lease, or nil if the output must go to the store.
+func (l *Ledger) choosePartner(stage *stage, worker *workers.Worker) *workpb.ShuffleServer {
+	if !acceptsCopies(worker) || !stage.job.MayHold(stage.index) {
+		return nil
+	}
+	g := stage.group
+	if g.partnersAt != l.fleet.Version {
+		g.partners = pairWorkers(g.members)
+		g.partnersAt = l.fleet.Version
+	}
+
+	partner := g.partners[worker.Worker]
+	// After a failover, the workers that have yet to attach may be on other hosts.
+	if partner == nil || partner.Host == worker.Host && len(l.awaited) > 0 {
+		return nil
+	}
+	return &workpb.ShuffleServer{Worker: string(partner.Worker), Address: partner.ExchangeAddress, Incarnation: partner.Incarnation}
+}
+
+func acceptsCopies(worker *workers.Worker) bool {
+	return worker.ExchangeAddress != "" && !worker.RefusesCopies && worker.Ready()
+}
+
+// pairWorkers returns each worker's partner, which is on another host unless all members share one.
+//
+// The workers form a ring in the order of their hosts, and the partner is as many places ahead as the largest host has
+// workers. For example, a1 a2 b1 c1 have the partners b1 c1 a1 a2. Each worker therefore receives the copies of exactly
+// one other, unless a host has more than half of the workers. Fixed pairs also survive more simultaneous losses than
+// changing ones, where any two workers would share some output.
+func pairWorkers(members []*workers.Worker) map[plan.WorkerID]*workers.Worker {
+	hasSeveralHosts := slices.ContainsFunc(members, func(w *workers.Worker) bool { return w.Host != members[0].Host })
+	failureDomain := func(w *workers.Worker) string {
+		if hasSeveralHosts {
+			return w.Host
+		}
+		return string(w.Worker)
+	}
+	ring := slices.DeleteFunc(slices.Clone(members), func(w *workers.Worker) bool { return !acceptsCopies(w) })
+	slices.SortFunc(ring, func(a, b *workers.Worker) int {
+		return cmp.Or(cmp.Compare(a.Host, b.Host), cmp.Compare(a.Worker, b.Worker))
+	})
+
+	sizes := map[string]int{}
+	ends := map[string]int{}
+	distance := 0
+	for i, worker := range ring {
+		domain := failureDomain(worker)
+		sizes[domain]++
+		ends[domain] = i + 1
+		distance = max(distance, sizes[domain])
+	}
+
+	partners := map[plan.WorkerID]*workers.Worker{}
+	for i, worker := range ring {
+		domain := failureDomain(worker)
+		if others := len(ring) - sizes[domain]; others > 0 {
+			offset := (i + distance - ends[domain]) % others // never wraps around into the worker's own domain
+			partners[worker.Worker] = ring[(ends[domain]+offset)%len(ring)]
+		}
+	}
+	return partners
+}
+
+// suspendPartner handles a partner that is alive, but to which a producer could not connect, usually because of a
+// firewall. Readers would wait for that worker in every stage, so it must move its outputs to the store, after which
+// it refuses copies for a while. The job continues meanwhile, because each of those outputs has another copy.
+func (l *Ledger) suspendPartner(lease *lease, unreachable *workpb.ShuffleServer) {
+	if partner := l.attachedProcess(unreachable); partner != nil && acceptsCopies(partner) && partner.IsHeard(l.now) {
+		l.fleet.SetRefusesCopies(partner, true)
+		l.order(Migrate{partner.Worker, partner.Session, lease.batch.stage.job.ID, lease.worker.Worker})
+	}
+}
+
+// unclaimedCopy is a copy that an ended lease may have left with its partner. It must stay for as long as a late
+// outcome of that lease could be accepted.
+type unclaimedCopy struct {
+	DropCopy
+	kind plan.Kind
+}
+
+// noteUnclaimedCopy is called when a lease ends.
+func (j *job) noteUnclaimedCopy(lease *lease) {
+	wroteNoObject := plan.Succeeded(lease.report.GetClass()) && lease.report.Output.GetObject() == ""
+	if lease.partner != nil && !wroteNoObject {
+		drop := DropCopy{plan.WorkerID(lease.partner.Worker), lease.batch.rangeOf(), lease.fence}
+		j.unclaimedCopies = append(j.unclaimedCopies, unclaimedCopy{drop, lease.kind})
+	}
+}
+
+// claimCopy keeps the partner's copy of an accepted output.
+func (l *Ledger) claimCopy(job *job, o *workpb.Outcome) {
+	if o.Output.GetPartner() == nil {
+		return
+	}
+	fence := plan.FenceOf(o.Fence)
+	job.unclaimedCopies = slices.DeleteFunc(job.unclaimedCopies, func(c unclaimedCopy) bool { return c.Fence == fence })
+	l.repairOutput(o.Output) // the partner may have died since it acknowledged the copy
+}
+
+// dropLosingCopies deletes the copies of attempts that can no longer win. Their producers can't be relied on to do
+// that, because they may be dead.
+func (l *Ledger) dropLosingCopies(job *job) {
+	undecided := job.unclaimedCopies[:0]
+	for _, c := range job.unclaimedCopies {
+		if l.whyStale(c.Fence, c.kind, c.Range) == "" {
+			undecided = append(undecided, c)
+		} else {
+			l.deferOrder(c.DropCopy)
+		}
+	}
+	job.unclaimedCopies = undecided
+}
+
+// repairOutputsOf checks the outputs that name a worker. It is called when the worker is gone, and also when it
+// attaches, because it may be a new process, or a survivor that has missed an order.
+func (l *Ledger) repairOutputsOf(id plan.WorkerID) {
+	for _, job := range l.state.Jobs {
+		if job.Phase.Over() {
+			continue
+		}
+		for o := range job.HeldOutputs() {
+			if o.ShuffleServer.Worker == string(id) || o.Partner.GetWorker() == string(id) {
+				l.repairOutput(o)
+			}
+		}
+	}
+}
+
+// repairOutput asks for the remaining copy of an output to be uploaded, if the other one is lost. If both are lost,
+// the output may be in the store already, so only a reader can tell whether the job must restart.
+func (l *Ledger) repairOutput(o *workpb.Output) {
+	if producer := l.attachedProcess(o.ShuffleServer); producer != nil && l.isProcessGone(o.Partner) {
+		l.order(Repair{producer.Worker, producer.Session, o.Object})
+	}
+	if partner := l.attachedProcess(o.Partner); partner != nil && l.isProcessGone(o.ShuffleServer) {
+		l.order(Repair{partner.Worker, partner.Session, o.Object})
+	}
+}
+
+// attachedProcess returns a shuffle server's worker, or nil unless the same process is still attached.
+func (l *Ledger) attachedProcess(server *workpb.ShuffleServer) *workers.Worker {
+	worker := l.fleet.Get(plan.WorkerID(server.GetWorker()))
+	if worker == nil || !worker.Attached || worker.Incarnation != server.GetIncarnation() {
+		return nil
+	}
+	return worker
+}
+
+// isProcessGone reports whether a shuffle server is forgotten, dead, or replaced by a new process. A draining worker
+// counts as gone too, because it discards the copies whose outputs have not been accepted yet.
+func (l *Ledger) isProcessGone(server *workpb.ShuffleServer) bool {
+	worker := l.fleet.Get(plan.WorkerID(server.GetWorker()))
+	if worker == nil || !worker.Expected || worker.Draining || worker.Dead(l.now) {
+		return true
+	}
+	return worker.Session != 0 && worker.Incarnation != server.GetIncarnation()
+}

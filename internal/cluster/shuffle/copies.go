@@ -1,0 +1,208 @@
+package shuffle
+
+import (
+	"context"
+	"errors"
+	"io"
+	"io/fs"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/millrace/millrace/internal/cluster/identity"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/remote"
+)
+
+// This file has both ends of an output's second copy: the producer sends it (copySender), and the partner receives it
+// (copyService). If either worker is lost, the other one uploads the output (Server.Repair).
+
+const (
+	copyChunkBytes = 256 << 10
+	// copyWindowBytes is how much of a copy may be in flight.
+	copyWindowBytes = 4 << 20
+	// repairRetryDelay is the pause before failed repairs are tried again.
+	repairRetryDelay = 5 * time.Second
+)
+
+// copySender sends a file to the partner while the file is being written. It reads from the disk, so that a slow
+// partner neither stalls the query nor makes the producer buffer its output.
+type copySender struct {
+	sizes  chan int64 // the file's latest size; closed only if the file is complete
+	result chan error
+}
+
+// startCopy starts to send a file. If ctx ends before finish is called, the partner discards what it has received.
+func startCopy(ctx context.Context, partner *peer, object string, disk io.ReaderAt) *copySender {
+	c := &copySender{sizes: make(chan int64, 1), result: make(chan error, 1)}
+	go func() { c.result <- c.send(ctx, partner, object, disk) }()
+	return c
+}
+
+// setSize reports that the file has grown. It never blocks.
+func (c *copySender) setSize(size int64) {
+	select {
+	case <-c.sizes:
+	default:
+	}
+	c.sizes <- size
+}
+
+// finish declares the file complete, and waits until the partner has all of it.
+func (c *copySender) finish() error {
+	close(c.sizes)
+	return <-c.result
+}
+
+func (c *copySender) send(ctx context.Context, partner *peer, object string, disk io.ReaderAt) error {
+	if err := partner.awaitConnection(ctx); err != nil {
+		return err
+	}
+	stream, err := workpb.NewStoreServiceClient(partner.conn).CreateObject(ctx)
+	if err != nil {
+		return err
+	}
+
+	request := &workpb.CreateObjectRequest{Name: object, Lease: remote.LeaseOf(ctx)}
+	chunk := make([]byte, copyChunkBytes)
+	var sent, size int64
+	for isGrowing := true; isGrowing; {
+		select {
+		case size, isGrowing = <-c.sizes:
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+		for sent < size {
+			request.Data = chunk[:min(size-sent, copyChunkBytes)]
+			if _, err := disk.ReadAt(request.Data, sent); err != nil {
+				return err
+			}
+			if err := stream.Send(request); err != nil {
+				return errors.Join(err, stream.RecvMsg(&workpb.CreateObjectResponse{}))
+			}
+			sent += int64(len(request.Data))
+			request = &workpb.CreateObjectRequest{}
+		}
+	}
+	_, err = stream.CloseAndRecv()
+	return err
+}
+
+// AcceptCopies opens the port, and lets the producers of a job write their second copies to this worker.
+func (s *Server) AcceptCopies(job uint64) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.partnerJobs[job] = true
+	s.ensurePort()
+}
+
+// StopAcceptingCopies undoes AcceptCopies, and returns the job's copies for the caller to drop. This can't wait for
+// EndJob, because by then other workers may have sent the copies of a retry.
+func (s *Server) StopAcceptingCopies(job uint64) (objects []string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	delete(s.partnerJobs, job)
+	s.closeIdlePort()
+	for object, f := range s.files {
+		if f.isCopy && output.JobOf(object) == job {
+			objects = append(objects, object)
+		}
+	}
+	return objects
+}
+
+// copyService adds writes to the service that a worker offers to other workers.
+type copyService struct {
+	workpb.StoreServiceServer
+	server *Server
+}
+
+// CreateObject receives a copy, and acknowledges it once it can be read.
+func (c copyService) CreateObject(stream workpb.StoreService_CreateObjectServer) error {
+	s := c.server
+	if err := identity.Require(stream.Context(), identity.Worker); err != nil {
+		return err
+	}
+	first, err := stream.Recv()
+	if err != nil {
+		return err
+	}
+	object := first.GetName()
+	lease := first.GetLease()
+	if object != output.Name(lease.GetRange(), lease.GetFence()) {
+		return status.Error(codes.PermissionDenied, "a worker may write only the output of its own lease")
+	}
+	if err := s.checkLease(stream.Context(), object, lease); err != nil {
+		return err
+	}
+
+	claim := &workpb.LeaseProof{Worker: s.config.Worker, Range: lease.GetRange()}
+	w, err := s.createFile(&file{object: object, lease: claim, isCopy: true})
+	if err != nil {
+		return err
+	}
+	defer w.disk.Close()
+	if err := w.receiveCopy(first.GetData(), stream); err != nil {
+		s.Drop(object)
+		return err
+	}
+	return stream.SendAndClose(&workpb.CreateObjectResponse{})
+}
+
+// receiveCopy writes a first chunk and the rest of its stream. It keeps the file only if the stream ends cleanly.
+func (w *fileWriter) receiveCopy(chunk []byte, stream workpb.StoreService_CreateObjectServer) error {
+	for {
+		if err := w.append(chunk); err != nil {
+			return err
+		}
+		next, err := stream.Recv()
+		if err == io.EOF {
+			return w.server.keep(w.file)
+		}
+		if err != nil {
+			return err
+		}
+		chunk = next.GetData()
+	}
+}
+
+// Repair uploads outputs whose other copy is lost, and keeps serving them. It tries until each output is in the store
+// or no longer needed, or until ctx ends.
+func (s *Server) Repair(ctx context.Context, objects []string) {
+	for {
+		err := s.tryRepair(ctx, objects)
+		if err == nil || ctx.Err() != nil {
+			return
+		}
+		s.config.Logger.Warn("the last copy of an output can't be uploaded to the store, and will be tried again", "error", err)
+		select {
+		case <-time.After(repairRetryDelay):
+		case <-ctx.Done():
+			return
+		}
+	}
+}
+
+func (s *Server) tryRepair(ctx context.Context, objects []string) error {
+	s.repairing.Lock()
+	defer s.repairing.Unlock()
+	var group errgroup.Group
+	group.SetLimit(uploads)
+	for _, object := range objects {
+		f := s.wholeFile(object)
+		if f == nil {
+			continue
+		}
+		group.Go(func() error {
+			err := s.upload(ctx, f)
+			if errors.Is(err, fs.ErrPermission) { // the job no longer needs the output
+				return nil
+			}
+			return err
+		})
+	}
+	return group.Wait()
+}

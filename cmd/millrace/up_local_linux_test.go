@@ -140,8 +140,8 @@ def f(name): return os.path.basename(sys.prefix if name == "prefix" else os.gete
 
 	// The folder in which the cluster was started must not supply modules to a function that comes from elsewhere.
 	c.write("colorsys.py", "raise SystemExit('planted')")
-	c.write("job.json", `{"stages": [{"python": "<script>:f", "python_options": {"module": "import colorsys\nf = str"}}]}`)
-	c.done(c.submit("--job", "job.json", ":::", "a"), "line\na\n")
+	c.write("job.yaml", `{"stages": [{"python": "<script>:f", "python_options": {"module": "import colorsys\nf = str"}}]}`)
+	c.done(c.submit("job.yaml", ":::", "a"), "line\na\n")
 
 	c.write("token", c.run("admin", "token", "create", "--role=client", "--name=ben").stdout)
 	c.env = []string{"XDG_STATE_HOME=" + t.TempDir()}

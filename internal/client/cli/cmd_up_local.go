@@ -39,9 +39,9 @@ when the command exits.
 
 The cluster is private: it runs only your jobs, and starts programs as millrace
 run does, with your environment and home folder and without a sandbox. With
---server, or a flag that names users or restricts programs, such as --only-for,
---allow-command or --sandbox on, the workers confine programs like those of any
-other pool, and can serve other users.`,
+--server, --only-for, --allow-command, --sandbox on or auto, or a read-only data
+root, the workers confine programs like those of any other pool, and can serve
+other users.`,
 		Example: `  millrace up local --workers 3
   millrace up local --workers 8 --slots 1 --data-root /data`,
 		Args: cobra.NoArgs,
@@ -98,8 +98,7 @@ func (o *upOptions) fillLocalDefaults(cores int, memoryBytes int64) {
 	// Unconfined programs load code from the data roots, such as a .venv or the project's modules. Even SQL can write
 	// there, so workers that run such programs must refuse all jobs of other users.
 	wantsSandbox := w.Programs.Sandbox == box.On || w.Programs.Sandbox == box.Auto
-	namesUsers := w.Owner != "" || len(w.OnlyFor) > 0
 	restrictsPrograms := len(w.AllowCommands) > 0 ||
 		slices.ContainsFunc(w.DataRoots, func(root string) bool { return strings.HasSuffix(root, ":ro") })
-	o.isPrivate = !wantsSandbox && !namesUsers && !restrictsPrograms
+	o.isPrivate = !wantsSandbox && len(w.OnlyFor) == 0 && !restrictsPrograms
 }

@@ -36,7 +36,7 @@ func TestUpLocal_IsPrivateUnlessSharedOrSandboxed(t *testing.T) {
 	t.Parallel()
 	for flags, want := range map[string]bool{
 		"": true, "--sandbox=off": true, "--listen=:7400 --python-env=default=.venv": true,
-		"--owner=ben": false, "--data-root=in:ro": false, "--allow-env=A --allow-read=/srv": true,
+		"--owner=ann": true, "--data-root=in:ro": false, "--allow-env=A --allow-read=/srv": true,
 		"--sandbox=on": false, "--sandbox=auto": false, "--allow-command=wc": false,
 		"--server=other": false, "--only-for=ann --sandbox=off": false,
 	} {

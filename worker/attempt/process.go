@@ -96,7 +96,7 @@ func (r *Runner) process(
 	return b.finish(ctx, cmp.Or(b.wider.failure(), err), out, name, links[len(links)-1].Headed)
 }
 
-// sortMemoryShare is the fraction of an attempt's memory, one part in this many, in which its output is sorted.
+// An attempt sorts its output in 1/sortMemoryShare of its memory.
 const sortMemoryShare = 8
 
 // configureShuffle chooses the codec of a keyed output, and sets memory aside for sorting its rows by partition.

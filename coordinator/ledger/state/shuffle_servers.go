@@ -10,8 +10,8 @@ import (
 
 // A shuffle server is a worker that keeps its keyed outputs on its own disk. See package exchange.
 
-// MaxLostShuffleServers is how often a job starts again for a lost shuffle server. Its next run keeps all outputs in the store, so
-// the job ends even if workers are lost faster than it can run.
+// MaxLostShuffleServers is how often a job starts again after losing both copies of an output. Its next run keeps all
+// outputs in the store, so the job ends even if workers are lost faster than it can run.
 const MaxLostShuffleServers = 2
 
 // MayHold reports whether a stage's outputs may stay on the workers that produce them. Outputs that a client or a

@@ -119,7 +119,7 @@ type Job struct {
 	// RestartedBy is the failure that made the job restart with wider column types, or nil.
 	RestartedBy        *pb.Failure
 	LostShuffleServer  string // the last worker whose lost outputs made the job start again; may be empty
-	LostShuffleServers uint32 // how often the job has started again for a lost shuffle server
+	LostShuffleServers uint32 // how often the job has started again after losing both copies of an output
 	// RestartedAt has the table snapshots that the job read before it restarted. The new plan reads the same
 	// snapshots.
 	RestartedAt []*workpb.LakeSnapshot

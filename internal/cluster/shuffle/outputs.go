@@ -61,12 +61,13 @@ func (o *Outputs) connect(key peerKey) *peer {
 func heldInputs(lease *workpb.Lease) (held map[string][]*workpb.ShuffleServer) {
 	note := func(outputs []*workpb.Output) {
 		for _, o := range outputs {
-			if o.GetShuffleServer() != nil && held == nil {
+			if o.GetShuffleServer() == nil {
+				continue
+			}
+			if held == nil {
 				held = map[string][]*workpb.ShuffleServer{}
 			}
-			if o.GetShuffleServer() != nil {
-				held[o.GetObject()] = []*workpb.ShuffleServer{o.ShuffleServer}
-			}
+			held[o.GetObject()] = []*workpb.ShuffleServer{o.ShuffleServer}
 			if o.GetPartner() != nil {
 				held[o.GetObject()] = append(held[o.GetObject()], o.Partner)
 			}

@@ -45,7 +45,7 @@ type peer struct {
 type peerKey struct {
 	address     string
 	incarnation uint64
-	// Copies have their own connection. Otherwise they could take all of its streams (see maxReads), while the
+	// Copies have their own connection. Otherwise they could take all of its streams (see maxStreams), while the
 	// attempts that write them wait to read.
 	sendsCopies bool
 }

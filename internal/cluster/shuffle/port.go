@@ -66,8 +66,8 @@ func Secured(listen string, keys *identity.Reloader) Network {
 
 const (
 	maxHandshakes = 1_024
-	// maxReads limits the open reads of one connection. Further reads wait on the reader's side.
-	maxReads = 64
+	// maxStreams limits the open reads or copies of one connection. Further calls wait on the caller's side.
+	maxStreams = 64
 	// maxRequestBytes leaves room for an object's name, a lease and a chunk of a copy.
 	maxRequestBytes = 16<<10 + copyChunkBytes
 	// allowedFor is how long the coordinator's permission for a reader is cached. A ban can take this long to have
@@ -119,7 +119,7 @@ func (s *Server) openPort() (*port, error) {
 	p := &port{
 		listener: at,
 		server: grpc.NewServer(grpc.Creds(s.config.Server), grpc.StatsHandler(connections{limited, files / 4}),
-			grpc.MaxConcurrentStreams(maxReads), grpc.MaxRecvMsgSize(maxRequestBytes),
+			grpc.MaxConcurrentStreams(maxStreams), grpc.MaxRecvMsgSize(maxRequestBytes),
 			grpc.StaticStreamWindowSize(copyWindowBytes), grpc.StaticConnWindowSize(4*copyWindowBytes),
 			grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: pingAfter / 2})),
 	}

@@ -343,7 +343,7 @@ func (s *Server) move(ctx context.Context, files []*file) bool {
 			if err == nil {
 				s.Drop(f.object)
 			} else if ctx.Err() == nil {
-				s.config.Logger.Warn("an output can't be moved to the store, so its job may start again", "object", f.object, "error", err)
+				s.config.Logger.Warn("an output can't be moved to the store", "object", f.object, "error", err)
 			}
 			if errors.Is(err, remote.ErrTransferAbandoned) {
 				abandon()

@@ -101,7 +101,7 @@ var (
 	Restarted = row("restarted", Warning,
 		"started again: $reasons; $1 avoids the second run", both(set("source.types", "$types"), timeFormat))
 	LostShuffleServer = row("lost_shuffle_server", Notice,
-		"started again, because worker $worker was lost along with its shuffle data")
+		"started again, because both copies of some shuffle data from worker $worker were lost")
 	LostShuffleServers = row("lost_shuffle_servers", Notice,
 		"started again twice, because workers were lost along with their shuffle data (most "+
 			"recently $worker); this run writes its shuffle data to the store")

@@ -19,8 +19,8 @@ var links = [...]struct{ name, advice string }{
 	workpb.Link_LINK_COORDINATOR: {"the link to the coordinator, which carries their outputs and uploaded files",
 		"Give the coordinator a bucket as --store that the workers can reach, and put large input there instead of uploading it. " +
 			"Outputs of programs and functions always use this link. " +
-			"Shuffle data passes through the coordinator only after the job has lost two workers, " +
-			"or if a worker is draining, is out of disk space, or can't be reached at its --exchange-port."},
+			"Shuffle data passes through the coordinator only after the job has restarted twice, " +
+			"or if a worker has no partner, is lost or draining, is out of disk space, or can't be reached at its --exchange-port."},
 	workpb.Link_LINK_STORE: {"the link to the store",
 		"Use a --store that is nearer to the workers, or has more bandwidth. Filter or aggregate earlier, so that less data goes there."},
 	workpb.Link_LINK_ORIGIN: {"the link to the machine that runs --ssh, which has the job's files",

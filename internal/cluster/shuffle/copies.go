@@ -28,17 +28,32 @@ const (
 	repairRetryDelay = 5 * time.Second
 )
 
+// copyStallTimeout is how long a partner may accept no data. Keepalive doesn't detect a stuck disk, because the partner
+// still answers pings. The timeout exceeds askWithin, so that a coordinator's outage isn't blamed on the partner.
+var copyStallTimeout = 30 * time.Second
+
 // copySender sends a file to the partner while the file is being written. It reads from the disk, so that a slow
 // partner neither stalls the query nor makes the producer buffer its output.
 type copySender struct {
 	sizes  chan int64 // the file's latest size; closed only if the file is complete
 	result chan error
+	stall  *time.Timer // runs while send waits for the partner
 }
 
 // startCopy starts to send a file. If ctx ends before finish is called, the partner discards what it has received.
 func startCopy(ctx context.Context, partner *peer, object string, disk io.ReaderAt) *copySender {
 	c := &copySender{sizes: make(chan int64, 1), result: make(chan error, 1)}
-	go func() { c.result <- c.send(ctx, partner, object, disk) }()
+	go func() {
+		ctx, cancel := context.WithCancelCause(ctx)
+		defer cancel(nil)
+		c.stall = time.AfterFunc(copyStallTimeout, func() { cancel(errNoConnection) })
+		defer c.stall.Stop()
+		err := c.send(ctx, partner, object, disk)
+		if err != nil && ctx.Err() != nil {
+			err = context.Cause(ctx)
+		}
+		c.result <- err
+	}()
 	return c
 }
 
@@ -70,6 +85,7 @@ func (c *copySender) send(ctx context.Context, partner *peer, object string, dis
 	chunk := make([]byte, copyChunkBytes)
 	var sent, size int64
 	for isGrowing := true; isGrowing; {
+		c.stall.Stop()
 		select {
 		case size, isGrowing = <-c.sizes:
 		case <-ctx.Done():
@@ -80,6 +96,7 @@ func (c *copySender) send(ctx context.Context, partner *peer, object string, dis
 			if _, err := disk.ReadAt(request.Data, sent); err != nil {
 				return err
 			}
+			c.stall.Reset(copyStallTimeout)
 			if err := stream.Send(request); err != nil {
 				return errors.Join(err, stream.RecvMsg(&workpb.CreateObjectResponse{}))
 			}
@@ -87,6 +104,7 @@ func (c *copySender) send(ctx context.Context, partner *peer, object string, dis
 			request = &workpb.CreateObjectRequest{}
 		}
 	}
+	c.stall.Reset(copyStallTimeout)
 	_, err = stream.CloseAndRecv()
 	return err
 }

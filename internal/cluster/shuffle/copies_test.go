@@ -9,6 +9,7 @@ import (
 	"os"
 	"slices"
 	"testing"
+	"time"
 
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
@@ -69,6 +70,27 @@ func TestCreate_UsesTheStoreIfThePartnerFails(t *testing.T) {
 			}
 			s.wantContent(s.store)
 		})
+	}
+}
+
+func TestCreate_ReportsAPartnerWithAStuckDisk(t *testing.T) {
+	defer func(before time.Duration) { copyStallTimeout = before }(copyStallTimeout)
+	copyStallTimeout = 100 * time.Millisecond
+	s := newSite(t)
+	partner := s.partner(len(content))
+	partner.config.Free = func() int64 {
+		<-t.Context().Done()
+		return 0
+	}
+	outcome := must.Get(s.produce(s.worker("producer", len(content)), partner, 0, bytes.NewReader(content)))
+	if outcome.UnreachablePartner == nil {
+		t.Errorf("got %v", outcome)
+	}
+	s.wantContent(s.store)
+
+	partner.Leave(t.Context())
+	if partner.Holds() {
+		t.Error("the unfinished copy delays a drain")
 	}
 }
 

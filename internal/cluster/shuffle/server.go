@@ -317,7 +317,15 @@ func (s *Server) Leave(ctx context.Context) {
 	s.mu.Lock()
 	s.leaving = true
 	files := s.wholeFiles(0)
+	var incoming []string // these can no longer be kept, and a frozen producer would never end them
+	for object, f := range s.files {
+		if f.isCopy && !f.whole {
+			incoming = append(incoming, object)
+		}
+	}
 	s.mu.Unlock()
+
+	s.Drop(incoming...)
 	s.move(ctx, files)
 }
 

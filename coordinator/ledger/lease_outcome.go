@@ -53,7 +53,9 @@ func (l *Ledger) outcome(worker *workers.Worker, o *workpb.Outcome) {
 	if lease != nil {
 		l.returnRecords(lease, o.ReturnedFrom)
 		l.noteLink(lease, o.LinkWait, elapsed)
-		l.suspendPartner(lease, o.UnreachablePartner)
+		if o.UnreachablePartner != nil {
+			l.suspendPartner(lease)
+		}
 	}
 	refused := ""
 	if plan.Succeeded(o.Class) {

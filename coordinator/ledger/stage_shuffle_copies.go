@@ -84,8 +84,8 @@ func pairWorkers(members []*workers.Worker) map[plan.WorkerID]*workers.Worker {
 // suspendPartner handles a partner that is alive, but to which a producer could not connect, usually because of a
 // firewall. Readers would wait for that worker in every stage, so it must move its outputs to the store, after which
 // it refuses copies for a while. The job continues meanwhile, because each of those outputs has another copy.
-func (l *Ledger) suspendPartner(lease *lease, unreachable *workpb.ShuffleServer) {
-	if partner := l.attachedProcess(unreachable); partner != nil && acceptsCopies(partner) && partner.IsHeard(l.now) {
+func (l *Ledger) suspendPartner(lease *lease) {
+	if partner := l.attachedProcess(lease.partner); partner != nil && acceptsCopies(partner) && partner.IsHeard(l.now) {
 		l.fleet.SetRefusesCopies(partner, true)
 		l.order(Migrate{partner.Worker, partner.Session, lease.batch.stage.job.ID, lease.worker.Worker})
 	}
@@ -166,12 +166,13 @@ func (l *Ledger) attachedProcess(server *workpb.ShuffleServer) *workers.Worker {
 	return worker
 }
 
-// isProcessGone reports whether a shuffle server is forgotten, dead, or replaced by a new process. A draining worker
-// counts as gone too, because it discards the copies whose outputs have not been accepted yet.
+// isProcessGone reports whether a shuffle server is forgotten, dead, or replaced by a new process. A worker that
+// drains or refuses copies counts as gone too, because it may discard those whose outputs have not been accepted yet.
 func (l *Ledger) isProcessGone(server *workpb.ShuffleServer) bool {
 	worker := l.fleet.Get(plan.WorkerID(server.GetWorker()))
-	if worker == nil || !worker.Expected || worker.Draining || worker.Dead(l.now) {
+	if worker == nil || !worker.Expected || worker.Dead(l.now) {
 		return true
 	}
-	return worker.Session != 0 && worker.Incarnation != server.GetIncarnation()
+	isReplaced := worker.Session != 0 && worker.Incarnation != server.GetIncarnation()
+	return isReplaced || worker.Draining || worker.RefusesCopies
 }

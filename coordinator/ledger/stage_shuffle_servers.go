@@ -20,6 +20,10 @@ type migration struct {
 	session plan.SessionID // the session to which the order was sent; 0 for none
 	over    bool           // the shuffle server has answered, or is gone
 	lease   uint64         // the latest lease number at the time when the request ended
+
+	// A request that ended without an answer is repeated if its worker returns, but only once, so that a worker that
+	// keeps disappearing can't stall the job.
+	isAnswered, isRepeated bool
 }
 
 // migrationOf returns the job's migration request to the given worker, or nil.
@@ -45,6 +49,15 @@ func (l *Ledger) shuffleServersUnreachable(lease *lease, o *workpb.Outcome) {
 	job := lease.batch.stage.job
 	missed := plan.WorkerID(o.UnreachableShuffleServers[0])
 	shuffleServers := job.ShuffleServers()
+	// If the job was already waiting for a shuffle server, a timer is already set.
+	wasWaiting := job.awaitedShuffleServer() != nil
+	for _, m := range job.migrations {
+		mayRepeat := m.over && !m.isAnswered && !m.isRepeated
+		if mayRepeat && l.mayAnswerMigration(l.fleet.Get(m.worker)) {
+			*m = migration{worker: m.worker, reader: m.reader, isRepeated: true}
+		}
+	}
+
 	mayStillMigrate := func(name string) bool {
 		m := job.migrationOf(plan.WorkerID(name))
 		return shuffleServers[plan.WorkerID(name)] && (m == nil || !l.cameAfter(lease, m))
@@ -53,8 +66,7 @@ func (l *Ledger) shuffleServersUnreachable(lease *lease, o *workpb.Outcome) {
 		l.restartAfter(lease, o, &facts.JobRestarted{LostShuffleServer: string(missed)})
 		return
 	}
-	// If the job was already waiting for a shuffle server, a timer is already set.
-	wasWaiting := job.awaitedShuffleServer() != nil
+
 	for _, name := range o.UnreachableShuffleServers {
 		if worker := plan.WorkerID(name); shuffleServers[worker] && job.migrationOf(worker) == nil {
 			job.migrations = append(job.migrations, &migration{worker: worker, reader: lease.worker.Worker})
@@ -78,7 +90,7 @@ func (l *Ledger) askShuffleServers(job *job) {
 	for _, m := range job.migrations {
 		switch worker := l.fleet.Get(m.worker); {
 		case m.over:
-		case worker == nil || worker.Dead(l.now) || l.now >= max(silentSince(worker), l.resumedAt).Add(l.cfg.Fleet.Lease):
+		case !l.mayAnswerMigration(worker):
 			l.endMigration(job, m)
 		case worker.Attached && worker.Session != m.session:
 			m.session = worker.Session
@@ -88,6 +100,11 @@ func (l *Ledger) askShuffleServers(job *job) {
 	if job.awaitedShuffleServer() != nil {
 		l.scheduleJob(job, l.now.Add(l.cfg.Fleet.Heartbeat), l.askShuffleServers)
 	}
+}
+
+// mayAnswerMigration reports whether a worker, which may be nil, is worth waiting for.
+func (l *Ledger) mayAnswerMigration(worker *workers.Worker) bool {
+	return worker != nil && !worker.Dead(l.now) && l.now < max(silentSince(worker), l.resumedAt).Add(l.cfg.Fleet.Lease)
 }
 
 // silentSince returns when a shuffle server last had a session that could deliver an answer.
@@ -101,6 +118,7 @@ func silentSince(worker *workers.Worker) plan.Time {
 func (l *Ledger) migrated(e Migrated) {
 	if job := l.jobs[e.Job]; job != nil {
 		if m := job.migrationOf(e.Worker); m != nil && !m.over && m.session == e.Session {
+			m.isAnswered = true
 			l.endMigration(job, m)
 		}
 	}

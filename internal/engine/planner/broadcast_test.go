@@ -17,7 +17,8 @@ import (
 )
 
 // writeOrderedTable writes a Parquet table that is large enough for a shuffle. Its files are in the order of every
-// key except `unordered`. The column `moment` has the given type.
+// key except `unordered`, but their numbers aren't padded, so file 2 is listed after file 10.
+// The column `moment` has the given type.
 func writeOrderedTable(t *testing.T, name string, files int, momentType string) {
 	db, err := duckdb.OpenUnlocked()
 	if err != nil {
@@ -27,7 +28,7 @@ func writeOrderedTable(t *testing.T, name string, files int, momentType string) 
 	err = db.Exec(t.Context(), fmt.Sprintf(`SET threads = 1; COPY (
 		SELECT i - 5000 AS id, i::INTEGER AS narrow, DATE '1960-01-01' + i::INTEGER AS day, day::TIMESTAMP AS micros,
 			micros::TIMESTAMP_NS AS nanos, micros::TIMESTAMPTZ AS zoned, micros::%s AS moment, i * 7919 %% 16000 AS unordered,
-			repeat('x', 1000) || i AS padding, 1000 + i * %d // 16000 AS file
+			repeat('x', 1000) || i AS padding, i * %d // 16000 AS file
 		FROM range(16000) r(i)) TO '%s' (FORMAT parquet, COMPRESSION uncompressed, PARTITION_BY file)`, momentType, files, name))
 	if err != nil {
 		t.Fatal(err)

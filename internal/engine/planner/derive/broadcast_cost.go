@@ -63,9 +63,10 @@ func (r *Relation) keyRangesOf(column int) []KeyRange {
 	return r.KeyRanges(r.Columns[column].GetName())
 }
 
-// overlapFractions divides the split table's files into batches. It returns the largest fraction of the broadcast
-// table that a batch reads, and the largest that a batch joins. It assumes files of equal size with evenly spread keys.
-func overlapFractions(split, broadcast []KeyRange, batches int) (maxRead, maxJoined float64) {
+// overlapFractions divides the split table's files into batches. It returns the fractions of the broadcast table
+// that the average batch reads and joins. The worst batch would be misleading, because one outlying key, or a listing
+// in which data_2 follows data_19, widens only some batches. It assumes files of equal size with evenly spread keys.
+func overlapFractions(split, broadcast []KeyRange, batches int) (meanRead, meanJoined float64) {
 	if len(split) == 0 || len(broadcast) == 0 {
 		return 1, 1
 	}
@@ -82,8 +83,9 @@ func overlapFractions(split, broadcast []KeyRange, batches int) (maxRead, maxJoi
 				joined += common.width() / file.width()
 			}
 		}
-		maxRead = max(maxRead, read/float64(len(broadcast)))
-		maxJoined = max(maxJoined, joined/float64(len(broadcast)))
+		weight := float64(len(files)) / float64(len(split))
+		meanRead += weight * read / float64(len(broadcast))
+		meanJoined += weight * joined / float64(len(broadcast))
 	}
-	return maxRead, maxJoined
+	return meanRead, meanJoined
 }

@@ -36,9 +36,12 @@ func (w *world) makeShuffleServers() {
 		}
 		c.def.settings.Once = c.def.settings.Once || w.chance(0.5)
 	}
+	for len(w.workers) < 5 { // so that partners remain after a loss
+		w.addWorker(2)
+	}
 	for _, k := range w.workers {
-		k.holds = w.chance(0.8)
-		k.portClosed = w.chance(0.25)
+		k.holds = w.chance(0.9)
+		k.portClosed = w.chance(0.1)
 	}
 }
 
@@ -124,7 +127,8 @@ func (k *worker) save(a *attempt, out *workpb.Output, data []byte) {
 	k.addFile(out.Object)
 	out.ShuffleServer = &workpb.ShuffleServer{Address: k.address(), Incarnation: k.incarnation}
 	// A faulty or older worker reports without a complete second copy, which the ledger must refuse.
-	if !k.w.params.faultless && !k.w.params.steady && k.w.fails(0.1) {
+	skipsCopy := k.w.fails(0.05) || a.Kind == plan.KindMerge && k.w.chance(0.4)
+	if skipsCopy && !k.w.params.faultless && !k.w.params.steady {
 		return
 	}
 	partner.addFile(out.Object)
@@ -276,6 +280,10 @@ func (b *checker) checkCopies(l *leader, d *ledger.Decision) {
 	}
 	for _, job := range l.ledger.State().Jobs {
 		for o := range job.HeldOutputs() {
+			// A client's polls would rarely fall into this short time.
+			if !job.Phase.Over() && job.Result() != nil && !job.MayLoseResult() {
+				b.fail("a client could get rows of job %d, which still needs its shuffle servers", job.ID)
+			}
 			if o.Partner != nil && !job.Phase.Over() {
 				b.checkRepair(l, o.Object, o.ShuffleServer, o.Partner)
 				b.checkRepair(l, o.Object, o.Partner, o.ShuffleServer)
@@ -329,11 +337,11 @@ func (b *checker) checkHeld(j *jobModel, f *facts.RangeDone) {
 		b.fail("%v is held, but its job can't start again", plan.RangeOf(f.Range))
 	}
 	j.stages[f.Range.Stage-1].held = true
-	b.w.killBothCopies(f.Output, 0.03)
+	b.w.killBothCopies(f.Output, 0.15)
 	// A job that has lost one output rarely loses another by chance.
 	if j.lostShuffleServers == 1 {
 		b.w.note("held output after a restart")
-		b.w.killBothCopies(f.Output, 0.3)
+		b.w.killBothCopies(f.Output, 1)
 	}
 }
 

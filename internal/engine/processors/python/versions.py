@@ -13,7 +13,7 @@ def frames_of(error):
     return frames
 
 
-def package_of(module_name):
+def top_level_name(module_name):
     return str(module_name).partition(".")[0]
 
 
@@ -31,7 +31,7 @@ def involved_packages(error):
             versions[error.name] = None
 
     distributions = getattr(metadata, "packages_distributions", dict)()  # new in Python 3.10
-    for name in dict.fromkeys(map(package_of, names)):
+    for name in dict.fromkeys(map(top_level_name, names)):
         try:
             if name.isidentifier() and name not in ("millrace", "cloudpickle"):  # these two come with the job
                 versions.setdefault(name, metadata.version(distributions.get(name, [name])[0]))
@@ -50,7 +50,7 @@ def blames_packages(error):
     from opcode import opname
     for frame, offset in frames_of(error):
         if opname[frame.f_code.co_code[offset]] in ("IMPORT_NAME", "IMPORT_FROM"):
-            return package_of(frame.f_globals.get("__name__")) not in involved_packages(error)
+            return top_level_name(frame.f_globals.get("__name__")) not in involved_packages(error)
     return False
 
 

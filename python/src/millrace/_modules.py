@@ -11,7 +11,7 @@ import itertools
 import json
 import os
 import sys
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from importlib.machinery import ModuleSpec
 from pathlib import Path
 from types import FunctionType, ModuleType
@@ -22,11 +22,13 @@ _STUBS = "millrace.v1"
 _MOST_LOADED = 100  # modules; an editable install may have thousands
 
 
-def travelling(imports: Iterable[str], tools: Collection[str] = _TOOLS) -> dict[str, tuple[str, bytes]]:
+def travelling(
+    imports: Iterable[str], tools: Collection[str] = _TOOLS, skip: Callable[[str], bool] = lambda _: False
+) -> dict[str, tuple[str, bytes]]:
     """Returns the path and the source of each own module that some imports need, also indirectly.
 
     The packages in `tools` are included although they are installed. The gRPC stubs would double the size of
-    each job, so they are included only if an import names them.
+    each job, so they are included only if an import names them. An import is ignored if `skip` accepts it.
     """
     modules: dict[str, tuple[str, bytes]] = {}
     waiting, seen = ["cloudpickle", *imports], set()
@@ -35,7 +37,7 @@ def travelling(imports: Iterable[str], tools: Collection[str] = _TOOLS) -> dict[
         full_name = waiting.pop()
         needs_stubs |= full_name.startswith(_STUBS)
         name = full_name.partition(".")[0]
-        if name in seen or _is_unrelated_folder(full_name):
+        if name in seen or skip(full_name):
             continue
         seen.add(name)
         if name in tools:
@@ -101,7 +103,7 @@ def plan_shipment(imports: Iterable[str]) -> Shipment:
     """Returns the modules to send for some imports, and warns about those that must be installed."""
     from ._pack import warn
 
-    modules, shipment = travelling(imports), Shipment({}, {})
+    modules, shipment = travelling(imports, skip=_is_unrelated_folder), Shipment({}, {})
     for top, names in itertools.groupby(modules, lambda name: name.partition(".")[0]):
         package = {name: modules[name] for name in names}
         if top in _TOOLS:

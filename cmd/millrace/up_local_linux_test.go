@@ -140,8 +140,10 @@ def f(name): return os.path.basename(sys.prefix if name == "prefix" else os.gete
 
 	// The folder in which the cluster was started must not supply modules to a function that comes from elsewhere.
 	c.write("colorsys.py", "raise SystemExit('planted')")
-	c.write("job.yaml", `{"stages": [{"python": "<script>:f", "python_options": {"module": "import colorsys\nf = str"}}]}`)
-	c.done(c.submit("job.yaml", ":::", "a"), "line\na\n")
+	c.write("project/a.txt", "a\n")
+	c.write("job.yaml", `{"source": {"files": ["project/a.txt"]},
+		"stages": [{"python": "<script>:f", "python_options": {"module": "import colorsys\nf = str"}}]}`)
+	c.done(c.submit("job.yaml"), "line\na\n")
 
 	c.write("token", c.run("admin", "token", "create", "--role=client", "--name=ben").stdout)
 	c.env = []string{"XDG_STATE_HOME=" + t.TempDir()}

@@ -3,7 +3,7 @@
 SEEDS ?= 10000
 TOOL = go tool -modfile=scripts/tools/go.mod
 
-# These targets and .ci/run use the same Go flags, so that they share compiled packages.
+# These targets and the demo use the same Go flags, so that they share compiled packages.
 TEST_TARGETS = test skipped long long-cli smoke race race-quick sim sim-compare combos sequences routines attacks tpc rounds buckets tables \
 	inputs pools vm fleet chaos streams alerts large upgrade fuzz lint proto nocgo macos python pythons notebook pictures test-env
 
@@ -14,10 +14,13 @@ TEST_GOFLAGS = '-gcflags=all=-l -dwarf=false' -gcflags=std=-dwarf=false -gcflags
 TEST_GOFLAGS += -trimpath -buildvcs=false -tags=netgo,osusergo
 # `make lint` runs vet, so the tests need not repeat it.
 TEST_GOFLAGS += -vet=off -timeout=60m
-# Linking is the largest cost of the quick tests, so use a faster linker if it is installed.
-TEST_GOFLAGS += $(if $(shell command -v mold),'-ldflags=-w -extldflags=-fuse-ld=mold')
+# The compiler and the linker collect garbage less often. The tests don't inherit this, since some measure memory.
+TEST_GOFLAGS += '-toolexec=env GOGC=400'
+# Linking is the largest cost of the quick tests, so use a faster linker if one is installed.
+FAST_LINKER := $(if $(shell command -v ld.mold),mold,$(if $(shell command -v ld.gold),gold))
+TEST_GOFLAGS += '-ldflags=-w$(if $(FAST_LINKER), -extldflags=-fuse-ld=$(FAST_LINKER))'
 
-$(TEST_TARGETS): export GOFLAGS := $(shell go env GOFLAGS) $(TEST_GOFLAGS)
+demo $(TEST_TARGETS): export GOFLAGS := $(shell go env GOFLAGS 2>/dev/null) $(TEST_GOFLAGS)
 # .ci/install puts some tools into this folder.
 $(TEST_TARGETS): export PATH := $(PATH):$(HOME)/.cache/millrace/tools/bin
 # Avoid UTC, in which a time with a zone looks the same as one without.
@@ -28,12 +31,23 @@ $(TEST_TARGETS): export TEST_CORPUS ?= $(realpath ../shared/data)
 export GORACE ?= atexit_sleep_ms=0
 
 .DEFAULT_GOAL := help
-.PHONY: $(TEST_TARGETS) help build release image generate macos-sql wheel bench check
+.PHONY: $(TEST_TARGETS) help compilers demo build release image generate macos-sql wheel bench check
 
 help: ## Print this help.
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "make %-11s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
-build: ## Build the binary into bin/.
+# Without a C compiler, Go silently turns cgo off, and the binary would have no SQL.
+compilers:
+	@command -v go >/dev/null || { echo "Go is not installed; get version 1.26 or later from https://go.dev/dl" >&2; exit 1; }
+	@[ "$$CGO_ENABLED" = 0 ] || for compiler in "$$(go env CC)" "$$(go env CXX)"; do $$compiler --version >/dev/null 2>&1 || \
+		{ echo "cannot run the compiler $$compiler, which SQL needs; install g++, or set CC and CXX to other compilers" >&2; exit 1; }; done
+
+demo: compilers ## Run a job on a local cluster, kill a worker, add another, and check the result.
+	@echo "Building bin/demo/millrace. The first build takes several minutes."
+	go build -o bin/demo/millrace ./cmd/millrace
+	@PATH="$(CURDIR)/bin/demo:$$PATH" scripts/demo bin/demo/report.html
+
+build: compilers ## Build the optimized binary into bin/.
 	go build -o bin/millrace ./cmd/millrace
 
 release: ## Build archives, wheels and Debian packages for Linux into dist/ (ARCH=amd64 for one).
@@ -42,8 +56,9 @@ release: ## Build archives, wheels and Debian packages for Linux into dist/ (ARC
 image: ## Build a container image without a daemon (IMAGE=name to push, BASE=image, PROGRAM=file).
 	scripts/image
 
-test: ## Run the quick tests.
-	go test ./...
+# go test prints results in the order of its arguments, and tests a package only once.
+test: compilers ## Run the quick tests, beginning with the coordinator, the worker and real clusters.
+	go test ./coordinator/... ./worker/... ./cmd/millrace ./internal/cluster/... ./...
 
 test-env: ## Print the variables of the test targets for eval, so that a plain go test shares their compiled packages.
 	@bash -c 'declare -p GOFLAGS PATH TZ TEST_CORPUS'

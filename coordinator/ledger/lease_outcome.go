@@ -283,7 +283,7 @@ func (l *Ledger) rangeDone(stage *stage, worker *workers.Worker, o *workpb.Outco
 	}
 	l.historyDone(stage, worker.Worker, o)
 	l.record(f)
-	l.claimCopy(job, o)
+	l.claimCopyAndRepair(job, o)
 	l.dropLosingCopies(job)
 	if stage.role == roleStream {
 		stage.requiredFacts = l.state.Facts // the next batch depends on this one's output

@@ -107,8 +107,8 @@ func (j *job) noteUnclaimedCopy(lease *lease) {
 	}
 }
 
-// claimCopy keeps the partner's copy of an accepted output.
-func (l *Ledger) claimCopy(job *job, o *workpb.Outcome) {
+// claimCopyAndRepair keeps the partner's copy of an accepted output, and repairs the output if a copy is already lost.
+func (l *Ledger) claimCopyAndRepair(job *job, o *workpb.Outcome) {
 	if o.Output.GetPartner() == nil {
 		return
 	}
@@ -149,10 +149,10 @@ func (l *Ledger) repairOutputsOf(id plan.WorkerID) {
 // repairOutput asks for the remaining copy of an output to be uploaded, if the other one is lost. If both are lost,
 // the output may be in the store already, so only a reader can tell whether the job must restart.
 func (l *Ledger) repairOutput(o *workpb.Output) {
-	if producer := l.attachedProcess(o.ShuffleServer); producer != nil && l.isProcessGone(o.Partner) {
+	if producer := l.attachedProcess(o.ShuffleServer); producer != nil && l.mayHaveLostCopies(o.Partner) {
 		l.order(Repair{producer.Worker, producer.Session, o.Object})
 	}
-	if partner := l.attachedProcess(o.Partner); partner != nil && l.isProcessGone(o.ShuffleServer) {
+	if partner := l.attachedProcess(o.Partner); partner != nil && l.mayHaveLostCopies(o.ShuffleServer) {
 		l.order(Repair{partner.Worker, partner.Session, o.Object})
 	}
 }
@@ -166,9 +166,9 @@ func (l *Ledger) attachedProcess(server *workpb.ShuffleServer) *workers.Worker {
 	return worker
 }
 
-// isProcessGone reports whether a shuffle server is forgotten, dead, or replaced by a new process. A worker that
-// drains or refuses copies counts as gone too, because it may discard those whose outputs have not been accepted yet.
-func (l *Ledger) isProcessGone(server *workpb.ShuffleServer) bool {
+// mayHaveLostCopies reports whether a shuffle server is forgotten, dead, or replaced by a new process. It is also true
+// for a worker that drains or refuses copies, which may discard those whose outputs have not been accepted yet.
+func (l *Ledger) mayHaveLostCopies(server *workpb.ShuffleServer) bool {
 	worker := l.fleet.Get(plan.WorkerID(server.GetWorker()))
 	if worker == nil || !worker.Expected || worker.Dead(l.now) {
 		return true

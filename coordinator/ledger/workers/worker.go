@@ -40,7 +40,7 @@ type Worker struct {
 	UsedMemory int64
 	// DiskFull means that the worker's own check has failed at its last heartbeat.
 	DiskFull bool
-	// RefusesCopies means that the worker currently keeps no shuffle outputs on its disk.
+	// RefusesCopies means that the worker currently keeps no new shuffle outputs on its disk.
 	RefusesCopies bool
 
 	gossipState     pb.GossipState

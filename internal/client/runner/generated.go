@@ -42,7 +42,6 @@ func sendsModules(stage *pb.Stage) bool { return jobspec.Directive(stage, "modul
 // result includes those of the named files, from --upload-file, that are inside one of the packages. If a module
 // might locate them through __file__, it includes all of them.
 func selectModuleFiles(selection *outline.Selection, spec *pb.JobSpec, named []string) (files []string, _ error) {
-	usesFile := false
 	for _, stage := range jobspec.Stages(spec) {
 		if !sendsModules(stage) {
 			continue
@@ -58,18 +57,18 @@ func selectModuleFiles(selection *outline.Selection, spec *pb.JobSpec, named []s
 
 		for _, file := range modules.Files {
 			files = append(files, file)
-			usesFile = selection.InspectFileReferences(file, []string{file}) || usesFile
+			selection.RecordFileReferences(file, []string{file})
 		}
 		for _, folder := range modules.Packages {
 			namedInside := respellInside(folder, named)
 			selection.Exempt(namedInside...)
 			selected := selection.PackageFiles(folder, modules.ScriptFolder)
 			files = slices.Concat(files, namedInside, selected)
-			usesFile = selection.InspectFileReferences(folder, selected) || usesFile
+			selection.RecordFileReferences(folder, selected)
 		}
 	}
 
-	if usesFile {
+	if selection.UsesFile {
 		files = append(files, respellInside(resolvedWorkDir(), named)...)
 	}
 	slices.Sort(files)

@@ -189,7 +189,7 @@ func (w *fileWriter) fill(content io.Reader, onGrowth func(size int64)) (written
 		if err != nil && err != io.EOF {
 			return written, nil, err
 		}
-		if full := w.append(buffer[:n]); full != nil {
+		if appendErr := w.append(buffer[:n]); appendErr != nil {
 			return written, io.MultiReader(bytes.NewReader(buffer[:n]), content), nil
 		}
 		written += int64(n)

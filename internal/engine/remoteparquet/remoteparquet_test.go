@@ -198,7 +198,7 @@ func TestSummaryOfAnObject(t *testing.T) {
 	last := numbers(t, 3, 10)
 	alone, err := ReadFooter(t.Context(), serve(last).Object)
 	must.OK(t, err)
-	if s := alone.Summary(); s.Gap() != 0 || !slices.Equal(s.Least, []int64{0}) {
+	if s := alone.Summary(); s.Gap() != 0 || !slices.Equal(s.Min, []int64{0}) {
 		t.Errorf("got %+v", s)
 	}
 	joined, err := ReadFooter(t.Context(), serve(slices.Concat(first, last)).Object)

@@ -10,12 +10,12 @@ import (
 
 // Summary combines the descriptions of a file's row groups.
 type Summary struct {
-	// Least has the minimum of each leaf, which has a meaning only if the leaf is stored as INT32 or INT64. It is
+	// Min has the minimum of each leaf, which has a meaning only if the leaf is stored as INT32 or INT64. It is
 	// math.MinInt64 if the statistics don't tell, and math.MaxInt64 if all values are NULL. It is nil if the file has
 	// no row group.
-	Least []int64
-	// Greatest has the maximum of each leaf. It ignores chunks without statistics, and so is only good for estimates.
-	Greatest []int64
+	Min []int64
+	// Max has the maximum of each leaf. It ignores chunks without statistics, and so is only good for estimates.
+	Max []int64
 
 	groups      int64
 	end         int64 // the offset at which the last chunk, Bloom filter or page index ends
@@ -38,9 +38,9 @@ func newSummary(fileBytes, footerBytes int64) Summary {
 func (s *Summary) add(m *metadata.FileMetaData) {
 	for _, g := range m.RowGroups {
 		s.groups++
-		if missing := len(g.Columns) - len(s.Least); missing > 0 {
-			s.Least = append(s.Least, slices.Repeat([]int64{math.MaxInt64}, missing)...)
-			s.Greatest = append(s.Greatest, slices.Repeat([]int64{math.MinInt64}, missing)...)
+		if missing := len(g.Columns) - len(s.Min); missing > 0 {
+			s.Min = append(s.Min, slices.Repeat([]int64{math.MaxInt64}, missing)...)
+			s.Max = append(s.Max, slices.Repeat([]int64{math.MinInt64}, missing)...)
 		}
 		for i, column := range g.Columns {
 			c := column.MetaData
@@ -58,13 +58,13 @@ func (s *Summary) add(m *metadata.FileMetaData) {
 			switch stats := c.Statistics; {
 			case c.NumValues == 0, stats != nil && stats.GetNullCount() == c.NumValues:
 			case stats == nil:
-				s.Least[i] = math.MinInt64
+				s.Min[i] = math.MinInt64
 			case stats.MinValue == nil:
-				s.Least[i] = min(s.Least[i], decodeBound(stats.Min))
-				s.Greatest[i] = max(s.Greatest[i], decodeBound(stats.Max))
+				s.Min[i] = min(s.Min[i], decodeBound(stats.Min))
+				s.Max[i] = max(s.Max[i], decodeBound(stats.Max))
 			default:
-				s.Least[i] = min(s.Least[i], decodeBound(stats.MinValue))
-				s.Greatest[i] = max(s.Greatest[i], decodeBound(stats.MaxValue))
+				s.Min[i] = min(s.Min[i], decodeBound(stats.MinValue))
+				s.Max[i] = max(s.Max[i], decodeBound(stats.MaxValue))
 			}
 		}
 	}

@@ -183,7 +183,7 @@ func oldTimesIn(stored *schema.Schema, recorded metadata.KeyValueMetadata, summa
 	}
 	hasOldTimes := sparkTimes.isOld(declared)
 	hasOldINT96 := sparkINT96.isOld(declared)
-	for i, least := range summary.Least[:min(len(summary.Least), stored.NumColumns())] {
+	for i, least := range summary.Min[:min(len(summary.Min), stored.NumColumns())] {
 		leaf := stored.Column(i)
 		isOld := false
 		switch t := leaf.LogicalType().(type) {

@@ -30,9 +30,9 @@ func (s *Sniffed) ValueRange(path, column string) (low, high int64, isKnown bool
 
 // columnRanges returns the ranges of the integer columns that have statistics.
 func columnRanges(stored *schema.Schema, summary remoteparquet.Summary) (ranges []columnRange) {
-	for leaf := range min(stored.NumColumns(), len(summary.Least)) {
+	for leaf := range min(stored.NumColumns(), len(summary.Min)) {
 		c := stored.Column(leaf)
-		low, high := summary.Least[leaf], summary.Greatest[leaf]
+		low, high := summary.Min[leaf], summary.Max[leaf]
 		isInteger := c.PhysicalType() == parquet.Types.Int32 || c.PhysicalType() == parquet.Types.Int64
 		switch {
 		case !isInteger, low == math.MinInt64:

@@ -2539,8 +2539,8 @@ func (x *Revision) GetRetries() uint32 {
 	return 0
 }
 
-// JobRestarted: a job starts again, with wider column types or after the loss of a shuffle server. Its plan and
-// outputs are discarded.
+// JobRestarted: a job starts again, with wider column types or after every copy of a shuffle output is lost.
+// Its plan and outputs are discarded.
 type JobRestarted struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Job   uint64                 `protobuf:"varint,1,opt,name=job" json:"job,omitempty"`
@@ -2550,7 +2550,7 @@ type JobRestarted struct {
 	Time *millracev1.SlotTime `protobuf:"bytes,3,opt,name=time" json:"time,omitempty"`
 	// The highest batch number so far. The new run continues after it.
 	Numbered uint32 `protobuf:"varint,4,opt,name=numbered" json:"numbered,omitempty"`
-	// In place of `cause`: the worker whose outputs are lost.
+	// In place of `cause`: the worker that produced the lost output.
 	LostShuffleServer string `protobuf:"bytes,330,opt,name=lost_shuffle_server,json=lostShuffleServer" json:"lost_shuffle_server,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache

@@ -919,7 +919,7 @@ type Heartbeat struct {
 	UsedMemoryBytes int64 `protobuf:"varint,4,opt,name=used_memory_bytes,json=usedMemoryBytes,proto3" json:"used_memory_bytes,omitempty"`
 	// The disk of the worker's temporary folder is full.
 	DiskFull bool `protobuf:"varint,5,opt,name=disk_full,json=diskFull,proto3" json:"disk_full,omitempty"`
-	// The worker currently keeps no outputs on its disk, so it neither needs a partner nor can be one.
+	// The worker currently keeps no new outputs on its disk, so it neither needs a partner nor can be one.
 	RefusesCopies bool `protobuf:"varint,330,opt,name=refuses_copies,json=refusesCopies,proto3" json:"refuses_copies,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

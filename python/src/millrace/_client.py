@@ -135,7 +135,7 @@ def ssh(hosts: str | Sequence[str], *, trust: bool = False, **options: Unpack[Op
     """Returns a client that runs jobs on other machines over SSH. Input and output stay on this machine.
 
     You need SSH access to each host. The hosts must have the same version of Python as this machine, and
-    the packages that your functions import.
+    the packages that your functions import, unless you install them with `requirements=`.
 
     Args:
         hosts: The hosts to use, each in the form `[SLOTS/][USER@]HOST[:PORT]`.

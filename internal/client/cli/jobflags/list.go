@@ -211,7 +211,7 @@ func (f *Flags) maxBad() {
 func (f *Flags) AddSharing() {
 	f.field("priority", "priority", "jobs with a higher priority run first; -1000 to 1000 (default 0)")
 	f.field("weight", "weight", "the job's share of slots among your jobs of the same priority (default 1)")
-	f.field("keep-warm", "keep_warm", "keep idle Python and --warm processes for this long (at most 1h), so that your next job with this flag and the same step can reuse them; reused processes don't reload changed files")
+	f.field("keep-warm", "keep_warm", "keep idle Python and --warm processes for this long (at most 1h), so that your next job with this flag and the same step can reuse them; reused processes don't reload files that change on the worker")
 	f.text("python-env", "stages[].python_options.environment", "name", "call the function in the workers' Python environment with this name").inStages(pythonStages)
 	f.field("label", "labels", "run only on workers that have this label (repeatable; all must match)")
 }

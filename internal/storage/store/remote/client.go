@@ -73,7 +73,7 @@ func (c *Client) createFromSpool(ctx context.Context, name string, spooled *spoo
 func send(ctx context.Context, stream workpb.StoreService_CreateObjectClient, name string, content io.Reader) error {
 	message := &workpb.CreateObjectRequest{Name: name, Lease: LeaseOf(ctx)}
 	chunkLimit := watchChunkLimit(stream)
-	chunk := bytes.NewBuffer(make([]byte, 0, chunkBytes))
+	chunk := bytes.NewBuffer(make([]byte, 0, chunkBytes+bytes.MinRead)) // ReadFrom would otherwise double the buffer
 	for {
 		limit := chunkLimit.Load()
 		chunk.Reset()

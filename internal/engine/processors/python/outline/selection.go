@@ -31,6 +31,8 @@ const (
 type Selection struct {
 	// Omissions has one entry for each reason for which files were left out.
 	Omissions []Omission
+	// UsesFile is set once RecordFileReferences has found __file__, which points at a copy on a worker.
+	UsesFile bool
 
 	isSent    map[string]bool // the decision about each data file so far, by absolute path
 	exempted  []string        // the absolute paths that were passed to Exempt
@@ -73,17 +75,17 @@ var parentStep = sync.OnceValue(func() *regexp.Regexp {
 	return regexp.MustCompile(`\.parents\[(\d)\]|\.parent\b|dirname\(|with_name\(|\.\.[/'"]`)
 })
 
-// InspectFileReferences reports whether any of the files of a module or package uses __file__, which points at a copy
-// on a worker. If a line such as Path(__file__).parent.parent leads out of what is sent, it also records an Omission,
-// because listing that folder would silently find nothing.
-func (s *Selection) InspectFileReferences(moduleOrPackage string, files []string) (usesFile bool) {
+// RecordFileReferences sets UsesFile if any of the files of a module or package uses __file__. If a line such as
+// Path(__file__).parent.parent leads out of what is sent, it also records an Omission, because listing that folder
+// would silently find nothing.
+func (s *Selection) RecordFileReferences(moduleOrPackage string, files []string) {
 	for _, file := range OnlyModules(slices.Clone(files)) {
 		text, _ := os.ReadFile(file) // sending the file reports the error
 		for line := range strings.Lines(string(text)) {
 			if !strings.Contains(line, "__file__") || strings.Contains(line, "sys.path") {
 				continue
 			}
-			usesFile = true
+			s.UsesFile = true
 			reached := file
 			for _, step := range parentStep().FindAllStringSubmatch(line, -1) {
 				index, _ := strconv.Atoi(step[1])
@@ -94,7 +96,6 @@ func (s *Selection) InspectFileReferences(moduleOrPackage string, files []string
 			}
 		}
 	}
-	return usesFile
 }
 
 // packageWalk is the state of a walk in one folder. Each subfolder receives a copy.

@@ -1,0 +1,176 @@
+"""The three parts of the benchmark: overhead, faults and throughput.
+
+Each part is a generator of measurements for one tool. A measurement is a pair of a row, which says what is
+measured, and a function that returns the figures. This lets the caller record a failure and continue.
+"""
+
+import os
+import statistics
+import time
+from functools import partial
+from typing import NamedTuple
+
+from cluster import ClientFailed, Ledger, WrongAnswer, wait_until
+from tools import Job
+
+CORES = len(os.sched_getaffinity(0))
+
+
+class Task(NamedTuple):
+    seconds: float
+    computes: bool
+
+
+# Tasks that compute cannot scale beyond the machine's cores. Sleeping ones can, and so measure scheduling.
+TASKS = {"1ms": Task(0.001, True), "20ms": Task(0.02, False), "1s": Task(1, False)}
+WORK_SECONDS = 4  # of tasks, for each worker that can be busy at once
+BATCH_SECONDS = 0.2  # long enough to hide the cost of a task, and short enough to balance the load
+MAX_SEPARATE_TASKS = 1000  # Ray and Dask need several milliseconds for each, which would prolong the run
+SETTLE_SECONDS = 0.2  # after a job, so that its cleanup counts as its own CPU time
+
+FAULTS = {
+    "none": "undisturbed",
+    "add": "a worker is added",
+    "kill": "a worker is killed",
+    "freeze": "a worker is frozen",
+    "scheduler": "the scheduler is killed and restarted",
+}
+SMALL_CLUSTER = 3  # workers, for the overhead and the faults
+FAULT_TASKS, FAULT_TASK_SECONDS = 900, 0.02
+FAULT_AFTER = 0.3  # the share of the tasks that have ended
+RESTART_SECONDS = 1
+
+LATENCY_JOBS, LATENCY_WARM_UPS = 11, 3
+
+
+def overhead(cluster, flags):
+    row = {"workers": SMALL_CLUSTER}
+    yield {**row, "case": "start"}, partial(measure_start, cluster)
+    yield {**row, "case": "latency", "mode": "default"}, partial(measure_latency, cluster, keep_warm=False)
+    if cluster.tool == "millrace":
+        yield {**row, "case": "latency", "mode": "keep_warm"}, partial(measure_latency, cluster, keep_warm=True)
+    yield {**row, "case": "memory"}, partial(measure_memory, cluster)
+
+
+def measure_start(cluster):
+    """Measures from the scheduler's command until every worker is attached and a result has arrived."""
+    cluster.start_client()
+    start, cpu = time.monotonic(), cluster.cgroup.cpu_seconds()
+    cluster.start(SMALL_CLUSTER)
+    cluster.run(Job(1, 0))
+    figures = {"seconds": time.monotonic() - start, "cpu_seconds": cluster.cgroup.cpu_seconds() - cpu}
+    cluster.warm_up()
+    return figures
+
+
+def measure_latency(cluster, keep_warm):
+    cluster.prepare(SMALL_CLUSTER)
+    job = Job(1, 0, keep_warm=keep_warm)
+    samples = [cluster.run(job) for _ in range(LATENCY_WARM_UPS + LATENCY_JOBS)][LATENCY_WARM_UPS:]
+    return {"milliseconds": 1000 * statistics.median(samples), "sample_seconds": samples}
+
+
+def measure_memory(cluster):
+    """Measures idle workers that have one Python process each, with the function loaded."""
+    if cluster.tool == "millrace":
+        cluster.stop()  # the jobs before this one may have left other warm processes
+    cluster.prepare(SMALL_CLUSTER)
+    cluster.warm_up(keep_warm=True)
+    time.sleep(SETTLE_SECONDS)
+    sizes = [worker.pss_bytes() / 1e6 for worker in cluster.workers]
+    processes = [len(worker.pids()) for worker in cluster.workers]
+    return {"megabytes": statistics.median(sizes), "worker_megabytes": sizes, "worker_processes": processes}
+
+
+def faults(cluster, flags):
+    count = max(SMALL_CLUSTER, round(FAULT_TASKS * flags.size))
+    for fault in flags.faults:
+        row = {"case": fault, "workers": SMALL_CLUSTER, "count": count, "limit": flags.limit}
+        yield row, partial(measure_fault, cluster, fault, count, flags.limit)
+
+
+def measure_fault(cluster, fault, count, limit):
+    """Runs a job with a fault. Ray and Dask get one task per item, because that repeats the least work."""
+    cluster.prepare(SMALL_CLUSTER)
+    ledger = Ledger(cluster.folder / "ledger")
+    job = Job(count, FAULT_TASK_SECONDS, ledger=str(ledger.path))
+
+    start = time.monotonic()
+    cluster.submit(job)
+    wait_until(lambda: ledger.count_ends() >= FAULT_AFTER * count or cluster.has_answered(), "tasks", limit)
+    if fault != "none" and cluster.has_answered():
+        cluster.finish(job, 0)  # raises the client's error, if there is one
+        raise RuntimeError("the job ended before the fault; increase --size")
+    figures = {"fault_seconds": time.monotonic() - start}
+    inject_fault(cluster, fault)
+
+    try:
+        figures["seconds"] = cluster.finish(job, start + limit - time.monotonic())
+    except TimeoutError:
+        figures["unfinished"] = f"in {limit:g} s"
+    except ClientFailed as error:
+        figures.update(unfinished="(job lost)", client_error=str(error))
+
+    started = [item for item, _ in ledger.entries("start")]
+    ended = {item for item, _ in ledger.entries("end")}
+    if "seconds" in figures and len(ended) != count:
+        raise WrongAnswer(f"the client has all results, but only {len(ended)} of {count} calls have ended")
+    figures.update(repeated=len(started) - len(set(started)), never_ended=count - len(ended))
+    if fault != "none" or "unfinished" in figures:
+        cluster.stop()
+    return figures
+
+
+def inject_fault(cluster, fault):
+    if fault == "add":
+        cluster.add_worker()
+    elif fault == "kill":
+        cluster.workers[-1].kill()
+    elif fault == "freeze":
+        cluster.workers[-1].freeze()
+    elif fault == "scheduler":
+        cluster.scheduler.kill()
+        time.sleep(RESTART_SECONDS)
+        cluster.start_scheduler()
+
+
+def throughput(cluster, flags):
+    cluster.stop()
+    for workers in sorted(flags.workers):
+        for name in flags.tasks:
+            for mode, job in throughput_jobs(cluster.tool, TASKS[name], workers, flags.size).items():
+                row = {"case": name, "workers": workers, "mode": mode, "count": job.count}
+                if mode == "batches":
+                    row["batch_size"] = job.batch_size
+                yield row, partial(measure_throughput, cluster, workers, job, flags.limit)
+
+
+def throughput_jobs(tool, task, workers, size):
+    """Returns a job for each mode of a tool."""
+    busy_workers = min(workers, CORES) if task.computes else workers
+    count = busy_workers * max(1, round(size * WORK_SECONDS / task.seconds))
+    job = Job(count, task.seconds, task.computes)
+    if tool == "millrace":
+        return {"default": job}
+
+    jobs = {"items": job._replace(count=min(count, max(workers, round(size * MAX_SEPARATE_TASKS))))}
+    if (batch_size := round(BATCH_SECONDS / task.seconds)) > 1:
+        jobs["batches"] = job._replace(batch_size=batch_size)
+    return jobs
+
+
+def measure_throughput(cluster, workers, job, limit):
+    cluster.prepare(workers)
+    cpu = cluster.cgroup.cpu_seconds()
+    seconds = cluster.run(job, limit)
+    time.sleep(SETTLE_SECONDS)
+    cpu = cluster.cgroup.cpu_seconds() - cpu
+    return {
+        "seconds": seconds,
+        "cpu_seconds": cpu,
+        "items_per_second": job.count / seconds,
+        "cpu_seconds_per_1000": 1000 * cpu / job.count,
+    }
+
+
+PARTS = {"overhead": overhead, "faults": faults, "throughput": throughput}

@@ -5,9 +5,9 @@ machine. The tools take turns, and every answer is checked. The benchmark needs 
 namespace and for cgroups. It prints its progress to standard error, and Markdown tables to standard output.
 
   pip install -r scripts/bench/python/clusters/requirements.txt
-  python scripts/bench/python/clusters                                   everything
-  python scripts/bench/python/clusters faults --faults kill --tools ray  one cell of a table
-  python scripts/bench/python/clusters --redraw                          tables and chart from saved results
+  python scripts/bench/python/clusters                     everything
+  python scripts/bench/python/clusters faults --tools ray  one part, for one tool
+  python scripts/bench/python/clusters --redraw            tables and chart from saved results
 """
 
 import argparse
@@ -26,7 +26,7 @@ from pathlib import Path
 import isolation
 import report
 from cluster import ROOT, Cluster, WrongAnswer
-from measurements import CORES, FAULTS, PARTS, TASKS
+from measurements import CORES, PARTS
 from tools import TOOLS
 
 INSTALL = "pip install -r scripts/bench/python/clusters/requirements.txt"
@@ -37,22 +37,14 @@ def parse_flags():
     parser = argparse.ArgumentParser(
         prog="clusters", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-
-    def add_list(flag, choices):
-        about = f"some of {', '.join(choices)} (default: all)"
-        parser.add_argument(flag, nargs="+", choices=choices, default=list(choices), metavar="NAME", help=about)
-
     add = parser.add_argument
     add("parts", nargs="*", metavar="PART", help=f"some of {', '.join(PARTS)} (default: all)")
-    add_list("--tools", TOOLS)
-    add_list("--faults", FAULTS)
-    add_list("--tasks", TASKS)
+    add("--tools", nargs="+", choices=TOOLS, default=list(TOOLS), help="(default: all)")
     add("--workers", nargs="+", type=int, default=[1, 2, 4, 8], help="for throughput (default: 1 2 4 8)")
     add("--runs", type=int, default=3, help="how often to measure everything (default: 3)")
     add("--size", type=float, default=1, help="a factor for the number of items in each job")
-    add("--limit", type=float, default=90, help="give up on a job after this many seconds (default: 90)")
     add("--millrace", type=Path, metavar="BINARY", help="use this binary instead of building one")
-    add("--output", type=Path, default=ROOT / "dist/clusters.json", help="(default: dist/clusters.json)")
+    add("--output", type=Path, default=ROOT / "bin/clusters.json", help="(default: bin/clusters.json)")
     add("--chart", type=Path, help="an SVG or PNG file (default: beside the output, as SVG)")
     add("--redraw", action="store_true", help="read the output of an earlier run instead of measuring")
     flags = parser.parse_args()
@@ -70,9 +62,9 @@ def package_versions(names):
 
 
 def find_binary(flags, folder):
-    """Returns the Millrace binary: that of --millrace or MILLRACE_PROGRAM, or a new one."""
-    if named := flags.millrace or os.environ.get("MILLRACE_PROGRAM"):
-        return Path(shutil.which(named) or Path(named)).resolve()
+    """Returns the Millrace binary: that of --millrace, or a new one."""
+    if flags.millrace:
+        return flags.millrace.resolve()
     if "millrace" in flags.tools:
         print("building Millrace; --millrace names a binary that is already built", file=sys.stderr)
         subprocess.run(["go", "build", "-o", folder / "binary", "./cmd/millrace"], cwd=ROOT, check=True)
@@ -123,6 +115,8 @@ def measure_all(flags, results, new_cluster):
 def run_benchmark(flags):
     if os.geteuid():
         sys.exit("the benchmark needs root, because it creates a network namespace and cgroups")
+    if flags.output.exists():
+        sys.exit(f"{flags.output} has the results of an earlier run; delete it, or choose another --output")
     versions = {"python": platform.python_version()}
     versions |= package_versions(["matplotlib", *(name for tool in flags.tools for name in PACKAGES[tool])])
 

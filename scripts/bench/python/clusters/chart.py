@@ -17,23 +17,23 @@ STYLE = {"font.size": 10, "text.color": TEXT, "svg.hashsalt": "millrace"}  # the
 class Panel(NamedTuple):
     title: str
     unit: str
-    figure: str
-    wanted: dict
+    metric: str
+    filters: dict
     more_is_better: bool = False
 
 
 def choose_panels(results):
     """Returns the panels that have results. They are fixed in advance, whichever tool wins them."""
     sizes = {record["workers"] for record in select(results["records"], part="throughput")} or {1}
-    most = max(sizes)
-    busy = max((size for size in sizes if size <= results["cores"]), default=min(sizes))
+    max_workers = max(sizes)
+    compute_workers = max((size for size in sizes if size <= results["cores"]), default=min(sizes))
 
     def throughput(title, task, workers):
         return Panel(title, "items/s", "items_per_second", {"case": task, "workers": workers}, True)
 
     panels = [
-        throughput(f"Compute 1 ms, {busy} workers", "1ms", busy),
-        throughput(f"Sleep 20 ms, {most} workers", "20ms", most),
+        throughput(f"Compute 1 ms, {compute_workers} workers", "1ms", compute_workers),
+        throughput(f"Sleep 20 ms, {max_workers} workers", "20ms", max_workers),
         Panel("A job of one item", "ms", "milliseconds", {"case": "latency", "mode": "default"}),
         Panel("A worker is killed", "job's seconds", "seconds", {"case": "kill"}),
         Panel("A worker is frozen", "job's seconds", "seconds", {"case": "freeze"}),
@@ -42,22 +42,22 @@ def choose_panels(results):
         Panel("Starting a cluster", "seconds", "seconds", {"case": "start"}),
         Panel("An idle worker's memory", "MB", "megabytes", {"case": "memory"}),
     ]
-    return [panel for panel in panels if select(results["records"], **panel.wanted)]
+    return [panel for panel in panels if select(results["records"], **panel.filters)]
 
 
 def best_mode(records, panel):
     """Returns the records of the mode with the best median, or all records if no run finished."""
     modes = [select(records, mode=mode) for mode in dict.fromkeys(record.get("mode") for record in records)]
-    finished = [runs for runs in modes if values(runs, panel.figure)]
+    finished = [runs for runs in modes if values(runs, panel.metric)]
     best = max if panel.more_is_better else min
-    return best(finished, key=lambda runs: statistics.median(values(runs, panel.figure)), default=records)
+    return best(finished, key=lambda runs: statistics.median(values(runs, panel.metric)), default=records)
 
 
 def draw_panel(axes, panel, records):
-    runs = {tool: best_mode(select(records, tool=tool, **panel.wanted), panel) for tool in TOOLS}
-    largest = max((value for tool in TOOLS for value in values(runs[tool], panel.figure)), default=0) or 1
+    runs = {tool: best_mode(select(records, tool=tool, **panel.filters), panel) for tool in TOOLS}
+    largest = max((value for tool in TOOLS for value in values(runs[tool], panel.metric)), default=0) or 1
     for row, tool in enumerate(TOOLS):
-        if finished := values(runs[tool], panel.figure):
+        if finished := values(runs[tool], panel.metric):
             median = statistics.median(finished)
             axes.barh(row, median, height=0.68, color=COLORS[tool])
             axes.hlines(row, min(finished), max(finished), color=TEXT, linewidth=1)
@@ -84,10 +84,11 @@ def draw(results, path):
     if not (panels := choose_panels(results)):
         return False
     rows = -(-len(panels) // COLUMNS)
-    height = 1.5 * rows + 0.6  # inches, like the other lengths
+    height = 1.5 * rows + 0.8  # inches, like the other lengths
     note = (
         f"Median and range of {describe_runs(results)}. Each cluster and its client shared {results['cores']} "
-        "cores of one machine.\nRay and Dask are shown in their better mode: with batches, or with a task per item."
+        "cores of one machine.\nFor throughput, Ray and Dask use batches or a task per item, whichever is faster.\n"
+        "For faults, they use a task per item. These tasks sleep for 20 ms, and all timeouts are the defaults."
     )
     with matplotlib.rc_context(STYLE):
         # The background is opaque, so that the chart is also legible on a dark page.

@@ -38,7 +38,7 @@ def is_scheduler_listening():
         return probe.connect_ex((HOST, PORT)) == 0
 
 
-class Ledger:
+class CallLog:
     """The file in which each call of a job notes its start and its end."""
 
     def __init__(self, path):
@@ -110,9 +110,13 @@ class Cluster:
     def start(self, workers):
         """Starts the scheduler and the workers for a new client, and waits until all are attached."""
         self.start_scheduler()
+        scheduler_command = self.processes[-1]
         wait_until(is_scheduler_listening, "the scheduler to listen")
         for _ in range(workers):
             self.add_worker()
+        if self.tool == "ray":
+            # The command exits once the head is complete. Until then, the client might attach to a worker's node.
+            scheduler_command.wait(SETUP_SECONDS)
         self.call("connect")
         self.wait_for_workers()
 
@@ -120,7 +124,7 @@ class Cluster:
         count = len(self.workers)
         wait_until(lambda: self.call("count_workers") == count, f"{count} workers to attach", pause=0.05)
 
-    def prepare(self, workers):
+    def ensure_workers(self, workers):
         """Ensures that this many workers are attached and warmed up. It reuses a cluster that can grow."""
         if not self.workers or len(self.workers) > workers:
             self.start_client()
@@ -137,9 +141,9 @@ class Cluster:
         """Repeats a small job until every worker takes part in it."""
 
         def has_used_every_worker():
-            ledger = Ledger(self.folder / "warm-up")
-            self.run(Job(3 * len(self.workers), 0.1, ledger=str(ledger.path), keep_warm=keep_warm))
-            return len({pid for _, pid in ledger.entries("end")}) >= len(self.workers)
+            call_log = CallLog(self.folder / "warm-up")
+            self.run(Job(3 * len(self.workers), 0.1, call_log=str(call_log.path), keep_warm=keep_warm))
+            return len({pid for _, pid in call_log.entries("end")}) >= len(self.workers)
 
         wait_until(has_used_every_worker, "every worker to run a task")
 
@@ -162,10 +166,10 @@ class Cluster:
     def submit(self, job):
         self.connection.send(("run", (job,)))
 
-    def has_answered(self):
+    def has_response(self):
         return self.connection.poll()
 
-    def finish(self, job, limit):
+    def wait_and_check_results(self, job, limit):
         """Checks every result of the submitted job, and returns the seconds from submission to the last."""
         results, seconds = self.receive(limit)
         if len(results) != job.count:
@@ -175,9 +179,9 @@ class Cluster:
                 raise WrongAnswer(f"the result for item {item} is {result!r}")
         return seconds
 
-    def run(self, job, limit=SETUP_SECONDS):
+    def run(self, job):
         self.submit(job)
-        return self.finish(job, limit)
+        return self.wait_and_check_results(job, SETUP_SECONDS)
 
     def log_tails(self):
         return {log.name: log.read_text(errors="replace")[-2000:] for log in self.folder.glob("*.log")}

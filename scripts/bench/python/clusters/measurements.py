@@ -1,7 +1,7 @@
 """The three parts of the benchmark: overhead, faults and throughput.
 
 Each part is a generator of measurements for one tool. A measurement is a pair of a row, which says what is
-measured, and a function that returns the figures. This lets the caller record a failure and continue.
+measured, and a function that returns the metrics. This lets the caller record a failure and continue.
 """
 
 import os
@@ -10,7 +10,7 @@ import time
 from functools import partial
 from typing import NamedTuple
 
-from cluster import ClientFailed, Ledger, WrongAnswer, wait_until
+from cluster import CallLog, ClientFailed, WrongAnswer, wait_until
 from tools import Job
 
 CORES = len(os.sched_getaffinity(0))
@@ -23,7 +23,7 @@ class Task(NamedTuple):
 
 # Tasks that compute cannot scale beyond the machine's cores. Sleeping ones can, and so measure scheduling.
 TASKS = {"1ms": Task(0.001, True), "20ms": Task(0.02, False), "1s": Task(1, False)}
-WORK_SECONDS = 4  # of tasks, for each worker that can be busy at once
+WORK_SECONDS = 5  # of tasks, for each worker that can be busy at once
 BATCH_SECONDS = 0.2  # long enough to hide the cost of a task, and short enough to balance the load
 MAX_SEPARATE_TASKS = 1000  # Ray and Dask need several milliseconds for each, which would prolong the run
 SETTLE_SECONDS = 0.2  # after a job, so that its cleanup counts as its own CPU time
@@ -36,14 +36,15 @@ FAULTS = {
     "scheduler": "the scheduler is killed and restarted",
 }
 SMALL_CLUSTER = 3  # workers, for the overhead and the faults
-FAULT_TASKS, FAULT_TASK_SECONDS = 900, 0.02
+FAULT_TASKS, FAULT_TASK_SECONDS = 2000, 0.02
 FAULT_AFTER = 0.3  # the share of the tasks that have ended
 RESTART_SECONDS = 1
+JOB_TIMEOUT_SECONDS = 90  # long enough for Ray to notice a frozen node
 
 LATENCY_JOBS, LATENCY_WARM_UPS = 11, 3
 
 
-def overhead(cluster, flags):
+def overhead_measurements(cluster, flags):
     row = {"workers": SMALL_CLUSTER}
     yield {**row, "case": "start"}, partial(measure_start, cluster)
     yield {**row, "case": "latency", "mode": "default"}, partial(measure_latency, cluster, keep_warm=False)
@@ -58,67 +59,64 @@ def measure_start(cluster):
     start, cpu = time.monotonic(), cluster.cgroup.cpu_seconds()
     cluster.start(SMALL_CLUSTER)
     cluster.run(Job(1, 0))
-    figures = {"seconds": time.monotonic() - start, "cpu_seconds": cluster.cgroup.cpu_seconds() - cpu}
+    metrics = {"seconds": time.monotonic() - start, "cpu_seconds": cluster.cgroup.cpu_seconds() - cpu}
     cluster.warm_up()
-    return figures
+    return metrics
 
 
 def measure_latency(cluster, keep_warm):
-    cluster.prepare(SMALL_CLUSTER)
+    cluster.ensure_workers(SMALL_CLUSTER)
     job = Job(1, 0, keep_warm=keep_warm)
     samples = [cluster.run(job) for _ in range(LATENCY_WARM_UPS + LATENCY_JOBS)][LATENCY_WARM_UPS:]
-    return {"milliseconds": 1000 * statistics.median(samples), "sample_seconds": samples}
+    return {"milliseconds": 1000 * statistics.median(samples)}
 
 
 def measure_memory(cluster):
     """Measures idle workers that have one Python process each, with the function loaded."""
     if cluster.tool == "millrace":
         cluster.stop()  # the jobs before this one may have left other warm processes
-    cluster.prepare(SMALL_CLUSTER)
+    cluster.ensure_workers(SMALL_CLUSTER)
     cluster.warm_up(keep_warm=True)
     time.sleep(SETTLE_SECONDS)
-    sizes = [worker.pss_bytes() / 1e6 for worker in cluster.workers]
-    processes = [len(worker.pids()) for worker in cluster.workers]
-    return {"megabytes": statistics.median(sizes), "worker_megabytes": sizes, "worker_processes": processes}
+    return {"megabytes": statistics.median(worker.pss_bytes() / 1e6 for worker in cluster.workers)}
 
 
-def faults(cluster, flags):
+def fault_measurements(cluster, flags):
     count = max(SMALL_CLUSTER, round(FAULT_TASKS * flags.size))
-    for fault in flags.faults:
-        row = {"case": fault, "workers": SMALL_CLUSTER, "count": count, "limit": flags.limit}
-        yield row, partial(measure_fault, cluster, fault, count, flags.limit)
+    for fault in FAULTS:
+        yield {"case": fault, "workers": SMALL_CLUSTER, "count": count}, partial(measure_fault, cluster, fault, count)
 
 
-def measure_fault(cluster, fault, count, limit):
+def measure_fault(cluster, fault, count):
     """Runs a job with a fault. Ray and Dask get one task per item, because that repeats the least work."""
-    cluster.prepare(SMALL_CLUSTER)
-    ledger = Ledger(cluster.folder / "ledger")
-    job = Job(count, FAULT_TASK_SECONDS, ledger=str(ledger.path))
+    cluster.ensure_workers(SMALL_CLUSTER)
+    call_log = CallLog(cluster.folder / "call_log")
+    job = Job(count, FAULT_TASK_SECONDS, call_log=str(call_log.path))
 
     start = time.monotonic()
     cluster.submit(job)
-    wait_until(lambda: ledger.count_ends() >= FAULT_AFTER * count or cluster.has_answered(), "tasks", limit)
-    if fault != "none" and cluster.has_answered():
-        cluster.finish(job, 0)  # raises the client's error, if there is one
+    wait_until(lambda: call_log.count_ends() >= FAULT_AFTER * count or cluster.has_response(), "tasks")
+    if fault != "none" and cluster.has_response():
+        cluster.wait_and_check_results(job, 0)  # raises the client's error, if there is one
         raise RuntimeError("the job ended before the fault; increase --size")
-    figures = {"fault_seconds": time.monotonic() - start}
     inject_fault(cluster, fault)
 
+    metrics = {}
     try:
-        figures["seconds"] = cluster.finish(job, start + limit - time.monotonic())
+        metrics["seconds"] = cluster.wait_and_check_results(job, start + JOB_TIMEOUT_SECONDS - time.monotonic())
     except TimeoutError:
-        figures["unfinished"] = f"in {limit:g} s"
+        metrics["unfinished"] = f"in {JOB_TIMEOUT_SECONDS} s"
     except ClientFailed as error:
-        figures.update(unfinished="(job lost)", client_error=str(error))
+        metrics.update(unfinished="(job lost)", client_error=str(error))
 
-    started = [item for item, _ in ledger.entries("start")]
-    ended = {item for item, _ in ledger.entries("end")}
-    if "seconds" in figures and len(ended) != count:
+    started = [item for item, _ in call_log.entries("start")]
+    ended = {item for item, _ in call_log.entries("end")}
+    if "seconds" in metrics and len(ended) != count:
         raise WrongAnswer(f"the client has all results, but only {len(ended)} of {count} calls have ended")
-    figures.update(repeated=len(started) - len(set(started)), never_ended=count - len(ended))
-    if fault != "none" or "unfinished" in figures:
+    metrics["repeated"] = len(started) - len(set(started))
+    if fault != "none" or "unfinished" in metrics:
         cluster.stop()
-    return figures
+    return metrics
 
 
 def inject_fault(cluster, fault):
@@ -134,15 +132,15 @@ def inject_fault(cluster, fault):
         cluster.start_scheduler()
 
 
-def throughput(cluster, flags):
+def throughput_measurements(cluster, flags):
     cluster.stop()
     for workers in sorted(flags.workers):
-        for name in flags.tasks:
-            for mode, job in throughput_jobs(cluster.tool, TASKS[name], workers, flags.size).items():
+        for name, task in TASKS.items():
+            for mode, job in throughput_jobs(cluster.tool, task, workers, flags.size).items():
                 row = {"case": name, "workers": workers, "mode": mode, "count": job.count}
                 if mode == "batches":
                     row["batch_size"] = job.batch_size
-                yield row, partial(measure_throughput, cluster, workers, job, flags.limit)
+                yield row, partial(measure_throughput, cluster, workers, job)
 
 
 def throughput_jobs(tool, task, workers, size):
@@ -159,10 +157,10 @@ def throughput_jobs(tool, task, workers, size):
     return jobs
 
 
-def measure_throughput(cluster, workers, job, limit):
-    cluster.prepare(workers)
+def measure_throughput(cluster, workers, job):
+    cluster.ensure_workers(workers)
     cpu = cluster.cgroup.cpu_seconds()
-    seconds = cluster.run(job, limit)
+    seconds = cluster.run(job)
     time.sleep(SETTLE_SECONDS)
     cpu = cluster.cgroup.cpu_seconds() - cpu
     return {
@@ -173,4 +171,4 @@ def measure_throughput(cluster, workers, job, limit):
     }
 
 
-PARTS = {"overhead": overhead, "faults": faults, "throughput": throughput}
+PARTS = {"overhead": overhead_measurements, "faults": fault_measurements, "throughput": throughput_measurements}

@@ -2,7 +2,7 @@
 
 import statistics
 
-from measurements import FAULT_AFTER, FAULT_TASK_SECONDS, FAULTS, RESTART_SECONDS, TASKS
+from measurements import FAULT_AFTER, FAULT_TASK_SECONDS, FAULTS, MAX_SEPARATE_TASKS, RESTART_SECONDS, TASKS
 from tools import TOOLS
 
 MODES = {"default": "", "items": ", a task per item", "batches": ", batches"}
@@ -16,13 +16,13 @@ PROGRESS_UNITS = {
 }
 
 
-def select(records, **wanted):
-    return [record for record in records if all(record.get(key) == wanted[key] for key in wanted)]
+def select(records, **filters):
+    return [record for record in records if all(record.get(key) == filters[key] for key in filters)]
 
 
-def values(records, figure):
-    """Returns a figure from each run that finished."""
-    return [record[figure] for record in records if not failure_of(record)]
+def values(records, metric):
+    """Returns a metric from each run that finished."""
+    return [record[metric] for record in records if not failure_of(record)]
 
 
 def failure_of(record):
@@ -47,10 +47,10 @@ def format_task(name):
     return f"{length}, {'computing' if computes else 'sleeping'}"
 
 
-def cell(records, figure):
+def cell(records, metric):
     """Returns the median and the range of the finished runs, followed by what happened to the others."""
     parts = []
-    if finished := values(records, figure):
+    if finished := values(records, metric):
         low, high = format_number(min(finished)), format_number(max(finished))
         median = format_number(statistics.median(finished))
         parts.append(low if low == high else f"{median} ({low} to {high})")
@@ -75,9 +75,9 @@ def throughput_section(records):
     header = ["task", "workers", *(TOOLS[tool].name + MODES[mode] for tool, mode in columns)]
     sizes = sorted({record["workers"] for record in records})
 
-    def table_of(figure):
+    def table_of(metric):
         rows = [
-            [format_task(task), str(size), *(cell(select(row, tool=t, mode=m), figure) for t, m in columns)]
+            [format_task(task), str(size), *(cell(select(row, tool=t, mode=m), metric) for t, m in columns)]
             for task in TASKS
             for size in sizes
             if (row := select(records, case=task, workers=size))
@@ -90,17 +90,19 @@ def throughput_section(records):
     yield table_of("cpu_seconds_per_1000")
     if batches := {record["case"]: record["batch_size"] for record in select(records, mode="batches")}:
         described = " or ".join(f"{size} items ({format_task(task)})" for task, size in batches.items())
-        yield f"A batch of Ray or Dask contains {described}. Millrace sizes its batches by itself."
+        yield (
+            f"A batch of Ray or Dask contains {described}, and their jobs with a task per item have at most "
+            f"{MAX_SEPARATE_TASKS:,} items. Millrace sizes its batches by itself."
+        )
 
 
 def faults_section(records):
     tools, count = tools_in(records), records[0]["count"]
 
-    def table_of(figure):
+    def table_of(metric):
         rows = [
-            [about, *(cell(select(row, tool=tool), figure) for tool in tools)]
-            for fault, about in FAULTS.items()
-            if (row := select(records, case=fault))
+            [label, *(cell(select(records, case=fault, tool=tool), metric) for tool in tools)]
+            for fault, label in FAULTS.items()
         ]
         return table(["fault", *(TOOLS[tool].name for tool in tools)], rows)
 
@@ -111,21 +113,19 @@ def faults_section(records):
     yield table_of("seconds")
     yield "Calls that were repeated in these jobs:"
     yield table_of("repeated")
-    if select(records, case="freeze"):
-        yield "A frozen worker never resumes, so that row mostly measures each tool's default timeout:"
-        yield "\n".join(f"- {TOOLS[tool].name}: {TOOLS[tool].freeze_timeout}." for tool in tools)
-    if select(records, case="scheduler"):
-        yield (
-            f"The scheduler is restarted after {RESTART_SECONDS} s. "
-            "Ray's optional fault tolerance for its head, for example with Redis, was not used."
-        )
+    yield "A frozen worker never resumes, so that row mostly measures each tool's default timeout:"
+    yield "\n".join(f"- {TOOLS[tool].name}: {TOOLS[tool].freeze_timeout}." for tool in tools)
+    yield (
+        f"The scheduler is restarted after {RESTART_SECONDS} s. "
+        "Ray's optional fault tolerance for its head, for example with Redis, was not used."
+    )
 
 
 def overhead_section(records):
     tools = tools_in(records)
     rows = [
-        [about, *(cell(select(records, tool=tool, **wanted), figure) for tool in tools)]
-        for about, figure, wanted in [
+        [label, *(cell(select(records, tool=tool, **filters), metric) for tool in tools)]
+        for label, metric, filters in [
             ("starting the cluster, seconds", "seconds", {"case": "start"}),
             ("starting the cluster, CPU seconds", "cpu_seconds", {"case": "start"}),
             ("an idle worker with Python loaded, MB of PSS", "megabytes", {"case": "memory"}),
@@ -165,6 +165,6 @@ def progress_line(record, runs):
     if failure := failure_of(record):
         outcome = f"{failure} {record.get('wrong') or record.get('error') or ''}"
     else:
-        figures = [(record[key], unit) for key, unit in PROGRESS_UNITS.items() if key in record]
-        outcome = ", ".join(f"{format_number(value)} {unit}" for value, unit in figures)
+        metrics = [(record[key], unit) for key, unit in PROGRESS_UNITS.items() if key in record]
+        outcome = ", ".join(f"{format_number(value)} {unit}" for value, unit in metrics)
     return f"{minutes:2}:{seconds:02} run {record['run']}/{runs} {row:36} workers={record['workers']}  {outcome}"

@@ -19,13 +19,13 @@ class Job(NamedTuple):
     count: int
     seconds: float
     computes: bool = False
-    ledger: str = ""
+    call_log: str = ""
     batch_size: int = 1  # the items in each task of Ray or Dask; Millrace chooses its own batches
     keep_warm: bool = False  # only for Millrace, because Ray and Dask always keep their processes
 
     @property
     def arguments(self):
-        return self.seconds, self.computes, self.ledger
+        return self.seconds, self.computes, self.call_log
 
     def batches(self):
         items = range(self.count)
@@ -34,7 +34,7 @@ class Job(NamedTuple):
 
 class Millrace:
     name = "Millrace"
-    freeze_timeout = "`--lease`, 10 s, unless gossip notices sooner"
+    freeze_timeout = "gossip's failure detector, or else `--lease` after 10 s"
 
     @staticmethod
     def scheduler_command(folder):
@@ -64,7 +64,10 @@ class Millrace:
 
 class Ray:
     name = "Ray"
-    freeze_timeout = "`health_check_failure_threshold`, 5 checks with a `health_check_timeout_ms` of 10 s each"
+    freeze_timeout = (
+        "`health_check_failure_threshold`, which is 5 checks. They are 3 s apart (`health_check_period_ms`), which "
+        "also delays the recovery from a kill, and each waits 10 s for a frozen node (`health_check_timeout_ms`)"
+    )
 
     @staticmethod
     def node_command(folder, *flags):
@@ -90,9 +93,6 @@ class Ray:
 
     def connect(self):
         self.ray.init(address=SCHEDULER, log_to_driver=False)
-        own_id = self.ray.get_runtime_context().get_node_id()
-        if any(node["NodeID"] == own_id and "CPU" in node["Resources"] for node in self.ray.nodes()):
-            raise RuntimeError("the client has attached to a worker's node, and would die with it")
 
     def count_workers(self):
         return sum(node["Alive"] and "CPU" in node["Resources"] for node in self.ray.nodes())
@@ -107,7 +107,9 @@ class Ray:
 
 class Dask:
     name = "Dask"
-    freeze_timeout = "`distributed.scheduler.worker-ttl`, 5 minutes"
+    freeze_timeout = (
+        "`distributed.scheduler.worker-ttl`, 5 minutes, so the benchmark gives up before Dask would recover"
+    )
 
     @staticmethod
     def scheduler_command(folder):
@@ -130,13 +132,13 @@ class Dask:
         return len(self.client.nthreads())
 
     def run(self, job):
-        arguments = {"seconds": job.seconds, "computes": job.computes, "ledger": job.ledger}
+        arguments = {"seconds": job.seconds, "computes": job.computes, "call_log": job.call_log}
         if job.batch_size > 1:
             batches = self.client.gather(self.client.map(work_on_batch, job.batches(), pure=False, **arguments))
             return [result for batch in batches for result in batch]
         futures = self.client.map(work, range(job.count), pure=False, **arguments)
         # One `gather` is cheaper, so only the jobs that may lose a worker collect results one by one.
-        return self.collect_as_completed(futures) if job.ledger else self.client.gather(futures)
+        return self.collect_as_completed(futures) if job.call_log else self.client.gather(futures)
 
     def collect_as_completed(self, futures):
         """Fetches and releases each result at once, or Dask would recompute all results of a lost worker."""

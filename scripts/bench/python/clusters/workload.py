@@ -4,13 +4,13 @@ import os
 import time
 
 
-def work(item, seconds, computes, ledger):
+def work(item, seconds, computes, call_log):
     """Sleeps or computes for the given time, and returns the item's square.
 
-    If `ledger` is a path, the call appends a line to that file when it starts and when it ends.
+    If `call_log` is a path, the call appends a line to that file when it starts and when it ends.
     """
-    if ledger:
-        append_line(ledger, f"start {item} {os.getpid()}")
+    if call_log:
+        append_line(call_log, f"start {item} {os.getpid()}")
     if computes:
         # This is CPU time, so a task costs the same even if it has to share its core.
         end = time.thread_time() + seconds
@@ -18,13 +18,13 @@ def work(item, seconds, computes, ledger):
             sum(range(500))
     elif seconds:
         time.sleep(seconds)
-    if ledger:
-        append_line(ledger, f"end {item} {os.getpid()}")
+    if call_log:
+        append_line(call_log, f"end {item} {os.getpid()}")
     return item * item
 
 
-def work_on_batch(items, seconds, computes, ledger):
-    return [work(item, seconds, computes, ledger) for item in items]
+def work_on_batch(items, seconds, computes, call_log):
+    return [work(item, seconds, computes, call_log) for item in items]
 
 
 def append_line(path, line):

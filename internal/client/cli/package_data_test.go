@@ -25,6 +25,21 @@ func TestUploadedPackage_IsReportedAndOutlastsItsJob(t *testing.T) {
 	c.want(c.line(submit), 0, "words\n")
 }
 
+func TestUploadedPackage_PrecedesAnInstalledOne(t *testing.T) {
+	if _, err := exec.LookPath("python3"); err != nil {
+		t.Skip(err)
+	}
+	const function = "import pk\ndef f(_): return pk.VERSION"
+	c := retryCluster(t, texts{
+		"installed/pk.py": "VERSION = 'old'", "pk/__init__.py": "VERSION = 'new'",
+		"f.py": function, "scripts/f.py": function, "pk/f.py": function,
+	})
+	for _, script := range []string{"f.py", "scripts/f.py", "pk/f.py"} {
+		submit := append(c.words("submit --wait --upload --output-format lines"), "--env", "PYTHONPATH="+c.dir+"/installed")
+		c.want(c.run("", append(submit, "--python", script+":f", ":::", "1")...), 0, "new\n")
+	}
+}
+
 func TestReusedProcess_WarnsOfWrittenFiles(t *testing.T) {
 	if _, err := exec.LookPath("python3"); err != nil {
 		t.Skip(err)

@@ -200,7 +200,9 @@ func newPickle() pickle { return pickle{0x80, 4} }
 
 // search returns where the module's folder goes in Python's import path: "first", "last" or "never". On a shared
 // worker the folder can't always come first, because another job could write a file there that shadows an
-// installed module. Even on a private cluster, the worker's working folder is unrelated to the job.
+// installed module. Even on a private cluster, the worker's working folder is unrelated to the job. The result "uploads"
+// is like "first", but adds the folder of the job's uploads next, because the client also takes modules from its
+// working directory.
 func (t *talk) search() string {
 	switch {
 	case !t.shared && (!t.attempt.OnCluster || filepath.IsAbs(t.path)):
@@ -209,7 +211,7 @@ func (t *talk) search() string {
 		return "last"
 	case t.attempt.Programs != nil:
 		if uploads, _ := t.attempt.Programs(); uploads != "" {
-			return "first"
+			return "uploads"
 		}
 	}
 	return "never" // don't import from the module's folder: it is the worker's working folder

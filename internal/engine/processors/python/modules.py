@@ -48,8 +48,10 @@ def place_module(settings):
     while top > 1 and levels and os.path.exists("/".join(folders[:top] + ["__init__.py"])):
         top -= 1
     own, root = "/".join(folders) or "/", "/".join(folders[:top]) or "/"
+    if settings["search"] == "uploads":
+        sys.path.insert(0, os.getcwd())
     if settings["search"] != "never":
-        sys.path.insert(0 if settings["search"] == "first" else len(sys.path), root if levels else own)
+        sys.path.insert(len(sys.path) if settings["search"] == "last" else 0, root if levels else own)
         if root != own:
             sys.path.append(own if levels else root)
     name = name.replace(".", "_")

@@ -68,7 +68,7 @@ func selectModuleFiles(selection *outline.Selection, spec *pb.JobSpec, named []s
 		}
 	}
 
-	if selection.UsesFile {
+	if selection.UsesFile && len(files) > 0 {
 		files = append(files, respellInside(resolvedWorkDir(), named)...)
 	}
 	slices.Sort(files)

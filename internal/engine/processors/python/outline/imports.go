@@ -39,6 +39,11 @@ func (s *Selection) LocalImports(path string, more ...string) []string {
 			}
 		}
 	}
+
+	// If the script's own package is sent, the data that is missing from it has already been reported.
+	if !slices.Contains(found, filepath.Join(filepath.Dir(path), "__init__.py")) {
+		s.RecordFileReferences(found[0], found[:1])
+	}
 	return found[1:]
 }
 
@@ -102,7 +107,9 @@ func (s *Selection) resolveImport(module Module, folder, name string) []string {
 	if !containsMember && !isRegularPackage(path) && !isFile(path+".py") {
 		return nil
 	}
-	return s.ModuleFiles(path)
+	files := s.ModuleFiles(path)
+	s.RecordFileReferences(path, files)
+	return files
 }
 
 func isFile(path string) bool {

@@ -92,7 +92,7 @@ func (s *Selection) RecordFileReferences(moduleOrPackage string, files []string)
 				reached = filepath.Join(reached, strings.Repeat("../", index+1))
 			}
 			if !strings.HasPrefix(reached, moduleOrPackage) {
-				s.omitFolder(reached, "it is not part of a package, although "+filepath.Base(file)+" refers to it through __file__")
+				s.omitFolder(reached, "it is not part of an imported package, although "+filepath.Base(file)+" refers to it through __file__")
 			}
 		}
 	}
@@ -113,7 +113,8 @@ func (w packageWalk) selectFiles(folder string) (files []string) {
 		return nil
 	}
 	if w.leavesPackage(folder) {
-		if !isRegularPackage(folder) {
+		// A folder above the package may be the whole project, even if it has an __init__.py.
+		if !isRegularPackage(folder) || strings.HasPrefix(w.root, resolved+"/") {
 			w.omitFolder(folder, reasonLink)
 			return nil
 		}

@@ -43,6 +43,7 @@ func TestSelection_SendsOnlyWhatBelongsToAPackage(t *testing.T) {
 		"links inside":   {"p/__init__.py p/x p/y>x p/loop>.", "p/__init__.py p/x p/y", ""},
 		"links outside":  {"p/__init__.py o/k p/.env p/a>../o/k p/b>../o p/c>.env p/d>gone", "p/__init__.py", "p/a p/b p/c p/d"},
 		"linked secret":  {"p/__init__.py .netrc p/n.py>../.netrc", "p/__init__.py", "p/n.py"},
+		"link upwards":   {"__init__.py key.pem p/__init__.py p/up>..", "p/__init__.py", "p/up"},
 		"member of data": {"q/m/log q/keys.py", "", ""},
 		"too large":      {"p/__init__.py p/a.big q/__init__.py q/b.big q/c", "p/__init__.py p/a.big q/__init__.py q/c", "q/b.big"},
 		"named":          {"p/__init__.py p/named.big p/z.big", "p/__init__.py p/z.big", ""},
@@ -70,6 +71,22 @@ func TestSelection_OmitsDataAroundTheScript(t *testing.T) {
 	var s Selection
 	if sent := s.PackageFiles("p", "p/jobs"); !slices.Equal(sent, []string{"p/__init__.py"}) || len(s.Omissions) != 1 {
 		t.Errorf("sent %q, and omitted %q", sent, s.Omissions)
+	}
+}
+
+func TestSelection_ReportsFoldersReachedThroughFile(t *testing.T) {
+	if _, err := exec.LookPath("python3"); err != nil {
+		t.Skip("Python parses this test's modules:", err)
+	}
+	for file, wantOmissions := range map[string]int{"main.py": 1, "m.py": 1, "p/__init__.py": 0} {
+		makeProject(t, "main.py m.py p/__init__.py")
+		must.OK(t, os.WriteFile("main.py", []byte("import m, p"), 0o644))
+		must.OK(t, os.WriteFile(file, []byte("WORDS = Path(__file__).parent.glob('*.txt')"), 0o644))
+		var s Selection
+		s.LocalImports("main.py")
+		if len(s.Omissions) != wantOmissions {
+			t.Errorf("%s: omitted %q", file, s.Omissions)
+		}
 	}
 }
 

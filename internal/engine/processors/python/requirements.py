@@ -13,7 +13,7 @@ def ensure_installation(settings):
     """Returns the folder of a complete virtual environment that contains the requirements."""
     cache = os.path.realpath(os.path.expanduser(settings["cache"] or os.environ.get("XDG_CACHE_HOME") or "~/.cache"))
     installations = cache + "/millrace/requirements"
-    for folder in cache + "/uv", cache + "/millrace", installations:
+    for folder in cache, cache + "/uv", cache + "/millrace", installations:
         os.makedirs(folder, 0o700, exist_ok=True)
         if os.lstat(folder).st_uid not in (0, os.geteuid()):
             raise RuntimeError(folder + " belongs to another user; set XDG_CACHE_HOME to a folder of your own")

@@ -100,6 +100,15 @@ func TestRequirements_FailurePassesOverTheWorker(t *testing.T) {
 	module(t, tinyVersionModule, options).fails(lines("a\n"), ineligible, "uv is not on the PATH")
 }
 
+// The owner of the cache folder could replace an installation at any time, even if the folders inside are ours.
+func TestRequirements_RefuseAnotherUsersCache(t *testing.T) {
+	options := &pb.PythonOptions{Requirements: startWheelServer(t).Requirement("1")}
+	if err := os.Chown(os.Getenv("XDG_CACHE_HOME"), os.Geteuid()+1, -1); err != nil {
+		t.Skip("SKIPPED: only root can give a folder to another user")
+	}
+	module(t, tinyVersionModule, options).fails(lines("a\n"), ineligible, "belongs to another user")
+}
+
 func TestFindInstaller_RefusesAProgramThatJobsCanReplace(t *testing.T) {
 	startWheelServer(t)
 	for _, trusted := range []bool{false, true} {

@@ -45,6 +45,19 @@ assert "/uploads-" not in list(client.map(rules.folder, [1]))[0]
 """)
 
 
+def test_the_copy_precedes_an_installed_package(run, cluster, tmp_path):
+    installed = cluster.root / tmp_path.name
+    installed.mkdir()
+    (installed / "rules.py").write_text("def read(_): return 'old'")
+    done = run(f"print(*client.map(rules.read, ['en.txt'], env=dict(PYTHONPATH={str(installed)!r})))")
+    assert done.stdout == "spam\n"
+
+
+def test_a_named_pipe_is_not_read_as_a_module(run):
+    os.mkfifo("rules/pipe.py")
+    assert 'pipe.py" is not sent' in run("list(client.map(rules.folder, [1]))").stderr
+
+
 def test_omitted_data_is_reported_and_can_be_named(run):
     Path("outside").touch()
     for name in ("named", "other"):
@@ -93,6 +106,7 @@ class Model:
         return dict(word=rules.read("en.txt"))
 data = mill.connect({cluster.server!r}, keep_warm=600).range(1).map(Model)
 assert data.take(3) == data.take_all() == [dict(word="spam")] and data.count() == 1
+assert len(data.to_pandas()) == 1
 assert os.path.getsize(log) <= 2  # the cluster has two workers
 with open("rules/en.txt", "w") as file:
     file.write("eggs")

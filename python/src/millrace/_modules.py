@@ -241,7 +241,7 @@ def _read(name: str) -> dict[str, tuple[str, bytes]]:
     folders = spec.submodule_search_locations or []
     files = [file for folder in folders for file in _files(name, Path(folder))]
     files = files or [(name, Path(str(spec.origin)))]
-    return {module: (str(path), path.read_bytes() if path.exists() else b"") for module, path in files}
+    return {module: (str(path), path.read_bytes() if path.is_file() else b"") for module, path in files}
 
 
 def _may_contain_modules(folder: Path) -> bool:

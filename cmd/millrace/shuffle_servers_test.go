@@ -279,6 +279,18 @@ func TestShuffleServersSurvive(t *testing.T) {
 	}
 }
 
+// One worker has room for only about one output, so it fails both as a producer and as a partner.
+func TestShuffleCopies_FullDiskSendsOutputsToTheStore(t *testing.T) {
+	s := startSortOn(t, 3, 12_000, map[string][]string{"w2": {"--temp-bytes", "1MiB"}})
+	if len(s.storedOutputs()) == 0 {
+		t.Errorf("no output is in the store, and the full worker has %d files", len(s.held("w2")))
+	}
+	s.finishes(0)
+	if retries := s.job(s.id).GetStats().GetRetries(); retries > 0 {
+		t.Errorf("the full disk has cost %d retries", retries)
+	}
+}
+
 // Without a fault, no output passes the coordinator, not even those of the first batches. After a loss, only the
 // outputs of which the lost worker had a copy do.
 func TestALostShuffleServerKeepsTheExchangeOffTheCoordinator(t *testing.T) {

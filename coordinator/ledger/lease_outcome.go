@@ -54,7 +54,7 @@ func (l *Ledger) outcome(worker *workers.Worker, o *workpb.Outcome) {
 		l.returnRecords(lease, o.ReturnedFrom)
 		l.noteLink(lease, o.LinkWait, elapsed)
 		if o.UnreachablePartner != nil {
-			l.suspendPartner(lease)
+			l.suspendShuffleServer(lease, o.UnreachablePartner)
 		}
 	}
 	refused := ""

@@ -560,6 +560,9 @@ func (h *harness) outcome(a args, name string) *workpb.Outcome {
 	if a.has("partner-unreachable") {
 		o.UnreachablePartner = x.Partner
 	}
+	for _, worker := range a.list("bypassed") {
+		o.UnreachablePartner = &workpb.ShuffleServer{Worker: worker}
+	}
 	o.UnreachableShuffleServers = a.list("unreachable")
 	if a.verb == "plan" || a.named["stages"] != "" {
 		o.Plan, o.Counters = makePlan(a), nil

@@ -81,14 +81,22 @@ func pairWorkers(members []*workers.Worker) map[plan.WorkerID]*workers.Worker {
 	return partners
 }
 
-// suspendPartner handles a partner that is alive, but to which a producer could not connect, usually because of a
+// suspendShuffleServer handles a worker that is alive, but to which an attempt could not connect, usually because of a
 // firewall. Readers would wait for that worker in every stage, so it must move its outputs to the store, after which
 // it refuses copies for a while. The job continues meanwhile, because each of those outputs has another copy.
-func (l *Ledger) suspendPartner(lease *lease) {
-	if partner := l.attachedProcess(lease.partner); partner != nil && acceptsCopies(partner) && partner.IsHeard(l.now) {
-		l.fleet.SetRefusesCopies(partner, true)
-		l.order(Migrate{partner.Worker, partner.Session, lease.batch.stage.job.ID, lease.worker.Worker})
+func (l *Ledger) suspendShuffleServer(lease *lease, unreachable *workpb.ShuffleServer) {
+	worker := l.attachedProcess(unreachable)
+	if worker == nil || !acceptsCopies(worker) || !worker.IsHeard(l.now) {
+		return
 	}
+	// An attempt may accuse only its own partner, or a worker that holds outputs of its job.
+	job := lease.batch.stage.job
+	if unreachable.Worker != lease.partner.GetWorker() && !job.ShuffleServers()[worker.Worker] {
+		return
+	}
+
+	l.fleet.SetRefusesCopies(worker, true)
+	l.order(Migrate{worker.Worker, worker.Session, job.ID, lease.worker.Worker})
 }
 
 // unclaimedCopy is a copy that an ended lease may have left with its partner. It must stay for as long as a late

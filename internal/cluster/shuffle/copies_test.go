@@ -38,6 +38,25 @@ func TestRead_ContinuesAtThePartner(t *testing.T) {
 	}
 }
 
+func TestMark_ReportsAClosedPortThatAReaderHasBypassed(t *testing.T) {
+	s := newSite(t)
+	producer, _, written := s.writeBothCopies()
+	readAndMark := func() *workpb.ShuffleServer {
+		outputs := reading(s.worker("reader", 0), written)
+		s.wantContent(outputs)
+		var outcome workpb.Outcome
+		outputs.Mark(&outcome)
+		return outcome.UnreachablePartner
+	}
+	if got := readAndMark(); got != nil {
+		t.Errorf("the open port of %v is reported", got)
+	}
+	producer.port.server.Stop()
+	if got := readAndMark(); got.GetWorker() != "producer" {
+		t.Errorf("got %v, want the producer", got)
+	}
+}
+
 // faultReader is an empty reader that injects a fault when it is reached.
 type faultReader func()
 

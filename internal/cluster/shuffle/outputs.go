@@ -148,15 +148,29 @@ func (o *Outputs) Delete(ctx context.Context, name string) error {
 	return o.Store.Delete(ctx, name) // delete it from the store too, in case it was moved there
 }
 
-// Mark records in a successful attempt's outcome which workers hold its output, or that the partner was unreachable.
+// Mark records in a successful attempt's outcome which workers hold its output, and which worker it could not reach.
 func (o *Outputs) Mark(outcome *workpb.Outcome) {
-	if o.isPartnerUnreachable {
-		outcome.UnreachablePartner = o.partner
-	}
+	outcome.UnreachablePartner = o.unreachableServer()
 	if s := o.server; o.isHeld && outcome.GetOutput().GetObject() != "" {
 		outcome.Output.ShuffleServer = &workpb.ShuffleServer{Address: s.Address(), Incarnation: s.config.Incarnation}
 		outcome.Output.Partner = o.partner
 	}
+}
+
+// unreachableServer returns a worker to which the attempt could not connect, or nil. Readers must report a closed port
+// too, because a producer that waits for its partner usually loses to a speculative attempt before it can do so.
+func (o *Outputs) unreachableServer() *workpb.ShuffleServer {
+	if o.isPartnerUnreachable {
+		return o.partner
+	}
+	for _, servers := range o.inputs {
+		for _, from := range servers {
+			if p := o.peers[readKey(from)]; p != nil && p.hasFailedToConnect() {
+				return from
+			}
+		}
+	}
+	return nil
 }
 
 // Read reads an object from its producer, then from the partner, and then from the store, each time continuing where

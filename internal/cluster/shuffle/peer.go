@@ -102,6 +102,11 @@ func (p *peer) broken() bool {
 	return p.failed.Load() || p.conn.GetState() == connectivity.TransientFailure
 }
 
+// hasFailedToConnect reports whether a call has failed, and the latest connection attempt has failed too.
+func (p *peer) hasFailedToConnect() bool {
+	return p.conn != nil && p.failed.Load() && p.conn.GetState() == connectivity.TransientFailure
+}
+
 var errNoConnection = errors.New("the worker's port can't be reached")
 
 // awaitConnection waits until the connection is ready, or marks the peer as failed.

@@ -1278,7 +1278,8 @@ type Outcome struct {
 	// With the class RETURNED: the shuffle servers from which the attempt can't read. The list begins
 	// with those of an output that is not in the store either.
 	UnreachableShuffleServers []string `protobuf:"bytes,330,rep,name=unreachable_shuffle_servers,json=unreachableShuffleServers,proto3" json:"unreachable_shuffle_servers,omitempty"`
-	// Lease.partner, if the attempt could not connect to it and wrote its output to the store instead.
+	// A shuffle server to which a successful attempt could not connect. It is either Lease.partner, in which case the
+	// output is in the store, or a worker whose outputs the attempt has read from their other copies.
 	UnreachablePartner *ShuffleServer `protobuf:"bytes,331,opt,name=unreachable_partner,json=unreachablePartner,proto3" json:"unreachable_partner,omitempty"`
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache

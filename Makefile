@@ -14,7 +14,7 @@ TEST_GOFLAGS = '-gcflags=all=-l -dwarf=false' -gcflags=std=-dwarf=false -gcflags
 TEST_GOFLAGS += -trimpath -buildvcs=false -tags=netgo,osusergo
 # `make lint` runs vet, so the tests need not repeat it.
 TEST_GOFLAGS += -vet=off -timeout=60m
-# The compiler and the linker collect garbage less often. The tests don't inherit this, since some measure memory.
+# Collect garbage less often in the compiler and the linker. -toolexec keeps GOGC from the tests, which measure memory.
 TEST_GOFLAGS += '-toolexec=env GOGC=400'
 # Linking is the largest cost of the quick tests, so use a faster linker if one is installed.
 FAST_LINKER := $(if $(shell command -v ld.mold),mold,$(if $(shell command -v ld.gold),gold))
@@ -31,23 +31,24 @@ $(TEST_TARGETS): export TEST_CORPUS ?= $(realpath ../shared/data)
 export GORACE ?= atexit_sleep_ms=0
 
 .DEFAULT_GOAL := help
-.PHONY: $(TEST_TARGETS) help compilers demo build release image generate macos-sql wheel bench check
+.PHONY: $(TEST_TARGETS) help check-compilers demo build release image generate macos-sql wheel bench check
 
 help: ## Print this help.
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "make %-11s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 # Without a C compiler, Go silently turns cgo off, and the binary would have no SQL.
-compilers:
+check-compilers:
 	@command -v go >/dev/null || { echo "Go is not installed; get version 1.26 or later from https://go.dev/dl" >&2; exit 1; }
 	@[ "$$CGO_ENABLED" = 0 ] || for compiler in "$$(go env CC)" "$$(go env CXX)"; do $$compiler --version >/dev/null 2>&1 || \
 		{ echo "cannot run the compiler $$compiler, which SQL needs; install g++, or set CC and CXX to other compilers" >&2; exit 1; }; done
 
-demo: compilers ## Run a job on a local cluster, kill a worker, add another, and check the result.
+demo: check-compilers ## Run a job on a local cluster, kill a worker, add another, and check the result.
+	@[ "$$(go env CGO_ENABLED)" = 1 ] || { echo "the demo runs SQL, which needs cgo; set CGO_ENABLED=1" >&2; exit 1; }
 	@echo "Building bin/demo/millrace. The first build takes several minutes."
 	go build -o bin/demo/millrace ./cmd/millrace
 	@PATH="$(CURDIR)/bin/demo:$$PATH" scripts/demo bin/demo/report.html
 
-build: compilers ## Build the optimized binary into bin/.
+build: check-compilers ## Build the optimized binary into bin/.
 	go build -o bin/millrace ./cmd/millrace
 
 release: ## Build archives, wheels and Debian packages for Linux into dist/ (ARCH=amd64 for one).
@@ -57,7 +58,7 @@ image: ## Build a container image without a daemon (IMAGE=name to push, BASE=ima
 	scripts/image
 
 # go test prints results in the order of its arguments, and tests a package only once.
-test: compilers ## Run the quick tests, beginning with the coordinator, the worker and real clusters.
+test: check-compilers ## Run the quick tests, beginning with the coordinator, the worker and real clusters.
 	go test ./coordinator/... ./worker/... ./cmd/millrace ./internal/cluster/... ./...
 
 test-env: ## Print the variables of the test targets for eval, so that a plain go test shares their compiled packages.
@@ -75,7 +76,7 @@ long-cli: ## Run the long tests of the command line with -short.
 	LONG_TESTS=1 go test -short ./internal/client/cli
 
 SMOKE_TESTS = TestUpLocal TestLeaderAndWorkerKilled TestALostShuffleServerKeepsTheExchangeOffTheCoordinator \
-	TestAStreamContinuesOnACluster TestOutGivesNoFileOfTheWorker TestReadmeAsWritten
+	TestAStreamContinuesOnACluster TestOutGivesNoFileOfTheWorker TestReadmeAsWritten TestDemo_CtrlCLeavesNothingBehind
 smoke: ## Run a few long tests with real clusters: up local, a failover, a lost shuffle output, a stream, the sandbox.
 	scripts/named-tests ./cmd/millrace $(SMOKE_TESTS)
 
@@ -215,7 +216,7 @@ wheel: ## Build the release for this processor, and try it without Go.
 pictures: ## Take the docs' pictures of the web page; those of all views go into bin/pictures.
 	mkdir -p bin/pictures
 	LONG_TESTS=1 go test ./cmd/millrace -run TestBrowser -pictures "$(CURDIR)/bin/pictures"
-	cp bin/pictures/job-light.png bin/pictures/cluster-light.png docs/pictures
+	cp bin/pictures/job-light.png bin/pictures/cluster-light.png bin/pictures/demo-timeline.png docs/pictures
 
 bench: ## Measure: ratios against other programs, side by side.
 	go run ./scripts/bench

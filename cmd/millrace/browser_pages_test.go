@@ -8,7 +8,9 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"net/url"
+	"os"
 	"path"
+	"path/filepath"
 	"strings"
 	"testing"
 
@@ -63,6 +65,24 @@ func TestBrowser(t *testing.T) {
 	s.workers()
 	s.workerPages()
 	s.localRun()
+}
+
+// The demo's report is the README's first picture.
+func TestBrowser_DemoTimeline(t *testing.T) {
+	w := parallel(t, nil)
+	b := w.newBrowser()
+	if got := w.finish(w.demoCommand(millrace)); got.status != 0 {
+		t.Fatalf("%+v", got)
+	}
+
+	b.open((&url.URL{Scheme: "file", Path: w.path("report.html")}).String())
+	b.sees("#timeline", "worker1", "worker2", "worker3", "worker4")
+	if *pictures != "" {
+		b.do(chromedp.EmulateViewport(900, 852))
+		png, err := chromedp.Run(b.ctx, chromedp.ScreenshotScale(chromedp.CSS("#timeline"), 2))
+		b.must(nil, err)
+		b.must(nil, os.WriteFile(filepath.Join(*pictures, "demo-timeline.png"), png, 0o644))
+	}
 }
 
 // visit is a browser tab that shows a cluster's web pages.

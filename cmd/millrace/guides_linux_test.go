@@ -51,8 +51,8 @@ var noise = []struct {
 }{
 	{regexp.MustCompile(`(?m)[ \r]+$`), ""},
 	{regexp.MustCompile(`(?m)^  \| +[~^]+\n`), ""}, // the carets that some Python versions add to a trace
-	{regexp.MustCompile(`(?m)^[0-9:]{8} worker \S+ is process [0-9]+$`), "WORKER"},
 	{regexp.MustCompile(`(?m)^[0-9:]{8} workers:`), "TIME workers:"},
+	{regexp.MustCompile(`(Retried batches|added worker finished): [1-9][0-9]*`), "$1: SOME"},
 	{regexp.MustCompile(`up at 127.0.0.1:[0-9]+`), "up at ADDRESS"},
 	{regexp.MustCompile(`\b[0-9][0-9.m]*[mµ]?s\b`), "DURATION"},
 	{regexp.MustCompile(`(?m)(^| |part-)[a-z0-9]{5,8}-([0-9]+)\b`), "${1}JOB-$2"},
@@ -96,20 +96,6 @@ func (s guideStep) check(run func() outcome) error {
 			return fmt.Errorf("%s$ %s\n%s%s(exit status %d); the page shows:\n%s", s.machine, s.command, got.stdout, got.stderr, got.status, s.output)
 		}
 	}
-}
-
-// The README's commands run in a copy of the repository, and build the binary themselves. Its demo kills a worker.
-func TestReadmeAsWritten(t *testing.T) {
-	needSQL(t)
-	needTool(t, "python3", "Python")
-	w := parallel(t, nil)
-	w.copyTracked(".")
-	modules, err := exec.Command("go", "env", "GOMODCACHE").Output()
-	if err != nil {
-		t.Fatal(err)
-	}
-	w.env = []string{"GOPATH=" + t.TempDir(), "GOMODCACHE=" + strings.TrimSpace(string(modules)), "GOBIN="}
-	w.followGuide(readGuide(t, "../../README.md"))
 }
 
 // Each guide for one machine runs in a folder of its own, with the binary that TestMain has built.
@@ -191,8 +177,6 @@ func (w *world) followGuide(steps []guideStep) {
 		case strings.HasPrefix(s.command, "# Press Ctrl-C"):
 			w.signal(up.cmd, syscall.SIGINT)
 			<-up.done
-		case up != nil && strings.HasPrefix(s.command, "kill -9 "):
-			s.command = "kill -9 " + w.busyWorker(up)
 		}
 		if err := s.check(func() outcome { return w.atTerminal(s.command) }); err != nil {
 			w.Error(err)
@@ -213,15 +197,6 @@ func (w *world) inOwnTerminal(s guideStep) *process {
 	s.output += "…"
 	c.eventually(s.command+" prints:\n"+s.output, func() bool { return s.matches(outcome{stdout: p.log.String()}) })
 	return p
-}
-
-// busyWorker waits until the first worker of `up local` runs a batch that isn't the job's planning. It returns the
-// worker's process ID.
-func (w *world) busyWorker(up *process) string {
-	first := localWorkers(up)[0]
-	isBusy := regexp.MustCompile(regexp.QuoteMeta(first.name) + ` +ready +1 +1 +[0-9]+ +[1-9]`)
-	(&cluster{world: w}).eventually("the worker is busy", func() bool { return isBusy.MatchString(w.atTerminal("millrace workers").stdout) })
-	return first.pid
 }
 
 // atTerminal runs a shell command whose standard output is a terminal. Variables

@@ -7,8 +7,8 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"runtime"
-	"slices"
 	"strings"
 	"testing"
 )
@@ -21,17 +21,16 @@ func TestRelease(t *testing.T) {
 	if *release == "" {
 		t.Skip("SKIPPED: make release runs this test")
 	}
-	for name, install := range map[string]string{
-		"archive": `PREFIX=. sh "$RELEASE/install.sh" && test -s share/man/man1/millrace.1`,
-		"deb":     `dpkg-deb --extract "$RELEASE"/*_` + runtime.GOARCH + `.deb . && PATH=$PWD/usr/bin:$PATH`,
-		"wheel": `python3 -m venv . && hash -r && pip install --quiet --only-binary :all: "$RELEASE"/*"$(uname -m).whl" &&
-			sed 's/^` + "```" + `.*//' README.md >session.txt && python -m doctest session.txt`,
+	for i, installation := range []struct{ name, command string }{
+		{"archive", `PREFIX=. sh "$RELEASE/install.sh" && test -s share/man/man1/millrace.1`},
+		{"deb", `dpkg-deb --extract "$RELEASE"/*_` + runtime.GOARCH + `.deb . && PATH=$PWD/usr/bin:$PATH`},
+		{"wheel", `python3 -m venv .venv && PATH=$PWD/.venv/bin:$PATH && pip install --quiet --only-binary :all: "$RELEASE"/*"$(uname -m).whl"`},
 	} {
-		t.Run(name, func(t *testing.T) {
+		t.Run(installation.name, func(t *testing.T) {
 			w := parallel(t, nil)
-			w.copyTracked("README.md", "examples")
+			w.copyTracked("README.md", "examples", "scripts/demo")
 			tools := t.TempDir()
-			for _, tool := range strings.Fields("bash cat cp dirname dpkg-deb grep gzip mkdir mktemp mv python3 rm sed sh sha256sum sleep sort tar uname") {
+			for _, tool := range strings.Fields("awk bash cat cp diff dirname dpkg-deb grep gzip mkdir mktemp mv python3 rm sed sh sha256sum sleep tail tar uname") {
 				path, err := exec.LookPath(tool)
 				if tool == "python3" { // a version manager's wrapper script would need more tools
 					path = realPython(t)
@@ -44,10 +43,19 @@ func TestRelease(t *testing.T) {
 				}
 			}
 			w.env = []string{"RELEASE=" + *release, "PATH=" + w.dir + "/bin:" + tools}
-			steps := readGuide(t, "../../README.md")
-			steps = slices.DeleteFunc(steps, func(s guideStep) bool { return strings.HasPrefix(s.command, "go install ") })
-			steps[0].command = strings.Replace(steps[0].command, "go run ./cmd/millrace", "millrace", 1)
-			w.followGuide(slices.Insert(steps, 0, guideStep{command: install, output: "…"}))
+			steps := []guideStep{{command: "mkdir bin && " + installation.command, output: "…"}}
+			// Skip the steps that need Go or grpcurl, including the one that reads the result of grpcurl's job, "hello".
+			needsMoreTools := regexp.MustCompile(`^go |^grpcurl | hello$|pip install`)
+			// The installations run in parallel, so each needs its own ports.
+			adaptCommand := strings.NewReplacer("make demo", "scripts/demo report.html", "127.0.0.1:750", fmt.Sprint("127.0.0.1:", 756+i))
+			for _, step := range readmeSteps(t) {
+				if needsMoreTools.MatchString(step.command) || step == readmePythonStep && installation.name != "wheel" {
+					continue
+				}
+				step.command = adaptCommand.Replace(step.command)
+				steps = append(steps, step)
+			}
+			w.followGuide(steps)
 		})
 	}
 }

@@ -93,7 +93,7 @@ func (c installation) followGuide(t *testing.T) {
 
 // An ordinary user runs each kind of job on each worker, with input and output on NFS, and reads the output.
 func (c installation) testJobs(t *testing.T) {
-	weatherQuery := strings.Split(readGuide(t, "../../README.md")[0].command, "'")[1]
+	const weatherQuery = "SELECT year(day) AS year, round(sum(rain_mm)) AS rain_mm FROM input GROUP BY ALL ORDER BY year"
 	c.head.mustRun(t, "anna", `echo 'def double(row): return {"twice": 2 * row["n"]}' >f.py; printf 'n\n1\n2\n' >/srv/data/n.csv`)
 
 	for node, other := range map[string]string{"node1": "node2", "node2": "node1"} {

@@ -15,7 +15,6 @@ ROOT = Path(__file__).resolve().parents[2]
 @pytest.mark.parametrize(
     "page",
     [
-        "README.md",
         "python/README.md",
         "docs/guides/python-package.md",
         "docs/guides/ray-data.md",

@@ -165,7 +165,7 @@ func TestDocsShowExamplesAsTheyAre(t *testing.T) {
 	for path, text := range pages(t) {
 		for _, found := range block.FindAllStringSubmatch(text, -1) {
 			whole := strings.Contains(found[1], "import ") || strings.Count(found[1], "\n") > 10
-			if whole && !strings.Contains(dense(examples.String()), dense(found[1])) {
+			if (whole || path == filepath.Join(projectRoot, "README.md")) && !strings.Contains(dense(examples.String()), dense(found[1])) {
 				t.Errorf("%s shows a program that is no example:\n%s", path, found[1])
 			}
 		}

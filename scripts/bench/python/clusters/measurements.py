@@ -39,7 +39,7 @@ SMALL_CLUSTER = 3  # workers, for the overhead and the faults
 FAULT_TASKS, FAULT_TASK_SECONDS = 2000, 0.02
 FAULT_AFTER = 0.3  # the share of the tasks that have ended
 RESTART_SECONDS = 1
-JOB_TIMEOUT_SECONDS = 90  # long enough for Ray to notice a frozen node
+JOB_TIMEOUT_SECONDS = 90  # a client can hang forever after a fault
 
 LATENCY_JOBS, LATENCY_WARM_UPS = 11, 3
 

@@ -134,9 +134,8 @@ func TestStandbyTakesOver(t *testing.T) {
 		killed := time.Now()
 		_, err = client.List(second.ctx, 0)
 		must.OK(second, err)
-		// This includes up to two of the client's pauses of a second, because it tries the two addresses in turn.
-		if took := time.Since(killed); took > 4*time.Second {
-			t.Errorf("the failover took %v, want at most 4s", took)
+		if took := time.Since(killed); took > 3*time.Second { // includes a pause of the client
+			t.Errorf("the failover took %v, want at most 3s", took)
 		}
 		back := second.dial()
 		back.handshake(&workpb.Attach{

@@ -256,8 +256,9 @@ func (l *leaderConn) Close() error {
 	return errors.Join(errs...)
 }
 
-// minPause and maxPause are the shortest and the longest pause between retries.
-const minPause, maxPause = 50 * time.Millisecond, time.Second
+// minPause and maxPause are the shortest and the longest pause between retries. Until a standby takes over, it
+// redirects the client to the lost leader, so the client may need two pauses to find the new leader.
+const minPause, maxPause = 50 * time.Millisecond, 500 * time.Millisecond
 
 // backoff counts failed attempts and waits between them.
 type backoff struct {

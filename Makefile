@@ -59,7 +59,7 @@ image: ## Build a container image without a daemon (IMAGE=name to push, BASE=ima
 
 # go test prints results in the order of its arguments, and tests a package only once.
 test: check-compilers ## Run the quick tests, beginning with the coordinator, the worker and real clusters.
-	go test ./coordinator/... ./worker/... ./cmd/millrace ./internal/cluster/... ./...
+	go test ./coordinator/... ./worker/... ./internal/tests/e2e ./internal/cluster/... ./...
 
 test-env: ## Print the variables of the test targets for eval, so that a plain go test shares their compiled packages.
 	@bash -c 'declare -p GOFLAGS PATH TZ TEST_CORPUS'
@@ -78,11 +78,11 @@ long-cli: ## Run the long tests of the command line with -short.
 SMOKE_TESTS = TestUpLocal TestLeaderAndWorkerKilled TestALostShuffleServerKeepsTheExchangeOffTheCoordinator \
 	TestAStreamContinuesOnACluster TestOutGivesNoFileOfTheWorker TestReadmeAsWritten TestDemo_CtrlCLeavesNothingBehind
 smoke: ## Run a few long tests with real clusters: up local, a failover, a lost shuffle output, a stream, the sandbox.
-	scripts/named-tests ./cmd/millrace $(SMOKE_TESTS)
+	scripts/named-tests ./internal/tests/e2e $(SMOKE_TESTS)
 
-# The tests of cmd/millrace and internal/tests/tables only start programs, whose packages have their own tests.
+# The tests in internal/tests/e2e and tables only start programs, whose packages have their own tests.
 # internal/tests/combos/tpc, sequences, attacks and busy run the same code as smaller tests. The other packages in NO_RACE start no goroutines.
-NO_RACE = cmd/millrace|internal/tests/sequences|internal/tests/tables|internal/tests/busy|internal/tests/attacks|internal/tests/combos/tpc|sim|coordinator/ledger.*|coordinator/log/consensus|worker/session|internal/engine/planner/derive
+NO_RACE = internal/tests/e2e|internal/tests/sequences|internal/tests/tables|internal/tests/busy|internal/tests/attacks|internal/tests/combos/tpc|sim|coordinator/ledger.*|coordinator/log/consensus|worker/session|internal/engine/planner/derive
 race: ## Run the quick and long tests with the race detector and -short.
 	LONG_TESTS=1 go test -race -short $$(go list ./... | grep -Ev '/($(NO_RACE))$$')
 
@@ -123,7 +123,7 @@ tpc: ## Compare the queries of TPC-H, TPC-DS and ClickBench's shapes with DuckDB
 
 rounds: ## Compare random iterations with DuckDB, and 1,000 rounds of PageRank whose processes are killed.
 	LONG_TESTS=1 go test ./internal/client/cli -run TestRandomIterations -iterations=100 -timeout 0
-	LONG_TESTS=1 go test ./cmd/millrace -run TestPageRankSurvivesKills -pagerank-rounds=1000 -v -timeout 0
+	LONG_TESTS=1 go test ./internal/tests/e2e -run TestPageRankSurvivesKills -pagerank-rounds=1000 -v -timeout 0
 
 buckets: ## Test buckets at full size: 100,000 objects, and a fault at every request.
 	LONG_TESTS=1 BUCKET_TESTS=full go test -run Bucket -timeout 0 ./...
@@ -138,24 +138,24 @@ inputs: ## Test sources at full size: a split of 5 GB, and archives on an ssh ho
 	LONG_TESTS=1 go test ./internal/tests/tables -run ArchivesOverSSH -archives-over-ssh
 
 pools: ## Test pools on real sshd hosts, Slurm and Kubernetes. It needs root (see scripts/hosts).
-	LONG_TESTS=1 POOL_TESTS=full go test -v -run '^TestPool' -parallel 6 -timeout 0 ./cmd/millrace
+	LONG_TESTS=1 POOL_TESTS=full go test -v -run '^TestPool' -parallel 6 -timeout 0 ./internal/tests/e2e
 
 vm: ## Install the Debian package on three virtual hosts, follow the guide, and cut their power (RUN=pattern). It needs root.
-	image=$$(scripts/hosts/vm-image) && LONG_TESTS=1 go test ./cmd/millrace -v -exec 'unshare --net' \
+	image=$$(scripts/hosts/vm-image) && LONG_TESTS=1 go test ./internal/tests/e2e -v -exec 'unshare --net' \
 		-run '^TestVM$$/($(value RUN))' -vm-image="$$image" -program='$(abspath $(PROGRAM))'
 
 fleet: ## Freeze 50 workers for a minute during a job, and wake them.
-	LONG_TESTS=1 nice go test ./cmd/millrace -v -run '^TestFrozenFleet$$' -frozen-workers 50 -timeout 15m
+	LONG_TESTS=1 nice go test ./internal/tests/e2e -v -run '^TestFrozenFleet$$' -frozen-workers 50 -timeout 15m
 
 DURATION = 10m
 SEED = 0
 chaos: ## Check that jobs end with exact results under random faults (DURATION=10m, SEED=n, PROGRAM=file). It needs root.
-	LONG_TESTS=1 go test ./cmd/millrace -v -run '^TestChaos$$' -timeout 0 \
+	LONG_TESTS=1 go test ./internal/tests/e2e -v -run '^TestChaos$$' -timeout 0 \
 		-chaos=$(DURATION) -chaos-seed=$(SEED) -program='$(abspath $(PROGRAM))'
 
 streams: ## Kill and freeze workers, leaders, Kafka and PostgreSQL under streams; stop a called service.
-	LONG_TESTS=1 go test ./cmd/millrace -v -run '^TestStreamsOnManyWorkers' -all-stream-faults -timeout 0
-	LONG_TESTS=1 go test ./cmd/millrace -v -run '^TestStreamsOutlastAnOutage' -outage 5m -timeout 0
+	LONG_TESTS=1 go test ./internal/tests/e2e -v -run '^TestStreamsOnManyWorkers' -all-stream-faults -timeout 0
+	LONG_TESTS=1 go test ./internal/tests/e2e -v -run '^TestStreamsOutlastAnOutage' -outage 5m -timeout 0
 
 PROMETHEUS = $(HOME)/.cache/millrace/prometheus
 alerts: ## Let a real Prometheus fire the alerts of streams, jobs, pools, workers and the store. It needs root.
@@ -192,7 +192,7 @@ generate: ## Generate code from the contract.
 # Only the packages that depend on internal/engine/duckdb differ without cgo.
 nocgo: export CGO_ENABLED = 0
 nocgo: ## Test the build without cgo, which has everything but SQL.
-	LONG_TESTS=1 go test -short $$(go list -test -f '{{.ImportPath}} {{.Deps}}' ./cmd/... ./worker/... ./internal/client/cli/... ./internal/client/embedded ./internal/engine/... | \
+	LONG_TESTS=1 go test -short $$(go list -test -f '{{.ImportPath}} {{.Deps}}' ./internal/tests/e2e ./worker/... ./internal/client/cli/... ./internal/client/embedded ./internal/engine/... | \
 		sed -n 's|\.test \[.*/engine/duckdb.*||p')
 
 macos: ## Compile for macOS, without cgo.
@@ -215,7 +215,7 @@ wheel: ## Build the release for this processor, and try it without Go.
 
 pictures: ## Take the docs' pictures of the web page; those of all views go into bin/pictures.
 	mkdir -p bin/pictures
-	LONG_TESTS=1 go test ./cmd/millrace -run TestBrowser -pictures "$(CURDIR)/bin/pictures"
+	LONG_TESTS=1 go test ./internal/tests/e2e -run TestBrowser -pictures "$(CURDIR)/bin/pictures"
 	cp bin/pictures/job-light.png bin/pictures/cluster-light.png bin/pictures/demo-timeline.png docs/pictures
 
 bench: ## Measure: ratios against other programs, side by side.

@@ -17,7 +17,7 @@ import (
 // The fixture's snapshot contains the request ID of a removed job. It was stored without a hash of the request, so any
 // submission under that ID counts as a resend until the ID expires.
 func TestUpgradeFromAStoredRequestID(t *testing.T) {
-	const folder, removedJob = "../cmd/millrace/testdata/v0.1.0/snapshot/store/", "5fdto-2"
+	const folder, removedJob = "../internal/tests/e2e/testdata/v0.1.0/snapshot/store/", "5fdto-2"
 	writtenAt := time.Date(2027, time.January, 2, 20, 40, 0, 0, time.UTC)
 	synctest.Test(t, func(t *testing.T) {
 		advance(time.Until(writtenAt))

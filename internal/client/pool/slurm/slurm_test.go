@@ -15,7 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/client/pool"
 )
 
-// The tests with a real Slurm are in cmd/millrace.
+// The tests with a real Slurm are in internal/tests/e2e.
 
 func newLauncher(t *testing.T) *Launcher {
 	l, err := New("p", t.TempDir(), nil)

@@ -1,5 +1,0 @@
-//go:build !cgo
-
-package main_test
-
-const hasSQL = false

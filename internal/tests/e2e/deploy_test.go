@@ -1,0 +1,94 @@
+//go:build unix
+
+package e2e
+
+import (
+	"encoding/json"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/millrace/millrace/internal/tests/longtest"
+)
+
+const deploy = "../../../deploy"
+
+// needTool skips the test if long tests are off. It also skips the test if a tool is missing, and says how to
+// install the tool.
+func needTool(t *testing.T, name, from string) string {
+	t.Helper()
+	longtest.Skip(t)
+	path, err := exec.LookPath(name)
+	if err != nil {
+		t.Skipf("SKIPPED: no %s here to check with; it is in %s", name, from)
+	}
+	return path
+}
+
+// Under systemd, a worker's stop timeout is longer than the time that the worker may take to drain.
+func TestStoppingOutlastsTheDrain(t *testing.T) {
+	t.Parallel()
+	worker := deployed(t, "systemd/millrace-worker@.service")
+	if !strings.Contains(worker, "KillSignal=SIGTERM") || !strings.Contains(worker, "TimeoutStopSec=75") {
+		t.Error("the worker's unit does not leave 45 s to a drain of 30 s")
+	}
+}
+
+func deployed(t *testing.T, name string) string {
+	t.Helper()
+	longtest.Skip(t)
+	text, err := os.ReadFile(filepath.Join(deploy, name))
+	if err != nil {
+		t.Fatal(err)
+	}
+	return string(text)
+}
+
+// The Kubernetes manifests for a cluster and for a second pool match their schemas, and have no unknown fields.
+func TestManifestsFollowTheirSchemas(t *testing.T) {
+	validate := needTool(t, "kubernetes-validate", "PyPI: pip install kubernetes-validate")
+	w := parallel(t, nil)
+	cluster := w.run("up", "kubernetes", "--image=i", "--env-from=a,b", "--store=s3://lake/store", "--data-claim=c", "--service-account=s")
+	pool := w.run("up", "kubernetes", "--image=i", "--server=millrace", "--name=gpu", "--resources=nvidia.com/gpu=1")
+	w.done(cluster, cluster.stdout)
+	w.done(pool, pool.stdout)
+	w.write("all.yaml", cluster.stdout+"---\n"+pool.stdout)
+	if out, err := exec.Command(validate, "--strict", w.path("all.yaml")).CombinedOutput(); err != nil {
+		t.Errorf("%v\n%s", err, out)
+	}
+}
+
+// Every environment variable and flag in deploy/ is a real setting.
+func TestDeployedSettingsAreThere(t *testing.T) {
+	w := parallel(t, nil)
+	known := map[string]bool{"MILLRACE_SERVER": true}
+	for _, command := range []string{"coordinator", "worker"} {
+		var settings []struct{ Name string }
+		got := w.run("config", command, "--json")
+		if err := json.Unmarshal([]byte(got.stdout), &settings); err != nil || len(settings) == 0 {
+			t.Fatalf("%v: %+v", err, got)
+		}
+		for _, s := range settings {
+			known["MILLRACE_"+strings.ToUpper(strings.ReplaceAll(s.Name, "-", "_"))] = true
+		}
+	}
+	variable := regexp.MustCompile(`\bMILLRACE_[A-Z_]+\b`)
+	err := filepath.WalkDir(deploy, func(path string, entry os.DirEntry, err error) error {
+		if err != nil || entry.IsDir() {
+			return err
+		}
+		text, err := os.ReadFile(path)
+		for _, name := range variable.FindAllString(string(text), -1) {
+			if !known[name] {
+				t.Errorf("%s: %s is no setting", path, name)
+			}
+		}
+		return err
+	})
+	if err != nil {
+		t.Error(err)
+	}
+}

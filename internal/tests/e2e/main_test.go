@@ -1,0 +1,291 @@
+//go:build unix
+
+// Package e2e tests Millrace as its users run it: as a real process, over real files, many of them damaged on
+// purpose. They check the exit status and the messages, and that no process or file is left behind.
+//
+// The tests that begin with quick always run. The others need LONG_TESTS=1.
+package e2e
+
+import (
+	"errors"
+	"flag"
+	"fmt"
+	"io"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"runtime"
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/millrace/millrace/internal/tests/awkward"
+	"github.com/millrace/millrace/internal/tests/harness"
+	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/tests/must"
+)
+
+// The paths of the binaries that the tests run. The test binary itself acts as functions. Without LONG_TESTS=1 it
+// also acts as millrace, and no binary is built.
+var millrace, functions, wordcount, gradient string
+
+var otherProgram = flag.String("program", "", "the absolute path of a millrace binary for long tests; nothing is built, not even the examples")
+
+func TestMain(m *testing.M) {
+	if harness.IsProgram() {
+		runWithFunctions()
+	}
+	// Most of these tests wait for timers and other processes, so run two tests per core. The -parallel flag is
+	// parsed later, and can override this.
+	must.Do(flag.Set("test.parallel", fmt.Sprint(2*runtime.GOMAXPROCS(0))))
+	flag.Parse()
+	os.Exit(buildAndRun(m))
+}
+
+func buildAndRun(m *testing.M) int {
+	dir, err := os.MkdirTemp("", "millrace-test-")
+	if err != nil {
+		fmt.Fprintln(os.Stderr, err)
+		return 1
+	}
+	defer os.RemoveAll(dir)
+	os.Setenv("XDG_STATE_HOME", filepath.Join(dir, "state"))
+	// Make "millrace run" verify its plans, as a cluster would.
+	os.Setenv("MILLRACE_TEST_VERIFY", "1")
+	os.Setenv(harness.ProgramVariable, "1")
+	if err := errors.Join(os.Chmod(dir, 0o755), build(dir)); err != nil {
+		fmt.Fprintln(os.Stderr, err)
+		return 1
+	}
+	return m.Run()
+}
+
+// build sets the paths of the binaries, and builds the binaries that only long tests need.
+func build(dir string) error {
+	functions = harness.Self()
+	if !longtest.Enabled() {
+		millrace = functions
+		return nil
+	}
+	if *otherProgram != "" {
+		millrace = *otherProgram
+		return nil
+	}
+	millrace = filepath.Join(dir, "millrace")
+	wordcount = filepath.Join(dir, "wordcount")
+	gradient = filepath.Join(dir, "gradient")
+	args := []string{"build", "-o", dir}
+	// Add linker flags only if the user has set none. The user's flags may select a faster linker.
+	if !strings.Contains(os.Getenv("GOFLAGS"), "-ldflags") {
+		args = append(args, "-ldflags=-s -w")
+	}
+	cmd := exec.Command("go", append(args, "../../../cmd/millrace", "../../../examples/wordcount", "../../../examples/gradient")...)
+	if out, err := cmd.CombinedOutput(); err != nil {
+		return fmt.Errorf("%v: %w\n%s", cmd.Args, err, out)
+	}
+	return nil
+}
+
+// patience is the timeout for a process that hangs. A passing test never reaches it.
+const patience = harness.Patience
+
+// quickPatience replaces patience in the quick tests, so that a broken promise fails them soon.
+const quickPatience = time.Minute
+
+// world is a test's temporary folder and environment, in which it runs processes.
+type world struct {
+	*testing.T
+	dir      string
+	folders  harness.Folders
+	program  string
+	env      []string
+	patience time.Duration // the timeout for each process and each wait
+	isQuick  bool          // the test also runs without LONG_TESTS=1
+}
+
+// place creates a world with files for a long test. It skips the test unless long tests are on.
+func place(t *testing.T, files map[string]string) *world {
+	t.Helper()
+	longtest.Skip(t)
+	return newWorld(t, files)
+}
+
+// quick creates an empty world for a parallel test that `go test ./...` runs. Such a test takes a few seconds at
+// most, and starts only the binaries millrace and functions.
+func quick(t *testing.T) *world {
+	t.Helper()
+	t.Parallel()
+	// LONG_TESTS selects the binary, so a cached result must depend on it. The go command notices only the
+	// variables that a test reads, and not those that TestMain reads.
+	longtest.Enabled()
+	w := newWorld(t, nil)
+	w.patience = quickPatience
+	w.isQuick = true
+	return w
+}
+
+// newWorld creates a world with files. When the test ends, it checks that the world's processes have exited
+// and left no temporary files.
+func newWorld(t *testing.T, files map[string]string) *world {
+	t.Helper()
+	dir := awkward.Folder(t)
+	folders := harness.NewFolders(t)
+	// Guides run go and pip, which need the developer's settings for caches and proxies.
+	folders.Config = os.Getenv("XDG_CONFIG_HOME")
+	w := &world{T: t, dir: dir, folders: folders, program: millrace, patience: patience}
+	for name, text := range files {
+		w.write(name, text)
+	}
+	t.Cleanup(func() {
+		w.nothingRuns()
+		folders.CheckNoTempFiles(t)
+	})
+	return w
+}
+
+// parallel is like place, and marks the test as parallel.
+func parallel(t *testing.T, files map[string]string) *world {
+	t.Helper()
+	t.Parallel()
+	return place(t, files)
+}
+
+func (w *world) path(name string) string { return filepath.Join(w.dir, name) }
+
+func (w *world) write(name, text string) {
+	w.Helper()
+	harness.WriteFile(w, w.path(name), text)
+}
+
+func (w *world) read(name string) string {
+	w.Helper()
+	data, err := os.ReadFile(w.path(name))
+	if err != nil {
+		w.Fatal(err)
+	}
+	return string(data)
+}
+
+// list returns the names in a folder, or nil if the folder is missing.
+func (w *world) list(folder string) []string {
+	entries, _ := os.ReadDir(w.path(folder))
+	var names []string
+	for _, entry := range entries {
+		names = append(names, entry.Name())
+	}
+	return names
+}
+
+// written checks that an output folder has an empty file named _SUCCESS. It returns the contents of the other
+// files, in order.
+func (w *world) written(folder string) []string {
+	w.Helper()
+	if mark := w.read(folder + "/_SUCCESS"); mark != "" {
+		w.Errorf("_SUCCESS holds %q", mark)
+	}
+	names := slices.DeleteFunc(w.list(folder), func(name string) bool { return strings.HasPrefix(name, "_SUCCESS") })
+	texts := make([]string, len(names))
+	for i, name := range names {
+		texts[i] = w.read(filepath.Join(folder, name))
+	}
+	return texts
+}
+
+// command returns a command for the world's binary, without starting it.
+func (w *world) command(args ...string) *exec.Cmd {
+	cmd := harness.Command(w, w.patience, w.program, args...)
+	cmd.Dir, cmd.Env = w.dir, w.folders.Env(w.env...)
+	return cmd
+}
+
+// outcome is a process's output and exit status.
+type outcome struct {
+	stdout, stderr string
+	status         int
+}
+
+// run runs the binary, and waits until it exits.
+func (w *world) run(args ...string) outcome {
+	w.Helper()
+	return w.finish(w.command(args...))
+}
+
+func (w *world) finish(cmd *exec.Cmd) outcome {
+	w.Helper()
+	stdout, stderr, status := harness.Run(w, cmd)
+	return outcome{stdout, stderr, status}
+}
+
+// done checks that a run succeeded with exactly this output, and that its standard error contains the
+// messages.
+func (w *world) done(got outcome, stdout string, said ...string) {
+	w.Helper()
+	w.want(got, 0, stdout, said...)
+}
+
+// fails checks that a run failed without output, and that its standard error contains the messages.
+func (w *world) fails(got outcome, said ...string) {
+	w.Helper()
+	w.want(got, 1, "", said...)
+}
+
+func (w *world) want(got outcome, status int, stdout string, said ...string) {
+	w.Helper()
+	if got.status != status || got.stdout != stdout {
+		w.Errorf("status %d, want %d; output:\n%.2000q\nwant:\n%.2000q\nerrors:\n%.4000s", got.status, status, got.stdout, stdout, got.stderr)
+	}
+	for _, text := range said {
+		if !strings.Contains(got.stderr, text) {
+			w.Errorf("%q is missing from:\n%.4000s", text, got.stderr)
+		}
+	}
+	for _, text := range []string{"goroutine ", "panic:", "nil pointer", "stage :"} {
+		if status != 0 && strings.Contains(firstLine(got.stderr), text) {
+			w.Errorf("%q appears in:\n%.4000s", text, got.stderr)
+		}
+	}
+}
+
+func firstLine(text string) string {
+	line, _, _ := strings.Cut(text, "\n")
+	return line
+}
+
+// nothingRuns checks that this world's processes and their children have ended.
+func (w *world) nothingRuns() {
+	w.Helper()
+	for _, command := range w.folders.Running() {
+		w.Errorf("still runs: %s", command)
+	}
+}
+
+// fifo creates a named pipe. Opening it blocks until the other end is opened.
+func (w *world) fifo(name string) {
+	w.Helper()
+	if err := syscall.Mkfifo(w.path(name), 0o666); err != nil {
+		w.Fatal(err)
+	}
+}
+
+// waitForReady waits until a program has written "ready" to a named pipe.
+func (w *world) waitForReady(name string) {
+	w.Helper()
+	file, err := os.Open(w.path(name))
+	if err != nil {
+		w.Fatal(err)
+	}
+	defer file.Close()
+	if text, err := io.ReadAll(file); err != nil || string(text) != "ready\n" {
+		w.Fatalf("%s: %q, %v", name, text, err)
+	}
+}
+
+// needSQL skips the test if the build has no SQL.
+func needSQL(t *testing.T) {
+	t.Helper()
+	if !hasSQL {
+		t.Skip("this build has no SQL")
+	}
+}

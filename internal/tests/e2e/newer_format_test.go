@@ -1,0 +1,46 @@
+//go:build unix
+
+package e2e
+
+import (
+	"crypto/sha256"
+	"slices"
+	"testing"
+
+	"github.com/millrace/millrace/coordinator/log/consensus"
+)
+
+// After an upgrade, a log begins in the old format and continues in the new one. The old version must refuse that
+// log, and must not report it as damaged.
+func TestALogThatContinuesInANewerFormatIsRefused(t *testing.T) {
+	t.Parallel()
+	for _, magic := range []string{"mlog", "msnp"} {
+		t.Run(magic, func(t *testing.T) {
+			c := quick(t).newCluster(0)
+			c.waitForLog(c.coordinator, "this coordinator leads")
+			c.coordinator.kill()
+			next := consensus.Number(1)
+			for slices.Contains(c.find("store"), c.path("store/"+next.Object())) {
+				next++
+			}
+			name := next.Object()
+			if magic == "msnp" {
+				name = consensus.Ref{Number: next}.Object()
+			}
+			content := magic + "\xff"
+			sum := sha256.Sum256([]byte(content))
+			c.write("store/"+name, content+string(sum[:len(consensus.Sum{})]))
+			before := c.list("store/log")
+
+			const refusal = "can't be read, because a newer version"
+			c.fails(c.run("admin", "store", "check", "store"), refusal)
+			c.fails(c.run("admin", "store", "restored", "--force", "store"), refusal)
+			old := c.spawn(millrace, "coordinator", "--listen", "127.0.0.1:0", "--gossip", "127.0.0.1:0", "--store", "store")
+			old.sick = true
+			c.exits(old, 1, refusal)
+			if after := c.list("store/log"); !slices.Equal(before, after) {
+				t.Errorf("the log contained %q, and now contains %q", before, after)
+			}
+		})
+	}
+}

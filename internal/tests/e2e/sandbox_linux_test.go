@@ -1,0 +1,139 @@
+package e2e
+
+import (
+	"fmt"
+	"os"
+	"os/exec"
+	"strings"
+	"testing"
+
+	"github.com/millrace/millrace/internal/tests/canary"
+	"github.com/millrace/millrace/internal/tests/storetest"
+)
+
+const systemPython = "/usr/bin/python3"
+
+// sandboxed is a cluster whose clients may run Python in a sandbox, and whose worker can read a secret.
+type sandboxed struct {
+	*cluster
+	keys *canary.Canary
+}
+
+// needBubblewrap skips the test unless systemPython can run in a sandbox.
+func needBubblewrap(t *testing.T) {
+	t.Helper()
+	if exec.Command("bwrap", "--unshare-pid", "--ro-bind", "/", "/", systemPython, "-c", "").Run() != nil {
+		t.Skip("SKIPPED: bubblewrap doesn't work here, or " + systemPython + " is missing")
+	}
+}
+
+// newSandboxed starts the cluster. Its data root has the scripts of testdata/sandbox.
+func (w *world) newSandboxed(flags ...string) sandboxed {
+	w.Helper()
+	needSQL(w.T)
+	needBubblewrap(w.T)
+	if err := os.CopyFS(w.path("data"), os.DirFS("testdata/sandbox")); err != nil {
+		w.Fatal(err)
+	}
+	w.write("data/a.csv", "a\n1\n")
+	s := sandboxed{w.newCluster(0), canary.New(w.T, w.dir)}
+	s.startProgram(s.program, "w1", append(flags, "--slots", "2", "--sandbox", "on", "--data-root", w.path("data"),
+		"--allow-command", systemPython, "--python-env", "default="+systemPython)...)
+	s.attached("w1")
+	return s
+}
+
+// python returns the command line that runs a script of the data root.
+func (s sandboxed) python(script string, args ...any) string {
+	return strings.TrimSpace(fmt.Sprintf(`%s "%s" %s`, systemPython, s.path("data/"+script), fmt.Sprintln(args...)))
+}
+
+// startPeer starts a job that gets the path of the keys, and waits until the job has created a file.
+func (s sandboxed) startPeer(script, address, file string) {
+	s.Helper()
+	id := s.begin("-q", "--command", s.python(script, `"`+s.keys.Folder+`"`, address), "data/a.csv")
+	s.Cleanup(func() { s.run("cancel", id) })
+	s.eventually("the peer listens", func() bool {
+		_, err := os.Stat(s.path("data/" + file))
+		return err == nil
+	})
+}
+
+// An invocation hands its {out} to a second job, which swaps a subfolder for a link after the worker has listed {out}.
+func TestOutGivesNoFileOfTheWorker(t *testing.T) {
+	t.Parallel()
+	for kind, address := range map[string]string{"an abstract socket": fmt.Sprint("@pass", os.Getpid()), "a socket file": "pass.sock"} {
+		t.Run(kind, func(t *testing.T) {
+			s := parallel(t, nil).newSandboxed()
+			s.startPeer("once_peer.py", address, "listening")
+			got := s.submit("-q", "--retries", "0", "data/a.csv", "--command", s.python("once_make.py", "{out}.bin", address, "{}"),
+				"--sql", "SELECT decode(content) AS content FROM input WHERE path LIKE '%key'")
+			if got.status != 1 && got.stdout != "content\nx\n" {
+				t.Errorf("got %+v", got)
+			}
+			s.keys.Check(t, "the swap")
+		})
+	}
+}
+
+// A peer swaps links and named pipes into {out} while the worker uses it. Each job may succeed or fail, but must end
+// without touching the keys. The scripts turn an invocation's moment into the entry to swap, and the time to swap it.
+func TestAPeerSwapsTheFilesOfOut(t *testing.T) {
+	w := parallel(t, map[string]string{
+		"data/size.py": "def size(file):\n    return {'size': len(file['content'])}\n",
+		"data/read.py": "import os, sys\nprint(os.read(os.open(sys.argv[1], os.O_NONBLOCK), 100))\n",
+	})
+	b := storetest.NewBucket(t, "s3")
+	w.env = append(w.env, b.Server.Env()...)
+	s := w.newSandboxed("--data-root", b.URL("out")+"?endpoint="+b.Server.Endpoint())
+	s.startPeer("peer.py", "", "peer.sock")
+	named := func(folder string) []string { return []string{"-o", folder, "--output-name", "x.bin"} }
+	uses := []struct {
+		name, out string
+		padding   int // the number of other files in a folder
+		args      func(run int, trap string) []string
+	}{
+		{"a folder", "{out}", 100, func(run int, _ string) []string { return named(fmt.Sprint("data/out/", run)) }},
+		{"a bucket", "{out}", 100, func(run int, _ string) []string { return named(b.URL(fmt.Sprint("out/", run))) }},
+		{"SQL as files", "{out}.bin", 100, func(int, string) []string { return []string{"--sql", "SELECT max(content) FROM input"} }},
+		{"SQL as text", "{out}.txt", 100, func(int, string) []string { return []string{"--sql", "SELECT max(line) FROM input"} }},
+		{"Python", "{out}.bin", 100, func(int, string) []string { return []string{"--python", w.path("data/size.py") + ":size"} }},
+		{"a program that prints", "{out}.bin", 1, func(run int, _ string) []string {
+			return append(named(fmt.Sprint("data/out/", run)), "--command", s.python("read.py", "{}"))
+		}},
+		{"a program with {out}", "{out}.bin", 1, func(run int, trap string) []string {
+			next := s.python("make.py", "folder", trap, run, "{out}.bin", 1, "{}")
+			return append(named(fmt.Sprint("data/out/", run)), "--command", next, "--command", s.python("read.py", "{}"))
+		}},
+	}
+	run, refused := 0, 0
+	for _, use := range uses {
+		try := func(shape, trap string, moment int) outcome {
+			run++
+			maker := s.python("make.py", shape, trap, moment, use.out, use.padding, "{}")
+			got := s.submit(append([]string{"-q", "--retries", "0", "data/a.csv", "--command", maker}, use.args(run, trap)...)...)
+			what := fmt.Sprintf("a %s into %s, with a %s at moment %d", shape, use.name, trap, moment)
+			s.keys.Check(t, what)
+			if got.status != 0 && got.status != 1 || strings.Contains(got.stderr, "peer.sock") {
+				t.Fatalf("%s: %+v", what, got)
+			}
+			return got
+		}
+		if got := try("file", "truce", 0); got.status != 0 {
+			t.Fatalf("%s fails without a trap: %+v", use.name, got)
+		}
+		for _, shape := range []string{"file", "folder"} {
+			for _, trap := range []string{"link", "pipe"} {
+				for moment := range 4 {
+					said := try(shape, trap, moment).stderr
+					if strings.Contains(said, "path escapes") || strings.Contains(said, "neither a file nor a folder") {
+						refused++
+					}
+				}
+			}
+		}
+	}
+	if refused == 0 {
+		t.Errorf("in %d invocations, the worker never met a trap after it had listed {out}", run)
+	}
+}

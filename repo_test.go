@@ -66,8 +66,8 @@ func TestPurePackagesTouchNothing(t *testing.T) {
 	}
 	pure := []string{
 		"coordinator/dispatch", "coordinator/election", "coordinator/log/consensus", "worker/session",
-		"coordinator/ledger", "coordinator/ledger/cut", "coordinator/ledger/history", "coordinator/ledger/internal/slow",
-		"coordinator/ledger/plan", "coordinator/ledger/state", "coordinator/ledger/why", "coordinator/ledger/workers",
+		"coordinator/ledger", "coordinator/ledger/batching", "coordinator/ledger/history", "coordinator/ledger/internal/bottleneck",
+		"coordinator/ledger/model", "coordinator/ledger/state", "coordinator/ledger/placement", "coordinator/ledger/workers",
 		"coordinator/ledger/internal/blame", "coordinator/ledger/internal/verdict",
 		"internal/engine/stream/clock", "internal/engine/stream/pace", "internal/engine/stream/queue",
 		"internal/base/sqltype", "internal/contract/retries",
@@ -536,8 +536,8 @@ func TestTheContractIsNumberedInOrder(t *testing.T) {
 
 // Code must not compare proto enums by order, because a new value gets the next number regardless of its meaning.
 func TestEnumsHaveNoOrder(t *testing.T) {
-	// The pattern also matches the short names that package plan defines for two enums.
-	constant := regexp.MustCompile(`^((\w+\.)?[A-Z][a-z]\w*_[A-Z]+_[A-Z0-9_]+|plan\.(Kind|Class)[A-Z]\w*)$`)
+	// The pattern also matches the short names that package model defines for two enums.
+	constant := regexp.MustCompile(`^((\w+\.)?[A-Z][a-z]\w*_[A-Z]+_[A-Z0-9_]+|model\.(Kind|Class)[A-Z]\w*)$`)
 	for _, path := range goFiles(t, ".", func(name string) bool { return !strings.HasSuffix(name, ".pb.go") }) {
 		inspect(t, path, func(n ast.Node) {
 			var ordered []ast.Expr

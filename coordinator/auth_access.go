@@ -7,7 +7,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/internal/cluster/identity"
 	"github.com/millrace/millrace/internal/contract/rpc"
@@ -68,7 +68,7 @@ func (l *leader) allows(ctx context.Context, j *state.Job, act action) bool {
 }
 
 // permit returns an error unless the caller may perform an action on a job.
-func (l *leader) permit(ctx context.Context, id plan.JobID, act action) error {
+func (l *leader) permit(ctx context.Context, id model.JobID, act action) error {
 	value, known := l.jobOwners.Load(id)
 	if !known {
 		_, err := ask(ctx, l, func() (any, error) { return nil, l.unknown(id) })

@@ -6,7 +6,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/internal/cluster/identity"
 	"github.com/millrace/millrace/internal/contract/rpc"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -34,7 +34,7 @@ func (c *Coordinator) permitObject(ctx context.Context, op remote.Op, object str
 		if id := bookmark.IDOf(object); id != "" {
 			return c.permitBookmark(ctx, id, toRead)
 		}
-		return l.permit(ctx, plan.JobID(output.JobOf(object)), toRead)
+		return l.permit(ctx, model.JobID(output.JobOf(object)), toRead)
 	}
 	return rpc.Errorf(api.Forbidden, "%s needs a lease with a valid signature to %s %s; all coordinators must have the same --lease-key-file", peer.Name, op, object)
 }
@@ -49,10 +49,10 @@ func (c *Coordinator) permitPartner(ctx context.Context, op remote.Op, object st
 		return err
 	}
 	peer, _ := identity.PeerOf(ctx)
-	worker := plan.WorkerID(claim.GetWorker())
+	worker := model.WorkerID(claim.GetWorker())
 	return l.authorize(ctx, func() error {
 		state := l.ledger.State()
-		isPartner := state.CertificateOf(worker) == peer.Name && state.IsPartner(worker, plan.RangeOf(claim.GetRange()), object)
+		isPartner := state.CertificateOf(worker) == peer.Name && state.IsPartner(worker, model.RangeOf(claim.GetRange()), object)
 		if !isPartner || op != remote.Create && op != remote.Read {
 			return rpc.Errorf(api.Forbidden, "worker %.63s needs a lease with a valid signature to %s %s", worker, op, object)
 		}
@@ -82,7 +82,7 @@ func (c *Coordinator) checkReader(ctx context.Context, r *workpb.CheckReaderRequ
 func (l *leader) permitLease(ctx context.Context, lease *workpb.LeaseProof, op remote.Op, object string) error {
 	err := l.authorize(ctx, func() error { return l.leaseCovers(lease, op, object) })
 	if id := bookmark.IDOf(object); id != "" && err == nil {
-		return l.checkBookmarkOwner(ctx, id, plan.JobID(lease.GetRange().GetJob()))
+		return l.checkBookmarkOwner(ctx, id, model.JobID(lease.GetRange().GetJob()))
 	}
 	return err
 }
@@ -105,8 +105,8 @@ func (l *leader) authorize(ctx context.Context, check func() error) error {
 // The lease may have expired, because a late outcome can still count.
 func (l *leader) leaseCovers(lease *workpb.LeaseProof, op remote.Op, object string) error {
 	state := l.ledger.State()
-	fence := plan.FenceOf(lease.GetFence())
-	batch := plan.RangeOf(lease.GetRange())
+	fence := model.FenceOf(lease.GetFence())
+	batch := model.RangeOf(lease.GetRange())
 	job := state.Job(batch.Job)
 	known := job != nil && fence.Log == l.fence.Log && state.HasRequiredFacts(fence)
 	running := known && !job.Phase.Over()
@@ -119,7 +119,7 @@ func (l *leader) leaseCovers(lease *workpb.LeaseProof, op remote.Op, object stri
 	// A job may read its own objects. A new stream may also read the objects of the job that it replaces, because
 	// it starts from that job's checkpoint.
 	case op == remote.Read:
-		owner := plan.JobID(output.JobOf(object))
+		owner := model.JobID(output.JobOf(object))
 		covered = running && (owner == batch.Job || owner != 0 && uint64(owner) == job.Settings.Replaces && job.Checkpoint() == nil)
 	// Log pages may be created even after the job has ended, because the last page arrives late.
 	case op == remote.Create:

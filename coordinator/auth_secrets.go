@@ -11,7 +11,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/internal/contract/jobspec"
@@ -29,7 +29,7 @@ import (
 
 // specRef is a reference through which a job's spec can be read outside the owner goroutine.
 type specRef struct {
-	id     plan.JobID
+	id     model.JobID
 	inline []byte
 	stored *workpb.Overflow // the large fields; nil for a small spec
 	// settings is replaced by any retry that changes the spec, so it identifies the spec's version.
@@ -77,7 +77,7 @@ func (l *leader) secretsOf(ctx context.Context, ref specRef) (mask.Secrets, erro
 }
 
 // askSecrets is like secretsOf, but takes only the job's ID.
-func (l *leader) askSecrets(ctx context.Context, id plan.JobID) (mask.Secrets, error) {
+func (l *leader) askSecrets(ctx context.Context, id model.JobID) (mask.Secrets, error) {
 	ref, err := askJob(ctx, l, id, func(j *state.Job) (specRef, error) { return specRefOf(j), nil })
 	if err != nil {
 		return nil, err
@@ -110,7 +110,7 @@ func (w withheld) take(frame []byte) error {
 
 // forDisplay wraps the function send so that it masks the job's secrets. It does so only for stale reads, which
 // web pages use. Other reads get the exact bytes.
-func forDisplay[M proto.Message](ctx context.Context, l *leader, id plan.JobID, send func(M) error) func(M) error {
+func forDisplay[M proto.Message](ctx context.Context, l *leader, id model.JobID, send func(M) error) func(M) error {
 	if !allowsStale(ctx) {
 		return send
 	}
@@ -182,14 +182,14 @@ func forgetVariables(ctx context.Context, in store.Store, j *state.Job) error {
 }
 
 // maskLogs masks secrets in a job's stored log pages. It rewrites each page that contains a secret.
-func maskLogs(ctx context.Context, in store.Store, id plan.JobID, secrets mask.Secrets) error {
+func maskLogs(ctx context.Context, in store.Store, id model.JobID, secrets mask.Secrets) error {
 	for object, err := range in.List(ctx, output.LogPrefix(uint64(id)), "") {
 		if err != nil {
 			return err
 		}
 		encoded, err := output.ReadSingle(ctx, in, object.Name, maxLogPage)
 		if page := (&pb.LogPage{}); err == nil && secrets.In(encoded) && proto.Unmarshal(encoded, page) == nil {
-			masked := output.Single(plan.Marshal(mask.Message(secrets, page)))
+			masked := output.Single(model.Marshal(mask.Message(secrets, page)))
 			err = cmp.Or(in.Delete(ctx, object.Name), in.Create(ctx, object.Name, bytes.NewReader(masked)))
 		}
 		if err != nil {

@@ -8,7 +8,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/internal/tests/must"
 )
@@ -19,7 +19,7 @@ const year = 365 * 24 * time.Hour
 type wrongClock struct{ atomic.Int64 }
 
 func (c *wrongClock) in(config Config) Config {
-	config.wallTime = func(t time.Time) plan.Time { return plan.Time(t.UnixNano() + c.Load()) }
+	config.wallTime = func(t time.Time) model.Time { return model.Time(t.UnixNano() + c.Load()) }
 	return config
 }
 
@@ -39,7 +39,7 @@ func TestAClockThatJumpsAheadExpiresNothing(t *testing.T) {
 		first := newWorld(t, net, clock.in(lasting(s, one)))
 		defer first.close()
 		ended := first.endedJob()
-		live := first.submit("", func(s *pb.JobSpec) { s.Limits = &pb.Limits{Deadline: plan.Limit(24 * time.Hour)} }).GetId()
+		live := first.submit("", func(s *pb.JobSpec) { s.Limits = &pb.Limits{Deadline: model.Limit(24 * time.Hour)} }).GetId()
 		second := newWorld(t, net, standbyClock.in(lasting(s, two)))
 		defer second.close()
 		check := func(w *world) {

@@ -12,7 +12,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/internal/cluster/gossip"
 	"github.com/millrace/millrace/internal/cluster/identity"
 	"github.com/millrace/millrace/internal/contract/jobspec"
@@ -139,7 +139,7 @@ type Config struct {
 	SessionQueue int
 
 	// wallTime extracts the wall-clock time from a time.Time. Tests replace it to simulate setting the clock.
-	wallTime func(time.Time) plan.Time
+	wallTime func(time.Time) model.Time
 }
 
 // Bounds of the settings.
@@ -176,7 +176,7 @@ func (c Config) withDefaults() Config {
 		c.Members = func() []gossip.Member { return nil }
 	}
 	if c.wallTime == nil {
-		c.wallTime = func(t time.Time) plan.Time { return plan.Time(t.UnixNano()) }
+		c.wallTime = func(t time.Time) model.Time { return model.Time(t.UnixNano()) }
 	}
 	if c.Bans == nil {
 		c.Bans = &identity.Bans{}

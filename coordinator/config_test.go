@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/api"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/log/consensus"
 )
 
@@ -55,7 +55,7 @@ func TestInvalidSettingGivesOneError(t *testing.T) {
 
 func TestJobNames(t *testing.T) {
 	n := namesOf(consensus.Name{1, 2, 3, 4})
-	for _, id := range []plan.JobID{1, 9, 10, 1<<64 - 1} {
+	for _, id := range []model.JobID{1, 9, 10, 1<<64 - 1} {
 		if got, err := n.number(n.name(id)); got != id || err != nil {
 			t.Errorf("job %d is parsed as %d, %v", id, got, err)
 		}

@@ -17,7 +17,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/admission"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/internal/contract/rpc"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store/filelist"
@@ -44,7 +44,7 @@ type Coordinator struct {
 	reserved    atomic.Int64      // bytes of submissions that are not yet in the log
 
 	started     time.Time
-	startedWall plan.Time // the coordinator's start time on the wall clock
+	startedWall model.Time // the coordinator's start time on the wall clock
 
 	lists     *filelist.Reader
 	overflows *overflow.Reader

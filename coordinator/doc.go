@@ -24,5 +24,5 @@
 //	admission/         callers' roles and limits, and the audit log
 //	ledger/            scheduling and failures
 //	log/, dispatch/    durable facts, and which coordinator leads; which orders wait for the log
-//	wire/, raw/        converting messages for the ledger; encoded messages (internal/protolist/ sizes them)
+//	wire/, rawproto/   converting messages for the ledger; handling messages that are still encoded
 package coordinator

@@ -14,8 +14,8 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/internal/cluster/gossip"
 	"github.com/millrace/millrace/internal/contract/jobspec"
@@ -55,7 +55,7 @@ func (l *leader) gossiped(m gossip.Member) {
 		})
 	}
 	if m.Role == gossip.Worker {
-		l.step(ledger.Gossiped{Worker: plan.WorkerID(m.Name), Incarnation: m.Incarnation, State: gossipStates[m.State]})
+		l.step(ledger.Gossiped{Worker: model.WorkerID(m.Name), Incarnation: m.Incarnation, State: gossipStates[m.State]})
 	}
 }
 
@@ -79,19 +79,19 @@ type workerInfo struct {
 	probe  context.CancelFunc // cancels the probe of the worker's address; nil if none runs
 	state  pb.WorkerState     // the worker's state in the last log line about it
 	reason string
-	fullAt plan.Time // when the worker last reported a full disk; 0 for never
+	fullAt model.Time // when the worker last reported a full disk; 0 for never
 }
 
 // fullShownFor is how long a worker's full disk is shown after its last report.
 const fullShownFor = 10 * time.Minute
 
-func (k *workerInfo) diskFull(now plan.Time) bool {
+func (k *workerInfo) diskFull(now model.Time) bool {
 	return k.fullAt > 0 && now.Sub(k.fullAt) < fullShownFor
 }
 
 // withDisk returns the text that explains a worker's state, extended if the worker has recently reported a
 // full disk. It doesn't quote the worker's error, because all clients can see the text.
-func (k *workerInfo) withDisk(v why.Worker, now plan.Time) string {
+func (k *workerInfo) withDisk(v placement.Worker, now model.Time) string {
 	if !k.diskFull(now) || v.DiskFull {
 		return v.Reason
 	}
@@ -99,7 +99,7 @@ func (k *workerInfo) withDisk(v why.Worker, now plan.Time) string {
 }
 
 // noteFullDisk records a full disk that a worker reports with its outcomes.
-func (l *leader) noteFullDisk(id plan.WorkerID, outcomes []*workpb.Outcome) {
+func (l *leader) noteFullDisk(id model.WorkerID, outcomes []*workpb.Outcome) {
 	k := l.fleet[id]
 	if k == nil || !slices.ContainsFunc(outcomes, (*workpb.Outcome).GetDiskFull) {
 		return
@@ -118,10 +118,10 @@ func (k *workerInfo) stopProbe() {
 }
 
 // workerTable holds the workers that have attached.
-type workerTable map[plan.WorkerID]*workerInfo
+type workerTable map[model.WorkerID]*workerInfo
 
 // of returns a worker's entry, and creates it if necessary.
-func (t workerTable) of(id plan.WorkerID) *workerInfo {
+func (t workerTable) of(id model.WorkerID) *workerInfo {
 	if t[id] == nil {
 		t[id] = &workerInfo{}
 	}
@@ -130,7 +130,7 @@ func (t workerTable) of(id plan.WorkerID) *workerInfo {
 
 // workerChanged writes a log line if a worker's state has changed, or if the reason for its absence has changed. A
 // worker's first attach is logged elsewhere.
-func (l *leader) workerChanged(id plan.WorkerID) {
+func (l *leader) workerChanged(id model.WorkerID) {
 	k := l.fleet[id]
 	if k == nil {
 		return
@@ -168,7 +168,7 @@ func (l *leader) workerChanged(id plan.WorkerID) {
 func shown(value protoreflect.Enum) string { return cmp.Or(jobspec.ShortName(value), "unknown") }
 
 // worker returns the view of a worker for clients.
-func (l *leader) worker(v why.Worker) *pb.Worker {
+func (l *leader) worker(v placement.Worker) *pb.Worker {
 	m := wire.Worker(v, l.ledger.State().Skew)
 	if k := l.fleet[v.Worker.Worker]; k != nil {
 		m.Version = k.intro.version

@@ -10,8 +10,8 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/state"
-	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/internal/base/awake"
 	"github.com/millrace/millrace/internal/cluster/identity"
@@ -116,7 +116,7 @@ func (in *inspection) lagOf(j *state.Job) (lag, target time.Duration) {
 
 func (in *inspection) lagText(j *state.Job) string {
 	lag, target := in.lagOf(j)
-	return fmt.Sprintf("It is %v behind; its latency target is %v.", why.Shown(lag), target)
+	return fmt.Sprintf("It is %v behind; its latency target is %v.", placement.Shown(lag), target)
 }
 
 func (in *inspection) failureText(j *state.Job) string {
@@ -124,8 +124,8 @@ func (in *inspection) failureText(j *state.Job) string {
 }
 
 func (in *inspection) waitText(j *state.Job) string {
-	reasons := slices.DeleteFunc(in.ledger.Explain(j.ID), func(r why.Reason) bool { return r.Kind == why.Later })
-	return "It waits: " + cmp.Or(why.Sentence(reasons), "other jobs come first") + "."
+	reasons := slices.DeleteFunc(in.ledger.Explain(j.ID), func(r placement.Reason) bool { return r.Kind == placement.Later })
+	return "It waits: " + cmp.Or(placement.Sentence(reasons), "other jobs come first") + "."
 }
 
 // aboutJobs returns an attention item for each of the given jobs, up to maxAlike items. It skips jobs that the

@@ -12,8 +12,8 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/needs"
 	"github.com/millrace/millrace/internal/contract/protocol"
@@ -59,9 +59,9 @@ func (s *fleetService) DrainWorkers(ctx context.Context, r *pb.DrainWorkersReque
 	if err != nil {
 		return nil, err
 	}
-	workers, err := s.order(ctx, r.GetWorkers(), func(l *leader, ids []plan.WorkerID) error {
+	workers, err := s.order(ctx, r.GetWorkers(), func(l *leader, ids []model.WorkerID) error {
 		logger := l.logger
-		if within != plan.Forever {
+		if within != model.Forever {
 			logger = logger.With("within", within)
 		}
 		logger.Info("workers are drained", "workers", ids)
@@ -74,7 +74,7 @@ func (s *fleetService) DrainWorkers(ctx context.Context, r *pb.DrainWorkersReque
 // drainTime validates the timeout of a drain. By default, a drain has no deadline.
 func drainTime(d *durationpb.Duration) (time.Duration, error) {
 	if d == nil {
-		return plan.Forever, nil
+		return model.Forever, nil
 	}
 	if d.CheckValid() != nil || d.AsDuration() < 0 || d.AsDuration() > protocol.MaxDrain {
 		return 0, rpc.Errorf(api.Invalid, "the drain timeout is %s; it must be from 0s to %s (--within)", jobspec.FormatDuration(d.AsDuration()), jobspec.FormatDuration(protocol.MaxDrain))
@@ -95,7 +95,7 @@ func (s *fleetService) UncordonWorkers(ctx context.Context, r *pb.UncordonWorker
 }
 
 func (s *fleetService) cordon(ctx context.Context, selector *pb.WorkerSelector, cordoned bool) ([]*pb.Worker, error) {
-	return s.order(ctx, selector, func(l *leader, ids []plan.WorkerID) error {
+	return s.order(ctx, selector, func(l *leader, ids []model.WorkerID) error {
 		l.logger.Info("workers are cordoned or uncordoned", "workers", ids, "cordoned", cordoned)
 		if l.step(ledger.WorkersCordoned{Workers: ids, Cordoned: cordoned}).Code == ledger.AnswerFull {
 			return rpc.Errorf(api.Full, "too many workers are cordoned; uncordon the ones that no longer exist")
@@ -106,7 +106,7 @@ func (s *fleetService) cordon(ctx context.Context, selector *pb.WorkerSelector, 
 
 // order applies an operator's request to the selected workers, and returns their new views.
 func (s *fleetService) order(
-	ctx context.Context, selector *pb.WorkerSelector, step func(*leader, []plan.WorkerID) error,
+	ctx context.Context, selector *pb.WorkerSelector, step func(*leader, []model.WorkerID) error,
 ) ([]*pb.Worker, error) {
 	if err := checkSelector(selector); err != nil {
 		return nil, err
@@ -127,8 +127,8 @@ func (s *fleetService) order(
 
 // selectable returns the workers that can take an operator's order. A dead worker is left out unless it is cordoned,
 // because a cordon outlives its worker.
-func (l *leader) selectable() []why.Worker {
-	return slices.DeleteFunc(l.ledger.Workers(l.now), func(v why.Worker) bool {
+func (l *leader) selectable() []placement.Worker {
+	return slices.DeleteFunc(l.ledger.Workers(l.now), func(v placement.Worker) bool {
 		_, dead := l.ledger.Dead(v.Worker.Worker, l.now)
 		return dead && !v.Cordoned
 	})
@@ -149,10 +149,10 @@ func checkSelector(selector *pb.WorkerSelector) error {
 
 // selected returns the workers that match a selector, sorted by name. A name that matches no worker is treated as
 // a host name, and selects all workers on that host.
-func selected(selector *pb.WorkerSelector, workers []why.Worker) ([]plan.WorkerID, error) {
-	named := make(map[plan.WorkerID]bool)
+func selected(selector *pb.WorkerSelector, workers []placement.Worker) ([]model.WorkerID, error) {
+	named := make(map[model.WorkerID]bool)
 	for _, name := range selector.GetNames() {
-		named[plan.WorkerID(name)] = true
+		named[model.WorkerID(name)] = true
 	}
 	hosts := maps.Clone(named)
 	for _, v := range workers {
@@ -160,9 +160,9 @@ func selected(selector *pb.WorkerSelector, workers []why.Worker) ([]plan.WorkerI
 	}
 	// Absent workers have an empty host name, which must not match any selector.
 	delete(hosts, "")
-	var ids []plan.WorkerID
+	var ids []model.WorkerID
 	for _, v := range workers {
-		if host := plan.WorkerID(v.Host); named[v.Worker.Worker] || hosts[host] || carries(v.Labels, selector.GetLabels()) {
+		if host := model.WorkerID(v.Host); named[v.Worker.Worker] || hosts[host] || carries(v.Labels, selector.GetLabels()) {
 			ids = append(ids, v.Worker.Worker)
 			delete(named, v.Worker.Worker)
 			if hosts[host] {
@@ -171,7 +171,7 @@ func selected(selector *pb.WorkerSelector, workers []why.Worker) ([]plan.WorkerI
 		}
 	}
 	for _, name := range selector.GetNames() {
-		if named[plan.WorkerID(name)] {
+		if named[model.WorkerID(name)] {
 			return nil, rpc.Errorf(api.NotFound, "there is no worker %q, or it is dead; %s", protocol.Clip(name, maxNameShown), nearest(name, workers))
 		}
 	}
@@ -185,7 +185,7 @@ func carries(has, labels map[string]string) bool {
 
 // nearest returns a suggestion for a mistyped worker name. It lists the workers whose names share the longest
 // prefix with that name.
-func nearest(name string, workers []why.Worker) string {
+func nearest(name string, workers []placement.Worker) string {
 	if len(workers) == 0 {
 		return "none is known"
 	}

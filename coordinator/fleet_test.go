@@ -12,8 +12,8 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/cluster/gossip"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -209,10 +209,10 @@ func TestCordonsAndDrains(t *testing.T) {
 }
 
 func TestSelectorMatchesNamesAndLabels(t *testing.T) {
-	worker := func(name string, labels map[string]string) why.Worker {
-		return why.Worker{Worker: &workers.Worker{Hello: workers.Hello{Worker: plan.WorkerID(name), Labels: labels}}}
+	worker := func(name string, labels map[string]string) placement.Worker {
+		return placement.Worker{Worker: &workers.Worker{Hello: workers.Hello{Worker: model.WorkerID(name), Labels: labels}}}
 	}
-	workers := []why.Worker{worker("alpha", map[string]string{"a": "1", "b": "2"}), worker("alpine", map[string]string{"a": "1"}), worker("beta", nil)}
+	workers := []placement.Worker{worker("alpha", map[string]string{"a": "1", "b": "2"}), worker("alpine", map[string]string{"a": "1"}), worker("beta", nil)}
 	workers[0].Host, workers[1].Host, workers[2].Host = "n1", "n1", "alpha"
 	for _, c := range []struct {
 		selector *pb.WorkerSelector
@@ -238,7 +238,7 @@ func TestSelectorMatchesNamesAndLabels(t *testing.T) {
 	if err == nil || api.CodeOf(err) != api.NotFound || !strings.Contains(err.Error(), "alpine, alpha, beta") {
 		t.Errorf("an unknown name: got %v, want NOT_FOUND with the known names", err)
 	}
-	many := make([]why.Worker, 10_000)
+	many := make([]placement.Worker, 10_000)
 	for i := range many {
 		many[i] = worker(fmt.Sprintf("node-%d", i), nil)
 	}

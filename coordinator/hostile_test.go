@@ -15,7 +15,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/admission"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/internal/cluster/gossip"
@@ -278,19 +278,19 @@ func (h *hostile) submit() {
 
 // outsideEvent applies an event from gossip, an operator, a client or a probe.
 func (h *hostile) outsideEvent() {
-	id := plan.JobID(1 + h.pick(3))
+	id := model.JobID(1 + h.pick(3))
 	name := []string{"w", "x", "y"}[h.pick(3)]
 	switch h.pick(7) {
 	case 0, 1:
 		h.c.owner.observe(gossip.Member{Name: name, Incarnation: uint64(h.edgeValue()), Role: gossip.Worker, State: gossip.State(h.pick(6)), Slots: int(h.edgeValue())})
 	case 2:
-		h.step(ledger.WorkersCordoned{Workers: []plan.WorkerID{plan.WorkerID(name)}, Cordoned: h.pick(2) == 0})
+		h.step(ledger.WorkersCordoned{Workers: []model.WorkerID{model.WorkerID(name)}, Cordoned: h.pick(2) == 0})
 	case 3:
-		h.step(ledger.WorkersDrained{Workers: []plan.WorkerID{plan.WorkerID(name)}, Within: time.Duration(h.edgeValue())})
+		h.step(ledger.WorkersDrained{Workers: []model.WorkerID{model.WorkerID(name)}, Within: time.Duration(h.edgeValue())})
 	case 4:
 		h.step(ledger.JobRemoved{Job: id})
 	case 5:
-		h.step(ledger.ResultConsumed{Job: id, To: plan.Position(h.edgeValue())})
+		h.step(ledger.ResultConsumed{Job: id, To: model.Position(h.edgeValue())})
 	case 6:
 		if h.active != nil {
 			h.step(ledger.WorkerPortClosed{Worker: h.active.worker, Session: h.active.number})

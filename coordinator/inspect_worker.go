@@ -5,17 +5,17 @@ import (
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/internal/contract/mask"
 )
 
 // workerDetail returns the details of a worker, with only the jobs that the caller may read. The result is empty if
 // the worker is not among the given ones.
-func (in *inspection) workerDetail(name string, all []why.Worker) *pb.WorkerDetail {
-	id := plan.WorkerID(name)
-	i := slices.IndexFunc(all, func(v why.Worker) bool { return v.Worker.Worker == id })
+func (in *inspection) workerDetail(name string, all []placement.Worker) *pb.WorkerDetail {
+	id := model.WorkerID(name)
+	i := slices.IndexFunc(all, func(v placement.Worker) bool { return v.Worker.Worker == id })
 	if i < 0 {
 		return &pb.WorkerDetail{}
 	}
@@ -40,17 +40,17 @@ func (in *inspection) workerDetail(name string, all []why.Worker) *pb.WorkerDeta
 }
 
 // mayRead reports whether a job is still kept, and the caller may read it.
-func (in *inspection) mayRead(id plan.JobID) bool {
+func (in *inspection) mayRead(id model.JobID) bool {
 	j := in.ledger.State().Job(id)
 	return j != nil && in.allows(in.call, j, toRead)
 }
 
 // addBatches adds a worker's leases to its details. It leaves a lease out if the job's secrets can't be read.
-func (in *inspection) addBatches(detail *pb.WorkerDetail, leases []why.Lease) {
+func (in *inspection) addBatches(detail *pb.WorkerDetail, leases []placement.Lease) {
 	var steps []func(names context.Context)
 	for _, lease := range leases {
 		j := in.ledger.State().Job(lease.Range.Job)
-		one := []why.Lease{lease}
+		one := []placement.Lease{lease}
 		running := wire.Running(j.Plan, one)
 		files := wire.FileList(j.Plan)
 		ref := specRefOf(j)
@@ -78,7 +78,7 @@ func (in *inspection) addBatches(detail *pb.WorkerDetail, leases []why.Lease) {
 }
 
 // workerFailure converts a failure. Its message stays empty if the job's secrets can't be read.
-func (in *inspection) workerFailure(f why.Failure) *pb.WorkerFailure {
+func (in *inspection) workerFailure(f placement.Failure) *pb.WorkerFailure {
 	state := in.ledger.State()
 	failure := &pb.WorkerFailure{Time: wire.Timestamp(f.Time.Add(state.Skew)), Job: in.names.name(f.Job), Class: f.Class}
 	ref := specRefOf(state.Job(f.Job))

@@ -14,9 +14,9 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/state"
-	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
@@ -27,12 +27,12 @@ import (
 // job is the state that the leader keeps for a job outside the ledger: the job's gRPC streams, and a cache of
 // decoded messages.
 type job struct {
-	id    plan.JobID
+	id    model.JobID
 	name  string
 	names jobNames
 	phase state.Phase // the job's phase in the last log line about it
 	// skew is how far the wall clock was ahead of the ledger's time when this leader first saw the job.
-	skew        plan.Duration
+	skew        model.Duration
 	trace       jobTrace
 	watchers    watchers
 	subscribers map[*subscriber]struct{}
@@ -55,14 +55,14 @@ type decoded struct {
 
 // find returns the leader's entry for a job, or an error if the ledger doesn't know the job. Looking in l.jobs is
 // not enough: a forgotten job stays in that map until its removal is durable.
-func (l *leader) find(id plan.JobID) (*job, error) {
+func (l *leader) find(id model.JobID) (*job, error) {
 	if l.ledger.State().Job(id) == nil {
 		return nil, l.unknown(id)
 	}
 	return l.job(id), nil
 }
 
-func (l *leader) unknown(id plan.JobID) error {
+func (l *leader) unknown(id model.JobID) error {
 	if id > l.ledger.State().LastJob {
 		return rpc.Errorf(api.NotFound, "there is no job %s: it was never submitted here", l.names.name(id))
 	}
@@ -71,7 +71,7 @@ func (l *leader) unknown(id plan.JobID) error {
 }
 
 // job returns the entry of a job, and creates it if necessary.
-func (l *leader) job(id plan.JobID) *job {
+func (l *leader) job(id model.JobID) *job {
 	j := l.jobs[id]
 	if j == nil {
 		j = &job{id: id, name: l.names.name(id), names: l.names, skew: l.ledger.State().Skew, subscribers: make(map[*subscriber]struct{})}
@@ -81,7 +81,7 @@ func (l *leader) job(id plan.JobID) *job {
 }
 
 // view returns the state of a job for clients.
-func (l *leader) view(id plan.JobID) (*pb.Job, error) {
+func (l *leader) view(id model.JobID) (*pb.Job, error) {
 	v, ok := l.ledger.Job(id, l.now)
 	if !ok {
 		return nil, l.unknown(id)
@@ -89,11 +89,11 @@ func (l *leader) view(id plan.JobID) (*pb.Job, error) {
 	view := wire.Job(v, l.names.name(id))
 	l.describeEarlier(view, v.Job)
 	if reasons := l.ledger.WhyUnschedulable(id); reasons != nil {
-		view.Notes = append(view.Notes, note.Scheduling.New("detail", "No attached worker can run it: "+why.Sentence(reasons)+"."))
+		view.Notes = append(view.Notes, note.Scheduling.New("detail", "No attached worker can run it: "+placement.Sentence(reasons)+"."))
 	}
 	worksToDeadline := v.Settings.FinishBy > 0 && !v.Phase.Over() && v.Stats.Remaining > 0
-	if late := l.now.Add(v.Skew + v.Stats.Remaining).Sub(plan.Time(v.Settings.FinishBy)); worksToDeadline && late > 0 {
-		view.Notes = append(view.Notes, note.Scheduling.New("detail", fmt.Sprintf("At this speed it will finish %v late (--finish-by).", why.Shown(late))))
+	if late := l.now.Add(v.Skew + v.Stats.Remaining).Sub(model.Time(v.Settings.FinishBy)); worksToDeadline && late > 0 {
+		view.Notes = append(view.Notes, note.Scheduling.New("detail", fmt.Sprintf("At this speed it will finish %v late (--finish-by).", placement.Shown(late))))
 	}
 	return view, nil
 }
@@ -152,14 +152,14 @@ func (j *job) context(stage int, sj, old *state.Job) (c *workpb.JobContext, body
 	c.Overflow = sj.StoredSpec()
 	c.User = sj.Settings.User
 	if first := sj.Settings.Writer; first != 0 {
-		c.Writer = j.names.name(plan.JobID(first))
+		c.Writer = j.names.name(model.JobID(first))
 	}
 	if limits := sj.Settings.PlannedLimits; limits != nil && (stage == 0 || sj.StagePlan(stage).Replans) {
-		c.Spec = plan.Copy(c.Spec)
+		c.Spec = model.Copy(c.Spec)
 		c.Spec.Limits = limits
 		c.PlannedStepLimits = sj.Settings.PlannedStepLimits
 	}
-	if stage == 0 || plan.Scans(sj.StagePlan(stage)) {
+	if stage == 0 || model.Scans(sj.StagePlan(stage)) {
 		c.FileList = wire.FileList(sj.Plan)
 	}
 	if stage == 0 {
@@ -184,13 +184,13 @@ func (j *job) context(stage int, sj, old *state.Job) (c *workpb.JobContext, body
 	if (c.Stage.GetCommits() || readsValues) && sj.Reopened != 0 {
 		c.SubmittedUnixNanos = int64(sj.Submitted.Add(j.skew))
 	}
-	if step := plan.RepeatOf(c.Stage); step != nil {
+	if step := model.RepeatOf(c.Stage); step != nil {
 		c.Stage = proto.CloneOf(c.Stage)
-		plan.RepeatOf(c.Stage).Round = sj.Round(step)
+		model.RepeatOf(c.Stage).Round = sj.Round(step)
 	} else if c.GetStage().GetReplans() {
 		c.Plan.Stages = sj.Plan.Stages
 	}
-	body = plan.Marshal(c)
+	body = model.Marshal(c)
 	sum := sha256.Sum256(body)
 	c.Digest = hex.EncodeToString(sum[:])
 	c.Trace = j.trace.name
@@ -232,7 +232,7 @@ func (j *job) learnUploads(sj *state.Job) {
 }
 
 // changed logs a job's new phase, and wakes its watchers and subscribers.
-func (l *leader) changed(id plan.JobID) {
+func (l *leader) changed(id model.JobID) {
 	sj := l.ledger.State().Job(id)
 	if sj == nil {
 		return
@@ -295,7 +295,7 @@ func (l *leader) jobForgotten(e ledger.JobForgotten) {
 }
 
 // hold records that a session's worker holds data for a job. It returns the job's entry in the session.
-func (l *leader) hold(s *session, id plan.JobID) *sentData {
+func (l *leader) hold(s *session, id model.JobID) *sentData {
 	if sent := s.known[id]; sent != nil {
 		return sent
 	}
@@ -310,7 +310,7 @@ func (l *leader) hold(s *session, id plan.JobID) *sentData {
 }
 
 // tellAllJobEnded announces the end of a job to every worker that holds data for the job.
-func (l *leader) tellAllJobEnded(id plan.JobID) {
+func (l *leader) tellAllJobEnded(id model.JobID) {
 	j := l.jobs[id]
 	if j == nil {
 		return
@@ -347,22 +347,22 @@ func endError(view *pb.Job) error {
 // warning identifies a logged warning about a worker that can't run a job or can't see the job's input. It is used
 // to log each warning only once.
 type warning struct {
-	worker plan.WorkerID
-	class  plan.Class
+	worker model.WorkerID
+	class  model.Class
 }
 
 // warnings has the log message for each failure class that deserves a warning.
-var warnings = map[plan.Class]string{plan.ClassIneligible: "worker can't run the job", plan.ClassInputMissing: "input not seen"}
+var warnings = map[model.Class]string{model.ClassIneligible: "worker can't run the job", model.ClassInputMissing: "input not seen"}
 
 // warn logs a warning if a worker can't run a job or can't see the job's input. Each warning is logged once.
 // Without it the problem would go unnoticed, because the batch simply runs on another worker.
-func (l *leader) warn(worker plan.WorkerID, o *workpb.Outcome) {
+func (l *leader) warn(worker model.WorkerID, o *workpb.Outcome) {
 	what := warnings[o.Class]
 	// With an in-process worker, no warning is needed: the job fails and reports the same reason.
 	if what == "" || l.c.config.InProcessWorker {
 		return
 	}
-	j := l.jobs[plan.JobID(o.Range.GetJob())]
+	j := l.jobs[model.JobID(o.Range.GetJob())]
 	w := warning{worker, o.Class}
 	if j == nil || j.warned[w] {
 		return

@@ -9,7 +9,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/rpc"
@@ -66,7 +66,7 @@ func (s *jobService) RemoveBookmark(ctx context.Context, r *pb.RemoveBookmarkReq
 
 // removeJobsOf removes the ended jobs that are kept for a bookmark. It fails if a live job uses the bookmark.
 func (l *leader) removeJobsOf(id string) error {
-	var kept []plan.JobID
+	var kept []model.JobID
 	for _, sj := range l.ledger.State().Jobs {
 		switch {
 		case sj.Plan.GetBookmark().GetMarker().GetId() != id:
@@ -84,7 +84,7 @@ func (l *leader) removeJobsOf(id string) error {
 
 // dropRecords is like order, for a request that deletes the records that a job has dead-lettered. If the job is done, its
 // bookmark then stops waiting for them.
-func (s *jobService) dropRecords(ctx context.Context, name string, event func(plan.JobID) ledger.Event) error {
+func (s *jobService) dropRecords(ctx context.Context, name string, event func(model.JobID) ledger.Event) error {
 	l, id, err := s.c.jobOf(ctx, name, toChange)
 	if err != nil {
 		return err
@@ -152,7 +152,7 @@ func coversBookmark(job *state.Job, stage int, op remote.Op, object string) bool
 
 // checkBookmarkOwner returns an error if the bookmark and the job belong to different users. It is not enough that
 // the job's output has a marker that names the bookmark: anyone who can write to the output can forge a marker.
-func (l *leader) checkBookmarkOwner(ctx context.Context, id string, job plan.JobID) error {
+func (l *leader) checkBookmarkOwner(ctx context.Context, id string, job model.JobID) error {
 	owner, known := l.bookmarkOwners.Load(id)
 	if !known {
 		s, err := bookmark.Load(ctx, l.c.config.Store, id)

@@ -5,8 +5,8 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/internal/contract/advice"
 	"github.com/millrace/millrace/internal/contract/note"
@@ -22,7 +22,7 @@ const namesWithin = 5 * time.Second
 // advisedView is like namedView, but the returned function also adds advice to the job's failure. Computing the
 // advice is too slow for the owner goroutine: it searches the job's queries, which may be long or may have to be
 // read from the store.
-func (l *leader) advisedView(id plan.JobID) (func() *pb.Job, error) {
+func (l *leader) advisedView(id model.JobID) (func() *pb.Job, error) {
 	named, err := l.namedView(id)
 	if err != nil {
 		return nil, err
@@ -45,7 +45,7 @@ func (l *leader) advisedView(id plan.JobID) (func() *pb.Job, error) {
 // namedView returns a function that produces the current view of a job. The function adds the names of the input
 // files of a failed or slow batch. It may read these names from the store, so it must run outside the owner
 // goroutine.
-func (l *leader) namedView(id plan.JobID) (func() *pb.Job, error) {
+func (l *leader) namedView(id model.JobID) (func() *pb.Job, error) {
 	view, err := l.view(id)
 	if err != nil {
 		return nil, err
@@ -88,7 +88,7 @@ func (l *leader) namedView(id plan.JobID) (func() *pb.Job, error) {
 
 // nameFiles adds file names from the store to the answer of ExplainJob. The plan gets the first fragments of its
 // file list, and each running batch gets the name of the file in which it starts.
-func (c *Coordinator) nameFiles(ctx context.Context, explained *workpb.ExplainJobResponse, list *workpb.FileList, running []why.Lease) {
+func (c *Coordinator) nameFiles(ctx context.Context, explained *workpb.ExplainJobResponse, list *workpb.FileList, running []placement.Lease) {
 	ctx, cancel := context.WithTimeout(ctx, namesWithin)
 	defer cancel()
 	for f, err := range c.lists.From(ctx, list, 0) {
@@ -101,7 +101,7 @@ func (c *Coordinator) nameFiles(ctx context.Context, explained *workpb.ExplainJo
 }
 
 // nameRunning adds to each running batch the name of the file in which the batch starts.
-func (c *Coordinator) nameRunning(ctx context.Context, batches []*pb.RunningBatch, list *workpb.FileList, running []why.Lease) {
+func (c *Coordinator) nameRunning(ctx context.Context, batches []*pb.RunningBatch, list *workpb.FileList, running []placement.Lease) {
 	ctx, cancel := context.WithTimeout(ctx, namesWithin)
 	defer cancel()
 	for i, lease := range running {

@@ -9,7 +9,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/internal/contract/note"
@@ -33,7 +33,7 @@ func (l *leader) continuation(ctx context.Context, e ledger.JobSubmitted, r *pb.
 	if !e.Settings.Identity.GetIncremental() {
 		return nil, nil
 	}
-	id, err := ask(ctx, l, func() (plan.JobID, error) {
+	id, err := ask(ctx, l, func() (model.JobID, error) {
 		sj := l.ledger.State().ToContinue(e.Settings)
 		if sj == nil || l.ledger.State().Key(e.Settings.User, e.Key) != nil {
 			return 0, nil
@@ -66,7 +66,7 @@ func (l *leader) isCurrent(c *change) bool {
 
 // describeEarlier checks whether a job continues an earlier job. If so, it describes the earlier job in the view.
 func (l *leader) describeEarlier(view *pb.Job, sj *state.Job) {
-	id := plan.JobID(sj.Settings.Earlier)
+	id := model.JobID(sj.Settings.Earlier)
 	if id == 0 {
 		return
 	}

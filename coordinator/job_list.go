@@ -8,7 +8,7 @@ import (
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/wire"
 )
@@ -62,7 +62,7 @@ func (l *leader) findJobs(ctx context.Context, r *pb.ListJobsRequest, maxPageSiz
 }
 
 // parseJobsToken returns the last job of the previous page, or the largest possible ID for the first page.
-func (l *leader) parseJobsToken(token string) (plan.JobID, error) {
+func (l *leader) parseJobsToken(token string) (model.JobID, error) {
 	if token == "" {
 		return math.MaxUint64, nil
 	}

@@ -7,7 +7,7 @@ import (
 	"strings"
 
 	"github.com/millrace/millrace/api"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/log/consensus"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/contract/rpc"
@@ -22,7 +22,7 @@ func namesOf(log consensus.Name) jobNames {
 	return jobNames{strings.ToLower(base32.StdEncoding.EncodeToString(log[:])[:5]) + "-"}
 }
 
-func (n jobNames) name(id plan.JobID) string {
+func (n jobNames) name(id model.JobID) string {
 	return n.prefix + strconv.FormatUint(uint64(id), 10)
 }
 
@@ -33,19 +33,19 @@ func JobOfObject(log consensus.Name, object string) string {
 	if number == 0 {
 		return ""
 	}
-	return namesOf(log).name(plan.JobID(number))
+	return namesOf(log).name(model.JobID(number))
 }
 
 // jobIDPattern matches any well-formed job ID, whichever log it comes from.
 var jobIDPattern = regexp.MustCompile(`^[a-z0-9]{5}-[1-9][0-9]{0,19}$`)
 
 // number converts a job ID of this log to the job's number.
-func (n jobNames) number(name string) (plan.JobID, error) {
+func (n jobNames) number(name string) (model.JobID, error) {
 	digits, ours := strings.CutPrefix(name, n.prefix)
 	id, err := strconv.ParseUint(digits, 10, 64)
 	switch {
-	case ours && err == nil && id > 0 && n.name(plan.JobID(id)) == name:
-		return plan.JobID(id), nil
+	case ours && err == nil && id > 0 && n.name(model.JobID(id)) == name:
+		return model.JobID(id), nil
 	case !ours && jobIDPattern.MatchString(name):
 		return 0, rpc.Errorf(api.NotFound, "there is no job %s: it is not in the store that this coordinator uses; the IDs of its jobs look like %s", name, n.name(1))
 	}

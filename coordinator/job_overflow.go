@@ -8,7 +8,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/internal/contract/rpc"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store/output"
@@ -17,7 +17,7 @@ import (
 
 // storeSpec writes the large fields of a new job into the store. The job waits for these fields as it would for an
 // upload, so a client that gets an error can repeat its submission.
-func (l *leader) storeSpec(ctx context.Context, id plan.JobID, encoded []byte) error {
+func (l *leader) storeSpec(ctx context.Context, id model.JobID, encoded []byte) error {
 	_, err := l.writeOverflow(ctx, id, output.JobPrefix(uint64(id)), encoded)
 	switch {
 	case isFull(err):
@@ -29,7 +29,7 @@ func (l *leader) storeSpec(ctx context.Context, id plan.JobID, encoded []byte) e
 }
 
 // writeOverflow writes an encoded message to the store, as an overflow object of a job.
-func (l *leader) writeOverflow(ctx context.Context, id plan.JobID, prefix string, encoded []byte) (*workpb.Overflow, error) {
+func (l *leader) writeOverflow(ctx context.Context, id model.JobID, prefix string, encoded []byte) (*workpb.Overflow, error) {
 	stored, err := overflow.Write(ctx, l.c.config.Store, prefix, encoded)
 	// If the job was forgotten meanwhile, repeat its cleanup, which may have run before this object existed.
 	l.later(func() {
@@ -47,9 +47,9 @@ func (l *leader) shorten(ctx context.Context, m *workpb.SessionResponse) {
 		// Keep the timeout short, because the answers to heartbeats wait behind this message.
 		ctx, cancel := context.WithTimeout(ctx, l.c.config.Lease/4)
 		defer cancel()
-		stored, err := l.writeOverflow(ctx, plan.JobID(job), prefix, plan.Marshal(fields))
+		stored, err := l.writeOverflow(ctx, model.JobID(job), prefix, model.Marshal(fields))
 		if err != nil {
-			l.logger.Warn("a large message is sent whole, because it could not be stored", "job", l.names.name(plan.JobID(job)), "error", err)
+			l.logger.Warn("a large message is sent whole, because it could not be stored", "job", l.names.name(model.JobID(job)), "error", err)
 		}
 		return stored
 	}

@@ -9,7 +9,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/internal/contract/endpoint"
@@ -110,7 +110,7 @@ func (l *leader) answerKnownKey(e ledger.JobSubmitted) (*pb.SubmitJobResponse, r
 // continueKey retries the job that has a submission's key, with the submission's limits, variables and code, and
 // fills in the response. A running job stays as it is.
 func (l *leader) continueKey(
-	ctx context.Context, id plan.JobID, r *pb.SubmitJobRequest, requestHash uint64, response *pb.SubmitJobResponse,
+	ctx context.Context, id model.JobID, r *pb.SubmitJobRequest, requestHash uint64, response *pb.SubmitJobResponse,
 ) error {
 	retry := &pb.RetryJobRequest{Like: r.GetSpec(), Programs: r.GetUploads(), User: r.GetUser(), RequestId: r.GetRequestId()}
 	change, err := l.revise(ctx, id, retry)
@@ -129,7 +129,7 @@ func (l *leader) continueKey(
 
 // reportIfComplete answers a keyed submission whose job could not be continued. If the job has become complete since
 // the submission arrived, it returns that job. Otherwise it returns the refusal.
-func (l *leader) reportIfComplete(ctx context.Context, id plan.JobID, refusal error) (*pb.SubmitJobResponse, error) {
+func (l *leader) reportIfComplete(ctx context.Context, id model.JobID, refusal error) (*pb.SubmitJobResponse, error) {
 	return askJob(ctx, l, id, func(sj *state.Job) (*pb.SubmitJobResponse, error) {
 		job := l.forRetry(sj)
 		if !job.Complete {
@@ -181,7 +181,7 @@ func whenReady[T any](ctx context.Context, l *leader, c *change, do func(*state.
 
 // cleanedUp returns a channel that closes when the cleanup of an ended job is complete, or nil if it is already
 // complete. A retry must wait for the cleanup, which would otherwise delete the retry's outputs.
-func (l *leader) cleanedUp(id plan.JobID) <-chan struct{} {
+func (l *leader) cleanedUp(id model.JobID) <-chan struct{} {
 	// The job's cleanup has not started yet, but it starts before the caller gets this result. Return a closed
 	// channel, so that the caller asks again at once.
 	if l.dispatcher.Ending(id) {
@@ -289,7 +289,7 @@ func checkNamedRepair(sj *state.Job, spec *pb.JobSpec) error {
 // skippingExisting returns a copy of the spec that skips each item whose output file already exists. The spec must
 // write named files.
 func skippingExisting(spec *pb.JobSpec) *pb.JobSpec {
-	spec = plan.Copy(spec)
+	spec = model.Copy(spec)
 	spec.Sink = proto.CloneOf(spec.Sink)
 	spec.Sink.Files.IfExists = pb.IfExists_IF_EXISTS_SKIP_EXISTING
 	return spec
@@ -304,7 +304,7 @@ func keepsFiles(sj *state.Job) bool {
 }
 
 // tellJobEnded tells a worker that a job has ended. It does nothing if the worker holds no data for the job.
-func (l *leader) tellJobEnded(s *session, id plan.JobID) {
+func (l *leader) tellJobEnded(s *session, id model.JobID) {
 	if _, known := s.known[id]; !known {
 		return
 	}

@@ -11,7 +11,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/millrace/millrace/api"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/internal/contract/note"
@@ -220,7 +220,7 @@ func TestAKeyDoesNotRestartAnInterruptedInvocation(t *testing.T) {
 		p.Stages[0].Requires = []string{"command:cat"}
 		f.credit(2)
 		f.plan(p)
-		f.report(&workpb.Outcome{Fence: f.grant().Fence, Class: plan.ClassCancelled, Elapsed: durationpb.New(time.Second)})
+		f.report(&workpb.Outcome{Fence: f.grant().Fence, Class: model.ClassCancelled, Elapsed: durationpb.New(time.Second)})
 		w.waitForState(id, pb.JobState_JOB_STATE_FAILED)
 		_, err := w.client.Submit(w.ctx, spec(once), "k")
 		if !note.StartedOnce.Is(w.wantError("the same key", err, api.Conflict).Note) {
@@ -240,12 +240,12 @@ func TestForgottenVariablesLeaveNoTrace(t *testing.T) {
 	settings.FormerSecrets = formerSecrets(nil, spec(program("old-token")), large)
 	r, encoded := wire.Revision(settings, large, nil)
 	j := &state.Job{ID: 1, Settings: r.Settings, Spec: r.Spec}
-	page := output.Single(plan.Marshal(&pb.LogPage{Entries: []*pb.LogEntry{{Text: "got old-token and new-token"}}}))
+	page := output.Single(model.Marshal(&pb.LogPage{Entries: []*pb.LogEntry{{Text: "got old-token and new-token"}}}))
 	_, err := overflow.Write(ctx, objects, output.JobPrefix(1), encoded)
 	if err = errors.Join(err, objects.Create(ctx, output.LogPrefix(1)+"a", bytes.NewReader(page)), forgetVariables(ctx, objects, j)); err != nil {
 		t.Fatal(err)
 	}
-	all := append(plan.Marshal(j.Settings), j.Spec...)
+	all := append(model.Marshal(j.Settings), j.Spec...)
 	for object := range objects.List(ctx, "", "") {
 		content, _ := store.ReadAll(ctx, objects, object.Name, 0, object.Size)
 		all = append(all, content...)

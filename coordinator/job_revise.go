@@ -12,7 +12,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/internal/contract/jobspec"
@@ -40,7 +40,7 @@ type change struct {
 }
 
 // revise applies a retry request's changes to a copy of the job's definition, and validates the changed copy.
-func (l *leader) revise(ctx context.Context, id plan.JobID, r *pb.RetryJobRequest) (*change, error) {
+func (l *leader) revise(ctx context.Context, id model.JobID, r *pb.RetryJobRequest) (*change, error) {
 	c := &change{JobRetried: ledger.JobRetried{Job: id, DiscardFailedRetry: r.GetDiscardFailedRetry(), RequestID: r.GetRequestId()}}
 	var suspended *workpb.BookmarkDraft
 	old, err := askJob(ctx, l, id, func(sj *state.Job) (*workpb.JobContext, error) {

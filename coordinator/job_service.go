@@ -12,9 +12,9 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/admission"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/state"
-	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/internal/cluster/identity"
 	"github.com/millrace/millrace/internal/contract/jobspec"
@@ -44,7 +44,7 @@ type jobService struct {
 
 // jobOf parses a job's name, checks that the caller may perform the action on the job, and returns the leader and
 // the job's ID. All calls about a job use it.
-func (c *Coordinator) jobOf(ctx context.Context, name string, wants action) (*leader, plan.JobID, error) {
+func (c *Coordinator) jobOf(ctx context.Context, name string, wants action) (*leader, model.JobID, error) {
 	l, err := c.leading(ctx)
 	if err != nil {
 		return nil, 0, err
@@ -203,7 +203,7 @@ func (l *leader) submit(
 
 // replacing returns the leader and the ID of the job that the submission replaces. The ID is 0 if it replaces no
 // job.
-func (s *jobService) replacing(ctx context.Context, r *pb.SubmitJobRequest) (*leader, plan.JobID, error) {
+func (s *jobService) replacing(ctx context.Context, r *pb.SubmitJobRequest) (*leader, model.JobID, error) {
 	if r.GetReplaces() != "" {
 		return s.c.jobOf(ctx, r.GetReplaces(), toChange)
 	}
@@ -213,8 +213,8 @@ func (s *jobService) replacing(ctx context.Context, r *pb.SubmitJobRequest) (*le
 
 // replaced checks that a new job may replace the job named by s.Replaces. That job may itself be a replacement, so
 // the result is the first job in the chain. The result is 0 if the new job replaces no job.
-func (l *leader) replaced(s *facts.Settings) (plan.JobID, error) {
-	old := plan.JobID(s.Replaces)
+func (l *leader) replaced(s *facts.Settings) (model.JobID, error) {
+	old := model.JobID(s.Replaces)
 	if old == 0 {
 		return 0, nil
 	}
@@ -227,7 +227,7 @@ func (l *leader) replaced(s *facts.Settings) (plan.JobID, error) {
 	case !s.Stream:
 		return 0, rpc.Errorf(api.Invalid, "replaces: job %s follows its input, so its replacement must too: add follow: {} (--follow)", l.names.name(old))
 	}
-	return cmp.Or(plan.JobID(sj.Settings.Writer), old), nil
+	return cmp.Or(model.JobID(sj.Settings.Writer), old), nil
 }
 
 // checkSubmission validates a submission. The flag inProcessWorker means that the only worker runs in the client's
@@ -324,7 +324,7 @@ func (s *jobService) CancelJob(ctx context.Context, r *pb.CancelJobRequest) (*pb
 	if len(r.GetReason()) > maxReason {
 		return nil, rpc.Errorf(api.Invalid, "reason has %d bytes; at most %d are allowed", len(r.GetReason()), maxReason)
 	}
-	view, err := s.order(ctx, r.GetId(), func(id plan.JobID) ledger.Event { return ledger.JobCancelled{Job: id, Reason: r.GetReason()} })
+	view, err := s.order(ctx, r.GetId(), func(id model.JobID) ledger.Event { return ledger.JobCancelled{Job: id, Reason: r.GetReason()} })
 	return &pb.CancelJobResponse{Job: view}, err
 }
 
@@ -341,18 +341,18 @@ func (s *jobService) ResumeJob(ctx context.Context, r *pb.ResumeJobRequest) (*pb
 }
 
 func (s *jobService) pause(ctx context.Context, name string, paused bool) (*pb.Job, error) {
-	return s.order(ctx, name, func(id plan.JobID) ledger.Event { return ledger.JobPaused{Job: id, Paused: paused} })
+	return s.order(ctx, name, func(id model.JobID) ledger.Event { return ledger.JobPaused{Job: id, Paused: paused} })
 }
 
 // RemoveJob forgets an ended job and deletes its result.
 func (s *jobService) RemoveJob(ctx context.Context, r *pb.RemoveJobRequest) (*pb.RemoveJobResponse, error) {
-	err := s.dropRecords(ctx, r.GetId(), func(id plan.JobID) ledger.Event { return ledger.JobRemoved{Job: id} })
+	err := s.dropRecords(ctx, r.GetId(), func(id model.JobID) ledger.Event { return ledger.JobRemoved{Job: id} })
 	return &pb.RemoveJobResponse{}, err
 }
 
 // order passes a client's request about a job to the ledger. It returns the job's new view, or nil if the request
 // has removed the job.
-func (s *jobService) order(ctx context.Context, name string, event func(plan.JobID) ledger.Event) (*pb.Job, error) {
+func (s *jobService) order(ctx context.Context, name string, event func(model.JobID) ledger.Event) (*pb.Job, error) {
 	l, id, err := s.c.jobOf(ctx, name, toChange)
 	if err != nil {
 		return nil, err
@@ -375,7 +375,7 @@ func (s *jobService) ExplainJob(ctx context.Context, r *workpb.ExplainJobRequest
 		return nil, err
 	}
 	var list *workpb.FileList
-	var running []why.Lease
+	var running []placement.Lease
 	explained, err := ask(ctx, l, func() (*workpb.ExplainJobResponse, error) {
 		v, ok := l.ledger.Job(id, l.now)
 		if !ok {
@@ -424,6 +424,6 @@ func (s *jobService) ReadDeadLetters(r *pb.ReadDeadLettersRequest, stream grpc.S
 
 // DropDeadLetters deletes a job's dead letters.
 func (s *jobService) DropDeadLetters(ctx context.Context, r *pb.DropDeadLettersRequest) (*pb.DropDeadLettersResponse, error) {
-	err := s.dropRecords(ctx, r.GetId(), func(id plan.JobID) ledger.Event { return ledger.LettersDropped{Job: id} })
+	err := s.dropRecords(ctx, r.GetId(), func(id model.JobID) ledger.Event { return ledger.LettersDropped{Job: id} })
 	return &pb.DropDeadLettersResponse{}, err
 }

@@ -5,7 +5,7 @@ import (
 
 	"github.com/millrace/millrace/coordinator/admission"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 )
 
 // subscriber is a client's gRPC stream about one job. The stream uploads the job's files, or reads the job's
@@ -39,7 +39,7 @@ func (s *subscriber) wait(ctx context.Context) error {
 // stream counts against the caller's share of the given budget. If that budget is l.readers, the stream also
 // delays the job's expiry, unless it is a stale read.
 func (l *leader) subscribe(
-	stream context.Context, id plan.JobID, budget *admission.Budget, parts ...func(context.Context, *subscriber) error,
+	stream context.Context, id model.JobID, budget *admission.Budget, parts ...func(context.Context, *subscriber) error,
 ) error {
 	caller := admission.Caller(stream)
 	if !budget.Try(caller, 1) {
@@ -65,7 +65,7 @@ func (l *leader) subscribe(
 	return l.serveCall(stream, up, bound...)
 }
 
-func (l *leader) addSubscriber(id plan.JobID, s *subscriber) {
+func (l *leader) addSubscriber(id model.JobID, s *subscriber) {
 	j, err := l.find(id)
 	if err != nil {
 		// The job is unknown. The stream's first call to the owner goroutine reports that error.
@@ -77,7 +77,7 @@ func (l *leader) addSubscriber(id plan.JobID, s *subscriber) {
 	}
 }
 
-func (l *leader) removeSubscriber(id plan.JobID, s *subscriber) {
+func (l *leader) removeSubscriber(id model.JobID, s *subscriber) {
 	j := l.jobs[id]
 	if j == nil {
 		return

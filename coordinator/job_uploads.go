@@ -17,7 +17,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/protocol"
@@ -80,7 +80,7 @@ func (s *jobService) UploadFile(stream grpc.ClientStreamingServer[pb.UploadFileR
 // upload copies one file from a client into the store.
 type upload struct {
 	l       *leader
-	job     plan.JobID
+	job     model.JobID
 	at      uint32 // the file's index in the job's uploads
 	program string // if not empty, the file's index is looked up by this program name
 	file    *pb.Upload
@@ -221,7 +221,7 @@ func (u *upload) changed() error {
 }
 
 // uploads returns the files that a job is waiting for. It returns nil if the job is not waiting for uploads.
-func (l *leader) uploads(ctx context.Context, id plan.JobID) ([]*pb.Upload, error) {
+func (l *leader) uploads(ctx context.Context, id model.JobID) ([]*pb.Upload, error) {
 	listed, err := askJob(ctx, l, id, func(sj *state.Job) (*workpb.JobContext, error) {
 		if !sj.Uploading || sj.Phase.Over() {
 			return nil, nil
@@ -252,11 +252,11 @@ func (s *jobService) StartJob(ctx context.Context, r *pb.StartJobRequest) (*pb.S
 }
 
 func (s *jobService) start(ctx context.Context, name string) (*pb.Job, error) {
-	return s.order(ctx, name, func(id plan.JobID) ledger.Event { return ledger.FilesUploaded{Job: id} })
+	return s.order(ctx, name, func(id model.JobID) ledger.Event { return ledger.FilesUploaded{Job: id} })
 }
 
 // checkArrived returns an error if an upload of a job is missing in the store.
-func (l *leader) checkArrived(ctx context.Context, id plan.JobID) error {
+func (l *leader) checkArrived(ctx context.Context, id model.JobID) error {
 	files, err := l.uploads(ctx, id)
 	if err != nil {
 		return clientError(err)

@@ -12,8 +12,8 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/admission"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/raw"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/rawproto"
 )
 
 // watchEvery is the shortest time between two updates of a job. A watcher's first update and the job's final
@@ -31,12 +31,12 @@ type update struct {
 type watchers struct {
 	// streams has a channel for each stream. The channel holds the newest update that the stream has not sent yet.
 	streams   map[chan update]struct{}
-	notBefore plan.Time // the earliest time of the next update
-	scheduled bool      // a timer will publish the next update
+	notBefore model.Time // the earliest time of the next update
+	scheduled bool       // a timer will publish the next update
 }
 
 // watch sends a job's updates until the job has ended.
-func (l *leader) watch(ctx context.Context, id plan.JobID, stream grpc.ServerStream) error {
+func (l *leader) watch(ctx context.Context, id model.JobID, stream grpc.ServerStream) error {
 	caller := admission.Caller(ctx)
 	if !l.watchers.Try(caller, 1) {
 		return l.watchers.Full()
@@ -75,7 +75,7 @@ func (u update) send(ctx context.Context, stream grpc.ServerStream) error {
 		return err
 	}
 	written := make(chan struct{})
-	if err := stream.SendMsg(&raw.Tracked{Data: data, Written: func() { close(written) }}); err != nil {
+	if err := stream.SendMsg(&rawproto.Tracked{Data: data, Written: func() { close(written) }}); err != nil {
 		return err
 	}
 	select {
@@ -86,7 +86,7 @@ func (u update) send(ctx context.Context, stream grpc.ServerStream) error {
 	}
 }
 
-func (w *watchers) add(stream chan update, now plan.Time) {
+func (w *watchers) add(stream chan update, now model.Time) {
 	if len(w.streams) == 0 {
 		w.streams = map[chan update]struct{}{}
 		w.notBefore = now.Add(watchEvery)
@@ -95,7 +95,7 @@ func (w *watchers) add(stream chan update, now plan.Time) {
 }
 
 // update returns the current view of a job.
-func (l *leader) update(id plan.JobID) update {
+func (l *leader) update(id model.JobID) update {
 	view, err := l.advisedView(id)
 	if err != nil {
 		return update{encode: func() ([]byte, error) { return nil, err }}

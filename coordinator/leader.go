@@ -15,7 +15,7 @@ import (
 	"github.com/millrace/millrace/coordinator/admission"
 	"github.com/millrace/millrace/coordinator/dispatch"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/log/consensus"
 	"github.com/millrace/millrace/internal/base/awake"
 	"github.com/millrace/millrace/internal/base/connlimit"
@@ -35,27 +35,27 @@ type leader struct {
 	ctx       context.Context
 	end       context.CancelCauseFunc
 	names     jobNames
-	jobOwners sync.Map // maps each plan.JobID to its ownership
+	jobOwners sync.Map // maps each model.JobID to its ownership
 	// bookmarkOwners caches the owners of the bookmarks that workers have accessed, by bookmark ID.
 	bookmarkOwners sync.Map
-	// jobSecrets maps a plan.JobID to its mask.Secrets. It caches the secrets of the jobs that a web page has
+	// jobSecrets maps a model.JobID to its mask.Secrets. It caches the secrets of the jobs that a web page has
 	// shown.
 	jobSecrets   sync.Map
 	housekeeping *housekeeping
-	fence        plan.Fence // this log and term, with no lease number
+	fence        model.Fence // this log and term, with no lease number
 	logName      gossip.LogName
 	healthy      atomic.Pointer[healthyPeriod]
 	relayed      relay.Pairs
 
 	ledger *ledger.Ledger
-	now    plan.Time // the ledger's time
-	ticked time.Time // the clock reading when the field now was last advanced
+	now    model.Time // the ledger's time
+	ticked time.Time  // the clock reading when the field now was last advanced
 	timer  *time.Timer
-	wake   plan.Time // when the timer fires
+	wake   model.Time // when the timer fires
 
 	dispatcher *dispatch.Dispatcher
 
-	sessions map[plan.WorkerID]*session
+	sessions map[model.WorkerID]*session
 	// arriving is the session that is being attached. It is set while the ledger handles the Attach message.
 	arriving *session
 	dirty    []*session // the sessions with unsent orders
@@ -66,7 +66,7 @@ type leader struct {
 	refusals connlimit.LogLimit       // limits log lines, since a refused worker keeps retrying
 	members  map[string]gossip.Member // shared with the owner
 
-	jobs map[plan.JobID]*job
+	jobs map[model.JobID]*job
 	// Limits for streams that watch jobs, read results and upload files.
 	watchers, readers, uploaders *admission.Budget
 }
@@ -74,8 +74,8 @@ type leader struct {
 func newLeader(o *owner, n consensus.Leading) *leader {
 	l := &leader{
 		c: o.c, logger: o.logger, timer: o.timer, names: jobNames{cmp.Or(o.c.config.JobPrefix, namesOf(n.Log).prefix)}, logName: n.Log,
-		sessions: make(map[plan.WorkerID]*session),
-		jobs:     make(map[plan.JobID]*job),
+		sessions: make(map[model.WorkerID]*session),
+		jobs:     make(map[model.JobID]*job),
 		fleet:    workerTable{},
 		members:  o.members,
 
@@ -87,7 +87,7 @@ func newLeader(o *owner, n consensus.Leading) *leader {
 		l.jobOwners.Store(j.ID, ownershipOf(j.Settings))
 	}
 	l.ctx, l.end = context.WithCancelCause(context.Background())
-	l.fence = plan.Fence{Log: plan.LogID(binary.BigEndian.Uint64(n.Log[:])), Term: plan.Term(n.Term)}
+	l.fence = model.Fence{Log: model.LogID(binary.BigEndian.Uint64(n.Log[:])), Term: model.Term(n.Term)}
 	l.housekeeping = newHousekeeping(l)
 	l.healthy.Store(newHealthyPeriod(l.ctx))
 	durable := o.replica.State.Facts
@@ -124,7 +124,7 @@ func (l *leader) tick() {
 
 // cautiousWallTime returns the wall-clock time, but ignores any forward jump of the clock since the process
 // started.
-func (c *Coordinator) cautiousWallTime() plan.Time {
+func (c *Coordinator) cautiousWallTime() model.Time {
 	now := time.Now()
 	return min(c.config.wallTime(now), c.startedWall.Add(now.Sub(c.started)))
 }
@@ -215,7 +215,7 @@ func (l *leader) Do(order ledger.Order) {
 
 // to returns the message that collects a session's next orders, or nil if the session has ended. Orders for an
 // ended session can be dropped, because the worker catches up when it attaches again.
-func (l *leader) to(worker plan.WorkerID, number plan.SessionID) *workpb.SessionResponse {
+func (l *leader) to(worker model.WorkerID, number model.SessionID) *workpb.SessionResponse {
 	s := l.sessions[worker]
 	if s == nil || s.number != number {
 		return nil
@@ -245,13 +245,13 @@ func (l *leader) grant(e ledger.Grant) {
 	lease := e.Lease
 	l.notifyPartner(lease)
 	out := l.to(e.Worker, e.Session)
-	sj := l.ledger.State().Job(plan.JobID(lease.Range.Job))
+	sj := l.ledger.State().Job(model.JobID(lease.Range.Job))
 	if out == nil {
 		return
 	}
 	s := l.sessions[e.Worker]
 	j := l.job(sj.ID)
-	shared := j.sharedContext(int(lease.Range.Stage), sj, l.ledger.State().Job(plan.JobID(sj.Settings.Replaces)))
+	shared := j.sharedContext(int(lease.Range.Stage), sj, l.ledger.State().Job(model.JobID(sj.Settings.Replaces)))
 	sent := l.hold(s, sj.ID)
 	hasContext := sent.hasContext(shared.Digest)
 	if !hasContext {
@@ -281,12 +281,12 @@ func (l *leader) grant(e ledger.Grant) {
 
 // notifyPartner tells a lease's partner to accept copies for the job, unless it has been told in this session.
 func (l *leader) notifyPartner(lease *workpb.Lease) {
-	s := l.sessions[plan.WorkerID(lease.Partner.GetWorker())]
+	s := l.sessions[model.WorkerID(lease.Partner.GetWorker())]
 	if s == nil {
 		return
 	}
 	job := lease.Range.Job
-	sent := l.hold(s, plan.JobID(job))
+	sent := l.hold(s, model.JobID(job))
 	if sent.isPartner {
 		return
 	}

@@ -7,7 +7,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/coordinator/admission"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/internal/cluster/identity"
 	"github.com/millrace/millrace/internal/contract/protocol"
@@ -166,7 +166,7 @@ func askLeader[T any](ctx context.Context, c *Coordinator, f func(*leader) (T, e
 }
 
 // askJob is like ask, but passes a job's state to f. It fails if the ledger doesn't know the job.
-func askJob[T any](ctx context.Context, l *leader, id plan.JobID, f func(*state.Job) (T, error)) (T, error) {
+func askJob[T any](ctx context.Context, l *leader, id model.JobID, f func(*state.Job) (T, error)) (T, error) {
 	return ask(ctx, l, func() (none T, err error) {
 		if sj := l.ledger.State().Job(id); sj != nil {
 			return f(sj)

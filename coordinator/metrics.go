@@ -11,7 +11,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/storage/store"
 )
@@ -123,7 +123,7 @@ func (s *scrape) addJobs(f ledger.Figures) {
 	s.add("read_records_total", "Records read from the sources of jobs.", float64(f.Records))
 	s.add("read_bytes_total", "Bytes read from the sources of jobs.", float64(f.Bytes))
 	for number := range pb.OutcomeClass_name {
-		if class := plan.Class(number); protocol.Unsuccessful(class) && class != plan.ClassReturned && class != plan.ClassCancelled {
+		if class := model.Class(number); protocol.Unsuccessful(class) && class != model.ClassReturned && class != model.ClassCancelled {
 			s.add("batch_failures_total", "Failed attempts, by outcome.", float64(f.Failed[class]), "outcome", shown(class))
 		}
 	}

@@ -15,9 +15,9 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/admission"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/state"
-	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
@@ -67,7 +67,7 @@ type resultInfo struct {
 // reading is one client's read of a result.
 type reading struct {
 	l  *leader
-	id plan.JobID
+	id model.JobID
 	to resultWriter
 
 	allowsPartial bool // the client accepts an incomplete result
@@ -76,8 +76,8 @@ type reading struct {
 	version *uint64
 	// opened is true once the fields at and skip are set. Only the owner goroutine uses it.
 	opened bool
-	at     plan.Position // the end of the parts found so far
-	skip   int64         // the number of outputs that the client already has
+	at     model.Position // the end of the parts found so far
+	skip   int64          // the number of outputs that the client already has
 	headed bool
 	sent   int64 // the total bytes of the frames sent
 	parts  int64 // parts sent
@@ -91,14 +91,14 @@ type reading struct {
 // delivered is a position in a result, together with the numbers of bytes and parts that were sent before that
 // position.
 type delivered struct {
-	to          plan.Position
+	to          model.Position
 	sent, parts int64
 }
 
 // part is a finished range of a result, together with its output.
 type part struct {
 	*workpb.Output
-	from, to plan.Position
+	from, to model.Position
 }
 
 // found is the next piece of a result, as returned by reading.find.
@@ -113,7 +113,7 @@ type found struct {
 
 // read writes the result of a job to a resultWriter. It skips the outputs that the client already has, according
 // to the resume token. For an unordered result, it also records the sent ranges in the token.
-func (l *leader) read(ctx context.Context, id plan.JobID, from *workpb.ResumeToken, to resultWriter, allowsPartial bool) error {
+func (l *leader) read(ctx context.Context, id model.JobID, from *workpb.ResumeToken, to resultWriter, allowsPartial bool) error {
 	if allowsStale(ctx) {
 		secrets, err := l.askSecrets(ctx, id)
 		if err != nil {
@@ -269,7 +269,7 @@ func whyIncomplete(sj *state.Job) string {
 				items += stage.Total().Sum.GetRecordsIn()
 			}
 		}
-		reasons = append(reasons, fmt.Sprintf("%s failed, out of %d", why.Count(int(failed), "item", "items"), max(items, failed)))
+		reasons = append(reasons, fmt.Sprintf("%s failed, out of %d", placement.Count(int(failed), "item", "items"), max(items, failed)))
 	}
 	if sj.LeavesInput() {
 		reasons = append(reasons, "the job has skipped input that needs your decision (see its notes)")
@@ -336,7 +336,7 @@ func (l *leader) consumeRest(all ledger.ResultConsumed) {
 
 // releaseDelivered is called after a part was sent. It lets the ledger delete the earlier parts that can no longer
 // be in flight, because the client must have read them.
-func (r *reading) releaseDelivered(to plan.Position) {
+func (r *reading) releaseDelivered(to model.Position) {
 	r.parts++
 	last := delivered{}
 	if n := len(r.behind); n > 0 {
@@ -357,7 +357,7 @@ func (r *reading) releaseDelivered(to plan.Position) {
 }
 
 // passNext writes a part, and returns the position up to which all parts are written.
-func (r *reading) passNext(ctx context.Context, p part) (plan.Position, error) {
+func (r *reading) passNext(ctx context.Context, p part) (model.Position, error) {
 	if r.unordered == nil {
 		return p.to, r.passPart(ctx, p, func() {})
 	}

@@ -10,8 +10,8 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/cut"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/batching"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/internal/contract/rpc"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -21,13 +21,13 @@ import (
 // began.
 type letterReading struct {
 	l  *leader
-	id plan.JobID
+	id model.JobID
 	// version is the lettersVersion of the letters sent so far. It is nil until the first letter is sent.
 	version *uint64
-	from    plan.Position // the start of the read
-	at      plan.Position // the end of the parts found so far
-	end     plan.Position // the end of the read
-	gone    cut.Set       // letters that were retried
+	from    model.Position // the start of the read
+	at      model.Position // the end of the parts found so far
+	end     model.Position // the end of the read
+	gone    batching.Set   // letters that were retried
 	deliver func(*pb.ReadDeadLettersResponse) error
 
 	waiting *pb.ReadDeadLettersResponse
@@ -38,17 +38,17 @@ type letterReading struct {
 // letterPart is an output that contains dead letters. Its field named from holds the number of its first letter.
 type letterPart struct {
 	*workpb.Output
-	from plan.Position
+	from model.Position
 }
 
 // letters streams a job's dead letters.
 func (l *leader) letters(
 	ctx context.Context,
-	id plan.JobID,
+	id model.JobID,
 	request *pb.ReadDeadLettersRequest,
 	deliver func(*pb.ReadDeadLettersResponse) error,
 ) error {
-	from := plan.Position(max(request.GetFrom(), 0))
+	from := model.Position(max(request.GetFrom(), 0))
 	r := &letterReading{
 		l:       l,
 		id:      id,

@@ -10,7 +10,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
@@ -42,7 +42,7 @@ func (s *jobService) ReadLogs(r *pb.ReadLogsRequest, stream grpc.ServerStreaming
 // readLogs sends the log pages that workers have stored. It remembers the name of every page that it has sent.
 // Remembering only the last name would not work, because workers' clocks differ and a new page may sort before an
 // old page.
-func (l *leader) readLogs(ctx context.Context, id plan.JobID, w *subscriber, follow bool, pass func(*pb.ReadLogsResponse) error) error {
+func (l *leader) readLogs(ctx context.Context, id model.JobID, w *subscriber, follow bool, pass func(*pb.ReadLogsResponse) error) error {
 	over, err := askJob(ctx, l, id, func(sj *state.Job) (bool, error) { return sj.Phase.Over(), nil })
 	passed := make(map[string]bool)
 	for follow && !over && err == nil {
@@ -76,18 +76,18 @@ func (l *leader) readLogs(ctx context.Context, id plan.JobID, w *subscriber, fol
 // worker that is notified of the end closes the job's steps, writes its last page if it has one, and then confirms
 // with SessionRequest.flushed_logs. This state is not durable, which means that a new leader waits for no worker.
 type logFlush struct {
-	pending map[plan.WorkerID]bool
+	pending map[model.WorkerID]bool
 	done    chan struct{} // closed when pending becomes empty
 	began   time.Time
 }
 
 // expectLogFlush starts to track the connected workers of a job that has just ended.
-func (l *leader) expectLogFlush(id plan.JobID) {
+func (l *leader) expectLogFlush(id model.JobID) {
 	j := l.jobs[id]
 	if j == nil {
 		return
 	}
-	pending := map[plan.WorkerID]bool{}
+	pending := map[model.WorkerID]bool{}
 	for _, s := range j.sessions {
 		if l.sessions[s.worker] == s {
 			pending[s.worker] = true
@@ -99,7 +99,7 @@ func (l *leader) expectLogFlush(id plan.JobID) {
 }
 
 // logFlushed records that a worker has written all its log pages of a job.
-func (l *leader) logFlushed(worker plan.WorkerID, id plan.JobID) {
+func (l *leader) logFlushed(worker model.WorkerID, id model.JobID) {
 	j := l.jobs[id]
 	if j == nil || j.logFlush == nil {
 		return
@@ -112,7 +112,7 @@ func (l *leader) logFlushed(worker plan.WorkerID, id plan.JobID) {
 }
 
 // awaitLogFlush waits until the log of an ended job is complete, or flushWithin has passed since the job's end.
-func (l *leader) awaitLogFlush(ctx context.Context, id plan.JobID) error {
+func (l *leader) awaitLogFlush(ctx context.Context, id model.JobID) error {
 	// The caller has already seen the job's end, so this question needn't wait for the coordinator's log.
 	flush, err := askAgain(allowingStale(ctx, true), l, func() (*logFlush, error) {
 		j, err := l.find(id)
@@ -134,7 +134,7 @@ func (l *leader) awaitLogFlush(ctx context.Context, id plan.JobID) error {
 }
 
 // passLogs sends the pages that were not sent yet.
-func (l *leader) passLogs(ctx context.Context, id plan.JobID, passed map[string]bool, pass func(*pb.ReadLogsResponse) error) error {
+func (l *leader) passLogs(ctx context.Context, id model.JobID, passed map[string]bool, pass func(*pb.ReadLogsResponse) error) error {
 	for object, err := range l.c.config.Store.List(ctx, output.LogPrefix(uint64(id)), "") {
 		if err != nil {
 			return unread(err)

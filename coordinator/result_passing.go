@@ -12,7 +12,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/contract/rpc"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -22,7 +22,7 @@ import (
 const maxData = 1 << 20
 
 // readFile sends a job's result as the chunks of one file.
-func (l *leader) readFile(ctx context.Context, id plan.JobID, r *pb.ReadResultRequest, send func(*pb.ReadResultResponse) error) error {
+func (l *leader) readFile(ctx context.Context, id model.JobID, r *pb.ReadResultRequest, send func(*pb.ReadResultResponse) error) error {
 	f := &resultFile{out: chunks{send: send}, acceptsPieces: r.GetAcceptsPieces()}
 	from := &f.out.at
 	if token := r.GetResumeToken(); len(token) > 0 {
@@ -66,7 +66,7 @@ func (f *resultFile) begin(info *resultInfo) error {
 	if at.Outputs == 0 {
 		f.header = csvHeader(info.ResultHeader)
 	}
-	return f.out.send(&pb.ReadResultResponse{Header: info.ResultHeader, ResumeToken: plan.Marshal(at)})
+	return f.out.send(&pb.ReadResultResponse{Header: info.ResultHeader, ResumeToken: model.Marshal(at)})
 }
 
 // csvHeader returns the header line of a CSV result. If the columns are not known in advance, it returns nothing,
@@ -174,7 +174,7 @@ func (c *chunks) endOutput(carried []byte) error {
 func (c *chunks) flush() error {
 	data := c.waiting
 	c.waiting = c.waiting[:0]
-	return c.send(&pb.ReadResultResponse{Data: data, ResumeToken: plan.Marshal(&c.at)})
+	return c.send(&pb.ReadResultResponse{Data: data, ResumeToken: model.Marshal(&c.at)})
 }
 
 // oneSchema joins Arrow outputs into one Arrow stream. Each output starts with a schema, and only the first schema

@@ -5,8 +5,8 @@ import (
 	"slices"
 
 	"github.com/millrace/millrace/api"
-	"github.com/millrace/millrace/coordinator/ledger/cut"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/batching"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/internal/contract/rpc"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -16,14 +16,14 @@ import (
 // ledger doesn't know in which order the parts were sent, so the client's resume token lists the ranges that the
 // client has received.
 type unordered struct {
-	has   cut.Set
+	has   batching.Set
 	token *workpb.ResumeToken
 }
 
 func newUnordered(token *workpb.ResumeToken) *unordered {
 	u := &unordered{token: token}
 	for r := range slices.Chunk(token.Ranges, 2) {
-		u.has.Add(plan.Position(r[0]), plan.Position(r[1]))
+		u.has.Add(model.Position(r[0]), model.Position(r[1]))
 	}
 	return u
 }
@@ -35,7 +35,7 @@ func hasValidRanges(token *workpb.ResumeToken) bool {
 }
 
 // gapFrom returns the first position that the client doesn't have yet. The search starts at the given position.
-func (u *unordered) gapFrom(at plan.Position) plan.Position {
+func (u *unordered) gapFrom(at model.Position) model.Position {
 	if u.has.Overlaps(at, at+1) {
 		return u.has.List[u.has.After(at)].To
 	}
@@ -46,7 +46,7 @@ func (u *unordered) gapFrom(at plan.Position) plan.Position {
 func (u *unordered) next(g *state.Stage) (parts []part, _ error) {
 	at := u.gapFrom(0)
 	most := partsAtOnce
-	if begun := plan.Position(u.token.PartFrom); u.gapFrom(begun) == begun && g.Done.Overlaps(begun, begun+1) {
+	if begun := model.Position(u.token.PartFrom); u.gapFrom(begun) == begun && g.Done.Overlaps(begun, begun+1) {
 		at = begun
 		most = 1
 	}

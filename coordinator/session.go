@@ -15,7 +15,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/coordinator/wire"
@@ -45,8 +45,8 @@ func (s *workerService) Session(stream grpc.BidiStreamingServer[workpb.SessionRe
 
 // session is one worker's session. The last group of fields belongs to the owner.
 type session struct {
-	worker plan.WorkerID
-	number plan.SessionID
+	worker model.WorkerID
+	number model.SessionID
 	end    func(error) // ends the stream with an error
 	box    *outbox
 	intro  workerIntro
@@ -61,7 +61,7 @@ type session struct {
 }
 
 // knownJobs lists the jobs for which a worker holds data. It maps each job to the data that this session has sent.
-type knownJobs map[plan.JobID]*sentData
+type knownJobs map[model.JobID]*sentData
 
 // sentData identifies the data of a job that a worker keeps, so that later grants can omit it.
 //
@@ -87,10 +87,10 @@ type sharedInputs struct {
 }
 
 func sharedInputsOf(lease *workpb.Lease, sj *state.Job) sharedInputs {
-	if lease.Kind != plan.KindProcess {
+	if lease.Kind != model.KindProcess {
 		return sharedInputs{}
 	}
-	reads := plan.Reads(sj.Plan, int(lease.Range.Stage))
+	reads := model.Reads(sj.Plan, int(lease.Range.Stage))
 	if len(reads) == 0 || slices.ContainsFunc(reads, func(r *workpb.Read) bool { return r.Mode == workpb.ReadMode_READ_MODE_FORWARD }) {
 		return sharedInputs{}
 	}
@@ -122,8 +122,8 @@ func (l *leader) session(ctx context.Context, stream sessionStream) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	s := &session{
-		worker:      plan.WorkerID(a.GetWorker()),
-		number:      plan.SessionID(a.GetSession()),
+		worker:      model.WorkerID(a.GetWorker()),
+		number:      model.SessionID(a.GetSession()),
 		end:         cancel,
 		leaseSigner: l.c.leaseSigner(ctx, a.GetWorker()),
 		box:         newOutbox(l.c.config.SessionQueue), known: make(knownJobs), intro: introOf(ctx, a),
@@ -183,7 +183,7 @@ func (l *leader) handleRequest(ctx context.Context, s *session, request *workpb.
 			l.warn(s.worker, o)
 		}
 		for _, job := range request.GetFlushedLogs() {
-			l.logFlushed(s.worker, plan.JobID(job))
+			l.logFlushed(s.worker, model.JobID(job))
 		}
 		for _, e := range events {
 			l.step(e)
@@ -277,7 +277,7 @@ func (l *leader) endAbsent(s *session, jobs []uint64) {
 		return // the ledger has refused the session
 	}
 	for _, number := range jobs {
-		id := plan.JobID(number)
+		id := model.JobID(number)
 		sj := l.ledger.State().Job(id)
 		if sj == nil || sj.Phase.Over() && !keepsFiles(sj) {
 			// Add a temporary entry, because release ignores unknown jobs. It removes the entry again.

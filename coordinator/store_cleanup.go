@@ -6,7 +6,7 @@ import (
 	"fmt"
 
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/internal/storage/store/output"
 )
@@ -44,7 +44,7 @@ const maxDeletions = 100_000
 // deletion names objects to delete.
 type deletion struct {
 	// job is the job that owns the objects, or 0. A retry of that job must wait for the deletion.
-	job     plan.JobID
+	job     model.JobID
 	prefix  string // if not empty, all objects with this prefix are deleted
 	objects []string
 }
@@ -110,7 +110,7 @@ func (d deletion) carryOut(ctx context.Context, s store.Store) (err error) {
 	return err
 }
 
-func (c *housekeeping) countDeletions(id plan.JobID, n int) {
+func (c *housekeeping) countDeletions(id model.JobID, n int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	j := c.cleanups[id]
@@ -126,7 +126,7 @@ func (c *housekeeping) countDeletions(id plan.JobID, n int) {
 }
 
 // deleting returns a channel that closes when a job's deletions are done, or nil if it has none.
-func (c *housekeeping) deleting(id plan.JobID) <-chan struct{} {
+func (c *housekeeping) deleting(id model.JobID) <-chan struct{} {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if j := c.cleanups[id]; j != nil {
@@ -145,7 +145,7 @@ func (c *housekeeping) sweep() {
 				return err
 			}
 			after = output.JobPrefix(id) + "~" // sorts after all of this job's objects
-			if err := c.l.post(ctx, func() { c.review(plan.JobID(id)) }); err != nil {
+			if err := c.l.post(ctx, func() { c.review(model.JobID(id)) }); err != nil {
 				return err
 			}
 		}
@@ -167,7 +167,7 @@ func (c *housekeeping) jobAfter(ctx context.Context, name string) (uint64, error
 }
 
 // review repeats the deletions for a job that has ended or is forgotten. It is called by the owner.
-func (c *housekeeping) review(id plan.JobID) {
+func (c *housekeeping) review(id model.JobID) {
 	s := c.l.ledger.State()
 	j := s.Job(id)
 	if j == nil && id <= s.LastJob {

@@ -10,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/internal/storage/store/output"
 	"github.com/millrace/millrace/internal/tests/must"
@@ -62,7 +62,7 @@ func TestFailingDeletionsBlockNothingAndEnd(t *testing.T) {
 		advance(abandonAfter + lastRetry)
 		refusals := s.refusals.Load()
 		advance(time.Hour)
-		if more := s.refusals.Load() - refusals; more > 0 || w.c.routing.Load().leader.housekeeping.deleting(plan.JobID(1)) != nil {
+		if more := s.refusals.Load() - refusals; more > 0 || w.c.routing.Load().leader.housekeeping.deleting(model.JobID(1)) != nil {
 			t.Errorf("the deletions continue: %d more attempts", more)
 		}
 	})

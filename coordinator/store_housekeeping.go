@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/internal/base/connlimit"
 	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/internal/storage/store/output"
@@ -87,7 +87,7 @@ type housekeeping struct {
 	// Deletions have their own lane. Otherwise, on a full store, failing spill operations would block the deletions
 	// that free space.
 	deletions lane
-	cleanups  map[plan.JobID]*jobCleanup
+	cleanups  map[model.JobID]*jobCleanup
 }
 
 // lane is a queue of operations with its own goroutines.
@@ -109,7 +109,7 @@ type storeOp struct {
 }
 
 func newHousekeeping(l *leader) *housekeeping {
-	return &housekeeping{l: l, store: l.c.config.Store, cleanups: map[plan.JobID]*jobCleanup{}}
+	return &housekeeping{l: l, store: l.c.config.Store, cleanups: map[model.JobID]*jobCleanup{}}
 }
 
 func (c *housekeeping) add(in *lane, k storeOp) {

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/log"
 	"github.com/millrace/millrace/coordinator/log/consensus"
@@ -30,7 +30,7 @@ func PrepareRestored(ctx context.Context, s store.Store) (name consensus.Name, p
 		if !report.Readable {
 			return nil, errors.New("it is damaged; use another backup")
 		}
-		for _, fact := range ledger.PauseAll(logged, plan.Time(time.Now().UnixNano())) {
+		for _, fact := range ledger.PauseAll(logged, model.Time(time.Now().UnixNano())) {
 			pauses = append(pauses, state.Encode(fact))
 		}
 		paused = len(pauses)

@@ -18,7 +18,7 @@ import (
 	"google.golang.org/grpc/stats"
 	"google.golang.org/grpc/tap"
 
-	"github.com/millrace/millrace/coordinator/raw"
+	"github.com/millrace/millrace/coordinator/rawproto"
 	"github.com/millrace/millrace/internal/cluster/identity"
 )
 
@@ -66,7 +66,7 @@ func New(log *slog.Logger, memory int64) *Gate {
 // to Guard must be created with them.
 func (g *Gate) Options() []grpc.ServerOption {
 	return []grpc.ServerOption{
-		grpc.ForceServerCodecV2(raw.Codec()),
+		grpc.ForceServerCodecV2(rawproto.Codec()),
 		grpc.MaxRecvMsgSize(permitBytes),
 		grpc.StatsHandler(observer{}),
 		grpc.InTapHandle(func(ctx context.Context, call *tap.Info) (context.Context, error) {

@@ -7,7 +7,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/millrace/millrace/api"
-	"github.com/millrace/millrace/coordinator/raw"
+	"github.com/millrace/millrace/coordinator/rawproto"
 )
 
 // outbound is the memory reserved for a call's answer. A client may read the answer late or never, so the memory
@@ -57,5 +57,5 @@ func (o *outbound) send(ctx context.Context, answer any) (any, error) {
 		return nil, err
 	}
 	stop := context.AfterFunc(ctx.Value(connKey{}).(*connection).ctx, give)
-	return &raw.Tracked{Data: data, Written: func() { stop(); give() }}, nil
+	return &rawproto.Tracked{Data: data, Written: func() { stop(); give() }}, nil
 }

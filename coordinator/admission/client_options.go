@@ -5,7 +5,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/internal/protolist"
+	"github.com/millrace/millrace/coordinator/rawproto"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/rpc"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -25,8 +25,8 @@ func ClientOptions(r *pb.SubmitJobRequest) (*workpb.ClientOptions, error) {
 	if !packed.MessageIs(options) {
 		return nil, rpc.Errorf(api.Invalid, "client_options is reserved for Millrace's own clients; leave it unset")
 	}
-	lists, err := protolist.Bytes(packed.GetValue(), options.ProtoReflect().Descriptor())
-	if lists > jobspec.MaxRealPaths*protolist.MessageEntryBytes {
+	lists, err := rawproto.DecodedListBytes(packed.GetValue(), options.ProtoReflect().Descriptor())
+	if lists > jobspec.MaxRealPaths*rawproto.MessageEntryBytes {
 		return nil, rpc.Errorf(api.Invalid, "client_options has too many paths; at most %d are allowed", jobspec.MaxRealPaths)
 	}
 	if err == nil {

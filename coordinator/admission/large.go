@@ -7,7 +7,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/raw"
+	"github.com/millrace/millrace/coordinator/rawproto"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/contract/rpc"
 )
@@ -47,7 +47,7 @@ func (g *Gate) WithSubmission(stream pb.JobService_SubmitLargeJobServer, submit 
 	}
 	defer func() { g.messages.Give(caller, memory) }()
 	within := arrivalGrace + time.Duration(size/minBytesPerSecond)*time.Second
-	data, err := receiveWithin(within, func() (raw.Message, error) { return join(stream, size) })
+	data, err := receiveWithin(within, func() (rawproto.Message, error) { return join(stream, size) })
 	if errors.Is(err, errLate) {
 		return rpc.Errorf(api.Timeout, "the %d bytes of the job did not arrive within %v, and other requests need the memory: submit it again", size, within)
 	}

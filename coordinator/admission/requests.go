@@ -14,8 +14,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/internal/protolist"
-	"github.com/millrace/millrace/coordinator/raw"
+	"github.com/millrace/millrace/coordinator/rawproto"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/contract/rpc"
 )
@@ -110,7 +109,7 @@ func (r *reader) read(receive func(any) error, m any) error {
 	if err := r.takePermit(); err != nil {
 		return err
 	}
-	data, err := receiveWithin(r.arrival, func() (data raw.Message, err error) {
+	data, err := receiveWithin(r.arrival, func() (data rawproto.Message, err error) {
 		err = receive(&data)
 		return data, err
 	})
@@ -134,8 +133,8 @@ var errLate = errors.New("the data did not arrive in time")
 
 // receiveWithin calls the function receive, and returns errLate if it doesn't finish within the time limit. The
 // call's handler must then return, because only that unblocks the pending read.
-func receiveWithin(limit time.Duration, receive func() (raw.Message, error)) (raw.Message, error) {
-	var data raw.Message
+func receiveWithin(limit time.Duration, receive func() (rawproto.Message, error)) (rawproto.Message, error) {
+	var data rawproto.Message
 	received := make(chan error, 1)
 	go func() {
 		var err error
@@ -167,7 +166,7 @@ func (r *reader) givePermit() { r.permits.Give(r.holder, 1) }
 
 // decodeRequest validates an encoded request, and decodes it into m. It returns how much memory the decoded
 // request uses.
-func decodeRequest(data raw.Message, m any) (int64, error) {
+func decodeRequest(data rawproto.Message, m any) (int64, error) {
 	if len(data) > maxRequest {
 		return 0, rpc.Errorf(api.Invalid, "the request has %d bytes, and at most %d are allowed: %s", len(data), maxRequest, largeAdvice)
 	}
@@ -181,7 +180,7 @@ func decodeRequest(data raw.Message, m any) (int64, error) {
 // countLists returns how much memory a request's repeated fields will use once they are decoded. If that exceeds
 // the limit, it returns an error, and appends the given advice to the error's message.
 func countLists(data []byte, request proto.Message, limit int64, advice string) (int64, error) {
-	lists, err := protolist.Bytes(data, request.ProtoReflect().Descriptor())
+	lists, err := rawproto.DecodedListBytes(data, request.ProtoReflect().Descriptor())
 	switch {
 	case err != nil:
 		return 0, rpc.Errorf(api.Invalid, "%v: encode the request as one message, and don't join encoded messages", err)

@@ -20,7 +20,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/raw"
+	"github.com/millrace/millrace/coordinator/rawproto"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/protocol"
 )
@@ -128,8 +128,8 @@ func TestRefusedRequestsSayWhatToDo(t *testing.T) {
 	inGuarded(t, 64<<20, func(t *testing.T, g *guarded) {
 		conn := g.dial(1)
 		submit := func(encoded []byte, options ...grpc.CallOption) error {
-			request := &raw.Tracked{Data: encoded, Written: func() {}}
-			return conn.Invoke(t.Context(), pb.JobService_SubmitJob_FullMethodName, request, new(raw.Message), append(options, grpc.ForceCodecV2(raw.Codec()))...)
+			request := &rawproto.Tracked{Data: encoded, Written: func() {}}
+			return conn.Invoke(t.Context(), pb.JobService_SubmitJob_FullMethodName, request, new(rawproto.Message), append(options, grpc.ForceCodecV2(rawproto.Codec()))...)
 		}
 		if err := submit(named(protocol.MaxPieceBytes)); err != nil {
 			t.Errorf("a request of 1 MiB: %v", err)

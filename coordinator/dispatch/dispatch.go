@@ -9,7 +9,7 @@ import (
 	"slices"
 
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/log/consensus"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -40,11 +40,11 @@ type Dispatcher struct {
 	log    Log // nil if facts are not persisted
 	shell  Shell
 
-	durable  uint64                       // the number of durable facts
-	deferred []ledger.Order               // orders and callbacks that are not yet assigned to a log entry
-	waiting  []batch                      // sorted by mark
-	held     map[plan.Fence]*workpb.Lease // grants that wait for the log
-	refunds  []ledger.CreditGranted       // credit to return to workers whose held grants were revoked
+	durable  uint64                        // the number of durable facts
+	deferred []ledger.Order                // orders and callbacks that are not yet assigned to a log entry
+	waiting  []batch                       // sorted by mark
+	held     map[model.Fence]*workpb.Lease // grants that wait for the log
+	refunds  []ledger.CreditGranted        // credit to return to workers whose held grants were revoked
 }
 
 // batch is a group of deferred orders that wait for the same log entry (their mark) to become durable.
@@ -57,7 +57,7 @@ type batch struct {
 // New returns the dispatcher for a term. The argument durable is the number of facts at the start of the term.
 // Without a log, every fact counts as durable at once.
 func New(l *ledger.Ledger, durable uint64, log Log, shell Shell) *Dispatcher {
-	return &Dispatcher{ledger: l, log: log, shell: shell, durable: durable, held: map[plan.Fence]*workpb.Lease{}}
+	return &Dispatcher{ledger: l, log: log, shell: shell, durable: durable, held: map[model.Fence]*workpb.Lease{}}
 }
 
 // Step passes an event to the ledger, appends the resulting facts to the log, and dispatches the resulting orders.
@@ -124,7 +124,7 @@ func (d *Dispatcher) Reached(mark consensus.Number) {
 
 // Ending reports whether a job has ended but its end is not yet durable, so that its cleanup has not started. The
 // shell must not retry such a job, because the cleanup would delete the retry's outputs.
-func (d *Dispatcher) Ending(id plan.JobID) bool {
+func (d *Dispatcher) Ending(id model.JobID) bool {
 	match := func(o ledger.Order) bool { e, ok := o.(ledger.JobEnded); return ok && e.Job == id }
 	return slices.ContainsFunc(d.deferred, match) ||
 		slices.ContainsFunc(d.waiting, func(b batch) bool { return slices.ContainsFunc(b.deferred, match) })
@@ -159,7 +159,7 @@ func (d *Dispatcher) dispatch(order ledger.Order) {
 
 // hold delays a grant until all facts so far are durable.
 func (d *Dispatcher) hold(g ledger.Grant) {
-	fence := plan.FenceOf(g.Lease.Fence)
+	fence := model.FenceOf(g.Lease.Fence)
 	d.held[fence] = g.Lease
 	d.ledger.HoldGrant(g)
 	d.WhenDurable(func() {
@@ -173,7 +173,7 @@ func (d *Dispatcher) hold(g ledger.Grant) {
 
 // jobRuns reports whether the grant's job is still running or paused, that is, has not ended.
 func (d *Dispatcher) jobRuns(g ledger.Grant) bool {
-	j := d.ledger.State().Job(plan.JobID(g.Lease.Range.Job))
+	j := d.ledger.State().Job(model.JobID(g.Lease.Range.Job))
 	return j != nil && !j.Phase.Over()
 }
 

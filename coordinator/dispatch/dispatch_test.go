@@ -7,7 +7,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/log/consensus"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
@@ -38,7 +38,7 @@ func (s *script) Append(...[]byte) {}
 func (s *script) Barrier() consensus.Number { s.marks++; return s.marks }
 
 func TestHeldGrants(t *testing.T) {
-	grant := func(job plan.JobID, after uint64) ledger.Grant {
+	grant := func(job model.JobID, after uint64) ledger.Grant {
 		return ledger.Grant{Lease: &workpb.Lease{Range: &pb.Range{Job: uint64(job)}}, After: after}
 	}
 	for _, c := range []struct {

@@ -5,7 +5,7 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
@@ -16,7 +16,7 @@ import (
 type slowLeader struct {
 	*Dispatcher
 	fakeLog script
-	now     plan.Time
+	now     model.Time
 	sent    []ledger.Grant
 }
 
@@ -33,9 +33,9 @@ func (s *slowLeader) writeLog() {
 	s.Reached(s.fakeLog.marks)
 }
 
-func (s *slowLeader) attach(name plan.WorkerID, incarnation uint64) {
+func (s *slowLeader) attach(name model.WorkerID, incarnation uint64) {
 	s.Step(ledger.WorkerAttached{Hello: workers.Hello{
-		Worker: name, Session: plan.SessionID(incarnation), Incarnation: incarnation, Slots: 1, Processors: []string{"command:*"},
+		Worker: name, Session: model.SessionID(incarnation), Incarnation: incarnation, Slots: 1, Processors: []string{"command:*"},
 		Supervisor: 1, Crash: workers.Crash{Count: uint32(incarnation - 1)},
 	}})
 }
@@ -60,7 +60,7 @@ func newSlowLeader() *slowLeader {
 	planning := s.sent[0].Lease
 	s.sent = nil
 	s.Step(ledger.OutcomesReported{Worker: "a", Session: 1, Outcomes: []*workpb.Outcome{{
-		Fence: planning.Fence, Kind: planning.Kind, Range: planning.Range, Class: plan.ClassDone,
+		Fence: planning.Fence, Kind: planning.Kind, Range: planning.Range, Class: model.ClassDone,
 		Plan: &workpb.Plan{
 			Fragments: []*workpb.Fragment{{Unit: workpb.Unit_UNIT_RECORDS, Extent: 1}},
 			Stages:    []*workpb.StagePlan{{Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1}, Requires: []string{"command:x"}}},
@@ -73,13 +73,13 @@ func TestGrant_CountsAsAStartOnlyIfSent(t *testing.T) {
 	for name, loseWorker := range map[string]func(*slowLeader){
 		"signal": func(s *slowLeader) { s.Step(ledger.WorkerDraining{Worker: "a", Session: 1}) },
 		"operator": func(s *slowLeader) {
-			s.Step(ledger.WorkersDrained{Workers: []plan.WorkerID{"a"}, Within: plan.Forever})
+			s.Step(ledger.WorkersDrained{Workers: []model.WorkerID{"a"}, Within: model.Forever})
 		},
 		"lost session": func(s *slowLeader) { s.Step(ledger.SessionLost{Worker: "a", Session: 1}) },
 		"crash":        func(s *slowLeader) { s.attach("a", 2) },
 		"silence":      (*slowLeader).expireLeases,
 	} {
-		for wasSent, want := range map[bool]plan.WorkerID{true: "a", false: "b"} {
+		for wasSent, want := range map[bool]model.WorkerID{true: "a", false: "b"} {
 			s := newSlowLeader()
 			if wasSent {
 				s.writeLog()
@@ -91,11 +91,11 @@ func TestGrant_CountsAsAStartOnlyIfSent(t *testing.T) {
 			s.attach("b", 1)
 			s.Step(ledger.CreditGranted{Worker: "b", Session: 1, Leases: 1})
 			s.writeLog()
-			var got []plan.WorkerID
+			var got []model.WorkerID
 			for _, g := range s.sent {
 				got = append(got, g.Worker)
 			}
-			if !slices.Equal(got, []plan.WorkerID{want}) {
+			if !slices.Equal(got, []model.WorkerID{want}) {
 				t.Errorf("%s: the batch was sent to %v, want only %s", name, got, want)
 			}
 		}

@@ -7,21 +7,21 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger/internal/blame"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 )
 
 // batch is a range of positions that has been cut from its stage's input, and is not done yet.
 type batch struct {
 	stage    *stage
-	kind     plan.Kind
-	from, to plan.Position
+	kind     model.Kind
+	from, to model.Position
 	number   uint32
 	// uncut marks a placeholder. It stands for the first batch of a free range, which has not been cut yet.
 	uncut bool
 
 	phase   batchPhase // changed only by the method enter
 	lease   *lease     // set if and only if the phase is batchLeased
-	retryAt plan.Time  // set if and only if the phase is batchDelayed
+	retryAt model.Time // set if and only if the phase is batchDelayed
 
 	slots           slotRule
 	isolated        bool // the batch may crash workers, so it runs alone
@@ -38,9 +38,9 @@ type attemptHistory struct {
 	lost         uint32 // how many times in a row the batch has lost its worker
 	crashes      uint32 // how often its worker crashed
 	lastErr      attemptError
-	firstFailure plan.Time // when the batch or its original batch first failed; 0 for never
-	lastCall     bool      // the batch is one record whose calls have used up their retries
-	ran          bool      // the batch has started, and may not start again
+	firstFailure model.Time // when the batch or its original batch first failed; 0 for never
+	lastCall     bool       // the batch is one record whose calls have used up their retries
+	ran          bool       // the batch has started, and may not start again
 
 	promisedOtherHost bool // Lease.tries_elsewhere of the last lease
 	triedElsewhere    bool // the batch has been granted its extra attempt
@@ -50,7 +50,7 @@ type attemptHistory struct {
 	// diskFull is the batch's last failure, if that failure was a full disk. A later failure clears it, unless the
 	// worker couldn't even start the batch.
 	diskFull  attemptError
-	fullSince plan.Time // when the batch first waited for disk space; 0 for never
+	fullSince model.Time // when the batch first waited for disk space; 0 for never
 
 	firstRetry uint32 // the retry number that the next lease starts at; see Lease.first_retry
 	// retryLogged is the number of facts up to and including the fact that postponed this retry.
@@ -163,7 +163,7 @@ func (b *batch) waitsForOthers() bool {
 
 // addBatch cuts a batch from the stage's free positions, and returns it. The caller must then set the batch's
 // phase.
-func (l *Ledger) addBatch(stage *stage, from, to plan.Position) *batch {
+func (l *Ledger) addBatch(stage *stage, from, to model.Position) *batch {
 	stage.job.lastBatch++
 	batch := &batch{stage: stage, kind: stage.kind(), from: from, to: to, number: stage.job.lastBatch}
 	// If a duplicate lease still runs on this range, continue from its attempt number. Programs use that number in
@@ -210,6 +210,6 @@ func (l *Ledger) batchDue(batch *batch) {
 }
 
 // rangeOf returns the batch's range.
-func (b *batch) rangeOf() plan.Range {
-	return plan.Range{Job: b.stage.job.ID, Stage: b.stage.index, From: b.from, To: b.to}
+func (b *batch) rangeOf() model.Range {
+	return model.Range{Job: b.stage.job.ID, Stage: b.stage.index, From: b.from, To: b.to}
 }

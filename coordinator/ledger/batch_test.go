@@ -6,7 +6,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/internal/verdict"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 )
 
@@ -53,7 +53,7 @@ func TestTransitionsKeepTheListsInStep(t *testing.T) {
 
 func TestEveryFailureHasAPolicy(t *testing.T) {
 	for number, name := range pb.OutcomeClass_name {
-		if _, has := verdict.Policies[plan.Class(number)]; !has && !plan.Succeeded(plan.Class(number)) {
+		if _, has := verdict.Policies[model.Class(number)]; !has && !model.Succeeded(model.Class(number)) {
 			t.Errorf("%s has no row in verdict.Policies", name)
 		}
 	}

@@ -8,7 +8,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
@@ -26,7 +26,7 @@ func BenchmarkBatch(b *testing.B) {
 // benchmarkBatch runs the last stage of a plan. The other stages are empty.
 func benchmarkBatch(b *testing.B, size, stages int) {
 	l := ledger.New(ledger.DefaultConfig(), state.New(), 1, 1, 0)
-	at, granted := plan.Time(0), []ledger.Grant{}
+	at, granted := model.Time(0), []ledger.Grant{}
 	step := func(e ledger.Event) {
 		at += 1000
 		for _, o := range l.Step(at, uint64(at), e).Orders {
@@ -36,15 +36,15 @@ func benchmarkBatch(b *testing.B, size, stages int) {
 		}
 	}
 	for i := range size {
-		id := plan.WorkerID(fmt.Sprint("w", i))
+		id := model.WorkerID(fmt.Sprint("w", i))
 		step(ledger.WorkerAttached{Hello: workers.Hello{Worker: id, Session: 1, Slots: 4}})
 		step(ledger.CreditGranted{Worker: id, Session: 1, Leases: 8, Ahead: 1e9})
 	}
 	step(ledger.JobSubmitted{Settings: &facts.Settings{}})
 	fragment := &workpb.Fragment{Unit: workpb.Unit_UNIT_RECORDS, Extent: 1 << 40}
 	report := func(g ledger.Grant) {
-		o := &workpb.Outcome{Fence: g.Lease.Fence, Kind: g.Lease.Kind, Range: g.Lease.Range, Class: plan.ClassDone, Elapsed: durationpb.New(1000)}
-		if g.Lease.Kind == plan.KindPlan {
+		o := &workpb.Outcome{Fence: g.Lease.Fence, Kind: g.Lease.Kind, Range: g.Lease.Range, Class: model.ClassDone, Elapsed: durationpb.New(1000)}
+		if g.Lease.Kind == model.KindPlan {
 			o.Plan = &workpb.Plan{Fragments: []*workpb.Fragment{fragment}, Stages: slices.Repeat([]*workpb.StagePlan{{Scan: &workpb.Scan{}}}, stages)}
 			o.Plan.Stages[stages-1] = &workpb.StagePlan{Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 10}}
 		} else {

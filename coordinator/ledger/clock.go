@@ -3,7 +3,7 @@ package ledger
 import (
 	"time"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
@@ -22,7 +22,7 @@ const skewTolerance = 2 * time.Second
 // set to the correct time, the same skew applies to this leader. If it was set to a wrong time, this leader has no
 // skew. startTime computes both times, and picks the one that is closer to the last logged time. The result is
 // never earlier than a logged time.
-func startTime(s *state.State, wall plan.Time) plan.Time {
+func startTime(s *state.State, wall model.Time) model.Time {
 	logged := s.SkewedAt
 	for _, job := range s.Jobs {
 		logged = max(logged, job.Began(), job.Ended, job.LastRead)
@@ -35,7 +35,7 @@ func startTime(s *state.State, wall plan.Time) plan.Time {
 
 // WallClockMoved reports whether the wall clock has jumped. If so, the shell must pass a [ClockRead] event to
 // Step. The arguments are the ledger's time and the wall-clock time at the same moment.
-func (l *Ledger) WallClockMoved(at, wall plan.Time) bool {
+func (l *Ledger) WallClockMoved(at, wall model.Time) bool {
 	return (wall.Sub(at) - l.state.Skew).Abs() > skewTolerance
 }
 

@@ -3,7 +3,7 @@ package ledger
 import (
 	"time"
 
-	"github.com/millrace/millrace/coordinator/ledger/cut"
+	"github.com/millrace/millrace/coordinator/ledger/batching"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/contract/retries"
 )
@@ -11,7 +11,7 @@ import (
 // Config holds the ledger's limits and settings.
 type Config struct {
 	Fleet workers.Config
-	Sizes cut.Sizes
+	Sizes batching.Sizes
 
 	// Grace is how long a new leader waits for the previous leader's workers.
 	Grace time.Duration
@@ -109,7 +109,7 @@ func DefaultConfig() Config {
 			Lease: 10 * time.Second, Heartbeat: time.Second, Gone: 30 * time.Second,
 			MaxWorkers: 10_000, MaxSlots: 4_096, MaxCredit: 1 << 18,
 		},
-		Sizes: cut.Sizes{
+		Sizes: batching.Sizes{
 			Target: time.Second, Least: 40 * time.Millisecond,
 			First: 8 << 20, Min: 256 << 10, Max: 64 << 20, Exchange: 128 << 20,
 			Piece: 256 << 10, FanIn: 128, MergeCost: 32,

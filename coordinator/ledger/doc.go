@@ -20,7 +20,7 @@
 //
 // A worker can die, freeze or lose its link, and the leader can't always tell which. So a batch may run twice, even at
 // the same time, but only one result may count. A lease's expiry only decides when to try again. Correctness rests on
-// the log, and on the fence ([plan.Fence]), which names one attempt and counts the facts that it requires.
+// the log, and on the fence ([model.Fence]), which names one attempt and counts the facts that it requires.
 //
 //  1. The leader grants a lease. Ordinary grants are not logged. The log has only a bound for each stage, HandedOut,
 //     up to which positions may be leased.
@@ -124,8 +124,11 @@
 //	stream_, pool_   the leases of a stream's driver and executors; how many workers each pool should have
 //	view_            what users see: progress, explanations, history and metrics
 //	state/           the durable state, the facts that change it, and its snapshots
-//	plan/, cut/      identifiers, and checks of plans; where batches are cut, and how large they are
+//	model/           identifiers, times and ranges, and functions that inspect and validate plans
+//	batching/        where batches are cut, and how large they are
 //	workers/         which workers are alive, and which can take a lease
-//	history/, why/   a job's timeline, items and errors; the wording of views and of reasons for waiting
-//	internal/        what happens to a failed batch (verdict), which hosts it avoids (blame), why a job is slow (slow)
+//	placement/       the reasons why a batch can't be leased to a worker, and the views that show them
+//	history/         a job's timeline, items and errors
+//	internal/        what happens to a failed batch (verdict), which hosts it avoids (blame), and why a job is
+//	                 slow (bottleneck)
 package ledger

@@ -2,7 +2,7 @@ package ledger
 
 import (
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/contract/needs"
@@ -38,26 +38,26 @@ type (
 		Continues *JobRetried
 	}
 	// FileArriving: a client is uploading files of a job.
-	FileArriving struct{ Job plan.JobID }
+	FileArriving struct{ Job model.JobID }
 	// FilesUploaded: a client has uploaded all files of a job.
-	FilesUploaded struct{ Job plan.JobID }
+	FilesUploaded struct{ Job model.JobID }
 	// JobCancelled: a client cancelled a job.
 	JobCancelled struct {
-		Job    plan.JobID
+		Job    model.JobID
 		Reason string
 	}
 	// JobPaused: a client paused or resumed a job.
 	JobPaused struct {
-		Job    plan.JobID
+		Job    model.JobID
 		Paused bool
 	}
 	// JobRemoved: a client asked to delete an ended job and its result.
-	JobRemoved struct{ Job plan.JobID }
+	JobRemoved struct{ Job model.JobID }
 	// LettersDropped: a client asked to delete a job's dead letters.
-	LettersDropped struct{ Job plan.JobID }
+	LettersDropped struct{ Job model.JobID }
 	// JobRetried: a client wants an ended job to continue.
 	JobRetried struct {
-		Job plan.JobID
+		Job model.JobID
 		// The remaining fields have the same meaning as in facts.JobReopened.
 		Revision           *facts.Revision
 		DiscardFailedRetry bool
@@ -65,25 +65,25 @@ type (
 		RequestHash        uint64
 	}
 	// ReaderOpened: a client began to read a job's result, dead letters or logs.
-	ReaderOpened struct{ Job plan.JobID }
+	ReaderOpened struct{ Job model.JobID }
 	// ReaderClosed: a client's read of a job's result, dead letters or logs has ended or broken off.
-	ReaderClosed struct{ Job plan.JobID }
+	ReaderClosed struct{ Job model.JobID }
 	// ResultSent: a read-once result was sent to its client up to a position.
 	ResultSent struct {
-		Job plan.JobID
-		To  plan.Position
+		Job model.JobID
+		To  model.Position
 	}
 	// ResultConsumed: a client has received a read-once result up to a position, which is the end of a finished
 	// range.
 	ResultConsumed struct {
-		Job plan.JobID
-		To  plan.Position
+		Job model.JobID
+		To  model.Position
 	}
 )
 
 // OutputSpilled: the shell has written the object that a [Spill] order asked for.
 type OutputSpilled struct {
-	Range  plan.Range
+	Range  model.Range
 	Object string
 	Data   []byte // the object's content
 }
@@ -92,7 +92,7 @@ type OutputSpilled struct {
 type (
 	// WorkersCordoned: an operator stopped or resumed new leases for workers.
 	WorkersCordoned struct {
-		Workers  []plan.WorkerID
+		Workers  []model.WorkerID
 		Cordoned bool
 	}
 	// PoolReported: a pool reported its state, or announced that it is shutting down.
@@ -115,8 +115,8 @@ type (
 	// WorkersDrained: an operator asked workers to return their waiting leases, finish the running
 	// ones within a time, and leave. Detached workers are ignored.
 	WorkersDrained struct {
-		Workers []plan.WorkerID
-		Within  plan.Duration // plan.Forever for no deadline
+		Workers []model.WorkerID
+		Within  model.Duration // model.Forever for no deadline
 	}
 )
 
@@ -135,19 +135,19 @@ type (
 	}
 	// SessionLost: a session broke or fell silent.
 	SessionLost struct {
-		Worker  plan.WorkerID
-		Session plan.SessionID
+		Worker  model.WorkerID
+		Session model.SessionID
 	}
 	// WorkerPortClosed: a worker's session broke, and its address then refused a connection. These two facts prove
 	// that the worker is dead.
 	WorkerPortClosed struct {
-		Worker  plan.WorkerID
-		Session plan.SessionID // the session that broke
+		Worker  model.WorkerID
+		Session model.SessionID // the session that broke
 	}
 	// Gossiped: gossip changed the state of a worker's process. The shell reports every change, in order. When
 	// it creates a new ledger, it reports all current states.
 	Gossiped struct {
-		Worker      plan.WorkerID
+		Worker      model.WorkerID
 		Incarnation uint64
 		State       pb.GossipState
 	}
@@ -157,8 +157,8 @@ type (
 type (
 	// Heartbeat: a worker is alive. The heartbeat renews all leases of the session.
 	Heartbeat struct {
-		Worker   plan.WorkerID
-		Session  plan.SessionID
+		Worker   model.WorkerID
+		Session  model.SessionID
 		Sequence uint64
 		// Progress has an entry for each running lease.
 		Progress []*workpb.Progress
@@ -173,37 +173,37 @@ type (
 	// CreditGranted: a worker can take more leases. If the worker has no free slot, a lease may be queued there
 	// only if its expected duration is less than Ahead.
 	CreditGranted struct {
-		Worker  plan.WorkerID
-		Session plan.SessionID
+		Worker  model.WorkerID
+		Session model.SessionID
 		Leases  int
-		Ahead   plan.Duration
+		Ahead   model.Duration
 		// Unsent: this is a refund for grants that were revoked before they were sent.
 		Unsent bool
 	}
 	// PermitsAsked: a worker asks for permits, because its calls are waiting on their step's rate limit.
 	PermitsAsked struct {
-		Worker  plan.WorkerID
-		Session plan.SessionID
-		Job     plan.JobID
+		Worker  model.WorkerID
+		Session model.SessionID
+		Job     model.JobID
 		Step    uint32 // the step's stage number in the job; see Step.job_stage
 		Calls   int
 	}
 	// OutcomesReported: a worker reported how attempts ended.
 	OutcomesReported struct {
-		Worker   plan.WorkerID
-		Session  plan.SessionID
+		Worker   model.WorkerID
+		Session  model.SessionID
 		Outcomes []*workpb.Outcome
 	}
 	// Migrated: a worker has moved all outputs that it held for a job to the store.
 	Migrated struct {
-		Worker  plan.WorkerID
-		Session plan.SessionID
-		Job     plan.JobID
+		Worker  model.WorkerID
+		Session model.SessionID
+		Job     model.JobID
 	}
 	// WorkerDraining: a worker wants no more leases.
 	WorkerDraining struct {
-		Worker  plan.WorkerID
-		Session plan.SessionID
+		Worker  model.WorkerID
+		Session model.SessionID
 	}
 )
 
@@ -214,4 +214,4 @@ type StoreFilled struct{}
 type Ticked struct{}
 
 // ClockRead: the shell reports the leader's wall-clock time. See [Ledger.WallClockMoved].
-type ClockRead struct{ Wall plan.Time }
+type ClockRead struct{ Wall model.Time }

@@ -4,7 +4,7 @@ import (
 	"math"
 
 	"github.com/millrace/millrace/coordinator/ledger/internal/verdict"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 )
 
 // attempts returns how many attempts each batch of the stage is allowed.
@@ -48,14 +48,14 @@ func (l *Ledger) allowanceOf(batch *batch) allowance {
 		return allowance{attempts: max(usual, leastPlacings), insists: true}
 	case stage.commits():
 		return allowance{attempts: max(usual, leastCommits), insists: true}
-	case batch.kind == plan.KindPlan && batch.lastErr.class == plan.ClassKilledTime:
+	case batch.kind == model.KindPlan && batch.lastErr.class == model.ClassKilledTime:
 		return allowance{attempts: timedPlans}
 	// Retry whatever lastErr says. That error comes from processing the batch, not from this search for the bad
 	// record.
-	case plan.SearchesBadRecord(batch.kind):
+	case model.SearchesBadRecord(batch.kind):
 		return allowance{attempts: usual, insists: true}
 	// The stream can't start because its output is unavailable. Keep trying until the outage ends.
-	case startsStream && batch.lastErr.class == plan.ClassUnavailable && stage.job.Settings.MaxAttempts == 0:
+	case startsStream && batch.lastErr.class == model.ClassUnavailable && stage.job.Settings.MaxAttempts == 0:
 		return allowance{attempts: unlimited}
 	// By default, a stream has unlimited attempts, so that it survives an outage.
 	case batch.ofRecords() && stage.role == roleStream && stage.job.Settings.MaxAttempts == 0:

@@ -6,10 +6,10 @@ import (
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/cut"
+	"github.com/millrace/millrace/coordinator/ledger/batching"
 	"github.com/millrace/millrace/coordinator/ledger/internal/verdict"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
@@ -22,12 +22,12 @@ import (
 
 // ofRecords reports whether the batch processes records that can be told apart by their positions.
 func (b *batch) ofRecords() bool {
-	return b.kind == plan.KindProcess && b.stage.hasRecords()
+	return b.kind == model.KindProcess && b.stage.hasRecords()
 }
 
 // wantsAll reports whether the batch needs a whole worker.
 func (b *batch) wantsAll() bool {
-	return b.isolated || b.slots == allSlots && b.kind == plan.KindProcess
+	return b.isolated || b.slots == allSlots && b.kind == model.KindProcess
 }
 
 // divisible reports whether the batch may be bisected at all. If the user's code can see where batches begin and
@@ -37,7 +37,7 @@ func (b *batch) divisible() bool {
 		return false
 	}
 	s := b.stage.plan
-	return !plan.Whole(s) && (!s.Cut.GetSeen() || b.stage.job.allowsBad())
+	return !model.Whole(s) && (!s.Cut.GetSeen() || b.stage.job.allowsBad())
 }
 
 // hasHalves reports whether the batch is a range of partitions that the ledger may cut in the middle.
@@ -46,7 +46,7 @@ func (b *batch) hasHalves() bool {
 	if !stage.partitioned() || b.to-b.from == 1 {
 		return false
 	}
-	return !plan.Whole(stage.plan) && !stage.plan.Cut.GetSeen()
+	return !model.Whole(stage.plan) && !stage.plan.Cut.GetSeen()
 }
 
 // allowsBad reports whether the job may skip bad records and keep them as dead letters.
@@ -59,8 +59,8 @@ func (s *stage) cutsAnywhere() bool {
 }
 
 // changeKind changes the batch's kind of lease, resets its attempts, and makes it ready.
-func (l *Ledger) changeKind(batch *batch, kind plan.Kind) {
-	if batch.kind == plan.KindProcess {
+func (l *Ledger) changeKind(batch *batch, kind model.Kind) {
+	if batch.kind == model.KindProcess {
 		batch.processFailures = batch.spent
 	}
 	batch.kind = kind
@@ -71,7 +71,7 @@ func (l *Ledger) changeKind(batch *batch, kind plan.Kind) {
 // bisected handles the cut positions that a worker has found for a failed batch.
 func (l *Ledger) bisected(batch *batch, o *workpb.Outcome) {
 	stage := batch.stage
-	batch.kind = plan.KindProcess
+	batch.kind = model.KindProcess
 	batch.spent = batch.processFailures
 	if o.Failure != nil {
 		// Prefer the new error, because it names the bad record.
@@ -96,10 +96,10 @@ func (l *Ledger) split(whole *batch, at []int64) {
 	whole.enter(batchDropped)
 	// The parts are retried after a backoff only if the failure may go away with time.
 	from := whole.from
-	waits := !verdict.Policies[whole.lastErr.class].Certain && whole.lastErr.class != plan.ClassKilledMemory
+	waits := !verdict.Policies[whole.lastErr.class].Certain && whole.lastErr.class != model.ClassKilledMemory
 	var parts []*batch
 	for _, to := range append(slices.Clone(at), int64(whole.to)) {
-		part := l.addBatch(stage, from, plan.Position(to))
+		part := l.addBatch(stage, from, model.Position(to))
 		part.spent = whole.spent
 		part.inherited = whole.spent
 		part.firstFailure = whole.firstFailure
@@ -111,7 +111,7 @@ func (l *Ledger) split(whole *batch, at []int64) {
 		part.lastFailure = whole.lastFailure
 		// A part may fit on a worker where the whole batch did not.
 		part.ineligibilities = slices.DeleteFunc(slices.Clone(whole.ineligibilities), func(x ineligibility) bool {
-			return x.class == plan.ClassDiskFull
+			return x.class == model.ClassDiskFull
 		})
 		from = part.to
 		if waits && part.spent < stage.attempts() {
@@ -175,7 +175,7 @@ func (l *Ledger) settleSuspects(current *stage) {
 // maySucceed reports whether the stage may still have a success before its suspects are settled, because another
 // batch is running or can run.
 func (l *Ledger) maySucceed(stage *stage) bool {
-	willRun := func(x cut.Span[*batch]) bool {
+	willRun := func(x batching.Span[*batch]) bool {
 		batch := x.Value
 		if batch.waitsForOthers() {
 			return false
@@ -220,7 +220,7 @@ func (s *stage) maxBad(o *workpb.Outcome) uint64 {
 	}
 	var all, allowed int64
 	for n, durable := range job.Stages {
-		if plan.OverRecords(job.StagePlan(n)) {
+		if model.OverRecords(job.StagePlan(n)) {
 			allowed += durable.Total().Sum.GetRecordsSkipped()
 		}
 	}
@@ -228,9 +228,9 @@ func (s *stage) maxBad(o *workpb.Outcome) uint64 {
 		done := durable.Done.Size
 		in := durable.Total().Sum.GetRecordsIn()
 		out := durable.Sum.GetRecordsOut()
-		grows := n == int(o.GetRange().GetStage()) && (o.GetKind() == plan.KindProcess || o.GetKind() == plan.KindDeadLetter)
+		grows := n == int(o.GetRange().GetStage()) && (o.GetKind() == model.KindProcess || o.GetKind() == model.KindDeadLetter)
 		if grows {
-			done += plan.Position(o.Range.To - o.Range.From)
+			done += model.Position(o.Range.To - o.Range.From)
 			in += o.Counters.GetRecordsIn()
 			out += o.Counters.GetRecordsOut()
 		}
@@ -290,7 +290,7 @@ func tooMany(bad int64, allowed jobspec.MaxBad) *pb.Note {
 	if allowed.Share > 0 {
 		limit = fmt.Sprintf("%.10g%%", 100*allowed.Share)
 	}
-	cause := note.TooManyBad.New("records", why.Count(int(bad), "record is", "records are"), "allowed", limit)
+	cause := note.TooManyBad.New("records", placement.Count(int(bad), "record is", "records are"), "allowed", limit)
 	if allowed.None() { // the user has set no limit
 		cause.Text = "bad record"
 	}

@@ -6,8 +6,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/internal/blame"
 	"github.com/millrace/millrace/coordinator/ledger/internal/verdict"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -36,19 +36,19 @@ func (l *Ledger) blameFailure(batch *batch, worker *workers.Worker, e attemptErr
 	l.blaming[stage.job.ID] = true
 	l.addIneligibility(batch, worker, e)
 	// The next attempt gets more memory, which usually helps.
-	getsMemory := e.class == plan.ClassKilledMemory && batch.slots != allSlots
+	getsMemory := e.class == model.ClassKilledMemory && batch.slots != allSlots
 	if row.OfHost == "" || getsMemory {
 		return
 	}
-	if e.class == plan.ClassKilledMemory && batch.kind == plan.KindProcess {
+	if e.class == model.ClassKilledMemory && batch.kind == model.KindProcess {
 		batch.exceededMemoryBytes = max(batch.exceededMemoryBytes, l.wholeWorkerMemory(batch, worker))
 	}
 	l.tellPool(stage.job, worker, row.OfHost)
-	if plan.OfWorker(e.class) {
+	if model.OfWorker(e.class) {
 		return
 	}
 	// A full disk says nothing about the input, so it neither reproduces another failure nor is reproduced by one.
-	diskFull := e.class == plan.ClassDiskFull
+	diskFull := e.class == model.ClassDiskFull
 	if diskFull && batch.lastFailure != nil && !batch.onlyLackedRoom {
 		return
 	}
@@ -69,7 +69,7 @@ func (l *Ledger) blameHost(stage *stage, worker *workers.Worker, earlier *blame.
 	}
 	for _, lease := range stage.activeLeases() {
 		isQueuedThere := lease.worker.Host == worker.Host && lease.worker.Attached && l.mayRecall(lease)
-		if isQueuedThere && l.avoids(lease.batch, lease.worker).Kind != why.Nothing {
+		if isQueuedThere && l.avoids(lease.batch, lease.worker).Kind != placement.Nothing {
 			l.recallLease(lease, "another host is tried first")
 		}
 	}
@@ -102,7 +102,7 @@ func (l *Ledger) blameSuccess(stage *stage, lease *lease, worker *workers.Worker
 
 // ExcludedFrom returns the running jobs that have excluded a host from one of their stages, in the order of their IDs.
 // It omits a stage that no other host can run, because the exclusion has no effect there.
-func (l *Ledger) ExcludedFrom(host string) (jobs []plan.JobID) {
+func (l *Ledger) ExcludedFrom(host string) (jobs []model.JobID) {
 	excludes := func(stage *stage) bool {
 		return stage.blame.Excludes(host) && l.hasOtherHost(&batch{stage: stage, kind: stage.kind()}, host)
 	}
@@ -123,21 +123,21 @@ func (l *Ledger) rankOf(batch *batch, worker *workers.Worker) (rank blame.Rank) 
 	// The search for a bad record is new work until it fails itself. If it counted as a retry, saving a dead letter could
 	// wait for hours behind the items of another host.
 	failure := batch.lastFailure
-	if plan.SearchesBadRecord(batch.kind) && batch.spent == 0 {
+	if model.SearchesBadRecord(batch.kind) && batch.spent == 0 {
 		failure = nil
 	}
 	return rank | batch.stage.blame.Rank(l.now, placeOf(worker), failure)
 }
 
-// avoids returns why a batch waits for a worker with more memory or a better rank than this one, or why.Nothing.
-func (l *Ledger) avoids(batch *batch, worker *workers.Worker) why.Reason {
+// avoids returns why a batch waits for a worker with more memory or a better rank than this one, or placement.Nothing.
+func (l *Ledger) avoids(batch *batch, worker *workers.Worker) placement.Reason {
 	needsLarger := l.awaitsLargerWorker(batch)
 	if needsLarger && !l.isClearlyLarger(batch, worker) {
-		return why.Reason{Kind: why.AwaitsLargerWorker}
+		return placement.Reason{Kind: placement.AwaitsLargerWorker}
 	}
 	own := l.rankOf(batch, worker)
 	if own == 0 {
-		return why.Reason{}
+		return placement.Reason{}
 	}
 	isBetter := func(other *workers.Worker) bool {
 		// Memory comes before rank. Otherwise a small and a large worker could each leave the batch to the other.
@@ -154,33 +154,33 @@ func (l *Ledger) avoids(batch *batch, worker *workers.Worker) why.Reason {
 	waits := l.hasWorker(batch, isBetter) || isOfHost && l.awaitsPool(batch, worker.Host)
 	switch {
 	case !waits:
-		return why.Reason{}
+		return placement.Reason{}
 	case own >= blame.DiskFull:
-		return why.Reason{Kind: why.Full}
+		return placement.Reason{Kind: placement.Full}
 	case own >= blame.Excluded:
-		return why.Reason{Kind: why.Excluded, Name: worker.Host}
+		return placement.Reason{Kind: placement.Excluded, Name: worker.Host}
 	case own&blame.SameWorker != 0 || worker.Host == "":
-		return why.Reason{Kind: why.Failed}
+		return placement.Reason{Kind: placement.Failed}
 	}
-	return why.Reason{Kind: why.Avoided, Name: worker.Host}
+	return placement.Reason{Kind: placement.Avoided, Name: worker.Host}
 }
 
 // isWorthWaitingFor reports whether a worker has room for a batch, or can be expected to have room later.
 func (l *Ledger) isWorthWaitingFor(batch *batch, worker *workers.Worker) bool {
-	if l.lacksTime(batch, worker).Kind != why.Nothing {
+	if l.lacksTime(batch, worker).Kind != placement.Nothing {
 		return false
 	}
 	runsStage := func(lease *lease) bool { return lease.batch.stage == batch.stage && !lease.waits() }
 	isWorking := slices.ContainsFunc(l.loads[worker].leases, runsStage)
 	// A host with a stale mount is always idle. If it received the last attempt too, it would fail every job on a busy
 	// cluster. That attempt therefore also waits behind other jobs, though not behind streams, which never end.
-	if batch.lastErr.class == plan.ClassUnavailable && batch.spent+1 >= l.allowanceOf(batch).attempts {
+	if batch.lastErr.class == model.ClassUnavailable && batch.spent+1 >= l.allowanceOf(batch).attempts {
 		isWorking = slices.ContainsFunc(l.loads[worker].leases, func(lease *lease) bool { return !lease.batch.stage.endless() })
 	}
 	if batch.stage.blame.AwaitsBusyHost(l.now, worker.Host, isWorking, batch.lastFailure) {
 		return true
 	}
-	return worker.Free() > 0 && l.whyNotNow(batch, worker).Kind == why.Nothing
+	return worker.Free() > 0 && l.whyNotNow(batch, worker).Kind == placement.Nothing
 }
 
 // hasWorker reports whether a worker that passes a test could run the batch once it has a free slot. A host of
@@ -191,7 +191,7 @@ func (l *Ledger) hasWorker(batch *batch, test func(*workers.Worker) bool) bool {
 		if l.isStartingHost(worker) {
 			return !stage.group.plans
 		}
-		isFit := worker.Ready() && test(worker) && l.whyIneligible(batch, worker).Kind == why.Nothing
+		isFit := worker.Ready() && test(worker) && l.whyIneligible(batch, worker).Kind == placement.Nothing
 		if isFit {
 			stage.lastFit = worker
 		}
@@ -208,7 +208,7 @@ func (l *Ledger) isStartingHost(worker *workers.Worker) bool {
 // awaitsPool reports whether a batch waits for a pool to bring another host than this one.
 func (l *Ledger) awaitsPool(batch *batch, host string) bool {
 	return batch.stage.blame.AwaitsPool(l.now, batch.lastFailure) && slices.ContainsFunc(l.pools, func(p *pool) bool {
-		return l.mayBringOther(p, host) && l.canFinish(batch, l.newWorker(p, batch.stage)).Kind == why.Nothing
+		return l.mayBringOther(p, host) && l.canFinish(batch, l.newWorker(p, batch.stage)).Kind == placement.Nothing
 	})
 }
 
@@ -234,7 +234,7 @@ func (l *Ledger) awaitsOtherHost(batch *batch) bool {
 
 // mayGetExtraAttempt reports whether the batch may still get the one attempt beyond its retries.
 func (b *batch) mayGetExtraAttempt() bool {
-	return b.kind == plan.KindProcess && !b.stage.endless() && !b.runsOnce() && !b.triedElsewhere
+	return b.kind == model.KindProcess && !b.stage.endless() && !b.runsOnce() && !b.triedElsewhere
 }
 
 // mayTryElsewhere reports whether an item of the batch that fails on this worker gets an extra attempt on another host.
@@ -248,7 +248,7 @@ func (l *Ledger) mayTryElsewhere(batch *batch, worker *workers.Worker) bool {
 func (l *Ledger) tryElsewhere(batch *batch, worker *workers.Worker, e attemptError) {
 	batch.triedElsewhere = true
 	l.logFailure(batch, &facts.RangeFailed{
-		Fence: e.fence.Proto(), Class: plan.ClassRetryable, Detail: e.failure,
+		Fence: e.fence.Proto(), Class: model.ClassRetryable, Detail: e.failure,
 		Call: batch.lastCall, Host: worker.Host, CallRetries: e.callRetries,
 	})
 	l.makeReady(batch)

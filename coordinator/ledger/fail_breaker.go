@@ -4,10 +4,10 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/cut"
+	"github.com/millrace/millrace/coordinator/ledger/batching"
 	"github.com/millrace/millrace/coordinator/ledger/internal/verdict"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
@@ -17,13 +17,13 @@ import (
 // error, for example because a service is down. It then allows one trial batch at a time, at growing intervals,
 // until a trial succeeds.
 type breaker struct {
-	fingerprint string              // the error that the failures have in common
-	reason      string              // the message of the failure that opened the breaker
-	failed      cut.Spans[struct{}] // the ranges that have failed with this error since the last success
-	tried       int                 // the number of failed trials
+	fingerprint string                   // the error that the failures have in common
+	reason      string                   // the message of the failure that opened the breaker
+	failed      batching.Spans[struct{}] // the ranges that have failed with this error since the last success
+	tried       int                      // the number of failed trials
 	wait        time.Duration
-	until       plan.Time // the time of the next trial; 0 while the breaker is closed
-	began       plan.Time // when the last trial started
+	until       model.Time // the time of the next trial; 0 while the breaker is closed
+	began       model.Time // when the last trial started
 	// ancestor is the number of the original batch from which the last trial came. It is reset to 0 once the
 	// trial's failure is counted.
 	ancestor uint32
@@ -32,7 +32,7 @@ type breaker struct {
 }
 
 // add counts a range that has failed. If its error differs from the earlier errors, the count starts over.
-func (b *breaker) add(from, to plan.Position, fingerprint string) {
+func (b *breaker) add(from, to model.Position, fingerprint string) {
 	if fingerprint != b.fingerprint {
 		*b = breaker{fingerprint: fingerprint}
 	}
@@ -133,7 +133,7 @@ func (l *Ledger) breakerBlocks(stage *stage) bool {
 // fewest failures. If every batch may contain a bad record (see mayAllBeBad), it prefers the halves of the last
 // trial batch.
 func (l *Ledger) trial(stage *stage, worker *workers.Worker) (found *batch) {
-	fits := func(batch *batch) bool { return l.leasable(batch) && l.fit(batch, worker).Kind == why.Nothing }
+	fits := func(batch *batch) bool { return l.leasable(batch) && l.fit(batch, worker).Kind == placement.Nothing }
 	for _, batch := range stage.ready {
 		if stage.mayAllBeBad() && batch.ancestor() == stage.breaker.ancestor && fits(batch) {
 			return batch

@@ -5,8 +5,8 @@ import (
 	"slices"
 	"time"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/contract/note"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
@@ -28,7 +28,7 @@ const isolateAfter = 5
 func (l *Ledger) isolate(lease *lease, took time.Duration) {
 	batch := lease.batch
 	job := lease.batch.stage.job
-	l.totals.countFailure(plan.ClassCrashed)
+	l.totals.countFailure(model.ClassCrashed)
 	job.time.Retried += took
 	batch.stage.meter.Failed(took / time.Duration(max(lease.slots, 1)))
 	l.record(&facts.RangeCrashed{Kind: batch.kind, Range: batch.rangeOf().Proto(), Alone: lease.alone})
@@ -36,17 +36,17 @@ func (l *Ledger) isolate(lease *lease, took time.Duration) {
 	batch.lost = 0
 	batch.crashes++
 	if lease.alone {
-		l.blameFailure(batch, lease.worker, attemptError{class: plan.ClassCrashed})
+		l.blameFailure(batch, lease.worker, attemptError{class: model.ClassCrashed})
 	}
 	if !lease.alone || job.Crashes < maxCrashes {
 		l.record(&facts.LeaseLost{Job: uint64(job.ID)})
 		l.makeReady(batch)
 		return
 	}
-	batch.lastErr = attemptError{class: plan.ClassCrashed, worker: lease.worker.Worker, attempt: batch.tries}
+	batch.lastErr = attemptError{class: model.ClassCrashed, worker: lease.worker.Worker, attempt: batch.tries}
 	what := "planning"
 	if stage := batch.stage; stage.plan != nil {
-		what = "stage " + plan.Label(job.Plan, stage.index)
+		what = "stage " + model.Label(job.Plan, stage.index)
 	}
 	l.failJobAs(batch, note.WorkerCrashed.New("stage", what, "times", fmt.Sprint(job.Crashes), "crash", crashOf(lease.worker)))
 }
@@ -94,7 +94,7 @@ func (l *Ledger) evictStreams(worker *workers.Worker) {
 		return
 	}
 	waits := func(batch *batch) bool {
-		return batch.isolated && l.leasable(batch) && l.fit(batch, worker).Kind == why.Alone
+		return batch.isolated && l.leasable(batch) && l.fit(batch, worker).Kind == placement.Alone
 	}
 	batch := load.reservation.batch.stage.job.findReady(waits)
 	if batch == nil {

@@ -7,8 +7,8 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/contract/note"
 )
@@ -28,8 +28,8 @@ const (
 // paused.
 type fullDisk struct {
 	reason  string
-	tryAt   plan.Time
-	failsAt plan.Time // when the job fails for lack of space; Never for a stream
+	tryAt   model.Time
+	failsAt model.Time // when the job fails for lack of space; Never for a stream
 }
 
 // isOfSharedDisk reports whether a failure was caused by a full disk that all workers share: the store or the
@@ -41,7 +41,7 @@ func (l *Ledger) withWorker(e attemptError) attemptError {
 	if oneDisk := l.cfg.InProcessWorker && l.cfg.Planner == ""; oneDisk || e.failure == nil || isOfSharedDisk(e.failure) {
 		return e
 	}
-	e.failure = plan.Copy(e.failure)
+	e.failure = model.Copy(e.failure)
 	e.failure.Message = string(e.worker) + ": " + e.failure.Message
 	e.reason = reasonOf(e.failure)
 	return e
@@ -52,7 +52,7 @@ func (l *Ledger) withWorker(e attemptError) attemptError {
 // alternate between two full workers, and never begin to wait.
 func (b *batch) foundFull(worker *workers.Worker) bool {
 	return slices.ContainsFunc(b.ineligibilities, func(x ineligibility) bool {
-		return x.worker == worker.Worker && x.class == plan.ClassDiskFull
+		return x.worker == worker.Worker && x.class == model.ClassDiskFull
 	})
 }
 
@@ -63,7 +63,7 @@ func (l *Ledger) awaitRoom(batch *batch) {
 	batch.fullSince = cmp.Or(batch.fullSince, l.now)
 	failsAt := batch.fullSince.Add(roomWait)
 	if stage.endless() {
-		failsAt = plan.Never
+		failsAt = model.Never
 	}
 	switch {
 	case l.cfg.InProcessWorker:
@@ -87,16 +87,16 @@ func (l *Ledger) failForRoom(batch *batch, reason string) {
 	l.failJobBy(batch, reason)
 }
 
-// awaitsRoom returns the reason if a stage is waiting for disk space, and why.Nothing otherwise. While one batch
+// awaitsRoom returns the reason if a stage is waiting for disk space, and placement.Nothing otherwise. While one batch
 // is tried, the other batches wait. They wait only for a limited time, because that batch may run long.
-func (l *Ledger) awaitsRoom(stage *stage) why.Reason {
+func (l *Ledger) awaitsRoom(stage *stage) placement.Reason {
 	f := &stage.fullDisk
 	isTrying := stage.leasedBatches() > 0 && l.now < f.tryAt.Add(l.cfg.Stuck)
 	if f.tryAt == 0 || l.now >= f.tryAt && !isTrying {
-		return why.Reason{}
+		return placement.Reason{}
 	}
-	r := why.Reason{Kind: why.DiskFull, Name: f.reason}
-	if f.failsAt != plan.Never {
+	r := placement.Reason{Kind: placement.DiskFull, Name: f.reason}
+	if f.failsAt != model.Never {
 		r.For = max(f.failsAt.Sub(l.now), time.Second)
 	}
 	return r

@@ -5,8 +5,8 @@ import (
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/contract/note"
 )
@@ -14,23 +14,23 @@ import (
 // ineligibility keeps a worker from a batch or a stage, because it lacks a file, a program or room. The pause of a stream's
 // failed executor is an ineligibility too.
 type ineligibility struct {
-	worker plan.WorkerID
+	worker model.WorkerID
 	host   string
 	// pool is the worker's pool, or nil. The pool's other workers may have the same ineligibility.
 	pool *pool
 	// An ineligibility lasts from since to until. If until is Never, it ends with the worker's process of this incarnation.
-	since, until plan.Time
+	since, until model.Time
 	incarnation  uint64
-	class        plan.Class // the class of the failure that has shown the ineligibility
+	class        model.Class // the class of the failure that has shown the ineligibility
 	reason       string
 	causes       []*pb.Note
 }
 
-func (x *ineligibility) applies(worker *workers.Worker, now plan.Time) bool {
+func (x *ineligibility) applies(worker *workers.Worker, now model.Time) bool {
 	if x.worker != worker.Worker {
 		return false
 	}
-	if x.until == plan.Never {
+	if x.until == model.Never {
 		return x.incarnation == worker.Incarnation
 	}
 	return now < x.until
@@ -39,7 +39,7 @@ func (x *ineligibility) applies(worker *workers.Worker, now plan.Time) bool {
 type ineligibilities []ineligibility
 
 // find returns the ineligibility that applies to a worker now, or nil.
-func (list ineligibilities) find(worker *workers.Worker, now plan.Time) *ineligibility {
+func (list ineligibilities) find(worker *workers.Worker, now model.Time) *ineligibility {
 	for i := range list {
 		if x := &list[i]; x.applies(worker, now) {
 			return x
@@ -57,16 +57,16 @@ func (list *ineligibilities) add(x ineligibility) {
 func (l *Ledger) addIneligibility(batch *batch, worker *workers.Worker, e attemptError) {
 	stage := batch.stage
 	x := ineligibility{
-		worker: worker.Worker, host: worker.Host, pool: l.poolOf(worker), since: l.now, until: plan.Never,
+		worker: worker.Worker, host: worker.Host, pool: l.poolOf(worker), since: l.now, until: model.Never,
 		incarnation: worker.Incarnation, class: e.class, reason: e.reason, causes: e.failure.GetNotes(),
 	}
 	switch e.class {
-	case plan.ClassIneligible:
+	case model.ClassIneligible:
 		stage.ineligibilities.add(x)
-	case plan.ClassInputMissing:
+	case model.ClassInputMissing:
 		batch.ineligibilities.add(x)
 		stage.blame.Missed(worker.Worker)
-	case plan.ClassDiskFull:
+	case model.ClassDiskFull:
 		x.until = l.now.Add(l.cfg.Fleet.Lease)
 		batch.ineligibilities.add(x)
 	}
@@ -95,7 +95,7 @@ func (l *Ledger) checkEligibility(batch *batch) {
 	if !batch.pending() || len(batch.ineligibilities)+len(batch.stage.ineligibilities) == 0 || l.hasCandidate(batch) {
 		return
 	}
-	lacksRoom := func(x ineligibility) bool { return x.class == plan.ClassDiskFull }
+	lacksRoom := func(x ineligibility) bool { return x.class == model.ClassDiskFull }
 	switch {
 	case !slices.ContainsFunc(batch.ineligibilities, lacksRoom):
 		if l.fitPool(batch) == nil {
@@ -104,7 +104,7 @@ func (l *Ledger) checkEligibility(batch *batch) {
 	case !l.awaitsOtherHost(batch):
 		batch.ineligibilities = slices.DeleteFunc(batch.ineligibilities, lacksRoom)
 		l.newWork = true
-		if batch.diskFull.class == plan.ClassDiskFull {
+		if batch.diskFull.class == model.ClassDiskFull {
 			l.awaitRoom(batch)
 		}
 		l.checkEligibility(batch) // check again: the workers that lacked room may have left
@@ -123,15 +123,15 @@ func (l *Ledger) hasCandidate(batch *batch) bool {
 		}
 		// Assume that a worker that has never attached can run the batch, because its processors are still
 		// unknown.
-		return worker.Session == 0 || l.whyIneligible(batch, worker).Kind == why.Nothing
+		return worker.Session == 0 || l.whyIneligible(batch, worker).Kind == placement.Nothing
 	})
 }
 
 // failWithoutWorker fails a job because no worker can run one of its batches.
 func (l *Ledger) failWithoutWorker(batch *batch) {
-	batch.lastErr = attemptError{class: plan.ClassIneligible}
+	batch.lastErr = attemptError{class: model.ClassIneligible}
 	if len(batch.ineligibilities) > 0 {
-		batch.lastErr.class = plan.ClassInputMissing
+		batch.lastErr.class = model.ClassInputMissing
 	}
 	if l.cfg.InProcessWorker {
 		l.failJobBy(batch, FailedPermanently)

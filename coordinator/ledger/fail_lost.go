@@ -6,8 +6,8 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/internal/contract/note"
 )
 
@@ -17,11 +17,11 @@ import (
 // giveUpLostItem treats an invocation or a call that keeps losing its worker as if it had failed.
 func (l *Ledger) giveUpLostItem(batch *batch) {
 	failure := &pb.Failure{Message: lostReason(batch), ExitStatus: -1, FailedInvocation: batch.stage.plan.GetInvocations() != nil}
-	failure.BadRecords = plan.Copy(cmp.Or(batch.lastErr.failure, failure)).BadRecords
+	failure.BadRecords = model.Copy(cmp.Or(batch.lastErr.failure, failure)).BadRecords
 	for _, bad := range failure.BadRecords {
 		bad.Reason = failure.Message
 	}
-	batch.lastErr = attemptError{class: plan.ClassRetryable, failure: failure, reason: failure.Message, attempt: batch.tries}
+	batch.lastErr = attemptError{class: model.ClassRetryable, failure: failure, reason: failure.Message, attempt: batch.tries}
 	batch.lastCall = true
 	batch.ran = true
 	batch.indivisible = true
@@ -52,9 +52,9 @@ func (l *Ledger) failAfterOthers(lost *batch) {
 }
 
 func lostReason(batch *batch) string {
-	if isReported := batch.lastErr.fence != (plan.Fence{}); isReported {
-		return fmt.Sprintf("a batch's output was lost %s in a row", why.Count(int(batch.lost), "time", "times"))
+	if isReported := batch.lastErr.fence != (model.Fence{}); isReported {
+		return fmt.Sprintf("a batch's output was lost %s in a row", placement.Count(int(batch.lost), "time", "times"))
 	}
 	return fmt.Sprintf("a batch was lost with its worker %s in a row (the last was %s, which died or stopped responding); the batch may be taking workers down",
-		why.Count(int(batch.lost), "time", "times"), batch.lastErr.worker)
+		placement.Count(int(batch.lost), "time", "times"), batch.lastErr.worker)
 }

@@ -1,8 +1,8 @@
 package ledger
 
 import (
-	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/contract/needs"
 )
@@ -28,10 +28,10 @@ func (l *Ledger) isClearlyLarger(batch *batch, worker *workers.Worker) bool {
 // awaitsLargerWorker reports whether a batch has run out of a whole worker's memory, and a clearly larger worker could
 // run it. A stream never waits like this, because it produces no results in the meantime.
 func (l *Ledger) awaitsLargerWorker(batch *batch) bool {
-	if batch.exceededMemoryBytes == 0 || batch.kind != plan.KindProcess || batch.stage.endless() {
+	if batch.exceededMemoryBytes == 0 || batch.kind != model.KindProcess || batch.stage.endless() {
 		return false
 	}
 	return l.hasWorker(batch, func(worker *workers.Worker) bool {
-		return l.isClearlyLarger(batch, worker) && !worker.DiskFull && l.lacksTime(batch, worker).Kind == why.Nothing
+		return l.isClearlyLarger(batch, worker) && !worker.DiskFull && l.lacksTime(batch, worker).Kind == placement.Nothing
 	})
 }

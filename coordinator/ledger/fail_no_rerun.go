@@ -3,7 +3,7 @@ package ledger
 import (
 	"slices"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -23,22 +23,22 @@ func (s *stage) runsOnce() bool {
 
 // runsUsersCode reports whether the stage's batches run a program or a function.
 func (s *stage) runsUsersCode() bool {
-	return s.runsSteps() && plan.RunsUsersCode(s.plan)
+	return s.runsSteps() && model.RunsUsersCode(s.plan)
 }
 
 // runsOnce reports whether the batch may be started only once.
-func (b *batch) runsOnce() bool { return b.kind == plan.KindProcess && b.stage.runsOnce() }
+func (b *batch) runsOnce() bool { return b.kind == model.KindProcess && b.stage.runsOnce() }
 
 // usedUp reports whether the batch may not be started again, because it has had its only attempt, its record has
 // had its last call, or it has lost too many workers.
-func (b *batch) usedUp() bool { return b.ran && b.kind == plan.KindProcess }
+func (b *batch) usedUp() bool { return b.ran && b.kind == model.KindProcess }
 
 // interrupt records that a batch's only allowed attempt was stopped by an outside cause, and did not fail by
 // itself.
-func (l *Ledger) interrupt(batch *batch, worker plan.WorkerID, reason string) {
+func (l *Ledger) interrupt(batch *batch, worker model.WorkerID, reason string) {
 	batch.ran = true
-	batch.lastErr = attemptError{class: plan.ClassExpired, reason: reason, worker: worker, attempt: batch.tries}
-	l.logFailure(batch, &facts.RangeFailed{Class: plan.ClassExpired, UsesAttempt: true})
+	batch.lastErr = attemptError{class: model.ClassExpired, reason: reason, worker: worker, attempt: batch.tries}
+	l.logFailure(batch, &facts.RangeFailed{Class: model.ClassExpired, UsesAttempt: true})
 	l.makeReady(batch)
 }
 
@@ -64,8 +64,8 @@ func (l *Ledger) inheritStarts(job *job) {
 // unreported takes an attempt whose start an earlier leader has logged. It reports whether this leader has seen
 // neither a lease nor an outcome for that attempt.
 func (l *Ledger) unreported(s *facts.RangeStarted) bool {
-	r := plan.RangeOf(s.Range)
-	if l.jobs[r.Job] == nil || l.stageOf(r) == nil || l.leases[plan.FenceOf(s.Fence)] != nil {
+	r := model.RangeOf(s.Range)
+	if l.jobs[r.Job] == nil || l.stageOf(r) == nil || l.leases[model.FenceOf(s.Fence)] != nil {
 		return false
 	}
 	x := l.stageOf(r).durable.Started.Get(r.From, r.To)
@@ -77,13 +77,13 @@ func (l *Ledger) unreported(s *facts.RangeStarted) bool {
 // is still the same process but doesn't know the lease, the grant never arrived, so the logged start is cancelled.
 func (l *Ledger) settleStarts(worker *workers.Worker, e WorkerAttached) {
 	for _, s := range l.starts {
-		if plan.WorkerID(s.Worker) != worker.Worker || !l.unreported(s) {
+		if model.WorkerID(s.Worker) != worker.Worker || !l.unreported(s) {
 			continue
 		}
-		switch fence := plan.FenceOf(s.Fence); {
-		case slices.ContainsFunc(e.Outcomes, func(o *workpb.Outcome) bool { return plan.FenceOf(o.Fence) == fence }):
-			l.adopt(worker, &workpb.HeldLease{Fence: s.Fence, Kind: plan.KindProcess, Range: s.Range, Started: true})
-		case slices.ContainsFunc(e.Leases, func(h *workpb.HeldLease) bool { return plan.FenceOf(h.Fence) == fence }):
+		switch fence := model.FenceOf(s.Fence); {
+		case slices.ContainsFunc(e.Outcomes, func(o *workpb.Outcome) bool { return model.FenceOf(o.Fence) == fence }):
+			l.adopt(worker, &workpb.HeldLease{Fence: s.Fence, Kind: model.KindProcess, Range: s.Range, Started: true})
+		case slices.ContainsFunc(e.Leases, func(h *workpb.HeldLease) bool { return model.FenceOf(h.Fence) == fence }):
 		case s.Incarnation == worker.Incarnation:
 			l.record(&facts.RangeStarted{Range: s.Range})
 		}
@@ -97,10 +97,10 @@ func (l *Ledger) interruptUnreported() {
 		if !l.unreported(s) {
 			continue
 		}
-		r := plan.RangeOf(s.Range)
+		r := model.RangeOf(s.Range)
 		stage := l.stageOf(r)
 		l.cancelRange(stage, r.From, r.To, noSecondAttempt)
-		l.interrupt(l.addBatch(stage, r.From, r.To), plan.WorkerID(s.Worker), "worker "+s.Worker+" was lost with its coordinator")
+		l.interrupt(l.addBatch(stage, r.From, r.To), model.WorkerID(s.Worker), "worker "+s.Worker+" was lost with its coordinator")
 		l.requeue(stage.job)
 	}
 	l.starts = nil

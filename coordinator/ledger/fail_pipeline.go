@@ -4,7 +4,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
@@ -18,7 +18,7 @@ const failureWait = time.Minute
 
 // failing is a failure that has not ended its job yet.
 type failing struct {
-	plan.Range
+	model.Range
 	fault       *facts.Fault
 	beforeLimit bool // a later stage has a LIMIT, which may be reached without the failed range
 }
@@ -28,7 +28,7 @@ func (f *failing) blocks() bool { return f != nil && !f.beforeLimit }
 
 // lastBefore returns the last position of a stage that may still be processed despite the failure, or -1 if there
 // is none. The receiver may be nil.
-func (f *failing) lastBefore(index int) plan.Position {
+func (f *failing) lastBefore(index int) model.Position {
 	switch {
 	case f == nil || index > f.Stage:
 		return endOfInput

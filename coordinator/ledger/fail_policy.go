@@ -9,7 +9,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/internal/verdict"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/contract/note"
@@ -19,11 +19,11 @@ import (
 
 // attemptError describes a failed attempt.
 type attemptError struct {
-	class   plan.Class
+	class   model.Class
 	failure *pb.Failure // the worker's error, or nil
 	reason  string      // the message for people
-	fence   plan.Fence  // set if the worker reported the failure
-	worker  plan.WorkerID
+	fence   model.Fence // set if the worker reported the failure
+	worker  model.WorkerID
 	attempt uint32 // the number of the attempt that reported the worker's error
 
 	// callRetries is the number of calls that the attempt has retried. It is 0 if another fact already logs that
@@ -45,20 +45,20 @@ func (l *Ledger) fail(lease *lease, e attemptError, took time.Duration) {
 	if l.jobs[stage.job.ID] != stage.job || lease.duplicate {
 		return
 	}
-	if each := took / time.Duration(max(lease.slots, 1)); e.class == plan.ClassDiskFull {
+	if each := took / time.Duration(max(lease.slots, 1)); e.class == model.ClassDiskFull {
 		stage.meter.FoundDiskFull(each, reasonOf(e.failure))
 	} else {
 		stage.meter.Failed(each)
 	}
 	e.worker = lease.worker.Worker
 	e.attempt = batch.tries
-	isLoss := e.class == plan.ClassExpired
+	isLoss := e.class == model.ClassExpired
 	// A job that the planner refuses, as for a typo in its query, says nothing about the cluster's health.
-	isRefusal := batch.kind == plan.KindPlan && e.class == plan.ClassFatal
+	isRefusal := batch.kind == model.KindPlan && e.class == model.ClassFatal
 	if !isLoss && !isRefusal {
 		l.fleet.Fail(lease.worker)
 	}
-	isInvocation := batch.kind == plan.KindProcess && batch.failedAsInvocation(e)
+	isInvocation := batch.kind == model.KindProcess && batch.failedAsInvocation(e)
 	if isInvocation && !batch.repeatsInvocation(e.class) {
 		stage.job.time.Retried += took
 		l.lastInvocationFailed(batch, lease.worker, e)
@@ -67,7 +67,7 @@ func (l *Ledger) fail(lease *lease, e attemptError, took time.Duration) {
 	if !isRefusal {
 		l.totals.countFailure(e.class)
 	}
-	if !plan.OfWorker(e.class) && !batch.runsOnce() {
+	if !model.OfWorker(e.class) && !batch.runsOnce() {
 		lease.noteCalled()
 	}
 	l.remember(batch, e)
@@ -84,7 +84,7 @@ func (l *Ledger) fail(lease *lease, e attemptError, took time.Duration) {
 	}
 	switch {
 	// Don't log a failure from a full disk, because the log may be on that same disk.
-	case e.class == plan.ClassDiskFull:
+	case e.class == model.ClassDiskFull:
 		l.carryOut(batch, l.caseOf(batch).AfterFailure(e.class))
 	case !counted || stage.breaker.until == 0:
 		l.logFailure(batch, &facts.RangeFailed{
@@ -100,10 +100,10 @@ func (l *Ledger) fail(lease *lease, e attemptError, took time.Duration) {
 	case batch.phase == batchUndecided:
 		l.makeReady(batch)
 	}
-	if e.class == plan.ClassIneligible {
+	if e.class == model.ClassIneligible {
 		l.checkStageEligibility(stage)
 	}
-	if batch.kind == plan.KindBisect && kind != plan.KindBisect {
+	if batch.kind == model.KindBisect && kind != model.KindBisect {
 		stage.job.time.Bisected += took
 	} else {
 		stage.job.time.Retried += took
@@ -115,11 +115,11 @@ func (l *Ledger) fail(lease *lease, e attemptError, took time.Duration) {
 func (l *Ledger) remember(batch *batch, e attemptError) {
 	row := verdict.Policies[e.class]
 	// The only allowed attempt is not used up if the worker couldn't even start the program.
-	batch.ran = batch.ran || batch.runsOnce() && !plan.OfWorker(e.class)
-	if e.class == plan.ClassExpired {
+	batch.ran = batch.ran || batch.runsOnce() && !model.OfWorker(e.class)
+	if e.class == model.ClassExpired {
 		batch.lost++
 		batch.isolated = batch.isolated || batch.lost >= isolateAfter
-	} else if e.class != plan.ClassDiskFull { // the worker survived, so reset the count of losses
+	} else if e.class != model.ClassDiskFull { // the worker survived, so reset the count of losses
 		batch.lost = 0
 		batch.isolated = false
 	}
@@ -127,30 +127,30 @@ func (l *Ledger) remember(batch *batch, e attemptError) {
 	case row.Ends:
 		batch.lastErr = e
 	// A full disk says nothing about the batch, so keep the batch's earlier error.
-	case e.class == plan.ClassDiskFull:
+	case e.class == model.ClassDiskFull:
 		batch.diskFull = l.withWorker(e)
 		if note.StoreFull.Caused(e.failure) {
 			l.storeFilled()
 		}
 	// Prefer the processing error that started the search for the bad record, unless the job is about to fail because
 	// the search cannot read its input.
-	case plan.SearchesBadRecord(batch.kind):
+	case model.SearchesBadRecord(batch.kind):
 		failsJob := batch.spent+1 >= l.allowanceOf(batch).attempts && !batch.unneeded()
-		if plan.Replaces(batch.lastErr.class, row.UsesAttempt) || failsJob && e.class == plan.ClassUnavailable {
+		if model.Replaces(batch.lastErr.class, row.UsesAttempt) || failsJob && e.class == model.ClassUnavailable {
 			batch.lastErr = e
 		}
 	// Keep the details of the earlier error, because they name the bad record.
-	case batch.indivisible && e.class != plan.ClassUnavailable:
+	case batch.indivisible && e.class != model.ClassUnavailable:
 		e.failure = batch.lastErr.failure
 		e.attempt = batch.lastErr.attempt
 		batch.lastErr = e
 	default:
 		batch.lastErr = e
 	}
-	if e.class != plan.ClassDiskFull {
+	if e.class != model.ClassDiskFull {
 		batch.firstFailure = cmp.Or(batch.firstFailure, l.now)
 	}
-	if e.class != plan.ClassDiskFull && !plan.OfWorker(e.class) {
+	if e.class != model.ClassDiskFull && !model.OfWorker(e.class) {
 		batch.diskFull = attemptError{}
 	}
 }
@@ -186,11 +186,11 @@ func spentReason(batch *batch) string {
 	if batch.spent > 1 {
 		times = fmt.Sprintf(" %d times", batch.spent)
 	}
-	if batch.lastErr.class == plan.ClassExpired && batch.lost > 0 {
+	if batch.lastErr.class == model.ClassExpired && batch.lost > 0 {
 		return lostReason(batch)
 	}
 	// No worker has reported this timeout: the ledger itself stopped the attempt.
-	if batch.lastErr.class == plan.ClassKilledTime && batch.lastErr.failure == nil && batch.lastErr.reason != "" {
+	if batch.lastErr.class == model.ClassKilledTime && batch.lastErr.failure == nil && batch.lastErr.reason != "" {
 		times += ": " + batch.lastErr.reason
 	}
 	return "a batch failed" + times
@@ -232,14 +232,14 @@ func (l *Ledger) failJobBy(batch *batch, reason string, causes ...*pb.Note) {
 // withHosts takes a batch's final error, which may be nil. If only one of several hosts has seen the batch fail,
 // it returns a copy that names that host. An error that cannot be the data's fault names every host that was tried.
 func (l *Ledger) withHosts(batch *batch, failure *pb.Failure) *pb.Failure {
-	if hosts := batch.lastFailure.Hosts(); failure != nil && len(hosts) > 1 && batch.lastErr.class == plan.ClassUnavailable {
-		failure = plan.Copy(failure)
+	if hosts := batch.lastFailure.Hosts(); failure != nil && len(hosts) > 1 && batch.lastErr.class == model.ClassUnavailable {
+		failure = model.Copy(failure)
 		failure.Message += " (tried on hosts " + strings.Join(hosts, ", ") + ")"
 		return failure
 	}
 
 	at, isOnly := batch.lastFailure.OnlyAt()
-	if !isOnly || batch.lastErr.class == plan.ClassDiskFull {
+	if !isOnly || batch.lastErr.class == model.ClassDiskFull {
 		return failure
 	}
 	isOfHost := verdict.Policies[batch.lastErr.class].OfHost != "" || batch.failedAsInvocation(batch.lastErr)
@@ -262,7 +262,7 @@ func (l *Ledger) onHost(f *pb.Failure, worker *workers.Worker) *pb.Failure {
 	if l.poolOf(worker) == nil && !l.fleet.Some(isElsewhere) && !l.fleet.Some(l.isStartingHost) {
 		return f
 	}
-	f = plan.Copy(f)
+	f = model.Copy(f)
 	f.Message += suffix
 	for _, bad := range f.BadRecords {
 		bad.Reason += suffix
@@ -275,14 +275,14 @@ func (l *Ledger) onHost(f *pb.Failure, worker *workers.Worker) *pb.Failure {
 func (l *Ledger) firstCause(batch *batch) *state.Failure {
 	x := batch.stage.durable.Failed.Get(batch.from, batch.to)
 	// Errors of these classes are already quoted in the job's reason, by failWithoutWorker.
-	inReason := func(c plan.Class) bool { return plan.OfWorker(c) && !l.cfg.InProcessWorker }
+	inReason := func(c model.Class) bool { return model.OfWorker(c) && !l.cfg.InProcessWorker }
 	switch last := batch.lastErr.class; {
 	case x == nil || x.Value.Detail == nil:
 		return nil
-	case verdict.Policies[last].Ends || last == plan.ClassCrashed || batch.indivisible: // the last error is final, or names the bad record
+	case verdict.Policies[last].Ends || last == model.ClassCrashed || batch.indivisible: // the last error is final, or names the bad record
 		return nil
 	// The last error is the real cause: without the outage or the full disk, the job might have continued.
-	case last == plan.ClassUnavailable, last == plan.ClassDiskFull:
+	case last == model.ClassUnavailable, last == model.ClassDiskFull:
 		return nil
 	case inReason(last) || inReason(x.Value.Class):
 		return nil
@@ -318,9 +318,9 @@ func (b *batch) describeIn(f *facts.Fault) {
 }
 
 // purpose returns the batch's original kind, even while the batch is being bisected or dead-lettered.
-func (b *batch) purpose() plan.Kind {
-	if plan.SearchesBadRecord(b.kind) {
-		return plan.KindProcess
+func (b *batch) purpose() model.Kind {
+	if model.SearchesBadRecord(b.kind) {
+		return model.KindProcess
 	}
 	return b.kind
 }

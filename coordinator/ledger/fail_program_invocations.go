@@ -5,8 +5,8 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/internal/verdict"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
@@ -33,14 +33,14 @@ const firstInvocations = 20
 // failedAsInvocation reports whether an error means that an invocation of the batch's program has failed.
 func (b *batch) failedAsInvocation(e attemptError) bool {
 	// Only these classes of failure come from the program. The other classes blame the worker.
-	ofProgram := verdict.Policies[e.class].Bisects || e.class == plan.ClassFatal
+	ofProgram := verdict.Policies[e.class].Bisects || e.class == model.ClassFatal
 	return b.stage.plan.GetInvocations() != nil && e.failure.GetFailedInvocation() && ofProgram
 }
 
 // repeatsInvocation reports whether a batch gets another attempt after its program's invocation has failed. It doesn't after
 // ClassFatal, which means that the worker has already made the retries.
-func (b *batch) repeatsInvocation(class plan.Class) bool {
-	return class != plan.ClassFatal && b.spent+1 < b.stage.maxAttempts()
+func (b *batch) repeatsInvocation(class model.Class) bool {
+	return class != model.ClassFatal && b.spent+1 < b.stage.maxAttempts()
 }
 
 // lastInvocationFailed handles a batch whose invocation has failed and has no retry left. If the batch is a file, it is
@@ -64,7 +64,7 @@ func (l *Ledger) lastInvocationFailed(batch *batch, worker *workers.Worker, e at
 
 // asRetryable returns a failed call's error without its class, which says only how the worker has reported it.
 func (e attemptError) asRetryable() attemptError {
-	e.class = plan.ClassRetryable
+	e.class = model.ClassRetryable
 	return e
 }
 
@@ -100,7 +100,7 @@ func (b *batch) isLeftToNextRun() bool {
 // A retry never repeats a skipped record, so a stage that needs every invocation must not skip any.
 func (b *batch) maySkipInvocations() bool {
 	stage := b.stage
-	mayLackInvocations := b.kind == plan.KindDeadLetter || stage.whyAllInvocations() == ""
+	mayLackInvocations := b.kind == model.KindDeadLetter || stage.whyAllInvocations() == ""
 	return stage.plan.GetInvocations() != nil && stage.job.ExcusesInvocations() && mayLackInvocations
 }
 
@@ -126,12 +126,12 @@ func (s *stage) whyAllInvocations() string {
 // invocationsFault is called for an outcome that may complete the stage. It decides whether the stage's failed invocations make
 // the whole job fail, and returns the fault or nil.
 func (s *stage) invocationsFault(o *workpb.Outcome) *facts.Fault {
-	if s.plan.GetInvocations() == nil || !s.mayEndWith(plan.RangeOf(o.Range)) || !s.job.ExcusesInvocations() {
+	if s.plan.GetInvocations() == nil || !s.mayEndWith(model.RangeOf(o.Range)) || !s.job.ExcusesInvocations() {
 		return nil
 	}
 	failed := s.durable.DeadLetterSum.GetRecordsSkipped() - s.durable.Excused
 	allFailed := s.allInvocationsFailed()
-	if o.Kind == plan.KindDeadLetter {
+	if o.Kind == model.KindDeadLetter {
 		failed += s.job.newlyBad(o)
 	} else {
 		allFailed = false
@@ -144,7 +144,7 @@ func (s *stage) invocationsFault(o *workpb.Outcome) *facts.Fault {
 		return s.faultOfInvocations(note.NoInvocationSucceeded.New())
 	case reason != "":
 		ofAllStages := strconv.FormatInt(s.job.countedBad()+s.job.newlyBad(o), 10)
-		return s.faultOfInvocations(note.InvocationsMissing.New("invocations", why.Count(int(failed), "invocation", "invocations"), "reason", reason, "limit", ofAllStages,
+		return s.faultOfInvocations(note.InvocationsMissing.New("invocations", placement.Count(int(failed), "invocation", "invocations"), "reason", reason, "limit", ofAllStages,
 			"detail", s.maxBadAdvice("--max-bad allows failed invocations")))
 	}
 	return nil
@@ -176,7 +176,7 @@ func (s *stage) stopsEarly() bool {
 
 // newlyBad returns the number of an outcome's bad records that count against the job's limit.
 func (j *job) newlyBad(o *workpb.Outcome) int64 {
-	if o.Kind == plan.KindDeadLetter && j.Excuses(plan.RangeOf(o.Range), o.Counters) {
+	if o.Kind == model.KindDeadLetter && j.Excuses(model.RangeOf(o.Range), o.Counters) {
 		return 0
 	}
 	return o.Counters.GetRecordsSkipped()
@@ -185,9 +185,9 @@ func (j *job) newlyBad(o *workpb.Outcome) int64 {
 // faultOfInvocations returns the fault for a job that fails because of failed invocations. It includes the details of the
 // stage's first failed invocation, if this leader has seen that invocation.
 func (s *stage) faultOfInvocations(cause *pb.Note) *facts.Fault {
-	fault := &facts.Fault{Class: plan.ClassRetryable}
+	fault := &facts.Fault{Class: model.ClassRetryable}
 	if s.failedInvocation != nil {
-		fault = plan.Copy(s.failedInvocation)
+		fault = model.Copy(s.failedInvocation)
 	}
 	fault.Reason = cause.Text
 	fault.Causes = []*pb.Note{cause}

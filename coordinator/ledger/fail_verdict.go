@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger/internal/verdict"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/internal/contract/note"
 )
 
@@ -27,7 +27,7 @@ func (l *Ledger) caseOf(batch *batch) verdict.Case {
 		LostTooOften:  batch.lost >= l.cfg.MaxLost,
 		OthersSucceed: stage.doneAt > batch.firstFailure,
 
-		Processes:    batch.kind == plan.KindProcess,
+		Processes:    batch.kind == model.KindProcess,
 		Divisible:    batch.divisible(),
 		Indivisible:  batch.indivisible,
 		HasHalves:    batch.hasHalves(),
@@ -46,7 +46,7 @@ func (l *Ledger) caseOf(batch *batch) verdict.Case {
 	c.OnlyFails = batch.lastCall && stage.onlyFails(batch)
 	c.HasRoomForBad = batch.isExcused() || uint64(job.countedBad()) < min(stage.maxBad(nil), stage.badRecordCutoff())
 	if batch.ofRecords() {
-		c.OfRecords = !plan.Whole(stage.plan)
+		c.OfRecords = !model.Whole(stage.plan)
 		c.CutsAnywhere = stage.cutsAnywhere()
 		c.HasCalls = c.OfRecords && stage.calls() != nil && !stage.endless()
 		c.IsItem = c.HasCalls && (batch.indivisible || batch.to-batch.from == 1) || stage.plan.GetInvocations().GetOfItems()
@@ -75,14 +75,14 @@ func (l *Ledger) carryOut(batch *batch, v verdict.Verdict) {
 	case verdict.AwaitRoom:
 		l.awaitRoom(batch)
 	case verdict.Bisect:
-		l.changeKind(batch, plan.KindBisect)
+		l.changeKind(batch, model.KindBisect)
 	case verdict.Halve:
 		l.split(batch, []int64{int64(batch.from+batch.to) / 2})
 	case verdict.DeadLetter:
-		l.changeKind(batch, plan.KindDeadLetter)
+		l.changeKind(batch, model.KindDeadLetter)
 	case verdict.LeaveToNextRun:
 		batch.ineligibilities = nil // dead-lettering it doesn't read the input
-		l.changeKind(batch, plan.KindDeadLetter)
+		l.changeKind(batch, model.KindDeadLetter)
 	case verdict.Suspect:
 		l.park(batch, batchSuspect)
 	case verdict.Park:

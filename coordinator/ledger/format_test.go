@@ -7,7 +7,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -86,7 +86,7 @@ func (h *harness) formatGrant(o ledger.Grant) string {
 	name := fmt.Sprintf("%s#%d", batchName, x.Attempt)
 	h.leases[name], h.leases[batchName] = x, x
 	s := fmt.Sprintf("grant %s to %s: %s", name, o.Worker, kinds[x.Kind])
-	if x.Kind != plan.KindPlan && x.Kind != plan.KindExecute {
+	if x.Kind != model.KindPlan && x.Kind != model.KindExecute {
 		s += fmt.Sprintf(" stage %d [%d,%d)", x.Range.Stage, x.Range.From, x.Range.To)
 	}
 	if n := len(x.Splits); n > 1 {
@@ -100,7 +100,7 @@ func (h *harness) formatGrant(o ledger.Grant) string {
 	for _, table := range x.Tables {
 		s += ", table" + outputs(table.Outputs)
 	}
-	if x.Kind == plan.KindProcess && x.FleetSlots > 0 {
+	if x.Kind == model.KindProcess && x.FleetSlots > 0 {
 		s += fmt.Sprintf(", for a fleet of %d", x.FleetSlots)
 	}
 	if x.MaySkip > 1<<62 {
@@ -114,10 +114,10 @@ func (h *harness) formatGrant(o ledger.Grant) string {
 	if x.MayRestart {
 		s += ", may restart"
 	}
-	if x.Kind == plan.KindDeadLetter {
+	if x.Kind == model.KindDeadLetter {
 		s += fmt.Sprintf(" after %d failures: %s", x.Failed, x.Failure.Message)
 	}
-	if limit := x.Timeout.AsDuration(); limit > 0 && (x.Kind != plan.KindPlan || limit != ledger.DefaultConfig().PlanTime) {
+	if limit := x.Timeout.AsDuration(); limit > 0 && (x.Kind != model.KindPlan || limit != ledger.DefaultConfig().PlanTime) {
 		s += fmt.Sprintf(" within %v", limit)
 	}
 	if x.Gpus != 0 {
@@ -145,16 +145,16 @@ func outputs(list []*workpb.Output) (s string) {
 }
 
 // fence returns the name that scripts use for a lease, which consists of its batch and its attempt.
-func (h *harness) fence(f plan.Fence) string {
+func (h *harness) fence(f model.Fence) string {
 	for name, x := range h.leases {
-		if plan.FenceOf(x.Fence) == f && strings.Contains(name, "#") {
+		if model.FenceOf(x.Fence) == f && strings.Contains(name, "#") {
 			return name
 		}
 	}
 	return fmt.Sprint(f)
 }
 
-func (h *harness) fences(list []plan.Fence) string {
+func (h *harness) fences(list []model.Fence) string {
 	if len(list) == 0 {
 		return "none"
 	}
@@ -166,7 +166,7 @@ func (h *harness) fences(list []plan.Fence) string {
 }
 
 // describe returns a job's state as one line.
-func (h *harness) describe(id plan.JobID) string {
+func (h *harness) describe(id model.JobID) string {
 	v, ok := h.l.Job(id, h.at)
 	if !ok {
 		return "there is no such job"

@@ -1,7 +1,7 @@
 package ledger
 
 import (
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
@@ -13,7 +13,7 @@ import (
 
 // conflictingJob takes the settings of a job, and returns the live job that already uses the same bookmark, or 0. A
 // stream does not conflict with the streams that replace it, because they share its bookmark.
-func (l *Ledger) conflictingJob(s *facts.Settings) plan.JobID {
+func (l *Ledger) conflictingJob(s *facts.Settings) model.JobID {
 	for job := range l.state.JobsOfBookmark(s) {
 		if !job.Phase.Over() && !isReplaced(job, s) {
 			return job.ID
@@ -27,7 +27,7 @@ func (l *Ledger) earlierOf(job *job) *job {
 	if job.Settings.Earlier == 0 {
 		return nil
 	}
-	return l.jobs[plan.JobID(job.Settings.Earlier)]
+	return l.jobs[model.JobID(job.Settings.Earlier)]
 }
 
 // passOnEnd is called when a job ends. A new job may wait while an earlier job of its bookmark is continued. The

@@ -5,7 +5,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
@@ -16,9 +16,9 @@ import (
 const keysEvery = time.Minute
 
 // expireKeys drops the expired submission keys, and returns the time of the next check.
-func (l *Ledger) expireKeys() (next plan.Time) {
+func (l *Ledger) expireKeys() (next model.Time) {
 	var expired []*state.Key
-	next = plan.Never
+	next = model.Never
 	for _, k := range l.state.Keys {
 		if due := l.keyExpires(k); due <= l.now {
 			expired = append(expired, k)
@@ -30,10 +30,10 @@ func (l *Ledger) expireKeys() (next plan.Time) {
 	return next
 }
 
-func (l *Ledger) keyExpires(k *state.Key) plan.Time {
+func (l *Ledger) keyExpires(k *state.Key) model.Time {
 	switch {
 	case k.Gone == 0:
-		return plan.Never
+		return model.Never
 	case k.Temporary:
 		return k.Gone.Add(l.cfg.KeepTemporaryKey)
 	}

@@ -6,13 +6,13 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/cut"
+	"github.com/millrace/millrace/coordinator/ledger/batching"
 	"github.com/millrace/millrace/coordinator/ledger/history"
 	"github.com/millrace/millrace/coordinator/ledger/internal/blame"
-	"github.com/millrace/millrace/coordinator/ledger/internal/slow"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/internal/bottleneck"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/state"
-	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/needs"
@@ -36,16 +36,16 @@ type job struct {
 	running        int    // the slots of the job's leases, not counting queued leases
 	lastBatch      uint32 // the last batch number
 	wasted         int64
-	lettersSpilled plan.Position // dead letters up to here are being spilled
-	time           plan.SlotTime // the slot time that is not logged yet
-	timeLogged     plan.Time     // when the slot time was last logged
-	idle           time.Duration // the ledger's total idle time at timeLogged
-	sent           plan.Position // a read-once result is sent up to here
-	retained       plan.Position // the sent outputs are kept in inline groups up to here
+	lettersSpilled model.Position // dead letters up to here are being spilled
+	time           model.SlotTime // the slot time that is not logged yet
+	timeLogged     model.Time     // when the slot time was last logged
+	idle           time.Duration  // the ledger's total idle time at timeLogged
+	sent           model.Position // a read-once result is sent up to here
+	retained       model.Position // the sent outputs are kept in inline groups up to here
 
-	weight       int64     // the job's scheduling weight, in thousandths
-	pendingCost  int64     // the estimated cost of the job's active leases, in nanoseconds
-	waitingSince plan.Time // when the job was last queued or got a lease
+	weight       int64      // the job's scheduling weight, in thousandths
+	pendingCost  int64      // the estimated cost of the job's active leases, in nanoseconds
+	waitingSince model.Time // when the job was last queued or got a lease
 
 	// firstStepNeeds is JobSubmitted.FirstStepNeeds. It serves only to avoid futile preemptions, so it isn't logged.
 	firstStepNeeds needs.Sum
@@ -54,20 +54,20 @@ type job struct {
 	reservation *reservation
 	limits      jobspec.StepLimits
 	rates       []rate // the rate limit of each step, parallel to the field limits
-	cutOff      why.CutOff
+	cutOff      placement.CutOff
 	failing     *failing  // a failure that will soon end the job, or nil
 	badHosts    []badHost // the hosts that their pools should try last, the latest last
 
 	migrations      []*migration // requests to the shuffle servers that a reader could not reach
 	unclaimedCopies []unclaimedCopy
 
-	arriving   plan.Time // when the job's client last uploaded data
-	runnableAt plan.Time // when a worker last ran the job, or was able to run it
+	arriving   model.Time // when the job's client last uploaded data
+	runnableAt model.Time // when a worker last ran the job, or was able to run it
 
 	linksMatter bool // an attempt has waited noticeably for a network link; see noteLink
 
 	history  *history.History
-	wantedAt plan.Time // when the job's wanted slots were last sampled for its timeline
+	wantedAt model.Time // when the job's wanted slots were last sampled for its timeline
 }
 
 // stage is the scheduling state of an open stage. Each position of the stage is done, belongs to a batch, or is
@@ -86,34 +86,34 @@ type stage struct {
 	plan    *workpb.StagePlan // nil for planning
 	steps   []*workpb.Step    // the stage's programs and functions
 	limits  *pb.StepLimits    // the limits of the stage's batches
-	layout  *cut.Layout       // set if the stage's positions locate records
+	layout  *batching.Layout  // set if the stage's positions locate records
 	reads   []*workpb.Read
-	input   cut.Exchange // the sizes of the outputs that the stage reads
+	input   batching.Exchange // the sizes of the outputs that the stage reads
 	// numbered maps positions to inputs, if the stage's positions are the records of earlier stages.
-	numbered   cut.Spans[*state.Span]
-	free       cut.Set // positions that are not cut yet
-	batches    cut.Spans[*batch]
-	duplicates []*lease // leases whose ranges are also being processed by speculative attempts
-	speculated cut.Set  // ranges that have had a speculative attempt; each gets only one
-	ready      []*batch // the batches in batchReady, by position
+	numbered   batching.Spans[*state.Span]
+	free       batching.Set // positions that are not cut yet
+	batches    batching.Spans[*batch]
+	duplicates []*lease     // leases whose ranges are also being processed by speculative attempts
+	speculated batching.Set // ranges that have had a speculative attempt; each gets only one
+	ready      []*batch     // the batches in batchReady, by position
 
 	// withheld is the position up to which the previous leader may have granted leases. It is 0
 	// once that leader's workers have reported.
-	withheld        plan.Position
-	ineligibilities ineligibilities     // workers that can't run the stage
-	requiredFacts   uint64              // the number of facts that the stage's leases depend on
-	handOuts        []handOut           // this leader's HandedOut facts, ascending; about 16 per stage
-	spilling        map[plan.Range]bool // the start positions of the inline groups that are being spilled into objects
-	awaitsSpill     bool                // the inputs are too large for a lease until they are spilled
-	tooManyInputs   bool                // the stage reads more than MaxOutputs outputs
-	wasRebalanced   bool                // the stage was cut again for idle slots; see rebalance
+	withheld        model.Position
+	ineligibilities ineligibilities      // workers that can't run the stage
+	requiredFacts   uint64               // the number of facts that the stage's leases depend on
+	handOuts        []handOut            // this leader's HandedOut facts, ascending; about 16 per stage
+	spilling        map[model.Range]bool // the start positions of the inline groups that are being spilled into objects
+	awaitsSpill     bool                 // the inputs are too large for a lease until they are spilled
+	tooManyInputs   bool                 // the stage reads more than MaxOutputs outputs
+	wasRebalanced   bool                 // the stage was cut again for idle slots; see rebalance
 	pace            pace
 	costs           stageCosts
-	meter           slow.Stage
-	callPace        cut.CallPace
-	returnedAt      plan.Time // when a lease last gave back some of its positions
+	meter           bottleneck.Stage
+	callPace        batching.CallPace
+	returnedAt      model.Time // when a lease last gave back some of its positions
 	// called holds the positions that the user's code has seen in attempts whose results were discarded.
-	called cut.Set
+	called batching.Set
 	// firstBad is the first bad record that will fail the job, unless a LIMIT is reached before that record. It
 	// may be nil.
 	firstBad         *batch
@@ -126,9 +126,9 @@ type stage struct {
 	blame      *blame.Stage
 	// lastFit is the worker that hasWorker has found last. Asking it first usually saves a search of the fleet.
 	lastFit  *workers.Worker
-	suspects bool      // some batch may be in the phase batchSuspect
-	doneAt   plan.Time // the time of the last success
-	status   string    // a stream's status, as last reported by any of its leases
+	suspects bool       // some batch may be in the phase batchSuspect
+	doneAt   model.Time // the time of the last success
+	status   string     // a stream's status, as last reported by any of its leases
 
 	stream    *pb.StreamStatus // a stream's latest status report; see noteStream
 	executors executors
@@ -143,24 +143,24 @@ type stage struct {
 
 // lease is a worker's right to attempt a batch.
 type lease struct {
-	fence plan.Fence
+	fence model.Fence
 	batch *batch
 	// kind is the batch's kind at the time of the grant. If the lease is a duplicate, the batch's kind may have
 	// changed since.
-	kind    plan.Kind
+	kind    model.Kind
 	worker  *workers.Worker
-	granted plan.Time
+	granted model.Time
 	slots   int
 	gpus    needs.Devices
 	partner *workpb.ShuffleServer // nil if the output goes to the store, or if the lease was adopted
 	// sliceEnd is when the time slice of the lease's reused process ends. It is 0 if the lease starts a new
 	// process.
-	sliceEnd plan.Time
+	sliceEnd model.Time
 	cost     int64         // the estimated work charged to the job, in nanoseconds
 	limit    time.Duration // the attempt's time limit; 0 for none
 	callFor  time.Duration // how long the batch may start new calls; see Lease.call_for
 	running  bool          // the lease has a slot, judging by the grant order
-	began    plan.Time     // when the lease got its slot
+	began    model.Time    // when the lease got its slot
 	started  bool          // the worker has reported that the lease has started
 	// alone is true if the batch is isolated, and the worker has had no other lease since this lease started.
 	alone         bool
@@ -169,15 +169,15 @@ type lease struct {
 	slowRecord    string               // the slow record named in the last progress report
 	programs      []*pb.RunningProgram // the running programs in the last progress report
 	share         float32              // the fraction done, according to the last progress report
-	progressAt    plan.Time            // when the reported progress last changed
+	progressAt    model.Time           // when the reported progress last changed
 	ownAtProgress time.Duration        // the lease's ownTime at progressAt
 	link          linkReport
-	recallAt      plan.Time // the earliest time of the lease's next recall
+	recallAt      model.Time // the earliest time of the lease's next recall
 	// readopted is true if the lease ended earlier in this term and was adopted again. Its failure has already
 	// been counted.
 	readopted bool
 	// heldFor is the session to which the lease's grant has yet to be sent, or 0; see lease_unsent.go.
-	heldFor plan.SessionID
+	heldFor model.SessionID
 
 	attempt history.Attempt
 	// ranUnseen is true if the lease was adopted while it was running, and has not reported progress since.
@@ -255,7 +255,7 @@ func (l *Ledger) beginStage(job *job, index int) {
 		plan:          job.StagePlan(index),
 		requiredFacts: l.state.Facts,
 		permits:       map[uint32]int{},
-		costs:         stageCosts{byWorker: map[plan.WorkerID]*cut.CostModel{}},
+		costs:         stageCosts{byWorker: map[model.WorkerID]*batching.CostModel{}},
 	}
 	stage.pace.guess(float64(durable.Done.Size), durable.Elapsed)
 	from, merges := l.merges(stage)
@@ -267,13 +267,13 @@ func (l *Ledger) beginStage(job *job, index int) {
 		stage.durable = job.Stages[from]
 		stage.plan = job.StagePlan(from)
 		// A merge needs the stage's reads only to spill the inputs.
-		stage.reads = plan.Reads(job.Plan, index)
+		stage.reads = model.Reads(job.Plan, index)
 	default:
 		l.measureInputs(stage)
 		stage.needs = needs.Of(stage.plan)
 	}
 	if stage.scans() {
-		stage.layout = cut.New(job.Plan, stage.plan)
+		stage.layout = batching.New(job.Plan, stage.plan)
 	} else if stage.overRecords() && !stage.isFed() {
 		stage.numberInputs()
 	}
@@ -315,7 +315,7 @@ func (l *Ledger) restoreFailed(stage *stage) {
 		batch.lastErr = attemptError{class: x.Value.Class, failure: x.Value.Detail}
 		batch.isolated = x.Value.Isolated
 		// The range may be half of a split batch, which inherits the batch's failure without having run itself.
-		mayBeNewHalf := stage.job.allowsBad() && batch.lastErr.class != plan.ClassExpired
+		mayBeNewHalf := stage.job.allowsBad() && batch.lastErr.class != model.ClassExpired
 		batch.ran = batch.runsOnce() && batch.spent > 0 && !mayBeNewHalf
 		if x.Value.Calls > 0 {
 			batch.noteFailedCall()
@@ -356,7 +356,7 @@ func (l *Ledger) requeue(job *job) {
 		if live && stage.isThrottled() {
 			l.tryRaiseLeaseLimit(stage)
 		}
-		offered := live && l.stageBlocked(stage).Kind == why.Nothing && l.hasLeasable(stage)
+		offered := live && l.stageBlocked(stage).Kind == placement.Nothing && l.hasLeasable(stage)
 		l.newWork = l.newWork || offered && !stage.offered
 		if offered && !stage.offered && l.prefersWarmWorkers(stage) {
 			l.awaitWarmWorkers(stage)
@@ -389,19 +389,19 @@ func (j *job) placing() bool { return j.oldest().role == rolePlace && j.oldest()
 
 // begun reports whether a batch of the stage was leased, or may have been by a previous leader.
 func (s *stage) begun() bool {
-	return s.withheld > 0 || slices.ContainsFunc(s.batches.List, func(s cut.Span[*batch]) bool { return s.Value.tries > 0 })
+	return s.withheld > 0 || slices.ContainsFunc(s.batches.List, func(s batching.Span[*batch]) bool { return s.Value.tries > 0 })
 }
 
 // jobDue fails a job if its deadline has passed. Otherwise it checks whether the job can run again.
 func (l *Ledger) jobDue(job *job) {
 	if d := job.Settings.Limits.GetDeadline().AsDuration(); d > 0 && l.now >= job.Began().Add(d) && !job.placing() {
 		cause := note.MissedDeadline.New("deadline", d.String())
-		l.endJob(job, state.PhaseFailed, &facts.Fault{Class: plan.ClassKilledTime, Reason: cause.Text, Causes: []*pb.Note{cause}})
+		l.endJob(job, state.PhaseFailed, &facts.Fault{Class: model.ClassKilledTime, Reason: cause.Text, Causes: []*pb.Note{cause}})
 		return
 	}
 	if stage := job.findStage(func(stage *stage) bool { return stage.tooManyInputs }); stage != nil {
-		reason := fmt.Sprintf("stage %s reads more than %d outputs: make fewer with a larger --batch", plan.Label(stage.job.Plan, stage.index), l.cfg.MaxOutputs)
-		l.endJob(job, state.PhaseFailed, &facts.Fault{Class: plan.ClassFatal, Reason: reason})
+		reason := fmt.Sprintf("stage %s reads more than %d outputs: make fewer with a larger --batch", model.Label(stage.job.Plan, stage.index), l.cfg.MaxOutputs)
+		l.endJob(job, state.PhaseFailed, &facts.Fault{Class: model.ClassFatal, Reason: reason})
 		return
 	}
 	for _, stage := range job.openStages {
@@ -464,10 +464,10 @@ func (j *job) suspends(why *facts.Fault) bool {
 	case why.Interrupted:
 		return true
 	// Discard the progress, because the retry's staged files may be lost.
-	case why.Class == plan.ClassInputMissing, why.Class == plan.ClassIneligible:
+	case why.Class == model.ClassInputMissing, why.Class == model.ClassIneligible:
 		return false
 	}
-	return j.Stages[0].Complete() && slices.ContainsFunc(j.Plan.Stages, plan.RunsUsersCode)
+	return j.Stages[0].Complete() && slices.ContainsFunc(j.Plan.Stages, model.RunsUsersCode)
 }
 
 // endInterrupted ends a job that was still running when the previous process of a local run stopped. The caller
@@ -480,9 +480,9 @@ func (l *Ledger) endInterrupted(job *job) {
 	// Leave the job running, because a retry could not continue it.
 	case job.Settings.Stream, job.oldest().endless(), job.oldest().role == rolePlace, job.Uploading, job.PlanOnly:
 	case job.findStage(hasStarted) != nil:
-		l.endJob(job, state.PhaseFailed, &facts.Fault{Class: plan.ClassExpired, Reason: noSecondAttempt, Interrupted: true})
+		l.endJob(job, state.PhaseFailed, &facts.Fault{Class: model.ClassExpired, Reason: noSecondAttempt, Interrupted: true})
 	default:
-		l.endJob(job, state.PhaseCancelled, &facts.Fault{Class: plan.ClassCancelled, Reason: "interrupted", Interrupted: true})
+		l.endJob(job, state.PhaseCancelled, &facts.Fault{Class: model.ClassCancelled, Reason: "interrupted", Interrupted: true})
 	}
 }
 

@@ -4,7 +4,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -18,7 +18,7 @@ const RateSlack = 40 * time.Millisecond
 // no worker owns a part of the rate, and a dead or slow worker doesn't affect the other workers.
 type rate struct {
 	interval time.Duration  // the time between two calls; 0 if the step has no rate limit
-	next     plan.Time      // when the next permit is due
+	next     model.Time     // when the next permit is due
 	asks     []PermitsAsked // unanswered requests, oldest first; at most one per worker
 }
 
@@ -31,7 +31,7 @@ func (j *job) startRates() {
 }
 
 // inheritRates delays a new leader's first permits, because the previous leader may have just granted permits.
-func (j *job) inheritRates(now plan.Time) {
+func (j *job) inheritRates(now model.Time) {
 	for step, r := range j.rates {
 		j.rates[step].next = now.Add(r.interval)
 	}
@@ -113,8 +113,8 @@ type throttle struct {
 	extraLeases int     // how many leases the stage may have besides its first
 	// raiseAt is the earliest time at which the limit may rise again, which gives the newest lease one interval to ask
 	// for its permit. It is 0 until that lease is granted.
-	raiseAt plan.Time
-	timerAt plan.Time // when tryRaiseLeaseLimit's latest timer fires
+	raiseAt model.Time
+	timerAt model.Time // when tryRaiseLeaseLimit's latest timer fires
 }
 
 // startThrottle finds the rates that apply to a stage.
@@ -147,7 +147,7 @@ func (r *rate) hasWaitingCall() bool { return len(r.asks) > 0 }
 
 // unusedAt returns when a permit counts as unused, unless another call asks for it first. At a high rate, permits
 // become due while a worker's next request is still on its way, so that request gets half of the slack to arrive.
-func (r *rate) unusedAt() plan.Time {
+func (r *rate) unusedAt() model.Time {
 	at := r.next.Add(RateSlack.Truncate(r.interval) / 2)
 	if r.hasWaitingCall() {
 		return at.Add(r.interval)

@@ -3,7 +3,7 @@ package ledger
 import (
 	"time"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
@@ -43,7 +43,7 @@ func (l *Ledger) closeOldReaders() {
 	}
 }
 
-func (l *Ledger) setReading(id plan.JobID, reading bool) {
+func (l *Ledger) setReading(id model.JobID, reading bool) {
 	l.record(&facts.ReadingSet{Job: uint64(id), Reading: reading, At: int64(l.now)})
 }
 
@@ -51,11 +51,11 @@ func (l *Ledger) setReading(id plan.JobID, reading bool) {
 const keptEvery = time.Minute
 
 // usualExpiry returns when an ended job is forgotten if it can't be retried.
-func (l *Ledger) usualExpiry(job *state.Job) plan.Time { return l.expiryAfter(job, 0) }
+func (l *Ledger) usualExpiry(job *state.Job) model.Time { return l.expiryAfter(job, 0) }
 
 // expiryAfter returns the expiry of an ended job whose keep time is raised to atLeast. The expiry is postponed again
 // and again while the job has a reader, is kept for its bookmark, or is a failed stream.
-func (l *Ledger) expiryAfter(job *state.Job, atLeast time.Duration) plan.Time {
+func (l *Ledger) expiryAfter(job *state.Job, atLeast time.Duration) model.Time {
 	keep := l.cfg.KeepFor
 	if own := job.Settings.KeepFor.AsDuration(); own > 0 {
 		keep = own

@@ -5,7 +5,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
@@ -33,7 +33,7 @@ func (l *Ledger) jobSubmitted(e JobSubmitted) *Answer {
 		return &Answer{Code: code}
 	}
 	if e.Continues != nil && l.jobRetried(*e.Continues) == AnswerOK {
-		added.Settings = plan.Copy(e.Settings)
+		added.Settings = model.Copy(e.Settings)
 		added.Settings.Earlier = uint64(e.Continues.Job)
 	}
 	l.record(added)
@@ -52,7 +52,7 @@ func (l *Ledger) checkRoom(e *JobSubmitted) AnswerCode {
 		return AnswerFull
 	}
 	l.countMemory()
-	if l.pinned(e.Settings) && !plan.Fair(l.memory.ownPinned[user], l.memory.pinned, 1, int64(l.cfg.MaxJobs)) {
+	if l.pinned(e.Settings) && !model.Fair(l.memory.ownPinned[user], l.memory.pinned, 1, int64(l.cfg.MaxJobs)) {
 		return AnswerKept
 	}
 	if !l.roomForBytes(user, submittedBytes(e.Settings, e.Spec, e.Uploads)) {
@@ -63,7 +63,7 @@ func (l *Ledger) checkRoom(e *JobSubmitted) AnswerCode {
 
 // roomForBytes reports whether a user's job definitions may grow by the given number of bytes.
 func (l *Ledger) roomForBytes(user string, more int64) bool {
-	return plan.Fair(l.memory.own[user], l.memory.all+min(l.memory.plans, l.cfg.MaxHeld/2), more, l.cfg.MaxHeld)
+	return model.Fair(l.memory.own[user], l.memory.all+min(l.memory.plans, l.cfg.MaxHeld/2), more, l.cfg.MaxHeld)
 }
 
 // roomForRevision reports whether the job's user has enough memory left for the changes that a retry makes.
@@ -90,7 +90,7 @@ func (l *Ledger) roomForLive(user string) bool {
 	if u := l.users[user]; u != nil {
 		own = u.jobs
 	}
-	return plan.Fair(int64(own), int64(len(l.jobs)), 1, int64(l.cfg.MaxJobs))
+	return model.Fair(int64(own), int64(len(l.jobs)), 1, int64(l.cfg.MaxJobs))
 }
 
 // memoryUse estimates the memory that jobs use, per user and in total. All plans together count for at most half
@@ -98,14 +98,14 @@ func (l *Ledger) roomForLive(user string) bool {
 type memoryUse struct {
 	own        map[string]int64
 	all, plans int64
-	until      plan.Time // the time of the next recount
+	until      model.Time // the time of the next recount
 
 	// These fields count the jobs that set their own keep time, per user and in total.
 	ownPinned map[string]int64
 	pinned    int64
 }
 
-func newMemoryUse(until plan.Time) memoryUse {
+func newMemoryUse(until model.Time) memoryUse {
 	return memoryUse{own: map[string]int64{}, ownPinned: map[string]int64{}, until: until}
 }
 
@@ -145,7 +145,7 @@ func (l *Ledger) jobCancelled(e JobCancelled) AnswerCode {
 	case job.placing():
 		return AnswerPlacing
 	default:
-		l.endJob(job, state.PhaseCancelled, &facts.Fault{Class: plan.ClassCancelled, Reason: e.Reason})
+		l.endJob(job, state.PhaseCancelled, &facts.Fault{Class: model.ClassCancelled, Reason: e.Reason})
 	}
 	return AnswerOK
 }
@@ -166,7 +166,7 @@ func (l *Ledger) jobPaused(e JobPaused) AnswerCode {
 
 // PauseAll returns one fact for each unfinished job, which pauses the job at the given wall-clock time. It is meant
 // for the state of a restored backup, which has no leader yet.
-func PauseAll(s *state.State, wall plan.Time) (pauses []state.Fact) {
+func PauseAll(s *state.State, wall model.Time) (pauses []state.Fact) {
 	at := startTime(s, wall)
 	for _, job := range s.Jobs {
 		if !job.Phase.Over() {
@@ -235,7 +235,7 @@ func (l *Ledger) forget(job *state.Job) {
 }
 
 // expireAt schedules a call to expiryDue at the given time, unless an earlier call is already scheduled.
-func (l *Ledger) expireAt(when plan.Time) {
+func (l *Ledger) expireAt(when model.Time) {
 	if when < l.expiry {
 		l.expiry = when
 		l.schedule(when, l.expiryDue)
@@ -247,8 +247,8 @@ func (l *Ledger) expiryDue() {
 	if l.now < l.expiry {
 		return
 	}
-	l.expiry = plan.Never
-	next := plan.Never
+	l.expiry = model.Never
+	next := model.Never
 	var overdue []*state.Job
 	for _, job := range slices.Clone(l.state.Jobs) {
 		if !job.Phase.Over() {

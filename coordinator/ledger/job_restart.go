@@ -1,7 +1,7 @@
 package ledger
 
 import (
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -12,7 +12,7 @@ func (b *batch) mayRestart() bool { return b.ofRecords() && b.stage.job.MayResta
 
 // asksForWiderTypes reports whether an attempt failed because a guessed column type was too narrow.
 func asksForWiderTypes(o *workpb.Outcome) bool {
-	return o.Class == plan.ClassFatal && len(o.Failure.GetWidenings()) > 0
+	return o.Class == model.ClassFatal && len(o.Failure.GetWidenings()) > 0
 }
 
 // restartsJob reports whether the job should restart if this lease asks for wider column types. It doesn't restart

@@ -4,7 +4,7 @@ import (
 	"bytes"
 	"cmp"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
@@ -14,7 +14,7 @@ import (
 // remaining inline groups are spilled too. This keeps the state small, and a million tiny batches need only a few objects.
 
 // spill moves the inline group of small outputs at a position into an object, if the inline group is full.
-func (l *Ledger) spill(stage *stage, at plan.Position) {
+func (l *Ledger) spill(stage *stage, at model.Position) {
 	if i := stage.durable.Done.After(at); i < len(stage.durable.Done.List) {
 		l.spillOne(stage, stage.index, &stage.durable.Done.List[i], state.FullInlineGroup)
 	}
@@ -22,15 +22,15 @@ func (l *Ledger) spill(stage *stage, at plan.Position) {
 
 // spillOne moves an inline group of small outputs into an object, if the inline group has at least the given size.
 func (l *Ledger) spillOne(stage *stage, index int, x *state.Span, least int) {
-	start := plan.Range{Stage: index, From: x.From}
+	start := model.Range{Stage: index, From: x.From}
 	if x.Value.GetObject() != "" || len(x.Value.GetData()) < max(least, 1) || stage.spilling[start] {
 		return
 	}
 	if stage.spilling == nil {
-		stage.spilling = map[plan.Range]bool{}
+		stage.spilling = map[model.Range]bool{}
 	}
 	stage.spilling[start] = true
-	l.order(Spill{plan.Range{Job: stage.job.ID, Stage: index, From: x.From, To: x.To}, x.Value.GetData()})
+	l.order(Spill{model.Range{Job: stage.job.ID, Stage: index, From: x.From, To: x.To}, x.Value.GetData()})
 }
 
 // spillRest moves the remaining inline outputs of an ended job into objects.
@@ -46,14 +46,14 @@ func (l *Ledger) spillRest(job *state.Job) {
 }
 
 // spillAll moves a stage's inline outputs into objects, if they exceed InlineBytes in total.
-func (l *Ledger) spillAll(id plan.JobID, index int, durable *state.Stage) {
+func (l *Ledger) spillAll(id model.JobID, index int, durable *state.Stage) {
 	bytes := 0
 	for i := range durable.Done.List {
 		bytes += len(durable.Done.List[i].Value.GetData())
 	}
 	for i := range durable.Done.List {
 		if x := &durable.Done.List[i]; len(x.Value.GetData()) > 0 && bytes > l.cfg.InlineBytes {
-			l.order(Spill{plan.Range{Job: id, Stage: index, From: x.From, To: x.To}, x.Value.GetData()})
+			l.order(Spill{model.Range{Job: id, Stage: index, From: x.From, To: x.To}, x.Value.GetData()})
 		}
 	}
 }
@@ -63,7 +63,7 @@ func (l *Ledger) spillLetters(job *job) {
 	for i := job.Letters.Done.After(job.lettersSpilled); i < len(job.Letters.Done.List); i++ {
 		if x := &job.Letters.Done.List[i]; len(x.Value.GetData()) >= state.FullInlineGroup {
 			job.lettersSpilled = x.To
-			l.order(Spill{plan.Range{Job: job.ID, Stage: state.LetterStage, From: x.From, To: x.To}, x.Value.GetData()})
+			l.order(Spill{model.Range{Job: job.ID, Stage: state.LetterStage, From: x.From, To: x.To}, x.Value.GetData()})
 		}
 	}
 }
@@ -93,7 +93,7 @@ func (l *Ledger) outputSpilled(e OutputSpilled) {
 }
 
 // stillNeeds reports whether a job still needs the outputs of a range.
-func stillNeeds(job *state.Job, r plan.Range) bool {
+func stillNeeds(job *state.Job, r model.Range) bool {
 	if r.Stage == state.LetterStage {
 		return job.Letters.Done.Overlaps(r.From, r.To)
 	}
@@ -123,7 +123,7 @@ func (l *Ledger) lettersDropped(e LettersDropped) AnswerCode {
 }
 
 // dropOutputs deletes the objects between two positions, once this step's facts are durable.
-func (l *Ledger) dropOutputs(list []state.Span, from, to plan.Position) {
+func (l *Ledger) dropOutputs(list []state.Span, from, to model.Position) {
 	var objects []string
 	for i := 0; i < len(list) && list[i].To <= to; i++ {
 		if object := list[i].Value.GetObject(); object != "" && list[i].From >= from {
@@ -159,7 +159,7 @@ func (l *Ledger) resultConsumed(e ResultConsumed) {
 		return
 	}
 	l.dropOutputs(job.Result().Done.List, 0, e.To)
-	l.record(&facts.ResultRead{Range: plan.Range{Job: job.ID, Stage: job.ResultStage(), From: job.Read, To: e.To}.Proto()})
+	l.record(&facts.ResultRead{Range: model.Range{Job: job.ID, Stage: job.ResultStage(), From: job.Read, To: e.To}.Proto()})
 	if live := l.jobs[job.ID]; live != nil {
 		l.requeue(live)
 	}
@@ -167,12 +167,12 @@ func (l *Ledger) resultConsumed(e ResultConsumed) {
 
 // retain keeps the outputs of a live job that its client has already read. It spills small outputs into objects,
 // because they would otherwise fill the memory.
-func (l *Ledger) retain(job *job, to plan.Position) {
+func (l *Ledger) retain(job *job, to model.Position) {
 	if job == nil || job.stageAt(job.ResultStage()) == nil || to <= job.retained {
 		return
 	}
 	stage := job.stageAt(job.ResultStage())
-	l.record(&facts.ResultRead{Range: plan.Range{Job: job.ID, Stage: stage.index, From: job.retained, To: to}.Proto(), Retained: true})
+	l.record(&facts.ResultRead{Range: model.Range{Job: job.ID, Stage: stage.index, From: job.retained, To: to}.Proto(), Retained: true})
 	done := &stage.durable.Done
 	for i := done.After(job.retained - 1); i < len(done.List) && done.List[i].To <= to; i++ {
 		l.spillOne(stage, stage.index, &done.List[i], state.FullInlineGroup)

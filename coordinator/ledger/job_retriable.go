@@ -4,7 +4,7 @@ import (
 	"cmp"
 	"slices"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 )
 
@@ -24,7 +24,7 @@ func keptForRetry(job *state.Job) bool {
 }
 
 // expires returns when an ended job will be forgotten, unless it is read again or has to make room.
-func (l *Ledger) expires(job *state.Job) plan.Time {
+func (l *Ledger) expires(job *state.Job) model.Time {
 	if keptForRetry(job) {
 		return l.expiryAfter(job, l.cfg.KeepRetriable)
 	}

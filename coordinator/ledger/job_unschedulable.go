@@ -4,9 +4,9 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/state"
-	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
@@ -31,21 +31,21 @@ func (l *Ledger) runnableDue(job *job) {
 		l.checkRunnableLater(job)
 		return
 	}
-	l.endJob(job, state.PhaseFailed, &facts.Fault{Class: plan.ClassIneligible, Reason: fmt.Sprintf("no worker could run it for %v (the coordinator's --wait-for-worker): %s",
-		l.cfg.WaitForWorker, why.Sentence(reasons))})
+	l.endJob(job, state.PhaseFailed, &facts.Fault{Class: model.ClassIneligible, Reason: fmt.Sprintf("no worker could run it for %v (the coordinator's --wait-for-worker): %s",
+		l.cfg.WaitForWorker, placement.Sentence(reasons))})
 }
 
 // WhyUnschedulable returns the reasons why no known worker could run a job's next batch, even with a free slot. It returns
 // nil if some worker could run the batch, if a pool is about to start such a worker, or if the job waits for
 // another reason.
-func (l *Ledger) WhyUnschedulable(id plan.JobID) []why.Reason {
+func (l *Ledger) WhyUnschedulable(id model.JobID) []placement.Reason {
 	job := l.jobs[id]
-	if job == nil || job.leases > 0 || l.blocked(l.neediest(job)).Kind != why.Nothing {
+	if job == nil || job.leases > 0 || l.blocked(l.neediest(job)).Kind != placement.Nothing {
 		return nil
 	}
 	batch := l.next(l.neediest(job))
 	if batch == nil || l.fleet.Some(func(worker *workers.Worker) bool {
-		return worker.Session == 0 || l.canFinish(batch, worker).Kind == why.Nothing
+		return worker.Session == 0 || l.canFinish(batch, worker).Kind == placement.Nothing
 	}) {
 		return nil
 	}

@@ -1,7 +1,7 @@
 package ledger
 
 import (
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
@@ -38,5 +38,5 @@ func (l *Ledger) uploadDue(job *job) {
 		return
 	}
 	reason := "its client uploaded nothing for " + l.cfg.UploadGone.String() + ", and had not uploaded all files: submit it again"
-	l.endJob(job, state.PhaseFailed, &facts.Fault{Class: plan.ClassInputMissing, Reason: reason})
+	l.endJob(job, state.PhaseFailed, &facts.Fault{Class: model.ClassInputMissing, Reason: reason})
 }

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
@@ -30,11 +30,11 @@ const (
 // failure is recorded.
 var endings = [...]struct {
 	revokes bool
-	class   plan.Class
+	class   model.Class
 }{
-	lost:       {class: plan.ClassExpired},
-	expired:    {true, plan.ClassExpired},
-	stuck:      {true, plan.ClassKilledTime},
+	lost:       {class: model.ClassExpired},
+	expired:    {true, model.ClassExpired},
+	stuck:      {true, model.ClassKilledTime},
 	superseded: {revokes: true},
 	preempted:  {revokes: true},
 }
@@ -103,7 +103,7 @@ func (l *Ledger) end(lease *lease, how ending, reason string) {
 	case how == crashed && !waited:
 		lease.noteCalled()
 		l.isolate(lease, took)
-	case class != plan.ClassUnspecified && !waited:
+	case class != model.ClassUnspecified && !waited:
 		l.fail(lease, attemptError{class: class, reason: reason}, took)
 	default:
 		if how != returned && !waited {
@@ -142,7 +142,7 @@ func (ls *lease) slotTime(elapsed time.Duration) time.Duration {
 func (l *Ledger) takeSlotTime(job *job) *pb.SlotTime {
 	t := job.time
 	t.Idle = l.idle - job.idle
-	job.time = plan.SlotTime{}
+	job.time = model.SlotTime{}
 	job.idle = l.idle
 	job.timeLogged = l.now
 	return t.Proto()
@@ -189,11 +189,11 @@ func (l *Ledger) revoke(lease *lease, reason string) {
 }
 
 // endOfInput is greater than every position.
-const endOfInput = plan.Position(1 << 62)
+const endOfInput = model.Position(1 << 62)
 
 // cancelRange ends all leases and drops all batches that overlap a range. Their unfinished positions become free. If
 // the range extends to endOfInput, a stream's executors are ended too.
-func (l *Ledger) cancelRange(stage *stage, from, to plan.Position, reason string) {
+func (l *Ledger) cancelRange(stage *stage, from, to model.Position, reason string) {
 	if to == endOfInput {
 		l.endExecutors(stage, reason)
 	}

@@ -1,20 +1,20 @@
 package ledger
 
 import (
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
 // deadline returns when a lease expires.
-func (l *Ledger) deadline(lease *lease) plan.Time {
+func (l *Ledger) deadline(lease *lease) model.Time {
 	return max(lease.granted, lease.worker.Renewed, l.resumedAt).Add(l.cfg.Fleet.Lease)
 }
 
 // goneAt returns the time after which an absent worker is no longer expected to return. It returns Never for a
 // worker that is not absent.
-func (l *Ledger) goneAt(worker *workers.Worker) plan.Time {
+func (l *Ledger) goneAt(worker *workers.Worker) model.Time {
 	if worker.Attached || !worker.Expected {
-		return plan.Never
+		return model.Never
 	}
 	return worker.DisconnectedAt.Add(l.cfg.Fleet.Gone)
 }
@@ -22,7 +22,7 @@ func (l *Ledger) goneAt(worker *workers.Worker) plan.Time {
 // scheduleCheck sets a worker's timer to the next time at which the worker's state can change without any event,
 // for example because a lease expires.
 func (l *Ledger) scheduleCheck(worker *workers.Worker) {
-	next := plan.Never
+	next := model.Never
 	// Ignore a time that has passed, because checkLiveness has already handled it.
 	if recheck := worker.RecheckAt(); recheck > l.now {
 		next = min(next, recheck)
@@ -48,7 +48,7 @@ func (l *Ledger) workerDue(worker *workers.Worker) {
 	if load == nil {
 		return
 	}
-	load.due = plan.Never
+	load.due = model.Never
 	l.endAll(worker, func(lease *lease) bool { return l.deadline(lease) <= l.now }, func(lease *lease) {
 		l.end(lease, expired, "the lease has run out")
 		l.notifyWorker(worker)

@@ -9,7 +9,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
@@ -20,15 +20,15 @@ import (
 // user is the owner of one or more live jobs.
 type user struct {
 	name     string
-	firstJob plan.JobID // breaks ties between users
-	quota    int        // the maximum number of slots; 0 for no limit
-	slots    int        // the slots of all the user's leases
-	running  int        // the slots of the user's leases, not counting queued leases
+	firstJob model.JobID // breaks ties between users
+	quota    int         // the maximum number of slots; 0 for no limit
+	slots    int         // the slots of all the user's leases
+	running  int         // the slots of the user's leases, not counting queued leases
 	jobs     int
 	shares   map[int32]*share // by priority
 
 	load   float64 // the moving average of the running slots
-	loadAt plan.Time
+	loadAt model.Time
 }
 
 // share groups one user's jobs of one priority. Slots are divided fairly among shares.
@@ -38,9 +38,9 @@ type share struct {
 	queues   []*queue // the non-empty queues of the share's jobs
 	clock    float64  // the virtual time of the job served last
 
-	since     plan.Time // when the share's jobs began to wait
-	preemptAt plan.Time // the earliest time of the next preemption for this share
-	owed      bool      // leases were preempted for this share, which has had no lease since
+	since     model.Time // when the share's jobs began to wait
+	preemptAt model.Time // the earliest time of the next preemption for this share
+	owed      bool       // leases were preempted for this share, which has had no lease since
 }
 
 // queue holds those jobs of a share that have a batch for one particular group of workers. The jobs are ordered by
@@ -74,13 +74,13 @@ func (l *Ledger) shareFor(job *job) *share {
 const loadWindow = 10 * time.Second
 
 // loadNow is the user's recent average of running slots.
-func (u *user) loadNow(now plan.Time) float64 {
+func (u *user) loadNow(now model.Time) float64 {
 	running := float64(u.running)
 	return running + (u.load-running)*math.Exp(-float64(now.Sub(u.loadAt))/float64(loadWindow))
 }
 
 // run raises or lowers the user's count of running slots.
-func (u *user) run(slots int, now plan.Time) {
+func (u *user) run(slots int, now model.Time) {
 	u.load = u.loadNow(now)
 	u.loadAt = now
 	u.running += slots

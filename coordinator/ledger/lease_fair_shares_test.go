@@ -6,7 +6,7 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
@@ -19,7 +19,7 @@ func TestTurnsSkipOtherGroups(t *testing.T) {
 	processors := []string{"sql", "python", "command:wc", "function:f"}
 	l.Step(0, 0, WorkerAttached{Hello: workers.Hello{Worker: "w", Session: 1, Processors: []string{"sql", "command:*"}}})
 	var want []*job
-	for id := plan.JobID(1); id <= 500; id++ {
+	for id := model.JobID(1); id <= 500; id++ {
 		processor := processors[r.IntN(len(processors))]
 		l.Step(0, 0, JobSubmitted{Settings: &facts.Settings{Priority: r.Int32N(2), Requires: []string{processor}}})
 		l.jobs[id].charge(r.Int64N(100))
@@ -38,7 +38,7 @@ func TestTurnsSkipOtherGroups(t *testing.T) {
 		t.Errorf("the worker is offered %d jobs, want %d, or their order differs", len(got), len(want))
 	}
 
-	for id := range plan.JobID(500) {
+	for id := range model.JobID(500) {
 		l.Step(0, 0, JobCancelled{Job: id + 1})
 	}
 	if left := len(l.groups) + len(l.waiting) + len(l.loads[l.fleet.Get("w")].groups); left > 0 {

@@ -5,46 +5,46 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/cut"
+	"github.com/millrace/millrace/coordinator/ledger/batching"
 	"github.com/millrace/millrace/coordinator/ledger/internal/verdict"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// blocked returns the reason why no batch of a stage may be leased now, or why.Nothing.
-func (l *Ledger) blocked(stage *stage) why.Reason {
+// blocked returns the reason why no batch of a stage may be leased now, or placement.Nothing.
+func (l *Ledger) blocked(stage *stage) placement.Reason {
 	job, r := stage.job, l.stageBlocked(stage)
-	if r.Kind == why.Nothing && job.user.full() {
-		return why.Reason{Kind: why.Quota, Name: job.user.name, N: job.user.quota}
+	if r.Kind == placement.Nothing && job.user.full() {
+		return placement.Reason{Kind: placement.Quota, Name: job.user.name, N: job.user.quota}
 	}
 	return r
 }
 
 // stageBlocked is like blocked, but ignores the user's quota, so that jobs stay queued while their user is at the
 // quota.
-func (l *Ledger) stageBlocked(stage *stage) why.Reason {
+func (l *Ledger) stageBlocked(stage *stage) placement.Reason {
 	job := stage.job
 	due := job.Submitted.Add(job.Settings.Delay.AsDuration())
 	switch {
 	case job.failing.blocks():
-		return why.Reason{Kind: why.Failing}
+		return placement.Reason{Kind: placement.Failing}
 	case job.Uploading:
-		return why.Reason{Kind: why.Uploading}
+		return placement.Reason{Kind: placement.Uploading}
 	case l.earlierOf(job) != nil:
-		return why.Reason{Kind: why.Earlier}
+		return placement.Reason{Kind: placement.Earlier}
 	case job.Paused:
-		return why.Reason{Kind: why.Paused}
+		return placement.Reason{Kind: placement.Paused}
 	case job.awaitedShuffleServer() != nil:
-		return why.Reason{Kind: why.ShuffleServer, Name: string(job.awaitedShuffleServer().worker)}
+		return placement.Reason{Kind: placement.ShuffleServer, Name: string(job.awaitedShuffleServer().worker)}
 	case stage.full() || job.leases >= l.coresFor(stage):
-		return why.Reason{Kind: why.Limit, N: stage.countedLeases()}
+		return placement.Reason{Kind: placement.Limit, N: stage.countedLeases()}
 	case l.now < due && stage.scans():
-		return why.Reason{Kind: why.Delay, For: due.Sub(l.now)}
+		return placement.Reason{Kind: placement.Delay, For: due.Sub(l.now)}
 	}
 	if l.breakerBlocks(stage) {
-		return why.Reason{
-			Kind: why.Alike,
+		return placement.Reason{
+			Kind: placement.Alike,
 			Name: stage.breaker.reason,
 			N:    len(stage.breaker.failed.List),
 			For:  max(stage.breaker.until.Sub(l.now), 0),
@@ -52,7 +52,7 @@ func (l *Ledger) stageBlocked(stage *stage) why.Reason {
 	}
 	// A throttled stage may still get slot sharers; see needsNoSlot.
 	if stage.isThrottled() && !stage.shared() && l.hasLeasable(stage) {
-		return why.Reason{Kind: why.Rate, N: stage.leases}
+		return placement.Reason{Kind: placement.Rate, N: stage.leases}
 	}
 	return l.awaitsRoom(stage)
 }
@@ -60,66 +60,66 @@ func (l *Ledger) stageBlocked(stage *stage) why.Reason {
 // full reports whether the user is at the slot quota.
 func (u *user) full() bool { return u.quota > 0 && u.slots >= u.quota }
 
-// fit returns the first reason why a batch can't be leased to a worker now, or why.Nothing. It is used both to
+// fit returns the first reason why a batch can't be leased to a worker now, or placement.Nothing. It is used both to
 // grant leases and to explain why a job waits.
-func (l *Ledger) fit(batch *batch, worker *workers.Worker) why.Reason {
-	if r := l.blocked(batch.stage); r.Kind != why.Nothing {
+func (l *Ledger) fit(batch *batch, worker *workers.Worker) placement.Reason {
+	if r := l.blocked(batch.stage); r.Kind != placement.Nothing {
 		return r
 	}
-	if r := l.canFinish(batch, worker); r.Kind != why.Nothing {
+	if r := l.canFinish(batch, worker); r.Kind != placement.Nothing {
 		return r
 	}
 	if l.needsNoSlot(batch, worker) {
-		return why.Reason{Kind: why.Limit, N: batch.stage.job.leases}
+		return placement.Reason{Kind: placement.Limit, N: batch.stage.job.leases}
 	}
 	return l.whyNotNow(batch, worker)
 }
 
-// whyNotNow returns the reason why a worker's current load or state leaves no room for a batch, or why.Nothing.
+// whyNotNow returns the reason why a worker's current load or state leaves no room for a batch, or placement.Nothing.
 // Because avoids calls it, it must use no check that depends on avoids, such as canRun or needsNoSlot.
-func (l *Ledger) whyNotNow(batch *batch, worker *workers.Worker) why.Reason {
-	if r := l.checkMemorySlots(batch, worker); r.Kind != why.Nothing {
+func (l *Ledger) whyNotNow(batch *batch, worker *workers.Worker) placement.Reason {
+	if r := l.checkMemorySlots(batch, worker); r.Kind != placement.Nothing {
 		return r
 	}
 	if batch.isolated && worker.Leases > 0 || batch.wantsAll() && l.occupied(worker) {
-		return why.Reason{Kind: why.Alone}
+		return placement.Reason{Kind: placement.Alone}
 	}
 	if l.crampedOn(batch, worker) {
-		return why.Reason{Kind: why.Cramped}
+		return placement.Reason{Kind: placement.Cramped}
 	}
 	if l.reservedForOthers(worker, batch) {
-		return why.Reason{Kind: why.Reserved}
+		return placement.Reason{Kind: placement.Reserved}
 	}
 	if l.fillsCores(batch.stage, worker) {
-		return why.Reason{Kind: why.Limit, N: batch.stage.job.leases}
+		return placement.Reason{Kind: placement.Limit, N: batch.stage.job.leases}
 	}
 	if l.wouldLoadAgain(batch.stage, worker) {
-		return why.Reason{Kind: why.NotLoaded}
+		return placement.Reason{Kind: placement.NotLoaded}
 	}
 	if demand := worker.Demand(); demand != workers.NoDemand {
-		if r := l.lacksRoom(batch.stage, worker); r.Kind != why.Nothing {
+		if r := l.lacksRoom(batch.stage, worker); r.Kind != placement.Nothing {
 			return r
 		}
 		mayWait := demand != workers.Ahead || l.mayWaitAt(batch, worker)
 		if !mayWait || l.isolating(worker) != nil {
-			return why.Reason{Kind: why.Busy}
+			return placement.Reason{Kind: placement.Busy}
 		}
-		return why.Reason{}
+		return placement.Reason{}
 	}
 	switch worker.State() {
 	case pb.WorkerState_WORKER_STATE_READY:
-		if r := l.lacksRoom(batch.stage, worker); r.Kind == why.GPUsTaken {
+		if r := l.lacksRoom(batch.stage, worker); r.Kind == placement.GPUsTaken {
 			return r
 		}
-		return why.Reason{Kind: why.Busy}
+		return placement.Reason{Kind: placement.Busy}
 	case pb.WorkerState_WORKER_STATE_CORDONED:
-		return why.Reason{Kind: why.Cordoned}
+		return placement.Reason{Kind: placement.Cordoned}
 	case pb.WorkerState_WORKER_STATE_DRAINING:
-		return why.Reason{Kind: why.Draining}
+		return placement.Reason{Kind: placement.Draining}
 	case pb.WorkerState_WORKER_STATE_SUSPECTED:
-		return why.Reason{Kind: why.Suspected}
+		return placement.Reason{Kind: placement.Suspected}
 	}
-	return why.Reason{Kind: why.Disconnected}
+	return placement.Reason{Kind: placement.Disconnected}
 }
 
 // mayWaitAt reports whether a batch may be queued at a busy worker. This is not allowed on a worker that runs a
@@ -135,41 +135,41 @@ func (l *Ledger) occupied(worker *workers.Worker) bool {
 	return worker.Leases > 0 && worker.Leases > l.loads[worker].drivers
 }
 
-// canRun returns why a worker gets no lease of a batch even with a free slot, or why.Nothing.
-func (l *Ledger) canRun(batch *batch, worker *workers.Worker) why.Reason {
-	if r := l.whyIneligible(batch, worker); r.Kind != why.Nothing {
+// canRun returns why a worker gets no lease of a batch even with a free slot, or placement.Nothing.
+func (l *Ledger) canRun(batch *batch, worker *workers.Worker) placement.Reason {
+	if r := l.whyIneligible(batch, worker); r.Kind != placement.Nothing {
 		return r
 	}
 	return l.avoids(batch, worker)
 }
 
 // canFinish is like canRun, but also checks that the worker has enough time left.
-func (l *Ledger) canFinish(batch *batch, worker *workers.Worker) why.Reason {
-	if r := l.canRun(batch, worker); r.Kind != why.Nothing {
+func (l *Ledger) canFinish(batch *batch, worker *workers.Worker) placement.Reason {
+	if r := l.canRun(batch, worker); r.Kind != placement.Nothing {
 		return r
 	}
 	return l.lacksTime(batch, worker)
 }
 
-// whyIneligible returns what a worker lacks to run a batch, or why.Nothing.
-func (l *Ledger) whyIneligible(batch *batch, worker *workers.Worker) why.Reason {
+// whyIneligible returns what a worker lacks to run a batch, or placement.Nothing.
+func (l *Ledger) whyIneligible(batch *batch, worker *workers.Worker) placement.Reason {
 	stage := batch.stage
-	if r := stage.group.missing(worker); r.Kind != why.Nothing {
+	if r := stage.group.missing(worker); r.Kind != placement.Nothing {
 		return r
 	}
 	if quota := stage.job.user.quota; quota > 0 && stage.group.memorySlots(worker) > quota {
-		return why.Reason{Kind: why.MemoryOverQuota}
+		return placement.Reason{Kind: placement.MemoryOverQuota}
 	}
 	if x := stage.ineligibilities.find(worker, l.now); x != nil {
-		return why.Reason{Kind: verdict.Policies[x.class].Ineligibility, Name: x.reason}
+		return placement.Reason{Kind: verdict.Policies[x.class].Ineligibility, Name: x.reason}
 	}
 	switch x := batch.ineligibilities.find(worker, l.now); {
-	case x == nil, x.class == plan.ClassDiskFull && plan.SearchesBadRecord(batch.kind):
-		return why.Reason{}
-	case batch.kind == plan.KindExecute:
-		return why.Reason{Kind: verdict.Policies[x.class].Ineligibility, Name: x.reason}
+	case x == nil, x.class == model.ClassDiskFull && model.SearchesBadRecord(batch.kind):
+		return placement.Reason{}
+	case batch.kind == model.KindExecute:
+		return placement.Reason{Kind: verdict.Policies[x.class].Ineligibility, Name: x.reason}
 	default:
-		return why.Reason{Kind: verdict.Policies[x.class].Ineligibility}
+		return placement.Reason{Kind: verdict.Policies[x.class].Ineligibility}
 	}
 }
 
@@ -197,7 +197,7 @@ func (l *Ledger) next(stage *stage) *batch {
 }
 
 // uncut returns the stage's first free range, and whether it may be leased.
-func (l *Ledger) uncut(stage *stage) (from, to plan.Position, ok bool) {
+func (l *Ledger) uncut(stage *stage) (from, to model.Position, ok bool) {
 	if !stage.inputsFit() {
 		return 0, 0, false
 	}
@@ -229,7 +229,7 @@ const unorderedLead = 50
 // readable returns the last position at which a batch may start. In a serial stage, that is the end of the
 // previous batch. For a read-once result, it applies backpressure: if too much of the result is unread, only the
 // batch that the reader needs next may start. Outputs that were already sent don't count toward UnreadOutputs.
-func (l *Ledger) readable(stage *stage) plan.Position {
+func (l *Ledger) readable(stage *stage) model.Position {
 	durable := stage.durable
 	if stage.role == roleStream {
 		return durable.Front
@@ -255,7 +255,7 @@ func (l *Ledger) readable(stage *stage) plan.Position {
 
 // cutFor returns a batch that starts at the beginning of a free range, and is sized for the given worker. It
 // doesn't add the batch to the stage's batches.
-func (l *Ledger) cutFor(stage *stage, worker *workers.Worker, from, to plan.Position) batch {
+func (l *Ledger) cutFor(stage *stage, worker *workers.Worker, from, to model.Position) batch {
 	ask := l.askForWorker(stage, worker)
 	ask.AllowsTrial = true
 	batch := batch{stage: stage, kind: stage.kind(), from: from, to: l.batchEnd(stage, from, to, ask)}
@@ -263,22 +263,22 @@ func (l *Ledger) cutFor(stage *stage, worker *workers.Worker, from, to plan.Posi
 		// Size the batch for only half of the worker's remaining time, because the batch may end at a later
 		// position than requested.
 		fits := stage.pace.withLink(worker) * (worker.Until.Sub(l.now) - endSlack).Seconds() / 2
-		ask.Most = plan.Position(max(min(fits, float64(batch.to-from)), 1))
+		ask.Most = model.Position(max(min(fits, float64(batch.to-from)), 1))
 		batch.to = min(batch.to, l.batchEnd(stage, from, to, ask))
 	}
 	return batch
 }
 
 // askForWorker is like askFor, with the measurements of one worker.
-func (l *Ledger) askForWorker(stage *stage, worker *workers.Worker) cut.Ask {
+func (l *Ledger) askForWorker(stage *stage, worker *workers.Worker) batching.Ask {
 	ask := l.askFor(stage, stage.pace.of(worker))
 	ask.Cost = stage.costs.on(worker)
 	return ask
 }
 
-// askFor collects the values that package cut needs to size a stage's next batch for a worker of the given speed.
-func (l *Ledger) askFor(stage *stage, speed float64) cut.Ask {
-	ask := cut.Ask{
+// askFor collects the values that package batching needs to size a stage's next batch for a worker of the given speed.
+func (l *Ledger) askFor(stage *stage, speed float64) batching.Ask {
+	ask := batching.Ask{
 		Left:       stage.free.Size,
 		Slots:      l.slotsFor(stage),
 		InputGrows: stage.durable.Growing,
@@ -303,7 +303,7 @@ func (l *Ledger) askFor(stage *stage, speed float64) cut.Ask {
 }
 
 // batchEnd returns the end position for a new batch that starts at the beginning of a free range.
-func (l *Ledger) batchEnd(stage *stage, from, to plan.Position, ask cut.Ask) plan.Position {
+func (l *Ledger) batchEnd(stage *stage, from, to model.Position, ask batching.Ask) model.Position {
 	switch {
 	case stage.partitioned():
 		return stage.input.End(from, to, &l.cfg.Sizes, l.cfg.LargeStageBytes, ask)
@@ -328,13 +328,13 @@ func (l *Ledger) batchEnd(stage *stage, from, to plan.Position, ask cut.Ask) pla
 type pace struct {
 	mean   float64
 	link   float64 // additional seconds per position spent on a network link
-	worker map[plan.WorkerID]float64
+	worker map[model.WorkerID]float64
 }
 
 // smoothing is the weight of a new measurement in the moving average of a pace.
 const smoothing = 0.3
 
-func (p *pace) learn(worker *workers.Worker, positions plan.Position, took, onLink plan.Duration) {
+func (p *pace) learn(worker *workers.Worker, positions model.Position, took, onLink model.Duration) {
 	measured := float64(positions) / max(took.Seconds(), 1e-6)
 	link := onLink.Seconds() / float64(max(positions, 1))
 	smooth := func(old float64) float64 {
@@ -344,7 +344,7 @@ func (p *pace) learn(worker *workers.Worker, positions plan.Position, took, onLi
 		return old + smoothing*(measured-old)
 	}
 	if p.worker == nil {
-		p.worker = map[plan.WorkerID]float64{}
+		p.worker = map[model.WorkerID]float64{}
 		p.link = link
 	}
 	p.link += smoothing * (link - p.link)
@@ -375,22 +375,22 @@ func (p *pace) withLink(worker *workers.Worker) float64 {
 }
 
 // estimate returns the batch's expected duration on a worker, or 0 if it is unknown.
-func (b *batch) estimate(worker *workers.Worker) plan.Duration {
+func (b *batch) estimate(worker *workers.Worker) model.Duration {
 	return b.timeAt(b.stage.pace.withLink(worker))
 }
 
 // ownEstimate is like estimate, but excludes the time spent waiting for a network link.
-func (b *batch) ownEstimate(worker *workers.Worker) plan.Duration {
+func (b *batch) ownEstimate(worker *workers.Worker) model.Duration {
 	return b.timeAt(b.stage.pace.of(worker))
 }
 
 // timeAt returns the batch's duration at a pace, or 0 if it is unknown.
-func (b *batch) timeAt(speed float64) plan.Duration {
+func (b *batch) timeAt(speed float64) model.Duration {
 	// The pace applies only to the stage's normal batches, not to executors or to searches for a bad record.
 	if speed == 0 || b.kind != b.stage.kind() {
 		return 0
 	}
-	return plan.Duration(min(float64(b.to-b.from)/speed, 3600) * 1e9)
+	return model.Duration(min(float64(b.to-b.from)/speed, 3600) * 1e9)
 }
 
 // short reports whether a batch is short enough to be queued at a busy worker. Long batches wait at the

@@ -6,8 +6,8 @@ import (
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -17,18 +17,18 @@ import (
 type workerLoad struct {
 	leases      []*lease
 	groups      []*group     // the groups that the worker is a member of
-	due         plan.Time    // when the worker's next timer fires
+	due         model.Time   // when the worker's next timer fires
 	reservation *reservation // nil if the worker is not reserved
 	streamSlots []streamSlots
 	drivers     int           // how many of the leases are drivers
 	idle        []idleProcess // the worker's idle processes, oldest first
 	// wholeYieldsUntil is set when a whole-worker batch is preempted on this worker. Until that time, other batches of
 	// the same priority go first. Otherwise the preempted batch would take the worker back at once.
-	wholeYieldsUntil plan.Time
+	wholeYieldsUntil model.Time
 	// stalled stops the ledger from queueing leases at the worker, until the worker has a free slot again.
 	stalled bool
 	// failures holds the latest failed attempts, the newest first. They are only for display.
-	failures []why.Failure
+	failures []placement.Failure
 }
 
 // match grants leases at the end of a step. It serves the workers that the step's event has affected (see wake).
@@ -166,8 +166,8 @@ const maxAvoided = 16
 func (l *Ledger) choose(stage *stage, worker *workers.Worker) (batch *batch, busy bool) {
 	if l.lacksExecutor(stage) {
 		batch = stage.newExecutor()
-		if reason := l.fit(batch, worker).Kind; reason != why.Nothing {
-			return nil, reason == why.Busy
+		if reason := l.fit(batch, worker).Kind; reason != placement.Nothing {
+			return nil, reason == placement.Busy
 		}
 		return batch, false
 	}
@@ -182,13 +182,13 @@ func (l *Ledger) choose(stage *stage, worker *workers.Worker) (batch *batch, bus
 			continue
 		}
 		switch l.fit(ready, worker).Kind {
-		case why.Nothing:
+		case placement.Nothing:
 			return ready, false
-		case why.Busy:
+		case placement.Busy:
 			return nil, true
-		case why.Alone:
+		case placement.Alone:
 			l.tryReserve(ready, worker)
-		case why.Avoided, why.Excluded:
+		case placement.Avoided, placement.Excluded:
 			avoided++
 		}
 	}
@@ -202,8 +202,8 @@ func (l *Ledger) chooseNew(stage *stage, worker *workers.Worker) (batch *batch, 
 		return nil, false
 	}
 	next := l.cutFor(stage, worker, from, to)
-	if reason := l.fit(&next, worker).Kind; reason != why.Nothing {
-		return nil, reason == why.Busy
+	if reason := l.fit(&next, worker).Kind; reason != placement.Nothing {
+		return nil, reason == placement.Busy
 	}
 	return l.addBatch(stage, next.from, next.to), false
 }
@@ -257,14 +257,14 @@ func (l *Ledger) grantSlots(batch *batch, worker *workers.Worker, slots int) {
 		stage.requiredFacts = l.state.Facts
 	}
 	gpus := l.freeGPUs(stage, worker)
-	lease := l.assign(batch, worker, plan.Fence{Log: l.log, Term: l.term, Lease: l.lastLease, RequiredFacts: stage.requiredFacts}, slots)
+	lease := l.assign(batch, worker, model.Fence{Log: l.log, Term: l.term, Lease: l.lastLease, RequiredFacts: stage.requiredFacts}, slots)
 	lease.gpus = gpus
 	lease.partner = l.choosePartner(stage, worker)
 	l.takeProcess(lease)
 	// An item's failed invocation is never skipped anyway.
 	invocations := stage.plan.GetInvocations()
 	batch.promisedOtherHost = invocations != nil && !invocations.OfItems && l.mayTryElsewhere(batch, worker)
-	if !plan.SearchesBadRecord(batch.kind) {
+	if !model.SearchesBadRecord(batch.kind) {
 		stage.blame.Leased(l.now, worker.Host)
 	}
 	g := Grant{Worker: worker.Worker, Session: worker.Session, Lease: l.describe(lease)}
@@ -276,7 +276,7 @@ func (l *Ledger) grantSlots(batch *batch, worker *workers.Worker, slots int) {
 		l.logStart(lease)
 		g.After = l.state.Facts
 	}
-	if batch.kind == plan.KindProcess {
+	if batch.kind == model.KindProcess {
 		l.handOut(batch)
 		g.After = max(g.After, stage.handedOutBy(batch.to), batch.retryLogged)
 	}
@@ -302,14 +302,14 @@ func (l *Ledger) handOut(batch *batch) {
 // handOut remembers a HandedOut fact that this leader has logged. Such a fact raises the position up to which a
 // stage may be leased.
 type handOut struct {
-	beyond plan.Position // the limit before this fact; later positions need the fact
-	facts  uint64        // the number of facts up to and including this one
+	beyond model.Position // the limit before this fact; later positions need the fact
+	facts  uint64         // the number of facts up to and including this one
 }
 
 // handedOutBy returns how many facts must be durable before a lease may extend to the given position. If the lease
 // were sent earlier, the next leader might not know that the position was handed out, and would grant the range
 // again.
-func (s *stage) handedOutBy(to plan.Position) uint64 {
+func (s *stage) handedOutBy(to model.Position) uint64 {
 	for _, h := range slices.Backward(s.handOuts) {
 		if to > h.beyond {
 			return h.facts
@@ -321,7 +321,7 @@ func (s *stage) handedOutBy(to plan.Position) uint64 {
 // coversStage reports whether the batch covers its whole stage.
 func (b *batch) coversStage() bool {
 	durable := b.stage.durable
-	return b.kind == plan.KindProcess && b.to-b.from == durable.Width && !durable.Growing
+	return b.kind == model.KindProcess && b.to-b.from == durable.Width && !durable.Growing
 }
 
 // bytesOf is the size of a batch's input.
@@ -334,7 +334,7 @@ func (l *Ledger) bytesOf(batch *batch) int64 {
 }
 
 // assign creates a lease, and charges it to its worker, job and user.
-func (l *Ledger) assign(batch *batch, worker *workers.Worker, fence plan.Fence, slots int) *lease {
+func (l *Ledger) assign(batch *batch, worker *workers.Worker, fence model.Fence, slots int) *lease {
 	lease := &lease{
 		fence:   fence,
 		batch:   batch,
@@ -409,8 +409,8 @@ func (l *Ledger) describe(lease *lease) *workpb.Lease {
 	job := batch.stage.job
 	d := &workpb.Lease{
 		Fence: lease.fence.Proto(), Kind: batch.kind, Range: batch.rangeOf().Proto(), Batch: batch.number, Attempt: batch.tries,
-		Timeout: plan.Limit(l.timeout(batch)), Slots: uint32(lease.slots), Gpus: uint64(lease.gpus), MayRestart: batch.mayRestart(),
-		CallFor: plan.Limit(lease.callFor), SlotSharer: lease.isSlotSharer(), LastCall: batch.lastCall,
+		Timeout: model.Limit(l.timeout(batch)), Slots: uint32(lease.slots), Gpus: uint64(lease.gpus), MayRestart: batch.mayRestart(),
+		CallFor: model.Limit(lease.callFor), SlotSharer: lease.isSlotSharer(), LastCall: batch.lastCall,
 		MaySkipInvocations: batch.maySkipInvocations(),
 		MayReturnRecords:   lease.mayReturnRecords(),
 		TriesElsewhere:     batch.promisedOtherHost,
@@ -422,10 +422,10 @@ func (l *Ledger) describe(lease *lease) *workpb.Lease {
 	if bad, may := uint64(job.countedBad()), stage.maxBad(nil); bad < may {
 		d.MaySkip = may - bad
 	}
-	if batch.kind == plan.KindDeadLetter && (batch.failedBefore() || batch.isLeftToNextRun()) {
+	if batch.kind == model.KindDeadLetter && (batch.failedBefore() || batch.isLeftToNextRun()) {
 		d.MaySkip = anyBad
 	}
-	if plan.SearchesBadRecord(batch.kind) {
+	if model.SearchesBadRecord(batch.kind) {
 		d.Failure = batch.lastErr.failure
 		d.Failed = batch.processFailures
 		d.FailedAttempt = batch.lastErr.attempt
@@ -445,7 +445,7 @@ func (l *Ledger) describe(lease *lease) *workpb.Lease {
 	case lease.executes():
 	case stage.role == roleStream:
 		before := job.Checkpoint()
-		if old := l.state.Job(plan.JobID(job.Settings.Replaces)); before == nil && old != nil {
+		if old := l.state.Job(model.JobID(job.Settings.Replaces)); before == nil && old != nil {
 			before = old.Checkpoint()
 		}
 		d.Inputs = appendOutput(nil, before)
@@ -478,7 +478,7 @@ func (b *batch) splits() []*workpb.Split {
 	}
 	splits := stage.layout.Splits(b.from, b.to)
 	for _, s := range splits {
-		s.Source = plan.WithoutCuts(p.Fragments[s.Fragment])
+		s.Source = model.WithoutCuts(p.Fragments[s.Fragment])
 	}
 	return splits
 }

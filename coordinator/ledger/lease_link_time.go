@@ -4,7 +4,7 @@ import (
 	"cmp"
 	"time"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -19,7 +19,7 @@ const linkDivisor = 10
 // linkReport is the latest report of how long a lease has waited for a network link.
 type linkReport struct {
 	wait *workpb.LinkWait // may be nil
-	at   plan.Time
+	at   model.Time
 }
 
 // noteLink stores a lease's report of how long it has waited for a network link. The argument ran is the lease's
@@ -44,7 +44,7 @@ func sharedLinkTime(wait *workpb.LinkWait) time.Duration {
 
 // heldUp returns an upper estimate of how long a lease has waited for a network link. If the job's attempts are
 // known to wait for links, the estimate includes the time since the latest report, up to two heartbeats.
-func (ls *lease) heldUp(at plan.Time) time.Duration {
+func (ls *lease) heldUp(at model.Time) time.Duration {
 	held := linkTime(ls.link.wait)
 	if ls.batch.stage.job.linksMatter {
 		held += min(at.Sub(cmp.Or(ls.link.at, ls.began, ls.granted)), 2*ls.worker.Heartbeat)
@@ -53,7 +53,7 @@ func (ls *lease) heldUp(at plan.Time) time.Duration {
 }
 
 // ownTime returns the time since a lease's grant, minus the time that it may have spent waiting for a link.
-func (ls *lease) ownTime(at plan.Time) time.Duration {
+func (ls *lease) ownTime(at model.Time) time.Duration {
 	// Count from the lease's start and not from its grant, because a slow link may have delayed the previous lease
 	// in the same slot.
 	if ls.batch.stage.job.linksMatter {

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/contract/note"
@@ -35,14 +35,14 @@ const misplacedOutput = "its output must be in the store"
 // is late or another leader granted the lease.
 func (l *Ledger) outcome(worker *workers.Worker, o *workpb.Outcome) {
 	o = withoutReturned(o)
-	fence := plan.FenceOf(o.Fence)
+	fence := model.FenceOf(o.Fence)
 	r := reportedRange(o)
 	elapsed := o.Elapsed.AsDuration()
 	lease := l.leases[fence]
 	if lease != nil && lease.worker != worker {
 		lease = nil
 	}
-	unknownExecutor := lease == nil && o.Kind == plan.KindExecute
+	unknownExecutor := lease == nil && o.Kind == model.KindExecute
 	if unknownExecutor || lease != nil && lease.executes() {
 		l.deferOrder(Acknowledge{worker.Worker, worker.Session, fence, ""})
 		if lease != nil {
@@ -58,7 +58,7 @@ func (l *Ledger) outcome(worker *workers.Worker, o *workpb.Outcome) {
 		}
 	}
 	refused := ""
-	if plan.Succeeded(o.Class) {
+	if model.Succeeded(o.Class) {
 		refused = cmp.Or(l.whyStale(fence, o.Kind, r), lease.whyNotOf(o))
 		if refused == "" && !l.jobs[r.Job].AllowsLocation(r.Stage, o.Output) {
 			refused = misplacedOutput
@@ -81,7 +81,7 @@ func (l *Ledger) outcome(worker *workers.Worker, o *workpb.Outcome) {
 	switch {
 	case refused != "":
 		if partner := o.Output.GetPartner(); partner != nil {
-			l.deferOrder(DropCopy{plan.WorkerID(partner.Worker), r, fence})
+			l.deferOrder(DropCopy{model.WorkerID(partner.Worker), r, fence})
 		}
 		if job := l.jobs[r.Job]; job != nil {
 			job.wasted++
@@ -95,9 +95,9 @@ func (l *Ledger) outcome(worker *workers.Worker, o *workpb.Outcome) {
 			l.cancelRange(lease.batch.stage, lease.batch.from, lease.batch.to, refused)
 			l.requeue(lease.batch.stage.job)
 		}
-	case plan.Succeeded(o.Class) && o.Stop != nil:
+	case model.Succeeded(o.Class) && o.Stop != nil:
 		l.batchStopped(lease, worker, o)
-	case plan.Succeeded(o.Class):
+	case model.Succeeded(o.Class):
 		l.keepProcess(lease, o.Loading.AsDuration())
 		l.batchDone(lease, worker, o)
 	case lease != nil:
@@ -108,7 +108,7 @@ func (l *Ledger) outcome(worker *workers.Worker, o *workpb.Outcome) {
 // batchFailed handles an unsuccessful outcome of an active lease.
 func (l *Ledger) batchFailed(lease *lease, o *workpb.Outcome) {
 	elapsed := o.Elapsed.AsDuration()
-	handedBack := o.Class == plan.ClassReturned || o.Class == plan.ClassCancelled
+	handedBack := o.Class == model.ClassReturned || o.Class == model.ClassCancelled
 	switch {
 	case handedBack && len(o.UnreachableShuffleServers) > 0:
 		l.shuffleServersUnreachable(lease, o)
@@ -117,7 +117,7 @@ func (l *Ledger) batchFailed(lease *lease, o *workpb.Outcome) {
 	case handedBack || lease.readopted:
 		l.end(lease, returned, "")
 	// The worker has lost the output of the only attempt that the batch may make.
-	case o.Class == plan.ClassExpired && lease.batch.runsOnce():
+	case o.Class == model.ClassExpired && lease.batch.runsOnce():
 		l.end(lease, lost, reasonOf(o.Failure))
 	case asksForWiderTypes(o) && lease.restartsJob():
 		l.restartAfter(lease, o, &facts.JobRestarted{Cause: &pb.Failure{Widenings: o.Failure.Widenings}})
@@ -140,8 +140,8 @@ func (ls *lease) whyNotOf(o *workpb.Outcome) string {
 	}
 	// Also accept a shorter range: if a lease is adopted after it has stopped early, it covers only the positions
 	// up to the stop.
-	called := plan.Kept(o.Range, max(o.Stop.GetAt(), o.Stop.GetFailedTo()))
-	if own := ls.batch.rangeOf(); o.Kind == ls.kind && (own == plan.RangeOf(o.Range) || own == plan.RangeOf(called)) {
+	called := model.Kept(o.Range, max(o.Stop.GetAt(), o.Stop.GetFailedTo()))
+	if own := ls.batch.rangeOf(); o.Kind == ls.kind && (own == model.RangeOf(o.Range) || own == model.RangeOf(called)) {
 		return ""
 	}
 	return "its lease was granted for other work"
@@ -149,7 +149,7 @@ func (ls *lease) whyNotOf(o *workpb.Outcome) string {
 
 // whyStale returns why an attempt is out of date, so that it must stop and its result is refused. It returns "" if
 // the attempt is still valid.
-func (l *Ledger) whyStale(f plan.Fence, kind plan.Kind, r plan.Range) string {
+func (l *Ledger) whyStale(f model.Fence, kind model.Kind, r model.Range) string {
 	if f.Log != l.log {
 		return "it belongs to another coordinator's log"
 	}
@@ -171,7 +171,7 @@ func (l *Ledger) whyStale(f plan.Fence, kind plan.Kind, r plan.Range) string {
 // batchDone records a successful attempt. For a lease of KindBisect, it instead splits the batch at the cuts that
 // the worker has found.
 func (l *Ledger) batchDone(lease *lease, worker *workers.Worker, o *workpb.Outcome) {
-	r := plan.RangeOf(o.Range)
+	r := model.RangeOf(o.Range)
 	job := l.jobs[r.Job]
 	stage := job.stageAt(r.Stage)
 	took := o.Elapsed.AsDuration()
@@ -183,29 +183,29 @@ func (l *Ledger) batchDone(lease *lease, worker *workers.Worker, o *workpb.Outco
 		}
 	}
 	// Don't replan in a retry that only adds rows, because the new stages would read all input again.
-	replans := o.Kind == plan.KindProcess && stage.plan.Replans && !job.RetryAdds()
-	if o.Kind != plan.KindPlan && !replans {
+	replans := o.Kind == model.KindProcess && stage.plan.Replans && !job.RetryAdds()
+	if o.Kind != model.KindPlan && !replans {
 		o.Plan = nil
 	}
 	if reason := job.whyFatal(o); reason != "" {
-		fault := &facts.Fault{Class: plan.ClassFatal, Reason: reason, Causes: note.Add(nil, job.tooManyWith(o)), Detail: o.Failure}
+		fault := &facts.Fault{Class: model.ClassFatal, Reason: reason, Causes: note.Add(nil, job.tooManyWith(o)), Detail: o.Failure}
 		if lease != nil {
 			lease.batch.describeIn(fault)
 		}
 		l.endJob(job, state.PhaseFailed, fault)
 		return
 	}
-	if o.Kind == plan.KindPlan {
+	if o.Kind == model.KindPlan {
 		l.takeOverBookmark(job)
 	}
 	switch o.Kind {
-	case plan.KindBisect:
+	case model.KindBisect:
 		job.time.Bisected += took
 		if lease != nil {
 			l.bisected(lease.batch, o)
 		}
 		return
-	case plan.KindDeadLetter:
+	case model.KindDeadLetter:
 		job.time.Bisected += took
 	default:
 		onLink := linkTime(o.LinkWait)
@@ -233,7 +233,7 @@ func (s *stage) queryFault(o *workpb.Outcome) *pb.Note {
 // misspelled looks for misspelled column names when an outcome completes its stage. It returns an error if a
 // completed query uses a column that never appeared in the input. Otherwise it returns nil.
 func (s *stage) misspelled(o *workpb.Outcome) *pb.Note {
-	r := plan.RangeOf(o.Range)
+	r := model.RangeOf(o.Range)
 	durable := s.durable
 	if completes := durable.Done.Size+r.To-r.From == durable.Width && !durable.Growing; !completes || s.job.Before != nil {
 		return nil
@@ -252,17 +252,17 @@ func (s *stage) misspelled(o *workpb.Outcome) *pb.Note {
 // rangeDone logs the range of a successful attempt, and advances its job.
 func (l *Ledger) rangeDone(stage *stage, worker *workers.Worker, o *workpb.Outcome) {
 	job := stage.job
-	r := plan.RangeOf(o.Range)
+	r := model.RangeOf(o.Range)
 	// Fail the job without recording the range as done, so that a retry fails in the same way.
 	if cause := stage.queryFault(o); cause != nil {
-		l.endJob(job, state.PhaseFailed, &facts.Fault{Class: plan.ClassFatal, Reason: cause.Text, Causes: []*pb.Note{cause}})
+		l.endJob(job, state.PhaseFailed, &facts.Fault{Class: model.ClassFatal, Reason: cause.Text, Causes: []*pb.Note{cause}})
 		return
 	}
 	l.cancelRange(stage, r.From, r.To, "the batch is done")
 	stage.free.Cut(r.From, r.To)
 	f := &facts.RangeDone{
 		At: int64(l.now), Kind: o.Kind, Range: o.Range, Output: o.Output, Counters: stage.withRepeats(o), Elapsed: o.Elapsed, Plan: o.Plan,
-		Letters: o.Letters, CallRetries: o.CallRetries, Last: o.Last && (stage.role == roleStream || plan.RepeatOf(stage.plan) != nil),
+		Letters: o.Letters, CallRetries: o.CallRetries, Last: o.Last && (stage.role == roleStream || model.RepeatOf(stage.plan) != nil),
 	}
 	if stage.role == roleStream {
 		l.dropOutputs(stage.durable.Done.List, 0, r.From)
@@ -275,7 +275,7 @@ func (l *Ledger) rangeDone(stage *stage, worker *workers.Worker, o *workpb.Outco
 	if l.now.Sub(job.timeLogged) >= time.Second || stage.mayEndWith(r) {
 		f.Time = l.takeSlotTime(job)
 	}
-	if o.Class == plan.ClassDoneWithSkips {
+	if o.Class == model.ClassDoneWithSkips {
 		f.Skips = o.Failure
 	}
 	if fault := stage.invocationsFault(o); fault != nil {
@@ -300,7 +300,7 @@ func (l *Ledger) rangeDone(stage *stage, worker *workers.Worker, o *workpb.Outco
 }
 
 // mayEndWith reports whether finishing the given range could complete the stage.
-func (s *stage) mayEndWith(r plan.Range) bool {
+func (s *stage) mayEndWith(r model.Range) bool {
 	return s.durable.Done.Size+r.To-r.From == s.durable.Width || s.limited()
 }
 
@@ -313,7 +313,7 @@ func (l *Ledger) replace(by *job) {
 	for _, id := range slices.Sorted(maps.Keys(l.jobs)) {
 		old := l.jobs[id]
 		if id < by.ID && isReplaced(old.Job, by.Settings) {
-			l.endJob(old, state.PhaseCancelled, &facts.Fault{Class: plan.ClassCancelled, Reason: "another job has taken its place"})
+			l.endJob(old, state.PhaseCancelled, &facts.Fault{Class: model.ClassCancelled, Reason: "another job has taken its place"})
 		}
 	}
 }
@@ -321,11 +321,11 @@ func (l *Ledger) replace(by *job) {
 // succeeded updates the speed estimates after a successful attempt, and closes the stage's circuit breaker.
 func (l *Ledger) succeeded(stage *stage, lease *lease, worker *workers.Worker, o *workpb.Outcome) {
 	if lease != nil {
-		stage.pace.learn(worker, plan.Position(o.Range.To-o.Range.From), ownTimeOf(o), linkTime(o.LinkWait))
+		stage.pace.learn(worker, model.Position(o.Range.To-o.Range.From), ownTimeOf(o), linkTime(o.LinkWait))
 		stage.meter.Reported(o)
 		l.meterFetch(stage, worker, o.LinkWait)
 		stage.meter.Done(lease.measured(
-			plan.Position(o.Range.To), o.Counters.GetRecordsIn(), max(ownTimeOf(o)-o.RetryTime.AsDuration(), 0),
+			model.Position(o.Range.To), o.Counters.GetRecordsIn(), max(ownTimeOf(o)-o.RetryTime.AsDuration(), 0),
 		))
 		stage.worked += workTime(o)
 		stage.onSharedLink += min(sharedLinkTime(o.LinkWait), workTime(o))
@@ -341,24 +341,24 @@ func (l *Ledger) succeeded(stage *stage, lease *lease, worker *workers.Worker, o
 // whyFatal returns the reason if an outcome must fail its job although the attempt succeeded. Otherwise it returns
 // "".
 func (j *job) whyFatal(o *workpb.Outcome) string {
-	r := plan.RangeOf(o.Range)
-	if o.Kind == plan.KindPlan {
+	r := model.RangeOf(o.Range)
+	if o.Kind == model.KindPlan {
 		if o.Plan == nil {
 			return "the planner gave no plan"
 		}
-		if err := plan.Check(o.Plan); err != nil {
+		if err := model.Check(o.Plan); err != nil {
 			return "the planner's plan is broken: " + err.Error()
 		}
 		if j.Before != nil && !j.SamePlan(o.Plan) {
 			return "the input has changed since the records were dead-lettered: put it back as it was, or start a new job"
 		}
 	}
-	if o.Kind == plan.KindProcess && o.Plan != nil {
+	if o.Kind == model.KindProcess && o.Plan != nil {
 		if err := j.CheckTail(r.Stage, o.Plan); err != nil {
 			return fmt.Sprintf("the new plan of stage %s is broken: %v", j.StagePlan(r.Stage).Name, err)
 		}
 	}
-	if o.Kind == plan.KindBisect && !cutsInside(o) {
+	if o.Kind == model.KindBisect && !cutsInside(o) {
 		return fmt.Sprintf("a batch can't be cut at %v", o.Cuts)
 	}
 	return j.tooManyWith(o).GetText()
@@ -391,7 +391,7 @@ func cutsInside(o *workpb.Outcome) bool {
 func (l *Ledger) advance(job *job, stage *stage, o *workpb.Outcome) {
 	l.notifyJob(job.ID)
 	durable := stage.durable
-	l.spill(stage, plan.Position(o.Range.From))
+	l.spill(stage, model.Position(o.Range.From))
 	l.deleteDropped(job)
 	if consumer := stage.consumer(); consumer != nil {
 		l.passOn(stage, consumer)
@@ -405,7 +405,7 @@ func (l *Ledger) advance(job *job, stage *stage, o *workpb.Outcome) {
 		// A merge granted by an earlier leader may have replaced an inline group that was being spilled. Restart the
 		// spilling, because the other merges wait for it.
 		if stage.awaitsSpill {
-			delete(stage.spilling, plan.Range{Stage: stage.index, From: plan.Position(o.Range.From)})
+			delete(stage.spilling, model.Range{Stage: stage.index, From: model.Position(o.Range.From)})
 			l.spillInputs(stage)
 		}
 	case stage.role == roleMerge || durable.Complete():
@@ -421,7 +421,7 @@ func (l *Ledger) advance(job *job, stage *stage, o *workpb.Outcome) {
 		return
 	default:
 		l.historyWanted(job)
-		if o.Kind != plan.KindDeadLetter {
+		if o.Kind != model.KindDeadLetter {
 			// This may end the job, so it must come after the outcome is recorded.
 			l.retrySuspects(stage)
 		}

@@ -6,7 +6,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/contract/needs"
 )
@@ -90,7 +90,7 @@ func (l *Ledger) choosePreemption(s *share) (best *preemption) {
 // worker, or nil.
 func (l *Ledger) preemptionOn(worker *workers.Worker, s *share, candidates []*lease) *preemption {
 	for _, q := range s.queues {
-		if q.group.missing(worker).Kind != why.Nothing {
+		if q.group.missing(worker).Kind != placement.Nothing {
 			continue
 		}
 		for _, job := range q.list {
@@ -111,9 +111,9 @@ func (l *Ledger) preemptionOn(worker *workers.Worker, s *share, candidates []*le
 // lacksOnlySlots reports whether a batch could run on a worker if enough slots were free.
 func (l *Ledger) lacksOnlySlots(batch *batch, worker *workers.Worker) bool {
 	switch l.fit(batch, worker).Kind {
-	case why.Busy, why.FewSlots, why.StreamsHoldMemory:
+	case placement.Busy, placement.FewSlots, placement.StreamsHoldMemory:
 		return true
-	case why.Alone:
+	case placement.Alone:
 		return l.now >= l.loads[worker].wholeYieldsUntil
 	}
 	return false

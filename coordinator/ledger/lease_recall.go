@@ -4,7 +4,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
@@ -55,7 +55,7 @@ func (l *Ledger) recallFor(worker, from *workers.Worker) bool {
 		list = list[:len(list)-1]
 	}
 	lease := list[len(list)-1]
-	if !l.mayRecall(lease) || l.now.Sub(lease.granted) < l.cfg.RecallAfter || l.fit(lease.batch, worker).Kind != why.Nothing {
+	if !l.mayRecall(lease) || l.now.Sub(lease.granted) < l.cfg.RecallAfter || l.fit(lease.batch, worker).Kind != placement.Nothing {
 		return false
 	}
 	l.recallLease(lease, "another worker is idle")

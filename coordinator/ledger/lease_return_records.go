@@ -1,7 +1,7 @@
 package ledger
 
 import (
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -17,15 +17,15 @@ func (ls *lease) mayReturnRecords() bool {
 }
 
 // canEndAt reports whether a batch can be shortened to end at the given position.
-func (b *batch) canEndAt(at plan.Position) bool {
+func (b *batch) canEndAt(at model.Position) bool {
 	inside := b.from < at && at < b.to
-	return inside && b.kind == plan.KindProcess && b.stage.mayStop()
+	return inside && b.kind == model.KindProcess && b.stage.mayStop()
 }
 
 // returnRecords shrinks a lease if its worker has given back more of the lease's positions.
 func (l *Ledger) returnRecords(lease *lease, from int64) {
 	batch := lease.batch
-	at := plan.Position(from)
+	at := model.Position(from)
 	if !batch.canEndAt(at) {
 		return
 	}
@@ -43,7 +43,7 @@ func (l *Ledger) returnRecords(lease *lease, from int64) {
 
 // shrink shortens a batch to end at the given position, and frees the rest. Slow records are often adjacent, so the
 // next batches start small again.
-func (l *Ledger) shrink(batch *batch, at plan.Position) {
+func (l *Ledger) shrink(batch *batch, at model.Position) {
 	stage := batch.stage
 	stage.batches.RemoveOverlapping(batch.from, batch.to)
 	stage.batches.Put(batch.from, at, batch)
@@ -61,16 +61,16 @@ func withoutReturned(o *workpb.Outcome) *workpb.Outcome {
 	if o.ReturnedFrom == 0 {
 		return o
 	}
-	kept := plan.Copy(o)
-	kept.Range = plan.Kept(o.Range, o.ReturnedFrom)
+	kept := model.Copy(o)
+	kept.Range = model.Kept(o.Range, o.ReturnedFrom)
 	return kept
 }
 
 // shrinkWaiting handles a lease that has expired although its worker still runs it. It shrinks the lease's batch to
 // the range that the worker still has, so that the lease can be adopted again.
 func (l *Ledger) shrinkWaiting(stage *stage, h *workpb.HeldLease) {
-	r := plan.RangeOf(h.Range)
-	at := plan.Position(h.ReturnedFrom)
+	r := model.RangeOf(h.Range)
+	at := model.Position(h.ReturnedFrom)
 	if x := stage.batches.Get(r.From, r.To); x != nil && x.Value.pending() && x.Value.canEndAt(at) {
 		l.shrink(x.Value, at)
 	}

@@ -4,7 +4,7 @@ import (
 	"cmp"
 	"slices"
 
-	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 )
@@ -73,7 +73,7 @@ func (l *Ledger) canShareSlot(slotOwner *lease, batch *batch) bool {
 		return false
 	}
 	isBarred := l.loads[worker].isBeingEmptied() && l.reservedForOthers(worker, batch)
-	return !isBarred && l.canFinish(batch, worker).Kind == why.Nothing
+	return !isBarred && l.canFinish(batch, worker).Kind == placement.Nothing
 }
 
 // addSlotOwner registers a lease that has a slot, so that slot sharers can share the slot.
@@ -116,7 +116,7 @@ func (l *Ledger) grantSlotSharers() {
 // nextSlotSharer returns a ready or new batch that may run in the slot of the given owner, or nil.
 func (l *Ledger) nextSlotSharer(slotOwner *lease) *batch {
 	stage := slotOwner.batch.stage
-	if l.stageBlocked(stage).Kind != why.Nothing {
+	if l.stageBlocked(stage).Kind != placement.Nothing {
 		return nil
 	}
 	for _, batch := range stage.ready {

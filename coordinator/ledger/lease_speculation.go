@@ -5,8 +5,8 @@ import (
 	"slices"
 	"time"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
@@ -175,11 +175,11 @@ func (l *Ledger) timeSaved(batch *batch, worker *workers.Worker) time.Duration {
 	if !batch.maySpeculate() || lease.worker == worker {
 		return 0
 	}
-	if age := lease.ownTime(l.now); batch.kind == plan.KindPlan && age > l.cfg.Stuck && l.fit(batch, worker).Kind == why.Nothing {
+	if age := lease.ownTime(l.now); batch.kind == model.KindPlan && age > l.cfg.Stuck && l.fit(batch, worker).Kind == placement.Nothing {
 		// Planning has no expected duration, so use the lease's age as the gain.
 		return age
 	}
-	if batch.kind != plan.KindProcess {
+	if batch.kind != model.KindProcess {
 		return 0
 	}
 	left := l.timeLeft(lease)
@@ -195,7 +195,7 @@ func (l *Ledger) timeSaved(batch *batch, worker *workers.Worker) time.Duration {
 	}
 	// Add the link time, because a new attempt would have to fetch the input again.
 	fromStart += batch.estimate(worker) - batch.ownEstimate(worker)
-	if left < speculateEvery || float64(left) < l.cfg.SpeculationFactor*float64(fromStart) || l.fit(batch, worker).Kind != why.Nothing {
+	if left < speculateEvery || float64(left) < l.cfg.SpeculationFactor*float64(fromStart) || l.fit(batch, worker).Kind != placement.Nothing {
 		return 0
 	}
 	return left - fromStart
@@ -230,7 +230,7 @@ func (l *Ledger) timeLeft(lease *lease) time.Duration {
 // estimatePace guesses a stage's pace from a running batch, if there is no measurement yet.
 func (l *Ledger) estimatePace(lease *lease) {
 	batch := lease.batch
-	if batch.kind != plan.KindProcess || batch.stage.pace.mean > 0 {
+	if batch.kind != model.KindProcess || batch.stage.pace.mean > 0 {
 		return
 	}
 	if size := l.bytesOf(batch); lease.read.GetBytes() < size {

@@ -6,7 +6,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/contract/protocol"
 )
@@ -27,7 +27,7 @@ func (l *Ledger) timeout(batch *batch) time.Duration {
 	if batch.stage.endless() || batch.stage.commits() {
 		return limit
 	}
-	if batch.kind == plan.KindPlan {
+	if batch.kind == model.KindPlan {
 		if limit > 0 && batch.stage.job.Incremental() {
 			limit += protocol.SettleTime // the planner may wait for the end of a file's last line
 		}

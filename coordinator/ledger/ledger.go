@@ -6,8 +6,8 @@ import (
 	"slices"
 	"time"
 
-	"github.com/millrace/millrace/coordinator/ledger/internal/slow"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/internal/bottleneck"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
@@ -17,22 +17,22 @@ import (
 type Ledger struct {
 	cfg         Config
 	state       *state.State
-	log         plan.LogID
-	term        plan.Term
-	now         plan.Time
+	log         model.LogID
+	term        model.Term
+	now         model.Time
 	seed        uint64
-	resumedAt   plan.Time     // when the leader last resumed after a suspension
+	resumedAt   model.Time    // when the leader last resumed after a suspension
 	idle        time.Duration // the total idle time of all slots
-	recallAt    plan.Time     // when waiting leases may next be recalled
-	speculateAt plan.Time     // the time of the next search for stragglers
+	recallAt    model.Time    // when waiting leases may next be recalled
+	speculateAt model.Time    // the time of the next search for stragglers
 
 	fleet   *workers.Fleet
 	loads   map[*workers.Worker]*workerLoad
 	crowded []*workers.Worker // the workers that have queued leases, sorted by name
 	woken   []*workers.Worker // the workers that are offered leases at the end of the step
 	newWork bool              // a batch may have become available to any worker
-	awaited map[plan.WorkerID]bool
-	awaitBy plan.Time // when the wait for the previous leader's workers ends
+	awaited map[model.WorkerID]bool
+	awaitBy model.Time // when the wait for the previous leader's workers ends
 	// starts lists the attempts whose start an earlier leader has logged. It is kept until the grace period ends.
 	starts []*facts.RangeStarted
 	pools  []*pool // sorted by plainerFirst
@@ -40,34 +40,34 @@ type Ledger struct {
 	samples []*workers.Worker
 	dead    deadWorkers
 
-	jobs         map[plan.JobID]*job // live jobs
-	past         []pastJob           // the latest ended jobs, the oldest first
+	jobs         map[model.JobID]*job // live jobs
+	past         []pastJob            // the latest ended jobs, the oldest first
 	users        map[string]*user
 	groups       map[string]*group
-	waiting      []*share            // shares with queued jobs
-	candidates   heapOf[*job]        // scratch space for the method turns
-	blaming      map[plan.JobID]bool // the live jobs that have had a failure; see fail_blame.go
-	leases       map[plan.Fence]*lease
+	waiting      []*share             // shares with queued jobs
+	candidates   heapOf[*job]         // scratch space for the method turns
+	blaming      map[model.JobID]bool // the live jobs that have had a failure; see fail_blame.go
+	leases       map[model.Fence]*lease
 	sharingSlots []*stage // the stages whose leases share their slots with slot sharers
 	executing    []*stage // the stages that have executors
-	lastGrant    plan.Time
+	lastGrant    model.Time
 	lastLease    uint64 // the number of the last lease
 
 	// findings holds the reasons why each job's finished stages were slow. An entry is kept until its job is
 	// forgotten.
-	findings map[plan.JobID]slow.Findings
+	findings map[model.JobID]bottleneck.Findings
 
 	// storeFullUntil is the time up to which the store counts as full; see makeRoom.
-	storeFullUntil plan.Time
+	storeFullUntil model.Time
 
 	timers   timers
-	expiry   plan.Time // the time of the next expiryDue
+	expiry   model.Time // the time of the next expiryDue
 	memory   memoryUse
-	readers  map[plan.JobID]int // the number of open readers per job; no entry for 0
-	prunable int                // the number of ended jobs that count toward KeepJobs
+	readers  map[model.JobID]int // the number of open readers per job; no entry for 0
+	prunable int                 // the number of ended jobs that count toward KeepJobs
 	decision Decision
-	initial  Decision   // the facts and orders from New, which the first step returns
-	changed  plan.JobID // the last job whose watchers were notified in this step
+	initial  Decision    // the facts and orders from New, which the first step returns
+	changed  model.JobID // the last job whose watchers were notified in this step
 	totals   Totals
 }
 
@@ -83,27 +83,27 @@ type Decision struct {
 	// when the deferred orders are carried out.
 	Answer *Answer
 	// Wake is the time at which the shell must pass a [Ticked] event to Step, unless another event comes first.
-	Wake plan.Time
+	Wake model.Time
 }
 
 // New returns the ledger for a leader's new term. The argument wall is the wall-clock time at which the term
 // begins. New panics if the term is not higher than all earlier terms.
-func New(cfg Config, s *state.State, log plan.LogID, term plan.Term, wall plan.Time) *Ledger {
+func New(cfg Config, s *state.State, log model.LogID, term model.Term, wall model.Time) *Ledger {
 	if term <= s.Term() {
 		panic(fmt.Sprintf("ledger: term %d is not higher than %d", term, s.Term()))
 	}
 	at := startTime(s, wall)
 	l := &Ledger{
-		cfg: cfg, state: s, log: log, term: term, now: at, expiry: plan.Never,
+		cfg: cfg, state: s, log: log, term: term, now: at, expiry: model.Never,
 		fleet:    workers.New(cfg.Fleet),
 		loads:    map[*workers.Worker]*workerLoad{},
-		awaited:  map[plan.WorkerID]bool{},
+		awaited:  map[model.WorkerID]bool{},
 		awaitBy:  at.Add(cfg.Grace),
-		jobs:     map[plan.JobID]*job{},
+		jobs:     map[model.JobID]*job{},
 		users:    map[string]*user{},
-		leases:   map[plan.Fence]*lease{},
-		findings: map[plan.JobID]slow.Findings{},
-		groups:   map[string]*group{}, blaming: map[plan.JobID]bool{}, memory: newMemoryUse(0), readers: map[plan.JobID]int{},
+		leases:   map[model.Fence]*lease{},
+		findings: map[model.JobID]bottleneck.Findings{},
+		groups:   map[string]*group{}, blaming: map[model.JobID]bool{}, memory: newMemoryUse(0), readers: map[model.JobID]int{},
 	}
 	l.timers.less = timer.before
 	l.candidates.less = l.servedBefore
@@ -150,18 +150,18 @@ func New(cfg Config, s *state.State, log plan.LogID, term plan.Term, wall plan.T
 
 // Now returns the time of the last step. Before the first step, it returns the ledger's start time, which may
 // differ from the wall clock. The shell must compute later times by adding the elapsed time to it.
-func (l *Ledger) Now() plan.Time { return l.now }
+func (l *Ledger) Now() model.Time { return l.now }
 
 // State returns the durable state. The caller must not change it.
 func (l *Ledger) State() *state.State { return l.state }
 
 // HearsWorkers reports whether any worker is attached and sends its heartbeats.
-func (l *Ledger) HearsWorkers(at plan.Time) bool {
+func (l *Ledger) HearsWorkers(at model.Time) bool {
 	return l.fleet.Some(func(worker *workers.Worker) bool { return worker.IsHeard(at) })
 }
 
 // Step handles an event at the given time, with a fresh random seed, and returns what the shell must do.
-func (l *Ledger) Step(at plan.Time, seed uint64, e Event) Decision {
+func (l *Ledger) Step(at model.Time, seed uint64, e Event) Decision {
 	l.begin(at, seed)
 	l.fireTimers()
 	l.handle(e)
@@ -174,7 +174,7 @@ func (l *Ledger) Step(at plan.Time, seed uint64, e Event) Decision {
 	return l.decision
 }
 
-func (l *Ledger) begin(at plan.Time, seed uint64) {
+func (l *Ledger) begin(at model.Time, seed uint64) {
 	clear(l.decision.Orders)
 	clear(l.decision.Deferred)
 	// Reuse the slices, except for Facts, which the log still uses.
@@ -216,13 +216,13 @@ func (l *Ledger) record(f state.Fact) {
 func (l *Ledger) order(o Order)      { l.decision.Orders = append(l.decision.Orders, o) }
 func (l *Ledger) deferOrder(o Order) { l.decision.Deferred = append(l.decision.Deferred, o) }
 
-func (l *Ledger) answer(id plan.JobID, code AnswerCode) {
+func (l *Ledger) answer(id model.JobID, code AnswerCode) {
 	l.decision.Answer = &Answer{Code: code, Job: id}
 }
 
 // notifyJob notifies a job's watchers. Consecutive calls for the same job within a step send only one
 // notification.
-func (l *Ledger) notifyJob(id plan.JobID) {
+func (l *Ledger) notifyJob(id model.JobID) {
 	if l.changed != id {
 		l.changed = id
 		l.deferOrder(Changed{id})

@@ -8,8 +8,8 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/contract/needs"
 	"github.com/millrace/millrace/internal/contract/protocol"
@@ -39,16 +39,16 @@ type pool struct {
 	workers  []string          // the workers that were attached at the last report, sorted
 	sample   *workers.Worker   // the pool's most recently attached worker, which may have left; or nil
 	life     time.Duration     // the longest lifetime of the pool's workers
-	since    plan.Time         // the time of the pool's first report
-	expires  plan.Time
+	since    model.Time        // the time of the pool's first report
+	expires  model.Time
 	// shortSince is the time since which the pool has had too few workers. It is reset whenever one of its workers
 	// attaches, and is Never if the pool has enough workers.
-	shortSince plan.Time
+	shortSince model.Time
 	toReplace  string // see workerToReplace; as of the pool's last report
 }
 
 func (l *Ledger) newPool(report *pb.Pool, labels map[string]string) *pool {
-	p := &pool{Pool: report, labels: labels, shortSince: plan.Never}
+	p := &pool{Pool: report, labels: labels, shortSince: model.Never}
 	for _, worker := range l.samples {
 		if needs.Includes(worker.Labels, labels) {
 			p.sample = worker
@@ -60,7 +60,7 @@ func (l *Ledger) newPool(report *pb.Pool, labels map[string]string) *pool {
 
 // stalled reports whether the pool has lacked workers for a long time, for example because they wait in a cluster
 // manager's queue or fail to start.
-func (p *pool) stalled(at plan.Time) bool { return at >= p.shortSince.Add(stallAfter) }
+func (p *pool) stalled(at model.Time) bool { return at >= p.shortSince.Add(stallAfter) }
 
 // poolNamed returns a pool, or nil.
 func (l *Ledger) poolNamed(name string) *pool {
@@ -78,7 +78,7 @@ func (l *Ledger) poolOf(worker *workers.Worker) *pool {
 // Pools returns the last report of each pool, with the pool's bad hosts added. The list is sorted by pool name.
 func (l *Ledger) Pools() (list []*pb.Pool) {
 	for _, p := range l.pools {
-		report := plan.Copy(p.Pool)
+		report := model.Copy(p.Pool)
 		report.BadHosts = l.badHosts(p)
 		list = append(list, report)
 	}
@@ -119,7 +119,7 @@ func (l *Ledger) poolReported(e PoolReported) AnswerCode {
 		l.schedule(l.now.Add(reportLasts), func() { l.poolDue(p) })
 	}
 	requested := p.Requested
-	p.Pool = plan.Copy(e.Pool)
+	p.Pool = model.Copy(e.Pool)
 	if p.Min != requested.GetMin() || p.Max != requested.GetMax() {
 		p.Requested = requested
 	}
@@ -136,7 +136,7 @@ func (l *Ledger) poolReported(e PoolReported) AnswerCode {
 	p.Wanted = min(max(uint32(wanted), p.Min), p.Max)
 	p.shortSince = min(p.shortSince, l.now)
 	if p.Attached >= p.Wanted {
-		p.shortSince = plan.Never
+		p.shortSince = model.Never
 	}
 	return AnswerOK
 }
@@ -190,7 +190,7 @@ func (l *Ledger) takeSample(worker *workers.Worker) {
 	if p := l.poolOf(worker); p != nil {
 		p.sample = worker
 		p.life = max(p.life, worker.Life)
-		p.shortSince = plan.Never
+		p.shortSince = model.Never
 	}
 }
 
@@ -230,13 +230,13 @@ func (l *Ledger) newWorker(p *pool, stage *stage) *workers.Worker {
 	return worker
 }
 
-// poolUnfit returns why a pool's new workers could not run a batch, or why.Nothing. A failure on one worker
+// poolUnfit returns why a pool's new workers could not run a batch, or placement.Nothing. A failure on one worker
 // usually disqualifies the whole pool. It doesn't if another of the pool's workers is running a batch of the job,
 // or if the pool can still try another host.
-func (l *Ledger) poolUnfit(p *pool, batch *batch) why.Reason {
+func (l *Ledger) poolUnfit(p *pool, batch *batch) placement.Reason {
 	runsThere := func(lease *lease) bool { return lease.started && l.poolOf(lease.worker) == p }
 	if x := l.ineligibilityOf(p, batch); x != nil && !slices.ContainsFunc(l.leasesOf(batch.stage.job), runsThere) {
-		return why.Reason{Kind: why.Ineligible, Name: cmp.Or(x.reason, "one has failed")}
+		return placement.Reason{Kind: placement.Ineligible, Name: cmp.Or(x.reason, "one has failed")}
 	}
 	return l.canFinish(batch, l.newWorker(p, batch.stage))
 }
@@ -245,7 +245,7 @@ func (l *Ledger) poolUnfit(p *pool, batch *batch) why.Reason {
 // has shown an ineligibility, the pool may first try another.
 func (l *Ledger) ineligibilityOf(p *pool, batch *batch) *ineligibility {
 	all := slices.DeleteFunc(slices.Concat(batch.stage.ineligibilities, batch.ineligibilities), func(x ineligibility) bool {
-		return !plan.OfWorker(x.class)
+		return !model.OfWorker(x.class)
 	})
 	i := slices.IndexFunc(all, func(x ineligibility) bool { return x.pool == p })
 	if i < 0 {
@@ -273,7 +273,7 @@ func (l *Ledger) acquitPool(stage *stage, worker *workers.Worker) {
 // has already failed.
 func (l *Ledger) fitPool(batch *batch) *pool {
 	for _, p := range l.pools {
-		if l.ineligibilityOf(p, batch) == nil && l.poolUnfit(p, batch).Kind == why.Nothing {
+		if l.ineligibilityOf(p, batch) == nil && l.poolUnfit(p, batch).Kind == placement.Nothing {
 			return p
 		}
 	}
@@ -283,7 +283,7 @@ func (l *Ledger) fitPool(batch *batch) *pool {
 // expectedSlots returns how many batches of a stage the pools could run at once.
 func (l *Ledger) expectedSlots(stage *stage) (n int) {
 	for _, p := range l.pools {
-		if worker := l.newWorker(p, stage); stage.group.missing(worker).Kind == why.Nothing {
+		if worker := l.newWorker(p, stage); stage.group.missing(worker).Kind == placement.Nothing {
 			n += int(p.Max) * min(stage.group.leasesAtOnce(worker), maxExpectedSlots)
 		}
 	}
@@ -292,13 +292,13 @@ func (l *Ledger) expectedSlots(stage *stage) (n int) {
 
 // explainPools describes the state of the pools that could run a batch. If no pool could run it, the result says
 // why.
-func (l *Ledger) explainPools(batch *batch) []why.Reason {
-	var fit, unfit []why.Reason
+func (l *Ledger) explainPools(batch *batch) []placement.Reason {
+	var fit, unfit []placement.Reason
 	for _, p := range l.pools {
-		if r := l.poolUnfit(p, batch); r.Kind == why.Nothing {
-			fit = append(fit, why.PoolState(p.Pool))
+		if r := l.poolUnfit(p, batch); r.Kind == placement.Nothing {
+			fit = append(fit, placement.PoolState(p.Pool))
 		} else {
-			unfit = append(unfit, why.PoolUnfit(p.Name, r))
+			unfit = append(unfit, placement.PoolUnfit(p.Name, r))
 		}
 	}
 	if len(fit) > 0 {

@@ -5,8 +5,8 @@ import (
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
@@ -49,7 +49,7 @@ func (l *Ledger) badHosts(p *pool) (list []*pb.BadHost) {
 		}
 	}
 	for _, name := range p.workers {
-		if worker := l.fleet.Get(plan.WorkerID(name)); worker != nil && worker.DiskFull {
+		if worker := l.fleet.Get(model.WorkerID(name)); worker != nil && worker.DiskFull {
 			add(worker.Host, "its disk is full")
 		}
 	}
@@ -60,7 +60,7 @@ func (l *Ledger) badHosts(p *pool) (list []*pb.BadHost) {
 // already, only that worker counts, because the pool may be unable to start more.
 func (l *Ledger) mayBringOther(p *pool, host string) bool {
 	staysElsewhere := func(name string) bool {
-		worker := l.fleet.Get(plan.WorkerID(name))
+		worker := l.fleet.Get(model.WorkerID(name))
 		stays := worker != nil && worker.Attached && !worker.Draining
 		return stays && worker.Host != host
 	}
@@ -75,8 +75,8 @@ func (l *Ledger) workerToReplace(p *pool, batch *batch) (idle string) {
 		return ""
 	}
 	for _, name := range p.workers {
-		worker := l.fleet.Get(plan.WorkerID(name))
-		if worker == nil || worker.Draining || l.canRun(batch, worker).Kind == why.Nothing {
+		worker := l.fleet.Get(model.WorkerID(name))
+		if worker == nil || worker.Draining || l.canRun(batch, worker).Kind == placement.Nothing {
 			return ""
 		}
 		if worker.Leases == 0 && idle == "" {

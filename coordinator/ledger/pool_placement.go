@@ -6,8 +6,8 @@ import (
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/contract/needs"
 )
@@ -21,10 +21,10 @@ const (
 	maxRefusals = 50_000
 )
 
-// placement is a dry run of scheduling, which counts the workers that the jobs need. It assigns each wanted lease
+// capacityPlan is a dry run of scheduling, which counts the workers that the jobs need. It assigns each wanted lease
 // to the worker that already runs it, to an attached worker with room, or to a new worker from a pool. So a lease
 // is counted only once, even if several kinds of workers could run it.
-type placement struct {
+type capacityPlan struct {
 	l         *Ledger
 	attached  map[*workers.Worker]*bin
 	open      map[*group][]*bin // the ready workers of each group that may still have room
@@ -50,15 +50,15 @@ type growth struct {
 
 // Wanted returns how many slots and workers of the given kind the jobs could use, ignoring the pools' limits. A
 // worker is of that kind if it has the kind's labels. The kind may be nil.
-func (l *Ledger) Wanted(kind *pb.WorkerKind, at plan.Time) (slots, count int) {
+func (l *Ledger) Wanted(kind *pb.WorkerKind, at model.Time) (slots, count int) {
 	rest := l.newPool(&pb.Pool{Kind: kind, Max: math.MaxInt32}, kind.GetLabels())
 	return l.place(append(slices.Clip(l.pools), rest), nil, max(at, l.now)).count(rest.labels)
 }
 
 // place computes a placement for the wanted leases of all jobs. It skips pools that currently fail to start
 // workers, except for the pool that is asking.
-func (l *Ledger) place(pools []*pool, asking *pool, at plan.Time) *placement {
-	m := &placement{
+func (l *Ledger) place(pools []*pool, asking *pool, at model.Time) *capacityPlan {
+	m := &capacityPlan{
 		l:         l,
 		attached:  map[*workers.Worker]*bin{},
 		open:      map[*group][]*bin{},
@@ -96,7 +96,7 @@ func (l *Ledger) place(pools []*pool, asking *pool, at plan.Time) *placement {
 
 // keep assigns running leases to their current workers, oldest first, up to the given maximum. It returns the
 // number of leases that it has assigned.
-func (m *placement) keep(running []*lease, most int) (n int) {
+func (m *capacityPlan) keep(running []*lease, most int) (n int) {
 	slices.SortStableFunc(running, func(a, b *lease) int { return cmp.Compare(a.began, b.began) })
 	for _, lease := range running {
 		if b, stage := m.attached[lease.worker], lease.batch.stage; b != nil && n < most {
@@ -110,7 +110,7 @@ func (m *placement) keep(running []*lease, most int) (n int) {
 }
 
 // add places n more leases of a stage, as far as its user's quota and the pools allow.
-func (m *placement) add(stage *stage, n int) {
+func (m *capacityPlan) add(stage *stage, n int) {
 	u := stage.job.user
 	each := stage.group.estimateSlotsPerLease()
 	if u.quota > 0 {
@@ -126,7 +126,7 @@ func (m *placement) add(stage *stage, n int) {
 
 // fillAttached places up to n leases with the same needs as the batch on attached workers. It returns how many leases
 // remain unplaced.
-func (m *placement) fillAttached(batch *batch, n int) int {
+func (m *capacityPlan) fillAttached(batch *batch, n int) int {
 	stage := batch.stage
 	open, known := m.open[stage.group]
 	if !known {
@@ -141,7 +141,7 @@ func (m *placement) fillAttached(batch *batch, n int) int {
 	}
 	full := 0
 	for i := 0; i < len(open) && n > 0; i++ {
-		if m.l.canFinish(batch, open[i].worker).Kind == why.Nothing {
+		if m.l.canFinish(batch, open[i].worker).Kind == placement.Nothing {
 			n -= open[i].take(stage, n)
 		} else {
 			m.refusals++
@@ -160,9 +160,9 @@ func (m *placement) fillAttached(batch *batch, n int) int {
 
 // grow places up to n leases with the same needs as the batch on new workers of a pool. It returns how many leases remain
 // unplaced.
-func (m *placement) grow(g *growth, batch *batch, n int) int {
+func (m *capacityPlan) grow(g *growth, batch *batch, n int) int {
 	stage := batch.stage
-	if m.l.poolUnfit(g.pool, batch).Kind != why.Nothing {
+	if m.l.poolUnfit(g.pool, batch).Kind != placement.Nothing {
 		return n
 	}
 	if m.toReplace[g.pool] == "" {
@@ -200,7 +200,7 @@ func (b *bin) take(stage *stage, n int) int {
 // count returns how many slots and workers with the given labels the placement needs. If it needs new workers, the
 // result includes all attached workers, even unused ones. An attached worker is then unused only because it can't
 // do the work, for example because it is cordoned.
-func (m *placement) count(labels map[string]string) (slots, count int) {
+func (m *capacityPlan) count(labels map[string]string) (slots, count int) {
 	attached := 0
 	used := 0
 	added := 0

@@ -4,7 +4,7 @@ import (
 	"cmp"
 	"slices"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
@@ -16,7 +16,7 @@ import (
 // poolScaled remembers the range that a pool should adopt.
 func (l *Ledger) poolScaled(e PoolScaled) {
 	if p := l.poolNamed(e.Pool); p != nil {
-		p.Requested = plan.Copy(e.Range)
+		p.Requested = model.Copy(e.Range)
 	}
 }
 
@@ -29,7 +29,7 @@ func (l *Ledger) excessWorkers(p *pool) (names []string) {
 	}
 	var staying []*workers.Worker
 	for _, name := range p.workers {
-		if worker := l.fleet.Get(plan.WorkerID(name)); worker != nil && !worker.Draining {
+		if worker := l.fleet.Get(model.WorkerID(name)); worker != nil && !worker.Draining {
 			staying = append(staying, worker)
 		}
 	}

@@ -5,8 +5,8 @@ import (
 	"math"
 	"time"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 )
 
 // This file computes how many leases a job wants at once. pool_placement.go converts that number into a number of
@@ -23,15 +23,15 @@ const (
 // activity summarizes a stage's unfinished batches. A batch counts once, even if it also has a speculative
 // attempt.
 type activity struct {
-	running   []*lease      // the leases that have a slot
-	long      int           // running batches that are older than worthASlot
-	costly    int           // running batches older than worthASlot, not counting shared-link time
-	waiting   int           // batches that wait at the coordinator, or at a busy worker
-	age       time.Duration // total age of the running batches, without the time on a shared link
-	positions plan.Position // total positions of the running batches
+	running   []*lease       // the leases that have a slot
+	long      int            // running batches that are older than worthASlot
+	costly    int            // running batches older than worthASlot, not counting shared-link time
+	waiting   int            // batches that wait at the coordinator, or at a busy worker
+	age       time.Duration  // total age of the running batches, without the time on a shared link
+	positions model.Position // total positions of the running batches
 }
 
-func (l *Ledger) activityOf(stage *stage, at plan.Time) (a activity) {
+func (l *Ledger) activityOf(stage *stage, at model.Time) (a activity) {
 	last := l.readable(stage)
 	for _, span := range stage.batches.List {
 		switch batch, lease := span.Value, span.Value.lease; {
@@ -58,7 +58,7 @@ func (l *Ledger) activityOf(stage *stage, at plan.Time) (a activity) {
 }
 
 // age returns how long a lease has been running.
-func (ls *lease) age(at plan.Time) time.Duration {
+func (ls *lease) age(at model.Time) time.Duration {
 	return at.Sub(cmp.Or(ls.began, ls.granted))
 }
 
@@ -72,7 +72,7 @@ type want struct {
 // wantsOf returns how many leases each of a job's open stages wants. The argument most limits the total, and older
 // stages are served first. A stage wants no leases if it waits behind short batches, because it will soon get
 // their slots.
-func (l *Ledger) wantsOf(job *job, most int, at plan.Time) (wants []want) {
+func (l *Ledger) wantsOf(job *job, most int, at model.Time) (wants []want) {
 	long := 0
 	given := 0
 	for i, stage := range job.openStages {
@@ -99,14 +99,14 @@ func (l *Ledger) wantsOf(job *job, most int, at plan.Time) (wants []want) {
 
 // leasesWanted returns how many batches of a stage should run at once. The result is limited by the argument most,
 // but is never less than the number of long batches that are already running.
-func (l *Ledger) leasesWanted(stage *stage, a activity, most int, at plan.Time) int {
+func (l *Ledger) leasesWanted(stage *stage, a activity, most int, at model.Time) int {
 	job := stage.job
 	switch {
 	case job.Uploading, job.Paused, l.earlierOf(job) != nil, at < job.Submitted.Add(job.Settings.Delay.AsDuration()):
 		return len(a.running)
 	case stage.role == roleStream:
 		return min(1+l.executorsWanted(stage), most)
-	case stage.plan == nil || stage.breaker.until > 0 || l.awaitsRoom(stage).Kind != why.Nothing:
+	case stage.plan == nil || stage.breaker.until > 0 || l.awaitsRoom(stage).Kind != placement.Nothing:
 		return max(a.long, 1)
 	}
 	useful := min(l.leasesForWork(stage, a, at), stage.leasesForRate(a), float64(most))
@@ -133,7 +133,7 @@ func (l *Ledger) countUncut(stage *stage, most int) (n int) {
 // leasesForWork returns how many slots a job's remaining work justifies: that work divided by the time that each
 // slot should work. There is no estimate of the work until a batch of the stage has finished. Until then, one
 // long-running batch is taken as evidence that every batch is worth a slot.
-func (l *Ledger) leasesForWork(stage *stage, a activity, at plan.Time) float64 {
+func (l *Ledger) leasesForWork(stage *stage, a activity, at model.Time) float64 {
 	switch {
 	case stage.runsSteps() && stage.durable.Done.Size > 0:
 		return stage.secondsLeft(a) / l.timePerSlot(stage, at).Seconds()
@@ -171,8 +171,8 @@ func (s *stage) secondsLeft(a activity) float64 {
 
 // timePerSlot returns how long each slot should work on a job. If the job has a FinishBy deadline, this is the
 // duration of as many whole batches as can finish before that deadline.
-func (l *Ledger) timePerSlot(stage *stage, at plan.Time) time.Duration {
-	by := plan.Time(stage.job.Settings.FinishBy)
+func (l *Ledger) timePerSlot(stage *stage, at model.Time) time.Duration {
+	by := model.Time(stage.job.Settings.FinishBy)
 	began := stage.job.Began()
 	if by == 0 {
 		return worthASlot

@@ -10,7 +10,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -52,7 +52,7 @@ func (p *loop) do(format string, values ...any) {
 }
 
 func (p *loop) step(e ledger.Event) {
-	for _, o := range p.h.l.Step(plan.Time(p.now)*plan.Time(time.Second), 1, e).Orders {
+	for _, o := range p.h.l.Step(model.Time(p.now)*model.Time(time.Second), 1, e).Orders {
 		if g, is := o.(ledger.Grant); is {
 			w := p.workers[slices.IndexFunc(p.workers, func(w *loopWorker) bool { return w.name == string(g.Worker) })]
 			w.lease, w.since, p.h.leases[w.name] = g.Lease, p.now, g.Lease
@@ -78,7 +78,7 @@ func (p *loop) work(w *loopWorker) {
 		p.do("credit %s 1", w.name)
 	case w.lease != nil && age >= p.takes(w.lease):
 		result := "done %s %[1]s took=%ds output=/out bytes=8000000"
-		if w.lease.Kind == plan.KindPlan {
+		if w.lease.Kind == model.KindPlan {
 			result = "plan %s %[1]s took=%ds requires=command:x " + p.plan
 		}
 		w.lease, w.since = nil, p.now

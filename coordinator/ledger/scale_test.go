@@ -10,7 +10,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
@@ -28,8 +28,8 @@ var gpu = map[string]string{"gpu": "yes"}
 // cluster drives a ledger with simulated workers, which finish their leases in order.
 type cluster struct {
 	ledger  *ledger.Ledger
-	now     plan.Time
-	workers []plan.WorkerID
+	now     model.Time
+	workers []model.WorkerID
 	granted []ledger.Grant
 	ended   int
 	batches int64 // the number of batches in each job
@@ -40,7 +40,7 @@ type cluster struct {
 func newCluster(size, withGPU int) *cluster {
 	c := &cluster{ledger: ledger.New(ledger.DefaultConfig(), state.New(), 1, 1, 0), batches: jobBatches}
 	for i := range size {
-		hello := workers.Hello{Worker: plan.WorkerID(fmt.Sprint("w", i)), Session: 1, Slots: workerSlots}
+		hello := workers.Hello{Worker: model.WorkerID(fmt.Sprint("w", i)), Session: 1, Slots: workerSlots}
 		if i < withGPU {
 			hello.Labels = gpu
 		}
@@ -77,15 +77,15 @@ func (c *cluster) finish(flaky bool) {
 	g := c.granted[0]
 	c.granted = c.granted[1:]
 	x := g.Lease
-	o := &workpb.Outcome{Fence: x.Fence, Kind: x.Kind, Range: x.Range, Class: plan.ClassDone, Elapsed: durationpb.New(batchTime)}
+	o := &workpb.Outcome{Fence: x.Fence, Kind: x.Kind, Range: x.Range, Class: model.ClassDone, Elapsed: durationpb.New(batchTime)}
 	switch {
-	case x.Kind == plan.KindPlan:
+	case x.Kind == model.KindPlan:
 		o.Plan = &workpb.Plan{
 			Fragments: []*workpb.Fragment{{Unit: workpb.Unit_UNIT_RECORDS, Extent: c.batches}},
 			Stages:    []*workpb.StagePlan{{Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1}}},
 		}
 	case flaky && x.Attempt == 1 && x.Range.From == int64(x.Range.Job%jobBatches):
-		o.Class = plan.ClassRetryable
+		o.Class = model.ClassRetryable
 	}
 	c.step(ledger.OutcomesReported{Worker: g.Worker, Session: 1, Outcomes: []*workpb.Outcome{o}})
 	c.step(ledger.CreditGranted{Worker: g.Worker, Session: 1, Leases: 1, Ahead: batchTime / 100})
@@ -169,7 +169,7 @@ func BenchmarkPoolReport(b *testing.B) {
 				c.finish(false)
 			}
 			for i := range size.workers {
-				c.step(ledger.WorkerAttached{Hello: workers.Hello{Worker: plan.WorkerID(fmt.Sprint("p", i)), Session: 1, Slots: workerSlots, TimeLeft: size.left}})
+				c.step(ledger.WorkerAttached{Hello: workers.Hello{Worker: model.WorkerID(fmt.Sprint("p", i)), Session: 1, Slots: workerSlots, TimeLeft: size.left}})
 			}
 			c.now = c.now.Add(9 * time.Second)
 			start := cpuTime(b)

@@ -14,7 +14,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/contract/jobspec"
@@ -37,19 +37,19 @@ type harness struct {
 	replica *state.State // the state of a replica that applies all facts
 	logged  []byte       // a snapshot of the state when the log stalled, or nil
 	durable uint64       // the number of facts in that snapshot
-	log     plan.LogID
-	term    plan.Term
-	at      plan.Time
+	log     model.LogID
+	term    model.Term
+	at      model.Time
 	seed    uint64
 	// leases is keyed by "job/batch#attempt". A batch's latest lease is also stored under "job/batch".
 	leases  map[string]*workpb.Lease
-	session map[plan.WorkerID]plan.SessionID
+	session map[model.WorkerID]model.SessionID
 	output  []string
 	wakes   bool // whether to print the wake times
 }
 
 func newHarness(t *testing.T) *harness {
-	h := &harness{t: t, log: 1, cfg: ledger.DefaultConfig(), leases: map[string]*workpb.Lease{}, session: map[plan.WorkerID]plan.SessionID{}}
+	h := &harness{t: t, log: 1, cfg: ledger.DefaultConfig(), leases: map[string]*workpb.Lease{}, session: map[model.WorkerID]model.SessionID{}}
 	// Turn off the detection of suspended leaders, because scripts skip ahead in time without ticks.
 	h.cfg.StandStill = 0
 	h.begin(state.New())
@@ -95,7 +95,7 @@ func (h *harness) step(e ledger.Event) {
 			h.output = append(h.output, s)
 		}
 	}
-	if h.wakes && d.Wake != plan.Never {
+	if h.wakes && d.Wake != model.Never {
 		h.output = append(h.output, fmt.Sprintf("wake at %v", time.Duration(d.Wake)))
 	}
 }
@@ -145,7 +145,7 @@ func (h *harness) run(line string) []string {
 	if err != nil {
 		h.t.Fatalf("%q: %v", line, err)
 	}
-	h.at, h.output = max(h.at, plan.Time(d)), nil
+	h.at, h.output = max(h.at, model.Time(d)), nil
 	a := parse(words[1:])
 	switch a.verb {
 	case "config":
@@ -307,16 +307,16 @@ func (h *harness) configure(a args) {
 	h.begin(state.New())
 }
 
-func (h *harness) job(a args) plan.JobID {
+func (h *harness) job(a args) model.JobID {
 	n, err := strconv.ParseUint(a.positional[0], 10, 64)
 	if err != nil {
 		h.t.Fatalf("%s %v: %v", a.verb, a.positional, err)
 	}
-	return plan.JobID(n)
+	return model.JobID(n)
 }
 
-func (h *harness) worker(a args) (plan.WorkerID, plan.SessionID) {
-	w := plan.WorkerID(a.positional[0])
+func (h *harness) worker(a args) (model.WorkerID, model.SessionID) {
+	w := model.WorkerID(a.positional[0])
 	return w, h.session[w]
 }
 
@@ -358,11 +358,11 @@ func (h *harness) event(a args) ledger.Event {
 	case "close":
 		return ledger.ReaderClosed{Job: h.job(a)}
 	case "sent":
-		return ledger.ResultSent{Job: h.job(a), To: plan.Position(a.num("to"))}
+		return ledger.ResultSent{Job: h.job(a), To: model.Position(a.num("to"))}
 	case "consume":
-		return ledger.ResultConsumed{Job: h.job(a), To: plan.Position(a.num("to"))}
+		return ledger.ResultConsumed{Job: h.job(a), To: model.Position(a.num("to"))}
 	case "spilled":
-		r := plan.Range{Job: h.job(a), Stage: int(a.num("stage")), From: plan.Position(a.num("from")), To: plan.Position(a.num("to"))}
+		r := model.Range{Job: h.job(a), Stage: int(a.num("stage")), From: model.Position(a.num("from")), To: model.Position(a.num("to"))}
 		return ledger.OutputSpilled{Range: r, Object: a.named["as"], Data: []byte(cmp.Or(a.named["of"], string(h.l.State().Job(r.Job).Inline(r))))}
 	case "cordon", "uncordon":
 		return ledger.WorkersCordoned{Workers: workerIDs(a.positional), Cordoned: a.verb == "cordon"}
@@ -376,9 +376,9 @@ func (h *harness) event(a args) ledger.Event {
 	return h.workerEvent(a)
 }
 
-func workerIDs(names []string) (list []plan.WorkerID) {
+func workerIDs(names []string) (list []model.WorkerID) {
 	for _, n := range names {
-		list = append(list, plan.WorkerID(n))
+		list = append(list, model.WorkerID(n))
 	}
 	return list
 }
@@ -396,7 +396,7 @@ func (h *harness) workerEvent(a args) ledger.Event {
 		n, _ := strconv.Atoi(a.positional[1])
 		return ledger.CreditGranted{Worker: w, Session: s, Leases: n, Ahead: a.time("ahead")}
 	case "permits":
-		return ledger.PermitsAsked{Worker: w, Session: s, Job: plan.JobID(a.num("job")), Step: uint32(a.num("step")), Calls: int(a.num("calls"))}
+		return ledger.PermitsAsked{Worker: w, Session: s, Job: model.JobID(a.num("job")), Step: uint32(a.num("step")), Calls: int(a.num("calls"))}
 	case "beat":
 		e := ledger.Heartbeat{Worker: w, Session: s, Sequence: h.seed, DiskFull: a.has("full"), RefusesCopies: a.has("refuses")}
 		for _, name := range a.list("runs") {
@@ -418,7 +418,7 @@ func (h *harness) workerEvent(a args) ledger.Event {
 	case "drain":
 		return ledger.WorkerDraining{Worker: w, Session: s}
 	case "migrated":
-		return ledger.Migrated{Worker: w, Session: s, Job: plan.JobID(a.num("job"))}
+		return ledger.Migrated{Worker: w, Session: s, Job: model.JobID(a.num("job"))}
 	case "report": // several outcomes in one message, each as VERB:LEASE
 		e := ledger.OutcomesReported{Worker: w, Session: s}
 		for _, word := range a.positional[1:] {
@@ -464,12 +464,12 @@ func (h *harness) submitted(a args) ledger.JobSubmitted {
 		FirstStepNeeds: needs.Sum{CPUs: int(a.num("cpus")), MemoryBytes: a.num("step-mib") << 20},
 		Key:            a.named["key"], TemporaryKey: a.has("temporary"), Spec: []byte(a.named["spec"]), PlanOnly: a.has("plan-only"), Uploads: []byte(a.named["uploads"]),
 		Settings: &facts.Settings{
-			Priority: int32(a.num("priority")), Weight: weight, Delay: plan.Limit(a.time("delay")),
+			Priority: int32(a.num("priority")), Weight: weight, Delay: model.Limit(a.time("delay")),
 			MaxAttempts: uint32(a.num("attempts")), MaxBad: &facts.Allowance{Records: uint64(a.num("bad")), Share: float64(a.num("share")) / 100},
 			Labels: labels(a.list("labels")), Requires: a.list("requires"),
-			User: a.named["user"], Once: a.has("once"), RetainBytes: a.num("retain"), Speculate: speculate(a.has("speculate"), a.has("no-speculate")), KeepFor: plan.Limit(a.time("for")),
+			User: a.named["user"], Once: a.has("once"), RetainBytes: a.num("retain"), Speculate: speculate(a.has("speculate"), a.has("no-speculate")), KeepFor: model.Limit(a.time("for")),
 			Limits: &pb.Limits{
-				Deadline: plan.Limit(a.time("deadline")), BatchTimeout: plan.Limit(a.time("timeout")), MaxMemoryBytes: a.num("mib") << 20,
+				Deadline: model.Limit(a.time("deadline")), BatchTimeout: model.Limit(a.time("timeout")), MaxMemoryBytes: a.num("mib") << 20,
 				RetryBudget: uint64(a.num("budget")), Concurrency: uint32(a.num("limit")), Rate: rateOf(a.named["rate"]),
 			},
 			Identity: identityOf(a), StepLimits: stepLimits,
@@ -484,7 +484,7 @@ func (h *harness) attached(a args) ledger.Event {
 	h.session[w]++
 	session := h.session[w]
 	if a.named["session"] != "" {
-		session = plan.SessionID(a.num("session"))
+		session = model.SessionID(a.num("session"))
 	}
 	e := ledger.WorkerAttached{Hello: workers.Hello{
 		Worker: w, Session: session, Incarnation: uint64(a.num("inc")), Slots: int(max(a.num("slots"), 1)),
@@ -509,10 +509,10 @@ func (h *harness) attached(a args) ledger.Event {
 	return e
 }
 
-var classes = map[string]plan.Class{
-	"output-lost": plan.ClassExpired, "plan": plan.ClassDone, "done": plan.ClassDone, "skip": plan.ClassDoneWithSkips,
-	"retryable": plan.ClassRetryable, "fatal": plan.ClassFatal, "memory": plan.ClassKilledMemory, "diskfull": plan.ClassDiskFull, "unavailable": plan.ClassUnavailable,
-	"missing": plan.ClassInputMissing, "ineligible": plan.ClassIneligible, "broken": plan.ClassBadData, "bisected": plan.ClassDone, "dead-lettered": plan.ClassDone, "killed": plan.ClassKilledTime, "return": plan.ClassReturned, "stopped": plan.ClassCancelled,
+var classes = map[string]model.Class{
+	"output-lost": model.ClassExpired, "plan": model.ClassDone, "done": model.ClassDone, "skip": model.ClassDoneWithSkips,
+	"retryable": model.ClassRetryable, "fatal": model.ClassFatal, "memory": model.ClassKilledMemory, "diskfull": model.ClassDiskFull, "unavailable": model.ClassUnavailable,
+	"missing": model.ClassInputMissing, "ineligible": model.ClassIneligible, "broken": model.ClassBadData, "bisected": model.ClassDone, "dead-lettered": model.ClassDone, "killed": model.ClassKilledTime, "return": model.ClassReturned, "stopped": model.ClassCancelled,
 }
 
 func (h *harness) outcome(a args, name string) *workpb.Outcome {
@@ -577,12 +577,12 @@ func (h *harness) outcome(a args, name string) *workpb.Outcome {
 	case o.Stop != nil:
 		o.Stop.Call, o.Stop.Failure.BadRecords = call, []*pb.BadRecord{{Record: call.Name, Reason: call.Error}}
 	case o.Failure != nil:
-		o.Class, o.Failure.BadRecords = plan.ClassDoneWithSkips, []*pb.BadRecord{{Record: call.Name, Reason: call.Error}}
+		o.Class, o.Failure.BadRecords = model.ClassDoneWithSkips, []*pb.BadRecord{{Record: call.Name, Reason: call.Error}}
 	default:
 		o.Calls = []*pb.Item{call}
 	}
 	o.Last = a.has("last")
-	o.Loading = plan.Limit(a.time("loading"))
+	o.Loading = model.Limit(a.time("loading"))
 	if value := a.named["letters"]; value != "" {
 		o.Letters = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Count: 1, Records: max(a.num("skipped"), 1), Data: []byte(value)}
 		if strings.HasPrefix(value, "/") {

@@ -7,8 +7,8 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/cut"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/batching"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -36,17 +36,17 @@ func (s *stage) sizedByCalls() bool {
 }
 
 // urgency returns how urgently the stage's results are wanted.
-func (s *stage) urgency() cut.Urgency {
+func (s *stage) urgency() batching.Urgency {
 	switch {
 	case !s.job.Unordered(s.job.PipelineEnd(s.index)):
-		return cut.NoUrgency
+		return batching.NoUrgency
 	case slices.ContainsFunc(s.plan.Steps, func(s *workpb.Step) bool { return s.GetCommand().GetEach() }):
-		return cut.EachCall
+		return batching.EachCall
 	}
-	return cut.Soon
+	return batching.Soon
 }
 
-// sparesInvocations returns the value of cut.CallPace.SparesInvocations. It is false if the stage also has a query or a function,
+// sparesInvocations returns the value of batching.CallPace.SparesInvocations. It is false if the stage also has a query or a function,
 // whose start each batch would repeat.
 func (s *stage) sparesInvocations() bool {
 	steps := s.plan.GetSteps()
@@ -58,14 +58,14 @@ func (s *stage) sparesInvocations() bool {
 
 // mayStop reports whether the stage's batches may end early.
 func (s *stage) mayStop() bool {
-	return s.calls().GetMayStop() && s.hasRecords() && !plan.Whole(s.plan)
+	return s.calls().GetMayStop() && s.hasRecords() && !model.Whole(s.plan)
 }
 
 // callFor returns how long a batch may keep starting new calls, or 0 for no limit. The duration is chosen so that
 // the batch ends well before its time limit.
 func (l *Ledger) callFor(batch *batch, worker *workers.Worker) time.Duration {
 	stage := batch.stage
-	if batch.kind != plan.KindProcess || !stage.sizedByCalls() || !stage.mayStop() {
+	if batch.kind != model.KindProcess || !stage.sizedByCalls() || !stage.mayStop() {
 		return 0
 	}
 	callFor := stage.callPace.CallFor(stage.layout, batch.from, batch.to, &l.cfg.Sizes, stage.costs.on(worker))
@@ -79,20 +79,20 @@ func workTime(o *workpb.Outcome) time.Duration {
 
 // callsForLimit returns the maximum batch size for a stage that ends when it reaches a LIMIT. It estimates how
 // many more positions will produce the missing results, and divides them among the slots.
-func (s *stage) callsForLimit(slots int) plan.Position {
+func (s *stage) callsForLimit(slots int) model.Position {
 	made := s.durable.Sum.GetRecordsOut()
 	// If there are no results yet, assume that as many positions are needed again as are already done.
 	needed := float64(s.durable.Done.Size)
 	if made > 0 {
 		needed *= float64(max(s.plan.GetPrefixLimit()-made, 1)) / float64(made)
 	}
-	return plan.Position(max(min(needed/float64(2*slots), float64(s.durable.Width)), 1))
+	return model.Position(max(min(needed/float64(2*slots), float64(s.durable.Width)), 1))
 }
 
 // enoughAt returns the last position that may have to be processed to satisfy a LIMIT. Once the finished batches
 // have enough results, only the gaps between these batches still have to be processed. The result is also never
 // past a bad record that would fail the job.
-func (s *stage) enoughAt() plan.Position {
+func (s *stage) enoughAt() model.Position {
 	durable := s.durable
 	last := s.durable.Width
 	if s.calls() == nil || !s.limited() {
@@ -118,14 +118,14 @@ func (s *stage) enoughAt() plan.Position {
 // reportedRange returns the range that an outcome is about: the positions that have results, or the failed
 // positions if there are no results. If the batch stopped early, the range omits the unprocessed rest. Another
 // batch may have finished that rest by the time a new leader gets the outcome.
-func reportedRange(o *workpb.Outcome) plan.Range {
-	r := plan.RangeOf(o.Range)
+func reportedRange(o *workpb.Outcome) model.Range {
+	r := model.RangeOf(o.Range)
 	switch {
 	case o.Stop == nil:
 	case o.Stop.At > int64(r.From):
-		r.To = plan.Position(o.Stop.At)
+		r.To = model.Position(o.Stop.At)
 	default:
-		r.To = plan.Position(o.Stop.FailedTo)
+		r.To = model.Position(o.Stop.FailedTo)
 	}
 	return r
 }
@@ -133,10 +133,10 @@ func reportedRange(o *workpb.Outcome) plan.Range {
 // refuseStop fails an attempt that ended its batch early without permission. Only a faulty worker does that.
 func (l *Ledger) refuseStop(lease *lease, worker *workers.Worker, o *workpb.Outcome) {
 	const reason = "the worker has ended a batch early, which its stage doesn't allow"
-	l.deferOrder(Acknowledge{worker.Worker, worker.Session, plan.FenceOf(o.Fence), reason})
+	l.deferOrder(Acknowledge{worker.Worker, worker.Session, model.FenceOf(o.Fence), reason})
 	if lease != nil {
 		l.batchFailed(lease, &workpb.Outcome{
-			Class:   plan.ClassRetryable,
+			Class:   model.ClassRetryable,
 			Failure: &pb.Failure{Message: reason, ExitStatus: -1},
 			Elapsed: o.Elapsed,
 		})
@@ -146,14 +146,14 @@ func (l *Ledger) refuseStop(lease *lease, worker *workers.Worker, o *workpb.Outc
 // batchStopped handles a successful attempt that ended early. The argument lease is the attempt's lease, or nil if the
 // lease has ended.
 func (l *Ledger) batchStopped(lease *lease, worker *workers.Worker, o *workpb.Outcome) {
-	stage := l.stageOf(plan.RangeOf(o.Range))
-	from := plan.Position(o.Stop.At)
-	to := plan.Position(o.Stop.FailedTo)
+	stage := l.stageOf(model.RangeOf(o.Range))
+	from := model.Position(o.Stop.At)
+	to := model.Position(o.Stop.FailedTo)
 	var failed *batch
 	callRetries := o.CallRetries
 	switch {
 	case o.Stop.At > o.Range.From:
-		done := plan.Copy(o)
+		done := model.Copy(o)
 		done.Range = reportedRange(o).Proto()
 		l.batchDone(lease, worker, done)
 		callRetries = 0
@@ -182,8 +182,8 @@ func (l *Ledger) batchStopped(lease *lease, worker *workers.Worker, o *workpb.Ou
 		l.fleet.Fail(worker)
 		stage.job.history.CallFailed(failed.rangeOf(), worker.Worker, o.Stop)
 		e := attemptError{
-			class: plan.ClassRetryable, failure: o.Stop.Failure, reason: reasonOf(o.Stop.Failure),
-			fence: plan.FenceOf(o.Fence), worker: worker.Worker, attempt: failed.tries, callRetries: callRetries,
+			class: model.ClassRetryable, failure: o.Stop.Failure, reason: reasonOf(o.Stop.Failure),
+			fence: model.FenceOf(o.Fence), worker: worker.Worker, attempt: failed.tries, callRetries: callRetries,
 		}
 		if p := o.Stop.Postponed; failed.hasRetry(p) {
 			l.blameFailure(failed, worker, e)
@@ -196,7 +196,7 @@ func (l *Ledger) batchStopped(lease *lease, worker *workers.Worker, o *workpb.Ou
 }
 
 // isFree reports whether all positions of a range are free.
-func (s *stage) isFree(from, to plan.Position) bool {
+func (s *stage) isFree(from, to model.Position) bool {
 	i := s.free.After(from)
 	return i < len(s.free.List) && s.free.List[i].From <= from && to <= s.free.List[i].To
 }
@@ -262,14 +262,16 @@ func (s *stage) onlyFails(failedBatch *batch) bool {
 	if durable.Sum.GetRecordsIn() > failed {
 		return false
 	}
-	mayWork := func(x cut.Span[*batch]) bool { return x.Value != failedBatch && x.Value.kind != plan.KindDeadLetter }
+	mayWork := func(x batching.Span[*batch]) bool {
+		return x.Value != failedBatch && x.Value.kind != model.KindDeadLetter
+	}
 	hasMore := s.free.Size > 0 || durable.Growing
 	return failed >= fewBad || !hasMore && !slices.ContainsFunc(s.batches.List, mayWork)
 }
 
 // noteCalled records that the user's code has seen a lease's records, although the lease's results are lost.
 func (ls *lease) noteCalled() {
-	if stage := ls.batch.stage; ls.kind == plan.KindProcess && stage.runsUsersCode() && stage.role != roleStream {
+	if stage := ls.batch.stage; ls.kind == model.KindProcess && stage.runsUsersCode() && stage.role != roleStream {
 		stage.called.Add(ls.batch.from, ls.batch.to)
 	}
 }
@@ -277,13 +279,13 @@ func (ls *lease) noteCalled() {
 // withRepeats returns an outcome's counters, after raising RecordsRepeated by the records that were also given to
 // earlier attempts. The number is an upper bound, because it is unknown how far those attempts got.
 func (s *stage) withRepeats(o *workpb.Outcome) *pb.Counters {
-	r := plan.RangeOf(o.Range)
+	r := model.RangeOf(o.Range)
 	before := s.called.Size
 	if o.Counters == nil || !s.called.Overlaps(r.From, r.To) {
 		return o.Counters
 	}
 	s.called.Cut(r.From, r.To)
-	c := plan.Copy(o.Counters)
+	c := model.Copy(o.Counters)
 	share := float64(before-s.called.Size) / float64(r.To-r.From)
 	c.RecordsRepeated = max(c.RecordsRepeated, int64(math.Round(share*float64(c.RecordsIn))))
 	return c

@@ -5,9 +5,9 @@ import (
 	"slices"
 	"time"
 
-	"github.com/millrace/millrace/coordinator/ledger/cut"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/batching"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -15,12 +15,12 @@ import (
 
 // stageCosts holds what a stage's batches cost on each worker. It is not logged, so a new leader measures it again.
 type stageCosts struct {
-	byWorker map[plan.WorkerID]*cut.CostModel
-	latest   cut.Cost // on the worker that finished a batch most recently
+	byWorker map[model.WorkerID]*batching.CostModel
+	latest   batching.Cost // on the worker that finished a batch most recently
 }
 
 // on returns the cost on a worker. Until that worker has finished a batch, another worker's cost is the best guess.
-func (c *stageCosts) on(worker *workers.Worker) cut.Cost {
+func (c *stageCosts) on(worker *workers.Worker) batching.Cost {
 	if model := c.byWorker[worker.Worker]; model != nil {
 		return model.Cost
 	}
@@ -45,7 +45,7 @@ func (l *Ledger) learnCost(stage *stage, lease *lease, o *workpb.Outcome) {
 	costs := &stage.costs
 	model := costs.byWorker[lease.worker.Worker]
 	if model == nil {
-		model = &cut.CostModel{Cost: cut.Cost{FixedSeconds: costs.latest.FixedSeconds}}
+		model = &batching.CostModel{Cost: batching.Cost{FixedSeconds: costs.latest.FixedSeconds}}
 		costs.byWorker[lease.worker.Worker] = model
 	}
 	model.Learn(timing, &l.cfg.Sizes)
@@ -53,12 +53,12 @@ func (l *Ledger) learnCost(stage *stage, lease *lease, o *workpb.Outcome) {
 }
 
 // timingOf returns a successful batch's timing, without the time for loading code and waiting for a link.
-func (s *stage) timingOf(lease *lease, o *workpb.Outcome) cut.Timing {
+func (s *stage) timingOf(lease *lease, o *workpb.Outcome) batching.Timing {
 	seeking := o.Seeking.AsDuration()
 	// The wait for the link may overlap the seeking and the loading, so subtract them to avoid counting time twice.
 	onLink := max(linkTime(o.LinkWait)-seeking-o.Loading.AsDuration(), 0)
-	timing := cut.Timing{
-		From: plan.Position(o.Range.From), Positions: plan.Position(o.Range.To - o.Range.From),
+	timing := batching.Timing{
+		From: model.Position(o.Range.From), Positions: model.Position(o.Range.To - o.Range.From),
 		Running: workTime(o) - seeking - onLink, Seeking: seeking, Paused: o.RetryTime.AsDuration(),
 		HandedBack: o.Stop != nil && o.Stop.Failure == nil || o.ReturnedFrom > 0, CallFor: lease.callFor,
 		Outdated: lease.granted < s.returnedAt,
@@ -91,7 +91,7 @@ func (s *stage) callsPerRecord(step *workpb.Step) bool {
 
 // sizingTimeLimit returns the shortest time limit that a batch could exceed by being too large, or 0 if there is none.
 func (l *Ledger) sizingTimeLimit(stage *stage) time.Duration {
-	limit := l.timeout(&batch{stage: stage, kind: plan.KindProcess})
+	limit := l.timeout(&batch{stage: stage, kind: model.KindProcess})
 	for _, step := range stage.steps {
 		if own := stage.job.limits.OfStep(step).GetTimeout().AsDuration(); own > 0 && !stage.callsPerRecord(step) {
 			limit = min(cmp.Or(limit, own), own)
@@ -101,10 +101,10 @@ func (l *Ledger) sizingTimeLimit(stage *stage) time.Duration {
 }
 
 // addFixedCost adds a stage's fixed cost to the view of its job, if that cost calls for longer batches than the target.
-func (l *Ledger) addFixedCost(v *why.Job, stage *stage) {
+func (l *Ledger) addFixedCost(v *placement.Job, stage *stage) {
 	cost := stage.costs.latest
-	isUrgent := stage.sizedByCalls() && stage.callPace.Urgency != cut.NoUrgency
+	isUrgent := stage.sizedByCalls() && stage.callPace.Urgency != batching.NoUrgency
 	if cost.AmortizedSeconds() > l.cfg.Sizes.Target.Seconds() && !isUrgent && stage.plan.GetCut().GetMaxFiles() != 1 {
-		v.FixedCosts = append(v.FixedCosts, why.FixedCost{Stage: stage.index, PerBatch: time.Duration(cost.FixedSeconds * 1e9)})
+		v.FixedCosts = append(v.FixedCosts, placement.FixedCost{Stage: stage.index, PerBatch: time.Duration(cost.FixedSeconds * 1e9)})
 	}
 }

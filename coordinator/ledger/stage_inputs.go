@@ -3,8 +3,8 @@ package ledger
 import (
 	"iter"
 
-	"github.com/millrace/millrace/coordinator/ledger/cut"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/batching"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -13,21 +13,21 @@ import (
 // into objects, but doesn't change their order or sizes. So a range gets the same inputs under every leader.
 
 // scans reports whether the stage's batches read fragments of the job's source.
-func (s *stage) scans() bool { return s.runsSteps() && plan.Scans(s.plan) }
+func (s *stage) scans() bool { return s.runsSteps() && model.Scans(s.plan) }
 
 // overRecords reports whether the stage's positions are the records of earlier stages.
-func (s *stage) overRecords() bool { return s.runsSteps() && plan.OverRecords(s.plan) }
+func (s *stage) overRecords() bool { return s.runsSteps() && model.OverRecords(s.plan) }
 
 // hasRecords reports whether the stage's positions refer to records, either in the source or in the outputs of
 // earlier stages.
 func (s *stage) hasRecords() bool { return s.scans() || s.overRecords() }
 
 // partitioned reports whether the stage's batches are ranges of partitions.
-func (s *stage) partitioned() bool { return s.runsSteps() && plan.Partitioned(s.plan) }
+func (s *stage) partitioned() bool { return s.runsSteps() && model.Partitioned(s.plan) }
 
 // repeats reports whether the stage is part of a round of an iteration.
 func (s *stage) repeats() bool {
-	step := plan.IterationOf(s.job.Plan, s.opens)
+	step := model.IterationOf(s.job.Plan, s.opens)
 	return step != nil && s.opens >= int(step.First)
 }
 
@@ -51,20 +51,20 @@ func (j *job) outputs(r *workpb.Read) iter.Seq2[int, *state.Span] {
 }
 
 // inputOf returns the total sizes and the number of the outputs that a stage reads.
-func (j *job) inputOf(index int) (input cut.Exchange, count int) {
-	input = cut.Exchange{Cut: j.StagePlan(index).Cut, Width: j.Stages[index].Width}
-	for _, r := range plan.Reads(j.Plan, index) {
+func (j *job) inputOf(index int) (input batching.Exchange, count int) {
+	input = batching.Exchange{Cut: j.StagePlan(index).Cut, Width: j.Stages[index].Width}
+	for _, r := range model.Reads(j.Plan, index) {
 		sum := &input.Shared
-		if plan.Divided(r) {
+		if model.Divided(r) {
 			sum = &input.Divided
 		}
-		input.Keyed = input.Keyed || plan.ByKey(r)
+		input.Keyed = input.Keyed || model.ByKey(r)
 		for _, x := range j.outputs(r) {
 			count++
 			if count > mostCounted {
 				return input, count
 			}
-			*sum += cut.OutputBytes(x.Value)
+			*sum += batching.OutputBytes(x.Value)
 		}
 	}
 	return input, count
@@ -78,7 +78,7 @@ const mostCounted = 1 << 22
 // job.
 func (l *Ledger) measureInputs(stage *stage) {
 	input, count := stage.job.inputOf(stage.index)
-	stage.reads = plan.Reads(stage.job.Plan, stage.index)
+	stage.reads = model.Reads(stage.job.Plan, stage.index)
 	stage.input = input
 	if count > l.cfg.MaxOutputs {
 		stage.reads = nil
@@ -118,7 +118,7 @@ func (l *Ledger) spillInputs(stage *stage) {
 // numberInputs assigns a position to each input record, for a stage that reads the records of earlier stages. If
 // there are no records, the stage gets one position with an empty output, from which it learns the columns.
 func (s *stage) numberInputs() {
-	s.layout = cut.OfRecords(s.plan.Cut, s.durable.Width, s.input.Divided)
+	s.layout = batching.OfRecords(s.plan.Cut, s.durable.Width, s.input.Divided)
 	var last *state.Span
 	for _, last = range s.job.outputs(s.plan.Reads[0]) {
 		if at, n := s.numbered.Size, state.RecordsOf(last.Value); n > 0 {
@@ -139,7 +139,7 @@ func (b *batch) numberedInputs() (list []*workpb.Output, from int64) {
 	return inputsAt(b, &b.stage.numbered, func(x *state.Span) *workpb.Output { return x.Value })
 }
 
-func inputsAt[T any](batch *batch, all *cut.Spans[T], outputOf func(T) *workpb.Output) (list []*workpb.Output, from int64) {
+func inputsAt[T any](batch *batch, all *batching.Spans[T], outputOf func(T) *workpb.Output) (list []*workpb.Output, from int64) {
 	for _, x := range all.List[all.After(batch.from):] {
 		if x.From >= batch.to {
 			break
@@ -161,13 +161,13 @@ func (b *batch) inputs(r *workpb.Read) (list []*workpb.Output) {
 		}
 		return list
 	}
-	size := func(x *state.Span) int64 { return max(cut.OutputBytes(x.Value), 1) }
+	size := func(x *state.Span) int64 { return max(batching.OutputBytes(x.Value), 1) }
 	var before, total int64
 	for _, x := range job.outputs(r) {
 		total += size(x)
 	}
 	for _, x := range job.outputs(r) {
-		if at := cut.Forwarded(before, size(x), total, b.stage.durable.Width); b.from <= at && at < b.to {
+		if at := batching.Forwarded(before, size(x), total, b.stage.durable.Width); b.from <= at && at < b.to {
 			list = append(list, x.Value)
 		}
 		before += size(x)
@@ -182,7 +182,7 @@ func (l *Ledger) deleteDropped(job *job) {
 	l.dropOutputs(job.Spent(), 0, endOfInput)
 	for _, r := range job.Dropped() {
 		switch {
-		case job.Before != nil && plan.IterationOf(job.Plan, r.Stage) == nil:
+		case job.Before != nil && model.IterationOf(job.Plan, r.Stage) == nil:
 		// The stage will run again, so don't delete its whole folder. A delayed deletion would remove the next
 		// run's outputs.
 		case job.Rewrites(r.Stage):

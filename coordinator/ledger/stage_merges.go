@@ -3,7 +3,7 @@ package ledger
 import (
 	"slices"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -12,7 +12,7 @@ import (
 
 // merges returns the next round of merges that a stage needs before it starts. The results are the earlier stage
 // whose outputs must be merged, and the ranges to merge.
-func (l *Ledger) merges(stage *stage) (from int, runs [][2]plan.Position) {
+func (l *Ledger) merges(stage *stage) (from int, runs [][2]model.Position) {
 	if !stage.partitioned() {
 		return stage.index - 1, l.rangesToCombine(stage)
 	}
@@ -34,7 +34,7 @@ func (l *Ledger) merges(stage *stage) (from int, runs [][2]plan.Position) {
 func (j *job) keyedInputs(s *workpb.StagePlan) (stages []uint32) {
 	for _, r := range s.Reads {
 		for _, n := range r.Stages {
-			if plan.ByKey(r) && plan.Keyed(j.StagePlan(int(n))) {
+			if model.ByKey(r) && model.Keyed(j.StagePlan(int(n))) {
 				stages = append(stages, n)
 			}
 		}
@@ -47,7 +47,7 @@ func (j *job) keyedInputs(s *workpb.StagePlan) (stages []uint32) {
 // numbers as its positions. If so, the order of those records must not change.
 func (j *job) numbersRecordsOf(stage uint32) bool {
 	return slices.ContainsFunc(j.Plan.Stages, func(s *workpb.StagePlan) bool {
-		return plan.OverRecords(s) && slices.Contains(s.Reads[0].Stages, stage)
+		return model.OverRecords(s) && slices.Contains(s.Reads[0].Stages, stage)
 	})
 }
 
@@ -56,14 +56,14 @@ func (j *job) numbersRecordsOf(stage uint32) bool {
 // would not know the names of the merged inputs. During a retry of dead letters, an exchange's inputs are kept,
 // because the retry may be undone.
 func (s *stage) dropsMerged() bool {
-	isExchange := plan.Keyed(s.plan) && s.job.Before == nil
+	isExchange := model.Keyed(s.plan) && s.job.Before == nil
 	return s.role == roleMerge && (isExchange || s.job.Rewrites(s.index))
 }
 
 // rangesToCombine returns the ranges of a stage's inputs that should be merged before the stage starts. Inputs are
 // merged only if there are many of them, their total size is large, and the stage that wrote them has a combiner.
-func (l *Ledger) rangesToCombine(stage *stage) (runs [][2]plan.Position) {
-	if stage.index < 2 || !plan.Collects(stage.job.Plan, stage.index) {
+func (l *Ledger) rangesToCombine(stage *stage) (runs [][2]model.Position) {
+	if stage.index < 2 || !model.Collects(stage.job.Plan, stage.index) {
 		return nil
 	}
 	before := stage.job.Stages[stage.index-1]
@@ -82,7 +82,7 @@ func (l *Ledger) rangesToCombine(stage *stage) (runs [][2]plan.Position) {
 			n++
 		}
 		if n-i >= 2 {
-			runs = append(runs, [2]plan.Position{list[i].From, list[n-1].To})
+			runs = append(runs, [2]model.Position{list[i].From, list[n-1].To})
 		}
 		i = max(n, i+1)
 	}

@@ -3,7 +3,7 @@ package ledger
 import (
 	"slices"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
@@ -44,7 +44,7 @@ func (j *job) findReady(match func(*batch) bool) *batch {
 }
 
 // stageOf returns the open stage that a range belongs to, or nil. The range's job must be live.
-func (l *Ledger) stageOf(r plan.Range) *stage { return l.jobs[r.Job].stageAt(r.Stage) }
+func (l *Ledger) stageOf(r model.Range) *stage { return l.jobs[r.Job].stageAt(r.Stage) }
 
 // updateOpenStages releases the scheduling state of the stages that have ended, and sets it up for each stage that has
 // newly opened.

@@ -6,8 +6,8 @@ import (
 	"slices"
 	"time"
 
-	"github.com/millrace/millrace/coordinator/ledger/cut"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/batching"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -34,11 +34,11 @@ const (
 
 // flow is the in-memory state of a stage in a pipeline.
 type flow struct {
-	startUpEnd  plan.Time     // when the startUp period ends; 0 until a batch has finished
-	width       plan.Position // the stage's number of positions when grow last ran
-	recordBytes float64       // the size of the latest records in the stage's queue; 0 if unknown
-	queueSize   float64       // the target number of records in the stage's queue
-	anyGroup    *group        // the group of the workers that can run any stage of the job
+	startUpEnd  model.Time     // when the startUp period ends; 0 until a batch has finished
+	width       model.Position // the stage's number of positions when grow last ran
+	recordBytes float64        // the size of the latest records in the stage's queue; 0 if unknown
+	queueSize   float64        // the target number of records in the stage's queue
+	anyGroup    *group         // the group of the workers that can run any stage of the job
 	warmWorkers
 }
 
@@ -59,7 +59,7 @@ func (l *Ledger) beginFlow(begun *stage) {
 	begun.flow = flow{
 		width:       begun.durable.Width,
 		anyGroup:    l.acquireGroup(anyStage),
-		warmWorkers: warmWorkers{most: map[plan.WorkerID]int{}},
+		warmWorkers: warmWorkers{most: map[model.WorkerID]int{}},
 	}
 	if begun.isFed() {
 		l.grow(begun)
@@ -80,9 +80,9 @@ func (l *Ledger) grow(stage *stage) {
 	durable := stage.durable
 	if n := len(durable.Queue.List); n > 0 {
 		last := durable.Queue.List[n-1]
-		stage.flow.recordBytes = float64(cut.OutputBytes(last.Value)) / float64(last.To-last.From)
+		stage.flow.recordBytes = float64(batching.OutputBytes(last.Value)) / float64(last.To-last.From)
 	}
-	stage.layout = cut.OfRecords(stage.plan.Cut, durable.Width, int64(min(stage.flow.recordBytes*float64(durable.Width), 1<<60)))
+	stage.layout = batching.OfRecords(stage.plan.Cut, durable.Width, int64(min(stage.flow.recordBytes*float64(durable.Width), 1<<60)))
 	if durable.Width > stage.flow.width {
 		stage.free.Add(stage.flow.width, durable.Width)
 		// New leases must depend on all facts so far. If a failover lost one of these facts, the same positions
@@ -102,13 +102,13 @@ func (j *job) endingWith(ended *stage) []*stage {
 }
 
 // callPositions returns the number of positions that one call of the user's code processes.
-func (s *stage) callPositions() plan.Position {
-	return plan.Position(max(s.calls().GetPositions(), 1))
+func (s *stage) callPositions() model.Position {
+	return model.Position(max(s.calls().GetPositions(), 1))
 }
 
 // wholeCalls rounds down the end of a free range so that the range holds only complete calls. It applies to the
 // last range of a stage whose input is still growing, so that a call waits until all its records have arrived.
-func (s *stage) wholeCalls(from, to plan.Position) plan.Position {
+func (s *stage) wholeCalls(from, to model.Position) model.Position {
 	if !s.durable.Growing || to < s.durable.Width || s.job.failing != nil {
 		return to
 	}
@@ -162,20 +162,20 @@ func (l *Ledger) usualBatch(stage *stage) float64 {
 
 // mostFor returns the maximum size of a stage's batch in positions, or 0 for no maximum. A batch should produce no
 // more than a LIMIT needs, and no more than its share of the consumer's queue.
-func (l *Ledger) mostFor(stage *stage) plan.Position {
+func (l *Ledger) mostFor(stage *stage) model.Position {
 	switch consumer := stage.consumer(); {
 	case stage.limited():
 		return stage.callsForLimit(l.slotsFor(stage))
 	case consumer == nil || stage.yield() <= 0:
 		return 0
 	default:
-		return plan.Position(min(math.Ceil(consumer.flow.queueSize/queuedBatches/float64(l.slotsFor(stage))/stage.yield()), 1<<60))
+		return model.Position(min(math.Ceil(consumer.flow.queueSize/queuedBatches/float64(l.slotsFor(stage))/stage.yield()), 1<<60))
 	}
 }
 
 // feedable applies backpressure to a producer. It returns the last position at which the producer may start a
 // batch, or -1 if it may start none. A producer never has to wait while its consumer is out of work.
-func (l *Ledger) feedable(stage, consumer *stage) plan.Position {
+func (l *Ledger) feedable(stage, consumer *stage) model.Position {
 	durable := stage.durable
 	next := consumer.durable
 	size := consumer.flow.queueSize

@@ -3,7 +3,7 @@ package ledger
 import (
 	"time"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 )
 
 // If an exchange is small, the stages before and after it get few batches. That works well only if their run time
@@ -29,7 +29,7 @@ func (l *Ledger) rebalance(stage *stage) {
 	ask.Left = stage.durable.Width
 	ask.Costly = true
 	var costly []*batch
-	var positions plan.Position
+	var positions model.Position
 	for _, span := range stage.batches.List {
 		if batch := span.Value; l.isCostly(batch) &&
 			l.batchEnd(stage, batch.from, batch.to, ask)-batch.from <= (batch.to-batch.from)/leastParts {
@@ -56,7 +56,7 @@ func (s *stage) sizedByPieces() bool {
 	if !s.runsSteps() || s.wasRebalanced || s.runsUsersCode() {
 		return false
 	}
-	return s.cutsAnywhere() && (s.input.Keyed || plan.Keyed(s.plan))
+	return s.cutsAnywhere() && (s.input.Keyed || model.Keyed(s.plan))
 }
 
 // isCostly reports whether a batch has run, without a failure, for much longer than its size would suggest.

@@ -1,7 +1,7 @@
 package ledger
 
 import (
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 )
 
@@ -22,17 +22,17 @@ const (
 
 // roles has the properties of each role. See stage.kind, stage.endless and stage.commits.
 var roles = [...]struct {
-	kind             plan.Kind
+	kind             model.Kind
 	endless, commits bool
 }{
-	roleBatches:    {kind: plan.KindProcess},
-	rolePlan:       {kind: plan.KindPlan},
-	rolePlanStream: {kind: plan.KindPlan, endless: true},
-	roleMerge:      {kind: plan.KindMerge},
-	roleStream:     {kind: plan.KindProcess, endless: true},
-	rolePrepare:    {kind: plan.KindProcess, commits: true},
-	rolePlace:      {kind: plan.KindProcess, commits: true},
-	roleSend:       {kind: plan.KindProcess, commits: true},
+	roleBatches:    {kind: model.KindProcess},
+	rolePlan:       {kind: model.KindPlan},
+	rolePlanStream: {kind: model.KindPlan, endless: true},
+	roleMerge:      {kind: model.KindMerge},
+	roleStream:     {kind: model.KindProcess, endless: true},
+	rolePrepare:    {kind: model.KindProcess, commits: true},
+	rolePlace:      {kind: model.KindProcess, commits: true},
+	roleSend:       {kind: model.KindProcess, commits: true},
 }
 
 // roleOf returns the role of a stage, assuming that its inputs don't have to be merged first.
@@ -44,7 +44,7 @@ func roleOf(job *state.Job, index int) role {
 		return rolePlan
 	case p.Cut.GetSerial():
 		return roleStream
-	case plan.Sends(p):
+	case model.Sends(p):
 		return roleSend
 	case p.Commits && index == len(job.Plan.Stages):
 		return rolePlace
@@ -55,7 +55,7 @@ func roleOf(job *state.Job, index int) role {
 }
 
 // kind returns the kind of the stage's new batches.
-func (s *stage) kind() plan.Kind { return roles[s.role].kind }
+func (s *stage) kind() model.Kind { return roles[s.role].kind }
 
 // endless reports whether the stage's leases may never end, because they wait for a stream's input.
 func (s *stage) endless() bool { return roles[s.role].endless }
@@ -64,15 +64,15 @@ func (s *stage) endless() bool { return roles[s.role].endless }
 func (s *stage) commits() bool { return roles[s.role].commits }
 
 // runsSteps reports whether the stage runs the steps of its plan. Planning and merges don't.
-func (s *stage) runsSteps() bool { return s.kind() == plan.KindProcess }
+func (s *stage) runsSteps() bool { return s.kind() == model.KindProcess }
 
 // grants reports whether the stage's batches can have leases of a kind.
-func (s *stage) grants(kind plan.Kind) bool {
-	return kind == s.kind() || s.runsSteps() && plan.SearchesBadRecord(kind)
+func (s *stage) grants(kind model.Kind) bool {
+	return kind == s.kind() || s.runsSteps() && model.SearchesBadRecord(kind)
 }
 
 // drives reports whether the lease is a stream's driver.
 func (ls *lease) drives() bool { return ls.batch.stage.role == roleStream && !ls.executes() }
 
 // executes reports whether the lease is one of a stream's executors.
-func (ls *lease) executes() bool { return ls.kind == plan.KindExecute }
+func (ls *lease) executes() bool { return ls.kind == model.KindExecute }

@@ -4,7 +4,7 @@ import (
 	"cmp"
 	"slices"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -47,7 +47,7 @@ func acceptsCopies(worker *workers.Worker) bool {
 // workers. For example, a1 a2 b1 c1 have the partners b1 c1 a1 a2. Each worker therefore receives the copies of exactly
 // one other, unless a host has more than half of the workers. Fixed pairs also survive more simultaneous losses than
 // changing ones, where any two workers would share some output.
-func pairWorkers(members []*workers.Worker) map[plan.WorkerID]*workers.Worker {
+func pairWorkers(members []*workers.Worker) map[model.WorkerID]*workers.Worker {
 	hasSeveralHosts := slices.ContainsFunc(members, func(w *workers.Worker) bool { return w.Host != members[0].Host })
 	failureDomain := func(w *workers.Worker) string {
 		if hasSeveralHosts {
@@ -70,7 +70,7 @@ func pairWorkers(members []*workers.Worker) map[plan.WorkerID]*workers.Worker {
 		distance = max(distance, sizes[domain])
 	}
 
-	partners := map[plan.WorkerID]*workers.Worker{}
+	partners := map[model.WorkerID]*workers.Worker{}
 	for i, worker := range ring {
 		domain := failureDomain(worker)
 		if others := len(ring) - sizes[domain]; others > 0 {
@@ -103,14 +103,14 @@ func (l *Ledger) suspendShuffleServer(lease *lease, unreachable *workpb.ShuffleS
 // outcome of that lease could be accepted.
 type unclaimedCopy struct {
 	DropCopy
-	kind plan.Kind
+	kind model.Kind
 }
 
 // noteUnclaimedCopy is called when a lease ends.
 func (j *job) noteUnclaimedCopy(lease *lease) {
-	wroteNoObject := plan.Succeeded(lease.report.GetClass()) && lease.report.Output.GetObject() == ""
+	wroteNoObject := model.Succeeded(lease.report.GetClass()) && lease.report.Output.GetObject() == ""
 	if lease.partner != nil && !wroteNoObject {
-		drop := DropCopy{plan.WorkerID(lease.partner.Worker), lease.batch.rangeOf(), lease.fence}
+		drop := DropCopy{model.WorkerID(lease.partner.Worker), lease.batch.rangeOf(), lease.fence}
 		j.unclaimedCopies = append(j.unclaimedCopies, unclaimedCopy{drop, lease.kind})
 	}
 }
@@ -120,7 +120,7 @@ func (l *Ledger) claimCopyAndRepair(job *job, o *workpb.Outcome) {
 	if o.Output.GetPartner() == nil {
 		return
 	}
-	fence := plan.FenceOf(o.Fence)
+	fence := model.FenceOf(o.Fence)
 	job.unclaimedCopies = slices.DeleteFunc(job.unclaimedCopies, func(c unclaimedCopy) bool { return c.Fence == fence })
 	l.repairOutput(o.Output) // the partner may have died since it acknowledged the copy
 }
@@ -141,7 +141,7 @@ func (l *Ledger) dropLosingCopies(job *job) {
 
 // repairOutputsOf checks the outputs that name a worker. It is called when the worker is gone, and also when it
 // attaches, because it may be a new process, or a survivor that has missed an order.
-func (l *Ledger) repairOutputsOf(id plan.WorkerID) {
+func (l *Ledger) repairOutputsOf(id model.WorkerID) {
 	for _, job := range l.state.Jobs {
 		if job.Phase.Over() {
 			continue
@@ -167,7 +167,7 @@ func (l *Ledger) repairOutput(o *workpb.Output) {
 
 // attachedProcess returns a shuffle server's worker, or nil unless the same process is still attached.
 func (l *Ledger) attachedProcess(server *workpb.ShuffleServer) *workers.Worker {
-	worker := l.fleet.Get(plan.WorkerID(server.GetWorker()))
+	worker := l.fleet.Get(model.WorkerID(server.GetWorker()))
 	if worker == nil || !worker.Attached || worker.Incarnation != server.GetIncarnation() {
 		return nil
 	}
@@ -177,7 +177,7 @@ func (l *Ledger) attachedProcess(server *workpb.ShuffleServer) *workers.Worker {
 // mayHaveLostCopies reports whether a shuffle server is forgotten, dead, or replaced by a new process. It is also true
 // for a worker that drains or refuses copies, which may discard those whose outputs have not been accepted yet.
 func (l *Ledger) mayHaveLostCopies(server *workpb.ShuffleServer) bool {
-	worker := l.fleet.Get(plan.WorkerID(server.GetWorker()))
+	worker := l.fleet.Get(model.WorkerID(server.GetWorker()))
 	if worker == nil || !worker.Expected || worker.Dead(l.now) {
 		return true
 	}

@@ -4,7 +4,7 @@ import (
 	"fmt"
 	"testing"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
@@ -13,7 +13,7 @@ func TestPairWorkers_SpreadsCopiesOverOtherHosts(t *testing.T) {
 	for hosts, maxLoad := range map[string]int{"ab": 1, "abcdefgh": 1, "abab": 1, "abbc": 1, "aabbbcd": 1, "aaab": 3, "abbbbc": 2} {
 		var members []*workers.Worker
 		for i, host := range hosts {
-			hello := workers.Hello{Worker: plan.WorkerID(fmt.Sprint(i)), Session: 1, Host: string(host), ExchangeAddress: "x"}
+			hello := workers.Hello{Worker: model.WorkerID(fmt.Sprint(i)), Session: 1, Host: string(host), ExchangeAddress: "x"}
 			members = append(members, &workers.Worker{Hello: hello, Attached: true})
 		}
 		partners := pairWorkers(members)

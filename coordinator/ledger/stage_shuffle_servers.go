@@ -4,7 +4,7 @@ import (
 	"maps"
 	"slices"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
@@ -15,11 +15,11 @@ import (
 
 // migration is a request for a shuffle server to move a job's outputs to the store.
 type migration struct {
-	worker  plan.WorkerID
-	reader  plan.WorkerID  // the worker that could not fetch an output
-	session plan.SessionID // the session to which the order was sent; 0 for none
-	over    bool           // the shuffle server has answered, or is gone
-	lease   uint64         // the latest lease number at the time when the request ended
+	worker  model.WorkerID
+	reader  model.WorkerID  // the worker that could not fetch an output
+	session model.SessionID // the session to which the order was sent; 0 for none
+	over    bool            // the shuffle server has answered, or is gone
+	lease   uint64          // the latest lease number at the time when the request ended
 
 	// A request that ended without an answer is repeated if its worker returns, but only once, so that a worker that
 	// keeps disappearing can't stall the job.
@@ -27,7 +27,7 @@ type migration struct {
 }
 
 // migrationOf returns the job's migration request to the given worker, or nil.
-func (j *job) migrationOf(worker plan.WorkerID) *migration {
+func (j *job) migrationOf(worker model.WorkerID) *migration {
 	return j.findMigration(func(m *migration) bool { return m.worker == worker })
 }
 
@@ -47,7 +47,7 @@ func (j *job) findMigration(match func(*migration) bool) *migration {
 // spent.
 func (l *Ledger) shuffleServersUnreachable(lease *lease, o *workpb.Outcome) {
 	job := lease.batch.stage.job
-	missed := plan.WorkerID(o.UnreachableShuffleServers[0])
+	missed := model.WorkerID(o.UnreachableShuffleServers[0])
 	shuffleServers := job.ShuffleServers()
 	// If the job was already waiting for a shuffle server, a timer is already set.
 	wasWaiting := job.awaitedShuffleServer() != nil
@@ -59,8 +59,8 @@ func (l *Ledger) shuffleServersUnreachable(lease *lease, o *workpb.Outcome) {
 	}
 
 	mayStillMigrate := func(name string) bool {
-		m := job.migrationOf(plan.WorkerID(name))
-		return shuffleServers[plan.WorkerID(name)] && (m == nil || !l.cameAfter(lease, m))
+		m := job.migrationOf(model.WorkerID(name))
+		return shuffleServers[model.WorkerID(name)] && (m == nil || !l.cameAfter(lease, m))
 	}
 	if shuffleServers[missed] && !slices.ContainsFunc(o.UnreachableShuffleServers, mayStillMigrate) {
 		l.restartAfter(lease, o, &facts.JobRestarted{LostShuffleServer: string(missed)})
@@ -68,7 +68,7 @@ func (l *Ledger) shuffleServersUnreachable(lease *lease, o *workpb.Outcome) {
 	}
 
 	for _, name := range o.UnreachableShuffleServers {
-		if worker := plan.WorkerID(name); shuffleServers[worker] && job.migrationOf(worker) == nil {
+		if worker := model.WorkerID(name); shuffleServers[worker] && job.migrationOf(worker) == nil {
 			job.migrations = append(job.migrations, &migration{worker: worker, reader: lease.worker.Worker})
 		}
 	}
@@ -108,7 +108,7 @@ func (l *Ledger) mayAnswerMigration(worker *workers.Worker) bool {
 }
 
 // silentSince returns when a shuffle server last had a session that could deliver an answer.
-func silentSince(worker *workers.Worker) plan.Time {
+func silentSince(worker *workers.Worker) model.Time {
 	if worker.Flapping() {
 		return worker.Renewed
 	}
@@ -133,7 +133,7 @@ func (l *Ledger) endMigration(job *job, m *migration) {
 
 // dropHeld tells workers to delete the outputs that they hold between two positions. The orders are sent once this
 // step's facts are durable.
-func (l *Ledger) dropHeld(list []state.Span, from, to plan.Position) {
+func (l *Ledger) dropHeld(list []state.Span, from, to model.Position) {
 	held := map[string][]string{}
 	for i := 0; i < len(list) && list[i].To <= to; i++ {
 		if list[i].From < from {
@@ -144,6 +144,6 @@ func (l *Ledger) dropHeld(list []state.Span, from, to plan.Position) {
 		}
 	}
 	for _, worker := range slices.Sorted(maps.Keys(held)) {
-		l.deferOrder(DropHeld{plan.WorkerID(worker), held[worker]})
+		l.deferOrder(DropHeld{model.WorkerID(worker), held[worker]})
 	}
 }

@@ -3,8 +3,8 @@ package ledger
 import (
 	"slices"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
@@ -35,7 +35,7 @@ func (s *stage) driver() *lease {
 // job. Besides driver leases, this applies to the planning lease of a job that replaces a stream, because the
 // planning may have run in the old stream's slot.
 func (ls *lease) leavesStreamSlots() bool {
-	return ls.drives() || ls.kind == plan.KindPlan && ls.batch.stage.job.Settings.Replaces != 0
+	return ls.drives() || ls.kind == model.KindPlan && ls.batch.stage.job.Settings.Replaces != 0
 }
 
 // holdStreamSlots reserves the slots of an ended lease for the next driver lease of its job.
@@ -81,7 +81,7 @@ func (l *Ledger) fillStreamSlots(worker *workers.Worker) bool {
 
 // mayUseStreamSlots reports whether a stream's driver can run in the slots that are reserved for it on a worker.
 func (l *Ledger) mayUseStreamSlots(batch *batch, worker *workers.Worker) bool {
-	return !batch.wantsAll() && l.isolating(worker) == nil && l.canFinish(batch, worker).Kind == why.Nothing
+	return !batch.wantsAll() && l.isolating(worker) == nil && l.canFinish(batch, worker).Kind == placement.Nothing
 }
 
 // streamPreemptedBy checks whether another job takes precedence over a stream for the stream's reserved slots on a worker. It
@@ -99,9 +99,9 @@ func (l *Ledger) streamPreemptedBy(stream *job, worker *workers.Worker) *batch {
 
 // preemptsStream reports whether a queued job takes precedence over a stream's driver.
 func (l *Ledger) preemptsStream(job, stream *job) bool {
-	usable := func(lease *lease) bool { return job.queue.group.missing(lease.worker).Kind == why.Nothing }
+	usable := func(lease *lease) bool { return job.queue.group.missing(lease.worker).Kind == placement.Nothing }
 	switch {
-	case plan.JobID(job.Settings.Replaces) == stream.ID:
+	case model.JobID(job.Settings.Replaces) == stream.ID:
 		return job.leases == 0
 	// The driver stays, because the other job can take the slot of one of the stream's executors instead.
 	case slices.ContainsFunc(stream.oldest().executors.leases, usable):
@@ -118,7 +118,7 @@ func (l *Ledger) starves(batch *batch, worker *workers.Worker) bool {
 	job := batch.stage.job
 	yields := func(lease *lease) bool {
 		stream := lease.batch.stage.job
-		return stream == job || plan.JobID(job.Settings.Replaces) == stream.ID || job.Settings.Priority > stream.Settings.Priority
+		return stream == job || model.JobID(job.Settings.Replaces) == stream.ID || job.Settings.Priority > stream.Settings.Priority
 	}
 	return worker.Taken >= worker.Slots && !l.occupied(worker) && !slices.ContainsFunc(l.loads[worker].leases, yields)
 }

@@ -6,7 +6,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -55,7 +55,7 @@ func (l *Ledger) lacksExecutor(stage *stage) bool {
 
 // newExecutor returns the batch for a stream's next executor. The batch's range serves only to identify the stage.
 func (s *stage) newExecutor() *batch {
-	return &batch{stage: s, kind: plan.KindExecute, to: 1, ineligibilities: s.executors.ineligibilities}
+	return &batch{stage: s, kind: model.KindExecute, to: 1, ineligibilities: s.executors.ineligibilities}
 }
 
 // addExecutor records an executor that was just granted, or was adopted from an earlier leader.
@@ -80,7 +80,7 @@ func (l *Ledger) removeExecutor(lease *lease, how ending) {
 		stage.job.time.Useful += lease.slotTime(lease.age(l.now))
 	}
 	if how == crashed {
-		l.pauseExecutors(lease, ineligibility{class: plan.ClassExpired, until: l.now.Add(l.cfg.Fleet.Lease)})
+		l.pauseExecutors(lease, ineligibility{class: model.ClassExpired, until: l.now.Add(l.cfg.Fleet.Lease)})
 	}
 	l.newWork = true
 }
@@ -96,15 +96,15 @@ func (l *Ledger) endExecutors(stage *stage, reason string) {
 // the job itself is at fault, the driver fails too, because it runs the same steps.
 func (l *Ledger) executorReported(lease *lease, o *workpb.Outcome) {
 	how := reported
-	pause := ineligibility{class: plan.ClassRetryable, until: lease.granted.Add(executorPause)}
+	pause := ineligibility{class: model.ClassRetryable, until: lease.granted.Add(executorPause)}
 	switch {
-	case plan.Succeeded(o.Class):
+	case model.Succeeded(o.Class):
 		l.keepProcess(lease, o.Loading.AsDuration())
-	case o.Class == plan.ClassReturned || o.Class == plan.ClassCancelled:
+	case o.Class == model.ClassReturned || o.Class == model.ClassCancelled:
 		how = returned
-	case plan.OfWorker(o.Class):
+	case model.OfWorker(o.Class):
 		l.totals.countFailure(o.Class)
-		pause = ineligibility{class: plan.ClassIneligible, until: plan.Never, reason: reasonOf(o.Failure), pool: l.poolOf(lease.worker)}
+		pause = ineligibility{class: model.ClassIneligible, until: model.Never, reason: reasonOf(o.Failure), pool: l.poolOf(lease.worker)}
 	default:
 		l.totals.countFailure(o.Class)
 		pause.until = l.now.Add(l.cfg.Fleet.Lease)
@@ -132,7 +132,7 @@ func (l *Ledger) pauseExecutors(lease *lease, e ineligibility) {
 
 // inheritedExecutor returns a batch for an executor that an earlier leader has granted. It returns nil if the
 // executor must end.
-func (l *Ledger) inheritedExecutor(f plan.Fence, r plan.Range) *batch {
+func (l *Ledger) inheritedExecutor(f model.Fence, r model.Range) *batch {
 	job := l.jobs[r.Job]
 	inherited := f.Log == l.log && f.Term < l.term && l.state.HasRequiredFacts(f)
 	if !inherited || job == nil || f.RequiredFacts < job.RequiredFacts {

@@ -4,15 +4,15 @@ import (
 	"container/heap"
 	"slices"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 )
 
 // timer calls a function at a given time. Timers can't be cancelled, so the function checks whether it is still
 // needed.
 type timer struct {
-	at  plan.Time
-	seq uint64     // orders timers with the same time
-	job plan.JobID // if not 0, the timer fires only while this job is live
+	at  model.Time
+	seq uint64      // orders timers with the same time
+	job model.JobID // if not 0, the timer fires only while this job is live
 	do  func()
 }
 
@@ -26,15 +26,15 @@ type timers struct {
 }
 
 // next returns the time of the earliest timer.
-func (t *timers) next() plan.Time {
+func (t *timers) next() model.Time {
 	if len(t.list) == 0 {
-		return plan.Never
+		return model.Never
 	}
 	return t.list[0].at
 }
 
 func (t *timers) add(x timer) {
-	if x.at != plan.Never {
+	if x.at != model.Never {
 		t.seq++
 		x.seq = t.seq
 		heap.Push(t, x)
@@ -55,17 +55,17 @@ func (l *Ledger) orphaned(x timer) bool { return x.job != 0 && l.jobs[x.job] == 
 
 // schedule sets a timer. The callback runs in the first step at or after the given time, before that step's event
 // is handled.
-func (l *Ledger) schedule(when plan.Time, do func()) { l.timers.add(timer{at: when, do: do}) }
+func (l *Ledger) schedule(when model.Time, do func()) { l.timers.add(timer{at: when, do: do}) }
 
 // scheduleJob is like schedule, but the callback gets the job, and is skipped if the job has ended by then. The
 // timer holds only the job's ID, so it doesn't keep the job in memory.
-func (l *Ledger) scheduleJob(job *job, when plan.Time, do func(*job)) {
+func (l *Ledger) scheduleJob(job *job, when model.Time, do func(*job)) {
 	id := job.ID
 	l.timers.add(timer{at: when, job: id, do: func() { do(l.jobs[id]) }})
 }
 
 // tickAt requests a step at the given time.
-func (l *Ledger) tickAt(when plan.Time) { l.schedule(when, func() {}) }
+func (l *Ledger) tickAt(when model.Time) { l.schedule(when, func() {}) }
 
 // sweepTimers is called when a job ends. Occasionally it removes all timers of ended jobs, because such timers may
 // not be due for years.

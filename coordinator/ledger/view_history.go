@@ -7,7 +7,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/history"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -26,14 +26,14 @@ const (
 
 // pastJob is the history of an ended job.
 type pastJob struct {
-	id      plan.JobID
+	id      model.JobID
 	history *history.History
 }
 
 // Detail returns a job's details for display, or nil for an unknown job. The details are its progress strip,
 // stages, timeline, items and errors, in a new message. The timeline and the times of steps are missing if the job
 // ended long ago or under another leader.
-func (l *Ledger) Detail(id plan.JobID, at plan.Time) *pb.JobDetail {
+func (l *Ledger) Detail(id model.JobID, at model.Time) *pb.JobDetail {
 	if job := l.jobs[id]; job != nil {
 		at = max(at, l.now)
 		var running []history.Running
@@ -55,7 +55,7 @@ func (l *Ledger) Detail(id plan.JobID, at plan.Time) *pb.JobDetail {
 }
 
 func (ls *lease) forHistory() history.Running {
-	hasItems := ls.kind == plan.KindProcess && !ls.duplicate && ls.batch.stage.role != roleStream
+	hasItems := ls.kind == model.KindProcess && !ls.duplicate && ls.batch.stage.role != roleStream
 	return history.Running{Attempt: &ls.attempt, Worker: ls.worker.Worker, Range: ls.batch.rangeOf(), HasItems: hasItems}
 }
 
@@ -77,7 +77,7 @@ func (l *Ledger) keepHistory(job *job) {
 	l.past = append(l.past, pastJob{job.ID, job.history})
 }
 
-func (l *Ledger) dropHistory(id plan.JobID) {
+func (l *Ledger) dropHistory(id model.JobID) {
 	l.past = slices.DeleteFunc(l.past, func(p pastJob) bool { return p.id == id })
 }
 
@@ -132,20 +132,20 @@ func (l *Ledger) historyEnd(lease *lease, how ending, reason string) {
 		outcome = pb.SpanOutcome_SPAN_OUTCOME_DONE
 	case how != reported || o == nil:
 		outcome = pb.SpanOutcome_SPAN_OUTCOME_DISCARDED
-	case !plan.Succeeded(o.Class) || o.Stop.GetFailure() != nil:
+	case !model.Succeeded(o.Class) || o.Stop.GetFailure() != nil:
 		c.Failed(cmp.Or(o.Stop.GetFailure(), o.Failure), "", l.now)
 	default:
 		outcome = pb.SpanOutcome_SPAN_OUTCOME_DONE
 	}
 	// A batch that has dead-lettered failed invocations is done, but its worker may be at fault.
-	skipped := outcome == pb.SpanOutcome_SPAN_OUTCOME_DONE && lease.kind == plan.KindProcess && len(o.GetFailure().GetBadRecords()) > 0
+	skipped := outcome == pb.SpanOutcome_SPAN_OUTCOME_DONE && lease.kind == model.KindProcess && len(o.GetFailure().GetBadRecords()) > 0
 	if outcome == pb.SpanOutcome_SPAN_OUTCOME_FAILED || skipped {
 		l.noteFailure(lease, how, reason)
 	}
 	if o.GetRetriedError() != "" && o.CallRetries > 0 {
 		c.Retried(o, l.now)
 	}
-	if lease.kind == plan.KindProcess {
+	if lease.kind == model.KindProcess {
 		l.historyRead(lease, o.GetCounters().GetRecordsIn())
 	}
 	cutShort := how == stopped || how == preempted || how == superseded && lease.started && lease.batch.stage.job.Fault != nil
@@ -162,14 +162,14 @@ func (l *Ledger) historyEnd(lease *lease, how ending, reason string) {
 
 // historyDone records a finished batch in the job's history. If the batch has skipped records and its report
 // lists them all, their positions are marked as bad. If the list is incomplete, the whole batch is marked as bad.
-func (l *Ledger) historyDone(stage *stage, worker plan.WorkerID, o *workpb.Outcome) {
+func (l *Ledger) historyDone(stage *stage, worker model.WorkerID, o *workpb.Outcome) {
 	c := stage.job.history
 	skipped := o.Counters.GetRecordsSkipped()
 	c.Done(o, worker, l.now)
 	if skipped == 0 || !stage.scans() || stage.role == roleStream {
 		return
 	}
-	r := plan.RangeOf(o.Range)
+	r := model.RangeOf(o.Range)
 	records := o.Failure.GetBadRecords()
 	splits := stage.layout.Ends(r.From, r.To)
 	outside := func(b *pb.BadRecord) bool { return b.Offset < splits[0].From || b.Offset >= splits[0].To }
@@ -178,7 +178,7 @@ func (l *Ledger) historyDone(stage *stage, worker plan.WorkerID, o *workpb.Outco
 		return
 	}
 	for _, b := range records {
-		at := r.From + plan.Position(b.Offset-splits[0].From)
+		at := r.From + model.Position(b.Offset-splits[0].From)
 		c.MarkBad(stage.index, at, at+1)
 	}
 }
@@ -190,7 +190,7 @@ func (l *Ledger) historyWanted(job *job) {
 	}
 }
 
-func (l *Ledger) slotsWanted(job *job, at plan.Time) (slots int) {
+func (l *Ledger) slotsWanted(job *job, at model.Time) (slots int) {
 	for _, x := range l.wantsOf(job, max(maxPlaced/len(l.jobs), 1), at) {
 		slots += x.leases * x.stage.group.estimateSlotsPerLease()
 	}

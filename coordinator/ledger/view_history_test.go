@@ -10,7 +10,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
@@ -76,7 +76,7 @@ func TestDetailOfManyBatchesIsSmallAndComplete(t *testing.T) {
 	c.batches = 100_000
 	c.submit(1, nil)
 	for range c.batches/2 + 1 {
-		c.now += plan.Time(10 * time.Microsecond)
+		c.now += model.Time(10 * time.Microsecond)
 		c.finish(false)
 	}
 	d := c.ledger.Detail(1, c.now)

@@ -4,29 +4,29 @@ import (
 	"cmp"
 	"slices"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // Leases returns a job's active leases, oldest first, up to the given limit.
-func (l *Ledger) Leases(id plan.JobID, limit int, at plan.Time) []why.Lease {
+func (l *Ledger) Leases(id model.JobID, limit int, at model.Time) []placement.Lease {
 	return l.viewLeases(l.leasesOf(l.jobs[id]), limit, at)
 }
 
 // viewLeases sorts leases by age, and returns views of the oldest ones.
-func (l *Ledger) viewLeases(leases []*lease, limit int, at plan.Time) []why.Lease {
+func (l *Ledger) viewLeases(leases []*lease, limit int, at model.Time) []placement.Lease {
 	slices.SortFunc(leases, func(a, b *lease) int {
 		return cmp.Or(cmp.Compare(a.granted, b.granted), cmp.Compare(a.fence.Lease, b.fence.Lease))
 	})
-	list := make([]why.Lease, min(len(leases), limit))
+	list := make([]placement.Lease, min(len(leases), limit))
 	for i := range list {
 		lease := leases[i]
 		batch := lease.batch
 		usual := batch.estimate(lease.worker)
 		// Estimate how much longer the lease will wait for a network link.
 		onLink := max(usual-batch.ownEstimate(lease.worker)-linkTime(lease.link.wait), 0)
-		list[i] = why.Lease{
+		list[i] = placement.Lease{
 			Fence:      lease.fence,
 			Worker:     lease.worker.Worker,
 			Kind:       batch.kind,
@@ -40,7 +40,7 @@ func (l *Ledger) viewLeases(leases []*lease, limit int, at plan.Time) []why.Leas
 			Waits:      lease.waits(),
 			Read:       lease.read,
 		}
-		if batch.kind == plan.KindProcess && batch.stage.scans() {
+		if batch.kind == model.KindProcess && batch.stage.scans() {
 			list[i].Ends = batch.stage.layout.Ends(batch.from, batch.to)
 		}
 	}
@@ -49,7 +49,7 @@ func (l *Ledger) viewLeases(leases []*lease, limit int, at plan.Time) []why.Leas
 
 // remaining estimates a job's remaining time. The argument bySpeed is an estimate from the job's overall speed.
 // The result is that estimate, or the remaining time of the job's slowest lease if that is longer.
-func (l *Ledger) remaining(job *job, bySpeed plan.Duration) plan.Duration {
+func (l *Ledger) remaining(job *job, bySpeed model.Duration) model.Duration {
 	if bySpeed < 0 {
 		return bySpeed
 	}
@@ -57,7 +57,7 @@ func (l *Ledger) remaining(job *job, bySpeed plan.Duration) plan.Duration {
 		switch share := lease.shareDone(); {
 		case lease.duplicate || lease.batch.stage.role == roleStream:
 		case share > 0:
-			bySpeed = max(bySpeed, plan.Duration(float64(lease.age(l.now))*(1-share)/max(share, 1-mostDone)))
+			bySpeed = max(bySpeed, model.Duration(float64(lease.age(l.now))*(1-share)/max(share, 1-mostDone)))
 		default:
 			bySpeed = max(bySpeed, l.timeLeft(lease))
 		}
@@ -67,7 +67,7 @@ func (l *Ledger) remaining(job *job, bySpeed plan.Duration) plan.Duration {
 
 // Failing describes a failed batch of a live job, so that the batch can be replayed. The result is a lease without
 // a fence, or nil if no batch has failed.
-func (l *Ledger) Failing(id plan.JobID) *workpb.Lease {
+func (l *Ledger) Failing(id model.JobID) *workpb.Lease {
 	job := l.jobs[id]
 	if job == nil {
 		return nil
@@ -87,7 +87,7 @@ func (l *Ledger) Failing(id plan.JobID) *workpb.Lease {
 
 // StreamLease looks up a lease by its fence, and returns the lease's job and kind. It succeeds only if the worker
 // holds the lease as a stream's driver or executor.
-func (l *Ledger) StreamLease(worker plan.WorkerID, fence plan.Fence) (job plan.JobID, kind plan.Kind, held bool) {
+func (l *Ledger) StreamLease(worker model.WorkerID, fence model.Fence) (job model.JobID, kind model.Kind, held bool) {
 	lease := l.leases[fence]
 	if lease == nil || lease.worker != l.fleet.Get(worker) || lease.batch.stage.role != roleStream {
 		return 0, 0, false

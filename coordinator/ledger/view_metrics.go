@@ -5,9 +5,9 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/state"
-	"github.com/millrace/millrace/coordinator/ledger/why"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
 
@@ -19,7 +19,7 @@ type Figures struct {
 	// Ready counts the batches that are cut and wait for a worker. Leased counts the batches that have a worker.
 	Ready, Leased int
 	// Hungry is the longest time that any currently queued job has been waiting for a lease.
-	Hungry plan.Duration
+	Hungry model.Duration
 }
 
 // Totals are counters since this leader started. They never decrease.
@@ -29,12 +29,12 @@ type Totals struct {
 	// Done counts the finished batches, without planning, merges and commits.
 	Done int64
 	// Failed counts the failed attempts by class.
-	Failed map[plan.Class]int64
+	Failed map[model.Class]int64
 	// Records and Bytes count the source input of the attempts whose results were accepted.
 	Records, Bytes int64
 	// Time is the total slot time that jobs have spent. A job's slot time is added here when it is written to the
 	// log.
-	Time plan.SlotTime
+	Time model.SlotTime
 }
 
 func (t *Totals) countEnd(s pb.JobState) {
@@ -44,15 +44,15 @@ func (t *Totals) countEnd(s pb.JobState) {
 	t.Ended[s]++
 }
 
-func (t *Totals) countFailure(c plan.Class) {
+func (t *Totals) countFailure(c model.Class) {
 	if t.Failed == nil {
-		t.Failed = map[plan.Class]int64{}
+		t.Failed = map[model.Class]int64{}
 	}
 	t.Failed[c]++
 }
 
 // Figures returns the metrics as of the given time.
-func (l *Ledger) Figures(at plan.Time) Figures {
+func (l *Ledger) Figures(at model.Time) Figures {
 	f := Figures{Totals: l.totals, Jobs: map[pb.JobState]int{}}
 	f.Ended = maps.Clone(f.Ended)
 	f.Failed = maps.Clone(f.Failed)
@@ -75,22 +75,22 @@ func (l *Ledger) Figures(at plan.Time) Figures {
 
 // StreamFigures are the metrics of one stream. Its counts grow at each checkpoint.
 type StreamFigures struct {
-	Job    plan.JobID
+	Job    model.JobID
 	Failed bool
 	// Lag is how far the results are behind the input; 0 if the stream is paused or has failed.
-	Lag plan.Duration
+	Lag model.Duration
 	// Late is the number of late records, and DeadLetters is the number of bad records.
 	Late, DeadLetters int64
 }
 
 // Streams returns the metrics of the streams that are live, or have failed and wait for a retry.
-func (l *Ledger) Streams(at plan.Time) (list []StreamFigures) {
+func (l *Ledger) Streams(at model.Time) (list []StreamFigures) {
 	for _, job := range l.state.Jobs {
 		failed := job.AwaitsRetry()
 		if !job.Settings.Stream || job.Phase.Over() && !failed {
 			continue
 		}
-		sum := why.StatsOf(job, at).Counters
+		sum := placement.StatsOf(job, at).Counters
 		f := StreamFigures{Job: job.ID, Failed: failed, Late: sum.GetCustom()["late"], DeadLetters: sum.GetRecordsSkipped()}
 		if live := l.jobs[job.ID]; live != nil && !failed && !job.Paused {
 			f.Lag = live.lag(at)
@@ -102,7 +102,7 @@ func (l *Ledger) Streams(at plan.Time) (list []StreamFigures) {
 
 // lag returns a stream's lag, as reported by its driver. There is no reliable report while the stream has no
 // driver, or while its drivers keep failing. The lag is then assumed to grow with the clock.
-func (j *job) lag(at plan.Time) plan.Duration {
+func (j *job) lag(at model.Time) model.Duration {
 	stage := j.oldest()
 	lag := stage.stream.GetLag().AsDuration()
 	if j.queue != nil && j.leases == 0 {
@@ -119,19 +119,19 @@ func (l *Ledger) count(f state.Fact) {
 	t := &l.totals
 	switch f := f.(type) {
 	case *facts.JobEnded:
-		t.Time.Add(plan.SlotTimeOf(f.Time))
+		t.Time.Add(model.SlotTimeOf(f.Time))
 	case *facts.JobRestarted:
-		t.Time.Add(plan.SlotTimeOf(f.Time))
+		t.Time.Add(model.SlotTimeOf(f.Time))
 	case *facts.RangeDone:
-		t.Time.Add(plan.SlotTimeOf(f.Time))
-		if f.Kind == plan.KindMerge || f.Range.Stage == 0 {
+		t.Time.Add(model.SlotTimeOf(f.Time))
+		if f.Kind == model.KindMerge || f.Range.Stage == 0 {
 			return
 		}
-		s := l.state.Job(plan.JobID(f.Range.Job)).StagePlan(int(f.Range.Stage))
+		s := l.state.Job(model.JobID(f.Range.Job)).StagePlan(int(f.Range.Stage))
 		if !s.Commits {
 			t.Done++
 		}
-		if plan.Scans(s) {
+		if model.Scans(s) {
 			t.Records += f.Counters.GetRecordsIn()
 			t.Bytes += f.Counters.GetBytesIn()
 		}

@@ -6,8 +6,8 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -30,7 +30,7 @@ const (
 
 // addRunning adds the progress of a stage's running batches to the job's view. It also lists the batches that are
 // slow.
-func (l *Ledger) addRunning(v *why.Job, stage *stage, at plan.Time) {
+func (l *Ledger) addRunning(v *placement.Job, stage *stage, at model.Time) {
 	if !stage.runsSteps() || stage.role == roleStream {
 		return
 	}
@@ -42,7 +42,7 @@ func (l *Ledger) addRunning(v *why.Job, stage *stage, at plan.Time) {
 		if v.Stats.Retrying == "" && batch.spent > 0 && !batch.runsOnce() {
 			v.Stats.Retrying = batch.lastErr.reason
 		}
-		if batch.phase != batchLeased || batch.kind != plan.KindProcess {
+		if batch.phase != batchLeased || batch.kind != model.KindProcess {
 			continue
 		}
 		positions += l.positionsRead(batch.lease)
@@ -58,7 +58,7 @@ func (l *Ledger) addRunning(v *why.Job, stage *stage, at plan.Time) {
 	case stage.durable.Growing:
 	// Count this stage's own records, which differ from the job's input records.
 	case stage.plan.Calls != nil && !stage.scans():
-		*items = why.Items{Unit: protocol.UnitRecord, Done: stage.durable.Sum.GetRecordsIn() + records}
+		*items = placement.Items{Unit: protocol.UnitRecord, Done: stage.durable.Sum.GetRecordsIn() + records}
 		if stage.durable.Width > 1 && !stage.partitioned() {
 			items.Total = int64(stage.durable.Width)
 		}
@@ -121,11 +121,11 @@ func (ls *lease) shareDone() float64 {
 }
 
 // isSlow reports whether a lease of the user's code takes unusually long.
-func (ls *lease) isSlow(at plan.Time) bool {
+func (ls *lease) isSlow(at model.Time) bool {
 	stage := ls.batch.stage
 	limit := slowFirstAfter
 	if durable := stage.durable; durable.Batches > 0 {
-		limit = max(slowAfter, slowTimes*durable.Elapsed/plan.Duration(durable.Batches))
+		limit = max(slowAfter, slowTimes*durable.Elapsed/model.Duration(durable.Batches))
 	}
 	return ls.started && at.Sub(ls.began)-ls.heldUp(at) > limit && stage.runsUsersCode()
 }

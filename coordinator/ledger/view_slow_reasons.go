@@ -4,19 +4,19 @@ import (
 	"cmp"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/internal/slow"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/internal/bottleneck"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// The ledger measures each stage for package slow, which says why a job is slow. The measurements are
+// The ledger measures each stage for package bottleneck, which says why a job is slow. The measurements are
 // not logged, so they begin again after a failover.
 
 // startMeter begins to measure a stage.
 func (s *stage) startMeter() {
-	s.meter = slow.Stage{Plan: s.job.Plan, Limits: s.limits}
+	s.meter = bottleneck.Stage{Plan: s.job.Plan, Limits: s.limits}
 	if s.runsSteps() && !s.commits() {
 		s.meter.Number = s.index
 	}
@@ -26,31 +26,31 @@ func (s *stage) startMeter() {
 }
 
 // waitOf returns the reason why a job isn't running more batches. The argument is the job's slowest stage.
-func (l *Ledger) waitOf(stage *stage) slow.Wait {
+func (l *Ledger) waitOf(stage *stage) bottleneck.Wait {
 	switch job := stage.job; {
 	case job.queue != nil && job.leases == 0:
 		// The batch has hit a full disk, and waits for a worker with free space.
-		if len(stage.ready) > 0 && stage.ready[0].diskFull.class == plan.ClassDiskFull {
-			return slow.Room
+		if len(stage.ready) > 0 && stage.ready[0].diskFull.class == model.ClassDiskFull {
+			return bottleneck.Room
 		}
-		return slow.Slot
+		return bottleneck.Slot
 	case job.queue != nil, job.Paused, job.Phase.Over(), stage.role == roleStream:
-	case l.awaitsRoom(stage).Kind != why.Nothing:
-		return slow.Room
+	case l.awaitsRoom(stage).Kind != placement.Nothing:
+		return bottleneck.Room
 	case stage.breaker.until > 0:
-		return slow.Backoff
+		return bottleneck.Backoff
 	case !stage.hasUnleased() && len(stage.batches.List) > stage.leasedBatches():
-		return slow.Backoff
+		return bottleneck.Backoff
 	case !stage.hasUnleased():
-		return slow.Tail
+		return bottleneck.Tail
 	case l.readable(stage) < 0:
-		return slow.Reader
+		return bottleneck.Reader
 	case stage.isThrottled() && !stage.full():
-		return slow.Rate
+		return bottleneck.Rate
 	case stage.limits.GetConcurrency() > 0 && stage.full() && l.hasSpareSlots(stage):
-		return slow.Limit
+		return bottleneck.Limit
 	}
-	return slow.Nothing
+	return bottleneck.Nothing
 }
 
 // hasSpareSlots reports whether the cluster has free slots, and the stage uses fewer slots than its eligible
@@ -67,7 +67,7 @@ func (l *Ledger) meterWait(job *job) {
 	for _, stage := range job.openStages {
 		running += stage.leasedBatches()
 		if stage != slowest {
-			stage.meter.Enter(l.now, slow.Nothing, stage.leasedBatches())
+			stage.meter.Enter(l.now, bottleneck.Nothing, stage.leasedBatches())
 		}
 	}
 	slowest.meter.Enter(l.now, l.waitOf(slowest), running)
@@ -86,14 +86,14 @@ func (l *Ledger) meterSlots(stage *stage) {
 // meterFetch notes between which hosts a successful attempt has waited for the outputs of other workers.
 func (l *Ledger) meterFetch(stage *stage, reader *workers.Worker, wait *workpb.LinkWait) {
 	hostOf := func(worker *workers.Worker) string { return cmp.Or(worker.Host, string(worker.Worker)) }
-	if shuffleServer := l.fleet.Get(plan.WorkerID(wait.GetShuffleServer())); shuffleServer != nil {
+	if shuffleServer := l.fleet.Get(model.WorkerID(wait.GetShuffleServer())); shuffleServer != nil {
 		stage.meter.Fetched(hostOf(reader), hostOf(shuffleServer), wait)
 	}
 }
 
-// measured returns a lease's measurements in the form that package slow uses.
-func (ls *lease) measured(to plan.Position, records int64, took plan.Duration) slow.Batch {
-	b := slow.Batch{
+// measured returns a lease's measurements in the form that package bottleneck uses.
+func (ls *lease) measured(to model.Position, records int64, took model.Duration) bottleneck.Batch {
+	b := bottleneck.Batch{
 		Number:  ls.batch.number,
 		Worker:  ls.worker.Worker,
 		From:    ls.batch.from,
@@ -113,12 +113,12 @@ func (ls *lease) measured(to plan.Position, records int64, took plan.Duration) s
 }
 
 // withStage analyses why an open stage is slow, and returns these findings combined with the earlier findings.
-func (l *Ledger) withStage(earlier slow.Findings, stage *stage, at plan.Time) slow.Findings {
+func (l *Ledger) withStage(earlier bottleneck.Findings, stage *stage, at model.Time) bottleneck.Findings {
 	job := stage.job
 	if stage.meter.Brief(at) {
 		return earlier
 	}
-	m := slow.Moment{Now: at}
+	m := bottleneck.Moment{Now: at}
 	m.Error, m.Failures = job.history.MostFailures()
 	for _, lease := range stage.activeLeases() {
 		if !lease.running {
@@ -150,7 +150,7 @@ func (l *Ledger) keepFindings(stage *stage) {
 }
 
 // slowReasons returns why a job is or was slower than it could be.
-func (l *Ledger) slowReasons(v *why.Job, at plan.Time) []*pb.SlowReason {
+func (l *Ledger) slowReasons(v *placement.Job, at model.Time) []*pb.SlowReason {
 	found := l.findings[v.ID]
 	elapsed := v.Stats.Elapsed - v.Stats.Paused
 	switch job := l.jobs[v.ID]; {

@@ -1,6 +1,6 @@
 package ledger
 
-import "github.com/millrace/millrace/coordinator/ledger/plan"
+import "github.com/millrace/millrace/coordinator/ledger/model"
 
 // Usage counts the attached workers, their slots, and the slots that run a batch.
 type Usage struct{ Workers, Slots, Busy int }
@@ -18,7 +18,7 @@ func (l *Ledger) Usage() (u Usage) {
 }
 
 // HasLeases reports whether any batch of a job is leased to a worker.
-func (l *Ledger) HasLeases(id plan.JobID) bool {
+func (l *Ledger) HasLeases(id model.JobID) bool {
 	job := l.jobs[id]
 	return job != nil && job.leases > 0
 }

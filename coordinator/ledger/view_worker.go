@@ -7,8 +7,8 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/contract/protocol"
 )
@@ -27,19 +27,19 @@ const (
 
 // deadWorker is the last view of a dead worker.
 type deadWorker struct {
-	why.Worker
-	failures []why.Failure // set when the fleet forgets the worker
+	placement.Worker
+	failures []placement.Failure // set when the fleet forgets the worker
 }
 
 // deadWorkers holds the workers that have died, and have shown no sign of life since. Its zero value is empty.
 type deadWorkers struct {
-	byName map[plan.WorkerID]*deadWorker
-	names  []plan.WorkerID // in the order of their deaths
+	byName map[model.WorkerID]*deadWorker
+	names  []model.WorkerID // in the order of their deaths
 }
 
-func (d *deadWorkers) add(v why.Worker) {
+func (d *deadWorkers) add(v placement.Worker) {
 	if d.byName == nil {
-		d.byName = map[plan.WorkerID]*deadWorker{}
+		d.byName = map[model.WorkerID]*deadWorker{}
 	}
 	if len(d.names) == maxDead {
 		d.remove(d.names[0])
@@ -48,7 +48,7 @@ func (d *deadWorkers) add(v why.Worker) {
 	d.names = append(d.names, v.Worker.Worker)
 }
 
-func (d *deadWorkers) remove(id plan.WorkerID) {
+func (d *deadWorkers) remove(id model.WorkerID) {
 	if d.byName[id] != nil {
 		delete(d.byName, id)
 		d.names = without(d.names, id)
@@ -86,7 +86,7 @@ func (l *Ledger) noteDeath(worker *workers.Worker, cause string) {
 		Hello: worker.Hello, AttachedAt: worker.AttachedAt, Heard: worker.Heard, Done: worker.Done, Failed: worker.Failed,
 	}
 	last.Processors = nil // the list can be large
-	l.dead.add(why.Worker{
+	l.dead.add(placement.Worker{
 		Worker: last, State: pb.WorkerState_WORKER_STATE_DEAD, Reason: cause, Session: worker.SessionState(l.now), Died: l.now,
 	})
 }
@@ -103,7 +103,7 @@ func (l *Ledger) keepFailures(worker *workers.Worker) {
 func (l *Ledger) noteFailure(lease *lease, how ending, reason string) {
 	o := lease.report
 	class := endings[how].class
-	if o != nil && !plan.Succeeded(o.Class) {
+	if o != nil && !model.Succeeded(o.Class) {
 		class = o.Class
 	}
 	failure := cmp.Or(o.GetStop().GetFailure(), o.GetFailure())
@@ -112,27 +112,27 @@ func (l *Ledger) noteFailure(lease *lease, how ending, reason string) {
 		message = cmp.Or(bad[0].Reason, message)
 	}
 	load := l.loadOf(lease.worker)
-	load.failures = slices.Insert(load.failures[:min(len(load.failures), keptFailures-1)], 0, why.Failure{
+	load.failures = slices.Insert(load.failures[:min(len(load.failures), keptFailures-1)], 0, placement.Failure{
 		Time: l.now, Job: lease.batch.stage.job.ID, Class: class, Message: strings.Clone(protocol.Clip(message, failureBytes)),
 	})
 }
 
 // Dead returns the last view of a worker, if the worker has died within the last hour. It returns false if a new
 // process of that name is about to attach.
-func (l *Ledger) Dead(id plan.WorkerID, at plan.Time) (why.Worker, bool) {
+func (l *Ledger) Dead(id model.WorkerID, at model.Time) (placement.Worker, bool) {
 	dead := l.dead.byName[id]
 	if dead == nil || max(at, l.now).Sub(dead.Died) >= deadListedFor {
-		return why.Worker{}, false
+		return placement.Worker{}, false
 	}
 	if next := l.fleet.Get(id); next != nil && next.State() == pb.WorkerState_WORKER_STATE_UNATTACHED {
-		return why.Worker{}, false
+		return placement.Worker{}, false
 	}
 	return dead.Worker, true
 }
 
 // WorkersAndDead is like Workers, but shows the dead workers as dead, including the ones that the fleet has forgotten.
-func (l *Ledger) WorkersAndDead(at plan.Time) []why.Worker {
-	list := slices.DeleteFunc(l.Workers(at), func(v why.Worker) bool {
+func (l *Ledger) WorkersAndDead(at model.Time) []placement.Worker {
+	list := slices.DeleteFunc(l.Workers(at), func(v placement.Worker) bool {
 		_, dead := l.Dead(v.Worker.Worker, at)
 		return dead
 	})
@@ -141,12 +141,12 @@ func (l *Ledger) WorkersAndDead(at plan.Time) []why.Worker {
 			list = append(list, v)
 		}
 	}
-	slices.SortFunc(list, func(a, b why.Worker) int { return cmp.Compare(a.Worker.Worker, b.Worker.Worker) })
+	slices.SortFunc(list, func(a, b placement.Worker) int { return cmp.Compare(a.Worker.Worker, b.Worker.Worker) })
 	return list
 }
 
 // FailuresOn returns the latest failed attempts of a worker, the newest first.
-func (l *Ledger) FailuresOn(id plan.WorkerID) []why.Failure {
+func (l *Ledger) FailuresOn(id model.WorkerID) []placement.Failure {
 	if load := l.loads[l.fleet.Get(id)]; load != nil {
 		return slices.Clone(load.failures)
 	}
@@ -157,7 +157,7 @@ func (l *Ledger) FailuresOn(id plan.WorkerID) []why.Failure {
 }
 
 // LeasesOn returns a worker's leases of the selected jobs, oldest first, up to the given limit.
-func (l *Ledger) LeasesOn(id plan.WorkerID, selected func(plan.JobID) bool, limit int, at plan.Time) []why.Lease {
+func (l *Ledger) LeasesOn(id model.WorkerID, selected func(model.JobID) bool, limit int, at model.Time) []placement.Lease {
 	load := l.loads[l.fleet.Get(id)]
 	if load == nil {
 		return nil

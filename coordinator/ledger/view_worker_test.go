@@ -4,15 +4,15 @@ import (
 	"fmt"
 	"testing"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
 func TestOnlyTheLatestDeadWorkersAreKept(t *testing.T) {
 	var dead deadWorkers
 	for i := range 1500 {
-		dead.add(why.Worker{Worker: &workers.Worker{Hello: workers.Hello{Worker: plan.WorkerID(fmt.Sprint(i))}}})
+		dead.add(placement.Worker{Worker: &workers.Worker{Hello: workers.Hello{Worker: model.WorkerID(fmt.Sprint(i))}}})
 	}
 	if len(dead.byName) != 1000 || len(dead.names) != 1000 || dead.byName["499"] != nil || dead.byName["500"] == nil {
 		t.Errorf("got %d workers, and the names %v", len(dead.byName), dead.names)

@@ -5,7 +5,7 @@ import (
 	"math/bits"
 	"slices"
 
-	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/contract/needs"
 )
@@ -52,19 +52,19 @@ func (l *Ledger) hasCapacityBeside(batch *batch, worker *workers.Worker, stays f
 }
 
 // lacksRoom checks whether a worker has enough free GPUs and slots for a stage's next lease. It returns what is
-// missing, or why.Nothing.
-func (l *Ledger) lacksRoom(stage *stage, worker *workers.Worker) why.Reason {
+// missing, or placement.Nothing.
+func (l *Ledger) lacksRoom(stage *stage, worker *workers.Worker) placement.Reason {
 	switch {
 	case stage.needs.GPUs > 0 && l.freeGPUs(stage, worker) == 0:
-		return why.Reason{Kind: why.GPUsTaken, Name: stage.needs.GPUs.String()}
+		return placement.Reason{Kind: placement.GPUsTaken, Name: stage.needs.GPUs.String()}
 	// Wait for more slots only if the worker runs ordinary batches, because streams' drivers never free their
 	// slots.
 	case stage.needs.CPUs > 1 && worker.Free() < stage.needs.Slots(worker.Slots) && l.occupied(worker):
-		return why.Reason{Kind: why.FewSlots}
+		return placement.Reason{Kind: placement.FewSlots}
 	case stage.group.memorySlots(worker) > max(worker.Free(), 1):
-		return why.Reason{Kind: why.FewSlots}
+		return placement.Reason{Kind: placement.FewSlots}
 	}
-	return why.Reason{}
+	return placement.Reason{}
 }
 
 // slotsOn returns the slots for a stage's next lease on a worker.

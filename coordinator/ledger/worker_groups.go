@@ -7,8 +7,8 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/contract/needs"
 )
@@ -35,8 +35,8 @@ type group struct {
 	slots        int    // total slots of the ready members
 	slotsAt      uint64 // the cluster's version when the slots were last counted
 
-	partners   map[plan.WorkerID]*workers.Worker // see pairWorkers
-	partnersAt uint64                            // the cluster's version when the workers were last paired
+	partners   map[model.WorkerID]*workers.Worker // see pairWorkers
+	partnersAt uint64                             // the cluster's version when the workers were last paired
 }
 
 // Names of processors that run programs.
@@ -51,29 +51,29 @@ func (g *group) isForOthers(worker *workers.Worker) bool {
 	return g.planner != "" && g.plans != (string(worker.Worker) == g.planner)
 }
 
-// missing returns the first of the group's requirements that the worker doesn't meet, or why.Nothing.
-func (g *group) missing(worker *workers.Worker) why.Reason {
+// missing returns the first of the group's requirements that the worker doesn't meet, or placement.Nothing.
+func (g *group) missing(worker *workers.Worker) placement.Reason {
 	if g.isForOthers(worker) {
-		return why.Reason{Kind: why.Reserved}
+		return placement.Reason{Kind: placement.Reserved}
 	}
 	for _, key := range g.labelKeys {
 		if value, has := worker.Labels[key]; !has || value != g.labels[key] {
-			return why.Reason{Kind: why.LacksLabel, Name: key + "=" + g.labels[key]}
+			return placement.Reason{Kind: placement.LacksLabel, Name: key + "=" + g.labels[key]}
 		}
 	}
 	if n := g.needs.GPUs.Devices(); worker.GPUs < n {
-		return why.Reason{Kind: why.LacksGPUs, Name: why.Count(n, "GPU", "GPUs")}
+		return placement.Reason{Kind: placement.LacksGPUs, Name: placement.Count(n, "GPU", "GPUs")}
 	}
 	if g.memorySlots(worker) > worker.Slots {
-		return why.Reason{Kind: why.LacksMemory, Name: needs.FormatMemory(g.needs.MemoryBytes)}
+		return placement.Reason{Kind: placement.LacksMemory, Name: needs.FormatMemory(g.needs.MemoryBytes)}
 	}
 	for _, want := range g.processors {
 		if !slices.Contains(worker.Processors, want) &&
 			!(strings.HasPrefix(want, program) && slices.Contains(worker.Processors, anyProgram)) {
-			return why.Reason{Kind: why.LacksProcessor, Name: want}
+			return placement.Reason{Kind: placement.LacksProcessor, Name: want}
 		}
 	}
-	return why.Reason{}
+	return placement.Reason{}
 }
 
 // acquireGroup returns the group for a stage, and creates it if necessary.
@@ -125,7 +125,7 @@ func (l *Ledger) releaseGroup(g *group) {
 // admit adds the worker to the group if it meets the group's requirements. A worker can't be admitted until it has
 // attached to this leader, because its labels are unknown until then.
 func (g *group) admit(worker *workers.Worker, load *workerLoad) {
-	if worker.Session != 0 && g.missing(worker).Kind == why.Nothing {
+	if worker.Session != 0 && g.missing(worker).Kind == placement.Nothing {
 		g.members = append(g.members, worker)
 		g.hadMember = true
 		g.hadCPUMember = g.hadCPUMember || worker.GPUs == 0

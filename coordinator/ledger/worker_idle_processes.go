@@ -4,7 +4,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/contract/needs"
 )
@@ -25,7 +25,7 @@ const (
 type idleProcess struct {
 	stage    *stage
 	gpus     needs.Devices
-	sliceEnd plan.Time
+	sliceEnd model.Time
 }
 
 // keepProcess records that the process of a successful lease is now idle on its worker. The lease may be nil.

@@ -3,7 +3,7 @@ package ledger
 import (
 	"slices"
 
-	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/contract/needs"
 )
@@ -39,8 +39,8 @@ func (g *group) estimateSlotsPerLease() int {
 }
 
 // checkMemorySlots returns why the user's quota or the worker's streams deny a batch the slots for its memory, or
-// why.Nothing. Reserving the worker would not help in either case.
-func (l *Ledger) checkMemorySlots(batch *batch, worker *workers.Worker) why.Reason {
+// placement.Nothing. Reserving the worker would not help in either case.
+func (l *Ledger) checkMemorySlots(batch *batch, worker *workers.Worker) placement.Reason {
 	stage := batch.stage
 	slots := stage.group.memorySlots(worker)
 	switch user := stage.job.user; {
@@ -48,11 +48,11 @@ func (l *Ledger) checkMemorySlots(batch *batch, worker *workers.Worker) why.Reas
 	case batch.isolated: // it evicts the streams, and takes all slots regardless of the quota
 	// A job without leases may exceed the quota, or the user's other jobs would take each slot as it became free.
 	case stage.job.leases > 0 && user.quota > 0 && user.slots+slots > user.quota:
-		return why.Reason{Kind: why.MemoryOverQuota}
+		return placement.Reason{Kind: placement.MemoryOverQuota}
 	case slots > l.slotsBesideDrivers(worker):
-		return why.Reason{Kind: why.StreamsHoldMemory}
+		return placement.Reason{Kind: placement.StreamsHoldMemory}
 	}
-	return why.Reason{}
+	return placement.Reason{}
 }
 
 // slotsBesideDrivers returns the slots of a worker that no stream's driver occupies. Only these slots ever become free.

@@ -4,8 +4,8 @@ import (
 	"slices"
 	"time"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
@@ -22,7 +22,7 @@ import (
 type reservation struct {
 	batch  *batch // may be a placeholder for its stage's next batch
 	worker *workers.Worker
-	since  plan.Time
+	since  model.Time
 	// moveBackoff is how long the reservation stays before it may move to another worker. A move gives up the slots that
 	// have become free, so the backoff doubles each time, until it outlasts the leases in the way.
 	moveBackoff time.Duration
@@ -53,7 +53,7 @@ func (l *Ledger) nextLargeBatch(stage *stage, worker *workers.Worker) *batch {
 	if batch == nil || batch.slotsNeeded(worker) == 1 && stage.needs.GPUs == 0 {
 		return nil
 	}
-	if lacks := l.fit(batch, worker).Kind; lacks != why.FewSlots && lacks != why.GPUsTaken {
+	if lacks := l.fit(batch, worker).Kind; lacks != placement.FewSlots && lacks != placement.GPUsTaken {
 		return nil
 	}
 	return batch
@@ -108,7 +108,7 @@ func (l *Ledger) isReservationNeeded(r *reservation) bool {
 	batch := r.batch
 	job := batch.stage.job
 	isOffered := job.queue != nil && batch.stage.offered && slices.Contains(job.openStages, batch.stage)
-	if !isOffered || !r.worker.Ready() || job.queue.group.missing(r.worker).Kind != why.Nothing {
+	if !isOffered || !r.worker.Ready() || job.queue.group.missing(r.worker).Kind != placement.Nothing {
 		return false
 	}
 	if isPlaceholder := batch.phase == batchUndecided; isPlaceholder {
@@ -121,9 +121,9 @@ func (l *Ledger) isReservationNeeded(r *reservation) bool {
 	}
 
 	switch l.fit(batch, r.worker).Kind {
-	case why.Nothing, why.Alone:
+	case placement.Nothing, placement.Alone:
 		return true
-	case why.Busy, why.FewSlots, why.GPUsTaken:
+	case placement.Busy, placement.FewSlots, placement.GPUsTaken:
 		return l.hasCapacityBeside(batch, r.worker, (*lease).drives)
 	}
 	return false
@@ -142,7 +142,7 @@ func (l *Ledger) updateStall(r *reservation) {
 
 // blockingJobs returns the jobs whose leases have run on a worker since the given time, or nil if these leases leave
 // room for the batch. A stream's driver always counts, because each of its leases inherits the slot of the last.
-func (l *Ledger) blockingJobs(batch *batch, worker *workers.Worker, since plan.Time) (jobs []*job) {
+func (l *Ledger) blockingJobs(batch *batch, worker *workers.Worker, since model.Time) (jobs []*job) {
 	stays := func(lease *lease) bool {
 		if batch.isolated && lease.batch.stage.endless() {
 			return false // see evictStreams

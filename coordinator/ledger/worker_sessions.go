@@ -4,7 +4,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/contract/needs"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
@@ -32,9 +32,9 @@ func (l *Ledger) workerAttached(e WorkerAttached) {
 	l.joinGroups(worker)
 	l.takeSample(worker)
 	a := Attached{Worker: worker.Worker, Session: worker.Session, Term: l.term, Lease: l.cfg.Fleet.Lease, Heartbeat: worker.Heartbeat}
-	held := make(map[plan.Fence]bool, len(e.Leases)+len(e.Outcomes))
+	held := make(map[model.Fence]bool, len(e.Leases)+len(e.Outcomes))
 	for _, h := range e.Leases {
-		fence := plan.FenceOf(h.Fence)
+		fence := model.FenceOf(h.Fence)
 		if adopted := l.adopt(worker, h); adopted {
 			held[fence] = true
 			a.Keep = append(a.Keep, fence)
@@ -45,7 +45,7 @@ func (l *Ledger) workerAttached(e WorkerAttached) {
 	l.order(a)
 	l.settleStarts(worker, e)
 	for _, o := range e.Outcomes {
-		held[plan.FenceOf(o.Fence)] = true
+		held[model.FenceOf(o.Fence)] = true
 		l.outcome(worker, o)
 	}
 	granted := worker.Leases
@@ -84,7 +84,7 @@ func unheldEnding(before *workers.Worker, h workers.Hello) ending {
 func (l *Ledger) loadOf(worker *workers.Worker) *workerLoad {
 	load := l.loads[worker]
 	if load == nil {
-		load = &workerLoad{due: plan.Never}
+		load = &workerLoad{due: model.Never}
 		l.loads[worker] = load
 	}
 	return load
@@ -93,7 +93,7 @@ func (l *Ledger) loadOf(worker *workers.Worker) *workerLoad {
 // adopt takes over a lease that a worker reports when it attaches, and reports whether the lease may continue. The
 // lease continues if its range is still needed and no other lease overlaps that range.
 func (l *Ledger) adopt(worker *workers.Worker, h *workpb.HeldLease) bool {
-	fence := plan.FenceOf(h.Fence)
+	fence := model.FenceOf(h.Fence)
 	if lease := l.leases[fence]; lease != nil {
 		if h.Started && !lease.started {
 			lease.started = true
@@ -131,9 +131,9 @@ func (l *Ledger) adopt(worker *workers.Worker, h *workpb.HeldLease) bool {
 // batchToAdopt returns the batch for a lease that a worker reports but the ledger doesn't know. It returns nil if
 // the lease must end.
 func (l *Ledger) batchToAdopt(worker *workers.Worker, h *workpb.HeldLease) *batch {
-	fence := plan.FenceOf(h.Fence)
-	r := plan.RangeOf(plan.Kept(h.Range, h.ReturnedFrom))
-	if h.Kind == plan.KindExecute {
+	fence := model.FenceOf(h.Fence)
+	r := model.RangeOf(model.Kept(h.Range, h.ReturnedFrom))
+	if h.Kind == model.KindExecute {
 		return l.inheritedExecutor(fence, r)
 	}
 	if l.whyStale(fence, h.Kind, r) != "" || l.state.HasFailed(fence, r) {
@@ -157,7 +157,7 @@ func (l *Ledger) batchToAdopt(worker *workers.Worker, h *workpb.HeldLease) *batc
 		batch.processFailures = max(batch.spent, batch.processFailures)
 		batch.kind = h.Kind
 		// The search for a bad record starts with a fresh count of attempts, as in changeKind.
-		if plan.SearchesBadRecord(h.Kind) {
+		if model.SearchesBadRecord(h.Kind) {
 			batch.spent = 0
 		}
 	}
@@ -187,7 +187,7 @@ func (l *Ledger) withhold(job *job) {
 
 // stopAwaiting stops waiting for one of the previous leader's workers, because the worker has attached or never
 // will.
-func (l *Ledger) stopAwaiting(id plan.WorkerID) {
+func (l *Ledger) stopAwaiting(id model.WorkerID) {
 	if !l.awaited[id] {
 		return
 	}
@@ -310,7 +310,7 @@ func (l *Ledger) heartbeat(e Heartbeat) {
 	}
 	l.order(Renewed{e.Worker, e.Session, e.Sequence})
 	for _, p := range e.Progress {
-		if lease := l.leases[plan.FenceOf(p.Fence)]; lease != nil && lease.worker == worker {
+		if lease := l.leases[model.FenceOf(p.Fence)]; lease != nil && lease.worker == worker {
 			l.showPrograms(lease, p.Programs)
 			// Ignore an executor's progress, because the driver reports the progress of the whole stream.
 			if lease.executes() {
@@ -381,8 +381,8 @@ func (l *Ledger) workerDraining(e WorkerDraining) {
 
 // drain asks a worker to leave, on an operator's request.
 func (l *Ledger) drain(worker *workers.Worker) {
-	within := plan.Forever
-	if worker.DrainBy != plan.Never {
+	within := model.Forever
+	if worker.DrainBy != model.Never {
 		within = max(worker.DrainBy.Sub(l.now), time.Nanosecond) // zero would select the worker's own default
 	}
 

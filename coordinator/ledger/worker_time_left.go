@@ -3,8 +3,8 @@ package ledger
 import (
 	"time"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
@@ -24,18 +24,18 @@ const (
 	longerDivisor = 20
 )
 
-// lacksTime returns why.Ending if the worker's allocation ends too soon for the batch, and why.Nothing otherwise.
-func (l *Ledger) lacksTime(batch *batch, worker *workers.Worker) why.Reason {
+// lacksTime returns placement.Ending if the worker's allocation ends too soon for the batch, and placement.Nothing otherwise.
+func (l *Ledger) lacksTime(batch *batch, worker *workers.Worker) placement.Reason {
 	if worker.Until == 0 {
-		return why.Reason{}
+		return placement.Reason{}
 	}
 	if batch.uncut {
 		batch = new(l.cutFor(batch.stage, worker, batch.from, batch.to))
 	}
 	if l.endsInTime(batch, worker, 1) || l.mayEndInTime(batch, worker) {
-		return why.Reason{}
+		return placement.Reason{}
 	}
-	return why.Reason{Kind: why.Ending, For: batch.leastTime(worker)}
+	return placement.Reason{Kind: placement.Ending, For: batch.leastTime(worker)}
 }
 
 // endsInTime reports whether n batches like this one, run one after another, are expected to finish before the worker's
@@ -66,7 +66,7 @@ func (l *Ledger) mayEndInTime(batch *batch, worker *workers.Worker) bool {
 func (b *batch) usualTime(worker *workers.Worker) time.Duration {
 	const year = 365 * 24 * 3600
 	speed := b.stage.pace.withLink(worker)
-	if speed == 0 || b.kind != plan.KindProcess || b.stage.role == roleStream {
+	if speed == 0 || b.kind != model.KindProcess || b.stage.role == roleStream {
 		return 0
 	}
 	return time.Duration(min(float64(b.to-b.from)/speed, year) * 1e9)
@@ -95,7 +95,7 @@ func (l *Ledger) noteCutOff(lease *lease, how ending) {
 	if how == stopped {
 		stage.job.time.Retried += lease.slotTime(ran)
 	}
-	stage.job.cutOff = why.CutOff{Attempts: stage.job.cutOff.Attempts + 1, Longest: max(stage.job.cutOff.Longest, ran)}
+	stage.job.cutOff = placement.CutOff{Attempts: stage.job.cutOff.Attempts + 1, Longest: max(stage.job.cutOff.Longest, ran)}
 	batch.takesAtLeast = max(batch.takesAtLeast, ran)
 	if worker.Until > 0 {
 		batch.takesAtLeast += ran / longerDivisor

@@ -4,7 +4,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
@@ -19,12 +19,12 @@ const warmWait, ownWarmWait = 5 * time.Second, time.Minute
 
 // warmWorkers describes the workers that have loaded a stage's function.
 type warmWorkers struct {
-	most          map[plan.WorkerID]int // the peak number of leases on each worker
-	processes     int                   // the sum of the peaks over all workers
-	loading       time.Duration         // the longest time that a process took to start
-	offeredAt     plan.Time             // when the wait began
-	warmOnlyUntil plan.Time             // until this time, the stage starts no additional process
-	hasTimer      bool                  // a timer is set for warmOnlyUntil
+	most          map[model.WorkerID]int // the peak number of leases on each worker
+	processes     int                    // the sum of the peaks over all workers
+	loading       time.Duration          // the longest time that a process took to start
+	offeredAt     model.Time             // when the wait began
+	warmOnlyUntil model.Time             // until this time, the stage starts no additional process
+	hasTimer      bool                   // a timer is set for warmOnlyUntil
 }
 
 // prefersWarmWorkers reports whether the stage's batches should wait for the workers that have already loaded its function

@@ -8,8 +8,8 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/internal/contract/endpoint"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -18,7 +18,7 @@ import (
 const MaxShown = 100
 
 // Explained returns a job's plan, the reasons why it waits, and its batch sizes.
-func Explained(v why.Job, waits []why.Reason) *workpb.ExplainJobResponse {
+func Explained(v placement.Job, waits []placement.Reason) *workpb.ExplainJobResponse {
 	m := &workpb.ExplainJobResponse{Cutting: cutting(v), Waiting: Waiting(waits)}
 	if v.Plan != nil {
 		m.Fragments = int64(v.Fragments)
@@ -36,7 +36,7 @@ func Explained(v why.Job, waits []why.Reason) *workpb.ExplainJobResponse {
 }
 
 // Waiting returns a sentence for each reason why a job waits.
-func Waiting(waits []why.Reason) (sentences []string) {
+func Waiting(waits []placement.Reason) (sentences []string) {
 	for _, w := range waits {
 		sentences = append(sentences, sentence(w.String()))
 	}
@@ -60,7 +60,7 @@ func streamInputs(s *pb.Source) (inputs []*workpb.Fragment) {
 
 // Running describes a job's leased batches. If the plan keeps its files in a file list, the descriptions have no
 // file names.
-func Running(p *workpb.Plan, leases []why.Lease) []*pb.RunningBatch {
+func Running(p *workpb.Plan, leases []placement.Lease) []*pb.RunningBatch {
 	list := make([]*pb.RunningBatch, len(leases))
 	for i, x := range leases {
 		m := &pb.RunningBatch{
@@ -71,7 +71,7 @@ func Running(p *workpb.Plan, leases []why.Lease) []*pb.RunningBatch {
 			m.Usual = durationpb.New(x.Usual)
 		}
 		if x.Range.Stage > 0 {
-			m.Stage = plan.Label(p, x.Range.Stage)
+			m.Stage = model.Label(p, x.Range.Stage)
 		}
 		if len(x.Ends) > 0 {
 			first := x.Ends[0]
@@ -98,7 +98,7 @@ func sentence(clause string) string {
 // Shared returns a copy of a plan in which the fragments are removed, and the stages are replaced by the given
 // stages.
 func Shared(p *workpb.Plan, stages []*workpb.StagePlan) *workpb.Plan {
-	p = plan.Copy(p)
+	p = model.Copy(p)
 	p.Fragments = nil
 	p.FileList = nil
 	p.Stages = stages
@@ -111,13 +111,13 @@ func Shared(p *workpb.Plan, stages []*workpb.StagePlan) *workpb.Plan {
 func shown(p *workpb.Plan) *workpb.Plan {
 	m := Shared(p, p.Stages)
 	for _, f := range p.Fragments[:min(len(p.Fragments), MaxShown)] {
-		m.Fragments = append(m.Fragments, plan.WithoutCuts(f))
+		m.Fragments = append(m.Fragments, model.WithoutCuts(f))
 	}
 	return m
 }
 
 // cutting describes how the source is cut into batches.
-func cutting(v why.Job) []string {
+func cutting(v placement.Job) []string {
 	if v.Plan == nil || len(v.Plan.Stages) == 0 {
 		return nil
 	}

@@ -4,7 +4,7 @@ import (
 	"fmt"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -41,7 +41,7 @@ func numbered(ends []*workpb.Split) string {
 // NamedFailure describes why a job failed. It uses the given splits, which include file names, to describe the
 // input of the failed batch.
 func NamedFailure(v *facts.Fault, splits []*workpb.Split) *pb.Failure {
-	v = plan.Copy(v)
+	v = model.Copy(v)
 	v.Inputs = splits
 	return failure(v)
 }

@@ -8,8 +8,8 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/coordinator/ledger/cut"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/batching"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/internal/storage/store/filelist"
@@ -37,10 +37,10 @@ func randomPlans(t *testing.T, seed uint64) (inline, listed *workpb.Plan) {
 func TestAListIsCutLikeInlineFragments(t *testing.T) {
 	for seed := range uint64(300) {
 		inline, listed := randomPlans(t, seed)
-		if err := plan.Check(listed); err != nil {
+		if err := model.Check(listed); err != nil {
 			t.Fatalf("seed %d: %v", seed, err)
 		}
-		if got, want := cut.New(listed, listed.Stages[0]), cut.New(inline, inline.Stages[0]); !reflect.DeepEqual(got, want) {
+		if got, want := batching.New(listed, listed.Stages[0]), batching.New(inline, inline.Stages[0]); !reflect.DeepEqual(got, want) {
 			t.Fatalf("seed %d: got %+v, want %+v", seed, got, want)
 		}
 	}
@@ -59,7 +59,7 @@ func TestMalformedListIsRejected(t *testing.T) {
 		"a varint too long":  func(p *workpb.Plan) { p.FileList.Files, p.FileList.Layout = 1, slices.Repeat([]byte{0xff}, 12) },
 	} {
 		_, p := randomPlans(t, 1)
-		if change(p); plan.Check(p) == nil {
+		if change(p); model.Check(p) == nil {
 			t.Errorf("%s is accepted", name)
 		}
 	}

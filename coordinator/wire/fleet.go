@@ -7,12 +7,12 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 )
 
 // Worker converts the ledger's view of a worker for clients. The argument skew is the ledger's State.Skew.
-func Worker(v why.Worker, skew plan.Duration) *pb.Worker {
+func Worker(v placement.Worker, skew model.Duration) *pb.Worker {
 	w := &pb.Worker{
 		Name:         string(v.Worker.Worker),
 		State:        v.State,
@@ -47,7 +47,7 @@ func Worker(v why.Worker, skew plan.Duration) *pb.Worker {
 }
 
 // timestampOrNil converts a time of the ledger to the wall clock, and returns nil for 0.
-func timestampOrNil(t plan.Time, skew plan.Duration) *timestamppb.Timestamp {
+func timestampOrNil(t model.Time, skew model.Duration) *timestamppb.Timestamp {
 	if t == 0 {
 		return nil
 	}

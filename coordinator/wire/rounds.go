@@ -1,8 +1,8 @@
 package wire
 
 import (
-	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -11,7 +11,7 @@ const roundPositions = 1000
 
 // withRounds returns a job's statistics, with the progress measured over all rounds of its iteration instead of
 // only the current round. The remaining time is unknown if an `until` condition can end the iteration early.
-func withRounds(v why.Job) why.Stats {
+func withRounds(v placement.Job) placement.Stats {
 	s := v.Stats
 	step := nextRepeat(v)
 	if s.Total == 0 || step == nil {
@@ -28,12 +28,12 @@ func withRounds(v why.Job) why.Stats {
 	return s
 }
 
-func positions(rounds float64) plan.Position { return plan.Position(rounds * roundPositions) }
+func positions(rounds float64) model.Position { return model.Position(rounds * roundPositions) }
 
 // nextRepeat returns the step that ends a job's current or next round, or nil.
-func nextRepeat(v why.Job) *workpb.RepeatStep {
+func nextRepeat(v placement.Job) *workpb.RepeatStep {
 	for n := 1; n < len(v.Stages); n++ {
-		if step := plan.RepeatOf(v.StagePlan(n)); step != nil && !v.Stages[n].Complete() {
+		if step := model.RepeatOf(v.StagePlan(n)); step != nil && !v.Stages[n].Complete() {
 			return step
 		}
 	}

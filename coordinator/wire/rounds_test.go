@@ -4,8 +4,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/state"
-	"github.com/millrace/millrace/coordinator/ledger/why"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -14,7 +14,7 @@ func TestProgressCountsLaterRounds(t *testing.T) {
 		step := &workpb.Step{Processor: &workpb.Step_Repeat{Repeat: &workpb.RepeatStep{Last: 1, MaxRounds: 300, Until: until}}}
 		end := &workpb.StagePlan{Replans: true, Steps: []*workpb.Step{step}}
 		job := &state.Job{Plan: &workpb.Plan{Stages: []*workpb.StagePlan{end}}, Stages: []*state.Stage{{}, {Width: 1, PastRounds: state.Counts{Batches: 199}}}}
-		s := stats(why.Job{Job: job, Stats: why.Stats{Done: 9, Total: 9, Elapsed: 80 * time.Second, Paused: time.Minute}})
+		s := stats(placement.Job{Job: job, Stats: placement.Stats{Done: 9, Total: 9, Elapsed: 80 * time.Second, Paused: time.Minute}})
 		if percent := 100 * s.GetPositionsDone() / s.GetPositionsTotal(); percent != 66 {
 			t.Errorf("round 200 of 300: got %d%%, want 66%%", percent)
 		}

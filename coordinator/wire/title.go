@@ -9,7 +9,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/state"
-	"github.com/millrace/millrace/coordinator/raw"
+	"github.com/millrace/millrace/coordinator/rawproto"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/mask"
 	"github.com/millrace/millrace/internal/contract/protocol"
@@ -30,7 +30,7 @@ func Title(j *state.Job) string {
 	if j.Settings.Summary != "" {
 		return j.Settings.Summary
 	}
-	name, _ := raw.Field(j.Spec, nameField)
+	name, _ := rawproto.Field(j.Spec, nameField)
 	return protocol.Clip(string(name), maxTitle)
 }
 

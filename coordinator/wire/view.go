@@ -12,10 +12,10 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/state"
-	"github.com/millrace/millrace/coordinator/ledger/why"
-	"github.com/millrace/millrace/coordinator/raw"
+	"github.com/millrace/millrace/coordinator/rawproto"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
@@ -35,8 +35,8 @@ const maxRetryingBytes = 1_000
 const MaxInputs = 3
 
 // Job converts the ledger's view of a job for clients.
-func Job(v why.Job, id string) *pb.Job {
-	name, _ := raw.Field(v.Spec, nameField)
+func Job(v placement.Job, id string) *pb.Job {
+	name, _ := rawproto.Field(v.Spec, nameField)
 	j := &pb.Job{
 		Id:        id,
 		Name:      string(name),
@@ -60,16 +60,16 @@ func Job(v why.Job, id string) *pb.Job {
 	}
 	// Remove the notes from the counters, because j.Notes already has them.
 	if len(j.Stats.Counters.GetNotes()) > 0 {
-		j.Stats.Counters = plan.Copy(j.Stats.Counters)
+		j.Stats.Counters = model.Copy(j.Stats.Counters)
 		j.Stats.Counters.Notes = nil
 	}
 	// Remove the notes from the stream's status, because j.Notes already has them.
 	if len(j.Stats.Stream.GetNotes()) > 0 {
-		j.Stats.Stream = plan.Copy(j.Stats.Stream)
+		j.Stats.Stream = model.Copy(j.Stats.Stream)
 		j.Stats.Stream.Notes = nil
 	}
 	if v.Settings.FinishBy > 0 {
-		j.FinishBy = Timestamp(plan.Time(v.Settings.FinishBy))
+		j.FinishBy = Timestamp(model.Time(v.Settings.FinishBy))
 	}
 	if v.Phase.Over() {
 		j.Ended = Timestamp(v.Ended.Add(v.Skew))
@@ -111,8 +111,8 @@ func bookmarkOf(j *state.Job) *pb.JobBookmark {
 
 // outcomeClass converts an outcome class to the class that clients see. An expired lease is shown as a retryable
 // failure.
-func outcomeClass(c plan.Class) pb.OutcomeClass {
-	if c == plan.ClassExpired {
+func outcomeClass(c model.Class) pb.OutcomeClass {
+	if c == model.ClassExpired {
 		return pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE
 	}
 	return c
@@ -123,11 +123,11 @@ func outcomeClass(c plan.Class) pb.OutcomeClass {
 func failure(v *facts.Fault) *pb.Failure {
 	f := &pb.Failure{ExitStatus: -1}
 	if v.Detail != nil {
-		f = plan.Copy(v.Detail)
+		f = model.Copy(v.Detail)
 	}
 	f.AfterSource = v.Range.GetStage() > 0 && len(v.Inputs) == 0 && len(f.BadRecords) == 0
 	switch {
-	case v.Class == plan.ClassCancelled:
+	case v.Class == model.ClassCancelled:
 		f.Message = strings.TrimSuffix("it was cancelled: "+v.Reason, ": ")
 	case f.GetMessage() == "":
 		f.Message = v.Reason
@@ -167,7 +167,7 @@ func ranges(v *facts.Fault) string {
 // notes returns all notes to show for a job. They include the notes from the planner and from attempts. They also
 // explain a restart, workers that can't run the job, attempts that were lost with their workers, and a
 // cancellation.
-func notes(v why.Job) []*pb.Note {
+func notes(v placement.Job) []*pb.Note {
 	parts := note.Add(slices.Clip(v.Plan.GetNotes()), v.Stats.Counters.GetNotes()...)
 	parts = note.Add(parts, v.Stats.Stream.GetNotes()...)
 	if v.RestartedBy != nil {
@@ -229,7 +229,7 @@ func retryFailure(v *facts.Fault) string {
 	return "the retry of the records that were sent to the dead letters has failed, and the result is unchanged: " + why
 }
 
-func stats(v why.Job) *pb.JobStats {
+func stats(v placement.Job) *pb.JobStats {
 	s := withRounds(v)
 	m := &pb.JobStats{
 		BatchesDone:    s.Batches,
@@ -274,13 +274,13 @@ func skipped(skips []*pb.Failure) []*pb.BadRecord {
 	return bad[:min(len(bad), maxSkipped)]
 }
 
-// Timestamp converts a plan.Time to a protobuf timestamp.
-func Timestamp(t plan.Time) *timestamppb.Timestamp {
+// Timestamp converts a model.Time to a protobuf timestamp.
+func Timestamp(t model.Time) *timestamppb.Timestamp {
 	return timestamppb.New(time.Unix(0, int64(t)))
 }
 
 // fileFormat returns the value of Job.file_format.
-func fileFormat(v why.Job) string {
+func fileFormat(v placement.Job) string {
 	f := v.Plan.GetFileEncoding().GetFormat()
 	if f == pb.Format_FORMAT_UNSPECIFIED || f == pb.Format_FORMAT_LINES || v.Plan.GetOutputTable() != nil {
 		return ""

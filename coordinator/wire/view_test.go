@@ -8,9 +8,9 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/state"
-	"github.com/millrace/millrace/coordinator/ledger/why"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -51,7 +51,7 @@ func TestFailureNamesItsInput(t *testing.T) {
 func TestRunningBatchesNameStagesAsThePlanDoes(t *testing.T) {
 	p := &workpb.Plan{Stages: []*workpb.StagePlan{{Name: "2"}, {Name: "2"}, {Name: "join"}, {Name: "join"}, {Name: "last"}}}
 	for i, want := range []string{"1", "2", "3 (join)", "4 (join)", "last"} {
-		if got := Running(p, []why.Lease{{Range: plan.Range{Stage: i + 1}}})[0].GetStage(); got != want {
+		if got := Running(p, []placement.Lease{{Range: model.Range{Stage: i + 1}}})[0].GetStage(); got != want {
 			t.Errorf("stage %d is called %q, want %q", i+1, got, want)
 		}
 	}
@@ -94,7 +94,7 @@ func TestResultRetention(t *testing.T) {
 func TestAStreamIsExplainedByItsInputs(t *testing.T) {
 	source := &pb.Source{Files: []string{"data/*.json"}, Kafka: &pb.Kafka{Topics: []string{"orders"}}}
 	m := Explained(view(func(j *state.Job) {
-		j.Spec = plan.Marshal(&pb.JobSpec{Source: source})
+		j.Spec = model.Marshal(&pb.JobSpec{Source: source})
 		j.Plan = &workpb.Plan{Fragments: []*workpb.Fragment{{}}, Stages: []*workpb.StagePlan{{Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1, Serial: true}}}}
 	}), nil)
 	inputs := m.GetPlan().GetFragments()

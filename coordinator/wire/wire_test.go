@@ -12,9 +12,9 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/state"
-	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
@@ -64,7 +64,7 @@ func TestPlanOfNewerWorkerIsFatal(t *testing.T) {
 		p := validPlan()
 		change(p)
 		o := checked(&workpb.Outcome{Kind: pb.LeaseKind_LEASE_KIND_PLAN, Class: pb.OutcomeClass_OUTCOME_CLASS_DONE, Plan: p})
-		if o.Class != plan.ClassFatal || o.Plan != nil || !strings.Contains(o.Failure.GetMessage(), "newer") {
+		if o.Class != model.ClassFatal || o.Plan != nil || !strings.Contains(o.Failure.GetMessage(), "newer") {
 			t.Errorf("%s: got %+v, want a fatal outcome without a plan", name, o)
 		}
 	}
@@ -116,7 +116,7 @@ func TestHeartbeatIsTheFirstEvent(t *testing.T) {
 	if _, ok := events[1].(ledger.WorkerDraining); !ok {
 		t.Errorf("event 1: got %+v, want the drain", events[1])
 	}
-	if o, ok := events[2].(ledger.OutcomesReported); !ok || len(o.Outcomes) != 2 || o.Outcomes[0].Class != plan.ClassRetryable {
+	if o, ok := events[2].(ledger.OutcomesReported); !ok || len(o.Outcomes) != 2 || o.Outcomes[0].Class != model.ClassRetryable {
 		t.Errorf("event 2: got %+v, want a retryable outcome for the unknown class", events[2])
 	}
 	if c, ok := events[3].(ledger.CreditGranted); !ok || c.Leases != 2 || c.Ahead != time.Second {
@@ -143,16 +143,16 @@ func TestOutputsAreChecked(t *testing.T) {
 		"too much data":          {&workpb.Output{Data: make([]byte, 1<<20)}, nil, false},
 	} {
 		o := checked(&workpb.Outcome{Fence: f, Range: r, Class: pb.OutcomeClass_OUTCOME_CLASS_DONE, Output: c.output})
-		if c.valid != plan.Succeeded(o.Class) || !proto.Equal(o.Output, c.want) {
+		if c.valid != model.Succeeded(o.Class) || !proto.Equal(o.Output, c.want) {
 			t.Errorf("%s: got %+v of class %d (%s), want %+v and success %v", name, o.Output, o.Class, o.Failure, c.want, c.valid)
 		}
 	}
 }
 
-func view(change func(*state.Job)) why.Job {
-	j := &state.Job{Settings: &facts.Settings{}, Phase: state.PhaseRunning, Spec: plan.Marshal(&pb.JobSpec{Priority: 3, Name: "n", Labels: map[string]string{"a": "b"}})}
+func view(change func(*state.Job)) placement.Job {
+	j := &state.Job{Settings: &facts.Settings{}, Phase: state.PhaseRunning, Spec: model.Marshal(&pb.JobSpec{Priority: 3, Name: "n", Labels: map[string]string{"a": "b"}})}
 	change(j)
-	return why.Job{Job: j}
+	return placement.Job{Job: j}
 }
 
 func TestOnlyAFailedJobHasAFailure(t *testing.T) {
@@ -163,8 +163,8 @@ func TestOnlyAFailedJobHasAFailure(t *testing.T) {
 	}{
 		{0, nil, pb.JobState_JOB_STATE_DONE},
 		{1, nil, pb.JobState_JOB_STATE_PARTIAL},
-		{1, &facts.Fault{Class: plan.ClassFatal}, pb.JobState_JOB_STATE_FAILED},
-		{1, &facts.Fault{Class: plan.ClassCancelled}, pb.JobState_JOB_STATE_CANCELLED},
+		{1, &facts.Fault{Class: model.ClassFatal}, pb.JobState_JOB_STATE_FAILED},
+		{1, &facts.Fault{Class: model.ClassCancelled}, pb.JobState_JOB_STATE_CANCELLED},
 	} {
 		j := Job(view(func(j *state.Job) {
 			stage := &state.Stage{}
@@ -181,9 +181,9 @@ func TestJobView(t *testing.T) {
 	skips := &pb.Failure{BadRecords: make([]*pb.BadRecord, 15)}
 	v := view(func(j *state.Job) {
 		j.Phase, j.Skips = state.PhaseFailed, []*pb.Failure{skips, skips}
-		j.Fault = &facts.Fault{Class: plan.ClassExpired, Reason: "a batch failed 4 times", Detail: &pb.Failure{Message: "no such file", ExitStatus: -1}}
+		j.Fault = &facts.Fault{Class: model.ClassExpired, Reason: "a batch failed 4 times", Detail: &pb.Failure{Message: "no such file", ExitStatus: -1}}
 	})
-	v.Stats = why.Stats{Batches: 4, BatchRecords: 100, BatchTime: 2 * time.Second, Elapsed: 20 * time.Second, Remaining: -1}
+	v.Stats = placement.Stats{Batches: 4, BatchRecords: 100, BatchTime: 2 * time.Second, Elapsed: 20 * time.Second, Remaining: -1}
 	j := Job(v, "id")
 	if j.GetName() != "n" || j.GetFailureClass() != pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE ||
 		j.GetFailure().GetMessage() != "a batch failed 4 times: no such file" || j.GetFailure().GetExitStatus() != -1 {
@@ -193,7 +193,7 @@ func TestJobView(t *testing.T) {
 	if s.GetRecordsPerSecond() != 50 || s.GetDelayTime().AsDuration() != 5*time.Second || s.GetRemaining() != nil || len(s.GetSkipped()) != maxSkipped {
 		t.Errorf("the stats are %v", s)
 	}
-	unnamed := view(func(j *state.Job) { j.Spec = plan.Marshal(&pb.JobSpec{Priority: 3}) })
+	unnamed := view(func(j *state.Job) { j.Spec = model.Marshal(&pb.JobSpec{Priority: 3}) })
 	if unnamed := Job(unnamed, "id"); unnamed.GetName() != "" {
 		t.Errorf("a job without a name is called %q", unnamed.GetName())
 	}
@@ -219,7 +219,7 @@ func TestOutcomesAreClipped(t *testing.T) {
 	if min(c.RecordsIn, c.BytesIn, c.RecordsOut, c.BytesOut, c.RecordsSkipped) < 0 || len(c.Custom) != protocol.MaxCounters {
 		t.Errorf("the counters are %+v", c)
 	}
-	if known(workpb.OutputKind(257)) != workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED || known(plan.Kind(257)) != plan.KindUnspecified {
+	if known(workpb.OutputKind(257)) != workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED || known(model.Kind(257)) != model.KindUnspecified {
 		t.Error("an unknown enum value is not mapped to the unspecified one")
 	}
 }
@@ -228,7 +228,7 @@ func TestOutcomesAreClipped(t *testing.T) {
 // fields.
 func TestUnknownFieldsAreNotKept(t *testing.T) {
 	o := &workpb.Outcome{
-		Class: plan.ClassDoneWithSkips, Range: &pb.Range{}, Elapsed: durationpb.New(1), Counters: &pb.Counters{},
+		Class: model.ClassDoneWithSkips, Range: &pb.Range{}, Elapsed: durationpb.New(1), Counters: &pb.Counters{},
 		Failure: &pb.Failure{}, Output: &workpb.Output{Object: output.Name(nil, nil)}, Letters: &workpb.Output{Data: output.Append(nil)},
 	}
 	p := &workpb.Progress{Fence: &workpb.Fence{Signature: make([]byte, 1000)}}
@@ -237,15 +237,15 @@ func TestUnknownFieldsAreNotKept(t *testing.T) {
 	}
 	events := Events("w", 1, &workpb.SessionRequest{Outcomes: []*workpb.Outcome{o}, Heartbeat: &workpb.Heartbeat{Progress: []*workpb.Progress{p}}})
 	o, p = events[1].(ledger.OutcomesReported).Outcomes[0], events[0].(ledger.Heartbeat).Progress[0]
-	if size := proto.Size(o) + proto.Size(p); size > 200 || o.Class != plan.ClassDoneWithSkips {
+	if size := proto.Size(o) + proto.Size(p); size > 200 || o.Class != model.ClassDoneWithSkips {
 		t.Errorf("%d bytes are kept of an outcome of class %v", size, o.Class)
 	}
 }
 
 func FuzzSessionRequest(f *testing.F) {
-	f.Add(plan.Marshal(&workpb.SessionRequest{Outcomes: []*workpb.Outcome{{Class: 1, Plan: validPlan()}}}))
-	f.Add(plan.Marshal(&workpb.SessionRequest{Heartbeat: &workpb.Heartbeat{Sequence: 1}, Drain: true}))
-	f.Add(plan.Marshal(&workpb.SessionRequest{Attach: &workpb.Attach{Worker: "w", Leases: []*workpb.HeldLease{{}}, Outcomes: []*workpb.Outcome{{}}}}))
+	f.Add(model.Marshal(&workpb.SessionRequest{Outcomes: []*workpb.Outcome{{Class: 1, Plan: validPlan()}}}))
+	f.Add(model.Marshal(&workpb.SessionRequest{Heartbeat: &workpb.Heartbeat{Sequence: 1}, Drain: true}))
+	f.Add(model.Marshal(&workpb.SessionRequest{Attach: &workpb.Attach{Worker: "w", Leases: []*workpb.HeldLease{{}}, Outcomes: []*workpb.Outcome{{}}}}))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		r := &workpb.SessionRequest{}
 		if proto.Unmarshal(b, r) != nil {
@@ -281,9 +281,9 @@ func TestStopMustLieInsideItsBatch(t *testing.T) {
 		{At: 9, FailedTo: 11, Failure: failed}: false, {At: 12, FailedTo: 12, Failure: failed}: false,
 		{At: 19, FailedTo: 21, Failure: failed}: false,
 	} {
-		for _, kind := range []plan.Kind{plan.KindProcess, plan.KindDeadLetter} {
-			o := &workpb.Outcome{Kind: kind, Class: plan.ClassDone, Range: &pb.Range{Job: 1, Stage: 1, From: 10, To: 20}, Stop: stop}
-			if checkOutcome(o, "w"); plan.Succeeded(o.Class) != (valid && kind == plan.KindProcess) {
+		for _, kind := range []model.Kind{model.KindProcess, model.KindDeadLetter} {
+			o := &workpb.Outcome{Kind: kind, Class: model.ClassDone, Range: &pb.Range{Job: 1, Stage: 1, From: 10, To: 20}, Stop: stop}
+			if checkOutcome(o, "w"); model.Succeeded(o.Class) != (valid && kind == model.KindProcess) {
 				t.Errorf("%v with the stop %v has the class %v", kind, stop, o.Class)
 			}
 		}

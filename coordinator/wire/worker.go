@@ -17,7 +17,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
@@ -31,7 +31,7 @@ func Attached(a *workpb.Attach) ledger.WorkerAttached {
 		held.Kind = known(held.Kind)
 	}
 	for _, o := range a.GetOutcomes() {
-		checkOutcome(o, plan.WorkerID(a.GetWorker()))
+		checkOutcome(o, model.WorkerID(a.GetWorker()))
 	}
 	crash := a.GetCrash()
 	timeLeft := a.GetTimeLeft().AsDuration()
@@ -39,8 +39,8 @@ func Attached(a *workpb.Attach) ledger.WorkerAttached {
 		timeLeft = min(max(timeLeft, 1), maxTimeLeft)
 	}
 	return ledger.WorkerAttached{Leases: a.GetLeases(), Outcomes: a.GetOutcomes(), Hello: workers.Hello{
-		Worker:          plan.WorkerID(a.GetWorker()),
-		Session:         plan.SessionID(a.GetSession()),
+		Worker:          model.WorkerID(a.GetWorker()),
+		Session:         model.SessionID(a.GetSession()),
 		Incarnation:     a.GetIncarnation(),
 		Slots:           int(a.GetSlots()),
 		Cores:           int(a.GetCores()),
@@ -75,11 +75,11 @@ const maxCredit = 100_000
 // Events converts a worker's message into ledger events, and may modify the message. The order of the events
 // matters. The heartbeat comes first, so that it renews the leases. A drain comes before the outcomes, so that the
 // draining worker gets no new work in their place.
-func Events(worker plan.WorkerID, session plan.SessionID, r *workpb.SessionRequest) (events []ledger.Event) {
+func Events(worker model.WorkerID, session model.SessionID, r *workpb.SessionRequest) (events []ledger.Event) {
 	if h := r.GetHeartbeat(); h != nil {
 		for i, p := range h.Progress {
 			h.Progress[i] = &workpb.Progress{
-				Fence: plan.FenceOf(p.Fence).Proto(), Records: p.Records, Bytes: p.Bytes,
+				Fence: model.FenceOf(p.Fence).Proto(), Records: p.Records, Bytes: p.Bytes,
 				Status:     protocol.Clip(p.Status, protocol.MaxProgressBytes),
 				SlowRecord: protocol.Clip(p.SlowRecord, protocol.MaxProgressBytes),
 				ShareDone:  clipFloat(p.ShareDone, 1), Stream: clipStream(p.Stream),
@@ -103,7 +103,7 @@ func Events(worker plan.WorkerID, session plan.SessionID, r *workpb.SessionReque
 		events = append(events, ledger.OutcomesReported{Worker: worker, Session: session, Outcomes: r.GetOutcomes()})
 	}
 	for _, job := range r.GetMigrated()[:min(len(r.GetMigrated()), maxCredit)] {
-		events = append(events, ledger.Migrated{Worker: worker, Session: session, Job: plan.JobID(job)})
+		events = append(events, ledger.Migrated{Worker: worker, Session: session, Job: model.JobID(job)})
 	}
 	if c := r.GetCredit(); c != nil {
 		events = append(events, ledger.CreditGranted{
@@ -114,7 +114,7 @@ func Events(worker plan.WorkerID, session plan.SessionID, r *workpb.SessionReque
 		events = append(events, ledger.PermitsAsked{
 			Worker:  worker,
 			Session: session,
-			Job:     plan.JobID(p.GetJob()),
+			Job:     model.JobID(p.GetJob()),
 			Step:    p.GetStep(),
 			Calls:   int(max(p.GetCalls(), 1)),
 		})
@@ -128,13 +128,13 @@ const maxNameBytes = 500
 // checkOutcome sanitizes an outcome from a worker, in place. It cuts all values down to their limits. It drops
 // unknown protobuf fields from the parts that the ledger keeps, but not from a plan. If the outcome's plan or
 // output is invalid, checkOutcome turns the outcome into a failure.
-func checkOutcome(o *workpb.Outcome, worker plan.WorkerID) {
+func checkOutcome(o *workpb.Outcome, worker model.WorkerID) {
 	o.Kind = known(o.Kind)
 	o.Failure = protocol.ClipFailure(o.Failure)
 	switch known(o.Class) {
 	// The class is unknown, or is a class that only the ledger may assign. Treat the failure as retryable.
-	case plan.ClassUnspecified, plan.ClassCrashed:
-		o.Class = plan.ClassRetryable
+	case model.ClassUnspecified, model.ClassCrashed:
+		o.Class = model.ClassRetryable
 	}
 	if r := o.Range; r != nil {
 		*r = pb.Range{Job: r.Job, Stage: r.Stage, From: r.From, To: r.To}
@@ -160,10 +160,10 @@ func checkOutcome(o *workpb.Outcome, worker plan.WorkerID) {
 	for i, took := range o.StepTimes {
 		o.StepTimes[i] = clipDuration(took, maxStepTime)
 	}
-	if !plan.Succeeded(o.Class) || o.Kind != plan.KindPlan && o.Kind != plan.KindProcess {
+	if !model.Succeeded(o.Class) || o.Kind != model.KindPlan && o.Kind != model.KindProcess {
 		o.Plan = nil
 	}
-	if !plan.Succeeded(o.Class) {
+	if !model.Succeeded(o.Class) {
 		return
 	}
 	var err error
@@ -181,11 +181,11 @@ func checkOutcome(o *workpb.Outcome, worker plan.WorkerID) {
 		err = checkStop(o)
 	}
 	if err != nil {
-		fail(o, plan.ClassRetryable, err)
+		fail(o, model.ClassRetryable, err)
 	} else if o.Plan != nil {
 		o.Plan.Original = nil
 		if err := checkPlan(o); err != nil {
-			fail(o, plan.ClassFatal, err)
+			fail(o, model.ClassFatal, err)
 		}
 	}
 }
@@ -220,7 +220,7 @@ const maxPause = time.Minute
 func checkStop(o *workpb.Outcome) error {
 	s := o.Stop
 	from := o.Range.GetFrom()
-	to := plan.Kept(o.Range, o.ReturnedFrom).GetTo()
+	to := model.Kept(o.Range, o.ReturnedFrom).GetTo()
 	if p := s.Postponed; p != nil {
 		s.Postponed = &workpb.PostponedRetry{Number: p.Number, Pause: clipDuration(p.Pause, maxPause)}
 	}
@@ -230,14 +230,14 @@ func checkStop(o *workpb.Outcome) error {
 	if s.Failure != nil {
 		valid = from <= s.At && s.At < s.FailedTo && s.FailedTo <= to
 	}
-	if !valid || o.Kind != plan.KindProcess {
+	if !valid || o.Kind != model.KindProcess {
 		return fmt.Errorf("a batch from %d to %d can't stop at %d", from, to, s.At)
 	}
 	return nil
 }
 
 // fail turns an outcome into a failure, after the coordinator has found the outcome to be invalid.
-func fail(o *workpb.Outcome, class plan.Class, why error) {
+func fail(o *workpb.Outcome, class model.Class, why error) {
 	o.Class = class
 	o.Output = nil
 	o.Plan = nil

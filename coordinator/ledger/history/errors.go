@@ -7,7 +7,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/internal/contract/protocol"
 )
@@ -26,14 +26,14 @@ type errorCounts []*errorCount
 type errorCount struct {
 	kind, message            string
 	failures, bad, inherited int64
-	newest                   plan.Time // when the error last occurred; 0 if unknown
+	newest                   model.Time // when the error last occurred; 0 if unknown
 }
 
 func (e *errorCount) count() int64 { return e.failures + e.bad }
 func (e *errorCount) rank() int64  { return e.count() + e.inherited }
 
 // of notes that an error has just occurred, and returns its entry. The caller raises the entry's count.
-func (list *errorCounts) of(message string, at plan.Time) *errorCount {
+func (list *errorCounts) of(message string, at model.Time) *errorCount {
 	message = cmp.Or(protocol.Clip(message, maxErrorBytes), "no reason was reported")
 	kind := kindOf(message)
 	var e *errorCount
@@ -98,7 +98,7 @@ func reasonsOf(f *pb.Failure) (reasons []string) {
 
 // deadLetter adds bad records to the error counts. Workers report reasons only for the first few bad records, so
 // deadLetter divides the total evenly among the reported reasons.
-func (list *errorCounts) deadLetter(records int64, reasons []string, at plan.Time) {
+func (list *errorCounts) deadLetter(records int64, reasons []string, at model.Time) {
 	for i, reason := range reasons {
 		if share := records / int64(len(reasons)-i); share > 0 {
 			list.of(reason, at).bad += share

@@ -10,7 +10,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -32,9 +32,9 @@ type History struct {
 type Attempt struct {
 	row          *row
 	stage, slots int
-	began        plan.Time
+	began        model.Time
 	records      int64 // how many records the timeline has counted for this attempt
-	counted      plan.Time
+	counted      model.Time
 	earlier      int64 // how many records were read at unknown times; see ReadEarlier
 
 	reported bool // whether Report has filled in the fields input and call
@@ -47,7 +47,7 @@ func (a *Attempt) Begun() bool { return a.row != nil }
 
 // ReadEarlier notes how many records an attempt has already read, when it is not known when it read them. These
 // records don't count toward the rates in the timeline.
-func (a *Attempt) ReadEarlier(records int64, at plan.Time) {
+func (a *Attempt) ReadEarlier(records int64, at model.Time) {
 	a.earlier = records
 	a.counted = at
 }
@@ -69,7 +69,7 @@ func (c *History) Restart() {
 }
 
 // Begin notes that a lease has started to run on a worker, and returns the new attempt.
-func (c *History) Begin(worker plan.WorkerID, stage, slots int, at plan.Time) Attempt {
+func (c *History) Begin(worker model.WorkerID, stage, slots int, at model.Time) Attempt {
 	c.line.advance(at)
 	c.line.busy += slots
 	if s := c.stage(stage); !s.begun {
@@ -81,7 +81,7 @@ func (c *History) Begin(worker plan.WorkerID, stage, slots int, at plan.Time) At
 }
 
 // Read notes how many records an attempt has read in all.
-func (c *History) Read(a *Attempt, records int64, at plan.Time) {
+func (c *History) Read(a *Attempt, records int64, at model.Time) {
 	c.line.advance(at)
 	records -= a.earlier
 	if records > a.records {
@@ -93,7 +93,7 @@ func (c *History) Read(a *Attempt, records int64, at plan.Time) {
 
 // Stream notes a stream's status report. For a stream, the timeline shows the size and duration of epochs instead
 // of batches.
-func (c *History) Stream(a *Attempt, s *pb.StreamStatus, at plan.Time) {
+func (c *History) Stream(a *Attempt, s *pb.StreamStatus, at model.Time) {
 	c.line.advance(at)
 	// If the stream has reported no new records, it was idle until now. Don't spread later records over that time.
 	a.counted = at
@@ -105,13 +105,13 @@ func (c *History) Stream(a *Attempt, s *pb.StreamStatus, at plan.Time) {
 }
 
 // Want notes how many slots the job wants from now on.
-func (c *History) Want(slots int, at plan.Time) {
+func (c *History) Want(slots int, at model.Time) {
 	c.line.advance(at)
 	c.line.gauges.wanted = float32(slots)
 }
 
 // End notes the end of an attempt.
-func (c *History) End(a *Attempt, how pb.SpanOutcome, at plan.Time) {
+func (c *History) End(a *Attempt, how pb.SpanOutcome, at model.Time) {
 	c.line.advance(at)
 	c.line.busy -= a.slots
 	r := a.row.current()
@@ -123,15 +123,15 @@ func (c *History) End(a *Attempt, how pb.SpanOutcome, at plan.Time) {
 }
 
 // Done notes the outcome of a batch that the ledger has accepted.
-func (c *History) Done(o *workpb.Outcome, worker plan.WorkerID, at plan.Time) {
+func (c *History) Done(o *workpb.Outcome, worker model.WorkerID, at model.Time) {
 	n := int(o.Range.Stage)
 	if bad := o.Counters.GetRecordsSkipped(); bad > 0 {
 		c.errors.deadLetter(bad, reasonsOf(o.Failure), at)
 	}
-	if o.Kind == plan.KindDeadLetter {
+	if o.Kind == model.KindDeadLetter {
 		c.itemsDeadLettered(o)
 	}
-	if o.Kind != plan.KindProcess {
+	if o.Kind != model.KindProcess {
 		return
 	}
 	c.itemsDone(o, worker)
@@ -145,12 +145,12 @@ func (c *History) Done(o *workpb.Outcome, worker plan.WorkerID, at plan.Time) {
 
 // Failed counts a failed attempt or call. If the failure has no error message, Failed uses fallback as the
 // message.
-func (c *History) Failed(f *pb.Failure, fallback string, at plan.Time) {
+func (c *History) Failed(f *pb.Failure, fallback string, at model.Time) {
 	c.errors.of(cmp.Or(reasonsOf(f)[0], fallback), at).failures++
 }
 
 // Retried counts the retried calls of an attempt. All of them are counted under the attempt's latest error.
-func (c *History) Retried(o *workpb.Outcome, at plan.Time) {
+func (c *History) Retried(o *workpb.Outcome, at model.Time) {
 	c.errors.of(o.RetriedError, at).failures += int64(o.CallRetries)
 }
 
@@ -168,8 +168,8 @@ func (c *History) MostFailures() (message string, failures int64) {
 // Running is an attempt that has not ended.
 type Running struct {
 	*Attempt
-	Worker plan.WorkerID
-	Range  plan.Range
+	Worker model.WorkerID
+	Range  model.Range
 	// HasItems reports whether the attempt's input belongs in the job's table of items. It is false for a stream,
 	// for a speculative attempt, and for a lease that runs no steps.
 	HasItems bool
@@ -178,7 +178,7 @@ type Running struct {
 // Detail returns a new message with the job's progress strip, stages, timeline, items and errors. It doesn't
 // change the history. The argument wanted is the number of slots that the job wants now. The argument skew is
 // added to the ledger's times to get wall-clock times.
-func (c *History) Detail(running []Running, wanted int, at plan.Time, skew time.Duration) *pb.JobDetail {
+func (c *History) Detail(running []Running, wanted int, at model.Time, skew time.Duration) *pb.JobDetail {
 	d := &pb.JobDetail{Timeline: c.timeline(running, wanted, at, skew), Errors: c.errors.mostFrequent(skew)}
 	if p := c.job.Plan; p != nil {
 		d.Strip = c.strip(running, at)

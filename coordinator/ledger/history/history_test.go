@@ -12,14 +12,14 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 const (
-	second = plan.Time(time.Second)
+	second = model.Time(time.Second)
 	done   = pb.SpanOutcome_SPAN_OUTCOME_DONE
 	failed = pb.SpanOutcome_SPAN_OUTCOME_FAILED
 )
@@ -30,7 +30,7 @@ var query = &workpb.Step{Processor: &workpb.Step_Sql{Sql: &workpb.SqlStep{Query:
 func ofScan(width int64) *History {
 	return New(&state.Job{
 		Plan:   &workpb.Plan{Stages: []*workpb.StagePlan{{Steps: []*workpb.Step{query}}}},
-		Stages: []*state.Stage{{}, {Width: plan.Position(width), Weight: width}},
+		Stages: []*state.Stage{{}, {Width: model.Position(width), Weight: width}},
 	}, MaxColumns)
 }
 
@@ -41,12 +41,12 @@ func TestTenMillionBatches(t *testing.T) {
 	longtest.Skip(t)
 	const workers = 1000
 	batches := longtest.Size(200_000, 10_000_000)
-	c, at := ofScan(int64(batches)), plan.Time(0)
+	c, at := ofScan(int64(batches)), model.Time(0)
 	o := &workpb.Outcome{
-		Kind: plan.KindProcess, Range: &pb.Range{Stage: 1}, Counters: &pb.Counters{RecordsIn: 7},
+		Kind: model.KindProcess, Range: &pb.Range{Stage: 1}, Counters: &pb.Counters{RecordsIn: 7},
 		Elapsed: durationpb.New(time.Second), StepTimes: []*durationpb.Duration{durationpb.New(time.Millisecond)},
 	}
-	var names [workers]plan.WorkerID
+	var names [workers]model.WorkerID
 	var attempts [workers]Attempt
 	for i := range batches + workers {
 		at += second / workers
@@ -59,7 +59,7 @@ func TestTenMillionBatches(t *testing.T) {
 			c.End(a, how, at)
 			c.Done(o, names[w], at)
 		} else {
-			names[w] = plan.WorkerID(fmt.Sprint("w", w))
+			names[w] = model.WorkerID(fmt.Sprint("w", w))
 		}
 		if i < batches {
 			attempts[w] = c.Begin(names[w], 1, 1, at)
@@ -100,7 +100,7 @@ func TestWorkersShareTheRows(t *testing.T) {
 		c := ofScan(1)
 		var running []Running
 		for i := range test.workers * test.slots {
-			a := c.Begin(plan.WorkerID(fmt.Sprint(i/test.slots)), 1, 1, 0)
+			a := c.Begin(model.WorkerID(fmt.Sprint(i/test.slots)), 1, 1, 0)
 			running = append(running, Running{Attempt: &a})
 		}
 		rows, count, attempts := c.Detail(running, 0, second, 0).Timeline.Rows, map[string]int{}, 0
@@ -118,7 +118,7 @@ func TestAStreamKeepsItsLargestLag(t *testing.T) {
 	c := ofScan(1)
 	a := c.Begin("w", 1, 1, 0)
 	for i, lag := range []time.Duration{1, 9, 2} {
-		c.Stream(&a, &pb.StreamStatus{Lag: durationpb.New(lag * time.Second), EpochRecords: 5}, plan.Time(i)*second)
+		c.Stream(&a, &pb.StreamStatus{Lag: durationpb.New(lag * time.Second), EpochRecords: 5}, model.Time(i)*second)
 	}
 	s := c.Detail(nil, 0, 3600*second, 0).Timeline.Samples
 	if s[0].LagSeconds != 9 || s[1].LagSeconds != 2 || s[1].BatchRecords != 5 {
@@ -163,7 +163,7 @@ func TestStripNamesFilesWithoutSecrets(t *testing.T) {
 
 func TestMarksOfBadRecordsAreBounded(t *testing.T) {
 	c := ofScan(1_000_000)
-	for at := plan.Position(0); at < 1_000_000; at += 100 {
+	for at := model.Position(0); at < 1_000_000; at += 100 {
 		c.MarkBad(1, at, at+1)
 	}
 	if n := len(c.stages[1].bad.List); n > 2*maxCells {
@@ -191,7 +191,7 @@ func TestItemsAreBoundedAndAllCounted(t *testing.T) {
 		c.job.Plan.Stages[0].Calls, c.job.Stages[1].Sum = &workpb.Calls{}, &pb.Counters{RecordsSkipped: each}
 		for i := range int64(3 * each) {
 			call := &pb.Item{State: itemDone, Attempts: 1, Time: durationpb.New(time.Duration(i * 7 % each))}
-			o := &workpb.Outcome{Kind: plan.KindProcess, Range: &pb.Range{Stage: 1, From: i, To: i + 1}, Counters: &pb.Counters{RecordsIn: 1}, Calls: []*pb.Item{call}}
+			o := &workpb.Outcome{Kind: model.KindProcess, Range: &pb.Range{Stage: 1, From: i, To: i + 1}, Counters: &pb.Counters{RecordsIn: 1}, Calls: []*pb.Item{call}}
 			switch i / each {
 			case 1:
 				call.State, call.Attempts, o.Recovered = itemRetried, 2, 1

@@ -6,8 +6,8 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/cut"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/batching"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -47,7 +47,7 @@ type item struct {
 	attempts uint32
 	took     time.Duration
 	err      string
-	worker   plan.WorkerID
+	worker   model.WorkerID
 	badData  bool // the latest error was caused by one record, not by the whole batch
 }
 
@@ -90,10 +90,10 @@ func (it item) part() item {
 }
 
 // histories holds, for each unfinished range of a stage, a summary of the earlier attempts at that range.
-type histories struct{ cut.Spans[item] }
+type histories struct{ batching.Spans[item] }
 
 // of returns the history of a range.
-func (h histories) of(r plan.Range) item {
+func (h histories) of(r model.Range) item {
 	switch i := h.After(r.From); {
 	case !h.Overlaps(r.From, r.To):
 		return item{stage: r.Stage}
@@ -105,7 +105,7 @@ func (h histories) of(r plan.Range) item {
 }
 
 // take removes the history of a range and returns it. If worker is not empty, it is set as the history's worker.
-func (h *histories) take(r plan.Range, worker plan.WorkerID) item {
+func (h *histories) take(r model.Range, worker model.WorkerID) item {
 	it := h.of(r)
 	for h.Overlaps(r.From, r.To) {
 		i := h.After(r.From)
@@ -118,13 +118,13 @@ func (h *histories) take(r plan.Range, worker plan.WorkerID) item {
 	return it
 }
 
-func (h *histories) put(from, to plan.Position, it item) {
+func (h *histories) put(from, to model.Position, it item) {
 	if from < to && len(h.List) < maxItems {
 		h.Put(from, to, it)
 	}
 }
 
-func (h *histories) add(r plan.Range, worker plan.WorkerID, later item) {
+func (h *histories) add(r model.Range, worker model.WorkerID, later item) {
 	h.put(r.From, r.To, h.take(r, worker).then(later))
 }
 
@@ -177,7 +177,7 @@ func (a *Attempt) Report(p *workpb.Progress) {
 func (a *Attempt) Input() string { return a.input }
 
 // item describes a running attempt, from its worker's last report.
-func (a *Attempt) item(at plan.Time) item {
+func (a *Attempt) item(at model.Time) item {
 	if a.call != nil {
 		return ofCall(a.call)
 	}
@@ -186,7 +186,7 @@ func (a *Attempt) item(at plan.Time) item {
 
 // Unfinished notes an attempt that has ended without a result. The outcome is nil unless the worker has
 // reported a failure.
-func (c *History) Unfinished(x Running, o *workpb.Outcome, reason string, at plan.Time) {
+func (c *History) Unfinished(x Running, o *workpb.Outcome, reason string, at model.Time) {
 	it := x.item(at)
 	if ownsBatch := x.Range.To-x.Range.From == 1 || c.job.Phase.Over(); !ownsBatch || o != nil {
 		it = item{
@@ -195,18 +195,18 @@ func (c *History) Unfinished(x Running, o *workpb.Outcome, reason string, at pla
 			took:     cmp.Or(o.GetElapsed().AsDuration(), at.Sub(x.began)),
 		}
 	}
-	if bad := o.GetFailure().GetBadRecords(); len(bad) == 1 && o.Class == plan.ClassFatal {
+	if bad := o.GetFailure().GetBadRecords(); len(bad) == 1 && o.Class == model.ClassFatal {
 		if call := failedCall(o, bad[0]); call != nil {
 			it = ofCall(call)
 		}
 	}
 	it.err = clip(cmp.Or(protocol.WithoutInput(o.GetFailure()), reason, it.err))
-	it.badData = o.GetClass() == plan.ClassBadData
+	it.badData = o.GetClass() == model.ClassBadData
 	c.stage(x.Range.Stage).histories.add(x.Range, x.Worker, it)
 }
 
 // CallFailed notes the record at which a batch has stopped.
-func (c *History) CallFailed(r plan.Range, worker plan.WorkerID, stop *workpb.Stop) {
+func (c *History) CallFailed(r model.Range, worker model.WorkerID, stop *workpb.Stop) {
 	it := item{attempts: 1, err: clip(stop.Failure.GetMessage())}
 	if stop.Call != nil {
 		it = ofCall(stop.Call)
@@ -226,7 +226,7 @@ func failedCall(o *workpb.Outcome, bad *pb.BadRecord) *pb.Item {
 
 // itemsDeadLettered adds a failed item for each dead letter of a batch that was dead-lettered.
 func (c *History) itemsDeadLettered(o *workpb.Outcome) {
-	r := plan.RangeOf(o.Range)
+	r := model.RangeOf(o.Range)
 	history := c.stage(r.Stage).histories.take(r, "")
 	for _, bad := range o.Failure.GetBadRecords() {
 		it := history.then(ofBadRecord(bad))
@@ -238,8 +238,8 @@ func (c *History) itemsDeadLettered(o *workpb.Outcome) {
 }
 
 // itemsDone turns the history of a successful batch into finished items.
-func (c *History) itemsDone(o *workpb.Outcome, worker plan.WorkerID) {
-	r := plan.RangeOf(o.Range)
+func (c *History) itemsDone(o *workpb.Outcome, worker model.WorkerID) {
+	r := model.RangeOf(o.Range)
 	e := &c.ended
 	p := c.job.StagePlan(r.Stage)
 	history := c.stage(r.Stage).histories.take(r, worker)
@@ -260,7 +260,7 @@ func (c *History) itemsDone(o *workpb.Outcome, worker plan.WorkerID) {
 		return
 	case repeated:
 		e.allRetried++
-	case plan.Scans(p):
+	case model.Scans(p):
 		e.allDone++
 	default: // list no item: the batch reads intermediate data, whose name means nothing to users
 		return

@@ -6,7 +6,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -68,7 +68,7 @@ func roleOf(s *workpb.StagePlan) string {
 		return "sort"
 	case has(workpb.ReadMode_READ_MODE_HASH):
 		return "by key"
-	case !plan.HasRecords(s) && !plan.Partitioned(s):
+	case !model.HasRecords(s) && !model.Partitioned(s):
 		return "merge"
 	}
 	return ""

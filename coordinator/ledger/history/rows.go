@@ -4,7 +4,7 @@ import (
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 )
 
 // maxRows is the maximum number of rows in a timeline.
@@ -17,8 +17,8 @@ type rows []*row
 
 // row is one line of the timeline.
 type row struct {
-	worker  plan.WorkerID // empty if several workers share the row
-	cells   []cell        // one cell per column, up to the last column that was drawn
+	worker  model.WorkerID // empty if several workers share the row
+	cells   []cell         // one cell per column, up to the last column that was drawn
 	running int
 	shared  bool // the row may show several attempts at the same time
 	// into is set once this row has been merged into another row. Running attempts may still point to the old row.
@@ -61,14 +61,14 @@ func (c cell) then(next cell) cell {
 }
 
 // take returns the row for a worker's new attempt.
-func (list *rows) take(worker plan.WorkerID) *row {
+func (list *rows) take(worker model.WorkerID) *row {
 	r := list.choose(worker)
 	r.running++
 	r.shared = r.shared || r.running > 1
 	return r
 }
 
-func (list *rows) choose(worker plan.WorkerID) *row {
+func (list *rows) choose(worker model.WorkerID) *row {
 	var best *row
 	own := 0
 	for _, r := range *list {
@@ -98,7 +98,7 @@ func (list *rows) choose(worker plan.WorkerID) *row {
 
 // add inserts a new row for a worker, and returns it. The argument own is the number of rows that the worker
 // already has. The new row goes after these rows, or at the end of the list if there are none.
-func (list *rows) add(worker plan.WorkerID, own int) *row {
+func (list *rows) add(worker model.WorkerID, own int) *row {
 	at := len(*list)
 	if own > 0 {
 		at = own + slices.IndexFunc(*list, func(r *row) bool { return r.worker == worker })

@@ -8,8 +8,8 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/cut"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/batching"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -19,10 +19,10 @@ const maxStages, maxSteps, maxReads = 100, 16, 32
 // stage holds the measurements of one stage that are not part of the job's durable state.
 type stage struct {
 	begun       bool
-	first, last plan.Time
+	first, last model.Time
 	slotTime    time.Duration
 	steps       []time.Duration
-	bad         cut.Set // the positions of its bad records
+	bad         batching.Set // the positions of its bad records
 	histories   histories
 }
 
@@ -68,7 +68,7 @@ func (c *History) shownStages() []int {
 	return slices.Sorted(slices.Values(all[:min(len(all), maxStages)]))
 }
 
-func (c *History) stageStats(running []Running, at plan.Time) (list []*pb.StageStats) {
+func (c *History) stageStats(running []Running, at model.Time) (list []*pb.StageStats) {
 	for _, n := range c.shownStages() {
 		g, s := c.job.Stages[n], c.peek(n)
 		m := &pb.StageStats{
@@ -78,7 +78,7 @@ func (c *History) stageStats(running []Running, at plan.Time) (list []*pb.StageS
 			Done:    g.Complete(),
 			Batches: g.Total().Batches,
 		}
-		m.Counters = plan.Add(nil, g.Total().Sum)
+		m.Counters = model.Add(nil, g.Total().Sum)
 		if m.Counters != nil {
 			// the job's status already has their totals
 			m.Counters.Custom = nil
@@ -92,7 +92,7 @@ func (c *History) stageStats(running []Running, at plan.Time) (list []*pb.StageS
 			}
 		}
 		m.SlotTime = durationpb.New(s.slotTime)
-		m.Elapsed = plan.Limit(s.last.Sub(s.first))
+		m.Elapsed = model.Limit(s.last.Sub(s.first))
 		steps := c.job.StagePlan(n).Steps
 		for i, step := range steps[:min(len(steps), maxSteps)] {
 			m.Steps = append(m.Steps, &pb.StepStats{Name: shortName(stepName(step))})
@@ -107,7 +107,7 @@ func (c *History) stageStats(running []Running, at plan.Time) (list []*pb.StageS
 
 // readStages returns the numbers of the stages whose outputs stage n reads, without duplicates.
 func readStages(p *workpb.Plan, n int) (stages []uint32) {
-	for _, r := range plan.Reads(p, n) {
+	for _, r := range model.Reads(p, n) {
 		stages = append(stages, r.Stages...)
 	}
 	slices.Sort(stages)

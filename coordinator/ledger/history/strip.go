@@ -8,7 +8,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/internal/base/location"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -20,7 +20,7 @@ const maxCells = 400
 const rounding = 1e-9
 
 // MarkBad notes that a range of a scanning stage has bad records.
-func (c *History) MarkBad(stage int, from, to plan.Position) {
+func (c *History) MarkBad(stage int, from, to model.Position) {
 	bad := &c.stage(stage).bad
 	// The list is getting long. Widen the range to a whole cell, so that it is more likely to merge with its
 	// neighbours.
@@ -38,7 +38,7 @@ type section struct {
 
 // cover yields each cell that the range [from, to) touches, together with the fraction of the cell that is
 // covered.
-func (s section) cover(from, to plan.Position) iter.Seq2[*pb.StripCell, float32] {
+func (s section) cover(from, to model.Position) iter.Seq2[*pb.StripCell, float32] {
 	return func(yield func(*pb.StripCell, float32) bool) {
 		left := s.offset + float64(from)*s.scale
 		right := s.offset + float64(to)*s.scale
@@ -53,7 +53,7 @@ func (s section) cover(from, to plan.Position) iter.Seq2[*pb.StripCell, float32]
 
 // strip returns the cells of the job's progress bar, which shows the scanning stages side by side. Each stage's
 // width is proportional to the size of its input. It returns nil for a stream.
-func (c *History) strip(running []Running, at plan.Time) []*pb.StripCell {
+func (c *History) strip(running []Running, at model.Time) []*pb.StripCell {
 	var weight, positions float64
 	for _, g := range c.job.Scans() {
 		weight += float64(g.Weight)
@@ -99,7 +99,7 @@ func (c *History) drawDone(s section, stage int) {
 	}
 }
 
-func (s section) drawRunning(x Running, at plan.Time) {
+func (s section) drawRunning(x Running, at model.Time) {
 	for cell, share := range s.cover(x.Range.From, x.Range.To) {
 		cell.Running = min(cell.Running+share, 1-cell.Done) // capped, since speculative attempts overlap
 		if age := at.Sub(x.began); cell.Age == nil || age > cell.Age.AsDuration() {
@@ -110,7 +110,7 @@ func (s section) drawRunning(x Running, at plan.Time) {
 }
 
 func (c *History) drawBad(s section, stage int) {
-	mark := func(from, to plan.Position) {
+	mark := func(from, to model.Position) {
 		for cell := range s.cover(from, to) {
 			cell.Bad = true
 		}
@@ -126,7 +126,7 @@ func (c *History) drawBad(s section, stage int) {
 		mark(x.From, x.To)
 	}
 	if r := c.job.Fault.GetRange(); int(r.GetStage()) == stage {
-		mark(plan.Position(r.From), plan.Position(r.To))
+		mark(model.Position(r.From), model.Position(r.To))
 	}
 }
 
@@ -134,10 +134,10 @@ func (c *History) drawBad(s section, stage int) {
 // because its plan keeps only some of the names.
 func (c *History) drawFiles(s section, stage int) {
 	kept := c.job.Plan.Fragments
-	from := plan.Position(0)
-	first, end := plan.ScanOf(c.job.StagePlan(stage), len(kept))
+	from := model.Position(0)
+	first, end := model.ScanOf(c.job.StagePlan(stage), len(kept))
 	for _, f := range kept[min(first, len(kept)):min(end, len(kept))] {
-		to := from + plan.Position(f.Extent)
+		to := from + model.Position(f.Extent)
 		for cell := range s.cover(from, to) {
 			if cell.File == "" {
 				cell.File = fileName(f)

@@ -7,8 +7,8 @@ import (
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/cut"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/batching"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -35,7 +35,7 @@ func (c *History) inheritItems() {
 	for n := 1; n < len(j.Stages) && !j.StagePlan(n).Cut.GetSerial(); n++ {
 		for _, x := range j.Stages[n].Failed.List {
 			f := x.Value.Detail
-			it := item{stage: n, attempts: x.Value.Spent, err: clip(f.GetMessage()), badData: x.Value.Class == plan.ClassBadData}
+			it := item{stage: n, attempts: x.Value.Spent, err: clip(f.GetMessage()), badData: x.Value.Class == model.ClassBadData}
 			if x.Value.Calls > 0 && len(f.GetBadRecords()) > 0 {
 				it = it.then(ofBadRecord(f.BadRecords[0]))
 				it.attempts += j.StagePlan(n).Calls.GetRetries()
@@ -46,7 +46,7 @@ func (c *History) inheritItems() {
 }
 
 // itemTable returns a new message with the job's items.
-func (c *History) itemTable(running []Running, at plan.Time) *pb.ItemTable {
+func (c *History) itemTable(running []Running, at model.Time) *pb.ItemTable {
 	fatal := c.fatalItems()
 	// The job's latest retry failed and was undone. Show the durable state instead of this history, because the
 	// records that the retry recovered are dead-lettered again.
@@ -92,7 +92,7 @@ func (c *History) itemTable(running []Running, at plan.Time) *pb.ItemTable {
 // fatalItems returns the items that caused the job to fail.
 func (c *History) fatalItems() (items []item) {
 	fault := c.job.Fault
-	r := plan.RangeOf(fault.GetRange())
+	r := model.RangeOf(fault.GetRange())
 	if r.Stage == 0 || r.Stage >= len(c.job.Stages) {
 		return nil
 	}
@@ -113,8 +113,8 @@ func (c *History) fatalItems() (items []item) {
 
 // runningItems returns the items that are being processed, oldest first. The result busy holds the positions of
 // these items, with one set for each stage.
-func (c *History) runningItems(running []Running, at plan.Time) (items []item, busy []cut.Set) {
-	busy = make([]cut.Set, len(c.job.Stages))
+func (c *History) runningItems(running []Running, at model.Time) (items []item, busy []batching.Set) {
+	busy = make([]batching.Set, len(c.job.Stages))
 	for _, x := range running {
 		if !x.HasItems {
 			continue
@@ -131,8 +131,8 @@ func (c *History) runningItems(running []Running, at plan.Time) (items []item, b
 
 // unfinishedItems returns the items that were attempted, and are neither running nor done. It leaves out the item
 // that caused the job to fail.
-func (c *History) unfinishedItems(busy []cut.Set) (items []item) {
-	fault := plan.RangeOf(c.job.Fault.GetRange())
+func (c *History) unfinishedItems(busy []batching.Set) (items []item) {
+	fault := model.RangeOf(c.job.Fault.GetRange())
 	for n, g := range c.job.Stages[:min(len(c.stages), len(c.job.Stages))] {
 		if n == fault.Stage {
 			busy[n].Add(fault.From, fault.To)
@@ -164,6 +164,6 @@ func (c *History) row(it item, state pb.ItemState) *pb.Item {
 	}
 	return &pb.Item{
 		Name: it.name, File: it.file, Offset: it.offset, State: state, Stage: uint32(it.stage),
-		Attempts: it.attempts, Time: plan.Limit(it.took), Error: it.err, Worker: string(it.worker),
+		Attempts: it.attempts, Time: model.Limit(it.took), Error: it.err, Worker: string(it.worker),
 	}
 }

@@ -8,7 +8,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 )
 
 // MaxColumns is the maximum number of columns that the API allows in a timeline.
@@ -22,14 +22,14 @@ const firstWidth = time.Second / 512
 // pair of neighbouring columns, which doubles the width.
 type timeline struct {
 	columns    int
-	start, now plan.Time
+	start, now model.Time
 	width      time.Duration // the width of one column; 0 before the first event
 	samples    []sample      // one sample per column, up to the current time
 	rows       rows
 
 	busy     int // the number of slots in use
 	gauges   gauges
-	lastDone plan.Time
+	lastDone model.Time
 }
 
 // gauges are measurements that keep their value until they are set again.
@@ -70,18 +70,20 @@ func mergePairs[T any](list []T, merge func(a, b T) T) []T {
 	return list[:(len(list)+1)/2]
 }
 
-func (t *timeline) column(at plan.Time) int { return int(at.Sub(t.start) / t.width) }
+func (t *timeline) column(at model.Time) int { return int(at.Sub(t.start) / t.width) }
 
-func (t *timeline) startOf(column int) plan.Time { return t.start.Add(time.Duration(column) * t.width) }
+func (t *timeline) startOf(column int) model.Time {
+	return t.start.Add(time.Duration(column) * t.width)
+}
 
 // overlap returns how much of a column's time lies in the interval [from, t.now].
-func (t *timeline) overlap(column int, from plan.Time) time.Duration {
+func (t *timeline) overlap(column int, from model.Time) time.Duration {
 	return min(t.now, t.startOf(column+1)).Sub(max(from, t.startOf(column)))
 }
 
 // advance moves the timeline's current time forward. It records the busy slots and the gauges in each column that
 // it passes.
-func (t *timeline) advance(to plan.Time) {
+func (t *timeline) advance(to model.Time) {
 	if t.width == 0 {
 		t.start = to
 		t.now = to
@@ -111,7 +113,7 @@ func (t *timeline) advance(to plan.Time) {
 }
 
 // spread distributes a number of records evenly over the interval [from, t.now].
-func (t *timeline) spread(records float64, from plan.Time) {
+func (t *timeline) spread(records float64, from model.Time) {
 	if last := len(t.samples) - 1; from >= t.startOf(last) {
 		t.samples[last].records += records
 		return
@@ -151,7 +153,7 @@ func (t *timeline) drawAttempt(r *row, a *Attempt, how pb.SpanOutcome) {
 
 // timeline returns the job's timeline as a message, including the running attempts. It draws them on a copy, so
 // the history doesn't change. It returns nil before the first attempt.
-func (c *History) timeline(running []Running, wanted int, at plan.Time, skew time.Duration) *pb.Timeline {
+func (c *History) timeline(running []Running, wanted int, at model.Time, skew time.Duration) *pb.Timeline {
 	t := c.line
 	if len(t.rows) == 0 {
 		return nil
@@ -188,7 +190,7 @@ const stalledAfter = 5 * time.Second
 
 // unreported estimates the records that an attempt has read since its last report. Without this estimate, every
 // running job would seem to have just slowed down.
-func (c *History) unreported(a *Attempt, at plan.Time) float64 {
+func (c *History) unreported(a *Attempt, at model.Time) float64 {
 	records := a.records
 	took := at.Sub(a.began)
 	since := at.Sub(a.counted)
@@ -226,6 +228,6 @@ func (s sample) proto(length time.Duration) *pb.JobSample {
 	return m
 }
 
-func timestamp(at plan.Time, skew time.Duration) *timestamppb.Timestamp {
+func timestamp(at model.Time, skew time.Duration) *timestamppb.Timestamp {
 	return timestamppb.New(time.Unix(0, int64(at.Add(skew))))
 }

@@ -7,8 +7,8 @@ import (
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/cut"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/batching"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -26,19 +26,19 @@ func (s *State) Apply(f Fact) error {
 func (s *State) apply(f Fact) error {
 	switch f := f.(type) {
 	case *facts.TermBegan:
-		return s.termBegan(plan.Term(f.Term))
+		return s.termBegan(model.Term(f.Term))
 	case *facts.WorkerJoined:
-		s.Workers = with(s.Workers, plan.WorkerID(f.Worker))
-		s.setCertificate(plan.WorkerID(f.Worker), f.Certificate)
+		s.Workers = with(s.Workers, model.WorkerID(f.Worker))
+		s.setCertificate(model.WorkerID(f.Worker), f.Certificate)
 	case *facts.WorkerForgotten:
-		s.Workers = without(s.Workers, plan.WorkerID(f.Worker))
-		s.setCertificate(plan.WorkerID(f.Worker), "")
+		s.Workers = without(s.Workers, model.WorkerID(f.Worker))
+		s.setCertificate(model.WorkerID(f.Worker), "")
 	case *facts.CordonSet:
 		for _, w := range f.Workers {
 			if f.Cordoned {
-				s.Cordoned = with(s.Cordoned, plan.WorkerID(w))
+				s.Cordoned = with(s.Cordoned, model.WorkerID(w))
 			} else {
-				s.Cordoned = without(s.Cordoned, plan.WorkerID(w))
+				s.Cordoned = without(s.Cordoned, model.WorkerID(w))
 			}
 		}
 	case *facts.BanSet:
@@ -54,15 +54,15 @@ func (s *State) apply(f Fact) error {
 	case *facts.LivenessSet:
 		s.Liveness = Liveness{HasStandby: f.HasStandby, LacksWorkers: f.LacksWorkers}
 	case *facts.SkewSet:
-		s.Skew = plan.Duration(f.Skew)
-		s.SkewedAt = plan.Time(f.At)
+		s.Skew = model.Duration(f.Skew)
+		s.SkewedAt = model.Time(f.At)
 	default:
 		return s.applyToJob(f)
 	}
 	return nil
 }
 
-func (s *State) termBegan(n plan.Term) error {
+func (s *State) termBegan(n model.Term) error {
 	if last := s.Term(); n <= last {
 		return fmt.Errorf("term %d begins after term %d", n, last)
 	}
@@ -78,7 +78,7 @@ func (s *State) applyToJob(f Fact) error {
 	case *facts.FilesUploaded:
 		return s.updateLiveJob(f.Job, func(job *Job) error { job.Uploading = false; return nil })
 	case *facts.PauseSet:
-		return s.updateLiveJob(f.Job, func(job *Job) error { job.setPaused(f.Paused, plan.Time(f.At)); return nil })
+		return s.updateLiveJob(f.Job, func(job *Job) error { job.setPaused(f.Paused, model.Time(f.At)); return nil })
 	case *facts.HandedOut:
 		return s.updateLiveJob(f.Range.GetJob(), func(job *Job) error { return job.handedOut(f) })
 	case *facts.RangeDone:
@@ -117,17 +117,17 @@ func (s *State) applyToJob(f Fact) error {
 	case *facts.ReadingSet:
 		return s.updateJob(f.Job, func(job *Job) error {
 			job.Reading = f.Reading
-			job.LastRead = plan.Time(f.At)
+			job.LastRead = model.Time(f.At)
 			return nil
 		})
 	case *facts.JobForgotten:
-		return s.updateJob(f.Job, func(job *Job) error { return s.forget(job, plan.Time(f.At)) })
+		return s.updateJob(f.Job, func(job *Job) error { return s.forget(job, model.Time(f.At)) })
 	}
 	return fmt.Errorf("a fact of unknown type: %T", f)
 }
 
 func (s *State) updateJob(id uint64, do func(*Job) error) error {
-	job := s.jobs[plan.JobID(id)]
+	job := s.jobs[model.JobID(id)]
 	if job == nil {
 		return fmt.Errorf("a fact of job %d, which does not exist", id)
 	}
@@ -169,7 +169,7 @@ func (s *State) jobAdded(f *facts.JobAdded) error {
 	}
 	s.LastJob++
 	job := &Job{
-		ID: s.LastJob, Key: f.Key, Settings: f.Settings, Spec: f.Spec, PlanOnly: f.PlanOnly, Submitted: plan.Time(f.At),
+		ID: s.LastJob, Key: f.Key, Settings: f.Settings, Spec: f.Spec, PlanOnly: f.PlanOnly, Submitted: model.Time(f.At),
 		Uploads: f.Uploads, Uploading: len(f.Uploads) > 0 || f.Settings.Overflow != nil,
 		Phase: PhasePlanning, Stages: []*Stage{{Width: 1, HandedOut: 1}},
 	}
@@ -186,7 +186,7 @@ func (s *State) jobAdded(f *facts.JobAdded) error {
 	return nil
 }
 
-func (s *State) forget(job *Job, at plan.Time) error {
+func (s *State) forget(job *Job, at model.Time) error {
 	if !job.Phase.Over() {
 		return fmt.Errorf("job %d is forgotten, and has not ended", job.ID)
 	}
@@ -197,7 +197,7 @@ func (s *State) forget(job *Job, at plan.Time) error {
 		}
 	}
 	delete(s.jobs, job.ID)
-	i, _ := slices.BinarySearchFunc(s.Jobs, job.ID, func(x *Job, id plan.JobID) int { return cmp.Compare(x.ID, id) })
+	i, _ := slices.BinarySearchFunc(s.Jobs, job.ID, func(x *Job, id model.JobID) int { return cmp.Compare(x.ID, id) })
 	s.Jobs = slices.Delete(s.Jobs, i, i+1)
 	return nil
 }
@@ -218,53 +218,53 @@ func (job *Job) planned(p *workpb.Plan) error {
 		return fmt.Errorf("job %d has no plan", job.ID)
 	}
 	// The leader checked the plan before logging it, so this fails only if the fact is damaged.
-	if err := plan.Check(p); err != nil {
+	if err := model.Check(p); err != nil {
 		return fmt.Errorf("job %d has an invalid plan: %w", job.ID, err)
 	}
 	// The job is retrying its dead letters, so it keeps the fragments of its earlier plan.
 	if job.Before != nil {
-		again := plan.Copy(p)
+		again := model.Copy(p)
 		again.Fragments = slices.Clone(job.Plan.Fragments)
 		again.FileList = job.Plan.FileList
 		// Take the new paths, because a file may have been renamed. See sameFile.
 		for i, f := range p.Fragments[:min(len(p.Fragments), len(again.Fragments))] {
-			again.Fragments[i] = plan.Copy(again.Fragments[i])
+			again.Fragments[i] = model.Copy(again.Fragments[i])
 			again.Fragments[i].Path = f.Path
 		}
 		job.setPlan(again)
 		return nil
 	}
 	job.setPlan(p)
-	job.Fragments = plan.Count(p)
+	job.Fragments = model.Count(p)
 	job.addStages()
 	return nil
 }
 
 // Step returns by how many positions each HandedOut fact advances the stage's HandedOut field.
-func (stage *Stage) Step() plan.Position { return stage.Width/steps + 1 }
+func (stage *Stage) Step() model.Position { return stage.Width/steps + 1 }
 
 func (job *Job) handedOut(f *facts.HandedOut) error {
-	stage, err := job.stage(plan.RangeOf(f.Range))
+	stage, err := job.stage(model.RangeOf(f.Range))
 	if err == nil {
-		stage.HandedOut = max(stage.HandedOut, plan.Position(f.Range.To))
+		stage.HandedOut = max(stage.HandedOut, model.Position(f.Range.To))
 	}
 	return err
 }
 
 // end ends a job, and frees the state that only a live job needs.
-func (job *Job) end(p Phase, at plan.Time, why *facts.Fault) {
+func (job *Job) end(p Phase, at model.Time, why *facts.Fault) {
 	if why.GetSpent() {
 		job.Retries-- // the last failure was counted as a retry, but won't be retried
 	}
-	if why.GetSpent() || why.GetClass() == plan.ClassExpired {
-		job.notRepeated(plan.RangeOf(why.Range))
+	if why.GetSpent() || why.GetClass() == model.ClassExpired {
+		job.notRepeated(model.RangeOf(why.Range))
 	}
 	job.setPaused(false, at)
 	job.Phase = p
 	job.Ended = max(at, job.Submitted)
 	job.Fault = why
 	for _, stage := range job.Stages {
-		stage.Failed, stage.Started = cut.Spans[Failure]{}, cut.Spans[*facts.RangeStarted]{}
+		stage.Failed, stage.Started = batching.Spans[Failure]{}, batching.Spans[*facts.RangeStarted]{}
 	}
 	if p == PhaseDone {
 		job.recordCommit()
@@ -299,14 +299,14 @@ func (job *Job) freeEnded() {
 // forDisplay returns a smaller copy of a plan, for display. It leaves out the large fields that are needed only to
 // cut batches and to retry the job.
 func forDisplay(p *workpb.Plan) *workpb.Plan {
-	p = plan.Copy(p)
+	p = model.Copy(p)
 	p.Fragments = slices.Clone(p.Fragments[:min(len(p.Fragments), keptFragments)])
 	p.Original = nil
 	for i, f := range p.Fragments {
-		p.Fragments[i] = plan.WithoutCuts(f)
+		p.Fragments[i] = model.WithoutCuts(f)
 	}
 	if p.FileList != nil {
-		p.FileList = plan.Copy(p.FileList)
+		p.FileList = model.Copy(p.FileList)
 		p.FileList.Layout = nil
 	}
 	return p
@@ -316,12 +316,12 @@ func forDisplay(p *workpb.Plan) *workpb.Plan {
 const keptFragments = 100
 
 func (job *Job) ended(f *facts.JobEnded) error {
-	job.Time.Add(plan.SlotTimeOf(f.Time))
+	job.Time.Add(model.SlotTimeOf(f.Time))
 	job.Resumable = f.Resumable
 	job.Numbered = f.Numbered
 	if f.Suspends {
 		job.Suspended = job.progress()
 	}
-	job.end(Phase(f.Phase), plan.Time(f.At), f.Fault)
+	job.end(Phase(f.Phase), model.Time(f.At), f.Fault)
 	return nil
 }

@@ -7,8 +7,8 @@ import (
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/cut"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/batching"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
@@ -56,8 +56,8 @@ func (job *Job) LeftOut() *workpb.LeftOut {
 
 // FirstFailedBefore returns the position from which a stage has only items that have also failed in the run before. If
 // there are none, the position is beyond the end of any stage.
-func (job *Job) FirstFailedBefore(stage int) plan.Position {
-	last := plan.Position(job.Plan.GetBookmark().GetFailedBefore())
+func (job *Job) FirstFailedBefore(stage int) model.Position {
+	last := model.Position(job.Plan.GetBookmark().GetFailedBefore())
 	if stage != 1 || last <= 0 {
 		return math.MaxInt64
 	}
@@ -66,7 +66,7 @@ func (job *Job) FirstFailedBefore(stage int) plan.Position {
 
 // Excuses reports whether the items of a range that is dead-lettered count against no limit. They have failed in the run
 // before, or their input has changed since the job was planned. The counters are those of the range.
-func (job *Job) Excuses(r plan.Range, c *pb.Counters) bool {
+func (job *Job) Excuses(r model.Range, c *pb.Counters) bool {
 	return r.From >= job.FirstFailedBefore(r.Stage) || note.ItemsChanged.In(c.GetNotes()) != nil
 }
 
@@ -117,7 +117,7 @@ func (job *Job) takesItemsOf(earlier *Job) bool {
 // returns nil if a position lies inside a fragment.
 func (job *Job) fragmentsAt(positions []int64) (indexes []int64) {
 	starts := []int64{0}
-	for _, f := range plan.Scanned(job.Plan, job.StagePlan(1)) {
+	for _, f := range model.Scanned(job.Plan, job.StagePlan(1)) {
 		starts = append(starts, starts[len(starts)-1]+f.Extent)
 	}
 	for _, at := range positions {
@@ -222,7 +222,7 @@ func (job *Job) canAdd() bool {
 		isReplaced := job.Plan.Original != nil && n > job.firstVarying()
 		losesRecords := job.Stages[n].hasDeadLettered() && !restarts && !job.readsTotals(n)
 		rereadsAll := restarts && isReplaced
-		if losesRecords || rereadsAll || plan.RepeatOf(job.StagePlan(n)) != nil {
+		if losesRecords || rereadsAll || model.RepeatOf(job.StagePlan(n)) != nil {
 			return false
 		}
 	}
@@ -243,7 +243,9 @@ func (job *Job) runsOnlyDeadLettered(index, from int) bool {
 	return scansSource(job.StagePlan(index))
 }
 
-func scansSource(s *workpb.StagePlan) bool { return plan.Scans(s) && s.Scan.GetTable().GetName() == "" }
+func scansSource(s *workpb.StagePlan) bool {
+	return model.Scans(s) && s.Scan.GetTable().GetName() == ""
+}
 
 // carriesAllInput reports whether the source's records can reach the later stages only through the given stage.
 func (job *Job) carriesAllInput(index int) bool {
@@ -261,14 +263,14 @@ func (job *Job) carriesAllInput(index int) bool {
 // onlyDeadLettered returns a copy of a complete stage, prepared for a retry. The copy has no outputs, and all of its
 // ranges are done except those that were dead-lettered.
 func (stage *Stage) onlyDeadLettered() *Stage {
-	var others cut.Set
+	var others batching.Set
 	others.Add(0, stage.Width)
 	for _, x := range stage.DeadLettered.List {
 		others.Cut(x.From, x.To)
 	}
 	// Rebuild Done from scratch, because its ranges may have been merged with ranges that were dead-lettered.
 	bare := *stage
-	bare.Done = cut.Spans[*workpb.Output]{}
+	bare.Done = batching.Spans[*workpb.Output]{}
 	bare.Dropped = false
 	for _, x := range others.List {
 		bare.Done.Put(x.From, x.To, nil)

@@ -9,7 +9,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
 
@@ -28,7 +28,7 @@ var factNumbers = sync.OnceValue(func() map[protoreflect.MessageDescriptor]proto
 
 // Encode returns a fact as an encoded facts.Fact.
 func Encode(f Fact) []byte {
-	body := plan.Marshal(f)
+	body := model.Marshal(f)
 	tag := protowire.AppendTag(make([]byte, 0, len(body)+8), factNumbers()[f.ProtoReflect().Descriptor()], protowire.BytesType)
 	return protowire.AppendBytes(tag, body)
 }

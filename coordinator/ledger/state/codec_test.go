@@ -9,7 +9,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -38,7 +38,7 @@ func TestFactsAcceptInvalidUTF8(t *testing.T) {
 
 func BenchmarkEncode(b *testing.B) {
 	f := &facts.RangeDone{
-		At: 1 << 60, Kind: plan.KindProcess, Range: &pb.Range{Job: 1, Stage: 1, From: 1e6, To: 1e6 + 1},
+		At: 1 << 60, Kind: model.KindProcess, Range: &pb.Range{Job: 1, Stage: 1, From: 1e6, To: 1e6 + 1},
 		Counters: &pb.Counters{RecordsIn: 1, BytesIn: 8}, Elapsed: durationpb.New(1000),
 	}
 	b.ReportAllocs()
@@ -55,7 +55,7 @@ func withUnknown[M proto.Message](m M) M {
 
 func TestANewerVersionIsRefused(t *testing.T) {
 	for what, b := range map[string][]byte{
-		"a new kind":     plan.Marshal(withUnknown(&facts.Fact{})),
+		"a new kind":     model.Marshal(withUnknown(&facts.Fact{})),
 		"a new field":    Encode(withUnknown(&facts.TermBegan{Term: 1})),
 		"a nested field": Encode(&facts.JobAdded{Settings: &facts.Settings{MaxBad: withUnknown(&facts.Allowance{})}}),
 	} {
@@ -67,7 +67,7 @@ func TestANewerVersionIsRefused(t *testing.T) {
 		"a new field":    withUnknown(&facts.Snapshot{}),
 		"a nested field": {Jobs: []*facts.Job{{Stages: []*facts.Stage{withUnknown(&facts.Stage{}), {}}}, {}}},
 	} {
-		if _, err := Restore(plan.Marshal(m)); !errors.Is(err, ErrNewer) {
+		if _, err := Restore(model.Marshal(m)); !errors.Is(err, ErrNewer) {
 			t.Errorf("a snapshot with %s: got %v, want ErrNewer", what, err)
 		}
 	}

@@ -1,8 +1,8 @@
 package state
 
 import (
-	"github.com/millrace/millrace/coordinator/ledger/cut"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/batching"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
 
@@ -11,7 +11,7 @@ import (
 func (job *Job) ForgetBatches(keepsResult bool) {
 	job.Resumable = false
 	if !job.Phase.Over() {
-		job.end(PhaseCancelled, job.Began(), &facts.Fault{Class: plan.ClassCancelled, Reason: "interrupted"})
+		job.end(PhaseCancelled, job.Began(), &facts.Fault{Class: model.ClassCancelled, Reason: "interrupted"})
 	}
 	job.Before = nil
 	job.Suspended = nil
@@ -19,11 +19,11 @@ func (job *Job) ForgetBatches(keepsResult bool) {
 	// variables.
 	if job.Gone.Size == job.Letters.Width {
 		job.Letters = Stage{}
-		job.Broken = cut.Set{}
-		job.Gone = cut.Set{}
+		job.Broken = batching.Set{}
+		job.Gone = batching.Set{}
 	}
 	for i, stage := range job.Stages {
-		stage.DeadLettered = cut.Set{}
+		stage.DeadLettered = batching.Set{}
 		stage.PastRounds.DeadLetterSum = nil
 		if !job.AwaitsClient(i) || !keepsResult {
 			stage.dropOutputs()

@@ -6,7 +6,7 @@ import (
 	"iter"
 	"slices"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -28,18 +28,18 @@ func (job *Job) addStages() {
 		s := job.StagePlan(n)
 		stage := &Stage{Width: 1, HandedOut: 1}
 		switch {
-		case plan.Scans(s):
+		case model.Scans(s):
 			if sums == nil {
 				sums = fragmentSums(job.Plan)
 			}
-			first, end := plan.ScanOf(s, len(sums)-1)
+			first, end := model.ScanOf(s, len(sums)-1)
 			stage = newScan(sums[first], sums[end])
 		case job.IsFed(n):
 			stage = &Stage{Weight: job.Stages[n-1].Weight}
-		case plan.OverRecords(s): // the width is not known yet; countRecords sets it later
+		case model.OverRecords(s): // the width is not known yet; countRecords sets it later
 			stage.Weight = min(callsWeight*job.exchangeWeight(n), maxWeight)
-		case plan.Partitioned(s):
-			width := plan.Position(s.Partitions)
+		case model.Partitioned(s):
+			width := model.Position(s.Partitions)
 			stage = &Stage{Width: width, HandedOut: width, Weight: job.exchangeWeight(n)}
 		}
 		job.Stages = append(job.Stages, stage)
@@ -66,7 +66,7 @@ func (job *Job) countRecords() {
 	if stage == nil || stage.Batches > 0 || !job.numbersStored(n) {
 		return
 	}
-	var records plan.Position
+	var records model.Position
 	for _, from := range job.StagePlan(n).Reads[0].Stages {
 		for _, x := range job.Stages[from].Done.List {
 			records += RecordsOf(x.Value)
@@ -79,21 +79,21 @@ func (job *Job) countRecords() {
 // numbersStored reports whether a stage's positions are the records that earlier, complete stages have stored. It
 // is false for a consumer in a pipeline, whose input is still being produced.
 func (job *Job) numbersStored(index int) bool {
-	return plan.OverRecords(job.StagePlan(index)) && !job.IsFed(index)
+	return model.OverRecords(job.StagePlan(index)) && !job.IsFed(index)
 }
 
 // RecordsOf returns the number of records in an output. It caps the count that the worker has reported, so that
 // sums can't overflow.
-func RecordsOf(o *workpb.Output) plan.Position {
-	return plan.Position(min(max(o.GetRecords(), 0), 1<<38))
+func RecordsOf(o *workpb.Output) model.Position {
+	return model.Position(min(max(o.GetRecords(), 0), 1<<38))
 }
 
 // fragmentSum is the total size of all fragments before a given fragment.
 type fragmentSum struct{ positions, bytes int64 }
 
 func fragmentSums(p *workpb.Plan) []fragmentSum {
-	sums := make([]fragmentSum, plan.Count(p)+1)
-	for i, f := range plan.Fragments(p) {
+	sums := make([]fragmentSum, model.Count(p)+1)
+	for i, f := range model.Fragments(p) {
 		bytes := min(f.SizeBytes, maxWeight)
 		if f.Unit.IsBytes() {
 			bytes = max(bytes, f.Extent)
@@ -106,7 +106,7 @@ func fragmentSums(p *workpb.Plan) []fragmentSum {
 func newScan(from, to fragmentSum) *Stage {
 	width := to.positions - from.positions
 	bytes := to.bytes - from.bytes
-	stage := &Stage{Width: plan.Position(width), HandedOut: plan.Position(width), Weight: min(cmp.Or(bytes, width), maxWeight)}
+	stage := &Stage{Width: model.Position(width), HandedOut: model.Position(width), Weight: min(cmp.Or(bytes, width), maxWeight)}
 	if bytes > smallSource {
 		stage.HandedOut = stage.Step()
 	}
@@ -118,9 +118,9 @@ func newScan(from, to fragmentSum) *Stage {
 // unknown until these stages are done.
 func (job *Job) exchangeWeight(index int) int64 {
 	sum := int64(0)
-	for _, r := range plan.Reads(job.Plan, index) {
+	for _, r := range model.Reads(job.Plan, index) {
 		for _, n := range r.Stages {
-			if plan.Divided(r) {
+			if model.Divided(r) {
 				sum += job.Stages[n].Weight
 			}
 		}
@@ -132,7 +132,7 @@ func (job *Job) exchangeWeight(index int) int64 {
 func (job *Job) Scans() iter.Seq2[int, *Stage] {
 	return func(yield func(int, *Stage) bool) {
 		for n, stage := range job.Stages {
-			if plan.Scans(job.StagePlan(n)) && !yield(n, stage) {
+			if model.Scans(job.StagePlan(n)) && !yield(n, stage) {
 				return
 			}
 		}
@@ -156,16 +156,16 @@ func (job *Job) Combines() bool {
 
 // Progress returns how much of a planned job is done. It counts positions of the first stage. If later stages have
 // a Weight too, it counts units of Weight instead.
-func (job *Job) Progress() (done, total plan.Position) {
+func (job *Job) Progress() (done, total model.Position) {
 	for i, stage := range job.Stages[1:] {
-		total += plan.Position(stage.Weight)
+		total += model.Position(stage.Weight)
 		if stage.Complete() {
-			done += plan.Position(stage.Weight)
+			done += model.Position(stage.Weight)
 		} else {
-			done += plan.Position(float64(stage.Weight) * float64(stage.Done.Size) / max(job.ExpectedWidth(i+1), 1))
+			done += model.Position(float64(stage.Weight) * float64(stage.Done.Size) / max(job.ExpectedWidth(i+1), 1))
 		}
 	}
-	if first := job.Stages[1]; total == plan.Position(first.Weight) {
+	if first := job.Stages[1]; total == model.Position(first.Weight) {
 		return first.Done.Size, first.Width
 	}
 	return done, total
@@ -189,15 +189,15 @@ func (job *Job) anyUnfinished(match func(index int, s *workpb.StagePlan) bool) b
 // CheckTail validates the new stages that a replanning stage has returned. It returns an error if the stages in
 // tail can't follow the given stage.
 func (job *Job) CheckTail(index int, tail *workpb.Plan) error {
-	if plan.Count(tail) > 0 || len(tail.Stages) == 0 {
-		return fmt.Errorf("it has %d fragments and %d stages: it needs stages, and can't add fragments", plan.Count(tail), len(tail.Stages))
+	if model.Count(tail) > 0 || len(tail.Stages) == 0 {
+		return fmt.Errorf("it has %d fragments and %d stages: it needs stages, and can't add fragments", model.Count(tail), len(tail.Stages))
 	}
-	p := plan.WithTail(job.Plan, index, tail.Stages)
-	if err := plan.CheckStages(p); err != nil {
+	p := model.WithTail(job.Plan, index, tail.Stages)
+	if err := model.CheckStages(p); err != nil {
 		return err
 	}
 	for n := index + 1; n <= len(p.Stages); n++ {
-		for _, r := range plan.Reads(p, n) {
+		for _, r := range model.Reads(p, n) {
 			for _, from := range r.Stages {
 				if int(from) < index && job.Stages[from].Dropped {
 					return fmt.Errorf("stage %d (%s) reads stage %d, whose outputs were deleted after their last reader", n, p.Stages[n-1].Name, from)
@@ -210,7 +210,7 @@ func (job *Job) CheckTail(index int, tail *workpb.Plan) error {
 
 // replan replaces the stages after the given stage with the stages of tail.
 func (job *Job) replan(index int, tail *workpb.Plan) {
-	job.setPlan(plan.WithTail(job.Plan, index, tail.Stages))
+	job.setPlan(model.WithTail(job.Plan, index, tail.Stages))
 	job.Stages = slices.Clone(job.Stages[:index+1])
 	job.addStages()
 }
@@ -234,7 +234,7 @@ func (job *Job) dropOutputs(current int) {
 		read[from] = true
 	}
 	for n := again; n < len(job.Stages); n++ {
-		for _, r := range plan.Reads(job.Plan, n) {
+		for _, r := range model.Reads(job.Plan, n) {
 			for _, from := range r.Stages {
 				// A retry of dead letters recomputes all stages starting at the index `again`. So it needs only
 				// the outputs of the stages before that index.
@@ -258,7 +258,7 @@ func (job *Job) dropOutputs(current int) {
 
 // mayDeadLetter reports whether an unfinished stage may still dead-letter records, which would make the job Retriable.
 func (job *Job) mayDeadLetter() bool {
-	scansLater := func(_ int, s *workpb.StagePlan) bool { return plan.HasRecords(s) || s.Replans }
+	scansLater := func(_ int, s *workpb.StagePlan) bool { return model.HasRecords(s) || s.Replans }
 	allowsBad := !job.MaxBad().None() || job.ExcusesInvocations() || job.Plan.GetBookmark().GetFailedBefore() > 0
 	return allowsBad && !job.Consumed() && job.anyUnfinished(scansLater)
 }
@@ -277,4 +277,4 @@ func (job *Job) continues(index int) bool {
 }
 
 // reusable reports whether a stage's outputs depend only on its fragments.
-func reusable(s *workpb.StagePlan) bool { return plan.Scans(s) && len(s.Reads) == 0 }
+func reusable(s *workpb.StagePlan) bool { return model.Scans(s) && len(s.Reads) == 0 }

@@ -3,7 +3,7 @@ package state
 import (
 	"slices"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -65,7 +65,7 @@ func (job *Job) runsAlone(index int) bool {
 	case s.Feeds: // only the other stages of the same pipeline may run at the same time
 		return true
 	default: // the user's code runs alone, so that side effects stay in order and models stay loaded
-		return plan.RunsUsersCode(s) || plan.OverRecords(s)
+		return model.RunsUsersCode(s) || model.OverRecords(s)
 	}
 }
 
@@ -111,7 +111,7 @@ func (job *Job) reads(index, from int) bool {
 
 // readsAny reports whether match returns true for any of the stages whose outputs the given stage reads.
 func (job *Job) readsAny(index int, match func(from int) bool) bool {
-	return slices.ContainsFunc(plan.Reads(job.Plan, index), func(r *workpb.Read) bool {
+	return slices.ContainsFunc(model.Reads(job.Plan, index), func(r *workpb.Read) bool {
 		return slices.ContainsFunc(r.Stages, func(from uint32) bool { return match(int(from)) })
 	})
 }

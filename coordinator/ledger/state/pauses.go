@@ -1,17 +1,17 @@
 package state
 
-import "github.com/millrace/millrace/coordinator/ledger/plan"
+import "github.com/millrace/millrace/coordinator/ledger/model"
 
 // Pauses measures the time that a job is paused.
 type Pauses struct {
 	// Past is the sum of the pauses that have ended.
-	Past plan.Duration
+	Past model.Duration
 	// Since is the start of the current pause; 0 if there is none.
-	Since plan.Time
+	Since model.Time
 }
 
 // Until returns the total time that the job has been paused, up to the given time.
-func (p Pauses) Until(at plan.Time) plan.Duration {
+func (p Pauses) Until(at model.Time) model.Duration {
 	if p.Since == 0 {
 		return p.Past
 	}
@@ -20,13 +20,13 @@ func (p Pauses) Until(at plan.Time) plan.Duration {
 
 // worked notes that a batch has finished. Batches that were already running continue after the job is paused, so
 // the pause is measured from the end of the last such batch.
-func (p *Pauses) worked(at plan.Time) {
+func (p *Pauses) worked(at model.Time) {
 	if p.Since != 0 {
 		p.Since = max(p.Since, at)
 	}
 }
 
-func (job *Job) setPaused(paused bool, at plan.Time) {
+func (job *Job) setPaused(paused bool, at model.Time) {
 	switch {
 	case !paused:
 		job.Pauses = Pauses{Past: job.Pauses.Until(at)}

@@ -3,7 +3,7 @@ package state
 import (
 	"slices"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 )
 
 // The stages of a pipeline run at the same time. A producer's outputs move into its consumer's queue in order:
@@ -31,7 +31,7 @@ func (job *Job) PipelineEnd(index int) int {
 
 // flow updates the queues of a pipeline after one of its stages has finished a range. The argument front is the
 // stage's Front before that range was finished.
-func (job *Job) flow(r plan.Range, front plan.Position) {
+func (job *Job) flow(r model.Range, front model.Position) {
 	stage := job.Stages[r.Stage]
 	job.dequeue(stage, front, stage.Front)
 	if job.Feeds(r.Stage) {
@@ -44,7 +44,7 @@ func (job *Job) flow(r plan.Range, front plan.Position) {
 }
 
 // enqueue moves the producer's outputs for the positions [from, to) into the consumer's queue.
-func (job *Job) enqueue(producer, consumer *Stage, from, to plan.Position) {
+func (job *Job) enqueue(producer, consumer *Stage, from, to model.Position) {
 	first := producer.Done.After(from)
 	end := producer.Done.After(to)
 	for i := first; i < end; i++ {
@@ -66,7 +66,7 @@ func (job *Job) enqueue(producer, consumer *Stage, from, to plan.Position) {
 
 // dequeue removes the processed inputs from a stage's queue. These are the inputs that end in the range (from,
 // to]. It keeps any input with records that were dead-lettered, because a retry of dead letters needs it.
-func (job *Job) dequeue(stage *Stage, from, to plan.Position) {
+func (job *Job) dequeue(stage *Stage, from, to model.Position) {
 	for i := stage.Queue.After(from); i < len(stage.Queue.List) && stage.Queue.List[i].To <= to; {
 		if x := stage.Queue.List[i]; stage.DeadLettered.Overlaps(x.From, x.To) {
 			i++
@@ -78,7 +78,7 @@ func (job *Job) dequeue(stage *Stage, from, to plan.Position) {
 }
 
 // Queued estimates how many records in a stage's queue lie beyond its Front.
-func (stage *Stage) Queued() plan.Position { return min(stage.Width-stage.Front, stage.Queue.Size) }
+func (stage *Stage) Queued() model.Position { return min(stage.Width-stage.Front, stage.Queue.Size) }
 
 // Spent returns the outputs that the job's latest RangeDone fact has dropped from a pipeline. During a retry of
 // dead letters, it leaves out the outputs that the job would need again if the retry failed.

@@ -5,15 +5,15 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/millrace/millrace/coordinator/ledger/cut"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/batching"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store/output"
 )
 
 // stage returns a range's stage, or an error if the range is out of bounds.
-func (job *Job) stage(r plan.Range) (*Stage, error) {
+func (job *Job) stage(r model.Range) (*Stage, error) {
 	if r.Stage < 0 || r.Stage >= len(job.Stages) {
 		return nil, fmt.Errorf("job %d has no stage %d", job.ID, r.Stage)
 	}
@@ -26,7 +26,7 @@ func (job *Job) stage(r plan.Range) (*Stage, error) {
 
 // WhyObsolete returns why the ledger can no longer accept a result for a range, or "" if it still can. The answer
 // is the same for all leases of the given kind.
-func (s *State) WhyObsolete(kind plan.Kind, r plan.Range) string {
+func (s *State) WhyObsolete(kind model.Kind, r model.Range) string {
 	job := s.jobs[r.Job]
 	if job == nil || job.Phase.Over() {
 		return "the job has ended"
@@ -38,13 +38,13 @@ func (s *State) WhyObsolete(kind plan.Kind, r plan.Range) string {
 	switch {
 	case !job.hasKind(r.Stage, kind):
 		return "it is none of that kind"
-	case kind == plan.KindMerge && !job.mayMerge(r.Stage):
+	case kind == model.KindMerge && !job.mayMerge(r.Stage):
 		return "it is no longer needed"
-	case kind == plan.KindMerge && (!stage.tiles(r.From, r.To) || stage.isMerged(r.From, r.To)):
+	case kind == model.KindMerge && (!stage.tiles(r.From, r.To) || stage.isMerged(r.From, r.To)):
 		return "its inputs were merged already"
-	case kind != plan.KindMerge && !stage.Complete() && !job.IsOpen(r.Stage):
+	case kind != model.KindMerge && !stage.Complete() && !job.IsOpen(r.Stage):
 		return "what it has read is not complete"
-	case kind != plan.KindMerge && stage.Done.Overlaps(r.From, r.To):
+	case kind != model.KindMerge && stage.Done.Overlaps(r.From, r.To):
 		return "the batch is done"
 	}
 	return ""
@@ -52,19 +52,19 @@ func (s *State) WhyObsolete(kind plan.Kind, r plan.Range) string {
 
 // hasKind reports whether the log may have facts about leases of the given kind in a stage. The leases of a
 // stream's executors never lead to facts.
-func (job *Job) hasKind(index int, kind plan.Kind) bool {
+func (job *Job) hasKind(index int, kind model.Kind) bool {
 	switch {
-	case index == 0 || kind == plan.KindPlan:
-		return index == 0 && kind == plan.KindPlan
-	case plan.SearchesBadRecord(kind):
-		return plan.HasRecords(job.StagePlan(index))
+	case index == 0 || kind == model.KindPlan:
+		return index == 0 && kind == model.KindPlan
+	case model.SearchesBadRecord(kind):
+		return model.HasRecords(job.StagePlan(index))
 	}
-	return kind == plan.KindProcess || kind == plan.KindMerge
+	return kind == model.KindProcess || kind == model.KindMerge
 }
 
 // HasFailed reports whether an attempt's failure is already logged. The same failure can arrive twice, because a
 // worker repeats an outcome until a leader acknowledges it.
-func (s *State) HasFailed(f plan.Fence, r plan.Range) bool {
+func (s *State) HasFailed(f model.Fence, r model.Range) bool {
 	stage := s.stageOf(r)
 	if stage == nil {
 		return false
@@ -74,7 +74,7 @@ func (s *State) HasFailed(f plan.Fence, r plan.Range) bool {
 }
 
 // stageOf returns a range's stage, or nil.
-func (s *State) stageOf(r plan.Range) *Stage {
+func (s *State) stageOf(r model.Range) *Stage {
 	job := s.jobs[r.Job]
 	if job == nil {
 		return nil
@@ -86,7 +86,7 @@ func (s *State) stageOf(r plan.Range) *Stage {
 // Holds reports whether the job still refers to an object as the output of a done range. Outputs from before a
 // running retry are included, because the job needs them again if the retry fails. So are the outputs of a failed
 // retry that may be continued (Job.Suspended).
-func (s *State) Holds(r plan.Range, object string) bool {
+func (s *State) Holds(r model.Range, object string) bool {
 	if stage := s.stageOf(r); stage != nil && stage.holds(r.From, object) {
 		return true
 	}
@@ -94,7 +94,7 @@ func (s *State) Holds(r plan.Range, object string) bool {
 	if job == nil {
 		return false
 	}
-	if step := plan.IterationOf(job.Plan, r.Stage); step != nil && job.Stages[step.Before].holds(r.From, object) {
+	if step := model.IterationOf(job.Plan, r.Stage); step != nil && job.Stages[step.Before].holds(r.From, object) {
 		return true // the output has become the input of the iteration's next round
 	}
 	others := cmp.Or(job.Before, job.Suspended).stages()
@@ -104,13 +104,13 @@ func (s *State) Holds(r plan.Range, object string) bool {
 	return r.Stage < len(others) && others[r.Stage].holds(r.From, object)
 }
 
-func (stage *Stage) holds(at plan.Position, object string) bool {
+func (stage *Stage) holds(at model.Position, object string) bool {
 	i := stage.Done.After(at)
 	return object != "" && i < len(stage.Done.List) && stage.Done.List[i].Value.GetObject() == object
 }
 
 // HoldsLetters reports whether the job still keeps dead letters in the given object.
-func (s *State) HoldsLetters(id plan.JobID, object string) bool {
+func (s *State) HoldsLetters(id model.JobID, object string) bool {
 	if job := s.jobs[id]; job != nil && object != "" {
 		for _, x := range job.Letters.Done.List {
 			if x.Value.GetObject() == object {
@@ -122,7 +122,7 @@ func (s *State) HoldsLetters(id plan.JobID, object string) bool {
 }
 
 // tiles reports whether [from, to) starts at the start of a done range, and ends at the end of a done range.
-func (stage *Stage) tiles(from, to plan.Position) bool {
+func (stage *Stage) tiles(from, to model.Position) bool {
 	i := stage.Done.After(from)
 	j := stage.Done.After(to - 1)
 	return j < len(stage.Done.List) && stage.Done.List[i].From == from && stage.Done.List[j].To == to
@@ -130,21 +130,21 @@ func (stage *Stage) tiles(from, to plan.Position) bool {
 
 // isMerged reports whether [from, to) is already a single done range, so that there is nothing to merge. Keyed
 // outputs that were only concatenated still need a merge, because each of them is sorted separately.
-func (stage *Stage) isMerged(from, to plan.Position) bool {
+func (stage *Stage) isMerged(from, to model.Position) bool {
 	x := stage.Done.Get(from, to)
 	return x != nil && (x.Value.GetKind() != workpb.OutputKind_OUTPUT_KIND_KEYED || x.Value.GetCount() <= 1)
 }
 
 // rangeDone applies a RangeDone fact. The argument requiredFacts is the number of facts up to and including this one.
 func (job *Job) rangeDone(f *facts.RangeDone, requiredFacts uint64) error {
-	r := plan.RangeOf(f.Range)
+	r := model.RangeOf(f.Range)
 	stage, err := job.stage(r)
 	if err != nil {
 		return err
 	}
 	job.dropped = nil
 	job.spent = nil
-	if f.Kind == plan.KindMerge {
+	if f.Kind == model.KindMerge {
 		return stage.merged(r, f.Output)
 	}
 	if stage.Done.Overlaps(r.From, r.To) {
@@ -164,7 +164,7 @@ func (job *Job) rangeDone(f *facts.RangeDone, requiredFacts uint64) error {
 		if err := job.planned(f.Plan); err != nil {
 			return err
 		}
-	} else if step := plan.RepeatOf(job.StagePlan(r.Stage)); step != nil {
+	} else if step := model.RepeatOf(job.StagePlan(r.Stage)); step != nil {
 		if !f.Last && job.Round(step) < step.MaxRounds {
 			job.nextRound(step, requiredFacts)
 		}
@@ -177,39 +177,39 @@ func (job *Job) rangeDone(f *facts.RangeDone, requiredFacts uint64) error {
 		return job.ended(f.EndsJob)
 	}
 	if stage.Complete() {
-		job.advance(plan.Time(f.At))
+		job.advance(model.Time(f.At))
 	}
 	return nil
 }
 
 // countDone adds a finished range's counters, times and bad records to its stage and job, and forgets its failures.
-func (job *Job) countDone(stage *Stage, r plan.Range, f *facts.RangeDone) {
+func (job *Job) countDone(stage *Stage, r model.Range, f *facts.RangeDone) {
 	job.Repeats += int64(f.CallRetries)
-	if f.Kind == plan.KindDeadLetter {
+	if f.Kind == model.KindDeadLetter {
 		job.notRepeated(r)
 	}
 	stage.Failed.RemoveOverlapping(r.From, r.To)
 	stage.Started.RemoveOverlapping(r.From, r.To)
-	job.Time.Add(plan.SlotTimeOf(f.Time))
+	job.Time.Add(model.SlotTimeOf(f.Time))
 	letters := job.Letters.add(f.Letters)
 	stage.Letters.Add(letters, job.Letters.Width)
 	switch f.Kind {
-	case plan.KindProcess:
+	case model.KindProcess:
 		stage.Largest = max(stage.Largest, r.To-r.From)
-	case plan.KindDeadLetter:
+	case model.KindDeadLetter:
 		job.Broken.Add(letters, job.Letters.Width)
 		stage.DeadLettered.Add(r.From, r.To)
-		stage.DeadLetterSum = plan.Add(stage.DeadLetterSum, f.Counters)
+		stage.DeadLetterSum = model.Add(stage.DeadLetterSum, f.Counters)
 		if job.Excuses(r, f.Counters) {
 			stage.Excused += f.Counters.GetRecordsSkipped()
 		}
 	}
-	stage.Sum = plan.Add(stage.Sum, f.Counters)
-	job.Pauses.worked(plan.Time(f.At))
+	stage.Sum = model.Add(stage.Sum, f.Counters)
+	job.Pauses.worked(model.Time(f.At))
 	stage.Batches++
 	stage.Elapsed += f.Elapsed.AsDuration()
 	reports := &job.Skips
-	if f.Kind == plan.KindDeadLetter {
+	if f.Kind == model.KindDeadLetter {
 		reports = &job.Breaks
 	}
 	if f.Skips != nil && len(*reports) < maxSkips {
@@ -221,17 +221,17 @@ func (job *Job) countDone(stage *Stage, r plan.Range, f *facts.RangeDone) {
 const maxSkips = 20
 
 // add appends an output to the stage, and returns the first position of that output.
-func (stage *Stage) add(out *workpb.Output) (from plan.Position) {
+func (stage *Stage) add(out *workpb.Output) (from model.Position) {
 	from = stage.Width
 	if out != nil {
-		stage.Width += plan.Position(max(out.Records, 1))
+		stage.Width += model.Position(max(out.Records, 1))
 		stage.insert(from, stage.Width, out)
 	}
 	return from
 }
 
 // advance is called when a stage has ended. It drops unneeded outputs, and updates the job's phase.
-func (job *Job) advance(at plan.Time) {
+func (job *Job) advance(at model.Time) {
 	job.countRecords()
 	current, stage := job.Current()
 	job.dropOutputs(current)
@@ -246,7 +246,7 @@ func (job *Job) advance(at plan.Time) {
 }
 
 // insert adds a done range, and joins it with its neighbours if possible.
-func (stage *Stage) insert(from, to plan.Position, out *workpb.Output) {
+func (stage *Stage) insert(from, to model.Position, out *workpb.Output) {
 	i := stage.Done.Put(from, to, out)
 	stage.count(out)
 	for n := i; n < len(stage.Done.List) && stage.Done.List[n].From == stage.Front; n++ {
@@ -327,12 +327,12 @@ func (stage *Stage) cutOff() {
 
 // dropOutputs forgets a stage's outputs and its queue. Its ranges stay done.
 func (stage *Stage) dropOutputs() {
-	stage.Queue = cut.Spans[*workpb.Output]{}
+	stage.Queue = batching.Spans[*workpb.Output]{}
 	stage.Held = false
 	if stage.Bytes == 0 && len(stage.Done.List) <= 1 {
 		return
 	}
-	done := cut.Spans[*workpb.Output]{}
+	done := batching.Spans[*workpb.Output]{}
 	for _, x := range stage.Done.List {
 		if n := len(done.List); n > 0 && done.List[n-1].To == x.From {
 			done.List[n-1].To = x.To
@@ -346,7 +346,7 @@ func (stage *Stage) dropOutputs() {
 }
 
 // merged replaces the outputs of the neighbouring ranges in r with a single output.
-func (stage *Stage) merged(r plan.Range, out *workpb.Output) error {
+func (stage *Stage) merged(r model.Range, out *workpb.Output) error {
 	if !stage.tiles(r.From, r.To) {
 		return fmt.Errorf("outputs of stage %d of job %d are merged that are not there", r.Stage, r.Job)
 	}
@@ -363,7 +363,7 @@ func (stage *Stage) merged(r plan.Range, out *workpb.Output) error {
 }
 
 // takeFailure removes and returns a range's failure record, so that the caller can replace it.
-func (job *Job) takeFailure(r plan.Range) (stage *Stage, known Failure, err error) {
+func (job *Job) takeFailure(r model.Range) (stage *Stage, known Failure, err error) {
 	if stage, err = job.stage(r); err != nil {
 		return nil, known, err
 	}
@@ -379,7 +379,7 @@ func (job *Job) takeFailure(r plan.Range) (stage *Stage, known Failure, err erro
 }
 
 func (job *Job) rangeFailed(f *facts.RangeFailed) error {
-	r := plan.RangeOf(f.Range)
+	r := model.RangeOf(f.Range)
 	stage, known, err := job.takeFailure(r)
 	if err != nil {
 		return err
@@ -393,11 +393,11 @@ func (job *Job) rangeFailed(f *facts.RangeFailed) error {
 		}
 	}
 	if (f.UsesAttempt || f.Call) && f.Fence.GetLease() > 0 {
-		known.Reported = append(slices.Clip(known.Reported), plan.FenceOf(f.Fence))
+		known.Reported = append(slices.Clip(known.Reported), model.FenceOf(f.Fence))
 	}
 	if f.Postponed != nil {
 		known.Postponed = f.Postponed
-		known.Reported = append(slices.Clip(known.Reported), plan.FenceOf(f.Fence))
+		known.Reported = append(slices.Clip(known.Reported), model.FenceOf(f.Fence))
 	}
 	if f.Host != "" {
 		known.Host = f.Host
@@ -411,15 +411,15 @@ func (job *Job) rangeFailed(f *facts.RangeFailed) error {
 	case f.UsesAttempt:
 		job.Repeats++
 	}
-	if known.Detail == nil || f.Call || plan.Replaces(known.Class, f.UsesAttempt) {
+	if known.Detail == nil || f.Call || model.Replaces(known.Class, f.UsesAttempt) {
 		known.Class = f.Class
 		known.Detail = f.Detail
 	}
 	// The range must still run alone only if its lease expired. Any other kind of failure shows that the worker
 	// didn't crash.
-	known.Isolated = known.Isolated && f.Class == plan.ClassExpired
+	known.Isolated = known.Isolated && f.Class == model.ClassExpired
 	stage.Failed.Put(from, to, known)
-	if f.Class == plan.ClassKilledMemory {
+	if f.Class == model.ClassKilledMemory {
 		if most := max((to-from)/2, 1); stage.Most == 0 || most < stage.Most {
 			stage.Most = most
 		}
@@ -428,7 +428,7 @@ func (job *Job) rangeFailed(f *facts.RangeFailed) error {
 }
 
 func (job *Job) rangeStarted(f *facts.RangeStarted) error {
-	r := plan.RangeOf(f.Range)
+	r := model.RangeOf(f.Range)
 	stage, err := job.stage(r)
 	if err != nil {
 		return err
@@ -443,7 +443,7 @@ func (job *Job) rangeStarted(f *facts.RangeStarted) error {
 // notRepeated corrects Job.Repeats when the ledger gives up on a batch. The batch's last failure was counted as a
 // retry, but won't be retried. Failed calls need no correction, because they are counted only when they are
 // retried.
-func (job *Job) notRepeated(r plan.Range) {
+func (job *Job) notRepeated(r model.Range) {
 	stage, err := job.stage(r)
 	if err != nil {
 		return
@@ -456,7 +456,7 @@ func (job *Job) notRepeated(r plan.Range) {
 // rangeCrashed marks a range as isolated after its worker crashed, so that its next attempt runs alone. It doesn't
 // mark the range of a merge: that range is already done, and so can't have a failure record.
 func (job *Job) rangeCrashed(f *facts.RangeCrashed) error {
-	if r := plan.RangeOf(f.Range); f.Kind != plan.KindMerge {
+	if r := model.RangeOf(f.Range); f.Kind != model.KindMerge {
 		stage, known, err := job.takeFailure(r)
 		if err != nil {
 			return err
@@ -472,7 +472,7 @@ func (job *Job) rangeCrashed(f *facts.RangeCrashed) error {
 
 // split splits a failed range. Each part inherits its failure record.
 func (job *Job) split(f *facts.RangeSplit) error {
-	r := plan.RangeOf(f.Range)
+	r := model.RangeOf(f.Range)
 	stage, known, err := job.takeFailure(r)
 	if err != nil {
 		return err
@@ -483,7 +483,7 @@ func (job *Job) split(f *facts.RangeSplit) error {
 		if at <= from || at > to {
 			return fmt.Errorf("positions %d to %d of stage %d of job %d are split at %d", f.Range.From, to, f.Range.Stage, job.ID, f.Cuts)
 		}
-		stage.Failed.Put(plan.Position(from), plan.Position(at), known)
+		stage.Failed.Put(model.Position(from), model.Position(at), known)
 		from = at
 	}
 	return nil
@@ -493,9 +493,9 @@ func (job *Job) split(f *facts.RangeSplit) error {
 const LetterStage = output.LetterStage
 
 func (job *Job) spilled(f *facts.RangePacked) error {
-	x, err := job.inlineGroup(plan.RangeOf(f.Range))
+	x, err := job.inlineGroup(model.RangeOf(f.Range))
 	if x != nil {
-		o := plan.Copy(x.Value)
+		o := model.Copy(x.Value)
 		o.Object = f.Object
 		o.ObjectBytes = int64(len(o.Data))
 		o.Data = nil
@@ -505,7 +505,7 @@ func (job *Job) spilled(f *facts.RangePacked) error {
 }
 
 // Inline returns a range's inline data, or nil.
-func (job *Job) Inline(r plan.Range) []byte {
+func (job *Job) Inline(r model.Range) []byte {
 	if x, _ := job.inlineGroup(r); x != nil {
 		return x.Value.Data
 	}
@@ -514,7 +514,7 @@ func (job *Job) Inline(r plan.Range) []byte {
 
 // inlineGroup returns the done span that holds a range's inline output, or nil. The span may be wider than the range,
 // because neighbouring ranges without output may have been joined to it.
-func (job *Job) inlineGroup(r plan.Range) (*Span, error) {
+func (job *Job) inlineGroup(r model.Range) (*Span, error) {
 	stage := &job.Letters
 	err := error(nil)
 	if r.Stage != LetterStage {
@@ -535,22 +535,22 @@ func (job *Job) inlineGroup(r plan.Range) (*Span, error) {
 
 // resultRead forgets the outputs that the client has read, unless the fact says to retain them.
 func (job *Job) resultRead(f *facts.ResultRead) error {
-	stage, err := job.stage(plan.RangeOf(f.Range))
+	stage, err := job.stage(model.RangeOf(f.Range))
 	if err != nil {
 		return err
 	}
 	if f.Retained {
-		stage.joinInline(plan.Position(f.Range.From), plan.Position(f.Range.To))
+		stage.joinInline(model.Position(f.Range.From), model.Position(f.Range.To))
 		return nil
 	}
-	job.Read = max(job.Read, plan.Position(f.Range.To))
+	job.Read = max(job.Read, model.Position(f.Range.To))
 	job.ReadOutputs += stage.dropOutputsTo(job.Read)
 	return nil
 }
 
 // joinInline concatenates the small outputs in [from, to), which the client has already read. It also includes the
 // output just before that range.
-func (stage *Stage) joinInline(from, to plan.Position) {
+func (stage *Stage) joinInline(from, to model.Position) {
 	stage.Apart = false
 	for i := stage.Done.After(from - 1); i+1 < len(stage.Done.List) && stage.Done.List[i+1].To <= to; {
 		before := len(stage.Done.List)
@@ -563,7 +563,7 @@ func (stage *Stage) joinInline(from, to plan.Position) {
 }
 
 // dropOutputsTo forgets the outputs up to a position, and returns how many it has dropped.
-func (stage *Stage) dropOutputsTo(to plan.Position) (outputs int64) {
+func (stage *Stage) dropOutputsTo(to model.Position) (outputs int64) {
 	for i := range stage.Done.List {
 		x := &stage.Done.List[i]
 		if x.To > to {

@@ -9,8 +9,8 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/cut"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/batching"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
@@ -23,11 +23,11 @@ import (
 type Before struct {
 	Plan   *workpb.Plan
 	Stages []*Stage
-	Gone   cut.Set
-	Width  plan.Position // the number of dead letters
+	Gone   batching.Set
+	Width  model.Position // the number of dead letters
 	Breaks []*pb.Failure
-	Ended  plan.Time
-	Rested plan.Duration
+	Ended  model.Time
+	Rested model.Duration
 	Pauses Pauses
 }
 
@@ -127,7 +127,7 @@ func (job *Job) HasProgress() bool {
 func (job *Job) Sending() bool {
 	n, unfinished := job.Current()
 	lacksInvocations := job.failedBy(note.InvocationsMissing) || job.failedBy(note.NoInvocationSucceeded)
-	return unfinished != nil && plan.Sends(job.StagePlan(n)) && !lacksInvocations
+	return unfinished != nil && model.Sends(job.StagePlan(n)) && !lacksInvocations
 }
 
 func (job *Job) failedBy(cause *note.Kind) bool {
@@ -143,7 +143,7 @@ func (job *Job) reopen(f *facts.JobReopened) error {
 		return fmt.Errorf("job %d is revised without settings", job.ID)
 	}
 	job.revise(f.Revision)
-	job.Settings = plan.Copy(job.Settings) // a snapshot in progress may share the old settings
+	job.Settings = model.Copy(job.Settings) // a snapshot in progress may share the old settings
 	job.Settings.RequestId = f.RequestId
 	job.Settings.RequestHash = f.RequestHash
 	committed := false
@@ -164,7 +164,7 @@ func (job *Job) reopen(f *facts.JobReopened) error {
 		committed = len(job.Commits) > 0
 	}
 	job.Suspended = nil
-	at := plan.Time(f.At)
+	at := model.Time(f.At)
 	job.Rested += at.Sub(job.Ended)
 	job.Phase = PhaseRunning
 	job.Reopened = at
@@ -181,7 +181,7 @@ func (job *Job) reopen(f *facts.JobReopened) error {
 	if !hasProgress && job.Before == nil {
 		job.Skips = nil
 		job.Breaks = nil
-		job.Gone = cut.Set{}
+		job.Gone = batching.Set{}
 		// Mark the old dead letters as gone, because the new run reports its bad records again.
 		job.Gone.Add(0, job.Letters.Width)
 		// Raising Replanned gives the new run a new staging area. An interrupted job reuses its old area, which
@@ -201,7 +201,7 @@ func (job *Job) reopen(f *facts.JobReopened) error {
 		job.undoDeadLettered(committed)
 	}
 	for n, stage := range job.Stages {
-		if plan.HasRecords(job.StagePlan(n)) {
+		if model.HasRecords(job.StagePlan(n)) {
 			stage.EarlierBatches = stage.Batches
 		}
 	}
@@ -232,13 +232,13 @@ func (job *Job) withCallRetries(p *workpb.Plan, retries *uint32) *workpb.Plan {
 	limits := job.StepLimits()
 	revised := func(s *workpb.StagePlan) *workpb.StagePlan {
 		if s.Calls != nil {
-			s = plan.Copy(s)
-			s.Calls = plan.Copy(s.Calls)
+			s = model.Copy(s)
+			s.Calls = model.Copy(s.Calls)
 			s.Calls.Retries = jobspec.CallRetries(cmp.Or(limits.OfCalls(s).Retries, retries), protocol.CallsProgram(s))
 		}
 		return s
 	}
-	p = plan.Copy(p)
+	p = model.Copy(p)
 	p.Stages, p.Original = convert(p.Stages, revised), convert(p.Original, revised)
 	return p
 }
@@ -270,20 +270,20 @@ func (s *State) supersede(by *Job, repairs bool) {
 // LostOnlyAttempt reports whether the job has failed because a batch was interrupted, and that batch allowed no
 // retries.
 func (job *Job) LostOnlyAttempt() bool {
-	return job.Fault.GetClass() == plan.ClassExpired && slices.ContainsFunc(job.Plan.GetStages(), func(s *workpb.StagePlan) bool {
-		return plan.RunsUsersCode(s) && job.MaxAttempts(job.StepLimits().OfBatches(s)) == 1
+	return job.Fault.GetClass() == model.ClassExpired && slices.ContainsFunc(job.Plan.GetStages(), func(s *workpb.StagePlan) bool {
+		return model.RunsUsersCode(s) && job.MaxAttempts(job.StepLimits().OfBatches(s)) == 1
 	})
 }
 
 // retryFrom returns the first stage that a retry of dead letters runs. This is normally stage 1. But if the first
-// stage with dead-lettered records reads the records of earlier stages (plan.OverRecords), the retry starts at that
+// stage with dead-lettered records reads the records of earlier stages (model.OverRecords), the retry starts at that
 // stage. This avoids repeating the stage's successful calls.
 func (job *Job) retryFrom(stages []*Stage) int {
 	for n, end := 1, min(len(stages), job.firstVarying()); n < end; n++ {
 		if stages[n].DeadLettered.Size == 0 {
 			continue
 		}
-		if plan.OverRecords(job.StagePlan(n)) {
+		if model.OverRecords(job.StagePlan(n)) {
 			return n
 		}
 		break
@@ -324,7 +324,7 @@ func (job *Job) RedoneCalls() (index int, onlyGrows bool) {
 		return 0, false
 	}
 	for n, from := len(stages)-1, job.retryFrom(stages); n > from; n-- {
-		if plan.OverRecords(p.Stages[n-1]) && redoes(p, n, from) && stages[n].Done.Size > stages[n].DeadLettered.Size {
+		if model.OverRecords(p.Stages[n-1]) && redoes(p, n, from) && stages[n].Done.Size > stages[n].DeadLettered.Size {
 			return n, n == from+1 && p.Stages[from-1].PrefixLimit == nil
 		}
 	}
@@ -339,7 +339,7 @@ func (job *Job) undoDeadLettered(committed bool) {
 	whole := job.Combines()
 	gone := slices.Clone(job.Broken.List)
 	from := job.retryFrom(old)
-	job.setPlan(plan.AsPlanned(job.Plan))
+	job.setPlan(model.AsPlanned(job.Plan))
 	job.Stages = []*Stage{old[0]}
 	job.addStages()
 	continued := 0 // the latest stage that keeps its finished batches
@@ -352,7 +352,7 @@ func (job *Job) undoDeadLettered(committed bool) {
 			job.Stages[n] = old[n].undo(false)
 			old[n] = &Stage{}
 		// The retry doesn't read this stage's bad records again, so keep their count and their dead letters.
-		case job.RetryAdds() && plan.OverRecords(s) && !job.readsTotals(n):
+		case job.RetryAdds() && model.OverRecords(s) && !job.readsTotals(n):
 			stage := job.Stages[n]
 			stage.Sum = &pb.Counters{RecordsSkipped: old[n].Sum.GetRecordsSkipped()}
 			stage.Letters = old[n].Letters
@@ -385,15 +385,15 @@ func (job *Job) undoDeadLettered(committed bool) {
 // the copy also omits the outputs of the other ranges.
 func (stage *Stage) undo(committed bool) *Stage {
 	again := *stage
-	again.Done = cut.Spans[*workpb.Output]{}
-	again.DeadLettered = cut.Set{}
+	again.Done = batching.Spans[*workpb.Output]{}
+	again.DeadLettered = batching.Set{}
 	again.DeadLetterSum = nil
 	again.Excused = 0
 	again.Letters.List, again.Queue.List = slices.Clone(stage.Letters.List), slices.Clone(stage.Queue.List)
 	again.Front = 0
 	again.Records = 0
 	again.Bytes = 0
-	again.Sum = plan.Minus(stage.Sum, stage.DeadLetterSum)
+	again.Sum = model.Minus(stage.Sum, stage.DeadLetterSum)
 	if again.Sum != nil {
 		// Remove the hints about the failed program invocations, because these invocations are now retried.
 		again.Sum.Notes = slices.DeleteFunc(again.Sum.Notes, note.StatusOne.Is)
@@ -477,7 +477,7 @@ func (job *Job) withinMaxBad() bool {
 // result, but may be shown as partial, failed or cancelled.
 func (job *Job) PublicState() pb.JobState {
 	switch {
-	case job.HasEarlierResult() && job.Fault.Class == plan.ClassCancelled:
+	case job.HasEarlierResult() && job.Fault.Class == model.ClassCancelled:
 		return pb.JobState_JOB_STATE_CANCELLED
 	case job.HasEarlierResult():
 		return pb.JobState_JOB_STATE_FAILED
@@ -488,14 +488,14 @@ func (job *Job) PublicState() pb.JobState {
 }
 
 // Began is when a job was submitted, or last reopened.
-func (job *Job) Began() plan.Time { return max(job.Submitted, job.Reopened) }
+func (job *Job) Began() model.Time { return max(job.Submitted, job.Reopened) }
 
 // SamePlan reports whether a new plan p has the same source and stages as the job's plan. As a side effect, it
 // removes any files from p that have appeared since the job was first planned. If p uses a file list, the planner
 // has already removed such files.
 func (job *Job) SamePlan(p *workpb.Plan) bool {
 	if list := job.Plan.FileList; list != nil {
-		return bytes.Equal(p.FileList.GetSha256(), list.Sha256) && plan.SameGraph(job.Plan, p)
+		return bytes.Equal(p.FileList.GetSha256(), list.Sha256) && model.SameGraph(job.Plan, p)
 	}
 	had := job.Plan.Fragments
 	p.Fragments = slices.DeleteFunc(p.Fragments, func(f *workpb.Fragment) bool {
@@ -505,7 +505,7 @@ func (job *Job) SamePlan(p *workpb.Plan) bool {
 		had = had[1:]
 		return false
 	})
-	return len(had) == 0 && plan.SameGraph(job.Plan, p)
+	return len(had) == 0 && model.SameGraph(job.Plan, p)
 }
 
 // sameFile reports whether a fragment in a new plan is the same file as a fragment in the earlier plan. For an
@@ -514,12 +514,12 @@ func (job *Job) SamePlan(p *workpb.Plan) bool {
 // failed invocation, and the worker checks that case.
 func (job *Job) sameFile(now, before *workpb.Fragment) bool {
 	if job.Incremental() {
-		now = plan.Copy(now)
+		now = model.Copy(now)
 		now.Path = before.Path
 	} else if job.StagePlan(1).Invocations != nil {
 		return now.Path == before.Path
 	}
-	return proto.Equal(plan.WithoutCuts(now), plan.WithoutCuts(before))
+	return proto.Equal(model.WithoutCuts(now), model.WithoutCuts(before))
 }
 
 // LettersDropped reports whether the job had dead letters, and all of them were dropped.
@@ -532,12 +532,12 @@ func (job *Job) LettersDropped() bool {
 func (job *Job) dropLetters() error {
 	n := job.Letters.Width
 	job.Letters = Stage{Width: n, Front: n}
-	job.Broken = cut.Set{}
-	job.Gone = cut.Set{}
+	job.Broken = batching.Set{}
+	job.Gone = batching.Set{}
 	job.Suspended = nil
 	if job.Phase.Over() && !job.Resumable && job.Plan != nil {
 		for i, stage := range job.Stages {
-			stage.DeadLettered = cut.Set{}
+			stage.DeadLettered = batching.Set{}
 			stage.PastRounds.DeadLetterSum = nil
 			if !job.AwaitsClient(i) || job.Phase != PhaseDone {
 				stage.dropOutputs()

@@ -4,7 +4,7 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -20,7 +20,7 @@ func TestRetryKeepsEarlierResults(t *testing.T) {
 	}
 	s := New()
 	s.jobs[1] = &Job{ID: 1, Stages: []*Stage{{Width: 1}}}
-	r := plan.Range{Job: 1, To: 1}
+	r := model.Range{Job: 1, To: 1}
 	if s.Holds(r, object) {
 		t.Error("Holds is true for a range that was never done")
 	}

@@ -4,7 +4,7 @@ import (
 	"cmp"
 	"fmt"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -22,7 +22,7 @@ func (job *Job) MayRestart() bool {
 	return job.anyUnfinished(func(index int, s *workpb.StagePlan) bool {
 		streamed := job.Settings.Once && job.ResultStage() == index && s.Cut.GetRule() != workpb.CutRule_CUT_RULE_ONE
 		clientKeepsRows := streamed && !job.Settings.Rereads
-		return s.Replans || plan.Scans(s) && !clientKeepsRows
+		return s.Replans || model.Scans(s) && !clientKeepsRows
 	})
 }
 
@@ -40,7 +40,7 @@ func (job *Job) restart(f *facts.JobRestarted, requiredFacts uint64) error {
 		job.LostShuffleServers++
 	}
 	spent := job.Time
-	spent.Add(plan.SlotTimeOf(f.Time))
+	spent.Add(model.SlotTimeOf(f.Time))
 	spent.Refused += spent.Useful + spent.Link
 	spent.Useful = 0
 	spent.Link = 0

@@ -4,8 +4,8 @@ import (
 	"errors"
 	"fmt"
 
-	"github.com/millrace/millrace/coordinator/ledger/cut"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/batching"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -19,17 +19,17 @@ func Restore(snapshot []byte) (*State, error) {
 	var r restorer
 	s := New()
 	s.Facts = m.Facts
-	s.LastJob = plan.JobID(m.LastJob)
+	s.LastJob = model.JobID(m.LastJob)
 	s.Terms = convert(m.Terms, termFrom)
 	s.Jobs = convert(m.Jobs, r.job)
 	s.Keys = convert(m.Keys, keyFrom)
-	s.Cordoned = names[plan.WorkerID](m.Cordoned)
-	s.Workers = names[plan.WorkerID](m.Workers)
+	s.Cordoned = names[model.WorkerID](m.Cordoned)
+	s.Workers = names[model.WorkerID](m.Workers)
 	s.Banned = m.Banned
 	s.Liveness = Liveness{HasStandby: m.HasStandby, LacksWorkers: m.LacksWorkers}
 	s.Certified = convert(m.Certified, certifiedFrom)
-	s.Skew = plan.Duration(m.Skew)
-	s.SkewedAt = plan.Time(m.SkewedAt)
+	s.Skew = model.Duration(m.Skew)
+	s.SkewedAt = model.Time(m.SkewedAt)
 	if r.err != nil {
 		return nil, fmt.Errorf("read a snapshot: %w", r.err)
 	}
@@ -42,14 +42,14 @@ func Restore(snapshot []byte) (*State, error) {
 	return s, nil
 }
 
-func termFrom(m *facts.Term) Term { return Term{Number: plan.Term(m.Number), Facts: m.Facts} }
+func termFrom(m *facts.Term) Term { return Term{Number: model.Term(m.Number), Facts: m.Facts} }
 
 func keyFrom(m *facts.Key) *Key {
 	return &Key{
 		Name:        m.Name,
 		User:        m.User,
-		Job:         plan.JobID(m.Job),
-		Gone:        plan.Time(m.Gone),
+		Job:         model.JobID(m.Job),
+		Gone:        model.Time(m.Gone),
 		Temporary:   m.Temporary,
 		RequestID:   m.RequestId,
 		RequestHash: m.RequestHash,
@@ -59,11 +59,11 @@ func keyFrom(m *facts.Key) *Key {
 }
 
 func certifiedFrom(m *facts.Certified) Certified {
-	return Certified{Worker: plan.WorkerID(m.Worker), Certificate: m.Certificate}
+	return Certified{Worker: model.WorkerID(m.Worker), Certificate: m.Certificate}
 }
 
 func pausesFrom(m *facts.Pauses) Pauses {
-	return Pauses{Past: plan.Duration(m.GetPast()), Since: plan.Time(m.GetSince())}
+	return Pauses{Past: model.Duration(m.GetPast()), Since: model.Time(m.GetSince())}
 }
 
 // restorer converts the parts of a snapshot that need validation. If a part is malformed, the restorer sets its
@@ -76,26 +76,26 @@ func (r *restorer) job(m *facts.Job) *Job {
 		return nil
 	}
 	job := &Job{
-		ID:        plan.JobID(m.Id),
+		ID:        model.JobID(m.Id),
 		Key:       m.Key,
 		Settings:  m.Settings,
 		Spec:      m.Spec,
 		PlanOnly:  m.PlanOnly,
 		Uploads:   m.Uploads,
 		Uploading: m.Uploading,
-		Submitted: plan.Time(m.Submitted),
+		Submitted: model.Time(m.Submitted),
 
 		Phase:       Phase(m.Phase),
 		Paused:      m.Paused,
 		Pauses:      pausesFrom(m.Pauses),
-		Ended:       plan.Time(m.Ended),
+		Ended:       model.Time(m.Ended),
 		Fault:       m.Fault,
 		Fragments:   int(m.Fragments),
 		Stages:      convert(m.Stages, r.stage),
 		Retries:     m.Retries,
 		Repeats:     m.Repeats,
-		Time:        plan.SlotTimeOf(m.Time),
-		Read:        plan.Position(m.Read),
+		Time:        model.SlotTimeOf(m.Time),
+		Read:        model.Position(m.Read),
 		ReadOutputs: m.ReadOutputs,
 		Crashes:     m.Crashes,
 
@@ -105,7 +105,7 @@ func (r *restorer) job(m *facts.Job) *Job {
 		Broken:  r.set(m.BrokenBounds),
 		Gone:    r.set(m.GoneBounds),
 
-		Reopened:           plan.Time(m.Reopened),
+		Reopened:           model.Time(m.Reopened),
 		Again:              int(m.Again),
 		Replanned:          int(m.Replanned),
 		RestartedBy:        m.RestartedBy,
@@ -115,15 +115,15 @@ func (r *restorer) job(m *facts.Job) *Job {
 		Resumable:          m.Resumable,
 		Numbered:           m.Numbered,
 		EarlierRetries:     m.EarlierRetries,
-		Rested:             plan.Duration(m.Rested),
+		Rested:             model.Duration(m.Rested),
 		RequiredFacts:      m.RequiredFacts,
 		Before:             r.before(m.Before),
 		Suspended:          r.before(m.Suspended),
-		SupersededBy:       plan.JobID(m.SupersededBy),
+		SupersededBy:       model.JobID(m.SupersededBy),
 		Commits:            m.Commits,
 
 		Reading:  m.Reading,
-		LastRead: plan.Time(m.LastRead),
+		LastRead: model.Time(m.LastRead),
 	}
 	job.setPlan(m.Plan)
 	return job
@@ -137,32 +137,32 @@ func (r *restorer) before(m *facts.Before) *Before {
 		Plan:   m.Plan,
 		Stages: convert(m.Stages, r.stage),
 		Gone:   r.set(m.GoneBounds),
-		Width:  plan.Position(m.Width),
+		Width:  model.Position(m.Width),
 		Breaks: m.Breaks,
-		Ended:  plan.Time(m.Ended),
-		Rested: plan.Duration(m.Rested),
+		Ended:  model.Time(m.Ended),
+		Rested: model.Duration(m.Rested),
 		Pauses: pausesFrom(m.Pauses),
 	}
 }
 
 func (r *restorer) stage(m *facts.Stage) *Stage {
 	return &Stage{
-		Width:          plan.Position(m.Width),
+		Width:          model.Position(m.Width),
 		Weight:         m.Weight,
 		Dropped:        m.Dropped,
 		Held:           m.Held,
-		HandedOut:      plan.Position(m.HandedOut),
+		HandedOut:      model.Position(m.HandedOut),
 		Done:           r.done(m.Done),
 		Apart:          m.Apart,
 		Growing:        m.Growing,
 		Queue:          r.done(m.Queue),
 		Failed:         failuresFrom(m.Failed),
 		Started:        startsFrom(m.Started),
-		Front:          plan.Position(m.Front),
+		Front:          model.Position(m.Front),
 		Records:        m.Records,
 		Bytes:          m.Bytes,
-		Most:           plan.Position(m.Most),
-		Largest:        plan.Position(m.Largest),
+		Most:           model.Position(m.Most),
+		Largest:        model.Position(m.Largest),
 		DeadLettered:   r.set(m.DeadLetterBounds),
 		DeadLetterSum:  m.DeadLetterSum,
 		Excused:        m.Excused,
@@ -170,7 +170,7 @@ func (r *restorer) stage(m *facts.Stage) *Stage {
 		Sum:            m.Sum,
 		Batches:        m.Batches,
 		Merges:         m.Merges,
-		Elapsed:        plan.Duration(m.Elapsed),
+		Elapsed:        model.Duration(m.Elapsed),
 		EarlierBatches: m.EarlierBatches,
 		PastRounds:     countsFrom(m.PastRounds),
 	}
@@ -182,13 +182,13 @@ func countsFrom(m *facts.Stage) Counts {
 		DeadLetterSum: m.GetDeadLetterSum(),
 		Batches:       m.GetBatches(),
 		Merges:        m.GetMerges(),
-		Elapsed:       plan.Duration(m.GetElapsed()),
+		Elapsed:       model.Duration(m.GetElapsed()),
 	}
 }
 
 var errColumns = errors.New("the lists that describe its ranges differ in length")
 
-func (r *restorer) done(m *facts.DoneRanges) cut.Spans[*workpb.Output] {
+func (r *restorer) done(m *facts.DoneRanges) batching.Spans[*workpb.Output] {
 	done := spansFrom[*workpb.Output](r, m.GetBounds())
 	outputs := m.GetOutputs()
 	if len(m.GetHasOutput()) != len(done.List) || count(m.GetHasOutput()) != len(outputs) {
@@ -214,29 +214,31 @@ func count(list []bool) (n int) {
 	return n
 }
 
-func (r *restorer) set(bounds []int64) cut.Set { return cut.Set{Spans: spansFrom[struct{}](r, bounds)} }
+func (r *restorer) set(bounds []int64) batching.Set {
+	return batching.Set{Spans: spansFrom[struct{}](r, bounds)}
+}
 
 // spansFrom is the inverse of boundsOf: it builds spans from a flat list of their bounds. The Value of each span
 // is zero.
-func spansFrom[T any](r *restorer, bounds []int64) (s cut.Spans[T]) {
+func spansFrom[T any](r *restorer, bounds []int64) (s batching.Spans[T]) {
 	if len(bounds)%2 != 0 {
 		r.err = errColumns
 	}
-	s.List = make([]cut.Span[T], len(bounds)/2)
+	s.List = make([]batching.Span[T], len(bounds)/2)
 	for i := range s.List {
 		x := &s.List[i]
-		x.From = plan.Position(bounds[2*i])
-		x.To = plan.Position(bounds[2*i+1])
+		x.From = model.Position(bounds[2*i])
+		x.To = model.Position(bounds[2*i+1])
 		s.Size += x.To - x.From
 	}
 	return s
 }
 
-func failuresFrom(list []*facts.FailedRange) (s cut.Spans[Failure]) {
+func failuresFrom(list []*facts.FailedRange) (s batching.Spans[Failure]) {
 	for _, m := range list {
 		f := Failure{
 			Spent:     m.Spent,
-			Reported:  convert(m.Reported, plan.FenceOf),
+			Reported:  convert(m.Reported, model.FenceOf),
 			Class:     m.Class,
 			Detail:    m.Detail,
 			Isolated:  m.Isolated,
@@ -244,14 +246,14 @@ func failuresFrom(list []*facts.FailedRange) (s cut.Spans[Failure]) {
 			Host:      m.Host,
 			Postponed: m.Postponed,
 		}
-		s.Put(plan.Position(m.From), plan.Position(m.To), f)
+		s.Put(model.Position(m.From), model.Position(m.To), f)
 	}
 	return s
 }
 
-func startsFrom(list []*facts.RangeStarted) (s cut.Spans[*facts.RangeStarted]) {
+func startsFrom(list []*facts.RangeStarted) (s batching.Spans[*facts.RangeStarted]) {
 	for _, m := range list {
-		s.Put(plan.Position(m.Range.GetFrom()), plan.Position(m.Range.GetTo()), m)
+		s.Put(model.Position(m.Range.GetFrom()), model.Position(m.Range.GetTo()), m)
 	}
 	return s
 }

@@ -4,7 +4,7 @@ import (
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -52,7 +52,7 @@ func (job *Job) nextRound(step *workpb.RepeatStep, requiredFacts uint64) {
 type Counts struct {
 	Sum, DeadLetterSum *pb.Counters
 	Batches, Merges    int64
-	Elapsed            plan.Duration
+	Elapsed            model.Duration
 }
 
 // Total returns a stage's counts in all rounds so far. The caller must not change the counters.
@@ -68,7 +68,7 @@ func plus(past, c *pb.Counters) *pb.Counters {
 	if past == nil {
 		return c
 	}
-	return plan.Add(plan.Add(nil, past), c)
+	return model.Add(model.Add(nil, past), c)
 }
 
 // hasDeadLettered reports whether the stage has dead-lettered ranges, in any round.
@@ -79,13 +79,13 @@ func (stage *Stage) hasDeadLettered() bool {
 // markNextRounds sets read[n] for each stage n whose outputs are needed if an iteration runs another round.
 func (job *Job) markNextRounds(read []bool) {
 	for _, s := range job.Plan.Stages {
-		step := plan.RepeatOf(s)
+		step := model.RepeatOf(s)
 		if step == nil || job.Stages[step.Last].Complete() {
 			continue
 		}
 		read[step.After] = true
 		for n := step.First; n <= step.Last; n++ {
-			for _, r := range plan.Reads(job.Plan, int(n)) {
+			for _, r := range model.Reads(job.Plan, int(n)) {
 				for _, from := range r.Stages {
 					read[from] = read[from] || from < step.First && from != step.Before
 				}
@@ -98,7 +98,7 @@ func (job *Job) markNextRounds(read []bool) {
 // letters can reuse only the stages before it.
 func (job *Job) firstVarying() int {
 	for i, s := range job.Plan.Stages {
-		if step := plan.RepeatOf(s); step != nil {
+		if step := model.RepeatOf(s); step != nil {
 			return int(step.Before)
 		} else if s.Replans {
 			return i + 1
@@ -109,5 +109,5 @@ func (job *Job) firstVarying() int {
 
 // Rewrites reports whether a stage may run again, and write new objects to its folder in the store.
 func (job *Job) Rewrites(index int) bool {
-	return job.MayRestart() || job.usesShuffleServers() || job.HasShuffleServers() || plan.IterationOf(job.Plan, index) != nil
+	return job.MayRestart() || job.usesShuffleServers() || job.HasShuffleServers() || model.IterationOf(job.Plan, index) != nil
 }

@@ -5,7 +5,7 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -25,12 +25,12 @@ func TestRoundsTakeNoRoom(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	at := func(index int) plan.Range { return plan.Range{Job: 1, Stage: index, To: 1} }
+	at := func(index int) model.Range { return model.Range{Job: 1, Stage: index, To: 1} }
 	done := func(index int, object string) {
-		apply(&facts.RangeDone{Kind: plan.KindProcess, Range: at(index).Proto(), Output: &workpb.Output{Object: object, Bytes: 1}})
+		apply(&facts.RangeDone{Kind: model.KindProcess, Range: at(index).Proto(), Output: &workpb.Output{Object: object, Bytes: 1}})
 	}
 	apply(&facts.JobAdded{Settings: &facts.Settings{}})
-	apply(&facts.RangeDone{Kind: plan.KindPlan, Range: at(0).Proto(), Plan: p})
+	apply(&facts.RangeDone{Kind: model.KindPlan, Range: at(0).Proto(), Plan: p})
 	done(1, "links")
 	done(2, "ranks")
 	job, first := s.Job(1), len(s.Snapshot())

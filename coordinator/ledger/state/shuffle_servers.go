@@ -4,7 +4,7 @@ import (
 	"iter"
 	"slices"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -17,7 +17,7 @@ const MaxLostShuffleServers = 2
 // MayHold reports whether a stage's outputs may stay on the workers that produce them. Outputs that a client or a
 // commit will read must go to the store.
 func (job *Job) MayHold(index int) bool {
-	if index == 0 || !plan.Keyed(job.StagePlan(index)) || job.AwaitsClient(index) {
+	if index == 0 || !model.Keyed(job.StagePlan(index)) || job.AwaitsClient(index) {
 		return false
 	}
 	for n := index + 1; n < len(job.Stages); n++ {
@@ -42,8 +42,8 @@ func (job *Job) usesShuffleServers() bool {
 	if !job.Settings.Restartable || !mayLose || job.Phase != PhaseRunning {
 		return false
 	}
-	repeats := func(s *workpb.StagePlan) bool { return plan.RepeatOf(s) != nil }
-	mayExchange := func(s *workpb.StagePlan) bool { return plan.Keyed(s) || s.Replans }
+	repeats := func(s *workpb.StagePlan) bool { return model.RepeatOf(s) != nil }
+	mayExchange := func(s *workpb.StagePlan) bool { return model.Keyed(s) || s.Replans }
 	return slices.ContainsFunc(job.Plan.Stages, mayExchange) && !slices.ContainsFunc(job.Plan.Stages, repeats)
 }
 
@@ -53,11 +53,11 @@ func (job *Job) HasShuffleServers() bool {
 }
 
 // ShuffleServers returns the workers that hold outputs which the job still needs.
-func (job *Job) ShuffleServers() map[plan.WorkerID]bool {
-	shuffleServers := map[plan.WorkerID]bool{}
+func (job *Job) ShuffleServers() map[model.WorkerID]bool {
+	shuffleServers := map[model.WorkerID]bool{}
 	for o := range job.HeldOutputs() {
 		for _, server := range ShuffleServersOf(o) {
-			shuffleServers[plan.WorkerID(server.Worker)] = true
+			shuffleServers[model.WorkerID(server.Worker)] = true
 		}
 	}
 	return shuffleServers
@@ -91,7 +91,7 @@ func ShuffleServersOf(o *workpb.Output) []*workpb.ShuffleServer {
 }
 
 // IsPartner reports whether an object is the accepted output of a range, and a worker has its second copy.
-func (s *State) IsPartner(worker plan.WorkerID, r plan.Range, object string) bool {
+func (s *State) IsPartner(worker model.WorkerID, r model.Range, object string) bool {
 	stage := s.stageOf(r)
 	if stage == nil || !stage.holds(r.From, object) || s.Job(r.Job).Phase.Over() {
 		return false

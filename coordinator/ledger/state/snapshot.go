@@ -4,8 +4,8 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/cut"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/batching"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -33,7 +33,7 @@ func (s *State) Freeze() (snapshot func() []byte) {
 		HasStandby:   s.Liveness.HasStandby,
 		LacksWorkers: s.Liveness.LacksWorkers,
 	}
-	return func() []byte { return plan.Marshal(m) }
+	return func() []byte { return model.Marshal(m) }
 }
 
 func (t Term) stored() *facts.Term { return &facts.Term{Number: uint64(t.Number), Facts: t.Facts} }
@@ -142,7 +142,7 @@ func (stage *Stage) stored() *facts.Stage {
 		Growing:          stage.Growing,
 		Queue:            storedDone(stage.Queue),
 		Failed:           convert(stage.Failed.List, storedFailure),
-		Started:          convert(stage.Started.List, func(x cut.Span[*facts.RangeStarted]) *facts.RangeStarted { return x.Value }),
+		Started:          convert(stage.Started.List, func(x batching.Span[*facts.RangeStarted]) *facts.RangeStarted { return x.Value }),
 		Front:            int64(stage.Front),
 		Records:          stage.Records,
 		Bytes:            stage.Bytes,
@@ -168,7 +168,7 @@ func (c Counts) stored() *facts.Stage {
 	return &facts.Stage{Sum: c.Sum, DeadLetterSum: c.DeadLetterSum, Batches: c.Batches, Merges: c.Merges, Elapsed: int64(c.Elapsed)}
 }
 
-func storedDone(done cut.Spans[*workpb.Output]) *facts.DoneRanges {
+func storedDone(done batching.Spans[*workpb.Output]) *facts.DoneRanges {
 	n := len(done.List)
 	m := &facts.DoneRanges{Bounds: boundsOf(done), HasOutput: make([]bool, n), Outputs: make([]*workpb.Output, 0, n)}
 	for i, x := range done.List {
@@ -180,12 +180,12 @@ func storedDone(done cut.Spans[*workpb.Output]) *facts.DoneRanges {
 	return m
 }
 
-func storedFailure(x cut.Span[Failure]) *facts.FailedRange {
+func storedFailure(x batching.Span[Failure]) *facts.FailedRange {
 	f := x.Value
 	return &facts.FailedRange{
 		From: int64(x.From), To: int64(x.To),
 		Spent:     f.Spent,
-		Reported:  convert(f.Reported, plan.Fence.Proto),
+		Reported:  convert(f.Reported, model.Fence.Proto),
 		Class:     f.Class,
 		Detail:    f.Detail,
 		Isolated:  f.Isolated,
@@ -196,7 +196,7 @@ func storedFailure(x cut.Span[Failure]) *facts.FailedRange {
 }
 
 // boundsOf returns a flat list that has the From and the To of each span.
-func boundsOf[T any](s cut.Spans[T]) []int64 {
+func boundsOf[T any](s batching.Spans[T]) []int64 {
 	bounds := make([]int64, 0, 2*len(s.List))
 	for _, x := range s.List {
 		bounds = append(bounds, int64(x.From), int64(x.To))

@@ -11,7 +11,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -97,7 +97,7 @@ func fillMessage(t *testing.T, r *rand.Rand, m proto.Message) {
 	t.Fatalf("the test can't fill a %T: add a case", m)
 }
 
-// orderSpans turns a randomly filled cut.Spans into a valid one. It also zeroes some of the values, to cover
+// orderSpans turns a randomly filled batching.Spans into a valid one. It also zeroes some of the values, to cover
 // ranges that have no output.
 func orderSpans(r *rand.Rand, spans reflect.Value) {
 	var at, size int64
@@ -146,7 +146,7 @@ func TestAMalformedSnapshotIsRefused(t *testing.T) {
 		"a missing output": withLetters(&facts.Stage{Done: &facts.DoneRanges{Bounds: []int64{0, 1}, HasOutput: []bool{true}}}),
 		"a missing range":  withLetters(&facts.Stage{Done: &facts.DoneRanges{HasOutput: []bool{true}, Outputs: []*workpb.Output{{}}}}),
 	} {
-		if _, err := Restore(plan.Marshal(&facts.Snapshot{Jobs: []*facts.Job{job}})); err == nil {
+		if _, err := Restore(model.Marshal(&facts.Snapshot{Jobs: []*facts.Job{job}})); err == nil {
 			t.Errorf("a job with %s is restored", what)
 		}
 	}
@@ -171,7 +171,7 @@ func benchmarkRestore(b *testing.B, objects, batches int64) {
 	}
 	stage := s.Jobs[0].Stages[1]
 	for i := range objects {
-		stage.insert(plan.Position(i*batches), plan.Position((i+1)*batches), &workpb.Output{
+		stage.insert(model.Position(i*batches), model.Position((i+1)*batches), &workpb.Output{
 			Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Bytes: 1 << 20, Records: 1000, Count: batches,
 			Object: fmt.Sprintf("jobs/1/stage-1/0123456789abcdef-1-%d", i), ObjectBytes: 1 << 20,
 		})

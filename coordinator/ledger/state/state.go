@@ -10,9 +10,9 @@ import (
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/internal/protolist"
-	"github.com/millrace/millrace/coordinator/ledger/cut"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/batching"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/rawproto"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -24,22 +24,22 @@ import (
 type State struct {
 	Facts   uint64 // the number of facts applied
 	Terms   []Term // the latest terms, ascending
-	LastJob plan.JobID
+	LastJob model.JobID
 	Jobs    []*Job // sorted by ID
 	Keys    []*Key // submission keys, sorted by job
 	// Cordoned lists the workers that get no new leases. Workers lists the workers that have attached, and may
 	// return with leases. Both lists are sorted.
-	Cordoned, Workers []plan.WorkerID
+	Cordoned, Workers []model.WorkerID
 	// Banned lists the names of the certificates and tokens that coordinators refuse. It is sorted.
 	Banned []string
 	// Certified lists the Workers that have a certificate, sorted by name.
 	Certified []Certified
 	// Skew is how far the wall clock is ahead of the ledger's time, as measured at SkewedAt.
-	Skew     plan.Duration
-	SkewedAt plan.Time
+	Skew     model.Duration
+	SkewedAt model.Time
 	Liveness Liveness
 
-	jobs map[plan.JobID]*Job
+	jobs map[model.JobID]*Job
 	keys map[keyOf]*Key
 }
 
@@ -51,7 +51,7 @@ type Liveness struct {
 
 // Term marks the start of a leader's term.
 type Term struct {
-	Number plan.Term
+	Number model.Term
 	Facts  uint64 // the number of facts before the term began
 }
 
@@ -60,7 +60,7 @@ const keptTerms = 1000
 
 // New returns a state without any job.
 func New() *State {
-	return &State{jobs: map[plan.JobID]*Job{}, keys: map[keyOf]*Key{}}
+	return &State{jobs: map[model.JobID]*Job{}, keys: map[keyOf]*Key{}}
 }
 
 // Key makes a job's submission idempotent. A key belongs to one user, and is kept after its job has been
@@ -68,8 +68,8 @@ func New() *State {
 type Key struct {
 	Name string
 	User string
-	Job  plan.JobID
-	Gone plan.Time // when the job was forgotten; 0 until then
+	Job  model.JobID
+	Gone model.Time // when the job was forgotten; 0 until then
 	// Temporary means that the user didn't choose the key. The client generated it, so that the client can safely
 	// repeat its call.
 	Temporary bool
@@ -104,7 +104,7 @@ func (p Phase) Over() bool { return p >= PhaseDone }
 
 // Job is the durable state of a job.
 type Job struct {
-	ID       plan.JobID
+	ID       model.JobID
 	Key      string
 	Settings *facts.Settings
 	Spec     []byte
@@ -112,10 +112,10 @@ type Job struct {
 	Uploads  []byte // the files that its client uploads
 	// Uploading means that some uploads, or the large fields of the spec, are not in the store yet.
 	Uploading bool
-	Submitted plan.Time
-	Reopened  plan.Time // when it was last retried; 0 for never
-	Again     int       // how often it was retried after it was done
-	Replanned int       // how often it was retried before any batch had finished
+	Submitted model.Time
+	Reopened  model.Time // when it was last retried; 0 for never
+	Again     int        // how often it was retried after it was done
+	Replanned int        // how often it was retried before any batch had finished
 	// RestartedBy is the failure that made the job restart with wider column types, or nil.
 	RestartedBy        *pb.Failure
 	LostShuffleServer  string // the last worker whose lost outputs made the job start again; may be empty
@@ -131,7 +131,7 @@ type Job struct {
 	// EarlierRetries is the value of Retries when the job was last reopened.
 	EarlierRetries int64
 	// Rested is the total time between each end of the job and the retry that followed.
-	Rested plan.Duration
+	Rested model.Duration
 	// Pauses is the time that the job has spent paused.
 	Pauses Pauses
 	// RequiredFacts is the number of facts in the log at the job's latest retry, restart or new round. Leases with fewer
@@ -139,7 +139,7 @@ type Job struct {
 	RequiredFacts uint64
 	Phase         Phase
 	Paused        bool
-	Ended         plan.Time    // 0 before the end
+	Ended         model.Time   // 0 before the end
 	Fault         *facts.Fault // why it failed, or was cancelled
 	Plan          *workpb.Plan
 	Fragments     int      // the plan's original number of fragments
@@ -153,7 +153,7 @@ type Job struct {
 	// Letters holds the job's dead letters. It is a Stage in which each position is one letter. Broken is the set
 	// of letters whose records made a stage fail. Gone is the set of letters that have since been retried.
 	Letters      Stage
-	Broken, Gone cut.Set
+	Broken, Gone batching.Set
 	// Commits lists the commits whose results are in the output. It is set only if a retry may have to repair the
 	// output.
 	Commits []*workpb.Commit
@@ -162,11 +162,11 @@ type Job struct {
 	// Suspended holds the progress of a failed retry of dead letters. The next retry continues from there.
 	Suspended *Before
 	// SupersededBy is the ID of another job whose commit has made a retry of this job stale, or 0.
-	SupersededBy plan.JobID
-	Time         plan.SlotTime // the slot time that the job has used
+	SupersededBy model.JobID
+	Time         model.SlotTime // the slot time that the job has used
 	// Read and ReadOutputs apply to a result that can be read only once. Read is the position up to which the
 	// client has read. ReadOutputs is the number of outputs that it has read.
-	Read        plan.Position
+	Read        model.Position
 	ReadOutputs int64
 	// Crashes counts how often a worker has crashed while it ran a batch of this job and nothing else. The count
 	// is reset when the job is retried, and when a stream writes a checkpoint.
@@ -174,7 +174,7 @@ type Job struct {
 	// Reading means that a client is currently reading the result, the dead letters or the logs. LastRead is when
 	// Reading last changed, or 0 if it never has.
 	Reading  bool
-	LastRead plan.Time
+	LastRead model.Time
 
 	dropped   []DroppedOutputs
 	spent     []Span
@@ -185,7 +185,7 @@ type Job struct {
 type Stage struct {
 	// Width is the number of positions in the stage. Depending on the kind of stage, it is the total extent of the
 	// fragments, the number of input records, the number of partitions, or 1.
-	Width plan.Position
+	Width model.Position
 	// Weight is the stage's estimated part of the job's work, in bytes; 0 for a collecting stage.
 	Weight int64
 	// Dropped means that the stage's outputs were deleted after their last reader finished.
@@ -193,10 +193,10 @@ type Stage struct {
 	// Held means that some of the stage's outputs were written to the disks of workers instead of the store.
 	Held bool
 	// HandedOut is an upper bound for leases: no leader has leased a position beyond it.
-	HandedOut plan.Position
+	HandedOut model.Position
 	// Done holds the finished ranges with their outputs. Neighbouring ranges are joined if their outputs are small
 	// or absent. The value of a range without output is nil.
-	Done cut.Spans[*workpb.Output]
+	Done batching.Spans[*workpb.Output]
 	// Apart means that the stage's outputs must not be joined, because a client or a consumer reads each output as
 	// soon as it is made.
 	Apart bool
@@ -204,34 +204,34 @@ type Stage struct {
 	// Width may still increase. Queue holds the producer's outputs that this stage still needs, indexed by the
 	// positions of their records.
 	Growing bool
-	Queue   cut.Spans[*workpb.Output]
+	Queue   batching.Spans[*workpb.Output]
 	// Failed holds the unfinished ranges that have failed. Such a range is retried with the same bounds.
-	Failed cut.Spans[Failure]
+	Failed batching.Spans[Failure]
 	// Started records the leases of batches that must not run twice. An entry stays until the batch's outcome is
 	// logged.
-	Started cut.Spans[*facts.RangeStarted]
+	Started batching.Spans[*facts.RangeStarted]
 	// Front is the position up to which all positions are done. Records counts the output records before Front.
-	Front   plan.Position
+	Front   model.Position
 	Records int64
 	// Bytes is the total size of the outputs in Done.
 	Bytes int64
 	// Most caps the batch size after a batch ran out of memory; 0 is no cap. Largest is the size of
 	// the largest finished batch.
-	Most, Largest plan.Position
+	Most, Largest model.Position
 
 	// DeadLettered holds the ranges that were dead-lettered. DeadLetterSum is the sum of the counters of these ranges.
-	DeadLettered  cut.Set
+	DeadLettered  batching.Set
 	DeadLetterSum *pb.Counters
 	// Excused counts the items in DeadLettered that count against no limit; see Job.Excuses.
 	Excused int64
 	// Letters holds the positions in Job.Letters of the dead letters that come from this stage.
-	Letters cut.Set
+	Letters batching.Set
 
 	// Sum adds up the counters of the accepted attempts. Facts modify Sum and DeadLetterSum in place.
 	Sum     *pb.Counters
 	Batches int64
 	Merges  int64
-	Elapsed plan.Duration
+	Elapsed model.Duration
 	// EarlierBatches is the value of Batches at the job's last retry.
 	EarlierBatches int64
 	// PastRounds has the stage's counts from the earlier rounds of an iteration. All other counts in Stage cover
@@ -240,7 +240,7 @@ type Stage struct {
 }
 
 // Span is a done range with its output.
-type Span = cut.Span[*workpb.Output]
+type Span = batching.Span[*workpb.Output]
 
 // The values of Failure.Calls.
 const (
@@ -253,9 +253,9 @@ type Failure struct {
 	Spent uint32 // the number of attempts used
 	// Reported identifies the attempts whose reports are already logged: each of them used up an attempt, or
 	// postponed a retry.
-	Reported []plan.Fence
-	Class    plan.Class
-	// Detail is the first error that came with details. A later error may replace it; see plan.Replaces.
+	Reported []model.Fence
+	Class    model.Class
+	// Detail is the first error that came with details. A later error may replace it; see model.Replaces.
 	Detail   *pb.Failure
 	Isolated bool // its worker crashed, so its next attempt runs alone
 	// Calls is ExtraCallLeft or NoCallLeft if the range is one item that has used up its retries, and 0 otherwise.
@@ -271,7 +271,7 @@ type Failure struct {
 func (stage *Stage) Complete() bool { return stage.Done.Size == stage.Width && !stage.Growing }
 
 // Term returns the latest term that has begun, or 0 if no term has begun.
-func (s *State) Term() plan.Term {
+func (s *State) Term() model.Term {
 	if len(s.Terms) == 0 {
 		return 0
 	}
@@ -280,8 +280,8 @@ func (s *State) Term() plan.Term {
 
 // HasRequiredFacts reports whether the facts that a lease depends on are in the log. A leader grants
 // leases before their facts are durable, so a failover can lose them.
-func (s *State) HasRequiredFacts(f plan.Fence) bool {
-	next, _ := slices.BinarySearchFunc(s.Terms, f.Term+1, func(t Term, n plan.Term) int { return cmp.Compare(t.Number, n) })
+func (s *State) HasRequiredFacts(f model.Fence) bool {
+	next, _ := slices.BinarySearchFunc(s.Terms, f.Term+1, func(t Term, n model.Term) int { return cmp.Compare(t.Number, n) })
 	if next == len(s.Terms) {
 		return f.RequiredFacts <= s.Facts
 	}
@@ -289,13 +289,13 @@ func (s *State) HasRequiredFacts(f plan.Fence) bool {
 }
 
 // Job returns a job, or nil if it is unknown.
-func (s *State) Job(id plan.JobID) *Job { return s.jobs[id] }
+func (s *State) Job(id model.JobID) *Job { return s.jobs[id] }
 
 // Key returns a user's submission key, or nil.
 func (s *State) Key(user, name string) *Key { return s.keys[keyOf{user, name}] }
 
 // HasCordoned reports whether the named worker is cordoned, which means that it gets no new leases.
-func (s *State) HasCordoned(w plan.WorkerID) bool {
+func (s *State) HasCordoned(w model.WorkerID) bool {
 	_, found := slices.BinarySearch(s.Cordoned, w)
 	return found
 }
@@ -332,13 +332,13 @@ func (job *Job) setPlan(p *workpb.Plan) {
 	if p != nil && !job.mayRun() && !job.hasDeadLetteredItems() { // the client's confirmation numbers failed items by the plan
 		p = forDisplay(p)
 	}
-	encoded := plan.Marshal(p)
+	encoded := model.Marshal(p)
 	// The error can be ignored: the plan was just encoded, and the encoder writes each field only once.
-	lists, _ := protolist.Bytes(encoded, p.ProtoReflect().Descriptor())
+	lists, _ := rawproto.DecodedListBytes(encoded, p.ProtoReflect().Descriptor())
 	job.Plan = p
 	job.planBytes = int64(len(encoded)) + lists
 	if list := p.GetFileList(); list.GetLayout() != nil {
-		job.planBytes += list.Files * cut.BytesPerFragment
+		job.planBytes += list.Files * batching.BytesPerFragment
 	}
 }
 
@@ -382,7 +382,7 @@ func (job *Job) Unordered(index int) bool {
 		return false
 	}
 	s := job.StagePlan(index)
-	return plan.RunsUsersCode(s) && s.PrefixLimit == nil
+	return model.RunsUsersCode(s) && s.PrefixLimit == nil
 }
 
 // Result returns the stage whose outputs are the result, nil when there is none.

@@ -22,7 +22,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 )
 
 // Config has the timeouts and limits that apply to workers.
@@ -41,7 +41,7 @@ type Config struct {
 // Fleet holds the known workers. A worker is known if it is attached, was attached recently, or appears in gossip.
 type Fleet struct {
 	cfg      Config
-	workers  map[plan.WorkerID]*Worker
+	workers  map[model.WorkerID]*Worker
 	attached int
 	byDemand [Demands]list.List
 	// Version increases whenever the set of ready workers, their slots or their RefusesCopies may have changed.
@@ -52,13 +52,13 @@ type Fleet struct {
 
 // New returns a fleet without workers.
 func New(cfg Config) *Fleet {
-	return &Fleet{cfg: cfg, workers: map[plan.WorkerID]*Worker{}}
+	return &Fleet{cfg: cfg, workers: map[model.WorkerID]*Worker{}}
 }
 
 // Hello is a worker's description of itself when it attaches.
 type Hello struct {
-	Worker  plan.WorkerID
-	Session plan.SessionID
+	Worker  model.WorkerID
+	Session model.SessionID
 	// Incarnation identifies the worker's process, and increases with each restart. It is 0 if unknown.
 	Incarnation uint64
 	Slots       int
@@ -112,11 +112,11 @@ const (
 )
 
 // Get returns a worker, or nil if it is unknown.
-func (f *Fleet) Get(id plan.WorkerID) *Worker { return f.workers[id] }
+func (f *Fleet) Get(id model.WorkerID) *Worker { return f.workers[id] }
 
 // Of returns the worker with the given ID, if the given session is that worker's current session. Otherwise it
 // returns nil.
-func (f *Fleet) Of(id plan.WorkerID, session plan.SessionID) *Worker {
+func (f *Fleet) Of(id model.WorkerID, session model.SessionID) *Worker {
 	if worker := f.workers[id]; worker != nil && worker.Attached && worker.Session == session {
 		return worker
 	}
@@ -142,7 +142,7 @@ func (f *Fleet) Some(is func(*Worker) bool) bool {
 func (f *Fleet) Attached() int { return f.attached }
 
 // add returns a worker, and creates it if it is unknown.
-func (f *Fleet) add(id plan.WorkerID) *Worker {
+func (f *Fleet) add(id model.WorkerID) *Worker {
 	worker := f.workers[id]
 	if worker == nil {
 		worker = &Worker{Hello: Hello{Worker: id}, Speed: 1}
@@ -152,14 +152,14 @@ func (f *Fleet) add(id plan.WorkerID) *Worker {
 }
 
 // Expect adds a worker that was attached to the previous leader, and that may reconnect.
-func (f *Fleet) Expect(id plan.WorkerID, at plan.Time) {
+func (f *Fleet) Expect(id model.WorkerID, at model.Time) {
 	worker := f.add(id)
 	worker.Expected = true
 	worker.DisconnectedAt = at
 }
 
 // Attach opens a worker's session. If it refuses the session, it returns the reason as a code and as text.
-func (f *Fleet) Attach(h Hello, cordoned bool, at plan.Time) (*Worker, Refusal, string) {
+func (f *Fleet) Attach(h Hello, cordoned bool, at model.Time) (*Worker, Refusal, string) {
 	worker := f.workers[h.Worker]
 	restarted := worker != nil && worker.ReplacedBy(h)
 	contested := worker != nil && !restarted
@@ -218,7 +218,7 @@ func (f *Fleet) Attach(h Hello, cordoned bool, at plan.Time) (*Worker, Refusal, 
 
 // setEnd records when the worker's allocation ends. It is called at the start of a session, and sets Until and
 // Life.
-func (worker *Worker) setEnd(h Hello, at plan.Time) {
+func (worker *Worker) setEnd(h Hello, at model.Time) {
 	if h.TimeLeft == 0 {
 		worker.Until = 0
 		worker.Life = 0
@@ -235,7 +235,7 @@ func (worker *Worker) setEnd(h Hello, at plan.Time) {
 // different processes are not reliably ordered: each process derives them from the clock when it starts, and
 // clocks can be set back. So a higher number from another process wins only while that process is still attached
 // and sending messages.
-func (worker *Worker) supersedes(h Hello, at plan.Time) bool {
+func (worker *Worker) supersedes(h Hello, at model.Time) bool {
 	if h.Incarnation != worker.Incarnation && !worker.IsHeard(at) {
 		return h.Session == worker.Session
 	}
@@ -244,7 +244,7 @@ func (worker *Worker) supersedes(h Hello, at plan.Time) bool {
 
 // nameTaken reports whether another live process is using the worker's name. The name becomes free when that
 // process leaves, or shows a sign of death.
-func (f *Fleet) nameTaken(worker *Worker, incarnation uint64, at plan.Time) bool {
+func (f *Fleet) nameTaken(worker *Worker, incarnation uint64, at model.Time) bool {
 	other := worker.Session != 0 && worker.Incarnation != incarnation
 	shutDown := worker.Draining && !worker.Attached
 	if !other || shutDown || worker.reportedDead() {
@@ -262,7 +262,7 @@ func (f *Fleet) heartbeat() time.Duration {
 }
 
 // Detach ends a worker's session.
-func (f *Fleet) Detach(worker *Worker, at plan.Time) {
+func (f *Fleet) Detach(worker *Worker, at model.Time) {
 	worker.Attached = false
 	worker.DisconnectedAt = at
 	worker.Credit = 0
@@ -282,7 +282,7 @@ func (f *Fleet) Forget(worker *Worker) {
 
 // Gossiped records what gossip reports about a worker's process. If that process is the one that attached most
 // recently under the worker's name, Gossiped returns the worker. Otherwise it returns nil.
-func (f *Fleet) Gossiped(id plan.WorkerID, incarnation uint64, o pb.GossipState) *Worker {
+func (f *Fleet) Gossiped(id model.WorkerID, incarnation uint64, o pb.GossipState) *Worker {
 	worker := f.workers[id]
 	if worker == nil {
 		if meansDead(o) || len(f.workers) >= 2*f.cfg.MaxWorkers {

@@ -5,7 +5,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 )
 
 // Worker is the fleet's record of one worker. It counts the worker's leases, but doesn't know what they are for.
@@ -15,16 +15,16 @@ type Worker struct {
 	Expected       bool // it is attached, or may come back
 	Cordoned       bool // an operator has stopped new leases for it
 	Draining       bool
-	DrainBy        plan.Time // the deadline of an operator's drain, which may be plan.Never; 0 without such a drain
-	AttachedAt     plan.Time
-	DisconnectedAt plan.Time // when it disconnected; valid only while it is not attached
-	Heard          plan.Time // the time of its last message
-	Renewed        plan.Time // when its leases were last renewed
+	DrainBy        model.Time // the deadline of an operator's drain, which may be model.Never; 0 without such a drain
+	AttachedAt     model.Time
+	DisconnectedAt model.Time // when it disconnected; valid only while it is not attached
+	Heard          model.Time // the time of its last message
+	Renewed        model.Time // when its leases were last renewed
 	Heartbeat      time.Duration
 
 	// Until is when the worker's allocation ends, or 0 if it has no end. Life is how much time the allocation had
 	// left when the worker first attached. Life is 0 if that happened under an earlier leader.
-	Until plan.Time
+	Until model.Time
 	Life  time.Duration
 
 	// Credit is how many more leases the worker can take. Leases is how many leases it has, and Taken is how many
@@ -50,7 +50,7 @@ type Worker struct {
 	silent          bool            // a lease expired, and no message has come since
 	reconnects      int             // how often its process has attached again since its last heartbeat
 	missedGrants    int             // how many of its sessions have lost a grant since its last outcome
-	cooldownEnd     plan.Time       // see Fleet.MissGrant; 0 without a cooldown
+	cooldownEnd     model.Time      // see Fleet.MissGrant; 0 without a cooldown
 	lastFailed      bool            // its last attempt has failed
 	ready           bool            // the value of Ready at the last reindex
 	free            int             // the number of free slots at the last reindex
@@ -110,13 +110,13 @@ func (worker *Worker) State() pb.WorkerState {
 func (worker *Worker) Flapping() bool { return worker.reconnects > 1 }
 
 // silentAt is when the worker counts as silent: three heartbeat intervals after its last message.
-func (worker *Worker) silentAt() plan.Time { return worker.Heard.Add(3 * worker.Heartbeat) }
+func (worker *Worker) silentAt() model.Time { return worker.Heard.Add(3 * worker.Heartbeat) }
 
 // IsHeard reports whether the worker has a session that has not fallen silent.
-func (worker *Worker) IsHeard(at plan.Time) bool { return worker.Attached && at < worker.silentAt() }
+func (worker *Worker) IsHeard(at model.Time) bool { return worker.Attached && at < worker.silentAt() }
 
 // Dead reports whether the worker shows both signs of death.
-func (worker *Worker) Dead(at plan.Time) bool {
+func (worker *Worker) Dead(at model.Time) bool {
 	return worker.reportedDead() && !worker.IsHeard(at) && !worker.mayRestart()
 }
 
@@ -145,15 +145,15 @@ func (worker *Worker) Left() bool {
 
 // RecheckAt returns when to check again whether the worker is dead. If gossip reports an attached worker as dead,
 // that is the time at which its session would count as silent. For all other workers, RecheckAt returns Never.
-func (worker *Worker) RecheckAt() plan.Time {
+func (worker *Worker) RecheckAt() model.Time {
 	if worker.Attached && meansDead(worker.gossipState) {
 		return worker.silentAt()
 	}
-	return plan.Never
+	return model.Never
 }
 
 // Renew records a heartbeat, which renews the worker's leases.
-func (f *Fleet) Renew(worker *Worker, at plan.Time) {
+func (f *Fleet) Renew(worker *Worker, at model.Time) {
 	worker.Renewed = at
 	worker.reconnects = 0
 	if at >= worker.cooldownEnd {
@@ -165,7 +165,7 @@ func (f *Fleet) Renew(worker *Worker, at plan.Time) {
 
 // MissGrant records that a session broke before one of its grants arrived. If that keeps happening, the worker gets no
 // leases for a while. Its heartbeats can't show that it has recovered, because they travel in the other direction.
-func (f *Fleet) MissGrant(worker *Worker, at plan.Time) {
+func (f *Fleet) MissGrant(worker *Worker, at model.Time) {
 	const suspectAfter, cooldown = 3, time.Minute
 	worker.missedGrants++
 	if worker.missedGrants >= suspectAfter {
@@ -175,7 +175,7 @@ func (f *Fleet) MissGrant(worker *Worker, at plan.Time) {
 }
 
 // Hear records a message from a worker.
-func (f *Fleet) Hear(worker *Worker, at plan.Time) {
+func (f *Fleet) Hear(worker *Worker, at model.Time) {
 	worker.Heard = at
 	f.weighDisagreement(worker)
 	if worker.silent {
@@ -187,8 +187,8 @@ func (f *Fleet) Hear(worker *Worker, at plan.Time) {
 // disagreement tracks a disagreement about a process: gossip suspects that the process is dead, but its session is
 // active.
 type disagreement struct {
-	since     plan.Time // when the disagreement began; 0 if there is none
-	overruled bool      // gossip is ignored, unless it reports that the process left
+	since     model.Time // when the disagreement began; 0 if there is none
+	overruled bool       // gossip is ignored, unless it reports that the process left
 }
 
 // weighDisagreement overrules gossip if a worker keeps sending messages although gossip has suspected it for a whole
@@ -265,7 +265,7 @@ func (f *Fleet) Return(worker *Worker, slots int) {
 func (worker *Worker) Free() int { return max(worker.Slots-worker.Taken, 0) }
 
 // LivenessReason explains why a worker is suspected or disconnected.
-func (worker *Worker) LivenessReason(at plan.Time) string {
+func (worker *Worker) LivenessReason(at model.Time) string {
 	suspected := worker.gossipSuspects()
 	switch {
 	case worker.cooldownEnd > 0 && !worker.Dead(at):
@@ -301,7 +301,7 @@ func (worker *Worker) GossipState() pb.GossipState {
 }
 
 // SessionState returns whether the worker seems alive, judging only by its session.
-func (worker *Worker) SessionState(at plan.Time) pb.SessionState {
+func (worker *Worker) SessionState(at model.Time) pb.SessionState {
 	switch {
 	case worker.Session == 0:
 		return pb.SessionState_SESSION_STATE_UNSPECIFIED

@@ -10,7 +10,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store/output"
@@ -97,7 +97,7 @@ func outcome(l *workpb.Lease) *workpb.Outcome {
 func deadLetter(o *workpb.Outcome) {
 	const n = protocol.MaxBadRecords
 	bad := &pb.BadRecord{File: text(500), Record: text(protocol.MaxBadRecordBytes), Reason: text(protocol.MaxReasonBytes)}
-	letter := plan.Marshal(&pb.DeadLetter{
+	letter := model.Marshal(&pb.DeadLetter{
 		File:    bad.File,
 		Content: &pb.DeadLetter_Record{Record: text(1_000)},
 		Failure: &pb.Failure{Message: bad.Reason},

@@ -13,7 +13,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/log/consensus"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
@@ -34,19 +34,19 @@ type checker struct {
 	snapshots map[consensus.Number][]byte // the encoded state at each log entry that may get a snapshot
 	writer    string                      // the coordinator that began the last term
 	terms     []state.Term                // each term, with the number of facts at its start
-	workers   map[plan.WorkerID]bool      // the workers that have joined, and are not forgotten
-	jobs      map[plan.JobID]*jobModel
-	runs      map[plan.JobID][]*run
-	misses    map[plan.JobID]int           // for each job, the number of attempts that could not reach a shuffle server
-	idleSince map[plan.JobID]time.Duration // for each job, since when it waits beside a free worker
-	ran       map[plan.Fence]bool
-	grants    map[plan.Fence]grant
-	gpus      map[plan.Fence]uint64
-	preempted map[plan.Fence]bool               // leases that were revoked at a time when preemption was allowed
+	workers   map[model.WorkerID]bool     // the workers that have joined, and are not forgotten
+	jobs      map[model.JobID]*jobModel
+	runs      map[model.JobID][]*run
+	misses    map[model.JobID]int           // for each job, the number of attempts that could not reach a shuffle server
+	idleSince map[model.JobID]time.Duration // for each job, since when it waits beside a free worker
+	ran       map[model.Fence]bool
+	grants    map[model.Fence]grant
+	gpus      map[model.Fence]uint64
+	preempted map[model.Fence]bool              // leases that were revoked at a time when preemption was allowed
 	reports   map[session.Fence]*workpb.Outcome // outcomes that are not acknowledged yet
 	inputs    map[uint64][][]piece              // by attempt ID: the pieces that each read of the stage has received
 
-	failedItems map[plan.Fence]failedItem
+	failedItems map[model.Fence]failedItem
 }
 
 // jobModel is the checker's model of a job.
@@ -56,7 +56,7 @@ type jobModel struct {
 	stages []stageModel // one for each stage of the plan
 	// halves holds the positions at which failed batches were split. They count from the start of the plan's first
 	// file.
-	halves map[plan.Position]bool
+	halves map[model.Position]bool
 	over   bool
 	done   bool // it succeeded
 	took   time.Duration
@@ -67,16 +67,16 @@ type jobModel struct {
 	planBefore         *workpb.Plan
 	restarted          bool // it has restarted with wider types
 	lostShuffleServers int
-	crashes            int       // the number of worker crashes that were blamed on the job
-	expires            plan.Time // when the ended job may be deleted
-	removed            bool      // its client has asked to remove it
-	reading            bool      // its client has begun a slow read, and not finished it
-	overlong           bool      // when it ended, its current stage read more than MaxOutputs outputs
+	crashes            int        // the number of worker crashes that were blamed on the job
+	expires            model.Time // when the ended job may be deleted
+	removed            bool       // its client has asked to remove it
+	reading            bool       // its client has begun a slow read, and not finished it
+	overlong           bool       // when it ended, its current stage read more than MaxOutputs outputs
 
 	causes []*pb.Note // the notes that say why the job last ended
 
-	ended       plan.Time
-	continuedBy plan.JobID
+	ended       model.Time
+	continuedBy model.JobID
 }
 
 // grant is a lease that a leader has sent.
@@ -88,10 +88,10 @@ type grant struct {
 
 // run is an attempt that has started.
 type run struct {
-	plan.Range
-	fence plan.Fence
-	kind  plan.Kind
-	class plan.Class             // the outcome's class; ClassExpired until the outcome is known
+	model.Range
+	fence model.Fence
+	kind  model.Kind
+	class model.Class            // the outcome's class; ClassExpired until the outcome is known
 	read  int64                  // bytes read
 	retry *workpb.PostponedRetry // the retry that it leaves to a later attempt
 	hangs bool                   // its range has a record that hangs
@@ -103,7 +103,7 @@ type run struct {
 
 // stageModel holds the done ranges of a stage, sorted by position.
 type stageModel struct {
-	width   plan.Position
+	width   model.Position
 	done    []doneRange
 	input   []uint64 // a hash of each input record, if the stage's positions are records
 	held    bool     // some outputs were written to workers
@@ -117,7 +117,7 @@ type stageModel struct {
 
 // doneRange is a done range and its output.
 type doneRange struct {
-	from, to     plan.Position
+	from, to     model.Position
 	pieces       []piece
 	records      int64
 	deadLettered bool // its records were dead-lettered
@@ -128,13 +128,13 @@ func newChecker(w *world) *checker {
 		w:         w,
 		durable:   state.New(),
 		snapshots: map[consensus.Number][]byte{},
-		jobs:      map[plan.JobID]*jobModel{},
-		runs:      map[plan.JobID][]*run{},
-		misses:    map[plan.JobID]int{},
-		idleSince: map[plan.JobID]time.Duration{},
-		ran:       map[plan.Fence]bool{}, reports: map[session.Fence]*workpb.Outcome{}, inputs: map[uint64][][]piece{},
-		grants: map[plan.Fence]grant{}, gpus: map[plan.Fence]uint64{}, preempted: map[plan.Fence]bool{}, workers: map[plan.WorkerID]bool{},
-		failedItems: map[plan.Fence]failedItem{},
+		jobs:      map[model.JobID]*jobModel{},
+		runs:      map[model.JobID][]*run{},
+		misses:    map[model.JobID]int{},
+		idleSince: map[model.JobID]time.Duration{},
+		ran:       map[model.Fence]bool{}, reports: map[session.Fence]*workpb.Outcome{}, inputs: map[uint64][][]piece{},
+		grants: map[model.Fence]grant{}, gpus: map[model.Fence]uint64{}, preempted: map[model.Fence]bool{}, workers: map[model.WorkerID]bool{},
+		failedItems: map[model.Fence]failedItem{},
 	}
 }
 
@@ -163,7 +163,7 @@ func (b *checker) checkEntry(n consensus.Number, data []byte) {
 	b.entries = append(b.entries, data)
 	if e.Kind == consensus.TermBegan {
 		b.writer = e.Writer
-		b.terms = append(b.terms, state.Term{Number: plan.Term(e.Term), Facts: b.durable.Facts})
+		b.terms = append(b.terms, state.Term{Number: model.Term(e.Term), Facts: b.durable.Facts})
 		b.w.announceLeader(e)
 		return
 	}
@@ -207,14 +207,14 @@ func (b *checker) checkFact(f state.Fact) {
 	}
 	switch f := f.(type) {
 	case *facts.WorkerJoined:
-		b.workers[plan.WorkerID(f.Worker)] = true
+		b.workers[model.WorkerID(f.Worker)] = true
 		b.checkWorkers()
 	case *facts.WorkerForgotten:
-		delete(b.workers, plan.WorkerID(f.Worker))
+		delete(b.workers, model.WorkerID(f.Worker))
 		b.checkWorkers()
 	case *facts.JobAdded:
-		b.jobs[b.durable.LastJob] = &jobModel{def: b.w.defOf(f.Spec), halves: map[plan.Position]bool{}}
-		if earlier := b.jobs[plan.JobID(f.Settings.Earlier)]; earlier != nil {
+		b.jobs[b.durable.LastJob] = &jobModel{def: b.w.defOf(f.Spec), halves: map[model.Position]bool{}}
+		if earlier := b.jobs[model.JobID(f.Settings.Earlier)]; earlier != nil {
 			b.w.note("continued job")
 			earlier.continuedBy = b.durable.LastJob
 		}
@@ -231,7 +231,7 @@ func (b *checker) checkFact(f state.Fact) {
 		if j := b.jobs[id]; scans(j.plan, int(f.Range.Stage)) {
 			start, _ := boundsOf(j.plan, int(f.Range.Stage))
 			for _, at := range f.Cuts {
-				j.halves[start+plan.Position(at)] = at%b.w.params.recordWidth == 0
+				j.halves[start+model.Position(at)] = at%b.w.params.recordWidth == 0
 			}
 		}
 	case *facts.JobReopened:
@@ -253,7 +253,7 @@ func (b *checker) checkFact(f state.Fact) {
 	case *facts.JobForgotten:
 		switch j, pruned := b.jobs[id], len(b.jobs) > b.w.params.ledger.KeepJobs; {
 		case pruned || j.removed:
-		case plan.Time(f.At) < j.expires:
+		case model.Time(f.At) < j.expires:
 			b.fail("job %d is forgotten before its keep time is over", id)
 		case j.reading:
 			b.fail("job %d is forgotten under its reader", id)
@@ -262,7 +262,7 @@ func (b *checker) checkFact(f state.Fact) {
 }
 
 // checkReopened updates the model for the retry of a job.
-func (b *checker) checkReopened(id plan.JobID, f *facts.JobReopened) {
+func (b *checker) checkReopened(id model.JobID, f *facts.JobReopened) {
 	job := b.durable.Job(id)
 	if f.Revision != nil && !proto.Equal(job.Settings, f.Revision.Settings) {
 		b.fail("job %d lacks the changes of its retry", id)
@@ -296,7 +296,7 @@ func (b *checker) checkWorkers() {
 // checkDone checks that a range is done only once. It also checks that the attempt's inputs were the winning
 // outputs: the outputs of the attempts that the log has accepted.
 func (b *checker) checkDone(j *jobModel, f *facts.RangeDone) {
-	r := plan.RangeOf(f.Range)
+	r := model.RangeOf(f.Range)
 	if r.Stage == 0 {
 		b.planned(j, f)
 		return
@@ -307,8 +307,8 @@ func (b *checker) checkDone(j *jobModel, f *facts.RangeDone) {
 	b.checkRepeated(j, f)
 	b.checkHeld(j, f)
 	t, pieces := &j.stages[r.Stage-1], b.piecesOf(f.Output)
-	if f.Kind == plan.KindMerge {
-		if plan.Keyed(j.plan.Stages[r.Stage-1]) {
+	if f.Kind == model.KindMerge {
+		if model.Keyed(j.plan.Stages[r.Stage-1]) {
 			b.w.note("keyed merge")
 		}
 		if want := t.between(r.From, r.To); !slices.Equal(pieces, want) {
@@ -316,21 +316,21 @@ func (b *checker) checkDone(j *jobModel, f *facts.RangeDone) {
 		}
 		return
 	}
-	if f.Kind == plan.KindDeadLetter {
+	if f.Kind == model.KindDeadLetter {
 		b.checkDeadLettered(j, r, pieces)
 	} else if j.plan.Stages[r.Stage-1].Output != workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED &&
 		(len(pieces) != 1 || !b.hasRightInput(j, r, pieces[0])) {
 		b.fail("%v was not computed from the winning inputs: %+v", r, pieces)
 	}
-	i, _ := slices.BinarySearchFunc(t.done, r.From, func(x doneRange, at plan.Position) int { return int(x.to - at - 1) })
+	i, _ := slices.BinarySearchFunc(t.done, r.From, func(x doneRange, at model.Position) int { return int(x.to - at - 1) })
 	if i < len(t.done) && t.done[i].from < r.To {
 		b.fail("%v is done twice: it overlaps [%d,%d)", r, t.done[i].from, t.done[i].to)
 	}
-	t.done = slices.Insert(t.done, i, doneRange{r.From, r.To, pieces, f.Output.GetRecords(), f.Kind == plan.KindDeadLetter})
+	t.done = slices.Insert(t.done, i, doneRange{r.From, r.To, pieces, f.Output.GetRecords(), f.Kind == model.KindDeadLetter})
 	b.checkOrder(j, r)
 	j.flow()
 	switch limit := j.plan.Stages[r.Stage-1].PrefixLimit; {
-	case plan.RepeatOf(j.plan.Stages[r.Stage-1]) != nil:
+	case model.RepeatOf(j.plan.Stages[r.Stage-1]) != nil:
 		if b.nextRound(j, f) {
 			return
 		}
@@ -351,14 +351,14 @@ func (b *checker) checkDone(j *jobModel, f *facts.RangeDone) {
 }
 
 // checkDeadLettered checks that dead-lettered records are flawed, or have used all their attempts.
-func (b *checker) checkDeadLettered(j *jobModel, r plan.Range, pieces []piece) {
+func (b *checker) checkDeadLettered(j *jobModel, r model.Range, pieces []piece) {
 	from, to := b.records(j, r.Stage, r.From, r.To)
 	if to-from == 1 && j.def.calls.failed[from] && len(pieces) == 0 {
 		return
 	}
 	tried := tries(slices.DeleteFunc(slices.Clone(b.validRuns(r.Job)), func(x *run) bool {
 		return x.Stage != r.Stage || x.From >= r.To || x.To <= r.From
-	}), plan.KindProcess, failing)
+	}), model.KindProcess, failing)
 	enough := tried >= min(b.attempts(r.Job), 2)
 	if len(pieces) > 0 || j.def.flawIn(from, to) == nil && (to-from > 1 || !enough) {
 		b.fail("%v is wrongly dead-lettered after %d failures, with output %v", r, tried, pieces)
@@ -372,7 +372,7 @@ func (b *checker) checkDeadLettered(j *jobModel, r plan.Range, pieces []piece) {
 // outage may be the cause. The record must then get another attempt after the next batch succeeds. Successes are
 // ignored once the lease that dead-letters the record has started, because under a LIMIT the later batches wait for
 // that lease.
-func (b *checker) checkOutage(r plan.Range) {
+func (b *checker) checkOutage(r model.Range) {
 	// The leader learns of an outcome late, by at most this delay.
 	runs := b.validRuns(r.Job)
 	delay := b.w.params.latency
@@ -383,12 +383,12 @@ func (b *checker) checkOutage(r plan.Range) {
 		if x.Stage != r.Stage || x.From >= r.To || x.To <= r.From {
 			continue
 		}
-		if x.kind == plan.KindDeadLetter {
+		if x.kind == model.KindDeadLetter {
 			deadLettered = max(deadLettered, x.began)
 			continue
 		}
 		last = max(last, cmp.Or(x.ended, b.w.now))
-		if x.class == plan.ClassRetryable {
+		if x.class == model.ClassRetryable {
 			first = min(first, x.ended)
 		} else {
 			first = min(first, x.began)
@@ -396,7 +396,7 @@ func (b *checker) checkOutage(r plan.Range) {
 	}
 	succeeded := func(from, to moment) bool {
 		return slices.ContainsFunc(runs, func(x *run) bool {
-			return x.Stage == r.Stage && x.kind == plan.KindProcess && plan.Succeeded(x.class) && from <= x.ended && x.ended <= to
+			return x.Stage == r.Stage && x.kind == model.KindProcess && model.Succeeded(x.class) && from <= x.ended && x.ended <= to
 		})
 	}
 	if !succeeded(first-delay, last+delay) && succeeded(last+delay, deadLettered) {
@@ -405,7 +405,7 @@ func (b *checker) checkOutage(r plan.Range) {
 }
 
 // attempts returns how many attempts a job's batch may have.
-func (b *checker) attempts(job plan.JobID) int {
+func (b *checker) attempts(job model.JobID) int {
 	if most := int(b.durable.Job(job).Settings.MaxAttempts); most > 0 {
 		return most
 	}
@@ -414,19 +414,19 @@ func (b *checker) attempts(job plan.JobID) int {
 
 // fileAt returns the file that contains a source position, and the offset in that file. The file is nil if the
 // position is the end of the source.
-func (j *jobModel) fileAt(at plan.Position) (*workpb.Fragment, int64) {
+func (j *jobModel) fileAt(at model.Position) (*workpb.Fragment, int64) {
 	for i := range j.plan.Fragments {
 		if f := j.plan.Fragments[i]; int64(at) < f.Extent {
 			return f, int64(at)
 		} else {
-			at -= plan.Position(f.Extent)
+			at -= model.Position(f.Extent)
 		}
 	}
 	return nil, 0
 }
 
 // mayCut reports whether a position of a scanning stage may be the boundary of a batch.
-func (j *jobModel) mayCut(stage int, at plan.Position) bool {
+func (j *jobModel) mayCut(stage int, at model.Position) bool {
 	start, _ := boundsOf(j.plan, stage)
 	at += start
 	f, offset := j.fileAt(at)
@@ -439,20 +439,20 @@ func (j *jobModel) mayCut(stage int, at plan.Position) bool {
 }
 
 // hasRightInput reports whether a piece was computed from the right input for its range.
-func (b *checker) hasRightInput(j *jobModel, r plan.Range, p piece) bool {
+func (b *checker) hasRightInput(j *jobModel, r model.Range, p piece) bool {
 	if overRecords(j.plan, r.Stage) {
 		from, to := b.records(j, r.Stage, r.From, r.To)
 		return p.Read == dice(j.stages[r.Stage-1].input[from:to]...) && int(p.From) == from && int(p.To) == to
 	}
 	read := j.inputHash(r.Stage)
 	if !scans(j.plan, r.Stage) {
-		return p.Read == read && plan.Position(p.From) == r.From && plan.Position(p.To) == r.To
+		return p.Read == read && model.Position(p.From) == r.From && model.Position(p.To) == r.To
 	}
 	from, to := b.records(j, r.Stage, r.From, r.To)
 	if j.plan.Stages[0].Cut.GetSerial() && r.From > 0 {
 		read = sumOf(j.stages[0].between(r.From-1, r.From))
 	}
-	old := b.jobs[plan.JobID(b.durable.Job(r.Job).Settings.Replaces)]
+	old := b.jobs[model.JobID(b.durable.Job(r.Job).Settings.Replaces)]
 	continues := r.From == 0 && old != nil && old.stages != nil &&
 		slices.ContainsFunc(old.stages[0].done, func(x doneRange) bool { return p.Read == sumOf(x.pieces) })
 	return (p.Read == read || continues) && int(p.From) == from && int(p.To) == to
@@ -467,7 +467,7 @@ func (b *checker) piecesOf(o *workpb.Output) []piece {
 }
 
 // checkEnd checks a job that may have just ended.
-func (b *checker) checkEnd(id plan.JobID) {
+func (b *checker) checkEnd(id model.JobID) {
 	j := b.jobs[id]
 	job := b.durable.Job(id)
 	if j.over || !job.Phase.Over() {
@@ -489,7 +489,7 @@ func (b *checker) checkEnd(id plan.JobID) {
 			}
 		}
 	case state.PhaseFailed:
-		if class := job.Fault.Class; class != plan.ClassInputMissing && class != plan.ClassIneligible && !b.mayFail(j, job) {
+		if class := job.Fault.Class; class != model.ClassInputMissing && class != model.ClassIneligible && !b.mayFail(j, job) {
 			b.fail("job %d fails for no reason: %+v", id, job.Fault)
 		}
 	case state.PhaseCancelled:
@@ -500,7 +500,7 @@ func (b *checker) checkEnd(id plan.JobID) {
 }
 
 // replaced reports whether a later job has replaced a job.
-func (b *checker) replaced(id plan.JobID) bool {
+func (b *checker) replaced(id model.JobID) bool {
 	writer := cmp.Or(b.durable.Job(id).Settings.Writer, uint64(id))
 	for by, j := range b.jobs {
 		if job := b.durable.Job(by); by > id && job != nil &&
@@ -515,10 +515,10 @@ func (b *checker) replaced(id plan.JobID) bool {
 func (b *checker) mayFail(j *jobModel, job *state.Job) bool {
 	d := j.def
 	s := job.Settings
-	if job.Fault.Class == plan.ClassCrashed {
+	if job.Fault.Class == model.ClassCrashed {
 		return j.crashes >= 3
 	}
-	if job.Fault.Class == plan.ClassDiskFull && b.w.inProcess != nil {
+	if job.Fault.Class == model.ClassDiskFull && b.w.inProcess != nil {
 		// `run` fails instead of waiting for room. checkUnrunnable has already checked that no other host has
 		// room.
 		return true
@@ -545,27 +545,27 @@ func (b *checker) mayFail(j *jobModel, job *state.Job) bool {
 		return false
 	case job.Fault.Detail.GetMessage() == "misfit" && job.Fault.Reason == ledger.FailedPermanently:
 		return j.streamed(stage) || j.before != nil
-	case j.overlong && job.Fault.Class == plan.ClassFatal:
+	case j.overlong && job.Fault.Class == model.ClassFatal:
 		return true
-	case d.runsOnce() && job.Fault.Class == plan.ClassExpired: // its only attempt was interrupted
+	case d.runsOnce() && job.Fault.Class == model.ClassExpired: // its only attempt was interrupted
 		return true
 	case s.Limits.GetDeadline() != nil && job.Ended >= job.Submitted.Add(s.Limits.GetDeadline().AsDuration()):
 		return true
 	case uint64(bad+d.failedCalls()) > job.MaxBad().Of(float64(d.records)), b.mayFailByCalls(j, job):
 		return true
 	case badHere+d.failedCalls() >= records, // no batch of the stage can succeed
-		job.Fault.Class == plan.ClassExpired && b.w.lost >= int(b.w.params.ledger.MaxLost):
+		job.Fault.Class == model.ClassExpired && b.w.lost >= int(b.w.params.ledger.MaxLost):
 		return true
 	}
 	runs := b.validRuns(job.ID)
-	if j.stages == nil && len(runs) >= 2 && slices.ContainsFunc(runs, func(r *run) bool { return r.class == plan.ClassKilledTime }) {
+	if j.stages == nil && len(runs) >= 2 && slices.ContainsFunc(runs, func(r *run) bool { return r.class == model.ClassKilledTime }) {
 		return true // planning timed out
 	}
 	if failed := slices.DeleteFunc(slices.Clone(runs), func(r *run) bool { return !failing(r.class) }); hasRecords(j.plan, stage) &&
 		len(j.stages[stage-1].done) <= j.stages[stage-1].earlier && len(failed) > b.w.params.ledger.Alike {
 		return true // many attempts failed, and none succeeded
 	}
-	return max(tries(runs, plan.KindProcess, failing), tries(runs, plan.KindMerge, failing)) >= b.attempts(job.ID) ||
+	return max(tries(runs, model.KindProcess, failing), tries(runs, model.KindMerge, failing)) >= b.attempts(job.ID) ||
 		s.Limits.GetRetryBudget() > 0 && len(runs) > int(s.Limits.GetRetryBudget())
 }
 
@@ -575,32 +575,32 @@ func (j *jobModel) streamed(stage int) bool {
 }
 
 // validRuns returns a job's attempts, except for attempts whose facts were lost in a failover.
-func (b *checker) validRuns(job plan.JobID) []*run {
+func (b *checker) validRuns(job model.JobID) []*run {
 	b.runs[job] = slices.DeleteFunc(b.runs[job], func(r *run) bool { return b.void(r.fence) })
 	return b.runs[job]
 }
 
 // void reports whether a failover has invalidated a lease. This happens if the lease depends on facts that were
 // not durable when a later term began.
-func (b *checker) void(f plan.Fence) bool {
+func (b *checker) void(f model.Fence) bool {
 	return slices.ContainsFunc(b.terms, func(t state.Term) bool { return t.Number > f.Term && t.Facts < f.RequiredFacts })
 }
 
 // failing reports whether an outcome of class c counts as a failed attempt.
-func failing(c plan.Class) bool {
-	return !plan.Succeeded(c) && c != plan.ClassReturned && c != plan.ClassCancelled && c != plan.ClassExpired && c != plan.ClassCrashed
+func failing(c model.Class) bool {
+	return !model.Succeeded(c) && c != model.ClassReturned && c != model.ClassCancelled && c != model.ClassExpired && c != model.ClassCrashed
 }
 
 // tries counts, for each position, the attempts whose class satisfies the function ended. It returns the highest
 // count.
-func tries(runs []*run, kind plan.Kind, ended func(plan.Class) bool) (most int) {
+func tries(runs []*run, kind model.Kind, ended func(model.Class) bool) (most int) {
 	type edge struct {
 		stage, by int
-		at        plan.Position
+		at        model.Position
 	}
 	var edges []edge
 	for _, r := range runs {
-		if ended(r.class) && (r.kind == plan.KindMerge) == (kind == plan.KindMerge) {
+		if ended(r.class) && (r.kind == model.KindMerge) == (kind == model.KindMerge) {
 			edges = append(edges, edge{r.Stage, 1, r.From}, edge{r.Stage, -1, r.To})
 		}
 	}

@@ -6,7 +6,7 @@ import (
 	"strings"
 
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -33,7 +33,7 @@ func (b *checker) isDueRetry(a *attempt, earlier *run) bool {
 // checkRepeated checks that records count as repeated only if there was a reason to repeat them.
 func (b *checker) checkRepeated(j *jobModel, f *facts.RangeDone) {
 	n := f.Counters.GetRecordsRepeated()
-	r := plan.RangeOf(f.Range)
+	r := model.RangeOf(f.Range)
 	if n == 0 {
 		return
 	}
@@ -48,14 +48,14 @@ func (b *checker) checkRepeated(j *jobModel, f *facts.RangeDone) {
 // checkSpeculation checks that a range has two leases only if its job allows that. By default, only stages without user
 // code allow it.
 func (b *checker) checkSpeculation(l *leader, j *state.Job, g ledger.Grant) {
-	r := plan.RangeOf(g.Lease.Range)
+	r := model.RangeOf(g.Lease.Range)
 	byDefault := j.Settings.Speculate == nil && len(j.StagePlan(r.Stage).GetRequires()) == 0
 	if byDefault || j.Settings.GetSpeculate() {
 		return
 	}
 	for _, x := range l.ledger.Leases(j.ID, math.MaxInt, 0) {
 		overlaps := x.Range.Stage == r.Stage && x.Range.From < r.To && r.From < x.Range.To
-		if x.Age > 0 && overlaps && x.Kind != plan.KindExecute {
+		if x.Age > 0 && overlaps && x.Kind != model.KindExecute {
 			b.fail("%v is run speculatively without its job's consent", r)
 		}
 	}
@@ -69,7 +69,7 @@ func (b *checker) mayFailByCalls(j *jobModel, job *state.Job) bool {
 		return false
 	}
 	// A record's last call failed in an outage. The job's error must report that failure, and may add the hosts.
-	if job.Fault.Class == plan.ClassUnavailable {
+	if job.Fault.Class == model.ClassUnavailable {
 		return strings.HasPrefix(job.Fault.Detail.GetMessage(), "by chance")
 	}
 	t := &j.stages[stage-1]
@@ -106,14 +106,14 @@ func (b *checker) checkFailedInvocations(j *jobModel, job *state.Job, bad int) {
 
 // place identifies a worker and one stage of a job.
 type place struct {
-	worker plan.WorkerID
+	worker model.WorkerID
 	job    uint64
 	stage  uint32
 }
 
 // slotOwners holds the leases that occupy a slot. A lease is added when the leader learns of it, and removed when the
 // leader gets its outcome.
-type slotOwners map[plan.Fence]place
+type slotOwners map[model.Fence]place
 
 // note updates h for an event in which a worker reports its leases.
 func (h slotOwners) note(e ledger.Event) {
@@ -121,12 +121,12 @@ func (h slotOwners) note(e ledger.Event) {
 	case ledger.WorkerAttached:
 		for _, x := range e.Leases {
 			if !x.SlotSharer {
-				h[plan.FenceOf(x.Fence)] = place{e.Worker, x.Range.Job, x.Range.Stage}
+				h[model.FenceOf(x.Fence)] = place{e.Worker, x.Range.Job, x.Range.Stage}
 			}
 		}
 	case ledger.OutcomesReported:
 		for _, o := range e.Outcomes {
-			delete(h, plan.FenceOf(o.Fence))
+			delete(h, model.FenceOf(o.Fence))
 		}
 	}
 }
@@ -136,7 +136,7 @@ func (h slotOwners) note(e ledger.Event) {
 func (b *checker) checkSlotSharer(h slotOwners, g ledger.Grant, calls *workpb.Calls) {
 	at := place{g.Worker, g.Lease.Range.Job, g.Lease.Range.Stage}
 	if !g.Lease.SlotSharer {
-		h[plan.FenceOf(g.Lease.Fence)] = at
+		h[model.FenceOf(g.Lease.Fence)] = at
 		return
 	}
 	b.w.note("slot sharer")

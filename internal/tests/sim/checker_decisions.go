@@ -6,9 +6,9 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/state"
-	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -29,8 +29,8 @@ func (b *checker) checkDecision(l *leader, d *ledger.Decision) {
 		if f, is := f.(*facts.JobRestarted); is {
 			b.checkMigration(f)
 		}
-		if f, is := f.(*facts.RangeFailed); is && f.Class == plan.ClassKilledTime {
-			b.timeOut(plan.RangeOf(f.Range), d.Orders)
+		if f, is := f.(*facts.RangeFailed); is && f.Class == model.ClassKilledTime {
+			b.timeOut(model.RangeOf(f.Range), d.Orders)
 		}
 		switch f.(type) {
 		case *facts.RangeDone, *facts.JobEnded, *facts.JobRestarted, *facts.PauseSet:
@@ -44,7 +44,7 @@ func (b *checker) checkDecision(l *leader, d *ledger.Decision) {
 			b.preempted[r.Fence] = true
 		}
 	}
-	if (b.w.params.steady || b.w.params.faultless) && l.ledger.Figures(0).Failed[plan.ClassExpired] > 0 {
+	if (b.w.params.steady || b.w.params.faultless) && l.ledger.Figures(0).Failed[model.ClassExpired] > 0 {
 		b.fail("%s counts an attempt as lost, but no worker has failed", l.name)
 	}
 	if b.w.now < l.nextSurvey {
@@ -62,7 +62,7 @@ func (b *checker) checkDecision(l *leader, d *ledger.Decision) {
 
 // checkExpiry checks that a silent worker has no leases. It skips a leader that has just resumed after a freeze,
 // because such a leader extends the leases.
-func (b *checker) checkExpiry(l *leader, workers []why.Worker) {
+func (b *checker) checkExpiry(l *leader, workers []placement.Worker) {
 	lease := b.w.params.ledger.Fleet.Lease
 	if b.w.now <= l.thawed+lease+skew {
 		return
@@ -90,37 +90,37 @@ func (b *checker) checkReplacedLink(l *leader, old *link) {
 
 // timeOut marks a hanging attempt as timed out if the leader revokes its lease. The outcome doesn't show this,
 // because the worker reports the attempt as cancelled.
-func (b *checker) timeOut(failed plan.Range, orders []ledger.Order) {
+func (b *checker) timeOut(failed model.Range, orders []ledger.Order) {
 	for _, r := range b.runs[failed.Job] {
 		revokes := func(o ledger.Order) bool { x, is := o.(ledger.Revoke); return is && x.Fence == r.fence }
 		if r.hangs && r.Range == failed && slices.ContainsFunc(orders, revokes) {
-			r.class = plan.ClassKilledTime
+			r.class = model.ClassKilledTime
 		}
 	}
 }
 
 // mayPreempt reports whether a lease may be preempted: it is old enough, and another user has a
 // live job.
-func (b *checker) mayPreempt(l *leader, f plan.Fence) bool {
+func (b *checker) mayPreempt(l *leader, f model.Fence) bool {
 	g := b.grants[f]
 	other := func(j *state.Job) bool { return !j.Phase.Over() && j.Settings.User != g.user }
 	return b.w.now-g.at >= b.w.params.ledger.PreemptAfter && slices.ContainsFunc(l.ledger.State().Jobs, other)
 }
 
 // jobOf returns the job that a fact is about, or 0.
-func jobOf(f state.Fact) plan.JobID {
+func jobOf(f state.Fact) model.JobID {
 	switch f := f.(type) {
 	case interface{ GetJob() uint64 }:
-		return plan.JobID(f.GetJob())
+		return model.JobID(f.GetJob())
 	case interface{ GetRange() *pb.Range }:
-		return plan.JobID(f.GetRange().GetJob())
+		return model.JobID(f.GetRange().GetJob())
 	}
 	return 0
 }
 
 // checkRestart checks that a job restarts only once, and only if its client has not received any rows. It drops
 // all of the job's work from the model, so the checker reports a fault if an old output is used later.
-func (b *checker) checkRestart(id plan.JobID, f *facts.JobRestarted) {
+func (b *checker) checkRestart(id model.JobID, f *facts.JobRestarted) {
 	j := b.jobs[id]
 	hasRows := j.streamed(1+slices.IndexFunc(j.stages, func(t stageModel) bool { return !t.complete() })) ||
 		b.w.clients[j.def.number].readTo > 0
@@ -138,14 +138,14 @@ func (b *checker) checkRestart(id plan.JobID, f *facts.JobRestarted) {
 // checkUnrunnable checks that a job fails as unrunnable only if no attached worker can run it.
 func (b *checker) checkUnrunnable(l *leader, f *facts.JobEnded) {
 	class := f.Fault.GetClass()
-	if class != plan.ClassInputMissing && class != plan.ClassIneligible && class != plan.ClassDiskFull {
+	if class != model.ClassInputMissing && class != model.ClassIneligible && class != model.ClassDiskFull {
 		return
 	}
 	j := l.ledger.State().Job(jobOf(f))
 	d := b.w.defOf(j.Spec)
 	stage := int(f.Fault.Range.GetStage())
 	// A job without retries can't try another worker, so it may fail.
-	if class == plan.ClassDiskFull && d.runsOnce() {
+	if class == model.ClassDiskFull && d.runsOnce() {
 		return
 	}
 	// A pipeline fails only after its earlier records have passed through. A suitable worker may attach meanwhile,
@@ -154,7 +154,7 @@ func (b *checker) checkUnrunnable(l *leader, f *facts.JobEnded) {
 		return
 	}
 	for _, k := range b.w.workers {
-		if !k.mayRun(j.StagePlan(stage)) || class == plan.ClassDiskFull && k.wasFull {
+		if !k.mayRun(j.StagePlan(stage)) || class == model.ClassDiskFull && k.wasFull {
 			continue
 		}
 		to := l.links[k.id]
@@ -174,7 +174,7 @@ func (k *worker) canRun(d *jobDef) bool {
 
 // checkIdle checks that no worker has a free slot while suitable work is waiting. The leader may also grant a busy
 // worker a lease in advance, but doesn't have to.
-func (b *checker) checkIdle(l *leader, workers []why.Worker) {
+func (b *checker) checkIdle(l *leader, workers []placement.Worker) {
 	busy := 0
 	details := ""
 	for _, k := range workers {
@@ -200,7 +200,7 @@ func (b *checker) checkIdle(l *leader, workers []why.Worker) {
 		unfit := 0
 		all := 0
 		for _, r := range reasons {
-			if r.Kind >= why.LacksLabel {
+			if r.Kind >= placement.LacksLabel {
 				unfit += r.N
 				all = r.M
 			}
@@ -220,28 +220,28 @@ func (b *checker) checkIdle(l *leader, workers []why.Worker) {
 
 // awaitsHeartbeat reports whether a job may still wait beside a free worker. After a failure or a full disk, the
 // worker's rank may have improved since its last heartbeat.
-func (b *checker) awaitsHeartbeat(id plan.JobID, workers []why.Worker) bool {
+func (b *checker) awaitsHeartbeat(id model.JobID, workers []placement.Worker) bool {
 	if b.idleSince[id] == 0 {
 		b.idleSince[id] = b.w.now
 	}
-	hasFailed := slices.ContainsFunc(workers, func(k why.Worker) bool { return k.Failed > 0 || k.DiskFull })
+	hasFailed := slices.ContainsFunc(workers, func(k placement.Worker) bool { return k.Failed > 0 || k.DiskFull })
 	return (hasFailed || b.w.lost > 0) && b.w.now-b.idleSince[id] <= b.w.params.ledger.Fleet.Lease
 }
 
 // checkGrant checks that a grant is allowed. Its range must not be done, and its job must not be blocked. Its
 // inputs must be within their limit, and its worker must be allowed to get leases.
 func (b *checker) checkGrant(l *leader, g ledger.Grant) {
-	r := plan.RangeOf(g.Lease.Range)
+	r := model.RangeOf(g.Lease.Range)
 	s := l.ledger.State()
 	j := s.Job(r.Job)
-	b.grants[plan.FenceOf(g.Lease.Fence)] = grant{b.w.now, j.Settings.User, j.RequiredFacts}
-	if g.Lease.Kind == plan.KindProcess {
+	b.grants[model.FenceOf(g.Lease.Fence)] = grant{b.w.now, j.Settings.User, j.RequiredFacts}
+	if g.Lease.Kind == model.KindProcess {
 		b.checkHandover(l, r)
 		b.checkSpeculation(l, j, g)
 	}
 	v, _ := l.ledger.Job(r.Job, 0)
 	w, _ := l.ledger.Worker(g.Worker, 0)
-	if g.Lease.Kind == plan.KindExecute {
+	if g.Lease.Kind == model.KindExecute {
 		b.checkExecutor(l, &v)
 	}
 	inputs := len(g.Lease.Inputs)
@@ -257,10 +257,10 @@ func (b *checker) checkGrant(l *leader, g ledger.Grant) {
 	} else if j.InPipeline(r.Stage) {
 		running = int64(l.leasesOfStage(r))
 	} else if stepOf(j.Settings, 1) > 0 { // stage 1 has its own limit, so don't count its leases
-		running -= int64(l.leasesOfStage(plan.Range{Job: r.Job, Stage: 1}))
+		running -= int64(l.leasesOfStage(model.Range{Job: r.Job, Stage: 1}))
 	}
 	b.checkSlotSharer(l.slotOwners, g, calls)
-	if calls.GetShared() && limit == 0 && g.Lease.Kind != plan.KindMerge {
+	if calls.GetShared() && limit == 0 && g.Lease.Kind != model.KindMerge {
 		limit = jobspec.DefaultSharedCalls
 	}
 	switch {
@@ -272,11 +272,11 @@ func (b *checker) checkGrant(l *leader, g ledger.Grant) {
 		b.fail("job %d has %d leases, want at most %d", r.Job, running, limit)
 	case s.HasCordoned(g.Worker) || w.Draining:
 		b.fail("%s gets a lease while cordoned or draining", g.Worker)
-	case g.Lease.Kind == plan.KindDeadLetter && j.MaxBad().None() && !g.Lease.MaySkipInvocations:
+	case g.Lease.Kind == model.KindDeadLetter && j.MaxBad().None() && !g.Lease.MaySkipInvocations:
 		b.fail("%v is to be dead-lettered, but its job allows no bad records", r)
-	case g.Lease.Kind != plan.KindMerge && inputs > b.w.params.ledger.MaxOutputs && !isFed(j.Plan, r.Stage):
+	case g.Lease.Kind != model.KindMerge && inputs > b.w.params.ledger.MaxOutputs && !isFed(j.Plan, r.Stage):
 		b.fail("%v reads %d outputs, want at most %d", r, inputs, b.w.params.ledger.MaxOutputs)
-	case g.Lease.Kind == plan.KindMerge || g.Lease.Kind == plan.KindExecute || l.coordinator != b.w.leader():
+	case g.Lease.Kind == model.KindMerge || g.Lease.Kind == model.KindExecute || l.coordinator != b.w.leader():
 	case j.RequiredFacts > b.durable.Facts: // the job's restart is not in the log yet, so the log's done ranges are stale
 	case b.durable.WhyObsolete(g.Lease.Kind, r) == "the batch is done":
 		b.fail("%v is leased again after it is done", r)
@@ -300,8 +300,8 @@ func (b *checker) checkResponse(k *worker, r session.Response) {
 	}
 	for _, a := range r.Acks {
 		o := b.reports[a.Fence]
-		hasResults := o != nil && o.Kind != plan.KindExecute && (o.Stop == nil || o.Stop.At > o.Range.From)
-		if hasResults && !a.Refused && plan.Succeeded(o.Class) && o.Kind != plan.KindMerge && o.Kind != plan.KindBisect && b.durable.WhyObsolete(o.Kind, plan.RangeOf(o.Range)) == "" && o.Fence.RequiredFacts >= b.durable.Job(plan.JobID(o.Range.Job)).RequiredFacts {
+		hasResults := o != nil && o.Kind != model.KindExecute && (o.Stop == nil || o.Stop.At > o.Range.From)
+		if hasResults && !a.Refused && model.Succeeded(o.Class) && o.Kind != model.KindMerge && o.Kind != model.KindBisect && b.durable.WhyObsolete(o.Kind, model.RangeOf(o.Range)) == "" && o.Fence.RequiredFacts >= b.durable.Job(model.JobID(o.Range.Job)).RequiredFacts {
 			b.fail("%v is acknowledged before it is in the log", o.Range)
 		}
 		delete(b.reports, a.Fence)
@@ -314,7 +314,7 @@ func (b *checker) checkResponse(k *worker, r session.Response) {
 func (b *checker) checkStart(k *worker, a *attempt) {
 	// Don't record an executor's lease. It isn't an attempt at a batch, so its failure can't justify the job's
 	// failure.
-	if a.Kind == plan.KindExecute {
+	if a.Kind == model.KindExecute {
 		a.run = &run{}
 		return
 	}
@@ -323,17 +323,17 @@ func (b *checker) checkStart(k *worker, a *attempt) {
 	logged := b.durable.Job(job)
 	// The lease dates from before the job was reopened.
 	before := logged != nil && a.Fence.RequiredFacts < logged.RequiredFacts
-	if j := b.jobs[job]; n > 1 && (a.plan.Stages[n-2].Commits || plan.Sends(a.plan.Stages[n-1])) &&
+	if j := b.jobs[job]; n > 1 && (a.plan.Stages[n-2].Commits || model.Sends(a.plan.Stages[n-1])) &&
 		(j == nil || !j.over && !before && (len(j.stages) < n || !j.stages[n-2].complete())) {
 		b.fail("%s commits the result of job %d before it is in the log", k.name, job)
 	}
 	again := func(r *run) bool {
 		// The earlier attempt failed because the replaced job's checkpoint was gone.
-		gone := logged != nil && logged.Settings.Replaces != 0 && r.From == 0 && r.class == plan.ClassRetryable
+		gone := logged != nil && logged.Settings.Replaces != 0 && r.From == 0 && r.class == model.ClassRetryable
 		// The job was retried since the earlier attempt. Compare with the grant, because the retry may not be in
 		// the log yet.
 		retried := r.fence.RequiredFacts < b.grants[a.Fence].requiredFacts
-		return a.Kind != plan.KindMerge && r.kind == a.Kind && r.Stage == n &&
+		return a.Kind != model.KindMerge && r.kind == a.Kind && r.Stage == n &&
 			r.From < a.Range.To && a.Range.From < r.To && !gone && !retried
 	}
 	// A failed invocation gets one try on another host, which is its last call too.
@@ -343,13 +343,13 @@ func (b *checker) checkStart(k *worker, a *attempt) {
 		return again(r) && !isExcused && !b.isDueRetry(a, r)
 	}
 	once := b.w.params.steady && !b.w.params.onlyOutages && a.def.steady() || a.calls() != nil && b.callsOnce(a.def)
-	if once && a.Kind != plan.KindDeadLetter && slices.ContainsFunc(b.validRuns(job), needless) {
+	if once && a.Kind != model.KindDeadLetter && slices.ContainsFunc(b.validRuns(job), needless) {
 		b.fail("%v runs twice", a.Range)
 	}
 	// rerun reports whether this attempt repeats r, which has started since the job's last retry or restart. Any
 	// leader may have granted r.
 	rerun := func(r *run) bool {
-		started := r.class != plan.ClassInputMissing && r.class != plan.ClassIneligible
+		started := r.class != model.ClassInputMissing && r.class != model.ClassIneligible
 		return again(r) && r.fence.RequiredFacts >= logged.RequiredFacts && started
 	}
 	usersCode := n > 0 && len(a.plan.Stages[n-1].Requires) > 0
@@ -357,13 +357,13 @@ func (b *checker) checkStart(k *worker, a *attempt) {
 		b.fail("%v runs twice in a job without retries", a.Range)
 	}
 	f := a.flaw(b.w)
-	a.run = &run{Range: a.Range, fence: a.Fence, kind: a.Kind, class: plan.ClassExpired, hangs: f != nil && f.kind == hangs, began: b.w.now}
+	a.run = &run{Range: a.Range, fence: a.Fence, kind: a.Kind, class: model.ClassExpired, hangs: f != nil && f.kind == hangs, began: b.w.now}
 	// The records after the stop get no call, so leave them out of the attempt's range.
 	if a.stop != nil {
-		a.run.To = plan.Position(max(a.stop.At, a.stop.FailedTo))
+		a.run.To = model.Position(max(a.stop.At, a.stop.FailedTo))
 		a.run.retry = a.stop.Postponed
 	} else if a.returnsFrom > 0 {
-		a.run.To = plan.Position(a.returnsFrom)
+		a.run.To = model.Position(a.returnsFrom)
 	}
 	b.runs[job] = append(b.runs[job], a.run)
 }

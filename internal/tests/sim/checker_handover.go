@@ -6,9 +6,9 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/state"
-	"github.com/millrace/millrace/coordinator/ledger/why"
 )
 
 // This file checks that a new leader waits for the previous leader's workers to attach. Only the jobs inherited
@@ -16,13 +16,13 @@ import (
 
 // handover describes the jobs and workers that a leader has inherited from the previous leader.
 type handover struct {
-	lastJob plan.JobID
+	lastJob model.JobID
 	facts   uint64
-	until   plan.Time       // when the leader stops waiting for the missing workers
-	missing []plan.WorkerID // workers that have not attached, and that gossip has not reported gone
+	until   model.Time       // when the leader stops waiting for the missing workers
+	missing []model.WorkerID // workers that have not attached, and that gossip has not reported gone
 }
 
-func newHandover(s *state.State, c ledger.Config, at plan.Time) handover {
+func newHandover(s *state.State, c ledger.Config, at model.Time) handover {
 	// In `run`, all leases end with the previous process, so there is nothing to wait for.
 	if c.InProcessWorker {
 		return handover{}
@@ -32,7 +32,7 @@ func newHandover(s *state.State, c ledger.Config, at plan.Time) handover {
 
 // note updates h for the events that end the wait for a worker.
 func (h *handover) note(e ledger.Event) {
-	var found plan.WorkerID
+	var found model.WorkerID
 	switch e := e.(type) {
 	case ledger.WorkerAttached:
 		found = e.Worker
@@ -41,36 +41,36 @@ func (h *handover) note(e ledger.Event) {
 			found = e.Worker
 		}
 	}
-	h.missing = slices.DeleteFunc(h.missing, func(id plan.WorkerID) bool { return id == found })
+	h.missing = slices.DeleteFunc(h.missing, func(id model.WorkerID) bool { return id == found })
 }
 
 // checkGathering checks that only inherited jobs wait for the previous leader's workers. A job must not wait if
 // the current leader has added or retried it.
-func (b *checker) checkGathering(l *leader, j *state.Job, reasons []why.Reason) {
+func (b *checker) checkGathering(l *leader, j *state.Job, reasons []placement.Reason) {
 	inherited := j.ID <= l.handover.lastJob && j.RequiredFacts <= l.handover.facts
-	if !inherited && slices.ContainsFunc(reasons, func(r why.Reason) bool { return r.Kind == why.Gathering }) {
+	if !inherited && slices.ContainsFunc(reasons, func(r placement.Reason) bool { return r.Kind == placement.Gathering }) {
 		b.fail("job %d waits for the workers of a leader that never ran it", j.ID)
 	}
 }
 
 // checkHandover checks that a range is not leased again while a worker of the previous leader still processes it
 // and has yet to attach.
-func (b *checker) checkHandover(l *leader, r plan.Range) {
+func (b *checker) checkHandover(l *leader, r model.Range) {
 	if l.ledger.Now() >= l.handover.until {
 		return
 	}
 	s := l.ledger.State()
-	overlaps := func(o plan.Range) bool {
+	overlaps := func(o model.Range) bool {
 		sameStage := o.Job == r.Job && o.Stage == r.Stage
 		return sameStage && o.From < r.To && r.From < o.To
 	}
-	adopted := func(x why.Lease) bool { return overlaps(x.Range) && x.Age > 0 }
+	adopted := func(x placement.Lease) bool { return overlaps(x.Range) && x.Age > 0 }
 	// The leader knows of a running lease for this range, so the new grant is speculative, which is allowed.
 	if slices.ContainsFunc(l.ledger.Leases(r.Job, math.MaxInt, 0), adopted) {
 		return
 	}
 	runsIt := func(a *attempt) bool {
-		if a.Kind != plan.KindProcess || !overlaps(a.Range) || a.Fence.Term >= l.term {
+		if a.Kind != model.KindProcess || !overlaps(a.Range) || a.Fence.Term >= l.term {
 			return false
 		}
 		return s.HasRequiredFacts(a.Fence) && a.Fence.RequiredFacts >= s.Job(r.Job).RequiredFacts

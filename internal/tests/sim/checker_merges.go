@@ -1,7 +1,7 @@
 package sim
 
 import (
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -18,7 +18,7 @@ func (b *checker) noteBounds(a *attempt, outputs []*workpb.Output) {
 
 // checkBounds checks that all accepted attempts of a finished stage have computed their key bounds from the same
 // outputs. The bounds would differ if the outputs were merged between two attempts.
-func (b *checker) checkBounds(t *stageModel, r plan.Range) {
+func (b *checker) checkBounds(t *stageModel, r model.Range) {
 	winners := t.between(0, t.width)
 	for _, p := range winners {
 		if b.bounds[p.Attempt] != b.bounds[winners[0].Attempt] {

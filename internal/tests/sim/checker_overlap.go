@@ -4,9 +4,9 @@ import (
 	"math"
 	"slices"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/state"
-	"github.com/millrace/millrace/coordinator/ledger/why"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -44,7 +44,7 @@ func mustFollow(p *workpb.Plan, stage, earlier int) bool {
 }
 
 // checkOrder checks that a range is done only after the stages that it must follow.
-func (b *checker) checkOrder(j *jobModel, r plan.Range) {
+func (b *checker) checkOrder(j *jobModel, r model.Range) {
 	if n := j.awaited(r.Stage); n > 0 {
 		b.fail("%v is done before stage %d", r, n)
 	}
@@ -55,8 +55,8 @@ func (b *checker) checkOrder(j *jobModel, r plan.Range) {
 
 // checkOverlap checks that independent scans run at the same time. If a job waits only for its running leases,
 // each scan that can already run must have a lease.
-func (b *checker) checkOverlap(l *leader, j *state.Job, reasons []why.Reason) {
-	if len(reasons) == 0 || reasons[0].Kind != why.Leased || !j.Stages[0].Complete() {
+func (b *checker) checkOverlap(l *leader, j *state.Job, reasons []placement.Reason) {
+	if len(reasons) == 0 || reasons[0].Kind != placement.Leased || !j.Stages[0].Complete() {
 		return
 	}
 	var incomplete []int
@@ -71,7 +71,7 @@ func (b *checker) checkOverlap(l *leader, j *state.Job, reasons []why.Reason) {
 		}
 		follows := slices.ContainsFunc(incomplete, func(earlier int) bool { return mustFollow(j.Plan, n, earlier) })
 		independent := scans(j.Plan, n) && len(s.Reads) == 0 && !follows
-		runs := func(x why.Lease) bool { return x.Range.Stage == n }
+		runs := func(x placement.Lease) bool { return x.Range.Stage == n }
 		if len(incomplete) > 0 && independent && !slices.ContainsFunc(l.ledger.Leases(j.ID, math.MaxInt, 0), runs) {
 			b.fail("stage %d of job %d waits for stages that it doesn't read", n, j.ID)
 		}

@@ -7,9 +7,9 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/state"
-	"github.com/millrace/millrace/coordinator/ledger/why"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -36,10 +36,10 @@ type retryModel struct {
 	def          *jobDef
 	reopened     uint64 // the job's RequiredFacts
 	items        []itemHistory
-	leases       []why.Lease               // the job's leases after the previous decision
-	granted      map[plan.Fence]plan.Range // those that this leader has granted, with their original ranges
-	workedAt     map[string]moment         // when each host last held a lease
-	hasFailed    map[string]bool           // the hosts on which anything has failed
+	leases       []placement.Lease           // the job's leases after the previous decision
+	granted      map[model.Fence]model.Range // those that this leader has granted, with their original ranges
+	workedAt     map[string]moment           // when each host last held a lease
+	hasFailed    map[string]bool             // the hosts on which anything has failed
 	firstFailure moment
 	overdueSince moment // since when an item has waited without a reason; 0 if none does
 }
@@ -68,7 +68,7 @@ func (b *checker) checkRetries(l *leader, e ledger.Event, d *ledger.Decision) {
 		m := l.retryModelOf(j)
 		m.noteEndedLeases(e, d)
 		for _, o := range d.Orders {
-			if g, is := o.(ledger.Grant); is && plan.JobID(g.Lease.Range.Job) == j.ID {
+			if g, is := o.(ledger.Grant); is && model.JobID(g.Lease.Range.Job) == j.ID {
 				m.checkGrant(g)
 			}
 		}
@@ -81,7 +81,7 @@ func (l *leader) retryModelOf(j *state.Job) *retryModel {
 		def := l.w.defOf(j.Spec)
 		l.retries[j.ID] = &retryModel{
 			w: l.w, leader: l, job: j, def: def, reopened: j.RequiredFacts, items: make([]itemHistory, def.records),
-			granted: map[plan.Fence]plan.Range{}, workedAt: map[string]moment{}, hasFailed: map[string]bool{},
+			granted: map[model.Fence]model.Range{}, workedAt: map[string]moment{}, hasFailed: map[string]bool{},
 		}
 	}
 	return l.retries[j.ID]
@@ -98,7 +98,7 @@ func (m *retryModel) retries() int {
 	return 0
 }
 
-func (w *world) hostOf(id plan.WorkerID) string {
+func (w *world) hostOf(id model.WorkerID) string {
 	return w.workers[slices.IndexFunc(w.workers, func(k *worker) bool { return k.id == id })].host()
 }
 
@@ -111,7 +111,7 @@ func (m *retryModel) noteEndedLeases(e ledger.Event, d *ledger.Decision) {
 		host := m.w.hostOf(x.Worker)
 		m.workedAt[host] = m.w.now
 		original, isOwn := m.granted[x.Fence]
-		if !isOwn || slices.ContainsFunc(m.leases, func(y why.Lease) bool { return y.Fence == x.Fence }) {
+		if !isOwn || slices.ContainsFunc(m.leases, func(y placement.Lease) bool { return y.Fence == x.Fence }) {
 			continue
 		}
 		delete(m.granted, x.Fence)
@@ -129,7 +129,7 @@ func (m *retryModel) noteEndedLeases(e ledger.Event, d *ledger.Decision) {
 		}
 		// A lease may expire in the step that delivers its outcome, which then comes too late to count.
 		for _, o := range reported.Outcomes {
-			if plan.FenceOf(o.Fence) == x.Fence && !isLost {
+			if model.FenceOf(o.Fence) == x.Fence && !isLost {
 				m.noteOutcome(host, o)
 			}
 		}
@@ -141,14 +141,14 @@ func (m *retryModel) noteOutcome(host string, o *workpb.Outcome) {
 		return
 	}
 	m.hasFailed[host] = true
-	if o.Class == plan.ClassDoneWithSkips { // no batch has failed, so none waits
+	if o.Class == model.ClassDoneWithSkips { // no batch has failed, so none waits
 		return
 	}
 	m.firstFailure = cmp.Or(m.firstFailure, m.w.now)
 	if !o.Failure.GetFailedInvocation() && o.Stop.GetFailure() == nil {
 		return
 	}
-	failed := m.w.checker.failedItems[plan.FenceOf(o.Fence)]
+	failed := m.w.checker.failedItems[model.FenceOf(o.Fence)]
 	item := &m.items[failed.record]
 	item.failures += failed.starts
 	item.failed = m.w.now
@@ -165,7 +165,7 @@ func (m *retryModel) noteOutcome(host string, o *workpb.Outcome) {
 
 // hasHealthyHost reports whether a calm world has a ready worker on whose host nothing of the job has failed.
 func (m *retryModel) hasHealthyHost() bool {
-	return m.w.params.isCalm() && slices.ContainsFunc(m.leader.ledger.Workers(0), func(k why.Worker) bool {
+	return m.w.params.isCalm() && slices.ContainsFunc(m.leader.ledger.Workers(0), func(k placement.Worker) bool {
 		return k.Ready() && !k.DiskFull && !m.hasFailed[k.Host]
 	})
 }
@@ -191,21 +191,21 @@ func (m *retryModel) whyNoStart(item *itemHistory) string {
 
 // checkGrant checks that the items of a lease may start again, or may be given up.
 func (m *retryModel) checkGrant(g ledger.Grant) {
-	r := plan.RangeOf(g.Lease.Range)
-	if g.Lease.Kind == plan.KindProcess {
-		m.granted[plan.FenceOf(g.Lease.Fence)] = r
+	r := model.RangeOf(g.Lease.Range)
+	if g.Lease.Kind == model.KindProcess {
+		m.granted[model.FenceOf(g.Lease.Fence)] = r
 	}
 	for n := r.From; n < r.To; n++ {
 		item := &m.items[n]
 		switch g.Lease.Kind {
-		case plan.KindProcess:
+		case model.KindProcess:
 			if rule := m.whyNoStart(item); rule != "" {
 				m.w.checker.fail("item %d of job %d starts again, but %s: %+v", n, r.Job, rule, *item)
 			}
 			if slices.Equal(item.hosts, []string{m.w.hostOf(g.Worker)}) && m.w.now < item.firstFailed+hostWait && m.hasHealthyHost() {
 				m.w.checker.fail("item %d of job %d returns to %s without waiting for a healthy host: %+v", n, r.Job, g.Worker, *item)
 			}
-		case plan.KindDeadLetter:
+		case model.KindDeadLetter:
 			isOwedStart := item.failures <= m.retries() || item.owedExtra
 			if m.w.params.isCalm() && isOwedStart && item.losses < mostLosses {
 				m.w.checker.fail("item %d of job %d is given up, but is owed another attempt: %+v", n, r.Job, *item)
@@ -236,8 +236,8 @@ func (m *retryModel) overdueItem() int {
 		if item.failures == 0 || m.w.now < item.failed+hostWait {
 			continue
 		}
-		at := plan.Position(n)
-		isLeased := slices.ContainsFunc(m.leases, func(x why.Lease) bool { return x.Range.From <= at && at < x.Range.To })
+		at := model.Position(n)
+		isLeased := slices.ContainsFunc(m.leases, func(x placement.Lease) bool { return x.Range.From <= at && at < x.Range.To })
 		if !isLeased && !m.job.Stages[1].Done.Overlaps(at, at+1) {
 			return n
 		}
@@ -255,8 +255,8 @@ func (m *retryModel) wastesWorker() bool {
 		return false
 	}
 	workers := m.leader.ledger.Workers(0)
-	return slices.ContainsFunc(workers, func(idle why.Worker) bool {
-		worksOnStage := func(k why.Worker) bool {
+	return slices.ContainsFunc(workers, func(idle placement.Worker) bool {
+		worksOnStage := func(k placement.Worker) bool {
 			at, hasWorked := m.workedAt[k.Host]
 			return k.Host != idle.Host && k.Leases > 0 && hasWorked && m.w.now < at+hostWait
 		}

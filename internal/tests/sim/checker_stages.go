@@ -3,7 +3,7 @@ package sim
 import (
 	"slices"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/internal/contract/note"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
@@ -15,7 +15,7 @@ import (
 // planned records a job's stages.
 func (b *checker) planned(j *jobModel, f *facts.RangeDone) {
 	if j.before != nil {
-		again := plan.Copy(f.Plan)
+		again := model.Copy(f.Plan)
 		again.Fragments = j.plan.Fragments
 		again.FileList = nil
 		j.plan = again
@@ -31,12 +31,12 @@ func (b *checker) planned(j *jobModel, f *facts.RangeDone) {
 
 // setTail keeps the first n stages, and replaces the rest with tail.
 func (j *jobModel) setTail(n int, tail []*workpb.StagePlan) {
-	p := plan.Copy(j.plan)
+	p := model.Copy(j.plan)
 	p.Stages = slices.Concat(p.Stages[:n], tail)
 	j.plan = p
 	j.stages = slices.Clone(j.stages[:n])
 	for i, s := range tail {
-		t := stageModel{width: plan.Position(max(s.Partitions, 1))}
+		t := stageModel{width: model.Position(max(s.Partitions, 1))}
 		if isFed(p, n+i+1) {
 			t = stageModel{growing: true}
 		} else if scans(p, n+i+1) {
@@ -55,7 +55,7 @@ func (j *jobModel) setTail(n int, tail []*workpb.StagePlan) {
 func (j *jobModel) numberResults(stage int) {
 	if overRecords(j.plan, stage+1) && !isFed(j.plan, stage+1) && j.stages[stage].width > 0 {
 		j.stages[stage].input = j.def.resultsIn(j.outputsOf(j.plan.Stages[stage].Reads[0]))
-		j.stages[stage].width = plan.Position(max(len(j.stages[stage].input), 1))
+		j.stages[stage].width = model.Position(max(len(j.stages[stage].input), 1))
 	}
 }
 
@@ -65,7 +65,7 @@ func (t stageModel) hasDeadLettered() bool {
 }
 
 // between returns the accepted outputs of a range, in order.
-func (t *stageModel) between(from, to plan.Position) (list []piece) {
+func (t *stageModel) between(from, to model.Position) (list []piece) {
 	for _, x := range t.done {
 		if x.from >= from && x.to <= to {
 			list = append(list, x.pieces...)
@@ -75,7 +75,7 @@ func (t *stageModel) between(from, to plan.Position) (list []piece) {
 }
 
 func (t *stageModel) complete() bool {
-	at := plan.Position(0)
+	at := model.Position(0)
 	for _, x := range t.done {
 		if x.from != at {
 			return false
@@ -88,7 +88,7 @@ func (t *stageModel) complete() bool {
 // cutOff looks for a prefix of done ranges that has enough records for the LIMIT. If it finds such a prefix, it
 // drops the later ranges and returns true.
 func (t *stageModel) cutOff(limit int64) bool {
-	at := plan.Position(0)
+	at := model.Position(0)
 	records := int64(0)
 	i := 0
 	for ; i < len(t.done) && t.done[i].from == at; i++ {
@@ -116,7 +116,7 @@ func (j *jobModel) scanned() (list []doneRange) {
 // sending reports whether the job has finished all stages except the last, which sends the result.
 func (j *jobModel) sending() bool {
 	last := len(j.stages) - 1
-	return last > 0 && j.completePrefix() == last && plan.Sends(j.plan.Stages[last])
+	return last > 0 && j.completePrefix() == last && model.Sends(j.plan.Stages[last])
 }
 
 // reopened updates the model for a retried job. It marks the dead-lettered ranges as not done, and resets the stages
@@ -242,7 +242,7 @@ func (j *jobModel) inputHash(stage int) uint64 {
 // checkStageEnd checks a stage that has just finished. If outputs were forwarded to the stage, each must have gone
 // to exactly one batch, in order. It also checks that outputs are dropped in time: as soon as their last reader
 // and all earlier stages are complete, unless a retry may need them.
-func (b *checker) checkStageEnd(j *jobModel, r plan.Range) {
+func (b *checker) checkStageEnd(j *jobModel, r model.Range) {
 	t := &j.stages[r.Stage-1]
 	b.checkBounds(t, r)
 	for i, read := range readsOf(j.plan, r.Stage) {
@@ -277,7 +277,7 @@ func (b *checker) checkStageEnd(j *jobModel, r plan.Range) {
 }
 
 // records returns the records that begin in a range of a stage.
-func (b *checker) records(j *jobModel, stage int, from, to plan.Position) (int, int) {
+func (b *checker) records(j *jobModel, stage int, from, to model.Position) (int, int) {
 	if overRecords(j.plan, stage) {
 		return int(from), min(int(to), len(j.stages[stage-1].input))
 	}
@@ -287,7 +287,7 @@ func (b *checker) records(j *jobModel, stage int, from, to plan.Position) (int, 
 
 // checkCounters checks that a job's counters and dead letters match the records in its done ranges. It also checks
 // that the number of dead letters is within the job's limit.
-func (b *checker) checkCounters(j *jobModel, id plan.JobID) {
+func (b *checker) checkCounters(j *jobModel, id model.JobID) {
 	job := b.durable.Job(id)
 	bad := 0
 	read := 0

@@ -5,9 +5,9 @@ import (
 	"slices"
 
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/state"
-	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/internal/engine/stream/clock"
 	"github.com/millrace/millrace/internal/engine/stream/queue"
 )
@@ -62,33 +62,33 @@ func (b *checker) checkClose(s *streamSink, bound clock.Micros) {
 }
 
 // leasesOf returns a job's leases of one kind.
-func (l *leader) leasesOf(id plan.JobID, kind plan.Kind) []why.Lease {
-	return slices.DeleteFunc(l.ledger.Leases(id, math.MaxInt, 0), func(x why.Lease) bool { return x.Kind != kind })
+func (l *leader) leasesOf(id model.JobID, kind model.Kind) []placement.Lease {
+	return slices.DeleteFunc(l.ledger.Leases(id, math.MaxInt, 0), func(x placement.Lease) bool { return x.Kind != kind })
 }
 
 // drivers returns the leases of all drivers.
-func (l *leader) drivers() (list []why.Lease) {
+func (l *leader) drivers() (list []placement.Lease) {
 	for _, j := range l.ledger.State().Jobs {
 		if j.Plan != nil && j.Plan.Stages[0].Cut.GetSerial() {
-			list = append(list, l.leasesOf(j.ID, plan.KindProcess)...)
+			list = append(list, l.leasesOf(j.ID, model.KindProcess)...)
 		}
 	}
 	return list
 }
 
 // checkExecutor checks that a job gets an executor only if it has a driver, and the driver wants another slot.
-func (b *checker) checkExecutor(l *leader, v *why.Job) {
-	if len(l.leasesOf(v.ID, plan.KindProcess)) == 0 {
+func (b *checker) checkExecutor(l *leader, v *placement.Job) {
+	if len(l.leasesOf(v.ID, model.KindProcess)) == 0 {
 		b.fail("job %d gets an executor without a driver", v.ID)
 	}
-	if has, wants := 1+len(l.leasesOf(v.ID, plan.KindExecute)), int(v.Stats.Stream.GetWantedSlots()); has > wants {
+	if has, wants := 1+len(l.leasesOf(v.ID, model.KindExecute)), int(v.Stats.Stream.GetWantedSlots()); has > wants {
 		b.fail("job %d gets %d slots, but wants %d", v.ID, has, wants)
 	}
 }
 
 // checkStreamLeases checks that no lease outlasts its job. The parameter earlier lists the drivers' leases before
 // the decision. If one of these drivers has just reached a checkpoint, its next lease must go to the same worker.
-func (b *checker) checkStreamLeases(l *leader, earlier []why.Lease, e ledger.Event, d *ledger.Decision) {
+func (b *checker) checkStreamLeases(l *leader, earlier []placement.Lease, e ledger.Event, d *ledger.Decision) {
 	if len(earlier) == 0 {
 		return
 	}
@@ -102,12 +102,12 @@ func (b *checker) checkStreamLeases(l *leader, earlier []why.Lease, e ledger.Eve
 	reported, _ := e.(ledger.OutcomesReported)
 	for _, x := range earlier {
 		j := l.ledger.State().Job(x.Range.Job)
-		ended := len(reported.Outcomes) == 1 && plan.FenceOf(reported.Outcomes[0].Fence) == x.Fence
+		ended := len(reported.Outcomes) == 1 && model.FenceOf(reported.Outcomes[0].Fence) == x.Fence
 		if !ended || !l.hadCredit(x.Worker, d) || !b.mustKeepSlot(l, j, x) {
 			continue
 		}
 		b.w.note("kept slot")
-		if next := l.leasesOf(j.ID, plan.KindProcess); len(next) == 0 || next[0].Worker != x.Worker {
+		if next := l.leasesOf(j.ID, model.KindProcess); len(next) == 0 || next[0].Worker != x.Worker {
 			b.fail("job %d loses its slot on %s at a checkpoint", j.ID, x.Worker)
 		}
 	}
@@ -115,7 +115,7 @@ func (b *checker) checkStreamLeases(l *leader, earlier []why.Lease, e ledger.Eve
 
 // hadCredit reports whether a worker had credit before a decision. The decision may have used the last credit for
 // another job.
-func (l *leader) hadCredit(id plan.WorkerID, d *ledger.Decision) bool {
+func (l *leader) hadCredit(id model.WorkerID, d *ledger.Decision) bool {
 	k, _ := l.ledger.Worker(id, 0)
 	return k.Credit > 0 || slices.ContainsFunc(d.Orders, func(o ledger.Order) bool {
 		g, ok := o.(ledger.Grant)
@@ -125,7 +125,7 @@ func (l *leader) hadCredit(id plan.WorkerID, d *ledger.Decision) bool {
 
 // mustKeepSlot reports whether a driver must keep its slot: its lease has succeeded, and there is no valid reason
 // to take the slot away.
-func (b *checker) mustKeepSlot(l *leader, j *state.Job, x why.Lease) bool {
+func (b *checker) mustKeepSlot(l *leader, j *state.Job, x placement.Lease) bool {
 	if j == nil || j.Phase.Over() || j.Paused {
 		return false
 	}
@@ -137,7 +137,7 @@ func (b *checker) mustKeepSlot(l *leader, j *state.Job, x why.Lease) bool {
 	for _, other := range l.ledger.State().Jobs {
 		switch s := other.Settings; {
 		case other.Phase.Over():
-		case s.Priority > j.Settings.Priority || plan.JobID(s.Replaces) == j.ID:
+		case s.Priority > j.Settings.Priority || model.JobID(s.Replaces) == j.ID:
 			return false
 		case s.User != j.Settings.User:
 			shared = true

@@ -8,7 +8,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -121,9 +121,9 @@ func (c *churn) join() *jobDef {
 		bytes := int64(a.Range.To - a.Range.From)
 		perBlock := scanBlock
 		switch {
-		case a.Kind == plan.KindPlan:
+		case a.Kind == model.KindPlan:
 			return 0, time.Second
-		case a.Kind == plan.KindMerge:
+		case a.Kind == model.KindMerge:
 			perBlock = mergeBlock
 		case !scans(a.plan, a.Range.Stage):
 			bytes = bytes * int64(d.records) * blockBytes / partitions
@@ -197,10 +197,10 @@ func (c *churn) slotTimes() (times slotTimes) {
 		}
 	}
 	// No output names the attempt that has planned the job or made a merge, so the first success of a range counts.
-	succeeded := map[plan.Range]bool{}
+	succeeded := map[model.Range]bool{}
 	for _, r := range c.checker.runs[1] {
 		isUsed := won[(&attempt{work: work{Fence: r.fence}}).attemptID()]
-		if r.kind != plan.KindProcess && plan.Succeeded(r.class) {
+		if r.kind != model.KindProcess && model.Succeeded(r.class) {
 			isUsed = !succeeded[r.Range]
 			succeeded[r.Range] = true
 		}

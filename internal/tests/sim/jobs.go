@@ -9,7 +9,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store/output"
@@ -135,7 +135,7 @@ func (w *world) drawJob(n int) *jobDef {
 		sendInstead(d.plan)
 	}
 	if d.hangs() {
-		d.settings.Limits.BatchTimeout = plan.Limit(w.between(time.Second, 20*time.Second))
+		d.settings.Limits.BatchTimeout = model.Limit(w.between(time.Second, 20*time.Second))
 	}
 	streams := 0.1
 	if w.params.crowded {
@@ -251,10 +251,10 @@ func combiner(has bool) *workpb.Step {
 func (w *world) drawSettings() *facts.Settings {
 	s := &facts.Settings{
 		Priority: int32(w.maybeNumber(0.5, -1, 1)), User: one(w, []string{"", "ann", "bob"}), Once: w.chance(0.2),
-		Delay: plan.Limit(w.maybeDuration(0.2, 10*time.Second)), KeepFor: plan.Limit(w.maybeDuration(0.2, 10*time.Minute)),
+		Delay: model.Limit(w.maybeDuration(0.2, 10*time.Second)), KeepFor: model.Limit(w.maybeDuration(0.2, 10*time.Minute)),
 		MaxAttempts: uint32(w.maybeNumber(0.3, 1, 6)), MaxBad: w.drawAllowance(),
 		Limits: &pb.Limits{
-			Deadline:    plan.Limit(w.maybeDuration(0.1, time.Minute)),
+			Deadline:    model.Limit(w.maybeDuration(0.1, time.Minute)),
 			RetryBudget: uint64(w.maybeNumber(0.1, 1, 20)),
 			Concurrency: uint32(w.maybeNumber(0.2, 1, 4)),
 		},
@@ -347,9 +347,9 @@ func sendInstead(p *workpb.Plan) {
 // planned returns the plan that a planning attempt produces. The plan has a unique name, and records whether it
 // was made with wider types.
 func (d *jobDef) planned(w *world, attempt uint64, widened bool) *workpb.Plan {
-	p := plan.Copy(d.plan)
+	p := model.Copy(d.plan)
 	if n := len(p.Fragments) - 1; d.grows && len(p.Fragments[n].Cuts) == 0 {
-		last := plan.Copy(p.Fragments[n])
+		last := model.Copy(p.Fragments[n])
 		last.Extent += int64(dice(attempt)%uint64(d.records)) * w.params.recordWidth
 		p.Fragments = append(p.Fragments[:n:n], last)
 	}
@@ -371,8 +371,8 @@ func number(text string) uint64 {
 }
 
 // recordsOf returns the records that begin in a range of the source.
-func (w *world) recordsOf(from, to plan.Position) (int, int) {
-	g := plan.Position(w.params.recordWidth)
+func (w *world) recordsOf(from, to model.Position) (int, int) {
+	g := model.Position(w.params.recordWidth)
 	return int((from + g - 1) / g), int((to + g - 1) / g)
 }
 

@@ -3,7 +3,7 @@ package sim
 import (
 	"slices"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -28,7 +28,7 @@ func (w *world) makeIncremental() {
 
 // checkOnlyRun is called when a job has finished a range. It checks that no other job with the same bookmark is
 // running or can still be resumed.
-func (b *checker) checkOnlyRun(id plan.JobID) {
+func (b *checker) checkOnlyRun(id model.JobID) {
 	for _, other := range b.durable.Jobs {
 		works := !other.Phase.Over() && other.Settings.Earlier != uint64(id)
 		isOvertaken := other.Resumable && other.Plan != nil && b.jobs[id].before == nil
@@ -40,8 +40,10 @@ func (b *checker) checkOnlyRun(id plan.JobID) {
 
 // endsWithPartner reports whether a job has ended at the same moment as its predecessor or its successor.
 func (b *checker) endsWithPartner(job *state.Job) bool {
-	ended := func(id plan.JobID) bool { return b.jobs[id] != nil && b.jobs[id].over && b.jobs[id].ended == job.Ended }
-	if earlier := plan.JobID(job.Settings.Earlier); ended(earlier) {
+	ended := func(id model.JobID) bool {
+		return b.jobs[id] != nil && b.jobs[id].over && b.jobs[id].ended == job.Ended
+	}
+	if earlier := model.JobID(job.Settings.Earlier); ended(earlier) {
 		return !b.jobs[earlier].done
 	}
 	return ended(b.jobs[job.ID].continuedBy) && job.Phase == state.PhaseCancelled

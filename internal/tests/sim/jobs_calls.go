@@ -8,7 +8,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/worker/session"
 )
@@ -112,7 +112,7 @@ func hasRecords(p *workpb.Plan, stage int) bool { return scans(p, stage) || over
 
 // calls returns the call settings of an attempt's stage, or nil if the attempt makes no calls.
 func (a *attempt) calls() *workpb.Calls {
-	if a.Kind != plan.KindProcess {
+	if a.Kind != model.KindProcess {
 		return nil
 	}
 	return a.plan.Stages[a.Range.Stage-1].Calls
@@ -194,12 +194,12 @@ func (k *worker) postponed(a *attempt, record int, alwaysFails bool) *workpb.Pos
 func (k *worker) callOnRecords(a *attempt) *workpb.Outcome {
 	list, exists := k.read(a, a.Inputs)
 	if !exists {
-		return failure(plan.ClassFatal, "gone")
+		return failure(model.ClassFatal, "gone")
 	}
 	from, to := a.records(k.w)
 	own := a.def.resultsIn(list)[from-int(a.InputsFrom) : to-int(a.InputsFrom)]
 	o := &workpb.Outcome{
-		Class:    plan.ClassDone,
+		Class:    model.ClassDone,
 		Counters: &pb.Counters{RecordsIn: int64(to - from), RecordsOut: int64(a.def.passed[to] - a.def.passed[from])},
 	}
 	k.output(a, o, []piece{{Read: dice(own...), From: uint32(from), To: uint32(to), Attempt: a.attemptID()}})

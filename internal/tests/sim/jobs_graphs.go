@@ -6,7 +6,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -110,7 +110,7 @@ func (w *world) drawTail(a *attempt) *workpb.Plan {
 				}
 			}
 		}
-		if r := plan.RepeatOf(s); r != nil {
+		if r := model.RepeatOf(s); r != nil {
 			r.Before += added
 			r.First += added
 			r.After += added
@@ -139,15 +139,15 @@ func readsOf(p *workpb.Plan, stage int) []*workpb.Read {
 }
 
 // startOf returns the position at which a file starts, counted from the start of the plan's first file.
-func startOf(p *workpb.Plan, file uint32) (at plan.Position) {
+func startOf(p *workpb.Plan, file uint32) (at model.Position) {
 	for _, f := range p.Fragments[:file] {
-		at += plan.Position(f.Extent)
+		at += model.Position(f.Extent)
 	}
 	return at
 }
 
 // boundsOf returns the positions at which a scan starts and ends, counted from the start of the plan's first file.
-func boundsOf(p *workpb.Plan, stage int) (from, to plan.Position) {
+func boundsOf(p *workpb.Plan, stage int) (from, to model.Position) {
 	if scan := p.Stages[stage-1].Scan; scan != nil {
 		return startOf(p, scan.First), startOf(p, scan.First+scan.Count)
 	}

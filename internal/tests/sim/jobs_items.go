@@ -6,7 +6,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -141,10 +141,10 @@ func (k *worker) noteFailedItem(a *attempt, record int) {
 
 // invocationFailure returns the outcome of a batch that a failed invocation has ended.
 func (a *attempt) invocationFailure() *workpb.Outcome {
-	o := failure(plan.ClassRetryable, "the invocation fails")
+	o := failure(model.ClassRetryable, "the invocation fails")
 	o.Failure.FailedInvocation = true
 	if a.def.items == unstoppableBatch {
-		o.Class = plan.ClassFatal // the worker has already made the retries
+		o.Class = model.ClassFatal // the worker has already made the retries
 	}
 	return o
 }

@@ -5,7 +5,7 @@ import (
 	"encoding/binary"
 	"math"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -33,8 +33,8 @@ func (w *world) makeLarge(d *jobDef) {
 		func() { s.Priority = one(w, []int32{jobspec.MinPriority, jobspec.MaxPriority}) },
 		func() { s.Weight = one(w, []float64{jobspec.MinWeight, jobspec.MaxWeight}) },
 		func() {
-			s.Limits.Deadline = plan.Limit(math.MaxInt64)
-			s.KeepFor = plan.Limit(math.MaxInt64)
+			s.Limits.Deadline = model.Limit(math.MaxInt64)
+			s.KeepFor = model.Limit(math.MaxInt64)
 		},
 		func() {
 			s.Limits.RetryBudget = math.MaxInt64
@@ -45,7 +45,7 @@ func (w *world) makeLarge(d *jobDef) {
 }
 
 // specName returns the name of a job's stored spec.
-func specName(id plan.JobID, d *jobDef) string {
+func specName(id model.JobID, d *jobDef) string {
 	return output.OverflowName(jobName(id), d.settings.Overflow.Sha256)
 }
 
@@ -87,7 +87,7 @@ func (w *world) unlisted(p *workpb.Plan) *workpb.Plan {
 	if p == nil || p.FileList == nil {
 		return p
 	}
-	inline := plan.Copy(p)
+	inline := model.Copy(p)
 	inline.Fragments = w.lists[p.FileList.Object]
 	inline.FileList = nil
 	return inline

@@ -6,7 +6,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -44,7 +44,7 @@ func (w *world) addNeeds(d *jobDef) {
 
 // jobStep identifies a job's step that has a rate limit.
 type jobStep struct {
-	job  plan.JobID
+	job  model.JobID
 	step uint32
 }
 
@@ -67,7 +67,7 @@ func rateOf(s *facts.Settings, step uint32) *pb.Rate {
 func (k *worker) askPermits(a *attempt) {
 	step := stepOf(a.def.settings, a.Range.Stage)
 	if l := k.link; l != nil && k.machine.Attached() && rateOf(a.def.settings, step) != nil {
-		e := ledger.PermitsAsked{Worker: k.id, Session: plan.SessionID(l.session), Job: a.Range.Job, Step: step, Calls: k.w.pick(1, 20)}
+		e := ledger.PermitsAsked{Worker: k.id, Session: model.SessionID(l.session), Job: a.Range.Job, Step: step, Calls: k.w.pick(1, 20)}
 		l.send(func() { l.leader.step(e) })
 	}
 }
@@ -97,15 +97,15 @@ func (b *checker) checkPermit(l *leader, p ledger.Permit) {
 // capacity. To find how much the other leases use, it looks at their grants, which may come from an earlier
 // leader.
 func (b *checker) checkGPUs(l *leader, g ledger.Grant) {
-	need := func(kind plan.Kind, r plan.Range) uint32 {
-		if r.Stage != 1 || kind == plan.KindMerge {
+	need := func(kind model.Kind, r model.Range) uint32 {
+		if r.Stage != 1 || kind == model.KindMerge {
 			return 0
 		}
 		return b.w.defOf(l.ledger.State().Job(r.Job).Spec).milliGPUs
 	}
-	b.gpus[plan.FenceOf(g.Lease.Fence)] = g.Lease.Gpus
+	b.gpus[model.FenceOf(g.Lease.Fence)] = g.Lease.Gpus
 	w, _ := l.ledger.Worker(g.Worker, 0)
-	own := need(g.Lease.Kind, plan.RangeOf(g.Lease.Range))
+	own := need(g.Lease.Kind, model.RangeOf(g.Lease.Range))
 	if bits.OnesCount64(g.Lease.Gpus) != int(own+999)/1000 || g.Lease.Gpus>>w.GPUs != 0 {
 		b.fail("%v needs %d thousandths of a GPU, and gets the set %b of %d", g.Lease.Range, own, g.Lease.Gpus, w.GPUs)
 	}

@@ -3,7 +3,7 @@ package sim
 import (
 	"slices"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -27,7 +27,7 @@ func (w *world) makePipelines() {
 			calls.Steps = []*workpb.Step{{Processor: &workpb.Step_Python{Python: &workpb.PythonStep{}}}}
 		}
 		if w.chance(0.5) {
-			middle := plan.Copy(calls)
+			middle := model.Copy(calls)
 			middle.Feeds = true
 			middle.PrefixLimit = nil
 			middle.Output = scan.Output
@@ -66,11 +66,11 @@ func (d *jobDef) failedCalls() (n int) {
 func (j *jobModel) flow() {
 	for i := 1; i < len(j.stages) && isFed(j.plan, i+1); i++ {
 		from, to := &j.stages[i-1], &j.stages[i]
-		for n, at := 0, plan.Position(0); n < len(from.done) && from.done[n].from == at; n++ {
+		for n, at := 0, model.Position(0); n < len(from.done) && from.done[n].from == at; n++ {
 			x := &from.done[n]
 			more := j.def.resultsIn(x.pieces)
 			to.input = append(slices.Clip(to.input[:to.width]), more...)
-			to.width += plan.Position(len(more))
+			to.width += model.Position(len(more))
 			x.pieces = nil
 			at = x.to
 		}

@@ -8,7 +8,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -23,7 +23,7 @@ type holding struct {
 	holds      bool // it keeps eligible outputs on its own disk
 	portClosed bool // other workers can't reach it
 	files      map[string]bool
-	migrated   map[plan.JobID]bool
+	migrated   map[model.JobID]bool
 }
 
 // makeShuffleServers replaces the jobs by queries with exchanges, and lets most workers keep their outputs.
@@ -31,7 +31,7 @@ func (w *world) makeShuffleServers() {
 	w.params.large = 1
 	w.params.ledger.LargeStageBytes = 0
 	for n, c := range w.clients {
-		for !c.def.settings.Restartable || !slices.ContainsFunc(c.def.plan.Stages, plan.Keyed) || len(c.def.flaws) > 0 {
+		for !c.def.settings.Restartable || !slices.ContainsFunc(c.def.plan.Stages, model.Keyed) || len(c.def.flaws) > 0 {
 			c.def = w.drawJob(n)
 		}
 		c.def.settings.Once = c.def.settings.Once || w.chance(0.5)
@@ -104,7 +104,7 @@ func (w *world) workerAt(server *workpb.ShuffleServer) *worker {
 	return w.workers[slices.IndexFunc(w.workers, func(k *worker) bool { return k.address() == server.Address })]
 }
 
-func (k *worker) mayKeep(job plan.JobID) bool {
+func (k *worker) mayKeep(job model.JobID) bool {
 	return k.alive && !k.machine.Draining() && !k.migrated[job]
 }
 
@@ -127,7 +127,7 @@ func (k *worker) save(a *attempt, out *workpb.Output, data []byte) {
 	k.addFile(out.Object)
 	out.ShuffleServer = &workpb.ShuffleServer{Address: k.address(), Incarnation: k.incarnation}
 	// A faulty or older worker reports without a complete second copy, which the ledger must refuse.
-	skipsCopy := k.w.fails(0.05) || a.Kind == plan.KindMerge && k.w.chance(0.4)
+	skipsCopy := k.w.fails(0.05) || a.Kind == model.KindMerge && k.w.chance(0.4)
 	if skipsCopy && !k.w.params.faultless && !k.w.params.steady {
 		return
 	}
@@ -179,14 +179,14 @@ func (k *worker) dropHeld(objects ...string) {
 }
 
 // filesOf returns the worker's files of a job, or of all jobs if the ID is 0.
-func (k *worker) filesOf(job plan.JobID) []string {
+func (k *worker) filesOf(job model.JobID) []string {
 	return slices.DeleteFunc(slices.Sorted(maps.Keys(k.files)), func(object string) bool {
-		return job != 0 && plan.JobID(output.JobOf(object)) != job
+		return job != 0 && model.JobID(output.JobOf(object)) != job
 	})
 }
 
 // upload moves the files of a job to the store after a delay.
-func (k *worker) upload(job plan.JobID, then func()) {
+func (k *worker) upload(job model.JobID, then func()) {
 	k.later(k.w.between(0, 500*time.Millisecond), func() {
 		files := k.filesOf(job)
 		for _, object := range files {
@@ -240,7 +240,7 @@ func (k *worker) missedShuffleServers(a *attempt) (missed []string) {
 
 // checkLoss checks a job that restarts because every copy of an output is lost. This may happen only twice, and only if
 // the client has not received any rows. A shuffle server's closed port or drain doesn't count as a loss.
-func (b *checker) checkLoss(id plan.JobID, f *facts.JobRestarted) {
+func (b *checker) checkLoss(id model.JobID, f *facts.JobRestarted) {
 	j := b.jobs[id]
 	j.lostShuffleServers++
 	b.w.note(fmt.Sprint("lost shuffle server ", j.lostShuffleServers))
@@ -257,7 +257,7 @@ func (b *checker) checkLoss(id plan.JobID, f *facts.JobRestarted) {
 
 // checkMigration checks that a job restarts only after a second reader has missed an output.
 func (b *checker) checkMigration(f *facts.JobRestarted) {
-	if f.LostShuffleServer != "" && b.misses[plan.JobID(f.Job)] < 2 {
+	if f.LostShuffleServer != "" && b.misses[model.JobID(f.Job)] < 2 {
 		b.fail("job %d restarts before %s could migrate its outputs", f.Job, f.LostShuffleServer)
 	}
 }
@@ -305,7 +305,7 @@ func (b *checker) checkPartner(l *leader, g ledger.Grant) {
 		isEquivalent := maps.Equal(other.Labels, producer.Labels) && slices.Equal(other.Processors, producer.Processors) &&
 			other.GPUs == producer.GPUs
 		if other.Ready() && isEquivalent && other.Host != producer.Host {
-			b.fail("both copies of %v are on %s, although %s is ready", plan.RangeOf(g.Lease.Range), producer.Host, other.Host)
+			b.fail("both copies of %v are on %s, although %s is ready", model.RangeOf(g.Lease.Range), producer.Host, other.Host)
 		}
 	}
 }
@@ -313,10 +313,10 @@ func (b *checker) checkPartner(l *leader, g ledger.Grant) {
 // checkRepair checks that a survivor was asked for a repair in its current session, if the leader has forgotten the
 // other worker or has seen its new process.
 func (b *checker) checkRepair(l *leader, object string, survivor, other *workpb.ShuffleServer) {
-	if v, isKnown := l.ledger.Worker(plan.WorkerID(other.Worker), 0); isKnown && (!v.Attached || v.Incarnation == other.Incarnation) {
+	if v, isKnown := l.ledger.Worker(model.WorkerID(other.Worker), 0); isKnown && (!v.Attached || v.Incarnation == other.Incarnation) {
 		return
 	}
-	id := plan.WorkerID(survivor.Worker)
+	id := model.WorkerID(survivor.Worker)
 	v, isKnown := l.ledger.Worker(id, 0)
 	hasCopy := isKnown && v.Attached && v.Incarnation == survivor.Incarnation
 	if hasCopy && !slices.Contains(l.repairs, ledger.Repair{Worker: id, Session: v.Worker.Session, Object: object}) {
@@ -331,10 +331,10 @@ func (b *checker) checkHeld(j *jobModel, f *facts.RangeDone) {
 	}
 	b.w.note("held output")
 	if f.Output.Partner == nil {
-		b.fail("%v is accepted with a single copy", plan.RangeOf(f.Range))
+		b.fail("%v is accepted with a single copy", model.RangeOf(f.Range))
 	}
 	if j.lostShuffleServers >= 2 || j.before != nil || !j.def.settings.Restartable {
-		b.fail("%v is held, but its job can't start again", plan.RangeOf(f.Range))
+		b.fail("%v is held, but its job can't start again", model.RangeOf(f.Range))
 	}
 	j.stages[f.Range.Stage-1].held = true
 	b.w.killBothCopies(f.Output, 0.15)

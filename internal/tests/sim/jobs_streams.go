@@ -6,7 +6,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/internal/engine/stream/clock"
 	"github.com/millrace/millrace/internal/engine/stream/queue"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -84,7 +84,7 @@ func (k *worker) drive(a *attempt) {
 	sink := &a.def.sink
 	p := sink.driver
 	continues := p != nil && p.worker == k && p.lease.Range.To == a.Range.From
-	if !continues || p.lease.run.class != plan.ClassDone || p.life != k.life {
+	if !continues || p.lease.run.class != model.ClassDone || p.life != k.life {
 		p = &driver{
 			worker: k,
 			life:   k.life,
@@ -136,7 +136,7 @@ func (p *driver) connect() {
 	}
 	for _, k := range p.worker.w.workers {
 		for _, a := range k.attempts {
-			ours := a.Kind == plan.KindExecute && a.def == p.lease.def
+			ours := a.Kind == model.KindExecute && a.def == p.lease.def
 			if ours && !slices.ContainsFunc(p.crew, func(x executor) bool { return x.lease == a }) {
 				p.crew = append(p.crew, executor{p.queue.Join(false), k, a})
 			}
@@ -234,7 +234,7 @@ func (p *driver) receive(from queue.ExecutorID, got *answer) {
 // execute returns the outcome of an executor lease.
 func (k *worker) execute() *workpb.Outcome {
 	if k.broken || k.w.chance(0.1) {
-		return failure(one(k.w, []plan.Class{plan.ClassRetryable, plan.ClassFatal, plan.ClassIneligible, plan.ClassKilledMemory}), "the executor broke")
+		return failure(one(k.w, []model.Class{model.ClassRetryable, model.ClassFatal, model.ClassIneligible, model.ClassKilledMemory}), "the executor broke")
 	}
-	return &workpb.Outcome{Class: plan.ClassDone}
+	return &workpb.Outcome{Class: model.ClassDone}
 }

@@ -9,7 +9,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
@@ -32,7 +32,7 @@ func exchange(t *testing.T, bytes int64, slots int) (cost exchangeCost) {
 	const bytesPerSecond = 100e6
 	c := &largeFleet{t: t, now: 1, ledger: ledger.New(ledger.DefaultConfig(), state.New(), 1, 1, 1)}
 	for i := range slots {
-		id := plan.WorkerID(fmt.Sprint("w", i))
+		id := model.WorkerID(fmt.Sprint("w", i))
 		c.step(ledger.WorkerAttached{Hello: workers.Hello{Worker: id, Session: 1, Incarnation: 1, Slots: 1}})
 		c.step(ledger.CreditGranted{Worker: id, Session: 1, Leases: 1})
 	}
@@ -41,11 +41,11 @@ func exchange(t *testing.T, bytes int64, slots int) (cost exchangeCost) {
 		g := c.granted[0]
 		c.granted[0], c.granted = ledger.Grant{}, c.granted[1:]
 		x, size := g.Lease, int64(0)
-		o := &workpb.Outcome{Fence: x.Fence, Kind: x.Kind, Range: x.Range, Class: plan.ClassDone}
+		o := &workpb.Outcome{Fence: x.Fence, Kind: x.Kind, Range: x.Range, Class: model.ClassDone}
 		switch cost.pieces += len(x.Inputs); {
-		case x.Kind == plan.KindPlan:
+		case x.Kind == model.KindPlan:
 			o.Plan = exchangePlan(bytes)
-		case x.Kind == plan.KindMerge:
+		case x.Kind == model.KindMerge:
 			size = bytesOf(x.Inputs)
 			cost.merges, cost.merged = cost.merges+1, cost.merged+size
 		case x.Range.Stage == 1:

@@ -8,7 +8,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
@@ -17,12 +17,12 @@ import (
 type client struct {
 	w           *world
 	def         *jobDef
-	id          plan.JobID // 0 until the job is accepted
+	id          model.JobID // 0 until the job is accepted
 	over        bool
 	resubmitted bool
 	retries     int
 	pending     bool // a request to retry, remove or resubmit the job awaits its answer
-	readTo      plan.Position
+	readTo      model.Position
 	result      []piece
 }
 
@@ -59,7 +59,7 @@ func (c *client) request(e ledger.Event, done func(ledger.Answer)) {
 }
 
 func (c *client) submit() {
-	e := ledger.JobSubmitted{Key: c.def.key, Settings: plan.Copy(c.def.settings), Spec: c.spec(), PlanOnly: c.def.planOnly}
+	e := ledger.JobSubmitted{Key: c.def.key, Settings: model.Copy(c.def.settings), Spec: c.spec(), PlanOnly: c.def.planOnly}
 	if c.uploads() {
 		e.Uploads = c.spec()
 	}
@@ -72,7 +72,7 @@ func (c *client) submit() {
 
 // replaces returns the job that this client's job replaces, or 0. Only a serial job (a stream) replaces another:
 // it takes over from the newest serial job of another client.
-func (c *client) replaces() (old plan.JobID) {
+func (c *client) replaces() (old model.JobID) {
 	for _, o := range c.w.clients {
 		if o != c && o.def.plan.Stages[0].Cut.GetSerial() && c.def.plan.Stages[0].Cut.GetSerial() {
 			old = max(old, o.id)

@@ -6,18 +6,18 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store/output"
 )
 
 // start returns the position at which an attempt's first split begins, counted from the start of the plan's first
 // file. A serial stage has no splits, so start returns the beginning of the attempt's range.
-func (a *attempt) start() plan.Position {
+func (a *attempt) start() model.Position {
 	if len(a.Splits) == 0 {
 		return a.Range.From
 	}
-	return startOf(a.plan, a.Splits[0].Fragment) + plan.Position(a.Splits[0].From)
+	return startOf(a.plan, a.Splits[0].Fragment) + model.Position(a.Splits[0].From)
 }
 
 // records returns the records that begin in an attempt's range. If the attempt stops early, it leaves out the
@@ -25,9 +25,9 @@ func (a *attempt) start() plan.Position {
 func (a *attempt) records(w *world) (from, to int) {
 	end := a.Range.To
 	if a.stop != nil {
-		end = plan.Position(a.stop.At)
+		end = model.Position(a.stop.At)
 	} else if a.returnsFrom > 0 {
-		end = plan.Position(a.returnsFrom)
+		end = model.Position(a.returnsFrom)
 	}
 	switch {
 	case !overRecords(a.plan, a.Range.Stage):
@@ -40,17 +40,17 @@ func (a *attempt) records(w *world) (from, to int) {
 
 // duration draws how long an attempt takes.
 func (k *worker) duration(a *attempt) time.Duration {
-	if a.Kind == plan.KindExecute {
+	if a.Kind == model.KindExecute {
 		return k.w.between(0, 8*time.Second)
 	}
 	n := 1
-	if a.Kind == plan.KindProcess && scans(a.plan, a.Range.Stage) {
+	if a.Kind == model.KindProcess && scans(a.plan, a.Range.Stage) {
 		from, to := a.records(k.w)
 		n += to - from
 	}
 	lasts := time.Duration(float64(a.def.perRecord) * float64(n) / k.speed * (0.5 + k.w.Float64()))
 	switch {
-	case a.def.items != 0 && a.Kind != plan.KindProcess:
+	case a.def.items != 0 && a.Kind != model.KindProcess:
 		lasts = time.Millisecond
 	case a.def.items == programPerFile, a.def.items == unstoppableBatch:
 		lasts = k.runWholeBatch(a)
@@ -77,7 +77,7 @@ func (k *worker) duration(a *attempt) time.Duration {
 
 // flaw returns the first record that makes an attempt fail, or nil if there is none.
 func (a *attempt) flaw(w *world) *flaw {
-	if a.Kind != plan.KindProcess || !scans(a.plan, a.Range.Stage) {
+	if a.Kind != model.KindProcess || !scans(a.plan, a.Range.Stage) {
 		return nil
 	}
 	return a.def.flawIn(a.records(w))
@@ -93,34 +93,34 @@ func (k *worker) dies(a *attempt) bool {
 func (k *worker) compute(a *attempt) *workpb.Outcome {
 	d := a.def
 	if d.needs != "" && !slices.Contains(k.processors, d.needs) {
-		return failure(plan.ClassIneligible, "there is no "+d.needs)
+		return failure(model.ClassIneligible, "there is no "+d.needs)
 	}
 	k.w.harmShuffleServer(a)
 	switch missed := k.missedShuffleServers(a); {
 	case missed != nil:
 		k.w.checker.misses[a.Range.Job]++
-		return &workpb.Outcome{Class: plan.ClassReturned, UnreachableShuffleServers: missed}
-	case a.Kind == plan.KindExecute:
+		return &workpb.Outcome{Class: model.ClassReturned, UnreachableShuffleServers: missed}
+	case a.Kind == model.KindExecute:
 		return k.execute()
-	case (a.Kind == plan.KindBisect || a.Kind == plan.KindDeadLetter) && k.w.fails(0.2):
-		return failure(one(k.w, []plan.Class{plan.ClassRetryable, plan.ClassUnavailable}), "by chance")
-	case a.Kind == plan.KindBisect:
+	case (a.Kind == model.KindBisect || a.Kind == model.KindDeadLetter) && k.w.fails(0.2):
+		return failure(one(k.w, []model.Class{model.ClassRetryable, model.ClassUnavailable}), "by chance")
+	case a.Kind == model.KindBisect:
 		return k.bisect(a)
-	case a.Kind == plan.KindDeadLetter:
+	case a.Kind == model.KindDeadLetter:
 		return k.deadLetter(a)
 	case a.Timeout != nil && k.w.now-a.began >= a.Timeout.AsDuration():
-		return failure(plan.ClassKilledTime, "it takes too long")
-	case k.w.down && d.remote && a.Kind == plan.KindProcess && !a.calls().GetMayStop():
-		return failure(plan.ClassRetryable, "the service is down")
+		return failure(model.ClassKilledTime, "it takes too long")
+	case k.w.down && d.remote && a.Kind == model.KindProcess && !a.calls().GetMayStop():
+		return failure(model.ClassRetryable, "the service is down")
 	case k.broken || k.w.chance(d.flaky):
-		return failure(one(k.w, []plan.Class{plan.ClassRetryable, plan.ClassKilledTime, plan.ClassKilledSignal, plan.ClassUnavailable}), "by chance")
-	case a.Kind == plan.KindPlan:
+		return failure(one(k.w, []model.Class{model.ClassRetryable, model.ClassKilledTime, model.ClassKilledSignal, model.ClassUnavailable}), "by chance")
+	case a.Kind == model.KindPlan:
 		p := d.planned(k.w, a.attemptID(), a.widened)
 		if d.listed {
 			k.w.storeList(a, p)
 		}
-		return &workpb.Outcome{Class: plan.ClassDone, Plan: p}
-	case a.Kind == plan.KindMerge:
+		return &workpb.Outcome{Class: model.ClassDone, Plan: p}
+	case a.Kind == model.KindMerge:
 		return k.merge(a)
 	case overRecords(a.plan, a.Range.Stage):
 		return k.callOnRecords(a)
@@ -131,17 +131,17 @@ func (k *worker) compute(a *attempt) *workpb.Outcome {
 }
 
 // failure returns a failed outcome with a message.
-func failure(class plan.Class, message string) *workpb.Outcome {
+func failure(class model.Class, message string) *workpb.Outcome {
 	return &workpb.Outcome{Class: class, Failure: &pb.Failure{Message: message}}
 }
 
 // bisect finds where to split a batch: around the flawed record if it is known, or in the middle.
 func (k *worker) bisect(a *attempt) *workpb.Outcome {
 	if k.lacksInput(a) {
-		return failure(plan.ClassInputMissing, "there is no such file")
+		return failure(model.ClassInputMissing, "there is no such file")
 	}
 	from, to := a.records(k.w)
-	o := &workpb.Outcome{Class: plan.ClassDone}
+	o := &workpb.Outcome{Class: model.ClassDone}
 	cuts := []int{(from + to + 1) / 2}
 	if f := a.def.flawIn(from, to); f != nil && f.kind <= badData && a.def.number%2 == 0 {
 		cuts = []int{f.record, f.record + 1}
@@ -157,14 +157,14 @@ func (k *worker) bisect(a *attempt) *workpb.Outcome {
 // deadLetter turns all records of a batch into dead letters.
 func (k *worker) deadLetter(a *attempt) *workpb.Outcome {
 	if k.lacksInput(a) {
-		return failure(plan.ClassInputMissing, "there is no such file")
+		return failure(model.ClassInputMissing, "there is no such file")
 	}
 	from, to := a.records(k.w)
 	if from == to {
-		return failure(plan.ClassFatal, "no record is to blame")
+		return failure(model.ClassFatal, "no record is to blame")
 	}
 	n := int64(to - from)
-	o := &workpb.Outcome{Class: plan.ClassDoneWithSkips, Failure: a.Failure, Counters: &pb.Counters{RecordsIn: n, RecordsSkipped: n}}
+	o := &workpb.Outcome{Class: model.ClassDoneWithSkips, Failure: a.Failure, Counters: &pb.Counters{RecordsIn: n, RecordsSkipped: n}}
 	k.addDeadLetters(a, o, from, to)
 	return o
 }
@@ -185,37 +185,37 @@ func (k *worker) scan(a *attempt) *workpb.Outcome {
 	bad := d.skipped[to] - d.skipped[from]
 	switch {
 	case k.lacksInput(a):
-		return failure(plan.ClassInputMissing, "there is no such file")
+		return failure(model.ClassInputMissing, "there is no such file")
 	case k.full:
-		return failure(plan.ClassDiskFull, "the disk is full")
+		return failure(model.ClassDiskFull, "the disk is full")
 	case k.diskFull.contains(k.w.now):
 		k.w.note("full disk")
-		return failure(plan.ClassDiskFull, "the disk is full")
+		return failure(model.ClassDiskFull, "the disk is full")
 	case a.failedInvocation:
 		return a.invocationFailure()
 	case d.memory > 0 && to-from > d.memory:
-		return failure(plan.ClassKilledMemory, "it is too large")
+		return failure(model.ClassKilledMemory, "it is too large")
 	case from < d.misfit && d.misfit <= to && !isWidened(a.plan):
-		o := failure(plan.ClassFatal, "misfit")
+		o := failure(model.ClassFatal, "misfit")
 		if a.MayRestart {
 			o.Failure.Widenings = []*pb.Widening{{Wider: "wider"}}
 		}
 		return o
 	case uint64(bad) > a.MaySkip:
-		return failure(plan.ClassFatal, "too many bad records")
+		return failure(model.ClassFatal, "too many bad records")
 	}
 	if f := d.flawIn(from, to); f != nil && (f.kind != needsMemory || a.Slots < 2) {
-		class := [flawKinds]plan.Class{fails: plan.ClassRetryable, badData: plan.ClassBadData, needsMemory: plan.ClassKilledMemory}
+		class := [flawKinds]model.Class{fails: model.ClassRetryable, badData: model.ClassBadData, needsMemory: model.ClassKilledMemory}
 		return failure(class[f.kind], fmt.Sprint("it breaks by harm", f.kind))
 	}
 	skippedInvocations := d.calls.skipped[a.attemptID()]
 	bad += skippedInvocations
-	o := &workpb.Outcome{Class: plan.ClassDone, Counters: &pb.Counters{
+	o := &workpb.Outcome{Class: model.ClassDone, Counters: &pb.Counters{
 		RecordsIn: int64(to - from), RecordsOut: int64(d.passed[to] - d.passed[from]), RecordsSkipped: int64(bad),
 		Custom: map[string]int64{fmt.Sprint("batch-", a.Range.From%3): 1, "records": int64(to - from)},
 	}}
 	if bad > 0 {
-		o.Class = plan.ClassDoneWithSkips
+		o.Class = model.ClassDoneWithSkips
 		o.Failure = &pb.Failure{Message: "skipped"}
 		if skippedInvocations > 0 {
 			o.Failure.BadRecords = []*pb.BadRecord{{FailedInvocation: true}}
@@ -224,18 +224,18 @@ func (k *worker) scan(a *attempt) *workpb.Outcome {
 	}
 	read, exists := k.readInputs(a)
 	if !exists {
-		return failure(plan.ClassFatal, "gone")
+		return failure(model.ClassFatal, "gone")
 	}
 	if len(a.Inputs) > 0 { // the previous batch's checkpoint
 		before, exists := k.w.store.read(a.Inputs[0])
 		// The missing checkpoint belonged to the job that this job replaces. That job has written a newer one
 		// since.
 		if !exists && a.Range.From == 0 {
-			return failure(plan.ClassRetryable, "the checkpoint is gone")
+			return failure(model.ClassRetryable, "the checkpoint is gone")
 		}
 		if !exists {
 			k.w.checker.checkMissingInput(a, a.Inputs[0].Object)
-			return failure(plan.ClassFatal, "gone")
+			return failure(model.ClassFatal, "gone")
 		}
 		read = sumOf(before)
 	}
@@ -269,7 +269,7 @@ func (k *worker) readInputs(a *attempt) (uint64, bool) {
 			outputs = tables[0].Outputs
 			tables = tables[1:]
 		}
-		if plan.ByKey(r) {
+		if model.ByKey(r) {
 			k.w.checker.noteBounds(a, outputs)
 		}
 		list, exists := k.read(a, outputs)
@@ -289,9 +289,9 @@ func (k *worker) readInputs(a *attempt) (uint64, bool) {
 func (k *worker) merge(a *attempt) *workpb.Outcome {
 	list, exists := k.read(a, a.Inputs)
 	if !exists {
-		return failure(plan.ClassFatal, "gone")
+		return failure(model.ClassFatal, "gone")
 	}
-	o := &workpb.Outcome{Class: plan.ClassDone}
+	o := &workpb.Outcome{Class: model.ClassDone}
 	k.output(a, o, list)
 	return o
 }
@@ -299,14 +299,14 @@ func (k *worker) merge(a *attempt) *workpb.Outcome {
 // collect runs a batch of a stage that reads only outputs. Each partition takes as much memory as one record.
 func (k *worker) collect(a *attempt) *workpb.Outcome {
 	if most := a.def.memory; most > 0 && int(a.Range.To-a.Range.From) > most {
-		return failure(plan.ClassKilledMemory, "it is too large")
+		return failure(model.ClassKilledMemory, "it is too large")
 	}
 	read, exists := k.readInputs(a)
 	if !exists {
-		return failure(plan.ClassFatal, "gone")
+		return failure(model.ClassFatal, "gone")
 	}
-	o := &workpb.Outcome{Class: plan.ClassDone}
-	if s := a.plan.Stages[a.Range.Stage-1]; plan.RepeatOf(s) != nil {
+	o := &workpb.Outcome{Class: model.ClassDone}
+	if s := a.plan.Stages[a.Range.Stage-1]; model.RepeatOf(s) != nil {
 		o.Last = k.w.chance(0.2)
 	} else if s.Replans {
 		o.Plan = k.w.drawTail(a)
@@ -329,14 +329,14 @@ func (k *worker) output(a *attempt, o *workpb.Outcome, list []piece) {
 		data = append(data, p.encode()...)
 	}
 	out := &workpb.Output{Kind: stage.Output, Bytes: int64(len(data)), Records: o.Counters.GetRecordsOut()}
-	if a.Kind == plan.KindMerge {
+	if a.Kind == model.KindMerge {
 		out.Records = 0
 		for _, in := range a.Inputs {
 			out.Records += in.Records
 		}
 	}
 	// A merge by key always writes an object, because inline pieces would count as several outputs.
-	sorted := a.Kind == plan.KindMerge && plan.Keyed(stage)
+	sorted := a.Kind == model.KindMerge && model.Keyed(stage)
 	if sorted || len(data) > maxInline || k.w.chance(k.w.params.large) {
 		out.Object = output.Name(a.Lease.Range, a.Lease.Fence)
 		out.ObjectBytes = int64(len(data))

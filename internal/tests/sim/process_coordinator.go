@@ -9,7 +9,7 @@ import (
 	"github.com/millrace/millrace/coordinator/dispatch"
 	"github.com/millrace/millrace/coordinator/election"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/log/consensus"
 )
@@ -34,8 +34,8 @@ type coordinator struct {
 	isIsolated bool
 }
 
-func (c *coordinator) clock() plan.Time {
-	return plan.Time(int64(time.Hour) + int64(c.w.now) + int64(c.offset))
+func (c *coordinator) clock() model.Time {
+	return model.Time(int64(time.Hour) + int64(c.w.now) + int64(c.offset))
 }
 
 // start starts the process.
@@ -122,7 +122,7 @@ func (c *coordinator) handleNews(n consensus.News) {
 		c.ledSince = c.w.now
 		c.detector = election.Detector{}
 	case consensus.Leading:
-		c.lead(plan.Term(n.Term))
+		c.lead(model.Term(n.Term))
 	case consensus.Durable:
 		c.leader.dispatcher.Reached(n.Mark)
 		c.leader.settle()

@@ -9,7 +9,7 @@ import (
 
 	"github.com/millrace/millrace/coordinator/dispatch"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store/output"
 	"github.com/millrace/millrace/worker/session"
@@ -20,26 +20,26 @@ type leader struct {
 	*coordinator
 	ledger     *ledger.Ledger
 	dispatcher *dispatch.Dispatcher
-	term       plan.Term
-	links      map[plan.WorkerID]*link
-	renewed    map[plan.WorkerID]plan.Time // the time of each worker's last attach, heartbeat or grant
-	arriving   *link                       // the link whose attach the ledger is handling
+	term       model.Term
+	links      map[model.WorkerID]*link
+	renewed    map[model.WorkerID]model.Time // the time of each worker's last attach, heartbeat or grant
+	arriving   *link                         // the link whose attach the ledger is handling
 	handover   handover
 	slotOwners slotOwners
-	retries    map[plan.JobID]*retryModel
+	retries    map[model.JobID]*retryModel
 	repairs    []ledger.Repair // all that this leader has ordered
 	wakes      int             // the number of timers set so far; only the latest timer fires
 
-	began         plan.Time
-	lastInherited plan.JobID
+	began         model.Time
+	lastInherited model.JobID
 	// paidUntil holds, for each step, the time at which its granted permits would be used up at the step's rate.
-	paidUntil map[jobStep]plan.Time
+	paidUntil map[jobStep]model.Time
 
 	nextSurvey moment // see params.surveyEvery
 }
 
 // lead begins a term.
-func (c *coordinator) lead(term plan.Term) {
+func (c *coordinator) lead(term model.Term) {
 	c.w.note("lead "+c.name, uint64(term))
 	c.w.trace("%s leads in term %d", c.name, term)
 	c.w.checker.checkLeaderState(c)
@@ -49,15 +49,15 @@ func (c *coordinator) lead(term plan.Term) {
 		coordinator: c,
 		term:        term,
 		ledger:      ledger.New(c.w.params.ledger, c.replica.State, 1, term, c.clock()),
-		links:       map[plan.WorkerID]*link{},
+		links:       map[model.WorkerID]*link{},
 	}
-	l.renewed = map[plan.WorkerID]plan.Time{}
+	l.renewed = map[model.WorkerID]model.Time{}
 	l.handover = inherited
 	l.slotOwners = slotOwners{}
-	l.retries = map[plan.JobID]*retryModel{}
+	l.retries = map[model.JobID]*retryModel{}
 	l.began = l.ledger.Now()
 	l.lastInherited = c.replica.State.LastJob
-	l.paidUntil = map[jobStep]plan.Time{}
+	l.paidUntil = map[jobStep]model.Time{}
 	l.dispatcher = dispatch.New(l.ledger, durable, c.log, l)
 	c.leader = l
 	c.step(ledger.Ticked{})
@@ -118,9 +118,9 @@ func (l *leader) settle() {
 	l.stepLog(nil)
 }
 
-func (l *leader) wakeAt(at plan.Time) {
+func (l *leader) wakeAt(at model.Time) {
 	l.wakes++
-	if at == plan.Never {
+	if at == model.Never {
 		return
 	}
 	wakes := l.wakes
@@ -188,7 +188,7 @@ func (l *leader) doInStore(o ledger.Order) {
 			}
 		})
 	case ledger.DropStage:
-		s.drop(stageName(plan.Range{Job: o.Job, Stage: o.Stage}))
+		s.drop(stageName(model.Range{Job: o.Job, Stage: o.Stage}))
 	case ledger.DropObjects:
 		for _, name := range o.Objects {
 			delete(s.outputs, name)
@@ -206,15 +206,15 @@ func (l *leader) doInStore(o ledger.Order) {
 	l.w.checker.checkStored()
 }
 
-func jobName(id plan.JobID) string { return output.JobPrefix(uint64(id)) }
+func jobName(id model.JobID) string { return output.JobPrefix(uint64(id)) }
 
-func stageName(r plan.Range) string { return output.StagePrefix(uint64(r.Job), r.Stage) }
+func stageName(r model.Range) string { return output.StagePrefix(uint64(r.Job), r.Stage) }
 
 // work is a lease with its job's context. Its fence and range are stored as values, so that they can be compared.
 type work struct {
 	*workpb.Lease
-	Fence   plan.Fence
-	Range   plan.Range
+	Fence   model.Fence
+	Range   model.Range
 	def     *jobDef
 	plan    *workpb.Plan
 	widened bool
@@ -222,15 +222,15 @@ type work struct {
 
 // grant sends a lease.
 func (l *leader) grant(g ledger.Grant) {
-	r := plan.RangeOf(g.Lease.Range)
+	r := model.RangeOf(g.Lease.Range)
 	j := l.ledger.State().Job(r.Job)
-	m := work{g.Lease, plan.FenceOf(g.Lease.Fence), r, l.w.defOf(j.Spec), l.w.unlisted(j.Plan), j.RestartedBy != nil}
+	m := work{g.Lease, model.FenceOf(g.Lease.Fence), r, l.w.defOf(j.Spec), l.w.unlisted(j.Plan), j.RestartedBy != nil}
 	l.send(g.Worker, g.Session, session.Response{
 		Grants: []session.Lease{{Fence: fence(m.Fence), Slots: int(m.Slots), SlotSharer: m.SlotSharer, Work: m}},
 	})
 }
 
-func fence(f plan.Fence) session.Fence {
+func fence(f model.Fence) session.Fence {
 	return session.Fence{Log: uint64(f.Log), Term: uint64(f.Term), Lease: f.Lease}
 }
 

@@ -4,7 +4,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/worker/session"
 )
 
@@ -79,7 +79,7 @@ func (l *link) send(do func()) {
 }
 
 // send sends a response to a worker, if session n is still that worker's current session.
-func (l *leader) send(id plan.WorkerID, n plan.SessionID, r session.Response) {
+func (l *leader) send(id model.WorkerID, n model.SessionID, r session.Response) {
 	if to := l.links[id]; to != nil && to.session == session.Number(n) {
 		to.deliver(session.Received{Session: to.session, Response: r})
 	}
@@ -106,7 +106,7 @@ func (l *link) cut() {
 		c.run(l.leaderLife, func() {
 			if c.coordinator.leader == c && c.links[k.id] == l {
 				delete(c.links, k.id)
-				c.step(ledger.SessionLost{Worker: k.id, Session: plan.SessionID(l.session)})
+				c.step(ledger.SessionLost{Worker: k.id, Session: model.SessionID(l.session)})
 				c.probe(l)
 			}
 		})
@@ -127,7 +127,7 @@ func (l *link) notice() time.Duration {
 func (l *leader) probe(to *link) {
 	l.later(l.w.between(0, time.Second), func() {
 		if k := to.worker; !k.alive && k.supervisor == 0 {
-			l.step(ledger.WorkerPortClosed{Worker: k.id, Session: plan.SessionID(to.session)})
+			l.step(ledger.WorkerPortClosed{Worker: k.id, Session: model.SessionID(to.session)})
 		}
 	})
 }

@@ -12,7 +12,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/coordinator/wire"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -26,7 +26,7 @@ type worker struct {
 	hostFaults
 	ownHost      string // overrides the default name of its host
 	dormant      bool   // its pool has not started it
-	id           plan.WorkerID
+	id           model.WorkerID
 	index        int
 	slots        int
 	gpus         int
@@ -46,9 +46,9 @@ type worker struct {
 	incarnation  uint64
 	machine      *session.Machine
 	link         *link
-	attempts     []*attempt           // the running attempts
-	returnedFrom map[plan.Fence]int64 // the position from which each lease has given up its range
-	wakes        int                  // the number of timers set so far; only the latest timer fires
+	attempts     []*attempt            // the running attempts
+	returnedFrom map[model.Fence]int64 // the position from which each lease has given up its range
+	wakes        int                   // the number of timers set so far; only the latest timer fires
 }
 
 // attempt is a running lease.
@@ -94,9 +94,9 @@ func (k *worker) start() {
 	})
 	k.link = nil
 	k.attempts = nil
-	k.returnedFrom = map[plan.Fence]int64{}
+	k.returnedFrom = map[model.Fence]int64{}
 	k.files = map[string]bool{}
-	k.migrated = map[plan.JobID]bool{}
+	k.migrated = map[model.JobID]bool{}
 	k.gossip(pb.GossipState_GOSSIP_STATE_ALIVE)
 	k.step(session.Ticked{})
 }
@@ -208,7 +208,7 @@ func (k *worker) do(e session.Effect) {
 }
 
 func (k *worker) sendHeartbeat(e session.SendHeartbeat) {
-	b := ledger.Heartbeat{Worker: k.id, Session: plan.SessionID(e.Session), Sequence: e.Sequence, DiskFull: k.diskFull.contains(k.w.now)}
+	b := ledger.Heartbeat{Worker: k.id, Session: model.SessionID(e.Session), Sequence: e.Sequence, DiskFull: k.diskFull.contains(k.w.now)}
 	for _, a := range k.attempts {
 		if e.Progress {
 			b.Progress = append(b.Progress, &workpb.Progress{
@@ -230,7 +230,7 @@ func (k *worker) sendHeartbeat(e session.SendHeartbeat) {
 func (l *link) receive(m session.Message) {
 	k := l.worker
 	c := l.leader.coordinator
-	n := plan.SessionID(l.session)
+	n := model.SessionID(l.session)
 	if m.Attach != nil {
 		l.leader.arriving = l
 		hello := ledger.WorkerAttached{Hello: workers.Hello{
@@ -275,7 +275,7 @@ func outcomeOf(o session.Outcome) *workpb.Outcome {
 	if r, is := o.Result.(*workpb.Outcome); is {
 		return proto.CloneOf(r)
 	}
-	return &workpb.Outcome{Fence: x.Lease.Fence, Kind: x.Kind, Range: x.Lease.Range, Class: plan.ClassReturned}
+	return &workpb.Outcome{Fence: x.Lease.Fence, Kind: x.Kind, Range: x.Lease.Range, Class: model.ClassReturned}
 }
 
 func (k *worker) launch(a *attempt) {
@@ -285,7 +285,7 @@ func (k *worker) launch(a *attempt) {
 	k.w.checker.checkStart(k, a)
 	a.began = k.w.now
 	k.askPermits(a)
-	if a.Kind == plan.KindProcess && a.plan.Stages[0].Cut.GetSerial() && !a.def.endless {
+	if a.Kind == model.KindProcess && a.plan.Stages[0].Cut.GetSerial() && !a.def.endless {
 		k.drive(a)
 	}
 	k.later(lasts, func() {
@@ -298,7 +298,7 @@ func (k *worker) launch(a *attempt) {
 			k.crash()
 		default:
 			o := k.compute(a)
-			if plan.Succeeded(o.Class) {
+			if model.Succeeded(o.Class) {
 				o.Stop = a.stop
 				o.UnreachablePartner = a.unreachablePartner
 				k.returnedFrom[a.Fence] = a.returnsFrom
@@ -312,9 +312,9 @@ func (k *worker) launch(a *attempt) {
 
 // kill ends an attempt after a delay, unless it finishes first.
 func (k *worker) kill(e session.Kill) {
-	class := plan.ClassCancelled
+	class := model.ClassCancelled
 	if e.Leaving {
-		class = plan.ClassReturned
+		class = model.ClassReturned
 	}
 	for _, a := range k.attempts {
 		if fence(a.Fence) == e.Fence {
@@ -339,13 +339,13 @@ func (k *worker) finish(a *attempt, o *workpb.Outcome) {
 	a.run.read = a.read(k.w.now)
 	a.run.ended = k.w.now
 	// Set the class only if it is still unknown. The leader may have timed the attempt out already.
-	if a.run.class == plan.ClassExpired {
+	if a.run.class == model.ClassExpired {
 		a.run.class = o.Class
 		a.run.missedShuffleServer = o.UnreachableShuffleServers != nil
 	}
 	// A failure counts against the attempt's whole range, even if the attempt would have stopped early.
 	if failing(o.Class) && o.Stop == nil {
-		a.run.To = plan.Position(plan.Kept(o.Range, o.ReturnedFrom).To)
+		a.run.To = model.Position(model.Kept(o.Range, o.ReturnedFrom).To)
 	}
 	if o.Stop != nil {
 		k.returnedFrom[a.Fence] = max(o.Stop.At, o.Stop.FailedTo)

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
@@ -58,7 +58,7 @@ func (s retryCase) finish(d *jobDef) (r jobReport) {
 	r.succeeded = int(job.Stages[1].Sum.GetRecordsOut())
 	r.took = s.checker.jobs[job.ID].took
 	for _, x := range s.checker.runs[job.ID] {
-		if x.kind == plan.KindProcess {
+		if x.kind == model.KindProcess {
 			r.runs = append(r.runs, x)
 		}
 	}
@@ -66,7 +66,7 @@ func (s retryCase) finish(d *jobDef) (r jobReport) {
 }
 
 // starts counts the starts of the items from one position up to another.
-func (r jobReport) starts(from, to plan.Position) (n int) {
+func (r jobReport) starts(from, to model.Position) (n int) {
 	for _, x := range r.runs {
 		n += int(max(min(x.To, to)-max(x.From, from), 0))
 	}

@@ -10,7 +10,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
@@ -31,7 +31,7 @@ const (
 type largeFleet struct {
 	t       *testing.T
 	ledger  *ledger.Ledger
-	now     plan.Time
+	now     model.Time
 	dice    uint64
 	granted []ledger.Grant
 	done    int
@@ -66,8 +66,8 @@ func (c *largeFleet) report(p *workpb.Plan) {
 	g := c.granted[i]
 	last := len(c.granted) - 1
 	c.granted[i], c.granted = c.granted[last], c.granted[:last]
-	o := &workpb.Outcome{Fence: g.Lease.Fence, Kind: g.Lease.Kind, Range: g.Lease.Range, Class: plan.ClassDone, Elapsed: durationpb.New(time.Second)}
-	if g.Lease.Kind == plan.KindPlan {
+	o := &workpb.Outcome{Fence: g.Lease.Fence, Kind: g.Lease.Kind, Range: g.Lease.Range, Class: model.ClassDone, Elapsed: durationpb.New(time.Second)}
+	if g.Lease.Kind == model.KindPlan {
 		o.Plan = p
 	} else {
 		o.Output = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Bytes: 10, Records: 1, Count: 1, Data: make([]byte, 20)}
@@ -93,7 +93,7 @@ func TestScale(t *testing.T) {
 	config.Fleet.Lease, config.Fleet.Gone, config.StandStill = time.Hour, time.Hour, 0
 	c := &largeFleet{t: t, now: 1, ledger: ledger.New(config, state.New(), 1, 1, 1)}
 	for i := range fleetSize {
-		id := plan.WorkerID(fmt.Sprintf("w%05d", i))
+		id := model.WorkerID(fmt.Sprintf("w%05d", i))
 		c.step(ledger.WorkerAttached{Hello: workers.Hello{Worker: id, Session: 1, Incarnation: 1, Slots: workerSlots}})
 		c.step(ledger.CreditGranted{Worker: id, Session: 1, Leases: workerSlots})
 	}

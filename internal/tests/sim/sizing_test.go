@@ -12,7 +12,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/coordinator/wire"
@@ -95,8 +95,8 @@ type sizingRun struct {
 	sizingJob
 	world        *world
 	ledger       *ledger.Ledger
-	running      map[plan.Fence]*workpb.Outcome
-	wake         plan.Time
+	running      map[model.Fence]*workpb.Outcome
+	wake         model.Time
 	isDone       bool
 	batchSeconds []float64 // in the order in which the batches started
 }
@@ -110,11 +110,11 @@ func (j sizingJob) run(maxSeconds float64) *sizingRun {
 	config.Sizes.FirstRecords = 80_000 // like Sizes.First of text
 	r := &sizingRun{
 		sizingJob: j, world: emptyWorld(j.seed), ledger: ledger.New(config, state.New(), 1, 1, 1),
-		running: map[plan.Fence]*workpb.Outcome{},
+		running: map[model.Fence]*workpb.Outcome{},
 	}
 
 	for i := range min(j.slots, 2) {
-		hello := workers.Hello{Worker: plan.WorkerID(fmt.Sprint(i)), Session: 1, Incarnation: 1, Slots: max(j.slots/2, 1), Processors: []string{function}}
+		hello := workers.Hello{Worker: model.WorkerID(fmt.Sprint(i)), Session: 1, Incarnation: 1, Slots: max(j.slots/2, 1), Processors: []string{function}}
 		r.step(ledger.WorkerAttached{Hello: hello})
 		r.step(ledger.CreditGranted{Worker: hello.Worker, Session: 1, Leases: hello.Slots})
 	}
@@ -133,14 +133,14 @@ func (r *sizingRun) seconds() float64 {
 }
 
 func (r *sizingRun) step(event ledger.Event) {
-	now := plan.Time(r.world.now + 1)
+	now := model.Time(r.world.now + 1)
 	decision := r.ledger.Step(now, 1, event)
 	for _, order := range slices.Concat(decision.Orders, decision.Deferred) {
 		switch order := order.(type) {
 		case ledger.Grant:
 			r.start(order)
 		case ledger.Revoke:
-			r.finishAfter(0, order.Worker, order.Fence, plan.ClassCancelled)
+			r.finishAfter(0, order.Worker, order.Fence, model.ClassCancelled)
 		case ledger.JobEnded:
 			r.isDone = r.ledger.State().Job(1).Phase == state.PhaseDone
 		}
@@ -161,15 +161,15 @@ func (r *sizingRun) start(grant ledger.Grant) {
 	lease := grant.Lease
 	outcome := &workpb.Outcome{Fence: lease.Fence, Kind: lease.Kind, Range: lease.Range}
 	switch {
-	case lease.Kind == plan.KindPlan:
+	case lease.Kind == model.KindPlan:
 		outcome.Plan = r.plan()
 	case r.drawRecord != nil:
 		r.processEachRecord(lease, outcome)
 	default:
 		r.process(grant, outcome)
 	}
-	r.running[plan.FenceOf(lease.Fence)] = outcome
-	r.finishAfter(outcome.Elapsed.AsDuration(), grant.Worker, plan.FenceOf(lease.Fence), plan.ClassDone)
+	r.running[model.FenceOf(lease.Fence)] = outcome
+	r.finishAfter(outcome.Elapsed.AsDuration(), grant.Worker, model.FenceOf(lease.Fence), model.ClassDone)
 }
 
 // process fills in how long a batch takes, and where it hands its remaining records back.
@@ -216,7 +216,7 @@ func (r *sizingRun) report(outcome *workpb.Outcome, records int64, seconds, call
 	outcome.Elapsed = durationpb.New(time.Duration((seconds + r.rateWait) * 1e9))
 }
 
-func (r *sizingRun) finishAfter(delay time.Duration, worker plan.WorkerID, fence plan.Fence, class plan.Class) {
+func (r *sizingRun) finishAfter(delay time.Duration, worker model.WorkerID, fence model.Fence, class model.Class) {
 	r.world.after(delay, func() {
 		outcome := r.running[fence]
 		if outcome == nil {

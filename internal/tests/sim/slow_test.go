@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/tests/longtest"
@@ -63,7 +63,7 @@ func runWithSlowWorker(seed uint64, workers int) (took time.Duration, repeated f
 	var read int64
 	for _, list := range w.checker.runs {
 		for _, r := range list {
-			if r.kind == plan.KindProcess && r.Stage == 1 {
+			if r.kind == model.KindProcess && r.Stage == 1 {
 				read += r.read
 			}
 		}

@@ -1,7 +1,7 @@
 package sim
 
 import (
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
 
@@ -10,14 +10,14 @@ import (
 // attempts as lost.
 func (b *checker) crashed(k *worker) {
 	for _, a := range k.attempts {
-		if b.w.params.faultless && a.run.class == plan.ClassExpired {
-			a.run.class = plan.ClassCrashed
+		if b.w.params.faultless && a.run.class == model.ClassExpired {
+			a.run.class = model.ClassCrashed
 		}
 	}
 }
 
 // checkCrash checks that a worker's crash is blamed only on a job that can crash workers.
-func (b *checker) checkCrash(id plan.JobID, f *facts.RangeCrashed) {
+func (b *checker) checkCrash(id model.JobID, f *facts.RangeCrashed) {
 	if !f.Alone {
 		return
 	}

@@ -5,7 +5,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/log/consensus"
 	"github.com/millrace/millrace/worker/session"
 )
@@ -120,7 +120,7 @@ func (w *world) endFaults() {
 	w.operate(ledger.WorkersCordoned{Workers: w.names()})
 }
 
-func (w *world) names() (list []plan.WorkerID) {
+func (w *world) names() (list []model.WorkerID) {
 	for _, k := range w.workers {
 		list = append(list, k.id)
 	}
@@ -146,10 +146,10 @@ func (w *world) drainWorker(k *worker) {
 	within := w.between(0, 10*time.Second)
 	if w.chance(0.5) {
 		if within > 7*time.Second {
-			within = plan.Forever
+			within = model.Forever
 		}
 		if c := w.leader(); c != nil {
-			c.step(ledger.WorkersDrained{Workers: []plan.WorkerID{k.id}, Within: within})
+			c.step(ledger.WorkersDrained{Workers: []model.WorkerID{k.id}, Within: within})
 		}
 	} else if k.alive && !k.frozen {
 		k.step(session.DrainAsked{Within: within})
@@ -202,7 +202,7 @@ func (w *world) spreadFalseGossip() {
 func (w *world) cordon() {
 	on := w.chance(0.5)
 	k := one(w, w.separateWorkers())
-	w.operate(ledger.WorkersCordoned{Workers: []plan.WorkerID{k.id}, Cordoned: on})
+	w.operate(ledger.WorkersCordoned{Workers: []model.WorkerID{k.id}, Cordoned: on})
 }
 
 // operate repeats an operator's request until it is answered.
@@ -224,7 +224,7 @@ func (w *world) writer() *coordinator {
 func (w *world) announceLeader(e *consensus.Entry) {
 	for _, c := range w.coordinators {
 		c.later(w.between(0, 2*time.Second), func() {
-			if c.leader != nil && c.leader.term < plan.Term(e.Term) {
+			if c.leader != nil && c.leader.term < model.Term(e.Term) {
 				// Make the old leader write to the log. The write fails, which deposes it.
 				c.whenDurable(func() {})
 			}

@@ -7,7 +7,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
 
@@ -109,7 +109,7 @@ func (w *world) addStreamHost() {
 	d.records = 5000
 	d.plan.Fragments[0].Extent = int64(d.records)
 	d.cost = func(a *attempt) (int64, time.Duration) {
-		if a.Kind == plan.KindProcess {
+		if a.Kind == model.KindProcess {
 			return 1, 20 * time.Second
 		}
 		return 1, time.Millisecond

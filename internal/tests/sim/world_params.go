@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 )
 
 // params holds a world's sizes, times and fault rates.
@@ -212,7 +212,7 @@ func (w *world) populate(coordinators, workers, jobs int) {
 // drawWorker returns a random worker. Worker 0 can run every job.
 func (w *world) drawWorker(i int) *worker {
 	k := &worker{process: process{w: w, name: fmt.Sprint("w", i+1)}, index: i, slots: w.pick(1, 4), speed: 0.3 + w.Float64(), drift: 0.01 * (2*w.Float64() - 1)}
-	k.id = plan.WorkerID(k.name)
+	k.id = model.WorkerID(k.name)
 	k.gpus = mostGPUs - i%(mostGPUs+1)
 	if i == 0 && w.chance(0.2) {
 		k.slots += 16

@@ -5,9 +5,9 @@ import (
 	"slices"
 
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/state"
-	"github.com/millrace/millrace/coordinator/ledger/why"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -96,13 +96,13 @@ func (k *worker) mayRun(s *workpb.StagePlan) bool {
 
 // checkSetup checks that a grant goes to the right machine, and that queries don't outnumber the cores.
 func (b *checker) checkSetup(l *leader, g ledger.Grant) {
-	r := plan.RangeOf(g.Lease.Range)
+	r := model.RangeOf(g.Lease.Range)
 	s := l.ledger.State().Job(r.Job).StagePlan(r.Stage)
 	if slices.ContainsFunc(b.w.workers, func(k *worker) bool { return k.id == g.Worker && !k.mayRun(s) }) {
 		b.fail("%v is leased to %s, but hosts run all batches, and only the in-process worker plans and commits", r, g.Worker)
 	}
 	cores := b.w.params.ledger.Cores
-	if cores == 0 || s == nil || plan.RunsUsersCode(s) {
+	if cores == 0 || s == nil || model.RunsUsersCode(s) {
 		return
 	}
 	if leases := l.leasesOfStage(r); leases > cores {
@@ -112,7 +112,7 @@ func (b *checker) checkSetup(l *leader, g ledger.Grant) {
 
 // checkCounted checks the worker counts in the reasons why a job waits. They must include exactly the workers that
 // may run the job in this setup. It skips a job whose open stages may need different workers.
-func (b *checker) checkCounted(j *state.Job, reasons []why.Reason, workers []why.Worker) {
+func (b *checker) checkCounted(j *state.Job, reasons []placement.Reason, workers []placement.Worker) {
 	if b.w.params.ledger.Planner == "" {
 		return
 	}
@@ -127,14 +127,14 @@ func (b *checker) checkCounted(j *state.Job, reasons []why.Reason, workers []why
 		}
 	}
 	for _, r := range reasons {
-		if counts := r.Kind == why.NoHosts || r.Kind >= why.LacksLabel; counts && r.M != allowed {
+		if counts := r.Kind == placement.NoHosts || r.Kind >= placement.LacksLabel; counts && r.M != allowed {
 			b.fail("job %d may use %d workers, but waits because: %v", j.ID, allowed, r)
 		}
 	}
 }
 
 // leasesOfStage counts the leases of a range's stage.
-func (l *leader) leasesOfStage(r plan.Range) (leases int) {
+func (l *leader) leasesOfStage(r model.Range) (leases int) {
 	for _, x := range l.ledger.Leases(r.Job, math.MaxInt, 0) {
 		if x.Range.Stage == r.Stage {
 			leases++

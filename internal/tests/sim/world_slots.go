@@ -10,7 +10,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/contract/jobspec"
@@ -35,7 +35,7 @@ type slotWorld struct {
 	ledger  *ledger.Ledger
 	fleet   []*slotWorker
 	jobs    []*slotJob // in the order of their IDs
-	timerAt plan.Time
+	timerAt model.Time
 }
 
 type slotWorker struct {
@@ -46,7 +46,7 @@ type slotWorker struct {
 
 // slotJob is a job that makes one call for each item.
 type slotJob struct {
-	id         plan.JobID
+	id         model.JobID
 	user       string
 	cpus, gpus int
 	itemTime   time.Duration // each call takes between half of this and all of it
@@ -73,7 +73,7 @@ func (w *world) simulateSlots() {
 	s := &slotWorld{world: w, ledger: ledger.New(w.params.ledger, state.New(), 1, 1, 0)}
 	gpus := 0
 	for i := range w.pick(1, 4) {
-		id := plan.WorkerID(fmt.Sprint("w", i+1))
+		id := model.WorkerID(fmt.Sprint("w", i+1))
 		k := &slotWorker{Hello: workers.Hello{Worker: id, Session: 1, Slots: w.pick(2, 6), GPUs: w.maybeNumber(0.3, 1, 2)}}
 		k.hadLongItem = map[*slotJob]bool{}
 		gpus = max(gpus, k.GPUs)
@@ -109,7 +109,7 @@ func (s *slotWorld) drawSlotJob(maxGPUs int) *slotJob {
 
 func (s *slotWorld) submit(j *slotJob) {
 	s.jobs = append(s.jobs, j)
-	j.id = plan.JobID(len(s.jobs))
+	j.id = model.JobID(len(s.jobs))
 	s.trace("job %+v", *j)
 	rate, _ := jobspec.ParseValue[*pb.Rate](j.rate) // the rate is valid
 	settings := &facts.Settings{User: j.user, Speculate: new(false), StepLimits: []*pb.StepLimits{{Rate: rate}}}
@@ -124,12 +124,12 @@ func (s *slotWorld) sendHeartbeats(k *slotWorker) {
 // step passes an event to the ledger, and then carries out and checks the orders.
 func (s *slotWorld) step(e ledger.Event) {
 	s.trace("< %s", printable{e})
-	d := s.ledger.Step(plan.Time(s.now), s.Uint64(), e)
+	d := s.ledger.Step(model.Time(s.now), s.Uint64(), e)
 	if s.decisions != nil {
 		s.decisions.encode(reflect.ValueOf(d))
 	}
 
-	victims := map[plan.WorkerID][]*slotItem{}
+	victims := map[model.WorkerID][]*slotItem{}
 	for _, o := range d.Orders {
 		s.trace("> %s", printable{o})
 		switch o := o.(type) {
@@ -153,7 +153,7 @@ func (s *slotWorld) step(e ledger.Event) {
 		s.checkSlotsOf(j)
 	}
 
-	if d.Wake != s.timerAt && d.Wake != plan.Never {
+	if d.Wake != s.timerAt && d.Wake != model.Never {
 		s.timerAt = d.Wake
 		s.after(moment(d.Wake)-s.now, func() {
 			if s.timerAt == d.Wake {
@@ -163,7 +163,7 @@ func (s *slotWorld) step(e ledger.Event) {
 	}
 }
 
-func (s *slotWorld) workerNamed(id plan.WorkerID) *slotWorker {
+func (s *slotWorld) workerNamed(id model.WorkerID) *slotWorker {
 	return s.fleet[slices.IndexFunc(s.fleet, func(k *slotWorker) bool { return k.Worker == id })]
 }
 
@@ -174,7 +174,7 @@ func (s *slotWorld) start(k *slotWorker, item *slotItem) {
 	s.note("run", uint64(item.job.id), item.Fence.Lease)
 	k.items = append(k.items, item)
 	item.job.leases++
-	if item.Kind == plan.KindPlan {
+	if item.Kind == model.KindPlan {
 		s.after(time.Millisecond, func() { s.finish(k, item) })
 		return
 	}
@@ -221,7 +221,7 @@ func (s *slotWorld) finish(k *slotWorker, item *slotItem) {
 		return
 	}
 	s.release(k, item)
-	o := &workpb.Outcome{Fence: item.Fence, Kind: item.Kind, Range: item.Range, Class: plan.ClassDone}
+	o := &workpb.Outcome{Fence: item.Fence, Kind: item.Kind, Range: item.Range, Class: model.ClassDone}
 	o.Elapsed = durationpb.New(s.now - item.began)
 	if j := item.job; !j.isPlanned {
 		j.isPlanned = true
@@ -238,9 +238,9 @@ func (s *slotWorld) finish(k *slotWorker, item *slotItem) {
 	s.step(ledger.OutcomesReported{Worker: k.Worker, Session: 1, Outcomes: []*workpb.Outcome{o}})
 }
 
-func (s *slotWorld) revoke(k *slotWorker, f plan.Fence) *slotItem {
+func (s *slotWorld) revoke(k *slotWorker, f model.Fence) *slotItem {
 	s.note("preempt", f.Lease)
-	item := k.items[slices.IndexFunc(k.items, func(item *slotItem) bool { return plan.FenceOf(item.Fence) == f })]
+	item := k.items[slices.IndexFunc(k.items, func(item *slotItem) bool { return model.FenceOf(item.Fence) == f })]
 	item.job.unleased++
 	s.release(k, item)
 	return item

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/worker/session"
 )
@@ -28,7 +28,7 @@ func (k *worker) drawUntil() session.Time {
 // duration of batches. A worker that has only just started is exempt.
 func (b *checker) checkTimeLeft(l *leader, g ledger.Grant) {
 	w, _ := l.ledger.Worker(g.Worker, 0)
-	r := plan.RangeOf(g.Lease.Range)
+	r := model.RangeOf(g.Lease.Range)
 	left := w.Until.Sub(l.ledger.Now())
 	fresh := w.Life > 0 && left >= w.Life/10*9
 	stream := l.ledger.State().Job(r.Job).StagePlan(r.Stage).GetCut().GetSerial()
@@ -36,7 +36,7 @@ func (b *checker) checkTimeLeft(l *leader, g ledger.Grant) {
 		return
 	}
 	for _, x := range l.ledger.Leases(r.Job, math.MaxInt, 0) {
-		if x.Fence == plan.FenceOf(g.Lease.Fence) && x.Kind == plan.KindProcess && x.Usual > left {
+		if x.Fence == model.FenceOf(g.Lease.Fence) && x.Kind == model.KindProcess && x.Usual > left {
 			b.fail("%s has %v left, and gets a batch of %v", g.Worker, left, x.Usual)
 		}
 	}

@@ -17,7 +17,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 )
 
 const (
@@ -58,7 +58,7 @@ const (
 
 // Place identifies a worker and its host. Host is empty if the worker names none, and such a worker is never excluded.
 type Place struct {
-	Worker plan.WorkerID
+	Worker model.WorkerID
 	Host   string
 }
 
@@ -67,19 +67,19 @@ type Place struct {
 type Stage struct {
 	lease    time.Duration
 	isStream bool
-	streaks  map[string]*streak    // by host; present only if the host's latest attempt failed
-	workedAt map[string]plan.Time  // when a lease of the stage last ended on each host
-	missing  map[plan.WorkerID]int // how many batches' input each worker has lacked since its last success
+	streaks  map[string]*streak     // by host; present only if the host's latest attempt failed
+	workedAt map[string]model.Time  // when a lease of the stage last ended on each host
+	missing  map[model.WorkerID]int // how many batches' input each worker has lacked since its last success
 	// firstHost is the host of the stage's first failure. A pool may start a second host until poolDeadline.
 	firstHost    string
-	poolDeadline plan.Time
+	poolDeadline model.Time
 }
 
 // New returns the record of a stage without failures. The argument lease is the cluster's lease period.
 func New(lease time.Duration, isStream bool) *Stage {
 	return &Stage{
 		lease: lease, isStream: isStream,
-		streaks: map[string]*streak{}, workedAt: map[string]plan.Time{}, missing: map[plan.WorkerID]int{},
+		streaks: map[string]*streak{}, workedAt: map[string]model.Time{}, missing: map[model.WorkerID]int{},
 	}
 }
 
@@ -88,14 +88,14 @@ type streak struct {
 	attempts int // all failed attempts
 	failures int // those that no other host has reproduced
 	cooldown time.Duration
-	probeAt  plan.Time // when the cooldown ends
+	probeAt  model.Time // when the cooldown ends
 }
 
 // Failure records where and when a batch has failed. The parts of a split batch share it, and nil means that the batch
 // has not failed.
 type Failure struct {
 	place         Place // of the latest failure
-	first, latest plan.Time
+	first, latest model.Time
 	counted       *streak  // the streak that includes this failure; nil once another host has reproduced it
 	hosts         []string // all hosts on which the batch has failed, sorted
 }
@@ -117,7 +117,7 @@ func (f *Failure) OnlyAt() (at Place, isOnly bool) {
 }
 
 // Failed records a failed attempt. It takes the batch's earlier Failure, which may be nil, and returns the new one.
-func (s *Stage) Failed(now plan.Time, at Place, f *Failure) *Failure {
+func (s *Stage) Failed(now model.Time, at Place, f *Failure) *Failure {
 	if at.Host == "" {
 		return &Failure{place: at, first: now, latest: now}
 	}
@@ -160,11 +160,11 @@ func (s *Stage) Succeeded(at Place) (wasFailing bool) {
 }
 
 // Missed records that a worker has lacked a batch's input.
-func (s *Stage) Missed(worker plan.WorkerID) { s.missing[worker]++ }
+func (s *Stage) Missed(worker model.WorkerID) { s.missing[worker]++ }
 
 // Leased records a new lease on a host. If the host was due for a probe, its next cooldown begins. A lease on a second
 // host ends the wait for a pool, so that a job that fails everywhere does not start one machine after another.
-func (s *Stage) Leased(now plan.Time, host string) {
+func (s *Stage) Leased(now model.Time, host string) {
 	if host != s.firstHost {
 		s.poolDeadline = 0
 	}
@@ -175,7 +175,7 @@ func (s *Stage) Leased(now plan.Time, host string) {
 }
 
 // Worked records that a running lease has ended on a host, with any result.
-func (s *Stage) Worked(now plan.Time, host string) { s.workedAt[host] = now }
+func (s *Stage) Worked(now model.Time, host string) { s.workedAt[host] = now }
 
 // Excludes reports whether a host is excluded from the stage.
 func (s *Stage) Excludes(host string) bool {
@@ -184,7 +184,7 @@ func (s *Stage) Excludes(host string) bool {
 }
 
 // Rank returns the reasons for a batch to avoid a worker.
-func (s *Stage) Rank(now plan.Time, at Place, f *Failure) (rank Rank) {
+func (s *Stage) Rank(now model.Time, at Place, f *Failure) (rank Rank) {
 	if s.missing[at.Worker] >= excludeAfter {
 		rank |= MissingFiles
 	}
@@ -213,7 +213,7 @@ func (s *Stage) Rank(now plan.Time, at Place, f *Failure) (rank Rank) {
 // AwaitsBusyHost reports whether a batch waits for a better host that has no room for it. The argument isWorking
 // specifies whether that host is running a lease, usually of this stage, whose slot is worth any wait. The
 // batch's own waiting time starts at its first failure, so that retries and bisection do not multiply it.
-func (s *Stage) AwaitsBusyHost(now plan.Time, host string, isWorking bool, f *Failure) bool {
+func (s *Stage) AwaitsBusyHost(now model.Time, host string, isWorking bool, f *Failure) bool {
 	if s.isStream {
 		return s.streamWaits(now, f)
 	}
@@ -224,7 +224,7 @@ func (s *Stage) AwaitsBusyHost(now plan.Time, host string, isWorking bool, f *Fa
 }
 
 // AwaitsPool reports whether a batch may wait for a pool to start another host.
-func (s *Stage) AwaitsPool(now plan.Time, f *Failure) bool {
+func (s *Stage) AwaitsPool(now model.Time, f *Failure) bool {
 	if s.isStream && !s.streamWaits(now, f) {
 		return false
 	}
@@ -233,6 +233,6 @@ func (s *Stage) AwaitsPool(now plan.Time, f *Failure) bool {
 }
 
 // streamWaits limits the wait of a stream's batch to one lease period, because the whole stream waits with it.
-func (s *Stage) streamWaits(now plan.Time, f *Failure) bool {
+func (s *Stage) streamWaits(now model.Time, f *Failure) bool {
 	return f != nil && now < f.latest.Add(s.lease)
 }

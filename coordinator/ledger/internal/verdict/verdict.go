@@ -10,13 +10,13 @@
 //   - A job never fails because of a batch that its LIMIT may not need.
 package verdict
 
-import "github.com/millrace/millrace/coordinator/ledger/plan"
+import "github.com/millrace/millrace/coordinator/ledger/model"
 
 // Case describes a failed batch, its stage and its job.
 type Case struct {
 	// LastError is the class of the error that the batch reports. It is an earlier attempt's error if the latest attempt
 	// found a full disk or only searched for a bad record.
-	LastError    plan.Class
+	LastError    model.Class
 	OfInvocation bool // that error is the failure of a program's invocation
 	SharedDisk   bool // the batch found the store's or the output's disk full
 
@@ -104,26 +104,26 @@ type Verdict struct {
 }
 
 // AfterFailure decides about a batch whose attempt has just failed with the given class.
-func (c Case) AfterFailure(class plan.Class) Verdict {
+func (c Case) AfterFailure(class model.Class) Verdict {
 	switch policy := Policies[class]; {
 	case policy.Ends:
 		return c.fail(Permanent)
 	case c.Processes && c.InputChanged:
 		return Verdict{Action: LeaveToNextRun}
-	case class == plan.ClassDiskFull && c.UsedUp:
+	case class == model.ClassDiskFull && c.UsedUp:
 		return c.fail(DiskFull)
-	case class == plan.ClassDiskFull && c.SharedDisk:
+	case class == model.ClassDiskFull && c.SharedDisk:
 		return Verdict{Action: AwaitRoom}
 	case policy.UsesAttempt && c.OverBudget:
 		return c.fail(OverBudget)
 	// An outage is not caused by a bad record, so fail the job instead of dead-lettering records.
-	case class == plan.ClassUnavailable && (c.UsedUp || c.Exhausted):
+	case class == model.ClassUnavailable && (c.UsedUp || c.Exhausted):
 		return c.fail(Spent)
 	case c.UsedUp:
 		return c.AfterLastStart()
-	case class == plan.ClassExpired:
+	case class == model.ClassExpired:
 		return c.lost()
-	case class == plan.ClassKilledMemory && c.HasHalves:
+	case class == model.ClassKilledMemory && c.HasHalves:
 		return Verdict{Action: Halve}
 	// If the user chose the batch's bounds or can see them, the batch uses up its attempts first.
 	case policy.Bisects && !c.OfInvocation && c.Divisible && (c.CutsAnywhere || c.IsPart || c.Exhausted):
@@ -138,10 +138,10 @@ func (c Case) AfterSearch() Verdict { return c.retry(true) }
 
 func (c Case) retry(usesAttempt bool) (v Verdict) {
 	switch {
-	case c.LastError == plan.ClassKilledMemory && !c.HasAllSlots:
+	case c.LastError == model.ClassKilledMemory && !c.HasAllSlots:
 		v.Action = RetryWithAllSlots
 	// The larger worker gets its attempt even if splitting the batch has used up the retries.
-	case !usesAttempt, c.LastError == plan.ClassKilledMemory && c.HasLargerWorker:
+	case !usesAttempt, c.LastError == model.ClassKilledMemory && c.HasLargerWorker:
 		v.Action = Retry
 	case c.Exhausted:
 		v = c.giveUp()
@@ -171,7 +171,7 @@ func (c Case) lost() Verdict {
 // AfterLastStart decides about a batch that is used up. If its only attempt was interrupted, the job fails only after
 // its other batches have finished. Failing at once would interrupt those batches too.
 func (c Case) AfterLastStart() Verdict {
-	switch interrupted := c.LastError == plan.ClassExpired; {
+	switch interrupted := c.LastError == model.ClassExpired; {
 	case c.LastCall:
 		return c.AfterLastCall()
 	case c.LostTooOften:

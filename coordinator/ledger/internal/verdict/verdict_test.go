@@ -7,7 +7,7 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 )
 
 func TestInvariants(t *testing.T) {
@@ -23,7 +23,7 @@ func TestInvariants(t *testing.T) {
 		class := classes[r.IntN(len(classes))]
 		c.LastError = class
 		action := c.AfterFailure(class).Action
-		isOutsideCause := class == plan.ClassDiskFull || class == plan.ClassUnavailable || class == plan.ClassExpired && !c.LastCall
+		isOutsideCause := class == model.ClassDiskFull || class == model.ClassUnavailable || class == model.ClassExpired && !c.LastCall
 		switch {
 		case c.UsedUp && slices.Contains([]Action{Retry, RetryWithAllSlots, BackOff, Halve}, action):
 			t.Fatalf("a batch that may not start again is retried: %+v", c)

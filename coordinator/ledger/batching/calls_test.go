@@ -1,0 +1,34 @@
+package batching
+
+import (
+	"testing"
+	"time"
+
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+func TestSlowInvocationsGetTheirOwnBatches(t *testing.T) {
+	const slow = 50 * time.Millisecond
+	for name, c := range map[string]struct {
+		sparesInvocations bool
+		invocation        time.Duration
+		invocations       model.Position
+		slots             int
+		isAlone           bool
+	}{
+		"slow invocations":  {true, slow, 10_000, 8, true},
+		"quick invocations": {true, time.Millisecond, 10_000, 8, false},
+		"many slots":        {true, slow, 10_000, 100, false},
+		"many invocations":  {true, slow, 2 * maxOwnInvocations, 8, false},
+		"output files":      {false, slow, 10_000, 8, false},
+	} {
+		p := &CallPace{Calls: &workpb.Calls{MayStop: true}, SparesInvocations: c.sparesInvocations}
+		p.Learn(Timing{Positions: 1, Records: 1, Running: c.invocation})
+		sizes := &Sizes{Target: time.Second, Max: 1 << 30, MaxRecords: 1 << 30, MaxFiles: 10}
+		end := p.End(OfRecords(&workpb.Cut{}, c.invocations, int64(c.invocations)), 0, c.invocations, sizes, Ask{Left: c.invocations, Slots: c.slots})
+		if (end == 1) != c.isAlone {
+			t.Errorf("%s: the batch has %d invocations", name, end)
+		}
+	}
+}

@@ -1,0 +1,215 @@
+package batching
+
+import (
+	"cmp"
+	"math"
+	"slices"
+
+	"github.com/millrace/millrace/coordinator/ledger/model"
+)
+
+// A batch takes about fixed + size / rate seconds. The fixed cost may be a sync on a slow disk, a request to a service,
+// or the groups that every batch of an aggregation emits. The measured speed includes that cost, so if batches were
+// sized by speed alone, a fixed cost above the target time would make each batch smaller than the last.
+//
+// Three steps prevent that:
+//
+//  1. CostModel estimates the fixed cost by comparing a worker's smaller batches with its larger ones.
+//  2. Ask.timedSize makes a batch take several times as long as its fixed cost.
+//  3. Ask.endOrTrial occasionally cuts a trial, which is a batch of another size, because equal batches can't show
+//     whether a fixed cost has appeared or disappeared.
+
+const (
+	// A batch should take fixedCostMultiple times its fixed cost. Toward the end of a stage, it may shrink to
+	// minFixedCostMultiple times that cost.
+	fixedCostMultiple, minFixedCostMultiple = 5, 2
+	// fitBatches is the number of recent batches to which the model is fitted. One of them is a trial.
+	fitBatches = 16
+	// clearRatio is the factor by which the sizes or the times of two batches must differ to count as different.
+	clearRatio = 2
+	// timingNoise is the assumed relative error of one batch's time.
+	timingNoise = 0.2
+	// newBatchWeight is the weight of the latest batch in the moving averages of Cost.
+	newBatchWeight = 0.5
+	// maximumDecay is the factor by which a maximum over recent batches fades with each new batch.
+	maximumDecay = 0.97
+	// unconfirmedTargets limits an estimate that slower records could also explain; see fitFixedCost.
+	unconfirmedTargets = 2
+)
+
+// Cost is what a worker's recent batches have shown about a stage. The zero value means that nothing is known.
+type Cost struct {
+	// FixedSeconds is the part of a batch's time that doesn't depend on its size.
+	FixedSeconds float64
+
+	positions, seconds float64 // moving averages over the recent batches
+	longestSeconds     float64 // the time of the longest recent batch
+	batches            int     // the number of batches that have ever been measured
+}
+
+// AmortizedSeconds returns how long a batch should take to amortize the fixed cost.
+func (c Cost) AmortizedSeconds() float64 { return fixedCostMultiple * c.FixedSeconds }
+
+// sizeFor returns the number of positions that take the given time at the recent speed. That speed includes the fixed
+// cost, so a batch that grows to this size takes at most the given time, even if FixedSeconds is wrong.
+func (c Cost) sizeFor(seconds float64) float64 {
+	if c.batches == 0 {
+		return 0
+	}
+	return seconds * c.positions / c.seconds
+}
+
+// sizeWithin is like sizeFor, for a time that must not be exceeded. Because the times of records may vary, batches grow
+// only as far as the longest recent batch could have grown.
+func (c Cost) sizeWithin(seconds float64) float64 {
+	return min(c.sizeFor(seconds), c.positions*max(seconds/c.longestSeconds, 1))
+}
+
+// CostModel estimates the Cost of a stage on one worker. Workers can't share a model: a fast and a slow worker finish
+// batches of different sizes in the same time, which would look like a fixed cost.
+type CostModel struct {
+	Cost
+	recent []batchSample // oldest first
+	// maxFixedSeconds is the most time that a recent batch has spent outside its calls. Without this bound, a few slow
+	// calls in a small batch would look like a fixed cost.
+	maxFixedSeconds float64
+}
+
+type batchSample struct {
+	from          model.Position
+	size, seconds float64
+}
+
+// Learn updates the model with a finished batch.
+func (m *CostModel) Learn(t Timing, s *Sizes) {
+	// Prefer records as the size, because a call seldom takes longer for a line that has more bytes.
+	size := cmp.Or(t.Records, int64(t.Positions), 1)
+	sample := batchSample{t.From, float64(size), max((t.Running - t.Paused).Seconds(), 1e-6)}
+
+	// If the batch contradicts an earlier one, the costs have changed since then.
+	outdated := max(len(m.recent)+1-fitBatches, 0)
+	for i, earlier := range m.recent {
+		if sample.isClearlySlowerThan(earlier) || earlier.isClearlySlowerThan(sample) {
+			outdated = i + 1
+		}
+	}
+	m.recent = append(slices.Delete(m.recent, 0, outdated), sample)
+
+	weight := newBatchWeight
+	if len(m.recent) == 1 {
+		weight = 1
+	}
+	m.positions += weight * (float64(t.Positions) - m.positions)
+	m.seconds = (1-weight)*m.seconds + weight*max(t.Running.Seconds(), 1e-6)
+	m.longestSeconds = max(m.longestSeconds*maximumDecay, t.Running.Seconds(), m.seconds)
+	m.batches++
+
+	m.maxFixedSeconds = max(m.maxFixedSeconds*maximumDecay, (t.Running - t.InCalls).Seconds())
+	m.FixedSeconds = min(m.fitFixedCost(s), m.maxFixedSeconds)
+}
+
+// isClearlySlowerThan reports whether a batch was much slower than another, both in total and for its size. No single
+// pair of a fixed cost and a rate can explain that.
+func (s batchSample) isClearlySlowerThan(other batchSample) bool {
+	return s.seconds > clearRatio*other.seconds*max(s.size/other.size, 1)
+}
+
+// fitFixedCost returns the fixed cost that the recent batches show, or the previous estimate if their sizes are similar.
+//
+// Larger batches that follow the smallest one in the input are good evidence. Those that precede it are not, because
+// records that become slower also make a smaller batch take just as long. If the model believed that, it would lengthen
+// the batches again and again on an input that is sorted by cost. The estimate from such batches is therefore capped
+// until a later batch confirms it. For example, if batches have shrunk to a third, the next may take at most
+// 3 × unconfirmedTargets times the target.
+func (m *CostModel) fitFixedCost(s *Sizes) float64 {
+	smallest := slices.MinFunc(m.recent, func(a, b batchSample) int { return cmp.Compare(a.size, b.size) })
+	var small, largeBefore, largeAfter sampleMean
+	for _, sample := range m.recent {
+		switch {
+		case sample.size < clearRatio*smallest.size:
+			small.add(sample)
+		case sample.from < smallest.from:
+			largeBefore.add(sample)
+		default:
+			largeAfter.add(sample)
+		}
+	}
+
+	fixed := m.FixedSeconds
+	switch {
+	case largeAfter.count > 0:
+		fixed = intercept(small, largeAfter, fixed)
+	case largeBefore.count > 0:
+		justified := unconfirmedTargets * s.Target.Seconds() * largeBefore.size / small.size / fixedCostMultiple
+		fixed = min(intercept(small, largeBefore, fixed), max(fixed, justified))
+	}
+	return min(fixed, small.seconds)
+}
+
+// intercept draws a line through two means, and returns its time at size 0 (A. Wald, The Fitting of Straight Lines if
+// Both Variables are Subject to Error, 1940). It returns the previous estimate if noise can explain the difference.
+func intercept(small, large sampleMean, previous float64) float64 {
+	distance := large.size - small.size
+	fixed := (small.seconds*large.size - large.seconds*small.size) / distance
+	standardError := math.Hypot(small.standardError()*large.size, large.standardError()*small.size) / distance
+	if distance <= 0 || math.Abs(fixed-previous) <= standardError {
+		return previous
+	}
+	return max(fixed, 0)
+}
+
+// sampleMean is the mean size and time of some batches.
+type sampleMean struct{ count, size, seconds float64 }
+
+func (m *sampleMean) add(s batchSample) {
+	m.count++
+	m.size += (s.size - m.size) / m.count
+	m.seconds += (s.seconds - m.seconds) / m.count
+}
+
+// standardError returns the uncertainty of the mean time, in seconds.
+func (m *sampleMean) standardError() float64 { return timingNoise * m.seconds / math.Sqrt(m.count) }
+
+// tailSize returns the size to which batches shrink toward the end of a stage, so that all slots finish together.
+func (a Ask) tailSize() float64 {
+	return math.Ceil(float64(a.Left) / float64(2*max(a.Slots, 1)))
+}
+
+// timedSize returns the size of the next batch in positions. The arguments are the sizes that the speed alone suggests
+// for the middle of a stage, and for its last batches.
+func (a Ask) timedSize(middle, last float64) float64 {
+	middle = max(middle, a.Cost.sizeFor(a.Cost.AmortizedSeconds()))
+	last = max(last, a.Cost.sizeFor(minFixedCostMultiple*a.Cost.FixedSeconds))
+	// Fill only half of the time that the fixed cost leaves, because later records may be slower.
+	if a.TimeLimit > 0 && a.Cost.batches > 0 {
+		middle = min(middle, a.Cost.sizeWithin((a.Cost.FixedSeconds+a.TimeLimit.Seconds())/2))
+	}
+	return min(middle, max(a.tailSize(), last))
+}
+
+// endOrTrial returns the end of a batch that starts at from. The function endFor turns a size into an end, and applies
+// all other limits. Most batches get the given size, but one in fitBatches is a trial. A trial is smaller if possible,
+// and larger if batches are down to a single call, row group or file.
+func (a Ask) endOrTrial(from model.Position, size float64, endFor func(size float64) model.Position) model.Position {
+	end := endFor(size)
+	maxSize := a.tailSize()
+	if a.InputGrows {
+		maxSize = math.Inf(1)
+	}
+	if isDue := a.AllowsTrial && a.Cost.batches%fitBatches == 1; !isDue || size >= maxSize {
+		return end
+	}
+
+	if canShrink := endFor(1) < end; canShrink {
+		// A stage's first batches differ in size anyway.
+		if a.Cost.batches == 1 {
+			return end
+		}
+		return endFor(size / growth)
+	}
+
+	if a.TimeLimit > 0 {
+		maxSize = min(maxSize, a.Cost.sizeWithin((1-timingNoise)*a.TimeLimit.Seconds()))
+	}
+	return endFor(min(growth*float64(end-from), maxSize))
+}

@@ -1,0 +1,71 @@
+package batching
+
+import (
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+func TestLateCuts(t *testing.T) {
+	file := func(rows int64, cuts ...int64) *workpb.Fragment {
+		return &workpb.Fragment{Unit: workpb.Unit_UNIT_ROWS, Extent: rows, SizeBytes: columnar * rows, Cuts: cuts}
+	}
+	for _, c := range []struct {
+		name       string
+		files      []*workpb.Fragment
+		leastBytes int64
+		ends       []model.Position
+	}{
+		{"near row groups", []*workpb.Fragment{file(400, 90, 210, 320)}, 0, []model.Position{90, 210, 320, 400}},
+		{"large row groups", []*workpb.Fragment{file(400, 280)}, 0, []model.Position{280, 400}},
+		{"one row group", []*workpb.Fragment{file(400)}, 0, []model.Position{100, 200, 300, 400}},
+		{"repeated work", []*workpb.Fragment{file(300), file(301), file(300), file(299)}, 1e6, []model.Position{601, 1200}},
+		{"repeated work in two rounds", []*workpb.Fragment{file(1000)}, 900, []model.Position{250, 500, 750, 1000}},
+	} {
+		p := &workpb.Plan{Fragments: c.files, Stages: []*workpb.StagePlan{{Cut: &workpb.Cut{LeastBytes: c.leastBytes}}}}
+		y := New(p, p.Stages[0])
+		var ends []model.Position
+		for at := model.Position(0); at < y.Total(); ends = append(ends, at) {
+			at = y.End(at, y.Total(), &Sizes{First: 100, Min: 100, Max: 100, MaxFiles: 10}, Ask{Left: y.Total() - at, Slots: 2})
+		}
+		if !slices.Equal(ends, c.ends) {
+			t.Errorf("%s: batches end at %v, want %v", c.name, ends, c.ends)
+		}
+	}
+}
+
+// The measured speed asks for batches of 10 rows, and each row group has 100.
+func TestOnlyTheExceptionsCutARowGroup(t *testing.T) {
+	file := func(rows int64, cuts ...int64) *workpb.Fragment {
+		return &workpb.Fragment{Unit: workpb.Unit_UNIT_ROWS, Extent: rows, SizeBytes: rows, Cuts: cuts}
+	}
+	threeGroups := []*workpb.Fragment{file(300, 100, 200)}
+	for _, c := range []struct {
+		name  string
+		files []*workpb.Fragment
+		ask   Ask
+		end   model.Position
+	}{
+		{"a group for each slot", threeGroups, Ask{Slots: 3}, 100},
+		{"files of one group", []*workpb.Fragment{file(100), file(100)}, Ask{Slots: 2}, 100},
+		{"a query that only looks costly", threeGroups, Ask{Slots: 3, Costly: true}, 100},
+		{"fewer groups than slots", threeGroups, Ask{Slots: 4}, 10},
+		{"one group, and empty files", []*workpb.Fragment{file(100), file(1), file(1)}, Ask{Slots: 2}, 10},
+		{"one group, and a tiny one", []*workpb.Fragment{file(105, 100)}, Ask{Slots: 2}, 10},
+		{"the user's code", threeGroups, Ask{Slots: 3, Costly: true, UsersCode: true}, 10},
+		{"a LIMIT, or a batch that ran out of memory", threeGroups, Ask{Slots: 3, Most: 7}, 7},
+	} {
+		y := New(&workpb.Plan{Fragments: c.files}, &workpb.StagePlan{})
+		c.ask.Left = y.Total()
+		c.ask.Speed = 10
+		if end := y.End(0, y.Total(), &Sizes{Target: time.Second, Max: 1000}, c.ask); end != c.end {
+			t.Errorf("%s: the batch ends at %d, want %d", c.name, end, c.end)
+		}
+		if start := y.Start(50); start != 100 {
+			t.Errorf("%s: after a failover, a batch starts at %d, want 100", c.name, start)
+		}
+	}
+}

@@ -1,0 +1,108 @@
+package model
+
+import (
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/contract/protocol"
+)
+
+// Add adds c to sum in place and returns sum, as append does. A nil argument or result stands for all zeros.
+func Add(sum, c *pb.Counters) *pb.Counters {
+	if c == nil {
+		return sum
+	}
+	if sum == nil {
+		sum = &pb.Counters{}
+	}
+	sum.RecordsIn += c.RecordsIn
+	sum.BytesIn += c.BytesIn
+	sum.RecordsOut += c.RecordsOut
+	sum.BytesOut += c.BytesOut
+	sum.RecordsSkipped += c.RecordsSkipped
+	sum.RecordsRepeated += c.RecordsRepeated
+	sum.FilesOut += c.FilesOut
+	AddCustom(sum, c.Custom)
+	sum.Notes = note.Gather(sum.Notes, c.Notes...)
+	if sum.RecordsIn|sum.BytesIn|sum.RecordsOut|sum.BytesOut|sum.RecordsSkipped|sum.RecordsRepeated|sum.FilesOut == 0 &&
+		len(sum.Custom)+len(sum.Notes) == 0 {
+		return nil
+	}
+	return sum
+}
+
+// Minus returns the counters a minus b. It doesn't subtract custom counters, but copies them from a. It modifies
+// neither argument.
+func Minus(a, b *pb.Counters) *pb.Counters {
+	return Add(proto.CloneOf(a), &pb.Counters{
+		RecordsIn: -b.GetRecordsIn(), BytesIn: -b.GetBytesIn(), RecordsOut: -b.GetRecordsOut(), BytesOut: -b.GetBytesOut(),
+		RecordsSkipped: -b.GetRecordsSkipped(),
+	})
+}
+
+// AddCustom adds custom counters to sum. Once sum has protocol.MaxCounters different names, it ignores new names.
+func AddCustom(sum *pb.Counters, custom map[string]int64) {
+	var added []string
+	for name, n := range custom {
+		if _, known := sum.Custom[name]; known {
+			sum.Custom[name] += n
+		} else {
+			added = append(added, name)
+		}
+	}
+	if sum.Custom == nil && len(added) > 0 {
+		sum.Custom = map[string]int64{}
+	}
+	slices.Sort(added) // sort, so that every replica keeps the same names at the limit
+	for _, name := range added {
+		protocol.AddCounter(sum.Custom, name, custom[name])
+	}
+}
+
+// SlotTime is a pb.SlotTime as a plain Go value, which is easier to add up.
+type SlotTime struct{ Useful, Retried, Bisected, Speculated, Refused, Idle, Link Duration }
+
+// SlotTimeOf converts a message to a SlotTime. It returns the zero value for nil.
+func SlotTimeOf(m *pb.SlotTime) SlotTime {
+	if m == nil {
+		return SlotTime{}
+	}
+	return SlotTime{
+		m.Useful.AsDuration(),
+		m.Retried.AsDuration(),
+		m.Bisected.AsDuration(),
+		m.Speculated.AsDuration(),
+		m.Refused.AsDuration(),
+		m.Idle.AsDuration(),
+		m.Link.AsDuration(),
+	}
+}
+
+// Proto converts t to a new protobuf message.
+func (t SlotTime) Proto() *pb.SlotTime {
+	d := durationpb.New
+	return &pb.SlotTime{
+		Useful:     d(t.Useful),
+		Retried:    d(t.Retried),
+		Bisected:   d(t.Bisected),
+		Speculated: d(t.Speculated),
+		Refused:    d(t.Refused),
+		Idle:       d(t.Idle),
+		Link:       Limit(t.Link),
+	}
+}
+
+// Add adds o to t.
+func (t *SlotTime) Add(o SlotTime) {
+	t.Useful += o.Useful
+	t.Retried += o.Retried
+	t.Bisected += o.Bisected
+	t.Speculated += o.Speculated
+	t.Refused += o.Refused
+	t.Idle += o.Idle
+	t.Link += o.Link
+}

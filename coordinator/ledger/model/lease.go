@@ -1,0 +1,105 @@
+package model
+
+import (
+	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// Kind is the kind of work that a lease is for, such as planning, processing or merging.
+type Kind = pb.LeaseKind
+
+// Short names for the kinds of leases. Most of the ledger's rules use them.
+const (
+	KindUnspecified = pb.LeaseKind_LEASE_KIND_UNSPECIFIED
+	KindPlan        = pb.LeaseKind_LEASE_KIND_PLAN
+	KindProcess     = pb.LeaseKind_LEASE_KIND_PROCESS
+	KindMerge       = pb.LeaseKind_LEASE_KIND_MERGE
+	KindBisect      = pb.LeaseKind_LEASE_KIND_BISECT
+	KindDeadLetter  = pb.LeaseKind_LEASE_KIND_DEAD_LETTER
+	KindExecute     = pb.LeaseKind_LEASE_KIND_EXECUTE
+)
+
+// SearchesBadRecord reports whether a kind of lease is part of the search for a bad record. The search halves a
+// failed batch until one record is left, and then dead-letters that record.
+func SearchesBadRecord(k Kind) bool { return k == KindBisect || k == KindDeadLetter }
+
+// Class is how an attempt ended.
+type Class = pb.OutcomeClass
+
+// Short names for the classes of outcomes.
+const (
+	ClassUnspecified   = pb.OutcomeClass_OUTCOME_CLASS_UNSPECIFIED
+	ClassDone          = pb.OutcomeClass_OUTCOME_CLASS_DONE
+	ClassDoneWithSkips = pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS
+	ClassRetryable     = pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE
+	ClassFatal         = pb.OutcomeClass_OUTCOME_CLASS_FATAL
+	ClassKilledMemory  = pb.OutcomeClass_OUTCOME_CLASS_KILLED_MEMORY
+	ClassKilledTime    = pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME
+	ClassKilledSignal  = pb.OutcomeClass_OUTCOME_CLASS_KILLED_SIGNAL
+	ClassInputMissing  = pb.OutcomeClass_OUTCOME_CLASS_INPUT_MISSING
+	ClassReturned      = pb.OutcomeClass_OUTCOME_CLASS_RETURNED
+	ClassCancelled     = pb.OutcomeClass_OUTCOME_CLASS_CANCELLED
+	ClassDiskFull      = pb.OutcomeClass_OUTCOME_CLASS_DISK_FULL
+	ClassIneligible    = pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE
+	ClassBadData       = pb.OutcomeClass_OUTCOME_CLASS_BAD_DATA
+	ClassExpired       = pb.OutcomeClass_OUTCOME_CLASS_EXPIRED
+	ClassCrashed       = pb.OutcomeClass_OUTCOME_CLASS_CRASHED
+	ClassUnavailable   = pb.OutcomeClass_OUTCOME_CLASS_UNAVAILABLE
+)
+
+// Succeeded reports whether an outcome class means success, so that the ledger may accept the attempt's output.
+func Succeeded(c Class) bool { return c == ClassDone || c == ClassDoneWithSkips }
+
+// OfWorker reports whether a class of failure is the worker's problem, and says nothing about the batch. This is
+// the case if the worker lacks the input or the program.
+func OfWorker(c Class) bool { return c == ClassInputMissing || c == ClassIneligible }
+
+// Replaces reports whether a new failure should replace the failure that is recorded for a batch. The argument
+// kept is the class of the recorded failure. The argument usesAttempt says whether the new failure uses up an attempt.
+// Such a failure replaces a recorded failure that was only the worker's problem (see OfWorker).
+func Replaces(kept Class, usesAttempt bool) bool { return usesAttempt && OfWorker(kept) }
+
+// Fence is a workpb.Fence as a comparable Go value. It leaves out the coordinator's signature.
+type Fence struct {
+	Log           LogID
+	Term          Term
+	Lease         uint64 // the lease's number within its term, from 1
+	RequiredFacts uint64 // the number of facts that the lease depends on
+}
+
+// FenceOf converts a message to a Fence. It returns the zero value for nil.
+func FenceOf(m *workpb.Fence) Fence {
+	return Fence{LogID(m.GetLog()), Term(m.GetTerm()), m.GetLease(), m.GetRequiredFacts()}
+}
+
+// Proto converts f to a new protobuf message.
+func (f Fence) Proto() *workpb.Fence {
+	return &workpb.Fence{Log: uint64(f.Log), Term: uint64(f.Term), Lease: f.Lease, RequiredFacts: f.RequiredFacts}
+}
+
+// Range is a pb.Range as a value that can be compared. Stage 0 is planning, and stage n is the plan's
+// nth stage.
+type Range struct {
+	Job      JobID
+	Stage    int
+	From, To Position
+}
+
+// RangeOf converts a message to a Range. It returns the zero value for nil.
+func RangeOf(m *pb.Range) Range {
+	return Range{JobID(m.GetJob()), int(m.GetStage()), Position(m.GetFrom()), Position(m.GetTo())}
+}
+
+// Proto converts r to a new protobuf message.
+func (r Range) Proto() *pb.Range {
+	return &pb.Range{Job: uint64(r.Job), Stage: uint32(r.Stage), From: int64(r.From), To: int64(r.To)}
+}
+
+// Kept returns the part of a lease's range that its worker still processes. The worker has given back all
+// positions starting at returnedFrom. If returnedFrom is not inside the range, Kept returns the whole range.
+func Kept(r *pb.Range, returnedFrom int64) *pb.Range {
+	if returnedFrom <= r.GetFrom() || returnedFrom >= r.GetTo() {
+		return r
+	}
+	return &pb.Range{Job: r.Job, Stage: r.Stage, From: r.From, To: returnedFrom}
+}

@@ -1,0 +1,99 @@
+// Package model has the ledger's identifiers, and helper functions that inspect plans, leases and outcomes. Plans,
+// leases and outcomes are the protobuf messages of proto/. For the parts that the ledger compares or adds up, the
+// package also has compact Go types. It decides nothing, except whether a plan is valid.
+//
+// A message must never be modified once it is part of a fact, because the state, snapshots, leases and views all
+// share it across goroutines.
+//
+// This package is not part of the public API, and makes no compatibility promise.
+package model
+
+import (
+	"encoding/binary"
+	"fmt"
+	"iter"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// Copy returns a shallow copy of a message. The caller may replace the copy's fields, but must not append to its
+// lists, because their contents are shared with the original.
+func Copy[M proto.Message](m M) M {
+	from := m.ProtoReflect()
+	to := from.New()
+	from.Range(func(f protoreflect.FieldDescriptor, v protoreflect.Value) bool {
+		to.Set(f, v)
+		return true
+	})
+	to.SetUnknown(from.GetUnknown())
+	return to.Interface().(M)
+}
+
+// Marshal encodes a message. Equal messages give equal bytes. It panics if a string field is not valid UTF-8. The
+// fields in facts.proto are exempt from that check.
+func Marshal(m proto.Message) []byte {
+	b, err := proto.MarshalOptions{Deterministic: true}.Marshal(m)
+	if err != nil {
+		panic(fmt.Sprintf("plan: encode %T: %v", m, err)) // can't happen: decoding has checked the UTF-8
+	}
+	return b
+}
+
+// Count returns the number of fragments in a plan, whether they are inline or in a file list.
+func Count(p *workpb.Plan) int {
+	if p.FileList != nil {
+		return int(p.FileList.Files)
+	}
+	return len(p.Fragments)
+}
+
+// Fragments yields a plan's fragments. A fragment from a file list has only the fields that cutting needs, and is
+// valid only until the next fragment is yielded. The sequence ends early if the list's layout is malformed.
+func Fragments(p *workpb.Plan) iter.Seq2[int, *workpb.Fragment] {
+	if p.FileList == nil {
+		return slices.All(p.Fragments)
+	}
+	return func(yield func(int, *workpb.Fragment) bool) {
+		rest := p.FileList.Layout
+		valid := true
+		next := func() int64 {
+			value, n := binary.Uvarint(rest)
+			rest = rest[max(n, 0):]
+			valid = valid && n > 0
+			return int64(value)
+		}
+		f := &workpb.Fragment{Unit: p.FileList.Unit}
+		for i := 0; len(rest) > 0; i++ {
+			f.Extent, f.SizeBytes = next(), next()
+			flags := next()
+			f.Whole = flags&1 != 0
+			f.Cuts = f.Cuts[:0]
+			for at := int64(0); valid && int64(len(f.Cuts)) < flags>>1; {
+				at += next()
+				f.Cuts, valid = append(f.Cuts, at), valid && len(f.Cuts) < jobspec.MaxBatches
+			}
+			if !valid || !yield(i, f) {
+				return
+			}
+		}
+	}
+}
+
+// WithoutCuts returns a fragment without its list of cuts. Workers and clients receive fragments in this form.
+func WithoutCuts(f *workpb.Fragment) *workpb.Fragment {
+	if len(f.Cuts) > 0 {
+		f = Copy(f)
+		f.Cuts = nil
+	}
+	return f
+}
+
+// Whole reports whether a stage's batches must never be split, even after a failure.
+func Whole(s *workpb.StagePlan) bool {
+	return s.Cut.GetRule() == workpb.CutRule_CUT_RULE_ONE || s.Cut.GetSerial()
+}

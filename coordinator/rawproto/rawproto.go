@@ -1,0 +1,81 @@
+// Package rawproto handles encoded protobuf messages. It finds a field without decoding the rest, estimates the
+// memory that decoding would need, and lets gRPC carry encoded messages unchanged. It doesn't interpret the messages.
+//
+// This package is not part of the public API, and makes no compatibility promise.
+package rawproto
+
+import (
+	"google.golang.org/grpc/encoding"
+	"google.golang.org/grpc/encoding/proto"
+	"google.golang.org/grpc/mem"
+	"google.golang.org/protobuf/encoding/protowire"
+)
+
+// Field returns the value of the first length-delimited field that has the given field number. The value points
+// into the message.
+func Field(message []byte, number protowire.Number) (value []byte, found bool) {
+	for len(message) > 0 {
+		n, kind, size := protowire.ConsumeTag(message)
+		if size < 0 {
+			break
+		}
+		message = message[size:]
+		if n == number && kind == protowire.BytesType {
+			value, size = protowire.ConsumeBytes(message)
+			return value, size >= 0
+		}
+		size = protowire.ConsumeFieldValue(n, kind, message)
+		if size < 0 {
+			break
+		}
+		message = message[size:]
+	}
+	return nil, false
+}
+
+// Message is a received message that is still encoded.
+type Message []byte
+
+// pooledBytes is the smallest buffer that gRPC returns to its pool.
+const pooledBytes = 1<<10 + 1
+
+// Tracked is an encoded message with a callback, Written, which is called when gRPC has written or dropped the
+// message. If the connection breaks, Written may never be called. Several messages may share the same Data.
+type Tracked struct {
+	Data    []byte
+	Written func()
+}
+
+// Get implements mem.BufferPool. It is never called.
+func (*Tracked) Get(length int) *[]byte { b := make([]byte, length); return &b }
+
+// Put implements mem.BufferPool. gRPC calls it when it has finished with the message's buffer.
+func (t *Tracked) Put(*[]byte) { t.Written() }
+
+// Codec returns a gRPC codec that sends a *Tracked and receives a *Message unchanged. It treats all other messages as
+// protobuf.
+func Codec() encoding.CodecV2 { return codec{encoding.GetCodecV2(proto.Name)} }
+
+type codec struct{ encoding.CodecV2 }
+
+// Marshal encodes a message.
+func (c codec) Marshal(v any) (mem.BufferSlice, error) {
+	if m, ok := v.(*Tracked); ok {
+		data := m.Data
+		// gRPC doesn't call Put for small buffers, so copy the data into a larger buffer.
+		if mem.IsBelowBufferPoolingThreshold(cap(data)) {
+			data = append(make([]byte, 0, pooledBytes), data...)
+		}
+		return mem.BufferSlice{mem.NewBuffer(&data, m)}, nil
+	}
+	return c.CodecV2.Marshal(v)
+}
+
+// Unmarshal decodes a message.
+func (c codec) Unmarshal(data mem.BufferSlice, v any) error {
+	if m, ok := v.(*Message); ok {
+		*m = data.Materialize()
+		return nil
+	}
+	return c.CodecV2.Unmarshal(data, v)
+}

@@ -42,7 +42,7 @@ func AcceptingPieces() ResultOption {
 	return func(r *pb.ReadResultRequest) { r.AcceptsPieces = true }
 }
 
-// AllowPartial lets the caller read a result even if Job.Incomplete is true, for example because some invocations of a
+// AllowPartial lets the caller read a result even if Job.IsResultIncomplete is true, for example because some invocations of a
 // program have failed.
 func AllowPartial() ResultOption {
 	return func(r *pb.ReadResultRequest) { r.AllowPartial = true }

@@ -27,7 +27,7 @@ func (s *fleetService) Ban(ctx context.Context, r *pb.BanRequest) (*pb.BanRespon
 		return nil, rpc.Errorf(api.Conflict, "banning %s would lock you out: use another operator's certificate", name)
 	}
 	return askLeader(ctx, s.c, func(l *leader) (*pb.BanResponse, error) {
-		switch banned := l.ledger.State().Banned; {
+		switch banned := l.ledger.State().BannedCredentials; {
 		case r.GetLift() && !slices.Contains(banned, name):
 			return nil, rpc.Errorf(api.NotFound, "%s is not banned; millrace admin ban --list shows the banned names", name)
 		case !r.GetLift() && len(banned) >= maxBans:
@@ -38,19 +38,19 @@ func (s *fleetService) Ban(ctx context.Context, r *pb.BanRequest) (*pb.BanRespon
 		for _, attached := range l.sessions {
 			l.to(attached.worker, attached.number).Bans = bans
 		}
-		return &pb.BanResponse{Closed: uint32(s.c.config.Bans.Set(l.ledger.State().Banned))}, nil
+		return &pb.BanResponse{Closed: uint32(s.c.config.Bans.Set(l.ledger.State().BannedCredentials))}, nil
 	})
 }
 
 // bansForWorkers returns the message that makes workers end the kept processes of banned users.
 func (l *leader) bansForWorkers() *workpb.Bans {
-	return &workpb.Bans{Names: slices.Clone(l.ledger.State().Banned)}
+	return &workpb.Bans{Names: slices.Clone(l.ledger.State().BannedCredentials)}
 }
 
 // ListBans returns the banned names.
 func (s *fleetService) ListBans(ctx context.Context, _ *pb.ListBansRequest) (*pb.ListBansResponse, error) {
 	return askLeader(ctx, s.c, func(l *leader) (*pb.ListBansResponse, error) {
-		return &pb.ListBansResponse{Names: slices.Clone(l.ledger.State().Banned)}, nil
+		return &pb.ListBansResponse{Names: slices.Clone(l.ledger.State().BannedCredentials)}, nil
 	})
 }
 

@@ -52,7 +52,7 @@ func (c *Coordinator) permitPartner(ctx context.Context, op remote.Op, object st
 	worker := model.WorkerID(claim.GetWorker())
 	return l.authorize(ctx, func() error {
 		state := l.ledger.State()
-		isPartner := state.CertificateOf(worker) == peer.Name && state.IsPartner(worker, model.RangeOf(claim.GetRange()), object)
+		isPartner := state.CertificateForWorker(worker) == peer.Name && state.IsPartnerForOutput(worker, model.RangeFromProto(claim.GetRange()), object)
 		if !isPartner || op != remote.Create && op != remote.Read {
 			return rpc.Errorf(api.Forbidden, "worker %.63s needs a lease with a valid signature to %s %s", worker, op, object)
 		}
@@ -105,11 +105,11 @@ func (l *leader) authorize(ctx context.Context, check func() error) error {
 // The lease may have expired, because a late outcome can still count.
 func (l *leader) leaseCovers(lease *workpb.LeaseProof, op remote.Op, object string) error {
 	state := l.ledger.State()
-	fence := model.FenceOf(lease.GetFence())
-	batch := model.RangeOf(lease.GetRange())
+	fence := model.FenceFromProto(lease.GetFence())
+	batch := model.RangeFromProto(lease.GetRange())
 	job := state.Job(batch.Job)
-	known := job != nil && fence.Log == l.fence.Log && state.HasRequiredFacts(fence)
-	running := known && !job.Phase.Over()
+	known := job != nil && fence.LogID == l.fence.LogID && state.HasRequiredFacts(fence)
+	running := known && !job.Phase.HasEnded()
 	own := object == output.Name(lease.GetRange(), lease.GetFence()) ||
 		object == output.Name(output.Letters(lease.GetRange()), lease.GetFence())
 	var covered bool
@@ -120,13 +120,13 @@ func (l *leader) leaseCovers(lease *workpb.LeaseProof, op remote.Op, object stri
 	// it starts from that job's checkpoint.
 	case op == remote.Read:
 		owner := model.JobID(output.JobOf(object))
-		covered = running && (owner == batch.Job || owner != 0 && uint64(owner) == job.Settings.Replaces && job.Checkpoint() == nil)
+		covered = running && (owner == batch.Job || owner != 0 && uint64(owner) == job.Settings.Replaces && job.LatestCheckpoint() == nil)
 	// Log pages may be created even after the job has ended, because the last page arrives late.
 	case op == remote.Create:
 		list := lease.GetKind() == pb.LeaseKind_LEASE_KIND_PLAN && object == output.FileListName(lease.GetRange(), lease.GetFence())
 		covered = running && (own || list) || known && path.Dir(object)+"/" == output.LogPrefix(uint64(batch.Job))
 	case op == remote.Delete:
-		covered = own && !state.Holds(batch, object) && !state.HoldsLetters(batch.Job, object)
+		covered = own && !state.ReferencesOutput(batch, object) && !state.ReferencesDeadLetterObject(batch.Job, object)
 	}
 	if !covered {
 		return rpc.Errorf(api.Forbidden, "worker %s may not %s %s: its lease does not cover that object, or its job has ended", lease.GetWorker(), op, object)

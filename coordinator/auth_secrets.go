@@ -36,7 +36,9 @@ type specRef struct {
 	settings *facts.Settings
 }
 
-func specRefOf(j *state.Job) specRef { return specRef{j.ID, j.Spec, j.StoredSpec(), j.Settings} }
+func specRefOf(j *state.Job) specRef {
+	return specRef{j.ID, j.EncodedSpec, j.SpecOverflow(), j.Settings}
+}
 
 // secrets returns the secrets in the job's spec. It includes the secrets of earlier versions of the spec, which
 // retries have replaced.
@@ -166,9 +168,9 @@ func forgetVariables(ctx context.Context, in store.Store, j *state.Job) error {
 	r.Settings.FormerSecrets = nil
 	r.Settings.VariablesForgotten = len(secrets) > 0
 	j.Settings = r.Settings
-	j.Spec = r.Spec
-	j.Fault = mask.Message(secrets, j.Fault)
-	for _, reports := range [][]*pb.Failure{j.Skips, j.Breaks} {
+	j.EncodedSpec = r.Spec
+	j.Failure = mask.Message(secrets, j.Failure)
+	for _, reports := range [][]*pb.Failure{j.SkippedRecordReports, j.FailedRecordReports} {
 		for i, f := range reports {
 			reports[i] = mask.Message(secrets, f)
 		}
@@ -189,7 +191,7 @@ func maskLogs(ctx context.Context, in store.Store, id model.JobID, secrets mask.
 		}
 		encoded, err := output.ReadSingle(ctx, in, object.Name, maxLogPage)
 		if page := (&pb.LogPage{}); err == nil && secrets.In(encoded) && proto.Unmarshal(encoded, page) == nil {
-			masked := output.Single(model.Marshal(mask.Message(secrets, page)))
+			masked := output.Single(model.MustMarshal(mask.Message(secrets, page)))
 			err = cmp.Or(in.Delete(ctx, object.Name), in.Create(ctx, object.Name, bytes.NewReader(masked)))
 		}
 		if err != nil {

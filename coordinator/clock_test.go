@@ -39,7 +39,7 @@ func TestAClockThatJumpsAheadExpiresNothing(t *testing.T) {
 		first := newWorld(t, net, clock.in(lasting(s, one)))
 		defer first.close()
 		ended := first.endedJob()
-		live := first.submit("", func(s *pb.JobSpec) { s.Limits = &pb.Limits{Deadline: model.Limit(24 * time.Hour)} }).GetId()
+		live := first.submit("", func(s *pb.JobSpec) { s.Limits = &pb.Limits{Deadline: model.DurationOrNil(24 * time.Hour)} }).GetId()
 		second := newWorld(t, net, standbyClock.in(lasting(s, two)))
 		defer second.close()
 		check := func(w *world) {

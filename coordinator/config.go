@@ -187,10 +187,10 @@ func (c Config) withDefaults() Config {
 	if c.Store == nil {
 		c.Store = store.NewMemory()
 	}
-	c.Lease = cmp.Or(c.Lease, usual.Fleet.Lease)
-	c.Heartbeat = cmp.Or(c.Heartbeat, min(usual.Fleet.Heartbeat, c.Lease/3))
-	c.WorkerGone = cmp.Or(c.WorkerGone, max(usual.Fleet.Gone, 3*c.Lease))
-	c.TargetLease = cmp.Or(c.TargetLease, usual.Sizes.Target)
+	c.Lease = cmp.Or(c.Lease, usual.Fleet.LeaseDuration)
+	c.Heartbeat = cmp.Or(c.Heartbeat, min(usual.Fleet.HeartbeatInterval, c.Lease/3))
+	c.WorkerGone = cmp.Or(c.WorkerGone, max(usual.Fleet.ReconnectTimeout, 3*c.Lease))
+	c.TargetLease = cmp.Or(c.TargetLease, usual.Sizes.TargetDuration)
 	c.KeepFor = cmp.Or(c.KeepFor, usual.KeepFor)
 	c.MaxUpload = cmp.Or(c.MaxUpload, DefaultMaxUpload)
 	c.MaxMemory = cmp.Or(c.MaxMemory, 1<<30)
@@ -260,16 +260,16 @@ func (c Config) checkQuotas() error {
 // ledger returns the ledger's settings.
 func (c Config) ledger() ledger.Config {
 	l := ledger.DefaultConfig()
-	l.Fleet.Lease = c.Lease
-	l.Fleet.Heartbeat = c.Heartbeat
-	l.Fleet.Gone = c.WorkerGone
+	l.Fleet.LeaseDuration = c.Lease
+	l.Fleet.HeartbeatInterval = c.Heartbeat
+	l.Fleet.ReconnectTimeout = c.WorkerGone
 	l.Fleet.MaxWorkers = c.MaxSessions
 	l.Grace = c.Lease
 	l.Quotas = c.Quotas
 	l.DefaultQuota = c.DefaultQuota
 	l.KeepFor = c.KeepFor
-	l.Sizes.Target = c.TargetLease
-	l.Sizes.Least = min(l.Sizes.Least, c.TargetLease)
+	l.Sizes.TargetDuration = c.TargetLease
+	l.Sizes.MinDuration = min(l.Sizes.MinDuration, c.TargetLease)
 	l.MaxJobs = c.MaxJobs
 	l.KeepJobs = c.KeepJobs
 	l.MaxHeld = c.MaxMemory / memoryShares

@@ -91,11 +91,11 @@ func (k *workerInfo) diskFull(now model.Time) bool {
 
 // withDisk returns the text that explains a worker's state, extended if the worker has recently reported a
 // full disk. It doesn't quote the worker's error, because all clients can see the text.
-func (k *workerInfo) withDisk(v placement.Worker, now model.Time) string {
-	if !k.diskFull(now) || v.DiskFull {
-		return v.Reason
+func (k *workerInfo) withDisk(v placement.WorkerView, now model.Time) string {
+	if !k.diskFull(now) || v.IsDiskFull {
+		return v.StateReason
 	}
-	return strings.TrimSuffix(fmt.Sprintf("its disk was full %v ago (see its log); %s", now.Sub(k.fullAt).Round(time.Second), v.Reason), "; ")
+	return strings.TrimSuffix(fmt.Sprintf("its disk was full %v ago (see its log); %s", now.Sub(k.fullAt).Round(time.Second), v.StateReason), "; ")
 }
 
 // noteFullDisk records a full disk that a worker reports with its outcomes.
@@ -144,15 +144,15 @@ func (l *leader) workerChanged(id model.WorkerID) {
 	before := k.state
 	because := k.reason
 	k.state = v.State
-	k.reason = v.Reason
-	news := v.State != before || v.State == pb.WorkerState_WORKER_STATE_DISCONNECTED && v.Reason != because
+	k.reason = v.StateReason
+	news := v.State != before || v.State == pb.WorkerState_WORKER_STATE_DISCONNECTED && v.StateReason != because
 	if !news || before == pb.WorkerState_WORKER_STATE_UNSPECIFIED && v.State == pb.WorkerState_WORKER_STATE_READY {
 		return
 	}
-	v.Reason = k.withDisk(v, l.now)
+	v.StateReason = k.withDisk(v, l.now)
 	if v.State == pb.WorkerState_WORKER_STATE_DISK_PRESSURE {
 		if out := l.to(id, v.Worker.Session); out != nil {
-			out.Warning = "this worker is under disk pressure: " + v.Reason
+			out.Warning = "this worker is under disk pressure: " + v.StateReason
 		}
 	}
 	level := slog.LevelInfo
@@ -160,7 +160,7 @@ func (l *leader) workerChanged(id model.WorkerID) {
 		level = slog.LevelWarn
 	}
 	l.logger.Log(context.Background(), level, "worker "+shown(v.State), "worker", string(id),
-		"before", shown(before), "reason", v.Reason,
+		"before", shown(before), "reason", v.StateReason,
 		"session", shown(v.Session), "gossip", shown(v.GossipState()))
 }
 
@@ -168,9 +168,9 @@ func (l *leader) workerChanged(id model.WorkerID) {
 func shown(value protoreflect.Enum) string { return cmp.Or(jobspec.ShortName(value), "unknown") }
 
 // worker returns the view of a worker for clients.
-func (l *leader) worker(v placement.Worker) *pb.Worker {
-	m := wire.Worker(v, l.ledger.State().Skew)
-	if k := l.fleet[v.Worker.Worker]; k != nil {
+func (l *leader) worker(v placement.WorkerView) *pb.Worker {
+	m := wire.Worker(v, l.ledger.State().ClockSkew)
+	if k := l.fleet[v.Worker.ID]; k != nil {
 		m.Version = k.intro.version
 		m.DataRoots = k.intro.roots
 		m.Reason = k.withDisk(v, l.now)

@@ -55,7 +55,7 @@ func (l *leader) measure() {
 	now := l.now.Add(awake.Since(l.ticked))
 	_, wanted := l.ledger.Wanted(nil, now)
 	samples := append(h.samples, &pb.ClusterSample{
-		Time: wire.Timestamp(now.Add(l.ledger.State().Skew)), Workers: uint32(u.Workers), WantedWorkers: uint32(wanted),
+		Time: wire.Timestamp(now.Add(l.ledger.State().ClockSkew)), Workers: uint32(u.Workers), WantedWorkers: uint32(wanted),
 		Slots: uint32(u.Slots), BusySlots: float32(h.busy) / measurementsPerSample,
 	})
 	*h = usageHistory{samples: samples[max(len(samples)-maxSamples, 0):]}
@@ -68,7 +68,7 @@ func (in *inspection) overview() *pb.Overview {
 	_, wanted := in.ledger.Wanted(nil, in.now)
 	caller, secured := identity.PeerOf(in.call)
 	o := &pb.Overview{
-		Now: wire.Timestamp(in.now.Add(in.ledger.State().Skew)), Workers: uint32(u.Workers), WantedWorkers: uint32(wanted),
+		Now: wire.Timestamp(in.now.Add(in.ledger.State().ClockSkew)), Workers: uint32(u.Workers), WantedWorkers: uint32(wanted),
 		Slots: uint32(u.Slots), BusySlots: uint32(u.Busy), History: slices.Clone(in.history.samples),
 		MayOperate: !secured || caller.Has(identity.Operator),
 	}
@@ -79,9 +79,9 @@ func (in *inspection) overview() *pb.Overview {
 	var failed, waiting, behind []*state.Job
 	for _, j := range in.ledger.State().Jobs {
 		switch {
-		case j.PublicState() == pb.JobState_JOB_STATE_FAILED && in.now.Sub(j.Ended) < failureShownFor:
+		case j.PublicState() == pb.JobState_JOB_STATE_FAILED && in.now.Sub(j.EndedAt) < failureShownFor:
 			failed = append(failed, j)
-		case j.Phase.Over():
+		case j.Phase.HasEnded():
 		case in.ledger.HasLeases(j.ID):
 			o.RunningJobs++
 			if lag, target := in.lagOf(j); target > 0 && lag > target {
@@ -90,7 +90,7 @@ func (in *inspection) overview() *pb.Overview {
 			}
 		default:
 			o.WaitingJobs++
-			if !j.Paused && in.now.Sub(j.Submitted) >= waitShownAfter {
+			if !j.IsPaused && in.now.Sub(j.SubmittedAt) >= waitShownAfter {
 				waiting = append(waiting, j)
 			}
 		}
@@ -116,7 +116,7 @@ func (in *inspection) lagOf(j *state.Job) (lag, target time.Duration) {
 
 func (in *inspection) lagText(j *state.Job) string {
 	lag, target := in.lagOf(j)
-	return fmt.Sprintf("It is %v behind; its latency target is %v.", placement.Shown(lag), target)
+	return fmt.Sprintf("It is %v behind; its latency target is %v.", placement.RoundForDisplay(lag), target)
 }
 
 func (in *inspection) failureText(j *state.Job) string {
@@ -124,8 +124,8 @@ func (in *inspection) failureText(j *state.Job) string {
 }
 
 func (in *inspection) waitText(j *state.Job) string {
-	reasons := slices.DeleteFunc(in.ledger.Explain(j.ID), func(r placement.Reason) bool { return r.Kind == placement.Later })
-	return "It waits: " + cmp.Or(placement.Sentence(reasons), "other jobs come first") + "."
+	reasons := slices.DeleteFunc(in.ledger.Explain(j.ID), func(r placement.Reason) bool { return r.Kind == placement.AwaitsUpstreamStage })
+	return "It waits: " + cmp.Or(placement.FormatReasons(reasons), "other jobs come first") + "."
 }
 
 // aboutJobs returns an attention item for each of the given jobs, up to maxAlike items. It skips jobs that the

@@ -127,10 +127,10 @@ func (s *fleetService) order(
 
 // selectable returns the workers that can take an operator's order. A dead worker is left out unless it is cordoned,
 // because a cordon outlives its worker.
-func (l *leader) selectable() []placement.Worker {
-	return slices.DeleteFunc(l.ledger.Workers(l.now), func(v placement.Worker) bool {
-		_, dead := l.ledger.Dead(v.Worker.Worker, l.now)
-		return dead && !v.Cordoned
+func (l *leader) selectable() []placement.WorkerView {
+	return slices.DeleteFunc(l.ledger.Workers(l.now), func(v placement.WorkerView) bool {
+		_, dead := l.ledger.Dead(v.Worker.ID, l.now)
+		return dead && !v.IsCordoned
 	})
 }
 
@@ -149,22 +149,22 @@ func checkSelector(selector *pb.WorkerSelector) error {
 
 // selected returns the workers that match a selector, sorted by name. A name that matches no worker is treated as
 // a host name, and selects all workers on that host.
-func selected(selector *pb.WorkerSelector, workers []placement.Worker) ([]model.WorkerID, error) {
+func selected(selector *pb.WorkerSelector, workers []placement.WorkerView) ([]model.WorkerID, error) {
 	named := make(map[model.WorkerID]bool)
 	for _, name := range selector.GetNames() {
 		named[model.WorkerID(name)] = true
 	}
 	hosts := maps.Clone(named)
 	for _, v := range workers {
-		delete(hosts, v.Worker.Worker)
+		delete(hosts, v.Worker.ID)
 	}
 	// Absent workers have an empty host name, which must not match any selector.
 	delete(hosts, "")
 	var ids []model.WorkerID
 	for _, v := range workers {
-		if host := model.WorkerID(v.Host); named[v.Worker.Worker] || hosts[host] || carries(v.Labels, selector.GetLabels()) {
-			ids = append(ids, v.Worker.Worker)
-			delete(named, v.Worker.Worker)
+		if host := model.WorkerID(v.Host); named[v.Worker.ID] || hosts[host] || carries(v.Labels, selector.GetLabels()) {
+			ids = append(ids, v.Worker.ID)
+			delete(named, v.Worker.ID)
 			if hosts[host] {
 				delete(named, host)
 			}
@@ -185,13 +185,13 @@ func carries(has, labels map[string]string) bool {
 
 // nearest returns a suggestion for a mistyped worker name. It lists the workers whose names share the longest
 // prefix with that name.
-func nearest(name string, workers []placement.Worker) string {
+func nearest(name string, workers []placement.WorkerView) string {
 	if len(workers) == 0 {
 		return "none is known"
 	}
 	names := make([]string, len(workers))
 	for i, v := range workers {
-		names[i] = string(v.Worker.Worker)
+		names[i] = string(v.Worker.ID)
 	}
 	slices.SortStableFunc(names, func(a, b string) int { return commonPrefix(name, b) - commonPrefix(name, a) })
 	if len(names) > maxNamesShown {

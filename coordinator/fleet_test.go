@@ -209,10 +209,10 @@ func TestCordonsAndDrains(t *testing.T) {
 }
 
 func TestSelectorMatchesNamesAndLabels(t *testing.T) {
-	worker := func(name string, labels map[string]string) placement.Worker {
-		return placement.Worker{Worker: &workers.Worker{Hello: workers.Hello{Worker: model.WorkerID(name), Labels: labels}}}
+	worker := func(name string, labels map[string]string) placement.WorkerView {
+		return placement.WorkerView{Worker: &workers.Worker{Hello: workers.Hello{ID: model.WorkerID(name), Labels: labels}}}
 	}
-	workers := []placement.Worker{worker("alpha", map[string]string{"a": "1", "b": "2"}), worker("alpine", map[string]string{"a": "1"}), worker("beta", nil)}
+	workers := []placement.WorkerView{worker("alpha", map[string]string{"a": "1", "b": "2"}), worker("alpine", map[string]string{"a": "1"}), worker("beta", nil)}
 	workers[0].Host, workers[1].Host, workers[2].Host = "n1", "n1", "alpha"
 	for _, c := range []struct {
 		selector *pb.WorkerSelector
@@ -238,7 +238,7 @@ func TestSelectorMatchesNamesAndLabels(t *testing.T) {
 	if err == nil || api.CodeOf(err) != api.NotFound || !strings.Contains(err.Error(), "alpine, alpha, beta") {
 		t.Errorf("an unknown name: got %v, want NOT_FOUND with the known names", err)
 	}
-	many := make([]placement.Worker, 10_000)
+	many := make([]placement.WorkerView, 10_000)
 	for i := range many {
 		many[i] = worker(fmt.Sprintf("node-%d", i), nil)
 	}

@@ -77,7 +77,7 @@ func (h *hostile) fence() *workpb.Fence {
 	if l := h.granted(); l != nil {
 		return l.GetFence()
 	}
-	return &workpb.Fence{Log: uint64(h.leader.fence.Log) + uint64(h.pick(2)), Term: uint64(h.edgeValue()), Lease: uint64(h.edgeValue())}
+	return &workpb.Fence{Log: uint64(h.leader.fence.LogID) + uint64(h.pick(2)), Term: uint64(h.edgeValue()), Lease: uint64(h.edgeValue())}
 }
 
 func (h *hostile) batchRange() *pb.Range {
@@ -195,7 +195,7 @@ func (h *hostile) attach() {
 	}
 	e := wire.Attached(roundTrip(h.t, a))
 	h.active = &session{
-		worker: e.Worker, number: e.Session, end: func(error) {},
+		worker: e.ID, number: e.Session, end: func(error) {},
 		box: newOutbox(1000), known: make(knownJobs),
 	}
 	h.leader.attach(h.active, e)
@@ -347,7 +347,7 @@ func FuzzHostileWorker(f *testing.F) {
 		}
 		for _, v := range h.ledger.Workers(h.now) {
 			if _, err := proto.Marshal(h.worker(v)); err != nil {
-				t.Errorf("encoding the view of worker %s: %v", v.Worker.Worker, err)
+				t.Errorf("encoding the view of worker %s: %v", v.Worker.ID, err)
 			}
 		}
 		h.checkSnapshot()
@@ -356,12 +356,12 @@ func FuzzHostileWorker(f *testing.F) {
 
 // checkSnapshot checks that the state survives a snapshot and a restore.
 func (h *hostile) checkSnapshot() {
-	before := h.ledger.State().Snapshot()
-	restored, err := state.Restore(before)
+	before := h.ledger.State().EncodeSnapshot()
+	restored, err := state.FromSnapshot(before)
 	if err != nil {
 		h.t.Fatalf("restoring the snapshot: %v", err)
 	}
-	if !bytes.Equal(before, restored.Snapshot()) {
+	if !bytes.Equal(before, restored.EncodeSnapshot()) {
 		h.t.Error("the restored state has a different snapshot")
 	}
 }

@@ -27,7 +27,7 @@ func (s *jobService) GetBatch(ctx context.Context, r *workpb.GetBatchRequest) (*
 	size, err := askJob(ctx, l, id, func(sj *state.Job) (int, error) {
 		files = l.sourceFiles(sj)
 		// Count the spec twice, because it is held both decoded and encoded.
-		return 2*(len(sj.Spec)+int(sj.StoredSpec().GetObjectBytes())) + batchBytes, nil
+		return 2*(len(sj.EncodedSpec)+int(sj.SpecOverflow().GetObjectBytes())) + batchBytes, nil
 	})
 	if err == nil {
 		err = admission.Reserve(ctx, size)
@@ -42,7 +42,7 @@ func (s *jobService) GetBatch(ctx context.Context, r *workpb.GetBatchRequest) (*
 	var uploadsKept bool
 	batch, err := askJob(ctx, l, id, func(sj *state.Job) (*workpb.GetBatchResponse, error) {
 		files = l.sourceFiles(sj)
-		uploadsKept = !sj.Phase.Over() || sj.Resumable || sj.Retriable()
+		uploadsKept = !sj.Phase.HasEnded() || sj.IsResumable || sj.CanRetryDeadLetters()
 		return (&replay{l, sj, l.names.name(id)}).batch(wanted)
 	})
 	if err != nil {
@@ -66,7 +66,7 @@ func (s *jobService) GetBatch(ctx context.Context, r *workpb.GetBatchRequest) (*
 func (s sourceFiles) lacksSplits(lease *workpb.Lease) bool {
 	splits := lease.GetSplits()
 	stage := lease.GetRange().GetStage()
-	scans := stage > 0 && model.Scans(s.plan.Stages[stage-1]) && lease.GetKind() != pb.LeaseKind_LEASE_KIND_MERGE
+	scans := stage > 0 && model.IsScanStage(s.plan.Stages[stage-1]) && lease.GetKind() != pb.LeaseKind_LEASE_KIND_MERGE
 	return scans && (len(splits) == 0 || splits[0].GetSource() == nil)
 }
 
@@ -113,7 +113,7 @@ func (r *replay) find(wanted *pb.Range) (*workpb.Lease, error) {
 		return nil, noPlan(r.name)
 	case from < 0 || from >= to:
 		return nil, rpc.Errorf(api.Invalid, "there is nothing from %d to %d", from, to)
-	case stage > len(r.job.Plan.Stages) || !model.Scans(r.job.StagePlan(stage)):
+	case stage > len(r.job.Plan.Stages) || !model.IsScanStage(r.job.StagePlan(stage)):
 		return nil, rpc.Errorf(api.Invalid, "job %s has no stage %d that reads files", r.name, stage)
 	case len(r.job.StagePlan(stage).Reads) > 0:
 		return nil, rpc.Errorf(api.Conflict, "this batch of job %s also reads the outputs of other stages: it can be replayed only if it has failed, while the job is running or paused", r.name)
@@ -131,8 +131,8 @@ func (r *replay) failed() (*workpb.Lease, error) {
 	if lease := r.l.ledger.Failing(r.job.ID); lease != nil {
 		return lease, nil
 	}
-	f := r.job.Fault
-	at := model.RangeOf(f.GetRange())
+	f := r.job.Failure
+	at := model.RangeFromProto(f.GetRange())
 	switch {
 	case f == nil:
 		return nil, rpc.Errorf(api.Conflict, "no batch of job %s has failed: name the batch to replay as FILE:FROM-TO, or a failed invocation as letter N", r.name)
@@ -142,7 +142,7 @@ func (r *replay) failed() (*workpb.Lease, error) {
 		return nil, rpc.Errorf(api.Conflict, "job %s failed when it was planned, before it had any batch; millrace run --explain plans it here", r.name)
 	case at.Stage > len(r.job.Plan.Stages):
 		return nil, rpc.Errorf(api.Conflict, "the batch that ended the retry of job %s was in a stage that is not kept", r.name)
-	case f.Kind == model.KindMerge || len(model.Reads(r.job.Plan, at.Stage)) > 0:
+	case f.Kind == model.KindMerge || len(model.StageReads(r.job.Plan, at.Stage)) > 0:
 		return nil, rpc.Errorf(api.Conflict, "the batch that ended job %s read the output of stage %s: it can be replayed only while the job is running or paused", r.name, r.stageRead(f))
 	}
 	lease := r.lease(at)
@@ -164,7 +164,7 @@ func (r *replay) failed() (*workpb.Lease, error) {
 func (r *replay) stageRead(f *facts.Fault) string {
 	stage := int(f.Range.Stage)
 	if f.Kind != model.KindMerge {
-		if first := model.Reads(r.job.Plan, stage)[0].Stages; len(first) > 0 {
+		if first := model.StageReads(r.job.Plan, stage)[0].Stages; len(first) > 0 {
 			stage = int(first[0])
 		}
 	}
@@ -173,7 +173,7 @@ func (r *replay) stageRead(f *facts.Fault) string {
 
 // lease builds a synthetic lease for a range. The lease is never granted.
 func (r *replay) lease(at model.Range) *workpb.Lease {
-	may := r.job.MaxBad()
+	may := r.job.BadRecordLimit()
 	skip := may.Of(float64(at.To - at.From))
 	if may.Share > 0 {
 		skip++
@@ -204,7 +204,7 @@ type sourceFiles struct {
 }
 
 func (l *leader) sourceFiles(sj *state.Job) sourceFiles {
-	return sourceFiles{l.c.lists, l.names.name(sj.ID), sj.Plan, sj.Fragments}
+	return sourceFiles{l.c.lists, l.names.name(sj.ID), sj.Plan, sj.FragmentCount}
 }
 
 // from yields the job's fragments, starting at the index first. It omits fragments that the plan no longer holds.
@@ -215,7 +215,7 @@ func (s sourceFiles) from(ctx context.Context, first int) iter.Seq2[*workpb.Frag
 	}
 	return func(yield func(*workpb.Fragment, error) bool) {
 		for _, f := range s.plan.Fragments[min(first, len(s.plan.Fragments)):] {
-			if !yield(model.WithoutCuts(f), nil) {
+			if !yield(model.WithoutCutPoints(f), nil) {
 				return
 			}
 		}
@@ -224,7 +224,7 @@ func (s sourceFiles) from(ctx context.Context, first int) iter.Seq2[*workpb.Frag
 
 // splits returns the parts of the source files that a range of a scanning stage covers.
 func (s sourceFiles) splits(ctx context.Context, at *pb.Range) (splits []*workpb.Split, _ error) {
-	first, last := model.ScanOf(s.plan.Stages[at.GetStage()-1], s.count)
+	first, last := model.ScannedFragmentRange(s.plan.Stages[at.GetStage()-1], s.count)
 	i := uint32(first)
 	start := int64(0)
 	for f, err := range s.from(ctx, first) {
@@ -282,7 +282,7 @@ func (s sourceFiles) locate(ctx context.Context, p *pb.Place) (*pb.Range, error)
 		}
 		index := len(starts) - 1
 		for i, stage := range s.plan.Stages {
-			if first, end := model.ScanOf(stage, s.count); model.Scans(stage) && first <= index && index < end {
+			if first, end := model.ScannedFragmentRange(stage, s.count); model.IsScanStage(stage) && first <= index && index < end {
 				start := starts[index] - starts[first]
 				return &pb.Range{Stage: uint32(i + 1), From: start + from, To: start + to}, nil
 			}
@@ -294,7 +294,7 @@ func (s sourceFiles) locate(ctx context.Context, p *pb.Place) (*pb.Range, error)
 
 // beyond returns the error for a file that is not in the plan.
 func (s sourceFiles) beyond() error {
-	if kept := model.Count(s.plan); kept < s.count {
+	if kept := model.FragmentCount(s.plan); kept < s.count {
 		return rpc.Errorf(api.Conflict, "of the %d files of job %s, which has ended, only the first %d are still known: submit it again with the file alone", s.count, s.job, kept)
 	}
 	return rpc.Errorf(api.Invalid, "job %s does not read that file: millrace get --explain %s lists its files", s.job, s.job)

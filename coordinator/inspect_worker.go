@@ -13,9 +13,9 @@ import (
 
 // workerDetail returns the details of a worker, with only the jobs that the caller may read. The result is empty if
 // the worker is not among the given ones.
-func (in *inspection) workerDetail(name string, all []placement.Worker) *pb.WorkerDetail {
+func (in *inspection) workerDetail(name string, all []placement.WorkerView) *pb.WorkerDetail {
 	id := model.WorkerID(name)
-	i := slices.IndexFunc(all, func(v placement.Worker) bool { return v.Worker.Worker == id })
+	i := slices.IndexFunc(all, func(v placement.WorkerView) bool { return v.Worker.ID == id })
 	if i < 0 {
 		return &pb.WorkerDetail{}
 	}
@@ -46,11 +46,11 @@ func (in *inspection) mayRead(id model.JobID) bool {
 }
 
 // addBatches adds a worker's leases to its details. It leaves a lease out if the job's secrets can't be read.
-func (in *inspection) addBatches(detail *pb.WorkerDetail, leases []placement.Lease) {
+func (in *inspection) addBatches(detail *pb.WorkerDetail, leases []placement.LeaseView) {
 	var steps []func(names context.Context)
 	for _, lease := range leases {
 		j := in.ledger.State().Job(lease.Range.Job)
-		one := []placement.Lease{lease}
+		one := []placement.LeaseView{lease}
 		running := wire.Running(j.Plan, one)
 		files := wire.FileList(j.Plan)
 		ref := specRefOf(j)
@@ -78,9 +78,9 @@ func (in *inspection) addBatches(detail *pb.WorkerDetail, leases []placement.Lea
 }
 
 // workerFailure converts a failure. Its message stays empty if the job's secrets can't be read.
-func (in *inspection) workerFailure(f placement.Failure) *pb.WorkerFailure {
+func (in *inspection) workerFailure(f placement.FailedAttempt) *pb.WorkerFailure {
 	state := in.ledger.State()
-	failure := &pb.WorkerFailure{Time: wire.Timestamp(f.Time.Add(state.Skew)), Job: in.names.name(f.Job), Class: f.Class}
+	failure := &pb.WorkerFailure{Time: wire.Timestamp(f.FailedAt.Add(state.ClockSkew)), Job: in.names.name(f.Job), Class: f.Class}
 	ref := specRefOf(state.Job(f.Job))
 	in.afterwards(func() {
 		if secrets, err := in.secretsOf(in.call, ref); err == nil {

@@ -63,7 +63,7 @@ func (l *leader) find(id model.JobID) (*job, error) {
 }
 
 func (l *leader) unknown(id model.JobID) error {
-	if id > l.ledger.State().LastJob {
+	if id > l.ledger.State().LastJobID {
 		return rpc.Errorf(api.NotFound, "there is no job %s: it was never submitted here", l.names.name(id))
 	}
 	return rpc.Errorf(api.NotFound, "job %s and its result are not kept any more: it expired (--keep-for), it was removed, it has made room for other jobs, or %d newer jobs have ended (--keep-jobs)",
@@ -74,7 +74,7 @@ func (l *leader) unknown(id model.JobID) error {
 func (l *leader) job(id model.JobID) *job {
 	j := l.jobs[id]
 	if j == nil {
-		j = &job{id: id, name: l.names.name(id), names: l.names, skew: l.ledger.State().Skew, subscribers: make(map[*subscriber]struct{})}
+		j = &job{id: id, name: l.names.name(id), names: l.names, skew: l.ledger.State().ClockSkew, subscribers: make(map[*subscriber]struct{})}
 		l.jobs[id] = j
 	}
 	return j
@@ -89,11 +89,11 @@ func (l *leader) view(id model.JobID) (*pb.Job, error) {
 	view := wire.Job(v, l.names.name(id))
 	l.describeEarlier(view, v.Job)
 	if reasons := l.ledger.WhyUnschedulable(id); reasons != nil {
-		view.Notes = append(view.Notes, note.Scheduling.New("detail", "No attached worker can run it: "+placement.Sentence(reasons)+"."))
+		view.Notes = append(view.Notes, note.Scheduling.New("detail", "No attached worker can run it: "+placement.FormatReasons(reasons)+"."))
 	}
-	worksToDeadline := v.Settings.FinishBy > 0 && !v.Phase.Over() && v.Stats.Remaining > 0
-	if late := l.now.Add(v.Skew + v.Stats.Remaining).Sub(model.Time(v.Settings.FinishBy)); worksToDeadline && late > 0 {
-		view.Notes = append(view.Notes, note.Scheduling.New("detail", fmt.Sprintf("At this speed it will finish %v late (--finish-by).", placement.Shown(late))))
+	worksToDeadline := v.Settings.FinishBy > 0 && !v.Phase.HasEnded() && v.Stats.TimeLeft > 0
+	if late := l.now.Add(v.ClockSkew + v.Stats.TimeLeft).Sub(model.Time(v.Settings.FinishBy)); worksToDeadline && late > 0 {
+		view.Notes = append(view.Notes, note.Scheduling.New("detail", fmt.Sprintf("At this speed it will finish %v late (--finish-by).", placement.RoundForDisplay(late))))
 	}
 	return view, nil
 }
@@ -133,7 +133,7 @@ func (j *job) sharedContext(stage int, sj, old *state.Job) *workpb.JobContext {
 // fields Digest and Trace.
 func (j *job) context(stage int, sj, old *state.Job) (c *workpb.JobContext, body []byte) {
 	if j.spec == nil {
-		j.spec = wire.Spec(sj.Spec)
+		j.spec = wire.Spec(sj.EncodedSpec)
 	}
 	j.learnUploads(sj)
 	c = &workpb.JobContext{
@@ -144,53 +144,53 @@ func (j *job) context(stage int, sj, old *state.Job) (c *workpb.JobContext, body
 		Uploads:  j.uploads,
 		Retry:    sj.RetryNumber(),
 	}
-	c.Repair = sj.Repair()
-	c.Commits = sj.Commits
+	c.Repair = sj.OutputRepairMode()
+	c.Commits = sj.OutputCommits
 	if keepsNamedFiles(sj, j.spec) {
 		c.Spec = skippingExisting(j.spec)
 	}
-	c.Overflow = sj.StoredSpec()
+	c.Overflow = sj.SpecOverflow()
 	c.User = sj.Settings.User
 	if first := sj.Settings.Writer; first != 0 {
 		c.Writer = j.names.name(model.JobID(first))
 	}
 	if limits := sj.Settings.PlannedLimits; limits != nil && (stage == 0 || sj.StagePlan(stage).Replans) {
-		c.Spec = model.Copy(c.Spec)
+		c.Spec = model.ShallowCopy(c.Spec)
 		c.Spec.Limits = limits
 		c.PlannedStepLimits = sj.Settings.PlannedStepLimits
 	}
-	if stage == 0 || model.Scans(sj.StagePlan(stage)) {
+	if stage == 0 || model.IsScanStage(sj.StagePlan(stage)) {
 		c.FileList = wire.FileList(sj.Plan)
 	}
 	if stage == 0 {
 		c.Plan = earlierPlan(sj, old)
 		c.PlainFunctions = sj.Settings.PlainFunctions
-		c.Widenings = sj.RestartedBy.GetWidenings()
+		c.Widenings = sj.TypeWideningFailure.GetWidenings()
 		c.Groups = slices.DeleteFunc(slices.Clone(sj.Settings.Groups), func(name string) bool { return !utf8.ValidString(name) })
 		// A retry uses a file list only if the first plan did, so that the two plans can be compared.
 		c.MayListFiles = sj.Plan == nil || sj.Plan.FileList != nil
 	} else {
 		c.Plan = wire.Shared(sj.Plan, nil)
 		c.Stage = sj.StagePlan(stage)
-		c.Retriable = c.Stage.GetCommits() && sj.Retriable()
+		c.Retriable = c.Stage.GetCommits() && sj.CanRetryDeadLetters()
 	}
 	if c.Stage.GetCommits() {
-		c.Incomplete = sj.Incomplete()
-		c.LeftOut = sj.LeftOut()
+		c.Incomplete = sj.IsResultIncomplete()
+		c.LeftOut = sj.BookmarkOmissions()
 	}
 	// If the bookmark records the values of earlier runs, stage 1 of a retried job checks the files that hold
 	// these values.
 	readsValues := stage == 1 && protocol.HasValues(sj.Plan.GetBookmark())
-	if (c.Stage.GetCommits() || readsValues) && sj.Reopened != 0 {
-		c.SubmittedUnixNanos = int64(sj.Submitted.Add(j.skew))
+	if (c.Stage.GetCommits() || readsValues) && sj.ReopenedAt != 0 {
+		c.SubmittedUnixNanos = int64(sj.SubmittedAt.Add(j.skew))
 	}
-	if step := model.RepeatOf(c.Stage); step != nil {
+	if step := model.RepeatStep(c.Stage); step != nil {
 		c.Stage = proto.CloneOf(c.Stage)
-		model.RepeatOf(c.Stage).Round = sj.Round(step)
+		model.RepeatStep(c.Stage).Round = sj.CurrentRound(step)
 	} else if c.GetStage().GetReplans() {
 		c.Plan.Stages = sj.Plan.Stages
 	}
-	body = model.Marshal(c)
+	body = model.MustMarshal(c)
 	sum := sha256.Sum256(body)
 	c.Digest = hex.EncodeToString(sum[:])
 	c.Trace = j.trace.name
@@ -206,7 +206,7 @@ func earlierPlan(sj, old *state.Job) (kept *workpb.Plan) {
 	}
 	// An earlier commit has changed the output folder. Send parts of the first plan, so that the retry still gets
 	// the same stages.
-	if len(sj.Commits) > 0 {
+	if len(sj.OutputCommits) > 0 {
 		kept = &workpb.Plan{FileEncoding: sj.Plan.GetFileEncoding(), Bookmark: sj.Plan.GetBookmark()}
 		// Keep the first plan's partitions too, because the topics may have changed since then.
 		if p := sj.Plan; len(p.GetPartitions()) > 0 {
@@ -216,7 +216,7 @@ func earlierPlan(sj, old *state.Job) (kept *workpb.Plan) {
 		}
 	}
 	// Pin the snapshots of the tables, which may have changed since the first plan.
-	if pinned := slices.Concat(sj.Plan.GetSnapshots(), sj.RestartedAt); len(pinned) > 0 {
+	if pinned := slices.Concat(sj.Plan.GetSnapshots(), sj.PinnedTableSnapshots); len(pinned) > 0 {
 		kept = cmp.Or(kept, &workpb.Plan{})
 		kept.Snapshots = pinned
 		kept.LakeSchema = sj.Plan.GetLakeSchema()
@@ -226,8 +226,8 @@ func earlierPlan(sj, old *state.Job) (kept *workpb.Plan) {
 
 // learnUploads decodes and caches the list of files that the job's client uploads.
 func (j *job) learnUploads(sj *state.Job) {
-	if j.uploads == nil && len(sj.Uploads) > 0 {
-		j.uploads = wire.Uploads(sj.Uploads)
+	if j.uploads == nil && len(sj.EncodedUploads) > 0 {
+		j.uploads = wire.Uploads(sj.EncodedUploads)
 	}
 }
 
@@ -238,8 +238,8 @@ func (l *leader) changed(id model.JobID) {
 		return
 	}
 	j := l.job(id)
-	if sj.Phase != j.phase && !sj.Phase.Over() {
-		l.logger.Info("job "+shown(pb.JobState(sj.Phase)), "job", j.name, "fragments", sj.Fragments)
+	if sj.Phase != j.phase && !sj.Phase.HasEnded() {
+		l.logger.Info("job "+shown(pb.JobState(sj.Phase)), "job", j.name, "fragments", sj.FragmentCount)
 	}
 	j.phase = sj.Phase
 	for s := range j.subscribers {
@@ -348,11 +348,11 @@ func endError(view *pb.Job) error {
 // to log each warning only once.
 type warning struct {
 	worker model.WorkerID
-	class  model.Class
+	class  model.OutcomeClass
 }
 
 // warnings has the log message for each failure class that deserves a warning.
-var warnings = map[model.Class]string{model.ClassIneligible: "worker can't run the job", model.ClassInputMissing: "input not seen"}
+var warnings = map[model.OutcomeClass]string{model.ClassIneligible: "worker can't run the job", model.ClassInputMissing: "input not seen"}
 
 // warn logs a warning if a worker can't run a job or can't see the job's input. Each warning is logged once.
 // Without it the problem would go unnoticed, because the batch simply runs on another worker.

@@ -70,9 +70,9 @@ func (l *leader) removeJobsOf(id string) error {
 	for _, sj := range l.ledger.State().Jobs {
 		switch {
 		case sj.Plan.GetBookmark().GetMarker().GetId() != id:
-		case !sj.Phase.Over():
+		case !sj.Phase.HasEnded():
 			return rpc.Refusal(api.Conflict, note.BookmarkBusy.New("job", l.names.name(sj.ID)))
-		case sj.KeptByBookmark():
+		case sj.IsRetainedForBookmark():
 			kept = append(kept, sj.ID)
 		}
 	}

@@ -55,12 +55,12 @@ func (l *leader) namedView(id model.JobID) (func() *pb.Job, error) {
 		v, _ := l.ledger.Job(id, l.now)
 		list := wire.FileList(sj.Plan)
 		return func() *pb.Job {
-			l.c.nameRunning(l.ctx, slow, list, v.Slow)
+			l.c.nameRunning(l.ctx, slow, list, v.SlowLeases)
 			return view
 		}, nil
 	}
-	fault := sj.Fault
-	ends := wire.ListedInput(sj.Fault)
+	fault := sj.Failure
+	ends := wire.ListedInput(sj.Failure)
 	// If the fault has a detail from a worker, that detail already names the input.
 	if view.GetFailure() == nil || len(ends) == 0 || fault.Detail != nil {
 		return func() *pb.Job { return view }, nil
@@ -88,7 +88,7 @@ func (l *leader) namedView(id model.JobID) (func() *pb.Job, error) {
 
 // nameFiles adds file names from the store to the answer of ExplainJob. The plan gets the first fragments of its
 // file list, and each running batch gets the name of the file in which it starts.
-func (c *Coordinator) nameFiles(ctx context.Context, explained *workpb.ExplainJobResponse, list *workpb.FileList, running []placement.Lease) {
+func (c *Coordinator) nameFiles(ctx context.Context, explained *workpb.ExplainJobResponse, list *workpb.FileList, running []placement.LeaseView) {
 	ctx, cancel := context.WithTimeout(ctx, namesWithin)
 	defer cancel()
 	for f, err := range c.lists.From(ctx, list, 0) {
@@ -101,14 +101,14 @@ func (c *Coordinator) nameFiles(ctx context.Context, explained *workpb.ExplainJo
 }
 
 // nameRunning adds to each running batch the name of the file in which the batch starts.
-func (c *Coordinator) nameRunning(ctx context.Context, batches []*pb.RunningBatch, list *workpb.FileList, running []placement.Lease) {
+func (c *Coordinator) nameRunning(ctx context.Context, batches []*pb.RunningBatch, list *workpb.FileList, running []placement.LeaseView) {
 	ctx, cancel := context.WithTimeout(ctx, namesWithin)
 	defer cancel()
 	for i, lease := range running {
-		if len(lease.Ends) == 0 {
+		if len(lease.FirstAndLastSplit) == 0 {
 			continue
 		}
-		for f, err := range c.lists.From(ctx, list, int64(lease.Ends[0].Fragment)) {
+		for f, err := range c.lists.From(ctx, list, int64(lease.FirstAndLastSplit[0].Fragment)) {
 			if err != nil {
 				return
 			}

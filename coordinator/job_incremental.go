@@ -34,8 +34,8 @@ func (l *leader) continuation(ctx context.Context, e ledger.JobSubmitted, r *pb.
 		return nil, nil
 	}
 	id, err := ask(ctx, l, func() (model.JobID, error) {
-		sj := l.ledger.State().ToContinue(e.Settings)
-		if sj == nil || l.ledger.State().Key(e.Settings.User, e.Key) != nil {
+		sj := l.ledger.State().FindJobToContinue(e.Settings)
+		if sj == nil || l.ledger.State().SubmissionKey(e.Settings.User, e.Key) != nil {
 			return 0, nil
 		}
 		if action, err := retries.Decide(retries.ByBookmark, nil, l.forRetry(sj)); action != retries.Continue {
@@ -74,7 +74,7 @@ func (l *leader) describeEarlier(view *pb.Job, sj *state.Job) {
 	view.Notes = append(view.Notes, note.ContinuedJob.New("job", view.EarlierJob))
 	switch earlier := l.ledger.State().Job(id); {
 	case earlier == nil:
-	case earlier.Resumable && view.Failure != nil && earlier.Ended == sj.Ended:
+	case earlier.IsResumable && view.Failure != nil && earlier.EndedAt == sj.EndedAt:
 		view.Failure.Message = "job " + view.EarlierJob + ", which this run has continued, failed again: " + view.Failure.Message
 	case earlier.Phase == state.PhaseDone && earlier.HasBadRecords():
 		view.Notes = append(view.Notes, note.EarlierDeadLetters.New("job", view.EarlierJob))
@@ -119,20 +119,20 @@ func confirmationOf(sj *state.Job, r *pb.ConfirmResultRequest) (*confirmation, e
 	d := sj.Plan.GetBookmark()
 	user := sj.Settings.User
 	switch {
-	case !sj.Incremental() || wire.HasCommit(sj.Spec):
+	case !sj.IsIncremental() || wire.HasCommit(sj.EncodedSpec):
 		return nil, rpc.Errorf(api.Invalid, "job %s needs no confirmation: only an incremental job without a sink does", r.GetId())
 	case sj.Phase != state.PhaseDone || d.GetMarker().GetTag() != r.GetCommit():
 		return nil, rpc.Errorf(api.Conflict, "job %s is not done, or was retried since you read it: read its result again", r.GetId())
-	case d.GetOwner() != user || d.GetMarker().GetId() != bookmark.NamedID(user, wire.Spec(sj.Spec).GetBookmark()):
+	case d.GetOwner() != user || d.GetMarker().GetId() != bookmark.NamedID(user, wire.Spec(sj.EncodedSpec).GetBookmark()):
 		return nil, rpc.Errorf(api.Forbidden, "a worker has planned job %s with another bookmark: tell an operator", r.GetId())
 	}
 	c := &confirmation{
 		draft:  d,
-		result: bookmark.Result{Receipt: r.GetReceipt(), LeftOut: sj.LeftOut()},
+		result: bookmark.Result{Receipt: r.GetReceipt(), LeftOut: sj.BookmarkOmissions()},
 	}
-	for n, g := range sj.Stages[:sj.ResultStage()] {
-		for _, x := range g.Done.List {
-			if sj.AwaitsClient(n) && x.Value != nil {
+	for n, g := range sj.Stages[:sj.ResultStageIndex()] {
+		for _, x := range g.DoneRanges.List {
+			if sj.KeepsOutputsForClient(n) && x.Value != nil {
 				c.changes = append(c.changes, x.Value)
 			}
 		}

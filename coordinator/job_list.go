@@ -81,7 +81,7 @@ func (l *leader) parseJobsToken(token string) (model.JobID, error) {
 // reveal more about a job than publicView does.
 func (l *leader) passes(ctx context.Context, j *state.Job, r *pb.ListJobsRequest) bool {
 	switch {
-	case r.GetLive() && j.Phase.Over(), r.GetEnded() && !j.Phase.Over():
+	case r.GetLive() && j.Phase.HasEnded(), r.GetEnded() && !j.Phase.HasEnded():
 		return false
 	case r.GetState() != pb.JobState_JOB_STATE_UNSPECIFIED && r.GetState() != j.PublicState():
 		return false

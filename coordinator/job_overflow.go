@@ -47,7 +47,7 @@ func (l *leader) shorten(ctx context.Context, m *workpb.SessionResponse) {
 		// Keep the timeout short, because the answers to heartbeats wait behind this message.
 		ctx, cancel := context.WithTimeout(ctx, l.c.config.Lease/4)
 		defer cancel()
-		stored, err := l.writeOverflow(ctx, model.JobID(job), prefix, model.Marshal(fields))
+		stored, err := l.writeOverflow(ctx, model.JobID(job), prefix, model.MustMarshal(fields))
 		if err != nil {
 			l.logger.Warn("a large message is sent whole, because it could not be stored", "job", l.names.name(model.JobID(job)), "error", err)
 		}

@@ -53,7 +53,7 @@ func TestALargeContextHasReadableFields(t *testing.T) {
 	for _, limit := range []int{maxEncodedContext, overflow.InlineBytes} {
 		// Try a range of sizes below the limit, because the digest and other fields add to the size.
 		for size := limit - 200; size <= limit; size += 20 {
-			sj := &state.Job{Settings: &facts.Settings{}, Spec: model.Marshal(&pb.JobSpec{Name: strings.Repeat("n", size)})}
+			sj := &state.Job{Settings: &facts.Settings{}, EncodedSpec: model.MustMarshal(&pb.JobSpec{Name: strings.Repeat("n", size)})}
 			c := (&job{id: 1, name: "j"}).sharedContext(0, sj, nil)
 			if proto.Size(c) > overflow.InlineBytes && c.GetSpec() == nil {
 				t.Fatalf("a context of %d bytes is encoded: keep maxEncodedContext well below overflow.InlineBytes", proto.Size(c))

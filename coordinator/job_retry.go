@@ -55,17 +55,17 @@ func wasStartedBy(sj *state.Job, requestID string) bool {
 func (l *leader) forRetry(sj *state.Job) retries.Job {
 	job := retries.Job{Identity: sj.Settings.Identity, Committed: sj.Phase == state.PhaseDone}
 	job.Status, _ = l.view(sj.ID) // the ledger knows the job, so this can't fail
-	lacksRecords := sj.CanReopen() || sj.Consumed() && sj.HasBadRecords()
+	lacksRecords := sj.CanReopen() || sj.IsResultConsumedOnRead() && sj.HasBadRecords()
 	job.Complete = job.Committed && !lacksRecords
-	if key := l.ledger.State().Key(sj.Settings.User, sj.Key); key != nil && !key.Temporary {
-		job.Key = sj.Key
+	if key := l.ledger.State().SubmissionKey(sj.Settings.User, sj.SubmissionKey); key != nil && !key.IsTemporary {
+		job.Key = sj.SubmissionKey
 	}
 	if sj.SupersededBy != 0 {
 		job.SupersededBy = l.names.name(sj.SupersededBy)
 	}
-	if sj.Consumed() {
+	if sj.IsResultConsumedOnRead() {
 		job.Obstacle = "it has kept no results (--keep 0)"
-	} else if !sj.CanReopen() && !sj.Incremental() {
+	} else if !sj.CanReopen() && !sj.IsIncremental() {
 		job.Obstacle = "it ended during its upload or its commit, or was only to be planned"
 	}
 	return job
@@ -79,9 +79,9 @@ func (l *leader) checkRetry(sj *state.Job) error {
 
 // answerKnownKey answers a submission whose key is in use, and returns what is left to do for it.
 func (l *leader) answerKnownKey(e ledger.JobSubmitted) (*pb.SubmitJobResponse, retries.Action, error) {
-	key := l.ledger.State().Key(e.Settings.User, e.Key)
+	key := l.ledger.State().SubmissionKey(e.Settings.User, e.Key)
 	forgotten := &pb.Job{Id: l.names.name(key.Job), User: key.User, State: pb.JobState_JOB_STATE_DONE}
-	job := retries.Job{Status: forgotten, Identity: key.Identity, Complete: key.Complete, Gone: true}
+	job := retries.Job{Status: forgotten, Identity: key.JobIdentity, Complete: key.JobSucceeded, Gone: true}
 	isResend := e.TemporaryKey || key.RequestID != "" && key.RequestID == e.Settings.RequestId
 	originalHash := key.RequestHash
 	if sj := l.ledger.State().Job(key.Job); sj != nil {
@@ -100,7 +100,7 @@ func (l *leader) answerKnownKey(e ledger.JobSubmitted) (*pb.SubmitJobResponse, r
 	if isResend || e.Settings.Stream {
 		request = retries.ByResend
 	}
-	if e.TemporaryKey && key.Temporary { // a request ID keeps no identity, and its hash has been compared
+	if e.TemporaryKey && key.IsTemporary { // a request ID keeps no identity, and its hash has been compared
 		job.Identity = e.Settings.Identity
 	}
 	action, err := retries.Decide(request, e.Settings.Identity, job)
@@ -201,7 +201,7 @@ func (l *leader) reopen(sj *state.Job, c *change) (*pb.RetryJobResponse, error) 
 		}
 		return l.describeRetry(sj, c)
 	}
-	if hasRunSince := c.live || sj.RequiredFacts != c.requiredFacts; hasRunSince && c.Revision != nil && sj.Phase.Over() {
+	if hasRunSince := c.live || sj.RequiredFacts != c.requiredFacts; hasRunSince && c.Revision != nil && sj.Phase.HasEnded() {
 		return nil, rpc.Errorf(api.Conflict, "job %s has just ended: look at it with millrace get %[1]s, and retry again", l.names.name(sj.ID))
 	}
 	if err := cmp.Or(l.checkRetry(sj), checkRepair(sj)); err != nil {
@@ -212,7 +212,7 @@ func (l *leader) reopen(sj *state.Job, c *change) (*pb.RetryJobResponse, error) 
 		l.job(sj.ID).decoded = decoded{}
 	// This is not an error: the job is already running to finish a commit that an earlier process began.
 	case a.Code == ledger.AnswerRunning && l.c.config.InProcessWorker:
-	case a.Code == ledger.AnswerRunning && (sj.Reopened == 0 || c.Revision != nil):
+	case a.Code == ledger.AnswerRunning && (sj.ReopenedAt == 0 || c.Revision != nil):
 		return nil, rpc.Errorf(api.Conflict, "job %s has not ended: millrace get --watch %[1]s waits for it", l.names.name(sj.ID))
 	case a.Code != ledger.AnswerRunning:
 		return nil, l.refusal(a)
@@ -224,13 +224,13 @@ func (l *leader) reopen(sj *state.Job, c *change) (*pb.RetryJobResponse, error) 
 func (l *leader) describeRetry(sj *state.Job, c *change) (*pb.RetryJobResponse, error) {
 	view, err := l.view(sj.ID)
 	response := &pb.RetryJobResponse{Job: view, ChangedCode: c.code}
-	if sj.Before != nil {
-		spec := wire.Spec(sj.Spec)
+	if sj.ProgressBeforeRetry != nil {
+		spec := wire.Spec(sj.EncodedSpec)
 		response.Folder = jobspec.Destination(spec.GetSink())
-		replaces := sj.Combines() && !sj.Incremental() && !keepsNamedFiles(sj, spec)
+		replaces := sj.RetryCombinesBatches() && !sj.IsIncremental() && !keepsNamedFiles(sj, spec)
 		response.Whole = response.GetFolder() != "" && replaces
-		for _, g := range sj.Before.Stages {
-			response.Records += g.Total().DeadLetterSum.GetRecordsSkipped()
+		for _, g := range sj.ProgressBeforeRetry.Stages {
+			response.Records += g.AllRoundTotals().DeadLetterCounters.GetRecordsSkipped()
 		}
 	}
 	return response, err
@@ -239,11 +239,11 @@ func (l *leader) describeRetry(sj *state.Job, c *change) (*pb.RetryJobResponse, 
 // checkRepair refuses a retry if it would have to replace results that can't be withdrawn, such as messages in a
 // topic. The planner makes the remaining checks, which need access to the destination.
 func checkRepair(sj *state.Job) error {
-	if !sj.CanReopen() || sj.Repair() != workpb.Repair_REPAIR_REPLACE {
+	if !sj.CanReopen() || sj.OutputRepairMode() != workpb.Repair_REPAIR_REPLACE {
 		return nil
 	}
 	var obstacle string
-	spec := wire.Spec(sj.Spec)
+	spec := wire.Spec(sj.EncodedSpec)
 	switch out := endpoint.OutputOf(spec.GetSink()); {
 	case keepsNamedFiles(sj, spec):
 		return checkNamedRepair(sj, spec)
@@ -262,10 +262,10 @@ func checkRepair(sj *state.Job) error {
 // already committed some of these files. The retry can't replace committed files, so it skips the items that
 // produced them.
 func keepsNamedFiles(sj *state.Job, spec *pb.JobSpec) bool {
-	if len(sj.Commits) == 0 || jobspec.NamingStage(spec) == nil {
+	if len(sj.OutputCommits) == 0 || jobspec.NamingStage(spec) == nil {
 		return false
 	}
-	stage, _ := sj.RedoneCalls()
+	stage, _ := sj.LastStageRepeatingCalls()
 	return stage > 0
 }
 
@@ -274,7 +274,7 @@ func keepsNamedFiles(sj *state.Job, spec *pb.JobSpec) bool {
 // be skipped.
 func checkNamedRepair(sj *state.Job, spec *pb.JobSpec) error {
 	const refusal = "a retry can't complete the job's named files, because %s: repeat its command with %s"
-	switch _, onlyGrows := sj.RedoneCalls(); {
+	switch _, onlyGrows := sj.LastStageRepeatingCalls(); {
 	case jobspec.NumbersNamedInvocations(spec):
 		return rpc.Errorf(api.Conflict, refusal, "the new items would change the numbers at {#}", "another output folder")
 	case jobspec.SkipsExisting(spec):
@@ -289,7 +289,7 @@ func checkNamedRepair(sj *state.Job, spec *pb.JobSpec) error {
 // skippingExisting returns a copy of the spec that skips each item whose output file already exists. The spec must
 // write named files.
 func skippingExisting(spec *pb.JobSpec) *pb.JobSpec {
-	spec = model.Copy(spec)
+	spec = model.ShallowCopy(spec)
 	spec.Sink = proto.CloneOf(spec.Sink)
 	spec.Sink.Files.IfExists = pb.IfExists_IF_EXISTS_SKIP_EXISTING
 	return spec
@@ -300,7 +300,7 @@ func keepsFiles(sj *state.Job) bool {
 	if sj == nil || sj.Settings.Stream {
 		return false
 	}
-	return (sj.Suspended != nil || sj.Resumable && sj.HasProgress()) && wire.HasCommit(sj.Spec)
+	return (sj.SuspendedRetry != nil || sj.IsResumable && sj.HasReusableProgress()) && wire.HasCommit(sj.EncodedSpec)
 }
 
 // tellJobEnded tells a worker that a job has ended. It does nothing if the worker holds no data for the job.

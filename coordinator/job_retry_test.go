@@ -239,13 +239,13 @@ func TestForgottenVariablesLeaveNoTrace(t *testing.T) {
 	settings := wire.Settings(large)
 	settings.FormerSecrets = formerSecrets(nil, spec(program("old-token")), large)
 	r, encoded := wire.Revision(settings, large, nil)
-	j := &state.Job{ID: 1, Settings: r.Settings, Spec: r.Spec}
-	page := output.Single(model.Marshal(&pb.LogPage{Entries: []*pb.LogEntry{{Text: "got old-token and new-token"}}}))
+	j := &state.Job{ID: 1, Settings: r.Settings, EncodedSpec: r.Spec}
+	page := output.Single(model.MustMarshal(&pb.LogPage{Entries: []*pb.LogEntry{{Text: "got old-token and new-token"}}}))
 	_, err := overflow.Write(ctx, objects, output.JobPrefix(1), encoded)
 	if err = errors.Join(err, objects.Create(ctx, output.LogPrefix(1)+"a", bytes.NewReader(page)), forgetVariables(ctx, objects, j)); err != nil {
 		t.Fatal(err)
 	}
-	all := append(model.Marshal(j.Settings), j.Spec...)
+	all := append(model.MustMarshal(j.Settings), j.EncodedSpec...)
 	for object := range objects.List(ctx, "", "") {
 		content, _ := store.ReadAll(ctx, objects, object.Name, 0, object.Size)
 		all = append(all, content...)

@@ -46,15 +46,15 @@ func (l *leader) revise(ctx context.Context, id model.JobID, r *pb.RetryJobReque
 	old, err := askJob(ctx, l, id, func(sj *state.Job) (*workpb.JobContext, error) {
 		c.requiredFacts = sj.RequiredFacts
 		c.settings = sj.Settings
-		c.live = !sj.Phase.Over()
+		c.live = !sj.Phase.HasEnded()
 		if err := l.checkRetry(sj); err != nil && !wasStartedBy(sj, c.RequestID) {
 			return nil, err
 		}
-		c.keepsPlan = !c.live && sj.HasProgress()
-		c.lacksUploads = !c.live && sj.Uploading
+		c.keepsPlan = !c.live && sj.HasReusableProgress()
+		c.lacksUploads = !c.live && sj.AwaitsUploads
 		c.stages = sj.Plan.GetStages()
-		if sj.Suspended != nil {
-			suspended = sj.Suspended.Plan.GetBookmark()
+		if sj.SuspendedRetry != nil {
+			suspended = sj.SuspendedRetry.Plan.GetBookmark()
 		}
 		return definitionOf(sj), nil
 	})
@@ -95,7 +95,7 @@ func (l *leader) revise(ctx context.Context, id model.JobID, r *pb.RetryJobReque
 // definitionOf returns a job's spec and uploads. The caller must fill in their large fields with an
 // overflow.Reader.
 func definitionOf(sj *state.Job) *workpb.JobContext {
-	return &workpb.JobContext{Spec: wire.Spec(sj.Spec), Uploads: wire.Uploads(sj.Uploads), Overflow: sj.StoredSpec()}
+	return &workpb.JobContext{Spec: wire.Spec(sj.EncodedSpec), Uploads: wire.Uploads(sj.EncodedUploads), Overflow: sj.SpecOverflow()}
 }
 
 // checkChange validates the changed job in the same way as a new submission. It also checks that this kind of

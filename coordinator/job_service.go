@@ -99,7 +99,7 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 	// job still waits for it.
 	if err == nil && stores && response.Existed {
 		stores, err = askJob(ctx, l, id, func(sj *state.Job) (bool, error) {
-			return sj.Uploading && proto.Equal(sj.Settings.Overflow, e.Settings.Overflow), nil
+			return sj.AwaitsUploads && proto.Equal(sj.Settings.Overflow, e.Settings.Overflow), nil
 		})
 	}
 	if err == nil && stores {
@@ -164,7 +164,7 @@ func (l *leader) submit(
 	next := retries.StartNew
 	response, err := ask(ctx, l, func() (response *pb.SubmitJobResponse, err error) {
 		// Reject only a new job. A repeated submission needs no space in the store.
-		if !fits && l.ledger.State().Key(e.Settings.User, e.Key) == nil {
+		if !fits && l.ledger.State().SubmissionKey(e.Settings.User, e.Key) == nil {
 			l.step(ledger.StoreFilled{})
 			return nil, errStoreFull
 		}
@@ -222,7 +222,7 @@ func (l *leader) replaced(s *facts.Settings) (model.JobID, error) {
 	switch {
 	case sj == nil:
 		return 0, l.unknown(old)
-	case wire.Spec(sj.Spec).GetFollow() == nil:
+	case wire.Spec(sj.EncodedSpec).GetFollow() == nil:
 		return 0, rpc.Errorf(api.Invalid, "replaces: job %s does not follow its input, so it can't be replaced: submit the new job separately", l.names.name(old))
 	case !s.Stream:
 		return 0, rpc.Errorf(api.Invalid, "replaces: job %s follows its input, so its replacement must too: add follow: {} (--follow)", l.names.name(old))
@@ -375,7 +375,7 @@ func (s *jobService) ExplainJob(ctx context.Context, r *workpb.ExplainJobRequest
 		return nil, err
 	}
 	var list *workpb.FileList
-	var running []placement.Lease
+	var running []placement.LeaseView
 	explained, err := ask(ctx, l, func() (*workpb.ExplainJobResponse, error) {
 		v, ok := l.ledger.Job(id, l.now)
 		if !ok {

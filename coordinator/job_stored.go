@@ -47,11 +47,11 @@ func (c *Coordinator) Stored() *Stored {
 }
 
 func storedOf(in store.Store, place consensus.Place, s *state.State) *Stored {
-	j := s.Job(s.LastJob)
-	if j == nil || j.Uploading {
+	j := s.Job(s.LastJobID)
+	if j == nil || j.AwaitsUploads {
 		return nil
 	}
-	place.Term = consensus.Term(s.Term())
+	place.Term = consensus.Term(s.CurrentTerm())
 	return &Stored{in, place, s, j}
 }
 
@@ -62,21 +62,21 @@ func (s *Stored) Spec(ctx context.Context) (*pb.JobSpec, error) {
 }
 
 // Consumed reports whether a part of a read-once result was already read and deleted.
-func (s *Stored) Consumed() bool { return s.job.Consumed() }
+func (s *Stored) Consumed() bool { return s.job.IsResultConsumedOnRead() }
 
 // MayHaveCommitted reports whether the job's workers may have committed a result to the job's output.
 func (s *Stored) MayHaveCommitted() bool {
 	j := s.job
-	return wire.HasCommit(j.Spec) && (len(j.Commits) > 0 || j.Phase == state.PhaseDone || j.Phase == state.PhaseCommitting)
+	return wire.HasCommit(j.EncodedSpec) && (len(j.OutputCommits) > 0 || j.Phase == state.PhaseDone || j.Phase == state.PhaseCommitting)
 }
 
 // KeepsFiles reports whether the job's uncommitted output files must be kept, so that the job can continue or be
 // retried.
-func (s *Stored) KeepsFiles() bool { return !s.job.Phase.Over() || keepsFiles(s.job) }
+func (s *Stored) KeepsFiles() bool { return !s.job.Phase.HasEnded() || keepsFiles(s.job) }
 
 // Staging returns the job's sink and its retry number. Together they identify the job's uncommitted output.
 func (s *Stored) Staging() (*pb.Sink, uint32) {
-	return wire.Spec(s.job.Spec).GetSink(), s.job.RetryNumber()
+	return wire.Spec(s.job.EncodedSpec).GetSink(), s.job.RetryNumber()
 }
 
 // Bytes returns the total size of the job's objects in the store. It doesn't count the logs of the job's programs.
@@ -88,7 +88,7 @@ func (s *Stored) ForgetBatches(ctx context.Context, keepsResult bool) error {
 	s.job.ForgetBatches(keepsResult)
 	// The hashes cover the variables, so they would confirm a guess at a forgotten secret.
 	s.job.Settings.RequestHash = 0
-	for _, key := range s.state.Keys {
+	for _, key := range s.state.SubmissionKeys {
 		key.RequestHash = 0
 	}
 	return forgetVariables(ctx, s.store, s.job)
@@ -101,9 +101,9 @@ func (s *Stored) Write(ctx context.Context, to store.Store) error {
 	// Skip one entry number, because an entry with that number may exist although its write was never
 	// acknowledged.
 	s.place.Number += 2
-	snapshot := &consensus.Snapshot{Place: s.place, State: s.state.Snapshot()}
+	snapshot := &consensus.Snapshot{Place: s.place, State: s.state.EncodeSnapshot()}
 	needed := map[string]bool{snapshot.Ref().Object(): true}
-	for o := range s.job.Objects() {
+	for o := range s.job.NeededObjects() {
 		needed[o.GetObject()] = true
 	}
 	isNeedless := func(o store.Object) bool {

@@ -362,8 +362,8 @@ func TestOnlyAMadeUpKeyIsTemporary(t *testing.T) {
 		w.submit("")
 		w.submit("chosen")
 		got, err := inspect(w.ctx, w.c, func(o *owner) [2]bool {
-			keys := o.leader.ledger.State().Keys
-			return [2]bool{keys[0].Temporary, keys[1].Temporary}
+			keys := o.leader.ledger.State().SubmissionKeys
+			return [2]bool{keys[0].IsTemporary, keys[1].IsTemporary}
 		})
 		if err != nil || got != [2]bool{true, false} {
 			t.Errorf("got %v, %v, want only the first key temporary", got, err)

@@ -23,7 +23,7 @@ type jobTrace struct {
 // start first, because adding the job may already grant leases. If the client has sent a trace, the span becomes
 // part of it.
 func (l *leader) traced(ctx context.Context, step func()) {
-	next := l.ledger.State().LastJob + 1
+	next := l.ledger.State().LastJobID + 1
 	for _, name := range metadata.ValueFromIncomingContext(ctx, telemetry.Header) {
 		ctx = telemetry.WithTraceParent(ctx, name)
 	}

@@ -117,7 +117,7 @@ func (u *upload) take(ctx context.Context, _ *subscriber) error {
 	err = in.Create(ctx, name, output.FrameUpload(output.VerifyUpload(u.file, u)))
 	// If the job has ended meanwhile, repeat its cleanup, which may have run before this object existed.
 	u.l.later(func() {
-		if j := u.l.ledger.State().Job(u.job); j == nil || j.Phase.Over() && !j.CanReopen() {
+		if j := u.l.ledger.State().Job(u.job); j == nil || j.Phase.HasEnded() && !j.CanReopen() {
 			u.l.housekeeping.remove(deletion{objects: []string{name}})
 		}
 	})
@@ -223,11 +223,11 @@ func (u *upload) changed() error {
 // uploads returns the files that a job is waiting for. It returns nil if the job is not waiting for uploads.
 func (l *leader) uploads(ctx context.Context, id model.JobID) ([]*pb.Upload, error) {
 	listed, err := askJob(ctx, l, id, func(sj *state.Job) (*workpb.JobContext, error) {
-		if !sj.Uploading || sj.Phase.Over() {
+		if !sj.AwaitsUploads || sj.Phase.HasEnded() {
 			return nil, nil
 		}
 		l.job(id).learnUploads(sj)
-		return &workpb.JobContext{Uploads: l.job(id).uploads, Overflow: sj.StoredSpec()}, nil
+		return &workpb.JobContext{Uploads: l.job(id).uploads, Overflow: sj.SpecOverflow()}, nil
 	})
 	if err != nil {
 		return nil, err

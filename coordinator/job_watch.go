@@ -101,7 +101,7 @@ func (l *leader) update(id model.JobID) update {
 		return update{encode: func() ([]byte, error) { return nil, err }}
 	}
 	encode := func() ([]byte, error) { return proto.Marshal(&pb.WatchJobResponse{Job: view()}) }
-	return update{sync.OnceValues(encode), l.ledger.State().Job(id).Phase.Over()}
+	return update{sync.OnceValues(encode), l.ledger.State().Job(id).Phase.HasEnded()}
 }
 
 // publishSoon schedules an update for a job that has changed. Updates are at least watchEvery apart.

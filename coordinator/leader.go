@@ -87,11 +87,11 @@ func newLeader(o *owner, n consensus.Leading) *leader {
 		l.jobOwners.Store(j.ID, ownershipOf(j.Settings))
 	}
 	l.ctx, l.end = context.WithCancelCause(context.Background())
-	l.fence = model.Fence{Log: model.LogID(binary.BigEndian.Uint64(n.Log[:])), Term: model.Term(n.Term)}
+	l.fence = model.Fence{LogID: model.LogID(binary.BigEndian.Uint64(n.Log[:])), Term: model.Term(n.Term)}
 	l.housekeeping = newHousekeeping(l)
 	l.healthy.Store(newHealthyPeriod(l.ctx))
-	durable := o.replica.State.Facts
-	l.ledger = ledger.New(o.c.config.ledger(), o.replica.State, l.fence.Log, l.fence.Term, o.c.cautiousWallTime())
+	durable := o.replica.State.FactCount
+	l.ledger = ledger.New(o.c.config.ledger(), o.replica.State, l.fence.LogID, l.fence.Term, o.c.cautiousWallTime())
 	var lasting dispatch.Log
 	if o.log != nil {
 		lasting = o.log
@@ -118,7 +118,7 @@ func (l *leader) tick() {
 			return
 		}
 		l.logger.Warn("the clock was set, or differs from the previous leader's: keep times and deadlines count only the time that has passed",
-			"skew", l.ledger.State().Skew.Round(time.Second))
+			"skew", l.ledger.State().ClockSkew.Round(time.Second))
 	}
 }
 

@@ -167,13 +167,13 @@ func (o *owner) follow() error {
 			return fmt.Errorf("follow the log: %w", err)
 		}
 		if o.leader == nil {
-			o.c.config.Bans.Set(o.replica.State.Banned)
+			o.c.config.Bans.Set(o.replica.State.BannedCredentials)
 		}
 	}
 	o.challengeLostLeader()
 	o.recordLiveness()
 	if o.log.WantsSnapshot() {
-		o.log.Snapshot(o.leader.ledger.State().Freeze())
+		o.log.Snapshot(o.leader.ledger.State().CaptureSnapshot())
 	}
 	return nil
 }

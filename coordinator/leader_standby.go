@@ -103,13 +103,13 @@ func (o *owner) watch() {
 
 // recordWorkerCall records that a worker has tried to attach while this coordinator stood by.
 func (o *owner) recordWorkerCall() {
-	o.standby.detector.RecordWorkerCall(time.Since(o.standby.since), o.replica.State.Liveness)
+	o.standby.detector.RecordWorkerCall(time.Since(o.standby.since), o.replica.State.LeaderLiveness)
 }
 
 // challengeLostLeader starts a campaign if the watched leader is silent or isolated.
 func (o *owner) challengeLostLeader() {
 	s := &o.standby
-	verdict := s.detector.Judge(time.Since(s.since), o.log.Silence(), o.replica.State.Liveness)
+	verdict := s.detector.Judge(time.Since(s.since), o.log.Silence(), o.replica.State.LeaderLiveness)
 	if s.stop == nil || verdict == election.LeaderServes {
 		return
 	}
@@ -125,11 +125,11 @@ func (o *owner) recordLiveness() {
 		return
 	}
 	l.tick()
-	logged := l.ledger.State().Liveness
+	logged := l.ledger.State().LeaderLiveness
 	next := election.NextLiveness(logged, o.standby.peerNews, l.ledger.HearsWorkers(l.now))
 	o.log.SetHeartbeats(next.HasStandby)
 	if next != logged {
-		l.step(ledger.LivenessChanged{Liveness: next})
+		l.step(ledger.LivenessChanged{LeaderLiveness: next})
 	}
 }
 
@@ -207,7 +207,7 @@ func (o *owner) describe() *pb.DescribeCoordinatorResponse {
 		state.Reason = "it is reading the log, and takes over unless another coordinator leads"
 	default:
 		state.Reason = fmt.Sprintf("%s leads; this standby takes over if the leader is silent for %v", s.leader, election.SilenceTimeout)
-		if !o.replica.State.Liveness.HasStandby {
+		if !o.replica.State.LeaderLiveness.HasStandby {
 			state.Reason += ". The leader has not noticed this standby: connect them with --join"
 		}
 	}

@@ -75,9 +75,9 @@ func (s *scrape) addFleet(l *leader) {
 	used := 0
 	for _, w := range workers {
 		states[w.State]++
-		if w.Attached {
+		if w.IsAttached {
 			slots += w.Slots
-			used += min(w.Taken, w.Slots)
+			used += min(w.LeasedSlots, w.Slots)
 		}
 	}
 	for _, state := range valuesOf[pb.WorkerState](pb.WorkerState_name) {
@@ -123,13 +123,13 @@ func (s *scrape) addJobs(f ledger.Figures) {
 	s.add("read_records_total", "Records read from the sources of jobs.", float64(f.Records))
 	s.add("read_bytes_total", "Bytes read from the sources of jobs.", float64(f.Bytes))
 	for number := range pb.OutcomeClass_name {
-		if class := model.Class(number); protocol.Unsuccessful(class) && class != model.ClassReturned && class != model.ClassCancelled {
+		if class := model.OutcomeClass(number); protocol.Unsuccessful(class) && class != model.ClassReturned && class != model.ClassCancelled {
 			s.add("batch_failures_total", "Failed attempts, by outcome.", float64(f.Failed[class]), "outcome", shown(class))
 		}
 	}
 	for use, spent := range map[string]time.Duration{
 		"useful": f.Time.Useful, "retried": f.Time.Retried, "bisected": f.Time.Bisected,
-		"speculated": f.Time.Speculated, "refused": f.Time.Refused, "idle": f.Time.Idle, "link": f.Time.Link,
+		"speculated": f.Time.Speculated, "refused": f.Time.Discarded, "idle": f.Time.Idle, "link": f.Time.LinkWait,
 	} {
 		s.add("slot_seconds_total", "Slot time, by use.", spent.Seconds(), "use", use)
 	}

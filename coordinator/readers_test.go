@@ -254,7 +254,7 @@ func TestFollowedLogsEndWhenTheWorkersHaveFlushed(t *testing.T) {
 				go follow()
 			}
 			synctest.Wait()
-			page := output.Single(model.Marshal(&pb.LogPage{Entries: []*pb.LogEntry{{Worker: "w1"}}}))
+			page := output.Single(model.MustMarshal(&pb.LogPage{Entries: []*pb.LogEntry{{Worker: "w1"}}}))
 			must.OK(w, w.store.Create(w.ctx, output.LogPrefix(1)+"page", bytes.NewReader(page)))
 			fleet[c.confirms].send(&workpb.SessionRequest{FlushedLogs: []uint64{1, 1, 99}})
 			if pages := <-read; pages != 1 || time.Since(ended) != c.want {
@@ -271,7 +271,7 @@ func TestRemovedLogsEndTheirReadWithAnError(t *testing.T) {
 		f := w.attach("w1", 1)
 		f.credit(1)
 		f.grant()
-		page := output.Single(model.Marshal(&pb.LogPage{Entries: []*pb.LogEntry{{Worker: "w1"}}}))
+		page := output.Single(model.MustMarshal(&pb.LogPage{Entries: []*pb.LogEntry{{Worker: "w1"}}}))
 		must.OK(w, w.store.Create(w.ctx, output.LogPrefix(1)+"page", bytes.NewReader(page)))
 		var last error
 		for _, last = range w.client.Logs(w.ctx, id, true) {

@@ -195,11 +195,11 @@ func (l *leader) readable(sj *state.Job) error {
 	switch {
 	case sj.PlanOnly:
 		return rpc.Errorf(api.Conflict, "job %s was only planned: it has no result", l.names.name(sj.ID))
-	case wire.HasCommit(sj.Spec):
-		if to := wire.Spec(sj.Spec).GetSink(); to.GetFiles() == nil {
+	case wire.HasCommit(sj.EncodedSpec):
+		if to := wire.Spec(sj.EncodedSpec).GetSink(); to.GetFiles() == nil {
 			return rpc.Errorf(api.Conflict, "the result of job %s goes to %s; read it there", l.names.name(sj.ID), jobspec.Destination(to))
 		}
-		return rpc.Errorf(api.Conflict, "the result of job %s goes to files in %s; read them there", l.names.name(sj.ID), wire.Spec(sj.Spec).GetSink().GetFiles().GetFolder())
+		return rpc.Errorf(api.Conflict, "the result of job %s goes to files in %s; read them there", l.names.name(sj.ID), wire.Spec(sj.EncodedSpec).GetSink().GetFiles().GetFolder())
 	}
 	return nil
 }
@@ -215,17 +215,17 @@ func (r *reading) find() (found, error) {
 		view, err := l.advisedView(r.id)
 		return found{failed: view}, err
 	}
-	g := sj.Result()
+	g := sj.ResultStage()
 	done := sj.Phase == state.PhaseDone
 	// A read-once result may have been sent in part by now, so this error replaces the end of its stream.
-	if done && sj.Incomplete() && !r.allowsPartial {
+	if done && sj.IsResultIncomplete() && !r.allowsPartial {
 		return found{}, rpc.Refusal(api.Conflict, note.ResultIncomplete.New("job", l.names.name(r.id), "reason", whyIncomplete(sj)))
 	}
 	if g == nil || !done && !sj.Settings.Once {
 		return found{}, nil
 	}
 	// Send nothing yet, because the last stage or the column types in the header may still change.
-	if sj.MayReplan() || sj.MayRestart() && !sj.Settings.Rereads {
+	if sj.MayReplan() || sj.MayRestartWithWiderTypes() && !sj.Settings.Rereads {
 		return found{}, nil
 	}
 	if sj.MayLoseResult() {
@@ -239,8 +239,8 @@ func (r *reading) find() (found, error) {
 		f.header = &resultInfo{
 			ResultHeader: &pb.ResultHeader{Format: sj.Plan.ResultFormat, Columns: protocol.PublicColumns(sj.Plan.ResultColumns)},
 			version:      sj.RequiredFacts,
-			records:      sj.StagePlan(sj.ResultStage()).Output == workpb.OutputKind_OUTPUT_KIND_ARROW,
-			pieces:       sj.StagePlan(sj.ResultStage()).Pieces,
+			records:      sj.StagePlan(sj.ResultStageIndex()).Output == workpb.OutputKind_OUTPUT_KIND_ARROW,
+			pieces:       sj.StagePlan(sj.ResultStageIndex()).Pieces,
 			empty:        sj.Plan.EmptyResult,
 		}
 	}
@@ -250,28 +250,28 @@ func (r *reading) find() (found, error) {
 		f.last = done && len(f.parts) == 0
 		return f, err
 	}
-	list := g.Done.List
-	for i := g.Done.After(r.at); i < len(list) && list[i].To <= g.Front && len(f.parts) < partsAtOnce; i++ {
+	list := g.DoneRanges.List
+	for i := g.DoneRanges.FirstEndingAfter(r.at); i < len(list) && list[i].To <= g.DonePrefixEnd && len(f.parts) < partsAtOnce; i++ {
 		f.parts = append(f.parts, part{list[i].Value, list[i].From, list[i].To})
 		r.at = list[i].To
 	}
-	f.last = done && r.at == g.Width
+	f.last = done && r.at == g.PositionCount
 	return f, nil
 }
 
 // whyIncomplete says what the result of an incomplete job lacks.
 func whyIncomplete(sj *state.Job) string {
 	var reasons []string
-	if failed := sj.BadRecords(); failed > 0 {
+	if failed := sj.BadRecordCount(); failed > 0 {
 		var items int64
 		for _, stage := range sj.Stages {
-			if stage != nil && stage.Total().Sum.GetRecordsSkipped() > 0 {
-				items += stage.Total().Sum.GetRecordsIn()
+			if stage != nil && stage.AllRoundTotals().Counters.GetRecordsSkipped() > 0 {
+				items += stage.AllRoundTotals().Counters.GetRecordsIn()
 			}
 		}
-		reasons = append(reasons, fmt.Sprintf("%s failed, out of %d", placement.Count(int(failed), "item", "items"), max(items, failed)))
+		reasons = append(reasons, fmt.Sprintf("%s failed, out of %d", placement.FormatCount(int(failed), "item", "items"), max(items, failed)))
 	}
-	if sj.LeavesInput() {
+	if sj.HasSkippedInput() {
 		reasons = append(reasons, "the job has skipped input that needs your decision (see its notes)")
 	}
 	return strings.Join(reasons, ", and ")
@@ -282,15 +282,15 @@ func (r *reading) open(sj *state.Job) error {
 	if !r.opened {
 		r.opened = true
 		r.version = proto.Uint64(sj.RequiredFacts)
-		r.skip -= sj.ReadOutputs
-		r.at = sj.Read
-		if sj.Unordered(sj.ResultStage()) {
+		r.skip -= sj.ResultOutputsRead
+		r.at = sj.ResultReadPosition
+		if sj.DeliversUnordered(sj.ResultStageIndex()) {
 			r.unordered = newUnordered(r.token)
 			r.skip = 0
 			r.at = r.unordered.gapFrom(0)
 		}
 	}
-	if r.skip < 0 || r.at < sj.Read {
+	if r.skip < 0 || r.at < sj.ResultReadPosition {
 		return rpc.Errorf(api.Conflict, "the result of job %s was read already, and can be read once; submit the job again", r.l.names.name(r.id))
 	}
 	return nil
@@ -329,7 +329,7 @@ func (r *reading) pass(ctx context.Context, f found) error {
 
 // consumeRest deletes the remaining parts of a read-once result, unless the client has resumed reading meanwhile.
 func (l *leader) consumeRest(all ledger.ResultConsumed) {
-	if sj := l.ledger.State().Job(all.Job); sj != nil && !sj.Reading {
+	if sj := l.ledger.State().Job(all.Job); sj != nil && !sj.HasReaders {
 		l.step(all)
 	}
 }

@@ -24,10 +24,10 @@ type letterReading struct {
 	id model.JobID
 	// version is the lettersVersion of the letters sent so far. It is nil until the first letter is sent.
 	version *uint64
-	from    model.Position // the start of the read
-	at      model.Position // the end of the parts found so far
-	end     model.Position // the end of the read
-	gone    batching.Set   // letters that were retried
+	from    model.Position       // the start of the read
+	at      model.Position       // the end of the parts found so far
+	end     model.Position       // the end of the read
+	gone    batching.PositionSet // letters that were retried
 	deliver func(*pb.ReadDeadLettersResponse) error
 
 	waiting *pb.ReadDeadLettersResponse
@@ -61,8 +61,8 @@ func (l *leader) letters(
 	r.buffer = l.c.newFrameBuffer(ctx)
 	defer r.buffer.close()
 	parts, err := askJob(ctx, l, id, func(sj *state.Job) ([]letterPart, error) {
-		r.end = sj.Letters.Width
-		r.gone.List = slices.Clone(sj.Gone.List)
+		r.end = sj.DeadLetters.PositionCount
+		r.gone.List = slices.Clone(sj.RetriedDeadLetters.List)
 		if r.version == nil {
 			r.version = proto.Uint64(lettersVersion(sj))
 		}
@@ -86,8 +86,8 @@ func (l *leader) letters(
 // the list or return to it, but not when new letters are appended.
 func lettersVersion(sj *state.Job) uint64 {
 	h := fnv.New64a()
-	dropped := sj.Letters.Width - sj.Letters.Done.Size
-	fmt.Fprintln(h, sj.Reopened, sj.Again, sj.RestartedBy != nil, dropped, sj.Gone.List)
+	dropped := sj.DeadLetters.PositionCount - sj.DeadLetters.DoneRanges.PositionCount
+	fmt.Fprintln(h, sj.ReopenedAt, sj.DeadLetterRetryCount, sj.TypeWideningFailure != nil, dropped, sj.RetriedDeadLetters.List)
 	return h.Sum64()
 }
 
@@ -110,8 +110,8 @@ func (r *letterReading) find() (parts []letterPart, err error) {
 		return nil, err
 	}
 	sj := r.l.ledger.State().Job(r.id)
-	list := sj.Letters.Done.List
-	for i := sj.Letters.Done.After(r.at); r.at < r.end && i < len(list) && list[i].From < r.end && len(parts) < partsAtOnce; i++ {
+	list := sj.DeadLetters.DoneRanges.List
+	for i := sj.DeadLetters.DoneRanges.FirstEndingAfter(r.at); r.at < r.end && i < len(list) && list[i].From < r.end && len(parts) < partsAtOnce; i++ {
 		parts = append(parts, letterPart{list[i].Value, list[i].From})
 		r.at = list[i].To
 	}

@@ -43,7 +43,7 @@ func (s *jobService) ReadLogs(r *pb.ReadLogsRequest, stream grpc.ServerStreaming
 // Remembering only the last name would not work, because workers' clocks differ and a new page may sort before an
 // old page.
 func (l *leader) readLogs(ctx context.Context, id model.JobID, w *subscriber, follow bool, pass func(*pb.ReadLogsResponse) error) error {
-	over, err := askJob(ctx, l, id, func(sj *state.Job) (bool, error) { return sj.Phase.Over(), nil })
+	over, err := askJob(ctx, l, id, func(sj *state.Job) (bool, error) { return sj.Phase.HasEnded(), nil })
 	passed := make(map[string]bool)
 	for follow && !over && err == nil {
 		if err = l.passLogs(ctx, id, passed, pass); err != nil {

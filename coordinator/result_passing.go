@@ -66,7 +66,7 @@ func (f *resultFile) begin(info *resultInfo) error {
 	if at.Outputs == 0 {
 		f.header = csvHeader(info.ResultHeader)
 	}
-	return f.out.send(&pb.ReadResultResponse{Header: info.ResultHeader, ResumeToken: model.Marshal(at)})
+	return f.out.send(&pb.ReadResultResponse{Header: info.ResultHeader, ResumeToken: model.MustMarshal(at)})
 }
 
 // csvHeader returns the header line of a CSV result. If the columns are not known in advance, it returns nothing,
@@ -174,7 +174,7 @@ func (c *chunks) endOutput(carried []byte) error {
 func (c *chunks) flush() error {
 	data := c.waiting
 	c.waiting = c.waiting[:0]
-	return c.send(&pb.ReadResultResponse{Data: data, ResumeToken: model.Marshal(&c.at)})
+	return c.send(&pb.ReadResultResponse{Data: data, ResumeToken: model.MustMarshal(&c.at)})
 }
 
 // oneSchema joins Arrow outputs into one Arrow stream. Each output starts with a schema, and only the first schema

@@ -85,7 +85,7 @@ func TestResultKeepsOrder(t *testing.T) {
 		var past workpb.ResumeToken
 		must.OK(w, proto.Unmarshal(all[len(all)-1].GetResumeToken(), &past))
 		past.Outputs++
-		_, err = w.chunks(job.GetId(), model.Marshal(&past))
+		_, err = w.chunks(job.GetId(), model.MustMarshal(&past))
 		w.wantError("resuming past the end", err, api.Conflict)
 		_, err = w.chunks(job.GetId(), []byte("nonsense"))
 		w.wantError("a malformed token", err, api.Invalid)

@@ -16,7 +16,7 @@ import (
 // ledger doesn't know in which order the parts were sent, so the client's resume token lists the ranges that the
 // client has received.
 type unordered struct {
-	has   batching.Set
+	has   batching.PositionSet
 	token *workpb.ResumeToken
 }
 
@@ -37,7 +37,7 @@ func hasValidRanges(token *workpb.ResumeToken) bool {
 // gapFrom returns the first position that the client doesn't have yet. The search starts at the given position.
 func (u *unordered) gapFrom(at model.Position) model.Position {
 	if u.has.Overlaps(at, at+1) {
-		return u.has.List[u.has.After(at)].To
+		return u.has.List[u.has.FirstEndingAfter(at)].To
 	}
 	return at
 }
@@ -46,12 +46,12 @@ func (u *unordered) gapFrom(at model.Position) model.Position {
 func (u *unordered) next(g *state.Stage) (parts []part, _ error) {
 	at := u.gapFrom(0)
 	most := partsAtOnce
-	if begun := model.Position(u.token.PartFrom); u.gapFrom(begun) == begun && g.Done.Overlaps(begun, begun+1) {
+	if begun := model.Position(u.token.PartFrom); u.gapFrom(begun) == begun && g.DoneRanges.Overlaps(begun, begun+1) {
 		at = begun
 		most = 1
 	}
-	for i := g.Done.After(at); i < len(g.Done.List) && len(parts) < most; i = g.Done.After(at) {
-		x := g.Done.List[i]
+	for i := g.DoneRanges.FirstEndingAfter(at); i < len(g.DoneRanges.List) && len(parts) < most; i = g.DoneRanges.FirstEndingAfter(at) {
+		x := g.DoneRanges.List[i]
 		at = u.gapFrom(x.To)
 		if u.gapFrom(x.From) >= x.To {
 			continue

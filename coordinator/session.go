@@ -90,7 +90,7 @@ func sharedInputsOf(lease *workpb.Lease, sj *state.Job) sharedInputs {
 	if lease.Kind != model.KindProcess {
 		return sharedInputs{}
 	}
-	reads := model.Reads(sj.Plan, int(lease.Range.Stage))
+	reads := model.StageReads(sj.Plan, int(lease.Range.Stage))
 	if len(reads) == 0 || slices.ContainsFunc(reads, func(r *workpb.Read) bool { return r.Mode == workpb.ReadMode_READ_MODE_FORWARD }) {
 		return sharedInputs{}
 	}
@@ -210,11 +210,11 @@ func (l *leader) writeSession(ctx context.Context, s *session, stream sessionStr
 
 // attach begins a session.
 func (l *leader) attach(s *session, e ledger.WorkerAttached) {
-	if v, known := l.ledger.Worker(s.worker, l.now); known && v.ReplacedBy(e.Hello) {
-		l.crashes += int64(e.Crash.Count - v.Crash.Count)
-		l.logger.Warn("worker crashed, and was restarted", "worker", string(s.worker), "reason", e.Crash.Reason, "crashes", e.Crash.Count)
+	if v, known := l.ledger.Worker(s.worker, l.now); known && v.IsRestartedAs(e.Hello) {
+		l.crashes += int64(e.LastCrash.Count - v.LastCrash.Count)
+		l.logger.Warn("worker crashed, and was restarted", "worker", string(s.worker), "reason", e.LastCrash.Reason, "crashes", e.LastCrash.Count)
 	}
-	e.Address = s.intro.peer
+	e.RemoteAddress = s.intro.peer
 	l.arriving = s
 	l.step(e)
 	l.arriving = nil
@@ -279,13 +279,13 @@ func (l *leader) endAbsent(s *session, jobs []uint64) {
 	for _, number := range jobs {
 		id := model.JobID(number)
 		sj := l.ledger.State().Job(id)
-		if sj == nil || sj.Phase.Over() && !keepsFiles(sj) {
+		if sj == nil || sj.Phase.HasEnded() && !keepsFiles(sj) {
 			// Add a temporary entry, because release ignores unknown jobs. It removes the entry again.
 			s.known[id] = &sentData{}
 		} else {
 			l.hold(s, id)
 		}
-		if sj == nil || sj.Phase.Over() {
+		if sj == nil || sj.Phase.HasEnded() {
 			l.tellJobEnded(s, id)
 		}
 	}
@@ -298,12 +298,12 @@ func (l *leader) refused(e ledger.RefuseSession) {
 		l.logger.Warn("session refused", "worker", string(e.Worker), "session", uint64(e.Session), "reason", e.Reason, "peer", s.intro.peer)
 	}
 	switch e.Kind {
-	case workers.RefusedTaken:
+	case workers.RefusedNameInUse:
 		s.end(rpc.Errorf(api.Conflict, "the name %s is taken by a worker at %s, and this one is at %s; give one of them another name, or stop one",
 			e.Worker, l.fleet.of(e.Worker).intro.peer, s.intro.peer))
-	case workers.RefusedOwned:
+	case workers.RefusedWrongCertificate:
 		s.end(rpc.Errorf(api.Conflict, "the name %s is taken: %s; choose another --name, or stop that worker", e.Worker, e.Reason))
-	case workers.RefusedFull:
+	case workers.RefusedFleetFull:
 		s.end(rpc.Errorf(api.Full, "worker %s: %s (the coordinator's --max-workers); try again later", e.Worker, e.Reason))
 	default:
 		s.end(rpc.Errorf(api.Stale, "session %d of worker %s is refused: %s", e.Session, e.Worker, e.Reason))
@@ -319,7 +319,7 @@ func (l *leader) detach(s *session) {
 	delete(l.sessions, s.worker)
 	l.hosts.remove(s)
 	v, _ := l.ledger.Worker(s.worker, l.now)
-	gone := s.left && v.Running+v.Waiting == 0
+	gone := s.left && v.RunningLeases+v.QueuedLeases == 0
 	l.logger.Info("worker detached", "worker", string(s.worker), "session", uint64(s.number), "left", gone)
 	l.step(ledger.SessionLost{Worker: s.worker, Session: s.number})
 	// The worker has left permanently, so report its port as closed without probing it.

@@ -70,7 +70,7 @@ func replayLog(ctx context.Context, s store.Store) (log.Report, *state.State, er
 		return report, nil, err
 	// A newer version has written the log. The store may be intact, so return an error instead of reporting
 	// damage.
-	case errors.Is(replicaErr, state.ErrNewer):
+	case errors.Is(replicaErr, state.ErrNewerVersion):
 		return report, nil, replicaErr
 	case replicaErr != nil:
 		report.Readable = false
@@ -96,7 +96,7 @@ func findMissing(ctx context.Context, s store.Store, jobs []*state.Job, report *
 		if err != nil && !errors.Is(err, store.ErrDamaged) {
 			return fmt.Errorf("read the spec of job %d: %w", job.ID, err)
 		}
-		for _, o := range slices.AppendSeq(uploads, job.Objects()) {
+		for _, o := range slices.AppendSeq(uploads, job.NeededObjects()) {
 			finding := log.Finding{Object: o.Object, Problem: "it is gone, and a job needs it"}
 			size, found := sizes[o.Object]
 			if found {
@@ -197,7 +197,7 @@ func neededUploads(ctx context.Context, s store.Store, job *state.Job) (objects 
 	if !job.NeedsUploads() {
 		return nil, nil
 	}
-	listed, err := overflow.NewReader(s).Context(ctx, &workpb.JobContext{Uploads: wire.Uploads(job.Uploads), Overflow: job.StoredSpec()})
+	listed, err := overflow.NewReader(s).Context(ctx, &workpb.JobContext{Uploads: wire.Uploads(job.EncodedUploads), Overflow: job.SpecOverflow()})
 	for _, i := range usedUploads(listed.GetUploads()) {
 		objects = append(objects, &workpb.Output{
 			Object:      output.UploadName(uint64(job.ID), i),

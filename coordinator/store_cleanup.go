@@ -170,13 +170,13 @@ func (c *housekeeping) jobAfter(ctx context.Context, name string) (uint64, error
 func (c *housekeeping) review(id model.JobID) {
 	s := c.l.ledger.State()
 	j := s.Job(id)
-	if j == nil && id <= s.LastJob {
+	if j == nil && id <= s.LastJobID {
 		c.cleanUp(ledger.JobForgotten{Job: id})
 	}
-	if j == nil || !j.Phase.Over() {
+	if j == nil || !j.Phase.HasEnded() {
 		return
 	}
-	result, letters := j.Keeps()
+	result, letters := j.NeedsResultOrDeadLetters()
 	if letters && !result {
 		for i := range j.Stages {
 			c.cleanUp(ledger.DropStage{Job: id, Stage: i})

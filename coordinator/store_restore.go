@@ -31,7 +31,7 @@ func PrepareRestored(ctx context.Context, s store.Store) (name consensus.Name, p
 			return nil, errors.New("it is damaged; use another backup")
 		}
 		for _, fact := range ledger.PauseAll(logged, model.Time(time.Now().UnixNano())) {
-			pauses = append(pauses, state.Encode(fact))
+			pauses = append(pauses, state.EncodeFact(fact))
 		}
 		paused = len(pauses)
 		return pauses, nil

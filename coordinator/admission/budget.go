@@ -18,7 +18,7 @@ const (
 )
 
 // Budget is a limited amount of a resource, counted in bytes or in calls. Callers share it by the rule of
-// [model.Fair]. It is safe for concurrent use.
+// [model.FairShareAllows]. It is safe for concurrent use.
 type Budget struct {
 	size     int64
 	minimum  int64  // a caller gets this much even if the budget is used up
@@ -121,7 +121,7 @@ func (b *Budget) add(caller string, n int64) {
 func (b *Budget) capped(n int64) int64 { return min(n, b.size) }
 
 func (b *Budget) take(caller string, n int64) bool {
-	fair := b.taken[caller]+n <= b.minimum || model.Fair(b.taken[caller], b.all, n, b.size)
+	fair := b.taken[caller]+n <= b.minimum || model.FairShareAllows(b.taken[caller], b.all, n, b.size)
 	if fair {
 		b.add(caller, n)
 	}

@@ -66,7 +66,7 @@ func New(l *ledger.Ledger, durable uint64, log Log, shell Shell) *Dispatcher {
 func (d *Dispatcher) Step(e ledger.Event) *ledger.Answer {
 	decision := d.shell.Decide(e)
 	if d.log == nil {
-		d.durable = d.ledger.State().Facts
+		d.durable = d.ledger.State().FactCount
 	} else if len(decision.Facts) > 0 {
 		d.log.Append(encode(decision.Facts)...)
 	}
@@ -97,7 +97,7 @@ func (d *Dispatcher) Settle() {
 		d.deferred = d.deferred[:0]
 		return
 	}
-	facts := d.ledger.State().Facts
+	facts := d.ledger.State().FactCount
 	marked := d.durable
 	if n := len(d.waiting); n > 0 {
 		marked = d.waiting[n-1].facts
@@ -159,7 +159,7 @@ func (d *Dispatcher) dispatch(order ledger.Order) {
 
 // hold delays a grant until all facts so far are durable.
 func (d *Dispatcher) hold(g ledger.Grant) {
-	fence := model.FenceOf(g.Lease.Fence)
+	fence := model.FenceFromProto(g.Lease.Fence)
 	d.held[fence] = g.Lease
 	d.ledger.HoldGrant(g)
 	d.WhenDurable(func() {
@@ -174,7 +174,7 @@ func (d *Dispatcher) hold(g ledger.Grant) {
 // jobRuns reports whether the grant's job is still running or paused, that is, has not ended.
 func (d *Dispatcher) jobRuns(g ledger.Grant) bool {
 	j := d.ledger.State().Job(model.JobID(g.Lease.Range.Job))
-	return j != nil && !j.Phase.Over()
+	return j != nil && !j.Phase.HasEnded()
 }
 
 // revokeHeld cancels a grant that still waits for the log, so the worker has never seen it. It refunds the

@@ -17,7 +17,7 @@ func encode(facts []state.Fact) [][]byte {
 	const most = consensus.MaxFact
 	list := make([][]byte, 0, len(facts))
 	for _, f := range facts {
-		b := state.Encode(f)
+		b := state.EncodeFact(f)
 		if len(b) > most {
 			for ; len(b) >= most; b = b[most-1:] {
 				list = append(list, append([]byte{morePieces}, b[:most-1]...))
@@ -40,7 +40,7 @@ type Replica struct {
 // Restore replaces the replica's state with the state in a snapshot.
 func (r *Replica) Restore(snapshot []byte) (err error) {
 	r.partial = nil
-	r.State, err = state.Restore(snapshot)
+	r.State, err = state.FromSnapshot(snapshot)
 	return err
 }
 
@@ -64,7 +64,7 @@ func (r *Replica) join(piece []byte) (state.Fact, error) {
 		// Drop any pieces that a dead leader has left. Every term starts with an unsplit fact, so they never mix
 		// with the next leader's pieces.
 		r.partial = nil
-		return state.Decode(piece)
+		return state.DecodeFact(piece)
 	}
 	r.partial = append(r.partial, piece[1:]...)
 	if piece[0] == morePieces {
@@ -72,5 +72,5 @@ func (r *Replica) join(piece []byte) (state.Fact, error) {
 	}
 	whole := r.partial
 	r.partial = nil
-	return state.Decode(whole)
+	return state.DecodeFact(whole)
 }

@@ -21,7 +21,7 @@ func TestPiecesOfAnIncompleteFactAreDropped(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if !bytes.Equal(replica.State.Jobs[0].Spec, large.Spec) {
+	if !bytes.Equal(replica.State.Jobs[0].EncodedSpec, large.Spec) {
 		t.Error("the replica's spec differs from the submitted one")
 	}
 }

@@ -35,13 +35,13 @@ func (s *slowLeader) writeLog() {
 
 func (s *slowLeader) attach(name model.WorkerID, incarnation uint64) {
 	s.Step(ledger.WorkerAttached{Hello: workers.Hello{
-		Worker: name, Session: model.SessionID(incarnation), Incarnation: incarnation, Slots: 1, Processors: []string{"command:*"},
-		Supervisor: 1, Crash: workers.Crash{Count: uint32(incarnation - 1)},
+		ID: name, Session: model.SessionID(incarnation), Incarnation: incarnation, Slots: 1, Processors: []string{"command:*"},
+		SupervisorID: 1, LastCrash: workers.CrashReport{Count: uint32(incarnation - 1)},
 	}})
 }
 
 func (s *slowLeader) expireLeases() {
-	s.now = s.now.Add(ledger.DefaultConfig().Fleet.Lease)
+	s.now = s.now.Add(ledger.DefaultConfig().Fleet.LeaseDuration)
 	s.Step(ledger.Ticked{})
 }
 

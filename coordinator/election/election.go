@@ -67,7 +67,7 @@ func (d *Detector) RecordHealthCheck(now time.Duration, passed bool) {
 
 // RecordWorkerCall records that a worker has tried to attach to the standby. The argument logged comes from the
 // standby's replica of the state.
-func (d *Detector) RecordWorkerCall(now time.Duration, logged state.Liveness) {
+func (d *Detector) RecordWorkerCall(now time.Duration, logged state.LeaderLiveness) {
 	continuesCalls := d.lastCall > 0 && now-d.lastCall < isolationTimeout
 	if !continuesCalls || !logged.LacksWorkers {
 		d.firstCall = now
@@ -76,7 +76,7 @@ func (d *Detector) RecordWorkerCall(now time.Duration, logged state.Liveness) {
 }
 
 // Judge returns the verdict on the leader. The argument logSilence comes from consensus.Machine.Silence.
-func (d *Detector) Judge(now, logSilence time.Duration, logged state.Liveness) Verdict {
+func (d *Detector) Judge(now, logSilence time.Duration, logged state.LeaderLiveness) Verdict {
 	isUnreachable := d.lastCheckFailed && now-d.lastHealthy >= SilenceTimeout
 	workersKeepCalling := d.lastCall-d.firstCall >= isolationTimeout && now-d.lastCall < isolationTimeout
 	switch {
@@ -102,7 +102,7 @@ const (
 )
 
 // NextLiveness returns what the leader's log should say about it.
-func NextLiveness(logged state.Liveness, news PeerNews, hearsWorkers bool) state.Liveness {
+func NextLiveness(logged state.LeaderLiveness, news PeerNews, hearsWorkers bool) state.LeaderLiveness {
 	hasStandby := news == PeerNoticed || news == NoPeerNews && logged.HasStandby
-	return state.Liveness{HasStandby: hasStandby, LacksWorkers: hasStandby && !hearsWorkers}
+	return state.LeaderLiveness{HasStandby: hasStandby, LacksWorkers: hasStandby && !hearsWorkers}
 }

@@ -22,8 +22,8 @@ func TestDetector_IsolationNeedsPersistentCalls(t *testing.T) {
 		"the leader has another worker":  {[]time.Duration{1, 4, 7}, 99, 7, LeaderServes},
 		"that worker is just restarting": {[]time.Duration{1, 4, 7}, 6, 7, LeaderServes},
 	} {
-		loggedAt := func(second time.Duration) state.Liveness {
-			return state.Liveness{HasStandby: true, LacksWorkers: second >= c.workerless}
+		loggedAt := func(second time.Duration) state.LeaderLiveness {
+			return state.LeaderLiveness{HasStandby: true, LacksWorkers: second >= c.workerless}
 		}
 		var d Detector
 		d.RecordHealthCheck(0, false)

@@ -13,7 +13,7 @@ import (
 // batch is a range of positions that has been cut from its stage's input, and is not done yet.
 type batch struct {
 	stage    *stage
-	kind     model.Kind
+	kind     model.LeaseKind
 	from, to model.Position
 	number   uint32
 	// uncut marks a placeholder. It stands for the first batch of a free range, which has not been cut yet.
@@ -26,7 +26,7 @@ type batch struct {
 	slots           slotRule
 	isolated        bool // the batch may crash workers, so it runs alone
 	ineligibilities ineligibilities
-	lastFailure     *blame.Failure // nil until a failure that a worker or its host may have caused
+	lastFailure     *blame.BatchFailures // nil until a failure that a worker or its host may have caused
 	attemptHistory
 	bisection
 }
@@ -142,8 +142,8 @@ func (b *batch) enter(next batchPhase) {
 	case batchSuspect:
 		stage.suspects = true
 	case batchDropped:
-		i := stage.batches.After(b.from)
-		stage.batches.Remove(i, i+1)
+		i := stage.batches.FirstEndingAfter(b.from)
+		stage.batches.RemoveByIndex(i, i+1)
 	}
 }
 
@@ -173,8 +173,8 @@ func (l *Ledger) addBatch(stage *stage, from, to model.Position) *batch {
 			batch.tries = max(batch.tries, lease.batch.tries)
 		}
 	}
-	stage.free.Cut(from, to)
-	stage.batches.Put(from, to, batch)
+	stage.free.Subtract(from, to)
+	stage.batches.Insert(from, to, batch)
 	return batch
 }
 
@@ -202,7 +202,7 @@ func (l *Ledger) batchDue(batch *batch) {
 	case batch.phase != batchDelayed || batch.retryAt > l.now:
 		return
 	case batch.usedUp():
-		l.carryOut(batch, l.caseOf(batch).AfterLastStart())
+		l.carryOut(batch, l.caseOf(batch).DecideAfterLastStart())
 	default:
 		l.makeReady(batch)
 	}

@@ -37,7 +37,7 @@ func TestTransitionsKeepTheListsInStep(t *testing.T) {
 			batch.enter(to)
 
 			ready := slices.Index(stage.ready, batch) == 1
-			listed := stage.batches.Get(1, 2) != nil
+			listed := stage.batches.FindExact(1, 2) != nil
 			if ready != (to == batchReady) || listed != (to != batchDropped) {
 				t.Errorf("%v to %v: ready is %t and listed is %t", batchPhase(from), to, ready, listed)
 			}
@@ -53,7 +53,7 @@ func TestTransitionsKeepTheListsInStep(t *testing.T) {
 
 func TestEveryFailureHasAPolicy(t *testing.T) {
 	for number, name := range pb.OutcomeClass_name {
-		if _, has := verdict.Policies[model.Class(number)]; !has && !model.Succeeded(model.Class(number)) {
+		if _, has := verdict.PolicyByClass[model.OutcomeClass(number)]; !has && !model.IsSuccess(model.OutcomeClass(number)) {
 			t.Errorf("%s has no row in verdict.Policies", name)
 		}
 	}

@@ -37,7 +37,7 @@ func benchmarkBatch(b *testing.B, size, stages int) {
 	}
 	for i := range size {
 		id := model.WorkerID(fmt.Sprint("w", i))
-		step(ledger.WorkerAttached{Hello: workers.Hello{Worker: id, Session: 1, Slots: 4}})
+		step(ledger.WorkerAttached{Hello: workers.Hello{ID: id, Session: 1, Slots: 4}})
 		step(ledger.CreditGranted{Worker: id, Session: 1, Leases: 8, Ahead: 1e9})
 	}
 	step(ledger.JobSubmitted{Settings: &facts.Settings{}})

@@ -23,11 +23,11 @@ const skewTolerance = 2 * time.Second
 // skew. startTime computes both times, and picks the one that is closer to the last logged time. The result is
 // never earlier than a logged time.
 func startTime(s *state.State, wall model.Time) model.Time {
-	logged := s.SkewedAt
+	logged := s.SkewMeasuredAt
 	for _, job := range s.Jobs {
-		logged = max(logged, job.Began(), job.Ended, job.LastRead)
+		logged = max(logged, job.RunStartedAt(), job.EndedAt, job.ReadersChangedAt)
 	}
-	if skewed := wall.Add(-s.Skew); skewed.Sub(logged).Abs() < wall.Sub(logged).Abs() {
+	if skewed := wall.Add(-s.ClockSkew); skewed.Sub(logged).Abs() < wall.Sub(logged).Abs() {
 		return max(skewed, logged)
 	}
 	return max(wall, logged)
@@ -36,7 +36,7 @@ func startTime(s *state.State, wall model.Time) model.Time {
 // WallClockMoved reports whether the wall clock has jumped. If so, the shell must pass a [ClockRead] event to
 // Step. The arguments are the ledger's time and the wall-clock time at the same moment.
 func (l *Ledger) WallClockMoved(at, wall model.Time) bool {
-	return (wall.Sub(at) - l.state.Skew).Abs() > skewTolerance
+	return (wall.Sub(at) - l.state.ClockSkew).Abs() > skewTolerance
 }
 
 func (l *Ledger) clockRead(e ClockRead) {

@@ -11,7 +11,7 @@ import (
 // Config holds the ledger's limits and settings.
 type Config struct {
 	Fleet workers.Config
-	Sizes batching.Sizes
+	Sizes batching.Config
 
 	// Grace is how long a new leader waits for the previous leader's workers.
 	Grace time.Duration
@@ -106,14 +106,14 @@ type Config struct {
 func DefaultConfig() Config {
 	return Config{
 		Fleet: workers.Config{
-			Lease: 10 * time.Second, Heartbeat: time.Second, Gone: 30 * time.Second,
-			MaxWorkers: 10_000, MaxSlots: 4_096, MaxCredit: 1 << 18,
+			LeaseDuration: 10 * time.Second, HeartbeatInterval: time.Second, ReconnectTimeout: 30 * time.Second,
+			MaxWorkers: 10_000, MaxSlotsPerWorker: 4_096, MaxCreditPerWorker: 1 << 18,
 		},
-		Sizes: batching.Sizes{
-			Target: time.Second, Least: 40 * time.Millisecond,
-			First: 8 << 20, Min: 256 << 10, Max: 64 << 20, Exchange: 128 << 20,
-			Piece: 256 << 10, FanIn: 128, MergeCost: 32,
-			FirstRecords: 10_000, MinRecords: 1, MaxRecords: 8_000_000, MaxFiles: 2048,
+		Sizes: batching.Config{
+			TargetDuration: time.Second, MinDuration: 40 * time.Millisecond,
+			InitialMaxBytes: 8 << 20, InitialMinBytes: 256 << 10, MaxBytes: 64 << 20, MaxExchangeBatchBytes: 128 << 20,
+			ShuffleBlockBytes: 256 << 10, MaxMergeFanIn: 128, MinBlocksSavedByMerge: 32,
+			InitialMaxRecords: 10_000, InitialMinRecords: 1, MaxRecords: 8_000_000, MaxFiles: 2048,
 		},
 		Grace: 10 * time.Second, StandStill: 200 * time.Millisecond,
 		BackoffMin: 100 * time.Millisecond, BackoffMax: 30 * time.Second, RecallAfter: 20 * time.Millisecond,

@@ -33,7 +33,7 @@ type (
 		// Uploads is the encoded list of files that the client will upload, if any. The job gets no
 		// lease until they have arrived.
 		Uploads []byte
-		// Continues is set if an unfinished earlier job should be continued first (see State.ToContinue). It is
+		// Continues is set if an unfinished earlier job should be continued first (see State.FindJobToContinue). It is
 		// the request to retry that job.
 		Continues *JobRetried
 	}
@@ -106,7 +106,7 @@ type (
 		Range *pb.PoolRange
 	}
 	// LivenessChanged: the leader has gained or lost its standbys or its workers.
-	LivenessChanged struct{ state.Liveness }
+	LivenessChanged struct{ state.LeaderLiveness }
 	// NameBanned: an operator banned a name, or lifted the ban.
 	NameBanned struct {
 		Name   string

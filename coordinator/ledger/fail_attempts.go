@@ -52,7 +52,7 @@ func (l *Ledger) allowanceOf(batch *batch) allowance {
 		return allowance{attempts: timedPlans}
 	// Retry whatever lastErr says. That error comes from processing the batch, not from this search for the bad
 	// record.
-	case model.SearchesBadRecord(batch.kind):
+	case model.IsBadRecordSearch(batch.kind):
 		return allowance{attempts: usual, insists: true}
 	// The stream can't start because its output is unavailable. Keep trying until the outage ends.
 	case startsStream && batch.lastErr.class == model.ClassUnavailable && stage.job.Settings.MaxAttempts == 0:
@@ -67,12 +67,12 @@ func (l *Ledger) allowanceOf(batch *batch) allowance {
 // exhausted reports whether a batch has no attempt left, or a retry would be useless.
 func (l *Ledger) exhausted(batch *batch) bool {
 	may := l.allowanceOf(batch)
-	last := verdict.Policies[batch.lastErr.class]
-	useless := last.Certain && !may.insists
+	last := verdict.PolicyByClass[batch.lastErr.class]
+	useless := last.IsDeterministic && !may.insists
 	return batch.spent >= may.attempts || useless
 }
 
 // overBudget reports whether the job has exceeded its retry budget.
 func (j *job) overBudget() bool {
-	return j.Settings.Limits.GetRetryBudget() > 0 && uint64(j.Retries-j.EarlierRetries) > j.Settings.Limits.GetRetryBudget()
+	return j.Settings.Limits.GetRetryBudget() > 0 && uint64(j.RetriedAttempts-j.RetriesBeforeReopen) > j.Settings.Limits.GetRetryBudget()
 }

@@ -37,7 +37,7 @@ func (b *batch) divisible() bool {
 		return false
 	}
 	s := b.stage.plan
-	return !model.Whole(s) && (!s.Cut.GetSeen() || b.stage.job.allowsBad())
+	return !model.HasIndivisibleBatches(s) && (!s.Cut.GetSeen() || b.stage.job.allowsBad())
 }
 
 // hasHalves reports whether the batch is a range of partitions that the ledger may cut in the middle.
@@ -46,11 +46,11 @@ func (b *batch) hasHalves() bool {
 	if !stage.partitioned() || b.to-b.from == 1 {
 		return false
 	}
-	return !model.Whole(stage.plan) && !stage.plan.Cut.GetSeen()
+	return !model.HasIndivisibleBatches(stage.plan) && !stage.plan.Cut.GetSeen()
 }
 
 // allowsBad reports whether the job may skip bad records and keep them as dead letters.
-func (j *job) allowsBad() bool { return !j.MaxBad().None() }
+func (j *job) allowsBad() bool { return !j.BadRecordLimit().None() }
 
 // cutsAnywhere reports whether the source may be cut at any record.
 func (s *stage) cutsAnywhere() bool {
@@ -59,7 +59,7 @@ func (s *stage) cutsAnywhere() bool {
 }
 
 // changeKind changes the batch's kind of lease, resets its attempts, and makes it ready.
-func (l *Ledger) changeKind(batch *batch, kind model.Kind) {
+func (l *Ledger) changeKind(batch *batch, kind model.LeaseKind) {
 	if batch.kind == model.KindProcess {
 		batch.processFailures = batch.spent
 	}
@@ -80,7 +80,7 @@ func (l *Ledger) bisected(batch *batch, o *workpb.Outcome) {
 	}
 	batch.indivisible = len(o.Cuts) == 0
 	if batch.indivisible {
-		l.carryOut(batch, l.caseOf(batch).AfterSearch())
+		l.carryOut(batch, l.caseOf(batch).DecideAfterFailedBisect())
 	} else {
 		l.split(batch, o.Cuts)
 	}
@@ -92,11 +92,11 @@ func (l *Ledger) split(whole *batch, at []int64) {
 	stage := whole.stage
 	l.record(&facts.RangeSplit{Range: whole.rangeOf().Proto(), Cuts: at})
 	// Leases for the parts depend on the split, so they must become void if a failover loses this fact.
-	stage.requiredFacts = l.state.Facts
+	stage.requiredFacts = l.state.FactCount
 	whole.enter(batchDropped)
 	// The parts are retried after a backoff only if the failure may go away with time.
 	from := whole.from
-	waits := !verdict.Policies[whole.lastErr.class].Certain && whole.lastErr.class != model.ClassKilledMemory
+	waits := !verdict.PolicyByClass[whole.lastErr.class].IsDeterministic && whole.lastErr.class != model.ClassKilledMemory
 	var parts []*batch
 	for _, to := range append(slices.Clone(at), int64(whole.to)) {
 		part := l.addBatch(stage, from, model.Position(to))
@@ -161,12 +161,12 @@ func (l *Ledger) settleSuspects(current *stage) {
 			continue
 		}
 		batch.enter(batchUndecided)
-		if current.durable.Batches == 0 {
+		if current.durable.BatchCount == 0 {
 			l.failJobAs(batch, note.NoBatchSucceeded.New())
 			return
 		}
-		l.carryOut(batch, l.caseOf(batch).AfterDiagnosis())
-		if current.job.Phase.Over() {
+		l.carryOut(batch, l.caseOf(batch).DecideForBadData())
+		if current.job.Phase.HasEnded() {
 			return
 		}
 	}
@@ -188,16 +188,16 @@ func (l *Ledger) maySucceed(stage *stage) bool {
 
 // countedBad is the number of dead-lettered records that count against the job's limit.
 func (j *job) countedBad() int64 {
-	n := j.BadRecords()
+	n := j.BadRecordCount()
 	for _, durable := range j.Stages {
-		n -= durable.Excused
+		n -= durable.ExemptBadRecords
 	}
 	return n
 }
 
 // othersBad is the number of records that the job's other stages have dead-lettered.
 func (s *stage) othersBad() uint64 {
-	return uint64(s.job.BadRecords() - s.durable.Sum.GetRecordsSkipped())
+	return uint64(s.job.BadRecordCount() - s.durable.Counters.GetRecordsSkipped())
 }
 
 // anyBad stands for no limit on bad records. It is used until a percentage limit can be applied.
@@ -208,10 +208,10 @@ const anyBad = math.MaxInt64
 // because a compressed file can hold any number of records. Until then there is no limit.
 func (s *stage) maxBad(o *workpb.Outcome) uint64 {
 	job := s.job
-	if job.MaxBad().Share == 0 || job.Plan == nil {
-		return job.MaxBad().Records
+	if job.BadRecordLimit().Share == 0 || job.Plan == nil {
+		return job.BadRecordLimit().Records
 	}
-	if s.durable.Growing {
+	if s.durable.InputStillGrowing {
 		return anyBad
 	}
 	// For this kind of stage, the percentage refers to the stage's own records, not to the job's input.
@@ -220,14 +220,14 @@ func (s *stage) maxBad(o *workpb.Outcome) uint64 {
 	}
 	var all, allowed int64
 	for n, durable := range job.Stages {
-		if model.OverRecords(job.StagePlan(n)) {
-			allowed += durable.Total().Sum.GetRecordsSkipped()
+		if model.ReadsUpstreamRecords(job.StagePlan(n)) {
+			allowed += durable.AllRoundTotals().Counters.GetRecordsSkipped()
 		}
 	}
-	for n, durable := range job.Scans() {
-		done := durable.Done.Size
-		in := durable.Total().Sum.GetRecordsIn()
-		out := durable.Sum.GetRecordsOut()
+	for n, durable := range job.ScanStages() {
+		done := durable.DoneRanges.PositionCount
+		in := durable.AllRoundTotals().Counters.GetRecordsIn()
+		out := durable.Counters.GetRecordsOut()
 		grows := n == int(o.GetRange().GetStage()) && (o.GetKind() == model.KindProcess || o.GetKind() == model.KindDeadLetter)
 		if grows {
 			done += model.Position(o.Range.To - o.Range.From)
@@ -237,8 +237,8 @@ func (s *stage) maxBad(o *workpb.Outcome) uint64 {
 		switch s := job.StagePlan(n); {
 		// A stream's input never ends, so apply the percentage to the records read so far.
 		case s.Cut.GetSerial() && grows:
-			return max(job.MaxBad().Of(float64(in)), fewBad)
-		case done < durable.Width, s.Cut.GetSerial():
+			return max(job.BadRecordLimit().Of(float64(in)), fewBad)
+		case done < durable.PositionCount, s.Cut.GetSerial():
 			return anyBad
 		// The job has reached its row limit and never reads the rest of its input, so the total stays unknown.
 		case s.PrefixLimit != nil && out >= s.GetPrefixLimit():
@@ -246,11 +246,11 @@ func (s *stage) maxBad(o *workpb.Outcome) uint64 {
 		// Count files, not records. A failed invocation on a file counts as one bad record, so a successful invocation must
 		// count as one record too.
 		case s.Invocations.GetOfItems() && s.Cut.GetWholeFiles():
-			in = int64(job.Fragments)
+			in = int64(job.FragmentCount)
 		}
 		all += in
 	}
-	return job.MaxBad().Of(float64(all)) + uint64(allowed)
+	return job.BadRecordLimit().Of(float64(all)) + uint64(allowed)
 }
 
 // badRecordCutoff returns the number of bad records at which a job with a percentage limit stops searching for more bad
@@ -259,26 +259,26 @@ func (s *stage) maxBad(o *workpb.Outcome) uint64 {
 // its input.
 func (s *stage) badRecordCutoff() uint64 {
 	job := s.job
-	if job.MaxBad().Share == 0 || job.Plan == nil {
+	if job.BadRecordLimit().Share == 0 || job.Plan == nil {
 		return anyBad
 	}
 	if s.overRecords() {
-		return s.othersBad() + max(job.MaxBad().Of(2*job.ExpectedWidth(s.index)), fewBad)
+		return s.othersBad() + max(job.BadRecordLimit().Of(2*job.ExpectedPositionCount(s.index)), fewBad)
 	}
 	var records, read, size float64
-	for n, durable := range job.Scans() {
+	for n, durable := range job.ScanStages() {
 		if job.StagePlan(n).Cut.GetSerial() {
 			return anyBad
 		}
-		weight := float64(max(durable.Weight, 1))
-		records += float64(durable.Total().Sum.GetRecordsIn())
+		weight := float64(max(durable.ProgressWeight, 1))
+		records += float64(durable.AllRoundTotals().Counters.GetRecordsIn())
 		size += weight
-		read += weight * float64(durable.Done.Size) / float64(max(durable.Width, 1))
+		read += weight * float64(durable.DoneRanges.PositionCount) / float64(max(durable.PositionCount, 1))
 	}
 	if read == 0 {
 		return anyBad
 	}
-	return max(job.MaxBad().Of(2*records*size/read), fewBad)
+	return max(job.BadRecordLimit().Of(2*records*size/read), fewBad)
 }
 
 // fewBad is the number of bad records that a job with a percentage limit may always have before all its input is
@@ -290,7 +290,7 @@ func tooMany(bad int64, allowed jobspec.MaxBad) *pb.Note {
 	if allowed.Share > 0 {
 		limit = fmt.Sprintf("%.10g%%", 100*allowed.Share)
 	}
-	cause := note.TooManyBad.New("records", placement.Count(int(bad), "record is", "records are"), "allowed", limit)
+	cause := note.TooManyBad.New("records", placement.FormatCount(int(bad), "record is", "records are"), "allowed", limit)
 	if allowed.None() { // the user has set no limit
 		cause.Text = "bad record"
 	}

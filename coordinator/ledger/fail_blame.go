@@ -22,14 +22,14 @@ import (
 // The policy is stated in docs/reference/failures.md, and each of its sentences has a script in testdata whose name
 // begins with "policy".
 
-func placeOf(worker *workers.Worker) blame.Place {
-	return blame.Place{Worker: worker.Worker, Host: worker.Host}
+func placeOf(worker *workers.Worker) blame.Location {
+	return blame.Location{Worker: worker.ID, Host: worker.Host}
 }
 
 // blameFailure takes note of a failed attempt that the worker or its host may have caused.
 func (l *Ledger) blameFailure(batch *batch, worker *workers.Worker, e attemptError) {
 	stage := batch.stage
-	row := verdict.Policies[e.class]
+	row := verdict.PolicyByClass[e.class]
 	if isOfSharedDisk(e.failure) {
 		return
 	}
@@ -37,14 +37,14 @@ func (l *Ledger) blameFailure(batch *batch, worker *workers.Worker, e attemptErr
 	l.addIneligibility(batch, worker, e)
 	// The next attempt gets more memory, which usually helps.
 	getsMemory := e.class == model.ClassKilledMemory && batch.slots != allSlots
-	if row.OfHost == "" || getsMemory {
+	if row.HostBlameReason == "" || getsMemory {
 		return
 	}
 	if e.class == model.ClassKilledMemory && batch.kind == model.KindProcess {
 		batch.exceededMemoryBytes = max(batch.exceededMemoryBytes, l.wholeWorkerMemory(batch, worker))
 	}
-	l.tellPool(stage.job, worker, row.OfHost)
-	if model.OfWorker(e.class) {
+	l.tellPool(stage.job, worker, row.HostBlameReason)
+	if model.IsWorkerSpecificFailure(e.class) {
 		return
 	}
 	// A full disk says nothing about the input, so it neither reproduces another failure nor is reproduced by one.
@@ -59,17 +59,17 @@ func (l *Ledger) blameFailure(batch *batch, worker *workers.Worker, e attemptErr
 	batch.lastFailure = l.blameHost(stage, worker, batch.lastFailure)
 }
 
-// blameHost records a failure with blame.Stage.Failed. If that excludes the host, it recalls the leases that are
+// blameHost records a failure with blame.HostTracker.Failed. If that excludes the host, it recalls the leases that are
 // queued there and now belong elsewhere.
-func (l *Ledger) blameHost(stage *stage, worker *workers.Worker, earlier *blame.Failure) *blame.Failure {
-	wasExcluded := stage.blame.Excludes(worker.Host)
-	failure := stage.blame.Failed(l.now, placeOf(worker), earlier)
-	if wasExcluded || !stage.blame.Excludes(worker.Host) {
+func (l *Ledger) blameHost(stage *stage, worker *workers.Worker, earlier *blame.BatchFailures) *blame.BatchFailures {
+	wasExcluded := stage.blame.IsHostExcluded(worker.Host)
+	failure := stage.blame.RecordFailure(l.now, placeOf(worker), earlier)
+	if wasExcluded || !stage.blame.IsHostExcluded(worker.Host) {
 		return failure
 	}
 	for _, lease := range stage.activeLeases() {
-		isQueuedThere := lease.worker.Host == worker.Host && lease.worker.Attached && l.mayRecall(lease)
-		if isQueuedThere && l.avoids(lease.batch, lease.worker).Kind != placement.Nothing {
+		isQueuedThere := lease.worker.Host == worker.Host && lease.worker.IsAttached && l.mayRecall(lease)
+		if isQueuedThere && l.avoids(lease.batch, lease.worker).Kind != placement.OK {
 			l.recallLease(lease, "another host is tried first")
 		}
 	}
@@ -95,7 +95,7 @@ func (l *Ledger) blameSuccess(stage *stage, lease *lease, worker *workers.Worker
 		return
 	}
 	l.acquitPool(stage, worker)
-	if wasFailing := stage.blame.Succeeded(placeOf(worker)); wasFailing {
+	if wasFailing := stage.blame.RecordSuccess(placeOf(worker)); wasFailing {
 		stage.job.untellPool(worker.Host)
 	}
 }
@@ -104,7 +104,7 @@ func (l *Ledger) blameSuccess(stage *stage, lease *lease, worker *workers.Worker
 // It omits a stage that no other host can run, because the exclusion has no effect there.
 func (l *Ledger) ExcludedFrom(host string) (jobs []model.JobID) {
 	excludes := func(stage *stage) bool {
-		return stage.blame.Excludes(host) && l.hasOtherHost(&batch{stage: stage, kind: stage.kind()}, host)
+		return stage.blame.IsHostExcluded(host) && l.hasOtherHost(&batch{stage: stage, kind: stage.kind()}, host)
 	}
 	for id := range l.blaming {
 		if slices.ContainsFunc(l.jobs[id].openStages, excludes) {
@@ -116,20 +116,20 @@ func (l *Ledger) ExcludedFrom(host string) (jobs []model.JobID) {
 }
 
 // rankOf returns the reasons for a batch to avoid a worker.
-func (l *Ledger) rankOf(batch *batch, worker *workers.Worker) (rank blame.Rank) {
-	if worker.DiskFull {
+func (l *Ledger) rankOf(batch *batch, worker *workers.Worker) (rank blame.Penalty) {
+	if worker.IsDiskFull {
 		rank = blame.DiskFull
 	}
 	// The search for a bad record is new work until it fails itself. If it counted as a retry, saving a dead letter could
 	// wait for hours behind the items of another host.
 	failure := batch.lastFailure
-	if model.SearchesBadRecord(batch.kind) && batch.spent == 0 {
+	if model.IsBadRecordSearch(batch.kind) && batch.spent == 0 {
 		failure = nil
 	}
-	return rank | batch.stage.blame.Rank(l.now, placeOf(worker), failure)
+	return rank | batch.stage.blame.Penalty(l.now, placeOf(worker), failure)
 }
 
-// avoids returns why a batch waits for a worker with more memory or a better rank than this one, or placement.Nothing.
+// avoids returns why a batch waits for a worker with more memory or a better rank than this one, or placement.OK.
 func (l *Ledger) avoids(batch *batch, worker *workers.Worker) placement.Reason {
 	needsLarger := l.awaitsLargerWorker(batch)
 	if needsLarger && !l.isClearlyLarger(batch, worker) {
@@ -145,29 +145,29 @@ func (l *Ledger) avoids(batch *batch, worker *workers.Worker) placement.Reason {
 			return false
 		}
 		// A full disk is avoided however busy the other workers are.
-		if worker.DiskFull && !other.DiskFull {
+		if worker.IsDiskFull && !other.IsDiskFull {
 			return true
 		}
 		return l.rankOf(batch, other) < own && l.isWorthWaitingFor(batch, other)
 	}
-	isOfHost := own&(blame.SameHost|blame.Excluded) != 0
+	isOfHost := own&(blame.FailedOnSameHost|blame.ExcludedHost) != 0
 	waits := l.hasWorker(batch, isBetter) || isOfHost && l.awaitsPool(batch, worker.Host)
 	switch {
 	case !waits:
 		return placement.Reason{}
 	case own >= blame.DiskFull:
-		return placement.Reason{Kind: placement.Full}
-	case own >= blame.Excluded:
-		return placement.Reason{Kind: placement.Excluded, Name: worker.Host}
-	case own&blame.SameWorker != 0 || worker.Host == "":
-		return placement.Reason{Kind: placement.Failed}
+		return placement.Reason{Kind: placement.WorkerDiskFull}
+	case own >= blame.ExcludedHost:
+		return placement.Reason{Kind: placement.HostExcluded, Detail: worker.Host}
+	case own&blame.FailedOnSameWorker != 0 || worker.Host == "":
+		return placement.Reason{Kind: placement.AlreadyFailedBatch}
 	}
-	return placement.Reason{Kind: placement.Avoided, Name: worker.Host}
+	return placement.Reason{Kind: placement.HostAvoided, Detail: worker.Host}
 }
 
 // isWorthWaitingFor reports whether a worker has room for a batch, or can be expected to have room later.
 func (l *Ledger) isWorthWaitingFor(batch *batch, worker *workers.Worker) bool {
-	if l.lacksTime(batch, worker).Kind != placement.Nothing {
+	if l.lacksTime(batch, worker).Kind != placement.OK {
 		return false
 	}
 	runsStage := func(lease *lease) bool { return lease.batch.stage == batch.stage && !lease.waits() }
@@ -177,10 +177,10 @@ func (l *Ledger) isWorthWaitingFor(batch *batch, worker *workers.Worker) bool {
 	if batch.lastErr.class == model.ClassUnavailable && batch.spent+1 >= l.allowanceOf(batch).attempts {
 		isWorking = slices.ContainsFunc(l.loads[worker].leases, func(lease *lease) bool { return !lease.batch.stage.endless() })
 	}
-	if batch.stage.blame.AwaitsBusyHost(l.now, worker.Host, isWorking, batch.lastFailure) {
+	if batch.stage.blame.ShouldWaitForBusyHost(l.now, worker.Host, isWorking, batch.lastFailure) {
 		return true
 	}
-	return worker.Free() > 0 && l.whyNotNow(batch, worker).Kind == placement.Nothing
+	return worker.FreeSlots() > 0 && l.whyNotNow(batch, worker).Kind == placement.OK
 }
 
 // hasWorker reports whether a worker that passes a test could run the batch once it has a free slot. A host of
@@ -191,13 +191,13 @@ func (l *Ledger) hasWorker(batch *batch, test func(*workers.Worker) bool) bool {
 		if l.isStartingHost(worker) {
 			return !stage.group.plans
 		}
-		isFit := worker.Ready() && test(worker) && l.whyIneligible(batch, worker).Kind == placement.Nothing
+		isFit := worker.IsReady() && test(worker) && l.whyIneligible(batch, worker).Kind == placement.OK
 		if isFit {
 			stage.lastFit = worker
 		}
 		return isFit
 	}
-	return stage.lastFit != nil && fits(stage.lastFit) || l.fleet.Some(fits)
+	return stage.lastFit != nil && fits(stage.lastFit) || l.fleet.AnyWorker(fits)
 }
 
 // isStartingHost reports whether a worker belongs to a host of `run --ssh`, and has never attached.
@@ -207,8 +207,8 @@ func (l *Ledger) isStartingHost(worker *workers.Worker) bool {
 
 // awaitsPool reports whether a batch waits for a pool to bring another host than this one.
 func (l *Ledger) awaitsPool(batch *batch, host string) bool {
-	return batch.stage.blame.AwaitsPool(l.now, batch.lastFailure) && slices.ContainsFunc(l.pools, func(p *pool) bool {
-		return l.mayBringOther(p, host) && l.canFinish(batch, l.newWorker(p, batch.stage)).Kind == placement.Nothing
+	return batch.stage.blame.MayWaitForPool(l.now, batch.lastFailure) && slices.ContainsFunc(l.pools, func(p *pool) bool {
+		return l.mayBringOther(p, host) && l.canFinish(batch, l.newWorker(p, batch.stage)).Kind == placement.OK
 	})
 }
 
@@ -220,15 +220,15 @@ func (l *Ledger) hasOtherHost(batch *batch, host string) bool {
 		return false
 	}
 	isElsewhere := func(worker *workers.Worker) bool {
-		isWorse := batch.stage.blame.Excludes(worker.Host) && !batch.stage.blame.Excludes(host)
-		return worker.Host != host && !worker.DiskFull && !isWorse
+		isWorse := batch.stage.blame.IsHostExcluded(worker.Host) && !batch.stage.blame.IsHostExcluded(host)
+		return worker.Host != host && !worker.IsDiskFull && !isWorse
 	}
 	return l.hasWorker(batch, isElsewhere) || l.awaitsPool(batch, host)
 }
 
 // awaitsOtherHost reports whether only one host has seen a batch fail, and another one can try it.
 func (l *Ledger) awaitsOtherHost(batch *batch) bool {
-	at, isOnly := batch.lastFailure.OnlyAt()
+	at, isOnly := batch.lastFailure.SoleFailureLocation()
 	return isOnly && l.hasOtherHost(batch, at.Host)
 }
 
@@ -239,7 +239,7 @@ func (b *batch) mayGetExtraAttempt() bool {
 
 // mayTryElsewhere reports whether an item of the batch that fails on this worker gets an extra attempt on another host.
 func (l *Ledger) mayTryElsewhere(batch *batch, worker *workers.Worker) bool {
-	at, isOnly := batch.lastFailure.OnlyAt()
+	at, isOnly := batch.lastFailure.SoleFailureLocation()
 	failedOnlyHere := batch.lastFailure == nil || batch.onlyLackedRoom || isOnly && at.Host == worker.Host
 	return batch.mayGetExtraAttempt() && failedOnlyHere && l.hasOtherHost(batch, worker.Host)
 }

@@ -37,11 +37,11 @@ func (b *breaker) add(from, to model.Position, fingerprint string) {
 		*b = breaker{fingerprint: fingerprint}
 	}
 	b.failed.RemoveOverlapping(from, to)
-	b.failed.Put(from, to, struct{}{})
+	b.failed.Insert(from, to, struct{}{})
 }
 
 // noSuccess reports whether no batch of the stage has succeeded since the job's start or its last retry.
-func (s *stage) noSuccess() bool { return s.durable.Batches == s.durable.EarlierBatches }
+func (s *stage) noSuccess() bool { return s.durable.BatchCount == s.durable.BatchCountBeforeRetry }
 
 // countsForBreaker reports whether a failure of the batch can indicate an outage. Failures of retried dead letters
 // don't count, because these records are expected to fail again with the same error.
@@ -58,8 +58,8 @@ func (b *batch) countsForBreaker() bool {
 // retriesLetters reports whether the stage may be running only former dead letters. This is true during the retry
 // of a done job. It is also true during the retry of a failed job, until a batch succeeds.
 func (s *stage) retriesLetters() bool {
-	retriedWithoutSuccess := s.durable.EarlierBatches > 0 && s.noSuccess()
-	return s.job.Before != nil || retriedWithoutSuccess && s.job.allowsBad()
+	retriedWithoutSuccess := s.durable.BatchCountBeforeRetry > 0 && s.noSuccess()
+	return s.job.ProgressBeforeRetry != nil || retriedWithoutSuccess && s.job.allowsBad()
 }
 
 // suggestsBadData reports whether a batch has probably failed because of its own data. This requires that other
@@ -69,7 +69,7 @@ func (b *batch) suggestsBadData() bool {
 	if b.stage.noSuccess() {
 		return false
 	}
-	return verdict.Policies[b.lastErr.class].Certain || b.inherited > 0 || b.stage.doneAt > b.firstFailure
+	return verdict.PolicyByClass[b.lastErr.class].IsDeterministic || b.inherited > 0 || b.stage.doneAt > b.firstFailure
 }
 
 // updateBreaker counts a failure. It opens the breaker after many identical errors, and doubles the wait after a
@@ -97,7 +97,7 @@ func (l *Ledger) updateBreaker(batch *batch, failure *pb.Failure) {
 		l.failJobAs(batch, note.NoBatchSucceeded.New("detail", ", and all failed with the same error"))
 		return
 	// Only failed batches remain, and they may simply have bad data, so stop waiting for an outage to end.
-	case b.wait >= l.cfg.BreakerMax && stage.free.Size == 0:
+	case b.wait >= l.cfg.BreakerMax && stage.free.PositionCount == 0:
 		b.disabled = true
 		b.until = 0
 		return
@@ -115,7 +115,7 @@ const trialsWithoutSuccess = 1
 // mayAllBeBad reports whether the failures so far could come from a bad record in every batch, instead of from an
 // outage. That is assumed if no batch has succeeded and the job allows bad records.
 func (s *stage) mayAllBeBad() bool {
-	return s.durable.Batches == 0 && s.job.allowsBad()
+	return s.durable.BatchCount == 0 && s.job.allowsBad()
 }
 
 // breakerBlocks reports whether the breaker currently forbids new leases for a stage. While a trial batch runs,
@@ -133,7 +133,7 @@ func (l *Ledger) breakerBlocks(stage *stage) bool {
 // fewest failures. If every batch may contain a bad record (see mayAllBeBad), it prefers the halves of the last
 // trial batch.
 func (l *Ledger) trial(stage *stage, worker *workers.Worker) (found *batch) {
-	fits := func(batch *batch) bool { return l.leasable(batch) && l.fit(batch, worker).Kind == placement.Nothing }
+	fits := func(batch *batch) bool { return l.leasable(batch) && l.fit(batch, worker).Kind == placement.OK }
 	for _, batch := range stage.ready {
 		if stage.mayAllBeBad() && batch.ancestor() == stage.breaker.ancestor && fits(batch) {
 			return batch

@@ -30,7 +30,7 @@ func (l *Ledger) isolate(lease *lease, took time.Duration) {
 	job := lease.batch.stage.job
 	l.totals.countFailure(model.ClassCrashed)
 	job.time.Retried += took
-	batch.stage.meter.Failed(took / time.Duration(max(lease.slots, 1)))
+	batch.stage.meter.RecordFailedAttempt(took / time.Duration(max(lease.slots, 1)))
 	l.record(&facts.RangeCrashed{Kind: batch.kind, Range: batch.rangeOf().Proto(), Alone: lease.alone})
 	batch.isolated = true
 	batch.lost = 0
@@ -38,27 +38,27 @@ func (l *Ledger) isolate(lease *lease, took time.Duration) {
 	if lease.alone {
 		l.blameFailure(batch, lease.worker, attemptError{class: model.ClassCrashed})
 	}
-	if !lease.alone || job.Crashes < maxCrashes {
+	if !lease.alone || job.WorkerCrashCount < maxCrashes {
 		l.record(&facts.LeaseLost{Job: uint64(job.ID)})
 		l.makeReady(batch)
 		return
 	}
-	batch.lastErr = attemptError{class: model.ClassCrashed, worker: lease.worker.Worker, attempt: batch.tries}
+	batch.lastErr = attemptError{class: model.ClassCrashed, worker: lease.worker.ID, attempt: batch.tries}
 	what := "planning"
 	if stage := batch.stage; stage.plan != nil {
-		what = "stage " + model.Label(job.Plan, stage.index)
+		what = "stage " + model.StageLabel(job.Plan, stage.index)
 	}
-	l.failJobAs(batch, note.WorkerCrashed.New("stage", what, "times", fmt.Sprint(job.Crashes), "crash", crashOf(lease.worker)))
+	l.failJobAs(batch, note.WorkerCrashed.New("stage", what, "times", fmt.Sprint(job.WorkerCrashCount), "crash", crashOf(lease.worker)))
 }
 
 // crashOf describes a worker's last crash.
 func crashOf(worker *workers.Worker) string {
-	return fmt.Sprintf("the process of worker %s %s", worker.Worker, worker.Crash.Reason)
+	return fmt.Sprintf("the process of worker %s %s", worker.ID, worker.LastCrash.Reason)
 }
 
 // isolating returns the lease of the isolated batch that runs alone on the worker, or nil.
 func (l *Ledger) isolating(worker *workers.Worker) *lease {
-	if worker.Leases == 1 && l.loads[worker].leases[0].alone {
+	if worker.LeaseCount == 1 && l.loads[worker].leases[0].alone {
 		return l.loads[worker].leases[0]
 	}
 	return nil
@@ -77,7 +77,7 @@ func (l *Ledger) endLongIsolation(worker *workers.Worker) {
 	doublings := min(lease.batch.crashes, mostDoublings)
 	long := l.silentFor(lease) > l.cfg.Stuck<<doublings
 	if lease.batch.stage.endless() {
-		long = l.now.Sub(lease.granted) > l.cfg.Fleet.Lease<<doublings
+		long = l.now.Sub(lease.granted) > l.cfg.Fleet.LeaseDuration<<doublings
 	}
 	if long {
 		lease.batch.isolated = false
@@ -90,11 +90,11 @@ func (l *Ledger) endLongIsolation(worker *workers.Worker) {
 func (l *Ledger) evictStreams(worker *workers.Worker) {
 	load := l.loads[worker]
 	stays := func(lease *lease) bool { return !lease.batch.stage.endless() || lease.alone }
-	if !load.isBeingEmptied() || worker.Demand() == workers.NoDemand || slices.ContainsFunc(load.leases, stays) {
+	if !load.isBeingEmptied() || worker.Availability() == workers.Unavailable || slices.ContainsFunc(load.leases, stays) {
 		return
 	}
 	waits := func(batch *batch) bool {
-		return batch.isolated && l.leasable(batch) && l.fit(batch, worker).Kind == placement.Alone
+		return batch.isolated && l.leasable(batch) && l.fit(batch, worker).Kind == placement.NeedsIdleWorker
 	}
 	batch := load.reservation.batch.stage.job.findReady(waits)
 	if batch == nil {

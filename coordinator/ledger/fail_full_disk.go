@@ -41,7 +41,7 @@ func (l *Ledger) withWorker(e attemptError) attemptError {
 	if oneDisk := l.cfg.InProcessWorker && l.cfg.Planner == ""; oneDisk || e.failure == nil || isOfSharedDisk(e.failure) {
 		return e
 	}
-	e.failure = model.Copy(e.failure)
+	e.failure = model.ShallowCopy(e.failure)
 	e.failure.Message = string(e.worker) + ": " + e.failure.Message
 	e.reason = reasonOf(e.failure)
 	return e
@@ -52,7 +52,7 @@ func (l *Ledger) withWorker(e attemptError) attemptError {
 // alternate between two full workers, and never begin to wait.
 func (b *batch) foundFull(worker *workers.Worker) bool {
 	return slices.ContainsFunc(b.ineligibilities, func(x ineligibility) bool {
-		return x.worker == worker.Worker && x.class == model.ClassDiskFull
+		return x.worker == worker.ID && x.class == model.ClassDiskFull
 	})
 }
 
@@ -87,7 +87,7 @@ func (l *Ledger) failForRoom(batch *batch, reason string) {
 	l.failJobBy(batch, reason)
 }
 
-// awaitsRoom returns the reason if a stage is waiting for disk space, and placement.Nothing otherwise. While one batch
+// awaitsRoom returns the reason if a stage is waiting for disk space, and placement.OK otherwise. While one batch
 // is tried, the other batches wait. They wait only for a limited time, because that batch may run long.
 func (l *Ledger) awaitsRoom(stage *stage) placement.Reason {
 	f := &stage.fullDisk
@@ -95,9 +95,9 @@ func (l *Ledger) awaitsRoom(stage *stage) placement.Reason {
 	if f.tryAt == 0 || l.now >= f.tryAt && !isTrying {
 		return placement.Reason{}
 	}
-	r := placement.Reason{Kind: placement.DiskFull, Name: f.reason}
+	r := placement.Reason{Kind: placement.AwaitsDiskSpace, Detail: f.reason}
 	if f.failsAt != model.Never {
-		r.For = max(f.failsAt.Sub(l.now), time.Second)
+		r.TimeLeft = max(f.failsAt.Sub(l.now), time.Second)
 	}
 	return r
 }

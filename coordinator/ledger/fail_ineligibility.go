@@ -21,13 +21,13 @@ type ineligibility struct {
 	// An ineligibility lasts from since to until. If until is Never, it ends with the worker's process of this incarnation.
 	since, until model.Time
 	incarnation  uint64
-	class        model.Class // the class of the failure that has shown the ineligibility
+	class        model.OutcomeClass // the class of the failure that has shown the ineligibility
 	reason       string
 	causes       []*pb.Note
 }
 
 func (x *ineligibility) applies(worker *workers.Worker, now model.Time) bool {
-	if x.worker != worker.Worker {
+	if x.worker != worker.ID {
 		return false
 	}
 	if x.until == model.Never {
@@ -57,7 +57,7 @@ func (list *ineligibilities) add(x ineligibility) {
 func (l *Ledger) addIneligibility(batch *batch, worker *workers.Worker, e attemptError) {
 	stage := batch.stage
 	x := ineligibility{
-		worker: worker.Worker, host: worker.Host, pool: l.poolOf(worker), since: l.now, until: model.Never,
+		worker: worker.ID, host: worker.Host, pool: l.poolOf(worker), since: l.now, until: model.Never,
 		incarnation: worker.Incarnation, class: e.class, reason: e.reason, causes: e.failure.GetNotes(),
 	}
 	switch e.class {
@@ -65,9 +65,9 @@ func (l *Ledger) addIneligibility(batch *batch, worker *workers.Worker, e attemp
 		stage.ineligibilities.add(x)
 	case model.ClassInputMissing:
 		batch.ineligibilities.add(x)
-		stage.blame.Missed(worker.Worker)
+		stage.blame.RecordMissingInput(worker.ID)
 	case model.ClassDiskFull:
-		x.until = l.now.Add(l.cfg.Fleet.Lease)
+		x.until = l.now.Add(l.cfg.Fleet.LeaseDuration)
 		batch.ineligibilities.add(x)
 	}
 }
@@ -114,16 +114,16 @@ func (l *Ledger) checkEligibility(batch *batch) {
 // hasCandidate reports whether any worker could run the batch, even one that is disconnected. A worker whose disk was too
 // full for the batch doesn't count.
 func (l *Ledger) hasCandidate(batch *batch) bool {
-	return l.fleet.Some(func(worker *workers.Worker) bool {
+	return l.fleet.AnyWorker(func(worker *workers.Worker) bool {
 		willAttach := l.isStartingHost(worker) && !batch.stage.group.plans
-		reachable := worker.Attached || worker.Expected || willAttach
-		takesWork := reachable && !worker.Draining && !worker.Cordoned
+		reachable := worker.IsAttached || worker.IsExpected || willAttach
+		takesWork := reachable && !worker.IsDraining && !worker.IsCordoned
 		if !takesWork || batch.foundFull(worker) {
 			return false
 		}
 		// Assume that a worker that has never attached can run the batch, because its processors are still
 		// unknown.
-		return worker.Session == 0 || l.whyIneligible(batch, worker).Kind == placement.Nothing
+		return worker.Session == 0 || l.whyIneligible(batch, worker).Kind == placement.OK
 	})
 }
 

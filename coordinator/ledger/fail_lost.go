@@ -17,7 +17,7 @@ import (
 // giveUpLostItem treats an invocation or a call that keeps losing its worker as if it had failed.
 func (l *Ledger) giveUpLostItem(batch *batch) {
 	failure := &pb.Failure{Message: lostReason(batch), ExitStatus: -1, FailedInvocation: batch.stage.plan.GetInvocations() != nil}
-	failure.BadRecords = model.Copy(cmp.Or(batch.lastErr.failure, failure)).BadRecords
+	failure.BadRecords = model.ShallowCopy(cmp.Or(batch.lastErr.failure, failure)).BadRecords
 	for _, bad := range failure.BadRecords {
 		bad.Reason = failure.Message
 	}
@@ -27,7 +27,7 @@ func (l *Ledger) giveUpLostItem(batch *batch) {
 	batch.indivisible = true
 	batch.isolated = false
 	batch.lost = 0
-	l.carryOut(batch, l.caseOf(batch).AfterLastCall())
+	l.carryOut(batch, l.caseOf(batch).DecideAfterLastCall())
 }
 
 // failAfterOthers fails a job for a batch that keeps losing its worker, once the stage's other batches have finished.
@@ -53,8 +53,8 @@ func (l *Ledger) failAfterOthers(lost *batch) {
 
 func lostReason(batch *batch) string {
 	if isReported := batch.lastErr.fence != (model.Fence{}); isReported {
-		return fmt.Sprintf("a batch's output was lost %s in a row", placement.Count(int(batch.lost), "time", "times"))
+		return fmt.Sprintf("a batch's output was lost %s in a row", placement.FormatCount(int(batch.lost), "time", "times"))
 	}
 	return fmt.Sprintf("a batch was lost with its worker %s in a row (the last was %s, which died or stopped responding); the batch may be taking workers down",
-		placement.Count(int(batch.lost), "time", "times"), batch.lastErr.worker)
+		placement.FormatCount(int(batch.lost), "time", "times"), batch.lastErr.worker)
 }

@@ -16,7 +16,7 @@ const largerMemoryFactor = 1.5
 
 // wholeWorkerMemory returns the bytes that a batch can use if it has all of a worker's slots that streams leave.
 func (l *Ledger) wholeWorkerMemory(batch *batch, worker *workers.Worker) int64 {
-	usable := needs.UsableMemory(worker.Memory, batch.stage.job.Settings.Limits)
+	usable := needs.UsableMemory(worker.MemoryBytes, batch.stage.job.Settings.Limits)
 	return usable / int64(max(worker.Slots, 1)) * int64(l.slotsBesideDrivers(worker))
 }
 
@@ -32,6 +32,6 @@ func (l *Ledger) awaitsLargerWorker(batch *batch) bool {
 		return false
 	}
 	return l.hasWorker(batch, func(worker *workers.Worker) bool {
-		return l.isClearlyLarger(batch, worker) && !worker.DiskFull && l.lacksTime(batch, worker).Kind == placement.Nothing
+		return l.isClearlyLarger(batch, worker) && !worker.IsDiskFull && l.lacksTime(batch, worker).Kind == placement.OK
 	})
 }

@@ -23,7 +23,7 @@ func (s *stage) runsOnce() bool {
 
 // runsUsersCode reports whether the stage's batches run a program or a function.
 func (s *stage) runsUsersCode() bool {
-	return s.runsSteps() && model.RunsUsersCode(s.plan)
+	return s.runsSteps() && model.RunsUserCode(s.plan)
 }
 
 // runsOnce reports whether the batch may be started only once.
@@ -46,7 +46,7 @@ func (l *Ledger) interrupt(batch *batch, worker model.WorkerID, reason string) {
 func (l *Ledger) logStart(lease *lease) {
 	l.record(&facts.RangeStarted{
 		Range:       lease.batch.rangeOf().Proto(),
-		Worker:      string(lease.worker.Worker),
+		Worker:      string(lease.worker.ID),
 		Incarnation: lease.worker.Incarnation,
 		Fence:       lease.fence.Proto(),
 	})
@@ -55,7 +55,7 @@ func (l *Ledger) logStart(lease *lease) {
 // inheritStarts collects the attempts of a job whose start an earlier leader has logged.
 func (l *Ledger) inheritStarts(job *job) {
 	for _, stage := range job.openStages {
-		for _, x := range stage.durable.Started.List {
+		for _, x := range stage.durable.AtMostOnceStarts.List {
 			l.starts = append(l.starts, x.Value)
 		}
 	}
@@ -64,11 +64,11 @@ func (l *Ledger) inheritStarts(job *job) {
 // unreported takes an attempt whose start an earlier leader has logged. It reports whether this leader has seen
 // neither a lease nor an outcome for that attempt.
 func (l *Ledger) unreported(s *facts.RangeStarted) bool {
-	r := model.RangeOf(s.Range)
-	if l.jobs[r.Job] == nil || l.stageOf(r) == nil || l.leases[model.FenceOf(s.Fence)] != nil {
+	r := model.RangeFromProto(s.Range)
+	if l.jobs[r.Job] == nil || l.stageOf(r) == nil || l.leases[model.FenceFromProto(s.Fence)] != nil {
 		return false
 	}
-	x := l.stageOf(r).durable.Started.Get(r.From, r.To)
+	x := l.stageOf(r).durable.AtMostOnceStarts.FindExact(r.From, r.To)
 	return x != nil && x.Value == s
 }
 
@@ -77,13 +77,13 @@ func (l *Ledger) unreported(s *facts.RangeStarted) bool {
 // is still the same process but doesn't know the lease, the grant never arrived, so the logged start is cancelled.
 func (l *Ledger) settleStarts(worker *workers.Worker, e WorkerAttached) {
 	for _, s := range l.starts {
-		if model.WorkerID(s.Worker) != worker.Worker || !l.unreported(s) {
+		if model.WorkerID(s.Worker) != worker.ID || !l.unreported(s) {
 			continue
 		}
-		switch fence := model.FenceOf(s.Fence); {
-		case slices.ContainsFunc(e.Outcomes, func(o *workpb.Outcome) bool { return model.FenceOf(o.Fence) == fence }):
+		switch fence := model.FenceFromProto(s.Fence); {
+		case slices.ContainsFunc(e.Outcomes, func(o *workpb.Outcome) bool { return model.FenceFromProto(o.Fence) == fence }):
 			l.adopt(worker, &workpb.HeldLease{Fence: s.Fence, Kind: model.KindProcess, Range: s.Range, Started: true})
-		case slices.ContainsFunc(e.Leases, func(h *workpb.HeldLease) bool { return model.FenceOf(h.Fence) == fence }):
+		case slices.ContainsFunc(e.Leases, func(h *workpb.HeldLease) bool { return model.FenceFromProto(h.Fence) == fence }):
 		case s.Incarnation == worker.Incarnation:
 			l.record(&facts.RangeStarted{Range: s.Range})
 		}
@@ -97,7 +97,7 @@ func (l *Ledger) interruptUnreported() {
 		if !l.unreported(s) {
 			continue
 		}
-		r := model.RangeOf(s.Range)
+		r := model.RangeFromProto(s.Range)
 		stage := l.stageOf(r)
 		l.cancelRange(stage, r.From, r.To, noSecondAttempt)
 		l.interrupt(l.addBatch(stage, r.From, r.To), model.WorkerID(s.Worker), "worker "+s.Worker+" was lost with its coordinator")

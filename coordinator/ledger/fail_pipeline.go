@@ -45,7 +45,7 @@ func (l *Ledger) failAt(batch *batch, fault *facts.Fault) {
 	job := batch.stage.job
 	r := batch.rangeOf()
 	if isFirst := !job.failing.blocks() && r.From <= job.failing.lastBefore(r.Stage); isFirst {
-		beforeLimit := stage.plan.GetFeeds() && job.StagePlan(job.PipelineEnd(stage.index)).PrefixLimit != nil
+		beforeLimit := stage.plan.GetFeeds() && job.StagePlan(job.LastPipelineStage(stage.index)).PrefixLimit != nil
 		if waits := stage.isFed() && job.runsBefore(stage.index); !waits && !beforeLimit {
 			l.endJob(job, state.PhaseFailed, fault)
 			return
@@ -63,7 +63,7 @@ func (l *Ledger) failAt(batch *batch, fault *facts.Fault) {
 func (l *Ledger) checkFailing(job *job) {
 	switch f := job.failing; {
 	case f == nil:
-	case f.beforeLimit && job.Stages[f.Stage].Complete():
+	case f.beforeLimit && job.Stages[f.Stage].IsComplete():
 		job.failing = nil
 	case f.beforeLimit && !slices.ContainsFunc(job.openStages, l.maySucceed), f.blocks() && !job.runsBefore(f.Stage):
 		l.failIn(job, 0)

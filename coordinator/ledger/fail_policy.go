@@ -19,7 +19,7 @@ import (
 
 // attemptError describes a failed attempt.
 type attemptError struct {
-	class   model.Class
+	class   model.OutcomeClass
 	failure *pb.Failure // the worker's error, or nil
 	reason  string      // the message for people
 	fence   model.Fence // set if the worker reported the failure
@@ -41,22 +41,22 @@ func reasonOf(f *pb.Failure) string {
 func (l *Ledger) fail(lease *lease, e attemptError, took time.Duration) {
 	batch := lease.batch
 	stage := lease.batch.stage
-	row := verdict.Policies[e.class]
+	row := verdict.PolicyByClass[e.class]
 	if l.jobs[stage.job.ID] != stage.job || lease.duplicate {
 		return
 	}
 	if each := took / time.Duration(max(lease.slots, 1)); e.class == model.ClassDiskFull {
-		stage.meter.FoundDiskFull(each, reasonOf(e.failure))
+		stage.meter.RecordDiskFull(each, reasonOf(e.failure))
 	} else {
-		stage.meter.Failed(each)
+		stage.meter.RecordFailedAttempt(each)
 	}
-	e.worker = lease.worker.Worker
+	e.worker = lease.worker.ID
 	e.attempt = batch.tries
 	isLoss := e.class == model.ClassExpired
 	// A job that the planner refuses, as for a typo in its query, says nothing about the cluster's health.
 	isRefusal := batch.kind == model.KindPlan && e.class == model.ClassFatal
 	if !isLoss && !isRefusal {
-		l.fleet.Fail(lease.worker)
+		l.fleet.RecordFailure(lease.worker)
 	}
 	isInvocation := batch.kind == model.KindProcess && batch.failedAsInvocation(e)
 	if isInvocation && !batch.repeatsInvocation(e.class) {
@@ -67,7 +67,7 @@ func (l *Ledger) fail(lease *lease, e attemptError, took time.Duration) {
 	if !isRefusal {
 		l.totals.countFailure(e.class)
 	}
-	if !model.OfWorker(e.class) && !batch.runsOnce() {
+	if !model.IsWorkerSpecificFailure(e.class) && !batch.runsOnce() {
 		lease.noteCalled()
 	}
 	l.remember(batch, e)
@@ -77,7 +77,7 @@ func (l *Ledger) fail(lease *lease, e attemptError, took time.Duration) {
 	} else {
 		l.blameFailure(batch, lease.worker, e)
 	}
-	counted := row.Outage && !isInvocation && batch.countsForBreaker()
+	counted := row.MayBeOutage && !isInvocation && batch.countsForBreaker()
 	kind := batch.kind
 	if counted {
 		l.updateBreaker(batch, e.failure)
@@ -85,7 +85,7 @@ func (l *Ledger) fail(lease *lease, e attemptError, took time.Duration) {
 	switch {
 	// Don't log a failure from a full disk, because the log may be on that same disk.
 	case e.class == model.ClassDiskFull:
-		l.carryOut(batch, l.caseOf(batch).AfterFailure(e.class))
+		l.carryOut(batch, l.caseOf(batch).DecideAfterFailure(e.class))
 	case !counted || stage.breaker.until == 0:
 		l.logFailure(batch, &facts.RangeFailed{
 			Fence:       e.fence.Proto(),
@@ -94,7 +94,7 @@ func (l *Ledger) fail(lease *lease, e attemptError, took time.Duration) {
 			UsesAttempt: row.UsesAttempt,
 			CallRetries: e.callRetries,
 		})
-		l.carryOut(batch, l.caseOf(batch).AfterFailure(e.class))
+		l.carryOut(batch, l.caseOf(batch).DecideAfterFailure(e.class))
 	// The breaker is open, so retry the batch without spending an attempt. The phase is checked because the
 	// breaker may have failed the job.
 	case batch.phase == batchUndecided:
@@ -113,9 +113,9 @@ func (l *Ledger) fail(lease *lease, e attemptError, took time.Duration) {
 
 // remember adds a failed attempt to the batch's history.
 func (l *Ledger) remember(batch *batch, e attemptError) {
-	row := verdict.Policies[e.class]
+	row := verdict.PolicyByClass[e.class]
 	// The only allowed attempt is not used up if the worker couldn't even start the program.
-	batch.ran = batch.ran || batch.runsOnce() && !model.OfWorker(e.class)
+	batch.ran = batch.ran || batch.runsOnce() && !model.IsWorkerSpecificFailure(e.class)
 	if e.class == model.ClassExpired {
 		batch.lost++
 		batch.isolated = batch.isolated || batch.lost >= isolateAfter
@@ -124,7 +124,7 @@ func (l *Ledger) remember(batch *batch, e attemptError) {
 		batch.isolated = false
 	}
 	switch {
-	case row.Ends:
+	case row.FailsJob:
 		batch.lastErr = e
 	// A full disk says nothing about the batch, so keep the batch's earlier error.
 	case e.class == model.ClassDiskFull:
@@ -134,9 +134,9 @@ func (l *Ledger) remember(batch *batch, e attemptError) {
 		}
 	// Prefer the processing error that started the search for the bad record, unless the job is about to fail because
 	// the search cannot read its input.
-	case model.SearchesBadRecord(batch.kind):
+	case model.IsBadRecordSearch(batch.kind):
 		failsJob := batch.spent+1 >= l.allowanceOf(batch).attempts && !batch.unneeded()
-		if model.Replaces(batch.lastErr.class, row.UsesAttempt) || failsJob && e.class == model.ClassUnavailable {
+		if model.ShouldReplaceFailure(batch.lastErr.class, row.UsesAttempt) || failsJob && e.class == model.ClassUnavailable {
 			batch.lastErr = e
 		}
 	// Keep the details of the earlier error, because they name the bad record.
@@ -150,7 +150,7 @@ func (l *Ledger) remember(batch *batch, e attemptError) {
 	if e.class != model.ClassDiskFull {
 		batch.firstFailure = cmp.Or(batch.firstFailure, l.now)
 	}
-	if e.class != model.ClassDiskFull && !model.OfWorker(e.class) {
+	if e.class != model.ClassDiskFull && !model.IsWorkerSpecificFailure(e.class) {
 		batch.diskFull = attemptError{}
 	}
 }
@@ -232,17 +232,17 @@ func (l *Ledger) failJobBy(batch *batch, reason string, causes ...*pb.Note) {
 // withHosts takes a batch's final error, which may be nil. If only one of several hosts has seen the batch fail,
 // it returns a copy that names that host. An error that cannot be the data's fault names every host that was tried.
 func (l *Ledger) withHosts(batch *batch, failure *pb.Failure) *pb.Failure {
-	if hosts := batch.lastFailure.Hosts(); failure != nil && len(hosts) > 1 && batch.lastErr.class == model.ClassUnavailable {
-		failure = model.Copy(failure)
+	if hosts := batch.lastFailure.FailedHosts(); failure != nil && len(hosts) > 1 && batch.lastErr.class == model.ClassUnavailable {
+		failure = model.ShallowCopy(failure)
 		failure.Message += " (tried on hosts " + strings.Join(hosts, ", ") + ")"
 		return failure
 	}
 
-	at, isOnly := batch.lastFailure.OnlyAt()
+	at, isOnly := batch.lastFailure.SoleFailureLocation()
 	if !isOnly || batch.lastErr.class == model.ClassDiskFull {
 		return failure
 	}
-	isOfHost := verdict.Policies[batch.lastErr.class].OfHost != "" || batch.failedAsInvocation(batch.lastErr)
+	isOfHost := verdict.PolicyByClass[batch.lastErr.class].HostBlameReason != "" || batch.failedAsInvocation(batch.lastErr)
 	if worker := l.fleet.Get(at.Worker); worker != nil && isOfHost {
 		return l.onHost(failure, worker)
 	}
@@ -257,12 +257,12 @@ func (l *Ledger) onHost(f *pb.Failure, worker *workers.Worker) *pb.Failure {
 		return f
 	}
 	isElsewhere := func(other *workers.Worker) bool {
-		return other.Attached && other.Host != "" && other.Host != worker.Host
+		return other.IsAttached && other.Host != "" && other.Host != worker.Host
 	}
-	if l.poolOf(worker) == nil && !l.fleet.Some(isElsewhere) && !l.fleet.Some(l.isStartingHost) {
+	if l.poolOf(worker) == nil && !l.fleet.AnyWorker(isElsewhere) && !l.fleet.AnyWorker(l.isStartingHost) {
 		return f
 	}
-	f = model.Copy(f)
+	f = model.ShallowCopy(f)
 	f.Message += suffix
 	for _, bad := range f.BadRecords {
 		bad.Reason += suffix
@@ -272,14 +272,14 @@ func (l *Ledger) onHost(f *pb.Failure, worker *workers.Worker) *pb.Failure {
 
 // firstCause returns the first logged error of a batch, which is usually the cause of the later
 // ones. It returns nil if there is none, or if the last error says more.
-func (l *Ledger) firstCause(batch *batch) *state.Failure {
-	x := batch.stage.durable.Failed.Get(batch.from, batch.to)
+func (l *Ledger) firstCause(batch *batch) *state.RangeFailure {
+	x := batch.stage.durable.FailedRanges.FindExact(batch.from, batch.to)
 	// Errors of these classes are already quoted in the job's reason, by failWithoutWorker.
-	inReason := func(c model.Class) bool { return model.OfWorker(c) && !l.cfg.InProcessWorker }
+	inReason := func(c model.OutcomeClass) bool { return model.IsWorkerSpecificFailure(c) && !l.cfg.InProcessWorker }
 	switch last := batch.lastErr.class; {
 	case x == nil || x.Value.Detail == nil:
 		return nil
-	case verdict.Policies[last].Ends || last == model.ClassCrashed || batch.indivisible: // the last error is final, or names the bad record
+	case verdict.PolicyByClass[last].FailsJob || last == model.ClassCrashed || batch.indivisible: // the last error is final, or names the bad record
 		return nil
 	// The last error is the real cause: without the outage or the full disk, the job might have continued.
 	case last == model.ClassUnavailable, last == model.ClassDiskFull:
@@ -293,13 +293,13 @@ func (l *Ledger) firstCause(batch *batch) *state.Failure {
 // unneeded reports whether the job may be able to finish without this batch, because earlier batches may satisfy
 // its LIMIT.
 func (b *batch) unneeded() bool {
-	return b.stage.limited() && b.from > b.stage.durable.Front
+	return b.stage.limited() && b.from > b.stage.durable.DonePrefixEnd
 }
 
 // unpark retries a failed batch that was parked, once it turns out that the job's LIMIT needs the batch.
 func (l *Ledger) unpark(stage *stage) {
-	if i := stage.batches.After(stage.durable.Front); i < len(stage.batches.List) {
-		if batch := stage.batches.List[i].Value; batch.phase == batchParked && batch.from == stage.durable.Front {
+	if i := stage.batches.FirstEndingAfter(stage.durable.DonePrefixEnd); i < len(stage.batches.List) {
+		if batch := stage.batches.List[i].Value; batch.phase == batchParked && batch.from == stage.durable.DonePrefixEnd {
 			l.makeReady(batch)
 			l.checkEligibility(batch)
 		}
@@ -318,8 +318,8 @@ func (b *batch) describeIn(f *facts.Fault) {
 }
 
 // purpose returns the batch's original kind, even while the batch is being bisected or dead-lettered.
-func (b *batch) purpose() model.Kind {
-	if model.SearchesBadRecord(b.kind) {
+func (b *batch) purpose() model.LeaseKind {
+	if model.IsBadRecordSearch(b.kind) {
 		return model.KindProcess
 	}
 	return b.kind

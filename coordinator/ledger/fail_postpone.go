@@ -43,7 +43,7 @@ func (l *Ledger) postpone(batch *batch, e attemptError, p *workpb.PostponedRetry
 		CallRetries: e.callRetries,
 		Postponed:   p,
 	})
-	batch.retryLogged = l.state.Facts
+	batch.retryLogged = l.state.FactCount
 	l.awaitRetry(batch, p)
 }
 

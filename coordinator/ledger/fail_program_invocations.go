@@ -33,13 +33,13 @@ const firstInvocations = 20
 // failedAsInvocation reports whether an error means that an invocation of the batch's program has failed.
 func (b *batch) failedAsInvocation(e attemptError) bool {
 	// Only these classes of failure come from the program. The other classes blame the worker.
-	ofProgram := verdict.Policies[e.class].Bisects || e.class == model.ClassFatal
+	ofProgram := verdict.PolicyByClass[e.class].MayBisect || e.class == model.ClassFatal
 	return b.stage.plan.GetInvocations() != nil && e.failure.GetFailedInvocation() && ofProgram
 }
 
 // repeatsInvocation reports whether a batch gets another attempt after its program's invocation has failed. It doesn't after
 // ClassFatal, which means that the worker has already made the retries.
-func (b *batch) repeatsInvocation(class model.Class) bool {
+func (b *batch) repeatsInvocation(class model.OutcomeClass) bool {
 	return class != model.ClassFatal && b.spent+1 < b.stage.maxAttempts()
 }
 
@@ -82,17 +82,17 @@ func (l *Ledger) noteBadInvocation(batch *batch) {
 // has failed before, or a failed invocation in a job without a limit.
 func (b *batch) isExcused() bool {
 	isFailedInvocation := b.lastCall && b.failedAsInvocation(b.lastErr)
-	return b.failedBefore() || isFailedInvocation && b.stage.job.ExcusesInvocations()
+	return b.failedBefore() || isFailedInvocation && b.stage.job.ExemptsFailedInvocations()
 }
 
 func (b *batch) failedBefore() bool {
-	return b.from >= b.stage.job.FirstFailedBefore(b.stage.index)
+	return b.from >= b.stage.job.PreviouslyFailedItemsStart(b.stage.index)
 }
 
 // isLeftToNextRun reports whether the batch has failed because its input has changed, and the job can commit without it.
 func (b *batch) isLeftToNextRun() bool {
 	job := b.stage.job
-	mayLeave := job.Reopened != 0 && protocol.LeavesChangedItems(job.Plan.GetBookmark())
+	mayLeave := job.ReopenedAt != 0 && protocol.LeavesChangedItems(job.Plan.GetBookmark())
 	return mayLeave && b.stage.index == 1 && note.InputChanged.Caused(b.lastErr.failure)
 }
 
@@ -101,7 +101,7 @@ func (b *batch) isLeftToNextRun() bool {
 func (b *batch) maySkipInvocations() bool {
 	stage := b.stage
 	mayLackInvocations := b.kind == model.KindDeadLetter || stage.whyAllInvocations() == ""
-	return stage.plan.GetInvocations() != nil && stage.job.ExcusesInvocations() && mayLackInvocations
+	return stage.plan.GetInvocations() != nil && stage.job.ExemptsFailedInvocations() && mayLackInvocations
 }
 
 // whyAllInvocations returns the reason why every invocation of the stage must succeed, or "" if the job can tolerate failed
@@ -110,10 +110,10 @@ func (s *stage) whyAllInvocations() string {
 	switch invocations := s.plan.GetInvocations(); {
 	// The retry reruns the whole stage. An invocation that fails now may have succeeded before, and its result would be
 	// lost.
-	case s.job.RedoesStage(s.index):
+	case s.job.RetryRerunsStage(s.index):
 		return "the retry would replace the earlier result"
 	// Failures are tolerable in a retry of dead letters, because the earlier result already lacks these invocations.
-	case s.job.Before != nil:
+	case s.job.ProgressBeforeRetry != nil:
 		return ""
 	case invocations.GetCombined():
 		return "a later step combines the results"
@@ -126,10 +126,10 @@ func (s *stage) whyAllInvocations() string {
 // invocationsFault is called for an outcome that may complete the stage. It decides whether the stage's failed invocations make
 // the whole job fail, and returns the fault or nil.
 func (s *stage) invocationsFault(o *workpb.Outcome) *facts.Fault {
-	if s.plan.GetInvocations() == nil || !s.mayEndWith(model.RangeOf(o.Range)) || !s.job.ExcusesInvocations() {
+	if s.plan.GetInvocations() == nil || !s.mayEndWith(model.RangeFromProto(o.Range)) || !s.job.ExemptsFailedInvocations() {
 		return nil
 	}
-	failed := s.durable.DeadLetterSum.GetRecordsSkipped() - s.durable.Excused
+	failed := s.durable.DeadLetterCounters.GetRecordsSkipped() - s.durable.ExemptBadRecords
 	allFailed := s.allInvocationsFailed()
 	if o.Kind == model.KindDeadLetter {
 		failed += s.job.newlyBad(o)
@@ -140,11 +140,11 @@ func (s *stage) invocationsFault(o *workpb.Outcome) *facts.Fault {
 	case failed == 0:
 	// Fail the job if all invocations failed. An incremental job is exempt, because a bad new file must not block all
 	// later runs of that job.
-	case allFailed && (reason != "" || !s.job.Incremental()):
+	case allFailed && (reason != "" || !s.job.IsIncremental()):
 		return s.faultOfInvocations(note.NoInvocationSucceeded.New())
 	case reason != "":
 		ofAllStages := strconv.FormatInt(s.job.countedBad()+s.job.newlyBad(o), 10)
-		return s.faultOfInvocations(note.InvocationsMissing.New("invocations", placement.Count(int(failed), "invocation", "invocations"), "reason", reason, "limit", ofAllStages,
+		return s.faultOfInvocations(note.InvocationsMissing.New("invocations", placement.FormatCount(int(failed), "invocation", "invocations"), "reason", reason, "limit", ofAllStages,
 			"detail", s.maxBadAdvice("--max-bad allows failed invocations")))
 	}
 	return nil
@@ -161,22 +161,22 @@ func (s *stage) maxBadAdvice(advice string) string {
 
 // allInvocationsFailed reports whether all finished ranges of the stage were dead-lettered.
 func (s *stage) allInvocationsFailed() bool {
-	return s.durable.Done.Size == s.durable.DeadLettered.Size && s.job.Before == nil
+	return s.durable.DoneRanges.PositionCount == s.durable.DeadLetteredRanges.PositionCount && s.job.ProgressBeforeRetry == nil
 }
 
 // stopsEarly reports whether the stage's first invocations have all failed. It looks at the first invocations in input order,
 // not the first to finish, because failures are often faster than successes. A retry never stops early.
 func (s *stage) stopsEarly() bool {
-	if s.failedInvocation == nil || s.job.Reopened != 0 || !s.job.ExcusesInvocations() {
+	if s.failedInvocation == nil || s.job.ReopenedAt != 0 || !s.job.ExemptsFailedInvocations() {
 		return false
 	}
-	newInvocations := s.durable.Done.After(min(s.durable.Front, s.job.FirstFailedBefore(s.index)))
+	newInvocations := s.durable.DoneRanges.FirstEndingAfter(min(s.durable.DonePrefixEnd, s.job.PreviouslyFailedItemsStart(s.index)))
 	return s.allInvocationsFailed() && newInvocations >= firstInvocations
 }
 
 // newlyBad returns the number of an outcome's bad records that count against the job's limit.
 func (j *job) newlyBad(o *workpb.Outcome) int64 {
-	if o.Kind == model.KindDeadLetter && j.Excuses(model.RangeOf(o.Range), o.Counters) {
+	if o.Kind == model.KindDeadLetter && j.IsExemptFromBadRecordLimit(model.RangeFromProto(o.Range), o.Counters) {
 		return 0
 	}
 	return o.Counters.GetRecordsSkipped()
@@ -187,7 +187,7 @@ func (j *job) newlyBad(o *workpb.Outcome) int64 {
 func (s *stage) faultOfInvocations(cause *pb.Note) *facts.Fault {
 	fault := &facts.Fault{Class: model.ClassRetryable}
 	if s.failedInvocation != nil {
-		fault = model.Copy(s.failedInvocation)
+		fault = model.ShallowCopy(s.failedInvocation)
 	}
 	fault.Reason = cause.Text
 	fault.Causes = []*pb.Note{cause}

@@ -147,7 +147,7 @@ func outputs(list []*workpb.Output) (s string) {
 // fence returns the name that scripts use for a lease, which consists of its batch and its attempt.
 func (h *harness) fence(f model.Fence) string {
 	for name, x := range h.leases {
-		if model.FenceOf(x.Fence) == f && strings.Contains(name, "#") {
+		if model.FenceFromProto(x.Fence) == f && strings.Contains(name, "#") {
 			return name
 		}
 	}
@@ -173,46 +173,46 @@ func (h *harness) describe(id model.JobID) string {
 	}
 	c := v.Stats.Counters
 	s := fmt.Sprintf("%s: %d batches done, %d running, %d of %d positions, %d records in, %d out, %d retries",
-		phases[v.Phase], v.Stats.Batches, v.Stats.Running, v.Stats.Done, v.Stats.Total, c.RecordsIn, c.RecordsOut, v.Repeats)
-	for name, n := range map[string]int64{"skipped": c.RecordsSkipped, "merges": v.Stats.Merges, "wasted": v.Stats.Wasted} {
+		phases[v.Phase], v.Stats.FinishedBatches, v.Stats.ActiveLeases, v.Stats.WorkDone, v.Stats.WorkTotal, c.RecordsIn, c.RecordsOut, v.UserVisibleRetries)
+	for name, n := range map[string]int64{"skipped": c.RecordsSkipped, "merges": v.Stats.FinishedMerges, "wasted": v.Stats.DiscardedAttempts} {
 		if n > 0 {
 			s += fmt.Sprintf(", %d %s", n, name)
 		}
 	}
-	if v.Paused {
+	if v.IsPaused {
 		s += ", paused"
 	}
-	if v.Stats.Status != "" {
-		s += ", status " + v.Stats.Status
+	if v.Stats.StreamStatusText != "" {
+		s += ", status " + v.Stats.StreamStatusText
 	}
-	if v.LostShuffleServer != "" {
-		s += ", started again without " + v.LostShuffleServer
+	if v.LastLostShuffleServer != "" {
+		s += ", started again without " + v.LastLostShuffleServer
 	}
-	if v.RestartedBy != nil {
-		s += fmt.Sprintf(", started again with %s", v.RestartedBy.Widenings[0].Wider)
+	if v.TypeWideningFailure != nil {
+		s += fmt.Sprintf(", started again with %s", v.TypeWideningFailure.Widenings[0].Wider)
 	}
-	if v.Fault != nil {
-		s += fmt.Sprintf("; %s: %s", v.Fault.Reason, v.Fault.Detail.GetMessage())
+	if v.Failure != nil {
+		s += fmt.Sprintf("; %s: %s", v.Failure.Reason, v.Failure.Detail.GetMessage())
 	}
-	for _, x := range v.Ineligible {
+	for _, x := range v.IneligibleWorkers {
 		s += fmt.Sprintf("; %s can't: %s", x.Worker, x.Reason)
 	}
 	return s
 }
 
 func (h *harness) printDone(durable *state.Stage) {
-	for _, x := range durable.Done.List {
+	for _, x := range durable.DoneRanges.List {
 		h.output = append(h.output, fmt.Sprintf("[%d,%d) %d outputs: %s%s", x.From, x.To, x.Value.GetCount(), x.Value.GetObject(), x.Value.GetData()))
 	}
-	h.output = append(h.output, fmt.Sprintf("complete up to %d", durable.Front))
+	h.output = append(h.output, fmt.Sprintf("complete up to %d", durable.DonePrefixEnd))
 }
 
 func (h *harness) printWorkers() {
 	for _, w := range h.l.Workers(h.at) {
 		s := fmt.Sprintf("%s is %s: session %s, gossip %s; %d running, %d waiting, %d done, %d failed",
-			w.Worker.Worker, states[w.State], sessions[w.Session], gossipStateName(w.GossipState()), w.Running, w.Waiting, w.Done, w.Failed)
-		if w.Reason != "" {
-			s += "; " + w.Reason
+			w.Worker.ID, states[w.State], sessions[w.Session], gossipStateName(w.GossipState()), w.RunningLeases, w.QueuedLeases, w.FinishedBatches, w.FailedAttempts)
+		if w.StateReason != "" {
+			s += "; " + w.StateReason
 		}
 		h.output = append(h.output, s)
 	}

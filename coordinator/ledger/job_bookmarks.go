@@ -14,8 +14,8 @@ import (
 // conflictingJob takes the settings of a job, and returns the live job that already uses the same bookmark, or 0. A
 // stream does not conflict with the streams that replace it, because they share its bookmark.
 func (l *Ledger) conflictingJob(s *facts.Settings) model.JobID {
-	for job := range l.state.JobsOfBookmark(s) {
-		if !job.Phase.Over() && !isReplaced(job, s) {
+	for job := range l.state.JobsUsingBookmark(s) {
+		if !job.Phase.HasEnded() && !isReplaced(job, s) {
 			return job.ID
 		}
 	}
@@ -36,7 +36,7 @@ func (l *Ledger) passOnEnd(job *job) {
 	if earlier := l.earlierOf(job); earlier != nil {
 		l.jobCancelled(JobCancelled{Job: earlier.ID, Reason: "the run that continued it has ended"})
 	}
-	switch next, why := l.jobs[l.conflictingJob(job.Settings)], job.Fault; {
+	switch next, why := l.jobs[l.conflictingJob(job.Settings)], job.Failure; {
 	case next == nil || next.Settings.Earlier != uint64(job.ID):
 	case job.Phase == state.PhaseDone || jobspec.FailedPermanently(why.Class):
 		l.requeue(next)
@@ -50,9 +50,9 @@ func (l *Ledger) passOnEnd(job *job) {
 // bookmark. Dropping them at submission would be too early: the planner may still refuse the new job, and a
 // mistyped command must not destroy their progress.
 func (l *Ledger) takeOverBookmark(job *job) {
-	for other := range l.state.JobsOfBookmark(job.Settings) {
+	for other := range l.state.JobsUsingBookmark(job.Settings) {
 		// Streams are dropped later, by dropContinued.
-		if other.Resumable && !other.Settings.Stream {
+		if other.IsResumable && !other.Settings.Stream {
 			l.drop(other)
 		}
 	}
@@ -64,7 +64,7 @@ func (l *Ledger) takeOverBookmark(job *job) {
 func (l *Ledger) dropContinued(by *job) {
 	s := by.Settings
 	for _, old := range l.state.Jobs {
-		if !old.Resumable || !old.Settings.Stream {
+		if !old.IsResumable || !old.Settings.Stream {
 			continue
 		}
 		sameBookmark := old.Settings.User == s.User && jobspec.SameBookmark(old.Settings.Identity, s.Identity)

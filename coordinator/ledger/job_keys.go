@@ -17,9 +17,9 @@ const keysEvery = time.Minute
 
 // expireKeys drops the expired submission keys, and returns the time of the next check.
 func (l *Ledger) expireKeys() (next model.Time) {
-	var expired []*state.Key
+	var expired []*state.SubmissionKey
 	next = model.Never
-	for _, k := range l.state.Keys {
+	for _, k := range l.state.SubmissionKeys {
 		if due := l.keyExpires(k); due <= l.now {
 			expired = append(expired, k)
 		} else {
@@ -30,14 +30,14 @@ func (l *Ledger) expireKeys() (next model.Time) {
 	return next
 }
 
-func (l *Ledger) keyExpires(k *state.Key) model.Time {
+func (l *Ledger) keyExpires(k *state.SubmissionKey) model.Time {
 	switch {
-	case k.Gone == 0:
+	case k.JobForgottenAt == 0:
 		return model.Never
-	case k.Temporary:
-		return k.Gone.Add(l.cfg.KeepTemporaryKey)
+	case k.IsTemporary:
+		return k.JobForgottenAt.Add(l.cfg.KeepTemporaryKey)
 	}
-	return k.Gone.Add(l.cfg.KeepKey)
+	return k.JobForgottenAt.Add(l.cfg.KeepKey)
 }
 
 // pruneKeys enforces MaxKeys, the limit on the submission keys of forgotten jobs. It drops temporary keys first.
@@ -45,20 +45,20 @@ func (l *Ledger) keyExpires(k *state.Key) model.Time {
 // keys.
 func (l *Ledger) pruneKeys() {
 	// Each known job has at most one key, so this difference is a quick lower bound on the keys of forgotten jobs.
-	if len(l.state.Keys)-len(l.state.Jobs) <= l.cfg.MaxKeys {
+	if len(l.state.SubmissionKeys)-len(l.state.Jobs) <= l.cfg.MaxKeys {
 		return
 	}
 	type ranked struct {
-		key   *state.Key
+		key   *state.SubmissionKey
 		newer int // how many newer keys of the same kind the user has
 	}
 	var temporary, chosen []ranked
 	temporaryOf := map[string]int{}
 	chosenOf := map[string]int{}
-	for _, k := range slices.Backward(l.state.Keys) {
+	for _, k := range slices.Backward(l.state.SubmissionKeys) {
 		switch {
-		case k.Gone == 0:
-		case k.Temporary:
+		case k.JobForgottenAt == 0:
+		case k.IsTemporary:
 			temporary = append(temporary, ranked{k, temporaryOf[k.User]})
 			temporaryOf[k.User]++
 		default:
@@ -69,14 +69,14 @@ func (l *Ledger) pruneKeys() {
 	staysLonger := func(a, b ranked) int { return cmp.Or(cmp.Compare(a.newer, b.newer), cmp.Compare(b.key.Job, a.key.Job)) }
 	slices.SortFunc(chosen, staysLonger)
 	slices.SortFunc(temporary, staysLonger)
-	var excess []*state.Key
+	var excess []*state.SubmissionKey
 	for _, r := range append(chosen, temporary...)[l.cfg.MaxKeys-l.cfg.MaxKeys/pruneDivisor:] {
 		excess = append(excess, r.key)
 	}
 	l.dropKeys(excess)
 }
 
-func (l *Ledger) dropKeys(keys []*state.Key) {
+func (l *Ledger) dropKeys(keys []*state.SubmissionKey) {
 	if len(keys) == 0 {
 		return
 	}

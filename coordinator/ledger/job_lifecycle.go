@@ -54,7 +54,7 @@ type job struct {
 	reservation *reservation
 	limits      jobspec.StepLimits
 	rates       []rate // the rate limit of each step, parallel to the field limits
-	cutOff      placement.CutOff
+	cutOff      placement.LostAttempts
 	failing     *failing  // a failure that will soon end the job, or nil
 	badHosts    []badHost // the hosts that their pools should try last, the latest last
 
@@ -88,14 +88,14 @@ type stage struct {
 	limits  *pb.StepLimits    // the limits of the stage's batches
 	layout  *batching.Layout  // set if the stage's positions locate records
 	reads   []*workpb.Read
-	input   batching.Exchange // the sizes of the outputs that the stage reads
+	input   batching.ExchangeInput // the sizes of the outputs that the stage reads
 	// numbered maps positions to inputs, if the stage's positions are the records of earlier stages.
-	numbered   batching.Spans[*state.Span]
-	free       batching.Set // positions that are not cut yet
+	numbered   batching.Spans[*state.OutputSpan]
+	free       batching.PositionSet // positions that are not cut yet
 	batches    batching.Spans[*batch]
-	duplicates []*lease     // leases whose ranges are also being processed by speculative attempts
-	speculated batching.Set // ranges that have had a speculative attempt; each gets only one
-	ready      []*batch     // the batches in batchReady, by position
+	duplicates []*lease             // leases whose ranges are also being processed by speculative attempts
+	speculated batching.PositionSet // ranges that have had a speculative attempt; each gets only one
+	ready      []*batch             // the batches in batchReady, by position
 
 	// withheld is the position up to which the previous leader may have granted leases. It is 0
 	// once that leader's workers have reported.
@@ -109,11 +109,11 @@ type stage struct {
 	wasRebalanced   bool                 // the stage was cut again for idle slots; see rebalance
 	pace            pace
 	costs           stageCosts
-	meter           bottleneck.Stage
-	callPace        batching.CallPace
+	meter           bottleneck.StageMetrics
+	callPace        batching.CallSizer
 	returnedAt      model.Time // when a lease last gave back some of its positions
 	// called holds the positions that the user's code has seen in attempts whose results were discarded.
-	called batching.Set
+	called batching.PositionSet
 	// firstBad is the first bad record that will fail the job, unless a LIMIT is reached before that record. It
 	// may be nil.
 	firstBad         *batch
@@ -123,7 +123,7 @@ type stage struct {
 	throttle   throttle
 	breaker    breaker
 	fullDisk   fullDisk
-	blame      *blame.Stage
+	blame      *blame.HostTracker
 	// lastFit is the worker that hasWorker has found last. Asking it first usually saves a search of the fleet.
 	lastFit  *workers.Worker
 	suspects bool       // some batch may be in the phase batchSuspect
@@ -147,7 +147,7 @@ type lease struct {
 	batch *batch
 	// kind is the batch's kind at the time of the grant. If the lease is a duplicate, the batch's kind may have
 	// changed since.
-	kind    model.Kind
+	kind    model.LeaseKind
 	worker  *workers.Worker
 	granted model.Time
 	slots   int
@@ -222,17 +222,17 @@ func (l *Ledger) startJob(sj *state.Job) *job {
 	l.jobs[job.ID] = job
 	l.openHistory(job)
 	for _, durable := range sj.Stages {
-		job.lastBatch += uint32(durable.Total().Batches)
+		job.lastBatch += uint32(durable.AllRoundTotals().BatchCount)
 	}
-	job.lastBatch = max(job.lastBatch, sj.Numbered)
+	job.lastBatch = max(job.lastBatch, sj.LastBatchNumber)
 	l.updateOpenStages(job)
 	if d := sj.Settings.Delay.AsDuration(); d > 0 {
-		l.scheduleJob(job, max(sj.Submitted.Add(d), l.now), l.jobDue)
+		l.scheduleJob(job, max(sj.SubmittedAt.Add(d), l.now), l.jobDue)
 	}
 	if d := sj.Settings.Limits.GetDeadline().AsDuration(); d > 0 {
-		l.scheduleJob(job, sj.Began().Add(d), l.jobDue)
+		l.scheduleJob(job, sj.RunStartedAt().Add(d), l.jobDue)
 	}
-	if job.Uploading {
+	if job.AwaitsUploads {
 		l.fileArriving(FileArriving{job.ID})
 		l.scheduleJob(job, job.arriving.Add(l.cfg.UploadGone), l.uploadDue)
 	}
@@ -253,11 +253,11 @@ func (l *Ledger) beginStage(job *job, index int) {
 		role:          roleOf(job.Job, index),
 		durable:       durable,
 		plan:          job.StagePlan(index),
-		requiredFacts: l.state.Facts,
+		requiredFacts: l.state.FactCount,
 		permits:       map[uint32]int{},
 		costs:         stageCosts{byWorker: map[model.WorkerID]*batching.CostModel{}},
 	}
-	stage.pace.guess(float64(durable.Done.Size), durable.Elapsed)
+	stage.pace.guess(float64(durable.DoneRanges.PositionCount), durable.TotalBatchTime)
 	from, merges := l.merges(stage)
 	switch {
 	case index == 0: // planning has no inputs
@@ -267,27 +267,27 @@ func (l *Ledger) beginStage(job *job, index int) {
 		stage.durable = job.Stages[from]
 		stage.plan = job.StagePlan(from)
 		// A merge needs the stage's reads only to spill the inputs.
-		stage.reads = model.Reads(job.Plan, index)
+		stage.reads = model.StageReads(job.Plan, index)
 	default:
 		l.measureInputs(stage)
 		stage.needs = needs.Of(stage.plan)
 	}
 	if stage.scans() {
-		stage.layout = batching.New(job.Plan, stage.plan)
+		stage.layout = batching.NewScanLayout(job.Plan, stage.plan)
 	} else if stage.overRecords() && !stage.isFed() {
 		stage.numberInputs()
 	}
-	if job.InPipeline(index) {
+	if job.IsInPipeline(index) {
 		l.beginFlow(stage)
 	}
 	stage.steps = jobspec.UsersSteps(stage.plan.GetSteps())
 	stage.limits = l.limitsOf(stage)
-	stage.blame = blame.New(l.cfg.Fleet.Lease, stage.endless())
+	stage.blame = blame.NewHostTracker(l.cfg.Fleet.LeaseDuration, stage.endless())
 	stage.startMeter()
 	stage.startThrottle()
-	stage.callPace.Calls = stage.calls()
+	stage.callPace.Settings = stage.calls()
 	stage.callPace.Urgency = stage.urgency()
-	stage.callPace.SparesInvocations = stage.sparesInvocations()
+	stage.callPace.IsolatesSlowInvocations = stage.sparesInvocations()
 	l.spillInputs(stage)
 	stage.group = l.acquireGroup(stage)
 	job.openStages = append(job.openStages, stage)
@@ -297,37 +297,37 @@ func (l *Ledger) beginStage(job *job, index int) {
 		}
 		return
 	}
-	stage.free.Add(0, durable.Width)
-	for i := range durable.Done.List {
-		x := &durable.Done.List[i]
-		stage.free.Cut(x.From, x.To)
-		l.spillOne(stage, index, x, state.FullInlineGroup)
+	stage.free.Add(0, durable.PositionCount)
+	for i := range durable.DoneRanges.List {
+		x := &durable.DoneRanges.List[i]
+		stage.free.Subtract(x.From, x.To)
+		l.spillOne(stage, index, x, state.MaxInlineGroupBytes)
 	}
 	l.restoreFailed(stage)
 }
 
 // restoreFailed makes a batch of each range that has failed before, with the same bounds and the logged attempts.
 func (l *Ledger) restoreFailed(stage *stage) {
-	for _, x := range stage.durable.Failed.List {
+	for _, x := range stage.durable.FailedRanges.List {
 		batch := l.addBatch(stage, x.From, x.To)
-		batch.spent = x.Value.Spent
+		batch.spent = x.Value.AttemptsUsed
 		batch.firstFailure = l.now
 		batch.lastErr = attemptError{class: x.Value.Class, failure: x.Value.Detail}
-		batch.isolated = x.Value.Isolated
+		batch.isolated = x.Value.NeedsIsolation
 		// The range may be half of a split batch, which inherits the batch's failure without having run itself.
 		mayBeNewHalf := stage.job.allowsBad() && batch.lastErr.class != model.ClassExpired
 		batch.ran = batch.runsOnce() && batch.spent > 0 && !mayBeNewHalf
-		if x.Value.Calls > 0 {
+		if x.Value.ExtraAttemptState > 0 {
 			batch.noteFailedCall()
 			batch.triedElsewhere = true
 			// An older snapshot can have ExtraCallLeft even with --retries 0.
-			batch.ran = batch.runsOnce() || x.Value.Calls == state.NoCallLeft
+			batch.ran = batch.runsOnce() || x.Value.ExtraAttemptState == state.NoAttemptLeft
 		}
-		if host := x.Value.Host; host != "" {
+		if host := x.Value.HostToAvoid; host != "" {
 			l.blaming[stage.job.ID] = true
-			batch.lastFailure = stage.blame.Failed(l.now, blame.Place{Host: host}, nil)
+			batch.lastFailure = stage.blame.RecordFailure(l.now, blame.Location{Host: host}, nil)
 		}
-		if p := x.Value.Postponed; batch.hasRetry(p) {
+		if p := x.Value.PostponedRetry; batch.hasRetry(p) {
 			l.awaitRetry(batch, p)
 		} else {
 			l.backOff(batch)
@@ -356,7 +356,7 @@ func (l *Ledger) requeue(job *job) {
 		if live && stage.isThrottled() {
 			l.tryRaiseLeaseLimit(stage)
 		}
-		offered := live && l.stageBlocked(stage).Kind == placement.Nothing && l.hasLeasable(stage)
+		offered := live && l.stageBlocked(stage).Kind == placement.OK && l.hasLeasable(stage)
 		l.newWork = l.newWork || offered && !stage.offered
 		if offered && !stage.offered && l.prefersWarmWorkers(stage) {
 			l.awaitWarmWorkers(stage)
@@ -394,13 +394,13 @@ func (s *stage) begun() bool {
 
 // jobDue fails a job if its deadline has passed. Otherwise it checks whether the job can run again.
 func (l *Ledger) jobDue(job *job) {
-	if d := job.Settings.Limits.GetDeadline().AsDuration(); d > 0 && l.now >= job.Began().Add(d) && !job.placing() {
+	if d := job.Settings.Limits.GetDeadline().AsDuration(); d > 0 && l.now >= job.RunStartedAt().Add(d) && !job.placing() {
 		cause := note.MissedDeadline.New("deadline", d.String())
 		l.endJob(job, state.PhaseFailed, &facts.Fault{Class: model.ClassKilledTime, Reason: cause.Text, Causes: []*pb.Note{cause}})
 		return
 	}
 	if stage := job.findStage(func(stage *stage) bool { return stage.tooManyInputs }); stage != nil {
-		reason := fmt.Sprintf("stage %s reads more than %d outputs: make fewer with a larger --batch", model.Label(stage.job.Plan, stage.index), l.cfg.MaxOutputs)
+		reason := fmt.Sprintf("stage %s reads more than %d outputs: make fewer with a larger --batch", model.StageLabel(stage.job.Plan, stage.index), l.cfg.MaxOutputs)
 		l.endJob(job, state.PhaseFailed, &facts.Fault{Class: model.ClassFatal, Reason: reason})
 		return
 	}
@@ -429,7 +429,7 @@ func (l *Ledger) endOf(job *job, phase state.Phase, why *facts.Fault) *facts.Job
 // resumable reports whether a job could be continued if it failed now.
 func (l *Ledger) resumable(job *job) bool {
 	switch {
-	case job.Consumed():
+	case job.IsResultConsumedOnRead():
 		return false
 	case job.PlanOnly: // a plan-only job has no batches
 		return false
@@ -440,13 +440,13 @@ func (l *Ledger) resumable(job *job) bool {
 	case job.Settings.Earlier != 0 && job.Plan == nil:
 		return false
 	// A retry can't supply the missing uploads. Only a repeated submission can.
-	case job.Uploading && job.Reopened == 0:
-		key := l.state.Key(job.Settings.User, job.Key)
-		return key != nil && !key.Temporary && !job.Settings.Stream
+	case job.AwaitsUploads && job.ReopenedAt == 0:
+		key := l.state.SubmissionKey(job.Settings.User, job.SubmissionKey)
+		return key != nil && !key.IsTemporary && !job.Settings.Stream
 	// Sent messages can't be taken back, so keep the job's progress, even in a retry of dead letters.
-	case job.Sending():
+	case job.IsSendingResult():
 		return true
-	case job.Before != nil: // a failed retry of dead letters reverts to the earlier result
+	case job.ProgressBeforeRetry != nil: // a failed retry of dead letters reverts to the earlier result
 		return false
 	}
 	// A job can't resume while it moves files into place, because its listing of the output folder would be stale.
@@ -458,7 +458,7 @@ func (l *Ledger) resumable(job *job) bool {
 func (j *job) suspends(why *facts.Fault) bool {
 	switch {
 	// Either this is no retry of dead letters, or resumable decides these cases.
-	case j.Before == nil, j.Consumed(), j.Sending(), j.oldest().role == rolePlace:
+	case j.ProgressBeforeRetry == nil, j.IsResultConsumedOnRead(), j.IsSendingResult(), j.oldest().role == rolePlace:
 		return false
 	// Keep the progress, because no worker is left to remove the retry's staged files.
 	case why.Interrupted:
@@ -467,18 +467,18 @@ func (j *job) suspends(why *facts.Fault) bool {
 	case why.Class == model.ClassInputMissing, why.Class == model.ClassIneligible:
 		return false
 	}
-	return j.Stages[0].Complete() && slices.ContainsFunc(j.Plan.Stages, model.RunsUsersCode)
+	return j.Stages[0].IsComplete() && slices.ContainsFunc(j.Plan.Stages, model.RunsUserCode)
 }
 
 // endInterrupted ends a job that was still running when the previous process of a local run stopped. The caller
 // then continues the job with a retry, which allows changing the job before any batch runs.
 func (l *Ledger) endInterrupted(job *job) {
 	hasStarted := func(stage *stage) bool {
-		return stage.runsOnce() && len(stage.durable.Started.List)+len(stage.durable.Failed.List) > 0
+		return stage.runsOnce() && len(stage.durable.AtMostOnceStarts.List)+len(stage.durable.FailedRanges.List) > 0
 	}
 	switch {
 	// Leave the job running, because a retry could not continue it.
-	case job.Settings.Stream, job.oldest().endless(), job.oldest().role == rolePlace, job.Uploading, job.PlanOnly:
+	case job.Settings.Stream, job.oldest().endless(), job.oldest().role == rolePlace, job.AwaitsUploads, job.PlanOnly:
 	case job.findStage(hasStarted) != nil:
 		l.endJob(job, state.PhaseFailed, &facts.Fault{Class: model.ClassExpired, Reason: noSecondAttempt, Interrupted: true})
 	default:
@@ -517,7 +517,7 @@ func (l *Ledger) closeJob(job *job) {
 // is durable.
 func (l *Ledger) announceEnd(job *state.Job) {
 	l.notifyJob(job.ID)
-	result, letters := job.Keeps()
+	result, letters := job.NeedsResultOrDeadLetters()
 	if letters && !result {
 		for i := range job.Stages {
 			l.deferOrder(DropStage{job.ID, i})

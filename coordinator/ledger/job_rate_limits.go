@@ -60,7 +60,7 @@ func (s *stage) hasStep(step uint32) bool {
 // request takes over its place.
 func (l *Ledger) permitsAsked(e PermitsAsked) {
 	job := l.jobs[e.Job]
-	if job == nil || job.rateOf(e.Step) == nil || !l.runsOn(job, l.fleet.Of(e.Worker, e.Session)) {
+	if job == nil || job.rateOf(e.Step) == nil || !l.runsOn(job, l.fleet.GetInSession(e.Worker, e.Session)) {
 		return
 	}
 	r := job.rateOf(e.Step)
@@ -85,7 +85,7 @@ func (l *Ledger) permit(limited *job, step uint32) {
 	r.next = max(r.next, l.now.Add(-RateSlack))
 	for ; len(r.asks) > 0 && r.next <= l.now; r.asks = r.asks[1:] {
 		ask := r.asks[0]
-		if !l.runsOn(limited, l.fleet.Of(ask.Worker, ask.Session)) {
+		if !l.runsOn(limited, l.fleet.GetInSession(ask.Worker, ask.Session)) {
 			continue
 		}
 		due := 1 + int(l.now.Sub(r.next)/r.interval)

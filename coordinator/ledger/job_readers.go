@@ -37,7 +37,7 @@ func (l *Ledger) readerClosed(e ReaderClosed) {
 // closeOldReaders records that the reads that were open under the previous leader have ended.
 func (l *Ledger) closeOldReaders() {
 	for _, job := range l.state.Jobs {
-		if job.Reading {
+		if job.HasReaders {
 			l.setReading(job.ID, false)
 		}
 	}
@@ -60,12 +60,12 @@ func (l *Ledger) expiryAfter(job *state.Job, atLeast time.Duration) model.Time {
 	if own := job.Settings.KeepFor.AsDuration(); own > 0 {
 		keep = own
 	}
-	due := job.Ended.Add(max(keep, atLeast))
-	lastRead := job.LastRead
+	due := job.EndedAt.Add(max(keep, atLeast))
+	lastRead := job.ReadersChangedAt
 	switch {
-	case job.KeptByBookmark(), job.AwaitsRetry():
+	case job.IsRetainedForBookmark(), job.IsStreamAwaitingRetry():
 		return max(due, l.now.Add(keptEvery))
-	case job.Reading:
+	case job.HasReaders:
 		lastRead = l.now
 	case lastRead == 0:
 		return due

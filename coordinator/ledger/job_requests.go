@@ -20,7 +20,7 @@ func (l *Ledger) jobSubmitted(e JobSubmitted) *Answer {
 		PlanOnly:     e.PlanOnly,
 		Uploads:      e.Uploads,
 	}
-	if k := l.state.Key(e.Settings.User, e.Key); e.Key != "" && k != nil {
+	if k := l.state.SubmissionKey(e.Settings.User, e.Key); e.Key != "" && k != nil {
 		if l.state.Job(k.Job) == nil {
 			return &Answer{Code: AnswerForgotten, Job: k.Job, Existed: true}
 		}
@@ -33,12 +33,12 @@ func (l *Ledger) jobSubmitted(e JobSubmitted) *Answer {
 		return &Answer{Code: code}
 	}
 	if e.Continues != nil && l.jobRetried(*e.Continues) == AnswerOK {
-		added.Settings = model.Copy(e.Settings)
+		added.Settings = model.ShallowCopy(e.Settings)
 		added.Settings.Earlier = uint64(e.Continues.Job)
 	}
 	l.record(added)
 	l.pruneKeys()
-	job := l.startJob(l.state.Job(l.state.LastJob))
+	job := l.startJob(l.state.Job(l.state.LastJobID))
 	job.firstStepNeeds = e.FirstStepNeeds
 	l.memory.add(job.Job, 1)
 	l.notifyJob(job.ID)
@@ -52,7 +52,7 @@ func (l *Ledger) checkRoom(e *JobSubmitted) AnswerCode {
 		return AnswerFull
 	}
 	l.countMemory()
-	if l.pinned(e.Settings) && !model.Fair(l.memory.ownPinned[user], l.memory.pinned, 1, int64(l.cfg.MaxJobs)) {
+	if l.pinned(e.Settings) && !model.FairShareAllows(l.memory.ownPinned[user], l.memory.pinned, 1, int64(l.cfg.MaxJobs)) {
 		return AnswerKept
 	}
 	if !l.roomForBytes(user, submittedBytes(e.Settings, e.Spec, e.Uploads)) {
@@ -63,12 +63,12 @@ func (l *Ledger) checkRoom(e *JobSubmitted) AnswerCode {
 
 // roomForBytes reports whether a user's job definitions may grow by the given number of bytes.
 func (l *Ledger) roomForBytes(user string, more int64) bool {
-	return model.Fair(l.memory.own[user], l.memory.all+min(l.memory.plans, l.cfg.MaxHeld/2), more, l.cfg.MaxHeld)
+	return model.FairShareAllows(l.memory.own[user], l.memory.all+min(l.memory.plans, l.cfg.MaxHeld/2), more, l.cfg.MaxHeld)
 }
 
 // roomForRevision reports whether the job's user has enough memory left for the changes that a retry makes.
 func (l *Ledger) roomForRevision(job *state.Job, r *facts.Revision) bool {
-	more := submittedBytes(r.Settings, r.Spec, r.Uploads) - submittedBytes(job.Settings, job.Spec, job.Uploads)
+	more := submittedBytes(r.Settings, r.Spec, r.Uploads) - submittedBytes(job.Settings, job.EncodedSpec, job.EncodedUploads)
 	return more <= 0 || l.roomForBytes(job.Settings.User, more)
 }
 
@@ -90,7 +90,7 @@ func (l *Ledger) roomForLive(user string) bool {
 	if u := l.users[user]; u != nil {
 		own = u.jobs
 	}
-	return model.Fair(int64(own), int64(len(l.jobs)), 1, int64(l.cfg.MaxJobs))
+	return model.FairShareAllows(int64(own), int64(len(l.jobs)), 1, int64(l.cfg.MaxJobs))
 }
 
 // memoryUse estimates the memory that jobs use, per user and in total. All plans together count for at most half
@@ -125,10 +125,10 @@ func (l *Ledger) countMemory() {
 
 // add adds a job's memory to the totals if n is 1, and subtracts it if n is -1.
 func (h *memoryUse) add(job *state.Job, n int64) {
-	submitted := n * submittedBytes(job.Settings, job.Spec, job.Uploads)
+	submitted := n * submittedBytes(job.Settings, job.EncodedSpec, job.EncodedUploads)
 	h.own[job.Settings.User] += submitted
 	h.all += submitted
-	h.plans += n * job.Planned()
+	h.plans += n * job.PlanMemoryBytes()
 	if job.Settings.KeepFor.AsDuration() > 0 {
 		h.ownPinned[job.Settings.User] += n
 		h.pinned += n
@@ -169,7 +169,7 @@ func (l *Ledger) jobPaused(e JobPaused) AnswerCode {
 func PauseAll(s *state.State, wall model.Time) (pauses []state.Fact) {
 	at := startTime(s, wall)
 	for _, job := range s.Jobs {
-		if !job.Phase.Over() {
+		if !job.Phase.HasEnded() {
 			pauses = append(pauses, &facts.PauseSet{Job: uint64(job.ID), Paused: true, At: int64(at)})
 		}
 	}
@@ -180,7 +180,7 @@ func (l *Ledger) jobRemoved(e JobRemoved) AnswerCode {
 	switch job := l.state.Job(e.Job); {
 	case job == nil:
 		return AnswerNotFound
-	case !job.Phase.Over():
+	case !job.Phase.HasEnded():
 		return AnswerRunning
 	default:
 		l.forget(job)
@@ -193,7 +193,7 @@ func (l *Ledger) jobRetried(e JobRetried) AnswerCode {
 	switch job := l.state.Job(e.Job); {
 	case job == nil:
 		return AnswerNotFound
-	case !job.Phase.Over():
+	case !job.Phase.HasEnded():
 		return AnswerRunning
 	case !job.CanReopen():
 		return AnswerNothing
@@ -251,7 +251,7 @@ func (l *Ledger) expiryDue() {
 	next := model.Never
 	var overdue []*state.Job
 	for _, job := range slices.Clone(l.state.Jobs) {
-		if !job.Phase.Over() {
+		if !job.Phase.HasEnded() {
 			continue
 		}
 		switch usual, due := l.usualExpiry(job), l.expires(job); {
@@ -300,8 +300,8 @@ func (l *Ledger) prune() {
 	users := []keeper{}
 	unread := 0
 	for _, job := range l.state.Jobs {
-		if job.Phase.Over() && !l.pinned(job.Settings) && !job.Reading {
-			user := keeper{job.Settings.User, job.KeptByBookmark() || job.AwaitsRetry(), keptForRetry(job)}
+		if job.Phase.HasEnded() && !l.pinned(job.Settings) && !job.HasReaders {
+			user := keeper{job.Settings.User, job.IsRetainedForBookmark() || job.IsStreamAwaitingRetry(), keptForRetry(job)}
 			if len(ended[user]) == 0 {
 				users = append(users, user)
 			}
@@ -310,7 +310,9 @@ func (l *Ledger) prune() {
 		}
 	}
 	for _, list := range ended {
-		slices.SortStableFunc(list, func(a, b *state.Job) int { return cmp.Compare(max(a.Ended, a.LastRead), max(b.Ended, b.LastRead)) })
+		slices.SortStableFunc(list, func(a, b *state.Job) int {
+			return cmp.Compare(max(a.EndedAt, a.ReadersChangedAt), max(b.EndedAt, b.ReadersChangedAt))
+		})
 	}
 	for ; unread > l.cfg.KeepJobs-l.cfg.KeepJobs/pruneDivisor; unread-- {
 		most := slices.MaxFunc(users, func(a, b keeper) int { return cmp.Compare(len(ended[a]), len(ended[b])) })
@@ -324,7 +326,7 @@ func (l *Ledger) prune() {
 const pruneDivisor = 20
 
 func (l *Ledger) workersCordoned(e WorkersCordoned) AnswerCode {
-	if e.Cordoned && len(l.state.Cordoned)+len(e.Workers) > l.cfg.MaxCordoned {
+	if e.Cordoned && len(l.state.CordonedWorkers)+len(e.Workers) > l.cfg.MaxCordoned {
 		return AnswerFull
 	}
 	set := &facts.CordonSet{Cordoned: e.Cordoned}
@@ -334,7 +336,7 @@ func (l *Ledger) workersCordoned(e WorkersCordoned) AnswerCode {
 	l.record(set)
 	for _, id := range e.Workers {
 		if worker := l.fleet.Get(id); worker != nil {
-			l.fleet.Cordon(worker, e.Cordoned)
+			l.fleet.SetCordoned(worker, e.Cordoned)
 			l.notifyWorker(worker)
 			l.wake(worker)
 		}
@@ -345,10 +347,10 @@ func (l *Ledger) workersCordoned(e WorkersCordoned) AnswerCode {
 
 func (l *Ledger) workersDrained(e WorkersDrained) {
 	for _, id := range e.Workers {
-		if worker := l.fleet.Get(id); worker != nil && worker.Attached {
+		if worker := l.fleet.Get(id); worker != nil && worker.IsAttached {
 			// A later request can only shorten a drain, as on the worker.
-			if deadline := l.now.Add(e.Within); worker.DrainBy == 0 || deadline < worker.DrainBy {
-				worker.DrainBy = deadline
+			if deadline := l.now.Add(e.Within); worker.DrainDeadline == 0 || deadline < worker.DrainDeadline {
+				worker.DrainDeadline = deadline
 			}
 			l.drain(worker)
 		}

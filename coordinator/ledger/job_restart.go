@@ -8,7 +8,7 @@ import (
 )
 
 // mayRestart reports whether an attempt at the batch can make its job start again.
-func (b *batch) mayRestart() bool { return b.ofRecords() && b.stage.job.MayRestart() }
+func (b *batch) mayRestart() bool { return b.ofRecords() && b.stage.job.MayRestartWithWiderTypes() }
 
 // asksForWiderTypes reports whether an attempt failed because a guessed column type was too narrow.
 func asksForWiderTypes(o *workpb.Outcome) bool {
@@ -26,7 +26,7 @@ func (ls *lease) restartsJob() bool {
 func (l *Ledger) restartAfter(lease *lease, o *workpb.Outcome, f *facts.JobRestarted) {
 	job := lease.batch.stage.job
 	l.end(lease, reported, "")
-	job.time.Refused += lease.slotTime(o.Elapsed.AsDuration())
+	job.time.Discarded += lease.slotTime(o.Elapsed.AsDuration())
 	l.restart(job, f)
 }
 
@@ -35,7 +35,7 @@ func (l *Ledger) restartAfter(lease *lease, o *workpb.Outcome, f *facts.JobResta
 func (l *Ledger) restart(job *job, f *facts.JobRestarted) {
 	l.cancelAll(job, "the job starts again")
 	l.dropStages(job.Stages)
-	l.dropOutputs(job.Letters.Done.List, 0, endOfInput)
+	l.dropOutputs(job.DeadLetters.DoneRanges.List, 0, endOfInput)
 	f.Job = uint64(job.ID)
 	f.Time = l.takeSlotTime(job)
 	f.Numbered = job.lastBatch
@@ -44,7 +44,7 @@ func (l *Ledger) restart(job *job, f *facts.JobRestarted) {
 	job.sent = 0
 	job.migrations = nil
 	l.dropLosingCopies(job)
-	job.history.Restart()
+	job.history.ResetForRestart()
 	l.updateOpenStages(job, job.openStages...)
 	l.newWork = true
 	l.requeue(job)
@@ -55,6 +55,6 @@ func (l *Ledger) restart(job *job, f *facts.JobRestarted) {
 // the new run uses the same folders in the store.
 func (l *Ledger) dropStages(stages []*state.Stage) {
 	for _, durable := range stages {
-		l.dropOutputs(durable.Done.List, 0, endOfInput)
+		l.dropOutputs(durable.DoneRanges.List, 0, endOfInput)
 	}
 }

@@ -15,13 +15,13 @@ import (
 
 // spill moves the inline group of small outputs at a position into an object, if the inline group is full.
 func (l *Ledger) spill(stage *stage, at model.Position) {
-	if i := stage.durable.Done.After(at); i < len(stage.durable.Done.List) {
-		l.spillOne(stage, stage.index, &stage.durable.Done.List[i], state.FullInlineGroup)
+	if i := stage.durable.DoneRanges.FirstEndingAfter(at); i < len(stage.durable.DoneRanges.List) {
+		l.spillOne(stage, stage.index, &stage.durable.DoneRanges.List[i], state.MaxInlineGroupBytes)
 	}
 }
 
 // spillOne moves an inline group of small outputs into an object, if the inline group has at least the given size.
-func (l *Ledger) spillOne(stage *stage, index int, x *state.Span, least int) {
+func (l *Ledger) spillOne(stage *stage, index int, x *state.OutputSpan, least int) {
 	start := model.Range{Stage: index, From: x.From}
 	if x.Value.GetObject() != "" || len(x.Value.GetData()) < max(least, 1) || stage.spilling[start] {
 		return
@@ -35,24 +35,24 @@ func (l *Ledger) spillOne(stage *stage, index int, x *state.Span, least int) {
 
 // spillRest moves the remaining inline outputs of an ended job into objects.
 func (l *Ledger) spillRest(job *state.Job) {
-	l.spillAll(job.ID, state.LetterStage, &job.Letters)
-	if job.Resumable {
+	l.spillAll(job.ID, state.DeadLetterStage, &job.DeadLetters)
+	if job.IsResumable {
 		for i, durable := range job.Stages {
 			l.spillAll(job.ID, i, durable)
 		}
-	} else if result, _ := job.Keeps(); result && job.Result() != nil && !job.Settings.Once {
-		l.spillAll(job.ID, job.ResultStage(), job.Result())
+	} else if result, _ := job.NeedsResultOrDeadLetters(); result && job.ResultStage() != nil && !job.Settings.Once {
+		l.spillAll(job.ID, job.ResultStageIndex(), job.ResultStage())
 	}
 }
 
 // spillAll moves a stage's inline outputs into objects, if they exceed InlineBytes in total.
 func (l *Ledger) spillAll(id model.JobID, index int, durable *state.Stage) {
 	bytes := 0
-	for i := range durable.Done.List {
-		bytes += len(durable.Done.List[i].Value.GetData())
+	for i := range durable.DoneRanges.List {
+		bytes += len(durable.DoneRanges.List[i].Value.GetData())
 	}
-	for i := range durable.Done.List {
-		if x := &durable.Done.List[i]; len(x.Value.GetData()) > 0 && bytes > l.cfg.InlineBytes {
+	for i := range durable.DoneRanges.List {
+		if x := &durable.DoneRanges.List[i]; len(x.Value.GetData()) > 0 && bytes > l.cfg.InlineBytes {
 			l.order(Spill{model.Range{Job: id, Stage: index, From: x.From, To: x.To}, x.Value.GetData()})
 		}
 	}
@@ -60,10 +60,10 @@ func (l *Ledger) spillAll(id model.JobID, index int, durable *state.Stage) {
 
 // spillLetters moves a job's inline dead letters into objects, one object for each full inline group.
 func (l *Ledger) spillLetters(job *job) {
-	for i := job.Letters.Done.After(job.lettersSpilled); i < len(job.Letters.Done.List); i++ {
-		if x := &job.Letters.Done.List[i]; len(x.Value.GetData()) >= state.FullInlineGroup {
+	for i := job.DeadLetters.DoneRanges.FirstEndingAfter(job.lettersSpilled); i < len(job.DeadLetters.DoneRanges.List); i++ {
+		if x := &job.DeadLetters.DoneRanges.List[i]; len(x.Value.GetData()) >= state.MaxInlineGroupBytes {
 			job.lettersSpilled = x.To
-			l.order(Spill{model.Range{Job: job.ID, Stage: state.LetterStage, From: x.From, To: x.To}, x.Value.GetData()})
+			l.order(Spill{model.Range{Job: job.ID, Stage: state.DeadLetterStage, From: x.From, To: x.To}, x.Value.GetData()})
 		}
 	}
 }
@@ -75,8 +75,8 @@ func (l *Ledger) outputSpilled(e OutputSpilled) {
 		return
 	}
 	// The new object is useless if the inline group has grown since it was spilled, or was spilled twice.
-	if !bytes.Equal(job.Inline(e.Range), e.Data) {
-		if e.Range.Stage != state.LetterStage && !l.state.Holds(e.Range, e.Object) {
+	if !bytes.Equal(job.InlineData(e.Range), e.Data) {
+		if e.Range.Stage != state.DeadLetterStage && !l.state.ReferencesOutput(e.Range, e.Object) {
 			l.deferOrder(DropObjects{[]string{e.Object}})
 		}
 		return
@@ -94,10 +94,10 @@ func (l *Ledger) outputSpilled(e OutputSpilled) {
 
 // stillNeeds reports whether a job still needs the outputs of a range.
 func stillNeeds(job *state.Job, r model.Range) bool {
-	if r.Stage == state.LetterStage {
-		return job.Letters.Done.Overlaps(r.From, r.To)
+	if r.Stage == state.DeadLetterStage {
+		return job.DeadLetters.DoneRanges.Overlaps(r.From, r.To)
 	}
-	return !job.Phase.Over() || job.Resumable || job.ResultStage() == r.Stage
+	return !job.Phase.HasEnded() || job.IsResumable || job.ResultStageIndex() == r.Stage
 }
 
 // lettersDropped deletes a job's dead letters. It deletes objects by name and not by folder, because workers may
@@ -107,13 +107,13 @@ func (l *Ledger) lettersDropped(e LettersDropped) AnswerCode {
 	if job == nil {
 		return AnswerNotFound
 	}
-	if len(job.Letters.Done.List) > 0 {
-		l.dropOutputs(job.Letters.Done.List, 0, endOfInput)
-		kept, _ := job.Keeps()
+	if len(job.DeadLetters.DoneRanges.List) > 0 {
+		l.dropOutputs(job.DeadLetters.DoneRanges.List, 0, endOfInput)
+		kept, _ := job.NeedsResultOrDeadLetters()
 		// Also delete the outputs of the earlier stages, which were kept only for a retry of the dead letters.
-		for i := range cmp.Or(job.ResultStage(), len(job.Stages)) {
-			forRetry := kept && job.Phase == state.PhaseDone && job.Retriable()
-			if forRetry && !job.AwaitsClient(i) {
+		for i := range cmp.Or(job.ResultStageIndex(), len(job.Stages)) {
+			forRetry := kept && job.Phase == state.PhaseDone && job.CanRetryDeadLetters()
+			if forRetry && !job.KeepsOutputsForClient(i) {
 				l.deferOrder(DropStage{job.ID, i})
 			}
 		}
@@ -123,7 +123,7 @@ func (l *Ledger) lettersDropped(e LettersDropped) AnswerCode {
 }
 
 // dropOutputs deletes the objects between two positions, once this step's facts are durable.
-func (l *Ledger) dropOutputs(list []state.Span, from, to model.Position) {
+func (l *Ledger) dropOutputs(list []state.OutputSpan, from, to model.Position) {
 	var objects []string
 	for i := 0; i < len(list) && list[i].To <= to; i++ {
 		if object := list[i].Value.GetObject(); object != "" && list[i].From >= from {
@@ -147,19 +147,19 @@ func (l *Ledger) resultSent(e ResultSent) {
 // resultConsumed deletes the part of a read-once result that its client has received.
 func (l *Ledger) resultConsumed(e ResultConsumed) {
 	job := l.state.Job(e.Job)
-	if job == nil || !job.Settings.Once || job.Result() == nil {
+	if job == nil || !job.Settings.Once || job.ResultStage() == nil {
 		return
 	}
 	// Ignore a repeated report, and a report that reaches beyond the finished part of the result.
-	if e.To <= job.Read || e.To > job.Result().Front {
+	if e.To <= job.ResultReadPosition || e.To > job.ResultStage().DonePrefixEnd {
 		return
 	}
-	if !job.Consumed() && job.Result().Bytes < job.Settings.RetainBytes {
+	if !job.IsResultConsumedOnRead() && job.ResultStage().OutputBytes < job.Settings.RetainBytes {
 		l.retain(l.jobs[job.ID], e.To)
 		return
 	}
-	l.dropOutputs(job.Result().Done.List, 0, e.To)
-	l.record(&facts.ResultRead{Range: model.Range{Job: job.ID, Stage: job.ResultStage(), From: job.Read, To: e.To}.Proto()})
+	l.dropOutputs(job.ResultStage().DoneRanges.List, 0, e.To)
+	l.record(&facts.ResultRead{Range: model.Range{Job: job.ID, Stage: job.ResultStageIndex(), From: job.ResultReadPosition, To: e.To}.Proto()})
 	if live := l.jobs[job.ID]; live != nil {
 		l.requeue(live)
 	}
@@ -168,14 +168,14 @@ func (l *Ledger) resultConsumed(e ResultConsumed) {
 // retain keeps the outputs of a live job that its client has already read. It spills small outputs into objects,
 // because they would otherwise fill the memory.
 func (l *Ledger) retain(job *job, to model.Position) {
-	if job == nil || job.stageAt(job.ResultStage()) == nil || to <= job.retained {
+	if job == nil || job.stageAt(job.ResultStageIndex()) == nil || to <= job.retained {
 		return
 	}
-	stage := job.stageAt(job.ResultStage())
+	stage := job.stageAt(job.ResultStageIndex())
 	l.record(&facts.ResultRead{Range: model.Range{Job: job.ID, Stage: stage.index, From: job.retained, To: to}.Proto(), Retained: true})
-	done := &stage.durable.Done
-	for i := done.After(job.retained - 1); i < len(done.List) && done.List[i].To <= to; i++ {
-		l.spillOne(stage, stage.index, &done.List[i], state.FullInlineGroup)
+	done := &stage.durable.DoneRanges
+	for i := done.FirstEndingAfter(job.retained - 1); i < len(done.List) && done.List[i].To <= to; i++ {
+		l.spillOne(stage, stage.index, &done.List[i], state.MaxInlineGroupBytes)
 	}
 	job.retained = to
 }

@@ -19,7 +19,7 @@ const overdueDivisor = 4
 // keptForRetry reports whether KeepRetriable applies to an ended job. A job's own keep time has precedence, and a
 // job that a bookmark or a stream waits for doesn't expire at all.
 func keptForRetry(job *state.Job) bool {
-	hasOwnRule := job.Settings.KeepFor.AsDuration() > 0 || job.KeptByBookmark() || job.AwaitsRetry()
+	hasOwnRule := job.Settings.KeepFor.AsDuration() > 0 || job.IsRetainedForBookmark() || job.IsStreamAwaitingRetry()
 	return job.CanReopen() && job.SupersededBy == 0 && !hasOwnRule
 }
 
@@ -37,7 +37,7 @@ func (l *Ledger) storeFilled() { l.storeFullUntil = l.now.Add(keptEvery) }
 // makeRoom forgets the largest overdue jobs until the others fit in their memory. If the store is full, it also
 // forgets the job with the largest outputs. It forgets only one such job, because the store frees the space later.
 func (l *Ledger) makeRoom(overdue []*state.Job) {
-	overdue = slices.DeleteFunc(overdue, func(job *state.Job) bool { return job.Reading })
+	overdue = slices.DeleteFunc(overdue, func(job *state.Job) bool { return job.HasReaders })
 	if len(overdue) > 0 && l.now <= l.storeFullUntil {
 		l.storeFullUntil = 0
 		largest := slices.MaxFunc(overdue, func(a, b *state.Job) int { return cmp.Compare(a.StoredBytes(), b.StoredBytes()) })
@@ -56,5 +56,5 @@ func (l *Ledger) makeRoom(overdue []*state.Job) {
 
 // heldBytes returns the memory of a job's definition and plan.
 func heldBytes(job *state.Job) int64 {
-	return submittedBytes(job.Settings, job.Spec, job.Uploads) + job.Planned()
+	return submittedBytes(job.Settings, job.EncodedSpec, job.EncodedUploads) + job.PlanMemoryBytes()
 }

@@ -23,7 +23,7 @@ func (l *Ledger) checkRunnableLater(job *job) {
 func (l *Ledger) runnableDue(job *job) {
 	reasons := l.WhyUnschedulable(job.ID)
 	// In a cluster without workers or pools, the job keeps waiting, because workers may still be started.
-	unstarted := l.fleet.Attached() == 0 && len(l.pools) == 0
+	unstarted := l.fleet.AttachedCount() == 0 && len(l.pools) == 0
 	if reasons == nil || unstarted || l.fitPool(l.next(l.neediest(job))) != nil {
 		job.runnableAt = l.now
 	}
@@ -32,7 +32,7 @@ func (l *Ledger) runnableDue(job *job) {
 		return
 	}
 	l.endJob(job, state.PhaseFailed, &facts.Fault{Class: model.ClassIneligible, Reason: fmt.Sprintf("no worker could run it for %v (the coordinator's --wait-for-worker): %s",
-		l.cfg.WaitForWorker, placement.Sentence(reasons))})
+		l.cfg.WaitForWorker, placement.FormatReasons(reasons))})
 }
 
 // WhyUnschedulable returns the reasons why no known worker could run a job's next batch, even with a free slot. It returns
@@ -40,12 +40,12 @@ func (l *Ledger) runnableDue(job *job) {
 // another reason.
 func (l *Ledger) WhyUnschedulable(id model.JobID) []placement.Reason {
 	job := l.jobs[id]
-	if job == nil || job.leases > 0 || l.blocked(l.neediest(job)).Kind != placement.Nothing {
+	if job == nil || job.leases > 0 || l.blocked(l.neediest(job)).Kind != placement.OK {
 		return nil
 	}
 	batch := l.next(l.neediest(job))
-	if batch == nil || l.fleet.Some(func(worker *workers.Worker) bool {
-		return worker.Session == 0 || l.canFinish(batch, worker).Kind == placement.Nothing
+	if batch == nil || l.fleet.AnyWorker(func(worker *workers.Worker) bool {
+		return worker.Session == 0 || l.canFinish(batch, worker).Kind == placement.OK
 	}) {
 		return nil
 	}

@@ -20,7 +20,7 @@ func (l *Ledger) filesUploaded(e FilesUploaded) AnswerCode {
 	if l.state.Job(e.Job) == nil {
 		return AnswerNotFound
 	}
-	if job := l.jobs[e.Job]; job != nil && job.Uploading {
+	if job := l.jobs[e.Job]; job != nil && job.AwaitsUploads {
 		l.record(&facts.FilesUploaded{Job: uint64(e.Job)})
 		l.requeue(job)
 		l.notifyJob(e.Job)
@@ -30,7 +30,7 @@ func (l *Ledger) filesUploaded(e FilesUploaded) AnswerCode {
 
 // uploadDue fails a job whose client has uploaded nothing for UploadGone.
 func (l *Ledger) uploadDue(job *job) {
-	if !job.Uploading {
+	if !job.AwaitsUploads {
 		return
 	}
 	if due := job.arriving.Add(l.cfg.UploadGone); due > l.now {

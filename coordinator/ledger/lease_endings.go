@@ -30,7 +30,7 @@ const (
 // failure is recorded.
 var endings = [...]struct {
 	revokes bool
-	class   model.Class
+	class   model.OutcomeClass
 }{
 	lost:       {class: model.ClassExpired},
 	expired:    {true, model.ClassExpired},
@@ -62,12 +62,12 @@ func (l *Ledger) end(lease *lease, how ending, reason string) {
 	} else {
 		batch.enter(batchUndecided)
 	}
-	l.fleet.Return(worker, lease.slots)
+	l.fleet.ReleaseSlots(worker, lease.slots)
 	l.updateCrowded(worker)
 	l.wake(worker)
 	l.settle(lease)
 	if !waited {
-		batch.stage.blame.Worked(l.now, worker.Host)
+		batch.stage.blame.RecordLeaseEnd(l.now, worker.Host)
 	}
 	if !waited && !lease.duplicate {
 		l.noteCutOff(lease, how)
@@ -76,10 +76,10 @@ func (l *Ledger) end(lease *lease, how ending, reason string) {
 	class := endings[how].class
 	took := lease.slotTime(l.now.Sub(lease.granted))
 	if hasExpired {
-		l.fleet.Silence(worker)
+		l.fleet.MarkSilent(worker)
 	}
 	if lease.isUnsent() {
-		l.order(Revoke{Worker: worker.Worker, Session: lease.heldFor, Fence: lease.fence, Reason: reason})
+		l.order(Revoke{Worker: worker.ID, Session: lease.heldFor, Fence: lease.fence, Reason: reason})
 	} else if endings[how].revokes {
 		l.revoke(lease, reason)
 	}
@@ -91,12 +91,12 @@ func (l *Ledger) end(lease *lease, how ending, reason string) {
 	case how == superseded && lease.duplicate:
 		job.time.Speculated += took
 	case how == superseded:
-		job.time.Refused += took
+		job.time.Discarded += took
 	case lease.duplicate:
 	case batch.runsOnce() && how == crashed:
-		l.interrupt(batch, worker.Worker, crashOf(worker))
+		l.interrupt(batch, worker.ID, crashOf(worker))
 	case batch.runsOnce() && how != returned && how != stuck:
-		l.interrupt(batch, worker.Worker, cmp.Or(reason, "worker "+string(worker.Worker)+" was stopped or lost"))
+		l.interrupt(batch, worker.ID, cmp.Or(reason, "worker "+string(worker.ID)+" was stopped or lost"))
 	case batch.runsOnce() && how == returned:
 		l.record(&facts.RangeStarted{Range: batch.rangeOf().Proto()})
 		l.makeReady(batch)
@@ -183,8 +183,8 @@ func (l *Ledger) settle(lease *lease) {
 }
 
 func (l *Ledger) revoke(lease *lease, reason string) {
-	if lease.worker.Attached {
-		l.order(Revoke{lease.worker.Worker, lease.worker.Session, lease.fence, false, reason})
+	if lease.worker.IsAttached {
+		l.order(Revoke{lease.worker.ID, lease.worker.Session, lease.fence, false, reason})
 	}
 }
 
@@ -202,7 +202,7 @@ func (l *Ledger) cancelRange(stage *stage, from, to model.Position, reason strin
 			l.end(lease, superseded, reason)
 		}
 	}
-	for i := stage.batches.After(from); i < len(stage.batches.List) && stage.batches.List[i].From < to; i = stage.batches.After(from) {
+	for i := stage.batches.FirstEndingAfter(from); i < len(stage.batches.List) && stage.batches.List[i].From < to; i = stage.batches.FirstEndingAfter(from) {
 		batch := stage.batches.List[i].Value
 		if batch.phase == batchLeased {
 			l.end(batch.lease, superseded, reason)
@@ -212,9 +212,9 @@ func (l *Ledger) cancelRange(stage *stage, from, to model.Position, reason strin
 			continue
 		}
 		stage.free.Add(batch.from, batch.to)
-		done := &stage.durable.Done
-		for i := done.After(batch.from); i < len(done.List) && done.List[i].From < batch.to; i++ {
-			stage.free.Cut(done.List[i].From, done.List[i].To)
+		done := &stage.durable.DoneRanges
+		for i := done.FirstEndingAfter(batch.from); i < len(done.List) && done.List[i].From < batch.to; i++ {
+			stage.free.Subtract(done.List[i].From, done.List[i].To)
 		}
 	}
 }

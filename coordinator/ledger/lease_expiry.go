@@ -7,16 +7,16 @@ import (
 
 // deadline returns when a lease expires.
 func (l *Ledger) deadline(lease *lease) model.Time {
-	return max(lease.granted, lease.worker.Renewed, l.resumedAt).Add(l.cfg.Fleet.Lease)
+	return max(lease.granted, lease.worker.LeasesRenewedAt, l.resumedAt).Add(l.cfg.Fleet.LeaseDuration)
 }
 
 // goneAt returns the time after which an absent worker is no longer expected to return. It returns Never for a
 // worker that is not absent.
 func (l *Ledger) goneAt(worker *workers.Worker) model.Time {
-	if worker.Attached || !worker.Expected {
+	if worker.IsAttached || !worker.IsExpected {
 		return model.Never
 	}
-	return worker.DisconnectedAt.Add(l.cfg.Fleet.Gone)
+	return worker.DisconnectedAt.Add(l.cfg.Fleet.ReconnectTimeout)
 }
 
 // scheduleCheck sets a worker's timer to the next time at which the worker's state can change without any event,
@@ -24,7 +24,7 @@ func (l *Ledger) goneAt(worker *workers.Worker) model.Time {
 func (l *Ledger) scheduleCheck(worker *workers.Worker) {
 	next := model.Never
 	// Ignore a time that has passed, because checkLiveness has already handled it.
-	if recheck := worker.RecheckAt(); recheck > l.now {
+	if recheck := worker.NextLivenessCheckAt(); recheck > l.now {
 		next = min(next, recheck)
 	}
 	load := l.loadOf(worker)
@@ -32,7 +32,7 @@ func (l *Ledger) scheduleCheck(worker *workers.Worker) {
 		next = min(next, l.deadline(load.leases[0])) // the oldest lease expires first
 	}
 	// If that time has passed but the worker still has leases, the end of a lease triggers the next check.
-	if gone := l.goneAt(worker); gone > l.now || worker.Leases == 0 {
+	if gone := l.goneAt(worker); gone > l.now || worker.LeaseCount == 0 {
 		next = min(next, gone)
 	}
 	if next < load.due {
@@ -53,10 +53,10 @@ func (l *Ledger) workerDue(worker *workers.Worker) {
 		l.end(lease, expired, "the lease has run out")
 		l.notifyWorker(worker)
 	})
-	if worker.RecheckAt() <= l.now {
+	if worker.NextLivenessCheckAt() <= l.now {
 		l.checkLiveness(worker)
 	}
-	if l.goneAt(worker) <= l.now && worker.Leases == 0 {
+	if l.goneAt(worker) <= l.now && worker.LeaseCount == 0 {
 		l.noteVanished(worker)
 		l.forgetWorker(worker)
 		return

@@ -17,7 +17,7 @@ func TestTurnsSkipOtherGroups(t *testing.T) {
 	r := rand.New(rand.NewPCG(1, 1))
 	l := New(DefaultConfig(), state.New(), 1, 1, 0)
 	processors := []string{"sql", "python", "command:wc", "function:f"}
-	l.Step(0, 0, WorkerAttached{Hello: workers.Hello{Worker: "w", Session: 1, Processors: []string{"sql", "command:*"}}})
+	l.Step(0, 0, WorkerAttached{Hello: workers.Hello{ID: "w", Session: 1, Processors: []string{"sql", "command:*"}}})
 	var want []*job
 	for id := model.JobID(1); id <= 500; id++ {
 		processor := processors[r.IntN(len(processors))]

@@ -12,11 +12,11 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// blocked returns the reason why no batch of a stage may be leased now, or placement.Nothing.
+// blocked returns the reason why no batch of a stage may be leased now, or placement.OK.
 func (l *Ledger) blocked(stage *stage) placement.Reason {
 	job, r := stage.job, l.stageBlocked(stage)
-	if r.Kind == placement.Nothing && job.user.full() {
-		return placement.Reason{Kind: placement.Quota, Name: job.user.name, N: job.user.quota}
+	if r.Kind == placement.OK && job.user.full() {
+		return placement.Reason{Kind: placement.AtSlotQuota, Detail: job.user.name, Count: job.user.quota}
 	}
 	return r
 }
@@ -25,34 +25,34 @@ func (l *Ledger) blocked(stage *stage) placement.Reason {
 // quota.
 func (l *Ledger) stageBlocked(stage *stage) placement.Reason {
 	job := stage.job
-	due := job.Submitted.Add(job.Settings.Delay.AsDuration())
+	due := job.SubmittedAt.Add(job.Settings.Delay.AsDuration())
 	switch {
 	case job.failing.blocks():
-		return placement.Reason{Kind: placement.Failing}
-	case job.Uploading:
-		return placement.Reason{Kind: placement.Uploading}
+		return placement.Reason{Kind: placement.JobFailing}
+	case job.AwaitsUploads:
+		return placement.Reason{Kind: placement.AwaitsUploads}
 	case l.earlierOf(job) != nil:
-		return placement.Reason{Kind: placement.Earlier}
-	case job.Paused:
-		return placement.Reason{Kind: placement.Paused}
+		return placement.Reason{Kind: placement.AwaitsEarlierJob}
+	case job.IsPaused:
+		return placement.Reason{Kind: placement.JobPaused}
 	case job.awaitedShuffleServer() != nil:
-		return placement.Reason{Kind: placement.ShuffleServer, Name: string(job.awaitedShuffleServer().worker)}
+		return placement.Reason{Kind: placement.AwaitsOutputMigration, Detail: string(job.awaitedShuffleServer().worker)}
 	case stage.full() || job.leases >= l.coresFor(stage):
-		return placement.Reason{Kind: placement.Limit, N: stage.countedLeases()}
+		return placement.Reason{Kind: placement.AtConcurrencyLimit, Count: stage.countedLeases()}
 	case l.now < due && stage.scans():
-		return placement.Reason{Kind: placement.Delay, For: due.Sub(l.now)}
+		return placement.Reason{Kind: placement.AwaitsStartDelay, TimeLeft: due.Sub(l.now)}
 	}
 	if l.breakerBlocks(stage) {
 		return placement.Reason{
-			Kind: placement.Alike,
-			Name: stage.breaker.reason,
-			N:    len(stage.breaker.failed.List),
-			For:  max(stage.breaker.until.Sub(l.now), 0),
+			Kind:     placement.BreakerOpen,
+			Detail:   stage.breaker.reason,
+			Count:    len(stage.breaker.failed.List),
+			TimeLeft: max(stage.breaker.until.Sub(l.now), 0),
 		}
 	}
 	// A throttled stage may still get slot sharers; see needsNoSlot.
 	if stage.isThrottled() && !stage.shared() && l.hasLeasable(stage) {
-		return placement.Reason{Kind: placement.Rate, N: stage.leases}
+		return placement.Reason{Kind: placement.AtRateLimit, Count: stage.leases}
 	}
 	return l.awaitsRoom(stage)
 }
@@ -60,66 +60,66 @@ func (l *Ledger) stageBlocked(stage *stage) placement.Reason {
 // full reports whether the user is at the slot quota.
 func (u *user) full() bool { return u.quota > 0 && u.slots >= u.quota }
 
-// fit returns the first reason why a batch can't be leased to a worker now, or placement.Nothing. It is used both to
+// fit returns the first reason why a batch can't be leased to a worker now, or placement.OK. It is used both to
 // grant leases and to explain why a job waits.
 func (l *Ledger) fit(batch *batch, worker *workers.Worker) placement.Reason {
-	if r := l.blocked(batch.stage); r.Kind != placement.Nothing {
+	if r := l.blocked(batch.stage); r.Kind != placement.OK {
 		return r
 	}
-	if r := l.canFinish(batch, worker); r.Kind != placement.Nothing {
+	if r := l.canFinish(batch, worker); r.Kind != placement.OK {
 		return r
 	}
 	if l.needsNoSlot(batch, worker) {
-		return placement.Reason{Kind: placement.Limit, N: batch.stage.job.leases}
+		return placement.Reason{Kind: placement.AtConcurrencyLimit, Count: batch.stage.job.leases}
 	}
 	return l.whyNotNow(batch, worker)
 }
 
-// whyNotNow returns the reason why a worker's current load or state leaves no room for a batch, or placement.Nothing.
+// whyNotNow returns the reason why a worker's current load or state leaves no room for a batch, or placement.OK.
 // Because avoids calls it, it must use no check that depends on avoids, such as canRun or needsNoSlot.
 func (l *Ledger) whyNotNow(batch *batch, worker *workers.Worker) placement.Reason {
-	if r := l.checkMemorySlots(batch, worker); r.Kind != placement.Nothing {
+	if r := l.checkMemorySlots(batch, worker); r.Kind != placement.OK {
 		return r
 	}
-	if batch.isolated && worker.Leases > 0 || batch.wantsAll() && l.occupied(worker) {
-		return placement.Reason{Kind: placement.Alone}
+	if batch.isolated && worker.LeaseCount > 0 || batch.wantsAll() && l.occupied(worker) {
+		return placement.Reason{Kind: placement.NeedsIdleWorker}
 	}
 	if l.crampedOn(batch, worker) {
-		return placement.Reason{Kind: placement.Cramped}
+		return placement.Reason{Kind: placement.SlotsHeldByOtherStages}
 	}
 	if l.reservedForOthers(worker, batch) {
-		return placement.Reason{Kind: placement.Reserved}
+		return placement.Reason{Kind: placement.WorkerReserved}
 	}
 	if l.fillsCores(batch.stage, worker) {
-		return placement.Reason{Kind: placement.Limit, N: batch.stage.job.leases}
+		return placement.Reason{Kind: placement.AtConcurrencyLimit, Count: batch.stage.job.leases}
 	}
 	if l.wouldLoadAgain(batch.stage, worker) {
-		return placement.Reason{Kind: placement.NotLoaded}
+		return placement.Reason{Kind: placement.FunctionNotLoaded}
 	}
-	if demand := worker.Demand(); demand != workers.NoDemand {
-		if r := l.lacksRoom(batch.stage, worker); r.Kind != placement.Nothing {
+	if demand := worker.Availability(); demand != workers.Unavailable {
+		if r := l.lacksRoom(batch.stage, worker); r.Kind != placement.OK {
 			return r
 		}
-		mayWait := demand != workers.Ahead || l.mayWaitAt(batch, worker)
+		mayWait := demand != workers.QueueOnly || l.mayWaitAt(batch, worker)
 		if !mayWait || l.isolating(worker) != nil {
-			return placement.Reason{Kind: placement.Busy}
+			return placement.Reason{Kind: placement.NoFreeSlot}
 		}
 		return placement.Reason{}
 	}
 	switch worker.State() {
 	case pb.WorkerState_WORKER_STATE_READY:
-		if r := l.lacksRoom(batch.stage, worker); r.Kind == placement.GPUsTaken {
+		if r := l.lacksRoom(batch.stage, worker); r.Kind == placement.GPUsInUse {
 			return r
 		}
-		return placement.Reason{Kind: placement.Busy}
+		return placement.Reason{Kind: placement.NoFreeSlot}
 	case pb.WorkerState_WORKER_STATE_CORDONED:
-		return placement.Reason{Kind: placement.Cordoned}
+		return placement.Reason{Kind: placement.WorkerCordoned}
 	case pb.WorkerState_WORKER_STATE_DRAINING:
-		return placement.Reason{Kind: placement.Draining}
+		return placement.Reason{Kind: placement.WorkerDraining}
 	case pb.WorkerState_WORKER_STATE_SUSPECTED:
-		return placement.Reason{Kind: placement.Suspected}
+		return placement.Reason{Kind: placement.WorkerSuspected}
 	}
-	return placement.Reason{Kind: placement.Disconnected}
+	return placement.Reason{Kind: placement.WorkerDisconnected}
 }
 
 // mayWaitAt reports whether a batch may be queued at a busy worker. This is not allowed on a worker that runs a
@@ -127,17 +127,17 @@ func (l *Ledger) whyNotNow(batch *batch, worker *workers.Worker) placement.Reaso
 func (l *Ledger) mayWaitAt(batch *batch, worker *workers.Worker) bool {
 	load := l.loads[worker]
 	prefetches := !load.stalled && load.drivers == 0
-	return prefetches && batch.short(worker) && l.endsInTime(batch, worker, worker.Taken/worker.Slots+1)
+	return prefetches && batch.short(worker) && l.endsInTime(batch, worker, worker.LeasedSlots/worker.Slots+1)
 }
 
 // occupied reports whether a worker has a lease other than a stream's driver.
 func (l *Ledger) occupied(worker *workers.Worker) bool {
-	return worker.Leases > 0 && worker.Leases > l.loads[worker].drivers
+	return worker.LeaseCount > 0 && worker.LeaseCount > l.loads[worker].drivers
 }
 
-// canRun returns why a worker gets no lease of a batch even with a free slot, or placement.Nothing.
+// canRun returns why a worker gets no lease of a batch even with a free slot, or placement.OK.
 func (l *Ledger) canRun(batch *batch, worker *workers.Worker) placement.Reason {
-	if r := l.whyIneligible(batch, worker); r.Kind != placement.Nothing {
+	if r := l.whyIneligible(batch, worker); r.Kind != placement.OK {
 		return r
 	}
 	return l.avoids(batch, worker)
@@ -145,31 +145,31 @@ func (l *Ledger) canRun(batch *batch, worker *workers.Worker) placement.Reason {
 
 // canFinish is like canRun, but also checks that the worker has enough time left.
 func (l *Ledger) canFinish(batch *batch, worker *workers.Worker) placement.Reason {
-	if r := l.canRun(batch, worker); r.Kind != placement.Nothing {
+	if r := l.canRun(batch, worker); r.Kind != placement.OK {
 		return r
 	}
 	return l.lacksTime(batch, worker)
 }
 
-// whyIneligible returns what a worker lacks to run a batch, or placement.Nothing.
+// whyIneligible returns what a worker lacks to run a batch, or placement.OK.
 func (l *Ledger) whyIneligible(batch *batch, worker *workers.Worker) placement.Reason {
 	stage := batch.stage
-	if r := stage.group.missing(worker); r.Kind != placement.Nothing {
+	if r := stage.group.missing(worker); r.Kind != placement.OK {
 		return r
 	}
 	if quota := stage.job.user.quota; quota > 0 && stage.group.memorySlots(worker) > quota {
 		return placement.Reason{Kind: placement.MemoryOverQuota}
 	}
 	if x := stage.ineligibilities.find(worker, l.now); x != nil {
-		return placement.Reason{Kind: verdict.Policies[x.class].Ineligibility, Name: x.reason}
+		return placement.Reason{Kind: verdict.PolicyByClass[x.class].IneligibilityKind, Detail: x.reason}
 	}
 	switch x := batch.ineligibilities.find(worker, l.now); {
-	case x == nil, x.class == model.ClassDiskFull && model.SearchesBadRecord(batch.kind):
+	case x == nil, x.class == model.ClassDiskFull && model.IsBadRecordSearch(batch.kind):
 		return placement.Reason{}
 	case batch.kind == model.KindExecute:
-		return placement.Reason{Kind: verdict.Policies[x.class].Ineligibility, Name: x.reason}
+		return placement.Reason{Kind: verdict.PolicyByClass[x.class].IneligibilityKind, Detail: x.reason}
 	default:
-		return placement.Reason{Kind: verdict.Policies[x.class].Ineligibility}
+		return placement.Reason{Kind: verdict.PolicyByClass[x.class].IneligibilityKind}
 	}
 }
 
@@ -177,7 +177,7 @@ func (l *Ledger) whyIneligible(batch *batch, worker *workers.Worker) placement.R
 // ready to run.
 func (s *stage) hasUnleased() bool {
 	last := s.enoughAt()
-	return s.free.Size > 0 && s.free.List[0].From <= last || len(s.ready) > 0 && s.ready[0].from <= last
+	return s.free.PositionCount > 0 && s.free.List[0].From <= last || len(s.ready) > 0 && s.ready[0].from <= last
 }
 
 // next returns the stage's next batch to lease, or nil.
@@ -203,7 +203,7 @@ func (l *Ledger) uncut(stage *stage) (from, to model.Position, ok bool) {
 	}
 	i := 0
 	if stage.withheld > 0 {
-		i = stage.free.After(stage.withheld)
+		i = stage.free.FirstEndingAfter(stage.withheld)
 	}
 	if i >= len(stage.free.List) {
 		return 0, 0, false
@@ -232,23 +232,23 @@ const unorderedLead = 50
 func (l *Ledger) readable(stage *stage) model.Position {
 	durable := stage.durable
 	if stage.role == roleStream {
-		return durable.Front
+		return durable.DonePrefixEnd
 	}
 	if consumer := stage.consumer(); consumer != nil {
 		return min(l.feedable(stage, consumer), stage.job.failing.lastBefore(stage.index))
 	}
-	read := max(stage.job.Read, stage.job.sent)
+	read := max(stage.job.ResultReadPosition, stage.job.sent)
 	most := l.cfg.UnreadOutputs
-	if stage.job.Unordered(stage.index) {
+	if stage.job.DeliversUnordered(stage.index) {
 		most *= unorderedLead
 	}
 	// While workers hold outputs, no client may read the result (see MayLoseResult), so don't wait for a reader.
-	hasReader := durable.Apart && !stage.plan.GetFeeds() && !stage.job.HasShuffleServers()
-	if !hasReader || durable.Bytes < l.cfg.UnreadBytes && len(durable.Done.List)-durable.Done.After(read) < most {
+	hasReader := durable.KeepsOutputsSeparate && !stage.plan.GetFeeds() && !stage.job.HasLocalOutputs()
+	if !hasReader || durable.OutputBytes < l.cfg.UnreadBytes && len(durable.DoneRanges.List)-durable.DoneRanges.FirstEndingAfter(read) < most {
 		return stage.enoughAt()
 	}
-	if read == durable.Front {
-		return durable.Front
+	if read == durable.DonePrefixEnd {
+		return durable.DonePrefixEnd
 	}
 	return -1
 }
@@ -257,70 +257,70 @@ func (l *Ledger) readable(stage *stage) model.Position {
 // doesn't add the batch to the stage's batches.
 func (l *Ledger) cutFor(stage *stage, worker *workers.Worker, from, to model.Position) batch {
 	ask := l.askForWorker(stage, worker)
-	ask.AllowsTrial = true
+	ask.AllowsTrialSize = true
 	batch := batch{stage: stage, kind: stage.kind(), from: from, to: l.batchEnd(stage, from, to, ask)}
-	if ask.Speed > 0 && !l.endsInTime(&batch, worker, 1) {
+	if ask.PositionsPerSecond > 0 && !l.endsInTime(&batch, worker, 1) {
 		// Size the batch for only half of the worker's remaining time, because the batch may end at a later
 		// position than requested.
-		fits := stage.pace.withLink(worker) * (worker.Until.Sub(l.now) - endSlack).Seconds() / 2
-		ask.Most = model.Position(max(min(fits, float64(batch.to-from)), 1))
+		fits := stage.pace.withLink(worker) * (worker.AllocationEndsAt.Sub(l.now) - endSlack).Seconds() / 2
+		ask.MaxPositions = model.Position(max(min(fits, float64(batch.to-from)), 1))
 		batch.to = min(batch.to, l.batchEnd(stage, from, to, ask))
 	}
 	return batch
 }
 
 // askForWorker is like askFor, with the measurements of one worker.
-func (l *Ledger) askForWorker(stage *stage, worker *workers.Worker) batching.Ask {
+func (l *Ledger) askForWorker(stage *stage, worker *workers.Worker) batching.SizeRequest {
 	ask := l.askFor(stage, stage.pace.of(worker))
 	ask.Cost = stage.costs.on(worker)
 	return ask
 }
 
 // askFor collects the values that package batching needs to size a stage's next batch for a worker of the given speed.
-func (l *Ledger) askFor(stage *stage, speed float64) batching.Ask {
-	ask := batching.Ask{
-		Left:       stage.free.Size,
-		Slots:      l.slotsFor(stage),
-		InputGrows: stage.durable.Growing,
-		Speed:      speed,
-		Cost:       stage.costs.latest,
-		TimeLimit:  l.sizingTimeLimit(stage),
-		Most:       stage.durable.Most,
-		Shared:     stage.input.Shared,
-		Costly:     stage.wasRebalanced || stage.runsUsersCode(),
-		UsersCode:  stage.runsUsersCode(),
+func (l *Ledger) askFor(stage *stage, speed float64) batching.SizeRequest {
+	ask := batching.SizeRequest{
+		FreePositions:      stage.free.PositionCount,
+		Slots:              l.slotsFor(stage),
+		InputStillGrowing:  stage.durable.InputStillGrowing,
+		PositionsPerSecond: speed,
+		Cost:               stage.costs.latest,
+		Timeout:            l.sizingTimeLimit(stage),
+		MaxPositions:       stage.durable.MaxBatchPositions,
+		BroadcastBytes:     stage.input.BroadcastBytes,
+		IsComputeHeavy:     stage.wasRebalanced || stage.runsUsersCode(),
+		RunsUserCode:       stage.runsUsersCode(),
 	}
 	// Raise the size limit to the largest successful batch. If such a batch fitted into memory, the earlier
 	// failure was caused by a record and not by the batch size.
-	if ask.Most > 0 {
-		ask.Most = max(ask.Most, stage.durable.Largest)
+	if ask.MaxPositions > 0 {
+		ask.MaxPositions = max(ask.MaxPositions, stage.durable.LargestBatchPositions)
 	}
 	// Also count the slots that pools will add. Otherwise a pool's first worker would get the whole stage.
-	if bySlots := speed == 0 || stage.partitioned(); bySlots && ask.Costly {
+	if bySlots := speed == 0 || stage.partitioned(); bySlots && ask.IsComputeHeavy {
 		ask.Slots = max(ask.Slots, l.expectedSlots(stage))
 	}
 	return ask
 }
 
 // batchEnd returns the end position for a new batch that starts at the beginning of a free range.
-func (l *Ledger) batchEnd(stage *stage, from, to model.Position, ask batching.Ask) model.Position {
+func (l *Ledger) batchEnd(stage *stage, from, to model.Position, ask batching.SizeRequest) model.Position {
 	switch {
 	case stage.partitioned():
-		return stage.input.End(from, to, &l.cfg.Sizes, l.cfg.LargeStageBytes, ask)
+		return stage.input.NextBatchEnd(from, to, &l.cfg.Sizes, l.cfg.LargeStageBytes, ask)
 	case !stage.hasRecords():
 		return to
 	case stage.sizedByCalls():
 		if stage.limited() {
-			ask.Most = min(cmp.Or(ask.Most, endOfInput), stage.callsForLimit(ask.Slots))
+			ask.MaxPositions = min(cmp.Or(ask.MaxPositions, endOfInput), stage.callsForLimit(ask.Slots))
 		} else {
-			ask.Enough = l.mostFor(stage)
+			ask.DownstreamCapacity = l.mostFor(stage)
 		}
-		return stage.callPace.End(stage.layout, from, to, &l.cfg.Sizes, ask)
+		return stage.callPace.NextBatchEnd(stage.layout, from, to, &l.cfg.Sizes, ask)
 	case stage.limited():
-		probe := stage.layout.Probe(&l.cfg.Sizes, stage.plan.GetPrefixLimit(), stage.durable.Front, ask.Slots)
-		ask.Most = min(cmp.Or(ask.Most, probe), probe)
+		probe := stage.layout.MaxSizeForLimitQuery(&l.cfg.Sizes, stage.plan.GetPrefixLimit(), stage.durable.DonePrefixEnd, ask.Slots)
+		ask.MaxPositions = min(cmp.Or(ask.MaxPositions, probe), probe)
 	}
-	return stage.layout.End(from, to, &l.cfg.Sizes, ask)
+	return stage.layout.NextBatchEnd(from, to, &l.cfg.Sizes, ask)
 }
 
 // pace is the speed of workers in a stage, in positions per second. It excludes the time spent waiting for a
@@ -348,8 +348,8 @@ func (p *pace) learn(worker *workers.Worker, positions model.Position, took, onL
 		p.link = link
 	}
 	p.link += smoothing * (link - p.link)
-	p.mean, p.worker[worker.Worker] = smooth(p.mean), smooth(p.worker[worker.Worker])
-	worker.Speed += smoothing * (measured/p.mean - worker.Speed)
+	p.mean, p.worker[worker.ID] = smooth(p.mean), smooth(p.worker[worker.ID])
+	worker.RelativeSpeed += smoothing * (measured/p.mean - worker.RelativeSpeed)
 }
 
 // guess estimates the pace from a previous leader's totals or a running batch's progress.
@@ -362,10 +362,10 @@ func (p *pace) guess(positions float64, took time.Duration) {
 // of returns a worker's pace in the stage. If the worker has no measurement yet, it returns the stage's mean pace,
 // scaled by the worker's relative speed.
 func (p *pace) of(worker *workers.Worker) float64 {
-	if own := p.worker[worker.Worker]; own > 0 {
+	if own := p.worker[worker.ID]; own > 0 {
 		return own
 	}
-	return p.mean * worker.Speed
+	return p.mean * worker.RelativeSpeed
 }
 
 // withLink returns a worker's pace, including the time spent on a network link.
@@ -397,5 +397,5 @@ func (b *batch) timeAt(speed float64) model.Duration {
 // coordinator instead, where the next free slot on any worker can take them.
 func (b *batch) short(worker *workers.Worker) bool {
 	d := b.estimate(worker)
-	return d > 0 && d <= worker.Ahead && !b.mayShare()
+	return d > 0 && d <= worker.MaxPrefetchDuration && !b.mayShare()
 }

@@ -28,7 +28,7 @@ type workerLoad struct {
 	// stalled stops the ledger from queueing leases at the worker, until the worker has a free slot again.
 	stalled bool
 	// failures holds the latest failed attempts, the newest first. They are only for display.
-	failures []placement.Failure
+	failures []placement.FailedAttempt
 }
 
 // match grants leases at the end of a step. It serves the workers that the step's event has affected (see wake).
@@ -53,12 +53,12 @@ func (l *Ledger) match() {
 // slots before any of it is queued at a busy worker.
 func (l *Ledger) feedWoken() {
 	for _, worker := range l.woken {
-		isGPUWorker := worker.GPUs > 0 && worker.Ready()
+		isGPUWorker := worker.GPUs > 0 && worker.IsReady()
 		// A stream's driver keeps its slot, even on a worker with GPUs.
 		if l.newWork && isGPUWorker && len(l.loads[worker].streamSlots) == 0 {
 			l.fillCPUWorkers()
 		}
-		for (worker.Demand() != workers.Ahead || !l.newWork) && l.feed(worker) {
+		for (worker.Availability() != workers.QueueOnly || !l.newWork) && l.feed(worker) {
 		}
 	}
 }
@@ -68,7 +68,7 @@ func (l *Ledger) feedWoken() {
 func (l *Ledger) fillCPUWorkers() {
 	for again := true; again; {
 		again = false
-		for worker := range l.fleet.WithDemand(workers.Idle, workers.Spare) {
+		for worker := range l.fleet.WithAvailability(workers.Idle, workers.HasFreeSlot) {
 			if !l.hasCPUDemand() {
 				return
 			}
@@ -86,20 +86,20 @@ func (l *Ledger) offerRound() {
 	first := workers.Idle
 	if l.fleet.HasFreeGPUWorker() {
 		l.fillCPUWorkers()
-		first = workers.IdleGPU
+		first = workers.IdleWithGPU
 	}
 	if !l.hasDemand() {
 		return
 	}
-	for h := first; h < workers.Demands; h++ {
-		for worker := range l.fleet.WithDemand(h) {
+	for h := first; h < workers.NumAvailabilities; h++ {
+		for worker := range l.fleet.WithAvailability(h) {
 			if granted := l.feed(worker); granted {
 				l.fleet.MoveToBack(worker)
 				l.newWork = true
 				if !l.hasDemand() {
 					return
 				}
-			} else if h == workers.Ahead {
+			} else if h == workers.QueueOnly {
 				// Skip the remaining busy workers. Each asks for work when one of its leases ends.
 				return
 			}
@@ -116,7 +116,7 @@ func (l *Ledger) feed(worker *workers.Worker) bool {
 		l.updateStall(load.reservation)
 		l.dropStaleReservation(load.reservation)
 	}
-	if worker.Demand() == workers.NoDemand {
+	if worker.Availability() == workers.Unavailable {
 		return false
 	}
 	if hasDriver := l.fillStreamSlots(worker); hasDriver {
@@ -166,8 +166,8 @@ const maxAvoided = 16
 func (l *Ledger) choose(stage *stage, worker *workers.Worker) (batch *batch, busy bool) {
 	if l.lacksExecutor(stage) {
 		batch = stage.newExecutor()
-		if reason := l.fit(batch, worker).Kind; reason != placement.Nothing {
-			return nil, reason == placement.Busy
+		if reason := l.fit(batch, worker).Kind; reason != placement.OK {
+			return nil, reason == placement.NoFreeSlot
 		}
 		return batch, false
 	}
@@ -182,13 +182,13 @@ func (l *Ledger) choose(stage *stage, worker *workers.Worker) (batch *batch, bus
 			continue
 		}
 		switch l.fit(ready, worker).Kind {
-		case placement.Nothing:
+		case placement.OK:
 			return ready, false
-		case placement.Busy:
+		case placement.NoFreeSlot:
 			return nil, true
-		case placement.Alone:
+		case placement.NeedsIdleWorker:
 			l.tryReserve(ready, worker)
-		case placement.Avoided, placement.Excluded:
+		case placement.HostAvoided, placement.HostExcluded:
 			avoided++
 		}
 	}
@@ -202,8 +202,8 @@ func (l *Ledger) chooseNew(stage *stage, worker *workers.Worker) (batch *batch, 
 		return nil, false
 	}
 	next := l.cutFor(stage, worker, from, to)
-	if reason := l.fit(&next, worker).Kind; reason != placement.Nothing {
-		return nil, reason == placement.Busy
+	if reason := l.fit(&next, worker).Kind; reason != placement.OK {
+		return nil, reason == placement.NoFreeSlot
 	}
 	return l.addBatch(stage, next.from, next.to), false
 }
@@ -230,13 +230,13 @@ func (l *Ledger) grant(batch *batch, worker *workers.Worker) {
 	stage := batch.stage
 	slots := batch.stage.slotsOn(worker)
 	if batch.wantsAll() || l.takesFreeSlots(batch) {
-		slots = worker.Free()
+		slots = worker.FreeSlots()
 		if u := stage.job.user; u.quota > 0 && !batch.wantsAll() {
 			slots = min(slots, u.quota-u.slots)
 		}
 		slots = max(slots, 1)
 	}
-	worker.Credit--
+	worker.LeaseCredit--
 	l.meterSlots(stage)
 	l.grantSlots(batch, worker, slots)
 }
@@ -251,30 +251,30 @@ func (l *Ledger) grantSlots(batch *batch, worker *workers.Worker, slots int) {
 		stage.breaker.ancestor = batch.ancestor()
 		l.scheduleJob(stage.job, l.now.Add(l.cfg.Stuck), l.jobDue)
 	}
-	if job := stage.job; job.Settings.Replaces != 0 && job.Checkpoint() == nil {
+	if job := stage.job; job.Settings.Replaces != 0 && job.LatestCheckpoint() == nil {
 		// The lease depends on the plan or the latest checkpoint of the replaced job, so include all facts so far
 		// in its required facts.
-		stage.requiredFacts = l.state.Facts
+		stage.requiredFacts = l.state.FactCount
 	}
 	gpus := l.freeGPUs(stage, worker)
-	lease := l.assign(batch, worker, model.Fence{Log: l.log, Term: l.term, Lease: l.lastLease, RequiredFacts: stage.requiredFacts}, slots)
+	lease := l.assign(batch, worker, model.Fence{LogID: l.log, Term: l.term, LeaseNumber: l.lastLease, RequiredFacts: stage.requiredFacts}, slots)
 	lease.gpus = gpus
 	lease.partner = l.choosePartner(stage, worker)
 	l.takeProcess(lease)
 	// An item's failed invocation is never skipped anyway.
 	invocations := stage.plan.GetInvocations()
 	batch.promisedOtherHost = invocations != nil && !invocations.OfItems && l.mayTryElsewhere(batch, worker)
-	if !model.SearchesBadRecord(batch.kind) {
-		stage.blame.Leased(l.now, worker.Host)
+	if !model.IsBadRecordSearch(batch.kind) {
+		stage.blame.RecordLease(l.now, worker.Host)
 	}
-	g := Grant{Worker: worker.Worker, Session: worker.Session, Lease: l.describe(lease)}
+	g := Grant{Worker: worker.ID, Session: worker.Session, Lease: l.describe(lease)}
 	// A commit changes the output and can't be undone, so its grant must wait for the log.
 	if stage.commits() {
 		g.After = stage.requiredFacts
 	}
 	if batch.runsOnce() {
 		l.logStart(lease)
-		g.After = l.state.Facts
+		g.After = l.state.FactCount
 	}
 	if batch.kind == model.KindProcess {
 		l.handOut(batch)
@@ -288,15 +288,15 @@ func (l *Ledger) grantSlots(batch *batch, worker *workers.Worker, slots int) {
 // usually durable before a grant needs it.
 func (l *Ledger) handOut(batch *batch) {
 	stage := batch.stage
-	at := stage.durable.HandedOut
-	step := stage.durable.Step()
-	if batch.to+step/2 <= at || at >= stage.durable.Width {
+	at := stage.durable.LeaseHighWater
+	step := stage.durable.LeaseHighWaterStep()
+	if batch.to+step/2 <= at || at >= stage.durable.PositionCount {
 		return
 	}
 	r := batch.rangeOf()
-	r.To = min(max(batch.to, at)+step, stage.durable.Width)
+	r.To = min(max(batch.to, at)+step, stage.durable.PositionCount)
 	l.record(&facts.HandedOut{Range: r.Proto()})
-	stage.handOuts = append(stage.handOuts, handOut{beyond: at, facts: l.state.Facts})
+	stage.handOuts = append(stage.handOuts, handOut{beyond: at, facts: l.state.FactCount})
 }
 
 // handOut remembers a HandedOut fact that this leader has logged. Such a fact raises the position up to which a
@@ -321,16 +321,16 @@ func (s *stage) handedOutBy(to model.Position) uint64 {
 // coversStage reports whether the batch covers its whole stage.
 func (b *batch) coversStage() bool {
 	durable := b.stage.durable
-	return b.kind == model.KindProcess && b.to-b.from == durable.Width && !durable.Growing
+	return b.kind == model.KindProcess && b.to-b.from == durable.PositionCount && !durable.InputStillGrowing
 }
 
 // bytesOf is the size of a batch's input.
 func (l *Ledger) bytesOf(batch *batch) int64 {
 	stage := batch.stage
 	if stage.hasRecords() {
-		return stage.layout.SizeOf(batch.from, batch.to)
+		return stage.layout.EstimateBytes(batch.from, batch.to)
 	}
-	return stage.input.Shared + stage.input.Divided/int64(stage.durable.Width)*int64(batch.to-batch.from)
+	return stage.input.BroadcastBytes + stage.input.PartitionedBytes/int64(stage.durable.PositionCount)*int64(batch.to-batch.from)
 }
 
 // assign creates a lease, and charges it to its worker, job and user.
@@ -354,8 +354,8 @@ func (l *Ledger) assign(batch *batch, worker *workers.Worker, fence model.Fence,
 	} else if batch.mayShare() {
 		l.addSlotOwner(lease)
 	}
-	lease.cost = int64(max(batch.estimate(worker), l.cfg.Sizes.Least)) * int64(slots)
-	lease.alone = batch.isolated && worker.Leases == 0
+	lease.cost = int64(max(batch.estimate(worker), l.cfg.Sizes.MinDuration)) * int64(slots)
+	lease.alone = batch.isolated && worker.LeaseCount == 0
 	batch.enter(batchLeased)
 	batch.lease = lease
 	batch.tries++
@@ -376,7 +376,7 @@ func (l *Ledger) assign(batch *batch, worker *workers.Worker, fence model.Fence,
 	}
 	l.fillSlots(worker)
 	load.stalled = load.stalled && !lease.running
-	l.fleet.Take(worker, slots)
+	l.fleet.OccupySlots(worker, slots)
 	l.updateCrowded(worker)
 	l.scheduleCheck(worker)
 
@@ -409,8 +409,8 @@ func (l *Ledger) describe(lease *lease) *workpb.Lease {
 	job := batch.stage.job
 	d := &workpb.Lease{
 		Fence: lease.fence.Proto(), Kind: batch.kind, Range: batch.rangeOf().Proto(), Batch: batch.number, Attempt: batch.tries,
-		Timeout: model.Limit(l.timeout(batch)), Slots: uint32(lease.slots), Gpus: uint64(lease.gpus), MayRestart: batch.mayRestart(),
-		CallFor: model.Limit(lease.callFor), SlotSharer: lease.isSlotSharer(), LastCall: batch.lastCall,
+		Timeout: model.DurationOrNil(l.timeout(batch)), Slots: uint32(lease.slots), Gpus: uint64(lease.gpus), MayRestart: batch.mayRestart(),
+		CallFor: model.DurationOrNil(lease.callFor), SlotSharer: lease.isSlotSharer(), LastCall: batch.lastCall,
 		MaySkipInvocations: batch.maySkipInvocations(),
 		MayReturnRecords:   lease.mayReturnRecords(),
 		TriesElsewhere:     batch.promisedOtherHost,
@@ -425,7 +425,7 @@ func (l *Ledger) describe(lease *lease) *workpb.Lease {
 	if batch.kind == model.KindDeadLetter && (batch.failedBefore() || batch.isLeftToNextRun()) {
 		d.MaySkip = anyBad
 	}
-	if model.SearchesBadRecord(batch.kind) {
+	if model.IsBadRecordSearch(batch.kind) {
 		d.Failure = batch.lastErr.failure
 		d.Failed = batch.processFailures
 		d.FailedAttempt = batch.lastErr.attempt
@@ -438,15 +438,15 @@ func (l *Ledger) describe(lease *lease) *workpb.Lease {
 	}
 	switch {
 	case stage.role == roleMerge:
-		for i := stage.durable.Done.After(batch.from); i < len(stage.durable.Done.List) && stage.durable.Done.List[i].From < batch.to; i++ {
-			d.Inputs = appendOutput(d.Inputs, stage.durable.Done.List[i].Value)
+		for i := stage.durable.DoneRanges.FirstEndingAfter(batch.from); i < len(stage.durable.DoneRanges.List) && stage.durable.DoneRanges.List[i].From < batch.to; i++ {
+			d.Inputs = appendOutput(d.Inputs, stage.durable.DoneRanges.List[i].Value)
 		}
 		return d
 	case lease.executes():
 	case stage.role == roleStream:
-		before := job.Checkpoint()
+		before := job.LatestCheckpoint()
 		if old := l.state.Job(model.JobID(job.Settings.Replaces)); before == nil && old != nil {
-			before = old.Checkpoint()
+			before = old.LatestCheckpoint()
 		}
 		d.Inputs = appendOutput(nil, before)
 	default:
@@ -474,11 +474,11 @@ func (b *batch) splits() []*workpb.Split {
 	case !stage.scans():
 		return nil
 	case p.FileList != nil:
-		return stage.layout.Ends(b.from, b.to)
+		return stage.layout.FirstAndLastSplit(b.from, b.to)
 	}
 	splits := stage.layout.Splits(b.from, b.to)
 	for _, s := range splits {
-		s.Source = model.WithoutCuts(p.Fragments[s.Fragment])
+		s.Source = model.WithoutCutPoints(p.Fragments[s.Fragment])
 	}
 	return splits
 }

@@ -47,7 +47,7 @@ func sharedLinkTime(wait *workpb.LinkWait) time.Duration {
 func (ls *lease) heldUp(at model.Time) time.Duration {
 	held := linkTime(ls.link.wait)
 	if ls.batch.stage.job.linksMatter {
-		held += min(at.Sub(cmp.Or(ls.link.at, ls.began, ls.granted)), 2*ls.worker.Heartbeat)
+		held += min(at.Sub(cmp.Or(ls.link.at, ls.began, ls.granted)), 2*ls.worker.HeartbeatInterval)
 	}
 	return min(held, ls.age(at))
 }

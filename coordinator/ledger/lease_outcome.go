@@ -17,12 +17,12 @@ import (
 )
 
 func (l *Ledger) outcomesReported(e OutcomesReported) {
-	worker := l.fleet.Of(e.Worker, e.Session)
+	worker := l.fleet.GetInSession(e.Worker, e.Session)
 	if worker == nil {
 		// Ignore outcomes from an old session. The worker sends them again when it attaches.
 		return
 	}
-	l.fleet.Hear(worker, l.now)
+	l.fleet.RecordMessage(worker, l.now)
 	for _, o := range e.Outcomes {
 		l.outcome(worker, o)
 	}
@@ -35,7 +35,7 @@ const misplacedOutput = "its output must be in the store"
 // is late or another leader granted the lease.
 func (l *Ledger) outcome(worker *workers.Worker, o *workpb.Outcome) {
 	o = withoutReturned(o)
-	fence := model.FenceOf(o.Fence)
+	fence := model.FenceFromProto(o.Fence)
 	r := reportedRange(o)
 	elapsed := o.Elapsed.AsDuration()
 	lease := l.leases[fence]
@@ -44,7 +44,7 @@ func (l *Ledger) outcome(worker *workers.Worker, o *workpb.Outcome) {
 	}
 	unknownExecutor := lease == nil && o.Kind == model.KindExecute
 	if unknownExecutor || lease != nil && lease.executes() {
-		l.deferOrder(Acknowledge{worker.Worker, worker.Session, fence, ""})
+		l.deferOrder(Acknowledge{worker.ID, worker.Session, fence, ""})
 		if lease != nil {
 			l.executorReported(lease, o)
 		}
@@ -58,9 +58,9 @@ func (l *Ledger) outcome(worker *workers.Worker, o *workpb.Outcome) {
 		}
 	}
 	refused := ""
-	if model.Succeeded(o.Class) {
+	if model.IsSuccess(o.Class) {
 		refused = cmp.Or(l.whyStale(fence, o.Kind, r), lease.whyNotOf(o))
-		if refused == "" && !l.jobs[r.Job].AllowsLocation(r.Stage, o.Output) {
+		if refused == "" && !l.jobs[r.Job].AllowsOutputLocation(r.Stage, o.Output) {
 			refused = misplacedOutput
 		}
 		if early := o.Stop != nil || o.ReturnedFrom > 0; refused == "" && early && !l.stageOf(r).mayStop() {
@@ -68,13 +68,13 @@ func (l *Ledger) outcome(worker *workers.Worker, o *workpb.Outcome) {
 			return
 		}
 	}
-	if refused != "" && (l.state.Holds(r, o.Output.GetObject()) || l.state.HoldsLetters(r.Job, o.Letters.GetObject())) {
+	if refused != "" && (l.state.ReferencesOutput(r, o.Output.GetObject()) || l.state.ReferencesDeadLetterObject(r.Job, o.Letters.GetObject())) {
 		// This outcome was already accepted, and the worker has only repeated its report, so acknowledge it as a
 		// success.
-		l.deferOrder(Acknowledge{worker.Worker, worker.Session, fence, ""})
+		l.deferOrder(Acknowledge{worker.ID, worker.Session, fence, ""})
 		return
 	}
-	l.deferOrder(Acknowledge{worker.Worker, worker.Session, fence, refused})
+	l.deferOrder(Acknowledge{worker.ID, worker.Session, fence, refused})
 	if lease != nil && refused == "" {
 		lease.report = o
 	}
@@ -85,7 +85,7 @@ func (l *Ledger) outcome(worker *workers.Worker, o *workpb.Outcome) {
 		}
 		if job := l.jobs[r.Job]; job != nil {
 			job.wasted++
-			job.time.Refused += elapsed
+			job.time.Discarded += elapsed
 		}
 		// The batch is still needed, and a cancelled merge would not be created again.
 		if lease != nil && refused == misplacedOutput {
@@ -95,9 +95,9 @@ func (l *Ledger) outcome(worker *workers.Worker, o *workpb.Outcome) {
 			l.cancelRange(lease.batch.stage, lease.batch.from, lease.batch.to, refused)
 			l.requeue(lease.batch.stage.job)
 		}
-	case model.Succeeded(o.Class) && o.Stop != nil:
+	case model.IsSuccess(o.Class) && o.Stop != nil:
 		l.batchStopped(lease, worker, o)
-	case model.Succeeded(o.Class):
+	case model.IsSuccess(o.Class):
 		l.keepProcess(lease, o.Loading.AsDuration())
 		l.batchDone(lease, worker, o)
 	case lease != nil:
@@ -140,8 +140,8 @@ func (ls *lease) whyNotOf(o *workpb.Outcome) string {
 	}
 	// Also accept a shorter range: if a lease is adopted after it has stopped early, it covers only the positions
 	// up to the stop.
-	called := model.Kept(o.Range, max(o.Stop.GetAt(), o.Stop.GetFailedTo()))
-	if own := ls.batch.rangeOf(); o.Kind == ls.kind && (own == model.RangeOf(o.Range) || own == model.RangeOf(called)) {
+	called := model.RetainedRange(o.Range, max(o.Stop.GetAt(), o.Stop.GetFailedTo()))
+	if own := ls.batch.rangeOf(); o.Kind == ls.kind && (own == model.RangeFromProto(o.Range) || own == model.RangeFromProto(called)) {
 		return ""
 	}
 	return "its lease was granted for other work"
@@ -149,14 +149,14 @@ func (ls *lease) whyNotOf(o *workpb.Outcome) string {
 
 // whyStale returns why an attempt is out of date, so that it must stop and its result is refused. It returns "" if
 // the attempt is still valid.
-func (l *Ledger) whyStale(f model.Fence, kind model.Kind, r model.Range) string {
-	if f.Log != l.log {
+func (l *Ledger) whyStale(f model.Fence, kind model.LeaseKind, r model.Range) string {
+	if f.LogID != l.log {
 		return "it belongs to another coordinator's log"
 	}
 	if !l.state.HasRequiredFacts(f) {
 		return "it depends on state that was lost in a failover"
 	}
-	if refused := l.state.WhyObsolete(kind, r); refused != "" {
+	if refused := l.state.ObsoleteReason(kind, r); refused != "" {
 		return refused
 	}
 	if f.RequiredFacts < l.state.Job(r.Job).RequiredFacts {
@@ -171,7 +171,7 @@ func (l *Ledger) whyStale(f model.Fence, kind model.Kind, r model.Range) string 
 // batchDone records a successful attempt. For a lease of KindBisect, it instead splits the batch at the cuts that
 // the worker has found.
 func (l *Ledger) batchDone(lease *lease, worker *workers.Worker, o *workpb.Outcome) {
-	r := model.RangeOf(o.Range)
+	r := model.RangeFromProto(o.Range)
 	job := l.jobs[r.Job]
 	stage := job.stageAt(r.Stage)
 	took := o.Elapsed.AsDuration()
@@ -183,7 +183,7 @@ func (l *Ledger) batchDone(lease *lease, worker *workers.Worker, o *workpb.Outco
 		}
 	}
 	// Don't replan in a retry that only adds rows, because the new stages would read all input again.
-	replans := o.Kind == model.KindProcess && stage.plan.Replans && !job.RetryAdds()
+	replans := o.Kind == model.KindProcess && stage.plan.Replans && !job.IsRetryingIncrementally()
 	if o.Kind != model.KindPlan && !replans {
 		o.Plan = nil
 	}
@@ -213,7 +213,7 @@ func (l *Ledger) batchDone(lease *lease, worker *workers.Worker, o *workpb.Outco
 			onLink = lease.slotTime(onLink)
 		}
 		job.time.Useful = job.time.Useful + took - onLink
-		job.time.Link += onLink
+		job.time.LinkWait += onLink
 		l.succeeded(stage, lease, worker, o)
 	}
 	l.rangeDone(stage, worker, o)
@@ -223,7 +223,7 @@ func (l *Ledger) batchDone(lease *lease, worker *workers.Worker, o *workpb.Outco
 // undeclared results has no reliable answer. Otherwise it returns nil.
 func (s *stage) queryFault(o *workpb.Outcome) *pb.Note {
 	if slices.ContainsFunc(o.Counters.GetNotes(), note.IsSighting) {
-		if mixed := note.MixedTypes(note.Gather(s.durable.Sum.GetNotes(), o.Counters.GetNotes()...)); mixed != nil {
+		if mixed := note.MixedTypes(note.Gather(s.durable.Counters.GetNotes(), o.Counters.GetNotes()...)); mixed != nil {
 			return mixed
 		}
 	}
@@ -233,17 +233,17 @@ func (s *stage) queryFault(o *workpb.Outcome) *pb.Note {
 // misspelled looks for misspelled column names when an outcome completes its stage. It returns an error if a
 // completed query uses a column that never appeared in the input. Otherwise it returns nil.
 func (s *stage) misspelled(o *workpb.Outcome) *pb.Note {
-	r := model.RangeOf(o.Range)
+	r := model.RangeFromProto(o.Range)
 	durable := s.durable
-	if completes := durable.Done.Size+r.To-r.From == durable.Width && !durable.Growing; !completes || s.job.Before != nil {
+	if completes := durable.DoneRanges.PositionCount+r.To-r.From == durable.PositionCount && !durable.InputStillGrowing; !completes || s.job.ProgressBeforeRetry != nil {
 		return nil
 	}
-	notes := note.Gather(durable.Sum.GetNotes(), o.Counters.GetNotes()...)
+	notes := note.Gather(durable.Counters.GetNotes(), o.Counters.GetNotes()...)
 	// Include the notes of other complete stages, which may have ended through a LIMIT or at the end of their
 	// input.
 	for _, other := range s.job.Stages {
-		if other != durable && other.Complete() {
-			notes = slices.Concat(notes, other.Sum.GetNotes())
+		if other != durable && other.IsComplete() {
+			notes = slices.Concat(notes, other.Counters.GetNotes())
 		}
 	}
 	return note.Misspelled(notes)
@@ -252,23 +252,23 @@ func (s *stage) misspelled(o *workpb.Outcome) *pb.Note {
 // rangeDone logs the range of a successful attempt, and advances its job.
 func (l *Ledger) rangeDone(stage *stage, worker *workers.Worker, o *workpb.Outcome) {
 	job := stage.job
-	r := model.RangeOf(o.Range)
+	r := model.RangeFromProto(o.Range)
 	// Fail the job without recording the range as done, so that a retry fails in the same way.
 	if cause := stage.queryFault(o); cause != nil {
 		l.endJob(job, state.PhaseFailed, &facts.Fault{Class: model.ClassFatal, Reason: cause.Text, Causes: []*pb.Note{cause}})
 		return
 	}
 	l.cancelRange(stage, r.From, r.To, "the batch is done")
-	stage.free.Cut(r.From, r.To)
+	stage.free.Subtract(r.From, r.To)
 	f := &facts.RangeDone{
 		At: int64(l.now), Kind: o.Kind, Range: o.Range, Output: o.Output, Counters: stage.withRepeats(o), Elapsed: o.Elapsed, Plan: o.Plan,
-		Letters: o.Letters, CallRetries: o.CallRetries, Last: o.Last && (stage.role == roleStream || model.RepeatOf(stage.plan) != nil),
+		Letters: o.Letters, CallRetries: o.CallRetries, Last: o.Last && (stage.role == roleStream || model.RepeatStep(stage.plan) != nil),
 	}
 	if stage.role == roleStream {
-		l.dropOutputs(stage.durable.Done.List, 0, r.From)
+		l.dropOutputs(stage.durable.DoneRanges.List, 0, r.From)
 	}
 	if stage.dropsMerged() {
-		l.dropOutputs(stage.durable.Done.List, r.From, r.To)
+		l.dropOutputs(stage.durable.DoneRanges.List, r.From, r.To)
 	}
 	// Log the slot time about once a second, and also if this may be the job's last fact, which must include all
 	// remaining slot time.
@@ -281,12 +281,12 @@ func (l *Ledger) rangeDone(stage *stage, worker *workers.Worker, o *workpb.Outco
 	if fault := stage.invocationsFault(o); fault != nil {
 		f.EndsJob = l.endOf(job, state.PhaseFailed, fault)
 	}
-	l.historyDone(stage, worker.Worker, o)
+	l.historyDone(stage, worker.ID, o)
 	l.record(f)
 	l.claimCopyAndRepair(job, o)
 	l.dropLosingCopies(job)
 	if stage.role == roleStream {
-		stage.requiredFacts = l.state.Facts // the next batch depends on this one's output
+		stage.requiredFacts = l.state.FactCount // the next batch depends on this one's output
 		// For the same reason, no lease from an earlier leader can still be valid, so stop waiting for such
 		// leases.
 		stage.withheld = 0
@@ -301,7 +301,7 @@ func (l *Ledger) rangeDone(stage *stage, worker *workers.Worker, o *workpb.Outco
 
 // mayEndWith reports whether finishing the given range could complete the stage.
 func (s *stage) mayEndWith(r model.Range) bool {
-	return s.durable.Done.Size+r.To-r.From == s.durable.Width || s.limited()
+	return s.durable.DoneRanges.PositionCount+r.To-r.From == s.durable.PositionCount || s.limited()
 }
 
 // limited reports whether the stage ends once it has enough records for a LIMIT.
@@ -322,16 +322,16 @@ func (l *Ledger) replace(by *job) {
 func (l *Ledger) succeeded(stage *stage, lease *lease, worker *workers.Worker, o *workpb.Outcome) {
 	if lease != nil {
 		stage.pace.learn(worker, model.Position(o.Range.To-o.Range.From), ownTimeOf(o), linkTime(o.LinkWait))
-		stage.meter.Reported(o)
+		stage.meter.RecordOutcomeTimes(o)
 		l.meterFetch(stage, worker, o.LinkWait)
-		stage.meter.Done(lease.measured(
+		stage.meter.RecordFinishedBatch(lease.measured(
 			model.Position(o.Range.To), o.Counters.GetRecordsIn(), max(ownTimeOf(o)-o.RetryTime.AsDuration(), 0),
 		))
 		stage.worked += workTime(o)
 		stage.onSharedLink += min(sharedLinkTime(o.LinkWait), workTime(o))
 		l.learnCost(stage, lease, o)
 	}
-	l.fleet.Succeed(worker)
+	l.fleet.RecordSuccess(worker)
 	l.blameSuccess(stage, lease, worker, o)
 	stage.doneAt = l.now
 	stage.breaker = breaker{}
@@ -341,20 +341,20 @@ func (l *Ledger) succeeded(stage *stage, lease *lease, worker *workers.Worker, o
 // whyFatal returns the reason if an outcome must fail its job although the attempt succeeded. Otherwise it returns
 // "".
 func (j *job) whyFatal(o *workpb.Outcome) string {
-	r := model.RangeOf(o.Range)
+	r := model.RangeFromProto(o.Range)
 	if o.Kind == model.KindPlan {
 		if o.Plan == nil {
 			return "the planner gave no plan"
 		}
-		if err := model.Check(o.Plan); err != nil {
+		if err := model.ValidatePlan(o.Plan); err != nil {
 			return "the planner's plan is broken: " + err.Error()
 		}
-		if j.Before != nil && !j.SamePlan(o.Plan) {
+		if j.ProgressBeforeRetry != nil && !j.PruneAndComparePlan(o.Plan) {
 			return "the input has changed since the records were dead-lettered: put it back as it was, or start a new job"
 		}
 	}
 	if o.Kind == model.KindProcess && o.Plan != nil {
-		if err := j.CheckTail(r.Stage, o.Plan); err != nil {
+		if err := j.ValidateTailStages(r.Stage, o.Plan); err != nil {
 			return fmt.Sprintf("the new plan of stage %s is broken: %v", j.StagePlan(r.Stage).Name, err)
 		}
 	}
@@ -368,8 +368,8 @@ func (j *job) whyFatal(o *workpb.Outcome) string {
 // explains the failure. Otherwise it returns nil.
 func (j *job) tooManyWith(o *workpb.Outcome) *pb.Note {
 	if bad := j.countedBad() + j.newlyBad(o); bad > 0 &&
-		uint64(bad) > j.stageAt(int(o.Range.Stage)).maxBad(o) && !j.ExcusesInvocations() {
-		return tooMany(bad, j.MaxBad())
+		uint64(bad) > j.stageAt(int(o.Range.Stage)).maxBad(o) && !j.ExemptsFailedInvocations() {
+		return tooMany(bad, j.BadRecordLimit())
 	}
 	return nil
 }
@@ -397,7 +397,7 @@ func (l *Ledger) advance(job *job, stage *stage, o *workpb.Outcome) {
 		l.passOn(stage, consumer)
 	}
 	switch {
-	case job.Phase.Over():
+	case job.Phase.HasEnded():
 		l.closeJob(job)
 		return
 	// Other merges of this round are still unfinished, so the next stage can't open yet.
@@ -408,7 +408,7 @@ func (l *Ledger) advance(job *job, stage *stage, o *workpb.Outcome) {
 			delete(stage.spilling, model.Range{Stage: stage.index, From: model.Position(o.Range.From)})
 			l.spillInputs(stage)
 		}
-	case stage.role == roleMerge || durable.Complete():
+	case stage.role == roleMerge || durable.IsComplete():
 		ended := job.endingWith(stage)
 		for _, over := range ended {
 			l.cancelRange(over, 0, endOfInput, "the records before it are enough")
@@ -430,7 +430,7 @@ func (l *Ledger) advance(job *job, stage *stage, o *workpb.Outcome) {
 	}
 	for _, other := range job.openStages {
 		// The suspect batches of another stage in the pipeline may have been waiting for this outcome.
-		if other.inPipeline() && !job.Phase.Over() {
+		if other.inPipeline() && !job.Phase.HasEnded() {
 			l.settleSuspects(other)
 		}
 	}

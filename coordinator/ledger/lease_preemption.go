@@ -50,7 +50,7 @@ func (l *Ledger) preempt() {
 func (l *Ledger) preemptLease(lease *lease) {
 	// Count the lease's time as wasted, unless it is an executor, whose results have already been used.
 	if !lease.executes() {
-		lease.batch.stage.job.time.Refused += l.now.Sub(lease.began) * time.Duration(lease.slots)
+		lease.batch.stage.job.time.Discarded += l.now.Sub(lease.began) * time.Duration(lease.slots)
 	}
 	lease.batch.slots = max(lease.batch.slots, oneSlot)
 	if lease.batch.wantsAll() {
@@ -66,7 +66,7 @@ func (l *Ledger) choosePreemption(s *share) (best *preemption) {
 	for worker, load := range l.loads {
 		// Queued leases would take the freed slots, so wait until recallStalled has taken them back.
 		hasQueue := slices.ContainsFunc(load.leases, (*lease).waits)
-		if hasQueue || !worker.Ready() || load.reservation != nil && load.reservation.hasPreempted {
+		if hasQueue || !worker.IsReady() || load.reservation != nil && load.reservation.hasPreempted {
 			continue
 		}
 		var candidates []*lease
@@ -90,7 +90,7 @@ func (l *Ledger) choosePreemption(s *share) (best *preemption) {
 // worker, or nil.
 func (l *Ledger) preemptionOn(worker *workers.Worker, s *share, candidates []*lease) *preemption {
 	for _, q := range s.queues {
-		if q.group.missing(worker).Kind != placement.Nothing {
+		if q.group.missing(worker).Kind != placement.OK {
 			continue
 		}
 		for _, job := range q.list {
@@ -111,9 +111,9 @@ func (l *Ledger) preemptionOn(worker *workers.Worker, s *share, candidates []*le
 // lacksOnlySlots reports whether a batch could run on a worker if enough slots were free.
 func (l *Ledger) lacksOnlySlots(batch *batch, worker *workers.Worker) bool {
 	switch l.fit(batch, worker).Kind {
-	case placement.Busy, placement.FewSlots, placement.StreamsHoldMemory:
+	case placement.NoFreeSlot, placement.TooFewFreeSlots, placement.StreamsHoldMemory:
 		return true
-	case placement.Alone:
+	case placement.NeedsIdleWorker:
 		return l.now >= l.loads[worker].wholeYieldsUntil
 	}
 	return false
@@ -197,7 +197,7 @@ func (l *Ledger) compareVictims(a, b *lease) int {
 	return cmp.Or(cmp.Compare(l.preemptAfter(a), l.preemptAfter(b)), cmp.Compare(
 		b.batch.stage.job.user.running, a.batch.stage.job.user.running,
 	),
-		cmp.Compare(b.fence.Term, a.fence.Term), cmp.Compare(b.fence.Lease, a.fence.Lease))
+		cmp.Compare(b.fence.Term, a.fence.Term), cmp.Compare(b.fence.LeaseNumber, a.fence.LeaseNumber))
 }
 
 // compareVictimSets compares sorted sets by their costliest victims. Among equally cheap sets, it prefers the smaller.
@@ -212,7 +212,7 @@ func (l *Ledger) recallStalled(worker *workers.Worker) {
 	load := l.loads[worker]
 	moveBackoff := l.cfg.PreemptAfter
 	// Recall sooner if slots are free, because a new worker may have been started for these very leases.
-	if l.fleet.Free > 0 {
+	if l.fleet.FreeSlots > 0 {
 		moveBackoff = min(moveBackoff, worthASlot)
 	}
 	stalled := func(lease *lease) bool { return !lease.running && l.now.Sub(lease.granted) >= moveBackoff }

@@ -13,9 +13,9 @@ func (l *Ledger) updateCrowded(worker *workers.Worker) {
 	i, in := slices.BinarySearchFunc(
 		l.crowded,
 		worker,
-		func(a, b *workers.Worker) int { return strings.Compare(string(a.Worker), string(b.Worker)) },
+		func(a, b *workers.Worker) int { return strings.Compare(string(a.ID), string(b.ID)) },
 	)
-	switch waits := worker.Taken > worker.Slots; {
+	switch waits := worker.LeasedSlots > worker.Slots; {
 	case waits && !in:
 		l.crowded = slices.Insert(l.crowded, i, worker)
 	case !waits && in:
@@ -30,7 +30,7 @@ func (l *Ledger) recall() {
 		return
 	}
 	from := 0
-	for worker := range l.fleet.WithDemand(workers.Idle, workers.IdleGPU) {
+	for worker := range l.fleet.WithAvailability(workers.Idle, workers.IdleWithGPU) {
 		if l.recallAt <= l.now {
 			l.recallAt = l.now.Add(l.cfg.RecallAfter/2 + 1)
 			l.tickAt(l.recallAt)
@@ -55,7 +55,7 @@ func (l *Ledger) recallFor(worker, from *workers.Worker) bool {
 		list = list[:len(list)-1]
 	}
 	lease := list[len(list)-1]
-	if !l.mayRecall(lease) || l.now.Sub(lease.granted) < l.cfg.RecallAfter || l.fit(lease.batch, worker).Kind != placement.Nothing {
+	if !l.mayRecall(lease) || l.now.Sub(lease.granted) < l.cfg.RecallAfter || l.fit(lease.batch, worker).Kind != placement.OK {
 		return false
 	}
 	l.recallLease(lease, "another worker is idle")
@@ -69,14 +69,14 @@ func (l *Ledger) mayRecall(lease *lease) bool {
 // recallLease asks a worker to return a lease, unless the lease has started. The request may have to be repeated
 // later: it is lost if the session breaks, or if the grant is still waiting for the log.
 func (l *Ledger) recallLease(lease *lease, reason string) {
-	lease.recallAt = l.now.Add(l.cfg.Fleet.Lease)
-	l.order(Revoke{lease.worker.Worker, lease.worker.Session, lease.fence, true, reason})
+	lease.recallAt = l.now.Add(l.cfg.Fleet.LeaseDuration)
+	l.order(Revoke{lease.worker.ID, lease.worker.Session, lease.fence, true, reason})
 }
 
 // recallWaiting asks a worker to return all leases that it has not started.
 func (l *Ledger) recallWaiting(worker *workers.Worker, reason string) {
 	for _, lease := range l.loads[worker].leases {
-		if l.mayRecall(lease) && worker.Attached {
+		if l.mayRecall(lease) && worker.IsAttached {
 			l.recallLease(lease, reason)
 		}
 	}

@@ -13,7 +13,7 @@ import (
 // next leader recreates the range's batch from the log.
 func (ls *lease) mayReturnRecords() bool {
 	batch := ls.batch
-	return ls.callFor > 0 && batch.to-batch.from > 1 && !batch.stage.durable.Failed.Overlaps(batch.from, batch.to)
+	return ls.callFor > 0 && batch.to-batch.from > 1 && !batch.stage.durable.FailedRanges.Overlaps(batch.from, batch.to)
 }
 
 // canEndAt reports whether a batch can be shortened to end at the given position.
@@ -46,12 +46,12 @@ func (l *Ledger) returnRecords(lease *lease, from int64) {
 func (l *Ledger) shrink(batch *batch, at model.Position) {
 	stage := batch.stage
 	stage.batches.RemoveOverlapping(batch.from, batch.to)
-	stage.batches.Put(batch.from, at, batch)
+	stage.batches.Insert(batch.from, at, batch)
 	stage.free.Add(at, batch.to)
 	batch.to = at
 	stage.returnedAt = l.now
 	l.newWork = true
-	stage.callPace.Restart()
+	stage.callPace.ResetWindow()
 	l.requeue(stage.job)
 }
 
@@ -61,17 +61,17 @@ func withoutReturned(o *workpb.Outcome) *workpb.Outcome {
 	if o.ReturnedFrom == 0 {
 		return o
 	}
-	kept := model.Copy(o)
-	kept.Range = model.Kept(o.Range, o.ReturnedFrom)
+	kept := model.ShallowCopy(o)
+	kept.Range = model.RetainedRange(o.Range, o.ReturnedFrom)
 	return kept
 }
 
 // shrinkWaiting handles a lease that has expired although its worker still runs it. It shrinks the lease's batch to
 // the range that the worker still has, so that the lease can be adopted again.
 func (l *Ledger) shrinkWaiting(stage *stage, h *workpb.HeldLease) {
-	r := model.RangeOf(h.Range)
+	r := model.RangeFromProto(h.Range)
 	at := model.Position(h.ReturnedFrom)
-	if x := stage.batches.Get(r.From, r.To); x != nil && x.Value.pending() && x.Value.canEndAt(at) {
+	if x := stage.batches.FindExact(r.From, r.To); x != nil && x.Value.pending() && x.Value.canEndAt(at) {
 		l.shrink(x.Value, at)
 	}
 }

@@ -69,11 +69,11 @@ func (l *Ledger) needsNoSlot(batch *batch, worker *workers.Worker) bool {
 // canShareSlot reports whether a batch may run as the slot sharer of a slot owner.
 func (l *Ledger) canShareSlot(slotOwner *lease, batch *batch) bool {
 	worker := slotOwner.worker
-	if !slotOwner.running || !worker.Ready() || !batch.mayShare() {
+	if !slotOwner.running || !worker.IsReady() || !batch.mayShare() {
 		return false
 	}
 	isBarred := l.loads[worker].isBeingEmptied() && l.reservedForOthers(worker, batch)
-	return !isBarred && l.canFinish(batch, worker).Kind == placement.Nothing
+	return !isBarred && l.canFinish(batch, worker).Kind == placement.OK
 }
 
 // addSlotOwner registers a lease that has a slot, so that slot sharers can share the slot.
@@ -116,7 +116,7 @@ func (l *Ledger) grantSlotSharers() {
 // nextSlotSharer returns a ready or new batch that may run in the slot of the given owner, or nil.
 func (l *Ledger) nextSlotSharer(slotOwner *lease) *batch {
 	stage := slotOwner.batch.stage
-	if l.stageBlocked(stage).Kind != placement.Nothing {
+	if l.stageBlocked(stage).Kind != placement.OK {
 		return nil
 	}
 	for _, batch := range stage.ready {

@@ -33,8 +33,8 @@ func (l *Ledger) speculate() {
 	for worker := range l.loads {
 		slots += worker.Slots
 	}
-	for _, h := range []workers.Demand{workers.Idle, workers.Spare, workers.IdleGPU, workers.SpareGPU} {
-		for worker := range l.fleet.WithDemand(h) {
+	for _, h := range []workers.Availability{workers.Idle, workers.HasFreeSlot, workers.IdleWithGPU, workers.HasFreeSlotWithGPU} {
+		for worker := range l.fleet.WithAvailability(h) {
 			batch := l.slowest(worker, stages, slots)
 			if batch == nil {
 				// Stop searching: if this worker finds no straggler, the other workers probably won't either.
@@ -80,7 +80,7 @@ func (l *Ledger) speculatingStages() (stages []*stage) {
 // waits for that whole worker.
 func (l *Ledger) cancelSuperseded(stage *stage) {
 	for _, lease := range slices.Clone(stage.duplicates) {
-		needed := l.fleet.Free == 0 || l.loads[lease.worker].isBeingEmptied()
+		needed := l.fleet.FreeSlots == 0 || l.loads[lease.worker].isBeingEmptied()
 		if needed && l.now.Sub(lease.progressAt) > 2*l.cfg.Stuck {
 			l.end(lease, superseded, "the batch was split, and its parts need the slot")
 		}
@@ -175,7 +175,7 @@ func (l *Ledger) timeSaved(batch *batch, worker *workers.Worker) time.Duration {
 	if !batch.maySpeculate() || lease.worker == worker {
 		return 0
 	}
-	if age := lease.ownTime(l.now); batch.kind == model.KindPlan && age > l.cfg.Stuck && l.fit(batch, worker).Kind == placement.Nothing {
+	if age := lease.ownTime(l.now); batch.kind == model.KindPlan && age > l.cfg.Stuck && l.fit(batch, worker).Kind == placement.OK {
 		// Planning has no expected duration, so use the lease's age as the gain.
 		return age
 	}
@@ -187,15 +187,15 @@ func (l *Ledger) timeSaved(batch *batch, worker *workers.Worker) time.Duration {
 	// There is no estimate for the batch, so compare the two workers by their relative speeds.
 	if fromStart == 0 {
 		left = lease.ownTime(l.now)
-		fromStart = time.Duration(float64(left) * max(lease.worker.Speed, 0.01) / worker.Speed)
+		fromStart = time.Duration(float64(left) * max(lease.worker.RelativeSpeed, 0.01) / worker.RelativeSpeed)
 	}
 	if l.tooLarge(batch, worker, fromStart) {
 		// The batch would be cut into parts, one for each free slot.
-		fromStart /= time.Duration(1 + l.fleet.Free)
+		fromStart /= time.Duration(1 + l.fleet.FreeSlots)
 	}
 	// Add the link time, because a new attempt would have to fetch the input again.
 	fromStart += batch.estimate(worker) - batch.ownEstimate(worker)
-	if left < speculateEvery || float64(left) < l.cfg.SpeculationFactor*float64(fromStart) || l.fit(batch, worker).Kind != placement.Nothing {
+	if left < speculateEvery || float64(left) < l.cfg.SpeculationFactor*float64(fromStart) || l.fit(batch, worker).Kind != placement.OK {
 		return 0
 	}
 	return left - fromStart
@@ -204,7 +204,7 @@ func (l *Ledger) timeSaved(batch *batch, worker *workers.Worker) time.Duration {
 // tooLarge reports whether a batch is oversized: with the speed that is known by now, its range would be cut into
 // several batches.
 func (l *Ledger) tooLarge(batch *batch, worker *workers.Worker, takes time.Duration) bool {
-	if takes < 2*l.cfg.Sizes.Target || !batch.ofRecords() || !batch.stage.cutsAnywhere() {
+	if takes < 2*l.cfg.Sizes.TargetDuration || !batch.ofRecords() || !batch.stage.cutsAnywhere() {
 		return false
 	}
 	end := l.batchEnd(batch.stage, batch.from, batch.to, l.askForWorker(batch.stage, worker))
@@ -219,7 +219,7 @@ func (l *Ledger) timeLeft(lease *lease) time.Duration {
 	usual := lease.batch.ownEstimate(lease.worker)
 	if size := l.bytesOf(lease.batch); lease.read.GetBytes() > 0 && lease.read.GetBytes() < size {
 		whole := time.Duration(float64(lease.ownAtProgress) * float64(size) / float64(lease.read.GetBytes()))
-		return max(whole-age, usual-age, age-lease.ownAtProgress-2*lease.worker.Heartbeat)
+		return max(whole-age, usual-age, age-lease.ownAtProgress-2*lease.worker.HeartbeatInterval)
 	}
 	if usual > age {
 		return usual - age

@@ -28,7 +28,7 @@ func (l *Ledger) timeout(batch *batch) time.Duration {
 		return limit
 	}
 	if batch.kind == model.KindPlan {
-		if limit > 0 && batch.stage.job.Incremental() {
+		if limit > 0 && batch.stage.job.IsIncremental() {
 			limit += protocol.SettleTime // the planner may wait for the end of a file's last line
 		}
 		limit = cmp.Or(limit, l.cfg.PlanTime)
@@ -51,7 +51,7 @@ func (l *Ledger) endOverdue(worker *workers.Worker) {
 		return
 	}
 	overdue := func(lease *lease) bool {
-		return lease.running && lease.limit > 0 && l.now > lease.began.Add(lease.limit).Add(lease.limit).Add(l.cfg.Fleet.Lease+untimedWait)
+		return lease.running && lease.limit > 0 && l.now > lease.began.Add(lease.limit).Add(lease.limit).Add(l.cfg.Fleet.LeaseDuration+untimedWait)
 	}
 	load := l.loads[worker]
 	for i := slices.IndexFunc(load.leases, overdue); i >= 0; i = slices.IndexFunc(load.leases, overdue) {

@@ -15,14 +15,14 @@ import (
 // HoldGrant records that a grant of the last step has not been sent. The caller must drop the grant if the ledger
 // revokes the lease, and must otherwise call ReleaseGrant before it sends the grant.
 func (l *Ledger) HoldGrant(g Grant) {
-	if lease := l.leases[model.FenceOf(g.Lease.Fence)]; lease != nil {
+	if lease := l.leases[model.FenceFromProto(g.Lease.Fence)]; lease != nil {
 		lease.heldFor = g.Session
 	}
 }
 
 // ReleaseGrant records that a held grant may reach its worker from now on.
 func (l *Ledger) ReleaseGrant(g Grant) {
-	if lease := l.leases[model.FenceOf(g.Lease.Fence)]; lease != nil {
+	if lease := l.leases[model.FenceFromProto(g.Lease.Fence)]; lease != nil {
 		lease.heldFor = 0
 	}
 }

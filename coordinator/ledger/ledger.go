@@ -89,13 +89,13 @@ type Decision struct {
 // New returns the ledger for a leader's new term. The argument wall is the wall-clock time at which the term
 // begins. New panics if the term is not higher than all earlier terms.
 func New(cfg Config, s *state.State, log model.LogID, term model.Term, wall model.Time) *Ledger {
-	if term <= s.Term() {
-		panic(fmt.Sprintf("ledger: term %d is not higher than %d", term, s.Term()))
+	if term <= s.CurrentTerm() {
+		panic(fmt.Sprintf("ledger: term %d is not higher than %d", term, s.CurrentTerm()))
 	}
 	at := startTime(s, wall)
 	l := &Ledger{
 		cfg: cfg, state: s, log: log, term: term, now: at, expiry: model.Never,
-		fleet:    workers.New(cfg.Fleet),
+		fleet:    workers.NewFleet(cfg.Fleet),
 		loads:    map[*workers.Worker]*workerLoad{},
 		awaited:  map[model.WorkerID]bool{},
 		awaitBy:  at.Add(cfg.Grace),
@@ -107,18 +107,18 @@ func New(cfg Config, s *state.State, log model.LogID, term model.Term, wall mode
 	}
 	l.timers.less = timer.before
 	l.candidates.less = l.servedBefore
-	for _, id := range s.Workers {
+	for _, id := range s.KnownWorkers {
 		// Don't wait for the previous leader's workers. In a local run, they ended along with the previous
 		// process.
 		if cfg.InProcessWorker {
 			break
 		}
-		l.fleet.Expect(id, at)
+		l.fleet.ExpectReconnect(id, at)
 		l.awaited[id] = true
 		l.scheduleCheck(l.fleet.Get(id))
 	}
 	for _, job := range s.Jobs {
-		if job.Phase.Over() {
+		if job.Phase.HasEnded() {
 			l.expireAt(l.usualExpiry(job))
 			l.spillRest(job)
 			l.countEnded(job, 1)
@@ -157,7 +157,7 @@ func (l *Ledger) State() *state.State { return l.state }
 
 // HearsWorkers reports whether any worker is attached and sends its heartbeats.
 func (l *Ledger) HearsWorkers(at model.Time) bool {
-	return l.fleet.Some(func(worker *workers.Worker) bool { return worker.IsHeard(at) })
+	return l.fleet.AnyWorker(func(worker *workers.Worker) bool { return worker.HasLiveSession(at) })
 }
 
 // Step handles an event at the given time, with a fresh random seed, and returns what the shell must do.
@@ -192,7 +192,7 @@ func (l *Ledger) begin(at model.Time, seed uint64) {
 	}
 	// Never move the time backwards. A new leader's clock may be behind the previous leader's clock.
 	if at > l.now {
-		l.idle += at.Sub(l.now) * time.Duration(l.fleet.Free)
+		l.idle += at.Sub(l.now) * time.Duration(l.fleet.FreeSlots)
 		l.now = at
 	}
 	l.seed = seed
@@ -201,7 +201,7 @@ func (l *Ledger) begin(at model.Time, seed uint64) {
 // catchingUp reports whether the leader has just resumed after a suspension. The workers' progress reports and
 // outcomes may then still be unread.
 func (l *Ledger) catchingUp() bool {
-	return l.resumedAt > 0 && l.now < l.resumedAt.Add(l.cfg.Fleet.Lease)
+	return l.resumedAt > 0 && l.now < l.resumedAt.Add(l.cfg.Fleet.LeaseDuration)
 }
 
 // record applies a fact to the state, and adds it to the step's Decision, so that the shell logs it.

@@ -25,7 +25,7 @@ type (
 	RefuseSession struct {
 		Worker  model.WorkerID
 		Session model.SessionID
-		Kind    workers.Refusal
+		Kind    workers.RefusalReason
 		Reason  string
 	}
 	// Renewed answers a heartbeat.

@@ -52,7 +52,7 @@ func (l *Ledger) newPool(report *pb.Pool, labels map[string]string) *pool {
 	for _, worker := range l.samples {
 		if needs.Includes(worker.Labels, labels) {
 			p.sample = worker
-			p.life = worker.Life
+			p.life = worker.AllocationLifetime
 		}
 	}
 	return p
@@ -78,7 +78,7 @@ func (l *Ledger) poolOf(worker *workers.Worker) *pool {
 // Pools returns the last report of each pool, with the pool's bad hosts added. The list is sorted by pool name.
 func (l *Ledger) Pools() (list []*pb.Pool) {
 	for _, p := range l.pools {
-		report := model.Copy(p.Pool)
+		report := model.ShallowCopy(p.Pool)
 		report.BadHosts = l.badHosts(p)
 		list = append(list, report)
 	}
@@ -119,7 +119,7 @@ func (l *Ledger) poolReported(e PoolReported) AnswerCode {
 		l.schedule(l.now.Add(reportLasts), func() { l.poolDue(p) })
 	}
 	requested := p.Requested
-	p.Pool = model.Copy(e.Pool)
+	p.Pool = model.ShallowCopy(e.Pool)
 	if p.Min != requested.GetMin() || p.Max != requested.GetMax() {
 		p.Requested = requested
 	}
@@ -147,8 +147,8 @@ func (l *Ledger) listPoolWorkers() {
 		p.workers = nil
 	}
 	for _, worker := range l.fleet.All() {
-		if p := l.poolOf(worker); p != nil && worker.Attached {
-			p.workers = append(p.workers, string(worker.Worker))
+		if p := l.poolOf(worker); p != nil && worker.IsAttached {
+			p.workers = append(p.workers, string(worker.ID))
 		}
 	}
 }
@@ -189,7 +189,7 @@ func (l *Ledger) takeSample(worker *workers.Worker) {
 	l.samples = append(l.samples[max(len(l.samples)+1-maxSamples, 0):], worker)
 	if p := l.poolOf(worker); p != nil {
 		p.sample = worker
-		p.life = max(p.life, worker.Life)
+		p.life = max(p.life, worker.AllocationLifetime)
 		p.shortSince = model.Never
 	}
 }
@@ -199,9 +199,9 @@ func (l *Ledger) takeSample(worker *workers.Worker) {
 // stage's needs, unless the last worker has been attached at some time since the job began.
 func (l *Ledger) newWorker(p *pool, stage *stage) *workers.Worker {
 	worker := &workers.Worker{
-		Speed: 1,
+		RelativeSpeed: 1,
 		Hello: workers.Hello{
-			Labels: p.labels, Slots: unknownSize, GPUs: unknownSize, Memory: math.MaxInt64, Processors: stage.group.processors,
+			Labels: p.labels, Slots: unknownSize, GPUs: unknownSize, MemoryBytes: math.MaxInt64, Processors: stage.group.processors,
 		},
 	}
 	if p.declaresGPUs() {
@@ -212,11 +212,11 @@ func (l *Ledger) newWorker(p *pool, stage *stage) *workers.Worker {
 		worker.Slots = sample.Slots
 	}
 	worker.Slots = cmp.Or(int(p.Kind.GetSlots()), worker.Slots)
-	if sample == nil || !sample.Attached && sample.DisconnectedAt < max(stage.job.Began(), p.since) {
+	if sample == nil || !sample.IsAttached && sample.DisconnectedAt < max(stage.job.RunStartedAt(), p.since) {
 		return worker
 	}
 	worker.Processors = sample.Processors
-	worker.Memory = sample.Memory
+	worker.MemoryBytes = sample.MemoryBytes
 	worker.GPUs = p.gpus()
 	// Trust the example worker's GPUs over the pool's declaration, because all workers of a pool are alike.
 	if p.Name != "" {
@@ -224,19 +224,19 @@ func (l *Ledger) newWorker(p *pool, stage *stage) *workers.Worker {
 	}
 	// Assume a slightly shorter lifetime, because some workers take longer to start.
 	if p.life > 0 {
-		worker.Life = p.life
-		worker.Until = l.now.Add(p.life - p.life/freshDivisor/2)
+		worker.AllocationLifetime = p.life
+		worker.AllocationEndsAt = l.now.Add(p.life - p.life/freshDivisor/2)
 	}
 	return worker
 }
 
-// poolUnfit returns why a pool's new workers could not run a batch, or placement.Nothing. A failure on one worker
+// poolUnfit returns why a pool's new workers could not run a batch, or placement.OK. A failure on one worker
 // usually disqualifies the whole pool. It doesn't if another of the pool's workers is running a batch of the job,
 // or if the pool can still try another host.
 func (l *Ledger) poolUnfit(p *pool, batch *batch) placement.Reason {
 	runsThere := func(lease *lease) bool { return lease.started && l.poolOf(lease.worker) == p }
 	if x := l.ineligibilityOf(p, batch); x != nil && !slices.ContainsFunc(l.leasesOf(batch.stage.job), runsThere) {
-		return placement.Reason{Kind: placement.Ineligible, Name: cmp.Or(x.reason, "one has failed")}
+		return placement.Reason{Kind: placement.WorkerIneligible, Detail: cmp.Or(x.reason, "one has failed")}
 	}
 	return l.canFinish(batch, l.newWorker(p, batch.stage))
 }
@@ -245,7 +245,7 @@ func (l *Ledger) poolUnfit(p *pool, batch *batch) placement.Reason {
 // has shown an ineligibility, the pool may first try another.
 func (l *Ledger) ineligibilityOf(p *pool, batch *batch) *ineligibility {
 	all := slices.DeleteFunc(slices.Concat(batch.stage.ineligibilities, batch.ineligibilities), func(x ineligibility) bool {
-		return !model.OfWorker(x.class)
+		return !model.IsWorkerSpecificFailure(x.class)
 	})
 	i := slices.IndexFunc(all, func(x ineligibility) bool { return x.pool == p })
 	if i < 0 {
@@ -273,7 +273,7 @@ func (l *Ledger) acquitPool(stage *stage, worker *workers.Worker) {
 // has already failed.
 func (l *Ledger) fitPool(batch *batch) *pool {
 	for _, p := range l.pools {
-		if l.ineligibilityOf(p, batch) == nil && l.poolUnfit(p, batch).Kind == placement.Nothing {
+		if l.ineligibilityOf(p, batch) == nil && l.poolUnfit(p, batch).Kind == placement.OK {
 			return p
 		}
 	}
@@ -283,7 +283,7 @@ func (l *Ledger) fitPool(batch *batch) *pool {
 // expectedSlots returns how many batches of a stage the pools could run at once.
 func (l *Ledger) expectedSlots(stage *stage) (n int) {
 	for _, p := range l.pools {
-		if worker := l.newWorker(p, stage); stage.group.missing(worker).Kind == placement.Nothing {
+		if worker := l.newWorker(p, stage); stage.group.missing(worker).Kind == placement.OK {
 			n += int(p.Max) * min(stage.group.leasesAtOnce(worker), maxExpectedSlots)
 		}
 	}
@@ -295,10 +295,10 @@ func (l *Ledger) expectedSlots(stage *stage) (n int) {
 func (l *Ledger) explainPools(batch *batch) []placement.Reason {
 	var fit, unfit []placement.Reason
 	for _, p := range l.pools {
-		if r := l.poolUnfit(p, batch); r.Kind == placement.Nothing {
-			fit = append(fit, placement.PoolState(p.Pool))
+		if r := l.poolUnfit(p, batch); r.Kind == placement.OK {
+			fit = append(fit, placement.PoolStateReason(p.Pool))
 		} else {
-			unfit = append(unfit, placement.PoolUnfit(p.Name, r))
+			unfit = append(unfit, placement.PoolIneligibleReason(p.Name, r))
 		}
 	}
 	if len(fit) > 0 {

@@ -49,7 +49,7 @@ func (l *Ledger) badHosts(p *pool) (list []*pb.BadHost) {
 		}
 	}
 	for _, name := range p.workers {
-		if worker := l.fleet.Get(model.WorkerID(name)); worker != nil && worker.DiskFull {
+		if worker := l.fleet.Get(model.WorkerID(name)); worker != nil && worker.IsDiskFull {
 			add(worker.Host, "its disk is full")
 		}
 	}
@@ -61,7 +61,7 @@ func (l *Ledger) badHosts(p *pool) (list []*pb.BadHost) {
 func (l *Ledger) mayBringOther(p *pool, host string) bool {
 	staysElsewhere := func(name string) bool {
 		worker := l.fleet.Get(model.WorkerID(name))
-		stays := worker != nil && worker.Attached && !worker.Draining
+		stays := worker != nil && worker.IsAttached && !worker.IsDraining
 		return stays && worker.Host != host
 	}
 	hasOther := slices.ContainsFunc(p.UsableHosts, func(other string) bool { return other != host })
@@ -76,10 +76,10 @@ func (l *Ledger) workerToReplace(p *pool, batch *batch) (idle string) {
 	}
 	for _, name := range p.workers {
 		worker := l.fleet.Get(model.WorkerID(name))
-		if worker == nil || worker.Draining || l.canRun(batch, worker).Kind == placement.Nothing {
+		if worker == nil || worker.IsDraining || l.canRun(batch, worker).Kind == placement.OK {
 			return ""
 		}
-		if worker.Leases == 0 && idle == "" {
+		if worker.LeaseCount == 0 && idle == "" {
 			if !l.mayBringOther(p, worker.Host) {
 				return ""
 			}

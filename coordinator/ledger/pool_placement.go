@@ -66,7 +66,7 @@ func (l *Ledger) place(pools []*pool, asking *pool, at model.Time) *capacityPlan
 		toReplace: map[*pool]string{},
 	}
 	for worker := range l.loads {
-		if worker.Attached {
+		if worker.IsAttached {
 			m.attached[worker] = &bin{worker: worker}
 		}
 	}
@@ -131,17 +131,17 @@ func (m *capacityPlan) fillAttached(batch *batch, n int) int {
 	open, known := m.open[stage.group]
 	if !known {
 		for _, worker := range stage.group.members {
-			if b := m.attached[worker]; worker.Ready() && b.slots < worker.Slots {
+			if b := m.attached[worker]; worker.IsReady() && b.slots < worker.Slots {
 				open = append(open, b)
 			}
 		}
 		slices.SortFunc(open, func(a, b *bin) int {
-			return cmp.Or(cmp.Compare(b.slots, a.slots), cmp.Compare(a.worker.Worker, b.worker.Worker))
+			return cmp.Or(cmp.Compare(b.slots, a.slots), cmp.Compare(a.worker.ID, b.worker.ID))
 		})
 	}
 	full := 0
 	for i := 0; i < len(open) && n > 0; i++ {
-		if m.l.canFinish(batch, open[i].worker).Kind == placement.Nothing {
+		if m.l.canFinish(batch, open[i].worker).Kind == placement.OK {
 			n -= open[i].take(stage, n)
 		} else {
 			m.refusals++
@@ -162,7 +162,7 @@ func (m *capacityPlan) fillAttached(batch *batch, n int) int {
 // unplaced.
 func (m *capacityPlan) grow(g *growth, batch *batch, n int) int {
 	stage := batch.stage
-	if m.l.poolUnfit(g.pool, batch).Kind != placement.Nothing {
+	if m.l.poolUnfit(g.pool, batch).Kind != placement.OK {
 		return n
 	}
 	if m.toReplace[g.pool] == "" {

@@ -16,7 +16,7 @@ import (
 // poolScaled remembers the range that a pool should adopt.
 func (l *Ledger) poolScaled(e PoolScaled) {
 	if p := l.poolNamed(e.Pool); p != nil {
-		p.Requested = model.Copy(e.Range)
+		p.Requested = model.ShallowCopy(e.Range)
 	}
 }
 
@@ -29,19 +29,19 @@ func (l *Ledger) excessWorkers(p *pool) (names []string) {
 	}
 	var staying []*workers.Worker
 	for _, name := range p.workers {
-		if worker := l.fleet.Get(model.WorkerID(name)); worker != nil && !worker.Draining {
+		if worker := l.fleet.Get(model.WorkerID(name)); worker != nil && !worker.IsDraining {
 			staying = append(staying, worker)
 		}
 	}
 	rank := func(worker *workers.Worker) int {
-		if !worker.Ready() || worker.DiskFull {
+		if !worker.IsReady() || worker.IsDiskFull {
 			return -1
 		}
-		return worker.Leases
+		return worker.LeaseCount
 	}
 	slices.SortStableFunc(staying, func(a, b *workers.Worker) int { return cmp.Compare(rank(a), rank(b)) })
 	for _, worker := range staying[:max(len(staying)-int(p.Max), 0)] {
-		names = append(names, string(worker.Worker))
+		names = append(names, string(worker.ID))
 	}
 	return names
 }

@@ -102,11 +102,11 @@ func (l *Ledger) wantsOf(job *job, most int, at model.Time) (wants []want) {
 func (l *Ledger) leasesWanted(stage *stage, a activity, most int, at model.Time) int {
 	job := stage.job
 	switch {
-	case job.Uploading, job.Paused, l.earlierOf(job) != nil, at < job.Submitted.Add(job.Settings.Delay.AsDuration()):
+	case job.AwaitsUploads, job.IsPaused, l.earlierOf(job) != nil, at < job.SubmittedAt.Add(job.Settings.Delay.AsDuration()):
 		return len(a.running)
 	case stage.role == roleStream:
 		return min(1+l.executorsWanted(stage), most)
-	case stage.plan == nil || stage.breaker.until > 0 || l.awaitsRoom(stage).Kind != placement.Nothing:
+	case stage.plan == nil || stage.breaker.until > 0 || l.awaitsRoom(stage).Kind != placement.OK:
 		return max(a.long, 1)
 	}
 	useful := min(l.leasesForWork(stage, a, at), stage.leasesForRate(a), float64(most))
@@ -135,7 +135,7 @@ func (l *Ledger) countUncut(stage *stage, most int) (n int) {
 // long-running batch is taken as evidence that every batch is worth a slot.
 func (l *Ledger) leasesForWork(stage *stage, a activity, at model.Time) float64 {
 	switch {
-	case stage.runsSteps() && stage.durable.Done.Size > 0:
+	case stage.runsSteps() && stage.durable.DoneRanges.PositionCount > 0:
 		return stage.secondsLeft(a) / l.timePerSlot(stage, at).Seconds()
 	case a.costly == 0 && stage.takesAtLeast <= worthASlot:
 		return float64(len(a.running))
@@ -150,20 +150,20 @@ func (l *Ledger) leasesForWork(stage *stage, a activity, at model.Time) float64 
 // slots converges in a few steps (V. Kalavri et al., Three steps is all you need, OSDI 2018).
 func (s *stage) secondsLeft(a activity) float64 {
 	durable := s.durable
-	perPosition := durable.Elapsed.Seconds() / float64(durable.Done.Size)
+	perPosition := durable.TotalBatchTime.Seconds() / float64(durable.DoneRanges.PositionCount)
 	perPosition *= 1 - float64(s.onSharedLink)/float64(max(s.worked, 1))
 	// Also consider the running batches, because the finished batches may have been the quick ones.
 	if a.costly > 0 {
 		perPosition = max(perPosition, a.age.Seconds()/float64(a.positions))
 	}
-	left := s.job.ExpectedWidth(s.index) - float64(durable.Done.Size)
-	if made := durable.Sum.GetRecordsOut(); s.limited() && made > 0 {
-		return perPosition * min(left, float64(durable.Done.Size)*float64(s.plan.GetPrefixLimit()-made)/float64(made))
+	left := s.job.ExpectedPositionCount(s.index) - float64(durable.DoneRanges.PositionCount)
+	if made := durable.Counters.GetRecordsOut(); s.limited() && made > 0 {
+		return perPosition * min(left, float64(durable.DoneRanges.PositionCount)*float64(s.plan.GetPrefixLimit()-made)/float64(made))
 	}
 	for _, later := range s.job.Stages[s.index+1:] {
 		// Add the later stages only to the oldest stage's estimate, so that each stage is counted once.
-		if s == s.job.oldest() && later.Done.Size == 0 {
-			left += float64(durable.Width) * float64(later.Weight) / float64(max(durable.Weight, 1))
+		if s == s.job.oldest() && later.DoneRanges.PositionCount == 0 {
+			left += float64(durable.PositionCount) * float64(later.ProgressWeight) / float64(max(durable.ProgressWeight, 1))
 		}
 	}
 	return perPosition * left
@@ -173,18 +173,18 @@ func (s *stage) secondsLeft(a activity) float64 {
 // duration of as many whole batches as can finish before that deadline.
 func (l *Ledger) timePerSlot(stage *stage, at model.Time) time.Duration {
 	by := model.Time(stage.job.Settings.FinishBy)
-	began := stage.job.Began()
+	began := stage.job.RunStartedAt()
 	if by == 0 {
 		return worthASlot
 	}
-	has := by.Sub(began.Add(l.state.Skew))
+	has := by.Sub(began.Add(l.state.ClockSkew))
 	left := began.Add(has - has/reserveDivisor).Sub(at)
 	return max(left.Truncate(stage.meanBatchTime()), worthASlot)
 }
 
 // meanBatchTime returns the mean duration of the stage's finished batches, or 0 if no batch has finished.
 func (s *stage) meanBatchTime() time.Duration {
-	return s.durable.Elapsed / time.Duration(max(s.durable.Batches, 1))
+	return s.durable.TotalBatchTime / time.Duration(max(s.durable.BatchCount, 1))
 }
 
 // leasesForRate returns how many leases a stage's rate limits can keep busy: the duration of a call, divided by

@@ -66,7 +66,7 @@ func (p *loop) takes(x *workpb.Lease) int {
 	if r.Stage == 0 {
 		return 0
 	}
-	return p.stages[r.Stage-1] * int(r.To-r.From) / int(p.h.l.State().Job(1).Stages[r.Stage].Width)
+	return p.stages[r.Stage-1] * int(r.To-r.From) / int(p.h.l.State().Job(1).Stages[r.Stage].PositionCount)
 }
 
 // work simulates one second of a worker.
@@ -142,10 +142,10 @@ func TestWorkersWantedInAClosedLoop(t *testing.T) {
 				t.Errorf("wanted in each second: %v; want %d by second %d, and never more", history, c.most, c.mostBy)
 			}
 			job := p.h.l.State().Job(1)
-			if took := job.Ended.Sub(0); job.Phase != state.PhaseDone || took.Seconds() > float64(c.endsBy) || p.lost > 0 {
+			if took := job.EndedAt.Sub(0); job.Phase != state.PhaseDone || took.Seconds() > float64(c.endsBy) || p.lost > 0 {
 				t.Errorf("after %v, with %d lost attempts: %s; want it done within %d s", took, p.lost, p.h.describe(1), c.endsBy)
 			}
-			t.Logf("done after %v; wanted: %v", job.Ended.Sub(0), slices.Compact(history))
+			t.Logf("done after %v; wanted: %v", job.EndedAt.Sub(0), slices.Compact(history))
 		})
 	}
 }

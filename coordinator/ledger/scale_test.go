@@ -40,13 +40,13 @@ type cluster struct {
 func newCluster(size, withGPU int) *cluster {
 	c := &cluster{ledger: ledger.New(ledger.DefaultConfig(), state.New(), 1, 1, 0), batches: jobBatches}
 	for i := range size {
-		hello := workers.Hello{Worker: model.WorkerID(fmt.Sprint("w", i)), Session: 1, Slots: workerSlots}
+		hello := workers.Hello{ID: model.WorkerID(fmt.Sprint("w", i)), Session: 1, Slots: workerSlots}
 		if i < withGPU {
 			hello.Labels = gpu
 		}
-		c.workers = append(c.workers, hello.Worker)
+		c.workers = append(c.workers, hello.ID)
 		c.step(ledger.WorkerAttached{Hello: hello})
-		c.step(ledger.CreditGranted{Worker: hello.Worker, Session: 1, Leases: 2 * workerSlots, Ahead: batchTime / 100})
+		c.step(ledger.CreditGranted{Worker: hello.ID, Session: 1, Leases: 2 * workerSlots, Ahead: batchTime / 100})
 	}
 	return c
 }
@@ -169,7 +169,7 @@ func BenchmarkPoolReport(b *testing.B) {
 				c.finish(false)
 			}
 			for i := range size.workers {
-				c.step(ledger.WorkerAttached{Hello: workers.Hello{Worker: model.WorkerID(fmt.Sprint("p", i)), Session: 1, Slots: workerSlots, TimeLeft: size.left}})
+				c.step(ledger.WorkerAttached{Hello: workers.Hello{ID: model.WorkerID(fmt.Sprint("p", i)), Session: 1, Slots: workerSlots, AllocationTimeLeft: size.left}})
 			}
 			c.now = c.now.Add(9 * time.Second)
 			start := cpuTime(b)

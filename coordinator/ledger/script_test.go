@@ -59,7 +59,7 @@ func newHarness(t *testing.T) *harness {
 func (h *harness) begin(s *state.State) {
 	h.term++
 	var err error
-	if h.replica, err = state.Restore(s.Snapshot()); err != nil {
+	if h.replica, err = state.FromSnapshot(s.EncodeSnapshot()); err != nil {
 		h.t.Fatal(err)
 	}
 	h.l = ledger.New(h.cfg, s, h.log, h.term, h.at)
@@ -71,7 +71,7 @@ func (h *harness) step(e ledger.Event) {
 	h.seed++
 	d := h.l.Step(h.at, h.seed, e)
 	for _, f := range d.Facts {
-		read, err := state.Decode(state.Encode(f))
+		read, err := state.DecodeFact(state.EncodeFact(f))
 		if err == nil {
 			err = h.replica.Apply(read)
 		}
@@ -79,7 +79,7 @@ func (h *harness) step(e ledger.Event) {
 			h.t.Fatalf("the replica can't apply a fact: %v", err)
 		}
 	}
-	if leader, replica := h.l.State().Snapshot(), h.replica.Snapshot(); !bytes.Equal(leader, replica) {
+	if leader, replica := h.l.State().EncodeSnapshot(), h.replica.EncodeSnapshot(); !bytes.Equal(leader, replica) {
 		h.t.Fatalf("after %T, the replica's state is\n%q, want\n%q", e, replica, leader)
 	}
 	for _, job := range h.l.State().Jobs {
@@ -153,10 +153,10 @@ func (h *harness) run(line string) []string {
 	case "wakes":
 		h.wakes = true
 	case "stall": // the next restart loses all facts from here on
-		h.logged, h.durable = h.replica.Snapshot(), h.replica.Facts
+		h.logged, h.durable = h.replica.EncodeSnapshot(), h.replica.FactCount
 	case "restart": // a failover: a new leader starts from the log
 		if h.logged != nil {
-			if h.replica, err = state.Restore(h.logged); err != nil {
+			if h.replica, err = state.FromSnapshot(h.logged); err != nil {
 				h.t.Fatal(err)
 			}
 			h.logged = nil
@@ -175,7 +175,7 @@ func (h *harness) run(line string) []string {
 		}
 	case "leases":
 		for _, x := range h.l.Leases(h.job(a), 100, h.at) {
-			h.output = append(h.output, fmt.Sprintf("%s has batch %d#%d for %v, usually %v, and will for %v", x.Worker, x.Batch, x.Attempt, x.Age, x.Usual, x.Left))
+			h.output = append(h.output, fmt.Sprintf("%s has batch %d#%d for %v, usually %v, and will for %v", x.Worker, x.Batch, x.Attempt, x.Age, x.ExpectedDuration, x.TimeLeft))
 		}
 	case "workers":
 		h.printWorkers()
@@ -211,13 +211,13 @@ func (h *harness) run(line string) []string {
 		}
 	case "progress":
 		v, _ := h.l.Job(h.job(a), h.at)
-		h.output = append(h.output, fmt.Sprintf("%d of %d positions, %d %ss", v.Stats.Done, v.Stats.Total, v.Stats.Items.Done, v.Stats.Items.Unit))
-		for _, x := range v.Slow {
+		h.output = append(h.output, fmt.Sprintf("%d of %d positions, %d %ss", v.Stats.WorkDone, v.Stats.WorkTotal, v.Stats.Items.Done, v.Stats.Items.Unit))
+		for _, x := range v.SlowLeases {
 			h.output = append(h.output, fmt.Sprintf("batch %d is slow at %q", x.Batch, x.SlowRecord))
 		}
 	case "reasons":
 		v, _ := h.l.Job(h.job(a), h.at)
-		for _, r := range v.Reasons {
+		for _, r := range v.SlowReasons {
 			h.output = append(h.output, r.Kind+": "+r.Finding)
 		}
 	case "detail":
@@ -228,13 +228,13 @@ func (h *harness) run(line string) []string {
 		h.output = formatTopSpeed(h.l.Detail(h.job(a), h.at))
 	case "remaining":
 		v, _ := h.l.Job(h.job(a), h.at)
-		h.output = append(h.output, v.Stats.Remaining.String())
+		h.output = append(h.output, v.Stats.TimeLeft.String())
 	case "job":
 		h.output = append(h.output, h.describe(h.job(a)))
 	case "result":
-		h.printDone(h.l.State().Job(h.job(a)).Result())
+		h.printDone(h.l.State().Job(h.job(a)).ResultStage())
 	case "letters":
-		h.printDone(&h.l.State().Job(h.job(a)).Letters)
+		h.printDone(&h.l.State().Job(h.job(a)).DeadLetters)
 	default:
 		h.step(h.event(a))
 	}
@@ -246,13 +246,13 @@ func (h *harness) configure(a args) {
 	for name := range a.named {
 		switch name {
 		case "target":
-			c.Sizes.Target = a.time(name)
+			c.Sizes.TargetDuration = a.time(name)
 		case "min":
-			c.Sizes.Min, c.Sizes.MinRecords = a.num(name), a.num(name)
+			c.Sizes.InitialMinBytes, c.Sizes.InitialMinRecords = a.num(name), a.num(name)
 		case "max":
-			c.Sizes.Max, c.Sizes.MaxRecords = a.num(name), a.num(name)
+			c.Sizes.MaxBytes, c.Sizes.MaxRecords = a.num(name), a.num(name)
 		case "first":
-			c.Sizes.First, c.Sizes.FirstRecords = a.num(name), a.num(name)
+			c.Sizes.InitialMaxBytes, c.Sizes.InitialMaxRecords = a.num(name), a.num(name)
 		case "fanin":
 			c.MergeFanIn, c.MergeBytes = int(a.num(name)), 1
 		case "unread":
@@ -262,9 +262,9 @@ func (h *harness) configure(a args) {
 		case "largestage":
 			c.LargeStageBytes = a.num(name)
 		case "exchange":
-			c.Sizes.Exchange = a.num(name)
+			c.Sizes.MaxExchangeBatchBytes = a.num(name)
 		case "piece":
-			c.Sizes.Piece, c.Sizes.MergeCost = a.num(name), 1
+			c.Sizes.ShuffleBlockBytes, c.Sizes.MinBlocksSavedByMerge = a.num(name), 1
 		case "carry":
 			c.MaxInline = int(a.num(name))
 		case "inprocess":
@@ -294,7 +294,7 @@ func (h *harness) configure(a args) {
 		case "plantime":
 			c.PlanTime = a.time(name)
 		case "lease":
-			c.Fleet.Lease, c.Fleet.Gone, c.Fleet.Heartbeat = a.time(name), a.time(name), a.time(name)/2
+			c.Fleet.LeaseDuration, c.Fleet.ReconnectTimeout, c.Fleet.HeartbeatInterval = a.time(name), a.time(name), a.time(name)/2
 		case "still":
 			c.StandStill = a.time(name)
 		default:
@@ -333,7 +333,7 @@ func (h *harness) event(a args) ledger.Event {
 	switch a.verb {
 	case "submit":
 		e := h.submitted(a)
-		if earlier := h.l.State().ToContinue(e.Settings); earlier != nil {
+		if earlier := h.l.State().FindJobToContinue(e.Settings); earlier != nil {
 			e.Continues = &ledger.JobRetried{Job: earlier.ID}
 		}
 		return e
@@ -363,7 +363,7 @@ func (h *harness) event(a args) ledger.Event {
 		return ledger.ResultConsumed{Job: h.job(a), To: model.Position(a.num("to"))}
 	case "spilled":
 		r := model.Range{Job: h.job(a), Stage: int(a.num("stage")), From: model.Position(a.num("from")), To: model.Position(a.num("to"))}
-		return ledger.OutputSpilled{Range: r, Object: a.named["as"], Data: []byte(cmp.Or(a.named["of"], string(h.l.State().Job(r.Job).Inline(r))))}
+		return ledger.OutputSpilled{Range: r, Object: a.named["as"], Data: []byte(cmp.Or(a.named["of"], string(h.l.State().Job(r.Job).InlineData(r))))}
 	case "cordon", "uncordon":
 		return ledger.WorkersCordoned{Workers: workerIDs(a.positional), Cordoned: a.verb == "cordon"}
 	case "scale":
@@ -464,12 +464,12 @@ func (h *harness) submitted(a args) ledger.JobSubmitted {
 		FirstStepNeeds: needs.Sum{CPUs: int(a.num("cpus")), MemoryBytes: a.num("step-mib") << 20},
 		Key:            a.named["key"], TemporaryKey: a.has("temporary"), Spec: []byte(a.named["spec"]), PlanOnly: a.has("plan-only"), Uploads: []byte(a.named["uploads"]),
 		Settings: &facts.Settings{
-			Priority: int32(a.num("priority")), Weight: weight, Delay: model.Limit(a.time("delay")),
+			Priority: int32(a.num("priority")), Weight: weight, Delay: model.DurationOrNil(a.time("delay")),
 			MaxAttempts: uint32(a.num("attempts")), MaxBad: &facts.Allowance{Records: uint64(a.num("bad")), Share: float64(a.num("share")) / 100},
 			Labels: labels(a.list("labels")), Requires: a.list("requires"),
-			User: a.named["user"], Once: a.has("once"), RetainBytes: a.num("retain"), Speculate: speculate(a.has("speculate"), a.has("no-speculate")), KeepFor: model.Limit(a.time("for")),
+			User: a.named["user"], Once: a.has("once"), RetainBytes: a.num("retain"), Speculate: speculate(a.has("speculate"), a.has("no-speculate")), KeepFor: model.DurationOrNil(a.time("for")),
 			Limits: &pb.Limits{
-				Deadline: model.Limit(a.time("deadline")), BatchTimeout: model.Limit(a.time("timeout")), MaxMemoryBytes: a.num("mib") << 20,
+				Deadline: model.DurationOrNil(a.time("deadline")), BatchTimeout: model.DurationOrNil(a.time("timeout")), MaxMemoryBytes: a.num("mib") << 20,
 				RetryBudget: uint64(a.num("budget")), Concurrency: uint32(a.num("limit")), Rate: rateOf(a.named["rate"]),
 			},
 			Identity: identityOf(a), StepLimits: stepLimits,
@@ -487,10 +487,10 @@ func (h *harness) attached(a args) ledger.Event {
 		session = model.SessionID(a.num("session"))
 	}
 	e := ledger.WorkerAttached{Hello: workers.Hello{
-		Worker: w, Session: session, Incarnation: uint64(a.num("inc")), Slots: int(max(a.num("slots"), 1)),
-		Labels: labels(a.list("labels")), Processors: a.list("processors"), GPUs: int(a.num("gpus")), Memory: a.num("mib") << 20,
-		Supervisor: uint64(a.num("supervisor")), TimeLeft: a.time("left"), Host: a.named["host"],
-		Crash: workers.Crash{Count: uint32(a.num("crashes")), Reason: "was killed by SIGSEGV", Deliberate: a.named["fatal"] != ""},
+		ID: w, Session: session, Incarnation: uint64(a.num("inc")), Slots: int(max(a.num("slots"), 1)),
+		Labels: labels(a.list("labels")), Processors: a.list("processors"), GPUs: int(a.num("gpus")), MemoryBytes: a.num("mib") << 20,
+		SupervisorID: uint64(a.num("supervisor")), AllocationTimeLeft: a.time("left"), Host: a.named["host"],
+		LastCrash: workers.CrashReport{Count: uint32(a.num("crashes")), Reason: "was killed by SIGSEGV", WasDeliberate: a.named["fatal"] != ""},
 	}}
 	if a.has("port") {
 		e.ExchangeAddress = string(w) + ":1"
@@ -509,7 +509,7 @@ func (h *harness) attached(a args) ledger.Event {
 	return e
 }
 
-var classes = map[string]model.Class{
+var classes = map[string]model.OutcomeClass{
 	"output-lost": model.ClassExpired, "plan": model.ClassDone, "done": model.ClassDone, "skip": model.ClassDoneWithSkips,
 	"retryable": model.ClassRetryable, "fatal": model.ClassFatal, "memory": model.ClassKilledMemory, "diskfull": model.ClassDiskFull, "unavailable": model.ClassUnavailable,
 	"missing": model.ClassInputMissing, "ineligible": model.ClassIneligible, "broken": model.ClassBadData, "bisected": model.ClassDone, "dead-lettered": model.ClassDone, "killed": model.ClassKilledTime, "return": model.ClassReturned, "stopped": model.ClassCancelled,
@@ -582,7 +582,7 @@ func (h *harness) outcome(a args, name string) *workpb.Outcome {
 		o.Calls = []*pb.Item{call}
 	}
 	o.Last = a.has("last")
-	o.Loading = model.Limit(a.time("loading"))
+	o.Loading = model.DurationOrNil(a.time("loading"))
 	if value := a.named["letters"]; value != "" {
 		o.Letters = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Count: 1, Records: max(a.num("skipped"), 1), Data: []byte(value)}
 		if strings.HasPrefix(value, "/") {

@@ -36,17 +36,17 @@ func (s *stage) sizedByCalls() bool {
 }
 
 // urgency returns how urgently the stage's results are wanted.
-func (s *stage) urgency() batching.Urgency {
+func (s *stage) urgency() batching.ResultUrgency {
 	switch {
-	case !s.job.Unordered(s.job.PipelineEnd(s.index)):
-		return batching.NoUrgency
+	case !s.job.DeliversUnordered(s.job.LastPipelineStage(s.index)):
+		return batching.UrgencyNone
 	case slices.ContainsFunc(s.plan.Steps, func(s *workpb.Step) bool { return s.GetCommand().GetEach() }):
-		return batching.EachCall
+		return batching.UrgencyBatchPerCall
 	}
-	return batching.Soon
+	return batching.UrgencyShortBatches
 }
 
-// sparesInvocations returns the value of batching.CallPace.SparesInvocations. It is false if the stage also has a query or a function,
+// sparesInvocations returns the value of batching.CallSizer.SparesInvocations. It is false if the stage also has a query or a function,
 // whose start each batch would repeat.
 func (s *stage) sparesInvocations() bool {
 	steps := s.plan.GetSteps()
@@ -58,7 +58,7 @@ func (s *stage) sparesInvocations() bool {
 
 // mayStop reports whether the stage's batches may end early.
 func (s *stage) mayStop() bool {
-	return s.calls().GetMayStop() && s.hasRecords() && !model.Whole(s.plan)
+	return s.calls().GetMayStop() && s.hasRecords() && !model.HasIndivisibleBatches(s.plan)
 }
 
 // callFor returns how long a batch may keep starting new calls, or 0 for no limit. The duration is chosen so that
@@ -68,7 +68,7 @@ func (l *Ledger) callFor(batch *batch, worker *workers.Worker) time.Duration {
 	if batch.kind != model.KindProcess || !stage.sizedByCalls() || !stage.mayStop() {
 		return 0
 	}
-	callFor := stage.callPace.CallFor(stage.layout, batch.from, batch.to, &l.cfg.Sizes, stage.costs.on(worker))
+	callFor := stage.callPace.CallStartWindow(stage.layout, batch.from, batch.to, &l.cfg.Sizes, stage.costs.on(worker))
 	return min(callFor, cmp.Or(l.timeout(batch)/4, math.MaxInt64))
 }
 
@@ -80,13 +80,13 @@ func workTime(o *workpb.Outcome) time.Duration {
 // callsForLimit returns the maximum batch size for a stage that ends when it reaches a LIMIT. It estimates how
 // many more positions will produce the missing results, and divides them among the slots.
 func (s *stage) callsForLimit(slots int) model.Position {
-	made := s.durable.Sum.GetRecordsOut()
+	made := s.durable.Counters.GetRecordsOut()
 	// If there are no results yet, assume that as many positions are needed again as are already done.
-	needed := float64(s.durable.Done.Size)
+	needed := float64(s.durable.DoneRanges.PositionCount)
 	if made > 0 {
 		needed *= float64(max(s.plan.GetPrefixLimit()-made, 1)) / float64(made)
 	}
-	return model.Position(max(min(needed/float64(2*slots), float64(s.durable.Width)), 1))
+	return model.Position(max(min(needed/float64(2*slots), float64(s.durable.PositionCount)), 1))
 }
 
 // enoughAt returns the last position that may have to be processed to satisfy a LIMIT. Once the finished batches
@@ -94,7 +94,7 @@ func (s *stage) callsForLimit(slots int) model.Position {
 // past a bad record that would fail the job.
 func (s *stage) enoughAt() model.Position {
 	durable := s.durable
-	last := s.durable.Width
+	last := s.durable.PositionCount
 	if s.calls() == nil || !s.limited() {
 		return last
 	}
@@ -102,11 +102,11 @@ func (s *stage) enoughAt() model.Position {
 		last = batch.from
 	}
 	// Usually the limit is not reached yet, so skip the search.
-	if durable.Sum.GetRecordsOut() < s.plan.GetPrefixLimit() {
+	if durable.Counters.GetRecordsOut() < s.plan.GetPrefixLimit() {
 		return last
 	}
-	made := durable.Records
-	for _, x := range durable.Done.List[durable.Done.After(durable.Front):] {
+	made := durable.DonePrefixRecords
+	for _, x := range durable.DoneRanges.List[durable.DoneRanges.FirstEndingAfter(durable.DonePrefixEnd):] {
 		made += x.Value.GetRecords()
 		if made >= s.plan.GetPrefixLimit() {
 			return min(last, x.From)
@@ -119,7 +119,7 @@ func (s *stage) enoughAt() model.Position {
 // positions if there are no results. If the batch stopped early, the range omits the unprocessed rest. Another
 // batch may have finished that rest by the time a new leader gets the outcome.
 func reportedRange(o *workpb.Outcome) model.Range {
-	r := model.RangeOf(o.Range)
+	r := model.RangeFromProto(o.Range)
 	switch {
 	case o.Stop == nil:
 	case o.Stop.At > int64(r.From):
@@ -133,7 +133,7 @@ func reportedRange(o *workpb.Outcome) model.Range {
 // refuseStop fails an attempt that ended its batch early without permission. Only a faulty worker does that.
 func (l *Ledger) refuseStop(lease *lease, worker *workers.Worker, o *workpb.Outcome) {
 	const reason = "the worker has ended a batch early, which its stage doesn't allow"
-	l.deferOrder(Acknowledge{worker.Worker, worker.Session, model.FenceOf(o.Fence), reason})
+	l.deferOrder(Acknowledge{worker.ID, worker.Session, model.FenceFromProto(o.Fence), reason})
 	if lease != nil {
 		l.batchFailed(lease, &workpb.Outcome{
 			Class:   model.ClassRetryable,
@@ -146,14 +146,14 @@ func (l *Ledger) refuseStop(lease *lease, worker *workers.Worker, o *workpb.Outc
 // batchStopped handles a successful attempt that ended early. The argument lease is the attempt's lease, or nil if the
 // lease has ended.
 func (l *Ledger) batchStopped(lease *lease, worker *workers.Worker, o *workpb.Outcome) {
-	stage := l.stageOf(model.RangeOf(o.Range))
+	stage := l.stageOf(model.RangeFromProto(o.Range))
 	from := model.Position(o.Stop.At)
 	to := model.Position(o.Stop.FailedTo)
 	var failed *batch
 	callRetries := o.CallRetries
 	switch {
 	case o.Stop.At > o.Range.From:
-		done := model.Copy(o)
+		done := model.ShallowCopy(o)
 		done.Range = reportedRange(o).Proto()
 		l.batchDone(lease, worker, done)
 		callRetries = 0
@@ -162,7 +162,7 @@ func (l *Ledger) batchStopped(lease *lease, worker *workers.Worker, o *workpb.Ou
 		l.end(lease, returned, "")
 	default:
 		l.end(lease, reported, "")
-		stage.meter.Reported(o)
+		stage.meter.RecordOutcomeTimes(o)
 		stage.job.time.Retried += lease.slotTime(o.Elapsed.AsDuration())
 		if batch := lease.batch; batch.to == to {
 			failed = batch
@@ -179,11 +179,11 @@ func (l *Ledger) batchStopped(lease *lease, worker *workers.Worker, o *workpb.Ou
 		failed.tries = max(failed.tries, 1)
 	}
 	if failed != nil {
-		l.fleet.Fail(worker)
-		stage.job.history.CallFailed(failed.rangeOf(), worker.Worker, o.Stop)
+		l.fleet.RecordFailure(worker)
+		stage.job.history.RecordFailedCall(failed.rangeOf(), worker.ID, o.Stop)
 		e := attemptError{
 			class: model.ClassRetryable, failure: o.Stop.Failure, reason: reasonOf(o.Stop.Failure),
-			fence: model.FenceOf(o.Fence), worker: worker.Worker, attempt: failed.tries, callRetries: callRetries,
+			fence: model.FenceFromProto(o.Fence), worker: worker.ID, attempt: failed.tries, callRetries: callRetries,
 		}
 		if p := o.Stop.Postponed; failed.hasRetry(p) {
 			l.blameFailure(failed, worker, e)
@@ -197,7 +197,7 @@ func (l *Ledger) batchStopped(lease *lease, worker *workers.Worker, o *workpb.Ou
 
 // isFree reports whether all positions of a range are free.
 func (s *stage) isFree(from, to model.Position) bool {
-	i := s.free.After(from)
+	i := s.free.FirstEndingAfter(from)
 	return i < len(s.free.List) && s.free.List[i].From <= from && to <= s.free.List[i].To
 }
 
@@ -223,7 +223,7 @@ func (l *Ledger) callFailed(batch *batch, worker *workers.Worker, e attemptError
 		Call:        true,
 		CallRetries: e.callRetries,
 	})
-	l.carryOut(batch, l.caseOf(batch).AfterLastCall())
+	l.carryOut(batch, l.caseOf(batch).DecideAfterLastCall())
 }
 
 // noteFailedCall adds a failed attempt to the batch's history. In that attempt, all calls for the batch's record
@@ -250,7 +250,7 @@ func (b *batch) noteBadCall() {
 
 // hasSuccessfulCall reports whether the stage makes calls, and has finished a record without skipping it.
 func (s *stage) hasSuccessfulCall() bool {
-	return s.calls() != nil && s.durable.Sum.GetRecordsIn() > s.durable.Sum.GetRecordsSkipped()
+	return s.calls() != nil && s.durable.Counters.GetRecordsIn() > s.durable.Counters.GetRecordsSkipped()
 }
 
 // onlyFails reports whether the user's function seems to be broken, as opposed to some records being bad. This
@@ -258,14 +258,14 @@ func (s *stage) hasSuccessfulCall() bool {
 // must have failed.
 func (s *stage) onlyFails(failedBatch *batch) bool {
 	durable := s.durable
-	failed := durable.DeadLetterSum.GetRecordsIn()
-	if durable.Sum.GetRecordsIn() > failed {
+	failed := durable.DeadLetterCounters.GetRecordsIn()
+	if durable.Counters.GetRecordsIn() > failed {
 		return false
 	}
 	mayWork := func(x batching.Span[*batch]) bool {
 		return x.Value != failedBatch && x.Value.kind != model.KindDeadLetter
 	}
-	hasMore := s.free.Size > 0 || durable.Growing
+	hasMore := s.free.PositionCount > 0 || durable.InputStillGrowing
 	return failed >= fewBad || !hasMore && !slices.ContainsFunc(s.batches.List, mayWork)
 }
 
@@ -279,14 +279,14 @@ func (ls *lease) noteCalled() {
 // withRepeats returns an outcome's counters, after raising RecordsRepeated by the records that were also given to
 // earlier attempts. The number is an upper bound, because it is unknown how far those attempts got.
 func (s *stage) withRepeats(o *workpb.Outcome) *pb.Counters {
-	r := model.RangeOf(o.Range)
-	before := s.called.Size
+	r := model.RangeFromProto(o.Range)
+	before := s.called.PositionCount
 	if o.Counters == nil || !s.called.Overlaps(r.From, r.To) {
 		return o.Counters
 	}
-	s.called.Cut(r.From, r.To)
-	c := model.Copy(o.Counters)
-	share := float64(before-s.called.Size) / float64(r.To-r.From)
+	s.called.Subtract(r.From, r.To)
+	c := model.ShallowCopy(o.Counters)
+	share := float64(before-s.called.PositionCount) / float64(r.To-r.From)
 	c.RecordsRepeated = max(c.RecordsRepeated, int64(math.Round(share*float64(c.RecordsIn))))
 	return c
 }

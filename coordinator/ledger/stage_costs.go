@@ -16,13 +16,13 @@ import (
 // stageCosts holds what a stage's batches cost on each worker. It is not logged, so a new leader measures it again.
 type stageCosts struct {
 	byWorker map[model.WorkerID]*batching.CostModel
-	latest   batching.Cost // on the worker that finished a batch most recently
+	latest   batching.CostEstimate // on the worker that finished a batch most recently
 }
 
 // on returns the cost on a worker. Until that worker has finished a batch, another worker's cost is the best guess.
-func (c *stageCosts) on(worker *workers.Worker) batching.Cost {
-	if model := c.byWorker[worker.Worker]; model != nil {
-		return model.Cost
+func (c *stageCosts) on(worker *workers.Worker) batching.CostEstimate {
+	if model := c.byWorker[worker.ID]; model != nil {
+		return model.CostEstimate
 	}
 	return c.latest
 }
@@ -35,46 +35,46 @@ func (l *Ledger) learnCost(stage *stage, lease *lease, o *workpb.Outcome) {
 
 	timing := stage.timingOf(lease, o)
 	if stage.sizedByCalls() {
-		timing.Records = o.Counters.GetRecordsIn()
-		stage.callPace.Learn(timing)
-		if timing.Records == 0 {
+		timing.RecordCount = o.Counters.GetRecordsIn()
+		stage.callPace.RecordBatch(timing)
+		if timing.RecordCount == 0 {
 			return
 		}
 	}
 
 	costs := &stage.costs
-	model := costs.byWorker[lease.worker.Worker]
+	model := costs.byWorker[lease.worker.ID]
 	if model == nil {
-		model = &batching.CostModel{Cost: batching.Cost{FixedSeconds: costs.latest.FixedSeconds}}
-		costs.byWorker[lease.worker.Worker] = model
+		model = &batching.CostModel{CostEstimate: batching.CostEstimate{FixedSeconds: costs.latest.FixedSeconds}}
+		costs.byWorker[lease.worker.ID] = model
 	}
-	model.Learn(timing, &l.cfg.Sizes)
-	costs.latest = model.Cost
+	model.RecordBatch(timing, &l.cfg.Sizes)
+	costs.latest = model.CostEstimate
 }
 
 // timingOf returns a successful batch's timing, without the time for loading code and waiting for a link.
-func (s *stage) timingOf(lease *lease, o *workpb.Outcome) batching.Timing {
+func (s *stage) timingOf(lease *lease, o *workpb.Outcome) batching.BatchTiming {
 	seeking := o.Seeking.AsDuration()
 	// The wait for the link may overlap the seeking and the loading, so subtract them to avoid counting time twice.
 	onLink := max(linkTime(o.LinkWait)-seeking-o.Loading.AsDuration(), 0)
-	timing := batching.Timing{
-		From: model.Position(o.Range.From), Positions: model.Position(o.Range.To - o.Range.From),
-		Running: workTime(o) - seeking - onLink, Seeking: seeking, Paused: o.RetryTime.AsDuration(),
-		HandedBack: o.Stop != nil && o.Stop.Failure == nil || o.ReturnedFrom > 0, CallFor: lease.callFor,
-		Outdated: lease.granted < s.returnedAt,
+	timing := batching.BatchTiming{
+		From: model.Position(o.Range.From), PositionCount: model.Position(o.Range.To - o.Range.From),
+		RunTime: workTime(o) - seeking - onLink, SeekTime: seeking, CallWaitTime: o.RetryTime.AsDuration(),
+		HandedBackRecords: o.Stop != nil && o.Stop.Failure == nil || o.ReturnedFrom > 0, CallStartWindow: lease.callFor,
+		PredatesReset: lease.granted < s.returnedAt,
 	}
 
 	if slices.ContainsFunc(s.steps, s.callsPerRecord) {
-		timing.Paused += o.RateWait.AsDuration()
+		timing.CallWaitTime += o.RateWait.AsDuration()
 	} else {
 		// A single call waits for a single permit, so a smaller batch would wait just as long.
-		timing.Running -= o.RateWait.AsDuration()
+		timing.RunTime -= o.RateWait.AsDuration()
 	}
 
 	// Steps report their time multiplied by the slots.
 	for i, step := range s.plan.Steps {
 		if i < len(o.StepTimes) && jobspec.TimesItsCalls(step) && s.callsPerRecord(step) {
-			timing.InCalls = max(timing.InCalls, o.StepTimes[i].AsDuration()/time.Duration(max(lease.slots, 1)))
+			timing.CallTime = max(timing.CallTime, o.StepTimes[i].AsDuration()/time.Duration(max(lease.slots, 1)))
 		}
 	}
 	return timing
@@ -101,10 +101,10 @@ func (l *Ledger) sizingTimeLimit(stage *stage) time.Duration {
 }
 
 // addFixedCost adds a stage's fixed cost to the view of its job, if that cost calls for longer batches than the target.
-func (l *Ledger) addFixedCost(v *placement.Job, stage *stage) {
+func (l *Ledger) addFixedCost(v *placement.JobView, stage *stage) {
 	cost := stage.costs.latest
-	isUrgent := stage.sizedByCalls() && stage.callPace.Urgency != batching.NoUrgency
-	if cost.AmortizedSeconds() > l.cfg.Sizes.Target.Seconds() && !isUrgent && stage.plan.GetCut().GetMaxFiles() != 1 {
+	isUrgent := stage.sizedByCalls() && stage.callPace.Urgency != batching.UrgencyNone
+	if cost.AmortizedSeconds() > l.cfg.Sizes.TargetDuration.Seconds() && !isUrgent && stage.plan.GetCut().GetMaxFiles() != 1 {
 		v.FixedCosts = append(v.FixedCosts, placement.FixedCost{Stage: stage.index, PerBatch: time.Duration(cost.FixedSeconds * 1e9)})
 	}
 }

@@ -13,34 +13,34 @@ import (
 // into objects, but doesn't change their order or sizes. So a range gets the same inputs under every leader.
 
 // scans reports whether the stage's batches read fragments of the job's source.
-func (s *stage) scans() bool { return s.runsSteps() && model.Scans(s.plan) }
+func (s *stage) scans() bool { return s.runsSteps() && model.IsScanStage(s.plan) }
 
 // overRecords reports whether the stage's positions are the records of earlier stages.
-func (s *stage) overRecords() bool { return s.runsSteps() && model.OverRecords(s.plan) }
+func (s *stage) overRecords() bool { return s.runsSteps() && model.ReadsUpstreamRecords(s.plan) }
 
 // hasRecords reports whether the stage's positions refer to records, either in the source or in the outputs of
 // earlier stages.
 func (s *stage) hasRecords() bool { return s.scans() || s.overRecords() }
 
 // partitioned reports whether the stage's batches are ranges of partitions.
-func (s *stage) partitioned() bool { return s.runsSteps() && model.Partitioned(s.plan) }
+func (s *stage) partitioned() bool { return s.runsSteps() && model.IsPartitioned(s.plan) }
 
 // repeats reports whether the stage is part of a round of an iteration.
 func (s *stage) repeats() bool {
-	step := model.IterationOf(s.job.Plan, s.opens)
+	step := model.EnclosingIteration(s.job.Plan, s.opens)
 	return step != nil && s.opens >= int(step.First)
 }
 
 // outputs yields the inputs of the read r. Each input is a range with an output, along with the number of the
 // stage that produced it.
-func (j *job) outputs(r *workpb.Read) iter.Seq2[int, *state.Span] {
-	return func(yield func(int, *state.Span) bool) {
+func (j *job) outputs(r *workpb.Read) iter.Seq2[int, *state.OutputSpan] {
+	return func(yield func(int, *state.OutputSpan) bool) {
 		for _, stage := range r.Stages {
 			// Skip a stage that feeds a pipeline, because its outputs are read through a queue.
-			if j.Feeds(int(stage)) {
+			if j.IsPipelineProducer(int(stage)) {
 				continue
 			}
-			list := j.Stages[stage].Done.List
+			list := j.Stages[stage].DoneRanges.List
 			for i := range list {
 				if list[i].Value != nil && !yield(int(stage), &list[i]) {
 					return
@@ -51,20 +51,20 @@ func (j *job) outputs(r *workpb.Read) iter.Seq2[int, *state.Span] {
 }
 
 // inputOf returns the total sizes and the number of the outputs that a stage reads.
-func (j *job) inputOf(index int) (input batching.Exchange, count int) {
-	input = batching.Exchange{Cut: j.StagePlan(index).Cut, Width: j.Stages[index].Width}
-	for _, r := range model.Reads(j.Plan, index) {
-		sum := &input.Shared
-		if model.Divided(r) {
-			sum = &input.Divided
+func (j *job) inputOf(index int) (input batching.ExchangeInput, count int) {
+	input = batching.ExchangeInput{Cut: j.StagePlan(index).Cut, PartitionCount: j.Stages[index].PositionCount}
+	for _, r := range model.StageReads(j.Plan, index) {
+		sum := &input.BroadcastBytes
+		if model.DividesRecords(r) {
+			sum = &input.PartitionedBytes
 		}
-		input.Keyed = input.Keyed || model.ByKey(r)
+		input.IsKeyed = input.IsKeyed || model.DividesRecordsByKey(r)
 		for _, x := range j.outputs(r) {
 			count++
 			if count > mostCounted {
 				return input, count
 			}
-			*sum += batching.OutputBytes(x.Value)
+			*sum += batching.CappedOutputBytes(x.Value)
 		}
 	}
 	return input, count
@@ -78,7 +78,7 @@ const mostCounted = 1 << 22
 // job.
 func (l *Ledger) measureInputs(stage *stage) {
 	input, count := stage.job.inputOf(stage.index)
-	stage.reads = model.Reads(stage.job.Plan, stage.index)
+	stage.reads = model.StageReads(stage.job.Plan, stage.index)
 	stage.input = input
 	if count > l.cfg.MaxOutputs {
 		stage.reads = nil
@@ -118,15 +118,15 @@ func (l *Ledger) spillInputs(stage *stage) {
 // numberInputs assigns a position to each input record, for a stage that reads the records of earlier stages. If
 // there are no records, the stage gets one position with an empty output, from which it learns the columns.
 func (s *stage) numberInputs() {
-	s.layout = batching.OfRecords(s.plan.Cut, s.durable.Width, s.input.Divided)
-	var last *state.Span
+	s.layout = batching.NewRecordLayout(s.plan.Cut, s.durable.PositionCount, s.input.PartitionedBytes)
+	var last *state.OutputSpan
 	for _, last = range s.job.outputs(s.plan.Reads[0]) {
-		if at, n := s.numbered.Size, state.RecordsOf(last.Value); n > 0 {
-			s.numbered.Put(at, at+n, last)
+		if at, n := s.numbered.PositionCount, state.CappedOutputRecords(last.Value); n > 0 {
+			s.numbered.Insert(at, at+n, last)
 		}
 	}
-	if s.numbered.Size == 0 && last != nil {
-		s.numbered.Put(0, 1, last)
+	if s.numbered.PositionCount == 0 && last != nil {
+		s.numbered.Insert(0, 1, last)
 	}
 }
 
@@ -134,13 +134,13 @@ func (s *stage) numberInputs() {
 // record of the first output.
 func (b *batch) numberedInputs() (list []*workpb.Output, from int64) {
 	if b.stage.isFed() {
-		return inputsAt(b, &b.stage.durable.Queue, func(o *workpb.Output) *workpb.Output { return o })
+		return inputsAt(b, &b.stage.durable.InputQueue, func(o *workpb.Output) *workpb.Output { return o })
 	}
-	return inputsAt(b, &b.stage.numbered, func(x *state.Span) *workpb.Output { return x.Value })
+	return inputsAt(b, &b.stage.numbered, func(x *state.OutputSpan) *workpb.Output { return x.Value })
 }
 
 func inputsAt[T any](batch *batch, all *batching.Spans[T], outputOf func(T) *workpb.Output) (list []*workpb.Output, from int64) {
-	for _, x := range all.List[all.After(batch.from):] {
+	for _, x := range all.List[all.FirstEndingAfter(batch.from):] {
 		if x.From >= batch.to {
 			break
 		}
@@ -161,13 +161,13 @@ func (b *batch) inputs(r *workpb.Read) (list []*workpb.Output) {
 		}
 		return list
 	}
-	size := func(x *state.Span) int64 { return max(batching.OutputBytes(x.Value), 1) }
+	size := func(x *state.OutputSpan) int64 { return max(batching.CappedOutputBytes(x.Value), 1) }
 	var before, total int64
 	for _, x := range job.outputs(r) {
 		total += size(x)
 	}
 	for _, x := range job.outputs(r) {
-		if at := batching.Forwarded(before, size(x), total, b.stage.durable.Width); b.from <= at && at < b.to {
+		if at := batching.ForwardedOutputPosition(before, size(x), total, b.stage.durable.PositionCount); b.from <= at && at < b.to {
 			list = append(list, x.Value)
 		}
 		before += size(x)
@@ -179,13 +179,13 @@ func (b *batch) inputs(r *workpb.Read) (list []*workpb.Output) {
 // a retry of dead letters, it deletes only the outputs of an iteration's rounds, because the other folders also
 // hold the job's earlier result.
 func (l *Ledger) deleteDropped(job *job) {
-	l.dropOutputs(job.Spent(), 0, endOfInput)
-	for _, r := range job.Dropped() {
+	l.dropOutputs(job.LastConsumedOutputs(), 0, endOfInput)
+	for _, r := range job.LastDroppedOutputs() {
 		switch {
-		case job.Before != nil && model.IterationOf(job.Plan, r.Stage) == nil:
+		case job.ProgressBeforeRetry != nil && model.EnclosingIteration(job.Plan, r.Stage) == nil:
 		// The stage will run again, so don't delete its whole folder. A delayed deletion would remove the next
 		// run's outputs.
-		case job.Rewrites(r.Stage):
+		case job.MayRewriteOutputs(r.Stage):
 			l.dropOutputs(r.Outputs, 0, endOfInput)
 		default:
 			l.deferOrder(DropStage{job.ID, r.Stage})

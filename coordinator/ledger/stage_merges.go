@@ -16,14 +16,14 @@ func (l *Ledger) merges(stage *stage) (from int, runs [][2]model.Position) {
 	if !stage.partitioned() {
 		return stage.index - 1, l.rangesToCombine(stage)
 	}
-	if stage.durable.Done.Size > 0 {
+	if stage.durable.DoneRanges.PositionCount > 0 {
 		return 0, nil
 	}
 	job := stage.job
 	input, _ := job.inputOf(stage.index)
 	for _, n := range job.keyedInputs(stage.plan) {
 		durable := job.Stages[n]
-		if runs := input.Merges(durable.Done.List, &durable.DeadLettered, &l.cfg.Sizes); len(runs) > 0 && !job.numbersRecordsOf(n) {
+		if runs := input.PlanMerges(durable.DoneRanges.List, &durable.DeadLetteredRanges, &l.cfg.Sizes); len(runs) > 0 && !job.numbersRecordsOf(n) {
 			return int(n), runs
 		}
 	}
@@ -34,7 +34,7 @@ func (l *Ledger) merges(stage *stage) (from int, runs [][2]model.Position) {
 func (j *job) keyedInputs(s *workpb.StagePlan) (stages []uint32) {
 	for _, r := range s.Reads {
 		for _, n := range r.Stages {
-			if model.ByKey(r) && model.Keyed(j.StagePlan(int(n))) {
+			if model.DividesRecordsByKey(r) && model.HasKeyedOutput(j.StagePlan(int(n))) {
 				stages = append(stages, n)
 			}
 		}
@@ -47,7 +47,7 @@ func (j *job) keyedInputs(s *workpb.StagePlan) (stages []uint32) {
 // numbers as its positions. If so, the order of those records must not change.
 func (j *job) numbersRecordsOf(stage uint32) bool {
 	return slices.ContainsFunc(j.Plan.Stages, func(s *workpb.StagePlan) bool {
-		return model.OverRecords(s) && slices.Contains(s.Reads[0].Stages, stage)
+		return model.ReadsUpstreamRecords(s) && slices.Contains(s.Reads[0].Stages, stage)
 	})
 }
 
@@ -56,25 +56,25 @@ func (j *job) numbersRecordsOf(stage uint32) bool {
 // would not know the names of the merged inputs. During a retry of dead letters, an exchange's inputs are kept,
 // because the retry may be undone.
 func (s *stage) dropsMerged() bool {
-	isExchange := model.Keyed(s.plan) && s.job.Before == nil
-	return s.role == roleMerge && (isExchange || s.job.Rewrites(s.index))
+	isExchange := model.HasKeyedOutput(s.plan) && s.job.ProgressBeforeRetry == nil
+	return s.role == roleMerge && (isExchange || s.job.MayRewriteOutputs(s.index))
 }
 
 // rangesToCombine returns the ranges of a stage's inputs that should be merged before the stage starts. Inputs are
 // merged only if there are many of them, their total size is large, and the stage that wrote them has a combiner.
 func (l *Ledger) rangesToCombine(stage *stage) (runs [][2]model.Position) {
-	if stage.index < 2 || !model.Collects(stage.job.Plan, stage.index) {
+	if stage.index < 2 || !model.CollectsPreviousStage(stage.job.Plan, stage.index) {
 		return nil
 	}
 	before := stage.job.Stages[stage.index-1]
-	if stage.job.StagePlan(stage.index-1).Combine == nil || len(before.Done.List) <= l.cfg.MergeFanIn || before.Bytes < l.cfg.MergeBytes {
+	if stage.job.StagePlan(stage.index-1).Combine == nil || len(before.DoneRanges.List) <= l.cfg.MergeFanIn || before.OutputBytes < l.cfg.MergeBytes {
 		return nil
 	}
 	// Outputs above this size are not merged, because the merge would only copy them.
-	large := before.Bytes / int64(l.cfg.MergeFanIn)
-	list := before.Done.List
+	large := before.OutputBytes / int64(l.cfg.MergeFanIn)
+	list := before.DoneRanges.List
 	joins := func(first, next int) bool { // don't merge across dead-lettered ranges, which a retry may undo
-		return list[next].Value.GetBytes() <= large && !before.DeadLettered.Overlaps(list[first].From, list[next].To)
+		return list[next].Value.GetBytes() <= large && !before.DeadLetteredRanges.Overlaps(list[first].From, list[next].To)
 	}
 	for i := 0; i < len(list); {
 		n := i

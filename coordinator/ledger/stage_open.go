@@ -50,7 +50,7 @@ func (l *Ledger) stageOf(r model.Range) *stage { return l.jobs[r.Job].stageAt(r.
 // newly opened.
 func (l *Ledger) updateOpenStages(job *job, ended ...*stage) {
 	job.openStages = slices.DeleteFunc(slices.Clone(job.openStages), func(stage *stage) bool { return slices.Contains(ended, stage) })
-	for _, index := range job.Open() {
+	for _, index := range job.OpenStages() {
 		if job.findStage(func(stage *stage) bool { return stage.opens == index }) == nil {
 			l.beginStage(job, index)
 		}
@@ -105,7 +105,7 @@ func (l *Ledger) stagesFor(job *job, worker *workers.Worker) []*stage {
 // stages.
 func (l *Ledger) crampedOn(batch *batch, worker *workers.Worker) bool {
 	stage := batch.stage
-	if stage.job.leases == stage.leases || worker.Leases == 0 || worker.Slots == 1 {
+	if stage.job.leases == stage.leases || worker.LeaseCount == 0 || worker.Slots == 1 {
 		return false
 	}
 	if batch.uncut {

@@ -43,7 +43,7 @@ type flow struct {
 }
 
 func (s *stage) inPipeline() bool { return s.flow.anyGroup != nil }
-func (s *stage) isFed() bool      { return s.runsSteps() && s.job.IsFed(s.index) }
+func (s *stage) isFed() bool      { return s.runsSteps() && s.job.IsPipelineConsumer(s.index) }
 
 // consumer returns the stage that reads this stage's records through a queue, or nil.
 func (s *stage) consumer() *stage {
@@ -57,7 +57,7 @@ func (s *stage) consumer() *stage {
 func (l *Ledger) beginFlow(begun *stage) {
 	anyStage := &stage{job: begun.job, plan: &workpb.StagePlan{}}
 	begun.flow = flow{
-		width:       begun.durable.Width,
+		width:       begun.durable.PositionCount,
 		anyGroup:    l.acquireGroup(anyStage),
 		warmWorkers: warmWorkers{most: map[model.WorkerID]int{}},
 	}
@@ -68,7 +68,7 @@ func (l *Ledger) beginFlow(begun *stage) {
 
 // passOn updates a producer's consumer after the producer has finished a range.
 func (l *Ledger) passOn(stage, consumer *stage) {
-	if stage.durable.Batches == 1 {
+	if stage.durable.BatchCount == 1 {
 		stage.flow.startUpEnd = l.now.Add(startUp)
 		l.scheduleJob(stage.job, stage.flow.startUpEnd, l.requeue)
 	}
@@ -78,17 +78,17 @@ func (l *Ledger) passOn(stage, consumer *stage) {
 // grow extends a consumer's free range after its producer has added records to the queue.
 func (l *Ledger) grow(stage *stage) {
 	durable := stage.durable
-	if n := len(durable.Queue.List); n > 0 {
-		last := durable.Queue.List[n-1]
-		stage.flow.recordBytes = float64(batching.OutputBytes(last.Value)) / float64(last.To-last.From)
+	if n := len(durable.InputQueue.List); n > 0 {
+		last := durable.InputQueue.List[n-1]
+		stage.flow.recordBytes = float64(batching.CappedOutputBytes(last.Value)) / float64(last.To-last.From)
 	}
-	stage.layout = batching.OfRecords(stage.plan.Cut, durable.Width, int64(min(stage.flow.recordBytes*float64(durable.Width), 1<<60)))
-	if durable.Width > stage.flow.width {
-		stage.free.Add(stage.flow.width, durable.Width)
+	stage.layout = batching.NewRecordLayout(stage.plan.Cut, durable.PositionCount, int64(min(stage.flow.recordBytes*float64(durable.PositionCount), 1<<60)))
+	if durable.PositionCount > stage.flow.width {
+		stage.free.Add(stage.flow.width, durable.PositionCount)
 		// New leases must depend on all facts so far. If a failover lost one of these facts, the same positions
 		// could refer to different records.
-		stage.flow.width = durable.Width
-		stage.requiredFacts = l.state.Facts
+		stage.flow.width = durable.PositionCount
+		stage.requiredFacts = l.state.FactCount
 	}
 }
 
@@ -98,7 +98,7 @@ func (j *job) endingWith(ended *stage) []*stage {
 	if !ended.inPipeline() {
 		return []*stage{ended}
 	}
-	return slices.DeleteFunc(slices.Clone(j.openStages), func(other *stage) bool { return !other.durable.Complete() })
+	return slices.DeleteFunc(slices.Clone(j.openStages), func(other *stage) bool { return !other.durable.IsComplete() })
 }
 
 // callPositions returns the number of positions that one call of the user's code processes.
@@ -109,12 +109,12 @@ func (s *stage) callPositions() model.Position {
 // wholeCalls rounds down the end of a free range so that the range holds only complete calls. It applies to the
 // last range of a stage whose input is still growing, so that a call waits until all its records have arrived.
 func (s *stage) wholeCalls(from, to model.Position) model.Position {
-	if !s.durable.Growing || to < s.durable.Width || s.job.failing != nil {
+	if !s.durable.InputStillGrowing || to < s.durable.PositionCount || s.job.failing != nil {
 		return to
 	}
 	// Hold back one record, so that the stage has a final batch whose outcome triggers the check of the bad-record
 	// percentage.
-	if s.job.MaxBad().Share > 0 {
+	if s.job.BadRecordLimit().Share > 0 {
 		to--
 	}
 	return to - (to-from)%s.callPositions()
@@ -122,7 +122,7 @@ func (s *stage) wholeCalls(from, to model.Position) model.Position {
 
 // yield returns how many output records the stage produces per input position, or 0 if that is unknown.
 func (s *stage) yield() float64 {
-	return float64(s.durable.Sum.GetRecordsOut()) / float64(max(s.durable.Done.Size, 1))
+	return float64(s.durable.Counters.GetRecordsOut()) / float64(max(s.durable.DoneRanges.PositionCount, 1))
 }
 
 // sizeQueues updates the target size of each queue of a job. Each size depends on the size of the next queue.
@@ -140,7 +140,7 @@ func (l *Ledger) queueSize(producer, consumer *stage) float64 {
 	readers := float64(l.slotsFor(consumer))
 	calls := max(readers*float64(consumer.callPositions()), writers*float64(producer.callPositions())*producer.yield())
 	// Keep the queue minimal until the consumer has finished a batch, because it may still be loading its model.
-	if consumer.durable.Batches == 0 {
+	if consumer.durable.BatchCount == 0 {
 		return calls + 1
 	}
 	records := queuedBatches * readers * l.usualBatch(consumer)
@@ -154,9 +154,9 @@ func (l *Ledger) queueSize(producer, consumer *stage) float64 {
 func (l *Ledger) usualBatch(stage *stage) float64 {
 	most := l.mostFor(stage)
 	if stage.sizedByCalls() {
-		return float64(stage.callPace.Usual(&l.cfg.Sizes, most, stage.costs.latest))
+		return float64(stage.callPace.SteadyStateSize(&l.cfg.Sizes, most, stage.costs.latest))
 	}
-	seconds := max(l.cfg.Sizes.Target.Seconds(), stage.costs.latest.AmortizedSeconds())
+	seconds := max(l.cfg.Sizes.TargetDuration.Seconds(), stage.costs.latest.AmortizedSeconds())
 	return min(max(stage.pace.mean*seconds, queriedRecords), float64(cmp.Or(most, endOfInput)))
 }
 
@@ -183,16 +183,16 @@ func (l *Ledger) feedable(stage, consumer *stage) model.Position {
 		return bytes >= max(float64(l.cfg.UnreadBytes), heldQueues*size*consumer.flow.recordBytes) ||
 			outputs >= unorderedLead*l.cfg.UnreadOutputs
 	}
-	queueIsHeld := tooMuch(float64(next.Queued())*consumer.flow.recordBytes, len(next.Queue.List)-next.Queue.After(next.Front))
-	isStarting := l.now < stage.flow.startUpEnd && stage.job.Stages[stage.job.PipelineEnd(stage.index)].Batches == 0
-	ahead := float64(durable.Sum.GetRecordsOut() - int64(next.Width))
+	queueIsHeld := tooMuch(float64(next.QueuedRecords())*consumer.flow.recordBytes, len(next.InputQueue.List)-next.InputQueue.FirstEndingAfter(next.DonePrefixEnd))
+	isStarting := l.now < stage.flow.startUpEnd && stage.job.Stages[stage.job.LastPipelineStage(stage.index)].BatchCount == 0
+	ahead := float64(durable.Counters.GetRecordsOut() - int64(next.PositionCount))
 	switch {
-	case float64(consumer.free.Size) >= size, queueIsHeld && len(consumer.batches.List) > 0:
+	case float64(consumer.free.PositionCount) >= size, queueIsHeld && len(consumer.batches.List) > 0:
 		return -1
-	case tooMuch(float64(durable.Bytes), len(durable.Done.List)-durable.Done.After(durable.Front)), isStarting && ahead >= size:
-		return durable.Front
+	case tooMuch(float64(durable.OutputBytes), len(durable.DoneRanges.List)-durable.DoneRanges.FirstEndingAfter(durable.DonePrefixEnd)), isStarting && ahead >= size:
+		return durable.DonePrefixEnd
 	}
-	return durable.Width
+	return durable.PositionCount
 }
 
 // offeredGroup returns the group of workers to which a job is offered. The argument is the job's first open stage
@@ -209,12 +209,12 @@ func (j *job) offeredGroup(first *stage) *group {
 func (s *stage) badShare() uint64 {
 	job := s.job
 	good := 1.0
-	for n := s.index - 1; job.Feeds(n); n-- {
-		sum := job.Stages[n].Sum
+	for n := s.index - 1; job.IsPipelineProducer(n); n-- {
+		sum := job.Stages[n].Counters
 		good *= 1 - float64(sum.GetRecordsSkipped())/float64(max(sum.GetRecordsIn(), 1))
 	}
-	width := float64(s.durable.Width)
+	width := float64(s.durable.PositionCount)
 	// Estimate how many records this stage would get if the earlier stages had no bad records.
 	all := math.Round(width / max(good, 1e-9))
-	return uint64(max(float64(job.MaxBad().Of(all))-(all-width), 0))
+	return uint64(max(float64(job.BadRecordLimit().Of(all))-(all-width), 0))
 }

@@ -12,7 +12,7 @@ import (
 
 const (
 	// costlyTargets sets the running time at which a batch counts as costly. That time is costlyTargets times
-	// Sizes.Target, plus one more Sizes.Target for every Sizes.First bytes of the batch's input.
+	// Config.TargetDuration, plus one more Config.TargetDuration for every Config.InitialMaxBytes bytes of the batch's input.
 	costlyTargets = 3
 	// leastParts is the minimum number of new batches for each costly batch that is stopped. With fewer, cutting
 	// again would not make up for the lost work.
@@ -22,12 +22,12 @@ const (
 // rebalance stops a stage's batches, and cuts their ranges into smaller batches that use all slots. It does so if
 // slots are idle while most of the stage runs much longer than its size suggests. A stage is rebalanced at most once.
 func (l *Ledger) rebalance(stage *stage) {
-	if !stage.sizedByPieces() || stage.job.Paused || stage.job.user.full() {
+	if !stage.sizedByPieces() || stage.job.IsPaused || stage.job.user.full() {
 		return
 	}
 	ask := l.askFor(stage, 0)
-	ask.Left = stage.durable.Width
-	ask.Costly = true
+	ask.FreePositions = stage.durable.PositionCount
+	ask.IsComputeHeavy = true
 	var costly []*batch
 	var positions model.Position
 	for _, span := range stage.batches.List {
@@ -37,8 +37,8 @@ func (l *Ledger) rebalance(stage *stage) {
 			positions = positions + batch.to - batch.from
 		}
 	}
-	slots := len(costly) + len(stage.duplicates) + l.fleet.Free
-	if positions <= stage.durable.Width/2 || min(slots, ask.Slots) < leastParts*len(costly) {
+	slots := len(costly) + len(stage.duplicates) + l.fleet.FreeSlots
+	if positions <= stage.durable.PositionCount/2 || min(slots, ask.Slots) < leastParts*len(costly) {
 		return
 	}
 	// Reset the pace too. It was estimated from the bytes read, which overstates the speed of a costly query.
@@ -56,7 +56,7 @@ func (s *stage) sizedByPieces() bool {
 	if !s.runsSteps() || s.wasRebalanced || s.runsUsersCode() {
 		return false
 	}
-	return s.cutsAnywhere() && (s.input.Keyed || model.Keyed(s.plan))
+	return s.cutsAnywhere() && (s.input.IsKeyed || model.HasKeyedOutput(s.plan))
 }
 
 // isCostly reports whether a batch has run, without a failure, for much longer than its size would suggest.
@@ -67,5 +67,5 @@ func (l *Ledger) isCostly(batch *batch) bool {
 	s := &l.cfg.Sizes
 	healthy := batch.firstFailure == 0 && !batch.isolated
 	own := batch.lease.age(l.now) - batch.lease.heldUp(l.now)
-	return healthy && own/s.Target >= time.Duration(costlyTargets+l.bytesOf(batch)/s.First)
+	return healthy && own/s.TargetDuration >= time.Duration(costlyTargets+l.bytesOf(batch)/s.InitialMaxBytes)
 }

@@ -22,7 +22,7 @@ const (
 
 // roles has the properties of each role. See stage.kind, stage.endless and stage.commits.
 var roles = [...]struct {
-	kind             model.Kind
+	kind             model.LeaseKind
 	endless, commits bool
 }{
 	roleBatches:    {kind: model.KindProcess},
@@ -44,7 +44,7 @@ func roleOf(job *state.Job, index int) role {
 		return rolePlan
 	case p.Cut.GetSerial():
 		return roleStream
-	case model.Sends(p):
+	case model.SendsResultToSink(p):
 		return roleSend
 	case p.Commits && index == len(job.Plan.Stages):
 		return rolePlace
@@ -55,7 +55,7 @@ func roleOf(job *state.Job, index int) role {
 }
 
 // kind returns the kind of the stage's new batches.
-func (s *stage) kind() model.Kind { return roles[s.role].kind }
+func (s *stage) kind() model.LeaseKind { return roles[s.role].kind }
 
 // endless reports whether the stage's leases may never end, because they wait for a stream's input.
 func (s *stage) endless() bool { return roles[s.role].endless }
@@ -67,8 +67,8 @@ func (s *stage) commits() bool { return roles[s.role].commits }
 func (s *stage) runsSteps() bool { return s.kind() == model.KindProcess }
 
 // grants reports whether the stage's batches can have leases of a kind.
-func (s *stage) grants(kind model.Kind) bool {
-	return kind == s.kind() || s.runsSteps() && model.SearchesBadRecord(kind)
+func (s *stage) grants(kind model.LeaseKind) bool {
+	return kind == s.kind() || s.runsSteps() && model.IsBadRecordSearch(kind)
 }
 
 // drives reports whether the lease is a stream's driver.

@@ -20,25 +20,25 @@ import (
 
 // choosePartner returns the partner for a worker's lease, or nil if the output must go to the store.
 func (l *Ledger) choosePartner(stage *stage, worker *workers.Worker) *workpb.ShuffleServer {
-	if !acceptsCopies(worker) || !stage.job.MayHold(stage.index) {
+	if !acceptsCopies(worker) || !stage.job.MayKeepOutputsLocal(stage.index) {
 		return nil
 	}
 	g := stage.group
-	if g.partnersAt != l.fleet.Version {
+	if g.partnersAt != l.fleet.ReadySetVersion {
 		g.partners = pairWorkers(g.members)
-		g.partnersAt = l.fleet.Version
+		g.partnersAt = l.fleet.ReadySetVersion
 	}
 
-	partner := g.partners[worker.Worker]
+	partner := g.partners[worker.ID]
 	// After a failover, the workers that have yet to attach may be on other hosts.
 	if partner == nil || partner.Host == worker.Host && len(l.awaited) > 0 {
 		return nil
 	}
-	return &workpb.ShuffleServer{Worker: string(partner.Worker), Address: partner.ExchangeAddress, Incarnation: partner.Incarnation}
+	return &workpb.ShuffleServer{Worker: string(partner.ID), Address: partner.ExchangeAddress, Incarnation: partner.Incarnation}
 }
 
 func acceptsCopies(worker *workers.Worker) bool {
-	return worker.ExchangeAddress != "" && !worker.RefusesCopies && worker.Ready()
+	return worker.ExchangeAddress != "" && !worker.RefusesShuffleCopies && worker.IsReady()
 }
 
 // pairWorkers returns each worker's partner, which is on another host unless all members share one.
@@ -53,11 +53,11 @@ func pairWorkers(members []*workers.Worker) map[model.WorkerID]*workers.Worker {
 		if hasSeveralHosts {
 			return w.Host
 		}
-		return string(w.Worker)
+		return string(w.ID)
 	}
 	ring := slices.DeleteFunc(slices.Clone(members), func(w *workers.Worker) bool { return !acceptsCopies(w) })
 	slices.SortFunc(ring, func(a, b *workers.Worker) int {
-		return cmp.Or(cmp.Compare(a.Host, b.Host), cmp.Compare(a.Worker, b.Worker))
+		return cmp.Or(cmp.Compare(a.Host, b.Host), cmp.Compare(a.ID, b.ID))
 	})
 
 	sizes := map[string]int{}
@@ -75,7 +75,7 @@ func pairWorkers(members []*workers.Worker) map[model.WorkerID]*workers.Worker {
 		domain := failureDomain(worker)
 		if others := len(ring) - sizes[domain]; others > 0 {
 			offset := (i + distance - ends[domain]) % others // never wraps around into the worker's own domain
-			partners[worker.Worker] = ring[(ends[domain]+offset)%len(ring)]
+			partners[worker.ID] = ring[(ends[domain]+offset)%len(ring)]
 		}
 	}
 	return partners
@@ -86,29 +86,29 @@ func pairWorkers(members []*workers.Worker) map[model.WorkerID]*workers.Worker {
 // it refuses copies for a while. The job continues meanwhile, because each of those outputs has another copy.
 func (l *Ledger) suspendShuffleServer(lease *lease, unreachable *workpb.ShuffleServer) {
 	worker := l.attachedProcess(unreachable)
-	if worker == nil || !acceptsCopies(worker) || !worker.IsHeard(l.now) {
+	if worker == nil || !acceptsCopies(worker) || !worker.HasLiveSession(l.now) {
 		return
 	}
 	// An attempt may accuse only its own partner, or a worker that holds outputs of its job.
 	job := lease.batch.stage.job
-	if unreachable.Worker != lease.partner.GetWorker() && !job.ShuffleServers()[worker.Worker] {
+	if unreachable.Worker != lease.partner.GetWorker() && !job.ShuffleServers()[worker.ID] {
 		return
 	}
 
-	l.fleet.SetRefusesCopies(worker, true)
-	l.order(Migrate{worker.Worker, worker.Session, job.ID, lease.worker.Worker})
+	l.fleet.SetRefusesShuffleCopies(worker, true)
+	l.order(Migrate{worker.ID, worker.Session, job.ID, lease.worker.ID})
 }
 
 // unclaimedCopy is a copy that an ended lease may have left with its partner. It must stay for as long as a late
 // outcome of that lease could be accepted.
 type unclaimedCopy struct {
 	DropCopy
-	kind model.Kind
+	kind model.LeaseKind
 }
 
 // noteUnclaimedCopy is called when a lease ends.
 func (j *job) noteUnclaimedCopy(lease *lease) {
-	wroteNoObject := model.Succeeded(lease.report.GetClass()) && lease.report.Output.GetObject() == ""
+	wroteNoObject := model.IsSuccess(lease.report.GetClass()) && lease.report.Output.GetObject() == ""
 	if lease.partner != nil && !wroteNoObject {
 		drop := DropCopy{model.WorkerID(lease.partner.Worker), lease.batch.rangeOf(), lease.fence}
 		j.unclaimedCopies = append(j.unclaimedCopies, unclaimedCopy{drop, lease.kind})
@@ -120,7 +120,7 @@ func (l *Ledger) claimCopyAndRepair(job *job, o *workpb.Outcome) {
 	if o.Output.GetPartner() == nil {
 		return
 	}
-	fence := model.FenceOf(o.Fence)
+	fence := model.FenceFromProto(o.Fence)
 	job.unclaimedCopies = slices.DeleteFunc(job.unclaimedCopies, func(c unclaimedCopy) bool { return c.Fence == fence })
 	l.repairOutput(o.Output) // the partner may have died since it acknowledged the copy
 }
@@ -143,10 +143,10 @@ func (l *Ledger) dropLosingCopies(job *job) {
 // attaches, because it may be a new process, or a survivor that has missed an order.
 func (l *Ledger) repairOutputsOf(id model.WorkerID) {
 	for _, job := range l.state.Jobs {
-		if job.Phase.Over() {
+		if job.Phase.HasEnded() {
 			continue
 		}
-		for o := range job.HeldOutputs() {
+		for o := range job.LocalOutputs() {
 			if o.ShuffleServer.Worker == string(id) || o.Partner.GetWorker() == string(id) {
 				l.repairOutput(o)
 			}
@@ -158,17 +158,17 @@ func (l *Ledger) repairOutputsOf(id model.WorkerID) {
 // the output may be in the store already, so only a reader can tell whether the job must restart.
 func (l *Ledger) repairOutput(o *workpb.Output) {
 	if producer := l.attachedProcess(o.ShuffleServer); producer != nil && l.mayHaveLostCopies(o.Partner) {
-		l.order(Repair{producer.Worker, producer.Session, o.Object})
+		l.order(Repair{producer.ID, producer.Session, o.Object})
 	}
 	if partner := l.attachedProcess(o.Partner); partner != nil && l.mayHaveLostCopies(o.ShuffleServer) {
-		l.order(Repair{partner.Worker, partner.Session, o.Object})
+		l.order(Repair{partner.ID, partner.Session, o.Object})
 	}
 }
 
 // attachedProcess returns a shuffle server's worker, or nil unless the same process is still attached.
 func (l *Ledger) attachedProcess(server *workpb.ShuffleServer) *workers.Worker {
 	worker := l.fleet.Get(model.WorkerID(server.GetWorker()))
-	if worker == nil || !worker.Attached || worker.Incarnation != server.GetIncarnation() {
+	if worker == nil || !worker.IsAttached || worker.Incarnation != server.GetIncarnation() {
 		return nil
 	}
 	return worker
@@ -178,9 +178,9 @@ func (l *Ledger) attachedProcess(server *workpb.ShuffleServer) *workers.Worker {
 // for a worker that drains or refuses copies, which may discard those whose outputs have not been accepted yet.
 func (l *Ledger) mayHaveLostCopies(server *workpb.ShuffleServer) bool {
 	worker := l.fleet.Get(model.WorkerID(server.GetWorker()))
-	if worker == nil || !worker.Expected || worker.Dead(l.now) {
+	if worker == nil || !worker.IsExpected || worker.IsDead(l.now) {
 		return true
 	}
 	isReplaced := worker.Session != 0 && worker.Incarnation != server.GetIncarnation()
-	return isReplaced || worker.Draining || worker.RefusesCopies
+	return isReplaced || worker.IsDraining || worker.RefusesShuffleCopies
 }

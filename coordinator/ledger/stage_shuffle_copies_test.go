@@ -13,16 +13,16 @@ func TestPairWorkers_SpreadsCopiesOverOtherHosts(t *testing.T) {
 	for hosts, maxLoad := range map[string]int{"ab": 1, "abcdefgh": 1, "abab": 1, "abbc": 1, "aabbbcd": 1, "aaab": 3, "abbbbc": 2} {
 		var members []*workers.Worker
 		for i, host := range hosts {
-			hello := workers.Hello{Worker: model.WorkerID(fmt.Sprint(i)), Session: 1, Host: string(host), ExchangeAddress: "x"}
-			members = append(members, &workers.Worker{Hello: hello, Attached: true})
+			hello := workers.Hello{ID: model.WorkerID(fmt.Sprint(i)), Session: 1, Host: string(host), ExchangeAddress: "x"}
+			members = append(members, &workers.Worker{Hello: hello, IsAttached: true})
 		}
 		partners := pairWorkers(members)
 		load := map[*workers.Worker]int{}
 		for _, worker := range members {
-			partner := partners[worker.Worker]
+			partner := partners[worker.ID]
 			load[partner]++
 			if partner == nil || partner.Host == worker.Host || load[partner] > maxLoad {
-				t.Errorf("%s: worker %s has the partner %+v, as one of %d", hosts, worker.Worker, partner, load[partner])
+				t.Errorf("%s: worker %s has the partner %+v, as one of %d", hosts, worker.ID, partner, load[partner])
 			}
 		}
 	}

@@ -69,7 +69,7 @@ func (l *Ledger) shuffleServersUnreachable(lease *lease, o *workpb.Outcome) {
 
 	for _, name := range o.UnreachableShuffleServers {
 		if worker := model.WorkerID(name); shuffleServers[worker] && job.migrationOf(worker) == nil {
-			job.migrations = append(job.migrations, &migration{worker: worker, reader: lease.worker.Worker})
+			job.migrations = append(job.migrations, &migration{worker: worker, reader: lease.worker.ID})
 		}
 	}
 	l.end(lease, stopped, "")
@@ -80,7 +80,7 @@ func (l *Ledger) shuffleServersUnreachable(lease *lease, o *workpb.Outcome) {
 
 // cameAfter reports whether a lease was granted after the end of a migration.
 func (l *Ledger) cameAfter(lease *lease, m *migration) bool {
-	return m.over && lease.fence.Term == l.term && lease.fence.Lease > m.lease
+	return m.over && lease.fence.Term == l.term && lease.fence.LeaseNumber > m.lease
 }
 
 // askShuffleServers sends a job's unanswered migration requests. It gives up on shuffle servers that are dead, or have been
@@ -92,27 +92,27 @@ func (l *Ledger) askShuffleServers(job *job) {
 		case m.over:
 		case !l.mayAnswerMigration(worker):
 			l.endMigration(job, m)
-		case worker.Attached && worker.Session != m.session:
+		case worker.IsAttached && worker.Session != m.session:
 			m.session = worker.Session
-			l.order(Migrate{worker.Worker, worker.Session, job.ID, m.reader})
+			l.order(Migrate{worker.ID, worker.Session, job.ID, m.reader})
 		}
 	}
 	if job.awaitedShuffleServer() != nil {
-		l.scheduleJob(job, l.now.Add(l.cfg.Fleet.Heartbeat), l.askShuffleServers)
+		l.scheduleJob(job, l.now.Add(l.cfg.Fleet.HeartbeatInterval), l.askShuffleServers)
 	}
 }
 
 // mayAnswerMigration reports whether a worker, which may be nil, is worth waiting for.
 func (l *Ledger) mayAnswerMigration(worker *workers.Worker) bool {
-	return worker != nil && !worker.Dead(l.now) && l.now < max(silentSince(worker), l.resumedAt).Add(l.cfg.Fleet.Lease)
+	return worker != nil && !worker.IsDead(l.now) && l.now < max(silentSince(worker), l.resumedAt).Add(l.cfg.Fleet.LeaseDuration)
 }
 
 // silentSince returns when a shuffle server last had a session that could deliver an answer.
 func silentSince(worker *workers.Worker) model.Time {
-	if worker.Flapping() {
-		return worker.Renewed
+	if worker.IsFlapping() {
+		return worker.LeasesRenewedAt
 	}
-	return max(worker.Heard, worker.DisconnectedAt)
+	return max(worker.LastMessageAt, worker.DisconnectedAt)
 }
 
 func (l *Ledger) migrated(e Migrated) {
@@ -133,13 +133,13 @@ func (l *Ledger) endMigration(job *job, m *migration) {
 
 // dropHeld tells workers to delete the outputs that they hold between two positions. The orders are sent once this
 // step's facts are durable.
-func (l *Ledger) dropHeld(list []state.Span, from, to model.Position) {
+func (l *Ledger) dropHeld(list []state.OutputSpan, from, to model.Position) {
 	held := map[string][]string{}
 	for i := 0; i < len(list) && list[i].To <= to; i++ {
 		if list[i].From < from {
 			continue
 		}
-		for _, server := range state.ShuffleServersOf(list[i].Value) {
+		for _, server := range state.OutputShuffleServers(list[i].Value) {
 			held[server.Worker] = append(held[server.Worker], list[i].Value.Object)
 		}
 	}

@@ -72,7 +72,7 @@ func (l *Ledger) fillStreamSlots(worker *workers.Worker) bool {
 		if batch.uncut {
 			batch = l.addBatch(stage, batch.from, l.cutFor(stage, worker, batch.from, batch.to).to)
 		}
-		worker.Credit--
+		worker.LeaseCredit--
 		l.grantSlots(batch, worker, max(stage.slotsOn(worker), stage.needs.Slots(s.slots)))
 		return true
 	}
@@ -81,7 +81,7 @@ func (l *Ledger) fillStreamSlots(worker *workers.Worker) bool {
 
 // mayUseStreamSlots reports whether a stream's driver can run in the slots that are reserved for it on a worker.
 func (l *Ledger) mayUseStreamSlots(batch *batch, worker *workers.Worker) bool {
-	return !batch.wantsAll() && l.isolating(worker) == nil && l.canFinish(batch, worker).Kind == placement.Nothing
+	return !batch.wantsAll() && l.isolating(worker) == nil && l.canFinish(batch, worker).Kind == placement.OK
 }
 
 // streamPreemptedBy checks whether another job takes precedence over a stream for the stream's reserved slots on a worker. It
@@ -99,7 +99,7 @@ func (l *Ledger) streamPreemptedBy(stream *job, worker *workers.Worker) *batch {
 
 // preemptsStream reports whether a queued job takes precedence over a stream's driver.
 func (l *Ledger) preemptsStream(job, stream *job) bool {
-	usable := func(lease *lease) bool { return job.queue.group.missing(lease.worker).Kind == placement.Nothing }
+	usable := func(lease *lease) bool { return job.queue.group.missing(lease.worker).Kind == placement.OK }
 	switch {
 	case model.JobID(job.Settings.Replaces) == stream.ID:
 		return job.leases == 0
@@ -120,7 +120,7 @@ func (l *Ledger) starves(batch *batch, worker *workers.Worker) bool {
 		stream := lease.batch.stage.job
 		return stream == job || model.JobID(job.Settings.Replaces) == stream.ID || job.Settings.Priority > stream.Settings.Priority
 	}
-	return worker.Taken >= worker.Slots && !l.occupied(worker) && !slices.ContainsFunc(l.loads[worker].leases, yields)
+	return worker.LeasedSlots >= worker.Slots && !l.occupied(worker) && !slices.ContainsFunc(l.loads[worker].leases, yields)
 }
 
 // placeDrivers finds slots for the drivers of streams that currently have only executors. If no slot is free, the
@@ -129,7 +129,7 @@ func (l *Ledger) placeDrivers() {
 	for i := len(l.executing) - 1; i >= 0; i-- { // iterate backwards, because a stream may leave the list
 		switch stage := l.executing[i]; {
 		case stage.driver() != nil:
-		case stage.job.Paused:
+		case stage.job.IsPaused:
 			l.endExecutors(stage, "the job is paused")
 			l.match()
 		default:
@@ -146,13 +146,13 @@ func (l *Ledger) placeDrivers() {
 func (l *Ledger) executorToReplace(stage *stage) *lease {
 	batch := l.nextDriver(stage.job)
 	awaitsCredit := func(worker *workers.Worker) bool {
-		return worker.Ready() && slices.ContainsFunc(l.loads[worker].streamSlots, func(s streamSlots) bool { return s.job == stage.job })
+		return worker.IsReady() && slices.ContainsFunc(l.loads[worker].streamSlots, func(s streamSlots) bool { return s.job == stage.job })
 	}
 	if batch == nil || slices.ContainsFunc(stage.group.members, awaitsCredit) {
 		return nil
 	}
 	for _, lease := range stage.executors.leases {
-		if lease.worker.Ready() && l.mayUseStreamSlots(batch, lease.worker) {
+		if lease.worker.IsReady() && l.mayUseStreamSlots(batch, lease.worker) {
 			return lease
 		}
 	}

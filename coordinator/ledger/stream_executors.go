@@ -80,7 +80,7 @@ func (l *Ledger) removeExecutor(lease *lease, how ending) {
 		stage.job.time.Useful += lease.slotTime(lease.age(l.now))
 	}
 	if how == crashed {
-		l.pauseExecutors(lease, ineligibility{class: model.ClassExpired, until: l.now.Add(l.cfg.Fleet.Lease)})
+		l.pauseExecutors(lease, ineligibility{class: model.ClassExpired, until: l.now.Add(l.cfg.Fleet.LeaseDuration)})
 	}
 	l.newWork = true
 }
@@ -98,16 +98,16 @@ func (l *Ledger) executorReported(lease *lease, o *workpb.Outcome) {
 	how := reported
 	pause := ineligibility{class: model.ClassRetryable, until: lease.granted.Add(executorPause)}
 	switch {
-	case model.Succeeded(o.Class):
+	case model.IsSuccess(o.Class):
 		l.keepProcess(lease, o.Loading.AsDuration())
 	case o.Class == model.ClassReturned || o.Class == model.ClassCancelled:
 		how = returned
-	case model.OfWorker(o.Class):
+	case model.IsWorkerSpecificFailure(o.Class):
 		l.totals.countFailure(o.Class)
 		pause = ineligibility{class: model.ClassIneligible, until: model.Never, reason: reasonOf(o.Failure), pool: l.poolOf(lease.worker)}
 	default:
 		l.totals.countFailure(o.Class)
-		pause.until = l.now.Add(l.cfg.Fleet.Lease)
+		pause.until = l.now.Add(l.cfg.Fleet.LeaseDuration)
 	}
 	l.pauseExecutors(lease, pause)
 	lease.report = o
@@ -122,7 +122,7 @@ func (l *Ledger) pauseExecutors(lease *lease, e ineligibility) {
 	if old := list.find(worker, l.now); e.until <= l.now || old != nil && old.until >= e.until {
 		return
 	}
-	e.worker = worker.Worker
+	e.worker = worker.ID
 	e.incarnation = worker.Incarnation
 	// Clone the list, because batches share it.
 	*list = slices.DeleteFunc(slices.Clone(*list), func(old ineligibility) bool { return old.until <= l.now })
@@ -134,7 +134,7 @@ func (l *Ledger) pauseExecutors(lease *lease, e ineligibility) {
 // executor must end.
 func (l *Ledger) inheritedExecutor(f model.Fence, r model.Range) *batch {
 	job := l.jobs[r.Job]
-	inherited := f.Log == l.log && f.Term < l.term && l.state.HasRequiredFacts(f)
+	inherited := f.LogID == l.log && f.Term < l.term && l.state.HasRequiredFacts(f)
 	if !inherited || job == nil || f.RequiredFacts < job.RequiredFacts {
 		return nil
 	}

@@ -36,32 +36,32 @@ type pastJob struct {
 func (l *Ledger) Detail(id model.JobID, at model.Time) *pb.JobDetail {
 	if job := l.jobs[id]; job != nil {
 		at = max(at, l.now)
-		var running []history.Running
+		var running []history.RunningAttempt
 		for _, lease := range l.leasesOf(job) {
-			if lease.attempt.Begun() {
+			if lease.attempt.HasBegun() {
 				running = append(running, lease.forHistory())
 			}
 		}
-		return job.history.Detail(running, l.slotsWanted(job, at), at, l.state.Skew)
+		return job.history.BuildJobDetail(running, l.slotsWanted(job, at), at, l.state.ClockSkew)
 	}
 	sj := l.state.Job(id)
 	if sj == nil {
 		return nil
 	}
 	if i := slices.IndexFunc(l.past, func(p pastJob) bool { return p.id == id }); i >= 0 {
-		return l.past[i].history.Detail(nil, 0, sj.Ended, l.state.Skew)
+		return l.past[i].history.BuildJobDetail(nil, 0, sj.EndedAt, l.state.ClockSkew)
 	}
-	return history.New(sj, 0).Detail(nil, 0, sj.Ended, l.state.Skew)
+	return history.New(sj, 0).BuildJobDetail(nil, 0, sj.EndedAt, l.state.ClockSkew)
 }
 
-func (ls *lease) forHistory() history.Running {
+func (ls *lease) forHistory() history.RunningAttempt {
 	hasItems := ls.kind == model.KindProcess && !ls.duplicate && ls.batch.stage.role != roleStream
-	return history.Running{Attempt: &ls.attempt, Worker: ls.worker.Worker, Range: ls.batch.rangeOf(), HasItems: hasItems}
+	return history.RunningAttempt{Attempt: &ls.attempt, Worker: ls.worker.ID, Range: ls.batch.rangeOf(), IsInItemTable: hasItems}
 }
 
 // openHistory starts a new history for a job. A retried job gets a new history too.
 func (l *Ledger) openHistory(job *job) {
-	columns := history.MaxColumns
+	columns := history.MaxTimelineColumns
 	if len(l.jobs) > manyJobs {
 		columns = fewColumns
 	}
@@ -84,8 +84,8 @@ func (l *Ledger) dropHistory(id model.JobID) {
 // historyBegin records that a lease has started running. It is called as soon as the ledger has any evidence of
 // the start.
 func (l *Ledger) historyBegin(lease *lease) {
-	if stage := lease.batch.stage; !lease.attempt.Begun() {
-		lease.attempt = stage.job.history.Begin(lease.worker.Worker, stage.index, lease.slots, l.now)
+	if stage := lease.batch.stage; !lease.attempt.HasBegun() {
+		lease.attempt = stage.job.history.BeginAttempt(lease.worker.ID, stage.index, lease.slots, l.now)
 	}
 }
 
@@ -93,9 +93,9 @@ func (l *Ledger) historyProgress(lease *lease, p *workpb.Progress) {
 	job := lease.batch.stage.job
 	l.historyBegin(lease)
 	l.historyRead(lease, p.Records)
-	lease.attempt.Report(p)
+	lease.attempt.RecordCurrentItem(p)
 	if p.Stream != nil {
-		job.history.Stream(&lease.attempt, p.Stream, l.now)
+		job.history.RecordStreamStatus(&lease.attempt, p.Stream, l.now)
 	}
 	l.historyWanted(job)
 }
@@ -104,14 +104,14 @@ func (l *Ledger) historyProgress(lease *lease, p *workpb.Progress) {
 func (l *Ledger) historyRead(lease *lease, records int64) {
 	if lease.ranUnseen {
 		lease.ranUnseen = false
-		lease.attempt.ReadEarlier(records, l.now)
+		lease.attempt.SetUntimedRecords(records, l.now)
 	}
-	lease.batch.stage.job.history.Read(&lease.attempt, records, l.now)
+	lease.batch.stage.job.history.RecordProgress(&lease.attempt, records, l.now)
 }
 
 // historyEnd records the end of a lease, unless the lease never started.
 func (l *Ledger) historyEnd(lease *lease, how ending, reason string) {
-	if how != reported && !lease.attempt.Begun() {
+	if how != reported && !lease.attempt.HasBegun() {
 		return
 	}
 	l.historyBegin(lease)
@@ -121,19 +121,19 @@ func (l *Ledger) historyEnd(lease *lease, how ending, reason string) {
 	switch {
 	case how == crashed:
 		reason = crashOf(lease.worker)
-		c.Failed(nil, reason, l.now)
+		c.RecordFailure(nil, reason, l.now)
 	case how == stuck:
-		c.Failed(nil, reason, l.now)
+		c.RecordFailure(nil, reason, l.now)
 	case how == lost || how == expired:
 		reason = "the worker died or stopped responding"
-		c.Failed(nil, reason, l.now)
+		c.RecordFailure(nil, reason, l.now)
 	// An executor's results have already gone to its driver, so show it as done however it ends.
 	case lease.executes() && how != reported:
 		outcome = pb.SpanOutcome_SPAN_OUTCOME_DONE
 	case how != reported || o == nil:
 		outcome = pb.SpanOutcome_SPAN_OUTCOME_DISCARDED
-	case !model.Succeeded(o.Class) || o.Stop.GetFailure() != nil:
-		c.Failed(cmp.Or(o.Stop.GetFailure(), o.Failure), "", l.now)
+	case !model.IsSuccess(o.Class) || o.Stop.GetFailure() != nil:
+		c.RecordFailure(cmp.Or(o.Stop.GetFailure(), o.Failure), "", l.now)
 	default:
 		outcome = pb.SpanOutcome_SPAN_OUTCOME_DONE
 	}
@@ -143,21 +143,21 @@ func (l *Ledger) historyEnd(lease *lease, how ending, reason string) {
 		l.noteFailure(lease, how, reason)
 	}
 	if o.GetRetriedError() != "" && o.CallRetries > 0 {
-		c.Retried(o, l.now)
+		c.RecordCallRetries(o, l.now)
 	}
 	if lease.kind == model.KindProcess {
 		l.historyRead(lease, o.GetCounters().GetRecordsIn())
 	}
-	cutShort := how == stopped || how == preempted || how == superseded && lease.started && lease.batch.stage.job.Fault != nil
+	cutShort := how == stopped || how == preempted || how == superseded && lease.started && lease.batch.stage.job.Failure != nil
 	switch running := lease.forHistory(); {
-	case !running.HasItems:
+	case !running.IsInItemTable:
 	case cutShort:
-		c.Unfinished(running, nil, "", l.now)
+		c.RecordUnfinishedAttempt(running, nil, "", l.now)
 	// A batch that stopped early is skipped here, because batchStopped records it.
 	case outcome == pb.SpanOutcome_SPAN_OUTCOME_FAILED && o.GetStop() == nil:
-		c.Unfinished(running, o, reason, l.now)
+		c.RecordUnfinishedAttempt(running, o, reason, l.now)
 	}
-	c.End(&lease.attempt, outcome, l.now)
+	c.EndAttempt(&lease.attempt, outcome, l.now)
 }
 
 // historyDone records a finished batch in the job's history. If the batch has skipped records and its report
@@ -165,28 +165,28 @@ func (l *Ledger) historyEnd(lease *lease, how ending, reason string) {
 func (l *Ledger) historyDone(stage *stage, worker model.WorkerID, o *workpb.Outcome) {
 	c := stage.job.history
 	skipped := o.Counters.GetRecordsSkipped()
-	c.Done(o, worker, l.now)
+	c.RecordBatchDone(o, worker, l.now)
 	if skipped == 0 || !stage.scans() || stage.role == roleStream {
 		return
 	}
-	r := model.RangeOf(o.Range)
+	r := model.RangeFromProto(o.Range)
 	records := o.Failure.GetBadRecords()
-	splits := stage.layout.Ends(r.From, r.To)
+	splits := stage.layout.FirstAndLastSplit(r.From, r.To)
 	outside := func(b *pb.BadRecord) bool { return b.Offset < splits[0].From || b.Offset >= splits[0].To }
 	if len(splits) > 1 || int64(len(records)) < skipped || slices.ContainsFunc(records, outside) {
-		c.MarkBad(stage.index, r.From, r.To)
+		c.MarkBadRecords(stage.index, r.From, r.To)
 		return
 	}
 	for _, b := range records {
 		at := r.From + model.Position(b.Offset-splits[0].From)
-		c.MarkBad(stage.index, at, at+1)
+		c.MarkBadRecords(stage.index, at, at+1)
 	}
 }
 
 func (l *Ledger) historyWanted(job *job) {
 	if l.now.Sub(job.wantedAt) >= wantedEvery {
 		job.wantedAt = l.now
-		job.history.Want(l.slotsWanted(job, l.now), l.now)
+		job.history.RecordWantedSlots(l.slotsWanted(job, l.now), l.now)
 	}
 }
 

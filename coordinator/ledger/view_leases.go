@@ -10,38 +10,38 @@ import (
 )
 
 // Leases returns a job's active leases, oldest first, up to the given limit.
-func (l *Ledger) Leases(id model.JobID, limit int, at model.Time) []placement.Lease {
+func (l *Ledger) Leases(id model.JobID, limit int, at model.Time) []placement.LeaseView {
 	return l.viewLeases(l.leasesOf(l.jobs[id]), limit, at)
 }
 
 // viewLeases sorts leases by age, and returns views of the oldest ones.
-func (l *Ledger) viewLeases(leases []*lease, limit int, at model.Time) []placement.Lease {
+func (l *Ledger) viewLeases(leases []*lease, limit int, at model.Time) []placement.LeaseView {
 	slices.SortFunc(leases, func(a, b *lease) int {
-		return cmp.Or(cmp.Compare(a.granted, b.granted), cmp.Compare(a.fence.Lease, b.fence.Lease))
+		return cmp.Or(cmp.Compare(a.granted, b.granted), cmp.Compare(a.fence.LeaseNumber, b.fence.LeaseNumber))
 	})
-	list := make([]placement.Lease, min(len(leases), limit))
+	list := make([]placement.LeaseView, min(len(leases), limit))
 	for i := range list {
 		lease := leases[i]
 		batch := lease.batch
 		usual := batch.estimate(lease.worker)
 		// Estimate how much longer the lease will wait for a network link.
 		onLink := max(usual-batch.ownEstimate(lease.worker)-linkTime(lease.link.wait), 0)
-		list[i] = placement.Lease{
-			Fence:      lease.fence,
-			Worker:     lease.worker.Worker,
-			Kind:       batch.kind,
-			Range:      batch.rangeOf(),
-			Batch:      batch.number,
-			Attempt:    batch.tries,
-			SlowRecord: lease.slowRecord,
-			Age:        max(at, l.now).Sub(lease.granted),
-			Usual:      usual,
-			Left:       l.timeLeft(lease) + onLink,
-			Waits:      lease.waits(),
-			Read:       lease.read,
+		list[i] = placement.LeaseView{
+			Fence:            lease.fence,
+			Worker:           lease.worker.ID,
+			Kind:             batch.kind,
+			Range:            batch.rangeOf(),
+			Batch:            batch.number,
+			Attempt:          batch.tries,
+			SlowRecord:       lease.slowRecord,
+			Age:              max(at, l.now).Sub(lease.granted),
+			ExpectedDuration: usual,
+			TimeLeft:         l.timeLeft(lease) + onLink,
+			IsQueued:         lease.waits(),
+			Progress:         lease.read,
 		}
 		if batch.kind == model.KindProcess && batch.stage.scans() {
-			list[i].Ends = batch.stage.layout.Ends(batch.from, batch.to)
+			list[i].FirstAndLastSplit = batch.stage.layout.FirstAndLastSplit(batch.from, batch.to)
 		}
 	}
 	return list
@@ -87,7 +87,7 @@ func (l *Ledger) Failing(id model.JobID) *workpb.Lease {
 
 // StreamLease looks up a lease by its fence, and returns the lease's job and kind. It succeeds only if the worker
 // holds the lease as a stream's driver or executor.
-func (l *Ledger) StreamLease(worker model.WorkerID, fence model.Fence) (job model.JobID, kind model.Kind, held bool) {
+func (l *Ledger) StreamLease(worker model.WorkerID, fence model.Fence) (job model.JobID, kind model.LeaseKind, held bool) {
 	lease := l.leases[fence]
 	if lease == nil || lease.worker != l.fleet.Get(worker) || lease.batch.stage.role != roleStream {
 		return 0, 0, false

@@ -29,7 +29,7 @@ type Totals struct {
 	// Done counts the finished batches, without planning, merges and commits.
 	Done int64
 	// Failed counts the failed attempts by class.
-	Failed map[model.Class]int64
+	Failed map[model.OutcomeClass]int64
 	// Records and Bytes count the source input of the attempts whose results were accepted.
 	Records, Bytes int64
 	// Time is the total slot time that jobs have spent. A job's slot time is added here when it is written to the
@@ -44,9 +44,9 @@ func (t *Totals) countEnd(s pb.JobState) {
 	t.Ended[s]++
 }
 
-func (t *Totals) countFailure(c model.Class) {
+func (t *Totals) countFailure(c model.OutcomeClass) {
 	if t.Failed == nil {
-		t.Failed = map[model.Class]int64{}
+		t.Failed = map[model.OutcomeClass]int64{}
 	}
 	t.Failed[c]++
 }
@@ -57,7 +57,7 @@ func (l *Ledger) Figures(at model.Time) Figures {
 	f.Ended = maps.Clone(f.Ended)
 	f.Failed = maps.Clone(f.Failed)
 	// Idle time is not summed over the jobs, because their idle times overlap.
-	f.Time.Idle = l.idle + max(at.Sub(l.now), 0)*time.Duration(l.fleet.Free)
+	f.Time.Idle = l.idle + max(at.Sub(l.now), 0)*time.Duration(l.fleet.FreeSlots)
 	for _, job := range l.state.Jobs {
 		f.Jobs[job.PublicState()]++
 	}
@@ -86,13 +86,13 @@ type StreamFigures struct {
 // Streams returns the metrics of the streams that are live, or have failed and wait for a retry.
 func (l *Ledger) Streams(at model.Time) (list []StreamFigures) {
 	for _, job := range l.state.Jobs {
-		failed := job.AwaitsRetry()
-		if !job.Settings.Stream || job.Phase.Over() && !failed {
+		failed := job.IsStreamAwaitingRetry()
+		if !job.Settings.Stream || job.Phase.HasEnded() && !failed {
 			continue
 		}
-		sum := placement.StatsOf(job, at).Counters
+		sum := placement.ComputeJobStats(job, at).Counters
 		f := StreamFigures{Job: job.ID, Failed: failed, Late: sum.GetCustom()["late"], DeadLetters: sum.GetRecordsSkipped()}
-		if live := l.jobs[job.ID]; live != nil && !failed && !job.Paused {
+		if live := l.jobs[job.ID]; live != nil && !failed && !job.IsPaused {
 			f.Lag = live.lag(at)
 		}
 		list = append(list, f)
@@ -119,11 +119,11 @@ func (l *Ledger) count(f state.Fact) {
 	t := &l.totals
 	switch f := f.(type) {
 	case *facts.JobEnded:
-		t.Time.Add(model.SlotTimeOf(f.Time))
+		t.Time.Add(model.SlotTimeFromProto(f.Time))
 	case *facts.JobRestarted:
-		t.Time.Add(model.SlotTimeOf(f.Time))
+		t.Time.Add(model.SlotTimeFromProto(f.Time))
 	case *facts.RangeDone:
-		t.Time.Add(model.SlotTimeOf(f.Time))
+		t.Time.Add(model.SlotTimeFromProto(f.Time))
 		if f.Kind == model.KindMerge || f.Range.Stage == 0 {
 			return
 		}
@@ -131,7 +131,7 @@ func (l *Ledger) count(f state.Fact) {
 		if !s.Commits {
 			t.Done++
 		}
-		if model.Scans(s) {
+		if model.IsScanStage(s) {
 			t.Records += f.Counters.GetRecordsIn()
 			t.Bytes += f.Counters.GetBytesIn()
 		}

@@ -30,7 +30,7 @@ const (
 
 // addRunning adds the progress of a stage's running batches to the job's view. It also lists the batches that are
 // slow.
-func (l *Ledger) addRunning(v *placement.Job, stage *stage, at model.Time) {
+func (l *Ledger) addRunning(v *placement.JobView, stage *stage, at model.Time) {
 	if !stage.runsSteps() || stage.role == roleStream {
 		return
 	}
@@ -39,8 +39,8 @@ func (l *Ledger) addRunning(v *placement.Job, stage *stage, at model.Time) {
 	var slow []*lease
 	for _, span := range stage.batches.List {
 		batch := span.Value
-		if v.Stats.Retrying == "" && batch.spent > 0 && !batch.runsOnce() {
-			v.Stats.Retrying = batch.lastErr.reason
+		if v.Stats.RetryingError == "" && batch.spent > 0 && !batch.runsOnce() {
+			v.Stats.RetryingError = batch.lastErr.reason
 		}
 		if batch.phase != batchLeased || batch.kind != model.KindProcess {
 			continue
@@ -51,16 +51,16 @@ func (l *Ledger) addRunning(v *placement.Job, stage *stage, at model.Time) {
 			slow = append(slow, batch.lease)
 		}
 	}
-	v.Slow = l.viewLeases(slow, maxSlow, at)
-	v.Stats.AddRunning(v.Job, stage.index, positions)
+	v.SlowLeases = l.viewLeases(slow, maxSlow, at)
+	v.Stats.AddRunningProgress(v.Job, stage.index, positions)
 	switch items := &v.Stats.Items; {
 	// Leave the counts alone. The stage's input is still growing, so only its producer knows the total.
-	case stage.durable.Growing:
+	case stage.durable.InputStillGrowing:
 	// Count this stage's own records, which differ from the job's input records.
 	case stage.plan.Calls != nil && !stage.scans():
-		*items = placement.Items{Unit: protocol.UnitRecord, Done: stage.durable.Sum.GetRecordsIn() + records}
-		if stage.durable.Width > 1 && !stage.partitioned() {
-			items.Total = int64(stage.durable.Width)
+		*items = placement.ItemProgress{Unit: protocol.UnitRecord, Done: stage.durable.Counters.GetRecordsIn() + records}
+		if stage.durable.PositionCount > 1 && !stage.partitioned() {
+			items.Total = int64(stage.durable.PositionCount)
 		}
 	case !stage.scans():
 	case items.Unit != protocol.UnitFile || stage.plan.Calls != nil && v.RecordsAreFiles():
@@ -95,8 +95,8 @@ func (l *Ledger) noteStream(stage *stage, s *pb.StreamStatus) {
 	if s == nil || stage.role != roleStream {
 		return
 	}
-	s.LateRecords += stage.durable.Sum.GetCustom()["late"]
-	s.BadRecords += stage.durable.Sum.GetRecordsSkipped()
+	s.LateRecords += stage.durable.Counters.GetCustom()["late"]
+	s.BadRecords += stage.durable.Counters.GetRecordsSkipped()
 	if len(s.Notes) > 0 && !note.Contains(stage.stream.GetNotes(), s.Notes[len(s.Notes)-1]) {
 		l.notifyJob(stage.job.ID)
 	}
@@ -124,8 +124,8 @@ func (ls *lease) shareDone() float64 {
 func (ls *lease) isSlow(at model.Time) bool {
 	stage := ls.batch.stage
 	limit := slowFirstAfter
-	if durable := stage.durable; durable.Batches > 0 {
-		limit = max(slowAfter, slowTimes*durable.Elapsed/model.Duration(durable.Batches))
+	if durable := stage.durable; durable.BatchCount > 0 {
+		limit = max(slowAfter, slowTimes*durable.TotalBatchTime/model.Duration(durable.BatchCount))
 	}
 	return ls.started && at.Sub(ls.began)-ls.heldUp(at) > limit && stage.runsUsersCode()
 }
@@ -151,7 +151,7 @@ func (l *Ledger) showPrograms(lease *lease, programs []*pb.RunningProgram) {
 // programsOf returns the latest status of a job's running programs, starting with the oldest lease.
 func (l *Ledger) programsOf(job *job) (programs []*pb.RunningProgram) {
 	leases := slices.DeleteFunc(l.leasesOf(job), func(lease *lease) bool { return len(lease.programs) == 0 })
-	slices.SortFunc(leases, func(a, b *lease) int { return cmp.Compare(a.fence.Lease, b.fence.Lease) })
+	slices.SortFunc(leases, func(a, b *lease) int { return cmp.Compare(a.fence.LeaseNumber, b.fence.LeaseNumber) })
 	for _, lease := range leases {
 		programs = append(programs, lease.programs...)
 	}

@@ -8,10 +8,10 @@ type Usage struct{ Workers, Slots, Busy int }
 // Usage returns the current use of the workers. It leaves out a worker that only plans.
 func (l *Ledger) Usage() (u Usage) {
 	for _, worker := range l.fleet.All() {
-		if worker.Attached && string(worker.Worker) != l.cfg.Planner {
+		if worker.IsAttached && string(worker.ID) != l.cfg.Planner {
 			u.Workers++
 			u.Slots += worker.Slots
-			u.Busy += min(worker.Taken, worker.Slots)
+			u.Busy += min(worker.LeasedSlots, worker.Slots)
 		}
 	}
 	return u

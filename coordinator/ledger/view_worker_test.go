@@ -12,7 +12,7 @@ import (
 func TestOnlyTheLatestDeadWorkersAreKept(t *testing.T) {
 	var dead deadWorkers
 	for i := range 1500 {
-		dead.add(placement.Worker{Worker: &workers.Worker{Hello: workers.Hello{Worker: model.WorkerID(fmt.Sprint(i))}}})
+		dead.add(placement.WorkerView{Worker: &workers.Worker{Hello: workers.Hello{ID: model.WorkerID(fmt.Sprint(i))}}})
 	}
 	if len(dead.byName) != 1000 || len(dead.names) != 1000 || dead.byName["499"] != nil || dead.byName["500"] == nil {
 		t.Errorf("got %d workers, and the names %v", len(dead.byName), dead.names)

@@ -52,24 +52,24 @@ func (l *Ledger) hasCapacityBeside(batch *batch, worker *workers.Worker, stays f
 }
 
 // lacksRoom checks whether a worker has enough free GPUs and slots for a stage's next lease. It returns what is
-// missing, or placement.Nothing.
+// missing, or placement.OK.
 func (l *Ledger) lacksRoom(stage *stage, worker *workers.Worker) placement.Reason {
 	switch {
 	case stage.needs.GPUs > 0 && l.freeGPUs(stage, worker) == 0:
-		return placement.Reason{Kind: placement.GPUsTaken, Name: stage.needs.GPUs.String()}
+		return placement.Reason{Kind: placement.GPUsInUse, Detail: stage.needs.GPUs.String()}
 	// Wait for more slots only if the worker runs ordinary batches, because streams' drivers never free their
 	// slots.
-	case stage.needs.CPUs > 1 && worker.Free() < stage.needs.Slots(worker.Slots) && l.occupied(worker):
-		return placement.Reason{Kind: placement.FewSlots}
-	case stage.group.memorySlots(worker) > max(worker.Free(), 1):
-		return placement.Reason{Kind: placement.FewSlots}
+	case stage.needs.CPUs > 1 && worker.FreeSlots() < stage.needs.Slots(worker.Slots) && l.occupied(worker):
+		return placement.Reason{Kind: placement.TooFewFreeSlots}
+	case stage.group.memorySlots(worker) > max(worker.FreeSlots(), 1):
+		return placement.Reason{Kind: placement.TooFewFreeSlots}
 	}
 	return placement.Reason{}
 }
 
 // slotsOn returns the slots for a stage's next lease on a worker.
 func (s *stage) slotsOn(worker *workers.Worker) int {
-	free := worker.Free()
+	free := worker.FreeSlots()
 	if u := s.job.user; u.quota > 0 {
 		free = min(free, u.quota-u.slots)
 	}

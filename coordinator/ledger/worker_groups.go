@@ -48,29 +48,29 @@ const (
 // isForOthers reports whether a worker has the wrong role for the group. When remote hosts help an in-process worker, each group
 // is either only for that worker (the planner) or only for the hosts.
 func (g *group) isForOthers(worker *workers.Worker) bool {
-	return g.planner != "" && g.plans != (string(worker.Worker) == g.planner)
+	return g.planner != "" && g.plans != (string(worker.ID) == g.planner)
 }
 
-// missing returns the first of the group's requirements that the worker doesn't meet, or placement.Nothing.
+// missing returns the first of the group's requirements that the worker doesn't meet, or placement.OK.
 func (g *group) missing(worker *workers.Worker) placement.Reason {
 	if g.isForOthers(worker) {
-		return placement.Reason{Kind: placement.Reserved}
+		return placement.Reason{Kind: placement.WorkerReserved}
 	}
 	for _, key := range g.labelKeys {
 		if value, has := worker.Labels[key]; !has || value != g.labels[key] {
-			return placement.Reason{Kind: placement.LacksLabel, Name: key + "=" + g.labels[key]}
+			return placement.Reason{Kind: placement.LacksLabel, Detail: key + "=" + g.labels[key]}
 		}
 	}
 	if n := g.needs.GPUs.Devices(); worker.GPUs < n {
-		return placement.Reason{Kind: placement.LacksGPUs, Name: placement.Count(n, "GPU", "GPUs")}
+		return placement.Reason{Kind: placement.LacksGPUs, Detail: placement.FormatCount(n, "GPU", "GPUs")}
 	}
 	if g.memorySlots(worker) > worker.Slots {
-		return placement.Reason{Kind: placement.LacksMemory, Name: needs.FormatMemory(g.needs.MemoryBytes)}
+		return placement.Reason{Kind: placement.LacksMemory, Detail: needs.FormatMemory(g.needs.MemoryBytes)}
 	}
 	for _, want := range g.processors {
 		if !slices.Contains(worker.Processors, want) &&
 			!(strings.HasPrefix(want, program) && slices.Contains(worker.Processors, anyProgram)) {
-			return placement.Reason{Kind: placement.LacksProcessor, Name: want}
+			return placement.Reason{Kind: placement.LacksProcessor, Detail: want}
 		}
 	}
 	return placement.Reason{}
@@ -125,7 +125,7 @@ func (l *Ledger) releaseGroup(g *group) {
 // admit adds the worker to the group if it meets the group's requirements. A worker can't be admitted until it has
 // attached to this leader, because its labels are unknown until then.
 func (g *group) admit(worker *workers.Worker, load *workerLoad) {
-	if worker.Session != 0 && g.missing(worker).Kind == placement.Nothing {
+	if worker.Session != 0 && g.missing(worker).Kind == placement.OK {
 		g.members = append(g.members, worker)
 		g.hadMember = true
 		g.hadCPUMember = g.hadCPUMember || worker.GPUs == 0
@@ -157,11 +157,11 @@ func (l *Ledger) slotsFor(stage *stage) int {
 		return stage.concurrency()
 	}
 	g := stage.group
-	if g.slotsAt != l.fleet.Version {
+	if g.slotsAt != l.fleet.ReadySetVersion {
 		g.slots = 0
-		g.slotsAt = l.fleet.Version
+		g.slotsAt = l.fleet.ReadySetVersion
 		for _, worker := range g.members {
-			if worker.Ready() {
+			if worker.IsReady() {
 				g.slots += g.leasesAtOnce(worker)
 			}
 		}
@@ -169,7 +169,7 @@ func (l *Ledger) slotsFor(stage *stage) int {
 	slots := g.slots
 	for i := range stage.ineligibilities {
 		x := &stage.ineligibilities[i]
-		if worker := l.fleet.Get(x.worker); worker != nil && worker.Ready() && x.applies(worker, l.now) {
+		if worker := l.fleet.Get(x.worker); worker != nil && worker.IsReady() && x.applies(worker, l.now) {
 			slots -= g.leasesAtOnce(worker)
 		}
 	}

@@ -63,7 +63,7 @@ func (l *Ledger) endProcesses(stage *stage) {
 		return
 	}
 	// If the whole job has ended, no order is needed, because JobEnded stops the processes too.
-	if !stage.job.Phase.Over() {
+	if !stage.job.Phase.HasEnded() {
 		l.order(StageEnded{stage.job.ID, stage.index})
 	}
 	for _, worker := range stage.group.members {
@@ -85,7 +85,7 @@ func (l *Ledger) chooseWarm(stage *stage, worker *workers.Worker) (batch *batch,
 	}
 	load := l.loads[worker]
 	other := func(lease *lease) bool { return lease.batch.stage != stage && lease.batch.stage.needs.Warm > 0 }
-	if worker.Demand() == workers.Ahead && slices.ContainsFunc(load.leases, other) {
+	if worker.Availability() == workers.QueueOnly && slices.ContainsFunc(load.leases, other) {
 		// Don't queue a lease at the worker, because it would take whichever slot becomes free.
 		return nil, true
 	}

@@ -19,7 +19,7 @@ func (g *group) memorySlots(worker *workers.Worker) int {
 	if worker.Slots == unknownSize {
 		return 0
 	}
-	return needs.SlotsHolding(g.needs.MemoryBytes, min(worker.Memory, g.maxMemoryBytes), worker.Slots)
+	return needs.SlotsHolding(g.needs.MemoryBytes, min(worker.MemoryBytes, g.maxMemoryBytes), worker.Slots)
 }
 
 // slotsPerLease returns how many of a worker's slots a lease needs for its cores and its memory.
@@ -39,7 +39,7 @@ func (g *group) estimateSlotsPerLease() int {
 }
 
 // checkMemorySlots returns why the user's quota or the worker's streams deny a batch the slots for its memory, or
-// placement.Nothing. Reserving the worker would not help in either case.
+// placement.OK. Reserving the worker would not help in either case.
 func (l *Ledger) checkMemorySlots(batch *batch, worker *workers.Worker) placement.Reason {
 	stage := batch.stage
 	slots := stage.group.memorySlots(worker)

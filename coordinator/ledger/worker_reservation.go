@@ -53,7 +53,7 @@ func (l *Ledger) nextLargeBatch(stage *stage, worker *workers.Worker) *batch {
 	if batch == nil || batch.slotsNeeded(worker) == 1 && stage.needs.GPUs == 0 {
 		return nil
 	}
-	if lacks := l.fit(batch, worker).Kind; lacks != placement.FewSlots && lacks != placement.GPUsTaken {
+	if lacks := l.fit(batch, worker).Kind; lacks != placement.TooFewFreeSlots && lacks != placement.GPUsInUse {
 		return nil
 	}
 	return batch
@@ -62,7 +62,7 @@ func (l *Ledger) nextLargeBatch(stage *stage, worker *workers.Worker) *batch {
 // tryReserve reserves a worker that has no room for a batch, unless the job or the worker has a better reservation.
 func (l *Ledger) tryReserve(batch *batch, worker *workers.Worker) {
 	r := &reservation{batch: batch, worker: worker, since: l.now, moveBackoff: l.cfg.PreemptAfter}
-	if old := batch.stage.job.reservation; old != nil && old.worker.Ready() {
+	if old := batch.stage.job.reservation; old != nil && old.worker.IsReady() {
 		// Move only to a worker that would have room by now if the batch had reserved it instead.
 		mayMove := old.worker != worker && l.now.Sub(old.since) >= old.moveBackoff
 		if !mayMove || len(l.blockingJobs(batch, worker, old.since)) > 0 {
@@ -108,7 +108,7 @@ func (l *Ledger) isReservationNeeded(r *reservation) bool {
 	batch := r.batch
 	job := batch.stage.job
 	isOffered := job.queue != nil && batch.stage.offered && slices.Contains(job.openStages, batch.stage)
-	if !isOffered || !r.worker.Ready() || job.queue.group.missing(r.worker).Kind != placement.Nothing {
+	if !isOffered || !r.worker.IsReady() || job.queue.group.missing(r.worker).Kind != placement.OK {
 		return false
 	}
 	if isPlaceholder := batch.phase == batchUndecided; isPlaceholder {
@@ -121,9 +121,9 @@ func (l *Ledger) isReservationNeeded(r *reservation) bool {
 	}
 
 	switch l.fit(batch, r.worker).Kind {
-	case placement.Nothing, placement.Alone:
+	case placement.OK, placement.NeedsIdleWorker:
 		return true
-	case placement.Busy, placement.FewSlots, placement.GPUsTaken:
+	case placement.NoFreeSlot, placement.TooFewFreeSlots, placement.GPUsInUse:
 		return l.hasCapacityBeside(batch, r.worker, (*lease).drives)
 	}
 	return false

@@ -13,28 +13,28 @@ import (
 
 // workerAttached accepts a worker's session, with its leases and outcomes.
 func (l *Ledger) workerAttached(e WorkerAttached) {
-	owner := l.state.CertificateOf(e.Worker)
+	owner := l.state.CertificateForWorker(e.ID)
 	if owner != "" && e.Certificate != "" && owner != e.Certificate {
-		l.order(RefuseSession{e.Worker, e.Session, workers.RefusedOwned, "it belongs to a worker with the certificate of " + owner})
+		l.order(RefuseSession{e.ID, e.Session, workers.RefusedWrongCertificate, "it belongs to a worker with the certificate of " + owner})
 		return
 	}
-	before := l.fleet.Get(e.Worker)
+	before := l.fleet.Get(e.ID)
 	unheld := unheldEnding(before, e.Hello)
-	worker, refused, reason := l.fleet.Attach(e.Hello, l.state.HasCordoned(e.Worker), l.now)
-	if refused != workers.Accepted {
-		l.order(RefuseSession{e.Worker, e.Session, refused, reason})
+	worker, refused, reason := l.fleet.Attach(e.Hello, l.state.IsCordoned(e.ID), l.now)
+	if refused != workers.NotRefused {
+		l.order(RefuseSession{e.ID, e.Session, refused, reason})
 		return
 	}
-	if _, known := slices.BinarySearch(l.state.Workers, worker.Worker); !known || owner != e.Certificate {
-		l.record(&facts.WorkerJoined{Worker: string(worker.Worker), Certificate: e.Certificate})
+	if _, known := slices.BinarySearch(l.state.KnownWorkers, worker.ID); !known || owner != e.Certificate {
+		l.record(&facts.WorkerJoined{Worker: string(worker.ID), Certificate: e.Certificate})
 	}
-	l.dead.remove(worker.Worker)
+	l.dead.remove(worker.ID)
 	l.joinGroups(worker)
 	l.takeSample(worker)
-	a := Attached{Worker: worker.Worker, Session: worker.Session, Term: l.term, Lease: l.cfg.Fleet.Lease, Heartbeat: worker.Heartbeat}
+	a := Attached{Worker: worker.ID, Session: worker.Session, Term: l.term, Lease: l.cfg.Fleet.LeaseDuration, Heartbeat: worker.HeartbeatInterval}
 	held := make(map[model.Fence]bool, len(e.Leases)+len(e.Outcomes))
 	for _, h := range e.Leases {
-		fence := model.FenceOf(h.Fence)
+		fence := model.FenceFromProto(h.Fence)
 		if adopted := l.adopt(worker, h); adopted {
 			held[fence] = true
 			a.Keep = append(a.Keep, fence)
@@ -45,20 +45,20 @@ func (l *Ledger) workerAttached(e WorkerAttached) {
 	l.order(a)
 	l.settleStarts(worker, e)
 	for _, o := range e.Outcomes {
-		held[model.FenceOf(o.Fence)] = true
+		held[model.FenceFromProto(o.Fence)] = true
 		l.outcome(worker, o)
 	}
-	granted := worker.Leases
+	granted := worker.LeaseCount
 	l.endAll(worker, func(lease *lease) bool { return !held[lease.fence] }, func(lease *lease) { l.end(lease, unheld, "") })
-	if unheld == returned && worker.Leases < granted {
-		l.fleet.MissGrant(worker, l.now)
+	if unheld == returned && worker.LeaseCount < granted {
+		l.fleet.RecordMissedGrant(worker, l.now)
 	}
-	l.repairOutputsOf(worker.Worker)
-	if worker.DrainBy > 0 {
+	l.repairOutputsOf(worker.ID)
+	if worker.DrainDeadline > 0 {
 		l.drain(worker)
 	}
 	l.notifyWorker(worker)
-	l.stopAwaiting(worker.Worker)
+	l.stopAwaiting(worker.ID)
 	l.scheduleCheck(worker)
 	l.newWork = true
 }
@@ -72,10 +72,10 @@ func unheldEnding(before *workers.Worker, h workers.Hello) ending {
 	// The worker is still the same process, so the grants must never have arrived.
 	case before.Incarnation == h.Incarnation:
 		return returned
-	case !before.ReplacedBy(h):
+	case !before.IsRestartedAs(h):
 		return lost
 	// The worker restarted on purpose because of another lease, so these leases are not to blame.
-	case h.Crash.Deliberate:
+	case h.LastCrash.WasDeliberate:
 		return stopped
 	}
 	return crashed
@@ -93,7 +93,7 @@ func (l *Ledger) loadOf(worker *workers.Worker) *workerLoad {
 // adopt takes over a lease that a worker reports when it attaches, and reports whether the lease may continue. The
 // lease continues if its range is still needed and no other lease overlaps that range.
 func (l *Ledger) adopt(worker *workers.Worker, h *workpb.HeldLease) bool {
-	fence := model.FenceOf(h.Fence)
+	fence := model.FenceFromProto(h.Fence)
 	if lease := l.leases[fence]; lease != nil {
 		if h.Started && !lease.started {
 			lease.started = true
@@ -101,7 +101,7 @@ func (l *Ledger) adopt(worker *workers.Worker, h *workpb.HeldLease) bool {
 		}
 		return lease.worker == worker
 	}
-	if worker.Flapping() {
+	if worker.IsFlapping() {
 		return false // adopting an expired lease would renew it
 	}
 	batch := l.batchToAdopt(worker, h)
@@ -131,18 +131,18 @@ func (l *Ledger) adopt(worker *workers.Worker, h *workpb.HeldLease) bool {
 // batchToAdopt returns the batch for a lease that a worker reports but the ledger doesn't know. It returns nil if
 // the lease must end.
 func (l *Ledger) batchToAdopt(worker *workers.Worker, h *workpb.HeldLease) *batch {
-	fence := model.FenceOf(h.Fence)
-	r := model.RangeOf(model.Kept(h.Range, h.ReturnedFrom))
+	fence := model.FenceFromProto(h.Fence)
+	r := model.RangeFromProto(model.RetainedRange(h.Range, h.ReturnedFrom))
 	if h.Kind == model.KindExecute {
 		return l.inheritedExecutor(fence, r)
 	}
-	if l.whyStale(fence, h.Kind, r) != "" || l.state.HasFailed(fence, r) {
+	if l.whyStale(fence, h.Kind, r) != "" || l.state.IsFailureLogged(fence, r) {
 		return nil
 	}
 	stage := l.stageOf(r)
 	l.shrinkWaiting(stage, h)
 	var batch *batch
-	switch known := stage.batches.Get(r.From, r.To); {
+	switch known := stage.batches.FindExact(r.From, r.To); {
 	// Don't adopt this merge, because another merge may have deleted some of its inputs.
 	case stage.dropsMerged():
 		return nil
@@ -157,7 +157,7 @@ func (l *Ledger) batchToAdopt(worker *workers.Worker, h *workpb.HeldLease) *batc
 		batch.processFailures = max(batch.spent, batch.processFailures)
 		batch.kind = h.Kind
 		// The search for a bad record starts with a fresh count of attempts, as in changeKind.
-		if model.SearchesBadRecord(h.Kind) {
+		if model.IsBadRecordSearch(h.Kind) {
 			batch.spent = 0
 		}
 	}
@@ -173,13 +173,13 @@ func (l *Ledger) batchToAdopt(worker *workers.Worker, h *workpb.HeldLease) *batc
 // until that leader's workers have reported their leases. Some jobs need no such wait: a new or still uploading
 // job has no old leases, and a retry makes a job's old leases void.
 func (l *Ledger) withhold(job *job) {
-	if len(l.awaited) == 0 || job.Uploading {
+	if len(l.awaited) == 0 || job.AwaitsUploads {
 		return
 	}
 	for _, stage := range job.openStages {
-		stage.withheld = stage.durable.HandedOut
+		stage.withheld = stage.durable.LeaseHighWater
 		if stage.scans() {
-			stage.withheld = stage.layout.Start(stage.withheld)
+			stage.withheld = stage.layout.NextAllowedStart(stage.withheld)
 		}
 	}
 	l.requeue(job)
@@ -214,7 +214,7 @@ func (l *Ledger) endGrace() {
 }
 
 func (l *Ledger) sessionLost(e SessionLost) {
-	if worker := l.fleet.Of(e.Worker, e.Session); worker != nil {
+	if worker := l.fleet.GetInSession(e.Worker, e.Session); worker != nil {
 		l.fleet.Detach(worker, l.now)
 		l.withdrawUnsent(worker)
 		l.checkLiveness(worker)
@@ -222,14 +222,14 @@ func (l *Ledger) sessionLost(e SessionLost) {
 }
 
 func (l *Ledger) workerPortClosed(e WorkerPortClosed) {
-	if worker := l.fleet.Get(e.Worker); worker != nil && !worker.Attached && worker.Session == e.Session {
+	if worker := l.fleet.Get(e.Worker); worker != nil && !worker.IsAttached && worker.Session == e.Session {
 		l.fleet.MarkPortClosed(worker)
 		l.checkLiveness(worker)
 	}
 }
 
 func (l *Ledger) gossiped(e Gossiped) {
-	worker := l.fleet.Gossiped(e.Worker, e.Incarnation, e.State)
+	worker := l.fleet.RecordGossip(e.Worker, e.Incarnation, e.State)
 	if worker == nil {
 		worker = l.fleet.Get(e.Worker)
 	}
@@ -246,18 +246,18 @@ func (l *Ledger) gossiped(e Gossiped) {
 func (l *Ledger) checkLiveness(worker *workers.Worker) {
 	l.notifyWorker(worker)
 	l.noteLiveness(worker)
-	if worker.Dead(l.now) {
+	if worker.IsDead(l.now) {
 		l.endAll(worker, func(*lease) bool { return true }, func(lease *lease) {
 			// Grant no new leases until the worker is heard from again, even if gossip reports it alive.
-			l.fleet.Silence(worker)
+			l.fleet.MarkSilent(worker)
 			// Send a revocation too, because the worker may only be suspended.
 			l.revoke(lease, "the worker is silent, and gossip reports it dead")
 			l.end(lease, lost, "")
 		})
-		l.repairOutputsOf(worker.Worker)
-		l.stopAwaiting(worker.Worker)
+		l.repairOutputsOf(worker.ID)
+		l.stopAwaiting(worker.ID)
 	}
-	if worker.Left() {
+	if worker.HasLeft() {
 		l.forgetWorker(worker)
 		return
 	}
@@ -265,12 +265,12 @@ func (l *Ledger) checkLiveness(worker *workers.Worker) {
 }
 
 func (l *Ledger) forgetWorker(worker *workers.Worker) {
-	if worker.Leases > 0 {
+	if worker.LeaseCount > 0 {
 		// Keep the worker until its leases have expired.
 		return
 	}
-	if _, known := slices.BinarySearch(l.state.Workers, worker.Worker); known {
-		l.record(&facts.WorkerForgotten{Worker: string(worker.Worker)})
+	if _, known := slices.BinarySearch(l.state.KnownWorkers, worker.ID); known {
+		l.record(&facts.WorkerForgotten{Worker: string(worker.ID)})
 	}
 	if load := l.loads[worker]; load != nil {
 		l.unreserve(load.reservation)
@@ -279,8 +279,8 @@ func (l *Ledger) forgetWorker(worker *workers.Worker) {
 	l.keepFailures(worker)
 	delete(l.loads, worker)
 	l.fleet.Forget(worker)
-	l.repairOutputsOf(worker.Worker)
-	l.stopAwaiting(worker.Worker)
+	l.repairOutputsOf(worker.ID)
+	l.stopAwaiting(worker.ID)
 	l.notifyWorker(worker)
 	l.checkAllEligibility()
 }
@@ -288,29 +288,29 @@ func (l *Ledger) forgetWorker(worker *workers.Worker) {
 // wake marks a worker as needing work, so that match offers it leases at the end of the step.
 func (l *Ledger) wake(worker *workers.Worker) { l.woken = append(l.woken, worker) }
 
-func (l *Ledger) notifyWorker(worker *workers.Worker) { l.order(WorkerChanged{worker.Worker}) }
+func (l *Ledger) notifyWorker(worker *workers.Worker) { l.order(WorkerChanged{worker.ID}) }
 
 func (l *Ledger) heartbeat(e Heartbeat) {
-	worker := l.fleet.Of(e.Worker, e.Session)
+	worker := l.fleet.GetInSession(e.Worker, e.Session)
 	if worker == nil {
 		return
 	}
-	l.dead.remove(worker.Worker) // it was only suspended
-	wasReady := worker.Ready()
-	l.fleet.Renew(worker, l.now)
-	if worker.Ready() != wasReady {
+	l.dead.remove(worker.ID) // it was only suspended
+	wasReady := worker.IsReady()
+	l.fleet.RecordHeartbeat(worker, l.now)
+	if worker.IsReady() != wasReady {
 		l.notifyWorker(worker)
 	}
 	worker.UsedCores = e.UsedCores
-	worker.UsedMemory = e.UsedMemory
-	l.fleet.SetRefusesCopies(worker, e.RefusesCopies)
-	if worker.DiskFull != e.DiskFull {
-		worker.DiskFull = e.DiskFull
+	worker.UsedMemoryBytes = e.UsedMemory
+	l.fleet.SetRefusesShuffleCopies(worker, e.RefusesCopies)
+	if worker.IsDiskFull != e.DiskFull {
+		worker.IsDiskFull = e.DiskFull
 		l.notifyWorker(worker)
 	}
 	l.order(Renewed{e.Worker, e.Session, e.Sequence})
 	for _, p := range e.Progress {
-		if lease := l.leases[model.FenceOf(p.Fence)]; lease != nil && lease.worker == worker {
+		if lease := l.leases[model.FenceFromProto(p.Fence)]; lease != nil && lease.worker == worker {
 			l.showPrograms(lease, p.Programs)
 			// Ignore an executor's progress, because the driver reports the progress of the whole stream.
 			if lease.executes() {
@@ -357,22 +357,22 @@ func sameProgress(a, b *workpb.Progress) bool {
 }
 
 func (l *Ledger) creditGranted(e CreditGranted) {
-	worker := l.fleet.Of(e.Worker, e.Session)
+	worker := l.fleet.GetInSession(e.Worker, e.Session)
 	if worker == nil {
 		return
 	}
 	if e.Unsent {
-		e.Ahead = worker.Ahead
+		e.Ahead = worker.MaxPrefetchDuration
 	} else {
-		l.fleet.Hear(worker, l.now)
+		l.fleet.RecordMessage(worker, l.now)
 	}
 	l.fleet.AddCredit(worker, e.Leases, e.Ahead)
 	l.wake(worker)
 }
 
 func (l *Ledger) workerDraining(e WorkerDraining) {
-	if worker := l.fleet.Of(e.Worker, e.Session); worker != nil && !worker.Draining {
-		l.fleet.Drain(worker)
+	if worker := l.fleet.GetInSession(e.Worker, e.Session); worker != nil && !worker.IsDraining {
+		l.fleet.MarkDraining(worker)
 		l.withdrawUnsent(worker)
 		l.notifyWorker(worker)
 		l.checkAllEligibility()
@@ -382,13 +382,13 @@ func (l *Ledger) workerDraining(e WorkerDraining) {
 // drain asks a worker to leave, on an operator's request.
 func (l *Ledger) drain(worker *workers.Worker) {
 	within := model.Forever
-	if worker.DrainBy != model.Never {
-		within = max(worker.DrainBy.Sub(l.now), time.Nanosecond) // zero would select the worker's own default
+	if worker.DrainDeadline != model.Never {
+		within = max(worker.DrainDeadline.Sub(l.now), time.Nanosecond) // zero would select the worker's own default
 	}
 
-	l.fleet.Drain(worker)
+	l.fleet.MarkDraining(worker)
 	l.withdrawUnsent(worker)
-	l.order(DrainWorker{worker.Worker, worker.Session, within})
+	l.order(DrainWorker{worker.ID, worker.Session, within})
 	l.notifyWorker(worker)
 	l.checkAllEligibility()
 }

@@ -24,9 +24,9 @@ const (
 	longerDivisor = 20
 )
 
-// lacksTime returns placement.Ending if the worker's allocation ends too soon for the batch, and placement.Nothing otherwise.
+// lacksTime returns placement.AllocationEndsTooSoon if the worker's allocation ends too soon for the batch, and placement.OK otherwise.
 func (l *Ledger) lacksTime(batch *batch, worker *workers.Worker) placement.Reason {
-	if worker.Until == 0 {
+	if worker.AllocationEndsAt == 0 {
 		return placement.Reason{}
 	}
 	if batch.uncut {
@@ -35,13 +35,13 @@ func (l *Ledger) lacksTime(batch *batch, worker *workers.Worker) placement.Reaso
 	if l.endsInTime(batch, worker, 1) || l.mayEndInTime(batch, worker) {
 		return placement.Reason{}
 	}
-	return placement.Reason{Kind: placement.Ending, For: batch.leastTime(worker)}
+	return placement.Reason{Kind: placement.AllocationEndsTooSoon, TimeLeft: batch.leastTime(worker)}
 }
 
 // endsInTime reports whether n batches like this one, run one after another, are expected to finish before the worker's
 // allocation ends.
 func (l *Ledger) endsInTime(batch *batch, worker *workers.Worker, n int) bool {
-	if worker.Until == 0 {
+	if worker.AllocationEndsAt == 0 {
 		return true
 	}
 	takes := max(batch.usualTime(worker), batch.leastTime(worker))
@@ -50,14 +50,14 @@ func (l *Ledger) endsInTime(batch *batch, worker *workers.Worker, n int) bool {
 	if batch.stage.plan.GetCut().GetWholeFiles() {
 		takes = max(takes, batch.stage.meanBatchTime())
 	}
-	return float64(n)*endMargin*float64(takes) < float64(worker.Until.Sub(l.now)-endSlack)
+	return float64(n)*endMargin*float64(takes) < float64(worker.AllocationEndsAt.Sub(l.now)-endSlack)
 }
 
 // mayEndInTime reports whether a batch is worth trying on a worker despite a high estimate. The worker must be
 // fresh, and the batch must not be known to take too long for it.
 func (l *Ledger) mayEndInTime(batch *batch, worker *workers.Worker) bool {
-	left := worker.Until.Sub(l.now)
-	fresh := worker.Life > 0 && left >= worker.Life-worker.Life/freshDivisor
+	left := worker.AllocationEndsAt.Sub(l.now)
+	fresh := worker.AllocationLifetime > 0 && left >= worker.AllocationLifetime-worker.AllocationLifetime/freshDivisor
 	return fresh && batch.leastTime(worker) < left
 }
 
@@ -74,7 +74,7 @@ func (b *batch) usualTime(worker *workers.Worker) time.Duration {
 
 // leastTime returns a lower bound on a batch's duration, based on earlier attempts.
 func (b *batch) leastTime(worker *workers.Worker) time.Duration {
-	if b.stage.durable.Batches == 0 {
+	if b.stage.durable.BatchCount == 0 {
 		return b.stage.takesAtLeast
 	}
 	return max(b.takesAtLeast, min(b.usualTime(worker), b.stage.meanBatchTime()))
@@ -85,19 +85,19 @@ func (l *Ledger) noteCutOff(lease *lease, how ending) {
 	batch := lease.batch
 	stage := lease.batch.stage
 	worker := lease.worker
-	leaves := worker.Draining || worker.Until > 0 && l.now >= worker.Until
+	leaves := worker.IsDraining || worker.AllocationEndsAt > 0 && l.now >= worker.AllocationEndsAt
 	interrupted := how == stopped || how == lost || how == expired
 	if !leaves || !interrupted || stage.role == roleStream {
 		return
 	}
-	ran := max(lease.age(worker.Heard), 0)
+	ran := max(lease.age(worker.LastMessageAt), 0)
 	// Count the wasted time only for this ending. The other endings are failures, whose time is counted elsewhere.
 	if how == stopped {
 		stage.job.time.Retried += lease.slotTime(ran)
 	}
-	stage.job.cutOff = placement.CutOff{Attempts: stage.job.cutOff.Attempts + 1, Longest: max(stage.job.cutOff.Longest, ran)}
+	stage.job.cutOff = placement.LostAttempts{Count: stage.job.cutOff.Count + 1, LongestRunTime: max(stage.job.cutOff.LongestRunTime, ran)}
 	batch.takesAtLeast = max(batch.takesAtLeast, ran)
-	if worker.Until > 0 {
+	if worker.AllocationEndsAt > 0 {
 		batch.takesAtLeast += ran / longerDivisor
 	}
 	stage.takesAtLeast = max(stage.takesAtLeast, batch.takesAtLeast)

@@ -72,7 +72,7 @@ func (l *Ledger) lendsSlot(stage *stage) bool {
 
 // hasIdleProcess reports whether a worker has more processes for the stage than it has leases of the stage.
 func (l *Ledger) hasIdleProcess(stage *stage, worker *workers.Worker) bool {
-	most := stage.flow.most[worker.Worker]
+	most := stage.flow.most[worker.ID]
 	return most > 0 && l.leasesOn(stage, worker) < most
 }
 
@@ -87,8 +87,8 @@ func (l *Ledger) wouldLoadAgain(stage *stage, worker *workers.Worker) bool {
 
 // noteWarmWorker updates the stage's process count after a new lease on a worker.
 func (l *Ledger) noteWarmWorker(stage *stage, worker *workers.Worker) {
-	if l.prefersWarmWorkers(stage) && l.leasesOn(stage, worker) > stage.flow.most[worker.Worker] {
-		stage.flow.most[worker.Worker]++
+	if l.prefersWarmWorkers(stage) && l.leasesOn(stage, worker) > stage.flow.most[worker.ID] {
+		stage.flow.most[worker.ID]++
 		stage.flow.processes++
 	}
 }

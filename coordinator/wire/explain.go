@@ -18,15 +18,15 @@ import (
 const MaxShown = 100
 
 // Explained returns a job's plan, the reasons why it waits, and its batch sizes.
-func Explained(v placement.Job, waits []placement.Reason) *workpb.ExplainJobResponse {
+func Explained(v placement.JobView, waits []placement.Reason) *workpb.ExplainJobResponse {
 	m := &workpb.ExplainJobResponse{Cutting: cutting(v), Waiting: Waiting(waits)}
 	if v.Plan != nil {
-		m.Fragments = int64(v.Fragments)
+		m.Fragments = int64(v.FragmentCount)
 		m.Plan = shown(v.Plan)
 		m.StepLimits = v.StepLimits()
 		// A stream's only fragment is a placeholder for its checkpoints, so show the stream's real inputs instead.
 		if stages := v.Plan.Stages; len(stages) > 0 && stages[0].Cut.GetSerial() {
-			inputs := streamInputs(Spec(v.Spec).GetSource())
+			inputs := streamInputs(Spec(v.EncodedSpec).GetSource())
 			m.Fragments = int64(len(inputs))
 			m.Plan.Fragments = inputs[:min(len(inputs), MaxShown)]
 			m.Cutting = nil
@@ -60,22 +60,22 @@ func streamInputs(s *pb.Source) (inputs []*workpb.Fragment) {
 
 // Running describes a job's leased batches. If the plan keeps its files in a file list, the descriptions have no
 // file names.
-func Running(p *workpb.Plan, leases []placement.Lease) []*pb.RunningBatch {
+func Running(p *workpb.Plan, leases []placement.LeaseView) []*pb.RunningBatch {
 	list := make([]*pb.RunningBatch, len(leases))
 	for i, x := range leases {
 		m := &pb.RunningBatch{
 			Batch: x.Batch, Attempt: x.Attempt, Worker: string(x.Worker), Kind: x.Kind, SlowRecord: x.SlowRecord,
-			Waiting: x.Waits, Age: durationpb.New(x.Age), Left: durationpb.New(x.Left), Records: x.Read.GetRecords(),
+			Waiting: x.IsQueued, Age: durationpb.New(x.Age), Left: durationpb.New(x.TimeLeft), Records: x.Progress.GetRecords(),
 		}
-		if x.Usual > 0 {
-			m.Usual = durationpb.New(x.Usual)
+		if x.ExpectedDuration > 0 {
+			m.Usual = durationpb.New(x.ExpectedDuration)
 		}
 		if x.Range.Stage > 0 {
-			m.Stage = model.Label(p, x.Range.Stage)
+			m.Stage = model.StageLabel(p, x.Range.Stage)
 		}
-		if len(x.Ends) > 0 {
-			first := x.Ends[0]
-			last := x.Ends[len(x.Ends)-1]
+		if len(x.FirstAndLastSplit) > 0 {
+			first := x.FirstAndLastSplit[0]
+			last := x.FirstAndLastSplit[len(x.FirstAndLastSplit)-1]
 			m.Files = int32(last.Fragment - first.Fragment + 1)
 			m.Place = &pb.Place{From: first.From, To: first.To}
 			if p.FileList == nil {
@@ -98,7 +98,7 @@ func sentence(clause string) string {
 // Shared returns a copy of a plan in which the fragments are removed, and the stages are replaced by the given
 // stages.
 func Shared(p *workpb.Plan, stages []*workpb.StagePlan) *workpb.Plan {
-	p = model.Copy(p)
+	p = model.ShallowCopy(p)
 	p.Fragments = nil
 	p.FileList = nil
 	p.Stages = stages
@@ -111,18 +111,18 @@ func Shared(p *workpb.Plan, stages []*workpb.StagePlan) *workpb.Plan {
 func shown(p *workpb.Plan) *workpb.Plan {
 	m := Shared(p, p.Stages)
 	for _, f := range p.Fragments[:min(len(p.Fragments), MaxShown)] {
-		m.Fragments = append(m.Fragments, model.WithoutCuts(f))
+		m.Fragments = append(m.Fragments, model.WithoutCutPoints(f))
 	}
 	return m
 }
 
 // cutting describes how the source is cut into batches.
-func cutting(v placement.Job) []string {
+func cutting(v placement.JobView) []string {
 	if v.Plan == nil || len(v.Plan.Stages) == 0 {
 		return nil
 	}
 	parts := []string{rule(v.Plan.Stages[0].Cut)}
-	for n := range v.Scans() {
+	for n := range v.ScanStages() {
 		if text := rule(v.StagePlan(n).Cut); text != parts[0] && len(parts) < MaxShown {
 			parts = append(parts, fmt.Sprintf("Stage %d: %s", n, text))
 		}
@@ -131,9 +131,9 @@ func cutting(v placement.Job) []string {
 		parts = append(parts, fmt.Sprintf("Each batch of stage %d has a fixed cost of about %s, so batches are made larger to amortize it.",
 			cost.Stage, roughly(cost.PerBatch)))
 	}
-	if s := v.Stats; s.BatchTime > 0 {
+	if s := v.Stats; s.MeanBatchTime > 0 {
 		parts = append(parts, fmt.Sprintf("So far, the average source batch has %.0f records and takes %s.",
-			s.BatchRecords, roughly(s.BatchTime)))
+			s.MeanBatchRecords, roughly(s.MeanBatchTime)))
 	}
 	return parts
 }

@@ -41,7 +41,7 @@ func numbered(ends []*workpb.Split) string {
 // NamedFailure describes why a job failed. It uses the given splits, which include file names, to describe the
 // input of the failed batch.
 func NamedFailure(v *facts.Fault, splits []*workpb.Split) *pb.Failure {
-	v = model.Copy(v)
+	v = model.ShallowCopy(v)
 	v.Inputs = splits
 	return failure(v)
 }

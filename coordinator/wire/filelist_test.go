@@ -37,10 +37,10 @@ func randomPlans(t *testing.T, seed uint64) (inline, listed *workpb.Plan) {
 func TestAListIsCutLikeInlineFragments(t *testing.T) {
 	for seed := range uint64(300) {
 		inline, listed := randomPlans(t, seed)
-		if err := model.Check(listed); err != nil {
+		if err := model.ValidatePlan(listed); err != nil {
 			t.Fatalf("seed %d: %v", seed, err)
 		}
-		if got, want := batching.New(listed, listed.Stages[0]), batching.New(inline, inline.Stages[0]); !reflect.DeepEqual(got, want) {
+		if got, want := batching.NewScanLayout(listed, listed.Stages[0]), batching.NewScanLayout(inline, inline.Stages[0]); !reflect.DeepEqual(got, want) {
 			t.Fatalf("seed %d: got %+v, want %+v", seed, got, want)
 		}
 	}
@@ -59,7 +59,7 @@ func TestMalformedListIsRejected(t *testing.T) {
 		"a varint too long":  func(p *workpb.Plan) { p.FileList.Files, p.FileList.Layout = 1, slices.Repeat([]byte{0xff}, 12) },
 	} {
 		_, p := randomPlans(t, 1)
-		if change(p); model.Check(p) == nil {
+		if change(p); model.ValidatePlan(p) == nil {
 			t.Errorf("%s is accepted", name)
 		}
 	}

@@ -11,37 +11,37 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/placement"
 )
 
-// Worker converts the ledger's view of a worker for clients. The argument skew is the ledger's State.Skew.
-func Worker(v placement.Worker, skew model.Duration) *pb.Worker {
+// Worker converts the ledger's view of a worker for clients. The argument skew is the ledger's State.ClockSkew.
+func Worker(v placement.WorkerView, skew model.Duration) *pb.Worker {
 	w := &pb.Worker{
-		Name:         string(v.Worker.Worker),
+		Name:         string(v.Worker.ID),
 		State:        v.State,
-		Reason:       v.Reason,
+		Reason:       v.StateReason,
 		SessionState: v.Session,
 		GossipState:  v.GossipState(),
 		Slots:        uint32(v.Slots),
 		Gpus:         uint32(v.GPUs),
-		Running:      uint32(v.Running),
-		Waiting:      uint32(v.Waiting),
-		MemoryBytes:  v.Memory,
+		Running:      uint32(v.RunningLeases),
+		Waiting:      uint32(v.QueuedLeases),
+		MemoryBytes:  v.MemoryBytes,
 		Labels:       v.Labels,
 		Zone:         v.Zone,
 		Host:         v.Host,
-		Address:      v.Address,
+		Address:      v.RemoteAddress,
 		Processors:   v.Processors,
 		Incarnation:  v.Incarnation,
 		Attached:     timestampOrNil(v.AttachedAt, skew),
-		Heard:        timestampOrNil(v.Heard, skew),
-		Until:        timestampOrNil(v.Until, skew),
-		Died:         timestampOrNil(v.Died, skew),
-		Done:         v.Done,
-		Failed:       v.Failed,
-		ExcludedJobs: uint32(v.ExcludedJobs),
-		Crashes:      v.Crash.Count,
+		Heard:        timestampOrNil(v.LastMessageAt, skew),
+		Until:        timestampOrNil(v.AllocationEndsAt, skew),
+		Died:         timestampOrNil(v.DiedAt, skew),
+		Done:         v.FinishedBatches,
+		Failed:       v.FailedAttempts,
+		ExcludedJobs: uint32(v.ExcludedJobCount),
+		Crashes:      v.LastCrash.Count,
 	}
-	if v.Attached {
+	if v.IsAttached {
 		w.UsedCores = v.UsedCores
-		w.UsedMemoryBytes = v.UsedMemory
+		w.UsedMemoryBytes = v.UsedMemoryBytes
 	}
 	return w
 }

@@ -28,7 +28,7 @@ func Submission(r *pb.SubmitJobRequest, client *workpb.ClientOptions, user strin
 	settings.User = user
 	settings.Groups = groups
 	settings.Summary, settings.Identity = Summary(r.GetSpec()), jobspec.IdentityOf(r, client)
-	settings.KeepFor = model.Limit(r.GetKeepFor().AsDuration())
+	settings.KeepFor = model.DurationOrNil(r.GetKeepFor().AsDuration())
 	if r.GetFinishBy() != nil {
 		settings.FinishBy = r.GetFinishBy().AsTime().UnixNano()
 	}
@@ -53,7 +53,7 @@ func Submission(r *pb.SubmitJobRequest, client *workpb.ClientOptions, user strin
 		Key:            cmp.Or(r.GetKey(), r.GetRequestId()),
 		TemporaryKey:   r.GetKey() == "" && r.GetRequestId() != "",
 		Settings:       settings,
-		Spec:           model.Marshal(r.GetSpec()),
+		Spec:           model.MustMarshal(r.GetSpec()),
 		PlanOnly:       r.GetPlanOnly(),
 		FirstStepNeeds: firstStepNeeds,
 		Uploads:        uploads(r.GetUploads()),
@@ -70,7 +70,7 @@ func hashSubmission(r *pb.SubmitJobRequest) uint64 {
 
 // HashRequest returns a value for Settings.request_hash. It doesn't depend on the order of map entries.
 func HashRequest(request proto.Message) uint64 {
-	sum := sha256.Sum256(model.Marshal(request))
+	sum := sha256.Sum256(model.MustMarshal(request))
 	return binary.BigEndian.Uint64(sum[:])
 }
 
@@ -89,7 +89,7 @@ func Shorten(e *ledger.JobSubmitted, r *pb.SubmitJobRequest) []byte {
 	if len(e.Spec)+len(e.Uploads) <= InlineSpecBytes {
 		return nil
 	}
-	rest := model.Copy(r.GetSpec())
+	rest := model.ShallowCopy(r.GetSpec())
 	large := &pb.JobSpec{
 		Source: rest.Source, Stages: rest.Stages, Tables: rest.Tables, TableOptions: rest.TableOptions, Params: rest.Params,
 	}
@@ -98,13 +98,13 @@ func Shorten(e *ledger.JobSubmitted, r *pb.SubmitJobRequest) []byte {
 	rest.Tables = nil
 	rest.TableOptions = nil
 	rest.Params = nil
-	encoded := model.Marshal(&workpb.JobContext{Spec: large, Uploads: r.GetUploads()})
+	encoded := model.MustMarshal(&workpb.JobContext{Spec: large, Uploads: r.GetUploads()})
 	sum := sha256.Sum256(encoded)
 	e.Settings.Overflow = &facts.StoredSpec{
 		ObjectBytes: int64(len(encoded)), Sha256: sum[:],
 		StageBytes: int64(proto.Size(&pb.JobSpec{Stages: large.Stages, Params: large.Params})),
 	}
-	e.Spec = model.Marshal(rest)
+	e.Spec = model.MustMarshal(rest)
 	e.Uploads = nil
 	return encoded
 }
@@ -112,7 +112,7 @@ func Shorten(e *ledger.JobSubmitted, r *pb.SubmitJobRequest) []byte {
 // Revision converts a job's changed spec and uploads to the form that the ledger stores. If the spec is too large
 // for the ledger, the second result holds the fields that Shorten has removed.
 func Revision(old *facts.Settings, spec *pb.JobSpec, files []*pb.Upload) (r *facts.Revision, large []byte) {
-	s := model.Copy(old)
+	s := model.ShallowCopy(old)
 	now := Settings(spec)
 	s.Priority = now.Priority
 	s.Weight = now.Weight
@@ -126,7 +126,7 @@ func Revision(old *facts.Settings, spec *pb.JobSpec, files []*pb.Upload) (r *fac
 	s.Summary = Summary(spec)
 	s.Overflow = nil
 	s.PlainFunctions = false
-	e := ledger.JobSubmitted{Settings: s, Spec: model.Marshal(spec), Uploads: uploads(files)}
+	e := ledger.JobSubmitted{Settings: s, Spec: model.MustMarshal(spec), Uploads: uploads(files)}
 	large = Shorten(&e, &pb.SubmitJobRequest{Spec: spec, Uploads: files})
 	return &facts.Revision{Settings: s, Spec: e.Spec, Uploads: e.Uploads, Retries: spec.Retries}, large
 }
@@ -136,7 +136,7 @@ func uploads(files []*pb.Upload) []byte {
 	if len(files) == 0 {
 		return nil
 	}
-	return model.Marshal(&workpb.JobContext{Uploads: files})
+	return model.MustMarshal(&workpb.JobContext{Uploads: files})
 }
 
 // Uploads decodes the uploads that Submission encoded.
@@ -145,7 +145,7 @@ func Uploads(b []byte) []*pb.Upload { return unmarshal[workpb.JobContext](b).Get
 // Spec decodes the spec that Submission encoded.
 func Spec(b []byte) *pb.JobSpec { return unmarshal[pb.JobSpec](b) }
 
-// unmarshal decodes a message that model.Marshal has encoded.
+// unmarshal decodes a message that model.MustMarshal has encoded.
 func unmarshal[M any, P interface {
 	*M
 	proto.Message
@@ -182,7 +182,7 @@ func Settings(spec *pb.JobSpec) *facts.Settings {
 	s := &facts.Settings{
 		Priority:    spec.GetPriority(),
 		Weight:      spec.GetWeight(),
-		Delay:       model.Limit(spec.GetDelay().AsDuration()),
+		Delay:       model.DurationOrNil(spec.GetDelay().AsDuration()),
 		Limits:      limits,
 		Speculate:   spec.Speculate,
 		MaxBad:      &facts.Allowance{Records: bad.Records, Share: bad.Share},

@@ -30,7 +30,7 @@ func Title(j *state.Job) string {
 	if j.Settings.Summary != "" {
 		return j.Settings.Summary
 	}
-	name, _ := rawproto.Field(j.Spec, nameField)
+	name, _ := rawproto.Field(j.EncodedSpec, nameField)
 	return protocol.Clip(string(name), maxTitle)
 }
 

@@ -35,55 +35,55 @@ const maxRetryingBytes = 1_000
 const MaxInputs = 3
 
 // Job converts the ledger's view of a job for clients.
-func Job(v placement.Job, id string) *pb.Job {
-	name, _ := rawproto.Field(v.Spec, nameField)
+func Job(v placement.JobView, id string) *pb.Job {
+	name, _ := rawproto.Field(v.EncodedSpec, nameField)
 	j := &pb.Job{
 		Id:        id,
 		Name:      string(name),
 		Title:     Title(v.Job),
 		Follows:   v.Settings.Stream,
 		State:     v.PublicState(),
-		Paused:    v.Paused,
-		Uploading: v.Uploading && !v.Phase.Over(),
+		Paused:    v.IsPaused,
+		Uploading: v.AwaitsUploads && !v.Phase.HasEnded(),
 		Stats:     stats(v),
-		Submitted: Timestamp(v.Submitted.Add(v.Skew)),
+		Submitted: Timestamp(v.SubmittedAt.Add(v.ClockSkew)),
 		Notes:     notes(v),
 		User:      v.Settings.User,
 		Retriable: v.CanReopen() && v.SupersededBy == 0,
-		Kept:      !v.Settings.Once && !v.PlanOnly && !HasCommit(v.Spec),
+		Kept:      !v.Settings.Once && !v.PlanOnly && !HasCommit(v.EncodedSpec),
 
 		Bookmark:           bookmarkOf(v.Job),
 		FileFormat:         fileFormat(v),
-		DeadLettersDropped: v.LettersDropped(),
-		HasEarlierResult:   v.HasEarlierResult(),
-		Incomplete:         v.Incomplete(),
+		DeadLettersDropped: v.WereDeadLettersDropped(),
+		HasEarlierResult:   v.WasRetryRolledBack(),
+		Incomplete:         v.IsResultIncomplete(),
 	}
 	// Remove the notes from the counters, because j.Notes already has them.
 	if len(j.Stats.Counters.GetNotes()) > 0 {
-		j.Stats.Counters = model.Copy(j.Stats.Counters)
+		j.Stats.Counters = model.ShallowCopy(j.Stats.Counters)
 		j.Stats.Counters.Notes = nil
 	}
 	// Remove the notes from the stream's status, because j.Notes already has them.
 	if len(j.Stats.Stream.GetNotes()) > 0 {
-		j.Stats.Stream = model.Copy(j.Stats.Stream)
+		j.Stats.Stream = model.ShallowCopy(j.Stats.Stream)
 		j.Stats.Stream.Notes = nil
 	}
 	if v.Settings.FinishBy > 0 {
 		j.FinishBy = Timestamp(model.Time(v.Settings.FinishBy))
 	}
-	if v.Phase.Over() {
-		j.Ended = Timestamp(v.Ended.Add(v.Skew))
-		j.Expires = Timestamp(v.Expires.Add(v.Skew))
+	if v.Phase.HasEnded() {
+		j.Ended = Timestamp(v.EndedAt.Add(v.ClockSkew))
+		j.Expires = Timestamp(v.ExpiresAt.Add(v.ClockSkew))
 	}
-	if v.KeptByBookmark() || v.AwaitsRetry() {
+	if v.IsRetainedForBookmark() || v.IsStreamAwaitingRetry() {
 		j.Expires = nil
 	}
-	if v.Phase == state.PhaseDone && v.Result() != nil {
-		j.ResultBytes = v.Result().Bytes
+	if v.Phase == state.PhaseDone && v.ResultStage() != nil {
+		j.ResultBytes = v.ResultStage().OutputBytes
 	}
-	if v.Fault != nil && j.State == pb.JobState_JOB_STATE_FAILED {
-		j.Failure = failure(v.Fault)
-		j.FailureClass = outcomeClass(v.Fault.Class)
+	if v.Failure != nil && j.State == pb.JobState_JOB_STATE_FAILED {
+		j.Failure = failure(v.Failure)
+		j.FailureClass = outcomeClass(v.Failure.Class)
 		if v.LostOnlyAttempt() {
 			j.Failure.Notes = append(j.Failure.Notes, note.StartedOnce.New("job", id))
 		}
@@ -98,20 +98,20 @@ func bookmarkOf(j *state.Job) *pb.JobBookmark {
 		return nil
 	}
 	// The job is being planned again for a retry, so the commit in its old plan no longer applies.
-	if n, unfinished := j.Current(); unfinished != nil && n == 0 {
+	if n, unfinished := j.FirstIncompleteStage(); unfinished != nil && n == 0 {
 		return nil
 	}
 	return &pb.JobBookmark{
 		Id: d.Marker.GetId(), Commit: d.Marker.GetTag(), Receipt: d.Receipt,
-		NothingNew: d.NothingNew, ReplacesResult: d.ReplacesResult, StartsOver: d.StartsOver, ReplacedCommits: j.ReplacedCommits(),
-		NeedsConfirmation: j.ResultStage() > 0 && !d.Committed, LeavesInput: j.LeavesInput(),
-		KeepsJob: j.KeptByBookmark() && j.Retriable(),
+		NothingNew: d.NothingNew, ReplacesResult: d.ReplacesResult, StartsOver: d.StartsOver, ReplacedCommits: j.ReplacedCommitTags(),
+		NeedsConfirmation: j.ResultStageIndex() > 0 && !d.Committed, LeavesInput: j.HasSkippedInput(),
+		KeepsJob: j.IsRetainedForBookmark() && j.CanRetryDeadLetters(),
 	}
 }
 
 // outcomeClass converts an outcome class to the class that clients see. An expired lease is shown as a retryable
 // failure.
-func outcomeClass(c model.Class) pb.OutcomeClass {
+func outcomeClass(c model.OutcomeClass) pb.OutcomeClass {
 	if c == model.ClassExpired {
 		return pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE
 	}
@@ -123,7 +123,7 @@ func outcomeClass(c model.Class) pb.OutcomeClass {
 func failure(v *facts.Fault) *pb.Failure {
 	f := &pb.Failure{ExitStatus: -1}
 	if v.Detail != nil {
-		f = model.Copy(v.Detail)
+		f = model.ShallowCopy(v.Detail)
 	}
 	f.AfterSource = v.Range.GetStage() > 0 && len(v.Inputs) == 0 && len(f.BadRecords) == 0
 	switch {
@@ -167,35 +167,35 @@ func ranges(v *facts.Fault) string {
 // notes returns all notes to show for a job. They include the notes from the planner and from attempts. They also
 // explain a restart, workers that can't run the job, attempts that were lost with their workers, and a
 // cancellation.
-func notes(v placement.Job) []*pb.Note {
+func notes(v placement.JobView) []*pb.Note {
 	parts := note.Add(slices.Clip(v.Plan.GetNotes()), v.Stats.Counters.GetNotes()...)
-	parts = note.Add(parts, v.Stats.Stream.GetNotes()...)
-	if v.RestartedBy != nil {
+	parts = note.Add(parts, v.Stats.StreamStatus.GetNotes()...)
+	if v.TypeWideningFailure != nil {
 		// Put the note about the restart first, because the planner's notes may report that it has widened the
 		// types further.
-		parts = append([]*pb.Note{protocol.RestartNote(v.RestartedBy.Widenings)}, parts...)
+		parts = append([]*pb.Note{protocol.RestartNote(v.TypeWideningFailure.Widenings)}, parts...)
 	}
-	if v.LostShuffleServers >= state.MaxLostShuffleServers {
-		parts = append(parts, note.LostShuffleServers.New("worker", v.LostShuffleServer))
-	} else if v.LostShuffleServers > 0 {
-		parts = append(parts, note.LostShuffleServer.New("worker", v.LostShuffleServer))
+	if v.ShuffleLossRestarts >= state.MaxShuffleLossRestarts {
+		parts = append(parts, note.LostShuffleServers.New("worker", v.LastLostShuffleServer))
+	} else if v.ShuffleLossRestarts > 0 {
+		parts = append(parts, note.LostShuffleServer.New("worker", v.LastLostShuffleServer))
 	}
-	for _, u := range v.Ineligible[:min(len(v.Ineligible), maxIneligible)] {
+	for _, u := range v.IneligibleWorkers[:min(len(v.IneligibleWorkers), maxIneligible)] {
 		parts = append(parts, note.Scheduling.New("detail", fmt.Sprintf("worker %s gets no batches of this job: %s", u.Worker, u.Reason)))
 	}
-	if more := len(v.Ineligible) - maxIneligible; more > 0 {
+	if more := len(v.IneligibleWorkers) - maxIneligible; more > 0 {
 		parts = append(parts, note.Scheduling.New("detail", fmt.Sprintf("and %d more workers", more)))
 	}
-	if v.CutOff.Attempts > 0 {
-		parts = append(parts, note.Scheduling.New("detail", v.CutOff.String()))
+	if v.LostAttempts.Count > 0 {
+		parts = append(parts, note.Scheduling.New("detail", v.LostAttempts.String()))
 	}
 	parts = append(parts, retryNotes(v.Job)...)
 	switch {
-	case v.Fault == nil:
-	case v.Phase == state.PhaseCancelled && v.Fault.Reason != "":
-		parts = append(parts, note.Cancelled.New("reason", v.Fault.Reason))
+	case v.Failure == nil:
+	case v.Phase == state.PhaseCancelled && v.Failure.Reason != "":
+		parts = append(parts, note.Cancelled.New("reason", v.Failure.Reason))
 	case v.Phase == state.PhaseDone:
-		parts = append(parts, note.Scheduling.New("detail", retryFailure(v.Fault)))
+		parts = append(parts, note.Scheduling.New("detail", retryFailure(v.Failure)))
 	}
 	return parts
 }
@@ -208,16 +208,16 @@ func retryNotes(j *state.Job) []*pb.Note {
 		return []*pb.Note{note.RetryCannotAdd.New()}
 	case !j.CanReopen():
 		return nil
-	case j.HasShuffleServers():
+	case j.HasLocalOutputs():
 		return []*pb.Note{note.RetryStartsOver.New()}
 	}
-	stage, _ := j.RedoneCalls()
-	if stage == 0 && j.RetryAppends() {
+	stage, _ := j.LastStageRepeatingCalls()
+	if stage == 0 && j.RetryAppendsToPipeline() {
 		return []*pb.Note{note.RetryAppends.New()}
 	}
 	// No warning is needed if no call is repeated. That includes a done job in which each program invocation writes its
 	// own output file, because a retry keeps these files.
-	if stage == 0 || j.Phase == state.PhaseDone && jobspec.NamingStage(Spec(j.Spec)) != nil {
+	if stage == 0 || j.Phase == state.PhaseDone && jobspec.NamingStage(Spec(j.EncodedSpec)) != nil {
 		return nil
 	}
 	return []*pb.Note{note.RetryRepeats.New()}
@@ -229,38 +229,38 @@ func retryFailure(v *facts.Fault) string {
 	return "the retry of the records that were sent to the dead letters has failed, and the result is unchanged: " + why
 }
 
-func stats(v placement.Job) *pb.JobStats {
+func stats(v placement.JobView) *pb.JobStats {
 	s := withRounds(v)
 	m := &pb.JobStats{
-		BatchesDone:    s.Batches,
-		BatchesRunning: s.Running,
-		PositionsDone:  int64(s.Done),
-		PositionsTotal: int64(s.Total),
+		BatchesDone:    s.FinishedBatches,
+		BatchesRunning: s.ActiveLeases,
+		PositionsDone:  int64(s.WorkDone),
+		PositionsTotal: int64(s.WorkTotal),
 		Counters:       s.Counters,
-		Retries:        v.Repeats,
-		Wasted:         s.Wasted,
-		BatchRecords:   s.BatchRecords,
-		BatchTime:      durationpb.New(s.BatchTime),
+		Retries:        v.UserVisibleRetries,
+		Wasted:         s.DiscardedAttempts,
+		BatchRecords:   s.MeanBatchRecords,
+		BatchTime:      durationpb.New(s.MeanBatchTime),
 		Elapsed:        durationpb.New(s.Elapsed),
-		Merges:         s.Merges,
-		Status:         s.Status,
-		Stream:         s.Stream,
+		Merges:         s.FinishedMerges,
+		Status:         s.StreamStatusText,
+		Stream:         s.StreamStatus,
 		Items:          &pb.Items{Unit: s.Items.Unit, Done: s.Items.Done, Total: s.Items.Total},
-		Slow:           Running(v.Plan, v.Slow),
-		Reasons:        v.Reasons,
-		Programs:       v.Programs,
-		Retrying:       protocol.Clip(s.Retrying, maxRetryingBytes),
-		Skipped:        skipped(slices.Concat(v.Skips, v.Breaks)),
-		SlotTime:       s.Time.Proto(),
+		Slow:           Running(v.Plan, v.SlowLeases),
+		Reasons:        v.SlowReasons,
+		Programs:       v.RunningPrograms,
+		Retrying:       protocol.Clip(s.RetryingError, maxRetryingBytes),
+		Skipped:        skipped(slices.Concat(v.SkippedRecordReports, v.FailedRecordReports)),
+		SlotTime:       s.SlotTime.Proto(),
 	}
-	if s.BatchTime > 0 {
-		m.RecordsPerSecond = s.BatchRecords / s.BatchTime.Seconds()
+	if s.MeanBatchTime > 0 {
+		m.RecordsPerSecond = s.MeanBatchRecords / s.MeanBatchTime.Seconds()
 	}
-	if s.Batches > 0 {
-		m.DelayTime = durationpb.New(s.Elapsed / time.Duration(s.Batches))
+	if s.FinishedBatches > 0 {
+		m.DelayTime = durationpb.New(s.Elapsed / time.Duration(s.FinishedBatches))
 	}
-	if s.Remaining >= 0 && !v.Phase.Over() {
-		m.Remaining = durationpb.New(s.Remaining)
+	if s.TimeLeft >= 0 && !v.Phase.HasEnded() {
+		m.Remaining = durationpb.New(s.TimeLeft)
 	}
 	return m
 }
@@ -280,7 +280,7 @@ func Timestamp(t model.Time) *timestamppb.Timestamp {
 }
 
 // fileFormat returns the value of Job.file_format.
-func fileFormat(v placement.Job) string {
+func fileFormat(v placement.JobView) string {
 	f := v.Plan.GetFileEncoding().GetFormat()
 	if f == pb.Format_FORMAT_UNSPECIFIED || f == pb.Format_FORMAT_LINES || v.Plan.GetOutputTable() != nil {
 		return ""

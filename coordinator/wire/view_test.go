@@ -51,7 +51,7 @@ func TestFailureNamesItsInput(t *testing.T) {
 func TestRunningBatchesNameStagesAsThePlanDoes(t *testing.T) {
 	p := &workpb.Plan{Stages: []*workpb.StagePlan{{Name: "2"}, {Name: "2"}, {Name: "join"}, {Name: "join"}, {Name: "last"}}}
 	for i, want := range []string{"1", "2", "3 (join)", "4 (join)", "last"} {
-		if got := Running(p, []placement.Lease{{Range: model.Range{Stage: i + 1}}})[0].GetStage(); got != want {
+		if got := Running(p, []placement.LeaseView{{Range: model.Range{Stage: i + 1}}})[0].GetStage(); got != want {
 			t.Errorf("stage %d is called %q, want %q", i+1, got, want)
 		}
 	}
@@ -84,7 +84,7 @@ func TestResultRetention(t *testing.T) {
 			c.r.Spec = &pb.JobSpec{}
 		}
 		e := Submission(c.r, nil, "anna")
-		job := Job(view(func(j *state.Job) { j.Spec, j.Settings, j.PlanOnly = e.Spec, e.Settings, e.PlanOnly }), "id")
+		job := Job(view(func(j *state.Job) { j.EncodedSpec, j.Settings, j.PlanOnly = e.Spec, e.Settings, e.PlanOnly }), "id")
 		if job.GetKept() != c.kept || e.Settings.KeepFor.AsDuration() != c.keepFor || job.GetUser() != "anna" {
 			t.Errorf("%s: got KeepFor %v and job %v, want KeepFor %v and kept %v", name, e.Settings.KeepFor.AsDuration(), job, c.keepFor, c.kept)
 		}
@@ -94,7 +94,7 @@ func TestResultRetention(t *testing.T) {
 func TestAStreamIsExplainedByItsInputs(t *testing.T) {
 	source := &pb.Source{Files: []string{"data/*.json"}, Kafka: &pb.Kafka{Topics: []string{"orders"}}}
 	m := Explained(view(func(j *state.Job) {
-		j.Spec = model.Marshal(&pb.JobSpec{Source: source})
+		j.EncodedSpec = model.MustMarshal(&pb.JobSpec{Source: source})
 		j.Plan = &workpb.Plan{Fragments: []*workpb.Fragment{{}}, Stages: []*workpb.StagePlan{{Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1, Serial: true}}}}
 	}), nil)
 	inputs := m.GetPlan().GetFragments()

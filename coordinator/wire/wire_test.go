@@ -143,16 +143,16 @@ func TestOutputsAreChecked(t *testing.T) {
 		"too much data":          {&workpb.Output{Data: make([]byte, 1<<20)}, nil, false},
 	} {
 		o := checked(&workpb.Outcome{Fence: f, Range: r, Class: pb.OutcomeClass_OUTCOME_CLASS_DONE, Output: c.output})
-		if c.valid != model.Succeeded(o.Class) || !proto.Equal(o.Output, c.want) {
+		if c.valid != model.IsSuccess(o.Class) || !proto.Equal(o.Output, c.want) {
 			t.Errorf("%s: got %+v of class %d (%s), want %+v and success %v", name, o.Output, o.Class, o.Failure, c.want, c.valid)
 		}
 	}
 }
 
-func view(change func(*state.Job)) placement.Job {
-	j := &state.Job{Settings: &facts.Settings{}, Phase: state.PhaseRunning, Spec: model.Marshal(&pb.JobSpec{Priority: 3, Name: "n", Labels: map[string]string{"a": "b"}})}
+func view(change func(*state.Job)) placement.JobView {
+	j := &state.Job{Settings: &facts.Settings{}, Phase: state.PhaseRunning, EncodedSpec: model.MustMarshal(&pb.JobSpec{Priority: 3, Name: "n", Labels: map[string]string{"a": "b"}})}
 	change(j)
-	return placement.Job{Job: j}
+	return placement.JobView{Job: j}
 }
 
 func TestOnlyAFailedJobHasAFailure(t *testing.T) {
@@ -168,8 +168,8 @@ func TestOnlyAFailedJobHasAFailure(t *testing.T) {
 	} {
 		j := Job(view(func(j *state.Job) {
 			stage := &state.Stage{}
-			stage.Sum = &pb.Counters{RecordsSkipped: test.bad}
-			j.Phase, j.Fault, j.Stages = state.PhaseDone, test.retry, []*state.Stage{stage}
+			stage.Counters = &pb.Counters{RecordsSkipped: test.bad}
+			j.Phase, j.Failure, j.Stages = state.PhaseDone, test.retry, []*state.Stage{stage}
 		}), "id")
 		if j.State != test.want || j.HasEarlierResult != (test.retry != nil) || (j.Failure != nil) != (test.want == pb.JobState_JOB_STATE_FAILED) {
 			t.Errorf("got %v, want the state %v", j, test.want)
@@ -180,10 +180,10 @@ func TestOnlyAFailedJobHasAFailure(t *testing.T) {
 func TestJobView(t *testing.T) {
 	skips := &pb.Failure{BadRecords: make([]*pb.BadRecord, 15)}
 	v := view(func(j *state.Job) {
-		j.Phase, j.Skips = state.PhaseFailed, []*pb.Failure{skips, skips}
-		j.Fault = &facts.Fault{Class: model.ClassExpired, Reason: "a batch failed 4 times", Detail: &pb.Failure{Message: "no such file", ExitStatus: -1}}
+		j.Phase, j.SkippedRecordReports = state.PhaseFailed, []*pb.Failure{skips, skips}
+		j.Failure = &facts.Fault{Class: model.ClassExpired, Reason: "a batch failed 4 times", Detail: &pb.Failure{Message: "no such file", ExitStatus: -1}}
 	})
-	v.Stats = placement.Stats{Batches: 4, BatchRecords: 100, BatchTime: 2 * time.Second, Elapsed: 20 * time.Second, Remaining: -1}
+	v.Stats = placement.JobStats{FinishedBatches: 4, MeanBatchRecords: 100, MeanBatchTime: 2 * time.Second, Elapsed: 20 * time.Second, TimeLeft: -1}
 	j := Job(v, "id")
 	if j.GetName() != "n" || j.GetFailureClass() != pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE ||
 		j.GetFailure().GetMessage() != "a batch failed 4 times: no such file" || j.GetFailure().GetExitStatus() != -1 {
@@ -193,7 +193,7 @@ func TestJobView(t *testing.T) {
 	if s.GetRecordsPerSecond() != 50 || s.GetDelayTime().AsDuration() != 5*time.Second || s.GetRemaining() != nil || len(s.GetSkipped()) != maxSkipped {
 		t.Errorf("the stats are %v", s)
 	}
-	unnamed := view(func(j *state.Job) { j.Spec = model.Marshal(&pb.JobSpec{Priority: 3}) })
+	unnamed := view(func(j *state.Job) { j.EncodedSpec = model.MustMarshal(&pb.JobSpec{Priority: 3}) })
 	if unnamed := Job(unnamed, "id"); unnamed.GetName() != "" {
 		t.Errorf("a job without a name is called %q", unnamed.GetName())
 	}
@@ -219,7 +219,7 @@ func TestOutcomesAreClipped(t *testing.T) {
 	if min(c.RecordsIn, c.BytesIn, c.RecordsOut, c.BytesOut, c.RecordsSkipped) < 0 || len(c.Custom) != protocol.MaxCounters {
 		t.Errorf("the counters are %+v", c)
 	}
-	if known(workpb.OutputKind(257)) != workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED || known(model.Kind(257)) != model.KindUnspecified {
+	if known(workpb.OutputKind(257)) != workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED || known(model.LeaseKind(257)) != model.KindUnspecified {
 		t.Error("an unknown enum value is not mapped to the unspecified one")
 	}
 }
@@ -243,9 +243,9 @@ func TestUnknownFieldsAreNotKept(t *testing.T) {
 }
 
 func FuzzSessionRequest(f *testing.F) {
-	f.Add(model.Marshal(&workpb.SessionRequest{Outcomes: []*workpb.Outcome{{Class: 1, Plan: validPlan()}}}))
-	f.Add(model.Marshal(&workpb.SessionRequest{Heartbeat: &workpb.Heartbeat{Sequence: 1}, Drain: true}))
-	f.Add(model.Marshal(&workpb.SessionRequest{Attach: &workpb.Attach{Worker: "w", Leases: []*workpb.HeldLease{{}}, Outcomes: []*workpb.Outcome{{}}}}))
+	f.Add(model.MustMarshal(&workpb.SessionRequest{Outcomes: []*workpb.Outcome{{Class: 1, Plan: validPlan()}}}))
+	f.Add(model.MustMarshal(&workpb.SessionRequest{Heartbeat: &workpb.Heartbeat{Sequence: 1}, Drain: true}))
+	f.Add(model.MustMarshal(&workpb.SessionRequest{Attach: &workpb.Attach{Worker: "w", Leases: []*workpb.HeldLease{{}}, Outcomes: []*workpb.Outcome{{}}}}))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		r := &workpb.SessionRequest{}
 		if proto.Unmarshal(b, r) != nil {
@@ -281,9 +281,9 @@ func TestStopMustLieInsideItsBatch(t *testing.T) {
 		{At: 9, FailedTo: 11, Failure: failed}: false, {At: 12, FailedTo: 12, Failure: failed}: false,
 		{At: 19, FailedTo: 21, Failure: failed}: false,
 	} {
-		for _, kind := range []model.Kind{model.KindProcess, model.KindDeadLetter} {
+		for _, kind := range []model.LeaseKind{model.KindProcess, model.KindDeadLetter} {
 			o := &workpb.Outcome{Kind: kind, Class: model.ClassDone, Range: &pb.Range{Job: 1, Stage: 1, From: 10, To: 20}, Stop: stop}
-			if checkOutcome(o, "w"); model.Succeeded(o.Class) != (valid && kind == model.KindProcess) {
+			if checkOutcome(o, "w"); model.IsSuccess(o.Class) != (valid && kind == model.KindProcess) {
 				t.Errorf("%v with the stop %v has the class %v", kind, stop, o.Class)
 			}
 		}

@@ -39,24 +39,24 @@ func Attached(a *workpb.Attach) ledger.WorkerAttached {
 		timeLeft = min(max(timeLeft, 1), maxTimeLeft)
 	}
 	return ledger.WorkerAttached{Leases: a.GetLeases(), Outcomes: a.GetOutcomes(), Hello: workers.Hello{
-		Worker:          model.WorkerID(a.GetWorker()),
-		Session:         model.SessionID(a.GetSession()),
-		Incarnation:     a.GetIncarnation(),
-		Slots:           int(a.GetSlots()),
-		Cores:           int(a.GetCores()),
-		GPUs:            int(a.GetGpus()),
-		Memory:          a.GetMemoryBytes(),
-		Labels:          a.GetLabels(),
-		Processors:      a.GetProcessors(),
-		Host:            a.GetHost(),
-		Zone:            a.GetZone(),
-		TimeLeft:        timeLeft,
-		Supervisor:      a.GetSupervisor(),
-		ExchangeAddress: checkedAddress(a.GetExchangeAddress()),
-		Crash: workers.Crash{
-			Count:      crash.GetCount(),
-			Reason:     protocol.Clip(crash.GetReason(), maxCrashBytes),
-			Deliberate: crash.GetDeliberate(),
+		ID:                 model.WorkerID(a.GetWorker()),
+		Session:            model.SessionID(a.GetSession()),
+		Incarnation:        a.GetIncarnation(),
+		Slots:              int(a.GetSlots()),
+		Cores:              int(a.GetCores()),
+		GPUs:               int(a.GetGpus()),
+		MemoryBytes:        a.GetMemoryBytes(),
+		Labels:             a.GetLabels(),
+		Processors:         a.GetProcessors(),
+		Host:               a.GetHost(),
+		Zone:               a.GetZone(),
+		AllocationTimeLeft: timeLeft,
+		SupervisorID:       a.GetSupervisor(),
+		ExchangeAddress:    checkedAddress(a.GetExchangeAddress()),
+		LastCrash: workers.CrashReport{
+			Count:         crash.GetCount(),
+			Reason:        protocol.Clip(crash.GetReason(), maxCrashBytes),
+			WasDeliberate: crash.GetDeliberate(),
 		},
 	}}
 }
@@ -79,7 +79,7 @@ func Events(worker model.WorkerID, session model.SessionID, r *workpb.SessionReq
 	if h := r.GetHeartbeat(); h != nil {
 		for i, p := range h.Progress {
 			h.Progress[i] = &workpb.Progress{
-				Fence: model.FenceOf(p.Fence).Proto(), Records: p.Records, Bytes: p.Bytes,
+				Fence: model.FenceFromProto(p.Fence).Proto(), Records: p.Records, Bytes: p.Bytes,
 				Status:     protocol.Clip(p.Status, protocol.MaxProgressBytes),
 				SlowRecord: protocol.Clip(p.SlowRecord, protocol.MaxProgressBytes),
 				ShareDone:  clipFloat(p.ShareDone, 1), Stream: clipStream(p.Stream),
@@ -160,10 +160,10 @@ func checkOutcome(o *workpb.Outcome, worker model.WorkerID) {
 	for i, took := range o.StepTimes {
 		o.StepTimes[i] = clipDuration(took, maxStepTime)
 	}
-	if !model.Succeeded(o.Class) || o.Kind != model.KindPlan && o.Kind != model.KindProcess {
+	if !model.IsSuccess(o.Class) || o.Kind != model.KindPlan && o.Kind != model.KindProcess {
 		o.Plan = nil
 	}
-	if !model.Succeeded(o.Class) {
+	if !model.IsSuccess(o.Class) {
 		return
 	}
 	var err error
@@ -220,7 +220,7 @@ const maxPause = time.Minute
 func checkStop(o *workpb.Outcome) error {
 	s := o.Stop
 	from := o.Range.GetFrom()
-	to := model.Kept(o.Range, o.ReturnedFrom).GetTo()
+	to := model.RetainedRange(o.Range, o.ReturnedFrom).GetTo()
 	if p := s.Postponed; p != nil {
 		s.Postponed = &workpb.PostponedRetry{Number: p.Number, Pause: clipDuration(p.Pause, maxPause)}
 	}
@@ -237,7 +237,7 @@ func checkStop(o *workpb.Outcome) error {
 }
 
 // fail turns an outcome into a failure, after the coordinator has found the outcome to be invalid.
-func fail(o *workpb.Outcome, class model.Class, why error) {
+func fail(o *workpb.Outcome, class model.OutcomeClass, why error) {
 	o.Class = class
 	o.Output = nil
 	o.Plan = nil

@@ -15,103 +15,103 @@ import (
 // Three steps prevent that:
 //
 //  1. CostModel estimates the fixed cost by comparing a worker's smaller batches with its larger ones.
-//  2. Ask.timedSize makes a batch take several times as long as its fixed cost.
-//  3. Ask.endOrTrial occasionally cuts a trial, which is a batch of another size, because equal batches can't show
+//  2. SizeRequest.sizeAdjustedForCost makes a batch take several times as long as its fixed cost.
+//  3. SizeRequest.regularOrTrialEnd occasionally cuts a trial, which is a batch of another size, because equal batches can't show
 //     whether a fixed cost has appeared or disappeared.
 
 const (
 	// A batch should take fixedCostMultiple times its fixed cost. Toward the end of a stage, it may shrink to
 	// minFixedCostMultiple times that cost.
 	fixedCostMultiple, minFixedCostMultiple = 5, 2
-	// fitBatches is the number of recent batches to which the model is fitted. One of them is a trial.
-	fitBatches = 16
-	// clearRatio is the factor by which the sizes or the times of two batches must differ to count as different.
-	clearRatio = 2
-	// timingNoise is the assumed relative error of one batch's time.
-	timingNoise = 0.2
+	// costModelBatches is the number of recent batches to which the model is fitted. One of them is a trial.
+	costModelBatches = 16
+	// significantRatio is the factor by which the sizes or the times of two batches must differ to count as different.
+	significantRatio = 2
+	// relativeTimingError is the assumed relative error of one batch's time.
+	relativeTimingError = 0.2
 	// newBatchWeight is the weight of the latest batch in the moving averages of Cost.
 	newBatchWeight = 0.5
-	// maximumDecay is the factor by which a maximum over recent batches fades with each new batch.
-	maximumDecay = 0.97
-	// unconfirmedTargets limits an estimate that slower records could also explain; see fitFixedCost.
-	unconfirmedTargets = 2
+	// peakDecayFactor is the factor by which a maximum over recent batches fades with each new batch.
+	peakDecayFactor = 0.97
+	// unconfirmedTargetMultiple limits an estimate that slower records could also explain; see fitFixedCost.
+	unconfirmedTargetMultiple = 2
 )
 
-// Cost is what a worker's recent batches have shown about a stage. The zero value means that nothing is known.
-type Cost struct {
+// CostEstimate is what a worker's recent batches have shown about a stage. The zero value means that nothing is known.
+type CostEstimate struct {
 	// FixedSeconds is the part of a batch's time that doesn't depend on its size.
 	FixedSeconds float64
 
-	positions, seconds float64 // moving averages over the recent batches
-	longestSeconds     float64 // the time of the longest recent batch
-	batches            int     // the number of batches that have ever been measured
+	meanPositions, meanSeconds float64 // moving averages over the recent batches
+	longestBatchSeconds        float64 // the time of the longest recent batch
+	measuredBatches            int     // the number of batches that have ever been measured
 }
 
 // AmortizedSeconds returns how long a batch should take to amortize the fixed cost.
-func (c Cost) AmortizedSeconds() float64 { return fixedCostMultiple * c.FixedSeconds }
+func (c CostEstimate) AmortizedSeconds() float64 { return fixedCostMultiple * c.FixedSeconds }
 
-// sizeFor returns the number of positions that take the given time at the recent speed. That speed includes the fixed
+// sizeForSeconds returns the number of positions that take the given time at the recent speed. That speed includes the fixed
 // cost, so a batch that grows to this size takes at most the given time, even if FixedSeconds is wrong.
-func (c Cost) sizeFor(seconds float64) float64 {
-	if c.batches == 0 {
+func (c CostEstimate) sizeForSeconds(seconds float64) float64 {
+	if c.measuredBatches == 0 {
 		return 0
 	}
-	return seconds * c.positions / c.seconds
+	return seconds * c.meanPositions / c.meanSeconds
 }
 
-// sizeWithin is like sizeFor, for a time that must not be exceeded. Because the times of records may vary, batches grow
+// safeSizeWithinSeconds is like sizeForSeconds, for a time that must not be exceeded. Because the times of records may vary, batches grow
 // only as far as the longest recent batch could have grown.
-func (c Cost) sizeWithin(seconds float64) float64 {
-	return min(c.sizeFor(seconds), c.positions*max(seconds/c.longestSeconds, 1))
+func (c CostEstimate) safeSizeWithinSeconds(seconds float64) float64 {
+	return min(c.sizeForSeconds(seconds), c.meanPositions*max(seconds/c.longestBatchSeconds, 1))
 }
 
 // CostModel estimates the Cost of a stage on one worker. Workers can't share a model: a fast and a slow worker finish
 // batches of different sizes in the same time, which would look like a fixed cost.
 type CostModel struct {
-	Cost
-	recent []batchSample // oldest first
+	CostEstimate
+	recentSamples []batchSample // oldest first
 	// maxFixedSeconds is the most time that a recent batch has spent outside its calls. Without this bound, a few slow
 	// calls in a small batch would look like a fixed cost.
 	maxFixedSeconds float64
 }
 
 type batchSample struct {
-	from          model.Position
+	firstPosition model.Position
 	size, seconds float64
 }
 
-// Learn updates the model with a finished batch.
-func (m *CostModel) Learn(t Timing, s *Sizes) {
+// RecordBatch updates the model with a finished batch.
+func (m *CostModel) RecordBatch(t BatchTiming, cfg *Config) {
 	// Prefer records as the size, because a call seldom takes longer for a line that has more bytes.
-	size := cmp.Or(t.Records, int64(t.Positions), 1)
-	sample := batchSample{t.From, float64(size), max((t.Running - t.Paused).Seconds(), 1e-6)}
+	size := cmp.Or(t.RecordCount, int64(t.PositionCount), 1)
+	sample := batchSample{t.From, float64(size), max((t.RunTime - t.CallWaitTime).Seconds(), 1e-6)}
 
 	// If the batch contradicts an earlier one, the costs have changed since then.
-	outdated := max(len(m.recent)+1-fitBatches, 0)
-	for i, earlier := range m.recent {
+	outdated := max(len(m.recentSamples)+1-costModelBatches, 0)
+	for i, earlier := range m.recentSamples {
 		if sample.isClearlySlowerThan(earlier) || earlier.isClearlySlowerThan(sample) {
 			outdated = i + 1
 		}
 	}
-	m.recent = append(slices.Delete(m.recent, 0, outdated), sample)
+	m.recentSamples = append(slices.Delete(m.recentSamples, 0, outdated), sample)
 
 	weight := newBatchWeight
-	if len(m.recent) == 1 {
+	if len(m.recentSamples) == 1 {
 		weight = 1
 	}
-	m.positions += weight * (float64(t.Positions) - m.positions)
-	m.seconds = (1-weight)*m.seconds + weight*max(t.Running.Seconds(), 1e-6)
-	m.longestSeconds = max(m.longestSeconds*maximumDecay, t.Running.Seconds(), m.seconds)
-	m.batches++
+	m.meanPositions += weight * (float64(t.PositionCount) - m.meanPositions)
+	m.meanSeconds = (1-weight)*m.meanSeconds + weight*max(t.RunTime.Seconds(), 1e-6)
+	m.longestBatchSeconds = max(m.longestBatchSeconds*peakDecayFactor, t.RunTime.Seconds(), m.meanSeconds)
+	m.measuredBatches++
 
-	m.maxFixedSeconds = max(m.maxFixedSeconds*maximumDecay, (t.Running - t.InCalls).Seconds())
-	m.FixedSeconds = min(m.fitFixedCost(s), m.maxFixedSeconds)
+	m.maxFixedSeconds = max(m.maxFixedSeconds*peakDecayFactor, (t.RunTime - t.CallTime).Seconds())
+	m.FixedSeconds = min(m.fitFixedCost(cfg), m.maxFixedSeconds)
 }
 
 // isClearlySlowerThan reports whether a batch was much slower than another, both in total and for its size. No single
 // pair of a fixed cost and a rate can explain that.
 func (s batchSample) isClearlySlowerThan(other batchSample) bool {
-	return s.seconds > clearRatio*other.seconds*max(s.size/other.size, 1)
+	return s.seconds > significantRatio*other.seconds*max(s.size/other.size, 1)
 }
 
 // fitFixedCost returns the fixed cost that the recent batches show, or the previous estimate if their sizes are similar.
@@ -120,15 +120,15 @@ func (s batchSample) isClearlySlowerThan(other batchSample) bool {
 // records that become slower also make a smaller batch take just as long. If the model believed that, it would lengthen
 // the batches again and again on an input that is sorted by cost. The estimate from such batches is therefore capped
 // until a later batch confirms it. For example, if batches have shrunk to a third, the next may take at most
-// 3 × unconfirmedTargets times the target.
-func (m *CostModel) fitFixedCost(s *Sizes) float64 {
-	smallest := slices.MinFunc(m.recent, func(a, b batchSample) int { return cmp.Compare(a.size, b.size) })
+// 3 × unconfirmedTargetMultiple times the target.
+func (m *CostModel) fitFixedCost(cfg *Config) float64 {
+	smallest := slices.MinFunc(m.recentSamples, func(a, b batchSample) int { return cmp.Compare(a.size, b.size) })
 	var small, largeBefore, largeAfter sampleMean
-	for _, sample := range m.recent {
+	for _, sample := range m.recentSamples {
 		switch {
-		case sample.size < clearRatio*smallest.size:
+		case sample.size < significantRatio*smallest.size:
 			small.add(sample)
-		case sample.from < smallest.from:
+		case sample.firstPosition < smallest.firstPosition:
 			largeBefore.add(sample)
 		default:
 			largeAfter.add(sample)
@@ -138,17 +138,17 @@ func (m *CostModel) fitFixedCost(s *Sizes) float64 {
 	fixed := m.FixedSeconds
 	switch {
 	case largeAfter.count > 0:
-		fixed = intercept(small, largeAfter, fixed)
+		fixed = fitIntercept(small, largeAfter, fixed)
 	case largeBefore.count > 0:
-		justified := unconfirmedTargets * s.Target.Seconds() * largeBefore.size / small.size / fixedCostMultiple
-		fixed = min(intercept(small, largeBefore, fixed), max(fixed, justified))
+		justified := unconfirmedTargetMultiple * cfg.TargetDuration.Seconds() * largeBefore.size / small.size / fixedCostMultiple
+		fixed = min(fitIntercept(small, largeBefore, fixed), max(fixed, justified))
 	}
 	return min(fixed, small.seconds)
 }
 
-// intercept draws a line through two means, and returns its time at size 0 (A. Wald, The Fitting of Straight Lines if
+// fitIntercept draws a line through two means, and returns its time at size 0 (A. Wald, The Fitting of Straight Lines if
 // Both Variables are Subject to Error, 1940). It returns the previous estimate if noise can explain the difference.
-func intercept(small, large sampleMean, previous float64) float64 {
+func fitIntercept(small, large sampleMean, previous float64) float64 {
 	distance := large.size - small.size
 	fixed := (small.seconds*large.size - large.seconds*small.size) / distance
 	standardError := math.Hypot(small.standardError()*large.size, large.standardError()*small.size) / distance
@@ -168,48 +168,50 @@ func (m *sampleMean) add(s batchSample) {
 }
 
 // standardError returns the uncertainty of the mean time, in seconds.
-func (m *sampleMean) standardError() float64 { return timingNoise * m.seconds / math.Sqrt(m.count) }
-
-// tailSize returns the size to which batches shrink toward the end of a stage, so that all slots finish together.
-func (a Ask) tailSize() float64 {
-	return math.Ceil(float64(a.Left) / float64(2*max(a.Slots, 1)))
+func (m *sampleMean) standardError() float64 {
+	return relativeTimingError * m.seconds / math.Sqrt(m.count)
 }
 
-// timedSize returns the size of the next batch in positions. The arguments are the sizes that the speed alone suggests
+// stageTailSize returns the size to which batches shrink toward the end of a stage, so that all slots finish together.
+func (req SizeRequest) stageTailSize() float64 {
+	return math.Ceil(float64(req.FreePositions) / float64(2*max(req.Slots, 1)))
+}
+
+// sizeAdjustedForCost returns the size of the next batch in positions. The arguments are the sizes that the speed alone suggests
 // for the middle of a stage, and for its last batches.
-func (a Ask) timedSize(middle, last float64) float64 {
-	middle = max(middle, a.Cost.sizeFor(a.Cost.AmortizedSeconds()))
-	last = max(last, a.Cost.sizeFor(minFixedCostMultiple*a.Cost.FixedSeconds))
+func (req SizeRequest) sizeAdjustedForCost(midStageSize, minTailSize float64) float64 {
+	midStageSize = max(midStageSize, req.Cost.sizeForSeconds(req.Cost.AmortizedSeconds()))
+	minTailSize = max(minTailSize, req.Cost.sizeForSeconds(minFixedCostMultiple*req.Cost.FixedSeconds))
 	// Fill only half of the time that the fixed cost leaves, because later records may be slower.
-	if a.TimeLimit > 0 && a.Cost.batches > 0 {
-		middle = min(middle, a.Cost.sizeWithin((a.Cost.FixedSeconds+a.TimeLimit.Seconds())/2))
+	if req.Timeout > 0 && req.Cost.measuredBatches > 0 {
+		midStageSize = min(midStageSize, req.Cost.safeSizeWithinSeconds((req.Cost.FixedSeconds+req.Timeout.Seconds())/2))
 	}
-	return min(middle, max(a.tailSize(), last))
+	return min(midStageSize, max(req.stageTailSize(), minTailSize))
 }
 
-// endOrTrial returns the end of a batch that starts at from. The function endFor turns a size into an end, and applies
-// all other limits. Most batches get the given size, but one in fitBatches is a trial. A trial is smaller if possible,
+// regularOrTrialEnd returns the end of a batch that starts at from. The function endFor turns a size into an end, and applies
+// all other limits. Most batches get the given size, but one in costModelBatches is a trial. A trial is smaller if possible,
 // and larger if batches are down to a single call, row group or file.
-func (a Ask) endOrTrial(from model.Position, size float64, endFor func(size float64) model.Position) model.Position {
+func (req SizeRequest) regularOrTrialEnd(from model.Position, size float64, endFor func(size float64) model.Position) model.Position {
 	end := endFor(size)
-	maxSize := a.tailSize()
-	if a.InputGrows {
+	maxSize := req.stageTailSize()
+	if req.InputStillGrowing {
 		maxSize = math.Inf(1)
 	}
-	if isDue := a.AllowsTrial && a.Cost.batches%fitBatches == 1; !isDue || size >= maxSize {
+	if isDue := req.AllowsTrialSize && req.Cost.measuredBatches%costModelBatches == 1; !isDue || size >= maxSize {
 		return end
 	}
 
 	if canShrink := endFor(1) < end; canShrink {
 		// A stage's first batches differ in size anyway.
-		if a.Cost.batches == 1 {
+		if req.Cost.measuredBatches == 1 {
 			return end
 		}
-		return endFor(size / growth)
+		return endFor(size / batchGrowthFactor)
 	}
 
-	if a.TimeLimit > 0 {
-		maxSize = min(maxSize, a.Cost.sizeWithin((1-timingNoise)*a.TimeLimit.Seconds()))
+	if req.Timeout > 0 {
+		maxSize = min(maxSize, req.Cost.safeSizeWithinSeconds((1-relativeTimingError)*req.Timeout.Seconds()))
 	}
-	return endFor(min(growth*float64(end-from), maxSize))
+	return endFor(min(batchGrowthFactor*float64(end-from), maxSize))
 }

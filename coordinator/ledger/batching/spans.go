@@ -20,12 +20,12 @@ type Span[T any] struct {
 // Spans is a list of disjoint ranges, sorted by position. A plain slice is fast enough: there is only one span per
 // gap or lease, and most changes happen near the start or the end of the list.
 type Spans[T any] struct {
-	List []Span[T]
-	Size model.Position // the sum of all lengths
+	List          []Span[T]
+	PositionCount model.Position // the sum of all lengths
 }
 
-// After returns the index of the first span that ends after a position.
-func (s *Spans[T]) After(p model.Position) int {
+// FirstEndingAfter returns the index of the first span that ends after a position.
+func (s *Spans[T]) FirstEndingAfter(p model.Position) int {
 	if n := len(s.List); n > 0 && s.List[n-1].To <= p {
 		return n
 	}
@@ -34,31 +34,31 @@ func (s *Spans[T]) After(p model.Position) int {
 
 // Overlaps reports whether any position of [from, to) is in a span.
 func (s *Spans[T]) Overlaps(from, to model.Position) bool {
-	i := s.After(from)
+	i := s.FirstEndingAfter(from)
 	return i < len(s.List) && s.List[i].From < to
 }
 
-// Get returns the span that is exactly [from, to), or nil. The pointer is valid until the next
+// FindExact returns the span that is exactly [from, to), or nil. The pointer is valid until the next
 // change.
-func (s *Spans[T]) Get(from, to model.Position) *Span[T] {
-	if i := s.After(from); i < len(s.List) && s.List[i].From == from && s.List[i].To == to {
+func (s *Spans[T]) FindExact(from, to model.Position) *Span[T] {
+	if i := s.FirstEndingAfter(from); i < len(s.List) && s.List[i].From == from && s.List[i].To == to {
 		return &s.List[i]
 	}
 	return nil
 }
 
-// Put adds a span, and returns its index. The span must not overlap any other span.
-func (s *Spans[T]) Put(from, to model.Position, value T) int {
-	i := s.After(from)
+// Insert adds a span, and returns its index. The span must not overlap any other span.
+func (s *Spans[T]) Insert(from, to model.Position, value T) int {
+	i := s.FirstEndingAfter(from)
 	s.List = slices.Insert(s.List, i, Span[T]{from, to, value})
-	s.Size += to - from
+	s.PositionCount += to - from
 	return i
 }
 
-// Remove takes out the spans with indexes [i, j).
-func (s *Spans[T]) Remove(i, j int) {
+// RemoveByIndex takes out the spans with indexes [i, j).
+func (s *Spans[T]) RemoveByIndex(i, j int) {
 	for _, x := range s.List[i:j] {
-		s.Size -= x.To - x.From
+		s.PositionCount -= x.To - x.From
 	}
 	if i >= len(s.List)/2 {
 		s.List = slices.Delete(s.List, i, j)
@@ -71,24 +71,24 @@ func (s *Spans[T]) Remove(i, j int) {
 
 // RemoveOverlapping removes every span that overlaps [from, to).
 func (s *Spans[T]) RemoveOverlapping(from, to model.Position) {
-	i := s.After(from)
+	i := s.FirstEndingAfter(from)
 	j := i
 	for j < len(s.List) && s.List[j].From < to {
 		j++
 	}
-	s.Remove(i, j)
+	s.RemoveByIndex(i, j)
 }
 
-// Set is a set of positions, stored as ranges. Adjacent ranges are always merged.
-type Set struct{ Spans[struct{}] }
+// PositionSet is a set of positions, stored as ranges. Adjacent ranges are always merged.
+type PositionSet struct{ Spans[struct{}] }
 
 // Add puts [from, to) into the set.
-func (s *Set) Add(from, to model.Position) {
+func (s *PositionSet) Add(from, to model.Position) {
 	if from >= to {
 		return
 	}
-	i := s.After(from - 1)
-	j := s.After(to)
+	i := s.FirstEndingAfter(from - 1)
+	j := s.FirstEndingAfter(to)
 	if j < len(s.List) && s.List[j].From <= to {
 		j++
 	}
@@ -96,21 +96,21 @@ func (s *Set) Add(from, to model.Position) {
 		from = min(from, s.List[i].From)
 		to = max(to, s.List[j-1].To)
 	}
-	s.Remove(i, j)
-	s.Put(from, to, struct{}{})
+	s.RemoveByIndex(i, j)
+	s.Insert(from, to, struct{}{})
 }
 
-// Cut removes [from, to) from the set.
-func (s *Set) Cut(from, to model.Position) {
-	for i := s.After(from); from < to && i < len(s.List) && s.List[i].From < to; {
+// Subtract removes [from, to) from the set.
+func (s *PositionSet) Subtract(from, to model.Position) {
+	for i := s.FirstEndingAfter(from); from < to && i < len(s.List) && s.List[i].From < to; {
 		x := s.List[i]
-		s.Remove(i, i+1)
+		s.RemoveByIndex(i, i+1)
 		if x.From < from {
-			s.Put(x.From, from, struct{}{})
+			s.Insert(x.From, from, struct{}{})
 			i++
 		}
 		if to < x.To {
-			s.Put(to, x.To, struct{}{})
+			s.Insert(to, x.To, struct{}{})
 			return
 		}
 	}

@@ -11,12 +11,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// TestSet checks Set against a simple model, a slice of booleans.
-func TestSet(t *testing.T) {
+// TestPositionSet_MatchesBooleanModel checks Set against a simple model, a slice of booleans.
+func TestPositionSet_MatchesBooleanModel(t *testing.T) {
 	const width = 40
 	for seed := range uint64(300) {
 		rng := rand.New(rand.NewPCG(seed, 1))
-		var set Set
+		var set PositionSet
 		var want [width]bool
 		for range 60 {
 			from := rng.IntN(width)
@@ -25,17 +25,17 @@ func TestSet(t *testing.T) {
 			if in {
 				set.Add(model.Position(from), model.Position(to))
 			} else {
-				set.Cut(model.Position(from), model.Position(to))
+				set.Subtract(model.Position(from), model.Position(to))
 			}
 			for i := from; i < to; i++ {
 				want[i] = in
 			}
-			compare(t, seed, &set, want[:])
+			checkSetMatchesModel(t, seed, &set, want[:])
 		}
 	}
 }
 
-func compare(t *testing.T, seed uint64, set *Set, want []bool) {
+func checkSetMatchesModel(t *testing.T, seed uint64, set *PositionSet, want []bool) {
 	t.Helper()
 	size, runs := 0, 0
 	for i, in := range want {
@@ -50,28 +50,28 @@ func compare(t *testing.T, seed uint64, set *Set, want []bool) {
 			runs++
 		}
 	}
-	if int(set.Size) != size || len(set.List) != runs {
-		t.Fatalf("seed %d: %d positions in %d ranges, want %d in %d: %v", seed, set.Size, len(set.List), size, runs, set.List)
+	if int(set.PositionCount) != size || len(set.List) != runs {
+		t.Fatalf("seed %d: %d positions in %d ranges, want %d in %d: %v", seed, set.PositionCount, len(set.List), size, runs, set.List)
 	}
 }
 
-func TestSpans(t *testing.T) {
+func TestSpans_InsertFindAndRemove(t *testing.T) {
 	var s Spans[string]
-	s.Put(10, 20, "b")
-	s.Put(30, 40, "c")
-	s.Put(0, 10, "a")
-	if s.Size != 30 || s.Get(10, 20).Value != "b" || s.Get(10, 19) != nil || s.Overlaps(20, 30) || !s.Overlaps(19, 30) {
+	s.Insert(10, 20, "b")
+	s.Insert(30, 40, "c")
+	s.Insert(0, 10, "a")
+	if s.PositionCount != 30 || s.FindExact(10, 20).Value != "b" || s.FindExact(10, 19) != nil || s.Overlaps(20, 30) || !s.Overlaps(19, 30) {
 		t.Errorf("got %v, want a, b and c in [0,20) and [30,40)", s)
 	}
-	s.Remove(0, 1)
-	s.Remove(1, 2)
-	if len(s.List) != 1 || s.List[0].Value != "b" || s.Size != 10 {
+	s.RemoveByIndex(0, 1)
+	s.RemoveByIndex(1, 2)
+	if len(s.List) != 1 || s.List[0].Value != "b" || s.PositionCount != 10 {
 		t.Errorf("got %v after Remove, want only b", s)
 	}
 }
 
 // With every rule for cutting, the batches cover the whole source, and start only where a file may be cut.
-func TestBatchesCoverSourceAtAllowedCuts(t *testing.T) {
+func TestLayout_BatchesCoverSourceAtAllowedCuts(t *testing.T) {
 	for seed := range uint64(500) {
 		rng := rand.New(rand.NewPCG(seed, 2))
 		fragments := make([]*workpb.Fragment, 1+rng.IntN(6))
@@ -85,23 +85,23 @@ func TestBatchesCoverSourceAtAllowedCuts(t *testing.T) {
 			}
 		}
 		rule := &workpb.Cut{Rule: workpb.CutRule(1 + rng.IntN(5)), Size: 1 + rng.Int64N(60)}
-		y := New(&workpb.Plan{Fragments: fragments}, &workpb.StagePlan{Cut: rule})
-		sizes := &Sizes{Target: 1e9, Least: 1e6, First: 20, Min: 5, Max: 50, MaxFiles: 3}
+		y := NewScanLayout(&workpb.Plan{Fragments: fragments}, &workpb.StagePlan{Cut: rule})
+		sizes := &Config{TargetDuration: 1e9, MinDuration: 1e6, InitialMaxBytes: 20, InitialMinBytes: 5, MaxBytes: 50, MaxFiles: 3}
 		at, batches := model.Position(0), 0
-		for at < y.Total() {
-			end := y.End(at, y.Total(), sizes, Ask{Left: y.Total() - at, Slots: 2})
-			if end <= at || end > y.Total() {
-				t.Fatalf("seed %d: the batch [%d,%d) is empty or exceeds the total of %d", seed, at, end, y.Total())
+		for at < y.PositionCount() {
+			end := y.NextBatchEnd(at, y.PositionCount(), sizes, SizeRequest{FreePositions: y.PositionCount() - at, Slots: 2})
+			if end <= at || end > y.PositionCount() {
+				t.Fatalf("seed %d: the batch [%d,%d) is empty or exceeds the total of %d", seed, at, end, y.PositionCount())
 			}
-			splits, ends := y.Splits(at, end), y.Ends(at, end)
+			splits, ends := y.Splits(at, end), y.FirstAndLastSplit(at, end)
 			checkSplits(t, seed, fragments, splits)
 			if len(ends) != min(len(splits), 2) || !proto.Equal(ends[0], splits[0]) || !proto.Equal(ends[len(ends)-1], splits[len(splits)-1]) {
 				t.Fatalf("seed %d: got ends %v, want the first and the last of %v", seed, ends, splits)
 			}
 			at, batches = end, batches+1
 		}
-		if from := y.Start(model.Position(rng.Int64N(int64(y.Total())))); from < y.Total() {
-			checkSplits(t, seed, fragments, y.Splits(from, y.End(from, y.Total(), sizes, Ask{Slots: 1})))
+		if from := y.NextAllowedStart(model.Position(rng.Int64N(int64(y.PositionCount())))); from < y.PositionCount() {
+			checkSplits(t, seed, fragments, y.Splits(from, y.NextBatchEnd(from, y.PositionCount(), sizes, SizeRequest{Slots: 1})))
 		}
 		if one := rule.Rule == workpb.CutRule_CUT_RULE_ONE; one && batches != 1 {
 			t.Errorf("seed %d: %d batches, want one", seed, batches)

@@ -17,146 +17,146 @@ import (
 
 // History is the history of one job under one leader. The times passed to its methods must not decrease.
 type History struct {
-	job    *state.Job
-	line   timeline
-	stages []stage // by stage index, up to the last stage that has begun
-	errors errorCounts
-	ended  ended
+	job           *state.Job
+	liveTimeline  timeline
+	stages        []stageHistory // by stage index, up to the last stage that has begun
+	errors        errorCounts
+	finishedItems finishedItems
 
-	// lacksHistory means that the job began before this history was created. See pb.ItemTable.
-	lacksHistory bool
+	// startedMidJob means that the job began before this history was created. See pb.ItemTable.
+	startedMidJob bool
 }
 
 // Attempt describes a lease that has started to run in a worker's slot. The zero value is an attempt that has not
 // begun.
 type Attempt struct {
-	row          *row
-	stage, slots int
-	began        model.Time
-	records      int64 // how many records the timeline has counted for this attempt
-	counted      model.Time
-	earlier      int64 // how many records were read at unknown times; see ReadEarlier
+	timelineRow    *timelineRow
+	stage, slots   int
+	startedAt      model.Time
+	countedRecords int64 // how many records the timeline has counted for this attempt
+	countedAt      model.Time
+	untimedRecords int64 // how many records were read at unknown times; see SetUntimedRecords
 
-	reported bool // whether Report has filled in the fields input and call
-	input    string
-	call     *pb.Item
+	hasReported bool // whether Report has filled in the fields input and call
+	inputName   string
+	currentCall *pb.Item
 }
 
-// Begun reports whether the attempt was returned by Begin, and so is not the zero value.
-func (a *Attempt) Begun() bool { return a.row != nil }
+// HasBegun reports whether the attempt was returned by Begin, and so is not the zero value.
+func (a *Attempt) HasBegun() bool { return a.timelineRow != nil }
 
-// ReadEarlier notes how many records an attempt has already read, when it is not known when it read them. These
+// SetUntimedRecords notes how many records an attempt has already read, when it is not known when it read them. These
 // records don't count toward the rates in the timeline.
-func (a *Attempt) ReadEarlier(records int64, at model.Time) {
-	a.earlier = records
-	a.counted = at
+func (a *Attempt) SetUntimedRecords(records int64, now model.Time) {
+	a.untimedRecords = records
+	a.countedAt = now
 }
 
 // New returns a history that starts from the job's durable state. The argument columns is the maximum number of
 // columns in the timeline.
 func New(j *state.Job, columns int) *History {
-	c := &History{job: j, line: timeline{columns: columns}}
-	c.errors.inherit(j)
-	c.inheritItems()
-	return c
+	h := &History{job: j, liveTimeline: timeline{maxColumns: columns}}
+	h.errors.loadFromState(j)
+	h.loadItemsFromState()
+	return h
 }
 
-// Restart forgets the stages, items and errors of a job that starts again. It keeps the timeline.
-func (c *History) Restart() {
-	c.stages = nil
-	c.errors = nil
-	c.ended = ended{}
+// ResetForRestart forgets the stages, items and errors of a job that starts again. It keeps the timeline.
+func (h *History) ResetForRestart() {
+	h.stages = nil
+	h.errors = nil
+	h.finishedItems = finishedItems{}
 }
 
-// Begin notes that a lease has started to run on a worker, and returns the new attempt.
-func (c *History) Begin(worker model.WorkerID, stage, slots int, at model.Time) Attempt {
-	c.line.advance(at)
-	c.line.busy += slots
-	if s := c.stage(stage); !s.begun {
-		s.begun = true
-		s.first = at
-		s.last = at
+// BeginAttempt notes that a lease has started to run on a worker, and returns the new attempt.
+func (h *History) BeginAttempt(worker model.WorkerID, stage, slots int, now model.Time) Attempt {
+	h.liveTimeline.advanceTo(now)
+	h.liveTimeline.busySlots += slots
+	if s := h.getOrAddStage(stage); !s.hasBegun {
+		s.hasBegun = true
+		s.firstStartedAt = now
+		s.lastActiveAt = now
 	}
-	return Attempt{row: c.line.rows.take(worker), stage: stage, slots: slots, began: at, counted: at}
+	return Attempt{timelineRow: h.liveTimeline.rows.acquireRow(worker), stage: stage, slots: slots, startedAt: now, countedAt: now}
 }
 
-// Read notes how many records an attempt has read in all.
-func (c *History) Read(a *Attempt, records int64, at model.Time) {
-	c.line.advance(at)
-	records -= a.earlier
-	if records > a.records {
-		c.line.spread(float64(records-a.records), a.counted)
-		a.records = records
-		a.counted = at
+// RecordProgress notes how many records an attempt has read in all.
+func (h *History) RecordProgress(a *Attempt, records int64, now model.Time) {
+	h.liveTimeline.advanceTo(now)
+	records -= a.untimedRecords
+	if records > a.countedRecords {
+		h.liveTimeline.distributeRecords(float64(records-a.countedRecords), a.countedAt)
+		a.countedRecords = records
+		a.countedAt = now
 	}
 }
 
-// Stream notes a stream's status report. For a stream, the timeline shows the size and duration of epochs instead
+// RecordStreamStatus notes a stream's status report. For a stream, the timeline shows the size and duration of epochs instead
 // of batches.
-func (c *History) Stream(a *Attempt, s *pb.StreamStatus, at model.Time) {
-	c.line.advance(at)
+func (h *History) RecordStreamStatus(a *Attempt, s *pb.StreamStatus, now model.Time) {
+	h.liveTimeline.advanceTo(now)
 	// If the stream has reported no new records, it was idle until now. Don't spread later records over that time.
-	a.counted = at
-	g := &c.line.gauges
-	g.lag = seconds(s.Lag.AsDuration())
+	a.countedAt = now
+	g := &h.liveTimeline.gauges
+	g.lagSeconds = float32Seconds(s.Lag.AsDuration())
 	g.epochRecords = s.EpochRecords
-	g.epochSeconds = seconds(s.EpochTime.AsDuration())
-	g.epochDelay = seconds(s.EpochDelay.AsDuration())
+	g.epochSeconds = float32Seconds(s.EpochTime.AsDuration())
+	g.epochDelaySeconds = float32Seconds(s.EpochDelay.AsDuration())
 }
 
-// Want notes how many slots the job wants from now on.
-func (c *History) Want(slots int, at model.Time) {
-	c.line.advance(at)
-	c.line.gauges.wanted = float32(slots)
+// RecordWantedSlots notes how many slots the job wants from now on.
+func (h *History) RecordWantedSlots(slots int, now model.Time) {
+	h.liveTimeline.advanceTo(now)
+	h.liveTimeline.gauges.wantedSlots = float32(slots)
 }
 
-// End notes the end of an attempt.
-func (c *History) End(a *Attempt, how pb.SpanOutcome, at model.Time) {
-	c.line.advance(at)
-	c.line.busy -= a.slots
-	r := a.row.current()
-	r.running--
-	c.line.drawAttempt(r, a, how)
-	s := c.stage(a.stage)
-	s.slotTime += at.Sub(a.began) * time.Duration(a.slots)
-	s.last = at
+// EndAttempt notes the end of an attempt.
+func (h *History) EndAttempt(a *Attempt, outcome pb.SpanOutcome, now model.Time) {
+	h.liveTimeline.advanceTo(now)
+	h.liveTimeline.busySlots -= a.slots
+	r := a.timelineRow.resolveMerged()
+	r.runningAttempts--
+	h.liveTimeline.drawAttempt(r, a, outcome)
+	s := h.getOrAddStage(a.stage)
+	s.slotTime += now.Sub(a.startedAt) * time.Duration(a.slots)
+	s.lastActiveAt = now
 }
 
-// Done notes the outcome of a batch that the ledger has accepted.
-func (c *History) Done(o *workpb.Outcome, worker model.WorkerID, at model.Time) {
+// RecordBatchDone notes the outcome of a batch that the ledger has accepted.
+func (h *History) RecordBatchDone(o *workpb.Outcome, worker model.WorkerID, now model.Time) {
 	n := int(o.Range.Stage)
 	if bad := o.Counters.GetRecordsSkipped(); bad > 0 {
-		c.errors.deadLetter(bad, reasonsOf(o.Failure), at)
+		h.errors.addBadRecords(bad, failureReasons(o.Failure), now)
 	}
 	if o.Kind == model.KindDeadLetter {
-		c.itemsDeadLettered(o)
+		h.recordDeadLetteredItems(o)
 	}
 	if o.Kind != model.KindProcess {
 		return
 	}
-	c.itemsDone(o, worker)
-	p := c.job.StagePlan(n)
-	c.stage(n).addSteps(p, o)
+	h.recordFinishedItems(o, worker)
+	p := h.job.StagePlan(n)
+	h.getOrAddStage(n).addStepTimes(p, o)
 	if !p.Commits && !p.Cut.GetSerial() {
-		c.line.advance(at)
-		c.line.addBatch(o.Counters.GetRecordsIn(), o.Elapsed.AsDuration())
+		h.liveTimeline.advanceTo(now)
+		h.liveTimeline.addBatch(o.Counters.GetRecordsIn(), o.Elapsed.AsDuration())
 	}
 }
 
-// Failed counts a failed attempt or call. If the failure has no error message, Failed uses fallback as the
+// RecordFailure counts a failed attempt or call. If the failure has no error message, Failed uses fallback as the
 // message.
-func (c *History) Failed(f *pb.Failure, fallback string, at model.Time) {
-	c.errors.of(cmp.Or(reasonsOf(f)[0], fallback), at).failures++
+func (h *History) RecordFailure(f *pb.Failure, fallback string, now model.Time) {
+	h.errors.trackError(cmp.Or(failureReasons(f)[0], fallback), now).failures++
 }
 
-// Retried counts the retried calls of an attempt. All of them are counted under the attempt's latest error.
-func (c *History) Retried(o *workpb.Outcome, at model.Time) {
-	c.errors.of(o.RetriedError, at).failures += int64(o.CallRetries)
+// RecordCallRetries counts the retried calls of an attempt. All of them are counted under the attempt's latest error.
+func (h *History) RecordCallRetries(o *workpb.Outcome, now model.Time) {
+	h.errors.trackError(o.RetriedError, now).failures += int64(o.CallRetries)
 }
 
-// MostFailures returns the most frequent error of attempts and calls, and how often it occurred.
-func (c *History) MostFailures() (message string, failures int64) {
-	for _, e := range c.errors {
+// MostFrequentFailure returns the most frequent error of attempts and calls, and how often it occurred.
+func (h *History) MostFrequentFailure() (message string, failures int64) {
+	for _, e := range h.errors {
 		if e.failures > failures {
 			message = e.message
 			failures = e.failures
@@ -165,28 +165,28 @@ func (c *History) MostFailures() (message string, failures int64) {
 	return message, failures
 }
 
-// Running is an attempt that has not ended.
-type Running struct {
+// RunningAttempt is an attempt that has not ended.
+type RunningAttempt struct {
 	*Attempt
 	Worker model.WorkerID
 	Range  model.Range
-	// HasItems reports whether the attempt's input belongs in the job's table of items. It is false for a stream,
+	// IsInItemTable reports whether the attempt's input belongs in the job's table of items. It is false for a stream,
 	// for a speculative attempt, and for a lease that runs no steps.
-	HasItems bool
+	IsInItemTable bool
 }
 
-// Detail returns a new message with the job's progress strip, stages, timeline, items and errors. It doesn't
+// BuildJobDetail returns a new message with the job's progress strip, stages, timeline, items and errors. It doesn't
 // change the history. The argument wanted is the number of slots that the job wants now. The argument skew is
 // added to the ledger's times to get wall-clock times.
-func (c *History) Detail(running []Running, wanted int, at model.Time, skew time.Duration) *pb.JobDetail {
-	d := &pb.JobDetail{Timeline: c.timeline(running, wanted, at, skew), Errors: c.errors.mostFrequent(skew)}
-	if p := c.job.Plan; p != nil {
-		d.Strip = c.strip(running, at)
-		d.Stages = c.stageStats(running, at)
+func (h *History) BuildJobDetail(running []RunningAttempt, wanted int, now model.Time, skew time.Duration) *pb.JobDetail {
+	d := &pb.JobDetail{Timeline: h.buildTimeline(running, wanted, now, skew), Errors: h.errors.mostFrequent(skew)}
+	if p := h.job.Plan; p != nil {
+		d.Strip = h.buildProgressStrip(running, now)
+		d.Stages = h.buildStageStats(running, now)
 		d.StageCount = uint32(len(p.Stages))
-		d.Items = c.itemTable(running, at)
+		d.Items = h.buildItemTable(running, now)
 	}
 	return d
 }
 
-func seconds(d time.Duration) float32 { return float32(d.Seconds()) }
+func float32Seconds(d time.Duration) float32 { return float32(d.Seconds()) }

@@ -19,29 +19,29 @@ import (
 )
 
 const (
-	second = model.Time(time.Second)
-	done   = pb.SpanOutcome_SPAN_OUTCOME_DONE
-	failed = pb.SpanOutcome_SPAN_OUTCOME_FAILED
+	oneSecond  = model.Time(time.Second)
+	spanDone   = pb.SpanOutcome_SPAN_OUTCOME_DONE
+	spanFailed = pb.SpanOutcome_SPAN_OUTCOME_FAILED
 )
 
-var query = &workpb.Step{Processor: &workpb.Step_Sql{Sql: &workpb.SqlStep{Query: "SELECT __k0 FROM batch"}}}
+var queryStep = &workpb.Step{Processor: &workpb.Step_Sql{Sql: &workpb.SqlStep{Query: "SELECT __k0 FROM batch"}}}
 
-// ofScan returns the history of a job with one stage.
-func ofScan(width int64) *History {
+// newScanHistory returns the history of a job with one stage.
+func newScanHistory(width int64) *History {
 	return New(&state.Job{
-		Plan:   &workpb.Plan{Stages: []*workpb.StagePlan{{Steps: []*workpb.Step{query}}}},
-		Stages: []*state.Stage{{}, {Width: model.Position(width), Weight: width}},
-	}, MaxColumns)
+		Plan:   &workpb.Plan{Stages: []*workpb.StagePlan{{Steps: []*workpb.Step{queryStep}}}},
+		Stages: []*state.Stage{{}, {PositionCount: model.Position(width), ProgressWeight: width}},
+	}, MaxTimelineColumns)
 }
 
-func near(got, want float32) bool { return math.Abs(float64(got/want-1)) < 0.001 }
+func approxEqual(got, want float32) bool { return math.Abs(float64(got/want-1)) < 0.001 }
 
 // Each of 1,000 workers finishes a batch of 7 records every second, and one attempt fails.
-func TestTenMillionBatches(t *testing.T) {
+func TestTimeline_StaysBoundedAndAccurateAtScale(t *testing.T) {
 	longtest.Skip(t)
 	const workers = 1000
 	batches := longtest.Size(200_000, 10_000_000)
-	c, at := ofScan(int64(batches)), model.Time(0)
+	c, at := newScanHistory(int64(batches)), model.Time(0)
 	o := &workpb.Outcome{
 		Kind: model.KindProcess, Range: &pb.Range{Stage: 1}, Counters: &pb.Counters{RecordsIn: 7},
 		Elapsed: durationpb.New(time.Second), StepTimes: []*durationpb.Duration{durationpb.New(time.Millisecond)},
@@ -49,23 +49,23 @@ func TestTenMillionBatches(t *testing.T) {
 	var names [workers]model.WorkerID
 	var attempts [workers]Attempt
 	for i := range batches + workers {
-		at += second / workers
-		w, how := i%workers, done
+		at += oneSecond / workers
+		w, how := i%workers, spanDone
 		if i == batches/2 {
-			how = failed
+			how = spanFailed
 		}
-		if a := &attempts[w]; a.Begun() {
-			c.Read(a, 7, at)
-			c.End(a, how, at)
-			c.Done(o, names[w], at)
+		if a := &attempts[w]; a.HasBegun() {
+			c.RecordProgress(a, 7, at)
+			c.EndAttempt(a, how, at)
+			c.RecordBatchDone(o, names[w], at)
 		} else {
 			names[w] = model.WorkerID(fmt.Sprint("w", w))
 		}
 		if i < batches {
-			attempts[w] = c.Begin(names[w], 1, 1, at)
+			attempts[w] = c.BeginAttempt(names[w], 1, 1, at)
 		}
 	}
-	d := c.Detail(nil, 0, at, 0)
+	d := c.BuildJobDetail(nil, 0, at, 0)
 	samples, rows := d.Timeline.Samples, d.Timeline.Rows
 	if len(samples) > 240 || len(rows) != 24 || proto.Size(d) > 20_000 {
 		t.Fatalf("got %d columns, %d rows and %d bytes", len(samples), len(rows), proto.Size(d))
@@ -76,7 +76,7 @@ func TestTenMillionBatches(t *testing.T) {
 	}
 	for _, r := range rows {
 		for _, s := range r.Spans {
-			if drawn += int(s.Attempts); s.Outcome == failed {
+			if drawn += int(s.Attempts); s.Outcome == spanFailed {
 				red += int(s.To - s.From)
 			}
 		}
@@ -86,7 +86,7 @@ func TestTenMillionBatches(t *testing.T) {
 	}
 	for _, s := range samples[2 : len(samples)-3] {
 		got := []float32{s.BusySlots, s.RecordsPerSecond, s.BatchRecords, s.BatchSeconds, s.DelaySeconds}
-		if want := []float32{1000, 7000, 7, 1, 0.001}; !slices.EqualFunc(got, want, near) {
+		if want := []float32{1000, 7000, 7, 1, 0.001}; !slices.EqualFunc(got, want, approxEqual) {
 			t.Fatalf("a sample has %v, want %v", got, want)
 		}
 	}
@@ -95,15 +95,15 @@ func TestTenMillionBatches(t *testing.T) {
 	}
 }
 
-func TestWorkersShareTheRows(t *testing.T) {
+func TestTimeline_DividesRowsAmongWorkers(t *testing.T) {
 	for _, test := range []struct{ workers, slots, rowsOfFirst, named int }{{2, 4, 4, 8}, {1, 64, 24, 24}, {3, 32, 8, 24}, {24, 4, 1, 24}, {25, 4, 1, 23}} {
-		c := ofScan(1)
-		var running []Running
+		c := newScanHistory(1)
+		var running []RunningAttempt
 		for i := range test.workers * test.slots {
-			a := c.Begin(model.WorkerID(fmt.Sprint(i/test.slots)), 1, 1, 0)
-			running = append(running, Running{Attempt: &a})
+			a := c.BeginAttempt(model.WorkerID(fmt.Sprint(i/test.slots)), 1, 1, 0)
+			running = append(running, RunningAttempt{Attempt: &a})
 		}
-		rows, count, attempts := c.Detail(running, 0, second, 0).Timeline.Rows, map[string]int{}, 0
+		rows, count, attempts := c.BuildJobDetail(running, 0, oneSecond, 0).Timeline.Rows, map[string]int{}, 0
 		for _, r := range rows {
 			count[r.Worker]++
 			attempts += int(r.Spans[0].Attempts)
@@ -114,81 +114,81 @@ func TestWorkersShareTheRows(t *testing.T) {
 	}
 }
 
-func TestAStreamKeepsItsLargestLag(t *testing.T) {
-	c := ofScan(1)
-	a := c.Begin("w", 1, 1, 0)
+func TestTimeline_KeepsLargestStreamLag(t *testing.T) {
+	c := newScanHistory(1)
+	a := c.BeginAttempt("w", 1, 1, 0)
 	for i, lag := range []time.Duration{1, 9, 2} {
-		c.Stream(&a, &pb.StreamStatus{Lag: durationpb.New(lag * time.Second), EpochRecords: 5}, model.Time(i)*second)
+		c.RecordStreamStatus(&a, &pb.StreamStatus{Lag: durationpb.New(lag * time.Second), EpochRecords: 5}, model.Time(i)*oneSecond)
 	}
-	s := c.Detail(nil, 0, 3600*second, 0).Timeline.Samples
+	s := c.BuildJobDetail(nil, 0, 3600*oneSecond, 0).Timeline.Samples
 	if s[0].LagSeconds != 9 || s[1].LagSeconds != 2 || s[1].BatchRecords != 5 {
 		t.Errorf("the first samples are %v", s[:2])
 	}
 }
 
-func TestAFrequentErrorIsFoundAmongRareOnes(t *testing.T) {
-	c := ofScan(1)
+func TestErrorCounts_FindsFrequentErrorAmongRareOnes(t *testing.T) {
+	c := newScanHistory(1)
 	for i := range 300 {
-		c.Failed(nil, strings.Repeat("x", i+1), second)
+		c.RecordFailure(nil, strings.Repeat("x", i+1), oneSecond)
 		if i >= 200 {
-			c.Failed(nil, fmt.Sprintf(`/in/a.csv, byte %d: "a %s" isn't a number`, i, strings.Repeat("y", i)), second)
+			c.RecordFailure(nil, fmt.Sprintf(`/in/a.csv, byte %d: "a %s" isn't a number`, i, strings.Repeat("y", i)), oneSecond)
 		}
 	}
-	got := c.Detail(nil, 0, second, 0).Errors
+	got := c.BuildJobDetail(nil, 0, oneSecond, 0).Errors
 	if len(got) != 10 || got[0].Failures != 100 || !strings.Contains(got[0].Message, "byte 299") {
 		t.Errorf("got %d errors, the first is %v", len(got), got[0])
 	}
 }
 
-func TestErrorsDifferByTheirCodes(t *testing.T) {
+func TestErrorCounts_DistinguishesErrorCodes(t *testing.T) {
 	for _, form := range []string{"sh exited with status %d", "HTTP Error %d: no", "Error code: %d - no", "got HTTP %d"} {
-		c := ofScan(1)
+		c := newScanHistory(1)
 		for i, code := range []int{429, 429, 404} {
-			c.Failed(nil, fmt.Sprintf("line %d: "+form, i, code), second)
+			c.RecordFailure(nil, fmt.Sprintf("line %d: "+form, i, code), oneSecond)
 		}
-		if got, n := c.MostFailures(); n != 2 || !strings.Contains(got, "429") {
+		if got, n := c.MostFrequentFailure(); n != 2 || !strings.Contains(got, "429") {
 			t.Errorf("got %q %d times, want 429 twice", got, n)
 		}
 	}
 }
 
-func TestStripNamesFilesWithoutSecrets(t *testing.T) {
-	c := ofScan(4000)
+func TestProgressStrip_RedactsFileNames(t *testing.T) {
+	c := newScanHistory(4000)
 	c.job.Plan.Fragments = []*workpb.Fragment{{Name: "a.csv", Extent: 1000}, {Path: "https://me:secret@host/b.csv?sig=secret", Extent: 3000}}
-	strip := c.strip(nil, 0)
+	strip := c.buildProgressStrip(nil, 0)
 	if a, b := strip[99].File, strip[100].File; a != "a.csv" || b != "https://host/b.csv" {
 		t.Errorf("got %q and %q", a, b)
 	}
 }
 
-func TestMarksOfBadRecordsAreBounded(t *testing.T) {
-	c := ofScan(1_000_000)
+func TestProgressStrip_BoundsBadRecordMarks(t *testing.T) {
+	c := newScanHistory(1_000_000)
 	for at := model.Position(0); at < 1_000_000; at += 100 {
-		c.MarkBad(1, at, at+1)
+		c.MarkBadRecords(1, at, at+1)
 	}
-	if n := len(c.stages[1].bad.List); n > 2*maxCells {
+	if n := len(c.stages[1].badRecordPositions.List); n > 2*maxStripCells {
 		t.Errorf("got %d marks", n)
 	}
 }
 
-func TestStagesHaveTheUsersWords(t *testing.T) {
+func TestStageDisplayName_UsesUserNamesOrMainStep(t *testing.T) {
 	program := &workpb.Step{Processor: &workpb.Step_Command{Command: &workpb.CommandStep{Argv: []string{"/bin/curl", "secret"}}}}
 	p := &workpb.Plan{Stages: []*workpb.StagePlan{
-		{Name: "1", Steps: []*workpb.Step{query, program}}, {Name: "2", Steps: []*workpb.Step{query}},
+		{Name: "1", Steps: []*workpb.Step{queryStep, program}}, {Name: "2", Steps: []*workpb.Step{queryStep}},
 		{Name: "revenue"}, {Name: "revenue", Input: workpb.StageInput_STAGE_INPUT_COLLECT},
 	}}
 	for i, want := range []string{"curl", "query", "revenue", "revenue (merge)"} {
-		if got := stageName(p, i+1); got != want {
+		if got := stageDisplayName(p, i+1); got != want {
 			t.Errorf("got %q, want %q", got, want)
 		}
 	}
 }
 
-func TestItemsAreBoundedAndAllCounted(t *testing.T) {
+func TestItemTable_LimitsRowsButCountsAllItems(t *testing.T) {
 	const each = 1500
 	for errorBytes, wantRows := range map[int]int{10: 1000, 400: 500} {
-		c := ofScan(3 * each)
-		c.job.Plan.Stages[0].Calls, c.job.Stages[1].Sum = &workpb.Calls{}, &pb.Counters{RecordsSkipped: each}
+		c := newScanHistory(3 * each)
+		c.job.Plan.Stages[0].Calls, c.job.Stages[1].Counters = &workpb.Calls{}, &pb.Counters{RecordsSkipped: each}
 		for i := range int64(3 * each) {
 			call := &pb.Item{State: itemDone, Attempts: 1, Time: durationpb.New(time.Duration(i * 7 % each))}
 			o := &workpb.Outcome{Kind: model.KindProcess, Range: &pb.Range{Stage: 1, From: i, To: i + 1}, Counters: &pb.Counters{RecordsIn: 1}, Calls: []*pb.Item{call}}
@@ -198,13 +198,13 @@ func TestItemsAreBoundedAndAllCounted(t *testing.T) {
 			case 2:
 				call.State, call.Error, o.Counters.RecordsSkipped = itemFailed, strings.Repeat("x", errorBytes), 1
 			}
-			if c.Done(o, "w1", 0); i == each-1 {
-				if rows := c.itemTable(nil, 0).Rows; len(rows) != 50 || rows[49].Time.Nanos != each-50 {
+			if c.RecordBatchDone(o, "w1", 0); i == each-1 {
+				if rows := c.buildItemTable(nil, 0).Rows; len(rows) != 50 || rows[49].Time.Nanos != each-50 {
 					t.Errorf("the slowest items are %v", rows)
 				}
 			}
 		}
-		table, all := c.itemTable(nil, 0), map[pb.ItemState]int64{}
+		table, all := c.buildItemTable(nil, 0), map[pb.ItemState]int64{}
 		for _, row := range table.Rows {
 			all[row.State]++
 		}

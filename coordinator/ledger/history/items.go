@@ -18,11 +18,11 @@ import (
 // exactly once.
 
 const (
-	// A table of items has at most maxItems rows, and at most maxItemBytes bytes of text.
-	maxItems, maxItemBytes = 1000, 200_000
-	// A table lists at most maxRunning running items. Of the items that succeeded at the first try, it lists only
-	// the slowest, up to maxSlowest.
-	maxRunning, maxSlowest = 100, 50
+	// A table of items has at most maxItemRows rows, and at most maxItemTableBytes bytes of text.
+	maxItemRows, maxItemTableBytes = 1000, 200_000
+	// A table lists at most maxRunningItems running items. Of the items that succeeded at the first try, it lists only
+	// the slowest, up to maxSlowestItems.
+	maxRunningItems, maxSlowestItems = 100, 50
 
 	itemFailed     = pb.ItemState_ITEM_STATE_FAILED
 	itemRunning    = pb.ItemState_ITEM_STATE_RUNNING
@@ -31,263 +31,263 @@ const (
 	itemDone       = pb.ItemState_ITEM_STATE_DONE
 )
 
-// label identifies an item: either a single record, or the whole input of a batch.
-type label struct {
-	name, file string
-	offset     int64
-	isRecord   bool
-	isPart     bool // the item covers only a part of the named input
+// itemLabel identifies an item: either a single record, or the whole input of a batch.
+type itemLabel struct {
+	name, file    string
+	offset        int64
+	isRecord      bool
+	isPartOfInput bool // the item covers only a part of the named input
 }
 
 // item is a row in the job's table of inputs. The same type holds the history of earlier attempts at a range that
 // is not finished yet.
 type item struct {
-	label
-	stage    int
-	attempts uint32
-	took     time.Duration
-	err      string
-	worker   model.WorkerID
-	badData  bool // the latest error was caused by one record, not by the whole batch
+	itemLabel
+	stage             int
+	attempts          uint32
+	elapsed           time.Duration
+	lastError         string
+	worker            model.WorkerID
+	failedOnBadRecord bool // the latest error was caused by one record, not by the whole batch
 }
 
-func ofCall(m *pb.Item) item {
+func itemFromCall(m *pb.Item) item {
 	return item{
-		label:    label{name: m.Name, file: m.File, offset: m.Offset, isRecord: true},
-		attempts: m.Attempts,
-		took:     m.Time.AsDuration(),
-		err:      m.Error,
+		itemLabel: itemLabel{name: m.Name, file: m.File, offset: m.Offset, isRecord: true},
+		attempts:  m.Attempts,
+		elapsed:   m.Time.AsDuration(),
+		lastError: m.Error,
 	}
 }
 
-func ofBadRecord(b *pb.BadRecord) item {
-	return item{label: label{name: b.Record, file: clip(b.File), offset: b.Offset, isRecord: true}, err: clip(b.Reason)}
+func itemFromBadRecord(b *pb.BadRecord) item {
+	return item{itemLabel: itemLabel{name: b.Record, file: truncateText(b.File), offset: b.Offset, isRecord: true}, lastError: truncateText(b.Reason)}
 }
 
-func clip(text string) string { return protocol.Clip(text, protocol.MaxProgressBytes) }
+func truncateText(text string) string { return protocol.Clip(text, protocol.MaxProgressBytes) }
 
-func (it item) bytes() int { return len(it.name) + len(it.file) + len(it.err) }
+func (it item) textBytes() int { return len(it.name) + len(it.file) + len(it.lastError) }
 
-// then returns the item with later attempts added to it. If one of the two items names a record and the other
+// withLaterAttempts returns the item with later attempts added to it. If one of the two items names a record and the other
 // names a batch, the result has the record's name.
-func (it item) then(later item) item {
+func (it item) withLaterAttempts(later item) item {
 	if later.isRecord || !it.isRecord && later.name != "" {
-		it.label = later.label
+		it.itemLabel = later.itemLabel
 	}
 	it.attempts += later.attempts
-	it.took += later.took
-	it.err = cmp.Or(later.err, it.err)
-	it.badData = later.badData
+	it.elapsed += later.elapsed
+	it.lastError = cmp.Or(later.lastError, it.lastError)
+	it.failedOnBadRecord = later.failedOnBadRecord
 	return it
 }
 
-// part returns the item that applies to only a part of the original batch. It clears the duration, because the
+// asPartOfBatch returns the item that applies to only a part of the original batch. It clears the duration, because the
 // time spent on that part is unknown.
-func (it item) part() item {
-	it.took = 0
-	it.isPart = true
+func (it item) asPartOfBatch() item {
+	it.elapsed = 0
+	it.isPartOfInput = true
 	return it
 }
 
-// histories holds, for each unfinished range of a stage, a summary of the earlier attempts at that range.
-type histories struct{ batching.Spans[item] }
+// rangeAttempts holds, for each unfinished range of a stage, a summary of the earlier attempts at that range.
+type rangeAttempts struct{ batching.Spans[item] }
 
-// of returns the history of a range.
-func (h histories) of(r model.Range) item {
-	switch i := h.After(r.From); {
-	case !h.Overlaps(r.From, r.To):
+// summaryForRange returns the history of a range.
+func (a rangeAttempts) summaryForRange(r model.Range) item {
+	switch i := a.FirstEndingAfter(r.From); {
+	case !a.Overlaps(r.From, r.To):
 		return item{stage: r.Stage}
-	case h.List[i].From == r.From && h.List[i].To == r.To:
-		return h.List[i].Value
+	case a.List[i].From == r.From && a.List[i].To == r.To:
+		return a.List[i].Value
 	default:
-		return h.List[i].Value.part()
+		return a.List[i].Value.asPartOfBatch()
 	}
 }
 
-// take removes the history of a range and returns it. If worker is not empty, it is set as the history's worker.
-func (h *histories) take(r model.Range, worker model.WorkerID) item {
-	it := h.of(r)
-	for h.Overlaps(r.From, r.To) {
-		i := h.After(r.From)
-		x := h.List[i]
-		h.Remove(i, i+1)
-		h.put(x.From, r.From, x.Value.part())
-		h.put(r.To, x.To, x.Value.part())
+// takeSummary removes the history of a range and returns it. If worker is not empty, it is set as the history's worker.
+func (a *rangeAttempts) takeSummary(r model.Range, worker model.WorkerID) item {
+	it := a.summaryForRange(r)
+	for a.Overlaps(r.From, r.To) {
+		i := a.FirstEndingAfter(r.From)
+		x := a.List[i]
+		a.RemoveByIndex(i, i+1)
+		a.putSummary(x.From, r.From, x.Value.asPartOfBatch())
+		a.putSummary(r.To, x.To, x.Value.asPartOfBatch())
 	}
 	it.worker = cmp.Or(worker, it.worker)
 	return it
 }
 
-func (h *histories) put(from, to model.Position, it item) {
-	if from < to && len(h.List) < maxItems {
-		h.Put(from, to, it)
+func (a *rangeAttempts) putSummary(from, to model.Position, it item) {
+	if from < to && len(a.List) < maxItemRows {
+		a.Insert(from, to, it)
 	}
 }
 
-func (h *histories) add(r model.Range, worker model.WorkerID, later item) {
-	h.put(r.From, r.To, h.take(r, worker).then(later))
+func (a *rangeAttempts) addAttempt(r model.Range, worker model.WorkerID, later item) {
+	a.putSummary(r.From, r.To, a.takeSummary(r, worker).withLaterAttempts(later))
 }
 
-// ended holds the items of finished batches that the table lists: failed items, retried items, and the slowest
+// finishedItems holds the items of finished batches that the table lists: failed items, retried items, and the slowest
 // items. It doesn't count the failed items, because the job's counters have that total.
-type ended struct {
-	failed, retried     []item // limited in size; later items are left out
-	bytes               int    // the total length of the text in the lists failed and retried
-	slowest             []item // the slowest first
-	allRetried, allDone int64
+type finishedItems struct {
+	failed, retried         []item // limited in size; later items are left out
+	textBytes               int    // the total length of the text in the lists failed and retried
+	slowest                 []item // the slowest first
+	retriedCount, doneCount int64
 }
 
-func (e *ended) hasRoom(it item) bool {
-	return len(e.failed)+len(e.retried) < maxItems && e.bytes+it.bytes() <= maxItemBytes
+func (f *finishedItems) hasCapacityFor(it item) bool {
+	return len(f.failed)+len(f.retried) < maxItemRows && f.textBytes+it.textBytes() <= maxItemTableBytes
 }
 
 // addFailed adds a failed item. If the table is full, it drops retried items to make room.
-func (e *ended) addFailed(it item) {
-	for n := len(e.retried); n > 0 && !e.hasRoom(it); n-- {
-		e.bytes -= e.retried[n-1].bytes()
-		e.retried = slices.Delete(e.retried, n-1, n)
+func (f *finishedItems) addFailed(it item) {
+	for n := len(f.retried); n > 0 && !f.hasCapacityFor(it); n-- {
+		f.textBytes -= f.retried[n-1].textBytes()
+		f.retried = slices.Delete(f.retried, n-1, n)
 	}
-	if e.hasRoom(it) {
-		e.failed = append(e.failed, it)
-		e.bytes += it.bytes()
+	if f.hasCapacityFor(it) {
+		f.failed = append(f.failed, it)
+		f.textBytes += it.textBytes()
 	}
 }
 
-func (e *ended) addSucceeded(it item) {
+func (f *finishedItems) addSucceeded(it item) {
 	switch {
 	case it.attempts > 1:
-		if e.hasRoom(it) {
-			e.retried = append(e.retried, it)
-			e.bytes += it.bytes()
+		if f.hasCapacityFor(it) {
+			f.retried = append(f.retried, it)
+			f.textBytes += it.textBytes()
 		}
-	case len(e.slowest) < maxSlowest || it.took > e.slowest[maxSlowest-1].took:
-		at, _ := slices.BinarySearchFunc(e.slowest, it, func(a, b item) int { return cmp.Compare(b.took, a.took) })
-		e.slowest = slices.Insert(e.slowest[:min(len(e.slowest), maxSlowest-1)], at, it)
+	case len(f.slowest) < maxSlowestItems || it.elapsed > f.slowest[maxSlowestItems-1].elapsed:
+		at, _ := slices.BinarySearchFunc(f.slowest, it, func(a, b item) int { return cmp.Compare(b.elapsed, a.elapsed) })
+		f.slowest = slices.Insert(f.slowest[:min(len(f.slowest), maxSlowestItems-1)], at, it)
 	}
 }
 
-// Report notes the input and the call that a running attempt is currently processing.
-func (a *Attempt) Report(p *workpb.Progress) {
-	a.reported = true
-	a.input = p.Input
-	a.call = p.Call
+// RecordCurrentItem notes the input and the call that a running attempt is currently processing.
+func (a *Attempt) RecordCurrentItem(p *workpb.Progress) {
+	a.hasReported = true
+	a.inputName = p.Input
+	a.currentCall = p.Call
 }
 
-// Input returns the name of the attempt's input, or "" before its worker has reported it.
-func (a *Attempt) Input() string { return a.input }
+// InputName returns the name of the attempt's input, or "" before its worker has reported it.
+func (a *Attempt) InputName() string { return a.inputName }
 
-// item describes a running attempt, from its worker's last report.
-func (a *Attempt) item(at model.Time) item {
-	if a.call != nil {
-		return ofCall(a.call)
+// currentItem describes a running attempt, from its worker's last report.
+func (a *Attempt) currentItem(now model.Time) item {
+	if a.currentCall != nil {
+		return itemFromCall(a.currentCall)
 	}
-	return item{label: label{name: a.input}, attempts: 1, took: at.Sub(a.began)}
+	return item{itemLabel: itemLabel{name: a.inputName}, attempts: 1, elapsed: now.Sub(a.startedAt)}
 }
 
-// Unfinished notes an attempt that has ended without a result. The outcome is nil unless the worker has
+// RecordUnfinishedAttempt notes an attempt that has ended without a result. The outcome is nil unless the worker has
 // reported a failure.
-func (c *History) Unfinished(x Running, o *workpb.Outcome, reason string, at model.Time) {
-	it := x.item(at)
-	if ownsBatch := x.Range.To-x.Range.From == 1 || c.job.Phase.Over(); !ownsBatch || o != nil {
+func (h *History) RecordUnfinishedAttempt(attempt RunningAttempt, o *workpb.Outcome, reason string, now model.Time) {
+	it := attempt.currentItem(now)
+	if ownsBatch := attempt.Range.To-attempt.Range.From == 1 || h.job.Phase.HasEnded(); !ownsBatch || o != nil {
 		it = item{
-			label:    label{name: cmp.Or(o.GetInput(), x.input)},
-			attempts: 1,
-			took:     cmp.Or(o.GetElapsed().AsDuration(), at.Sub(x.began)),
+			itemLabel: itemLabel{name: cmp.Or(o.GetInput(), attempt.inputName)},
+			attempts:  1,
+			elapsed:   cmp.Or(o.GetElapsed().AsDuration(), now.Sub(attempt.startedAt)),
 		}
 	}
 	if bad := o.GetFailure().GetBadRecords(); len(bad) == 1 && o.Class == model.ClassFatal {
-		if call := failedCall(o, bad[0]); call != nil {
-			it = ofCall(call)
+		if call := findFailedCall(o, bad[0]); call != nil {
+			it = itemFromCall(call)
 		}
 	}
-	it.err = clip(cmp.Or(protocol.WithoutInput(o.GetFailure()), reason, it.err))
-	it.badData = o.GetClass() == model.ClassBadData
-	c.stage(x.Range.Stage).histories.add(x.Range, x.Worker, it)
+	it.lastError = truncateText(cmp.Or(protocol.WithoutInput(o.GetFailure()), reason, it.lastError))
+	it.failedOnBadRecord = o.GetClass() == model.ClassBadData
+	h.getOrAddStage(attempt.Range.Stage).earlierAttempts.addAttempt(attempt.Range, attempt.Worker, it)
 }
 
-// CallFailed notes the record at which a batch has stopped.
-func (c *History) CallFailed(r model.Range, worker model.WorkerID, stop *workpb.Stop) {
-	it := item{attempts: 1, err: clip(stop.Failure.GetMessage())}
+// RecordFailedCall notes the record at which a batch has stopped.
+func (h *History) RecordFailedCall(r model.Range, worker model.WorkerID, stop *workpb.Stop) {
+	it := item{attempts: 1, lastError: truncateText(stop.Failure.GetMessage())}
 	if stop.Call != nil {
-		it = ofCall(stop.Call)
+		it = itemFromCall(stop.Call)
 	}
-	c.stage(r.Stage).histories.add(r, worker, it)
+	h.getOrAddStage(r.Stage).earlierAttempts.addAttempt(r, worker, it)
 }
 
-// failedCall returns the failed call in o.Calls that belongs to a bad record, or nil if there is none.
-func failedCall(o *workpb.Outcome, bad *pb.BadRecord) *pb.Item {
+// findFailedCall returns the failed call in o.Calls that belongs to a bad record, or nil if there is none.
+func findFailedCall(o *workpb.Outcome, bad *pb.BadRecord) *pb.Item {
 	for _, call := range o.Calls {
-		if call.State == itemFailed && ofCall(call).label == ofBadRecord(bad).label {
+		if call.State == itemFailed && itemFromCall(call).itemLabel == itemFromBadRecord(bad).itemLabel {
 			return call
 		}
 	}
 	return nil
 }
 
-// itemsDeadLettered adds a failed item for each dead letter of a batch that was dead-lettered.
-func (c *History) itemsDeadLettered(o *workpb.Outcome) {
-	r := model.RangeOf(o.Range)
-	history := c.stage(r.Stage).histories.take(r, "")
+// recordDeadLetteredItems adds a failed item for each dead letter of a batch that was dead-lettered.
+func (h *History) recordDeadLetteredItems(o *workpb.Outcome) {
+	r := model.RangeFromProto(o.Range)
+	earlier := h.getOrAddStage(r.Stage).earlierAttempts.takeSummary(r, "")
 	for _, bad := range o.Failure.GetBadRecords() {
-		it := history.then(ofBadRecord(bad))
-		if history.isRecord {
-			it.label = history.label
+		it := earlier.withLaterAttempts(itemFromBadRecord(bad))
+		if earlier.isRecord {
+			it.itemLabel = earlier.itemLabel
 		}
-		c.ended.addFailed(it)
+		h.finishedItems.addFailed(it)
 	}
 }
 
-// itemsDone turns the history of a successful batch into finished items.
-func (c *History) itemsDone(o *workpb.Outcome, worker model.WorkerID) {
-	r := model.RangeOf(o.Range)
-	e := &c.ended
-	p := c.job.StagePlan(r.Stage)
-	history := c.stage(r.Stage).histories.take(r, worker)
+// recordFinishedItems turns the history of a successful batch into finished items.
+func (h *History) recordFinishedItems(o *workpb.Outcome, worker model.WorkerID) {
+	r := model.RangeFromProto(o.Range)
+	finished := &h.finishedItems
+	p := h.job.StagePlan(r.Stage)
+	earlier := h.getOrAddStage(r.Stage).earlierAttempts.takeSummary(r, worker)
 	fresh := item{stage: r.Stage, worker: worker}
 	for _, bad := range o.Failure.GetBadRecords() {
-		if failedCall(o, bad) == nil {
-			e.addFailed(fresh.then(ofBadRecord(bad)))
+		if findFailedCall(o, bad) == nil {
+			finished.addFailed(fresh.withLaterAttempts(itemFromBadRecord(bad)))
 		}
 	}
-	if history.badData {
-		history = fresh
+	if earlier.failedOnBadRecord {
+		earlier = fresh
 	}
-	switch repeated := history.attempts > 0; {
+	switch repeated := earlier.attempts > 0; {
 	case p.Cut.GetSerial():
 		return
 	case p.Calls != nil:
-		e.addCalls(o, history)
+		finished.addCalls(o, earlier)
 		return
 	case repeated:
-		e.allRetried++
-	case model.Scans(p):
-		e.allDone++
+		finished.retriedCount++
+	case model.IsScanStage(p):
+		finished.doneCount++
 	default: // list no item: the batch reads intermediate data, whose name means nothing to users
 		return
 	}
-	e.addSucceeded(history.then(item{label: label{name: o.Input}, attempts: 1, took: o.Elapsed.AsDuration()}))
+	finished.addSucceeded(earlier.withLaterAttempts(item{itemLabel: itemLabel{name: o.Input}, attempts: 1, elapsed: o.Elapsed.AsDuration()}))
 }
 
 // addCalls adds an item for each call that a batch has reported. If the batch had earlier attempts, they are added
 // to the attempts of each item.
-func (e *ended) addCalls(o *workpb.Outcome, history item) {
+func (f *finishedItems) addCalls(o *workpb.Outcome, earlier item) {
 	good := max(o.Counters.GetRecordsIn()-o.Counters.GetRecordsSkipped(), 0)
 	retried := min(int64(o.Recovered), good)
-	if history.attempts > 0 {
+	if earlier.attempts > 0 {
 		retried = good
 	}
-	e.allRetried += retried
-	e.allDone = e.allDone + good - retried
+	f.retriedCount += retried
+	f.doneCount = f.doneCount + good - retried
 	if o.Counters.GetRecordsIn() > 1 {
-		history = history.part()
-	} else if history.isRecord && len(o.Calls) == 0 && good > 0 { // the call was too fast to be reported, so add its item here
-		e.addSucceeded(history.then(item{attempts: 1}))
+		earlier = earlier.asPartOfBatch()
+	} else if earlier.isRecord && len(o.Calls) == 0 && good > 0 { // the call was too fast to be reported, so add its item here
+		f.addSucceeded(earlier.withLaterAttempts(item{attempts: 1}))
 	}
 	for _, call := range o.Calls {
-		if it := history.then(ofCall(call)); call.State == itemFailed {
-			e.addFailed(it)
+		if it := earlier.withLaterAttempts(itemFromCall(call)); call.State == itemFailed {
+			f.addFailed(it)
 		} else {
-			e.addSucceeded(it)
+			f.addSucceeded(it)
 		}
 	}
 }

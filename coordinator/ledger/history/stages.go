@@ -13,91 +13,91 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// A pb.JobDetail has at most maxStages stages. Each stage shows at most maxSteps steps and maxReads inputs.
-const maxStages, maxSteps, maxReads = 100, 16, 32
+// A pb.JobDetail has at most maxShownStages stages. Each stage shows at most maxShownSteps steps and maxShownReads inputs.
+const maxShownStages, maxShownSteps, maxShownReads = 100, 16, 32
 
-// stage holds the measurements of one stage that are not part of the job's durable state.
-type stage struct {
-	begun       bool
-	first, last model.Time
-	slotTime    time.Duration
-	steps       []time.Duration
-	bad         batching.Set // the positions of its bad records
-	histories   histories
+// stageHistory holds the measurements of one stage that are not part of the job's durable state.
+type stageHistory struct {
+	hasBegun                     bool
+	firstStartedAt, lastActiveAt model.Time
+	slotTime                     time.Duration
+	stepTimes                    []time.Duration
+	badRecordPositions           batching.PositionSet // the positions of its bad records
+	earlierAttempts              rangeAttempts
 }
 
-func (c *History) stage(n int) *stage {
-	for len(c.stages) <= n {
+func (h *History) getOrAddStage(n int) *stageHistory {
+	for len(h.stages) <= n {
 		// A new entry starts with the slot time that the stage has used under earlier leaders.
-		c.stages = append(c.stages, stage{slotTime: c.job.Stages[len(c.stages)].Total().Elapsed})
+		h.stages = append(h.stages, stageHistory{slotTime: h.job.Stages[len(h.stages)].AllRoundTotals().TotalBatchTime})
 	}
-	return &c.stages[n]
+	return &h.stages[n]
 }
 
-// peek returns a copy of a stage's history.
-func (c *History) peek(n int) stage {
-	if n < len(c.stages) {
-		return c.stages[n]
+// peekStage returns a copy of a stage's history.
+func (h *History) peekStage(n int) stageHistory {
+	if n < len(h.stages) {
+		return h.stages[n]
 	}
-	return stage{slotTime: c.job.Stages[n].Total().Elapsed}
+	return stageHistory{slotTime: h.job.Stages[n].AllRoundTotals().TotalBatchTime}
 }
 
-func (s *stage) addSteps(p *workpb.StagePlan, o *workpb.Outcome) {
-	for i, took := range o.StepTimes[:min(len(o.StepTimes), len(p.Steps), maxSteps)] {
-		if i == len(s.steps) {
-			s.steps = append(s.steps, 0)
+func (s *stageHistory) addStepTimes(p *workpb.StagePlan, o *workpb.Outcome) {
+	for i, took := range o.StepTimes[:min(len(o.StepTimes), len(p.Steps), maxShownSteps)] {
+		if i == len(s.stepTimes) {
+			s.stepTimes = append(s.stepTimes, 0)
 		}
-		s.steps[i] += max(took.AsDuration(), 0)
+		s.stepTimes[i] += max(took.AsDuration(), 0)
 	}
 }
 
-// shownStages returns the indexes of the stages to show, in ascending order. If there are more than maxStages, it
+// stagesToShow returns the indexes of the stages to show, in ascending order. If there are more than maxShownStages, it
 // prefers the open stages, and then the slowest stages.
-func (c *History) shownStages() []int {
+func (h *History) stagesToShow() []int {
 	var first, others []int
-	open := c.job.Open()
-	for n := 1; n < len(c.job.Stages); n++ {
+	open := h.job.OpenStages()
+	for n := 1; n < len(h.job.Stages); n++ {
 		if slices.Contains(open, n) {
 			first = append(first, n)
 		} else {
 			others = append(others, n)
 		}
 	}
-	slices.SortStableFunc(others, func(a, b int) int { return cmp.Compare(c.peek(b).slotTime, c.peek(a).slotTime) })
+	slices.SortStableFunc(others, func(a, b int) int { return cmp.Compare(h.peekStage(b).slotTime, h.peekStage(a).slotTime) })
 	all := append(first, others...)
-	return slices.Sorted(slices.Values(all[:min(len(all), maxStages)]))
+	return slices.Sorted(slices.Values(all[:min(len(all), maxShownStages)]))
 }
 
-func (c *History) stageStats(running []Running, at model.Time) (list []*pb.StageStats) {
-	for _, n := range c.shownStages() {
-		g, s := c.job.Stages[n], c.peek(n)
+func (h *History) buildStageStats(running []RunningAttempt, now model.Time) (list []*pb.StageStats) {
+	for _, n := range h.stagesToShow() {
+		durable, s := h.job.Stages[n], h.peekStage(n)
 		m := &pb.StageStats{
 			Index:   uint32(n),
-			Name:    stageName(c.job.Plan, n),
-			Reads:   readStages(c.job.Plan, n),
-			Done:    g.Complete(),
-			Batches: g.Total().Batches,
+			Name:    stageDisplayName(h.job.Plan, n),
+			Reads:   upstreamStages(h.job.Plan, n),
+			Done:    durable.IsComplete(),
+			Batches: durable.AllRoundTotals().BatchCount,
 		}
-		m.Counters = model.Add(nil, g.Total().Sum)
+		m.Counters = model.AddCounters(nil, durable.AllRoundTotals().Counters)
 		if m.Counters != nil {
 			// the job's status already has their totals
 			m.Counters.Custom = nil
 			m.Counters.Notes = nil
 		}
-		for _, x := range running {
-			if x.stage == n {
+		for _, attempt := range running {
+			if attempt.stage == n {
 				m.Running++
-				s.slotTime += at.Sub(x.began) * time.Duration(x.slots)
-				s.last = at
+				s.slotTime += now.Sub(attempt.startedAt) * time.Duration(attempt.slots)
+				s.lastActiveAt = now
 			}
 		}
 		m.SlotTime = durationpb.New(s.slotTime)
-		m.Elapsed = model.Limit(s.last.Sub(s.first))
-		steps := c.job.StagePlan(n).Steps
-		for i, step := range steps[:min(len(steps), maxSteps)] {
-			m.Steps = append(m.Steps, &pb.StepStats{Name: shortName(stepName(step))})
-			if i < len(s.steps) {
-				m.Steps[i].Time = durationpb.New(s.steps[i])
+		m.Elapsed = model.DurationOrNil(s.lastActiveAt.Sub(s.firstStartedAt))
+		steps := h.job.StagePlan(n).Steps
+		for i, step := range steps[:min(len(steps), maxShownSteps)] {
+			m.Steps = append(m.Steps, &pb.StepStats{Name: truncateName(stepDisplayName(step))})
+			if i < len(s.stepTimes) {
+				m.Steps[i].Time = durationpb.New(s.stepTimes[i])
 			}
 		}
 		list = append(list, m)
@@ -105,12 +105,12 @@ func (c *History) stageStats(running []Running, at model.Time) (list []*pb.Stage
 	return list
 }
 
-// readStages returns the numbers of the stages whose outputs stage n reads, without duplicates.
-func readStages(p *workpb.Plan, n int) (stages []uint32) {
-	for _, r := range model.Reads(p, n) {
+// upstreamStages returns the numbers of the stages whose outputs stage n reads, without duplicates.
+func upstreamStages(p *workpb.Plan, n int) (stages []uint32) {
+	for _, r := range model.StageReads(p, n) {
 		stages = append(stages, r.Stages...)
 	}
 	slices.Sort(stages)
 	stages = slices.Compact(stages)
-	return stages[max(len(stages)-maxReads, 0):]
+	return stages[max(len(stages)-maxShownReads, 0):]
 }

@@ -11,8 +11,8 @@ import (
 	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
-// Add adds c to sum in place and returns sum, as append does. A nil argument or result stands for all zeros.
-func Add(sum, c *pb.Counters) *pb.Counters {
+// AddCounters adds c to sum in place and returns sum, as append does. A nil argument or result stands for all zeros.
+func AddCounters(sum, c *pb.Counters) *pb.Counters {
 	if c == nil {
 		return sum
 	}
@@ -26,7 +26,7 @@ func Add(sum, c *pb.Counters) *pb.Counters {
 	sum.RecordsSkipped += c.RecordsSkipped
 	sum.RecordsRepeated += c.RecordsRepeated
 	sum.FilesOut += c.FilesOut
-	AddCustom(sum, c.Custom)
+	AddCustomCounters(sum, c.Custom)
 	sum.Notes = note.Gather(sum.Notes, c.Notes...)
 	if sum.RecordsIn|sum.BytesIn|sum.RecordsOut|sum.BytesOut|sum.RecordsSkipped|sum.RecordsRepeated|sum.FilesOut == 0 &&
 		len(sum.Custom)+len(sum.Notes) == 0 {
@@ -35,17 +35,17 @@ func Add(sum, c *pb.Counters) *pb.Counters {
 	return sum
 }
 
-// Minus returns the counters a minus b. It doesn't subtract custom counters, but copies them from a. It modifies
+// SubtractCounters returns the counters a minus b. It doesn't subtract custom counters, but copies them from a. It modifies
 // neither argument.
-func Minus(a, b *pb.Counters) *pb.Counters {
-	return Add(proto.CloneOf(a), &pb.Counters{
+func SubtractCounters(a, b *pb.Counters) *pb.Counters {
+	return AddCounters(proto.CloneOf(a), &pb.Counters{
 		RecordsIn: -b.GetRecordsIn(), BytesIn: -b.GetBytesIn(), RecordsOut: -b.GetRecordsOut(), BytesOut: -b.GetBytesOut(),
 		RecordsSkipped: -b.GetRecordsSkipped(),
 	})
 }
 
-// AddCustom adds custom counters to sum. Once sum has protocol.MaxCounters different names, it ignores new names.
-func AddCustom(sum *pb.Counters, custom map[string]int64) {
+// AddCustomCounters adds custom counters to sum. Once sum has protocol.MaxCounters different names, it ignores new names.
+func AddCustomCounters(sum *pb.Counters, custom map[string]int64) {
 	var added []string
 	for name, n := range custom {
 		if _, known := sum.Custom[name]; known {
@@ -64,10 +64,10 @@ func AddCustom(sum *pb.Counters, custom map[string]int64) {
 }
 
 // SlotTime is a pb.SlotTime as a plain Go value, which is easier to add up.
-type SlotTime struct{ Useful, Retried, Bisected, Speculated, Refused, Idle, Link Duration }
+type SlotTime struct{ Useful, Retried, Bisected, Speculated, Discarded, Idle, LinkWait Duration }
 
-// SlotTimeOf converts a message to a SlotTime. It returns the zero value for nil.
-func SlotTimeOf(m *pb.SlotTime) SlotTime {
+// SlotTimeFromProto converts a message to a SlotTime. It returns the zero value for nil.
+func SlotTimeFromProto(m *pb.SlotTime) SlotTime {
 	if m == nil {
 		return SlotTime{}
 	}
@@ -90,9 +90,9 @@ func (t SlotTime) Proto() *pb.SlotTime {
 		Retried:    d(t.Retried),
 		Bisected:   d(t.Bisected),
 		Speculated: d(t.Speculated),
-		Refused:    d(t.Refused),
+		Refused:    d(t.Discarded),
 		Idle:       d(t.Idle),
-		Link:       Limit(t.Link),
+		Link:       DurationOrNil(t.LinkWait),
 	}
 }
 
@@ -102,7 +102,7 @@ func (t *SlotTime) Add(o SlotTime) {
 	t.Retried += o.Retried
 	t.Bisected += o.Bisected
 	t.Speculated += o.Speculated
-	t.Refused += o.Refused
+	t.Discarded += o.Discarded
 	t.Idle += o.Idle
-	t.Link += o.Link
+	t.LinkWait += o.LinkWait
 }

@@ -10,11 +10,11 @@ import (
 )
 
 // A program may report a new counter name in every batch, so the number of names must be limited.
-func TestAddLimitsCustomCounters(t *testing.T) {
+func TestAddCounters_LimitsCustomCounterNames(t *testing.T) {
 	const batches = 2 * protocol.MaxCounters
 	var sum *pb.Counters
 	for i := range batches {
-		sum = Add(sum, &pb.Counters{Custom: map[string]int64{"rows": 1, fmt.Sprint("a", i): 1, fmt.Sprint("b", i): 1}})
+		sum = AddCounters(sum, &pb.Counters{Custom: map[string]int64{"rows": 1, fmt.Sprint("a", i): 1, fmt.Sprint("b", i): 1}})
 	}
 	if len(sum.Custom) != protocol.MaxCounters || sum.Custom["rows"] != batches {
 		t.Errorf("got %d counters and %d rows, want %d and %d", len(sum.Custom), sum.Custom["rows"], protocol.MaxCounters, batches)
@@ -24,10 +24,10 @@ func TestAddLimitsCustomCounters(t *testing.T) {
 	}
 }
 
-func TestNotesAreLimited(t *testing.T) {
+func TestAddCounters_LimitsNotes(t *testing.T) {
 	var sum *pb.Counters
 	for i := range 4 * note.MaxGathered {
-		sum = Add(sum, &pb.Counters{Notes: []*pb.Note{note.ChangedOnWrite.New("column", fmt.Sprint(i/2))}})
+		sum = AddCounters(sum, &pb.Counters{Notes: []*pb.Note{note.ChangedOnWrite.New("column", fmt.Sprint(i/2))}})
 	}
 	if n := sum.Notes; len(n) != note.MaxGathered+1 || n[1].Values["column"] != "1" || !note.MoreColumns.Is(n[note.MaxGathered]) {
 		t.Errorf("got %v", n)

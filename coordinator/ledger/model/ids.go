@@ -9,9 +9,9 @@ import (
 // Duration is a span of time.
 type Duration = time.Duration
 
-// Limit converts a time limit or a delay to a protobuf duration. It returns nil for 0, which means no limit or no
+// DurationOrNil converts a time limit or a delay to a protobuf duration. It returns nil for 0, which means no limit or no
 // delay.
-func Limit(d Duration) *durationpb.Duration {
+func DurationOrNil(d Duration) *durationpb.Duration {
 	if d == 0 {
 		return nil
 	}

@@ -5,8 +5,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// Kind is the kind of work that a lease is for, such as planning, processing or merging.
-type Kind = pb.LeaseKind
+// LeaseKind is the kind of work that a lease is for, such as planning, processing or merging.
+type LeaseKind = pb.LeaseKind
 
 // Short names for the kinds of leases. Most of the ledger's rules use them.
 const (
@@ -19,12 +19,12 @@ const (
 	KindExecute     = pb.LeaseKind_LEASE_KIND_EXECUTE
 )
 
-// SearchesBadRecord reports whether a kind of lease is part of the search for a bad record. The search halves a
+// IsBadRecordSearch reports whether a kind of lease is part of the search for a bad record. The search halves a
 // failed batch until one record is left, and then dead-letters that record.
-func SearchesBadRecord(k Kind) bool { return k == KindBisect || k == KindDeadLetter }
+func IsBadRecordSearch(k LeaseKind) bool { return k == KindBisect || k == KindDeadLetter }
 
-// Class is how an attempt ended.
-type Class = pb.OutcomeClass
+// OutcomeClass is how an attempt ended.
+type OutcomeClass = pb.OutcomeClass
 
 // Short names for the classes of outcomes.
 const (
@@ -47,34 +47,38 @@ const (
 	ClassUnavailable   = pb.OutcomeClass_OUTCOME_CLASS_UNAVAILABLE
 )
 
-// Succeeded reports whether an outcome class means success, so that the ledger may accept the attempt's output.
-func Succeeded(c Class) bool { return c == ClassDone || c == ClassDoneWithSkips }
+// IsSuccess reports whether an outcome class means success, so that the ledger may accept the attempt's output.
+func IsSuccess(c OutcomeClass) bool { return c == ClassDone || c == ClassDoneWithSkips }
 
-// OfWorker reports whether a class of failure is the worker's problem, and says nothing about the batch. This is
+// IsWorkerSpecificFailure reports whether a class of failure is the worker's problem, and says nothing about the batch. This is
 // the case if the worker lacks the input or the program.
-func OfWorker(c Class) bool { return c == ClassInputMissing || c == ClassIneligible }
+func IsWorkerSpecificFailure(c OutcomeClass) bool {
+	return c == ClassInputMissing || c == ClassIneligible
+}
 
-// Replaces reports whether a new failure should replace the failure that is recorded for a batch. The argument
+// ShouldReplaceFailure reports whether a new failure should replace the failure that is recorded for a batch. The argument
 // kept is the class of the recorded failure. The argument usesAttempt says whether the new failure uses up an attempt.
-// Such a failure replaces a recorded failure that was only the worker's problem (see OfWorker).
-func Replaces(kept Class, usesAttempt bool) bool { return usesAttempt && OfWorker(kept) }
+// Such a failure replaces a recorded failure that was only the worker's problem (see IsWorkerSpecificFailure).
+func ShouldReplaceFailure(recorded OutcomeClass, usesAttempt bool) bool {
+	return usesAttempt && IsWorkerSpecificFailure(recorded)
+}
 
 // Fence is a workpb.Fence as a comparable Go value. It leaves out the coordinator's signature.
 type Fence struct {
-	Log           LogID
+	LogID         LogID
 	Term          Term
-	Lease         uint64 // the lease's number within its term, from 1
+	LeaseNumber   uint64 // the lease's number within its term, from 1
 	RequiredFacts uint64 // the number of facts that the lease depends on
 }
 
-// FenceOf converts a message to a Fence. It returns the zero value for nil.
-func FenceOf(m *workpb.Fence) Fence {
+// FenceFromProto converts a message to a Fence. It returns the zero value for nil.
+func FenceFromProto(m *workpb.Fence) Fence {
 	return Fence{LogID(m.GetLog()), Term(m.GetTerm()), m.GetLease(), m.GetRequiredFacts()}
 }
 
 // Proto converts f to a new protobuf message.
 func (f Fence) Proto() *workpb.Fence {
-	return &workpb.Fence{Log: uint64(f.Log), Term: uint64(f.Term), Lease: f.Lease, RequiredFacts: f.RequiredFacts}
+	return &workpb.Fence{Log: uint64(f.LogID), Term: uint64(f.Term), Lease: f.LeaseNumber, RequiredFacts: f.RequiredFacts}
 }
 
 // Range is a pb.Range as a value that can be compared. Stage 0 is planning, and stage n is the plan's
@@ -85,8 +89,8 @@ type Range struct {
 	From, To Position
 }
 
-// RangeOf converts a message to a Range. It returns the zero value for nil.
-func RangeOf(m *pb.Range) Range {
+// RangeFromProto converts a message to a Range. It returns the zero value for nil.
+func RangeFromProto(m *pb.Range) Range {
 	return Range{JobID(m.GetJob()), int(m.GetStage()), Position(m.GetFrom()), Position(m.GetTo())}
 }
 
@@ -95,9 +99,9 @@ func (r Range) Proto() *pb.Range {
 	return &pb.Range{Job: uint64(r.Job), Stage: uint32(r.Stage), From: int64(r.From), To: int64(r.To)}
 }
 
-// Kept returns the part of a lease's range that its worker still processes. The worker has given back all
+// RetainedRange returns the part of a lease's range that its worker still processes. The worker has given back all
 // positions starting at returnedFrom. If returnedFrom is not inside the range, Kept returns the whole range.
-func Kept(r *pb.Range, returnedFrom int64) *pb.Range {
+func RetainedRange(r *pb.Range, returnedFrom int64) *pb.Range {
 	if returnedFrom <= r.GetFrom() || returnedFrom >= r.GetTo() {
 		return r
 	}

@@ -21,9 +21,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// Copy returns a shallow copy of a message. The caller may replace the copy's fields, but must not append to its
+// ShallowCopy returns a shallow copy of a message. The caller may replace the copy's fields, but must not append to its
 // lists, because their contents are shared with the original.
-func Copy[M proto.Message](m M) M {
+func ShallowCopy[M proto.Message](m M) M {
 	from := m.ProtoReflect()
 	to := from.New()
 	from.Range(func(f protoreflect.FieldDescriptor, v protoreflect.Value) bool {
@@ -34,9 +34,9 @@ func Copy[M proto.Message](m M) M {
 	return to.Interface().(M)
 }
 
-// Marshal encodes a message. Equal messages give equal bytes. It panics if a string field is not valid UTF-8. The
+// MustMarshal encodes a message. Equal messages give equal bytes. It panics if a string field is not valid UTF-8. The
 // fields in facts.proto are exempt from that check.
-func Marshal(m proto.Message) []byte {
+func MustMarshal(m proto.Message) []byte {
 	b, err := proto.MarshalOptions{Deterministic: true}.Marshal(m)
 	if err != nil {
 		panic(fmt.Sprintf("plan: encode %T: %v", m, err)) // can't happen: decoding has checked the UTF-8
@@ -44,8 +44,8 @@ func Marshal(m proto.Message) []byte {
 	return b
 }
 
-// Count returns the number of fragments in a plan, whether they are inline or in a file list.
-func Count(p *workpb.Plan) int {
+// FragmentCount returns the number of fragments in a plan, whether they are inline or in a file list.
+func FragmentCount(p *workpb.Plan) int {
 	if p.FileList != nil {
 		return int(p.FileList.Files)
 	}
@@ -84,16 +84,16 @@ func Fragments(p *workpb.Plan) iter.Seq2[int, *workpb.Fragment] {
 	}
 }
 
-// WithoutCuts returns a fragment without its list of cuts. Workers and clients receive fragments in this form.
-func WithoutCuts(f *workpb.Fragment) *workpb.Fragment {
+// WithoutCutPoints returns a fragment without its list of cuts. Workers and clients receive fragments in this form.
+func WithoutCutPoints(f *workpb.Fragment) *workpb.Fragment {
 	if len(f.Cuts) > 0 {
-		f = Copy(f)
+		f = ShallowCopy(f)
 		f.Cuts = nil
 	}
 	return f
 }
 
-// Whole reports whether a stage's batches must never be split, even after a failure.
-func Whole(s *workpb.StagePlan) bool {
+// HasIndivisibleBatches reports whether a stage's batches must never be split, even after a failure.
+func HasIndivisibleBatches(s *workpb.StagePlan) bool {
 	return s.Cut.GetRule() == workpb.CutRule_CUT_RULE_ONE || s.Cut.GetSerial()
 }

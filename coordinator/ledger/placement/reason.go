@@ -12,88 +12,88 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/model"
 )
 
-// Kind is a kind of reason why a batch is not leased.
-type Kind uint8
+// ReasonKind is a kind of reason why a batch is not leased.
+type ReasonKind uint8
 
 // The kinds of reasons. The first group applies to a job, and the other groups to a worker.
 const (
-	Nothing       Kind = iota // the batch can be leased
-	Uploading                 // the job's client has not uploaded all files yet
-	Earlier                   // an unfinished job with the same bookmark must run first
-	Paused                    // the job is paused
-	Gathering                 // a new leader waits for N workers that may be running the job
-	Limit                     // the job is at its limit of N leases
-	Rate                      // the job's rate can keep only N leases busy
-	Quota                     // the user is at the quota of N slots
-	Delay                     // the job's delay has not ended
-	Alike                     // N batches failed with the error in Name, so the circuit breaker is open
-	DiskFull                  // the disk in Name is full; if For is set, the job fails after that time
-	Backoff                   // N batches wait for a retry
-	Suspect                   // N batches have no attempts left; other batches will show if the data is at fault
-	Leased                    // all remaining batches are leased; N is the number of leases
-	Later                     // the stage in Name waits for this stage, which has done N of M positions
-	Reader                    // the job waits for its result to be read
-	Spilling                  // the stage's input is being written to the store
-	ShuffleServer             // the worker in Name must first move its outputs to the store
-	Failing                   // a stage has failed, and the other stages are finishing their batches
-	NoWorkers                 // no worker is attached
-	NoHosts                   // none of the hosts given with --ssh is attached
-	Pool                      // Name says what a pool is doing, or why the pool can't help
+	OK                    ReasonKind = iota // the batch can be leased
+	AwaitsUploads                           // the job's client has not uploaded all files yet
+	AwaitsEarlierJob                        // an unfinished job with the same bookmark must run first
+	JobPaused                               // the job is paused
+	AwaitsReconnects                        // a new leader waits for N workers that may be running the job
+	AtConcurrencyLimit                      // the job is at its limit of N leases
+	AtRateLimit                             // the job's rate can keep only N leases busy
+	AtSlotQuota                             // the user is at the quota of N slots
+	AwaitsStartDelay                        // the job's delay has not ended
+	BreakerOpen                             // N batches failed with the error in Name, so the circuit breaker is open
+	AwaitsDiskSpace                         // the disk in Name is full; if For is set, the job fails after that time
+	InRetryBackoff                          // N batches wait for a retry
+	AwaitsDiagnosis                         // N batches have no attempts left; other batches will show if the data is at fault
+	AllBatchesLeased                        // all remaining batches are leased; N is the number of leases
+	AwaitsUpstreamStage                     // the stage in Name waits for this stage, which has done N of M positions
+	AwaitsResultReader                      // the job waits for its result to be read
+	SpillingInput                           // the stage's input is being written to the store
+	AwaitsOutputMigration                   // the worker in Name must first move its outputs to the store
+	JobFailing                              // a stage has failed, and the other stages are finishing their batches
+	NoWorkers                               // no worker is attached
+	NoSSHHosts                              // none of the hosts given with --ssh is attached
+	PoolStatus                              // Name says what a pool is doing, or why the pool can't help
 
-	LacksLabel     // the worker lacks the label in Name
-	LacksProcessor // the worker lacks the processor in Name
-	LacksGPUs      // the worker has fewer GPUs than the amount in Name
-	Disconnected   // the worker has no session
-	Draining       // the worker is shutting down
-	Cordoned       // an operator has cordoned the worker
-	Suspected      // the session or gossip suggests that the worker is dead
-	Excluded       // the worker's host, which is in Name, is excluded from the stage
-	Failed         // the worker has already failed this batch
-	Avoided        // the job has failed on the worker's host, which is in Name
-	NoInput        // the worker can't find the batch's input
-	Full           // the worker's disk is full
-	Ineligible     // the worker can't run the stage; Name says why
-	Ending         // the worker's allocation ends before the batch would finish
-	Alone          // the worker is busy, and the batch needs the whole worker
-	Cramped        // other stages of the job hold slots that the batch would use
-	Reserved       // the worker is reserved for another batch
-	GPUsTaken      // the worker's free GPU capacity is less than the amount in Name
-	FewSlots       // the worker has fewer free slots than the stage needs for its cores or memory
-	NotLoaded      // the worker has not loaded the stage's function, but other workers have
-	Streaming      // all of the worker's slots are taken by the drivers of streams
-	Busy           // the worker has no free slot
+	LacksLabel             // the worker lacks the label in Name
+	LacksProcessor         // the worker lacks the processor in Name
+	LacksGPUs              // the worker has fewer GPUs than the amount in Name
+	WorkerDisconnected     // the worker has no session
+	WorkerDraining         // the worker is shutting down
+	WorkerCordoned         // an operator has cordoned the worker
+	WorkerSuspected        // the session or gossip suggests that the worker is dead
+	HostExcluded           // the worker's host, which is in Name, is excluded from the stage
+	AlreadyFailedBatch     // the worker has already failed this batch
+	HostAvoided            // the job has failed on the worker's host, which is in Name
+	LacksInput             // the worker can't find the batch's input
+	WorkerDiskFull         // the worker's disk is full
+	WorkerIneligible       // the worker can't run the stage; Name says why
+	AllocationEndsTooSoon  // the worker's allocation ends before the batch would finish
+	NeedsIdleWorker        // the worker is busy, and the batch needs the whole worker
+	SlotsHeldByOtherStages // other stages of the job hold slots that the batch would use
+	WorkerReserved         // the worker is reserved for another batch
+	GPUsInUse              // the worker's free GPU capacity is less than the amount in Name
+	TooFewFreeSlots        // the worker has fewer free slots than the stage needs for its cores or memory
+	FunctionNotLoaded      // the worker has not loaded the stage's function, but other workers have
+	SlotsHeldByStreams     // all of the worker's slots are taken by the drivers of streams
+	NoFreeSlot             // the worker has no free slot
 
 	LacksMemory        // the job may use less memory on the worker than the amount in Name
 	MemoryOverQuota    // the slots that hold the stage's memory on the worker would exceed the user's quota
 	StreamsHoldMemory  // the drivers of streams leave too few of the worker's slots for the stage's memory
 	AwaitsLargerWorker // the batch has run out of memory, and waits for a clearly larger worker
 
-	Kinds
+	NumReasonKinds
 )
 
 // workerPhrases has a singular and a plural phrase for each kind of reason that applies to workers.
-var workerPhrases = [Kinds][2]string{
-	LacksLabel:     {"lacks the label `%s`", "lack the label `%s`"},
-	LacksProcessor: {"lacks the processor `%s`", "lack the processor `%s`"},
-	Draining:       {"is draining", "are draining"},
-	Cordoned:       {"is cordoned", "are cordoned"},
-	Suspected:      {"is suspected to be dead or cut off (see `millrace workers`)", "are suspected to be dead or cut off (see `millrace workers`)"},
-	Excluded:       {"is on %s, which is excluded from the stage after repeated failures", "are on %s, which is excluded from the stage after repeated failures"},
-	Failed:         {"has already failed the batch", "have already failed the batch"},
-	Avoided:        {"is on %s, where the job has failed, so another host is tried first", "are on %s, where the job has failed, so another host is tried first"},
-	NoInput:        {"does not find the batch's input", "do not find the batch's input"},
-	Full:           {"has a full disk", "have full disks"},
-	Ineligible:     {"can't run it: %s", "can't run it: %s"},
-	Ending:         {"ends too soon for the batch (--until)", "end too soon for the batch (--until)"},
-	Cramped:        {"runs another stage, and the batch waits to use all slots", "run another stage, and the batch waits to use all slots"},
-	Alone:          {"is busy, and the batch must run alone because it ran out of memory or may have crashed workers", "are busy, and the batch must run alone because it ran out of memory or may have crashed workers"},
-	Reserved:       {"is reserved for a batch that waits for slots or GPUs", "are reserved for batches that wait for slots or GPUs"},
-	LacksGPUs:      {"lacks the %s that the stage needs", "lack the %s that the stage needs"},
-	GPUsTaken:      {"has its GPUs in use (--gpus %s)", "have their GPUs in use (--gpus %s)"},
-	FewSlots:       {"has too few free slots for --cpus or --memory", "have too few free slots for --cpus or --memory"},
-	NotLoaded:      {"has not loaded the function, and other workers have", "have not loaded the function, and other workers have"},
-	Streaming:      {"has a stream in every slot (add a worker, or pause a stream)", "have a stream in every slot (add a worker, or pause a stream)"},
-	Busy:           {"is busy", "are busy"},
+var workerPhrases = [NumReasonKinds][2]string{
+	LacksLabel:             {"lacks the label `%s`", "lack the label `%s`"},
+	LacksProcessor:         {"lacks the processor `%s`", "lack the processor `%s`"},
+	WorkerDraining:         {"is draining", "are draining"},
+	WorkerCordoned:         {"is cordoned", "are cordoned"},
+	WorkerSuspected:        {"is suspected to be dead or cut off (see `millrace workers`)", "are suspected to be dead or cut off (see `millrace workers`)"},
+	HostExcluded:           {"is on %s, which is excluded from the stage after repeated failures", "are on %s, which is excluded from the stage after repeated failures"},
+	AlreadyFailedBatch:     {"has already failed the batch", "have already failed the batch"},
+	HostAvoided:            {"is on %s, where the job has failed, so another host is tried first", "are on %s, where the job has failed, so another host is tried first"},
+	LacksInput:             {"does not find the batch's input", "do not find the batch's input"},
+	WorkerDiskFull:         {"has a full disk", "have full disks"},
+	WorkerIneligible:       {"can't run it: %s", "can't run it: %s"},
+	AllocationEndsTooSoon:  {"ends too soon for the batch (--until)", "end too soon for the batch (--until)"},
+	SlotsHeldByOtherStages: {"runs another stage, and the batch waits to use all slots", "run another stage, and the batch waits to use all slots"},
+	NeedsIdleWorker:        {"is busy, and the batch must run alone because it ran out of memory or may have crashed workers", "are busy, and the batch must run alone because it ran out of memory or may have crashed workers"},
+	WorkerReserved:         {"is reserved for a batch that waits for slots or GPUs", "are reserved for batches that wait for slots or GPUs"},
+	LacksGPUs:              {"lacks the %s that the stage needs", "lack the %s that the stage needs"},
+	GPUsInUse:              {"has its GPUs in use (--gpus %s)", "have their GPUs in use (--gpus %s)"},
+	TooFewFreeSlots:        {"has too few free slots for --cpus or --memory", "have too few free slots for --cpus or --memory"},
+	FunctionNotLoaded:      {"has not loaded the function, and other workers have", "have not loaded the function, and other workers have"},
+	SlotsHeldByStreams:     {"has a stream in every slot (add a worker, or pause a stream)", "have a stream in every slot (add a worker, or pause a stream)"},
+	NoFreeSlot:             {"is busy", "are busy"},
 
 	LacksMemory:        {"lacks the %s that the stage needs (lower --memory, or raise --max-memory)", "lack the %s that the stage needs (lower --memory, or raise --max-memory)"},
 	MemoryOverQuota:    {"needs more slots for --memory than the user's quota leaves", "need more slots for --memory than the user's quota leaves"},
@@ -103,81 +103,81 @@ var workerPhrases = [Kinds][2]string{
 
 // Reason is why a batch or a job waits.
 type Reason struct {
-	Kind Kind
-	// Name is the label, processor, stage or user that the reason refers to. For some kinds, it is a message from
+	Kind ReasonKind
+	// Detail is the label, processor, stage or user that the reason refers to. For some kinds, it is a message from
 	// a worker.
-	Name string
-	// N out of M workers, batches or positions are affected by the reason.
-	N, M int
-	// For is how long the reason will last, if that is known.
-	For model.Duration
+	Detail string
+	// Count out of M workers, batches or positions are affected by the reason.
+	Count, Total int
+	// TimeLeft is how long the reason will last, if that is known.
+	TimeLeft model.Duration
 }
 
 // String returns the reason as a sentence without a full stop.
 func (r Reason) String() string {
 	switch r.Kind {
-	case Uploading:
+	case AwaitsUploads:
 		return "its client has not uploaded all files yet"
-	case Earlier:
+	case AwaitsEarlierJob:
 		return "an unfinished job of its bookmark runs first"
-	case Paused:
+	case JobPaused:
 		return "the job is paused"
-	case Gathering:
-		return fmt.Sprintf("the leader is new: %s may still be running the job, and %s given %v to reconnect", Count(r.N, "worker", "workers"), isAre(r.N), Shown(r.For))
-	case Limit:
-		return fmt.Sprintf("the job is at its concurrency limit: %d", r.N)
-	case Rate:
-		return "the job is at its rate limit (--rate), which needs only " + Count(r.N, "batch", "batches") + " at a time"
-	case Quota:
-		return fmt.Sprintf("the user `%s` is at the slot quota: %d", r.Name, r.N)
-	case Delay:
-		return fmt.Sprintf("the job's delay has not ended: it ends in %v", Shown(r.For))
-	case Backoff:
-		again := fmt.Sprintf("%s failed and %s waiting for a retry, the first in %v", Count(r.N, "batch has", "batches have"), isAre(r.N), Shown(r.For))
-		if r.Name == "" {
+	case AwaitsReconnects:
+		return fmt.Sprintf("the leader is new: %s may still be running the job, and %s given %v to reconnect", FormatCount(r.Count, "worker", "workers"), isOrAre(r.Count), RoundForDisplay(r.TimeLeft))
+	case AtConcurrencyLimit:
+		return fmt.Sprintf("the job is at its concurrency limit: %d", r.Count)
+	case AtRateLimit:
+		return "the job is at its rate limit (--rate), which needs only " + FormatCount(r.Count, "batch", "batches") + " at a time"
+	case AtSlotQuota:
+		return fmt.Sprintf("the user `%s` is at the slot quota: %d", r.Detail, r.Count)
+	case AwaitsStartDelay:
+		return fmt.Sprintf("the job's delay has not ended: it ends in %v", RoundForDisplay(r.TimeLeft))
+	case InRetryBackoff:
+		again := fmt.Sprintf("%s failed and %s waiting for a retry, the first in %v", FormatCount(r.Count, "batch has", "batches have"), isOrAre(r.Count), RoundForDisplay(r.TimeLeft))
+		if r.Detail == "" {
 			return again
 		}
-		return again + ": " + r.Name
-	case Alike:
+		return again + ": " + r.Detail
+	case BreakerOpen:
 		again := "retrying one now"
-		if r.For > 0 {
-			again = fmt.Sprintf("retrying one in %v", Shown(r.For))
+		if r.TimeLeft > 0 {
+			again = fmt.Sprintf("retrying one in %v", RoundForDisplay(r.TimeLeft))
 		}
-		return fmt.Sprintf("%s failed with the same error, and none has succeeded since; %s: %s", Count(r.N, "batch has", "batches have"), again, r.Name)
-	case DiskFull:
-		if r.For == 0 {
-			return "the job waits for room: " + r.Name
+		return fmt.Sprintf("%s failed with the same error, and none has succeeded since; %s: %s", FormatCount(r.Count, "batch has", "batches have"), again, r.Detail)
+	case AwaitsDiskSpace:
+		if r.TimeLeft == 0 {
+			return "the job waits for room: " + r.Detail
 		}
-		return fmt.Sprintf("the job waits for room, for up to %s more: %s", Count(int((r.For+time.Minute-1)/time.Minute), "minute", "minutes"), r.Name)
-	case Suspect:
-		return fmt.Sprintf("%s no retries left; the other batches will show whether the data is at fault", Count(r.N, "batch has", "batches have"))
-	case Leased:
-		return "all remaining batches are assigned to workers: " + Count(r.N, "attempt", "attempts")
-	case Later:
-		if r.M == 1 {
-			return fmt.Sprintf("stage `%s` waits for the previous stage, which is one batch", r.Name)
+		return fmt.Sprintf("the job waits for room, for up to %s more: %s", FormatCount(int((r.TimeLeft+time.Minute-1)/time.Minute), "minute", "minutes"), r.Detail)
+	case AwaitsDiagnosis:
+		return fmt.Sprintf("%s no retries left; the other batches will show whether the data is at fault", FormatCount(r.Count, "batch has", "batches have"))
+	case AllBatchesLeased:
+		return "all remaining batches are assigned to workers: " + FormatCount(r.Count, "attempt", "attempts")
+	case AwaitsUpstreamStage:
+		if r.Total == 1 {
+			return fmt.Sprintf("stage `%s` waits for the previous stage, which is one batch", r.Detail)
 		}
-		return fmt.Sprintf("stage `%s` waits for the previous stage, which is %.0f%% done", r.Name, 100*float64(r.N)/float64(max(r.M, 1)))
-	case Reader:
+		return fmt.Sprintf("stage `%s` waits for the previous stage, which is %.0f%% done", r.Detail, 100*float64(r.Count)/float64(max(r.Total, 1)))
+	case AwaitsResultReader:
 		return "the job waits for its result to be read"
-	case Failing:
+	case JobFailing:
 		return "a step has failed, and the other steps finish their calls"
-	case Spilling:
+	case SpillingInput:
 		return "its input is being written to the store"
-	case ShuffleServer:
-		return fmt.Sprintf("another worker can't reach worker %s, which must first move its outputs to the store", r.Name)
-	case Pool:
-		return r.Name
-	case NoHosts:
+	case AwaitsOutputMigration:
+		return fmt.Sprintf("another worker can't reach worker %s, which must first move its outputs to the store", r.Detail)
+	case PoolStatus:
+		return r.Detail
+	case NoSSHHosts:
 		return "no host is ready"
 	case NoWorkers:
 		return "no worker is attached"
 	}
-	return r.workers()
+	return r.formatWorkerReason()
 }
 
-// Sentence returns the reasons as one text, separated by commas.
-func Sentence(reasons []Reason) string {
+// FormatReasons returns the reasons as one text, separated by commas.
+func FormatReasons(reasons []Reason) string {
 	parts := make([]string, len(reasons))
 	for i, r := range reasons {
 		parts[i] = r.String()
@@ -185,11 +185,11 @@ func Sentence(reasons []Reason) string {
 	return strings.Join(parts, ", ")
 }
 
-// phrases returns the singular and the plural phrase for a reason that applies to workers.
-func (r Reason) phrases() (one, many string) {
+// singularAndPlural returns the singular and the plural phrase for a reason that applies to workers.
+func (r Reason) singularAndPlural() (one, many string) {
 	one = workerPhrases[r.Kind][0]
 	many = workerPhrases[r.Kind][1]
-	if program, ok := strings.CutPrefix(r.Name, "command:"); ok && r.Kind == LacksProcessor {
+	if program, ok := strings.CutPrefix(r.Detail, "command:"); ok && r.Kind == LacksProcessor {
 		phrase := fmt.Sprintf("may not run `%s` (start a worker with --allow-command %[1]s)", program)
 		switch program {
 		case "*":
@@ -199,46 +199,46 @@ func (r Reason) phrases() (one, many string) {
 		}
 		return phrase, phrase
 	}
-	if name, ok := strings.CutPrefix(r.Name, "python:"); ok && r.Kind == LacksProcessor {
+	if name, ok := strings.CutPrefix(r.Detail, "python:"); ok && r.Kind == LacksProcessor {
 		phrase := fmt.Sprintf(" no Python environment named `%s` (workers name theirs with --python-env NAME=VENV)", name)
 		return "has" + phrase, "have" + phrase
 	}
-	if r.Name != "" {
-		one = fmt.Sprintf(one, r.Name)
-		many = fmt.Sprintf(many, r.Name)
+	if r.Detail != "" {
+		one = fmt.Sprintf(one, r.Detail)
+		many = fmt.Sprintf(many, r.Detail)
 	}
 	return one, many
 }
 
-// workers describes a reason that applies to N of M workers.
-func (r Reason) workers() string {
-	one, many := r.phrases()
+// formatWorkerReason describes a reason that applies to N of M workers.
+func (r Reason) formatWorkerReason() string {
+	one, many := r.singularAndPlural()
 	switch {
-	case r.M == 1:
+	case r.Total == 1:
 		return "the only worker " + one
-	case r.N == 1:
-		return fmt.Sprintf("1 of %d workers %s", r.M, one)
+	case r.Count == 1:
+		return fmt.Sprintf("1 of %d workers %s", r.Total, one)
 	}
-	return fmt.Sprintf("%d of %d workers %s", r.N, r.M, many)
+	return fmt.Sprintf("%d of %d workers %s", r.Count, r.Total, many)
 }
 
-// Count returns n followed by the singular or the plural.
-func Count(n int, one, many string) string {
+// FormatCount returns n followed by the singular or the plural.
+func FormatCount(n int, one, many string) string {
 	if n == 1 {
 		return "1 " + one
 	}
 	return fmt.Sprintf("%d %s", n, many)
 }
 
-func isAre(n int) string {
+func isOrAre(n int) string {
 	if n == 1 {
 		return "is"
 	}
 	return "are"
 }
 
-// Shown rounds a duration for display.
-func Shown(d time.Duration) time.Duration {
+// RoundForDisplay rounds a duration for display.
+func RoundForDisplay(d time.Duration) time.Duration {
 	if d < time.Second {
 		return d.Round(time.Millisecond)
 	}

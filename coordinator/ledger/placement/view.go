@@ -9,26 +9,26 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// Job is a read-only view of a job. It is valid until the ledger's next step.
-type Job struct {
+// JobView is a read-only view of a job. It is valid until the ledger's next step.
+type JobView struct {
 	*state.Job
-	Stats Stats
-	// Ineligible lists the workers that can't run one of the job's open stages.
-	Ineligible []Unfit
-	// CutOff counts the attempts that were lost under this leader because their workers left.
-	CutOff CutOff
-	// Slow lists the leases that are taking unusually long. If there are many, it has only the oldest.
-	Slow []Lease
-	// Programs has the latest status of the running programs.
-	Programs []*pb.RunningProgram
-	// Reasons say why the job is slower than it could be.
-	Reasons []*pb.SlowReason
+	Stats JobStats
+	// IneligibleWorkers lists the workers that can't run one of the job's open stages.
+	IneligibleWorkers []IneligibleWorker
+	// LostAttempts counts the attempts that were lost under this leader because their workers left.
+	LostAttempts LostAttempts
+	// SlowLeases lists the leases that are taking unusually long. If there are many, it has only the oldest.
+	SlowLeases []LeaseView
+	// RunningPrograms has the latest status of the running programs.
+	RunningPrograms []*pb.RunningProgram
+	// SlowReasons say why the job is slower than it could be.
+	SlowReasons []*pb.SlowReason
 	// FixedCosts lists the open stages whose batches are enlarged because of a fixed cost.
 	FixedCosts []FixedCost
-	// Expires is when an ended job is forgotten; 0 before it has ended.
-	Expires model.Time
-	// Skew is added to the ledger's times to get wall-clock times.
-	Skew model.Duration
+	// ExpiresAt is when an ended job is forgotten; 0 before it has ended.
+	ExpiresAt model.Time
+	// ClockSkew is added to the ledger's times to get wall-clock times.
+	ClockSkew model.Duration
 }
 
 // FixedCost is the time that each batch of a stage takes regardless of its size.
@@ -37,125 +37,125 @@ type FixedCost struct {
 	PerBatch model.Duration
 }
 
-// Lease is a view of an active lease.
-type Lease struct {
-	Fence          model.Fence
-	Worker         model.WorkerID
-	Kind           model.Kind
-	Range          model.Range
-	Ends           []*workpb.Split // the first and last split of the source that the lease reads
-	Batch, Attempt uint32
+// LeaseView is a view of an active lease.
+type LeaseView struct {
+	Fence             model.Fence
+	Worker            model.WorkerID
+	Kind              model.LeaseKind
+	Range             model.Range
+	FirstAndLastSplit []*workpb.Split // the first and last split of the source that the lease reads
+	Batch, Attempt    uint32
 	// Age is the time since the grant. Usual is the expected duration on this worker, or 0 if
 	// unknown. Left is the estimated remaining time.
-	Age, Usual, Left model.Duration
-	// Waits means that the lease is queued at its worker, and has no slot yet.
-	Waits bool
-	Read  *workpb.Progress // nil before the first report
+	Age, ExpectedDuration, TimeLeft model.Duration
+	// IsQueued means that the lease is queued at its worker, and has no slot yet.
+	IsQueued bool
+	Progress *workpb.Progress // nil before the first report
 	// SlowRecord names the record that a slow call is processing. It is empty if no call is slow.
 	SlowRecord string
 }
 
-// Unfit is a worker that can't run a stage, and why.
-type Unfit struct {
+// IneligibleWorker is a worker that can't run a stage, and why.
+type IneligibleWorker struct {
 	Worker model.WorkerID
 	Reason string
 }
 
-// Stats is a job's progress in numbers.
-type Stats struct {
-	// Batches counts the finished batches of all stages, without planning, merges and commits.
+// JobStats is a job's progress in numbers.
+type JobStats struct {
+	// FinishedBatches counts the finished batches of all stages, without planning, merges and commits.
 	// Running counts the active leases.
-	Batches, Running int64
-	// Done and Total are the job's progress, as in state.Job.Progress.
-	Done, Total model.Position
+	FinishedBatches, ActiveLeases int64
+	// WorkDone and Total are the job's progress, as in state.Job.Progress.
+	WorkDone, WorkTotal model.Position
 	// Counters sums the counters of the accepted attempts. The input counts come from the scanning stages, the
 	// output counts from the last stage, and the custom counters from all stages.
 	Counters *pb.Counters
-	// Merges counts the finished merges. Wasted counts the finished attempts that this leader has discarded.
-	Merges, Wasted int64
-	// Time is the job's slot time.
-	Time model.SlotTime
-	// BatchRecords and BatchTime are the mean record count and the mean duration of a batch in the scanning
+	// FinishedMerges counts the finished merges. Wasted counts the finished attempts that this leader has discarded.
+	FinishedMerges, DiscardedAttempts int64
+	// SlotTime is the job's slot time.
+	SlotTime model.SlotTime
+	// MeanBatchRecords and MeanBatchTime are the mean record count and the mean duration of a batch in the scanning
 	// stages.
-	BatchRecords float64
-	BatchTime    model.Duration
+	MeanBatchRecords float64
+	MeanBatchTime    model.Duration
 	// Elapsed is the time from the job's submission to its end, or to now. It excludes any time in which the job
 	// had ended and was waiting for a retry.
 	Elapsed model.Duration
-	// Paused is the part of Elapsed in which the job was paused.
-	Paused model.Duration
-	// Remaining is the estimated time until the job ends, or negative if that is unknown. The estimate uses the
+	// PausedTime is the part of Elapsed in which the job was paused.
+	PausedTime model.Duration
+	// TimeLeft is the estimated time until the job ends, or negative if that is unknown. The estimate uses the
 	// job's speed so far, and ignores pauses.
-	Remaining model.Duration
-	// Status is the status text that a stream's worker has reported.
-	Status string
-	// Stream is the latest report of a stream, or nil.
-	Stream *pb.StreamStatus
+	TimeLeft model.Duration
+	// StreamStatusText is the status text that a stream's worker has reported.
+	StreamStatusText string
+	// StreamStatus is the latest report of a stream, or nil.
+	StreamStatus *pb.StreamStatus
 	// Items is the job's progress in units that users know: files, invocations or records.
-	Items Items
-	// Retrying is the error of a batch that is being retried, if any.
-	Retrying string
+	Items ItemProgress
+	// RetryingError is the error of a batch that is being retried, if any.
+	RetryingError string
 }
 
-// StatsOf counts what a job has done up to a moment.
-func StatsOf(j *state.Job, at model.Time) Stats {
-	if j.Phase.Over() {
-		at = j.Ended
+// ComputeJobStats counts what a job has done up to a moment.
+func ComputeJobStats(j *state.Job, now model.Time) JobStats {
+	if j.Phase.HasEnded() {
+		now = j.EndedAt
 	}
-	s := Stats{Elapsed: at.Sub(j.Submitted) - j.Rested, Paused: j.Pauses.Until(at), Remaining: -1, Time: j.Time, Counters: &pb.Counters{}}
+	s := JobStats{Elapsed: now.Sub(j.SubmittedAt) - j.TimeAwaitingRetry, PausedTime: j.PauseClock.TotalUntil(now), TimeLeft: -1, SlotTime: j.SlotTime, Counters: &pb.Counters{}}
 	if j.Plan == nil {
 		return s
 	}
 	stages := j.Stages[1:]
 	for i, stage := range stages {
-		g := stage.Total()
+		totals := stage.AllRoundTotals()
 		if !j.Plan.Stages[i].Commits {
-			s.Batches += g.Batches
+			s.FinishedBatches += totals.BatchCount
 		}
-		s.Merges += g.Merges
-		s.Counters.RecordsSkipped += g.Sum.GetRecordsSkipped()
-		s.Counters.RecordsRepeated += g.Sum.GetRecordsRepeated()
-		model.AddCustom(s.Counters, g.Sum.GetCustom())
-		s.Counters.Notes = note.Gather(s.Counters.Notes, note.ForClients(g.Sum.GetNotes())...)
+		s.FinishedMerges += totals.MergeCount
+		s.Counters.RecordsSkipped += totals.Counters.GetRecordsSkipped()
+		s.Counters.RecordsRepeated += totals.Counters.GetRecordsRepeated()
+		model.AddCustomCounters(s.Counters, totals.Counters.GetCustom())
+		s.Counters.Notes = note.Gather(s.Counters.Notes, note.ForClients(totals.Counters.GetNotes())...)
 	}
 	c := s.Counters
-	last := written(j, stages)
-	c.RecordsOut = last.Sum.GetRecordsOut()
-	c.BytesOut = last.Sum.GetBytesOut()
-	c.FilesOut = last.Sum.GetFilesOut()
-	for _, stage := range j.Scans() {
-		g := stage.Total()
-		c.RecordsIn += g.Sum.GetRecordsIn()
-		c.BytesIn += g.Sum.GetBytesIn()
-		s.BatchTime += g.Elapsed
+	last := outputStage(j, stages)
+	c.RecordsOut = last.Counters.GetRecordsOut()
+	c.BytesOut = last.Counters.GetBytesOut()
+	c.FilesOut = last.Counters.GetFilesOut()
+	for _, stage := range j.ScanStages() {
+		totals := stage.AllRoundTotals()
+		c.RecordsIn += totals.Counters.GetRecordsIn()
+		c.BytesIn += totals.Counters.GetBytesIn()
+		s.MeanBatchTime += totals.TotalBatchTime
 	}
 	if !j.Plan.Stages[0].Cut.GetSerial() { // a stream has no total, so it has no progress or remaining time
-		s.Done, s.Total = j.Progress()
-		s.Remaining = remaining(j, &s)
+		s.WorkDone, s.WorkTotal = j.Progress()
+		s.TimeLeft = estimateTimeLeft(j, &s)
 	}
-	if n := j.SourceBatches(); n > 0 {
-		s.BatchRecords = float64(c.RecordsIn) / float64(n)
-		s.BatchTime /= model.Duration(n)
+	if n := j.ScanBatchCount(); n > 0 {
+		s.MeanBatchRecords = float64(c.RecordsIn) / float64(n)
+		s.MeanBatchTime /= model.Duration(n)
 	}
 	return s
 }
 
-// AddRunning adds the work of running batches to the job's progress. The argument positions is how many positions
+// AddRunningProgress adds the work of running batches to the job's progress. The argument positions is how many positions
 // of the stage these batches have processed.
-func (s *Stats) AddRunning(j *state.Job, stage int, positions float64) {
+func (s *JobStats) AddRunningProgress(j *state.Job, stage int, positions float64) {
 	if positions <= 0 {
 		return
 	}
 	// The job's progress is measured in units of Weight, so convert the positions.
-	if g := j.Stages[stage]; stage > 1 || s.Total != g.Width {
-		positions *= float64(g.Weight) / j.ExpectedWidth(stage)
+	if g := j.Stages[stage]; stage > 1 || s.WorkTotal != g.PositionCount {
+		positions *= float64(g.ProgressWeight) / j.ExpectedPositionCount(stage)
 	}
-	s.Done = min(s.Done+model.Position(positions), s.Total)
-	s.Remaining = remaining(j, s)
+	s.WorkDone = min(s.WorkDone+model.Position(positions), s.WorkTotal)
+	s.TimeLeft = estimateTimeLeft(j, s)
 }
 
-// written returns the stage that writes the job's output, which is the last stage before any commit stages.
-func written(j *state.Job, stages []*state.Stage) *state.Stage {
+// outputStage returns the stage that writes the job's output, which is the last stage before any commit stages.
+func outputStage(j *state.Job, stages []*state.Stage) *state.Stage {
 	n := len(stages) - 1
 	for n > 0 && j.Plan.Stages[n].Commits {
 		n--
@@ -163,75 +163,75 @@ func written(j *state.Job, stages []*state.Stage) *state.Stage {
 	return stages[n]
 }
 
-// remaining estimates the job's remaining time from its speed so far.
-func remaining(j *state.Job, s *Stats) model.Duration {
+// estimateTimeLeft estimates the job's remaining time from its speed so far.
+func estimateTimeLeft(j *state.Job, s *JobStats) model.Duration {
 	switch {
-	case j.Phase.Over():
+	case j.Phase.HasEnded():
 		return 0
-	case s.Done == 0:
+	case s.WorkDone == 0:
 		return -1
 	}
-	left := float64(s.Total-s.Done) / float64(s.Done)
-	if n, g := j.Current(); n > 0 && g != nil {
-		if limit := j.StagePlan(n).PrefixLimit; limit != nil && g.Records > 0 && g.Records < *limit {
-			left = min(left, float64(*limit-g.Records)/float64(g.Records))
+	left := float64(s.WorkTotal-s.WorkDone) / float64(s.WorkDone)
+	if n, g := j.FirstIncompleteStage(); n > 0 && g != nil {
+		if limit := j.StagePlan(n).PrefixLimit; limit != nil && g.DonePrefixRecords > 0 && g.DonePrefixRecords < *limit {
+			left = min(left, float64(*limit-g.DonePrefixRecords)/float64(g.DonePrefixRecords))
 		}
 	}
-	return s.TimeFor(left)
+	return s.EstimateTimeForWork(left)
 }
 
-// TimeFor estimates how long further work will take. The argument is the amount of that work, as a multiple of the
+// EstimateTimeForWork estimates how long further work will take. The argument is the amount of that work, as a multiple of the
 // work done so far.
-func (s *Stats) TimeFor(multiple float64) model.Duration {
-	return model.Duration(float64(max(s.Elapsed-s.Paused, 0)) * multiple)
+func (s *JobStats) EstimateTimeForWork(multiple float64) model.Duration {
+	return model.Duration(float64(max(s.Elapsed-s.PausedTime, 0)) * multiple)
 }
 
-// Worker is a view of a worker.
-type Worker struct {
+// WorkerView is a view of a worker.
+type WorkerView struct {
 	*workers.Worker
 	State pb.WorkerState
-	// Reason explains the state, and may be empty.
-	Reason  string
-	Session pb.SessionState
-	// Running counts the worker's leases that have a slot. Waiting counts the leases that wait for a slot.
-	Running, Waiting int
-	// ExcludedJobs is the number of jobs from which the worker's host is excluded.
-	ExcludedJobs int
-	// Died is when the leader found the worker dead; 0 in any other state.
-	Died model.Time
+	// StateReason explains the state, and may be empty.
+	StateReason string
+	Session     pb.SessionState
+	// RunningLeases counts the worker's leases that have a slot. Waiting counts the leases that wait for a slot.
+	RunningLeases, QueuedLeases int
+	// ExcludedJobCount is the number of jobs from which the worker's host is excluded.
+	ExcludedJobCount int
+	// DiedAt is when the leader found the worker dead; 0 in any other state.
+	DiedAt model.Time
 }
 
-// Failure is a failed attempt on a worker.
-type Failure struct {
-	Time    model.Time
-	Job     model.JobID
-	Class   model.Class // unspecified after a crash, or if only some records have failed
-	Message string      // may contain the job's secrets
+// FailedAttempt is a failed attempt on a worker.
+type FailedAttempt struct {
+	FailedAt model.Time
+	Job      model.JobID
+	Class    model.OutcomeClass // unspecified after a crash, or if only some records have failed
+	Message  string             // may contain the job's secrets
 }
 
-// WorkerOf returns a view of a worker at a time.
-func WorkerOf(w *workers.Worker, at model.Time) Worker {
-	v := Worker{Worker: w, State: w.State(), Session: w.SessionState(at), Running: w.Leases}
-	if w.Taken > w.Slots {
-		v.Waiting = min(w.Taken-w.Slots, w.Leases)
-		v.Running = w.Leases - v.Waiting
+// NewWorkerView returns a view of a worker at a time.
+func NewWorkerView(w *workers.Worker, now model.Time) WorkerView {
+	v := WorkerView{Worker: w, State: w.State(), Session: w.SessionState(now), RunningLeases: w.LeaseCount}
+	if w.LeasedSlots > w.Slots {
+		v.QueuedLeases = min(w.LeasedSlots-w.Slots, w.LeaseCount)
+		v.RunningLeases = w.LeaseCount - v.QueuedLeases
 	}
 	switch v.State {
 	case pb.WorkerState_WORKER_STATE_DRAINING:
-		v.Reason = "it is shutting down"
-		if w.DrainBy == model.Never {
-			v.Reason = "an operator is draining it: it leaves when its running batches have finished"
-		} else if w.DrainBy > 0 {
-			v.Reason = "an operator is draining it: it leaves within " + Shown(max(w.DrainBy.Sub(at), 0)).String()
+		v.StateReason = "it is shutting down"
+		if w.DrainDeadline == model.Never {
+			v.StateReason = "an operator is draining it: it leaves when its running batches have finished"
+		} else if w.DrainDeadline > 0 {
+			v.StateReason = "an operator is draining it: it leaves within " + RoundForDisplay(max(w.DrainDeadline.Sub(now), 0)).String()
 		}
 	case pb.WorkerState_WORKER_STATE_CORDONED:
-		v.Reason = "an operator cordoned it: it gets no new batches"
+		v.StateReason = "an operator cordoned it: it gets no new batches"
 	case pb.WorkerState_WORKER_STATE_SUSPECTED, pb.WorkerState_WORKER_STATE_DISCONNECTED:
-		v.Reason = w.LivenessReason(at)
+		v.StateReason = w.LivenessReason(now)
 	case pb.WorkerState_WORKER_STATE_READY:
-		if w.DiskFull {
+		if w.IsDiskFull {
 			v.State = pb.WorkerState_WORKER_STATE_DISK_PRESSURE
-			v.Reason = "the disk of its --temp-dir is full"
+			v.StateReason = "the disk of its --temp-dir is full"
 		}
 	}
 	return v

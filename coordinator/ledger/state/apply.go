@@ -16,118 +16,118 @@ import (
 // Apply applies a fact to the state. If the fact is inconsistent with the state, Apply changes nothing and returns
 // an error. No leader writes such a fact, so the error means that the log is corrupt.
 func (s *State) Apply(f Fact) error {
-	err := s.apply(f)
+	err := s.applyFact(f)
 	if err == nil {
-		s.Facts++
+		s.FactCount++
 	}
 	return err
 }
 
-func (s *State) apply(f Fact) error {
+func (s *State) applyFact(f Fact) error {
 	switch f := f.(type) {
 	case *facts.TermBegan:
-		return s.termBegan(model.Term(f.Term))
+		return s.applyTermBegan(model.Term(f.Term))
 	case *facts.WorkerJoined:
-		s.Workers = with(s.Workers, model.WorkerID(f.Worker))
+		s.KnownWorkers = insertSorted(s.KnownWorkers, model.WorkerID(f.Worker))
 		s.setCertificate(model.WorkerID(f.Worker), f.Certificate)
 	case *facts.WorkerForgotten:
-		s.Workers = without(s.Workers, model.WorkerID(f.Worker))
+		s.KnownWorkers = removeSorted(s.KnownWorkers, model.WorkerID(f.Worker))
 		s.setCertificate(model.WorkerID(f.Worker), "")
 	case *facts.CordonSet:
 		for _, w := range f.Workers {
 			if f.Cordoned {
-				s.Cordoned = with(s.Cordoned, model.WorkerID(w))
+				s.CordonedWorkers = insertSorted(s.CordonedWorkers, model.WorkerID(w))
 			} else {
-				s.Cordoned = without(s.Cordoned, model.WorkerID(w))
+				s.CordonedWorkers = removeSorted(s.CordonedWorkers, model.WorkerID(w))
 			}
 		}
 	case *facts.BanSet:
 		if f.Banned {
-			s.Banned = with(s.Banned, f.Name)
+			s.BannedCredentials = insertSorted(s.BannedCredentials, f.Name)
 		} else {
-			s.Banned = without(s.Banned, f.Name)
+			s.BannedCredentials = removeSorted(s.BannedCredentials, f.Name)
 		}
 	case *facts.JobAdded:
-		return s.jobAdded(f)
+		return s.applyJobAdded(f)
 	case *facts.KeysDropped:
-		s.keysDropped(f)
+		s.applyKeysDropped(f)
 	case *facts.LivenessSet:
-		s.Liveness = Liveness{HasStandby: f.HasStandby, LacksWorkers: f.LacksWorkers}
+		s.LeaderLiveness = LeaderLiveness{HasStandby: f.HasStandby, LacksWorkers: f.LacksWorkers}
 	case *facts.SkewSet:
-		s.Skew = model.Duration(f.Skew)
-		s.SkewedAt = model.Time(f.At)
+		s.ClockSkew = model.Duration(f.Skew)
+		s.SkewMeasuredAt = model.Time(f.At)
 	default:
-		return s.applyToJob(f)
+		return s.applyJobFact(f)
 	}
 	return nil
 }
 
-func (s *State) termBegan(n model.Term) error {
-	if last := s.Term(); n <= last {
+func (s *State) applyTermBegan(n model.Term) error {
+	if last := s.CurrentTerm(); n <= last {
 		return fmt.Errorf("term %d begins after term %d", n, last)
 	}
-	if len(s.Terms) == keptTerms {
+	if len(s.Terms) == maxRetainedTerms {
 		s.Terms = slices.Delete(s.Terms, 0, 1)
 	}
-	s.Terms = append(s.Terms, Term{n, s.Facts})
+	s.Terms = append(s.Terms, TermStart{n, s.FactCount})
 	return nil
 }
 
-func (s *State) applyToJob(f Fact) error {
+func (s *State) applyJobFact(f Fact) error {
 	switch f := f.(type) {
 	case *facts.FilesUploaded:
-		return s.updateLiveJob(f.Job, func(job *Job) error { job.Uploading = false; return nil })
+		return s.updateLiveJob(f.Job, func(job *Job) error { job.AwaitsUploads = false; return nil })
 	case *facts.PauseSet:
 		return s.updateLiveJob(f.Job, func(job *Job) error { job.setPaused(f.Paused, model.Time(f.At)); return nil })
 	case *facts.HandedOut:
-		return s.updateLiveJob(f.Range.GetJob(), func(job *Job) error { return job.handedOut(f) })
+		return s.updateLiveJob(f.Range.GetJob(), func(job *Job) error { return job.raiseLeaseHighWater(f) })
 	case *facts.RangeDone:
 		return s.updateLiveJob(f.Range.GetJob(), func(job *Job) error {
-			repairs := job.Before != nil
-			err := job.rangeDone(f, s.Facts+1)
+			repairs := job.ProgressBeforeRetry != nil
+			err := job.applyRangeDone(f, s.FactCount+1)
 			if job.Phase == PhaseDone {
-				s.supersede(job, repairs)
+				s.markSupersededJobs(job, repairs)
 			}
 			return err
 		})
 	case *facts.RangeStarted:
-		return s.updateLiveJob(f.Range.GetJob(), func(job *Job) error { return job.rangeStarted(f) })
+		return s.updateLiveJob(f.Range.GetJob(), func(job *Job) error { return job.applyRangeStarted(f) })
 	case *facts.RangeFailed:
-		return s.updateLiveJob(f.Range.GetJob(), func(job *Job) error { return job.rangeFailed(f) })
+		return s.updateLiveJob(f.Range.GetJob(), func(job *Job) error { return job.applyRangeFailed(f) })
 	case *facts.RangeCrashed:
-		return s.updateLiveJob(f.Range.GetJob(), func(job *Job) error { return job.rangeCrashed(f) })
+		return s.updateLiveJob(f.Range.GetJob(), func(job *Job) error { return job.applyRangeCrashed(f) })
 	case *facts.LeaseLost:
-		return s.updateLiveJob(f.Job, func(job *Job) error { job.Repeats++; return nil })
+		return s.updateLiveJob(f.Job, func(job *Job) error { job.UserVisibleRetries++; return nil })
 	case *facts.RangeSplit:
-		return s.updateLiveJob(f.Range.GetJob(), func(job *Job) error { return job.split(f) })
+		return s.updateLiveJob(f.Range.GetJob(), func(job *Job) error { return job.applyRangeSplit(f) })
 	case *facts.JobEnded:
-		return s.updateLiveJob(f.Job, func(job *Job) error { return job.ended(f) })
+		return s.updateLiveJob(f.Job, func(job *Job) error { return job.applyJobEnded(f) })
 	case *facts.LettersDropped:
-		return s.updateJob(f.Job, func(job *Job) error { return job.dropLetters() })
+		return s.updateJob(f.Job, func(job *Job) error { return job.dropDeadLetters() })
 	case *facts.JobReopened:
-		return s.updateJob(f.Job, func(job *Job) error { job.RequiredFacts = s.Facts; return job.reopen(f) })
+		return s.updateJob(f.Job, func(job *Job) error { job.RequiredFacts = s.FactCount; return job.applyJobReopened(f) })
 	case *facts.JobDropped:
-		return s.updateJob(f.Job, (*Job).drop)
+		return s.updateJob(f.Job, (*Job).applyJobDropped)
 	case *facts.JobRestarted:
-		return s.updateLiveJob(f.Job, func(job *Job) error { return job.restart(f, s.Facts+1) })
+		return s.updateLiveJob(f.Job, func(job *Job) error { return job.applyJobRestarted(f, s.FactCount+1) })
 	case *facts.RangePacked:
-		return s.updateJob(f.Range.GetJob(), func(job *Job) error { return job.spilled(f) })
+		return s.updateJob(f.Range.GetJob(), func(job *Job) error { return job.applyRangePacked(f) })
 	case *facts.ResultRead:
-		return s.updateJob(f.Range.GetJob(), func(job *Job) error { return job.resultRead(f) })
+		return s.updateJob(f.Range.GetJob(), func(job *Job) error { return job.applyResultRead(f) })
 	case *facts.ReadingSet:
 		return s.updateJob(f.Job, func(job *Job) error {
-			job.Reading = f.Reading
-			job.LastRead = model.Time(f.At)
+			job.HasReaders = f.Reading
+			job.ReadersChangedAt = model.Time(f.At)
 			return nil
 		})
 	case *facts.JobForgotten:
-		return s.updateJob(f.Job, func(job *Job) error { return s.forget(job, model.Time(f.At)) })
+		return s.updateJob(f.Job, func(job *Job) error { return s.applyJobForgotten(job, model.Time(f.At)) })
 	}
 	return fmt.Errorf("a fact of unknown type: %T", f)
 }
 
 func (s *State) updateJob(id uint64, do func(*Job) error) error {
-	job := s.jobs[model.JobID(id)]
+	job := s.jobsByID[model.JobID(id)]
 	if job == nil {
 		return fmt.Errorf("a fact of job %d, which does not exist", id)
 	}
@@ -136,192 +136,194 @@ func (s *State) updateJob(id uint64, do func(*Job) error) error {
 
 func (s *State) updateLiveJob(id uint64, do func(*Job) error) error {
 	return s.updateJob(id, func(job *Job) error {
-		if job.Phase.Over() {
+		if job.Phase.HasEnded() {
 			return fmt.Errorf("a fact of job %d, which has ended", id)
 		}
 		return do(job)
 	})
 }
 
-// with adds a name to a sorted list, unless the list already has it.
-func with[T ~string](list []T, w T) []T {
-	i, found := slices.BinarySearch(list, w)
+// insertSorted adds a name to a sorted list, unless the list already has it.
+func insertSorted[T ~string](list []T, name T) []T {
+	i, found := slices.BinarySearch(list, name)
 	if found {
 		return list
 	}
-	return slices.Insert(list, i, w)
+	return slices.Insert(list, i, name)
 }
 
-func without[T ~string](list []T, w T) []T {
-	i, found := slices.BinarySearch(list, w)
+func removeSorted[T ~string](list []T, name T) []T {
+	i, found := slices.BinarySearch(list, name)
 	if !found {
 		return list
 	}
 	return slices.Delete(list, i, i+1)
 }
 
-func (s *State) jobAdded(f *facts.JobAdded) error {
+func (s *State) applyJobAdded(f *facts.JobAdded) error {
 	if f.Settings == nil {
 		return errors.New("a job without settings")
 	}
-	if f.Key != "" && s.keys[keyOf{f.Settings.User, f.Key}] != nil {
+	if f.Key != "" && s.keysByID[submissionKeyID{f.Settings.User, f.Key}] != nil {
 		return fmt.Errorf("a job with the key %q, which is taken", f.Key)
 	}
-	s.LastJob++
+	s.LastJobID++
 	job := &Job{
-		ID: s.LastJob, Key: f.Key, Settings: f.Settings, Spec: f.Spec, PlanOnly: f.PlanOnly, Submitted: model.Time(f.At),
-		Uploads: f.Uploads, Uploading: len(f.Uploads) > 0 || f.Settings.Overflow != nil,
-		Phase: PhasePlanning, Stages: []*Stage{{Width: 1, HandedOut: 1}},
+		ID: s.LastJobID, SubmissionKey: f.Key, Settings: f.Settings, EncodedSpec: f.Spec, PlanOnly: f.PlanOnly, SubmittedAt: model.Time(f.At),
+		EncodedUploads: f.Uploads, AwaitsUploads: len(f.Uploads) > 0 || f.Settings.Overflow != nil,
+		Phase: PhasePlanning, Stages: []*Stage{{PositionCount: 1, LeaseHighWater: 1}},
 	}
 	s.Jobs = append(s.Jobs, job)
-	s.jobs[job.ID] = job
+	s.jobsByID[job.ID] = job
 	if f.Key != "" {
-		k := &Key{
-			Name: f.Key, User: job.Settings.User, Job: job.ID, Temporary: f.TemporaryKey,
+		k := &SubmissionKey{
+			Name: f.Key, User: job.Settings.User, Job: job.ID, IsTemporary: f.TemporaryKey,
 			RequestID: f.Settings.RequestId, RequestHash: f.Settings.RequestHash,
 		}
-		s.Keys = append(s.Keys, k)
-		s.keys[keyOf{k.User, k.Name}] = k
+		s.SubmissionKeys = append(s.SubmissionKeys, k)
+		s.keysByID[submissionKeyID{k.User, k.Name}] = k
 	}
 	return nil
 }
 
-func (s *State) forget(job *Job, at model.Time) error {
-	if !job.Phase.Over() {
+func (s *State) applyJobForgotten(job *Job, at model.Time) error {
+	if !job.Phase.HasEnded() {
 		return fmt.Errorf("job %d is forgotten, and has not ended", job.ID)
 	}
-	if k := s.keys[keyOf{job.Settings.User, job.Key}]; k != nil {
-		k.Gone, k.Complete = at, job.PublicState() == pb.JobState_JOB_STATE_DONE
-		if !k.Temporary {
-			k.Identity = job.Settings.Identity
+	if k := s.keysByID[submissionKeyID{job.Settings.User, job.SubmissionKey}]; k != nil {
+		k.JobForgottenAt, k.JobSucceeded = at, job.PublicState() == pb.JobState_JOB_STATE_DONE
+		if !k.IsTemporary {
+			k.JobIdentity = job.Settings.Identity
 		}
 	}
-	delete(s.jobs, job.ID)
+	delete(s.jobsByID, job.ID)
 	i, _ := slices.BinarySearchFunc(s.Jobs, job.ID, func(x *Job, id model.JobID) int { return cmp.Compare(x.ID, id) })
 	s.Jobs = slices.Delete(s.Jobs, i, i+1)
 	return nil
 }
 
-func (s *State) keysDropped(f *facts.KeysDropped) {
-	s.Keys = slices.DeleteFunc(s.Keys, func(k *Key) bool {
+func (s *State) applyKeysDropped(f *facts.KeysDropped) {
+	s.SubmissionKeys = slices.DeleteFunc(s.SubmissionKeys, func(k *SubmissionKey) bool {
 		_, dropped := slices.BinarySearch(f.Jobs, uint64(k.Job))
 		if dropped {
-			delete(s.keys, keyOf{k.User, k.Name})
+			delete(s.keysByID, submissionKeyID{k.User, k.Name})
 		}
 		return dropped
 	})
 }
 
-// planned stores the job's plan, and creates its stages.
-func (job *Job) planned(p *workpb.Plan) error {
+// installPlan stores the job's plan, and creates its stages.
+func (job *Job) installPlan(p *workpb.Plan) error {
 	if p == nil {
 		return fmt.Errorf("job %d has no plan", job.ID)
 	}
 	// The leader checked the plan before logging it, so this fails only if the fact is damaged.
-	if err := model.Check(p); err != nil {
+	if err := model.ValidatePlan(p); err != nil {
 		return fmt.Errorf("job %d has an invalid plan: %w", job.ID, err)
 	}
 	// The job is retrying its dead letters, so it keeps the fragments of its earlier plan.
-	if job.Before != nil {
-		again := model.Copy(p)
-		again.Fragments = slices.Clone(job.Plan.Fragments)
-		again.FileList = job.Plan.FileList
-		// Take the new paths, because a file may have been renamed. See sameFile.
-		for i, f := range p.Fragments[:min(len(p.Fragments), len(again.Fragments))] {
-			again.Fragments[i] = model.Copy(again.Fragments[i])
-			again.Fragments[i].Path = f.Path
+	if job.ProgressBeforeRetry != nil {
+		retryPlan := model.ShallowCopy(p)
+		retryPlan.Fragments = slices.Clone(job.Plan.Fragments)
+		retryPlan.FileList = job.Plan.FileList
+		// Take the new paths, because a file may have been renamed. See isSameFile.
+		for i, f := range p.Fragments[:min(len(p.Fragments), len(retryPlan.Fragments))] {
+			retryPlan.Fragments[i] = model.ShallowCopy(retryPlan.Fragments[i])
+			retryPlan.Fragments[i].Path = f.Path
 		}
-		job.setPlan(again)
+		job.setPlan(retryPlan)
 		return nil
 	}
 	job.setPlan(p)
-	job.Fragments = model.Count(p)
-	job.addStages()
+	job.FragmentCount = model.FragmentCount(p)
+	job.addMissingStages()
 	return nil
 }
 
-// Step returns by how many positions each HandedOut fact advances the stage's HandedOut field.
-func (stage *Stage) Step() model.Position { return stage.Width/steps + 1 }
+// LeaseHighWaterStep returns by how many positions each LeaseHighWater fact advances the stage's LeaseHighWater field.
+func (stage *Stage) LeaseHighWaterStep() model.Position {
+	return stage.PositionCount/leaseHighWaterSteps + 1
+}
 
-func (job *Job) handedOut(f *facts.HandedOut) error {
-	stage, err := job.stage(model.RangeOf(f.Range))
+func (job *Job) raiseLeaseHighWater(f *facts.HandedOut) error {
+	stage, err := job.stageForRange(model.RangeFromProto(f.Range))
 	if err == nil {
-		stage.HandedOut = max(stage.HandedOut, model.Position(f.Range.To))
+		stage.LeaseHighWater = max(stage.LeaseHighWater, model.Position(f.Range.To))
 	}
 	return err
 }
 
-// end ends a job, and frees the state that only a live job needs.
-func (job *Job) end(p Phase, at model.Time, why *facts.Fault) {
-	if why.GetSpent() {
-		job.Retries-- // the last failure was counted as a retry, but won't be retried
+// markEnded ends a job, and frees the state that only a live job needs.
+func (job *Job) markEnded(phase Phase, at model.Time, failure *facts.Fault) {
+	if failure.GetSpent() {
+		job.RetriedAttempts-- // the last failure was counted as a retry, but won't be retried
 	}
-	if why.GetSpent() || why.GetClass() == model.ClassExpired {
-		job.notRepeated(model.RangeOf(why.Range))
+	if failure.GetSpent() || failure.GetClass() == model.ClassExpired {
+		job.uncountFinalFailure(model.RangeFromProto(failure.Range))
 	}
 	job.setPaused(false, at)
-	job.Phase = p
-	job.Ended = max(at, job.Submitted)
-	job.Fault = why
+	job.Phase = phase
+	job.EndedAt = max(at, job.SubmittedAt)
+	job.Failure = failure
 	for _, stage := range job.Stages {
-		stage.Failed, stage.Started = batching.Spans[Failure]{}, batching.Spans[*facts.RangeStarted]{}
+		stage.FailedRanges, stage.AtMostOnceStarts = batching.Spans[RangeFailure]{}, batching.Spans[*facts.RangeStarted]{}
 	}
-	if p == PhaseDone {
+	if phase == PhaseDone {
 		job.recordCommit()
 	}
-	job.freeEnded()
+	job.releaseEndedJobData()
 }
 
-// freeEnded drops an ended job's outputs and uploads, unless a retry or a client still needs them.
-func (job *Job) freeEnded() {
-	if job.Before != nil && job.Phase != PhaseDone && !job.Resumable {
-		job.restore()
+// releaseEndedJobData drops an ended job's outputs and uploads, unless a retry or a client still needs them.
+func (job *Job) releaseEndedJobData() {
+	if job.ProgressBeforeRetry != nil && job.Phase != PhaseDone && !job.IsResumable {
+		job.rollBackFailedRetry()
 	}
 	// A resumable job keeps Before, because its current retry may continue later.
-	if !job.Resumable {
-		job.Before = nil
+	if !job.IsResumable {
+		job.ProgressBeforeRetry = nil
 	}
-	again := job.mayRun()
+	mayRunAgain := job.mayStillRun()
 	for i, stage := range job.Stages {
-		isResult := job.AwaitsClient(i) && job.Phase == PhaseDone
+		isResult := job.KeepsOutputsForClient(i) && job.Phase == PhaseDone
 		isCheckpoint := i > 0 && job.StagePlan(i).Cut.GetSerial()
-		if !isResult && !isCheckpoint && !again {
+		if !isResult && !isCheckpoint && !mayRunAgain {
 			stage.dropOutputs()
 		}
 	}
-	if !again {
-		job.Uploads = nil
-		job.Uploading = false
+	if !mayRunAgain {
+		job.EncodedUploads = nil
+		job.AwaitsUploads = false
 	}
 	job.setPlan(job.Plan) // trims the plan if the job can't run again
 }
 
-// forDisplay returns a smaller copy of a plan, for display. It leaves out the large fields that are needed only to
+// trimPlanForDisplay returns a smaller copy of a plan, for display. It leaves out the large fields that are needed only to
 // cut batches and to retry the job.
-func forDisplay(p *workpb.Plan) *workpb.Plan {
-	p = model.Copy(p)
-	p.Fragments = slices.Clone(p.Fragments[:min(len(p.Fragments), keptFragments)])
+func trimPlanForDisplay(p *workpb.Plan) *workpb.Plan {
+	p = model.ShallowCopy(p)
+	p.Fragments = slices.Clone(p.Fragments[:min(len(p.Fragments), maxDisplayedFragments)])
 	p.Original = nil
 	for i, f := range p.Fragments {
-		p.Fragments[i] = model.WithoutCuts(f)
+		p.Fragments[i] = model.WithoutCutPoints(f)
 	}
 	if p.FileList != nil {
-		p.FileList = model.Copy(p.FileList)
+		p.FileList = model.ShallowCopy(p.FileList)
 		p.FileList.Layout = nil
 	}
 	return p
 }
 
-// keptFragments is how many inline fragments an ended job keeps in its plan, for display.
-const keptFragments = 100
+// maxDisplayedFragments is how many inline fragments an ended job keeps in its plan, for display.
+const maxDisplayedFragments = 100
 
-func (job *Job) ended(f *facts.JobEnded) error {
-	job.Time.Add(model.SlotTimeOf(f.Time))
-	job.Resumable = f.Resumable
-	job.Numbered = f.Numbered
+func (job *Job) applyJobEnded(f *facts.JobEnded) error {
+	job.SlotTime.Add(model.SlotTimeFromProto(f.Time))
+	job.IsResumable = f.Resumable
+	job.LastBatchNumber = f.Numbered
 	if f.Suspends {
-		job.Suspended = job.progress()
+		job.SuspendedRetry = job.copyProgress()
 	}
-	job.end(Phase(f.Phase), model.Time(f.At), f.Fault)
+	job.markEnded(Phase(f.Phase), model.Time(f.At), f.Fault)
 	return nil
 }

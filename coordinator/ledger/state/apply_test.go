@@ -8,7 +8,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-func TestAnEndedJobKeepsNoCuts(t *testing.T) {
+func TestApply_EndedJobDropsCutPoints(t *testing.T) {
 	const cuts = 100_000
 	file := &workpb.Fragment{Path: "/a", Extent: cuts + 1}
 	for at := range int64(cuts) {
@@ -24,8 +24,8 @@ func TestAnEndedJobKeepsNoCuts(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if job := s.Job(1); job.Planned() > 1000 || job.Plan.Fragments[0].Path != file.Path {
-		t.Errorf("the plan takes %d bytes and names %q, want at most 1000 and %q", job.Planned(), job.Plan.Fragments[0].Path, file.Path)
+	if job := s.Job(1); job.PlanMemoryBytes() > 1000 || job.Plan.Fragments[0].Path != file.Path {
+		t.Errorf("the plan takes %d bytes and names %q, want at most 1000 and %q", job.PlanMemoryBytes(), job.Plan.Fragments[0].Path, file.Path)
 	}
 	if len(file.Cuts) != cuts {
 		t.Error("the fact's plan has changed")

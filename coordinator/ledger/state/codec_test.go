@@ -15,7 +15,7 @@ import (
 )
 
 // Names from certificates can contain any bytes, so facts must accept strings that are not valid UTF-8.
-func TestFactsAcceptInvalidUTF8(t *testing.T) {
+func TestCodec_AcceptsInvalidUTF8(t *testing.T) {
 	const name = "a\xff"
 	s := New()
 	for _, f := range []Fact{
@@ -24,14 +24,14 @@ func TestFactsAcceptInvalidUTF8(t *testing.T) {
 		&facts.JobAdded{Settings: &facts.Settings{User: name, Groups: []string{name}}},
 		&facts.JobEnded{Job: 1, Phase: pb.JobState_JOB_STATE_CANCELLED, Fault: &facts.Fault{Reason: name}},
 	} {
-		if got, err := Decode(Encode(f)); err != nil || !proto.Equal(got, f) {
+		if got, err := DecodeFact(EncodeFact(f)); err != nil || !proto.Equal(got, f) {
 			t.Errorf("got %v, %v, want %v", got, err, f)
 		}
 		if err := s.Apply(f); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if restored, err := Restore(s.Snapshot()); err != nil || restored.Job(1).Settings.User != name || restored.Job(1).Phase != PhaseCancelled {
+	if restored, err := FromSnapshot(s.EncodeSnapshot()); err != nil || restored.Job(1).Settings.User != name || restored.Job(1).Phase != PhaseCancelled {
 		t.Errorf("got %+v, %v, want a cancelled job of user %q", restored, err, name)
 	}
 }
@@ -43,40 +43,40 @@ func BenchmarkEncode(b *testing.B) {
 	}
 	b.ReportAllocs()
 	for b.Loop() {
-		Encode(f)
+		EncodeFact(f)
 	}
 }
 
-// withUnknown gives a message a field that only a newer version knows.
-func withUnknown[M proto.Message](m M) M {
+// withUnknownField gives a message a field that only a newer version knows.
+func withUnknownField[M proto.Message](m M) M {
 	m.ProtoReflect().SetUnknown(protowire.AppendBytes(protowire.AppendTag(nil, 999, protowire.BytesType), nil))
 	return m
 }
 
-func TestANewerVersionIsRefused(t *testing.T) {
+func TestCodec_RejectsFieldsFromNewerVersion(t *testing.T) {
 	for what, b := range map[string][]byte{
-		"a new kind":     model.Marshal(withUnknown(&facts.Fact{})),
-		"a new field":    Encode(withUnknown(&facts.TermBegan{Term: 1})),
-		"a nested field": Encode(&facts.JobAdded{Settings: &facts.Settings{MaxBad: withUnknown(&facts.Allowance{})}}),
+		"a new kind":     model.MustMarshal(withUnknownField(&facts.Fact{})),
+		"a new field":    EncodeFact(withUnknownField(&facts.TermBegan{Term: 1})),
+		"a nested field": EncodeFact(&facts.JobAdded{Settings: &facts.Settings{MaxBad: withUnknownField(&facts.Allowance{})}}),
 	} {
-		if _, err := Decode(b); !errors.Is(err, ErrNewer) {
+		if _, err := DecodeFact(b); !errors.Is(err, ErrNewerVersion) {
 			t.Errorf("a fact with %s: got %v, want ErrNewer", what, err)
 		}
 	}
 	for what, m := range map[string]*facts.Snapshot{
-		"a new field":    withUnknown(&facts.Snapshot{}),
-		"a nested field": {Jobs: []*facts.Job{{Stages: []*facts.Stage{withUnknown(&facts.Stage{}), {}}}, {}}},
+		"a new field":    withUnknownField(&facts.Snapshot{}),
+		"a nested field": {Jobs: []*facts.Job{{Stages: []*facts.Stage{withUnknownField(&facts.Stage{}), {}}}, {}}},
 	} {
-		if _, err := Restore(model.Marshal(m)); !errors.Is(err, ErrNewer) {
+		if _, err := FromSnapshot(model.MustMarshal(m)); !errors.Is(err, ErrNewerVersion) {
 			t.Errorf("a snapshot with %s: got %v, want ErrNewer", what, err)
 		}
 	}
 }
 
 // A plan from a newer worker may have unknown fields. They must not make the log unreadable.
-func TestUnknownFieldsOfAPlanAreKept(t *testing.T) {
-	f := &facts.RangeDone{Plan: withUnknown(&workpb.Plan{})}
-	if got, err := Decode(Encode(f)); err != nil || !proto.Equal(got, f) {
+func TestCodec_PreservesUnknownPlanFields(t *testing.T) {
+	f := &facts.RangeDone{Plan: withUnknownField(&workpb.Plan{})}
+	if got, err := DecodeFact(EncodeFact(f)); err != nil || !proto.Equal(got, f) {
 		t.Errorf("got %v, %v, want %v", got, err, f)
 	}
 }
@@ -93,10 +93,10 @@ func FuzzFact(f *testing.F) {
 		&facts.RangeSplit{Range: planning, Cuts: []int64{1}},
 		&facts.JobEnded{Job: 1, Phase: pb.JobState_JOB_STATE_FAILED, Fault: &facts.Fault{Spent: true}},
 	} {
-		f.Add(Encode(fact))
+		f.Add(EncodeFact(fact))
 	}
 	f.Fuzz(func(t *testing.T, data []byte) {
-		if fact, err := Decode(data); err == nil {
+		if fact, err := DecodeFact(data); err == nil {
 			s := New()
 			if err := s.Apply(&facts.JobAdded{Settings: &facts.Settings{}}); err != nil {
 				t.Fatal(err)

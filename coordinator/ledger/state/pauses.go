@@ -2,36 +2,36 @@ package state
 
 import "github.com/millrace/millrace/coordinator/ledger/model"
 
-// Pauses measures the time that a job is paused.
-type Pauses struct {
-	// Past is the sum of the pauses that have ended.
-	Past model.Duration
-	// Since is the start of the current pause; 0 if there is none.
-	Since model.Time
+// PauseClock measures the time that a job is paused.
+type PauseClock struct {
+	// PastTotal is the sum of the pauses that have ended.
+	PastTotal model.Duration
+	// PausedAt is the start of the current pause; 0 if there is none.
+	PausedAt model.Time
 }
 
-// Until returns the total time that the job has been paused, up to the given time.
-func (p Pauses) Until(at model.Time) model.Duration {
-	if p.Since == 0 {
-		return p.Past
+// TotalUntil returns the total time that the job has been paused, up to the given time.
+func (p PauseClock) TotalUntil(at model.Time) model.Duration {
+	if p.PausedAt == 0 {
+		return p.PastTotal
 	}
-	return p.Past + max(at.Sub(p.Since), 0)
+	return p.PastTotal + max(at.Sub(p.PausedAt), 0)
 }
 
-// worked notes that a batch has finished. Batches that were already running continue after the job is paused, so
+// delayPauseStart notes that a batch has finished. Batches that were already running continue after the job is paused, so
 // the pause is measured from the end of the last such batch.
-func (p *Pauses) worked(at model.Time) {
-	if p.Since != 0 {
-		p.Since = max(p.Since, at)
+func (p *PauseClock) delayPauseStart(at model.Time) {
+	if p.PausedAt != 0 {
+		p.PausedAt = max(p.PausedAt, at)
 	}
 }
 
 func (job *Job) setPaused(paused bool, at model.Time) {
 	switch {
 	case !paused:
-		job.Pauses = Pauses{Past: job.Pauses.Until(at)}
-	case !job.Paused:
-		job.Pauses.Since = at
+		job.PauseClock = PauseClock{PastTotal: job.PauseClock.TotalUntil(at)}
+	case !job.IsPaused:
+		job.PauseClock.PausedAt = at
 	}
-	job.Paused = paused
+	job.IsPaused = paused
 }

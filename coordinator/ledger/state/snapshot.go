@@ -10,167 +10,169 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// Snapshot encodes the whole state as a facts.Snapshot. Equal states give equal bytes.
-func (s *State) Snapshot() []byte { return s.Freeze()() }
+// EncodeSnapshot encodes the whole state as a facts.Snapshot. Equal states give equal bytes.
+func (s *State) EncodeSnapshot() []byte { return s.CaptureSnapshot()() }
 
-// Freeze returns a function that encodes the state as it is now. Another goroutine may call that function while
+// CaptureSnapshot returns a function that encodes the state as it is now. Another goroutine may call that function while
 // more facts are applied. Freeze copies only the data that facts modify in place. It shares plans, outputs and
 // specs with the live state, so their sizes don't affect its cost.
-func (s *State) Freeze() (snapshot func() []byte) {
+func (s *State) CaptureSnapshot() (encode func() []byte) {
 	m := &facts.Snapshot{
-		Facts:     s.Facts,
-		Terms:     convert(s.Terms, Term.stored),
-		LastJob:   uint64(s.LastJob),
-		Jobs:      convert(s.Jobs, (*Job).stored),
-		Keys:      convert(s.Keys, (*Key).stored),
-		Cordoned:  names[string](s.Cordoned),
-		Workers:   names[string](s.Workers),
-		Banned:    names[string](s.Banned),
-		Certified: convert(s.Certified, Certified.stored),
-		Skew:      int64(s.Skew),
-		SkewedAt:  int64(s.SkewedAt),
+		Facts:     s.FactCount,
+		Terms:     mapSlice(s.Terms, TermStart.toProto),
+		LastJob:   uint64(s.LastJobID),
+		Jobs:      mapSlice(s.Jobs, (*Job).toProto),
+		Keys:      mapSlice(s.SubmissionKeys, (*SubmissionKey).toProto),
+		Cordoned:  convertStrings[string](s.CordonedWorkers),
+		Workers:   convertStrings[string](s.KnownWorkers),
+		Banned:    convertStrings[string](s.BannedCredentials),
+		Certified: mapSlice(s.WorkerCertificates, WorkerCertificate.toProto),
+		Skew:      int64(s.ClockSkew),
+		SkewedAt:  int64(s.SkewMeasuredAt),
 
-		HasStandby:   s.Liveness.HasStandby,
-		LacksWorkers: s.Liveness.LacksWorkers,
+		HasStandby:   s.LeaderLiveness.HasStandby,
+		LacksWorkers: s.LeaderLiveness.LacksWorkers,
 	}
-	return func() []byte { return model.Marshal(m) }
+	return func() []byte { return model.MustMarshal(m) }
 }
 
-func (t Term) stored() *facts.Term { return &facts.Term{Number: uint64(t.Number), Facts: t.Facts} }
+func (t TermStart) toProto() *facts.Term {
+	return &facts.Term{Number: uint64(t.Number), Facts: t.FactsBefore}
+}
 
-func (k *Key) stored() *facts.Key {
+func (k *SubmissionKey) toProto() *facts.Key {
 	return &facts.Key{
 		Name:        k.Name,
 		User:        k.User,
 		Job:         uint64(k.Job),
-		Gone:        int64(k.Gone),
-		Temporary:   k.Temporary,
+		Gone:        int64(k.JobForgottenAt),
+		Temporary:   k.IsTemporary,
 		RequestId:   k.RequestID,
 		RequestHash: k.RequestHash,
-		Identity:    k.Identity,
-		Complete:    k.Complete,
+		Identity:    k.JobIdentity,
+		Complete:    k.JobSucceeded,
 	}
 }
 
-func (c Certified) stored() *facts.Certified {
-	return &facts.Certified{Worker: string(c.Worker), Certificate: c.Certificate}
+func (c WorkerCertificate) toProto() *facts.Certified {
+	return &facts.Certified{Worker: string(c.Worker), Certificate: c.CertificateName}
 }
 
-func (job *Job) stored() *facts.Job {
+func (job *Job) toProto() *facts.Job {
 	return &facts.Job{
 		Id:        uint64(job.ID),
-		Key:       job.Key,
+		Key:       job.SubmissionKey,
 		Settings:  job.Settings,
-		Spec:      job.Spec,
+		Spec:      job.EncodedSpec,
 		PlanOnly:  job.PlanOnly,
-		Uploads:   job.Uploads,
-		Uploading: job.Uploading,
-		Submitted: int64(job.Submitted),
+		Uploads:   job.EncodedUploads,
+		Uploading: job.AwaitsUploads,
+		Submitted: int64(job.SubmittedAt),
 
 		Phase:       pb.JobState(job.Phase),
-		Paused:      job.Paused,
-		Pauses:      job.Pauses.stored(),
-		Ended:       int64(job.Ended),
-		Fault:       job.Fault,
+		Paused:      job.IsPaused,
+		Pauses:      job.PauseClock.toProto(),
+		Ended:       int64(job.EndedAt),
+		Fault:       job.Failure,
 		Plan:        job.Plan,
-		Fragments:   int64(job.Fragments),
-		Stages:      convert(job.Stages, (*Stage).stored),
-		Retries:     job.Retries,
-		Repeats:     job.Repeats,
-		Time:        job.Time.Proto(),
-		Read:        int64(job.Read),
-		ReadOutputs: job.ReadOutputs,
-		Crashes:     job.Crashes,
+		Fragments:   int64(job.FragmentCount),
+		Stages:      mapSlice(job.Stages, (*Stage).toProto),
+		Retries:     job.RetriedAttempts,
+		Repeats:     job.UserVisibleRetries,
+		Time:        job.SlotTime.Proto(),
+		Read:        int64(job.ResultReadPosition),
+		ReadOutputs: job.ResultOutputsRead,
+		Crashes:     job.WorkerCrashCount,
 
-		Skips:        job.Skips,
-		Breaks:       job.Breaks,
-		Letters:      job.Letters.stored(),
-		BrokenBounds: boundsOf(job.Broken.Spans),
-		GoneBounds:   boundsOf(job.Gone.Spans),
+		Skips:        job.SkippedRecordReports,
+		Breaks:       job.FailedRecordReports,
+		Letters:      job.DeadLetters.toProto(),
+		BrokenBounds: flattenSpanBounds(job.FailedRecordDeadLetters.Spans),
+		GoneBounds:   flattenSpanBounds(job.RetriedDeadLetters.Spans),
 
-		Reopened:           int64(job.Reopened),
-		Again:              int64(job.Again),
-		Replanned:          int64(job.Replanned),
-		RestartedBy:        job.RestartedBy,
-		LostShuffleServer:  job.LostShuffleServer,
-		LostShuffleServers: job.LostShuffleServers,
-		RestartedAt:        job.RestartedAt,
-		Resumable:          job.Resumable,
-		Numbered:           job.Numbered,
-		EarlierRetries:     job.EarlierRetries,
-		Rested:             int64(job.Rested),
+		Reopened:           int64(job.ReopenedAt),
+		Again:              int64(job.DeadLetterRetryCount),
+		Replanned:          int64(job.RetryFromScratchCount),
+		RestartedBy:        job.TypeWideningFailure,
+		LostShuffleServer:  job.LastLostShuffleServer,
+		LostShuffleServers: job.ShuffleLossRestarts,
+		RestartedAt:        job.PinnedTableSnapshots,
+		Resumable:          job.IsResumable,
+		Numbered:           job.LastBatchNumber,
+		EarlierRetries:     job.RetriesBeforeReopen,
+		Rested:             int64(job.TimeAwaitingRetry),
 		RequiredFacts:      job.RequiredFacts,
-		Before:             job.Before.stored(),
-		Suspended:          job.Suspended.stored(),
+		Before:             job.ProgressBeforeRetry.toProto(),
+		Suspended:          job.SuspendedRetry.toProto(),
 		SupersededBy:       uint64(job.SupersededBy),
-		Commits:            job.Commits,
+		Commits:            job.OutputCommits,
 
-		Reading:  job.Reading,
-		LastRead: int64(job.LastRead),
+		Reading:  job.HasReaders,
+		LastRead: int64(job.ReadersChangedAt),
 	}
 }
 
-func (p Pauses) stored() *facts.Pauses {
-	return &facts.Pauses{Past: int64(p.Past), Since: int64(p.Since)}
+func (p PauseClock) toProto() *facts.Pauses {
+	return &facts.Pauses{Past: int64(p.PastTotal), Since: int64(p.PausedAt)}
 }
 
-func (b *Before) stored() *facts.Before {
-	if b == nil {
+func (p *SavedProgress) toProto() *facts.Before {
+	if p == nil {
 		return nil
 	}
 	return &facts.Before{
-		Plan:       b.Plan,
-		Stages:     convert(b.Stages, (*Stage).stored),
-		GoneBounds: boundsOf(b.Gone.Spans),
-		Width:      int64(b.Width),
-		Breaks:     b.Breaks,
-		Ended:      int64(b.Ended),
-		Rested:     int64(b.Rested),
-		Pauses:     b.Pauses.stored(),
+		Plan:       p.Plan,
+		Stages:     mapSlice(p.Stages, (*Stage).toProto),
+		GoneBounds: flattenSpanBounds(p.RetriedDeadLetters.Spans),
+		Width:      int64(p.DeadLetterCount),
+		Breaks:     p.FailedRecordReports,
+		Ended:      int64(p.EndedAt),
+		Rested:     int64(p.TimeAwaitingRetry),
+		Pauses:     p.PauseClock.toProto(),
 	}
 }
 
-func (stage *Stage) stored() *facts.Stage {
+func (stage *Stage) toProto() *facts.Stage {
 	return &facts.Stage{
-		Width:            int64(stage.Width),
-		Weight:           stage.Weight,
-		Dropped:          stage.Dropped,
-		Held:             stage.Held,
-		HandedOut:        int64(stage.HandedOut),
-		Done:             storedDone(stage.Done),
-		Apart:            stage.Apart,
-		Growing:          stage.Growing,
-		Queue:            storedDone(stage.Queue),
-		Failed:           convert(stage.Failed.List, storedFailure),
-		Started:          convert(stage.Started.List, func(x batching.Span[*facts.RangeStarted]) *facts.RangeStarted { return x.Value }),
-		Front:            int64(stage.Front),
-		Records:          stage.Records,
-		Bytes:            stage.Bytes,
-		Most:             int64(stage.Most),
-		Largest:          int64(stage.Largest),
-		DeadLetterBounds: boundsOf(stage.DeadLettered.Spans),
-		DeadLetterSum:    proto.CloneOf(stage.DeadLetterSum),
-		Excused:          stage.Excused,
-		LetterBounds:     boundsOf(stage.Letters.Spans),
-		Sum:              proto.CloneOf(stage.Sum),
-		Batches:          stage.Batches,
-		Merges:           stage.Merges,
-		Elapsed:          int64(stage.Elapsed),
-		EarlierBatches:   stage.EarlierBatches,
-		PastRounds:       stage.PastRounds.stored(),
+		Width:            int64(stage.PositionCount),
+		Weight:           stage.ProgressWeight,
+		Dropped:          stage.OutputsDropped,
+		Held:             stage.HasLocalOutputs,
+		HandedOut:        int64(stage.LeaseHighWater),
+		Done:             outputSpansToProto(stage.DoneRanges),
+		Apart:            stage.KeepsOutputsSeparate,
+		Growing:          stage.InputStillGrowing,
+		Queue:            outputSpansToProto(stage.InputQueue),
+		Failed:           mapSlice(stage.FailedRanges.List, failedRangeToProto),
+		Started:          mapSlice(stage.AtMostOnceStarts.List, func(x batching.Span[*facts.RangeStarted]) *facts.RangeStarted { return x.Value }),
+		Front:            int64(stage.DonePrefixEnd),
+		Records:          stage.DonePrefixRecords,
+		Bytes:            stage.OutputBytes,
+		Most:             int64(stage.MaxBatchPositions),
+		Largest:          int64(stage.LargestBatchPositions),
+		DeadLetterBounds: flattenSpanBounds(stage.DeadLetteredRanges.Spans),
+		DeadLetterSum:    proto.CloneOf(stage.DeadLetterCounters),
+		Excused:          stage.ExemptBadRecords,
+		LetterBounds:     flattenSpanBounds(stage.DeadLetterPositions.Spans),
+		Sum:              proto.CloneOf(stage.Counters),
+		Batches:          stage.BatchCount,
+		Merges:           stage.MergeCount,
+		Elapsed:          int64(stage.TotalBatchTime),
+		EarlierBatches:   stage.BatchCountBeforeRetry,
+		PastRounds:       stage.PastRoundTotals.toProto(),
 	}
 }
 
-func (c Counts) stored() *facts.Stage {
-	if c == (Counts{}) {
+func (t StageTotals) toProto() *facts.Stage {
+	if t == (StageTotals{}) {
 		return nil
 	}
-	return &facts.Stage{Sum: c.Sum, DeadLetterSum: c.DeadLetterSum, Batches: c.Batches, Merges: c.Merges, Elapsed: int64(c.Elapsed)}
+	return &facts.Stage{Sum: t.Counters, DeadLetterSum: t.DeadLetterCounters, Batches: t.BatchCount, Merges: t.MergeCount, Elapsed: int64(t.TotalBatchTime)}
 }
 
-func storedDone(done batching.Spans[*workpb.Output]) *facts.DoneRanges {
+func outputSpansToProto(done batching.Spans[*workpb.Output]) *facts.DoneRanges {
 	n := len(done.List)
-	m := &facts.DoneRanges{Bounds: boundsOf(done), HasOutput: make([]bool, n), Outputs: make([]*workpb.Output, 0, n)}
+	m := &facts.DoneRanges{Bounds: flattenSpanBounds(done), HasOutput: make([]bool, n), Outputs: make([]*workpb.Output, 0, n)}
 	for i, x := range done.List {
 		if x.Value != nil {
 			m.HasOutput[i] = true
@@ -180,23 +182,23 @@ func storedDone(done batching.Spans[*workpb.Output]) *facts.DoneRanges {
 	return m
 }
 
-func storedFailure(x batching.Span[Failure]) *facts.FailedRange {
+func failedRangeToProto(x batching.Span[RangeFailure]) *facts.FailedRange {
 	f := x.Value
 	return &facts.FailedRange{
 		From: int64(x.From), To: int64(x.To),
-		Spent:     f.Spent,
-		Reported:  convert(f.Reported, model.Fence.Proto),
+		Spent:     f.AttemptsUsed,
+		Reported:  mapSlice(f.LoggedFences, model.Fence.Proto),
 		Class:     f.Class,
 		Detail:    f.Detail,
-		Isolated:  f.Isolated,
-		Calls:     f.Calls,
-		Host:      f.Host,
-		Postponed: f.Postponed,
+		Isolated:  f.NeedsIsolation,
+		Calls:     f.ExtraAttemptState,
+		Host:      f.HostToAvoid,
+		Postponed: f.PostponedRetry,
 	}
 }
 
-// boundsOf returns a flat list that has the From and the To of each span.
-func boundsOf[T any](s batching.Spans[T]) []int64 {
+// flattenSpanBounds returns a flat list that has the From and the To of each span.
+func flattenSpanBounds[T any](s batching.Spans[T]) []int64 {
 	bounds := make([]int64, 0, 2*len(s.List))
 	for _, x := range s.List {
 		bounds = append(bounds, int64(x.From), int64(x.To))
@@ -204,8 +206,8 @@ func boundsOf[T any](s batching.Spans[T]) []int64 {
 	return bounds
 }
 
-// convert returns a new list with f applied to each item.
-func convert[From, To any](list []From, f func(From) To) []To {
+// mapSlice returns a new list with f applied to each item.
+func mapSlice[From, To any](list []From, f func(From) To) []To {
 	if len(list) == 0 {
 		return nil
 	}
@@ -216,7 +218,7 @@ func convert[From, To any](list []From, f func(From) To) []To {
 	return converted
 }
 
-// names copies a list of names to another string type.
-func names[To, From ~string](list []From) []To {
-	return convert(list, func(name From) To { return To(name) })
+// convertStrings copies a list of names to another string type.
+func convertStrings[To, From ~string](list []From) []To {
+	return mapSlice(list, func(name From) To { return To(name) })
 }

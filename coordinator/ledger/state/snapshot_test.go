@@ -16,42 +16,42 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// unstored lists the fields that a snapshot leaves out. Restore recomputes most of them. The exceptions are
-// Job.dropped and Job.spent, which matter only directly after a fact is applied.
-var unstored = []string{"State.jobs", "State.keys", "Job.planBytes", "Job.dropped", "Job.spent"}
+// fieldsNotInSnapshot lists the fields that a snapshot leaves out. Restore recomputes most of them. The exceptions are
+// Job.lastDroppedOutputs and Job.lastConsumedOutputs, which matter only directly after a fact is applied.
+var fieldsNotInSnapshot = []string{"State.jobsByID", "State.keysByID", "Job.planBytes", "Job.lastDroppedOutputs", "Job.lastConsumedOutputs"}
 
-// If this test fails for a new field, add the field to snapshot.proto, snapshot.go and restore.go.
-func TestASnapshotStoresEveryField(t *testing.T) {
+// If this test fails for a new field, add the field to snapshot.proto, snapshot.go and snapshot_decode.go.
+func TestSnapshot_StoresEveryField(t *testing.T) {
 	// Use enough seeds that the test notices if two boolean fields are swapped.
 	for seed := range uint64(20) {
 		want := New()
-		fill(t, rand.New(rand.NewPCG(seed, 0)), reflect.ValueOf(want).Elem())
-		got, err := Restore(want.Snapshot())
+		fillRandomly(t, rand.New(rand.NewPCG(seed, 0)), reflect.ValueOf(want).Elem())
+		got, err := FromSnapshot(want.EncodeSnapshot())
 		if err != nil {
 			t.Fatal(err)
 		}
-		if compare(t, "State", reflect.ValueOf(got), reflect.ValueOf(want)); t.Failed() {
+		if compareSnapshotFields(t, "State", reflect.ValueOf(got), reflect.ValueOf(want)); t.Failed() {
 			return
 		}
 	}
 }
 
-// storedFields returns the indexes of a struct's fields that are not in unstored.
-func storedFields(t *testing.T, of reflect.Type) (indexes []int) {
-	for i := range of.NumField() {
-		field := of.Field(i)
-		switch name := of.Name() + "." + field.Name; {
+// snapshotFieldIndexes returns the indexes of a struct's fields that are not in fieldsNotInSnapshot.
+func snapshotFieldIndexes(t *testing.T, structType reflect.Type) (indexes []int) {
+	for i := range structType.NumField() {
+		field := structType.Field(i)
+		switch name := structType.Name() + "." + field.Name; {
 		case field.IsExported():
 			indexes = append(indexes, i)
-		case !slices.Contains(unstored, name):
-			t.Fatalf("%s is not exported: export and store it, or list it in unstored", name)
+		case !slices.Contains(fieldsNotInSnapshot, name):
+			t.Fatalf("%s is not exported: export and store it, or list it in fieldsNotInSnapshot", name)
 		}
 	}
 	return indexes
 }
 
-// fill sets a value, and everything nested in it, to random contents.
-func fill(t *testing.T, r *rand.Rand, v reflect.Value) {
+// fillRandomly sets a value, and everything nested in it, to random contents.
+func fillRandomly(t *testing.T, r *rand.Rand, v reflect.Value) {
 	switch v.Kind() {
 	case reflect.Bool:
 		v.SetBool(r.IntN(2) == 0)
@@ -63,43 +63,43 @@ func fill(t *testing.T, r *rand.Rand, v reflect.Value) {
 		v.SetUint(r.Uint64())
 	case reflect.Slice:
 		v.Set(reflect.MakeSlice(v.Type(), 2, 2))
-		fill(t, r, v.Index(0))
-		fill(t, r, v.Index(1))
+		fillRandomly(t, r, v.Index(0))
+		fillRandomly(t, r, v.Index(1))
 	case reflect.Pointer:
 		v.Set(reflect.New(v.Type().Elem()))
 		if m, is := v.Interface().(proto.Message); is {
-			fillMessage(t, r, m)
+			fillMessageRandomly(t, r, m)
 		} else {
-			fill(t, r, v.Elem())
+			fillRandomly(t, r, v.Elem())
 		}
 	case reflect.Struct:
-		for _, i := range storedFields(t, v.Type()) {
-			fill(t, r, v.Field(i))
+		for _, i := range snapshotFieldIndexes(t, v.Type()) {
+			fillRandomly(t, r, v.Field(i))
 		}
 		if strings.HasPrefix(v.Type().Name(), "Spans[") {
-			orderSpans(r, v)
+			makeSpansValid(r, v)
 		}
 	default:
 		t.Fatalf("the test can't fill a %s: add a case", v.Type())
 	}
 }
 
-// fillMessage sets one field of a protobuf message to a random value. One field is enough, because a snapshot
+// fillMessageRandomly sets one field of a protobuf message to a random value. One field is enough, because a snapshot
 // stores each message as a whole.
-func fillMessage(t *testing.T, r *rand.Rand, m proto.Message) {
+func fillMessageRandomly(t *testing.T, r *rand.Rand, m proto.Message) {
 	v := reflect.ValueOf(m).Elem()
 	for i := range v.NumField() {
 		if field := v.Field(i); field.CanSet() && (field.Kind() == reflect.String || field.Kind() == reflect.Int64 || field.CanUint()) {
-			fill(t, r, field)
+			fillRandomly(t, r, field)
 			return
 		}
 	}
 	t.Fatalf("the test can't fill a %T: add a case", m)
 }
 
-// orderSpans turns a randomly filled batching.Spans into a valid one. It also zeroes some of the values, to cover
+// makeSpansValid turns a randomly filled batching.Spans into a valid one. It also zeroes some of the values, to cover
 // ranges that have no output.
-func orderSpans(r *rand.Rand, spans reflect.Value) {
+func makeSpansValid(r *rand.Rand, spans reflect.Value) {
 	var at, size int64
 	for _, span := range spans.FieldByName("List").Seq2() {
 		from, length := at+r.Int64N(100), 1+r.Int64N(100)
@@ -112,32 +112,32 @@ func orderSpans(r *rand.Rand, spans reflect.Value) {
 			span.FieldByName("Value").SetZero()
 		}
 	}
-	spans.FieldByName("Size").SetInt(size)
+	spans.FieldByName("PositionCount").SetInt(size)
 }
 
-// compare reports each stored field in which two values differ.
-func compare(t *testing.T, path string, got, want reflect.Value) {
+// compareSnapshotFields reports each stored field in which two values differ.
+func compareSnapshotFields(t *testing.T, path string, got, want reflect.Value) {
 	switch m, isMessage := want.Interface().(proto.Message); {
 	case isMessage:
 		if !proto.Equal(got.Interface().(proto.Message), m) {
 			t.Errorf("%s: got %v, want %v", path, got, want)
 		}
 	case want.Kind() == reflect.Pointer && !got.IsNil():
-		compare(t, path, got.Elem(), want.Elem())
+		compareSnapshotFields(t, path, got.Elem(), want.Elem())
 	case want.Kind() == reflect.Struct:
-		for _, i := range storedFields(t, want.Type()) {
-			compare(t, path+"."+want.Type().Field(i).Name, got.Field(i), want.Field(i))
+		for _, i := range snapshotFieldIndexes(t, want.Type()) {
+			compareSnapshotFields(t, path+"."+want.Type().Field(i).Name, got.Field(i), want.Field(i))
 		}
 	case want.Kind() == reflect.Slice && got.Len() == want.Len():
 		for i := range want.Len() {
-			compare(t, fmt.Sprintf("%s[%d]", path, i), got.Index(i), want.Index(i))
+			compareSnapshotFields(t, fmt.Sprintf("%s[%d]", path, i), got.Index(i), want.Index(i))
 		}
 	case want.Kind() == reflect.Slice || !got.Equal(want):
 		t.Errorf("%s: got %v, want %v", path, got, want)
 	}
 }
 
-func TestAMalformedSnapshotIsRefused(t *testing.T) {
+func TestSnapshot_RejectsMalformedJobs(t *testing.T) {
 	withLetters := func(g *facts.Stage) *facts.Job { return &facts.Job{Settings: &facts.Settings{}, Letters: g} }
 	for what, job := range map[string]*facts.Job{
 		"no settings":      {Letters: &facts.Stage{}},
@@ -146,7 +146,7 @@ func TestAMalformedSnapshotIsRefused(t *testing.T) {
 		"a missing output": withLetters(&facts.Stage{Done: &facts.DoneRanges{Bounds: []int64{0, 1}, HasOutput: []bool{true}}}),
 		"a missing range":  withLetters(&facts.Stage{Done: &facts.DoneRanges{HasOutput: []bool{true}, Outputs: []*workpb.Output{{}}}}),
 	} {
-		if _, err := Restore(model.Marshal(&facts.Snapshot{Jobs: []*facts.Job{job}})); err == nil {
+		if _, err := FromSnapshot(model.MustMarshal(&facts.Snapshot{Jobs: []*facts.Job{job}})); err == nil {
 			t.Errorf("a job with %s is restored", what)
 		}
 	}
@@ -171,14 +171,14 @@ func benchmarkRestore(b *testing.B, objects, batches int64) {
 	}
 	stage := s.Jobs[0].Stages[1]
 	for i := range objects {
-		stage.insert(model.Position(i*batches), model.Position((i+1)*batches), &workpb.Output{
+		stage.insertDoneRange(model.Position(i*batches), model.Position((i+1)*batches), &workpb.Output{
 			Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Bytes: 1 << 20, Records: 1000, Count: batches,
 			Object: fmt.Sprintf("jobs/1/stage-1/0123456789abcdef-1-%d", i), ObjectBytes: 1 << 20,
 		})
 	}
-	snapshot := s.Snapshot()
+	snapshot := s.EncodeSnapshot()
 	for b.Loop() {
-		if _, err := Restore(snapshot); err != nil {
+		if _, err := FromSnapshot(snapshot); err != nil {
 			b.Fatal(err)
 		}
 	}
@@ -201,11 +201,11 @@ func BenchmarkFreeze(b *testing.B) {
 	s.Jobs[0].Plan = &workpb.Plan{Fragments: files}
 	b.Run("freeze", func(b *testing.B) {
 		for b.Loop() {
-			s.Freeze()
+			s.CaptureSnapshot()
 		}
 	})
 	b.Run("encode", func(b *testing.B) {
-		for snapshot := s.Freeze(); b.Loop(); {
+		for snapshot := s.CaptureSnapshot(); b.Loop(); {
 			snapshot()
 		}
 	})

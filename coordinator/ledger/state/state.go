@@ -20,70 +20,70 @@ import (
 )
 
 // State is the result of all facts so far. A snapshot stores every exported field of State and of the types within
-// it: see snapshot.go and restore.go.
+// it: see snapshot.go and snapshot_decode.go.
 type State struct {
-	Facts   uint64 // the number of facts applied
-	Terms   []Term // the latest terms, ascending
-	LastJob model.JobID
-	Jobs    []*Job // sorted by ID
-	Keys    []*Key // submission keys, sorted by job
-	// Cordoned lists the workers that get no new leases. Workers lists the workers that have attached, and may
+	FactCount      uint64      // the number of facts applied
+	Terms          []TermStart // the latest terms, ascending
+	LastJobID      model.JobID
+	Jobs           []*Job           // sorted by ID
+	SubmissionKeys []*SubmissionKey // submission keys, sorted by job
+	// CordonedWorkers lists the workers that get no new leases. Workers lists the workers that have attached, and may
 	// return with leases. Both lists are sorted.
-	Cordoned, Workers []model.WorkerID
-	// Banned lists the names of the certificates and tokens that coordinators refuse. It is sorted.
-	Banned []string
-	// Certified lists the Workers that have a certificate, sorted by name.
-	Certified []Certified
-	// Skew is how far the wall clock is ahead of the ledger's time, as measured at SkewedAt.
-	Skew     model.Duration
-	SkewedAt model.Time
-	Liveness Liveness
+	CordonedWorkers, KnownWorkers []model.WorkerID
+	// BannedCredentials lists the names of the certificates and tokens that coordinators refuse. It is sorted.
+	BannedCredentials []string
+	// WorkerCertificates lists the Workers that have a certificate, sorted by name.
+	WorkerCertificates []WorkerCertificate
+	// ClockSkew is how far the wall clock is ahead of the ledger's time, as measured at SkewMeasuredAt.
+	ClockSkew      model.Duration
+	SkewMeasuredAt model.Time
+	LeaderLiveness LeaderLiveness
 
-	jobs map[model.JobID]*Job
-	keys map[keyOf]*Key
+	jobsByID map[model.JobID]*Job
+	keysByID map[submissionKeyID]*SubmissionKey
 }
 
-// Liveness is what the leader records for package election.
-type Liveness struct {
+// LeaderLiveness is what the leader records for package election.
+type LeaderLiveness struct {
 	HasStandby   bool // the cluster has a second coordinator, so the leader writes heartbeats
 	LacksWorkers bool // the leader hears no worker; always false without a standby
 }
 
-// Term marks the start of a leader's term.
-type Term struct {
-	Number model.Term
-	Facts  uint64 // the number of facts before the term began
+// TermStart marks the start of a leader's term.
+type TermStart struct {
+	Number      model.Term
+	FactsBefore uint64 // the number of facts before the term began
 }
 
-// keptTerms is how many terms are remembered. Leases from older terms are void.
-const keptTerms = 1000
+// maxRetainedTerms is how many terms are remembered. Leases from older terms are void.
+const maxRetainedTerms = 1000
 
 // New returns a state without any job.
 func New() *State {
-	return &State{jobs: map[model.JobID]*Job{}, keys: map[keyOf]*Key{}}
+	return &State{jobsByID: map[model.JobID]*Job{}, keysByID: map[submissionKeyID]*SubmissionKey{}}
 }
 
-// Key makes a job's submission idempotent. A key belongs to one user, and is kept after its job has been
+// SubmissionKey makes a job's submission idempotent. A key belongs to one user, and is kept after its job has been
 // forgotten.
-type Key struct {
-	Name string
-	User string
-	Job  model.JobID
-	Gone model.Time // when the job was forgotten; 0 until then
-	// Temporary means that the user didn't choose the key. The client generated it, so that the client can safely
+type SubmissionKey struct {
+	Name           string
+	User           string
+	Job            model.JobID
+	JobForgottenAt model.Time // when the job was forgotten; 0 until then
+	// IsTemporary means that the user didn't choose the key. The client generated it, so that the client can safely
 	// repeat its call.
-	Temporary bool
+	IsTemporary bool
 	// RequestID and RequestHash are those of the job's first Settings, so no retry changes them. Older logs lack them.
 	RequestID   string
 	RequestHash uint64
-	// Identity and Complete describe the job after the ledger has forgotten it. Identity stays nil for a temporary
+	// JobIdentity and Complete describe the job after the ledger has forgotten it. Identity stays nil for a temporary
 	// key.
-	Identity *workpb.JobIdentity
-	Complete bool
+	JobIdentity  *workpb.JobIdentity
+	JobSucceeded bool
 }
 
-// keyOf identifies a key.
-type keyOf struct{ user, name string }
+// submissionKeyID identifies a key.
+type submissionKeyID struct{ user, name string }
 
 // Phase is where a job is in its life.
 type Phase uint8
@@ -99,179 +99,181 @@ const (
 	PhaseCancelled               // the job was cancelled
 )
 
-// Over reports whether the job has ended.
-func (p Phase) Over() bool { return p >= PhaseDone }
+// HasEnded reports whether the job has ended.
+func (p Phase) HasEnded() bool { return p >= PhaseDone }
 
 // Job is the durable state of a job.
 type Job struct {
-	ID       model.JobID
-	Key      string
-	Settings *facts.Settings
-	Spec     []byte
-	PlanOnly bool
-	Uploads  []byte // the files that its client uploads
-	// Uploading means that some uploads, or the large fields of the spec, are not in the store yet.
-	Uploading bool
-	Submitted model.Time
-	Reopened  model.Time // when it was last retried; 0 for never
-	Again     int        // how often it was retried after it was done
-	Replanned int        // how often it was retried before any batch had finished
-	// RestartedBy is the failure that made the job restart with wider column types, or nil.
-	RestartedBy        *pb.Failure
-	LostShuffleServer  string // the last worker whose lost outputs made the job start again; may be empty
-	LostShuffleServers uint32 // how often the job has started again after losing both copies of an output
-	// RestartedAt has the table snapshots that the job read before it restarted. The new plan reads the same
+	ID             model.JobID
+	SubmissionKey  string
+	Settings       *facts.Settings
+	EncodedSpec    []byte
+	PlanOnly       bool
+	EncodedUploads []byte // the files that its client uploads
+	// AwaitsUploads means that some uploads, or the large fields of the spec, are not in the store yet.
+	AwaitsUploads         bool
+	SubmittedAt           model.Time
+	ReopenedAt            model.Time // when it was last retried; 0 for never
+	DeadLetterRetryCount  int        // how often it was retried after it was done
+	RetryFromScratchCount int        // how often it was retried before any batch had finished
+	// TypeWideningFailure is the failure that made the job restart with wider column types, or nil.
+	TypeWideningFailure   *pb.Failure
+	LastLostShuffleServer string // the last worker whose lost outputs made the job start again; may be empty
+	ShuffleLossRestarts   uint32 // how often the job has started again after losing both copies of an output
+	// PinnedTableSnapshots has the table snapshots that the job read before it restarted. The new plan reads the same
 	// snapshots.
-	RestartedAt []*workpb.LakeSnapshot
-	// Resumable means that the job failed or was cancelled, and has kept the data that a retry needs.
-	Resumable bool
-	// Numbered is the highest batch number at the time the job failed, was cancelled or restarted. The next run
+	PinnedTableSnapshots []*workpb.LakeSnapshot
+	// IsResumable means that the job failed or was cancelled, and has kept the data that a retry needs.
+	IsResumable bool
+	// LastBatchNumber is the highest batch number at the time the job failed, was cancelled or restarted. The next run
 	// continues from this number.
-	Numbered uint32
-	// EarlierRetries is the value of Retries when the job was last reopened.
-	EarlierRetries int64
-	// Rested is the total time between each end of the job and the retry that followed.
-	Rested model.Duration
-	// Pauses is the time that the job has spent paused.
-	Pauses Pauses
+	LastBatchNumber uint32
+	// RetriesBeforeReopen is the value of Retries when the job was last reopened.
+	RetriesBeforeReopen int64
+	// TimeAwaitingRetry is the total time between each end of the job and the retry that followed.
+	TimeAwaitingRetry model.Duration
+	// PauseClock is the time that the job has spent paused.
+	PauseClock PauseClock
 	// RequiredFacts is the number of facts in the log at the job's latest retry, restart or new round. Leases with fewer
 	// required facts are void.
-	RequiredFacts uint64
-	Phase         Phase
-	Paused        bool
-	Ended         model.Time   // 0 before the end
-	Fault         *facts.Fault // why it failed, or was cancelled
-	Plan          *workpb.Plan
-	Fragments     int      // the plan's original number of fragments
-	Stages        []*Stage // the planning stage, followed by the stages of the plan
-	Retries       int64    // attempts that failed, and were or will be tried again
-	// Repeats is the number of retries that users see. Unlike Retries, it counts each retried call and each lost
+	RequiredFacts   uint64
+	Phase           Phase
+	IsPaused        bool
+	EndedAt         model.Time   // 0 before the end
+	Failure         *facts.Fault // why it failed, or was cancelled
+	Plan            *workpb.Plan
+	FragmentCount   int      // the plan's original number of fragments
+	Stages          []*Stage // the planning stage, followed by the stages of the plan
+	RetriedAttempts int64    // attempts that failed, and were or will be tried again
+	// UserVisibleRetries is the number of retries that users see. Unlike Retries, it counts each retried call and each lost
 	// lease. It doesn't count the last failure of a batch or call that was given up.
-	Repeats int64
-	Skips   []*pb.Failure // workers' reports on the first unreadable records
-	Breaks  []*pb.Failure // reports on the first records that made a stage fail
-	// Letters holds the job's dead letters. It is a Stage in which each position is one letter. Broken is the set
+	UserVisibleRetries   int64
+	SkippedRecordReports []*pb.Failure // workers' reports on the first unreadable records
+	FailedRecordReports  []*pb.Failure // reports on the first records that made a stage fail
+	// DeadLetters holds the job's dead letters. It is a Stage in which each position is one letter. Broken is the set
 	// of letters whose records made a stage fail. Gone is the set of letters that have since been retried.
-	Letters      Stage
-	Broken, Gone batching.Set
-	// Commits lists the commits whose results are in the output. It is set only if a retry may have to repair the
+	DeadLetters                                 Stage
+	FailedRecordDeadLetters, RetriedDeadLetters batching.PositionSet
+	// OutputCommits lists the commits whose results are in the output. It is set only if a retry may have to repair the
 	// output.
-	Commits []*workpb.Commit
-	// Before holds the job's earlier state while its dead letters are being retried. Otherwise it is nil.
-	Before *Before
-	// Suspended holds the progress of a failed retry of dead letters. The next retry continues from there.
-	Suspended *Before
+	OutputCommits []*workpb.Commit
+	// ProgressBeforeRetry holds the job's earlier state while its dead letters are being retried. Otherwise it is nil.
+	ProgressBeforeRetry *SavedProgress
+	// SuspendedRetry holds the progress of a failed retry of dead letters. The next retry continues from there.
+	SuspendedRetry *SavedProgress
 	// SupersededBy is the ID of another job whose commit has made a retry of this job stale, or 0.
 	SupersededBy model.JobID
-	Time         model.SlotTime // the slot time that the job has used
-	// Read and ReadOutputs apply to a result that can be read only once. Read is the position up to which the
-	// client has read. ReadOutputs is the number of outputs that it has read.
-	Read        model.Position
-	ReadOutputs int64
-	// Crashes counts how often a worker has crashed while it ran a batch of this job and nothing else. The count
+	SlotTime     model.SlotTime // the slot time that the job has used
+	// ResultReadPosition and ResultOutputsRead apply to a result that can be read only once. Read is the position up to which the
+	// client has read. ResultOutputsRead is the number of outputs that it has read.
+	ResultReadPosition model.Position
+	ResultOutputsRead  int64
+	// WorkerCrashCount counts how often a worker has crashed while it ran a batch of this job and nothing else. The count
 	// is reset when the job is retried, and when a stream writes a checkpoint.
-	Crashes uint32
-	// Reading means that a client is currently reading the result, the dead letters or the logs. LastRead is when
+	WorkerCrashCount uint32
+	// HasReaders means that a client is currently reading the result, the dead letters or the logs. ReadersChangedAt is when
 	// Reading last changed, or 0 if it never has.
-	Reading  bool
-	LastRead model.Time
+	HasReaders       bool
+	ReadersChangedAt model.Time
 
-	dropped   []DroppedOutputs
-	spent     []Span
-	planBytes int64 // the estimated memory use of Plan, in bytes
+	lastDroppedOutputs  []DroppedOutputs
+	lastConsumedOutputs []OutputSpan
+	planBytes           int64 // the estimated memory use of Plan, in bytes
 }
 
 // Stage is the durable progress of a stage. Each position is done, leased or free.
 type Stage struct {
-	// Width is the number of positions in the stage. Depending on the kind of stage, it is the total extent of the
+	// PositionCount is the number of positions in the stage. Depending on the kind of stage, it is the total extent of the
 	// fragments, the number of input records, the number of partitions, or 1.
-	Width model.Position
-	// Weight is the stage's estimated part of the job's work, in bytes; 0 for a collecting stage.
-	Weight int64
-	// Dropped means that the stage's outputs were deleted after their last reader finished.
-	Dropped bool
-	// Held means that some of the stage's outputs were written to the disks of workers instead of the store.
-	Held bool
-	// HandedOut is an upper bound for leases: no leader has leased a position beyond it.
-	HandedOut model.Position
-	// Done holds the finished ranges with their outputs. Neighbouring ranges are joined if their outputs are small
+	PositionCount model.Position
+	// ProgressWeight is the stage's estimated part of the job's work, in bytes; 0 for a collecting stage.
+	ProgressWeight int64
+	// OutputsDropped means that the stage's outputs were deleted after their last reader finished.
+	OutputsDropped bool
+	// HasLocalOutputs means that some of the stage's outputs were written to the disks of workers instead of the store.
+	HasLocalOutputs bool
+	// LeaseHighWater is an upper bound for leases: no leader has leased a position beyond it.
+	LeaseHighWater model.Position
+	// DoneRanges holds the finished ranges with their outputs. Neighbouring ranges are joined if their outputs are small
 	// or absent. The value of a range without output is nil.
-	Done batching.Spans[*workpb.Output]
-	// Apart means that the stage's outputs must not be joined, because a client or a consumer reads each output as
+	DoneRanges batching.Spans[*workpb.Output]
+	// KeepsOutputsSeparate means that the stage's outputs must not be joined, because a client or a consumer reads each output as
 	// soon as it is made.
-	Apart bool
-	// Growing and Queue apply to a consumer in a pipeline. Growing means that the producer is not complete, so
+	KeepsOutputsSeparate bool
+	// InputStillGrowing and Queue apply to a consumer in a pipeline. Growing means that the producer is not complete, so
 	// Width may still increase. Queue holds the producer's outputs that this stage still needs, indexed by the
 	// positions of their records.
-	Growing bool
-	Queue   batching.Spans[*workpb.Output]
-	// Failed holds the unfinished ranges that have failed. Such a range is retried with the same bounds.
-	Failed batching.Spans[Failure]
-	// Started records the leases of batches that must not run twice. An entry stays until the batch's outcome is
+	InputStillGrowing bool
+	InputQueue        batching.Spans[*workpb.Output]
+	// FailedRanges holds the unfinished ranges that have failed. Such a range is retried with the same bounds.
+	FailedRanges batching.Spans[RangeFailure]
+	// AtMostOnceStarts records the leases of batches that must not run twice. An entry stays until the batch's outcome is
 	// logged.
-	Started batching.Spans[*facts.RangeStarted]
-	// Front is the position up to which all positions are done. Records counts the output records before Front.
-	Front   model.Position
-	Records int64
-	// Bytes is the total size of the outputs in Done.
-	Bytes int64
-	// Most caps the batch size after a batch ran out of memory; 0 is no cap. Largest is the size of
+	AtMostOnceStarts batching.Spans[*facts.RangeStarted]
+	// DonePrefixEnd is the position up to which all positions are done. Records counts the output records before Front.
+	DonePrefixEnd     model.Position
+	DonePrefixRecords int64
+	// OutputBytes is the total size of the outputs in Done.
+	OutputBytes int64
+	// MaxBatchPositions caps the batch size after a batch ran out of memory; 0 is no cap. Largest is the size of
 	// the largest finished batch.
-	Most, Largest model.Position
+	MaxBatchPositions, LargestBatchPositions model.Position
 
-	// DeadLettered holds the ranges that were dead-lettered. DeadLetterSum is the sum of the counters of these ranges.
-	DeadLettered  batching.Set
-	DeadLetterSum *pb.Counters
-	// Excused counts the items in DeadLettered that count against no limit; see Job.Excuses.
-	Excused int64
-	// Letters holds the positions in Job.Letters of the dead letters that come from this stage.
-	Letters batching.Set
+	// DeadLetteredRanges holds the ranges that were dead-lettered. DeadLetterCounters is the sum of the counters of these ranges.
+	DeadLetteredRanges batching.PositionSet
+	DeadLetterCounters *pb.Counters
+	// ExemptBadRecords counts the items in DeadLetteredRanges that count against no limit; see Job.IsExemptFromBadRecordLimit.
+	ExemptBadRecords int64
+	// DeadLetterPositions holds the positions in Job.DeadLetters of the dead letters that come from this stage.
+	DeadLetterPositions batching.PositionSet
 
-	// Sum adds up the counters of the accepted attempts. Facts modify Sum and DeadLetterSum in place.
-	Sum     *pb.Counters
-	Batches int64
-	Merges  int64
-	Elapsed model.Duration
-	// EarlierBatches is the value of Batches at the job's last retry.
-	EarlierBatches int64
-	// PastRounds has the stage's counts from the earlier rounds of an iteration. All other counts in Stage cover
+	// Counters adds up the counters of the accepted attempts. Facts modify Sum and DeadLetterCounters in place.
+	Counters       *pb.Counters
+	BatchCount     int64
+	MergeCount     int64
+	TotalBatchTime model.Duration
+	// BatchCountBeforeRetry is the value of Batches at the job's last retry.
+	BatchCountBeforeRetry int64
+	// PastRoundTotals has the stage's counts from the earlier rounds of an iteration. All other counts in Stage cover
 	// only the current round.
-	PastRounds Counts
+	PastRoundTotals StageTotals
 }
 
-// Span is a done range with its output.
-type Span = batching.Span[*workpb.Output]
+// OutputSpan is a done range with its output.
+type OutputSpan = batching.Span[*workpb.Output]
 
-// The values of Failure.Calls.
+// The values of RangeFailure.ExtraAttemptState.
 const (
-	ExtraCallLeft = 1 // the item has been granted its extra attempt
-	NoCallLeft    = 2 // the item may not start again
+	ExtraAttemptGranted = 1 // the item has been granted its extra attempt
+	NoAttemptLeft       = 2 // the item may not start again
 )
 
-// Failure is the history of a failed range.
-type Failure struct {
-	Spent uint32 // the number of attempts used
-	// Reported identifies the attempts whose reports are already logged: each of them used up an attempt, or
+// RangeFailure is the history of a failed range.
+type RangeFailure struct {
+	AttemptsUsed uint32 // the number of attempts used
+	// LoggedFences identifies the attempts whose reports are already logged: each of them used up an attempt, or
 	// postponed a retry.
-	Reported []model.Fence
-	Class    model.Class
-	// Detail is the first error that came with details. A later error may replace it; see model.Replaces.
-	Detail   *pb.Failure
-	Isolated bool // its worker crashed, so its next attempt runs alone
-	// Calls is ExtraCallLeft or NoCallLeft if the range is one item that has used up its retries, and 0 otherwise.
-	Calls uint32
-	// Host is the host that the range's extra attempt should avoid. It is empty unless that attempt has been granted.
-	Host string
-	// Postponed applies to a range with a single record. It describes the latest retry of that record that a
+	LoggedFences []model.Fence
+	Class        model.OutcomeClass
+	// Detail is the first error that came with details. A later error may replace it; see model.ShouldReplaceFailure.
+	Detail         *pb.Failure
+	NeedsIsolation bool // its worker crashed, so its next attempt runs alone
+	// ExtraAttemptState is ExtraAttemptGranted or NoAttemptLeft if the range is one item that has used up its retries, and 0 otherwise.
+	ExtraAttemptState uint32
+	// HostToAvoid is the host that the range's extra attempt should avoid. It is empty unless that attempt has been granted.
+	HostToAvoid string
+	// PostponedRetry applies to a range with a single record. It describes the latest retry of that record that a
 	// worker has left to a later lease, or is nil.
-	Postponed *workpb.PostponedRetry
+	PostponedRetry *workpb.PostponedRetry
 }
 
-// Complete reports whether every position is done.
-func (stage *Stage) Complete() bool { return stage.Done.Size == stage.Width && !stage.Growing }
+// IsComplete reports whether every position is done.
+func (stage *Stage) IsComplete() bool {
+	return stage.DoneRanges.PositionCount == stage.PositionCount && !stage.InputStillGrowing
+}
 
-// Term returns the latest term that has begun, or 0 if no term has begun.
-func (s *State) Term() model.Term {
+// CurrentTerm returns the latest term that has begun, or 0 if no term has begun.
+func (s *State) CurrentTerm() model.Term {
 	if len(s.Terms) == 0 {
 		return 0
 	}
@@ -281,28 +283,30 @@ func (s *State) Term() model.Term {
 // HasRequiredFacts reports whether the facts that a lease depends on are in the log. A leader grants
 // leases before their facts are durable, so a failover can lose them.
 func (s *State) HasRequiredFacts(f model.Fence) bool {
-	next, _ := slices.BinarySearchFunc(s.Terms, f.Term+1, func(t Term, n model.Term) int { return cmp.Compare(t.Number, n) })
+	next, _ := slices.BinarySearchFunc(s.Terms, f.Term+1, func(t TermStart, n model.Term) int { return cmp.Compare(t.Number, n) })
 	if next == len(s.Terms) {
-		return f.RequiredFacts <= s.Facts
+		return f.RequiredFacts <= s.FactCount
 	}
-	return f.RequiredFacts <= s.Terms[next].Facts && (next > 0 || len(s.Terms) < keptTerms)
+	return f.RequiredFacts <= s.Terms[next].FactsBefore && (next > 0 || len(s.Terms) < maxRetainedTerms)
 }
 
 // Job returns a job, or nil if it is unknown.
-func (s *State) Job(id model.JobID) *Job { return s.jobs[id] }
+func (s *State) Job(id model.JobID) *Job { return s.jobsByID[id] }
 
-// Key returns a user's submission key, or nil.
-func (s *State) Key(user, name string) *Key { return s.keys[keyOf{user, name}] }
+// SubmissionKey returns a user's submission key, or nil.
+func (s *State) SubmissionKey(user, name string) *SubmissionKey {
+	return s.keysByID[submissionKeyID{user, name}]
+}
 
-// HasCordoned reports whether the named worker is cordoned, which means that it gets no new leases.
-func (s *State) HasCordoned(w model.WorkerID) bool {
-	_, found := slices.BinarySearch(s.Cordoned, w)
+// IsCordoned reports whether the named worker is cordoned, which means that it gets no new leases.
+func (s *State) IsCordoned(w model.WorkerID) bool {
+	_, found := slices.BinarySearch(s.CordonedWorkers, w)
 	return found
 }
 
-// StoredSpec returns a reference to the object that holds the large fields of the job's submission. It returns nil
+// SpecOverflow returns a reference to the object that holds the large fields of the job's submission. It returns nil
 // if there is no such object, because Spec and Uploads hold everything.
-func (job *Job) StoredSpec() *workpb.Overflow {
+func (job *Job) SpecOverflow() *workpb.Overflow {
 	o := job.Settings.Overflow
 	if o == nil {
 		return nil
@@ -314,39 +318,41 @@ func (job *Job) StoredSpec() *workpb.Overflow {
 	}
 }
 
-// MaxBad returns how many bad records the job may dead-letter.
-func (job *Job) MaxBad() jobspec.MaxBad {
+// BadRecordLimit returns how many bad records the job may dead-letter.
+func (job *Job) BadRecordLimit() jobspec.MaxBad {
 	return jobspec.MaxBad{Records: job.Settings.MaxBad.GetRecords(), Share: job.Settings.MaxBad.GetShare()}
 }
 
-// mayRun reports whether a batch of the job can still run, because the job is live or a retry can continue it.
+// mayStillRun reports whether a batch of the job can still run, because the job is live or a retry can continue it.
 // Once this is false, the job no longer needs its uploads or its full plan.
-func (job *Job) mayRun() bool { return !job.Phase.Over() || job.Resumable || job.Retriable() }
+func (job *Job) mayStillRun() bool {
+	return !job.Phase.HasEnded() || job.IsResumable || job.CanRetryDeadLetters()
+}
 
-// Planned estimates how much memory the job's plan takes, in bytes.
-func (job *Job) Planned() int64 { return job.planBytes }
+// PlanMemoryBytes estimates how much memory the job's plan takes, in bytes.
+func (job *Job) PlanMemoryBytes() int64 { return job.planBytes }
 
 // setPlan replaces the job's plan. The plan may be nil. A job that can't run again keeps only the part of the plan
 // that is needed for display.
 func (job *Job) setPlan(p *workpb.Plan) {
-	if p != nil && !job.mayRun() && !job.hasDeadLetteredItems() { // the client's confirmation numbers failed items by the plan
-		p = forDisplay(p)
+	if p != nil && !job.mayStillRun() && !job.hasDeadLetteredItems() { // the client's confirmation numbers failed items by the plan
+		p = trimPlanForDisplay(p)
 	}
-	encoded := model.Marshal(p)
+	encoded := model.MustMarshal(p)
 	// The error can be ignored: the plan was just encoded, and the encoder writes each field only once.
 	lists, _ := rawproto.DecodedListBytes(encoded, p.ProtoReflect().Descriptor())
 	job.Plan = p
 	job.planBytes = int64(len(encoded)) + lists
 	if list := p.GetFileList(); list.GetLayout() != nil {
-		job.planBytes += list.Files * batching.BytesPerFragment
+		job.planBytes += list.Files * batching.LayoutBytesPerFragment
 	}
 }
 
-// Current returns the index of the first incomplete stage, and that stage. The stage is nil if all stages are
+// FirstIncompleteStage returns the index of the first incomplete stage, and that stage. The stage is nil if all stages are
 // complete.
-func (job *Job) Current() (int, *Stage) {
+func (job *Job) FirstIncompleteStage() (int, *Stage) {
 	for i, stage := range job.Stages {
-		if !stage.Complete() {
+		if !stage.IsComplete() {
 			return i, stage
 		}
 	}
@@ -361,9 +367,9 @@ func (job *Job) StagePlan(index int) *workpb.StagePlan {
 	return job.Plan.Stages[index-1]
 }
 
-// ResultStage returns the index of the stage whose outputs a client can read. It returns 0 if the job has no plan,
+// ResultStageIndex returns the index of the stage whose outputs a client can read. It returns 0 if the job has no plan,
 // or writes its results elsewhere. The index can change as long as MayReplan returns true.
-func (job *Job) ResultStage() int {
+func (job *Job) ResultStageIndex() int {
 	if job.Plan == nil || job.PlanOnly {
 		return 0
 	}
@@ -374,98 +380,98 @@ func (job *Job) ResultStage() int {
 	return last
 }
 
-// Unordered reports whether a client gets a stage's outputs in the order in which they finish. This is never the
+// DeliversUnordered reports whether a client gets a stage's outputs in the order in which they finish. This is never the
 // case with a LIMIT, which may discard outputs. Nor is it the case for a query, whose order may be part of its
 // answer.
-func (job *Job) Unordered(index int) bool {
-	if !job.Settings.Unordered || index == 0 || index != job.ResultStage() {
+func (job *Job) DeliversUnordered(index int) bool {
+	if !job.Settings.Unordered || index == 0 || index != job.ResultStageIndex() {
 		return false
 	}
 	s := job.StagePlan(index)
-	return model.RunsUsersCode(s) && s.PrefixLimit == nil
+	return model.RunsUserCode(s) && s.PrefixLimit == nil
 }
 
-// Result returns the stage whose outputs are the result, nil when there is none.
-func (job *Job) Result() *Stage {
-	if i := job.ResultStage(); i > 0 {
+// ResultStage returns the stage whose outputs are the result, nil when there is none.
+func (job *Job) ResultStage() *Stage {
+	if i := job.ResultStageIndex(); i > 0 {
 		return job.Stages[i]
 	}
 	return nil
 }
 
-// Checkpoint returns a stream's latest checkpoint, which is the last output of its stage. It returns nil if there
+// LatestCheckpoint returns a stream's latest checkpoint, which is the last output of its stage. It returns nil if there
 // is none. A job that replaces this job starts from the checkpoint.
-func (job *Job) Checkpoint() *workpb.Output {
+func (job *Job) LatestCheckpoint() *workpb.Output {
 	if job.Plan == nil || job.PlanOnly || !job.Plan.Stages[0].Cut.GetSerial() {
 		return nil
 	}
-	done := job.Stages[1].Done.List
+	done := job.Stages[1].DoneRanges.List
 	if len(done) == 0 {
 		return nil
 	}
 	return done[len(done)-1].Value
 }
 
-// Keeps reports which objects an ended job still needs in the store. The first value is true if the job needs its
+// NeedsResultOrDeadLetters reports which objects an ended job still needs in the store. The first value is true if the job needs its
 // result or its progress. The second value is true if it has dead letters.
-func (job *Job) Keeps() (result, letters bool) {
-	done := job.Phase == PhaseDone && job.ResultStage() > 0 || job.keepsScans()
-	return job.Resumable || job.Suspended != nil || done || job.Checkpoint() != nil, len(job.Letters.Done.List) > 0
+func (job *Job) NeedsResultOrDeadLetters() (result, deadLetters bool) {
+	done := job.Phase == PhaseDone && job.ResultStageIndex() > 0 || job.needsScanOutputs()
+	return job.IsResumable || job.SuspendedRetry != nil || done || job.LatestCheckpoint() != nil, len(job.DeadLetters.DoneRanges.List) > 0
 }
 
-// keepsScans reports whether a done job keeps the outputs of its scans. A retry of its dead letters may need to
+// needsScanOutputs reports whether a done job keeps the outputs of its scans. A retry of its dead letters may need to
 // read these outputs, or to combine them with new outputs.
-func (job *Job) keepsScans() bool {
-	if job.Phase != PhaseDone || !job.Retriable() {
+func (job *Job) needsScanOutputs() bool {
+	if job.Phase != PhaseDone || !job.CanRetryDeadLetters() {
 		return false
 	}
-	return job.Combines() || job.retryFrom(job.Stages) > 1 || job.Feeds(1)
+	return job.RetryCombinesBatches() || job.firstRetryStage(job.Stages) > 1 || job.IsPipelineProducer(1)
 }
 
-// keepsOutputs reports whether the store must still have a stage's outputs.
-func (job *Job) keepsOutputs(index int) bool {
+// needsStageOutputs reports whether the store must still have a stage's outputs.
+func (job *Job) needsStageOutputs(index int) bool {
 	switch {
-	case job.Stages[index].Dropped:
+	case job.Stages[index].OutputsDropped:
 		return false
-	case !job.Phase.Over() || job.Resumable || job.Checkpoint() != nil: // this job, a retry or a successor may still read the outputs
+	case !job.Phase.HasEnded() || job.IsResumable || job.LatestCheckpoint() != nil: // this job, a retry or a successor may still read the outputs
 		return true
-	case job.Phase == PhaseDone && job.AwaitsClient(index):
+	case job.Phase == PhaseDone && job.KeepsOutputsForClient(index):
 		return true
 	}
-	return job.keepsScans() && (job.continues(index) || index <= job.retryFrom(job.Stages))
+	return job.needsScanOutputs() && (job.retryMayReuseBatches(index) || index <= job.firstRetryStage(job.Stages))
 }
 
 // NeedsUploads reports whether the job's uploads are complete, and a batch may still read them.
-func (job *Job) NeedsUploads() bool { return !job.Uploading && job.mayRun() }
+func (job *Job) NeedsUploads() bool { return !job.AwaitsUploads && job.mayStillRun() }
 
-// Objects yields the objects in the store that a job still needs: its spec, its file list, its result, its dead
+// NeededObjects yields the objects in the store that a job still needs: its spec, its file list, its result, its dead
 // letters, and the inputs of the stages that may still run. It doesn't yield the job's uploads.
-func (job *Job) Objects() iter.Seq[*workpb.Output] {
+func (job *Job) NeededObjects() iter.Seq[*workpb.Output] {
 	return func(yield func(*workpb.Output) bool) {
 		// Any job with a plan keeps its spec, because the job can still be shown and replayed.
 		needsSpec := job.NeedsUploads() || job.Plan != nil
-		if o := job.StoredSpec(); o != nil && needsSpec && !yield(&workpb.Output{Object: o.Object, ObjectBytes: o.ObjectBytes}) {
+		if o := job.SpecOverflow(); o != nil && needsSpec && !yield(&workpb.Output{Object: o.Object, ObjectBytes: o.ObjectBytes}) {
 			return
 		}
 		if list := job.Plan.GetFileList(); list != nil && !yield(&workpb.Output{Object: list.Object, ObjectBytes: list.ObjectBytes}) {
 			return
 		}
-		for _, x := range job.Letters.Done.List {
+		for _, x := range job.DeadLetters.DoneRanges.List {
 			if x.Value.GetObject() != "" && !yield(x.Value) {
 				return
 			}
 		}
-		for i, stage := range slices.Concat(job.Stages, job.Suspended.stages()) {
-			if i < len(job.Stages) && !job.keepsOutputs(i) {
+		for i, stage := range slices.Concat(job.Stages, job.SuspendedRetry.stagesOrNil()) {
+			if i < len(job.Stages) && !job.needsStageOutputs(i) {
 				continue
 			}
-			for _, x := range stage.Queue.List {
+			for _, x := range stage.InputQueue.List {
 				if x.Value.GetObject() != "" && !yield(x.Value) {
 					return
 				}
 			}
-			for _, x := range stage.Done.List {
-				consumed := i == job.ResultStage() && x.To <= job.Read
+			for _, x := range stage.DoneRanges.List {
+				consumed := i == job.ResultStageIndex() && x.To <= job.ResultReadPosition
 				isStored := x.Value.GetObject() != "" && x.Value.ShuffleServer == nil
 				if isStored && !consumed && !yield(x.Value) {
 					return
@@ -477,7 +483,7 @@ func (job *Job) Objects() iter.Seq[*workpb.Output] {
 
 // StoredBytes returns the total size of the job's Objects.
 func (job *Job) StoredBytes() (n int64) {
-	for o := range job.Objects() {
+	for o := range job.NeededObjects() {
 		n += o.GetObjectBytes()
 	}
 	return n

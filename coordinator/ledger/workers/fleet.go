@@ -8,7 +8,7 @@
 // There is one exception. If a worker has a supervisor and its session has ended, a report from gossip doesn't count as
 // a sign, because the supervisor may be starting a new process.
 //
-// An attach alone doesn't show that a session works. See Worker.Flapping.
+// An attach alone doesn't show that a session works. See Worker.IsFlapping.
 //
 // This package is not part of the public API, and makes no compatibility promise.
 package workers
@@ -27,44 +27,44 @@ import (
 
 // Config has the timeouts and limits that apply to workers.
 type Config struct {
-	// Lease is how long a lease lasts without a renewal.
-	Lease time.Duration
-	// Heartbeat is the interval between a worker's heartbeats. It grows in large fleets.
-	Heartbeat time.Duration
-	// Gone is how long a worker may be disconnected before the ledger stops expecting it back.
-	Gone time.Duration
-	// MaxWorkers limits attached workers. MaxSlots and MaxCredit limit each worker's slots and
+	// LeaseDuration is how long a lease lasts without a renewal.
+	LeaseDuration time.Duration
+	// HeartbeatInterval is the interval between a worker's heartbeats. It grows in large fleets.
+	HeartbeatInterval time.Duration
+	// ReconnectTimeout is how long a worker may be disconnected before the ledger stops expecting it back.
+	ReconnectTimeout time.Duration
+	// MaxWorkers limits attached workers. MaxSlotsPerWorker and MaxCreditPerWorker limit each worker's slots and
 	// credit.
-	MaxWorkers, MaxSlots, MaxCredit int
+	MaxWorkers, MaxSlotsPerWorker, MaxCreditPerWorker int
 }
 
 // Fleet holds the known workers. A worker is known if it is attached, was attached recently, or appears in gossip.
 type Fleet struct {
-	cfg      Config
-	workers  map[model.WorkerID]*Worker
-	attached int
-	byDemand [Demands]list.List
-	// Version increases whenever the set of ready workers, their slots or their RefusesCopies may have changed.
-	Version uint64
-	// Free is the number of free slots on ready workers.
-	Free int
+	cfg            Config
+	workersByID    map[model.WorkerID]*Worker
+	attachedCount  int
+	byAvailability [NumAvailabilities]list.List
+	// ReadySetVersion increases whenever the set of ready workers, their slots or their RefusesShuffleCopies may have changed.
+	ReadySetVersion uint64
+	// FreeSlots is the number of free slots on ready workers.
+	FreeSlots int
 }
 
-// New returns a fleet without workers.
-func New(cfg Config) *Fleet {
-	return &Fleet{cfg: cfg, workers: map[model.WorkerID]*Worker{}}
+// NewFleet returns a fleet without workers.
+func NewFleet(cfg Config) *Fleet {
+	return &Fleet{cfg: cfg, workersByID: map[model.WorkerID]*Worker{}}
 }
 
 // Hello is a worker's description of itself when it attaches.
 type Hello struct {
-	Worker  model.WorkerID
+	ID      model.WorkerID
 	Session model.SessionID
 	// Incarnation identifies the worker's process, and increases with each restart. It is 0 if unknown.
 	Incarnation uint64
 	Slots       int
 	Cores       int // the worker's number of CPU cores; 0 if unknown
 	GPUs        int
-	Memory      int64
+	MemoryBytes int64
 	Labels      map[string]string
 	// Processors lists the processors that the worker can run. "command:*" matches every program.
 	Processors []string
@@ -73,51 +73,51 @@ type Hello struct {
 	// ExchangeAddress is the worker's port for other workers, or "" if it has none.
 	ExchangeAddress string
 	// Zone is the worker's location, and Address is the remote address of its session. Both are for display.
-	Zone, Address string
-	// Supervisor identifies the process that restarts the worker after a crash; 0 if there is none.
-	Supervisor uint64
-	// Crash describes the worker's last crash under its current supervisor.
-	Crash Crash
-	// TimeLeft is the time until the worker's allocation ends; 0 if the allocation has no end.
-	TimeLeft time.Duration
+	Zone, RemoteAddress string
+	// SupervisorID identifies the process that restarts the worker after a crash; 0 if there is none.
+	SupervisorID uint64
+	// LastCrash describes the worker's last crash under its current supervisor.
+	LastCrash CrashReport
+	// AllocationTimeLeft is the time until the worker's allocation ends; 0 if the allocation has no end.
+	AllocationTimeLeft time.Duration
 }
 
-// Crash describes how a worker's previous process ended.
-type Crash struct {
+// CrashReport describes how a worker's previous process ended.
+type CrashReport struct {
 	// Count is the number of crashes so far.
 	Count uint32
 	// Reason is the cause, in words for users.
 	Reason string
-	// Deliberate means that the process exited on purpose, because of one attempt. The next process reports the
+	// WasDeliberate means that the process exited on purpose, because of one attempt. The next process reports the
 	// outcome of that attempt.
-	Deliberate bool
+	WasDeliberate bool
 }
 
-// ReplacedBy reports whether the process that sent h was started to replace the worker's process after a crash. It tells
+// IsRestartedAs reports whether the process that sent h was started to replace the worker's process after a crash. It tells
 // which process is newer by comparing their crash counts, because clocks can be set back.
-func (worker *Worker) ReplacedBy(h Hello) bool {
-	return h.Supervisor != 0 && h.Supervisor == worker.Supervisor && h.Crash.Count > worker.Crash.Count
+func (worker *Worker) IsRestartedAs(hello Hello) bool {
+	return hello.SupervisorID != 0 && hello.SupervisorID == worker.SupervisorID && hello.LastCrash.Count > worker.LastCrash.Count
 }
 
-// Refusal is why a session is refused.
-type Refusal uint8
+// RefusalReason is why a session is refused.
+type RefusalReason uint8
 
 // The reasons for refusing a session.
 const (
-	Accepted     Refusal = iota // the session is accepted
-	RefusedStale                // the worker has a later session
-	RefusedTaken                // another process of that name is alive: rename it, or stop the other one
-	RefusedFull                 // too many workers are attached: try again later
-	RefusedOwned                // the name belongs to another certificate: rename the worker
+	NotRefused              RefusalReason = iota // the session is accepted
+	RefusedStaleSession                          // the worker has a later session
+	RefusedNameInUse                             // another process of that name is alive: rename it, or stop the other one
+	RefusedFleetFull                             // too many workers are attached: try again later
+	RefusedWrongCertificate                      // the name belongs to another certificate: rename the worker
 )
 
 // Get returns a worker, or nil if it is unknown.
-func (f *Fleet) Get(id model.WorkerID) *Worker { return f.workers[id] }
+func (f *Fleet) Get(id model.WorkerID) *Worker { return f.workersByID[id] }
 
-// Of returns the worker with the given ID, if the given session is that worker's current session. Otherwise it
+// GetInSession returns the worker with the given ID, if the given session is that worker's current session. Otherwise it
 // returns nil.
-func (f *Fleet) Of(id model.WorkerID, session model.SessionID) *Worker {
-	if worker := f.workers[id]; worker != nil && worker.Attached && worker.Session == session {
+func (f *Fleet) GetInSession(id model.WorkerID, session model.SessionID) *Worker {
+	if worker := f.workersByID[id]; worker != nil && worker.IsAttached && worker.Session == session {
 		return worker
 	}
 	return nil
@@ -125,187 +125,187 @@ func (f *Fleet) Of(id model.WorkerID, session model.SessionID) *Worker {
 
 // All returns all workers, sorted by name.
 func (f *Fleet) All() []*Worker {
-	return slices.SortedFunc(maps.Values(f.workers), func(a, b *Worker) int { return cmp.Compare(a.Worker, b.Worker) })
+	return slices.SortedFunc(maps.Values(f.workersByID), func(a, b *Worker) int { return cmp.Compare(a.ID, b.ID) })
 }
 
-// Some reports whether any worker satisfies a condition.
-func (f *Fleet) Some(is func(*Worker) bool) bool {
-	for _, worker := range f.workers { // map order doesn't affect the answer
-		if is(worker) {
+// AnyWorker reports whether any worker satisfies a condition.
+func (f *Fleet) AnyWorker(match func(*Worker) bool) bool {
+	for _, worker := range f.workersByID { // map order doesn't affect the answer
+		if match(worker) {
 			return true
 		}
 	}
 	return false
 }
 
-// Attached returns how many workers have a session.
-func (f *Fleet) Attached() int { return f.attached }
+// AttachedCount returns how many workers have a session.
+func (f *Fleet) AttachedCount() int { return f.attachedCount }
 
-// add returns a worker, and creates it if it is unknown.
-func (f *Fleet) add(id model.WorkerID) *Worker {
-	worker := f.workers[id]
+// getOrAddWorker returns a worker, and creates it if it is unknown.
+func (f *Fleet) getOrAddWorker(id model.WorkerID) *Worker {
+	worker := f.workersByID[id]
 	if worker == nil {
-		worker = &Worker{Hello: Hello{Worker: id}, Speed: 1}
-		f.workers[id] = worker
+		worker = &Worker{Hello: Hello{ID: id}, RelativeSpeed: 1}
+		f.workersByID[id] = worker
 	}
 	return worker
 }
 
-// Expect adds a worker that was attached to the previous leader, and that may reconnect.
-func (f *Fleet) Expect(id model.WorkerID, at model.Time) {
-	worker := f.add(id)
-	worker.Expected = true
-	worker.DisconnectedAt = at
+// ExpectReconnect adds a worker that was attached to the previous leader, and that may reconnect.
+func (f *Fleet) ExpectReconnect(id model.WorkerID, now model.Time) {
+	worker := f.getOrAddWorker(id)
+	worker.IsExpected = true
+	worker.DisconnectedAt = now
 }
 
 // Attach opens a worker's session. If it refuses the session, it returns the reason as a code and as text.
-func (f *Fleet) Attach(h Hello, cordoned bool, at model.Time) (*Worker, Refusal, string) {
-	worker := f.workers[h.Worker]
-	restarted := worker != nil && worker.ReplacedBy(h)
+func (f *Fleet) Attach(hello Hello, cordoned bool, now model.Time) (*Worker, RefusalReason, string) {
+	worker := f.workersByID[hello.ID]
+	restarted := worker != nil && worker.IsRestartedAs(hello)
 	contested := worker != nil && !restarted
 	switch {
-	case contested && f.nameTaken(worker, h.Incarnation, at):
-		return nil, RefusedTaken, "another process of that name is alive"
-	case contested && worker.supersedes(h, at):
-		return nil, RefusedStale, "the worker has a later session"
-	case (worker == nil || !worker.Attached) && f.attached >= f.cfg.MaxWorkers:
-		return nil, RefusedFull, fmt.Sprintf("the limit of %d attached workers is reached", f.attached)
+	case contested && f.isNameInUse(worker, hello.Incarnation, now):
+		return nil, RefusedNameInUse, "another process of that name is alive"
+	case contested && worker.hasNewerSessionThan(hello, now):
+		return nil, RefusedStaleSession, "the worker has a later session"
+	case (worker == nil || !worker.IsAttached) && f.attachedCount >= f.cfg.MaxWorkers:
+		return nil, RefusedFleetFull, fmt.Sprintf("the limit of %d attached workers is reached", f.attachedCount)
 	}
-	worker = f.add(h.Worker)
-	if !worker.Attached {
-		f.attached++
+	worker = f.getOrAddWorker(hello.ID)
+	if !worker.IsAttached {
+		f.attachedCount++
 	}
-	if worker.Incarnation != h.Incarnation {
-		worker.gossipState = worker.unattachedState.of(h.Incarnation)
-		worker.disagreement = disagreement{}
-		worker.RefusesCopies = false
+	if worker.Incarnation != hello.Incarnation {
+		worker.gossipState = worker.unattachedProcess.gossipStateFor(hello.Incarnation)
+		worker.gossipConflict = gossipConflict{}
+		worker.RefusesShuffleCopies = false
 	}
-	worker.disagreement.since = 0
+	worker.gossipConflict.startedAt = 0
 	// A restart after a crash doesn't end an operator's drain.
-	if worker.Incarnation != h.Incarnation && !restarted {
-		worker.DrainBy = 0
+	if worker.Incarnation != hello.Incarnation && !restarted {
+		worker.DrainDeadline = 0
 	}
-	if worker.unattachedState.incarnation <= h.Incarnation {
-		worker.unattachedState = unattachedState{}
+	if worker.unattachedProcess.incarnation <= hello.Incarnation {
+		worker.unattachedProcess = unattachedProcess{}
 	}
-	if worker.Session != 0 && worker.Incarnation == h.Incarnation {
-		worker.reconnects++
+	if worker.Session != 0 && worker.Incarnation == hello.Incarnation {
+		worker.reconnectsSinceHeartbeat++
 	} else {
-		worker.reconnects = 0
+		worker.reconnectsSinceHeartbeat = 0
 		worker.missedGrants = 0
-		worker.cooldownEnd = 0
+		worker.cooldownEndsAt = 0
 	}
-	worker.setEnd(h, at)
-	worker.Hello = h
-	worker.Cordoned = cordoned
-	worker.Slots = min(max(h.Slots, 1), f.cfg.MaxSlots)
-	worker.Attached = true
-	worker.Expected = true
-	worker.Draining = worker.DrainBy > 0
-	worker.silent = false
-	worker.portClosed = false
-	worker.AttachedAt = at
-	worker.Heard = at
-	if !worker.Flapping() {
-		worker.Renewed = at
+	worker.recordAllocationEnd(hello, now)
+	worker.Hello = hello
+	worker.IsCordoned = cordoned
+	worker.Slots = min(max(hello.Slots, 1), f.cfg.MaxSlotsPerWorker)
+	worker.IsAttached = true
+	worker.IsExpected = true
+	worker.IsDraining = worker.DrainDeadline > 0
+	worker.isSilent = false
+	worker.isPortClosed = false
+	worker.AttachedAt = now
+	worker.LastMessageAt = now
+	if !worker.IsFlapping() {
+		worker.LeasesRenewedAt = now
 	}
-	worker.Credit = 0
-	worker.Heartbeat = f.heartbeat()
-	f.Version++
-	f.reindex(worker)
-	return worker, Accepted, ""
+	worker.LeaseCredit = 0
+	worker.HeartbeatInterval = f.heartbeatInterval()
+	f.ReadySetVersion++
+	f.reindexWorker(worker)
+	return worker, NotRefused, ""
 }
 
-// setEnd records when the worker's allocation ends. It is called at the start of a session, and sets Until and
+// recordAllocationEnd records when the worker's allocation ends. It is called at the start of a session, and sets Until and
 // Life.
-func (worker *Worker) setEnd(h Hello, at model.Time) {
-	if h.TimeLeft == 0 {
-		worker.Until = 0
-		worker.Life = 0
+func (worker *Worker) recordAllocationEnd(hello Hello, now model.Time) {
+	if hello.AllocationTimeLeft == 0 {
+		worker.AllocationEndsAt = 0
+		worker.AllocationLifetime = 0
 		return
 	}
-	worker.Until = at.Add(h.TimeLeft)
-	replaces := worker.Session != 0 && worker.Incarnation != h.Incarnation && !worker.ReplacedBy(h)
-	if replaces || !worker.Expected {
-		worker.Life = h.TimeLeft
+	worker.AllocationEndsAt = now.Add(hello.AllocationTimeLeft)
+	replaces := worker.Session != 0 && worker.Incarnation != hello.Incarnation && !worker.IsRestartedAs(hello)
+	if replaces || !worker.IsExpected {
+		worker.AllocationLifetime = hello.AllocationTimeLeft
 	}
 }
 
-// supersedes reports whether the worker's last known session is newer than the session in h. Session numbers from
+// hasNewerSessionThan reports whether the worker's last known session is newer than the session in h. Session numbers from
 // different processes are not reliably ordered: each process derives them from the clock when it starts, and
 // clocks can be set back. So a higher number from another process wins only while that process is still attached
 // and sending messages.
-func (worker *Worker) supersedes(h Hello, at model.Time) bool {
-	if h.Incarnation != worker.Incarnation && !worker.IsHeard(at) {
-		return h.Session == worker.Session
+func (worker *Worker) hasNewerSessionThan(hello Hello, now model.Time) bool {
+	if hello.Incarnation != worker.Incarnation && !worker.HasLiveSession(now) {
+		return hello.Session == worker.Session
 	}
-	return h.Session <= worker.Session
+	return hello.Session <= worker.Session
 }
 
-// nameTaken reports whether another live process is using the worker's name. The name becomes free when that
+// isNameInUse reports whether another live process is using the worker's name. The name becomes free when that
 // process leaves, or shows a sign of death.
-func (f *Fleet) nameTaken(worker *Worker, incarnation uint64, at model.Time) bool {
+func (f *Fleet) isNameInUse(worker *Worker, incarnation uint64, now model.Time) bool {
 	other := worker.Session != 0 && worker.Incarnation != incarnation
-	shutDown := worker.Draining && !worker.Attached
-	if !other || shutDown || worker.reportedDead() {
+	shutDown := worker.IsDraining && !worker.IsAttached
+	if !other || shutDown || worker.isReportedDead() {
 		return false
 	}
-	return at < worker.silentAt()
+	return now < worker.silenceDeadline()
 }
 
-// heartbeat returns the heartbeat interval for a worker that attaches now. The interval grows with the fleet, so
+// heartbeatInterval returns the heartbeat interval for a worker that attaches now. The interval grows with the fleet, so
 // that the cluster sends at most about 1,000 heartbeats per second. But each worker still sends at least three
 // heartbeats per lease period.
-func (f *Fleet) heartbeat() time.Duration {
-	scaled := time.Duration(f.attached) * time.Millisecond
-	return max(f.cfg.Heartbeat, min(scaled, f.cfg.Lease/3))
+func (f *Fleet) heartbeatInterval() time.Duration {
+	scaled := time.Duration(f.attachedCount) * time.Millisecond
+	return max(f.cfg.HeartbeatInterval, min(scaled, f.cfg.LeaseDuration/3))
 }
 
 // Detach ends a worker's session.
-func (f *Fleet) Detach(worker *Worker, at model.Time) {
-	worker.Attached = false
-	worker.DisconnectedAt = at
-	worker.Credit = 0
-	f.attached--
-	f.reindex(worker)
+func (f *Fleet) Detach(worker *Worker, now model.Time) {
+	worker.IsAttached = false
+	worker.DisconnectedAt = now
+	worker.LeaseCredit = 0
+	f.attachedCount--
+	f.reindexWorker(worker)
 }
 
 // Forget removes a worker that is not expected back. If gossip has reported another live process with the same
 // name, Forget keeps that report.
 func (f *Fleet) Forget(worker *Worker) {
-	delete(f.workers, worker.Worker)
-	if worker.unattachedState.alive() {
-		f.add(worker.Worker).unattachedState = worker.unattachedState
+	delete(f.workersByID, worker.ID)
+	if worker.unattachedProcess.isAlive() {
+		f.getOrAddWorker(worker.ID).unattachedProcess = worker.unattachedProcess
 	}
-	f.Version++
+	f.ReadySetVersion++
 }
 
-// Gossiped records what gossip reports about a worker's process. If that process is the one that attached most
+// RecordGossip records what gossip reports about a worker's process. If that process is the one that attached most
 // recently under the worker's name, Gossiped returns the worker. Otherwise it returns nil.
-func (f *Fleet) Gossiped(id model.WorkerID, incarnation uint64, o pb.GossipState) *Worker {
-	worker := f.workers[id]
+func (f *Fleet) RecordGossip(id model.WorkerID, incarnation uint64, state pb.GossipState) *Worker {
+	worker := f.workersByID[id]
 	if worker == nil {
-		if meansDead(o) || len(f.workers) >= 2*f.cfg.MaxWorkers {
+		if isDeadOrLeft(state) || len(f.workersByID) >= 2*f.cfg.MaxWorkers {
 			return nil
 		}
-		worker = f.add(id)
+		worker = f.getOrAddWorker(id)
 	}
 	if worker.Session != 0 && incarnation == worker.Incarnation {
-		if !worker.disagreement.overruled || o == pb.GossipState_GOSSIP_STATE_LEFT {
-			worker.gossipState = o
+		if !worker.gossipConflict.isGossipIgnored || state == pb.GossipState_GOSSIP_STATE_LEFT {
+			worker.gossipState = state
 		}
-		f.reindex(worker)
+		f.reindexWorker(worker)
 		return worker
 	}
 	// Gossip soon forgets a member that has left. Remember the departure, or a worker that drained during a failover
 	// would be listed as dead when the new leader stops waiting for it.
-	hasLeft := worker.unattachedState == unattachedState{incarnation, pb.GossipState_GOSSIP_STATE_LEFT}
-	forgotten := hasLeft && o == pb.GossipState_GOSSIP_STATE_UNSPECIFIED
-	if incarnation >= worker.unattachedState.incarnation && !forgotten {
-		worker.unattachedState = unattachedState{incarnation, o}
+	hasLeft := worker.unattachedProcess == unattachedProcess{incarnation, pb.GossipState_GOSSIP_STATE_LEFT}
+	forgotten := hasLeft && state == pb.GossipState_GOSSIP_STATE_UNSPECIFIED
+	if incarnation >= worker.unattachedProcess.incarnation && !forgotten {
+		worker.unattachedProcess = unattachedProcess{incarnation, state}
 	}
-	if worker.Session == 0 && !worker.Expected && !worker.unattachedState.alive() {
-		delete(f.workers, id)
+	if worker.Session == 0 && !worker.IsExpected && !worker.unattachedProcess.isAlive() {
+		delete(f.workersByID, id)
 	}
 	return nil
 }

@@ -10,15 +10,15 @@ import (
 
 // A worker behind NAT joins gossip, but never answers a probe. It must still get leases if its session stays
 // active.
-func TestAnActiveSessionOverrulesGossip(t *testing.T) {
+func TestLiveness_ActiveSessionOverridesGossip(t *testing.T) {
 	const alive, dead = pb.GossipState_GOSSIP_STATE_ALIVE, pb.GossipState_GOSSIP_STATE_DEAD
-	f := New(Config{Lease: 10 * time.Second, Heartbeat: time.Second, MaxWorkers: 1, MaxSlots: 1})
-	worker, _, _ := f.Attach(Hello{Worker: "w", Session: 1, Incarnation: 1}, false, 0)
+	f := NewFleet(Config{LeaseDuration: 10 * time.Second, HeartbeatInterval: time.Second, MaxWorkers: 1, MaxSlotsPerWorker: 1})
+	worker, _, _ := f.Attach(Hello{ID: "w", Session: 1, Incarnation: 1}, false, 0)
 	step := func(second model.Time, o pb.GossipState, ready bool) {
 		t.Helper()
-		f.Gossiped("w", worker.Incarnation, o)
-		f.Hear(worker, second*model.Time(time.Second))
-		if worker.ready != ready {
+		f.RecordGossip("w", worker.Incarnation, o)
+		f.RecordMessage(worker, second*model.Time(time.Second))
+		if worker.indexedAsReady != ready {
 			t.Errorf("at %d s the worker is %v", second, worker.State())
 		}
 	}
@@ -29,9 +29,9 @@ func TestAnActiveSessionOverrulesGossip(t *testing.T) {
 	step(22, dead, true)
 	step(23, alive, true)
 	step(24, dead, true)
-	if worker.Dead(model.Time(time.Minute)) {
+	if worker.IsDead(model.Time(time.Minute)) {
 		t.Error("gossip's verdict still counts")
 	}
-	f.Attach(Hello{Worker: "w", Session: 2, Incarnation: 2}, false, model.Time(time.Minute))
+	f.Attach(Hello{ID: "w", Session: 2, Incarnation: 2}, false, model.Time(time.Minute))
 	step(61, dead, false)
 }

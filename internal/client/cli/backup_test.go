@@ -42,7 +42,7 @@ func TestBackupGuideShowsTheScript(t *testing.T) {
 func TestBackupKeepsOnlyGoodCopies(t *testing.T) {
 	longtest.Skip(t)
 	w := newWorld(t, nil)
-	writeLog(t, filepath.Join(w.dir, "store"), state.Encode(&facts.BanSet{Name: "eve", Banned: true}))
+	writeLog(t, filepath.Join(w.dir, "store"), state.EncodeFact(&facts.BanSet{Name: "eve", Banned: true}))
 	const damagesOnce = `cp() { command cp "$@"; [ -e damaged ] || touch damaged "$3/log/junk"; }`
 	if got := w.output(w.backUp(damagesOnce, "backup 1/")); !strings.Contains(got, "log/junk") {
 		t.Errorf("the first copy was not rejected: %s", got)

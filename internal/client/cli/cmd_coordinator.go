@@ -140,8 +140,8 @@ func (o *coordinatorOptions) jobFlags(f settings.Flags) {
 func (o *coordinatorOptions) workerFlags(f settings.Flags) {
 	defaults := ledger.DefaultConfig()
 	c := &o.config.Coordinator
-	c.Lease = defaults.Fleet.Lease
-	c.TargetLease = defaults.Sizes.Target
+	c.Lease = defaults.Fleet.LeaseDuration
+	c.TargetLease = defaults.Sizes.TargetDuration
 	c.MaxSessions = defaults.Fleet.MaxWorkers
 	f.Duration(&c.Lease, "lease", "", 100*time.Millisecond, "reassign a batch if its worker sends no heartbeat for this long")
 	f.Duration(&c.Heartbeat, "heartbeat", "1s, or a third of --lease", 10*time.Millisecond, "how often workers send a heartbeat")

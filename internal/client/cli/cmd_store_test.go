@@ -101,7 +101,7 @@ func TestUnreadableBackupIsRefused(t *testing.T) {
 	w := newWorld(t, nil)
 	for want, fact := range map[string][]byte{
 		"a newer version":    protowire.AppendBytes(protowire.AppendTag(nil, 999, protowire.BytesType), nil),
-		"use another backup": state.Encode(&facts.PauseSet{Job: 7}), // this fact names a job that doesn't exist
+		"use another backup": state.EncodeFact(&facts.PauseSet{Job: 7}), // this fact names a job that doesn't exist
 	} {
 		backup := t.TempDir()
 		writeLog(t, backup, fact)
@@ -122,7 +122,7 @@ func TestStoreCheckOnlyReads(t *testing.T) {
 	if left, err := os.ReadDir(backup); len(left) > 0 || err != nil {
 		t.Errorf("the check has created %v, %v", left, err)
 	}
-	writeLog(t, backup, state.Encode(&facts.BanSet{Name: "eve", Banned: true}))
+	writeLog(t, backup, state.EncodeFact(&facts.BanSet{Name: "eve", Banned: true}))
 	if err := errors.Join(os.Remove(filepath.Join(backup, ".aside")), os.Chmod(backup, 0o500)); err != nil {
 		t.Fatal(err)
 	}

@@ -97,7 +97,7 @@ func outcome(l *workpb.Lease) *workpb.Outcome {
 func deadLetter(o *workpb.Outcome) {
 	const n = protocol.MaxBadRecords
 	bad := &pb.BadRecord{File: text(500), Record: text(protocol.MaxBadRecordBytes), Reason: text(protocol.MaxReasonBytes)}
-	letter := model.Marshal(&pb.DeadLetter{
+	letter := model.MustMarshal(&pb.DeadLetter{
 		File:    bad.File,
 		Content: &pb.DeadLetter_Record{Record: text(1_000)},
 		Failure: &pb.Failure{Message: bad.Reason},

@@ -33,7 +33,7 @@ type checker struct {
 	entries   [][]byte
 	snapshots map[consensus.Number][]byte // the encoded state at each log entry that may get a snapshot
 	writer    string                      // the coordinator that began the last term
-	terms     []state.Term                // each term, with the number of facts at its start
+	terms     []state.TermStart           // each term, with the number of facts at its start
 	workers   map[model.WorkerID]bool     // the workers that have joined, and are not forgotten
 	jobs      map[model.JobID]*jobModel
 	runs      map[model.JobID][]*run
@@ -90,8 +90,8 @@ type grant struct {
 type run struct {
 	model.Range
 	fence model.Fence
-	kind  model.Kind
-	class model.Class            // the outcome's class; ClassExpired until the outcome is known
+	kind  model.LeaseKind
+	class model.OutcomeClass     // the outcome's class; ClassExpired until the outcome is known
 	read  int64                  // bytes read
 	retry *workpb.PostponedRetry // the retry that it leaves to a later attempt
 	hangs bool                   // its range has a record that hangs
@@ -163,7 +163,7 @@ func (b *checker) checkEntry(n consensus.Number, data []byte) {
 	b.entries = append(b.entries, data)
 	if e.Kind == consensus.TermBegan {
 		b.writer = e.Writer
-		b.terms = append(b.terms, state.Term{Number: model.Term(e.Term), Facts: b.durable.Facts})
+		b.terms = append(b.terms, state.TermStart{Number: model.Term(e.Term), FactsBefore: b.durable.FactCount})
 		b.w.announceLeader(e)
 		return
 	}
@@ -178,7 +178,7 @@ func (b *checker) checkEntry(n consensus.Number, data []byte) {
 		b.checkStored()
 	}
 	if e.Kind == consensus.StateKept {
-		b.snapshots[n] = b.durable.Snapshot()
+		b.snapshots[n] = b.durable.EncodeSnapshot()
 	}
 }
 
@@ -193,7 +193,7 @@ func (b *checker) checkSnapshot(s *consensus.Snapshot) {
 // checkLeaderState checks that a new leader's state equals the state in the log. It skips a leader that is already
 // deposed.
 func (b *checker) checkLeaderState(c *coordinator) {
-	if c.name == b.writer && !bytes.Equal(c.replica.State.Snapshot(), b.durable.Snapshot()) {
+	if c.name == b.writer && !bytes.Equal(c.replica.State.EncodeSnapshot(), b.durable.EncodeSnapshot()) {
 		b.fail("%s leads from a state that differs from the log", c.name)
 	}
 }
@@ -201,9 +201,9 @@ func (b *checker) checkLeaderState(c *coordinator) {
 func (b *checker) checkFact(f state.Fact) {
 	b.w.note(reflect.TypeOf(f).Elem().Name())
 	id := jobOf(f)
-	if job := b.durable.Job(id); job != nil && job.Phase.Over() {
-		b.jobs[id].expires = job.Ended.Add(cmp.Or(job.Settings.KeepFor.AsDuration(), b.w.params.ledger.KeepFor))
-		b.jobs[id].causes = job.Fault.GetCauses()
+	if job := b.durable.Job(id); job != nil && job.Phase.HasEnded() {
+		b.jobs[id].expires = job.EndedAt.Add(cmp.Or(job.Settings.KeepFor.AsDuration(), b.w.params.ledger.KeepFor))
+		b.jobs[id].causes = job.Failure.GetCauses()
 	}
 	switch f := f.(type) {
 	case *facts.WorkerJoined:
@@ -213,10 +213,10 @@ func (b *checker) checkFact(f state.Fact) {
 		delete(b.workers, model.WorkerID(f.Worker))
 		b.checkWorkers()
 	case *facts.JobAdded:
-		b.jobs[b.durable.LastJob] = &jobModel{def: b.w.defOf(f.Spec), halves: map[model.Position]bool{}}
+		b.jobs[b.durable.LastJobID] = &jobModel{def: b.w.defOf(f.Spec), halves: map[model.Position]bool{}}
 		if earlier := b.jobs[model.JobID(f.Settings.Earlier)]; earlier != nil {
 			b.w.note("continued job")
-			earlier.continuedBy = b.durable.LastJob
+			earlier.continuedBy = b.durable.LastJobID
 		}
 	case *facts.JobDropped:
 		if j := b.jobs[id]; j.before != nil {
@@ -270,13 +270,13 @@ func (b *checker) checkReopened(id model.JobID, f *facts.JobReopened) {
 	if f.DiscardFailedRetry {
 		b.jobs[id].suspended = nil
 	}
-	b.reopened(b.jobs[id], job.Before != nil && job.ResultStage() == 0)
+	b.reopened(b.jobs[id], job.ProgressBeforeRetry != nil && job.ResultStageIndex() == 0)
 	b.jobs[id].flow()
 	for i, t := range b.jobs[id].stages {
 		b.jobs[id].stages[i].earlier = len(t.done)
 	}
 	b.jobs[id].crashes = 0
-	b.runs[id] = slices.DeleteFunc(b.runs[id], func(r *run) bool { return r.fence.RequiredFacts < b.durable.Facts })
+	b.runs[id] = slices.DeleteFunc(b.runs[id], func(r *run) bool { return r.fence.RequiredFacts < b.durable.FactCount })
 }
 
 // restore undoes a retry of dead letters.
@@ -288,15 +288,15 @@ func (j *jobModel) restore() {
 // checkWorkers checks the state's list of workers. Comparing replicas can't find a fault here,
 // because all of them apply facts with the same code.
 func (b *checker) checkWorkers() {
-	if want := slices.Sorted(maps.Keys(b.workers)); !slices.Equal(b.durable.Workers, want) {
-		b.fail("the state has the workers %v, want %v", b.durable.Workers, want)
+	if want := slices.Sorted(maps.Keys(b.workers)); !slices.Equal(b.durable.KnownWorkers, want) {
+		b.fail("the state has the workers %v, want %v", b.durable.KnownWorkers, want)
 	}
 }
 
 // checkDone checks that a range is done only once. It also checks that the attempt's inputs were the winning
 // outputs: the outputs of the attempts that the log has accepted.
 func (b *checker) checkDone(j *jobModel, f *facts.RangeDone) {
-	r := model.RangeOf(f.Range)
+	r := model.RangeFromProto(f.Range)
 	if r.Stage == 0 {
 		b.planned(j, f)
 		return
@@ -308,7 +308,7 @@ func (b *checker) checkDone(j *jobModel, f *facts.RangeDone) {
 	b.checkHeld(j, f)
 	t, pieces := &j.stages[r.Stage-1], b.piecesOf(f.Output)
 	if f.Kind == model.KindMerge {
-		if model.Keyed(j.plan.Stages[r.Stage-1]) {
+		if model.HasKeyedOutput(j.plan.Stages[r.Stage-1]) {
 			b.w.note("keyed merge")
 		}
 		if want := t.between(r.From, r.To); !slices.Equal(pieces, want) {
@@ -330,7 +330,7 @@ func (b *checker) checkDone(j *jobModel, f *facts.RangeDone) {
 	b.checkOrder(j, r)
 	j.flow()
 	switch limit := j.plan.Stages[r.Stage-1].PrefixLimit; {
-	case model.RepeatOf(j.plan.Stages[r.Stage-1]) != nil:
+	case model.RepeatStep(j.plan.Stages[r.Stage-1]) != nil:
 		if b.nextRound(j, f) {
 			return
 		}
@@ -396,7 +396,7 @@ func (b *checker) checkOutage(r model.Range) {
 	}
 	succeeded := func(from, to moment) bool {
 		return slices.ContainsFunc(runs, func(x *run) bool {
-			return x.Stage == r.Stage && x.kind == model.KindProcess && model.Succeeded(x.class) && from <= x.ended && x.ended <= to
+			return x.Stage == r.Stage && x.kind == model.KindProcess && model.IsSuccess(x.class) && from <= x.ended && x.ended <= to
 		})
 	}
 	if !succeeded(first-delay, last+delay) && succeeded(last+delay, deadLettered) {
@@ -470,14 +470,14 @@ func (b *checker) piecesOf(o *workpb.Output) []piece {
 func (b *checker) checkEnd(id model.JobID) {
 	j := b.jobs[id]
 	job := b.durable.Job(id)
-	if j.over || !job.Phase.Over() {
+	if j.over || !job.Phase.HasEnded() {
 		return
 	}
 	j.over = true
 	j.done = job.Phase == state.PhaseDone
-	j.took = job.Ended.Sub(job.Submitted)
+	j.took = job.EndedAt.Sub(job.SubmittedAt)
 	b.w.note(fmt.Sprint("phase ", job.Phase), uint64(id))
-	j.ended = job.Ended
+	j.ended = job.EndedAt
 	if !j.done && b.endsWithPartner(job) {
 		return
 	}
@@ -489,8 +489,8 @@ func (b *checker) checkEnd(id model.JobID) {
 			}
 		}
 	case state.PhaseFailed:
-		if class := job.Fault.Class; class != model.ClassInputMissing && class != model.ClassIneligible && !b.mayFail(j, job) {
-			b.fail("job %d fails for no reason: %+v", id, job.Fault)
+		if class := job.Failure.Class; class != model.ClassInputMissing && class != model.ClassIneligible && !b.mayFail(j, job) {
+			b.fail("job %d fails for no reason: %+v", id, job.Failure)
 		}
 	case state.PhaseCancelled:
 		if j.def.cancelAt == 0 && !b.replaced(id) && !b.w.params.ledger.InProcessWorker {
@@ -515,16 +515,16 @@ func (b *checker) replaced(id model.JobID) bool {
 func (b *checker) mayFail(j *jobModel, job *state.Job) bool {
 	d := j.def
 	s := job.Settings
-	if job.Fault.Class == model.ClassCrashed {
+	if job.Failure.Class == model.ClassCrashed {
 		return j.crashes >= 3
 	}
-	if job.Fault.Class == model.ClassDiskFull && b.w.inProcess != nil {
+	if job.Failure.Class == model.ClassDiskFull && b.w.inProcess != nil {
 		// `run` fails instead of waiting for room. checkUnrunnable has already checked that no other host has
 		// room.
 		return true
 	}
 	bad := d.skipped[len(d.skipped)-1] + len(d.flaws)
-	stage := int(job.Fault.Range.GetStage())
+	stage := int(job.Failure.Range.GetStage())
 	records := d.records
 	badHere := bad
 	var c *workpb.Cut
@@ -536,25 +536,25 @@ func (b *checker) mayFail(j *jobModel, job *state.Job) bool {
 		records = to - from
 		badHere = d.skipped[to] - d.skipped[from] + len(d.flaws) - len(elsewhere)
 	}
-	if (len(d.flaws) > 0 || d.memory > 0) && (c.GetRule() == workpb.CutRule_CUT_RULE_ONE || c.GetSeen() && job.MaxBad().None()) {
+	if (len(d.flaws) > 0 || d.memory > 0) && (c.GetRule() == workpb.CutRule_CUT_RULE_ONE || c.GetSeen() && job.BadRecordLimit().None()) {
 		// The job's batches can't be split, so the failing record can't be isolated.
 		return true
 	}
 	switch {
-	case job.Fault.Detail.GetMessage() == "gone":
+	case job.Failure.Detail.GetMessage() == "gone":
 		return false
-	case job.Fault.Detail.GetMessage() == "misfit" && job.Fault.Reason == ledger.FailedPermanently:
+	case job.Failure.Detail.GetMessage() == "misfit" && job.Failure.Reason == ledger.FailedPermanently:
 		return j.streamed(stage) || j.before != nil
-	case j.overlong && job.Fault.Class == model.ClassFatal:
+	case j.overlong && job.Failure.Class == model.ClassFatal:
 		return true
-	case d.runsOnce() && job.Fault.Class == model.ClassExpired: // its only attempt was interrupted
+	case d.runsOnce() && job.Failure.Class == model.ClassExpired: // its only attempt was interrupted
 		return true
-	case s.Limits.GetDeadline() != nil && job.Ended >= job.Submitted.Add(s.Limits.GetDeadline().AsDuration()):
+	case s.Limits.GetDeadline() != nil && job.EndedAt >= job.SubmittedAt.Add(s.Limits.GetDeadline().AsDuration()):
 		return true
-	case uint64(bad+d.failedCalls()) > job.MaxBad().Of(float64(d.records)), b.mayFailByCalls(j, job):
+	case uint64(bad+d.failedCalls()) > job.BadRecordLimit().Of(float64(d.records)), b.mayFailByCalls(j, job):
 		return true
 	case badHere+d.failedCalls() >= records, // no batch of the stage can succeed
-		job.Fault.Class == model.ClassExpired && b.w.lost >= int(b.w.params.ledger.MaxLost):
+		job.Failure.Class == model.ClassExpired && b.w.lost >= int(b.w.params.ledger.MaxLost):
 		return true
 	}
 	runs := b.validRuns(job.ID)
@@ -583,17 +583,17 @@ func (b *checker) validRuns(job model.JobID) []*run {
 // void reports whether a failover has invalidated a lease. This happens if the lease depends on facts that were
 // not durable when a later term began.
 func (b *checker) void(f model.Fence) bool {
-	return slices.ContainsFunc(b.terms, func(t state.Term) bool { return t.Number > f.Term && t.Facts < f.RequiredFacts })
+	return slices.ContainsFunc(b.terms, func(t state.TermStart) bool { return t.Number > f.Term && t.FactsBefore < f.RequiredFacts })
 }
 
 // failing reports whether an outcome of class c counts as a failed attempt.
-func failing(c model.Class) bool {
-	return !model.Succeeded(c) && c != model.ClassReturned && c != model.ClassCancelled && c != model.ClassExpired && c != model.ClassCrashed
+func failing(c model.OutcomeClass) bool {
+	return !model.IsSuccess(c) && c != model.ClassReturned && c != model.ClassCancelled && c != model.ClassExpired && c != model.ClassCrashed
 }
 
 // tries counts, for each position, the attempts whose class satisfies the function ended. It returns the highest
 // count.
-func tries(runs []*run, kind model.Kind, ended func(model.Class) bool) (most int) {
+func tries(runs []*run, kind model.LeaseKind, ended func(model.OutcomeClass) bool) (most int) {
 	type edge struct {
 		stage, by int
 		at        model.Position
@@ -627,10 +627,10 @@ func (b *checker) checkForgotten(c *client) {
 // checkResult checks that the result that a client has read equals the outputs that the log has accepted.
 func (b *checker) checkResult(c *client) {
 	job := b.durable.Job(c.id)
-	if job == nil || job.Phase != state.PhaseDone || job.Result() == nil {
+	if job == nil || job.Phase != state.PhaseDone || job.ResultStage() == nil {
 		return
 	}
-	t := &b.jobs[c.id].stages[job.ResultStage()-1]
+	t := &b.jobs[c.id].stages[job.ResultStageIndex()-1]
 	if want := t.between(0, t.width); !slices.Equal(c.result, want) {
 		b.fail("the result of job %d is %v, want %v", c.id, c.result, want)
 	}

@@ -33,7 +33,7 @@ func (b *checker) isDueRetry(a *attempt, earlier *run) bool {
 // checkRepeated checks that records count as repeated only if there was a reason to repeat them.
 func (b *checker) checkRepeated(j *jobModel, f *facts.RangeDone) {
 	n := f.Counters.GetRecordsRepeated()
-	r := model.RangeOf(f.Range)
+	r := model.RangeFromProto(f.Range)
 	if n == 0 {
 		return
 	}
@@ -48,7 +48,7 @@ func (b *checker) checkRepeated(j *jobModel, f *facts.RangeDone) {
 // checkSpeculation checks that a range has two leases only if its job allows that. By default, only stages without user
 // code allow it.
 func (b *checker) checkSpeculation(l *leader, j *state.Job, g ledger.Grant) {
-	r := model.RangeOf(g.Lease.Range)
+	r := model.RangeFromProto(g.Lease.Range)
 	byDefault := j.Settings.Speculate == nil && len(j.StagePlan(r.Stage).GetRequires()) == 0
 	if byDefault || j.Settings.GetSpeculate() {
 		return
@@ -63,22 +63,22 @@ func (b *checker) checkSpeculation(l *leader, j *state.Job, g ledger.Grant) {
 
 // mayFailByCalls reports whether failed calls justify a job's failure.
 func (b *checker) mayFailByCalls(j *jobModel, job *state.Job) bool {
-	stage := int(job.Fault.Range.GetStage())
+	stage := int(job.Failure.Range.GetStage())
 	failed := len(j.def.calls.failed)
 	if failed == 0 || !hasRecords(j.plan, stage) {
 		return false
 	}
 	// A record's last call failed in an outage. The job's error must report that failure, and may add the hosts.
-	if job.Fault.Class == model.ClassUnavailable {
-		return strings.HasPrefix(job.Fault.Detail.GetMessage(), "by chance")
+	if job.Failure.Class == model.ClassUnavailable {
+		return strings.HasPrefix(job.Failure.Detail.GetMessage(), "by chance")
 	}
 	t := &j.stages[stage-1]
 	succeeded := func(x doneRange) bool {
 		from, to := b.records(j, stage, x.from, x.to)
 		return !x.deadLettered && from < to
 	}
-	overShare := overRecords(j.plan, stage) && uint64(failed) > job.MaxBad().Of(float64(t.width))
-	sharesLimit := isFed(j.plan, stage) && job.MaxBad().Share > 0
+	overShare := overRecords(j.plan, stage) && uint64(failed) > job.BadRecordLimit().Of(float64(t.width))
+	sharesLimit := isFed(j.plan, stage) && job.BadRecordLimit().Share > 0
 	return overShare || sharesLimit || !slices.ContainsFunc(t.done, succeeded)
 }
 
@@ -121,12 +121,12 @@ func (h slotOwners) note(e ledger.Event) {
 	case ledger.WorkerAttached:
 		for _, x := range e.Leases {
 			if !x.SlotSharer {
-				h[model.FenceOf(x.Fence)] = place{e.Worker, x.Range.Job, x.Range.Stage}
+				h[model.FenceFromProto(x.Fence)] = place{e.ID, x.Range.Job, x.Range.Stage}
 			}
 		}
 	case ledger.OutcomesReported:
 		for _, o := range e.Outcomes {
-			delete(h, model.FenceOf(o.Fence))
+			delete(h, model.FenceFromProto(o.Fence))
 		}
 	}
 }
@@ -136,7 +136,7 @@ func (h slotOwners) note(e ledger.Event) {
 func (b *checker) checkSlotSharer(h slotOwners, g ledger.Grant, calls *workpb.Calls) {
 	at := place{g.Worker, g.Lease.Range.Job, g.Lease.Range.Stage}
 	if !g.Lease.SlotSharer {
-		h[model.FenceOf(g.Lease.Fence)] = at
+		h[model.FenceFromProto(g.Lease.Fence)] = at
 		return
 	}
 	b.w.note("slot sharer")

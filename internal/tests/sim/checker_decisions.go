@@ -30,7 +30,7 @@ func (b *checker) checkDecision(l *leader, d *ledger.Decision) {
 			b.checkMigration(f)
 		}
 		if f, is := f.(*facts.RangeFailed); is && f.Class == model.ClassKilledTime {
-			b.timeOut(model.RangeOf(f.Range), d.Orders)
+			b.timeOut(model.RangeFromProto(f.Range), d.Orders)
 		}
 		switch f.(type) {
 		case *facts.RangeDone, *facts.JobEnded, *facts.JobRestarted, *facts.PauseSet:
@@ -55,21 +55,21 @@ func (b *checker) checkDecision(l *leader, d *ledger.Decision) {
 	b.checkExpiry(l, workers)
 	b.checkIdle(l, workers)
 	// For speed, run this check on only a sample of the decisions.
-	if len(d.Facts) > 0 && l.ledger.State().Facts%8 == 0 {
+	if len(d.Facts) > 0 && l.ledger.State().FactCount%8 == 0 {
 		b.checkWanted(l)
 	}
 }
 
 // checkExpiry checks that a silent worker has no leases. It skips a leader that has just resumed after a freeze,
 // because such a leader extends the leases.
-func (b *checker) checkExpiry(l *leader, workers []placement.Worker) {
-	lease := b.w.params.ledger.Fleet.Lease
+func (b *checker) checkExpiry(l *leader, workers []placement.WorkerView) {
+	lease := b.w.params.ledger.Fleet.LeaseDuration
 	if b.w.now <= l.thawed+lease+skew {
 		return
 	}
 	for _, k := range workers {
-		if silent := l.ledger.Now().Sub(l.renewed[k.Worker.Worker]); k.Leases > 0 && silent > lease {
-			b.fail("%s keeps its leases after %v of silence, want at most %v", k.Worker.Worker, silent, lease)
+		if silent := l.ledger.Now().Sub(l.renewed[k.Worker.ID]); k.LeaseCount > 0 && silent > lease {
+			b.fail("%s keeps its leases after %v of silence, want at most %v", k.Worker.ID, silent, lease)
 		}
 	}
 }
@@ -82,7 +82,7 @@ func (b *checker) checkReplacedLink(l *leader, old *link) {
 		return g.Worker == k.id && g.Incarnation == k.incarnation &&
 			(g.State == pb.GossipState_GOSSIP_STATE_DEAD || g.State == pb.GossipState_GOSSIP_STATE_LEFT)
 	}
-	heard := old.heard > 0 && b.w.now-old.heard < 2*b.w.params.ledger.Fleet.Heartbeat
+	heard := old.heard > 0 && b.w.now-old.heard < 2*b.w.params.ledger.Fleet.HeartbeatInterval
 	if k != l.arriving.worker && k.life == old.life && heard && !slices.ContainsFunc(l.gossipStates, gone) {
 		b.fail("%s takes the name of %s, which is alive", l.arriving.worker.name, k.name)
 	}
@@ -103,7 +103,7 @@ func (b *checker) timeOut(failed model.Range, orders []ledger.Order) {
 // live job.
 func (b *checker) mayPreempt(l *leader, f model.Fence) bool {
 	g := b.grants[f]
-	other := func(j *state.Job) bool { return !j.Phase.Over() && j.Settings.User != g.user }
+	other := func(j *state.Job) bool { return !j.Phase.HasEnded() && j.Settings.User != g.user }
 	return b.w.now-g.at >= b.w.params.ledger.PreemptAfter && slices.ContainsFunc(l.ledger.State().Jobs, other)
 }
 
@@ -132,7 +132,7 @@ func (b *checker) checkRestart(id model.JobID, f *facts.JobRestarted) {
 	}
 	j.restarted = j.restarted || f.LostShuffleServer == ""
 	j.stages = nil
-	b.runs[id] = slices.DeleteFunc(b.runs[id], func(r *run) bool { return r.fence.RequiredFacts < b.durable.Facts })
+	b.runs[id] = slices.DeleteFunc(b.runs[id], func(r *run) bool { return r.fence.RequiredFacts < b.durable.FactCount })
 }
 
 // checkUnrunnable checks that a job fails as unrunnable only if no attached worker can run it.
@@ -142,7 +142,7 @@ func (b *checker) checkUnrunnable(l *leader, f *facts.JobEnded) {
 		return
 	}
 	j := l.ledger.State().Job(jobOf(f))
-	d := b.w.defOf(j.Spec)
+	d := b.w.defOf(j.EncodedSpec)
 	stage := int(f.Fault.Range.GetStage())
 	// A job without retries can't try another worker, so it may fail.
 	if class == model.ClassDiskFull && d.runsOnce() {
@@ -150,7 +150,7 @@ func (b *checker) checkUnrunnable(l *leader, f *facts.JobEnded) {
 	}
 	// A pipeline fails only after its earlier records have passed through. A suitable worker may attach meanwhile,
 	// so skip the check.
-	if j.InPipeline(stage) {
+	if j.IsInPipeline(stage) {
 		return
 	}
 	for _, k := range b.w.workers {
@@ -158,7 +158,7 @@ func (b *checker) checkUnrunnable(l *leader, f *facts.JobEnded) {
 			continue
 		}
 		to := l.links[k.id]
-		if v, _ := l.ledger.Worker(k.id, 0); to != nil && to.worker == k && v.Attached && !v.Cordoned && !v.Draining && k.canRun(d) {
+		if v, _ := l.ledger.Worker(k.id, 0); to != nil && to.worker == k && v.IsAttached && !v.IsCordoned && !v.IsDraining && k.canRun(d) {
 			b.fail("job %d fails as unrunnable, but %s can run it: %+v", f.Job, k.name, f.Fault)
 		}
 	}
@@ -174,22 +174,22 @@ func (k *worker) canRun(d *jobDef) bool {
 
 // checkIdle checks that no worker has a free slot while suitable work is waiting. The leader may also grant a busy
 // worker a lease in advance, but doesn't have to.
-func (b *checker) checkIdle(l *leader, workers []placement.Worker) {
+func (b *checker) checkIdle(l *leader, workers []placement.WorkerView) {
 	busy := 0
 	details := ""
 	for _, k := range workers {
 		// The leader may pass over a worker that is full, or that has a time limit. If a batch has come to fit
 		// that limit, it is granted only at the next heartbeat.
-		mayPass := k.Free() == 0 || k.Until > 0
-		if k.State == pb.WorkerState_WORKER_STATE_READY && mayPass && k.Credit > 0 {
+		mayPass := k.FreeSlots() == 0 || k.AllocationEndsAt > 0
+		if k.State == pb.WorkerState_WORKER_STATE_READY && mayPass && k.LeaseCredit > 0 {
 			busy++
 		}
 		if b.w.tracer != nil {
-			details += fmt.Sprintf("; %s: state %d, %d of %d slots taken, credit %d", k.Worker.Worker, k.State, k.Taken, k.Slots, k.Credit)
+			details += fmt.Sprintf("; %s: state %d, %d of %d slots taken, credit %d", k.Worker.ID, k.State, k.LeasedSlots, k.Slots, k.LeaseCredit)
 		}
 	}
 	for _, j := range l.ledger.State().Jobs {
-		if j.Phase.Over() {
+		if j.Phase.HasEnded() {
 			continue
 		}
 		reasons := l.ledger.Explain(j.ID)
@@ -201,8 +201,8 @@ func (b *checker) checkIdle(l *leader, workers []placement.Worker) {
 		all := 0
 		for _, r := range reasons {
 			if r.Kind >= placement.LacksLabel {
-				unfit += r.N
-				all = r.M
+				unfit += r.Count
+				all = r.Total
 			}
 		}
 		lacksReason := len(reasons) == 0 && !streams
@@ -220,21 +220,21 @@ func (b *checker) checkIdle(l *leader, workers []placement.Worker) {
 
 // awaitsHeartbeat reports whether a job may still wait beside a free worker. After a failure or a full disk, the
 // worker's rank may have improved since its last heartbeat.
-func (b *checker) awaitsHeartbeat(id model.JobID, workers []placement.Worker) bool {
+func (b *checker) awaitsHeartbeat(id model.JobID, workers []placement.WorkerView) bool {
 	if b.idleSince[id] == 0 {
 		b.idleSince[id] = b.w.now
 	}
-	hasFailed := slices.ContainsFunc(workers, func(k placement.Worker) bool { return k.Failed > 0 || k.DiskFull })
-	return (hasFailed || b.w.lost > 0) && b.w.now-b.idleSince[id] <= b.w.params.ledger.Fleet.Lease
+	hasFailed := slices.ContainsFunc(workers, func(k placement.WorkerView) bool { return k.FailedAttempts > 0 || k.IsDiskFull })
+	return (hasFailed || b.w.lost > 0) && b.w.now-b.idleSince[id] <= b.w.params.ledger.Fleet.LeaseDuration
 }
 
 // checkGrant checks that a grant is allowed. Its range must not be done, and its job must not be blocked. Its
 // inputs must be within their limit, and its worker must be allowed to get leases.
 func (b *checker) checkGrant(l *leader, g ledger.Grant) {
-	r := model.RangeOf(g.Lease.Range)
+	r := model.RangeFromProto(g.Lease.Range)
 	s := l.ledger.State()
 	j := s.Job(r.Job)
-	b.grants[model.FenceOf(g.Lease.Fence)] = grant{b.w.now, j.Settings.User, j.RequiredFacts}
+	b.grants[model.FenceFromProto(g.Lease.Fence)] = grant{b.w.now, j.Settings.User, j.RequiredFacts}
 	if g.Lease.Kind == model.KindProcess {
 		b.checkHandover(l, r)
 		b.checkSpeculation(l, j, g)
@@ -250,11 +250,11 @@ func (b *checker) checkGrant(l *leader, g ledger.Grant) {
 	}
 	calls := j.StagePlan(r.Stage).GetCalls()
 	limit := int64(j.Settings.Limits.GetConcurrency())
-	running := v.Stats.Running
+	running := v.Stats.ActiveLeases
 	if stepOf(j.Settings, r.Stage) > 0 {
 		limit = int64(j.Settings.StepLimits[0].Concurrency)
 		running = int64(l.leasesOfStage(r))
-	} else if j.InPipeline(r.Stage) {
+	} else if j.IsInPipeline(r.Stage) {
 		running = int64(l.leasesOfStage(r))
 	} else if stepOf(j.Settings, 1) > 0 { // stage 1 has its own limit, so don't count its leases
 		running -= int64(l.leasesOfStage(model.Range{Job: r.Job, Stage: 1}))
@@ -266,19 +266,19 @@ func (b *checker) checkGrant(l *leader, g ledger.Grant) {
 	switch {
 	case r.Stage > 0 && g.Lease.Timeout != nil && j.Settings.Limits.GetBatchTimeout() == nil:
 		b.fail("%v has a time limit, but its job has none", r)
-	case j.Uploading || j.Paused || scans(j.Plan, r.Stage) && l.clock().Add(skew) < j.Submitted.Add(j.Settings.Delay.AsDuration()):
+	case j.AwaitsUploads || j.IsPaused || scans(j.Plan, r.Stage) && l.clock().Add(skew) < j.SubmittedAt.Add(j.Settings.Delay.AsDuration()):
 		b.fail("%v is leased while its job is uploading, paused or delayed", r)
 	case limit > 0 && running > limit:
 		b.fail("job %d has %d leases, want at most %d", r.Job, running, limit)
-	case s.HasCordoned(g.Worker) || w.Draining:
+	case s.IsCordoned(g.Worker) || w.IsDraining:
 		b.fail("%s gets a lease while cordoned or draining", g.Worker)
-	case g.Lease.Kind == model.KindDeadLetter && j.MaxBad().None() && !g.Lease.MaySkipInvocations:
+	case g.Lease.Kind == model.KindDeadLetter && j.BadRecordLimit().None() && !g.Lease.MaySkipInvocations:
 		b.fail("%v is to be dead-lettered, but its job allows no bad records", r)
 	case g.Lease.Kind != model.KindMerge && inputs > b.w.params.ledger.MaxOutputs && !isFed(j.Plan, r.Stage):
 		b.fail("%v reads %d outputs, want at most %d", r, inputs, b.w.params.ledger.MaxOutputs)
 	case g.Lease.Kind == model.KindMerge || g.Lease.Kind == model.KindExecute || l.coordinator != b.w.leader():
-	case j.RequiredFacts > b.durable.Facts: // the job's restart is not in the log yet, so the log's done ranges are stale
-	case b.durable.WhyObsolete(g.Lease.Kind, r) == "the batch is done":
+	case j.RequiredFacts > b.durable.FactCount: // the job's restart is not in the log yet, so the log's done ranges are stale
+	case b.durable.ObsoleteReason(g.Lease.Kind, r) == "the batch is done":
 		b.fail("%v is leased again after it is done", r)
 	}
 }
@@ -301,7 +301,7 @@ func (b *checker) checkResponse(k *worker, r session.Response) {
 	for _, a := range r.Acks {
 		o := b.reports[a.Fence]
 		hasResults := o != nil && o.Kind != model.KindExecute && (o.Stop == nil || o.Stop.At > o.Range.From)
-		if hasResults && !a.Refused && model.Succeeded(o.Class) && o.Kind != model.KindMerge && o.Kind != model.KindBisect && b.durable.WhyObsolete(o.Kind, model.RangeOf(o.Range)) == "" && o.Fence.RequiredFacts >= b.durable.Job(model.JobID(o.Range.Job)).RequiredFacts {
+		if hasResults && !a.Refused && model.IsSuccess(o.Class) && o.Kind != model.KindMerge && o.Kind != model.KindBisect && b.durable.ObsoleteReason(o.Kind, model.RangeFromProto(o.Range)) == "" && o.Fence.RequiredFacts >= b.durable.Job(model.JobID(o.Range.Job)).RequiredFacts {
 			b.fail("%v is acknowledged before it is in the log", o.Range)
 		}
 		delete(b.reports, a.Fence)
@@ -323,7 +323,7 @@ func (b *checker) checkStart(k *worker, a *attempt) {
 	logged := b.durable.Job(job)
 	// The lease dates from before the job was reopened.
 	before := logged != nil && a.Fence.RequiredFacts < logged.RequiredFacts
-	if j := b.jobs[job]; n > 1 && (a.plan.Stages[n-2].Commits || model.Sends(a.plan.Stages[n-1])) &&
+	if j := b.jobs[job]; n > 1 && (a.plan.Stages[n-2].Commits || model.SendsResultToSink(a.plan.Stages[n-1])) &&
 		(j == nil || !j.over && !before && (len(j.stages) < n || !j.stages[n-2].complete())) {
 		b.fail("%s commits the result of job %d before it is in the log", k.name, job)
 	}
@@ -353,7 +353,7 @@ func (b *checker) checkStart(k *worker, a *attempt) {
 		return again(r) && r.fence.RequiredFacts >= logged.RequiredFacts && started
 	}
 	usersCode := n > 0 && len(a.plan.Stages[n-1].Requires) > 0
-	if a.def.runsOnce() && usersCode && logged != nil && logged.MaxBad().None() && !before && slices.ContainsFunc(b.validRuns(job), rerun) {
+	if a.def.runsOnce() && usersCode && logged != nil && logged.BadRecordLimit().None() && !before && slices.ContainsFunc(b.validRuns(job), rerun) {
 		b.fail("%v runs twice in a job without retries", a.Range)
 	}
 	f := a.flaw(b.w)
@@ -383,7 +383,7 @@ func (d *jobDef) runsUsersCode() bool {
 // checkMissingInput is called when an attempt finds its input deleted. It reports a fault unless the attempt is
 // obsolete.
 func (b *checker) checkMissingInput(a *attempt, object string) {
-	if j := b.jobs[a.Range.Job]; j != nil && !j.over && a.Fence.Term == b.durable.Term() && !b.void(a.Fence) && b.durable.WhyObsolete(a.Kind, a.Range) == "" &&
+	if j := b.jobs[a.Range.Job]; j != nil && !j.over && a.Fence.Term == b.durable.CurrentTerm() && !b.void(a.Fence) && b.durable.ObsoleteReason(a.Kind, a.Range) == "" &&
 		a.Fence.RequiredFacts >= b.durable.Job(a.Range.Job).RequiredFacts {
 		b.fail("%s is deleted, but %v needs it", object, a.Range)
 	}
@@ -391,7 +391,7 @@ func (b *checker) checkMissingInput(a *attempt, object string) {
 
 // checkAnswer checks that an accepted job is in the log.
 func (b *checker) checkAnswer(a ledger.Answer) {
-	if a.Code == ledger.AnswerOK && a.Job != 0 && b.durable.LastJob < a.Job {
+	if a.Code == ledger.AnswerOK && a.Job != 0 && b.durable.LastJobID < a.Job {
 		b.fail("job %d is accepted before it is in the log", a.Job)
 	}
 }
@@ -407,12 +407,12 @@ func (b *checker) checkFinalState() {
 		m := k.machine
 		v, _ := l.leader.ledger.Worker(k.id, 0)
 		switch held := m.Running() + m.Waiting() + m.Unacknowledged(); {
-		case !m.Attached() || !v.Attached || k.link.broken:
+		case !m.Attached() || !v.IsAttached || k.link.broken:
 			b.fail("%s is not attached after the faults have ended", k.name)
-		case held+v.Leases > 0:
-			b.fail("%s holds %d leases and outcomes, and the leader counts %d; want none after all jobs have ended", k.name, held, v.Leases)
-		case v.Credit != m.Unspent():
-			b.fail("%s has credit for %d leases, but the leader counts %d", k.name, m.Unspent(), v.Credit)
+		case held+v.LeaseCount > 0:
+			b.fail("%s holds %d leases and outcomes, and the leader counts %d; want none after all jobs have ended", k.name, held, v.LeaseCount)
+		case v.LeaseCredit != m.Unspent():
+			b.fail("%s has credit for %d leases, but the leader counts %d", k.name, m.Unspent(), v.LeaseCredit)
 		}
 	}
 }

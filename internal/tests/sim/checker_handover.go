@@ -27,7 +27,7 @@ func newHandover(s *state.State, c ledger.Config, at model.Time) handover {
 	if c.InProcessWorker {
 		return handover{}
 	}
-	return handover{lastJob: s.LastJob, facts: s.Facts, until: at.Add(min(c.Grace, c.Fleet.Gone)), missing: slices.Clone(s.Workers)}
+	return handover{lastJob: s.LastJobID, facts: s.FactCount, until: at.Add(min(c.Grace, c.Fleet.ReconnectTimeout)), missing: slices.Clone(s.KnownWorkers)}
 }
 
 // note updates h for the events that end the wait for a worker.
@@ -35,7 +35,7 @@ func (h *handover) note(e ledger.Event) {
 	var found model.WorkerID
 	switch e := e.(type) {
 	case ledger.WorkerAttached:
-		found = e.Worker
+		found = e.ID
 	case ledger.Gossiped:
 		if e.State == pb.GossipState_GOSSIP_STATE_DEAD || e.State == pb.GossipState_GOSSIP_STATE_LEFT {
 			found = e.Worker
@@ -48,7 +48,7 @@ func (h *handover) note(e ledger.Event) {
 // the current leader has added or retried it.
 func (b *checker) checkGathering(l *leader, j *state.Job, reasons []placement.Reason) {
 	inherited := j.ID <= l.handover.lastJob && j.RequiredFacts <= l.handover.facts
-	if !inherited && slices.ContainsFunc(reasons, func(r placement.Reason) bool { return r.Kind == placement.Gathering }) {
+	if !inherited && slices.ContainsFunc(reasons, func(r placement.Reason) bool { return r.Kind == placement.AwaitsReconnects }) {
 		b.fail("job %d waits for the workers of a leader that never ran it", j.ID)
 	}
 }
@@ -64,7 +64,7 @@ func (b *checker) checkHandover(l *leader, r model.Range) {
 		sameStage := o.Job == r.Job && o.Stage == r.Stage
 		return sameStage && o.From < r.To && r.From < o.To
 	}
-	adopted := func(x placement.Lease) bool { return overlaps(x.Range) && x.Age > 0 }
+	adopted := func(x placement.LeaseView) bool { return overlaps(x.Range) && x.Age > 0 }
 	// The leader knows of a running lease for this range, so the new grant is speculative, which is allowed.
 	if slices.ContainsFunc(l.ledger.Leases(r.Job, math.MaxInt, 0), adopted) {
 		return

@@ -56,12 +56,12 @@ func (b *checker) checkOrder(j *jobModel, r model.Range) {
 // checkOverlap checks that independent scans run at the same time. If a job waits only for its running leases,
 // each scan that can already run must have a lease.
 func (b *checker) checkOverlap(l *leader, j *state.Job, reasons []placement.Reason) {
-	if len(reasons) == 0 || reasons[0].Kind != placement.Leased || !j.Stages[0].Complete() {
+	if len(reasons) == 0 || reasons[0].Kind != placement.AllBatchesLeased || !j.Stages[0].IsComplete() {
 		return
 	}
 	var incomplete []int
 	for n := 1; n < len(j.Stages); n++ {
-		if j.Stages[n].Complete() {
+		if j.Stages[n].IsComplete() {
 			continue
 		}
 		s := j.StagePlan(n)
@@ -71,7 +71,7 @@ func (b *checker) checkOverlap(l *leader, j *state.Job, reasons []placement.Reas
 		}
 		follows := slices.ContainsFunc(incomplete, func(earlier int) bool { return mustFollow(j.Plan, n, earlier) })
 		independent := scans(j.Plan, n) && len(s.Reads) == 0 && !follows
-		runs := func(x placement.Lease) bool { return x.Range.Stage == n }
+		runs := func(x placement.LeaseView) bool { return x.Range.Stage == n }
 		if len(incomplete) > 0 && independent && !slices.ContainsFunc(l.ledger.Leases(j.ID, math.MaxInt, 0), runs) {
 			b.fail("stage %d of job %d waits for stages that it doesn't read", n, j.ID)
 		}

@@ -36,7 +36,7 @@ type retryModel struct {
 	def          *jobDef
 	reopened     uint64 // the job's RequiredFacts
 	items        []itemHistory
-	leases       []placement.Lease           // the job's leases after the previous decision
+	leases       []placement.LeaseView       // the job's leases after the previous decision
 	granted      map[model.Fence]model.Range // those that this leader has granted, with their original ranges
 	workedAt     map[string]moment           // when each host last held a lease
 	hasFailed    map[string]bool             // the hosts on which anything has failed
@@ -62,7 +62,7 @@ type failedItem struct {
 // checkRetries updates the models of all live jobs of items after a decision, and checks the decision against them.
 func (b *checker) checkRetries(l *leader, e ledger.Event, d *ledger.Decision) {
 	for _, j := range l.ledger.State().Jobs {
-		if j.Phase.Over() || j.Plan == nil || b.w.defOf(j.Spec).items == 0 {
+		if j.Phase.HasEnded() || j.Plan == nil || b.w.defOf(j.EncodedSpec).items == 0 {
 			continue
 		}
 		m := l.retryModelOf(j)
@@ -78,7 +78,7 @@ func (b *checker) checkRetries(l *leader, e ledger.Event, d *ledger.Decision) {
 
 func (l *leader) retryModelOf(j *state.Job) *retryModel {
 	if m := l.retries[j.ID]; m == nil || m.reopened != j.RequiredFacts {
-		def := l.w.defOf(j.Spec)
+		def := l.w.defOf(j.EncodedSpec)
 		l.retries[j.ID] = &retryModel{
 			w: l.w, leader: l, job: j, def: def, reopened: j.RequiredFacts, items: make([]itemHistory, def.records),
 			granted: map[model.Fence]model.Range{}, workedAt: map[string]moment{}, hasFailed: map[string]bool{},
@@ -111,7 +111,7 @@ func (m *retryModel) noteEndedLeases(e ledger.Event, d *ledger.Decision) {
 		host := m.w.hostOf(x.Worker)
 		m.workedAt[host] = m.w.now
 		original, isOwn := m.granted[x.Fence]
-		if !isOwn || slices.ContainsFunc(m.leases, func(y placement.Lease) bool { return y.Fence == x.Fence }) {
+		if !isOwn || slices.ContainsFunc(m.leases, func(y placement.LeaseView) bool { return y.Fence == x.Fence }) {
 			continue
 		}
 		delete(m.granted, x.Fence)
@@ -129,7 +129,7 @@ func (m *retryModel) noteEndedLeases(e ledger.Event, d *ledger.Decision) {
 		}
 		// A lease may expire in the step that delivers its outcome, which then comes too late to count.
 		for _, o := range reported.Outcomes {
-			if model.FenceOf(o.Fence) == x.Fence && !isLost {
+			if model.FenceFromProto(o.Fence) == x.Fence && !isLost {
 				m.noteOutcome(host, o)
 			}
 		}
@@ -148,7 +148,7 @@ func (m *retryModel) noteOutcome(host string, o *workpb.Outcome) {
 	if !o.Failure.GetFailedInvocation() && o.Stop.GetFailure() == nil {
 		return
 	}
-	failed := m.w.checker.failedItems[model.FenceOf(o.Fence)]
+	failed := m.w.checker.failedItems[model.FenceFromProto(o.Fence)]
 	item := &m.items[failed.record]
 	item.failures += failed.starts
 	item.failed = m.w.now
@@ -165,8 +165,8 @@ func (m *retryModel) noteOutcome(host string, o *workpb.Outcome) {
 
 // hasHealthyHost reports whether a calm world has a ready worker on whose host nothing of the job has failed.
 func (m *retryModel) hasHealthyHost() bool {
-	return m.w.params.isCalm() && slices.ContainsFunc(m.leader.ledger.Workers(0), func(k placement.Worker) bool {
-		return k.Ready() && !k.DiskFull && !m.hasFailed[k.Host]
+	return m.w.params.isCalm() && slices.ContainsFunc(m.leader.ledger.Workers(0), func(k placement.WorkerView) bool {
+		return k.IsReady() && !k.IsDiskFull && !m.hasFailed[k.Host]
 	})
 }
 
@@ -191,9 +191,9 @@ func (m *retryModel) whyNoStart(item *itemHistory) string {
 
 // checkGrant checks that the items of a lease may start again, or may be given up.
 func (m *retryModel) checkGrant(g ledger.Grant) {
-	r := model.RangeOf(g.Lease.Range)
+	r := model.RangeFromProto(g.Lease.Range)
 	if g.Lease.Kind == model.KindProcess {
-		m.granted[model.FenceOf(g.Lease.Fence)] = r
+		m.granted[model.FenceFromProto(g.Lease.Fence)] = r
 	}
 	for n := r.From; n < r.To; n++ {
 		item := &m.items[n]
@@ -224,7 +224,7 @@ func (m *retryModel) checkWaiting() {
 		return
 	}
 	m.overdueSince = cmp.Or(m.overdueSince, m.w.now)
-	if m.w.now-max(m.overdueSince, m.leader.thawed) > m.w.params.ledger.Fleet.Lease {
+	if m.w.now-max(m.overdueSince, m.leader.thawed) > m.w.params.ledger.Fleet.LeaseDuration {
 		m.w.checker.fail("item %d of job %d still waits beside an idle worker, %v after it failed: %v",
 			n, m.job.ID, m.w.now-m.items[n].failed, m.leader.ledger.Explain(m.job.ID))
 	}
@@ -237,8 +237,8 @@ func (m *retryModel) overdueItem() int {
 			continue
 		}
 		at := model.Position(n)
-		isLeased := slices.ContainsFunc(m.leases, func(x placement.Lease) bool { return x.Range.From <= at && at < x.Range.To })
-		if !isLeased && !m.job.Stages[1].Done.Overlaps(at, at+1) {
+		isLeased := slices.ContainsFunc(m.leases, func(x placement.LeaseView) bool { return x.Range.From <= at && at < x.Range.To })
+		if !isLeased && !m.job.Stages[1].DoneRanges.Overlaps(at, at+1) {
 			return n
 		}
 	}
@@ -255,11 +255,11 @@ func (m *retryModel) wastesWorker() bool {
 		return false
 	}
 	workers := m.leader.ledger.Workers(0)
-	return slices.ContainsFunc(workers, func(idle placement.Worker) bool {
-		worksOnStage := func(k placement.Worker) bool {
+	return slices.ContainsFunc(workers, func(idle placement.WorkerView) bool {
+		worksOnStage := func(k placement.WorkerView) bool {
 			at, hasWorked := m.workedAt[k.Host]
-			return k.Host != idle.Host && k.Leases > 0 && hasWorked && m.w.now < at+hostWait
+			return k.Host != idle.Host && k.LeaseCount > 0 && hasWorked && m.w.now < at+hostWait
 		}
-		return idle.Ready() && idle.Leases == 0 && idle.Credit > 0 && !slices.ContainsFunc(workers, worksOnStage)
+		return idle.IsReady() && idle.LeaseCount == 0 && idle.LeaseCredit > 0 && !slices.ContainsFunc(workers, worksOnStage)
 	})
 }

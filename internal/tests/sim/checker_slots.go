@@ -57,10 +57,10 @@ func (s *slotWorld) hasUnreservedRoom(j *slotJob, selects func(*slotWorker) bool
 // checkPlacement checks that a new item fits, and avoids workers with GPUs if it can.
 func (s *slotWorld) checkPlacement(k *slotWorker, item *slotItem) {
 	if !k.hasRoom(item.job, s.now) {
-		s.checker.fail("job %d gets a lease on %s, which has no room for it", item.job.id, k.Worker)
+		s.checker.fail("job %d gets a lease on %s, which has no room for it", item.job.id, k.ID)
 	}
 	if k.GPUs > 0 && s.hasUnreservedRoom(item.job, func(k *slotWorker) bool { return k.GPUs == 0 }) {
-		s.checker.fail("job %d takes a slot on %s, although a worker without GPUs has room", item.job.id, k.Worker)
+		s.checker.fail("job %d takes a slot on %s, although a worker without GPUs has room", item.job.id, k.ID)
 	}
 }
 
@@ -113,7 +113,7 @@ func (s *slotWorld) checkStalledReservations(j *slotJob) {
 		}
 		mayBeBarred := k.hadLongItem[j] || slices.ContainsFunc(k.items, isOwnLongItem)
 		if k.hasRoom(j, s.now) && !mayBeBarred && !slices.ContainsFunc(s.jobs, startsSoon) {
-			s.checker.fail("job %d waits while %s keeps slots free behind a long item", j.id, k.Worker)
+			s.checker.fail("job %d waits while %s keeps slots free behind a long item", j.id, k.ID)
 		}
 	}
 }

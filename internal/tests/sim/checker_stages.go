@@ -15,7 +15,7 @@ import (
 // planned records a job's stages.
 func (b *checker) planned(j *jobModel, f *facts.RangeDone) {
 	if j.before != nil {
-		again := model.Copy(f.Plan)
+		again := model.ShallowCopy(f.Plan)
 		again.Fragments = j.plan.Fragments
 		again.FileList = nil
 		j.plan = again
@@ -31,7 +31,7 @@ func (b *checker) planned(j *jobModel, f *facts.RangeDone) {
 
 // setTail keeps the first n stages, and replaces the rest with tail.
 func (j *jobModel) setTail(n int, tail []*workpb.StagePlan) {
-	p := model.Copy(j.plan)
+	p := model.ShallowCopy(j.plan)
 	p.Stages = slices.Concat(p.Stages[:n], tail)
 	j.plan = p
 	j.stages = slices.Clone(j.stages[:n])
@@ -116,7 +116,7 @@ func (j *jobModel) scanned() (list []doneRange) {
 // sending reports whether the job has finished all stages except the last, which sends the result.
 func (j *jobModel) sending() bool {
 	last := len(j.stages) - 1
-	return last > 0 && j.completePrefix() == last && model.Sends(j.plan.Stages[last])
+	return last > 0 && j.completePrefix() == last && model.SendsResultToSink(j.plan.Stages[last])
 }
 
 // reopened updates the model for a retried job. It marks the dead-lettered ranges as not done, and resets the stages
@@ -269,8 +269,8 @@ func (b *checker) checkStageEnd(j *jobModel, r model.Range) {
 	}
 	job := b.durable.Job(r.Job)
 	for n, g := range job.Stages[:front+1] {
-		forRetry := hasRecords(j.plan, n) && (!job.MaxBad().None() || j.hasInvocations())
-		if g.Bytes > 0 && !needed[n] && !j.nextRoundReads(n) && !forRetry {
+		forRetry := hasRecords(j.plan, n) && (!job.BadRecordLimit().None() || j.hasInvocations())
+		if g.OutputBytes > 0 && !needed[n] && !j.nextRoundReads(n) && !forRetry {
 			b.fail("job %d keeps the outputs of stage %d after their last reader", r.Job, n)
 		}
 	}
@@ -315,23 +315,23 @@ func (b *checker) checkCounters(j *jobModel, id model.JobID) {
 				skipped += j.def.skipped[to] - j.def.skipped[from]
 			}
 		}
-		if sum := job.Stages[i+1].Sum; sum.GetRecordsIn() != int64(in) ||
+		if sum := job.Stages[i+1].Counters; sum.GetRecordsIn() != int64(in) ||
 			sum.GetRecordsOut() != int64(out) || sum.GetRecordsSkipped() != int64(skipped) {
 			b.fail("job %d has the counters %+v, want %d in, %d out, %d skipped", id, sum, in, out, skipped)
 		}
 		bad += skipped
 		read += in
 	}
-	if letters := job.Letters.Records - int64(job.Gone.Size); letters != int64(bad) {
+	if letters := job.DeadLetters.DonePrefixRecords - int64(job.RetriedDeadLetters.PositionCount); letters != int64(bad) {
 		b.fail("job %d has %d dead letters, want %d", id, letters, bad)
 	}
-	if job.MaxBad().None() && j.hasInvocations() {
+	if job.BadRecordLimit().None() && j.hasInvocations() {
 		b.checkFailedInvocations(j, job, bad)
 		return
 	}
 	// A limit that is a share of all records can be checked only when the job is done.
-	known := job.MaxBad().Share == 0 || job.Phase == state.PhaseDone
-	if most := job.MaxBad().Of(float64(read)); known && uint64(bad) > most {
+	known := job.BadRecordLimit().Share == 0 || job.Phase == state.PhaseDone
+	if most := job.BadRecordLimit().Of(float64(read)); known && uint64(bad) > most {
 		b.fail("job %d has %d bad records, want at most %d", id, bad, most)
 	}
 }

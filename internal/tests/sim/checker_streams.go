@@ -62,12 +62,12 @@ func (b *checker) checkClose(s *streamSink, bound clock.Micros) {
 }
 
 // leasesOf returns a job's leases of one kind.
-func (l *leader) leasesOf(id model.JobID, kind model.Kind) []placement.Lease {
-	return slices.DeleteFunc(l.ledger.Leases(id, math.MaxInt, 0), func(x placement.Lease) bool { return x.Kind != kind })
+func (l *leader) leasesOf(id model.JobID, kind model.LeaseKind) []placement.LeaseView {
+	return slices.DeleteFunc(l.ledger.Leases(id, math.MaxInt, 0), func(x placement.LeaseView) bool { return x.Kind != kind })
 }
 
 // drivers returns the leases of all drivers.
-func (l *leader) drivers() (list []placement.Lease) {
+func (l *leader) drivers() (list []placement.LeaseView) {
 	for _, j := range l.ledger.State().Jobs {
 		if j.Plan != nil && j.Plan.Stages[0].Cut.GetSerial() {
 			list = append(list, l.leasesOf(j.ID, model.KindProcess)...)
@@ -77,24 +77,24 @@ func (l *leader) drivers() (list []placement.Lease) {
 }
 
 // checkExecutor checks that a job gets an executor only if it has a driver, and the driver wants another slot.
-func (b *checker) checkExecutor(l *leader, v *placement.Job) {
+func (b *checker) checkExecutor(l *leader, v *placement.JobView) {
 	if len(l.leasesOf(v.ID, model.KindProcess)) == 0 {
 		b.fail("job %d gets an executor without a driver", v.ID)
 	}
-	if has, wants := 1+len(l.leasesOf(v.ID, model.KindExecute)), int(v.Stats.Stream.GetWantedSlots()); has > wants {
+	if has, wants := 1+len(l.leasesOf(v.ID, model.KindExecute)), int(v.Stats.StreamStatus.GetWantedSlots()); has > wants {
 		b.fail("job %d gets %d slots, but wants %d", v.ID, has, wants)
 	}
 }
 
 // checkStreamLeases checks that no lease outlasts its job. The parameter earlier lists the drivers' leases before
 // the decision. If one of these drivers has just reached a checkpoint, its next lease must go to the same worker.
-func (b *checker) checkStreamLeases(l *leader, earlier []placement.Lease, e ledger.Event, d *ledger.Decision) {
+func (b *checker) checkStreamLeases(l *leader, earlier []placement.LeaseView, e ledger.Event, d *ledger.Decision) {
 	if len(earlier) == 0 {
 		return
 	}
 	held := 0
 	for _, k := range l.ledger.Workers(0) {
-		held += k.Leases
+		held += k.LeaseCount
 	}
 	if live := l.ledger.Figures(0).Leased; held != live {
 		b.fail("the workers have %d leases, but the live jobs have %d", held, live)
@@ -102,7 +102,7 @@ func (b *checker) checkStreamLeases(l *leader, earlier []placement.Lease, e ledg
 	reported, _ := e.(ledger.OutcomesReported)
 	for _, x := range earlier {
 		j := l.ledger.State().Job(x.Range.Job)
-		ended := len(reported.Outcomes) == 1 && model.FenceOf(reported.Outcomes[0].Fence) == x.Fence
+		ended := len(reported.Outcomes) == 1 && model.FenceFromProto(reported.Outcomes[0].Fence) == x.Fence
 		if !ended || !l.hadCredit(x.Worker, d) || !b.mustKeepSlot(l, j, x) {
 			continue
 		}
@@ -117,7 +117,7 @@ func (b *checker) checkStreamLeases(l *leader, earlier []placement.Lease, e ledg
 // another job.
 func (l *leader) hadCredit(id model.WorkerID, d *ledger.Decision) bool {
 	k, _ := l.ledger.Worker(id, 0)
-	return k.Credit > 0 || slices.ContainsFunc(d.Orders, func(o ledger.Order) bool {
+	return k.LeaseCredit > 0 || slices.ContainsFunc(d.Orders, func(o ledger.Order) bool {
 		g, ok := o.(ledger.Grant)
 		return ok && g.Worker == id && !g.Lease.SlotSharer
 	})
@@ -125,18 +125,18 @@ func (l *leader) hadCredit(id model.WorkerID, d *ledger.Decision) bool {
 
 // mustKeepSlot reports whether a driver must keep its slot: its lease has succeeded, and there is no valid reason
 // to take the slot away.
-func (b *checker) mustKeepSlot(l *leader, j *state.Job, x placement.Lease) bool {
-	if j == nil || j.Phase.Over() || j.Paused {
+func (b *checker) mustKeepSlot(l *leader, j *state.Job, x placement.LeaseView) bool {
+	if j == nil || j.Phase.HasEnded() || j.IsPaused {
 		return false
 	}
 	k, _ := l.ledger.Worker(x.Worker, 0)
-	available := k.Ready() && k.Until == 0
+	available := k.IsReady() && k.AllocationEndsAt == 0
 	// others counts the user's other leases.
 	shared := b.w.params.ledger.Quotas != nil
 	others := 0
 	for _, other := range l.ledger.State().Jobs {
 		switch s := other.Settings; {
-		case other.Phase.Over():
+		case other.Phase.HasEnded():
 		case s.Priority > j.Settings.Priority || model.JobID(s.Replaces) == j.ID:
 			return false
 		case s.User != j.Settings.User:
@@ -146,5 +146,5 @@ func (b *checker) mustKeepSlot(l *leader, j *state.Job, x placement.Lease) bool 
 		}
 	}
 	mayBeOverShare := shared && others > 0
-	return j.Stages[1].Front == x.Range.To && available && !mayBeOverShare
+	return j.Stages[1].DonePrefixEnd == x.Range.To && available && !mayBeOverShare
 }

@@ -47,8 +47,8 @@ func newChurn() *churn {
 		snapshotBytes: 1 << 20, faultsEnd: 1000 * time.Hour, surveyEvery: 10 * time.Second,
 	}
 	// Heartbeats are most of the simulation's cost. Fewer of them only make the leader notice a loss later.
-	c.params.ledger.Fleet.Heartbeat = 10 * time.Second
-	c.params.ledger.Fleet.Lease = 30 * time.Second
+	c.params.ledger.Fleet.HeartbeatInterval = 10 * time.Second
+	c.params.ledger.Fleet.LeaseDuration = 30 * time.Second
 	c.populate(1, 0, 0)
 	for range c.size {
 		c.addWorker()
@@ -99,7 +99,7 @@ func (c *churn) join() *jobDef {
 	p := &c.params
 	p.recordWidth = blockBytes
 	s := &p.ledger.Sizes
-	for _, size := range []*int64{&s.First, &s.Min, &s.Max, &s.Exchange, &s.Piece, &p.ledger.LargeStageBytes, &p.ledger.MergeBytes} {
+	for _, size := range []*int64{&s.InitialMaxBytes, &s.InitialMinBytes, &s.MaxBytes, &s.MaxExchangeBatchBytes, &s.ShuffleBlockBytes, &p.ledger.LargeStageBytes, &p.ledger.MergeBytes} {
 		*size /= byteScale
 	}
 	d := &jobDef{
@@ -200,7 +200,7 @@ func (c *churn) slotTimes() (times slotTimes) {
 	succeeded := map[model.Range]bool{}
 	for _, r := range c.checker.runs[1] {
 		isUsed := won[(&attempt{work: work{Fence: r.fence}}).attemptID()]
-		if r.kind != model.KindProcess && model.Succeeded(r.class) {
+		if r.kind != model.KindProcess && model.IsSuccess(r.class) {
 			isUsed = !succeeded[r.Range]
 			succeeded[r.Range] = true
 		}

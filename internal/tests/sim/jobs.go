@@ -135,7 +135,7 @@ func (w *world) drawJob(n int) *jobDef {
 		sendInstead(d.plan)
 	}
 	if d.hangs() {
-		d.settings.Limits.BatchTimeout = model.Limit(w.between(time.Second, 20*time.Second))
+		d.settings.Limits.BatchTimeout = model.DurationOrNil(w.between(time.Second, 20*time.Second))
 	}
 	streams := 0.1
 	if w.params.crowded {
@@ -251,10 +251,10 @@ func combiner(has bool) *workpb.Step {
 func (w *world) drawSettings() *facts.Settings {
 	s := &facts.Settings{
 		Priority: int32(w.maybeNumber(0.5, -1, 1)), User: one(w, []string{"", "ann", "bob"}), Once: w.chance(0.2),
-		Delay: model.Limit(w.maybeDuration(0.2, 10*time.Second)), KeepFor: model.Limit(w.maybeDuration(0.2, 10*time.Minute)),
+		Delay: model.DurationOrNil(w.maybeDuration(0.2, 10*time.Second)), KeepFor: model.DurationOrNil(w.maybeDuration(0.2, 10*time.Minute)),
 		MaxAttempts: uint32(w.maybeNumber(0.3, 1, 6)), MaxBad: w.drawAllowance(),
 		Limits: &pb.Limits{
-			Deadline:    model.Limit(w.maybeDuration(0.1, time.Minute)),
+			Deadline:    model.DurationOrNil(w.maybeDuration(0.1, time.Minute)),
 			RetryBudget: uint64(w.maybeNumber(0.1, 1, 20)),
 			Concurrency: uint32(w.maybeNumber(0.2, 1, 4)),
 		},
@@ -347,9 +347,9 @@ func sendInstead(p *workpb.Plan) {
 // planned returns the plan that a planning attempt produces. The plan has a unique name, and records whether it
 // was made with wider types.
 func (d *jobDef) planned(w *world, attempt uint64, widened bool) *workpb.Plan {
-	p := model.Copy(d.plan)
+	p := model.ShallowCopy(d.plan)
 	if n := len(p.Fragments) - 1; d.grows && len(p.Fragments[n].Cuts) == 0 {
-		last := model.Copy(p.Fragments[n])
+		last := model.ShallowCopy(p.Fragments[n])
 		last.Extent += int64(dice(attempt)%uint64(d.records)) * w.params.recordWidth
 		p.Fragments = append(p.Fragments[:n:n], last)
 	}

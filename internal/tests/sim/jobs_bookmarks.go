@@ -30,9 +30,9 @@ func (w *world) makeIncremental() {
 // running or can still be resumed.
 func (b *checker) checkOnlyRun(id model.JobID) {
 	for _, other := range b.durable.Jobs {
-		works := !other.Phase.Over() && other.Settings.Earlier != uint64(id)
-		isOvertaken := other.Resumable && other.Plan != nil && b.jobs[id].before == nil
-		if other.ID != id && other.Incremental() && (works || isOvertaken) {
+		works := !other.Phase.HasEnded() && other.Settings.Earlier != uint64(id)
+		isOvertaken := other.IsResumable && other.Plan != nil && b.jobs[id].before == nil
+		if other.ID != id && other.IsIncremental() && (works || isOvertaken) {
 			b.fail("job %d runs, but job %d of its bookmark has not ended or was not dropped", id, other.ID)
 		}
 	}
@@ -41,7 +41,7 @@ func (b *checker) checkOnlyRun(id model.JobID) {
 // endsWithPartner reports whether a job has ended at the same moment as its predecessor or its successor.
 func (b *checker) endsWithPartner(job *state.Job) bool {
 	ended := func(id model.JobID) bool {
-		return b.jobs[id] != nil && b.jobs[id].over && b.jobs[id].ended == job.Ended
+		return b.jobs[id] != nil && b.jobs[id].over && b.jobs[id].ended == job.EndedAt
 	}
 	if earlier := model.JobID(job.Settings.Earlier); ended(earlier) {
 		return !b.jobs[earlier].done

@@ -110,7 +110,7 @@ func (w *world) drawTail(a *attempt) *workpb.Plan {
 				}
 			}
 		}
-		if r := model.RepeatOf(s); r != nil {
+		if r := model.RepeatStep(s); r != nil {
 			r.Before += added
 			r.First += added
 			r.After += added

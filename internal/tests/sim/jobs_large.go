@@ -33,8 +33,8 @@ func (w *world) makeLarge(d *jobDef) {
 		func() { s.Priority = one(w, []int32{jobspec.MinPriority, jobspec.MaxPriority}) },
 		func() { s.Weight = one(w, []float64{jobspec.MinWeight, jobspec.MaxWeight}) },
 		func() {
-			s.Limits.Deadline = model.Limit(math.MaxInt64)
-			s.KeepFor = model.Limit(math.MaxInt64)
+			s.Limits.Deadline = model.DurationOrNil(math.MaxInt64)
+			s.KeepFor = model.DurationOrNil(math.MaxInt64)
 		},
 		func() {
 			s.Limits.RetryBudget = math.MaxInt64
@@ -87,7 +87,7 @@ func (w *world) unlisted(p *workpb.Plan) *workpb.Plan {
 	if p == nil || p.FileList == nil {
 		return p
 	}
-	inline := model.Copy(p)
+	inline := model.ShallowCopy(p)
 	inline.Fragments = w.lists[p.FileList.Object]
 	inline.FileList = nil
 	return inline
@@ -97,10 +97,10 @@ func (w *world) unlisted(p *workpb.Plan) *workpb.Plan {
 // retried.
 func (b *checker) checkStored() {
 	for _, j := range b.durable.Jobs {
-		if j.Phase.Over() && !j.CanReopen() {
+		if j.Phase.HasEnded() && !j.CanReopen() {
 			continue
 		}
-		if d := b.jobs[j.ID].def; d.settings.Overflow != nil && !j.Uploading && b.w.store.outputs[specName(j.ID, d)] == nil {
+		if d := b.jobs[j.ID].def; d.settings.Overflow != nil && !j.AwaitsUploads && b.w.store.outputs[specName(j.ID, d)] == nil {
 			b.fail("job %d needs its stored spec, which is gone", j.ID)
 		}
 		if j.Plan != nil && j.Plan.FileList != nil && b.w.store.outputs[j.Plan.FileList.Object] == nil {

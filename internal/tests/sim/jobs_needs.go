@@ -78,7 +78,7 @@ func (b *checker) checkPermit(l *leader, p ledger.Permit) {
 	j := l.ledger.State().Job(p.Job)
 	now := l.ledger.Now()
 	// Skip a job that is gone or was retried. A retry resets the rate limiter.
-	if j == nil || j.Reopened > 0 {
+	if j == nil || j.ReopenedAt > 0 {
 		return
 	}
 	interval := rates[jobspec.FormatValue(rateOf(j.Settings, p.Step))]
@@ -97,15 +97,15 @@ func (b *checker) checkPermit(l *leader, p ledger.Permit) {
 // capacity. To find how much the other leases use, it looks at their grants, which may come from an earlier
 // leader.
 func (b *checker) checkGPUs(l *leader, g ledger.Grant) {
-	need := func(kind model.Kind, r model.Range) uint32 {
+	need := func(kind model.LeaseKind, r model.Range) uint32 {
 		if r.Stage != 1 || kind == model.KindMerge {
 			return 0
 		}
-		return b.w.defOf(l.ledger.State().Job(r.Job).Spec).milliGPUs
+		return b.w.defOf(l.ledger.State().Job(r.Job).EncodedSpec).milliGPUs
 	}
-	b.gpus[model.FenceOf(g.Lease.Fence)] = g.Lease.Gpus
+	b.gpus[model.FenceFromProto(g.Lease.Fence)] = g.Lease.Gpus
 	w, _ := l.ledger.Worker(g.Worker, 0)
-	own := need(g.Lease.Kind, model.RangeOf(g.Lease.Range))
+	own := need(g.Lease.Kind, model.RangeFromProto(g.Lease.Range))
 	if bits.OnesCount64(g.Lease.Gpus) != int(own+999)/1000 || g.Lease.Gpus>>w.GPUs != 0 {
 		b.fail("%v needs %d thousandths of a GPU, and gets the set %b of %d", g.Lease.Range, own, g.Lease.Gpus, w.GPUs)
 	}

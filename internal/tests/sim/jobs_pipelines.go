@@ -27,7 +27,7 @@ func (w *world) makePipelines() {
 			calls.Steps = []*workpb.Step{{Processor: &workpb.Step_Python{Python: &workpb.PythonStep{}}}}
 		}
 		if w.chance(0.5) {
-			middle := model.Copy(calls)
+			middle := model.ShallowCopy(calls)
 			middle.Feeds = true
 			middle.PrefixLimit = nil
 			middle.Output = scan.Output

@@ -23,7 +23,7 @@ func (w *world) drawRoundEnd(before uint32, length int) *workpb.StagePlan {
 // nextRound updates the model at the end of a loop's round, and reports whether another round begins. If so, it
 // drops the finished round's work from the model, so the checker reports a fault if an old output is used later.
 func (b *checker) nextRound(j *jobModel, f *facts.RangeDone) bool {
-	step := model.RepeatOf(j.plan.Stages[f.Range.Stage-1])
+	step := model.RepeatStep(j.plan.Stages[f.Range.Stage-1])
 	rounds := j.stages[step.Last-1].rounds + 1
 	result := j.stages[step.After-1]
 	if f.Last || rounds == step.MaxRounds {
@@ -41,7 +41,7 @@ func (j *jobModel) nextRoundReads(stage int) bool {
 	from := uint32(stage)
 	reads := func(r *workpb.Read) bool { return slices.Contains(r.Stages, from) }
 	for i, s := range j.plan.Stages {
-		step := model.RepeatOf(s)
+		step := model.RepeatStep(s)
 		if step == nil || j.stages[i].complete() {
 			continue
 		}

@@ -31,7 +31,7 @@ func (w *world) makeShuffleServers() {
 	w.params.large = 1
 	w.params.ledger.LargeStageBytes = 0
 	for n, c := range w.clients {
-		for !c.def.settings.Restartable || !slices.ContainsFunc(c.def.plan.Stages, model.Keyed) || len(c.def.flaws) > 0 {
+		for !c.def.settings.Restartable || !slices.ContainsFunc(c.def.plan.Stages, model.HasKeyedOutput) || len(c.def.flaws) > 0 {
 			c.def = w.drawJob(n)
 		}
 		c.def.settings.Once = c.def.settings.Once || w.chance(0.5)
@@ -59,7 +59,7 @@ func (w *world) killBothCopies(o *workpb.Output, chance float64) {
 		return
 	}
 	w.after(0, func() {
-		for _, server := range state.ShuffleServersOf(o) {
+		for _, server := range state.OutputShuffleServers(o) {
 			if k := w.workerAt(server); k.alive && w.faulty {
 				k.stop(pb.GossipState_GOSSIP_STATE_DEAD)
 			}
@@ -226,7 +226,7 @@ func (k *worker) missedShuffleServers(a *attempt) (missed []string) {
 		inputs = slices.Concat(inputs, table.Outputs)
 	}
 	for _, o := range inputs {
-		servers := state.ShuffleServersOf(o)
+		servers := state.OutputShuffleServers(o)
 		hasCopy := func(server *workpb.ShuffleServer) bool { return k.canFetch(o.Object, server) }
 		if k.w.store.outputs[o.Object] != nil || slices.ContainsFunc(servers, hasCopy) {
 			continue
@@ -274,17 +274,17 @@ func (b *checker) checkCopies(l *leader, d *ledger.Decision) {
 	}
 	for _, o := range d.Deferred {
 		o, is := o.(ledger.DropCopy)
-		if is && l.ledger.State().IsPartner(o.Worker, o.Range, output.Name(o.Range.Proto(), o.Fence.Proto())) {
+		if is && l.ledger.State().IsPartnerForOutput(o.Worker, o.Range, output.Name(o.Range.Proto(), o.Fence.Proto())) {
 			b.fail("the copy of %v is dropped, but its attempt has won", o.Range)
 		}
 	}
 	for _, job := range l.ledger.State().Jobs {
-		for o := range job.HeldOutputs() {
+		for o := range job.LocalOutputs() {
 			// A client's polls would rarely fall into this short time.
-			if !job.Phase.Over() && job.Result() != nil && !job.MayLoseResult() {
+			if !job.Phase.HasEnded() && job.ResultStage() != nil && !job.MayLoseResult() {
 				b.fail("a client could get rows of job %d, which still needs its shuffle servers", job.ID)
 			}
-			if o.Partner != nil && !job.Phase.Over() {
+			if o.Partner != nil && !job.Phase.HasEnded() {
 				b.checkRepair(l, o.Object, o.ShuffleServer, o.Partner)
 				b.checkRepair(l, o.Object, o.Partner, o.ShuffleServer)
 			}
@@ -304,8 +304,8 @@ func (b *checker) checkPartner(l *leader, g ledger.Grant) {
 	for _, other := range l.ledger.Workers(0) {
 		isEquivalent := maps.Equal(other.Labels, producer.Labels) && slices.Equal(other.Processors, producer.Processors) &&
 			other.GPUs == producer.GPUs
-		if other.Ready() && isEquivalent && other.Host != producer.Host {
-			b.fail("both copies of %v are on %s, although %s is ready", model.RangeOf(g.Lease.Range), producer.Host, other.Host)
+		if other.IsReady() && isEquivalent && other.Host != producer.Host {
+			b.fail("both copies of %v are on %s, although %s is ready", model.RangeFromProto(g.Lease.Range), producer.Host, other.Host)
 		}
 	}
 }
@@ -313,12 +313,12 @@ func (b *checker) checkPartner(l *leader, g ledger.Grant) {
 // checkRepair checks that a survivor was asked for a repair in its current session, if the leader has forgotten the
 // other worker or has seen its new process.
 func (b *checker) checkRepair(l *leader, object string, survivor, other *workpb.ShuffleServer) {
-	if v, isKnown := l.ledger.Worker(model.WorkerID(other.Worker), 0); isKnown && (!v.Attached || v.Incarnation == other.Incarnation) {
+	if v, isKnown := l.ledger.Worker(model.WorkerID(other.Worker), 0); isKnown && (!v.IsAttached || v.Incarnation == other.Incarnation) {
 		return
 	}
 	id := model.WorkerID(survivor.Worker)
 	v, isKnown := l.ledger.Worker(id, 0)
-	hasCopy := isKnown && v.Attached && v.Incarnation == survivor.Incarnation
+	hasCopy := isKnown && v.IsAttached && v.Incarnation == survivor.Incarnation
 	if hasCopy && !slices.Contains(l.repairs, ledger.Repair{Worker: id, Session: v.Worker.Session, Object: object}) {
 		b.fail("%s has the last copy of %s, but was not asked to repair it", id, object)
 	}
@@ -331,10 +331,10 @@ func (b *checker) checkHeld(j *jobModel, f *facts.RangeDone) {
 	}
 	b.w.note("held output")
 	if f.Output.Partner == nil {
-		b.fail("%v is accepted with a single copy", model.RangeOf(f.Range))
+		b.fail("%v is accepted with a single copy", model.RangeFromProto(f.Range))
 	}
 	if j.lostShuffleServers >= 2 || j.before != nil || !j.def.settings.Restartable {
-		b.fail("%v is held, but its job can't start again", model.RangeOf(f.Range))
+		b.fail("%v is held, but its job can't start again", model.RangeFromProto(f.Range))
 	}
 	j.stages[f.Range.Stage-1].held = true
 	b.w.killBothCopies(f.Output, 0.15)

@@ -234,7 +234,7 @@ func (p *driver) receive(from queue.ExecutorID, got *answer) {
 // execute returns the outcome of an executor lease.
 func (k *worker) execute() *workpb.Outcome {
 	if k.broken || k.w.chance(0.1) {
-		return failure(one(k.w, []model.Class{model.ClassRetryable, model.ClassFatal, model.ClassIneligible, model.ClassKilledMemory}), "the executor broke")
+		return failure(one(k.w, []model.OutcomeClass{model.ClassRetryable, model.ClassFatal, model.ClassIneligible, model.ClassKilledMemory}), "the executor broke")
 	}
 	return &workpb.Outcome{Class: model.ClassDone}
 }

@@ -33,7 +33,7 @@ func exchange(t *testing.T, bytes int64, slots int) (cost exchangeCost) {
 	c := &largeFleet{t: t, now: 1, ledger: ledger.New(ledger.DefaultConfig(), state.New(), 1, 1, 1)}
 	for i := range slots {
 		id := model.WorkerID(fmt.Sprint("w", i))
-		c.step(ledger.WorkerAttached{Hello: workers.Hello{Worker: id, Session: 1, Incarnation: 1, Slots: 1}})
+		c.step(ledger.WorkerAttached{Hello: workers.Hello{ID: id, Session: 1, Incarnation: 1, Slots: 1}})
 		c.step(ledger.CreditGranted{Worker: id, Session: 1, Leases: 1})
 	}
 	c.step(ledger.JobSubmitted{Settings: &facts.Settings{}})

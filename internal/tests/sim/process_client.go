@@ -59,7 +59,7 @@ func (c *client) request(e ledger.Event, done func(ledger.Answer)) {
 }
 
 func (c *client) submit() {
-	e := ledger.JobSubmitted{Key: c.def.key, Settings: model.Copy(c.def.settings), Spec: c.spec(), PlanOnly: c.def.planOnly}
+	e := ledger.JobSubmitted{Key: c.def.key, Settings: model.ShallowCopy(c.def.settings), Spec: c.spec(), PlanOnly: c.def.planOnly}
 	if c.uploads() {
 		e.Uploads = c.spec()
 	}
@@ -156,7 +156,7 @@ func (c *client) poll() {
 		if j := leader.leader.ledger.State().Job(c.id); j == nil {
 			leader.whenDurable(func() { c.w.checker.checkForgotten(c) })
 		} else {
-			if j.Settings.Once && j.Read < c.readTo {
+			if j.Settings.Once && j.ResultReadPosition < c.readTo {
 				// Repeat the report of how far the client has read, because an earlier leader may have lost it.
 				leader.step(ledger.ResultConsumed{Job: c.id, To: c.readTo})
 			}
@@ -170,12 +170,12 @@ func (c *client) poll() {
 
 // read reads the new part of a result.
 func (c *client) read(leader *coordinator, j *state.Job) {
-	over := j.Phase.Over()
+	over := j.Phase.HasEnded()
 	from := c.readTo
 	to := c.readTo
 	var list []piece
-	if g := j.Result(); g != nil && (j.Phase == state.PhaseDone || j.Settings.Once) && !j.MayLoseResult() {
-		for _, x := range g.Done.List {
+	if g := j.ResultStage(); g != nil && (j.Phase == state.PhaseDone || j.Settings.Once) && !j.MayLoseResult() {
+		for _, x := range g.DoneRanges.List {
 			if x.From > to {
 				break
 			}
@@ -218,7 +218,7 @@ func (c *client) read(leader *coordinator, j *state.Job) {
 func (c *client) finish() {
 	c.pending = true
 	switch j := c.w.checker.durable.Job(c.id); {
-	case j != nil && j.CanReopen() && (c.retries == 0 || j.Sending() || j.Suspended != nil && c.retries == 1) && c.w.chance(0.7):
+	case j != nil && j.CanReopen() && (c.retries == 0 || j.IsSendingResult() || j.SuspendedRetry != nil && c.retries == 1) && c.w.chance(0.7):
 		c.retries++
 		c.readTo = 0
 		c.result = nil
@@ -257,9 +257,9 @@ func (c *client) retry(j *state.Job) {
 		}
 		e.Revision = &facts.Revision{
 			Settings:  s,
-			Spec:      j.Spec,
-			Uploads:   j.Uploads,
-			Uploading: j.Uploading || w.chance(0.3),
+			Spec:      j.EncodedSpec,
+			Uploads:   j.EncodedUploads,
+			Uploading: j.AwaitsUploads || w.chance(0.3),
 			Retries:   new(cmp.Or(s.MaxAttempts, 4) - 1),
 		}
 		// A program's default is no retries, so keep the number in the plan.

@@ -103,7 +103,7 @@ func (k *worker) compute(a *attempt) *workpb.Outcome {
 	case a.Kind == model.KindExecute:
 		return k.execute()
 	case (a.Kind == model.KindBisect || a.Kind == model.KindDeadLetter) && k.w.fails(0.2):
-		return failure(one(k.w, []model.Class{model.ClassRetryable, model.ClassUnavailable}), "by chance")
+		return failure(one(k.w, []model.OutcomeClass{model.ClassRetryable, model.ClassUnavailable}), "by chance")
 	case a.Kind == model.KindBisect:
 		return k.bisect(a)
 	case a.Kind == model.KindDeadLetter:
@@ -113,7 +113,7 @@ func (k *worker) compute(a *attempt) *workpb.Outcome {
 	case k.w.down && d.remote && a.Kind == model.KindProcess && !a.calls().GetMayStop():
 		return failure(model.ClassRetryable, "the service is down")
 	case k.broken || k.w.chance(d.flaky):
-		return failure(one(k.w, []model.Class{model.ClassRetryable, model.ClassKilledTime, model.ClassKilledSignal, model.ClassUnavailable}), "by chance")
+		return failure(one(k.w, []model.OutcomeClass{model.ClassRetryable, model.ClassKilledTime, model.ClassKilledSignal, model.ClassUnavailable}), "by chance")
 	case a.Kind == model.KindPlan:
 		p := d.planned(k.w, a.attemptID(), a.widened)
 		if d.listed {
@@ -131,7 +131,7 @@ func (k *worker) compute(a *attempt) *workpb.Outcome {
 }
 
 // failure returns a failed outcome with a message.
-func failure(class model.Class, message string) *workpb.Outcome {
+func failure(class model.OutcomeClass, message string) *workpb.Outcome {
 	return &workpb.Outcome{Class: class, Failure: &pb.Failure{Message: message}}
 }
 
@@ -176,7 +176,7 @@ func (k *worker) addDeadLetters(a *attempt, o *workpb.Outcome, from, to int) {
 }
 
 // attemptID encodes the lease's term and number.
-func (a *attempt) attemptID() uint64 { return uint64(a.Fence.Term)<<32 | a.Fence.Lease }
+func (a *attempt) attemptID() uint64 { return uint64(a.Fence.Term)<<32 | a.Fence.LeaseNumber }
 
 // scan processes a range of the source.
 func (k *worker) scan(a *attempt) *workpb.Outcome {
@@ -205,7 +205,7 @@ func (k *worker) scan(a *attempt) *workpb.Outcome {
 		return failure(model.ClassFatal, "too many bad records")
 	}
 	if f := d.flawIn(from, to); f != nil && (f.kind != needsMemory || a.Slots < 2) {
-		class := [flawKinds]model.Class{fails: model.ClassRetryable, badData: model.ClassBadData, needsMemory: model.ClassKilledMemory}
+		class := [flawKinds]model.OutcomeClass{fails: model.ClassRetryable, badData: model.ClassBadData, needsMemory: model.ClassKilledMemory}
 		return failure(class[f.kind], fmt.Sprint("it breaks by harm", f.kind))
 	}
 	skippedInvocations := d.calls.skipped[a.attemptID()]
@@ -269,7 +269,7 @@ func (k *worker) readInputs(a *attempt) (uint64, bool) {
 			outputs = tables[0].Outputs
 			tables = tables[1:]
 		}
-		if model.ByKey(r) {
+		if model.DividesRecordsByKey(r) {
 			k.w.checker.noteBounds(a, outputs)
 		}
 		list, exists := k.read(a, outputs)
@@ -306,7 +306,7 @@ func (k *worker) collect(a *attempt) *workpb.Outcome {
 		return failure(model.ClassFatal, "gone")
 	}
 	o := &workpb.Outcome{Class: model.ClassDone}
-	if s := a.plan.Stages[a.Range.Stage-1]; model.RepeatOf(s) != nil {
+	if s := a.plan.Stages[a.Range.Stage-1]; model.RepeatStep(s) != nil {
 		o.Last = k.w.chance(0.2)
 	} else if s.Replans {
 		o.Plan = k.w.drawTail(a)
@@ -336,7 +336,7 @@ func (k *worker) output(a *attempt, o *workpb.Outcome, list []piece) {
 		}
 	}
 	// A merge by key always writes an object, because inline pieces would count as several outputs.
-	sorted := a.Kind == model.KindMerge && model.Keyed(stage)
+	sorted := a.Kind == model.KindMerge && model.HasKeyedOutput(stage)
 	if sorted || len(data) > maxInline || k.w.chance(k.w.params.large) {
 		out.Object = output.Name(a.Lease.Range, a.Lease.Fence)
 		out.ObjectBytes = int64(len(data))

@@ -90,7 +90,7 @@ func (c *coordinator) stepLog(a consensus.Answer) {
 			c.w.store.do(o, func(a consensus.Answer) { c.run(life, func() { c.stepLog(a) }) })
 		}
 		if c.log.WantsSnapshot() {
-			c.log.Snapshot(c.leader.ledger.State().Freeze())
+			c.log.Snapshot(c.leader.ledger.State().CaptureSnapshot())
 			c.answers = append(c.answers, nil)
 		}
 	}
@@ -140,7 +140,7 @@ func (c *coordinator) handleNews(n consensus.News) {
 
 // apply applies a fact to the checker's state.
 func apply(b *checker, s *state.State, data []byte) state.Fact {
-	f, err := state.Decode(data)
+	f, err := state.DecodeFact(data)
 	if err == nil {
 		err = s.Apply(f)
 	}

@@ -43,7 +43,7 @@ func (c *coordinator) lead(term model.Term) {
 	c.w.note("lead "+c.name, uint64(term))
 	c.w.trace("%s leads in term %d", c.name, term)
 	c.w.checker.checkLeaderState(c)
-	durable := c.replica.State.Facts
+	durable := c.replica.State.FactCount
 	inherited := newHandover(c.replica.State, c.w.params.ledger, c.clock())
 	l := &leader{
 		coordinator: c,
@@ -56,7 +56,7 @@ func (c *coordinator) lead(term model.Term) {
 	l.slotOwners = slotOwners{}
 	l.retries = map[model.JobID]*retryModel{}
 	l.began = l.ledger.Now()
-	l.lastInherited = c.replica.State.LastJob
+	l.lastInherited = c.replica.State.LastJobID
 	l.paidUntil = map[jobStep]model.Time{}
 	l.dispatcher = dispatch.New(l.ledger, durable, c.log, l)
 	c.leader = l
@@ -222,16 +222,16 @@ type work struct {
 
 // grant sends a lease.
 func (l *leader) grant(g ledger.Grant) {
-	r := model.RangeOf(g.Lease.Range)
+	r := model.RangeFromProto(g.Lease.Range)
 	j := l.ledger.State().Job(r.Job)
-	m := work{g.Lease, model.FenceOf(g.Lease.Fence), r, l.w.defOf(j.Spec), l.w.unlisted(j.Plan), j.RestartedBy != nil}
+	m := work{g.Lease, model.FenceFromProto(g.Lease.Fence), r, l.w.defOf(j.EncodedSpec), l.w.unlisted(j.Plan), j.TypeWideningFailure != nil}
 	l.send(g.Worker, g.Session, session.Response{
 		Grants: []session.Lease{{Fence: fence(m.Fence), Slots: int(m.Slots), SlotSharer: m.SlotSharer, Work: m}},
 	})
 }
 
 func fence(f model.Fence) session.Fence {
-	return session.Fence{Log: uint64(f.Log), Term: uint64(f.Term), Lease: f.Lease}
+	return session.Fence{Log: uint64(f.LogID), Term: uint64(f.Term), Lease: f.LeaseNumber}
 }
 
 // ask sends a client's request to the ledger, if this coordinator leads.
@@ -249,7 +249,7 @@ func (c *coordinator) ask(e ledger.Event, reply func(ledger.Answer)) {
 		return
 	}
 	if s, is := e.(ledger.JobSubmitted); is {
-		if earlier := c.leader.ledger.State().ToContinue(s.Settings); earlier != nil {
+		if earlier := c.leader.ledger.State().FindJobToContinue(s.Settings); earlier != nil {
 			if c.leader.dispatcher.Ending(earlier.ID) {
 				return
 			}

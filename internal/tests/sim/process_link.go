@@ -34,7 +34,7 @@ func (k *worker) dial(c *coordinator, n session.Number) {
 		c.run(l.leaderLife, func() {
 			if c.leader == nil {
 				if c.led > 0 {
-					c.detector.RecordWorkerCall(c.w.now-c.ledSince, c.replica.State.Liveness)
+					c.detector.RecordWorkerCall(c.w.now-c.ledSince, c.replica.State.LeaderLiveness)
 				}
 				l.deliver(session.Broken{Session: n, Why: session.Elsewhere})
 				return
@@ -117,7 +117,7 @@ func (l *link) cut() {
 // sometimes longer than a lease.
 func (l *link) notice() time.Duration {
 	if !l.w.params.faultless && l.w.fails(0.3) {
-		return l.w.between(0, 2*l.w.params.ledger.Fleet.Lease)
+		return l.w.between(0, 2*l.w.params.ledger.Fleet.LeaseDuration)
 	}
 	return l.w.between(0, 10*time.Millisecond)
 }

@@ -234,15 +234,15 @@ func (l *link) receive(m session.Message) {
 	if m.Attach != nil {
 		l.leader.arriving = l
 		hello := ledger.WorkerAttached{Hello: workers.Hello{
-			Worker:      k.id,
-			Host:        k.host(),
-			Session:     n,
-			Incarnation: k.incarnation,
-			Slots:       k.slots,
-			GPUs:        k.gpus,
-			Labels:      k.labels,
-			Processors:  append(slices.Clip(k.processors), function),
-			Supervisor:  k.supervisor, Crash: workers.Crash{Count: k.crashes}, TimeLeft: m.Attach.TimeLeft,
+			ID:           k.id,
+			Host:         k.host(),
+			Session:      n,
+			Incarnation:  k.incarnation,
+			Slots:        k.slots,
+			GPUs:         k.gpus,
+			Labels:       k.labels,
+			Processors:   append(slices.Clip(k.processors), function),
+			SupervisorID: k.supervisor, LastCrash: workers.CrashReport{Count: k.crashes}, AllocationTimeLeft: m.Attach.TimeLeft,
 			ExchangeAddress: k.exchangeAddress(),
 		}}
 		for _, h := range m.Attach.Leases {
@@ -280,7 +280,7 @@ func outcomeOf(o session.Outcome) *workpb.Outcome {
 
 func (k *worker) launch(a *attempt) {
 	k.attempts = append(k.attempts, a)
-	k.w.note("run", uint64(k.index), a.Fence.Lease)
+	k.w.note("run", uint64(k.index), a.Fence.LeaseNumber)
 	lasts := k.duration(a)
 	k.w.checker.checkStart(k, a)
 	a.began = k.w.now
@@ -298,7 +298,7 @@ func (k *worker) launch(a *attempt) {
 			k.crash()
 		default:
 			o := k.compute(a)
-			if model.Succeeded(o.Class) {
+			if model.IsSuccess(o.Class) {
 				o.Stop = a.stop
 				o.UnreachablePartner = a.unreachablePartner
 				k.returnedFrom[a.Fence] = a.returnsFrom
@@ -345,7 +345,7 @@ func (k *worker) finish(a *attempt, o *workpb.Outcome) {
 	}
 	// A failure counts against the attempt's whole range, even if the attempt would have stopped early.
 	if failing(o.Class) && o.Stop == nil {
-		a.run.To = model.Position(model.Kept(o.Range, o.ReturnedFrom).To)
+		a.run.To = model.Position(model.RetainedRange(o.Range, o.ReturnedFrom).To)
 	}
 	if o.Stop != nil {
 		k.returnedFrom[a.Fence] = max(o.Stop.At, o.Stop.FailedTo)

@@ -50,12 +50,12 @@ func (s retryCase) finish(d *jobDef) (r jobReport) {
 	var job *state.Job
 	hasEnded := s.run(time.Hour+time.Duration(d.records)*d.perRecord, func() bool {
 		job = s.checker.durable.Job(s.clients[d.number].id)
-		return job != nil && job.Phase.Over()
+		return job != nil && job.Phase.HasEnded()
 	})
 	if !hasEnded || s.checker.fault != nil {
 		s.t.Fatalf("%sthe checker reports: %v", s.unsettled(), s.checker.fault)
 	}
-	r.succeeded = int(job.Stages[1].Sum.GetRecordsOut())
+	r.succeeded = int(job.Stages[1].Counters.GetRecordsOut())
 	r.took = s.checker.jobs[job.ID].took
 	for _, x := range s.checker.runs[job.ID] {
 		if x.kind == model.KindProcess {
@@ -80,8 +80,8 @@ func TestHostsBreakDuringAJob(t *testing.T) {
 				eachRetryCase(t, 3, func(t *testing.T, s retryCase) {
 					if each == time.Hour { // save most of the heartbeats and timers
 						s.params.ledger.SpeculationFactor = 0
-						s.params.ledger.Fleet.Heartbeat = 2 * time.Minute
-						s.params.ledger.Fleet.Lease = 10 * time.Minute
+						s.params.ledger.Fleet.HeartbeatInterval = 2 * time.Minute
+						s.params.ledger.Fleet.LeaseDuration = 10 * time.Minute
 					}
 					d := s.addItems(s.kind, 60, defaultRetries, each)
 					for _, k := range s.workers[:broken] {

@@ -79,8 +79,8 @@ func (c *largeFleet) report(p *workpb.Plan) {
 
 // snapshotBytes returns the size of the ledger's snapshot.
 func (c *largeFleet) snapshotBytes() int {
-	b := c.ledger.State().Snapshot()
-	if _, err := state.Restore(b); err != nil {
+	b := c.ledger.State().EncodeSnapshot()
+	if _, err := state.FromSnapshot(b); err != nil {
 		c.t.Fatal(err)
 	}
 	return len(b)
@@ -90,11 +90,11 @@ func (c *largeFleet) snapshotBytes() int {
 // fragments, leases, and gaps between done ranges.
 func TestScale(t *testing.T) {
 	config := ledger.DefaultConfig()
-	config.Fleet.Lease, config.Fleet.Gone, config.StandStill = time.Hour, time.Hour, 0
+	config.Fleet.LeaseDuration, config.Fleet.ReconnectTimeout, config.StandStill = time.Hour, time.Hour, 0
 	c := &largeFleet{t: t, now: 1, ledger: ledger.New(config, state.New(), 1, 1, 1)}
 	for i := range fleetSize {
 		id := model.WorkerID(fmt.Sprintf("w%05d", i))
-		c.step(ledger.WorkerAttached{Hello: workers.Hello{Worker: id, Session: 1, Incarnation: 1, Slots: workerSlots}})
+		c.step(ledger.WorkerAttached{Hello: workers.Hello{ID: id, Session: 1, Incarnation: 1, Slots: workerSlots}})
 		c.step(ledger.CreditGranted{Worker: id, Session: 1, Leases: workerSlots})
 	}
 	batches := cmp.Or(*batchCount, longtest.Size(40_000, 100_000))
@@ -114,7 +114,7 @@ func TestScale(t *testing.T) {
 		}
 	}
 	t.Logf("%d batches; largest snapshot %d bytes, last %d", c.done, most, c.snapshotBytes())
-	if limit := 3*state.FullInlineGroup + 150*(fleetSize*workerSlots+fragments); most > limit {
+	if limit := 3*state.MaxInlineGroupBytes + 150*(fleetSize*workerSlots+fragments); most > limit {
 		t.Errorf("a snapshot has %d bytes, want at most %d", most, limit)
 	}
 }

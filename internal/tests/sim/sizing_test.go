@@ -104,19 +104,19 @@ type sizingRun struct {
 // run simulates the job until it is done, or until the given number of seconds have passed.
 func (j sizingJob) run(maxSeconds float64) *sizingRun {
 	config := ledger.DefaultConfig()
-	config.Fleet.Lease = 1000 * time.Hour // the workers send no heartbeats
-	config.Fleet.Gone = config.Fleet.Lease
+	config.Fleet.LeaseDuration = 1000 * time.Hour // the workers send no heartbeats
+	config.Fleet.ReconnectTimeout = config.Fleet.LeaseDuration
 	config.StandStill = 0
-	config.Sizes.FirstRecords = 80_000 // like Sizes.First of text
+	config.Sizes.InitialMaxRecords = 80_000 // like Config.InitialMaxBytes of text
 	r := &sizingRun{
 		sizingJob: j, world: emptyWorld(j.seed), ledger: ledger.New(config, state.New(), 1, 1, 1),
 		running: map[model.Fence]*workpb.Outcome{},
 	}
 
 	for i := range min(j.slots, 2) {
-		hello := workers.Hello{Worker: model.WorkerID(fmt.Sprint(i)), Session: 1, Incarnation: 1, Slots: max(j.slots/2, 1), Processors: []string{function}}
+		hello := workers.Hello{ID: model.WorkerID(fmt.Sprint(i)), Session: 1, Incarnation: 1, Slots: max(j.slots/2, 1), Processors: []string{function}}
 		r.step(ledger.WorkerAttached{Hello: hello})
-		r.step(ledger.CreditGranted{Worker: hello.Worker, Session: 1, Leases: hello.Slots})
+		r.step(ledger.CreditGranted{Worker: hello.ID, Session: 1, Leases: hello.Slots})
 	}
 	limits := &pb.Limits{Concurrency: uint32(j.slots), BatchTimeout: durationpb.New(j.timeout)}
 	r.step(ledger.JobSubmitted{Settings: &facts.Settings{Limits: limits}})
@@ -168,8 +168,8 @@ func (r *sizingRun) start(grant ledger.Grant) {
 	default:
 		r.process(grant, outcome)
 	}
-	r.running[model.FenceOf(lease.Fence)] = outcome
-	r.finishAfter(outcome.Elapsed.AsDuration(), grant.Worker, model.FenceOf(lease.Fence), model.ClassDone)
+	r.running[model.FenceFromProto(lease.Fence)] = outcome
+	r.finishAfter(outcome.Elapsed.AsDuration(), grant.Worker, model.FenceFromProto(lease.Fence), model.ClassDone)
 }
 
 // process fills in how long a batch takes, and where it hands its remaining records back.
@@ -216,7 +216,7 @@ func (r *sizingRun) report(outcome *workpb.Outcome, records int64, seconds, call
 	outcome.Elapsed = durationpb.New(time.Duration((seconds + r.rateWait) * 1e9))
 }
 
-func (r *sizingRun) finishAfter(delay time.Duration, worker model.WorkerID, fence model.Fence, class model.Class) {
+func (r *sizingRun) finishAfter(delay time.Duration, worker model.WorkerID, fence model.Fence, class model.OutcomeClass) {
 	r.world.after(delay, func() {
 		outcome := r.running[fence]
 		if outcome == nil {

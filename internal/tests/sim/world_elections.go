@@ -111,7 +111,7 @@ func (c *coordinator) runElection() {
 		now := c.w.now - c.ledSince
 		leader := c.w.writer()
 		c.detector.RecordHealthCheck(now, c.reaches(leader) && leader.leader != nil)
-		if c.detector.Judge(now, c.log.Silence(), c.replica.State.Liveness) == election.LeaderServes {
+		if c.detector.Judge(now, c.log.Silence(), c.replica.State.LeaderLiveness) == election.LeaderServes {
 			return
 		}
 		c.log.Challenge()
@@ -124,10 +124,10 @@ func (c *coordinator) recordLiveness() {
 	if slices.ContainsFunc(c.w.coordinators, c.reaches) {
 		news = election.PeerNoticed
 	}
-	logged := c.leader.ledger.State().Liveness
+	logged := c.leader.ledger.State().LeaderLiveness
 	next := election.NextLiveness(logged, news, c.leader.ledger.HearsWorkers(c.clock()))
 	c.log.SetHeartbeats(next.HasStandby)
 	if next != logged {
-		c.step(ledger.LivenessChanged{Liveness: next})
+		c.step(ledger.LivenessChanged{LeaderLiveness: next})
 	}
 }

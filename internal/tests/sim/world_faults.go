@@ -134,7 +134,7 @@ func (w *world) freezeWorker(k *worker) {
 	k.freeze()
 	life := k.life
 	w.after(w.between(0, 5*time.Second), func() { k.correctGossip() })
-	w.after(w.between(0, 3*w.params.ledger.Fleet.Lease), func() {
+	w.after(w.between(0, 3*w.params.ledger.Fleet.LeaseDuration), func() {
 		if k.frozen && k.life == life && !k.lost {
 			k.thaw()
 			k.correctGossip()
@@ -178,8 +178,8 @@ func (w *world) freezeLeader() {
 	lasts := w.between(0, 20*time.Second)
 	l := &w.params.ledger
 	// Lengthen the freeze. If it ended just as a lease expires, the leader could not detect that it was frozen.
-	if w.params.steady && lasts > l.Fleet.Lease/2 {
-		lasts += l.Fleet.Lease/2 + 2*l.StandStill
+	if w.params.steady && lasts > l.Fleet.LeaseDuration/2 {
+		lasts += l.Fleet.LeaseDuration/2 + 2*l.StandStill
 	}
 	w.after(lasts, func() {
 		if c.frozen {

@@ -44,7 +44,7 @@ func (w *world) makeRetries() {
 	}
 	p.recordWidth = 1
 	p.ledger = ledger.DefaultConfig()
-	p.ledger.Fleet.Heartbeat = 2 * time.Second // these worlds are long, and most of their events are heartbeats
+	p.ledger.Fleet.HeartbeatInterval = 2 * time.Second // these worlds are long, and most of their events are heartbeats
 	p.hostWaits = time.Hour
 
 	w.workers = nil

@@ -61,7 +61,7 @@ func (w *world) drawParams() params {
 	l.steady = w.chance(0.28)
 	if l.steady {
 		l.ledger.Grace = time.Minute
-		l.ledger.Fleet.Gone = time.Minute
+		l.ledger.Fleet.ReconnectTimeout = time.Minute
 		l.ledger.StandStill = 100 * time.Millisecond
 		l.ledger.SpeculationFactor = 0
 		often := w.between(3*time.Second, 20*time.Second)
@@ -108,24 +108,24 @@ func (w *world) drawParams() params {
 // drawConfig draws ledger settings that are small enough for tiny jobs to reach every limit.
 func (w *world) drawConfig(recordWidth int64) ledger.Config {
 	c := ledger.DefaultConfig()
-	c.Fleet.Lease = w.between(2*time.Second, 8*time.Second)
-	c.Fleet.Heartbeat = c.Fleet.Lease / time.Duration(w.pick(4, 10))
-	c.Fleet.Gone = c.Fleet.Lease + w.between(0, 20*time.Second)
+	c.Fleet.LeaseDuration = w.between(2*time.Second, 8*time.Second)
+	c.Fleet.HeartbeatInterval = c.Fleet.LeaseDuration / time.Duration(w.pick(4, 10))
+	c.Fleet.ReconnectTimeout = c.Fleet.LeaseDuration + w.between(0, 20*time.Second)
 	s := &c.Sizes
-	s.Target = w.between(100*time.Millisecond, 2*time.Second)
-	s.First = int64(w.pick(8, 60)) * recordWidth
-	s.Min = int64(w.pick(1, 8)) * recordWidth
-	s.Max = int64(w.pick(60, 600)) * recordWidth
-	s.FirstRecords = s.First
-	s.MinRecords = s.Min
-	s.MaxRecords = s.Max
+	s.TargetDuration = w.between(100*time.Millisecond, 2*time.Second)
+	s.InitialMaxBytes = int64(w.pick(8, 60)) * recordWidth
+	s.InitialMinBytes = int64(w.pick(1, 8)) * recordWidth
+	s.MaxBytes = int64(w.pick(60, 600)) * recordWidth
+	s.InitialMaxRecords = s.InitialMaxBytes
+	s.InitialMinRecords = s.InitialMinBytes
+	s.MaxRecords = s.MaxBytes
 	s.MaxFiles = w.pick(2, 20)
-	s.Exchange = int64(w.pick(20, 500))
-	s.Piece = s.Exchange * int64(s.MaxFiles-1)
-	s.FanIn = int64(s.MaxFiles/4 + 2)
-	s.MergeCost = s.Exchange % 2
+	s.MaxExchangeBatchBytes = int64(w.pick(20, 500))
+	s.ShuffleBlockBytes = s.MaxExchangeBatchBytes * int64(s.MaxFiles-1)
+	s.MaxMergeFanIn = int64(s.MaxFiles/4 + 2)
+	s.MinBlocksSavedByMerge = s.MaxExchangeBatchBytes % 2
 	c.MaxInline = one(w, []int{100, 10_000, c.MaxInline})
-	c.Grace = w.between(c.Fleet.Lease/2, 2*c.Fleet.Lease)
+	c.Grace = w.between(c.Fleet.LeaseDuration/2, 2*c.Fleet.LeaseDuration)
 	// StandStill must be at least timerLag. Otherwise the leader would mistake a late timer for a suspension of
 	// its process.
 	c.StandStill = max(w.between(0, 3*time.Second), timerLag)

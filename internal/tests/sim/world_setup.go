@@ -96,13 +96,13 @@ func (k *worker) mayRun(s *workpb.StagePlan) bool {
 
 // checkSetup checks that a grant goes to the right machine, and that queries don't outnumber the cores.
 func (b *checker) checkSetup(l *leader, g ledger.Grant) {
-	r := model.RangeOf(g.Lease.Range)
+	r := model.RangeFromProto(g.Lease.Range)
 	s := l.ledger.State().Job(r.Job).StagePlan(r.Stage)
 	if slices.ContainsFunc(b.w.workers, func(k *worker) bool { return k.id == g.Worker && !k.mayRun(s) }) {
 		b.fail("%v is leased to %s, but hosts run all batches, and only the in-process worker plans and commits", r, g.Worker)
 	}
 	cores := b.w.params.ledger.Cores
-	if cores == 0 || s == nil || model.RunsUsersCode(s) {
+	if cores == 0 || s == nil || model.RunsUserCode(s) {
 		return
 	}
 	if leases := l.leasesOfStage(r); leases > cores {
@@ -112,22 +112,22 @@ func (b *checker) checkSetup(l *leader, g ledger.Grant) {
 
 // checkCounted checks the worker counts in the reasons why a job waits. They must include exactly the workers that
 // may run the job in this setup. It skips a job whose open stages may need different workers.
-func (b *checker) checkCounted(j *state.Job, reasons []placement.Reason, workers []placement.Worker) {
+func (b *checker) checkCounted(j *state.Job, reasons []placement.Reason, workers []placement.WorkerView) {
 	if b.w.params.ledger.Planner == "" {
 		return
 	}
-	planning := j.IsOpen(0)
+	planning := j.IsStageOpen(0)
 	if !planning && slices.ContainsFunc(j.Plan.Stages, b.w.inProcess.mayRun) {
 		return
 	}
 	allowed := 0
 	for _, k := range workers {
-		if k.Attached && planning == (k.Worker.Worker == b.w.inProcess.id) {
+		if k.IsAttached && planning == (k.Worker.ID == b.w.inProcess.id) {
 			allowed++
 		}
 	}
 	for _, r := range reasons {
-		if counts := r.Kind == placement.NoHosts || r.Kind >= placement.LacksLabel; counts && r.M != allowed {
+		if counts := r.Kind == placement.NoSSHHosts || r.Kind >= placement.LacksLabel; counts && r.Total != allowed {
 			b.fail("job %d may use %d workers, but waits because: %v", j.ID, allowed, r)
 		}
 	}

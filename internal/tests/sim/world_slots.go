@@ -74,7 +74,7 @@ func (w *world) simulateSlots() {
 	gpus := 0
 	for i := range w.pick(1, 4) {
 		id := model.WorkerID(fmt.Sprint("w", i+1))
-		k := &slotWorker{Hello: workers.Hello{Worker: id, Session: 1, Slots: w.pick(2, 6), GPUs: w.maybeNumber(0.3, 1, 2)}}
+		k := &slotWorker{Hello: workers.Hello{ID: id, Session: 1, Slots: w.pick(2, 6), GPUs: w.maybeNumber(0.3, 1, 2)}}
 		k.hadLongItem = map[*slotJob]bool{}
 		gpus = max(gpus, k.GPUs)
 		s.fleet = append(s.fleet, k)
@@ -117,7 +117,7 @@ func (s *slotWorld) submit(j *slotJob) {
 }
 
 func (s *slotWorld) sendHeartbeats(k *slotWorker) {
-	s.step(ledger.Heartbeat{Worker: k.Worker, Session: 1})
+	s.step(ledger.Heartbeat{Worker: k.ID, Session: 1})
 	s.after(slotHeartbeat, func() { s.sendHeartbeats(k) })
 }
 
@@ -164,7 +164,7 @@ func (s *slotWorld) step(e ledger.Event) {
 }
 
 func (s *slotWorld) workerNamed(id model.WorkerID) *slotWorker {
-	return s.fleet[slices.IndexFunc(s.fleet, func(k *slotWorker) bool { return k.Worker == id })]
+	return s.fleet[slices.IndexFunc(s.fleet, func(k *slotWorker) bool { return k.ID == id })]
 }
 
 // send delivers a worker's message to the ledger.
@@ -198,7 +198,7 @@ func (k *slotWorker) nextWaitingCall(j *slotJob) *slotItem {
 
 func (s *slotWorld) askPermit(k *slotWorker, j *slotJob) {
 	if k.nextWaitingCall(j) != nil {
-		s.send(ledger.PermitsAsked{Worker: k.Worker, Session: 1, Job: j.id, Step: 1, Calls: 1})
+		s.send(ledger.PermitsAsked{Worker: k.ID, Session: 1, Job: j.id, Step: 1, Calls: 1})
 	}
 }
 
@@ -235,12 +235,12 @@ func (s *slotWorld) finish(k *slotWorker, item *slotItem) {
 			Stages:    []*workpb.StagePlan{{Steps: []*workpb.Step{step}, Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1}}},
 		}
 	}
-	s.step(ledger.OutcomesReported{Worker: k.Worker, Session: 1, Outcomes: []*workpb.Outcome{o}})
+	s.step(ledger.OutcomesReported{Worker: k.ID, Session: 1, Outcomes: []*workpb.Outcome{o}})
 }
 
 func (s *slotWorld) revoke(k *slotWorker, f model.Fence) *slotItem {
-	s.note("preempt", f.Lease)
-	item := k.items[slices.IndexFunc(k.items, func(item *slotItem) bool { return model.FenceOf(item.Fence) == f })]
+	s.note("preempt", f.LeaseNumber)
+	item := k.items[slices.IndexFunc(k.items, func(item *slotItem) bool { return model.FenceFromProto(item.Fence) == f })]
 	item.job.unleased++
 	s.release(k, item)
 	return item
@@ -254,5 +254,5 @@ func (s *slotWorld) release(k *slotWorker, item *slotItem) {
 	}
 	item.job.leases--
 	item.job.idleSince = s.now
-	s.send(ledger.CreditGranted{Worker: k.Worker, Session: 1, Leases: 1})
+	s.send(ledger.CreditGranted{Worker: k.ID, Session: 1, Leases: 1})
 }

@@ -28,16 +28,16 @@ func (k *worker) drawUntil() session.Time {
 // duration of batches. A worker that has only just started is exempt.
 func (b *checker) checkTimeLeft(l *leader, g ledger.Grant) {
 	w, _ := l.ledger.Worker(g.Worker, 0)
-	r := model.RangeOf(g.Lease.Range)
-	left := w.Until.Sub(l.ledger.Now())
-	fresh := w.Life > 0 && left >= w.Life/10*9
+	r := model.RangeFromProto(g.Lease.Range)
+	left := w.AllocationEndsAt.Sub(l.ledger.Now())
+	fresh := w.AllocationLifetime > 0 && left >= w.AllocationLifetime/10*9
 	stream := l.ledger.State().Job(r.Job).StagePlan(r.Stage).GetCut().GetSerial()
-	if w.Until == 0 || fresh || stream {
+	if w.AllocationEndsAt == 0 || fresh || stream {
 		return
 	}
 	for _, x := range l.ledger.Leases(r.Job, math.MaxInt, 0) {
-		if x.Fence == model.FenceOf(g.Lease.Fence) && x.Kind == model.KindProcess && x.Usual > left {
-			b.fail("%s has %v left, and gets a batch of %v", g.Worker, left, x.Usual)
+		if x.Fence == model.FenceFromProto(g.Lease.Fence) && x.Kind == model.KindProcess && x.ExpectedDuration > left {
+			b.fail("%s has %v left, and gets a batch of %v", g.Worker, left, x.ExpectedDuration)
 		}
 	}
 }
@@ -46,7 +46,7 @@ func (b *checker) checkTimeLeft(l *leader, g ledger.Grant) {
 // slots. It may want slots only while a job is live.
 func (b *checker) checkWanted(l *leader) {
 	slots, workers := l.ledger.Wanted(nil, 0)
-	live := slices.ContainsFunc(l.ledger.State().Jobs, func(j *state.Job) bool { return !j.Phase.Over() })
+	live := slices.ContainsFunc(l.ledger.State().Jobs, func(j *state.Job) bool { return !j.Phase.HasEnded() })
 	if (slots > 0) != (workers > 0) || slots != 0 && !live {
 		b.fail("%s wants %d slots on %d workers; live jobs: %v", l.name, slots, workers, live)
 	}

@@ -21,218 +21,218 @@ import (
 )
 
 const (
-	// excludeAfter is the number of unreproduced failures in a row that exclude a host.
-	excludeAfter = 4
+	// failuresToExcludeHost is the number of unreproduced failures in a row that exclude a host.
+	failuresToExcludeHost = 4
 	// An excluded host receives one new batch per cooldown as a probe, because the cause may have been a short outage.
 	// The cooldown doubles with each probe, within these bounds.
-	shortestCooldown, longestCooldown = 5 * time.Second, time.Hour
-	// hostWait is how long a batch waits for a better host that is busy with other work.
-	hostWait = time.Minute
-	// poolWait is how long after its first failure a stage waits for a pool to start another host.
-	poolWait = 5 * time.Minute
+	minProbeCooldown, maxProbeCooldown = 5 * time.Second, time.Hour
+	// busyHostTimeout is how long a batch waits for a better host that is busy with other work.
+	busyHostTimeout = time.Minute
+	// newPoolHostTimeout is how long after its first failure a stage waits for a pool to start another host.
+	newPoolHostTimeout = 5 * time.Minute
 )
 
-// Rank is a set of reasons for a batch to avoid a worker. Each reason outweighs all earlier ones together, so ranks can
+// Penalty is a set of reasons for a batch to avoid a worker. Each reason outweighs all earlier ones together, so ranks can
 // be compared as numbers, and 0 is best.
-type Rank uint8
+type Penalty uint8
 
 // The reasons to avoid a worker.
 const (
 	// MissingFiles means that the worker has lacked the input of several batches in a row.
-	MissingFiles Rank = 1 << iota
-	// SameWorker means that the batch failed on this worker less than a lease period ago.
-	SameWorker
+	MissingFiles Penalty = 1 << iota
+	// FailedOnSameWorker means that the batch failed on this worker less than a lease period ago.
+	FailedOnSameWorker
 	// FailingHost means that the batch has failed, and so has the host's latest attempt. Avoiding such a host keeps two
 	// broken hosts from confirming each other's failures.
 	FailingHost
 	// PersistentlyFailingHost is like FailingHost, but for several attempts in a row. It tells a broken host from a
 	// healthy one that has had a bad item and is now running a long one.
 	PersistentlyFailingHost
-	// SameHost means that the batch's latest failure was on this host.
-	SameHost
-	// Excluded means that the host is excluded from the stage, and the batch cannot be its probe.
-	Excluded
+	// FailedOnSameHost means that the batch's latest failure was on this host.
+	FailedOnSameHost
+	// ExcludedHost means that the host is excluded from the stage, and the batch cannot be its probe.
+	ExcludedHost
 	// DiskFull means that the worker reports a full disk. The ledger adds this reason, because it applies to all jobs.
 	DiskFull
 )
 
-// Place identifies a worker and its host. Host is empty if the worker names none, and such a worker is never excluded.
-type Place struct {
+// Location identifies a worker and its host. Host is empty if the worker names none, and such a worker is never excluded.
+type Location struct {
 	Worker model.WorkerID
 	Host   string
 }
 
-// Stage records one stage's failures by host. Stages count separately, because a host that can run one stage may be
+// HostTracker records one stage's failures by host. Stages count separately, because a host that can run one stage may be
 // unable to run the program of the next.
-type Stage struct {
-	lease    time.Duration
-	isStream bool
-	streaks  map[string]*streak     // by host; present only if the host's latest attempt failed
-	workedAt map[string]model.Time  // when a lease of the stage last ended on each host
-	missing  map[model.WorkerID]int // how many batches' input each worker has lacked since its last success
-	// firstHost is the host of the stage's first failure. A pool may start a second host until poolDeadline.
-	firstHost    string
-	poolDeadline model.Time
+type HostTracker struct {
+	leaseDuration         time.Duration
+	isStream              bool
+	streaksByHost         map[string]*failureStreak // by host; present only if the host's latest attempt failed
+	lastLeaseEndByHost    map[string]model.Time     // when a lease of the stage last ended on each host
+	missingInputsByWorker map[model.WorkerID]int    // how many batches' input each worker has lacked since its last success
+	// firstFailedHost is the host of the stage's first failure. A pool may start a second host until poolWaitDeadline.
+	firstFailedHost  string
+	poolWaitDeadline model.Time
 }
 
-// New returns the record of a stage without failures. The argument lease is the cluster's lease period.
-func New(lease time.Duration, isStream bool) *Stage {
-	return &Stage{
-		lease: lease, isStream: isStream,
-		streaks: map[string]*streak{}, workedAt: map[string]model.Time{}, missing: map[model.WorkerID]int{},
+// NewHostTracker returns the record of a stage without failures. The argument lease is the cluster's lease period.
+func NewHostTracker(leaseDuration time.Duration, isStream bool) *HostTracker {
+	return &HostTracker{
+		leaseDuration: leaseDuration, isStream: isStream,
+		streaksByHost: map[string]*failureStreak{}, lastLeaseEndByHost: map[string]model.Time{}, missingInputsByWorker: map[model.WorkerID]int{},
 	}
 }
 
-// streak describes a host's failures since its last success.
-type streak struct {
-	attempts int // all failed attempts
-	failures int // those that no other host has reproduced
-	cooldown time.Duration
-	probeAt  model.Time // when the cooldown ends
+// failureStreak describes a host's failures since its last success.
+type failureStreak struct {
+	failedAttempts       int // all failed attempts
+	unreproducedFailures int // those that no other host has reproduced
+	probeCooldown        time.Duration
+	nextProbeAt          model.Time // when the cooldown ends
 }
 
-// Failure records where and when a batch has failed. The parts of a split batch share it, and nil means that the batch
+// BatchFailures records where and when a batch has failed. The parts of a split batch share it, and nil means that the batch
 // has not failed.
-type Failure struct {
-	place         Place // of the latest failure
-	first, latest model.Time
-	counted       *streak  // the streak that includes this failure; nil once another host has reproduced it
-	hosts         []string // all hosts on which the batch has failed, sorted
+type BatchFailures struct {
+	latestLocation              Location // of the latest failure
+	firstFailedAt, lastFailedAt model.Time
+	blamedStreak                *failureStreak // the streak that includes this failure; nil once another host has reproduced it
+	failedHosts                 []string       // all hosts on which the batch has failed, sorted
 }
 
-// Hosts returns the hosts on which the batch has failed, in alphabetical order.
-func (f *Failure) Hosts() []string {
+// FailedHosts returns the hosts on which the batch has failed, in alphabetical order.
+func (f *BatchFailures) FailedHosts() []string {
 	if f == nil {
 		return nil
 	}
-	return f.hosts
+	return f.failedHosts
 }
 
-// OnlyAt returns the place of the latest failure, and reports whether the batch has failed on that host alone.
-func (f *Failure) OnlyAt() (at Place, isOnly bool) {
+// SoleFailureLocation returns the place of the latest failure, and reports whether the batch has failed on that host alone.
+func (f *BatchFailures) SoleFailureLocation() (loc Location, isOnly bool) {
 	if f == nil {
-		return Place{}, false
+		return Location{}, false
 	}
-	return f.place, f.counted != nil
+	return f.latestLocation, f.blamedStreak != nil
 }
 
-// Failed records a failed attempt. It takes the batch's earlier Failure, which may be nil, and returns the new one.
-func (s *Stage) Failed(now model.Time, at Place, f *Failure) *Failure {
-	if at.Host == "" {
-		return &Failure{place: at, first: now, latest: now}
+// RecordFailure records a failed attempt. It takes the batch's earlier Failure, which may be nil, and returns the new one.
+func (t *HostTracker) RecordFailure(now model.Time, loc Location, f *BatchFailures) *BatchFailures {
+	if loc.Host == "" {
+		return &BatchFailures{latestLocation: loc, firstFailedAt: now, lastFailedAt: now}
 	}
-	if s.firstHost == "" {
-		s.firstHost = at.Host
-		s.poolDeadline = now.Add(poolWait)
+	if t.firstFailedHost == "" {
+		t.firstFailedHost = loc.Host
+		t.poolWaitDeadline = now.Add(newPoolHostTimeout)
 	}
-	host := s.streaks[at.Host]
-	if host == nil {
-		host = &streak{cooldown: shortestCooldown}
-		s.streaks[at.Host] = host
+	streak := t.streaksByHost[loc.Host]
+	if streak == nil {
+		streak = &failureStreak{probeCooldown: minProbeCooldown}
+		t.streaksByHost[loc.Host] = streak
 	}
-	host.attempts++
+	streak.failedAttempts++
 	switch {
 	case f == nil:
-		host.failures++
-		if host.failures == excludeAfter {
-			host.probeAt = now.Add(host.cooldown)
+		streak.unreproducedFailures++
+		if streak.unreproducedFailures == failuresToExcludeHost {
+			streak.nextProbeAt = now.Add(streak.probeCooldown)
 		}
-		return &Failure{place: at, first: now, latest: now, counted: host, hosts: []string{at.Host}}
-	case f.place.Host == at.Host:
-		f.place = at
-		f.latest = now
+		return &BatchFailures{latestLocation: loc, firstFailedAt: now, lastFailedAt: now, blamedStreak: streak, failedHosts: []string{loc.Host}}
+	case f.latestLocation.Host == loc.Host:
+		f.latestLocation = loc
+		f.lastFailedAt = now
 		return f
-	case f.counted != nil:
-		f.counted.failures--
-		f.counted = nil
+	case f.blamedStreak != nil:
+		f.blamedStreak.unreproducedFailures--
+		f.blamedStreak = nil
 	}
-	hosts := append(slices.Clone(f.hosts), at.Host)
+	hosts := append(slices.Clone(f.failedHosts), loc.Host)
 	slices.Sort(hosts)
-	return &Failure{place: at, first: f.first, latest: now, hosts: slices.Compact(hosts)}
+	return &BatchFailures{latestLocation: loc, firstFailedAt: f.firstFailedAt, lastFailedAt: now, failedHosts: slices.Compact(hosts)}
 }
 
-// Succeeded records a finished batch, which clears its host's failures. It reports whether the host had any.
-func (s *Stage) Succeeded(at Place) (wasFailing bool) {
-	wasFailing = s.streaks[at.Host] != nil
-	delete(s.streaks, at.Host)
-	delete(s.missing, at.Worker)
+// RecordSuccess records a finished batch, which clears its host's failures. It reports whether the host had any.
+func (t *HostTracker) RecordSuccess(loc Location) (wasFailing bool) {
+	wasFailing = t.streaksByHost[loc.Host] != nil
+	delete(t.streaksByHost, loc.Host)
+	delete(t.missingInputsByWorker, loc.Worker)
 	return wasFailing
 }
 
-// Missed records that a worker has lacked a batch's input.
-func (s *Stage) Missed(worker model.WorkerID) { s.missing[worker]++ }
+// RecordMissingInput records that a worker has lacked a batch's input.
+func (t *HostTracker) RecordMissingInput(worker model.WorkerID) { t.missingInputsByWorker[worker]++ }
 
-// Leased records a new lease on a host. If the host was due for a probe, its next cooldown begins. A lease on a second
+// RecordLease records a new lease on a host. If the host was due for a probe, its next cooldown begins. A lease on a second
 // host ends the wait for a pool, so that a job that fails everywhere does not start one machine after another.
-func (s *Stage) Leased(now model.Time, host string) {
-	if host != s.firstHost {
-		s.poolDeadline = 0
+func (t *HostTracker) RecordLease(now model.Time, host string) {
+	if host != t.firstFailedHost {
+		t.poolWaitDeadline = 0
 	}
-	if h := s.streaks[host]; s.Excludes(host) && now >= h.probeAt {
-		h.cooldown = min(2*h.cooldown, longestCooldown)
-		h.probeAt = now.Add(h.cooldown)
+	if streak := t.streaksByHost[host]; t.IsHostExcluded(host) && now >= streak.nextProbeAt {
+		streak.probeCooldown = min(2*streak.probeCooldown, maxProbeCooldown)
+		streak.nextProbeAt = now.Add(streak.probeCooldown)
 	}
 }
 
-// Worked records that a running lease has ended on a host, with any result.
-func (s *Stage) Worked(now model.Time, host string) { s.workedAt[host] = now }
+// RecordLeaseEnd records that a running lease has ended on a host, with any result.
+func (t *HostTracker) RecordLeaseEnd(now model.Time, host string) { t.lastLeaseEndByHost[host] = now }
 
-// Excludes reports whether a host is excluded from the stage.
-func (s *Stage) Excludes(host string) bool {
-	h := s.streaks[host]
-	return h != nil && h.failures >= excludeAfter
+// IsHostExcluded reports whether a host is excluded from the stage.
+func (t *HostTracker) IsHostExcluded(host string) bool {
+	streak := t.streaksByHost[host]
+	return streak != nil && streak.unreproducedFailures >= failuresToExcludeHost
 }
 
-// Rank returns the reasons for a batch to avoid a worker.
-func (s *Stage) Rank(now model.Time, at Place, f *Failure) (rank Rank) {
-	if s.missing[at.Worker] >= excludeAfter {
-		rank |= MissingFiles
+// Penalty returns the reasons for a batch to avoid a worker.
+func (t *HostTracker) Penalty(now model.Time, loc Location, f *BatchFailures) (penalty Penalty) {
+	if t.missingInputsByWorker[loc.Worker] >= failuresToExcludeHost {
+		penalty |= MissingFiles
 	}
 	// Only a new batch can be a probe, because a failed batch may have just one attempt left.
-	if s.Excludes(at.Host) && (f != nil || now < s.streaks[at.Host].probeAt) {
-		rank |= Excluded
+	if t.IsHostExcluded(loc.Host) && (f != nil || now < t.streaksByHost[loc.Host].nextProbeAt) {
+		penalty |= ExcludedHost
 	}
 	if f == nil {
-		return rank
+		return penalty
 	}
-	if f.place.Worker == at.Worker && now < f.latest.Add(s.lease) {
-		rank |= SameWorker
+	if f.latestLocation.Worker == loc.Worker && now < f.lastFailedAt.Add(t.leaseDuration) {
+		penalty |= FailedOnSameWorker
 	}
-	if host := s.streaks[at.Host]; host != nil {
-		rank |= FailingHost
-		if host.attempts >= excludeAfter {
-			rank |= PersistentlyFailingHost
+	if streak := t.streaksByHost[loc.Host]; streak != nil {
+		penalty |= FailingHost
+		if streak.failedAttempts >= failuresToExcludeHost {
+			penalty |= PersistentlyFailingHost
 		}
 	}
-	if at.Host != "" && f.place.Host == at.Host {
-		rank |= SameHost
+	if loc.Host != "" && f.latestLocation.Host == loc.Host {
+		penalty |= FailedOnSameHost
 	}
-	return rank
+	return penalty
 }
 
-// AwaitsBusyHost reports whether a batch waits for a better host that has no room for it. The argument isWorking
+// ShouldWaitForBusyHost reports whether a batch waits for a better host that has no room for it. The argument isWorking
 // specifies whether that host is running a lease, usually of this stage, whose slot is worth any wait. The
 // batch's own waiting time starts at its first failure, so that retries and bisection do not multiply it.
-func (s *Stage) AwaitsBusyHost(now model.Time, host string, isWorking bool, f *Failure) bool {
-	if s.isStream {
-		return s.streamWaits(now, f)
+func (t *HostTracker) ShouldWaitForBusyHost(now model.Time, host string, isWorking bool, f *BatchFailures) bool {
+	if t.isStream {
+		return t.mayStreamBatchWait(now, f)
 	}
-	workedAt, hasWorked := s.workedAt[host]
-	workedRecently := hasWorked && now < workedAt.Add(hostWait)
-	failedRecently := f != nil && now < f.first.Add(hostWait)
+	workedAt, hasWorked := t.lastLeaseEndByHost[host]
+	workedRecently := hasWorked && now < workedAt.Add(busyHostTimeout)
+	failedRecently := f != nil && now < f.firstFailedAt.Add(busyHostTimeout)
 	return isWorking || workedRecently || failedRecently
 }
 
-// AwaitsPool reports whether a batch may wait for a pool to start another host.
-func (s *Stage) AwaitsPool(now model.Time, f *Failure) bool {
-	if s.isStream && !s.streamWaits(now, f) {
+// MayWaitForPool reports whether a batch may wait for a pool to start another host.
+func (t *HostTracker) MayWaitForPool(now model.Time, f *BatchFailures) bool {
+	if t.isStream && !t.mayStreamBatchWait(now, f) {
 		return false
 	}
-	hasFailed := s.firstHost != ""
-	return !hasFailed || now < s.poolDeadline
+	hasFailed := t.firstFailedHost != ""
+	return !hasFailed || now < t.poolWaitDeadline
 }
 
-// streamWaits limits the wait of a stream's batch to one lease period, because the whole stream waits with it.
-func (s *Stage) streamWaits(now model.Time, f *Failure) bool {
-	return f != nil && now < f.latest.Add(s.lease)
+// mayStreamBatchWait limits the wait of a stream's batch to one lease period, because the whole stream waits with it.
+func (t *HostTracker) mayStreamBatchWait(now model.Time, f *BatchFailures) bool {
+	return f != nil && now < f.lastFailedAt.Add(t.leaseDuration)
 }

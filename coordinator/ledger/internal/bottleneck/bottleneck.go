@@ -13,101 +13,101 @@ import (
 )
 
 const (
-	maxReasons = 3
-	// A reason is reported only if it has cost at least leastCost, and at least leastShare of its job's time.
-	leastCost  = 2 * time.Second
-	leastShare = 0.05
-	// briefStage is how long a stage must have run or waited before it is checked for signs of slowness.
-	briefStage = 100 * time.Millisecond
+	maxReportedReasons = 3
+	// A reason is reported only if it has cost at least minReportedCost, and at least minReportedShare of its job's time.
+	minReportedCost  = 2 * time.Second
+	minReportedShare = 0.05
+	// minDiagnosableTime is how long a stage must have run or waited before it is checked for signs of slowness.
+	minDiagnosableTime = 100 * time.Millisecond
 	// maxFindingBytes limits the length of a finding's text.
 	maxFindingBytes = 1_000
 )
 
-// Moment holds the facts about a stage at the present moment, such as its running batches. The totals in Stage
+// LiveStatus holds the facts about a stage at the present moment, such as its running batches. The totals in Stage
 // don't include them.
-type Moment struct {
-	Now      model.Time
-	Oldest   Batch            // the oldest running batch, if any
-	Error    string           // the job's most frequent error
-	Failures int64            // how many failures had that error
-	Stream   *pb.StreamStatus // nil unless a stream is running
+type LiveStatus struct {
+	Now                    model.Time
+	OldestRunningBatch     BatchSample      // the oldest running batch, if any
+	MostFrequentError      string           // the job's most frequent error
+	MostFrequentErrorCount int64            // how many failures had that error
+	StreamStatus           *pb.StreamStatus // nil unless a stream is running
 
-	// RunningTime is the total time of the running batches. RunningOnLinks is the part of that time spent waiting
+	// RunningBatchTime is the total time of the running batches. RunningLinkWaits is the part of that time spent waiting
 	// for network links. Both are as of each batch's latest report.
-	RunningTime    time.Duration
-	RunningOnLinks LinkTimes
-	// HeldUp lists the running batches that have waited for a link.
-	HeldUp []Batch
+	RunningBatchTime time.Duration
+	RunningLinkWaits LinkWaitTimes
+	// BatchesDelayedByLinks lists the running batches that have waited for a link.
+	BatchesDelayedByLinks []BatchSample
 }
 
 // finding is the result of checking a job for one sign of slowness. The zero value means that the job doesn't show
 // the sign.
 type finding struct {
-	cost         time.Duration // an estimate of how much sooner the job could be done
+	timeLost     time.Duration // an estimate of how much sooner the job could be done
 	text, advice string
 }
 
 // Findings lists the signs of slowness that a job's stages have shown, with one entry for each kind of sign.
-type Findings []summary
+type Findings []findingSummary
 
-type summary struct {
-	kind  string
-	worst finding       // the finding of the worst stage
-	cost  time.Duration // the sum over all stages
+type findingSummary struct {
+	kind          string
+	worstFinding  finding       // the finding of the worst stage
+	totalTimeLost time.Duration // the sum over all stages
 }
 
-// Brief reports whether the stage has run too briefly to be checked for signs of slowness.
-func (s Stage) Brief(now model.Time) bool {
-	s.Enter(now, Nothing, 0)
-	return s.active+s.lost[Slot]+s.lost[Reader]+s.lost[Backoff]+s.lost[Room] < briefStage
+// IsTooBriefToDiagnose reports whether the stage has run too briefly to be checked for signs of slowness.
+func (s StageMetrics) IsTooBriefToDiagnose(now model.Time) bool {
+	s.SetWaitState(now, NotWaiting, 0)
+	return s.activeTime+s.timeLostByReason[WaitForSlot]+s.timeLostByReason[WaitForReader]+s.timeLostByReason[WaitForBackoff]+s.timeLostByReason[WaitForDiskSpace] < minDiagnosableTime
 }
 
-// With checks one more stage for signs of slowness. It returns a copy of the findings that includes the results
+// WithStage checks one more stage for signs of slowness. It returns a copy of the findings that includes the results
 // for that stage.
-func (all Findings) With(s Stage, m Moment) Findings {
-	e := newEvidence(s, m)
+func (all Findings) WithStage(s StageMetrics, live LiveStatus) Findings {
+	e := newStageEvidence(s, live)
 	all = slices.Clone(all)
-	var shown []string
-	for _, sign := range signs {
-		explained := slices.ContainsFunc(sign.unless, func(kind string) bool { return slices.Contains(shown, kind) })
-		if explained || !sign.appliesTo(e.stage) {
+	var foundKinds []string
+	for _, detector := range detectors {
+		explained := slices.ContainsFunc(detector.suppressedBy, func(kind string) bool { return slices.Contains(foundKinds, kind) })
+		if explained || !detector.appliesTo(e.stagePlan) {
 			continue
 		}
-		if f := sign.find(e); f.cost > 0 {
-			all = all.add(sign.kind, f)
-			shown = append(shown, sign.kind)
+		if f := detector.detect(e); f.timeLost > 0 {
+			all = all.add(detector.kind, f)
+			foundKinds = append(foundKinds, detector.kind)
 		}
 	}
 	return all
 }
 
 func (all Findings) add(kind string, f finding) Findings {
-	i := slices.IndexFunc(all, func(s summary) bool { return s.kind == kind })
+	i := slices.IndexFunc(all, func(s findingSummary) bool { return s.kind == kind })
 	if i < 0 {
-		return append(all, summary{kind, f, f.cost})
+		return append(all, findingSummary{kind, f, f.timeLost})
 	}
-	all[i].cost += f.cost
-	if f.cost > all[i].worst.cost {
-		all[i].worst = f
+	all[i].totalTimeLost += f.timeLost
+	if f.timeLost > all[i].worstFinding.timeLost {
+		all[i].worstFinding = f
 	}
 	return all
 }
 
-// Reasons returns the most costly findings, in descending order of cost. It leaves out findings whose cost is
+// TopReasons returns the most costly findings, in descending order of cost. It leaves out findings whose cost is
 // small compared to the job's elapsed time.
-func (all Findings) Reasons(elapsed time.Duration) (reasons []*pb.SlowReason) {
+func (all Findings) TopReasons(elapsed time.Duration) (reasons []*pb.SlowReason) {
 	all = slices.Clone(all)
-	slices.SortStableFunc(all, func(a, b summary) int { return cmp.Compare(b.cost, a.cost) })
-	if link := slices.IndexFunc(all, func(s summary) bool { return s.kind == linkKind }); link >= 0 {
-		cheaper := slices.DeleteFunc(all[link:], func(s summary) bool { return slices.Contains(hiddenByLink, s.kind) })
+	slices.SortStableFunc(all, func(a, b findingSummary) int { return cmp.Compare(b.totalTimeLost, a.totalTimeLost) })
+	if link := slices.IndexFunc(all, func(s findingSummary) bool { return s.kind == slowLinkKind }); link >= 0 {
+		cheaper := slices.DeleteFunc(all[link:], func(s findingSummary) bool { return slices.Contains(kindsHiddenBySlowLink, s.kind) })
 		all = all[:link+len(cheaper)]
 	}
-	for _, s := range all[:min(len(all), maxReasons)] {
-		if s.cost >= max(leastCost, scale(elapsed, leastShare)) {
+	for _, s := range all[:min(len(all), maxReportedReasons)] {
+		if s.totalTimeLost >= max(minReportedCost, scaleDuration(elapsed, minReportedShare)) {
 			reasons = append(reasons, &pb.SlowReason{
 				Kind:    s.kind,
-				Finding: protocol.Clip(s.worst.text, maxFindingBytes),
-				Advice:  s.worst.advice,
+				Finding: protocol.Clip(s.worstFinding.text, maxFindingBytes),
+				Advice:  s.worstFinding.advice,
 			})
 		}
 	}

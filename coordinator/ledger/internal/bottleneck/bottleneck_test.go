@@ -18,7 +18,7 @@ import (
 
 // Some signs of slowness depend on scheduling. They are tested in the ledger's test script reasons.txt, not here.
 
-func kindsOf(reasons []*pb.SlowReason) string {
+func joinReasonKinds(reasons []*pb.SlowReason) string {
 	var kinds []string
 	for _, r := range reasons {
 		kinds = append(kinds, r.Kind)
@@ -26,7 +26,7 @@ func kindsOf(reasons []*pb.SlowReason) string {
 	return strings.Join(kinds, " ")
 }
 
-func TestSignsOfManyBatches(t *testing.T) {
+func TestDetectors_DiagnoseStagesWithManyBatches(t *testing.T) {
 	const files, ms = 1000, time.Millisecond
 	for name, c := range map[string]struct {
 		cut   *workpb.Cut
@@ -46,25 +46,25 @@ func TestSignsOfManyBatches(t *testing.T) {
 	} {
 		file := &workpb.Fragment{Path: "f", Extent: c.bytes, SizeBytes: c.bytes}
 		p := &workpb.Plan{Fragments: slices.Repeat([]*workpb.Fragment{file}, files), Stages: []*workpb.StagePlan{{Cut: c.cut}}}
-		s := Stage{Plan: p, Number: 1, Layout: batching.New(p, p.Stages[0]), Slots: 2}
-		s.Enter(0, Nothing, 2)
+		s := StageMetrics{Plan: p, StageNumber: 1, Layout: batching.NewScanLayout(p, p.Stages[0]), AvailableSlots: 2}
+		s.SetWaitState(0, NotWaiting, 2)
 		for i := range int64(files) {
-			b := Batch{Worker: "a", From: model.Position(i * c.bytes), To: model.Position((i + 1) * c.bytes), Took: c.onA}
+			b := BatchSample{Worker: "a", From: model.Position(i * c.bytes), To: model.Position((i + 1) * c.bytes), WorkTime: c.onA}
 			if i == files-1 {
-				b.Worker, b.Took = "b", c.last
+				b.Worker, b.WorkTime = "b", c.last
 			} else if i%2 == 1 {
-				b.Worker, b.Took = "b", c.onB
+				b.Worker, b.WorkTime = "b", c.onB
 			}
-			s.Reported(&workpb.Outcome{Elapsed: durationpb.New(b.Took)})
-			s.Done(b)
+			s.RecordOutcomeTimes(&workpb.Outcome{Elapsed: durationpb.New(b.WorkTime)})
+			s.RecordFinishedBatch(b)
 		}
-		if got := (Findings{}).With(s, Moment{Now: model.Time(s.busy / 2)}).Reasons(s.busy / 2); kindsOf(got) != c.want {
+		if got := (Findings{}).WithStage(s, LiveStatus{Now: model.Time(s.attemptTime / 2)}).TopReasons(s.attemptTime / 2); joinReasonKinds(got) != c.want {
 			t.Errorf("%s: got %v, want %q", name, got, c.want)
 		}
 	}
 }
 
-func TestALinkIsBlamedInPlaceOfAWorker(t *testing.T) {
+func TestSlowLink_IsReportedInsteadOfSlowWorker(t *testing.T) {
 	for name, c := range map[string]struct {
 		// onB is the duration of a batch on worker b, and linkOnB is the part of it spent on a link. A batch on
 		// worker a takes one second.
@@ -76,35 +76,35 @@ func TestALinkIsBlamedInPlaceOfAWorker(t *testing.T) {
 		"an unfair link":            {9 * time.Second, 8 * time.Second, "link"},
 		"a link below the limit":    {2500 * time.Millisecond, 1500 * time.Millisecond, ""},
 	} {
-		s := Stage{Plan: &workpb.Plan{Stages: []*workpb.StagePlan{{}}}, Number: 1, Slots: 2}
-		s.Enter(0, Nothing, 2)
+		s := StageMetrics{Plan: &workpb.Plan{Stages: []*workpb.StagePlan{{}}}, StageNumber: 1, AvailableSlots: 2}
+		s.SetWaitState(0, NotWaiting, 2)
 		for range 10 {
-			s.Reported(&workpb.Outcome{Elapsed: durationpb.New(time.Second)})
-			s.Done(Batch{Worker: "a", To: 1, Took: time.Second})
-			s.Reported(&workpb.Outcome{Elapsed: durationpb.New(c.onB), LinkWait: &workpb.LinkWait{Time: durationpb.New(c.linkOnB), Link: workpb.Link_LINK_STORE}})
-			s.Done(Batch{Worker: "b", To: 1, Took: c.onB - c.linkOnB})
+			s.RecordOutcomeTimes(&workpb.Outcome{Elapsed: durationpb.New(time.Second)})
+			s.RecordFinishedBatch(BatchSample{Worker: "a", To: 1, WorkTime: time.Second})
+			s.RecordOutcomeTimes(&workpb.Outcome{Elapsed: durationpb.New(c.onB), LinkWait: &workpb.LinkWait{Time: durationpb.New(c.linkOnB), Link: workpb.Link_LINK_STORE}})
+			s.RecordFinishedBatch(BatchSample{Worker: "b", To: 1, WorkTime: c.onB - c.linkOnB})
 		}
-		if got := (Findings{}).With(s, Moment{Now: model.Time(s.busy / 2)}).Reasons(s.busy / 2); kindsOf(got) != c.want {
+		if got := (Findings{}).WithStage(s, LiveStatus{Now: model.Time(s.attemptTime / 2)}).TopReasons(s.attemptTime / 2); joinReasonKinds(got) != c.want {
 			t.Errorf("%s: got %v, want %q", name, got, c.want)
 		}
 	}
 }
 
-func TestANarrowLinkIsToldFromASharedOne(t *testing.T) {
+func TestSlowLink_DistinguishesWorkerLinkFromSharedLink(t *testing.T) {
 	for onB, want := range map[time.Duration]string{3 * time.Second: "the link to the store", 30 * time.Second: "the link to worker b took 15 times"} {
-		s := Stage{Plan: &workpb.Plan{Stages: []*workpb.StagePlan{{}}}, Number: 1, Slots: 2}
-		s.Enter(0, Nothing, 2)
-		for _, b := range []Batch{{Worker: "a", To: 1, OnLink: 2 * time.Second}, {Worker: "b", To: 1, OnLink: onB}} {
-			s.Reported(&workpb.Outcome{Elapsed: durationpb.New(b.OnLink), LinkWait: &workpb.LinkWait{Time: durationpb.New(b.OnLink), Link: workpb.Link_LINK_STORE}})
-			s.Done(b)
+		s := StageMetrics{Plan: &workpb.Plan{Stages: []*workpb.StagePlan{{}}}, StageNumber: 1, AvailableSlots: 2}
+		s.SetWaitState(0, NotWaiting, 2)
+		for _, b := range []BatchSample{{Worker: "a", To: 1, LinkWait: 2 * time.Second}, {Worker: "b", To: 1, LinkWait: onB}} {
+			s.RecordOutcomeTimes(&workpb.Outcome{Elapsed: durationpb.New(b.LinkWait), LinkWait: &workpb.LinkWait{Time: durationpb.New(b.LinkWait), Link: workpb.Link_LINK_STORE}})
+			s.RecordFinishedBatch(b)
 		}
-		if got := (Findings{}).With(s, Moment{Now: model.Time(onB)}).Reasons(onB); len(got) != 1 || !strings.Contains(got[0].Finding, want) {
+		if got := (Findings{}).WithStage(s, LiveStatus{Now: model.Time(onB)}).TopReasons(onB); len(got) != 1 || !strings.Contains(got[0].Finding, want) {
 			t.Errorf("got %v, want %q", got, want)
 		}
 	}
 }
 
-func TestASlowHostIsToldFromSlowLinksBetweenAll(t *testing.T) {
+func TestSlowLink_DistinguishesOneHostFromAllHosts(t *testing.T) {
 	// Each word is a batch: its host, the shuffle server for which it has waited longest, and the tenths of its wait for that shuffle server.
 	for batches, want := range map[string]string{
 		"ac9 bc9 ca5":                     "the link of host c.",
@@ -114,96 +114,96 @@ func TestASlowHostIsToldFromSlowLinksBetweenAll(t *testing.T) {
 		"ac6 bc6 ca5":                     "the links between workers",
 		"ad4 bd4 cd4 da4":                 "the links between workers",
 	} {
-		s := Stage{Plan: &workpb.Plan{Stages: []*workpb.StagePlan{{}}}, Number: 1, Slots: 8}
-		s.Enter(0, Nothing, 8)
+		s := StageMetrics{Plan: &workpb.Plan{Stages: []*workpb.StagePlan{{}}}, StageNumber: 1, AvailableSlots: 8}
+		s.SetWaitState(0, NotWaiting, 8)
 		for b := range strings.FieldsSeq(batches) {
 			whole, part := durationpb.New(10*time.Second), durationpb.New(time.Duration(b[2]-'0')*time.Second)
 			wait := &workpb.LinkWait{Time: whole, Link: workpb.Link_LINK_WORKER, ShuffleServerTime: part}
-			s.Reported(&workpb.Outcome{Elapsed: whole, LinkWait: wait})
-			s.Fetched(b[:1], b[1:2], wait)
+			s.RecordOutcomeTimes(&workpb.Outcome{Elapsed: whole, LinkWait: wait})
+			s.RecordShuffleFetch(b[:1], b[1:2], wait)
 		}
-		if got := (Findings{}).With(s, Moment{Now: model.Time(10 * time.Second)}).Reasons(0); len(got) != 1 || !strings.Contains(got[0].Finding, want) {
+		if got := (Findings{}).WithStage(s, LiveStatus{Now: model.Time(10 * time.Second)}).TopReasons(0); len(got) != 1 || !strings.Contains(got[0].Finding, want) {
 			t.Errorf("%s: got %v, want %q", batches, got, want)
 		}
 	}
 }
 
-func TestALinkHidesCheaperAdviceOfOtherStages(t *testing.T) {
+func TestSlowLink_HidesCheaperMisleadingFindings(t *testing.T) {
 	var all Findings
 	for i, kind := range []string{"skew", "no_slot", "slow_worker", "link", "retries"} {
-		all = all.add(kind, finding{cost: time.Duration(i+1) * 10 * time.Second})
+		all = all.add(kind, finding{timeLost: time.Duration(i+1) * 10 * time.Second})
 	}
-	if got := kindsOf(all.Reasons(0)); got != "retries link skew" {
+	if got := joinReasonKinds(all.TopReasons(0)); got != "retries link skew" {
 		t.Errorf("got %q", got)
 	}
 }
 
-func TestEveryLinkHasARemedy(t *testing.T) {
+func TestSlowLink_EveryLinkHasNameAndAdvice(t *testing.T) {
 	for link, name := range workpb.Link_name {
-		if link > 0 && (int(link) >= len(links) || links[link].name == "" || links[link].advice == "") {
+		if link > 0 && (int(link) >= len(linkDescriptions) || linkDescriptions[link].name == "" || linkDescriptions[link].advice == "") {
 			t.Errorf("%s has no row in links", name)
 		}
 	}
 }
 
-func TestSkewShowsAmongFewBatches(t *testing.T) {
+func TestDetectors_FindKeySkewAmongFewBatches(t *testing.T) {
 	read := &workpb.Read{Mode: workpb.ReadMode_READ_MODE_HASH, Key: "user"}
 	p := &workpb.Plan{Stages: []*workpb.StagePlan{{Input: workpb.StageInput_STAGE_INPUT_PARTITIONS, Reads: []*workpb.Read{read}}}}
 	for want, records := range map[string][]int64{"skew": {5000, 0, 2500, 2500}, "": {3100, 2300, 2300, 2300}} {
-		s := Stage{Plan: p, Number: 1, Slots: len(records)}
-		s.lost[Tail] = 3 * time.Second
+		s := StageMetrics{Plan: p, StageNumber: 1, AvailableSlots: len(records)}
+		s.timeLostByReason[WaitForLastBatches] = 3 * time.Second
 		for i, n := range records {
-			s.Done(Batch{From: model.Position(i), To: model.Position(i + 1), Records: n, Took: time.Duration(n) * time.Millisecond})
+			s.RecordFinishedBatch(BatchSample{From: model.Position(i), To: model.Position(i + 1), Records: n, WorkTime: time.Duration(n) * time.Millisecond})
 		}
-		if got := (Findings{}).With(s, Moment{}).Reasons(0); kindsOf(got) != want {
+		if got := (Findings{}).WithStage(s, LiveStatus{}).TopReasons(0); joinReasonKinds(got) != want {
 			t.Errorf("%v: got %v, want %q", records, got, want)
 		}
 	}
 }
 
-func TestSignsOfStreams(t *testing.T) {
-	s := Stage{Plan: &workpb.Plan{Stages: []*workpb.StagePlan{{Cut: &workpb.Cut{Serial: true}}}}, Number: 1}
+func TestDetectors_FindStreamLagAndLaggingWatermark(t *testing.T) {
+	s := StageMetrics{Plan: &workpb.Plan{Stages: []*workpb.StagePlan{{Cut: &workpb.Cut{Serial: true}}}}, StageNumber: 1}
 	for want, c := range map[string]struct{ lag, gap int64 }{"": {2, 59}, "stream_lag": {9, 0}, "watermark stream_lag": {9, 60}} {
 		status := &pb.StreamStatus{
 			Lag: &durationpb.Duration{Seconds: c.lag}, Target: durationpb.New(time.Second), HeldBackBy: "a",
 			Partitions: []*pb.StreamPartition{{Name: "a", EventTime: &timestamppb.Timestamp{}}, {Name: "b", EventTime: &timestamppb.Timestamp{Seconds: c.gap}}},
 		}
-		if got := (Findings{}).With(s, Moment{Stream: status}).Reasons(0); kindsOf(got) != want {
+		if got := (Findings{}).WithStage(s, LiveStatus{StreamStatus: status}).TopReasons(0); joinReasonKinds(got) != want {
 			t.Errorf("got %v, want %q", got, want)
 		}
 	}
 }
 
-func TestAdviceFollowsAStreamsLimit(t *testing.T) {
+func TestStreamLagAdvice_NamesLimitingComponent(t *testing.T) {
 	for want, status := range map[string]*pb.StreamStatus{
 		"Add workers": {Limit: pb.StreamLimit_STREAM_LIMIT_STEPS, Executors: 2, WantedSlots: 4},
 		"--rate":      {Limit: pb.StreamLimit_STREAM_LIMIT_STEPS, Executors: 4, WantedSlots: 4},
 		"The sink":    {Limit: pb.StreamLimit_STREAM_LIMIT_SINK, Executors: 2, WantedSlots: 4},
 	} {
-		if got := lagAdvice(status); !strings.Contains(got, want) {
+		if got := streamLagAdvice(status); !strings.Contains(got, want) {
 			t.Errorf("%v: got %q, want %q in it", status, got, want)
 		}
 	}
 }
 
-func TestOnlyTheMostCostlyReasonsAreShown(t *testing.T) {
+func TestTopReasons_ReturnsOnlyCostliestFindings(t *testing.T) {
 	var all Findings
 	for i, kind := range []string{"a", "b", "a", "c", "b", "d"} { // total costs: a 40 s, b 70 s, c 40 s, d 60 s
-		all = all.add(kind, finding{cost: time.Duration(i+1) * 10 * time.Second})
+		all = all.add(kind, finding{timeLost: time.Duration(i+1) * 10 * time.Second})
 	}
 	for elapsed, want := range map[time.Duration]string{time.Minute: "b d a", 15 * time.Minute: "b d", time.Hour: ""} {
-		if got := kindsOf(all.Reasons(elapsed)); got != want {
+		if got := joinReasonKinds(all.TopReasons(elapsed)); got != want {
 			t.Errorf("after %v: got %q, want %q", elapsed, got, want)
 		}
 	}
 }
 
-func TestReferenceListsAllSigns(t *testing.T) {
+func TestDetectors_AreAllDocumented(t *testing.T) {
 	page, err := os.ReadFile("../../../../docs/reference/monitoring.md")
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, sign := range signs {
+	for _, sign := range detectors {
 		if !strings.Contains(string(page), "| `"+sign.kind+"` |") {
 			t.Errorf("the reference lacks %s", sign.kind)
 		}

@@ -2,7 +2,7 @@
 // fails its job. The ledger describes the batch in a [Case] and carries out the resulting [Verdict]. Where a retry
 // runs is decided by package blame.
 //
-// TestInvariants checks these invariants:
+// TestVerdict_InvariantsHoldForRandomBatches checks these invariants:
 //
 //   - A batch that may not start again is never retried.
 //   - A lost worker, a full disk or an outage never turns records into dead letters, except for an item that has lost
@@ -12,49 +12,49 @@ package verdict
 
 import "github.com/millrace/millrace/coordinator/ledger/model"
 
-// Case describes a failed batch, its stage and its job.
-type Case struct {
-	// LastError is the class of the error that the batch reports. It is an earlier attempt's error if the latest attempt
+// FailedBatch describes a failed batch, its stage and its job.
+type FailedBatch struct {
+	// LastErrorClass is the class of the error that the batch reports. It is an earlier attempt's error if the latest attempt
 	// found a full disk or only searched for a bad record.
-	LastError    model.Class
-	OfInvocation bool // that error is the failure of a program's invocation
-	SharedDisk   bool // the batch found the store's or the output's disk full
+	LastErrorClass      model.OutcomeClass
+	IsInvocationFailure bool // that error is the failure of a program's invocation
+	IsSharedDiskFull    bool // the batch found the store's or the output's disk full
 
 	// The batch's history.
-	Exhausted     bool // its attempts are spent, or another attempt would fail for certain
-	UsedUp        bool // it may not start again
-	LastCall      bool // it is one record whose calls have used up their retries
-	IsPart        bool // it was split from a failed batch
-	Isolated      bool // it runs alone on a worker
-	HasAllSlots   bool // it already runs with all of a worker's memory
-	LostTooOften  bool // it has reached the limit on lost workers
-	OthersSucceed bool // another batch has succeeded since its first failure
+	AttemptsExhausted    bool // its attempts are spent, or another attempt would fail for certain
+	CannotStartAgain     bool // it may not start again
+	CallRetriesExhausted bool // it is one record whose calls have used up their retries
+	IsPartOfFailedBatch  bool // it was split from a failed batch
+	IsIsolated           bool // it runs alone on a worker
+	HasAllSlots          bool // it already runs with all of a worker's memory
+	LostTooOften         bool // it has reached the limit on lost workers
+	OtherBatchSucceeded  bool // another batch has succeeded since its first failure
 
 	// HasLargerWorker means that the batch has run out of a whole worker's memory, and a clearly larger worker could run it.
 	HasLargerWorker bool
 
 	// The batch's contents.
-	Processes    bool // it processes input, as opposed to planning, merging or searching for a bad record
-	OfRecords    bool // its records can be dead-lettered
-	IsItem       bool // it is the input of one invocation or one call
-	HasCalls     bool // it calls the user's code for each record
-	Divisible    bool // it may be bisected
-	Indivisible  bool // a worker has found no place to split it
-	CutsAnywhere bool // the user has not chosen its bounds and cannot see them
-	HasHalves    bool // it is a range of several partitions
-	FailedBefore bool // it also failed in the previous incremental run
-	InputChanged bool // its input has changed, and the next incremental run can process it
-	Unneeded     bool // the job may reach its LIMIT without it
+	ProcessesInput       bool // it processes input, as opposed to planning, merging or searching for a bad record
+	CanDeadLetter        bool // its records can be dead-lettered
+	IsSingleItem         bool // it is the input of one invocation or one call
+	CallsPerRecord       bool // it calls the user's code for each record
+	CanBisect            bool // it may be bisected
+	FoundNoSplitPoint    bool // a worker has found no place to split it
+	HasInternalBounds    bool // the user has not chosen its bounds and cannot see them
+	HasSeveralPartitions bool // it is a range of several partitions
+	FailedInPreviousRun  bool // it also failed in the previous incremental run
+	InputChanged         bool // its input has changed, and the next incremental run can process it
+	MayBeBeyondLimit     bool // the job may reach its LIMIT without it
 
 	// The stage and the job.
-	Endless       bool // the stage is a stream
-	Placing       bool // the job is moving its output into place
-	HasSuccess    bool // the stage has a finished batch
-	OnlyFails     bool // no call of the stage has succeeded, and none is expected to
-	OthersRun     bool // other batches are running, or will run when the job is resumed
-	OverBudget    bool // the job has used up its retry budget
-	AllowsBad     bool // the job has a limit on bad records
-	HasRoomForBad bool // that limit allows this batch, or does not count it
+	IsStream             bool // the stage is a stream
+	IsMovingFiles        bool // the job is moving its output into place
+	StageHasSuccess      bool // the stage has a finished batch
+	AllCallsFail         bool // no call of the stage has succeeded, and none is expected to
+	OtherBatchesRunning  bool // other batches are running, or will run when the job is resumed
+	RetryBudgetExhausted bool // the job has used up its retry budget
+	AllowsBadRecords     bool // the job has a limit on bad records
+	FitsBadRecordLimit   bool // that limit allows this batch, or does not count it
 }
 
 // Action is what the ledger must do with the batch.
@@ -62,177 +62,177 @@ type Action uint8
 
 // The actions.
 const (
-	Retry             Action = iota // lease it again immediately
-	RetryWithAllSlots               // lease it again with all slots, and therefore all memory, of a worker
-	BackOff                         // lease it again after a pause
-	AskLater                        // call AfterLastStart again after a pause
-	AwaitRoom                       // pause the stage until the disk has room
-	Bisect                          // let a worker find a place to split it
-	Halve                           // split it in the middle
-	DeadLetter                      // turn it into dead letters
-	LeaveToNextRun                  // dead-letter it without reading it
-	Suspect                         // wait until another batch's success rules out an outage
-	Park                            // wait until the LIMIT turns out to need it
-	FailItem                        // treat its losses as a failed call, and call AfterLastCall
-	FailAfterOthers                 // fail the job once the stage's other batches have finished
-	FailJob                         // fail the job now
+	Retry                    Action = iota // lease it again immediately
+	RetryWithAllSlots                      // lease it again with all slots, and therefore all memory, of a worker
+	RetryAfterBackoff                      // lease it again after a pause
+	DecideAgainLater                       // call DecideAfterLastStart again after a pause
+	AwaitDiskSpace                         // pause the stage until the disk has room
+	Bisect                                 // let a worker find a place to split it
+	SplitInHalf                            // split it in the middle
+	DeadLetter                             // turn it into dead letters
+	LeaveToNextRun                         // dead-letter it without reading it
+	AwaitDiagnosis                         // wait until another batch's success rules out an outage
+	ParkUntilNeeded                        // wait until the LIMIT turns out to need it
+	FailItem                               // treat its losses as a failed call, and call DecideAfterLastCall
+	FailJobAfterOtherBatches               // fail the job once the stage's other batches have finished
+	FailJob                                // fail the job now
 )
 
-// Cause is the reason why a job fails.
-type Cause uint8
+// JobFailureCause is the reason why a job fails.
+type JobFailureCause uint8
 
 // The causes.
 const (
-	Permanent       Cause = iota // no retry can fix the error
-	Spent                        // the batch has no attempt left
-	OverBudget                   // the job has used up its retry budget
-	Interrupted                  // the only attempt that --retries 0 allows was interrupted
-	Lost                         // the batch has lost too many workers
-	DiskFull                     // the only attempt that --retries 0 allows found a full disk
-	TooManyBad                   // the job has more bad records than it allows
-	NoCallSucceeded              // the function fails for every record
+	CausePermanentError         JobFailureCause = iota // no retry can fix the error
+	CauseAttemptsExhausted                             // the batch has no attempt left
+	CauseRetryBudgetExhausted                          // the job has used up its retry budget
+	CauseOnlyAttemptInterrupted                        // the only attempt that --retries 0 allows was interrupted
+	CauseTooManyWorkersLost                            // the batch has lost too many workers
+	CauseDiskFull                                      // the only attempt that --retries 0 allows found a full disk
+	CauseTooManyBadRecords                             // the job has more bad records than it allows
+	CauseNoCallSucceeded                               // the function fails for every record
 )
 
 // Verdict is the decision about a Case.
 type Verdict struct {
 	Action Action
-	Cause  Cause // set only for FailJob
-	// Retried means that the batch may run again, so the ledger must check that some worker can still run it.
-	Retried bool
-	// BadCall means that an item has failed for the last time, and BadInvocation that it is a program's item.
-	BadCall, BadInvocation bool
+	Cause  JobFailureCause // set only for FailJob
+	// MayRunAgain means that the batch may run again, so the ledger must check that some worker can still run it.
+	MayRunAgain bool
+	// IsFinalItemFailure means that an item has failed for the last time, and IsFinalInvocationFailure that it is a program's item.
+	IsFinalItemFailure, IsFinalInvocationFailure bool
 }
 
-// AfterFailure decides about a batch whose attempt has just failed with the given class.
-func (c Case) AfterFailure(class model.Class) Verdict {
-	switch policy := Policies[class]; {
-	case policy.Ends:
-		return c.fail(Permanent)
-	case c.Processes && c.InputChanged:
+// DecideAfterFailure decides about a batch whose attempt has just failed with the given class.
+func (b FailedBatch) DecideAfterFailure(class model.OutcomeClass) Verdict {
+	switch policy := PolicyByClass[class]; {
+	case policy.FailsJob:
+		return b.failJobOrPark(CausePermanentError)
+	case b.ProcessesInput && b.InputChanged:
 		return Verdict{Action: LeaveToNextRun}
-	case class == model.ClassDiskFull && c.UsedUp:
-		return c.fail(DiskFull)
-	case class == model.ClassDiskFull && c.SharedDisk:
-		return Verdict{Action: AwaitRoom}
-	case policy.UsesAttempt && c.OverBudget:
-		return c.fail(OverBudget)
+	case class == model.ClassDiskFull && b.CannotStartAgain:
+		return b.failJobOrPark(CauseDiskFull)
+	case class == model.ClassDiskFull && b.IsSharedDiskFull:
+		return Verdict{Action: AwaitDiskSpace}
+	case policy.UsesAttempt && b.RetryBudgetExhausted:
+		return b.failJobOrPark(CauseRetryBudgetExhausted)
 	// An outage is not caused by a bad record, so fail the job instead of dead-lettering records.
-	case class == model.ClassUnavailable && (c.UsedUp || c.Exhausted):
-		return c.fail(Spent)
-	case c.UsedUp:
-		return c.AfterLastStart()
+	case class == model.ClassUnavailable && (b.CannotStartAgain || b.AttemptsExhausted):
+		return b.failJobOrPark(CauseAttemptsExhausted)
+	case b.CannotStartAgain:
+		return b.DecideAfterLastStart()
 	case class == model.ClassExpired:
-		return c.lost()
-	case class == model.ClassKilledMemory && c.HasHalves:
-		return Verdict{Action: Halve}
+		return b.decideAfterWorkerLoss()
+	case class == model.ClassKilledMemory && b.HasSeveralPartitions:
+		return Verdict{Action: SplitInHalf}
 	// If the user chose the batch's bounds or can see them, the batch uses up its attempts first.
-	case policy.Bisects && !c.OfInvocation && c.Divisible && (c.CutsAnywhere || c.IsPart || c.Exhausted):
+	case policy.MayBisect && !b.IsInvocationFailure && b.CanBisect && (b.HasInternalBounds || b.IsPartOfFailedBatch || b.AttemptsExhausted):
 		return Verdict{Action: Bisect}
 	default:
-		return c.retry(policy.UsesAttempt)
+		return b.decideRetry(policy.UsesAttempt)
 	}
 }
 
-// AfterSearch decides about a failed batch that a worker could not split.
-func (c Case) AfterSearch() Verdict { return c.retry(true) }
+// DecideAfterFailedBisect decides about a failed batch that a worker could not split.
+func (b FailedBatch) DecideAfterFailedBisect() Verdict { return b.decideRetry(true) }
 
-func (c Case) retry(usesAttempt bool) (v Verdict) {
+func (b FailedBatch) decideRetry(usesAttempt bool) (v Verdict) {
 	switch {
-	case c.LastError == model.ClassKilledMemory && !c.HasAllSlots:
+	case b.LastErrorClass == model.ClassKilledMemory && !b.HasAllSlots:
 		v.Action = RetryWithAllSlots
 	// The larger worker gets its attempt even if splitting the batch has used up the retries.
-	case !usesAttempt, c.LastError == model.ClassKilledMemory && c.HasLargerWorker:
+	case !usesAttempt, b.LastErrorClass == model.ClassKilledMemory && b.HasLargerWorker:
 		v.Action = Retry
-	case c.Exhausted:
-		v = c.giveUp()
+	case b.AttemptsExhausted:
+		v = b.decideWithoutAttemptsLeft()
 	default:
-		v.Action = BackOff
+		v.Action = RetryAfterBackoff
 	}
-	v.Retried = true
+	v.MayRunAgain = true
 	return v
 }
 
-// lost decides about a batch that was lost with its worker. That costs no attempt, but the batch may be the cause.
-func (c Case) lost() Verdict {
+// decideAfterWorkerLoss decides about a batch that was lost with its worker. That costs no attempt, but the batch may be the cause.
+func (b FailedBatch) decideAfterWorkerLoss() Verdict {
 	switch {
 	// Look for the call at once. The parts inherit the losses, so the search costs few more workers.
-	case c.HasCalls && !c.IsItem && c.Divisible && c.Isolated:
+	case b.CallsPerRecord && !b.IsSingleItem && b.CanBisect && b.IsIsolated:
 		return Verdict{Action: Bisect}
-	case !c.LostTooOften || c.Placing:
-		return c.retry(false)
-	case c.IsItem:
+	case !b.LostTooOften || b.IsMovingFiles:
+		return b.decideRetry(false)
+	case b.IsSingleItem:
 		return Verdict{Action: FailItem}
-	case c.Processes && !c.Endless:
-		return Verdict{Action: FailAfterOthers}
+	case b.ProcessesInput && !b.IsStream:
+		return Verdict{Action: FailJobAfterOtherBatches}
 	}
-	return c.fail(Lost)
+	return b.failJobOrPark(CauseTooManyWorkersLost)
 }
 
-// AfterLastStart decides about a batch that is used up. If its only attempt was interrupted, the job fails only after
+// DecideAfterLastStart decides about a batch that is used up. If its only attempt was interrupted, the job fails only after
 // its other batches have finished. Failing at once would interrupt those batches too.
-func (c Case) AfterLastStart() Verdict {
-	switch interrupted := c.LastError == model.ClassExpired; {
-	case c.LastCall:
-		return c.AfterLastCall()
-	case c.LostTooOften:
-		return Verdict{Action: FailAfterOthers}
-	case interrupted && c.OthersRun:
-		return Verdict{Action: AskLater}
+func (b FailedBatch) DecideAfterLastStart() Verdict {
+	switch interrupted := b.LastErrorClass == model.ClassExpired; {
+	case b.CallRetriesExhausted:
+		return b.DecideAfterLastCall()
+	case b.LostTooOften:
+		return Verdict{Action: FailJobAfterOtherBatches}
+	case interrupted && b.OtherBatchesRunning:
+		return Verdict{Action: DecideAgainLater}
 	case interrupted:
-		return c.fail(Interrupted)
-	case !c.AllowsBad || !Policies[c.LastError].UsesAttempt:
-		return c.fail(Spent)
-	case c.Divisible:
+		return b.failJobOrPark(CauseOnlyAttemptInterrupted)
+	case !b.AllowsBadRecords || !PolicyByClass[b.LastErrorClass].UsesAttempt:
+		return b.failJobOrPark(CauseAttemptsExhausted)
+	case b.CanBisect:
 		return Verdict{Action: Bisect}
 	}
-	return c.giveUp()
+	return b.decideWithoutAttemptsLeft()
 }
 
-// AfterLastCall decides about a failed record that will not be tried again.
-func (c Case) AfterLastCall() (v Verdict) {
+// DecideAfterLastCall decides about a failed record that will not be tried again.
+func (b FailedBatch) DecideAfterLastCall() (v Verdict) {
 	switch {
-	case c.OverBudget:
-		v = c.fail(OverBudget)
-	case c.OfInvocation:
-		v = c.AfterDiagnosis()
-		v.BadInvocation = true
-	case c.AllowsBad && !c.FailedBefore && c.OnlyFails:
-		v = c.fail(NoCallSucceeded)
+	case b.RetryBudgetExhausted:
+		v = b.failJobOrPark(CauseRetryBudgetExhausted)
+	case b.IsInvocationFailure:
+		v = b.DecideForBadData()
+		v.IsFinalInvocationFailure = true
+	case b.AllowsBadRecords && !b.FailedInPreviousRun && b.AllCallsFail:
+		v = b.failJobOrPark(CauseNoCallSucceeded)
 	default:
-		v = c.AfterDiagnosis()
+		v = b.DecideForBadData()
 	}
-	v.BadCall = true
+	v.IsFinalItemFailure = true
 	return v
 }
 
-// giveUp decides about a batch that can't be divided and has no attempts left. If other batches have succeeded since
+// decideWithoutAttemptsLeft decides about a batch that can't be divided and has no attempts left. If other batches have succeeded since
 // this batch first failed, its data must be bad. Otherwise the cause may be an outage.
-func (c Case) giveUp() Verdict {
+func (b FailedBatch) decideWithoutAttemptsLeft() Verdict {
 	switch {
-	case !c.OfRecords:
-		return c.fail(Spent)
-	case Policies[c.LastError].Certain && c.HasSuccess, c.OthersSucceed:
-		return c.AfterDiagnosis()
+	case !b.CanDeadLetter:
+		return b.failJobOrPark(CauseAttemptsExhausted)
+	case PolicyByClass[b.LastErrorClass].IsDeterministic && b.StageHasSuccess, b.OtherBatchSucceeded:
+		return b.DecideForBadData()
 	}
-	return Verdict{Action: Suspect}
+	return Verdict{Action: AwaitDiagnosis}
 }
 
-// AfterDiagnosis decides about a batch whose data is known to be bad.
-func (c Case) AfterDiagnosis() Verdict {
+// DecideForBadData decides about a batch whose data is known to be bad.
+func (b FailedBatch) DecideForBadData() Verdict {
 	switch {
-	case c.Unneeded:
-		return Verdict{Action: Park}
-	case c.HasRoomForBad:
+	case b.MayBeBeyondLimit:
+		return Verdict{Action: ParkUntilNeeded}
+	case b.FitsBadRecordLimit:
 		return Verdict{Action: DeadLetter}
-	case c.Indivisible:
-		return c.fail(TooManyBad)
+	case b.FoundNoSplitPoint:
+		return b.failJobOrPark(CauseTooManyBadRecords)
 	}
-	return c.fail(Spent)
+	return b.failJobOrPark(CauseAttemptsExhausted)
 }
 
-func (c Case) fail(cause Cause) Verdict {
-	if c.Unneeded {
-		return Verdict{Action: Park}
+func (b FailedBatch) failJobOrPark(cause JobFailureCause) Verdict {
+	if b.MayBeBeyondLimit {
+		return Verdict{Action: ParkUntilNeeded}
 	}
 	return Verdict{Action: FailJob, Cause: cause}
 }

@@ -10,26 +10,26 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/model"
 )
 
-func TestInvariants(t *testing.T) {
+func TestVerdict_InvariantsHoldForRandomBatches(t *testing.T) {
 	r := rand.New(rand.NewPCG(1, 2))
-	classes := slices.Sorted(maps.Keys(Policies))
+	classes := slices.Sorted(maps.Keys(PolicyByClass))
 	for range 50_000 {
-		var c Case
+		var c FailedBatch
 		for _, field := range reflect.ValueOf(&c).Elem().Fields() {
 			if field.Kind() == reflect.Bool {
 				field.SetBool(r.IntN(2) == 0)
 			}
 		}
 		class := classes[r.IntN(len(classes))]
-		c.LastError = class
-		action := c.AfterFailure(class).Action
-		isOutsideCause := class == model.ClassDiskFull || class == model.ClassUnavailable || class == model.ClassExpired && !c.LastCall
+		c.LastErrorClass = class
+		action := c.DecideAfterFailure(class).Action
+		isOutsideCause := class == model.ClassDiskFull || class == model.ClassUnavailable || class == model.ClassExpired && !c.CallRetriesExhausted
 		switch {
-		case c.UsedUp && slices.Contains([]Action{Retry, RetryWithAllSlots, BackOff, Halve}, action):
+		case c.CannotStartAgain && slices.Contains([]Action{Retry, RetryWithAllSlots, RetryAfterBackoff, SplitInHalf}, action):
 			t.Fatalf("a batch that may not start again is retried: %+v", c)
 		case isOutsideCause && action == DeadLetter:
 			t.Fatalf("records are dead-lettered for an outside cause: %+v", c)
-		case c.Unneeded && action == FailJob:
+		case c.MayBeBeyondLimit && action == FailJob:
 			t.Fatalf("a job fails for a batch that it may not need: %+v", c)
 		}
 	}

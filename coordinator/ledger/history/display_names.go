@@ -15,35 +15,35 @@ import (
 // maxNameBytes limits the name of a stage, a step or a file.
 const maxNameBytes = 48
 
-func shortName(name string) string {
+func truncateName(name string) string {
 	if len(name) > maxNameBytes {
 		return protocol.Clip(name, maxNameBytes-len("…")) + "…"
 	}
 	return name
 }
 
-// stageName returns a stage's name for display: the name that the user gave it, or else the name of its main step.
-// If the planner has divided one of the user's stages into several, stageName appends this stage's role, such as
+// stageDisplayName returns a stage's name for display: the name that the user gave it, or else the name of its main step.
+// If the planner has divided one of the user's stages into several, stageDisplayName appends this stage's role, such as
 // "(merge)".
-func stageName(p *workpb.Plan, n int) string {
+func stageDisplayName(p *workpb.Plan, n int) string {
 	s := p.Stages[n-1]
 	name := s.Name
 	if numbered := strings.Trim(name, "0123456789.") == ""; numbered || s.Commits {
-		name = mainStep(s)
+		name = mainStepName(s)
 	}
 	sibling := func(other *workpb.StagePlan) bool { return other != s && other.Name == s.Name }
-	if role := roleOf(s); role != "" && slices.ContainsFunc(p.Stages, sibling) {
+	if role := stageRoleLabel(s); role != "" && slices.ContainsFunc(p.Stages, sibling) {
 		name += " (" + role + ")"
 	}
-	return shortName(name)
+	return truncateName(name)
 }
 
-// mainStep returns the name of the first program or function in a stage. If the stage has neither, mainStep
+// mainStepName returns the name of the first program or function in a stage. If the stage has neither, mainStepName
 // returns "query" for a stage with SQL, and otherwise the name of the last step.
-func mainStep(s *workpb.StagePlan) string {
+func mainStepName(s *workpb.StagePlan) string {
 	var query, last string
 	for _, step := range s.Steps {
-		last = stepName(step)
+		last = stepDisplayName(step)
 		switch step.Processor.(type) {
 		case *workpb.Step_Command, *workpb.Step_Python, *workpb.Step_Function:
 			return last
@@ -54,9 +54,9 @@ func mainStep(s *workpb.StagePlan) string {
 	return cmp.Or(query, last, "copy")
 }
 
-// roleOf returns a short label, such as "sort" or "merge", that describes how a stage gets its records. It returns
+// stageRoleLabel returns a short label, such as "sort" or "merge", that describes how a stage gets its records. It returns
 // "" for an ordinary stage.
-func roleOf(s *workpb.StagePlan) string {
+func stageRoleLabel(s *workpb.StagePlan) string {
 	has := func(mode workpb.ReadMode) bool {
 		return slices.ContainsFunc(s.Reads, func(r *workpb.Read) bool { return r.Mode == mode })
 	}
@@ -68,15 +68,15 @@ func roleOf(s *workpb.StagePlan) string {
 		return "sort"
 	case has(workpb.ReadMode_READ_MODE_HASH):
 		return "by key"
-	case !model.HasRecords(s) && !model.Partitioned(s):
+	case !model.HasRecordPositions(s) && !model.IsPartitioned(s):
 		return "merge"
 	}
 	return ""
 }
 
-// stepName returns a short description of a step. It leaves out the text of a query, because the planner has
+// stepDisplayName returns a short description of a step. It leaves out the text of a query, because the planner has
 // rewritten that text. It also leaves out a program's arguments, because they may be secret.
-func stepName(step *workpb.Step) string {
+func stepDisplayName(step *workpb.Step) string {
 	switch p := step.Processor.(type) {
 	case *workpb.Step_Sql:
 		return "query"

@@ -9,9 +9,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-func TestLateCuts(t *testing.T) {
+func TestLayout_AdaptiveBatchBoundaries(t *testing.T) {
 	file := func(rows int64, cuts ...int64) *workpb.Fragment {
-		return &workpb.Fragment{Unit: workpb.Unit_UNIT_ROWS, Extent: rows, SizeBytes: columnar * rows, Cuts: cuts}
+		return &workpb.Fragment{Unit: workpb.Unit_UNIT_ROWS, Extent: rows, SizeBytes: columnarSizeFactor * rows, Cuts: cuts}
 	}
 	for _, c := range []struct {
 		name       string
@@ -26,10 +26,10 @@ func TestLateCuts(t *testing.T) {
 		{"repeated work in two rounds", []*workpb.Fragment{file(1000)}, 900, []model.Position{250, 500, 750, 1000}},
 	} {
 		p := &workpb.Plan{Fragments: c.files, Stages: []*workpb.StagePlan{{Cut: &workpb.Cut{LeastBytes: c.leastBytes}}}}
-		y := New(p, p.Stages[0])
+		y := NewScanLayout(p, p.Stages[0])
 		var ends []model.Position
-		for at := model.Position(0); at < y.Total(); ends = append(ends, at) {
-			at = y.End(at, y.Total(), &Sizes{First: 100, Min: 100, Max: 100, MaxFiles: 10}, Ask{Left: y.Total() - at, Slots: 2})
+		for at := model.Position(0); at < y.PositionCount(); ends = append(ends, at) {
+			at = y.NextBatchEnd(at, y.PositionCount(), &Config{InitialMaxBytes: 100, InitialMinBytes: 100, MaxBytes: 100, MaxFiles: 10}, SizeRequest{FreePositions: y.PositionCount() - at, Slots: 2})
 		}
 		if !slices.Equal(ends, c.ends) {
 			t.Errorf("%s: batches end at %v, want %v", c.name, ends, c.ends)
@@ -38,7 +38,7 @@ func TestLateCuts(t *testing.T) {
 }
 
 // The measured speed asks for batches of 10 rows, and each row group has 100.
-func TestOnlyTheExceptionsCutARowGroup(t *testing.T) {
+func TestLayout_SplitsRowGroupsOnlyWhenRequired(t *testing.T) {
 	file := func(rows int64, cuts ...int64) *workpb.Fragment {
 		return &workpb.Fragment{Unit: workpb.Unit_UNIT_ROWS, Extent: rows, SizeBytes: rows, Cuts: cuts}
 	}
@@ -46,25 +46,25 @@ func TestOnlyTheExceptionsCutARowGroup(t *testing.T) {
 	for _, c := range []struct {
 		name  string
 		files []*workpb.Fragment
-		ask   Ask
+		ask   SizeRequest
 		end   model.Position
 	}{
-		{"a group for each slot", threeGroups, Ask{Slots: 3}, 100},
-		{"files of one group", []*workpb.Fragment{file(100), file(100)}, Ask{Slots: 2}, 100},
-		{"a query that only looks costly", threeGroups, Ask{Slots: 3, Costly: true}, 100},
-		{"fewer groups than slots", threeGroups, Ask{Slots: 4}, 10},
-		{"one group, and empty files", []*workpb.Fragment{file(100), file(1), file(1)}, Ask{Slots: 2}, 10},
-		{"one group, and a tiny one", []*workpb.Fragment{file(105, 100)}, Ask{Slots: 2}, 10},
-		{"the user's code", threeGroups, Ask{Slots: 3, Costly: true, UsersCode: true}, 10},
-		{"a LIMIT, or a batch that ran out of memory", threeGroups, Ask{Slots: 3, Most: 7}, 7},
+		{"a group for each slot", threeGroups, SizeRequest{Slots: 3}, 100},
+		{"files of one group", []*workpb.Fragment{file(100), file(100)}, SizeRequest{Slots: 2}, 100},
+		{"a query that only looks costly", threeGroups, SizeRequest{Slots: 3, IsComputeHeavy: true}, 100},
+		{"fewer groups than slots", threeGroups, SizeRequest{Slots: 4}, 10},
+		{"one group, and empty files", []*workpb.Fragment{file(100), file(1), file(1)}, SizeRequest{Slots: 2}, 10},
+		{"one group, and a tiny one", []*workpb.Fragment{file(105, 100)}, SizeRequest{Slots: 2}, 10},
+		{"the user's code", threeGroups, SizeRequest{Slots: 3, IsComputeHeavy: true, RunsUserCode: true}, 10},
+		{"a LIMIT, or a batch that ran out of memory", threeGroups, SizeRequest{Slots: 3, MaxPositions: 7}, 7},
 	} {
-		y := New(&workpb.Plan{Fragments: c.files}, &workpb.StagePlan{})
-		c.ask.Left = y.Total()
-		c.ask.Speed = 10
-		if end := y.End(0, y.Total(), &Sizes{Target: time.Second, Max: 1000}, c.ask); end != c.end {
+		y := NewScanLayout(&workpb.Plan{Fragments: c.files}, &workpb.StagePlan{})
+		c.ask.FreePositions = y.PositionCount()
+		c.ask.PositionsPerSecond = 10
+		if end := y.NextBatchEnd(0, y.PositionCount(), &Config{TargetDuration: time.Second, MaxBytes: 1000}, c.ask); end != c.end {
 			t.Errorf("%s: the batch ends at %d, want %d", c.name, end, c.end)
 		}
-		if start := y.Start(50); start != 100 {
+		if start := y.NextAllowedStart(50); start != 100 {
 			t.Errorf("%s: after a failover, a batch starts at %d, want 100", c.name, start)
 		}
 	}

@@ -9,30 +9,30 @@ import (
 // ForgetBatches ends a job permanently, and forgets its finished batches. The job's dead letters stay. ForgetBatches is not a
 // logged fact, so such a job may appear only in the last snapshot of a stopped coordinator.
 func (job *Job) ForgetBatches(keepsResult bool) {
-	job.Resumable = false
-	if !job.Phase.Over() {
-		job.end(PhaseCancelled, job.Began(), &facts.Fault{Class: model.ClassCancelled, Reason: "interrupted"})
+	job.IsResumable = false
+	if !job.Phase.HasEnded() {
+		job.markEnded(PhaseCancelled, job.RunStartedAt(), &facts.Fault{Class: model.ClassCancelled, Reason: "interrupted"})
 	}
-	job.Before = nil
-	job.Suspended = nil
+	job.ProgressBeforeRetry = nil
+	job.SuspendedRetry = nil
 	// All dead letters have been retried. Drop them, because their error messages may contain the values of
 	// variables.
-	if job.Gone.Size == job.Letters.Width {
-		job.Letters = Stage{}
-		job.Broken = batching.Set{}
-		job.Gone = batching.Set{}
+	if job.RetriedDeadLetters.PositionCount == job.DeadLetters.PositionCount {
+		job.DeadLetters = Stage{}
+		job.FailedRecordDeadLetters = batching.PositionSet{}
+		job.RetriedDeadLetters = batching.PositionSet{}
 	}
 	for i, stage := range job.Stages {
-		stage.DeadLettered = batching.Set{}
-		stage.PastRounds.DeadLetterSum = nil
-		if !job.AwaitsClient(i) || !keepsResult {
+		stage.DeadLetteredRanges = batching.PositionSet{}
+		stage.PastRoundTotals.DeadLetterCounters = nil
+		if !job.KeepsOutputsForClient(i) || !keepsResult {
 			stage.dropOutputs()
 		}
 	}
-	if stage := job.Result(); stage != nil && !keepsResult {
+	if stage := job.ResultStage(); stage != nil && !keepsResult {
 		// Mark the result as already read, so that a reader gets an error instead of an empty result.
-		job.Read = stage.Front
-		job.ReadOutputs = max(job.ReadOutputs, 1)
+		job.ResultReadPosition = stage.DonePrefixEnd
+		job.ResultOutputsRead = max(job.ResultOutputsRead, 1)
 	}
 	job.setPlan(job.Plan)
 }

@@ -8,7 +8,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-func TestSlowInvocationsGetTheirOwnBatches(t *testing.T) {
+func TestCallSizer_IsolatesSlowInvocations(t *testing.T) {
 	const slow = 50 * time.Millisecond
 	for name, c := range map[string]struct {
 		sparesInvocations bool
@@ -20,13 +20,13 @@ func TestSlowInvocationsGetTheirOwnBatches(t *testing.T) {
 		"slow invocations":  {true, slow, 10_000, 8, true},
 		"quick invocations": {true, time.Millisecond, 10_000, 8, false},
 		"many slots":        {true, slow, 10_000, 100, false},
-		"many invocations":  {true, slow, 2 * maxOwnInvocations, 8, false},
+		"many invocations":  {true, slow, 2 * maxIsolatedCalls, 8, false},
 		"output files":      {false, slow, 10_000, 8, false},
 	} {
-		p := &CallPace{Calls: &workpb.Calls{MayStop: true}, SparesInvocations: c.sparesInvocations}
-		p.Learn(Timing{Positions: 1, Records: 1, Running: c.invocation})
-		sizes := &Sizes{Target: time.Second, Max: 1 << 30, MaxRecords: 1 << 30, MaxFiles: 10}
-		end := p.End(OfRecords(&workpb.Cut{}, c.invocations, int64(c.invocations)), 0, c.invocations, sizes, Ask{Left: c.invocations, Slots: c.slots})
+		p := &CallSizer{Settings: &workpb.Calls{MayStop: true}, IsolatesSlowInvocations: c.sparesInvocations}
+		p.RecordBatch(BatchTiming{PositionCount: 1, RecordCount: 1, RunTime: c.invocation})
+		sizes := &Config{TargetDuration: time.Second, MaxBytes: 1 << 30, MaxRecords: 1 << 30, MaxFiles: 10}
+		end := p.NextBatchEnd(NewRecordLayout(&workpb.Cut{}, c.invocations, int64(c.invocations)), 0, c.invocations, sizes, SizeRequest{FreePositions: c.invocations, Slots: c.slots})
 		if (end == 1) != c.isAlone {
 			t.Errorf("%s: the batch has %d invocations", name, end)
 		}

@@ -10,7 +10,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-func TestRoundsTakeNoRoom(t *testing.T) {
+func TestIteration_StateDoesNotGrowWithRounds(t *testing.T) {
 	const rounds, collect = 1000, workpb.StageInput_STAGE_INPUT_COLLECT
 	step := &workpb.RepeatStep{Before: 2, First: 3, After: 3, Last: 4, MaxRounds: rounds}
 	p := &workpb.Plan{Fragments: []*workpb.Fragment{{Extent: 1}}, Stages: []*workpb.StagePlan{
@@ -33,28 +33,28 @@ func TestRoundsTakeNoRoom(t *testing.T) {
 	apply(&facts.RangeDone{Kind: model.KindPlan, Range: at(0).Proto(), Plan: p})
 	done(1, "links")
 	done(2, "ranks")
-	job, first := s.Job(1), len(s.Snapshot())
+	job, first := s.Job(1), len(s.EncodeSnapshot())
 	for round := 1; round < rounds; round++ {
 		ranks := fmt.Sprint("ranks", round)
 		done(3, ranks)
 		done(4, "")
 		var kept []string
-		for o := range job.Objects() {
+		for o := range job.NeededObjects() {
 			kept = append(kept, o.Object)
 		}
 		if !slices.Equal(kept, []string{"links", ranks}) {
 			t.Fatalf("after round %d, the job keeps %v", round, kept)
 		}
-		if !s.Holds(at(3), ranks) {
+		if !s.ReferencesOutput(at(3), ranks) {
 			t.Fatal("a worker that repeats its outcome would be told to delete the state")
 		}
 	}
-	if last := len(s.Snapshot()); last > first+50 {
+	if last := len(s.EncodeSnapshot()); last > first+50 {
 		t.Errorf("the snapshot has grown from %d to %d bytes", first, last)
 	}
 	done(3, "result")
 	done(4, "")
-	if current, _ := job.Current(); current != 5 || job.Stages[3].Total().Batches != rounds {
-		t.Errorf("the job is in stage %d after %d rounds, want 5 after %d", current, job.Stages[3].Total().Batches, rounds)
+	if current, _ := job.FirstIncompleteStage(); current != 5 || job.Stages[3].AllRoundTotals().BatchCount != rounds {
+		t.Errorf("the job is in stage %d after %d rounds, want 5 after %d", current, job.Stages[3].AllRoundTotals().BatchCount, rounds)
 	}
 }

@@ -8,42 +8,42 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// RepeatOf returns a stage's repeat step, which ends a round of an iteration. It returns nil if the stage has
+// RepeatStep returns a stage's repeat step, which ends a round of an iteration. It returns nil if the stage has
 // none.
-func RepeatOf(s *workpb.StagePlan) *workpb.RepeatStep {
+func RepeatStep(s *workpb.StagePlan) *workpb.RepeatStep {
 	if steps := s.GetSteps(); len(steps) > 0 {
 		return steps[len(steps)-1].GetRepeat()
 	}
 	return nil
 }
 
-// IterationOf returns the repeat step of the iteration that a stage belongs to, or nil. A stage belongs to an
+// EnclosingIteration returns the repeat step of the iteration that a stage belongs to, or nil. A stage belongs to an
 // iteration if each round replaces the stage's outputs.
-func IterationOf(p *workpb.Plan, stage int) *workpb.RepeatStep {
+func EnclosingIteration(p *workpb.Plan, stage int) *workpb.RepeatStep {
 	for _, s := range p.GetStages() {
-		if r := RepeatOf(s); r != nil && (stage == int(r.Before) || within(int64(stage), int64(r.First), int64(r.Last))) {
+		if r := RepeatStep(s); r != nil && (stage == int(r.Before) || inRange(int64(stage), int64(r.First), int64(r.Last))) {
 			return r
 		}
 	}
 	return nil
 }
 
-// checkRepeat validates the iteration whose last stage is stage n. It returns nil if stage n ends no iteration.
-func checkRepeat(p *workpb.Plan, n int, s *workpb.StagePlan) error {
-	r := RepeatOf(s)
+// validateIteration validates the iteration whose last stage is stage n. It returns nil if stage n ends no iteration.
+func validateIteration(p *workpb.Plan, n int, s *workpb.StagePlan) error {
+	r := RepeatStep(s)
 	if r == nil {
 		return nil
 	}
 	first := int64(r.First)
 	last := int64(r.Last)
-	switch inOrder := within(int64(r.Before), 1, first-1) && within(int64(r.After), first, last-1); {
+	switch inOrder := inRange(int64(r.Before), 1, first-1) && inRange(int64(r.After), first, last-1); {
 	case !inOrder || last != int64(n):
 		return errors.New("ends a round whose stages are out of order")
 	case !s.Replans || slices.ContainsFunc(p.Stages[r.Before-1:n-1], (*workpb.StagePlan).GetReplans):
 		return errors.New("ends a round: it must replan, and no other stage of the round may")
-	case HasRecords(p.Stages[r.Before-1]):
+	case HasRecordPositions(p.Stages[r.Before-1]):
 		return errors.New("ends a round: the first state must be made of outputs")
-	case !within(int64(r.MaxRounds), 1, jobspec.MaxRounds):
+	case !inRange(int64(r.MaxRounds), 1, jobspec.MaxRounds):
 		return errors.New("ends a round, and allows none or too many")
 	}
 	return nil

@@ -12,37 +12,37 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// Fair reports whether a user may take n more units of a resource. The argument most is the resource's capacity,
+// FairShareAllows reports whether a user may take n more units of a resource. The argument most is the resource's capacity,
 // own is the amount that the user already holds, and all is the amount that all users hold together.
 //
 // A user may hold at most as much as would remain free. One greedy user leaves half of the capacity free, and two
 // leave a third, so a newcomer finds room (the dynamic threshold of Choudhury and Hahne, IEEE/ACM Transactions on
 // Networking 6(2), 1998, with a factor of 1).
-func Fair(own, all, n, most int64) bool {
-	left := most - all - n
-	return left >= 0 && (own == 0 || own+n <= left)
+func FairShareAllows(userHeld, totalHeld, requested, capacity int64) bool {
+	free := capacity - totalHeld - requested
+	return free >= 0 && (userHeld == 0 || userHeld+requested <= free)
 }
 
 // Limits of a plan, besides the limits in package api.
 const (
 	maxPositions = 1 << 60
-	// maxReplanned limits the total size of a plan's stages, in bytes, if one of them replans. That stage receives
+	// maxReplannedStageBytes limits the total size of a plan's stages, in bytes, if one of them replans. That stage receives
 	// all stages in one message.
-	maxReplanned = 32 << 20
-	sumBytes     = 32 // the length of a file list's hash
+	maxReplannedStageBytes = 32 << 20
+	fileListHashBytes      = 32 // the length of a file list's hash
 )
 
-// Check validates a plan. It returns the first error from each part of the plan, joined into one error. An invalid
+// ValidatePlan validates a plan. It returns the first error from each part of the plan, joined into one error. An invalid
 // plan fails its job. Replaying the log checks each plan again, so a new rule must accept the plans of older versions.
-func Check(p *workpb.Plan) error {
-	var faults []error
-	if n := Count(p); n > jobspec.MaxFragments {
-		faults = append(faults, fmt.Errorf("the plan has %d fragments: at most %d are allowed", n, jobspec.MaxFragments))
+func ValidatePlan(p *workpb.Plan) error {
+	var errs []error
+	if n := FragmentCount(p); n > jobspec.MaxFragments {
+		errs = append(errs, fmt.Errorf("the plan has %d fragments: at most %d are allowed", n, jobspec.MaxFragments))
 	}
-	return errors.Join(append(faults, checkFragments(p), CheckStages(p))...)
+	return errors.Join(append(errs, validateFragments(p), ValidateStages(p))...)
 }
 
-func checkFragments(p *workpb.Plan) error {
+func validateFragments(p *workpb.Plan) error {
 	var total int64
 	var count, cuts int
 	for i, f := range Fragments(p) {
@@ -51,7 +51,7 @@ func checkFragments(p *workpb.Plan) error {
 		if p.FileList != nil && cuts > jobspec.MaxBatches {
 			return fmt.Errorf("the fragments have more than %d cuts", jobspec.MaxBatches)
 		}
-		if !within(f.Extent, 1, maxPositions-total) || !within(f.SizeBytes, 0, maxPositions) {
+		if !inRange(f.Extent, 1, maxPositions-total) || !inRange(f.SizeBytes, 0, maxPositions) {
 			return fmt.Errorf("fragment %d has extent %d and size %d: an extent is at least 1, and all together at most 2^60",
 				i, f.Extent, f.SizeBytes)
 		}
@@ -64,52 +64,52 @@ func checkFragments(p *workpb.Plan) error {
 			last = at
 		}
 	}
-	if p.FileList != nil && !listIsValid(p, count) {
+	if p.FileList != nil && !isFileListValid(p, count) {
 		return fmt.Errorf("its list of %d files is malformed", p.FileList.Files)
 	}
 	return nil
 }
 
-// listIsValid reports whether a plan's file list is consistent. The list must have as many files as it claims, and
+// isFileListValid reports whether a plan's file list is consistent. The list must have as many files as it claims, and
 // a hash. The plan must have no inline fragments besides the list.
-func listIsValid(p *workpb.Plan, files int) bool {
-	return files == Count(p) && len(p.FileList.Sha256) == sumBytes && len(p.Fragments) == 0
+func isFileListValid(p *workpb.Plan, files int) bool {
+	return files == FragmentCount(p) && len(p.FileList.Sha256) == fileListHashBytes && len(p.Fragments) == 0
 }
 
-// within reports whether least <= n <= most.
-func within(n, least, most int64) bool { return least <= n && n <= most }
+// inRange reports whether least <= n <= most.
+func inRange(n, lo, hi int64) bool { return lo <= n && n <= hi }
 
-// CheckStages returns the first error in a plan's stages.
-func CheckStages(p *workpb.Plan) error {
+// ValidateStages returns the first error in a plan's stages.
+func ValidateStages(p *workpb.Plan) error {
 	if n := len(p.Stages); n < 1 || n > jobspec.MaxPlanStages {
 		return fmt.Errorf("the plan has %d stages: 1 to %d are allowed", n, jobspec.MaxPlanStages)
 	}
 	replans := false
 	for i, s := range p.Stages {
-		if err := cmp.Or(checkStage(p, i+1, s), checkReads(i+1, s), checkRepeat(p, i+1, s), checkFeeds(p, i+1, s)); err != nil {
+		if err := cmp.Or(validateStage(p, i+1, s), validateReads(i+1, s), validateIteration(p, i+1, s), validatePipelineProducer(p, i+1, s)); err != nil {
 			return fmt.Errorf("stage %d (%s) %w", i+1, s.Name, err)
 		}
 		replans = replans || s.Replans
 	}
-	if bytes := proto.Size(&workpb.Plan{Stages: p.Stages}); replans && bytes > maxReplanned {
-		return fmt.Errorf("the stages have %d bytes: at most %d are allowed if a stage replans", bytes, maxReplanned)
+	if bytes := proto.Size(&workpb.Plan{Stages: p.Stages}); replans && bytes > maxReplannedStageBytes {
+		return fmt.Errorf("the stages have %d bytes: at most %d are allowed if a stage replans", bytes, maxReplannedStageBytes)
 	}
 	return nil
 }
 
-func checkStage(p *workpb.Plan, n int, s *workpb.StagePlan) error {
-	switch first, end := ScanOf(s, Count(p)); {
-	case n == 1 && !Scans(s):
+func validateStage(p *workpb.Plan, n int, s *workpb.StagePlan) error {
+	switch first, end := ScannedFragmentRange(s, FragmentCount(p)); {
+	case n == 1 && !IsScanStage(s):
 		return errors.New("reads no fragments: the first stage must")
-	case first > end || end > Count(p):
-		return fmt.Errorf("reads %d fragments from number %d: the plan has %d", end-first, first, Count(p))
-	case Partitioned(s) && (s.Partitions < 1 || s.Partitions > jobspec.MaxPartitions):
+	case first > end || end > FragmentCount(p):
+		return fmt.Errorf("reads %d fragments from number %d: the plan has %d", end-first, first, FragmentCount(p))
+	case IsPartitioned(s) && (s.Partitions < 1 || s.Partitions > jobspec.MaxPartitions):
 		return fmt.Errorf("has %d partitions: 1 to %d are allowed", s.Partitions, jobspec.MaxPartitions)
-	case OverRecords(s) && !forwardsInput(s):
+	case ReadsUpstreamRecords(s) && !hasForwardedInput(s):
 		return errors.New("reads records: its first read must forward them")
-	case !within(s.Calls.GetPositions(), 0, maxPositions) || s.Calls.GetRetries() > jobspec.MaxRetries:
+	case !inRange(s.Calls.GetPositions(), 0, maxPositions) || s.Calls.GetRetries() > jobspec.MaxRetries:
 		return errors.New("makes calls of an impossible size, or repeats them too often")
-	case s.PrefixLimit != nil && (!HasRecords(s) || *s.PrefixLimit < 0):
+	case s.PrefixLimit != nil && (!HasRecordPositions(s) || *s.PrefixLimit < 0):
 		return errors.New("ends after a number of records: it must read fragments, and the number can't be negative")
 	case s.Replans && (s.Input != workpb.StageInput_STAGE_INPUT_COLLECT || s.Commits):
 		return errors.New("replans: it must be one batch that collects outputs")
@@ -117,22 +117,22 @@ func checkStage(p *workpb.Plan, n int, s *workpb.StagePlan) error {
 		return fmt.Errorf("commits files, and stage %d does more with them", n+1)
 	case s.Cut.GetSerial() && s.Commits:
 		return errors.New("is serial: it can't also commit files")
-	case s.Cut.GetSerial() && (len(p.Stages) > 1 || !onePositionEach(s.Cut)):
+	case s.Cut.GetSerial() && (len(p.Stages) > 1 || !hasOnePositionPerBatch(s.Cut)):
 		return errors.New("is serial: it must be the only stage, with one position per batch")
-	case s.Cut.GetSize() < 0 || s.Cut.GetRule() == workpb.CutRule_CUT_RULE_BATCHES && !within(s.Cut.GetSize(), 1, jobspec.MaxBatches):
+	case s.Cut.GetSize() < 0 || s.Cut.GetRule() == workpb.CutRule_CUT_RULE_BATCHES && !inRange(s.Cut.GetSize(), 1, jobspec.MaxBatches):
 		return fmt.Errorf("is cut by size %d: 1 to %d batches are allowed", s.Cut.GetSize(), jobspec.MaxBatches)
 	}
 	return nil
 }
 
-// checkFeeds checks stage n, if it is a producer in a pipeline.
-func checkFeeds(p *workpb.Plan, n int, s *workpb.StagePlan) error {
+// validatePipelineProducer checks stage n, if it is a producer in a pipeline.
+func validatePipelineProducer(p *workpb.Plan, n int, s *workpb.StagePlan) error {
 	switch {
 	case !s.Feeds:
 		return nil
-	case !HasRecords(s) || s.PrefixLimit != nil || IterationOf(p, n) != nil:
+	case !HasRecordPositions(s) || s.PrefixLimit != nil || EnclosingIteration(p, n) != nil:
 		return errors.New("feeds the next stage: it must read all of its records, once")
-	case n == len(p.Stages) || !OverRecords(p.Stages[n]) || !forwardsInput(p.Stages[n]):
+	case n == len(p.Stages) || !ReadsUpstreamRecords(p.Stages[n]) || !hasForwardedInput(p.Stages[n]):
 		return errors.New("feeds the next stage, which must read records")
 	case !slices.Equal(p.Stages[n].Reads[0].Stages, []uint32{uint32(n)}), p.Stages[n].Commits, !p.Stages[n].Cut.GetRule().IsLate():
 		return errors.New("feeds the next stage, which must read only these records, in batches of any size")
@@ -140,27 +140,27 @@ func checkFeeds(p *workpb.Plan, n int, s *workpb.StagePlan) error {
 	return nil
 }
 
-// forwardsInput reports whether a stage gets its main input by forwarding, in which each record goes to exactly
+// hasForwardedInput reports whether a stage gets its main input by forwarding, in which each record goes to exactly
 // one batch. The main input is the stage's first read, which feeds its first step.
-func forwardsInput(s *workpb.StagePlan) bool {
+func hasForwardedInput(s *workpb.StagePlan) bool {
 	return len(s.Reads) > 0 && s.Reads[0].Table == "" && s.Reads[0].Mode == workpb.ReadMode_READ_MODE_FORWARD
 }
 
-// onePositionEach reports whether a cut makes every position a batch of its own.
-func onePositionEach(c *workpb.Cut) bool {
+// hasOnePositionPerBatch reports whether a cut makes every position a batch of its own.
+func hasOnePositionPerBatch(c *workpb.Cut) bool {
 	return c.GetRule() == workpb.CutRule_CUT_RULE_RECORDS && c.GetSize() == 1
 }
 
-func checkReads(n int, s *workpb.StagePlan) error {
+func validateReads(n int, s *workpb.StagePlan) error {
 	edges := 0
 	for i, r := range s.Reads {
 		edges += max(len(r.Stages), 1)
 		switch {
 		case edges > jobspec.MaxPlanStages:
 			return fmt.Errorf("reads more than %d stages", jobspec.MaxPlanStages)
-		case r.Table == "" && (i > 0 || Scans(s)):
+		case r.Table == "" && (i > 0 || IsScanStage(s)):
 			return errors.New("has two inputs for its first step: its other reads must name tables")
-		case Divided(r) && Scans(s):
+		case DividesRecords(r) && IsScanStage(s):
 			return errors.New("reads fragments: each of its batches must read all outputs of other stages")
 		}
 		for _, from := range r.Stages {

@@ -1,0 +1,143 @@
+package history
+
+import (
+	"cmp"
+	"slices"
+	"strings"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/internal/contract/protocol"
+)
+
+const (
+	maxTrackedErrors = 20
+	maxShownErrors   = 10
+	maxErrorBytes    = 400
+)
+
+// errorCounts counts a job's errors by kind. When the list is full, a new kind replaces the rarest kind and
+// inherits its rank. So a frequent error is found even if it first occurs late (A. Metwally et al., Space-Saving,
+// ICDT 2005).
+type errorCounts []*errorCount
+
+type errorCount struct {
+	groupKey, message                   string
+	failures, badRecords, inheritedRank int64
+	lastSeenAt                          model.Time // when the error last occurred; 0 if unknown
+}
+
+func (e *errorCount) occurrences() int64  { return e.failures + e.badRecords }
+func (e *errorCount) evictionRank() int64 { return e.occurrences() + e.inheritedRank }
+
+// trackError notes that an error has just occurred, and returns its entry. The caller raises the entry's count.
+func (list *errorCounts) trackError(message string, now model.Time) *errorCount {
+	message = cmp.Or(protocol.Clip(message, maxErrorBytes), "no reason was reported")
+	groupKey := errorGroupKey(message)
+	var e *errorCount
+	switch i := slices.IndexFunc(*list, func(e *errorCount) bool { return e.groupKey == groupKey }); {
+	case i >= 0:
+		e = (*list)[i]
+	case len(*list) < maxTrackedErrors:
+		e = &errorCount{}
+		*list = append(*list, e)
+	default:
+		e = slices.MinFunc(*list, func(a, b *errorCount) int { return cmp.Compare(a.evictionRank(), b.evictionRank()) })
+		*e = errorCount{inheritedRank: e.evictionRank()}
+	}
+	e.groupKey = groupKey
+	e.message = message
+	e.lastSeenAt = now
+	return e
+}
+
+// errorGroupKey reduces an error message to a key that similar errors share. It removes the words that vary between
+// records: quoted values, numbers and paths.
+func errorGroupKey(message string) string {
+	var key strings.Builder
+	var previous string
+	quote := "" // the opening quotation mark, while inside quotes
+	for word := range strings.FieldsSeq(message) {
+		if quote == "" && (word[0] == '"' || word[0] == '\'') {
+			quote = word[:1]
+			word = word[1:]
+		}
+		switch {
+		case quote == "" && (!strings.ContainsAny(word, "0123456789/") || isErrorCode(previous, word)):
+			key.WriteString(word)
+		case strings.Contains(word, quote):
+			quote = ""
+		}
+		previous = word
+	}
+	return key.String()
+}
+
+// isErrorCode reports whether a word is the code of an error, as in "status 7" or "HTTP Error 429:".
+func isErrorCode(previous, word string) bool {
+	switch strings.ToLower(previous) {
+	case "status", "status:", "code", "code:", "error", "http", "httperror:":
+		return len(word) <= len("429:")
+	}
+	return false
+}
+
+// failureReasons returns the reason of each bad record in a failure. Without bad records, it returns the failure's message,
+// which may be empty.
+func failureReasons(f *pb.Failure) (reasons []string) {
+	for _, bad := range f.GetBadRecords() {
+		reasons = append(reasons, cmp.Or(bad.Reason, f.Message))
+	}
+	if reasons == nil {
+		return []string{f.GetMessage()}
+	}
+	return reasons
+}
+
+// addBadRecords adds bad records to the error counts. Workers report reasons only for the first few bad records, so
+// addBadRecords divides the total evenly among the reported reasons.
+func (list *errorCounts) addBadRecords(records int64, reasons []string, now model.Time) {
+	for i, reason := range reasons {
+		if share := records / int64(len(reasons)-i); share > 0 {
+			list.trackError(reason, now).badRecords += share
+			records -= share
+		}
+	}
+}
+
+// countBadRecords returns the number of a job's bad records, and how many of them have made a stage fail.
+func countBadRecords(j *state.Job) (all, stageFailing int64) {
+	for _, g := range j.Stages {
+		all += g.AllRoundTotals().Counters.GetRecordsSkipped()
+		stageFailing += g.AllRoundTotals().DeadLetterCounters.GetRecordsSkipped()
+	}
+	return all, stageFailing
+}
+
+// loadFromState initializes the error counts from the bad records in a job's durable state.
+func (list *errorCounts) loadFromState(j *state.Job) {
+	all, stageFailing := countBadRecords(j)
+	add := func(records int64, reports []*pb.Failure) {
+		var reasons []string
+		for _, f := range reports {
+			reasons = append(reasons, failureReasons(f)...)
+		}
+		list.addBadRecords(records, reasons, j.EndedAt)
+	}
+	add(all-stageFailing, j.SkippedRecordReports)
+	add(stageFailing, j.FailedRecordReports)
+}
+
+func (list *errorCounts) mostFrequent(skew time.Duration) (shown []*pb.ErrorCount) {
+	sorted := slices.SortedStableFunc(slices.Values(*list), func(a, b *errorCount) int { return cmp.Compare(b.occurrences(), a.occurrences()) })
+	for _, e := range sorted[:min(len(sorted), maxShownErrors)] {
+		m := &pb.ErrorCount{Message: e.message, Failures: e.failures, BadRecords: e.badRecords}
+		if e.lastSeenAt > 0 {
+			m.Newest = wallClockTimestamp(e.lastSeenAt, skew)
+		}
+		shown = append(shown, m)
+	}
+	return shown
+}

@@ -1,0 +1,327 @@
+package bottleneck
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// detectors lists all reasons why a job can be slow. A cause comes before its symptoms. docs/reference/monitoring.md has
+// the same table.
+var detectors = []struct {
+	kind         string
+	appliesTo    func(*workpb.StagePlan) bool
+	detect       func(*stageEvidence) finding
+	suppressedBy []string // the sign is skipped if a sign of one of these kinds was found
+}{
+	{slowLinkKind, isBoundedStage, detectSlowLink, nil},
+	{"full_disk", isBoundedStage, detectFullDisk, nil},
+	{"no_slot", isBoundedStage, detectSlotShortage, []string{slowLinkKind}},
+	{"rate", isAnyStage, detectRateLimit, nil},
+	{"retries", isAnyStage, detectRetryOverhead, []string{slowLinkKind}},
+	{"reader", isBoundedProcessingStage, detectSlowReader, nil},
+	{"concurrency", isBoundedProcessingStage, detectConcurrencyLimit, []string{slowLinkKind, "rate", "reader"}},
+	{"skew", model.IsPartitioned, detectKeySkew, nil},
+	{"one_batch", isBoundedProcessingStage, detectSingleBatchStage, []string{"rate"}},
+	{"large_file", isBoundedProcessingStage, detectUnsplittableFile, []string{"rate", "one_batch"}},
+	{"slow_worker", isBoundedProcessingStage, detectSlowWorker, []string{slowLinkKind, "rate"}},
+	{"straggler", isBoundedProcessingStage, detectStraggler, []string{slowLinkKind, "rate", "skew", "large_file", "slow_worker"}},
+	{"few_batches", isBoundedProcessingStage, detectTooFewBatches, []string{"rate", "skew", "large_file", "straggler"}},
+	{"small_batches", isBoundedProcessingStage, detectSmallBatches, []string{slowLinkKind, "rate", "retries", "slow_worker"}},
+	{"small_files", isBoundedProcessingStage, detectSmallFiles, []string{"rate", "retries", "small_batches"}},
+	{"stream_lag", isStreamStage, detectStreamLag, nil},
+	{"watermark", isStreamStage, detectLaggingWatermark, nil},
+}
+
+func isAnyStage(*workpb.StagePlan) bool                 { return true }
+func isStreamStage(s *workpb.StagePlan) bool            { return s.GetCut().GetSerial() }
+func isBoundedStage(s *workpb.StagePlan) bool           { return !isStreamStage(s) }
+func isBoundedProcessingStage(s *workpb.StagePlan) bool { return s != nil && isBoundedStage(s) }
+
+// The thresholds at which the signs of slowness are reported.
+const (
+	idleShareThreshold, retryShareThreshold, waitShareThreshold = 0.3, 0.1, 0.5
+
+	// A batch is an outlier if it takes this many times as long as the average batch.
+	stragglerTimeRatio = 5
+	// A batch is skewed if it has this many times the expected number of records. The factor can be small, because
+	// the batches of an exchange have equal sizes unless one key is very frequent.
+	skewRecordRatio = 2
+	// A batch is worth splitting if it runs for longBatchDuration, or has a size of largeFileBytes. A frequent key is worth
+	// splitting if its batch has at least minSkewedRecords records.
+	longBatchDuration, largeFileBytes, minSkewedRecords = 10 * time.Second, 1 << 20, 1000
+	// A worker is slow if its speed is below slowWorkerSpeedRatio times the speed of the other workers. The comparison needs
+	// at least minBatchesToCompare batches on each side.
+	slowWorkerSpeedRatio, minBatchesToCompare = 0.5, 3
+	// Startup overhead matters only if a stage has at least minStartsForOverhead batches or files. A batch or a file counts
+	// as short if it takes less than shortWorkDuration, and a file counts as small if it has fewer than smallFileBytes.
+	minStartsForOverhead, shortWorkDuration, smallFileBytes = 200, 50 * time.Millisecond, 100_000
+	// watermarkLagThreshold is how far one partition's event time may lag behind the newest partition before the lag is
+	// reported.
+	watermarkLagThreshold = time.Minute
+)
+
+func detectFullDisk(e *stageEvidence) finding {
+	cost := e.toWallClockTime(e.diskFullTime) + e.timeLostByReason[WaitForDiskSpace]
+	if durationShare(cost, e.activeTime+e.timeLostByReason[WaitForDiskSpace]) <= retryShareThreshold {
+		return finding{}
+	}
+	return finding{cost, fmt.Sprintf("The job waited %v for room: %s.", placement.RoundForDisplay(cost), trimForSentence(e.lastDiskFullError)),
+		"Make room on that disk, or use a larger one."}
+}
+
+func detectSlotShortage(e *stageEvidence) finding {
+	if durationShare(e.timeLostByReason[WaitForSlot], e.timeLostByReason[WaitForSlot]+e.activeTime) <= idleShareThreshold {
+		return finding{}
+	}
+	return finding{e.timeLostByReason[WaitForSlot], fmt.Sprintf("The job waited %v for a slot.", placement.RoundForDisplay(e.timeLostByReason[WaitForSlot])),
+		"Add workers that can run it. If other jobs hold the slots, raise its --priority."}
+}
+
+func detectRateLimit(e *stageEvidence) finding {
+	// Calls wait for the rate either in a slot, or before they get one.
+	waited := max(durationShare(e.rateLimitWait, e.attemptTime), durationShare(e.timeLostByReason[WaitForRateLimit], e.activeTime))
+	if waited <= waitShareThreshold {
+		return finding{}
+	}
+	return finding{scaleDuration(e.activeTime, waited), fmt.Sprintf("Calls waited %s of their time for the rate of %s.", formatPercent(waited), jobspec.FormatValue(e.Limits.GetRate())),
+		"Raise --rate if the service allows it; more workers won't help."}
+}
+
+func detectRetryOverhead(e *stageEvidence) finding {
+	cost := e.toWallClockTime(e.retryTime) + e.timeLostByReason[WaitForBackoff]
+	part := durationShare(cost, e.activeTime+e.timeLostByReason[WaitForBackoff])
+	if part <= retryShareThreshold {
+		return finding{}
+	}
+	text := fmt.Sprintf("Failures and retries took %s of the time", formatPercent(part))
+	if e.MostFrequentErrorCount == 0 {
+		return finding{cost, text + ".", "`millrace logs` shows what happened to the attempts and their workers."}
+	}
+	text += fmt.Sprintf("; the most frequent error (%s): %s", placement.FormatCount(int(e.MostFrequentErrorCount), "time", "times"), trimForSentence(e.MostFrequentError))
+	return finding{cost, text + ".", "Fix the error's cause; if a service is overloaded, lower -j or set --rate."}
+}
+
+func detectSlowReader(e *stageEvidence) finding {
+	if durationShare(e.timeLostByReason[WaitForReader], e.activeTime) <= idleShareThreshold {
+		return finding{}
+	}
+	return finding{e.timeLostByReason[WaitForReader], fmt.Sprintf("The workers waited %v for the result to be read.", placement.RoundForDisplay(e.timeLostByReason[WaitForReader])),
+		"Read the result faster, or let the workers write it with -o FOLDER/."}
+}
+
+func detectConcurrencyLimit(e *stageEvidence) finding {
+	waited := durationShare(e.timeLostByReason[WaitForConcurrencyLimit], e.activeTime)
+	if waited <= waitShareThreshold {
+		return finding{}
+	}
+	return finding{e.timeLostByReason[WaitForConcurrencyLimit] / 2, // the time that doubling the limit would save
+		fmt.Sprintf("The job was at its limit of %d at once for %s of the time, while slots were free.", e.Limits.GetConcurrency(), formatPercent(waited)),
+		"Raise -j."}
+}
+
+func detectKeySkew(e *stageEvidence) finding {
+	b := e.longestBatch
+	keyed := slices.IndexFunc(e.stagePlan.Reads, func(r *workpb.Read) bool { return r.Mode.IsKeyed() })
+	if keyed < 0 || e.otherBatches.batches == 0 || b.Records < minSkewedRecords {
+		return finding{}
+	}
+	perPartition := float64(e.otherBatches.records) / float64(e.otherBatches.positions)
+	if float64(b.Records) <= skewRecordRatio*perPartition*float64(b.To-b.From) {
+		return finding{}
+	}
+	key := "key"
+	// Name the key, unless it is an internal column of the planner, which would mean nothing to the user.
+	if name := e.stagePlan.Reads[keyed].Key; name != "" && !strings.Contains(name, "__") {
+		key += " (" + trimForSentence(name) + ")"
+	}
+	part := float64(b.Records) / float64(b.Records+e.otherBatches.records)
+	return finding{e.timeLostToLongestBatch(), fmt.Sprintf("A frequent %s put %s of the records of stage %s into one batch.", key, formatPercent(part), e.stageLabel()),
+		"Filter that key out (often it is empty or NULL), aggregate earlier, or use a finer key."}
+}
+
+func detectSingleBatchStage(e *stageEvidence) finding {
+	b := e.longestBatch
+	single := model.HasIndivisibleBatches(e.stagePlan) || e.stagePlan.Input == workpb.StageInput_STAGE_INPUT_COLLECT
+	unused := 1 - float64(b.Slots)/float64(max(e.AvailableSlots, 1))
+	if !single || b.WorkTime < longBatchDuration || unused <= idleShareThreshold {
+		return finding{}
+	}
+	text := fmt.Sprintf("Stage %s ran for %v as one batch, on %d of %d slots", e.stageLabel(), placement.RoundForDisplay(b.WorkTime), b.Slots, e.AvailableSlots)
+	if e.stagePlan.Reason != "" {
+		text += ": " + trimForSentence(strings.TrimPrefix(e.stagePlan.Reason, protocol.OneBatchLabel))
+	}
+	return finding{scaleDuration(b.WorkTime, unused), text + ".", "Filter or aggregate before this stage; more workers won't help."}
+}
+
+func detectUnsplittableFile(e *stageEvidence) finding {
+	b := e.longestBatch
+	if !e.readsFiles() || !e.longestBatchIdlesSlots() {
+		return finding{}
+	}
+	split := e.Layout.FirstAndLastSplit(b.From, b.To)[0]
+	bytes := e.Layout.EstimateBytes(b.From, b.To)
+	f := e.fragmentForSplit(split)
+	bytes = cmp.Or(f.GetSizeBytes(), bytes)
+	worthSplitting := bytes >= largeFileBytes || b.WorkTime >= longBatchDuration && e.otherBatches.batches == 0
+	isTypicalSize := e.otherBatches.batches >= int64(max(e.AvailableSlots, 1)) && int64(b.To-b.From) < 2*e.otherBatches.positions/e.otherBatches.batches
+	if !worthSplitting || isTypicalSize || !e.Layout.IsUnsplittableFile(b.From, b.To) {
+		return finding{}
+	}
+	cause := "can't be split"
+	advice := "Divide it into several files."
+	switch {
+	case jobspec.Compresses(f.GetCompression()):
+		cause = "is compressed and can't be split"
+		advice = "Decompress it, divide it into several files, or convert it to Parquet."
+	case e.stagePlan.Cut.GetWholeFiles() && !f.GetWhole():
+		cause = "is processed as a whole"
+		advice = "Divide it into several files, or set --batch 64MB if its records are independent."
+	}
+	return finding{e.timeLostToLongestBatch(), fmt.Sprintf("The file %s (%s) %s, so %s.", e.displayFileName(split), formatBytes(bytes), cause, e.formatIdleSlotShare()), advice}
+}
+
+func detectSlowWorker(e *stageEvidence) finding {
+	// Partitions differ in size, so the workers' speeds can't be compared in such a stage.
+	if !model.HasRecordPositions(e.stagePlan) {
+		return finding{}
+	}
+	var name model.WorkerID
+	var all, slowest batchTotals
+	for id, w := range e.totalsByWorker {
+		all = all.plus(w.otherBatches)
+		slower := name == "" || cmp.Or(cmp.Compare(w.otherBatches.positionsPerSecond(), slowest.positionsPerSecond()), cmp.Compare(id, name)) < 0
+		if slower && w.otherBatches.batches >= minBatchesToCompare {
+			name = id
+			slowest = w.otherBatches
+		}
+	}
+	rest := all.minus(slowest)
+	if name == "" || rest.batches < minBatchesToCompare || slowest.positionsPerSecond() >= slowWorkerSpeedRatio*rest.positionsPerSecond() {
+		return finding{}
+	}
+	speed := slowest.positionsPerSecond() / rest.positionsPerSecond()
+	cost := e.toWallClockTime(scaleDuration(slowest.elapsed+e.totalsByWorker[name].longestBatch.elapsed, 1-speed))
+	if e.longestBatch.Worker == name {
+		cost = max(cost, e.timeLostToLongestBatch())
+	} else if cost < e.timeLostToLongestBatch() { // a batch on another worker delays the stage more, so don't blame this worker
+		return finding{}
+	}
+	return finding{cost, fmt.Sprintf("Worker %s took %.1f times as long as the others for the same work.", name, 1/speed),
+		"Check that machine's load, disk and network, or drain it."}
+}
+
+func detectStraggler(e *stageEvidence) finding {
+	b := e.longestBatch
+	meanTime := e.otherBatches.meanBatchTime()
+	if e.otherBatches.batches == 0 || b.WorkTime <= max(longBatchDuration, stragglerTimeRatio*meanTime) {
+		return finding{}
+	}
+	verb := "ran"
+	location := ""
+	if b.IsRunning {
+		verb = "has run"
+	}
+	switch {
+	case b.SlowRecord != "":
+		location = ", at " + trimForSentence(b.SlowRecord)
+	case b.InputName != "":
+		location = ", in " + trimForSentence(b.InputName)
+	case e.readsFiles():
+		split := e.Layout.FirstAndLastSplit(b.From, b.To)[0]
+		location = fmt.Sprintf(", in the file %s from offset %d", e.displayFileName(split), split.From)
+	}
+	return finding{max(e.timeLostToLongestBatch(), (b.WorkTime-meanTime)/time.Duration(max(e.AvailableSlots, 1))),
+		fmt.Sprintf("Batch %d %s for %v instead of the usual %v, on worker %s%s.", b.Number, verb, placement.RoundForDisplay(b.WorkTime), placement.RoundForDisplay(meanTime), b.Worker, location),
+		"Look at that input and that worker; --timeout stops work that hangs."}
+}
+
+func detectTooFewBatches(e *stageEvidence) finding {
+	divisible := e.longestBatch.To-e.longestBatch.From > 1 && e.longestBatch.WorkTime >= longBatchDuration
+	if !e.hasFixedBatchSize() || !divisible || !e.longestBatchIdlesSlots() {
+		return finding{}
+	}
+	return finding{e.timeLostToLongestBatch(), fmt.Sprintf("Stage %s has too few batches for %d slots, so %s.", e.stageLabel(), e.AvailableSlots, e.formatIdleSlotShare()),
+		"Ask for more or smaller batches, or leave their size to Millrace."}
+}
+
+func detectSmallBatches(e *stageEvidence) finding {
+	if e.doneTotals.batches < minStartsForOverhead || e.doneTotals.meanBatchTime() >= shortWorkDuration {
+		return finding{}
+	}
+	text := fmt.Sprintf("%d batches took only %v each, so much of the time went into starting them.", e.doneTotals.batches, e.doneTotals.meanBatchTime().Round(100*time.Microsecond))
+	switch {
+	case e.stagePlan.GetByItem(): // give no advice, because the user can't change the size of these batches
+	case e.hasFixedBatchSize():
+		return finding{e.activeTime / 2, text, "Ask for larger batches, or leave their size to Millrace."}
+	case e.stagePlan.Cut.GetMaxFiles() > 0 && e.readsFiles():
+		return finding{e.activeTime / 2, text, "Put more files into each batch, as with --batch 100files, or join them."}
+	}
+	return finding{}
+}
+
+func detectSmallFiles(e *stageEvidence) finding {
+	if !e.readsFiles() || e.stagePlan.Calls != nil || e.doneTotals.batches == 0 {
+		return finding{}
+	}
+	width := e.Layout.PositionCount()
+	files := int64(e.Layout.CountFragmentsEndingIn(0, width))
+	meanBytes := e.Layout.EstimateBytes(0, width) / files
+	secondsEach := float64(width) / float64(files) / e.doneTotals.positionsPerSecond()
+	if files < minStartsForOverhead || meanBytes >= smallFileBytes || secondsEach >= shortWorkDuration.Seconds() {
+		return finding{}
+	}
+	return finding{e.activeTime / 2, fmt.Sprintf("%d files have only %s each, so much of the time went into opening them.", files, formatBytes(meanBytes)),
+		"Join them into files of 10 MB or more."}
+}
+
+func detectStreamLag(e *stageEvidence) finding {
+	lag := e.StreamStatus.GetLag().AsDuration()
+	target := e.StreamStatus.GetTarget().AsDuration()
+	return finding{lag - target, fmt.Sprintf("The results are %v behind the input, and the target is %v.", placement.RoundForDisplay(lag), target),
+		streamLagAdvice(e.StreamStatus)}
+}
+
+// streamLagAdvice says which part of a stream is the bottleneck, and what the user can do about it.
+func streamLagAdvice(s *pb.StreamStatus) string {
+	switch s.GetLimit() {
+	case pb.StreamLimit_STREAM_LIMIT_STEPS:
+		if s.WantedSlots > s.Executors {
+			return fmt.Sprintf("The steps are the limit, with %d of the %d slots that they want. Add workers, or raise -j or --priority.", s.Executors, s.WantedSlots)
+		}
+		return "The steps are the limit. Check -j and --rate, the workers' CPU, and the services that the steps call."
+	case pb.StreamLimit_STREAM_LIMIT_DRIVER:
+		return "SQL and state are the limit, and they use one slot. Simplify the query, or divide the input among several streams."
+	case pb.StreamLimit_STREAM_LIMIT_SINK:
+		return "The sink is the limit. Make it faster, or write fewer results."
+	}
+	return "If that doesn't shrink, check that the source and the sink can be reached, how old the records are when they arrive, and how long one takes."
+}
+
+func detectLaggingWatermark(e *stageEvidence) finding {
+	var held, newest time.Time
+	for _, p := range e.StreamStatus.GetPartitions() {
+		at := p.GetEventTime().AsTime()
+		if at.After(newest) {
+			newest = at
+		}
+		if p.EventTime != nil && p.Name == e.StreamStatus.HeldBackBy {
+			held = at
+		}
+	}
+	gap := newest.Sub(held)
+	if held.IsZero() || gap < watermarkLagThreshold {
+		return finding{}
+	}
+	return finding{gap, fmt.Sprintf("Windows wait for %s, whose records are %v behind the newest.", trimForSentence(e.StreamStatus.HeldBackBy), placement.RoundForDisplay(gap)),
+		"Check its writer and that machine's clock; --idle limits the wait for a silent input."}
+}

@@ -1,0 +1,142 @@
+package model
+
+import (
+	"iter"
+	"slices"
+	"strconv"
+	"strings"
+
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// DividesRecords reports whether a read divides its records among the batches, so that each record goes to only one
+// batch.
+func DividesRecords(r *workpb.Read) bool { return !r.Mode.IsAll() }
+
+// DividesRecordsByKey reports whether a read divides its records by their keys.
+func DividesRecordsByKey(r *workpb.Read) bool {
+	return r.Mode == workpb.ReadMode_READ_MODE_HASH || r.Mode == workpb.ReadMode_READ_MODE_RANGE
+}
+
+// HasKeyedOutput reports whether a stage's outputs are sorted by a key. It is false for nil.
+func HasKeyedOutput(s *workpb.StagePlan) bool {
+	return s.GetOutput() == workpb.OutputKind_OUTPUT_KIND_KEYED
+}
+
+// IsScanStage reports whether a stage reads fragments. It returns false for nil, which stands for the planning stage.
+func IsScanStage(s *workpb.StagePlan) bool {
+	return s != nil && s.Input.IsSource()
+}
+
+// ReadsUpstreamRecords reports whether a stage's positions are the records of earlier stages. It is false for nil.
+func ReadsUpstreamRecords(s *workpb.StagePlan) bool {
+	return s.GetInput() == workpb.StageInput_STAGE_INPUT_RECORDS
+}
+
+// HasRecordPositions reports whether a stage's positions identify records. Only such a stage can dead-letter a single bad
+// record.
+func HasRecordPositions(s *workpb.StagePlan) bool { return IsScanStage(s) || ReadsUpstreamRecords(s) }
+
+// IsPartitioned reports whether a stage's positions are partitions. It is false for nil.
+func IsPartitioned(s *workpb.StagePlan) bool {
+	return s.GetInput() == workpb.StageInput_STAGE_INPUT_PARTITIONS
+}
+
+// RunsUserCode reports whether a stage runs a program or a function.
+func RunsUserCode(s *workpb.StagePlan) bool {
+	isUserCode := func(name string) bool {
+		return strings.HasPrefix(name, "command:") || strings.HasPrefix(name, "function:") || strings.HasPrefix(name, "python:")
+	}
+	return slices.ContainsFunc(s.Requires, isUserCode)
+}
+
+// ScannedFragmentRange returns the indexes [first, end) of the fragments that a scanning stage reads. The argument count is the
+// number of fragments in the plan. The stage's position 0 is the start of the fragment at index first.
+func ScannedFragmentRange(s *workpb.StagePlan, fragmentCount int) (first, end int) {
+	if s.Scan == nil {
+		return 0, fragmentCount
+	}
+	return int(s.Scan.First), int(s.Scan.First) + int(s.Scan.Count)
+}
+
+// ScannedFragments yields the fragments that a scanning stage reads. It works like Fragments, except that the stage's first
+// fragment has the index 0.
+func ScannedFragments(p *workpb.Plan, s *workpb.StagePlan) iter.Seq2[int, *workpb.Fragment] {
+	first, end := ScannedFragmentRange(s, FragmentCount(p))
+	return func(yield func(int, *workpb.Fragment) bool) {
+		for i, f := range Fragments(p) {
+			if i >= end || i >= first && !yield(i-first, f) {
+				return
+			}
+		}
+	}
+}
+
+// StageReads returns the inputs that a stage reads from earlier stages. Stages are numbered from 1. A stage that names
+// no input reads all outputs of the previous stage.
+func StageReads(p *workpb.Plan, stage int) []*workpb.Read {
+	if s := p.Stages[stage-1]; IsScanStage(s) || len(s.Reads) > 0 {
+		return s.Reads
+	}
+	return []*workpb.Read{{Stages: []uint32{uint32(stage - 1)}}}
+}
+
+// CollectsPreviousStage reports whether a stage is one batch that reads only the previous stage.
+func CollectsPreviousStage(p *workpb.Plan, stage int) bool {
+	reads := StageReads(p, stage)
+	if p.Stages[stage-1].Input != workpb.StageInput_STAGE_INPUT_COLLECT || len(reads) != 1 {
+		return false
+	}
+	return reads[0].Table == "" && slices.Equal(reads[0].Stages, []uint32{uint32(stage - 1)})
+}
+
+// WithTailStages returns a plan that has the first n stages of p, followed by tail.
+func WithTailStages(p *workpb.Plan, n int, tail []*workpb.StagePlan) *workpb.Plan {
+	q := ShallowCopy(p)
+	q.Stages = slices.Concat(p.Stages[:n], tail)
+	if q.Original == nil {
+		q.Original = p.Stages
+	}
+	return q
+}
+
+// OriginalPlan returns a plan in its original form, before any stage that replans replaced the later stages.
+func OriginalPlan(p *workpb.Plan) *workpb.Plan {
+	if p.Original != nil {
+		p = ShallowCopy(p)
+		p.Stages = p.Original
+		p.Original = nil
+	}
+	return p
+}
+
+// HaveSameStageGraph reports whether two plans have the same stages with the same inputs.
+func HaveSameStageGraph(p, q *workpb.Plan) bool {
+	sameRead := func(a, b *workpb.Read) bool { return a.Mode == b.Mode && slices.Equal(a.Stages, b.Stages) }
+	return slices.EqualFunc(p.Stages, q.Stages, func(a, b *workpb.StagePlan) bool {
+		aFirst, aEnd := ScannedFragmentRange(a, FragmentCount(p))
+		bFirst, bEnd := ScannedFragmentRange(b, FragmentCount(p))
+		sameScan := IsScanStage(a) == IsScanStage(b) && aFirst == bFirst && aEnd == bEnd
+		return sameScan && a.Partitions == b.Partitions && slices.EqualFunc(a.Reads, b.Reads, sameRead)
+	})
+}
+
+// StageLabel returns the name of a stage for the user. Stages count from 1. The planner can turn one stage of a job
+// into several stages with the same name. If the name is not unique, the label includes the stage's number in the
+// plan.
+func StageLabel(p *workpb.Plan, stage int) string {
+	name := p.Stages[stage-1].Name
+	same := func(s *workpb.StagePlan) bool { return s.Name == name }
+	if _, err := strconv.Atoi(name); err == nil {
+		return strconv.Itoa(stage)
+	}
+	if slices.ContainsFunc(p.Stages[:stage-1], same) || slices.ContainsFunc(p.Stages[stage:], same) {
+		return strconv.Itoa(stage) + " (" + name + ")"
+	}
+	return name
+}
+
+// SendsResultToSink reports whether a stage sends the job's result to a sink that has no staging area.
+func SendsResultToSink(s *workpb.StagePlan) bool {
+	return s.GetCommits() && len(s.Steps) > 0 && s.Steps[0].GetCommit().GetPhase() == workpb.CommitPhase_COMMIT_PHASE_SEND
+}

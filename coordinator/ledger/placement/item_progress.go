@@ -1,0 +1,80 @@
+package placement
+
+import (
+	"slices"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/batching"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// ItemProgress is a job's progress in files, invocations or records. Total is 0 if it is unknown.
+type ItemProgress struct {
+	Unit        string
+	Done, Total int64
+}
+
+// CountItemProgress returns the job's progress in files, invocations or records. It counts the input of finished batches. The
+// argument is the first stage's layout, or nil if that stage is not running.
+func (v *JobView) CountItemProgress(layout *batching.Layout) ItemProgress {
+	items := ItemProgress{Unit: protocol.UnitRecord, Done: v.Stats.Counters.RecordsIn}
+	if v.Plan == nil || v.Plan.Stages[0].Scan != nil || v.Plan.Stages[0].Cut.GetSerial() {
+		return items
+	}
+	stagePlan := v.Plan.Stages[0]
+	stage := v.Stages[1]
+	runsEach := len(stagePlan.Steps) > 0 && stagePlan.Steps[0].GetCommand().GetEach()
+	runsProgram := slices.ContainsFunc(stagePlan.Steps, func(step *workpb.Step) bool { return step.GetCommand() != nil })
+	switch {
+	case v.RecordsAreFiles():
+		items.Unit = protocol.UnitFile
+		items.Total = int64(v.FragmentCount)
+	case runsProgram && stagePlan.Cut.GetWholeFiles() && !runsEach:
+		items = ItemProgress{protocol.UnitFile, v.finishedFileCount(layout), int64(v.FragmentCount)}
+	case runsEach:
+		items.Unit = protocol.UnitInvocation
+		items.Total = v.inputRecordCount()
+	default:
+		items.Total = v.inputRecordCount()
+	}
+	// The stage may have finished without reading all input, so make the total match the count.
+	if stage.IsComplete() {
+		items.Total = items.Done
+	}
+	return items
+}
+
+// RecordsAreFiles reports whether each file of the input is one record.
+func (v *JobView) RecordsAreFiles() bool { return v.Plan.GetFormat() == pb.Format_FORMAT_FILES }
+
+// finishedFileCount counts the files that the job's first stage has finished. The batches of that stage must consist of
+// whole files.
+func (v *JobView) finishedFileCount(layout *batching.Layout) (n int64) {
+	stagePlan := v.Plan.Stages[0]
+	stage := v.Stages[1]
+	switch {
+	case stage.IsComplete() && stagePlan.PrefixLimit == nil:
+		return int64(v.FragmentCount)
+	case layout == nil: // an ended job has no layout, so estimate the count from the number of batches
+		return min(stage.BatchCount*int64(max(stagePlan.Cut.GetMaxFiles(), 1)), int64(v.FragmentCount))
+	}
+	for _, x := range stage.DoneRanges.List {
+		n += int64(layout.CountFragmentsEndingIn(x.From, x.To))
+	}
+	return n
+}
+
+// inputRecordCount returns the number of records in the input, or 0 if the plan doesn't know that number.
+func (v *JobView) inputRecordCount() (n int64) {
+	if len(v.Plan.Fragments) != v.FragmentCount {
+		return 0
+	}
+	for _, f := range v.Plan.Fragments {
+		if f.Records < 0 {
+			return 0
+		}
+		n += f.Records
+	}
+	return n
+}

@@ -1,0 +1,113 @@
+package state
+
+import (
+	"slices"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// All rounds of an iteration run the same stages of the plan, so neither the plan nor the state grows. As a
+// result, the same range stands for different work in each round. Each round therefore raises Job.RequiredFacts, which
+// voids the leases of earlier rounds.
+
+// CurrentRound returns the number of an iteration's current round, from 1. It counts the batches of the iteration's last
+// stage, which runs exactly one batch per round.
+func (job *Job) CurrentRound(step *workpb.RepeatStep) uint32 {
+	return uint32(job.Stages[step.Last].PastRoundTotals.BatchCount) + 1
+}
+
+// startNextRound starts the next round of an iteration. The finished round's result becomes the new round's input, and
+// the round's stages are reset.
+func (job *Job) startNextRound(step *workpb.RepeatStep, requiredFacts uint64) {
+	old := job.Stages
+	input := old[step.Before]
+	result := old[step.After]
+	job.lastDroppedOutputs = append(job.lastDroppedOutputs, DroppedOutputs{int(step.Before), input.DoneRanges.List})
+	input.PositionCount = result.PositionCount
+	input.LeaseHighWater = result.PositionCount
+	input.DonePrefixEnd = result.DonePrefixEnd
+	input.DoneRanges = result.DoneRanges
+	input.DonePrefixRecords = result.DonePrefixRecords
+	input.OutputBytes = result.OutputBytes
+	input.OutputsDropped = false
+
+	job.Stages = slices.Clone(old[:step.First])
+	job.RequiredFacts = requiredFacts
+	job.addMissingStages()
+	for n := step.First; n <= step.Last; n++ {
+		stage := job.Stages[n]
+		stage.PastRoundTotals = old[n].AllRoundTotals()
+		stage.DeadLetterPositions = old[n].DeadLetterPositions
+		stage.MaxBatchPositions = old[n].MaxBatchPositions
+		if n != step.After {
+			job.lastDroppedOutputs = append(job.lastDroppedOutputs, DroppedOutputs{int(n), old[n].DoneRanges.List})
+		}
+	}
+}
+
+// StageTotals holds a stage's statistics, summed over several rounds of an iteration. Each field corresponds to the
+// Stage field of the same name.
+type StageTotals struct {
+	Counters, DeadLetterCounters *pb.Counters
+	BatchCount, MergeCount       int64
+	TotalBatchTime               model.Duration
+}
+
+// AllRoundTotals returns a stage's counts in all rounds so far. The caller must not change the counters.
+func (stage *Stage) AllRoundTotals() StageTotals {
+	past := stage.PastRoundTotals
+	return StageTotals{
+		Counters: sumCounters(past.Counters, stage.Counters), DeadLetterCounters: sumCounters(past.DeadLetterCounters, stage.DeadLetterCounters),
+		BatchCount: past.BatchCount + stage.BatchCount, MergeCount: past.MergeCount + stage.MergeCount, TotalBatchTime: past.TotalBatchTime + stage.TotalBatchTime,
+	}
+}
+
+func sumCounters(past, c *pb.Counters) *pb.Counters {
+	if past == nil {
+		return c
+	}
+	return model.AddCounters(model.AddCounters(nil, past), c)
+}
+
+// hasDeadLetteredRanges reports whether the stage has dead-lettered ranges, in any round.
+func (stage *Stage) hasDeadLetteredRanges() bool {
+	return stage.DeadLetteredRanges.PositionCount > 0 || stage.PastRoundTotals.DeadLetterCounters != nil
+}
+
+// markReadsOfNextRounds sets read[n] for each stage n whose outputs are needed if an iteration runs another round.
+func (job *Job) markReadsOfNextRounds(willBeRead []bool) {
+	for _, s := range job.Plan.Stages {
+		step := model.RepeatStep(s)
+		if step == nil || job.Stages[step.Last].IsComplete() {
+			continue
+		}
+		willBeRead[step.After] = true
+		for n := step.First; n <= step.Last; n++ {
+			for _, r := range model.StageReads(job.Plan, int(n)) {
+				for _, from := range r.Stages {
+					willBeRead[from] = willBeRead[from] || from < step.First && from != step.Before
+				}
+			}
+		}
+	}
+}
+
+// firstDynamicStage returns the number of the first stage that replans or is part of an iteration. A retry of dead
+// letters can reuse only the stages before it.
+func (job *Job) firstDynamicStage() int {
+	for i, s := range job.Plan.Stages {
+		if step := model.RepeatStep(s); step != nil {
+			return int(step.Before)
+		} else if s.Replans {
+			return i + 1
+		}
+	}
+	return len(job.Plan.Stages) + 1
+}
+
+// MayRewriteOutputs reports whether a stage may run again, and write new objects to its folder in the store.
+func (job *Job) MayRewriteOutputs(index int) bool {
+	return job.MayRestartWithWiderTypes() || job.mayUseShuffleServers() || job.HasLocalOutputs() || model.EnclosingIteration(job.Plan, index) != nil
+}

@@ -190,14 +190,14 @@ func (c Config) withDefaults() Config {
 	c.Lease = cmp.Or(c.Lease, usual.Fleet.LeaseDuration)
 	c.Heartbeat = cmp.Or(c.Heartbeat, min(usual.Fleet.HeartbeatInterval, c.Lease/3))
 	c.WorkerGone = cmp.Or(c.WorkerGone, max(usual.Fleet.ReconnectTimeout, 3*c.Lease))
-	c.TargetLease = cmp.Or(c.TargetLease, usual.Sizes.TargetDuration)
-	c.KeepFor = cmp.Or(c.KeepFor, usual.KeepFor)
+	c.TargetLease = cmp.Or(c.TargetLease, usual.BatchSizing.TargetDuration)
+	c.KeepFor = cmp.Or(c.KeepFor, usual.JobRetention)
 	c.MaxUpload = cmp.Or(c.MaxUpload, DefaultMaxUpload)
 	c.MaxMemory = cmp.Or(c.MaxMemory, 1<<30)
 	c.Access = cmp.Or(c.Access, AccessOwn)
-	c.MaxJobs = cmp.Or(c.MaxJobs, usual.MaxJobs)
-	c.WaitForWorker = cmp.Or(c.WaitForWorker, usual.WaitForWorker)
-	c.KeepJobs = cmp.Or(c.KeepJobs, usual.KeepJobs)
+	c.MaxJobs = cmp.Or(c.MaxJobs, usual.MaxLiveJobs)
+	c.WaitForWorker = cmp.Or(c.WaitForWorker, usual.UnschedulableTimeout)
+	c.KeepJobs = cmp.Or(c.KeepJobs, usual.MaxEndedJobs)
 	c.MaxSessions = cmp.Or(c.MaxSessions, usual.Fleet.MaxWorkers)
 	c.MaxWatchers = cmp.Or(c.MaxWatchers, 20_000)
 	c.MaxReaders = cmp.Or(c.MaxReaders, 512)
@@ -264,21 +264,21 @@ func (c Config) ledger() ledger.Config {
 	l.Fleet.HeartbeatInterval = c.Heartbeat
 	l.Fleet.ReconnectTimeout = c.WorkerGone
 	l.Fleet.MaxWorkers = c.MaxSessions
-	l.Grace = c.Lease
-	l.Quotas = c.Quotas
-	l.DefaultQuota = c.DefaultQuota
-	l.KeepFor = c.KeepFor
-	l.Sizes.TargetDuration = c.TargetLease
-	l.Sizes.MinDuration = min(l.Sizes.MinDuration, c.TargetLease)
-	l.MaxJobs = c.MaxJobs
-	l.KeepJobs = c.KeepJobs
-	l.MaxHeld = c.MaxMemory / memoryShares
-	l.WaitForWorker = c.WaitForWorker
+	l.FailoverGrace = c.Lease
+	l.SlotQuotasByUser = c.Quotas
+	l.DefaultSlotQuota = c.DefaultQuota
+	l.JobRetention = c.KeepFor
+	l.BatchSizing.TargetDuration = c.TargetLease
+	l.BatchSizing.MinDuration = min(l.BatchSizing.MinDuration, c.TargetLease)
+	l.MaxLiveJobs = c.MaxJobs
+	l.MaxEndedJobs = c.KeepJobs
+	l.MaxJobMemoryBytes = c.MaxMemory / memoryShares
+	l.UnschedulableTimeout = c.WaitForWorker
 	l.InProcessWorker = c.InProcessWorker
-	l.MaxBatchTime = c.MaxBatchTime
-	l.Planner = c.Planner
-	l.Cores = c.Cores
-	l.OneWorker = c.InProcessWorker && c.Planner == ""
+	l.MaxBatchTimeout = c.MaxBatchTime
+	l.PlanningWorkerName = c.Planner
+	l.MaxBuiltinStageLeases = c.Cores
+	l.SingleWorker = c.InProcessWorker && c.Planner == ""
 	return l
 }
 

@@ -55,7 +55,7 @@ func (l *leader) gossiped(m gossip.Member) {
 		})
 	}
 	if m.Role == gossip.Worker {
-		l.step(ledger.Gossiped{Worker: model.WorkerID(m.Name), Incarnation: m.Incarnation, State: gossipStates[m.State]})
+		l.step(ledger.GossipStateChanged{Worker: model.WorkerID(m.Name), Incarnation: m.Incarnation, State: gossipStates[m.State]})
 	}
 }
 
@@ -135,7 +135,7 @@ func (l *leader) workerChanged(id model.WorkerID) {
 	if k == nil {
 		return
 	}
-	v, ok := l.ledger.Worker(id, l.now)
+	v, ok := l.ledger.WorkerView(id, l.now)
 	if !ok {
 		k.stopProbe()
 		delete(l.fleet, id)

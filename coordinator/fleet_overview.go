@@ -46,14 +46,14 @@ type usageHistory struct {
 
 // measure adds the cluster's current load to the usage history. It passes no event to the ledger.
 func (l *leader) measure() {
-	h, u := &l.history, l.ledger.Usage()
-	h.busy += u.Busy
+	h, u := &l.history, l.ledger.SlotUsage()
+	h.busy += u.BusySlots
 	h.measurements++
 	if h.measurements < measurementsPerSample {
 		return
 	}
 	now := l.now.Add(awake.Since(l.ticked))
-	_, wanted := l.ledger.Wanted(nil, now)
+	_, wanted := l.ledger.WantedSlotsAndWorkers(nil, now)
 	samples := append(h.samples, &pb.ClusterSample{
 		Time: wire.Timestamp(now.Add(l.ledger.State().ClockSkew)), Workers: uint32(u.Workers), WantedWorkers: uint32(wanted),
 		Slots: uint32(u.Slots), BusySlots: float32(h.busy) / measurementsPerSample,
@@ -64,12 +64,12 @@ func (l *leader) measure() {
 // overview describes the cluster. The counts cover all jobs, but texts are included only for jobs that the caller
 // may read.
 func (in *inspection) overview() *pb.Overview {
-	u := in.ledger.Usage()
-	_, wanted := in.ledger.Wanted(nil, in.now)
+	u := in.ledger.SlotUsage()
+	_, wanted := in.ledger.WantedSlotsAndWorkers(nil, in.now)
 	caller, secured := identity.PeerOf(in.call)
 	o := &pb.Overview{
 		Now: wire.Timestamp(in.now.Add(in.ledger.State().ClockSkew)), Workers: uint32(u.Workers), WantedWorkers: uint32(wanted),
-		Slots: uint32(u.Slots), BusySlots: uint32(u.Busy), History: slices.Clone(in.history.samples),
+		Slots: uint32(u.Slots), BusySlots: uint32(u.BusySlots), History: slices.Clone(in.history.samples),
 		MayOperate: !secured || caller.Has(identity.Operator),
 	}
 	for _, p := range in.ledger.Pools() {
@@ -124,7 +124,7 @@ func (in *inspection) failureText(j *state.Job) string {
 }
 
 func (in *inspection) waitText(j *state.Job) string {
-	reasons := slices.DeleteFunc(in.ledger.Explain(j.ID), func(r placement.Reason) bool { return r.Kind == placement.AwaitsUpstreamStage })
+	reasons := slices.DeleteFunc(in.ledger.WaitReasons(j.ID), func(r placement.Reason) bool { return r.Kind == placement.AwaitsUpstreamStage })
 	return "It waits: " + cmp.Or(placement.FormatReasons(reasons), "other jobs come first") + "."
 }
 

@@ -29,10 +29,10 @@ func (s *fleetService) ReportPool(ctx context.Context, r *pb.ReportPoolRequest) 
 	// answer.
 	const allowStale = true
 	return ask(allowingStale(ctx, allowStale), l, func() (*pb.ReportPoolResponse, error) {
-		if l.step(ledger.PoolReported{Pool: clippedPool(r.Pool), Ends: r.Ends}).Code == ledger.AnswerFull {
+		if l.step(ledger.PoolReported{Pool: clippedPool(r.Pool), IsShuttingDown: r.Ends}).Code == ledger.ResponseLimitReached {
 			return nil, rpc.Errorf(api.Full, "the cluster has %d pools, which is the limit; end one of them", ledger.MaxPools)
 		}
-		return l.ledger.PoolAnswer(r.Pool.Name), nil
+		return l.ledger.PoolResponse(r.Pool.Name), nil
 	})
 }
 

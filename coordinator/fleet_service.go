@@ -43,10 +43,10 @@ func (s *fleetService) ListWorkers(ctx context.Context, r *pb.ListWorkersRequest
 	}
 	return ask(allowingStale(ctx, r.GetAllowStale()), l, func() (*pb.ListWorkersResponse, error) {
 		list := &pb.ListWorkersResponse{Pools: l.ledger.Pools()}
-		for _, v := range l.ledger.WorkersAndDead(l.now) {
+		for _, v := range l.ledger.WorkerViewsIncludingDead(l.now) {
 			list.Workers = append(list.Workers, l.worker(v))
 		}
-		slots, count := l.ledger.Wanted(r.GetKind(), l.now)
+		slots, count := l.ledger.WantedSlotsAndWorkers(r.GetKind(), l.now)
 		list.WantedSlots = uint32(slots)
 		list.WantedWorkers = uint32(count)
 		return list, nil
@@ -65,7 +65,7 @@ func (s *fleetService) DrainWorkers(ctx context.Context, r *pb.DrainWorkersReque
 			logger = logger.With("within", within)
 		}
 		logger.Info("workers are drained", "workers", ids)
-		l.step(ledger.WorkersDrained{Workers: ids, Within: within})
+		l.step(ledger.WorkerDrainRequested{Workers: ids, Timeout: within})
 		return nil
 	})
 	return &pb.DrainWorkersResponse{Workers: workers}, err
@@ -97,7 +97,7 @@ func (s *fleetService) UncordonWorkers(ctx context.Context, r *pb.UncordonWorker
 func (s *fleetService) cordon(ctx context.Context, selector *pb.WorkerSelector, cordoned bool) ([]*pb.Worker, error) {
 	return s.order(ctx, selector, func(l *leader, ids []model.WorkerID) error {
 		l.logger.Info("workers are cordoned or uncordoned", "workers", ids, "cordoned", cordoned)
-		if l.step(ledger.WorkersCordoned{Workers: ids, Cordoned: cordoned}).Code == ledger.AnswerFull {
+		if l.step(ledger.WorkersCordoned{Workers: ids, Cordoned: cordoned}).Code == ledger.ResponseLimitReached {
 			return rpc.Errorf(api.Full, "too many workers are cordoned; uncordon the ones that no longer exist")
 		}
 		return nil
@@ -117,7 +117,7 @@ func (s *fleetService) order(
 			err = step(l, ids)
 		}
 		for _, id := range ids {
-			if v, ok := l.ledger.Worker(id, l.now); ok {
+			if v, ok := l.ledger.WorkerView(id, l.now); ok {
 				views = append(views, l.worker(v))
 			}
 		}
@@ -128,8 +128,8 @@ func (s *fleetService) order(
 // selectable returns the workers that can take an operator's order. A dead worker is left out unless it is cordoned,
 // because a cordon outlives its worker.
 func (l *leader) selectable() []placement.WorkerView {
-	return slices.DeleteFunc(l.ledger.Workers(l.now), func(v placement.WorkerView) bool {
-		_, dead := l.ledger.Dead(v.Worker.ID, l.now)
+	return slices.DeleteFunc(l.ledger.WorkerViews(l.now), func(v placement.WorkerView) bool {
+		_, dead := l.ledger.DeadWorkerView(v.Worker.ID, l.now)
 		return dead && !v.IsCordoned
 	})
 }

@@ -286,7 +286,7 @@ func (h *hostile) outsideEvent() {
 	case 2:
 		h.step(ledger.WorkersCordoned{Workers: []model.WorkerID{model.WorkerID(name)}, Cordoned: h.pick(2) == 0})
 	case 3:
-		h.step(ledger.WorkersDrained{Workers: []model.WorkerID{model.WorkerID(name)}, Within: time.Duration(h.edgeValue())})
+		h.step(ledger.WorkerDrainRequested{Workers: []model.WorkerID{model.WorkerID(name)}, Timeout: time.Duration(h.edgeValue())})
 	case 4:
 		h.step(ledger.JobRemoved{Job: id})
 	case 5:
@@ -332,11 +332,11 @@ func FuzzHostileWorker(f *testing.F) {
 			h.act()
 		}
 		for _, j := range h.ledger.State().Jobs {
-			v, _ := h.ledger.Job(j.ID, h.now)
+			v, _ := h.ledger.JobView(j.ID, h.now)
 			wire.Job(v, fmt.Sprint(v.ID))
-			h.ledger.Detail(j.ID, h.now)
-			wire.Explained(v, h.ledger.Explain(v.ID))
-			wire.Running(v.Plan, h.ledger.Leases(v.ID, maxRunning, h.now))
+			h.ledger.JobDetail(j.ID, h.now)
+			wire.Explained(v, h.ledger.WaitReasons(v.ID))
+			wire.Running(v.Plan, h.ledger.JobLeaseViews(v.ID, maxRunning, h.now))
 			if _, err := (&replay{l: h.leader, job: v.Job}).batch(nil); err != nil && api.CodeOf(err) == api.Internal {
 				t.Errorf("replaying the failed batch: %v", err)
 			}
@@ -345,7 +345,7 @@ func FuzzHostileWorker(f *testing.F) {
 				t.Errorf("reading the result: %v", err)
 			}
 		}
-		for _, v := range h.ledger.Workers(h.now) {
+		for _, v := range h.ledger.WorkerViews(h.now) {
 			if _, err := proto.Marshal(h.worker(v)); err != nil {
 				t.Errorf("encoding the view of worker %s: %v", v.Worker.ID, err)
 			}

@@ -128,7 +128,7 @@ func noPlan(job string) error {
 // failed returns the lease of the job's failed batch. In a running job, this is a batch that is currently failing.
 // In an ended job, it is the batch that made the job fail.
 func (r *replay) failed() (*workpb.Lease, error) {
-	if lease := r.l.ledger.Failing(r.job.ID); lease != nil {
+	if lease := r.l.ledger.FailedBatchLease(r.job.ID); lease != nil {
 		return lease, nil
 	}
 	f := r.job.Failure

@@ -75,7 +75,7 @@ func (s *inspectService) Inspect(ctx context.Context, r *pb.InspectRequest) (*pb
 }
 
 func (in *inspection) collect(r *pb.InspectRequest) *pb.InspectResponse {
-	workers := in.ledger.WorkersAndDead(in.now)
+	workers := in.ledger.WorkerViewsIncludingDead(in.now)
 	for _, v := range workers {
 		if len(r.GetWorkerLists()) > 0 || needsAttention(v.State) {
 			in.workers = append(in.workers, in.worker(v))
@@ -99,15 +99,15 @@ func (in *inspection) collect(r *pb.InspectRequest) *pb.InspectResponse {
 func (in *inspection) detail(name string) *pb.JobDetail {
 	shown := &pb.JobDetail{}
 	id, err := in.names.number(name)
-	v, known := in.ledger.Job(id, in.now)
+	v, known := in.ledger.JobView(id, in.now)
 	if err != nil || !known || !in.allows(in.call, v.Job, toRead) {
 		return shown
 	}
 	shown.Changeable = in.allows(in.call, v.Job, toChange)
 	view, _ := in.advisedView(id) // can't fail: the job exists
-	work := in.ledger.Detail(id, in.now)
-	leases := in.ledger.Leases(id, maxRunningShown, in.now)
-	batches := &pb.JobDetail{Running: wire.Running(v.Plan, leases), Waiting: wire.Waiting(in.ledger.Explain(id))}
+	work := in.ledger.JobDetail(id, in.now)
+	leases := in.ledger.JobLeaseViews(id, maxRunningShown, in.now)
+	batches := &pb.JobDetail{Running: wire.Running(v.Plan, leases), Waiting: wire.Waiting(in.ledger.WaitReasons(id))}
 	ref := specRefOf(v.Job)
 	files := wire.FileList(v.Plan)
 	in.afterwards(func() {

@@ -25,13 +25,13 @@ func (in *inspection) workerDetail(name string, all []placement.WorkerView) *pb.
 		worker.Processors = nil
 		detail.Worker, _ = mask.Excerpt(nil, worker, partBytes)
 	})
-	in.addBatches(detail, in.ledger.LeasesOn(id, in.mayRead, maxRows, in.now))
-	for _, f := range in.ledger.FailuresOn(id) {
+	in.addBatches(detail, in.ledger.WorkerLeaseViews(id, in.mayRead, maxRows, in.now))
+	for _, f := range in.ledger.RecentWorkerFailures(id) {
 		if in.mayRead(f.Job) {
 			detail.Failures = append(detail.Failures, in.workerFailure(f))
 		}
 	}
-	for _, job := range in.ledger.ExcludedFrom(all[i].Host) {
+	for _, job := range in.ledger.JobsExcludingHost(all[i].Host) {
 		if in.mayRead(job) && len(detail.ExcludedFrom) < maxRows {
 			detail.ExcludedFrom = append(detail.ExcludedFrom, in.names.name(job))
 		}

@@ -82,13 +82,13 @@ func (l *leader) job(id model.JobID) *job {
 
 // view returns the state of a job for clients.
 func (l *leader) view(id model.JobID) (*pb.Job, error) {
-	v, ok := l.ledger.Job(id, l.now)
+	v, ok := l.ledger.JobView(id, l.now)
 	if !ok {
 		return nil, l.unknown(id)
 	}
 	view := wire.Job(v, l.names.name(id))
 	l.describeEarlier(view, v.Job)
-	if reasons := l.ledger.WhyUnschedulable(id); reasons != nil {
+	if reasons := l.ledger.UnschedulableReasons(id); reasons != nil {
 		view.Notes = append(view.Notes, note.Scheduling.New("detail", "No attached worker can run it: "+placement.FormatReasons(reasons)+"."))
 	}
 	worksToDeadline := v.Settings.FinishBy > 0 && !v.Phase.HasEnded() && v.Stats.TimeLeft > 0
@@ -249,7 +249,7 @@ func (l *leader) changed(id model.JobID) {
 }
 
 // stageEnded announces the end of a stage to the workers that have had a lease of the job.
-func (l *leader) stageEnded(e ledger.StageEnded) {
+func (l *leader) stageEnded(e ledger.AnnounceStageEnded) {
 	j := l.jobs[e.Job]
 	if j == nil {
 		return
@@ -262,7 +262,7 @@ func (l *leader) stageEnded(e ledger.StageEnded) {
 }
 
 // jobEnded starts the cleanup of a job, and informs its workers and clients.
-func (l *leader) jobEnded(e ledger.JobEnded) {
+func (l *leader) jobEnded(e ledger.AnnounceJobEnded) {
 	l.housekeeping.cleanUp(e)
 	l.c.overflows.Forget(uint64(e.Job))
 	l.expectLogFlush(e.Job)
@@ -282,7 +282,7 @@ func (l *leader) jobEnded(e ledger.JobEnded) {
 	}
 }
 
-func (l *leader) jobForgotten(e ledger.JobForgotten) {
+func (l *leader) jobForgotten(e ledger.AnnounceJobForgotten) {
 	l.housekeeping.cleanUp(e)
 	l.logger.Info("job forgotten", "job", l.names.name(e.Job))
 	l.jobOwners.Delete(e.Job)

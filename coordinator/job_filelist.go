@@ -52,7 +52,7 @@ func (l *leader) namedView(id model.JobID) (func() *pb.Job, error) {
 	}
 	sj := l.ledger.State().Job(id)
 	if slow := view.GetStats().GetSlow(); len(slow) > 0 && sj.Plan.GetFileList() != nil {
-		v, _ := l.ledger.Job(id, l.now)
+		v, _ := l.ledger.JobView(id, l.now)
 		list := wire.FileList(sj.Plan)
 		return func() *pb.Job {
 			l.c.nameRunning(l.ctx, slow, list, v.SlowLeases)

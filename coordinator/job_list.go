@@ -105,7 +105,7 @@ func (l *leader) mentions(ctx context.Context, j *state.Job, search string) bool
 
 // listed returns the caller's view of a job in a list.
 func (l *leader) listed(ctx context.Context, j *state.Job) *pb.Job {
-	v, _ := l.ledger.Job(j.ID, l.now)
+	v, _ := l.ledger.JobView(j.ID, l.now)
 	view := wire.Job(v, l.names.name(j.ID))
 	if !l.allows(ctx, j, toRead) {
 		return publicView(view)

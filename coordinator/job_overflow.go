@@ -34,7 +34,7 @@ func (l *leader) writeOverflow(ctx context.Context, id model.JobID, prefix strin
 	// If the job was forgotten meanwhile, repeat its cleanup, which may have run before this object existed.
 	l.later(func() {
 		if l.ledger.State().Job(id) == nil {
-			l.dispatcher.WhenDurable(func() { l.housekeeping.cleanUp(ledger.JobForgotten{Job: id}) })
+			l.dispatcher.WhenDurable(func() { l.housekeeping.cleanUp(ledger.AnnounceJobForgotten{Job: id}) })
 		}
 	})
 	return stored, err

@@ -82,7 +82,7 @@ func (l *leader) answerKnownKey(e ledger.JobSubmitted) (*pb.SubmitJobResponse, r
 	key := l.ledger.State().SubmissionKey(e.Settings.User, e.Key)
 	forgotten := &pb.Job{Id: l.names.name(key.Job), User: key.User, State: pb.JobState_JOB_STATE_DONE}
 	job := retries.Job{Status: forgotten, Identity: key.JobIdentity, Complete: key.JobSucceeded, Gone: true}
-	isResend := e.TemporaryKey || key.RequestID != "" && key.RequestID == e.Settings.RequestId
+	isResend := e.IsTemporaryKey || key.RequestID != "" && key.RequestID == e.Settings.RequestId
 	originalHash := key.RequestHash
 	if sj := l.ledger.State().Job(key.Job); sj != nil {
 		job = l.forRetry(sj)
@@ -100,7 +100,7 @@ func (l *leader) answerKnownKey(e ledger.JobSubmitted) (*pb.SubmitJobResponse, r
 	if isResend || e.Settings.Stream {
 		request = retries.ByResend
 	}
-	if e.TemporaryKey && key.IsTemporary { // a request ID keeps no identity, and its hash has been compared
+	if e.IsTemporaryKey && key.IsTemporary { // a request ID keeps no identity, and its hash has been compared
 		job.Identity = e.Settings.Identity
 	}
 	action, err := retries.Decide(request, e.Settings.Identity, job)
@@ -208,13 +208,13 @@ func (l *leader) reopen(sj *state.Job, c *change) (*pb.RetryJobResponse, error) 
 		return nil, err
 	}
 	switch a := l.step(c.JobRetried); {
-	case a.Code == ledger.AnswerOK:
+	case a.Code == ledger.ResponseOK:
 		l.job(sj.ID).decoded = decoded{}
 	// This is not an error: the job is already running to finish a commit that an earlier process began.
-	case a.Code == ledger.AnswerRunning && l.c.config.InProcessWorker:
-	case a.Code == ledger.AnswerRunning && (sj.ReopenedAt == 0 || c.Revision != nil):
+	case a.Code == ledger.ResponseJobRunning && l.c.config.InProcessWorker:
+	case a.Code == ledger.ResponseJobRunning && (sj.ReopenedAt == 0 || c.Revision != nil):
 		return nil, rpc.Errorf(api.Conflict, "job %s has not ended: millrace get --watch %[1]s waits for it", l.names.name(sj.ID))
-	case a.Code != ledger.AnswerRunning:
+	case a.Code != ledger.ResponseJobRunning:
 		return nil, l.refusal(a)
 	}
 	return l.describeRetry(sj, c)

@@ -174,12 +174,12 @@ func (l *leader) submit(
 		}
 		e.Settings.Writer = uint64(writer)
 		if earlier != nil && l.isCurrent(earlier) {
-			e.Continues = &earlier.JobRetried
+			e.RetryFirst = &earlier.JobRetried
 			l.job(earlier.Job).decoded = decoded{}
 		}
-		var a *ledger.Answer
+		var a *ledger.Response
 		l.traced(ctx, func() { a = l.step(e) })
-		if a.Existed {
+		if a.AlreadyExisted {
 			response, next, err = l.answerKnownKey(e)
 			return response, err
 		}
@@ -269,27 +269,27 @@ func checkSubmission(r *pb.SubmitJobRequest, inProcessWorker bool) error {
 }
 
 // refusal returns an error if the ledger's answer refuses the request, and nil otherwise.
-func (l *leader) refusal(a *ledger.Answer) error {
+func (l *leader) refusal(a *ledger.Response) error {
 	name := l.names.name(a.Job)
 	switch a.Code {
-	case ledger.AnswerOK:
+	case ledger.ResponseOK:
 		return nil
-	case ledger.AnswerNotFound:
+	case ledger.ResponseJobNotFound:
 		return l.unknown(a.Job)
-	case ledger.AnswerBusy:
+	case ledger.ResponseBookmarkInUse:
 		return rpc.Refusal(api.Conflict, note.BookmarkBusy.New("job", name))
-	case ledger.AnswerRunning:
+	case ledger.ResponseJobRunning:
 		return rpc.Errorf(api.Conflict, "job %s has not ended; cancel it first", name)
-	case ledger.AnswerEnded:
+	case ledger.ResponseJobEnded:
 		return rpc.Errorf(api.Conflict, "job %s has ended already", name)
-	case ledger.AnswerPlacing:
+	case ledger.ResponseMovingFiles:
 		return rpc.Errorf(api.Conflict, "job %s is done, and its files are being put in place: it can't be stopped any more", name)
-	case ledger.AnswerFull:
+	case ledger.ResponseLimitReached:
 		return rpc.Errorf(api.Full, "you have used your share of the %d unfinished jobs allowed (the coordinator's --max-jobs): try again when some have ended", l.c.config.MaxJobs)
-	case ledger.AnswerKept:
+	case ledger.ResponseTooManyPinnedJobs:
 		return rpc.Errorf(api.Full, "you have used your share of the %d jobs that may be kept by --keep (the coordinator's --max-jobs): "+
 			"remove some (millrace rm), or submit without --keep (keep_for)", l.c.config.MaxJobs)
-	case ledger.AnswerMemoryFull:
+	case ledger.ResponseMemoryFull:
 		return rpc.Errorf(api.Full, "you have used your share of the %d MiB for job definitions (the coordinator's --max-memory): remove finished "+
 			"jobs (millrace rm)", l.c.config.MaxMemory/memoryShares>>20)
 	}
@@ -377,13 +377,13 @@ func (s *jobService) ExplainJob(ctx context.Context, r *workpb.ExplainJobRequest
 	var list *workpb.FileList
 	var running []placement.LeaseView
 	explained, err := ask(ctx, l, func() (*workpb.ExplainJobResponse, error) {
-		v, ok := l.ledger.Job(id, l.now)
+		v, ok := l.ledger.JobView(id, l.now)
 		if !ok {
 			return nil, l.unknown(id)
 		}
-		explained := wire.Explained(v, l.ledger.Explain(id))
+		explained := wire.Explained(v, l.ledger.WaitReasons(id))
 		if r.GetRunning() {
-			running = l.ledger.Leases(id, maxRunning, l.now)
+			running = l.ledger.JobLeaseViews(id, maxRunning, l.now)
 			explained.Running = wire.Running(v.Plan, running)
 		}
 		list = wire.FileList(v.Plan)
@@ -424,6 +424,6 @@ func (s *jobService) ReadDeadLetters(r *pb.ReadDeadLettersRequest, stream grpc.S
 
 // DropDeadLetters deletes a job's dead letters.
 func (s *jobService) DropDeadLetters(ctx context.Context, r *pb.DropDeadLettersRequest) (*pb.DropDeadLettersResponse, error) {
-	err := s.dropRecords(ctx, r.GetId(), func(id model.JobID) ledger.Event { return ledger.LettersDropped{Job: id} })
+	err := s.dropRecords(ctx, r.GetId(), func(id model.JobID) ledger.Event { return ledger.DeadLettersDropped{Job: id} })
 	return &pb.DropDeadLettersResponse{}, err
 }

@@ -213,7 +213,7 @@ func (u *upload) Read(into []byte) (int, error) {
 
 func (u *upload) reportAlive() {
 	u.heard = time.Now()
-	u.l.later(func() { u.l.step(ledger.FileArriving{Job: u.job}) })
+	u.l.later(func() { u.l.step(ledger.UploadProgressed{Job: u.job}) })
 }
 
 func (u *upload) changed() error {

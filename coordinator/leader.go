@@ -111,8 +111,8 @@ func (l *leader) tick() {
 	now := awake.Now()
 	l.now = l.now.Add(now.Sub(l.ticked))
 	l.ticked = now
-	if wall := l.c.config.wallTime(time.Now()); l.ledger.WallClockMoved(l.now, wall) {
-		l.step(ledger.ClockRead{Wall: wall})
+	if wall := l.c.config.wallTime(time.Now()); l.ledger.HasWallClockJumped(l.now, wall) {
+		l.step(ledger.WallClockRead{WallTime: wall})
 		// Don't warn in a local run, where suspending the process with Ctrl-Z also looks like a clock change.
 		if l.c.config.InProcessWorker {
 			return
@@ -130,7 +130,7 @@ func (c *Coordinator) cautiousWallTime() model.Time {
 }
 
 // step is the only way to pass an event to the ledger. It must not be called while an order is being carried out.
-func (l *leader) step(e ledger.Event) *ledger.Answer { return l.dispatcher.Step(e) }
+func (l *leader) step(e ledger.Event) *ledger.Response { return l.dispatcher.Step(e) }
 
 // Decide passes an event from the dispatcher to the ledger, and sets the timer for the next tick.
 func (l *leader) Decide(e ledger.Event) ledger.Decision {
@@ -138,9 +138,9 @@ func (l *leader) Decide(e ledger.Event) ledger.Decision {
 	_, ticked := e.(ledger.Ticked)
 	// Also reset the timer if it fired too early for the ledger. That happens after Ctrl-Z, because the timer
 	// keeps running while the process is suspended.
-	if cameEarly := ticked && d.Wake > l.now; cameEarly || d.Wake != l.wake {
-		l.wake = d.Wake
-		l.timer.Reset(max(0, d.Wake.Sub(l.now)))
+	if cameEarly := ticked && d.WakeAt > l.now; cameEarly || d.WakeAt != l.wake {
+		l.wake = d.WakeAt
+		l.timer.Reset(max(0, d.WakeAt.Sub(l.now)))
 	}
 	return d
 }
@@ -156,57 +156,57 @@ func (l *leader) Do(order ledger.Order) {
 	switch e := order.(type) {
 	case ledger.Grant:
 		l.grant(e)
-	case ledger.Acknowledge:
+	case ledger.AcknowledgeOutcome:
 		if out := l.to(e.Worker, e.Session); out != nil {
-			out.Acks = append(out.Acks, &workpb.OutcomeAck{Fence: e.Fence.Proto(), Refused: e.Refused})
+			out.Acks = append(out.Acks, &workpb.OutcomeAck{Fence: e.Fence.Proto(), Refused: e.RefusalReason})
 		}
-	case ledger.Changed:
+	case ledger.NotifyJobChanged:
 		l.changed(e.Job)
-	case ledger.Renewed:
+	case ledger.AcknowledgeHeartbeat:
 		l.renewed(e)
 	case ledger.Revoke:
 		if out := l.to(e.Worker, e.Session); out != nil {
-			out.Revokes = append(out.Revokes, &workpb.Revoke{Fence: e.Fence.Proto(), IfWaiting: e.IfWaiting, Reason: e.Reason})
+			out.Revokes = append(out.Revokes, &workpb.Revoke{Fence: e.Fence.Proto(), IfWaiting: e.OnlyIfQueued, Reason: e.Reason})
 		}
-	case ledger.Attached:
+	case ledger.AcceptSession:
 		l.attached(e)
 	case ledger.RefuseSession:
 		l.refused(e)
-	case ledger.Permit:
+	case ledger.PermitCalls:
 		if out := l.to(e.Worker, e.Session); out != nil {
 			out.Permits = append(out.Permits, &workpb.Permits{Job: uint64(e.Job), Step: e.Step, Calls: uint32(e.Calls)})
 		}
-	case ledger.Migrate:
+	case ledger.MigrateOutputs:
 		l.logger.Warn("a worker can't exchange outputs with another worker, which moves them to the store: check --exchange-port and the firewalls of both",
-			"reporter", string(e.Reporter), "worker", string(e.Worker), "job", l.names.name(e.Job))
+			"reporter", string(e.ReportedBy), "worker", string(e.Worker), "job", l.names.name(e.Job))
 		if out := l.to(e.Worker, e.Session); out != nil {
 			out.Migrate = append(out.Migrate, uint64(e.Job))
 		}
-	case ledger.Repair:
+	case ledger.RepairOutput:
 		if out := l.to(e.Worker, e.Session); out != nil {
 			out.Repair = append(out.Repair, e.Object)
 		}
-	case ledger.DropCopy:
-		l.Do(ledger.DropHeld{Worker: e.Worker, Objects: []string{output.Name(e.Range.Proto(), e.Fence.Proto())}})
-	case ledger.DropHeld:
+	case ledger.DropShuffleCopy:
+		l.Do(ledger.DropLocalOutputs{Worker: e.Worker, Objects: []string{output.Name(e.Range.Proto(), e.Fence.Proto())}})
+	case ledger.DropLocalOutputs:
 		if s := l.sessions[e.Worker]; s != nil {
 			out := l.to(e.Worker, s.number)
 			out.DropHeld = append(out.DropHeld, e.Objects...)
 		}
-	case ledger.StageEnded:
+	case ledger.AnnounceStageEnded:
 		l.stageEnded(e)
 	case ledger.DrainWorker:
 		l.drainWorker(e)
-	case ledger.WorkerChanged:
+	case ledger.NotifyWorkerChanged:
 		l.workerChanged(e.Worker)
-	case ledger.BatchLost:
+	case ledger.ReportLostBatch:
 		l.logger.Warn("batch lost", "job", l.names.name(e.Job), "batch", e.Batch, "attempt", e.Attempt,
 			"worker", string(e.Worker), "reason", e.Reason)
-	case ledger.JobEnded:
+	case ledger.AnnounceJobEnded:
 		l.jobEnded(e)
-	case ledger.JobForgotten:
+	case ledger.AnnounceJobForgotten:
 		l.jobForgotten(e)
-	case ledger.Spill:
+	case ledger.SpillOutputs:
 		l.housekeeping.spill(e)
 	default:
 		l.housekeeping.cleanUp(order)

@@ -126,7 +126,7 @@ func (o *owner) recordLiveness() {
 	}
 	l.tick()
 	logged := l.ledger.State().LeaderLiveness
-	next := election.NextLiveness(logged, o.standby.peerNews, l.ledger.HearsWorkers(l.now))
+	next := election.NextLiveness(logged, o.standby.peerNews, l.ledger.HasHeartbeatingWorker(l.now))
 	o.log.SetHeartbeats(next.HasStandby)
 	if next != logged {
 		l.step(ledger.LivenessChanged{LeaderLiveness: next})

@@ -60,8 +60,8 @@ func (o *owner) metrics() (s scrape) {
 		s.add("term", "The leader's term, which increases with each failover or restart.", float64(l.fence.Term))
 		s.add("handed_over", "Whether the previous leader left in an orderly way, and no coordinator has come or gone since.", oneIf(o.handover.isLatest))
 		s.addFleet(l)
-		s.addJobs(l.ledger.Figures(l.now))
-		for _, stream := range l.ledger.Streams(l.now) {
+		s.addJobs(l.ledger.Metrics(l.now))
+		for _, stream := range l.ledger.StreamMetrics(l.now) {
 			s.addStream(l.names.name(stream.Job), stream)
 		}
 	}
@@ -70,7 +70,7 @@ func (o *owner) metrics() (s scrape) {
 
 func (s *scrape) addFleet(l *leader) {
 	states := map[pb.WorkerState]int{}
-	workers := l.ledger.WorkersAndDead(l.now)
+	workers := l.ledger.WorkerViewsIncludingDead(l.now)
 	slots := 0
 	used := 0
 	for _, w := range workers {
@@ -87,7 +87,7 @@ func (s *scrape) addFleet(l *leader) {
 		}
 	}
 	s.add("workers_dead", "Workers that died in the last hour and have not returned.", float64(states[pb.WorkerState_WORKER_STATE_DEAD]))
-	_, wanted := l.ledger.Wanted(nil, l.now)
+	_, wanted := l.ledger.WantedSlotsAndWorkers(nil, l.now)
 	s.add("slots", "Slots of all attached workers.", float64(slots))
 	s.add("slots_used", "Slots in use.", float64(used))
 	s.add("workers_wanted", "Workers that the jobs could use now.", float64(wanted))
@@ -99,37 +99,37 @@ func (s *scrape) addFleet(l *leader) {
 
 // addStream adds a stream's metrics. They are labelled only with the job ID, because monitors must not see the
 // stream's name or owner.
-func (s *scrape) addStream(id string, f ledger.StreamFigures) {
-	s.add("stream_failed", "Whether a stream has failed, and no job has continued it.", oneIf(f.Failed), "id", id)
+func (s *scrape) addStream(id string, f ledger.StreamMetrics) {
+	s.add("stream_failed", "Whether a stream has failed, and no job has continued it.", oneIf(f.HasFailed), "id", id)
 	s.add("stream_lag_seconds", "How far a stream's results are behind its input.", f.Lag.Seconds(), "id", id)
-	s.add("stream_late_records_total", "Records that came after their window had closed.", float64(f.Late), "id", id)
+	s.add("stream_late_records_total", "Records that came after their window had closed.", float64(f.LateRecords), "id", id)
 	s.add("stream_dead_letters_total", "Records that a stream has sent to the dead letters.", float64(f.DeadLetters), "id", id)
 }
 
-func (s *scrape) addJobs(f ledger.Figures) {
+func (s *scrape) addJobs(f ledger.Metrics) {
 	for _, state := range valuesOf[pb.JobState](pb.JobState_name) {
-		s.add("jobs", "Jobs that are known, by state.", float64(f.Jobs[state]), "state", shown(state))
+		s.add("jobs", "Jobs that are known, by state.", float64(f.JobsByState[state]), "state", shown(state))
 	}
 	for _, state := range valuesOf[pb.JobState](pb.JobState_name) {
 		if api.Ended(state) {
-			s.add("jobs_ended_total", "Jobs that have ended, by state.", float64(f.Ended[state]), "state", shown(state))
+			s.add("jobs_ended_total", "Jobs that have ended, by state.", float64(f.EndedJobsByState[state]), "state", shown(state))
 		}
 	}
-	for state, n := range map[string]float64{"ready": float64(f.Ready), "leased": float64(f.Leased)} {
+	for state, n := range map[string]float64{"ready": float64(f.ReadyBatches), "leased": float64(f.LeasedBatches)} {
 		s.add("batches", "Batches that are ready for a worker, or leased to one.", n, "state", state)
 	}
-	s.add("longest_wait_seconds", "The longest time that a job with waiting batches has had no new lease.", f.Hungry.Seconds())
-	s.add("batches_done_total", "Batches that are done.", float64(f.Done))
-	s.add("read_records_total", "Records read from the sources of jobs.", float64(f.Records))
-	s.add("read_bytes_total", "Bytes read from the sources of jobs.", float64(f.Bytes))
+	s.add("longest_wait_seconds", "The longest time that a job with waiting batches has had no new lease.", f.LongestQueueWait.Seconds())
+	s.add("batches_done_total", "Batches that are done.", float64(f.FinishedBatches))
+	s.add("read_records_total", "Records read from the sources of jobs.", float64(f.InputRecords))
+	s.add("read_bytes_total", "Bytes read from the sources of jobs.", float64(f.InputBytes))
 	for number := range pb.OutcomeClass_name {
 		if class := model.OutcomeClass(number); protocol.Unsuccessful(class) && class != model.ClassReturned && class != model.ClassCancelled {
-			s.add("batch_failures_total", "Failed attempts, by outcome.", float64(f.Failed[class]), "outcome", shown(class))
+			s.add("batch_failures_total", "Failed attempts, by outcome.", float64(f.FailedAttemptsByClass[class]), "outcome", shown(class))
 		}
 	}
 	for use, spent := range map[string]time.Duration{
-		"useful": f.Time.Useful, "retried": f.Time.Retried, "bisected": f.Time.Bisected,
-		"speculated": f.Time.Speculated, "refused": f.Time.Discarded, "idle": f.Time.Idle, "link": f.Time.LinkWait,
+		"useful": f.SlotTime.Useful, "retried": f.SlotTime.Retried, "bisected": f.SlotTime.Bisected,
+		"speculated": f.SlotTime.Speculated, "refused": f.SlotTime.Discarded, "idle": f.SlotTime.Idle, "link": f.SlotTime.LinkWait,
 	} {
 		s.add("slot_seconds_total", "Slot time, by use.", spent.Seconds(), "use", use)
 	}

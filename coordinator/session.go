@@ -131,7 +131,7 @@ func (l *leader) session(ctx context.Context, stream sessionStream) error {
 	l.dropUnsigned(s, first)
 	e := wire.Attached(a)
 	jobs := a.GetJobs()
-	e.Certificate = s.leaseSigner.certificate
+	e.CertificateName = s.leaseSigner.certificate
 	if err := l.post(ctx, func() { l.attach(s, e); l.endAbsent(s, jobs) }); err != nil {
 		return err
 	}
@@ -210,7 +210,7 @@ func (l *leader) writeSession(ctx context.Context, s *session, stream sessionStr
 
 // attach begins a session.
 func (l *leader) attach(s *session, e ledger.WorkerAttached) {
-	if v, known := l.ledger.Worker(s.worker, l.now); known && v.IsRestartedAs(e.Hello) {
+	if v, known := l.ledger.WorkerView(s.worker, l.now); known && v.IsRestartedAs(e.Hello) {
 		l.crashes += int64(e.LastCrash.Count - v.LastCrash.Count)
 		l.logger.Warn("worker crashed, and was restarted", "worker", string(s.worker), "reason", e.LastCrash.Reason, "crashes", e.LastCrash.Count)
 	}
@@ -226,7 +226,7 @@ func (l *leader) attach(s *session, e ledger.WorkerAttached) {
 }
 
 // attached makes the arriving session the worker's current session, and ends the worker's previous session.
-func (l *leader) attached(e ledger.Attached) {
+func (l *leader) attached(e ledger.AcceptSession) {
 	s := l.arriving
 	if before := l.sessions[e.Worker]; before != nil {
 		l.hosts.remove(before)
@@ -242,14 +242,14 @@ func (l *leader) attached(e ledger.Attached) {
 		Protocol:  protocol.Version,
 		Log:       l.logName[:],
 		Term:      uint64(e.Term),
-		Lease:     durationpb.New(e.Lease),
-		Heartbeat: durationpb.New(e.Heartbeat),
+		Lease:     durationpb.New(e.LeaseDuration),
+		Heartbeat: durationpb.New(e.HeartbeatInterval),
 		Store:     l.c.config.StoreURL, StoreProbe: s.probe, StorePrivate: l.c.config.PrivateStore,
 	}
-	for _, f := range e.Keep {
+	for _, f := range e.LeasesToKeep {
 		answer.Keep = append(answer.Keep, f.Proto())
 	}
-	for _, f := range e.Drop {
+	for _, f := range e.LeasesToDrop {
 		answer.Drop = append(answer.Drop, f.Proto())
 	}
 	out := l.to(e.Worker, e.Session)
@@ -259,7 +259,7 @@ func (l *leader) attached(e ledger.Attached) {
 
 // renewed answers a heartbeat. If the store probe was created after the worker attached, the answer also names the
 // probe.
-func (l *leader) renewed(e ledger.Renewed) {
+func (l *leader) renewed(e ledger.AcknowledgeHeartbeat) {
 	out := l.to(e.Worker, e.Session)
 	if out == nil {
 		return
@@ -318,7 +318,7 @@ func (l *leader) detach(s *session) {
 	}
 	delete(l.sessions, s.worker)
 	l.hosts.remove(s)
-	v, _ := l.ledger.Worker(s.worker, l.now)
+	v, _ := l.ledger.WorkerView(s.worker, l.now)
 	gone := s.left && v.RunningLeases+v.QueuedLeases == 0
 	l.logger.Info("worker detached", "worker", string(s.worker), "session", uint64(s.number), "left", gone)
 	l.step(ledger.SessionLost{Worker: s.worker, Session: s.number})
@@ -334,6 +334,6 @@ func (l *leader) detach(s *session) {
 func (l *leader) drainWorker(e ledger.DrainWorker) {
 	if out := l.to(e.Worker, e.Session); out != nil {
 		out.Drain = true
-		out.DrainWithin = durationpb.New(e.Within)
+		out.DrainWithin = durationpb.New(e.Timeout)
 	}
 }

@@ -11,7 +11,7 @@ import (
 )
 
 // HostService is like WorkerService, but serves the remote hosts that help the local worker named by
-// Config.Planner. Hosts may not send a plan, because the local worker would then carry out that plan. The function
+// Config.PlanningWorkerName. Hosts may not send a plan, because the local worker would then carry out that plan. The function
 // check is called first for each request, and may refuse it.
 func (c *Coordinator) HostService(check func(context.Context, *workpb.SessionRequest) error) workpb.WorkerServiceServer {
 	return &hostService{c.WorkerService(), check}

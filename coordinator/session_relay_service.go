@@ -65,7 +65,7 @@ func (s *relayService) Relay(stream workpb.RelayService_RelayServer) error {
 // permitRelay returns an error unless the given lease belongs to a stream, and the worker currently holds it.
 func (l *leader) permitRelay(ctx context.Context, lease *workpb.LeaseProof) error {
 	return l.authorize(ctx, func() error {
-		job, kind, held := l.ledger.StreamLease(model.WorkerID(lease.GetWorker()), model.FenceFromProto(lease.GetFence()))
+		job, kind, held := l.ledger.LookupStreamLease(model.WorkerID(lease.GetWorker()), model.FenceFromProto(lease.GetFence()))
 		if !held || uint64(job) != lease.GetRange().GetJob() || kind != lease.GetKind() {
 			return rpc.Errorf(api.NotFound, "the lease has ended, or is not a stream's")
 		}

@@ -60,15 +60,15 @@ func (c *housekeeping) cleanUp(order ledger.Order) {
 	switch e := order.(type) {
 	case ledger.DropObjects:
 		c.remove(deletion{objects: e.Objects})
-	case ledger.DropStage:
+	case ledger.DropStageOutputs:
 		c.remove(deletion{job: e.Job, prefix: output.StagePrefix(uint64(e.Job), e.Stage)})
-	case ledger.JobEnded:
+	case ledger.AnnounceJobEnded:
 		// Delete the job's outputs and uploads, but keep the logs of its programs.
-		if e.Drop {
+		if e.DropOutputs {
 			c.remove(deletion{job: e.Job, prefix: output.BatchPrefix(uint64(e.Job))})
 			c.remove(deletion{job: e.Job, prefix: output.UploadPrefix(uint64(e.Job))})
 		}
-	case ledger.JobForgotten:
+	case ledger.AnnounceJobForgotten:
 		c.remove(deletion{job: e.Job, prefix: output.JobPrefix(uint64(e.Job))})
 	default:
 		panic(fmt.Sprintf("coordinator: unknown order %T", order))
@@ -171,7 +171,7 @@ func (c *housekeeping) review(id model.JobID) {
 	s := c.l.ledger.State()
 	j := s.Job(id)
 	if j == nil && id <= s.LastJobID {
-		c.cleanUp(ledger.JobForgotten{Job: id})
+		c.cleanUp(ledger.AnnounceJobForgotten{Job: id})
 	}
 	if j == nil || !j.Phase.HasEnded() {
 		return
@@ -179,8 +179,8 @@ func (c *housekeeping) review(id model.JobID) {
 	result, letters := j.NeedsResultOrDeadLetters()
 	if letters && !result {
 		for i := range j.Stages {
-			c.cleanUp(ledger.DropStage{Job: id, Stage: i})
+			c.cleanUp(ledger.DropStageOutputs{Job: id, Stage: i})
 		}
 	}
-	c.cleanUp(ledger.JobEnded{Job: id, Drop: !result && !letters})
+	c.cleanUp(ledger.AnnounceJobEnded{Job: id, DropOutputs: !result && !letters})
 }

@@ -167,7 +167,7 @@ func (c *housekeeping) countPausing(in *lane, n int) {
 }
 
 // spill moves small outputs from the ledger into an object with a unique name.
-func (c *housekeeping) spill(e ledger.Spill) {
+func (c *housekeeping) spill(e ledger.SpillOutputs) {
 	c.spilled++
 	object := fmt.Sprintf("%s-pack-%d-%d-%d", output.Name(e.Range.Proto(), c.l.fence.Proto()), e.Range.From, e.Range.To, c.spilled)
 	c.add(&c.spills, storeOp{do: func(ctx context.Context) error {

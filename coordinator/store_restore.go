@@ -30,7 +30,7 @@ func PrepareRestored(ctx context.Context, s store.Store) (name consensus.Name, p
 		if !report.Readable {
 			return nil, errors.New("it is damaged; use another backup")
 		}
-		for _, fact := range ledger.PauseAll(logged, model.Time(time.Now().UnixNano())) {
+		for _, fact := range ledger.PauseAllFacts(logged, model.Time(time.Now().UnixNano())) {
 			pauses = append(pauses, state.EncodeFact(fact))
 		}
 		paused = len(pauses)

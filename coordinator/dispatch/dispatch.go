@@ -63,7 +63,7 @@ func New(l *ledger.Ledger, durable uint64, log Log, shell Shell) *Dispatcher {
 // Step passes an event to the ledger, appends the resulting facts to the log, and dispatches the resulting orders.
 // Call Settle after one or more steps. If the event is a request, Step returns the ledger's answer. The caller
 // must use WhenDurable to delay its reply to that request.
-func (d *Dispatcher) Step(e ledger.Event) *ledger.Answer {
+func (d *Dispatcher) Step(e ledger.Event) *ledger.Response {
 	decision := d.shell.Decide(e)
 	if d.log == nil {
 		d.durable = d.ledger.State().FactCount
@@ -73,13 +73,13 @@ func (d *Dispatcher) Step(e ledger.Event) *ledger.Answer {
 	for _, order := range decision.Orders {
 		d.dispatch(order)
 	}
-	d.deferred = append(d.deferred, decision.Deferred...)
+	d.deferred = append(d.deferred, decision.DeferredOrders...)
 	for len(d.refunds) > 0 {
 		credit := d.refunds[0]
 		d.refunds = d.refunds[1:]
 		d.Step(credit)
 	}
-	return decision.Answer
+	return decision.Response
 }
 
 // WhenDurable calls f once all facts so far are durable, and the log has confirmed that this coordinator still leads.
@@ -125,7 +125,7 @@ func (d *Dispatcher) Reached(mark consensus.Number) {
 // Ending reports whether a job has ended but its end is not yet durable, so that its cleanup has not started. The
 // shell must not retry such a job, because the cleanup would delete the retry's outputs.
 func (d *Dispatcher) Ending(id model.JobID) bool {
-	match := func(o ledger.Order) bool { e, ok := o.(ledger.JobEnded); return ok && e.Job == id }
+	match := func(o ledger.Order) bool { e, ok := o.(ledger.AnnounceJobEnded); return ok && e.Job == id }
 	return slices.ContainsFunc(d.deferred, match) ||
 		slices.ContainsFunc(d.waiting, func(b batch) bool { return slices.ContainsFunc(b.deferred, match) })
 }
@@ -141,7 +141,7 @@ func (d *Dispatcher) deliver(order ledger.Order) {
 func (d *Dispatcher) dispatch(order ledger.Order) {
 	switch o := order.(type) {
 	case ledger.Grant:
-		if o.After > d.durable || d.Stalled {
+		if o.AfterDurableFacts > d.durable || d.Stalled {
 			d.hold(o)
 			return
 		}
@@ -161,9 +161,9 @@ func (d *Dispatcher) dispatch(order ledger.Order) {
 func (d *Dispatcher) hold(g ledger.Grant) {
 	fence := model.FenceFromProto(g.Lease.Fence)
 	d.held[fence] = g.Lease
-	d.ledger.HoldGrant(g)
+	d.ledger.MarkGrantUnsent(g)
 	d.WhenDurable(func() {
-		d.ledger.ReleaseGrant(g)
+		d.ledger.MarkGrantSent(g)
 		if d.held[fence] != nil && d.jobRuns(g) {
 			d.shell.Do(g)
 		}
@@ -181,12 +181,12 @@ func (d *Dispatcher) jobRuns(g ledger.Grant) bool {
 // worker's credit. If the revocation has IfWaiting set, it only asks the worker to return the lease, and
 // revokeHeld ignores it.
 func (d *Dispatcher) revokeHeld(r ledger.Revoke) {
-	if r.IfWaiting {
+	if r.OnlyIfQueued {
 		return
 	}
 	lease := d.held[r.Fence]
 	delete(d.held, r.Fence)
 	if !lease.SlotSharer {
-		d.refunds = append(d.refunds, ledger.CreditGranted{Worker: r.Worker, Session: r.Session, Leases: 1, Unsent: true})
+		d.refunds = append(d.refunds, ledger.CreditGranted{Worker: r.Worker, Session: r.Session, Leases: 1, IsRefund: true})
 	}
 }

@@ -39,7 +39,7 @@ func (s *script) Barrier() consensus.Number { s.marks++; return s.marks }
 
 func TestHeldGrants(t *testing.T) {
 	grant := func(job model.JobID, after uint64) ledger.Grant {
-		return ledger.Grant{Lease: &workpb.Lease{Range: &pb.Range{Job: uint64(job)}}, After: after}
+		return ledger.Grant{Lease: &workpb.Lease{Range: &pb.Range{Job: uint64(job)}}, AfterDurableFacts: after}
 	}
 	for _, c := range []struct {
 		name    string
@@ -51,7 +51,7 @@ func TestHeldGrants(t *testing.T) {
 		{"its facts are not durable", false, []ledger.Event{grant(1, 2)}, "durable, Grant"},
 		{"the store fails", true, []ledger.Event{grant(1, 1)}, "durable, Grant"},
 		{"it is revoked", false, []ledger.Event{grant(1, 2), ledger.Revoke{}}, "refund 1, durable"},
-		{"it is recalled", false, []ledger.Event{grant(1, 2), ledger.Revoke{IfWaiting: true}}, "durable, Grant"},
+		{"it is recalled", false, []ledger.Event{grant(1, 2), ledger.Revoke{OnlyIfQueued: true}}, "durable, Grant"},
 		{"its job is gone", false, []ledger.Event{grant(2, 1), grant(2, 2)}, "durable"},
 	} {
 		l := ledger.New(ledger.DefaultConfig(), state.New(), 1, 1, 1)

@@ -48,7 +48,7 @@ func (s *slowLeader) expireLeases() {
 // newSlowLeader returns a leader that holds a grant for worker a. It is the only batch of a job with --retries 0.
 func newSlowLeader() *slowLeader {
 	config := ledger.DefaultConfig()
-	config.StandStill = 0
+	config.SuspensionThreshold = 0
 	l := ledger.New(config, state.New(), 1, 1, 1)
 	s := &slowLeader{now: l.Now()}
 	s.Dispatcher = New(l, 0, &s.fakeLog, s)
@@ -71,9 +71,9 @@ func newSlowLeader() *slowLeader {
 
 func TestGrant_CountsAsAStartOnlyIfSent(t *testing.T) {
 	for name, loseWorker := range map[string]func(*slowLeader){
-		"signal": func(s *slowLeader) { s.Step(ledger.WorkerDraining{Worker: "a", Session: 1}) },
+		"signal": func(s *slowLeader) { s.Step(ledger.WorkerDrainStarted{Worker: "a", Session: 1}) },
 		"operator": func(s *slowLeader) {
-			s.Step(ledger.WorkersDrained{Workers: []model.WorkerID{"a"}, Within: model.Forever})
+			s.Step(ledger.WorkerDrainRequested{Workers: []model.WorkerID{"a"}, Timeout: model.Forever})
 		},
 		"lost session": func(s *slowLeader) { s.Step(ledger.SessionLost{Worker: "a", Session: 1}) },
 		"crash":        func(s *slowLeader) { s.attach("a", 2) },

@@ -10,38 +10,38 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/state"
 )
 
-func TestAnIllegalTransitionPanics(t *testing.T) {
+func TestBatchPhase_IllegalTransitionPanics(t *testing.T) {
 	l, stage := &Ledger{}, &stage{job: &job{Job: &state.Job{ID: 7}}}
 	batch := l.addBatch(stage, 0, 1)
-	batch.enter(batchLeased)
+	batch.setPhase(batchLeased)
 	defer func() {
 		if got, want := recover(), "ledger: batch 1 of job 7 is leased, and can't become dropped"; got != want {
 			t.Errorf("got the panic %q, want %q", got, want)
 		}
 	}()
-	batch.enter(batchDropped)
+	batch.setPhase(batchDropped)
 }
 
 // After each legal transition, the stage's lists and the batch's fields agree with the phase.
-func TestTransitionsKeepTheListsInStep(t *testing.T) {
-	for from, allowed := range transitions {
+func TestBatchPhase_TransitionUpdatesStageLists(t *testing.T) {
+	for from, allowed := range legalPhaseTransitions {
 		for _, to := range allowed {
 			l, stage := &Ledger{}, &stage{job: &job{Job: &state.Job{}}}
 			before, batch, after := l.addBatch(stage, 0, 1), l.addBatch(stage, 1, 2), l.addBatch(stage, 2, 3)
-			after.enter(batchReady)
-			before.enter(batchReady)
+			after.setPhase(batchReady)
+			before.setPhase(batchReady)
 			if batchPhase(from) != batchUndecided {
-				batch.enter(batchPhase(from))
+				batch.setPhase(batchPhase(from))
 			}
 			batch.lease, batch.retryAt = &lease{}, 1
-			batch.enter(to)
+			batch.setPhase(to)
 
-			ready := slices.Index(stage.ready, batch) == 1
+			ready := slices.Index(stage.readyBatches, batch) == 1
 			listed := stage.batches.FindExact(1, 2) != nil
 			if ready != (to == batchReady) || listed != (to != batchDropped) {
 				t.Errorf("%v to %v: ready is %t and listed is %t", batchPhase(from), to, ready, listed)
 			}
-			if stage.ready[0] != before || stage.ready[len(stage.ready)-1] != after {
+			if stage.readyBatches[0] != before || stage.readyBatches[len(stage.readyBatches)-1] != after {
 				t.Errorf("%v to %v: the other ready batches have changed", batchPhase(from), to)
 			}
 			if batch.lease != nil || batch.retryAt != 0 {
@@ -51,7 +51,7 @@ func TestTransitionsKeepTheListsInStep(t *testing.T) {
 	}
 }
 
-func TestEveryFailureHasAPolicy(t *testing.T) {
+func TestFailurePolicy_CoversEveryOutcomeClass(t *testing.T) {
 	for number, name := range pb.OutcomeClass_name {
 		if _, has := verdict.PolicyByClass[model.OutcomeClass(number)]; !has && !model.IsSuccess(model.OutcomeClass(number)) {
 			t.Errorf("%s has no row in verdict.Policies", name)

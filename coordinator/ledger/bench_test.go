@@ -38,7 +38,7 @@ func benchmarkBatch(b *testing.B, size, stages int) {
 	for i := range size {
 		id := model.WorkerID(fmt.Sprint("w", i))
 		step(ledger.WorkerAttached{Hello: workers.Hello{ID: id, Session: 1, Slots: 4}})
-		step(ledger.CreditGranted{Worker: id, Session: 1, Leases: 8, Ahead: 1e9})
+		step(ledger.CreditGranted{Worker: id, Session: 1, Leases: 8, MaxPrefetchDuration: 1e9})
 	}
 	step(ledger.JobSubmitted{Settings: &facts.Settings{}})
 	fragment := &workpb.Fragment{Unit: workpb.Unit_UNIT_RECORDS, Extent: 1 << 40}
@@ -51,7 +51,7 @@ func benchmarkBatch(b *testing.B, size, stages int) {
 			o.Output = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Count: 1, Bytes: 10, Data: []byte("0123456789")}
 		}
 		step(ledger.OutcomesReported{Worker: g.Worker, Session: 1, Outcomes: []*workpb.Outcome{o}})
-		step(ledger.CreditGranted{Worker: g.Worker, Session: 1, Leases: 1, Ahead: 1e9})
+		step(ledger.CreditGranted{Worker: g.Worker, Session: 1, Leases: 1, MaxPrefetchDuration: 1e9})
 	}
 	b.ResetTimer()
 	b.ReportAllocs()

@@ -12,35 +12,35 @@ import (
 // clock never expires a result or fails a job. The difference between the two clocks is called the skew. It is
 // added to the times that users see.
 
-// skewTolerance is how much the difference between the wall clock and the ledger's time may change before the new
+// clockSkewTolerance is how much the difference between the wall clock and the ledger's time may change before the new
 // difference is logged.
-const skewTolerance = 2 * time.Second
+const clockSkewTolerance = 2 * time.Second
 
-// startTime returns the ledger's time at the start of a term, given the new leader's wall-clock time.
+// termStartTime returns the ledger's time at the start of a term, given the new leader's wall-clock time.
 //
 // The log may record a skew between the previous leader's wall clock and the ledger's time. If that wall clock was
 // set to the correct time, the same skew applies to this leader. If it was set to a wrong time, this leader has no
-// skew. startTime computes both times, and picks the one that is closer to the last logged time. The result is
+// skew. termStartTime computes both times, and picks the one that is closer to the last logged time. The result is
 // never earlier than a logged time.
-func startTime(s *state.State, wall model.Time) model.Time {
-	logged := s.SkewMeasuredAt
-	for _, job := range s.Jobs {
-		logged = max(logged, job.RunStartedAt(), job.EndedAt, job.ReadersChangedAt)
+func termStartTime(durable *state.State, wall model.Time) model.Time {
+	lastLoggedAt := durable.SkewMeasuredAt
+	for _, job := range durable.Jobs {
+		lastLoggedAt = max(lastLoggedAt, job.RunStartedAt(), job.EndedAt, job.ReadersChangedAt)
 	}
-	if skewed := wall.Add(-s.ClockSkew); skewed.Sub(logged).Abs() < wall.Sub(logged).Abs() {
-		return max(skewed, logged)
+	if skewed := wall.Add(-durable.ClockSkew); skewed.Sub(lastLoggedAt).Abs() < wall.Sub(lastLoggedAt).Abs() {
+		return max(skewed, lastLoggedAt)
 	}
-	return max(wall, logged)
+	return max(wall, lastLoggedAt)
 }
 
-// WallClockMoved reports whether the wall clock has jumped. If so, the shell must pass a [ClockRead] event to
+// HasWallClockJumped reports whether the wall clock has jumped. If so, the shell must pass a [WallClockRead] event to
 // Step. The arguments are the ledger's time and the wall-clock time at the same moment.
-func (l *Ledger) WallClockMoved(at, wall model.Time) bool {
-	return (wall.Sub(at) - l.state.ClockSkew).Abs() > skewTolerance
+func (l *Ledger) HasWallClockJumped(at, wall model.Time) bool {
+	return (wall.Sub(at) - l.state.ClockSkew).Abs() > clockSkewTolerance
 }
 
-func (l *Ledger) clockRead(e ClockRead) {
-	if l.WallClockMoved(l.now, e.Wall) {
-		l.record(&facts.SkewSet{At: int64(l.now), Skew: int64(e.Wall.Sub(l.now))})
+func (l *Ledger) handleWallClockRead(e WallClockRead) {
+	if l.HasWallClockJumped(l.now, e.WallTime) {
+		l.logFact(&facts.SkewSet{At: int64(l.now), Skew: int64(e.WallTime.Sub(l.now))})
 	}
 }

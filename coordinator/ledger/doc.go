@@ -10,7 +10,7 @@
 // Each open stage has one role, such as planning, a stream or a commit; stage_roles.go lists the roles.
 //
 // To learn the package, follow one batch through ledger.go, batch.go, lease_grant.go, lease_outcome.go,
-// lease_endings.go, lease_expiry.go and worker_sessions.go, and then read package coordinator/dispatch, which
+// lease_end.go, lease_expiry.go and worker_sessions.go, and then read package coordinator/dispatch, which
 // carries out the orders. A failed attempt continues with the function fail in fail_policy.go. It asks package verdict
 // what happens to the batch, while package blame decides which hosts the next attempt should avoid.
 //
@@ -26,7 +26,7 @@
 //     up to which positions may be leased.
 //  2. Each heartbeat renews all leases of its worker. Without heartbeats, they expire.
 //  3. The worker writes its output, and reports the outcome until it is acknowledged.
-//  4. The leader accepts a success that is still needed (see whyStale). It ends the other leases of that range, and
+//  4. The leader accepts a success that is still needed (see staleAttemptReason). It ends the other leases of that range, and
 //     logs RangeDone.
 //  5. The leader acknowledges the outcome when that fact is durable.
 //
@@ -59,7 +59,7 @@
 //   - Of the worker, after that: the outcome counts. Only an output that the worker holds on its own disk can be lost;
 //     see package internal/engine/exchange.
 //   - Of the leader, before RangeDone is durable: workers report their leases and outcomes to the next leader, which
-//     adopts the leases that are still needed. It waits for these workers, at most for [Config.Grace], before it
+//     adopts the leases that are still needed. It waits for these workers, at most for [Config.FailoverGrace], before it
 //     leases the positions below HandedOut again.
 //   - Of the leader, after that: the worker repeats the outcome if the acknowledgement was lost. The range is done
 //     already, and doesn't count again.
@@ -86,7 +86,7 @@
 //	└─────────────────────────────── its lease ends ────────────────────────────────┘
 //
 // The picture shows the usual transitions. The variable transitions in batch.go lists all legal transitions, and
-// batch.enter panics on any other.
+// batch.setPhase panics on any other.
 //
 // The phase is independent of the batch's kind. A batch that searches for a bad record goes through
 // the same phases with leases of kind bisect, and then of kind dead-letter.

@@ -22,9 +22,9 @@ type (
 		// Key makes the submission idempotent, unless it is empty. If the key is in use, the answer names its
 		// job, and the shell decides whether that is the same job.
 		Key string
-		// TemporaryKey: the client generated Key itself, only so that it can safely repeat its call.
-		TemporaryKey bool
-		Settings     *facts.Settings
+		// IsTemporaryKey: the client generated Key itself, only so that it can safely repeat its call.
+		IsTemporaryKey bool
+		Settings       *facts.Settings
 		// Spec is the job as its user wrote it. Equal jobs have equal bytes.
 		Spec     []byte
 		PlanOnly bool
@@ -33,12 +33,12 @@ type (
 		// Uploads is the encoded list of files that the client will upload, if any. The job gets no
 		// lease until they have arrived.
 		Uploads []byte
-		// Continues is set if an unfinished earlier job should be continued first (see State.FindJobToContinue). It is
+		// RetryFirst is set if an unfinished earlier job should be continued first (see State.FindJobToContinue). It is
 		// the request to retry that job.
-		Continues *JobRetried
+		RetryFirst *JobRetried
 	}
-	// FileArriving: a client is uploading files of a job.
-	FileArriving struct{ Job model.JobID }
+	// UploadProgressed: a client is uploading files of a job.
+	UploadProgressed struct{ Job model.JobID }
 	// FilesUploaded: a client has uploaded all files of a job.
 	FilesUploaded struct{ Job model.JobID }
 	// JobCancelled: a client cancelled a job.
@@ -53,8 +53,8 @@ type (
 	}
 	// JobRemoved: a client asked to delete an ended job and its result.
 	JobRemoved struct{ Job model.JobID }
-	// LettersDropped: a client asked to delete a job's dead letters.
-	LettersDropped struct{ Job model.JobID }
+	// DeadLettersDropped: a client asked to delete a job's dead letters.
+	DeadLettersDropped struct{ Job model.JobID }
 	// JobRetried: a client wants an ended job to continue.
 	JobRetried struct {
 		Job model.JobID
@@ -97,8 +97,8 @@ type (
 	}
 	// PoolReported: a pool reported its state, or announced that it is shutting down.
 	PoolReported struct {
-		Pool *pb.Pool
-		Ends bool
+		Pool           *pb.Pool
+		IsShuttingDown bool
 	}
 	// PoolScaled: an operator requested a new range for a pool. An unknown pool is ignored.
 	PoolScaled struct {
@@ -112,11 +112,11 @@ type (
 		Name   string
 		Banned bool
 	}
-	// WorkersDrained: an operator asked workers to return their waiting leases, finish the running
+	// WorkerDrainRequested: an operator asked workers to return their waiting leases, finish the running
 	// ones within a time, and leave. Detached workers are ignored.
-	WorkersDrained struct {
+	WorkerDrainRequested struct {
 		Workers []model.WorkerID
-		Within  model.Duration // model.Forever for no deadline
+		Timeout model.Duration // model.Forever for no deadline
 	}
 )
 
@@ -125,8 +125,8 @@ type (
 	// WorkerAttached: a worker opened a session and reported its leases.
 	WorkerAttached struct {
 		workers.Hello
-		// Certificate is the name in the worker's certificate; empty without TLS.
-		Certificate string
+		// CertificateName is the name in the worker's certificate; empty without TLS.
+		CertificateName string
 		// Leases are the leases that are running or queued on the worker. A lease that has an entry in Outcomes is
 		// not listed here.
 		Leases []*workpb.HeldLease
@@ -144,9 +144,9 @@ type (
 		Worker  model.WorkerID
 		Session model.SessionID // the session that broke
 	}
-	// Gossiped: gossip changed the state of a worker's process. The shell reports every change, in order. When
+	// GossipStateChanged: gossip changed the state of a worker's process. The shell reports every change, in order. When
 	// it creates a new ledger, it reports all current states.
-	Gossiped struct {
+	GossipStateChanged struct {
 		Worker      model.WorkerID
 		Incarnation uint64
 		State       pb.GossipState
@@ -155,33 +155,33 @@ type (
 
 // Messages in a worker's session.
 type (
-	// Heartbeat: a worker is alive. The heartbeat renews all leases of the session.
-	Heartbeat struct {
+	// HeartbeatReceived: a worker is alive. The heartbeat renews all leases of the session.
+	HeartbeatReceived struct {
 		Worker   model.WorkerID
 		Session  model.SessionID
 		Sequence uint64
 		// Progress has an entry for each running lease.
 		Progress []*workpb.Progress
-		// UsedCores and UsedMemory are the worker's current use, including the programs that it runs. UsedMemory
+		// UsedCores and UsedMemoryBytes are the worker's current use, including the programs that it runs. UsedMemoryBytes
 		// is in bytes.
-		UsedCores  float32
-		UsedMemory int64
-		DiskFull   bool // see Heartbeat.disk_full
+		UsedCores       float32
+		UsedMemoryBytes int64
+		DiskFull        bool // see Heartbeat.disk_full
 
-		RefusesCopies bool // see Heartbeat.refuses_copies
+		RefusesShuffleCopies bool // see Heartbeat.refuses_copies
 	}
 	// CreditGranted: a worker can take more leases. If the worker has no free slot, a lease may be queued there
 	// only if its expected duration is less than Ahead.
 	CreditGranted struct {
-		Worker  model.WorkerID
-		Session model.SessionID
-		Leases  int
-		Ahead   model.Duration
-		// Unsent: this is a refund for grants that were revoked before they were sent.
-		Unsent bool
+		Worker              model.WorkerID
+		Session             model.SessionID
+		Leases              int
+		MaxPrefetchDuration model.Duration
+		// IsRefund: this is a refund for grants that were revoked before they were sent.
+		IsRefund bool
 	}
-	// PermitsAsked: a worker asks for permits, because its calls are waiting on their step's rate limit.
-	PermitsAsked struct {
+	// PermitsRequested: a worker asks for permits, because its calls are waiting on their step's rate limit.
+	PermitsRequested struct {
 		Worker  model.WorkerID
 		Session model.SessionID
 		Job     model.JobID
@@ -194,14 +194,14 @@ type (
 		Session  model.SessionID
 		Outcomes []*workpb.Outcome
 	}
-	// Migrated: a worker has moved all outputs that it held for a job to the store.
-	Migrated struct {
+	// OutputsMigrated: a worker has moved all outputs that it held for a job to the store.
+	OutputsMigrated struct {
 		Worker  model.WorkerID
 		Session model.SessionID
 		Job     model.JobID
 	}
-	// WorkerDraining: a worker wants no more leases.
-	WorkerDraining struct {
+	// WorkerDrainStarted: a worker wants no more leases.
+	WorkerDrainStarted struct {
 		Worker  model.WorkerID
 		Session model.SessionID
 	}
@@ -213,5 +213,5 @@ type StoreFilled struct{}
 // Ticked: the Wake time of a [Decision] has come.
 type Ticked struct{}
 
-// ClockRead: the shell reports the leader's wall-clock time. See [Ledger.WallClockMoved].
-type ClockRead struct{ Wall model.Time }
+// WallClockRead: the shell reports the leader's wall-clock time. See [Ledger.HasWallClockJumped].
+type WallClockRead struct{ WallTime model.Time }

@@ -14,7 +14,7 @@ import (
 )
 
 // This file applies package blame to the fleet and the pools: a worker receives a batch unless a worker with a better
-// rank is worth waiting for. Missing files (fail_ineligibility.go) and lost workers (fail_lost.go) count against no host.
+// rank is worth waiting for. Missing files (fail_ineligibility.go) and lost workers (fail_lost_workers.go) count against no host.
 //
 // A wait can end because time has passed or because the better worker has left. That needs no timer, because each
 // heartbeat offers work to its worker.
@@ -22,92 +22,92 @@ import (
 // The policy is stated in docs/reference/failures.md, and each of its sentences has a script in testdata whose name
 // begins with "policy".
 
-func placeOf(worker *workers.Worker) blame.Location {
+func blameLocation(worker *workers.Worker) blame.Location {
 	return blame.Location{Worker: worker.ID, Host: worker.Host}
 }
 
-// blameFailure takes note of a failed attempt that the worker or its host may have caused.
-func (l *Ledger) blameFailure(batch *batch, worker *workers.Worker, e attemptError) {
+// recordFailureBlame takes note of a failed attempt that the worker or its host may have caused.
+func (l *Ledger) recordFailureBlame(batch *batch, worker *workers.Worker, attemptErr attemptError) {
 	stage := batch.stage
-	row := verdict.PolicyByClass[e.class]
-	if isOfSharedDisk(e.failure) {
+	policy := verdict.PolicyByClass[attemptErr.class]
+	if isSharedDiskFull(attemptErr.failure) {
 		return
 	}
-	l.blaming[stage.job.ID] = true
-	l.addIneligibility(batch, worker, e)
+	l.jobsWithFailures[stage.job.ID] = true
+	l.recordIneligibility(batch, worker, attemptErr)
 	// The next attempt gets more memory, which usually helps.
-	getsMemory := e.class == model.ClassKilledMemory && batch.slots != allSlots
-	if row.HostBlameReason == "" || getsMemory {
+	getsMemory := attemptErr.class == model.ClassKilledMemory && batch.slotPolicy != slotPolicyAllSlots
+	if policy.HostBlameReason == "" || getsMemory {
 		return
 	}
-	if e.class == model.ClassKilledMemory && batch.kind == model.KindProcess {
-		batch.exceededMemoryBytes = max(batch.exceededMemoryBytes, l.wholeWorkerMemory(batch, worker))
+	if attemptErr.class == model.ClassKilledMemory && batch.kind == model.KindProcess {
+		batch.outOfMemoryAtBytes = max(batch.outOfMemoryAtBytes, l.wholeWorkerMemoryBytes(batch, worker))
 	}
-	l.tellPool(stage.job, worker, row.HostBlameReason)
-	if model.IsWorkerSpecificFailure(e.class) {
+	l.markBadHost(stage.job, worker, policy.HostBlameReason)
+	if model.IsWorkerSpecificFailure(attemptErr.class) {
 		return
 	}
 	// A full disk says nothing about the input, so it neither reproduces another failure nor is reproduced by one.
-	diskFull := e.class == model.ClassDiskFull
-	if diskFull && batch.lastFailure != nil && !batch.onlyLackedRoom {
+	diskFull := attemptErr.class == model.ClassDiskFull
+	if diskFull && batch.blamedFailure != nil && !batch.failedOnlyOnFullDisks {
 		return
 	}
-	if !diskFull && batch.onlyLackedRoom {
-		batch.lastFailure = nil
+	if !diskFull && batch.failedOnlyOnFullDisks {
+		batch.blamedFailure = nil
 	}
-	batch.onlyLackedRoom = diskFull
-	batch.lastFailure = l.blameHost(stage, worker, batch.lastFailure)
+	batch.failedOnlyOnFullDisks = diskFull
+	batch.blamedFailure = l.blameHost(stage, worker, batch.blamedFailure)
 }
 
 // blameHost records a failure with blame.HostTracker.Failed. If that excludes the host, it recalls the leases that are
 // queued there and now belong elsewhere.
 func (l *Ledger) blameHost(stage *stage, worker *workers.Worker, earlier *blame.BatchFailures) *blame.BatchFailures {
-	wasExcluded := stage.blame.IsHostExcluded(worker.Host)
-	failure := stage.blame.RecordFailure(l.now, placeOf(worker), earlier)
-	if wasExcluded || !stage.blame.IsHostExcluded(worker.Host) {
+	wasExcluded := stage.hostBlame.IsHostExcluded(worker.Host)
+	failure := stage.hostBlame.RecordFailure(l.now, blameLocation(worker), earlier)
+	if wasExcluded || !stage.hostBlame.IsHostExcluded(worker.Host) {
 		return failure
 	}
 	for _, lease := range stage.activeLeases() {
-		isQueuedThere := lease.worker.Host == worker.Host && lease.worker.IsAttached && l.mayRecall(lease)
-		if isQueuedThere && l.avoids(lease.batch, lease.worker).Kind != placement.OK {
+		isQueuedThere := lease.worker.Host == worker.Host && lease.worker.IsAttached && l.mayRecallLease(lease)
+		if isQueuedThere && l.checkBetterWorker(lease.batch, lease.worker).Kind != placement.OK {
 			l.recallLease(lease, "another host is tried first")
 		}
 	}
 	return failure
 }
 
-// blameSuccess takes note of a finished batch. The lease is nil if it has ended.
-func (l *Ledger) blameSuccess(stage *stage, lease *lease, worker *workers.Worker, o *workpb.Outcome) {
-	skipped := o.Counters.GetRecordsSkipped()
-	if worker.Host != "" && slices.ContainsFunc(o.Failure.GetBadRecords(), (*pb.BadRecord).GetFailedInvocation) {
-		o.Failure = l.onHost(o.Failure, worker)
+// updateBlameOnSuccess takes note of a finished batch. The lease is nil if it has ended.
+func (l *Ledger) updateBlameOnSuccess(stage *stage, lease *lease, worker *workers.Worker, outcome *workpb.Outcome) {
+	skipped := outcome.Counters.GetRecordsSkipped()
+	if worker.Host != "" && slices.ContainsFunc(outcome.Failure.GetBadRecords(), (*pb.BadRecord).GetFailedInvocation) {
+		outcome.Failure = l.annotateWithHost(outcome.Failure, worker)
 		// A batch that has skipped all its invocations is no success.
-		if skipped >= o.Counters.GetRecordsIn() {
-			l.blaming[stage.job.ID] = true
+		if skipped >= outcome.Counters.GetRecordsIn() {
+			l.jobsWithFailures[stage.job.ID] = true
 			if lease != nil {
-				l.blameHost(stage, worker, lease.batch.lastFailure)
+				l.blameHost(stage, worker, lease.batch.blamedFailure)
 			}
 			return
 		}
 	}
 	// A batch whose outputs all exist has started no program.
-	if stage.plan.GetInvocations() != nil && stage.calls() != nil && o.Counters.GetRecordsIn() == 0 {
+	if stage.plan.GetInvocations() != nil && stage.callPlan() != nil && outcome.Counters.GetRecordsIn() == 0 {
 		return
 	}
-	l.acquitPool(stage, worker)
-	if wasFailing := stage.blame.RecordSuccess(placeOf(worker)); wasFailing {
-		stage.job.untellPool(worker.Host)
+	l.clearPoolBlame(stage, worker)
+	if wasFailing := stage.hostBlame.RecordSuccess(blameLocation(worker)); wasFailing {
+		stage.job.unmarkBadHost(worker.Host)
 	}
 }
 
-// ExcludedFrom returns the running jobs that have excluded a host from one of their stages, in the order of their IDs.
+// JobsExcludingHost returns the running jobs that have excluded a host from one of their stages, in the order of their IDs.
 // It omits a stage that no other host can run, because the exclusion has no effect there.
-func (l *Ledger) ExcludedFrom(host string) (jobs []model.JobID) {
+func (l *Ledger) JobsExcludingHost(host string) (jobs []model.JobID) {
 	excludes := func(stage *stage) bool {
-		return stage.blame.IsHostExcluded(host) && l.hasOtherHost(&batch{stage: stage, kind: stage.kind()}, host)
+		return stage.hostBlame.IsHostExcluded(host) && l.hasAlternativeHost(&batch{stage: stage, kind: stage.batchKind()}, host)
 	}
-	for id := range l.blaming {
-		if slices.ContainsFunc(l.jobs[id].openStages, excludes) {
+	for id := range l.jobsWithFailures {
+		if slices.ContainsFunc(l.liveJobs[id].openStages, excludes) {
 			jobs = append(jobs, id)
 		}
 	}
@@ -115,51 +115,51 @@ func (l *Ledger) ExcludedFrom(host string) (jobs []model.JobID) {
 	return jobs
 }
 
-// rankOf returns the reasons for a batch to avoid a worker.
-func (l *Ledger) rankOf(batch *batch, worker *workers.Worker) (rank blame.Penalty) {
+// penaltyOnWorker returns the reasons for a batch to avoid a worker.
+func (l *Ledger) penaltyOnWorker(batch *batch, worker *workers.Worker) (rank blame.Penalty) {
 	if worker.IsDiskFull {
 		rank = blame.DiskFull
 	}
 	// The search for a bad record is new work until it fails itself. If it counted as a retry, saving a dead letter could
 	// wait for hours behind the items of another host.
-	failure := batch.lastFailure
-	if model.IsBadRecordSearch(batch.kind) && batch.spent == 0 {
+	failure := batch.blamedFailure
+	if model.IsBadRecordSearch(batch.kind) && batch.attemptsUsed == 0 {
 		failure = nil
 	}
-	return rank | batch.stage.blame.Penalty(l.now, placeOf(worker), failure)
+	return rank | batch.stage.hostBlame.Penalty(l.now, blameLocation(worker), failure)
 }
 
-// avoids returns why a batch waits for a worker with more memory or a better rank than this one, or placement.OK.
-func (l *Ledger) avoids(batch *batch, worker *workers.Worker) placement.Reason {
+// checkBetterWorker returns why a batch waits for a worker with more memory or a better rank than this one, or placement.OK.
+func (l *Ledger) checkBetterWorker(batch *batch, worker *workers.Worker) placement.Reason {
 	needsLarger := l.awaitsLargerWorker(batch)
-	if needsLarger && !l.isClearlyLarger(batch, worker) {
+	if needsLarger && !l.hasClearlyMoreMemory(batch, worker) {
 		return placement.Reason{Kind: placement.AwaitsLargerWorker}
 	}
-	own := l.rankOf(batch, worker)
-	if own == 0 {
+	rank := l.penaltyOnWorker(batch, worker)
+	if rank == 0 {
 		return placement.Reason{}
 	}
 	isBetter := func(other *workers.Worker) bool {
 		// Memory comes before rank. Otherwise a small and a large worker could each leave the batch to the other.
-		if needsLarger && !l.isClearlyLarger(batch, other) {
+		if needsLarger && !l.hasClearlyMoreMemory(batch, other) {
 			return false
 		}
 		// A full disk is avoided however busy the other workers are.
 		if worker.IsDiskFull && !other.IsDiskFull {
 			return true
 		}
-		return l.rankOf(batch, other) < own && l.isWorthWaitingFor(batch, other)
+		return l.penaltyOnWorker(batch, other) < rank && l.isWorthWaitingFor(batch, other)
 	}
-	isOfHost := own&(blame.FailedOnSameHost|blame.ExcludedHost) != 0
-	waits := l.hasWorker(batch, isBetter) || isOfHost && l.awaitsPool(batch, worker.Host)
+	isOfHost := rank&(blame.FailedOnSameHost|blame.ExcludedHost) != 0
+	waits := l.hasEligibleWorker(batch, isBetter) || isOfHost && l.awaitsHostFromPool(batch, worker.Host)
 	switch {
 	case !waits:
 		return placement.Reason{}
-	case own >= blame.DiskFull:
+	case rank >= blame.DiskFull:
 		return placement.Reason{Kind: placement.WorkerDiskFull}
-	case own >= blame.ExcludedHost:
+	case rank >= blame.ExcludedHost:
 		return placement.Reason{Kind: placement.HostExcluded, Detail: worker.Host}
-	case own&blame.FailedOnSameWorker != 0 || worker.Host == "":
+	case rank&blame.FailedOnSameWorker != 0 || worker.Host == "":
 		return placement.Reason{Kind: placement.AlreadyFailedBatch}
 	}
 	return placement.Reason{Kind: placement.HostAvoided, Detail: worker.Host}
@@ -167,89 +167,89 @@ func (l *Ledger) avoids(batch *batch, worker *workers.Worker) placement.Reason {
 
 // isWorthWaitingFor reports whether a worker has room for a batch, or can be expected to have room later.
 func (l *Ledger) isWorthWaitingFor(batch *batch, worker *workers.Worker) bool {
-	if l.lacksTime(batch, worker).Kind != placement.OK {
+	if l.checkWorkerTimeLeft(batch, worker).Kind != placement.OK {
 		return false
 	}
-	runsStage := func(lease *lease) bool { return lease.batch.stage == batch.stage && !lease.waits() }
-	isWorking := slices.ContainsFunc(l.loads[worker].leases, runsStage)
+	runsStage := func(lease *lease) bool { return lease.batch.stage == batch.stage && !lease.isQueued() }
+	isWorking := slices.ContainsFunc(l.loadsByWorker[worker].leases, runsStage)
 	// A host with a stale mount is always idle. If it received the last attempt too, it would fail every job on a busy
 	// cluster. That attempt therefore also waits behind other jobs, though not behind streams, which never end.
-	if batch.lastErr.class == model.ClassUnavailable && batch.spent+1 >= l.allowanceOf(batch).attempts {
-		isWorking = slices.ContainsFunc(l.loads[worker].leases, func(lease *lease) bool { return !lease.batch.stage.endless() })
+	if batch.lastErr.class == model.ClassUnavailable && batch.attemptsUsed+1 >= l.attemptLimitFor(batch).maxAttempts {
+		isWorking = slices.ContainsFunc(l.loadsByWorker[worker].leases, func(lease *lease) bool { return !lease.batch.stage.isUnbounded() })
 	}
-	if batch.stage.blame.ShouldWaitForBusyHost(l.now, worker.Host, isWorking, batch.lastFailure) {
+	if batch.stage.hostBlame.ShouldWaitForBusyHost(l.now, worker.Host, isWorking, batch.blamedFailure) {
 		return true
 	}
-	return worker.FreeSlots() > 0 && l.whyNotNow(batch, worker).Kind == placement.OK
+	return worker.FreeSlots() > 0 && l.checkWorkerLoad(batch, worker).Kind == placement.OK
 }
 
-// hasWorker reports whether a worker that passes a test could run the batch once it has a free slot. A host of
+// hasEligibleWorker reports whether a worker that passes a test could run the batch once it has a free slot. A host of
 // `run --ssh` that is still starting counts too.
-func (l *Ledger) hasWorker(batch *batch, test func(*workers.Worker) bool) bool {
+func (l *Ledger) hasEligibleWorker(batch *batch, accept func(*workers.Worker) bool) bool {
 	stage := batch.stage
-	fits := func(worker *workers.Worker) bool {
+	qualifies := func(worker *workers.Worker) bool {
 		if l.isStartingHost(worker) {
-			return !stage.group.plans
+			return !stage.group.isForPlanningWorker
 		}
-		isFit := worker.IsReady() && test(worker) && l.whyIneligible(batch, worker).Kind == placement.OK
-		if isFit {
-			stage.lastFit = worker
+		isEligible := worker.IsReady() && accept(worker) && l.checkEligibility(batch, worker).Kind == placement.OK
+		if isEligible {
+			stage.lastEligibleWorker = worker
 		}
-		return isFit
+		return isEligible
 	}
-	return stage.lastFit != nil && fits(stage.lastFit) || l.fleet.AnyWorker(fits)
+	return stage.lastEligibleWorker != nil && qualifies(stage.lastEligibleWorker) || l.fleet.AnyWorker(qualifies)
 }
 
 // isStartingHost reports whether a worker belongs to a host of `run --ssh`, and has never attached.
 func (l *Ledger) isStartingHost(worker *workers.Worker) bool {
-	return l.cfg.Planner != "" && worker.State() == pb.WorkerState_WORKER_STATE_UNATTACHED
+	return l.cfg.PlanningWorkerName != "" && worker.State() == pb.WorkerState_WORKER_STATE_UNATTACHED
 }
 
-// awaitsPool reports whether a batch waits for a pool to bring another host than this one.
-func (l *Ledger) awaitsPool(batch *batch, host string) bool {
-	return batch.stage.blame.MayWaitForPool(l.now, batch.lastFailure) && slices.ContainsFunc(l.pools, func(p *pool) bool {
-		return l.mayBringOther(p, host) && l.canFinish(batch, l.newWorker(p, batch.stage)).Kind == placement.OK
+// awaitsHostFromPool reports whether a batch waits for a pool to bring another host than this one.
+func (l *Ledger) awaitsHostFromPool(batch *batch, host string) bool {
+	return batch.stage.hostBlame.MayWaitForPool(l.now, batch.blamedFailure) && slices.ContainsFunc(l.pools, func(p *pool) bool {
+		return l.canStartOnOtherHost(p, host) && l.checkSuitabilityAndTime(batch, l.hypotheticalPoolWorker(p, batch.stage)).Kind == placement.OK
 	})
 }
 
-// hasOtherHost reports whether a batch can go to another host than this one. An excluded host qualifies only if
+// hasAlternativeHost reports whether a batch can go to another host than this one. An excluded host qualifies only if
 // this host is excluded too. Otherwise four bad items on the only healthy host would leave a broken host free to fail
 // the rest of the queue.
-func (l *Ledger) hasOtherHost(batch *batch, host string) bool {
+func (l *Ledger) hasAlternativeHost(batch *batch, host string) bool {
 	if host == "" {
 		return false
 	}
 	isElsewhere := func(worker *workers.Worker) bool {
-		isWorse := batch.stage.blame.IsHostExcluded(worker.Host) && !batch.stage.blame.IsHostExcluded(host)
+		isWorse := batch.stage.hostBlame.IsHostExcluded(worker.Host) && !batch.stage.hostBlame.IsHostExcluded(host)
 		return worker.Host != host && !worker.IsDiskFull && !isWorse
 	}
-	return l.hasWorker(batch, isElsewhere) || l.awaitsPool(batch, host)
+	return l.hasEligibleWorker(batch, isElsewhere) || l.awaitsHostFromPool(batch, host)
 }
 
-// awaitsOtherHost reports whether only one host has seen a batch fail, and another one can try it.
-func (l *Ledger) awaitsOtherHost(batch *batch) bool {
-	at, isOnly := batch.lastFailure.SoleFailureLocation()
-	return isOnly && l.hasOtherHost(batch, at.Host)
+// awaitsSecondHost reports whether only one host has seen a batch fail, and another one can try it.
+func (l *Ledger) awaitsSecondHost(batch *batch) bool {
+	at, isOnly := batch.blamedFailure.SoleFailureLocation()
+	return isOnly && l.hasAlternativeHost(batch, at.Host)
 }
 
 // mayGetExtraAttempt reports whether the batch may still get the one attempt beyond its retries.
 func (b *batch) mayGetExtraAttempt() bool {
-	return b.kind == model.KindProcess && !b.stage.endless() && !b.runsOnce() && !b.triedElsewhere
+	return b.kind == model.KindProcess && !b.stage.isUnbounded() && !b.isAtMostOnce() && !b.usedExtraAttempt
 }
 
-// mayTryElsewhere reports whether an item of the batch that fails on this worker gets an extra attempt on another host.
-func (l *Ledger) mayTryElsewhere(batch *batch, worker *workers.Worker) bool {
-	at, isOnly := batch.lastFailure.SoleFailureLocation()
-	failedOnlyHere := batch.lastFailure == nil || batch.onlyLackedRoom || isOnly && at.Host == worker.Host
-	return batch.mayGetExtraAttempt() && failedOnlyHere && l.hasOtherHost(batch, worker.Host)
+// canRetryOnOtherHost reports whether an item of the batch that fails on this worker gets an extra attempt on another host.
+func (l *Ledger) canRetryOnOtherHost(batch *batch, worker *workers.Worker) bool {
+	at, isOnly := batch.blamedFailure.SoleFailureLocation()
+	failedOnlyHere := batch.blamedFailure == nil || batch.failedOnlyOnFullDisks || isOnly && at.Host == worker.Host
+	return batch.mayGetExtraAttempt() && failedOnlyHere && l.hasAlternativeHost(batch, worker.Host)
 }
 
-// tryElsewhere gives a failed invocation or call its extra attempt, which counts against no limit.
-func (l *Ledger) tryElsewhere(batch *batch, worker *workers.Worker, e attemptError) {
-	batch.triedElsewhere = true
-	l.logFailure(batch, &facts.RangeFailed{
-		Fence: e.fence.Proto(), Class: model.ClassRetryable, Detail: e.failure,
-		Call: batch.lastCall, Host: worker.Host, CallRetries: e.callRetries,
+// retryOnOtherHost gives a failed invocation or call its extra attempt, which counts against no limit.
+func (l *Ledger) retryOnOtherHost(batch *batch, worker *workers.Worker, attemptErr attemptError) {
+	batch.usedExtraAttempt = true
+	l.logFailedAttempt(batch, &facts.RangeFailed{
+		Fence: attemptErr.fence.Proto(), Class: model.ClassRetryable, Detail: attemptErr.failure,
+		Call: batch.callRetriesExhausted, Host: worker.Host, CallRetries: attemptErr.callRetries,
 	})
-	l.makeReady(batch)
+	l.makeBatchReady(batch)
 }

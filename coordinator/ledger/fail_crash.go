@@ -15,91 +15,91 @@ import (
 // When a worker crashes, any of its batches may be the cause. So each of these batches is isolated: it runs again
 // as the only lease on a worker. Only the crash of an isolated batch counts against its job.
 
-// maxCrashes is the number of crashes at which a job fails. Only crashes of batches that ran alone on their worker
+// maxIsolatedCrashes is the number of crashes at which a job fails. Only crashes of batches that ran alone on their worker
 // count.
-const maxCrashes = 3
+const maxIsolatedCrashes = 3
 
-// isolateAfter is how many times in a row a batch may lose its worker before the batch must run alone. This
+// lossesBeforeIsolation is how many times in a row a batch may lose its worker before the batch must run alone. This
 // catches crashes that are never reported, as when the OS kills the supervisor along with its worker.
-const isolateAfter = 5
+const lossesBeforeIsolation = 5
 
-// isolate handles a batch that was running when its worker crashed, so that the batch next runs alone. The crash
+// isolateCrashedBatch handles a batch that was running when its worker crashed, so that the batch next runs alone. The crash
 // doesn't count as a failed attempt.
-func (l *Ledger) isolate(lease *lease, took time.Duration) {
+func (l *Ledger) isolateCrashedBatch(lease *lease, took time.Duration) {
 	batch := lease.batch
 	job := lease.batch.stage.job
-	l.totals.countFailure(model.ClassCrashed)
-	job.time.Retried += took
-	batch.stage.meter.RecordFailedAttempt(took / time.Duration(max(lease.slots, 1)))
-	l.record(&facts.RangeCrashed{Kind: batch.kind, Range: batch.rangeOf().Proto(), Alone: lease.alone})
-	batch.isolated = true
-	batch.lost = 0
-	batch.crashes++
-	if lease.alone {
-		l.blameFailure(batch, lease.worker, attemptError{class: model.ClassCrashed})
+	l.counters.countFailedAttempt(model.ClassCrashed)
+	job.unloggedSlotTime.Retried += took
+	batch.stage.bottleneckMeter.RecordFailedAttempt(took / time.Duration(max(lease.slots, 1)))
+	l.logFact(&facts.RangeCrashed{Kind: batch.kind, Range: batch.inputRange().Proto(), Alone: lease.hasWorkerToItself})
+	batch.needsIsolation = true
+	batch.consecutiveLosses = 0
+	batch.crashCount++
+	if lease.hasWorkerToItself {
+		l.recordFailureBlame(batch, lease.worker, attemptError{class: model.ClassCrashed})
 	}
-	if !lease.alone || job.WorkerCrashCount < maxCrashes {
-		l.record(&facts.LeaseLost{Job: uint64(job.ID)})
-		l.makeReady(batch)
+	if !lease.hasWorkerToItself || job.WorkerCrashCount < maxIsolatedCrashes {
+		l.logFact(&facts.LeaseLost{Job: uint64(job.ID)})
+		l.makeBatchReady(batch)
 		return
 	}
-	batch.lastErr = attemptError{class: model.ClassCrashed, worker: lease.worker.ID, attempt: batch.tries}
+	batch.lastErr = attemptError{class: model.ClassCrashed, worker: lease.worker.ID, attemptNumber: batch.leasesGranted}
 	what := "planning"
 	if stage := batch.stage; stage.plan != nil {
 		what = "stage " + model.StageLabel(job.Plan, stage.index)
 	}
-	l.failJobAs(batch, note.WorkerCrashed.New("stage", what, "times", fmt.Sprint(job.WorkerCrashCount), "crash", crashOf(lease.worker)))
+	l.failJobWithNote(batch, note.WorkerCrashed.New("stage", what, "times", fmt.Sprint(job.WorkerCrashCount), "crash", formatCrash(lease.worker)))
 }
 
-// crashOf describes a worker's last crash.
-func crashOf(worker *workers.Worker) string {
+// formatCrash describes a worker's last crash.
+func formatCrash(worker *workers.Worker) string {
 	return fmt.Sprintf("the process of worker %s %s", worker.ID, worker.LastCrash.Reason)
 }
 
-// isolating returns the lease of the isolated batch that runs alone on the worker, or nil.
-func (l *Ledger) isolating(worker *workers.Worker) *lease {
-	if worker.LeaseCount == 1 && l.loads[worker].leases[0].alone {
-		return l.loads[worker].leases[0]
+// isolatedLeaseOn returns the lease of the isolated batch that runs alone on the worker, or nil.
+func (l *Ledger) isolatedLeaseOn(worker *workers.Worker) *lease {
+	if worker.LeaseCount == 1 && l.loadsByWorker[worker].leases[0].hasWorkerToItself {
+		return l.loadsByWorker[worker].leases[0]
 	}
 	return nil
 }
 
-// endLongIsolation preempts a lease that runs alone on its worker and may never end, because it belongs to a
+// preemptLongIsolatedLease preempts a lease that runs alone on its worker and may never end, because it belongs to a
 // stream or makes no progress. The batch then runs again alongside other batches. The time allowed in isolation
 // doubles with each crash, so a batch that takes long to crash is eventually caught.
-func (l *Ledger) endLongIsolation(worker *workers.Worker) {
-	lease := l.isolating(worker)
+func (l *Ledger) preemptLongIsolatedLease(worker *workers.Worker) {
+	lease := l.isolatedLeaseOn(worker)
 	// Never stop a commit, because that would leave the output half replaced.
-	if lease == nil || lease.duplicate || lease.batch.stage.commits() {
+	if lease == nil || lease.isDuplicate || lease.batch.stage.commitsOutput() {
 		return
 	}
-	const mostDoublings = 16
-	doublings := min(lease.batch.crashes, mostDoublings)
-	long := l.silentFor(lease) > l.cfg.Stuck<<doublings
-	if lease.batch.stage.endless() {
-		long = l.now.Sub(lease.granted) > l.cfg.Fleet.LeaseDuration<<doublings
+	const maxDoublings = 16
+	doublings := min(lease.batch.crashCount, maxDoublings)
+	isTooLong := l.timeWithoutProgress(lease) > l.cfg.NoProgressTimeout<<doublings
+	if lease.batch.stage.isUnbounded() {
+		isTooLong = l.now.Sub(lease.grantedAt) > l.cfg.Fleet.LeaseDuration<<doublings
 	}
-	if long {
-		lease.batch.isolated = false
-		l.end(lease, preempted, "the batch has run alone for long, without a crash")
+	if isTooLong {
+		lease.batch.needsIsolation = false
+		l.endLease(lease, endPreempted, "the batch has run alone for long, without a crash")
 	}
 }
 
-// evictStreams empties a worker that is reserved for an isolated batch, by stopping the streams on it. It acts
+// evictStreamsForIsolation empties a worker that is reserved for an isolated batch, by stopping the streams on it. It acts
 // only if nothing but streams runs there. The streams continue from their checkpoints.
-func (l *Ledger) evictStreams(worker *workers.Worker) {
-	load := l.loads[worker]
-	stays := func(lease *lease) bool { return !lease.batch.stage.endless() || lease.alone }
+func (l *Ledger) evictStreamsForIsolation(worker *workers.Worker) {
+	load := l.loadsByWorker[worker]
+	stays := func(lease *lease) bool { return !lease.batch.stage.isUnbounded() || lease.hasWorkerToItself }
 	if !load.isBeingEmptied() || worker.Availability() == workers.Unavailable || slices.ContainsFunc(load.leases, stays) {
 		return
 	}
 	waits := func(batch *batch) bool {
-		return batch.isolated && l.leasable(batch) && l.fit(batch, worker).Kind == placement.NeedsIdleWorker
+		return batch.needsIsolation && l.inLeasableRange(batch) && l.checkPlacement(batch, worker).Kind == placement.NeedsIdleWorker
 	}
-	batch := load.reservation.batch.stage.job.findReady(waits)
+	batch := load.reservation.batch.stage.job.findReadyBatch(waits)
 	if batch == nil {
 		return
 	}
-	l.endAll(worker, func(*lease) bool { return true }, func(lease *lease) { l.end(lease, preempted, "another batch must run alone") })
-	l.grant(batch, worker)
+	l.endMatchingLeases(worker, func(*lease) bool { return true }, func(lease *lease) { l.endLease(lease, endPreempted, "another batch must run alone") })
+	l.grantBatch(batch, worker)
 }

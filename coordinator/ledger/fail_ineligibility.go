@@ -19,125 +19,125 @@ type ineligibility struct {
 	// pool is the worker's pool, or nil. The pool's other workers may have the same ineligibility.
 	pool *pool
 	// An ineligibility lasts from since to until. If until is Never, it ends with the worker's process of this incarnation.
-	since, until model.Time
-	incarnation  uint64
-	class        model.OutcomeClass // the class of the failure that has shown the ineligibility
-	reason       string
-	causes       []*pb.Note
+	startedAt, expiresAt model.Time
+	incarnation          uint64
+	class                model.OutcomeClass // the class of the failure that has shown the ineligibility
+	reason               string
+	causes               []*pb.Note
 }
 
-func (x *ineligibility) applies(worker *workers.Worker, now model.Time) bool {
-	if x.worker != worker.ID {
+func (e *ineligibility) appliesTo(worker *workers.Worker, now model.Time) bool {
+	if e.worker != worker.ID {
 		return false
 	}
-	if x.until == model.Never {
-		return x.incarnation == worker.Incarnation
+	if e.expiresAt == model.Never {
+		return e.incarnation == worker.Incarnation
 	}
-	return now < x.until
+	return now < e.expiresAt
 }
 
-type ineligibilities []ineligibility
+type ineligibilityList []ineligibility
 
-// find returns the ineligibility that applies to a worker now, or nil.
-func (list ineligibilities) find(worker *workers.Worker, now model.Time) *ineligibility {
+// findActive returns the ineligibility that applies to a worker now, or nil.
+func (list ineligibilityList) findActive(worker *workers.Worker, now model.Time) *ineligibility {
 	for i := range list {
-		if x := &list[i]; x.applies(worker, now) {
-			return x
+		if entry := &list[i]; entry.appliesTo(worker, now) {
+			return entry
 		}
 	}
 	return nil
 }
 
-// add adds an ineligibility to the list. It replaces any earlier ineligibility of the same worker.
-func (list *ineligibilities) add(x ineligibility) {
-	*list = append(slices.DeleteFunc(*list, func(o ineligibility) bool { return o.worker == x.worker }), x)
+// put adds an ineligibility to the list. It replaces any earlier ineligibility of the same worker.
+func (list *ineligibilityList) put(entry ineligibility) {
+	*list = append(slices.DeleteFunc(*list, func(old ineligibility) bool { return old.worker == entry.worker }), entry)
 }
 
-// addIneligibility keeps a worker from a batch or its stage, if the failure shows that the worker lacks something.
-func (l *Ledger) addIneligibility(batch *batch, worker *workers.Worker, e attemptError) {
+// recordIneligibility keeps a worker from a batch or its stage, if the failure shows that the worker lacks something.
+func (l *Ledger) recordIneligibility(batch *batch, worker *workers.Worker, attemptErr attemptError) {
 	stage := batch.stage
-	x := ineligibility{
-		worker: worker.ID, host: worker.Host, pool: l.poolOf(worker), since: l.now, until: model.Never,
-		incarnation: worker.Incarnation, class: e.class, reason: e.reason, causes: e.failure.GetNotes(),
+	entry := ineligibility{
+		worker: worker.ID, host: worker.Host, pool: l.workerPool(worker), startedAt: l.now, expiresAt: model.Never,
+		incarnation: worker.Incarnation, class: attemptErr.class, reason: attemptErr.reason, causes: attemptErr.failure.GetNotes(),
 	}
-	switch e.class {
+	switch attemptErr.class {
 	case model.ClassIneligible:
-		stage.ineligibilities.add(x)
+		stage.ineligibilities.put(entry)
 	case model.ClassInputMissing:
-		batch.ineligibilities.add(x)
-		stage.blame.RecordMissingInput(worker.ID)
+		batch.ineligibilities.put(entry)
+		stage.hostBlame.RecordMissingInput(worker.ID)
 	case model.ClassDiskFull:
-		x.until = l.now.Add(l.cfg.Fleet.LeaseDuration)
-		batch.ineligibilities.add(x)
+		entry.expiresAt = l.now.Add(l.cfg.Fleet.LeaseDuration)
+		batch.ineligibilities.put(entry)
 	}
 }
 
-// checkAllEligibility applies checkEligibility to all jobs in which a worker may lack something. Call it when a worker or a pool is
+// recheckAllEligibility applies failOrPauseIfIneligible to all jobs in which a worker may lack something. Call it when a worker or a pool is
 // no longer available.
-func (l *Ledger) checkAllEligibility() {
-	for _, id := range slices.Sorted(maps.Keys(l.blaming)) {
-		for _, stage := range l.jobs[id].openStages {
-			l.checkStageEligibility(stage)
+func (l *Ledger) recheckAllEligibility() {
+	for _, id := range slices.Sorted(maps.Keys(l.jobsWithFailures)) {
+		for _, stage := range l.liveJobs[id].openStages {
+			l.recheckStageEligibility(stage)
 		}
 	}
 }
 
-func (l *Ledger) checkStageEligibility(stage *stage) {
+func (l *Ledger) recheckStageEligibility(stage *stage) {
 	// Don't use range, because the list is emptied if the job ends.
 	for i := 0; i < len(stage.batches.List); i++ {
-		l.checkEligibility(stage.batches.List[i].Value)
+		l.failOrPauseIfIneligible(stage.batches.List[i].Value)
 	}
 }
 
-// checkEligibility handles a waiting batch for which every possible worker lacks something. If one of them lacks only room,
+// failOrPauseIfIneligible handles a waiting batch for which every possible worker lacks something. If one of them lacks only room,
 // the batch waits for that. Otherwise the job fails.
-func (l *Ledger) checkEligibility(batch *batch) {
-	if !batch.pending() || len(batch.ineligibilities)+len(batch.stage.ineligibilities) == 0 || l.hasCandidate(batch) {
+func (l *Ledger) failOrPauseIfIneligible(batch *batch) {
+	if !batch.isPending() || len(batch.ineligibilities)+len(batch.stage.ineligibilities) == 0 || l.hasCandidateWorker(batch) {
 		return
 	}
-	lacksRoom := func(x ineligibility) bool { return x.class == model.ClassDiskFull }
+	isDiskFull := func(x ineligibility) bool { return x.class == model.ClassDiskFull }
 	switch {
-	case !slices.ContainsFunc(batch.ineligibilities, lacksRoom):
-		if l.fitPool(batch) == nil {
-			l.failWithoutWorker(batch)
+	case !slices.ContainsFunc(batch.ineligibilities, isDiskFull):
+		if l.firstEligiblePool(batch) == nil {
+			l.failJobForNoEligibleWorker(batch)
 		}
-	case !l.awaitsOtherHost(batch):
-		batch.ineligibilities = slices.DeleteFunc(batch.ineligibilities, lacksRoom)
-		l.newWork = true
-		if batch.diskFull.class == model.ClassDiskFull {
-			l.awaitRoom(batch)
+	case !l.awaitsSecondHost(batch):
+		batch.ineligibilities = slices.DeleteFunc(batch.ineligibilities, isDiskFull)
+		l.needsFleetPass = true
+		if batch.diskFullErr.class == model.ClassDiskFull {
+			l.pauseForDiskSpace(batch)
 		}
-		l.checkEligibility(batch) // check again: the workers that lacked room may have left
+		l.failOrPauseIfIneligible(batch) // check again: the workers that lacked room may have left
 	}
 }
 
-// hasCandidate reports whether any worker could run the batch, even one that is disconnected. A worker whose disk was too
+// hasCandidateWorker reports whether any worker could run the batch, even one that is disconnected. A worker whose disk was too
 // full for the batch doesn't count.
-func (l *Ledger) hasCandidate(batch *batch) bool {
+func (l *Ledger) hasCandidateWorker(batch *batch) bool {
 	return l.fleet.AnyWorker(func(worker *workers.Worker) bool {
-		willAttach := l.isStartingHost(worker) && !batch.stage.group.plans
+		willAttach := l.isStartingHost(worker) && !batch.stage.group.isForPlanningWorker
 		reachable := worker.IsAttached || worker.IsExpected || willAttach
 		takesWork := reachable && !worker.IsDraining && !worker.IsCordoned
-		if !takesWork || batch.foundFull(worker) {
+		if !takesWork || batch.hitFullDiskOn(worker) {
 			return false
 		}
 		// Assume that a worker that has never attached can run the batch, because its processors are still
 		// unknown.
-		return worker.Session == 0 || l.whyIneligible(batch, worker).Kind == placement.OK
+		return worker.Session == 0 || l.checkEligibility(batch, worker).Kind == placement.OK
 	})
 }
 
-// failWithoutWorker fails a job because no worker can run one of its batches.
-func (l *Ledger) failWithoutWorker(batch *batch) {
+// failJobForNoEligibleWorker fails a job because no worker can run one of its batches.
+func (l *Ledger) failJobForNoEligibleWorker(batch *batch) {
 	batch.lastErr = attemptError{class: model.ClassIneligible}
 	if len(batch.ineligibilities) > 0 {
 		batch.lastErr.class = model.ClassInputMissing
 	}
 	if l.cfg.InProcessWorker {
-		l.failJobBy(batch, FailedPermanently)
+		l.failJobWithReason(batch, ReasonFailedPermanently)
 		return
 	}
-	cause := note.NoEligibleWorker.New("reasons", describeUnfit(l.unfit(batch)))
+	cause := note.NoEligibleWorker.New("reasons", formatIneligibleWorkers(l.ineligibleWorkers(batch)))
 	first := slices.Concat(batch.ineligibilities, batch.stage.ineligibilities)[0]
-	l.failJobBy(batch, cause.Text, append([]*pb.Note{cause}, first.causes...)...)
+	l.failJobWithReason(batch, cause.Text, append([]*pb.Note{cause}, first.causes...)...)
 }

@@ -13,75 +13,75 @@ import (
 // that a retry of the job doesn't have to repeat those batches. If the pipeline ends in a LIMIT, the records
 // before the failure keep flowing, because they may be enough to satisfy the LIMIT.
 
-// failureWait limits how long a failed job stays alive so that the running batches of earlier stages can finish.
-const failureWait = time.Minute
+// pendingFailureTimeout limits how long a failed job stays alive so that the running batches of earlier stages can finish.
+const pendingFailureTimeout = time.Minute
 
-// failing is a failure that has not ended its job yet.
-type failing struct {
+// pendingFailure is a failure that has not ended its job yet.
+type pendingFailure struct {
 	model.Range
-	fault       *facts.Fault
-	beforeLimit bool // a later stage has a LIMIT, which may be reached without the failed range
+	fault            *facts.Fault
+	precedesRowLimit bool // a later stage has a LIMIT, which may be reached without the failed range
 }
 
-// blocks reports whether the failure stops all new leases. The receiver may be nil.
-func (f *failing) blocks() bool { return f != nil && !f.beforeLimit }
+// blocksNewLeases reports whether the failure stops all new leases. The receiver may be nil.
+func (f *pendingFailure) blocksNewLeases() bool { return f != nil && !f.precedesRowLimit }
 
-// lastBefore returns the last position of a stage that may still be processed despite the failure, or -1 if there
+// lastAllowedPosition returns the last position of a stage that may still be processed despite the failure, or -1 if there
 // is none. The receiver may be nil.
-func (f *failing) lastBefore(index int) model.Position {
+func (f *pendingFailure) lastAllowedPosition(stageIndex int) model.Position {
 	switch {
-	case f == nil || index > f.Stage:
+	case f == nil || stageIndex > f.Stage:
 		return endOfInput
-	case index == f.Stage:
+	case stageIndex == f.Stage:
 		return f.From - 1
 	}
 	return -1
 }
 
-// failAt fails a job because of a failed batch. In a pipeline, the job may end only later, when the earlier stages
+// failJobAtBatch fails a job because of a failed batch. In a pipeline, the job may end only later, when the earlier stages
 // have finished their running batches.
-func (l *Ledger) failAt(batch *batch, fault *facts.Fault) {
+func (l *Ledger) failJobAtBatch(batch *batch, fault *facts.Fault) {
 	stage := batch.stage
 	job := batch.stage.job
-	r := batch.rangeOf()
-	if isFirst := !job.failing.blocks() && r.From <= job.failing.lastBefore(r.Stage); isFirst {
-		beforeLimit := stage.plan.GetFeeds() && job.StagePlan(job.LastPipelineStage(stage.index)).PrefixLimit != nil
-		if waits := stage.isFed() && job.runsBefore(stage.index); !waits && !beforeLimit {
+	r := batch.inputRange()
+	if isFirst := !job.pendingFailure.blocksNewLeases() && r.From <= job.pendingFailure.lastAllowedPosition(r.Stage); isFirst {
+		precedesRowLimit := stage.plan.GetFeeds() && job.StagePlan(job.LastPipelineStage(stage.index)).PrefixLimit != nil
+		if waits := stage.readsPipelineQueue() && job.hasLeasesBeforeStage(stage.index); !waits && !precedesRowLimit {
 			l.endJob(job, state.PhaseFailed, fault)
 			return
 		}
-		job.failing = &failing{r, fault, beforeLimit}
-		if !beforeLimit {
-			l.failIn(job, failureWait)
+		job.pendingFailure = &pendingFailure{r, fault, precedesRowLimit}
+		if !precedesRowLimit {
+			l.scheduleJobFailure(job, pendingFailureTimeout)
 		}
 	}
 	l.cancelRange(stage, r.From, r.To, "the job fails")
-	l.requeue(job)
+	l.requeueJob(job)
 }
 
-// checkFailing ends a job that has a pending failure, once there are no more batches to wait for.
-func (l *Ledger) checkFailing(job *job) {
-	switch f := job.failing; {
-	case f == nil:
-	case f.beforeLimit && job.Stages[f.Stage].IsComplete():
-		job.failing = nil
-	case f.beforeLimit && !slices.ContainsFunc(job.openStages, l.maySucceed), f.blocks() && !job.runsBefore(f.Stage):
-		l.failIn(job, 0)
+// resolvePendingFailure ends a job that has a pending failure, once there are no more batches to wait for.
+func (l *Ledger) resolvePendingFailure(job *job) {
+	switch pending := job.pendingFailure; {
+	case pending == nil:
+	case pending.precedesRowLimit && job.Stages[pending.Stage].IsComplete():
+		job.pendingFailure = nil
+	case pending.precedesRowLimit && !slices.ContainsFunc(job.openStages, l.mayStillSucceed), pending.blocksNewLeases() && !job.hasLeasesBeforeStage(pending.Stage):
+		l.scheduleJobFailure(job, 0)
 	}
 }
 
-// failIn schedules the end of a job that has a pending failure. When the delay has passed, the job ends, unless
+// scheduleJobFailure schedules the end of a job that has a pending failure. When the delay has passed, the job ends, unless
 // the failure was replaced or cleared in the meantime.
-func (l *Ledger) failIn(failed *job, delay time.Duration) {
-	f := failed.failing
-	l.scheduleJob(failed, l.now.Add(delay), func(job *job) {
-		if job.failing == f {
-			l.endJob(job, state.PhaseFailed, f.fault)
+func (l *Ledger) scheduleJobFailure(failed *job, delay time.Duration) {
+	pending := failed.pendingFailure
+	l.setJobTimer(failed, l.now.Add(delay), func(job *job) {
+		if job.pendingFailure == pending {
+			l.endJob(job, state.PhaseFailed, pending.fault)
 		}
 	})
 }
 
-// runsBefore reports whether a stage before the given one has a lease.
-func (j *job) runsBefore(index int) bool {
-	return j.findStage(func(stage *stage) bool { return stage.index < index && stage.leases > 0 }) != nil
+// hasLeasesBeforeStage reports whether a stage before the given one has a lease.
+func (j *job) hasLeasesBeforeStage(index int) bool {
+	return j.findStage(func(stage *stage) bool { return stage.index < index && stage.leaseCount > 0 }) != nil
 }

@@ -16,50 +16,50 @@ import (
 
 // An invocation is one process of a program for one item: a file, a line or a value. If an invocation fails, its item is blamed.
 // So the invocation is repeated only if the job sets a number of retries, or once on another host (see
-// mayTryElsewhere). The item is never bisected, and the breaker ignores the failure. The item is dead-lettered, and the
+// canRetryOnOtherHost). The item is never bisected, and the breaker ignores the failure. The item is dead-lettered, and the
 // other invocations continue.
 //
 // If a job has a limit on bad records, failed invocations count against that limit. Any other job may have any number of
-// failed invocations, but fails if its result would be misleading: see invocationsFault.
+// failed invocations, but fails if its result would be misleading: see checkFailedInvocations.
 //
 // An incremental job runs the items that have failed in the run before after all others. If they fail again, they
 // count against no limit, so that they never keep new input out of the output. Neither do the unfinished items of a
 // continued job whose input has changed since: they are left to the next run, so that the finished ones are committed.
 
-// firstInvocations is the threshold for stopping a job early. The job stops if this many invocations at the start of a stage
+// earlyStopFailedInvocations is the threshold for stopping a job early. The job stops if this many invocations at the start of a stage
 // have all failed.
-const firstInvocations = 20
+const earlyStopFailedInvocations = 20
 
-// failedAsInvocation reports whether an error means that an invocation of the batch's program has failed.
-func (b *batch) failedAsInvocation(e attemptError) bool {
+// isInvocationFailure reports whether an error means that an invocation of the batch's program has failed.
+func (b *batch) isInvocationFailure(e attemptError) bool {
 	// Only these classes of failure come from the program. The other classes blame the worker.
 	ofProgram := verdict.PolicyByClass[e.class].MayBisect || e.class == model.ClassFatal
 	return b.stage.plan.GetInvocations() != nil && e.failure.GetFailedInvocation() && ofProgram
 }
 
-// repeatsInvocation reports whether a batch gets another attempt after its program's invocation has failed. It doesn't after
+// shouldRetryInvocation reports whether a batch gets another attempt after its program's invocation has failed. It doesn't after
 // ClassFatal, which means that the worker has already made the retries.
-func (b *batch) repeatsInvocation(class model.OutcomeClass) bool {
-	return class != model.ClassFatal && b.spent+1 < b.stage.maxAttempts()
+func (b *batch) shouldRetryInvocation(class model.OutcomeClass) bool {
+	return class != model.ClassFatal && b.attemptsUsed+1 < b.stage.configuredMaxAttempts()
 }
 
-// lastInvocationFailed handles a batch whose invocation has failed and has no retry left. If the batch is a file, it is
+// handleFinalInvocationFailure handles a batch whose invocation has failed and has no retry left. If the batch is a file, it is
 // dead-lettered as an item. Any other batch, such as a reducer's batch, fails its job.
-func (l *Ledger) lastInvocationFailed(batch *batch, worker *workers.Worker, e attemptError) {
-	defer l.requeue(batch.stage.job)
+func (l *Ledger) handleFinalInvocationFailure(batch *batch, worker *workers.Worker, attemptErr attemptError) {
+	defer l.requeueJob(batch.stage.job)
 	if batch.stage.plan.Invocations.OfItems {
-		l.callFailed(batch, worker, e)
+		l.handleFinalCallFailure(batch, worker, attemptErr)
 		return
 	}
-	l.totals.countFailure(e.class)
-	l.blameFailure(batch, worker, e.asRetryable())
-	batch.lastErr = e
+	l.counters.countFailedAttempt(attemptErr.class)
+	l.recordFailureBlame(batch, worker, attemptErr.asRetryable())
+	batch.lastErr = attemptErr
 	// If the worker was forbidden to skip the invocation, the batch must run again, even if the other host has left since.
-	if batch.promisedOtherHost || l.mayTryElsewhere(batch, worker) {
-		l.tryElsewhere(batch, worker, e)
+	if batch.retriesOnOtherHost || l.canRetryOnOtherHost(batch, worker) {
+		l.retryOnOtherHost(batch, worker, attemptErr)
 		return
 	}
-	l.failJobBy(batch, FailedPermanently)
+	l.failJobWithReason(batch, ReasonFailedPermanently)
 }
 
 // asRetryable returns a failed call's error without its class, which says only how the worker has reported it.
@@ -68,24 +68,24 @@ func (e attemptError) asRetryable() attemptError {
 	return e
 }
 
-// noteBadInvocation remembers the stage's first failed invocation.
-func (l *Ledger) noteBadInvocation(batch *batch) {
+// recordFailedInvocation remembers the stage's first failed invocation.
+func (l *Ledger) recordFailedInvocation(batch *batch) {
 	stage := batch.stage
-	batch.lastErr.failure = l.withHosts(batch, batch.lastErr.failure)
-	if stage.failedInvocation == nil || int64(batch.from) < stage.failedInvocation.Range.From {
-		stage.failedInvocation = &facts.Fault{Class: batch.lastErr.class, Detail: batch.lastErr.failure}
-		batch.describeIn(stage.failedInvocation)
+	batch.lastErr.failure = l.annotateWithTriedHosts(batch, batch.lastErr.failure)
+	if stage.firstFailedInvocation == nil || int64(batch.from) < stage.firstFailedInvocation.Range.From {
+		stage.firstFailedInvocation = &facts.Fault{Class: batch.lastErr.class, Detail: batch.lastErr.failure}
+		batch.fillFailureDetails(stage.firstFailedInvocation)
 	}
 }
 
-// isExcused reports whether a failed batch can be dead-lettered whatever the job's limit on bad records. It is an item that
+// isExemptFromMaxBad reports whether a failed batch can be dead-lettered whatever the job's limit on bad records. It is an item that
 // has failed before, or a failed invocation in a job without a limit.
-func (b *batch) isExcused() bool {
-	isFailedInvocation := b.lastCall && b.failedAsInvocation(b.lastErr)
-	return b.failedBefore() || isFailedInvocation && b.stage.job.ExemptsFailedInvocations()
+func (b *batch) isExemptFromMaxBad() bool {
+	isFailedInvocation := b.callRetriesExhausted && b.isInvocationFailure(b.lastErr)
+	return b.failedInPreviousRun() || isFailedInvocation && b.stage.job.ExemptsFailedInvocations()
 }
 
-func (b *batch) failedBefore() bool {
+func (b *batch) failedInPreviousRun() bool {
 	return b.from >= b.stage.job.PreviouslyFailedItemsStart(b.stage.index)
 }
 
@@ -96,17 +96,17 @@ func (b *batch) isLeftToNextRun() bool {
 	return mayLeave && b.stage.index == 1 && note.InputChanged.Caused(b.lastErr.failure)
 }
 
-// maySkipInvocations reports whether the worker may skip a failed invocation and continue with the batch (Lease.may_skip_invocations).
+// maySkipFailedInvocations reports whether the worker may skip a failed invocation and continue with the batch (Lease.may_skip_invocations).
 // A retry never repeats a skipped record, so a stage that needs every invocation must not skip any.
-func (b *batch) maySkipInvocations() bool {
+func (b *batch) maySkipFailedInvocations() bool {
 	stage := b.stage
-	mayLackInvocations := b.kind == model.KindDeadLetter || stage.whyAllInvocations() == ""
+	mayLackInvocations := b.kind == model.KindDeadLetter || stage.reasonInvocationsMustSucceed() == ""
 	return stage.plan.GetInvocations() != nil && stage.job.ExemptsFailedInvocations() && mayLackInvocations
 }
 
-// whyAllInvocations returns the reason why every invocation of the stage must succeed, or "" if the job can tolerate failed
+// reasonInvocationsMustSucceed returns the reason why every invocation of the stage must succeed, or "" if the job can tolerate failed
 // invocations.
-func (s *stage) whyAllInvocations() string {
+func (s *stage) reasonInvocationsMustSucceed() string {
 	switch invocations := s.plan.GetInvocations(); {
 	// The retry reruns the whole stage. An invocation that fails now may have succeeded before, and its result would be
 	// lost.
@@ -123,37 +123,37 @@ func (s *stage) whyAllInvocations() string {
 	return ""
 }
 
-// invocationsFault is called for an outcome that may complete the stage. It decides whether the stage's failed invocations make
+// checkFailedInvocations is called for an outcome that may complete the stage. It decides whether the stage's failed invocations make
 // the whole job fail, and returns the fault or nil.
-func (s *stage) invocationsFault(o *workpb.Outcome) *facts.Fault {
-	if s.plan.GetInvocations() == nil || !s.mayEndWith(model.RangeFromProto(o.Range)) || !s.job.ExemptsFailedInvocations() {
+func (s *stage) checkFailedInvocations(outcome *workpb.Outcome) *facts.Fault {
+	if s.plan.GetInvocations() == nil || !s.mayCompleteWithRange(model.RangeFromProto(outcome.Range)) || !s.job.ExemptsFailedInvocations() {
 		return nil
 	}
 	failed := s.durable.DeadLetterCounters.GetRecordsSkipped() - s.durable.ExemptBadRecords
 	allFailed := s.allInvocationsFailed()
-	if o.Kind == model.KindDeadLetter {
-		failed += s.job.newlyBad(o)
+	if outcome.Kind == model.KindDeadLetter {
+		failed += s.job.badRecordsAddedBy(outcome)
 	} else {
 		allFailed = false
 	}
-	switch reason := s.whyAllInvocations(); {
+	switch reason := s.reasonInvocationsMustSucceed(); {
 	case failed == 0:
 	// Fail the job if all invocations failed. An incremental job is exempt, because a bad new file must not block all
 	// later runs of that job.
 	case allFailed && (reason != "" || !s.job.IsIncremental()):
-		return s.faultOfInvocations(note.NoInvocationSucceeded.New())
+		return s.newInvocationsFailure(note.NoInvocationSucceeded.New())
 	case reason != "":
-		ofAllStages := strconv.FormatInt(s.job.countedBad()+s.job.newlyBad(o), 10)
-		return s.faultOfInvocations(note.InvocationsMissing.New("invocations", placement.FormatCount(int(failed), "invocation", "invocations"), "reason", reason, "limit", ofAllStages,
-			"detail", s.maxBadAdvice("--max-bad allows failed invocations")))
+		ofAllStages := strconv.FormatInt(s.job.badRecordCount()+s.job.badRecordsAddedBy(outcome), 10)
+		return s.newInvocationsFailure(note.InvocationsMissing.New("invocations", placement.FormatCount(int(failed), "invocation", "invocations"), "reason", reason, "limit", ofAllStages,
+			"detail", s.formatMaxBadAdvice("--max-bad allows failed invocations")))
 	}
 	return nil
 }
 
-// maxBadAdvice formats advice about --max-bad for the end of a message. It returns "" if the invocation that the stage
+// formatMaxBadAdvice formats advice about --max-bad for the end of a message. It returns "" if the invocation that the stage
 // reports has run out of memory, because that error names a better remedy.
-func (s *stage) maxBadAdvice(advice string) string {
-	if note.BlamesMemory(s.failedInvocation.GetDetail().GetMessage()) {
+func (s *stage) formatMaxBadAdvice(advice string) string {
+	if note.BlamesMemory(s.firstFailedInvocation.GetDetail().GetMessage()) {
 		return ""
 	}
 	return " (" + advice + ")"
@@ -164,30 +164,30 @@ func (s *stage) allInvocationsFailed() bool {
 	return s.durable.DoneRanges.PositionCount == s.durable.DeadLetteredRanges.PositionCount && s.job.ProgressBeforeRetry == nil
 }
 
-// stopsEarly reports whether the stage's first invocations have all failed. It looks at the first invocations in input order,
+// shouldFailEarly reports whether the stage's first invocations have all failed. It looks at the first invocations in input order,
 // not the first to finish, because failures are often faster than successes. A retry never stops early.
-func (s *stage) stopsEarly() bool {
-	if s.failedInvocation == nil || s.job.ReopenedAt != 0 || !s.job.ExemptsFailedInvocations() {
+func (s *stage) shouldFailEarly() bool {
+	if s.firstFailedInvocation == nil || s.job.ReopenedAt != 0 || !s.job.ExemptsFailedInvocations() {
 		return false
 	}
 	newInvocations := s.durable.DoneRanges.FirstEndingAfter(min(s.durable.DonePrefixEnd, s.job.PreviouslyFailedItemsStart(s.index)))
-	return s.allInvocationsFailed() && newInvocations >= firstInvocations
+	return s.allInvocationsFailed() && newInvocations >= earlyStopFailedInvocations
 }
 
-// newlyBad returns the number of an outcome's bad records that count against the job's limit.
-func (j *job) newlyBad(o *workpb.Outcome) int64 {
+// badRecordsAddedBy returns the number of an outcome's bad records that count against the job's limit.
+func (j *job) badRecordsAddedBy(o *workpb.Outcome) int64 {
 	if o.Kind == model.KindDeadLetter && j.IsExemptFromBadRecordLimit(model.RangeFromProto(o.Range), o.Counters) {
 		return 0
 	}
 	return o.Counters.GetRecordsSkipped()
 }
 
-// faultOfInvocations returns the fault for a job that fails because of failed invocations. It includes the details of the
+// newInvocationsFailure returns the fault for a job that fails because of failed invocations. It includes the details of the
 // stage's first failed invocation, if this leader has seen that invocation.
-func (s *stage) faultOfInvocations(cause *pb.Note) *facts.Fault {
+func (s *stage) newInvocationsFailure(cause *pb.Note) *facts.Fault {
 	fault := &facts.Fault{Class: model.ClassRetryable}
-	if s.failedInvocation != nil {
-		fault = model.ShallowCopy(s.failedInvocation)
+	if s.firstFailedInvocation != nil {
+		fault = model.ShallowCopy(s.firstFailedInvocation)
 	}
 	fault.Reason = cause.Text
 	fault.Causes = []*pb.Note{cause}

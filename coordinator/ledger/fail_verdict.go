@@ -9,119 +9,119 @@ import (
 	"github.com/millrace/millrace/internal/contract/note"
 )
 
-// caseOf describes a failed batch for package verdict.
-func (l *Ledger) caseOf(batch *batch) verdict.FailedBatch {
+// buildFailedBatch describes a failed batch for package verdict.
+func (l *Ledger) buildFailedBatch(batch *batch) verdict.FailedBatch {
 	stage := batch.stage
 	job := stage.job
 	c := verdict.FailedBatch{
 		LastErrorClass:      batch.lastErr.class,
-		IsInvocationFailure: batch.failedAsInvocation(batch.lastErr),
-		IsSharedDiskFull:    isOfSharedDisk(batch.diskFull.failure),
+		IsInvocationFailure: batch.isInvocationFailure(batch.lastErr),
+		IsSharedDiskFull:    isSharedDiskFull(batch.diskFullErr.failure),
 
-		AttemptsExhausted:    l.exhausted(batch),
-		CannotStartAgain:     batch.usedUp(),
-		CallRetriesExhausted: batch.lastCall,
-		IsPartOfFailedBatch:  batch.inherited > 0,
-		IsIsolated:           batch.isolated,
-		HasAllSlots:          batch.slots == allSlots,
-		LostTooOften:         batch.lost >= l.cfg.MaxLost,
-		OtherBatchSucceeded:  stage.doneAt > batch.firstFailure,
+		AttemptsExhausted:    l.isOutOfAttempts(batch),
+		CannotStartAgain:     batch.isRerunForbidden(),
+		CallRetriesExhausted: batch.callRetriesExhausted,
+		IsPartOfFailedBatch:  batch.inheritedAttempts > 0,
+		IsIsolated:           batch.needsIsolation,
+		HasAllSlots:          batch.slotPolicy == slotPolicyAllSlots,
+		LostTooOften:         batch.consecutiveLosses >= l.cfg.MaxConsecutiveLosses,
+		OtherBatchSucceeded:  stage.lastSuccessAt > batch.firstFailedAt,
 
 		ProcessesInput:       batch.kind == model.KindProcess,
-		CanBisect:            batch.divisible(),
-		FoundNoSplitPoint:    batch.indivisible,
-		HasSeveralPartitions: batch.hasHalves(),
-		FailedInPreviousRun:  batch.failedBefore(),
+		CanBisect:            batch.canBisect(),
+		FoundNoSplitPoint:    batch.isIndivisible,
+		HasSeveralPartitions: batch.canHalvePartitions(),
+		FailedInPreviousRun:  batch.failedInPreviousRun(),
 		InputChanged:         batch.isLeftToNextRun(),
-		MayBeBeyondLimit:     batch.unneeded(),
+		MayBeBeyondLimit:     batch.mayBeBeyondRowLimit(),
 
-		IsStream:             stage.endless(),
-		IsMovingFiles:        job.placing(),
+		IsStream:             stage.isUnbounded(),
+		IsMovingFiles:        job.isMovingFiles(),
 		StageHasSuccess:      stage.durable.BatchCount > 0,
-		OtherBatchesRunning:  job.leases > 0 || job.IsPaused,
-		RetryBudgetExhausted: job.overBudget(),
-		AllowsBadRecords:     job.allowsBad(),
+		OtherBatchesRunning:  job.leaseCount > 0 || job.IsPaused,
+		RetryBudgetExhausted: job.exceedsRetryBudget(),
+		AllowsBadRecords:     job.allowsBadRecords(),
 	}
 	c.HasLargerWorker = l.awaitsLargerWorker(batch)
-	c.AllCallsFail = batch.lastCall && stage.onlyFails(batch)
-	c.FitsBadRecordLimit = batch.isExcused() || uint64(job.countedBad()) < min(stage.maxBad(nil), stage.badRecordCutoff())
-	if batch.ofRecords() {
+	c.AllCallsFail = batch.callRetriesExhausted && stage.seemsToFailEveryCall(batch)
+	c.FitsBadRecordLimit = batch.isExemptFromMaxBad() || uint64(job.badRecordCount()) < min(stage.maxBadRecords(nil), stage.badRecordCutoff())
+	if batch.processesRecords() {
 		c.CanDeadLetter = !model.HasIndivisibleBatches(stage.plan)
-		c.HasInternalBounds = stage.cutsAnywhere()
-		c.CallsPerRecord = c.CanDeadLetter && stage.calls() != nil && !stage.endless()
-		c.IsSingleItem = c.CallsPerRecord && (batch.indivisible || batch.to-batch.from == 1) || stage.plan.GetInvocations().GetOfItems()
+		c.HasInternalBounds = stage.canCutAtAnyRecord()
+		c.CallsPerRecord = c.CanDeadLetter && stage.callPlan() != nil && !stage.isUnbounded()
+		c.IsSingleItem = c.CallsPerRecord && (batch.isIndivisible || batch.to-batch.from == 1) || stage.plan.GetInvocations().GetOfItems()
 	}
 	return c
 }
 
-// carryOut applies a verdict to its batch.
-func (l *Ledger) carryOut(batch *batch, v verdict.Verdict) {
+// applyVerdict applies a verdict to its batch.
+func (l *Ledger) applyVerdict(batch *batch, v verdict.Verdict) {
 	if v.IsFinalItemFailure {
-		batch.noteBadCall()
+		batch.recordFatalBadRecord()
 	}
 	if v.IsFinalInvocationFailure {
-		l.noteBadInvocation(batch)
+		l.recordFailedInvocation(batch)
 	}
 	switch v.Action {
 	case verdict.Retry:
-		l.makeReady(batch)
+		l.makeBatchReady(batch)
 	case verdict.RetryWithAllSlots:
-		batch.slots = allSlots
-		l.makeReady(batch)
+		batch.slotPolicy = slotPolicyAllSlots
+		l.makeBatchReady(batch)
 	case verdict.RetryAfterBackoff:
-		l.backOff(batch)
+		l.backOffBatch(batch)
 	case verdict.DecideAgainLater:
-		l.delay(batch, time.Second)
+		l.delayBatch(batch, time.Second)
 	case verdict.AwaitDiskSpace:
-		l.awaitRoom(batch)
+		l.pauseForDiskSpace(batch)
 	case verdict.Bisect:
-		l.changeKind(batch, model.KindBisect)
+		l.retryBatchAsKind(batch, model.KindBisect)
 	case verdict.SplitInHalf:
-		l.split(batch, []int64{int64(batch.from+batch.to) / 2})
+		l.splitBatch(batch, []int64{int64(batch.from+batch.to) / 2})
 	case verdict.DeadLetter:
-		l.changeKind(batch, model.KindDeadLetter)
+		l.retryBatchAsKind(batch, model.KindDeadLetter)
 	case verdict.LeaveToNextRun:
 		batch.ineligibilities = nil // dead-lettering it doesn't read the input
-		l.changeKind(batch, model.KindDeadLetter)
+		l.retryBatchAsKind(batch, model.KindDeadLetter)
 	case verdict.AwaitDiagnosis:
-		l.park(batch, batchSuspect)
+		l.parkBatch(batch, batchSuspect)
 	case verdict.ParkUntilNeeded:
-		l.park(batch, batchParked)
+		l.parkBatch(batch, batchParked)
 	case verdict.FailItem:
-		l.giveUpLostItem(batch)
+		l.failRepeatedlyLostItem(batch)
 	case verdict.FailJobAfterOtherBatches:
-		batch.ran = true
-		l.failAfterOthers(batch)
+		batch.rerunForbidden = true
+		l.failJobAfterOtherBatches(batch)
 	case verdict.FailJob:
-		l.failFor(batch, v.Cause)
+		l.failJobForCause(batch, v.Cause)
 	}
 	if v.MayRunAgain {
-		l.checkEligibility(batch)
+		l.failOrPauseIfIneligible(batch)
 	}
 }
 
-// failFor fails a batch's job with the message that belongs to the cause.
-func (l *Ledger) failFor(batch *batch, cause verdict.JobFailureCause) {
+// failJobForCause fails a batch's job with the message that belongs to the cause.
+func (l *Ledger) failJobForCause(batch *batch, cause verdict.JobFailureCause) {
 	switch job := batch.stage.job; cause {
 	case verdict.CausePermanentError:
-		l.failJobBy(batch, FailedPermanently)
+		l.failJobWithReason(batch, ReasonFailedPermanently)
 	case verdict.CauseAttemptsExhausted:
-		l.failJobAs(batch, note.BatchFailed.New("reason", spentReason(batch)))
+		l.failJobWithNote(batch, note.BatchFailed.New("reason", attemptsExhaustedMessage(batch)))
 	case verdict.CauseRetryBudgetExhausted:
-		l.failJobAs(batch, note.BatchFailed.New("reason", spentReason(batch)+overBudget))
+		l.failJobWithNote(batch, note.BatchFailed.New("reason", attemptsExhaustedMessage(batch)+retryBudgetExhaustedSuffix))
 	case verdict.CauseOnlyAttemptInterrupted:
-		l.failJobBy(batch, strings.TrimSuffix(noSecondAttempt+": "+batch.lastErr.reason, ": "))
+		l.failJobWithReason(batch, strings.TrimSuffix(reasonRerunForbidden+": "+batch.lastErr.reason, ": "))
 	case verdict.CauseTooManyWorkersLost:
-		l.failJobAs(batch, note.BatchFailed.New("reason", lostReason(batch)))
+		l.failJobWithNote(batch, note.BatchFailed.New("reason", formatLostBatchReason(batch)))
 	case verdict.CauseDiskFull:
-		l.failForRoom(batch, noSecondAttempt)
+		l.failJobForFullDisk(batch, reasonRerunForbidden)
 	case verdict.CauseTooManyBadRecords:
-		cause := tooMany(job.countedBad()+1, job.BadRecordLimit())
-		if !job.allowsBad() && note.BlamesMemory(batch.lastErr.failure.GetMessage()) {
+		cause := tooManyBadRecordsNote(job.badRecordCount()+1, job.BadRecordLimit())
+		if !job.allowsBadRecords() && note.BlamesMemory(batch.lastErr.failure.GetMessage()) {
 			cause.Text = "a record failed"
 		}
-		l.failJobAs(batch, cause)
+		l.failJobWithNote(batch, cause)
 	case verdict.CauseNoCallSucceeded:
-		l.failJobAs(batch, note.NoCallSucceeded.New())
+		l.failJobWithNote(batch, note.NoCallSucceeded.New())
 	}
 }

@@ -11,38 +11,38 @@ import (
 // before the new job starts. These rules only save work. Correctness comes from the bookmark's commit, which fails
 // if another job has committed in the meantime.
 
-// conflictingJob takes the settings of a job, and returns the live job that already uses the same bookmark, or 0. A
+// liveJobUsingBookmark takes the settings of a job, and returns the live job that already uses the same bookmark, or 0. A
 // stream does not conflict with the streams that replace it, because they share its bookmark.
-func (l *Ledger) conflictingJob(s *facts.Settings) model.JobID {
-	for job := range l.state.JobsUsingBookmark(s) {
-		if !job.Phase.HasEnded() && !isReplaced(job, s) {
+func (l *Ledger) liveJobUsingBookmark(settings *facts.Settings) model.JobID {
+	for job := range l.state.JobsUsingBookmark(settings) {
+		if !job.Phase.HasEnded() && !isInReplacementChain(job, settings) {
 			return job.ID
 		}
 	}
 	return 0
 }
 
-// earlierOf returns the live job that must finish before this job can start, or nil.
-func (l *Ledger) earlierOf(job *job) *job {
+// livePredecessor returns the live job that must finish before this job can start, or nil.
+func (l *Ledger) livePredecessor(job *job) *job {
 	if job.Settings.Earlier == 0 {
 		return nil
 	}
-	return l.jobs[model.JobID(job.Settings.Earlier)]
+	return l.liveJobs[model.JobID(job.Settings.Earlier)]
 }
 
-// passOnEnd is called when a job ends. A new job may wait while an earlier job of its bookmark is continued. The
-// user sees the two jobs as one run, so if either fails or is cancelled, passOnEnd ends the other in the same way.
-func (l *Ledger) passOnEnd(job *job) {
-	if earlier := l.earlierOf(job); earlier != nil {
-		l.jobCancelled(JobCancelled{Job: earlier.ID, Reason: "the run that continued it has ended"})
+// propagateEndToLinkedJobs is called when a job ends. A new job may wait while an earlier job of its bookmark is continued. The
+// user sees the two jobs as one run, so if either fails or is cancelled, propagateEndToLinkedJobs ends the other in the same way.
+func (l *Ledger) propagateEndToLinkedJobs(job *job) {
+	if earlier := l.livePredecessor(job); earlier != nil {
+		l.handleJobCancelled(JobCancelled{Job: earlier.ID, Reason: "the run that continued it has ended"})
 	}
-	switch next, why := l.jobs[l.conflictingJob(job.Settings)], job.Failure; {
+	switch next, fault := l.liveJobs[l.liveJobUsingBookmark(job.Settings)], job.Failure; {
 	case next == nil || next.Settings.Earlier != uint64(job.ID):
-	case job.Phase == state.PhaseDone || jobspec.FailedPermanently(why.Class):
-		l.requeue(next)
-		l.notifyJob(next.ID)
+	case job.Phase == state.PhaseDone || jobspec.FailedPermanently(fault.Class):
+		l.requeueJob(next)
+		l.notifyJobChanged(next.ID)
 	default:
-		l.endJob(next, job.Phase, &facts.Fault{Class: why.Class, Reason: why.Reason, Detail: why.Detail, Causes: why.Causes})
+		l.endJob(next, job.Phase, &facts.Fault{Class: fault.Class, Reason: fault.Reason, Detail: fault.Detail, Causes: fault.Causes})
 	}
 }
 
@@ -51,37 +51,37 @@ func (l *Ledger) passOnEnd(job *job) {
 // mistyped command must not destroy their progress.
 func (l *Ledger) takeOverBookmark(job *job) {
 	for other := range l.state.JobsUsingBookmark(job.Settings) {
-		// Streams are dropped later, by dropContinued.
+		// Streams are dropped later, by dropContinuedStreams.
 		if other.IsResumable && !other.Settings.Stream {
-			l.drop(other)
+			l.dropJobProgress(other)
 		}
 	}
 }
 
-// dropContinued is called when a stream has made its first checkpoint. From then on, the stream no longer needs
-// the checkpoints of the ended streams that it continues. dropContinued marks those streams as not retriable, so
+// dropContinuedStreams is called when a stream has made its first checkpoint. From then on, the stream no longer needs
+// the checkpoints of the ended streams that it continues. dropContinuedStreams marks those streams as not retriable, so
 // that they can expire.
-func (l *Ledger) dropContinued(by *job) {
-	s := by.Settings
+func (l *Ledger) dropContinuedStreams(successor *job) {
+	settings := successor.Settings
 	for _, old := range l.state.Jobs {
 		if !old.IsResumable || !old.Settings.Stream {
 			continue
 		}
-		sameBookmark := old.Settings.User == s.User && jobspec.SameBookmark(old.Settings.Identity, s.Identity)
-		if sameBookmark || isReplaced(old, s) {
-			l.drop(old)
-			l.expireAt(l.usualExpiry(old))
+		sameBookmark := old.Settings.User == settings.User && jobspec.SameBookmark(old.Settings.Identity, settings.Identity)
+		if sameBookmark || isInReplacementChain(old, settings) {
+			l.dropJobProgress(old)
+			l.scheduleJobExpiry(l.defaultJobExpiry(old))
 		}
 	}
 }
 
-// isReplaced reports whether a stream, given by its settings, replaces the job. It is also true if both belong
+// isInReplacementChain reports whether a stream, given by its settings, replaces the job. It is also true if both belong
 // to the same chain of replacements.
-func isReplaced(job *state.Job, by *facts.Settings) bool {
-	return by.Writer != 0 && (uint64(job.ID) == by.Writer || job.Settings.Writer == by.Writer)
+func isInReplacementChain(job *state.Job, replacement *facts.Settings) bool {
+	return replacement.Writer != 0 && (uint64(job.ID) == replacement.Writer || job.Settings.Writer == replacement.Writer)
 }
 
-func (l *Ledger) drop(job *state.Job) {
-	l.record(&facts.JobDropped{Job: uint64(job.ID)})
-	l.announceEnd(job)
+func (l *Ledger) dropJobProgress(job *state.Job) {
+	l.logFact(&facts.JobDropped{Job: uint64(job.ID)})
+	l.announceJobEnd(job)
 }

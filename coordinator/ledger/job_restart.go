@@ -7,53 +7,55 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// mayRestart reports whether an attempt at the batch can make its job start again.
-func (b *batch) mayRestart() bool { return b.ofRecords() && b.stage.job.MayRestartWithWiderTypes() }
+// mayRestartJob reports whether an attempt at the batch can make its job start again.
+func (b *batch) mayRestartJob() bool {
+	return b.processesRecords() && b.stage.job.MayRestartWithWiderTypes()
+}
 
-// asksForWiderTypes reports whether an attempt failed because a guessed column type was too narrow.
-func asksForWiderTypes(o *workpb.Outcome) bool {
+// requestsWiderTypes reports whether an attempt failed because a guessed column type was too narrow.
+func requestsWiderTypes(o *workpb.Outcome) bool {
 	return o.Class == model.ClassFatal && len(o.Failure.GetWidenings()) > 0
 }
 
-// restartsJob reports whether the job should restart if this lease asks for wider column types. It doesn't restart
+// mayRestartForWiderTypes reports whether the job should restart if this lease asks for wider column types. It doesn't restart
 // for a duplicate lease, whose failure doesn't count. Nor does it restart for a batch beyond a LIMIT, which must
 // not change the types of the result.
-func (ls *lease) restartsJob() bool {
-	return !ls.duplicate && ls.batch.mayRestart() && !ls.batch.unneeded()
+func (ls *lease) mayRestartForWiderTypes() bool {
+	return !ls.isDuplicate && ls.batch.mayRestartJob() && !ls.batch.mayBeBeyondRowLimit()
 }
 
-// restartAfter ends an attempt whose outcome makes its job start again, and restarts the job.
-func (l *Ledger) restartAfter(lease *lease, o *workpb.Outcome, f *facts.JobRestarted) {
+// endLeaseAndRestartJob ends an attempt whose outcome makes its job start again, and restarts the job.
+func (l *Ledger) endLeaseAndRestartJob(lease *lease, o *workpb.Outcome, fact *facts.JobRestarted) {
 	job := lease.batch.stage.job
-	l.end(lease, reported, "")
-	job.time.Discarded += lease.slotTime(o.Elapsed.AsDuration())
-	l.restart(job, f)
+	l.endLease(lease, endReported, "")
+	job.unloggedSlotTime.Discarded += lease.slotTime(o.Elapsed.AsDuration())
+	l.restartJob(job, fact)
 }
 
-// restart starts a job again from the beginning. The caller sets only the cause in the fact f, and restart fills in
+// restartJob starts a job again from the beginning. The caller sets only the cause in the fact f, and restart fills in
 // the other fields.
-func (l *Ledger) restart(job *job, f *facts.JobRestarted) {
-	l.cancelAll(job, "the job starts again")
-	l.dropStages(job.Stages)
+func (l *Ledger) restartJob(job *job, fact *facts.JobRestarted) {
+	l.cancelAllBatches(job, "the job starts again")
+	l.dropOutputsOfStages(job.Stages)
 	l.dropOutputs(job.DeadLetters.DoneRanges.List, 0, endOfInput)
-	f.Job = uint64(job.ID)
-	f.Time = l.takeSlotTime(job)
-	f.Numbered = job.lastBatch
-	l.record(f)
-	job.lettersSpilled = 0
-	job.sent = 0
+	fact.Job = uint64(job.ID)
+	fact.Time = l.takeUnloggedSlotTime(job)
+	fact.Numbered = job.lastBatchNumber
+	l.logFact(fact)
+	job.deadLettersSpilledUpTo = 0
+	job.resultSentUpTo = 0
 	job.migrations = nil
 	l.dropLosingCopies(job)
 	job.history.ResetForRestart()
 	l.updateOpenStages(job, job.openStages...)
-	l.newWork = true
-	l.requeue(job)
-	l.notifyJob(job.ID)
+	l.needsFleetPass = true
+	l.requeueJob(job)
+	l.notifyJobChanged(job.ID)
 }
 
-// dropStages deletes the outputs of a job that starts again. It deletes objects by name and not by folder, because
+// dropOutputsOfStages deletes the outputs of a job that starts again. It deletes objects by name and not by folder, because
 // the new run uses the same folders in the store.
-func (l *Ledger) dropStages(stages []*state.Stage) {
+func (l *Ledger) dropOutputsOfStages(stages []*state.Stage) {
 	for _, durable := range stages {
 		l.dropOutputs(durable.DoneRanges.List, 0, endOfInput)
 	}

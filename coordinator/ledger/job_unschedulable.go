@@ -11,45 +11,45 @@ import (
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
 
-// runnableChecks is how many times within Config.WaitForWorker the ledger checks whether any worker can run a job.
-const runnableChecks = 4
+// runnableChecksPerTimeout is how many times within Config.UnschedulableTimeout the ledger checks whether any worker can run a job.
+const runnableChecksPerTimeout = 4
 
-// checkRunnableLater schedules the next check of whether any worker can run the job (runnableDue).
-func (l *Ledger) checkRunnableLater(job *job) {
-	l.scheduleJob(job, l.now.Add(l.cfg.WaitForWorker/runnableChecks), l.runnableDue)
+// scheduleRunnableCheck schedules the next check of whether any worker can run the job (failJobIfLongUnschedulable).
+func (l *Ledger) scheduleRunnableCheck(job *job) {
+	l.setJobTimer(job, l.now.Add(l.cfg.UnschedulableTimeout/runnableChecksPerTimeout), l.failJobIfLongUnschedulable)
 }
 
-// runnableDue fails a job if no worker has been able to run it for the duration Config.WaitForWorker.
-func (l *Ledger) runnableDue(job *job) {
-	reasons := l.WhyUnschedulable(job.ID)
+// failJobIfLongUnschedulable fails a job if no worker has been able to run it for the duration Config.UnschedulableTimeout.
+func (l *Ledger) failJobIfLongUnschedulable(job *job) {
+	reasons := l.UnschedulableReasons(job.ID)
 	// In a cluster without workers or pools, the job keeps waiting, because workers may still be started.
 	unstarted := l.fleet.AttachedCount() == 0 && len(l.pools) == 0
-	if reasons == nil || unstarted || l.fitPool(l.next(l.neediest(job))) != nil {
-		job.runnableAt = l.now
+	if reasons == nil || unstarted || l.firstEligiblePool(l.peekNextBatch(l.stageToExplain(job))) != nil {
+		job.lastRunnableAt = l.now
 	}
-	if l.now.Sub(job.runnableAt) < l.cfg.WaitForWorker {
-		l.checkRunnableLater(job)
+	if l.now.Sub(job.lastRunnableAt) < l.cfg.UnschedulableTimeout {
+		l.scheduleRunnableCheck(job)
 		return
 	}
 	l.endJob(job, state.PhaseFailed, &facts.Fault{Class: model.ClassIneligible, Reason: fmt.Sprintf("no worker could run it for %v (the coordinator's --wait-for-worker): %s",
-		l.cfg.WaitForWorker, placement.FormatReasons(reasons))})
+		l.cfg.UnschedulableTimeout, placement.FormatReasons(reasons))})
 }
 
-// WhyUnschedulable returns the reasons why no known worker could run a job's next batch, even with a free slot. It returns
+// UnschedulableReasons returns the reasons why no known worker could run a job's next batch, even with a free slot. It returns
 // nil if some worker could run the batch, if a pool is about to start such a worker, or if the job waits for
 // another reason.
-func (l *Ledger) WhyUnschedulable(id model.JobID) []placement.Reason {
-	job := l.jobs[id]
-	if job == nil || job.leases > 0 || l.blocked(l.neediest(job)).Kind != placement.OK {
+func (l *Ledger) UnschedulableReasons(id model.JobID) []placement.Reason {
+	job := l.liveJobs[id]
+	if job == nil || job.leaseCount > 0 || l.checkStageAndQuota(l.stageToExplain(job)).Kind != placement.OK {
 		return nil
 	}
-	batch := l.next(l.neediest(job))
+	batch := l.peekNextBatch(l.stageToExplain(job))
 	if batch == nil || l.fleet.AnyWorker(func(worker *workers.Worker) bool {
-		return worker.Session == 0 || l.canFinish(batch, worker).Kind == placement.OK
+		return worker.Session == 0 || l.checkSuitabilityAndTime(batch, worker).Kind == placement.OK
 	}) {
 		return nil
 	}
-	if p := l.fitPool(batch); p != nil && p.Reason == "" {
+	if p := l.firstEligiblePool(batch); p != nil && p.Reason == "" {
 		return nil
 	}
 	return slices.Concat(l.explainWorkers(batch), l.explainPools(batch))

@@ -10,33 +10,33 @@ import (
 // deleted with that job. The job waits as long as uploads keep arriving. After a failover, the timeout for the
 // uploads starts over.
 
-func (l *Ledger) fileArriving(e FileArriving) {
-	if job := l.jobs[e.Job]; job != nil {
-		job.arriving = l.now
+func (l *Ledger) handleUploadProgressed(e UploadProgressed) {
+	if job := l.liveJobs[e.Job]; job != nil {
+		job.lastUploadAt = l.now
 	}
 }
 
-func (l *Ledger) filesUploaded(e FilesUploaded) AnswerCode {
+func (l *Ledger) handleFilesUploaded(e FilesUploaded) ResponseCode {
 	if l.state.Job(e.Job) == nil {
-		return AnswerNotFound
+		return ResponseJobNotFound
 	}
-	if job := l.jobs[e.Job]; job != nil && job.AwaitsUploads {
-		l.record(&facts.FilesUploaded{Job: uint64(e.Job)})
-		l.requeue(job)
-		l.notifyJob(e.Job)
+	if job := l.liveJobs[e.Job]; job != nil && job.AwaitsUploads {
+		l.logFact(&facts.FilesUploaded{Job: uint64(e.Job)})
+		l.requeueJob(job)
+		l.notifyJobChanged(e.Job)
 	}
-	return AnswerOK // a repeated request succeeds too
+	return ResponseOK // a repeated request succeeds too
 }
 
-// uploadDue fails a job whose client has uploaded nothing for UploadGone.
-func (l *Ledger) uploadDue(job *job) {
+// failJobIfUploadStalled fails a job whose client has uploaded nothing for UploadIdleTimeout.
+func (l *Ledger) failJobIfUploadStalled(job *job) {
 	if !job.AwaitsUploads {
 		return
 	}
-	if due := job.arriving.Add(l.cfg.UploadGone); due > l.now {
-		l.scheduleJob(job, due, l.uploadDue)
+	if due := job.lastUploadAt.Add(l.cfg.UploadIdleTimeout); due > l.now {
+		l.setJobTimer(job, due, l.failJobIfUploadStalled)
 		return
 	}
-	reason := "its client uploaded nothing for " + l.cfg.UploadGone.String() + ", and had not uploaded all files: submit it again"
+	reason := "its client uploaded nothing for " + l.cfg.UploadIdleTimeout.String() + ", and had not uploaded all files: submit it again"
 	l.endJob(job, state.PhaseFailed, &facts.Fault{Class: model.ClassInputMissing, Reason: reason})
 }

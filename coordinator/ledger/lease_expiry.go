@@ -5,61 +5,61 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// deadline returns when a lease expires.
-func (l *Ledger) deadline(lease *lease) model.Time {
-	return max(lease.granted, lease.worker.LeasesRenewedAt, l.resumedAt).Add(l.cfg.Fleet.LeaseDuration)
+// leaseExpiresAt returns when a lease expires.
+func (l *Ledger) leaseExpiresAt(lease *lease) model.Time {
+	return max(lease.grantedAt, lease.worker.LeasesRenewedAt, l.resumedAt).Add(l.cfg.Fleet.LeaseDuration)
 }
 
-// goneAt returns the time after which an absent worker is no longer expected to return. It returns Never for a
+// absenceDeadline returns the time after which an absent worker is no longer expected to return. It returns Never for a
 // worker that is not absent.
-func (l *Ledger) goneAt(worker *workers.Worker) model.Time {
+func (l *Ledger) absenceDeadline(worker *workers.Worker) model.Time {
 	if worker.IsAttached || !worker.IsExpected {
 		return model.Never
 	}
 	return worker.DisconnectedAt.Add(l.cfg.Fleet.ReconnectTimeout)
 }
 
-// scheduleCheck sets a worker's timer to the next time at which the worker's state can change without any event,
+// scheduleWorkerCheck sets a worker's timer to the next time at which the worker's state can change without any event,
 // for example because a lease expires.
-func (l *Ledger) scheduleCheck(worker *workers.Worker) {
+func (l *Ledger) scheduleWorkerCheck(worker *workers.Worker) {
 	next := model.Never
-	// Ignore a time that has passed, because checkLiveness has already handled it.
+	// Ignore a time that has passed, because handleLivenessChange has already handled it.
 	if recheck := worker.NextLivenessCheckAt(); recheck > l.now {
 		next = min(next, recheck)
 	}
-	load := l.loadOf(worker)
+	load := l.getOrCreateLoad(worker)
 	if len(load.leases) > 0 {
-		next = min(next, l.deadline(load.leases[0])) // the oldest lease expires first
+		next = min(next, l.leaseExpiresAt(load.leases[0])) // the oldest lease expires first
 	}
 	// If that time has passed but the worker still has leases, the end of a lease triggers the next check.
-	if gone := l.goneAt(worker); gone > l.now || worker.LeaseCount == 0 {
+	if gone := l.absenceDeadline(worker); gone > l.now || worker.LeaseCount == 0 {
 		next = min(next, gone)
 	}
-	if next < load.due {
-		load.due = next
-		l.schedule(next, func() { l.workerDue(worker) })
+	if next < load.nextCheckAt {
+		load.nextCheckAt = next
+		l.setTimer(next, func() { l.handleWorkerTimer(worker) })
 	}
 }
 
-// workerDue runs when a worker's timer fires. It expires overdue leases, and handles a worker that has been absent
+// handleWorkerTimer runs when a worker's timer fires. It expires overdue leases, and handles a worker that has been absent
 // for too long.
-func (l *Ledger) workerDue(worker *workers.Worker) {
-	load := l.loads[worker]
+func (l *Ledger) handleWorkerTimer(worker *workers.Worker) {
+	load := l.loadsByWorker[worker]
 	if load == nil {
 		return
 	}
-	load.due = model.Never
-	l.endAll(worker, func(lease *lease) bool { return l.deadline(lease) <= l.now }, func(lease *lease) {
-		l.end(lease, expired, "the lease has run out")
-		l.notifyWorker(worker)
+	load.nextCheckAt = model.Never
+	l.endMatchingLeases(worker, func(lease *lease) bool { return l.leaseExpiresAt(lease) <= l.now }, func(lease *lease) {
+		l.endLease(lease, endExpired, "the lease has run out")
+		l.notifyWorkerChanged(worker)
 	})
 	if worker.NextLivenessCheckAt() <= l.now {
-		l.checkLiveness(worker)
+		l.handleLivenessChange(worker)
 	}
-	if l.goneAt(worker) <= l.now && worker.LeaseCount == 0 {
-		l.noteVanished(worker)
+	if l.absenceDeadline(worker) <= l.now && worker.LeaseCount == 0 {
+		l.recordVanishedWorker(worker)
 		l.forgetWorker(worker)
 		return
 	}
-	l.scheduleCheck(worker)
+	l.scheduleWorkerCheck(worker)
 }

@@ -19,210 +19,210 @@ import (
 
 // user is the owner of one or more live jobs.
 type user struct {
-	name     string
-	firstJob model.JobID // breaks ties between users
-	quota    int         // the maximum number of slots; 0 for no limit
-	slots    int         // the slots of all the user's leases
-	running  int         // the slots of the user's leases, not counting queued leases
-	jobs     int
-	shares   map[int32]*share // by priority
+	name             string
+	firstJobID       model.JobID // breaks ties between users
+	slotQuota        int         // the maximum number of slots; 0 for no limit
+	leasedSlots      int         // the slots of all the user's leases
+	runningSlots     int         // the slots of the user's leases, not counting queued leases
+	liveJobCount     int
+	sharesByPriority map[int32]*fairShare // by priority
 
-	load   float64 // the moving average of the running slots
-	loadAt model.Time
+	averageSlots     float64 // the moving average of the running slots
+	averageUpdatedAt model.Time
 }
 
-// share groups one user's jobs of one priority. Slots are divided fairly among shares.
-type share struct {
-	user     *user
-	priority int32
-	queues   []*queue // the non-empty queues of the share's jobs
-	clock    float64  // the virtual time of the job served last
+// fairShare groups one user's jobs of one priority. Slots are divided fairly among shares.
+type fairShare struct {
+	user                  *user
+	priority              int32
+	queues                []*jobQueue // the non-empty queues of the share's jobs
+	lastServedVirtualTime float64     // the virtual time of the job served last
 
-	since     model.Time // when the share's jobs began to wait
-	preemptAt model.Time // the earliest time of the next preemption for this share
-	owed      bool       // leases were preempted for this share, which has had no lease since
+	waitingSince        model.Time // when the share's jobs began to wait
+	nextPreemptionAt    model.Time // the earliest time of the next preemption for this share
+	awaitsPreemptedSlot bool       // leases were preempted for this share, which has had no lease since
 }
 
-// queue holds those jobs of a share that have a batch for one particular group of workers. The jobs are ordered by
+// jobQueue holds those jobs of a share that have a batch for one particular group of workers. The jobs are ordered by
 // virtual time.
-type queue struct {
-	heapOf[*job]
-	share *share
-	group *group
+type jobQueue struct {
+	sliceHeap[*job]
+	fairShare *fairShare
+	group     *workerGroup
 }
 
-// shareFor returns the share to which a new job belongs. It creates the share and the user's entry if necessary.
-func (l *Ledger) shareFor(job *job) *share {
+// getOrCreateShare returns the share to which a new job belongs. It creates the share and the user's entry if necessary.
+func (l *Ledger) getOrCreateShare(job *job) *fairShare {
 	name := job.Settings.User
 	priority := job.Settings.Priority
-	u := l.users[name]
+	u := l.usersByName[name]
 	if u == nil {
-		quota, own := l.cfg.Quotas[name]
-		if !own {
-			quota = l.cfg.DefaultQuota
+		quota, hasOwnQuota := l.cfg.SlotQuotasByUser[name]
+		if !hasOwnQuota {
+			quota = l.cfg.DefaultSlotQuota
 		}
-		u = &user{name: name, firstJob: job.ID, quota: quota, shares: map[int32]*share{}}
-		l.users[name] = u
+		u = &user{name: name, firstJobID: job.ID, slotQuota: quota, sharesByPriority: map[int32]*fairShare{}}
+		l.usersByName[name] = u
 	}
-	if u.shares[priority] == nil {
-		u.shares[priority] = &share{user: u, priority: priority}
+	if u.sharesByPriority[priority] == nil {
+		u.sharesByPriority[priority] = &fairShare{user: u, priority: priority}
 	}
-	return u.shares[priority]
+	return u.sharesByPriority[priority]
 }
 
-// loadWindow is the time constant for the moving average of a user's running slots.
-const loadWindow = 10 * time.Second
+// slotAverageWindow is the time constant for the moving average of a user's running slots.
+const slotAverageWindow = 10 * time.Second
 
-// loadNow is the user's recent average of running slots.
-func (u *user) loadNow(now model.Time) float64 {
-	running := float64(u.running)
-	return running + (u.load-running)*math.Exp(-float64(now.Sub(u.loadAt))/float64(loadWindow))
+// averageSlotsAt is the user's recent average of running slots.
+func (u *user) averageSlotsAt(now model.Time) float64 {
+	running := float64(u.runningSlots)
+	return running + (u.averageSlots-running)*math.Exp(-float64(now.Sub(u.averageUpdatedAt))/float64(slotAverageWindow))
 }
 
-// run raises or lowers the user's count of running slots.
-func (u *user) run(slots int, now model.Time) {
-	u.load = u.loadNow(now)
-	u.loadAt = now
-	u.running += slots
+// addRunningSlots raises or lowers the user's count of running slots.
+func (u *user) addRunningSlots(slots int, now model.Time) {
+	u.averageSlots = u.averageSlotsAt(now)
+	u.averageUpdatedAt = now
+	u.runningSlots += slots
 }
 
-// fillSlots marks a worker's leases as running once they have a slot.
-func (l *Ledger) fillSlots(worker *workers.Worker) {
+// markLeasesRunning marks a worker's leases as running once they have a slot.
+func (l *Ledger) markLeasesRunning(worker *workers.Worker) {
 	taken := 0
-	for _, lease := range l.loads[worker].leases {
+	for _, lease := range l.loadsByWorker[worker].leases {
 		if taken >= worker.Slots {
 			return
 		}
 		taken += lease.slots
-		if !lease.running {
-			lease.running = true
-			lease.began = l.now
-			l.historyBegin(lease)
-			lease.batch.stage.job.running += lease.slots
-			lease.batch.stage.job.user.run(lease.slots, l.now)
+		if !lease.hasSlot {
+			lease.hasSlot = true
+			lease.startedAt = l.now
+			l.recordStartInHistory(lease)
+			lease.batch.stage.job.runningSlots += lease.slots
+			lease.batch.stage.job.user.addRunningSlots(lease.slots, l.now)
 		}
 	}
 }
 
-// servedBefore reports whether job a is offered a slot before job b. It is a total order.
-func (l *Ledger) servedBefore(a, b *job) bool {
+// isServedBefore reports whether job a is offered a slot before job b. It is a total order.
+func (l *Ledger) isServedBefore(a, b *job) bool {
 	switch {
-	case a.share == b.share:
+	case a.fairShare == b.fairShare:
 		return a.virtualTime < b.virtualTime || a.virtualTime == b.virtualTime && a.ID < b.ID
-	case a.share.priority != b.share.priority:
-		return a.share.priority > b.share.priority
-	case a.user.running != b.user.running:
-		return a.user.running < b.user.running
+	case a.fairShare.priority != b.fairShare.priority:
+		return a.fairShare.priority > b.fairShare.priority
+	case a.user.runningSlots != b.user.runningSlots:
+		return a.user.runningSlots < b.user.runningSlots
 	}
-	return cmp.Or(cmp.Compare(a.user.loadNow(l.now), b.user.loadNow(l.now)), cmp.Compare(a.user.firstJob, b.user.firstJob)) < 0
+	return cmp.Or(cmp.Compare(a.user.averageSlotsAt(l.now), b.user.averageSlotsAt(l.now)), cmp.Compare(a.user.firstJobID, b.user.firstJobID)) < 0
 }
 
-// turns yields the queued jobs that a worker can serve, in the order defined by servedBefore. The caller must stop
+// queuedJobsForWorker yields the queued jobs that a worker can serve, in the order defined by isServedBefore. The caller must stop
 // iterating after it grants a lease.
-func (l *Ledger) turns(worker *workers.Worker) iter.Seq[*job] {
+func (l *Ledger) queuedJobsForWorker(worker *workers.Worker) iter.Seq[*job] {
 	return func(yield func(*job) bool) {
-		next := &l.candidates
-		for _, p := range l.loads[worker].groups {
-			for _, q := range p.queues {
-				if !q.share.user.full() {
-					heap.Push(next, q.list[0])
+		next := &l.jobOrderScratchHeap
+		for _, group := range l.loadsByWorker[worker].groups {
+			for _, q := range group.jobQueues {
+				if !q.fairShare.user.isAtQuota() {
+					heap.Push(next, q.items[0])
 				}
 			}
 		}
-		for next.Len() > 0 && yield(next.list[0]) {
+		for next.Len() > 0 && yield(next.items[0]) {
 			job := heap.Pop(next).(*job)
-			for child := 2*job.index + 1; child <= 2*job.index+2 && child < job.queue.Len(); child++ {
-				heap.Push(next, job.queue.list[child])
+			for child := 2*job.queueIndex + 1; child <= 2*job.queueIndex+2 && child < job.queue.Len(); child++ {
+				heap.Push(next, job.queue.items[child])
 			}
 		}
-		clear(next.list)
-		next.list = next.list[:0]
+		clear(next.items)
+		next.items = next.items[:0]
 	}
 }
 
-// servable reports whether the share has a queued job for which a suitable worker exists.
-func (s *share) servable() bool {
-	return slices.ContainsFunc(s.queues, func(q *queue) bool { return len(q.group.members) > 0 })
+// hasSuitableWorker reports whether the share has a queued job for which a suitable worker exists.
+func (s *fairShare) hasSuitableWorker() bool {
+	return slices.ContainsFunc(s.queues, func(q *jobQueue) bool { return len(q.group.members) > 0 })
 }
 
-// hasDemand reports whether any queued job could use a free slot.
-func (l *Ledger) hasDemand() bool {
-	return slices.ContainsFunc(l.waiting, func(s *share) bool { return !s.user.full() && s.servable() })
+// hasSchedulableJobs reports whether any queued job could use a free slot.
+func (l *Ledger) hasSchedulableJobs() bool {
+	return slices.ContainsFunc(l.waitingShares, func(s *fairShare) bool { return !s.user.isAtQuota() && s.hasSuitableWorker() })
 }
 
-// hasCPUDemand is like hasDemand, for a free slot on a worker without GPUs.
-func (l *Ledger) hasCPUDemand() bool {
-	suitsCPUWorker := func(q *queue) bool { return q.group.hadCPUMember }
-	return slices.ContainsFunc(l.waiting, func(s *share) bool { return !s.user.full() && slices.ContainsFunc(s.queues, suitsCPUWorker) })
+// hasJobsForCPUWorkers is like hasSchedulableJobs, for a free slot on a worker without GPUs.
+func (l *Ledger) hasJobsForCPUWorkers() bool {
+	suitsCPUWorker := func(q *jobQueue) bool { return q.group.hadCPUMember }
+	return slices.ContainsFunc(l.waitingShares, func(s *fairShare) bool { return !s.user.isAtQuota() && slices.ContainsFunc(s.queues, suitsCPUWorker) })
 }
 
-// clockFor returns the virtual time that a job gets when it joins a queue. Normally this is the virtual time of
+// virtualTimeOnEnqueue returns the virtual time that a job gets when it joins a queue. Normally this is the virtual time of
 // the job that was served last. If a queued job with the same labels has a lower virtual time, that lower time is
 // used.
-func (s *share) clockFor(g *group) float64 {
-	clock := s.clock
+func (s *fairShare) virtualTimeOnEnqueue(g *workerGroup) float64 {
+	virtualTime := s.lastServedVirtualTime
 	for _, q := range s.queues {
 		if len(q.group.labels) > 0 && maps.Equal(q.group.labels, g.labels) {
-			clock = min(clock, q.list[0].virtualTime)
+			virtualTime = min(virtualTime, q.items[0].virtualTime)
 		}
 	}
-	return clock
+	return virtualTime
 }
 
-func (l *Ledger) enqueue(queued *job, p *group) {
-	s := queued.share
-	if len(s.queues) == 0 {
-		l.waiting = append(l.waiting, s)
+func (l *Ledger) enqueueJob(queued *job, group *workerGroup) {
+	share := queued.fairShare
+	if len(share.queues) == 0 {
+		l.waitingShares = append(l.waitingShares, share)
 	}
-	if !s.servable() {
-		l.startWait(s)
+	if !share.hasSuitableWorker() {
+		l.resetPreemptionWait(share)
 	}
-	queued.virtualTime = max(queued.virtualTime, s.clockFor(p))
+	queued.virtualTime = max(queued.virtualTime, share.virtualTimeOnEnqueue(group))
 	queued.waitingSince = l.now
-	if i := slices.IndexFunc(s.queues, func(q *queue) bool { return q.group == p }); i >= 0 {
-		queued.queue = s.queues[i]
+	if i := slices.IndexFunc(share.queues, func(q *jobQueue) bool { return q.group == group }); i >= 0 {
+		queued.queue = share.queues[i]
 	} else {
-		queued.queue = &queue{heapOf[*job]{less: l.candidates.less, moved: func(job *job, i int) { job.index = i }}, s, p}
-		s.queues = append(s.queues, queued.queue)
-		p.queues = append(p.queues, queued.queue)
+		queued.queue = &jobQueue{sliceHeap[*job]{less: l.jobOrderScratchHeap.less, onMove: func(job *job, i int) { job.queueIndex = i }}, share, group}
+		share.queues = append(share.queues, queued.queue)
+		group.jobQueues = append(group.jobQueues, queued.queue)
 	}
-	queued.index = queued.queue.Len()
+	queued.queueIndex = queued.queue.Len()
 	heap.Push(queued.queue, queued)
-	l.newWork = true
+	l.needsFleetPass = true
 }
 
-// startWait restarts the share's waiting period. If the share still has no slot when the period ends, another
+// resetPreemptionWait restarts the share's waiting period. If the share still has no slot when the period ends, another
 // user's slot is preempted for it.
-func (l *Ledger) startWait(s *share) {
-	s.since = l.now
-	s.preemptAt = l.now.Add(l.cfg.PreemptAfter)
-	s.owed = false
+func (l *Ledger) resetPreemptionWait(s *fairShare) {
+	s.waitingSince = l.now
+	s.nextPreemptionAt = l.now.Add(l.cfg.PreemptAfter)
+	s.awaitsPreemptedSlot = false
 }
 
-func (l *Ledger) dequeue(job *job) {
-	s := job.share
+func (l *Ledger) dequeueJob(job *job) {
+	s := job.fairShare
 	q := job.queue
-	heap.Remove(q, job.index)
+	heap.Remove(q, job.queueIndex)
 	job.queue = nil
 	if q.Len() == 0 {
-		s.queues = without(s.queues, q)
-		q.group.queues = without(q.group.queues, q)
+		s.queues = removeElement(s.queues, q)
+		q.group.jobQueues = removeElement(q.group.jobQueues, q)
 	}
 	if len(s.queues) == 0 {
-		l.waiting = without(l.waiting, s)
+		l.waitingShares = removeElement(l.waitingShares, s)
 	}
 }
 
-// charge adds work, in nanoseconds, to a job's virtual time. The cost may be negative. A stream is not charged.
+// chargeVirtualTime adds work, in nanoseconds, to a job's virtual time. The cost may be negative. A stream is not charged.
 // Its virtual time follows the share's clock instead, which keeps the stream near the front of its queue. See
-// fairTurns.
-func (j *job) charge(cost int64) {
-	if j.oldest().role == roleStream {
-		j.virtualTime = j.share.clock
+// jobsInFairShareOrder.
+func (j *job) chargeVirtualTime(costNanos int64) {
+	if j.oldestStage().role == roleStream {
+		j.virtualTime = j.fairShare.lastServedVirtualTime
 	} else {
-		j.virtualTime += float64(cost) / float64(j.weight)
+		j.virtualTime += float64(costNanos) / float64(j.weightThousandths)
 	}
 	if j.queue != nil {
-		heap.Fix(j.queue, j.index)
+		heap.Fix(j.queue, j.queueIndex)
 	}
 }

@@ -13,7 +13,7 @@ import (
 )
 
 // A worker is offered exactly the jobs that it can run, by priority and then by virtual time.
-func TestTurnsSkipOtherGroups(t *testing.T) {
+func TestFairShare_OffersOnlyRunnableJobsInOrder(t *testing.T) {
 	r := rand.New(rand.NewPCG(1, 1))
 	l := New(DefaultConfig(), state.New(), 1, 1, 0)
 	processors := []string{"sql", "python", "command:wc", "function:f"}
@@ -22,9 +22,9 @@ func TestTurnsSkipOtherGroups(t *testing.T) {
 	for id := model.JobID(1); id <= 500; id++ {
 		processor := processors[r.IntN(len(processors))]
 		l.Step(0, 0, JobSubmitted{Settings: &facts.Settings{Priority: r.Int32N(2), Requires: []string{processor}}})
-		l.jobs[id].charge(r.Int64N(100))
+		l.liveJobs[id].chargeVirtualTime(r.Int64N(100))
 		if processor == "sql" || processor == "command:wc" {
-			want = append(want, l.jobs[id])
+			want = append(want, l.liveJobs[id])
 		}
 	}
 	for _, job := range want[:50] {
@@ -34,14 +34,14 @@ func TestTurnsSkipOtherGroups(t *testing.T) {
 	slices.SortStableFunc(want, func(a, b *job) int {
 		return cmp.Or(cmp.Compare(b.Settings.Priority, a.Settings.Priority), cmp.Compare(a.virtualTime, b.virtualTime))
 	})
-	if got := slices.Collect(l.turns(l.fleet.Get("w"))); !slices.Equal(got, want) {
+	if got := slices.Collect(l.queuedJobsForWorker(l.fleet.Get("w"))); !slices.Equal(got, want) {
 		t.Errorf("the worker is offered %d jobs, want %d, or their order differs", len(got), len(want))
 	}
 
 	for id := range model.JobID(500) {
 		l.Step(0, 0, JobCancelled{Job: id + 1})
 	}
-	if left := len(l.groups) + len(l.waiting) + len(l.loads[l.fleet.Get("w")].groups); left > 0 {
+	if left := len(l.groupsByKey) + len(l.waitingShares) + len(l.loadsByWorker[l.fleet.Get("w")].groups); left > 0 {
 		t.Errorf("%d groups or shares outlive their jobs", left)
 	}
 }

@@ -16,7 +16,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-func (l *Ledger) outcomesReported(e OutcomesReported) {
+func (l *Ledger) handleOutcomesReported(e OutcomesReported) {
 	worker := l.fleet.GetInSession(e.Worker, e.Session)
 	if worker == nil {
 		// Ignore outcomes from an old session. The worker sends them again when it attaches.
@@ -24,215 +24,215 @@ func (l *Ledger) outcomesReported(e OutcomesReported) {
 	}
 	l.fleet.RecordMessage(worker, l.now)
 	for _, o := range e.Outcomes {
-		l.outcome(worker, o)
+		l.handleOutcome(worker, o)
 	}
-	l.wake(worker)
+	l.wakeWorker(worker)
 }
 
-const misplacedOutput = "its output must be in the store"
+const refusalOutputNotInStore = "its output must be in the store"
 
-// outcome handles the end of an attempt. A success counts if its range is still needed, even if it
+// handleOutcome handles the end of an attempt. A success counts if its range is still needed, even if it
 // is late or another leader granted the lease.
-func (l *Ledger) outcome(worker *workers.Worker, o *workpb.Outcome) {
-	o = withoutReturned(o)
-	fence := model.FenceFromProto(o.Fence)
-	r := reportedRange(o)
-	elapsed := o.Elapsed.AsDuration()
-	lease := l.leases[fence]
+func (l *Ledger) handleOutcome(worker *workers.Worker, outcome *workpb.Outcome) {
+	outcome = withoutReturnedRecords(outcome)
+	fence := model.FenceFromProto(outcome.Fence)
+	r := reportedRange(outcome)
+	elapsed := outcome.Elapsed.AsDuration()
+	lease := l.leasesByFence[fence]
 	if lease != nil && lease.worker != worker {
 		lease = nil
 	}
-	unknownExecutor := lease == nil && o.Kind == model.KindExecute
-	if unknownExecutor || lease != nil && lease.executes() {
-		l.deferOrder(Acknowledge{worker.ID, worker.Session, fence, ""})
+	unknownExecutor := lease == nil && outcome.Kind == model.KindExecute
+	if unknownExecutor || lease != nil && lease.isExecutor() {
+		l.emitWhenDurable(AcknowledgeOutcome{worker.ID, worker.Session, fence, ""})
 		if lease != nil {
-			l.executorReported(lease, o)
+			l.handleExecutorOutcome(lease, outcome)
 		}
 		return
 	}
 	if lease != nil {
-		l.returnRecords(lease, o.ReturnedFrom)
-		l.noteLink(lease, o.LinkWait, elapsed)
-		if o.UnreachablePartner != nil {
-			l.suspendShuffleServer(lease, o.UnreachablePartner)
+		l.reclaimReturnedRecords(lease, outcome.ReturnedFrom)
+		l.recordLinkWait(lease, outcome.LinkWait, elapsed)
+		if outcome.UnreachablePartner != nil {
+			l.suspendShuffleServer(lease, outcome.UnreachablePartner)
 		}
 	}
-	refused := ""
-	if model.IsSuccess(o.Class) {
-		refused = cmp.Or(l.whyStale(fence, o.Kind, r), lease.whyNotOf(o))
-		if refused == "" && !l.jobs[r.Job].AllowsOutputLocation(r.Stage, o.Output) {
-			refused = misplacedOutput
+	refusal := ""
+	if model.IsSuccess(outcome.Class) {
+		refusal = cmp.Or(l.staleAttemptReason(fence, outcome.Kind, r), lease.outcomeMismatchReason(outcome))
+		if refusal == "" && !l.liveJobs[r.Job].AllowsOutputLocation(r.Stage, outcome.Output) {
+			refusal = refusalOutputNotInStore
 		}
-		if early := o.Stop != nil || o.ReturnedFrom > 0; refused == "" && early && !l.stageOf(r).mayStop() {
-			l.refuseStop(lease, worker, o)
+		if early := outcome.Stop != nil || outcome.ReturnedFrom > 0; refusal == "" && early && !l.stageForRange(r).batchesCanEndEarly() {
+			l.refuseEarlyStop(lease, worker, outcome)
 			return
 		}
 	}
-	if refused != "" && (l.state.ReferencesOutput(r, o.Output.GetObject()) || l.state.ReferencesDeadLetterObject(r.Job, o.Letters.GetObject())) {
+	if refusal != "" && (l.state.ReferencesOutput(r, outcome.Output.GetObject()) || l.state.ReferencesDeadLetterObject(r.Job, outcome.Letters.GetObject())) {
 		// This outcome was already accepted, and the worker has only repeated its report, so acknowledge it as a
 		// success.
-		l.deferOrder(Acknowledge{worker.ID, worker.Session, fence, ""})
+		l.emitWhenDurable(AcknowledgeOutcome{worker.ID, worker.Session, fence, ""})
 		return
 	}
-	l.deferOrder(Acknowledge{worker.ID, worker.Session, fence, refused})
-	if lease != nil && refused == "" {
-		lease.report = o
+	l.emitWhenDurable(AcknowledgeOutcome{worker.ID, worker.Session, fence, refusal})
+	if lease != nil && refusal == "" {
+		lease.outcome = outcome
 	}
 	switch {
-	case refused != "":
-		if partner := o.Output.GetPartner(); partner != nil {
-			l.deferOrder(DropCopy{model.WorkerID(partner.Worker), r, fence})
+	case refusal != "":
+		if partner := outcome.Output.GetPartner(); partner != nil {
+			l.emitWhenDurable(DropShuffleCopy{model.WorkerID(partner.Worker), r, fence})
 		}
-		if job := l.jobs[r.Job]; job != nil {
-			job.wasted++
-			job.time.Discarded += elapsed
+		if job := l.liveJobs[r.Job]; job != nil {
+			job.refusedOutcomes++
+			job.unloggedSlotTime.Discarded += elapsed
 		}
 		// The batch is still needed, and a cancelled merge would not be created again.
-		if lease != nil && refused == misplacedOutput {
-			l.end(lease, returned, "")
+		if lease != nil && refusal == refusalOutputNotInStore {
+			l.endLease(lease, endReturned, "")
 		} else if lease != nil {
-			l.end(lease, reported, "")
-			l.cancelRange(lease.batch.stage, lease.batch.from, lease.batch.to, refused)
-			l.requeue(lease.batch.stage.job)
+			l.endLease(lease, endReported, "")
+			l.cancelRange(lease.batch.stage, lease.batch.from, lease.batch.to, refusal)
+			l.requeueJob(lease.batch.stage.job)
 		}
-	case model.IsSuccess(o.Class) && o.Stop != nil:
-		l.batchStopped(lease, worker, o)
-	case model.IsSuccess(o.Class):
-		l.keepProcess(lease, o.Loading.AsDuration())
-		l.batchDone(lease, worker, o)
+	case model.IsSuccess(outcome.Class) && outcome.Stop != nil:
+		l.handleEarlyStop(lease, worker, outcome)
+	case model.IsSuccess(outcome.Class):
+		l.recordIdleProcess(lease, outcome.Loading.AsDuration())
+		l.handleSuccessfulOutcome(lease, worker, outcome)
 	case lease != nil:
-		l.batchFailed(lease, o)
+		l.handleFailedOutcome(lease, outcome)
 	}
 }
 
-// batchFailed handles an unsuccessful outcome of an active lease.
-func (l *Ledger) batchFailed(lease *lease, o *workpb.Outcome) {
-	elapsed := o.Elapsed.AsDuration()
-	handedBack := o.Class == model.ClassReturned || o.Class == model.ClassCancelled
+// handleFailedOutcome handles an unsuccessful outcome of an active lease.
+func (l *Ledger) handleFailedOutcome(lease *lease, outcome *workpb.Outcome) {
+	elapsed := outcome.Elapsed.AsDuration()
+	handedBack := outcome.Class == model.ClassReturned || outcome.Class == model.ClassCancelled
 	switch {
-	case handedBack && len(o.UnreachableShuffleServers) > 0:
-		l.shuffleServersUnreachable(lease, o)
+	case handedBack && len(outcome.UnreachableShuffleServers) > 0:
+		l.handleUnreachableShuffle(lease, outcome)
 	case handedBack && elapsed > 0:
-		l.end(lease, stopped, "")
-	case handedBack || lease.readopted:
-		l.end(lease, returned, "")
+		l.endLease(lease, endStopped, "")
+	case handedBack || lease.wasReadopted:
+		l.endLease(lease, endReturned, "")
 	// The worker has lost the output of the only attempt that the batch may make.
-	case o.Class == model.ClassExpired && lease.batch.runsOnce():
-		l.end(lease, lost, reasonOf(o.Failure))
-	case asksForWiderTypes(o) && lease.restartsJob():
-		l.restartAfter(lease, o, &facts.JobRestarted{Cause: &pb.Failure{Widenings: o.Failure.Widenings}})
+	case outcome.Class == model.ClassExpired && lease.batch.isAtMostOnce():
+		l.endLease(lease, endLost, truncatedFailureMessage(outcome.Failure))
+	case requestsWiderTypes(outcome) && lease.mayRestartForWiderTypes():
+		l.endLeaseAndRestartJob(lease, outcome, &facts.JobRestarted{Cause: &pb.Failure{Widenings: outcome.Failure.Widenings}})
 	default:
-		l.end(lease, reported, "")
-		e := attemptError{
-			class: o.Class, failure: o.Failure, reason: reasonOf(o.Failure), fence: lease.fence,
-			callRetries: o.CallRetries,
+		l.endLease(lease, endReported, "")
+		attemptErr := attemptError{
+			class: outcome.Class, failure: outcome.Failure, reason: truncatedFailureMessage(outcome.Failure), fence: lease.fence,
+			callRetries: outcome.CallRetries,
 		}
-		l.fail(lease, e, lease.slotTime(elapsed))
+		l.handleFailedAttempt(lease, attemptErr, lease.slotTime(elapsed))
 	}
 }
 
-// whyNotOf checks that an outcome describes the same work as its lease. If it doesn't, whyNotOf returns the
+// outcomeMismatchReason checks that an outcome describes the same work as its lease. If it doesn't, outcomeMismatchReason returns the
 // reason for refusing the outcome. Only a faulty worker sends such an outcome. The result is "" if the outcome
 // matches, or if lease is nil.
-func (ls *lease) whyNotOf(o *workpb.Outcome) string {
+func (ls *lease) outcomeMismatchReason(o *workpb.Outcome) string {
 	if ls == nil {
 		return ""
 	}
 	// Also accept a shorter range: if a lease is adopted after it has stopped early, it covers only the positions
 	// up to the stop.
-	called := model.RetainedRange(o.Range, max(o.Stop.GetAt(), o.Stop.GetFailedTo()))
-	if own := ls.batch.rangeOf(); o.Kind == ls.kind && (own == model.RangeFromProto(o.Range) || own == model.RangeFromProto(called)) {
+	calledRange := model.RetainedRange(o.Range, max(o.Stop.GetAt(), o.Stop.GetFailedTo()))
+	if leasedRange := ls.batch.inputRange(); o.Kind == ls.kind && (leasedRange == model.RangeFromProto(o.Range) || leasedRange == model.RangeFromProto(calledRange)) {
 		return ""
 	}
 	return "its lease was granted for other work"
 }
 
-// whyStale returns why an attempt is out of date, so that it must stop and its result is refused. It returns "" if
+// staleAttemptReason returns why an attempt is out of date, so that it must stop and its result is refused. It returns "" if
 // the attempt is still valid.
-func (l *Ledger) whyStale(f model.Fence, kind model.LeaseKind, r model.Range) string {
-	if f.LogID != l.log {
+func (l *Ledger) staleAttemptReason(fence model.Fence, kind model.LeaseKind, r model.Range) string {
+	if fence.LogID != l.logID {
 		return "it belongs to another coordinator's log"
 	}
-	if !l.state.HasRequiredFacts(f) {
+	if !l.state.HasRequiredFacts(fence) {
 		return "it depends on state that was lost in a failover"
 	}
 	if refused := l.state.ObsoleteReason(kind, r); refused != "" {
 		return refused
 	}
-	if f.RequiredFacts < l.state.Job(r.Job).RequiredFacts {
+	if fence.RequiredFacts < l.state.Job(r.Job).RequiredFacts {
 		return "it predates the job's retry or restart"
 	}
-	if stage := l.stageOf(r); stage == nil || !stage.grants(kind) {
+	if stage := l.stageForRange(r); stage == nil || !stage.grantsLeaseKind(kind) {
 		return "it was not requested"
 	}
 	return ""
 }
 
-// batchDone records a successful attempt. For a lease of KindBisect, it instead splits the batch at the cuts that
+// handleSuccessfulOutcome records a successful attempt. For a lease of KindBisect, it instead splits the batch at the cuts that
 // the worker has found.
-func (l *Ledger) batchDone(lease *lease, worker *workers.Worker, o *workpb.Outcome) {
-	r := model.RangeFromProto(o.Range)
-	job := l.jobs[r.Job]
-	stage := job.stageAt(r.Stage)
-	took := o.Elapsed.AsDuration()
+func (l *Ledger) handleSuccessfulOutcome(lease *lease, worker *workers.Worker, outcome *workpb.Outcome) {
+	r := model.RangeFromProto(outcome.Range)
+	job := l.liveJobs[r.Job]
+	stage := job.openStageAt(r.Stage)
+	took := outcome.Elapsed.AsDuration()
 	if lease != nil {
-		l.end(lease, reported, "")
+		l.endLease(lease, endReported, "")
 		took = lease.slotTime(took)
-		if lease.leavesStreamSlots() {
-			l.holdStreamSlots(lease)
+		if lease.passesSlotsToDriver() {
+			l.reserveSlotsForDriver(lease)
 		}
 	}
 	// Don't replan in a retry that only adds rows, because the new stages would read all input again.
-	replans := o.Kind == model.KindProcess && stage.plan.Replans && !job.IsRetryingIncrementally()
-	if o.Kind != model.KindPlan && !replans {
-		o.Plan = nil
+	replans := outcome.Kind == model.KindProcess && stage.plan.Replans && !job.IsRetryingIncrementally()
+	if outcome.Kind != model.KindPlan && !replans {
+		outcome.Plan = nil
 	}
-	if reason := job.whyFatal(o); reason != "" {
-		fault := &facts.Fault{Class: model.ClassFatal, Reason: reason, Causes: note.Add(nil, job.tooManyWith(o)), Detail: o.Failure}
+	if reason := job.fatalOutcomeReason(outcome); reason != "" {
+		fault := &facts.Fault{Class: model.ClassFatal, Reason: reason, Causes: note.Add(nil, job.checkBadRecordLimit(outcome)), Detail: outcome.Failure}
 		if lease != nil {
-			lease.batch.describeIn(fault)
+			lease.batch.fillFailureDetails(fault)
 		}
 		l.endJob(job, state.PhaseFailed, fault)
 		return
 	}
-	if o.Kind == model.KindPlan {
+	if outcome.Kind == model.KindPlan {
 		l.takeOverBookmark(job)
 	}
-	switch o.Kind {
+	switch outcome.Kind {
 	case model.KindBisect:
-		job.time.Bisected += took
+		job.unloggedSlotTime.Bisected += took
 		if lease != nil {
-			l.bisected(lease.batch, o)
+			l.handleBisectOutcome(lease.batch, outcome)
 		}
 		return
 	case model.KindDeadLetter:
-		job.time.Bisected += took
+		job.unloggedSlotTime.Bisected += took
 	default:
-		onLink := linkTime(o.LinkWait)
+		onLink := linkWaitTime(outcome.LinkWait)
 		if lease != nil {
 			onLink = lease.slotTime(onLink)
 		}
-		job.time.Useful = job.time.Useful + took - onLink
-		job.time.LinkWait += onLink
-		l.succeeded(stage, lease, worker, o)
+		job.unloggedSlotTime.Useful = job.unloggedSlotTime.Useful + took - onLink
+		job.unloggedSlotTime.LinkWait += onLink
+		l.recordSuccessfulAttempt(stage, lease, worker, outcome)
 	}
-	l.rangeDone(stage, worker, o)
+	l.logRangeDoneAndAdvance(stage, worker, outcome)
 }
 
-// queryFault returns an error if an outcome, together with the earlier ones, shows that a query over a function's
+// checkQueryColumns returns an error if an outcome, together with the earlier ones, shows that a query over a function's
 // undeclared results has no reliable answer. Otherwise it returns nil.
-func (s *stage) queryFault(o *workpb.Outcome) *pb.Note {
+func (s *stage) checkQueryColumns(o *workpb.Outcome) *pb.Note {
 	if slices.ContainsFunc(o.Counters.GetNotes(), note.IsSighting) {
 		if mixed := note.MixedTypes(note.Gather(s.durable.Counters.GetNotes(), o.Counters.GetNotes()...)); mixed != nil {
 			return mixed
 		}
 	}
-	return s.misspelled(o)
+	return s.checkMisspelledColumns(o)
 }
 
-// misspelled looks for misspelled column names when an outcome completes its stage. It returns an error if a
+// checkMisspelledColumns looks for misspelled column names when an outcome completes its stage. It returns an error if a
 // completed query uses a column that never appeared in the input. Otherwise it returns nil.
-func (s *stage) misspelled(o *workpb.Outcome) *pb.Note {
+func (s *stage) checkMisspelledColumns(o *workpb.Outcome) *pb.Note {
 	r := model.RangeFromProto(o.Range)
 	durable := s.durable
 	if completes := durable.DoneRanges.PositionCount+r.To-r.From == durable.PositionCount && !durable.InputStillGrowing; !completes || s.job.ProgressBeforeRetry != nil {
@@ -249,133 +249,133 @@ func (s *stage) misspelled(o *workpb.Outcome) *pb.Note {
 	return note.Misspelled(notes)
 }
 
-// rangeDone logs the range of a successful attempt, and advances its job.
-func (l *Ledger) rangeDone(stage *stage, worker *workers.Worker, o *workpb.Outcome) {
+// logRangeDoneAndAdvance logs the range of a successful attempt, and advances its job.
+func (l *Ledger) logRangeDoneAndAdvance(stage *stage, worker *workers.Worker, outcome *workpb.Outcome) {
 	job := stage.job
-	r := model.RangeFromProto(o.Range)
+	r := model.RangeFromProto(outcome.Range)
 	// Fail the job without recording the range as done, so that a retry fails in the same way.
-	if cause := stage.queryFault(o); cause != nil {
+	if cause := stage.checkQueryColumns(outcome); cause != nil {
 		l.endJob(job, state.PhaseFailed, &facts.Fault{Class: model.ClassFatal, Reason: cause.Text, Causes: []*pb.Note{cause}})
 		return
 	}
 	l.cancelRange(stage, r.From, r.To, "the batch is done")
-	stage.free.Subtract(r.From, r.To)
-	f := &facts.RangeDone{
-		At: int64(l.now), Kind: o.Kind, Range: o.Range, Output: o.Output, Counters: stage.withRepeats(o), Elapsed: o.Elapsed, Plan: o.Plan,
-		Letters: o.Letters, CallRetries: o.CallRetries, Last: o.Last && (stage.role == roleStream || model.RepeatStep(stage.plan) != nil),
+	stage.freePositions.Subtract(r.From, r.To)
+	fact := &facts.RangeDone{
+		At: int64(l.now), Kind: outcome.Kind, Range: outcome.Range, Output: outcome.Output, Counters: stage.consumeRepeatedRecords(outcome), Elapsed: outcome.Elapsed, Plan: outcome.Plan,
+		Letters: outcome.Letters, CallRetries: outcome.CallRetries, Last: outcome.Last && (stage.role == roleStream || model.RepeatStep(stage.plan) != nil),
 	}
 	if stage.role == roleStream {
 		l.dropOutputs(stage.durable.DoneRanges.List, 0, r.From)
 	}
-	if stage.dropsMerged() {
+	if stage.dropsMergedInputs() {
 		l.dropOutputs(stage.durable.DoneRanges.List, r.From, r.To)
 	}
 	// Log the slot time about once a second, and also if this may be the job's last fact, which must include all
 	// remaining slot time.
-	if l.now.Sub(job.timeLogged) >= time.Second || stage.mayEndWith(r) {
-		f.Time = l.takeSlotTime(job)
+	if l.now.Sub(job.slotTimeLoggedAt) >= time.Second || stage.mayCompleteWithRange(r) {
+		fact.Time = l.takeUnloggedSlotTime(job)
 	}
-	if o.Class == model.ClassDoneWithSkips {
-		f.Skips = o.Failure
+	if outcome.Class == model.ClassDoneWithSkips {
+		fact.Skips = outcome.Failure
 	}
-	if fault := stage.invocationsFault(o); fault != nil {
-		f.EndsJob = l.endOf(job, state.PhaseFailed, fault)
+	if fault := stage.checkFailedInvocations(outcome); fault != nil {
+		fact.EndsJob = l.newJobEndedFact(job, state.PhaseFailed, fault)
 	}
-	l.historyDone(stage, worker.ID, o)
-	l.record(f)
-	l.claimCopyAndRepair(job, o)
+	l.recordDoneInHistory(stage, worker.ID, outcome)
+	l.logFact(fact)
+	l.claimCopyAndRepair(job, outcome)
 	l.dropLosingCopies(job)
 	if stage.role == roleStream {
 		stage.requiredFacts = l.state.FactCount // the next batch depends on this one's output
 		// For the same reason, no lease from an earlier leader can still be valid, so stop waiting for such
 		// leases.
-		stage.withheld = 0
+		stage.withheldUpTo = 0
 		if r.From == 0 {
-			l.replace(job)
-			l.dropContinued(job)
+			l.cancelReplacedStreams(job)
+			l.dropContinuedStreams(job)
 		}
 	}
-	l.spillLetters(job)
-	l.advance(job, stage, o)
+	l.spillDeadLetters(job)
+	l.advanceJob(job, stage, outcome)
 }
 
-// mayEndWith reports whether finishing the given range could complete the stage.
-func (s *stage) mayEndWith(r model.Range) bool {
-	return s.durable.DoneRanges.PositionCount+r.To-r.From == s.durable.PositionCount || s.limited()
+// mayCompleteWithRange reports whether finishing the given range could complete the stage.
+func (s *stage) mayCompleteWithRange(r model.Range) bool {
+	return s.durable.DoneRanges.PositionCount+r.To-r.From == s.durable.PositionCount || s.hasRowLimit()
 }
 
-// limited reports whether the stage ends once it has enough records for a LIMIT.
-func (s *stage) limited() bool { return s.plan != nil && s.plan.PrefixLimit != nil }
+// hasRowLimit reports whether the stage ends once it has enough records for a LIMIT.
+func (s *stage) hasRowLimit() bool { return s.plan != nil && s.plan.PrefixLimit != nil }
 
-// replace is called when a new stream has taken over from an old stream. It cancels the old stream, and all
+// cancelReplacedStreams is called when a new stream has taken over from an old stream. It cancels the old stream, and all
 // earlier jobs in the same chain of replacements.
-func (l *Ledger) replace(by *job) {
-	for _, id := range slices.Sorted(maps.Keys(l.jobs)) {
-		old := l.jobs[id]
-		if id < by.ID && isReplaced(old.Job, by.Settings) {
+func (l *Ledger) cancelReplacedStreams(replacement *job) {
+	for _, id := range slices.Sorted(maps.Keys(l.liveJobs)) {
+		old := l.liveJobs[id]
+		if id < replacement.ID && isInReplacementChain(old.Job, replacement.Settings) {
 			l.endJob(old, state.PhaseCancelled, &facts.Fault{Class: model.ClassCancelled, Reason: "another job has taken its place"})
 		}
 	}
 }
 
-// succeeded updates the speed estimates after a successful attempt, and closes the stage's circuit breaker.
-func (l *Ledger) succeeded(stage *stage, lease *lease, worker *workers.Worker, o *workpb.Outcome) {
+// recordSuccessfulAttempt updates the speed estimates after a successful attempt, and closes the stage's circuit breaker.
+func (l *Ledger) recordSuccessfulAttempt(stage *stage, lease *lease, worker *workers.Worker, outcome *workpb.Outcome) {
 	if lease != nil {
-		stage.pace.learn(worker, model.Position(o.Range.To-o.Range.From), ownTimeOf(o), linkTime(o.LinkWait))
-		stage.meter.RecordOutcomeTimes(o)
-		l.meterFetch(stage, worker, o.LinkWait)
-		stage.meter.RecordFinishedBatch(lease.measured(
-			model.Position(o.Range.To), o.Counters.GetRecordsIn(), max(ownTimeOf(o)-o.RetryTime.AsDuration(), 0),
+		stage.speed.recordMeasurement(worker, model.Position(outcome.Range.To-outcome.Range.From), elapsedExcludingOverhead(outcome), linkWaitTime(outcome.LinkWait))
+		stage.bottleneckMeter.RecordOutcomeTimes(outcome)
+		l.recordShuffleFetch(stage, worker, outcome.LinkWait)
+		stage.bottleneckMeter.RecordFinishedBatch(lease.toBottleneckBatch(
+			model.Position(outcome.Range.To), outcome.Counters.GetRecordsIn(), max(elapsedExcludingOverhead(outcome)-outcome.RetryTime.AsDuration(), 0),
 		))
-		stage.worked += workTime(o)
-		stage.onSharedLink += min(sharedLinkTime(o.LinkWait), workTime(o))
-		l.learnCost(stage, lease, o)
+		stage.totalWorkTime += elapsedExcludingLoading(outcome)
+		stage.totalSharedLinkWait += min(sharedLinkWaitTime(outcome.LinkWait), elapsedExcludingLoading(outcome))
+		l.recordBatchCost(stage, lease, outcome)
 	}
 	l.fleet.RecordSuccess(worker)
-	l.blameSuccess(stage, lease, worker, o)
-	stage.doneAt = l.now
-	stage.breaker = breaker{}
-	stage.fullDisk = fullDisk{}
+	l.updateBlameOnSuccess(stage, lease, worker, outcome)
+	stage.lastSuccessAt = l.now
+	stage.breaker = circuitBreaker{}
+	stage.diskFullPause = diskFullPause{}
 }
 
-// whyFatal returns the reason if an outcome must fail its job although the attempt succeeded. Otherwise it returns
+// fatalOutcomeReason returns the reason if an outcome must fail its job although the attempt succeeded. Otherwise it returns
 // "".
-func (j *job) whyFatal(o *workpb.Outcome) string {
-	r := model.RangeFromProto(o.Range)
-	if o.Kind == model.KindPlan {
-		if o.Plan == nil {
+func (j *job) fatalOutcomeReason(outcome *workpb.Outcome) string {
+	r := model.RangeFromProto(outcome.Range)
+	if outcome.Kind == model.KindPlan {
+		if outcome.Plan == nil {
 			return "the planner gave no plan"
 		}
-		if err := model.ValidatePlan(o.Plan); err != nil {
+		if err := model.ValidatePlan(outcome.Plan); err != nil {
 			return "the planner's plan is broken: " + err.Error()
 		}
-		if j.ProgressBeforeRetry != nil && !j.PruneAndComparePlan(o.Plan) {
+		if j.ProgressBeforeRetry != nil && !j.PruneAndComparePlan(outcome.Plan) {
 			return "the input has changed since the records were dead-lettered: put it back as it was, or start a new job"
 		}
 	}
-	if o.Kind == model.KindProcess && o.Plan != nil {
-		if err := j.ValidateTailStages(r.Stage, o.Plan); err != nil {
+	if outcome.Kind == model.KindProcess && outcome.Plan != nil {
+		if err := j.ValidateTailStages(r.Stage, outcome.Plan); err != nil {
 			return fmt.Sprintf("the new plan of stage %s is broken: %v", j.StagePlan(r.Stage).Name, err)
 		}
 	}
-	if o.Kind == model.KindBisect && !cutsInside(o) {
-		return fmt.Sprintf("a batch can't be cut at %v", o.Cuts)
+	if outcome.Kind == model.KindBisect && !hasValidCuts(outcome) {
+		return fmt.Sprintf("a batch can't be cut at %v", outcome.Cuts)
 	}
-	return j.tooManyWith(o).GetText()
+	return j.checkBadRecordLimit(outcome).GetText()
 }
 
-// tooManyWith checks whether an outcome's bad records take the job over its limit. If so, it returns a note that
+// checkBadRecordLimit checks whether an outcome's bad records take the job over its limit. If so, it returns a note that
 // explains the failure. Otherwise it returns nil.
-func (j *job) tooManyWith(o *workpb.Outcome) *pb.Note {
-	if bad := j.countedBad() + j.newlyBad(o); bad > 0 &&
-		uint64(bad) > j.stageAt(int(o.Range.Stage)).maxBad(o) && !j.ExemptsFailedInvocations() {
-		return tooMany(bad, j.BadRecordLimit())
+func (j *job) checkBadRecordLimit(o *workpb.Outcome) *pb.Note {
+	if bad := j.badRecordCount() + j.badRecordsAddedBy(o); bad > 0 &&
+		uint64(bad) > j.openStageAt(int(o.Range.Stage)).maxBadRecords(o) && !j.ExemptsFailedInvocations() {
+		return tooManyBadRecordsNote(bad, j.BadRecordLimit())
 	}
 	return nil
 }
 
-// cutsInside reports whether an outcome has at most two cuts, in ascending order and inside its batch.
-func cutsInside(o *workpb.Outcome) bool {
+// hasValidCuts reports whether an outcome has at most two cuts, in ascending order and inside its batch.
+func hasValidCuts(o *workpb.Outcome) bool {
 	last := o.Range.From
 	for _, at := range o.Cuts {
 		if at <= last || at >= o.Range.To {
@@ -386,53 +386,53 @@ func cutsInside(o *workpb.Outcome) bool {
 	return len(o.Cuts) <= 2
 }
 
-// advance moves a job forward after a range has finished. Depending on the job's state, it spills outputs, opens
+// advanceJob moves a job forward after a range has finished. Depending on the job's state, it spills outputs, opens
 // the next stages, or closes the job.
-func (l *Ledger) advance(job *job, stage *stage, o *workpb.Outcome) {
-	l.notifyJob(job.ID)
+func (l *Ledger) advanceJob(job *job, stage *stage, outcome *workpb.Outcome) {
+	l.notifyJobChanged(job.ID)
 	durable := stage.durable
-	l.spill(stage, model.Position(o.Range.From))
-	l.deleteDropped(job)
-	if consumer := stage.consumer(); consumer != nil {
-		l.passOn(stage, consumer)
+	l.spillGroupIfFull(stage, model.Position(outcome.Range.From))
+	l.dropUnneededOutputs(job)
+	if consumer := stage.consumerStage(); consumer != nil {
+		l.feedConsumerStage(stage, consumer)
 	}
 	switch {
 	case job.Phase.HasEnded():
-		l.closeJob(job)
+		l.releaseEndedJob(job)
 		return
 	// Other merges of this round are still unfinished, so the next stage can't open yet.
 	case stage.role == roleMerge && len(stage.batches.List) > 0:
 		// A merge granted by an earlier leader may have replaced an inline group that was being spilled. Restart the
 		// spilling, because the other merges wait for it.
 		if stage.awaitsSpill {
-			delete(stage.spilling, model.Range{Stage: stage.index, From: model.Position(o.Range.From)})
-			l.spillInputs(stage)
+			delete(stage.spillsInProgress, model.Range{Stage: stage.index, From: model.Position(outcome.Range.From)})
+			l.spillOversizedInputs(stage)
 		}
 	case stage.role == roleMerge || durable.IsComplete():
-		ended := job.endingWith(stage)
-		for _, over := range ended {
-			l.cancelRange(over, 0, endOfInput, "the records before it are enough")
+		ended := job.stagesEndingWith(stage)
+		for _, endedStage := range ended {
+			l.cancelRange(endedStage, 0, endOfInput, "the records before it are enough")
 		}
 		l.updateOpenStages(job, ended...)
-		l.newWork = true
-	case stage.stopsEarly():
-		detail := fmt.Sprintf(" among the first %d, so the job stopped early%s", firstInvocations, stage.maxBadAdvice("--max-bad 100% runs all"))
-		l.endJob(job, state.PhaseFailed, stage.faultOfInvocations(note.NoInvocationSucceeded.New("detail", detail)))
+		l.needsFleetPass = true
+	case stage.shouldFailEarly():
+		detail := fmt.Sprintf(" among the first %d, so the job stopped early%s", earlyStopFailedInvocations, stage.formatMaxBadAdvice("--max-bad 100% runs all"))
+		l.endJob(job, state.PhaseFailed, stage.newInvocationsFailure(note.NoInvocationSucceeded.New("detail", detail)))
 		return
 	default:
-		l.historyWanted(job)
-		if o.Kind != model.KindDeadLetter {
+		l.sampleWantedSlots(job)
+		if outcome.Kind != model.KindDeadLetter {
 			// This may end the job, so it must come after the outcome is recorded.
-			l.retrySuspects(stage)
+			l.retrySuspectBatches(stage)
 		}
-		l.unpark(stage)
-		l.settleSuspects(stage)
+		l.unparkNeededBatch(stage)
+		l.resolveSuspectBatches(stage)
 	}
 	for _, other := range job.openStages {
 		// The suspect batches of another stage in the pipeline may have been waiting for this outcome.
 		if other.inPipeline() && !job.Phase.HasEnded() {
-			l.settleSuspects(other)
+			l.resolveSuspectBatches(other)
 		}
 	}
-	l.requeue(job)
+	l.requeueJob(job)
 }

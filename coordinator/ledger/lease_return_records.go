@@ -13,17 +13,17 @@ import (
 // next leader recreates the range's batch from the log.
 func (ls *lease) mayReturnRecords() bool {
 	batch := ls.batch
-	return ls.callFor > 0 && batch.to-batch.from > 1 && !batch.stage.durable.FailedRanges.Overlaps(batch.from, batch.to)
+	return ls.callStartWindow > 0 && batch.to-batch.from > 1 && !batch.stage.durable.FailedRanges.Overlaps(batch.from, batch.to)
 }
 
 // canEndAt reports whether a batch can be shortened to end at the given position.
 func (b *batch) canEndAt(at model.Position) bool {
 	inside := b.from < at && at < b.to
-	return inside && b.kind == model.KindProcess && b.stage.mayStop()
+	return inside && b.kind == model.KindProcess && b.stage.batchesCanEndEarly()
 }
 
-// returnRecords shrinks a lease if its worker has given back more of the lease's positions.
-func (l *Ledger) returnRecords(lease *lease, from int64) {
+// reclaimReturnedRecords shrinks a lease if its worker has given back more of the lease's positions.
+func (l *Ledger) reclaimReturnedRecords(lease *lease, from int64) {
 	batch := lease.batch
 	at := model.Position(from)
 	if !batch.canEndAt(at) {
@@ -31,33 +31,33 @@ func (l *Ledger) returnRecords(lease *lease, from int64) {
 	}
 	// Don't free the positions of a duplicate lease. Its batch is already dropped, and other batches own the
 	// positions.
-	if lease.duplicate {
+	if lease.isDuplicate {
 		batch.to = at
 		return
 	}
-	l.shrink(batch, at)
-	if batch.runsOnce() {
-		l.logStart(lease)
+	l.shrinkBatch(batch, at)
+	if batch.isAtMostOnce() {
+		l.logAtMostOnceStart(lease)
 	}
 }
 
-// shrink shortens a batch to end at the given position, and frees the rest. Slow records are often adjacent, so the
+// shrinkBatch shortens a batch to end at the given position, and frees the rest. Slow records are often adjacent, so the
 // next batches start small again.
-func (l *Ledger) shrink(batch *batch, at model.Position) {
+func (l *Ledger) shrinkBatch(batch *batch, at model.Position) {
 	stage := batch.stage
 	stage.batches.RemoveOverlapping(batch.from, batch.to)
 	stage.batches.Insert(batch.from, at, batch)
-	stage.free.Add(at, batch.to)
+	stage.freePositions.Add(at, batch.to)
 	batch.to = at
-	stage.returnedAt = l.now
-	l.newWork = true
-	stage.callPace.ResetWindow()
-	l.requeue(stage.job)
+	stage.recordsReturnedAt = l.now
+	l.needsFleetPass = true
+	stage.callBatchSizer.ResetWindow()
+	l.requeueJob(stage.job)
 }
 
-// withoutReturned returns the outcome with its range shortened, so that it omits the positions that the worker has
+// withoutReturnedRecords returns the outcome with its range shortened, so that it omits the positions that the worker has
 // given back.
-func withoutReturned(o *workpb.Outcome) *workpb.Outcome {
+func withoutReturnedRecords(o *workpb.Outcome) *workpb.Outcome {
 	if o.ReturnedFrom == 0 {
 		return o
 	}
@@ -66,12 +66,12 @@ func withoutReturned(o *workpb.Outcome) *workpb.Outcome {
 	return kept
 }
 
-// shrinkWaiting handles a lease that has expired although its worker still runs it. It shrinks the lease's batch to
+// shrinkBatchToHeldLease handles a lease that has expired although its worker still runs it. It shrinks the lease's batch to
 // the range that the worker still has, so that the lease can be adopted again.
-func (l *Ledger) shrinkWaiting(stage *stage, h *workpb.HeldLease) {
-	r := model.RangeFromProto(h.Range)
-	at := model.Position(h.ReturnedFrom)
-	if x := stage.batches.FindExact(r.From, r.To); x != nil && x.Value.pending() && x.Value.canEndAt(at) {
-		l.shrink(x.Value, at)
+func (l *Ledger) shrinkBatchToHeldLease(stage *stage, held *workpb.HeldLease) {
+	r := model.RangeFromProto(held.Range)
+	at := model.Position(held.ReturnedFrom)
+	if span := stage.batches.FindExact(r.From, r.To); span != nil && span.Value.isPending() && span.Value.canEndAt(at) {
+		l.shrinkBatch(span.Value, at)
 	}
 }

@@ -22,36 +22,36 @@ const callsPerSlotOwner = 64
 // limit, because slot sharers use neither slots nor credit.
 const maxSharedCalls = 10_000
 
-// shared reports whether the stage's leases on a worker share a slot.
-func (s *stage) shared() bool { return s.calls().GetShared() && s.hasRecords() }
+// sharesSlots reports whether the stage's leases on a worker share a slot.
+func (s *stage) sharesSlots() bool { return s.callPlan().GetShared() && s.hasRecordLayout() }
 
-// concurrency returns the maximum number of leases that the stage may have at once, or 0 for no limit.
-func (s *stage) concurrency() int {
+// concurrencyLimit returns the maximum number of leases that the stage may have at once, or 0 for no limit.
+func (s *stage) concurrencyLimit() int {
 	limit := int(s.limits.GetConcurrency())
-	if s.shared() {
+	if s.sharesSlots() {
 		return min(cmp.Or(limit, jobspec.DefaultSharedCalls), maxSharedCalls)
 	}
 	return limit
 }
 
-// mostSlots returns the maximum number of slots that the stage can use, or 0 for no limit.
-func (s *stage) mostSlots() int {
-	if s.shared() {
-		return (s.concurrency()-1)/callsPerSlotOwner + 1
+// maxUsableSlots returns the maximum number of slots that the stage can use, or 0 for no limit.
+func (s *stage) maxUsableSlots() int {
+	if s.sharesSlots() {
+		return (s.concurrencyLimit()-1)/callsPerSlotOwner + 1
 	}
-	return s.concurrency()
+	return s.concurrencyLimit()
 }
 
-// mayShare reports whether the batch's lease may share a slot with other leases, as its owner or as a sharer.
-func (b *batch) mayShare() bool { return b.stage.shared() && !b.wantsAll() }
+// mayShareSlot reports whether the batch's lease may share a slot with other leases, as its owner or as a sharer.
+func (b *batch) mayShareSlot() bool { return b.stage.sharesSlots() && !b.needsWholeWorker() }
 
 // isSlotSharer reports whether the lease has no slot of its own, and runs in the slot of another lease (its slot owner).
 func (ls *lease) isSlotSharer() bool { return ls.slots == 0 }
 
-// needsNoSlot reports whether a batch should run as a slot sharer instead of taking a slot on a worker. That is the case if the worker
+// shouldRunAsSlotSharer reports whether a batch should run as a slot sharer instead of taking a slot on a worker. That is the case if the worker
 // already has a slot owner that can take the batch, or if the stage has enough such slot owners elsewhere.
-func (l *Ledger) needsNoSlot(batch *batch, worker *workers.Worker) bool {
-	if !batch.mayShare() {
+func (l *Ledger) shouldRunAsSlotSharer(batch *batch, worker *workers.Worker) bool {
+	if !batch.mayShareSlot() {
 		return false
 	}
 	slotOwners := 0
@@ -63,17 +63,17 @@ func (l *Ledger) needsNoSlot(batch *batch, worker *workers.Worker) bool {
 			}
 		}
 	}
-	return slotOwners >= batch.stage.mostSlots() || slotOwners > 0 && batch.stage.isThrottled()
+	return slotOwners >= batch.stage.maxUsableSlots() || slotOwners > 0 && batch.stage.isThrottled()
 }
 
 // canShareSlot reports whether a batch may run as the slot sharer of a slot owner.
 func (l *Ledger) canShareSlot(slotOwner *lease, batch *batch) bool {
 	worker := slotOwner.worker
-	if !slotOwner.running || !worker.IsReady() || !batch.mayShare() {
+	if !slotOwner.hasSlot || !worker.IsReady() || !batch.mayShareSlot() {
 		return false
 	}
-	isBarred := l.loads[worker].isBeingEmptied() && l.reservedForOthers(worker, batch)
-	return !isBarred && l.canFinish(batch, worker).Kind == placement.OK
+	isBarred := l.loadsByWorker[worker].isBeingEmptied() && l.isReservedForOtherBatch(worker, batch)
+	return !isBarred && l.checkSuitabilityAndTime(batch, worker).Kind == placement.OK
 }
 
 // addSlotOwner registers a lease that has a slot, so that slot sharers can share the slot.
@@ -81,7 +81,7 @@ func (l *Ledger) addSlotOwner(lease *lease) {
 	stage := lease.batch.stage
 	stage.slotOwners = append(stage.slotOwners, lease)
 	if len(stage.slotOwners) == 1 {
-		l.sharingSlots = append(l.sharingSlots, stage)
+		l.slotSharingStages = append(l.slotSharingStages, stage)
 	}
 }
 
@@ -91,44 +91,44 @@ func (l *Ledger) removeSlotOwner(lease *lease) {
 	if !slices.Contains(stage.slotOwners, lease) {
 		return
 	}
-	stage.slotOwners = without(stage.slotOwners, lease)
+	stage.slotOwners = removeElement(stage.slotOwners, lease)
 	if len(stage.slotOwners) == 0 {
-		l.sharingSlots = without(l.sharingSlots, stage)
+		l.slotSharingStages = removeElement(l.slotSharingStages, stage)
 	}
-	l.newWork = true
+	l.needsFleetPass = true
 }
 
 // grantSlotSharers grants slot sharers, which share the slot of a running lease (a slot owner). It takes the slot owners in
 // turn, until each stage reaches its concurrency limit.
 func (l *Ledger) grantSlotSharers() {
-	for _, stage := range l.sharingSlots {
+	for _, stage := range l.slotSharingStages {
 		for refused := 0; refused < len(stage.slotOwners) && stage.job.queue != nil; refused++ {
 			slotOwner := stage.slotOwners[0]
 			stage.slotOwners = append(stage.slotOwners[1:], slotOwner)
-			if batch := l.nextSlotSharer(slotOwner); batch != nil {
-				l.grantSlots(batch, slotOwner.worker, 0)
+			if batch := l.pickSlotSharerBatch(slotOwner); batch != nil {
+				l.issueLease(batch, slotOwner.worker, 0)
 				refused = -1
 			}
 		}
 	}
 }
 
-// nextSlotSharer returns a ready or new batch that may run in the slot of the given owner, or nil.
-func (l *Ledger) nextSlotSharer(slotOwner *lease) *batch {
+// pickSlotSharerBatch returns a ready or new batch that may run in the slot of the given owner, or nil.
+func (l *Ledger) pickSlotSharerBatch(slotOwner *lease) *batch {
 	stage := slotOwner.batch.stage
-	if l.stageBlocked(stage).Kind != placement.OK {
+	if l.checkStageLeasable(stage).Kind != placement.OK {
 		return nil
 	}
-	for _, batch := range stage.ready {
-		if l.leasable(batch) && l.canShareSlot(slotOwner, batch) {
+	for _, batch := range stage.readyBatches {
+		if l.inLeasableRange(batch) && l.canShareSlot(slotOwner, batch) {
 			return batch
 		}
 	}
-	from, to, ok := l.uncut(stage)
+	from, to, ok := l.firstFreeRange(stage)
 	if !ok {
 		return nil
 	}
-	if next := l.cutFor(stage, slotOwner.worker, from, to); l.canShareSlot(slotOwner, &next) {
+	if next := l.batchSizedForWorker(stage, slotOwner.worker, from, to); l.canShareSlot(slotOwner, &next) {
 		return l.addBatch(stage, next.from, next.to)
 	}
 	return nil

@@ -10,32 +10,32 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// These constants set the interval between searches for stragglers, which ranges from speculateEvery to speculateSeldom.
-// Each active lease adds speculatePerLease to the interval, so that searching takes a bounded fraction of the time.
-const speculateEvery, speculateSeldom, speculatePerLease = 50 * time.Millisecond, time.Second, 100 * time.Microsecond
+// These constants set the interval between searches for stragglers, which ranges from minSpeculationInterval to maxSpeculationInterval.
+// Each active lease adds speculationIntervalPerLease to the interval, so that searching takes a bounded fraction of the time.
+const minSpeculationInterval, maxSpeculationInterval, speculationIntervalPerLease = 50 * time.Millisecond, time.Second, 100 * time.Microsecond
 
-// speculateIn returns the time until the next search for stragglers. It grows with the age of the
+// speculationInterval returns the time until the next search for stragglers. It grows with the age of the
 // youngest lease.
-func (l *Ledger) speculateIn() time.Duration {
-	return min(max(speculateEvery, l.now.Sub(l.lastGrant)/8, time.Duration(len(l.leases))*speculatePerLease), speculateSeldom)
+func (l *Ledger) speculationInterval() time.Duration {
+	return min(max(minSpeculationInterval, l.now.Sub(l.lastGrantAt)/8, time.Duration(len(l.leasesByFence))*speculationIntervalPerLease), maxSpeculationInterval)
 }
 
-// speculate reruns the ranges of stragglers on free slots. The first result wins (speculative execution: M. Zaharia et
+// speculateOnStragglers reruns the ranges of stragglers on free slots. The first result wins (speculative execution: M. Zaharia et
 // al., Improving MapReduce Performance in Heterogeneous Environments, OSDI 2008).
-func (l *Ledger) speculate() {
-	if l.cfg.SpeculationFactor == 0 || l.now < l.speculateAt || len(l.leases) == 0 {
+func (l *Ledger) speculateOnStragglers() {
+	if l.cfg.SpeculationFactor == 0 || l.now < l.nextSpeculationAt || len(l.leasesByFence) == 0 {
 		return
 	}
-	l.speculateAt = l.now.Add(l.speculateIn())
-	l.tickAt(l.speculateAt)
+	l.nextSpeculationAt = l.now.Add(l.speculationInterval())
+	l.scheduleTick(l.nextSpeculationAt)
 	stages := l.speculatingStages()
 	slots := 0
-	for worker := range l.loads {
+	for worker := range l.loadsByWorker {
 		slots += worker.Slots
 	}
-	for _, h := range []workers.Availability{workers.Idle, workers.HasFreeSlot, workers.IdleWithGPU, workers.HasFreeSlotWithGPU} {
-		for worker := range l.fleet.WithAvailability(h) {
-			batch := l.slowest(worker, stages, slots)
+	for _, availability := range []workers.Availability{workers.Idle, workers.HasFreeSlot, workers.IdleWithGPU, workers.HasFreeSlotWithGPU} {
+		for worker := range l.fleet.WithAvailability(availability) {
+			batch := l.chooseStraggler(worker, stages, slots)
 			if batch == nil {
 				// Stop searching: if this worker finds no straggler, the other workers probably won't either.
 				break
@@ -44,29 +44,29 @@ func (l *Ledger) speculate() {
 			l.fleet.MoveToBack(worker)
 		}
 	}
-	if !l.catchingUp() {
+	if !l.hasJustResumed() {
 		for _, stage := range stages {
-			l.cancelSuperseded(stage)
-			l.rebalance(stage)
+			l.cancelStalledDuplicates(stage)
+			l.rebalanceIfCostly(stage)
 		}
 	}
-	l.match()
+	l.grantLeases()
 }
 
-// speculates reports whether the stage's batches may get speculative attempts, so that a batch runs twice at the
+// allowsSpeculation reports whether the stage's batches may get speculative attempts, so that a batch runs twice at the
 // same time. If the stage runs the user's code, which may have side effects, the user must have allowed this.
-func (s *stage) speculates() bool {
-	if given := s.job.Settings.Speculate; given != nil {
-		return *given
+func (s *stage) allowsSpeculation() bool {
+	if setting := s.job.Settings.Speculate; setting != nil {
+		return *setting
 	}
-	return !s.runsUsersCode()
+	return !s.runsUserCode()
 }
 
 // speculatingStages returns the stages that have leases and allow speculation, sorted by job and stage.
 func (l *Ledger) speculatingStages() (stages []*stage) {
 	found := map[*stage]bool{}
-	for _, lease := range l.leases {
-		if stage := lease.batch.stage; !found[stage] && stage.speculates() {
+	for _, lease := range l.leasesByFence {
+		if stage := lease.batch.stage; !found[stage] && stage.allowsSpeculation() {
 			found[stage] = true
 			stages = append(stages, stage)
 		}
@@ -75,14 +75,14 @@ func (l *Ledger) speculatingStages() (stages []*stage) {
 	return stages
 }
 
-// cancelSuperseded cancels the original attempt of a straggler whose range is being rerun in parts. It does so if
+// cancelStalledDuplicates cancels the original attempt of a straggler whose range is being rerun in parts. It does so if
 // that attempt makes no progress and its slot is needed. The slot is needed if no slot is free, or if a batch
 // waits for that whole worker.
-func (l *Ledger) cancelSuperseded(stage *stage) {
-	for _, lease := range slices.Clone(stage.duplicates) {
-		needed := l.fleet.FreeSlots == 0 || l.loads[lease.worker].isBeingEmptied()
-		if needed && l.now.Sub(lease.progressAt) > 2*l.cfg.Stuck {
-			l.end(lease, superseded, "the batch was split, and its parts need the slot")
+func (l *Ledger) cancelStalledDuplicates(stage *stage) {
+	for _, lease := range slices.Clone(stage.duplicateLeases) {
+		needed := l.fleet.FreeSlots == 0 || l.loadsByWorker[lease.worker].isBeingEmptied()
+		if needed && l.now.Sub(lease.lastProgressAt) > 2*l.cfg.NoProgressTimeout {
+			l.endLease(lease, endSuperseded, "the batch was split, and its parts need the slot")
 		}
 	}
 }
@@ -93,147 +93,147 @@ func (l *Ledger) startSpeculativeAttempt(batch *batch, worker *workers.Worker) {
 	stage := batch.stage
 	// Mark the range so that it is not speculated on twice. An oversized batch is exempt, because its parts may straggle
 	// too.
-	if !l.tooLarge(batch, worker, batch.ownEstimate(worker)) {
-		stage.speculated.Add(batch.from, batch.to)
+	if !l.isBatchOversized(batch, worker, batch.estimateExcludingLink(worker)) {
+		stage.speculatedRanges.Add(batch.from, batch.to)
 	}
-	l.detachLease(batch)
-	batch.enter(batchDropped)
-	stage.free.Add(batch.from, batch.to)
-	next := l.cutFor(stage, worker, batch.from, batch.to)
-	l.grant(l.addBatch(stage, next.from, next.to), worker)
-	l.newWork = true
-	l.requeue(stage.job)
+	l.convertLeaseToDuplicate(batch)
+	batch.setPhase(batchDropped)
+	stage.freePositions.Add(batch.from, batch.to)
+	next := l.batchSizedForWorker(stage, worker, batch.from, batch.to)
+	l.grantBatch(l.addBatch(stage, next.from, next.to), worker)
+	l.needsFleetPass = true
+	l.requeueJob(stage.job)
 }
 
-// detachLease separates a running lease from its batch, and turns the lease into a duplicate. The lease's outcome
+// convertLeaseToDuplicate separates a running lease from its batch, and turns the lease into a duplicate. The lease's outcome
 // still counts if it is the first to arrive for the range.
-func (l *Ledger) detachLease(batch *batch) {
-	batch.lease.duplicate = true
-	batch.lease.noteCalled()
-	batch.stage.duplicates = append(batch.stage.duplicates, batch.lease)
-	batch.enter(batchUndecided)
+func (l *Ledger) convertLeaseToDuplicate(batch *batch) {
+	batch.lease.isDuplicate = true
+	batch.lease.recordLostCalls()
+	batch.stage.duplicateLeases = append(batch.stage.duplicateLeases, batch.lease)
+	batch.setPhase(batchUndecided)
 }
 
-// silentFor returns how long a lease has made no progress, or 0 if the lease has not started.
-func (l *Ledger) silentFor(lease *lease) time.Duration {
-	if !lease.started {
+// timeWithoutProgress returns how long a lease has made no progress, or 0 if the lease has not started.
+func (l *Ledger) timeWithoutProgress(lease *lease) time.Duration {
+	if !lease.isStartConfirmed {
 		return 0
 	}
-	return l.now.Sub(lease.progressAt)
+	return l.now.Sub(lease.lastProgressAt)
 }
 
-// slowest returns the running batch for which a speculative attempt on a worker would save the most time. It returns nil
+// chooseStraggler returns the running batch for which a speculative attempt on a worker would save the most time. It returns nil
 // if no batch is worth it, or if there are already too many duplicate leases.
-func (l *Ledger) slowest(worker *workers.Worker, stages []*stage, slots int) (found *batch) {
-	shared := 0
-	most := time.Duration(0)
+func (l *Ledger) chooseStraggler(worker *workers.Worker, stages []*stage, fleetSlots int) (best *batch) {
+	duplicateCount := 0
+	maxSaved := time.Duration(0)
 	for _, stage := range stages {
-		if stage.role == roleMerge || stage.runsOnce() {
+		if stage.role == roleMerge || stage.isAtMostOnce() {
 			continue
 		}
-		shared += len(stage.duplicates)
+		duplicateCount += len(stage.duplicateLeases)
 		for i := range stage.batches.List {
 			batch := stage.batches.List[i].Value
-			if saved := l.timeSaved(batch, worker); saved > most {
-				found = batch
-				most = saved
+			if saved := l.timeSavedBySpeculation(batch, worker); saved > maxSaved {
+				best = batch
+				maxSaved = saved
 			}
 		}
 	}
-	if shared >= max(1, slots/speculationDivisor) {
+	if duplicateCount >= max(1, fleetSlots/speculativeSlotsDivisor) {
 		return nil
 	}
-	return found
+	return best
 }
 
-// speculationDivisor limits speculative execution to half of the slots.
-const speculationDivisor = 2
+// speculativeSlotsDivisor limits speculative execution to half of the slots.
+const speculativeSlotsDivisor = 2
 
 // maySpeculate reports whether a batch is running and may get a speculative attempt.
 func (b *batch) maySpeculate() bool {
 	switch stage := b.stage; {
-	case b.phase != batchLeased || b.lease.waits():
+	case b.phase != batchLeased || b.lease.isQueued():
 		return false
 	// A stream is never run speculatively: it is slow only because it waits for input.
-	case stage.endless():
+	case stage.isUnbounded():
 		return false
 	// A sender is never run speculatively, because two senders would keep locking each other out of the sink.
-	case stage.role == roleSend:
+	case stage.role == roleSendToSink:
 		return false
 	// A batch that has failed or crashed before is probably slow because of its data, so another worker wouldn't
 	// help.
-	case b.firstFailure > 0 || b.isolated:
+	case b.firstFailedAt > 0 || b.needsIsolation:
 		return false
 	}
-	return !b.stage.speculated.Overlaps(b.from, b.to)
+	return !b.stage.speculatedRanges.Overlaps(b.from, b.to)
 }
 
-// timeSaved returns how much sooner a running batch would finish if the given worker ran it from the start. It returns
+// timeSavedBySpeculation returns how much sooner a running batch would finish if the given worker ran it from the start. It returns
 // 0 if the gain is too small.
-func (l *Ledger) timeSaved(batch *batch, worker *workers.Worker) time.Duration {
+func (l *Ledger) timeSavedBySpeculation(batch *batch, worker *workers.Worker) time.Duration {
 	lease := batch.lease
 	if !batch.maySpeculate() || lease.worker == worker {
 		return 0
 	}
-	if age := lease.ownTime(l.now); batch.kind == model.KindPlan && age > l.cfg.Stuck && l.fit(batch, worker).Kind == placement.OK {
+	if age := lease.ageExcludingLinkWait(l.now); batch.kind == model.KindPlan && age > l.cfg.NoProgressTimeout && l.checkPlacement(batch, worker).Kind == placement.OK {
 		// Planning has no expected duration, so use the lease's age as the gain.
 		return age
 	}
 	if batch.kind != model.KindProcess {
 		return 0
 	}
-	left := l.timeLeft(lease)
-	fromStart := batch.ownEstimate(worker)
+	left := l.estimatedRemainingTime(lease)
+	fromStart := batch.estimateExcludingLink(worker)
 	// There is no estimate for the batch, so compare the two workers by their relative speeds.
 	if fromStart == 0 {
-		left = lease.ownTime(l.now)
+		left = lease.ageExcludingLinkWait(l.now)
 		fromStart = time.Duration(float64(left) * max(lease.worker.RelativeSpeed, 0.01) / worker.RelativeSpeed)
 	}
-	if l.tooLarge(batch, worker, fromStart) {
+	if l.isBatchOversized(batch, worker, fromStart) {
 		// The batch would be cut into parts, one for each free slot.
 		fromStart /= time.Duration(1 + l.fleet.FreeSlots)
 	}
 	// Add the link time, because a new attempt would have to fetch the input again.
-	fromStart += batch.estimate(worker) - batch.ownEstimate(worker)
-	if left < speculateEvery || float64(left) < l.cfg.SpeculationFactor*float64(fromStart) || l.fit(batch, worker).Kind != placement.OK {
+	fromStart += batch.estimatedDuration(worker) - batch.estimateExcludingLink(worker)
+	if left < minSpeculationInterval || float64(left) < l.cfg.SpeculationFactor*float64(fromStart) || l.checkPlacement(batch, worker).Kind != placement.OK {
 		return 0
 	}
 	return left - fromStart
 }
 
-// tooLarge reports whether a batch is oversized: with the speed that is known by now, its range would be cut into
+// isBatchOversized reports whether a batch is oversized: with the speed that is known by now, its range would be cut into
 // several batches.
-func (l *Ledger) tooLarge(batch *batch, worker *workers.Worker, takes time.Duration) bool {
-	if takes < 2*l.cfg.Sizes.TargetDuration || !batch.ofRecords() || !batch.stage.cutsAnywhere() {
+func (l *Ledger) isBatchOversized(batch *batch, worker *workers.Worker, duration time.Duration) bool {
+	if duration < 2*l.cfg.BatchSizing.TargetDuration || !batch.processesRecords() || !batch.stage.canCutAtAnyRecord() {
 		return false
 	}
-	end := l.batchEnd(batch.stage, batch.from, batch.to, l.askForWorker(batch.stage, worker))
+	end := l.nextBatchEnd(batch.stage, batch.from, batch.to, l.sizingRequestForWorker(batch.stage, worker))
 	return end-batch.from < (batch.to-batch.from)/2
 }
 
-// timeLeft estimates a lease's remaining time, excluding link time. It makes one estimate from the lease's
+// estimatedRemainingTime estimates a lease's remaining time, excluding link time. It makes one estimate from the lease's
 // progress and one from the stage's pace, and takes the longer, because programs read ahead. A lease that is
 // overdue or makes no progress is expected to take as long again as it has already run.
-func (l *Ledger) timeLeft(lease *lease) time.Duration {
-	age := lease.ownTime(l.now)
-	usual := lease.batch.ownEstimate(lease.worker)
-	if size := l.bytesOf(lease.batch); lease.read.GetBytes() > 0 && lease.read.GetBytes() < size {
-		whole := time.Duration(float64(lease.ownAtProgress) * float64(size) / float64(lease.read.GetBytes()))
-		return max(whole-age, usual-age, age-lease.ownAtProgress-2*lease.worker.HeartbeatInterval)
+func (l *Ledger) estimatedRemainingTime(lease *lease) time.Duration {
+	age := lease.ageExcludingLinkWait(l.now)
+	expected := lease.batch.estimateExcludingLink(lease.worker)
+	if size := l.inputBytes(lease.batch); lease.lastProgress.GetBytes() > 0 && lease.lastProgress.GetBytes() < size {
+		whole := time.Duration(float64(lease.ageAtLastProgress) * float64(size) / float64(lease.lastProgress.GetBytes()))
+		return max(whole-age, expected-age, age-lease.ageAtLastProgress-2*lease.worker.HeartbeatInterval)
 	}
-	if usual > age {
-		return usual - age
+	if expected > age {
+		return expected - age
 	}
 	return age
 }
 
-// estimatePace guesses a stage's pace from a running batch, if there is no measurement yet.
-func (l *Ledger) estimatePace(lease *lease) {
+// seedSpeedFromProgress guesses a stage's pace from a running batch, if there is no measurement yet.
+func (l *Ledger) seedSpeedFromProgress(lease *lease) {
 	batch := lease.batch
-	if batch.kind != model.KindProcess || batch.stage.pace.mean > 0 {
+	if batch.kind != model.KindProcess || batch.stage.speed.meanPositionsPerSecond > 0 {
 		return
 	}
-	if size := l.bytesOf(batch); lease.read.GetBytes() < size {
-		batch.stage.pace.guess(float64(batch.to-batch.from)*float64(lease.read.GetBytes())/float64(size), lease.ownAtProgress)
+	if size := l.inputBytes(batch); lease.lastProgress.GetBytes() < size {
+		batch.stage.speed.setInitialEstimate(float64(batch.to-batch.from)*float64(lease.lastProgress.GetBytes())/float64(size), lease.ageAtLastProgress)
 	}
 }

@@ -15,60 +15,60 @@ import (
 
 // Ledger is a leader's state: the durable State and the volatile scheduling state.
 type Ledger struct {
-	cfg         Config
-	state       *state.State
-	log         model.LogID
-	term        model.Term
-	now         model.Time
-	seed        uint64
-	resumedAt   model.Time    // when the leader last resumed after a suspension
-	idle        time.Duration // the total idle time of all slots
-	recallAt    model.Time    // when waiting leases may next be recalled
-	speculateAt model.Time    // the time of the next search for stragglers
+	cfg               Config
+	state             *state.State
+	logID             model.LogID
+	term              model.Term
+	now               model.Time
+	seed              uint64
+	resumedAt         model.Time    // when the leader last resumed after a suspension
+	totalIdleSlotTime time.Duration // the total idle time of all slots
+	nextRecallAt      model.Time    // when waiting leases may next be recalled
+	nextSpeculationAt model.Time    // the time of the next search for stragglers
 
-	fleet   *workers.Fleet
-	loads   map[*workers.Worker]*workerLoad
-	crowded []*workers.Worker // the workers that have queued leases, sorted by name
-	woken   []*workers.Worker // the workers that are offered leases at the end of the step
-	newWork bool              // a batch may have become available to any worker
-	awaited map[model.WorkerID]bool
-	awaitBy model.Time // when the wait for the previous leader's workers ends
-	// starts lists the attempts whose start an earlier leader has logged. It is kept until the grace period ends.
-	starts []*facts.RangeStarted
-	pools  []*pool // sorted by plainerFirst
-	// samples holds the most recently attached worker for each set of labels, oldest first.
-	samples []*workers.Worker
-	dead    deadWorkers
+	fleet             *workers.Fleet
+	loadsByWorker     map[*workers.Worker]*workerLoad
+	backloggedWorkers []*workers.Worker // the workers that have queued leases, sorted by name
+	wokenWorkers      []*workers.Worker // the workers that are offered leases at the end of the step
+	needsFleetPass    bool              // a batch may have become available to any worker
+	awaitedWorkers    map[model.WorkerID]bool
+	graceEndsAt       model.Time // when the wait for the previous leader's workers ends
+	// inheritedStarts lists the attempts whose start an earlier leader has logged. It is kept until the grace period ends.
+	inheritedStarts []*facts.RangeStarted
+	pools           []*pool // sorted by compareLeastSpecialized
+	// sampleWorkers holds the most recently attached worker for each set of labels, oldest first.
+	sampleWorkers []*workers.Worker
+	deadWorkers   deadWorkerList
 
-	jobs         map[model.JobID]*job // live jobs
-	past         []pastJob            // the latest ended jobs, the oldest first
-	users        map[string]*user
-	groups       map[string]*group
-	waiting      []*share             // shares with queued jobs
-	candidates   heapOf[*job]         // scratch space for the method turns
-	blaming      map[model.JobID]bool // the live jobs that have had a failure; see fail_blame.go
-	leases       map[model.Fence]*lease
-	sharingSlots []*stage // the stages whose leases share their slots with slot sharers
-	executing    []*stage // the stages that have executors
-	lastGrant    model.Time
-	lastLease    uint64 // the number of the last lease
+	liveJobs            map[model.JobID]*job // live jobs
+	endedJobHistories   []endedJobHistory    // the latest ended jobs, the oldest first
+	usersByName         map[string]*user
+	groupsByKey         map[string]*workerGroup
+	waitingShares       []*fairShare         // shares with queued jobs
+	jobOrderScratchHeap sliceHeap[*job]      // scratch space for the method turns
+	jobsWithFailures    map[model.JobID]bool // the live jobs that have had a failure; see fail_blame.go
+	leasesByFence       map[model.Fence]*lease
+	slotSharingStages   []*stage // the stages whose leases share their slots with slot sharers
+	stagesWithExecutors []*stage // the stages that have executors
+	lastGrantAt         model.Time
+	lastLeaseNumber     uint64 // the number of the last lease
 
-	// findings holds the reasons why each job's finished stages were slow. An entry is kept until its job is
+	// bottlenecksByJob holds the reasons why each job's finished stages were slow. An entry is kept until its job is
 	// forgotten.
-	findings map[model.JobID]bottleneck.Findings
+	bottlenecksByJob map[model.JobID]bottleneck.Findings
 
-	// storeFullUntil is the time up to which the store counts as full; see makeRoom.
+	// storeFullUntil is the time up to which the store counts as full; see evictOverdueJobs.
 	storeFullUntil model.Time
 
-	timers   timers
-	expiry   model.Time // the time of the next expiryDue
-	memory   memoryUse
-	readers  map[model.JobID]int // the number of open readers per job; no entry for 0
-	prunable int                 // the number of ended jobs that count toward KeepJobs
-	decision Decision
-	initial  Decision    // the facts and orders from New, which the first step returns
-	changed  model.JobID // the last job whose watchers were notified in this step
-	totals   Totals
+	timers           timerHeap
+	nextJobExpiryAt  model.Time // the time of the next forgetExpiredJobs
+	jobMemory        jobMemoryUsage
+	readerCountByJob map[model.JobID]int // the number of open readers per job; no entry for 0
+	prunableJobCount int                 // the number of ended jobs that count toward MaxEndedJobs
+	decision         Decision
+	initialDecision  Decision    // the facts and orders from New, which the first step returns
+	lastNotifiedJob  model.JobID // the last job whose watchers were notified in this step
+	counters         Counters
 }
 
 // Decision is the result of a step. It is valid until the next step.
@@ -77,13 +77,13 @@ type Decision struct {
 	Orders []Order
 	// Facts must be appended to the log, in order. They are already applied to the ledger's state.
 	Facts []state.Fact
-	// Deferred orders are carried out when the facts of this step and all earlier steps are durable.
-	Deferred []Order
-	// Answer is set if the event was a request. The shell builds its reply at once, and sends it
+	// DeferredOrders orders are carried out when the facts of this step and all earlier steps are durable.
+	DeferredOrders []Order
+	// Response is set if the event was a request. The shell builds its reply at once, and sends it
 	// when the deferred orders are carried out.
-	Answer *Answer
-	// Wake is the time at which the shell must pass a [Ticked] event to Step, unless another event comes first.
-	Wake model.Time
+	Response *Response
+	// WakeAt is the time at which the shell must pass a [Ticked] event to Step, unless another event comes first.
+	WakeAt model.Time
 }
 
 // New returns the ledger for a leader's new term. The argument wall is the wall-clock time at which the term
@@ -92,21 +92,21 @@ func New(cfg Config, s *state.State, log model.LogID, term model.Term, wall mode
 	if term <= s.CurrentTerm() {
 		panic(fmt.Sprintf("ledger: term %d is not higher than %d", term, s.CurrentTerm()))
 	}
-	at := startTime(s, wall)
+	at := termStartTime(s, wall)
 	l := &Ledger{
-		cfg: cfg, state: s, log: log, term: term, now: at, expiry: model.Never,
-		fleet:    workers.NewFleet(cfg.Fleet),
-		loads:    map[*workers.Worker]*workerLoad{},
-		awaited:  map[model.WorkerID]bool{},
-		awaitBy:  at.Add(cfg.Grace),
-		jobs:     map[model.JobID]*job{},
-		users:    map[string]*user{},
-		leases:   map[model.Fence]*lease{},
-		findings: map[model.JobID]bottleneck.Findings{},
-		groups:   map[string]*group{}, blaming: map[model.JobID]bool{}, memory: newMemoryUse(0), readers: map[model.JobID]int{},
+		cfg: cfg, state: s, logID: log, term: term, now: at, nextJobExpiryAt: model.Never,
+		fleet:            workers.NewFleet(cfg.Fleet),
+		loadsByWorker:    map[*workers.Worker]*workerLoad{},
+		awaitedWorkers:   map[model.WorkerID]bool{},
+		graceEndsAt:      at.Add(cfg.FailoverGrace),
+		liveJobs:         map[model.JobID]*job{},
+		usersByName:      map[string]*user{},
+		leasesByFence:    map[model.Fence]*lease{},
+		bottlenecksByJob: map[model.JobID]bottleneck.Findings{},
+		groupsByKey:      map[string]*workerGroup{}, jobsWithFailures: map[model.JobID]bool{}, jobMemory: newJobMemoryUsage(0), readerCountByJob: map[model.JobID]int{},
 	}
-	l.timers.less = timer.before
-	l.candidates.less = l.servedBefore
+	l.timers.less = timer.firesBefore
+	l.jobOrderScratchHeap.less = l.isServedBefore
 	for _, id := range s.KnownWorkers {
 		// Don't wait for the previous leader's workers. In a local run, they ended along with the previous
 		// process.
@@ -114,36 +114,36 @@ func New(cfg Config, s *state.State, log model.LogID, term model.Term, wall mode
 			break
 		}
 		l.fleet.ExpectReconnect(id, at)
-		l.awaited[id] = true
-		l.scheduleCheck(l.fleet.Get(id))
+		l.awaitedWorkers[id] = true
+		l.scheduleWorkerCheck(l.fleet.Get(id))
 	}
 	for _, job := range s.Jobs {
 		if job.Phase.HasEnded() {
-			l.expireAt(l.usualExpiry(job))
-			l.spillRest(job)
-			l.countEnded(job, 1)
+			l.scheduleJobExpiry(l.defaultJobExpiry(job))
+			l.spillEndedJobOutputs(job)
+			l.adjustPrunableCount(job, 1)
 		} else {
 			live := l.startJob(job)
-			live.inheritRates(at)
-			l.withhold(live)
-			l.inheritStarts(live)
+			live.delayFirstPermits(at)
+			l.withholdInheritedRanges(live)
+			l.inheritLoggedStarts(live)
 		}
 	}
-	if len(l.awaited) > 0 {
-		l.schedule(l.awaitBy, l.endGrace)
+	if len(l.awaitedWorkers) > 0 {
+		l.setTimer(l.graceEndsAt, l.endFailoverGrace)
 	}
 	// Record this fact only after the existing jobs are started, so that their leases don't depend on it.
-	l.record(&facts.TermBegan{Term: uint64(term)})
-	l.closeOldReaders()
+	l.logFact(&facts.TermBegan{Term: uint64(term)})
+	l.closeInheritedReaders()
 	if cfg.InProcessWorker {
-		for _, id := range slices.Sorted(maps.Keys(l.jobs)) {
-			l.endInterrupted(l.jobs[id])
+		for _, id := range slices.Sorted(maps.Keys(l.liveJobs)) {
+			l.endInterruptedLocalJob(l.liveJobs[id])
 		}
 	}
-	if len(l.awaited) == 0 {
-		l.interruptUnreported()
+	if len(l.awaitedWorkers) == 0 {
+		l.interruptUnreportedStarts()
 	}
-	l.initial = l.decision
+	l.initialDecision = l.decision
 	l.decision = Decision{}
 	return l
 }
@@ -155,148 +155,150 @@ func (l *Ledger) Now() model.Time { return l.now }
 // State returns the durable state. The caller must not change it.
 func (l *Ledger) State() *state.State { return l.state }
 
-// HearsWorkers reports whether any worker is attached and sends its heartbeats.
-func (l *Ledger) HearsWorkers(at model.Time) bool {
+// HasHeartbeatingWorker reports whether any worker is attached and sends its heartbeats.
+func (l *Ledger) HasHeartbeatingWorker(at model.Time) bool {
 	return l.fleet.AnyWorker(func(worker *workers.Worker) bool { return worker.HasLiveSession(at) })
 }
 
 // Step handles an event at the given time, with a fresh random seed, and returns what the shell must do.
 func (l *Ledger) Step(at model.Time, seed uint64, e Event) Decision {
-	l.begin(at, seed)
+	l.beginStep(at, seed)
 	l.fireTimers()
-	l.handle(e)
-	l.match()
-	l.placeDrivers()
-	l.preempt()
-	l.recall()
-	l.speculate()
-	l.decision.Wake = l.timers.next()
+	l.handleEvent(e)
+	l.grantLeases()
+	l.placeStreamDrivers()
+	l.preemptForWaitingUsers()
+	l.recallLeasesForIdleWorkers()
+	l.speculateOnStragglers()
+	l.decision.WakeAt = l.timers.nextFireTime()
 	return l.decision
 }
 
-func (l *Ledger) begin(at model.Time, seed uint64) {
+func (l *Ledger) beginStep(at model.Time, seed uint64) {
 	clear(l.decision.Orders)
-	clear(l.decision.Deferred)
+	clear(l.decision.DeferredOrders)
 	// Reuse the slices, except for Facts, which the log still uses.
 	l.decision = Decision{
-		Orders:   append(l.decision.Orders[:0], l.initial.Orders...),
-		Deferred: append(l.decision.Deferred[:0], l.initial.Deferred...),
-		Facts:    l.initial.Facts,
+		Orders:         append(l.decision.Orders[:0], l.initialDecision.Orders...),
+		DeferredOrders: append(l.decision.DeferredOrders[:0], l.initialDecision.DeferredOrders...),
+		Facts:          l.initialDecision.Facts,
 	}
-	l.initial = Decision{}
-	l.changed = 0
+	l.initialDecision = Decision{}
+	l.lastNotifiedJob = 0
 	// A step that comes much later than its timer means that the leader was suspended. Use max because a timer may
 	// be set in the past.
-	if wake := max(l.timers.next(), l.now); l.cfg.StandStill > 0 && at.Sub(wake) > l.cfg.StandStill {
+	if wake := max(l.timers.nextFireTime(), l.now); l.cfg.SuspensionThreshold > 0 && at.Sub(wake) > l.cfg.SuspensionThreshold {
 		l.resumedAt = at // the workers' heartbeats are still unread, so extend their leases
 	}
 	// Never move the time backwards. A new leader's clock may be behind the previous leader's clock.
 	if at > l.now {
-		l.idle += at.Sub(l.now) * time.Duration(l.fleet.FreeSlots)
+		l.totalIdleSlotTime += at.Sub(l.now) * time.Duration(l.fleet.FreeSlots)
 		l.now = at
 	}
 	l.seed = seed
 }
 
-// catchingUp reports whether the leader has just resumed after a suspension. The workers' progress reports and
+// hasJustResumed reports whether the leader has just resumed after a suspension. The workers' progress reports and
 // outcomes may then still be unread.
-func (l *Ledger) catchingUp() bool {
+func (l *Ledger) hasJustResumed() bool {
 	return l.resumedAt > 0 && l.now < l.resumedAt.Add(l.cfg.Fleet.LeaseDuration)
 }
 
-// record applies a fact to the state, and adds it to the step's Decision, so that the shell logs it.
-func (l *Ledger) record(f state.Fact) {
+// logFact applies a fact to the state, and adds it to the step's Decision, so that the shell logs it.
+func (l *Ledger) logFact(f state.Fact) {
 	if err := l.state.Apply(f); err != nil {
 		panic("ledger: " + err.Error())
 	}
 	l.decision.Facts = append(l.decision.Facts, f)
-	l.count(f)
+	l.addFactToCounters(f)
 }
 
-func (l *Ledger) order(o Order)      { l.decision.Orders = append(l.decision.Orders, o) }
-func (l *Ledger) deferOrder(o Order) { l.decision.Deferred = append(l.decision.Deferred, o) }
-
-func (l *Ledger) answer(id model.JobID, code AnswerCode) {
-	l.decision.Answer = &Answer{Code: code, Job: id}
+func (l *Ledger) emit(o Order) { l.decision.Orders = append(l.decision.Orders, o) }
+func (l *Ledger) emitWhenDurable(o Order) {
+	l.decision.DeferredOrders = append(l.decision.DeferredOrders, o)
 }
 
-// notifyJob notifies a job's watchers. Consecutive calls for the same job within a step send only one
+func (l *Ledger) setResponse(id model.JobID, code ResponseCode) {
+	l.decision.Response = &Response{Code: code, Job: id}
+}
+
+// notifyJobChanged notifies a job's watchers. Consecutive calls for the same job within a step send only one
 // notification.
-func (l *Ledger) notifyJob(id model.JobID) {
-	if l.changed != id {
-		l.changed = id
-		l.deferOrder(Changed{id})
+func (l *Ledger) notifyJobChanged(id model.JobID) {
+	if l.lastNotifiedJob != id {
+		l.lastNotifiedJob = id
+		l.emitWhenDurable(NotifyJobChanged{id})
 	}
 }
 
-func (l *Ledger) handle(e Event) {
+func (l *Ledger) handleEvent(e Event) {
 	switch e := e.(type) {
 	case JobSubmitted:
-		l.decision.Answer = l.jobSubmitted(e)
-	case FileArriving:
-		l.fileArriving(e)
+		l.decision.Response = l.handleJobSubmitted(e)
+	case UploadProgressed:
+		l.handleUploadProgressed(e)
 	case FilesUploaded:
-		l.answer(e.Job, l.filesUploaded(e))
+		l.setResponse(e.Job, l.handleFilesUploaded(e))
 	case JobCancelled:
-		l.answer(e.Job, l.jobCancelled(e))
+		l.setResponse(e.Job, l.handleJobCancelled(e))
 	case JobPaused:
-		l.answer(e.Job, l.jobPaused(e))
+		l.setResponse(e.Job, l.handleJobPaused(e))
 	case JobRemoved:
-		l.answer(e.Job, l.jobRemoved(e))
-	case LettersDropped:
-		l.answer(e.Job, l.lettersDropped(e))
+		l.setResponse(e.Job, l.handleJobRemoved(e))
+	case DeadLettersDropped:
+		l.setResponse(e.Job, l.handleDeadLettersDropped(e))
 	case JobRetried:
-		if code := l.jobRetried(e); code == AnswerBusy {
-			l.answer(l.conflictingJob(l.state.Job(e.Job).Settings), code)
+		if code := l.handleJobRetried(e); code == ResponseBookmarkInUse {
+			l.setResponse(l.liveJobUsingBookmark(l.state.Job(e.Job).Settings), code)
 		} else {
-			l.answer(e.Job, code)
+			l.setResponse(e.Job, code)
 		}
 	case ReaderOpened:
-		l.readerOpened(e)
+		l.handleReaderOpened(e)
 	case ReaderClosed:
-		l.readerClosed(e)
+		l.handleReaderClosed(e)
 	case ResultSent:
-		l.resultSent(e)
+		l.handleResultSent(e)
 	case ResultConsumed:
-		l.resultConsumed(e)
+		l.handleResultConsumed(e)
 	case OutputSpilled:
-		l.outputSpilled(e)
+		l.handleOutputSpilled(e)
 	case NameBanned:
-		l.record(&facts.BanSet{Name: e.Name, Banned: e.Banned})
+		l.logFact(&facts.BanSet{Name: e.Name, Banned: e.Banned})
 	case LivenessChanged:
-		l.record(&facts.LivenessSet{HasStandby: e.HasStandby, LacksWorkers: e.LacksWorkers})
+		l.logFact(&facts.LivenessSet{HasStandby: e.HasStandby, LacksWorkers: e.LacksWorkers})
 	case WorkersCordoned:
-		l.answer(0, l.workersCordoned(e))
+		l.setResponse(0, l.handleWorkersCordoned(e))
 	case PoolReported:
-		l.answer(0, l.poolReported(e))
+		l.setResponse(0, l.handlePoolReported(e))
 	case PoolScaled:
-		l.poolScaled(e)
-	case WorkersDrained:
-		l.workersDrained(e)
+		l.handlePoolScaled(e)
+	case WorkerDrainRequested:
+		l.handleWorkerDrainRequested(e)
 	case WorkerAttached:
-		l.workerAttached(e)
+		l.handleWorkerAttached(e)
 	case SessionLost:
-		l.sessionLost(e)
+		l.handleSessionLost(e)
 	case WorkerPortClosed:
-		l.workerPortClosed(e)
-	case Gossiped:
-		l.gossiped(e)
-	case Heartbeat:
-		l.heartbeat(e)
+		l.handleWorkerPortClosed(e)
+	case GossipStateChanged:
+		l.handleGossipStateChanged(e)
+	case HeartbeatReceived:
+		l.handleHeartbeat(e)
 	case CreditGranted:
-		l.creditGranted(e)
-	case PermitsAsked:
-		l.permitsAsked(e)
+		l.handleCreditGranted(e)
+	case PermitsRequested:
+		l.handlePermitsRequested(e)
 	case OutcomesReported:
-		l.outcomesReported(e)
-	case Migrated:
-		l.migrated(e)
-	case WorkerDraining:
-		l.workerDraining(e)
-	case ClockRead:
-		l.clockRead(e)
+		l.handleOutcomesReported(e)
+	case OutputsMigrated:
+		l.handleOutputsMigrated(e)
+	case WorkerDrainStarted:
+		l.handleWorkerDrainStarted(e)
+	case WallClockRead:
+		l.handleWallClockRead(e)
 	case StoreFilled:
-		l.storeFilled()
+		l.markStoreFull()
 	case Ticked:
 	default:
 		panic(fmt.Sprintf("ledger: unknown event %T", e))

@@ -13,9 +13,9 @@ import (
 // failover can lose only a request that the pool has not adopted yet, in which case the client is still waiting and
 // sends the request again.
 
-// poolScaled remembers the range that a pool should adopt.
-func (l *Ledger) poolScaled(e PoolScaled) {
-	if p := l.poolNamed(e.Pool); p != nil {
+// handlePoolScaled remembers the range that a pool should adopt.
+func (l *Ledger) handlePoolScaled(e PoolScaled) {
+	if p := l.poolByName(e.Pool); p != nil {
 		p.Requested = model.ShallowCopy(e.Range)
 	}
 }
@@ -24,11 +24,11 @@ func (l *Ledger) poolScaled(e PoolScaled) {
 // already draining. It first selects the workers that cannot take batches, because a pool that kept only those could
 // run nothing, and then the workers with the fewest leases.
 func (l *Ledger) excessWorkers(p *pool) (names []string) {
-	if p.Requested != nil || len(p.workers) <= int(p.Max) { // a request may be about to raise the maximum
+	if p.Requested != nil || len(p.attachedWorkerNames) <= int(p.Max) { // a request may be about to raise the maximum
 		return nil
 	}
 	var staying []*workers.Worker
-	for _, name := range p.workers {
+	for _, name := range p.attachedWorkerNames {
 		if worker := l.fleet.Get(model.WorkerID(name)); worker != nil && !worker.IsDraining {
 			staying = append(staying, worker)
 		}

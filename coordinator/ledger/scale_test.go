@@ -18,77 +18,77 @@ import (
 )
 
 const (
-	workerSlots = 4
-	jobBatches  = 100
-	batchTime   = time.Second
+	workerSlots   = 4
+	batchesPerJob = 100
+	batchTime     = time.Second
 )
 
-var gpu = map[string]string{"gpu": "yes"}
+var gpuLabels = map[string]string{"gpu": "yes"}
 
-// cluster drives a ledger with simulated workers, which finish their leases in order.
-type cluster struct {
-	ledger  *ledger.Ledger
-	now     model.Time
-	workers []model.WorkerID
-	granted []ledger.Grant
-	ended   int
-	batches int64 // the number of batches in each job
+// simCluster drives a ledger with simulated workers, which finish their leases in order.
+type simCluster struct {
+	ledger        *ledger.Ledger
+	now           model.Time
+	workers       []model.WorkerID
+	pendingGrants []ledger.Grant
+	endedJobs     int
+	batchesPerJob int64 // the number of batches in each job
 }
 
-// newCluster returns a cluster with the given number of attached workers. The argument withGPU says how many of
+// newSimCluster returns a cluster with the given number of attached workers. The argument withGPU says how many of
 // them have the GPU label.
-func newCluster(size, withGPU int) *cluster {
-	c := &cluster{ledger: ledger.New(ledger.DefaultConfig(), state.New(), 1, 1, 0), batches: jobBatches}
+func newSimCluster(size, withGPU int) *simCluster {
+	c := &simCluster{ledger: ledger.New(ledger.DefaultConfig(), state.New(), 1, 1, 0), batchesPerJob: batchesPerJob}
 	for i := range size {
 		hello := workers.Hello{ID: model.WorkerID(fmt.Sprint("w", i)), Session: 1, Slots: workerSlots}
 		if i < withGPU {
-			hello.Labels = gpu
+			hello.Labels = gpuLabels
 		}
 		c.workers = append(c.workers, hello.ID)
 		c.step(ledger.WorkerAttached{Hello: hello})
-		c.step(ledger.CreditGranted{Worker: hello.ID, Session: 1, Leases: 2 * workerSlots, Ahead: batchTime / 100})
+		c.step(ledger.CreditGranted{Worker: hello.ID, Session: 1, Leases: 2 * workerSlots, MaxPrefetchDuration: batchTime / 100})
 	}
 	return c
 }
 
-func (c *cluster) step(e ledger.Event) {
+func (c *simCluster) step(e ledger.Event) {
 	d := c.ledger.Step(c.now, uint64(c.now), e)
 	for _, o := range d.Orders {
 		if g, ok := o.(ledger.Grant); ok {
-			c.granted = append(c.granted, g)
+			c.pendingGrants = append(c.pendingGrants, g)
 		}
 	}
-	for _, o := range d.Deferred {
-		if e, ok := o.(ledger.JobEnded); ok && e.Phase == state.PhaseDone {
-			c.ended++
+	for _, o := range d.DeferredOrders {
+		if e, ok := o.(ledger.AnnounceJobEnded); ok && e.Phase == state.PhaseDone {
+			c.endedJobs++
 		}
 	}
 }
 
 // submit adds jobs, and spreads them over ten users.
-func (c *cluster) submit(jobs int, labels map[string]string) {
+func (c *simCluster) submit(jobs int, labels map[string]string) {
 	for i := range jobs {
 		c.step(ledger.JobSubmitted{Settings: &facts.Settings{User: fmt.Sprint("u", i%10), Labels: labels}})
 	}
 }
 
-// finish reports the oldest lease. If flaky is set, one batch of each job fails once.
-func (c *cluster) finish(flaky bool) {
-	g := c.granted[0]
-	c.granted = c.granted[1:]
+// finishOldestLease reports the oldest lease. If flaky is set, one batch of each job fails once.
+func (c *simCluster) finishOldestLease(flaky bool) {
+	g := c.pendingGrants[0]
+	c.pendingGrants = c.pendingGrants[1:]
 	x := g.Lease
 	o := &workpb.Outcome{Fence: x.Fence, Kind: x.Kind, Range: x.Range, Class: model.ClassDone, Elapsed: durationpb.New(batchTime)}
 	switch {
 	case x.Kind == model.KindPlan:
 		o.Plan = &workpb.Plan{
-			Fragments: []*workpb.Fragment{{Unit: workpb.Unit_UNIT_RECORDS, Extent: c.batches}},
+			Fragments: []*workpb.Fragment{{Unit: workpb.Unit_UNIT_RECORDS, Extent: c.batchesPerJob}},
 			Stages:    []*workpb.StagePlan{{Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1}}},
 		}
-	case flaky && x.Attempt == 1 && x.Range.From == int64(x.Range.Job%jobBatches):
+	case flaky && x.Attempt == 1 && x.Range.From == int64(x.Range.Job%batchesPerJob):
 		o.Class = model.ClassRetryable
 	}
 	c.step(ledger.OutcomesReported{Worker: g.Worker, Session: 1, Outcomes: []*workpb.Outcome{o}})
-	c.step(ledger.CreditGranted{Worker: g.Worker, Session: 1, Leases: 1, Ahead: batchTime / 100})
+	c.step(ledger.CreditGranted{Worker: g.Worker, Session: 1, Leases: 1, MaxPrefetchDuration: batchTime / 100})
 }
 
 // cpuTime is the processor time that the process has used, garbage collection included.
@@ -105,11 +105,11 @@ func cpuTime(b *testing.B) time.Duration {
 func BenchmarkIdleHeartbeat(b *testing.B) {
 	for _, jobs := range []int{1_000, 10_000} {
 		b.Run(fmt.Sprintf("jobs=%d", jobs), func(b *testing.B) {
-			c := newCluster(100, 10)
-			c.submit(jobs, gpu)
+			c := newSimCluster(100, 10)
+			c.submit(jobs, gpuLabels)
 			start := cpuTime(b)
 			for b.Loop() {
-				c.step(ledger.Heartbeat{Worker: c.workers[99], Session: 1})
+				c.step(ledger.HeartbeatReceived{Worker: c.workers[99], Session: 1})
 			}
 			b.ReportMetric(float64(cpuTime(b)-start)/float64(b.N), "cpu-ns/op")
 		})
@@ -126,7 +126,7 @@ func BenchmarkManyJobs(b *testing.B) {
 				for b.Loop() {
 					runJobs(b, size, 10*size, kind == "mixed")
 				}
-				b.ReportMetric(float64(cpuTime(b)-start)/float64(b.N*10*size*jobBatches), "cpu-ns/batch")
+				b.ReportMetric(float64(cpuTime(b)-start)/float64(b.N*10*size*batchesPerJob), "cpu-ns/batch")
 			})
 		}
 	}
@@ -137,19 +137,19 @@ func runJobs(b *testing.B, size, jobs int, mixed bool) {
 	if mixed {
 		busy /= 2
 	}
-	c := newCluster(size, busy)
-	c.submit(jobs, gpu)
+	c := newSimCluster(size, busy)
+	c.submit(jobs, gpuLabels)
 	perSecond := busy * workerSlots
-	for i := 0; c.ended < jobs; i++ {
-		if i > 2*jobs*jobBatches {
-			b.Fatalf("only %d of %d jobs are done", c.ended, jobs)
+	for i := 0; c.endedJobs < jobs; i++ {
+		if i > 2*jobs*batchesPerJob {
+			b.Fatalf("only %d of %d jobs are done", c.endedJobs, jobs)
 		}
 		c.now = c.now.Add(batchTime / time.Duration(perSecond))
 		if every := perSecond / size; i%every == 0 {
-			c.step(ledger.Heartbeat{Worker: c.workers[i/every%size], Session: 1})
+			c.step(ledger.HeartbeatReceived{Worker: c.workers[i/every%size], Session: 1})
 		}
-		if len(c.granted) > 0 {
-			c.finish(mixed)
+		if len(c.pendingGrants) > 0 {
+			c.finishOldestLease(mixed)
 		}
 	}
 }
@@ -162,11 +162,11 @@ func BenchmarkPoolReport(b *testing.B) {
 		left          time.Duration
 	}{"busy": {1_000, 10_000, time.Hour}, "ending": {1_000, 10_000, 10 * time.Second}, "large": {10, 1, time.Hour}} {
 		b.Run(name, func(b *testing.B) {
-			c := newCluster(1, 0)
-			c.batches = 1_000_000
+			c := newSimCluster(1, 0)
+			c.batchesPerJob = 1_000_000
 			c.submit(size.jobs, nil)
 			for range 3 * size.jobs {
-				c.finish(false)
+				c.finishOldestLease(false)
 			}
 			for i := range size.workers {
 				c.step(ledger.WorkerAttached{Hello: workers.Hello{ID: model.WorkerID(fmt.Sprint("p", i)), Session: 1, Slots: workerSlots, AllocationTimeLeft: size.left}})

@@ -26,50 +26,50 @@ import (
 
 // TestScripts runs the scripts in testdata. Each line of a script has a time and an event.
 func TestScripts(t *testing.T) {
-	scripttest.Run(t, ">  ", func(t *testing.T) scripttest.Player { return newHarness(t).run })
+	scripttest.Run(t, ">  ", func(t *testing.T) scripttest.Player { return newHarness(t).runLine })
 }
 
 // harness simulates the workers, the clients and the log for a script.
 type harness struct {
-	t       *testing.T
-	cfg     ledger.Config
-	l       *ledger.Ledger
-	replica *state.State // the state of a replica that applies all facts
-	logged  []byte       // a snapshot of the state when the log stalled, or nil
-	durable uint64       // the number of facts in that snapshot
-	log     model.LogID
-	term    model.Term
-	at      model.Time
-	seed    uint64
+	t               *testing.T
+	cfg             ledger.Config
+	ledger          *ledger.Ledger
+	replica         *state.State // the state of a replica that applies all facts
+	stalledSnapshot []byte       // a snapshot of the state when the log stalled, or nil
+	durableFacts    uint64       // the number of facts in that snapshot
+	logID           model.LogID
+	term            model.Term
+	now             model.Time
+	seed            uint64
 	// leases is keyed by "job/batch#attempt". A batch's latest lease is also stored under "job/batch".
-	leases  map[string]*workpb.Lease
-	session map[model.WorkerID]model.SessionID
-	output  []string
-	wakes   bool // whether to print the wake times
+	leases           map[string]*workpb.Lease
+	sessionsByWorker map[model.WorkerID]model.SessionID
+	output           []string
+	printsWakeTimes  bool // whether to print the wake times
 }
 
 func newHarness(t *testing.T) *harness {
-	h := &harness{t: t, log: 1, cfg: ledger.DefaultConfig(), leases: map[string]*workpb.Lease{}, session: map[model.WorkerID]model.SessionID{}}
+	h := &harness{t: t, logID: 1, cfg: ledger.DefaultConfig(), leases: map[string]*workpb.Lease{}, sessionsByWorker: map[model.WorkerID]model.SessionID{}}
 	// Turn off the detection of suspended leaders, because scripts skip ahead in time without ticks.
-	h.cfg.StandStill = 0
-	h.begin(state.New())
+	h.cfg.SuspensionThreshold = 0
+	h.startNewTerm(state.New())
 	return h
 }
 
-func (h *harness) begin(s *state.State) {
+func (h *harness) startNewTerm(s *state.State) {
 	h.term++
 	var err error
 	if h.replica, err = state.FromSnapshot(s.EncodeSnapshot()); err != nil {
 		h.t.Fatal(err)
 	}
-	h.l = ledger.New(h.cfg, s, h.log, h.term, h.at)
+	h.ledger = ledger.New(h.cfg, s, h.logID, h.term, h.now)
 }
 
 // step passes an event to the ledger, and prints the response. It also applies the new facts to a replica, and
 // checks that the replica reaches the same state as the ledger.
 func (h *harness) step(e ledger.Event) {
 	h.seed++
-	d := h.l.Step(h.at, h.seed, e)
+	d := h.ledger.Step(h.now, h.seed, e)
 	for _, f := range d.Facts {
 		read, err := state.DecodeFact(state.EncodeFact(f))
 		if err == nil {
@@ -79,36 +79,36 @@ func (h *harness) step(e ledger.Event) {
 			h.t.Fatalf("the replica can't apply a fact: %v", err)
 		}
 	}
-	if leader, replica := h.l.State().EncodeSnapshot(), h.replica.EncodeSnapshot(); !bytes.Equal(leader, replica) {
+	if leader, replica := h.ledger.State().EncodeSnapshot(), h.replica.EncodeSnapshot(); !bytes.Equal(leader, replica) {
 		h.t.Fatalf("after %T, the replica's state is\n%q, want\n%q", e, replica, leader)
 	}
-	for _, job := range h.l.State().Jobs {
+	for _, job := range h.ledger.State().Jobs {
 		// Call Detail after every step, to check that it works in every state and doesn't affect any decision.
-		h.l.Detail(job.ID, h.at)
+		h.ledger.JobDetail(job.ID, h.now)
 	}
-	all := slices.Concat(d.Orders, d.Deferred)
-	if d.Answer != nil {
-		all = append(all, *d.Answer)
+	all := slices.Concat(d.Orders, d.DeferredOrders)
+	if d.Response != nil {
+		all = append(all, *d.Response)
 	}
 	for _, o := range all {
-		if s := h.format(o); s != "" {
+		if s := h.formatOrder(o); s != "" {
 			h.output = append(h.output, s)
 		}
 	}
-	if h.wakes && d.Wake != model.Never {
-		h.output = append(h.output, fmt.Sprintf("wake at %v", time.Duration(d.Wake)))
+	if h.printsWakeTimes && d.WakeAt != model.Never {
+		h.output = append(h.output, fmt.Sprintf("wake at %v", time.Duration(d.WakeAt)))
 	}
 }
 
-// args is a parsed command of a script, with its positional arguments and its name=value arguments.
-type args struct {
+// scriptCommand is a parsed command of a script, with its positional arguments and its name=value arguments.
+type scriptCommand struct {
 	verb       string
 	positional []string
 	named      map[string]string
 }
 
-func parse(words []string) args {
-	a := args{verb: words[0], named: map[string]string{}}
+func parseCommand(words []string) scriptCommand {
+	a := scriptCommand{verb: words[0], named: map[string]string{}}
 	for _, w := range words[1:] {
 		if name, value, ok := strings.Cut(w, "="); ok {
 			a.named[name] = value
@@ -119,77 +119,77 @@ func parse(words []string) args {
 	return a
 }
 
-func (a args) num(name string) int64 {
+func (a scriptCommand) intArg(name string) int64 {
 	n, _ := strconv.ParseInt(a.named[name], 10, 64)
 	return n
 }
 
-func (a args) time(name string) time.Duration {
+func (a scriptCommand) durationArg(name string) time.Duration {
 	d, _ := time.ParseDuration(a.named[name])
 	return d
 }
 
-func (a args) list(name string) []string {
+func (a scriptCommand) listArg(name string) []string {
 	if a.named[name] == "" {
 		return nil
 	}
 	return strings.Split(a.named[name], ",")
 }
 
-func (a args) has(word string) bool { return slices.Contains(a.positional, word) }
+func (a scriptCommand) hasWord(word string) bool { return slices.Contains(a.positional, word) }
 
-// run runs one line of a script, and returns the ledger's response.
-func (h *harness) run(line string) []string {
+// runLine runs one line of a script, and returns the ledger's response.
+func (h *harness) runLine(line string) []string {
 	words := strings.Fields(line)
 	d, err := time.ParseDuration(words[0])
 	if err != nil {
 		h.t.Fatalf("%q: %v", line, err)
 	}
-	h.at, h.output = max(h.at, model.Time(d)), nil
-	a := parse(words[1:])
+	h.now, h.output = max(h.now, model.Time(d)), nil
+	a := parseCommand(words[1:])
 	switch a.verb {
 	case "config":
 		h.configure(a)
 	case "wakes":
-		h.wakes = true
+		h.printsWakeTimes = true
 	case "stall": // the next restart loses all facts from here on
-		h.logged, h.durable = h.replica.EncodeSnapshot(), h.replica.FactCount
+		h.stalledSnapshot, h.durableFacts = h.replica.EncodeSnapshot(), h.replica.FactCount
 	case "restart": // a failover: a new leader starts from the log
-		if h.logged != nil {
-			if h.replica, err = state.FromSnapshot(h.logged); err != nil {
+		if h.stalledSnapshot != nil {
+			if h.replica, err = state.FromSnapshot(h.stalledSnapshot); err != nil {
 				h.t.Fatal(err)
 			}
-			h.logged = nil
+			h.stalledSnapshot = nil
 		}
-		if a.has("other-log") {
-			h.log++
+		if a.hasWord("other-log") {
+			h.logID++
 		}
-		h.begin(h.replica)
+		h.startNewTerm(h.replica)
 	case "dead": // the worker's session broke, and its port is closed
-		w, s := h.worker(a)
+		w, s := h.parseWorker(a)
 		h.step(ledger.SessionLost{Worker: w, Session: s})
 		h.step(ledger.WorkerPortClosed{Worker: w, Session: s})
 	case "explain":
-		for _, r := range h.l.Explain(h.job(a)) {
+		for _, r := range h.ledger.WaitReasons(h.parseJobID(a)) {
 			h.output = append(h.output, r.String())
 		}
 	case "leases":
-		for _, x := range h.l.Leases(h.job(a), 100, h.at) {
+		for _, x := range h.ledger.JobLeaseViews(h.parseJobID(a), 100, h.now) {
 			h.output = append(h.output, fmt.Sprintf("%s has batch %d#%d for %v, usually %v, and will for %v", x.Worker, x.Batch, x.Attempt, x.Age, x.ExpectedDuration, x.TimeLeft))
 		}
 	case "workers":
 		h.printWorkers()
 	case "wanted":
-		slots, count := h.l.Wanted(kindOf(a), h.at)
+		slots, count := h.ledger.WantedSlotsAndWorkers(parseWorkerKind(a), h.now)
 		h.output = append(h.output, fmt.Sprintf("%d slots, %d workers", slots, count))
 	case "pool":
-		p := &pb.Pool{Name: a.positional[0], Kind: kindOf(a), Min: uint32(a.num("min")), Max: uint32(a.num("max")), Pending: uint32(a.num("pending")), Reason: a.named["why"]}
-		for _, host := range a.list("hosts") {
+		p := &pb.Pool{Name: a.positional[0], Kind: parseWorkerKind(a), Min: uint32(a.intArg("min")), Max: uint32(a.intArg("max")), Pending: uint32(a.intArg("pending")), Reason: a.named["why"]}
+		for _, host := range a.listArg("hosts") {
 			p.UsableHosts = append(p.UsableHosts, strings.TrimPrefix(host, "*"))
 		}
-		h.step(ledger.PoolReported{Pool: p, Ends: a.has("ends")})
+		h.step(ledger.PoolReported{Pool: p, IsShuttingDown: a.hasWord("ends")})
 		h.output = slices.DeleteFunc(h.output, func(line string) bool { return strings.HasPrefix(line, "answer:") })
-		answer := h.l.PoolAnswer(p.Name)
+		answer := h.ledger.PoolResponse(p.Name)
 		h.output = append(h.output, fmt.Sprintf("%d wanted", answer.Wanted))
 		if r := answer.Requested; r != nil {
 			h.output = append(h.output, fmt.Sprintf("adopt min=%d max=%d", r.Min, r.Max))
@@ -201,7 +201,7 @@ func (h *harness) run(line string) []string {
 			h.output = append(h.output, "replace "+answer.WorkerToReplace)
 		}
 		reasons := map[string]string{}
-		for _, reported := range h.l.Pools() {
+		for _, reported := range h.ledger.Pools() {
 			for _, bad := range reported.BadHosts {
 				reasons[bad.Host] = bad.Reason
 			}
@@ -210,93 +210,93 @@ func (h *harness) run(line string) []string {
 			h.output = append(h.output, "avoid "+host+": "+reasons[host])
 		}
 	case "progress":
-		v, _ := h.l.Job(h.job(a), h.at)
+		v, _ := h.ledger.JobView(h.parseJobID(a), h.now)
 		h.output = append(h.output, fmt.Sprintf("%d of %d positions, %d %ss", v.Stats.WorkDone, v.Stats.WorkTotal, v.Stats.Items.Done, v.Stats.Items.Unit))
 		for _, x := range v.SlowLeases {
 			h.output = append(h.output, fmt.Sprintf("batch %d is slow at %q", x.Batch, x.SlowRecord))
 		}
 	case "reasons":
-		v, _ := h.l.Job(h.job(a), h.at)
+		v, _ := h.ledger.JobView(h.parseJobID(a), h.now)
 		for _, r := range v.SlowReasons {
 			h.output = append(h.output, r.Kind+": "+r.Finding)
 		}
 	case "detail":
-		h.output = formatDetail(h.l.Detail(h.job(a), h.at))
+		h.output = formatDetail(h.ledger.JobDetail(h.parseJobID(a), h.now))
 	case "items":
-		h.output = formatItems(h.l.Detail(h.job(a), h.at).Items)
+		h.output = formatItems(h.ledger.JobDetail(h.parseJobID(a), h.now).Items)
 	case "top-speed":
-		h.output = formatTopSpeed(h.l.Detail(h.job(a), h.at))
+		h.output = formatTopSpeed(h.ledger.JobDetail(h.parseJobID(a), h.now))
 	case "remaining":
-		v, _ := h.l.Job(h.job(a), h.at)
+		v, _ := h.ledger.JobView(h.parseJobID(a), h.now)
 		h.output = append(h.output, v.Stats.TimeLeft.String())
 	case "job":
-		h.output = append(h.output, h.describe(h.job(a)))
+		h.output = append(h.output, h.formatJob(h.parseJobID(a)))
 	case "result":
-		h.printDone(h.l.State().Job(h.job(a)).ResultStage())
+		h.printDone(h.ledger.State().Job(h.parseJobID(a)).ResultStage())
 	case "letters":
-		h.printDone(&h.l.State().Job(h.job(a)).DeadLetters)
+		h.printDone(&h.ledger.State().Job(h.parseJobID(a)).DeadLetters)
 	default:
-		h.step(h.event(a))
+		h.step(h.buildEvent(a))
 	}
 	return h.output
 }
 
-func (h *harness) configure(a args) {
+func (h *harness) configure(a scriptCommand) {
 	c := &h.cfg
 	for name := range a.named {
 		switch name {
 		case "target":
-			c.Sizes.TargetDuration = a.time(name)
+			c.BatchSizing.TargetDuration = a.durationArg(name)
 		case "min":
-			c.Sizes.InitialMinBytes, c.Sizes.InitialMinRecords = a.num(name), a.num(name)
+			c.BatchSizing.InitialMinBytes, c.BatchSizing.InitialMinRecords = a.intArg(name), a.intArg(name)
 		case "max":
-			c.Sizes.MaxBytes, c.Sizes.MaxRecords = a.num(name), a.num(name)
+			c.BatchSizing.MaxBytes, c.BatchSizing.MaxRecords = a.intArg(name), a.intArg(name)
 		case "first":
-			c.Sizes.InitialMaxBytes, c.Sizes.InitialMaxRecords = a.num(name), a.num(name)
+			c.BatchSizing.InitialMaxBytes, c.BatchSizing.InitialMaxRecords = a.intArg(name), a.intArg(name)
 		case "fanin":
-			c.MergeFanIn, c.MergeBytes = int(a.num(name)), 1
+			c.MergeFanIn, c.MinMergeBytes = int(a.intArg(name)), 1
 		case "unread":
-			c.UnreadBytes = a.num(name)
+			c.MaxUnreadBytes = a.intArg(name)
 		case "inline":
-			c.InlineBytes = int(a.num(name))
+			c.MaxInlineResultBytes = int(a.intArg(name))
 		case "largestage":
-			c.LargeStageBytes = a.num(name)
+			c.LargeStageBytes = a.intArg(name)
 		case "exchange":
-			c.Sizes.MaxExchangeBatchBytes = a.num(name)
+			c.BatchSizing.MaxExchangeBatchBytes = a.intArg(name)
 		case "piece":
-			c.Sizes.ShuffleBlockBytes, c.Sizes.MinBlocksSavedByMerge = a.num(name), 1
+			c.BatchSizing.ShuffleBlockBytes, c.BatchSizing.MinBlocksSavedByMerge = a.intArg(name), 1
 		case "carry":
-			c.MaxInline = int(a.num(name))
+			c.MaxInlineLeaseBytes = int(a.intArg(name))
 		case "inprocess":
 			c.InProcessWorker = true
 		case "quota":
-			c.Quotas = map[string]int{}
-			for _, q := range a.list(name) {
+			c.SlotQuotasByUser = map[string]int{}
+			for _, q := range a.listArg(name) {
 				user, n, _ := strings.Cut(q, ":")
-				c.Quotas[user], _ = strconv.Atoi(n)
+				c.SlotQuotasByUser[user], _ = strconv.Atoi(n)
 			}
 		case "others":
-			c.DefaultQuota = int(a.num(name))
+			c.DefaultSlotQuota = int(a.intArg(name))
 		case "keep":
-			c.KeepJobs = int(a.num(name))
+			c.MaxEndedJobs = int(a.intArg(name))
 		case "retriable":
-			c.KeepRetriable = a.time(name)
+			c.RetriableJobRetention = a.durationArg(name)
 		case "keys":
-			c.MaxKeys = int(a.num(name))
+			c.MaxSubmissionKeys = int(a.intArg(name))
 		case "jobs":
-			c.MaxJobs = int(a.num(name))
+			c.MaxLiveJobs = int(a.intArg(name))
 		case "held":
-			c.MaxHeld = a.num(name)
+			c.MaxJobMemoryBytes = a.intArg(name)
 		case "wait":
-			c.WaitForWorker = a.time(name)
+			c.UnschedulableTimeout = a.durationArg(name)
 		case "batchtime":
-			c.MaxBatchTime = a.time(name)
+			c.MaxBatchTimeout = a.durationArg(name)
 		case "plantime":
-			c.PlanTime = a.time(name)
+			c.PlanTimeout = a.durationArg(name)
 		case "lease":
-			c.Fleet.LeaseDuration, c.Fleet.ReconnectTimeout, c.Fleet.HeartbeatInterval = a.time(name), a.time(name), a.time(name)/2
+			c.Fleet.LeaseDuration, c.Fleet.ReconnectTimeout, c.Fleet.HeartbeatInterval = a.durationArg(name), a.durationArg(name), a.durationArg(name)/2
 		case "still":
-			c.StandStill = a.time(name)
+			c.SuspensionThreshold = a.durationArg(name)
 		default:
 			h.t.Fatalf("unknown config setting %q", name)
 		}
@@ -304,10 +304,10 @@ func (h *harness) configure(a args) {
 	h.term = 0
 	// Forget the old leases, because the new ledger reuses their fences.
 	clear(h.leases)
-	h.begin(state.New())
+	h.startNewTerm(state.New())
 }
 
-func (h *harness) job(a args) model.JobID {
+func (h *harness) parseJobID(a scriptCommand) model.JobID {
 	n, err := strconv.ParseUint(a.positional[0], 10, 64)
 	if err != nil {
 		h.t.Fatalf("%s %v: %v", a.verb, a.positional, err)
@@ -315,12 +315,12 @@ func (h *harness) job(a args) model.JobID {
 	return model.JobID(n)
 }
 
-func (h *harness) worker(a args) (model.WorkerID, model.SessionID) {
+func (h *harness) parseWorker(a scriptCommand) (model.WorkerID, model.SessionID) {
 	w := model.WorkerID(a.positional[0])
-	return w, h.session[w]
+	return w, h.sessionsByWorker[w]
 }
 
-func (h *harness) lease(name string) *workpb.Lease {
+func (h *harness) leaseByName(name string) *workpb.Lease {
 	x := h.leases[name]
 	if x == nil {
 		h.t.Fatalf("no lease %s was granted", name)
@@ -328,52 +328,52 @@ func (h *harness) lease(name string) *workpb.Lease {
 	return x
 }
 
-// event converts a command to a ledger event.
-func (h *harness) event(a args) ledger.Event {
+// buildEvent converts a command to a ledger event.
+func (h *harness) buildEvent(a scriptCommand) ledger.Event {
 	switch a.verb {
 	case "submit":
-		e := h.submitted(a)
-		if earlier := h.l.State().FindJobToContinue(e.Settings); earlier != nil {
-			e.Continues = &ledger.JobRetried{Job: earlier.ID}
+		e := h.buildJobSubmitted(a)
+		if earlier := h.ledger.State().FindJobToContinue(e.Settings); earlier != nil {
+			e.RetryFirst = &ledger.JobRetried{Job: earlier.ID}
 		}
 		return e
 	case "arriving":
-		return ledger.FileArriving{Job: h.job(a)}
+		return ledger.UploadProgressed{Job: h.parseJobID(a)}
 	case "uploaded":
-		return ledger.FilesUploaded{Job: h.job(a)}
+		return ledger.FilesUploaded{Job: h.parseJobID(a)}
 	case "cancel":
-		return ledger.JobCancelled{Job: h.job(a), Reason: a.named["reason"]}
+		return ledger.JobCancelled{Job: h.parseJobID(a), Reason: a.named["reason"]}
 	case "pause", "resume":
-		return ledger.JobPaused{Job: h.job(a), Paused: a.verb == "pause"}
+		return ledger.JobPaused{Job: h.parseJobID(a), Paused: a.verb == "pause"}
 	case "forget":
-		return ledger.LettersDropped{Job: h.job(a)}
+		return ledger.DeadLettersDropped{Job: h.parseJobID(a)}
 	case "storefull":
 		return ledger.StoreFilled{}
 	case "remove":
-		return ledger.JobRemoved{Job: h.job(a)}
+		return ledger.JobRemoved{Job: h.parseJobID(a)}
 	case "again":
-		return ledger.JobRetried{Job: h.job(a)}
+		return ledger.JobRetried{Job: h.parseJobID(a)}
 	case "open":
-		return ledger.ReaderOpened{Job: h.job(a)}
+		return ledger.ReaderOpened{Job: h.parseJobID(a)}
 	case "close":
-		return ledger.ReaderClosed{Job: h.job(a)}
+		return ledger.ReaderClosed{Job: h.parseJobID(a)}
 	case "sent":
-		return ledger.ResultSent{Job: h.job(a), To: model.Position(a.num("to"))}
+		return ledger.ResultSent{Job: h.parseJobID(a), To: model.Position(a.intArg("to"))}
 	case "consume":
-		return ledger.ResultConsumed{Job: h.job(a), To: model.Position(a.num("to"))}
+		return ledger.ResultConsumed{Job: h.parseJobID(a), To: model.Position(a.intArg("to"))}
 	case "spilled":
-		r := model.Range{Job: h.job(a), Stage: int(a.num("stage")), From: model.Position(a.num("from")), To: model.Position(a.num("to"))}
-		return ledger.OutputSpilled{Range: r, Object: a.named["as"], Data: []byte(cmp.Or(a.named["of"], string(h.l.State().Job(r.Job).InlineData(r))))}
+		r := model.Range{Job: h.parseJobID(a), Stage: int(a.intArg("stage")), From: model.Position(a.intArg("from")), To: model.Position(a.intArg("to"))}
+		return ledger.OutputSpilled{Range: r, Object: a.named["as"], Data: []byte(cmp.Or(a.named["of"], string(h.ledger.State().Job(r.Job).InlineData(r))))}
 	case "cordon", "uncordon":
 		return ledger.WorkersCordoned{Workers: workerIDs(a.positional), Cordoned: a.verb == "cordon"}
 	case "scale":
-		return ledger.PoolScaled{Pool: a.positional[0], Range: &pb.PoolRange{Min: uint32(a.num("min")), Max: uint32(a.num("max"))}}
+		return ledger.PoolScaled{Pool: a.positional[0], Range: &pb.PoolRange{Min: uint32(a.intArg("min")), Max: uint32(a.intArg("max"))}}
 	case "empty":
-		return ledger.WorkersDrained{Workers: workerIDs(a.positional), Within: a.time("within")}
+		return ledger.WorkerDrainRequested{Workers: workerIDs(a.positional), Timeout: a.durationArg("within")}
 	case "tick":
 		return ledger.Ticked{}
 	}
-	return h.workerEvent(a)
+	return h.buildWorkerEvent(a)
 }
 
 func workerIDs(names []string) (list []model.WorkerID) {
@@ -383,29 +383,29 @@ func workerIDs(names []string) (list []model.WorkerID) {
 	return list
 }
 
-var gossipStates = map[string]pb.GossipState{
+var gossipStatesByName = map[string]pb.GossipState{
 	"alive": pb.GossipState_GOSSIP_STATE_ALIVE, "suspect": pb.GossipState_GOSSIP_STATE_SUSPECT, "dead": pb.GossipState_GOSSIP_STATE_DEAD, "left": pb.GossipState_GOSSIP_STATE_LEFT, "unknown": pb.GossipState_GOSSIP_STATE_UNSPECIFIED,
 }
 
-func (h *harness) workerEvent(a args) ledger.Event {
-	w, s := h.worker(a)
+func (h *harness) buildWorkerEvent(a scriptCommand) ledger.Event {
+	w, s := h.parseWorker(a)
 	switch a.verb {
 	case "attach":
-		return h.attached(a)
+		return h.buildWorkerAttached(a)
 	case "credit":
 		n, _ := strconv.Atoi(a.positional[1])
-		return ledger.CreditGranted{Worker: w, Session: s, Leases: n, Ahead: a.time("ahead")}
+		return ledger.CreditGranted{Worker: w, Session: s, Leases: n, MaxPrefetchDuration: a.durationArg("ahead")}
 	case "permits":
-		return ledger.PermitsAsked{Worker: w, Session: s, Job: model.JobID(a.num("job")), Step: uint32(a.num("step")), Calls: int(a.num("calls"))}
+		return ledger.PermitsRequested{Worker: w, Session: s, Job: model.JobID(a.intArg("job")), Step: uint32(a.intArg("step")), Calls: int(a.intArg("calls"))}
 	case "beat":
-		e := ledger.Heartbeat{Worker: w, Session: s, Sequence: h.seed, DiskFull: a.has("full"), RefusesCopies: a.has("refuses")}
-		for _, name := range a.list("runs") {
-			e.Progress = append(e.Progress, &workpb.Progress{Fence: h.lease(name).Fence, Bytes: a.num("read"), Status: a.named["status"], Records: a.num("records"), SlowRecord: a.named["slow"], ShareDone: float32(a.num("share")) / 100})
+		e := ledger.HeartbeatReceived{Worker: w, Session: s, Sequence: h.seed, DiskFull: a.hasWord("full"), RefusesShuffleCopies: a.hasWord("refuses")}
+		for _, name := range a.listArg("runs") {
+			e.Progress = append(e.Progress, &workpb.Progress{Fence: h.leaseByName(name).Fence, Bytes: a.intArg("read"), Status: a.named["status"], Records: a.intArg("records"), SlowRecord: a.named["slow"], ShareDone: float32(a.intArg("share")) / 100})
 		}
 		for _, p := range e.Progress {
-			p.Input, p.Call, p.LinkWait = a.named["input"], callOf(a), linkWaitOf(a)
+			p.Input, p.Call, p.LinkWait = a.named["input"], parseCallItem(a), parseLinkWait(a)
 		}
-		if wanted := a.num("wants"); wanted > 0 {
+		if wanted := a.intArg("wants"); wanted > 0 {
 			e.Progress[0].Stream = &pb.StreamStatus{WantedSlots: uint32(wanted)}
 		}
 		return e
@@ -414,27 +414,27 @@ func (h *harness) workerEvent(a args) ledger.Event {
 	case "closed":
 		return ledger.WorkerPortClosed{Worker: w, Session: s}
 	case "gossip":
-		return ledger.Gossiped{Worker: w, Incarnation: uint64(a.num("inc")), State: gossipStates[a.positional[1]]}
+		return ledger.GossipStateChanged{Worker: w, Incarnation: uint64(a.intArg("inc")), State: gossipStatesByName[a.positional[1]]}
 	case "drain":
-		return ledger.WorkerDraining{Worker: w, Session: s}
+		return ledger.WorkerDrainStarted{Worker: w, Session: s}
 	case "migrated":
-		return ledger.Migrated{Worker: w, Session: s, Job: model.JobID(a.num("job"))}
+		return ledger.OutputsMigrated{Worker: w, Session: s, Job: model.JobID(a.intArg("job"))}
 	case "report": // several outcomes in one message, each as VERB:LEASE
 		e := ledger.OutcomesReported{Worker: w, Session: s}
 		for _, word := range a.positional[1:] {
 			verb, name, _ := strings.Cut(word, ":")
-			e.Outcomes = append(e.Outcomes, h.outcome(args{verb: verb, named: a.named}, name))
+			e.Outcomes = append(e.Outcomes, h.buildOutcome(scriptCommand{verb: verb, named: a.named}, name))
 		}
 		return e
 	}
-	return ledger.OutcomesReported{Worker: w, Session: s, Outcomes: []*workpb.Outcome{h.outcome(a, a.positional[1])}}
+	return ledger.OutcomesReported{Worker: w, Session: s, Outcomes: []*workpb.Outcome{h.buildOutcome(a, a.positional[1])}}
 }
 
-func kindOf(a args) *pb.WorkerKind {
-	return &pb.WorkerKind{Labels: labels(a.list("labels")), Slots: uint32(a.num("slots"))}
+func parseWorkerKind(a scriptCommand) *pb.WorkerKind {
+	return &pb.WorkerKind{Labels: parseLabels(a.listArg("labels")), Slots: uint32(a.intArg("slots"))}
 }
 
-func labels(words []string) map[string]string {
+func parseLabels(words []string) map[string]string {
 	out := map[string]string{}
 	for _, w := range words {
 		key, value, _ := strings.Cut(w, ":")
@@ -443,101 +443,101 @@ func labels(words []string) map[string]string {
 	return out
 }
 
-func identityOf(a args) *workpb.JobIdentity {
+func buildJobIdentity(a scriptCommand) *workpb.JobIdentity {
 	spec := &pb.JobSpec{Stages: []*pb.Stage{{Name: a.named["spec"] + a.named["uploads"]}}}
 	if folder := a.named["into"]; folder != "" {
 		spec.Incremental, spec.Sink = true, &pb.Sink{Files: &pb.FileSink{Folder: folder}}
-		if a.has("overwrite") {
+		if a.hasWord("overwrite") {
 			spec.Sink.Files.IfExists = pb.IfExists_IF_EXISTS_OVERWRITE
 		}
 	}
-	return jobspec.IdentityOf(&pb.SubmitJobRequest{Spec: spec, PlanOnly: a.has("plan-only")}, nil)
+	return jobspec.IdentityOf(&pb.SubmitJobRequest{Spec: spec, PlanOnly: a.hasWord("plan-only")}, nil)
 }
 
-func (h *harness) submitted(a args) ledger.JobSubmitted {
+func (h *harness) buildJobSubmitted(a scriptCommand) ledger.JobSubmitted {
 	weight, _ := strconv.ParseFloat(a.named["weight"], 64)
 	var stepLimits []*pb.StepLimits
 	if rate := a.named["step-rate"]; rate != "" {
-		stepLimits = []*pb.StepLimits{{Rate: rateOf(rate), Concurrency: uint32(a.num("limit"))}}
+		stepLimits = []*pb.StepLimits{{Rate: mustParseRate(rate), Concurrency: uint32(a.intArg("limit"))}}
 	}
 	return ledger.JobSubmitted{
-		FirstStepNeeds: needs.Sum{CPUs: int(a.num("cpus")), MemoryBytes: a.num("step-mib") << 20},
-		Key:            a.named["key"], TemporaryKey: a.has("temporary"), Spec: []byte(a.named["spec"]), PlanOnly: a.has("plan-only"), Uploads: []byte(a.named["uploads"]),
+		FirstStepNeeds: needs.Sum{CPUs: int(a.intArg("cpus")), MemoryBytes: a.intArg("step-mib") << 20},
+		Key:            a.named["key"], IsTemporaryKey: a.hasWord("temporary"), Spec: []byte(a.named["spec"]), PlanOnly: a.hasWord("plan-only"), Uploads: []byte(a.named["uploads"]),
 		Settings: &facts.Settings{
-			Priority: int32(a.num("priority")), Weight: weight, Delay: model.DurationOrNil(a.time("delay")),
-			MaxAttempts: uint32(a.num("attempts")), MaxBad: &facts.Allowance{Records: uint64(a.num("bad")), Share: float64(a.num("share")) / 100},
-			Labels: labels(a.list("labels")), Requires: a.list("requires"),
-			User: a.named["user"], Once: a.has("once"), RetainBytes: a.num("retain"), Speculate: speculate(a.has("speculate"), a.has("no-speculate")), KeepFor: model.DurationOrNil(a.time("for")),
+			Priority: int32(a.intArg("priority")), Weight: weight, Delay: model.DurationOrNil(a.durationArg("delay")),
+			MaxAttempts: uint32(a.intArg("attempts")), MaxBad: &facts.Allowance{Records: uint64(a.intArg("bad")), Share: float64(a.intArg("share")) / 100},
+			Labels: parseLabels(a.listArg("labels")), Requires: a.listArg("requires"),
+			User: a.named["user"], Once: a.hasWord("once"), RetainBytes: a.intArg("retain"), Speculate: speculationSetting(a.hasWord("speculate"), a.hasWord("no-speculate")), KeepFor: model.DurationOrNil(a.durationArg("for")),
 			Limits: &pb.Limits{
-				Deadline: model.DurationOrNil(a.time("deadline")), BatchTimeout: model.DurationOrNil(a.time("timeout")), MaxMemoryBytes: a.num("mib") << 20,
-				RetryBudget: uint64(a.num("budget")), Concurrency: uint32(a.num("limit")), Rate: rateOf(a.named["rate"]),
+				Deadline: model.DurationOrNil(a.durationArg("deadline")), BatchTimeout: model.DurationOrNil(a.durationArg("timeout")), MaxMemoryBytes: a.intArg("mib") << 20,
+				RetryBudget: uint64(a.intArg("budget")), Concurrency: uint32(a.intArg("limit")), Rate: mustParseRate(a.named["rate"]),
 			},
-			Identity: identityOf(a), StepLimits: stepLimits,
-			FinishBy: int64(a.time("by")), Stream: a.has("stream"), Restartable: a.has("sql"), Rereads: a.has("rereads"),
-			Replaces: uint64(a.num("replaces")), Writer: uint64(a.num("replaces")),
+			Identity: buildJobIdentity(a), StepLimits: stepLimits,
+			FinishBy: int64(a.durationArg("by")), Stream: a.hasWord("stream"), Restartable: a.hasWord("sql"), Rereads: a.hasWord("rereads"),
+			Replaces: uint64(a.intArg("replaces")), Writer: uint64(a.intArg("replaces")),
 		},
 	}
 }
 
-func (h *harness) attached(a args) ledger.Event {
-	w, _ := h.worker(a)
-	h.session[w]++
-	session := h.session[w]
+func (h *harness) buildWorkerAttached(a scriptCommand) ledger.Event {
+	w, _ := h.parseWorker(a)
+	h.sessionsByWorker[w]++
+	session := h.sessionsByWorker[w]
 	if a.named["session"] != "" {
-		session = model.SessionID(a.num("session"))
+		session = model.SessionID(a.intArg("session"))
 	}
 	e := ledger.WorkerAttached{Hello: workers.Hello{
-		ID: w, Session: session, Incarnation: uint64(a.num("inc")), Slots: int(max(a.num("slots"), 1)),
-		Labels: labels(a.list("labels")), Processors: a.list("processors"), GPUs: int(a.num("gpus")), MemoryBytes: a.num("mib") << 20,
-		SupervisorID: uint64(a.num("supervisor")), AllocationTimeLeft: a.time("left"), Host: a.named["host"],
-		LastCrash: workers.CrashReport{Count: uint32(a.num("crashes")), Reason: "was killed by SIGSEGV", WasDeliberate: a.named["fatal"] != ""},
+		ID: w, Session: session, Incarnation: uint64(a.intArg("inc")), Slots: int(max(a.intArg("slots"), 1)),
+		Labels: parseLabels(a.listArg("labels")), Processors: a.listArg("processors"), GPUs: int(a.intArg("gpus")), MemoryBytes: a.intArg("mib") << 20,
+		SupervisorID: uint64(a.intArg("supervisor")), AllocationTimeLeft: a.durationArg("left"), Host: a.named["host"],
+		LastCrash: workers.CrashReport{Count: uint32(a.intArg("crashes")), Reason: "was killed by SIGSEGV", WasDeliberate: a.named["fatal"] != ""},
 	}}
-	if a.has("port") {
+	if a.hasWord("port") {
 		e.ExchangeAddress = string(w) + ":1"
 	}
 	for _, state := range []string{"runs", "waits"} {
-		for _, name := range a.list(state) {
-			x := h.lease(name)
+		for _, name := range a.listArg(state) {
+			x := h.leaseByName(name)
 			e.Leases = append(e.Leases, &workpb.HeldLease{Fence: x.Fence, Kind: x.Kind, Range: x.Range, Slots: x.Slots, Gpus: x.Gpus, SlotSharer: x.SlotSharer, Started: state == "runs"})
 		}
 	}
 	for _, verb := range []string{"done", "fatal"} {
-		for _, name := range a.list(verb) {
-			e.Outcomes = append(e.Outcomes, h.outcome(args{verb: verb, named: a.named}, name))
+		for _, name := range a.listArg(verb) {
+			e.Outcomes = append(e.Outcomes, h.buildOutcome(scriptCommand{verb: verb, named: a.named}, name))
 		}
 	}
 	return e
 }
 
-var classes = map[string]model.OutcomeClass{
+var outcomeClassesByVerb = map[string]model.OutcomeClass{
 	"output-lost": model.ClassExpired, "plan": model.ClassDone, "done": model.ClassDone, "skip": model.ClassDoneWithSkips,
 	"retryable": model.ClassRetryable, "fatal": model.ClassFatal, "memory": model.ClassKilledMemory, "diskfull": model.ClassDiskFull, "unavailable": model.ClassUnavailable,
 	"missing": model.ClassInputMissing, "ineligible": model.ClassIneligible, "broken": model.ClassBadData, "bisected": model.ClassDone, "dead-lettered": model.ClassDone, "killed": model.ClassKilledTime, "return": model.ClassReturned, "stopped": model.ClassCancelled,
 }
 
-func (h *harness) outcome(a args, name string) *workpb.Outcome {
-	class, known := classes[a.verb]
+func (h *harness) buildOutcome(a scriptCommand, name string) *workpb.Outcome {
+	class, known := outcomeClassesByVerb[a.verb]
 	if !known {
 		h.t.Fatalf("unknown command %q", a.verb)
 	}
-	x := h.lease(name)
+	x := h.leaseByName(name)
 	records := x.Range.To - x.Range.From
 	if a.named["stop"] != "" {
-		records = a.num("stop") - x.Range.From
+		records = a.intArg("stop") - x.Range.From
 	}
 	if a.named["records"] != "" {
-		records = a.num("records")
+		records = a.intArg("records")
 	}
 	o := &workpb.Outcome{
-		Fence: x.Fence, Kind: x.Kind, Range: x.Range, Class: class, Elapsed: durationpb.New(a.time("took")), LinkWait: linkWaitOf(a),
-		Counters: &pb.Counters{RecordsIn: records, RecordsOut: records, RecordsSkipped: a.num("skipped")},
+		Fence: x.Fence, Kind: x.Kind, Range: x.Range, Class: class, Elapsed: durationpb.New(a.durationArg("took")), LinkWait: parseLinkWait(a),
+		Counters: &pb.Counters{RecordsIn: records, RecordsOut: records, RecordsSkipped: a.intArg("skipped")},
 	}
 	// Simulate a faulty worker that reports this outcome under another lease's fence.
 	if other := a.named["fence"]; other != "" {
-		o.Fence = h.lease(other).Fence
+		o.Fence = h.leaseByName(other).Fence
 	}
 	if why, wider := a.named["why"], a.named["wider"]; why+wider != "" {
-		o.Failure = &pb.Failure{Message: why, FailedInvocation: a.has("invocation")}
+		o.Failure = &pb.Failure{Message: why, FailedInvocation: a.hasWord("invocation")}
 		if kind := a.named["note"]; kind != "" {
 			o.Failure.Notes = []*pb.Note{{Kind: kind}}
 		}
@@ -546,33 +546,33 @@ func (h *harness) outcome(a args, name string) *workpb.Outcome {
 		}
 	}
 	if value := a.named["output"]; value != "" {
-		o.Output = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Count: 1, Bytes: max(a.num("bytes"), 1), Records: records}
+		o.Output = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Count: 1, Bytes: max(a.intArg("bytes"), 1), Records: records}
 		if strings.HasPrefix(value, "/") {
 			o.Output.Object = value
 		} else {
 			o.Output.Data = []byte(value)
 		}
-		if o.Counters.BytesOut = o.Output.Bytes; a.has("held") {
+		if o.Counters.BytesOut = o.Output.Bytes; a.hasWord("held") {
 			o.Output.ShuffleServer = &workpb.ShuffleServer{Worker: a.positional[0]}
 			o.Output.Partner = x.Partner
 		}
 	}
-	if a.has("partner-unreachable") {
+	if a.hasWord("partner-unreachable") {
 		o.UnreachablePartner = x.Partner
 	}
-	for _, worker := range a.list("bypassed") {
+	for _, worker := range a.listArg("bypassed") {
 		o.UnreachablePartner = &workpb.ShuffleServer{Worker: worker}
 	}
-	o.UnreachableShuffleServers = a.list("unreachable")
+	o.UnreachableShuffleServers = a.listArg("unreachable")
 	if a.verb == "plan" || a.named["stages"] != "" {
 		o.Plan, o.Counters = makePlan(a), nil
 	}
 	// The batch has stopped early. If the script also gives "why", the record at the stop has failed.
 	if a.named["stop"] != "" {
-		o.Stop, o.Failure = &workpb.Stop{At: a.num("stop"), FailedTo: a.num("stop") + 1, Failure: o.Failure}, nil
+		o.Stop, o.Failure = &workpb.Stop{At: a.intArg("stop"), FailedTo: a.intArg("stop") + 1, Failure: o.Failure}, nil
 	}
 	o.Input = a.named["input"]
-	switch call := callOf(a); {
+	switch call := parseCallItem(a); {
 	case call == nil:
 	case o.Stop != nil:
 		o.Stop.Call, o.Stop.Failure.BadRecords = call, []*pb.BadRecord{{Record: call.Name, Reason: call.Error}}
@@ -581,37 +581,37 @@ func (h *harness) outcome(a args, name string) *workpb.Outcome {
 	default:
 		o.Calls = []*pb.Item{call}
 	}
-	o.Last = a.has("last")
-	o.Loading = model.DurationOrNil(a.time("loading"))
+	o.Last = a.hasWord("last")
+	o.Loading = model.DurationOrNil(a.durationArg("loading"))
 	if value := a.named["letters"]; value != "" {
-		o.Letters = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Count: 1, Records: max(a.num("skipped"), 1), Data: []byte(value)}
+		o.Letters = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Count: 1, Records: max(a.intArg("skipped"), 1), Data: []byte(value)}
 		if strings.HasPrefix(value, "/") {
 			o.Letters.Object, o.Letters.Data = value, nil
 		}
 	}
-	for _, word := range a.list("cuts") {
+	for _, word := range a.listArg("cuts") {
 		at, _ := strconv.ParseInt(word, 10, 64)
 		o.Cuts = append(o.Cuts, at)
 	}
 	return o
 }
 
-func callOf(a args) *pb.Item {
+func parseCallItem(a scriptCommand) *pb.Item {
 	if a.named["item"] == "" {
 		return nil
 	}
-	return &pb.Item{Name: a.named["item"], Attempts: 1, Time: durationpb.New(a.time("took")), Error: a.named["why"]}
+	return &pb.Item{Name: a.named["item"], Attempts: 1, Time: durationpb.New(a.durationArg("took")), Error: a.named["why"]}
 }
 
-// speculate returns a job's setting for speculation, or nil if the script doesn't set it.
-func speculate(on, off bool) *bool {
+// speculationSetting returns a job's setting for speculation, or nil if the script doesn't set it.
+func speculationSetting(on, off bool) *bool {
 	if on || off {
 		return &on
 	}
 	return nil
 }
 
-func rateOf(text string) *pb.Rate {
+func mustParseRate(text string) *pb.Rate {
 	rate, err := jobspec.ParseValue[*pb.Rate](text)
 	if err != nil {
 		panic(err)
@@ -619,14 +619,14 @@ func rateOf(text string) *pb.Rate {
 	return rate
 }
 
-// linkWaitOf returns the link report for arguments such as "link=5s via=store". The default is the link to the
+// parseLinkWait returns the link report for arguments such as "link=5s via=store". The default is the link to the
 // coordinator.
-func linkWaitOf(a args) *workpb.LinkWait {
+func parseLinkWait(a scriptCommand) *workpb.LinkWait {
 	if a.named["link"] == "" {
 		return nil
 	}
 	via := workpb.Link_value["LINK_"+strings.ToUpper(cmp.Or(a.named["via"], "coordinator"))]
-	wait := &workpb.LinkWait{Time: durationpb.New(a.time("link")), Link: workpb.Link(via), ShuffleServer: a.named["shuffle_server"]}
+	wait := &workpb.LinkWait{Time: durationpb.New(a.durationArg("link")), Link: workpb.Link(via), ShuffleServer: a.named["shuffle_server"]}
 	if wait.ShuffleServer != "" {
 		wait.ShuffleServerTime = wait.Time
 	}

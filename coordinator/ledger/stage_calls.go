@@ -18,25 +18,25 @@ import (
 // stop early, when its time is up or a call has failed. The positions before the stop then count as done. The
 // failed record becomes a batch of its own, and the remaining positions become free again.
 
-// calls returns the plan's description of how the stage calls the user's code, or nil if the stage makes no such
+// callPlan returns the plan's description of how the stage calls the user's code, or nil if the stage makes no such
 // calls.
-func (s *stage) calls() *workpb.Calls {
+func (s *stage) callPlan() *workpb.Calls {
 	if !s.runsSteps() {
 		return nil
 	}
 	return s.plan.Calls
 }
 
-// sizedByCalls reports whether the stage's batches are sized by the measured duration of its calls
-// (stage.callPace).
-func (s *stage) sizedByCalls() bool {
-	c := s.plan.GetCut()
-	bySpeed := c.GetRule().IsLate() && !c.GetWholeFiles()
-	return bySpeed && s.calls() != nil && s.hasRecords()
+// isSizedByCallTime reports whether the stage's batches are sized by the measured duration of its calls
+// (stage.callBatchSizer).
+func (s *stage) isSizedByCallTime() bool {
+	cut := s.plan.GetCut()
+	bySpeed := cut.GetRule().IsLate() && !cut.GetWholeFiles()
+	return bySpeed && s.callPlan() != nil && s.hasRecordLayout()
 }
 
-// urgency returns how urgently the stage's results are wanted.
-func (s *stage) urgency() batching.ResultUrgency {
+// resultUrgency returns how urgently the stage's results are wanted.
+func (s *stage) resultUrgency() batching.ResultUrgency {
 	switch {
 	case !s.job.DeliversUnordered(s.job.LastPipelineStage(s.index)):
 		return batching.UrgencyNone
@@ -46,9 +46,9 @@ func (s *stage) urgency() batching.ResultUrgency {
 	return batching.UrgencyShortBatches
 }
 
-// sparesInvocations returns the value of batching.CallSizer.SparesInvocations. It is false if the stage also has a query or a function,
+// runsOnlyInvocations returns the value of batching.CallSizer.SparesInvocations. It is false if the stage also has a query or a function,
 // whose start each batch would repeat.
-func (s *stage) sparesInvocations() bool {
+func (s *stage) runsOnlyInvocations() bool {
 	steps := s.plan.GetSteps()
 	isInvocation := func(s *workpb.Step) bool { return s.GetCommand().GetEach() }
 	isCostly := func(s *workpb.Step) bool { return s.GetSql() != nil || s.GetPython() != nil || s.GetFunction() != nil }
@@ -56,60 +56,60 @@ func (s *stage) sparesInvocations() bool {
 	return slices.ContainsFunc(steps, isInvocation) && !slices.ContainsFunc(steps, isCostly) && !writesFiles
 }
 
-// mayStop reports whether the stage's batches may end early.
-func (s *stage) mayStop() bool {
-	return s.calls().GetMayStop() && s.hasRecords() && !model.HasIndivisibleBatches(s.plan)
+// batchesCanEndEarly reports whether the stage's batches may end early.
+func (s *stage) batchesCanEndEarly() bool {
+	return s.callPlan().GetMayStop() && s.hasRecordLayout() && !model.HasIndivisibleBatches(s.plan)
 }
 
-// callFor returns how long a batch may keep starting new calls, or 0 for no limit. The duration is chosen so that
+// callStartWindow returns how long a batch may keep starting new calls, or 0 for no limit. The duration is chosen so that
 // the batch ends well before its time limit.
-func (l *Ledger) callFor(batch *batch, worker *workers.Worker) time.Duration {
+func (l *Ledger) callStartWindow(batch *batch, worker *workers.Worker) time.Duration {
 	stage := batch.stage
-	if batch.kind != model.KindProcess || !stage.sizedByCalls() || !stage.mayStop() {
+	if batch.kind != model.KindProcess || !stage.isSizedByCallTime() || !stage.batchesCanEndEarly() {
 		return 0
 	}
-	callFor := stage.callPace.CallStartWindow(stage.layout, batch.from, batch.to, &l.cfg.Sizes, stage.costs.on(worker))
-	return min(callFor, cmp.Or(l.timeout(batch)/4, math.MaxInt64))
+	window := stage.callBatchSizer.CallStartWindow(stage.layout, batch.from, batch.to, &l.cfg.BatchSizing, stage.costs.costOnWorker(worker))
+	return min(window, cmp.Or(l.attemptTimeout(batch)/4, math.MaxInt64))
 }
 
-// workTime returns the duration of an attempt, minus the time needed to start its process.
-func workTime(o *workpb.Outcome) time.Duration {
+// elapsedExcludingLoading returns the duration of an attempt, minus the time needed to start its process.
+func elapsedExcludingLoading(o *workpb.Outcome) time.Duration {
 	return o.Elapsed.AsDuration() - o.Loading.AsDuration()
 }
 
-// callsForLimit returns the maximum batch size for a stage that ends when it reaches a LIMIT. It estimates how
+// maxBatchSizeForRowLimit returns the maximum batch size for a stage that ends when it reaches a LIMIT. It estimates how
 // many more positions will produce the missing results, and divides them among the slots.
-func (s *stage) callsForLimit(slots int) model.Position {
-	made := s.durable.Counters.GetRecordsOut()
+func (s *stage) maxBatchSizeForRowLimit(slots int) model.Position {
+	recordsOut := s.durable.Counters.GetRecordsOut()
 	// If there are no results yet, assume that as many positions are needed again as are already done.
 	needed := float64(s.durable.DoneRanges.PositionCount)
-	if made > 0 {
-		needed *= float64(max(s.plan.GetPrefixLimit()-made, 1)) / float64(made)
+	if recordsOut > 0 {
+		needed *= float64(max(s.plan.GetPrefixLimit()-recordsOut, 1)) / float64(recordsOut)
 	}
 	return model.Position(max(min(needed/float64(2*slots), float64(s.durable.PositionCount)), 1))
 }
 
-// enoughAt returns the last position that may have to be processed to satisfy a LIMIT. Once the finished batches
+// lastNeededPosition returns the last position that may have to be processed to satisfy a LIMIT. Once the finished batches
 // have enough results, only the gaps between these batches still have to be processed. The result is also never
 // past a bad record that would fail the job.
-func (s *stage) enoughAt() model.Position {
+func (s *stage) lastNeededPosition() model.Position {
 	durable := s.durable
 	last := s.durable.PositionCount
-	if s.calls() == nil || !s.limited() {
+	if s.callPlan() == nil || !s.hasRowLimit() {
 		return last
 	}
-	if batch := s.firstBad; batch != nil && batch.phase != batchDropped {
+	if batch := s.firstFatalBadBatch; batch != nil && batch.phase != batchDropped {
 		last = batch.from
 	}
 	// Usually the limit is not reached yet, so skip the search.
 	if durable.Counters.GetRecordsOut() < s.plan.GetPrefixLimit() {
 		return last
 	}
-	made := durable.DonePrefixRecords
-	for _, x := range durable.DoneRanges.List[durable.DoneRanges.FirstEndingAfter(durable.DonePrefixEnd):] {
-		made += x.Value.GetRecords()
-		if made >= s.plan.GetPrefixLimit() {
-			return min(last, x.From)
+	recordsOut := durable.DonePrefixRecords
+	for _, span := range durable.DoneRanges.List[durable.DoneRanges.FirstEndingAfter(durable.DonePrefixEnd):] {
+		recordsOut += span.Value.GetRecords()
+		if recordsOut >= s.plan.GetPrefixLimit() {
+			return min(last, span.From)
 		}
 	}
 	return last
@@ -130,12 +130,12 @@ func reportedRange(o *workpb.Outcome) model.Range {
 	return r
 }
 
-// refuseStop fails an attempt that ended its batch early without permission. Only a faulty worker does that.
-func (l *Ledger) refuseStop(lease *lease, worker *workers.Worker, o *workpb.Outcome) {
+// refuseEarlyStop fails an attempt that ended its batch early without permission. Only a faulty worker does that.
+func (l *Ledger) refuseEarlyStop(lease *lease, worker *workers.Worker, o *workpb.Outcome) {
 	const reason = "the worker has ended a batch early, which its stage doesn't allow"
-	l.deferOrder(Acknowledge{worker.ID, worker.Session, model.FenceFromProto(o.Fence), reason})
+	l.emitWhenDurable(AcknowledgeOutcome{worker.ID, worker.Session, model.FenceFromProto(o.Fence), reason})
 	if lease != nil {
-		l.batchFailed(lease, &workpb.Outcome{
+		l.handleFailedOutcome(lease, &workpb.Outcome{
 			Class:   model.ClassRetryable,
 			Failure: &pb.Failure{Message: reason, ExitStatus: -1},
 			Elapsed: o.Elapsed,
@@ -143,120 +143,120 @@ func (l *Ledger) refuseStop(lease *lease, worker *workers.Worker, o *workpb.Outc
 	}
 }
 
-// batchStopped handles a successful attempt that ended early. The argument lease is the attempt's lease, or nil if the
+// handleEarlyStop handles a successful attempt that ended early. The argument lease is the attempt's lease, or nil if the
 // lease has ended.
-func (l *Ledger) batchStopped(lease *lease, worker *workers.Worker, o *workpb.Outcome) {
-	stage := l.stageOf(model.RangeFromProto(o.Range))
-	from := model.Position(o.Stop.At)
-	to := model.Position(o.Stop.FailedTo)
+func (l *Ledger) handleEarlyStop(lease *lease, worker *workers.Worker, outcome *workpb.Outcome) {
+	stage := l.stageForRange(model.RangeFromProto(outcome.Range))
+	from := model.Position(outcome.Stop.At)
+	to := model.Position(outcome.Stop.FailedTo)
 	var failed *batch
-	callRetries := o.CallRetries
+	callRetries := outcome.CallRetries
 	switch {
-	case o.Stop.At > o.Range.From:
-		done := model.ShallowCopy(o)
-		done.Range = reportedRange(o).Proto()
-		l.batchDone(lease, worker, done)
+	case outcome.Stop.At > outcome.Range.From:
+		done := model.ShallowCopy(outcome)
+		done.Range = reportedRange(outcome).Proto()
+		l.handleSuccessfulOutcome(lease, worker, done)
 		callRetries = 0
 	case lease == nil:
-	case lease.duplicate:
-		l.end(lease, returned, "")
+	case lease.isDuplicate:
+		l.endLease(lease, endReturned, "")
 	default:
-		l.end(lease, reported, "")
-		stage.meter.RecordOutcomeTimes(o)
-		stage.job.time.Retried += lease.slotTime(o.Elapsed.AsDuration())
+		l.endLease(lease, endReported, "")
+		stage.bottleneckMeter.RecordOutcomeTimes(outcome)
+		stage.job.unloggedSlotTime.Retried += lease.slotTime(outcome.Elapsed.AsDuration())
 		if batch := lease.batch; batch.to == to {
 			failed = batch
 		} else {
 			l.cancelRange(stage, batch.from, batch.to, "the batch has stopped")
 		}
 	}
-	l.newWork = true
+	l.needsFleetPass = true
 	// Recording the outcome may have ended the stage, through a LIMIT or too many bad records.
-	stageRuns := l.jobs[stage.job.ID] == stage.job && stage.job.stageAt(stage.index) == stage
+	stageRuns := l.liveJobs[stage.job.ID] == stage.job && stage.job.openStageAt(stage.index) == stage
 	// Create a batch for the failed record only if it is free. Otherwise it already has a batch, or is done.
-	if stageRuns && o.Stop.Failure != nil && stage.isFree(from, to) {
+	if stageRuns && outcome.Stop.Failure != nil && stage.isRangeFree(from, to) {
 		failed = l.addBatch(stage, from, to)
-		failed.tries = max(failed.tries, 1)
+		failed.leasesGranted = max(failed.leasesGranted, 1)
 	}
 	if failed != nil {
 		l.fleet.RecordFailure(worker)
-		stage.job.history.RecordFailedCall(failed.rangeOf(), worker.ID, o.Stop)
-		e := attemptError{
-			class: model.ClassRetryable, failure: o.Stop.Failure, reason: reasonOf(o.Stop.Failure),
-			fence: model.FenceFromProto(o.Fence), worker: worker.ID, attempt: failed.tries, callRetries: callRetries,
+		stage.job.history.RecordFailedCall(failed.inputRange(), worker.ID, outcome.Stop)
+		attemptErr := attemptError{
+			class: model.ClassRetryable, failure: outcome.Stop.Failure, reason: truncatedFailureMessage(outcome.Stop.Failure),
+			fence: model.FenceFromProto(outcome.Fence), worker: worker.ID, attemptNumber: failed.leasesGranted, callRetries: callRetries,
 		}
-		if p := o.Stop.Postponed; failed.hasRetry(p) {
-			l.blameFailure(failed, worker, e)
-			l.postpone(failed, e, p)
+		if p := outcome.Stop.Postponed; failed.canMakePostponedRetry(p) {
+			l.recordFailureBlame(failed, worker, attemptErr)
+			l.postponeRetry(failed, attemptErr, p)
 		} else {
-			l.callFailed(failed, worker, e)
+			l.handleFinalCallFailure(failed, worker, attemptErr)
 		}
 	}
-	l.requeue(stage.job)
+	l.requeueJob(stage.job)
 }
 
-// isFree reports whether all positions of a range are free.
-func (s *stage) isFree(from, to model.Position) bool {
-	i := s.free.FirstEndingAfter(from)
-	return i < len(s.free.List) && s.free.List[i].From <= from && to <= s.free.List[i].To
+// isRangeFree reports whether all positions of a range are free.
+func (s *stage) isRangeFree(from, to model.Position) bool {
+	i := s.freePositions.FirstEndingAfter(from)
+	return i < len(s.freePositions.List) && s.freePositions.List[i].From <= from && to <= s.freePositions.List[i].To
 }
 
-// callFailed handles an item whose call or invocation has failed and has no retry left. The item is probably bad, but the host
+// handleFinalCallFailure handles an item whose call or invocation has failed and has no retry left. The item is probably bad, but the host
 // may be the cause, so the item may get an extra attempt. The breaker ignores these failures.
-func (l *Ledger) callFailed(batch *batch, worker *workers.Worker, e attemptError) {
-	batch.noteFailedCall()
-	l.blameFailure(batch, worker, e.asRetryable())
-	l.remember(batch, e)
-	batch.lastErr = e
-	l.totals.countFailure(e.class)
-	if l.mayTryElsewhere(batch, worker) {
-		batch.spent++ // so that the dead letter reports every attempt
-		l.tryElsewhere(batch, worker, e)
+func (l *Ledger) handleFinalCallFailure(batch *batch, worker *workers.Worker, attemptErr attemptError) {
+	batch.recordFailedCall()
+	l.recordFailureBlame(batch, worker, attemptErr.asRetryable())
+	l.updateAttemptHistory(batch, attemptErr)
+	batch.lastErr = attemptErr
+	l.counters.countFailedAttempt(attemptErr.class)
+	if l.canRetryOnOtherHost(batch, worker) {
+		batch.attemptsUsed++ // so that the dead letter reports every attempt
+		l.retryOnOtherHost(batch, worker, attemptErr)
 		return
 	}
-	batch.ran = true
-	l.logFailure(batch, &facts.RangeFailed{
-		Fence:       e.fence.Proto(),
-		Class:       e.class,
-		Detail:      e.failure,
+	batch.rerunForbidden = true
+	l.logFailedAttempt(batch, &facts.RangeFailed{
+		Fence:       attemptErr.fence.Proto(),
+		Class:       attemptErr.class,
+		Detail:      attemptErr.failure,
 		UsesAttempt: true,
 		Call:        true,
-		CallRetries: e.callRetries,
+		CallRetries: attemptErr.callRetries,
 	})
-	l.carryOut(batch, l.caseOf(batch).DecideAfterLastCall())
+	l.applyVerdict(batch, l.buildFailedBatch(batch).DecideAfterLastCall())
 }
 
-// noteFailedCall adds a failed attempt to the batch's history. In that attempt, all calls for the batch's record
+// recordFailedCall adds a failed attempt to the batch's history. In that attempt, all calls for the batch's record
 // have failed.
-func (b *batch) noteFailedCall() {
-	retries := b.stage.calls().GetRetries()
-	if !b.lastCall {
-		b.spent += retries
+func (b *batch) recordFailedCall() {
+	retries := b.stage.callPlan().GetRetries()
+	if !b.callRetriesExhausted {
+		b.attemptsUsed += retries
 	}
 	if retries > 0 {
-		b.stage.called.Add(b.from, b.to)
+		b.stage.alreadyCalledPositions.Add(b.from, b.to)
 	}
-	b.indivisible = true
-	b.lastCall = true
-	b.firstRetry = 0
+	b.isIndivisible = true
+	b.callRetriesExhausted = true
+	b.firstRetryNumber = 0
 }
 
-// noteBadCall stops the stage at a failed record that will fail the job, unless a LIMIT is reached before it.
-func (b *batch) noteBadCall() {
-	if stage := b.stage; !stage.job.allowsBad() && !b.isExcused() && b.from < stage.enoughAt() {
-		stage.firstBad = b
+// recordFatalBadRecord stops the stage at a failed record that will fail the job, unless a LIMIT is reached before it.
+func (b *batch) recordFatalBadRecord() {
+	if stage := b.stage; !stage.job.allowsBadRecords() && !b.isExemptFromMaxBad() && b.from < stage.lastNeededPosition() {
+		stage.firstFatalBadBatch = b
 	}
 }
 
 // hasSuccessfulCall reports whether the stage makes calls, and has finished a record without skipping it.
 func (s *stage) hasSuccessfulCall() bool {
-	return s.calls() != nil && s.durable.Counters.GetRecordsIn() > s.durable.Counters.GetRecordsSkipped()
+	return s.callPlan() != nil && s.durable.Counters.GetRecordsIn() > s.durable.Counters.GetRecordsSkipped()
 }
 
-// onlyFails reports whether the user's function seems to be broken, as opposed to some records being bad. This
+// seemsToFailEveryCall reports whether the user's function seems to be broken, as opposed to some records being bad. This
 // requires that no call of the stage has succeeded. In addition, failedBatch must be the stage's last batch, or many records
 // must have failed.
-func (s *stage) onlyFails(failedBatch *batch) bool {
+func (s *stage) seemsToFailEveryCall(failedBatch *batch) bool {
 	durable := s.durable
 	failed := durable.DeadLetterCounters.GetRecordsIn()
 	if durable.Counters.GetRecordsIn() > failed {
@@ -265,28 +265,28 @@ func (s *stage) onlyFails(failedBatch *batch) bool {
 	mayWork := func(x batching.Span[*batch]) bool {
 		return x.Value != failedBatch && x.Value.kind != model.KindDeadLetter
 	}
-	hasMore := s.free.PositionCount > 0 || durable.InputStillGrowing
-	return failed >= fewBad || !hasMore && !slices.ContainsFunc(s.batches.List, mayWork)
+	hasMore := s.freePositions.PositionCount > 0 || durable.InputStillGrowing
+	return failed >= minBadRecordCutoff || !hasMore && !slices.ContainsFunc(s.batches.List, mayWork)
 }
 
-// noteCalled records that the user's code has seen a lease's records, although the lease's results are lost.
-func (ls *lease) noteCalled() {
-	if stage := ls.batch.stage; ls.kind == model.KindProcess && stage.runsUsersCode() && stage.role != roleStream {
-		stage.called.Add(ls.batch.from, ls.batch.to)
+// recordLostCalls records that the user's code has seen a lease's records, although the lease's results are lost.
+func (ls *lease) recordLostCalls() {
+	if stage := ls.batch.stage; ls.kind == model.KindProcess && stage.runsUserCode() && stage.role != roleStream {
+		stage.alreadyCalledPositions.Add(ls.batch.from, ls.batch.to)
 	}
 }
 
-// withRepeats returns an outcome's counters, after raising RecordsRepeated by the records that were also given to
+// consumeRepeatedRecords returns an outcome's counters, after raising RecordsRepeated by the records that were also given to
 // earlier attempts. The number is an upper bound, because it is unknown how far those attempts got.
-func (s *stage) withRepeats(o *workpb.Outcome) *pb.Counters {
+func (s *stage) consumeRepeatedRecords(o *workpb.Outcome) *pb.Counters {
 	r := model.RangeFromProto(o.Range)
-	before := s.called.PositionCount
-	if o.Counters == nil || !s.called.Overlaps(r.From, r.To) {
+	before := s.alreadyCalledPositions.PositionCount
+	if o.Counters == nil || !s.alreadyCalledPositions.Overlaps(r.From, r.To) {
 		return o.Counters
 	}
-	s.called.Subtract(r.From, r.To)
-	c := model.ShallowCopy(o.Counters)
-	share := float64(before-s.called.PositionCount) / float64(r.To-r.From)
-	c.RecordsRepeated = max(c.RecordsRepeated, int64(math.Round(share*float64(c.RecordsIn))))
-	return c
+	s.alreadyCalledPositions.Subtract(r.From, r.To)
+	counters := model.ShallowCopy(o.Counters)
+	repeatedFraction := float64(before-s.alreadyCalledPositions.PositionCount) / float64(r.To-r.From)
+	counters.RecordsRepeated = max(counters.RecordsRepeated, int64(math.Round(repeatedFraction*float64(counters.RecordsIn))))
+	return counters
 }

@@ -15,28 +15,28 @@ import (
 
 // stageCosts holds what a stage's batches cost on each worker. It is not logged, so a new leader measures it again.
 type stageCosts struct {
-	byWorker map[model.WorkerID]*batching.CostModel
-	latest   batching.CostEstimate // on the worker that finished a batch most recently
+	byWorker   map[model.WorkerID]*batching.CostModel
+	latestCost batching.CostEstimate // on the worker that finished a batch most recently
 }
 
-// on returns the cost on a worker. Until that worker has finished a batch, another worker's cost is the best guess.
-func (c *stageCosts) on(worker *workers.Worker) batching.CostEstimate {
+// costOnWorker returns the cost on a worker. Until that worker has finished a batch, another worker's cost is the best guess.
+func (c *stageCosts) costOnWorker(worker *workers.Worker) batching.CostEstimate {
 	if model := c.byWorker[worker.ID]; model != nil {
 		return model.CostEstimate
 	}
-	return c.latest
+	return c.latestCost
 }
 
-// learnCost records the timing of a successful batch, if the sizes of the stage's batches follow measurements.
-func (l *Ledger) learnCost(stage *stage, lease *lease, o *workpb.Outcome) {
-	if !stage.hasRecords() || !stage.plan.GetCut().GetRule().IsLate() {
+// recordBatchCost records the timing of a successful batch, if the sizes of the stage's batches follow measurements.
+func (l *Ledger) recordBatchCost(stage *stage, lease *lease, o *workpb.Outcome) {
+	if !stage.hasRecordLayout() || !stage.plan.GetCut().GetRule().IsLate() {
 		return
 	}
 
-	timing := stage.timingOf(lease, o)
-	if stage.sizedByCalls() {
+	timing := stage.batchTiming(lease, o)
+	if stage.isSizedByCallTime() {
 		timing.RecordCount = o.Counters.GetRecordsIn()
-		stage.callPace.RecordBatch(timing)
+		stage.callBatchSizer.RecordBatch(timing)
 		if timing.RecordCount == 0 {
 			return
 		}
@@ -45,66 +45,66 @@ func (l *Ledger) learnCost(stage *stage, lease *lease, o *workpb.Outcome) {
 	costs := &stage.costs
 	model := costs.byWorker[lease.worker.ID]
 	if model == nil {
-		model = &batching.CostModel{CostEstimate: batching.CostEstimate{FixedSeconds: costs.latest.FixedSeconds}}
+		model = &batching.CostModel{CostEstimate: batching.CostEstimate{FixedSeconds: costs.latestCost.FixedSeconds}}
 		costs.byWorker[lease.worker.ID] = model
 	}
-	model.RecordBatch(timing, &l.cfg.Sizes)
-	costs.latest = model.CostEstimate
+	model.RecordBatch(timing, &l.cfg.BatchSizing)
+	costs.latestCost = model.CostEstimate
 }
 
-// timingOf returns a successful batch's timing, without the time for loading code and waiting for a link.
-func (s *stage) timingOf(lease *lease, o *workpb.Outcome) batching.BatchTiming {
-	seeking := o.Seeking.AsDuration()
+// batchTiming returns a successful batch's timing, without the time for loading code and waiting for a link.
+func (s *stage) batchTiming(lease *lease, outcome *workpb.Outcome) batching.BatchTiming {
+	seeking := outcome.Seeking.AsDuration()
 	// The wait for the link may overlap the seeking and the loading, so subtract them to avoid counting time twice.
-	onLink := max(linkTime(o.LinkWait)-seeking-o.Loading.AsDuration(), 0)
+	onLink := max(linkWaitTime(outcome.LinkWait)-seeking-outcome.Loading.AsDuration(), 0)
 	timing := batching.BatchTiming{
-		From: model.Position(o.Range.From), PositionCount: model.Position(o.Range.To - o.Range.From),
-		RunTime: workTime(o) - seeking - onLink, SeekTime: seeking, CallWaitTime: o.RetryTime.AsDuration(),
-		HandedBackRecords: o.Stop != nil && o.Stop.Failure == nil || o.ReturnedFrom > 0, CallStartWindow: lease.callFor,
-		PredatesReset: lease.granted < s.returnedAt,
+		From: model.Position(outcome.Range.From), PositionCount: model.Position(outcome.Range.To - outcome.Range.From),
+		RunTime: elapsedExcludingLoading(outcome) - seeking - onLink, SeekTime: seeking, CallWaitTime: outcome.RetryTime.AsDuration(),
+		HandedBackRecords: outcome.Stop != nil && outcome.Stop.Failure == nil || outcome.ReturnedFrom > 0, CallStartWindow: lease.callStartWindow,
+		PredatesReset: lease.grantedAt < s.recordsReturnedAt,
 	}
 
-	if slices.ContainsFunc(s.steps, s.callsPerRecord) {
-		timing.CallWaitTime += o.RateWait.AsDuration()
+	if slices.ContainsFunc(s.userSteps, s.callsGrowWithBatch) {
+		timing.CallWaitTime += outcome.RateWait.AsDuration()
 	} else {
 		// A single call waits for a single permit, so a smaller batch would wait just as long.
-		timing.RunTime -= o.RateWait.AsDuration()
+		timing.RunTime -= outcome.RateWait.AsDuration()
 	}
 
 	// Steps report their time multiplied by the slots.
 	for i, step := range s.plan.Steps {
-		if i < len(o.StepTimes) && jobspec.TimesItsCalls(step) && s.callsPerRecord(step) {
-			timing.CallTime = max(timing.CallTime, o.StepTimes[i].AsDuration()/time.Duration(max(lease.slots, 1)))
+		if i < len(outcome.StepTimes) && jobspec.TimesItsCalls(step) && s.callsGrowWithBatch(step) {
+			timing.CallTime = max(timing.CallTime, outcome.StepTimes[i].AsDuration()/time.Duration(max(lease.slots, 1)))
 		}
 	}
 	return timing
 }
 
-// callsPerRecord reports whether the number of calls of a program or function grows with the size of the batch.
+// callsGrowWithBatch reports whether the number of calls of a program or function grows with the size of the batch.
 // Otherwise, one call receives the whole batch.
-func (s *stage) callsPerRecord(step *workpb.Step) bool {
+func (s *stage) callsGrowWithBatch(step *workpb.Step) bool {
 	if python := step.GetPython(); python != nil {
 		return !python.Options.GetBatches() || jobspec.CallRecords(python.Options) > 0
 	}
 	return step.GetCommand().GetEach() || !s.plan.GetCut().GetSeen()
 }
 
-// sizingTimeLimit returns the shortest time limit that a batch could exceed by being too large, or 0 if there is none.
-func (l *Ledger) sizingTimeLimit(stage *stage) time.Duration {
-	limit := l.timeout(&batch{stage: stage, kind: model.KindProcess})
-	for _, step := range stage.steps {
-		if own := stage.job.limits.OfStep(step).GetTimeout().AsDuration(); own > 0 && !stage.callsPerRecord(step) {
+// timeoutForBatchSizing returns the shortest time limit that a batch could exceed by being too large, or 0 if there is none.
+func (l *Ledger) timeoutForBatchSizing(stage *stage) time.Duration {
+	limit := l.attemptTimeout(&batch{stage: stage, kind: model.KindProcess})
+	for _, step := range stage.userSteps {
+		if own := stage.job.stepLimits.OfStep(step).GetTimeout().AsDuration(); own > 0 && !stage.callsGrowWithBatch(step) {
 			limit = min(cmp.Or(limit, own), own)
 		}
 	}
 	return limit
 }
 
-// addFixedCost adds a stage's fixed cost to the view of its job, if that cost calls for longer batches than the target.
-func (l *Ledger) addFixedCost(v *placement.JobView, stage *stage) {
-	cost := stage.costs.latest
-	isUrgent := stage.sizedByCalls() && stage.callPace.Urgency != batching.UrgencyNone
-	if cost.AmortizedSeconds() > l.cfg.Sizes.TargetDuration.Seconds() && !isUrgent && stage.plan.GetCut().GetMaxFiles() != 1 {
-		v.FixedCosts = append(v.FixedCosts, placement.FixedCost{Stage: stage.index, PerBatch: time.Duration(cost.FixedSeconds * 1e9)})
+// addFixedCostToView adds a stage's fixed cost to the view of its job, if that cost calls for longer batches than the target.
+func (l *Ledger) addFixedCostToView(view *placement.JobView, stage *stage) {
+	cost := stage.costs.latestCost
+	isUrgent := stage.isSizedByCallTime() && stage.callBatchSizer.Urgency != batching.UrgencyNone
+	if cost.AmortizedSeconds() > l.cfg.BatchSizing.TargetDuration.Seconds() && !isUrgent && stage.plan.GetCut().GetMaxFiles() != 1 {
+		view.FixedCosts = append(view.FixedCosts, placement.FixedCost{Stage: stage.index, PerBatch: time.Duration(cost.FixedSeconds * 1e9)})
 	}
 }

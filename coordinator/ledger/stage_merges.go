@@ -10,31 +10,31 @@ import (
 // A merge replaces neighbouring outputs with a single output, and is logged as one fact. A stage's inputs are
 // merged in rounds, before the stage starts its first batch. Each round merges the outputs of one earlier stage.
 
-// merges returns the next round of merges that a stage needs before it starts. The results are the earlier stage
+// nextMergeRound returns the next round of merges that a stage needs before it starts. The results are the earlier stage
 // whose outputs must be merged, and the ranges to merge.
-func (l *Ledger) merges(stage *stage) (from int, runs [][2]model.Position) {
-	if !stage.partitioned() {
+func (l *Ledger) nextMergeRound(stage *stage) (from int, runs [][2]model.Position) {
+	if !stage.isPartitioned() {
 		return stage.index - 1, l.rangesToCombine(stage)
 	}
 	if stage.durable.DoneRanges.PositionCount > 0 {
 		return 0, nil
 	}
 	job := stage.job
-	input, _ := job.inputOf(stage.index)
-	for _, n := range job.keyedInputs(stage.plan) {
+	input, _ := job.sumStageInputs(stage.index)
+	for _, n := range job.stagesReadByKey(stage.plan) {
 		durable := job.Stages[n]
-		if runs := input.PlanMerges(durable.DoneRanges.List, &durable.DeadLetteredRanges, &l.cfg.Sizes); len(runs) > 0 && !job.numbersRecordsOf(n) {
+		if runs := input.PlanMerges(durable.DoneRanges.List, &durable.DeadLetteredRanges, &l.cfg.BatchSizing); len(runs) > 0 && !job.mustKeepRecordOrder(n) {
 			return int(n), runs
 		}
 	}
 	return 0, nil
 }
 
-// keyedInputs returns the earlier stages whose outputs the stage s reads by key.
-func (j *job) keyedInputs(s *workpb.StagePlan) (stages []uint32) {
-	for _, r := range s.Reads {
-		for _, n := range r.Stages {
-			if model.DividesRecordsByKey(r) && model.HasKeyedOutput(j.StagePlan(int(n))) {
+// stagesReadByKey returns the earlier stages whose outputs the stage s reads by key.
+func (j *job) stagesReadByKey(stagePlan *workpb.StagePlan) (stages []uint32) {
+	for _, read := range stagePlan.Reads {
+		for _, n := range read.Stages {
+			if model.DividesRecordsByKey(read) && model.HasKeyedOutput(j.StagePlan(int(n))) {
 				stages = append(stages, n)
 			}
 		}
@@ -43,19 +43,19 @@ func (j *job) keyedInputs(s *workpb.StagePlan) (stages []uint32) {
 	return slices.Compact(stages)
 }
 
-// numbersRecordsOf reports whether a later stage numbers the output records of the given stage, and uses the
+// mustKeepRecordOrder reports whether a later stage numbers the output records of the given stage, and uses the
 // numbers as its positions. If so, the order of those records must not change.
-func (j *job) numbersRecordsOf(stage uint32) bool {
+func (j *job) mustKeepRecordOrder(stage uint32) bool {
 	return slices.ContainsFunc(j.Plan.Stages, func(s *workpb.StagePlan) bool {
 		return model.ReadsUpstreamRecords(s) && slices.Contains(s.Reads[0].Stages, stage)
 	})
 }
 
-// dropsMerged reports whether each merge deletes its inputs as soon as it is done. This applies to an exchange,
-// which would otherwise take twice the space. It also applies to a stage that may run again, because deleteDropped
+// dropsMergedInputs reports whether each merge deletes its inputs as soon as it is done. This applies to an exchange,
+// which would otherwise take twice the space. It also applies to a stage that may run again, because dropUnneededOutputs
 // would not know the names of the merged inputs. During a retry of dead letters, an exchange's inputs are kept,
 // because the retry may be undone.
-func (s *stage) dropsMerged() bool {
+func (s *stage) dropsMergedInputs() bool {
 	isExchange := model.HasKeyedOutput(s.plan) && s.job.ProgressBeforeRetry == nil
 	return s.role == roleMerge && (isExchange || s.job.MayRewriteOutputs(s.index))
 }
@@ -67,7 +67,7 @@ func (l *Ledger) rangesToCombine(stage *stage) (runs [][2]model.Position) {
 		return nil
 	}
 	before := stage.job.Stages[stage.index-1]
-	if stage.job.StagePlan(stage.index-1).Combine == nil || len(before.DoneRanges.List) <= l.cfg.MergeFanIn || before.OutputBytes < l.cfg.MergeBytes {
+	if stage.job.StagePlan(stage.index-1).Combine == nil || len(before.DoneRanges.List) <= l.cfg.MergeFanIn || before.OutputBytes < l.cfg.MinMergeBytes {
 		return nil
 	}
 	// Outputs above this size are not merged, because the merge would only copy them.

@@ -11,43 +11,43 @@ import (
 
 // An output that stays on its worker has a second copy on that worker's partner. This file
 //
-//  1. names the partner in each lease (choosePartner),
+//  1. names the partner in each lease (chooseShufflePartner),
 //  2. has the copies of losing attempts deleted (dropLosingCopies), and
 //  3. has an output uploaded to the store when one of its copies is lost (repairOutput).
 //
 // The ledger doesn't track repairs. They follow from the logged outputs and from the workers that are alive, so a new
 // leader orders the same ones, and a worker skips those that it has already made.
 
-// choosePartner returns the partner for a worker's lease, or nil if the output must go to the store.
-func (l *Ledger) choosePartner(stage *stage, worker *workers.Worker) *workpb.ShuffleServer {
-	if !acceptsCopies(worker) || !stage.job.MayKeepOutputsLocal(stage.index) {
+// chooseShufflePartner returns the partner for a worker's lease, or nil if the output must go to the store.
+func (l *Ledger) chooseShufflePartner(stage *stage, worker *workers.Worker) *workpb.ShuffleServer {
+	if !acceptsShuffleCopies(worker) || !stage.job.MayKeepOutputsLocal(stage.index) {
 		return nil
 	}
 	g := stage.group
-	if g.partnersAt != l.fleet.ReadySetVersion {
-		g.partners = pairWorkers(g.members)
-		g.partnersAt = l.fleet.ReadySetVersion
+	if g.partnersFleetVersion != l.fleet.ReadySetVersion {
+		g.partnersByWorker = assignPartners(g.members)
+		g.partnersFleetVersion = l.fleet.ReadySetVersion
 	}
 
-	partner := g.partners[worker.ID]
+	partner := g.partnersByWorker[worker.ID]
 	// After a failover, the workers that have yet to attach may be on other hosts.
-	if partner == nil || partner.Host == worker.Host && len(l.awaited) > 0 {
+	if partner == nil || partner.Host == worker.Host && len(l.awaitedWorkers) > 0 {
 		return nil
 	}
 	return &workpb.ShuffleServer{Worker: string(partner.ID), Address: partner.ExchangeAddress, Incarnation: partner.Incarnation}
 }
 
-func acceptsCopies(worker *workers.Worker) bool {
+func acceptsShuffleCopies(worker *workers.Worker) bool {
 	return worker.ExchangeAddress != "" && !worker.RefusesShuffleCopies && worker.IsReady()
 }
 
-// pairWorkers returns each worker's partner, which is on another host unless all members share one.
+// assignPartners returns each worker's partner, which is on another host unless all members share one.
 //
 // The workers form a ring in the order of their hosts, and the partner is as many places ahead as the largest host has
 // workers. For example, a1 a2 b1 c1 have the partners b1 c1 a1 a2. Each worker therefore receives the copies of exactly
 // one other, unless a host has more than half of the workers. Fixed pairs also survive more simultaneous losses than
 // changing ones, where any two workers would share some output.
-func pairWorkers(members []*workers.Worker) map[model.WorkerID]*workers.Worker {
+func assignPartners(members []*workers.Worker) map[model.WorkerID]*workers.Worker {
 	hasSeveralHosts := slices.ContainsFunc(members, func(w *workers.Worker) bool { return w.Host != members[0].Host })
 	failureDomain := func(w *workers.Worker) string {
 		if hasSeveralHosts {
@@ -55,7 +55,7 @@ func pairWorkers(members []*workers.Worker) map[model.WorkerID]*workers.Worker {
 		}
 		return string(w.ID)
 	}
-	ring := slices.DeleteFunc(slices.Clone(members), func(w *workers.Worker) bool { return !acceptsCopies(w) })
+	ring := slices.DeleteFunc(slices.Clone(members), func(w *workers.Worker) bool { return !acceptsShuffleCopies(w) })
 	slices.SortFunc(ring, func(a, b *workers.Worker) int {
 		return cmp.Or(cmp.Compare(a.Host, b.Host), cmp.Compare(a.ID, b.ID))
 	})
@@ -85,33 +85,33 @@ func pairWorkers(members []*workers.Worker) map[model.WorkerID]*workers.Worker {
 // firewall. Readers would wait for that worker in every stage, so it must move its outputs to the store, after which
 // it refuses copies for a while. The job continues meanwhile, because each of those outputs has another copy.
 func (l *Ledger) suspendShuffleServer(lease *lease, unreachable *workpb.ShuffleServer) {
-	worker := l.attachedProcess(unreachable)
-	if worker == nil || !acceptsCopies(worker) || !worker.HasLiveSession(l.now) {
+	worker := l.attachedShuffleServer(unreachable)
+	if worker == nil || !acceptsShuffleCopies(worker) || !worker.HasLiveSession(l.now) {
 		return
 	}
 	// An attempt may accuse only its own partner, or a worker that holds outputs of its job.
 	job := lease.batch.stage.job
-	if unreachable.Worker != lease.partner.GetWorker() && !job.ShuffleServers()[worker.ID] {
+	if unreachable.Worker != lease.shufflePartner.GetWorker() && !job.ShuffleServers()[worker.ID] {
 		return
 	}
 
 	l.fleet.SetRefusesShuffleCopies(worker, true)
-	l.order(Migrate{worker.ID, worker.Session, job.ID, lease.worker.ID})
+	l.emit(MigrateOutputs{worker.ID, worker.Session, job.ID, lease.worker.ID})
 }
 
-// unclaimedCopy is a copy that an ended lease may have left with its partner. It must stay for as long as a late
+// unclaimedShuffleCopy is a copy that an ended lease may have left with its partner. It must stay for as long as a late
 // outcome of that lease could be accepted.
-type unclaimedCopy struct {
-	DropCopy
+type unclaimedShuffleCopy struct {
+	DropShuffleCopy
 	kind model.LeaseKind
 }
 
-// noteUnclaimedCopy is called when a lease ends.
-func (j *job) noteUnclaimedCopy(lease *lease) {
-	wroteNoObject := model.IsSuccess(lease.report.GetClass()) && lease.report.Output.GetObject() == ""
-	if lease.partner != nil && !wroteNoObject {
-		drop := DropCopy{model.WorkerID(lease.partner.Worker), lease.batch.rangeOf(), lease.fence}
-		j.unclaimedCopies = append(j.unclaimedCopies, unclaimedCopy{drop, lease.kind})
+// recordUnclaimedCopy is called when a lease ends.
+func (j *job) recordUnclaimedCopy(lease *lease) {
+	wroteNoObject := model.IsSuccess(lease.outcome.GetClass()) && lease.outcome.Output.GetObject() == ""
+	if lease.shufflePartner != nil && !wroteNoObject {
+		drop := DropShuffleCopy{model.WorkerID(lease.shufflePartner.Worker), lease.batch.inputRange(), lease.fence}
+		j.unclaimedCopies = append(j.unclaimedCopies, unclaimedShuffleCopy{drop, lease.kind})
 	}
 }
 
@@ -121,7 +121,7 @@ func (l *Ledger) claimCopyAndRepair(job *job, o *workpb.Outcome) {
 		return
 	}
 	fence := model.FenceFromProto(o.Fence)
-	job.unclaimedCopies = slices.DeleteFunc(job.unclaimedCopies, func(c unclaimedCopy) bool { return c.Fence == fence })
+	job.unclaimedCopies = slices.DeleteFunc(job.unclaimedCopies, func(c unclaimedShuffleCopy) bool { return c.Fence == fence })
 	l.repairOutput(o.Output) // the partner may have died since it acknowledged the copy
 }
 
@@ -130,18 +130,18 @@ func (l *Ledger) claimCopyAndRepair(job *job, o *workpb.Outcome) {
 func (l *Ledger) dropLosingCopies(job *job) {
 	undecided := job.unclaimedCopies[:0]
 	for _, c := range job.unclaimedCopies {
-		if l.whyStale(c.Fence, c.kind, c.Range) == "" {
+		if l.staleAttemptReason(c.Fence, c.kind, c.Range) == "" {
 			undecided = append(undecided, c)
 		} else {
-			l.deferOrder(c.DropCopy)
+			l.emitWhenDurable(c.DropShuffleCopy)
 		}
 	}
 	job.unclaimedCopies = undecided
 }
 
-// repairOutputsOf checks the outputs that name a worker. It is called when the worker is gone, and also when it
+// repairWorkerOutputs checks the outputs that name a worker. It is called when the worker is gone, and also when it
 // attaches, because it may be a new process, or a survivor that has missed an order.
-func (l *Ledger) repairOutputsOf(id model.WorkerID) {
+func (l *Ledger) repairWorkerOutputs(id model.WorkerID) {
 	for _, job := range l.state.Jobs {
 		if job.Phase.HasEnded() {
 			continue
@@ -157,16 +157,16 @@ func (l *Ledger) repairOutputsOf(id model.WorkerID) {
 // repairOutput asks for the remaining copy of an output to be uploaded, if the other one is lost. If both are lost,
 // the output may be in the store already, so only a reader can tell whether the job must restart.
 func (l *Ledger) repairOutput(o *workpb.Output) {
-	if producer := l.attachedProcess(o.ShuffleServer); producer != nil && l.mayHaveLostCopies(o.Partner) {
-		l.order(Repair{producer.ID, producer.Session, o.Object})
+	if producer := l.attachedShuffleServer(o.ShuffleServer); producer != nil && l.mayHaveLostCopies(o.Partner) {
+		l.emit(RepairOutput{producer.ID, producer.Session, o.Object})
 	}
-	if partner := l.attachedProcess(o.Partner); partner != nil && l.mayHaveLostCopies(o.ShuffleServer) {
-		l.order(Repair{partner.ID, partner.Session, o.Object})
+	if partner := l.attachedShuffleServer(o.Partner); partner != nil && l.mayHaveLostCopies(o.ShuffleServer) {
+		l.emit(RepairOutput{partner.ID, partner.Session, o.Object})
 	}
 }
 
-// attachedProcess returns a shuffle server's worker, or nil unless the same process is still attached.
-func (l *Ledger) attachedProcess(server *workpb.ShuffleServer) *workers.Worker {
+// attachedShuffleServer returns a shuffle server's worker, or nil unless the same process is still attached.
+func (l *Ledger) attachedShuffleServer(server *workpb.ShuffleServer) *workers.Worker {
 	worker := l.fleet.Get(model.WorkerID(server.GetWorker()))
 	if worker == nil || !worker.IsAttached || worker.Incarnation != server.GetIncarnation() {
 		return nil

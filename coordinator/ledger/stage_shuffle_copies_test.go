@@ -8,7 +8,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-func TestPairWorkers_SpreadsCopiesOverOtherHosts(t *testing.T) {
+func TestShufflePartners_SpreadCopiesOverOtherHosts(t *testing.T) {
 	// Each letter is the host of one worker.
 	for hosts, maxLoad := range map[string]int{"ab": 1, "abcdefgh": 1, "abab": 1, "abbc": 1, "aabbbcd": 1, "aaab": 3, "abbbbc": 2} {
 		var members []*workers.Worker
@@ -16,7 +16,7 @@ func TestPairWorkers_SpreadsCopiesOverOtherHosts(t *testing.T) {
 			hello := workers.Hello{ID: model.WorkerID(fmt.Sprint(i)), Session: 1, Host: string(host), ExchangeAddress: "x"}
 			members = append(members, &workers.Worker{Hello: hello, IsAttached: true})
 		}
-		partners := pairWorkers(members)
+		partners := assignPartners(members)
 		load := map[*workers.Worker]int{}
 		for _, worker := range members {
 			partner := partners[worker.ID]

@@ -19,142 +19,142 @@ import (
 const (
 	// maxStreamSlots bounds the slots that one stream may want.
 	maxStreamSlots = 1024
-	// executorPause is the minimum time between granting an executor and granting its successor. Without this
+	// minExecutorRegrantDelay is the minimum time between granting an executor and granting its successor. Without this
 	// pause, a worker whose executors end immediately would be granted new executors in a busy loop.
-	executorPause = time.Second
+	minExecutorRegrantDelay = time.Second
 )
 
-// executors is the state of a stream's executors.
-type executors struct {
-	leases          []*lease        // in grant order
-	ineligibilities ineligibilities // workers whose executors have failed
+// executorSet is the state of a stream's executors.
+type executorSet struct {
+	leases          []*lease          // in grant order
+	ineligibilities ineligibilityList // workers whose executors have failed
 }
 
-// mostExecutors returns the maximum number of executors for a stream. It leaves one slot for the stream's driver.
-func (l *Ledger) mostExecutors(stage *stage) int {
-	return min(cmp.Or(stage.concurrency(), maxStreamSlots), maxStreamSlots, l.coresFor(stage)) - 1
+// maxExecutors returns the maximum number of executors for a stream. It leaves one slot for the stream's driver.
+func (l *Ledger) maxExecutors(stage *stage) int {
+	return min(cmp.Or(stage.concurrencyLimit(), maxStreamSlots), maxStreamSlots, l.coreLeaseLimit(stage)) - 1
 }
 
 // executorsWanted returns how many executors a stream should have. It returns 0 while the stream has no driver.
 func (l *Ledger) executorsWanted(stage *stage) int {
-	if stage.stream.GetWantedSlots() <= 1 || stage.driver() == nil {
+	if stage.streamStatus.GetWantedSlots() <= 1 || stage.driverLease() == nil {
 		return 0
 	}
-	return min(int(stage.stream.WantedSlots)-1, l.mostExecutors(stage))
+	return min(int(stage.streamStatus.WantedSlots)-1, l.maxExecutors(stage))
 }
 
-// lacksExecutor reports whether a stage should get another executor now.
-func (l *Ledger) lacksExecutor(stage *stage) bool {
+// needsExecutor reports whether a stage should get another executor now.
+func (l *Ledger) needsExecutor(stage *stage) bool {
 	// Wait until the previous leader's workers have reported. Their executors may already use up the concurrency
 	// limit.
-	if stage.withheld > 0 && stage.concurrency() > 0 {
+	if stage.withheldUpTo > 0 && stage.concurrencyLimit() > 0 {
 		return false
 	}
 	return len(stage.executors.leases) < l.executorsWanted(stage)
 }
 
-// newExecutor returns the batch for a stream's next executor. The batch's range serves only to identify the stage.
-func (s *stage) newExecutor() *batch {
+// newExecutorBatch returns the batch for a stream's next executor. The batch's range serves only to identify the stage.
+func (s *stage) newExecutorBatch() *batch {
 	return &batch{stage: s, kind: model.KindExecute, to: 1, ineligibilities: s.executors.ineligibilities}
 }
 
 // addExecutor records an executor that was just granted, or was adopted from an earlier leader.
 func (l *Ledger) addExecutor(lease *lease) {
 	stage := lease.batch.stage
-	stage.job.lastBatch++
-	lease.batch.number = stage.job.lastBatch
+	stage.job.lastBatchNumber++
+	lease.batch.number = stage.job.lastBatchNumber
 	stage.executors.leases = append(stage.executors.leases, lease)
 	if len(stage.executors.leases) == 1 {
-		l.executing = append(l.executing, stage)
+		l.stagesWithExecutors = append(l.stagesWithExecutors, stage)
 	}
 }
 
 // removeExecutor notes the end of an executor.
-func (l *Ledger) removeExecutor(lease *lease, how ending) {
+func (l *Ledger) removeExecutor(lease *lease, cause leaseEndCause) {
 	stage := lease.batch.stage
-	stage.executors.leases = without(stage.executors.leases, lease)
+	stage.executors.leases = removeElement(stage.executors.leases, lease)
 	if len(stage.executors.leases) == 0 {
-		l.executing = without(l.executing, stage)
+		l.stagesWithExecutors = removeElement(l.stagesWithExecutors, stage)
 	}
-	if lease.running {
-		stage.job.time.Useful += lease.slotTime(lease.age(l.now))
+	if lease.hasSlot {
+		stage.job.unloggedSlotTime.Useful += lease.slotTime(lease.runningTime(l.now))
 	}
-	if how == crashed {
-		l.pauseExecutors(lease, ineligibility{class: model.ClassExpired, until: l.now.Add(l.cfg.Fleet.LeaseDuration)})
+	if cause == endCrashed {
+		l.pauseExecutorsOnWorker(lease, ineligibility{class: model.ClassExpired, expiresAt: l.now.Add(l.cfg.Fleet.LeaseDuration)})
 	}
-	l.newWork = true
+	l.needsFleetPass = true
 }
 
 // endExecutors revokes all executors of a stage.
 func (l *Ledger) endExecutors(stage *stage, reason string) {
 	for len(stage.executors.leases) > 0 {
-		l.end(stage.executors.leases[0], superseded, reason)
+		l.endLease(stage.executors.leases[0], endSuperseded, reason)
 	}
 }
 
-// executorReported handles an executor's outcome. A failed executor doesn't use up any of the job's attempts. If
+// handleExecutorOutcome handles an executor's outcome. A failed executor doesn't use up any of the job's attempts. If
 // the job itself is at fault, the driver fails too, because it runs the same steps.
-func (l *Ledger) executorReported(lease *lease, o *workpb.Outcome) {
-	how := reported
-	pause := ineligibility{class: model.ClassRetryable, until: lease.granted.Add(executorPause)}
+func (l *Ledger) handleExecutorOutcome(lease *lease, o *workpb.Outcome) {
+	cause := endReported
+	pause := ineligibility{class: model.ClassRetryable, expiresAt: lease.grantedAt.Add(minExecutorRegrantDelay)}
 	switch {
 	case model.IsSuccess(o.Class):
-		l.keepProcess(lease, o.Loading.AsDuration())
+		l.recordIdleProcess(lease, o.Loading.AsDuration())
 	case o.Class == model.ClassReturned || o.Class == model.ClassCancelled:
-		how = returned
+		cause = endReturned
 	case model.IsWorkerSpecificFailure(o.Class):
-		l.totals.countFailure(o.Class)
-		pause = ineligibility{class: model.ClassIneligible, until: model.Never, reason: reasonOf(o.Failure), pool: l.poolOf(lease.worker)}
+		l.counters.countFailedAttempt(o.Class)
+		pause = ineligibility{class: model.ClassIneligible, expiresAt: model.Never, reason: truncatedFailureMessage(o.Failure), pool: l.workerPool(lease.worker)}
 	default:
-		l.totals.countFailure(o.Class)
-		pause.until = l.now.Add(l.cfg.Fleet.LeaseDuration)
+		l.counters.countFailedAttempt(o.Class)
+		pause.expiresAt = l.now.Add(l.cfg.Fleet.LeaseDuration)
 	}
-	l.pauseExecutors(lease, pause)
-	lease.report = o
-	l.end(lease, how, "")
+	l.pauseExecutorsOnWorker(lease, pause)
+	lease.outcome = o
+	l.endLease(lease, cause, "")
 }
 
-// pauseExecutors keeps an executor's worker from running further executors. An existing pause that lasts
+// pauseExecutorsOnWorker keeps an executor's worker from running further executors. An existing pause that lasts
 // longer is kept.
-func (l *Ledger) pauseExecutors(lease *lease, e ineligibility) {
+func (l *Ledger) pauseExecutorsOnWorker(lease *lease, pause ineligibility) {
 	list := &lease.batch.stage.executors.ineligibilities
 	worker := lease.worker
-	if old := list.find(worker, l.now); e.until <= l.now || old != nil && old.until >= e.until {
+	if old := list.findActive(worker, l.now); pause.expiresAt <= l.now || old != nil && old.expiresAt >= pause.expiresAt {
 		return
 	}
-	e.worker = worker.ID
-	e.incarnation = worker.Incarnation
+	pause.worker = worker.ID
+	pause.incarnation = worker.Incarnation
 	// Clone the list, because batches share it.
-	*list = slices.DeleteFunc(slices.Clone(*list), func(old ineligibility) bool { return old.until <= l.now })
-	list.add(e)
-	l.scheduleJob(lease.batch.stage.job, e.until, func(*job) { l.newWork = true })
+	*list = slices.DeleteFunc(slices.Clone(*list), func(old ineligibility) bool { return old.expiresAt <= l.now })
+	list.put(pause)
+	l.setJobTimer(lease.batch.stage.job, pause.expiresAt, func(*job) { l.needsFleetPass = true })
 }
 
-// inheritedExecutor returns a batch for an executor that an earlier leader has granted. It returns nil if the
+// inheritedExecutorBatch returns a batch for an executor that an earlier leader has granted. It returns nil if the
 // executor must end.
-func (l *Ledger) inheritedExecutor(f model.Fence, r model.Range) *batch {
-	job := l.jobs[r.Job]
-	inherited := f.LogID == l.log && f.Term < l.term && l.state.HasRequiredFacts(f)
-	if !inherited || job == nil || f.RequiredFacts < job.RequiredFacts {
+func (l *Ledger) inheritedExecutorBatch(fence model.Fence, r model.Range) *batch {
+	job := l.liveJobs[r.Job]
+	inherited := fence.LogID == l.logID && fence.Term < l.term && l.state.HasRequiredFacts(fence)
+	if !inherited || job == nil || fence.RequiredFacts < job.RequiredFacts {
 		return nil
 	}
-	stage := job.oldest()
-	if stage.role != roleStream || stage.index != r.Stage || len(stage.executors.leases) >= l.mostExecutors(stage) {
+	stage := job.oldestStage()
+	if stage.role != roleStream || stage.index != r.Stage || len(stage.executors.leases) >= l.maxExecutors(stage) {
 		return nil
 	}
-	return stage.newExecutor()
+	return stage.newExecutorBatch()
 }
 
-// fairTurns is like turns, but treats streams that need an executor differently. Such a stream is ranked among its
+// jobsInFairShareOrder is like turns, but treats streams that need an executor differently. Such a stream is ranked among its
 // user's jobs of the same priority by the number of slots that each job currently runs, relative to its weight.
 // The stream's past work is ignored, because a stream needs its slots at all times.
-func (l *Ledger) fairTurns(worker *workers.Worker) iter.Seq[*job] {
+func (l *Ledger) jobsInFairShareOrder(worker *workers.Worker) iter.Seq[*job] {
 	return func(yield func(*job) bool) {
-		var streams []*job // streams of one user and priority, sorted by compareRunning
+		var streams []*job // streams of one user and priority, sorted by compareWeightedRunningSlots
 		yieldBefore := func(job *job) bool {
 			for ; len(streams) > 0; streams = streams[1:] {
-				sameShare := job != nil && job.share == streams[0].share
-				if sameShare && (l.lacksExecutor(job.oldest()) || compareRunning(job, streams[0]) < 0) {
+				sameShare := job != nil && job.fairShare == streams[0].fairShare
+				if sameShare && (l.needsExecutor(job.oldestStage()) || compareWeightedRunningSlots(job, streams[0]) < 0) {
 					break
 				}
 				if !yield(streams[0]) {
@@ -163,12 +163,12 @@ func (l *Ledger) fairTurns(worker *workers.Worker) iter.Seq[*job] {
 			}
 			return true
 		}
-		for job := range l.turns(worker) {
+		for job := range l.queuedJobsForWorker(worker) {
 			if !yieldBefore(job) {
 				return
 			}
-			if l.lacksExecutor(job.oldest()) {
-				i, _ := slices.BinarySearchFunc(streams, job, compareRunning)
+			if l.needsExecutor(job.oldestStage()) {
+				i, _ := slices.BinarySearchFunc(streams, job, compareWeightedRunningSlots)
 				streams = slices.Insert(streams, i, job)
 			} else if !yield(job) {
 				return
@@ -178,7 +178,7 @@ func (l *Ledger) fairTurns(worker *workers.Worker) iter.Seq[*job] {
 	}
 }
 
-// compareRunning orders jobs by their running slots, divided by their weights.
-func compareRunning(a, b *job) int {
-	return cmp.Compare(float64(a.running)/float64(a.weight), float64(b.running)/float64(b.weight))
+// compareWeightedRunningSlots orders jobs by their running slots, divided by their weights.
+func compareWeightedRunningSlots(a, b *job) int {
+	return cmp.Compare(float64(a.runningSlots)/float64(a.weightThousandths), float64(b.runningSlots)/float64(b.weightThousandths))
 }

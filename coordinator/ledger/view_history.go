@@ -15,158 +15,158 @@ import (
 // scheduling decision depends on the history.
 
 const (
-	// keptHistories is how many ended jobs keep their histories. A full timeline takes 70 kB.
-	keptHistories = 500
-	// If manyJobs other jobs are live when a job starts, its timeline is limited to fewColumns columns.
-	manyJobs, fewColumns = 500, 30
-	// wantedEvery is the shortest interval at which the timeline samples how many slots a job wants. Sampling is
+	// maxEndedJobHistories is how many ended jobs keep their histories. A full timeline takes 70 kB.
+	maxEndedJobHistories = 500
+	// If shortTimelineJobThreshold other jobs are live when a job starts, its timeline is limited to shortTimelineColumns columns.
+	shortTimelineJobThreshold, shortTimelineColumns = 500, 30
+	// wantedSlotsSampleInterval is the shortest interval at which the timeline samples how many slots a job wants. Sampling is
 	// costly, because it visits all of the job's batches.
-	wantedEvery = time.Second
+	wantedSlotsSampleInterval = time.Second
 )
 
-// pastJob is the history of an ended job.
-type pastJob struct {
+// endedJobHistory is the history of an ended job.
+type endedJobHistory struct {
 	id      model.JobID
 	history *history.History
 }
 
-// Detail returns a job's details for display, or nil for an unknown job. The details are its progress strip,
+// JobDetail returns a job's details for display, or nil for an unknown job. The details are its progress strip,
 // stages, timeline, items and errors, in a new message. The timeline and the times of steps are missing if the job
 // ended long ago or under another leader.
-func (l *Ledger) Detail(id model.JobID, at model.Time) *pb.JobDetail {
-	if job := l.jobs[id]; job != nil {
+func (l *Ledger) JobDetail(id model.JobID, at model.Time) *pb.JobDetail {
+	if job := l.liveJobs[id]; job != nil {
 		at = max(at, l.now)
 		var running []history.RunningAttempt
-		for _, lease := range l.leasesOf(job) {
-			if lease.attempt.HasBegun() {
-				running = append(running, lease.forHistory())
+		for _, lease := range l.jobLeases(job) {
+			if lease.historyAttempt.HasBegun() {
+				running = append(running, lease.toHistoryEntry())
 			}
 		}
-		return job.history.BuildJobDetail(running, l.slotsWanted(job, at), at, l.state.ClockSkew)
+		return job.history.BuildJobDetail(running, l.jobSlotsWanted(job, at), at, l.state.ClockSkew)
 	}
-	sj := l.state.Job(id)
-	if sj == nil {
+	durableJob := l.state.Job(id)
+	if durableJob == nil {
 		return nil
 	}
-	if i := slices.IndexFunc(l.past, func(p pastJob) bool { return p.id == id }); i >= 0 {
-		return l.past[i].history.BuildJobDetail(nil, 0, sj.EndedAt, l.state.ClockSkew)
+	if i := slices.IndexFunc(l.endedJobHistories, func(p endedJobHistory) bool { return p.id == id }); i >= 0 {
+		return l.endedJobHistories[i].history.BuildJobDetail(nil, 0, durableJob.EndedAt, l.state.ClockSkew)
 	}
-	return history.New(sj, 0).BuildJobDetail(nil, 0, sj.EndedAt, l.state.ClockSkew)
+	return history.New(durableJob, 0).BuildJobDetail(nil, 0, durableJob.EndedAt, l.state.ClockSkew)
 }
 
-func (ls *lease) forHistory() history.RunningAttempt {
-	hasItems := ls.kind == model.KindProcess && !ls.duplicate && ls.batch.stage.role != roleStream
-	return history.RunningAttempt{Attempt: &ls.attempt, Worker: ls.worker.ID, Range: ls.batch.rangeOf(), IsInItemTable: hasItems}
+func (ls *lease) toHistoryEntry() history.RunningAttempt {
+	hasItems := ls.kind == model.KindProcess && !ls.isDuplicate && ls.batch.stage.role != roleStream
+	return history.RunningAttempt{Attempt: &ls.historyAttempt, Worker: ls.worker.ID, Range: ls.batch.inputRange(), IsInItemTable: hasItems}
 }
 
-// openHistory starts a new history for a job. A retried job gets a new history too.
-func (l *Ledger) openHistory(job *job) {
+// startJobHistory starts a new history for a job. A retried job gets a new history too.
+func (l *Ledger) startJobHistory(job *job) {
 	columns := history.MaxTimelineColumns
-	if len(l.jobs) > manyJobs {
-		columns = fewColumns
+	if len(l.liveJobs) > shortTimelineJobThreshold {
+		columns = shortTimelineColumns
 	}
-	l.dropHistory(job.ID)
+	l.dropJobHistory(job.ID)
 	job.history = history.New(job.Job, columns)
 }
 
-// keepHistory keeps an ended job's history, and drops the oldest history if there are too many.
-func (l *Ledger) keepHistory(job *job) {
-	if len(l.past) == keptHistories {
-		l.past[0], l.past = pastJob{}, l.past[1:]
+// archiveJobHistory keeps an ended job's history, and drops the oldest history if there are too many.
+func (l *Ledger) archiveJobHistory(job *job) {
+	if len(l.endedJobHistories) == maxEndedJobHistories {
+		l.endedJobHistories[0], l.endedJobHistories = endedJobHistory{}, l.endedJobHistories[1:]
 	}
-	l.past = append(l.past, pastJob{job.ID, job.history})
+	l.endedJobHistories = append(l.endedJobHistories, endedJobHistory{job.ID, job.history})
 }
 
-func (l *Ledger) dropHistory(id model.JobID) {
-	l.past = slices.DeleteFunc(l.past, func(p pastJob) bool { return p.id == id })
+func (l *Ledger) dropJobHistory(id model.JobID) {
+	l.endedJobHistories = slices.DeleteFunc(l.endedJobHistories, func(p endedJobHistory) bool { return p.id == id })
 }
 
-// historyBegin records that a lease has started running. It is called as soon as the ledger has any evidence of
+// recordStartInHistory records that a lease has started running. It is called as soon as the ledger has any evidence of
 // the start.
-func (l *Ledger) historyBegin(lease *lease) {
-	if stage := lease.batch.stage; !lease.attempt.HasBegun() {
-		lease.attempt = stage.job.history.BeginAttempt(lease.worker.ID, stage.index, lease.slots, l.now)
+func (l *Ledger) recordStartInHistory(lease *lease) {
+	if stage := lease.batch.stage; !lease.historyAttempt.HasBegun() {
+		lease.historyAttempt = stage.job.history.BeginAttempt(lease.worker.ID, stage.index, lease.slots, l.now)
 	}
 }
 
-func (l *Ledger) historyProgress(lease *lease, p *workpb.Progress) {
+func (l *Ledger) recordProgressInHistory(lease *lease, p *workpb.Progress) {
 	job := lease.batch.stage.job
-	l.historyBegin(lease)
-	l.historyRead(lease, p.Records)
-	lease.attempt.RecordCurrentItem(p)
+	l.recordStartInHistory(lease)
+	l.recordReadCountInHistory(lease, p.Records)
+	lease.historyAttempt.RecordCurrentItem(p)
 	if p.Stream != nil {
-		job.history.RecordStreamStatus(&lease.attempt, p.Stream, l.now)
+		job.history.RecordStreamStatus(&lease.historyAttempt, p.Stream, l.now)
 	}
-	l.historyWanted(job)
+	l.sampleWantedSlots(job)
 }
 
-// historyRead records the total number of records that a lease has read.
-func (l *Ledger) historyRead(lease *lease, records int64) {
-	if lease.ranUnseen {
-		lease.ranUnseen = false
-		lease.attempt.SetUntimedRecords(records, l.now)
+// recordReadCountInHistory records the total number of records that a lease has read.
+func (l *Ledger) recordReadCountInHistory(lease *lease, records int64) {
+	if lease.ranBeforeAdoption {
+		lease.ranBeforeAdoption = false
+		lease.historyAttempt.SetUntimedRecords(records, l.now)
 	}
-	lease.batch.stage.job.history.RecordProgress(&lease.attempt, records, l.now)
+	lease.batch.stage.job.history.RecordProgress(&lease.historyAttempt, records, l.now)
 }
 
-// historyEnd records the end of a lease, unless the lease never started.
-func (l *Ledger) historyEnd(lease *lease, how ending, reason string) {
-	if how != reported && !lease.attempt.HasBegun() {
+// recordEndInHistory records the end of a lease, unless the lease never started.
+func (l *Ledger) recordEndInHistory(lease *lease, cause leaseEndCause, reason string) {
+	if cause != endReported && !lease.historyAttempt.HasBegun() {
 		return
 	}
-	l.historyBegin(lease)
-	c := lease.batch.stage.job.history
-	o := lease.report
-	outcome := pb.SpanOutcome_SPAN_OUTCOME_FAILED
+	l.recordStartInHistory(lease)
+	jobHistory := lease.batch.stage.job.history
+	report := lease.outcome
+	spanOutcome := pb.SpanOutcome_SPAN_OUTCOME_FAILED
 	switch {
-	case how == crashed:
-		reason = crashOf(lease.worker)
-		c.RecordFailure(nil, reason, l.now)
-	case how == stuck:
-		c.RecordFailure(nil, reason, l.now)
-	case how == lost || how == expired:
+	case cause == endCrashed:
+		reason = formatCrash(lease.worker)
+		jobHistory.RecordFailure(nil, reason, l.now)
+	case cause == endTimedOut:
+		jobHistory.RecordFailure(nil, reason, l.now)
+	case cause == endLost || cause == endExpired:
 		reason = "the worker died or stopped responding"
-		c.RecordFailure(nil, reason, l.now)
+		jobHistory.RecordFailure(nil, reason, l.now)
 	// An executor's results have already gone to its driver, so show it as done however it ends.
-	case lease.executes() && how != reported:
-		outcome = pb.SpanOutcome_SPAN_OUTCOME_DONE
-	case how != reported || o == nil:
-		outcome = pb.SpanOutcome_SPAN_OUTCOME_DISCARDED
-	case !model.IsSuccess(o.Class) || o.Stop.GetFailure() != nil:
-		c.RecordFailure(cmp.Or(o.Stop.GetFailure(), o.Failure), "", l.now)
+	case lease.isExecutor() && cause != endReported:
+		spanOutcome = pb.SpanOutcome_SPAN_OUTCOME_DONE
+	case cause != endReported || report == nil:
+		spanOutcome = pb.SpanOutcome_SPAN_OUTCOME_DISCARDED
+	case !model.IsSuccess(report.Class) || report.Stop.GetFailure() != nil:
+		jobHistory.RecordFailure(cmp.Or(report.Stop.GetFailure(), report.Failure), "", l.now)
 	default:
-		outcome = pb.SpanOutcome_SPAN_OUTCOME_DONE
+		spanOutcome = pb.SpanOutcome_SPAN_OUTCOME_DONE
 	}
 	// A batch that has dead-lettered failed invocations is done, but its worker may be at fault.
-	skipped := outcome == pb.SpanOutcome_SPAN_OUTCOME_DONE && lease.kind == model.KindProcess && len(o.GetFailure().GetBadRecords()) > 0
-	if outcome == pb.SpanOutcome_SPAN_OUTCOME_FAILED || skipped {
-		l.noteFailure(lease, how, reason)
+	skipped := spanOutcome == pb.SpanOutcome_SPAN_OUTCOME_DONE && lease.kind == model.KindProcess && len(report.GetFailure().GetBadRecords()) > 0
+	if spanOutcome == pb.SpanOutcome_SPAN_OUTCOME_FAILED || skipped {
+		l.recordWorkerFailure(lease, cause, reason)
 	}
-	if o.GetRetriedError() != "" && o.CallRetries > 0 {
-		c.RecordCallRetries(o, l.now)
+	if report.GetRetriedError() != "" && report.CallRetries > 0 {
+		jobHistory.RecordCallRetries(report, l.now)
 	}
 	if lease.kind == model.KindProcess {
-		l.historyRead(lease, o.GetCounters().GetRecordsIn())
+		l.recordReadCountInHistory(lease, report.GetCounters().GetRecordsIn())
 	}
-	cutShort := how == stopped || how == preempted || how == superseded && lease.started && lease.batch.stage.job.Failure != nil
-	switch running := lease.forHistory(); {
+	cutShort := cause == endStopped || cause == endPreempted || cause == endSuperseded && lease.isStartConfirmed && lease.batch.stage.job.Failure != nil
+	switch running := lease.toHistoryEntry(); {
 	case !running.IsInItemTable:
 	case cutShort:
-		c.RecordUnfinishedAttempt(running, nil, "", l.now)
-	// A batch that stopped early is skipped here, because batchStopped records it.
-	case outcome == pb.SpanOutcome_SPAN_OUTCOME_FAILED && o.GetStop() == nil:
-		c.RecordUnfinishedAttempt(running, o, reason, l.now)
+		jobHistory.RecordUnfinishedAttempt(running, nil, "", l.now)
+	// A batch that stopped early is skipped here, because handleEarlyStop records it.
+	case spanOutcome == pb.SpanOutcome_SPAN_OUTCOME_FAILED && report.GetStop() == nil:
+		jobHistory.RecordUnfinishedAttempt(running, report, reason, l.now)
 	}
-	c.EndAttempt(&lease.attempt, outcome, l.now)
+	jobHistory.EndAttempt(&lease.historyAttempt, spanOutcome, l.now)
 }
 
-// historyDone records a finished batch in the job's history. If the batch has skipped records and its report
+// recordDoneInHistory records a finished batch in the job's history. If the batch has skipped records and its report
 // lists them all, their positions are marked as bad. If the list is incomplete, the whole batch is marked as bad.
-func (l *Ledger) historyDone(stage *stage, worker model.WorkerID, o *workpb.Outcome) {
-	c := stage.job.history
+func (l *Ledger) recordDoneInHistory(stage *stage, worker model.WorkerID, o *workpb.Outcome) {
+	jobHistory := stage.job.history
 	skipped := o.Counters.GetRecordsSkipped()
-	c.RecordBatchDone(o, worker, l.now)
-	if skipped == 0 || !stage.scans() || stage.role == roleStream {
+	jobHistory.RecordBatchDone(o, worker, l.now)
+	if skipped == 0 || !stage.readsSource() || stage.role == roleStream {
 		return
 	}
 	r := model.RangeFromProto(o.Range)
@@ -174,25 +174,25 @@ func (l *Ledger) historyDone(stage *stage, worker model.WorkerID, o *workpb.Outc
 	splits := stage.layout.FirstAndLastSplit(r.From, r.To)
 	outside := func(b *pb.BadRecord) bool { return b.Offset < splits[0].From || b.Offset >= splits[0].To }
 	if len(splits) > 1 || int64(len(records)) < skipped || slices.ContainsFunc(records, outside) {
-		c.MarkBadRecords(stage.index, r.From, r.To)
+		jobHistory.MarkBadRecords(stage.index, r.From, r.To)
 		return
 	}
 	for _, b := range records {
 		at := r.From + model.Position(b.Offset-splits[0].From)
-		c.MarkBadRecords(stage.index, at, at+1)
+		jobHistory.MarkBadRecords(stage.index, at, at+1)
 	}
 }
 
-func (l *Ledger) historyWanted(job *job) {
-	if l.now.Sub(job.wantedAt) >= wantedEvery {
-		job.wantedAt = l.now
-		job.history.RecordWantedSlots(l.slotsWanted(job, l.now), l.now)
+func (l *Ledger) sampleWantedSlots(job *job) {
+	if l.now.Sub(job.wantedSlotsSampledAt) >= wantedSlotsSampleInterval {
+		job.wantedSlotsSampledAt = l.now
+		job.history.RecordWantedSlots(l.jobSlotsWanted(job, l.now), l.now)
 	}
 }
 
-func (l *Ledger) slotsWanted(job *job, at model.Time) (slots int) {
-	for _, x := range l.wantsOf(job, max(maxPlaced/len(l.jobs), 1), at) {
-		slots += x.leases * x.stage.group.estimateSlotsPerLease()
+func (l *Ledger) jobSlotsWanted(job *job, at model.Time) (slots int) {
+	for _, demand := range l.leaseDemands(job, max(maxPlannedLeases/len(l.liveJobs), 1), at) {
+		slots += demand.wantedLeases * demand.stage.group.estimateSlotsPerLease()
 	}
 	return slots
 }

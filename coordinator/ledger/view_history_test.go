@@ -69,17 +69,17 @@ func formatTopSpeed(d *pb.JobDetail) []string {
 	return []string{fmt.Sprintf("%.0f records/s", top)}
 }
 
-func TestDetailOfManyBatchesIsSmallAndComplete(t *testing.T) {
+func TestJobDetail_StaysSmallAndCompleteWithManyBatches(t *testing.T) {
 	longtest.Skip(t)
-	c := newCluster(1000, 0)
+	c := newSimCluster(1000, 0)
 	// A test in package history covers 10 million batches.
-	c.batches = 100_000
+	c.batchesPerJob = 100_000
 	c.submit(1, nil)
-	for range c.batches/2 + 1 {
+	for range c.batchesPerJob/2 + 1 {
 		c.now += model.Time(10 * time.Microsecond)
-		c.finish(false)
+		c.finishOldestLease(false)
 	}
-	d := c.ledger.Detail(1, c.now)
+	d := c.ledger.JobDetail(1, c.now)
 	var done, running float64
 	for _, cell := range d.Strip {
 		done, running = done+float64(cell.Done), running+float64(cell.Running)
@@ -95,18 +95,18 @@ func TestDetailOfManyBatchesIsSmallAndComplete(t *testing.T) {
 	}
 }
 
-func TestOnlyTheLatestEndedJobsKeepTimelines(t *testing.T) {
-	c := newCluster(1, 0)
-	c.batches = 1
+func TestJobDetail_KeepsTimelinesOfLatestEndedJobsOnly(t *testing.T) {
+	c := newSimCluster(1, 0)
+	c.batchesPerJob = 1
 	for range 501 {
-		for c.submit(1, nil); len(c.granted) > 0; {
-			c.finish(false)
+		for c.submit(1, nil); len(c.pendingGrants) > 0; {
+			c.finishOldestLease(false)
 		}
 	}
-	if d := c.ledger.Detail(1, c.now); d.Timeline != nil || d.Stages[0].SlotTime.AsDuration() != batchTime {
+	if d := c.ledger.JobDetail(1, c.now); d.Timeline != nil || d.Stages[0].SlotTime.AsDuration() != batchTime {
 		t.Errorf("the oldest job has %v, want its stage and no timeline", d)
 	}
-	if c.ledger.Detail(2, c.now).Timeline == nil {
+	if c.ledger.JobDetail(2, c.now).Timeline == nil {
 		t.Error("the second job has no timeline")
 	}
 }

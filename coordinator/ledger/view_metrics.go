@@ -11,129 +11,129 @@ import (
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
 
-// Figures are the metrics of all jobs together.
-type Figures struct {
-	Totals
-	// Jobs counts the known jobs by state.
-	Jobs map[pb.JobState]int
-	// Ready counts the batches that are cut and wait for a worker. Leased counts the batches that have a worker.
-	Ready, Leased int
-	// Hungry is the longest time that any currently queued job has been waiting for a lease.
-	Hungry model.Duration
+// Metrics are the metrics of all jobs together.
+type Metrics struct {
+	Counters
+	// JobsByState counts the known jobs by state.
+	JobsByState map[pb.JobState]int
+	// ReadyBatches counts the batches that are cut and wait for a worker. Leased counts the batches that have a worker.
+	ReadyBatches, LeasedBatches int
+	// LongestQueueWait is the longest time that any currently queued job has been waiting for a lease.
+	LongestQueueWait model.Duration
 }
 
-// Totals are counters since this leader started. They never decrease.
-type Totals struct {
-	// Ended counts the ended jobs by state.
-	Ended map[pb.JobState]int64
-	// Done counts the finished batches, without planning, merges and commits.
-	Done int64
-	// Failed counts the failed attempts by class.
-	Failed map[model.OutcomeClass]int64
-	// Records and Bytes count the source input of the attempts whose results were accepted.
-	Records, Bytes int64
-	// Time is the total slot time that jobs have spent. A job's slot time is added here when it is written to the
+// Counters are counters since this leader started. They never decrease.
+type Counters struct {
+	// EndedJobsByState counts the ended jobs by state.
+	EndedJobsByState map[pb.JobState]int64
+	// FinishedBatches counts the finished batches, without planning, merges and commits.
+	FinishedBatches int64
+	// FailedAttemptsByClass counts the failed attempts by class.
+	FailedAttemptsByClass map[model.OutcomeClass]int64
+	// InputRecords and Bytes count the source input of the attempts whose results were accepted.
+	InputRecords, InputBytes int64
+	// SlotTime is the total slot time that jobs have spent. A job's slot time is added here when it is written to the
 	// log.
-	Time model.SlotTime
+	SlotTime model.SlotTime
 }
 
-func (t *Totals) countEnd(s pb.JobState) {
-	if t.Ended == nil {
-		t.Ended = map[pb.JobState]int64{}
+func (t *Counters) countEndedJob(s pb.JobState) {
+	if t.EndedJobsByState == nil {
+		t.EndedJobsByState = map[pb.JobState]int64{}
 	}
-	t.Ended[s]++
+	t.EndedJobsByState[s]++
 }
 
-func (t *Totals) countFailure(c model.OutcomeClass) {
-	if t.Failed == nil {
-		t.Failed = map[model.OutcomeClass]int64{}
+func (t *Counters) countFailedAttempt(c model.OutcomeClass) {
+	if t.FailedAttemptsByClass == nil {
+		t.FailedAttemptsByClass = map[model.OutcomeClass]int64{}
 	}
-	t.Failed[c]++
+	t.FailedAttemptsByClass[c]++
 }
 
-// Figures returns the metrics as of the given time.
-func (l *Ledger) Figures(at model.Time) Figures {
-	f := Figures{Totals: l.totals, Jobs: map[pb.JobState]int{}}
-	f.Ended = maps.Clone(f.Ended)
-	f.Failed = maps.Clone(f.Failed)
+// Metrics returns the metrics as of the given time.
+func (l *Ledger) Metrics(at model.Time) Metrics {
+	metrics := Metrics{Counters: l.counters, JobsByState: map[pb.JobState]int{}}
+	metrics.EndedJobsByState = maps.Clone(metrics.EndedJobsByState)
+	metrics.FailedAttemptsByClass = maps.Clone(metrics.FailedAttemptsByClass)
 	// Idle time is not summed over the jobs, because their idle times overlap.
-	f.Time.Idle = l.idle + max(at.Sub(l.now), 0)*time.Duration(l.fleet.FreeSlots)
+	metrics.SlotTime.Idle = l.totalIdleSlotTime + max(at.Sub(l.now), 0)*time.Duration(l.fleet.FreeSlots)
 	for _, job := range l.state.Jobs {
-		f.Jobs[job.PublicState()]++
+		metrics.JobsByState[job.PublicState()]++
 	}
-	for _, job := range l.jobs {
-		f.Leased += job.leases
+	for _, job := range l.liveJobs {
+		metrics.LeasedBatches += job.leaseCount
 		for _, stage := range job.openStages {
-			f.Ready += len(stage.ready)
+			metrics.ReadyBatches += len(stage.readyBatches)
 		}
-		if job.queue != nil && !job.user.full() {
-			f.Hungry = max(f.Hungry, at.Sub(job.waitingSince))
+		if job.queue != nil && !job.user.isAtQuota() {
+			metrics.LongestQueueWait = max(metrics.LongestQueueWait, at.Sub(job.waitingSince))
 		}
 	}
-	return f
+	return metrics
 }
 
-// StreamFigures are the metrics of one stream. Its counts grow at each checkpoint.
-type StreamFigures struct {
-	Job    model.JobID
-	Failed bool
+// StreamMetrics are the metrics of one stream. Its counts grow at each checkpoint.
+type StreamMetrics struct {
+	Job       model.JobID
+	HasFailed bool
 	// Lag is how far the results are behind the input; 0 if the stream is paused or has failed.
 	Lag model.Duration
-	// Late is the number of late records, and DeadLetters is the number of bad records.
-	Late, DeadLetters int64
+	// LateRecords is the number of late records, and DeadLetters is the number of bad records.
+	LateRecords, DeadLetters int64
 }
 
-// Streams returns the metrics of the streams that are live, or have failed and wait for a retry.
-func (l *Ledger) Streams(at model.Time) (list []StreamFigures) {
+// StreamMetrics returns the metrics of the streams that are live, or have failed and wait for a retry.
+func (l *Ledger) StreamMetrics(at model.Time) (list []StreamMetrics) {
 	for _, job := range l.state.Jobs {
 		failed := job.IsStreamAwaitingRetry()
 		if !job.Settings.Stream || job.Phase.HasEnded() && !failed {
 			continue
 		}
 		sum := placement.ComputeJobStats(job, at).Counters
-		f := StreamFigures{Job: job.ID, Failed: failed, Late: sum.GetCustom()["late"], DeadLetters: sum.GetRecordsSkipped()}
-		if live := l.jobs[job.ID]; live != nil && !failed && !job.IsPaused {
-			f.Lag = live.lag(at)
+		metrics := StreamMetrics{Job: job.ID, HasFailed: failed, LateRecords: sum.GetCustom()["late"], DeadLetters: sum.GetRecordsSkipped()}
+		if live := l.liveJobs[job.ID]; live != nil && !failed && !job.IsPaused {
+			metrics.Lag = live.streamLag(at)
 		}
-		list = append(list, f)
+		list = append(list, metrics)
 	}
 	return list
 }
 
-// lag returns a stream's lag, as reported by its driver. There is no reliable report while the stream has no
+// streamLag returns a stream's lag, as reported by its driver. There is no reliable report while the stream has no
 // driver, or while its drivers keep failing. The lag is then assumed to grow with the clock.
-func (j *job) lag(at model.Time) model.Duration {
-	stage := j.oldest()
-	lag := stage.stream.GetLag().AsDuration()
-	if j.queue != nil && j.leases == 0 {
+func (j *job) streamLag(at model.Time) model.Duration {
+	stage := j.oldestStage()
+	lag := stage.streamStatus.GetLag().AsDuration()
+	if j.queue != nil && j.leaseCount == 0 {
 		lag += at.Sub(j.waitingSince)
 	}
-	if batches := stage.batches.List; len(batches) > 0 && batches[0].Value.firstFailure > 0 {
-		lag = max(lag, at.Sub(batches[0].Value.firstFailure))
+	if batches := stage.batches.List; len(batches) > 0 && batches[0].Value.firstFailedAt > 0 {
+		lag = max(lag, at.Sub(batches[0].Value.firstFailedAt))
 	}
 	return lag
 }
 
-// count adds a fact to the totals.
-func (l *Ledger) count(f state.Fact) {
-	t := &l.totals
+// addFactToCounters adds a fact to the totals.
+func (l *Ledger) addFactToCounters(f state.Fact) {
+	counters := &l.counters
 	switch f := f.(type) {
 	case *facts.JobEnded:
-		t.Time.Add(model.SlotTimeFromProto(f.Time))
+		counters.SlotTime.Add(model.SlotTimeFromProto(f.Time))
 	case *facts.JobRestarted:
-		t.Time.Add(model.SlotTimeFromProto(f.Time))
+		counters.SlotTime.Add(model.SlotTimeFromProto(f.Time))
 	case *facts.RangeDone:
-		t.Time.Add(model.SlotTimeFromProto(f.Time))
+		counters.SlotTime.Add(model.SlotTimeFromProto(f.Time))
 		if f.Kind == model.KindMerge || f.Range.Stage == 0 {
 			return
 		}
 		s := l.state.Job(model.JobID(f.Range.Job)).StagePlan(int(f.Range.Stage))
 		if !s.Commits {
-			t.Done++
+			counters.FinishedBatches++
 		}
 		if model.IsScanStage(s) {
-			t.Records += f.Counters.GetRecordsIn()
-			t.Bytes += f.Counters.GetBytesIn()
+			counters.InputRecords += f.Counters.GetRecordsIn()
+			counters.InputBytes += f.Counters.GetBytesIn()
 		}
 	}
 }

@@ -14,23 +14,23 @@ import (
 )
 
 const (
-	// A batch of user code counts as slow once it has run for slowTimes the stage's mean batch time, and for at
-	// least slowAfter. If no batch is done yet, the threshold is slowFirstAfter.
-	slowTimes      = 5
-	slowAfter      = 10 * time.Second
-	slowFirstAfter = time.Minute
-	// maxSlow is the maximum number of slow batches that a job's view lists.
-	maxSlow = 3
-	// readAhead is how many bytes a running batch is assumed to have read but not yet processed. It is not used
+	// A batch of user code counts as slow once it has run for slowBatchFactor the stage's mean batch time, and for at
+	// least minSlowBatchDuration. If no batch is done yet, the threshold is slowFirstBatchDuration.
+	slowBatchFactor        = 5
+	minSlowBatchDuration   = 10 * time.Second
+	slowFirstBatchDuration = time.Minute
+	// maxListedSlowBatches is the maximum number of slow batches that a job's view lists.
+	maxListedSlowBatches = 3
+	// assumedReadAheadBytes is how many bytes a running batch is assumed to have read but not yet processed. It is not used
 	// for batches that report their number of finished calls.
-	readAhead = 1 << 20
-	// mostDone caps the fraction of a running batch that is shown as done.
-	mostDone = 0.99
+	assumedReadAheadBytes = 1 << 20
+	// maxShownFractionDone caps the fraction of a running batch that is shown as done.
+	maxShownFractionDone = 0.99
 )
 
-// addRunning adds the progress of a stage's running batches to the job's view. It also lists the batches that are
+// addRunningBatchesToView adds the progress of a stage's running batches to the job's view. It also lists the batches that are
 // slow.
-func (l *Ledger) addRunning(v *placement.JobView, stage *stage, at model.Time) {
+func (l *Ledger) addRunningBatchesToView(view *placement.JobView, stage *stage, at model.Time) {
 	if !stage.runsSteps() || stage.role == roleStream {
 		return
 	}
@@ -39,83 +39,83 @@ func (l *Ledger) addRunning(v *placement.JobView, stage *stage, at model.Time) {
 	var slow []*lease
 	for _, span := range stage.batches.List {
 		batch := span.Value
-		if v.Stats.RetryingError == "" && batch.spent > 0 && !batch.runsOnce() {
-			v.Stats.RetryingError = batch.lastErr.reason
+		if view.Stats.RetryingError == "" && batch.attemptsUsed > 0 && !batch.isAtMostOnce() {
+			view.Stats.RetryingError = batch.lastErr.reason
 		}
 		if batch.phase != batchLeased || batch.kind != model.KindProcess {
 			continue
 		}
-		positions += l.positionsRead(batch.lease)
-		records += batch.lease.read.GetRecords()
+		positions += l.estimatePositionsProcessed(batch.lease)
+		records += batch.lease.lastProgress.GetRecords()
 		if batch.lease.isSlow(at) {
 			slow = append(slow, batch.lease)
 		}
 	}
-	v.SlowLeases = l.viewLeases(slow, maxSlow, at)
-	v.Stats.AddRunningProgress(v.Job, stage.index, positions)
-	switch items := &v.Stats.Items; {
+	view.SlowLeases = l.buildLeaseViews(slow, maxListedSlowBatches, at)
+	view.Stats.AddRunningProgress(view.Job, stage.index, positions)
+	switch items := &view.Stats.Items; {
 	// Leave the counts alone. The stage's input is still growing, so only its producer knows the total.
 	case stage.durable.InputStillGrowing:
 	// Count this stage's own records, which differ from the job's input records.
-	case stage.plan.Calls != nil && !stage.scans():
+	case stage.plan.Calls != nil && !stage.readsSource():
 		*items = placement.ItemProgress{Unit: protocol.UnitRecord, Done: stage.durable.Counters.GetRecordsIn() + records}
-		if stage.durable.PositionCount > 1 && !stage.partitioned() {
+		if stage.durable.PositionCount > 1 && !stage.isPartitioned() {
 			items.Total = int64(stage.durable.PositionCount)
 		}
-	case !stage.scans():
-	case items.Unit != protocol.UnitFile || stage.plan.Calls != nil && v.RecordsAreFiles():
+	case !stage.readsSource():
+	case items.Unit != protocol.UnitFile || stage.plan.Calls != nil && view.RecordsAreFiles():
 		items.Done += records
 	}
 }
 
-// positionsRead estimates how many positions a lease has processed.
-func (l *Ledger) positionsRead(lease *lease) float64 {
+// estimatePositionsProcessed estimates how many positions a lease has processed.
+func (l *Ledger) estimatePositionsProcessed(lease *lease) float64 {
 	batch := lease.batch
-	bytes := lease.read.GetBytes()
+	bytes := lease.lastProgress.GetBytes()
 	width := float64(batch.to - batch.from)
-	if share := lease.shareDone(); share > 0 {
-		return width * share
+	if fraction := lease.fractionDone(); fraction > 0 {
+		return width * fraction
 	}
 	switch calls := batch.stage.plan.Calls; {
 	case calls == nil:
-		bytes -= readAhead
+		bytes -= assumedReadAheadBytes
 	case calls.Positions == 1:
-		return min(float64(lease.read.GetRecords()), width-1)
+		return min(float64(lease.lastProgress.GetRecords()), width-1)
 	}
-	if size := l.bytesOf(batch); bytes > 0 && size > 0 {
+	if size := l.inputBytes(batch); bytes > 0 && size > 0 {
 		return min(width*float64(bytes)/float64(size), width-1)
 	}
 	return 0
 }
 
-// noteStream stores a stream's status report, which may be nil. The report covers only the current lease, so
-// noteStream adds the counts of earlier leases. It also keeps the times of the last checkpoint and of the last output,
+// recordStreamStatus stores a stream's status report, which may be nil. The report covers only the current lease, so
+// recordStreamStatus adds the counts of earlier leases. It also keeps the times of the last checkpoint and of the last output,
 // if the report lacks them.
-func (l *Ledger) noteStream(stage *stage, s *pb.StreamStatus) {
-	if s == nil || stage.role != roleStream {
+func (l *Ledger) recordStreamStatus(stage *stage, status *pb.StreamStatus) {
+	if status == nil || stage.role != roleStream {
 		return
 	}
-	s.LateRecords += stage.durable.Counters.GetCustom()["late"]
-	s.BadRecords += stage.durable.Counters.GetRecordsSkipped()
-	if len(s.Notes) > 0 && !note.Contains(stage.stream.GetNotes(), s.Notes[len(s.Notes)-1]) {
-		l.notifyJob(stage.job.ID)
+	status.LateRecords += stage.durable.Counters.GetCustom()["late"]
+	status.BadRecords += stage.durable.Counters.GetRecordsSkipped()
+	if len(status.Notes) > 0 && !note.Contains(stage.streamStatus.GetNotes(), status.Notes[len(status.Notes)-1]) {
+		l.notifyJobChanged(stage.job.ID)
 	}
-	if s.Checkpoint == nil {
-		s.Checkpoint = stage.stream.GetCheckpoint()
+	if status.Checkpoint == nil {
+		status.Checkpoint = stage.streamStatus.GetCheckpoint()
 	}
-	if s.Visible == nil {
-		s.Visible = stage.stream.GetVisible()
+	if status.Visible == nil {
+		status.Visible = stage.streamStatus.GetVisible()
 	}
-	stage.stream = s
+	stage.streamStatus = status
 	// Requeue the job, because the stream may now want more or fewer executors.
-	l.requeue(stage.job)
+	l.requeueJob(stage.job)
 }
 
-// shareDone returns the fraction of a lease's work that its worker has reported as done, or 0 if it is unknown.
-func (ls *lease) shareDone() float64 {
+// fractionDone returns the fraction of a lease's work that its worker has reported as done, or 0 if it is unknown.
+func (ls *lease) fractionDone() float64 {
 	// This comparison also rejects NaN.
-	if share := float64(ls.share); share > 0 {
-		return min(share, mostDone)
+	if fraction := float64(ls.reportedFractionDone); fraction > 0 {
+		return min(fraction, maxShownFractionDone)
 	}
 	return 0
 }
@@ -123,37 +123,37 @@ func (ls *lease) shareDone() float64 {
 // isSlow reports whether a lease of the user's code takes unusually long.
 func (ls *lease) isSlow(at model.Time) bool {
 	stage := ls.batch.stage
-	limit := slowFirstAfter
+	limit := slowFirstBatchDuration
 	if durable := stage.durable; durable.BatchCount > 0 {
-		limit = max(slowAfter, slowTimes*durable.TotalBatchTime/model.Duration(durable.BatchCount))
+		limit = max(minSlowBatchDuration, slowBatchFactor*durable.TotalBatchTime/model.Duration(durable.BatchCount))
 	}
-	return ls.started && at.Sub(ls.began)-ls.heldUp(at) > limit && stage.runsUsersCode()
+	return ls.isStartConfirmed && at.Sub(ls.startedAt)-ls.estimatedLinkWait(at) > limit && stage.runsUserCode()
 }
 
-// showProgress notifies the watchers of a lease's job if a progress report changes the job's view.
-func (l *Ledger) showProgress(lease *lease, p *workpb.Progress) {
+// updateProgressDisplay notifies the watchers of a lease's job if a progress report changes the job's view.
+func (l *Ledger) updateProgressDisplay(lease *lease, p *workpb.Progress) {
 	lease.slowRecord = protocol.Clip(p.GetSlowRecord(), protocol.MaxProgressBytes)
-	moved := !sameProgress(p, lease.read) || p.ShareDone != lease.share
-	lease.share = p.ShareDone
+	moved := !isSameProgress(p, lease.lastProgress) || p.ShareDone != lease.reportedFractionDone
+	lease.reportedFractionDone = p.ShareDone
 	if stage := lease.batch.stage; stage.role != roleStream && (moved || lease.isSlow(l.now)) {
-		l.notifyJob(stage.job.ID)
+		l.notifyJobChanged(stage.job.ID)
 	}
 }
 
-// showPrograms stores the latest status of a lease's programs, and notifies the watchers of its job.
-func (l *Ledger) showPrograms(lease *lease, programs []*pb.RunningProgram) {
-	if len(lease.programs)+len(programs) > 0 {
-		lease.programs = programs
-		l.notifyJob(lease.batch.stage.job.ID)
+// updateRunningPrograms stores the latest status of a lease's programs, and notifies the watchers of its job.
+func (l *Ledger) updateRunningPrograms(lease *lease, programs []*pb.RunningProgram) {
+	if len(lease.runningPrograms)+len(programs) > 0 {
+		lease.runningPrograms = programs
+		l.notifyJobChanged(lease.batch.stage.job.ID)
 	}
 }
 
-// programsOf returns the latest status of a job's running programs, starting with the oldest lease.
-func (l *Ledger) programsOf(job *job) (programs []*pb.RunningProgram) {
-	leases := slices.DeleteFunc(l.leasesOf(job), func(lease *lease) bool { return len(lease.programs) == 0 })
+// runningPrograms returns the latest status of a job's running programs, starting with the oldest lease.
+func (l *Ledger) runningPrograms(job *job) (programs []*pb.RunningProgram) {
+	leases := slices.DeleteFunc(l.jobLeases(job), func(lease *lease) bool { return len(lease.runningPrograms) == 0 })
 	slices.SortFunc(leases, func(a, b *lease) int { return cmp.Compare(a.fence.LeaseNumber, b.fence.LeaseNumber) })
 	for _, lease := range leases {
-		programs = append(programs, lease.programs...)
+		programs = append(programs, lease.runningPrograms...)
 	}
 	return protocol.ClipPrograms(programs)
 }

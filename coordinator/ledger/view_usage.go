@@ -2,16 +2,16 @@ package ledger
 
 import "github.com/millrace/millrace/coordinator/ledger/model"
 
-// Usage counts the attached workers, their slots, and the slots that run a batch.
-type Usage struct{ Workers, Slots, Busy int }
+// SlotUsage counts the attached workers, their slots, and the slots that run a batch.
+type SlotUsage struct{ Workers, Slots, BusySlots int }
 
-// Usage returns the current use of the workers. It leaves out a worker that only plans.
-func (l *Ledger) Usage() (u Usage) {
+// SlotUsage returns the current use of the workers. It leaves out a worker that only plans.
+func (l *Ledger) SlotUsage() (u SlotUsage) {
 	for _, worker := range l.fleet.All() {
-		if worker.IsAttached && string(worker.ID) != l.cfg.Planner {
+		if worker.IsAttached && string(worker.ID) != l.cfg.PlanningWorkerName {
 			u.Workers++
 			u.Slots += worker.Slots
-			u.Busy += min(worker.LeasedSlots, worker.Slots)
+			u.BusySlots += min(worker.LeasedSlots, worker.Slots)
 		}
 	}
 	return u
@@ -19,6 +19,6 @@ func (l *Ledger) Usage() (u Usage) {
 
 // HasLeases reports whether any batch of a job is leased to a worker.
 func (l *Ledger) HasLeases(id model.JobID) bool {
-	job := l.jobs[id]
-	return job != nil && job.leases > 0
+	job := l.liveJobs[id]
+	return job != nil && job.leaseCount > 0
 }

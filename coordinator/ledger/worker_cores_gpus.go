@@ -16,22 +16,22 @@ import (
 
 // slotsNeeded returns how many of a worker's slots a batch waits for.
 func (b *batch) slotsNeeded(worker *workers.Worker) int {
-	if b.wantsAll() {
+	if b.needsWholeWorker() {
 		return worker.Slots
 	}
 	return b.stage.group.slotsPerLease(worker)
 }
 
-// hasCapacityBeside reports whether a worker would have the slots and GPUs for a batch if only some of its leases stayed.
-func (l *Ledger) hasCapacityBeside(batch *batch, worker *workers.Worker, stays func(*lease) bool) bool {
+// hasCapacityAlongside reports whether a worker would have the slots and GPUs for a batch if only some of its leases stayed.
+func (l *Ledger) hasCapacityAlongside(batch *batch, worker *workers.Worker, stays func(*lease) bool) bool {
 	var remaining workerLoad
 	free := worker.Slots
 	onlyDrivers := true
-	for _, lease := range l.loads[worker].leases {
+	for _, lease := range l.loadsByWorker[worker].leases {
 		if stays(lease) {
 			remaining.leases = append(remaining.leases, lease)
 			free -= lease.slots
-			onlyDrivers = onlyDrivers && lease.drives()
+			onlyDrivers = onlyDrivers && lease.isDriver()
 		}
 	}
 
@@ -43,53 +43,53 @@ func (l *Ledger) hasCapacityBeside(batch *batch, worker *workers.Worker, stays f
 		}
 	}
 	switch {
-	case batch.isolated:
+	case batch.needsIsolation:
 		return len(remaining.leases) == 0
-	case onlyDrivers: // as in lacksRoom, the batch takes the slots that the streams leave
-		return free >= max(batch.stage.group.memorySlots(worker), 1)
+	case onlyDrivers: // as in checkFreeSlotsAndGPUs, the batch takes the slots that the streams leave
+		return free >= max(batch.stage.group.slotsForMemory(worker), 1)
 	}
-	return !batch.wantsAll() && free >= batch.slotsNeeded(worker)
+	return !batch.needsWholeWorker() && free >= batch.slotsNeeded(worker)
 }
 
-// lacksRoom checks whether a worker has enough free GPUs and slots for a stage's next lease. It returns what is
+// checkFreeSlotsAndGPUs checks whether a worker has enough free GPUs and slots for a stage's next lease. It returns what is
 // missing, or placement.OK.
-func (l *Ledger) lacksRoom(stage *stage, worker *workers.Worker) placement.Reason {
+func (l *Ledger) checkFreeSlotsAndGPUs(stage *stage, worker *workers.Worker) placement.Reason {
 	switch {
-	case stage.needs.GPUs > 0 && l.freeGPUs(stage, worker) == 0:
+	case stage.needs.GPUs > 0 && l.chooseGPUs(stage, worker) == 0:
 		return placement.Reason{Kind: placement.GPUsInUse, Detail: stage.needs.GPUs.String()}
 	// Wait for more slots only if the worker runs ordinary batches, because streams' drivers never free their
 	// slots.
-	case stage.needs.CPUs > 1 && worker.FreeSlots() < stage.needs.Slots(worker.Slots) && l.occupied(worker):
+	case stage.needs.CPUs > 1 && worker.FreeSlots() < stage.needs.Slots(worker.Slots) && l.hasNonDriverLeases(worker):
 		return placement.Reason{Kind: placement.TooFewFreeSlots}
-	case stage.group.memorySlots(worker) > max(worker.FreeSlots(), 1):
+	case stage.group.slotsForMemory(worker) > max(worker.FreeSlots(), 1):
 		return placement.Reason{Kind: placement.TooFewFreeSlots}
 	}
 	return placement.Reason{}
 }
 
-// slotsOn returns the slots for a stage's next lease on a worker.
-func (s *stage) slotsOn(worker *workers.Worker) int {
+// slotsForNextLease returns the slots for a stage's next lease on a worker.
+func (s *stage) slotsForNextLease(worker *workers.Worker) int {
 	free := worker.FreeSlots()
-	if u := s.job.user; u.quota > 0 {
-		free = min(free, u.quota-u.slots)
+	if u := s.job.user; u.slotQuota > 0 {
+		free = min(free, u.slotQuota-u.leasedSlots)
 	}
-	return max(s.needs.Slots(free), s.group.memorySlots(worker))
+	return max(s.needs.Slots(free), s.group.slotsForMemory(worker))
 }
 
-// freeGPUs returns the GPUs for a stage's next lease on a worker. The result is empty if the GPUs are taken or the
+// chooseGPUs returns the GPUs for a stage's next lease on a worker. The result is empty if the GPUs are taken or the
 // stage needs none. It prefers the GPUs of an idle process of the stage, and then the least used GPUs.
-func (l *Ledger) freeGPUs(stage *stage, worker *workers.Worker) (chosen needs.Devices) {
+func (l *Ledger) chooseGPUs(stage *stage, worker *workers.Worker) (chosen needs.Devices) {
 	share := stage.needs.GPUs
 	if share == 0 || share.Devices() > worker.GPUs {
 		return 0
 	}
-	load := l.loads[worker]
+	load := l.loadsByWorker[worker]
 	used, shared := load.gpuUsage()
 	if gpus := shared[stage]; gpus != 0 {
 		return gpus
 	}
 	var kept needs.Usage
-	for _, p := range load.idle {
+	for _, p := range load.idleProcesses {
 		if p.stage == stage && p.gpus != 0 && used.Lacking(p.gpus, share) == 0 {
 			return p.gpus
 		}
@@ -122,11 +122,11 @@ func (load *workerLoad) gpuUsage() (used needs.Usage, shared map[*stage]needs.De
 	return used, shared
 }
 
-// leasesAtOnce returns how many leases with the group's requirements a worker can run at the same time.
-func (p *group) leasesAtOnce(worker *workers.Worker) int {
-	n := worker.Slots / p.slotsPerLease(worker)
-	if p.needs.GPUs > 0 {
-		return min(n, p.needs.GPUs.FitsInto(worker.GPUs))
+// maxConcurrentLeases returns how many leases with the group's requirements a worker can run at the same time.
+func (g *workerGroup) maxConcurrentLeases(worker *workers.Worker) int {
+	n := worker.Slots / g.slotsPerLease(worker)
+	if g.needs.GPUs > 0 {
+		return min(n, g.needs.GPUs.FitsInto(worker.GPUs))
 	}
 	return n
 }

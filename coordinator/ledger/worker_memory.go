@@ -12,55 +12,55 @@ import (
 // several slots, as it does for --cpus. However, a process with too few cores is only slower, whereas one with too
 // little memory is killed. The slots for memory are therefore never capped: the batch waits until it can have them all.
 
-// memorySlots returns how many of a worker's slots hold the memory that the group's stages declare, or 0 if they
+// slotsForMemory returns how many of a worker's slots hold the memory that the group's stages declare, or 0 if they
 // declare none. If the worker is too small, the result exceeds its slots.
-func (g *group) memorySlots(worker *workers.Worker) int {
+func (g *workerGroup) slotsForMemory(worker *workers.Worker) int {
 	// One worker of an unknown size is assumed to have room for all leases.
-	if worker.Slots == unknownSize {
+	if worker.Slots == unknownWorkerCapacity {
 		return 0
 	}
 	return needs.SlotsHolding(g.needs.MemoryBytes, min(worker.MemoryBytes, g.maxMemoryBytes), worker.Slots)
 }
 
 // slotsPerLease returns how many of a worker's slots a lease needs for its cores and its memory.
-func (g *group) slotsPerLease(worker *workers.Worker) int {
-	return max(g.needs.Slots(worker.Slots), g.memorySlots(worker))
+func (g *workerGroup) slotsPerLease(worker *workers.Worker) int {
+	return max(g.needs.Slots(worker.Slots), g.slotsForMemory(worker))
 }
 
 // estimateSlotsPerLease is like slotsPerLease, for a lease whose worker is not chosen yet. It assumes the member on which
 // the memory takes the fewest slots.
-func (g *group) estimateSlotsPerLease() int {
+func (g *workerGroup) estimateSlotsPerLease() int {
 	slots := max(g.needs.CPUs, 1)
 	if g.needs.MemoryBytes == 0 || len(g.members) == 0 {
 		return slots
 	}
-	best := slices.MinFunc(g.members, func(a, b *workers.Worker) int { return g.memorySlots(a) - g.memorySlots(b) })
-	return max(slots, g.memorySlots(best))
+	best := slices.MinFunc(g.members, func(a, b *workers.Worker) int { return g.slotsForMemory(a) - g.slotsForMemory(b) })
+	return max(slots, g.slotsForMemory(best))
 }
 
 // checkMemorySlots returns why the user's quota or the worker's streams deny a batch the slots for its memory, or
 // placement.OK. Reserving the worker would not help in either case.
 func (l *Ledger) checkMemorySlots(batch *batch, worker *workers.Worker) placement.Reason {
 	stage := batch.stage
-	slots := stage.group.memorySlots(worker)
+	slots := stage.group.slotsForMemory(worker)
 	switch user := stage.job.user; {
 	case slots <= 1:
-	case batch.isolated: // it evicts the streams, and takes all slots regardless of the quota
+	case batch.needsIsolation: // it evicts the streams, and takes all slots regardless of the quota
 	// A job without leases may exceed the quota, or the user's other jobs would take each slot as it became free.
-	case stage.job.leases > 0 && user.quota > 0 && user.slots+slots > user.quota:
+	case stage.job.leaseCount > 0 && user.slotQuota > 0 && user.leasedSlots+slots > user.slotQuota:
 		return placement.Reason{Kind: placement.MemoryOverQuota}
-	case slots > l.slotsBesideDrivers(worker):
+	case slots > l.nonDriverSlots(worker):
 		return placement.Reason{Kind: placement.StreamsHoldMemory}
 	}
 	return placement.Reason{}
 }
 
-// slotsBesideDrivers returns the slots of a worker that no stream's driver occupies. Only these slots ever become free.
-func (l *Ledger) slotsBesideDrivers(worker *workers.Worker) int {
+// nonDriverSlots returns the slots of a worker that no stream's driver occupies. Only these slots ever become free.
+func (l *Ledger) nonDriverSlots(worker *workers.Worker) int {
 	slots := worker.Slots
-	if load := l.loads[worker]; load != nil && load.drivers > 0 {
+	if load := l.loadsByWorker[worker]; load != nil && load.driverCount > 0 {
 		for _, lease := range load.leases {
-			if lease.drives() {
+			if lease.isDriver() {
 				slots -= lease.slots
 			}
 		}

@@ -51,7 +51,7 @@ func Submission(r *pb.SubmitJobRequest, client *workpb.ClientOptions, user strin
 	}
 	return ledger.JobSubmitted{
 		Key:            cmp.Or(r.GetKey(), r.GetRequestId()),
-		TemporaryKey:   r.GetKey() == "" && r.GetRequestId() != "",
+		IsTemporaryKey: r.GetKey() == "" && r.GetRequestId() != "",
 		Settings:       settings,
 		Spec:           model.MustMarshal(r.GetSpec()),
 		PlanOnly:       r.GetPlanOnly(),

@@ -131,7 +131,7 @@ func failure(v *facts.Fault) *pb.Failure {
 		f.Message = strings.TrimSuffix("it was cancelled: "+v.Reason, ": ")
 	case f.GetMessage() == "":
 		f.Message = v.Reason
-	case v.Reason != "" && v.Reason != ledger.FailedPermanently:
+	case v.Reason != "" && v.Reason != ledger.ReasonFailedPermanently:
 		f.Message = v.Reason + ": " + f.GetMessage()
 	}
 	f.Notes = slices.Concat(v.Causes, f.Notes)

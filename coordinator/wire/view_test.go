@@ -22,8 +22,8 @@ func TestFailureJoinsReasonAndDetail(t *testing.T) {
 		failure *pb.Failure
 		want    string
 	}{
-		{ledger.FailedPermanently, detail, "no such file"},
-		{ledger.FailedPermanently, nil, ledger.FailedPermanently},
+		{ledger.ReasonFailedPermanently, detail, "no such file"},
+		{ledger.ReasonFailedPermanently, nil, ledger.ReasonFailedPermanently},
 		{"a batch failed 4 times", detail, "a batch failed 4 times: no such file"},
 	} {
 		if got := failure(&facts.Fault{Reason: test.reason, Detail: test.failure}); got.GetMessage() != test.want {

@@ -110,16 +110,16 @@ func TestHeartbeatIsTheFirstEvent(t *testing.T) {
 	if len(events) != 4 {
 		t.Fatalf("got %+v, want 4 events", events)
 	}
-	if h, ok := events[0].(ledger.Heartbeat); !ok || h.Sequence != 4 || h.Worker != "w" || h.Session != 3 || h.Progress[0].Fence.Lease != 5 {
+	if h, ok := events[0].(ledger.HeartbeatReceived); !ok || h.Sequence != 4 || h.Worker != "w" || h.Session != 3 || h.Progress[0].Fence.Lease != 5 {
 		t.Errorf("event 0: got %+v, want the heartbeat", events[0])
 	}
-	if _, ok := events[1].(ledger.WorkerDraining); !ok {
+	if _, ok := events[1].(ledger.WorkerDrainStarted); !ok {
 		t.Errorf("event 1: got %+v, want the drain", events[1])
 	}
 	if o, ok := events[2].(ledger.OutcomesReported); !ok || len(o.Outcomes) != 2 || o.Outcomes[0].Class != model.ClassRetryable {
 		t.Errorf("event 2: got %+v, want a retryable outcome for the unknown class", events[2])
 	}
-	if c, ok := events[3].(ledger.CreditGranted); !ok || c.Leases != 2 || c.Ahead != time.Second {
+	if c, ok := events[3].(ledger.CreditGranted); !ok || c.Leases != 2 || c.MaxPrefetchDuration != time.Second {
 		t.Errorf("event 3: got %+v, want the credit", events[3])
 	}
 }
@@ -236,7 +236,7 @@ func TestUnknownFieldsAreNotKept(t *testing.T) {
 		m.ProtoReflect().SetUnknown(protowire.AppendBytes(protowire.AppendTag(nil, 999, protowire.BytesType), make([]byte, 1000)))
 	}
 	events := Events("w", 1, &workpb.SessionRequest{Outcomes: []*workpb.Outcome{o}, Heartbeat: &workpb.Heartbeat{Progress: []*workpb.Progress{p}}})
-	o, p = events[1].(ledger.OutcomesReported).Outcomes[0], events[0].(ledger.Heartbeat).Progress[0]
+	o, p = events[1].(ledger.OutcomesReported).Outcomes[0], events[0].(ledger.HeartbeatReceived).Progress[0]
 	if size := proto.Size(o) + proto.Size(p); size > 200 || o.Class != model.ClassDoneWithSkips {
 		t.Errorf("%d bytes are kept of an outcome of class %v", size, o.Class)
 	}
@@ -303,8 +303,8 @@ func TestKeyOverridesRequestID(t *testing.T) {
 		temporary            bool
 	}{{"", "", "", false}, {"k", "", "k", false}, {"", "r", "r", true}, {"k", "r", "k", false}} {
 		e := Submission(&pb.SubmitJobRequest{Spec: &pb.JobSpec{}, Key: c.key, RequestId: c.requestID}, nil, "ann")
-		if e.Key != c.want || e.TemporaryKey != c.temporary {
-			t.Errorf("%+v: got the key %q, temporary = %t", c, e.Key, e.TemporaryKey)
+		if e.Key != c.want || e.IsTemporaryKey != c.temporary {
+			t.Errorf("%+v: got the key %q, temporary = %t", c, e.Key, e.IsTemporaryKey)
 		}
 	}
 }

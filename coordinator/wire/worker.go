@@ -87,14 +87,14 @@ func Events(worker model.WorkerID, session model.SessionID, r *workpb.SessionReq
 				Programs: protocol.ClipPrograms(p.Programs), ReturnedFrom: p.ReturnedFrom, LinkWait: clipLinkWait(p.LinkWait, maxTimeLeft),
 			}
 		}
-		events = append(events, ledger.Heartbeat{
+		events = append(events, ledger.HeartbeatReceived{
 			Worker: worker, Session: session, Sequence: h.Sequence, Progress: h.Progress,
-			DiskFull: h.DiskFull, UsedCores: clipFloat(h.UsedCores, maxFigure), UsedMemory: max(h.UsedMemoryBytes, 0),
-			RefusesCopies: h.RefusesCopies,
+			DiskFull: h.DiskFull, UsedCores: clipFloat(h.UsedCores, maxFigure), UsedMemoryBytes: max(h.UsedMemoryBytes, 0),
+			RefusesShuffleCopies: h.RefusesCopies,
 		})
 	}
 	if r.GetDrain() {
-		events = append(events, ledger.WorkerDraining{Worker: worker, Session: session})
+		events = append(events, ledger.WorkerDrainStarted{Worker: worker, Session: session})
 	}
 	for _, o := range r.GetOutcomes() {
 		checkOutcome(o, worker)
@@ -103,15 +103,15 @@ func Events(worker model.WorkerID, session model.SessionID, r *workpb.SessionReq
 		events = append(events, ledger.OutcomesReported{Worker: worker, Session: session, Outcomes: r.GetOutcomes()})
 	}
 	for _, job := range r.GetMigrated()[:min(len(r.GetMigrated()), maxCredit)] {
-		events = append(events, ledger.Migrated{Worker: worker, Session: session, Job: model.JobID(job)})
+		events = append(events, ledger.OutputsMigrated{Worker: worker, Session: session, Job: model.JobID(job)})
 	}
 	if c := r.GetCredit(); c != nil {
 		events = append(events, ledger.CreditGranted{
-			Worker: worker, Session: session, Leases: int(min(c.GetLeases(), maxCredit)), Ahead: max(c.GetAhead().AsDuration(), 0),
+			Worker: worker, Session: session, Leases: int(min(c.GetLeases(), maxCredit)), MaxPrefetchDuration: max(c.GetAhead().AsDuration(), 0),
 		})
 	}
 	for _, p := range r.GetPermits()[:min(len(r.GetPermits()), maxCredit)] {
-		events = append(events, ledger.PermitsAsked{
+		events = append(events, ledger.PermitsRequested{
 			Worker:  worker,
 			Session: session,
 			Job:     model.JobID(p.GetJob()),

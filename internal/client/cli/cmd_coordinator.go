@@ -116,10 +116,10 @@ func (o *coordinatorOptions) jobFlags(f settings.Flags) {
 	defaults := ledger.DefaultConfig()
 	c := &o.config.Coordinator
 	c.KeepFor = time.Hour
-	c.KeepJobs = defaults.KeepJobs
-	c.MaxJobs = defaults.MaxJobs
+	c.KeepJobs = defaults.MaxEndedJobs
+	c.MaxJobs = defaults.MaxLiveJobs
 	c.MaxUpload = coordinator.DefaultMaxUpload
-	c.WaitForWorker = defaults.WaitForWorker
+	c.WaitForWorker = defaults.UnschedulableTimeout
 	f.Duration(&c.KeepFor, "keep-for", "", time.Millisecond, "how long to keep a job and its result after the job ends, unless it was submitted with --keep or is a failed stream; a job that can be retried stays for at least 7d")
 	f.Count(&c.KeepJobs, "keep-jobs", "", 1, "the maximum number of ended jobs to keep, not counting jobs submitted with --keep")
 	f.Count(&c.MaxJobs, "max-jobs", "", 1, "the maximum number of unfinished jobs; one user can use at most half of the capacity that other users leave free")
@@ -141,7 +141,7 @@ func (o *coordinatorOptions) workerFlags(f settings.Flags) {
 	defaults := ledger.DefaultConfig()
 	c := &o.config.Coordinator
 	c.Lease = defaults.Fleet.LeaseDuration
-	c.TargetLease = defaults.Sizes.TargetDuration
+	c.TargetLease = defaults.BatchSizing.TargetDuration
 	c.MaxSessions = defaults.Fleet.MaxWorkers
 	f.Duration(&c.Lease, "lease", "", 100*time.Millisecond, "reassign a batch if its worker sends no heartbeat for this long")
 	f.Duration(&c.Heartbeat, "heartbeat", "1s, or a third of --lease", 10*time.Millisecond, "how often workers send a heartbeat")

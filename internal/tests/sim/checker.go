@@ -202,7 +202,7 @@ func (b *checker) checkFact(f state.Fact) {
 	b.w.note(reflect.TypeOf(f).Elem().Name())
 	id := jobOf(f)
 	if job := b.durable.Job(id); job != nil && job.Phase.HasEnded() {
-		b.jobs[id].expires = job.EndedAt.Add(cmp.Or(job.Settings.KeepFor.AsDuration(), b.w.params.ledger.KeepFor))
+		b.jobs[id].expires = job.EndedAt.Add(cmp.Or(job.Settings.KeepFor.AsDuration(), b.w.params.ledger.JobRetention))
 		b.jobs[id].causes = job.Failure.GetCauses()
 	}
 	switch f := f.(type) {
@@ -242,7 +242,7 @@ func (b *checker) checkFact(f state.Fact) {
 		b.checkRestart(id, f)
 	case *facts.JobEnded:
 		j := b.jobs[id]
-		j.overlong = j.inputCount() > b.w.params.ledger.MaxOutputs
+		j.overlong = j.inputCount() > b.w.params.ledger.MaxOutputsReadPerStage
 		if f.Suspends {
 			j.suspended = new(*j)
 		}
@@ -251,7 +251,7 @@ func (b *checker) checkFact(f state.Fact) {
 		}
 		b.checkEnd(id)
 	case *facts.JobForgotten:
-		switch j, pruned := b.jobs[id], len(b.jobs) > b.w.params.ledger.KeepJobs; {
+		switch j, pruned := b.jobs[id], len(b.jobs) > b.w.params.ledger.MaxEndedJobs; {
 		case pruned || j.removed:
 		case model.Time(f.At) < j.expires:
 			b.fail("job %d is forgotten before its keep time is over", id)
@@ -543,7 +543,7 @@ func (b *checker) mayFail(j *jobModel, job *state.Job) bool {
 	switch {
 	case job.Failure.Detail.GetMessage() == "gone":
 		return false
-	case job.Failure.Detail.GetMessage() == "misfit" && job.Failure.Reason == ledger.FailedPermanently:
+	case job.Failure.Detail.GetMessage() == "misfit" && job.Failure.Reason == ledger.ReasonFailedPermanently:
 		return j.streamed(stage) || j.before != nil
 	case j.overlong && job.Failure.Class == model.ClassFatal:
 		return true
@@ -554,7 +554,7 @@ func (b *checker) mayFail(j *jobModel, job *state.Job) bool {
 	case uint64(bad+d.failedCalls()) > job.BadRecordLimit().Of(float64(d.records)), b.mayFailByCalls(j, job):
 		return true
 	case badHere+d.failedCalls() >= records, // no batch of the stage can succeed
-		job.Failure.Class == model.ClassExpired && b.w.lost >= int(b.w.params.ledger.MaxLost):
+		job.Failure.Class == model.ClassExpired && b.w.lost >= int(b.w.params.ledger.MaxConsecutiveLosses):
 		return true
 	}
 	runs := b.validRuns(job.ID)
@@ -562,7 +562,7 @@ func (b *checker) mayFail(j *jobModel, job *state.Job) bool {
 		return true // planning timed out
 	}
 	if failed := slices.DeleteFunc(slices.Clone(runs), func(r *run) bool { return !failing(r.class) }); hasRecords(j.plan, stage) &&
-		len(j.stages[stage-1].done) <= j.stages[stage-1].earlier && len(failed) > b.w.params.ledger.Alike {
+		len(j.stages[stage-1].done) <= j.stages[stage-1].earlier && len(failed) > b.w.params.ledger.IdenticalFailureLimit {
 		return true // many attempts failed, and none succeeded
 	}
 	return max(tries(runs, model.KindProcess, failing), tries(runs, model.KindMerge, failing)) >= b.attempts(job.ID) ||

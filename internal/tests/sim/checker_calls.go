@@ -53,7 +53,7 @@ func (b *checker) checkSpeculation(l *leader, j *state.Job, g ledger.Grant) {
 	if byDefault || j.Settings.GetSpeculate() {
 		return
 	}
-	for _, x := range l.ledger.Leases(j.ID, math.MaxInt, 0) {
+	for _, x := range l.ledger.JobLeaseViews(j.ID, math.MaxInt, 0) {
 		overlaps := x.Range.Stage == r.Stage && x.Range.From < r.To && r.From < x.Range.To
 		if x.Age > 0 && overlaps && x.Kind != model.KindExecute {
 			b.fail("%v is run speculatively without its job's consent", r)
@@ -92,7 +92,7 @@ func (j *jobModel) hasInvocations() bool {
 func (b *checker) checkFailedInvocations(j *jobModel, job *state.Job, bad int) {
 	failed := len(j.def.calls.failed)
 	// Each item that keeps killing its worker ends as a failed invocation too.
-	failed += b.w.lost / int(b.w.params.ledger.MaxLost)
+	failed += b.w.lost / int(b.w.params.ledger.MaxConsecutiveLosses)
 	if bad > failed {
 		b.fail("job %d has %d bad records, but only %d failed invocations", job.ID, bad, failed)
 	}

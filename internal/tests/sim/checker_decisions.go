@@ -34,24 +34,24 @@ func (b *checker) checkDecision(l *leader, d *ledger.Decision) {
 		}
 		switch f.(type) {
 		case *facts.RangeDone, *facts.JobEnded, *facts.JobRestarted, *facts.PauseSet:
-			if !slices.Contains(d.Deferred, ledger.Order(ledger.Changed{Job: jobOf(f)})) {
+			if !slices.Contains(d.DeferredOrders, ledger.Order(ledger.NotifyJobChanged{Job: jobOf(f)})) {
 				b.fail("%s does not wake the watchers of job %d: %s", l.name, jobOf(f), printable{f})
 			}
 		}
 	}
 	for _, o := range d.Orders {
-		if r, is := o.(ledger.Revoke); is && !r.IfWaiting && b.mayPreempt(l, r.Fence) {
+		if r, is := o.(ledger.Revoke); is && !r.OnlyIfQueued && b.mayPreempt(l, r.Fence) {
 			b.preempted[r.Fence] = true
 		}
 	}
-	if (b.w.params.steady || b.w.params.faultless) && l.ledger.Figures(0).Failed[model.ClassExpired] > 0 {
+	if (b.w.params.steady || b.w.params.faultless) && l.ledger.Metrics(0).FailedAttemptsByClass[model.ClassExpired] > 0 {
 		b.fail("%s counts an attempt as lost, but no worker has failed", l.name)
 	}
 	if b.w.now < l.nextSurvey {
 		return
 	}
 	l.nextSurvey = b.w.now + b.w.params.surveyEvery
-	workers := l.ledger.Workers(0)
+	workers := l.ledger.WorkerViews(0)
 	b.checkExpiry(l, workers)
 	b.checkIdle(l, workers)
 	// For speed, run this check on only a sample of the decisions.
@@ -78,7 +78,7 @@ func (b *checker) checkExpiry(l *leader, workers []placement.WorkerView) {
 // process must seem dead: either it is silent, or gossip reports it gone.
 func (b *checker) checkReplacedLink(l *leader, old *link) {
 	k := old.worker
-	gone := func(g ledger.Gossiped) bool {
+	gone := func(g ledger.GossipStateChanged) bool {
 		return g.Worker == k.id && g.Incarnation == k.incarnation &&
 			(g.State == pb.GossipState_GOSSIP_STATE_DEAD || g.State == pb.GossipState_GOSSIP_STATE_LEFT)
 	}
@@ -158,7 +158,7 @@ func (b *checker) checkUnrunnable(l *leader, f *facts.JobEnded) {
 			continue
 		}
 		to := l.links[k.id]
-		if v, _ := l.ledger.Worker(k.id, 0); to != nil && to.worker == k && v.IsAttached && !v.IsCordoned && !v.IsDraining && k.canRun(d) {
+		if v, _ := l.ledger.WorkerView(k.id, 0); to != nil && to.worker == k && v.IsAttached && !v.IsCordoned && !v.IsDraining && k.canRun(d) {
 			b.fail("job %d fails as unrunnable, but %s can run it: %+v", f.Job, k.name, f.Fault)
 		}
 	}
@@ -192,11 +192,11 @@ func (b *checker) checkIdle(l *leader, workers []placement.WorkerView) {
 		if j.Phase.HasEnded() {
 			continue
 		}
-		reasons := l.ledger.Explain(j.ID)
+		reasons := l.ledger.WaitReasons(j.ID)
 		b.checkGathering(l, j, reasons)
 		b.checkCounted(j, reasons, workers)
 		b.checkOverlap(l, j, reasons)
-		streams := j.StagePlan(len(j.Stages)-1).GetCut().GetSerial() && len(l.ledger.Leases(j.ID, 1, 0)) > 0
+		streams := j.StagePlan(len(j.Stages)-1).GetCut().GetSerial() && len(l.ledger.JobLeaseViews(j.ID, 1, 0)) > 0
 		unfit := 0
 		all := 0
 		for _, r := range reasons {
@@ -239,8 +239,8 @@ func (b *checker) checkGrant(l *leader, g ledger.Grant) {
 		b.checkHandover(l, r)
 		b.checkSpeculation(l, j, g)
 	}
-	v, _ := l.ledger.Job(r.Job, 0)
-	w, _ := l.ledger.Worker(g.Worker, 0)
+	v, _ := l.ledger.JobView(r.Job, 0)
+	w, _ := l.ledger.WorkerView(g.Worker, 0)
 	if g.Lease.Kind == model.KindExecute {
 		b.checkExecutor(l, &v)
 	}
@@ -274,8 +274,8 @@ func (b *checker) checkGrant(l *leader, g ledger.Grant) {
 		b.fail("%s gets a lease while cordoned or draining", g.Worker)
 	case g.Lease.Kind == model.KindDeadLetter && j.BadRecordLimit().None() && !g.Lease.MaySkipInvocations:
 		b.fail("%v is to be dead-lettered, but its job allows no bad records", r)
-	case g.Lease.Kind != model.KindMerge && inputs > b.w.params.ledger.MaxOutputs && !isFed(j.Plan, r.Stage):
-		b.fail("%v reads %d outputs, want at most %d", r, inputs, b.w.params.ledger.MaxOutputs)
+	case g.Lease.Kind != model.KindMerge && inputs > b.w.params.ledger.MaxOutputsReadPerStage && !isFed(j.Plan, r.Stage):
+		b.fail("%v reads %d outputs, want at most %d", r, inputs, b.w.params.ledger.MaxOutputsReadPerStage)
 	case g.Lease.Kind == model.KindMerge || g.Lease.Kind == model.KindExecute || l.coordinator != b.w.leader():
 	case j.RequiredFacts > b.durable.FactCount: // the job's restart is not in the log yet, so the log's done ranges are stale
 	case b.durable.ObsoleteReason(g.Lease.Kind, r) == "the batch is done":
@@ -390,8 +390,8 @@ func (b *checker) checkMissingInput(a *attempt, object string) {
 }
 
 // checkAnswer checks that an accepted job is in the log.
-func (b *checker) checkAnswer(a ledger.Answer) {
-	if a.Code == ledger.AnswerOK && a.Job != 0 && b.durable.LastJobID < a.Job {
+func (b *checker) checkAnswer(a ledger.Response) {
+	if a.Code == ledger.ResponseOK && a.Job != 0 && b.durable.LastJobID < a.Job {
 		b.fail("job %d is accepted before it is in the log", a.Job)
 	}
 }
@@ -405,7 +405,7 @@ func (b *checker) checkFinalState() {
 			continue
 		}
 		m := k.machine
-		v, _ := l.leader.ledger.Worker(k.id, 0)
+		v, _ := l.leader.ledger.WorkerView(k.id, 0)
 		switch held := m.Running() + m.Waiting() + m.Unacknowledged(); {
 		case !m.Attached() || !v.IsAttached || k.link.broken:
 			b.fail("%s is not attached after the faults have ended", k.name)

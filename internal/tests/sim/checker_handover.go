@@ -27,7 +27,7 @@ func newHandover(s *state.State, c ledger.Config, at model.Time) handover {
 	if c.InProcessWorker {
 		return handover{}
 	}
-	return handover{lastJob: s.LastJobID, facts: s.FactCount, until: at.Add(min(c.Grace, c.Fleet.ReconnectTimeout)), missing: slices.Clone(s.KnownWorkers)}
+	return handover{lastJob: s.LastJobID, facts: s.FactCount, until: at.Add(min(c.FailoverGrace, c.Fleet.ReconnectTimeout)), missing: slices.Clone(s.KnownWorkers)}
 }
 
 // note updates h for the events that end the wait for a worker.
@@ -36,7 +36,7 @@ func (h *handover) note(e ledger.Event) {
 	switch e := e.(type) {
 	case ledger.WorkerAttached:
 		found = e.ID
-	case ledger.Gossiped:
+	case ledger.GossipStateChanged:
 		if e.State == pb.GossipState_GOSSIP_STATE_DEAD || e.State == pb.GossipState_GOSSIP_STATE_LEFT {
 			found = e.Worker
 		}
@@ -66,7 +66,7 @@ func (b *checker) checkHandover(l *leader, r model.Range) {
 	}
 	adopted := func(x placement.LeaseView) bool { return overlaps(x.Range) && x.Age > 0 }
 	// The leader knows of a running lease for this range, so the new grant is speculative, which is allowed.
-	if slices.ContainsFunc(l.ledger.Leases(r.Job, math.MaxInt, 0), adopted) {
+	if slices.ContainsFunc(l.ledger.JobLeaseViews(r.Job, math.MaxInt, 0), adopted) {
 		return
 	}
 	runsIt := func(a *attempt) bool {

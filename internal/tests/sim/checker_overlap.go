@@ -72,7 +72,7 @@ func (b *checker) checkOverlap(l *leader, j *state.Job, reasons []placement.Reas
 		follows := slices.ContainsFunc(incomplete, func(earlier int) bool { return mustFollow(j.Plan, n, earlier) })
 		independent := scans(j.Plan, n) && len(s.Reads) == 0 && !follows
 		runs := func(x placement.LeaseView) bool { return x.Range.Stage == n }
-		if len(incomplete) > 0 && independent && !slices.ContainsFunc(l.ledger.Leases(j.ID, math.MaxInt, 0), runs) {
+		if len(incomplete) > 0 && independent && !slices.ContainsFunc(l.ledger.JobLeaseViews(j.ID, math.MaxInt, 0), runs) {
 			b.fail("stage %d of job %d waits for stages that it doesn't read", n, j.ID)
 		}
 		incomplete = append(incomplete, n)

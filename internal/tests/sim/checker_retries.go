@@ -105,7 +105,7 @@ func (w *world) hostOf(id model.WorkerID) string {
 // noteEndedLeases records the failures and losses of the leases that a decision has ended.
 func (m *retryModel) noteEndedLeases(e ledger.Event, d *ledger.Decision) {
 	earlier := m.leases
-	m.leases = m.leader.ledger.Leases(m.job.ID, math.MaxInt, 0)
+	m.leases = m.leader.ledger.JobLeaseViews(m.job.ID, math.MaxInt, 0)
 	reported, _ := e.(ledger.OutcomesReported)
 	for _, x := range earlier {
 		host := m.w.hostOf(x.Worker)
@@ -116,7 +116,7 @@ func (m *retryModel) noteEndedLeases(e ledger.Event, d *ledger.Decision) {
 		}
 		delete(m.granted, x.Fence)
 		isLost := slices.ContainsFunc(d.Orders, func(o ledger.Order) bool {
-			lost, is := o.(ledger.BatchLost)
+			lost, is := o.(ledger.ReportLostBatch)
 			return is && lost.Job == m.job.ID && lost.Batch == x.Batch
 		})
 		for r := original.From; r < original.To; r++ {
@@ -165,7 +165,7 @@ func (m *retryModel) noteOutcome(host string, o *workpb.Outcome) {
 
 // hasHealthyHost reports whether a calm world has a ready worker on whose host nothing of the job has failed.
 func (m *retryModel) hasHealthyHost() bool {
-	return m.w.params.isCalm() && slices.ContainsFunc(m.leader.ledger.Workers(0), func(k placement.WorkerView) bool {
+	return m.w.params.isCalm() && slices.ContainsFunc(m.leader.ledger.WorkerViews(0), func(k placement.WorkerView) bool {
 		return k.IsReady() && !k.IsDiskFull && !m.hasFailed[k.Host]
 	})
 }
@@ -226,7 +226,7 @@ func (m *retryModel) checkWaiting() {
 	m.overdueSince = cmp.Or(m.overdueSince, m.w.now)
 	if m.w.now-max(m.overdueSince, m.leader.thawed) > m.w.params.ledger.Fleet.LeaseDuration {
 		m.w.checker.fail("item %d of job %d still waits beside an idle worker, %v after it failed: %v",
-			n, m.job.ID, m.w.now-m.items[n].failed, m.leader.ledger.Explain(m.job.ID))
+			n, m.job.ID, m.w.now-m.items[n].failed, m.leader.ledger.WaitReasons(m.job.ID))
 	}
 }
 
@@ -254,7 +254,7 @@ func (m *retryModel) wastesWorker() bool {
 	if slices.ContainsFunc(m.w.workers, wasFull) || limit > 0 && len(m.leases) >= limit {
 		return false
 	}
-	workers := m.leader.ledger.Workers(0)
+	workers := m.leader.ledger.WorkerViews(0)
 	return slices.ContainsFunc(workers, func(idle placement.WorkerView) bool {
 		worksOnStage := func(k placement.WorkerView) bool {
 			at, hasWorked := m.workedAt[k.Host]

@@ -63,7 +63,7 @@ func (b *checker) checkClose(s *streamSink, bound clock.Micros) {
 
 // leasesOf returns a job's leases of one kind.
 func (l *leader) leasesOf(id model.JobID, kind model.LeaseKind) []placement.LeaseView {
-	return slices.DeleteFunc(l.ledger.Leases(id, math.MaxInt, 0), func(x placement.LeaseView) bool { return x.Kind != kind })
+	return slices.DeleteFunc(l.ledger.JobLeaseViews(id, math.MaxInt, 0), func(x placement.LeaseView) bool { return x.Kind != kind })
 }
 
 // drivers returns the leases of all drivers.
@@ -93,10 +93,10 @@ func (b *checker) checkStreamLeases(l *leader, earlier []placement.LeaseView, e 
 		return
 	}
 	held := 0
-	for _, k := range l.ledger.Workers(0) {
+	for _, k := range l.ledger.WorkerViews(0) {
 		held += k.LeaseCount
 	}
-	if live := l.ledger.Figures(0).Leased; held != live {
+	if live := l.ledger.Metrics(0).LeasedBatches; held != live {
 		b.fail("the workers have %d leases, but the live jobs have %d", held, live)
 	}
 	reported, _ := e.(ledger.OutcomesReported)
@@ -116,7 +116,7 @@ func (b *checker) checkStreamLeases(l *leader, earlier []placement.LeaseView, e 
 // hadCredit reports whether a worker had credit before a decision. The decision may have used the last credit for
 // another job.
 func (l *leader) hadCredit(id model.WorkerID, d *ledger.Decision) bool {
-	k, _ := l.ledger.Worker(id, 0)
+	k, _ := l.ledger.WorkerView(id, 0)
 	return k.LeaseCredit > 0 || slices.ContainsFunc(d.Orders, func(o ledger.Order) bool {
 		g, ok := o.(ledger.Grant)
 		return ok && g.Worker == id && !g.Lease.SlotSharer
@@ -129,10 +129,10 @@ func (b *checker) mustKeepSlot(l *leader, j *state.Job, x placement.LeaseView) b
 	if j == nil || j.Phase.HasEnded() || j.IsPaused {
 		return false
 	}
-	k, _ := l.ledger.Worker(x.Worker, 0)
+	k, _ := l.ledger.WorkerView(x.Worker, 0)
 	available := k.IsReady() && k.AllocationEndsAt == 0
 	// others counts the user's other leases.
-	shared := b.w.params.ledger.Quotas != nil
+	shared := b.w.params.ledger.SlotQuotasByUser != nil
 	others := 0
 	for _, other := range l.ledger.State().Jobs {
 		switch s := other.Settings; {
@@ -142,7 +142,7 @@ func (b *checker) mustKeepSlot(l *leader, j *state.Job, x placement.LeaseView) b
 		case s.User != j.Settings.User:
 			shared = true
 		default:
-			others += len(l.ledger.Leases(other.ID, math.MaxInt, 0))
+			others += len(l.ledger.JobLeaseViews(other.ID, math.MaxInt, 0))
 		}
 	}
 	mayBeOverShare := shared && others > 0

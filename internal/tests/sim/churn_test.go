@@ -98,8 +98,8 @@ func (c *churn) join() *jobDef {
 	const partitions = 1 << 14
 	p := &c.params
 	p.recordWidth = blockBytes
-	s := &p.ledger.Sizes
-	for _, size := range []*int64{&s.InitialMaxBytes, &s.InitialMinBytes, &s.MaxBytes, &s.MaxExchangeBatchBytes, &s.ShuffleBlockBytes, &p.ledger.LargeStageBytes, &p.ledger.MergeBytes} {
+	s := &p.ledger.BatchSizing
+	for _, size := range []*int64{&s.InitialMaxBytes, &s.InitialMinBytes, &s.MaxBytes, &s.MaxExchangeBatchBytes, &s.ShuffleBlockBytes, &p.ledger.LargeStageBytes, &p.ledger.MinMergeBytes} {
 		*size /= byteScale
 	}
 	d := &jobDef{

@@ -69,7 +69,7 @@ func TestUsersShareEqually(t *testing.T) {
 func saturatedWorld(seed uint64) *world {
 	w := emptyWorld(seed)
 	w.params = params{ledger: w.drawConfig(1), recordWidth: 1, latency: time.Millisecond, storeLatency: time.Millisecond, faultsEnd: time.Hour, records: 1}
-	w.params.ledger.Quotas, w.params.ledger.DefaultQuota, w.params.ledger.MaxJobs = nil, 0, 10
+	w.params.ledger.SlotQuotasByUser, w.params.ledger.DefaultSlotQuota, w.params.ledger.MaxLiveJobs = nil, 0, 10
 	w.populate(1, w.pick(1, 4), 0)
 	const plenty = 200_000
 	none := make([]int, plenty+1)

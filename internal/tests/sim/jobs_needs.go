@@ -67,14 +67,14 @@ func rateOf(s *facts.Settings, step uint32) *pb.Rate {
 func (k *worker) askPermits(a *attempt) {
 	step := stepOf(a.def.settings, a.Range.Stage)
 	if l := k.link; l != nil && k.machine.Attached() && rateOf(a.def.settings, step) != nil {
-		e := ledger.PermitsAsked{Worker: k.id, Session: model.SessionID(l.session), Job: a.Range.Job, Step: step, Calls: k.w.pick(1, 20)}
+		e := ledger.PermitsRequested{Worker: k.id, Session: model.SessionID(l.session), Job: a.Range.Job, Step: step, Calls: k.w.pick(1, 20)}
 		l.send(func() { l.leader.step(e) })
 	}
 }
 
 // checkPermit checks that a leader grants permits no faster than the rate limit allows, apart from a small slack.
 // A job inherited from an earlier leader is treated as if it had received a permit when the term began.
-func (b *checker) checkPermit(l *leader, p ledger.Permit) {
+func (b *checker) checkPermit(l *leader, p ledger.PermitCalls) {
 	j := l.ledger.State().Job(p.Job)
 	now := l.ledger.Now()
 	// Skip a job that is gone or was retried. A retry resets the rate limiter.
@@ -88,7 +88,7 @@ func (b *checker) checkPermit(l *leader, p ledger.Permit) {
 		paidUntil = l.began.Add(interval)
 	}
 	l.paidUntil[step] = max(paidUntil, now).Add(time.Duration(p.Calls) * interval)
-	if ahead := l.paidUntil[step].Sub(now); p.Calls < 1 || ahead > interval+ledger.RateSlack {
+	if ahead := l.paidUntil[step].Sub(now); p.Calls < 1 || ahead > interval+ledger.RateBurstWindow {
 		b.fail("job %d gets %d permits, and is %v ahead of its rate", p.Job, p.Calls, ahead)
 	}
 }
@@ -104,7 +104,7 @@ func (b *checker) checkGPUs(l *leader, g ledger.Grant) {
 		return b.w.defOf(l.ledger.State().Job(r.Job).EncodedSpec).milliGPUs
 	}
 	b.gpus[model.FenceFromProto(g.Lease.Fence)] = g.Lease.Gpus
-	w, _ := l.ledger.Worker(g.Worker, 0)
+	w, _ := l.ledger.WorkerView(g.Worker, 0)
 	own := need(g.Lease.Kind, model.RangeFromProto(g.Lease.Range))
 	if bits.OnesCount64(g.Lease.Gpus) != int(own+999)/1000 || g.Lease.Gpus>>w.GPUs != 0 {
 		b.fail("%v needs %d thousandths of a GPU, and gets the set %b of %d", g.Lease.Range, own, g.Lease.Gpus, w.GPUs)
@@ -115,7 +115,7 @@ func (b *checker) checkGPUs(l *leader, g ledger.Grant) {
 		}
 		used := uint32(0)
 		for _, j := range l.ledger.State().Jobs {
-			for _, x := range l.ledger.Leases(j.ID, 1<<20, 0) {
+			for _, x := range l.ledger.JobLeaseViews(j.ID, 1<<20, 0) {
 				if x.Worker != g.Worker || b.gpus[x.Fence]>>gpu&1 == 0 {
 					continue
 				}

@@ -152,7 +152,7 @@ func (k *worker) hasLastCopy() bool {
 }
 
 // repair sends a Repair order to a worker, which uploads the output after a delay.
-func (l *leader) repair(o ledger.Repair) {
+func (l *leader) repair(o ledger.RepairOutput) {
 	to := l.links[o.Worker]
 	if to == nil || to.session != session.Number(o.Session) {
 		return
@@ -198,7 +198,7 @@ func (k *worker) upload(job model.JobID, then func()) {
 }
 
 // migrate sends a Migrate order to a worker, and passes the worker's answer to the ledger.
-func (l *leader) migrate(o ledger.Migrate) {
+func (l *leader) migrate(o ledger.MigrateOutputs) {
 	to := l.links[o.Worker]
 	if to == nil || to.session != session.Number(o.Session) {
 		return
@@ -206,7 +206,7 @@ func (l *leader) migrate(o ledger.Migrate) {
 	to.reach(func() {
 		to.worker.migrated[o.Job] = true
 		to.worker.upload(o.Job, func() {
-			to.send(func() { l.step(ledger.Migrated{Worker: o.Worker, Session: o.Session, Job: o.Job}) })
+			to.send(func() { l.step(ledger.OutputsMigrated{Worker: o.Worker, Session: o.Session, Job: o.Job}) })
 		})
 	})
 }
@@ -266,14 +266,14 @@ func (b *checker) checkMigration(f *facts.JobRestarted) {
 func (b *checker) checkCopies(l *leader, d *ledger.Decision) {
 	for _, o := range d.Orders {
 		switch o := o.(type) {
-		case ledger.Repair:
+		case ledger.RepairOutput:
 			l.repairs = append(l.repairs, o)
 		case ledger.Grant:
 			b.checkPartner(l, o)
 		}
 	}
-	for _, o := range d.Deferred {
-		o, is := o.(ledger.DropCopy)
+	for _, o := range d.DeferredOrders {
+		o, is := o.(ledger.DropShuffleCopy)
 		if is && l.ledger.State().IsPartnerForOutput(o.Worker, o.Range, output.Name(o.Range.Proto(), o.Fence.Proto())) {
 			b.fail("the copy of %v is dropped, but its attempt has won", o.Range)
 		}
@@ -297,11 +297,11 @@ func (b *checker) checkPartner(l *leader, g ledger.Grant) {
 	if g.Lease.Partner == nil {
 		return
 	}
-	producer, _ := l.ledger.Worker(g.Worker, 0)
+	producer, _ := l.ledger.WorkerView(g.Worker, 0)
 	if b.w.workerAt(g.Lease.Partner).host() != producer.Host {
 		return
 	}
-	for _, other := range l.ledger.Workers(0) {
+	for _, other := range l.ledger.WorkerViews(0) {
 		isEquivalent := maps.Equal(other.Labels, producer.Labels) && slices.Equal(other.Processors, producer.Processors) &&
 			other.GPUs == producer.GPUs
 		if other.IsReady() && isEquivalent && other.Host != producer.Host {
@@ -313,13 +313,13 @@ func (b *checker) checkPartner(l *leader, g ledger.Grant) {
 // checkRepair checks that a survivor was asked for a repair in its current session, if the leader has forgotten the
 // other worker or has seen its new process.
 func (b *checker) checkRepair(l *leader, object string, survivor, other *workpb.ShuffleServer) {
-	if v, isKnown := l.ledger.Worker(model.WorkerID(other.Worker), 0); isKnown && (!v.IsAttached || v.Incarnation == other.Incarnation) {
+	if v, isKnown := l.ledger.WorkerView(model.WorkerID(other.Worker), 0); isKnown && (!v.IsAttached || v.Incarnation == other.Incarnation) {
 		return
 	}
 	id := model.WorkerID(survivor.Worker)
-	v, isKnown := l.ledger.Worker(id, 0)
+	v, isKnown := l.ledger.WorkerView(id, 0)
 	hasCopy := isKnown && v.IsAttached && v.Incarnation == survivor.Incarnation
-	if hasCopy && !slices.Contains(l.repairs, ledger.Repair{Worker: id, Session: v.Worker.Session, Object: object}) {
+	if hasCopy && !slices.Contains(l.repairs, ledger.RepairOutput{Worker: id, Session: v.Worker.Session, Object: object}) {
 		b.fail("%s has the last copy of %s, but was not asked to repair it", id, object)
 	}
 }

@@ -32,12 +32,12 @@ func (w *world) defOf(spec []byte) *jobDef { return w.clients[binary.BigEndian.U
 func (c *client) spec() []byte { return binary.BigEndian.AppendUint32(nil, uint32(c.def.number)) }
 
 // request sends a request to the leader until it is answered.
-func (c *client) request(e ledger.Event, done func(ledger.Answer)) {
+func (c *client) request(e ledger.Event, done func(ledger.Response)) {
 	w := c.w
 	answered := false
 	if leader := w.leader(); leader != nil && !w.fails(0.1) {
 		leader.later(w.between(0, w.params.latency), func() {
-			leader.ask(e, func(a ledger.Answer) {
+			leader.ask(e, func(a ledger.Response) {
 				if w.fails(0.1) {
 					return // the answer is lost
 				}
@@ -93,16 +93,16 @@ func (c *client) uploaded() {
 	c.request(ledger.FilesUploaded{Job: c.id}, c.checkFound)
 }
 
-func (c *client) submitted(a ledger.Answer) {
+func (c *client) submitted(a ledger.Response) {
 	switch a.Code {
-	case ledger.AnswerOK:
-	case ledger.AnswerKept:
+	case ledger.ResponseOK:
+	case ledger.ResponseTooManyPinnedJobs:
 		c.def.settings.KeepFor = nil
 		fallthrough
-	case ledger.AnswerFull, ledger.AnswerBusy:
+	case ledger.ResponseLimitReached, ledger.ResponseBookmarkInUse:
 		c.w.after(c.w.between(time.Second, 5*time.Second), c.submit)
 		return
-	case ledger.AnswerForgotten:
+	case ledger.ResponseJobForgotten:
 		if j := c.w.checker.jobs[a.Job]; j == nil || j.def != c.def || !j.over {
 			c.w.checker.fail("%s is forgotten before its end", c.def.key)
 		}
@@ -134,14 +134,14 @@ func (c *client) submitted(a ledger.Answer) {
 	c.poll()
 }
 
-func (c *client) checkFound(a ledger.Answer) {
-	if a.Code == ledger.AnswerNotFound && !c.w.checker.jobs[c.id].over {
+func (c *client) checkFound(a ledger.Response) {
+	if a.Code == ledger.ResponseJobNotFound && !c.w.checker.jobs[c.id].over {
 		c.w.checker.fail("live job %d is not found", c.id)
 	}
 }
 
 func (c *client) pause(on bool) {
-	c.request(ledger.JobPaused{Job: c.id, Paused: on}, func(a ledger.Answer) {
+	c.request(ledger.JobPaused{Job: c.id, Paused: on}, func(a ledger.Response) {
 		c.checkFound(a)
 		if on {
 			c.w.after(c.w.between(0, 10*time.Second), func() { c.pause(false) })
@@ -229,7 +229,7 @@ func (c *client) finish() {
 		c.retry(j)
 	case c.w.chance(0.2):
 		c.w.checker.jobs[c.id].removed = true
-		c.request(ledger.JobRemoved{Job: c.id}, func(ledger.Answer) { c.over = true })
+		c.request(ledger.JobRemoved{Job: c.id}, func(ledger.Response) { c.over = true })
 	case c.w.chance(0.3):
 		c.resubmitted = true
 		c.submit()
@@ -268,7 +268,7 @@ func (c *client) retry(j *state.Job) {
 		}
 	}
 	cancels := c.retries == 1 && j.Phase == state.PhaseDone && w.chance(0.4)
-	c.request(e, func(ledger.Answer) {
+	c.request(e, func(ledger.Response) {
 		c.pending = false
 		w.after(w.between(0, time.Second), c.uploaded)
 		if cancels {

@@ -27,7 +27,7 @@ type coordinator struct {
 	replica      dispatch.Replica // follows the log while the coordinator is a standby
 	leader       *leader          // nil while the coordinator is a standby
 	led          consensus.Term
-	gossipStates []ledger.Gossiped // the gossip state of each worker
+	gossipStates []ledger.GossipStateChanged // the gossip state of each worker
 
 	ledSince   moment // when the coordinator learned of the term led
 	detector   election.Detector
@@ -188,8 +188,8 @@ func (w *world) leader() *coordinator {
 }
 
 // recordGossip records the gossip state of a worker.
-func (c *coordinator) recordGossip(g ledger.Gossiped) {
-	i := slices.IndexFunc(c.gossipStates, func(o ledger.Gossiped) bool { return o.Worker == g.Worker && o.Incarnation == g.Incarnation })
+func (c *coordinator) recordGossip(g ledger.GossipStateChanged) {
+	i := slices.IndexFunc(c.gossipStates, func(o ledger.GossipStateChanged) bool { return o.Worker == g.Worker && o.Incarnation == g.Incarnation })
 	if i < 0 {
 		i = len(c.gossipStates)
 		c.gossipStates = append(c.gossipStates, g)

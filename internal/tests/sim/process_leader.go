@@ -27,8 +27,8 @@ type leader struct {
 	handover   handover
 	slotOwners slotOwners
 	retries    map[model.JobID]*retryModel
-	repairs    []ledger.Repair // all that this leader has ordered
-	wakes      int             // the number of timers set so far; only the latest timer fires
+	repairs    []ledger.RepairOutput // all that this leader has ordered
+	wakes      int                   // the number of timers set so far; only the latest timer fires
 
 	began         model.Time
 	lastInherited model.JobID
@@ -90,11 +90,11 @@ func (l *leader) Decide(e ledger.Event) ledger.Decision {
 			l.w.checker.checkSetup(l, o)
 			l.w.checker.checkGPUs(l, o)
 			l.w.checker.checkTimeLeft(l, o)
-		case ledger.Permit:
+		case ledger.PermitCalls:
 			l.w.checker.checkPermit(l, o)
 		}
 	}
-	l.wakeAt(d.Wake)
+	l.wakeAt(d.WakeAt)
 	return d
 }
 
@@ -102,9 +102,9 @@ func (l *leader) Decide(e ledger.Event) ledger.Decision {
 func (l *leader) noteRenewals(orders []ledger.Order) {
 	for _, o := range orders {
 		switch o := o.(type) {
-		case ledger.Attached:
+		case ledger.AcceptSession:
 			l.renewed[o.Worker] = l.ledger.Now()
-		case ledger.Renewed:
+		case ledger.AcknowledgeHeartbeat:
 			l.renewed[o.Worker] = l.ledger.Now()
 		case ledger.Grant:
 			l.renewed[o.Worker] = l.ledger.Now()
@@ -139,36 +139,36 @@ func (l *leader) Do(o ledger.Order) {
 	case ledger.Grant:
 		l.grant(o)
 	case ledger.Revoke:
-		l.send(o.Worker, o.Session, session.Response{Revokes: []session.Revoke{{Fence: fence(o.Fence), IfWaiting: o.IfWaiting}}})
-	case ledger.Attached:
+		l.send(o.Worker, o.Session, session.Response{Revokes: []session.Revoke{{Fence: fence(o.Fence), IfWaiting: o.OnlyIfQueued}}})
+	case ledger.AcceptSession:
 		if old := l.links[o.Worker]; old != nil {
 			l.w.checker.checkReplacedLink(l, old)
 			old.cut()
 		}
 		l.links[o.Worker] = l.arriving
-		a := &session.Attached{Term: uint64(o.Term), Lease: o.Lease, Heartbeat: o.Heartbeat}
-		for _, f := range o.Keep {
+		a := &session.Attached{Term: uint64(o.Term), Lease: o.LeaseDuration, Heartbeat: o.HeartbeatInterval}
+		for _, f := range o.LeasesToKeep {
 			a.Keep = append(a.Keep, fence(f))
 		}
 		l.send(o.Worker, o.Session, session.Response{Attached: a})
 	case ledger.RefuseSession:
 		l.arriving.refuse()
-	case ledger.Renewed:
+	case ledger.AcknowledgeHeartbeat:
 		l.send(o.Worker, o.Session, session.Response{Heartbeat: o.Sequence})
-	case ledger.Acknowledge:
-		l.send(o.Worker, o.Session, session.Response{Acks: []session.Ack{{Fence: fence(o.Fence), Refused: o.Refused != ""}}})
-	case ledger.Migrate:
+	case ledger.AcknowledgeOutcome:
+		l.send(o.Worker, o.Session, session.Response{Acks: []session.Ack{{Fence: fence(o.Fence), Refused: o.RefusalReason != ""}}})
+	case ledger.MigrateOutputs:
 		l.migrate(o)
-	case ledger.Repair:
+	case ledger.RepairOutput:
 		l.repair(o)
-	case ledger.DropCopy:
-		l.Do(ledger.DropHeld{Worker: o.Worker, Objects: []string{output.Name(o.Range.Proto(), o.Fence.Proto())}})
-	case ledger.DropHeld:
+	case ledger.DropShuffleCopy:
+		l.Do(ledger.DropLocalOutputs{Worker: o.Worker, Objects: []string{output.Name(o.Range.Proto(), o.Fence.Proto())}})
+	case ledger.DropLocalOutputs:
 		if to := l.links[o.Worker]; to != nil {
 			to.reach(func() { to.worker.dropHeld(o.Objects...) })
 		}
 	case ledger.DrainWorker:
-		l.send(o.Worker, o.Session, session.Response{Drain: true, DrainWithin: o.Within})
+		l.send(o.Worker, o.Session, session.Response{Drain: true, DrainWithin: o.Timeout})
 	default:
 		l.doInStore(o)
 	}
@@ -178,8 +178,8 @@ func (l *leader) Do(o ledger.Order) {
 func (l *leader) doInStore(o ledger.Order) {
 	s := l.w.store
 	switch o := o.(type) {
-	case ledger.Spill:
-		name := fmt.Sprintf("%spack-%d-%d-%d-%d", stageName(o.Range), o.Range.From, o.Range.To, l.term, l.w.seen["Spill"])
+	case ledger.SpillOutputs:
+		name := fmt.Sprintf("%spack-%d-%d-%d-%d", stageName(o.Range), o.Range.From, o.Range.To, l.term, l.w.seen["SpillOutputs"])
 		data := bytes.Clone(o.Data)
 		l.later(l.w.between(0, l.w.params.storeLatency), func() {
 			if l.leader == l {
@@ -187,20 +187,20 @@ func (l *leader) doInStore(o ledger.Order) {
 				l.step(ledger.OutputSpilled{Range: o.Range, Object: name, Data: data})
 			}
 		})
-	case ledger.DropStage:
+	case ledger.DropStageOutputs:
 		s.drop(stageName(model.Range{Job: o.Job, Stage: o.Stage}))
 	case ledger.DropObjects:
 		for _, name := range o.Objects {
 			delete(s.outputs, name)
 		}
-	case ledger.JobEnded:
+	case ledger.AnnounceJobEnded:
 		for _, k := range l.w.workers {
 			k.dropHeld(k.filesOf(o.Job)...)
 		}
-		if o.Drop {
+		if o.DropOutputs {
 			s.drop(output.BatchPrefix(uint64(o.Job)))
 		}
-	case ledger.JobForgotten:
+	case ledger.AnnounceJobForgotten:
 		s.drop(jobName(o.Job))
 	}
 	l.w.checker.checkStored()
@@ -235,7 +235,7 @@ func fence(f model.Fence) session.Fence {
 }
 
 // ask sends a client's request to the ledger, if this coordinator leads.
-func (c *coordinator) ask(e ledger.Event, reply func(ledger.Answer)) {
+func (c *coordinator) ask(e ledger.Event, reply func(ledger.Response)) {
 	if c.leader == nil || c.w.checker.fault != nil {
 		return
 	}
@@ -253,7 +253,7 @@ func (c *coordinator) ask(e ledger.Event, reply func(ledger.Answer)) {
 			if c.leader.dispatcher.Ending(earlier.ID) {
 				return
 			}
-			s.Continues = &ledger.JobRetried{Job: earlier.ID}
+			s.RetryFirst = &ledger.JobRetried{Job: earlier.ID}
 			e = s
 		}
 	}

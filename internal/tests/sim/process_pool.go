@@ -59,7 +59,7 @@ func (p *pool) report() {
 	}
 	l := c.leader.ledger
 	c.step(ledger.PoolReported{Pool: report})
-	answer := l.PoolAnswer(poolName)
+	answer := l.PoolResponse(poolName)
 	if i := slices.IndexFunc(p.requested, func(k *worker) bool { return k.alive && string(k.id) == answer.WorkerToReplace }); i >= 0 {
 		p.stopWorker(i)
 	}

@@ -208,7 +208,7 @@ func (k *worker) do(e session.Effect) {
 }
 
 func (k *worker) sendHeartbeat(e session.SendHeartbeat) {
-	b := ledger.Heartbeat{Worker: k.id, Session: model.SessionID(e.Session), Sequence: e.Sequence, DiskFull: k.diskFull.contains(k.w.now)}
+	b := ledger.HeartbeatReceived{Worker: k.id, Session: model.SessionID(e.Session), Sequence: e.Sequence, DiskFull: k.diskFull.contains(k.w.now)}
 	for _, a := range k.attempts {
 		if e.Progress {
 			b.Progress = append(b.Progress, &workpb.Progress{
@@ -362,7 +362,7 @@ func (k *worker) gossip(o pb.GossipState) {
 	k.gossipState = o
 	for _, c := range k.w.coordinators {
 		c.later(k.w.between(0, 500*time.Millisecond), func() {
-			c.recordGossip(ledger.Gossiped{Worker: k.id, Incarnation: k.incarnation, State: k.gossipState})
+			c.recordGossip(ledger.GossipStateChanged{Worker: k.id, Incarnation: k.incarnation, State: k.gossipState})
 		})
 	}
 }

@@ -42,17 +42,17 @@ func (c *largeFleet) step(e ledger.Event) {
 	c.now++
 	c.dice = dice(c.dice)
 	d := c.ledger.Step(c.now, c.dice, e)
-	var spills []ledger.Spill
+	var spills []ledger.SpillOutputs
 	for _, o := range d.Orders {
 		switch o := o.(type) {
 		case ledger.Grant:
 			c.granted = append(c.granted, o)
-		case ledger.Spill:
+		case ledger.SpillOutputs:
 			spills = append(spills, o)
 		}
 	}
-	for _, o := range d.Deferred {
-		_, ended := o.(ledger.JobEnded)
+	for _, o := range d.DeferredOrders {
+		_, ended := o.(ledger.AnnounceJobEnded)
 		c.over = c.over || ended
 	}
 	for _, p := range spills {
@@ -90,7 +90,7 @@ func (c *largeFleet) snapshotBytes() int {
 // fragments, leases, and gaps between done ranges.
 func TestScale(t *testing.T) {
 	config := ledger.DefaultConfig()
-	config.Fleet.LeaseDuration, config.Fleet.ReconnectTimeout, config.StandStill = time.Hour, time.Hour, 0
+	config.Fleet.LeaseDuration, config.Fleet.ReconnectTimeout, config.SuspensionThreshold = time.Hour, time.Hour, 0
 	c := &largeFleet{t: t, now: 1, ledger: ledger.New(config, state.New(), 1, 1, 1)}
 	for i := range fleetSize {
 		id := model.WorkerID(fmt.Sprintf("w%05d", i))
@@ -107,7 +107,7 @@ func TestScale(t *testing.T) {
 	most := 0
 	for next := 0; !c.over; {
 		if len(c.granted) == 0 {
-			t.Fatalf("no batch is leased after %d are done: %v", c.done, c.ledger.Explain(1))
+			t.Fatalf("no batch is leased after %d are done: %v", c.done, c.ledger.WaitReasons(1))
 		}
 		if c.report(p); c.done >= next {
 			most, next = max(most, c.snapshotBytes()), next+batches/20

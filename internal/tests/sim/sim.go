@@ -125,7 +125,7 @@ func (w *world) unsettled() string {
 		if !c.over {
 			fmt.Fprintf(&s, "client %d waits for job %d", c.def.number, c.id)
 			if l := w.leader(); l != nil {
-				fmt.Fprintf(&s, ", which is blocked by %v", l.leader.ledger.Explain(c.id))
+				fmt.Fprintf(&s, ", which is blocked by %v", l.leader.ledger.WaitReasons(c.id))
 			}
 			s.WriteString("; ")
 		}

@@ -106,8 +106,8 @@ func (j sizingJob) run(maxSeconds float64) *sizingRun {
 	config := ledger.DefaultConfig()
 	config.Fleet.LeaseDuration = 1000 * time.Hour // the workers send no heartbeats
 	config.Fleet.ReconnectTimeout = config.Fleet.LeaseDuration
-	config.StandStill = 0
-	config.Sizes.InitialMaxRecords = 80_000 // like Config.InitialMaxBytes of text
+	config.SuspensionThreshold = 0
+	config.BatchSizing.InitialMaxRecords = 80_000 // like Config.InitialMaxBytes of text
 	r := &sizingRun{
 		sizingJob: j, world: emptyWorld(j.seed), ledger: ledger.New(config, state.New(), 1, 1, 1),
 		running: map[model.Fence]*workpb.Outcome{},
@@ -135,19 +135,19 @@ func (r *sizingRun) seconds() float64 {
 func (r *sizingRun) step(event ledger.Event) {
 	now := model.Time(r.world.now + 1)
 	decision := r.ledger.Step(now, 1, event)
-	for _, order := range slices.Concat(decision.Orders, decision.Deferred) {
+	for _, order := range slices.Concat(decision.Orders, decision.DeferredOrders) {
 		switch order := order.(type) {
 		case ledger.Grant:
 			r.start(order)
 		case ledger.Revoke:
 			r.finishAfter(0, order.Worker, order.Fence, model.ClassCancelled)
-		case ledger.JobEnded:
+		case ledger.AnnounceJobEnded:
 			r.isDone = r.ledger.State().Job(1).Phase == state.PhaseDone
 		}
 	}
 
 	// The ledger wakes up only to look for stragglers, which needs a free slot.
-	if wake := decision.Wake; wake != r.wake && len(r.running) < r.slots {
+	if wake := decision.WakeAt; wake != r.wake && len(r.running) < r.slots {
 		r.wake = wake
 		r.world.after(wake.Sub(now), func() {
 			if r.wake == wake {
@@ -234,7 +234,7 @@ func (r *sizingRun) finishAfter(delay time.Duration, worker model.WorkerID, fenc
 func (j sizingJob) bestFixedSeconds(minBatches int) float64 {
 	best := 1e6
 	for batches := minBatches; batches <= 32; batches *= 2 {
-		j.batchSize = min((j.records-1)/int64(j.slots*batches)+1, ledger.DefaultConfig().Sizes.MaxRecords)
+		j.batchSize = min((j.records-1)/int64(j.slots*batches)+1, ledger.DefaultConfig().BatchSizing.MaxRecords)
 		best = min(best, j.run(best).seconds())
 	}
 	return best
@@ -385,7 +385,7 @@ func TestSizing_RemembersCostOfGroups(t *testing.T) {
 func TestSizing_ExplainNamesFixedCost(t *testing.T) {
 	for _, fixed := range []float64{0, 1.2} {
 		r := sizingJob{kind: batchFunction, slots: 1, records: 1e6, cost: constantCost(fixed, 1e-3)}.run(100)
-		view, _ := r.ledger.Job(1, 0)
+		view, _ := r.ledger.JobView(1, 0)
 		text := strings.Join(wire.Explained(view, nil).Cutting, " ")
 		if strings.Contains(text, fmt.Sprintf("a fixed cost of about %vs", fixed)) != (fixed > 0) {
 			t.Errorf("with a fixed cost of %v s: %s", fixed, text)

@@ -36,7 +36,7 @@ func runWithSlowWorker(seed uint64, workers int) (took time.Duration, repeated f
 	w := emptyWorld(seed)
 	w.params = params{ledger: ledger.DefaultConfig(), recordWidth: 1, latency: time.Millisecond, storeLatency: time.Millisecond, faultsEnd: time.Hour, records: 1}
 	// These batch sizes are in bytes, and each record has one byte.
-	w.params.ledger.Sizes.InitialMaxBytes, w.params.ledger.Sizes.InitialMinBytes = 1000, 10
+	w.params.ledger.BatchSizing.InitialMaxBytes, w.params.ledger.BatchSizing.InitialMinBytes = 1000, 10
 	w.populate(1, 4, 0)
 	slots := w.pick(1, 4)
 	for _, k := range w.workers {

@@ -10,7 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// An autoscaler resizes the cluster every 30 seconds, to the size that Ledger.Wanted returns. The size must be
+// An autoscaler resizes the cluster every 30 seconds, to the size that Ledger.WantedSlotsAndWorkers returns. The size must be
 // stable after two steps, and the job must finish by its deadline.
 func TestWantedSlotsConverge(t *testing.T) {
 	const end, step = 6 * time.Minute, time.Minute / 2
@@ -36,7 +36,7 @@ func TestWantedSlotsConverge(t *testing.T) {
 		var history []int
 		for at := step; at <= end && !w.settled(); at += step {
 			w.run(at, w.settled)
-			wanted, _ := w.leader().leader.ledger.Wanted(nil, w.coordinators[0].clock())
+			wanted, _ := w.leader().leader.ledger.WantedSlotsAndWorkers(nil, w.coordinators[0].clock())
 			history = append(history, wanted)
 			alive := 0
 			for _, k := range w.workers {

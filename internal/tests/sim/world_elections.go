@@ -125,7 +125,7 @@ func (c *coordinator) recordLiveness() {
 		news = election.PeerNoticed
 	}
 	logged := c.leader.ledger.State().LeaderLiveness
-	next := election.NextLiveness(logged, news, c.leader.ledger.HearsWorkers(c.clock()))
+	next := election.NextLiveness(logged, news, c.leader.ledger.HasHeartbeatingWorker(c.clock()))
 	c.log.SetHeartbeats(next.HasStandby)
 	if next != logged {
 		c.step(ledger.LivenessChanged{LeaderLiveness: next})

@@ -149,7 +149,7 @@ func (w *world) drainWorker(k *worker) {
 			within = model.Forever
 		}
 		if c := w.leader(); c != nil {
-			c.step(ledger.WorkersDrained{Workers: []model.WorkerID{k.id}, Within: within})
+			c.step(ledger.WorkerDrainRequested{Workers: []model.WorkerID{k.id}, Timeout: within})
 		}
 	} else if k.alive && !k.frozen {
 		k.step(session.DrainAsked{Within: within})
@@ -179,7 +179,7 @@ func (w *world) freezeLeader() {
 	l := &w.params.ledger
 	// Lengthen the freeze. If it ended just as a lease expires, the leader could not detect that it was frozen.
 	if w.params.steady && lasts > l.Fleet.LeaseDuration/2 {
-		lasts += l.Fleet.LeaseDuration/2 + 2*l.StandStill
+		lasts += l.Fleet.LeaseDuration/2 + 2*l.SuspensionThreshold
 	}
 	w.after(lasts, func() {
 		if c.frozen {
@@ -207,7 +207,7 @@ func (w *world) cordon() {
 
 // operate repeats an operator's request until it is answered.
 func (w *world) operate(e ledger.Event) {
-	(&client{w: w}).request(e, func(ledger.Answer) {})
+	(&client{w: w}).request(e, func(ledger.Response) {})
 }
 
 // writer returns the coordinator that began the last term, dead or alive, or nil.

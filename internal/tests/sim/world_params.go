@@ -60,9 +60,9 @@ func (w *world) drawParams() params {
 	}
 	l.steady = w.chance(0.28)
 	if l.steady {
-		l.ledger.Grace = time.Minute
+		l.ledger.FailoverGrace = time.Minute
 		l.ledger.Fleet.ReconnectTimeout = time.Minute
-		l.ledger.StandStill = 100 * time.Millisecond
+		l.ledger.SuspensionThreshold = 100 * time.Millisecond
 		l.ledger.SpeculationFactor = 0
 		often := w.between(3*time.Second, 20*time.Second)
 		switch w.pick(0, 3) {
@@ -111,7 +111,7 @@ func (w *world) drawConfig(recordWidth int64) ledger.Config {
 	c.Fleet.LeaseDuration = w.between(2*time.Second, 8*time.Second)
 	c.Fleet.HeartbeatInterval = c.Fleet.LeaseDuration / time.Duration(w.pick(4, 10))
 	c.Fleet.ReconnectTimeout = c.Fleet.LeaseDuration + w.between(0, 20*time.Second)
-	s := &c.Sizes
+	s := &c.BatchSizing
 	s.TargetDuration = w.between(100*time.Millisecond, 2*time.Second)
 	s.InitialMaxBytes = int64(w.pick(8, 60)) * recordWidth
 	s.InitialMinBytes = int64(w.pick(1, 8)) * recordWidth
@@ -124,38 +124,38 @@ func (w *world) drawConfig(recordWidth int64) ledger.Config {
 	s.ShuffleBlockBytes = s.MaxExchangeBatchBytes * int64(s.MaxFiles-1)
 	s.MaxMergeFanIn = int64(s.MaxFiles/4 + 2)
 	s.MinBlocksSavedByMerge = s.MaxExchangeBatchBytes % 2
-	c.MaxInline = one(w, []int{100, 10_000, c.MaxInline})
-	c.Grace = w.between(c.Fleet.LeaseDuration/2, 2*c.Fleet.LeaseDuration)
+	c.MaxInlineLeaseBytes = one(w, []int{100, 10_000, c.MaxInlineLeaseBytes})
+	c.FailoverGrace = w.between(c.Fleet.LeaseDuration/2, 2*c.Fleet.LeaseDuration)
 	// StandStill must be at least timerLag. Otherwise the leader would mistake a late timer for a suspension of
 	// its process.
-	c.StandStill = max(w.between(0, 3*time.Second), timerLag)
+	c.SuspensionThreshold = max(w.between(0, 3*time.Second), timerLag)
 	c.BackoffMax = w.between(time.Second, 4*time.Second)
-	c.Stuck = w.between(2*time.Second, 20*time.Second)
+	c.NoProgressTimeout = w.between(2*time.Second, 20*time.Second)
 	c.SpeculationFactor = one(w, []float64{0, 1, 1.5, 3})
-	c.Alike = w.pick(2, 8)
-	c.BreakerMax = w.between(c.BackoffMax, 10*time.Second)
-	c.PreemptAfter = c.Stuck / 2
+	c.IdenticalFailureLimit = w.pick(2, 8)
+	c.MaxBreakerCooldown = w.between(c.BackoffMax, 10*time.Second)
+	c.PreemptAfter = c.NoProgressTimeout / 2
 	c.LargeStageBytes = int64(w.pick(0, 1000)) * recordWidth
 	c.MergeFanIn = w.pick(2, 8)
-	c.MergeBytes = int64(w.pick(0, 2000))
-	c.InlineBytes = w.pick(0, 2000)
+	c.MinMergeBytes = int64(w.pick(0, 2000))
+	c.MaxInlineResultBytes = w.pick(0, 2000)
 	if w.chance(0.4) {
-		c.Quotas = map[string]int{"ann": w.pick(1, 4)}
-		c.DefaultQuota = w.pick(0, 5)
+		c.SlotQuotasByUser = map[string]int{"ann": w.pick(1, 4)}
+		c.DefaultSlotQuota = w.pick(0, 5)
 	}
 	if w.chance(0.2) {
-		c.KeepFor = w.between(10*time.Second, time.Minute)
-		c.KeepKey = w.between(time.Minute, 2*time.Minute)
+		c.JobRetention = w.between(10*time.Second, time.Minute)
+		c.KeyRetention = w.between(time.Minute, 2*time.Minute)
 	}
 	if w.chance(0.1) {
-		c.MaxOutputs = w.pick(2, 20)
+		c.MaxOutputsReadPerStage = w.pick(2, 20)
 	}
 	if w.chance(0.3) {
-		c.UnreadBytes = int64(w.pick(1, 1000))
+		c.MaxUnreadBytes = int64(w.pick(1, 1000))
 	}
 	if w.chance(0.2) {
-		c.MaxJobs = w.pick(1, 4)
-		c.KeepJobs = w.pick(5, 9)
+		c.MaxLiveJobs = w.pick(1, 4)
+		c.MaxEndedJobs = w.pick(5, 9)
 	}
 	return c
 }

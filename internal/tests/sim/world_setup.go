@@ -49,12 +49,12 @@ func (w *world) makeLocal(setup Setup) {
 	// In `run`, a leader's crash also loses the running attempts, so a world with such crashes is not steady.
 	p.steady = p.steady && p.leaderCrashes == 0
 	if setup == SSH {
-		p.ledger.Planner = w.inProcess.name
+		p.ledger.PlanningWorkerName = w.inProcess.name
 		w.workers = append(w.workers, w.inProcess)
 		return
 	}
 	w.workers = []*worker{w.inProcess}
-	p.ledger.Cores = w.maybeNumber(0.5, 1, w.inProcess.slots)
+	p.ledger.MaxBuiltinStageLeases = w.maybeNumber(0.5, 1, w.inProcess.slots)
 	p.drains = 0
 	p.cordons = 0
 	// Remove the records that kill their worker. In `run` they would kill the coordinator too, so the crash would
@@ -91,7 +91,7 @@ func (w *world) endLocalWorkers() {
 // mayRun reports whether the setup lets a worker run a stage. A nil stage means planning.
 func (k *worker) mayRun(s *workpb.StagePlan) bool {
 	needsOrigin := s == nil || s.Replans || s.Commits
-	return k.w.params.ledger.Planner == "" || needsOrigin == (k == k.w.inProcess)
+	return k.w.params.ledger.PlanningWorkerName == "" || needsOrigin == (k == k.w.inProcess)
 }
 
 // checkSetup checks that a grant goes to the right machine, and that queries don't outnumber the cores.
@@ -101,7 +101,7 @@ func (b *checker) checkSetup(l *leader, g ledger.Grant) {
 	if slices.ContainsFunc(b.w.workers, func(k *worker) bool { return k.id == g.Worker && !k.mayRun(s) }) {
 		b.fail("%v is leased to %s, but hosts run all batches, and only the in-process worker plans and commits", r, g.Worker)
 	}
-	cores := b.w.params.ledger.Cores
+	cores := b.w.params.ledger.MaxBuiltinStageLeases
 	if cores == 0 || s == nil || model.RunsUserCode(s) {
 		return
 	}
@@ -113,7 +113,7 @@ func (b *checker) checkSetup(l *leader, g ledger.Grant) {
 // checkCounted checks the worker counts in the reasons why a job waits. They must include exactly the workers that
 // may run the job in this setup. It skips a job whose open stages may need different workers.
 func (b *checker) checkCounted(j *state.Job, reasons []placement.Reason, workers []placement.WorkerView) {
-	if b.w.params.ledger.Planner == "" {
+	if b.w.params.ledger.PlanningWorkerName == "" {
 		return
 	}
 	planning := j.IsStageOpen(0)
@@ -135,7 +135,7 @@ func (b *checker) checkCounted(j *state.Job, reasons []placement.Reason, workers
 
 // leasesOfStage counts the leases of a range's stage.
 func (l *leader) leasesOfStage(r model.Range) (leases int) {
-	for _, x := range l.ledger.Leases(r.Job, math.MaxInt, 0) {
+	for _, x := range l.ledger.JobLeaseViews(r.Job, math.MaxInt, 0) {
 		if x.Range.Stage == r.Stage {
 			leases++
 		}

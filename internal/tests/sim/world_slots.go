@@ -117,7 +117,7 @@ func (s *slotWorld) submit(j *slotJob) {
 }
 
 func (s *slotWorld) sendHeartbeats(k *slotWorker) {
-	s.step(ledger.Heartbeat{Worker: k.ID, Session: 1})
+	s.step(ledger.HeartbeatReceived{Worker: k.ID, Session: 1})
 	s.after(slotHeartbeat, func() { s.sendHeartbeats(k) })
 }
 
@@ -142,7 +142,7 @@ func (s *slotWorld) step(e ledger.Event) {
 			s.start(k, item)
 			s.checkVictims(k, item, victims[o.Worker])
 			delete(victims, o.Worker)
-		case ledger.Permit:
+		case ledger.PermitCalls:
 			s.usePermit(s.workerNamed(o.Worker), s.jobs[o.Job-1])
 		}
 	}
@@ -153,10 +153,10 @@ func (s *slotWorld) step(e ledger.Event) {
 		s.checkSlotsOf(j)
 	}
 
-	if d.Wake != s.timerAt && d.Wake != model.Never {
-		s.timerAt = d.Wake
-		s.after(moment(d.Wake)-s.now, func() {
-			if s.timerAt == d.Wake {
+	if d.WakeAt != s.timerAt && d.WakeAt != model.Never {
+		s.timerAt = d.WakeAt
+		s.after(moment(d.WakeAt)-s.now, func() {
+			if s.timerAt == d.WakeAt {
 				s.step(ledger.Ticked{})
 			}
 		})
@@ -198,7 +198,7 @@ func (k *slotWorker) nextWaitingCall(j *slotJob) *slotItem {
 
 func (s *slotWorld) askPermit(k *slotWorker, j *slotJob) {
 	if k.nextWaitingCall(j) != nil {
-		s.send(ledger.PermitsAsked{Worker: k.ID, Session: 1, Job: j.id, Step: 1, Calls: 1})
+		s.send(ledger.PermitsRequested{Worker: k.ID, Session: 1, Job: j.id, Step: 1, Calls: 1})
 	}
 }
 

@@ -27,7 +27,7 @@ func (k *worker) drawUntil() session.Time {
 // checkTimeLeft checks that a granted batch fits into the time that its worker has left, judging by the usual
 // duration of batches. A worker that has only just started is exempt.
 func (b *checker) checkTimeLeft(l *leader, g ledger.Grant) {
-	w, _ := l.ledger.Worker(g.Worker, 0)
+	w, _ := l.ledger.WorkerView(g.Worker, 0)
 	r := model.RangeFromProto(g.Lease.Range)
 	left := w.AllocationEndsAt.Sub(l.ledger.Now())
 	fresh := w.AllocationLifetime > 0 && left >= w.AllocationLifetime/10*9
@@ -35,7 +35,7 @@ func (b *checker) checkTimeLeft(l *leader, g ledger.Grant) {
 	if w.AllocationEndsAt == 0 || fresh || stream {
 		return
 	}
-	for _, x := range l.ledger.Leases(r.Job, math.MaxInt, 0) {
+	for _, x := range l.ledger.JobLeaseViews(r.Job, math.MaxInt, 0) {
 		if x.Fence == model.FenceFromProto(g.Lease.Fence) && x.Kind == model.KindProcess && x.ExpectedDuration > left {
 			b.fail("%s has %v left, and gets a batch of %v", g.Worker, left, x.ExpectedDuration)
 		}
@@ -45,7 +45,7 @@ func (b *checker) checkTimeLeft(l *leader, g ledger.Grant) {
 // checkWanted checks the ledger's demand for autoscaling. The ledger must want workers if and only if it wants
 // slots. It may want slots only while a job is live.
 func (b *checker) checkWanted(l *leader) {
-	slots, workers := l.ledger.Wanted(nil, 0)
+	slots, workers := l.ledger.WantedSlotsAndWorkers(nil, 0)
 	live := slices.ContainsFunc(l.ledger.State().Jobs, func(j *state.Job) bool { return !j.Phase.HasEnded() })
 	if (slots > 0) != (workers > 0) || slots != 0 && !live {
 		b.fail("%s wants %d slots on %d workers; live jobs: %v", l.name, slots, workers, live)

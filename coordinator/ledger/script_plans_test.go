@@ -18,10 +18,10 @@ import (
 //	calls=[stop][,final][,shared]     the last stage makes calls
 //
 // RULE is late, one, batches:N, records:N, bytes:N, collect, replan or repeat:N, which runs the previous
-// stage N times. See graphOf for inputs.
-func makePlan(a args) *workpb.Plan {
+// stage N times. See parseStageInputs for inputs.
+func makePlan(a scriptCommand) *workpb.Plan {
 	made := &workpb.Plan{}
-	for _, word := range a.list("fragments") {
+	for _, word := range a.listArg("fragments") {
 		parts := strings.Split(word, ":")
 		size, whole := strings.CutSuffix(parts[0], "w")
 		size, records := strings.CutSuffix(size, "r")
@@ -40,16 +40,16 @@ func makePlan(a args) *workpb.Plan {
 		}
 		made.Fragments = append(made.Fragments, f)
 	}
-	for i, word := range a.list("stages") {
+	for i, word := range a.listArg("stages") {
 		s := &workpb.StagePlan{}
-		name, merge := strings.CutSuffix(graphOf(word, s), "+")
+		name, merge := strings.CutSuffix(parseStageInputs(word, s), "+")
 		name, serial := strings.CutSuffix(name, ">")
 		name, commits := strings.CutSuffix(name, "!")
 		name, prefix, limited := strings.Cut(name, "^")
 		rule, size, _ := strings.Cut(name, ":")
 		n, _ := strconv.ParseInt(size, 10, 64)
-		s.Name, s.Output, s.Commits, s.Requires = fmt.Sprintf("s%d", i+1), workpb.OutputKind_OUTPUT_KIND_BYTES, commits, a.list("requires")
-		s.Cut = &workpb.Cut{Rule: rules[rule], Size: n, MaxFiles: uint32(a.num("files")), Serial: serial, LeastBytes: a.num("least")}
+		s.Name, s.Output, s.Commits, s.Requires = fmt.Sprintf("s%d", i+1), workpb.OutputKind_OUTPUT_KIND_BYTES, commits, a.listArg("requires")
+		s.Cut = &workpb.Cut{Rule: cutRulesByName[rule], Size: n, MaxFiles: uint32(a.intArg("files")), Serial: serial, LeastBytes: a.intArg("least")}
 		if at := uint32(i); rule == "repeat" {
 			step := &workpb.RepeatStep{Before: at - 1, First: at, After: at, Last: at + 1, MaxRounds: uint32(n)}
 			s.Steps = []*workpb.Step{{Processor: &workpb.Step_Repeat{Repeat: step}}}
@@ -57,7 +57,7 @@ func makePlan(a args) *workpb.Plan {
 		if s.Replans = rule == "replan" || rule == "repeat"; s.Replans || rule == "collect" {
 			s.Input = workpb.StageInput_STAGE_INPUT_COLLECT
 		}
-		if slices.Contains(a.list("keyed"), strconv.Itoa(i+1)) {
+		if slices.Contains(a.listArg("keyed"), strconv.Itoa(i+1)) {
 			s.Output = workpb.OutputKind_OUTPUT_KIND_KEYED
 		}
 		if merge {
@@ -67,26 +67,26 @@ func makePlan(a args) *workpb.Plan {
 			n, _ := strconv.ParseInt(prefix, 10, 64)
 			s.PrefixLimit = &n
 		}
-		if i == 0 && (a.has("warm") || a.num("gpus")+a.num("cpus")+a.num("mib")+a.num("step") > 0) {
+		if i == 0 && (a.hasWord("warm") || a.intArg("gpus")+a.intArg("cpus")+a.intArg("mib")+a.intArg("step") > 0) {
 			s.Steps = []*workpb.Step{{
-				Processor: &workpb.Step_Command{Command: &workpb.CommandStep{Options: &pb.CommandOptions{Warm: a.has("warm")}}},
-				JobStage:  uint32(a.num("step")),
-				Needs:     &workpb.Needs{Cpus: uint32(a.num("cpus")), MemoryBytes: a.num("mib") << 20, MilliGpus: uint32(a.num("gpus")), Labels: labels(a.list("labels"))},
+				Processor: &workpb.Step_Command{Command: &workpb.CommandStep{Options: &pb.CommandOptions{Warm: a.hasWord("warm")}}},
+				JobStage:  uint32(a.intArg("step")),
+				Needs:     &workpb.Needs{Cpus: uint32(a.intArg("cpus")), MemoryBytes: a.intArg("mib") << 20, MilliGpus: uint32(a.intArg("gpus")), Labels: parseLabels(a.listArg("labels"))},
 			}}
 		}
 		made.Stages = append(made.Stages, s)
 	}
-	if how := a.list("calls"); how != nil {
+	if how := a.listArg("calls"); how != nil {
 		last := made.Stages[len(made.Stages)-1]
 		last.Calls = &workpb.Calls{Positions: 1, MayStop: slices.Contains(how, "stop"), Shared: slices.Contains(how, "shared")}
 	}
-	if how := a.list("invocations"); how != nil {
+	if how := a.listArg("invocations"); how != nil {
 		made.Stages[0].Invocations = &workpb.Invocations{OfItems: slices.Contains(how, "files"), Combined: slices.Contains(how, "combined")}
 	}
 	return made
 }
 
-// graphOf parses a stage's inputs from the word that describes the stage in a script, and returns the rest of the
+// parseStageInputs parses a stage's inputs from the word that describes the stage in a script, and returns the rest of the
 // word. The word may have these suffixes:
 //
 //	@FIRST-COUNT       the stage scans these fragments
@@ -94,7 +94,7 @@ func makePlan(a args) *workpb.Plan {
 //	<MSTAGE[.STAGE…]   the stage reads these stages; may be repeated
 //
 // M is the letter of the read's mode: a, f, h or r. It is in upper case if the read is a table.
-func graphOf(word string, s *workpb.StagePlan) string {
+func parseStageInputs(word string, s *workpb.StagePlan) string {
 	parts := strings.Split(word, "<")
 	for _, part := range parts[1:] {
 		mode := strings.ToLower(part[:1])
@@ -103,7 +103,7 @@ func graphOf(word string, s *workpb.StagePlan) string {
 			r.Table = "t"
 		}
 		for from := range strings.SplitSeq(part[1:], ".") {
-			r.Stages = append(r.Stages, number(from))
+			r.Stages = append(r.Stages, parseUint32(from))
 		}
 		s.Reads = append(s.Reads, r)
 	}
@@ -111,21 +111,21 @@ func graphOf(word string, s *workpb.StagePlan) string {
 	word, partitions, found := strings.Cut(parts[0], "*")
 	if found {
 		s.Input = workpb.StageInput_STAGE_INPUT_PARTITIONS
-		s.Partitions = number(partitions)
+		s.Partitions = parseUint32(partitions)
 	}
 	word, scan, found := strings.Cut(word, "@")
 	if found {
 		first, count, _ := strings.Cut(scan, "-")
-		s.Scan = &workpb.Scan{First: number(first), Count: number(count)}
+		s.Scan = &workpb.Scan{First: parseUint32(first), Count: parseUint32(count)}
 	}
 	return word
 }
 
-func number(word string) uint32 {
+func parseUint32(word string) uint32 {
 	n, _ := strconv.ParseUint(word, 10, 32)
 	return uint32(n)
 }
 
-var rules = map[string]workpb.CutRule{
+var cutRulesByName = map[string]workpb.CutRule{
 	"late": workpb.CutRule_CUT_RULE_LATE, "one": workpb.CutRule_CUT_RULE_ONE, "batches": workpb.CutRule_CUT_RULE_BATCHES, "records": workpb.CutRule_CUT_RULE_RECORDS, "bytes": workpb.CutRule_CUT_RULE_BYTES,
 }

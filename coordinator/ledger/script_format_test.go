@@ -12,72 +12,72 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// format returns an order as a line of a script. It returns "" for orders that scripts omit.
-func (h *harness) format(o ledger.Order) string {
+// formatOrder returns an order as a line of a script. It returns "" for orders that scripts omit.
+func (h *harness) formatOrder(o ledger.Order) string {
 	switch o := o.(type) {
-	case ledger.Answer:
-		s := fmt.Sprintf("answer: job %d, %s", o.Job, codes[o.Code])
-		if o.Existed {
+	case ledger.Response:
+		s := fmt.Sprintf("answer: job %d, %s", o.Job, responseCodeNames[o.Code])
+		if o.AlreadyExisted {
 			s += ", it existed"
 		}
 		return s
-	case ledger.Attached:
-		return fmt.Sprintf("attached %s: keep %s, drop %s", o.Worker, h.fences(o.Keep), h.fences(o.Drop))
+	case ledger.AcceptSession:
+		return fmt.Sprintf("attached %s: keep %s, drop %s", o.Worker, h.formatFences(o.LeasesToKeep), h.formatFences(o.LeasesToDrop))
 	case ledger.RefuseSession:
 		return fmt.Sprintf("refuse session %d of %s: %s", o.Session, o.Worker, o.Reason)
 	case ledger.Grant:
-		if h.logged != nil && o.After > h.durable {
+		if h.stalledSnapshot != nil && o.AfterDurableFacts > h.durableFacts {
 			return h.formatGrant(o) + ", once the log has caught up"
 		}
 		return h.formatGrant(o)
 	case ledger.Revoke:
-		if o.IfWaiting {
-			return fmt.Sprintf("ask %s of %s back: %s", h.fence(o.Fence), o.Worker, o.Reason)
+		if o.OnlyIfQueued {
+			return fmt.Sprintf("ask %s of %s back: %s", h.formatFence(o.Fence), o.Worker, o.Reason)
 		}
-		return fmt.Sprintf("revoke %s of %s: %s", h.fence(o.Fence), o.Worker, o.Reason)
-	case ledger.Acknowledge:
-		if o.Refused != "" {
-			return fmt.Sprintf("refuse %s of %s: %s", h.fence(o.Fence), o.Worker, o.Refused)
+		return fmt.Sprintf("revoke %s of %s: %s", h.formatFence(o.Fence), o.Worker, o.Reason)
+	case ledger.AcknowledgeOutcome:
+		if o.RefusalReason != "" {
+			return fmt.Sprintf("refuse %s of %s: %s", h.formatFence(o.Fence), o.Worker, o.RefusalReason)
 		}
-		return fmt.Sprintf("acknowledge %s of %s", h.fence(o.Fence), o.Worker)
-	case ledger.Permit:
+		return fmt.Sprintf("acknowledge %s of %s", h.formatFence(o.Fence), o.Worker)
+	case ledger.PermitCalls:
 		return fmt.Sprintf("permit %d calls of job %d on %s", o.Calls, o.Job, o.Worker)
-	case ledger.StageEnded:
+	case ledger.AnnounceStageEnded:
 		return fmt.Sprintf("end the processes of stage %d of job %d", o.Stage, o.Job)
 	case ledger.DrainWorker:
-		return fmt.Sprintf("drain %s within %v", o.Worker, o.Within)
-	case ledger.Spill:
+		return fmt.Sprintf("drain %s within %v", o.Worker, o.Timeout)
+	case ledger.SpillOutputs:
 		return fmt.Sprintf("spill %d bytes of stage %d [%d,%d) of job %d", len(o.Data), o.Range.Stage, o.Range.From, o.Range.To, o.Range.Job)
-	case ledger.DropStage:
+	case ledger.DropStageOutputs:
 		return fmt.Sprintf("drop the outputs of stage %d of job %d", o.Stage, o.Job)
-	case ledger.Migrate:
+	case ledger.MigrateOutputs:
 		return fmt.Sprintf("ask %s to migrate the outputs of job %d", o.Worker, o.Job)
-	case ledger.Repair:
+	case ledger.RepairOutput:
 		return fmt.Sprintf("ask %s to repair %s", o.Worker, o.Object)
-	case ledger.DropCopy:
+	case ledger.DropShuffleCopy:
 		return fmt.Sprintf("drop the copy of stage %d [%d,%d) on %s", o.Range.Stage, o.Range.From, o.Range.To, o.Worker)
-	case ledger.DropHeld:
+	case ledger.DropLocalOutputs:
 		return fmt.Sprintf("drop %v on %s", o.Objects, o.Worker)
 	case ledger.DropObjects:
 		return fmt.Sprintf("drop %v", o.Objects)
-	case ledger.JobEnded:
-		s := fmt.Sprintf("job %d is %s", o.Job, phases[o.Phase])
-		if o.Drop {
+	case ledger.AnnounceJobEnded:
+		s := fmt.Sprintf("job %d is %s", o.Job, phaseNames[o.Phase])
+		if o.DropOutputs {
 			s += ", and its outputs go"
 		}
 		return s
-	case ledger.JobForgotten:
+	case ledger.AnnounceJobForgotten:
 		return fmt.Sprintf("job %d is forgotten", o.Job)
 	}
 	return ""
 }
 
 var (
-	phases   = [...]string{"nowhere", "planning", "running", "committing", "done", "failed", "cancelled"}
-	codes    = [...]string{"ok", "not found", "forgotten", "ended", "full", "running", "nothing", "memory full", "being placed", "too many are kept", "stale", "busy"}
-	kinds    = [...]string{"", "plan", "process", "merge", "bisect", "dead-letter", "execute"}
-	states   = [...]string{"nothing", "ready", "cordoned", "draining", "disk_pressure", "suspected", "disconnected", "unattached"}
-	sessions = [...]string{"none", "alive", "silent", "broken"}
+	phaseNames        = [...]string{"nowhere", "planning", "running", "committing", "done", "failed", "cancelled"}
+	responseCodeNames = [...]string{"ok", "not found", "forgotten", "ended", "full", "running", "nothing", "memory full", "being placed", "too many are kept", "stale", "busy"}
+	leaseKindNames    = [...]string{"", "plan", "process", "merge", "bisect", "dead-letter", "execute"}
+	workerStateNames  = [...]string{"nothing", "ready", "cordoned", "draining", "disk_pressure", "suspected", "disconnected", "unattached"}
+	sessionStateNames = [...]string{"none", "alive", "silent", "broken"}
 )
 
 func (h *harness) formatGrant(o ledger.Grant) string {
@@ -85,7 +85,7 @@ func (h *harness) formatGrant(o ledger.Grant) string {
 	batchName := fmt.Sprintf("%d/%d", x.Range.Job, x.Batch)
 	name := fmt.Sprintf("%s#%d", batchName, x.Attempt)
 	h.leases[name], h.leases[batchName] = x, x
-	s := fmt.Sprintf("grant %s to %s: %s", name, o.Worker, kinds[x.Kind])
+	s := fmt.Sprintf("grant %s to %s: %s", name, o.Worker, leaseKindNames[x.Kind])
 	if x.Kind != model.KindPlan && x.Kind != model.KindExecute {
 		s += fmt.Sprintf(" stage %d [%d,%d)", x.Range.Stage, x.Range.From, x.Range.To)
 	}
@@ -95,10 +95,10 @@ func (h *harness) formatGrant(o ledger.Grant) string {
 		s += fmt.Sprintf(" of file %d", x.Splits[0].Fragment)
 	}
 	if len(x.Inputs) > 0 {
-		s += " of" + outputs(x.Inputs)
+		s += " of" + formatOutputs(x.Inputs)
 	}
 	for _, table := range x.Tables {
-		s += ", table" + outputs(table.Outputs)
+		s += ", table" + formatOutputs(table.Outputs)
 	}
 	if x.Kind == model.KindProcess && x.FleetSlots > 0 {
 		s += fmt.Sprintf(", for a fleet of %d", x.FleetSlots)
@@ -117,7 +117,7 @@ func (h *harness) formatGrant(o ledger.Grant) string {
 	if x.Kind == model.KindDeadLetter {
 		s += fmt.Sprintf(" after %d failures: %s", x.Failed, x.Failure.Message)
 	}
-	if limit := x.Timeout.AsDuration(); limit > 0 && (x.Kind != model.KindPlan || limit != ledger.DefaultConfig().PlanTime) {
+	if limit := x.Timeout.AsDuration(); limit > 0 && (x.Kind != model.KindPlan || limit != ledger.DefaultConfig().PlanTimeout) {
 		s += fmt.Sprintf(" within %v", limit)
 	}
 	if x.Gpus != 0 {
@@ -137,15 +137,15 @@ func (h *harness) formatGrant(o ledger.Grant) string {
 	return s
 }
 
-func outputs(list []*workpb.Output) (s string) {
+func formatOutputs(list []*workpb.Output) (s string) {
 	for _, o := range list {
 		s += " " + o.Object + string(o.Data)
 	}
 	return s
 }
 
-// fence returns the name that scripts use for a lease, which consists of its batch and its attempt.
-func (h *harness) fence(f model.Fence) string {
+// formatFence returns the name that scripts use for a lease, which consists of its batch and its attempt.
+func (h *harness) formatFence(f model.Fence) string {
 	for name, x := range h.leases {
 		if model.FenceFromProto(x.Fence) == f && strings.Contains(name, "#") {
 			return name
@@ -154,26 +154,26 @@ func (h *harness) fence(f model.Fence) string {
 	return fmt.Sprint(f)
 }
 
-func (h *harness) fences(list []model.Fence) string {
+func (h *harness) formatFences(list []model.Fence) string {
 	if len(list) == 0 {
 		return "none"
 	}
 	var s []string
 	for _, f := range list {
-		s = append(s, h.fence(f))
+		s = append(s, h.formatFence(f))
 	}
 	return strings.Join(s, " ")
 }
 
-// describe returns a job's state as one line.
-func (h *harness) describe(id model.JobID) string {
-	v, ok := h.l.Job(id, h.at)
+// formatJob returns a job's state as one line.
+func (h *harness) formatJob(id model.JobID) string {
+	v, ok := h.ledger.JobView(id, h.now)
 	if !ok {
 		return "there is no such job"
 	}
 	c := v.Stats.Counters
 	s := fmt.Sprintf("%s: %d batches done, %d running, %d of %d positions, %d records in, %d out, %d retries",
-		phases[v.Phase], v.Stats.FinishedBatches, v.Stats.ActiveLeases, v.Stats.WorkDone, v.Stats.WorkTotal, c.RecordsIn, c.RecordsOut, v.UserVisibleRetries)
+		phaseNames[v.Phase], v.Stats.FinishedBatches, v.Stats.ActiveLeases, v.Stats.WorkDone, v.Stats.WorkTotal, c.RecordsIn, c.RecordsOut, v.UserVisibleRetries)
 	for name, n := range map[string]int64{"skipped": c.RecordsSkipped, "merges": v.Stats.FinishedMerges, "wasted": v.Stats.DiscardedAttempts} {
 		if n > 0 {
 			s += fmt.Sprintf(", %d %s", n, name)
@@ -208,9 +208,9 @@ func (h *harness) printDone(durable *state.Stage) {
 }
 
 func (h *harness) printWorkers() {
-	for _, w := range h.l.Workers(h.at) {
+	for _, w := range h.ledger.WorkerViews(h.now) {
 		s := fmt.Sprintf("%s is %s: session %s, gossip %s; %d running, %d waiting, %d done, %d failed",
-			w.Worker.ID, states[w.State], sessions[w.Session], gossipStateName(w.GossipState()), w.RunningLeases, w.QueuedLeases, w.FinishedBatches, w.FailedAttempts)
+			w.Worker.ID, workerStateNames[w.State], sessionStateNames[w.Session], gossipStateName(w.GossipState()), w.RunningLeases, w.QueuedLeases, w.FinishedBatches, w.FailedAttempts)
 		if w.StateReason != "" {
 			s += "; " + w.StateReason
 		}
@@ -219,7 +219,7 @@ func (h *harness) printWorkers() {
 }
 
 func gossipStateName(o pb.GossipState) string {
-	for name, x := range gossipStates {
+	for name, x := range gossipStatesByName {
 		if x == o {
 			return name
 		}

@@ -22,33 +22,33 @@ type badHost struct {
 	host, reason string
 }
 
-// tellPool makes a worker's pool try its host last, for as long as the job runs.
-func (l *Ledger) tellPool(job *job, worker *workers.Worker, reason string) {
-	if p := l.poolOf(worker); p != nil && worker.Host != "" {
-		job.untellPool(worker.Host)
+// markBadHost makes a worker's pool try its host last, for as long as the job runs.
+func (l *Ledger) markBadHost(job *job, worker *workers.Worker, reason string) {
+	if p := l.workerPool(worker); p != nil && worker.Host != "" {
+		job.unmarkBadHost(worker.Host)
 		job.badHosts = append(job.badHosts[max(len(job.badHosts)+1-maxBadHosts, 0):], badHost{p, worker.Host, reason})
 	}
 }
 
-// untellPool undoes tellPool.
-func (j *job) untellPool(host string) {
+// unmarkBadHost undoes markBadHost.
+func (j *job) unmarkBadHost(host string) {
 	j.badHosts = slices.DeleteFunc(j.badHosts, func(b badHost) bool { return b.host == host })
 }
 
-// badHosts returns Pool.bad_hosts.
-func (l *Ledger) badHosts(p *pool) (list []*pb.BadHost) {
+// poolBadHosts returns Pool.bad_hosts.
+func (l *Ledger) poolBadHosts(p *pool) (list []*pb.BadHost) {
 	add := func(host, reason string) {
 		list = slices.DeleteFunc(list, func(b *pb.BadHost) bool { return b.Host == host })
 		list = append(list[max(len(list)+1-maxBadHosts, 0):], &pb.BadHost{Host: host, Reason: reason})
 	}
-	for _, id := range slices.Sorted(maps.Keys(l.blaming)) {
-		for _, bad := range l.jobs[id].badHosts {
+	for _, id := range slices.Sorted(maps.Keys(l.jobsWithFailures)) {
+		for _, bad := range l.liveJobs[id].badHosts {
 			if bad.pool == p {
 				add(bad.host, bad.reason)
 			}
 		}
 	}
-	for _, name := range p.workers {
+	for _, name := range p.attachedWorkerNames {
 		if worker := l.fleet.Get(model.WorkerID(name)); worker != nil && worker.IsDiskFull {
 			add(worker.Host, "its disk is full")
 		}
@@ -56,31 +56,31 @@ func (l *Ledger) badHosts(p *pool) (list []*pb.BadHost) {
 	return list
 }
 
-// mayBringOther reports whether a pool can start its first worker on another host than this one. If it has one there
+// canStartOnOtherHost reports whether a pool can start its first worker on another host than this one. If it has one there
 // already, only that worker counts, because the pool may be unable to start more.
-func (l *Ledger) mayBringOther(p *pool, host string) bool {
+func (l *Ledger) canStartOnOtherHost(p *pool, host string) bool {
 	staysElsewhere := func(name string) bool {
 		worker := l.fleet.Get(model.WorkerID(name))
 		stays := worker != nil && worker.IsAttached && !worker.IsDraining
 		return stays && worker.Host != host
 	}
 	hasOther := slices.ContainsFunc(p.UsableHosts, func(other string) bool { return other != host })
-	return host != "" && hasOther && !slices.ContainsFunc(p.workers, staysElsewhere)
+	return host != "" && hasOther && !slices.ContainsFunc(p.attachedWorkerNames, staysElsewhere)
 }
 
-// workerToReplace picks an idle worker that a pool can stop, to make room for a worker on another host. It returns ""
+// chooseWorkerToReplace picks an idle worker that a pool can stop, to make room for a worker on another host. It returns ""
 // unless the pool is full, and the batch avoids the only host of its workers.
-func (l *Ledger) workerToReplace(p *pool, batch *batch) (idle string) {
-	if len(p.workers) < int(p.Max) || !l.blaming[batch.stage.job.ID] {
+func (l *Ledger) chooseWorkerToReplace(p *pool, batch *batch) (idle string) {
+	if len(p.attachedWorkerNames) < int(p.Max) || !l.jobsWithFailures[batch.stage.job.ID] {
 		return ""
 	}
-	for _, name := range p.workers {
+	for _, name := range p.attachedWorkerNames {
 		worker := l.fleet.Get(model.WorkerID(name))
-		if worker == nil || worker.IsDraining || l.canRun(batch, worker).Kind == placement.OK {
+		if worker == nil || worker.IsDraining || l.checkWorkerSuitability(batch, worker).Kind == placement.OK {
 			return ""
 		}
 		if worker.LeaseCount == 0 && idle == "" {
-			if !l.mayBringOther(p, worker.Host) {
+			if !l.canStartOnOtherHost(p, worker.Host) {
 				return ""
 			}
 			idle = name

@@ -14,24 +14,24 @@ import (
 // different sizes, because a worker's default limit depends on the memory that was free when it started.
 const largerMemoryFactor = 1.5
 
-// wholeWorkerMemory returns the bytes that a batch can use if it has all of a worker's slots that streams leave.
-func (l *Ledger) wholeWorkerMemory(batch *batch, worker *workers.Worker) int64 {
+// wholeWorkerMemoryBytes returns the bytes that a batch can use if it has all of a worker's slots that streams leave.
+func (l *Ledger) wholeWorkerMemoryBytes(batch *batch, worker *workers.Worker) int64 {
 	usable := needs.UsableMemory(worker.MemoryBytes, batch.stage.job.Settings.Limits)
-	return usable / int64(max(worker.Slots, 1)) * int64(l.slotsBesideDrivers(worker))
+	return usable / int64(max(worker.Slots, 1)) * int64(l.nonDriverSlots(worker))
 }
 
-// isClearlyLarger reports whether a worker offers a batch clearly more memory than the batch has run out of.
-func (l *Ledger) isClearlyLarger(batch *batch, worker *workers.Worker) bool {
-	return float64(l.wholeWorkerMemory(batch, worker)) >= largerMemoryFactor*float64(batch.exceededMemoryBytes)
+// hasClearlyMoreMemory reports whether a worker offers a batch clearly more memory than the batch has run out of.
+func (l *Ledger) hasClearlyMoreMemory(batch *batch, worker *workers.Worker) bool {
+	return float64(l.wholeWorkerMemoryBytes(batch, worker)) >= largerMemoryFactor*float64(batch.outOfMemoryAtBytes)
 }
 
 // awaitsLargerWorker reports whether a batch has run out of a whole worker's memory, and a clearly larger worker could
 // run it. A stream never waits like this, because it produces no results in the meantime.
 func (l *Ledger) awaitsLargerWorker(batch *batch) bool {
-	if batch.exceededMemoryBytes == 0 || batch.kind != model.KindProcess || batch.stage.endless() {
+	if batch.outOfMemoryAtBytes == 0 || batch.kind != model.KindProcess || batch.stage.isUnbounded() {
 		return false
 	}
-	return l.hasWorker(batch, func(worker *workers.Worker) bool {
-		return l.isClearlyLarger(batch, worker) && !worker.IsDiskFull && l.lacksTime(batch, worker).Kind == placement.OK
+	return l.hasEligibleWorker(batch, func(worker *workers.Worker) bool {
+		return l.hasClearlyMoreMemory(batch, worker) && !worker.IsDiskFull && l.checkWorkerTimeLeft(batch, worker).Kind == placement.OK
 	})
 }

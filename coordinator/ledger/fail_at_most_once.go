@@ -1,0 +1,107 @@
+package ledger
+
+import (
+	"slices"
+
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
+	facts "github.com/millrace/millrace/internal/gen/factsv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// With --retries 0, a user's program is never started twice on the same batch. Every new attempt goes through
+// makeBatchReady, which gives the batch up instead if it has already started once. Each start is logged before its
+// grant is sent, so the guarantee holds even if the leader and the worker are lost together.
+
+const reasonRerunForbidden = "a batch was interrupted, and --retries 0 forbids a second attempt"
+
+// isAtMostOnce reports whether the stage runs a user's program or function, and has no retries.
+// A stream is exempt: it replays its input from the last checkpoint by design.
+func (s *stage) isAtMostOnce() bool {
+	return s.configuredMaxAttempts() == 1 && s.runsUserCode() && s.role != roleStream
+}
+
+// runsUserCode reports whether the stage's batches run a program or a function.
+func (s *stage) runsUserCode() bool {
+	return s.runsSteps() && model.RunsUserCode(s.plan)
+}
+
+// isAtMostOnce reports whether the batch may be started only once.
+func (b *batch) isAtMostOnce() bool { return b.kind == model.KindProcess && b.stage.isAtMostOnce() }
+
+// isRerunForbidden reports whether the batch may not be started again, because it has had its only attempt, its record has
+// had its last call, or it has lost too many workers.
+func (b *batch) isRerunForbidden() bool { return b.rerunForbidden && b.kind == model.KindProcess }
+
+// interruptAtMostOnceBatch records that a batch's only allowed attempt was stopped by an outside cause, and did not fail by
+// itself.
+func (l *Ledger) interruptAtMostOnceBatch(batch *batch, worker model.WorkerID, reason string) {
+	batch.rerunForbidden = true
+	batch.lastErr = attemptError{class: model.ClassExpired, reason: reason, worker: worker, attemptNumber: batch.leasesGranted}
+	l.logFailedAttempt(batch, &facts.RangeFailed{Class: model.ClassExpired, UsesAttempt: true})
+	l.makeBatchReady(batch)
+}
+
+// logAtMostOnceStart records in the log that a batch that may run only once has been leased.
+func (l *Ledger) logAtMostOnceStart(lease *lease) {
+	l.logFact(&facts.RangeStarted{
+		Range:       lease.batch.inputRange().Proto(),
+		Worker:      string(lease.worker.ID),
+		Incarnation: lease.worker.Incarnation,
+		Fence:       lease.fence.Proto(),
+	})
+}
+
+// inheritLoggedStarts collects the attempts of a job whose start an earlier leader has logged.
+func (l *Ledger) inheritLoggedStarts(job *job) {
+	for _, stage := range job.openStages {
+		for _, span := range stage.durable.AtMostOnceStarts.List {
+			l.inheritedStarts = append(l.inheritedStarts, span.Value)
+		}
+	}
+}
+
+// isStartUnreported takes an attempt whose start an earlier leader has logged. It reports whether this leader has seen
+// neither a lease nor an outcome for that attempt.
+func (l *Ledger) isStartUnreported(start *facts.RangeStarted) bool {
+	r := model.RangeFromProto(start.Range)
+	if l.liveJobs[r.Job] == nil || l.stageForRange(r) == nil || l.leasesByFence[model.FenceFromProto(start.Fence)] != nil {
+		return false
+	}
+	span := l.stageForRange(r).durable.AtMostOnceStarts.FindExact(r.From, r.To)
+	return span != nil && span.Value == start
+}
+
+// reconcileInheritedStarts is called when a worker attaches. It resolves the worker's attempts whose start an earlier leader
+// has logged. If such an attempt has finished, its lease is adopted, so that a failure is counted. If the worker
+// is still the same process but doesn't know the lease, the grant never arrived, so the logged start is cancelled.
+func (l *Ledger) reconcileInheritedStarts(worker *workers.Worker, e WorkerAttached) {
+	for _, start := range l.inheritedStarts {
+		if model.WorkerID(start.Worker) != worker.ID || !l.isStartUnreported(start) {
+			continue
+		}
+		switch fence := model.FenceFromProto(start.Fence); {
+		case slices.ContainsFunc(e.Outcomes, func(o *workpb.Outcome) bool { return model.FenceFromProto(o.Fence) == fence }):
+			l.tryAdoptLease(worker, &workpb.HeldLease{Fence: start.Fence, Kind: model.KindProcess, Range: start.Range, Started: true})
+		case slices.ContainsFunc(e.Leases, func(h *workpb.HeldLease) bool { return model.FenceFromProto(h.Fence) == fence }):
+		case start.Incarnation == worker.Incarnation:
+			l.logFact(&facts.RangeStarted{Range: start.Range})
+		}
+	}
+}
+
+// interruptUnreportedStarts handles the attempts whose start an earlier leader has logged, and that no worker has
+// reported since. It treats them as interrupted.
+func (l *Ledger) interruptUnreportedStarts() {
+	for _, start := range l.inheritedStarts {
+		if !l.isStartUnreported(start) {
+			continue
+		}
+		r := model.RangeFromProto(start.Range)
+		stage := l.stageForRange(r)
+		l.cancelRange(stage, r.From, r.To, reasonRerunForbidden)
+		l.interruptAtMostOnceBatch(l.addBatch(stage, r.From, r.To), model.WorkerID(start.Worker), "worker "+start.Worker+" was lost with its coordinator")
+		l.requeueJob(stage.job)
+	}
+	l.inheritedStarts = nil
+}

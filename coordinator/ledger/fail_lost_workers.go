@@ -1,0 +1,60 @@
+package ledger
+
+import (
+	"cmp"
+	"fmt"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
+	"github.com/millrace/millrace/internal/contract/note"
+)
+
+// A lost machine is not the fault of its batches, and costs them no attempt. But a batch may be taking its workers down.
+// So it runs alone after lossesBeforeIsolation losses in a row, and is given up after Config.MaxConsecutiveLosses.
+
+// failRepeatedlyLostItem treats an invocation or a call that keeps losing its worker as if it had failed.
+func (l *Ledger) failRepeatedlyLostItem(batch *batch) {
+	failure := &pb.Failure{Message: formatLostBatchReason(batch), ExitStatus: -1, FailedInvocation: batch.stage.plan.GetInvocations() != nil}
+	failure.BadRecords = model.ShallowCopy(cmp.Or(batch.lastErr.failure, failure)).BadRecords
+	for _, bad := range failure.BadRecords {
+		bad.Reason = failure.Message
+	}
+	batch.lastErr = attemptError{class: model.ClassRetryable, failure: failure, reason: failure.Message, attemptNumber: batch.leasesGranted}
+	batch.callRetriesExhausted = true
+	batch.rerunForbidden = true
+	batch.isIndivisible = true
+	batch.needsIsolation = false
+	batch.consecutiveLosses = 0
+	l.applyVerdict(batch, l.buildFailedBatch(batch).DecideAfterLastCall())
+}
+
+// failJobAfterOtherBatches fails a job for a batch that keeps losing its worker, once the stage's other batches have finished.
+// It doesn't wait if several batches do the same, because each costs many workers.
+func (l *Ledger) failJobAfterOtherBatches(lostBatch *batch) {
+	stage := lostBatch.stage
+	_, _, hasOthers := l.firstFreeRange(stage)
+	exhaustedBatches := 0
+	for _, span := range stage.batches.List {
+		switch batch := span.Value; {
+		case batch.isRerunForbidden():
+			exhaustedBatches++
+		case batch.phase == batchLeased, batch.isPending() && l.inLeasableRange(batch):
+			hasOthers = true
+		}
+	}
+	if hasOthers && exhaustedBatches < l.cfg.IdenticalFailureLimit {
+		l.delayBatch(lostBatch, time.Second)
+		return
+	}
+	l.failJobWithNote(lostBatch, note.BatchFailed.New("reason", formatLostBatchReason(lostBatch)))
+}
+
+func formatLostBatchReason(batch *batch) string {
+	if isReported := batch.lastErr.fence != (model.Fence{}); isReported {
+		return fmt.Sprintf("a batch's output was lost %s in a row", placement.FormatCount(int(batch.consecutiveLosses), "time", "times"))
+	}
+	return fmt.Sprintf("a batch was lost with its worker %s in a row (the last was %s, which died or stopped responding); the batch may be taking workers down",
+		placement.FormatCount(int(batch.consecutiveLosses), "time", "times"), batch.lastErr.worker)
+}

@@ -1,0 +1,91 @@
+package ledger
+
+import (
+	"cmp"
+	"slices"
+	"time"
+
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+	facts "github.com/millrace/millrace/internal/gen/factsv1"
+)
+
+// A submission's key outlives its job, so that a repeated submission doesn't run the job again.
+
+// keyExpiryInterval is the shortest interval between searches for expired keys.
+const keyExpiryInterval = time.Minute
+
+// expireSubmissionKeys drops the expired submission keys, and returns the time of the next check.
+func (l *Ledger) expireSubmissionKeys() (next model.Time) {
+	var expired []*state.SubmissionKey
+	next = model.Never
+	for _, k := range l.state.SubmissionKeys {
+		if due := l.keyExpiresAt(k); due <= l.now {
+			expired = append(expired, k)
+		} else {
+			next = min(next, max(due, l.now.Add(keyExpiryInterval)))
+		}
+	}
+	l.dropSubmissionKeys(expired)
+	return next
+}
+
+func (l *Ledger) keyExpiresAt(k *state.SubmissionKey) model.Time {
+	switch {
+	case k.JobForgottenAt == 0:
+		return model.Never
+	case k.IsTemporary:
+		return k.JobForgottenAt.Add(l.cfg.TemporaryKeyRetention)
+	}
+	return k.JobForgottenAt.Add(l.cfg.KeyRetention)
+}
+
+// pruneSubmissionKeys enforces MaxSubmissionKeys, the limit on the submission keys of forgotten jobs. It drops temporary keys first.
+// It then drops the oldest keys of the user with the most keys, so that one user can't push out another user's
+// keys.
+func (l *Ledger) pruneSubmissionKeys() {
+	// Each known job has at most one key, so this difference is a quick lower bound on the keys of forgotten jobs.
+	if len(l.state.SubmissionKeys)-len(l.state.Jobs) <= l.cfg.MaxSubmissionKeys {
+		return
+	}
+	type rankedKey struct {
+		key           *state.SubmissionKey
+		newerKeyCount int // how many newer keys of the same kind the user has
+	}
+	var temporary, userChosen []rankedKey
+	temporaryOf := map[string]int{}
+	chosenOf := map[string]int{}
+	for _, k := range slices.Backward(l.state.SubmissionKeys) {
+		switch {
+		case k.JobForgottenAt == 0:
+		case k.IsTemporary:
+			temporary = append(temporary, rankedKey{k, temporaryOf[k.User]})
+			temporaryOf[k.User]++
+		default:
+			userChosen = append(userChosen, rankedKey{k, chosenOf[k.User]})
+			chosenOf[k.User]++
+		}
+	}
+	staysLonger := func(a, b rankedKey) int {
+		return cmp.Or(cmp.Compare(a.newerKeyCount, b.newerKeyCount), cmp.Compare(b.key.Job, a.key.Job))
+	}
+	slices.SortFunc(userChosen, staysLonger)
+	slices.SortFunc(temporary, staysLonger)
+	var excess []*state.SubmissionKey
+	for _, r := range append(userChosen, temporary...)[l.cfg.MaxSubmissionKeys-l.cfg.MaxSubmissionKeys/pruneHeadroomDivisor:] {
+		excess = append(excess, r.key)
+	}
+	l.dropSubmissionKeys(excess)
+}
+
+func (l *Ledger) dropSubmissionKeys(keys []*state.SubmissionKey) {
+	if len(keys) == 0 {
+		return
+	}
+	dropped := &facts.KeysDropped{}
+	for _, k := range keys {
+		dropped.Jobs = append(dropped.Jobs, uint64(k.Job))
+	}
+	slices.Sort(dropped.Jobs)
+	l.logFact(dropped)
+}

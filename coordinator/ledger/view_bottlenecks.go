@@ -1,0 +1,167 @@
+package ledger
+
+import (
+	"cmp"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/internal/bottleneck"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// The ledger measures each stage for package bottleneck, which says why a job is slow. The measurements are
+// not logged, so they begin again after a failover.
+
+// initBottleneckMeter begins to measure a stage.
+func (s *stage) initBottleneckMeter() {
+	s.bottleneckMeter = bottleneck.StageMetrics{Plan: s.job.Plan, Limits: s.limits}
+	if s.runsSteps() && !s.commitsOutput() {
+		s.bottleneckMeter.StageNumber = s.index
+	}
+	if s.readsSource() {
+		s.bottleneckMeter.Layout = s.layout
+	}
+}
+
+// bottleneckWait returns the reason why a job isn't running more batches. The argument is the job's slowest stage.
+func (l *Ledger) bottleneckWait(stage *stage) bottleneck.WaitReason {
+	switch job := stage.job; {
+	case job.queue != nil && job.leaseCount == 0:
+		// The batch has hit a full disk, and waits for a worker with free space.
+		if len(stage.readyBatches) > 0 && stage.readyBatches[0].diskFullErr.class == model.ClassDiskFull {
+			return bottleneck.WaitForDiskSpace
+		}
+		return bottleneck.WaitForSlot
+	case job.queue != nil, job.IsPaused, job.Phase.HasEnded(), stage.role == roleStream:
+	case l.checkDiskFullPause(stage).Kind != placement.OK:
+		return bottleneck.WaitForDiskSpace
+	case stage.breaker.nextTrialAt > 0:
+		return bottleneck.WaitForBackoff
+	case !stage.hasUnleasedWork() && len(stage.batches.List) > stage.leasedBatchCount():
+		return bottleneck.WaitForBackoff
+	case !stage.hasUnleasedWork():
+		return bottleneck.WaitForLastBatches
+	case l.lastStartablePosition(stage) < 0:
+		return bottleneck.WaitForReader
+	case stage.isThrottled() && !stage.isAtConcurrencyLimit():
+		return bottleneck.WaitForRateLimit
+	case stage.limits.GetConcurrency() > 0 && stage.isAtConcurrencyLimit() && l.hasSpareSlots(stage):
+		return bottleneck.WaitForConcurrencyLimit
+	}
+	return bottleneck.NotWaiting
+}
+
+// hasSpareSlots reports whether the cluster has free slots, and the stage uses fewer slots than its eligible
+// workers have.
+func (l *Ledger) hasSpareSlots(stage *stage) bool {
+	return l.fleet.FreeSlots > 0 && (stage.sharesSlots() || stage.group.leaseCapacity > stage.job.leaseCount)
+}
+
+// recordBottleneckWait records the job's current reason for waiting. The waiting time is attributed only to the job's slowest
+// stage.
+func (l *Ledger) recordBottleneckWait(job *job) {
+	slowest := l.bottleneckStage(job)
+	running := 0
+	for _, stage := range job.openStages {
+		running += stage.leasedBatchCount()
+		if stage != slowest {
+			stage.bottleneckMeter.SetWaitState(l.now, bottleneck.NotWaiting, stage.leasedBatchCount())
+		}
+	}
+	slowest.bottleneckMeter.SetWaitState(l.now, l.bottleneckWait(slowest), running)
+}
+
+// bottleneckStage returns the job's oldest stage that is not held back by backpressure from its consumer.
+func (l *Ledger) bottleneckStage(job *job) *stage {
+	return job.findStage(func(stage *stage) bool { return stage.consumerStage() == nil || l.lastStartablePosition(stage) >= 0 })
+}
+
+// recordAvailableParallelism notes how many batches of a stage could run at once.
+func (l *Ledger) recordAvailableParallelism(stage *stage) {
+	stage.bottleneckMeter.AvailableSlots = min(l.availableParallelism(stage), l.coreLeaseLimit(stage))
+}
+
+// recordShuffleFetch notes between which hosts a successful attempt has waited for the outputs of other workers.
+func (l *Ledger) recordShuffleFetch(stage *stage, reader *workers.Worker, wait *workpb.LinkWait) {
+	hostOf := func(worker *workers.Worker) string { return cmp.Or(worker.Host, string(worker.ID)) }
+	if shuffleServer := l.fleet.Get(model.WorkerID(wait.GetShuffleServer())); shuffleServer != nil {
+		stage.bottleneckMeter.RecordShuffleFetch(hostOf(reader), hostOf(shuffleServer), wait)
+	}
+}
+
+// toBottleneckBatch returns a lease's measurements in the form that package bottleneck uses.
+func (ls *lease) toBottleneckBatch(to model.Position, records int64, took model.Duration) bottleneck.BatchSample {
+	b := bottleneck.BatchSample{
+		Number:   ls.batch.number,
+		Worker:   ls.worker.ID,
+		From:     ls.batch.from,
+		To:       to,
+		Slots:    ls.slots,
+		Records:  records,
+		WorkTime: took,
+	}
+	b.InputName = cmp.Or(ls.outcome.GetInput(), ls.historyAttempt.InputName())
+	b.LinkWait = linkWaitTime(ls.linkWait.total)
+	for _, call := range ls.outcome.GetCalls() {
+		if call.Time.AsDuration() > took/2 {
+			b.SlowRecord = cmp.Or(call.Name, call.File)
+		}
+	}
+	return b
+}
+
+// withStageFindings analyses why an open stage is slow, and returns these findings combined with the earlier findings.
+func (l *Ledger) withStageFindings(earlier bottleneck.Findings, stage *stage, at model.Time) bottleneck.Findings {
+	job := stage.job
+	if stage.bottleneckMeter.IsTooBriefToDiagnose(at) {
+		return earlier
+	}
+	moment := bottleneck.LiveStatus{Now: at}
+	moment.MostFrequentError, moment.MostFrequentErrorCount = job.history.MostFrequentFailure()
+	for _, lease := range stage.activeLeases() {
+		if !lease.hasSlot {
+			continue
+		}
+		moment.RunningBatchTime += max(lease.linkWait.reportedAt.Sub(lease.startedAt), 0)
+		moment.RunningLinkWaits.Add(lease.linkWait.total)
+		if lease.linkWait.total != nil {
+			moment.BatchesDelayedByLinks = append(moment.BatchesDelayedByLinks, lease.toBottleneckBatch(lease.batch.to, 0, 0))
+		}
+		if own := at.Sub(lease.startedAt) - lease.estimatedLinkWait(at); own > moment.OldestRunningBatch.WorkTime {
+			moment.OldestRunningBatch = lease.toBottleneckBatch(lease.batch.to, lease.lastProgress.GetRecords(), own)
+			moment.OldestRunningBatch.IsRunning = !job.Phase.HasEnded()
+			moment.OldestRunningBatch.SlowRecord = lease.slowRecord
+		}
+	}
+	// Use the stream's status report only while a driver is running. Otherwise the report is out of date.
+	if !job.Phase.HasEnded() && stage.driverLease() != nil {
+		moment.StreamStatus = stage.streamStatus
+	}
+	return earlier.WithStage(stage.bottleneckMeter, moment)
+}
+
+// saveStageFindings is called when a stage ends, and saves the reasons why the stage was slow.
+func (l *Ledger) saveStageFindings(stage *stage) {
+	if found := l.withStageFindings(l.bottlenecksByJob[stage.job.ID], stage, l.now); len(found) > 0 {
+		l.bottlenecksByJob[stage.job.ID] = found
+	}
+}
+
+// slowReasons returns why a job is or was slower than it could be.
+func (l *Ledger) slowReasons(view *placement.JobView, at model.Time) []*pb.SlowReason {
+	found := l.bottlenecksByJob[view.ID]
+	elapsed := view.Stats.Elapsed - view.Stats.PausedTime
+	switch job := l.liveJobs[view.ID]; {
+	case job == nil:
+	case job.oldestStage().role == roleStream: // for a stream, only the current state matters, not its history
+		found = l.withStageFindings(nil, job.oldestStage(), at)
+		elapsed = 0
+	default:
+		for _, stage := range job.openStages {
+			found = l.withStageFindings(found, stage, at)
+		}
+	}
+	return found.TopReasons(elapsed)
+}

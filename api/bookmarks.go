@@ -15,7 +15,7 @@ func (c *Client) Confirm(ctx context.Context, job *pb.Job, receipt []byte) error
 	if !job.GetBookmark().GetNeedsConfirmation() {
 		return nil
 	}
-	_, err := c.jobs.ConfirmResult(ctx, &pb.ConfirmResultRequest{Id: job.GetId(), Commit: job.GetBookmark().GetCommit(), Receipt: receipt})
+	_, err := c.jobService.ConfirmResult(ctx, &pb.ConfirmResultRequest{Id: job.GetId(), Commit: job.GetBookmark().GetCommit(), Receipt: receipt})
 	return clientError(err)
 }
 
@@ -24,7 +24,7 @@ func (c *Client) Bookmarks(ctx context.Context) ([]*pb.Bookmark, error) {
 	var all []*pb.Bookmark
 	request := &pb.ListBookmarksRequest{}
 	for {
-		page, err := c.jobs.ListBookmarks(ctx, request)
+		page, err := c.jobService.ListBookmarks(ctx, request)
 		if err != nil {
 			return nil, clientError(err)
 		}
@@ -39,6 +39,6 @@ func (c *Client) Bookmarks(ctx context.Context) ([]*pb.Bookmark, error) {
 // RemoveBookmark deletes a bookmark. It also deletes the bookmark's ended jobs, which were kept for their dead
 // letters. The output of those jobs is not deleted.
 func (c *Client) RemoveBookmark(ctx context.Context, id string) error {
-	_, err := c.jobs.RemoveBookmark(ctx, &pb.RemoveBookmarkRequest{Id: id})
+	_, err := c.jobService.RemoveBookmark(ctx, &pb.RemoveBookmarkRequest{Id: id})
 	return clientError(err)
 }

@@ -13,18 +13,18 @@ import (
 // Client submits and watches jobs. Every error that it returns is an *Error. It is safe for
 // concurrent use.
 type Client struct {
-	jobs   pb.JobServiceClient
-	fleet  pb.FleetServiceClient
-	conn   grpc.ClientConnInterface
-	leader *leaderConn // nil if the caller owns conn
-	waits  *waitReporter
-	// stale is true if the leader may answer from memory. See AllowStale.
-	stale bool
+	jobService     pb.JobServiceClient
+	fleetService   pb.FleetServiceClient
+	conn           grpc.ClientConnInterface
+	leaderConn     *leaderConn // nil if the caller owns conn
+	outageReporter *outageReporter
+	// allowsStaleReads is true if the leader may answer from memory. See AllowStale.
+	allowsStaleReads bool
 }
 
 // NewClient returns a client that uses conn. The caller closes conn.
 func NewClient(conn grpc.ClientConnInterface) *Client {
-	return &Client{jobs: pb.NewJobServiceClient(conn), fleet: pb.NewFleetServiceClient(conn), conn: conn, waits: &waitReporter{}}
+	return &Client{jobService: pb.NewJobServiceClient(conn), fleetService: pb.NewFleetServiceClient(conn), conn: conn, outageReporter: &outageReporter{}}
 }
 
 // Conn returns the client's connection, for calls that have no method here.
@@ -32,10 +32,10 @@ func (c *Client) Conn() grpc.ClientConnInterface { return c.conn }
 
 // Close closes the connections that Dial opened.
 func (c *Client) Close() error {
-	if c.leader == nil {
+	if c.leaderConn == nil {
 		return nil
 	}
-	return c.leader.Close()
+	return c.leaderConn.Close()
 }
 
 // AllowStale returns a client for polling, which shares c's connections. The leader answers this client's Get,
@@ -46,13 +46,13 @@ func (c *Client) Close() error {
 // expiry, and don't consume a read-once result.
 func (c *Client) AllowStale() *Client {
 	polling := *c
-	polling.stale = true
+	polling.allowsStaleReads = true
 	return &polling
 }
 
 // Get returns the current state of a job.
 func (c *Client) Get(ctx context.Context, id string) (*pb.Job, error) {
-	response, err := c.jobs.GetJob(ctx, &pb.GetJobRequest{Id: id, AllowStale: c.stale})
+	response, err := c.jobService.GetJob(ctx, &pb.GetJobRequest{Id: id, AllowStale: c.allowsStaleReads})
 	return response.GetJob(), clientError(err)
 }
 
@@ -70,9 +70,9 @@ func (c *Client) Find(ctx context.Context, filter *pb.ListJobsRequest) ([]*pb.Jo
 
 // Page is like Find, but also returns the total number of matching jobs, and the token of the next page.
 func (c *Client) Page(ctx context.Context, filter *pb.ListJobsRequest) (*pb.ListJobsResponse, error) {
-	request := &pb.ListJobsRequest{AllowStale: c.stale}
+	request := &pb.ListJobsRequest{AllowStale: c.allowsStaleReads}
 	proto.Merge(request, filter)
-	response, err := c.jobs.ListJobs(ctx, request)
+	response, err := c.jobService.ListJobs(ctx, request)
 	return response, clientError(err)
 }
 
@@ -85,25 +85,25 @@ func (c *Client) Inspect(ctx context.Context, request *pb.InspectRequest) (*pb.I
 
 // Cancel cancels a job. The reason is shown to users.
 func (c *Client) Cancel(ctx context.Context, id, reason string) (*pb.Job, error) {
-	response, err := c.jobs.CancelJob(ctx, &pb.CancelJobRequest{Id: id, Reason: reason})
+	response, err := c.jobService.CancelJob(ctx, &pb.CancelJobRequest{Id: id, Reason: reason})
 	return response.GetJob(), clientError(err)
 }
 
 // Pause stops assigning a job's batches to workers. Batches that are already running finish.
 func (c *Client) Pause(ctx context.Context, id string) (*pb.Job, error) {
-	response, err := c.jobs.PauseJob(ctx, &pb.PauseJobRequest{Id: id})
+	response, err := c.jobService.PauseJob(ctx, &pb.PauseJobRequest{Id: id})
 	return response.GetJob(), clientError(err)
 }
 
 // Resume continues a paused job.
 func (c *Client) Resume(ctx context.Context, id string) (*pb.Job, error) {
-	response, err := c.jobs.ResumeJob(ctx, &pb.ResumeJobRequest{Id: id})
+	response, err := c.jobService.ResumeJob(ctx, &pb.ResumeJobRequest{Id: id})
 	return response.GetJob(), clientError(err)
 }
 
 // DropDeadLetters deletes a job's dead letters.
 func (c *Client) DropDeadLetters(ctx context.Context, id string) error {
-	_, err := c.jobs.DropDeadLetters(ctx, &pb.DropDeadLettersRequest{Id: id})
+	_, err := c.jobService.DropDeadLetters(ctx, &pb.DropDeadLettersRequest{Id: id})
 	return clientError(err)
 }
 
@@ -116,7 +116,7 @@ func (c *Client) Retry(ctx context.Context, id string) (*pb.RetryJobResponse, er
 // RetryWith is like Retry, but also applies changes to the job. It fills in the missing hashes of
 // request.Programs. If the returned job is waiting for uploads, pass request.Programs to Upload.
 func (c *Client) RetryWith(ctx context.Context, request *pb.RetryJobRequest) (*pb.RetryJobResponse, error) {
-	if err := hashUploads(ctx, request.GetPrograms()); err != nil {
+	if err := fillUploadHashes(ctx, request.GetPrograms()); err != nil {
 		return nil, clientError(err)
 	}
 	if request.GetRequestId() == "" {
@@ -124,13 +124,13 @@ func (c *Client) RetryWith(ctx context.Context, request *pb.RetryJobRequest) (*p
 		request = &pb.RetryJobRequest{RequestId: rand.Text()}
 		proto.Merge(request, original)
 	}
-	response, err := c.jobs.RetryJob(ctx, request)
+	response, err := c.jobService.RetryJob(ctx, request)
 	return response, clientError(err)
 }
 
 // Remove deletes an ended job and its result.
 func (c *Client) Remove(ctx context.Context, id string) error {
-	_, err := c.jobs.RemoveJob(ctx, &pb.RemoveJobRequest{Id: id})
+	_, err := c.jobService.RemoveJob(ctx, &pb.RemoveJobRequest{Id: id})
 	return clientError(err)
 }
 

@@ -73,7 +73,7 @@ func (f *fakeCoordinator) client(t *testing.T) *Client {
 }
 
 // An error keeps its fields across gRPC, so no caller has to parse its text.
-func TestErrorsCrossProcesses(t *testing.T) {
+func TestError_KeepsFieldsAcrossGRPC(t *testing.T) {
 	longtest.Skip(t)
 	failure := &pb.Failure{Message: "exit status 3", ExitStatus: 3, Detail: "boom"}
 	for code := range Code(len(codeInfos)) {
@@ -95,7 +95,7 @@ func TestErrorsCrossProcesses(t *testing.T) {
 	}
 }
 
-func TestForeignErrorsGetACode(t *testing.T) {
+func TestError_MapsGRPCAndContextErrorsToCodes(t *testing.T) {
 	for c, want := range map[codes.Code]Code{
 		codes.InvalidArgument: Invalid, codes.NotFound: NotFound, codes.Unavailable: Unavailable,
 		codes.ResourceExhausted: Full, codes.Unknown: Internal, codes.Canceled: Cancelled,
@@ -112,7 +112,7 @@ func TestForeignErrorsGetACode(t *testing.T) {
 	}
 }
 
-func TestSubmitAndPlanSendAKey(t *testing.T) {
+func TestSubmit_SendsKeyOrRequestID(t *testing.T) {
 	var got []*pb.SubmitJobRequest
 	f := &fakeCoordinator{submit: func(r *pb.SubmitJobRequest) (*pb.SubmitJobResponse, error) {
 		got = append(got, r)
@@ -131,18 +131,18 @@ func TestSubmitAndPlanSendAKey(t *testing.T) {
 	}
 }
 
-func job(state pb.JobState) *pb.WatchJobResponse {
+func watchResponse(state pb.JobState) *pb.WatchJobResponse {
 	return &pb.WatchJobResponse{Job: &pb.Job{Id: "j", State: state}}
 }
 
 // Watch reconnects, and ends when the job ends.
-func TestWatchReconnects(t *testing.T) {
+func TestWatch_ReconnectsUntilJobEnds(t *testing.T) {
 	f := &fakeCoordinator{watch: func(call int, s grpc.ServerStreamingServer[pb.WatchJobResponse]) error {
 		if call == 1 {
-			s.Send(job(pb.JobState_JOB_STATE_RUNNING))
+			s.Send(watchResponse(pb.JobState_JOB_STATE_RUNNING))
 			return status.Error(codes.Unavailable, "the leader steps down")
 		}
-		return s.Send(job(pb.JobState_JOB_STATE_DONE))
+		return s.Send(watchResponse(pb.JobState_JOB_STATE_DONE))
 	}}
 	var states []pb.JobState
 	for job, err := range f.client(t).Watch(t.Context(), "j") {
@@ -157,7 +157,7 @@ func TestWatchReconnects(t *testing.T) {
 }
 
 // Watch doesn't retry if the coordinator has never answered, or if the error is permanent.
-func TestWatchEndsWithAnError(t *testing.T) {
+func TestWatch_DoesNotRetryInitialOrPermanentError(t *testing.T) {
 	for _, c := range []codes.Code{codes.Unavailable, codes.NotFound} {
 		f := &fakeCoordinator{watch: func(int, grpc.ServerStreamingServer[pb.WatchJobResponse]) error {
 			return status.Error(c, "no")
@@ -175,10 +175,10 @@ func TestWatchEndsWithAnError(t *testing.T) {
 	}
 }
 
-func TestWatchEndsWhenItsCallerStops(t *testing.T) {
+func TestWatch_EndsWhenCallerStops(t *testing.T) {
 	f := &fakeCoordinator{watch: func(_ int, s grpc.ServerStreamingServer[pb.WatchJobResponse]) error {
 		for s.Context().Err() == nil {
-			if err := s.Send(job(pb.JobState_JOB_STATE_RUNNING)); err != nil {
+			if err := s.Send(watchResponse(pb.JobState_JOB_STATE_RUNNING)); err != nil {
 				return err
 			}
 		}
@@ -199,7 +199,7 @@ func resultMessages() []*pb.ReadResultResponse {
 	}
 }
 
-func TestResultIsAReader(t *testing.T) {
+func TestResult_ImplementsReadAndWriteTo(t *testing.T) {
 	f := &fakeCoordinator{result: resultMessages()}
 	client := f.client(t)
 	for name, read := range map[string]func(r *Result) (string, error){
@@ -225,7 +225,7 @@ func TestResultIsAReader(t *testing.T) {
 }
 
 // The result of a failed job ends with the job's error, not with io.EOF.
-func TestResultOfAFailedJob(t *testing.T) {
+func TestResult_EndsWithJobFailure(t *testing.T) {
 	f := &fakeCoordinator{result: resultMessages()[:2], err: &Error{Code: Failed, Message: "a batch failed", Failure: &pb.Failure{Message: "x"}}}
 	client := f.client(t)
 	r, err := client.Result(t.Context(), "j")
@@ -242,7 +242,7 @@ func TestResultOfAFailedJob(t *testing.T) {
 	}
 }
 
-func TestEmptyResult(t *testing.T) {
+func TestResult_MayBeEmpty(t *testing.T) {
 	r, err := (&fakeCoordinator{}).client(t).Result(t.Context(), "j")
 	if err != nil {
 		t.Fatal(err)

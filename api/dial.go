@@ -25,7 +25,7 @@ const keepaliveTime, keepaliveTimeout = 10 * time.Second, 5 * time.Second
 // leader, and follow a failover. Dial doesn't connect, so a wrong address fails the first
 // call.
 func Dial(addr string, options ...DialOption) (*Client, error) {
-	all := []grpc.DialOption{
+	grpcOptions := []grpc.DialOption{
 		grpc.WithTransportCredentials(insecure.NewCredentials()),
 		// Without this option, each connection first waits for a DNS TXT lookup.
 		grpc.WithDisableServiceConfig(),
@@ -39,33 +39,33 @@ func Dial(addr string, options ...DialOption) (*Client, error) {
 		if option.err != nil {
 			return nil, option.err
 		}
-		all = append(all, option.grpc...)
+		grpcOptions = append(grpcOptions, option.grpcOptions...)
 		defaultAddr = cmp.Or(option.defaultAddr, defaultAddr)
 		if option.onWait != nil {
 			onWait = option.onWait
 		}
 	}
-	leader, err := newLeaderConn(cmp.Or(addr, defaultAddr), all)
+	leader, err := newLeaderConn(cmp.Or(addr, defaultAddr), grpcOptions)
 	if err != nil {
 		return nil, err
 	}
 	client := NewClient(leader)
-	client.leader = leader
-	client.waits = leader.waits
-	client.waits.report = onWait
+	client.leaderConn = leader
+	client.outageReporter = leader.outageReporter
+	client.outageReporter.onOutage = onWait
 	return client, nil
 }
 
 // DialOption is an option of [Dial]. A later option overrides an earlier one.
 type DialOption struct {
-	grpc        []grpc.DialOption
+	grpcOptions []grpc.DialOption
 	onWait      func(error)
 	defaultAddr string // used if the address given to Dial is empty
 	err         error  // returned by Dial
 }
 
 // WithGRPC passes options to gRPC, such as an interceptor or a dialer.
-func WithGRPC(options ...grpc.DialOption) DialOption { return DialOption{grpc: options} }
+func WithGRPC(options ...grpc.DialOption) DialOption { return DialOption{grpcOptions: options} }
 
 // OnWait sets a function that tells the user about an outage. Calls such as Watch, Result and Upload reconnect until
 // their context ends, and once they have been failing for about five seconds, the client calls report with the
@@ -125,16 +125,16 @@ func WithLogin() DialOption {
 	}
 	servers, err := login.ReadServers(dir)
 	if err != nil {
-		return unusableLogin(err)
+		return loginErrorOption(err)
 	}
 	option := WithTLS(TLSFiles(login.TLSFiles(dir)))
 	if option.err != nil {
-		return unusableLogin(option.err)
+		return loginErrorOption(option.err)
 	}
 	option.defaultAddr = servers
 	return option
 }
 
-func unusableLogin(cause error) DialOption {
+func loginErrorOption(cause error) DialOption {
 	return DialOption{err: errorf(Invalid, "%v; ask an operator for a token, then run millrace login", cause)}
 }

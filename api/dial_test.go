@@ -39,12 +39,12 @@ func serve(t *testing.T, options ...grpc.ServerOption) string {
 	return listener.Addr().String()
 }
 
-func TestTLSAcceptsOnlyACoordinatorOfTheCA(t *testing.T) {
+func TestTLS_RequiresCoordinatorRoleAndTrustedCA(t *testing.T) {
 	addr, keys, stop := startCoordinatorWithTLS()
 	defer stop()
 	otherKeys := t.TempDir()
 	must.Do(identity.MakeCA(otherKeys, time.Hour))
-	issue(otherKeys, identity.Client)
+	issueCertificate(otherKeys, identity.Client)
 	// This server's certificate has the right host name but the wrong role. A client that checked only the host
 	// name would accept it.
 	worker := must.Get(identity.Issue(keys, "impostor", []identity.Role{identity.Worker}, []string{"127.0.0.1"}, time.Hour))
@@ -69,10 +69,10 @@ func TestTLSAcceptsOnlyACoordinatorOfTheCA(t *testing.T) {
 	}
 }
 
-func TestDialReportsUnusableTLSFiles(t *testing.T) {
+func TestTLS_DialReportsUnusableFiles(t *testing.T) {
 	keys := t.TempDir()
 	must.Do(identity.MakeCA(keys, time.Hour))
-	client, operator := issue(keys, identity.Client), issue(keys, identity.Operator)
+	client, operator := issueCertificate(keys, identity.Client), issueCertificate(keys, identity.Operator)
 	for want, option := range map[string]api.DialOption{
 		"set Cert, Key and CA":       api.WithTLS(api.TLSFiles{CA: client.CA}),
 		"nobody.crt":                 api.WithPKI(keys, "nobody"),
@@ -84,11 +84,11 @@ func TestDialReportsUnusableTLSFiles(t *testing.T) {
 	}
 }
 
-func TestNewConnectionsUseARenewedCertificate(t *testing.T) {
+func TestTLS_NewConnectionsUseRenewedCertificate(t *testing.T) {
 	addr, keys, stop := startCoordinatorWithTLS()
 	defer stop()
 	option := api.WithPKI(keys, "client")
-	renewed := issue(keys, identity.Operator)
+	renewed := issueCertificate(keys, identity.Operator)
 
 	must.Do(os.Rename(renewed.Cert, filepath.Join(keys, "client.crt")))
 	if user, err := submit(t, addr, option); err != nil || user != "client" {

@@ -112,8 +112,8 @@ func (e *Error) Error() string { return e.Message }
 // nil.
 func (e *Error) Unwrap() error { return e.cause }
 
-// contextErrors has the error of a context for each code that a context can cause.
-var contextErrors = map[Code]error{Cancelled: context.Canceled, Timeout: context.DeadlineExceeded}
+// contextErrorByCode has the error of a context for each code that a context can cause.
+var contextErrorByCode = map[Code]error{Cancelled: context.Canceled, Timeout: context.DeadlineExceeded}
 
 // errorDomain identifies Millrace's ErrorInfo among the details of a status.
 const errorDomain = "millrace"
@@ -132,12 +132,12 @@ func (e *Error) GRPCStatus() *status.Status {
 	if e.Note != nil {
 		details = append(details, protoadapt.MessageV1Of(e.Note))
 	}
-	plain := status.New(e.Code.grpcCode(), e.Message)
-	full, err := plain.WithDetails(details...)
+	bare := status.New(e.Code.grpcCode(), e.Message)
+	detailed, err := bare.WithDetails(details...)
 	if err != nil {
-		return plain
+		return bare
 	}
-	return full
+	return detailed
 }
 
 func (c Code) grpcCode() codes.Code {
@@ -158,13 +158,13 @@ func AsError(err error) *Error {
 		return e
 	}
 	if s, ok := status.FromError(err); ok {
-		return fromStatus(s)
+		return errorFromStatus(s)
 	}
-	code := contextCode(err)
-	return &Error{Code: code, Message: err.Error(), cause: contextErrors[code]}
+	code := codeFromContextError(err)
+	return &Error{Code: code, Message: err.Error(), cause: contextErrorByCode[code]}
 }
 
-func contextCode(err error) Code {
+func codeFromContextError(err error) Code {
 	switch {
 	case errors.Is(err, context.Canceled):
 		return Cancelled
@@ -182,31 +182,31 @@ func CodeOf(err error) Code {
 	return AsError(err).Code
 }
 
-// tlsAlert appears in the error when the server rejects the client's certificate. A retry
+// tlsAlertMarker appears in the error when the server rejects the client's certificate. A retry
 // doesn't help.
-const tlsAlert = "remote error: tls: "
+const tlsAlertMarker = "remote error: tls: "
 
-// cutByProxy lists gRPC's messages for a stream that a reverse proxy, such as nginx, has ended because it lost the
+// proxyDisconnectMessages lists gRPC's messages for a stream that a reverse proxy, such as nginx, has ended because it lost the
 // coordinator. gRPC classifies them as internal errors, but they mean the same as a broken connection.
-var cutByProxy = []string{
+var proxyDisconnectMessages = []string{
 	"stream terminated by RST_STREAM with error code: INTERNAL_ERROR",
 	"stream terminated by RST_STREAM with error code: NO_ERROR",
 	"server closed the stream without sending trailers",
 }
 
-func fromStatus(s *status.Status) *Error {
-	e := &Error{Code: statusCode(s.Code()), Message: s.Message()}
-	if slices.Contains(cutByProxy, e.Message) {
+func errorFromStatus(s *status.Status) *Error {
+	e := &Error{Code: codeFromGRPC(s.Code()), Message: s.Message()}
+	if slices.Contains(proxyDisconnectMessages, e.Message) {
 		e.Code = Unavailable
 	}
-	if e.Code == Unavailable && strings.Contains(e.Message, tlsAlert) {
+	if e.Code == Unavailable && strings.Contains(e.Message, tlsAlertMarker) {
 		e.Code = Forbidden
 		e.Message = "the coordinator refuses this certificate: its name is banned, or it has expired, or another authority signed it; the coordinator's log says which"
 	}
 	for _, detail := range s.Details() {
 		switch d := detail.(type) {
 		case *errdetails.ErrorInfo:
-			e.addInfo(d)
+			e.applyErrorInfo(d)
 		case *pb.Failure:
 			e.Failure = d
 		case *pb.Note:
@@ -214,12 +214,12 @@ func fromStatus(s *status.Status) *Error {
 		}
 	}
 	if !e.Answered {
-		e.cause = contextErrors[e.Code]
+		e.cause = contextErrorByCode[e.Code]
 	}
 	return e
 }
 
-func (e *Error) addInfo(info *errdetails.ErrorInfo) {
+func (e *Error) applyErrorInfo(info *errdetails.ErrorInfo) {
 	if info.GetDomain() != errorDomain {
 		return
 	}
@@ -232,9 +232,9 @@ func (e *Error) addInfo(info *errdetails.ErrorInfo) {
 	e.Answered = true
 }
 
-// statusCode maps a gRPC code to a Code. It is used for a status without Millrace's error details, such as a
+// codeFromGRPC maps a gRPC code to a Code. It is used for a status without Millrace's error details, such as a
 // status from gRPC itself or from another server. If several Codes have this gRPC code, it returns the first.
-func statusCode(c codes.Code) Code {
+func codeFromGRPC(c codes.Code) Code {
 	switch c {
 	case codes.OutOfRange, codes.Unimplemented:
 		return Invalid

@@ -11,7 +11,7 @@ import (
 	"github.com/millrace/millrace/api"
 )
 
-func TestErrorsFollowGoConventions(t *testing.T) {
+func TestError_UnwrapsToContextErrors(t *testing.T) {
 	if code := api.CodeOf(nil); code != api.OK {
 		t.Errorf("nil has the code %v", code)
 	}
@@ -29,7 +29,7 @@ func TestErrorsFollowGoConventions(t *testing.T) {
 }
 
 // Plain gRPC clients retry on the status alone, while workers and the Go client redirect on the details.
-func TestAStandbyIsUnavailableAndNamesTheLeader(t *testing.T) {
+func TestError_NotLeaderIsUnavailableWithLeaderAddress(t *testing.T) {
 	sent := (&api.Error{Code: api.NotLeader, Leader: "head2:7400"}).GRPCStatus()
 	if sent.Code() != codes.Unavailable {
 		t.Errorf("got the status %v, want Unavailable", sent.Code())

@@ -25,14 +25,14 @@ func (c *Client) Fleet(ctx context.Context) (*pb.ListWorkersResponse, error) {
 // FleetFor is like Fleet, but when it counts the workers that the jobs could use, it counts only workers of the
 // given kind.
 func (c *Client) FleetFor(ctx context.Context, kind *pb.WorkerKind) (*pb.ListWorkersResponse, error) {
-	response, err := c.fleet.ListWorkers(ctx, &pb.ListWorkersRequest{AllowStale: c.stale, Kind: kind})
+	response, err := c.fleetService.ListWorkers(ctx, &pb.ListWorkersRequest{AllowStale: c.allowsStaleReads, Kind: kind})
 	return response, clientError(err)
 }
 
 // ReportPool publishes a pool's state to the cluster's users, and returns how many workers the pool should have. A
 // report expires after two minutes. The caller must be an operator.
 func (c *Client) ReportPool(ctx context.Context, request *pb.ReportPoolRequest) (*pb.ReportPoolResponse, error) {
-	response, err := c.fleet.ReportPool(ctx, request)
+	response, err := c.fleetService.ReportPool(ctx, request)
 	return response, clientError(err)
 }
 
@@ -40,17 +40,17 @@ func (c *Client) ReportPool(ctx context.Context, request *pb.ReportPoolRequest) 
 // new range, and returns the pool's state, but it doesn't wait for workers to start or drain. The range survives a
 // failover, and lasts until the pool's process ends. The caller must be an operator.
 func (c *Client) ScalePool(ctx context.Context, request *pb.ScalePoolRequest) (*pb.Pool, error) {
-	response, err := c.fleet.ScalePool(ctx, request)
+	response, err := c.fleetService.ScalePool(ctx, request)
 	if err != nil {
 		return nil, clientError(err)
 	}
 	name, want := response.GetPool().GetName(), response.GetPool().GetRequested()
-	var r backoff
-	for until := time.Now().Add(DefaultRetryTimeout); time.Now().Before(until); {
-		if !r.wait(ctx) {
+	var retry backoff
+	for deadline := time.Now().Add(DefaultRetryTimeout); time.Now().Before(deadline); {
+		if !retry.wait(ctx) {
 			return nil, clientError(context.Cause(ctx))
 		}
-		p, err := c.pool(ctx, name)
+		p, err := c.fetchPool(ctx, name)
 		switch {
 		case err != nil:
 			return nil, err
@@ -61,17 +61,17 @@ func (c *Client) ScalePool(ctx context.Context, request *pb.ScalePoolRequest) (*
 		}
 		// The request was lost in a failover, or another operator's request replaced it.
 		again := &pb.ScalePoolRequest{Pool: name, Min: new(want.GetMin()), Max: new(want.GetMax())}
-		if _, err := c.fleet.ScalePool(ctx, again); err != nil {
+		if _, err := c.fleetService.ScalePool(ctx, again); err != nil {
 			return nil, clientError(err)
 		}
 	}
-	silent := AsError(errorf(Unavailable, "pool %s has not confirmed its new size within %s, but may still adopt it: check that its millrace up is running", name, DefaultRetryTimeout))
-	silent.Answered = true
-	return nil, silent
+	unconfirmed := AsError(errorf(Unavailable, "pool %s has not confirmed its new size within %s, but may still adopt it: check that its millrace up is running", name, DefaultRetryTimeout))
+	unconfirmed.Answered = true
+	return nil, unconfirmed
 }
 
-// pool returns a pool's state, or nil if the leader has no report from that pool.
-func (c *Client) pool(ctx context.Context, name string) (*pb.Pool, error) {
+// fetchPool returns a pool's state, or nil if the leader has no report from that pool.
+func (c *Client) fetchPool(ctx context.Context, name string) (*pb.Pool, error) {
 	fleet, err := c.Fleet(ctx)
 	if i := slices.IndexFunc(fleet.GetPools(), func(p *pb.Pool) bool { return p.Name == name }); i >= 0 {
 		return fleet.Pools[i], nil
@@ -87,7 +87,7 @@ func (c *Client) Drain(ctx context.Context, selector *pb.WorkerSelector, within 
 	if within >= 0 {
 		request.Within = durationpb.New(within)
 	}
-	response, err := c.fleet.DrainWorkers(ctx, request)
+	response, err := c.fleetService.DrainWorkers(ctx, request)
 	return response.GetWorkers(), clientError(err)
 }
 
@@ -95,50 +95,50 @@ func (c *Client) Drain(ctx context.Context, selector *pb.WorkerSelector, within 
 // addresses of both.
 func (c *Client) DrainCoordinator(ctx context.Context) (leader, next string, err error) {
 	// The request names the leader, so that a repeated call doesn't drain its successor.
-	now, err := c.fleet.DescribeCoordinator(ctx, &pb.DescribeCoordinatorRequest{Leader: true})
+	current, err := c.fleetService.DescribeCoordinator(ctx, &pb.DescribeCoordinatorRequest{Leader: true})
 	if err != nil {
 		return "", "", clientError(err)
 	}
-	response, err := c.fleet.DrainCoordinator(ctx, &pb.DrainCoordinatorRequest{Address: now.GetAddress(), Term: now.GetTerm()})
+	response, err := c.fleetService.DrainCoordinator(ctx, &pb.DrainCoordinatorRequest{Address: current.GetAddress(), Term: current.GetTerm()})
 	return response.GetEnds(), response.GetNext(), clientError(err)
 }
 
 // DescribeCoordinator returns the state of the coordinator that answers, leader or standby. To ask a specific
 // coordinator, pass only its address to Dial.
 func (c *Client) DescribeCoordinator(ctx context.Context) (*pb.DescribeCoordinatorResponse, error) {
-	response, err := c.fleet.DescribeCoordinator(ctx, &pb.DescribeCoordinatorRequest{})
+	response, err := c.fleetService.DescribeCoordinator(ctx, &pb.DescribeCoordinatorRequest{})
 	return response, clientError(err)
 }
 
 // Cordon stops granting leases to the selected workers until Uncordon is called, and returns those workers. A
 // worker that attaches later under one of their names is cordoned too.
 func (c *Client) Cordon(ctx context.Context, selector *pb.WorkerSelector) ([]*pb.Worker, error) {
-	response, err := c.fleet.CordonWorkers(ctx, &pb.CordonWorkersRequest{Workers: selector})
+	response, err := c.fleetService.CordonWorkers(ctx, &pb.CordonWorkersRequest{Workers: selector})
 	return response.GetWorkers(), clientError(err)
 }
 
 // Uncordon undoes Cordon, and returns the selected workers.
 func (c *Client) Uncordon(ctx context.Context, selector *pb.WorkerSelector) ([]*pb.Worker, error) {
-	response, err := c.fleet.UncordonWorkers(ctx, &pb.UncordonWorkersRequest{Workers: selector})
+	response, err := c.fleetService.UncordonWorkers(ctx, &pb.UncordonWorkersRequest{Workers: selector})
 	return response.GetWorkers(), clientError(err)
 }
 
 // Ban makes all coordinators reject a person, a worker or a token by name. It returns the
 // number of connections that the leader closed.
 func (c *Client) Ban(ctx context.Context, name string) (closed int, err error) {
-	response, err := c.fleet.Ban(ctx, &pb.BanRequest{Name: name})
+	response, err := c.fleetService.Ban(ctx, &pb.BanRequest{Name: name})
 	return int(response.GetClosed()), clientError(err)
 }
 
 // Unban lifts a ban. The error has the code NotFound if the name is not banned.
 func (c *Client) Unban(ctx context.Context, name string) error {
-	_, err := c.fleet.Ban(ctx, &pb.BanRequest{Name: name, Lift: true})
+	_, err := c.fleetService.Ban(ctx, &pb.BanRequest{Name: name, Lift: true})
 	return clientError(err)
 }
 
 // Bans returns the banned names, sorted.
 func (c *Client) Bans(ctx context.Context) ([]string, error) {
-	response, err := c.fleet.ListBans(ctx, &pb.ListBansRequest{})
+	response, err := c.fleetService.ListBans(ctx, &pb.ListBansRequest{})
 	return response.GetNames(), clientError(err)
 }
 

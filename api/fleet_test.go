@@ -67,7 +67,7 @@ func (f *fakeFleet) client(t *testing.T) *Client {
 	return client
 }
 
-func TestFleetCallsSendTheirArguments(t *testing.T) {
+func TestFleetCalls_SendTheirArguments(t *testing.T) {
 	f := &fakeFleet{}
 	client, ctx := f.client(t), t.Context()
 	if all, err := client.Workers(ctx); err != nil || len(all) != 2 || all[1].GetName() != "b" {
@@ -91,7 +91,7 @@ func TestFleetCallsSendTheirArguments(t *testing.T) {
 	}
 }
 
-func TestForbiddenErrors(t *testing.T) {
+func TestError_MapsAuthFailuresToForbidden(t *testing.T) {
 	for _, sent := range []error{
 		status.Error(codes.PermissionDenied, "no"), status.Error(codes.Unauthenticated, "no certificate"),
 		&Error{Code: Forbidden, Message: "no"},
@@ -106,7 +106,7 @@ func TestForbiddenErrors(t *testing.T) {
 	}
 }
 
-func TestSubmitOptions(t *testing.T) {
+func TestSubmit_AppliesOptions(t *testing.T) {
 	var got *pb.SubmitJobRequest
 	f := &fakeCoordinator{submit: func(r *pb.SubmitJobRequest) (*pb.SubmitJobResponse, error) {
 		got = r

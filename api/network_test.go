@@ -26,19 +26,19 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-// farLeader is a fake leader behind a network that the test controls.
-type farLeader struct {
+// remoteLeader is a fake leader behind a network that the test controls.
+type remoteLeader struct {
 	pb.UnimplementedJobServiceServer
 	pb.UnimplementedFleetServiceServer
-	handle    func(context.Context) error // decides how each watch and each upload ends
-	down      atomic.Bool                 // new connections are refused
-	dropLarge bool
-	reports   atomic.Int32 // the calls of OnWait's function
+	handle           func(context.Context) error // decides how each watch and each upload ends
+	isDown           atomic.Bool                 // new connections are refused
+	dropsLargeWrites bool
+	outageReports    atomic.Int32 // the calls of OnWait's function
 }
 
 var errBroken = status.Error(codes.Unavailable, "broken")
 
-func (f *farLeader) WatchJob(_ *pb.WatchJobRequest, s pb.JobService_WatchJobServer) error {
+func (f *remoteLeader) WatchJob(_ *pb.WatchJobRequest, s pb.JobService_WatchJobServer) error {
 	if err := s.Send(&pb.WatchJobResponse{}); err != nil {
 		return err
 	}
@@ -48,29 +48,29 @@ func (f *farLeader) WatchJob(_ *pb.WatchJobRequest, s pb.JobService_WatchJobServ
 	return s.Send(&pb.WatchJobResponse{Job: &pb.Job{State: pb.JobState_JOB_STATE_DONE}})
 }
 
-func (f *farLeader) UploadFile(s pb.JobService_UploadFileServer) error {
+func (f *remoteLeader) UploadFile(s pb.JobService_UploadFileServer) error {
 	if err := f.handle(s.Context()); err != nil {
 		return err
 	}
 	return s.SendAndClose(&pb.UploadFileResponse{})
 }
 
-func (*farLeader) StartJob(context.Context, *pb.StartJobRequest) (*pb.StartJobResponse, error) {
+func (*remoteLeader) StartJob(context.Context, *pb.StartJobRequest) (*pb.StartJobResponse, error) {
 	return &pb.StartJobResponse{}, nil
 }
 
-func (*farLeader) GetJob(_ context.Context, r *pb.GetJobRequest) (*pb.GetJobResponse, error) {
+func (*remoteLeader) GetJob(_ context.Context, r *pb.GetJobRequest) (*pb.GetJobResponse, error) {
 	if r.GetId() == "" {
 		return nil, errorf(NotFound, "no such job")
 	}
 	return nil, errBroken
 }
 
-func (f *farLeader) DescribeCoordinator(context.Context, *pb.DescribeCoordinatorRequest) (*pb.DescribeCoordinatorResponse, error) {
+func (f *remoteLeader) DescribeCoordinator(context.Context, *pb.DescribeCoordinatorRequest) (*pb.DescribeCoordinatorResponse, error) {
 	return &pb.DescribeCoordinatorResponse{}, nil
 }
 
-func (f *farLeader) serve(t *testing.T, listener net.Listener) *grpc.Server {
+func (f *remoteLeader) serve(t *testing.T, listener net.Listener) *grpc.Server {
 	server := grpc.NewServer(grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: time.Second}))
 	pb.RegisterJobServiceServer(server, f)
 	pb.RegisterFleetServiceServer(server, f)
@@ -80,24 +80,24 @@ func (f *farLeader) serve(t *testing.T, listener net.Listener) *grpc.Server {
 }
 
 // client returns a client that has reached the leader once, and a function that starts an outage.
-func (f *farLeader) client(t *testing.T) (_ *Client, cut func()) {
+func (f *remoteLeader) client(t *testing.T) (_ *Client, cut func()) {
 	listener := bufconn.Listen(1 << 16)
 	f.serve(t, listener)
 	var latest atomic.Pointer[net.Conn]
 	client := dialThrough(t, "passthrough:///head", func(ctx context.Context, _ string) (net.Conn, error) {
-		if f.down.Load() {
+		if f.isDown.Load() {
 			return nil, errors.New("refused")
 		}
 		conn, err := listener.DialContext(ctx)
 		latest.Store(&conn)
-		if f.dropLarge {
-			return &smallMTU{Conn: conn}, err
+		if f.dropsLargeWrites {
+			return &smallMTUConn{Conn: conn}, err
 		}
 		return conn, err
-	}, OnWait(func(error) { f.reports.Add(1) }))
+	}, OnWait(func(error) { f.outageReports.Add(1) }))
 	must.Get(client.DescribeCoordinator(t.Context()))
 	return client, func() {
-		f.down.Store(true)
+		f.isDown.Store(true)
 		(*latest.Load()).Close()
 	}
 }
@@ -108,13 +108,13 @@ func dialThrough(t *testing.T, address string, dial func(context.Context, string
 	return client
 }
 
-// smallMTU loses the first large write and, as TCP would, everything behind it.
-type smallMTU struct {
+// smallMTUConn loses the first large write and, as TCP would, everything behind it.
+type smallMTUConn struct {
 	net.Conn
 	stuck bool
 }
 
-func (c *smallMTU) Write(p []byte) (int, error) {
+func (c *smallMTUConn) Write(p []byte) (int, error) {
 	c.stuck = c.stuck || len(p) > 1400
 	if c.stuck {
 		return len(p), nil
@@ -159,9 +159,9 @@ func uploadOne(t *testing.T, client *Client) error {
 	return client.Upload(ctx, "j", []*pb.Upload{file}, nil)
 }
 
-func TestAnOutageIsReportedOnceAndEndsPromptly(t *testing.T) {
+func TestOutage_ReportedOnceAndCallsResumePromptly(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f := &farLeader{handle: succeed}
+		f := &remoteLeader{handle: succeed}
 		client, cut := f.client(t)
 		for outage := range int32(2) {
 			cut()
@@ -169,43 +169,43 @@ func TestAnOutageIsReportedOnceAndEndsPromptly(t *testing.T) {
 			go func() { ended <- watchToEnd(t, client) }()
 			go func() { ended <- uploadOne(t, client) }()
 			advance(5 * time.Minute)
-			f.down.Store(false)
+			f.isDown.Store(false)
 			advance(3 * time.Second)
 			if len(ended) != 2 {
 				t.Error("calls are still waiting although the coordinator is back")
 			}
-			if err := errors.Join(<-ended, <-ended); err != nil || f.reports.Load() != outage+1 {
-				t.Errorf("outage %d: got %v and %d reports in total", outage+1, err, f.reports.Load())
+			if err := errors.Join(<-ended, <-ended); err != nil || f.outageReports.Load() != outage+1 {
+				t.Errorf("outage %d: got %v and %d reports in total", outage+1, err, f.outageReports.Load())
 			}
 			advance(time.Minute)
 		}
 	})
 }
 
-func TestOnlyFrequentBreaksAreReported(t *testing.T) {
+func TestOutage_ReportsOnlyFrequentDisconnects(t *testing.T) {
 	for interval, want := range map[time.Duration]int32{15 * time.Second: 1, time.Minute: 0} {
 		synctest.Test(t, func(t *testing.T) {
-			f := &farLeader{handle: breakEvery(interval, 5)}
+			f := &remoteLeader{handle: breakEvery(interval, 5)}
 			client, _ := f.client(t)
-			if err := watchToEnd(t, client); err != nil || f.reports.Load() != want {
-				t.Errorf("a break every %v: got %v and %d reports, want %d", interval, err, f.reports.Load(), want)
+			if err := watchToEnd(t, client); err != nil || f.outageReports.Load() != want {
+				t.Errorf("a break every %v: got %v and %d reports, want %d", interval, err, f.outageReports.Load(), want)
 			}
 		})
 	}
 }
 
-func TestAnUploadThatNeverArrivesFails(t *testing.T) {
+func TestUpload_FailsIfNetworkDropsLargePackets(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		client, _ := (&farLeader{handle: hang, dropLarge: true}).client(t)
+		client, _ := (&remoteLeader{handle: hang, dropsLargeWrites: true}).client(t)
 		if err := uploadOne(t, client); CodeOf(err) != Unavailable || !strings.Contains(err.Error(), "input to the coordinator at bufconn") {
 			t.Errorf("got %v, want an error that names the file and the link", err)
 		}
 	})
 }
 
-func TestASlowUploadSurvivesTwoBreaks(t *testing.T) {
+func TestUpload_SurvivesTwoDisconnects(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f := &farLeader{handle: breakEvery(time.Hour, 2)}
+		f := &remoteLeader{handle: breakEvery(time.Hour, 2)}
 		client, _ := f.client(t)
 		if err := uploadOne(t, client); err != nil {
 			t.Error(err)
@@ -213,11 +213,11 @@ func TestASlowUploadSurvivesTwoBreaks(t *testing.T) {
 	})
 }
 
-func TestAReplacedConnectionClosesAfterItsLastCall(t *testing.T) {
+func TestLeaderConn_ClosesReplacedConnectionAfterLastCall(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f := &farLeader{handle: func(context.Context) error { advance(time.Minute); return nil }}
+		f := &remoteLeader{handle: func(context.Context) error { advance(time.Minute); return nil }}
 		client, _ := f.client(t)
-		watch := must.Get(client.jobs.WatchJob(t.Context(), &pb.WatchJobRequest{}))
+		watch := must.Get(client.jobService.WatchJob(t.Context(), &pb.WatchJobRequest{}))
 		if _, err := client.Get(t.Context(), "j"); CodeOf(err) != Unavailable {
 			t.Errorf("got %v, want UNAVAILABLE", err)
 		}
@@ -226,17 +226,17 @@ func TestAReplacedConnectionClosesAfterItsLastCall(t *testing.T) {
 			_, err = watch.Recv()
 		}
 		synctest.Wait()
-		if err != io.EOF || len(client.leader.links) != 1 {
-			t.Errorf("the stream ended with %v, and %d connections are open", err, len(client.leader.links))
+		if err != io.EOF || len(client.leaderConn.openCallsByConn) != 1 {
+			t.Errorf("the stream ended with %v, and %d connections are open", err, len(client.leaderConn.openCallsByConn))
 		}
 	})
 }
 
 // The standby names an address that the client can't reach, so the client must return to those that it was given.
-func TestTheLeaderIsFoundBehindABalancerOrNAT(t *testing.T) {
+func TestLeaderConn_FindsLeaderBehindBalancerOrNAT(t *testing.T) {
 	for _, addresses := range []string{"passthrough:///balancer", "passthrough:///public-a,passthrough:///public-b"} {
 		synctest.Test(t, func(t *testing.T) {
-			s := &cluster{leader: "b"}
+			s := &fakeCluster{leader: "b"}
 			s.client(t, twoAddresses)
 			var dials atomic.Int32
 			client := dialThrough(t, addresses, func(ctx context.Context, address string) (net.Conn, error) {
@@ -255,13 +255,13 @@ func TestTheLeaderIsFoundBehindABalancerOrNAT(t *testing.T) {
 	}
 }
 
-func TestConnectionErrorsNameTheProxy(t *testing.T) {
+func TestLeaderConn_ErrorsNameTheProxy(t *testing.T) {
 	for name, value := range map[string]string{"https_proxy": "http://ann:secret@gateway:3128", "no_proxy": "near"} {
 		t.Setenv(name, value)
 		t.Setenv(strings.ToUpper(name), value)
 	}
 	for host, want := range map[string]bool{"far:7400": true, "near:7400": false} {
-		client := (&cluster{}).client(t, "passthrough:///"+host)
+		client := (&fakeCluster{}).client(t, "passthrough:///"+host)
 		_, err := client.Get(t.Context(), "j")
 		for _, err := range []error{err, watchToEnd(t, client)} {
 			if text := err.Error(); strings.Contains(text, "proxy gateway:3128") != want || strings.Contains(text, "secret") {
@@ -277,13 +277,13 @@ http {
 	server { listen unix:%s/front http2; location / { grpc_pass unix:%[1]s/back; } }
 }`
 
-func TestARestartBehindNginx(t *testing.T) {
+func TestWatch_SurvivesRestartBehindNginx(t *testing.T) {
 	longtest.Skip(t)
 	if _, err := exec.LookPath("nginx"); err != nil {
 		t.Skip("nginx is not installed")
 	}
 	dir := t.TempDir()
-	first := (&farLeader{handle: hang}).serve(t, must.Get(net.Listen("unix", dir+"/back")))
+	first := (&remoteLeader{handle: hang}).serve(t, must.Get(net.Listen("unix", dir+"/back")))
 	must.Do(os.WriteFile(dir+"/conf", fmt.Appendf(nil, nginxConfig, dir), 0o600))
 	nginx := exec.CommandContext(t.Context(), "nginx", "-p", dir, "-c", "conf", "-e", "stderr")
 	nginx.Stderr = t.Output()
@@ -292,10 +292,10 @@ func TestARestartBehindNginx(t *testing.T) {
 	go func() { nginx.Wait(); exited() }()
 	t.Cleanup(func() { <-running.Done() })
 
-	restart := func(error) { (&farLeader{handle: succeed}).serve(t, must.Get(net.Listen("unix", dir+"/back"))) }
+	restart := func(error) { (&remoteLeader{handle: succeed}).serve(t, must.Get(net.Listen("unix", dir+"/back"))) }
 	client := must.Get(Dial("unix://"+dir+"/front", OnWait(restart)))
 	defer client.Close()
-	must.Get(client.fleet.DescribeCoordinator(running, &pb.DescribeCoordinatorRequest{}, grpc.WaitForReady(true)))
+	must.Get(client.fleetService.DescribeCoordinator(running, &pb.DescribeCoordinatorRequest{}, grpc.WaitForReady(true)))
 	for _, err := range client.Watch(running, "j") {
 		if err != nil {
 			t.Fatal(err)

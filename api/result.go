@@ -23,13 +23,13 @@ type Result struct {
 	request *pb.ReadResultRequest
 	stream  grpc.ServerStreamingClient[pb.ReadResultResponse]
 
-	header *pb.ResultHeader // nil before the first message
-	data   []byte           // received but not yet read
-	// token resumes the read at the first byte that follows the data field.
-	token  []byte
-	err    error // the error that ended the result; io.EOF at its normal end
-	retry  backoff
-	breaks streak
+	header     *pb.ResultHeader // nil before the first message
+	unreadData []byte           // received but not yet read
+	// resumeToken resumes the read at the first byte that follows the data field.
+	resumeToken      []byte
+	err              error // the error that ended the result; io.EOF at its normal end
+	reconnectBackoff backoff
+	streamFailures   failureStreak
 }
 
 // ResultOption is an option of [Client.Result].
@@ -57,12 +57,12 @@ func AllowPartial() ResultOption {
 // output is unchanged, and a query's records are an Arrow IPC stream. To get text from a query,
 // submit it with the format FORMAT_CSV or FORMAT_JSON.
 func (c *Client) Result(ctx context.Context, id string, options ...ResultOption) (*Result, error) {
-	r := &Result{client: c, request: &pb.ReadResultRequest{Id: id, AllowStale: c.stale}}
+	r := &Result{client: c, request: &pb.ReadResultRequest{Id: id, AllowStale: c.allowsStaleReads}}
 	for _, apply := range options {
 		apply(r.request)
 	}
 	r.ctx, r.cancel = context.WithCancel(ctx)
-	if err := r.receive(); err != nil && !errors.Is(err, io.EOF) {
+	if err := r.receiveWithReconnect(); err != nil && !errors.Is(err, io.EOF) {
 		r.cancel()
 		return nil, err
 	}
@@ -83,22 +83,22 @@ func (r *Result) Close() error {
 	return nil
 }
 
-// receive reads the next message into r.data, and reconnects if necessary.
-func (r *Result) receive() error {
+// receiveWithReconnect reads the next message into r.data, and reconnects if necessary.
+func (r *Result) receiveWithReconnect() error {
 	for r.err == nil {
-		message, err := r.next()
+		message, err := r.receiveOnce()
 		switch {
 		case err == nil:
 			r.header = cmp.Or(r.header, message.GetHeader())
-			r.data = message.GetData()
-			r.token = message.GetResumeToken()
-			r.retry = backoff{}
+			r.unreadData = message.GetData()
+			r.resumeToken = message.GetResumeToken()
+			r.reconnectBackoff = backoff{}
 			return nil
 		case errors.Is(err, io.EOF):
 			r.err = io.EOF
-		case r.client.shouldReconnect(r.ctx, err, r.header != nil, &r.retry):
+		case r.client.backOffIfRetryable(r.ctx, err, r.header != nil, &r.reconnectBackoff):
 			r.stream = nil
-			r.client.waits.streamBroke(&r.breaks, err)
+			r.client.outageReporter.recordStreamFailure(&r.streamFailures, err)
 		default:
 			r.err = clientError(err)
 		}
@@ -106,11 +106,11 @@ func (r *Result) receive() error {
 	return r.err
 }
 
-func (r *Result) next() (message *pb.ReadResultResponse, err error) {
+func (r *Result) receiveOnce() (message *pb.ReadResultResponse, err error) {
 	if r.stream == nil {
 		request := proto.CloneOf(r.request)
-		request.ResumeToken = r.token
-		r.stream, err = r.client.jobs.ReadResult(r.ctx, request)
+		request.ResumeToken = r.resumeToken
+		r.stream, err = r.client.jobService.ReadResult(r.ctx, request)
 		if err != nil {
 			return nil, err
 		}
@@ -120,13 +120,13 @@ func (r *Result) next() (message *pb.ReadResultResponse, err error) {
 
 // Read reads the next bytes of the file.
 func (r *Result) Read(p []byte) (int, error) {
-	for len(r.data) == 0 {
-		if err := r.receive(); err != nil {
+	for len(r.unreadData) == 0 {
+		if err := r.receiveWithReconnect(); err != nil {
 			return 0, err
 		}
 	}
-	n := copy(p, r.data)
-	r.data = r.data[n:]
+	n := copy(p, r.unreadData)
+	r.unreadData = r.unreadData[n:]
 	return n, nil
 }
 
@@ -134,18 +134,18 @@ func (r *Result) Read(p []byte) (int, error) {
 func (r *Result) WriteTo(w io.Writer) (int64, error) {
 	var written int64
 	for {
-		n, err := w.Write(r.data)
+		n, err := w.Write(r.unreadData)
 		written += int64(n)
 		if err != nil {
 			return written, err
 		}
-		if err := r.receive(); err != nil {
-			return written, eofIsNil(err)
+		if err := r.receiveWithReconnect(); err != nil {
+			return written, ignoreEOF(err)
 		}
 	}
 }
 
-func eofIsNil(err error) error {
+func ignoreEOF(err error) error {
 	if errors.Is(err, io.EOF) {
 		return nil
 	}

@@ -33,8 +33,8 @@ func retryTimeout(ctx context.Context) time.Duration {
 	return DefaultRetryTimeout
 }
 
-// startsJob contains the methods that can make a job run.
-var startsJob = map[string]bool{
+// methodStartsJob contains the methods that can make a job run.
+var methodStartsJob = map[string]bool{
 	pb.JobService_SubmitJob_FullMethodName:      true,
 	pb.JobService_SubmitLargeJob_FullMethodName: true,
 	pb.JobService_StartJob_FullMethodName:       true,
@@ -45,10 +45,10 @@ var startsJob = map[string]bool{
 // retryCall repeats a call until it succeeds, fails permanently or reaches its retry timeout. The function try reports
 // whether its request was sent to a server. If any try may still take effect, the final error says so.
 func (l *leaderConn) retryCall(ctx context.Context, method string, try func() (sent bool, err error)) error {
-	began := time.Now()
+	startedAt := time.Now()
 	timeout := retryTimeout(ctx)
-	var pauses backoff
-	var failures, rejections streak
+	var retry backoff
+	var failures, rejections failureStreak
 	inDoubt := false
 	for {
 		sent, err := try()
@@ -57,17 +57,17 @@ func (l *leaderConn) retryCall(ctx context.Context, method string, try func() (s
 		}
 		failure := *AsError(err)
 		hasWarning := strings.HasSuffix(failure.Message, protocol.MayTakeEffect)
-		mayStartJob := sent && startsJob[method] && failure.Code == Unavailable
+		mayStartJob := sent && methodStartsJob[method] && failure.Code == Unavailable
 		inDoubt = inDoubt || hasWarning || mayStartJob
 
 		// An error that persists although the leader can write its log is no outage, so the call doesn't wait it out.
 		isRejection := failure.Code == Unavailable && failure.Answered
-		if timeout == RetryForever && isRejection && l.canWriteLog(ctx) {
-			rejections.add()
+		if timeout == RetryForever && isRejection && l.canLeaderWriteLog(ctx) {
+			rejections.recordFailure()
 		}
 
-		hasExpired := time.Since(began) >= timeout || rejections.hasLasted(giveUpAfter)
-		if hasExpired || !l.retryable(err, &pauses) || !pauses.wait(ctx) {
+		hasExpired := time.Since(startedAt) >= timeout || rejections.hasLasted(persistentFailureTimeout)
+		if hasExpired || !l.isRetryable(err, &retry) || !retry.wait(ctx) {
 			if inDoubt && !hasWarning {
 				failure.Message += protocol.MayTakeEffect
 				return &failure
@@ -75,14 +75,14 @@ func (l *leaderConn) retryCall(ctx context.Context, method string, try func() (s
 			return err
 		}
 		if timeout == RetryForever {
-			l.waits.failed(&failures, err)
+			l.outageReporter.recordFailure(&failures, err)
 		}
 	}
 }
 
-// canWriteLog reports whether the leader answers a consistent read, for which it writes a log entry.
-func (l *leaderConn) canWriteLog(ctx context.Context) bool {
-	ctx, cancel := context.WithTimeout(WithRetryTimeout(ctx, 0), probeTimeout)
+// canLeaderWriteLog reports whether the leader answers a consistent read, for which it writes a log entry.
+func (l *leaderConn) canLeaderWriteLog(ctx context.Context) bool {
+	ctx, cancel := context.WithTimeout(WithRetryTimeout(ctx, 0), leaderProbeTimeout)
 	defer cancel()
 	_, err := pb.NewJobServiceClient(l).ListJobs(ctx, &pb.ListJobsRequest{PageSize: 1})
 	return err == nil

@@ -30,9 +30,9 @@ func startCluster() (client *api.Client, stop func()) {
 func startCoordinatorWithTLS() (addr, keyFolder string, stop func()) {
 	keyFolder = must.Get(os.MkdirTemp("", "millrace-example-"))
 	must.Do(identity.MakeCA(keyFolder, time.Hour))
-	issue(keyFolder, identity.Client)
+	issueCertificate(keyFolder, identity.Client)
 	must.Do(os.WriteFile(filepath.Join(keyFolder, "lease.key"), []byte(gossip.NewKey()), 0o600))
-	s := must.Get(server.New(server.Config{Listen: "127.0.0.1:0", TLS: issue(keyFolder, identity.Coordinator), Logger: slog.New(slog.DiscardHandler)}))
+	s := must.Get(server.New(server.Config{ListenAddr: "127.0.0.1:0", TLS: issueCertificate(keyFolder, identity.Coordinator), Logger: slog.New(slog.DiscardHandler)}))
 	ctx, cancel := context.WithCancel(context.Background())
 	ended := make(chan error)
 	go func() { ended <- s.Run(ctx) }()
@@ -42,7 +42,7 @@ func startCoordinatorWithTLS() (addr, keyFolder string, stop func()) {
 	}
 }
 
-// issue creates a certificate for a role, and uses the role as the certificate's name.
-func issue(keyFolder string, role identity.Role) identity.Files {
+// issueCertificate creates a certificate for a role, and uses the role as the certificate's name.
+func issueCertificate(keyFolder string, role identity.Role) identity.Files {
 	return must.Get(identity.Issue(keyFolder, string(role), []identity.Role{role}, nil, time.Hour))
 }

@@ -13,26 +13,26 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// fullRetries is how many times a watch is retried after an error of code Full. The coordinator can briefly reach
+// maxWatchRetriesWhenFull is how many times a watch is retried after an error of code Full. The coordinator can briefly reach
 // its limit when many watches start together, for example after a failover.
-const fullRetries = 6
+const maxWatchRetriesWhenFull = 6
 
-// receive opens a stream and calls the function take for each message, until take returns false or the stream
+// consumeStream opens a stream and calls the function take for each message, until take returns false or the stream
 // ends. It reopens the stream if the connection breaks. It also reopens the stream after an error of code Full, at
 // most whenFull times in a row. The retry timeout of ctx applies until the first message arrives.
-func receive[M any](
+func consumeStream[M any](
 	ctx context.Context,
 	c *Client,
-	whenFull int,
+	maxRetriesWhenFull int,
 	open func(context.Context) (grpc.ServerStreamingClient[M], error),
-	take func(*M) bool,
+	onMessage func(*M) bool,
 ) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	began := time.Now()
-	connected := false
+	startedAt := time.Now()
+	hasReceivedData := false
 	retry := backoff{}
-	var breaks streak
+	var failures failureStreak
 	for {
 		stream, err := open(ctx)
 		for err == nil {
@@ -40,23 +40,23 @@ func receive[M any](
 			if message, err = stream.Recv(); err != nil {
 				break
 			}
-			if !take(message) {
+			if !onMessage(message) {
 				return nil
 			}
-			connected = true
+			hasReceivedData = true
 			retry = backoff{}
 		}
 		if errors.Is(err, io.EOF) {
 			return nil
 		}
-		if CodeOf(err) == Full && retry.tries < whenFull && retry.wait(ctx) {
+		if CodeOf(err) == Full && retry.failedAttempts < maxRetriesWhenFull && retry.wait(ctx) {
 			continue
 		}
-		timedOut := !connected && time.Since(began) >= retryTimeout(ctx)
-		if timedOut || !c.shouldReconnect(ctx, err, connected, &retry) {
+		timedOut := !hasReceivedData && time.Since(startedAt) >= retryTimeout(ctx)
+		if timedOut || !c.backOffIfRetryable(ctx, err, hasReceivedData, &retry) {
 			return clientError(err)
 		}
-		c.waits.streamBroke(&breaks, err)
+		c.outageReporter.recordStreamFailure(&failures, err)
 	}
 }
 
@@ -81,8 +81,8 @@ func (c *Client) Watch(ctx context.Context, id string) iter.Seq2[*pb.Job, error]
 	ctx = WithRetryTimeout(ctx, RetryForever)
 	return func(yield func(*pb.Job, error) bool) {
 		more := true
-		err := receive(ctx, c, fullRetries, func(ctx context.Context) (pb.JobService_WatchJobClient, error) {
-			return c.jobs.WatchJob(ctx, &pb.WatchJobRequest{Id: id})
+		err := consumeStream(ctx, c, maxWatchRetriesWhenFull, func(ctx context.Context) (pb.JobService_WatchJobClient, error) {
+			return c.jobService.WatchJob(ctx, &pb.WatchJobRequest{Id: id})
 		}, func(m *pb.WatchJobResponse) bool {
 			more = yield(m.GetJob(), nil) && !Ended(m.GetJob().GetState())
 			return more
@@ -102,8 +102,8 @@ func (c *Client) Logs(ctx context.Context, id string, follow bool) iter.Seq2[*pb
 	}
 	return func(yield func(*pb.LogPage, error) bool) {
 		seen := map[string]bool{}
-		err := receive(ctx, c, 0, func(ctx context.Context) (pb.JobService_ReadLogsClient, error) {
-			return c.jobs.ReadLogs(ctx, &pb.ReadLogsRequest{Id: id, Follow: follow, AllowStale: c.stale})
+		err := consumeStream(ctx, c, 0, func(ctx context.Context) (pb.JobService_ReadLogsClient, error) {
+			return c.jobService.ReadLogs(ctx, &pb.ReadLogsRequest{Id: id, Follow: follow, AllowStale: c.allowsStaleReads})
 		}, func(m *pb.ReadLogsResponse) bool {
 			repeated := seen[m.GetName()]
 			seen[m.GetName()] = true
@@ -123,12 +123,12 @@ func (c *Client) DeadLetters(ctx context.Context, id string) iter.Seq2[*pb.DeadL
 		// received counts the letters of the current stream; delivered counts all letters yielded to the caller.
 		received := 0
 		delivered := 0
-		request := &pb.ReadDeadLettersRequest{Id: id, AllowStale: c.stale}
-		err := receive(ctx, c, 0, func(ctx context.Context) (pb.JobService_ReadDeadLettersClient, error) {
+		request := &pb.ReadDeadLettersRequest{Id: id, AllowStale: c.allowsStaleReads}
+		err := consumeStream(ctx, c, 0, func(ctx context.Context) (pb.JobService_ReadDeadLettersClient, error) {
 			received = 0
-			return c.jobs.ReadDeadLetters(ctx, request)
+			return c.jobService.ReadDeadLetters(ctx, request)
 		}, func(m *pb.ReadDeadLettersResponse) bool {
-			request = &pb.ReadDeadLettersRequest{Id: id, Version: &m.Version, AllowStale: c.stale}
+			request = &pb.ReadDeadLettersRequest{Id: id, Version: &m.Version, AllowStale: c.allowsStaleReads}
 			for _, letter := range m.GetLetters() {
 				received++
 				if received > delivered && !yield(letter, nil) {

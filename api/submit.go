@@ -79,24 +79,24 @@ func (c *Client) submit(ctx context.Context, request *pb.SubmitJobRequest, optio
 	for _, option := range options {
 		option(request)
 	}
-	if err := hashUploads(ctx, request.GetUploads()); err != nil {
+	if err := fillUploadHashes(ctx, request.GetUploads()); err != nil {
 		return nil, clientError(err)
 	}
 	if request.RequestId == "" {
 		request.RequestId = rand.Text()
 	}
-	if proto.Size(request) > maxSmallSubmission {
-		response, err := c.submitLarge(traced(ctx), request)
+	if proto.Size(request) > maxUnarySubmissionBytes {
+		response, err := c.submitLarge(withTraceMetadata(ctx), request)
 		return response, clientError(err)
 	}
-	response, err := c.jobs.SubmitJob(traced(ctx), request)
+	response, err := c.jobService.SubmitJob(withTraceMetadata(ctx), request)
 	return response, clientError(err)
 }
 
-// maxSmallSubmission is the size in bytes of the largest request that is sent with SubmitJob. Larger requests are
+// maxUnarySubmissionBytes is the size in bytes of the largest request that is sent with SubmitJob. Larger requests are
 // sent in pieces. SubmitJob also limits the number of list entries, but a valid job of this size can't reach that
 // limit.
-const maxSmallSubmission = 64 << 10
+const maxUnarySubmissionBytes = 64 << 10
 
 // submitLarge sends a request in pieces. It retries failures by the same rules as a unary call.
 func (c *Client) submitLarge(ctx context.Context, request *pb.SubmitJobRequest) (*pb.SubmitJobResponse, error) {
@@ -104,31 +104,31 @@ func (c *Client) submitLarge(ctx context.Context, request *pb.SubmitJobRequest) 
 	if err != nil {
 		return nil, errorf(Invalid, "encode the job: %v", err)
 	}
-	if c.leader == nil {
-		return c.sendPieces(ctx, encoded)
+	if c.leaderConn == nil {
+		return c.sendSubmissionChunks(ctx, encoded)
 	}
 	var response *pb.SubmitJobResponse
-	err = c.leader.retryCall(ctx, pb.JobService_SubmitLargeJob_FullMethodName, func() (sent bool, err error) {
+	err = c.leaderConn.retryCall(ctx, pb.JobService_SubmitLargeJob_FullMethodName, func() (sent bool, err error) {
 		var server peer.Peer
-		response, err = c.sendPieces(ctx, encoded, grpc.Peer(&server))
+		response, err = c.sendSubmissionChunks(ctx, encoded, grpc.Peer(&server))
 		return server.Addr != nil, err
 	})
 	return response, err
 }
 
-// sendPieces makes one call of SubmitLargeJob.
-func (c *Client) sendPieces(ctx context.Context, encoded []byte, options ...grpc.CallOption) (*pb.SubmitJobResponse, error) {
-	stream, err := c.jobs.SubmitLargeJob(ctx, options...)
+// sendSubmissionChunks makes one call of SubmitLargeJob.
+func (c *Client) sendSubmissionChunks(ctx context.Context, encoded []byte, options ...grpc.CallOption) (*pb.SubmitJobResponse, error) {
+	stream, err := c.jobService.SubmitLargeJob(ctx, options...)
 	if err != nil {
 		return nil, err
 	}
 	err = stream.Send(&pb.SubmitLargeJobRequest{SizeBytes: int64(len(encoded))})
-	for piece := range slices.Chunk(encoded, protocol.MaxPieceBytes) {
+	for chunk := range slices.Chunk(encoded, protocol.MaxPieceBytes) {
 		if err != nil {
 			// Ignore the error from Send: CloseAndRecv below returns its real cause.
 			break
 		}
-		err = stream.Send(&pb.SubmitLargeJobRequest{Data: piece})
+		err = stream.Send(&pb.SubmitLargeJobRequest{Data: chunk})
 	}
 	r, err := stream.CloseAndRecv()
 	if err != nil {
@@ -143,9 +143,9 @@ func (c *Client) sendPieces(ctx context.Context, encoded []byte, options ...grpc
 	}, nil
 }
 
-// traced adds the trace context of ctx to the call's metadata, so that the job joins the
+// withTraceMetadata adds the trace context of ctx to the call's metadata, so that the job joins the
 // trace.
-func traced(ctx context.Context) context.Context {
+func withTraceMetadata(ctx context.Context) context.Context {
 	carrier := propagation.MapCarrier{}
 	propagation.TraceContext{}.Inject(ctx, carrier)
 	for key, value := range carrier {

@@ -17,18 +17,18 @@ import (
 )
 
 const (
-	// uploadsAtOnce is how many files of a job are sent at a time.
-	uploadsAtOnce = 16
+	// maxConcurrentUploads is how many files of a job are sent at a time.
+	maxConcurrentUploads = 16
 	// uploadChunkBytes is the maximum number of file bytes in one message.
 	uploadChunkBytes = 256 << 10
-	// maxHashedInput is how many bytes of a job's input files are hashed. Hashing reads
+	// maxHashedInputBytes is how many bytes of a job's input files are hashed. Hashing reads
 	// a file an extra time, and delays the submission.
-	maxHashedInput = 256 << 20
-	// giveUpAfter is how long a file's transfers must keep breaking before the upload fails. It doesn't limit the
+	maxHashedInputBytes = 256 << 20
+	// persistentFailureTimeout is how long a file's transfers must keep breaking before the upload fails. It doesn't limit the
 	// duration of a transfer.
-	giveUpAfter = time.Minute
-	// probeTimeout is how long the leader may take to show that it is reachable after a transfer has broken.
-	probeTimeout = 5 * time.Second
+	persistentFailureTimeout = time.Minute
+	// leaderProbeTimeout is how long the leader may take to show that it is reachable after a transfer has broken.
+	leaderProbeTimeout = 5 * time.Second
 )
 
 // With declares files that workers can't read directly, so that the client must upload them. The job waits until
@@ -38,33 +38,33 @@ func With(files []*pb.Upload) SubmitOption {
 	return func(r *pb.SubmitJobRequest) { r.Uploads = files }
 }
 
-// hashUploads computes the missing hashes of the files. It hashes all programs, and input files up to a total of
-// maxHashedInput bytes.
-func hashUploads(ctx context.Context, files []*pb.Upload) error {
+// fillUploadHashes computes the missing hashes of the files. It hashes all programs, and input files up to a total of
+// maxHashedInputBytes bytes.
+func fillUploadHashes(ctx context.Context, files []*pb.Upload) error {
 	group, ctx := errgroup.WithContext(ctx)
-	group.SetLimit(uploadsAtOnce)
-	wanted := make([]bool, len(files))
-	left := int64(maxHashedInput)
+	group.SetLimit(maxConcurrentUploads)
+	needsHash := make([]bool, len(files))
+	bytesLeft := int64(maxHashedInputBytes)
 	for i, file := range files {
 		switch same := int(file.GetSameAs()); {
 		case same > 0 && same <= i:
-			wanted[same-1] = wanted[same-1] || file.GetProgram()
+			needsHash[same-1] = needsHash[same-1] || file.GetProgram()
 		case file.GetProgram():
-			wanted[i] = true
-		case file.GetSizeBytes() <= left:
-			wanted[i] = true
-			left -= file.GetSizeBytes()
+			needsHash[i] = true
+		case file.GetSizeBytes() <= bytesLeft:
+			needsHash[i] = true
+			bytesLeft -= file.GetSizeBytes()
 		}
 	}
 	for i, file := range files {
-		if wanted[i] && len(file.GetSha256()) == 0 {
-			group.Go(func() error { return hashUpload(ctx, file) })
+		if needsHash[i] && len(file.GetSha256()) == 0 {
+			group.Go(func() error { return fillUploadHash(ctx, file) })
 		}
 	}
 	return group.Wait()
 }
 
-func hashUpload(ctx context.Context, u *pb.Upload) error {
+func fillUploadHash(ctx context.Context, u *pb.Upload) error {
 	file, err := os.Open(u.GetPath())
 	if err != nil {
 		return errorf(Invalid, "upload: %v", err)
@@ -92,37 +92,37 @@ func (c *Client) Upload(ctx context.Context, id string, files []*pb.Upload, sent
 	if sent == nil {
 		sent = func(int64) {}
 	}
-	group, sending := errgroup.WithContext(ctx)
-	group.SetLimit(uploadsAtOnce)
+	group, sendCtx := errgroup.WithContext(ctx)
+	group.SetLimit(maxConcurrentUploads)
 	for i, file := range files {
 		// Skip a file that duplicates another upload, unless it is a program: a retry may store that program
 		// separately.
 		if file.GetSameAs() == 0 || file.GetProgram() {
 			group.Go(func() error {
-				u := upload{client: c, job: id, index: uint32(i), file: file, sent: sent}
-				return u.run(sending)
+				u := fileUpload{client: c, jobID: id, fileIndex: uint32(i), file: file, reportBytesSent: sent}
+				return u.sendWithRetries(sendCtx)
 			})
 		}
 	}
 	if err := group.Wait(); err != nil {
 		return clientError(err)
 	}
-	_, err := c.jobs.StartJob(WithRetryTimeout(ctx, RetryForever), &pb.StartJobRequest{Id: id})
+	_, err := c.jobService.StartJob(WithRetryTimeout(ctx, RetryForever), &pb.StartJobRequest{Id: id})
 	return clientError(err)
 }
 
-// upload is the transfer of one file.
-type upload struct {
-	client *Client
-	job    string
-	index  uint32 // the file's index in the job's uploads
-	file   *pb.Upload
-	sent   func(bytes int64)
+// fileUpload is the transfer of one file.
+type fileUpload struct {
+	client          *Client
+	jobID           string
+	fileIndex       uint32 // the file's index in the job's uploads
+	file            *pb.Upload
+	reportBytesSent func(bytes int64)
 
-	breaks streak // the transfers that countBreak has counted
+	failures failureStreak // the transfers that recordTransferFailure has counted
 }
 
-func (u *upload) run(ctx context.Context) error {
+func (u *fileUpload) sendWithRetries(ctx context.Context) error {
 	if ctx.Err() != nil {
 		return ctx.Err()
 	}
@@ -131,67 +131,67 @@ func (u *upload) run(ctx context.Context) error {
 		return errorf(Invalid, "upload: %v", err)
 	}
 	defer file.Close()
-	if err := u.checkUnchanged(file); err != nil {
+	if err := u.checkFileUnchanged(file); err != nil {
 		return err
 	}
-	var failures streak
-	for r := (&backoff{}); ; {
-		n, err := u.once(ctx, io.NewSectionReader(file, 0, u.file.GetSizeBytes()))
+	var failures failureStreak
+	for retry := (&backoff{}); ; {
+		n, err := u.sendOnce(ctx, io.NewSectionReader(file, 0, u.file.GetSizeBytes()))
 		if err == nil {
-			u.sent(u.file.GetSizeBytes() - n)
+			u.reportBytesSent(u.file.GetSizeBytes() - n)
 			// Check the file again, because it may have changed during the transfer.
-			return u.checkUnchanged(file)
+			return u.checkFileUnchanged(file)
 		}
-		u.sent(-n)
-		if !u.client.shouldReconnect(ctx, err, false, r) {
+		u.reportBytesSent(-n)
+		if !u.client.backOffIfRetryable(ctx, err, false, retry) {
 			return err
 		}
-		u.client.waits.failed(&failures, err)
-		if err := u.countBreak(ctx, AsError(err)); err != nil {
+		u.client.outageReporter.recordFailure(&failures, err)
+		if err := u.recordTransferFailure(ctx, AsError(err)); err != nil {
 			return err
 		}
 	}
 }
 
-// countBreak records a failed transfer, and returns an error if the network evidently can't carry the file. A
+// recordTransferFailure records a failed transfer, and returns an error if the network evidently can't carry the file. A
 // failure counts only if the leader answers afterward, so an outage counts once however long it lasts.
-func (u *upload) countBreak(ctx context.Context, cause *Error) error {
-	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+func (u *fileUpload) recordTransferFailure(ctx context.Context, cause *Error) error {
+	ctx, cancel := context.WithTimeout(ctx, leaderProbeTimeout)
 	defer cancel()
 	if cause.Answered {
-		return u.countRejection(ctx, cause)
+		return u.recordRejection(ctx, cause)
 	}
 	// Ask for no job at all, because every client may do so, and the leader's refusal fits in a small packet.
 	var leader peer.Peer
-	_, err := u.client.jobs.GetJob(ctx, &pb.GetJobRequest{AllowStale: true}, grpc.Peer(&leader))
+	_, err := u.client.jobService.GetJob(ctx, &pb.GetJobRequest{AllowStale: true}, grpc.Peer(&leader))
 	if code := CodeOf(err); code != NotFound && code != Invalid {
 		return nil
 	}
-	u.breaks.add()
-	if !u.breaks.hasLasted(giveUpAfter) {
+	u.failures.recordFailure()
+	if !u.failures.hasLasted(persistentFailureTimeout) {
 		return nil
 	}
 	e := errorf(Unavailable, "the upload of %s to the coordinator at %s broke %d times, although small requests arrive (%v): check the network's MTU, and the limits of any proxy in between",
-		u.file.GetPath(), leader.Addr, u.breaks.count, cause)
+		u.file.GetPath(), leader.Addr, u.failures.count, cause)
 	e.Answered = true
 	return e
 }
 
-// countRejection is countBreak for an error from the coordinator itself, such as a failure of its store. The failure
+// recordRejection is recordTransferFailure for an error from the coordinator itself, such as a failure of its store. The failure
 // counts only if the leader can write its log, which it does before it answers Get.
-func (u *upload) countRejection(ctx context.Context, cause *Error) error {
-	if _, err := u.client.jobs.GetJob(ctx, &pb.GetJobRequest{Id: u.job}); err != nil {
+func (u *fileUpload) recordRejection(ctx context.Context, cause *Error) error {
+	if _, err := u.client.jobService.GetJob(ctx, &pb.GetJobRequest{Id: u.jobID}); err != nil {
 		return nil
 	}
-	u.breaks.add()
-	if u.breaks.hasLasted(giveUpAfter) {
+	u.failures.recordFailure()
+	if u.failures.hasLasted(persistentFailureTimeout) {
 		return cause
 	}
 	return nil
 }
 
-// checkUnchanged returns an error if the file's size or modification time has changed since the job was submitted.
-func (u *upload) checkUnchanged(file *os.File) error {
+// checkFileUnchanged returns an error if the file's size or modification time has changed since the job was submitted.
+func (u *fileUpload) checkFileUnchanged(file *os.File) error {
 	info, err := file.Stat()
 	if err != nil {
 		return errorf(Invalid, "upload: %v", err)
@@ -202,16 +202,16 @@ func (u *upload) checkUnchanged(file *os.File) error {
 	return nil
 }
 
-// once makes one attempt to send the file, over one stream. It returns the number of bytes that it reported to
+// sendOnce makes one attempt to send the file, over one stream. It returns the number of bytes that it reported to
 // u.sent.
-func (u *upload) once(ctx context.Context, content io.Reader) (n int64, err error) {
+func (u *fileUpload) sendOnce(ctx context.Context, content io.Reader) (n int64, err error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel() // abort the stream on errors, so that the server doesn't see a clean end
-	stream, err := u.client.jobs.UploadFile(ctx)
+	stream, err := u.client.jobService.UploadFile(ctx)
 	if err != nil {
 		return 0, err
 	}
-	message := &pb.UploadFileRequest{Id: u.job, Upload: u.index}
+	message := &pb.UploadFileRequest{Id: u.jobID, Upload: u.fileIndex}
 	chunk := make([]byte, uploadChunkBytes)
 	if u.file.GetProgram() {
 		message.Program = u.file.GetName()
@@ -228,7 +228,7 @@ func (u *upload) once(ctx context.Context, content io.Reader) (n int64, err erro
 			return n, err
 		}
 		n += int64(read)
-		u.sent(int64(read))
+		u.reportBytesSent(int64(read))
 		message = &pb.UploadFileRequest{}
 	}
 }

@@ -50,7 +50,7 @@ func (r specRef) secrets(spec *pb.JobSpec) mask.Secrets {
 func (l *leader) readSpec(ctx context.Context, ref specRef) (*pb.JobSpec, error) {
 	ctx, cancel := context.WithTimeout(ctx, namesWithin)
 	defer cancel()
-	whole, err := l.c.overflows.Context(ctx, &workpb.JobContext{Spec: wire.Spec(ref.inline), Overflow: ref.stored})
+	whole, err := l.c.overflows.Context(ctx, &workpb.JobContext{Spec: wire.DecodeSpec(ref.inline), Overflow: ref.stored})
 	return whole.GetSpec(), err
 }
 
@@ -164,7 +164,7 @@ func forgetVariables(ctx context.Context, in store.Store, j *state.Job) error {
 	if found == 0 {
 		return nil
 	}
-	r, large := wire.Revision(j.Settings, whole.Spec, nil)
+	r, large := wire.BuildJobRevision(j.Settings, whole.Spec, nil)
 	r.Settings.FormerSecrets = nil
 	r.Settings.VariablesForgotten = len(secrets) > 0
 	j.Settings = r.Settings

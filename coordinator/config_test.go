@@ -54,13 +54,13 @@ func TestInvalidSettingGivesOneError(t *testing.T) {
 }
 
 func TestJobNames(t *testing.T) {
-	n := namesOf(consensus.Name{1, 2, 3, 4})
+	n := namesOf(consensus.LogName{1, 2, 3, 4})
 	for _, id := range []model.JobID{1, 9, 10, 1<<64 - 1} {
 		if got, err := n.number(n.name(id)); got != id || err != nil {
 			t.Errorf("job %d is parsed as %d, %v", id, got, err)
 		}
 	}
-	if name := n.name(1); !jobIDPattern.MatchString(name) || name != namesOf(consensus.Name{1, 2, 3, 4}).name(1) {
+	if name := n.name(1); !jobIDPattern.MatchString(name) || name != namesOf(consensus.LogName{1, 2, 3, 4}).name(1) {
 		t.Errorf("the first job's ID %s is malformed or not stable", name)
 	}
 	p := n.prefix

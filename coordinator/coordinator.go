@@ -70,7 +70,7 @@ func New(config Config) (*Coordinator, error) {
 		overflows:   overflow.NewReader(config.Store),
 		dial:        (&net.Dialer{}).DialContext,
 		admit:       admission.New(config.Logger, config.MaxMemory/memoryShares),
-		results:     admission.NewBudget(config.MaxMemory/memoryShares, admission.NoMemory),
+		results:     admission.NewBudget(config.MaxMemory/memoryShares, admission.OutOfMemoryMessage),
 		queuedCalls: admission.NewBudget(maxQueuedCalls, "too many calls wait for the coordinator"),
 	}
 	c.started = time.Now()
@@ -108,7 +108,7 @@ func (c *Coordinator) Run(ctx context.Context) error {
 // Register adds all services to a server that was created with ServerOptions. Services that are added to the
 // returned registrar get the same admission control.
 func (c *Coordinator) Register(server *grpc.Server) grpc.ServiceRegistrar {
-	services := c.admit.Guard(server)
+	services := c.admit.NewRegistrar(server)
 	pb.RegisterJobServiceServer(services, &jobService{c: c})
 	workpb.RegisterPlanServiceServer(services, &jobService{c: c})
 	pb.RegisterFleetServiceServer(services, &fleetService{c: c})
@@ -159,7 +159,7 @@ const (
 // ServerOptions returns the options that this coordinator's gRPC server needs: admission control,
 // message sizes, windows and keepalive.
 func (c *Coordinator) ServerOptions() []grpc.ServerOption {
-	return append(c.admit.Options(),
+	return append(c.admit.ServerOptions(),
 		grpc.NumStreamWorkers(streamWorkers),
 		grpc.MaxHeaderListSize(maxHeaders),
 		grpc.MaxSendMsgSize(maxSentBytes),

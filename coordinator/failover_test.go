@@ -139,7 +139,7 @@ func TestDuplicateAddressStopsTheFirstCoordinator(t *testing.T) {
 		defer second.close()
 		second.submit("")
 		// Make the first coordinator write to the log, as any call would.
-		first.post(func() { first.owner.log.Wake() })
+		first.post(func() { first.owner.log.CheckForNewEntries() })
 		select {
 		case err := <-ended:
 			if err == nil || !strings.Contains(err.Error(), "--advertise") {

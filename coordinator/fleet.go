@@ -169,7 +169,7 @@ func shown(value protoreflect.Enum) string { return cmp.Or(jobspec.ShortName(val
 
 // worker returns the view of a worker for clients.
 func (l *leader) worker(v placement.WorkerView) *pb.Worker {
-	m := wire.Worker(v, l.ledger.State().ClockSkew)
+	m := wire.WorkerToProto(v, l.ledger.State().ClockSkew)
 	if k := l.fleet[v.Worker.ID]; k != nil {
 		m.Version = k.intro.version
 		m.DataRoots = k.intro.roots

@@ -55,7 +55,7 @@ func (l *leader) measure() {
 	now := l.now.Add(awake.Since(l.ticked))
 	_, wanted := l.ledger.WantedSlotsAndWorkers(nil, now)
 	samples := append(h.samples, &pb.ClusterSample{
-		Time: wire.Timestamp(now.Add(l.ledger.State().ClockSkew)), Workers: uint32(u.Workers), WantedWorkers: uint32(wanted),
+		Time: wire.TimeToProto(now.Add(l.ledger.State().ClockSkew)), Workers: uint32(u.Workers), WantedWorkers: uint32(wanted),
 		Slots: uint32(u.Slots), BusySlots: float32(h.busy) / measurementsPerSample,
 	})
 	*h = usageHistory{samples: samples[max(len(samples)-maxSamples, 0):]}
@@ -68,7 +68,7 @@ func (in *inspection) overview() *pb.Overview {
 	_, wanted := in.ledger.WantedSlotsAndWorkers(nil, in.now)
 	caller, secured := identity.PeerOf(in.call)
 	o := &pb.Overview{
-		Now: wire.Timestamp(in.now.Add(in.ledger.State().ClockSkew)), Workers: uint32(u.Workers), WantedWorkers: uint32(wanted),
+		Now: wire.TimeToProto(in.now.Add(in.ledger.State().ClockSkew)), Workers: uint32(u.Workers), WantedWorkers: uint32(wanted),
 		Slots: uint32(u.Slots), BusySlots: uint32(u.BusySlots), History: slices.Clone(in.history.samples),
 		MayOperate: !secured || caller.Has(identity.Operator),
 	}
@@ -135,7 +135,7 @@ func (in *inspection) aboutJobs(jobs []*state.Job, describe func(*state.Job) str
 		if len(list) == maxAlike || !in.allows(in.call, j, toRead) {
 			continue
 		}
-		a := &pb.Attention{Job: in.names.name(j.ID), Title: wire.Title(j), Text: "Its definition can't be read from the store."}
+		a := &pb.Attention{Job: in.names.name(j.ID), Title: wire.JobTitle(j), Text: "Its definition can't be read from the store."}
 		text := describe(j)
 		ref := specRefOf(j)
 		in.afterwards(func() {

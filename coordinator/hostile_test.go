@@ -193,7 +193,7 @@ func (h *hostile) attach() {
 	if checkAttach(a, "") != nil {
 		return
 	}
-	e := wire.Attached(roundTrip(h.t, a))
+	e := wire.BuildAttachedEvent(roundTrip(h.t, a))
 	h.active = &session{
 		worker: e.ID, number: e.Session, end: func(error) {},
 		box: newOutbox(1000), known: make(knownJobs),
@@ -220,7 +220,7 @@ func (h *hostile) sendRequest() {
 	for range h.pick(3) {
 		r.Outcomes = append(r.Outcomes, h.outcome())
 	}
-	for _, e := range wire.Events(h.active.worker, h.active.number, roundTrip(h.t, r)) {
+	for _, e := range wire.EventsFromSessionRequest(h.active.worker, h.active.number, roundTrip(h.t, r)) {
 		h.step(e)
 	}
 }
@@ -271,7 +271,7 @@ func (h *hostile) submit() {
 	if h.pick(2) == 0 {
 		r.KeepFor = durationpb.New(0)
 	}
-	e := wire.Submission(r, nil, h.id())
+	e := wire.BuildSubmittedEvent(r, nil, h.id())
 	e.Settings.Restartable = true
 	h.step(e)
 }
@@ -333,10 +333,10 @@ func FuzzHostileWorker(f *testing.F) {
 		}
 		for _, j := range h.ledger.State().Jobs {
 			v, _ := h.ledger.JobView(j.ID, h.now)
-			wire.Job(v, fmt.Sprint(v.ID))
+			wire.JobToProto(v, fmt.Sprint(v.ID))
 			h.ledger.JobDetail(j.ID, h.now)
-			wire.Explained(v, h.ledger.WaitReasons(v.ID))
-			wire.Running(v.Plan, h.ledger.JobLeaseViews(v.ID, maxRunning, h.now))
+			wire.BuildExplainResponse(v, h.ledger.WaitReasons(v.ID))
+			wire.RunningBatchesToProto(v.Plan, h.ledger.JobLeaseViews(v.ID, maxRunning, h.now))
 			if _, err := (&replay{l: h.leader, job: v.Job}).batch(nil); err != nil && api.CodeOf(err) == api.Internal {
 				t.Errorf("replaying the failed batch: %v", err)
 			}
@@ -380,7 +380,7 @@ func FuzzSubmission(f *testing.F) {
 		if proto.Unmarshal(b, r) != nil {
 			t.Skip()
 		}
-		client, err := admission.ClientOptions(r)
+		client, err := admission.DecodeClientOptions(r)
 		if err == nil {
 			err = checkSubmission(r, false)
 		}
@@ -390,8 +390,8 @@ func FuzzSubmission(f *testing.F) {
 			}
 			return
 		}
-		e := wire.Submission(r, client, "u")
-		if !proto.Equal(wire.Spec(e.Spec), r.GetSpec()) {
+		e := wire.BuildSubmittedEvent(r, client, "u")
+		if !proto.Equal(wire.DecodeSpec(e.Spec), r.GetSpec()) {
 			t.Error("the stored spec differs from the submitted one")
 		}
 	})

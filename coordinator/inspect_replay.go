@@ -30,7 +30,7 @@ func (s *jobService) GetBatch(ctx context.Context, r *workpb.GetBatchRequest) (*
 		return 2*(len(sj.EncodedSpec)+int(sj.SpecOverflow().GetObjectBytes())) + batchBytes, nil
 	})
 	if err == nil {
-		err = admission.Reserve(ctx, size)
+		err = admission.ReserveResponseMemory(ctx, size)
 	}
 	wanted := r.GetRange()
 	if err == nil && r.GetPlace() != nil {
@@ -210,7 +210,7 @@ func (l *leader) sourceFiles(sj *state.Job) sourceFiles {
 // from yields the job's fragments, starting at the index first. It omits fragments that the plan no longer holds.
 // An error ends the sequence.
 func (s sourceFiles) from(ctx context.Context, first int) iter.Seq2[*workpb.Fragment, error] {
-	if list := wire.FileList(s.plan); list != nil {
+	if list := wire.FileListWithoutLayout(s.plan); list != nil {
 		return s.lists.From(ctx, list, int64(first))
 	}
 	return func(yield func(*workpb.Fragment, error) bool) {

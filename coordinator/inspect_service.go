@@ -107,9 +107,9 @@ func (in *inspection) detail(name string) *pb.JobDetail {
 	view, _ := in.advisedView(id) // can't fail: the job exists
 	work := in.ledger.JobDetail(id, in.now)
 	leases := in.ledger.JobLeaseViews(id, maxRunningShown, in.now)
-	batches := &pb.JobDetail{Running: wire.Running(v.Plan, leases), Waiting: wire.Waiting(in.ledger.WaitReasons(id))}
+	batches := &pb.JobDetail{Running: wire.RunningBatchesToProto(v.Plan, leases), Waiting: wire.FormatWaitReasons(in.ledger.WaitReasons(id))}
 	ref := specRefOf(v.Job)
-	files := wire.FileList(v.Plan)
+	files := wire.FileListWithoutLayout(v.Plan)
 	in.afterwards(func() {
 		spec, err := in.readSpec(in.call, ref)
 		if err != nil {

@@ -51,8 +51,8 @@ func (in *inspection) addBatches(detail *pb.WorkerDetail, leases []placement.Lea
 	for _, lease := range leases {
 		j := in.ledger.State().Job(lease.Range.Job)
 		one := []placement.LeaseView{lease}
-		running := wire.Running(j.Plan, one)
-		files := wire.FileList(j.Plan)
+		running := wire.RunningBatchesToProto(j.Plan, one)
+		files := wire.FileListWithoutLayout(j.Plan)
 		ref := specRefOf(j)
 		job := in.names.name(j.ID)
 		steps = append(steps, func(names context.Context) {
@@ -80,7 +80,7 @@ func (in *inspection) addBatches(detail *pb.WorkerDetail, leases []placement.Lea
 // workerFailure converts a failure. Its message stays empty if the job's secrets can't be read.
 func (in *inspection) workerFailure(f placement.FailedAttempt) *pb.WorkerFailure {
 	state := in.ledger.State()
-	failure := &pb.WorkerFailure{Time: wire.Timestamp(f.FailedAt.Add(state.ClockSkew)), Job: in.names.name(f.Job), Class: f.Class}
+	failure := &pb.WorkerFailure{Time: wire.TimeToProto(f.FailedAt.Add(state.ClockSkew)), Job: in.names.name(f.Job), Class: f.Class}
 	ref := specRefOf(state.Job(f.Job))
 	in.afterwards(func() {
 		if secrets, err := in.secretsOf(in.call, ref); err == nil {

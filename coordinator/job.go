@@ -86,7 +86,7 @@ func (l *leader) view(id model.JobID) (*pb.Job, error) {
 	if !ok {
 		return nil, l.unknown(id)
 	}
-	view := wire.Job(v, l.names.name(id))
+	view := wire.JobToProto(v, l.names.name(id))
 	l.describeEarlier(view, v.Job)
 	if reasons := l.ledger.UnschedulableReasons(id); reasons != nil {
 		view.Notes = append(view.Notes, note.Scheduling.New("detail", "No attached worker can run it: "+placement.FormatReasons(reasons)+"."))
@@ -133,7 +133,7 @@ func (j *job) sharedContext(stage int, sj, old *state.Job) *workpb.JobContext {
 // fields Digest and Trace.
 func (j *job) context(stage int, sj, old *state.Job) (c *workpb.JobContext, body []byte) {
 	if j.spec == nil {
-		j.spec = wire.Spec(sj.EncodedSpec)
+		j.spec = wire.DecodeSpec(sj.EncodedSpec)
 	}
 	j.learnUploads(sj)
 	c = &workpb.JobContext{
@@ -160,7 +160,7 @@ func (j *job) context(stage int, sj, old *state.Job) (c *workpb.JobContext, body
 		c.PlannedStepLimits = sj.Settings.PlannedStepLimits
 	}
 	if stage == 0 || model.IsScanStage(sj.StagePlan(stage)) {
-		c.FileList = wire.FileList(sj.Plan)
+		c.FileList = wire.FileListWithoutLayout(sj.Plan)
 	}
 	if stage == 0 {
 		c.Plan = earlierPlan(sj, old)
@@ -170,7 +170,7 @@ func (j *job) context(stage int, sj, old *state.Job) (c *workpb.JobContext, body
 		// A retry uses a file list only if the first plan did, so that the two plans can be compared.
 		c.MayListFiles = sj.Plan == nil || sj.Plan.FileList != nil
 	} else {
-		c.Plan = wire.Shared(sj.Plan, nil)
+		c.Plan = wire.CopyPlanWithoutInputs(sj.Plan, nil)
 		c.Stage = sj.StagePlan(stage)
 		c.Retriable = c.Stage.GetCommits() && sj.CanRetryDeadLetters()
 	}
@@ -202,7 +202,7 @@ func (j *job) context(stage int, sj, old *state.Job) (c *workpb.JobContext, body
 func earlierPlan(sj, old *state.Job) (kept *workpb.Plan) {
 	// Send the plan of the replaced job, so that the new job keeps its column types.
 	if old != nil && old.Plan != nil {
-		kept = wire.Shared(old.Plan, nil)
+		kept = wire.CopyPlanWithoutInputs(old.Plan, nil)
 	}
 	// An earlier commit has changed the output folder. Send parts of the first plan, so that the retry still gets
 	// the same stages.
@@ -227,7 +227,7 @@ func earlierPlan(sj, old *state.Job) (kept *workpb.Plan) {
 // learnUploads decodes and caches the list of files that the job's client uploads.
 func (j *job) learnUploads(sj *state.Job) {
 	if j.uploads == nil && len(sj.EncodedUploads) > 0 {
-		j.uploads = wire.Uploads(sj.EncodedUploads)
+		j.uploads = wire.DecodeUploads(sj.EncodedUploads)
 	}
 }
 

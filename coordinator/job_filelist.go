@@ -53,19 +53,19 @@ func (l *leader) namedView(id model.JobID) (func() *pb.Job, error) {
 	sj := l.ledger.State().Job(id)
 	if slow := view.GetStats().GetSlow(); len(slow) > 0 && sj.Plan.GetFileList() != nil {
 		v, _ := l.ledger.JobView(id, l.now)
-		list := wire.FileList(sj.Plan)
+		list := wire.FileListWithoutLayout(sj.Plan)
 		return func() *pb.Job {
 			l.c.nameRunning(l.ctx, slow, list, v.SlowLeases)
 			return view
 		}, nil
 	}
 	fault := sj.Failure
-	ends := wire.ListedInput(sj.Failure)
+	ends := wire.FailedFileListSplits(sj.Failure)
 	// If the fault has a detail from a worker, that detail already names the input.
 	if view.GetFailure() == nil || len(ends) == 0 || fault.Detail != nil {
 		return func() *pb.Job { return view }, nil
 	}
-	list := wire.FileList(sj.Plan)
+	list := wire.FileListWithoutLayout(sj.Plan)
 	return func() *pb.Job {
 		ctx, cancel := context.WithTimeout(l.ctx, namesWithin)
 		defer cancel()
@@ -75,11 +75,11 @@ func (l *leader) namedView(id model.JobID) (func() *pb.Job, error) {
 				return view
 			}
 			splits = append(splits, split)
-			if len(splits) == wire.MaxInputs {
+			if len(splits) == wire.MaxFailedInputsShown {
 				break
 			}
 		}
-		named := wire.NamedFailure(fault, splits)
+		named := wire.FailureWithFileNames(fault, splits)
 		view.Failure.Message = named.Message
 		view.Failure.Input = named.Input
 		return view
@@ -92,7 +92,7 @@ func (c *Coordinator) nameFiles(ctx context.Context, explained *workpb.ExplainJo
 	ctx, cancel := context.WithTimeout(ctx, namesWithin)
 	defer cancel()
 	for f, err := range c.lists.From(ctx, list, 0) {
-		if err != nil || len(explained.Plan.Fragments) == wire.MaxShown {
+		if err != nil || len(explained.Plan.Fragments) == wire.MaxExplainedFragments {
 			break
 		}
 		explained.Plan.Fragments = append(explained.Plan.Fragments, f)

@@ -119,11 +119,11 @@ func confirmationOf(sj *state.Job, r *pb.ConfirmResultRequest) (*confirmation, e
 	d := sj.Plan.GetBookmark()
 	user := sj.Settings.User
 	switch {
-	case !sj.IsIncremental() || wire.HasCommit(sj.EncodedSpec):
+	case !sj.IsIncremental() || wire.HasExternalOutput(sj.EncodedSpec):
 		return nil, rpc.Errorf(api.Invalid, "job %s needs no confirmation: only an incremental job without a sink does", r.GetId())
 	case sj.Phase != state.PhaseDone || d.GetMarker().GetTag() != r.GetCommit():
 		return nil, rpc.Errorf(api.Conflict, "job %s is not done, or was retried since you read it: read its result again", r.GetId())
-	case d.GetOwner() != user || d.GetMarker().GetId() != bookmark.NamedID(user, wire.Spec(sj.EncodedSpec).GetBookmark()):
+	case d.GetOwner() != user || d.GetMarker().GetId() != bookmark.NamedID(user, wire.DecodeSpec(sj.EncodedSpec).GetBookmark()):
 		return nil, rpc.Errorf(api.Forbidden, "a worker has planned job %s with another bookmark: tell an operator", r.GetId())
 	}
 	c := &confirmation{

@@ -100,13 +100,13 @@ func (l *leader) mentions(ctx context.Context, j *state.Job, search string) bool
 	if contains(l.names.name(j.ID)) || contains(j.Settings.User) {
 		return true
 	}
-	return contains(wire.Title(j)) && l.allows(ctx, j, toRead)
+	return contains(wire.JobTitle(j)) && l.allows(ctx, j, toRead)
 }
 
 // listed returns the caller's view of a job in a list.
 func (l *leader) listed(ctx context.Context, j *state.Job) *pb.Job {
 	v, _ := l.ledger.JobView(j.ID, l.now)
-	view := wire.Job(v, l.names.name(j.ID))
+	view := wire.JobToProto(v, l.names.name(j.ID))
 	if !l.allows(ctx, j, toRead) {
 		return publicView(view)
 	}

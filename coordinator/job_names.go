@@ -18,7 +18,7 @@ import (
 // the log's name, so an ID from another log never matches a job of this log.
 type jobNames struct{ prefix string }
 
-func namesOf(log consensus.Name) jobNames {
+func namesOf(log consensus.LogName) jobNames {
 	return jobNames{strings.ToLower(base32.StdEncoding.EncodeToString(log[:])[:5]) + "-"}
 }
 
@@ -28,7 +28,7 @@ func (n jobNames) name(id model.JobID) string {
 
 // JobOfObject returns the ID of the job that owns an object in the store, or "" if no job owns it. The argument
 // log is the name of the store's log.
-func JobOfObject(log consensus.Name, object string) string {
+func JobOfObject(log consensus.LogName, object string) string {
 	number := output.JobOf(object)
 	if number == 0 {
 		return ""

@@ -184,7 +184,7 @@ func whenReady[T any](ctx context.Context, l *leader, c *change, do func(*state.
 func (l *leader) cleanedUp(id model.JobID) <-chan struct{} {
 	// The job's cleanup has not started yet, but it starts before the caller gets this result. Return a closed
 	// channel, so that the caller asks again at once.
-	if l.dispatcher.Ending(id) {
+	if l.dispatcher.IsJobEndPending(id) {
 		now := make(chan struct{})
 		close(now)
 		return now
@@ -225,7 +225,7 @@ func (l *leader) describeRetry(sj *state.Job, c *change) (*pb.RetryJobResponse, 
 	view, err := l.view(sj.ID)
 	response := &pb.RetryJobResponse{Job: view, ChangedCode: c.code}
 	if sj.ProgressBeforeRetry != nil {
-		spec := wire.Spec(sj.EncodedSpec)
+		spec := wire.DecodeSpec(sj.EncodedSpec)
 		response.Folder = jobspec.Destination(spec.GetSink())
 		replaces := sj.RetryCombinesBatches() && !sj.IsIncremental() && !keepsNamedFiles(sj, spec)
 		response.Whole = response.GetFolder() != "" && replaces
@@ -243,7 +243,7 @@ func checkRepair(sj *state.Job) error {
 		return nil
 	}
 	var obstacle string
-	spec := wire.Spec(sj.EncodedSpec)
+	spec := wire.DecodeSpec(sj.EncodedSpec)
 	switch out := endpoint.OutputOf(spec.GetSink()); {
 	case keepsNamedFiles(sj, spec):
 		return checkNamedRepair(sj, spec)
@@ -300,7 +300,7 @@ func keepsFiles(sj *state.Job) bool {
 	if sj == nil || sj.Settings.Stream {
 		return false
 	}
-	return (sj.SuspendedRetry != nil || sj.IsResumable && sj.HasReusableProgress()) && wire.HasCommit(sj.EncodedSpec)
+	return (sj.SuspendedRetry != nil || sj.IsResumable && sj.HasReusableProgress()) && wire.HasExternalOutput(sj.EncodedSpec)
 }
 
 // tellJobEnded tells a worker that a job has ended. It does nothing if the worker holds no data for the job.

@@ -83,7 +83,7 @@ func (w *world) complete(id string) {
 }
 
 func TestChangesReachTheUnfinishedBatches(t *testing.T) {
-	for _, token := range []string{"new-token", strings.Repeat("x", wire.InlineSpecBytes)} {
+	for _, token := range []string{"new-token", strings.Repeat("x", wire.MaxInlineSpecBytes)} {
 		objects := store.NewMemory()
 		inWorld(t, Config{Store: objects}, func(w *world) {
 			f, job, p := w.attach("w1", 1), w.kept("k", program("old-token")), planOf(2)
@@ -126,7 +126,7 @@ func TestAPageHidesAReplacedSecret(t *testing.T) {
 func TestAKeyStoresNoIgnoredSpec(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		for _, letter := range []string{"a", "b"} {
-			w.kept("k", program(strings.Repeat(letter, wire.InlineSpecBytes)))
+			w.kept("k", program(strings.Repeat(letter, wire.MaxInlineSpecBytes)))
 		}
 		if got := w.objects(); len(got) != 1 {
 			t.Errorf("the store has %v", got)
@@ -234,11 +234,11 @@ func TestAKeyDoesNotRestartAnInterruptedInvocation(t *testing.T) {
 func TestForgottenVariablesLeaveNoTrace(t *testing.T) {
 	ctx, objects := t.Context(), store.NewMemory()
 	large := spec(program("new-token"), func(s *pb.JobSpec) {
-		s.Source = &pb.Source{Records: []string{strings.Repeat("x", wire.InlineSpecBytes)}}
+		s.Source = &pb.Source{Records: []string{strings.Repeat("x", wire.MaxInlineSpecBytes)}}
 	})
-	settings := wire.Settings(large)
+	settings := wire.SettingsFromSpec(large)
 	settings.FormerSecrets = formerSecrets(nil, spec(program("old-token")), large)
-	r, encoded := wire.Revision(settings, large, nil)
+	r, encoded := wire.BuildJobRevision(settings, large, nil)
 	j := &state.Job{ID: 1, Settings: r.Settings, EncodedSpec: r.Spec}
 	page := output.Single(model.MustMarshal(&pb.LogPage{Entries: []*pb.LogEntry{{Text: "got old-token and new-token"}}}))
 	_, err := overflow.Write(ctx, objects, output.JobPrefix(1), encoded)

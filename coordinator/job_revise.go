@@ -27,7 +27,7 @@ import (
 // may have to be read from the store.
 type change struct {
 	ledger.JobRetried
-	large []byte   // the encoded large fields, which go into the store; see wire.Shorten
+	large []byte   // the encoded large fields, which go into the store; see wire.ExtractSpecOverflow
 	code  []string // the names of the changed Python files and programs
 
 	// The state of the job when the change was prepared.
@@ -78,7 +78,7 @@ func (l *leader) revise(ctx context.Context, id model.JobID, r *pb.RetryJobReque
 		return nil, err
 	}
 	c.code = slices.Compact(slices.Sorted(slices.Values(append(replaced, changedModules(old.Spec, spec)...))))
-	c.Revision, c.large = wire.Revision(c.settings, spec, files)
+	c.Revision, c.large = wire.BuildJobRevision(c.settings, spec, files)
 	c.Revision.Uploading = addsFiles || c.lacksUploads
 	s := c.Revision.Settings
 	s.FormerSecrets = formerSecrets(s.FormerSecrets, old.Spec, spec)
@@ -95,7 +95,7 @@ func (l *leader) revise(ctx context.Context, id model.JobID, r *pb.RetryJobReque
 // definitionOf returns a job's spec and uploads. The caller must fill in their large fields with an
 // overflow.Reader.
 func definitionOf(sj *state.Job) *workpb.JobContext {
-	return &workpb.JobContext{Spec: wire.Spec(sj.EncodedSpec), Uploads: wire.Uploads(sj.EncodedUploads), Overflow: sj.SpecOverflow()}
+	return &workpb.JobContext{Spec: wire.DecodeSpec(sj.EncodedSpec), Uploads: wire.DecodeUploads(sj.EncodedUploads), Overflow: sj.SpecOverflow()}
 }
 
 // checkChange validates the changed job in the same way as a new submission. It also checks that this kind of

@@ -64,7 +64,7 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 	if err := checkUploads(r.GetUploads(), s.c.config.MaxUpload); err != nil {
 		return nil, err
 	}
-	client, err := admission.ClientOptions(r)
+	client, err := admission.DecodeClientOptions(r)
 	if err != nil {
 		return nil, err
 	}
@@ -81,10 +81,10 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 	}
 	fits, release := s.c.reserveSpace(proto.Size(r))
 	defer release()
-	e := wire.Submission(r, client, owned.user, owned.groups...)
+	e := wire.BuildSubmittedEvent(r, client, owned.user, owned.groups...)
 	e.Settings.Replaces = uint64(old)
 	e.Settings.RetainBytes = max(e.Settings.RetainBytes, s.c.config.RetainBytes)
-	large := wire.Shorten(&e, r)
+	large := wire.ExtractSpecOverflow(&e, r)
 	earlier, err := l.continuation(ctx, e, r)
 	if err != nil {
 		return nil, err
@@ -140,7 +140,7 @@ func checkPriority(ctx context.Context, spec *pb.JobSpec) error {
 
 // SubmitLargeJob adds a job whose request arrives in pieces.
 func (s *jobService) SubmitLargeJob(stream pb.JobService_SubmitLargeJobServer) error {
-	return s.c.admit.WithSubmission(stream, func(r *pb.SubmitJobRequest) error {
+	return s.c.admit.ReceiveLargeSubmission(stream, func(r *pb.SubmitJobRequest) error {
 		response, err := s.SubmitJob(stream.Context(), r)
 		if err != nil {
 			return err
@@ -222,7 +222,7 @@ func (l *leader) replaced(s *facts.Settings) (model.JobID, error) {
 	switch {
 	case sj == nil:
 		return 0, l.unknown(old)
-	case wire.Spec(sj.EncodedSpec).GetFollow() == nil:
+	case wire.DecodeSpec(sj.EncodedSpec).GetFollow() == nil:
 		return 0, rpc.Errorf(api.Invalid, "replaces: job %s does not follow its input, so it can't be replaced: submit the new job separately", l.names.name(old))
 	case !s.Stream:
 		return 0, rpc.Errorf(api.Invalid, "replaces: job %s follows its input, so its replacement must too: add follow: {} (--follow)", l.names.name(old))
@@ -381,12 +381,12 @@ func (s *jobService) ExplainJob(ctx context.Context, r *workpb.ExplainJobRequest
 		if !ok {
 			return nil, l.unknown(id)
 		}
-		explained := wire.Explained(v, l.ledger.WaitReasons(id))
+		explained := wire.BuildExplainResponse(v, l.ledger.WaitReasons(id))
 		if r.GetRunning() {
 			running = l.ledger.JobLeaseViews(id, maxRunning, l.now)
-			explained.Running = wire.Running(v.Plan, running)
+			explained.Running = wire.RunningBatchesToProto(v.Plan, running)
 		}
-		list = wire.FileList(v.Plan)
+		list = wire.FileListWithoutLayout(v.Plan)
 		return explained, nil
 	})
 	if err != nil {

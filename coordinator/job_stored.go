@@ -19,7 +19,7 @@ import (
 // that store.
 type Stored struct {
 	store store.Store
-	place consensus.Place
+	place consensus.Cursor
 	state *state.State
 	job   *state.Job
 }
@@ -30,23 +30,23 @@ func ReadStored(ctx context.Context, from store.Store) (*Stored, error) {
 	if err != nil {
 		return nil, err
 	}
-	if !report.Readable {
+	if !report.IsRestorable {
 		return nil, &store.Damage{Object: report.Findings[0].Object, Problem: report.Findings[0].Problem}
 	}
-	return storedOf(from, consensus.Place{Log: report.Log, Number: report.Last, Leader: report.Leader}, s), nil
+	return storedOf(from, consensus.Cursor{LogName: report.LogName, Number: report.LastEntry, Leader: report.Leader}, s), nil
 }
 
 // Stored waits until the coordinator has stopped, and returns its job, or nil.
 func (c *Coordinator) Stored() *Stored {
 	<-c.ended
-	place := consensus.Place{Log: c.owner.unlogged, Leader: c.config.Address}
+	place := consensus.Cursor{LogName: c.owner.unlogged, Leader: c.config.Address}
 	if c.config.Lasting {
-		place.Log, place.Number = c.owner.position()
+		place.LogName, place.Number = c.owner.position()
 	}
 	return storedOf(store.Unmount(c.config.Store), place, c.owner.replica.State)
 }
 
-func storedOf(in store.Store, place consensus.Place, s *state.State) *Stored {
+func storedOf(in store.Store, place consensus.Cursor, s *state.State) *Stored {
 	j := s.Job(s.LastJobID)
 	if j == nil || j.AwaitsUploads {
 		return nil
@@ -67,7 +67,7 @@ func (s *Stored) Consumed() bool { return s.job.IsResultConsumedOnRead() }
 // MayHaveCommitted reports whether the job's workers may have committed a result to the job's output.
 func (s *Stored) MayHaveCommitted() bool {
 	j := s.job
-	return wire.HasCommit(j.EncodedSpec) && (len(j.OutputCommits) > 0 || j.Phase == state.PhaseDone || j.Phase == state.PhaseCommitting)
+	return wire.HasExternalOutput(j.EncodedSpec) && (len(j.OutputCommits) > 0 || j.Phase == state.PhaseDone || j.Phase == state.PhaseCommitting)
 }
 
 // KeepsFiles reports whether the job's uncommitted output files must be kept, so that the job can continue or be
@@ -76,7 +76,7 @@ func (s *Stored) KeepsFiles() bool { return !s.job.Phase.HasEnded() || keepsFile
 
 // Staging returns the job's sink and its retry number. Together they identify the job's uncommitted output.
 func (s *Stored) Staging() (*pb.Sink, uint32) {
-	return wire.Spec(s.job.EncodedSpec).GetSink(), s.job.RetryNumber()
+	return wire.DecodeSpec(s.job.EncodedSpec).GetSink(), s.job.RetryNumber()
 }
 
 // Bytes returns the total size of the job's objects in the store. It doesn't count the logs of the job's programs.
@@ -101,8 +101,8 @@ func (s *Stored) Write(ctx context.Context, to store.Store) error {
 	// Skip one entry number, because an entry with that number may exist although its write was never
 	// acknowledged.
 	s.place.Number += 2
-	snapshot := &consensus.Snapshot{Place: s.place, State: s.state.EncodeSnapshot()}
-	needed := map[string]bool{snapshot.Ref().Object(): true}
+	snapshot := &consensus.Snapshot{Cursor: s.place, State: s.state.EncodeSnapshot()}
+	needed := map[string]bool{snapshot.SnapshotRef().ObjectName(): true}
 	for o := range s.job.NeededObjects() {
 		needed[o.GetObject()] = true
 	}
@@ -114,10 +114,10 @@ func (s *Stored) Write(ctx context.Context, to store.Store) error {
 			return err
 		}
 	}
-	if err := to.Create(ctx, snapshot.Ref().Object(), snapshot.Content()); err != nil || to != s.store {
+	if err := to.Create(ctx, snapshot.SnapshotRef().ObjectName(), snapshot.Encode()); err != nil || to != s.store {
 		return err
 	}
-	return errors.Join(store.DeleteIf(ctx, to, consensus.Prefix, isNeedless), store.DeleteIf(ctx, to, output.Root, isNeedless))
+	return errors.Join(store.DeleteIf(ctx, to, consensus.ObjectPrefix, isNeedless), store.DeleteIf(ctx, to, output.Root, isNeedless))
 }
 
 func copyObjects(ctx context.Context, to, from store.Store, skips func(store.Object) bool) error {

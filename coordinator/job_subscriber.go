@@ -41,11 +41,11 @@ func (s *subscriber) wait(ctx context.Context) error {
 func (l *leader) subscribe(
 	stream context.Context, id model.JobID, budget *admission.Budget, parts ...func(context.Context, *subscriber) error,
 ) error {
-	caller := admission.Caller(stream)
-	if !budget.Try(caller, 1) {
-		return budget.Full()
+	caller := admission.CallerName(stream)
+	if !budget.TryAcquire(caller, 1) {
+		return budget.ExhaustedError()
 	}
-	defer budget.Give(caller, 1)
+	defer budget.Release(caller, 1)
 	s := &subscriber{changed: make(chan struct{}, 1), ended: make(chan struct{}, 1), reads: budget == l.readers && !allowsStale(stream)}
 	up := l.healthy.Load().ctx
 	if up.Err() != nil {

@@ -37,11 +37,11 @@ type watchers struct {
 
 // watch sends a job's updates until the job has ended.
 func (l *leader) watch(ctx context.Context, id model.JobID, stream grpc.ServerStream) error {
-	caller := admission.Caller(ctx)
-	if !l.watchers.Try(caller, 1) {
-		return l.watchers.Full()
+	caller := admission.CallerName(ctx)
+	if !l.watchers.TryAcquire(caller, 1) {
+		return l.watchers.ExhaustedError()
 	}
-	defer l.watchers.Give(caller, 1)
+	defer l.watchers.Release(caller, 1)
 	updates := make(chan update, 1)
 	defer l.later(func() {
 		if j := l.jobs[id]; j != nil {
@@ -75,7 +75,7 @@ func (u update) send(ctx context.Context, stream grpc.ServerStream) error {
 		return err
 	}
 	written := make(chan struct{})
-	if err := stream.SendMsg(&rawproto.Tracked{Data: data, Written: func() { close(written) }}); err != nil {
+	if err := stream.SendMsg(&rawproto.TrackedMessage{Data: data, OnWritten: func() { close(written) }}); err != nil {
 		return err
 	}
 	select {

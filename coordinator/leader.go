@@ -71,9 +71,9 @@ type leader struct {
 	watchers, readers, uploaders *admission.Budget
 }
 
-func newLeader(o *owner, n consensus.Leading) *leader {
+func newLeader(o *owner, n consensus.BecameLeader) *leader {
 	l := &leader{
-		c: o.c, logger: o.logger, timer: o.timer, names: jobNames{cmp.Or(o.c.config.JobPrefix, namesOf(n.Log).prefix)}, logName: n.Log,
+		c: o.c, logger: o.logger, timer: o.timer, names: jobNames{cmp.Or(o.c.config.JobPrefix, namesOf(n.LogName).prefix)}, logName: n.LogName,
 		sessions: make(map[model.WorkerID]*session),
 		jobs:     make(map[model.JobID]*job),
 		fleet:    workerTable{},
@@ -87,7 +87,7 @@ func newLeader(o *owner, n consensus.Leading) *leader {
 		l.jobOwners.Store(j.ID, ownershipOf(j.Settings))
 	}
 	l.ctx, l.end = context.WithCancelCause(context.Background())
-	l.fence = model.Fence{LogID: model.LogID(binary.BigEndian.Uint64(n.Log[:])), Term: model.Term(n.Term)}
+	l.fence = model.Fence{LogID: model.LogID(binary.BigEndian.Uint64(n.LogName[:])), Term: model.Term(n.Term)}
 	l.housekeeping = newHousekeeping(l)
 	l.healthy.Store(newHealthyPeriod(l.ctx))
 	durable := o.replica.State.FactCount
@@ -130,10 +130,10 @@ func (c *Coordinator) cautiousWallTime() model.Time {
 }
 
 // step is the only way to pass an event to the ledger. It must not be called while an order is being carried out.
-func (l *leader) step(e ledger.Event) *ledger.Response { return l.dispatcher.Step(e) }
+func (l *leader) step(e ledger.Event) *ledger.Response { return l.dispatcher.HandleEvent(e) }
 
-// Decide passes an event from the dispatcher to the ledger, and sets the timer for the next tick.
-func (l *leader) Decide(e ledger.Event) ledger.Decision {
+// StepLedger passes an event from the dispatcher to the ledger, and sets the timer for the next tick.
+func (l *leader) StepLedger(e ledger.Event) ledger.Decision {
 	d := l.ledger.Step(l.now, rand.Uint64(), e)
 	_, ticked := e.(ledger.Ticked)
 	// Also reset the timer if it fired too early for the ledger. That happens after Ctrl-Z, because the timer
@@ -147,12 +147,12 @@ func (l *leader) Decide(e ledger.Event) ledger.Decision {
 
 // settle ends a round of steps: it starts the log write and sends the workers' messages.
 func (l *leader) settle() {
-	l.dispatcher.Settle()
+	l.dispatcher.FlushDeferredOrders()
 	l.flush()
 }
 
-// Do carries out an order for the dispatcher.
-func (l *leader) Do(order ledger.Order) {
+// ExecuteOrder carries out an order for the dispatcher.
+func (l *leader) ExecuteOrder(order ledger.Order) {
 	switch e := order.(type) {
 	case ledger.Grant:
 		l.grant(e)
@@ -187,7 +187,7 @@ func (l *leader) Do(order ledger.Order) {
 			out.Repair = append(out.Repair, e.Object)
 		}
 	case ledger.DropShuffleCopy:
-		l.Do(ledger.DropLocalOutputs{Worker: e.Worker, Objects: []string{output.Name(e.Range.Proto(), e.Fence.Proto())}})
+		l.ExecuteOrder(ledger.DropLocalOutputs{Worker: e.Worker, Objects: []string{output.Name(e.Range.Proto(), e.Fence.Proto())}})
 	case ledger.DropLocalOutputs:
 		if s := l.sessions[e.Worker]; s != nil {
 			out := l.to(e.Worker, s.number)

@@ -97,13 +97,13 @@ const maxQueuedCalls = 64
 
 // postForClient is like post, but first takes one of the clients' places.
 func (l *leader) postForClient(ctx context.Context, f func()) error {
-	caller := admission.Caller(ctx)
-	if err := l.c.queuedCalls.Take(ctx, caller, 1); err != nil {
+	caller := admission.CallerName(ctx)
+	if err := l.c.queuedCalls.Acquire(ctx, caller, 1); err != nil {
 		return err
 	}
 	err := l.enqueue(ctx, inboxItem{l, f, caller})
 	if err != nil {
-		l.c.queuedCalls.Give(caller, 1)
+		l.c.queuedCalls.Release(caller, 1)
 	}
 	return err
 }
@@ -209,7 +209,7 @@ func answered[T any](ctx context.Context, l *leader, send func(context.Context, 
 		// If the term has not ended, the facts that f has recorded may still become durable, so the call's effect
 		// is unknown.
 		unsure := !errors.Is(context.Cause(up), context.Cause(l.ctx))
-		if unsure && !admission.ReadOnly(ctx) {
+		if unsure && !admission.IsReadOnlyCall(ctx) {
 			why.Message += protocol.MayTakeEffect
 		}
 		return none, &why

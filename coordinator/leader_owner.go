@@ -28,7 +28,7 @@ type owner struct {
 	log    *log.Log // nil without Config.Lasting
 	timer  *time.Timer
 
-	unlogged consensus.Name // stands in for the log's name without Config.Lasting
+	unlogged consensus.LogName // stands in for the log's name without Config.Lasting
 
 	leader   *leader          // nil while this coordinator does not lead
 	replica  dispatch.Replica // follows the log while another coordinator leads
@@ -52,18 +52,18 @@ func newOwner(c *Coordinator) *owner {
 // the leader at once.
 func (o *owner) begin() (news <-chan struct{}, err error) {
 	if !o.c.config.Lasting {
-		one := consensus.Leading{Term: 1}
-		rand.Read(one.Log[:])
+		one := consensus.BecameLeader{Term: 1}
+		rand.Read(one.LogName[:])
 		if s := o.c.config.Shows; s != nil {
 			o.replica.State = s.state
-			one.Log = s.place.Log
+			one.LogName = s.place.LogName
 			one.Term = s.place.Term + 1
 		}
-		o.unlogged = one.Log
+		o.unlogged = one.LogName
 		o.lead(one)
 		return nil, nil
 	}
-	o.log, err = log.Open(o.c.config.Store, log.Options{Writer: o.c.config.Address, Secured: o.c.config.Secured, Logger: o.logger})
+	o.log, err = log.Open(o.c.config.Store, log.Options{WriterAddress: o.c.config.Address, UsesTLS: o.c.config.Secured, Logger: o.logger})
 	if err != nil {
 		return nil, err
 	}
@@ -146,7 +146,7 @@ func (o *owner) serve(k inboxItem) {
 			k.do()
 		}
 		if k.caller != "" {
-			o.c.queuedCalls.Give(k.caller, 1)
+			o.c.queuedCalls.Release(k.caller, 1)
 		}
 		o.renewHealth()
 		if served == callsAtOnce {
@@ -162,7 +162,7 @@ func (o *owner) serve(k inboxItem) {
 
 // follow handles new events from the log, applies the election rule, and starts a snapshot when one is due.
 func (o *owner) follow() error {
-	for _, n := range o.log.Turn() {
+	for _, n := range o.log.Advance() {
 		if err := o.handleNews(n); err != nil {
 			return fmt.Errorf("follow the log: %w", err)
 		}
@@ -173,46 +173,46 @@ func (o *owner) follow() error {
 	o.challengeLostLeader()
 	o.recordLiveness()
 	if o.log.WantsSnapshot() {
-		o.log.Snapshot(o.leader.ledger.State().CaptureSnapshot())
+		o.log.RequestSnapshot(o.leader.ledger.State().CaptureSnapshot())
 	}
 	return nil
 }
 
-func (o *owner) handleNews(n consensus.News) error {
+func (o *owner) handleNews(n consensus.Notification) error {
 	switch n := n.(type) {
-	case consensus.Restored:
+	case consensus.StateRestored:
 		// Without a snapshot, the log may be empty, so try to lead the first term.
 		if len(n.State) == 0 {
-			o.log.Lead(1)
+			o.log.RequestLeadership(1)
 		}
-		return o.replica.Restore(n.State)
+		return o.replica.RestoreSnapshot(n.State)
 	case consensus.Facts:
-		return o.replica.Apply(n)
-	case consensus.Led:
+		return o.replica.ApplyFacts(n)
+	case consensus.LeaderChanged:
 		return o.led(n)
-	case consensus.Leading:
+	case consensus.BecameLeader:
 		o.lead(n)
-	case consensus.Durable:
-		o.leader.dispatcher.Reached(n.Mark)
+	case consensus.EntryDurable:
+		o.leader.dispatcher.HandleEntryDurable(n.Number)
 	case consensus.Deposed:
 		o.resign(errDeposed)
 		// Watch the last known leader again, because it may have died by now.
 		if o.standby.leader != "" {
 			o.watch()
 		}
-	case consensus.Stalled:
+	case consensus.StoreStalled:
 		o.logger.Error("the store fails: no new batches or jobs start until it recovers", "error", n.Err)
 		o.stall(stalledBy(n.Err))
-	case consensus.Resumed:
+	case consensus.LogResumed:
 		o.logger.Info("the store works again")
 		o.stall(nil)
-	case consensus.Skipped:
-		if err := log.RefuseFormat(n.Err); err != nil {
+	case consensus.DamagedSnapshotSkipped:
+		if err := log.ExplainFormatError(n.Err); err != nil {
 			return err
 		}
 		o.logger.Warn("a snapshot is damaged; reading the entries that it covers", "error", n.Err)
-	case consensus.Damaged:
-		if err := log.RefuseFormat(n.Err); err != nil {
+	case consensus.LogDamaged:
+		if err := log.ExplainFormatError(n.Err); err != nil {
 			return err
 		}
 		o.logger.Error("the log is damaged; later entries are not read", "error", n.Err)
@@ -224,9 +224,9 @@ func (o *owner) handleNews(n consensus.News) error {
 
 // position returns the log's name, and the number of the last entry that this coordinator has read or written.
 // Both are zero before the first entry.
-func (o *owner) position() (consensus.Name, consensus.Number) {
+func (o *owner) position() (consensus.LogName, consensus.EntryNumber) {
 	if o.log == nil {
-		return consensus.Name{}, 0
+		return consensus.LogName{}, 0
 	}
 	return o.log.Position()
 }
@@ -235,16 +235,16 @@ func (o *owner) position() (consensus.Name, consensus.Number) {
 var errDeposed = rpc.Errorf(api.Unavailable, "another coordinator has taken over; ask again")
 
 // lead begins a term.
-func (o *owner) lead(n consensus.Leading) {
+func (o *owner) lead(n consensus.BecameLeader) {
 	o.unwatch()
 	o.standby.led = n.Term
 	o.leader = newLeader(o, n)
 	for _, m := range o.members {
 		o.leader.gossiped(m)
 	}
-	o.logger.Info("this coordinator leads", "term", uint64(n.Term), "log", n.Log.String())
+	o.logger.Info("this coordinator leads", "term", uint64(n.Term), "log", n.LogName.String())
 	o.c.route(o.leader, nil)
-	o.c.config.Leads(uint64(n.Term), n.Log)
+	o.c.config.Leads(uint64(n.Term), n.LogName)
 }
 
 // resign ends the term, and fails the term's calls and sessions with the given error. The ledger's state becomes

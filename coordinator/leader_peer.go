@@ -78,7 +78,7 @@ func (c *Coordinator) checkLeaderHealth(ctx context.Context, address string, rep
 	}
 	defer conn.Close()
 
-	for timeout := firstAnswerWithin; ; timeout = election.SilenceTimeout {
+	for timeout := firstAnswerWithin; ; timeout = election.LeaderSilenceTimeout {
 		leads, _ := checkLeadership(ctx, conn, timeout)
 		report(leads)
 		select {

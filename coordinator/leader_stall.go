@@ -27,10 +27,10 @@ func newHealthyPeriod(term context.Context) *healthyPeriod {
 
 // stall records that the store is failing. A nil error records that it works again.
 func (l *leader) stall(why error) {
-	if why == nil && !l.dispatcher.Stalled {
+	if why == nil && !l.dispatcher.IsStoreStalled {
 		return
 	}
-	l.dispatcher.Stalled = why != nil
+	l.dispatcher.IsStoreStalled = why != nil
 	l.resetHealthyPeriod(why)
 }
 
@@ -87,6 +87,6 @@ func (o *owner) checkNewerLeader() {
 	case o.stalled != nil:
 		o.stall(o.stalled)
 	case o.log != nil && o.newerLeader() != "":
-		o.log.Wake()
+		o.log.CheckForNewEntries()
 	}
 }

@@ -22,9 +22,9 @@ type standby struct {
 	term     consensus.Term // the latest term in the log
 	leader   string
 	since    time.Time // when this coordinator learned of that term
-	detector election.Detector
+	detector election.FailureDetector
 	stop     context.CancelFunc // stops watching the leader; nil while none is watched
-	peerNews election.PeerNews
+	peerNews election.PeerChange
 
 	led   consensus.Term // the last term in which this process led
 	asked consensus.Term // the highest term that this process has tried to take over
@@ -32,12 +32,12 @@ type standby struct {
 
 // led handles the news that a coordinator leads a term. It returns an error if another live coordinator uses this
 // coordinator's address. Each of the two would mistake the other for its own dead predecessor, and depose it.
-func (o *owner) led(n consensus.Led) error {
+func (o *owner) led(n consensus.LeaderChanged) error {
 	s := &o.standby
 	s.term = n.Term
 	s.leader = n.Leader
 	s.since = time.Now()
-	s.detector = election.Detector{}
+	s.detector = election.FailureDetector{}
 	switch {
 	// This process was deposed and is rereading old log entries. Wait for the later term, which follows in the
 	// log.
@@ -47,7 +47,7 @@ func (o *owner) led(n consensus.Led) error {
 	case n.Leader != o.c.config.Address:
 		o.logger.Info("another coordinator leads", "leader", n.Leader, "term", uint64(n.Term))
 		if s.led > 0 || s.peerNews == election.LastPeerLeft { // that coordinator has won against this process
-			s.peerNews = election.PeerNoticed
+			s.peerNews = election.PeerDiscovered
 		}
 		o.watch()
 	case s.led > 0 && n.Term > s.asked:
@@ -62,7 +62,7 @@ func (o *owner) led(n consensus.Led) error {
 // takeOver asks the log to begin the next term with this coordinator as the leader.
 func (o *owner) takeOver() {
 	o.becomeCandidate()
-	o.log.Lead(o.standby.term + 1)
+	o.log.RequestLeadership(o.standby.term + 1)
 }
 
 // becomeCandidate makes calls wait until the outcome of a campaign is known, unless the store fails.
@@ -109,13 +109,13 @@ func (o *owner) recordWorkerCall() {
 // challengeLostLeader starts a campaign if the watched leader is silent or isolated.
 func (o *owner) challengeLostLeader() {
 	s := &o.standby
-	verdict := s.detector.Judge(time.Since(s.since), o.log.Silence(), o.replica.State.LeaderLiveness)
-	if s.stop == nil || verdict == election.LeaderServes {
+	verdict := s.detector.JudgeLeader(time.Since(s.since), o.log.LeaderSilence(), o.replica.State.LeaderLiveness)
+	if s.stop == nil || verdict == election.LeaderHealthy {
 		return
 	}
 	o.logger.Info("the leader is lost: this coordinator tries to take over", "leader", s.leader, "term", uint64(s.term), "reason", string(verdict))
 	o.becomeCandidate()
-	o.log.Challenge()
+	o.log.ChallengeLeader()
 }
 
 // recordLiveness brings the leader's heartbeats, and what the log says about the leader, up to date.
@@ -145,7 +145,7 @@ func (o *owner) observeCoordinator(m gossip.Member) {
 
 	switch {
 	case isLiveCoordinator(m) && m.Term == 0:
-		s.peerNews = election.PeerNoticed
+		s.peerNews = election.PeerDiscovered
 	case (hasLeaderLeft || hasStandbyLeft) && len(o.peers()) == 0:
 		s.peerNews = election.LastPeerLeft
 	}
@@ -206,7 +206,7 @@ func (o *owner) describe() *pb.DescribeCoordinatorResponse {
 	case s.stop == nil:
 		state.Reason = "it is reading the log, and takes over unless another coordinator leads"
 	default:
-		state.Reason = fmt.Sprintf("%s leads; this standby takes over if the leader is silent for %v", s.leader, election.SilenceTimeout)
+		state.Reason = fmt.Sprintf("%s leads; this standby takes over if the leader is silent for %v", s.leader, election.LeaderSilenceTimeout)
 		if !o.replica.State.LeaderLiveness.HasStandby {
 			state.Reason += ". The leader has not noticed this standby: connect them with --join"
 		}

@@ -195,11 +195,11 @@ func (l *leader) readable(sj *state.Job) error {
 	switch {
 	case sj.PlanOnly:
 		return rpc.Errorf(api.Conflict, "job %s was only planned: it has no result", l.names.name(sj.ID))
-	case wire.HasCommit(sj.EncodedSpec):
-		if to := wire.Spec(sj.EncodedSpec).GetSink(); to.GetFiles() == nil {
+	case wire.HasExternalOutput(sj.EncodedSpec):
+		if to := wire.DecodeSpec(sj.EncodedSpec).GetSink(); to.GetFiles() == nil {
 			return rpc.Errorf(api.Conflict, "the result of job %s goes to %s; read it there", l.names.name(sj.ID), jobspec.Destination(to))
 		}
-		return rpc.Errorf(api.Conflict, "the result of job %s goes to files in %s; read them there", l.names.name(sj.ID), wire.Spec(sj.EncodedSpec).GetSink().GetFiles().GetFolder())
+		return rpc.Errorf(api.Conflict, "the result of job %s goes to files in %s; read them there", l.names.name(sj.ID), wire.DecodeSpec(sj.EncodedSpec).GetSink().GetFiles().GetFolder())
 	}
 	return nil
 }
@@ -398,7 +398,7 @@ type frameBuffer struct {
 }
 
 func (c *Coordinator) newFrameBuffer(ctx context.Context) frameBuffer {
-	return frameBuffer{budget: c.results, caller: admission.Caller(ctx)}
+	return frameBuffer{budget: c.results, caller: admission.CallerName(ctx)}
 }
 
 // read returns the next frame, after waiting for enough memory to hold it. A nil frame marks the end of an output.
@@ -409,7 +409,7 @@ func (r *frameBuffer) read(ctx context.Context, from *output.Reader) ([]byte, er
 	}
 	if need := n + 2*maxData; need > r.has {
 		r.close()
-		if err := r.budget.Take(ctx, r.caller, need); err != nil {
+		if err := r.budget.Acquire(ctx, r.caller, need); err != nil {
 			return nil, err
 		}
 		r.has = need
@@ -420,7 +420,7 @@ func (r *frameBuffer) read(ctx context.Context, from *output.Reader) ([]byte, er
 
 func (r *frameBuffer) close() {
 	if r.has > 0 {
-		r.budget.Give(r.caller, r.has)
+		r.budget.Release(r.caller, r.has)
 		r.has = 0
 		r.bytes = nil
 	}

@@ -28,7 +28,7 @@ var errNoHeader = errors.New("the output is damaged: a frame is not a record bat
 // ipcMessage converts a stored frame into the head and body of a message in an Arrow IPC stream.
 // The body points into the frame.
 func ipcMessage(frame []byte) (head, body []byte, err error) {
-	header, ok := rawproto.Field(frame, headerField)
+	header, ok := rawproto.FindField(frame, headerField)
 	if !ok || len(header) == 0 {
 		return nil, nil, errNoHeader
 	}
@@ -37,7 +37,7 @@ func ipcMessage(frame []byte) (head, body []byte, err error) {
 	copy(head, ipcMarker)
 	binary.LittleEndian.PutUint32(head[4:], uint32(padded))
 	copy(head[8:], header)
-	body, _ = rawproto.Field(frame, bodyField)
+	body, _ = rawproto.FindField(frame, bodyField)
 	return head, body, nil
 }
 
@@ -45,7 +45,7 @@ func ipcMessage(frame []byte) (head, body []byte, err error) {
 // and the schema frame itself.
 func cutColumns(frame []byte) (columns, schema []byte) {
 	if field, _, size := protowire.ConsumeField(frame); field == columnsField {
-		columns, _ = rawproto.Field(frame[:size], columnsField)
+		columns, _ = rawproto.FindField(frame[:size], columnsField)
 		return columns, frame[size:]
 	}
 	return nil, frame

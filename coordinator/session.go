@@ -129,7 +129,7 @@ func (l *leader) session(ctx context.Context, stream sessionStream) error {
 		box:         newOutbox(l.c.config.SessionQueue), known: make(knownJobs), intro: introOf(ctx, a),
 	}
 	l.dropUnsigned(s, first)
-	e := wire.Attached(a)
+	e := wire.BuildAttachedEvent(a)
 	jobs := a.GetJobs()
 	e.CertificateName = s.leaseSigner.certificate
 	if err := l.post(ctx, func() { l.attach(s, e); l.endAbsent(s, jobs) }); err != nil {
@@ -167,7 +167,7 @@ func (l *leader) readSession(ctx context.Context, s *session, stream sessionStre
 // handleRequest converts a message to events in the session's goroutine, and queues them for the
 // owner.
 func (l *leader) handleRequest(ctx context.Context, s *session, request *workpb.SessionRequest) error {
-	events := wire.Events(s.worker, s.number, request)
+	events := wire.EventsFromSessionRequest(s.worker, s.number, request)
 	if len(events) == 0 && len(request.GetFlushedLogs()) == 0 {
 		return nil
 	}

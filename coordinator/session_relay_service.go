@@ -53,10 +53,10 @@ func (s *relayService) Relay(stream workpb.RelayService_RelayServer) error {
 	// executors could use up the memory that their driver needs.
 	if lease.GetKind() == pb.LeaseKind_LEASE_KIND_EXECUTE {
 		payer := fmt.Sprint("stream ", lease.GetRange().GetJob())
-		if err := s.c.results.Take(ctx, payer, pairBytes); err != nil {
+		if err := s.c.results.Acquire(ctx, payer, pairBytes); err != nil {
 			return clientError(err)
 		}
-		defer s.c.results.Give(payer, pairBytes)
+		defer s.c.results.Release(payer, pairBytes)
 		s.c.work.run(func() { end(l.awaitLeaseEnd(ctx, lease)) })
 	}
 	return clientError(l.relayed.Serve(ctx, lease, stream))

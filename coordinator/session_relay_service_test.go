@@ -49,7 +49,7 @@ func TestOnlyLiveLeasesOfAStreamAreRelayed(t *testing.T) {
 		defer executor.Close()
 		synctest.Wait()
 		all := w.c.config.MaxMemory / memoryShares
-		if w.c.results.Try("test", all) {
+		if w.c.results.TryAcquire("test", all) {
 			w.Error("the connection is not charged")
 		}
 		f.done(executes, "")
@@ -57,7 +57,7 @@ func TestOnlyLiveLeasesOfAStreamAreRelayed(t *testing.T) {
 		if w.wantError("a connection that outlives its lease", err, api.NotFound); string(got) != "a bundle" {
 			w.Errorf("got %q", got)
 		}
-		if !w.c.results.Try("test", all) {
+		if !w.c.results.TryAcquire("test", all) {
 			w.Error("the connection is still charged")
 		}
 	})

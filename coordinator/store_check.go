@@ -28,7 +28,7 @@ const checksAtOnce = 16
 
 // Check verifies the log, its snapshots, and the checksums of all other objects. It also verifies that the jobs'
 // objects exist and have the expected sizes. It changes nothing. An error means that the store could not be read.
-func Check(ctx context.Context, s store.Store) (report log.Report, err error) {
+func Check(ctx context.Context, s store.Store) (report log.CheckReport, err error) {
 	var logged *state.State
 	// If there are findings, try again: a running coordinator may have deleted objects during the check.
 	for range 3 {
@@ -46,22 +46,22 @@ func Check(ctx context.Context, s store.Store) (report log.Report, err error) {
 }
 
 // CheckLog is like Check, but verifies only the log and its snapshots.
-func CheckLog(ctx context.Context, s store.Store) (log.Report, error) {
+func CheckLog(ctx context.Context, s store.Store) (log.CheckReport, error) {
 	report, _, err := replayLog(ctx, s)
 	return report, err
 }
 
 // replayLog checks the log, and returns the ledger state that results from replaying it.
-func replayLog(ctx context.Context, s store.Store) (log.Report, *state.State, error) {
+func replayLog(ctx context.Context, s store.Store) (log.CheckReport, *state.State, error) {
 	var replica dispatch.Replica
 	var replicaErr error // the first error from replaying the log into the replica
-	report, err := log.Check(ctx, s, func(n consensus.News) {
+	report, err := log.Check(ctx, s, func(n consensus.Notification) {
 		switch n := n.(type) {
-		case consensus.Restored:
-			replicaErr = replica.Restore(n.State)
+		case consensus.StateRestored:
+			replicaErr = replica.RestoreSnapshot(n.State)
 		case consensus.Facts:
 			if replicaErr == nil {
-				replicaErr = replica.Apply(n)
+				replicaErr = replica.ApplyFacts(n)
 			}
 		}
 	})
@@ -73,7 +73,7 @@ func replayLog(ctx context.Context, s store.Store) (log.Report, *state.State, er
 	case errors.Is(replicaErr, state.ErrNewerVersion):
 		return report, nil, replicaErr
 	case replicaErr != nil:
-		report.Readable = false
+		report.IsRestorable = false
 		report.Findings = append(report.Findings, log.Finding{Object: "log", Problem: fmt.Sprintf("its entries are inconsistent: %v", replicaErr)})
 		return report, state.New(), nil
 	}
@@ -82,7 +82,7 @@ func replayLog(ctx context.Context, s store.Store) (log.Report, *state.State, er
 
 // findMissing checks the objects that the jobs need. It adds a finding to the report for each object that is
 // missing or has the wrong size.
-func findMissing(ctx context.Context, s store.Store, jobs []*state.Job, report *log.Report) error {
+func findMissing(ctx context.Context, s store.Store, jobs []*state.Job, report *log.CheckReport) error {
 	sizes := make(map[string]int64)
 	for object, err := range s.List(ctx, output.Root, "") {
 		if err != nil {
@@ -112,7 +112,7 @@ func findMissing(ctx context.Context, s store.Store, jobs []*state.Job, report *
 
 // findDamaged reads the store probes and the jobs' objects, and adds a finding to the report for each damaged
 // object.
-func findDamaged(ctx context.Context, s store.Store, jobs []*state.Job, report *log.Report) error {
+func findDamaged(ctx context.Context, s store.Store, jobs []*state.Job, report *log.CheckReport) error {
 	lists := map[string]*workpb.FileList{}
 	reported := map[string]bool{}
 	for _, job := range jobs {
@@ -197,7 +197,7 @@ func neededUploads(ctx context.Context, s store.Store, job *state.Job) (objects 
 	if !job.NeedsUploads() {
 		return nil, nil
 	}
-	listed, err := overflow.NewReader(s).Context(ctx, &workpb.JobContext{Uploads: wire.Uploads(job.EncodedUploads), Overflow: job.SpecOverflow()})
+	listed, err := overflow.NewReader(s).Context(ctx, &workpb.JobContext{Uploads: wire.DecodeUploads(job.EncodedUploads), Overflow: job.SpecOverflow()})
 	for _, i := range usedUploads(listed.GetUploads()) {
 		objects = append(objects, &workpb.Output{
 			Object:      output.UploadName(uint64(job.ID), i),

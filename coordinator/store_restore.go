@@ -21,13 +21,13 @@ import (
 // The pauses are ordinary facts, so coordinators need no rule for restores: every leader reads the pauses before it
 // grants a lease, and a resumed job stays resumed. The rename comes last, so a log that has its new name also has all
 // the pauses. After a crash or an error, call PrepareRestored again.
-func PrepareRestored(ctx context.Context, s store.Store) (name consensus.Name, paused int, err error) {
-	err = log.Amend(ctx, s, func() (pauses [][]byte, _ error) {
+func PrepareRestored(ctx context.Context, s store.Store) (name consensus.LogName, paused int, err error) {
+	err = log.AppendOffline(ctx, s, func() (pauses [][]byte, _ error) {
 		report, logged, err := replayLog(ctx, s)
 		if err != nil {
 			return nil, err
 		}
-		if !report.Readable {
+		if !report.IsRestorable {
 			return nil, errors.New("it is damaged; use another backup")
 		}
 		for _, fact := range ledger.PauseAllFacts(logged, model.Time(time.Now().UnixNano())) {

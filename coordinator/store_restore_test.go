@@ -130,8 +130,8 @@ func TestAnInterruptedRestoreCanBeRepeated(t *testing.T) {
 			failing.left.Store(writes)
 			_, _, err = PrepareRestored(t.Context(), failing)
 			finished = err == nil
-			if after, err := CheckLog(t.Context(), s); err != nil || finished != (after.Log != before.Log) {
-				t.Fatalf("after %d writes, finished=%v, and the log %v is named %v: %v", writes, finished, before.Log, after.Log, err)
+			if after, err := CheckLog(t.Context(), s); err != nil || finished != (after.LogName != before.LogName) {
+				t.Fatalf("after %d writes, finished=%v, and the log %v is named %v: %v", writes, finished, before.LogName, after.LogName, err)
 			}
 			if !finished {
 				_, _, err = PrepareRestored(t.Context(), s)

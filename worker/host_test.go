@@ -24,7 +24,7 @@ var quiet = slog.New(slog.DiscardHandler)
 
 // startCoordinator starts a coordinator on free ports, and returns its gossip address and a client.
 func startCoordinator() (gossip string, client *api.Client, stop func()) {
-	s := must.Get(server.New(server.Config{Listen: "127.0.0.1:0", Gossip: "127.0.0.1:0", Logger: quiet}))
+	s := must.Get(server.New(server.Config{ListenAddr: "127.0.0.1:0", GossipAddr: "127.0.0.1:0", Logger: quiet}))
 	ctx, cancel := context.WithCancel(context.Background())
 	ended := make(chan error)
 	go func() { ended <- s.Run(ctx) }()

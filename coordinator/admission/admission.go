@@ -23,136 +23,136 @@ import (
 )
 
 const (
-	// callBytes is the memory charged for each open call. It equals the stream's flow-control window, because the
+	// openCallBytes is the memory charged for each open call. It equals the stream's flow-control window, because the
 	// client may fill that window.
-	callBytes = 256 << 10
-	// watchBytes is charged for a WatchJob call once the client has closed its side of the stream. It covers the
+	openCallBytes = 256 << 10
+	// watchCallBytes is charged for a WatchJob call once the client has closed its side of the stream. It covers the
 	// headers, the request and two goroutines.
-	watchBytes = 48 << 10
-	// minMessageBytes is the memory for large answers that each caller is guaranteed, even if the budget is used
+	watchCallBytes = 48 << 10
+	// guaranteedMessageBytes is the memory for large answers that each caller is guaranteed, even if the budget is used
 	// up.
-	minMessageBytes = 4 << 20
+	guaranteedMessageBytes = 4 << 20
 )
 
-// NoMemory starts the error message when one of the memory budgets set by --max-memory is used up.
-const NoMemory = "the coordinator has no memory left for this (--max-memory)"
+// OutOfMemoryMessage starts the error message when one of the memory budgets set by --max-memory is used up.
+const OutOfMemoryMessage = "the coordinator has no memory left for this (--max-memory)"
 
 // Gate decides whether to accept each gRPC call, based on the caller's role and memory use.
 type Gate struct {
-	log      *slog.Logger
-	calls    *Budget // bytes of open calls
-	permits  *Budget // permits to read a request
-	messages *Budget // bytes of large submissions and answers
-	chunks   *Budget // bytes of the large chunks that workers upload
+	logger             *slog.Logger
+	openCallBudget     *Budget // bytes of open calls
+	readPermitBudget   *Budget // readPermitBudget to read a request
+	largeMessageBudget *Budget // bytes of large submissions and answers
+	largeChunkBudget   *Budget // bytes of the large chunks that workers upload
 }
 
 // New returns a gate. Open calls and large messages each get a budget of the given number of bytes. Requests that
 // are being received get half as much, and so do the large chunks of workers' uploads. Each caller is also guaranteed a
 // few permits to read requests, and some memory for large messages, so that a few callers can't lock out the others.
-func New(log *slog.Logger, memory int64) *Gate {
+func New(logger *slog.Logger, maxMemoryBytes int64) *Gate {
 	g := &Gate{
-		log:      log,
-		calls:    NewBudget(memory, "too many calls are open"),
-		permits:  NewBudget(max(memory/2/permitBytes, minPermits), "too many requests are being read"),
-		messages: NewBudget(memory, NoMemory),
-		chunks:   NewBudget(memory/2, NoMemory),
+		logger:             logger,
+		openCallBudget:     NewBudget(maxMemoryBytes, "too many calls are open"),
+		readPermitBudget:   NewBudget(max(maxMemoryBytes/2/readPermitBytes, guaranteedReadPermits), "too many requests are being read"),
+		largeMessageBudget: NewBudget(maxMemoryBytes, OutOfMemoryMessage),
+		largeChunkBudget:   NewBudget(maxMemoryBytes/2, OutOfMemoryMessage),
 	}
-	g.permits.minimum = minPermits
-	g.messages.minimum = minMessageBytes
+	g.readPermitBudget.guaranteedPerCaller = guaranteedReadPermits
+	g.largeMessageBudget.guaranteedPerCaller = guaranteedMessageBytes
 	return g
 }
 
-// Options returns gRPC server options that check each call before its request is read. The server that is passed
+// ServerOptions returns gRPC server options that check each call before its request is read. The server that is passed
 // to Guard must be created with them.
-func (g *Gate) Options() []grpc.ServerOption {
+func (g *Gate) ServerOptions() []grpc.ServerOption {
 	return []grpc.ServerOption{
 		grpc.ForceServerCodecV2(rawproto.Codec()),
-		grpc.MaxRecvMsgSize(permitBytes),
-		grpc.StatsHandler(observer{}),
+		grpc.MaxRecvMsgSize(readPermitBytes),
+		grpc.StatsHandler(statsHandler{}),
 		grpc.InTapHandle(func(ctx context.Context, call *tap.Info) (context.Context, error) {
-			ctx, err := g.admit(ctx, call.FullMethodName)
-			if err != nil && changing[call.FullMethodName] {
-				g.audit(ctx, call.FullMethodName, nil, nil, err)
+			ctx, err := g.admitCall(ctx, call.FullMethodName)
+			if err != nil && isMutatingMethod[call.FullMethodName] {
+				g.writeAuditLog(ctx, call.FullMethodName, nil, nil, err)
 			}
 			return ctx, err
 		}),
 	}
 }
 
-// admit checks the caller's role, and charges the call to the caller's budget. It returns the call's new context.
+// admitCall checks the caller's role, and charges the call to the caller's budget. It returns the call's new context.
 // It leaves unknown methods to the gRPC server, which rejects them.
-func (g *Gate) admit(ctx context.Context, method string) (context.Context, error) {
-	may := roles[method]
-	if len(may) == 0 {
+func (g *Gate) admitCall(ctx context.Context, method string) (context.Context, error) {
+	allowedRoles := allowedRolesByMethod[method]
+	if len(allowedRoles) == 0 {
 		return ctx, nil
 	}
-	if err := identity.Require(ctx, may...); err != nil {
+	if err := identity.Require(ctx, allowedRoles...); err != nil {
 		return ctx, err
 	}
-	c := &call{caller: Caller(ctx)}
-	if !trusted(method) {
-		if !g.calls.Try(c.caller, callBytes) {
-			return ctx, g.calls.Full()
+	c := &admittedCall{caller: CallerName(ctx)}
+	if !isClusterInternal(method) {
+		if !g.openCallBudget.TryAcquire(c.caller, openCallBytes) {
+			return ctx, g.openCallBudget.ExhaustedError()
 		}
-		c.releaseWindow = sync.OnceFunc(func() { g.calls.Give(c.caller, callBytes-watchBytes) })
+		c.releaseWindowMemory = sync.OnceFunc(func() { g.openCallBudget.Release(c.caller, openCallBytes-watchCallBytes) })
 		context.AfterFunc(ctx, func() {
-			c.releaseWindow()
-			g.calls.Give(c.caller, watchBytes)
+			c.releaseWindowMemory()
+			g.openCallBudget.Release(c.caller, watchCallBytes)
 		})
 	}
-	return context.WithValue(ctx, callKey{}, c), nil
+	return context.WithValue(ctx, admittedCallKey{}, c), nil
 }
 
-// call is the state of an admitted call. It is stored in the call's context under callKey.
-type call struct {
-	caller     string
-	compressed bool // the client has asked for compression
-	// releaseWindow lowers the call's memory charge from callBytes to watchBytes. It is nil for methods that only
+// admittedCall is the state of an admitted call. It is stored in the call's context under admittedCallKey.
+type admittedCall struct {
+	caller       string
+	isCompressed bool // the client has asked for compression
+	// releaseWindowMemory lowers the call's memory charge from openCallBytes to watchCallBytes. It is nil for methods that only
 	// workers and coordinators may call.
-	releaseWindow func()
+	releaseWindowMemory func()
 }
 
-type callKey struct{}
+type admittedCallKey struct{}
 
-// observer is a gRPC stats handler. It creates a context for each connection, and records which calls are
+// statsHandler is a gRPC stats handler. It creates a context for each connection, and records which calls are
 // compressed.
-type observer struct{}
+type statsHandler struct{}
 
-// connection holds a context that is cancelled when a client's connection closes. It is stored in each call's
-// context under connKey.
-type connection struct {
-	ctx context.Context
-	end context.CancelFunc
+// connectionContext holds a context that is cancelled when a client's connection closes. It is stored in each call's
+// context under connectionContextKey.
+type connectionContext struct {
+	ctx    context.Context
+	cancel context.CancelFunc
 }
 
-type connKey struct{}
+type connectionContextKey struct{}
 
-func (observer) TagConn(ctx context.Context, _ *stats.ConnTagInfo) context.Context {
-	ctx, end := context.WithCancel(ctx)
-	return context.WithValue(ctx, connKey{}, &connection{ctx, end})
+func (statsHandler) TagConn(ctx context.Context, _ *stats.ConnTagInfo) context.Context {
+	ctx, cancel := context.WithCancel(ctx)
+	return context.WithValue(ctx, connectionContextKey{}, &connectionContext{ctx, cancel})
 }
 
-func (observer) HandleConn(ctx context.Context, s stats.ConnStats) {
+func (statsHandler) HandleConn(ctx context.Context, s stats.ConnStats) {
 	if _, ended := s.(*stats.ConnEnd); ended {
-		ctx.Value(connKey{}).(*connection).end()
+		ctx.Value(connectionContextKey{}).(*connectionContext).cancel()
 	}
 }
 
-func (observer) TagRPC(ctx context.Context, _ *stats.RPCTagInfo) context.Context { return ctx }
+func (statsHandler) TagRPC(ctx context.Context, _ *stats.RPCTagInfo) context.Context { return ctx }
 
 // HandleRPC records whether a call is compressed. gRPC calls it with the call's header, in the call's goroutine
 // and before the handler starts.
-func (observer) HandleRPC(ctx context.Context, s stats.RPCStats) {
+func (statsHandler) HandleRPC(ctx context.Context, s stats.RPCStats) {
 	if header, ok := s.(*stats.InHeader); ok && header.Compression != "" && header.Compression != encoding.Identity {
-		if c, admitted := ctx.Value(callKey{}).(*call); admitted {
-			c.compressed = true
+		if c, admitted := ctx.Value(admittedCallKey{}).(*admittedCall); admitted {
+			c.isCompressed = true
 		}
 	}
 }
 
-// trusted reports whether only workers and coordinators may call a method.
-func trusted(method string) bool {
-	for _, role := range roles[method] {
+// isClusterInternal reports whether only workers and coordinators may call a method.
+func isClusterInternal(method string) bool {
+	for _, role := range allowedRolesByMethod[method] {
 		if role != identity.Worker && role != identity.Coordinator {
 			return false
 		}
@@ -160,9 +160,9 @@ func trusted(method string) bool {
 	return true
 }
 
-// Caller returns the name under which a call is charged to the budgets. This is the name in the caller's
+// CallerName returns the name under which a call is charged to the budgets. This is the name in the caller's
 // certificate, or the remote host if there is no certificate.
-func Caller(ctx context.Context) string {
+func CallerName(ctx context.Context) string {
 	if p, ok := identity.PeerOf(ctx); ok {
 		// Add a prefix, because a worker chooses its own name and could otherwise use up a user's budget.
 		if !p.Has(identity.Client, identity.Operator) {
@@ -170,15 +170,15 @@ func Caller(ctx context.Context) string {
 		}
 		return p.Name
 	}
-	from := origin(ctx)
-	if host, _, err := net.SplitHostPort(from); err == nil {
+	address := remoteAddress(ctx)
+	if host, _, err := net.SplitHostPort(address); err == nil {
 		return host
 	}
-	return from
+	return address
 }
 
-// origin returns the remote address of a call.
-func origin(ctx context.Context) string {
+// remoteAddress returns the remote address of a call.
+func remoteAddress(ctx context.Context) string {
 	if p, ok := peer.FromContext(ctx); ok && p.Addr != nil {
 		return p.Addr.String()
 	}

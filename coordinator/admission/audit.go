@@ -15,8 +15,8 @@ import (
 	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
-// changing is the set of methods that change the state of a cluster. They are audited.
-var changing = map[string]bool{
+// isMutatingMethod is the set of methods that change the state of a cluster. They are audited.
+var isMutatingMethod = map[string]bool{
 	pb.JobService_SubmitJob_FullMethodName:          true,
 	pb.JobService_SubmitLargeJob_FullMethodName:     true,
 	pb.JobService_StartJob_FullMethodName:           true,
@@ -37,17 +37,17 @@ var changing = map[string]bool{
 	pb.IdentityService_CreateToken_FullMethodName:   true,
 }
 
-// ReadOnly reports whether ctx belongs to a call that doesn't change the cluster's state.
-func ReadOnly(ctx context.Context) bool {
+// IsReadOnlyCall reports whether ctx belongs to a call that doesn't change the cluster's state.
+func IsReadOnlyCall(ctx context.Context) bool {
 	method, isCall := grpc.Method(ctx)
-	return isCall && !changing[method]
+	return isCall && !isMutatingMethod[method]
 }
 
-// maxAudited limits the length of the subject in a line of the audit log, in bytes.
-const maxAudited = 200
+// maxAuditSubjectBytes limits the length of the subject in a line of the audit log, in bytes.
+const maxAuditSubjectBytes = 200
 
-// audit logs a call that changes something, whether it succeeded or not.
-func (g *Gate) audit(ctx context.Context, method string, request, answer any, err error) {
+// writeAuditLog logs a call that changes something, whether it succeeded or not.
+func (g *Gate) writeAuditLog(ctx context.Context, method string, request, response any, err error) {
 	result := "OK"
 	if err != nil {
 		result = api.CodeOf(err).String()
@@ -56,32 +56,32 @@ func (g *Gate) audit(ctx context.Context, method string, request, answer any, er
 	if p, ok := identity.PeerOf(ctx); ok {
 		caller = p.Name
 	}
-	g.log.Info(telemetry.AuditMessage, "who", caller, "call", path.Base(method), "what", protocol.Clip(subject(request, answer), maxAudited), "from", origin(ctx), "result", result)
+	g.logger.Info(telemetry.AuditMessage, "who", caller, "call", path.Base(method), "what", protocol.Clip(formatAuditSubject(request, response), maxAuditSubjectBytes), "from", remoteAddress(ctx), "result", result)
 }
 
 // auditedStream is a stream that keeps its answer for the audit log.
 type auditedStream struct {
 	grpc.ServerStream
-	answer any
+	response any
 }
 
 // SendMsg sends the answer.
 func (s *auditedStream) SendMsg(m any) error {
-	s.answer = m
+	s.response = m
 	return s.ServerStream.SendMsg(m)
 }
 
-// subject returns the subject of a call for the audit log: the job, the workers, the pool or the name that it affects.
-func subject(request, answer any) string {
-	switch a := answer.(type) {
+// formatAuditSubject returns the subject of a call for the audit log: the job, the workers, the pool or the name that it affects.
+func formatAuditSubject(request, response any) string {
+	switch r := response.(type) {
 	case *pb.ScalePoolResponse:
-		if p := a.GetPool(); p != nil {
+		if p := r.GetPool(); p != nil {
 			return fmt.Sprintf("%s min=%d max=%d", p.GetName(), p.GetRequested().GetMin(), p.GetRequested().GetMax())
 		}
 	case *pb.SubmitJobResponse:
-		return a.GetJob().GetId()
+		return r.GetJob().GetId()
 	case *pb.SubmitLargeJobResponse:
-		return a.GetJob().GetId()
+		return r.GetJob().GetId()
 	}
 	switch r := request.(type) {
 	case *pb.BanRequest:

@@ -11,159 +11,159 @@ import (
 )
 
 const (
-	// maxWait is how long Take waits for room in a budget.
-	maxWait = 10 * time.Second
-	// maxWaiting is how many requests of one caller may wait at a time.
-	maxWaiting = 1_000
+	// acquireTimeout is how long Take waits for room in a budget.
+	acquireTimeout = 10 * time.Second
+	// maxWaitersPerCaller is how many requests of one caller may wait at a time.
+	maxWaitersPerCaller = 1_000
 )
 
 // Budget is a limited amount of a resource, counted in bytes or in calls. Callers share it by the rule of
 // [model.FairShareAllows]. It is safe for concurrent use.
 type Budget struct {
-	size     int64
-	minimum  int64  // a caller gets this much even if the budget is used up
-	shortage string // the start of the error message
+	capacity            int64
+	guaranteedPerCaller int64  // a caller gets this much even if the budget is used up
+	exhaustedMessage    string // the start of the error message
 
-	mu      sync.Mutex
-	all     int64 // the total amount that all callers have taken
-	taken   map[string]int64
-	waiting []*waiter // oldest first
+	mu           sync.Mutex
+	totalUsed    int64 // the total amount that all callers have taken
+	usedByCaller map[string]int64
+	waiters      []*waiter // oldest first
 }
 
 // waiter is a blocked call to Take.
 type waiter struct {
-	caller string
-	n      int64
-	ready  chan struct{} // closed when the amount is granted
+	caller  string
+	amount  int64
+	granted chan struct{} // closed when the amount is granted
 }
 
 // NewBudget returns a budget of the given size. The argument shortage is the start of the error message that
 // callers get when the budget is used up.
-func NewBudget(size int64, shortage string) *Budget {
-	return &Budget{size: size, shortage: shortage, taken: make(map[string]int64)}
+func NewBudget(capacity int64, exhaustedMessage string) *Budget {
+	return &Budget{capacity: capacity, exhaustedMessage: exhaustedMessage, usedByCaller: make(map[string]int64)}
 }
 
-// Try takes n units of the budget for a caller if they are available now, and reports whether it did.
-func (b *Budget) Try(caller string, n int64) bool {
+// TryAcquire takes n units of the budget for a caller if they are available now, and reports whether it did.
+func (b *Budget) TryAcquire(caller string, amount int64) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	return b.take(caller, b.capped(n))
+	return b.tryAcquireLocked(caller, b.clampToCapacity(amount))
 }
 
-// Take waits until n units of the budget are available, and takes them for a caller. After maxWait, it gives up
+// Acquire waits until n units of the budget are available, and takes them for a caller. After acquireTimeout, it gives up
 // and returns an *api.Error with code Full.
-func (b *Budget) Take(ctx context.Context, caller string, n int64) error {
-	return b.wait(ctx, caller, n, maxWait)
+func (b *Budget) Acquire(ctx context.Context, caller string, amount int64) error {
+	return b.acquireWithTimeout(ctx, caller, amount, acquireTimeout)
 }
 
-// wait is like Take, but with the given time limit.
-func (b *Budget) wait(ctx context.Context, caller string, n int64, limit time.Duration) error {
-	a, err := b.ask(caller, b.capped(n))
-	if a == nil {
+// acquireWithTimeout is like Take, but with the given time limit.
+func (b *Budget) acquireWithTimeout(ctx context.Context, caller string, amount int64, timeout time.Duration) error {
+	w, err := b.acquireOrEnqueue(caller, b.clampToCapacity(amount))
+	if w == nil {
 		return err
 	}
 	select {
-	case <-a.ready:
+	case <-w.granted:
 		return nil
-	case <-time.After(limit):
-		err = b.Full()
+	case <-time.After(timeout):
+		err = b.ExhaustedError()
 	case <-ctx.Done():
 		err = context.Cause(ctx)
 	}
-	if b.leave(a) {
+	if b.removeWaiter(w) {
 		return err
 	}
 	// The amount was granted just as the wait ended, so the call succeeds.
 	return nil
 }
 
-// Give returns an amount to the budget.
-func (b *Budget) Give(caller string, n int64) {
+// Release returns an amount to the budget.
+func (b *Budget) Release(caller string, amount int64) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.add(caller, -b.capped(n))
-	still := b.waiting[:0]
-	for _, a := range b.waiting {
-		if b.take(a.caller, a.n) {
-			close(a.ready)
+	b.addUsage(caller, -b.clampToCapacity(amount))
+	stillWaiting := b.waiters[:0]
+	for _, w := range b.waiters {
+		if b.tryAcquireLocked(w.caller, w.amount) {
+			close(w.granted)
 		} else {
-			still = append(still, a)
+			stillWaiting = append(stillWaiting, w)
 		}
 	}
-	clear(b.waiting[len(still):])
-	b.waiting = still
+	clear(b.waiters[len(stillWaiting):])
+	b.waiters = stillWaiting
 }
 
-// grow increases an amount that a caller has already taken, and reports whether the larger amount was available.
+// tryGrow increases an amount that a caller has already taken, and reports whether the larger amount was available.
 // It doesn't wait.
-func (b *Budget) grow(caller string, from, to int64) bool {
+func (b *Budget) tryGrow(caller string, oldAmount, newAmount int64) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	from = b.capped(from)
-	b.add(caller, -from)
-	grown := b.take(caller, b.capped(to))
+	oldAmount = b.clampToCapacity(oldAmount)
+	b.addUsage(caller, -oldAmount)
+	grown := b.tryAcquireLocked(caller, b.clampToCapacity(newAmount))
 	if !grown {
-		b.add(caller, from)
+		b.addUsage(caller, oldAmount)
 	}
 	return grown
 }
 
-func (b *Budget) add(caller string, n int64) {
-	b.all += n
-	b.taken[caller] += n
-	if b.taken[caller] == 0 {
-		delete(b.taken, caller)
+func (b *Budget) addUsage(caller string, delta int64) {
+	b.totalUsed += delta
+	b.usedByCaller[caller] += delta
+	if b.usedByCaller[caller] == 0 {
+		delete(b.usedByCaller, caller)
 	}
 }
 
-// capped returns n, or the size of the whole budget if that is smaller. This lets a request that exceeds the
+// clampToCapacity returns n, or the size of the whole budget if that is smaller. This lets a request that exceeds the
 // budget still run when it is alone.
-func (b *Budget) capped(n int64) int64 { return min(n, b.size) }
+func (b *Budget) clampToCapacity(amount int64) int64 { return min(amount, b.capacity) }
 
-func (b *Budget) take(caller string, n int64) bool {
-	fair := b.taken[caller]+n <= b.minimum || model.FairShareAllows(b.taken[caller], b.all, n, b.size)
-	if fair {
-		b.add(caller, n)
+func (b *Budget) tryAcquireLocked(caller string, amount int64) bool {
+	isWithinShare := b.usedByCaller[caller]+amount <= b.guaranteedPerCaller || model.FairShareAllows(b.usedByCaller[caller], b.totalUsed, amount, b.capacity)
+	if isWithinShare {
+		b.addUsage(caller, amount)
 	}
-	return fair
+	return isWithinShare
 }
 
-// ask takes n units of the budget if they are available. Otherwise it queues a waiter for them, and returns the
+// acquireOrEnqueue takes n units of the budget if they are available. Otherwise it queues a waiter for them, and returns the
 // waiter.
-func (b *Budget) ask(caller string, n int64) (*waiter, error) {
+func (b *Budget) acquireOrEnqueue(caller string, amount int64) (*waiter, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if b.take(caller, n) {
+	if b.tryAcquireLocked(caller, amount) {
 		return nil, nil
 	}
 	waiting := 0
-	for _, a := range b.waiting {
-		if a.caller == caller {
+	for _, w := range b.waiters {
+		if w.caller == caller {
 			waiting++
 		}
 	}
-	if waiting >= maxWaiting {
-		return nil, b.Full()
+	if waiting >= maxWaitersPerCaller {
+		return nil, b.ExhaustedError()
 	}
-	a := &waiter{caller, n, make(chan struct{})}
-	b.waiting = append(b.waiting, a)
-	return a, nil
+	w := &waiter{caller, amount, make(chan struct{})}
+	b.waiters = append(b.waiters, w)
+	return w, nil
 }
 
-// leave removes a waiter from the queue. It returns false if the waiter already has its amount.
-func (b *Budget) leave(a *waiter) bool {
+// removeWaiter removes a waiter from the queue. It returns false if the waiter already has its amount.
+func (b *Budget) removeWaiter(w *waiter) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	for i, other := range b.waiting {
-		if other == a {
-			b.waiting = append(b.waiting[:i], b.waiting[i+1:]...)
+	for i, other := range b.waiters {
+		if other == w {
+			b.waiters = append(b.waiters[:i], b.waiters[i+1:]...)
 			return true
 		}
 	}
 	return false
 }
 
-// Full returns the error for a caller that has used its share.
-func (b *Budget) Full() error {
-	return rpc.Errorf(api.Full, "%s, and you have used your share: try again in a moment", b.shortage)
+// ExhaustedError returns the error for a caller that has used its share.
+func (b *Budget) ExhaustedError() error {
+	return rpc.Errorf(api.Full, "%s, and you have used your share: try again in a moment", b.exhaustedMessage)
 }

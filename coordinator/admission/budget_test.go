@@ -12,7 +12,7 @@ import (
 )
 
 // Greedy callers never exceed the budget, and they leave a share for a new caller.
-func TestBudgetLeavesAShareForANewCaller(t *testing.T) {
+func TestBudget_LeavesShareForNewCaller(t *testing.T) {
 	for seed := range uint64(200) {
 		r := rand.New(rand.NewPCG(seed, 0))
 		b, held := NewBudget(1000, ""), map[string]int64{}
@@ -20,9 +20,9 @@ func TestBudgetLeavesAShareForANewCaller(t *testing.T) {
 		for range 500 {
 			caller, n := fmt.Sprint("greedy", r.IntN(greedy)), int64(1+r.IntN(20))
 			if r.IntN(3) == 0 && held[caller] >= n {
-				b.Give(caller, n)
+				b.Release(caller, n)
 				held[caller] -= n
-			} else if b.Try(caller, n) {
+			} else if b.TryAcquire(caller, n) {
 				held[caller] += n
 			}
 		}
@@ -30,7 +30,7 @@ func TestBudgetLeavesAShareForANewCaller(t *testing.T) {
 		for _, n := range held {
 			all += n
 		}
-		if least := int64(1000/(greedy+1) - 20); all > 1000 || 1000-all < least || !b.Try("new", least) {
+		if least := int64(1000/(greedy+1) - 20); all > 1000 || 1000-all < least || !b.TryAcquire("new", least) {
 			t.Fatalf("seed %d: %d greedy callers hold %d of 1000", seed, greedy, all)
 		}
 	}
@@ -38,12 +38,12 @@ func TestBudgetLeavesAShareForANewCaller(t *testing.T) {
 
 // A caller that has used up its share doesn't block other callers. A wait that times out returns an error with
 // code Full.
-func TestBudgetWaits(t *testing.T) {
+func TestBudget_AcquireWaitsForReleaseOrTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := NewBudget(100, "")
 		take := func(caller string, n int64) <-chan error {
 			done := make(chan error, 1)
-			go func() { done <- b.Take(t.Context(), caller, n) }()
+			go func() { done <- b.Acquire(t.Context(), caller, n) }()
 			synctest.Wait()
 			return done
 		}
@@ -51,7 +51,7 @@ func TestBudgetWaits(t *testing.T) {
 			t.Fatal(err)
 		}
 		more, other, large := take("a", 5), take("b", 20), take("c", 1000)
-		b.Give("a", 40)
+		b.Release("a", 40)
 		synctest.Wait()
 		if err := <-other; err != nil {
 			t.Errorf("b is blocked by a, which has used its share: %v", err)
@@ -62,36 +62,36 @@ func TestBudgetWaits(t *testing.T) {
 		if err := <-large; api.CodeOf(err) != api.Full {
 			t.Errorf("c, beyond the free memory: got %v, want Full", err)
 		}
-		b.Give("a", 50)
-		b.Give("b", 20)
+		b.Release("a", 50)
+		b.Release("b", 20)
 		if err := <-take("c", 1000); err != nil {
 			t.Errorf("c does not get the whole budget: %v", err)
 		}
 		ctx, cancel := context.WithCancelCause(t.Context())
 		cause := errors.New("cancelled")
 		cancel(cause)
-		if err := b.Take(ctx, "d", 1); !errors.Is(err, cause) {
+		if err := b.Acquire(ctx, "d", 1); !errors.Is(err, cause) {
 			t.Errorf("a cancelled Take: got %v, want the context's cause", err)
 		}
-		b.Give("c", 1000)
-		if b.all != 0 || len(b.taken) != 0 || len(b.waiting) != 0 {
+		b.Release("c", 1000)
+		if b.totalUsed != 0 || len(b.usedByCaller) != 0 || len(b.waiters) != 0 {
 			t.Errorf("got %+v, want an empty budget", b)
 		}
 	})
 }
 
-func TestOneCallerCannotFillTheQueue(t *testing.T) {
+func TestBudget_LimitsWaitersPerCaller(t *testing.T) {
 	b := NewBudget(1, "")
-	b.Try("mallory", 1)
-	for range maxWaiting {
-		if a, err := b.ask("mallory", 1); a == nil {
+	b.TryAcquire("mallory", 1)
+	for range maxWaitersPerCaller {
+		if a, err := b.acquireOrEnqueue("mallory", 1); a == nil {
 			t.Fatalf("no place in the queue: %v", err)
 		}
 	}
-	if _, err := b.ask("mallory", 1); err == nil {
+	if _, err := b.acquireOrEnqueue("mallory", 1); err == nil {
 		t.Error("the queue has no limit")
 	}
-	if a, err := b.ask("anna", 1); a == nil {
+	if a, err := b.acquireOrEnqueue("anna", 1); a == nil {
 		t.Errorf("another caller has no place in the queue: %v", err)
 	}
 }

@@ -14,9 +14,9 @@ import (
 // maxRealPathBytes allows each real path the greatest length that Linux supports.
 const maxRealPathBytes = jobspec.MaxRealPaths * 4096
 
-// ClientOptions decodes a submission's client_options. Their bytes have already counted towards the request's size
+// DecodeClientOptions decodes a submission's client_options. Their bytes have already counted towards the request's size
 // limit, but an Any is opaque to the limit on lists, so this function counts their entries before decoding them.
-func ClientOptions(r *pb.SubmitJobRequest) (*workpb.ClientOptions, error) {
+func DecodeClientOptions(r *pb.SubmitJobRequest) (*workpb.ClientOptions, error) {
 	options := &workpb.ClientOptions{}
 	packed := r.GetClientOptions()
 	if packed == nil {
@@ -25,8 +25,8 @@ func ClientOptions(r *pb.SubmitJobRequest) (*workpb.ClientOptions, error) {
 	if !packed.MessageIs(options) {
 		return nil, rpc.Errorf(api.Invalid, "client_options is reserved for Millrace's own clients; leave it unset")
 	}
-	lists, err := rawproto.DecodedListBytes(packed.GetValue(), options.ProtoReflect().Descriptor())
-	if lists > jobspec.MaxRealPaths*rawproto.MessageEntryBytes {
+	listBytes, err := rawproto.EstimateDecodedListBytes(packed.GetValue(), options.ProtoReflect().Descriptor())
+	if listBytes > jobspec.MaxRealPaths*rawproto.MessageEntryBytes {
 		return nil, rpc.Errorf(api.Invalid, "client_options has too many paths; at most %d are allowed", jobspec.MaxRealPaths)
 	}
 	if err == nil {

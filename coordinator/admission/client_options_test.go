@@ -16,7 +16,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-func TestClientOptionsAreMerged(t *testing.T) {
+func TestClientOptions_MergesRepeatedOptions(t *testing.T) {
 	paths := map[string]string{}
 	for i := range jobspec.MaxRealPaths {
 		paths[fmt.Sprint("/link/", i)] = fmt.Sprint("/data/", i)
@@ -24,13 +24,13 @@ func TestClientOptionsAreMerged(t *testing.T) {
 	r := &pb.SubmitJobRequest{}
 	jobspec.WithClientOptions(&workpb.ClientOptions{RealPaths: paths, Rereads: true})(r)
 	jobspec.WithClientOptions(&workpb.ClientOptions{LocalTimeZone: true})(r)
-	got, err := ClientOptions(r)
+	got, err := DecodeClientOptions(r)
 	if err != nil || !proto.Equal(got, &workpb.ClientOptions{RealPaths: paths, Rereads: true, LocalTimeZone: true}) {
 		t.Errorf("got %.200v and the error %v", got, err)
 	}
 }
 
-func TestForgedClientOptionsAreRefused(t *testing.T) {
+func TestClientOptions_RejectsMalformedOrOversizedValues(t *testing.T) {
 	const url = "type.googleapis.com/millrace.work.v1.ClientOptions"
 	// Empty entries of real_paths all decode to the same key, so only a count before decoding can refuse them.
 	entries := bytes.Repeat([]byte{3<<3 | 2, 0}, jobspec.MaxRealPaths+1)
@@ -39,14 +39,14 @@ func TestForgedClientOptionsAreRefused(t *testing.T) {
 		"can't be decoded":   {TypeUrl: url, Value: []byte{0xff}},
 		"has too many paths": {TypeUrl: url, Value: entries},
 	} {
-		_, err := ClientOptions(&pb.SubmitJobRequest{ClientOptions: packed})
+		_, err := DecodeClientOptions(&pb.SubmitJobRequest{ClientOptions: packed})
 		wantError(t, want, err, api.Invalid, "client_options "+want)
 	}
 }
 
-func TestARepeatedRealPathCannotExhaustMemory(t *testing.T) {
+func TestClientOptions_LimitsRealPathExpansion(t *testing.T) {
 	r := &pb.SubmitJobRequest{Spec: &pb.JobSpec{Source: &pb.Source{Files: slices.Repeat([]string{"/a/b"}, 2000)}}}
 	jobspec.WithClientOptions(&workpb.ClientOptions{RealPaths: map[string]string{"/a/b": strings.Repeat("/x", 2000)}})(r)
-	_, err := ClientOptions(r)
+	_, err := DecodeClientOptions(r)
 	wantError(t, "a repeated path", err, api.Invalid, "client_options expands")
 }

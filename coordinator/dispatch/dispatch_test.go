@@ -14,30 +14,30 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// script is a fake Shell and Log. If the test passes an order as the event, the fake returns a decision that
+// fakeShell is a fake Shell and Log. If the test passes an order as the event, the fake returns a decision that
 // contains only that order.
-type script struct {
-	marks consensus.Number
-	seen  []string
+type fakeShell struct {
+	lastEntry consensus.EntryNumber
+	trace     []string
 }
 
-func (s *script) Decide(e ledger.Event) ledger.Decision {
+func (s *fakeShell) StepLedger(e ledger.Event) ledger.Decision {
 	if credit, ok := e.(ledger.CreditGranted); ok {
-		s.seen = append(s.seen, fmt.Sprint("refund ", credit.Leases))
+		s.trace = append(s.trace, fmt.Sprint("refund ", credit.Leases))
 		return ledger.Decision{}
 	}
 	return ledger.Decision{Orders: []ledger.Order{e}}
 }
 
-func (s *script) Do(o ledger.Order) {
-	s.seen = append(s.seen, strings.TrimPrefix(fmt.Sprintf("%T", o), "ledger."))
+func (s *fakeShell) ExecuteOrder(o ledger.Order) {
+	s.trace = append(s.trace, strings.TrimPrefix(fmt.Sprintf("%T", o), "ledger."))
 }
 
-func (s *script) Append(...[]byte) {}
+func (s *fakeShell) Append(...[]byte) {}
 
-func (s *script) Barrier() consensus.Number { s.marks++; return s.marks }
+func (s *fakeShell) Barrier() consensus.EntryNumber { s.lastEntry++; return s.lastEntry }
 
-func TestHeldGrants(t *testing.T) {
+func TestGrant_HeldUntilFactsAreDurable(t *testing.T) {
 	grant := func(job model.JobID, after uint64) ledger.Grant {
 		return ledger.Grant{Lease: &workpb.Lease{Range: &pb.Range{Job: uint64(job)}}, AfterDurableFacts: after}
 	}
@@ -56,17 +56,17 @@ func TestHeldGrants(t *testing.T) {
 	} {
 		l := ledger.New(ledger.DefaultConfig(), state.New(), 1, 1, 1)
 		l.Step(1, 0, ledger.JobSubmitted{Settings: &facts.Settings{}})
-		s := &script{}
+		s := &fakeShell{}
 		d := New(l, 1, s, s)
-		d.Stalled = c.stalled
+		d.IsStoreStalled = c.stalled
 		for _, order := range c.orders {
-			d.Step(order)
+			d.HandleEvent(order)
 		}
-		d.Settle()
-		d.Reached(s.marks - 1)
-		s.seen = append(s.seen, "durable")
-		d.Reached(s.marks)
-		if got := strings.Join(s.seen, ", "); got != c.want {
+		d.FlushDeferredOrders()
+		d.HandleEntryDurable(s.lastEntry - 1)
+		s.trace = append(s.trace, "durable")
+		d.HandleEntryDurable(s.lastEntry)
+		if got := strings.Join(s.trace, ", "); got != c.want {
 			t.Errorf("%s: got %q, want %q", c.name, got, c.want)
 		}
 	}

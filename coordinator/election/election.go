@@ -30,79 +30,79 @@ import (
 )
 
 const (
-	// SilenceTimeout is how long the leader may neither write to the log nor pass a health check.
-	SilenceTimeout = 3 * consensus.HeartbeatInterval
-	// isolationTimeout is how long workers must keep calling a standby before the leader counts as isolated. A worker
+	// LeaderSilenceTimeout is how long the leader may neither write to the log nor pass a health check.
+	LeaderSilenceTimeout = 3 * consensus.HeartbeatInterval
+	// leaderIsolationTimeout is how long workers must keep calling a standby before the leader counts as isolated. A worker
 	// that is redirected, for example to a new leader, needs less time to attach and to appear in the log.
-	isolationTimeout = 5 * time.Second
+	leaderIsolationTimeout = 5 * time.Second
 )
 
-// Verdict is a standby's judgement of the leader, in words for the standby's log.
-type Verdict string
+// LeaderVerdict is a standby's judgement of the leader, in words for the standby's log.
+type LeaderVerdict string
 
-// The standby takes over after any verdict but LeaderServes.
+// The standby takes over after any verdict but LeaderHealthy.
 const (
-	LeaderServes   Verdict = "it serves"
-	LeaderSilent   Verdict = "it neither writes to the log nor passes health checks"
-	LeaderIsolated Verdict = "neither this coordinator nor any worker reaches it"
+	LeaderHealthy  LeaderVerdict = "it serves"
+	LeaderSilent   LeaderVerdict = "it neither writes to the log nor passes health checks"
+	LeaderIsolated LeaderVerdict = "neither this coordinator nor any worker reaches it"
 )
 
-// Detector is a standby's failure detector for the leader of one term. Its times count from the moment at which the
+// FailureDetector is a standby's failure detector for the leader of one term. Its times count from the moment at which the
 // standby learned of that term, and its zero value is ready for use.
-type Detector struct {
-	lastHealthy     time.Duration
+type FailureDetector struct {
+	lastHealthyAt   time.Duration
 	lastCheckFailed bool
 
-	// Workers have been calling the standby from firstCall to lastCall, while the leader had no workers.
-	firstCall, lastCall time.Duration
+	// Workers have been calling the standby from firstWorkerCallAt to lastWorkerCallAt, while the leader had no workers.
+	firstWorkerCallAt, lastWorkerCallAt time.Duration
 }
 
 // RecordHealthCheck records whether the leader has confirmed that it leads. A check that timed out has not passed.
-func (d *Detector) RecordHealthCheck(now time.Duration, passed bool) {
+func (d *FailureDetector) RecordHealthCheck(now time.Duration, passed bool) {
 	d.lastCheckFailed = !passed
 	if passed {
-		d.lastHealthy = now
+		d.lastHealthyAt = now
 	}
 }
 
 // RecordWorkerCall records that a worker has tried to attach to the standby. The argument logged comes from the
 // standby's replica of the state.
-func (d *Detector) RecordWorkerCall(now time.Duration, logged state.LeaderLiveness) {
-	continuesCalls := d.lastCall > 0 && now-d.lastCall < isolationTimeout
+func (d *FailureDetector) RecordWorkerCall(now time.Duration, logged state.LeaderLiveness) {
+	continuesCalls := d.lastWorkerCallAt > 0 && now-d.lastWorkerCallAt < leaderIsolationTimeout
 	if !continuesCalls || !logged.LacksWorkers {
-		d.firstCall = now
+		d.firstWorkerCallAt = now
 	}
-	d.lastCall = now
+	d.lastWorkerCallAt = now
 }
 
-// Judge returns the verdict on the leader. The argument logSilence comes from consensus.Machine.Silence.
-func (d *Detector) Judge(now, logSilence time.Duration, logged state.LeaderLiveness) Verdict {
-	isUnreachable := d.lastCheckFailed && now-d.lastHealthy >= SilenceTimeout
-	workersKeepCalling := d.lastCall-d.firstCall >= isolationTimeout && now-d.lastCall < isolationTimeout
+// JudgeLeader returns the verdict on the leader. The argument logSilence comes from consensus.Machine.Silence.
+func (d *FailureDetector) JudgeLeader(now, logSilence time.Duration, logged state.LeaderLiveness) LeaderVerdict {
+	isUnreachable := d.lastCheckFailed && now-d.lastHealthyAt >= LeaderSilenceTimeout
+	workersKeepCalling := d.lastWorkerCallAt-d.firstWorkerCallAt >= leaderIsolationTimeout && now-d.lastWorkerCallAt < leaderIsolationTimeout
 	switch {
-	case isUnreachable && logSilence >= SilenceTimeout:
+	case isUnreachable && logSilence >= LeaderSilenceTimeout:
 		return LeaderSilent
 	case isUnreachable && logged.LacksWorkers && workersKeepCalling:
 		return LeaderIsolated
 	}
-	return LeaderServes
+	return LeaderHealthy
 }
 
-// PeerNews is the latest thing that a coordinator has learned about other coordinators from outside the log's facts.
-type PeerNews int
+// PeerChange is the latest thing that a coordinator has learned about other coordinators from outside the log's facts.
+type PeerChange int
 
 const (
-	// NoPeerNews leaves the log's record as it is. An earlier leader at another address is no news, because a lone
+	// NoPeerChange leaves the log's record as it is. An earlier leader at another address is no news, because a lone
 	// coordinator may have moved.
-	NoPeerNews PeerNews = iota
-	// PeerNoticed means that gossip has reported a standby, or that this coordinator was deposed while it ran.
-	PeerNoticed
+	NoPeerChange PeerChange = iota
+	// PeerDiscovered means that gossip has reported a standby, or that this coordinator was deposed while it ran.
+	PeerDiscovered
 	// LastPeerLeft means that a coordinator was stopped on purpose, and that gossip reports no other one alive.
 	LastPeerLeft
 )
 
 // NextLiveness returns what the leader's log should say about it.
-func NextLiveness(logged state.LeaderLiveness, news PeerNews, hearsWorkers bool) state.LeaderLiveness {
-	hasStandby := news == PeerNoticed || news == NoPeerNews && logged.HasStandby
+func NextLiveness(logged state.LeaderLiveness, change PeerChange, hearsWorkers bool) state.LeaderLiveness {
+	hasStandby := change == PeerDiscovered || change == NoPeerChange && logged.HasStandby
 	return state.LeaderLiveness{HasStandby: hasStandby, LacksWorkers: hasStandby && !hearsWorkers}
 }

@@ -8,29 +8,29 @@ import (
 )
 
 // The leader keeps writing but fails its health checks, and workers call the standby at the given seconds.
-func TestDetector_IsolationNeedsPersistentCalls(t *testing.T) {
+func TestFailureDetector_IsolationNeedsPersistentWorkerCalls(t *testing.T) {
 	for name, c := range map[string]struct {
 		calls             []time.Duration
 		workerless, judge time.Duration
-		want              Verdict
+		want              LeaderVerdict
 	}{
 		"workers keep calling":           {[]time.Duration{1, 4, 7}, 0, 7, LeaderIsolated},
-		"no worker calls":                {nil, 0, 60, LeaderServes},
-		"a new worker is redirected":     {[]time.Duration{60}, 0, 60, LeaderServes},
-		"two workers, far apart":         {[]time.Duration{1, 60}, 0, 60, LeaderServes},
-		"the calls have stopped":         {[]time.Duration{1, 4, 7}, 0, 60, LeaderServes},
-		"the leader has another worker":  {[]time.Duration{1, 4, 7}, 99, 7, LeaderServes},
-		"that worker is just restarting": {[]time.Duration{1, 4, 7}, 6, 7, LeaderServes},
+		"no worker calls":                {nil, 0, 60, LeaderHealthy},
+		"a new worker is redirected":     {[]time.Duration{60}, 0, 60, LeaderHealthy},
+		"two workers, far apart":         {[]time.Duration{1, 60}, 0, 60, LeaderHealthy},
+		"the calls have stopped":         {[]time.Duration{1, 4, 7}, 0, 60, LeaderHealthy},
+		"the leader has another worker":  {[]time.Duration{1, 4, 7}, 99, 7, LeaderHealthy},
+		"that worker is just restarting": {[]time.Duration{1, 4, 7}, 6, 7, LeaderHealthy},
 	} {
 		loggedAt := func(second time.Duration) state.LeaderLiveness {
 			return state.LeaderLiveness{HasStandby: true, LacksWorkers: second >= c.workerless}
 		}
-		var d Detector
+		var d FailureDetector
 		d.RecordHealthCheck(0, false)
 		for _, second := range c.calls {
 			d.RecordWorkerCall(second*time.Second, loggedAt(second))
 		}
-		if got := d.Judge(c.judge*time.Second, 0, loggedAt(c.judge)); got != c.want {
+		if got := d.JudgeLeader(c.judge*time.Second, 0, loggedAt(c.judge)); got != c.want {
 			t.Errorf("%s: got %q, want %q", name, got, c.want)
 		}
 	}

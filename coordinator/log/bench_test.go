@@ -13,14 +13,14 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
-// synced is a memory store with the latency of a local folder. To get that latency, its Create method also does
+// fsyncingStore is a memory store with the latency of a local folder. To get that latency, its Create method also does
 // real disk I/O: it writes, syncs and links a temporary file, and then syncs the folder.
-type synced struct {
+type fsyncingStore struct {
 	*store.Memory
 	folder string
 }
 
-func (s synced) Create(ctx context.Context, name string, content io.Reader) error {
+func (s fsyncingStore) Create(ctx context.Context, name string, content io.Reader) error {
 	data, err := io.ReadAll(content)
 	if err != nil {
 		return err
@@ -44,77 +44,77 @@ func (s synced) Create(ctx context.Context, name string, content io.Reader) erro
 
 func eachStore(b *testing.B, run func(*testing.B, store.Store)) {
 	b.Run("memory", func(b *testing.B) { run(b, store.NewMemory()) })
-	b.Run("folder", func(b *testing.B) { run(b, synced{store.NewMemory(), b.TempDir()}) })
+	b.Run("folder", func(b *testing.B) { run(b, fsyncingStore{store.NewMemory(), b.TempDir()}) })
 }
 
-// leader owns a log, as the coordinator's owner goroutine does, but has no ledger.
-type leader struct {
+// benchLeader owns a log, as the coordinator's owner goroutine does, but has no ledger.
+type benchLeader struct {
 	*Log
-	leads   bool
-	durable consensus.Number
+	isLeader         bool
+	lastDurableEntry consensus.EntryNumber
 }
 
-func lead(b *testing.B, s store.Store) *leader {
-	l, err := Open(s, Options{Writer: "a", SnapshotBytes: 16 << 20})
+func newBenchLeader(b *testing.B, s store.Store) *benchLeader {
+	l, err := Open(s, Options{WriterAddress: "a", MinBytesBetweenSnapshots: 16 << 20})
 	if err != nil {
 		b.Fatal(err)
 	}
 	b.Cleanup(l.Close)
-	l.Lead(0)
-	o := &leader{Log: l}
-	for !o.leads {
+	l.RequestLeadership(0)
+	o := &benchLeader{Log: l}
+	for !o.isLeader {
 		<-l.Ready()
-		o.turn()
+		o.handleNotifications()
 	}
 	return o
 }
 
-func (l *leader) turn() {
-	for _, n := range l.Turn() {
+func (l *benchLeader) handleNotifications() {
+	for _, n := range l.Advance() {
 		switch n := n.(type) {
-		case consensus.Leading:
-			l.leads = true
-		case consensus.Durable:
-			l.durable = n.Mark
+		case consensus.BecameLeader:
+			l.isLeader = true
+		case consensus.EntryDurable:
+			l.lastDurableEntry = n.Number
 		}
 	}
 	if l.WantsSnapshot() {
-		l.Snapshot(func() []byte { return make([]byte, 1<<20) })
+		l.RequestSnapshot(func() []byte { return make([]byte, 1<<20) })
 	}
 }
 
-func (l *leader) await(mark consensus.Number) {
-	for l.durable < mark {
+func (l *benchLeader) awaitDurable(mark consensus.EntryNumber) {
+	for l.lastDurableEntry < mark {
 		<-l.Ready()
-		l.turn()
+		l.handleNotifications()
 	}
 }
 
 // BenchmarkAppend appends single facts, and waits only for the last.
 func BenchmarkAppend(b *testing.B) {
 	eachStore(b, func(b *testing.B, s store.Store) {
-		l, fact := lead(b, s), make([]byte, 100)
+		l, fact := newBenchLeader(b, s), make([]byte, 100)
 		for b.Loop() {
 			l.Append(fact)
 			select {
 			case <-l.Ready():
-				l.turn()
+				l.handleNotifications()
 			default:
 			}
 		}
-		l.await(l.Barrier())
+		l.awaitDurable(l.Barrier())
 		b.ReportMetric(float64(b.N)/b.Elapsed().Seconds(), "facts/s")
-		b.ReportMetric(float64(b.N)/float64(l.durable), "facts/entry")
+		b.ReportMetric(float64(b.N)/float64(l.lastDurableEntry), "facts/entry")
 	})
 }
 
 // BenchmarkBarrier appends single facts, and waits until each fact is durable.
 func BenchmarkBarrier(b *testing.B) {
 	eachStore(b, func(b *testing.B, s store.Store) {
-		l, fact := lead(b, s), make([]byte, 100)
+		l, fact := newBenchLeader(b, s), make([]byte, 100)
 		for b.Loop() {
 			l.Append(fact)
-			l.await(l.Barrier())
+			l.awaitDurable(l.Barrier())
 		}
 	})
 }

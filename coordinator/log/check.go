@@ -12,16 +12,16 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
-// Report is the result of Check.
-type Report struct {
-	Log       consensus.Name
-	Term      consensus.Term
-	Leader    string           // the coordinator that began the term
-	Last      consensus.Number // the last entry that can be read
-	Entries   int
-	Snapshots int
-	Findings  []Finding
-	Readable  bool // a coordinator could restore all facts
+// CheckReport is the result of Check.
+type CheckReport struct {
+	LogName       consensus.LogName
+	Term          consensus.Term
+	Leader        string                // the coordinator that began the term
+	LastEntry     consensus.EntryNumber // the last entry that can be read
+	EntryCount    int
+	SnapshotCount int
+	Findings      []Finding
+	IsRestorable  bool // a coordinator could restore all facts
 }
 
 // Finding is a damaged or missing object.
@@ -33,192 +33,192 @@ type Finding struct {
 // String returns the object's name and its problem.
 func (f Finding) String() string { return f.Object + ": " + f.Problem }
 
-var errChanged = errors.New("the log was shortened while it was checked; check it again")
+var errTruncatedDuringCheck = errors.New("the log was shortened while it was checked; check it again")
 
 // Check verifies a whole log and its snapshots. It changes nothing, so coordinators may keep running. It passes to
 // emit the same Restored and Facts events that a coordinator would get from the log. An error means that the store
 // could not be read.
-func Check(ctx context.Context, s store.Store, emit func(consensus.News)) (Report, error) {
-	var a audit
+func Check(ctx context.Context, s store.Store, emit func(consensus.Notification)) (CheckReport, error) {
+	var c integrityChecker
 	// Start over if a coordinator deletes objects during the check. That is rare, so a retry usually succeeds.
 	for range 3 {
-		a = audit{objects: objects{store: s}, emit: emit}
-		err := a.run(ctx)
-		if a.refusal != nil {
-			return Report{}, a.refusal
+		c = integrityChecker{orderExecutor: orderExecutor{store: s}, emit: emit}
+		err := c.checkAllObjects(ctx)
+		if c.formatErr != nil {
+			return CheckReport{}, c.formatErr
 		}
 		if err == nil {
-			return a.report, nil
+			return c.report, nil
 		}
 		if !errors.Is(err, store.ErrMissing) {
-			return Report{}, fmt.Errorf("check the log: %w", err)
+			return CheckReport{}, fmt.Errorf("check the log: %w", err)
 		}
 	}
-	return Report{}, fmt.Errorf("check the log: %w", errChanged)
+	return CheckReport{}, fmt.Errorf("check the log: %w", errTruncatedDuringCheck)
 }
 
-// audit holds the state of one pass of Check over a log.
-type audit struct {
-	objects
-	report    Report
-	emit      func(consensus.News)
-	snapshots []*consensus.Snapshot // the snapshots that are not damaged
-	newest    consensus.Number      // the highest entry number in the name of any snapshot
-	place     consensus.Place
-	broken    bool  // damage keeps the audit from reading past its current place
-	refusal   error // set if an object has an unsupported format
+// integrityChecker holds the state of one pass of Check over a log.
+type integrityChecker struct {
+	orderExecutor
+	report              CheckReport
+	emit                func(consensus.Notification)
+	intactSnapshots     []*consensus.Snapshot // the snapshots that are not damaged
+	newestSnapshotEntry consensus.EntryNumber // the highest entry number in the name of any snapshot
+	cursor              consensus.Cursor
+	isBlockedByDamage   bool  // damage keeps the audit from reading past its current place
+	formatErr           error // set if an object has an unsupported format
 }
 
-func (a *audit) run(ctx context.Context) error {
+func (c *integrityChecker) checkAllObjects(ctx context.Context) error {
 	var entries, snapshots []string
-	for object, err := range a.store.List(ctx, consensus.Prefix, "") {
+	for object, err := range c.store.List(ctx, consensus.ObjectPrefix, "") {
 		if err != nil {
 			return err
 		}
 		if strings.HasPrefix(object.Name, consensus.SnapshotPrefix) {
 			snapshots = append(snapshots, object.Name)
-		} else if object.Name != securedMark {
+		} else if object.Name != tlsMarkerObject {
 			entries = append(entries, object.Name)
 		}
 	}
-	if err := errors.Join(a.readSnapshots(ctx, snapshots), a.readEntries(ctx, entries)); err != nil {
+	if err := errors.Join(c.checkSnapshots(ctx, snapshots), c.checkEntries(ctx, entries)); err != nil {
 		return err
 	}
-	if !a.broken {
-		a.resume(a.newest)
+	if !c.isBlockedByDamage {
+		c.skipToSnapshot(c.newestSnapshotEntry)
 	}
-	r := &a.report
-	r.Log = a.place.Log
-	r.Term = a.place.Term
-	r.Leader = a.place.Leader
-	r.Last = a.place.Number
-	r.Entries = len(entries)
-	r.Snapshots = len(snapshots)
-	r.Readable = !a.broken
+	r := &c.report
+	r.LogName = c.cursor.LogName
+	r.Term = c.cursor.Term
+	r.Leader = c.cursor.Leader
+	r.LastEntry = c.cursor.Number
+	r.EntryCount = len(entries)
+	r.SnapshotCount = len(snapshots)
+	r.IsRestorable = !c.isBlockedByDamage
 	return nil
 }
 
-func (a *audit) find(object string, err error) {
-	a.refusal = cmp.Or(a.refusal, RefuseFormat(err))
-	a.report.Findings = append(a.report.Findings, Finding{object, err.Error()})
+func (c *integrityChecker) recordFinding(object string, err error) {
+	c.formatErr = cmp.Or(c.formatErr, ExplainFormatError(err))
+	c.report.Findings = append(c.report.Findings, Finding{object, err.Error()})
 }
 
-func (a *audit) readSnapshots(ctx context.Context, names []string) error {
+func (c *integrityChecker) checkSnapshots(ctx context.Context, names []string) error {
 	for _, name := range names {
-		data, err := store.ReadAll(ctx, a.store, name, 0, -1)
+		data, err := store.ReadAll(ctx, c.store, name, 0, -1)
 		if err != nil {
 			return err
 		}
-		a.snapshot(name, data)
+		c.checkSnapshot(name, data)
 	}
-	if len(a.snapshots) > 0 {
-		a.begin(a.snapshots[0])
+	if len(c.intactSnapshots) > 0 {
+		c.restoreSnapshot(c.intactSnapshots[0])
 	} else {
-		a.emit(consensus.Restored{})
+		c.emit(consensus.StateRestored{})
 	}
 	return nil
 }
 
-func (a *audit) snapshot(name string, data []byte) {
-	ref, ok := consensus.ParseRef(name)
+func (c *integrityChecker) checkSnapshot(name string, data []byte) {
+	ref, ok := consensus.ParseSnapshotName(name)
 	s, err := consensus.DecodeSnapshot(data)
 	switch {
 	case !ok:
 		err = errors.New("its name is not a valid snapshot name")
-	case err == nil && s.Ref() != ref:
-		err = fmt.Errorf("it holds %s", s.Ref().Object())
+	case err == nil && s.SnapshotRef() != ref:
+		err = fmt.Errorf("it holds %s", s.SnapshotRef().ObjectName())
 	}
-	a.newest = max(a.newest, ref.Number)
+	c.newestSnapshotEntry = max(c.newestSnapshotEntry, ref.Number)
 	if err != nil {
-		a.find(name, err)
+		c.recordFinding(name, err)
 		return
 	}
-	a.snapshots = append(a.snapshots, s)
+	c.intactSnapshots = append(c.intactSnapshots, s)
 }
 
-func (a *audit) readEntries(ctx context.Context, names []string) error {
-	for some := range slices.Chunk(names, requestsAtOnce) {
-		entries, errs := a.readAll(ctx, some)
+func (c *integrityChecker) checkEntries(ctx context.Context, names []string) error {
+	for group := range slices.Chunk(names, maxConcurrentReads) {
+		entries, errs := c.readEntriesConcurrently(ctx, group)
 		if err := errors.Join(errs...); err != nil {
 			return err
 		}
-		for i, name := range some {
-			if n, ok := consensus.ParseEntry(name); !ok {
-				a.find(name, errors.New("its name is not a valid entry name"))
-			} else if err := a.reach(ctx, n-1); err != nil {
+		for i, name := range group {
+			if n, ok := consensus.ParseEntryName(name); !ok {
+				c.recordFinding(name, errors.New("its name is not a valid entry name"))
+			} else if err := c.advanceToEntry(ctx, n-1); err != nil {
 				return err
 			} else {
-				a.entry(n, entries[i])
+				c.checkEntry(n, entries[i])
 			}
 		}
 	}
 	return nil
 }
 
-// reach advances the audit to entry n, across any entries that were not in the store's listing. Each such entry
+// advanceToEntry advances the audit to entry n, across any entries that were not in the store's listing. Each such entry
 // was written during the listing, or is covered by a snapshot, or is missing.
-func (a *audit) reach(ctx context.Context, n consensus.Number) error {
-	for a.place.Number < n && !a.broken {
-		next := a.place.Number + 1
-		data, err := store.ReadAll(ctx, a.store, next.Object(), 0, consensus.MaxEntry)
+func (c *integrityChecker) advanceToEntry(ctx context.Context, n consensus.EntryNumber) error {
+	for c.cursor.Number < n && !c.isBlockedByDamage {
+		next := c.cursor.Number + 1
+		data, err := store.ReadAll(ctx, c.store, next.ObjectName(), 0, consensus.MaxEntryBytes)
 		switch {
 		case err == nil:
-			a.entry(next, data)
+			c.checkEntry(next, data)
 		case !errors.Is(err, store.ErrMissing):
 			return err
 		default:
-			a.resume(n)
-			if a.broken {
-				a.find(next.Object(), errors.New("it is missing, but later entries exist"))
+			c.skipToSnapshot(n)
+			if c.isBlockedByDamage {
+				c.recordFinding(next.ObjectName(), errors.New("it is missing, but later entries exist"))
 			}
 		}
 	}
 	return nil
 }
 
-// entry checks the next existing entry.
-func (a *audit) entry(n consensus.Number, data []byte) {
+// checkEntry checks the next existing entry.
+func (c *integrityChecker) checkEntry(n consensus.EntryNumber, data []byte) {
 	e, err := consensus.DecodeEntry(data)
 	switch {
 	case err != nil:
 	case e.Number != n:
 		err = fmt.Errorf("it holds entry %d", e.Number)
-	case n == a.place.Number+1:
-		err = a.place.Follow(e)
-		a.compare()
-		if err == nil && e.Kind != consensus.TermBegan {
-			a.emit(consensus.Facts(e.Facts))
+	case n == c.cursor.Number+1:
+		err = c.cursor.Advance(e)
+		c.compareSnapshotChecksums()
+		if err == nil && e.Kind != consensus.KindTermStart {
+			c.emit(consensus.Facts(e.Facts))
 		}
 	}
 	if err != nil {
-		a.find(n.Object(), err)
-		a.resume(n)
+		c.recordFinding(n.ObjectName(), err)
+		c.skipToSnapshot(n)
 	}
 }
 
-// resume skips ahead to the first snapshot at or after entry n. It does nothing if the audit has already reached
+// skipToSnapshot skips ahead to the first snapshot at or after entry n. It does nothing if the audit has already reached
 // entry n.
-func (a *audit) resume(n consensus.Number) {
-	if n <= a.place.Number {
+func (c *integrityChecker) skipToSnapshot(n consensus.EntryNumber) {
+	if n <= c.cursor.Number {
 		return
 	}
-	i := slices.IndexFunc(a.snapshots, func(s *consensus.Snapshot) bool { return s.Number >= n })
-	a.broken = i < 0
-	if !a.broken {
-		a.begin(a.snapshots[i])
+	i := slices.IndexFunc(c.intactSnapshots, func(s *consensus.Snapshot) bool { return s.Number >= n })
+	c.isBlockedByDamage = i < 0
+	if !c.isBlockedByDamage {
+		c.restoreSnapshot(c.intactSnapshots[i])
 	}
 }
 
-func (a *audit) begin(s *consensus.Snapshot) {
-	a.place = s.Place
-	a.emit(consensus.Restored{State: s.State})
+func (c *integrityChecker) restoreSnapshot(s *consensus.Snapshot) {
+	c.cursor = s.Cursor
+	c.emit(consensus.StateRestored{State: s.State})
 }
 
-// compare checks that any snapshot of the current entry has the same checksum as the entries read so far.
-func (a *audit) compare() {
-	for _, s := range a.snapshots {
-		if s.Number == a.place.Number && s.Sum != a.place.Sum {
-			a.find(s.Ref().Object(), errors.New("it does not match the log's entries"))
+// compareSnapshotChecksums checks that any snapshot of the current entry has the same checksum as the entries read so far.
+func (c *integrityChecker) compareSnapshotChecksums() {
+	for _, s := range c.intactSnapshots {
+		if s.Number == c.cursor.Number && s.HistoryChecksum != c.cursor.HistoryChecksum {
+			c.recordFinding(s.SnapshotRef().ObjectName(), errors.New("it does not match the log's entries"))
 		}
 	}
 }

@@ -17,13 +17,13 @@
 //		}
 //		for _, n := range l.Turn() {
 //			switch n := n.(type) {
-//			case consensus.Restored:
+//			case consensus.StateRestored:
 //				ledger = decode(n.State)
 //			case consensus.Facts:
 //				ledger.apply(n)
-//			case consensus.Leading:
+//			case consensus.BecameLeader:
 //				ledger.lead(n.Log, n.Term)
-//			case consensus.Durable:
+//			case consensus.EntryDurable:
 //				waiting.keep(n.Mark)
 //			case consensus.Deposed:
 //				waiting.fail()
@@ -62,18 +62,18 @@
 // Invariants (TestSeeds is the simulation in package consensus, and a quoted name is a planted bug in that package's
 // planted_test.go):
 //
-//   - A term has at most one leader, so the fences of two leaders differ. TestSeeds, TestCandidateForATakenTermFollows.
+//   - A term has at most one leader, so the fences of two leaders differ. TestSeeds, TestFailover_CandidateForTakenTermFollows.
 //   - All replicas apply the same facts in the same order. A deposed leader forgets the facts that it failed to write.
-//     TestSeeds, TestTakeOver; "a deposed leader keeps the facts that it applied".
+//     TestSeeds, TestFailover_DeposedLeaderDropsUnwrittenFacts; "a deposed leader keeps the facts that it applied".
 //   - A deferred order is delivered only when all earlier facts are durable. TestLeaderWithoutItsStoreIsReplaced in
 //     package coordinator; "a missing entry counts as created".
 //   - A deferred order proves that its coordinator still led after deferring it, so an answer that waits for the log is never
 //     stale. TestSeeds; "a deferred order uses the entry that is already being written".
-//   - Deleting entries never lets a paused coordinator lead from an old state. TestStaleTermEntry; "the entries that
+//   - Deleting entries never lets a paused coordinator lead from an old state. TestStaleTermEntry_DivergedReplicaRestoresBeforeLeading; "the entries that
 //     begin terms are deleted, too", "a diverged replica leads".
 //   - A snapshot holds exactly the facts up to its entry. TestSeeds; "a snapshot is written before its entry".
 //   - A damaged entry is never skipped. A coordinator that needs the entry can't lead until it is repaired, or a
-//     snapshot covers it. TestARepairedEntryResumesTheLog. But if the store loses the newest entry, a later reader
+//     snapshot covers it. TestDamage_RepairedEntryResumesLog. But if the store loses the newest entry, a later reader
 //     can't detect that.
 //
 // After a crash:

@@ -15,18 +15,18 @@ const (
 	packedEntryBytes  = 8 // no allowance for growth, as a packed list is allocated at its exact size
 )
 
-// DecodedListBytes estimates the memory that the lists and maps of an encoded message will need after decoding. That
+// EstimateDecodedListBytes estimates the memory that the lists and maps of an encoded message will need after decoding. That
 // can be a hundred times the message's size, since an empty entry is encoded in two bytes. It stops counting at
 // malformed data, and at the nesting depth that the decoder rejects.
 //
 // It returns an error if a packed list or a non-repeated message field is encoded in several parts.
 // No encoder does that, and the decoder would copy the whole list for each part, which takes
 // quadratic time.
-func DecodedListBytes(data []byte, message protoreflect.MessageDescriptor) (int64, error) {
-	return messageBytes(data, message, protowire.DefaultRecursionLimit)
+func EstimateDecodedListBytes(data []byte, message protoreflect.MessageDescriptor) (int64, error) {
+	return estimateNestedListBytes(data, message, protowire.DefaultRecursionLimit)
 }
 
-func messageBytes(data []byte, message protoreflect.MessageDescriptor, depthLeft int) (total int64, _ error) {
+func estimateNestedListBytes(data []byte, message protoreflect.MessageDescriptor, depthLeft int) (total int64, _ error) {
 	// seen lists the fields so far that may occur only once: packed lists and non-repeated messages.
 	seen := make([]protowire.Number, 0, 16)
 	for len(data) > 0 && depthLeft > 0 {
@@ -45,15 +45,15 @@ func messageBytes(data []byte, message protoreflect.MessageDescriptor, depthLeft
 			_, _, tag := protowire.ConsumeTag(encoded)
 			content, _ = protowire.ConsumeBytes(encoded[tag:])
 		}
-		if wireType == protowire.BytesType && mergesParts(field) {
+		if wireType == protowire.BytesType && decoderMergesOccurrences(field) {
 			if slices.Contains(seen, number) {
 				return 0, fmt.Errorf("the field %s is encoded more than once", field.FullName())
 			}
 			seen = append(seen, number)
 		}
-		total += entryBytes(content, field)
+		total += estimateEntryBytes(content, field)
 		if field.Message() != nil {
-			inner, err := messageBytes(content, field.Message(), depthLeft-1)
+			inner, err := estimateNestedListBytes(content, field.Message(), depthLeft-1)
 			if err != nil {
 				return 0, err
 			}
@@ -63,13 +63,13 @@ func messageBytes(data []byte, message protoreflect.MessageDescriptor, depthLeft
 	return total, nil
 }
 
-// mergesParts reports whether the decoder merges all occurrences of a field into one value.
-func mergesParts(field protoreflect.FieldDescriptor) bool {
+// decoderMergesOccurrences reports whether the decoder merges all occurrences of a field into one value.
+func decoderMergesOccurrences(field protoreflect.FieldDescriptor) bool {
 	return field.IsPacked() || field.Message() != nil && field.Cardinality() != protoreflect.Repeated
 }
 
-// entryBytes estimates the memory for one occurrence of a field, not counting the lists nested inside it.
-func entryBytes(content []byte, field protoreflect.FieldDescriptor) int64 {
+// estimateEntryBytes estimates the memory for one occurrence of a field, not counting the lists nested inside it.
+func estimateEntryBytes(content []byte, field protoreflect.FieldDescriptor) int64 {
 	switch {
 	case field.Cardinality() != protoreflect.Repeated:
 		return 0

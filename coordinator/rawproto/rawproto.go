@@ -11,9 +11,9 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 )
 
-// Field returns the value of the first length-delimited field that has the given field number. The value points
+// FindField returns the value of the first length-delimited field that has the given field number. The value points
 // into the message.
-func Field(message []byte, number protowire.Number) (value []byte, found bool) {
+func FindField(message []byte, number protowire.Number) (value []byte, found bool) {
 	for len(message) > 0 {
 		n, kind, size := protowire.ConsumeTag(message)
 		if size < 0 {
@@ -36,35 +36,35 @@ func Field(message []byte, number protowire.Number) (value []byte, found bool) {
 // Message is a received message that is still encoded.
 type Message []byte
 
-// pooledBytes is the smallest buffer that gRPC returns to its pool.
-const pooledBytes = 1<<10 + 1
+// minPooledBufferBytes is the smallest buffer that gRPC returns to its pool.
+const minPooledBufferBytes = 1<<10 + 1
 
-// Tracked is an encoded message with a callback, Written, which is called when gRPC has written or dropped the
+// TrackedMessage is an encoded message with a callback, Written, which is called when gRPC has written or dropped the
 // message. If the connection breaks, Written may never be called. Several messages may share the same Data.
-type Tracked struct {
-	Data    []byte
-	Written func()
+type TrackedMessage struct {
+	Data      []byte
+	OnWritten func()
 }
 
 // Get implements mem.BufferPool. It is never called.
-func (*Tracked) Get(length int) *[]byte { b := make([]byte, length); return &b }
+func (*TrackedMessage) Get(length int) *[]byte { b := make([]byte, length); return &b }
 
 // Put implements mem.BufferPool. gRPC calls it when it has finished with the message's buffer.
-func (t *Tracked) Put(*[]byte) { t.Written() }
+func (t *TrackedMessage) Put(*[]byte) { t.OnWritten() }
 
 // Codec returns a gRPC codec that sends a *Tracked and receives a *Message unchanged. It treats all other messages as
 // protobuf.
-func Codec() encoding.CodecV2 { return codec{encoding.GetCodecV2(proto.Name)} }
+func Codec() encoding.CodecV2 { return passthroughCodec{encoding.GetCodecV2(proto.Name)} }
 
-type codec struct{ encoding.CodecV2 }
+type passthroughCodec struct{ encoding.CodecV2 }
 
 // Marshal encodes a message.
-func (c codec) Marshal(v any) (mem.BufferSlice, error) {
-	if m, ok := v.(*Tracked); ok {
+func (c passthroughCodec) Marshal(v any) (mem.BufferSlice, error) {
+	if m, ok := v.(*TrackedMessage); ok {
 		data := m.Data
 		// gRPC doesn't call Put for small buffers, so copy the data into a larger buffer.
 		if mem.IsBelowBufferPoolingThreshold(cap(data)) {
-			data = append(make([]byte, 0, pooledBytes), data...)
+			data = append(make([]byte, 0, minPooledBufferBytes), data...)
 		}
 		return mem.BufferSlice{mem.NewBuffer(&data, m)}, nil
 	}
@@ -72,7 +72,7 @@ func (c codec) Marshal(v any) (mem.BufferSlice, error) {
 }
 
 // Unmarshal decodes a message.
-func (c codec) Unmarshal(data mem.BufferSlice, v any) error {
+func (c passthroughCodec) Unmarshal(data mem.BufferSlice, v any) error {
 	if m, ok := v.(*Message); ok {
 		*m = data.Materialize()
 		return nil

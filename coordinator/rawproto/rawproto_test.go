@@ -9,25 +9,25 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-func TestField(t *testing.T) {
+func TestFindField(t *testing.T) {
 	m, err := proto.Marshal(&pb.Job{Id: "id", Name: "name", Paused: true, Notes: []*pb.Note{{Kind: "first"}, {Kind: "second"}}})
 	if err != nil {
 		t.Fatal(err)
 	}
 	for field, want := range map[protowire.Number]string{1: "id", 2: "name", 10: "\n\x05first", 4: "", 99: ""} {
-		got, found := Field(m, field)
+		got, found := FindField(m, field)
 		if string(got) != want || found != (want != "") {
 			t.Errorf("field %d: got %q (found: %v), want %q", field, got, found, want)
 		}
 	}
 	for cut := range m { // a truncated message must not cause a panic or an endless loop
-		Field(m[:cut], 99)
+		FindField(m[:cut], 99)
 	}
 }
 
-func TestCodec(t *testing.T) {
+func TestCodec_RoundTripsRawAndProtoMessages(t *testing.T) {
 	sent := []byte("anything")
-	data, err := Codec().Marshal(&Tracked{Data: sent, Written: func() {}})
+	data, err := Codec().Marshal(&TrackedMessage{Data: sent, OnWritten: func() {}})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -43,20 +43,20 @@ func dialAs(t *testing.T, server *Server, dir string, roles map[string]identity.
 	return conns
 }
 
-// startSecured starts a coordinator with TLS. It returns the coordinator and the folder of its CA.
-func startSecured(t *testing.T, change func(*Config)) (*Server, string) {
+// startWithTLS starts a coordinator with TLS. It returns the coordinator and the folder of its CA.
+func startWithTLS(t *testing.T, change func(*Config)) (*Server, string) {
 	t.Helper()
 	dir := t.TempDir()
 	if err := identity.MakeCA(dir, 2*time.Hour); err != nil {
 		t.Fatal(err)
 	}
-	c := loopback()
+	c := loopbackConfig()
 	var err error
 	if c.TLS, err = identity.Issue(dir, "boss", []identity.Role{identity.Coordinator}, nil, time.Hour); err != nil {
 		t.Fatal(err)
 	}
 	change(&c)
-	s, _ := start(t, c)
+	s, _ := startServer(t, c)
 	return s, dir
 }
 
@@ -68,18 +68,18 @@ func recvError[T any](stream interface{ Recv() (T, error) }, err error) error {
 	return err
 }
 
-// rights are what a user may do with a job, and with workers.
-type rights struct{ read, change, operate bool }
+// accessRights are what a user may do with a job, and with workers.
+type accessRights struct{ read, change, operate bool }
 
 // checkInspect calls Inspect for a catJob, as the web page does, and checks that the answer reflects the user's
 // rights.
-func checkInspect(t *testing.T, client *api.Client, id string, want rights) {
+func checkInspect(t *testing.T, client *api.Client, id string, want accessRights) {
 	t.Helper()
 	answer, err := client.Inspect(testContext(t), &pb.InspectRequest{Jobs: []string{id}, JobLists: []*pb.ListJobsRequest{{Search: id}}})
 	if err != nil {
 		t.Fatal(err)
 	}
-	if got := (rights{answer.Jobs[0].Spec != nil, answer.Jobs[0].Changeable, answer.Overview.MayOperate}); got != want {
+	if got := (accessRights{answer.Jobs[0].Spec != nil, answer.Jobs[0].Changeable, answer.Overview.MayOperate}); got != want {
 		t.Errorf("got the rights %+v, want %+v", got, want)
 	}
 	if title := answer.JobLists[0].Jobs[0].Title; (title != "") != want.read {
@@ -95,9 +95,9 @@ func checkInspect(t *testing.T, client *api.Client, id string, want rights) {
 }
 
 // A job belongs to its submitter. Other users can list it, and --access decides what else they may do.
-func TestAccessToAnotherUsersJob(t *testing.T) {
+func TestAccess_FlagControlsOtherUsersJobs(t *testing.T) {
 	for _, access := range []coordinator.Access{coordinator.AccessOwn, coordinator.AccessRead, coordinator.AccessAll} {
-		s, dir := startSecured(t, func(c *Config) { c.Coordinator.Access = access })
+		s, dir := startWithTLS(t, func(c *Config) { c.Coordinator.Access = access })
 		ctx := testContext(t)
 		conns := dialAs(t, s, dir, map[string]identity.Role{"anna": identity.Client, "ben": identity.Client, "olga": identity.Operator})
 		anna := api.NewClient(conns["anna"])
@@ -134,7 +134,7 @@ func TestAccessToAnotherUsersJob(t *testing.T) {
 			for action, call := range changes {
 				checkAccess(t, access, user, action, call(), own || access == coordinator.AccessAll)
 			}
-			checkInspect(t, client, id, rights{own || access != coordinator.AccessOwn, own || access == coordinator.AccessAll, user == "olga"})
+			checkInspect(t, client, id, accessRights{own || access != coordinator.AccessOwn, own || access == coordinator.AccessAll, user == "olga"})
 			listed, err := client.List(ctx, 0)
 			if err != nil || listed[len(listed)-1].GetId() != id || (listed[len(listed)-1].GetStats() != nil) != (own || access != coordinator.AccessOwn) {
 				t.Errorf("%s: %s lists %v, %v", access, user, listed, err)
@@ -169,7 +169,7 @@ func (l *logBuffer) Write(b []byte) (int, error) {
 	return l.text.Write(b)
 }
 
-func (l *logBuffer) count(words ...string) int {
+func (l *logBuffer) countLinesWith(words ...string) int {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	found := 0
@@ -186,9 +186,9 @@ next:
 }
 
 // The audit log has the caller, subject and origin of each change, including refused changes.
-func TestChangesAreAudited(t *testing.T) {
+func TestAudit_LogsAcceptedAndRejectedChanges(t *testing.T) {
 	log := &logBuffer{}
-	s, dir := startSecured(t, func(c *Config) { c.Logger = slog.New(slog.NewTextHandler(log, nil)) })
+	s, dir := startWithTLS(t, func(c *Config) { c.Logger = slog.New(slog.NewTextHandler(log, nil)) })
 	ctx := testContext(t)
 	conns := dialAs(t, s, dir, map[string]identity.Role{"anna": identity.Client, "ben": identity.Client, "olga": identity.Operator})
 	job, err := api.NewClient(conns["anna"]).Submit(ctx, catJob(), "")
@@ -196,10 +196,10 @@ func TestChangesAreAudited(t *testing.T) {
 		t.Fatal(err)
 	}
 	calls := []error{
-		errorOf(api.NewClient(conns["ben"]).Cancel(ctx, job.GetId(), "")),
-		errorOf(api.NewClient(conns["olga"]).Cancel(ctx, job.GetId(), "")),
-		errorOf(api.NewClient(conns["olga"]).Cordon(ctx, &pb.WorkerSelector{Names: []string{"w7"}})),
-		errorOf(api.NewClient(conns["anna"]).Get(ctx, job.GetId())),
+		discardValue(api.NewClient(conns["ben"]).Cancel(ctx, job.GetId(), "")),
+		discardValue(api.NewClient(conns["olga"]).Cancel(ctx, job.GetId(), "")),
+		discardValue(api.NewClient(conns["olga"]).Cordon(ctx, &pb.WorkerSelector{Names: []string{"w7"}})),
+		discardValue(api.NewClient(conns["anna"]).Get(ctx, job.GetId())),
 	}
 	t.Log(calls)
 	for _, want := range [][]string{
@@ -208,19 +208,19 @@ func TestChangesAreAudited(t *testing.T) {
 		{"msg=audit who=olga call=CancelJob what=" + job.GetId(), "result=OK"},
 		{"msg=audit who=olga call=CordonWorkers what=w7", "result=NOT_FOUND"},
 	} {
-		if n := log.count(want...); n != 1 {
+		if n := log.countLinesWith(want...); n != 1 {
 			t.Errorf("got %d lines with %q, want 1", n, want)
 		}
 	}
-	if n := log.count("msg=audit"); n != 4 {
+	if n := log.countLinesWith("msg=audit"); n != 4 {
 		t.Errorf("got %d audit lines, want 4", n)
 	}
 }
 
-func errorOf[T any](_ T, err error) error { return err }
+func discardValue[T any](_ T, err error) error { return err }
 
-func TestFloodBlocksNoOtherClient(t *testing.T) {
-	s, dir := startSecured(t, func(c *Config) { c.Coordinator.MaxMemory = 256 << 20 })
+func TestOverload_SubmissionFloodDoesNotBlockOtherClients(t *testing.T) {
+	s, dir := startWithTLS(t, func(c *Config) { c.Coordinator.MaxMemory = 256 << 20 })
 	ctx := testContext(t)
 	conns := dialAs(t, s, dir, map[string]identity.Role{"mallory": identity.Client, "anna": identity.Client})
 	var flood sync.WaitGroup
@@ -248,16 +248,16 @@ func TestFloodBlocksNoOtherClient(t *testing.T) {
 
 // A coordinator's certificate must be allowed to call DescribeCoordinator. A leader uses that call to ask how much
 // of the log its standby has read.
-func TestACoordinatorMayDescribeAnother(t *testing.T) {
-	s, dir := startSecured(t, func(*Config) {})
+func TestRoles_CoordinatorMayDescribeAnother(t *testing.T) {
+	s, dir := startWithTLS(t, func(*Config) {})
 	peer := api.NewClient(dialAs(t, s, dir, map[string]identity.Role{"peer": identity.Coordinator})["peer"])
 	if _, err := peer.DescribeCoordinator(testContext(t)); err != nil {
 		t.Error(err)
 	}
 }
 
-func TestOnlyOperatorsReportPools(t *testing.T) {
-	s, dir := startSecured(t, func(*Config) {})
+func TestRoles_OnlyOperatorsReportPools(t *testing.T) {
+	s, dir := startWithTLS(t, func(*Config) {})
 	for name, conn := range dialAs(t, s, dir, map[string]identity.Role{"anna": identity.Client, "w1": identity.Worker, "olga": identity.Operator}) {
 		_, err := api.NewClient(conn).ReportPool(testContext(t), &pb.ReportPoolRequest{Pool: &pb.Pool{Name: "p", Max: 1}})
 		if (err == nil) != (name == "olga") {
@@ -266,9 +266,9 @@ func TestOnlyOperatorsReportPools(t *testing.T) {
 	}
 }
 
-func TestOnlyOperatorsScalePools(t *testing.T) {
+func TestRoles_OnlyOperatorsScalePools(t *testing.T) {
 	log := &logBuffer{}
-	s, dir := startSecured(t, func(c *Config) { c.Logger = slog.New(slog.NewTextHandler(log, nil)) })
+	s, dir := startWithTLS(t, func(c *Config) { c.Logger = slog.New(slog.NewTextHandler(log, nil)) })
 	ctx := testContext(t)
 	conns := dialAs(t, s, dir, map[string]identity.Role{"anna": identity.Client, "w1": identity.Worker, "olga": identity.Operator})
 	if _, err := api.NewClient(conns["olga"]).ReportPool(ctx, &pb.ReportPoolRequest{Pool: &pb.Pool{Name: "p", Max: 1, Capacity: 9}}); err != nil {
@@ -280,7 +280,7 @@ func TestOnlyOperatorsScalePools(t *testing.T) {
 			t.Errorf("%s scales a pool: %v", name, err)
 		}
 	}
-	if n := log.count(`msg=audit who=olga call=ScalePool what="p min=0 max=6"`, "result=OK"); n != 1 {
+	if n := log.countLinesWith(`msg=audit who=olga call=ScalePool what="p min=0 max=6"`, "result=OK"); n != 1 {
 		t.Errorf("got %d audit lines, want 1", n)
 	}
 }

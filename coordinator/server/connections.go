@@ -14,15 +14,15 @@ import (
 )
 
 const (
-	// maxHandshakes limits the number of connections that are still in their handshake, so that their peer is not
+	// maxPendingHandshakes limits the number of connections that are still in their handshake, so that their peer is not
 	// known yet.
-	maxHandshakes = 2_048
-	// workerConnections is how many connections are allowed for each worker: one for its session, one for the
+	maxPendingHandshakes = 2_048
+	// connectionsPerWorker is how many connections are allowed for each worker: one for its session, one for the
 	// store, and a spare for reconnecting.
-	workerConnections = 3
-	// connectionBytes scales the connection limit with --max-memory. A caller may have --max-memory divided by
-	// connectionBytes connections.
-	connectionBytes = 512 << 10
+	connectionsPerWorker = 3
+	// memoryBytesPerConnection scales the connection limit with --max-memory. A caller may have --max-memory divided by
+	// memoryBytesPerConnection connections.
+	memoryBytesPerConnection = 512 << 10
 )
 
 // limitConnections limits the listener's connections, and returns the options that the gRPC server needs for this.
@@ -30,48 +30,50 @@ const (
 // gossip and metrics.
 func (s *Server) limitConnections() []grpc.ServerOption {
 	files := connlimit.MaxFiles()
-	limited := connlimit.Listen(s.listener, min(files/8, maxHandshakes), files/2, s.config.Logger)
+	limited := connlimit.Listen(s.listener, min(files/8, maxPendingHandshakes), files/2, s.config.Logger)
 	s.listener = limited
 	memory, workers := s.coordinator.Limits()
 	return []grpc.ServerOption{
-		grpc.StatsHandler(connections{limited, int(min(memory/connectionBytes, math.MaxInt32)), workers * workerConnections}),
+		grpc.StatsHandler(connectionTracker{limited, int(min(memory/memoryBytesPerConnection, math.MaxInt32)), workers * connectionsPerWorker}),
 	}
 }
 
-// connections is a gRPC stats handler. It tells the listener when gRPC has finished a handshake or closed a
+// connectionTracker is a gRPC stats handler. It tells the listener when gRPC has finished a handshake or closed a
 // connection.
-type connections struct {
-	listener *connlimit.Listener
-	perName  int
-	perFleet int
+type connectionTracker struct {
+	listener         *connlimit.Listener
+	maxPerCaller     int
+	maxForAllWorkers int
 }
 
 // HandleConn updates the caller's connection count when a connection begins or ends.
-func (c connections) HandleConn(ctx context.Context, event stats.ConnStats) {
+func (c connectionTracker) HandleConn(ctx context.Context, event stats.ConnStats) {
 	from, _ := peer.FromContext(ctx)
 	switch event.(type) {
 	case *stats.ConnBegin:
-		c.listener.Admit(from.Addr, admission.Caller(ctx), c.limit(ctx))
+		c.listener.Admit(from.Addr, admission.CallerName(ctx), c.maxConnectionsForCaller(ctx))
 	case *stats.ConnEnd:
 		c.listener.Closed(from.Addr)
 	}
 }
 
-// limit returns how many connections a caller may have. The limit is higher if all workers of a cluster may appear
+// maxConnectionsForCaller returns how many connections a caller may have. The limit is higher if all workers of a cluster may appear
 // as this one caller. Without TLS, that applies to any host. With TLS, it applies to a worker certificate that is
 // not bound to one worker's name.
-func (c connections) limit(ctx context.Context) int {
+func (c connectionTracker) maxConnectionsForCaller(ctx context.Context) int {
 	if identity.Require(ctx, identity.Worker) == nil && identity.RequireName(ctx, "") == nil {
-		return c.perName + c.perFleet
+		return c.maxPerCaller + c.maxForAllWorkers
 	}
-	return c.perName
+	return c.maxPerCaller
 }
 
 // TagConn does nothing.
-func (connections) TagConn(ctx context.Context, _ *stats.ConnTagInfo) context.Context { return ctx }
+func (connectionTracker) TagConn(ctx context.Context, _ *stats.ConnTagInfo) context.Context {
+	return ctx
+}
 
 // TagRPC does nothing.
-func (connections) TagRPC(ctx context.Context, _ *stats.RPCTagInfo) context.Context { return ctx }
+func (connectionTracker) TagRPC(ctx context.Context, _ *stats.RPCTagInfo) context.Context { return ctx }
 
 // HandleRPC does nothing.
-func (connections) HandleRPC(context.Context, stats.RPCStats) {}
+func (connectionTracker) HandleRPC(context.Context, stats.RPCStats) {}

@@ -14,7 +14,7 @@ import (
 	"github.com/millrace/millrace/internal/cluster/identity"
 )
 
-func TestIdleConnectionsLockNoClientOut(t *testing.T) {
+func TestConnectionLimit_IdleHandshakesDoNotBlockClients(t *testing.T) {
 	var files syscall.Rlimit
 	if err := syscall.Getrlimit(syscall.RLIMIT_NOFILE, &files); err != nil {
 		t.Fatal(err)
@@ -24,7 +24,7 @@ func TestIdleConnectionsLockNoClientOut(t *testing.T) {
 	}
 	defer syscall.Setrlimit(syscall.RLIMIT_NOFILE, &files)
 	log := logFilter{"too many open handshakes", make(chan string, 100)}
-	s, dir := startSecured(t, func(c *Config) { c.Logger = slog.New(slog.NewTextHandler(log, nil)) })
+	s, dir := startWithTLS(t, func(c *Config) { c.Logger = slog.New(slog.NewTextHandler(log, nil)) })
 	ann := dialAs(t, s, dir, map[string]identity.Role{"ann": identity.Client})["ann"]
 	// Both ends of each connection are in this process, so the loop could use 600 file descriptors.
 	for range 300 {
@@ -42,9 +42,9 @@ func TestIdleConnectionsLockNoClientOut(t *testing.T) {
 	}
 }
 
-func TestOneCertificateHasLimitedConnections(t *testing.T) {
+func TestConnectionLimit_AppliesPerCertificate(t *testing.T) {
 	const limit = 128
-	s, dir := startSecured(t, func(c *Config) { c.Coordinator.MaxMemory = limit * connectionBytes })
+	s, dir := startWithTLS(t, func(c *Config) { c.Coordinator.MaxMemory = limit * memoryBytesPerConnection })
 	files, err := identity.Issue(dir, "ben", []identity.Role{identity.Client}, nil, time.Hour)
 	if err != nil {
 		t.Fatal(err)

@@ -14,10 +14,10 @@ import (
 )
 
 const (
-	// maxAddresses limits how many coordinator addresses are included in a token or a login.
-	maxAddresses = 8
-	// renewEvery is how often a coordinator checks whether to renew its own certificate.
-	renewEvery = 10 * time.Minute
+	// maxCoordinatorAddresses limits how many coordinator addresses are included in a token or a login.
+	maxCoordinatorAddresses = 8
+	// certRenewalCheckInterval is how often a coordinator checks whether to renew its own certificate.
+	certRenewalCheckInterval = 10 * time.Minute
 )
 
 // errNoCAKey is returned by a coordinator that lacks the CA's key. Its code is Unavailable, because another
@@ -39,22 +39,22 @@ func (s *identityService) RenewCertificate(ctx context.Context, r *pb.RenewCerti
 	if err := s.server.coordinator.Confirm(ctx); err != nil {
 		return nil, err
 	}
-	cert, owner, err := s.signer.Renew(ctx, r.GetSigningRequest())
+	cert, caller, err := s.signer.Renew(ctx, r.GetSigningRequest())
 	if err != nil {
 		return nil, api.AsError(err)
 	}
-	answer := &pb.RenewCertificateResponse{Certificate: cert, Coordinators: s.server.coordinators().Servers}
-	answer.Authorities, err = os.ReadFile(s.server.config.TLS.CA)
+	response := &pb.RenewCertificateResponse{Certificate: cert, Coordinators: s.server.liveCoordinatorAddresses().Servers}
+	response.Authorities, err = os.ReadFile(s.server.config.TLS.CA)
 	if err != nil {
 		return nil, api.AsError(err)
 	}
-	if owner.Has(identity.Worker) {
-		answer.GossipKeys, err = s.gossipKeys()
+	if caller.Has(identity.Worker) {
+		response.GossipKeys, err = s.readGossipKeys()
 		if err != nil {
 			return nil, api.AsError(err)
 		}
 	}
-	return answer, nil
+	return response, nil
 }
 
 // CreateToken signs a token that includes the coordinators' addresses.
@@ -65,10 +65,10 @@ func (s *identityService) CreateToken(ctx context.Context, r *pb.CreateTokenRequ
 	if err := s.server.coordinator.Confirm(ctx); err != nil {
 		return nil, err
 	}
-	if err := s.server.reloader.Bans().Check(identity.Peer{Name: r.GetName()}); err != nil {
+	if err := s.server.certReloader.Bans().Check(identity.Peer{Name: r.GetName()}); err != nil {
 		return nil, err
 	}
-	keys, err := s.gossipKeys()
+	keys, err := s.readGossipKeys()
 	if err != nil {
 		return nil, api.AsError(err)
 	}
@@ -77,38 +77,38 @@ func (s *identityService) CreateToken(ctx context.Context, r *pb.CreateTokenRequ
 		Groups:     r.GetGroups(),
 		Valid:      r.GetValid().AsDuration(),
 		GossipKeys: keys,
-		Addresses:  s.server.coordinators(),
+		Addresses:  s.server.liveCoordinatorAddresses(),
 	}
 	for _, role := range r.GetRoles() {
 		spec.Roles = append(spec.Roles, identity.Role(role))
 	}
-	token, err := identity.NewToken(identity.Authority{Cert: s.server.config.TLS.CA, Key: s.server.config.CAKey}, spec)
+	token, err := identity.NewToken(identity.Authority{Cert: s.server.config.TLS.CA, Key: s.server.config.CAKeyFile}, spec)
 	if err != nil {
 		return nil, rpc.Errorf(api.Invalid, "%v", err)
 	}
 	return &pb.CreateTokenResponse{Token: token}, nil
 }
 
-// gossipKeys returns the content of the gossip key file, or nil if there is none.
-func (s *identityService) gossipKeys() ([]byte, error) {
+// readGossipKeys returns the content of the gossip key file, or nil if there is none.
+func (s *identityService) readGossipKeys() ([]byte, error) {
 	if s.server.config.GossipKeyFile == "" {
 		return nil, nil
 	}
 	return os.ReadFile(s.server.config.GossipKeyFile)
 }
 
-// coordinators returns the addresses of the live coordinators, this one first. It omits the leaders of other
+// liveCoordinatorAddresses returns the addresses of the live coordinators, this one first. It omits the leaders of other
 // stores, because a worker accepts any coordinator that its token names.
-func (s *Server) coordinators() identity.Addresses {
-	all := identity.Addresses{Servers: []string{s.addr}, Gossip: []string{s.GossipAddr()}}
+func (s *Server) liveCoordinatorAddresses() identity.Addresses {
+	all := identity.Addresses{Servers: []string{s.advertisedAddr}, Gossip: []string{s.GossipAddr()}}
 	for _, m := range s.gossip.Members() {
 		if m.Role != gossip.Coordinator || m.State != gossip.Alive || len(m.Addresses) == 0 {
 			continue
 		}
-		if m.Term > 0 && m.Log != s.ledLog.Load() {
+		if m.Term > 0 && m.Log != s.announcedLogName.Load() {
 			continue
 		}
-		if !slices.Contains(all.Servers, m.Addresses[0]) && len(all.Servers) < maxAddresses {
+		if !slices.Contains(all.Servers, m.Addresses[0]) && len(all.Servers) < maxCoordinatorAddresses {
 			all.Servers = append(all.Servers, m.Addresses[0])
 			all.Gossip = append(all.Gossip, m.Gossip)
 		}
@@ -116,22 +116,22 @@ func (s *Server) coordinators() identity.Addresses {
 	return all
 }
 
-// renewOwn renews the coordinator's own certificate if renewal is due and this coordinator has the CA's key.
-func (s *Server) renewOwn() {
-	if s.config.CAKey == "" {
+// renewOwnCertificateIfDue renews the coordinator's own certificate if renewal is due and this coordinator has the CA's key.
+func (s *Server) renewOwnCertificateIfDue() {
+	if s.config.CAKeyFile == "" {
 		return
 	}
-	if err := identity.RenewOwn(s.config.TLS, s.config.CAKey); err != nil {
+	if err := identity.RenewOwn(s.config.TLS, s.config.CAKeyFile); err != nil {
 		s.config.Logger.Warn("the coordinator can't renew its certificate: replace the file before it expires", "file", s.config.TLS.Cert, "error", err)
 	}
 }
 
-// keepRenewing calls renewOwn regularly until the context ends.
-func (s *Server) keepRenewing(ctx context.Context) error {
-	for tick := time.Tick(renewEvery); ; {
+// runCertificateRenewal calls renewOwnCertificateIfDue regularly until the context ends.
+func (s *Server) runCertificateRenewal(ctx context.Context) error {
+	for tick := time.Tick(certRenewalCheckInterval); ; {
 		select {
 		case <-tick:
-			s.renewOwn()
+			s.renewOwnCertificateIfDue()
 		case <-ctx.Done():
 			return nil
 		}

@@ -20,12 +20,12 @@ func signingConfig(t *testing.T) (c Config, dir string) {
 	if err := identity.MakeCA(dir, 2*time.Hour); err != nil {
 		t.Fatal(err)
 	}
-	c = loopback()
+	c = loopbackConfig()
 	var err error
 	if c.TLS, err = identity.Issue(dir, "c", []identity.Role{identity.Coordinator}, nil, time.Hour); err != nil {
 		t.Fatal(err)
 	}
-	c.CAKey, c.GossipKeyFile = filepath.Join(dir, "ca.key"), filepath.Join(dir, "gossip.key")
+	c.CAKeyFile, c.GossipKeyFile = filepath.Join(dir, "ca.key"), filepath.Join(dir, "gossip.key")
 	if err := os.WriteFile(c.GossipKeyFile, []byte(gossip.NewKey()+"\n"), 0o600); err != nil {
 		t.Fatal(err)
 	}
@@ -39,7 +39,7 @@ type newcomer struct {
 	coordinator string
 }
 
-func withToken(t *testing.T, dir string, role identity.Role, coordinator string) newcomer {
+func newcomerWithToken(t *testing.T, dir string, role identity.Role, coordinator string) newcomer {
 	t.Helper()
 	text, err := identity.NewToken(identity.AuthorityIn(dir), identity.TokenSpec{Name: "n", Roles: []identity.Role{role}, Valid: time.Hour})
 	if err != nil {
@@ -70,11 +70,11 @@ func (n newcomer) refresh(name string) error {
 
 // A token alone permits nothing; it must be exchanged for a certificate. That certificate has the token's role. A
 // worker may attach only under the name in its certificate.
-func TestTokenIsExchangedForACertificate(t *testing.T) {
+func TestIdentity_ExchangesTokenForCertificate(t *testing.T) {
 	c, dir := signingConfig(t)
-	s, _ := start(t, c)
+	s, _ := startServer(t, c)
 	ctx := testContext(t)
-	person, worker := withToken(t, dir, identity.Client, s.Addr()), withToken(t, dir, identity.Worker, s.Addr())
+	person, worker := newcomerWithToken(t, dir, identity.Client, s.Addr()), newcomerWithToken(t, dir, identity.Worker, s.Addr())
 	for name, n := range map[string]newcomer{"person": person, "w1": worker} {
 		conn, err := n.dial()
 		if err != nil {
@@ -109,19 +109,19 @@ func TestTokenIsExchangedForACertificate(t *testing.T) {
 	checkPermission(t, identity.Worker, "attach under another name", err, false)
 }
 
-func TestSigningNeedsTheCAKeyAndTLS(t *testing.T) {
+func TestIdentity_SigningRequiresCAKeyAndTLS(t *testing.T) {
 	c, dir := signingConfig(t)
-	key := c.CAKey
-	c.CAKey = ""
-	s, _ := start(t, c)
-	if err := withToken(t, dir, identity.Client, s.Addr()).refresh(""); err == nil || api.CodeOf(err) != api.Unavailable || !strings.Contains(err.Error(), "--tls-ca-key") {
+	key := c.CAKeyFile
+	c.CAKeyFile = ""
+	s, _ := startServer(t, c)
+	if err := newcomerWithToken(t, dir, identity.Client, s.Addr()).refresh(""); err == nil || api.CodeOf(err) != api.Unavailable || !strings.Contains(err.Error(), "--tls-ca-key") {
 		t.Errorf("without a key: got %v, want Unavailable that names --tls-ca-key", err)
 	}
-	c.CAKey = c.TLS.Key
+	c.CAKeyFile = c.TLS.Key
 	if _, err := New(c); err == nil {
 		t.Error("a key that belongs to no CA is accepted")
 	}
-	c.CAKey, c.TLS = key, identity.Files{}
+	c.CAKeyFile, c.TLS = key, identity.Files{}
 	if _, err := New(c); err == nil {
 		t.Error("a CA key without TLS is accepted")
 	}

@@ -21,64 +21,64 @@ var errDrained = errors.New("an operator drains this coordinator")
 // Run serves until the context ends, and returns once all of its goroutines have ended. At shutdown, open streams
 // get the status UNAVAILABLE, and the process leaves the gossip cluster. Run may be called only once.
 func (s *Server) Run(ctx context.Context) error {
-	defer runtime.KeepAlive(ballast())
+	defer runtime.KeepAlive(allocateHeapBallast())
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	s.drained = func() { cancel(errDrained) }
-	serving, stopServing := context.WithCancel(context.WithoutCancel(ctx))
+	s.stopAfterDrain = func() { cancel(errDrained) }
+	serveCtx, stopServing := context.WithCancel(context.WithoutCancel(ctx))
 	defer stopServing()
-	leading, stopLeading := context.WithCancel(serving)
-	defer stopLeading()
-	led := make(chan struct{})
-	var parts errgroup.Group
+	coordinatorCtx, stopCoordinator := context.WithCancel(serveCtx)
+	defer stopCoordinator()
+	coordinatorDone := make(chan struct{})
+	var components errgroup.Group
 	start := func(name string, run func() error) {
-		parts.Go(func() error {
+		components.Go(func() error {
 			err := run()
 			cancel(fmt.Errorf("%s has ended: %w", name, cmp.Or(err, errStopping)))
-			return unlessStopped(err)
+			return ignoreShutdownError(err)
 		})
 	}
-	start("gossip", func() error { return s.gossip.Run(serving) })
-	if err := s.checkJoinedStore(ctx); err != nil {
-		leaveErr := s.gossip.Leave(leaveWithin)
+	start("gossip", func() error { return s.gossip.Run(serveCtx) })
+	if err := s.checkStoreMatchesCluster(ctx); err != nil {
+		leaveErr := s.gossip.Leave(gossipLeaveTimeout)
 		stopServing()
-		return errors.Join(err, leaveErr, parts.Wait(), s.close())
+		return errors.Join(err, leaveErr, components.Wait(), s.close())
 	}
-	members := newMembers(s.self.name, s.coordinator.Observe)
-	start("coordinator", func() error { defer close(led); return s.coordinator.Run(leading) })
-	start("server", func() error { return s.grpc.Serve(s.listener) })
-	start("members", func() error { return members.run(serving) })
-	start("certificate", func() error { return s.keepRenewing(serving) })
+	memberUpdates := newMemberUpdateQueue(s.gossipID.name, s.coordinator.Observe)
+	start("coordinator", func() error { defer close(coordinatorDone); return s.coordinator.Run(coordinatorCtx) })
+	start("server", func() error { return s.grpcServer.Serve(s.listener) })
+	start("members", func() error { return memberUpdates.deliverUpdates(serveCtx) })
+	start("certificate", func() error { return s.runCertificateRenewal(serveCtx) })
 	start("telemetry", func() error {
-		return s.watched.Run(serving, s.reloader, collector{s.coordinator}, s.calls, s.logTimes)
+		return s.telemetryServer.Run(serveCtx, s.certReloader, metricsCollector{s.coordinator}, s.grpcMetrics, s.logWriteLatency)
 	})
 	if s.leaseKeys != nil {
-		parts.Go(func() error { s.leaseKeys.Follow(serving); return nil })
+		components.Go(func() error { s.leaseKeys.Follow(serveCtx); return nil })
 	}
-	s.gossip.Watch(members.record)
-	s.config.warnExposed()
-	s.config.Logger.Info("coordinator serves", "listen", s.addr, "gossip", s.GossipAddr(), "store", s.config.Store, "tls", s.config.TLS.Set(), "version", s.config.Version)
+	s.gossip.Watch(memberUpdates.enqueue)
+	s.config.warnIfExposed()
+	s.config.Logger.Info("coordinator serves", "listen", s.advertisedAddr, "gossip", s.GossipAddr(), "store", s.config.StoreURL, "tls", s.config.TLS.Set(), "version", s.config.Version)
 	<-ctx.Done()
-	stopLeading() // this ends the open streams, so that the other components can stop
+	stopCoordinator() // this ends the open streams, so that the other components can stop
 	// Wait until all facts are durable. Leaving gossip earlier would let a standby take over too soon.
-	<-led
-	leaveErr := s.gossip.Leave(leaveWithin)
+	<-coordinatorDone
+	leaveErr := s.gossip.Leave(gossipLeaveTimeout)
 	stopServing()
 	s.stopGRPC()
-	err := parts.Wait()
+	err := components.Wait()
 	s.config.Logger.Info("coordinator stopped", "cause", context.Cause(ctx))
 	return errors.Join(leaveErr, err, s.close())
 }
 
-// stopGRPC stops the gRPC server. It waits up to stopWithin for running calls to finish.
+// stopGRPC stops the gRPC server. It waits up to gracefulStopTimeout for running calls to finish.
 func (s *Server) stopGRPC() {
-	hard := time.AfterFunc(stopWithin, s.grpc.Stop)
-	defer hard.Stop()
-	s.grpc.GracefulStop()
+	forceStop := time.AfterFunc(gracefulStopTimeout, s.grpcServer.Stop)
+	defer forceStop.Stop()
+	s.grpcServer.GracefulStop()
 }
 
-// unlessStopped returns nil if err only means that a stop was requested. Otherwise it returns err.
-func unlessStopped(err error) error {
+// ignoreShutdownError returns nil if err only means that a stop was requested. Otherwise it returns err.
+func ignoreShutdownError(err error) error {
 	if errors.Is(err, context.Canceled) || errors.Is(err, grpc.ErrServerStopped) {
 		return nil
 	}

@@ -35,28 +35,28 @@ import (
 
 // Config holds the settings of a coordinator's process.
 type Config struct {
-	// Listen is the HOST:PORT for clients and workers. Port 0 picks a free port. HOST may be an
+	// ListenAddr is the HOST:PORT for clients and workers. Port 0 picks a free port. HOST may be an
 	// IPv6 address in brackets, or empty for all addresses.
-	Listen string
-	// Gossip is the HOST:PORT for gossip. The default is Listen's host and a free port.
-	Gossip string
-	// Join lists the gossip addresses of other members. Workers join by themselves.
-	Join []string
-	// Store is the address of the store, which is passed to OpenStore. Coordinators that share a store elect a
+	ListenAddr string
+	// GossipAddr is the HOST:PORT for gossip. The default is Listen's host and a free port.
+	GossipAddr string
+	// JoinAddrs lists the gossip addresses of other members. Workers join by themselves.
+	JoinAddrs []string
+	// StoreURL is the address of the store, which is passed to OpenStore. Coordinators that share a store elect a
 	// leader. The default is a folder named after the port in Listen, or a temporary folder if that port is 0.
-	Store string
+	StoreURL string
 	// OpenStore opens a store by its address. If it is nil, the store must be a local folder.
 	OpenStore func(ctx context.Context, address string) (store.Store, error)
-	// Advertise is the HOST or HOST:PORT at which other processes reach this coordinator. By default, the port is
+	// AdvertiseAddr is the HOST or HOST:PORT at which other processes reach this coordinator. By default, the port is
 	// the one in Listen, and the host is detected automatically.
-	Advertise string
+	AdvertiseAddr string
 	// TLS names the certificate, the key and the CA. Without TLS, callers have no roles.
 	TLS identity.Files
-	// CAKey is the file with the private key of one of the CAs in TLS.CA. If it is set, the coordinator signs new
+	// CAKeyFile is the file with the private key of one of the CAs in TLS.CA. If it is set, the coordinator signs new
 	// certificates for callers that present a certificate or a token.
-	CAKey string
-	// CertValid is how long the certificates that the coordinator signs are valid. The default is 30 days.
-	CertValid time.Duration
+	CAKeyFile string
+	// CertValidity is how long the certificates that the coordinator signs are valid. The default is 30 days.
+	CertValidity time.Duration
 	// GossipKeyFile holds the keys that encrypt gossip. Without it, gossip is not encrypted.
 	GossipKeyFile string
 	// LeaseKeyFile holds the keys with which the coordinator signs leases. The default is lease.key in the folder
@@ -69,8 +69,8 @@ type Config struct {
 	// Insecure turns off the safety checks for a coordinator without TLS or a gossip key. Other users may then
 	// access the coordinator, and it may listen on addresses other than loopback.
 	Insecure bool
-	// Watch has the addresses for metrics and profiles.
-	Watch telemetry.Addresses
+	// TelemetryAddrs has the addresses for metrics and profiles.
+	TelemetryAddrs telemetry.Addresses
 	// Version is the binary's version.
 	Version string
 	// Coordinator has the settings for jobs and workers. Its Logger and Version default to the Logger and Version
@@ -82,46 +82,46 @@ type Config struct {
 
 // Server is a coordinator's process.
 type Server struct {
-	config      Config
-	addr        string  // the first advertised address
-	self        process // its identity in gossip
-	listener    net.Listener
-	grpc        *grpc.Server
-	coordinator *coordinator.Coordinator
-	gossip      *gossip.Gossip
-	store       store.Store
-	scratch     string             // a temporary store that is removed at the end, or empty
-	drained     func()             // ends Run
-	reloader    *identity.Reloader // nil without TLS
-	watched     *export.Server
-	calls       *grpcprometheus.ServerMetrics
-	logTimes    prometheus.Histogram
+	config          Config
+	advertisedAddr  string    // the first advertised address
+	gossipID        processID // its identity in gossip
+	listener        net.Listener
+	grpcServer      *grpc.Server
+	coordinator     *coordinator.Coordinator
+	gossip          *gossip.Gossip
+	store           store.Store
+	tempStoreDir    string             // a temporary store that is removed at the end, or empty
+	stopAfterDrain  func()             // ends Run
+	certReloader    *identity.Reloader // nil without TLS
+	telemetryServer *export.Server
+	grpcMetrics     *grpcprometheus.ServerMetrics
+	logWriteLatency prometheus.Histogram
 
-	ledLog    atomic.Value    // the gossip.LogName that this coordinator announces
-	leaseKeys *gossip.KeyFile // nil without TLS
+	announcedLogName atomic.Value    // the gossip.LogName that this coordinator announces
+	leaseKeys        *gossip.KeyFile // nil without TLS
 }
 
-// DefaultCertValid is how long signed certificates are valid by default. It is long enough that certificates don't
+// DefaultCertValidity is how long signed certificates are valid by default. It is long enough that certificates don't
 // expire while a user is on holiday.
-const DefaultCertValid = 30 * 24 * time.Hour
+const DefaultCertValidity = 30 * 24 * time.Hour
 
 // Timeouts for starting and stopping.
 const (
-	// stopWithin is how long running calls may take at shutdown. Streams end at once.
-	stopWithin = 2 * time.Second
-	// openWithin is how long the store may take to open and be tested.
-	openWithin = 30 * time.Second
-	// leaveWithin is how long it may take to announce the exit by gossip.
-	leaveWithin = time.Second
+	// gracefulStopTimeout is how long running calls may take at shutdown. Streams end at once.
+	gracefulStopTimeout = 2 * time.Second
+	// openStoreTimeout is how long the store may take to open and be tested.
+	openStoreTimeout = 30 * time.Second
+	// gossipLeaveTimeout is how long it may take to announce the exit by gossip.
+	gossipLeaveTimeout = time.Second
 )
 
 // New checks the config, binds the ports and opens the store. It serves nothing until Run.
 func New(config Config) (*Server, error) {
 	config = config.withDefaults()
-	if err := config.check(); err != nil {
+	if err := config.validate(); err != nil {
 		return nil, err
 	}
-	s := &Server{config: config, calls: newCalls(), logTimes: newLogTimes()}
+	s := &Server{config: config, grpcMetrics: newGRPCMetrics(), logWriteLatency: newLogWriteHistogram()}
 	if err := s.open(); err != nil {
 		return nil, errors.Join(err, s.close())
 	}
@@ -129,73 +129,73 @@ func New(config Config) (*Server, error) {
 }
 
 func (s *Server) open() error {
-	secured, peers, signer, err := s.secure()
+	credentialOptions, peerDialOptions, signer, err := s.setUpCredentials()
 	if err != nil {
 		return err
 	}
-	if err := s.restrictWorkers(); err != nil {
+	if err := s.configureWorkerRestrictions(); err != nil {
 		return err
 	}
-	s.watched, err = export.Listen(s.config.Watch, s.config.Logger)
+	s.telemetryServer, err = export.Listen(s.config.TelemetryAddrs, s.config.Logger)
 	if err != nil {
 		return err
 	}
-	if err := s.checkAdvertised(peers); err != nil {
+	if err := s.checkAdvertisedAddressFree(peerDialOptions); err != nil {
 		return err
 	}
-	s.listener, err = net.Listen("tcp", s.config.Listen)
+	s.listener, err = net.Listen("tcp", s.config.ListenAddr)
 	if err != nil {
 		return fmt.Errorf("listen for clients and workers: %w", err)
 	}
-	addresses, err := gossip.AdvertisedAddresses(context.Background(), s.config.Advertise, s.listener.Addr().String())
+	addresses, err := gossip.AdvertisedAddresses(context.Background(), s.config.AdvertiseAddr, s.listener.Addr().String())
 	if err != nil {
 		return err
 	}
-	s.addr = addresses[0]
-	s.self = process{memberName(s.addr), uint64(time.Now().UnixNano())}
+	s.advertisedAddr = addresses[0]
+	s.gossipID = processID{gossipMemberName(s.advertisedAddr), uint64(time.Now().UnixNano())}
 	if err := s.openStore(); err != nil {
 		return err
 	}
 	c := s.config.Coordinator
-	c.Store = timed{s.store, s.logTimes}
-	c.StoreURL = s.config.Store
+	c.Store = logLatencyStore{s.store, s.logWriteLatency}
+	c.StoreURL = s.config.StoreURL
 	c.Lasting = true
-	c.Address = s.addr
-	c.Peers = peers
+	c.Address = s.advertisedAddr
+	c.Peers = peerDialOptions
 	c.Secured = s.config.TLS.Set()
 	c.Leads = func(term uint64, log gossip.LogName) {
-		s.ledLog.Store(log)
+		s.announcedLogName.Store(log)
 		s.gossip.Lead(term, log)
 	}
 	c.Members = func() []gossip.Member { return s.gossip.Members() }
-	c.Leave = func() { s.drained() }
+	c.Leave = func() { s.stopAfterDrain() }
 	s.coordinator, err = coordinator.New(c)
 	if err != nil {
 		return err
 	}
-	s.grpc = grpc.NewServer(slices.Concat(s.coordinator.ServerOptions(), countCalls(s.calls), s.limitConnections(), secured)...)
-	pb.RegisterIdentityServiceServer(s.coordinator.Register(s.grpc), &identityService{server: s, signer: signer})
-	return s.join(addresses)
+	s.grpcServer = grpc.NewServer(slices.Concat(s.coordinator.ServerOptions(), grpcMetricsOptions(s.grpcMetrics), s.limitConnections(), credentialOptions)...)
+	pb.RegisterIdentityServiceServer(s.coordinator.Register(s.grpcServer), &identityService{server: s, signer: signer})
+	return s.startGossip(addresses)
 }
 
 // close releases the resources that the open method has acquired.
 func (s *Server) close() error {
-	var faults []error
+	var errs []error
 	if s.listener != nil {
 		if err := s.listener.Close(); !errors.Is(err, net.ErrClosed) {
-			faults = append(faults, err)
+			errs = append(errs, err)
 		}
 	}
-	if s.watched != nil {
-		s.watched.Close()
+	if s.telemetryServer != nil {
+		s.telemetryServer.Close()
 	}
 	if s.store != nil {
-		faults = append(faults, s.store.Close())
+		errs = append(errs, s.store.Close())
 	}
-	if s.scratch != "" {
-		faults = append(faults, os.RemoveAll(s.scratch))
+	if s.tempStoreDir != "" {
+		errs = append(errs, os.RemoveAll(s.tempStoreDir))
 	}
-	return errors.Join(faults...)
+	return errors.Join(errs...)
 }
 
 // withDefaults fills in the zero fields.
@@ -206,32 +206,32 @@ func (c Config) withDefaults() Config {
 	if c.OpenStore == nil {
 		c.OpenStore = func(_ context.Context, folder string) (store.Store, error) { return store.OpenFolder(folder) }
 	}
-	c.CertValid = cmp.Or(c.CertValid, DefaultCertValid)
+	c.CertValidity = cmp.Or(c.CertValidity, DefaultCertValidity)
 	if c.Coordinator.Logger == nil {
 		c.Coordinator.Logger = c.Logger
 	}
 	if c.Coordinator.Version == "" {
 		c.Coordinator.Version = c.Version
 	}
-	if host, _, err := net.SplitHostPort(c.Listen); err == nil && c.Gossip == "" {
-		c.Gossip = net.JoinHostPort(host, "0")
+	if host, _, err := net.SplitHostPort(c.ListenAddr); err == nil && c.GossipAddr == "" {
+		c.GossipAddr = net.JoinHostPort(host, "0")
 	}
 	return c
 }
 
-// check rejects invalid addresses. Unless Insecure is set, it also rejects unprotected addresses.
-func (c Config) check() error {
-	if err := errors.Join(checkAddress("Listen (--listen)", c.Listen), checkAddress("Gossip (--gossip)", c.Gossip)); err != nil {
+// validate rejects invalid addresses. Unless Insecure is set, it also rejects unprotected addresses.
+func (c Config) validate() error {
+	if err := errors.Join(checkAddress("Listen (--listen)", c.ListenAddr), checkAddress("Gossip (--gossip)", c.GossipAddr)); err != nil {
 		return err
 	}
-	return errors.Join(identity.CheckExposure(identity.Coordinator, c.TLS.Set(), c.GossipKeyFile != "", c.Insecure, c.Listen, c.Gossip),
-		c.Watch.Check(c.TLS.Set(), c.Insecure))
+	return errors.Join(identity.CheckExposure(identity.Coordinator, c.TLS.Set(), c.GossipKeyFile != "", c.Insecure, c.ListenAddr, c.GossipAddr),
+		c.TelemetryAddrs.Check(c.TLS.Set(), c.Insecure))
 }
 
-// warnExposed logs a warning about unprotected addresses, which are allowed only because Insecure is set.
-func (c Config) warnExposed() {
-	if open := identity.Exposure(identity.Coordinator, c.TLS.Set(), c.GossipKeyFile != "", c.Listen, c.Gossip); open != "" {
-		c.Logger.Warn(open + ", as --insecure says")
+// warnIfExposed logs a warning about unprotected addresses, which are allowed only because Insecure is set.
+func (c Config) warnIfExposed() {
+	if exposure := identity.Exposure(identity.Coordinator, c.TLS.Set(), c.GossipKeyFile != "", c.ListenAddr, c.GossipAddr); exposure != "" {
+		c.Logger.Warn(exposure + ", as --insecure says")
 	}
 }
 
@@ -242,11 +242,11 @@ func checkAddress(name, address string) error {
 	return nil
 }
 
-// secure returns the credentials for serving and for dialling other coordinators. It also returns
+// setUpCredentials returns the credentials for serving and for dialling other coordinators. It also returns
 // the signer of certificates, or nil without CAKey.
-func (s *Server) secure() ([]grpc.ServerOption, []grpc.DialOption, *identity.Signer, error) {
+func (s *Server) setUpCredentials() ([]grpc.ServerOption, []grpc.DialOption, *identity.Signer, error) {
 	if !s.config.TLS.Set() {
-		if s.config.CAKey != "" {
+		if s.config.CAKeyFile != "" {
 			return nil, nil, nil, errors.New("--tls-ca-key also needs --tls-cert, --tls-key and --tls-ca")
 		}
 		if s.config.Insecure {
@@ -256,7 +256,7 @@ func (s *Server) secure() ([]grpc.ServerOption, []grpc.DialOption, *identity.Sig
 			grpc.WithTransportCredentials(identity.SameUser()),
 		}, nil, nil
 	}
-	s.renewOwn()
+	s.renewOwnCertificateIfDue()
 	reloader, err := identity.Open(s.config.TLS)
 	if err != nil {
 		return nil, nil, nil, err
@@ -265,12 +265,12 @@ func (s *Server) secure() ([]grpc.ServerOption, []grpc.DialOption, *identity.Sig
 		return nil, nil, nil, err
 	}
 	reloader.LogTo(s.config.Logger)
-	s.reloader = reloader
+	s.certReloader = reloader
 	s.config.Coordinator.Bans = reloader.Bans()
 	s.config.Coordinator.CertificateExpires = reloader.Expires
 	var signer *identity.Signer
-	if s.config.CAKey != "" {
-		if signer, err = reloader.Signer(s.config.CAKey, s.config.CertValid); err != nil {
+	if s.config.CAKeyFile != "" {
+		if signer, err = reloader.Signer(s.config.CAKeyFile, s.config.CertValidity); err != nil {
 			return nil, nil, nil, err
 		}
 	}
@@ -282,33 +282,33 @@ func (s *Server) secure() ([]grpc.ServerOption, []grpc.DialOption, *identity.Sig
 
 // openStore opens the store or its default folder, and tests that it can hold a log.
 func (s *Server) openStore() (err error) {
-	switch where := s.config.Store; {
+	switch where := s.config.StoreURL; {
 	case where == "":
-		err = s.ownFolder()
+		err = s.createDefaultStoreDir()
 	case !location.IsURL(where):
-		s.config.Store, err = filepath.Abs(where) // make the path absolute, since workers may open it too
+		s.config.StoreURL, err = filepath.Abs(where) // make the path absolute, since workers may open it too
 	}
 	if err != nil {
 		return err
 	}
-	if s.scratch != "" {
-		folder, err := store.OpenScratch(s.scratch)
+	if s.tempStoreDir != "" {
+		folder, err := store.OpenScratch(s.tempStoreDir)
 		if err == nil {
 			s.store = folder
 		}
 		return err
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), openWithin)
+	ctx, cancel := context.WithTimeout(context.Background(), openStoreTimeout)
 	defer cancel()
-	opened, err := s.config.OpenStore(ctx, s.config.Store)
+	opened, err := s.config.OpenStore(ctx, s.config.StoreURL)
 	if err != nil {
 		return err
 	}
 	s.store = opened
 	if err := log.CheckFormat(ctx, s.store); err != nil {
-		return fmt.Errorf("%s: %w", location.Redacted(s.config.Store), err)
+		return fmt.Errorf("%s: %w", location.Redacted(s.config.StoreURL), err)
 	}
-	if err := s.checkSecured(ctx); err != nil {
+	if err := s.checkStoreTLSRequirement(ctx); err != nil {
 		return err
 	}
 	if err = store.Check(ctx, s.store); err != nil && !errors.Is(err, store.ErrUnfit) {
@@ -319,28 +319,28 @@ func (s *Server) openStore() (err error) {
 	return err
 }
 
-// ownFolder creates the default folder for the store.
-func (s *Server) ownFolder() error {
-	_, port, err := net.SplitHostPort(s.config.Listen)
+// createDefaultStoreDir creates the default folder for the store.
+func (s *Server) createDefaultStoreDir() error {
+	_, port, err := net.SplitHostPort(s.config.ListenAddr)
 	// The port differs at each start, so a folder can't be named after it. Use a temporary folder.
 	if err == nil && port == "0" {
-		s.scratch, err = os.MkdirTemp("", "millrace-coordinator-")
-		s.config.Store = s.scratch
+		s.tempStoreDir, err = os.MkdirTemp("", "millrace-coordinator-")
+		s.config.StoreURL = s.tempStoreDir
 		return err
 	}
-	s.config.Store, err = store.MakeStateFolder(port)
+	s.config.StoreURL, err = store.MakeStateFolder(port)
 	if err != nil {
 		return fmt.Errorf("there is no default folder for the store: %w; set --store", err)
 	}
 	return nil
 }
 
-// join starts gossip, and advertises the addresses.
-func (s *Server) join(addresses []string) (err error) {
+// startGossip starts gossip, and advertises the addresses.
+func (s *Server) startGossip(addresses []string) (err error) {
 	s.gossip, err = gossip.Start(context.Background(), gossip.Config{
-		Name: s.self.name, Incarnation: s.self.incarnation, Role: gossip.Coordinator, Join: s.config.Join,
-		Bind:      s.config.Gossip,
-		Advertise: gossip.HostOf(s.config.Advertise),
+		Name: s.gossipID.name, Incarnation: s.gossipID.incarnation, Role: gossip.Coordinator, Join: s.config.JoinAddrs,
+		Bind:      s.config.GossipAddr,
+		Advertise: gossip.HostOf(s.config.AdvertiseAddr),
 		KeyFile:   s.config.GossipKeyFile,
 		Profile:   s.config.GossipProfile,
 		Addresses: addresses, Version: s.config.Version, Logger: s.config.Logger, SameUser: !s.config.TLS.Set() && !s.config.Insecure,
@@ -351,14 +351,14 @@ func (s *Server) join(addresses []string) (err error) {
 	return nil
 }
 
-// memberName returns the gossip name of the coordinator at an address.
-func memberName(addr string) string {
+// gossipMemberName returns the gossip name of the coordinator at an address.
+func gossipMemberName(addr string) string {
 	name := "coordinator-" + addr
 	return name[:min(len(name), gossip.MaxName)]
 }
 
 // Addr returns the advertised HOST:PORT for clients and workers.
-func (s *Server) Addr() string { return s.addr }
+func (s *Server) Addr() string { return s.advertisedAddr }
 
 // GossipAddr returns the advertised HOST:PORT for gossip.
 func (s *Server) GossipAddr() string { return s.gossip.Addr() }

@@ -30,17 +30,17 @@ import (
 // testTimeout limits every wait in a test.
 const testTimeout = 30 * time.Second
 
-// loopback returns a config that listens only on the loopback interface. It uses the gossip profile "lan", because
+// loopbackConfig returns a config that listens only on the loopback interface. It uses the gossip profile "lan", because
 // the profile "local" wrongly declares members dead on a busy machine.
-func loopback() Config {
-	return Config{Listen: "127.0.0.1:0", Version: "4.5.6", GossipProfile: "lan", Logger: slog.New(slog.DiscardHandler)}
+func loopbackConfig() Config {
+	return Config{ListenAddr: "127.0.0.1:0", Version: "4.5.6", GossipProfile: "lan", Logger: slog.New(slog.DiscardHandler)}
 }
 
-// start runs a server until the test ends or stop is called.
-func start(t *testing.T, c Config) (s *Server, stop func()) {
+// startServer runs a server until the test ends or stop is called.
+func startServer(t *testing.T, c Config) (s *Server, stop func()) {
 	t.Helper()
 	if c.TLS.Set() && c.LeaseKeyFile == "" {
-		c.LeaseKeyFile = keyFile(t, gossip.NewKey())
+		c.LeaseKeyFile = writeKeyFile(t, gossip.NewKey())
 	}
 	s, err := New(c)
 	if err != nil {
@@ -99,8 +99,8 @@ func attach(ctx context.Context, conn *grpc.ClientConn, name string) (grpc.BidiS
 	return stream, answer.GetAttached(), err
 }
 
-func TestServesHealthSessionsAndClients(t *testing.T) {
-	s, stop := start(t, loopback())
+func TestServer_ServesHealthSessionsAndClients(t *testing.T) {
+	s, stop := startServer(t, loopbackConfig())
 	ctx := testContext(t)
 	conn := dial(t, s.Addr(), insecure.NewCredentials())
 	health, err := healthpb.NewHealthClient(conn).Check(ctx, &healthpb.HealthCheckRequest{}, grpc.WaitForReady(true))
@@ -135,8 +135,8 @@ func TestServesHealthSessionsAndClients(t *testing.T) {
 }
 
 // A worker finds its coordinator by gossip, and the coordinator lists the worker even before it attaches.
-func TestWorkerAndCoordinatorMeetByGossip(t *testing.T) {
-	s, stop := start(t, loopback())
+func TestServer_DiscoversWorkerThroughGossip(t *testing.T) {
+	s, stop := startServer(t, loopbackConfig())
 	ctx := testContext(t)
 	member, err := gossip.Start(ctx, gossip.Config{
 		Name: "w1", Incarnation: 7, Role: gossip.Worker, Bind: "127.0.0.1:0", Join: []string{s.GossipAddr()},
@@ -189,18 +189,18 @@ func (l logFilter) Write(line []byte) (int, error) {
 }
 
 // The standby names the leader, and takes over when the leader stops.
-func TestTwoCoordinatorsWithOneStore(t *testing.T) {
+func TestFailover_StandbyRedirectsThenTakesOver(t *testing.T) {
 	ctx, folder := testContext(t), t.TempDir()
-	c := loopback()
-	c.Store = folder
-	first, stop := start(t, c)
+	c := loopbackConfig()
+	c.StoreURL = folder
+	first, stop := startServer(t, c)
 	client := api.NewClient(dial(t, first.Addr(), insecure.NewCredentials()))
 	job, err := client.Submit(ctx, catJob(), "key")
 	if err != nil {
 		t.Fatal(err)
 	}
-	c.Join = []string{first.GossipAddr()}
-	second, _ := start(t, c)
+	c.JoinAddrs = []string{first.GossipAddr()}
+	second, _ := startServer(t, c)
 	standby := api.NewClient(dial(t, second.Addr(), insecure.NewCredentials()))
 	if _, err := standby.Get(ctx, job.GetId()); api.CodeOf(err) != api.NotLeader || api.AsError(err).Leader != first.Addr() {
 		t.Errorf("the standby: got %v, want NotLeader with the leader's address", err)
@@ -219,13 +219,13 @@ func TestTwoCoordinatorsWithOneStore(t *testing.T) {
 	}
 }
 
-// slowLog is a store that announces each log entry on a channel, and then delays its write.
-type slowLog struct {
+// slowLogStore is a store that announces each log entry on a channel, and then delays its write.
+type slowLogStore struct {
 	store.Store
 	entries chan string
 }
 
-func (h slowLog) Create(ctx context.Context, name string, content io.Reader) error {
+func (h slowLogStore) Create(ctx context.Context, name string, content io.Reader) error {
 	if strings.HasPrefix(name, "log/") {
 		select {
 		case h.entries <- name:
@@ -236,23 +236,23 @@ func (h slowLog) Create(ctx context.Context, name string, content io.Reader) err
 	return h.Store.Create(ctx, name, content)
 }
 
-func TestStoppingLeaderFlushesItsLog(t *testing.T) {
+func TestFailover_StoppingLeaderFlushesLog(t *testing.T) {
 	ctx, folder := testContext(t), t.TempDir()
-	c, slow := loopback(), loopback()
-	c.Store, slow.Store = folder, folder
+	c, slow := loopbackConfig(), loopbackConfig()
+	c.StoreURL, slow.StoreURL = folder, folder
 	entries := make(chan string, 1)
 	entries <- "" // the store delays no writes while this channel is full
 	slow.OpenStore = func(_ context.Context, folder string) (store.Store, error) {
 		opened, err := store.OpenFolder(folder)
-		return slowLog{opened, entries}, err
+		return slowLogStore{opened, entries}, err
 	}
-	first, stop := start(t, slow)
+	first, stop := startServer(t, slow)
 	client := api.NewClient(dial(t, first.Addr(), insecure.NewCredentials()))
 	if _, err := client.List(ctx, 0); err != nil {
 		t.Fatal(err)
 	}
-	c.Join = []string{first.GossipAddr()}
-	second, _ := start(t, c)
+	c.JoinAddrs = []string{first.GossipAddr()}
+	second, _ := startServer(t, c)
 	successor := api.NewClient(dial(t, second.Addr(), insecure.NewCredentials()))
 	// The call needs no retry, because the standby holds it until the leader is known.
 	if _, err := successor.List(ctx, 0); err == nil || api.AsError(err).Leader != first.Addr() {
@@ -277,10 +277,10 @@ func TestStoppingLeaderFlushesItsLog(t *testing.T) {
 }
 
 // A drained coordinator exits only if another one can take over its jobs.
-func TestCoordinatorIsDrained(t *testing.T) {
+func TestFailover_DrainRequiresStandbyAndHandsOver(t *testing.T) {
 	ctx := testContext(t)
-	c := loopback()
-	c.Store = t.TempDir()
+	c := loopbackConfig()
+	c.StoreURL = t.TempDir()
 	first, err := New(c)
 	if err != nil {
 		t.Fatal(err)
@@ -299,10 +299,10 @@ func TestCoordinatorIsDrained(t *testing.T) {
 	if _, _, err := both.DrainCoordinator(ctx); err == nil || api.CodeOf(err) != api.Conflict {
 		t.Errorf("draining the only coordinator: got %v, want Conflict", err)
 	}
-	c.Join = []string{first.GossipAddr()}
+	c.JoinAddrs = []string{first.GossipAddr()}
 	found := make(chan gossip.Member, 100)
 	first.gossip.Watch(func(m gossip.Member) { found <- m })
-	second, _ := start(t, c)
+	second, _ := startServer(t, c)
 	awaitMember(t, found, func(m gossip.Member) bool { return slices.Contains(m.Addresses, second.Addr()) })
 	// Retry, because the leader may not have processed the gossip about the second coordinator yet.
 	for {
@@ -347,15 +347,15 @@ func awaitMember(t *testing.T, found <-chan gossip.Member, match func(gossip.Mem
 	}
 }
 
-func TestIPv6(t *testing.T) {
+func TestServer_ListensOnIPv6(t *testing.T) {
 	if l, err := net.Listen("tcp", "[::1]:0"); err != nil {
 		t.Skipf("there is no IPv6 here: %v", err)
 	} else {
 		l.Close()
 	}
-	c := loopback()
-	c.Listen = "[::1]:0"
-	s, _ := start(t, c)
+	c := loopbackConfig()
+	c.ListenAddr = "[::1]:0"
+	s, _ := startServer(t, c)
 	if !strings.HasPrefix(s.Addr(), "[::1]:") || !strings.HasPrefix(s.GossipAddr(), "[::1]:") {
 		t.Errorf("got addresses %s and %s, want both on [::1]", s.Addr(), s.GossipAddr())
 	}
@@ -364,8 +364,8 @@ func TestIPv6(t *testing.T) {
 	}
 }
 
-func TestInvalidConfigIsRejected(t *testing.T) {
-	certFor := certificates(t)
+func TestStartup_RejectsInvalidConfig(t *testing.T) {
+	certFor := issueRoleCertificates(t)
 	taken, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -375,17 +375,17 @@ func TestInvalidConfigIsRejected(t *testing.T) {
 		change func(*Config)
 		want   string
 	}{
-		"no port":                {func(c *Config) { c.Listen = "127.0.0.1" }, "HOST:PORT"},
-		"open to all":            {func(c *Config) { c.Listen = "0.0.0.0:0" }, "insecure"},
-		"a port in use":          {func(c *Config) { c.Listen = taken.Addr().String() }, "in use"},
+		"no port":                {func(c *Config) { c.ListenAddr = "127.0.0.1" }, "HOST:PORT"},
+		"open to all":            {func(c *Config) { c.ListenAddr = "0.0.0.0:0" }, "insecure"},
+		"a port in use":          {func(c *Config) { c.ListenAddr = taken.Addr().String() }, "in use"},
 		"a worker's certificate": {func(c *Config) { c.TLS = certFor(identity.Worker) }, "has the role worker"},
 		"no certificate":         {func(c *Config) { c.TLS.Cert = "/nowhere.crt" }, "tls"},
 		"no gossip key":          {func(c *Config) { c.GossipKeyFile = "/nowhere.key" }, "nowhere"},
 		"a wrong setting":        {func(c *Config) { c.Coordinator.MaxJobs = -1 }, "MaxJobs"},
 		"a wrong profile":        {func(c *Config) { c.GossipProfile = "moon" }, "moon"},
-		"a bad gossip address":   {func(c *Config) { c.Gossip = "x" }, "Gossip"},
+		"a bad gossip address":   {func(c *Config) { c.GossipAddr = "x" }, "Gossip"},
 	} {
-		config := loopback()
+		config := loopbackConfig()
 		c.change(&config)
 		if _, err := New(config); err == nil || !strings.Contains(strings.ToLower(err.Error()), strings.ToLower(c.want)) {
 			t.Errorf("%s: got %v, want an error with %q", name, err, c.want)
@@ -393,11 +393,11 @@ func TestInvalidConfigIsRejected(t *testing.T) {
 	}
 }
 
-func TestInsecureAddressIsLogged(t *testing.T) {
+func TestStartup_WarnsAboutExposedAddress(t *testing.T) {
 	for listen, want := range map[string]int{"127.0.0.1:0": 0, "0.0.0.0:0": 1} {
-		c, log := loopback(), logFilter{"lets anyone who can reach it", make(chan string, 100)}
-		c.Listen, c.Gossip, c.Insecure, c.Logger = listen, listen, true, slog.New(slog.NewTextHandler(log, nil))
-		_, stop := start(t, c)
+		c, log := loopbackConfig(), logFilter{"lets anyone who can reach it", make(chan string, 100)}
+		c.ListenAddr, c.GossipAddr, c.Insecure, c.Logger = listen, listen, true, slog.New(slog.NewTextHandler(log, nil))
+		_, stop := startServer(t, c)
 		stop()
 		if len(log.lines) != want {
 			t.Errorf("%s: got %d warnings, want %d", listen, len(log.lines), want)
@@ -405,8 +405,8 @@ func TestInsecureAddressIsLogged(t *testing.T) {
 	}
 }
 
-// certificates issues one certificate for each role, from one CA.
-func certificates(t *testing.T) (certFor func(identity.Role) identity.Files) {
+// issueRoleCertificates issues one certificate for each role, from one CA.
+func issueRoleCertificates(t *testing.T) (certFor func(identity.Role) identity.Files) {
 	t.Helper()
 	dir := t.TempDir()
 	if err := identity.MakeCA(dir, 2*time.Hour); err != nil {
@@ -423,11 +423,11 @@ func certificates(t *testing.T) (certFor func(identity.Role) identity.Files) {
 	return func(r identity.Role) identity.Files { return files[r] }
 }
 
-func TestEachRoleMayCallOnlyItsMethods(t *testing.T) {
-	certFor := certificates(t)
-	c := loopback()
+func TestRoles_EachMayCallOnlyItsMethods(t *testing.T) {
+	certFor := issueRoleCertificates(t)
+	c := loopbackConfig()
 	c.TLS = certFor(identity.Coordinator)
-	s, _ := start(t, c)
+	s, _ := startServer(t, c)
 	ctx := testContext(t)
 	selector := &pb.WorkerSelector{Labels: map[string]string{"no": "such"}}
 	spec := catJob()

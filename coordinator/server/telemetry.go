@@ -16,28 +16,28 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
-func newCalls() *grpcprometheus.ServerMetrics {
+func newGRPCMetrics() *grpcprometheus.ServerMetrics {
 	return grpcprometheus.NewServerMetrics(grpcprometheus.WithServerHandlingTimeHistogram())
 }
 
-// countCalls returns the server options that record metrics of calls.
-func countCalls(calls *grpcprometheus.ServerMetrics) []grpc.ServerOption {
+// grpcMetricsOptions returns the server options that record metrics of calls.
+func grpcMetricsOptions(metrics *grpcprometheus.ServerMetrics) []grpc.ServerOption {
 	return []grpc.ServerOption{
-		grpc.ChainUnaryInterceptor(calls.UnaryServerInterceptor()), grpc.ChainStreamInterceptor(calls.StreamServerInterceptor()),
+		grpc.ChainUnaryInterceptor(metrics.UnaryServerInterceptor()), grpc.ChainStreamInterceptor(metrics.StreamServerInterceptor()),
 	}
 }
 
-// Watched returns the server for metrics and profiles.
-func (s *Server) Watched() *export.Server { return s.watched }
+// TelemetryServer returns the server for metrics and profiles.
+func (s *Server) TelemetryServer() *export.Server { return s.telemetryServer }
 
-// collector gives the coordinator's metrics to Prometheus.
-type collector struct{ coordinator *coordinator.Coordinator }
+// metricsCollector gives the coordinator's metrics to Prometheus.
+type metricsCollector struct{ coordinator *coordinator.Coordinator }
 
 // Describe sends no descriptors, because the set of metrics depends on whether this coordinator leads.
-func (collector) Describe(chan<- *prometheus.Desc) {}
+func (metricsCollector) Describe(chan<- *prometheus.Desc) {}
 
 // Collect sends the current metrics.
-func (c collector) Collect(to chan<- prometheus.Metric) {
+func (c metricsCollector) Collect(to chan<- prometheus.Metric) {
 	all, err := c.coordinator.Metrics()
 	if err != nil {
 		to <- prometheus.NewInvalidMetric(prometheus.NewInvalidDesc(err), err)
@@ -53,13 +53,13 @@ func (c collector) Collect(to chan<- prometheus.Metric) {
 	}
 }
 
-// timed wraps a store, and measures how long it takes to write log entries.
-type timed struct {
+// logLatencyStore wraps a store, and measures how long it takes to write log entries.
+type logLatencyStore struct {
 	store.Store
-	took prometheus.Observer
+	writeLatency prometheus.Observer
 }
 
-func newLogTimes() prometheus.Histogram {
+func newLogWriteHistogram() prometheus.Histogram {
 	return prometheus.NewHistogram(prometheus.HistogramOpts{
 		Name: "millrace_log_write_seconds", Help: "How long the store takes to write an entry of the ledger's log: clients wait for it.",
 		Buckets: prometheus.ExponentialBuckets(0.001, 4, 8), // 1 ms to 16 s
@@ -67,14 +67,14 @@ func newLogTimes() prometheus.Histogram {
 }
 
 // Create creates an object.
-func (t timed) Create(ctx context.Context, name string, content io.Reader) error {
-	if _, isEntry := consensus.ParseEntry(name); !isEntry {
-		return t.Store.Create(ctx, name, content)
+func (s logLatencyStore) Create(ctx context.Context, name string, content io.Reader) error {
+	if _, isEntry := consensus.ParseEntryName(name); !isEntry {
+		return s.Store.Create(ctx, name, content)
 	}
 	began := time.Now()
-	defer func() { t.took.Observe(time.Since(began).Seconds()) }()
-	return t.Store.Create(ctx, name, content)
+	defer func() { s.writeLatency.Observe(time.Since(began).Seconds()) }()
+	return s.Store.Create(ctx, name, content)
 }
 
 // Spare returns the free space of the wrapped store.
-func (t timed) Spare() int64 { return store.Spare(t.Store) }
+func (s logLatencyStore) Spare() int64 { return store.Spare(s.Store) }

@@ -14,38 +14,38 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// MaxShown is how many fragments of a plan are shown.
-const MaxShown = 100
+// MaxExplainedFragments is how many fragments of a plan are shown.
+const MaxExplainedFragments = 100
 
-// Explained returns a job's plan, the reasons why it waits, and its batch sizes.
-func Explained(v placement.JobView, waits []placement.Reason) *workpb.ExplainJobResponse {
-	m := &workpb.ExplainJobResponse{Cutting: cutting(v), Waiting: Waiting(waits)}
-	if v.Plan != nil {
-		m.Fragments = int64(v.FragmentCount)
-		m.Plan = shown(v.Plan)
-		m.StepLimits = v.StepLimits()
+// BuildExplainResponse returns a job's plan, the reasons why it waits, and its batch sizes.
+func BuildExplainResponse(job placement.JobView, waitReasons []placement.Reason) *workpb.ExplainJobResponse {
+	response := &workpb.ExplainJobResponse{Cutting: explainBatchSizing(job), Waiting: FormatWaitReasons(waitReasons)}
+	if job.Plan != nil {
+		response.Fragments = int64(job.FragmentCount)
+		response.Plan = copyPlanForDisplay(job.Plan)
+		response.StepLimits = job.StepLimits()
 		// A stream's only fragment is a placeholder for its checkpoints, so show the stream's real inputs instead.
-		if stages := v.Plan.Stages; len(stages) > 0 && stages[0].Cut.GetSerial() {
-			inputs := streamInputs(Spec(v.EncodedSpec).GetSource())
-			m.Fragments = int64(len(inputs))
-			m.Plan.Fragments = inputs[:min(len(inputs), MaxShown)]
-			m.Cutting = nil
+		if stages := job.Plan.Stages; len(stages) > 0 && stages[0].Cut.GetSerial() {
+			inputs := streamInputFragments(DecodeSpec(job.EncodedSpec).GetSource())
+			response.Fragments = int64(len(inputs))
+			response.Plan.Fragments = inputs[:min(len(inputs), MaxExplainedFragments)]
+			response.Cutting = nil
 		}
 	}
-	return m
+	return response
 }
 
-// Waiting returns a sentence for each reason why a job waits.
-func Waiting(waits []placement.Reason) (sentences []string) {
-	for _, w := range waits {
-		sentences = append(sentences, sentence(w.String()))
+// FormatWaitReasons returns a sentence for each reason why a job waits.
+func FormatWaitReasons(reasons []placement.Reason) (sentences []string) {
+	for _, reason := range reasons {
+		sentences = append(sentences, formatSentence(reason.String()))
 	}
 	return sentences
 }
 
-// streamInputs returns one fragment for each file pattern and topic that a stream reads. Only the Name of each
+// streamInputFragments returns one fragment for each file pattern and topic that a stream reads. Only the Name of each
 // fragment is set. The list is empty if Shorten has removed the source from the spec.
-func streamInputs(s *pb.Source) (inputs []*workpb.Fragment) {
+func streamInputFragments(s *pb.Source) (inputs []*workpb.Fragment) {
 	for _, pattern := range s.GetFiles() {
 		inputs = append(inputs, &workpb.Fragment{Name: pattern})
 	}
@@ -58,46 +58,46 @@ func streamInputs(s *pb.Source) (inputs []*workpb.Fragment) {
 	return inputs
 }
 
-// Running describes a job's leased batches. If the plan keeps its files in a file list, the descriptions have no
+// RunningBatchesToProto describes a job's leased batches. If the plan keeps its files in a file list, the descriptions have no
 // file names.
-func Running(p *workpb.Plan, leases []placement.LeaseView) []*pb.RunningBatch {
+func RunningBatchesToProto(p *workpb.Plan, leases []placement.LeaseView) []*pb.RunningBatch {
 	list := make([]*pb.RunningBatch, len(leases))
-	for i, x := range leases {
-		m := &pb.RunningBatch{
-			Batch: x.Batch, Attempt: x.Attempt, Worker: string(x.Worker), Kind: x.Kind, SlowRecord: x.SlowRecord,
-			Waiting: x.IsQueued, Age: durationpb.New(x.Age), Left: durationpb.New(x.TimeLeft), Records: x.Progress.GetRecords(),
+	for i, lease := range leases {
+		batch := &pb.RunningBatch{
+			Batch: lease.Batch, Attempt: lease.Attempt, Worker: string(lease.Worker), Kind: lease.Kind, SlowRecord: lease.SlowRecord,
+			Waiting: lease.IsQueued, Age: durationpb.New(lease.Age), Left: durationpb.New(lease.TimeLeft), Records: lease.Progress.GetRecords(),
 		}
-		if x.ExpectedDuration > 0 {
-			m.Usual = durationpb.New(x.ExpectedDuration)
+		if lease.ExpectedDuration > 0 {
+			batch.Usual = durationpb.New(lease.ExpectedDuration)
 		}
-		if x.Range.Stage > 0 {
-			m.Stage = model.StageLabel(p, x.Range.Stage)
+		if lease.Range.Stage > 0 {
+			batch.Stage = model.StageLabel(p, lease.Range.Stage)
 		}
-		if len(x.FirstAndLastSplit) > 0 {
-			first := x.FirstAndLastSplit[0]
-			last := x.FirstAndLastSplit[len(x.FirstAndLastSplit)-1]
-			m.Files = int32(last.Fragment - first.Fragment + 1)
-			m.Place = &pb.Place{From: first.From, To: first.To}
+		if len(lease.FirstAndLastSplit) > 0 {
+			first := lease.FirstAndLastSplit[0]
+			last := lease.FirstAndLastSplit[len(lease.FirstAndLastSplit)-1]
+			batch.Files = int32(last.Fragment - first.Fragment + 1)
+			batch.Place = &pb.Place{From: first.From, To: first.To}
 			if p.FileList == nil {
-				m.Place.File = p.Fragments[first.Fragment].Name
+				batch.Place.File = p.Fragments[first.Fragment].Name
 			}
 		}
-		list[i] = m
+		list[i] = batch
 	}
 	return list
 }
 
-// sentence capitalizes a clause and adds a full stop.
-func sentence(clause string) string {
+// formatSentence capitalizes a clause and adds a full stop.
+func formatSentence(clause string) string {
 	if clause == "" {
 		return ""
 	}
 	return strings.ToUpper(clause[:1]) + clause[1:] + "."
 }
 
-// Shared returns a copy of a plan in which the fragments are removed, and the stages are replaced by the given
+// CopyPlanWithoutInputs returns a copy of a plan in which the fragments are removed, and the stages are replaced by the given
 // stages.
-func Shared(p *workpb.Plan, stages []*workpb.StagePlan) *workpb.Plan {
+func CopyPlanWithoutInputs(p *workpb.Plan, stages []*workpb.StagePlan) *workpb.Plan {
 	p = model.ShallowCopy(p)
 	p.Fragments = nil
 	p.FileList = nil
@@ -107,39 +107,39 @@ func Shared(p *workpb.Plan, stages []*workpb.StagePlan) *workpb.Plan {
 	return p
 }
 
-// shown returns a copy of a plan for display, with at most MaxShown inline fragments.
-func shown(p *workpb.Plan) *workpb.Plan {
-	m := Shared(p, p.Stages)
-	for _, f := range p.Fragments[:min(len(p.Fragments), MaxShown)] {
+// copyPlanForDisplay returns a copy of a plan for display, with at most MaxExplainedFragments inline fragments.
+func copyPlanForDisplay(p *workpb.Plan) *workpb.Plan {
+	m := CopyPlanWithoutInputs(p, p.Stages)
+	for _, f := range p.Fragments[:min(len(p.Fragments), MaxExplainedFragments)] {
 		m.Fragments = append(m.Fragments, model.WithoutCutPoints(f))
 	}
 	return m
 }
 
-// cutting describes how the source is cut into batches.
-func cutting(v placement.JobView) []string {
-	if v.Plan == nil || len(v.Plan.Stages) == 0 {
+// explainBatchSizing describes how the source is cut into batches.
+func explainBatchSizing(job placement.JobView) []string {
+	if job.Plan == nil || len(job.Plan.Stages) == 0 {
 		return nil
 	}
-	parts := []string{rule(v.Plan.Stages[0].Cut)}
-	for n := range v.ScanStages() {
-		if text := rule(v.StagePlan(n).Cut); text != parts[0] && len(parts) < MaxShown {
-			parts = append(parts, fmt.Sprintf("Stage %d: %s", n, text))
+	sentences := []string{formatCutRule(job.Plan.Stages[0].Cut)}
+	for n := range job.ScanStages() {
+		if text := formatCutRule(job.StagePlan(n).Cut); text != sentences[0] && len(sentences) < MaxExplainedFragments {
+			sentences = append(sentences, fmt.Sprintf("Stage %d: %s", n, text))
 		}
 	}
-	for _, cost := range v.FixedCosts {
-		parts = append(parts, fmt.Sprintf("Each batch of stage %d has a fixed cost of about %s, so batches are made larger to amortize it.",
-			cost.Stage, roughly(cost.PerBatch)))
+	for _, cost := range job.FixedCosts {
+		sentences = append(sentences, fmt.Sprintf("Each batch of stage %d has a fixed cost of about %s, so batches are made larger to amortize it.",
+			cost.Stage, roundToTwoDigits(cost.PerBatch)))
 	}
-	if s := v.Stats; s.MeanBatchTime > 0 {
-		parts = append(parts, fmt.Sprintf("So far, the average source batch has %.0f records and takes %s.",
-			s.MeanBatchRecords, roughly(s.MeanBatchTime)))
+	if s := job.Stats; s.MeanBatchTime > 0 {
+		sentences = append(sentences, fmt.Sprintf("So far, the average source batch has %.0f records and takes %s.",
+			s.MeanBatchRecords, roundToTwoDigits(s.MeanBatchTime)))
 	}
-	return parts
+	return sentences
 }
 
-// roughly rounds a duration to two significant digits.
-func roughly(d time.Duration) time.Duration {
+// roundToTwoDigits rounds a duration to two significant digits.
+func roundToTwoDigits(d time.Duration) time.Duration {
 	unit := time.Duration(1)
 	for d/unit >= 100 {
 		unit *= 10
@@ -147,7 +147,7 @@ func roughly(d time.Duration) time.Duration {
 	return d.Round(unit)
 }
 
-func rule(c *workpb.Cut) string {
+func formatCutRule(c *workpb.Cut) string {
 	switch c.GetRule() {
 	case workpb.CutRule_CUT_RULE_ONE:
 		return "The source is one batch."

@@ -9,9 +9,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// FileList returns a copy of a plan's FileList message without the large Layout field. It returns nil if the plan
+// FileListWithoutLayout returns a copy of a plan's FileListWithoutLayout message without the large Layout field. It returns nil if the plan
 // is nil or has no file list.
-func FileList(p *workpb.Plan) *workpb.FileList {
+func FileListWithoutLayout(p *workpb.Plan) *workpb.FileList {
 	list := p.GetFileList()
 	if list == nil {
 		return nil
@@ -19,17 +19,17 @@ func FileList(p *workpb.Plan) *workpb.FileList {
 	return &workpb.FileList{Object: list.Object, ObjectBytes: list.ObjectBytes, Sha256: list.Sha256, Files: list.Files}
 }
 
-// ListedInput returns the first and last split of a failed batch, if its files are in a file list.
-func ListedInput(v *facts.Fault) []*workpb.Split {
-	if ends := v.GetInputs(); len(ends) > 0 && ends[0].Source == nil {
+// FailedFileListSplits returns the first and last split of a failed batch, if its files are in a file list.
+func FailedFileListSplits(failure *facts.Fault) []*workpb.Split {
+	if ends := failure.GetInputs(); len(ends) > 0 && ends[0].Source == nil {
 		return ends
 	}
 	return nil
 }
 
-// numbered describes a batch's input without file names, as in "files 3 to 7 of the job". Files are numbered from
+// formatFileNumbers describes a batch's input without file names, as in "files 3 to 7 of the job". Files are numbered from
 // 1.
-func numbered(ends []*workpb.Split) string {
+func formatFileNumbers(ends []*workpb.Split) string {
 	first := ends[0].GetFragment() + 1
 	last := ends[len(ends)-1].GetFragment() + 1
 	if first == last {
@@ -38,10 +38,10 @@ func numbered(ends []*workpb.Split) string {
 	return fmt.Sprintf("files %d to %d of the job", first, last)
 }
 
-// NamedFailure describes why a job failed. It uses the given splits, which include file names, to describe the
+// FailureWithFileNames describes why a job failed. It uses the given splits, which include file names, to describe the
 // input of the failed batch.
-func NamedFailure(v *facts.Fault, splits []*workpb.Split) *pb.Failure {
-	v = model.ShallowCopy(v)
-	v.Inputs = splits
-	return failure(v)
+func FailureWithFileNames(fact *facts.Fault, splits []*workpb.Split) *pb.Failure {
+	fact = model.ShallowCopy(fact)
+	fact.Inputs = splits
+	return jobFailureToProto(fact)
 }

@@ -34,7 +34,7 @@ func randomPlans(t *testing.T, seed uint64) (inline, listed *workpb.Plan) {
 	return m, &workpb.Plan{Stages: m.Stages, FileList: list}
 }
 
-func TestAListIsCutLikeInlineFragments(t *testing.T) {
+func TestFileList_BatchesLikeInlineFragments(t *testing.T) {
 	for seed := range uint64(300) {
 		inline, listed := randomPlans(t, seed)
 		if err := model.ValidatePlan(listed); err != nil {
@@ -46,7 +46,7 @@ func TestAListIsCutLikeInlineFragments(t *testing.T) {
 	}
 }
 
-func TestMalformedListIsRejected(t *testing.T) {
+func TestFileList_RejectsMalformedList(t *testing.T) {
 	for name, change := range map[string]func(*workpb.Plan){
 		"a truncated layout": func(p *workpb.Plan) { p.FileList.Layout = p.FileList.Layout[:len(p.FileList.Layout)-1] },
 		"too many files":     func(p *workpb.Plan) { p.FileList.Files++ },

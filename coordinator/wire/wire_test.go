@@ -22,7 +22,7 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/output"
 )
 
-func TestSettings(t *testing.T) {
+func TestSettingsFromSpec(t *testing.T) {
 	spec := &pb.JobSpec{
 		Priority: 5, Retries: proto.Uint32(0), Weight: proto.Float64(2.5), Delay: durationpb.New(time.Second),
 		Labels: map[string]string{"b": "2", "a": "1"},
@@ -38,7 +38,7 @@ func TestSettings(t *testing.T) {
 			{Processor: &pb.Stage_Command{Command: "a | b"}, CommandOptions: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH}},
 		},
 	}
-	s := Settings(spec)
+	s := SettingsFromSpec(spec)
 	if s.Priority != 5 || s.MaxAttempts != 1 || s.Weight != 2.5 || s.Delay.AsDuration() != time.Second || s.Limits.GetConcurrency() != 3 ||
 		s.Limits.GetDeadline().AsDuration() != time.Hour || s.Limits.GetBatchTimeout().AsDuration() != time.Minute || s.MaxBad.Records != 9 || s.Limits.GetRetryBudget() != 11 {
 		t.Errorf("the settings are %+v", s)
@@ -49,12 +49,12 @@ func TestSettings(t *testing.T) {
 	if strings.Join(s.Requires, "|") != "command:/bin/sh|command:my cat|function:f|sql" {
 		t.Errorf("planning requires %q", s.Requires)
 	}
-	if d := Settings(&pb.JobSpec{}); d.MaxAttempts != 0 || d.Weight != 0 {
+	if d := SettingsFromSpec(&pb.JobSpec{}); d.MaxAttempts != 0 || d.Weight != 0 {
 		t.Errorf("the defaults are %+v", d)
 	}
 }
 
-func TestPlanOfNewerWorkerIsFatal(t *testing.T) {
+func TestSanitizeOutcome_UnknownPlanEnumIsFatal(t *testing.T) {
 	for name, change := range map[string]func(*workpb.Plan){
 		"unit":   func(p *workpb.Plan) { p.Fragments[0].Unit = 257 },
 		"input":  func(p *workpb.Plan) { p.Stages[0].Input = 257 },
@@ -63,15 +63,15 @@ func TestPlanOfNewerWorkerIsFatal(t *testing.T) {
 	} {
 		p := validPlan()
 		change(p)
-		o := checked(&workpb.Outcome{Kind: pb.LeaseKind_LEASE_KIND_PLAN, Class: pb.OutcomeClass_OUTCOME_CLASS_DONE, Plan: p})
+		o := sanitizedOutcome(&workpb.Outcome{Kind: pb.LeaseKind_LEASE_KIND_PLAN, Class: pb.OutcomeClass_OUTCOME_CLASS_DONE, Plan: p})
 		if o.Class != model.ClassFatal || o.Plan != nil || !strings.Contains(o.Failure.GetMessage(), "newer") {
 			t.Errorf("%s: got %+v, want a fatal outcome without a plan", name, o)
 		}
 	}
 }
 
-func checked(o *workpb.Outcome) *workpb.Outcome {
-	checkOutcome(o, "w")
+func sanitizedOutcome(o *workpb.Outcome) *workpb.Outcome {
+	sanitizeOutcome(o, "w")
 	return o
 }
 
@@ -92,16 +92,16 @@ func validPlan() *workpb.Plan {
 	}
 }
 
-func TestARevisionForgetsThatFunctionsWerePlain(t *testing.T) {
+func TestJobRevision_ClearsPlainFunctions(t *testing.T) {
 	spec := &pb.JobSpec{Source: &pb.Source{}}
-	submitted := Submission(&pb.SubmitJobRequest{Spec: spec}, &workpb.ClientOptions{PlainFunctions: true}, "ann").Settings
-	if revised, _ := Revision(submitted, spec, nil); !submitted.PlainFunctions || revised.Settings.PlainFunctions {
+	submitted := BuildSubmittedEvent(&pb.SubmitJobRequest{Spec: spec}, &workpb.ClientOptions{PlainFunctions: true}, "ann").Settings
+	if revised, _ := BuildJobRevision(submitted, spec, nil); !submitted.PlainFunctions || revised.Settings.PlainFunctions {
 		t.Errorf("got %v and then %v, want true and then false", submitted.PlainFunctions, revised.Settings.PlainFunctions)
 	}
 }
 
-func TestHeartbeatIsTheFirstEvent(t *testing.T) {
-	events := Events("w", 3, &workpb.SessionRequest{
+func TestSessionRequest_OrdersHeartbeatDrainOutcomesCredit(t *testing.T) {
+	events := EventsFromSessionRequest("w", 3, &workpb.SessionRequest{
 		Credit:    &workpb.Credit{Leases: 2, Ahead: durationpb.New(time.Second)},
 		Outcomes:  []*workpb.Outcome{{Class: 99}, {Class: pb.OutcomeClass_OUTCOME_CLASS_DONE}},
 		Heartbeat: &workpb.Heartbeat{Sequence: 4, Progress: []*workpb.Progress{{Fence: &workpb.Fence{Lease: 5}}}},
@@ -124,7 +124,7 @@ func TestHeartbeatIsTheFirstEvent(t *testing.T) {
 	}
 }
 
-func TestOutputsAreChecked(t *testing.T) {
+func TestSanitizeOutcome_ValidatesOutput(t *testing.T) {
 	r, f := &pb.Range{Job: 1, Stage: 1, To: 5}, &workpb.Fence{Log: 1, Term: 2, Lease: 3}
 	one := output.Append(output.Append(nil, []byte("x")))
 	for name, c := range map[string]struct {
@@ -142,20 +142,20 @@ func TestOutputsAreChecked(t *testing.T) {
 		"truncated data":         {&workpb.Output{Data: one[:5]}, nil, false},
 		"too much data":          {&workpb.Output{Data: make([]byte, 1<<20)}, nil, false},
 	} {
-		o := checked(&workpb.Outcome{Fence: f, Range: r, Class: pb.OutcomeClass_OUTCOME_CLASS_DONE, Output: c.output})
+		o := sanitizedOutcome(&workpb.Outcome{Fence: f, Range: r, Class: pb.OutcomeClass_OUTCOME_CLASS_DONE, Output: c.output})
 		if c.valid != model.IsSuccess(o.Class) || !proto.Equal(o.Output, c.want) {
 			t.Errorf("%s: got %+v of class %d (%s), want %+v and success %v", name, o.Output, o.Class, o.Failure, c.want, c.valid)
 		}
 	}
 }
 
-func view(change func(*state.Job)) placement.JobView {
+func newJobView(change func(*state.Job)) placement.JobView {
 	j := &state.Job{Settings: &facts.Settings{}, Phase: state.PhaseRunning, EncodedSpec: model.MustMarshal(&pb.JobSpec{Priority: 3, Name: "n", Labels: map[string]string{"a": "b"}})}
 	change(j)
 	return placement.JobView{Job: j}
 }
 
-func TestOnlyAFailedJobHasAFailure(t *testing.T) {
+func TestJobView_SetsFailureOnlyInFailedState(t *testing.T) {
 	for _, test := range []struct {
 		bad   int64
 		retry *facts.Fault
@@ -166,7 +166,7 @@ func TestOnlyAFailedJobHasAFailure(t *testing.T) {
 		{1, &facts.Fault{Class: model.ClassFatal}, pb.JobState_JOB_STATE_FAILED},
 		{1, &facts.Fault{Class: model.ClassCancelled}, pb.JobState_JOB_STATE_CANCELLED},
 	} {
-		j := Job(view(func(j *state.Job) {
+		j := JobToProto(newJobView(func(j *state.Job) {
 			stage := &state.Stage{}
 			stage.Counters = &pb.Counters{RecordsSkipped: test.bad}
 			j.Phase, j.Failure, j.Stages = state.PhaseDone, test.retry, []*state.Stage{stage}
@@ -177,36 +177,36 @@ func TestOnlyAFailedJobHasAFailure(t *testing.T) {
 	}
 }
 
-func TestJobView(t *testing.T) {
+func TestJobView_ConvertsNameFailureAndStats(t *testing.T) {
 	skips := &pb.Failure{BadRecords: make([]*pb.BadRecord, 15)}
-	v := view(func(j *state.Job) {
+	v := newJobView(func(j *state.Job) {
 		j.Phase, j.SkippedRecordReports = state.PhaseFailed, []*pb.Failure{skips, skips}
 		j.Failure = &facts.Fault{Class: model.ClassExpired, Reason: "a batch failed 4 times", Detail: &pb.Failure{Message: "no such file", ExitStatus: -1}}
 	})
 	v.Stats = placement.JobStats{FinishedBatches: 4, MeanBatchRecords: 100, MeanBatchTime: 2 * time.Second, Elapsed: 20 * time.Second, TimeLeft: -1}
-	j := Job(v, "id")
+	j := JobToProto(v, "id")
 	if j.GetName() != "n" || j.GetFailureClass() != pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE ||
 		j.GetFailure().GetMessage() != "a batch failed 4 times: no such file" || j.GetFailure().GetExitStatus() != -1 {
 		t.Errorf("the job is %v", j)
 	}
 	s := j.GetStats()
-	if s.GetRecordsPerSecond() != 50 || s.GetDelayTime().AsDuration() != 5*time.Second || s.GetRemaining() != nil || len(s.GetSkipped()) != maxSkipped {
+	if s.GetRecordsPerSecond() != 50 || s.GetDelayTime().AsDuration() != 5*time.Second || s.GetRemaining() != nil || len(s.GetSkipped()) != maxSkippedRecordsShown {
 		t.Errorf("the stats are %v", s)
 	}
-	unnamed := view(func(j *state.Job) { j.EncodedSpec = model.MustMarshal(&pb.JobSpec{Priority: 3}) })
-	if unnamed := Job(unnamed, "id"); unnamed.GetName() != "" {
+	unnamed := newJobView(func(j *state.Job) { j.EncodedSpec = model.MustMarshal(&pb.JobSpec{Priority: 3}) })
+	if unnamed := JobToProto(unnamed, "id"); unnamed.GetName() != "" {
 		t.Errorf("a job without a name is called %q", unnamed.GetName())
 	}
 }
 
 // The ledger keeps outcomes, so their size must be limited.
-func TestOutcomesAreClipped(t *testing.T) {
+func TestSanitizeOutcome_TruncatesOversizedFields(t *testing.T) {
 	long := strings.Repeat("x", 1<<20)
 	custom := map[string]int64{long: 1}
 	for i := range 1000 {
 		custom[strconv.Itoa(i)] = 1
 	}
-	o := checked(&workpb.Outcome{
+	o := sanitizedOutcome(&workpb.Outcome{
 		Class:    pb.OutcomeClass_OUTCOME_CLASS_FATAL,
 		Counters: &pb.Counters{RecordsIn: -1, BytesIn: -1, RecordsOut: -1, BytesOut: -1, RecordsSkipped: -1, Custom: custom},
 		Failure:  &pb.Failure{Message: long, Detail: long, BadRecords: []*pb.BadRecord{{Record: long, Reason: long}}},
@@ -219,14 +219,14 @@ func TestOutcomesAreClipped(t *testing.T) {
 	if min(c.RecordsIn, c.BytesIn, c.RecordsOut, c.BytesOut, c.RecordsSkipped) < 0 || len(c.Custom) != protocol.MaxCounters {
 		t.Errorf("the counters are %+v", c)
 	}
-	if known(workpb.OutputKind(257)) != workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED || known(model.LeaseKind(257)) != model.KindUnspecified {
+	if knownEnumOrZero(workpb.OutputKind(257)) != workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED || knownEnumOrZero(model.LeaseKind(257)) != model.KindUnspecified {
 		t.Error("an unknown enum value is not mapped to the unspecified one")
 	}
 }
 
 // The ledger logs and keeps parts of an outcome, so a worker must not be able to inflate these parts with unknown
 // fields.
-func TestUnknownFieldsAreNotKept(t *testing.T) {
+func TestSessionRequest_DropsUnknownFields(t *testing.T) {
 	o := &workpb.Outcome{
 		Class: model.ClassDoneWithSkips, Range: &pb.Range{}, Elapsed: durationpb.New(1), Counters: &pb.Counters{},
 		Failure: &pb.Failure{}, Output: &workpb.Output{Object: output.Name(nil, nil)}, Letters: &workpb.Output{Data: output.Append(nil)},
@@ -235,7 +235,7 @@ func TestUnknownFieldsAreNotKept(t *testing.T) {
 	for _, m := range []proto.Message{o.Range, o.Elapsed, o.Counters, o.Failure, o.Output, o.Letters, p} {
 		m.ProtoReflect().SetUnknown(protowire.AppendBytes(protowire.AppendTag(nil, 999, protowire.BytesType), make([]byte, 1000)))
 	}
-	events := Events("w", 1, &workpb.SessionRequest{Outcomes: []*workpb.Outcome{o}, Heartbeat: &workpb.Heartbeat{Progress: []*workpb.Progress{p}}})
+	events := EventsFromSessionRequest("w", 1, &workpb.SessionRequest{Outcomes: []*workpb.Outcome{o}, Heartbeat: &workpb.Heartbeat{Progress: []*workpb.Progress{p}}})
 	o, p = events[1].(ledger.OutcomesReported).Outcomes[0], events[0].(ledger.HeartbeatReceived).Progress[0]
 	if size := proto.Size(o) + proto.Size(p); size > 200 || o.Class != model.ClassDoneWithSkips {
 		t.Errorf("%d bytes are kept of an outcome of class %v", size, o.Class)
@@ -252,19 +252,19 @@ func FuzzSessionRequest(f *testing.F) {
 			t.Skip()
 		}
 		if r.GetAttach() != nil {
-			Attached(r.GetAttach())
+			BuildAttachedEvent(r.GetAttach())
 		}
-		Events("w", 1, r)
+		EventsFromSessionRequest("w", 1, r)
 		for _, o := range r.Outcomes {
 			if o.Plan != nil {
-				_ = shown(o.Plan) // showing an accepted plan must not panic
+				_ = copyPlanForDisplay(o.Plan) // showing an accepted plan must not panic
 			}
 		}
 	})
 }
 
-func TestAMergeReportsOneOutputAndNoPlan(t *testing.T) {
-	o := checked(&workpb.Outcome{
+func TestSanitizeOutcome_MergeKeepsOneOutputAndNoPlan(t *testing.T) {
+	o := sanitizedOutcome(&workpb.Outcome{
 		Kind: pb.LeaseKind_LEASE_KIND_MERGE, Class: pb.OutcomeClass_OUTCOME_CLASS_DONE, Plan: validPlan(),
 		Output: &workpb.Output{Object: output.Name(nil, nil), Count: 1 << 40},
 	})
@@ -273,7 +273,7 @@ func TestAMergeReportsOneOutputAndNoPlan(t *testing.T) {
 	}
 }
 
-func TestStopMustLieInsideItsBatch(t *testing.T) {
+func TestSanitizeOutcome_RejectsStopOutsideBatch(t *testing.T) {
 	failed := &pb.Failure{Message: "no"}
 	for stop, valid := range map[*workpb.Stop]bool{
 		{At: 11}: true, {At: 10}: false, {At: 20}: false, {At: -1}: false,
@@ -283,26 +283,26 @@ func TestStopMustLieInsideItsBatch(t *testing.T) {
 	} {
 		for _, kind := range []model.LeaseKind{model.KindProcess, model.KindDeadLetter} {
 			o := &workpb.Outcome{Kind: kind, Class: model.ClassDone, Range: &pb.Range{Job: 1, Stage: 1, From: 10, To: 20}, Stop: stop}
-			if checkOutcome(o, "w"); model.IsSuccess(o.Class) != (valid && kind == model.KindProcess) {
+			if sanitizeOutcome(o, "w"); model.IsSuccess(o.Class) != (valid && kind == model.KindProcess) {
 				t.Errorf("%v with the stop %v has the class %v", kind, stop, o.Class)
 			}
 		}
 	}
 }
 
-func TestLoadingAndSeekingArePartsOfElapsed(t *testing.T) {
+func TestSanitizeOutcome_ClampsPartialTimesToElapsed(t *testing.T) {
 	o := &workpb.Outcome{Elapsed: durationpb.New(time.Second), Loading: durationpb.New(-time.Hour), Seeking: durationpb.New(time.Hour)}
-	if checkOutcome(o, "w"); o.Loading.AsDuration() != 0 || o.Seeking.AsDuration() != time.Second {
+	if sanitizeOutcome(o, "w"); o.Loading.AsDuration() != 0 || o.Seeking.AsDuration() != time.Second {
 		t.Errorf("got %v, want no loading and a second of seeking", o)
 	}
 }
 
-func TestKeyOverridesRequestID(t *testing.T) {
+func TestSubmission_KeyOverridesRequestID(t *testing.T) {
 	for _, c := range []struct {
 		key, requestID, want string
 		temporary            bool
 	}{{"", "", "", false}, {"k", "", "k", false}, {"", "r", "r", true}, {"k", "r", "k", false}} {
-		e := Submission(&pb.SubmitJobRequest{Spec: &pb.JobSpec{}, Key: c.key, RequestId: c.requestID}, nil, "ann")
+		e := BuildSubmittedEvent(&pb.SubmitJobRequest{Spec: &pb.JobSpec{}, Key: c.key, RequestId: c.requestID}, nil, "ann")
 		if e.Key != c.want || e.IsTemporaryKey != c.temporary {
 			t.Errorf("%+v: got the key %q, temporary = %t", c, e.Key, e.IsTemporaryKey)
 		}

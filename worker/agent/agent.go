@@ -55,7 +55,7 @@ type Agent struct {
 	interrupted <-chan struct{}
 
 	temp          *temp.Folder
-	access        *access // nil if Config.Store is set
+	access        *access // nil if Config.StoreURL is set
 	store         store.Store
 	shuffleServer *shuffle.Server
 	runner        *attempt.Runner

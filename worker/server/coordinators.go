@@ -52,7 +52,7 @@ type coordinators struct {
 	fromToken func() []string
 	tunneled  bool
 
-	seeds       func() []netip.AddrPort // the resolved addresses of Config.Join
+	seeds       func() []netip.AddrPort // the resolved addresses of Config.JoinAddrs
 	joined      func() bool             // see gossip.Gossip.Joined
 	homeChanged func(Home)              // may be nil
 
@@ -208,7 +208,7 @@ func (c *coordinators) sorted() []gossip.Member {
 	})
 }
 
-// onJoinedHosts returns the hosts of Config.Join that may be a coordinator's, each with the coordinator's advertised
+// onJoinedHosts returns the hosts of Config.JoinAddrs that may be a coordinator's, each with the coordinator's advertised
 // port. A machine on several networks advertises only one of its addresses, which the worker may be unable to reach.
 // Gossip doesn't report which member has answered at a joined address, so a host qualifies if the gossip port
 // matches and no other coordinator advertises that address.

@@ -91,7 +91,7 @@ func (c *coordinators) homeAddresses() []string {
 	return addresses
 }
 
-// isNamed reports whether Config.Join, or a redirect from a home address, names a coordinator.
+// isNamed reports whether Config.JoinAddrs, or a redirect from a home address, names a coordinator.
 func (c *coordinators) isNamed(m gossip.Member) bool {
 	address, _ := netip.ParseAddrPort(m.Gossip)
 	return slices.Contains(c.seeds(), address) || slices.Contains(m.Addresses, c.referred)

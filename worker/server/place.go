@@ -12,7 +12,7 @@ import (
 )
 
 // place fills in the default gossip address. It fails if other machines could reach that address and the worker
-// has no protection. The configuration must have passed Config.check.
+// has no protection. The configuration must have passed Config.validate.
 func (c Config) place(ctx context.Context) (Config, error) {
 	explicit := c.Gossip != "" || c.Advertise != ""
 	if c.Gossip == "" {

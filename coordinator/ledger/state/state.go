@@ -340,7 +340,7 @@ func (job *Job) setPlan(p *workpb.Plan) {
 	}
 	encoded := model.MustMarshal(p)
 	// The error can be ignored: the plan was just encoded, and the encoder writes each field only once.
-	lists, _ := rawproto.DecodedListBytes(encoded, p.ProtoReflect().Descriptor())
+	lists, _ := rawproto.EstimateDecodedListBytes(encoded, p.ProtoReflect().Descriptor())
 	job.Plan = p
 	job.planBytes = int64(len(encoded)) + lists
 	if list := p.GetFileList(); list.GetLayout() != nil {

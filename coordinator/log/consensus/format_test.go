@@ -16,26 +16,26 @@ var v3Objects = []struct {
 	entry    *Entry
 	snapshot *Snapshot
 }{
-	{name: "log/0000000000000001", entry: &Entry{Kind: TermBegan, Number: 1, Term: 1, Writer: "c1", Nonce: Nonce{1}, Facts: [][]byte{Name{7}.bytes()}}},
-	{name: "log/0000000000000002", entry: &Entry{Log: Name{7}, Number: 2, Term: 1, Writer: "c1", Nonce: Nonce{1}, Before: Sum{9}, Facts: [][]byte{[]byte("a fact"), {}, []byte(strings.Repeat("long ", 40))}}},
-	{name: "log/0000000000000003", entry: &Entry{Kind: StateKept, Log: Name{7}, Number: 3, Term: 1, Writer: "c1", Nonce: Nonce{1}, Before: Sum{8}}},
+	{name: "log/0000000000000001", entry: &Entry{Kind: KindTermStart, Number: 1, Term: 1, WriterAddress: "c1", WriterNonce: ProcessNonce{1}, Facts: [][]byte{LogName{7}.bytes()}}},
+	{name: "log/0000000000000002", entry: &Entry{LogName: LogName{7}, Number: 2, Term: 1, WriterAddress: "c1", WriterNonce: ProcessNonce{1}, HistoryChecksum: Checksum{9}, Facts: [][]byte{[]byte("a fact"), {}, []byte(strings.Repeat("long ", 40))}}},
+	{name: "log/0000000000000003", entry: &Entry{Kind: KindSnapshotPoint, LogName: LogName{7}, Number: 3, Term: 1, WriterAddress: "c1", WriterNonce: ProcessNonce{1}, HistoryChecksum: Checksum{8}}},
 	{name: "log/snapshot-0000000000000003-0a000000000000000000000000000000", snapshot: &Snapshot{
-		Place{Log: Name{7}, Number: 3, Sum: Sum{10}, Term: 1, Leader: "c1", Terms: []Number{1, 2}}, []byte("a state")}},
+		Cursor{LogName: LogName{7}, Number: 3, HistoryChecksum: Checksum{10}, Term: 1, Leader: "c1", TermStartEntries: []EntryNumber{1, 2}}, []byte("a state")}},
 }
 
-func (n Name) bytes() []byte { return n[:] }
+func (n LogName) bytes() []byte { return n[:] }
 
-func encode(e *Entry) []byte {
-	d := newDraft(e.Number, e.Writer)
+func encodeEntry(e *Entry) []byte {
+	d := newDraftEntry(e.Number, e.WriterAddress)
 	for _, f := range e.Facts {
-		d.add(f)
+		d.appendFact(f)
 	}
-	d.finish(e)
+	d.seal(e)
 	return d.data
 }
 
 // Format 3 must stay readable. A later format gets its own file in testdata.
-func TestFormat(t *testing.T) {
+func TestFormat_Version3StaysReadable(t *testing.T) {
 	file, err := os.ReadFile("testdata/v3.txt")
 	if err != nil {
 		t.Fatal(err)
@@ -52,10 +52,10 @@ func TestFormat(t *testing.T) {
 			if err != nil {
 				t.Fatalf("%s: %v", name, err)
 			}
-			if !bytes.Equal(encode(w.entry), data) {
-				t.Errorf("%s is written as\n%x", name, encode(w.entry))
+			if !bytes.Equal(encodeEntry(w.entry), data) {
+				t.Errorf("%s is written as\n%x", name, encodeEntry(w.entry))
 			}
-			e.digest = Sum{}
+			e.checksum = Checksum{}
 			if !reflect.DeepEqual(e, w.entry) {
 				t.Errorf("%s is read as %+v", name, e)
 			}
@@ -65,21 +65,21 @@ func TestFormat(t *testing.T) {
 		if err != nil || !reflect.DeepEqual(s, w.snapshot) {
 			t.Errorf("%s is read as %+v, %v", name, s, err)
 		}
-		if got, _ := io.ReadAll(w.snapshot.Content()); !bytes.Equal(got, data) {
+		if got, _ := io.ReadAll(w.snapshot.Encode()); !bytes.Equal(got, data) {
 			t.Errorf("%s is written as\n%x", name, got)
 		}
-		if ref, ok := ParseRef(name); !ok || ref != s.Ref() {
-			t.Errorf("ParseRef(%q): got %v, want %v", name, ref, s.Ref())
+		if ref, ok := ParseSnapshotName(name); !ok || ref != s.SnapshotRef() {
+			t.Errorf("ParseRef(%q): got %v, want %v", name, ref, s.SnapshotRef())
 		}
 	}
 }
 
-func TestOtherFormatsAreRefused(t *testing.T) {
-	for format, want := range map[byte]string{oldestFormat - 1: "an older version", formatVersion + 1: "a newer version"} {
-		data := encode(v3Objects[1].entry)
-		data = data[:len(data)-len(Sum{})]
+func TestFormat_RejectsUnsupportedVersions(t *testing.T) {
+	for format, want := range map[byte]string{oldestReadableFormat - 1: "an older version", formatVersion + 1: "a newer version"} {
+		data := encodeEntry(v3Objects[1].entry)
+		data = data[:len(data)-len(Checksum{})]
 		data[len(entryMagic)] = format
-		sum := digest(data)
+		sum := computeChecksum(data)
 		if _, err := DecodeEntry(append(data, sum[:]...)); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("format %d: got %v, want an error about %s", format, err, want)
 		}
@@ -89,12 +89,12 @@ func TestOtherFormatsAreRefused(t *testing.T) {
 // No input makes a decoder panic, even with a valid checksum.
 func FuzzDecode(f *testing.F) {
 	for _, w := range v3Objects[:3] {
-		data := encode(w.entry)
-		f.Add(data[:len(data)-len(Sum{})])
+		data := encodeEntry(w.entry)
+		f.Add(data[:len(data)-len(Checksum{})])
 	}
-	f.Add(v3Objects[3].snapshot.head())
+	f.Add(v3Objects[3].snapshot.encodeHeader())
 	f.Fuzz(func(t *testing.T, data []byte) {
-		sum := digest(data)
+		sum := computeChecksum(data)
 		data = append(data, sum[:]...)
 		if e, err := DecodeEntry(data); err == nil {
 			size := 0

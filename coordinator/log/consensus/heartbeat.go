@@ -7,36 +7,36 @@ import "time"
 const HeartbeatInterval = 500 * time.Millisecond
 
 // SetHeartbeats specifies whether the leader writes empty entries while it is idle. Each term begins without them.
-func (m *Machine) SetHeartbeats(enabled bool) { m.writing.hasHeartbeats = enabled }
+func (m *Machine) SetHeartbeats(enabled bool) { m.writer.heartbeatsEnabled = enabled }
 
-// nextHeartbeat returns when the next empty entry is due, or false if none is.
-func (m *Machine) nextHeartbeat() (Time, bool) {
-	w := &m.writing
-	isIdleLeader := m.phase == leading && w.sent == nil
+// nextHeartbeatAt returns when the next empty entry is due, or false if none is.
+func (m *Machine) nextHeartbeatAt() (Time, bool) {
+	w := &m.writer
+	isIdleLeader := m.phase == phaseLeading && w.inFlightDraft == nil
 	// A nearly full store needs its reserve for the facts that free space, so heartbeats pause if no snapshot
 	// reclaims them.
-	wouldUseReserve := m.keeping.lowSpace && m.keeping.entries >= 2*reclaimEntries
-	return w.idleSince + HeartbeatInterval, w.hasHeartbeats && isIdleLeader && !wouldUseReserve
+	wouldUseReserve := m.compaction.isStoreNearlyFull && m.compaction.entriesSinceSnapshot >= 2*minEntriesToReclaim
+	return w.lastWriteEndedAt + HeartbeatInterval, w.heartbeatsEnabled && isIdleLeader && !wouldUseReserve
 }
 
-// Silence returns how long a follower has watched the log without finding a new entry.
-func (m *Machine) Silence() time.Duration { return m.reading.silence }
+// LeaderSilence returns how long a follower has watched the log without finding a new entry.
+func (m *Machine) LeaderSilence() time.Duration { return m.follower.leaderSilence }
 
-// countSilence is called after each successful read of the log. Only such reads prove silence, so a long gap between
+// updateLeaderSilence is called after each successful read of the log. Only such reads prove silence, so a long gap between
 // two of them counts as a single interval. If the store was away for everybody, the leader thus has time to write again.
-func (m *Machine) countSilence(newEntries int) {
-	r := &m.reading
-	r.silence += min(m.now-r.lastRead, HeartbeatInterval)
-	r.lastRead = m.now
+func (m *Machine) updateLeaderSilence(newEntries int) {
+	f := &m.follower
+	f.leaderSilence += min(m.now-f.lastReadAt, HeartbeatInterval)
+	f.lastReadAt = m.now
 	if newEntries > 0 {
-		r.silence = 0
-		r.missed = 0
+		f.leaderSilence = 0
+		f.emptyPollCount = 0
 	}
 }
 
-// Challenge is like Lead for the next term, but gives up with Deposed if the log has an entry that this machine has
+// ChallengeLeader is like Lead for the next term, but gives up with Deposed if the log has an entry that this machine has
 // not read yet. The caller can then judge the leader again.
-func (m *Machine) Challenge() {
-	m.Lead(m.place.Term + 1)
-	m.challengedAt = m.place.Number
+func (m *Machine) ChallengeLeader() {
+	m.RequestLeadership(m.cursor.Term + 1)
+	m.lastEntryAtChallenge = m.cursor.Number
 }

@@ -31,34 +31,34 @@ import (
 type Time = time.Duration
 
 const (
-	// StallsAfter is how long the store may fail before Stalled is reported.
-	StallsAfter = 5 * time.Second
+	// StoreStallTimeout is how long the store may fail before Stalled is reported.
+	StoreStallTimeout = 5 * time.Second
 
-	firstPause = 20 * time.Millisecond // the first pause before a retry; it doubles up to lastPause
-	lastPause  = HeartbeatInterval / 2
-	maxWindow  = 16 // the maximum number of entries that are read at once
+	minBackoff     = 20 * time.Millisecond // the first pause before a retry; it doubles up to maxBackoff
+	maxBackoff     = HeartbeatInterval / 2
+	maxFetchWindow = 16 // the maximum number of entries that are read at once
 )
 
 // Config holds a machine's settings.
 type Config struct {
-	Writer        string // this coordinator's address; at most MaxWriter bytes
-	Nonce         Nonce  // a random ID for this process
-	Fresh         Name   // a random name, used if the machine creates a new log
-	Rename        bool   // use the name Fresh even if the log already exists
-	SnapshotBytes int    // the minimum bytes of entries between two snapshots
+	WriterAddress            string       // this coordinator's address; at most MaxWriterAddressBytes bytes
+	Nonce                    ProcessNonce // a random ID for this process
+	NewLogName               LogName      // a random name, used if the machine creates a new log
+	RenameLog                bool         // use the name Fresh even if the log already exists
+	MinBytesBetweenSnapshots int          // the minimum bytes of entries between two snapshots
 }
 
 // phase is what a machine is doing.
 type phase int
 
 const (
-	restarting  phase = iota // looks for the newest snapshot
-	loading                  // reads a snapshot
-	following                // reads entries
-	confirming               // checks that the log ends at a missing entry
-	campaigning              // writes the entry that begins its term
-	elected                  // checks that the entry that began its term is not stale
-	leading                  // writes all entries
+	phaseFindingSnapshot  phase = iota // looks for the newest snapshot
+	phaseLoadingSnapshot               // reads a snapshot
+	phaseFollowing                     // reads entries
+	phaseConfirmingLogEnd              // checks that the log ends at a missing entry
+	phaseCampaigning                   // writes the entry that begins its term
+	phaseVerifyingTerm                 // checks that the entry that began its term is not stale
+	phaseLeading                       // writes all entries
 )
 
 // Machine is the state machine that one coordinator runs to read and write the shared log.
@@ -66,28 +66,28 @@ type Machine struct {
 	config Config
 	now    Time
 	phase  phase
-	place  Place // the last entry that was read or written
+	cursor Cursor // the last entry that was read or written
 
-	asked bool          // an order is outstanding, and the machine waits for its answer
-	until Time          // the earliest time for the next order
-	pause time.Duration // the length of the last backoff pause
+	hasOrderInFlight bool          // an order is outstanding, and the machine waits for its answer
+	nextOrderAt      Time          // the earliest time for the next order
+	backoffDelay     time.Duration // the length of the last backoff pause
 
-	// awaiting means that the machine is waiting for a successful result from the store. The field since is when
+	// isAwaitingStore means that the machine is waiting for a successful result from the store. The field since is when
 	// that wait began.
-	awaiting bool
-	since    Time
-	stalled  bool
-	err      error // the store's last error
+	isAwaitingStore    bool
+	storeWaitStartedAt Time
+	isStoreStalled     bool
+	lastStoreErr       error // the store's last error
 
-	reading      reading
-	wantsLead    bool
-	wantedTerm   Term   // the term that Lead asked for; 0 means the next term
-	challengedAt Number // the last entry that was read before Challenge; 0 after Lead
-	writing      writing
-	keeping      keeping
+	follower             followerState
+	wantsLeadership      bool
+	wantedTerm           Term        // the term that Lead asked for; 0 means the next term
+	lastEntryAtChallenge EntryNumber // the last entry that was read before Challenge; 0 after Lead
+	writer               writerState
+	compaction           compactionState
 
-	orders []Order
-	news   []News
+	orders        []Order
+	notifications []Notification
 }
 
 // New returns a machine that begins to read the log.
@@ -95,127 +95,127 @@ func New(c Config) *Machine { return &Machine{config: c} }
 
 // Step advances the machine. The argument a is the store's answer to an order, or nil if only time has passed.
 // Step returns new orders for the store, and events for the caller. Both slices are valid until the next step.
-func (m *Machine) Step(at Time, a Answer) ([]Order, []News) {
-	m.now = max(m.now, at)
+func (m *Machine) Step(now Time, result StoreResult) ([]Order, []Notification) {
+	m.now = max(m.now, now)
 	m.orders = m.orders[:0]
-	m.news = m.news[:0]
-	m.take(a)
-	m.checkStall()
-	m.next()
-	return m.orders, m.news
+	m.notifications = m.notifications[:0]
+	m.handleStoreResult(result)
+	m.reportStallIfOverdue()
+	m.issueNextOrder()
+	return m.orders, m.notifications
 }
 
-// take handles an answer.
-func (m *Machine) take(a Answer) {
-	if s, ok := a.(Saved); ok {
-		m.saved(s)
+// handleStoreResult handles an answer.
+func (m *Machine) handleStoreResult(result StoreResult) {
+	if s, ok := result.(SnapshotSaved); ok {
+		m.handleSnapshotSaved(s)
 		return
 	}
-	m.asked = m.asked && a == nil
-	switch a := a.(type) {
-	case Created:
-		m.created(a)
-	case Fetched:
-		if m.phase == campaigning || m.phase == leading {
-			m.settle(a)
+	m.hasOrderInFlight = m.hasOrderInFlight && result == nil
+	switch result := result.(type) {
+	case EntryCreated:
+		m.handleEntryCreated(result)
+	case EntriesFetched:
+		if m.phase == phaseCampaigning || m.phase == phaseLeading {
+			m.handleReadBack(result)
 		} else {
-			m.read(a)
+			m.applyFetchedEntries(result)
 		}
-	case Looked:
-		m.looked(a)
-	case Loaded:
-		m.loaded(a)
+	case LogListed:
+		m.handleLogListed(result)
+	case SnapshotLoaded:
+		m.handleSnapshotLoaded(result)
 	}
 }
 
-// next issues the order for the current phase, unless an order is outstanding or the machine is backing off.
-func (m *Machine) next() {
-	if m.asked || m.now < m.until {
+// issueNextOrder issues the order for the current phase, unless an order is outstanding or the machine is backing off.
+func (m *Machine) issueNextOrder() {
+	if m.hasOrderInFlight || m.now < m.nextOrderAt {
 		return
 	}
 	switch m.phase {
-	case restarting, confirming:
-		m.ask(Look{m.place.Number})
-	case elected:
-		m.ask(Look{m.writing.sent.number})
-	case loading:
-		m.ask(Load{m.reading.load})
-	case following:
-		m.ask(Fetch{m.place.Number + 1, m.reading.window})
-	case campaigning, leading:
-		m.write()
+	case phaseFindingSnapshot, phaseConfirmingLogEnd:
+		m.issueOrder(ListLog{m.cursor.Number})
+	case phaseVerifyingTerm:
+		m.issueOrder(ListLog{m.writer.inFlightDraft.number})
+	case phaseLoadingSnapshot:
+		m.issueOrder(LoadSnapshot{m.follower.snapshotToLoad})
+	case phaseFollowing:
+		m.issueOrder(FetchEntries{m.cursor.Number + 1, m.follower.fetchWindow})
+	case phaseCampaigning, phaseLeading:
+		m.issueWriteOrder()
 	}
 }
 
-func (m *Machine) ask(o Order) {
-	m.asked = true
+func (m *Machine) issueOrder(o Order) {
+	m.hasOrderInFlight = true
 	m.orders = append(m.orders, o)
-	if !m.awaiting {
-		m.awaiting = true
-		m.since = m.now
+	if !m.isAwaitingStore {
+		m.isAwaitingStore = true
+		m.storeWaitStartedAt = m.now
 	}
 }
 
-func (m *Machine) emit(n News) { m.news = append(m.news, n) }
+func (m *Machine) notify(n Notification) { m.notifications = append(m.notifications, n) }
 
-// checkStall reports Stalled when a result from the store has been outstanding for too long.
-func (m *Machine) checkStall() {
-	if m.awaiting && !m.stalled && m.now >= m.since+StallsAfter {
-		m.stalled = true
-		err := fmt.Errorf("the store has not completed a request for %v", StallsAfter)
-		if m.err != nil {
-			err = fmt.Errorf("%w: %w", err, m.err)
+// reportStallIfOverdue reports Stalled when a result from the store has been outstanding for too long.
+func (m *Machine) reportStallIfOverdue() {
+	if m.isAwaitingStore && !m.isStoreStalled && m.now >= m.storeWaitStartedAt+StoreStallTimeout {
+		m.isStoreStalled = true
+		err := fmt.Errorf("the store has not completed a request for %v", StoreStallTimeout)
+		if m.lastStoreErr != nil {
+			err = fmt.Errorf("%w: %w", err, m.lastStoreErr)
 		}
-		m.emit(Stalled{err})
+		m.notify(StoreStalled{err})
 	}
 }
 
-// served records that the store has delivered a result.
-func (m *Machine) served() {
-	m.awaiting = false
-	m.err = nil
-	if m.stalled {
-		m.stalled = false
+// recordStoreSuccess records that the store has delivered a result.
+func (m *Machine) recordStoreSuccess() {
+	m.isAwaitingStore = false
+	m.lastStoreErr = nil
+	if m.isStoreStalled {
+		m.isStoreStalled = false
 		// The Resumed event below also cancels any earlier Damaged event. Reset blocked, so that remaining damage
 		// is reported again.
-		m.reading.blocked = 0
-		m.emit(Resumed{})
+		m.follower.blockedEntry = 0
+		m.notify(LogResumed{})
 	}
 }
 
-// rest delays the next order. Each pause is twice as long as the previous pause, up to lastPause.
-func (m *Machine) rest(err error) {
-	m.err = err
-	m.pause = min(max(2*m.pause, firstPause), lastPause)
-	m.until = m.now + m.pause
+// backOff delays the next order. Each pause is twice as long as the previous pause, up to maxBackoff.
+func (m *Machine) backOff(err error) {
+	m.lastStoreErr = err
+	m.backoffDelay = min(max(2*m.backoffDelay, minBackoff), maxBackoff)
+	m.nextOrderAt = m.now + m.backoffDelay
 }
 
-// Wake signals that another coordinator may have written. A leader checks by writing an empty
+// CheckForNewEntries signals that another coordinator may have written. A leader checks by writing an empty
 // entry, and a follower reads at once.
-func (m *Machine) Wake() {
-	m.pause = 0
-	m.until = 0
-	if m.phase == leading {
-		m.draft(0)
+func (m *Machine) CheckForNewEntries() {
+	m.backoffDelay = 0
+	m.nextOrderAt = 0
+	if m.phase == phaseLeading {
+		m.ensureDraft(0)
 	}
 }
 
 // Position returns the log's name, and the last entry that was read or written.
-func (m *Machine) Position() (Name, Number) { return m.place.Log, m.place.Number }
+func (m *Machine) Position() (LogName, EntryNumber) { return m.cursor.LogName, m.cursor.Number }
 
-// Due returns the time of the next step, or false if no timer is needed.
-func (m *Machine) Due() (Time, bool) {
+// NextStepAt returns the time of the next step, or false if no timer is needed.
+func (m *Machine) NextStepAt() (Time, bool) {
 	due := Time(math.MaxInt64)
-	if !m.asked && m.until > m.now {
-		due = m.until
+	if !m.hasOrderInFlight && m.nextOrderAt > m.now {
+		due = m.nextOrderAt
 	}
-	if m.awaiting && !m.stalled {
-		due = min(due, m.since+StallsAfter)
+	if m.isAwaitingStore && !m.isStoreStalled {
+		due = min(due, m.storeWaitStartedAt+StoreStallTimeout)
 	}
-	if at, ok := m.keeping.reclaimAt(); ok && at > m.now {
+	if at, ok := m.compaction.nextReclaimSnapshotAt(); ok && at > m.now {
 		due = min(due, at)
 	}
-	if at, ok := m.nextHeartbeat(); ok {
+	if at, ok := m.nextHeartbeatAt(); ok {
 		due = min(due, at)
 	}
 	return due, due != math.MaxInt64

@@ -12,30 +12,30 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// planted lists deliberate bugs, each as an edit to this package's source. All edits are compiled into one binary,
+// plantedBugs lists deliberate bugs, each as an edit to this package's source. All edits are compiled into one binary,
 // and MILLRACE_BUG selects one of them by its index. Edits whose name starts with "nothing" are harmless.
-var planted = []struct{ name, file, old, new string }{
-	{"nothing", "place.go", "", ""},
-	{"the entries that begin terms are deleted, too", "keep.go",
-		"Keep: m.place.Terms", "Keep: m.place.Terms[:len(m.place.Terms)*unless(1)]"},
-	{"a new leader doesn't check for a snapshot past its entry", "lead.go",
-		"case newest.Number >= own.number:", "case bug == 2:\nm.reading.term = own.number\nm.read(Fetched{Entries: [][]byte{own.data}})\ncase newest.Number >= own.number:"},
-	{"another writer's entry counts as the machine's own", "lead.go",
-		"if a.Err == nil {", "if a.Err == nil || bug == 3 {"},
-	{"a missing entry counts as created", "lead.go",
-		"case a.Err != nil || len(a.Entries) == 0:", "case bug == 4 && a.Err == nil && len(a.Entries) == 0:\nm.made()\ncase a.Err != nil || len(a.Entries) == 0:"},
-	{"a deferred order uses the entry that is already being written", "lead.go",
-		"return m.draft(0).number", "if bug == 5 && m.writing.sent != nil && len(m.writing.drafts) == 0 {\nreturn m.writing.sent.number\n}\nreturn m.draft(0).number"},
-	{"an entry is not checked against the previous one", "place.go",
-		"case !begins &&", "case !begins && bug == 6:\ncase !begins &&"},
-	{"a deposed leader keeps the facts that it applied", "lead.go",
+var plantedBugs = []struct{ name, file, old, new string }{
+	{"nothing", "cursor.go", "", ""},
+	{"the entries that begin terms are deleted, too", "compaction.go",
+		"KeepEntries: m.cursor.TermStartEntries", "KeepEntries: m.cursor.TermStartEntries[:len(m.cursor.TermStartEntries)*unless(1)]"},
+	{"a new leader doesn't check for a snapshot past its entry", "leader.go",
+		"case newest.Number >= own.number:", "case bug == 2:\nm.follower.ownTermStartEntry = own.number\nm.applyFetchedEntries(EntriesFetched{Entries: [][]byte{own.data}})\ncase newest.Number >= own.number:"},
+	{"another writer's entry counts as the machine's own", "leader.go",
+		"if result.Err == nil {", "if result.Err == nil || bug == 3 {"},
+	{"a missing entry counts as created", "leader.go",
+		"case result.Err != nil || len(result.Entries) == 0:", "case bug == 4 && result.Err == nil && len(result.Entries) == 0:\nm.handleWriteSucceeded()\ncase result.Err != nil || len(result.Entries) == 0:"},
+	{"a deferred order uses the entry that is already being written", "leader.go",
+		"return m.ensureDraft(0).number", "if bug == 5 && m.writer.inFlightDraft != nil && len(m.writer.queuedDrafts) == 0 {\nreturn m.writer.inFlightDraft.number\n}\nreturn m.ensureDraft(0).number"},
+	{"an entry is not checked against the previous one", "cursor.go",
+		"case !beginsTerm &&", "case !beginsTerm && bug == 6:\ncase !beginsTerm &&"},
+	{"a deposed leader keeps the facts that it applied", "leader.go",
 		"if wasCandidate {", "if wasCandidate || bug == 7 {"},
-	{"a snapshot is written before its entry", "lead.go",
-		"m.finish(w.sent)\n", "m.finish(w.sent)\nif bug == 8 && w.sent.closed {\nearly := m.place\nearly.pass(w.sent.number, w.sent.digest)\nm.orders = append(m.orders, Save{early, w.sent.state})\n}\n"},
-	{"a diverged replica leads", "lead.go",
-		"case newest == Ref{} ||", "case newest == Ref{} || bug == 9 ||"},
-	{"nothing: the sweep keeps only the entries after the newest snapshot", "keep.go",
-		"Sweep{Through: k.last.Number,", "Sweep{Through: [...]Number{k.last.Number, a.Snapshot.Number}[1-unless(10)],"},
+	{"a snapshot is written before its entry", "leader.go",
+		"m.sealDraft(w.inFlightDraft)\n", "m.sealDraft(w.inFlightDraft)\nif bug == 8 && w.inFlightDraft.isSnapshotPoint {\nearly := m.cursor\nearly.advanceUnchecked(w.inFlightDraft.number, w.inFlightDraft.checksum)\nm.orders = append(m.orders, SaveSnapshot{early, w.inFlightDraft.encodeState})\n}\n"},
+	{"a diverged replica leads", "leader.go",
+		"case newest == SnapshotRef{} ||", "case newest == SnapshotRef{} || bug == 9 ||"},
+	{"nothing: the sweep keeps only the entries after the newest snapshot", "compaction.go",
+		"CompactLog{ThroughEntry: c.lastSnapshot.Number,", "CompactLog{ThroughEntry: [...]EntryNumber{c.lastSnapshot.Number, result.Snapshot.Number}[1-unless(10)],"},
 }
 
 const plantedSource = `package consensus
@@ -44,14 +44,14 @@ var bug, _ = strconv.Atoi(os.Getenv("MILLRACE_BUG"))
 func unless(n int) int { if bug == n { return 0 }; return 1 }
 `
 
-func TestPlantedBugsAreFound(t *testing.T) {
+func TestSimulation_FindsPlantedBugs(t *testing.T) {
 	if !longtest.Full() {
 		t.Skip("compiles the package")
 	}
-	program := compile(t)
-	for i, b := range planted {
+	program := compileWithPlantedBugs(t)
+	for i, b := range plantedBugs {
 		t.Run(b.name, func(t *testing.T) {
-			run := exec.Command(program, "-test.run=^(TestStaleTermEntry|TestSeeds)$", "-test.failfast", "-seeds=300")
+			run := exec.Command(program, "-test.run=^(TestStaleTermEntry_.*|TestSeeds)$", "-test.failfast", "-seeds=300")
 			run.Env = append(os.Environ(), fmt.Sprint("MILLRACE_BUG=", i))
 			out, err := run.CombinedOutput()
 			if (err == nil) != strings.HasPrefix(b.name, "nothing") {
@@ -62,15 +62,15 @@ func TestPlantedBugsAreFound(t *testing.T) {
 	}
 }
 
-// compile builds this package's tests with all planted bugs.
-func compile(t *testing.T) string {
+// compileWithPlantedBugs builds this package's tests with all planted bugs.
+func compileWithPlantedBugs(t *testing.T) string {
 	dir := t.TempDir()
 	here, err := os.Getwd()
 	if err != nil {
 		t.Fatal(err)
 	}
 	sources := map[string]string{"planted.go": plantedSource}
-	for _, b := range planted[1:] {
+	for _, b := range plantedBugs[1:] {
 		if sources[b.file] == "" {
 			source, err := os.ReadFile(b.file)
 			if err != nil {

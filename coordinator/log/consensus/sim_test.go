@@ -18,22 +18,22 @@ var (
 func TestSeeds(t *testing.T) {
 	if *seeds == 1 {
 		w := newWorld(*seed, func(line string) { t.Log(line) })
-		if w.run(); w.checker.fault != "" {
-			t.Error(w.checker.fault)
+		if w.run(); w.checker.violation != "" {
+			t.Error(w.checker.violation)
 		}
 		return
 	}
 	var lock sync.Mutex
-	var all counts
+	var all coverageCounts
 	longtest.EachSeed(*seed, cmp.Or(*seeds, longtest.Size(30, 300)), func(s uint64) bool {
 		w := newWorld(s, nil)
-		if w.run(); w.checker.fault != "" {
-			t.Errorf("%s\ngo test ./coordinator/log/consensus -run TestSeeds -v -seed=%d -seeds=1", w.checker.fault, s)
+		if w.run(); w.checker.violation != "" {
+			t.Errorf("%s\ngo test ./coordinator/log/consensus -run TestSeeds -v -seed=%d -seeds=1", w.checker.violation, s)
 		}
 		lock.Lock()
 		defer lock.Unlock()
-		all.add(w.checker.seen)
-		return w.checker.fault == ""
+		all.add(w.checker.coverage)
+		return w.checker.violation == ""
 	})
 	if t.Failed() {
 		return
@@ -44,7 +44,7 @@ func TestSeeds(t *testing.T) {
 	}
 }
 
-func (c *counts) add(o counts) {
+func (c *coverageCounts) add(o coverageCounts) {
 	c.leaders += o.leaders
 	c.deposed += o.deposed
 	c.staleEntries += o.staleEntries
@@ -53,12 +53,12 @@ func (c *counts) add(o counts) {
 	c.damaged += o.damaged
 }
 
-func TestSameSeedGivesSameTrace(t *testing.T) {
+func TestSimulation_SameSeedGivesSameTrace(t *testing.T) {
 	for s := range uint64(5) {
 		a, b := newWorld(s, nil), newWorld(s, nil)
 		a.run()
 		b.run()
-		if a.hash != b.hash {
+		if a.traceHash != b.traceHash {
 			t.Errorf("seed %d gives two different traces", s)
 		}
 	}

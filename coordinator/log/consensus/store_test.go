@@ -8,92 +8,92 @@ import (
 	"time"
 )
 
-var errFault = errors.New("fault")
+var errInjected = errors.New("fault")
 
 // execute carries out an order after a delay, and answers unless the process has crashed.
-func (w *world) execute(p *proc, o Order) {
+func (w *world) execute(p *simProcess, o Order) {
 	incarnation := p.incarnation
-	answer := func(a Answer) { p.whenRunning(incarnation, func() { p.step(a) }) }
+	answer := func(a StoreResult) { p.whenRunning(incarnation, func() { p.step(a) }) }
 	switch o := o.(type) {
-	case Create:
+	case CreateEntry:
 		w.logf("p%d creates %d", p.id, o.Number)
-		w.create(o, func(err error) { answer(Created{Err: err}) })
-	case Fetch:
-		w.fetch(o, func(a Fetched) { answer(a) })
-	case Look:
-		w.look(o, func(a Looked) { answer(a) })
-	case Load:
-		w.later(func() {
-			data, ok := w.store[o.Snapshot.Object()]
-			if !ok || w.fails(20) {
-				answer(Loaded{Err: errFault})
+		w.create(o, func(err error) { answer(EntryCreated{Err: err}) })
+	case FetchEntries:
+		w.fetch(o, func(a EntriesFetched) { answer(a) })
+	case ListLog:
+		w.listLog(o, func(a LogListed) { answer(a) })
+	case LoadSnapshot:
+		w.afterStoreLatency(func() {
+			data, ok := w.store[o.Snapshot.ObjectName()]
+			if !ok || w.rollFault(20) {
+				answer(SnapshotLoaded{Err: errInjected})
 				return
 			}
-			w.checker.seen.restored++
-			answer(Loaded{Data: data})
+			w.checker.coverage.restored++
+			answer(SnapshotLoaded{Data: data})
 		})
-	case Save:
-		s := o.Snapshot()
-		w.save(s, func(err error) { answer(s.Saved(err)) })
-	case Sweep:
-		w.later(func() { p.whenRunning(incarnation, func() { w.sweep(o) }) })
+	case SaveSnapshot:
+		s := o.BuildSnapshot()
+		w.save(s, func(err error) { answer(s.SaveResult(err)) })
+	case CompactLog:
+		w.afterStoreLatency(func() { p.whenRunning(incarnation, func() { w.compactLog(o) }) })
 	}
 }
 
-// later runs a function after the store's random latency.
-func (w *world) later(do func()) {
+// afterStoreLatency runs a function after the store's random latency.
+func (w *world) afterStoreLatency(do func()) {
 	d := 60 * time.Millisecond
-	if w.fails(30) {
+	if w.rollFault(30) {
 		d = 30 * time.Second
 	}
-	w.after(w.upTo(d), do)
+	w.after(w.randomDuration(d), do)
 }
 
 // create writes an entry. The request or its answer may be lost, and the request may arrive twice.
-func (w *world) create(o Create, answer func(error)) {
+func (w *world) create(o CreateEntry, answer func(error)) {
 	write := func() error {
-		if _, ok := w.store[o.Number.Object()]; ok {
-			return errFault
+		if _, ok := w.store[o.Number.ObjectName()]; ok {
+			return errInjected
 		}
-		w.store[o.Number.Object()] = o.Data
-		w.checker.created(o.Number, o.Data)
+		w.store[o.Number.ObjectName()] = o.Data
+		w.checker.checkCreatedEntry(o.Number, o.Data)
 		return nil
 	}
 	switch {
-	case w.fails(20): // the request is lost
-		w.later(func() { answer(errFault) })
-	case w.fails(20): // the caller gets an error, but the request still arrives
-		w.later(func() { write() })
-		w.later(func() { answer(errFault) })
-	case w.fails(20): // the store's client retries
-		w.later(func() { write(); w.later(func() { answer(write()) }) })
+	case w.rollFault(20): // the request is lost
+		w.afterStoreLatency(func() { answer(errInjected) })
+	case w.rollFault(20): // the caller gets an error, but the request still arrives
+		w.afterStoreLatency(func() { write() })
+		w.afterStoreLatency(func() { answer(errInjected) })
+	case w.rollFault(20): // the store's client retries
+		w.afterStoreLatency(func() { write(); w.afterStoreLatency(func() { answer(write()) }) })
 	default:
-		w.later(func() { err := write(); w.later(func() { answer(err) }) })
+		w.afterStoreLatency(func() { err := write(); w.afterStoreLatency(func() { answer(err) }) })
 	}
 }
 
 // fetch reads the requested entries. Each entry is read at a different simulated time.
-func (w *world) fetch(o Fetch, answer func(Fetched)) {
+func (w *world) fetch(o FetchEntries, answer func(EntriesFetched)) {
 	entries, left := make([][]byte, o.Count), o.Count
 	for i := range entries {
-		w.later(func() {
-			entries[i] = w.store[(o.From + Number(i)).Object()]
+		w.afterStoreLatency(func() {
+			entries[i] = w.store[(o.From + EntryNumber(i)).ObjectName()]
 			if left--; left > 0 {
 				return
 			}
-			a := Fetched{Entries: entries}
+			a := EntriesFetched{Entries: entries}
 			if n := slices.IndexFunc(entries, func(e []byte) bool { return e == nil }); n >= 0 {
 				a.Entries = entries[:n]
 			}
-			if w.fails(20) {
-				a = Fetched{Err: errFault}
+			if w.rollFault(20) {
+				a = EntriesFetched{Err: errInjected}
 			}
 			answer(a)
 		})
 	}
 }
 
-func (w *world) names(prefix string) (names []string) {
+func (w *world) listObjects(prefix string) (names []string) {
 	for name := range w.store {
 		if strings.HasPrefix(name, prefix) {
 			names = append(names, name)
@@ -103,22 +103,22 @@ func (w *world) names(prefix string) (names []string) {
 	return names
 }
 
-func (w *world) look(o Look, answer func(Looked)) {
-	a := Looked{}
-	w.later(func() {
-		for _, name := range w.names(Prefix) {
-			if n, _ := ParseEntry(name); n > o.After {
-				a.Next = n
+func (w *world) listLog(o ListLog, answer func(LogListed)) {
+	a := LogListed{}
+	w.afterStoreLatency(func() {
+		for _, name := range w.listObjects(ObjectPrefix) {
+			if n, _ := ParseEntryName(name); n > o.AfterEntry {
+				a.NextEntry = n
 				break
 			}
 		}
-		w.later(func() {
-			for _, name := range w.names(SnapshotPrefix) {
-				r, _ := ParseRef(name)
+		w.afterStoreLatency(func() {
+			for _, name := range w.listObjects(SnapshotPrefix) {
+				r, _ := ParseSnapshotName(name)
 				a.Snapshots = append(a.Snapshots, r)
 			}
-			if w.fails(20) {
-				a = Looked{Err: errFault}
+			if w.rollFault(20) {
+				a = LogListed{Err: errInjected}
 			}
 			answer(a)
 		})
@@ -126,35 +126,35 @@ func (w *world) look(o Look, answer func(Looked)) {
 }
 
 func (w *world) save(s *Snapshot, answer func(error)) {
-	if w.fails(10) {
-		w.later(func() { answer(errFault) })
+	if w.rollFault(10) {
+		w.afterStoreLatency(func() { answer(errInjected) })
 		return
 	}
-	w.later(func() {
-		data, _ := io.ReadAll(s.Content())
-		w.store[s.Ref().Object()] = data
-		w.checker.saved(s)
-		w.later(func() { answer(nil) })
+	w.afterStoreLatency(func() {
+		data, _ := io.ReadAll(s.Encode())
+		w.store[s.SnapshotRef().ObjectName()] = data
+		w.checker.checkSnapshot(s)
+		w.afterStoreLatency(func() { answer(nil) })
 	})
 }
 
-// sweep lists the obsolete objects, and deletes each after its own delay.
-func (w *world) sweep(o Sweep) {
-	w.logf("sweep through %d", o.Through)
-	for _, name := range slices.DeleteFunc(w.names(""), func(name string) bool { return !o.Needless(name) }) {
-		w.later(func() {
+// compactLog lists the obsolete objects, and deletes each after its own delay.
+func (w *world) compactLog(o CompactLog) {
+	w.logf("sweep through %d", o.ThroughEntry)
+	for _, name := range slices.DeleteFunc(w.listObjects(""), func(name string) bool { return !o.ShouldDelete(name) }) {
+		w.afterStoreLatency(func() {
 			delete(w.store, name)
-			w.checker.seen.deleted++
+			w.checker.coverage.deleted++
 		})
 	}
 }
 
-// corrupt damages an object: it flips a bit, truncates the object, or deletes it. It never deletes the newest
+// damageRandomObject damages an object: it flips a bit, truncates the object, or deletes it. It never deletes the newest
 // entry or the first entry of a term, because such a loss can't be detected.
-func (w *world) corrupt() {
-	w.after(w.upTo(time.Minute), w.corrupt)
-	names := w.names("")
-	if len(names) == 0 || w.calm {
+func (w *world) damageRandomObject() {
+	w.after(w.randomDuration(time.Minute), w.damageRandomObject)
+	names := w.listObjects("")
+	if len(names) == 0 || w.faultsDisabled {
 		return
 	}
 	name := names[w.IntN(len(names))]
@@ -162,11 +162,11 @@ func (w *world) corrupt() {
 	if len(data) == 0 {
 		return
 	}
-	n, _ := ParseEntry(name)
+	n, _ := ParseEntryName(name)
 	switch e, _ := DecodeEntry(data); {
 	case w.IntN(3) == 0:
 		data = data[:w.IntN(len(data))]
-	case w.IntN(2) == 0 && e != nil && e.Kind != TermBegan && int(n) < len(w.checker.entries):
+	case w.IntN(2) == 0 && e != nil && e.Kind != KindTermStart && int(n) < len(w.checker.entries):
 		w.logf("%s is lost", name)
 		delete(w.store, name)
 		return

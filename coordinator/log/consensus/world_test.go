@@ -14,20 +14,20 @@ import (
 // answers and executes requests late. The coordinators pause, resume and crash at any point.
 type world struct {
 	*rand.Rand
-	now           Time
-	queue         eventQueue
-	order         int  // breaks ties between events at the same time
-	calm          bool // no faults are injected
-	damage        bool // the faults include damage to stored objects
-	pauseEvery    int  // a pause follows a step with probability 1/pauseEvery
-	writeEvery    int  // on each tick, a leader writes with probability 1/writeEvery
-	leadEvery     int  // on each tick, a follower tries to lead with probability 1/leadEvery
-	snapshotBytes int
-	store         map[string][]byte
-	procs         []*proc
-	checker       checker
-	hash          uint64 // a hash of the trace
-	trace         func(string)
+	now            Time
+	queue          eventQueue
+	eventSequence  int  // breaks ties between events at the same time
+	faultsDisabled bool // no faults are injected
+	damagesObjects bool // the faults include damage to stored objects
+	pauseEvery     int  // a pause follows a step with probability 1/pauseEvery
+	writeEvery     int  // on each tick, a leader writes with probability 1/writeEvery
+	leadEvery      int  // on each tick, a follower tries to lead with probability 1/leadEvery
+	snapshotBytes  int
+	store          map[string][]byte
+	procs          []*simProcess
+	checker        checker
+	traceHash      uint64 // a hash of the trace
+	trace          func(string)
 }
 
 type event struct {
@@ -53,68 +53,68 @@ func (a *eventQueue) Pop() any {
 // newWorld returns the simulated world for a seed.
 func newWorld(seed uint64, trace func(string)) *world {
 	w := emptyWorld(seed, trace)
-	w.calm = false
-	w.damage = seed%5 == 4
+	w.faultsDisabled = false
+	w.damagesObjects = seed%5 == 4
 	w.pauseEvery, w.writeEvery, w.leadEvery = 10+w.IntN(1000), 1+w.IntN(20)*w.IntN(2), 5+w.IntN(100)
 	w.snapshotBytes = w.IntN(2000)
 	if seed%5 == 3 { // many pauses, few facts, frequent snapshots
 		w.pauseEvery, w.writeEvery, w.leadEvery, w.snapshotBytes = 10, 10, 5, 0
 	}
 	for range 2 + w.IntN(3) {
-		w.after(w.upTo(time.Second), w.join().tick)
+		w.after(w.randomDuration(time.Second), w.addProcess().tick)
 	}
-	if w.damage {
-		w.after(w.upTo(time.Minute), w.corrupt)
+	if w.damagesObjects {
+		w.after(w.randomDuration(time.Minute), w.damageRandomObject)
 	}
 	return w
 }
 
 // emptyWorld returns a world without faults or coordinators.
 func emptyWorld(seed uint64, trace func(string)) *world {
-	w := &world{Rand: rand.New(rand.NewPCG(seed, 1)), store: map[string][]byte{}, trace: trace, calm: true}
-	w.checker = checker{w: w, ends: []int{0}, leaders: map[Term]int{}}
+	w := &world{Rand: rand.New(rand.NewPCG(seed, 1)), store: map[string][]byte{}, trace: trace, faultsDisabled: true}
+	w.checker = checker{w: w, factCountByEntry: []int{0}, leaderByTerm: map[Term]int{}}
 	return w
 }
 
-func (w *world) join() *proc {
-	p := &proc{w: w, id: len(w.procs)}
+func (w *world) addProcess() *simProcess {
+	p := &simProcess{w: w, id: len(w.procs)}
 	w.procs = append(w.procs, p)
-	p.begin()
+	p.restart()
 	return p
 }
 
 // run simulates a period with faults, followed by a period without faults.
 func (w *world) run() {
-	w.until(time.Duration(20+w.IntN(200))*time.Second, func() bool { return false })
-	w.calm = true
-	if !w.damage {
-		w.settle()
+	w.runUntil(time.Duration(20+w.IntN(200))*time.Second, func() bool { return false })
+	w.faultsDisabled = true
+	if !w.damagesObjects {
+		w.checkConvergence()
 	}
 }
 
-// settle checks that, without faults, a candidate becomes the leader and all replicas agree.
-func (w *world) settle() {
+// checkConvergence checks that, without faults, a candidate becomes the leader and all replicas agree.
+func (w *world) checkConvergence() {
 	for _, p := range w.procs {
 		p.resume()
 	}
 	first := w.procs[0]
-	if !w.until(w.now+5*time.Minute, func() bool { return first.leads }) {
+	if !w.runUntil(w.now+5*time.Minute, func() bool { return first.isLeader }) {
 		w.checker.fail("no coordinator leads after the faults have stopped")
 	}
-	first.add(3)
+	first.appendFacts(3)
 	first.deferOrder()
-	if !w.until(w.now+5*time.Minute, func() bool { return len(first.waiting) == 0 && w.agree() }) {
+	if !w.runUntil(w.now+5*time.Minute, func() bool { return len(first.deferredOrders) == 0 && w.replicasAgree() }) {
 		w.checker.fail("coordinators don't agree after the faults have stopped")
 	}
 }
 
-func (w *world) agree() bool {
-	return !slices.ContainsFunc(w.procs, func(p *proc) bool { return !slices.Equal(p.facts, w.checker.facts) })
+func (w *world) replicasAgree() bool {
+	return !slices.ContainsFunc(w.procs, func(p *simProcess) bool { return !slices.Equal(p.facts, w.checker.facts) })
 }
 
-// until runs events until the end time, or until done returns true.
-func (w *world) until(end Time, done func() bool) bool {
-	for len(w.queue) > 0 && w.queue[0].at <= end && w.checker.fault == "" {
+// runUntil runs events until the end time, or until done returns true.
+func (w *world) runUntil(end Time, done func() bool) bool {
+	for len(w.queue) > 0 && w.queue[0].at <= end && w.checker.violation == "" {
 		next := heap.Pop(&w.queue).(event)
 		w.now = next.at
 		next.do()
@@ -127,99 +127,101 @@ func (w *world) until(end Time, done func() bool) bool {
 }
 
 func (w *world) after(d time.Duration, do func()) {
-	w.order++
-	heap.Push(&w.queue, event{w.now + d, w.order, do})
+	w.eventSequence++
+	heap.Push(&w.queue, event{w.now + d, w.eventSequence, do})
 }
 
-func (w *world) upTo(d time.Duration) time.Duration { return 1 + time.Duration(w.Int64N(int64(d))) }
+func (w *world) randomDuration(d time.Duration) time.Duration {
+	return 1 + time.Duration(w.Int64N(int64(d)))
+}
 
-// fails reports whether to inject a fault. It returns true with a probability of 1/n, unless faults are turned
+// rollFault reports whether to inject a fault. It returns true with a probability of 1/n, unless faults are turned
 // off.
-func (w *world) fails(n int) bool { return !w.calm && w.IntN(n) == 0 }
+func (w *world) rollFault(n int) bool { return !w.faultsDisabled && w.IntN(n) == 0 }
 
 func (w *world) logf(format string, args ...any) {
 	line := fmt.Sprintf("%9.3f ", w.now.Seconds()) + fmt.Sprintf(format, args...)
 	h := fnv.New64a()
-	h.Write(binary.BigEndian.AppendUint64([]byte(line), w.hash))
-	w.hash = h.Sum64()
+	h.Write(binary.BigEndian.AppendUint64([]byte(line), w.traceHash))
+	w.traceHash = h.Sum64()
 	if w.trace != nil {
 		w.trace(line)
 	}
 }
 
-// proc is one simulated coordinator. It has a Machine, and a plain list of facts in place of a ledger.
-type proc struct {
+// simProcess is one simulated coordinator. It has a Machine, and a plain list of facts in place of a ledger.
+type simProcess struct {
 	w           *world
 	id          int
 	incarnation int
-	m           *Machine
-	started     Time
+	machine     *Machine
+	startedAt   Time
 	paused      bool
 	missed      []func() // the calls that arrived during the pause
 
-	facts   []uint64
-	leads   bool
-	waiting []deferredOrder
+	facts          []uint64
+	isLeader       bool
+	deferredOrders []deferredOrder
 }
 
 // deferredOrder is a deferred order that waits for its mark to become durable.
 type deferredOrder struct {
-	mark      Number
-	facts     int    // the number of facts applied before the deferred order
-	confirmed Number // the highest mark already delivered when this order was deferred
+	mark      EntryNumber
+	facts     int         // the number of facts applied before the deferred order
+	confirmed EntryNumber // the highest mark already delivered when this order was deferred
 }
 
-func (p *proc) begin() {
+func (p *simProcess) restart() {
 	p.incarnation++
-	p.started, p.facts, p.leads, p.waiting, p.missed, p.paused = p.w.now, nil, false, nil, nil, false
-	c := Config{Writer: fmt.Sprint("p", p.id), Nonce: Nonce{byte(p.id), byte(p.incarnation), byte(p.incarnation >> 8)}, SnapshotBytes: p.w.snapshotBytes}
-	c.Fresh = Name(c.Nonce)
-	p.m = New(c)
+	p.startedAt, p.facts, p.isLeader, p.deferredOrders, p.missed, p.paused = p.w.now, nil, false, nil, nil, false
+	c := Config{WriterAddress: fmt.Sprint("p", p.id), Nonce: ProcessNonce{byte(p.id), byte(p.incarnation), byte(p.incarnation >> 8)}, MinBytesBetweenSnapshots: p.w.snapshotBytes}
+	c.NewLogName = LogName(c.Nonce)
+	p.machine = New(c)
 	p.step(nil)
 }
 
 // tick takes one random action, and schedules the next tick.
-func (p *proc) tick() {
+func (p *simProcess) tick() {
 	w := p.w
-	w.after(w.upTo([]time.Duration{20 * time.Millisecond, time.Second}[w.IntN(2)]), p.tick)
+	w.after(w.randomDuration([]time.Duration{20 * time.Millisecond, time.Second}[w.IntN(2)]), p.tick)
 	switch {
 	case p.paused:
-	case w.fails(150):
+	case w.rollFault(150):
 		w.logf("p%d crashes", p.id)
-		p.begin()
-	case w.fails(40):
+		p.restart()
+	case w.rollFault(40):
 		p.pause()
-	case p.leads && w.IntN(w.writeEvery) > 0:
-	case p.leads:
-		p.add(w.IntN(4))
+	case p.isLeader && w.IntN(w.writeEvery) > 0:
+	case p.isLeader:
+		p.appendFacts(w.IntN(4))
 		if w.IntN(2) == 0 {
 			p.deferOrder()
 		}
-		if p.m.WantsSnapshot() {
-			p.m.Snapshot(snapshotOf(p.facts))
+		if p.machine.WantsSnapshot() {
+			p.machine.RequestSnapshot(stateEncoder(p.facts))
 		}
-	case w.fails(w.leadEvery), w.calm && p.id == 0:
-		p.m.Lead(0)
-	case w.fails(w.leadEvery):
-		p.m.Lead(w.checker.term + 1)
+	case w.rollFault(w.leadEvery), w.faultsDisabled && p.id == 0:
+		p.machine.RequestLeadership(0)
+	case w.rollFault(w.leadEvery):
+		p.machine.RequestLeadership(w.checker.highestTerm + 1)
 	}
 	p.step(nil)
 }
 
-func (p *proc) pause() {
+func (p *simProcess) pause() {
 	length := []time.Duration{100 * time.Millisecond, 10 * time.Second, 100 * time.Second}[p.w.IntN(3)]
 	p.paused = true
 	p.w.logf("p%d pauses", p.id)
-	p.w.after(p.w.upTo(length), p.resume)
+	p.w.after(p.w.randomDuration(length), p.resume)
 }
 
-func (p *proc) resume() {
+func (p *simProcess) resume() {
 	if !p.paused {
 		return
 	}
 	p.w.logf("p%d resumes", p.id)
 	p.paused = false
-	if p.leads && p.w.IntN(2) == 0 {
+	if p.isLeader && p.w.IntN(2) == 0 {
 		p.deferOrder() // simulate a client's request that overtakes the calls missed during the pause
 	}
 	missed := p.missed
@@ -231,7 +233,7 @@ func (p *proc) resume() {
 
 // whenRunning calls do now, or as soon as the paused process resumes. It drops the call if the process has crashed
 // since the given incarnation.
-func (p *proc) whenRunning(incarnation int, do func()) {
+func (p *simProcess) whenRunning(incarnation int, do func()) {
 	switch {
 	case p.incarnation != incarnation:
 	case p.paused:
@@ -241,70 +243,70 @@ func (p *proc) whenRunning(incarnation int, do func()) {
 	}
 }
 
-func (p *proc) step(a Answer) {
+func (p *simProcess) step(a StoreResult) {
 	if p.paused {
 		return
 	}
-	orders, news := p.m.Step(p.w.now-p.started, a)
+	orders, news := p.machine.Step(p.w.now-p.startedAt, a)
 	for _, n := range slices.Clone(news) {
 		p.handle(n)
 	}
 	for _, o := range slices.Clone(orders) {
 		p.w.execute(p, o)
 	}
-	if len(orders) > 0 && p.w.fails(p.w.pauseEvery) {
+	if len(orders) > 0 && p.w.rollFault(p.w.pauseEvery) {
 		p.pause()
 	}
-	if due, ok := p.m.Due(); ok {
+	if due, ok := p.machine.NextStepAt(); ok {
 		incarnation := p.incarnation
-		p.w.after(max(0, due-(p.w.now-p.started)), func() { p.whenRunning(incarnation, func() { p.step(nil) }) })
+		p.w.after(max(0, due-(p.w.now-p.startedAt)), func() { p.whenRunning(incarnation, func() { p.step(nil) }) })
 	}
 }
 
-func (p *proc) add(n int) {
+func (p *simProcess) appendFacts(n int) {
 	for range n {
-		p.w.checker.fact++
-		p.facts = append(p.facts, p.w.checker.fact)
-		p.m.Append(binary.BigEndian.AppendUint64(nil, p.w.checker.fact))
+		p.w.checker.lastFact++
+		p.facts = append(p.facts, p.w.checker.lastFact)
+		p.machine.Append(binary.BigEndian.AppendUint64(nil, p.w.checker.lastFact))
 	}
 }
 
-func (p *proc) deferOrder() {
-	p.waiting = append(p.waiting, deferredOrder{p.m.Barrier(), len(p.facts), p.w.checker.confirmed})
+func (p *simProcess) deferOrder() {
+	p.deferredOrders = append(p.deferredOrders, deferredOrder{p.machine.Barrier(), len(p.facts), p.w.checker.highestConfirmedEntry})
 }
 
-func (p *proc) handle(n News) {
-	p.w.logf("p%d gets %s", p.id, brief(n))
+func (p *simProcess) handle(n Notification) {
+	p.w.logf("p%d gets %s", p.id, formatNotification(n))
 	switch n := n.(type) {
-	case Restored:
+	case StateRestored:
 		p.facts = decodeFacts(n.State)
-		p.w.checker.follows(p)
+		p.w.checker.checkReplica(p)
 	case Facts:
 		for _, f := range n {
 			p.facts = append(p.facts, binary.BigEndian.Uint64(f))
 		}
-		p.w.checker.follows(p)
-	case Leading:
-		p.leads = true
-		p.w.checker.leads(p, n.Term)
+		p.w.checker.checkReplica(p)
+	case BecameLeader:
+		p.isLeader = true
+		p.w.checker.checkNewLeader(p, n.Term)
 	case Deposed:
-		if p.leads {
-			p.w.checker.seen.deposed++
+		if p.isLeader {
+			p.w.checker.coverage.deposed++
 		}
-		p.leads, p.waiting = false, nil
-	case Durable:
-		p.w.checker.durable(p, n.Mark)
-	case Damaged, Skipped:
-		if !p.w.damage {
+		p.isLeader, p.deferredOrders = false, nil
+	case EntryDurable:
+		p.w.checker.checkDurable(p, n.Number)
+	case LogDamaged, DamagedSnapshotSkipped:
+		if !p.w.damagesObjects {
 			p.w.checker.fail("p%d reports an intact object as damaged: %v", p.id, n)
 		}
-		p.w.checker.seen.damaged++
+		p.w.checker.coverage.damaged++
 	}
 }
 
-func brief(n News) string {
+func formatNotification(n Notification) string {
 	switch n := n.(type) {
-	case Restored:
+	case StateRestored:
 		return fmt.Sprintf("Restored %d facts", len(n.State)/8)
 	case Facts:
 		return fmt.Sprintf("%d facts", len(n))
@@ -327,7 +329,7 @@ func decodeFacts(state []byte) (facts []uint64) {
 	return facts
 }
 
-func snapshotOf(facts []uint64) func() []byte {
+func stateEncoder(facts []uint64) func() []byte {
 	state := encodeFacts(facts)
 	return func() []byte { return state }
 }

@@ -95,24 +95,24 @@ func addCoordinatorFlags(cmd *cobra.Command) *coordinatorOptions {
 	c := &o.config
 	f := settings.Flags{FlagSet: cmd.Flags()}
 	f.SortFlags = false
-	f.Text(&c.Listen, "listen", "host:port", defaultListen+", or "+sharedListen+" with --pki", "the address for clients and workers; port 0 picks a free port")
-	f.Text(&c.Gossip, "gossip", "host:port", "the --listen port plus 1", "the address for gossip, which workers join")
-	f.List(&c.Join, "join", "host:port", "", "the gossip address of a cluster member, such as another coordinator")
+	f.Text(&c.ListenAddr, "listen", "host:port", defaultListen+", or "+sharedListen+" with --pki", "the address for clients and workers; port 0 picks a free port")
+	f.Text(&c.GossipAddr, "gossip", "host:port", "the --listen port plus 1", "the address for gossip, which workers join")
+	f.List(&c.JoinAddrs, "join", "host:port", "", "the gossip address of a cluster member, such as another coordinator")
 	addPKIFlag(f, &o.pki)
-	addNetworkFlags(f, networkSettings{&c.Advertise, &c.GossipKeyFile, &c.GossipProfile, &c.Insecure, &c.TLS}, "detected")
-	c.CertValid = server.DefaultCertValid
-	f.Text(&c.CAKey, "tls-ca-key", "file", "", "the private key of --tls-ca, for signing tokens and certificates")
-	f.Duration(&c.CertValid, "cert-valid", "", time.Hour, "how long issued certificates are valid; they renew after a day, or after two thirds of this time if that is sooner")
+	addNetworkFlags(f, networkSettings{&c.AdvertiseAddr, &c.GossipKeyFile, &c.GossipProfile, &c.Insecure, &c.TLS}, "detected")
+	c.CertValidity = server.DefaultCertValidity
+	f.Text(&c.CAKeyFile, "tls-ca-key", "file", "", "the private key of --tls-ca, for signing tokens and certificates")
+	f.Duration(&c.CertValidity, "cert-valid", "", time.Hour, "how long issued certificates are valid; they renew after a day, or after two thirds of this time if that is sooner")
 	f.Text(&c.LeaseKeyFile, "lease-key-file", "file", "lease.key beside --tls-key", "with TLS, sign leases with the keys in this file, which must be the same on all coordinators")
 	f.Switch(&c.ShareStore, "share-store", "with TLS, let workers access the store directly; every worker can then read and change all jobs")
 	o.jobFlags(f)
 	o.workerFlags(f)
-	addMonitoringFlags(f, &c.Watch)
+	addMonitoringFlags(f, &c.TelemetryAddrs)
 	return o
 }
 
 func (o *coordinatorOptions) jobFlags(f settings.Flags) {
-	f.Text(&o.config.Store, "store", "url", "one folder per port in $XDG_STATE_HOME/millrace", "where to keep jobs and results: a folder, s3://…, gs://… or az://…")
+	f.Text(&o.config.StoreURL, "store", "url", "one folder per port in $XDG_STATE_HOME/millrace", "where to keep jobs and results: a folder, s3://…, gs://… or az://…")
 	defaults := ledger.DefaultConfig()
 	c := &o.config.Coordinator
 	c.KeepFor = time.Hour
@@ -158,20 +158,20 @@ func (o *coordinatorOptions) finish() error {
 		if err := usePKI(o.pki, identity.Coordinator, &c.TLS); err != nil {
 			return err
 		}
-		c.Listen = cmp.Or(c.Listen, sharedListen)
+		c.ListenAddr = cmp.Or(c.ListenAddr, sharedListen)
 		c.GossipKeyFile = cmp.Or(c.GossipKeyFile, filepath.Join(o.pki, "gossip.key"))
 		key := identity.AuthorityIn(o.pki).Key
 		if _, err := os.Stat(key); err == nil { // a missing file is not an error: the CA's key may be kept offline
-			c.CAKey = cmp.Or(c.CAKey, key)
+			c.CAKeyFile = cmp.Or(c.CAKeyFile, key)
 		}
 	}
-	c.Listen = cmp.Or(c.Listen, defaultListen)
-	if c.Gossip == "" {
-		next, err := portAfter(c.Listen)
+	c.ListenAddr = cmp.Or(c.ListenAddr, defaultListen)
+	if c.GossipAddr == "" {
+		next, err := portAfter(c.ListenAddr)
 		if err != nil {
-			return usage("--listen %s: %w", c.Listen, err)
+			return usage("--listen %s: %w", c.ListenAddr, err)
 		}
-		c.Gossip = next
+		c.GossipAddr = next
 	}
 	if err := o.checkTimes(); err != nil {
 		return err
@@ -240,7 +240,7 @@ func (a *app) runCoordinator(ctx context.Context, o *coordinatorOptions) error {
 	if err != nil {
 		return startError(ctx, err)
 	}
-	err = a.printStartupValues([]startupValue{{"listen", s.Addr()}, {"gossip", s.GossipAddr()}, {"metrics", s.Watched().MetricsAddr()}, {"pprof", s.Watched().ProfilesAddr()}})
+	err = a.printStartupValues([]startupValue{{"listen", s.Addr()}, {"gossip", s.GossipAddr()}, {"metrics", s.TelemetryServer().MetricsAddr()}, {"pprof", s.TelemetryServer().ProfilesAddr()}})
 	if err != nil {
 		return failed(err)
 	}

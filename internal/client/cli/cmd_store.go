@@ -114,7 +114,7 @@ func (a *app) checkStore(ctx context.Context, s store.Store) error {
 	switch err = cmp.Or(err, listErr); {
 	case err != nil:
 		return failed(err)
-	case report.Entries+report.Snapshots+runs+bookmarks+len(report.Findings) == 0:
+	case report.EntryCount+report.SnapshotCount+runs+bookmarks+len(report.Findings) == 0:
 		return failed(errors.New("no coordinator has ever used this store"))
 	case a.json:
 		err = a.printJSON(newStoreJSON(report, runs, bookmarks))
@@ -193,15 +193,15 @@ type findingJSON struct {
 	Problem string `json:"problem"`
 }
 
-func newStoreJSON(r log.Report, runs, bookmarks int) storeJSON {
+func newStoreJSON(r log.CheckReport, runs, bookmarks int) storeJSON {
 	v := storeJSON{
-		r.Log.String(),
+		r.LogName.String(),
 		uint64(r.Term),
 		r.Leader,
-		uint64(r.Last),
-		r.Entries,
-		r.Snapshots,
-		r.Readable,
+		uint64(r.LastEntry),
+		r.EntryCount,
+		r.SnapshotCount,
+		r.IsRestorable,
 		runs,
 		bookmarks,
 		[]findingJSON{},
@@ -212,10 +212,10 @@ func newStoreJSON(r log.Report, runs, bookmarks int) storeJSON {
 	return v
 }
 
-func (a *app) printStoreReport(r log.Report, runs, bookmarks int) error {
+func (a *app) printStoreReport(r log.CheckReport, runs, bookmarks int) error {
 	for _, f := range r.Findings {
 		line := view.Plain(f.String())
-		if job := coordinator.JobOfObject(r.Log, f.Object); job != "" {
+		if job := coordinator.JobOfObject(r.LogName, f.Object); job != "" {
 			line += " (job " + job + ")"
 		}
 		if err := a.print("%s\n", line); err != nil {
@@ -223,9 +223,9 @@ func (a *app) printStoreReport(r log.Report, runs, bookmarks int) error {
 		}
 	}
 	var checked []string
-	if r.Entries+r.Snapshots > 0 {
+	if r.EntryCount+r.SnapshotCount > 0 {
 		checked = append(checked, fmt.Sprintf("log %s: %d entries up to %d, %d snapshots, term %d of %s",
-			r.Log, r.Entries, r.Last, r.Snapshots, r.Term, cmp.Or(view.Plain(r.Leader), "nobody")))
+			r.LogName, r.EntryCount, r.LastEntry, r.SnapshotCount, r.Term, cmp.Or(view.Plain(r.Leader), "nobody")))
 	}
 	if bookmarks > 0 {
 		checked = append(checked, view.Count(int64(bookmarks), "bookmark", "bookmarks"))
@@ -235,7 +235,7 @@ func (a *app) printStoreReport(r log.Report, runs, bookmarks int) error {
 	}
 	verdict := "no problems found"
 	switch {
-	case !r.Readable:
+	case !r.IsRestorable:
 		verdict = "a coordinator can't serve this store: restore a backup"
 	case len(r.Findings) > 0:
 		verdict = "the store is still usable, but jobs that need these objects will fail: submit them again"
@@ -251,7 +251,7 @@ func (a *app) prepareRestored(ctx context.Context, s store.Store, force bool) er
 	if err != nil {
 		return failed(err)
 	}
-	if !report.Readable {
+	if !report.IsRestorable {
 		return failed(errors.New("a coordinator can't serve this store: use another backup; millrace admin store check lists the damage"))
 	}
 	if !force && report.Leader != "" {

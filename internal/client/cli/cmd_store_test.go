@@ -71,24 +71,24 @@ func writeLog(t *testing.T, folder string, fact []byte) {
 		t.Fatal(err)
 	}
 	defer s.Close()
-	l, err := log.Open(s, log.Options{Writer: "gone"})
+	l, err := log.Open(s, log.Options{WriterAddress: "gone"})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer l.Close()
-	l.Lead(0)
-	var written consensus.Number
+	l.RequestLeadership(0)
+	var written consensus.EntryNumber
 	for range l.Ready() {
-		for _, n := range l.Turn() {
+		for _, n := range l.Advance() {
 			switch n := n.(type) {
-			case consensus.Leading:
+			case consensus.BecameLeader:
 				l.Append(fact)
 				written = l.Barrier()
-			case consensus.Durable:
-				if n.Mark >= written {
+			case consensus.EntryDurable:
+				if n.Number >= written {
 					return
 				}
-			case consensus.Stalled:
+			case consensus.StoreStalled:
 				t.Fatal(n.Err)
 			}
 		}

@@ -77,9 +77,9 @@ func (a *app) upInPod(ctx context.Context, o *upOptions, name string) error {
 		}
 	}
 	c := &o.coordinator.config
-	c.Listen = sharedListen
-	c.Watch.Metrics = ":7402"
-	c.Advertise = cmp.Or(c.Advertise, launcher.ServiceHost())
+	c.ListenAddr = sharedListen
+	c.TelemetryAddrs.Metrics = ":7402"
+	c.AdvertiseAddr = cmp.Or(c.AdvertiseAddr, launcher.ServiceHost())
 	o.keepsWorkers = true
 	return a.up(ctx, o, func(poolSite) (pool.Launcher, pool.TokenPlace, error) { return launcher, launcher, nil })
 }
@@ -107,7 +107,7 @@ func (a *app) printManifests(o *upOptions, m kubernetes.Manifests) error {
 	m.Coordinator = !o.joins()
 	if m.Coordinator {
 		clusterFlags = upCoordinatorFlags
-		m.BucketStore = o.coordinator.config.Store != ""
+		m.BucketStore = o.coordinator.config.StoreURL != ""
 		o.trust(o.owner())
 	}
 	m.Args = append([]string{upName, o.cmd.Name(), "--in-pod"}, o.args(upPoolFlags, upWorkerFlags, clusterFlags)...)
@@ -122,7 +122,7 @@ func checkManifests(o *upOptions, m kubernetes.Manifests) error {
 	if i := slices.IndexFunc(podsOwnFlags, o.cmd.Flags().Changed); i >= 0 {
 		return usage("--%s has no effect on Kubernetes, where the pod has its own ports and keys: leave it out", podsOwnFlags[i])
 	}
-	switch store := o.coordinator.config.Store; {
+	switch store := o.coordinator.config.StoreURL; {
 	case m.Image == "":
 		return usage("--image is missing: name a container image with millrace. To build one: make image IMAGE=NAME")
 	case o.joins() && o.name == o.cmd.Name():

@@ -93,7 +93,7 @@ func (o *upOptions) fillLocalDefaults(cores int, memoryBytes int64) {
 	if len(w.DataRoots) == 0 {
 		w.DataRoots = []string{"."}
 	}
-	o.coordinator.config.Listen = cmp.Or(o.coordinator.config.Listen, "127.0.0.1:0")
+	o.coordinator.config.ListenAddr = cmp.Or(o.coordinator.config.ListenAddr, "127.0.0.1:0")
 
 	// Unconfined programs load code from the data roots, such as a .venv or the project's modules. Even SQL can write
 	// there, so workers that run such programs must refuse all jobs of other users.

@@ -26,7 +26,7 @@ func TestLocalWorkersDivideTheMachine(t *testing.T) {
 		}
 		o.fillLocalDefaults(8, 6<<30)
 		w := o.worker
-		if got := fmt.Sprintf("%d slots, %d MiB, %v, %s", w.Slots, w.MemoryBytes>>20, w.DataRoots, o.coordinator.config.Listen); got != c.want {
+		if got := fmt.Sprintf("%d slots, %d MiB, %v, %s", w.Slots, w.MemoryBytes>>20, w.DataRoots, o.coordinator.config.ListenAddr); got != c.want {
 			t.Errorf("%d workers with %q: %s, want %s", c.workers, c.flags, got, c.want)
 		}
 	}

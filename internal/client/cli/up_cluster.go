@@ -51,7 +51,7 @@ func (a *app) withOwnCluster(ctx context.Context, o *upOptions, logger *slog.Log
 	}()
 	err = run(ctx, upCluster{
 		conn: &connection{Client: client, server: at.Local, tls: folder.operator()}, user: o.owner(), owner: o.owner(),
-		greeting: ownGreeting(o, folder, at), metrics: s.Watched().MetricsAddr(),
+		greeting: ownGreeting(o, folder, at), metrics: s.TelemetryServer().MetricsAddr(),
 		renew: func() error { return identity.RenewOwn(folder.operator(), identity.AuthorityIn(folder.keys()).Key) },
 	})
 	client.Close()
@@ -82,7 +82,7 @@ func ownGreeting(o *upOptions, folder clusterFolder, at clusterAddresses) string
 // newOwnCoordinator creates the coordinator that `up` runs. It listens on the first ports that are free.
 func newOwnCoordinator(o *upOptions, folder clusterFolder, logger *slog.Logger) (s *server.Server, at clusterAddresses, err error) {
 	c := &o.coordinator.config
-	hasListen := c.Listen != ""
+	hasListen := c.ListenAddr != ""
 	o.coordinator.pki = folder.keys()
 	if err := o.coordinator.finish(); err != nil {
 		return nil, at, err
@@ -92,11 +92,11 @@ func newOwnCoordinator(o *upOptions, folder clusterFolder, logger *slog.Logger) 
 	c.OpenStore = open.Store
 	// Let workers access the store directly. This exposes nothing new, because workers that share the user's home
 	// folder can read the store anyway.
-	c.Store = cmp.Or(c.Store, folder.path("store"))
+	c.StoreURL = cmp.Or(c.StoreURL, folder.path("store"))
 	c.ShareStore = true
 
-	host, port, _ := net.SplitHostPort(c.Listen) // can't fail: the address is already validated
-	choices := [][2]string{{port, portOf(c.Gossip)}}
+	host, port, _ := net.SplitHostPort(c.ListenAddr) // can't fail: the address is already validated
+	choices := [][2]string{{port, portOf(c.GossipAddr)}}
 	if !hasListen || port == "0" {
 		// Prefer the ports from the last time that the cluster ran, because workers and other users' logins still
 		// use them.
@@ -106,8 +106,8 @@ func newOwnCoordinator(o *upOptions, folder clusterFolder, logger *slog.Logger) 
 		choices = append(choices, [2]string{"0", "0"})
 	}
 	for _, ports := range choices {
-		c.Listen = net.JoinHostPort(host, ports[0])
-		c.Gossip = net.JoinHostPort(host, ports[1])
+		c.ListenAddr = net.JoinHostPort(host, ports[0])
+		c.GossipAddr = net.JoinHostPort(host, ports[1])
 		if s, err = server.New(*c); !errors.Is(err, syscall.EADDRINUSE) {
 			break
 		}

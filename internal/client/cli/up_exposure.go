@@ -16,7 +16,7 @@ import (
 // pool runs. The result describes the exposed path, or is empty if there is none.
 func (o *upOptions) exposure(keys ...string) string {
 	w := o.worker
-	private := slices.Concat(keys, []string{o.coordinator.config.Store, cmp.Or(w.TempDir, os.TempDir())})
+	private := slices.Concat(keys, []string{o.coordinator.config.StoreURL, cmp.Or(w.TempDir, os.TempDir())})
 	program, _ := os.Executable()
 	for _, root := range w.DataRoots {
 		folder, readOnly := strings.CutSuffix(root, ":ro")

@@ -170,7 +170,7 @@ func (o *upOptions) checkPublic() error {
 			return usage("--data-root %s: %w", location.Redacted(root), err)
 		}
 	}
-	if _, _, err := bucket.ParseSettings(o.coordinator.config.Store); err != nil {
+	if _, _, err := bucket.ParseSettings(o.coordinator.config.StoreURL); err != nil {
 		return usage("--store: %w", err)
 	}
 	for _, rule := range o.worker.AllowConnect {

@@ -308,7 +308,7 @@ func (c *Cluster) persist(config *coordinator.Config) {
 	}
 }
 
-// ErrTakenOver means that another process has taken over Config.Store. The cluster then stops, and
+// ErrTakenOver means that another process has taken over Config.StoreURL. The cluster then stops, and
 // cancels its Alive context with this error as the cause.
 var ErrTakenOver = errors.New("another process started the same job and has taken it over")
 

@@ -103,7 +103,7 @@ func (r *run) printsResult(local Local) bool { return r.readsResult() && local.O
 func (r *run) newHeader(local Local) *journalpb.Header {
 	h := &journalpb.Header{
 		Job: &pb.Job{
-			Id: journal.NewID(), Name: r.spec.GetName(), Title: cmp.Or(r.spec.GetName(), wire.Summary(r.spec)),
+			Id: journal.NewID(), Name: r.spec.GetName(), Title: cmp.Or(r.spec.GetName(), wire.SummarizeSpec(r.spec)),
 			Submitted: timestamppb.Now(), Follows: r.spec.GetFollow() != nil,
 		},
 		Keep: durationpb.New(local.Keep), Key: local.Key, TemporaryKey: local.TemporaryKey, Version: protocol.PlanRequirement(),

@@ -19,17 +19,17 @@ func TestALogThatContinuesInANewerFormatIsRefused(t *testing.T) {
 			c := quick(t).newCluster(0)
 			c.waitForLog(c.coordinator, "this coordinator leads")
 			c.coordinator.kill()
-			next := consensus.Number(1)
-			for slices.Contains(c.find("store"), c.path("store/"+next.Object())) {
+			next := consensus.EntryNumber(1)
+			for slices.Contains(c.find("store"), c.path("store/"+next.ObjectName())) {
 				next++
 			}
-			name := next.Object()
+			name := next.ObjectName()
 			if magic == "msnp" {
-				name = consensus.Ref{Number: next}.Object()
+				name = consensus.SnapshotRef{Number: next}.ObjectName()
 			}
 			content := magic + "\xff"
 			sum := sha256.Sum256([]byte(content))
-			c.write("store/"+name, content+string(sum[:len(consensus.Sum{})]))
+			c.write("store/"+name, content+string(sum[:len(consensus.Checksum{})]))
 			before := c.list("store/log")
 
 			const refusal = "can't be read, because a newer version"

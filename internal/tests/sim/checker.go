@@ -29,12 +29,12 @@ type checker struct {
 	w         *world
 	fault     error
 	durable   *state.State // the state after all entries in the store
-	last      consensus.Number
+	last      consensus.EntryNumber
 	entries   [][]byte
-	snapshots map[consensus.Number][]byte // the encoded state at each log entry that may get a snapshot
-	writer    string                      // the coordinator that began the last term
-	terms     []state.TermStart           // each term, with the number of facts at its start
-	workers   map[model.WorkerID]bool     // the workers that have joined, and are not forgotten
+	snapshots map[consensus.EntryNumber][]byte // the encoded state at each log entry that may get a snapshot
+	writer    string                           // the coordinator that began the last term
+	terms     []state.TermStart                // each term, with the number of facts at its start
+	workers   map[model.WorkerID]bool          // the workers that have joined, and are not forgotten
 	jobs      map[model.JobID]*jobModel
 	runs      map[model.JobID][]*run
 	misses    map[model.JobID]int           // for each job, the number of attempts that could not reach a shuffle server
@@ -127,7 +127,7 @@ func newChecker(w *world) *checker {
 	return &checker{
 		w:         w,
 		durable:   state.New(),
-		snapshots: map[consensus.Number][]byte{},
+		snapshots: map[consensus.EntryNumber][]byte{},
 		jobs:      map[model.JobID]*jobModel{},
 		runs:      map[model.JobID][]*run{},
 		misses:    map[model.JobID]int{},
@@ -147,13 +147,13 @@ func (b *checker) fail(format string, args ...any) {
 }
 
 // checkEntry checks a log entry that was just written to the store.
-func (b *checker) checkEntry(n consensus.Number, data []byte) {
+func (b *checker) checkEntry(n consensus.EntryNumber, data []byte) {
 	e, err := consensus.DecodeEntry(data)
 	switch {
 	case err != nil:
 		b.fail("entry %d can't be read: %v", n, err)
 		return
-	case n <= b.last && (e.Kind == consensus.TermBegan || bytes.Equal(data, b.entries[n-1])):
+	case n <= b.last && (e.Kind == consensus.KindTermStart || bytes.Equal(data, b.entries[n-1])):
 		// Ignore an entry from a stale candidate, and an entry that is written twice.
 		return
 	case n != b.last+1:
@@ -161,8 +161,8 @@ func (b *checker) checkEntry(n consensus.Number, data []byte) {
 	}
 	b.last = n
 	b.entries = append(b.entries, data)
-	if e.Kind == consensus.TermBegan {
-		b.writer = e.Writer
+	if e.Kind == consensus.KindTermStart {
+		b.writer = e.WriterAddress
 		b.terms = append(b.terms, state.TermStart{Number: model.Term(e.Term), FactsBefore: b.durable.FactCount})
 		b.w.announceLeader(e)
 		return
@@ -177,7 +177,7 @@ func (b *checker) checkEntry(n consensus.Number, data []byte) {
 	if b.fault == nil {
 		b.checkStored()
 	}
-	if e.Kind == consensus.StateKept {
+	if e.Kind == consensus.KindSnapshotPoint {
 		b.snapshots[n] = b.durable.EncodeSnapshot()
 	}
 }

@@ -295,7 +295,7 @@ func (c *client) readSlowly(until moment, open *leader) {
 	}
 	if at != nil && at.leader != open {
 		open = at.leader
-		open.dispatcher.Step(ledger.ReaderOpened{Job: c.id})
+		open.dispatcher.HandleEvent(ledger.ReaderOpened{Job: c.id})
 		at.whenDurable(func() { model.reading = c.w.now < until })
 	}
 	c.w.after(5*time.Second, func() { c.readSlowly(until, open) })

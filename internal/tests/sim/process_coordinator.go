@@ -21,7 +21,7 @@ type coordinator struct {
 	offset       time.Duration // its clock's offset from the true time
 	started      moment
 	log          *consensus.Machine
-	answers      []consensus.Answer // the store's answers that the log has yet to handle
+	answers      []consensus.StoreResult // the store's answers that the log has yet to handle
 	steppingLog  bool
 	logTimers    int              // the number of timers set for the log so far; only the latest timer fires
 	replica      dispatch.Replica // follows the log while the coordinator is a standby
@@ -30,7 +30,7 @@ type coordinator struct {
 	gossipStates []ledger.GossipStateChanged // the gossip state of each worker
 
 	ledSince   moment // when the coordinator learned of the term led
-	detector   election.Detector
+	detector   election.FailureDetector
 	isIsolated bool
 }
 
@@ -46,9 +46,9 @@ func (c *coordinator) start() {
 	c.led = 0
 	c.answers = nil
 	c.steppingLog = false
-	config := consensus.Config{Writer: c.name, SnapshotBytes: c.w.params.snapshotBytes}
+	config := consensus.Config{WriterAddress: c.name, MinBytesBetweenSnapshots: c.w.params.snapshotBytes}
 	binary.BigEndian.PutUint64(config.Nonce[:], c.w.Uint64())
-	binary.BigEndian.PutUint64(config.Fresh[:], c.w.Uint64())
+	binary.BigEndian.PutUint64(config.NewLogName[:], c.w.Uint64())
 	c.log = consensus.New(config)
 	c.stepLog(nil)
 	if c.w.params.electsLeaders {
@@ -72,7 +72,7 @@ func (c *coordinator) kill() {
 }
 
 // stepLog runs a step of the log's state machine, and passes it an answer from the store. The answer may be nil.
-func (c *coordinator) stepLog(a consensus.Answer) {
+func (c *coordinator) stepLog(a consensus.StoreResult) {
 	c.answers = append(c.answers, a)
 	if c.steppingLog {
 		return
@@ -87,15 +87,15 @@ func (c *coordinator) stepLog(a consensus.Answer) {
 			c.handleNews(n)
 		}
 		for _, o := range orders {
-			c.w.store.do(o, func(a consensus.Answer) { c.run(life, func() { c.stepLog(a) }) })
+			c.w.store.do(o, func(a consensus.StoreResult) { c.run(life, func() { c.stepLog(a) }) })
 		}
 		if c.log.WantsSnapshot() {
-			c.log.Snapshot(c.leader.ledger.State().CaptureSnapshot())
+			c.log.RequestSnapshot(c.leader.ledger.State().CaptureSnapshot())
 			c.answers = append(c.answers, nil)
 		}
 	}
 	c.steppingLog = false
-	if due, is := c.log.Due(); is {
+	if due, is := c.log.NextStepAt(); is {
 		c.logTimers++
 		timer := c.logTimers
 		c.later(c.started+due-c.w.now, func() {
@@ -106,34 +106,34 @@ func (c *coordinator) stepLog(a consensus.Answer) {
 	}
 }
 
-func (c *coordinator) handleNews(n consensus.News) {
+func (c *coordinator) handleNews(n consensus.Notification) {
 	c.w.seen[reflect.TypeOf(n).Name()]++
 	switch n := n.(type) {
-	case consensus.Restored:
-		if err := c.replica.Restore(n.State); err != nil {
+	case consensus.StateRestored:
+		if err := c.replica.RestoreSnapshot(n.State); err != nil {
 			c.w.checker.fail("a snapshot can't be restored: %v", err)
 		}
 	case consensus.Facts:
-		if err := c.replica.Apply(n); err != nil {
+		if err := c.replica.ApplyFacts(n); err != nil {
 			c.w.checker.fail("a replica can't apply a fact: %v", err)
 		}
-	case consensus.Led:
+	case consensus.LeaderChanged:
 		c.led = n.Term
 		c.ledSince = c.w.now
-		c.detector = election.Detector{}
-	case consensus.Leading:
+		c.detector = election.FailureDetector{}
+	case consensus.BecameLeader:
 		c.lead(model.Term(n.Term))
-	case consensus.Durable:
-		c.leader.dispatcher.Reached(n.Mark)
+	case consensus.EntryDurable:
+		c.leader.dispatcher.HandleEntryDurable(n.Number)
 		c.leader.settle()
 	case consensus.Deposed:
 		c.w.trace("%s is deposed", c.name)
 		c.resign()
-	case consensus.Stalled, consensus.Resumed:
-		if _, stalled := n.(consensus.Stalled); c.leader != nil {
-			c.leader.dispatcher.Stalled = stalled
+	case consensus.StoreStalled, consensus.LogResumed:
+		if _, stalled := n.(consensus.StoreStalled); c.leader != nil {
+			c.leader.dispatcher.IsStoreStalled = stalled
 		}
-	case consensus.Damaged, consensus.Skipped:
+	case consensus.LogDamaged, consensus.DamagedSnapshotSkipped:
 		c.w.checker.fail("%s reports a damaged log: %v", c.name, n)
 	}
 }
@@ -170,7 +170,7 @@ func (c *coordinator) resign() {
 func (c *coordinator) watch() {
 	c.later(c.w.between(200*time.Millisecond, 3*time.Second), func() {
 		if c.leader == nil && (c.w.leader() == nil || c.w.fails(c.w.params.wrongTakeovers)) {
-			c.log.Lead(c.led + 1)
+			c.log.RequestLeadership(c.led + 1)
 			c.stepLog(nil)
 		}
 		c.watch()
@@ -201,7 +201,7 @@ func (c *coordinator) recordGossip(g ledger.GossipStateChanged) {
 // step gives the ledger an event, if this coordinator leads.
 func (c *coordinator) step(e ledger.Event) {
 	if c.leader != nil && c.w.checker.fault == nil {
-		c.leader.dispatcher.Step(e)
+		c.leader.dispatcher.HandleEvent(e)
 		c.leader.settle()
 	}
 }

@@ -66,8 +66,8 @@ func (c *coordinator) lead(term model.Term) {
 	}
 }
 
-// Decide passes an event from the dispatcher to the ledger, and checks the ledger's decision.
-func (l *leader) Decide(e ledger.Event) ledger.Decision {
+// StepLedger passes an event from the dispatcher to the ledger, and checks the ledger's decision.
+func (l *leader) StepLedger(e ledger.Event) ledger.Decision {
 	l.w.trace("%s < %s", l.name, printable{e})
 	drivers := l.drivers()
 	d := l.ledger.Step(l.clock(), l.w.Uint64(), e)
@@ -114,7 +114,7 @@ func (l *leader) noteRenewals(orders []ledger.Order) {
 
 // settle starts the log write for new facts and deferred orders.
 func (l *leader) settle() {
-	l.dispatcher.Settle()
+	l.dispatcher.FlushDeferredOrders()
 	l.stepLog(nil)
 }
 
@@ -131,8 +131,8 @@ func (l *leader) wakeAt(at model.Time) {
 	})
 }
 
-// Do carries out an order for the dispatcher.
-func (l *leader) Do(o ledger.Order) {
+// ExecuteOrder carries out an order for the dispatcher.
+func (l *leader) ExecuteOrder(o ledger.Order) {
 	l.w.trace("%s > %s", l.name, printable{o})
 	l.w.seen[reflect.TypeOf(o).Name()]++
 	switch o := o.(type) {
@@ -162,7 +162,7 @@ func (l *leader) Do(o ledger.Order) {
 	case ledger.RepairOutput:
 		l.repair(o)
 	case ledger.DropShuffleCopy:
-		l.Do(ledger.DropLocalOutputs{Worker: o.Worker, Objects: []string{output.Name(o.Range.Proto(), o.Fence.Proto())}})
+		l.ExecuteOrder(ledger.DropLocalOutputs{Worker: o.Worker, Objects: []string{output.Name(o.Range.Proto(), o.Fence.Proto())}})
 	case ledger.DropLocalOutputs:
 		if to := l.links[o.Worker]; to != nil {
 			to.reach(func() { to.worker.dropHeld(o.Objects...) })
@@ -243,21 +243,21 @@ func (c *coordinator) ask(e ledger.Event, reply func(ledger.Response)) {
 	if cordon, is := e.(ledger.WorkersCordoned); is && !c.w.faulty {
 		e = ledger.WorkersCordoned{Workers: cordon.Workers}
 	}
-	if retry, is := e.(ledger.JobRetried); is && c.leader.dispatcher.Ending(retry.Job) {
+	if retry, is := e.(ledger.JobRetried); is && c.leader.dispatcher.IsJobEndPending(retry.Job) {
 		// A real coordinator delays a retry until the job's cleanup is done. Here the request is dropped, and the
 		// client repeats it.
 		return
 	}
 	if s, is := e.(ledger.JobSubmitted); is {
 		if earlier := c.leader.ledger.State().FindJobToContinue(s.Settings); earlier != nil {
-			if c.leader.dispatcher.Ending(earlier.ID) {
+			if c.leader.dispatcher.IsJobEndPending(earlier.ID) {
 				return
 			}
 			s.RetryFirst = &ledger.JobRetried{Job: earlier.ID}
 			e = s
 		}
 	}
-	a := c.leader.dispatcher.Step(e)
+	a := c.leader.dispatcher.HandleEvent(e)
 	if a == nil {
 		c.w.checker.fail("%s does not answer %s", c.name, printable{e})
 		return

@@ -34,45 +34,45 @@ func (s *store) soon(do func()) {
 func (s *store) fails() bool { return s.w.fails(s.w.params.storeFails) }
 
 // do carries out an order of a coordinator's log. The order completes even if the coordinator dies.
-func (s *store) do(o consensus.Order, answer func(consensus.Answer)) {
+func (s *store) do(o consensus.Order, answer func(consensus.StoreResult)) {
 	switch o := o.(type) {
-	case consensus.Create:
-		s.create(o, func(err error) { answer(consensus.Created{Err: err}) })
-	case consensus.Fetch:
+	case consensus.CreateEntry:
+		s.create(o, func(err error) { answer(consensus.EntryCreated{Err: err}) })
+	case consensus.FetchEntries:
 		s.soon(func() { a := s.fetch(o); s.soon(func() { answer(a) }) })
-	case consensus.Look:
+	case consensus.ListLog:
 		s.soon(func() { a := s.look(o); s.soon(func() { answer(a) }) })
-	case consensus.Load:
+	case consensus.LoadSnapshot:
 		s.soon(func() {
-			a := consensus.Loaded{Data: s.log[o.Snapshot.Object()]}
+			a := consensus.SnapshotLoaded{Data: s.log[o.Snapshot.ObjectName()]}
 			if a.Data == nil || s.fails() {
-				a = consensus.Loaded{Err: errStore}
+				a = consensus.SnapshotLoaded{Err: errStore}
 			}
 			answer(a)
 		})
-	case consensus.Save:
+	case consensus.SaveSnapshot:
 		s.soon(func() {
 			// Read the snapshot only after the delay. The ledger may have changed meanwhile, which must not affect
 			// the snapshot.
-			snapshot := o.Snapshot()
+			snapshot := o.BuildSnapshot()
 			err := errStore
 			if !s.fails() {
-				data, _ := io.ReadAll(snapshot.Content())
-				s.log[snapshot.Ref().Object()] = data
+				data, _ := io.ReadAll(snapshot.Encode())
+				s.log[snapshot.SnapshotRef().ObjectName()] = data
 				err = nil
 				s.w.checker.checkSnapshot(snapshot)
 			}
-			s.soon(func() { answer(snapshot.Saved(err)) })
+			s.soon(func() { answer(snapshot.SaveResult(err)) })
 		})
-	case consensus.Sweep:
-		s.soon(func() { maps.DeleteFunc(s.log, func(name string, _ []byte) bool { return o.Needless(name) }) })
+	case consensus.CompactLog:
+		s.soon(func() { maps.DeleteFunc(s.log, func(name string, _ []byte) bool { return o.ShouldDelete(name) }) })
 	}
 }
 
 // create writes a log entry, unless an entry with its number exists.
-func (s *store) create(o consensus.Create, answer func(error)) {
+func (s *store) create(o consensus.CreateEntry, answer func(error)) {
 	land := func() error {
-		name := o.Number.Object()
+		name := o.Number.ObjectName()
 		if s.log[name] != nil {
 			return errStore
 		}
@@ -91,31 +91,31 @@ func (s *store) create(o consensus.Create, answer func(error)) {
 	}
 }
 
-func (s *store) fetch(o consensus.Fetch) (a consensus.Fetched) {
+func (s *store) fetch(o consensus.FetchEntries) (a consensus.EntriesFetched) {
 	for i := range o.Count {
-		data := s.log[(o.From + consensus.Number(i)).Object()]
+		data := s.log[(o.From + consensus.EntryNumber(i)).ObjectName()]
 		if data == nil {
 			break
 		}
 		a.Entries = append(a.Entries, data)
 	}
 	if s.fails() {
-		return consensus.Fetched{Err: errStore}
+		return consensus.EntriesFetched{Err: errStore}
 	}
 	return a
 }
 
-func (s *store) look(o consensus.Look) (a consensus.Looked) {
+func (s *store) look(o consensus.ListLog) (a consensus.LogListed) {
 	for _, name := range slices.Sorted(maps.Keys(s.log)) {
-		if n, is := consensus.ParseEntry(name); is && n > o.After && a.Next == 0 {
-			a.Next = n
+		if n, is := consensus.ParseEntryName(name); is && n > o.AfterEntry && a.NextEntry == 0 {
+			a.NextEntry = n
 		}
-		if r, is := consensus.ParseRef(name); is {
+		if r, is := consensus.ParseSnapshotName(name); is {
 			a.Snapshots = append(a.Snapshots, r)
 		}
 	}
 	if s.fails() {
-		return consensus.Looked{Err: errStore}
+		return consensus.LogListed{Err: errStore}
 	}
 	return a
 }

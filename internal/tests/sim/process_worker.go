@@ -265,7 +265,7 @@ func (l *link) receive(m session.Message) {
 	for _, o := range m.Outcomes {
 		request.Outcomes = append(request.Outcomes, outcomeOf(o))
 	}
-	for _, e := range wire.Events(k.id, n, request) {
+	for _, e := range wire.EventsFromSessionRequest(k.id, n, request) {
 		c.step(e)
 	}
 }

@@ -386,7 +386,7 @@ func TestSizing_ExplainNamesFixedCost(t *testing.T) {
 	for _, fixed := range []float64{0, 1.2} {
 		r := sizingJob{kind: batchFunction, slots: 1, records: 1e6, cost: constantCost(fixed, 1e-3)}.run(100)
 		view, _ := r.ledger.JobView(1, 0)
-		text := strings.Join(wire.Explained(view, nil).Cutting, " ")
+		text := strings.Join(wire.BuildExplainResponse(view, nil).Cutting, " ")
 		if strings.Contains(text, fmt.Sprintf("a fixed cost of about %vs", fixed)) != (fixed > 0) {
 			t.Errorf("with a fixed cost of %v s: %s", fixed, text)
 		}

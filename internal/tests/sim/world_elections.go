@@ -106,23 +106,23 @@ func (c *coordinator) runElection() {
 	case c.leader != nil:
 		c.recordLiveness()
 	case c.led == 0:
-		c.log.Lead(1)
+		c.log.RequestLeadership(1)
 	default:
 		now := c.w.now - c.ledSince
 		leader := c.w.writer()
 		c.detector.RecordHealthCheck(now, c.reaches(leader) && leader.leader != nil)
-		if c.detector.Judge(now, c.log.Silence(), c.replica.State.LeaderLiveness) == election.LeaderServes {
+		if c.detector.JudgeLeader(now, c.log.LeaderSilence(), c.replica.State.LeaderLiveness) == election.LeaderHealthy {
 			return
 		}
-		c.log.Challenge()
+		c.log.ChallengeLeader()
 	}
 	c.stepLog(nil)
 }
 
 func (c *coordinator) recordLiveness() {
-	news := election.NoPeerNews
+	news := election.NoPeerChange
 	if slices.ContainsFunc(c.w.coordinators, c.reaches) {
-		news = election.PeerNoticed
+		news = election.PeerDiscovered
 	}
 	logged := c.leader.ledger.State().LeaderLiveness
 	next := election.NextLiveness(logged, news, c.leader.ledger.HasHeartbeatingWorker(c.clock()))

@@ -1,0 +1,115 @@
+package admission
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/millrace/millrace/api"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// GuardedRegistrar wraps a gRPC server, and adds admission control to each service that is registered through it.
+type GuardedRegistrar struct {
+	*grpc.Server
+	gate *Gate
+}
+
+// NewRegistrar returns a registrar that adds admission control to the server's services. Every method of these services
+// must be listed in the table named roles.
+func (g *Gate) NewRegistrar(server *grpc.Server) *GuardedRegistrar {
+	return &GuardedRegistrar{server, g}
+}
+
+// RegisterService adds a service.
+func (s *GuardedRegistrar) RegisterService(desc *grpc.ServiceDesc, server any) {
+	guarded := *desc
+	guarded.Methods = make([]grpc.MethodDesc, len(desc.Methods))
+	for i, method := range desc.Methods {
+		name := mustFullMethodName(desc, method.MethodName)
+		method.Handler = s.gate.guardUnaryHandler(name, method.Handler)
+		guarded.Methods[i] = method
+	}
+	guarded.Streams = make([]grpc.StreamDesc, len(desc.Streams))
+	for i, stream := range desc.Streams {
+		// Streams that only workers and coordinators may open are exempt, because a session would hold a permit
+		// forever.
+		if name := mustFullMethodName(desc, stream.StreamName); !isClusterInternal(name) {
+			stream.Handler = s.gate.guardStreamHandler(name, stream.Handler)
+		} else if name == workpb.StoreService_CreateObject_FullMethodName {
+			stream.Handler = s.gate.offerLargeChunks(stream.Handler)
+		}
+		guarded.Streams[i] = stream
+	}
+	s.Server.RegisterService(&guarded, server)
+}
+
+// mustFullMethodName returns the full gRPC name of a method. It panics if the method is missing from the table named roles.
+func mustFullMethodName(desc *grpc.ServiceDesc, method string) string {
+	name := "/" + desc.ServiceName + "/" + method
+	if len(allowedRolesByMethod[name]) == 0 {
+		panic(fmt.Sprintf("admission: %s has no roles, so any caller could call it", name))
+	}
+	return name
+}
+
+// guardUnaryHandler wraps a unary method's handler. The wrapper takes a permit, reserves memory for the answer, and writes the
+// audit log.
+func (g *Gate) guardUnaryHandler(method string, handle grpc.MethodHandler) grpc.MethodHandler {
+	return func(server any, ctx context.Context, receive func(any) error, next grpc.UnaryServerInterceptor) (any, error) {
+		var request any
+		requests, done := g.newRequestReader(ctx, method)
+		defer done()
+		reservation := &responseReservation{gate: g, caller: requests.caller}
+		response, err := handle(
+			server,
+			context.WithValue(ctx, responseReservationKey{}, reservation),
+			func(m any) error { request = m; return requests.readRequest(receive, m) },
+			next,
+		)
+		if isMutatingMethod[method] {
+			g.writeAuditLog(ctx, method, request, response, err)
+		}
+		if err == nil {
+			response, err = reservation.prepareResponse(ctx, response)
+		} else if reservation.reservedBytes > 0 {
+			g.largeMessageBudget.Release(reservation.caller, reservation.reservedBytes)
+		}
+		delayFullError(ctx, err)
+		return response, err
+	}
+}
+
+// fullErrorDelay is how long an error with code Full is delayed. The delay limits the load from a client that retries
+// immediately.
+const fullErrorDelay = 500 * time.Millisecond
+
+func delayFullError(ctx context.Context, err error) {
+	if err == nil || api.CodeOf(err) != api.Full {
+		return
+	}
+	select {
+	case <-time.After(fullErrorDelay):
+	case <-ctx.Done():
+	}
+}
+
+// guardStreamHandler wraps a streaming method's handler. The wrapper takes permits and writes the audit log.
+func (g *Gate) guardStreamHandler(method string, handle grpc.StreamHandler) grpc.StreamHandler {
+	return func(server any, stream grpc.ServerStream) error {
+		ctx := stream.Context()
+		requests, done := g.newRequestReader(ctx, method)
+		defer done()
+		guarded := &guardedStream{stream, requests}
+		if !isMutatingMethod[method] {
+			return handle(server, guarded)
+		}
+		audited := &auditedStream{ServerStream: guarded}
+		err := handle(server, audited)
+		g.writeAuditLog(ctx, method, nil, audited.response, err)
+		delayFullError(ctx, err)
+		return err
+	}
+}

@@ -1,0 +1,243 @@
+package consensus
+
+import (
+	"bytes"
+	"cmp"
+	"math"
+	"slices"
+)
+
+// maxDraftBytes is the size limit of a draft entry. It leaves room for a header and the longest fact.
+const maxDraftBytes = MaxFactBytes + 1<<10
+
+// writerState is a machine's state while it leads or campaigns.
+type writerState struct {
+	inFlightDraft   *draftEntry // the entry being written; later drafts wait for its result
+	writeStartedAt  Time
+	needsReadBack   bool          // the write's result is unknown, so the entry must be read back
+	queuedDrafts    []*draftEntry // the entries that wait to be written; the last one collects new facts
+	lastDraftNumber EntryNumber   // the entry number of the last draft
+
+	heartbeatsEnabled bool
+	lastWriteEndedAt  Time // when the last write ended
+}
+
+// RequestLeadership asks to become the leader in the given term, or in the next term if term is 0. A later Step returns Leading
+// on success, or Deposed if another coordinator was faster.
+func (m *Machine) RequestLeadership(term Term) {
+	if m.phase != phaseLeading {
+		m.wantsLeadership = true
+		m.wantedTerm = term
+		m.lastEntryAtChallenge = 0
+		m.CheckForNewEntries()
+	}
+}
+
+// Append adds facts to the next entry. It keeps the facts together in one entry if they fit. If the machine is not
+// the leader, Append drops the facts.
+func (m *Machine) Append(facts ...[]byte) {
+	if m.phase != phaseLeading || len(facts) == 0 {
+		return
+	}
+	m.compaction.snapshotsSinceLastFact = 0
+	totalBytes := 0
+	for _, f := range facts {
+		totalBytes += maxEncodedBytes(f)
+	}
+	d := m.ensureDraft(totalBytes)
+	for _, f := range facts {
+		if len(f) > MaxFactBytes {
+			panic("consensus: a fact is longer than MaxFact")
+		}
+		if !d.hasCapacityFor(maxEncodedBytes(f)) {
+			d = m.ensureDraft(maxEncodedBytes(f))
+		}
+		d.appendFact(f)
+	}
+}
+
+// Barrier returns a mark, which is an entry number to wait for. A Durable event for that mark proves two things:
+// all facts appended before the call are in the log, and this machine was still the leader after the call.
+func (m *Machine) Barrier() EntryNumber {
+	if m.phase != phaseLeading {
+		return math.MaxUint64 // a mark that is never reached
+	}
+	return m.ensureDraft(0).number
+}
+
+// RequestSnapshot requests a snapshot. The argument must encode the state that results from all facts appended so far.
+// The snapshot is saved once these facts are durable. The request is ignored while another snapshot is being
+// saved.
+func (m *Machine) RequestSnapshot(encodeState func() []byte) {
+	if m.phase != phaseLeading || m.compaction.isSnapshotPending {
+		return
+	}
+	d := m.ensureDraft(0)
+	d.encodeState = encodeState
+	d.isSnapshotPoint = true
+	m.compaction.isSnapshotPending = true
+	m.compaction.snapshotsSinceLastFact++
+}
+
+// ensureDraft returns the last queued draft if it has the given number of bytes free. Otherwise it queues a new draft,
+// and returns that.
+func (m *Machine) ensureDraft(freeBytes int) *draftEntry {
+	w := &m.writer
+	if n := len(w.queuedDrafts); n > 0 && w.queuedDrafts[n-1].hasCapacityFor(freeBytes) {
+		return w.queuedDrafts[n-1]
+	}
+	w.lastDraftNumber++
+	w.queuedDrafts = append(w.queuedDrafts, newDraftEntry(w.lastDraftNumber, m.config.WriterAddress))
+	return w.queuedDrafts[len(w.queuedDrafts)-1]
+}
+
+// startCampaign prepares the entry that begins this machine's term. At this point, the machine knows which number the
+// entry must have, but its replica may lack some of the earlier history.
+func (m *Machine) startCampaign() {
+	name := m.cursor.LogName
+	if m.config.RenameLog || m.cursor.Number == 0 {
+		name = m.config.NewLogName
+	}
+	d := newDraftEntry(m.cursor.Number+1, m.config.WriterAddress)
+	d.appendFact(name[:])
+	d.seal(m.buildEntryHeader(d, KindTermStart, max(m.wantedTerm, m.cursor.Term+1)))
+	m.writer = writerState{inFlightDraft: d, writeStartedAt: m.now}
+	m.phase = phaseCampaigning
+}
+
+func (m *Machine) buildEntryHeader(d *draftEntry, k EntryKind, t Term) *Entry {
+	return &Entry{Kind: k, LogName: m.cursor.LogName, Number: d.number, Term: t, WriterAddress: m.config.WriterAddress, WriterNonce: m.config.Nonce}
+}
+
+// issueWriteOrder issues the next order for the current draft. The order creates the entry, or reads it back if the result
+// of the last write is unknown.
+func (m *Machine) issueWriteOrder() {
+	w := &m.writer
+	if at, ok := m.nextHeartbeatAt(); ok && m.now >= at {
+		m.ensureDraft(0)
+	}
+	if w.inFlightDraft == nil && len(w.queuedDrafts) > 0 {
+		w.inFlightDraft = w.queuedDrafts[0]
+		w.writeStartedAt = m.now
+		w.queuedDrafts = slices.Delete(w.queuedDrafts, 0, 1)
+		m.sealDraft(w.inFlightDraft)
+	}
+	switch {
+	case w.inFlightDraft == nil:
+	case w.needsReadBack:
+		m.issueOrder(FetchEntries{w.inFlightDraft.number, 1})
+	default:
+		m.issueOrder(CreateEntry{w.inFlightDraft.number, w.inFlightDraft.data})
+	}
+}
+
+func (m *Machine) sealDraft(d *draftEntry) {
+	kind := KindFacts
+	if d.isSnapshotPoint {
+		kind = KindSnapshotPoint
+	}
+	header := m.buildEntryHeader(d, kind, m.cursor.Term)
+	header.HistoryChecksum = m.cursor.HistoryChecksum
+	d.seal(header)
+}
+
+func (m *Machine) handleEntryCreated(result EntryCreated) {
+	m.compaction.isStoreNearlyFull = result.IsStoreNearlyFull
+	if result.Err == nil {
+		m.handleWriteSucceeded()
+		return
+	}
+	m.lastStoreErr = result.Err
+	m.writer.needsReadBack = true
+}
+
+// handleReadBack handles an entry that was read back after a write with an unknown result. It compares the bytes to find
+// out whether this machine or another coordinator wrote the entry.
+func (m *Machine) handleReadBack(result EntriesFetched) {
+	m.writer.needsReadBack = false
+	switch {
+	case result.Err != nil || len(result.Entries) == 0:
+		m.backOff(cmp.Or(result.Err, m.lastStoreErr)) // pause, and then write the same bytes again
+	case bytes.Equal(result.Entries[0], m.writer.inFlightDraft.data):
+		m.handleWriteSucceeded()
+	default:
+		m.handleWriteConflict()
+	}
+}
+
+// handleWriteSucceeded is called when this machine's entry is known to be in the log.
+func (m *Machine) handleWriteSucceeded() {
+	m.recordStoreSuccess()
+	m.backoffDelay = 0
+	if m.phase == phaseCampaigning {
+		m.phase = phaseVerifyingTerm
+		return
+	}
+	d := m.writer.inFlightDraft
+	m.writer.inFlightDraft = nil
+	m.writer.lastWriteEndedAt = m.now
+	m.cursor.advanceUnchecked(d.number, d.checksum)
+	m.compaction.recordEntry(len(d.data))
+	m.compaction.recordWriteLatency(m.now - m.writer.writeStartedAt)
+	m.notify(EntryDurable{d.number})
+	if d.isSnapshotPoint {
+		m.orderSnapshotSave(d.encodeState)
+	}
+}
+
+// handleWriteConflict is called when another coordinator has written an entry under the number that this machine tried to use.
+func (m *Machine) handleWriteConflict() {
+	m.recordStoreSuccess()
+	wasCandidate := m.phase == phaseCampaigning
+	m.stepDown()
+	if wasCandidate {
+		m.phase = phaseFollowing // a candidate has applied no facts of its own, so it needs no restart
+		return
+	}
+	m.restartReplica()
+}
+
+// stepDown stops leading or campaigning.
+func (m *Machine) stepDown() {
+	if m.wantsLeadership || m.phase == phaseLeading {
+		m.notify(Deposed{})
+	}
+	m.wantsLeadership = false
+	m.writer = writerState{}
+	m.follower.ownTermStartEntry = 0
+	m.compaction.isSnapshotPending = false
+}
+
+// verifyTermStart checks that the entry that began this machine's term is part of the log's real history. A machine that
+// was paused may have written that entry in place of a deleted entry. A later snapshot reveals this, and the
+// machine then gives up. If the entry is valid but the replica has diverged, the machine restores the newest
+// snapshot and leads from there.
+func (m *Machine) verifyTermStart(listing LogListed) {
+	own := m.writer.inFlightDraft
+	newest := listing.newestSnapshot()
+	switch {
+	case newest.Number >= own.number:
+		m.stepDown()
+		m.restartReplica()
+	case listing.NextEntry != 0: // another coordinator has already taken over
+		m.stepDown()
+		m.phase = phaseFollowing
+	case newest == SnapshotRef{} || slices.Contains(m.follower.snapshotPoints, newest):
+		m.compaction.lastSnapshot = m.newestUsableSnapshot(listing.Snapshots)
+		m.follower.ownTermStartEntry = own.number
+		m.applyFetchedEntries(EntriesFetched{Entries: [][]byte{own.data}})
+	default:
+		m.follower.ownTermStartEntry = own.number
+		m.startRestore(listing.Snapshots)
+	}
+}
+
+// becomeLeader makes this machine the leader. It is called once the machine has read all entries up to the first entry of
+// its own term.
+func (m *Machine) becomeLeader() {
+	m.phase = phaseLeading
+	m.wantsLeadership = false
+	m.follower.ownTermStartEntry = 0
+	m.writer = writerState{lastDraftNumber: m.cursor.Number}
+	m.notify(BecameLeader{m.cursor.LogName, m.cursor.Term})
+}

@@ -1,0 +1,33 @@
+package server
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"io/fs"
+	"path/filepath"
+
+	"github.com/millrace/millrace/internal/cluster/gossip"
+)
+
+// configureWorkerRestrictions limits what workers may do: it turns on signed leases, and makes the store private to the
+// coordinators. Both features need TLS, because they rely on knowing each worker's identity.
+func (s *Server) configureWorkerRestrictions() (err error) {
+	c := &s.config
+	if !c.TLS.Set() {
+		return nil
+	}
+	path := cmp.Or(c.LeaseKeyFile, filepath.Join(filepath.Dir(c.TLS.Key), "lease.key"))
+	s.leaseKeys, err = gossip.OpenKeys("lease", path, c.Logger)
+	if errors.Is(err, fs.ErrNotExist) {
+		return fmt.Errorf("a coordinator with TLS needs a key to sign leases, and %s does not exist: "+
+			"`millrace admin certs DIR` adds lease.key to the folder of your authority, or use `openssl rand -base64 32 >lease.key`; "+
+			"give the same file to every coordinator (--lease-key-file), and to no worker", path)
+	}
+	if err != nil {
+		return err
+	}
+	c.Coordinator.LeaseKeys = s.leaseKeys.Keys
+	c.Coordinator.PrivateStore = !c.ShareStore
+	return nil
+}

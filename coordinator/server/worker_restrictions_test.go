@@ -1,0 +1,266 @@
+package server
+
+import (
+	"context"
+	"errors"
+	"io/fs"
+	"os"
+	"path"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"google.golang.org/grpc"
+	healthpb "google.golang.org/grpc/health/grpc_health_v1"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator"
+	"github.com/millrace/millrace/internal/cluster/identity"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/bookmark"
+	"github.com/millrace/millrace/internal/storage/store/open"
+	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/remote"
+)
+
+func writeKeyFile(t *testing.T, key string) string {
+	t.Helper()
+	path := filepath.Join(t.TempDir(), "lease.key")
+	noError(t, os.WriteFile(path, []byte(key), 0o600))
+	return path
+}
+
+func noError(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+func TestStartup_TLSRequiresLeaseKey(t *testing.T) {
+	c := loopbackConfig()
+	c.TLS = issueRoleCertificates(t)(identity.Coordinator)
+	if _, err := New(c); err == nil || !strings.Contains(err.Error(), "millrace admin certs") || !strings.Contains(err.Error(), "--lease-key-file") {
+		t.Errorf("got %v, want an error that names millrace admin certs and --lease-key-file", err)
+	}
+}
+
+// useLongLeases makes leases so long that they don't expire during a test, even without heartbeats.
+func useLongLeases(c *Config) {
+	c.Coordinator.Lease, c.Coordinator.Heartbeat = 10*testTimeout, testTimeout
+}
+
+func TestWorkerAccess_NameIsBoundToOneCertificate(t *testing.T) {
+	c, ctx := loopbackConfig(), testContext(t)
+	c.TLS, c.StoreURL = issueRoleCertificates(t)(identity.Coordinator), t.TempDir()
+	useLongLeases(&c)
+	s, stop := startServer(t, c)
+	as := func(name string, role identity.Role) *grpc.ClientConn {
+		return dialAs(t, s, filepath.Dir(c.TLS.CA), map[string]identity.Role{name: role})[name]
+	}
+	refused := func(thief string) {
+		t.Helper()
+		conn := as(thief, identity.Worker)
+		_, _, err := attach(ctx, conn, "w1")
+		// Retry on NotLeader, because the health check passes a moment before the coordinator accepts calls.
+		for err != nil && api.CodeOf(err) == api.NotLeader {
+			_, _, err = attach(ctx, conn, "w1")
+		}
+		if err == nil || !strings.Contains(err.Error(), "the certificate of honest") {
+			t.Errorf("%s attaches as w1: %v", thief, err)
+		}
+	}
+	_, _, err := attach(ctx, as("honest", identity.Worker), "w1")
+	noError(t, err)
+	refused("thief")
+	// Submit a job only to make all earlier facts durable.
+	_, err = api.NewClient(as("anna", identity.Client)).Submit(ctx, catJob(), "")
+	noError(t, err)
+	stop()
+	s, _ = startServer(t, c)
+	health, err := healthpb.NewHealthClient(as("ben", identity.Client)).Watch(ctx, &healthpb.HealthCheckRequest{Service: pb.JobService_ServiceDesc.ServiceName})
+	noError(t, err)
+	for leads := false; !leads; {
+		status, err := health.Recv()
+		noError(t, err)
+		leads = status.GetStatus() == healthpb.HealthCheckResponse_SERVING
+	}
+	refused("thief-after-a-restart")
+}
+
+type workerStream = grpc.BidiStreamingClient[workpb.SessionRequest, workpb.SessionResponse]
+
+// nextLease reports outcomes, and waits for one more lease.
+func nextLease(t *testing.T, s workerStream, outcomes ...*workpb.Outcome) *workpb.LeaseProof {
+	t.Helper()
+	noError(t, s.Send(&workpb.SessionRequest{Outcomes: outcomes, Credit: &workpb.Credit{Leases: 1}}))
+	for {
+		m, err := s.Recv()
+		noError(t, err)
+		if g := m.GetGrants(); len(g) > 0 {
+			return &workpb.LeaseProof{Worker: "w1", Fence: g[0].GetFence(), Kind: g[0].GetKind(), Range: g[0].GetRange()}
+		}
+	}
+}
+
+func successfulOutcome(l *workpb.LeaseProof, plan *workpb.Plan, out *workpb.Output) *workpb.Outcome {
+	return &workpb.Outcome{Fence: l.GetFence(), Kind: l.GetKind(), Range: l.GetRange(), Class: pb.OutcomeClass_OUTCOME_CLASS_DONE, Plan: plan, Output: out}
+}
+
+// callStore performs a store operation through the coordinator.
+func callStore(ctx context.Context, t *testing.T, conn *grpc.ClientConn, op remote.Op, name string) error {
+	objects := remote.New(t.TempDir(), remote.LinkOver(conn, ""))
+	switch op {
+	case remote.Create:
+		return objects.Create(ctx, name, strings.NewReader("x"))
+	case remote.List:
+		for _, err := range objects.List(ctx, path.Dir(name)+"/", "") {
+			return err
+		}
+		return nil
+	case remote.Delete:
+		return objects.Delete(ctx, name)
+	}
+	content, err := objects.Read(ctx, name, 0, -1)
+	if err != nil {
+		return err
+	}
+	return content.Close()
+}
+
+func TestWorkerAccess_LimitedToObjectsOfItsLease(t *testing.T) {
+	s, dir := startWithTLS(t, useLongLeases)
+	ctx := testContext(t)
+	conns := dialAs(t, s, dir, map[string]identity.Role{"anna": identity.Client, "honest": identity.Worker, "thief": identity.Worker})
+	anna := api.NewClient(conns["anna"])
+	job, err := anna.Submit(ctx, catJob(), "")
+	noError(t, err)
+	session, err := workpb.NewWorkerServiceClient(conns["honest"]).Session(ctx)
+	noError(t, err)
+	noError(t, session.Send(&workpb.SessionRequest{Attach: &workpb.Attach{
+		Worker: "w1", Session: 1, Slots: 1, Protocol: protocol.Version, Processors: []string{"command:*"},
+	}}))
+	lease := nextLease(t, session)
+	try := func(user string, may bool, name string, ops ...remote.Op) {
+		t.Helper()
+		for _, op := range ops {
+			checkPermission(t, identity.Role(user), string(op)+" "+name, callStore(remote.WithLease(ctx, lease), t, conns[user], op, name), may)
+		}
+	}
+	list := output.FileListName(lease.Range, lease.Fence)
+	try("thief", false, list, remote.Create, remote.Read)
+	try("honest", true, list, remote.Create)
+	try("honest", false, list, remote.Delete)
+	try("honest", false, list+"0", remote.Create)
+
+	lease = nextLease(t, session, successfulOutcome(lease, &workpb.Plan{
+		Fragments: []*workpb.Fragment{{Unit: workpb.Unit_UNIT_RECORDS, Extent: 2}},
+		Stages:    []*workpb.StagePlan{{Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_BATCHES, Size: 2}, Output: workpb.OutputKind_OUTPUT_KIND_BYTES}},
+	}, nil))
+	try("honest", true, list, remote.Read)
+	// Only a planning lease may write a file list.
+	try("honest", false, output.FileListName(lease.Range, lease.Fence), remote.Create)
+	own := output.Name(lease.Range, lease.Fence)
+	try("thief", false, own, remote.Create, remote.Read, remote.Delete)
+	try("honest", true, own, remote.Create, remote.Read, remote.Delete, remote.Create)
+	try("honest", true, output.Name(output.Letters(lease.Range), lease.Fence), remote.Create, remote.Delete)
+	try("honest", false, own+"0", remote.Create, remote.Delete)
+	try("honest", false, "jobs/2/log/page", remote.Create, remote.Read, remote.Delete)
+	try("honest", false, "jobs/1/log/page", remote.Delete)
+
+	nextLease(t, session, successfulOutcome(lease, nil, &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Object: own}))
+	try("honest", false, own, remote.Delete) // the worker may no longer delete it: it is part of the result
+	_, err = anna.Cancel(ctx, job.GetId(), "")
+	noError(t, err)
+	try("honest", false, own, remote.Read, remote.Create)
+	try("honest", true, "jobs/1/log/page", remote.Create)
+}
+
+// An updated stream starts from the checkpoint of the job that it replaces, so its worker must be allowed to read
+// that job's objects.
+func TestWorkerAccess_MayReadReplacedJobsObjects(t *testing.T) {
+	s, dir := startWithTLS(t, useLongLeases)
+	ctx := testContext(t)
+	conns := dialAs(t, s, dir, map[string]identity.Role{"anna": identity.Client, "honest": identity.Worker})
+	anna, spec := api.NewClient(conns["anna"]), catJob()
+	spec.Source, spec.Follow = &pb.Source{Files: []string{"/in"}}, &pb.Follow{}
+	spec.Sink = &pb.Sink{Files: &pb.FileSink{Folder: "/out"}}
+	old, err := anna.Submit(ctx, spec, "")
+	noError(t, err)
+	session, err := workpb.NewWorkerServiceClient(conns["honest"]).Session(ctx)
+	noError(t, err)
+	noError(t, session.Send(&workpb.SessionRequest{Attach: &workpb.Attach{
+		Worker: "w1", Session: 1, Slots: 2, Protocol: protocol.Version, Processors: []string{"command:*", "stream"},
+	}}))
+	first := nextLease(t, session)
+	object := output.Name(first.Range, first.Fence)
+	noError(t, callStore(remote.WithLease(ctx, first), t, conns["honest"], remote.Create, object))
+	_, err = anna.Submit(ctx, spec, "", api.Replacing(old.GetId()))
+	noError(t, err)
+	noError(t, callStore(remote.WithLease(ctx, nextLease(t, session)), t, conns["honest"], remote.Read, object))
+}
+
+func TestAccess_BookmarkLimitedToOwnerAndLeaseHolder(t *testing.T) {
+	ctx, folder := testContext(t), t.TempDir()
+	s, dir := startWithTLS(t, func(c *Config) {
+		useLongLeases(c)
+		c.StoreURL, c.Coordinator.Access = folder, coordinator.AccessOwn
+	})
+	objects, err := open.Store(ctx, folder)
+	noError(t, err)
+	defer objects.Close()
+	commit := func(owner, name string) *workpb.BookmarkDraft {
+		d := bookmark.NewDraft(objects, bookmark.NamedID(owner, name), nil, &workpb.BookmarkDraft{Owner: owner}).BookmarkDraft
+		noError(t, bookmark.Confirm(ctx, objects, d, bookmark.Result{}))
+		return d
+	}
+	own, other, bens := commit("anna", "a"), commit("anna", "b"), commit("ben", "a")
+	conns := dialAs(t, s, dir, map[string]identity.Role{"anna": identity.Client, "honest": identity.Worker, "thief": identity.Worker})
+	anna, spec := api.NewClient(conns["anna"]), catJob()
+	spec.Source, spec.Incremental, spec.Bookmark = &pb.Source{Files: []string{"/in"}}, true, "a"
+	job, err := anna.Submit(ctx, spec, "")
+	noError(t, err)
+	session, err := workpb.NewWorkerServiceClient(conns["honest"]).Session(ctx)
+	noError(t, err)
+	noError(t, session.Send(&workpb.SessionRequest{Attach: &workpb.Attach{
+		Worker: "w1", Session: 1, Slots: 1, Protocol: protocol.Version, Processors: []string{"command:*"},
+	}}))
+	lease, all := nextLease(t, session), []remote.Op{remote.Create, remote.List, remote.Read, remote.Delete}
+	try := func(user string, may bool, d *workpb.BookmarkDraft, name string, ops ...remote.Op) {
+		t.Helper()
+		for _, op := range ops {
+			err := callStore(remote.WithLease(ctx, lease), t, conns[user], op, bookmark.Root+d.Marker.Id+"/"+name)
+			if may && err != nil || !may && !errors.Is(err, fs.ErrPermission) {
+				t.Errorf("%s, %s %s of %s: got %v, want permission %t", user, op, name, d.Owner, err, may)
+			}
+		}
+	}
+	try("honest", true, own, "data-2-x", all...)
+	try("honest", false, bens, "data-2-x", all...)
+	try("thief", false, own, "data-2-x", all...)
+
+	lease = nextLease(t, session, successfulOutcome(lease, &workpb.Plan{
+		Fragments: []*workpb.Fragment{{Unit: workpb.Unit_UNIT_RECORDS, Extent: 1}}, Stages: []*workpb.StagePlan{{}}, Bookmark: own,
+	}, nil))
+	try("honest", true, own, "data-2-x", remote.Create, remote.Read)
+	try("honest", false, own, "data-2-x", remote.Delete)
+	try("honest", false, own, "state-2", remote.Create)
+	try("honest", false, own, "state-2/data-2-x", remote.Create)
+	try("honest", false, other, "data-2-x", all...)
+	try("anna", true, own, "data-2-x", remote.Read)
+	try("anna", false, bens, "data-2-x", remote.Read)
+
+	if list, err := anna.Bookmarks(ctx); err != nil || len(list) != 2 {
+		t.Errorf("anna lists %v, %v; want her two bookmarks", list, err)
+	}
+	for d, want := range map[*workpb.BookmarkDraft]api.Code{own: api.Conflict, bens: api.Forbidden} {
+		if err := anna.RemoveBookmark(ctx, d.Marker.Id); err == nil || api.CodeOf(err) != want {
+			t.Errorf("anna removes a bookmark of %s: got %v, want %s", d.Owner, err, want)
+		}
+	}
+	_, err = anna.Cancel(ctx, job.GetId(), "")
+	noError(t, err)
+	try("honest", false, own, "data-2-x", all...)
+}

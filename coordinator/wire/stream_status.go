@@ -1,0 +1,75 @@
+package wire
+
+import (
+	"math"
+	"time"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/protocol"
+)
+
+// Upper limits for the measurements that a worker reports.
+const (
+	maxStreamPartitions = 20
+	maxStreamWindows    = 10
+	maxStreamNotes      = 20
+	maxMetricValue      = 1e12
+	maxStepTime         = 365 * 24 * time.Hour
+)
+
+// sanitizeStreamStatus returns a copy of a stream's status in which all lists, strings and numbers are cut down to their
+// limits. It returns nil for nil.
+func sanitizeStreamStatus(s *pb.StreamStatus) *pb.StreamStatus {
+	if s == nil {
+		return nil
+	}
+	sanitized := &pb.StreamStatus{
+		Lag: clampDuration(s.Lag, math.MaxInt64), Target: clampDuration(s.Target, math.MaxInt64),
+		Watermark: validTimestampOrNil(s.Watermark), HeldBackBy: protocol.Clip(s.HeldBackBy, protocol.MaxProgressBytes),
+		LateRecords:  min(max(s.LateRecords, 0), maxMetricValue),
+		StateKeys:    min(max(s.StateKeys, 0), maxMetricValue),
+		StateBytes:   min(max(s.StateBytes, 0), maxMetricValue),
+		Checkpoint:   validTimestampOrNil(s.Checkpoint),
+		Visible:      validTimestampOrNil(s.Visible),
+		EpochRecords: clampFloat(s.EpochRecords, maxMetricValue),
+		EpochTime:    clampDuration(s.EpochTime, math.MaxInt64), EpochDelay: clampDuration(s.EpochDelay, math.MaxInt64),
+		WantedSlots: s.WantedSlots, Executors: s.Executors, Limit: knownEnumOrZero(s.Limit),
+		WantedRecords: s.WantedRecords, WantedInterval: clampDuration(s.WantedInterval, math.MaxInt64),
+		BadRecords: min(max(s.BadRecords, 0), maxMetricValue), Notes: protocol.ClipNotes(s.Notes, maxStreamNotes),
+	}
+	for _, p := range s.Partitions[:min(len(s.Partitions), maxStreamPartitions)] {
+		sanitized.Partitions = append(sanitized.Partitions, &pb.StreamPartition{
+			Name:      protocol.Clip(p.Name, protocol.MaxProgressBytes),
+			Backlog:   max(p.Backlog, 0),
+			EventTime: validTimestampOrNil(p.EventTime),
+			Idle:      p.Idle,
+		})
+	}
+	for _, w := range s.Windows[:min(len(s.Windows), maxStreamWindows)] {
+		sanitized.Windows = append(sanitized.Windows, &pb.ClosedWindow{
+			Start:  validTimestampOrNil(w.Start),
+			Closed: validTimestampOrNil(w.Closed),
+			Rows:   max(w.Rows, 0),
+		})
+	}
+	return sanitized
+}
+
+// validTimestampOrNil returns a copy of a timestamp, or nil if JSON can't express it. The check is needed because event
+// times come from the user's data.
+func validTimestampOrNil(t *timestamppb.Timestamp) *timestamppb.Timestamp {
+	if !t.IsValid() {
+		return nil
+	}
+	return timestamppb.New(t.AsTime())
+}
+
+// clampFloat keeps a number between 0 and a limit. NaN becomes 0.
+func clampFloat(x, limit float32) float32 {
+	if x > 0 {
+		return min(x, limit)
+	}
+	return 0
+}

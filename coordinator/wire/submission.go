@@ -1,0 +1,240 @@
+package wire
+
+import (
+	"cmp"
+	"crypto/sha256"
+	"encoding/binary"
+	"fmt"
+	"math"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/rawproto"
+	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/needs"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	facts "github.com/millrace/millrace/internal/gen/factsv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// BuildSubmittedEvent converts a user's request and its decoded client_options into a ledger event. The spec must be valid.
+func BuildSubmittedEvent(r *pb.SubmitJobRequest, client *workpb.ClientOptions, user string, groups ...string) ledger.JobSubmitted {
+	settings := SettingsFromSpec(r.GetSpec())
+	settings.User = user
+	settings.Groups = groups
+	settings.Summary, settings.Identity = SummarizeSpec(r.GetSpec()), jobspec.IdentityOf(r, client)
+	settings.KeepFor = model.DurationOrNil(r.GetKeepFor().AsDuration())
+	if r.GetFinishBy() != nil {
+		settings.FinishBy = r.GetFinishBy().AsTime().UnixNano()
+	}
+	settings.Once = r.KeepFor != nil && settings.KeepFor == nil
+	settings.PlainFunctions = client.GetPlainFunctions()
+	settings.Rereads = client.GetRereads()
+	settings.ReplacesFile = client.GetReplacesFile()
+	settings.Unordered = r.GetSpec().GetSink().GetUnordered() && jobspec.GoesToClient(r.GetSpec().GetSink())
+	if settings.Unordered && !settings.Once {
+		settings.Once = true
+		settings.RetainBytes = maxRetainedUnorderedBytes
+	}
+	if r.GetKey() != "" {
+		settings.RequestId = r.GetRequestId()
+	}
+	settings.RequestHash = hashSubmission(r)
+	var firstStepNeeds needs.Sum
+	if stages := jobspec.Stages(r.GetSpec()); len(stages) > 0 && !r.GetPlanOnly() {
+		firstStepNeeds = needs.Sum{CPUs: int(stages[0].GetCpus()), MemoryBytes: stages[0].GetMemoryBytes()}
+	}
+	return ledger.JobSubmitted{
+		Key:            cmp.Or(r.GetKey(), r.GetRequestId()),
+		IsTemporaryKey: r.GetKey() == "" && r.GetRequestId() != "",
+		Settings:       settings,
+		Spec:           model.MustMarshal(r.GetSpec()),
+		PlanOnly:       r.GetPlanOnly(),
+		FirstStepNeeds: firstStepNeeds,
+		Uploads:        encodeUploads(r.GetUploads()),
+	}
+}
+
+// hashSubmission returns a hash of everything that defines a submission's result. Unlike a job's identity, it includes
+// what a retry may change, such as code and variables.
+func hashSubmission(r *pb.SubmitJobRequest) uint64 {
+	return HashRequest(&pb.SubmitJobRequest{
+		Spec: r.GetSpec(), Uploads: r.GetUploads(), PlanOnly: r.GetPlanOnly(), Replaces: r.GetReplaces(),
+	})
+}
+
+// HashRequest returns a value for Settings.request_hash. It doesn't depend on the order of map entries.
+func HashRequest(request proto.Message) uint64 {
+	sum := sha256.Sum256(model.MustMarshal(request))
+	return binary.BigEndian.Uint64(sum[:])
+}
+
+// maxRetainedUnorderedBytes limits how many bytes of an unordered result are kept after the client has read them. They are
+// kept so that the job can be retried.
+const maxRetainedUnorderedBytes = 256 << 20
+
+// MaxInlineSpecBytes is the maximum size of a spec, including its list of uploads, that the ledger keeps in its own
+// state. See Shorten for larger specs.
+const MaxInlineSpecBytes = 64 << 10
+
+// ExtractSpecOverflow removes the large fields from a submission event if its spec is too large for the ledger. It returns
+// these fields as an encoded JobContext, or nil if the spec is small enough. The coordinator itself needs none of
+// these fields, except for the uploads.
+func ExtractSpecOverflow(e *ledger.JobSubmitted, r *pb.SubmitJobRequest) []byte {
+	if len(e.Spec)+len(e.Uploads) <= MaxInlineSpecBytes {
+		return nil
+	}
+	inline := model.ShallowCopy(r.GetSpec())
+	overflow := &pb.JobSpec{
+		Source: inline.Source, Stages: inline.Stages, Tables: inline.Tables, TableOptions: inline.TableOptions, Params: inline.Params,
+	}
+	inline.Source = nil
+	inline.Stages = nil
+	inline.Tables = nil
+	inline.TableOptions = nil
+	inline.Params = nil
+	encoded := model.MustMarshal(&workpb.JobContext{Spec: overflow, Uploads: r.GetUploads()})
+	sum := sha256.Sum256(encoded)
+	e.Settings.Overflow = &facts.StoredSpec{
+		ObjectBytes: int64(len(encoded)), Sha256: sum[:],
+		StageBytes: int64(proto.Size(&pb.JobSpec{Stages: overflow.Stages, Params: overflow.Params})),
+	}
+	e.Spec = model.MustMarshal(inline)
+	e.Uploads = nil
+	return encoded
+}
+
+// BuildJobRevision converts a job's changed spec and uploads to the form that the ledger stores. If the spec is too large
+// for the ledger, the second result holds the fields that Shorten has removed.
+func BuildJobRevision(old *facts.Settings, spec *pb.JobSpec, files []*pb.Upload) (r *facts.Revision, overflow []byte) {
+	s := model.ShallowCopy(old)
+	revised := SettingsFromSpec(spec)
+	s.Priority = revised.Priority
+	s.Weight = revised.Weight
+	s.Delay = revised.Delay
+	s.Labels = revised.Labels
+	s.Limits = revised.Limits
+	s.MaxAttempts = revised.MaxAttempts
+	s.MaxBad = revised.MaxBad
+	s.Speculate = revised.Speculate
+	s.StepLimits = revised.StepLimits
+	s.Summary = SummarizeSpec(spec)
+	s.Overflow = nil
+	s.PlainFunctions = false
+	e := ledger.JobSubmitted{Settings: s, Spec: model.MustMarshal(spec), Uploads: encodeUploads(files)}
+	overflow = ExtractSpecOverflow(&e, &pb.SubmitJobRequest{Spec: spec, Uploads: files})
+	return &facts.Revision{Settings: s, Spec: e.Spec, Uploads: e.Uploads, Retries: spec.Retries}, overflow
+}
+
+// encodeUploads encodes a job's uploads for the ledger.
+func encodeUploads(files []*pb.Upload) []byte {
+	if len(files) == 0 {
+		return nil
+	}
+	return model.MustMarshal(&workpb.JobContext{Uploads: files})
+}
+
+// DecodeUploads decodes the uploads that Submission encoded.
+func DecodeUploads(b []byte) []*pb.Upload { return mustUnmarshal[workpb.JobContext](b).GetUploads() }
+
+// DecodeSpec decodes the spec that Submission encoded.
+func DecodeSpec(b []byte) *pb.JobSpec { return mustUnmarshal[pb.JobSpec](b) }
+
+// mustUnmarshal decodes a message that model.MustMarshal has encoded.
+func mustUnmarshal[M any, P interface {
+	*M
+	proto.Message
+}](b []byte) P {
+	m := P(new(M))
+	if err := proto.Unmarshal(b, m); err != nil {
+		panic(fmt.Sprintf("wire: decode %T: %v", m, err))
+	}
+	return m
+}
+
+// The numbers of the protobuf fields that are read directly from an encoded spec. Decoding the whole spec would be
+// too slow, because jobs are viewed often and specs may be large.
+const (
+	specNameFieldNumber = 1 // JobSpec.name
+	specSinkFieldNumber = 4 // JobSpec.sink
+)
+
+// HasExternalOutput reports whether an encoded spec has an output other than its client.
+func HasExternalOutput(spec []byte) bool {
+	sink, _ := rawproto.FindField(spec, specSinkFieldNumber)
+	for _, field := range endpoint.OutputFields {
+		if _, has := rawproto.FindField(sink, field.Number()); has {
+			return true
+		}
+	}
+	return false
+}
+
+// SettingsFromSpec extracts the ledger's settings from a spec.
+func SettingsFromSpec(spec *pb.JobSpec) *facts.Settings {
+	limits := spec.GetLimits()
+	maxBad := jobspec.MaxBadOf(spec)
+	s := &facts.Settings{
+		Priority:    spec.GetPriority(),
+		Weight:      spec.GetWeight(),
+		Delay:       model.DurationOrNil(spec.GetDelay().AsDuration()),
+		Limits:      limits,
+		Speculate:   spec.Speculate,
+		MaxBad:      &facts.Allowance{Records: maxBad.Records, Share: maxBad.Share},
+		Labels:      spec.GetLabels(),
+		Requires:    processorsNeededToPlan(spec),
+		Restartable: protocol.Restartable(spec),
+	}
+	if slices.ContainsFunc(jobspec.Stages(spec), jobspec.RunsUsersCode) {
+		s.StepLimits = jobspec.AllLimits(spec)[1:]
+	}
+	if spec.Retries != nil {
+		s.MaxAttempts = spec.GetRetries() + 1
+	}
+	// A stream applies the delay to each record itself, so the ledger doesn't delay the job. By default, a stream
+	// has no limit on retries or bad records.
+	if spec.GetFollow() != nil {
+		s.Stream = true
+		s.Delay = nil
+		if limits.GetMaxBad() == nil {
+			s.MaxBad.Records = math.MaxInt64
+		}
+	}
+	return s
+}
+
+// processorsNeededToPlan returns the processors that a worker must have to plan a job. The planner needs SQL to bind
+// queries, and needs the job's functions to ask for their columns. It also requires the job's programs, so that it
+// sees the files as the workers that run these programs do.
+func processorsNeededToPlan(spec *pb.JobSpec) []string {
+	var requires []string
+	for _, s := range jobspec.Stages(spec) {
+		switch p := s.GetProcessor().(type) {
+		case *pb.Stage_Sql, *pb.Stage_Repeat:
+			requires = append(requires, "sql")
+		case *pb.Stage_Function:
+			requires = append(requires, "function:"+p.Function)
+		case *pb.Stage_Command:
+			requires = append(requires, "command:"+commandProgramName(s))
+		case *pb.Stage_Python:
+			requires = append(requires, jobspec.PythonProcessor(s.GetPythonOptions()))
+		}
+	}
+	slices.Sort(requires)
+	return slices.Compact(requires)
+}
+
+// commandProgramName returns the name of the program that a command stage runs. Validation has already rejected any command
+// line that can't be split into words.
+func commandProgramName(s *pb.Stage) string {
+	argv, err := jobspec.CommandArgv(s.GetCommand(), s.GetCommandOptions())
+	if err != nil {
+		return s.GetCommand()
+	}
+	return argv[0]
+}

@@ -19,44 +19,44 @@ const maxBans = 10_000
 func (s *fleetService) Ban(ctx context.Context, r *pb.BanRequest) (*pb.BanResponse, error) {
 	name := r.GetName()
 	switch caller, secured := identity.PeerOf(ctx); {
-	case name == "" || len(name) > maxName:
-		return nil, rpc.Errorf(api.Invalid, "the name has %d bytes; it must have 1 to %d", len(name), maxName)
+	case name == "" || len(name) > maxNameBytes:
+		return nil, rpc.Errorf(api.Invalid, "the name has %d bytes; it must have 1 to %d", len(name), maxNameBytes)
 	case !secured:
 		return nil, rpc.Errorf(api.Conflict, "bans need certificates, and this coordinator has none: start it with --pki")
 	case !r.GetLift() && slices.Contains(caller.Names(), name):
 		return nil, rpc.Errorf(api.Conflict, "banning %s would lock you out: use another operator's certificate", name)
 	}
-	return askLeader(ctx, s.c, func(l *leader) (*pb.BanResponse, error) {
+	return callLoopAsLeader(ctx, s.c, func(l *leader) (*pb.BanResponse, error) {
 		switch banned := l.ledger.State().BannedCredentials; {
 		case r.GetLift() && !slices.Contains(banned, name):
 			return nil, rpc.Errorf(api.NotFound, "%s is not banned; millrace admin ban --list shows the banned names", name)
 		case !r.GetLift() && len(banned) >= maxBans:
 			return nil, rpc.Errorf(api.Full, "%d names are banned already: unban names whose certificates have expired", maxBans)
 		}
-		l.step(ledger.NameBanned{Name: name, Banned: !r.GetLift()})
-		bans := l.bansForWorkers()
+		l.applyEvent(ledger.NameBanned{Name: name, Banned: !r.GetLift()})
+		bans := l.buildBansMessage()
 		for _, attached := range l.sessions {
-			l.to(attached.worker, attached.number).Bans = bans
+			l.pendingMessageFor(attached.worker, attached.id).Bans = bans
 		}
 		return &pb.BanResponse{Closed: uint32(s.c.config.Bans.Set(l.ledger.State().BannedCredentials))}, nil
 	})
 }
 
-// bansForWorkers returns the message that makes workers end the kept processes of banned users.
-func (l *leader) bansForWorkers() *workpb.Bans {
+// buildBansMessage returns the message that makes workers end the kept processes of banned users.
+func (l *leader) buildBansMessage() *workpb.Bans {
 	return &workpb.Bans{Names: slices.Clone(l.ledger.State().BannedCredentials)}
 }
 
 // ListBans returns the banned names.
 func (s *fleetService) ListBans(ctx context.Context, _ *pb.ListBansRequest) (*pb.ListBansResponse, error) {
-	return askLeader(ctx, s.c, func(l *leader) (*pb.ListBansResponse, error) {
+	return callLoopAsLeader(ctx, s.c, func(l *leader) (*pb.ListBansResponse, error) {
 		return &pb.ListBansResponse{Names: slices.Clone(l.ledger.State().BannedCredentials)}, nil
 	})
 }
 
-// Confirm returns nil if this coordinator is the leader and the caller is not banned. Services outside this
+// CheckLeaderAndBans returns nil if this coordinator is the leader and the caller is not banned. Services outside this
 // package use it to check their callers. A standby can't make this check, because it may not know the latest bans.
-func (c *Coordinator) Confirm(ctx context.Context) error {
-	_, err := c.leading(ctx)
+func (c *Coordinator) CheckLeaderAndBans(ctx context.Context) error {
+	_, err := c.requireLeader(ctx)
 	return err
 }

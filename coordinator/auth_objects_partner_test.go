@@ -13,10 +13,10 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-func TestPermitPartner_CoversOnlyTheLoggedCopy(t *testing.T) {
-	inWorld(t, Config{LeaseKeys: keysOf("key")}, func(w *world) {
+func TestAuthorizePartner_CoversOnlyLoggedCopy(t *testing.T) {
+	withCoordinator(t, Config{LeaseKeys: staticLeaseKeys("key")}, func(w *testCoordinator) {
 		attach := func(name string) *fakeWorker {
-			f := w.dial()
+			f := w.openSession()
 			f.handshake(&workpb.Attach{
 				Protocol: protocol.Version, Worker: name, Session: 1, Slots: 1, Processors: []string{"sql"}, ExchangeAddress: "10.0.0.1:1",
 			})
@@ -24,23 +24,23 @@ func TestPermitPartner_CoversOnlyTheLoggedCopy(t *testing.T) {
 		}
 		producer := attach("producer")
 		attach("partner")
-		must.Get(w.client.Submit(w.ctx, spec(func(s *pb.JobSpec) { s.Stages[0].Processor = &pb.Stage_Sql{Sql: "FROM input"} }), ""))
-		shuffling := planOf(2)
-		shuffling.Stages = slices.Concat(shuffling.Stages, planOf(2).Stages)
+		must.Get(w.client.Submit(w.ctx, newSpec(func(s *pb.JobSpec) { s.Stages[0].Processor = &pb.Stage_Sql{Sql: "FROM input"} }), ""))
+		shuffling := newPlan(2)
+		shuffling.Stages = slices.Concat(shuffling.Stages, newPlan(2).Stages)
 		shuffling.Stages[0].Output = workpb.OutputKind_OUTPUT_KIND_KEYED
-		producer.credit(3)
-		producer.plan(shuffling)
-		lease := producer.grant()
+		producer.sendCredit(3)
+		producer.reportPlan(shuffling)
+		lease := producer.nextGrant()
 		object := output.Name(lease.Range, lease.Fence)
 		check := func(worker string, op remote.Op, object string) error {
-			return w.c.PermitHost(w.ctx, op, object, &workpb.LeaseProof{Worker: worker, Range: lease.Range})
+			return w.c.AuthorizeHost(w.ctx, op, object, &workpb.LeaseProof{Worker: worker, Range: lease.Range})
 		}
 		w.wantError("before the report", check("partner", remote.Create, object), api.Forbidden)
 
-		done := outcome(lease, "")
+		done := newOutcome(lease, "")
 		done.Output = &workpb.Output{Object: object, ShuffleServer: &workpb.ShuffleServer{Address: "10.0.0.2:1"}, Partner: lease.Partner}
 		producer.report(done)
-		producer.grant()
+		producer.nextGrant()
 		must.OK(w, check("partner", remote.Create, object))
 		w.wantError("another worker", check("producer", remote.Create, object), api.Forbidden)
 		w.wantError("another object", check("partner", remote.Create, object+"0"), api.Forbidden)

@@ -29,48 +29,48 @@ import (
 
 // specRef is a reference through which a job's spec can be read outside the owner goroutine.
 type specRef struct {
-	id     model.JobID
-	inline []byte
-	stored *workpb.Overflow // the large fields; nil for a small spec
+	id         model.JobID
+	inlineSpec []byte
+	overflow   *workpb.Overflow // the large fields; nil for a small spec
 	// settings is replaced by any retry that changes the spec, so it identifies the spec's version.
 	settings *facts.Settings
 }
 
-func specRefOf(j *state.Job) specRef {
+func newSpecRef(j *state.Job) specRef {
 	return specRef{j.ID, j.EncodedSpec, j.SpecOverflow(), j.Settings}
 }
 
-// secrets returns the secrets in the job's spec. It includes the secrets of earlier versions of the spec, which
+// extractSecrets returns the secrets in the job's spec. It includes the secrets of earlier versions of the spec, which
 // retries have replaced.
-func (r specRef) secrets(spec *pb.JobSpec) mask.Secrets {
+func (r specRef) extractSecrets(spec *pb.JobSpec) mask.Secrets {
 	return mask.Of(spec).With(r.settings.FormerSecrets)
 }
 
 // readSpec returns a job's spec. The caller must not modify it.
 func (l *leader) readSpec(ctx context.Context, ref specRef) (*pb.JobSpec, error) {
-	ctx, cancel := context.WithTimeout(ctx, namesWithin)
+	ctx, cancel := context.WithTimeout(ctx, metadataReadTimeout)
 	defer cancel()
-	whole, err := l.c.overflows.Context(ctx, &workpb.JobContext{Spec: wire.DecodeSpec(ref.inline), Overflow: ref.stored})
+	whole, err := l.c.overflowReader.Context(ctx, &workpb.JobContext{Spec: wire.DecodeSpec(ref.inlineSpec), Overflow: ref.overflow})
 	return whole.GetSpec(), err
 }
 
-// knownSecrets are the secrets of one version of a job.
-type knownSecrets struct {
+// cachedSecrets are the secrets of one version of a job.
+type cachedSecrets struct {
 	settings *facts.Settings
 	secrets  mask.Secrets
 }
 
-// secretsOf returns a job's secrets. It reads the spec only the first time.
-func (l *leader) secretsOf(ctx context.Context, ref specRef) (mask.Secrets, error) {
-	if known, ok := l.jobSecrets.Load(ref.id); ok && known.(knownSecrets).settings == ref.settings {
-		return known.(knownSecrets).secrets, nil
+// loadSecrets returns a job's secrets. It reads the spec only the first time.
+func (l *leader) loadSecrets(ctx context.Context, ref specRef) (mask.Secrets, error) {
+	if known, ok := l.jobSecrets.Load(ref.id); ok && known.(cachedSecrets).settings == ref.settings {
+		return known.(cachedSecrets).secrets, nil
 	}
 	spec, err := l.readSpec(ctx, ref)
 	if err != nil {
-		return nil, unread(err)
+		return nil, storeReadError(err)
 	}
-	secrets := ref.secrets(spec)
-	l.jobSecrets.Store(ref.id, knownSecrets{ref.settings, secrets})
+	secrets := ref.extractSecrets(spec)
+	l.jobSecrets.Store(ref.id, cachedSecrets{ref.settings, secrets})
 	// If the job was forgotten meanwhile, remove the entry that was just cached.
 	if _, kept := l.jobOwners.Load(ref.id); !kept {
 		l.jobSecrets.Delete(ref.id)
@@ -78,46 +78,46 @@ func (l *leader) secretsOf(ctx context.Context, ref specRef) (mask.Secrets, erro
 	return secrets, nil
 }
 
-// askSecrets is like secretsOf, but takes only the job's ID.
-func (l *leader) askSecrets(ctx context.Context, id model.JobID) (mask.Secrets, error) {
-	ref, err := askJob(ctx, l, id, func(j *state.Job) (specRef, error) { return specRefOf(j), nil })
+// loadSecretsByID is like loadSecrets, but takes only the job's ID.
+func (l *leader) loadSecretsByID(ctx context.Context, id model.JobID) (mask.Secrets, error) {
+	ref, err := callLoopWithJob(ctx, l, id, func(j *state.Job) (specRef, error) { return newSpecRef(j), nil })
 	if err != nil {
 		return nil, err
 	}
-	return l.secretsOf(ctx, ref)
+	return l.loadSecrets(ctx, ref)
 }
 
-// withheld is a resultWriter that keeps secrets out of stale reads, which web pages use. It fails the read at the
+// secretGuardWriter is a resultWriter that keeps secrets out of stale reads, which web pages use. It fails the read at the
 // first frame that contains a secret, because masking the secret would corrupt encoded records.
-type withheld struct {
+type secretGuardWriter struct {
 	resultWriter
 	secrets mask.Secrets
 }
 
-func (w withheld) begin(info *resultInfo) error {
-	if info.pieces && len(w.secrets) > 0 { // take can't see a secret in compressed data
-		return errMayShowSecret
+func (w secretGuardWriter) writeHeader(info *resultInfo) error {
+	if info.hasParquetRowGroups && len(w.secrets) > 0 { // take can't see a secret in compressed data
+		return errMayRevealSecret
 	}
-	return w.resultWriter.begin(info)
+	return w.resultWriter.writeHeader(info)
 }
 
-var errMayShowSecret = rpc.Errorf(api.Forbidden, "it may contain a value of --env, which pages don't show; millrace result prints it")
+var errMayRevealSecret = rpc.Errorf(api.Forbidden, "it may contain a value of --env, which pages don't show; millrace result prints it")
 
-func (w withheld) take(frame []byte) error {
+func (w secretGuardWriter) writeFrame(frame []byte) error {
 	if w.secrets.In(frame) {
 		return rpc.Errorf(api.Forbidden, "it contains a value of --env, which pages don't show; millrace result prints it")
 	}
-	return w.resultWriter.take(frame)
+	return w.resultWriter.writeFrame(frame)
 }
 
-// forDisplay wraps the function send so that it masks the job's secrets. It does so only for stale reads, which
+// maskSecretsIfStale wraps the function send so that it masks the job's secrets. It does so only for stale reads, which
 // web pages use. Other reads get the exact bytes.
-func forDisplay[M proto.Message](ctx context.Context, l *leader, id model.JobID, send func(M) error) func(M) error {
+func maskSecretsIfStale[M proto.Message](ctx context.Context, l *leader, id model.JobID, send func(M) error) func(M) error {
 	if !allowsStale(ctx) {
 		return send
 	}
 	return func(m M) error {
-		secrets, err := l.askSecrets(ctx, id)
+		secrets, err := l.loadSecretsByID(ctx, id)
 		if err != nil {
 			return err
 		}
@@ -125,33 +125,33 @@ func forDisplay[M proto.Message](ctx context.Context, l *leader, id model.JobID,
 	}
 }
 
-// maxFormerSecrets limits the bytes of Settings.former_secrets. The most recent secrets are kept.
-const maxFormerSecrets = 16 << 10
+// maxFormerSecretBytes limits the bytes of Settings.former_secrets. The most recent secrets are kept.
+const maxFormerSecretBytes = 16 << 10
 
-// formerSecrets returns a job's former secrets after a retry has changed its spec. The result combines the secrets
+// mergeFormerSecrets returns a job's former secrets after a retry has changed its spec. The result combines the secrets
 // of the old spec with the existing list, and omits the secrets that the new spec still contains.
-func formerSecrets(former []string, before, after *pb.JobSpec) []string {
+func mergeFormerSecrets(former []string, before, after *pb.JobSpec) []string {
 	current := map[string]bool{}
-	left := maxFormerSecrets
+	remainingBytes := maxFormerSecretBytes
 	// Build a set for fast lookups. Each line of a value counts as a secret, so there may be millions of them.
 	for _, secret := range mask.Of(after) {
 		current[secret] = true
 	}
 	var kept []string
 	for _, secret := range slices.Concat([]string(mask.Of(before)), former) {
-		if len(secret) <= left && !current[secret] {
+		if len(secret) <= remainingBytes && !current[secret] {
 			// Clone the secret. It is a substring, and would keep the whole original string in memory.
 			kept = append(kept, strings.Clone(secret))
-			left -= len(secret)
+			remainingBytes -= len(secret)
 		}
 	}
 	return kept
 }
 
-// forgetVariables removes the environment variables from the state and the stored objects of a job that can't run
+// eraseEnvVariables removes the environment variables from the state and the stored objects of a job that can't run
 // again. The log still contains the variables, so the caller must then replace the log with a snapshot.
-func forgetVariables(ctx context.Context, in store.Store, j *state.Job) error {
-	whole, err := overflow.NewReader(in).Context(ctx, definitionOf(j))
+func eraseEnvVariables(ctx context.Context, jobStore store.Store, j *state.Job) error {
+	whole, err := overflow.NewReader(jobStore).Context(ctx, jobDefinition(j))
 	if err != nil {
 		return err
 	}
@@ -176,23 +176,23 @@ func forgetVariables(ctx context.Context, in store.Store, j *state.Job) error {
 		}
 	}
 	prefix := output.JobPrefix(uint64(j.ID))
-	err = cmp.Or(maskLogs(ctx, in, j.ID, secrets), store.DeleteAll(ctx, in, output.OverflowName(prefix, nil)))
+	err = cmp.Or(maskSecretsInLogs(ctx, jobStore, j.ID, secrets), store.DeleteAll(ctx, jobStore, output.OverflowName(prefix, nil)))
 	if err == nil && large != nil {
-		_, err = overflow.Write(ctx, in, prefix, large)
+		_, err = overflow.Write(ctx, jobStore, prefix, large)
 	}
 	return err
 }
 
-// maskLogs masks secrets in a job's stored log pages. It rewrites each page that contains a secret.
-func maskLogs(ctx context.Context, in store.Store, id model.JobID, secrets mask.Secrets) error {
-	for object, err := range in.List(ctx, output.LogPrefix(uint64(id)), "") {
+// maskSecretsInLogs masks secrets in a job's stored log pages. It rewrites each page that contains a secret.
+func maskSecretsInLogs(ctx context.Context, jobStore store.Store, id model.JobID, secrets mask.Secrets) error {
+	for object, err := range jobStore.List(ctx, output.LogPrefix(uint64(id)), "") {
 		if err != nil {
 			return err
 		}
-		encoded, err := output.ReadSingle(ctx, in, object.Name, maxLogPage)
+		encoded, err := output.ReadSingle(ctx, jobStore, object.Name, maxLogPageBytes)
 		if page := (&pb.LogPage{}); err == nil && secrets.In(encoded) && proto.Unmarshal(encoded, page) == nil {
 			masked := output.Single(model.MustMarshal(mask.Message(secrets, page)))
-			err = cmp.Or(in.Delete(ctx, object.Name), in.Create(ctx, object.Name, bytes.NewReader(masked)))
+			err = cmp.Or(jobStore.Delete(ctx, object.Name), jobStore.Create(ctx, object.Name, bytes.NewReader(masked)))
 		}
 		if err != nil {
 			return err

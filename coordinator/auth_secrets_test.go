@@ -7,7 +7,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-func TestQueriesWithSecretsAreRefused(t *testing.T) {
+func TestSecrets_QueriesContainingThemAreRefused(t *testing.T) {
 	sql := func(query string) *pb.Stage { return &pb.Stage{Processor: &pb.Stage_Sql{Sql: query}} }
 	repeat := func(query, until string) *pb.Stage {
 		round := &pb.Repeat{Stages: []*pb.Stage{sql(query)}, Until: until, MaxRounds: 1}

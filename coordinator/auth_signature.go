@@ -25,13 +25,13 @@ type leaseRef interface {
 // leaseSigner signs and verifies the leases of one worker. Grants are not in the log,
 // so the signature is a new leader's only evidence that the worker was granted a lease.
 type leaseSigner struct {
-	keys        func() [][]byte // returns the signing keys; if the field is nil, every lease is valid
-	certificate string          // the name in the worker's certificate
-	worker      string
+	keys            func() [][]byte // returns the signing keys; if the field is nil, every lease is valid
+	certificateName string          // the name in the worker's certificate
+	worker          string
 }
 
-// leaseSigner returns the signer for the worker that makes a call.
-func (c *Coordinator) leaseSigner(ctx context.Context, worker string) leaseSigner {
+// signerForCaller returns the signer for the worker that makes a call.
+func (c *Coordinator) signerForCaller(ctx context.Context, worker string) leaseSigner {
 	peer, _ := identity.PeerOf(ctx)
 	return leaseSigner{c.config.LeaseKeys, peer.Name, worker}
 }
@@ -39,59 +39,59 @@ func (c *Coordinator) leaseSigner(ctx context.Context, worker string) leaseSigne
 // sign adds the signature to a grant.
 func (s leaseSigner) sign(lease *workpb.Lease) *workpb.Lease {
 	if s.keys != nil {
-		lease.Fence.Signature = s.sum(s.keys()[0], lease)
+		lease.Fence.Signature = s.computeSignature(s.keys()[0], lease)
 	}
 	return lease
 }
 
-// valid reports whether a coordinator granted this lease to this worker.
-func (s leaseSigner) valid(lease leaseRef) bool {
+// hasValidSignature reports whether a coordinator granted this lease to this worker.
+func (s leaseSigner) hasValidSignature(lease leaseRef) bool {
 	return s.keys == nil || slices.ContainsFunc(s.keys(), func(key []byte) bool {
-		return hmac.Equal(lease.GetFence().GetSignature(), s.sum(key, lease))
+		return hmac.Equal(lease.GetFence().GetSignature(), s.computeSignature(key, lease))
 	})
 }
 
-func (s leaseSigner) sum(key []byte, lease leaseRef) []byte {
+func (s leaseSigner) computeSignature(key []byte, lease leaseRef) []byte {
 	f := lease.GetFence()
 	r := lease.GetRange()
 	text := make([]byte, 0, 256)
 	for _, n := range []uint64{
 		f.GetLog(), f.GetTerm(), f.GetLease(), f.GetRequiredFacts(), uint64(lease.GetKind()),
 		r.GetJob(), uint64(r.GetStage()), uint64(r.GetFrom()), uint64(r.GetTo()),
-		uint64(len(s.certificate)),
+		uint64(len(s.certificateName)),
 	} {
 		text = binary.BigEndian.AppendUint64(text, n)
 	}
 	mac := hmac.New(sha256.New, key)
-	mac.Write(append(append(text, s.certificate...), s.worker...))
+	mac.Write(append(append(text, s.certificateName...), s.worker...))
 	return mac.Sum(nil)[:signatureBytes]
 }
 
-// dropUnsigned removes the held leases and outcomes that lack a valid signature from a worker's message.
+// dropUnsignedLeases removes the held leases and outcomes that lack a valid signature from a worker's message.
 //
 // A held lease without a valid signature is removed, so the ledger orders the worker to stop it. An outcome without one
 // is changed to say that the worker hands the lease back. The ledger applies that only to a live lease of the same
 // worker. So if an honest worker's signature was made with a retired key, the worker still gets its acknowledgement,
 // and the batch runs again.
-func (l *leader) dropUnsigned(s *session, request *workpb.SessionRequest) {
+func (l *leader) dropUnsignedLeases(s *session, request *workpb.SessionRequest) {
 	voided := 0
 	if a := request.GetAttach(); a != nil {
 		held := len(a.Leases)
-		a.Leases = slices.DeleteFunc(a.Leases, func(h *workpb.HeldLease) bool { return !s.leaseSigner.valid(h) })
+		a.Leases = slices.DeleteFunc(a.Leases, func(h *workpb.HeldLease) bool { return !s.leaseSigner.hasValidSignature(h) })
 		voided = held - len(a.Leases)
 	}
 	for _, outcomes := range [][]*workpb.Outcome{request.GetAttach().GetOutcomes(), request.GetOutcomes()} {
 		for i, o := range outcomes {
-			if !s.leaseSigner.valid(o) {
+			if !s.leaseSigner.hasValidSignature(o) {
 				outcomes[i] = &workpb.Outcome{Fence: o.GetFence(), Class: pb.OutcomeClass_OUTCOME_CLASS_RETURNED}
 				voided++
 			}
 		}
 	}
 	if voided > 0 {
-		s.unsigned.Do(func() {
+		s.unsignedWarningOnce.Do(func() {
 			l.logger.Warn("leases without a valid signature are ignored: they are forged, or the coordinators differ in --lease-key-file",
-				"worker", string(s.worker), "certificate", s.leaseSigner.certificate, "peer", s.intro.peer)
+				"worker", string(s.worker), "certificate", s.leaseSigner.certificateName, "peer", s.attachInfo.remoteAddress)
 		})
 	}
 }

@@ -18,7 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-func keysOf(keys ...string) func() [][]byte {
+func staticLeaseKeys(keys ...string) func() [][]byte {
 	var list [][]byte
 	for _, key := range keys {
 		list = append(list, []byte(key))
@@ -26,27 +26,27 @@ func keysOf(keys ...string) func() [][]byte {
 	return func() [][]byte { return list }
 }
 
-// attachHolding attaches a worker that holds leases.
-func (w *world) attachHolding(name string, held ...*workpb.HeldLease) *fakeWorker {
+// attachWithLeases attaches a worker that holds leases.
+func (w *testCoordinator) attachWithLeases(name string, held ...*workpb.HeldLease) *fakeWorker {
 	w.Helper()
-	f := w.dial()
+	f := w.openSession()
 	f.handshake(&workpb.Attach{Protocol: protocol.Version, Worker: name, Session: 1, Slots: 4, Processors: []string{"command:*"}, Leases: held})
 	return f
 }
 
-func TestTheSignatureCoversEveryField(t *testing.T) {
-	s := leaseSigner{keysOf("key"), "cert", "w1"}
+func TestLeaseSignature_CoversEveryField(t *testing.T) {
+	s := leaseSigner{staticLeaseKeys("key"), "cert", "w1"}
 	lease := s.sign(&workpb.Lease{Fence: &workpb.Fence{}, Range: &pb.Range{}})
 	for i, change := range []*workpb.Lease{
 		{Kind: 1}, {Fence: &workpb.Fence{Log: 1}}, {Fence: &workpb.Fence{Term: 1}}, {Fence: &workpb.Fence{Lease: 1}}, {Fence: &workpb.Fence{RequiredFacts: 1}},
 		{Range: &pb.Range{Job: 1}}, {Range: &pb.Range{Stage: 1}}, {Range: &pb.Range{From: 1}}, {Range: &pb.Range{To: 1}},
 	} {
-		if proto.Merge(change, lease); s.valid(change) {
+		if proto.Merge(change, lease); s.hasValidSignature(change) {
 			t.Errorf("change %d keeps the signature valid", i)
 		}
 	}
-	for i, other := range []leaseSigner{{keysOf("other"), "cert", "w1"}, {s.keys, "cert", "w2"}, {s.keys, "trec", "w1"}, {s.keys, "certw", "1"}} {
-		if other.valid(lease) {
+	for i, other := range []leaseSigner{{staticLeaseKeys("other"), "cert", "w1"}, {s.keys, "cert", "w2"}, {s.keys, "trec", "w1"}, {s.keys, "certw", "1"}} {
+		if other.hasValidSignature(lease) {
 			t.Errorf("signer %d accepts the lease", i)
 		}
 	}
@@ -54,50 +54,50 @@ func TestTheSignatureCoversEveryField(t *testing.T) {
 
 // A second worker knows the first worker's leases and their signatures, and tries to report outcomes for them. After a
 // failover, the new leader signs leases with a new key.
-func TestOnlyTheHolderOfALeaseReportsIt(t *testing.T) {
+func TestLeaseSignature_OnlyHolderCanReportOutcome(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		net, config := &network{}, lasting(store.NewMemory(), one)
-		config.LeaseKeys = keysOf("old")
-		w := newWorld(t, net, config)
-		job, err := w.client.Submit(w.ctx, spec(), "")
+		net, config := &fakeNetwork{}, durableConfig(store.NewMemory(), firstAddress)
+		config.LeaseKeys = staticLeaseKeys("old")
+		w := newTestCoordinator(t, net, config)
+		job, err := w.client.Submit(w.ctx, newSpec(), "")
 		must.OK(w, err)
-		honest, thief := w.attachHolding("honest"), w.attachHolding("thief")
-		honest.credit(3)
-		honest.plan(planOf(2))
-		leases := honest.grants(2)
-		thief.report(outcome(leases[0], "forged"))
-		thief.ack()
-		honest.done(leases[0], "a")
+		honest, thief := w.attachWithLeases("honest"), w.attachWithLeases("thief")
+		honest.sendCredit(3)
+		honest.reportPlan(newPlan(2))
+		leases := honest.nextGrants(2)
+		thief.report(newOutcome(leases[0], "forged"))
+		thief.nextAck()
+		honest.completeLease(leases[0], "a")
 		w.close()
 
-		config.LeaseKeys = keysOf("new", "old")
-		w = newWorld(t, net, config)
+		config.LeaseKeys = staticLeaseKeys("new", "old")
+		w = newTestCoordinator(t, net, config)
 		defer w.close()
-		thief = w.dial()
+		thief = w.openSession()
 		thief.handshake(&workpb.Attach{
 			Protocol: protocol.Version, Worker: "thief", Session: 2, Slots: 4,
-			Leases: []*workpb.HeldLease{heldOf(leases[1])}, Outcomes: []*workpb.Outcome{outcome(leases[1], "forged")},
+			Leases: []*workpb.HeldLease{newHeldLease(leases[1])}, Outcomes: []*workpb.Outcome{newOutcome(leases[1], "forged")},
 		})
-		honest = w.attachHolding("honest", heldOf(leases[1]))
+		honest = w.attachWithLeases("honest", newHeldLease(leases[1]))
 		if len(thief.received.Attached.GetKeep()) != 0 || len(honest.received.Attached.GetKeep()) != 1 {
 			t.Errorf("the thief got %v, and the holder %v", thief.received.Attached, honest.received.Attached)
 		}
-		honest.done(leases[1], "b")
-		if got := w.read(job.GetId()); got != "a\nb" {
+		honest.completeLease(leases[1], "b")
+		if got := w.readResult(job.GetId()); got != "a\nb" {
 			t.Errorf("got the result %q, want ab", got)
 		}
 	})
 }
 
-func TestAShuffleServerServesOnlyTheJobOfALease(t *testing.T) {
-	inWorld(t, Config{LeaseKeys: keysOf("key")}, func(w *world) {
-		w.submit("")
-		f := w.attachHolding("w1")
-		f.credit(1)
-		lease := f.grant()
-		w.submit("")
+func TestLeaseSignature_LimitsShuffleReadsToOwnJob(t *testing.T) {
+	withCoordinator(t, Config{LeaseKeys: staticLeaseKeys("key")}, func(w *testCoordinator) {
+		w.submitReadOnce("")
+		f := w.attachWithLeases("w1")
+		f.sendCredit(1)
+		lease := f.nextGrant()
+		w.submitReadOnce("")
 		check := func(job uint64, worker, certificate string) error {
-			return w.c.checkReader(w.ctx, &workpb.CheckReaderRequest{
+			return w.c.authorizeShuffleRead(w.ctx, &workpb.CheckReaderRequest{
 				Name: output.StagePrefix(job, 1) + "x", Certificate: certificate,
 				Lease: &workpb.LeaseProof{Worker: worker, Fence: lease.Fence, Kind: lease.Kind, Range: lease.Range},
 			})
@@ -111,18 +111,18 @@ func TestAShuffleServerServesOnlyTheJobOfALease(t *testing.T) {
 	})
 }
 
-func TestALeaseWithARetiredKeyRunsAgain(t *testing.T) {
+func TestLeaseSignature_RetiredKeyRerunsBatch(t *testing.T) {
 	var key atomic.Value
 	key.Store("old")
-	inWorld(t, Config{LeaseKeys: func() [][]byte { return keysOf(key.Load().(string))() }}, func(w *world) {
-		job, f := w.submit(""), w.attachHolding("w1")
-		f.credit(3)
-		f.plan(planOf(1))
-		lease := f.grant()
+	withCoordinator(t, Config{LeaseKeys: func() [][]byte { return staticLeaseKeys(key.Load().(string))() }}, func(w *testCoordinator) {
+		job, f := w.submitReadOnce(""), w.attachWithLeases("w1")
+		f.sendCredit(3)
+		f.reportPlan(newPlan(1))
+		lease := f.nextGrant()
 		key.Store("new")
-		f.done(lease, "first")
-		f.done(f.grant(), "second")
-		if got := w.read(job.GetId()); got != "second" {
+		f.completeLease(lease, "first")
+		f.completeLease(f.nextGrant(), "second")
+		if got := w.readResult(job.GetId()); got != "second" {
 			t.Errorf("got the result %q, want second", got)
 		}
 	})
@@ -130,48 +130,48 @@ func TestALeaseWithARetiredKeyRunsAgain(t *testing.T) {
 
 // When a worker repeats a report, the coordinator must accept it again. A refusal would make the worker delete
 // dead letters that the job still needs.
-func TestAnOutcomeWithStoredLettersIsReportedTwice(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
-		w.submit("", func(s *pb.JobSpec) { s.Limits = &pb.Limits{MaxBad: jobspec.BadRecords(10)} })
+func TestDeadLetters_RepeatedOutcomeIsAccepted(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
+		w.submitReadOnce("", func(s *pb.JobSpec) { s.Limits = &pb.Limits{MaxBad: jobspec.BadRecords(10)} })
 		f := w.attach("w1", 1)
-		f.credit(2)
-		f.plan(planOf(2))
-		o := outcome(f.grant(), "small")
+		f.sendCredit(2)
+		f.reportPlan(newPlan(2))
+		o := newOutcome(f.nextGrant(), "small")
 		o.Letters = &workpb.Output{Records: 1, Object: output.Name(output.Letters(o.Range), o.Fence)}
 		for range 2 {
 			f.report(o)
-			if refused := f.ack().GetRefused(); refused != "" {
+			if refused := f.nextAck().GetRefused(); refused != "" {
 				t.Errorf("the outcome was refused: %s", refused)
 			}
 		}
 	})
 }
 
-func TestAWorkerRestartsWithItsClockSetBack(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
+func TestAttach_AcceptsRestartWithClockSetBack(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		startedAt := func(clock uint64) *workpb.Attach {
 			return &workpb.Attach{Protocol: protocol.Version, Worker: "w1", Incarnation: clock, Session: clock + 1, Slots: 1}
 		}
-		first, twin := w.dial(), w.dial()
+		first, twin := w.openSession(), w.openSession()
 		first.handshake(startedAt(3000))
 		twin.send(&workpb.SessionRequest{Attach: startedAt(2000)})
-		w.wantError("a second process beside a live one", twin.ended(), api.Conflict)
+		w.wantError("a second process beside a live one", twin.awaitSessionEnd(), api.Conflict)
 		first.hangUp()
 		// Wait for more than three heartbeat intervals.
-		advance(4 * time.Second)
-		w.dial().handshake(startedAt(2000))
+		advanceTime(4 * time.Second)
+		w.openSession().handshake(startedAt(2000))
 		// This worker process falls silent, but its connection stays open.
-		advance(4 * time.Second)
-		w.dial().handshake(startedAt(1000))
+		advanceTime(4 * time.Second)
+		w.openSession().handshake(startedAt(1000))
 	})
 }
 
-func TestRefusedSessionCannotDrainTheWorker(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
+func TestAttach_RefusedSessionCannotDrainWorker(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		w.attach("w1", 1)
-		thief := w.dial()
+		thief := w.openSession()
 		thief.send(&workpb.SessionRequest{Attach: &workpb.Attach{Protocol: protocol.Version, Worker: "w1", Session: 1, Slots: 1}, Drain: true})
-		w.wantError("a session with the same number", thief.ended(), api.Stale)
+		w.wantError("a session with the same number", thief.awaitSessionEnd(), api.Stale)
 		if got := w.workers()["w1"].GetState(); got != pb.WorkerState_WORKER_STATE_READY {
 			t.Errorf("got the worker state %v, want READY", got)
 		}

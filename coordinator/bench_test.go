@@ -20,18 +20,18 @@ func BenchmarkLeasesWithLog(b *testing.B) {
 	if err != nil {
 		b.Fatal(err)
 	}
-	benchmarkLeases(b, lasting(s, one))
+	benchmarkLeases(b, durableConfig(s, firstAddress))
 }
 
 func benchmarkLeases(b *testing.B, config Config) {
-	w := newWorld(b, &network{}, config)
+	w := newTestCoordinator(b, &fakeNetwork{}, config)
 	defer w.close()
 	f := w.attach("w", 1)
-	job := w.submit("")
-	f.credit(1)
-	f.plan(planOf(int64(max(b.N, 1))))
+	job := w.submitReadOnce("")
+	f.sendCredit(1)
+	f.reportPlan(newPlan(int64(max(b.N, 1))))
 	b.ResetTimer()
-	f.credit(4096)
+	f.sendCredit(4096)
 	messages := 0
 	for done := 0; done < b.N; messages++ {
 		m, err := f.stream.Recv()

@@ -15,17 +15,17 @@ import (
 
 const year = 365 * 24 * time.Hour
 
-// wrongClock is a wall clock that is ahead by a number of nanoseconds.
-type wrongClock struct{ atomic.Int64 }
+// skewedClock is a wall clock that is ahead by a number of nanoseconds.
+type skewedClock struct{ atomic.Int64 }
 
-func (c *wrongClock) in(config Config) Config {
+func (c *skewedClock) applyTo(config Config) Config {
 	config.wallTime = func(t time.Time) model.Time { return model.Time(t.UnixNano() + c.Load()) }
 	return config
 }
 
-// endedJob returns the ID of a cancelled job, which is kept for an hour.
-func (w *world) endedJob() string {
-	id := w.submit("").GetId()
+// submitAndCancel returns the ID of a cancelled job, which is kept for an hour.
+func (w *testCoordinator) submitAndCancel() string {
+	id := w.submitReadOnce("").GetId()
 	_, err := w.client.Cancel(w.ctx, id, "")
 	must.OK(w, err)
 	return id
@@ -33,18 +33,18 @@ func (w *world) endedJob() string {
 
 // The leader's clock jumps ahead. The standby's clock also jumps ahead, before the standby takes over. The third
 // leader has the right time. No job may expire early.
-func TestAClockThatJumpsAheadExpiresNothing(t *testing.T) {
+func TestWallClock_ForwardJumpExpiresNoJob(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s, net, clock, standbyClock := store.NewMemory(), &network{}, &wrongClock{}, &wrongClock{}
-		first := newWorld(t, net, clock.in(lasting(s, one)))
+		s, net, clock, standbyClock := store.NewMemory(), &fakeNetwork{}, &skewedClock{}, &skewedClock{}
+		first := newTestCoordinator(t, net, clock.applyTo(durableConfig(s, firstAddress)))
 		defer first.close()
-		ended := first.endedJob()
-		live := first.submit("", func(s *pb.JobSpec) { s.Limits = &pb.Limits{Deadline: model.DurationOrNil(24 * time.Hour)} }).GetId()
-		second := newWorld(t, net, standbyClock.in(lasting(s, two)))
+		ended := first.submitAndCancel()
+		live := first.submitReadOnce("", func(s *pb.JobSpec) { s.Limits = &pb.Limits{Deadline: model.DurationOrNil(24 * time.Hour)} }).GetId()
+		second := newTestCoordinator(t, net, standbyClock.applyTo(durableConfig(s, secondAddress)))
 		defer second.close()
-		check := func(w *world) {
+		check := func(w *testCoordinator) {
 			t.Helper()
-			advance(time.Minute)
+			advanceTime(time.Minute)
 			_, err := w.client.Get(w.ctx, ended)
 			must.OK(w, err)
 			if job, err := w.client.Get(w.ctx, live); err != nil || api.Ended(job.GetState()) {
@@ -59,30 +59,30 @@ func TestAClockThatJumpsAheadExpiresNothing(t *testing.T) {
 		first.kill()
 		check(second)
 		second.kill()
-		third := newWorld(t, net, lasting(s, one))
+		third := newTestCoordinator(t, net, durableConfig(s, firstAddress))
 		defer third.close()
 		check(third)
-		advance(time.Hour)
+		advanceTime(time.Hour)
 		_, err := third.client.Get(third.ctx, ended)
 		third.wantError("the job after its keep time", err, api.NotFound)
 	})
 }
 
 // The leader's clock jumps. The next leader's clock is off by only a second.
-func TestASuccessorIgnoresTheJumpOfThePreviousClock(t *testing.T) {
+func TestWallClock_NewLeaderIgnoresPredecessorsJump(t *testing.T) {
 	for _, jump := range []time.Duration{year, -year} {
 		synctest.Test(t, func(t *testing.T) {
-			s, net, clock, nextClock := store.NewMemory(), &network{}, &wrongClock{}, &wrongClock{}
-			first := newWorld(t, net, clock.in(lasting(s, one)))
+			s, net, clock, nextClock := store.NewMemory(), &fakeNetwork{}, &skewedClock{}, &skewedClock{}
+			first := newTestCoordinator(t, net, clock.applyTo(durableConfig(s, firstAddress)))
 			defer first.close()
-			first.submit("")
+			first.submitReadOnce("")
 			clock.Store(int64(jump))
-			id := first.endedJob()
+			id := first.submitAndCancel()
 			first.kill()
 			nextClock.Store(int64(-time.Second))
-			second := newWorld(t, net, nextClock.in(lasting(s, one)))
+			second := newTestCoordinator(t, net, nextClock.applyTo(durableConfig(s, firstAddress)))
 			defer second.close()
-			advance(59 * time.Minute)
+			advanceTime(59 * time.Minute)
 			_, err := second.client.Get(second.ctx, id)
 			must.OK(second, err)
 		})
@@ -91,17 +91,17 @@ func TestASuccessorIgnoresTheJumpOfThePreviousClock(t *testing.T) {
 
 // The wall clock is wrong at first. After it is corrected, a job's times are shown correctly, even under the next
 // leader.
-func TestTimesFollowTheCorrectedClock(t *testing.T) {
+func TestWallClock_JobTimesFollowCorrection(t *testing.T) {
 	for _, wrong := range []time.Duration{year, -year} {
 		synctest.Test(t, func(t *testing.T) {
-			s, net, clock := store.NewMemory(), &network{}, &wrongClock{}
+			s, net, clock := store.NewMemory(), &fakeNetwork{}, &skewedClock{}
 			clock.Store(int64(wrong))
-			first := newWorld(t, net, clock.in(lasting(s, one)))
+			first := newTestCoordinator(t, net, clock.applyTo(durableConfig(s, firstAddress)))
 			defer first.close()
-			id := first.endedJob()
+			id := first.submitAndCancel()
 			clock.Store(0)
 			end := time.Now()
-			check := func(w *world) {
+			check := func(w *testCoordinator) {
 				t.Helper()
 				job, err := w.client.Get(w.ctx, id)
 				must.OK(w, err)
@@ -111,9 +111,9 @@ func TestTimesFollowTheCorrectedClock(t *testing.T) {
 			}
 			check(first)
 			// Let time pass without any log entry, so that the next leader can't learn of it from the log.
-			advance(20 * time.Minute)
+			advanceTime(20 * time.Minute)
 			first.kill()
-			second := newWorld(t, net, lasting(s, one))
+			second := newTestCoordinator(t, net, durableConfig(s, firstAddress))
 			defer second.close()
 			check(second)
 		})

@@ -39,45 +39,45 @@ type Config struct {
 	// made with any of the keys are accepted. LeaseKeys must be set if TLS is used. If it is nil, leases are not
 	// signed.
 	LeaseKeys func() [][]byte
-	// Lasting keeps the ledger's log in Store. Jobs then outlive this process, and coordinators that share the
+	// Durable keeps the ledger's log in Store. Jobs then outlive this process, and coordinators that share the
 	// store elect a leader. If Lasting is false, there is no log, and answers are sent without waiting for a
 	// write.
-	Lasting bool
-	// Secured records in the log that the cluster uses certificates.
-	Secured bool
-	// CertificateExpires returns the expiry time of this coordinator's certificate. It is nil without TLS.
-	CertificateExpires func() time.Time
+	Durable bool
+	// UsesCertificates records in the log that the cluster uses certificates.
+	UsesCertificates bool
+	// CertificateExpiry returns the expiry time of this coordinator's certificate. It is nil without TLS.
+	CertificateExpiry func() time.Time
 	// Address is this coordinator's advertised address, of at most 255 bytes. It is required if Lasting is set.
 	Address string
-	// Peers are the options for dialling another coordinator.
-	Peers []grpc.DialOption
-	// Leads is called with the term and the log's name when this coordinator becomes the leader, and
+	// PeerDialOptions are the options for dialling another coordinator.
+	PeerDialOptions []grpc.DialOption
+	// OnLeadershipChange is called with the term and the log's name when this coordinator becomes the leader, and
 	// with zeros when it stops leading. It must not block.
-	Leads func(term uint64, log gossip.LogName)
-	// Damaged is called when a damaged object blocks the log. The coordinator keeps running, because
+	OnLeadershipChange func(term uint64, log gossip.LogName)
+	// OnLogDamaged is called when a damaged object blocks the log. The coordinator keeps running, because
 	// the object may be restored. It must not block.
-	Damaged func(error)
-	// Members returns the members that gossip currently knows. A hung leader can't process the updates from
+	OnLogDamaged func(error)
+	// GossipMembers returns the members that gossip currently knows. A hung leader can't process the updates from
 	// Observe, so its watchdog calls Members to find the new leader.
-	Members func() []gossip.Member
+	GossipMembers func() []gossip.Member
 
-	// Leave stops the process after an operator has drained this coordinator. It must not block.
-	Leave func()
+	// OnDrained stops the process after an operator has drained this coordinator. It must not block.
+	OnDrained func()
 
 	// Bans is the set of banned names. The coordinator keeps it in sync with the log, both as the leader and as a
 	// standby.
 	Bans *identity.Bans
 
-	// Lease is how long a lease lasts without a renewal. The default is 10 s.
-	Lease time.Duration
-	// Heartbeat is how often a worker must renew its leases. The default is 1 s, or longer with many workers. It
+	// LeaseDuration is how long a lease lasts without a renewal. The default is 10 s.
+	LeaseDuration time.Duration
+	// HeartbeatInterval is how often a worker must renew its leases. The default is 1 s, or longer with many workers. It
 	// is at most a third of Lease, so that a lease survives two lost heartbeats.
-	Heartbeat time.Duration
-	// WorkerGone is how long to wait for a disconnected worker to return. The default is 30 s, or three times
+	HeartbeatInterval time.Duration
+	// WorkerGoneTimeout is how long to wait for a disconnected worker to return. The default is 30 s, or three times
 	// Lease if that is longer.
-	WorkerGone time.Duration
-	// TargetLease is how long an automatically sized batch should take. Zero selects the ledger's default.
-	TargetLease time.Duration
+	WorkerGoneTimeout time.Duration
+	// TargetBatchTime is how long an automatically sized batch should take. Zero selects the ledger's default.
+	TargetBatchTime time.Duration
 
 	// Quotas limits the concurrent leases of each named user, over all jobs. By default there are no quotas. A
 	// name has 1 to 63 bytes.
@@ -87,44 +87,44 @@ type Config struct {
 	// MaxBatchTime is the time limit for one attempt at a batch. The default is no limit.
 	MaxBatchTime time.Duration
 
-	// KeepFor is how long an ended job and its result are kept, unless the job sets its own time. The default is
+	// JobRetention is how long an ended job and its result are kept, unless the job sets its own time. The default is
 	// an hour. A job that can be retried stays for at least 7 days, while there is room.
-	KeepFor time.Duration
+	JobRetention time.Duration
 
 	// InProcessWorker means that there is exactly one worker. Failure messages then omit the worker's name.
 	InProcessWorker bool
-	// Planner and Cores are passed on to the ledger. See ledger.Config.
-	Planner string
-	Cores   int
-	// RetainBytes is a size limit for read-once results. A result up to this size stays in Store after it is read,
+	// PlanningWorkerName and Cores are passed on to the ledger. See ledger.Config.
+	PlanningWorkerName string
+	Cores              int
+	// MaxRetainedResultBytes is a size limit for read-once results. A result up to this size stays in Store after it is read,
 	// so that the job can be retried.
-	RetainBytes int64
-	// Shows is a job from an earlier run, which the coordinator loads when it starts. It may be nil, and must be
+	MaxRetainedResultBytes int64
+	// PreloadedJob is a job from an earlier run, which the coordinator loads when it starts. It may be nil, and must be
 	// nil if Lasting is set.
-	Shows *Stored
-	// JobPrefix is the text before the number in a job ID. The default is a part of the log's name, followed by a
+	PreloadedJob *StoredJob
+	// JobIDPrefix is the text before the number in a job ID. The default is a part of the log's name, followed by a
 	// hyphen.
-	JobPrefix string
+	JobIDPrefix string
 
-	// MaxUpload limits the bytes that a client uploads with a job. The default is 100 GiB.
-	MaxUpload int64
+	// MaxUploadBytes limits the bytes that a client uploads with a job. The default is 100 GiB.
+	MaxUploadBytes int64
 
 	// Access says what clients may do with other users' jobs. The default is AccessOwn.
 	Access Access
 
-	// MaxMemory limits the memory used for callers, in bytes. The default is 1 GiB. It is split equally among four
-	// uses: open calls, large messages, job definitions, and results in transit. Another eighth of MaxMemory, on
+	// MaxMemoryBytes limits the memory used for callers, in bytes. The default is 1 GiB. It is split equally among four
+	// uses: open calls, large messages, job definitions, and results in transit. Another eighth of MaxMemoryBytes, on
 	// top of the limit, is used for receiving requests.
-	MaxMemory int64
+	MaxMemoryBytes int64
 	// MaxJobs limits the number of unfinished jobs. The default is 20,000. A user's jobs may not outnumber the
 	// free places that remain, so one user gets at most half of the limit.
 	MaxJobs int
-	// WaitForWorker is how long a job waits for a suitable worker when none of the attached workers can run it.
+	// WorkerWaitTimeout is how long a job waits for a suitable worker when none of the attached workers can run it.
 	// The default is 24 h.
-	WaitForWorker time.Duration
-	// KeepJobs is the maximum number of ended jobs that are kept. The oldest are removed first. The default is
+	WorkerWaitTimeout time.Duration
+	// MaxEndedJobs is the maximum number of ended jobs that are kept. The oldest are removed first. The default is
 	// 1,000.
-	KeepJobs int
+	MaxEndedJobs int
 	// MaxSessions limits the workers that are attached at one time. The default is 10,000.
 	MaxSessions int
 	// MaxWatchers limits the number of WatchJob streams. The default is 20,000. A caller's streams may not
@@ -134,9 +134,9 @@ type Config struct {
 	// The default is 512.
 	MaxReaders int
 
-	// SessionQueue is how many orders may be queued for one worker. A worker that falls further behind is
+	// MaxQueuedOrders is how many orders may be queued for one worker. A worker that falls further behind is
 	// disconnected. The default is 100,000.
-	SessionQueue int
+	MaxQueuedOrders int
 
 	// wallTime extracts the wall-clock time from a time.Time. Tests replace it to simulate setting the clock.
 	wallTime func(time.Time) model.Time
@@ -144,36 +144,36 @@ type Config struct {
 
 // Bounds of the settings.
 const (
-	minLease     = 100 * time.Millisecond
-	maxLease     = time.Hour
-	minHeartbeat = 10 * time.Millisecond
-	maxCount     = 10_000_000
-	maxKeep      = 10 * 365 * 24 * time.Hour
-	maxAddress   = 255
+	minLeaseDuration     = 100 * time.Millisecond
+	maxLeaseDuration     = time.Hour
+	minHeartbeatInterval = 10 * time.Millisecond
+	maxCountSetting      = 10_000_000
+	maxDurationSetting   = 10 * 365 * 24 * time.Hour
+	maxAddressBytes      = 255
 
-	// memoryShares is the number of equal budgets into which MaxMemory is divided. minMemory is the lowest allowed
-	// MaxMemory.
-	memoryShares = 4
-	minMemory    = 64 << 20
+	// memoryBudgetCount is the number of equal budgets into which MaxMemoryBytes is divided. minMemoryBytes is the lowest allowed
+	// MaxMemoryBytes.
+	memoryBudgetCount = 4
+	minMemoryBytes    = 64 << 20
 )
 
-// DefaultMaxUpload is the default of MaxUpload.
-const DefaultMaxUpload = 100 << 30
+// DefaultMaxUploadBytes is the default of MaxUploadBytes.
+const DefaultMaxUploadBytes = 100 << 30
 
 // withDefaults fills in the zero fields.
 func (c Config) withDefaults() Config {
-	usual := ledger.DefaultConfig()
+	defaults := ledger.DefaultConfig()
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}
-	if c.Leads == nil {
-		c.Leads = func(uint64, gossip.LogName) {}
+	if c.OnLeadershipChange == nil {
+		c.OnLeadershipChange = func(uint64, gossip.LogName) {}
 	}
-	if c.Damaged == nil {
-		c.Damaged = func(error) {}
+	if c.OnLogDamaged == nil {
+		c.OnLogDamaged = func(error) {}
 	}
-	if c.Members == nil {
-		c.Members = func() []gossip.Member { return nil }
+	if c.GossipMembers == nil {
+		c.GossipMembers = func() []gossip.Member { return nil }
 	}
 	if c.wallTime == nil {
 		c.wallTime = func(t time.Time) model.Time { return model.Time(t.UnixNano()) }
@@ -181,116 +181,116 @@ func (c Config) withDefaults() Config {
 	if c.Bans == nil {
 		c.Bans = &identity.Bans{}
 	}
-	if c.Leave == nil {
-		c.Leave = func() {}
+	if c.OnDrained == nil {
+		c.OnDrained = func() {}
 	}
 	if c.Store == nil {
 		c.Store = store.NewMemory()
 	}
-	c.Lease = cmp.Or(c.Lease, usual.Fleet.LeaseDuration)
-	c.Heartbeat = cmp.Or(c.Heartbeat, min(usual.Fleet.HeartbeatInterval, c.Lease/3))
-	c.WorkerGone = cmp.Or(c.WorkerGone, max(usual.Fleet.ReconnectTimeout, 3*c.Lease))
-	c.TargetLease = cmp.Or(c.TargetLease, usual.BatchSizing.TargetDuration)
-	c.KeepFor = cmp.Or(c.KeepFor, usual.JobRetention)
-	c.MaxUpload = cmp.Or(c.MaxUpload, DefaultMaxUpload)
-	c.MaxMemory = cmp.Or(c.MaxMemory, 1<<30)
+	c.LeaseDuration = cmp.Or(c.LeaseDuration, defaults.Fleet.LeaseDuration)
+	c.HeartbeatInterval = cmp.Or(c.HeartbeatInterval, min(defaults.Fleet.HeartbeatInterval, c.LeaseDuration/3))
+	c.WorkerGoneTimeout = cmp.Or(c.WorkerGoneTimeout, max(defaults.Fleet.ReconnectTimeout, 3*c.LeaseDuration))
+	c.TargetBatchTime = cmp.Or(c.TargetBatchTime, defaults.BatchSizing.TargetDuration)
+	c.JobRetention = cmp.Or(c.JobRetention, defaults.JobRetention)
+	c.MaxUploadBytes = cmp.Or(c.MaxUploadBytes, DefaultMaxUploadBytes)
+	c.MaxMemoryBytes = cmp.Or(c.MaxMemoryBytes, 1<<30)
 	c.Access = cmp.Or(c.Access, AccessOwn)
-	c.MaxJobs = cmp.Or(c.MaxJobs, usual.MaxLiveJobs)
-	c.WaitForWorker = cmp.Or(c.WaitForWorker, usual.UnschedulableTimeout)
-	c.KeepJobs = cmp.Or(c.KeepJobs, usual.MaxEndedJobs)
-	c.MaxSessions = cmp.Or(c.MaxSessions, usual.Fleet.MaxWorkers)
+	c.MaxJobs = cmp.Or(c.MaxJobs, defaults.MaxLiveJobs)
+	c.WorkerWaitTimeout = cmp.Or(c.WorkerWaitTimeout, defaults.UnschedulableTimeout)
+	c.MaxEndedJobs = cmp.Or(c.MaxEndedJobs, defaults.MaxEndedJobs)
+	c.MaxSessions = cmp.Or(c.MaxSessions, defaults.Fleet.MaxWorkers)
 	c.MaxWatchers = cmp.Or(c.MaxWatchers, 20_000)
 	c.MaxReaders = cmp.Or(c.MaxReaders, 512)
-	c.SessionQueue = cmp.Or(c.SessionQueue, 100_000)
+	c.MaxQueuedOrders = cmp.Or(c.MaxQueuedOrders, 100_000)
 	return c
 }
 
-// check returns all errors in the settings.
-func (c Config) check() error {
-	return errors.Join(c.checkTimes(), c.checkLimits(), c.checkQuotas())
+// validate returns all errors in the settings.
+func (c Config) validate() error {
+	return errors.Join(c.validateDurations(), c.validateLimits(), c.validateQuotas())
 }
 
-// checkTimes validates the durations in the config. It checks Lease first, because the bounds of other durations
+// validateDurations validates the durations in the config. It checks Lease first, because the bounds of other durations
 // depend on Lease.
-func (c Config) checkTimes() error {
-	if err := within("Lease (--lease)", c.Lease, minLease, maxLease); err != nil {
+func (c Config) validateDurations() error {
+	if err := checkSettingRange("Lease (--lease)", c.LeaseDuration, minLeaseDuration, maxLeaseDuration); err != nil {
 		return err
 	}
 	return errors.Join(
-		within("Heartbeat (--heartbeat)", c.Heartbeat, minHeartbeat, c.Lease/3),
-		within("TargetLease (--target-lease)", c.TargetLease, 0, maxLease),
-		within("WorkerGone (--worker-gone)", c.WorkerGone, c.Lease, maxKeep),
-		within("MaxBatchTime (--max-batch-time)", c.MaxBatchTime, 0, maxKeep),
-		within("KeepFor (--keep-for)", c.KeepFor, time.Millisecond, maxKeep),
-		within("WaitForWorker (--wait-for-worker)", c.WaitForWorker, time.Millisecond, maxKeep),
+		checkSettingRange("Heartbeat (--heartbeat)", c.HeartbeatInterval, minHeartbeatInterval, c.LeaseDuration/3),
+		checkSettingRange("TargetLease (--target-lease)", c.TargetBatchTime, 0, maxLeaseDuration),
+		checkSettingRange("WorkerGone (--worker-gone)", c.WorkerGoneTimeout, c.LeaseDuration, maxDurationSetting),
+		checkSettingRange("MaxBatchTime (--max-batch-time)", c.MaxBatchTime, 0, maxDurationSetting),
+		checkSettingRange("KeepFor (--keep-for)", c.JobRetention, time.Millisecond, maxDurationSetting),
+		checkSettingRange("WaitForWorker (--wait-for-worker)", c.WorkerWaitTimeout, time.Millisecond, maxDurationSetting),
 	)
 }
 
-func (c Config) checkLimits() error {
-	shortest := 0
-	if c.Lasting {
-		shortest = 1
+func (c Config) validateLimits() error {
+	minAddressBytes := 0
+	if c.Durable {
+		minAddressBytes = 1
 	}
 	return errors.Join(
-		within("the length of Address", len(c.Address), shortest, maxAddress),
-		within("DefaultQuota", c.DefaultQuota, 0, maxCount),
-		within("MaxUpload (--max-upload)", c.MaxUpload, 1, 1<<62),
-		within("MaxMemory (--max-memory)", c.MaxMemory, minMemory, 1<<62),
-		c.Access.check(),
-		within("MaxJobs (--max-jobs)", c.MaxJobs, 1, maxCount),
-		within("KeepJobs (--keep-jobs)", c.KeepJobs, 1, maxCount),
-		within("MaxSessions (--max-workers)", c.MaxSessions, 1, maxCount),
-		within("MaxWatchers", c.MaxWatchers, 1, maxCount),
-		within("MaxReaders", c.MaxReaders, 1, maxCount),
-		within("SessionQueue", c.SessionQueue, 16, maxCount),
+		checkSettingRange("the length of Address", len(c.Address), minAddressBytes, maxAddressBytes),
+		checkSettingRange("DefaultQuota", c.DefaultQuota, 0, maxCountSetting),
+		checkSettingRange("MaxUpload (--max-upload)", c.MaxUploadBytes, 1, 1<<62),
+		checkSettingRange("MaxMemory (--max-memory)", c.MaxMemoryBytes, minMemoryBytes, 1<<62),
+		c.Access.validate(),
+		checkSettingRange("MaxJobs (--max-jobs)", c.MaxJobs, 1, maxCountSetting),
+		checkSettingRange("KeepJobs (--keep-jobs)", c.MaxEndedJobs, 1, maxCountSetting),
+		checkSettingRange("MaxSessions (--max-workers)", c.MaxSessions, 1, maxCountSetting),
+		checkSettingRange("MaxWatchers", c.MaxWatchers, 1, maxCountSetting),
+		checkSettingRange("MaxReaders", c.MaxReaders, 1, maxCountSetting),
+		checkSettingRange("SessionQueue", c.MaxQueuedOrders, 16, maxCountSetting),
 	)
 }
 
-func (c Config) checkQuotas() error {
-	var faults []error
+func (c Config) validateQuotas() error {
+	var errs []error
 	for _, user := range slices.Sorted(maps.Keys(c.Quotas)) {
-		if user == "" || len(user) > maxName {
-			faults = append(faults, fmt.Errorf("coordinator: Quotas has the user %q; a name has 1 to %d bytes", user, maxName))
+		if user == "" || len(user) > maxNameBytes {
+			errs = append(errs, fmt.Errorf("coordinator: Quotas has the user %q; a name has 1 to %d bytes", user, maxNameBytes))
 		}
-		faults = append(faults, within(fmt.Sprintf("Quotas[%q]", user), c.Quotas[user], 1, maxCount))
+		errs = append(errs, checkSettingRange(fmt.Sprintf("Quotas[%q]", user), c.Quotas[user], 1, maxCountSetting))
 	}
-	return errors.Join(faults...)
+	return errors.Join(errs...)
 }
 
-// ledger returns the ledger's settings.
-func (c Config) ledger() ledger.Config {
+// ledgerConfig returns the ledger's settings.
+func (c Config) ledgerConfig() ledger.Config {
 	l := ledger.DefaultConfig()
-	l.Fleet.LeaseDuration = c.Lease
-	l.Fleet.HeartbeatInterval = c.Heartbeat
-	l.Fleet.ReconnectTimeout = c.WorkerGone
+	l.Fleet.LeaseDuration = c.LeaseDuration
+	l.Fleet.HeartbeatInterval = c.HeartbeatInterval
+	l.Fleet.ReconnectTimeout = c.WorkerGoneTimeout
 	l.Fleet.MaxWorkers = c.MaxSessions
-	l.FailoverGrace = c.Lease
+	l.FailoverGrace = c.LeaseDuration
 	l.SlotQuotasByUser = c.Quotas
 	l.DefaultSlotQuota = c.DefaultQuota
-	l.JobRetention = c.KeepFor
-	l.BatchSizing.TargetDuration = c.TargetLease
-	l.BatchSizing.MinDuration = min(l.BatchSizing.MinDuration, c.TargetLease)
+	l.JobRetention = c.JobRetention
+	l.BatchSizing.TargetDuration = c.TargetBatchTime
+	l.BatchSizing.MinDuration = min(l.BatchSizing.MinDuration, c.TargetBatchTime)
 	l.MaxLiveJobs = c.MaxJobs
-	l.MaxEndedJobs = c.KeepJobs
-	l.MaxJobMemoryBytes = c.MaxMemory / memoryShares
-	l.UnschedulableTimeout = c.WaitForWorker
+	l.MaxEndedJobs = c.MaxEndedJobs
+	l.MaxJobMemoryBytes = c.MaxMemoryBytes / memoryBudgetCount
+	l.UnschedulableTimeout = c.WorkerWaitTimeout
 	l.InProcessWorker = c.InProcessWorker
 	l.MaxBatchTimeout = c.MaxBatchTime
-	l.PlanningWorkerName = c.Planner
+	l.PlanningWorkerName = c.PlanningWorkerName
 	l.MaxBuiltinStageLeases = c.Cores
-	l.SingleWorker = c.InProcessWorker && c.Planner == ""
+	l.SingleWorker = c.InProcessWorker && c.PlanningWorkerName == ""
 	return l
 }
 
-func within[T int | int64 | time.Duration](name string, v, low, high T) error {
+func checkSettingRange[T int | int64 | time.Duration](name string, v, low, high T) error {
 	if v < low || v > high {
-		return fmt.Errorf("coordinator: %s is %s; it must be from %s to %s", name, figure(v), figure(low), figure(high))
+		return fmt.Errorf("coordinator: %s is %s; it must be from %s to %s", name, formatSetting(v), formatSetting(low), formatSetting(high))
 	}
 	return nil
 }
 
-// figure formats the value of a setting.
-func figure[T int | int64 | time.Duration](v T) string {
+// formatSetting formats the value of a setting.
+func formatSetting[T int | int64 | time.Duration](v T) string {
 	if d, ok := any(v).(time.Duration); ok {
 		return jobspec.FormatDuration(d)
 	}

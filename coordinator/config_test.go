@@ -10,23 +10,23 @@ import (
 	"github.com/millrace/millrace/coordinator/log/consensus"
 )
 
-func TestDefaultConfigIsValid(t *testing.T) {
+func TestConfig_DefaultsAreValid(t *testing.T) {
 	c, err := New(Config{})
 	if err != nil {
 		t.Fatal(err)
 	}
-	if c.config.Lease != 10*time.Second || c.config.Heartbeat != time.Second {
+	if c.config.LeaseDuration != 10*time.Second || c.config.HeartbeatInterval != time.Second {
 		t.Errorf("the defaults are %+v", c.config)
 	}
-	if short := (Config{Lease: time.Second}).withDefaults(); short.check() != nil {
-		t.Errorf("a config that sets only a short lease is invalid: %v", short.check())
+	if short := (Config{LeaseDuration: time.Second}).withDefaults(); short.validate() != nil {
+		t.Errorf("a config that sets only a short lease is invalid: %v", short.validate())
 	}
 }
 
-func TestConfigReportsAllErrors(t *testing.T) {
+func TestConfig_ReportsAllErrors(t *testing.T) {
 	_, err := New(Config{
-		Lease: time.Minute, Heartbeat: 40 * time.Second, MaxJobs: -1, MaxMemory: 1,
-		Lasting: true, KeepJobs: 1 << 30, TargetLease: -time.Second,
+		LeaseDuration: time.Minute, HeartbeatInterval: 40 * time.Second, MaxJobs: -1, MaxMemoryBytes: 1,
+		Durable: true, MaxEndedJobs: 1 << 30, TargetBatchTime: -time.Second,
 	})
 	if err == nil {
 		t.Fatal("got no error for an invalid config")
@@ -39,11 +39,11 @@ func TestConfigReportsAllErrors(t *testing.T) {
 }
 
 // An invalid setting causes a single error, and no further errors about the defaults that are derived from it.
-func TestInvalidSettingGivesOneError(t *testing.T) {
+func TestConfig_InvalidSettingGivesOneError(t *testing.T) {
 	for name, c := range map[string]Config{
-		"Lease":      {Lease: time.Millisecond},
-		"Heartbeat":  {Lease: time.Second, Heartbeat: 5 * time.Second},
-		"WorkerGone": {WorkerGone: time.Second},
+		"Lease":      {LeaseDuration: time.Millisecond},
+		"Heartbeat":  {LeaseDuration: time.Second, HeartbeatInterval: 5 * time.Second},
+		"WorkerGone": {WorkerGoneTimeout: time.Second},
 		"Quotas":     {Quotas: map[string]int{"a": 0}},
 	} {
 		_, err := New(c)
@@ -53,23 +53,23 @@ func TestInvalidSettingGivesOneError(t *testing.T) {
 	}
 }
 
-func TestJobNames(t *testing.T) {
-	n := namesOf(consensus.LogName{1, 2, 3, 4})
+func TestJobIDCodec_RoundTripsAndRejectsMalformedIDs(t *testing.T) {
+	n := newJobIDCodec(consensus.LogName{1, 2, 3, 4})
 	for _, id := range []model.JobID{1, 9, 10, 1<<64 - 1} {
-		if got, err := n.number(n.name(id)); got != id || err != nil {
+		if got, err := n.parse(n.format(id)); got != id || err != nil {
 			t.Errorf("job %d is parsed as %d, %v", id, got, err)
 		}
 	}
-	if name := n.name(1); !jobIDPattern.MatchString(name) || name != namesOf(consensus.LogName{1, 2, 3, 4}).name(1) {
+	if name := n.format(1); !jobIDPattern.MatchString(name) || name != newJobIDCodec(consensus.LogName{1, 2, 3, 4}).format(1) {
 		t.Errorf("the first job's ID %s is malformed or not stable", name)
 	}
 	p := n.prefix
 	for _, name := range []string{"", p, p + "x", p + "01", p + "0", p + "+1", p + "-1", p + "18446744073709551616", "other-1", "1"} {
-		if id, err := n.number(name); id != 0 || err == nil || api.CodeOf(err) != api.NotFound {
+		if id, err := n.parse(name); id != 0 || err == nil || api.CodeOf(err) != api.NotFound {
 			t.Errorf("%q: got job %d, %v, want NOT_FOUND", name, id, err)
 		}
 	}
-	if _, err := n.number("other-17"); !strings.Contains(err.Error(), "not in the store") {
+	if _, err := n.parse("other-17"); !strings.Contains(err.Error(), "not in the store") {
 		t.Errorf("a job of another log: got %v, want \"not in the store\"", err)
 	}
 }

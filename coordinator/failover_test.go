@@ -20,35 +20,35 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-func peerAt(address string, term uint64, state gossip.State) gossip.Member {
+func coordinatorMember(address string, term uint64, state gossip.State) gossip.Member {
 	return gossip.Member{Name: address, Incarnation: 1, Role: gossip.Coordinator, State: state, Term: term, Addresses: []string{address}}
 }
 
-// unreachable is like the store type gated, but its reads fail too while the gate is closed.
-type unreachable struct{ gated }
+// unreachableStore is like the store type gated, but its reads fail too while the gate is closed.
+type unreachableStore struct{ gatedStore }
 
-func (u *unreachable) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
-	if u.closed.Load() {
+func (u *unreachableStore) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
+	if u.isBlocked.Load() {
 		return nil, io.ErrClosedPipe
 	}
 	return u.Store.Read(ctx, name, offset, length)
 }
 
 // Waiting clients move to the new leader, even if they know only the old leader's address.
-func TestClientsLeaveALeaderWithoutItsStore(t *testing.T) {
-	files := filesOf(t, "content")
+func TestFailover_ClientsLeaveLeaderWithFailedStore(t *testing.T) {
+	files := writeUploadFiles(t, "content")
 	synctest.Test(t, func(t *testing.T) {
-		s, net := store.NewMemory(), &network{}
-		own := &unreachable{gated{Store: s}}
-		first := newWorld(t, net, lasting(own, one))
+		s, net := store.NewMemory(), &fakeNetwork{}
+		own := &unreachableStore{gatedStore{Store: s}}
+		first := newTestCoordinator(t, net, durableConfig(own, firstAddress))
 		defer first.close()
-		client, err := api.Dial(one, api.WithGRPC(net.options()...))
+		client, err := api.Dial(firstAddress, api.WithGRPC(net.options()...))
 		must.OK(first, err)
 		defer client.Close()
-		job, err := client.Submit(first.ctx, spec(), "")
+		job, err := client.Submit(first.ctx, newSpec(), "")
 		must.OK(first, err)
 		var next atomic.Pointer[gossip.Member]
-		second := newWorld(t, net, announce(lasting(s, two), &next))
+		second := newTestCoordinator(t, net, withLeaderAnnouncement(durableConfig(s, secondAddress), &next))
 		defer second.close()
 		var waiting sync.WaitGroup
 		defer waiting.Wait()
@@ -76,38 +76,38 @@ func TestClientsLeaveALeaderWithoutItsStore(t *testing.T) {
 			}
 			return err
 		})
-		uploading, err := client.Submit(first.ctx, spec(), "", api.With(files))
+		uploading, err := client.Submit(first.ctx, newSpec(), "", api.With(files))
 		must.OK(first, err)
 		upload, err := pb.NewJobServiceClient(first.conn).UploadFile(first.ctx)
 		must.OK(first, err)
 		must.OK(first, upload.Send(&pb.UploadFileRequest{Id: uploading.GetId()}))
-		advance(time.Second)
+		advanceTime(time.Second)
 
-		own.closed.Store(true)
+		own.isBlocked.Store(true)
 		_, err = first.client.List(first.ctx, 0)
 		first.wantError("a call", err, api.Unavailable)
 		first.wantError("the upload", upload.RecvMsg(&pb.UploadFileResponse{}), api.Unavailable)
-		advance(5 * time.Second)
-		first.c.Observe(*next.Load())
+		advanceTime(5 * time.Second)
+		first.c.ObserveMember(*next.Load())
 		f := second.attach("w1", 1)
-		f.credit(2)
-		f.plan(planOf(1))
-		f.done(f.grant(), "a")
+		f.sendCredit(2)
+		f.reportPlan(newPlan(1))
+		f.completeLease(f.nextGrant(), "a")
 	})
 }
 
-func TestAnIdleLeaderLearnsThatItIsDeposed(t *testing.T) {
+func TestFailover_IdleLeaderStepsDownOnGossip(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := store.NewMemory()
-		first := newWorld(t, &network{}, lasting(s, one))
+		first := newTestCoordinator(t, &fakeNetwork{}, durableConfig(s, firstAddress))
 		defer first.close()
-		first.submit("")
+		first.submitReadOnce("")
 		var next atomic.Pointer[gossip.Member]
 		// The second coordinator has its own network, so it can't reach the first.
-		second := newWorld(t, &network{}, announce(lasting(s, two), &next))
+		second := newTestCoordinator(t, &fakeNetwork{}, withLeaderAnnouncement(durableConfig(s, secondAddress), &next))
 		defer second.close()
-		advance(5 * time.Second)
-		first.c.Observe(*next.Load())
+		advanceTime(5 * time.Second)
+		first.c.ObserveMember(*next.Load())
 		synctest.Wait()
 		if first.c.routing.Load().leader != nil {
 			t.Error("the first coordinator still leads")
@@ -115,9 +115,9 @@ func TestAnIdleLeaderLearnsThatItIsDeposed(t *testing.T) {
 	})
 }
 
-// runAlone runs a coordinator without a gRPC server until the test ends. The returned channel receives the result
+// runWithoutServer runs a coordinator without a gRPC server until the test ends. The returned channel receives the result
 // of Run.
-func runAlone(t *testing.T, config Config) (*Coordinator, <-chan error) {
+func runWithoutServer(t *testing.T, config Config) (*Coordinator, <-chan error) {
 	t.Helper()
 	c, err := New(config)
 	if err != nil {
@@ -130,16 +130,16 @@ func runAlone(t *testing.T, config Config) (*Coordinator, <-chan error) {
 
 // Two coordinators run in containers on different hosts, and have the same address. Each reaches only itself at
 // that address.
-func TestDuplicateAddressStopsTheFirstCoordinator(t *testing.T) {
+func TestFailover_DuplicateAddressStopsFirstCoordinator(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := store.NewMemory()
-		first, ended := runAlone(t, lasting(s, one))
-		advance(time.Second)
-		second := newWorld(t, &network{}, lasting(s, one))
+		first, ended := runWithoutServer(t, durableConfig(s, firstAddress))
+		advanceTime(time.Second)
+		second := newTestCoordinator(t, &fakeNetwork{}, durableConfig(s, firstAddress))
 		defer second.close()
-		second.submit("")
+		second.submitReadOnce("")
 		// Make the first coordinator write to the log, as any call would.
-		first.post(func() { first.owner.log.CheckForNewEntries() })
+		first.enqueueInAnyTerm(func() { first.loop.log.CheckForNewEntries() })
 		select {
 		case err := <-ended:
 			if err == nil || !strings.Contains(err.Error(), "--advertise") {
@@ -148,45 +148,45 @@ func TestDuplicateAddressStopsTheFirstCoordinator(t *testing.T) {
 		case <-time.After(time.Minute):
 			t.Error("both coordinators keep running")
 		}
-		second.submit("")
+		second.submitReadOnce("")
 	})
 }
 
 // A standby doesn't depose a leader that answers, even if the connection is slow or gossip wrongly reports the
 // leader dead.
-func TestABusyStandbyLeavesTheLeaderAlone(t *testing.T) {
+func TestStandby_DoesNotDeposeLeaderOverSlowLink(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s, peers := store.NewMemory(), &network{}
-		first := newWorld(t, peers, lasting(s, one))
+		s, peers := store.NewMemory(), &fakeNetwork{}
+		first := newTestCoordinator(t, peers, durableConfig(s, firstAddress))
 		defer first.close()
-		first.submit("")
-		config := lasting(s, two)
-		config.Peers = []grpc.DialOption{grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
+		first.submitReadOnce("")
+		config := durableConfig(s, secondAddress)
+		config.PeerDialOptions = []grpc.DialOption{grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
 			select {
 			case <-time.After(3 * time.Second):
 			case <-ctx.Done():
 			}
 			return peers.dial(ctx, address)
 		})}
-		second, _ := runAlone(t, config)
+		second, _ := runWithoutServer(t, config)
 		for range 10 {
-			advance(time.Second)
-			second.Observe(peerAt(one, 1, gossip.Dead))
+			advanceTime(time.Second)
+			second.ObserveMember(coordinatorMember(firstAddress, 1, gossip.Dead))
 		}
-		first.submit("")
+		first.submitReadOnce("")
 	})
 }
 
-func TestStandbyExplainsWhyItWaits(t *testing.T) {
+func TestStandby_ExplainsWhyItWaits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s, net := store.NewMemory(), &network{}
-		first := newWorld(t, net, lasting(s, one))
+		s, net := store.NewMemory(), &fakeNetwork{}
+		first := newTestCoordinator(t, net, durableConfig(s, firstAddress))
 		defer first.close()
-		first.submit("")
-		own := &gated{Store: s}
-		second := newWorld(t, net, lasting(own, two))
+		first.submitReadOnce("")
+		own := &gatedStore{Store: s}
+		second := newTestCoordinator(t, net, durableConfig(own, secondAddress))
 		defer second.close()
-		expect := func(w *world, leads bool, term uint64, reasonEnd string) {
+		expect := func(w *testCoordinator, leads bool, term uint64, reasonEnd string) {
 			t.Helper()
 			synctest.Wait()
 			got, err := w.client.DescribeCoordinator(w.ctx)
@@ -197,17 +197,17 @@ func TestStandbyExplainsWhyItWaits(t *testing.T) {
 		}
 		expect(first, true, 1, "")
 		expect(second, false, 1, "connect them with --join")
-		first.c.Observe(peerAt(two, 0, gossip.Alive))
-		advance(time.Second)
-		expect(second, false, 1, one+" leads; this standby takes over if the leader is silent for 1.5s")
-		own.closed.Store(true)
+		first.c.ObserveMember(coordinatorMember(secondAddress, 0, gossip.Alive))
+		advanceTime(time.Second)
+		expect(second, false, 1, firstAddress+" leads; this standby takes over if the leader is silent for 1.5s")
+		own.isBlocked.Store(true)
 		first.kill()
-		advance(2 * time.Second)
+		advanceTime(2 * time.Second)
 		expect(second, false, 1, "takes over unless another coordinator leads")
-		advance(10 * time.Second)
+		advanceTime(10 * time.Second)
 		expect(second, false, 1, "store fails: the store has not completed a request for 5s; try again later")
-		own.closed.Store(false)
-		advance(time.Minute)
+		own.isBlocked.Store(false)
+		advanceTime(time.Minute)
 		expect(second, true, 2, "")
 	})
 }

@@ -23,72 +23,72 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-// closePorts makes every probe find its worker's port closed.
-func (w *world) closePorts() {
-	w.c.dial = func(context.Context, string, string) (net.Conn, error) { return nil, connRefusedError() }
+// refusePortProbes makes every probe find its worker's port closed.
+func (w *testCoordinator) refusePortProbes() {
+	w.c.dialWorker = func(context.Context, string, string) (net.Conn, error) { return nil, connRefusedError() }
 }
 
-// gossips passes on the gossip state of the worker that attachOf describes.
-func (w *world) gossips(o gossip.State) {
-	w.c.Observe(gossip.Member{Name: "w", Incarnation: 1, Role: gossip.Worker, State: o, Gossip: "10.0.0.1:7071"})
+// gossipWorkerState passes on the gossip state of the worker that newAttach describes.
+func (w *testCoordinator) gossipWorkerState(o gossip.State) {
+	w.c.ObserveMember(gossip.Member{Name: "w", Incarnation: 1, Role: gossip.Worker, State: o, Gossip: "10.0.0.1:7071"})
 	synctest.Wait()
 }
 
-func TestWhichWorkersAreListedAsDead(t *testing.T) {
+func TestDeadWorker_IsListedOnlyAfterUnplannedExit(t *testing.T) {
 	drain := func(f *fakeWorker) {
 		f.send(&workpb.SessionRequest{Drain: true})
 		synctest.Wait()
 	}
-	startBatch := func(w *world, f *fakeWorker) {
-		w.submit("")
-		f.credit(1)
-		f.send(&workpb.SessionRequest{Heartbeat: &workpb.Heartbeat{Progress: []*workpb.Progress{{Fence: f.grant().Fence}}}})
+	startBatch := func(w *testCoordinator, f *fakeWorker) {
+		w.submitReadOnce("")
+		f.sendCredit(1)
+		f.send(&workpb.SessionRequest{Heartbeat: &workpb.Heartbeat{Progress: []*workpb.Progress{{Fence: f.nextGrant().Fence}}}})
 	}
 	for name, c := range map[string]struct {
-		happens func(*world, *fakeWorker)
+		happens func(*testCoordinator, *fakeWorker)
 		cause   string // empty if the worker is not dead
 		after   time.Duration
 	}{
-		"killed": {func(w *world, f *fakeWorker) { w.closePorts(); f.hangUp() }, "refuses connections", 0},
-		"cut off": {func(_ *world, f *fakeWorker) { f.hangUp() },
+		"killed": {func(w *testCoordinator, f *fakeWorker) { w.refusePortProbes(); f.hangUp() }, "refuses connections", 0},
+		"cut off": {func(_ *testCoordinator, f *fakeWorker) { f.hangUp() },
 			"its connection broke; it did not return within 30s", 30 * time.Second},
-		"frozen": {func(w *world, _ *fakeWorker) { w.gossips(gossip.Dead) }, "it is silent", 3 * time.Second},
-		"killed in a drain": {func(w *world, f *fakeWorker) { startBatch(w, f); drain(f); w.closePorts(); f.hangUp() },
+		"frozen": {func(w *testCoordinator, _ *fakeWorker) { w.gossipWorkerState(gossip.Dead) }, "it is silent", 3 * time.Second},
+		"killed in a drain": {func(w *testCoordinator, f *fakeWorker) { startBatch(w, f); drain(f); w.refusePortProbes(); f.hangUp() },
 			"before its batches had ended", 0},
-		"cut off in a drain": {func(w *world, f *fakeWorker) { startBatch(w, f); drain(f); f.hangUp() }, "did not return", 30 * time.Second},
-		"drained":            {happens: func(_ *world, f *fakeWorker) { drain(f); f.hangUp() }},
-		"its farewell comes late": {happens: func(w *world, f *fakeWorker) {
-			w.closePorts()
+		"cut off in a drain": {func(w *testCoordinator, f *fakeWorker) { startBatch(w, f); drain(f); f.hangUp() }, "did not return", 30 * time.Second},
+		"drained":            {happens: func(_ *testCoordinator, f *fakeWorker) { drain(f); f.hangUp() }},
+		"its farewell comes late": {happens: func(w *testCoordinator, f *fakeWorker) {
+			w.refusePortProbes()
 			f.hangUp()
-			advance(time.Second)
-			w.gossips(gossip.Left)
+			advanceTime(time.Second)
+			w.gossipWorkerState(gossip.Left)
 		}},
-		"frozen, and resumed": {happens: func(w *world, f *fakeWorker) {
-			w.gossips(gossip.Dead)
-			advance(5 * time.Second)
-			w.gossips(gossip.Alive)
+		"frozen, and resumed": {happens: func(w *testCoordinator, f *fakeWorker) {
+			w.gossipWorkerState(gossip.Dead)
+			advanceTime(5 * time.Second)
+			w.gossipWorkerState(gossip.Alive)
 			f.send(&workpb.SessionRequest{Heartbeat: &workpb.Heartbeat{Sequence: 1}})
 		}},
-		"started again": {happens: func(w *world, f *fakeWorker) {
+		"started again": {happens: func(w *testCoordinator, f *fakeWorker) {
 			f.hangUp()
-			advance(time.Minute)
+			advanceTime(time.Minute)
 			w.attach("w", 2)
 		}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			inWorld(t, Config{}, func(w *world) {
-				w.c.dial = func(context.Context, string, string) (net.Conn, error) { return nil, context.DeadlineExceeded }
-				f := w.dial()
-				f.handshake(attachOf())
-				w.gossips(gossip.Alive)
+			withCoordinator(t, Config{}, func(w *testCoordinator) {
+				w.c.dialWorker = func(context.Context, string, string) (net.Conn, error) { return nil, context.DeadlineExceeded }
+				f := w.openSession()
+				f.handshake(newAttach())
+				w.gossipWorkerState(gossip.Alive)
 				began := time.Now()
 				c.happens(w, f)
-				advance(59 * time.Minute)
+				advanceTime(59 * time.Minute)
 				got := w.workers()["w"]
 				if dead := got.GetState() == pb.WorkerState_WORKER_STATE_DEAD; dead != (c.cause != "") {
 					w.Fatalf("got %v", got)
 				}
-				w.wantMetric("workers_dead", oneIf(c.cause != ""))
+				w.wantMetric("workers_dead", boolToFloat(c.cause != ""))
 				if c.cause == "" {
 					return
 				}
@@ -96,7 +96,7 @@ func TestWhichWorkersAreListedAsDead(t *testing.T) {
 				if !strings.Contains(got.Reason, c.cause) || after != c.after || got.Labels["disk"] != "fast" || got.Address == "" {
 					w.Errorf("got %v, dead after %v; want %q after %v", got, after, c.cause, c.after)
 				}
-				advance(2 * time.Minute)
+				advanceTime(2 * time.Minute)
 				if got := w.workers()["w"]; got.GetState() == pb.WorkerState_WORKER_STATE_DEAD {
 					w.Errorf("after an hour: got %v", got)
 				}
@@ -105,14 +105,14 @@ func TestWhichWorkersAreListedAsDead(t *testing.T) {
 	}
 }
 
-func TestADeadWorkerIsNoWorker(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
-		w.closePorts()
-		f := w.dial()
-		f.handshake(attachOf())
-		w.gossips(gossip.Alive)
+func TestDeadWorker_IsExcludedFromCountsAndDrains(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
+		w.refusePortProbes()
+		f := w.openSession()
+		f.handshake(newAttach())
+		w.gossipWorkerState(gossip.Alive)
 		f.hangUp()
-		advance(time.Second)
+		advanceTime(time.Second)
 		metrics, err := w.c.Metrics()
 		must.OK(w, err)
 		for _, m := range metrics {
@@ -123,25 +123,25 @@ func TestADeadWorkerIsNoWorker(t *testing.T) {
 		if o := w.inspect().Overview; o.Workers+o.Slots != 0 || len(o.Attention) > 0 {
 			t.Errorf("got the overview %v", o)
 		}
-		if drained, err := w.client.Drain(w.ctx, labelled("disk", "fast"), -1); err != nil || len(drained) > 0 {
+		if drained, err := w.client.Drain(w.ctx, selectorByLabel("disk", "fast"), -1); err != nil || len(drained) > 0 {
 			t.Errorf("a drain by label: got %v, %v", drained, err)
 		}
-		_, err = w.client.Drain(w.ctx, named("w"), -1)
+		_, err = w.client.Drain(w.ctx, selectorByName("w"), -1)
 		w.wantError("a drain by name", err, api.NotFound)
 	})
 }
 
-func TestADeadWorkerCanBeUncordoned(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
+func TestDeadWorker_CanBeUncordoned(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		f := w.attach("w", 1)
-		_, err := w.client.Cordon(w.ctx, named("w"))
+		_, err := w.client.Cordon(w.ctx, selectorByName("w"))
 		must.OK(w, err)
 		f.hangUp()
-		advance(time.Minute)
+		advanceTime(time.Minute)
 		if list, err := w.client.Workers(w.ctx); err != nil || len(list) != 1 || list[0].Died == nil {
 			t.Errorf("got %v, %v, want one dead worker", list, err)
 		}
-		_, err = w.client.Uncordon(w.ctx, named("w"))
+		_, err = w.client.Uncordon(w.ctx, selectorByName("w"))
 		must.OK(w, err)
 		w.attach("w", 2)
 		if got := w.workers()["w"]; got.State != pb.WorkerState_WORKER_STATE_READY {
@@ -151,7 +151,7 @@ func TestADeadWorkerCanBeUncordoned(t *testing.T) {
 }
 
 // workerDetail asks for a worker's details with the certificate of a user.
-func (w *world) workerDetail(user, worker string) *pb.WorkerDetail {
+func (w *testCoordinator) workerDetail(user, worker string) *pb.WorkerDetail {
 	w.Helper()
 	certificates := []*x509.Certificate{{Subject: pkix.Name{CommonName: user}}}
 	ctx := peer.NewContext(w.ctx, &peer.Peer{AuthInfo: credentials.TLSInfo{State: tls.ConnectionState{PeerCertificates: certificates}}})
@@ -160,20 +160,20 @@ func (w *world) workerDetail(user, worker string) *pb.WorkerDetail {
 	return answer.Workers[0]
 }
 
-func TestAWorkersDetails(t *testing.T) {
+func TestInspect_WorkerDetailShowsOnlyPermittedJobs(t *testing.T) {
 	const secret = "open-sesame"
-	inWorld(t, Config{}, func(w *world) {
-		job := w.submit("", func(s *pb.JobSpec) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
+		job := w.submitReadOnce("", func(s *pb.JobSpec) {
 			s.Stages[0].CommandOptions = &pb.CommandOptions{Env: map[string]string{"K": secret}}
 		})
 		f := w.attach("w", 1)
-		f.credit(14)
-		f.plan(planOf(13))
-		for i, lease := range f.grants(13)[1:] {
-			o := outcome(lease, "")
+		f.sendCredit(14)
+		f.reportPlan(newPlan(13))
+		for i, lease := range f.nextGrants(13)[1:] {
+			o := newOutcome(lease, "")
 			o.Class, o.Failure = pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, &pb.Failure{Message: fmt.Sprint("key ", secret, " fails ", i)}
 			f.report(o)
-			f.ack()
+			f.nextAck()
 		}
 		d := w.workerDetail(job.User, "w")
 		if len(d.Batches) != 1 || d.Batches[0].Job != job.Id || len(d.Failures) != 10 {
@@ -190,7 +190,7 @@ func TestAWorkersDetails(t *testing.T) {
 		}
 
 		f.hangUp()
-		advance(time.Minute)
+		advanceTime(time.Minute)
 		if d := w.workerDetail(job.User, "w"); d.Worker.GetDied() == nil || len(d.Batches) > 0 || len(d.Failures) != 10 {
 			t.Errorf("after its death: got %v", d)
 		}
@@ -203,22 +203,22 @@ func TestAWorkersDetails(t *testing.T) {
 	})
 }
 
-func TestAWorkerThatLeavesDuringAFailoverIsNotDead(t *testing.T) {
+func TestDeadWorker_ExcludesOrderlyExitDuringFailover(t *testing.T) {
 	for _, end := range []gossip.State{gossip.Left, gossip.Dead} {
 		synctest.Test(t, func(t *testing.T) {
-			config, net := lasting(store.NewMemory(), one), &network{}
-			first := newWorld(t, net, config)
+			config, net := durableConfig(store.NewMemory(), firstAddress), &fakeNetwork{}
+			first := newTestCoordinator(t, net, config)
 			defer first.close()
 			first.attach("w", 1)
-			first.submit("")
+			first.submitReadOnce("")
 			first.kill()
-			second := newWorld(t, net, config)
+			second := newTestCoordinator(t, net, config)
 			defer second.close()
-			second.submit("")
-			second.gossips(end)
-			second.gossips(gossip.Unknown)
-			advance(time.Minute)
-			second.wantMetric("workers_dead", oneIf(end == gossip.Dead))
+			second.submitReadOnce("")
+			second.gossipWorkerState(end)
+			second.gossipWorkerState(gossip.Unknown)
+			advanceTime(time.Minute)
+			second.wantMetric("workers_dead", boolToFloat(end == gossip.Dead))
 		})
 	}
 }

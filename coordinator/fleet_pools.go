@@ -13,60 +13,60 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// maxPoolReason limits the length of the reason text in a pool's report, in bytes.
-const maxPoolReason = 1_000
+// maxPoolReasonBytes limits the length of the reason text in a pool's report, in bytes.
+const maxPoolReasonBytes = 1_000
 
 // ReportPool records a pool's state, and returns how many workers the pool should have.
 func (s *fleetService) ReportPool(ctx context.Context, r *pb.ReportPoolRequest) (*pb.ReportPoolResponse, error) {
-	if err := checkPool(r); err != nil {
+	if err := checkPoolReport(r); err != nil {
 		return nil, err
 	}
-	l, err := s.c.leading(ctx)
+	l, err := s.c.requireLeader(ctx)
 	if err != nil {
 		return nil, err
 	}
 	// A stale answer is acceptable: reports are not in the log, and the pool's next report gets a corrected
 	// answer.
 	const allowStale = true
-	return ask(allowingStale(ctx, allowStale), l, func() (*pb.ReportPoolResponse, error) {
-		if l.step(ledger.PoolReported{Pool: clippedPool(r.Pool), IsShuttingDown: r.Ends}).Code == ledger.ResponseLimitReached {
+	return callLoop(withAllowStale(ctx, allowStale), l, func() (*pb.ReportPoolResponse, error) {
+		if l.applyEvent(ledger.PoolReported{Pool: sanitizePoolReport(r.Pool), IsShuttingDown: r.Ends}).Code == ledger.ResponseLimitReached {
 			return nil, rpc.Errorf(api.Full, "the cluster has %d pools, which is the limit; end one of them", ledger.MaxPools)
 		}
 		return l.ledger.PoolResponse(r.Pool.Name), nil
 	})
 }
 
-// clippedPool returns a copy of a pool's report, with shortened texts and without unknown protobuf fields.
-func clippedPool(p *pb.Pool) *pb.Pool {
-	clipped := &pb.Pool{
-		Name: p.Name, Launcher: protocol.Clip(p.Launcher, maxName), Min: p.Min, Max: p.Max, Pending: p.Pending, Failing: p.Failing,
+// sanitizePoolReport returns a copy of a pool's report, with shortened texts and without unknown protobuf fields.
+func sanitizePoolReport(p *pb.Pool) *pb.Pool {
+	sanitized := &pb.Pool{
+		Name: p.Name, Launcher: protocol.Clip(p.Launcher, maxNameBytes), Min: p.Min, Max: p.Max, Pending: p.Pending, Failing: p.Failing,
 		Capacity: p.Capacity, MemoryCapacity: p.MemoryCapacity,
-		Reason: strings.Join(strings.Fields(protocol.Clip(p.Reason, maxPoolReason)), " "),
+		Reason: strings.Join(strings.Fields(protocol.Clip(p.Reason, maxPoolReasonBytes)), " "),
 	}
 	for _, host := range p.UsableHosts[:min(len(p.UsableHosts), protocol.MaxUsableHosts)] {
-		clipped.UsableHosts = append(clipped.UsableHosts, protocol.Clip(host, protocol.MaxHostBytes))
+		sanitized.UsableHosts = append(sanitized.UsableHosts, protocol.Clip(host, protocol.MaxHostBytes))
 	}
 	if k := p.Kind; k != nil {
-		clipped.Kind = &pb.WorkerKind{Labels: k.Labels, Slots: k.Slots, Gpus: k.Gpus}
+		sanitized.Kind = &pb.WorkerKind{Labels: k.Labels, Slots: k.Slots, Gpus: k.Gpus}
 	}
-	return clipped
+	return sanitized
 }
 
-// checkPool validates a pool's report.
-func checkPool(r *pb.ReportPoolRequest) error {
+// checkPoolReport validates a pool's report.
+func checkPoolReport(r *pb.ReportPoolRequest) error {
 	switch p, name := r.GetPool(), r.GetPool().GetName(); {
-	case name == "" || len(name) > maxName || strings.ContainsFunc(name, badNameRune):
-		return rpc.Errorf(api.Invalid, "the pool's name is %q; it must have 1 to %d bytes, without slashes and spaces", protocol.Clip(name, maxNameShown), maxName)
+	case name == "" || len(name) > maxNameBytes || strings.ContainsFunc(name, isInvalidNameRune):
+		return rpc.Errorf(api.Invalid, "the pool's name is %q; it must have 1 to %d bytes, without slashes and spaces", protocol.Clip(name, maxQuotedNameBytes), maxNameBytes)
 	case !r.Ends && p.Max < max(p.Min, 1):
 		return rpc.Errorf(api.Invalid, "pool %s has --min %d and --max %d; --max must be at least 1, and at least --min", name, p.Min, p.Max)
 	}
-	return checkKind(r.Pool.Kind)
+	return checkWorkerKind(r.Pool.Kind)
 }
 
-// checkKind validates a WorkerKind, which may be nil.
-func checkKind(k *pb.WorkerKind) error {
-	if k.GetSlots() > maxSlots || k.GetGpus() > needs.MaxGPUs {
-		return rpc.Errorf(api.Invalid, "a worker can have at most %d slots and %d GPUs, not %d and %d", maxSlots, needs.MaxGPUs, k.GetSlots(), k.GetGpus())
+// checkWorkerKind validates a WorkerKind, which may be nil.
+func checkWorkerKind(k *pb.WorkerKind) error {
+	if k.GetSlots() > maxWorkerSlots || k.GetGpus() > needs.MaxGPUs {
+		return rpc.Errorf(api.Invalid, "a worker can have at most %d slots and %d GPUs, not %d and %d", maxWorkerSlots, needs.MaxGPUs, k.GetSlots(), k.GetGpus())
 	}
 	if err := checkLabels(&workpb.Attach{Labels: k.GetLabels()}); err != nil {
 		return rpc.Errorf(api.Invalid, "the kind of worker: %v", err)

@@ -13,17 +13,17 @@ import (
 
 // ScalePool validates a new range for a pool, which receives the range in the answer to its next report.
 func (s *fleetService) ScalePool(ctx context.Context, r *pb.ScalePoolRequest) (*pb.ScalePoolResponse, error) {
-	return askLeader(ctx, s.c, func(l *leader) (*pb.ScalePoolResponse, error) {
+	return callLoopAsLeader(ctx, s.c, func(l *leader) (*pb.ScalePoolResponse, error) {
 		p, err := choosePool(l.ledger.Pools(), r.GetPool())
 		if err != nil {
 			return nil, err
 		}
-		p.Requested = requestedRange(p, r)
-		if err := checkRange(p, p.Requested); err != nil {
+		p.Requested = requestedPoolRange(p, r)
+		if err := checkPoolRange(p, p.Requested); err != nil {
 			return nil, err
 		}
 		l.logger.Info("a pool is scaled", "pool", p.Name, "min", p.Requested.Min, "max", p.Requested.Max)
-		l.step(ledger.PoolScaled{Pool: p.Name, Range: p.Requested})
+		l.applyEvent(ledger.PoolScaled{Pool: p.Name, Range: p.Requested})
 		return &pb.ScalePoolResponse{Pool: p}, nil
 	})
 }
@@ -44,11 +44,11 @@ func choosePool(pools []*pb.Pool, name string) (*pb.Pool, error) {
 	case name == "":
 		return nil, rpc.Errorf(api.Invalid, "the cluster has several pools (%s): choose one with --pool", strings.Join(names, ", "))
 	}
-	return nil, rpc.Errorf(api.NotFound, "there is no pool %q; the cluster has %s", protocol.Clip(name, maxNameShown), strings.Join(names, ", "))
+	return nil, rpc.Errorf(api.NotFound, "there is no pool %q; the cluster has %s", protocol.Clip(name, maxQuotedNameBytes), strings.Join(names, ", "))
 }
 
-// requestedRange returns a pool's range after the changes in a request.
-func requestedRange(p *pb.Pool, r *pb.ScalePoolRequest) *pb.PoolRange {
+// requestedPoolRange returns a pool's range after the changes in a request.
+func requestedPoolRange(p *pb.Pool, r *pb.ScalePoolRequest) *pb.PoolRange {
 	// An ssh pool's maximum exceeds its capacity if some hosts failed their check when the pool started.
 	size := &pb.PoolRange{Min: p.Min, Max: min(p.Max, p.Capacity)}
 	if r.Min != nil {
@@ -60,8 +60,8 @@ func requestedRange(p *pb.Pool, r *pb.ScalePoolRequest) *pb.PoolRange {
 	return size
 }
 
-// checkRange returns an error if a pool can't have the given range.
-func checkRange(p *pb.Pool, size *pb.PoolRange) error {
+// checkPoolRange returns an error if a pool can't have the given range.
+func checkPoolRange(p *pb.Pool, size *pb.PoolRange) error {
 	isTooLarge := max(size.Min, size.Max) > p.Capacity
 	switch {
 	case p.Capacity == 0:

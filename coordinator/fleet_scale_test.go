@@ -14,15 +14,15 @@ import (
 )
 
 // reportPool sends a pool's report, and returns the answer.
-func (w *world) reportPool(p *pb.Pool) *pb.ReportPoolResponse {
+func (w *testCoordinator) reportPool(p *pb.Pool) *pb.ReportPoolResponse {
 	w.Helper()
 	answer, err := w.client.ReportPool(w.ctx, &pb.ReportPoolRequest{Pool: p})
 	must.OK(w, err)
 	return answer
 }
 
-func TestScalePoolChecksTheRequest(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
+func TestScalePool_ValidatesRequest(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		n := func(n uint32) *uint32 { return &n }
 		scale := func(pool string, least, most *uint32, want string) {
 			t.Helper()
@@ -52,8 +52,8 @@ func TestScalePoolChecksTheRequest(t *testing.T) {
 	})
 }
 
-func TestScalePoolFailsIfThePoolIsSilent(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
+func TestScalePool_FailsIfPoolStopsReporting(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		w.reportPool(&pb.Pool{Name: "p", Max: 2, Capacity: 9})
 		_, err := w.client.ScalePool(w.ctx, &pb.ScalePoolRequest{Max: new(uint32(6))})
 		w.wantError("scale", err, api.Unavailable)
@@ -61,16 +61,16 @@ func TestScalePoolFailsIfThePoolIsSilent(t *testing.T) {
 }
 
 // The leader dies after it has accepted a request, but before the pool's next report.
-func TestScalePoolSurvivesAFailover(t *testing.T) {
+func TestScalePool_SurvivesFailover(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s, net := store.NewMemory(), &network{}
-		first := newWorld(t, net, lasting(s, one))
+		s, net := store.NewMemory(), &fakeNetwork{}
+		first := newTestCoordinator(t, net, durableConfig(s, firstAddress))
 		defer first.close()
 		p := &pb.Pool{Name: "p", Min: 2, Max: 2, Capacity: 9}
 		first.reportPool(p)
-		second := newWorld(t, net, lasting(s, two))
+		second := newTestCoordinator(t, net, durableConfig(s, secondAddress))
 		defer second.close()
-		client, err := api.Dial(one+","+two, api.WithGRPC(net.options()...))
+		client, err := api.Dial(firstAddress+","+secondAddress, api.WithGRPC(net.options()...))
 		must.OK(t, err)
 		defer client.Close()
 		done := make(chan error, 1)
@@ -78,12 +78,12 @@ func TestScalePoolSurvivesAFailover(t *testing.T) {
 			_, err := client.ScalePool(second.ctx, &pb.ScalePoolRequest{Min: new(uint32(6)), Max: new(uint32(6))})
 			done <- err
 		}()
-		advance(time.Second)
+		advanceTime(time.Second)
 		first.kill()
-		advance(15 * time.Second)
+		advanceTime(15 * time.Second)
 
 		second.reportPool(p)
-		advance(3 * time.Second)
+		advanceTime(3 * time.Second)
 		requested := second.reportPool(p).GetRequested()
 		if len(done) > 0 {
 			t.Fatalf("the call returned before the pool adopted the range: %v", <-done)

@@ -22,8 +22,8 @@ import (
 
 // Limits of operators' requests.
 const (
-	maxSelected   = 10_000
-	maxNamesShown = 8
+	maxSelectorNames  = 10_000
+	maxSuggestedNames = 8
 )
 
 // fleetService implements the calls for operators.
@@ -34,17 +34,17 @@ type fleetService struct {
 
 // ListWorkers lists all workers that the coordinator or gossip knows, and the ones that have died recently.
 func (s *fleetService) ListWorkers(ctx context.Context, r *pb.ListWorkersRequest) (*pb.ListWorkersResponse, error) {
-	if err := checkKind(r.GetKind()); err != nil {
+	if err := checkWorkerKind(r.GetKind()); err != nil {
 		return nil, err
 	}
-	l, err := s.c.leading(ctx)
+	l, err := s.c.requireLeader(ctx)
 	if err != nil {
 		return nil, err
 	}
-	return ask(allowingStale(ctx, r.GetAllowStale()), l, func() (*pb.ListWorkersResponse, error) {
+	return callLoop(withAllowStale(ctx, r.GetAllowStale()), l, func() (*pb.ListWorkersResponse, error) {
 		list := &pb.ListWorkersResponse{Pools: l.ledger.Pools()}
 		for _, v := range l.ledger.WorkerViewsIncludingDead(l.now) {
-			list.Workers = append(list.Workers, l.worker(v))
+			list.Workers = append(list.Workers, l.buildWorkerView(v))
 		}
 		slots, count := l.ledger.WantedSlotsAndWorkers(r.GetKind(), l.now)
 		list.WantedSlots = uint32(slots)
@@ -55,24 +55,24 @@ func (s *fleetService) ListWorkers(ctx context.Context, r *pb.ListWorkersRequest
 
 // DrainWorkers makes workers finish their batches and exit.
 func (s *fleetService) DrainWorkers(ctx context.Context, r *pb.DrainWorkersRequest) (*pb.DrainWorkersResponse, error) {
-	within, err := drainTime(r.GetWithin())
+	within, err := parseDrainTimeout(r.GetWithin())
 	if err != nil {
 		return nil, err
 	}
-	workers, err := s.order(ctx, r.GetWorkers(), func(l *leader, ids []model.WorkerID) error {
+	workers, err := s.applyToWorkers(ctx, r.GetWorkers(), func(l *leader, ids []model.WorkerID) error {
 		logger := l.logger
 		if within != model.Forever {
 			logger = logger.With("within", within)
 		}
 		logger.Info("workers are drained", "workers", ids)
-		l.step(ledger.WorkerDrainRequested{Workers: ids, Timeout: within})
+		l.applyEvent(ledger.WorkerDrainRequested{Workers: ids, Timeout: within})
 		return nil
 	})
 	return &pb.DrainWorkersResponse{Workers: workers}, err
 }
 
-// drainTime validates the timeout of a drain. By default, a drain has no deadline.
-func drainTime(d *durationpb.Duration) (time.Duration, error) {
+// parseDrainTimeout validates the timeout of a drain. By default, a drain has no deadline.
+func parseDrainTimeout(d *durationpb.Duration) (time.Duration, error) {
 	if d == nil {
 		return model.Forever, nil
 	}
@@ -84,50 +84,50 @@ func drainTime(d *durationpb.Duration) (time.Duration, error) {
 
 // CordonWorkers stops granting new leases to the selected workers.
 func (s *fleetService) CordonWorkers(ctx context.Context, r *pb.CordonWorkersRequest) (*pb.CordonWorkersResponse, error) {
-	workers, err := s.cordon(ctx, r.GetWorkers(), true)
+	workers, err := s.setCordoned(ctx, r.GetWorkers(), true)
 	return &pb.CordonWorkersResponse{Workers: workers}, err
 }
 
 // UncordonWorkers gives workers leases again.
 func (s *fleetService) UncordonWorkers(ctx context.Context, r *pb.UncordonWorkersRequest) (*pb.UncordonWorkersResponse, error) {
-	workers, err := s.cordon(ctx, r.GetWorkers(), false)
+	workers, err := s.setCordoned(ctx, r.GetWorkers(), false)
 	return &pb.UncordonWorkersResponse{Workers: workers}, err
 }
 
-func (s *fleetService) cordon(ctx context.Context, selector *pb.WorkerSelector, cordoned bool) ([]*pb.Worker, error) {
-	return s.order(ctx, selector, func(l *leader, ids []model.WorkerID) error {
+func (s *fleetService) setCordoned(ctx context.Context, selector *pb.WorkerSelector, cordoned bool) ([]*pb.Worker, error) {
+	return s.applyToWorkers(ctx, selector, func(l *leader, ids []model.WorkerID) error {
 		l.logger.Info("workers are cordoned or uncordoned", "workers", ids, "cordoned", cordoned)
-		if l.step(ledger.WorkersCordoned{Workers: ids, Cordoned: cordoned}).Code == ledger.ResponseLimitReached {
+		if l.applyEvent(ledger.WorkersCordoned{Workers: ids, Cordoned: cordoned}).Code == ledger.ResponseLimitReached {
 			return rpc.Errorf(api.Full, "too many workers are cordoned; uncordon the ones that no longer exist")
 		}
 		return nil
 	})
 }
 
-// order applies an operator's request to the selected workers, and returns their new views.
-func (s *fleetService) order(
-	ctx context.Context, selector *pb.WorkerSelector, step func(*leader, []model.WorkerID) error,
+// applyToWorkers applies an operator's request to the selected workers, and returns their new views.
+func (s *fleetService) applyToWorkers(
+	ctx context.Context, selector *pb.WorkerSelector, apply func(*leader, []model.WorkerID) error,
 ) ([]*pb.Worker, error) {
 	if err := checkSelector(selector); err != nil {
 		return nil, err
 	}
-	return askLeader(ctx, s.c, func(l *leader) (views []*pb.Worker, err error) {
-		ids, err := selected(selector, l.selectable())
+	return callLoopAsLeader(ctx, s.c, func(l *leader) (views []*pb.Worker, err error) {
+		ids, err := selectWorkers(selector, l.selectableWorkers())
 		if len(ids) > 0 {
-			err = step(l, ids)
+			err = apply(l, ids)
 		}
 		for _, id := range ids {
 			if v, ok := l.ledger.WorkerView(id, l.now); ok {
-				views = append(views, l.worker(v))
+				views = append(views, l.buildWorkerView(v))
 			}
 		}
 		return views, err
 	})
 }
 
-// selectable returns the workers that can take an operator's order. A dead worker is left out unless it is cordoned,
+// selectableWorkers returns the workers that can take an operator's order. A dead worker is left out unless it is cordoned,
 // because a cordon outlives its worker.
-func (l *leader) selectable() []placement.WorkerView {
+func (l *leader) selectableWorkers() []placement.WorkerView {
 	return slices.DeleteFunc(l.ledger.WorkerViews(l.now), func(v placement.WorkerView) bool {
 		_, dead := l.ledger.DeadWorkerView(v.Worker.ID, l.now)
 		return dead && !v.IsCordoned
@@ -139,17 +139,17 @@ func checkSelector(selector *pb.WorkerSelector) error {
 	switch {
 	case len(selector.GetNames()) == 0 && len(selector.GetLabels()) == 0:
 		return rpc.Errorf(api.Invalid, "the request names no worker: give names, or labels that they carry")
-	case len(selector.GetNames()) > maxSelected:
-		return rpc.Errorf(api.Invalid, "the request names %d workers; at most %d are allowed", len(selector.GetNames()), maxSelected)
+	case len(selector.GetNames()) > maxSelectorNames:
+		return rpc.Errorf(api.Invalid, "the request names %d workers; at most %d are allowed", len(selector.GetNames()), maxSelectorNames)
 	case len(selector.GetLabels()) > jobspec.MaxLabels:
 		return rpc.Errorf(api.Invalid, "the request names %d labels; at most %d are allowed", len(selector.GetLabels()), jobspec.MaxLabels)
 	}
 	return nil
 }
 
-// selected returns the workers that match a selector, sorted by name. A name that matches no worker is treated as
+// selectWorkers returns the workers that match a selector, sorted by name. A name that matches no worker is treated as
 // a host name, and selects all workers on that host.
-func selected(selector *pb.WorkerSelector, workers []placement.WorkerView) ([]model.WorkerID, error) {
+func selectWorkers(selector *pb.WorkerSelector, workers []placement.WorkerView) ([]model.WorkerID, error) {
 	named := make(map[model.WorkerID]bool)
 	for _, name := range selector.GetNames() {
 		named[model.WorkerID(name)] = true
@@ -162,7 +162,7 @@ func selected(selector *pb.WorkerSelector, workers []placement.WorkerView) ([]mo
 	delete(hosts, "")
 	var ids []model.WorkerID
 	for _, v := range workers {
-		if host := model.WorkerID(v.Host); named[v.Worker.ID] || hosts[host] || carries(v.Labels, selector.GetLabels()) {
+		if host := model.WorkerID(v.Host); named[v.Worker.ID] || hosts[host] || matchesLabels(v.Labels, selector.GetLabels()) {
 			ids = append(ids, v.Worker.ID)
 			delete(named, v.Worker.ID)
 			if hosts[host] {
@@ -172,20 +172,20 @@ func selected(selector *pb.WorkerSelector, workers []placement.WorkerView) ([]mo
 	}
 	for _, name := range selector.GetNames() {
 		if named[model.WorkerID(name)] {
-			return nil, rpc.Errorf(api.NotFound, "there is no worker %q, or it is dead; %s", protocol.Clip(name, maxNameShown), nearest(name, workers))
+			return nil, rpc.Errorf(api.NotFound, "there is no worker %q, or it is dead; %s", protocol.Clip(name, maxQuotedNameBytes), suggestWorkerNames(name, workers))
 		}
 	}
 	return ids, nil
 }
 
-// carries reports whether the map has contains every entry of the map labels. It returns false if labels is empty.
-func carries(has, labels map[string]string) bool {
-	return len(labels) > 0 && needs.Includes(has, labels)
+// matchesLabels reports whether the map has contains every entry of the map labels. It returns false if labels is empty.
+func matchesLabels(workerLabels, labels map[string]string) bool {
+	return len(labels) > 0 && needs.Includes(workerLabels, labels)
 }
 
-// nearest returns a suggestion for a mistyped worker name. It lists the workers whose names share the longest
+// suggestWorkerNames returns a suggestion for a mistyped worker name. It lists the workers whose names share the longest
 // prefix with that name.
-func nearest(name string, workers []placement.WorkerView) string {
+func suggestWorkerNames(name string, workers []placement.WorkerView) string {
 	if len(workers) == 0 {
 		return "none is known"
 	}
@@ -193,15 +193,15 @@ func nearest(name string, workers []placement.WorkerView) string {
 	for i, v := range workers {
 		names[i] = string(v.Worker.ID)
 	}
-	slices.SortStableFunc(names, func(a, b string) int { return commonPrefix(name, b) - commonPrefix(name, a) })
-	if len(names) > maxNamesShown {
-		return "similar names are " + strings.Join(names[:maxNamesShown], ", ")
+	slices.SortStableFunc(names, func(a, b string) int { return commonPrefixLength(name, b) - commonPrefixLength(name, a) })
+	if len(names) > maxSuggestedNames {
+		return "similar names are " + strings.Join(names[:maxSuggestedNames], ", ")
 	}
 	return "known are " + strings.Join(names, ", ")
 }
 
-// commonPrefix returns the length of the common prefix of two strings.
-func commonPrefix(a, b string) int {
+// commonPrefixLength returns the length of the common prefix of two strings.
+func commonPrefixLength(a, b string) int {
 	n := 0
 	for n < min(len(a), len(b)) && a[n] == b[n] {
 		n++

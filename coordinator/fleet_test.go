@@ -21,7 +21,7 @@ import (
 )
 
 // workers returns all workers by name.
-func (w *world) workers() map[string]*pb.Worker {
+func (w *testCoordinator) workers() map[string]*pb.Worker {
 	w.Helper()
 	list, err := w.client.Workers(w.ctx)
 	must.OK(w, err)
@@ -35,24 +35,24 @@ func (w *world) workers() map[string]*pb.Worker {
 	return byName
 }
 
-func named(names ...string) *pb.WorkerSelector { return &pb.WorkerSelector{Names: names} }
+func selectorByName(names ...string) *pb.WorkerSelector { return &pb.WorkerSelector{Names: names} }
 
-func labelled(key, value string) *pb.WorkerSelector {
+func selectorByLabel(key, value string) *pb.WorkerSelector {
 	return &pb.WorkerSelector{Labels: map[string]string{key: value}}
 }
 
-func TestListWorkersCombinesSessionsAndGossip(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
-		f := w.dial()
-		f.handshake(attachOf(func(a *workpb.Attach) { a.MemoryBytes = 1 << 30 }))
-		w.submit("")
-		f.credit(1)
-		f.grant()
+func TestListWorkers_CombinesSessionsAndGossip(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
+		f := w.openSession()
+		f.handshake(newAttach(func(a *workpb.Attach) { a.MemoryBytes = 1 << 30 }))
+		w.submitReadOnce("")
+		f.sendCredit(1)
+		f.nextGrant()
 		f.send(&workpb.SessionRequest{Heartbeat: &workpb.Heartbeat{Sequence: 1}})
 		f.receiveUntil(func() bool { return f.received.Heartbeat == 1 })
-		w.c.Observe(gossip.Member{Name: "w", Incarnation: 1, Role: gossip.Worker, State: gossip.Alive, Version: "other"})
-		w.c.Observe(gossip.Member{Name: "seen", Incarnation: 9, Role: gossip.Worker, State: gossip.Suspect, Slots: 3, Version: "0.9"})
-		w.c.Observe(gossip.Member{Name: "boss", Incarnation: 9, Role: gossip.Coordinator, State: gossip.Alive})
+		w.c.ObserveMember(gossip.Member{Name: "w", Incarnation: 1, Role: gossip.Worker, State: gossip.Alive, Version: "other"})
+		w.c.ObserveMember(gossip.Member{Name: "seen", Incarnation: 9, Role: gossip.Worker, State: gossip.Suspect, Slots: 3, Version: "0.9"})
+		w.c.ObserveMember(gossip.Member{Name: "boss", Incarnation: 9, Role: gossip.Coordinator, State: gossip.Alive})
 		all := w.workers()
 		if len(all) != 2 {
 			t.Fatalf("got the workers %v, want 2", all)
@@ -70,7 +70,7 @@ func TestListWorkersCombinesSessionsAndGossip(t *testing.T) {
 			seen.GetSlots() != 3 || seen.GetIncarnation() != 9 || seen.GetVersion() != "0.9" {
 			t.Errorf("the worker that only gossip knows is %v", seen)
 		}
-		w.c.Observe(gossip.Member{Name: "seen", Incarnation: 9, Role: gossip.Worker, State: gossip.Alive})
+		w.c.ObserveMember(gossip.Member{Name: "seen", Incarnation: 9, Role: gossip.Worker, State: gossip.Alive})
 		if why := w.workers()["seen"].GetReason(); !strings.Contains(why, "its log says why") {
 			t.Errorf("got the reason %q, want it to point to the worker's log", why)
 		}
@@ -78,17 +78,17 @@ func TestListWorkersCombinesSessionsAndGossip(t *testing.T) {
 }
 
 // If gossip knows another leader, the status of an unattached worker mentions that leader.
-func TestUnattachedWorkerPointsToAnotherLeader(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
-		w.c.Observe(gossip.Member{Name: "never", Incarnation: 1, Role: gossip.Worker, State: gossip.Alive})
+func TestListWorkers_UnattachedReasonNamesOtherLeader(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
+		w.c.ObserveMember(gossip.Member{Name: "never", Incarnation: 1, Role: gossip.Worker, State: gossip.Alive})
 		before := w.workers()["never"].GetReason()
 		other := gossip.Member{Name: "boss", Incarnation: 9, Role: gossip.Coordinator, State: gossip.Alive, Term: 3, Addresses: []string{"10.0.0.9:7400"}}
-		w.c.Observe(other)
+		w.c.ObserveMember(other)
 		if why := w.workers()["never"].GetReason(); !strings.Contains(why, "10.0.0.9:7400") || !strings.Contains(why, "stop one") {
 			t.Errorf("got the reason %q, want it to name the other leader", why)
 		}
 		other.State = gossip.Left
-		w.c.Observe(other)
+		w.c.ObserveMember(other)
 		if why := w.workers()["never"].GetReason(); why != before {
 			t.Errorf("after the other leader left: got the reason %q, want %q", why, before)
 		}
@@ -96,18 +96,18 @@ func TestUnattachedWorkerPointsToAnotherLeader(t *testing.T) {
 }
 
 // A refused worker keeps retrying, which must not flood the log.
-func TestRefusalLogIsRateLimited(t *testing.T) {
+func TestLogging_SessionRefusalsAreRateLimited(t *testing.T) {
 	var lines strings.Builder
-	inWorld(t, Config{Logger: slog.New(slog.NewTextHandler(&lines, nil))}, func(w *world) {
-		first := w.dial()
-		first.handshake(attachOf(func(a *workpb.Attach) { a.Session, a.Incarnation = 10, 10 }))
+	withCoordinator(t, Config{Logger: slog.New(slog.NewTextHandler(&lines, nil))}, func(w *testCoordinator) {
+		first := w.openSession()
+		first.handshake(newAttach(func(a *workpb.Attach) { a.Session, a.Incarnation = 10, 10 }))
 		// Make 29 attempts one second apart, and a last attempt one minute later.
 		for i := range 30 {
-			second := w.dial()
-			second.send(&workpb.SessionRequest{Attach: attachOf(func(a *workpb.Attach) { a.Session, a.Incarnation = 20, 20 })})
-			w.wantError("a second process with the same name", second.ended(), api.Conflict)
-			if advance(time.Second); i == 28 {
-				advance(time.Minute)
+			second := w.openSession()
+			second.send(&workpb.SessionRequest{Attach: newAttach(func(a *workpb.Attach) { a.Session, a.Incarnation = 20, 20 })})
+			w.wantError("a second process with the same name", second.awaitSessionEnd(), api.Conflict)
+			if advanceTime(time.Second); i == 28 {
+				advanceTime(time.Minute)
 			}
 			first.send(&workpb.SessionRequest{Heartbeat: &workpb.Heartbeat{Sequence: uint64(i + 1)}})
 			first.receiveUntil(func() bool { return first.received.Heartbeat == uint64(i+1) })
@@ -120,19 +120,19 @@ func TestRefusalLogIsRateLimited(t *testing.T) {
 }
 
 // A missing input is logged once for each worker and job.
-func TestMissingInputIsLoggedOnce(t *testing.T) {
+func TestLogging_MissingInputIsLoggedOnce(t *testing.T) {
 	var lines strings.Builder
-	inWorld(t, Config{Logger: slog.New(slog.NewTextHandler(&lines, nil))}, func(w *world) {
+	withCoordinator(t, Config{Logger: slog.New(slog.NewTextHandler(&lines, nil))}, func(w *testCoordinator) {
 		sees, blind := w.attach("sees", 1), w.attach("blind", 1)
-		w.submit("")
-		sees.credit(1)
-		sees.plan(planOf(6))
-		blind.credit(3)
+		w.submitReadOnce("")
+		sees.sendCredit(1)
+		sees.reportPlan(newPlan(6))
+		blind.sendCredit(3)
 		for range 3 {
-			o := outcome(blind.grant(), "")
+			o := newOutcome(blind.nextGrant(), "")
 			o.Class, o.Failure = pb.OutcomeClass_OUTCOME_CLASS_INPUT_MISSING, &pb.Failure{Message: "no file /data/x"}
 			blind.report(o)
-			blind.ack()
+			blind.nextAck()
 		}
 	})
 	if logged := lines.String(); strings.Count(logged, "input not seen") != 1 || !strings.Contains(logged, `worker=blind reason="no file /data/x"`) {
@@ -141,56 +141,56 @@ func TestMissingInputIsLoggedOnce(t *testing.T) {
 }
 
 // A worker's leases are reassigned at once if its session breaks and gossip calls it dead.
-func TestGossipConfirmsADeadWorker(t *testing.T) {
+func TestDeadWorker_GossipSpeedsUpLeaseReassignment(t *testing.T) {
 	var lines strings.Builder
 	defer func() {
 		if !strings.Contains(lines.String(), `msg="batch lost"`) {
 			t.Errorf("the log doesn't name the lost batch:\n%s", &lines)
 		}
 	}()
-	inWorld(t, Config{Logger: slog.New(slog.NewTextHandler(&lines, nil))}, func(w *world) {
+	withCoordinator(t, Config{Logger: slog.New(slog.NewTextHandler(&lines, nil))}, func(w *testCoordinator) {
 		f := w.attach("dies", 1)
-		w.submit("")
-		f.credit(1)
-		f.grant()
+		w.submitReadOnce("")
+		f.sendCredit(1)
+		f.nextGrant()
 		other := w.attach("other", 1)
-		other.credit(1)
+		other.sendCredit(1)
 		began := time.Now()
-		w.c.Observe(gossip.Member{Name: "dies", Role: gossip.Worker, State: gossip.Dead})
+		w.c.ObserveMember(gossip.Member{Name: "dies", Role: gossip.Worker, State: gossip.Dead})
 		synctest.Wait()
 		f.hangUp()
-		other.grant()
+		other.nextGrant()
 		if took := time.Since(began); took > 2*time.Second {
 			t.Errorf("the lease was reassigned after %v, want at most 2s", took)
 		}
 	})
 }
 
-func TestCordonsAndDrains(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
-		a := w.dial()
-		a.handshake(attachOf(func(a *workpb.Attach) { a.Worker = "rack1-a" }))
-		b := w.dial()
-		b.handshake(attachOf(func(a *workpb.Attach) { a.Worker, a.Labels = "rack1-b", map[string]string{"disk": "slow", "x": "y"} }))
+func TestWorkerSelector_CordonsUncordonsAndDrainsMatches(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
+		a := w.openSession()
+		a.handshake(newAttach(func(a *workpb.Attach) { a.Worker = "rack1-a" }))
+		b := w.openSession()
+		b.handshake(newAttach(func(a *workpb.Attach) { a.Worker, a.Labels = "rack1-b", map[string]string{"disk": "slow", "x": "y"} }))
 
-		changed, err := w.client.Cordon(w.ctx, labelled("disk", "fast"))
+		changed, err := w.client.Cordon(w.ctx, selectorByLabel("disk", "fast"))
 		must.OK(w, err)
 		if len(changed) != 1 || changed[0].GetName() != "rack1-a" || changed[0].GetState() != pb.WorkerState_WORKER_STATE_CORDONED {
 			t.Errorf("Cordon returned %v, want rack1-a as cordoned", changed)
 		}
-		a.credit(1)
-		w.submit("")
-		b.credit(1)
-		b.grant()
-		w.submit("")
-		changed, err = w.client.Uncordon(w.ctx, named("rack1-a"))
+		a.sendCredit(1)
+		w.submitReadOnce("")
+		b.sendCredit(1)
+		b.nextGrant()
+		w.submitReadOnce("")
+		changed, err = w.client.Uncordon(w.ctx, selectorByName("rack1-a"))
 		must.OK(w, err)
 		if len(changed) != 1 || changed[0].GetState() != pb.WorkerState_WORKER_STATE_READY {
 			t.Errorf("Uncordon returned %v, want one ready worker", changed)
 		}
-		a.grant()
+		a.nextGrant()
 
-		changed, err = w.client.Drain(w.ctx, named("rack1-a", "rack1-b"), 7*time.Second)
+		changed, err = w.client.Drain(w.ctx, selectorByName("rack1-a", "rack1-b"), 7*time.Second)
 		must.OK(w, err)
 		if len(changed) != 2 || changed[0].GetState() != pb.WorkerState_WORKER_STATE_DRAINING {
 			t.Errorf("Drain returned %v, want two draining workers", changed)
@@ -201,14 +201,14 @@ func TestCordonsAndDrains(t *testing.T) {
 				t.Errorf("%s got a drain timeout of %v, want 6s to 7s", f.name, d)
 			}
 		}
-		changed, err = w.client.Drain(w.ctx, labelled("no", "such"), -1)
+		changed, err = w.client.Drain(w.ctx, selectorByLabel("no", "such"), -1)
 		if err != nil || len(changed) != 0 {
 			t.Errorf("an unknown label selects %v, %v, want no worker", changed, err)
 		}
 	})
 }
 
-func TestSelectorMatchesNamesAndLabels(t *testing.T) {
+func TestWorkerSelector_MatchesNamesHostsAndLabels(t *testing.T) {
 	worker := func(name string, labels map[string]string) placement.WorkerView {
 		return placement.WorkerView{Worker: &workers.Worker{Hello: workers.Hello{ID: model.WorkerID(name), Labels: labels}}}
 	}
@@ -218,23 +218,23 @@ func TestSelectorMatchesNamesAndLabels(t *testing.T) {
 		selector *pb.WorkerSelector
 		want     string
 	}{
-		{named("beta"), "beta"},
-		{named("beta", "alpha", "beta"), "alpha beta"},
-		{named("n1"), "alpha alpine"},
-		{named("alpha"), "alpha"}, // a worker's name takes precedence over a host's name
-		{labelled("a", "1"), "alpha alpine"},
+		{selectorByName("beta"), "beta"},
+		{selectorByName("beta", "alpha", "beta"), "alpha beta"},
+		{selectorByName("n1"), "alpha alpine"},
+		{selectorByName("alpha"), "alpha"}, // a worker's name takes precedence over a host's name
+		{selectorByLabel("a", "1"), "alpha alpine"},
 		{&pb.WorkerSelector{Labels: map[string]string{"a": "1", "b": "2"}}, "alpha"},
 		{&pb.WorkerSelector{Names: []string{"beta"}, Labels: map[string]string{"b": "2"}}, "alpha beta"},
-		{labelled("a", "2"), ""},
-		{labelled("", ""), ""},
+		{selectorByLabel("a", "2"), ""},
+		{selectorByLabel("", ""), ""},
 	} {
-		ids, err := selected(c.selector, workers)
+		ids, err := selectWorkers(c.selector, workers)
 		got := strings.Trim(fmt.Sprint(ids), "[]")
 		if err != nil || got != c.want {
 			t.Errorf("%v selects %q, %v; want %q", c.selector, got, err, c.want)
 		}
 	}
-	_, err := selected(named("alpin"), workers)
+	_, err := selectWorkers(selectorByName("alpin"), workers)
 	if err == nil || api.CodeOf(err) != api.NotFound || !strings.Contains(err.Error(), "alpine, alpha, beta") {
 		t.Errorf("an unknown name: got %v, want NOT_FOUND with the known names", err)
 	}
@@ -242,13 +242,13 @@ func TestSelectorMatchesNamesAndLabels(t *testing.T) {
 	for i := range many {
 		many[i] = worker(fmt.Sprintf("node-%d", i), nil)
 	}
-	if _, err := selected(named("node-77777"), many); err == nil || !strings.Contains(err.Error(), "node-7777,") || len(err.Error()) > 300 {
+	if _, err := selectWorkers(selectorByName("node-77777"), many); err == nil || !strings.Contains(err.Error(), "node-7777,") || len(err.Error()) > 300 {
 		t.Errorf("an unknown name among many: got %v, want a short list of similar names", err)
 	}
 }
 
-func TestSelectorsHaveLimits(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
+func TestWorkerSelector_RejectsInvalidRequests(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		for what, selector := range map[string]*pb.WorkerSelector{
 			"an empty selector": {},
 			"10,001 names":      {Names: make([]string, 10_001)},
@@ -257,19 +257,19 @@ func TestSelectorsHaveLimits(t *testing.T) {
 			_, err := w.client.Cordon(w.ctx, selector)
 			w.wantError(what, err, api.Invalid)
 		}
-		_, err := w.client.Drain(w.ctx, named("x"), 48*time.Hour)
+		_, err := w.client.Drain(w.ctx, selectorByName("x"), 48*time.Hour)
 		w.wantError("a drain of two days", err, api.Invalid)
-		_, err = w.client.Cordon(w.ctx, named("x"))
+		_, err = w.client.Cordon(w.ctx, selectorByName("x"))
 		w.wantError("an unknown name", err, api.NotFound)
 	})
 }
 
-func TestARefusedJobIsNoFailureOfItsWorker(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
+func TestListWorkers_FatalJobErrorIsNotWorkerFailure(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		f := w.attach("w", 1)
-		job := w.submit("")
-		f.credit(1)
-		l := f.grant()
+		job := w.submitReadOnce("")
+		f.sendCredit(1)
+		l := f.nextGrant()
 		f.report(&workpb.Outcome{
 			Fence: l.GetFence(), Kind: l.GetKind(), Range: l.GetRange(),
 			Class: pb.OutcomeClass_OUTCOME_CLASS_FATAL, Failure: &pb.Failure{Message: "a typo"},
@@ -281,7 +281,7 @@ func TestARefusedJobIsNoFailureOfItsWorker(t *testing.T) {
 	})
 }
 
-func TestWorkerStateChangesAreLogged(t *testing.T) {
+func TestLogging_WorkerStateChangesAreLogged(t *testing.T) {
 	var lines strings.Builder
 	logger := slog.New(slog.NewTextHandler(&lines, &slog.HandlerOptions{ReplaceAttr: func(_ []string, a slog.Attr) slog.Attr {
 		if a.Key == slog.TimeKey {
@@ -289,18 +289,18 @@ func TestWorkerStateChangesAreLogged(t *testing.T) {
 		}
 		return a
 	}}))
-	inWorld(t, Config{Logger: logger}, func(w *world) {
+	withCoordinator(t, Config{Logger: logger}, func(w *testCoordinator) {
 		f := w.attach("w", 1)
 		observe := func(o gossip.State) {
-			w.c.Observe(gossip.Member{Name: "w", Role: gossip.Worker, State: o})
+			w.c.ObserveMember(gossip.Member{Name: "w", Role: gossip.Worker, State: o})
 			w.workers()
 		}
 		observe(gossip.Alive)
 		observe(gossip.Suspect)
 		observe(gossip.Alive)
-		_, err := w.client.Cordon(w.ctx, named("w"))
+		_, err := w.client.Cordon(w.ctx, selectorByName("w"))
 		must.OK(w, err)
-		_, err = w.client.Uncordon(w.ctx, named("w"))
+		_, err = w.client.Uncordon(w.ctx, selectorByName("w"))
 		must.OK(w, err)
 		f.send(&workpb.SessionRequest{Drain: true})
 		synctest.Wait()
@@ -328,11 +328,11 @@ func TestWorkerStateChangesAreLogged(t *testing.T) {
 	}
 }
 
-func TestDrainDeadline_IsAbsentByDefaultAndOnlyShrinks(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
+func TestDrainWorkers_DeadlineIsOptionalAndOnlyShrinks(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		f := w.attach("w", 1)
 		drain := func(within time.Duration) time.Duration {
-			_, err := w.client.Drain(w.ctx, named("w"), within)
+			_, err := w.client.Drain(w.ctx, selectorByName("w"), within)
 			must.OK(w, err)
 			f.catchUp()
 			return f.received.DrainWithin.AsDuration()

@@ -19,44 +19,44 @@ import (
 
 // GetBatch returns the lease and the context of a batch, for millrace replay.
 func (s *jobService) GetBatch(ctx context.Context, r *workpb.GetBatchRequest) (*workpb.GetBatchResponse, error) {
-	l, id, err := s.c.jobOf(ctx, r.GetId(), toRead)
+	l, id, err := s.c.resolveAndAuthorizeJob(ctx, r.GetId(), actionView)
 	if err != nil {
 		return nil, err
 	}
 	var files sourceFiles
-	size, err := askJob(ctx, l, id, func(sj *state.Job) (int, error) {
-		files = l.sourceFiles(sj)
+	size, err := callLoopWithJob(ctx, l, id, func(sj *state.Job) (int, error) {
+		files = l.jobSourceFiles(sj)
 		// Count the spec twice, because it is held both decoded and encoded.
-		return 2*(len(sj.EncodedSpec)+int(sj.SpecOverflow().GetObjectBytes())) + batchBytes, nil
+		return 2*(len(sj.EncodedSpec)+int(sj.SpecOverflow().GetObjectBytes())) + replayBatchMemoryBytes, nil
 	})
 	if err == nil {
 		err = admission.ReserveResponseMemory(ctx, size)
 	}
 	wanted := r.GetRange()
 	if err == nil && r.GetPlace() != nil {
-		wanted, err = files.locate(ctx, r.GetPlace())
+		wanted, err = files.placeToRange(ctx, r.GetPlace())
 	}
 	if err != nil {
 		return nil, err
 	}
 	var uploadsKept bool
-	batch, err := askJob(ctx, l, id, func(sj *state.Job) (*workpb.GetBatchResponse, error) {
-		files = l.sourceFiles(sj)
+	batch, err := callLoopWithJob(ctx, l, id, func(sj *state.Job) (*workpb.GetBatchResponse, error) {
+		files = l.jobSourceFiles(sj)
 		uploadsKept = !sj.Phase.HasEnded() || sj.IsResumable || sj.CanRetryDeadLetters()
-		return (&replay{l, sj, l.names.name(id)}).batch(wanted)
+		return (&replayFinder{l, sj, l.jobIDs.format(id)}).findBatch(wanted)
 	})
 	if err != nil {
 		return nil, err
 	}
-	batch.Context, err = s.c.overflows.Context(ctx, batch.GetContext())
+	batch.Context, err = s.c.overflowReader.Context(ctx, batch.GetContext())
 	if err != nil {
-		return nil, files.unreadable(err)
+		return nil, files.unreadableError(err)
 	}
 	if !uploadsKept {
 		batch.Context.Uploads = nil
 	}
 	if lease := batch.GetLease(); files.lacksSplits(lease) {
-		lease.Splits, err = files.splits(ctx, lease.GetRange())
+		lease.Splits, err = files.splitsInRange(ctx, lease.GetRange())
 	}
 	return batch, err
 }
@@ -70,64 +70,64 @@ func (s sourceFiles) lacksSplits(lease *workpb.Lease) bool {
 	return scans && (len(splits) == 0 || splits[0].GetSource() == nil)
 }
 
-// batchBytes estimates the memory for a batch of maxReplayed files, without its job's spec.
-const batchBytes = 4 << 20
+// replayBatchMemoryBytes estimates the memory for a batch of maxReplayedFiles files, without its job's spec.
+const replayBatchMemoryBytes = 4 << 20
 
-// replay finds the batch that a user wants to run locally.
-type replay struct {
-	l    *leader
-	job  *state.Job
-	name string
+// replayFinder finds the batch that a user wants to run locally.
+type replayFinder struct {
+	l       *leader
+	job     *state.Job
+	jobName string
 }
 
-// batch returns the batch that covers the given range of a scanning stage. If the range is nil, it returns the
+// findBatch returns the batch that covers the given range of a scanning stage. If the range is nil, it returns the
 // job's failed batch.
-func (r *replay) batch(wanted *pb.Range) (*workpb.GetBatchResponse, error) {
-	lease, err := r.find(wanted)
+func (r *replayFinder) findBatch(wanted *pb.Range) (*workpb.GetBatchResponse, error) {
+	lease, err := r.findLease(wanted)
 	if err != nil {
 		return nil, err
 	}
 	stage := int(lease.Range.Stage)
 	if r.job.StagePlan(stage).GetCommits() {
-		return nil, rpc.Errorf(api.Conflict, "this batch of job %s only commits output files: there is nothing to replay", r.name)
+		return nil, rpc.Errorf(api.Conflict, "this batch of job %s only commits output files: there is nothing to replay", r.jobName)
 	}
 	if r.job.StagePlan(stage).GetCut().GetSerial() {
-		return nil, rpc.Errorf(api.Conflict, "job %s follows its input and keeps no batches: there is nothing to replay", r.name)
+		return nil, rpc.Errorf(api.Conflict, "job %s follows its input and keeps no batches: there is nothing to replay", r.jobName)
 	}
 	// Use a temporary entry and not the leader's cache, because the job may have ended.
-	j := &job{id: r.job.ID, name: r.name}
-	shared, _ := j.context(stage, r.job, nil)
+	j := &jobEntry{id: r.job.ID, name: r.jobName}
+	shared, _ := j.buildStageContext(stage, r.job, nil)
 	lease.Context = shared.GetDigest()
 	return &workpb.GetBatchResponse{Context: shared, Lease: lease}, nil
 }
 
-// find returns the lease of the batch to replay. The lease's splits may still have to be filled in.
-func (r *replay) find(wanted *pb.Range) (*workpb.Lease, error) {
+// findLease returns the lease of the batch to replay. The lease's splits may still have to be filled in.
+func (r *replayFinder) findLease(wanted *pb.Range) (*workpb.Lease, error) {
 	stage := max(int(wanted.GetStage()), 1)
 	from := model.Position(wanted.GetFrom())
 	to := model.Position(wanted.GetTo())
 	switch {
 	case wanted == nil:
-		return r.failed()
+		return r.failedBatchLease()
 	case r.job.Plan == nil:
-		return nil, noPlan(r.name)
+		return nil, noPlanError(r.jobName)
 	case from < 0 || from >= to:
 		return nil, rpc.Errorf(api.Invalid, "there is nothing from %d to %d", from, to)
 	case stage > len(r.job.Plan.Stages) || !model.IsScanStage(r.job.StagePlan(stage)):
-		return nil, rpc.Errorf(api.Invalid, "job %s has no stage %d that reads files", r.name, stage)
+		return nil, rpc.Errorf(api.Invalid, "job %s has no stage %d that reads files", r.jobName, stage)
 	case len(r.job.StagePlan(stage).Reads) > 0:
-		return nil, rpc.Errorf(api.Conflict, "this batch of job %s also reads the outputs of other stages: it can be replayed only if it has failed, while the job is running or paused", r.name)
+		return nil, rpc.Errorf(api.Conflict, "this batch of job %s also reads the outputs of other stages: it can be replayed only if it has failed, while the job is running or paused", r.jobName)
 	}
-	return r.lease(model.Range{Job: r.job.ID, Stage: stage, From: from, To: to}), nil
+	return r.buildSyntheticLease(model.Range{Job: r.job.ID, Stage: stage, From: from, To: to}), nil
 }
 
-func noPlan(job string) error {
+func noPlanError(job string) error {
 	return rpc.Errorf(api.Conflict, "job %s has no plan, and so no batches", job)
 }
 
-// failed returns the lease of the job's failed batch. In a running job, this is a batch that is currently failing.
+// failedBatchLease returns the lease of the job's failed batch. In a running job, this is a batch that is currently failing.
 // In an ended job, it is the batch that made the job fail.
-func (r *replay) failed() (*workpb.Lease, error) {
+func (r *replayFinder) failedBatchLease() (*workpb.Lease, error) {
 	if lease := r.l.ledger.FailedBatchLease(r.job.ID); lease != nil {
 		return lease, nil
 	}
@@ -135,17 +135,17 @@ func (r *replay) failed() (*workpb.Lease, error) {
 	at := model.RangeFromProto(f.GetRange())
 	switch {
 	case f == nil:
-		return nil, rpc.Errorf(api.Conflict, "no batch of job %s has failed: name the batch to replay as FILE:FROM-TO, or a failed invocation as letter N", r.name)
+		return nil, rpc.Errorf(api.Conflict, "no batch of job %s has failed: name the batch to replay as FILE:FROM-TO, or a failed invocation as letter N", r.jobName)
 	case at.To == 0:
-		return nil, rpc.Errorf(api.Conflict, "job %s did not end because of a batch (%s): name the batch to replay as FILE:FROM-TO", r.name, cmp.Or(f.Reason, "it was cancelled"))
+		return nil, rpc.Errorf(api.Conflict, "job %s did not end because of a batch (%s): name the batch to replay as FILE:FROM-TO", r.jobName, cmp.Or(f.Reason, "it was cancelled"))
 	case at.Stage == 0:
-		return nil, rpc.Errorf(api.Conflict, "job %s failed when it was planned, before it had any batch; millrace run --explain plans it here", r.name)
+		return nil, rpc.Errorf(api.Conflict, "job %s failed when it was planned, before it had any batch; millrace run --explain plans it here", r.jobName)
 	case at.Stage > len(r.job.Plan.Stages):
-		return nil, rpc.Errorf(api.Conflict, "the batch that ended the retry of job %s was in a stage that is not kept", r.name)
+		return nil, rpc.Errorf(api.Conflict, "the batch that ended the retry of job %s was in a stage that is not kept", r.jobName)
 	case f.Kind == model.KindMerge || len(model.StageReads(r.job.Plan, at.Stage)) > 0:
-		return nil, rpc.Errorf(api.Conflict, "the batch that ended job %s read the output of stage %s: it can be replayed only while the job is running or paused", r.name, r.stageRead(f))
+		return nil, rpc.Errorf(api.Conflict, "the batch that ended job %s read the output of stage %s: it can be replayed only while the job is running or paused", r.jobName, r.inputStageName(f))
 	}
-	lease := r.lease(at)
+	lease := r.buildSyntheticLease(at)
 	size := int64(0)
 	for _, s := range f.Inputs {
 		size += s.To - s.From
@@ -159,9 +159,9 @@ func (r *replay) failed() (*workpb.Lease, error) {
 	return lease, nil
 }
 
-// stageRead returns the name of the stage that produced a failed batch's input. If there are several such stages,
+// inputStageName returns the name of the stage that produced a failed batch's input. If there are several such stages,
 // it names the first.
-func (r *replay) stageRead(f *facts.Fault) string {
+func (r *replayFinder) inputStageName(f *facts.Fault) string {
 	stage := int(f.Range.Stage)
 	if f.Kind != model.KindMerge {
 		if first := model.StageReads(r.job.Plan, stage)[0].Stages; len(first) > 0 {
@@ -171,11 +171,11 @@ func (r *replay) stageRead(f *facts.Fault) string {
 	return r.job.StagePlan(stage).Name
 }
 
-// lease builds a synthetic lease for a range. The lease is never granted.
-func (r *replay) lease(at model.Range) *workpb.Lease {
-	may := r.job.BadRecordLimit()
-	skip := may.Of(float64(at.To - at.From))
-	if may.Share > 0 {
+// buildSyntheticLease builds a synthetic lease for a range. The lease is never granted.
+func (r *replayFinder) buildSyntheticLease(at model.Range) *workpb.Lease {
+	maxBad := r.job.BadRecordLimit()
+	skip := maxBad.Of(float64(at.To - at.From))
+	if maxBad.Share > 0 {
 		skip++
 	}
 	timeout := r.job.StepLimits().OfBatches(r.job.StagePlan(at.Stage)).GetTimeout()
@@ -191,27 +191,27 @@ func (r *replay) lease(at model.Range) *workpb.Lease {
 	}
 }
 
-// maxReplayed is the maximum number of files in a batch that a user selects for replay.
-const maxReplayed = 10_000
+// maxReplayedFiles is the maximum number of files in a batch that a user selects for replay.
+const maxReplayedFiles = 10_000
 
 // sourceFiles gives access to the fragments of a job's source. Its methods may read the store, so they run outside
 // the owner goroutine.
 type sourceFiles struct {
-	lists *filelist.Reader
-	job   string
-	plan  *workpb.Plan
-	count int // the plan's original number of fragments
+	fileListReader *filelist.Reader
+	jobName        string
+	plan           *workpb.Plan
+	fragmentCount  int // the plan's original number of fragments
 }
 
-func (l *leader) sourceFiles(sj *state.Job) sourceFiles {
-	return sourceFiles{l.c.lists, l.names.name(sj.ID), sj.Plan, sj.FragmentCount}
+func (l *leader) jobSourceFiles(sj *state.Job) sourceFiles {
+	return sourceFiles{l.c.fileListReader, l.jobIDs.format(sj.ID), sj.Plan, sj.FragmentCount}
 }
 
-// from yields the job's fragments, starting at the index first. It omits fragments that the plan no longer holds.
+// fragmentsFrom yields the job's fragments, starting at the index first. It omits fragments that the plan no longer holds.
 // An error ends the sequence.
-func (s sourceFiles) from(ctx context.Context, first int) iter.Seq2[*workpb.Fragment, error] {
+func (s sourceFiles) fragmentsFrom(ctx context.Context, first int) iter.Seq2[*workpb.Fragment, error] {
 	if list := wire.FileListWithoutLayout(s.plan); list != nil {
-		return s.lists.From(ctx, list, int64(first))
+		return s.fileListReader.From(ctx, list, int64(first))
 	}
 	return func(yield func(*workpb.Fragment, error) bool) {
 		for _, f := range s.plan.Fragments[min(first, len(s.plan.Fragments)):] {
@@ -222,17 +222,17 @@ func (s sourceFiles) from(ctx context.Context, first int) iter.Seq2[*workpb.Frag
 	}
 }
 
-// splits returns the parts of the source files that a range of a scanning stage covers.
-func (s sourceFiles) splits(ctx context.Context, at *pb.Range) (splits []*workpb.Split, _ error) {
-	first, last := model.ScannedFragmentRange(s.plan.Stages[at.GetStage()-1], s.count)
+// splitsInRange returns the parts of the source files that a range of a scanning stage covers.
+func (s sourceFiles) splitsInRange(ctx context.Context, at *pb.Range) (splits []*workpb.Split, _ error) {
+	first, last := model.ScannedFragmentRange(s.plan.Stages[at.GetStage()-1], s.fragmentCount)
 	i := uint32(first)
 	start := int64(0)
-	for f, err := range s.from(ctx, first) {
+	for f, err := range s.fragmentsFrom(ctx, first) {
 		if int(i) == last {
 			break
 		}
 		if err != nil {
-			return nil, s.unreadable(err)
+			return nil, s.unreadableError(err)
 		}
 		end := start + f.GetExtent()
 		if end > at.GetFrom() {
@@ -243,8 +243,8 @@ func (s sourceFiles) splits(ctx context.Context, at *pb.Range) (splits []*workpb
 				Source:   f,
 			})
 		}
-		if len(splits) > maxReplayed {
-			return nil, rpc.Errorf(api.Invalid, "at most %d files are replayed in one go: name fewer", maxReplayed)
+		if len(splits) > maxReplayedFiles {
+			return nil, rpc.Errorf(api.Invalid, "at most %d files are replayed in one go: name fewer", maxReplayedFiles)
 		}
 		if end >= at.GetTo() {
 			return splits, nil
@@ -252,19 +252,19 @@ func (s sourceFiles) splits(ctx context.Context, at *pb.Range) (splits []*workpb
 		i++
 		start = end
 	}
-	return nil, s.beyond()
+	return nil, s.fileNotInPlanError()
 }
 
-// locate converts a place within one file to a range of positions. The range refers to the first stage that scans
+// placeToRange converts a place within one file to a range of positions. The range refers to the first stage that scans
 // the file. If the place has no end, the range extends to the end of the file.
-func (s sourceFiles) locate(ctx context.Context, p *pb.Place) (*pb.Range, error) {
+func (s sourceFiles) placeToRange(ctx context.Context, p *pb.Place) (*pb.Range, error) {
 	if s.plan == nil {
-		return nil, noPlan(s.job)
+		return nil, noPlanError(s.jobName)
 	}
 	starts := []int64{0} // the start position of each fragment so far
-	for f, err := range s.from(ctx, 0) {
+	for f, err := range s.fragmentsFrom(ctx, 0) {
 		if err != nil {
-			return nil, s.unreadable(err)
+			return nil, s.unreadableError(err)
 		}
 		if file := p.GetFile(); file != "" && file != f.GetPath() && file != f.GetName() {
 			starts = append(starts, starts[len(starts)-1]+f.GetExtent())
@@ -273,8 +273,8 @@ func (s sourceFiles) locate(ctx context.Context, p *pb.Place) (*pb.Range, error)
 		from := p.GetFrom()
 		to := cmp.Or(p.GetTo(), f.GetExtent())
 		switch {
-		case p.GetFile() == "" && s.count > 1:
-			return nil, rpc.Errorf(api.Invalid, "job %s reads %d files: name one, as in FILE:%d-%d", s.job, s.count, from, to)
+		case p.GetFile() == "" && s.fragmentCount > 1:
+			return nil, rpc.Errorf(api.Invalid, "job %s reads %d files: name one, as in FILE:%d-%d", s.jobName, s.fragmentCount, from, to)
 		case from < 0 || from >= to || to > f.GetExtent():
 			return nil, rpc.Errorf(api.Invalid, "there is nothing from %d to %d: the file goes from 0 to %d", from, to, f.GetExtent())
 		case f.GetWhole() && to-from < f.GetExtent():
@@ -282,24 +282,24 @@ func (s sourceFiles) locate(ctx context.Context, p *pb.Place) (*pb.Range, error)
 		}
 		index := len(starts) - 1
 		for i, stage := range s.plan.Stages {
-			if first, end := model.ScannedFragmentRange(stage, s.count); model.IsScanStage(stage) && first <= index && index < end {
+			if first, end := model.ScannedFragmentRange(stage, s.fragmentCount); model.IsScanStage(stage) && first <= index && index < end {
 				start := starts[index] - starts[first]
 				return &pb.Range{Stage: uint32(i + 1), From: start + from, To: start + to}, nil
 			}
 		}
 		break
 	}
-	return nil, s.beyond()
+	return nil, s.fileNotInPlanError()
 }
 
-// beyond returns the error for a file that is not in the plan.
-func (s sourceFiles) beyond() error {
-	if kept := model.FragmentCount(s.plan); kept < s.count {
-		return rpc.Errorf(api.Conflict, "of the %d files of job %s, which has ended, only the first %d are still known: submit it again with the file alone", s.count, s.job, kept)
+// fileNotInPlanError returns the error for a file that is not in the plan.
+func (s sourceFiles) fileNotInPlanError() error {
+	if kept := model.FragmentCount(s.plan); kept < s.fragmentCount {
+		return rpc.Errorf(api.Conflict, "of the %d files of job %s, which has ended, only the first %d are still known: submit it again with the file alone", s.fragmentCount, s.jobName, kept)
 	}
-	return rpc.Errorf(api.Invalid, "job %s does not read that file: millrace get --explain %s lists its files", s.job, s.job)
+	return rpc.Errorf(api.Invalid, "job %s does not read that file: millrace get --explain %s lists its files", s.jobName, s.jobName)
 }
 
-func (s sourceFiles) unreadable(err error) error {
-	return rpc.Errorf(api.Conflict, "job %s can't be replayed: %v", s.job, err)
+func (s sourceFiles) unreadableError(err error) error {
+	return rpc.Errorf(api.Conflict, "job %s can't be replayed: %v", s.jobName, err)
 }

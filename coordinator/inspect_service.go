@@ -17,10 +17,10 @@ import (
 
 // Size limits for an answer of Inspect.
 const (
-	maxRows         = 100    // the most jobs or workers in a list
-	maxRunningShown = 20     // the most running batches shown for a job
-	rowBytes        = 700    // the most bytes for one job or worker in a list
-	partBytes       = 20_000 // the most bytes for a job's status, its spec, or its batches and waits
+	maxInspectRows         = 100    // the most jobs or workers in a list
+	maxInspectBatches      = 20     // the most running batches shown for a job
+	maxInspectRowBytes     = 700    // the most bytes for one job or worker in a list
+	maxInspectSectionBytes = 20_000 // the most bytes for a job's status, its spec, or its batches and waits
 )
 
 // inspectService implements Inspect, the call that web pages and monitors use.
@@ -29,139 +29,139 @@ type inspectService struct {
 	c *Coordinator
 }
 
-// inspection is the state of one Inspect call. The owner goroutine collects the data. Masking secrets and
+// inspectCall is the state of one Inspect call. The owner goroutine collects the data. Masking secrets and
 // shortening texts take longer and may read the store, so they run afterwards in the call's own goroutine.
-type inspection struct {
+type inspectCall struct {
 	*leader
-	call      context.Context
-	workers   []*pb.Worker
-	finishing []func()
+	callCtx        context.Context
+	workers        []*pb.Worker
+	afterLoopSteps []func()
 
-	certificateEnd time.Time // zero without TLS
+	certificateExpiresAt time.Time // zero without TLS
 }
 
-func (in *inspection) afterwards(f func()) { in.finishing = append(in.finishing, f) }
+func (in *inspectCall) runAfterLoop(f func()) { in.afterLoopSteps = append(in.afterLoopSteps, f) }
 
 // Inspect answers from the leader's memory.
 func (s *inspectService) Inspect(ctx context.Context, r *pb.InspectRequest) (*pb.InspectResponse, error) {
 	if n := max(len(r.GetJobs()), len(r.GetJobLists()), len(r.GetWorkerLists()), len(r.GetWorkers())); n > protocol.MaxQuestions {
 		return nil, rpc.Errorf(api.Invalid, "the request has %d questions of one kind; at most %d are allowed", n, protocol.MaxQuestions)
 	}
-	l, err := s.c.leading(ctx)
+	l, err := s.c.requireLeader(ctx)
 	if err != nil {
 		return nil, err
 	}
 	for _, filter := range r.GetJobLists() {
-		if _, err := l.parseJobsToken(filter.GetPageToken()); err != nil {
+		if _, err := l.parseJobsPageToken(filter.GetPageToken()); err != nil {
 			return nil, err
 		}
 	}
-	in := &inspection{leader: l, call: ctx}
-	// Call CertificateExpires here and not in the owner goroutine, because it may read a file.
-	if expires := s.c.config.CertificateExpires; expires != nil {
-		in.certificateEnd = expires()
+	in := &inspectCall{leader: l, callCtx: ctx}
+	// Call CertificateExpiry here and not in the owner goroutine, because it may read a file.
+	if expires := s.c.config.CertificateExpiry; expires != nil {
+		in.certificateExpiresAt = expires()
 	}
-	answer, err := ask(allowingStale(ctx, true), l, func() (*pb.InspectResponse, error) { return in.collect(r), nil })
+	response, err := callLoop(withAllowStale(ctx, true), l, func() (*pb.InspectResponse, error) { return in.buildResponse(r), nil })
 	if err != nil {
 		return nil, err
 	}
-	for _, finish := range in.finishing {
+	for _, finish := range in.afterLoopSteps {
 		finish()
 	}
 	for _, filter := range r.GetWorkerLists() {
-		answer.WorkerLists = append(answer.WorkerLists, workerList(in.workers, filter))
+		response.WorkerLists = append(response.WorkerLists, buildWorkerList(in.workers, filter))
 	}
-	return answer, nil
+	return response, nil
 }
 
-func (in *inspection) collect(r *pb.InspectRequest) *pb.InspectResponse {
+func (in *inspectCall) buildResponse(r *pb.InspectRequest) *pb.InspectResponse {
 	workers := in.ledger.WorkerViewsIncludingDead(in.now)
 	for _, v := range workers {
 		if len(r.GetWorkerLists()) > 0 || needsAttention(v.State) {
-			in.workers = append(in.workers, in.worker(v))
+			in.workers = append(in.workers, in.buildWorkerView(v))
 		}
 	}
-	answer := &pb.InspectResponse{Overview: in.overview()}
+	response := &pb.InspectResponse{Overview: in.buildOverview()}
 	for _, name := range r.GetJobs() {
-		answer.Jobs = append(answer.Jobs, in.detail(name))
+		response.Jobs = append(response.Jobs, in.buildJobDetail(name))
 	}
 	for _, filter := range r.GetJobLists() {
-		answer.JobLists = append(answer.JobLists, in.jobList(filter))
+		response.JobLists = append(response.JobLists, in.buildJobList(filter))
 	}
 	for _, name := range r.GetWorkers() {
-		answer.Workers = append(answer.Workers, in.workerDetail(name, workers))
+		response.Workers = append(response.Workers, in.buildWorkerDetail(name, workers))
 	}
-	return answer
+	return response
 }
 
-// detail returns the details of a job. The result is empty if the job is unknown, or if the caller may not read
+// buildJobDetail returns the details of a job. The result is empty if the job is unknown, or if the caller may not read
 // the job.
-func (in *inspection) detail(name string) *pb.JobDetail {
-	shown := &pb.JobDetail{}
-	id, err := in.names.number(name)
+func (in *inspectCall) buildJobDetail(name string) *pb.JobDetail {
+	detail := &pb.JobDetail{}
+	id, err := in.jobIDs.parse(name)
 	v, known := in.ledger.JobView(id, in.now)
-	if err != nil || !known || !in.allows(in.call, v.Job, toRead) {
-		return shown
+	if err != nil || !known || !in.isCallerAllowed(in.callCtx, v.Job, actionView) {
+		return detail
 	}
-	shown.Changeable = in.allows(in.call, v.Job, toChange)
-	view, _ := in.advisedView(id) // can't fail: the job exists
+	detail.Changeable = in.isCallerAllowed(in.callCtx, v.Job, actionModify)
+	view, _ := in.prepareViewWithAdvice(id) // can't fail: the job exists
 	work := in.ledger.JobDetail(id, in.now)
-	leases := in.ledger.JobLeaseViews(id, maxRunningShown, in.now)
+	leases := in.ledger.JobLeaseViews(id, maxInspectBatches, in.now)
 	batches := &pb.JobDetail{Running: wire.RunningBatchesToProto(v.Plan, leases), Waiting: wire.FormatWaitReasons(in.ledger.WaitReasons(id))}
-	ref := specRefOf(v.Job)
+	ref := newSpecRef(v.Job)
 	files := wire.FileListWithoutLayout(v.Plan)
-	in.afterwards(func() {
-		spec, err := in.readSpec(in.call, ref)
+	in.runAfterLoop(func() {
+		spec, err := in.readSpec(in.callCtx, ref)
 		if err != nil {
-			shown.Job = withoutTexts(view())
+			detail.Job = secretFreeJobView(view())
 			return
 		}
 		if files != nil {
-			in.c.nameRunning(in.call, batches.Running, files, leases)
+			in.c.addFileNamesToBatches(in.callCtx, batches.Running, files, leases)
 		}
-		secrets := ref.secrets(spec)
+		secrets := ref.extractSecrets(spec)
 		job := view()
 		if job.Failure != nil {
 			job.Failure.Call = nil // omitted, because only Python can decode it
 		}
-		shown.Job, _ = mask.Excerpt(secrets, job, partBytes)
-		shown.Spec, shown.SpecShortened = mask.Excerpt(secrets, spec, partBytes)
+		detail.Job, _ = mask.Excerpt(secrets, job, maxInspectSectionBytes)
+		detail.Spec, detail.SpecShortened = mask.Excerpt(secrets, spec, maxInspectSectionBytes)
 		// The timeline bypasses the masking of secrets, because it is large and contains no user text.
-		shown.Timeline = work.Timeline
+		detail.Timeline = work.Timeline
 		work.Timeline = nil
-		batches, _ = mask.Excerpt(secrets, batches, partBytes)
-		proto.Merge(shown, batches)
-		proto.Merge(shown, mask.Message(secrets, work))
+		batches, _ = mask.Excerpt(secrets, batches, maxInspectSectionBytes)
+		proto.Merge(detail, batches)
+		proto.Merge(detail, mask.Message(secrets, work))
 	})
-	return shown
+	return detail
 }
 
-// withoutTexts returns only those fields of a job that can't contain secrets. It is the fallback when the secrets
+// secretFreeJobView returns only those fields of a job that can't contain secrets. It is the fallback when the secrets
 // to mask can't be read.
-func withoutTexts(j *pb.Job) *pb.Job {
-	safe := publicView(j)
+func secretFreeJobView(j *pb.Job) *pb.Job {
+	safe := publicJobView(j)
 	safe.Title = j.Title
 	safe.Paused = j.Paused
 	safe.Uploading = j.Uploading
 	return safe
 }
 
-func (in *inspection) jobList(filter *pb.ListJobsRequest) *pb.ListJobsResponse {
-	jobs, list, _ := in.findJobs(in.call, filter, maxRows) // Inspect has checked the page token
+func (in *inspectCall) buildJobList(filter *pb.ListJobsRequest) *pb.ListJobsResponse {
+	jobs, list, _ := in.findJobsPage(in.callCtx, filter, maxInspectRows) // Inspect has checked the page token
 	list.Jobs = make([]*pb.Job, len(jobs))
 	for i, j := range jobs {
-		view := in.listed(in.call, j)
-		ref := specRefOf(j)
-		in.afterwards(func() { list.Jobs[i] = in.row(view, ref) })
+		view := in.buildJobListView(in.callCtx, j)
+		ref := newSpecRef(j)
+		in.runAfterLoop(func() { list.Jobs[i] = in.buildJobRow(view, ref) })
 	}
 	return list
 }
 
-// row returns a shortened view of a job, for display in a list.
-func (in *inspection) row(j *pb.Job, ref specRef) *pb.Job {
-	secrets, err := in.secretsOf(in.call, ref)
+// buildJobRow returns a shortened view of a job, for display in a list.
+func (in *inspectCall) buildJobRow(j *pb.Job, ref specRef) *pb.Job {
+	secrets, err := in.loadSecrets(in.callCtx, ref)
 	if err != nil {
-		return withoutTexts(j)
+		return secretFreeJobView(j)
 	}
 	j.Notes = nil
 	if j.Failure != nil {
@@ -171,13 +171,13 @@ func (in *inspection) row(j *pb.Job, ref specRef) *pb.Job {
 		s.Slow = nil
 		s.Skipped = s.Skipped[:min(len(s.Skipped), 1)]
 	}
-	j, _ = mask.Excerpt(secrets, j, rowBytes)
+	j, _ = mask.Excerpt(secrets, j, maxInspectRowBytes)
 	return j
 }
 
-// workerList returns a page of the workers that match. Ready workers follow the other living ones. The dead
+// buildWorkerList returns a page of the workers that match. Ready workers follow the other living ones. The dead
 // come last, the latest first.
-func workerList(all []*pb.Worker, filter *pb.WorkerFilter) *pb.WorkerList {
+func buildWorkerList(all []*pb.Worker, filter *pb.WorkerFilter) *pb.WorkerList {
 	var ready, dead, others []*pb.Worker
 	for _, w := range wire.MatchingWorkers(all, filter) {
 		switch w.State {
@@ -192,10 +192,10 @@ func workerList(all []*pb.Worker, filter *pb.WorkerFilter) *pb.WorkerList {
 	slices.SortStableFunc(dead, func(a, b *pb.Worker) int { return b.Died.AsTime().Compare(a.Died.AsTime()) })
 	list := &pb.WorkerList{Matching: uint32(len(others) + len(ready) + len(dead))}
 	rest := slices.Concat(others, ready, dead)[min(filter.GetSkip(), list.Matching):]
-	for _, w := range rest[:min(len(rest), maxRows)] {
+	for _, w := range rest[:min(len(rest), maxInspectRows)] {
 		w.Processors = nil
 		w.DataRoots = nil
-		row, _ := mask.Excerpt(nil, w, rowBytes)
+		row, _ := mask.Excerpt(nil, w, maxInspectRowBytes)
 		list.Workers = append(list.Workers, row)
 	}
 	return list

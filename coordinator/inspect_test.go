@@ -20,14 +20,14 @@ import (
 )
 
 // inspect calls Inspect. It asks for the list of all jobs, and for the details of the given jobs.
-func (w *world) inspect(jobs ...string) *pb.InspectResponse {
+func (w *testCoordinator) inspect(jobs ...string) *pb.InspectResponse {
 	w.Helper()
 	answer, err := w.client.Inspect(w.ctx, &pb.InspectRequest{Jobs: jobs, JobLists: []*pb.ListJobsRequest{{}}})
 	must.OK(w, err)
 	return answer
 }
 
-func (w *world) logEntries() (n int) {
+func (w *testCoordinator) countLogEntries() (n int) {
 	synctest.Wait()
 	for _, err := range w.store.List(w.ctx, "log/", "") {
 		must.OK(w, err)
@@ -36,16 +36,16 @@ func (w *world) logEntries() (n int) {
 	return n
 }
 
-func TestOverviewCountsAndRemembers(t *testing.T) {
-	inWorld(t, Config{Lease: time.Hour}, func(w *world) {
+func TestInspect_OverviewHasCountsAndUsageHistory(t *testing.T) {
+	withCoordinator(t, Config{LeaseDuration: time.Hour}, func(w *testCoordinator) {
 		f := w.attach("w", 1)
-		w.submit("")
-		f.credit(4)
-		f.plan(planOf(3))
-		f.grants(3)
-		waits := w.submit("", func(s *pb.JobSpec) { s.Labels = map[string]string{"disk": "fast"} })
+		w.submitReadOnce("")
+		f.sendCredit(4)
+		f.reportPlan(newPlan(3))
+		f.nextGrants(3)
+		waits := w.submitReadOnce("", func(s *pb.JobSpec) { s.Labels = map[string]string{"disk": "fast"} })
 		w.attach("idle", 1)
-		advance(11 * time.Minute)
+		advanceTime(11 * time.Minute)
 		o := w.inspect().Overview
 		got := fmt.Sprint(o.Workers, o.Slots, o.BusySlots, o.RunningJobs, o.WaitingJobs, len(o.History), o.History[0].BusySlots)
 		if want := "2 8192 3 1 1 120 3"; got != want {
@@ -59,19 +59,19 @@ func TestOverviewCountsAndRemembers(t *testing.T) {
 	})
 }
 
-func TestALateStreamAsksForAttention(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
+func TestInspect_FlagsLaggingStream(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		f := w.attach("w", 1)
-		id := w.submit("", func(s *pb.JobSpec) {
+		id := w.submitReadOnce("", func(s *pb.JobSpec) {
 			s.Source, s.Follow, s.Sink = &pb.Source{Files: []string{"/in"}}, &pb.Follow{}, &pb.Sink{Files: &pb.FileSink{Folder: "/out"}}
 		}).Id
-		p := planOf(9)
+		p := newPlan(9)
 		p.Stages[0].Cut = &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1, Serial: true}
-		f.credit(2)
-		f.plan(p)
-		lease := f.grant()
+		f.sendCredit(2)
+		f.reportPlan(p)
+		lease := f.nextGrant()
 		check := func(when string, want int) {
-			advance(time.Second)
+			advanceTime(time.Second)
 			answer := w.inspect(id)
 			o, reasons := answer.Overview, answer.Jobs[0].Job.Stats.Reasons
 			if int(o.StreamsBehind) != want || strings.Count(fmt.Sprint(o.Attention), "9s behind") != want || len(reasons) != want {
@@ -88,26 +88,26 @@ func TestALateStreamAsksForAttention(t *testing.T) {
 	})
 }
 
-func TestAWorkerUnderDiskPressureAsksForAttention(t *testing.T) {
-	in := inspection{workers: []*pb.Worker{
+func TestInspect_FlagsWorkerUnderDiskPressure(t *testing.T) {
+	in := inspectCall{workers: []*pb.Worker{
 		{Name: "a", State: pb.WorkerState_WORKER_STATE_CORDONED}, {Name: "b", State: pb.WorkerState_WORKER_STATE_DISK_PRESSURE, Reason: "it fails"},
 	}}
-	if got := in.aboutWorkers(); len(got) != 1 || got[0].Worker != "b" || got[0].Text != "It is under disk pressure: it fails." {
+	if got := in.workerAttentionItems(); len(got) != 1 || got[0].Worker != "b" || got[0].Text != "It is under disk pressure: it fails." {
 		t.Errorf("got %v", got)
 	}
 }
 
-func TestFiltersOfJobs(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
+func TestListJobs_AppliesFilters(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		f := w.attach("w", 1)
-		bad := w.submit("", allowBadRecords).Id
-		f.credit(2)
-		f.plan(planOf(1))
-		f.deadLetter(f.grant(), 1, "one")
+		bad := w.submitReadOnce("", allowBadRecords).Id
+		f.sendCredit(2)
+		f.reportPlan(newPlan(1))
+		f.reportDeadLetters(f.nextGrant(), 1, "one")
 		unnamed := func(s *pb.JobSpec) { s.Name = "" }
-		_, err := w.client.Cancel(w.ctx, w.submit("", unnamed).Id, "")
+		_, err := w.client.Cancel(w.ctx, w.submitReadOnce("", unnamed).Id, "")
 		must.OK(w, err)
-		w.submit("", unnamed, sqlOnly)
+		w.submitReadOnce("", unnamed, withSQLOnly)
 		for filter, want := range map[*pb.ListJobsRequest]string{
 			{Ended: true}:                            "2, cat, test",
 			{State: pb.JobState_JOB_STATE_CANCELLED}: "1, cat",
@@ -130,14 +130,14 @@ func TestFiltersOfJobs(t *testing.T) {
 	})
 }
 
-func TestFiltersOfWorkers(t *testing.T) {
+func TestInspect_FiltersAndSortsWorkers(t *testing.T) {
 	const ready, cordoned = pb.WorkerState_WORKER_STATE_READY, pb.WorkerState_WORKER_STATE_CORDONED
 	all := []*pb.Worker{{Name: "a", State: ready, Zone: "North"}, {Name: "b", State: ready, Labels: map[string]string{"gpu": "t4"}}, {Name: "c", State: cordoned}}
 	for i, name := range []string{"y", "z"} {
 		all = append(all, &pb.Worker{Name: name, State: pb.WorkerState_WORKER_STATE_DEAD, Died: &timestamppb.Timestamp{Seconds: int64(i)}})
 	}
 	for filter, want := range map[*pb.WorkerFilter]string{{}: "5cabzy", {Skip: 2}: "5bzy", {Skip: 9}: "5", {State: ready}: "2ab", {Search: "north"}: "1a", {Search: "gpu=T4"}: "1b"} {
-		list := workerList(all, filter)
+		list := buildWorkerList(all, filter)
 		got := fmt.Sprint(list.Matching)
 		for _, w := range list.Workers {
 			got += w.Name
@@ -150,10 +150,10 @@ func TestFiltersOfWorkers(t *testing.T) {
 
 // The job's program prints a secret in its error and in a bad record, and the page must show neither copy. The
 // spec is so large that it is kept in the store.
-func TestAPageGetsNoSecret(t *testing.T) {
+func TestSecrets_AreMaskedForWebPages(t *testing.T) {
 	const secret = "open-sesame"
-	for _, s := range []*pb.JobSpec{spec(), largeSpec()} {
-		inWorld(t, Config{}, func(w *world) {
+	for _, s := range []*pb.JobSpec{newSpec(), largeSpec()} {
+		withCoordinator(t, Config{}, func(w *testCoordinator) {
 			allowBadRecords(s)
 			s.Name, s.Stages[0] = "", &pb.Stage{
 				Processor: &pb.Stage_Command{Command: "login\n  " + secret}, CommandOptions: &pb.CommandOptions{Env: map[string]string{"K": secret}},
@@ -161,14 +161,14 @@ func TestAPageGetsNoSecret(t *testing.T) {
 			job, err := w.client.Submit(w.ctx, s, "")
 			must.OK(w, err)
 			f := w.attach("w", 1)
-			f.credit(3)
-			f.plan(planOf(2))
-			f.deadLetter(f.grant(), 1, secret)
-			o := outcome(f.grant(), "")
+			f.sendCredit(3)
+			f.reportPlan(newPlan(2))
+			f.reportDeadLetters(f.nextGrant(), 1, secret)
+			o := newOutcome(f.nextGrant(), "")
 			o.Class, o.Failure = pb.OutcomeClass_OUTCOME_CLASS_FATAL, &pb.Failure{Message: "wrong key " + secret}
 			f.report(o)
 			w.waitForState(job.Id, pb.JobState_JOB_STATE_FAILED)
-			advance(time.Minute)
+			advanceTime(time.Minute)
 			answer := w.inspect(job.Id)
 			if strings.Contains(answer.String(), secret) || !strings.Contains(fmt.Sprint(answer.Overview.Attention), "wrong key (hidden)") {
 				t.Errorf("got %v", answer)
@@ -176,19 +176,19 @@ func TestAPageGetsNoSecret(t *testing.T) {
 			if d := answer.Jobs[0]; d.Job.Title != "login (hidden)" || len(d.Spec.GetStages()) != 1 || d.SpecShortened != (s.Source.Files != nil) {
 				t.Errorf("got %v", d)
 			}
-			if got := w.letters(w.client.AllowStale(), job.Id) + w.letters(w.client, job.Id); got != "1:(hidd 1:open- " {
+			if got := w.formatDeadLetters(w.client.AllowStale(), job.Id) + w.formatDeadLetters(w.client, job.Id); got != "1:(hidd 1:open- " {
 				t.Errorf("a page's and an exact read of the bad record: got %q", got)
 			}
 		})
 	}
 }
 
-func TestAPagesReadsChangeNothing(t *testing.T) {
-	inWorld(t, lasting(store.NewMemory(), one), func(w *world) {
+func TestStaleRead_DoesNotConsumeResultOrWriteLog(t *testing.T) {
+	withCoordinator(t, durableConfig(store.NewMemory(), firstAddress), func(w *testCoordinator) {
 		id := w.runJob(w.attach("w", 1), 2, func(int64) string { return "x" }, api.ReadOnce()).Id
-		page, before := w.client.AllowStale(), w.logEntries()
+		page, before := w.client.AllowStale(), w.countLogEntries()
 		w.inspect(id, id+"0", "no ID")
-		w.letters(page, id)
+		w.formatDeadLetters(page, id)
 		for _, err := range page.Logs(w.ctx, id, false) {
 			must.OK(w, err)
 		}
@@ -199,11 +199,11 @@ func TestAPagesReadsChangeNothing(t *testing.T) {
 		if got, err := io.ReadAll(result); err != nil || string(got) != "x\nx" {
 			t.Errorf("got the result %q, %v", got, err)
 		}
-		if n := w.logEntries() - before; n != 0 {
+		if n := w.countLogEntries() - before; n != 0 {
 			t.Errorf("the page wrote %d log entries", n)
 		}
-		advance(2 * resumeWithin)
-		if got := w.read(id); got != "x\nx" {
+		advanceTime(2 * resumeGracePeriod)
+		if got := w.readResult(id); got != "x\nx" {
 			t.Errorf("the result's own reader got %q", got)
 		}
 	})
@@ -211,19 +211,19 @@ func TestAPagesReadsChangeNothing(t *testing.T) {
 
 // A reader gets pieces only if it asks for them. A secret can't be found in them, so a page gets them only from a job
 // without secrets.
-func TestWhoGetsPieces(t *testing.T) {
+func TestReadResult_RowGroupsNeedOptInAndNoSecrets(t *testing.T) {
 	for _, env := range []map[string]string{nil, {"K": "open-sesame"}} {
-		inWorld(t, Config{}, func(w *world) {
-			s := spec()
+		withCoordinator(t, Config{}, func(w *testCoordinator) {
+			s := newSpec()
 			s.Stages[0] = &pb.Stage{Processor: &pb.Stage_Command{Command: "login"}, CommandOptions: &pb.CommandOptions{Env: env}}
 			job, err := w.client.Submit(w.ctx, s, "")
 			must.OK(w, err)
 			f := w.attach("w", 1)
-			f.credit(2)
-			p := planOf(1)
+			f.sendCredit(2)
+			p := newPlan(1)
 			p.Stages[0].Pieces = true
-			f.plan(p)
-			f.report(outcome(f.grant(), "x"))
+			f.reportPlan(p)
+			f.report(newOutcome(f.nextGrant(), "x"))
 			w.waitForState(job.Id, pb.JobState_JOB_STATE_DONE)
 			_, err = w.client.Result(w.ctx, job.Id)
 			w.wantError("a reader that expects no pieces", err, api.Conflict)

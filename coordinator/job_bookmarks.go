@@ -25,22 +25,22 @@ const bookmarksPerPage = 500
 
 // ListBookmarks returns a page of the bookmarks that the caller may see.
 func (s *jobService) ListBookmarks(ctx context.Context, r *pb.ListBookmarksRequest) (*pb.ListBookmarksResponse, error) {
-	lastID, err := bookmarkPages.parseToken(r.GetPageToken())
+	lastID, err := bookmarkPageTokens.parseToken(r.GetPageToken())
 	if err != nil {
 		return nil, err
 	}
 	all, err := bookmark.List(ctx, s.c.config.Store)
 	if err != nil {
-		return nil, bookmarkError("", err)
+		return nil, bookmarkAPIError("", err)
 	}
 	all = slices.DeleteFunc(all, func(b bookmark.Summary) bool {
-		return b.Id <= lastID || !s.c.config.Access.allows(ctx, bookmarkOwnership(b.State), toRead)
+		return b.Id <= lastID || !s.c.config.Access.allows(ctx, bookmarkOwnership(b.State), actionView)
 	})
 
 	page := &pb.ListBookmarksResponse{}
 	if pageSize := min(int(cmp.Or(r.GetPageSize(), bookmarksPerPage)), bookmarksPerPage); len(all) > pageSize {
 		all = all[:pageSize]
-		page.NextPageToken = bookmarkPages.tokenAfter(all[pageSize-1].Id)
+		page.NextPageToken = bookmarkPageTokens.tokenAfter(all[pageSize-1].Id)
 	}
 	for _, b := range all {
 		page.Bookmarks = append(page.Bookmarks, b.Public())
@@ -50,68 +50,68 @@ func (s *jobService) ListBookmarks(ctx context.Context, r *pb.ListBookmarksReque
 
 // RemoveBookmark deletes a bookmark, along with the ended jobs that were kept for it.
 func (s *jobService) RemoveBookmark(ctx context.Context, r *pb.RemoveBookmarkRequest) (*pb.RemoveBookmarkResponse, error) {
-	l, err := s.c.leading(ctx)
+	l, err := s.c.requireLeader(ctx)
 	if err == nil {
-		err = s.c.permitBookmark(ctx, r.GetId(), toChange)
+		err = s.c.authorizeBookmark(ctx, r.GetId(), actionModify)
 	}
 	if err == nil {
-		_, err = ask(ctx, l, func() (any, error) { return nil, l.removeJobsOf(r.GetId()) })
+		_, err = callLoop(ctx, l, func() (any, error) { return nil, l.removeJobsKeptForBookmark(r.GetId()) })
 	}
 	if err != nil {
 		return nil, err
 	}
 	defer l.bookmarkOwners.Delete(r.GetId())
-	return &pb.RemoveBookmarkResponse{}, bookmarkError(r.GetId(), bookmark.Remove(ctx, s.c.config.Store, r.GetId()))
+	return &pb.RemoveBookmarkResponse{}, bookmarkAPIError(r.GetId(), bookmark.Remove(ctx, s.c.config.Store, r.GetId()))
 }
 
-// removeJobsOf removes the ended jobs that are kept for a bookmark. It fails if a live job uses the bookmark.
-func (l *leader) removeJobsOf(id string) error {
+// removeJobsKeptForBookmark removes the ended jobs that are kept for a bookmark. It fails if a live job uses the bookmark.
+func (l *leader) removeJobsKeptForBookmark(id string) error {
 	var kept []model.JobID
 	for _, sj := range l.ledger.State().Jobs {
 		switch {
 		case sj.Plan.GetBookmark().GetMarker().GetId() != id:
 		case !sj.Phase.HasEnded():
-			return rpc.Refusal(api.Conflict, note.BookmarkBusy.New("job", l.names.name(sj.ID)))
+			return rpc.Refusal(api.Conflict, note.BookmarkBusy.New("job", l.jobIDs.format(sj.ID)))
 		case sj.IsRetainedForBookmark():
 			kept = append(kept, sj.ID)
 		}
 	}
 	for _, job := range kept {
-		l.step(ledger.JobRemoved{Job: job})
+		l.applyEvent(ledger.JobRemoved{Job: job})
 	}
 	return nil
 }
 
-// dropRecords is like order, for a request that deletes the records that a job has dead-lettered. If the job is done, its
+// applyAndReleaseBookmark is like order, for a request that deletes the records that a job has dead-lettered. If the job is done, its
 // bookmark then stops waiting for them.
-func (s *jobService) dropRecords(ctx context.Context, name string, event func(model.JobID) ledger.Event) error {
-	l, id, err := s.c.jobOf(ctx, name, toChange)
+func (s *jobService) applyAndReleaseBookmark(ctx context.Context, name string, event func(model.JobID) ledger.Event) error {
+	l, id, err := s.c.resolveAndAuthorizeJob(ctx, name, actionModify)
 	if err != nil {
 		return err
 	}
-	waiting, err := askJob(ctx, l, id, func(sj *state.Job) (*workpb.BookmarkDraft, error) {
+	waiting, err := callLoopWithJob(ctx, l, id, func(sj *state.Job) (*workpb.BookmarkDraft, error) {
 		if sj.Phase != state.PhaseDone {
 			return nil, nil
 		}
 		return sj.Plan.GetBookmark(), nil
 	})
 	if err == nil {
-		_, err = s.order(ctx, name, event)
+		_, err = s.applyJobEvent(ctx, name, event)
 	}
 	if err != nil || waiting == nil {
 		return err
 	}
 	bookmarkID := waiting.GetMarker().GetId()
-	return bookmarkError(bookmarkID, bookmark.Release(ctx, s.c.config.Store, bookmarkID, l.names.name(id)))
+	return bookmarkAPIError(bookmarkID, bookmark.Release(ctx, s.c.config.Store, bookmarkID, l.jobIDs.format(id)))
 }
 
 func bookmarkOwnership(s *bookmarkpb.State) ownership {
 	return ownership{user: s.GetOwner(), groups: s.GetGroups()}
 }
 
-// permitBookmark returns an error unless the bookmark exists and the client may perform the action on it. Only
+// authorizeBookmark returns an error unless the bookmark exists and the client may perform the action on it. Only
 // operators may access an unreadable bookmark, because its owner is unknown.
-func (c *Coordinator) permitBookmark(ctx context.Context, id string, act action) error {
+func (c *Coordinator) authorizeBookmark(ctx context.Context, id string, act jobAction) error {
 	missing := rpc.Errorf(api.NotFound, "there is no bookmark %.80q: see millrace list --bookmarks", id)
 	if !bookmark.IsID(id) {
 		return missing
@@ -120,7 +120,7 @@ func (c *Coordinator) permitBookmark(ctx context.Context, id string, act action)
 	switch {
 	case store.IsUnreadable(err):
 	case err != nil:
-		return bookmarkError(id, err)
+		return bookmarkAPIError(id, err)
 	case s.GetId() == "":
 		return missing
 	}
@@ -130,10 +130,10 @@ func (c *Coordinator) permitBookmark(ctx context.Context, id string, act action)
 	return nil
 }
 
-// coversBookmark reports whether a lease of a running job allows an operation on one of a bookmark's objects. It
+// leaseCoversBookmark reports whether a lease of a running job allows an operation on one of a bookmark's objects. It
 // doesn't check who owns the bookmark; checkBookmarkOwner does. A planning lease may access all bookmarks of the
 // job's owner, because the bookmark's ID is unknown until the planner has read it from the output.
-func coversBookmark(job *state.Job, stage int, op remote.Op, object string) bool {
+func leaseCoversBookmark(job *state.Job, stage int, op remote.Op, object string) bool {
 	reads := op == remote.Read || op == remote.List
 	switch {
 	case job.PlanOnly:
@@ -157,7 +157,7 @@ func (l *leader) checkBookmarkOwner(ctx context.Context, id string, job model.Jo
 	if !known {
 		s, err := bookmark.Load(ctx, l.c.config.Store, id)
 		if err != nil || s.GetId() == "" {
-			return bookmarkError(id, err)
+			return bookmarkAPIError(id, err)
 		}
 		owner, _ = l.bookmarkOwners.LoadOrStore(id, s.GetOwner())
 	}
@@ -167,8 +167,8 @@ func (l *leader) checkBookmarkOwner(ctx context.Context, id string, job model.Jo
 	return nil
 }
 
-// bookmarkError converts an error from package bookmark into an API error.
-func bookmarkError(id string, err error) error {
+// bookmarkAPIError converts an error from package bookmark into an API error.
+func bookmarkAPIError(id string, err error) error {
 	switch {
 	case err == nil:
 		return nil

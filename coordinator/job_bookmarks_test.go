@@ -15,14 +15,14 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-func incremental(s *pb.JobSpec) {
+func withIncremental(s *pb.JobSpec) {
 	s.Incremental, s.Bookmark, s.Source = true, "daily", &pb.Source{Files: []string{"/in"}}
 }
 
-// runWithChange runs the first job of the bookmark "daily". The job's first stage adds an object to the bookmark's
+// runJobWithBookmarkChange runs the first job of the bookmark "daily". The job's first stage adds an object to the bookmark's
 // part "totals".
-func (w *world) runWithChange(f *fakeWorker, owner string) *pb.Job {
-	job, p := w.kept("", incremental), planOf(1)
+func (w *testCoordinator) runJobWithBookmarkChange(f *fakeWorker, owner string) *pb.Job {
+	job, p := w.submitKept("", withIncremental), newPlan(1)
 	p.Stages, p.LeavesInput = append(p.Stages, p.Stages[0]), true
 	p.Bookmark = &workpb.BookmarkDraft{Owner: owner, Name: "daily", ChangeStages: []uint32{1}}
 	bookmark.NewDraft(w.store, bookmark.NamedID(owner, "daily"), nil, p.Bookmark)
@@ -30,25 +30,25 @@ func (w *world) runWithChange(f *fakeWorker, owner string) *pb.Job {
 	must.OK(w, err)
 	var change strings.Builder
 	must.OK(w, bookmark.WriteChange(&change, &workpb.BookmarkChange{Part: "totals", Objects: []*workpb.BookmarkObject{object}}))
-	f.credit(3)
-	f.plan(p)
-	f.report(f.stored(f.grant(), change.String()))
-	f.ack()
-	f.done(f.grant(), "row")
+	f.sendCredit(3)
+	f.reportPlan(p)
+	f.report(f.storedOutcome(f.nextGrant(), change.String()))
+	f.nextAck()
+	f.completeLease(f.nextGrant(), "row")
 	return w.waitForState(job.GetId(), pb.JobState_JOB_STATE_PARTIAL)
 }
 
 func TestListBookmarks_ReturnsPages(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		worker := w.attach("w1", 1)
 		for _, name := range []string{"a", "b", "c"} {
-			job := w.kept("", incremental, func(s *pb.JobSpec) { s.Bookmark = name })
-			plan := planOf(1)
+			job := w.submitKept("", withIncremental, func(s *pb.JobSpec) { s.Bookmark = name })
+			plan := newPlan(1)
 			plan.Bookmark = &workpb.BookmarkDraft{Name: name}
 			bookmark.NewDraft(w.store, bookmark.NamedID("", name), nil, plan.Bookmark)
-			worker.credit(2)
-			worker.plan(plan)
-			worker.done(worker.grant(), "row")
+			worker.sendCredit(2)
+			worker.reportPlan(plan)
+			worker.completeLease(worker.nextGrant(), "row")
 			must.OK(w, w.client.Confirm(w.ctx, w.waitForState(job.Id, pb.JobState_JOB_STATE_DONE), nil))
 		}
 
@@ -63,10 +63,10 @@ func TestListBookmarks_ReturnsPages(t *testing.T) {
 	})
 }
 
-func TestOnlyAConfirmedResultCounts(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
+func TestConfirmResult_CommitsBookmarkOnlyIfValid(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		f := w.attach("w1", 1)
-		late, job, forged := w.runWithChange(f, ""), w.runWithChange(f, ""), w.runWithChange(f, "ben")
+		late, job, forged := w.runJobWithBookmarkChange(f, ""), w.runJobWithBookmarkChange(f, ""), w.runJobWithBookmarkChange(f, "ben")
 		synctest.Wait() // wait for the deletions that follow the jobs' ends
 		id := job.Bookmark.Id
 		w.wantError("removal before a commit", w.client.RemoveBookmark(w.ctx, id), api.NotFound)
@@ -89,8 +89,8 @@ func TestOnlyAConfirmedResultCounts(t *testing.T) {
 	})
 }
 
-func TestBookmarksAreListedInPages(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
+func TestListBookmarks_ClientFollowsPageTokens(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		for i := range bookmarksPerPage + 1 {
 			d := bookmark.NewDraft(w.store, bookmark.NamedID("", fmt.Sprint(i)), nil, &workpb.BookmarkDraft{})
 			must.OK(w, bookmark.Confirm(w.ctx, w.store, d.BookmarkDraft, bookmark.Result{}))
@@ -101,30 +101,30 @@ func TestBookmarksAreListedInPages(t *testing.T) {
 	})
 }
 
-func TestARunContinuesAnUnfinishedJobWithNewVariables(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
-		f, first := w.attach("w1", 1), w.kept("", incremental, program("old-token"))
-		f.credit(2)
-		f.plan(planOf(2))
-		f.done(f.grant(), "x")
-		_, err := w.client.Submit(w.ctx, spec(incremental, program("new-token")), "")
+func TestIncremental_ContinuesUnfinishedJobWithNewEnv(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
+		f, first := w.attach("w1", 1), w.submitKept("", withIncremental, withTokenProgram("old-token"))
+		f.sendCredit(2)
+		f.reportPlan(newPlan(2))
+		f.completeLease(f.nextGrant(), "x")
+		_, err := w.client.Submit(w.ctx, newSpec(withIncremental, withTokenProgram("new-token")), "")
 		if n := w.wantError("a second job", err, api.Conflict).Note; !note.BookmarkBusy.Is(n) || n.Values["job"] != first.Id {
 			t.Errorf("got the refusal %v", n)
 		}
-		w.cancelled(first)
-		second := w.kept("", incremental, program("new-token"), func(s *pb.JobSpec) { s.Limits = &pb.Limits{MaxBad: jobspec.BadRecords(1)} })
-		f.credit(3)
-		rest := f.grant()
+		w.cancelJob(first)
+		second := w.submitKept("", withIncremental, withTokenProgram("new-token"), func(s *pb.JobSpec) { s.Limits = &pb.Limits{MaxBad: jobspec.BadRecords(1)} })
+		f.sendCredit(3)
+		rest := f.nextGrant()
 		token := f.contexts[rest.Context].Spec.Stages[0].CommandOptions.Env["TOKEN"]
 		if second.EarlierJob != first.Id || rest.Range.From != 1 || token != "new-token" {
 			t.Fatalf("the job waits for %q, and %v runs with %s", second.EarlierJob, rest.Range, token)
 		}
-		o := outcome(rest, "y")
+		o := newOutcome(rest, "y")
 		o.Class, o.Counters.RecordsSkipped = pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS, 1
 		f.report(o)
-		f.ack()
-		f.plan(planOf(1))
-		f.done(f.grant(), "z")
+		f.nextAck()
+		f.reportPlan(newPlan(1))
+		f.completeLease(f.nextGrant(), "z")
 		notes := w.waitForState(second.Id, pb.JobState_JOB_STATE_DONE).Notes
 		if note.ContinuedJob.In(notes) == nil || note.EarlierDeadLetters.In(notes) == nil {
 			t.Errorf("the notes don't report the earlier job and its bad record: %v", notes)

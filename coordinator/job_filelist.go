@@ -16,23 +16,23 @@ import (
 // The ledger knows the files of a large plan only by number. The functions in this file read the file names from
 // the store, for display. They run outside the owner goroutine, and omit any name that can't be read.
 
-// namesWithin is the timeout for reading the names in one message.
-const namesWithin = 5 * time.Second
+// metadataReadTimeout is the timeout for reading the names in one message.
+const metadataReadTimeout = 5 * time.Second
 
-// advisedView is like namedView, but the returned function also adds advice to the job's failure. Computing the
+// prepareViewWithAdvice is like prepareViewWithFileNames, but the returned function also adds advice to the job's failure. Computing the
 // advice is too slow for the owner goroutine: it searches the job's queries, which may be long or may have to be
 // read from the store.
-func (l *leader) advisedView(id model.JobID) (func() *pb.Job, error) {
-	named, err := l.namedView(id)
+func (l *leader) prepareViewWithAdvice(id model.JobID) (func() *pb.Job, error) {
+	named, err := l.prepareViewWithFileNames(id)
 	if err != nil {
 		return nil, err
 	}
-	ref := specRefOf(l.ledger.State().Job(id))
+	ref := newSpecRef(l.ledger.State().Job(id))
 	return func() *pb.Job {
 		view := named()
 		if f := view.Failure; f != nil {
 			// Ignore the error: readSpec still returns the spec, without its large fields.
-			spec, _ := l.readSpec(l.ctx, ref)
+			spec, _ := l.readSpec(l.termCtx, ref)
 			f.Notes = note.Add(f.Notes, advice.ForFailure(f, spec)...)
 			if !l.c.config.InProcessWorker && view.State == pb.JobState_JOB_STATE_FAILED {
 				f.Notes = note.Add(f.Notes, advice.ForCluster(view, spec)...)
@@ -42,11 +42,11 @@ func (l *leader) advisedView(id model.JobID) (func() *pb.Job, error) {
 	}, nil
 }
 
-// namedView returns a function that produces the current view of a job. The function adds the names of the input
+// prepareViewWithFileNames returns a function that produces the current view of a job. The function adds the names of the input
 // files of a failed or slow batch. It may read these names from the store, so it must run outside the owner
 // goroutine.
-func (l *leader) namedView(id model.JobID) (func() *pb.Job, error) {
-	view, err := l.view(id)
+func (l *leader) prepareViewWithFileNames(id model.JobID) (func() *pb.Job, error) {
+	view, err := l.buildJobView(id)
 	if err != nil {
 		return nil, err
 	}
@@ -55,7 +55,7 @@ func (l *leader) namedView(id model.JobID) (func() *pb.Job, error) {
 		v, _ := l.ledger.JobView(id, l.now)
 		list := wire.FileListWithoutLayout(sj.Plan)
 		return func() *pb.Job {
-			l.c.nameRunning(l.ctx, slow, list, v.SlowLeases)
+			l.c.addFileNamesToBatches(l.termCtx, slow, list, v.SlowLeases)
 			return view
 		}, nil
 	}
@@ -67,10 +67,10 @@ func (l *leader) namedView(id model.JobID) (func() *pb.Job, error) {
 	}
 	list := wire.FileListWithoutLayout(sj.Plan)
 	return func() *pb.Job {
-		ctx, cancel := context.WithTimeout(l.ctx, namesWithin)
+		ctx, cancel := context.WithTimeout(l.termCtx, metadataReadTimeout)
 		defer cancel()
 		var splits []*workpb.Split
-		for split, err := range l.c.lists.Splits(ctx, list, ends) {
+		for split, err := range l.c.fileListReader.Splits(ctx, list, ends) {
 			if err != nil {
 				return view
 			}
@@ -86,29 +86,29 @@ func (l *leader) namedView(id model.JobID) (func() *pb.Job, error) {
 	}, nil
 }
 
-// nameFiles adds file names from the store to the answer of ExplainJob. The plan gets the first fragments of its
+// addFileNamesToExplanation adds file names from the store to the answer of ExplainJob. The plan gets the first fragments of its
 // file list, and each running batch gets the name of the file in which it starts.
-func (c *Coordinator) nameFiles(ctx context.Context, explained *workpb.ExplainJobResponse, list *workpb.FileList, running []placement.LeaseView) {
-	ctx, cancel := context.WithTimeout(ctx, namesWithin)
+func (c *Coordinator) addFileNamesToExplanation(ctx context.Context, explained *workpb.ExplainJobResponse, list *workpb.FileList, running []placement.LeaseView) {
+	ctx, cancel := context.WithTimeout(ctx, metadataReadTimeout)
 	defer cancel()
-	for f, err := range c.lists.From(ctx, list, 0) {
+	for f, err := range c.fileListReader.From(ctx, list, 0) {
 		if err != nil || len(explained.Plan.Fragments) == wire.MaxExplainedFragments {
 			break
 		}
 		explained.Plan.Fragments = append(explained.Plan.Fragments, f)
 	}
-	c.nameRunning(ctx, explained.Running, list, running)
+	c.addFileNamesToBatches(ctx, explained.Running, list, running)
 }
 
-// nameRunning adds to each running batch the name of the file in which the batch starts.
-func (c *Coordinator) nameRunning(ctx context.Context, batches []*pb.RunningBatch, list *workpb.FileList, running []placement.LeaseView) {
-	ctx, cancel := context.WithTimeout(ctx, namesWithin)
+// addFileNamesToBatches adds to each running batch the name of the file in which the batch starts.
+func (c *Coordinator) addFileNamesToBatches(ctx context.Context, batches []*pb.RunningBatch, list *workpb.FileList, running []placement.LeaseView) {
+	ctx, cancel := context.WithTimeout(ctx, metadataReadTimeout)
 	defer cancel()
 	for i, lease := range running {
 		if len(lease.FirstAndLastSplit) == 0 {
 			continue
 		}
-		for f, err := range c.lists.From(ctx, list, int64(lease.FirstAndLastSplit[0].Fragment)) {
+		for f, err := range c.fileListReader.From(ctx, list, int64(lease.FirstAndLastSplit[0].Fragment)) {
 			if err != nil {
 				return
 			}

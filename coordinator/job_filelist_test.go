@@ -18,27 +18,27 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-// attachReporting attaches a worker with outcomes that it has not reported yet.
-func (w *world) attachReporting(name string, session uint64, outcomes ...*workpb.Outcome) *fakeWorker {
-	f := w.dial()
+// attachWithOutcomes attaches a worker with outcomes that it has not reported yet.
+func (w *testCoordinator) attachWithOutcomes(name string, session uint64, outcomes ...*workpb.Outcome) *fakeWorker {
+	f := w.openSession()
 	f.handshake(&workpb.Attach{
 		Protocol: protocol.Version, Worker: name, Session: session, Slots: 4, Processors: []string{"command:*"}, Outcomes: outcomes,
 	})
 	return f
 }
 
-// planListed answers a planning lease with a plan that uses a file list. The list has 1,500 files of 10 bytes
+// reportFileListPlan answers a planning lease with a plan that uses a file list. The list has 1,500 files of 10 bytes
 // each, which make three batches.
-func (f *fakeWorker) planListed(change ...func(*workpb.FileList)) (object string) {
+func (f *fakeWorker) reportFileListPlan(change ...func(*workpb.FileList)) (object string) {
 	f.Helper()
-	return f.planListedAs(planOf(3), change...)
+	return f.reportPlanWithFileList(newPlan(3), change...)
 }
 
-// planListedAs is like planListed, but uses the stages of the plan p.
-func (f *fakeWorker) planListedAs(p *workpb.Plan, change ...func(*workpb.FileList)) (object string) {
+// reportPlanWithFileList is like reportFileListPlan, but uses the stages of the plan p.
+func (f *fakeWorker) reportPlanWithFileList(p *workpb.Plan, change ...func(*workpb.FileList)) (object string) {
 	f.Helper()
-	f.credit(1)
-	l := f.grant()
+	f.sendCredit(1)
+	l := f.nextGrant()
 	if !f.contexts[l.GetContext()].GetMayListFiles() {
 		f.Fatal("the planner may not list its files")
 	}
@@ -51,49 +51,49 @@ func (f *fakeWorker) planListedAs(p *workpb.Plan, change ...func(*workpb.FileLis
 	for _, c := range change {
 		c(list)
 	}
-	o := outcome(l, "")
+	o := newOutcome(l, "")
 	o.Plan = p
 	o.Plan.Fragments, o.Plan.FileList = nil, list
 	f.report(o)
-	f.ack()
+	f.nextAck()
 	return list.GetObject()
 }
 
-func describeSplits(l *workpb.Lease) (text string) {
+func formatSplits(l *workpb.Lease) (text string) {
 	for _, s := range l.GetSplits() {
 		text += fmt.Sprintf("[%d %s %d-%d]", s.GetFragment(), s.GetSource().GetPath(), s.GetFrom(), s.GetTo())
 	}
 	return text
 }
 
-func TestAListedJobOutlivesItsCoordinator(t *testing.T) {
+func TestFileList_SurvivesCoordinatorRestart(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s, net := store.NewMemory(), &network{}
-		w := newWorld(t, net, lasting(s, one))
-		job, err := w.client.Submit(w.ctx, spec(), "")
+		s, net := store.NewMemory(), &fakeNetwork{}
+		w := newTestCoordinator(t, net, durableConfig(s, firstAddress))
+		job, err := w.client.Submit(w.ctx, newSpec(), "")
 		must.OK(w, err)
 		f := w.attach("w1", 1)
-		object := f.planListed()
-		f.credit(2)
-		leases := f.grants(2)
-		f.done(leases[0], "a")
+		object := f.reportFileListPlan()
+		f.sendCredit(2)
+		leases := f.nextGrants(2)
+		f.completeLease(leases[0], "a")
 		if running, err := rpc.Running(w.ctx, w.client, job.GetId()); len(running) != 1 || running[0].GetPlace().GetFile() != "500" || running[0].GetFiles() != 500 {
 			t.Errorf("got the running batches %v, %v, want one of 500 files from file 500", running, err)
 		}
 		w.kill()
 		w.close()
 
-		w = newWorld(t, net, lasting(s, one))
+		w = newTestCoordinator(t, net, durableConfig(s, firstAddress))
 		defer w.close()
-		f = w.attachReporting("w1", 2, outcome(leases[1], "b"))
-		f.ack()
-		f.credit(1)
-		last := f.grant()
-		if list := f.contexts[last.GetContext()].GetFileList(); describeSplits(last) != "[1000  0-10][1499  0-10]" || list.GetObject() != object || list.GetLayout() != nil {
-			t.Errorf("the last batch reads %s of %v", describeSplits(last), list)
+		f = w.attachWithOutcomes("w1", 2, newOutcome(leases[1], "b"))
+		f.nextAck()
+		f.sendCredit(1)
+		last := f.nextGrant()
+		if list := f.contexts[last.GetContext()].GetFileList(); formatSplits(last) != "[1000  0-10][1499  0-10]" || list.GetObject() != object || list.GetLayout() != nil {
+			t.Errorf("the last batch reads %s of %v", formatSplits(last), list)
 		}
-		f.done(last, "c")
-		if got := w.read(job.GetId()); got != "a\nb\nc" {
+		f.completeLease(last, "c")
+		if got := w.readResult(job.GetId()); got != "a\nb\nc" {
 			t.Errorf("got the result %q, want abc", got)
 		}
 		explained, err := rpc.Explain(w.ctx, w.client, job.GetId())
@@ -104,22 +104,22 @@ func TestAListedJobOutlivesItsCoordinator(t *testing.T) {
 			"[1400 /in/1400 2-10]":                {Id: job.GetId(), Place: &pb.Place{File: "/in/1400", From: 2}},
 			"[511 /in/511 5-10][512 /in/512 0-3]": {Id: job.GetId(), Range: &pb.Range{From: 5115, To: 5123}},
 		} {
-			if batch, err := rpc.Batch(w.ctx, w.client, request); describeSplits(batch.GetLease()) != want {
-				t.Errorf("%v: got the splits %s, %v, want %s", request, describeSplits(batch.GetLease()), err, want)
+			if batch, err := rpc.Batch(w.ctx, w.client, request); formatSplits(batch.GetLease()) != want {
+				t.Errorf("%v: got the splits %s, %v, want %s", request, formatSplits(batch.GetLease()), err, want)
 			}
 		}
 		must.OK(w, w.client.Remove(w.ctx, job.GetId()))
 		synctest.Wait()
-		if left := w.objects(); len(left) > 0 {
+		if left := w.listJobObjects(); len(left) > 0 {
 			t.Errorf("objects of the removed job remain: %v", left)
 		}
 	})
 }
 
-func TestAPlanMayNotNameAnotherJobsList(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
-		job := w.submit("")
-		w.attach("w1", 1).planListed(func(l *workpb.FileList) { l.Object = "jobs/7/files/x" })
+func TestFileList_OfAnotherJobIsRejected(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
+		job := w.submitReadOnce("")
+		w.attach("w1", 1).reportFileListPlan(func(l *workpb.FileList) { l.Object = "jobs/7/files/x" })
 		if got := w.waitForState(job.GetId(), pb.JobState_JOB_STATE_FAILED).GetFailure().GetMessage(); !strings.Contains(got, "listed in the object jobs/7/files/x") {
 			t.Errorf("got the failure %q, want it to name the list", got)
 		}
@@ -128,26 +128,26 @@ func TestAPlanMayNotNameAnotherJobsList(t *testing.T) {
 
 // If no worker has reported the file names of a failed batch, the coordinator looks them up. If it can't read the
 // file list, it shows the files' numbers instead.
-func TestAFailureNamesListedFiles(t *testing.T) {
+func TestFileList_FailureMessageNamesFiles(t *testing.T) {
 	for damaged, want := range map[bool]string{
 		false: "(input: /in/500, bytes 0 to 10; /in/501, bytes 0 to 10; /in/502, bytes 0 to 10)",
 		true:  "(input: files 501 to 1000 of the job)",
 	} {
-		inWorld(t, Config{}, func(w *world) {
-			job, err := w.client.Submit(w.ctx, spec(), "")
+		withCoordinator(t, Config{}, func(w *testCoordinator) {
+			job, err := w.client.Submit(w.ctx, newSpec(), "")
 			must.OK(w, err)
 			f := w.attach("w1", 1)
-			if object := f.planListed(); damaged {
+			if object := f.reportFileListPlan(); damaged {
 				must.OK(w, w.store.Delete(w.ctx, object))
 			}
-			f.credit(2)
-			o := outcome(f.grants(2)[1], "")
+			f.sendCredit(2)
+			o := newOutcome(f.nextGrants(2)[1], "")
 			o.Class = pb.OutcomeClass_OUTCOME_CLASS_FATAL
 			f.report(o)
 			watched := w.waitForState(job.GetId(), pb.JobState_JOB_STATE_FAILED)
 			got, err := w.client.Get(w.ctx, job.GetId())
 			must.OK(w, err)
-			messages := []string{watched.GetFailure().GetMessage(), got.GetFailure().GetMessage(), fmt.Sprint((<-w.readAll(job.GetId())).err)}
+			messages := []string{watched.GetFailure().GetMessage(), got.GetFailure().GetMessage(), fmt.Sprint((<-w.readResultAsync(job.GetId())).err)}
 			if slices.ContainsFunc(messages, func(m string) bool { return !strings.Contains(m, want) }) {
 				t.Errorf("got %q, want %q in each", messages, want)
 			}
@@ -163,28 +163,28 @@ func TestAFailureNamesListedFiles(t *testing.T) {
 
 // A later stage scans only a part of the file list. Its positions start at 0, but its splits and failures refer to
 // files by their numbers in the whole list. A new leader cuts the stage in the same way.
-func TestALaterScanReadsItsPartOfTheList(t *testing.T) {
+func TestFileList_LaterScanReadsOnlyItsFiles(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s, net := store.NewMemory(), &network{}
-		w := newWorld(t, net, lasting(s, one))
-		job, err := w.client.Submit(w.ctx, spec(), "")
+		s, net := store.NewMemory(), &fakeNetwork{}
+		w := newTestCoordinator(t, net, durableConfig(s, firstAddress))
+		job, err := w.client.Submit(w.ctx, newSpec(), "")
 		must.OK(w, err)
-		p := planOf(1)
-		p.Stages = append(p.Stages, planOf(2).Stages...)
+		p := newPlan(1)
+		p.Stages = append(p.Stages, newPlan(2).Stages...)
 		p.Stages[0].Scan, p.Stages[1].Scan = &workpb.Scan{Count: 300}, &workpb.Scan{First: 300, Count: 1200}
 		f := w.attach("w1", 1)
-		object := f.planListedAs(p)
+		object := f.reportPlanWithFileList(p)
 		next := func(want string) *workpb.Lease {
 			t.Helper()
-			f.credit(1)
-			l := f.grant()
-			got := fmt.Sprint(l.GetRange().GetStage(), l.GetRange().GetFrom(), " ", describeSplits(l))
+			f.sendCredit(1)
+			l := f.nextGrant()
+			got := fmt.Sprint(l.GetRange().GetStage(), l.GetRange().GetFrom(), " ", formatSplits(l))
 			if list := f.contexts[l.GetContext()].GetFileList(); got != want || list.GetObject() != object {
 				t.Errorf("the batch is %s of %v, want %s", got, list, want)
 			}
 			return l
 		}
-		f.done(next("1 0 [0  0-10][299  0-10]"), "a")
+		f.completeLease(next("1 0 [0  0-10][299  0-10]"), "a")
 		second := next("2 0 [300  0-10][899  0-10]")
 		if running, err := rpc.Running(w.ctx, w.client, job.GetId()); len(running) != 1 || running[0].GetPlace().GetFile() != "300" || running[0].GetFiles() != 600 {
 			t.Errorf("got the running batches %v, %v, want one of 600 files from file 300", running, err)
@@ -192,11 +192,11 @@ func TestALaterScanReadsItsPartOfTheList(t *testing.T) {
 		w.kill()
 		w.close()
 
-		w = newWorld(t, net, lasting(s, one))
+		w = newTestCoordinator(t, net, durableConfig(s, firstAddress))
 		defer w.close()
-		f = w.attachReporting("w1", 2, outcome(second, "b"))
-		f.ack()
-		o := outcome(next("2 6000 [900  0-10][1499  0-10]"), "")
+		f = w.attachWithOutcomes("w1", 2, newOutcome(second, "b"))
+		f.nextAck()
+		o := newOutcome(next("2 6000 [900  0-10][1499  0-10]"), "")
 		o.Class = pb.OutcomeClass_OUTCOME_CLASS_FATAL
 		f.report(o)
 		if got := w.waitForState(job.GetId(), pb.JobState_JOB_STATE_FAILED).GetFailure().GetMessage(); !strings.Contains(got, "(input: /in/900, bytes 0 to 10; /in/901,") {
@@ -207,7 +207,7 @@ func TestALaterScanReadsItsPartOfTheList(t *testing.T) {
 			"2 [311 /in/311 5-10][312 /in/312 0-3]": {Id: job.GetId(), Range: &pb.Range{Stage: 2, From: 115, To: 123}},
 		} {
 			batch, err := rpc.Batch(w.ctx, w.client, request)
-			if got := fmt.Sprint(batch.GetLease().GetRange().GetStage(), " ", describeSplits(batch.GetLease())); got != want {
+			if got := fmt.Sprint(batch.GetLease().GetRange().GetStage(), " ", formatSplits(batch.GetLease())); got != want {
 				t.Errorf("%v: got %s, %v, want %s", request, got, err, want)
 			}
 		}

@@ -22,23 +22,23 @@ import (
 const (
 	// maxReceiptBytes limits ConfirmResultRequest.receipt.
 	maxReceiptBytes = 4 << 10
-	// maxChangesBytes limits the total output of the stages that report a job's changes to its bookmark. These
+	// maxBookmarkChangeBytes limits the total output of the stages that report a job's changes to its bookmark. These
 	// outputs are small, because they contain only the names of objects.
-	maxChangesBytes = 16 << 20
+	maxBookmarkChangeBytes = 16 << 20
 )
 
-// continuation finds the unfinished incremental job that a submission should continue, and prepares a retry of it.
+// prepareIncrementalRetry finds the unfinished incremental job that a submission should continue, and prepares a retry of it.
 // It returns nil if there is no such job, or if the submission's limits and code can't be applied to that job.
-func (l *leader) continuation(ctx context.Context, e ledger.JobSubmitted, r *pb.SubmitJobRequest) (*change, error) {
+func (l *leader) prepareIncrementalRetry(ctx context.Context, e ledger.JobSubmitted, r *pb.SubmitJobRequest) (*preparedRetry, error) {
 	if !e.Settings.Identity.GetIncremental() {
 		return nil, nil
 	}
-	id, err := ask(ctx, l, func() (model.JobID, error) {
+	id, err := callLoop(ctx, l, func() (model.JobID, error) {
 		sj := l.ledger.State().FindJobToContinue(e.Settings)
 		if sj == nil || l.ledger.State().SubmissionKey(e.Settings.User, e.Key) != nil {
 			return 0, nil
 		}
-		if action, err := retries.Decide(retries.ByBookmark, nil, l.forRetry(sj)); action != retries.Continue {
+		if action, err := retries.Decide(retries.ByBookmark, nil, l.buildRetryInfo(sj)); action != retries.Continue {
 			return 0, err
 		}
 		return sj.ID, nil
@@ -46,31 +46,31 @@ func (l *leader) continuation(ctx context.Context, e ledger.JobSubmitted, r *pb.
 	if err != nil || id == 0 {
 		return nil, err
 	}
-	c, err := l.revise(ctx, id, &pb.RetryJobRequest{Like: r.GetSpec(), Programs: r.GetUploads(), User: r.GetUser()})
+	retry, err := l.prepareRetry(ctx, id, &pb.RetryJobRequest{Like: r.GetSpec(), Programs: r.GetUploads(), User: r.GetUser()})
 	switch {
 	case err != nil && slices.Contains([]api.Code{api.Invalid, api.Conflict, api.NotFound}, api.CodeOf(err)):
 		return nil, nil
 	// Don't continue the earlier job if it would need changed programs, because the client uploads them only to
 	// the new job.
-	case err != nil, c.Revision.GetUploading():
+	case err != nil, retry.Revision.GetUploading():
 		return nil, err
 	}
-	return whenReady(ctx, l, c, func(*state.Job) (*change, error) { return c, nil })
+	return callWhenRetryReady(ctx, l, retry, func(*state.Job) (*preparedRetry, error) { return retry, nil })
 }
 
-// isCurrent reports whether the job has stayed unchanged since the retry c was prepared.
-func (l *leader) isCurrent(c *change) bool {
-	sj := l.ledger.State().Job(c.Job)
-	return sj != nil && !c.live && sj.RequiredFacts == c.requiredFacts
+// isRetryUpToDate reports whether the job has stayed unchanged since the retry c was prepared.
+func (l *leader) isRetryUpToDate(retry *preparedRetry) bool {
+	sj := l.ledger.State().Job(retry.Job)
+	return sj != nil && !retry.wasJobLive && sj.RequiredFacts == retry.requiredFacts
 }
 
-// describeEarlier checks whether a job continues an earlier job. If so, it describes the earlier job in the view.
-func (l *leader) describeEarlier(view *pb.Job, sj *state.Job) {
+// addEarlierJobToView checks whether a job continues an earlier job. If so, it describes the earlier job in the view.
+func (l *leader) addEarlierJobToView(view *pb.Job, sj *state.Job) {
 	id := model.JobID(sj.Settings.Earlier)
 	if id == 0 {
 		return
 	}
-	view.EarlierJob = l.names.name(id)
+	view.EarlierJob = l.jobIDs.format(id)
 	view.Notes = append(view.Notes, note.ContinuedJob.New("job", view.EarlierJob))
 	switch earlier := l.ledger.State().Job(id); {
 	case earlier == nil:
@@ -81,17 +81,17 @@ func (l *leader) describeEarlier(view *pb.Job, sj *state.Job) {
 	}
 }
 
-// isOvertaken reports whether another job has committed to the bookmark since the draft d was made for it.
-func (c *Coordinator) isOvertaken(ctx context.Context, d *workpb.BookmarkDraft) bool {
+// hasBookmarkAdvanced reports whether another job has committed to the bookmark since the draft d was made for it.
+func (c *Coordinator) hasBookmarkAdvanced(ctx context.Context, d *workpb.BookmarkDraft) bool {
 	_, err := bookmark.Continue(ctx, c.config.Store, d)
 	return errors.Is(err, bookmark.ErrMovedOn)
 }
 
-// confirmation is a commit to a bookmark that waits until the job's client calls ConfirmResult.
-type confirmation struct {
-	draft   *workpb.BookmarkDraft
-	result  bookmark.Result
-	changes []*workpb.Output
+// pendingBookmarkCommit is a commit to a bookmark that waits until the job's client calls ConfirmResult.
+type pendingBookmarkCommit struct {
+	draft         *workpb.BookmarkDraft
+	result        bookmark.Result
+	changeOutputs []*workpb.Output
 }
 
 // ConfirmResult commits the bookmark of a job whose result goes to the client.
@@ -99,23 +99,23 @@ func (s *jobService) ConfirmResult(ctx context.Context, r *pb.ConfirmResultReque
 	if len(r.GetReceipt()) > maxReceiptBytes {
 		return nil, rpc.Errorf(api.Invalid, "the receipt has %d bytes; at most %d are allowed", len(r.GetReceipt()), maxReceiptBytes)
 	}
-	l, id, err := s.c.jobOf(ctx, r.GetId(), toChange)
+	l, id, err := s.c.resolveAndAuthorizeJob(ctx, r.GetId(), actionModify)
 	if err != nil {
 		return nil, err
 	}
-	c, err := askJob(ctx, l, id, func(sj *state.Job) (*confirmation, error) { return confirmationOf(sj, r) })
+	c, err := callLoopWithJob(ctx, l, id, func(sj *state.Job) (*pendingBookmarkCommit, error) { return prepareBookmarkCommit(sj, r) })
 	if err != nil {
 		return nil, err
 	}
-	c.result.Changes, err = s.c.readChanges(ctx, c.changes)
+	c.result.Changes, err = s.c.readBookmarkChanges(ctx, c.changeOutputs)
 	if err != nil {
 		return nil, err
 	}
 	err = bookmark.Confirm(ctx, s.c.config.Store, c.draft, c.result)
-	return &pb.ConfirmResultResponse{}, bookmarkError(c.draft.GetMarker().GetId(), err)
+	return &pb.ConfirmResultResponse{}, bookmarkAPIError(c.draft.GetMarker().GetId(), err)
 }
 
-func confirmationOf(sj *state.Job, r *pb.ConfirmResultRequest) (*confirmation, error) {
+func prepareBookmarkCommit(sj *state.Job, r *pb.ConfirmResultRequest) (*pendingBookmarkCommit, error) {
 	d := sj.Plan.GetBookmark()
 	user := sj.Settings.User
 	switch {
@@ -126,29 +126,29 @@ func confirmationOf(sj *state.Job, r *pb.ConfirmResultRequest) (*confirmation, e
 	case d.GetOwner() != user || d.GetMarker().GetId() != bookmark.NamedID(user, wire.DecodeSpec(sj.EncodedSpec).GetBookmark()):
 		return nil, rpc.Errorf(api.Forbidden, "a worker has planned job %s with another bookmark: tell an operator", r.GetId())
 	}
-	c := &confirmation{
+	c := &pendingBookmarkCommit{
 		draft:  d,
 		result: bookmark.Result{Receipt: r.GetReceipt(), LeftOut: sj.BookmarkOmissions()},
 	}
-	for n, g := range sj.Stages[:sj.ResultStageIndex()] {
-		for _, x := range g.DoneRanges.List {
-			if sj.KeepsOutputsForClient(n) && x.Value != nil {
-				c.changes = append(c.changes, x.Value)
+	for n, stage := range sj.Stages[:sj.ResultStageIndex()] {
+		for _, span := range stage.DoneRanges.List {
+			if sj.KeepsOutputsForClient(n) && span.Value != nil {
+				c.changeOutputs = append(c.changeOutputs, span.Value)
 			}
 		}
 	}
 	return c, nil
 }
 
-// readChanges reads and decodes the outputs of the stages that report a job's changes to its bookmark.
-func (c *Coordinator) readChanges(ctx context.Context, outputs []*workpb.Output) ([]*workpb.BookmarkChange, error) {
+// readBookmarkChanges reads and decodes the outputs of the stages that report a job's changes to its bookmark.
+func (c *Coordinator) readBookmarkChanges(ctx context.Context, outputs []*workpb.Output) ([]*workpb.BookmarkChange, error) {
 	var data bytes.Buffer
 	buffer := c.newFrameBuffer(ctx)
-	defer buffer.close()
+	defer buffer.release()
 	for _, o := range outputs {
-		err := c.frames(ctx, o, &buffer, func(frame []byte) error {
-			if data.Len()+len(frame) > maxChangesBytes {
-				return damaged(o, errors.New("it has too many changes to the bookmark"))
+		err := c.forEachFrame(ctx, o, &buffer, func(frame []byte) error {
+			if data.Len()+len(frame) > maxBookmarkChangeBytes {
+				return damagedOutputError(o, errors.New("it has too many changes to the bookmark"))
 			}
 			data.Write(frame)
 			return nil

@@ -15,36 +15,36 @@ import (
 
 // ListJobs lists jobs, newest first.
 func (s *jobService) ListJobs(ctx context.Context, r *pb.ListJobsRequest) (*pb.ListJobsResponse, error) {
-	l, err := s.c.leading(ctx)
+	l, err := s.c.requireLeader(ctx)
 	if err != nil {
 		return nil, err
 	}
-	return ask(allowingStale(ctx, r.GetAllowStale()), l, func() (*pb.ListJobsResponse, error) {
-		jobs, list, err := l.findJobs(ctx, r, maxListed)
+	return callLoop(withAllowStale(ctx, r.GetAllowStale()), l, func() (*pb.ListJobsResponse, error) {
+		jobs, list, err := l.findJobsPage(ctx, r, maxJobsPerPage)
 		if err != nil {
 			return nil, err
 		}
 		for _, j := range jobs {
-			list.Jobs = append(list.Jobs, l.listed(ctx, j))
+			list.Jobs = append(list.Jobs, l.buildJobListView(ctx, j))
 		}
 		return list, nil
 	})
 }
 
-// findJobs returns one page of the matching jobs, newest first, and a response that lacks only the views of these jobs.
-func (l *leader) findJobs(ctx context.Context, r *pb.ListJobsRequest, maxPageSize int) ([]*state.Job, *pb.ListJobsResponse, error) {
-	before, err := l.parseJobsToken(r.GetPageToken())
+// findJobsPage returns one page of the matching jobs, newest first, and a response that lacks only the views of these jobs.
+func (l *leader) findJobsPage(ctx context.Context, r *pb.ListJobsRequest, maxPageSize int) ([]*state.Job, *pb.ListJobsResponse, error) {
+	before, err := l.parseJobsPageToken(r.GetPageToken())
 	if err != nil {
 		return nil, nil, err
 	}
 
-	pageSize := min(int(cmp.Or(r.GetPageSize(), defaultListed)), maxPageSize)
+	pageSize := min(int(cmp.Or(r.GetPageSize(), defaultJobsPerPage)), maxPageSize)
 	search := strings.ToLower(r.GetSearch())
 	skip := r.GetSkip()
 	var page []*state.Job
 	response := &pb.ListJobsResponse{}
 	for _, j := range slices.Backward(l.ledger.State().Jobs) {
-		if !l.passes(ctx, j, r) || search != "" && !l.mentions(ctx, j, search) {
+		if !l.matchesFilters(ctx, j, r) || search != "" && !l.matchesSearch(ctx, j, search) {
 			continue
 		}
 		response.Matching++
@@ -55,31 +55,31 @@ func (l *leader) findJobs(ctx context.Context, r *pb.ListJobsRequest, maxPageSiz
 		case len(page) < pageSize:
 			page = append(page, j)
 		case response.NextPageToken == "":
-			response.NextPageToken = jobPages.tokenAfter(l.names.name(page[len(page)-1].ID))
+			response.NextPageToken = jobPageTokens.tokenAfter(l.jobIDs.format(page[len(page)-1].ID))
 		}
 	}
 	return page, response, nil
 }
 
-// parseJobsToken returns the last job of the previous page, or the largest possible ID for the first page.
-func (l *leader) parseJobsToken(token string) (model.JobID, error) {
+// parseJobsPageToken returns the last job of the previous page, or the largest possible ID for the first page.
+func (l *leader) parseJobsPageToken(token string) (model.JobID, error) {
 	if token == "" {
 		return math.MaxUint64, nil
 	}
-	name, err := jobPages.parseToken(token)
+	name, err := jobPageTokens.parseToken(token)
 	if err != nil {
 		return 0, err
 	}
-	id, err := l.names.number(name)
+	id, err := l.jobIDs.parse(name)
 	if err != nil {
 		return 0, errBadPageToken
 	}
 	return id, nil
 }
 
-// passes reports whether a job passes all of the request's filters except the search text. A filter must not
-// reveal more about a job than publicView does.
-func (l *leader) passes(ctx context.Context, j *state.Job, r *pb.ListJobsRequest) bool {
+// matchesFilters reports whether a job passes all of the request's filters except the search text. A filter must not
+// reveal more about a job than publicJobView does.
+func (l *leader) matchesFilters(ctx context.Context, j *state.Job, r *pb.ListJobsRequest) bool {
 	switch {
 	case r.GetLive() && j.Phase.HasEnded(), r.GetEnded() && !j.Phase.HasEnded():
 		return false
@@ -87,31 +87,31 @@ func (l *leader) passes(ctx context.Context, j *state.Job, r *pb.ListJobsRequest
 		return false
 	case r.GetUser() != "" && r.GetUser() != j.Settings.User:
 		return false
-	case r.GetChangeable() && !l.allows(ctx, j, toChange):
+	case r.GetChangeable() && !l.isCallerAllowed(ctx, j, actionModify):
 		return false
 	}
-	return !r.GetWithBadRecords() || j.HasBadRecords() && l.allows(ctx, j, toRead)
+	return !r.GetWithBadRecords() || j.HasBadRecords() && l.isCallerAllowed(ctx, j, actionView)
 }
 
-// mentions reports whether a job's ID, user or title contains the search text, which must be in lower case. It
+// matchesSearch reports whether a job's ID, user or title contains the search text, which must be in lower case. It
 // looks only at fields that the caller may see.
-func (l *leader) mentions(ctx context.Context, j *state.Job, search string) bool {
+func (l *leader) matchesSearch(ctx context.Context, j *state.Job, search string) bool {
 	contains := func(text string) bool { return strings.Contains(strings.ToLower(text), search) }
-	if contains(l.names.name(j.ID)) || contains(j.Settings.User) {
+	if contains(l.jobIDs.format(j.ID)) || contains(j.Settings.User) {
 		return true
 	}
-	return contains(wire.JobTitle(j)) && l.allows(ctx, j, toRead)
+	return contains(wire.JobTitle(j)) && l.isCallerAllowed(ctx, j, actionView)
 }
 
-// listed returns the caller's view of a job in a list.
-func (l *leader) listed(ctx context.Context, j *state.Job) *pb.Job {
+// buildJobListView returns the caller's view of a job in a list.
+func (l *leader) buildJobListView(ctx context.Context, j *state.Job) *pb.Job {
 	v, _ := l.ledger.JobView(j.ID, l.now)
-	view := wire.JobToProto(v, l.names.name(j.ID))
-	if !l.allows(ctx, j, toRead) {
-		return publicView(view)
+	view := wire.JobToProto(v, l.jobIDs.format(j.ID))
+	if !l.isCallerAllowed(ctx, j, actionView) {
+		return publicJobView(view)
 	}
 	if view.Failure != nil {
-		// Omit these fields, because a list of maxListed jobs with them could exceed protocol.MaxMessageBytes.
+		// Omit these fields, because a list of maxJobsPerPage jobs with them could exceed protocol.MaxMessageBytes.
 		view.Failure.Call = nil
 		view.Failure.Notes = nil
 	}

@@ -10,10 +10,10 @@ import (
 )
 
 func TestListJobs_PagesSurviveArrivalsAndRemovals(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		var want, got []string
 		for range 6 {
-			want = slices.Insert(want, 0, w.cancelled(w.kept("")))
+			want = slices.Insert(want, 0, w.cancelJob(w.submitKept("")))
 		}
 
 		request := &pb.ListJobsRequest{PageSize: 2}
@@ -24,7 +24,7 @@ func TestListJobs_PagesSurviveArrivalsAndRemovals(t *testing.T) {
 			}
 			request.PageToken = page.NextPageToken
 			if n == 0 {
-				w.kept("")
+				w.submitKept("")
 			} else {
 				must.OK(w, w.client.Remove(w.ctx, got[len(got)-1]))
 			}
@@ -36,8 +36,8 @@ func TestListJobs_PagesSurviveArrivalsAndRemovals(t *testing.T) {
 }
 
 func TestListJobs_SkipsFromToken(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
-		oldest, _, _ := w.kept(""), w.kept(""), w.kept("")
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
+		oldest, _, _ := w.submitKept(""), w.submitKept(""), w.submitKept("")
 		first := must.Get(w.client.Page(w.ctx, &pb.ListJobsRequest{PageSize: 1}))
 		page := must.Get(w.client.Page(w.ctx, &pb.ListJobsRequest{PageToken: first.NextPageToken, Skip: 1, PageSize: 1 << 20}))
 		if len(page.Jobs) != 1 || page.Jobs[0].Id != oldest.Id || page.Matching != 3 {
@@ -47,9 +47,9 @@ func TestListJobs_SkipsFromToken(t *testing.T) {
 }
 
 func TestListJobs_RefusesForeignTokens(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
-		id := w.kept("").Id
-		for _, token := range []string{"?", id, jobPages.tokenAfter(""), jobPages.tokenAfter("aaaaa-1"), bookmarkPages.tokenAfter(id)} {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
+		id := w.submitKept("").Id
+		for _, token := range []string{"?", id, jobPageTokens.tokenAfter(""), jobPageTokens.tokenAfter("aaaaa-1"), bookmarkPageTokens.tokenAfter(id)} {
 			request := &pb.ListJobsRequest{PageToken: token}
 			_, err := w.client.Page(w.ctx, request)
 			w.wantError("ListJobs with "+token, err, api.Invalid)

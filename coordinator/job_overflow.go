@@ -15,15 +15,15 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/overflow"
 )
 
-// storeSpec writes the large fields of a new job into the store. The job waits for these fields as it would for an
+// storeLargeSpec writes the large fields of a new job into the store. The job waits for these fields as it would for an
 // upload, so a client that gets an error can repeat its submission.
-func (l *leader) storeSpec(ctx context.Context, id model.JobID, encoded []byte) error {
+func (l *leader) storeLargeSpec(ctx context.Context, id model.JobID, encoded []byte) error {
 	_, err := l.writeOverflow(ctx, id, output.JobPrefix(uint64(id)), encoded)
 	switch {
-	case isFull(err):
+	case isDiskFullError(err):
 		return errStoreFull
 	case err != nil:
-		return rpc.Errorf(api.Unavailable, "job %s could not be written to the store: %v; submit it again", l.names.name(id), err)
+		return rpc.Errorf(api.Unavailable, "job %s could not be written to the store: %v; submit it again", l.jobIDs.format(id), err)
 	}
 	return nil
 }
@@ -32,24 +32,24 @@ func (l *leader) storeSpec(ctx context.Context, id model.JobID, encoded []byte) 
 func (l *leader) writeOverflow(ctx context.Context, id model.JobID, prefix string, encoded []byte) (*workpb.Overflow, error) {
 	stored, err := overflow.Write(ctx, l.c.config.Store, prefix, encoded)
 	// If the job was forgotten meanwhile, repeat its cleanup, which may have run before this object existed.
-	l.later(func() {
+	l.enqueueUncancellable(func() {
 		if l.ledger.State().Job(id) == nil {
-			l.dispatcher.WhenDurable(func() { l.housekeeping.cleanUp(ledger.AnnounceJobForgotten{Job: id}) })
+			l.dispatcher.WhenDurable(func() { l.housekeeper.handleCleanupOrder(ledger.AnnounceJobForgotten{Job: id}) })
 		}
 	})
 	return stored, err
 }
 
-// shorten moves the large contexts and input lists of a message into the store. It runs outside the owner
+// offloadLargeFields moves the large contexts and input lists of a message into the store. It runs outside the owner
 // goroutine. If the store fails or is slow, the data stays in the message.
-func (l *leader) shorten(ctx context.Context, m *workpb.SessionResponse) {
+func (l *leader) offloadLargeFields(ctx context.Context, m *workpb.SessionResponse) {
 	write := func(job uint64, prefix string, fields proto.Message) *workpb.Overflow {
 		// Keep the timeout short, because the answers to heartbeats wait behind this message.
-		ctx, cancel := context.WithTimeout(ctx, l.c.config.Lease/4)
+		ctx, cancel := context.WithTimeout(ctx, l.c.config.LeaseDuration/4)
 		defer cancel()
 		stored, err := l.writeOverflow(ctx, model.JobID(job), prefix, model.MustMarshal(fields))
 		if err != nil {
-			l.logger.Warn("a large message is sent whole, because it could not be stored", "job", l.names.name(model.JobID(job)), "error", err)
+			l.logger.Warn("a large message is sent whole, because it could not be stored", "job", l.jobIDs.format(model.JobID(job)), "error", err)
 		}
 		return stored
 	}

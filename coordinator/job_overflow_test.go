@@ -24,9 +24,9 @@ import (
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
-// completeContext returns a lease's job context, after loading its large fields from the store. It checks that the
+// loadFullContext returns a lease's job context, after loading its large fields from the store. It checks that the
 // message that the worker has received was small.
-func (f *fakeWorker) completeContext(l *workpb.Lease) *workpb.JobContext {
+func (f *fakeWorker) loadFullContext(l *workpb.Lease) *workpb.JobContext {
 	f.Helper()
 	sent := f.contexts[l.GetContext()]
 	if size := proto.Size(sent); size > 1<<10 {
@@ -39,7 +39,7 @@ func (f *fakeWorker) completeContext(l *workpb.Lease) *workpb.JobContext {
 
 // largeSpec returns a spec whose file names take 2 MB.
 func largeSpec() *pb.JobSpec {
-	return spec(func(s *pb.JobSpec) {
+	return newSpec(func(s *pb.JobSpec) {
 		s.Source = &pb.Source{}
 		for i := range 2_000 {
 			s.Source.Files = append(s.Source.Files, fmt.Sprintf("/in/%01000d", i))
@@ -49,12 +49,12 @@ func largeSpec() *pb.JobSpec {
 
 // The function shorten must read the fields of a large context. The fields of a pre-encoded context can't be read,
 // so a large context must never be pre-encoded.
-func TestALargeContextHasReadableFields(t *testing.T) {
-	for _, limit := range []int{maxEncodedContext, overflow.InlineBytes} {
+func TestOverflow_LargeContextIsNotPreEncoded(t *testing.T) {
+	for _, limit := range []int{maxPreEncodedContextBytes, overflow.InlineBytes} {
 		// Try a range of sizes below the limit, because the digest and other fields add to the size.
 		for size := limit - 200; size <= limit; size += 20 {
 			sj := &state.Job{Settings: &facts.Settings{}, EncodedSpec: model.MustMarshal(&pb.JobSpec{Name: strings.Repeat("n", size)})}
-			c := (&job{id: 1, name: "j"}).sharedContext(0, sj, nil)
+			c := (&jobEntry{id: 1, name: "j"}).cachedStageContext(0, sj, nil)
 			if proto.Size(c) > overflow.InlineBytes && c.GetSpec() == nil {
 				t.Fatalf("a context of %d bytes is encoded: keep maxEncodedContext well below overflow.InlineBytes", proto.Size(c))
 			}
@@ -62,10 +62,10 @@ func TestALargeContextHasReadableFields(t *testing.T) {
 	}
 }
 
-func TestALargeSpecIsAnObject(t *testing.T) {
+func TestOverflow_LargeSpecGoesToStore(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s, net := store.NewMemory(), &network{}
-		w := newWorld(t, net, lasting(s, one))
+		s, net := store.NewMemory(), &fakeNetwork{}
+		w := newTestCoordinator(t, net, durableConfig(s, firstAddress))
 		job, err := w.client.Submit(w.ctx, largeSpec(), "k")
 		if must.OK(w, err); job.GetUploading() || job.GetName() != "test" {
 			t.Errorf("the job is %v", job)
@@ -77,7 +77,7 @@ func TestALargeSpecIsAnObject(t *testing.T) {
 		}
 		w.close()
 
-		w = newWorld(t, net, lasting(s, one))
+		w = newTestCoordinator(t, net, durableConfig(s, firstAddress))
 		defer w.close()
 		again, err := w.client.Submit(w.ctx, largeSpec(), "k")
 		if must.OK(w, err); again.GetId() != job.GetId() {
@@ -89,30 +89,30 @@ func TestALargeSpecIsAnObject(t *testing.T) {
 		w.wantError("another job with the same key", err, api.Invalid)
 
 		f := w.attachWithCredit()
-		p := planOf(1)
+		p := newPlan(1)
 		// Make the plan large, so that the next stage's context goes into the store too.
 		p.Notes = []*pb.Note{{Text: strings.Repeat("n", overflow.InlineBytes)}}
-		f.plan(p)
-		l := f.grant()
-		if c := f.completeContext(l); !proto.Equal(c.GetSpec(), largeSpec()) || !slices.Equal(note.Texts(c.GetPlan().GetNotes()), note.Texts(p.GetNotes())) || c.GetStage().GetName() != "cat" {
+		f.reportPlan(p)
+		l := f.nextGrant()
+		if c := f.loadFullContext(l); !proto.Equal(c.GetSpec(), largeSpec()) || !slices.Equal(note.Texts(c.GetPlan().GetNotes()), note.Texts(p.GetNotes())) || c.GetStage().GetName() != "cat" {
 			t.Error("the worker's context differs from the job")
 		}
-		f.done(l, "x")
+		f.completeLease(l, "x")
 		batch, err := rpc.Batch(w.ctx, w.client, &workpb.GetBatchRequest{Id: job.GetId(), Range: &pb.Range{To: 1}})
 		if must.OK(w, err); !proto.Equal(batch.GetContext().GetSpec(), largeSpec()) {
 			t.Error("the spec for a replay differs from the job")
 		}
 		must.OK(w, w.client.Remove(w.ctx, job.GetId()))
-		advance(time.Second)
-		if left := w.objects(); len(left) > 0 {
+		advanceTime(time.Second)
+		if left := w.listJobObjects(); len(left) > 0 {
 			t.Errorf("objects of the removed job remain: %v", left)
 		}
 	})
 }
 
-func TestALargeSubmissionIsRepeatedAfterAStoreFailure(t *testing.T) {
+func TestOverflow_ResubmissionRecoversFromStoreFailure(t *testing.T) {
 	s := storetest.NewFaults(store.NewMemory(), 1, storetest.Odds{Fail: 1})
-	inWorld(t, Config{Store: s}, func(w *world) {
+	withCoordinator(t, Config{Store: s}, func(w *testCoordinator) {
 		_, err := w.client.Submit(w.ctx, largeSpec(), "k")
 		w.wantError("a submission", err, api.Unavailable)
 		if jobs, err := w.client.List(w.ctx, 0); err != nil || len(jobs) != 1 || !jobs[0].GetUploading() {
@@ -122,48 +122,48 @@ func TestALargeSubmissionIsRepeatedAfterAStoreFailure(t *testing.T) {
 		_, err = w.client.Submit(w.ctx, largeSpec(), "k")
 		must.OK(w, err)
 		f := w.attachWithCredit()
-		if l := f.grant(); l.GetRange().GetJob() != 1 || !proto.Equal(f.completeContext(l).GetSpec(), largeSpec()) {
+		if l := f.nextGrant(); l.GetRange().GetJob() != 1 || !proto.Equal(f.loadFullContext(l).GetSpec(), largeSpec()) {
 			t.Errorf("the lease %v is not for the submitted job", l)
 		}
 	})
 }
 
-func TestALongListOfUploadsIsAnObject(t *testing.T) {
-	files := filesOf(t, "first", "second")
+func TestOverflow_LongUploadListGoesToStore(t *testing.T) {
+	files := writeUploadFiles(t, "first", "second")
 	files = append(files, slices.Repeat(files[2:], 2_000)...)
-	inWorld(t, Config{}, func(w *world) {
-		job, err := w.client.Submit(w.ctx, spec(), "", api.With(files))
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
+		job, err := w.client.Submit(w.ctx, newSpec(), "", api.With(files))
 		must.OK(w, err)
 		w.wantError("a start without all files", w.client.Upload(w.ctx, job.GetId(), files[:1], nil), api.Conflict)
 		must.OK(w, w.client.Upload(w.ctx, job.GetId(), files, nil))
 		f := w.attachWithCredit()
-		if got := f.completeContext(f.grant()).GetUploads(); !slices.EqualFunc(got, files, func(a, b *pb.Upload) bool { return proto.Equal(a, b) }) {
+		if got := f.loadFullContext(f.nextGrant()).GetUploads(); !slices.EqualFunc(got, files, func(a, b *pb.Upload) bool { return proto.Equal(a, b) }) {
 			t.Errorf("the worker gets %d uploads, which differ from the %d submitted", len(got), len(files))
 		}
 	})
 }
 
 // The inputs of a large lease go into the store. While the store is failing, they stay in the lease.
-func TestTheInputsOfALargeLeaseAreAnObject(t *testing.T) {
+func TestOverflow_LargeLeaseInputsGoToStore(t *testing.T) {
 	const batches = 12
 	content := func(i int64) string { return strings.Repeat(fmt.Sprint(i%10), 50<<10) }
 	for name, stored := range map[string]bool{"working": true, "failing": false} {
 		s := storetest.NewFaults(store.NewMemory(), 1, storetest.Odds{})
-		inWorld(t, Config{Store: s}, func(w *world) {
+		withCoordinator(t, Config{Store: s}, func(w *testCoordinator) {
 			f := w.attachWithCredit()
 			if name == "failing" {
 				s.Set(storetest.Odds{Fail: 1})
 			}
-			w.submit("")
-			p := planOf(batches)
+			w.submitReadOnce("")
+			p := newPlan(batches)
 			p.Stages = append(p.Stages, &workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_COLLECT})
-			f.plan(p)
+			f.reportPlan(p)
 			var want, got []byte
-			for _, l := range f.grants(batches) {
-				f.done(l, content(l.GetRange().GetFrom()))
-				want = append(want, framed(content(l.GetRange().GetFrom()))...)
+			for _, l := range f.nextGrants(batches) {
+				f.completeLease(l, content(l.GetRange().GetFrom()))
+				want = append(want, encodeFrames(content(l.GetRange().GetFrom()))...)
 			}
-			sent := f.grant()
+			sent := f.nextGrant()
 			l, err := overflow.NewReader(s).Lease(w.ctx, sent)
 			must.OK(w, err)
 			for _, input := range l.GetInputs() {

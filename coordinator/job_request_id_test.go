@@ -11,16 +11,16 @@ import (
 )
 
 // submitWithID submits a program whose variable TOKEN has the given value.
-func (w *world) submitWithID(key, requestID, token string) (*pb.SubmitJobResponse, error) {
-	job := spec(program(token))
+func (w *testCoordinator) submitWithID(key, requestID, token string) (*pb.SubmitJobResponse, error) {
+	job := newSpec(withTokenProgram(token))
 	for i := range 20 { // the client encodes them in a random order
 		job.Stages[0].CommandOptions.Env[fmt.Sprint("V", i)] = "x"
 	}
 	return w.client.Ensure(w.ctx, job, key, func(r *pb.SubmitJobRequest) { r.RequestId = requestID })
 }
 
-// wantOnlyResend checks that a request ID accepts its original variable, and refuses the other one.
-func (w *world) wantOnlyResend(key, requestID, original, other string) {
+// wantOnlyResendAccepted checks that a request ID accepts its original variable, and refuses the other one.
+func (w *testCoordinator) wantOnlyResendAccepted(key, requestID, original, other string) {
 	w.Helper()
 	if response, err := w.submitWithID(key, requestID, original); !response.GetExisted() || response.GetRetry() != nil {
 		w.Errorf("a resend gives %v, %v", response, err)
@@ -32,30 +32,30 @@ func (w *world) wantOnlyResend(key, requestID, original, other string) {
 }
 
 func TestRequestID_RefusesDifferentJob(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
-		id := w.cancelled(must.Get(w.submitWithID("", "r", "old")).Job)
-		w.wantOnlyResend("", "r", "old", "new")
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
+		id := w.cancelJob(must.Get(w.submitWithID("", "r", "old")).Job)
+		w.wantOnlyResendAccepted("", "r", "old", "new")
 
 		// The Python package continues a job by using its request ID as a key.
 		if response := must.Get(w.submitWithID("r", "r2", "new")); response.GetRetry().GetJob().GetId() != id {
 			t.Fatalf("the key gives %v, want a retry", response)
 		}
-		w.wantOnlyResend("", "r", "old", "new")
-		w.wantOnlyResend("r", "r2", "new", "old")
+		w.wantOnlyResendAccepted("", "r", "old", "new")
+		w.wantOnlyResendAccepted("r", "r2", "new", "old")
 
-		w.complete(id)
+		w.runJobToEnd(id)
 		must.OK(w, w.client.Remove(w.ctx, id))
-		w.wantOnlyResend("", "r", "old", "new")
+		w.wantOnlyResendAccepted("", "r", "old", "new")
 	})
 }
 
-func TestRequestID_OfKeyedJobOutlastsRetries(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
+func TestRequestID_OfKeyedJobSurvivesRetries(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		job := must.Get(w.submitWithID("k", "r", "old")).Job
-		retry := &pb.RetryJobRequest{Id: w.cancelled(job), RequestId: "r2", Env: map[string]string{"TOKEN": "new"}}
+		retry := &pb.RetryJobRequest{Id: w.cancelJob(job), RequestId: "r2", Env: map[string]string{"TOKEN": "new"}}
 		must.Get(w.client.RetryWith(w.ctx, retry))
-		w.cancelled(job)
-		w.wantOnlyResend("k", "r", "old", "new")
+		w.cancelJob(job)
+		w.wantOnlyResendAccepted("k", "r", "old", "new")
 
 		must.Get(w.client.RetryWith(w.ctx, retry))
 		retry.Env["TOKEN"] = "third"

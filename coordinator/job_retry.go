@@ -23,7 +23,7 @@ import (
 
 // RetryJob continues a job that has ended.
 func (s *jobService) RetryJob(ctx context.Context, r *pb.RetryJobRequest) (*pb.RetryJobResponse, error) {
-	l, id, err := s.c.jobOf(ctx, r.GetId(), toChange)
+	l, id, err := s.c.resolveAndAuthorizeJob(ctx, r.GetId(), actionModify)
 	if err != nil {
 		return nil, err
 	}
@@ -34,34 +34,34 @@ func (s *jobService) RetryJob(ctx context.Context, r *pb.RetryJobRequest) (*pb.R
 	if err := checkRequestID(r.GetRequestId()); err != nil {
 		return nil, err
 	}
-	change, err := l.revise(ctx, id, r)
+	prepared, err := l.prepareRetry(ctx, id, r)
 	if err != nil {
 		return nil, err
 	}
-	if change.lacksUploads && len(r.GetPrograms()) == 0 {
+	if prepared.lacksUploads && len(r.GetPrograms()) == 0 {
 		return nil, rpc.Errorf(api.Conflict, "job %s has ended before all of its files had arrived: repeat the command that was sending them", r.GetId())
 	}
-	change.RequestHash = wire.HashRequest(r)
-	return l.retry(ctx, change)
+	prepared.RequestHash = wire.HashRequest(r)
+	return l.applyRetry(ctx, prepared)
 }
 
-// wasStartedBy reports whether a request is a copy of the one that last started a job. A client resends a request whose
+// wasStartedByRequest reports whether a request is a copy of the one that last started a job. A client resends a request whose
 // answer was lost, and the job may have failed in between, so the copy must not run the job again.
-func wasStartedBy(sj *state.Job, requestID string) bool {
+func wasStartedByRequest(sj *state.Job, requestID string) bool {
 	return requestID != "" && sj.Settings.RequestId == requestID
 }
 
-// forRetry returns the facts that decide whether a job is continued.
-func (l *leader) forRetry(sj *state.Job) retries.Job {
+// buildRetryInfo returns the facts that decide whether a job is continued.
+func (l *leader) buildRetryInfo(sj *state.Job) retries.Job {
 	job := retries.Job{Identity: sj.Settings.Identity, Committed: sj.Phase == state.PhaseDone}
-	job.Status, _ = l.view(sj.ID) // the ledger knows the job, so this can't fail
+	job.Status, _ = l.buildJobView(sj.ID) // the ledger knows the job, so this can't fail
 	lacksRecords := sj.CanReopen() || sj.IsResultConsumedOnRead() && sj.HasBadRecords()
 	job.Complete = job.Committed && !lacksRecords
 	if key := l.ledger.State().SubmissionKey(sj.Settings.User, sj.SubmissionKey); key != nil && !key.IsTemporary {
 		job.Key = sj.SubmissionKey
 	}
 	if sj.SupersededBy != 0 {
-		job.SupersededBy = l.names.name(sj.SupersededBy)
+		job.SupersededBy = l.jobIDs.format(sj.SupersededBy)
 	}
 	if sj.IsResultConsumedOnRead() {
 		job.Obstacle = "it has kept no results (--keep 0)"
@@ -71,28 +71,28 @@ func (l *leader) forRetry(sj *state.Job) retries.Job {
 	return job
 }
 
-// checkRetry returns an error if a job has ended, and can't be retried.
-func (l *leader) checkRetry(sj *state.Job) error {
-	_, err := retries.Decide(retries.ByUser, nil, l.forRetry(sj))
+// checkRetriable returns an error if a job has ended, and can't be retried.
+func (l *leader) checkRetriable(sj *state.Job) error {
+	_, err := retries.Decide(retries.ByUser, nil, l.buildRetryInfo(sj))
 	return err
 }
 
-// answerKnownKey answers a submission whose key is in use, and returns what is left to do for it.
-func (l *leader) answerKnownKey(e ledger.JobSubmitted) (*pb.SubmitJobResponse, retries.Action, error) {
+// resolveExistingKey answers a submission whose key is in use, and returns what is left to do for it.
+func (l *leader) resolveExistingKey(e ledger.JobSubmitted) (*pb.SubmitJobResponse, retries.Action, error) {
 	key := l.ledger.State().SubmissionKey(e.Settings.User, e.Key)
-	forgotten := &pb.Job{Id: l.names.name(key.Job), User: key.User, State: pb.JobState_JOB_STATE_DONE}
+	forgotten := &pb.Job{Id: l.jobIDs.format(key.Job), User: key.User, State: pb.JobState_JOB_STATE_DONE}
 	job := retries.Job{Status: forgotten, Identity: key.JobIdentity, Complete: key.JobSucceeded, Gone: true}
 	isResend := e.IsTemporaryKey || key.RequestID != "" && key.RequestID == e.Settings.RequestId
 	originalHash := key.RequestHash
 	if sj := l.ledger.State().Job(key.Job); sj != nil {
-		job = l.forRetry(sj)
-		if wasStartedBy(sj, e.Settings.RequestId) {
+		job = l.buildRetryInfo(sj)
+		if wasStartedByRequest(sj, e.Settings.RequestId) {
 			isResend = true
 			originalHash = sj.Settings.RequestHash
 		}
 	}
 	if isResend && originalHash != 0 && originalHash != e.Settings.RequestHash {
-		return nil, retries.Refuse, rpc.Refusal(api.Invalid, note.RequestIDReused.New("job", l.names.name(key.Job)))
+		return nil, retries.Refuse, rpc.Refusal(api.Invalid, note.RequestIDReused.New("job", l.jobIDs.format(key.Job)))
 	}
 
 	job.Key = e.Key
@@ -107,31 +107,31 @@ func (l *leader) answerKnownKey(e ledger.JobSubmitted) (*pb.SubmitJobResponse, r
 	return &pb.SubmitJobResponse{Job: job.Status, Existed: true, Forgotten: job.Gone}, action, err
 }
 
-// continueKey retries the job that has a submission's key, with the submission's limits, variables and code, and
+// retryKeyedJob retries the job that has a submission's key, with the submission's limits, variables and code, and
 // fills in the response. A running job stays as it is.
-func (l *leader) continueKey(
+func (l *leader) retryKeyedJob(
 	ctx context.Context, id model.JobID, r *pb.SubmitJobRequest, requestHash uint64, response *pb.SubmitJobResponse,
 ) error {
 	retry := &pb.RetryJobRequest{Like: r.GetSpec(), Programs: r.GetUploads(), User: r.GetUser(), RequestId: r.GetRequestId()}
-	change, err := l.revise(ctx, id, retry)
+	prepared, err := l.prepareRetry(ctx, id, retry)
 	if err != nil {
 		return err
 	}
-	if change.live || !api.Ended(response.Job.State) {
-		response.ChangesIgnored = change.Revision != nil
+	if prepared.wasJobLive || !api.Ended(response.Job.State) {
+		response.ChangesIgnored = prepared.Revision != nil
 		return nil
 	}
-	change.RequestHash = requestHash
-	response.Retry, err = l.retry(ctx, change)
+	prepared.RequestHash = requestHash
+	response.Retry, err = l.applyRetry(ctx, prepared)
 	response.Job = response.Retry.GetJob()
 	return err
 }
 
-// reportIfComplete answers a keyed submission whose job could not be continued. If the job has become complete since
+// completeJobOrRefusal answers a keyed submission whose job could not be continued. If the job has become complete since
 // the submission arrived, it returns that job. Otherwise it returns the refusal.
-func (l *leader) reportIfComplete(ctx context.Context, id model.JobID, refusal error) (*pb.SubmitJobResponse, error) {
-	return askJob(ctx, l, id, func(sj *state.Job) (*pb.SubmitJobResponse, error) {
-		job := l.forRetry(sj)
+func (l *leader) completeJobOrRefusal(ctx context.Context, id model.JobID, refusal error) (*pb.SubmitJobResponse, error) {
+	return callLoopWithJob(ctx, l, id, func(sj *state.Job) (*pb.SubmitJobResponse, error) {
+		job := l.buildRetryInfo(sj)
 		if !job.Complete {
 			return nil, refusal
 		}
@@ -139,27 +139,27 @@ func (l *leader) reportIfComplete(ctx context.Context, id model.JobID, refusal e
 	})
 }
 
-// retry applies a change to an ended job and reopens it.
-func (l *leader) retry(ctx context.Context, c *change) (*pb.RetryJobResponse, error) {
-	return whenReady(ctx, l, c, func(sj *state.Job) (*pb.RetryJobResponse, error) { return l.reopen(sj, c) })
+// applyRetry applies a change to an ended job and reopens it.
+func (l *leader) applyRetry(ctx context.Context, retry *preparedRetry) (*pb.RetryJobResponse, error) {
+	return callWhenRetryReady(ctx, l, retry, func(sj *state.Job) (*pb.RetryJobResponse, error) { return l.reopenJob(sj, retry) })
 }
 
-// whenReady prepares a retry: it stores the large fields of the change, and waits until the ended job's cleanup is
+// callWhenRetryReady prepares a retry: it stores the large fields of the change, and waits until the ended job's cleanup is
 // complete. It then runs the given function in the owner goroutine.
-func whenReady[T any](ctx context.Context, l *leader, c *change, do func(*state.Job) (*T, error)) (*T, error) {
-	fits, announceEnd := l.c.reserveSpace(proto.Size(c.Revision) + len(c.large))
-	defer announceEnd()
+func callWhenRetryReady[T any](ctx context.Context, l *leader, retry *preparedRetry, do func(*state.Job) (*T, error)) (*T, error) {
+	fits, release := l.c.reserveStoreSpace(proto.Size(retry.Revision) + len(retry.encodedLargeFields))
+	defer release()
 	var err error
 	if !fits || store.Spare(l.c.config.Store) <= 0 {
 		err = errStoreFull
-	} else if c.large != nil && !c.live {
-		err = l.storeSpec(ctx, c.Job, c.large)
+	} else if retry.encodedLargeFields != nil && !retry.wasJobLive {
+		err = l.storeLargeSpec(ctx, retry.Job, retry.encodedLargeFields)
 	}
 	for err == nil {
 		var response *T
 		var cleanedUp <-chan struct{}
-		response, err = askJob(ctx, l, c.Job, func(sj *state.Job) (*T, error) {
-			cleanedUp = l.cleanedUp(c.Job)
+		response, err = callLoopWithJob(ctx, l, retry.Job, func(sj *state.Job) (*T, error) {
+			cleanedUp = l.jobCleanupDone(retry.Job)
 			if cleanedUp != nil {
 				return nil, nil
 			}
@@ -170,18 +170,18 @@ func whenReady[T any](ctx context.Context, l *leader, c *change, do func(*state.
 		}
 		select {
 		case <-cleanedUp:
-		case <-l.ctx.Done():
-			err = clientError(context.Cause(l.ctx))
+		case <-l.termCtx.Done():
+			err = toClientError(context.Cause(l.termCtx))
 		case <-ctx.Done():
-			err = clientError(context.Cause(ctx))
+			err = toClientError(context.Cause(ctx))
 		}
 	}
 	return nil, err
 }
 
-// cleanedUp returns a channel that closes when the cleanup of an ended job is complete, or nil if it is already
+// jobCleanupDone returns a channel that closes when the cleanup of an ended job is complete, or nil if it is already
 // complete. A retry must wait for the cleanup, which would otherwise delete the retry's outputs.
-func (l *leader) cleanedUp(id model.JobID) <-chan struct{} {
+func (l *leader) jobCleanupDone(id model.JobID) <-chan struct{} {
 	// The job's cleanup has not started yet, but it starts before the caller gets this result. Return a closed
 	// channel, so that the caller asks again at once.
 	if l.dispatcher.IsJobEndPending(id) {
@@ -189,45 +189,45 @@ func (l *leader) cleanedUp(id model.JobID) <-chan struct{} {
 		close(now)
 		return now
 	}
-	return l.housekeeping.deleting(id)
+	return l.housekeeper.deletionsDone(id)
 }
 
-// reopen asks the ledger to reopen a job for a retry. If the retry is already running, a repeated request changes
+// reopenJob asks the ledger to reopen a job for a retry. If the retry is already running, a repeated request changes
 // nothing.
-func (l *leader) reopen(sj *state.Job, c *change) (*pb.RetryJobResponse, error) {
-	if wasStartedBy(sj, c.RequestID) {
-		if original := sj.Settings.RequestHash; original != 0 && original != c.RequestHash {
-			return nil, rpc.Refusal(api.Invalid, note.RequestIDReused.New("job", l.names.name(sj.ID)))
+func (l *leader) reopenJob(sj *state.Job, retry *preparedRetry) (*pb.RetryJobResponse, error) {
+	if wasStartedByRequest(sj, retry.RequestID) {
+		if original := sj.Settings.RequestHash; original != 0 && original != retry.RequestHash {
+			return nil, rpc.Refusal(api.Invalid, note.RequestIDReused.New("job", l.jobIDs.format(sj.ID)))
 		}
-		return l.describeRetry(sj, c)
+		return l.buildRetryResponse(sj, retry)
 	}
-	if hasRunSince := c.live || sj.RequiredFacts != c.requiredFacts; hasRunSince && c.Revision != nil && sj.Phase.HasEnded() {
-		return nil, rpc.Errorf(api.Conflict, "job %s has just ended: look at it with millrace get %[1]s, and retry again", l.names.name(sj.ID))
+	if hasRunSince := retry.wasJobLive || sj.RequiredFacts != retry.requiredFacts; hasRunSince && retry.Revision != nil && sj.Phase.HasEnded() {
+		return nil, rpc.Errorf(api.Conflict, "job %s has just ended: look at it with millrace get %[1]s, and retry again", l.jobIDs.format(sj.ID))
 	}
-	if err := cmp.Or(l.checkRetry(sj), checkRepair(sj)); err != nil {
+	if err := cmp.Or(l.checkRetriable(sj), checkResultReplaceable(sj)); err != nil {
 		return nil, err
 	}
-	switch a := l.step(c.JobRetried); {
+	switch a := l.applyEvent(retry.JobRetried); {
 	case a.Code == ledger.ResponseOK:
-		l.job(sj.ID).decoded = decoded{}
+		l.getOrCreateJobEntry(sj.ID).jobCache = jobCache{}
 	// This is not an error: the job is already running to finish a commit that an earlier process began.
 	case a.Code == ledger.ResponseJobRunning && l.c.config.InProcessWorker:
-	case a.Code == ledger.ResponseJobRunning && (sj.ReopenedAt == 0 || c.Revision != nil):
-		return nil, rpc.Errorf(api.Conflict, "job %s has not ended: millrace get --watch %[1]s waits for it", l.names.name(sj.ID))
+	case a.Code == ledger.ResponseJobRunning && (sj.ReopenedAt == 0 || retry.Revision != nil):
+		return nil, rpc.Errorf(api.Conflict, "job %s has not ended: millrace get --watch %[1]s waits for it", l.jobIDs.format(sj.ID))
 	case a.Code != ledger.ResponseJobRunning:
-		return nil, l.refusal(a)
+		return nil, l.refusalToError(a)
 	}
-	return l.describeRetry(sj, c)
+	return l.buildRetryResponse(sj, retry)
 }
 
-// describeRetry returns the answer to the request that has reopened a job.
-func (l *leader) describeRetry(sj *state.Job, c *change) (*pb.RetryJobResponse, error) {
-	view, err := l.view(sj.ID)
-	response := &pb.RetryJobResponse{Job: view, ChangedCode: c.code}
+// buildRetryResponse returns the answer to the request that has reopened a job.
+func (l *leader) buildRetryResponse(sj *state.Job, retry *preparedRetry) (*pb.RetryJobResponse, error) {
+	view, err := l.buildJobView(sj.ID)
+	response := &pb.RetryJobResponse{Job: view, ChangedCode: retry.changedCodeFiles}
 	if sj.ProgressBeforeRetry != nil {
 		spec := wire.DecodeSpec(sj.EncodedSpec)
 		response.Folder = jobspec.Destination(spec.GetSink())
-		replaces := sj.RetryCombinesBatches() && !sj.IsIncremental() && !keepsNamedFiles(sj, spec)
+		replaces := sj.RetryCombinesBatches() && !sj.IsIncremental() && !retrySkipsCommittedFiles(sj, spec)
 		response.Whole = response.GetFolder() != "" && replaces
 		for _, g := range sj.ProgressBeforeRetry.Stages {
 			response.Records += g.AllRoundTotals().DeadLetterCounters.GetRecordsSkipped()
@@ -236,17 +236,17 @@ func (l *leader) describeRetry(sj *state.Job, c *change) (*pb.RetryJobResponse, 
 	return response, err
 }
 
-// checkRepair refuses a retry if it would have to replace results that can't be withdrawn, such as messages in a
+// checkResultReplaceable refuses a retry if it would have to replace results that can't be withdrawn, such as messages in a
 // topic. The planner makes the remaining checks, which need access to the destination.
-func checkRepair(sj *state.Job) error {
+func checkResultReplaceable(sj *state.Job) error {
 	if !sj.CanReopen() || sj.OutputRepairMode() != workpb.Repair_REPAIR_REPLACE {
 		return nil
 	}
 	var obstacle string
 	spec := wire.DecodeSpec(sj.EncodedSpec)
 	switch out := endpoint.OutputOf(spec.GetSink()); {
-	case keepsNamedFiles(sj, spec):
-		return checkNamedRepair(sj, spec)
+	case retrySkipsCommittedFiles(sj, spec):
+		return checkNamedFilesRetry(sj, spec)
 	case out.Commit == endpoint.Messages:
 		obstacle = out.Name + " can't take messages back"
 	case out.Commit == endpoint.Rows && !out.Upserts && endpoint.IfExists(spec.GetSink()) == pb.IfExists_IF_EXISTS_APPEND:
@@ -258,10 +258,10 @@ func checkRepair(sj *state.Job) error {
 		"run the records that were sent to the dead letters as a new job", obstacle)
 }
 
-// keepsNamedFiles reports whether a retry reruns a stage that writes one named output file per item, and has
+// retrySkipsCommittedFiles reports whether a retry reruns a stage that writes one named output file per item, and has
 // already committed some of these files. The retry can't replace committed files, so it skips the items that
 // produced them.
-func keepsNamedFiles(sj *state.Job, spec *pb.JobSpec) bool {
+func retrySkipsCommittedFiles(sj *state.Job, spec *pb.JobSpec) bool {
 	if len(sj.OutputCommits) == 0 || jobspec.NamingStage(spec) == nil {
 		return false
 	}
@@ -269,10 +269,10 @@ func keepsNamedFiles(sj *state.Job, spec *pb.JobSpec) bool {
 	return stage > 0
 }
 
-// checkNamedRepair checks a retry that skips the items whose output files exist (see keepsNamedFiles). It refuses
+// checkNamedFilesRetry checks a retry that skips the items whose output files exist (see retrySkipsCommittedFiles). It refuses
 // the retry if an existing file may have come from another item or another job, because the wrong item would then
 // be skipped.
-func checkNamedRepair(sj *state.Job, spec *pb.JobSpec) error {
+func checkNamedFilesRetry(sj *state.Job, spec *pb.JobSpec) error {
 	const refusal = "a retry can't complete the job's named files, because %s: repeat its command with %s"
 	switch _, onlyGrows := sj.LastStageRepeatingCalls(); {
 	case jobspec.NumbersNamedInvocations(spec):
@@ -286,35 +286,35 @@ func checkNamedRepair(sj *state.Job, spec *pb.JobSpec) error {
 	return nil
 }
 
-// skippingExisting returns a copy of the spec that skips each item whose output file already exists. The spec must
+// specWithSkipExisting returns a copy of the spec that skips each item whose output file already exists. The spec must
 // write named files.
-func skippingExisting(spec *pb.JobSpec) *pb.JobSpec {
+func specWithSkipExisting(spec *pb.JobSpec) *pb.JobSpec {
 	spec = model.ShallowCopy(spec)
 	spec.Sink = proto.CloneOf(spec.Sink)
 	spec.Sink.Files.IfExists = pb.IfExists_IF_EXISTS_SKIP_EXISTING
 	return spec
 }
 
-// keepsFiles reports whether an ended job has uncommitted output files that must be kept for a retry.
-func keepsFiles(sj *state.Job) bool {
+// keepsUncommittedFiles reports whether an ended job has uncommitted output files that must be kept for a retry.
+func keepsUncommittedFiles(sj *state.Job) bool {
 	if sj == nil || sj.Settings.Stream {
 		return false
 	}
 	return (sj.SuspendedRetry != nil || sj.IsResumable && sj.HasReusableProgress()) && wire.HasExternalOutput(sj.EncodedSpec)
 }
 
-// tellJobEnded tells a worker that a job has ended. It does nothing if the worker holds no data for the job.
-func (l *leader) tellJobEnded(s *session, id model.JobID) {
-	if _, known := s.known[id]; !known {
+// notifySessionOfJobEnd tells a worker that a job has ended. It does nothing if the worker holds no data for the job.
+func (l *leader) notifySessionOfJobEnd(s *session, id model.JobID) {
+	if _, known := s.knownJobs[id]; !known {
 		return
 	}
-	switch out := l.to(s.worker, s.number); {
+	switch out := l.pendingMessageFor(s.worker, s.id); {
 	case out == nil:
-	case keepsFiles(l.ledger.State().Job(id)):
-		s.known[id].isPartner = false
+	case keepsUncommittedFiles(l.ledger.State().Job(id)):
+		s.knownJobs[id].isPartner = false
 		out.StoppedJobs = append(out.StoppedJobs, uint64(id))
 	default:
-		delete(s.known, id)
+		delete(s.knownJobs, id)
 		out.EndedJobs = append(out.EndedJobs, uint64(id))
 	}
 }

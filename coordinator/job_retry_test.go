@@ -26,81 +26,81 @@ import (
 
 // The outputs of a cancelled job are kept until the job is removed. That applies to outputs in the store and in
 // the job's sink.
-func TestOutputsAreKeptForARetry(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
+func TestRetryJob_OutputsAreKeptUntilJobIsRemoved(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		f := w.attach("w1", 1)
-		job, err := w.client.Submit(w.ctx, spec(func(s *pb.JobSpec) { s.Sink = &pb.Sink{Files: &pb.FileSink{Folder: "/out"}} }), "")
+		job, err := w.client.Submit(w.ctx, newSpec(func(s *pb.JobSpec) { s.Sink = &pb.Sink{Files: &pb.FileSink{Folder: "/out"}} }), "")
 		must.OK(w, err)
 		id := job.GetId()
-		f.credit(10)
-		f.plan(planOf(2))
-		f.report(f.stored(f.grant(), "x"))
-		f.ack()
+		f.sendCredit(10)
+		f.reportPlan(newPlan(2))
+		f.report(f.storedOutcome(f.nextGrant(), "x"))
+		f.nextAck()
 		_, err = w.client.Cancel(w.ctx, id, "")
 		must.OK(w, err)
 		f.receiveUntil(func() bool { return len(f.received.StoppedJobs) == 1 })
 		synctest.Wait()
-		if len(f.received.EndedJobs) > 0 || len(w.objects()) != 1 {
-			t.Errorf("ended jobs: %v; objects: %v", f.received.EndedJobs, w.objects())
+		if len(f.received.EndedJobs) > 0 || len(w.listJobObjects()) != 1 {
+			t.Errorf("ended jobs: %v; objects: %v", f.received.EndedJobs, w.listJobObjects())
 		}
 		must.OK(w, w.client.Remove(w.ctx, id))
 		f.receiveUntil(func() bool { return len(f.received.EndedJobs) == 1 })
 		synctest.Wait()
-		if left := w.objects(); len(left) > 0 {
+		if left := w.listJobObjects(); len(left) > 0 {
 			t.Errorf("objects remain in the store: %v", left)
 		}
 	})
 }
 
-// program returns a change to a job's spec. The changed job runs a program with an environment variable, and
+// withTokenProgram returns a change to a job's spec. The changed job runs a program with an environment variable, and
 // appends to a folder.
-func program(token string) func(*pb.JobSpec) {
+func withTokenProgram(token string) func(*pb.JobSpec) {
 	return func(s *pb.JobSpec) {
 		s.Stages = []*pb.Stage{{Processor: &pb.Stage_Command{Command: "cat"}, CommandOptions: &pb.CommandOptions{Env: map[string]string{"TOKEN": token}}}}
 		s.Sink = &pb.Sink{Files: &pb.FileSink{Folder: "/out", IfExists: pb.IfExists_IF_EXISTS_APPEND}}
 	}
 }
 
-func (w *world) kept(key string, change ...func(*pb.JobSpec)) *pb.Job {
-	job, err := w.client.Submit(w.ctx, spec(change...), key)
+func (w *testCoordinator) submitKept(key string, change ...func(*pb.JobSpec)) *pb.Job {
+	job, err := w.client.Submit(w.ctx, newSpec(change...), key)
 	must.OK(w, err)
 	return job
 }
 
-func (w *world) cancelled(job *pb.Job) string {
+func (w *testCoordinator) cancelJob(job *pb.Job) string {
 	_, err := w.client.Cancel(w.ctx, job.GetId(), "")
 	must.OK(w, err)
 	return job.GetId()
 }
 
-// complete runs the given job to its end. It must be the only live job.
-func (w *world) complete(id string) {
+// runJobToEnd runs the given job to its end. It must be the only live job.
+func (w *testCoordinator) runJobToEnd(id string) {
 	f := w.attach("w1", 1)
-	f.credit(10)
-	f.plan(planOf(1))
-	f.done(f.grant(), "x")
+	f.sendCredit(10)
+	f.reportPlan(newPlan(1))
+	f.completeLease(f.nextGrant(), "x")
 	w.waitForState(id, pb.JobState_JOB_STATE_DONE)
 }
 
-func TestChangesReachTheUnfinishedBatches(t *testing.T) {
+func TestRetryJob_AppliesChangesToUnfinishedBatches(t *testing.T) {
 	for _, token := range []string{"new-token", strings.Repeat("x", wire.MaxInlineSpecBytes)} {
 		objects := store.NewMemory()
-		inWorld(t, Config{Store: objects}, func(w *world) {
-			f, job, p := w.attach("w1", 1), w.kept("k", program("old-token")), planOf(2)
+		withCoordinator(t, Config{Store: objects}, func(w *testCoordinator) {
+			f, job, p := w.attach("w1", 1), w.submitKept("k", withTokenProgram("old-token")), newPlan(2)
 			p.Stages[0].Calls = &workpb.Calls{Positions: 1, Retries: 3}
-			f.credit(2)
-			f.plan(p)
-			f.done(f.grant(), "x")
-			id := w.cancelled(job)
-			_, err := w.client.Submit(w.ctx, spec(program(token), func(s *pb.JobSpec) { s.Stages[0].Cpus = 2 }), "k")
+			f.sendCredit(2)
+			f.reportPlan(p)
+			f.completeLease(f.nextGrant(), "x")
+			id := w.cancelJob(job)
+			_, err := w.client.Submit(w.ctx, newSpec(withTokenProgram(token), func(s *pb.JobSpec) { s.Stages[0].Cpus = 2 }), "k")
 			w.wantError("a change of the plan", err, api.Invalid)
 			_, err = w.client.RetryWith(w.ctx, &pb.RetryJobRequest{
 				Id: id, Env: map[string]string{"TOKEN": token},
 				Changes: &pb.JobSpec{Retries: new(uint32(7)), Limits: &pb.Limits{BatchTimeout: durationpb.New(time.Hour)}},
 			})
 			must.OK(w, err)
-			f.credit(1)
-			lease := f.grant()
+			f.sendCredit(1)
+			lease := f.nextGrant()
 			c, err := overflow.NewReader(objects).Context(w.ctx, f.contexts[lease.GetContext()])
 			must.OK(w, err)
 			if lease.Range.From == 0 || lease.Timeout.AsDuration() != time.Hour || c.Stage.Calls.Retries != 7 || c.Spec.Stages[0].CommandOptions.Env["TOKEN"] != token {
@@ -112,9 +112,9 @@ func TestChangesReachTheUnfinishedBatches(t *testing.T) {
 	}
 }
 
-func TestAPageHidesAReplacedSecret(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
-		id := w.cancelled(w.kept("", program("old-token"), func(s *pb.JobSpec) { s.Name = "with old-token" }))
+func TestSecrets_ReplacedByRetryStayMasked(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
+		id := w.cancelJob(w.submitKept("", withTokenProgram("old-token"), func(s *pb.JobSpec) { s.Name = "with old-token" }))
 		_, err := w.client.RetryWith(w.ctx, &pb.RetryJobRequest{Id: id, Env: map[string]string{"TOKEN": "new-token"}})
 		must.OK(w, err)
 		if page := w.inspect(id).String(); strings.Contains(page, "-token") {
@@ -123,41 +123,41 @@ func TestAPageHidesAReplacedSecret(t *testing.T) {
 	})
 }
 
-func TestAKeyStoresNoIgnoredSpec(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
+func TestJobKey_DoesNotStoreIgnoredSpec(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		for _, letter := range []string{"a", "b"} {
-			w.kept("k", program(strings.Repeat(letter, wire.MaxInlineSpecBytes)))
+			w.submitKept("k", withTokenProgram(strings.Repeat(letter, wire.MaxInlineSpecBytes)))
 		}
-		if got := w.objects(); len(got) != 1 {
+		if got := w.listJobObjects(); len(got) != 1 {
 			t.Errorf("the store has %v", got)
 		}
 	})
 }
 
-func TestAKeyDoesNotStartAJobWithoutItsPrograms(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
-		_, err := w.client.Submit(w.ctx, spec(), "k", api.With([]*pb.Upload{{Path: "/a", Name: "a", Program: true, Sha256: make([]byte, 32)}}))
+func TestJobKey_DoesNotStartJobWithMissingPrograms(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
+		_, err := w.client.Submit(w.ctx, newSpec(), "k", api.With([]*pb.Upload{{Path: "/a", Name: "a", Program: true, Sha256: make([]byte, 32)}}))
 		must.OK(w, err)
-		_, err = w.client.Submit(w.ctx, spec(), "k")
+		_, err = w.client.Submit(w.ctx, newSpec(), "k")
 		w.wantError("the key without the program", err, api.Conflict)
 	})
 }
 
-func TestRefusedChanges(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
-		id := w.cancelled(w.kept("", program("old-token")))
+func TestRetryJob_RefusesInvalidOrForbiddenChanges(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
+		id := w.cancelJob(w.submitKept("", withTokenProgram("old-token")))
 		script := func(name string) []*pb.Upload {
 			return []*pb.Upload{{Path: "/a", Name: name, Program: true, Sha256: make([]byte, 32)}}
 		}
 		for r, code := range map[*pb.RetryJobRequest]api.Code{
-			{Changes: &pb.JobSpec{Retries: new(uint32(101))}}: api.Invalid,
-			{Changes: spec()}:                                                             api.Invalid,
+			{Changes: &pb.JobSpec{Retries: new(uint32(101))}}:                             api.Invalid,
+			{Changes: newSpec()}:                                                          api.Invalid,
 			{Fields: []string{"sink.files.if_exists"}}:                                    api.Invalid,
 			{Env: map[string]string{"A=B": "1"}}:                                          api.Invalid,
 			{Modules: map[string]string{"f.py:f": "pass"}}:                                api.Invalid,
 			{Programs: script("../a")}:                                                    api.Invalid,
 			{User: "eve", Env: map[string]string{"A": "1"}}:                               api.Forbidden,
-			{User: "eve", Like: spec(program("other"))}:                                   api.Forbidden,
+			{User: "eve", Like: newSpec(withTokenProgram("other"))}:                       api.Forbidden,
 			{User: "eve", Programs: script("a")}:                                          api.Forbidden,
 			{User: "eve", Changes: &pb.JobSpec{Labels: map[string]string{"host": "eve"}}}: api.Forbidden,
 		} {
@@ -170,39 +170,39 @@ func TestRefusedChanges(t *testing.T) {
 	})
 }
 
-func TestAKeyContinuesItsJobAndOutlivesIt(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
-		id := w.cancelled(w.kept("k", program("old-token")))
+func TestJobKey_ContinuesJobAndSurvivesItsRemoval(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
+		id := w.cancelJob(w.submitKept("k", withTokenProgram("old-token")))
 		repeat := func(token string) *pb.SubmitJobResponse {
-			r, err := w.client.Ensure(w.ctx, spec(program(token)), "k")
+			r, err := w.client.Ensure(w.ctx, newSpec(withTokenProgram(token)), "k")
 			must.OK(w, err)
 			return r
 		}
 		if r := repeat("new-token"); r.Retry == nil || r.Job.Id != id || repeat("new-token").ChangesIgnored || !repeat("third").ChangesIgnored {
 			t.Fatalf("the key didn't continue its job once: %v", r)
 		}
-		w.complete(id)
+		w.runJobToEnd(id)
 		must.OK(w, w.client.Remove(w.ctx, id))
 		if r := repeat("third"); !r.Forgotten || r.Job.State != pb.JobState_JOB_STATE_DONE {
 			t.Errorf("after its job's removal, the key gives %v", r)
 		}
-		_, err := w.client.Submit(w.ctx, spec(program(""), func(s *pb.JobSpec) { s.Sink.Files.Folder = "/new" }), "k")
+		_, err := w.client.Submit(w.ctx, newSpec(withTokenProgram(""), func(s *pb.JobSpec) { s.Sink.Files.Folder = "/new" }), "k")
 		if n := w.wantError("another job", err, api.Invalid).Note; !note.KeyTaken.Is(n) || n.Values["fields"] != "sink.files.folder" {
 			t.Errorf("the refusal is %v", n)
 		}
-		must.OK(w, w.client.Remove(w.ctx, w.cancelled(w.kept("gone"))))
-		if _, err = w.client.Submit(w.ctx, spec(), "gone"); !note.KeyExpired.Is(w.wantError("an incomplete job", err, api.Conflict).Note) {
+		must.OK(w, w.client.Remove(w.ctx, w.cancelJob(w.submitKept("gone"))))
+		if _, err = w.client.Submit(w.ctx, newSpec(), "gone"); !note.KeyExpired.Is(w.wantError("an incomplete job", err, api.Conflict).Note) {
 			t.Errorf("the refusal is %v", err)
 		}
 	})
 }
 
-func TestARetryStaysStaleWhenTheLaterJobIsGone(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
-		same := w.cancelled(w.kept("", program("old-token")))
-		other := w.cancelled(w.kept("", program("old-token"), func(s *pb.JobSpec) { s.Stages[0].CommandOptions.Warm = true }))
-		later := w.kept("", program("new-token")).GetId()
-		w.complete(later)
+func TestRetryJob_StaysRefusedAfterSuccessorIsRemoved(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
+		same := w.cancelJob(w.submitKept("", withTokenProgram("old-token")))
+		other := w.cancelJob(w.submitKept("", withTokenProgram("old-token"), func(s *pb.JobSpec) { s.Stages[0].CommandOptions.Warm = true }))
+		later := w.submitKept("", withTokenProgram("new-token")).GetId()
+		w.runJobToEnd(later)
 		must.OK(w, w.client.Remove(w.ctx, later))
 		_, err := w.client.Retry(w.ctx, same)
 		if n := w.wantError("a stale retry", err, api.Conflict).Note; !note.StaleRetry.Is(n) || n.Values["later"] != later {
@@ -213,16 +213,16 @@ func TestARetryStaysStaleWhenTheLaterJobIsGone(t *testing.T) {
 	})
 }
 
-func TestAKeyDoesNotRestartAnInterruptedInvocation(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
+func TestJobKey_DoesNotRestartAtMostOnceInvocation(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		once := func(s *pb.JobSpec) { s.Retries = new(uint32(0)) }
-		f, id, p := w.attach("w1", 1), w.kept("k", once).GetId(), planOf(1)
+		f, id, p := w.attach("w1", 1), w.submitKept("k", once).GetId(), newPlan(1)
 		p.Stages[0].Requires = []string{"command:cat"}
-		f.credit(2)
-		f.plan(p)
-		f.report(&workpb.Outcome{Fence: f.grant().Fence, Class: model.ClassCancelled, Elapsed: durationpb.New(time.Second)})
+		f.sendCredit(2)
+		f.reportPlan(p)
+		f.report(&workpb.Outcome{Fence: f.nextGrant().Fence, Class: model.ClassCancelled, Elapsed: durationpb.New(time.Second)})
 		w.waitForState(id, pb.JobState_JOB_STATE_FAILED)
-		_, err := w.client.Submit(w.ctx, spec(once), "k")
+		_, err := w.client.Submit(w.ctx, newSpec(once), "k")
 		if !note.StartedOnce.Is(w.wantError("the same key", err, api.Conflict).Note) {
 			t.Errorf("the refusal is %v", err)
 		}
@@ -231,18 +231,18 @@ func TestAKeyDoesNotRestartAnInterruptedInvocation(t *testing.T) {
 	})
 }
 
-func TestForgottenVariablesLeaveNoTrace(t *testing.T) {
+func TestSecrets_AreErasedFromSpecAndLogs(t *testing.T) {
 	ctx, objects := t.Context(), store.NewMemory()
-	large := spec(program("new-token"), func(s *pb.JobSpec) {
+	large := newSpec(withTokenProgram("new-token"), func(s *pb.JobSpec) {
 		s.Source = &pb.Source{Records: []string{strings.Repeat("x", wire.MaxInlineSpecBytes)}}
 	})
 	settings := wire.SettingsFromSpec(large)
-	settings.FormerSecrets = formerSecrets(nil, spec(program("old-token")), large)
+	settings.FormerSecrets = mergeFormerSecrets(nil, newSpec(withTokenProgram("old-token")), large)
 	r, encoded := wire.BuildJobRevision(settings, large, nil)
 	j := &state.Job{ID: 1, Settings: r.Settings, EncodedSpec: r.Spec}
 	page := output.Single(model.MustMarshal(&pb.LogPage{Entries: []*pb.LogEntry{{Text: "got old-token and new-token"}}}))
 	_, err := overflow.Write(ctx, objects, output.JobPrefix(1), encoded)
-	if err = errors.Join(err, objects.Create(ctx, output.LogPrefix(1)+"a", bytes.NewReader(page)), forgetVariables(ctx, objects, j)); err != nil {
+	if err = errors.Join(err, objects.Create(ctx, output.LogPrefix(1)+"a", bytes.NewReader(page)), eraseEnvVariables(ctx, objects, j)); err != nil {
 		t.Fatal(err)
 	}
 	all := append(model.MustMarshal(j.Settings), j.EncodedSpec...)
@@ -250,18 +250,18 @@ func TestForgottenVariablesLeaveNoTrace(t *testing.T) {
 		content, _ := store.ReadAll(ctx, objects, object.Name, 0, object.Size)
 		all = append(all, content...)
 	}
-	_, err = overflow.NewReader(objects).Context(ctx, definitionOf(j))
+	_, err = overflow.NewReader(objects).Context(ctx, jobDefinition(j))
 	if err != nil || bytes.Contains(all, []byte("-token")) || !bytes.Contains(all, []byte("got (hidden)")) {
 		t.Errorf("a token is left, or the log or the spec is lost: %v", err)
 	}
 }
 
 // The answer to a request is lost, and the job ends before the client sends the request again.
-func TestResentRequest_DoesNotRestartEndedJob(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
+func TestRequestID_ResendDoesNotRestartEndedJob(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		var id string
 		submit := func(requestID string) *pb.Job {
-			return must.Get(w.client.Submit(w.ctx, spec(), "key", func(r *pb.SubmitJobRequest) { r.RequestId = requestID }))
+			return must.Get(w.client.Submit(w.ctx, newSpec(), "key", func(r *pb.SubmitJobRequest) { r.RequestId = requestID }))
 		}
 		retry := func(requestID string) *pb.Job {
 			return must.Get(w.client.RetryWith(w.ctx, &pb.RetryJobRequest{Id: id, RequestId: requestID})).GetJob()
@@ -272,7 +272,7 @@ func TestResentRequest_DoesNotRestartEndedJob(t *testing.T) {
 			if api.Ended(job.GetState()) {
 				t.Errorf("request %d did not start the job", i)
 			}
-			id = w.cancelled(job)
+			id = w.cancelJob(job)
 			if got := send(requestID).GetState(); got != pb.JobState_JOB_STATE_CANCELLED {
 				t.Errorf("after a copy of request %d, the job is %v", i, got)
 			}

@@ -29,10 +29,10 @@ import (
 
 // Limits of requests.
 const (
-	maxReason     = 1_000
-	defaultListed = 100
-	maxListed     = 1_000
-	maxRunning    = 1_000
+	maxCancelReasonBytes = 1_000
+	defaultJobsPerPage   = 100
+	maxJobsPerPage       = 1_000
+	maxExplainedBatches  = 1_000
 )
 
 // jobService implements the calls that submit and follow jobs.
@@ -42,16 +42,16 @@ type jobService struct {
 	c *Coordinator
 }
 
-// jobOf parses a job's name, checks that the caller may perform the action on the job, and returns the leader and
+// resolveAndAuthorizeJob parses a job's name, checks that the caller may perform the action on the job, and returns the leader and
 // the job's ID. All calls about a job use it.
-func (c *Coordinator) jobOf(ctx context.Context, name string, wants action) (*leader, model.JobID, error) {
-	l, err := c.leading(ctx)
+func (c *Coordinator) resolveAndAuthorizeJob(ctx context.Context, name string, act jobAction) (*leader, model.JobID, error) {
+	l, err := c.requireLeader(ctx)
 	if err != nil {
 		return nil, 0, err
 	}
-	id, err := l.names.number(name)
+	id, err := l.jobIDs.parse(name)
 	if err == nil {
-		err = l.permit(ctx, id, wants)
+		err = l.authorizeJob(ctx, id, act)
 	}
 	return l, id, err
 }
@@ -61,64 +61,64 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 	if err := checkSubmission(r, s.c.config.InProcessWorker); err != nil {
 		return nil, err
 	}
-	if err := checkUploads(r.GetUploads(), s.c.config.MaxUpload); err != nil {
+	if err := checkUploads(r.GetUploads(), s.c.config.MaxUploadBytes); err != nil {
 		return nil, err
 	}
-	client, err := admission.DecodeClientOptions(r)
+	clientOptions, err := admission.DecodeClientOptions(r)
 	if err != nil {
 		return nil, err
 	}
-	owned, err := submitter(ctx, r)
+	owner, err := identifySubmitter(ctx, r)
 	if err != nil {
 		return nil, err
 	}
 	if err := checkPriority(ctx, r.GetSpec()); err != nil {
 		return nil, err
 	}
-	l, old, err := s.replacing(ctx, r)
+	l, replacedID, err := s.resolveReplacedJob(ctx, r)
 	if err != nil {
 		return nil, err
 	}
-	fits, release := s.c.reserveSpace(proto.Size(r))
+	fitsInStore, release := s.c.reserveStoreSpace(proto.Size(r))
 	defer release()
-	e := wire.BuildSubmittedEvent(r, client, owned.user, owned.groups...)
-	e.Settings.Replaces = uint64(old)
-	e.Settings.RetainBytes = max(e.Settings.RetainBytes, s.c.config.RetainBytes)
-	large := wire.ExtractSpecOverflow(&e, r)
-	earlier, err := l.continuation(ctx, e, r)
+	submission := wire.BuildSubmittedEvent(r, clientOptions, owner.user, owner.groups...)
+	submission.Settings.Replaces = uint64(replacedID)
+	submission.Settings.RetainBytes = max(submission.Settings.RetainBytes, s.c.config.MaxRetainedResultBytes)
+	largeFields := wire.ExtractSpecOverflow(&submission, r)
+	incrementalRetry, err := l.prepareIncrementalRetry(ctx, submission, r)
 	if err != nil {
 		return nil, err
 	}
-	response, next, err := l.submit(ctx, e, earlier, fits)
+	response, nextAction, err := l.submitToLedger(ctx, submission, incrementalRetry, fitsInStore)
 	if err != nil || response.Forgotten {
 		return response, err
 	}
-	id, err := l.names.number(response.GetJob().GetId())
-	stores := large != nil
+	id, err := l.jobIDs.parse(response.GetJob().GetId())
+	mustStoreSpec := largeFields != nil
 	// The job already exists, but the earlier call may have failed to store its spec. Store the spec only if the
 	// job still waits for it.
-	if err == nil && stores && response.Existed {
-		stores, err = askJob(ctx, l, id, func(sj *state.Job) (bool, error) {
-			return sj.AwaitsUploads && proto.Equal(sj.Settings.Overflow, e.Settings.Overflow), nil
+	if err == nil && mustStoreSpec && response.Existed {
+		mustStoreSpec, err = callLoopWithJob(ctx, l, id, func(sj *state.Job) (bool, error) {
+			return sj.AwaitsUploads && proto.Equal(sj.Settings.Overflow, submission.Settings.Overflow), nil
 		})
 	}
-	if err == nil && stores {
-		err = l.storeSpec(ctx, id, large)
+	if err == nil && mustStoreSpec {
+		err = l.storeLargeSpec(ctx, id, largeFields)
 	}
-	if err == nil && (next == retries.Continue || next == retries.Wait) {
-		err = l.continueKey(ctx, id, r, e.Settings.RequestHash, response)
+	if err == nil && (nextAction == retries.Continue || nextAction == retries.Wait) {
+		err = l.retryKeyedJob(ctx, id, r, submission.Settings.RequestHash, response)
 		if api.CodeOf(err) == api.Conflict {
-			return l.reportIfComplete(ctx, id, err)
+			return l.completeJobOrRefusal(ctx, id, err)
 		}
 	}
 	// Start the job now if the request has no uploads. Otherwise the client starts the job after uploading.
 	if err == nil && response.Job.GetUploading() && len(r.GetUploads()) == 0 {
 		// An earlier call may have declared programs to upload, so check that they have arrived.
 		if response.Existed {
-			err = l.checkArrived(ctx, id)
+			err = l.checkUploadsArrived(ctx, id)
 		}
 		if err == nil {
-			response.Job, err = s.start(ctx, response.GetJob().GetId())
+			response.Job, err = s.startUploadedJob(ctx, response.GetJob().GetId())
 		}
 	}
 	return response, err
@@ -140,7 +140,7 @@ func checkPriority(ctx context.Context, spec *pb.JobSpec) error {
 
 // SubmitLargeJob adds a job whose request arrives in pieces.
 func (s *jobService) SubmitLargeJob(stream pb.JobService_SubmitLargeJobServer) error {
-	return s.c.admit.ReceiveLargeSubmission(stream, func(r *pb.SubmitJobRequest) error {
+	return s.c.admissionGate.ReceiveLargeSubmission(stream, func(r *pb.SubmitJobRequest) error {
 		response, err := s.SubmitJob(stream.Context(), r)
 		if err != nil {
 			return err
@@ -155,42 +155,42 @@ func (s *jobService) SubmitLargeJob(stream pb.JobService_SubmitLargeJobServer) e
 	})
 }
 
-// submit adds a job to the ledger. The flag fits says whether the store has room for the job. If the job continues
+// submitToLedger adds a job to the ledger. The flag fits says whether the store has room for the job. If the job continues
 // an earlier job, the argument earlier holds the prepared retry of that job. Otherwise that argument is nil.
 // The action says what is left to do if the submission's key is in use.
-func (l *leader) submit(
-	ctx context.Context, e ledger.JobSubmitted, earlier *change, fits bool,
+func (l *leader) submitToLedger(
+	ctx context.Context, submission ledger.JobSubmitted, incrementalRetry *preparedRetry, fitsInStore bool,
 ) (*pb.SubmitJobResponse, retries.Action, error) {
-	next := retries.StartNew
-	response, err := ask(ctx, l, func() (response *pb.SubmitJobResponse, err error) {
+	nextAction := retries.StartNew
+	response, err := callLoop(ctx, l, func() (response *pb.SubmitJobResponse, err error) {
 		// Reject only a new job. A repeated submission needs no space in the store.
-		if !fits && l.ledger.State().SubmissionKey(e.Settings.User, e.Key) == nil {
-			l.step(ledger.StoreFilled{})
+		if !fitsInStore && l.ledger.State().SubmissionKey(submission.Settings.User, submission.Key) == nil {
+			l.applyEvent(ledger.StoreFilled{})
 			return nil, errStoreFull
 		}
-		writer, err := l.replaced(e.Settings)
+		writer, err := l.firstJobInReplaceChain(submission.Settings)
 		if err != nil {
 			return nil, err
 		}
-		e.Settings.Writer = uint64(writer)
-		if earlier != nil && l.isCurrent(earlier) {
-			e.RetryFirst = &earlier.JobRetried
-			l.job(earlier.Job).decoded = decoded{}
+		submission.Settings.Writer = uint64(writer)
+		if incrementalRetry != nil && l.isRetryUpToDate(incrementalRetry) {
+			submission.RetryFirst = &incrementalRetry.JobRetried
+			l.getOrCreateJobEntry(incrementalRetry.Job).jobCache = jobCache{}
 		}
 		var a *ledger.Response
-		l.traced(ctx, func() { a = l.step(e) })
+		l.withNewJobSpan(ctx, func() { a = l.applyEvent(submission) })
 		if a.AlreadyExisted {
-			response, next, err = l.answerKnownKey(e)
+			response, nextAction, err = l.resolveExistingKey(submission)
 			return response, err
 		}
-		if err := l.refusal(a); err != nil {
+		if err := l.refusalToError(a); err != nil {
 			return nil, err
 		}
-		view, err := l.view(a.Job)
+		view, err := l.buildJobView(a.Job)
 		if err == nil {
-			l.jobOwners.Store(a.Job, ownershipOf(e.Settings))
+			l.jobOwners.Store(a.Job, ownershipFromSettings(submission.Settings))
 			l.dispatcher.WhenDurable(func() {
-				l.logger.Info("job submitted", "job", view.GetId(), "name", view.GetName(), "key", e.Key, "user", e.Settings.User)
+				l.logger.Info("job submitted", "job", view.GetId(), "name", view.GetName(), "key", submission.Key, "user", submission.Settings.User)
 			})
 		}
 		return &pb.SubmitJobResponse{Job: view}, err
@@ -198,22 +198,22 @@ func (l *leader) submit(
 	if err != nil {
 		return nil, retries.Refuse, err
 	}
-	return response, next, nil
+	return response, nextAction, nil
 }
 
-// replacing returns the leader and the ID of the job that the submission replaces. The ID is 0 if it replaces no
+// resolveReplacedJob returns the leader and the ID of the job that the submission replaces. The ID is 0 if it replaces no
 // job.
-func (s *jobService) replacing(ctx context.Context, r *pb.SubmitJobRequest) (*leader, model.JobID, error) {
+func (s *jobService) resolveReplacedJob(ctx context.Context, r *pb.SubmitJobRequest) (*leader, model.JobID, error) {
 	if r.GetReplaces() != "" {
-		return s.c.jobOf(ctx, r.GetReplaces(), toChange)
+		return s.c.resolveAndAuthorizeJob(ctx, r.GetReplaces(), actionModify)
 	}
-	l, err := s.c.leading(ctx)
+	l, err := s.c.requireLeader(ctx)
 	return l, 0, err
 }
 
-// replaced checks that a new job may replace the job named by s.Replaces. That job may itself be a replacement, so
+// firstJobInReplaceChain checks that a new job may replace the job named by s.Replaces. That job may itself be a replacement, so
 // the result is the first job in the chain. The result is 0 if the new job replaces no job.
-func (l *leader) replaced(s *facts.Settings) (model.JobID, error) {
+func (l *leader) firstJobInReplaceChain(s *facts.Settings) (model.JobID, error) {
 	old := model.JobID(s.Replaces)
 	if old == 0 {
 		return 0, nil
@@ -221,11 +221,11 @@ func (l *leader) replaced(s *facts.Settings) (model.JobID, error) {
 	sj := l.ledger.State().Job(old)
 	switch {
 	case sj == nil:
-		return 0, l.unknown(old)
+		return 0, l.jobNotFoundError(old)
 	case wire.DecodeSpec(sj.EncodedSpec).GetFollow() == nil:
-		return 0, rpc.Errorf(api.Invalid, "replaces: job %s does not follow its input, so it can't be replaced: submit the new job separately", l.names.name(old))
+		return 0, rpc.Errorf(api.Invalid, "replaces: job %s does not follow its input, so it can't be replaced: submit the new job separately", l.jobIDs.format(old))
 	case !s.Stream:
-		return 0, rpc.Errorf(api.Invalid, "replaces: job %s follows its input, so its replacement must too: add follow: {} (--follow)", l.names.name(old))
+		return 0, rpc.Errorf(api.Invalid, "replaces: job %s follows its input, so its replacement must too: add follow: {} (--follow)", l.jobIDs.format(old))
 	}
 	return cmp.Or(model.JobID(sj.Settings.Writer), old), nil
 }
@@ -239,14 +239,14 @@ func checkSubmission(r *pb.SubmitJobRequest, inProcessWorker bool) error {
 	if err := checkRequestID(r.GetRequestId()); err != nil {
 		return err
 	}
-	if len(r.GetUser()) > maxName {
-		return rpc.Errorf(api.Invalid, "user has %d bytes; at most %d are allowed", len(r.GetUser()), maxName)
+	if len(r.GetUser()) > maxNameBytes {
+		return rpc.Errorf(api.Invalid, "user has %d bytes; at most %d are allowed", len(r.GetUser()), maxNameBytes)
 	}
-	if d := r.GetKeepFor(); d != nil && (d.CheckValid() != nil || d.AsDuration() < 0 || d.AsDuration() > maxKeep) {
-		return rpc.Errorf(api.Invalid, "keep_for is %s; it must be from 0s to %s", jobspec.FormatDuration(d.AsDuration()), jobspec.FormatDuration(maxKeep))
+	if d := r.GetKeepFor(); d != nil && (d.CheckValid() != nil || d.AsDuration() < 0 || d.AsDuration() > maxDurationSetting) {
+		return rpc.Errorf(api.Invalid, "keep_for is %s; it must be from 0s to %s", jobspec.FormatDuration(d.AsDuration()), jobspec.FormatDuration(maxDurationSetting))
 	}
 	if by := r.GetFinishBy(); by != nil &&
-		(by.CheckValid() != nil || by.AsTime().Before(time.Unix(0, 0)) || time.Until(by.AsTime()) > maxKeep) {
+		(by.CheckValid() != nil || by.AsTime().Before(time.Unix(0, 0)) || time.Until(by.AsTime()) > maxDurationSetting) {
 		return rpc.Errorf(api.Invalid, "finish_by is %s; it must be within 10 years", by.AsTime().Format(time.RFC3339))
 	}
 	if r.GetSpec() == nil {
@@ -268,14 +268,14 @@ func checkSubmission(r *pb.SubmitJobRequest, inProcessWorker bool) error {
 	return rpc.RequireSink(r.GetSpec())
 }
 
-// refusal returns an error if the ledger's answer refuses the request, and nil otherwise.
-func (l *leader) refusal(a *ledger.Response) error {
-	name := l.names.name(a.Job)
+// refusalToError returns an error if the ledger's answer refuses the request, and nil otherwise.
+func (l *leader) refusalToError(a *ledger.Response) error {
+	name := l.jobIDs.format(a.Job)
 	switch a.Code {
 	case ledger.ResponseOK:
 		return nil
 	case ledger.ResponseJobNotFound:
-		return l.unknown(a.Job)
+		return l.jobNotFoundError(a.Job)
 	case ledger.ResponseBookmarkInUse:
 		return rpc.Refusal(api.Conflict, note.BookmarkBusy.New("job", name))
 	case ledger.ResponseJobRunning:
@@ -291,19 +291,19 @@ func (l *leader) refusal(a *ledger.Response) error {
 			"remove some (millrace rm), or submit without --keep (keep_for)", l.c.config.MaxJobs)
 	case ledger.ResponseMemoryFull:
 		return rpc.Errorf(api.Full, "you have used your share of the %d MiB for job definitions (the coordinator's --max-memory): remove finished "+
-			"jobs (millrace rm)", l.c.config.MaxMemory/memoryShares>>20)
+			"jobs (millrace rm)", l.c.config.MaxMemoryBytes/memoryBudgetCount>>20)
 	}
 	return rpc.Errorf(api.Internal, "the ledger gave an answer of code %d", a.Code)
 }
 
 // GetJob returns the state of a job.
 func (s *jobService) GetJob(ctx context.Context, r *pb.GetJobRequest) (*pb.GetJobResponse, error) {
-	ctx = allowingStale(ctx, r.GetAllowStale())
-	l, id, err := s.c.jobOf(ctx, r.GetId(), toRead)
+	ctx = withAllowStale(ctx, r.GetAllowStale())
+	l, id, err := s.c.resolveAndAuthorizeJob(ctx, r.GetId(), actionView)
 	if err != nil {
 		return nil, err
 	}
-	view, err := ask(ctx, l, func() (func() *pb.Job, error) { return l.advisedView(id) })
+	view, err := callLoop(ctx, l, func() (func() *pb.Job, error) { return l.prepareViewWithAdvice(id) })
 	if err != nil {
 		return nil, err
 	}
@@ -312,78 +312,78 @@ func (s *jobService) GetJob(ctx context.Context, r *pb.GetJobRequest) (*pb.GetJo
 
 // WatchJob streams the state of a job, now and after every change.
 func (s *jobService) WatchJob(r *pb.WatchJobRequest, stream grpc.ServerStreamingServer[pb.WatchJobResponse]) error {
-	l, id, err := s.c.jobOf(stream.Context(), r.GetId(), toRead)
+	l, id, err := s.c.resolveAndAuthorizeJob(stream.Context(), r.GetId(), actionView)
 	if err != nil {
 		return err
 	}
-	return l.serveCall(stream.Context(), l.healthy.Load().ctx, func(ctx context.Context) error { return l.watch(ctx, id, stream) })
+	return l.serveUntilFirstReturns(stream.Context(), l.healthyPeriod.Load().ctx, func(ctx context.Context) error { return l.streamJobUpdates(ctx, id, stream) })
 }
 
 // CancelJob ends a job.
 func (s *jobService) CancelJob(ctx context.Context, r *pb.CancelJobRequest) (*pb.CancelJobResponse, error) {
-	if len(r.GetReason()) > maxReason {
-		return nil, rpc.Errorf(api.Invalid, "reason has %d bytes; at most %d are allowed", len(r.GetReason()), maxReason)
+	if len(r.GetReason()) > maxCancelReasonBytes {
+		return nil, rpc.Errorf(api.Invalid, "reason has %d bytes; at most %d are allowed", len(r.GetReason()), maxCancelReasonBytes)
 	}
-	view, err := s.order(ctx, r.GetId(), func(id model.JobID) ledger.Event { return ledger.JobCancelled{Job: id, Reason: r.GetReason()} })
+	view, err := s.applyJobEvent(ctx, r.GetId(), func(id model.JobID) ledger.Event { return ledger.JobCancelled{Job: id, Reason: r.GetReason()} })
 	return &pb.CancelJobResponse{Job: view}, err
 }
 
 // PauseJob stops granting leases for a job.
 func (s *jobService) PauseJob(ctx context.Context, r *pb.PauseJobRequest) (*pb.PauseJobResponse, error) {
-	view, err := s.pause(ctx, r.GetId(), true)
+	view, err := s.setPaused(ctx, r.GetId(), true)
 	return &pb.PauseJobResponse{Job: view}, err
 }
 
 // ResumeJob continues a paused job.
 func (s *jobService) ResumeJob(ctx context.Context, r *pb.ResumeJobRequest) (*pb.ResumeJobResponse, error) {
-	view, err := s.pause(ctx, r.GetId(), false)
+	view, err := s.setPaused(ctx, r.GetId(), false)
 	return &pb.ResumeJobResponse{Job: view}, err
 }
 
-func (s *jobService) pause(ctx context.Context, name string, paused bool) (*pb.Job, error) {
-	return s.order(ctx, name, func(id model.JobID) ledger.Event { return ledger.JobPaused{Job: id, Paused: paused} })
+func (s *jobService) setPaused(ctx context.Context, name string, paused bool) (*pb.Job, error) {
+	return s.applyJobEvent(ctx, name, func(id model.JobID) ledger.Event { return ledger.JobPaused{Job: id, Paused: paused} })
 }
 
 // RemoveJob forgets an ended job and deletes its result.
 func (s *jobService) RemoveJob(ctx context.Context, r *pb.RemoveJobRequest) (*pb.RemoveJobResponse, error) {
-	err := s.dropRecords(ctx, r.GetId(), func(id model.JobID) ledger.Event { return ledger.JobRemoved{Job: id} })
+	err := s.applyAndReleaseBookmark(ctx, r.GetId(), func(id model.JobID) ledger.Event { return ledger.JobRemoved{Job: id} })
 	return &pb.RemoveJobResponse{}, err
 }
 
-// order passes a client's request about a job to the ledger. It returns the job's new view, or nil if the request
+// applyJobEvent passes a client's request about a job to the ledger. It returns the job's new view, or nil if the request
 // has removed the job.
-func (s *jobService) order(ctx context.Context, name string, event func(model.JobID) ledger.Event) (*pb.Job, error) {
-	l, id, err := s.c.jobOf(ctx, name, toChange)
+func (s *jobService) applyJobEvent(ctx context.Context, name string, newEvent func(model.JobID) ledger.Event) (*pb.Job, error) {
+	l, id, err := s.c.resolveAndAuthorizeJob(ctx, name, actionModify)
 	if err != nil {
 		return nil, err
 	}
-	return ask(ctx, l, func() (*pb.Job, error) {
-		e := event(id)
-		err := l.refusal(l.step(e))
+	return callLoop(ctx, l, func() (*pb.Job, error) {
+		e := newEvent(id)
+		err := l.refusalToError(l.applyEvent(e))
 		if _, removed := e.(ledger.JobRemoved); err != nil || removed {
 			return nil, err
 		}
-		return l.view(id)
+		return l.buildJobView(id)
 	})
 }
 
 // ExplainJob returns a job's plan, and the reasons why the job is waiting.
 func (s *jobService) ExplainJob(ctx context.Context, r *workpb.ExplainJobRequest) (*workpb.ExplainJobResponse, error) {
-	ctx = allowingStale(ctx, r.GetAllowStale())
-	l, id, err := s.c.jobOf(ctx, r.GetId(), toRead)
+	ctx = withAllowStale(ctx, r.GetAllowStale())
+	l, id, err := s.c.resolveAndAuthorizeJob(ctx, r.GetId(), actionView)
 	if err != nil {
 		return nil, err
 	}
 	var list *workpb.FileList
 	var running []placement.LeaseView
-	explained, err := ask(ctx, l, func() (*workpb.ExplainJobResponse, error) {
+	explained, err := callLoop(ctx, l, func() (*workpb.ExplainJobResponse, error) {
 		v, ok := l.ledger.JobView(id, l.now)
 		if !ok {
-			return nil, l.unknown(id)
+			return nil, l.jobNotFoundError(id)
 		}
 		explained := wire.BuildExplainResponse(v, l.ledger.WaitReasons(id))
 		if r.GetRunning() {
-			running = l.ledger.JobLeaseViews(id, maxRunning, l.now)
+			running = l.ledger.JobLeaseViews(id, maxExplainedBatches, l.now)
 			explained.Running = wire.RunningBatchesToProto(v.Plan, running)
 		}
 		list = wire.FileListWithoutLayout(v.Plan)
@@ -393,7 +393,7 @@ func (s *jobService) ExplainJob(ctx context.Context, r *workpb.ExplainJobRequest
 		return nil, err
 	}
 	if list != nil {
-		s.c.nameFiles(ctx, explained, list, running)
+		s.c.addFileNamesToExplanation(ctx, explained, list, running)
 	}
 	// Mask the secrets in the plan, because explanations end up in logs and bug reports.
 	explained.Plan = mask.Message(nil, explained.GetPlan())
@@ -402,28 +402,28 @@ func (s *jobService) ExplainJob(ctx context.Context, r *workpb.ExplainJobRequest
 
 // ReadResult streams the result of a job without a file sink.
 func (s *jobService) ReadResult(r *pb.ReadResultRequest, stream grpc.ServerStreamingServer[pb.ReadResultResponse]) error {
-	ctx := allowingStale(stream.Context(), r.GetAllowStale())
-	l, id, err := s.c.jobOf(ctx, r.GetId(), toTake)
+	ctx := withAllowStale(stream.Context(), r.GetAllowStale())
+	l, id, err := s.c.resolveAndAuthorizeJob(ctx, r.GetId(), actionReadResult)
 	if err != nil {
 		return err
 	}
-	return l.readFile(ctx, id, r, stream.Send)
+	return l.streamResultAsFile(ctx, id, r, stream.Send)
 }
 
 // ReadDeadLetters streams the records that a job has dead-lettered.
 func (s *jobService) ReadDeadLetters(r *pb.ReadDeadLettersRequest, stream grpc.ServerStreamingServer[pb.ReadDeadLettersResponse]) error {
-	ctx := allowingStale(stream.Context(), r.GetAllowStale())
-	l, id, err := s.c.jobOf(ctx, r.GetId(), toRead)
+	ctx := withAllowStale(stream.Context(), r.GetAllowStale())
+	l, id, err := s.c.resolveAndAuthorizeJob(ctx, r.GetId(), actionView)
 	if err != nil {
 		return err
 	}
-	return l.subscribe(ctx, id, l.readers, func(ctx context.Context, _ *subscriber) error {
-		return l.letters(ctx, id, r, forDisplay(ctx, l, id, stream.Send))
+	return l.serveJobStream(ctx, id, l.readerBudget, func(ctx context.Context, _ *jobSubscriber) error {
+		return l.streamDeadLetters(ctx, id, r, maskSecretsIfStale(ctx, l, id, stream.Send))
 	})
 }
 
 // DropDeadLetters deletes a job's dead letters.
 func (s *jobService) DropDeadLetters(ctx context.Context, r *pb.DropDeadLettersRequest) (*pb.DropDeadLettersResponse, error) {
-	err := s.dropRecords(ctx, r.GetId(), func(id model.JobID) ledger.Event { return ledger.DeadLettersDropped{Job: id} })
+	err := s.applyAndReleaseBookmark(ctx, r.GetId(), func(id model.JobID) ledger.Event { return ledger.DeadLettersDropped{Job: id} })
 	return &pb.DropDeadLettersResponse{}, err
 }

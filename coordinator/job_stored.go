@@ -15,17 +15,17 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/overflow"
 )
 
-// Stored is a job that was saved in a store of its own, such as the journal of a local run. No coordinator is using
+// StoredJob is a job that was saved in a store of its own, such as the journal of a local run. No coordinator is using
 // that store.
-type Stored struct {
-	store store.Store
-	place consensus.Cursor
-	state *state.State
-	job   *state.Job
+type StoredJob struct {
+	store       store.Store
+	logPosition consensus.Cursor
+	ledgerState *state.State
+	job         *state.Job
 }
 
-// ReadStored reads the log in a store. It returns nil if no job was submitted there.
-func ReadStored(ctx context.Context, from store.Store) (*Stored, error) {
+// ReadStoredJob reads the log in a store. It returns nil if no job was submitted there.
+func ReadStoredJob(ctx context.Context, from store.Store) (*StoredJob, error) {
 	report, s, err := replayLog(ctx, from)
 	if err != nil {
 		return nil, err
@@ -33,75 +33,77 @@ func ReadStored(ctx context.Context, from store.Store) (*Stored, error) {
 	if !report.IsRestorable {
 		return nil, &store.Damage{Object: report.Findings[0].Object, Problem: report.Findings[0].Problem}
 	}
-	return storedOf(from, consensus.Cursor{LogName: report.LogName, Number: report.LastEntry, Leader: report.Leader}, s), nil
+	return newStoredJob(from, consensus.Cursor{LogName: report.LogName, Number: report.LastEntry, Leader: report.Leader}, s), nil
 }
 
-// Stored waits until the coordinator has stopped, and returns its job, or nil.
-func (c *Coordinator) Stored() *Stored {
-	<-c.ended
-	place := consensus.Cursor{LogName: c.owner.unlogged, Leader: c.config.Address}
-	if c.config.Lasting {
-		place.LogName, place.Number = c.owner.position()
+// AwaitStoredJob waits until the coordinator has stopped, and returns its job, or nil.
+func (c *Coordinator) AwaitStoredJob() *StoredJob {
+	<-c.loopStopped
+	place := consensus.Cursor{LogName: c.loop.ephemeralLogName, Leader: c.config.Address}
+	if c.config.Durable {
+		place.LogName, place.Number = c.loop.logPosition()
 	}
-	return storedOf(store.Unmount(c.config.Store), place, c.owner.replica.State)
+	return newStoredJob(store.Unmount(c.config.Store), place, c.loop.replica.State)
 }
 
-func storedOf(in store.Store, place consensus.Cursor, s *state.State) *Stored {
+func newStoredJob(jobStore store.Store, place consensus.Cursor, s *state.State) *StoredJob {
 	j := s.Job(s.LastJobID)
 	if j == nil || j.AwaitsUploads {
 		return nil
 	}
 	place.Term = consensus.Term(s.CurrentTerm())
-	return &Stored{in, place, s, j}
+	return &StoredJob{jobStore, place, s, j}
 }
 
 // Spec returns the job's spec, with the changes of its retries.
-func (s *Stored) Spec(ctx context.Context) (*pb.JobSpec, error) {
-	whole, err := overflow.NewReader(s.store).Context(ctx, definitionOf(s.job))
+func (s *StoredJob) Spec(ctx context.Context) (*pb.JobSpec, error) {
+	whole, err := overflow.NewReader(s.store).Context(ctx, jobDefinition(s.job))
 	return whole.GetSpec(), err
 }
 
-// Consumed reports whether a part of a read-once result was already read and deleted.
-func (s *Stored) Consumed() bool { return s.job.IsResultConsumedOnRead() }
+// IsResultConsumed reports whether a part of a read-once result was already read and deleted.
+func (s *StoredJob) IsResultConsumed() bool { return s.job.IsResultConsumedOnRead() }
 
 // MayHaveCommitted reports whether the job's workers may have committed a result to the job's output.
-func (s *Stored) MayHaveCommitted() bool {
+func (s *StoredJob) MayHaveCommitted() bool {
 	j := s.job
 	return wire.HasExternalOutput(j.EncodedSpec) && (len(j.OutputCommits) > 0 || j.Phase == state.PhaseDone || j.Phase == state.PhaseCommitting)
 }
 
-// KeepsFiles reports whether the job's uncommitted output files must be kept, so that the job can continue or be
+// KeepsUncommittedFiles reports whether the job's uncommitted output files must be kept, so that the job can continue or be
 // retried.
-func (s *Stored) KeepsFiles() bool { return !s.job.Phase.HasEnded() || keepsFiles(s.job) }
+func (s *StoredJob) KeepsUncommittedFiles() bool {
+	return !s.job.Phase.HasEnded() || keepsUncommittedFiles(s.job)
+}
 
-// Staging returns the job's sink and its retry number. Together they identify the job's uncommitted output.
-func (s *Stored) Staging() (*pb.Sink, uint32) {
+// SinkAndRetryNumber returns the job's sink and its retry number. Together they identify the job's uncommitted output.
+func (s *StoredJob) SinkAndRetryNumber() (*pb.Sink, uint32) {
 	return wire.DecodeSpec(s.job.EncodedSpec).GetSink(), s.job.RetryNumber()
 }
 
-// Bytes returns the total size of the job's objects in the store. It doesn't count the logs of the job's programs.
-func (s *Stored) Bytes() int64 { return s.job.StoredBytes() }
+// SizeBytes returns the total size of the job's objects in the store. It doesn't count the logs of the job's programs.
+func (s *StoredJob) SizeBytes() int64 { return s.job.StoredBytes() }
 
 // ForgetBatches drops the data that only a retry needs: the finished batches and the environment variables. The next
 // Write deletes that data from the store.
-func (s *Stored) ForgetBatches(ctx context.Context, keepsResult bool) error {
+func (s *StoredJob) ForgetBatches(ctx context.Context, keepsResult bool) error {
 	s.job.ForgetBatches(keepsResult)
 	// The hashes cover the variables, so they would confirm a guess at a forgotten secret.
 	s.job.Settings.RequestHash = 0
-	for _, key := range s.state.SubmissionKeys {
+	for _, key := range s.ledgerState.SubmissionKeys {
 		key.RequestHash = 0
 	}
-	return forgetVariables(ctx, s.store, s.job)
+	return eraseEnvVariables(ctx, s.store, s.job)
 }
 
-// Write saves the job in a store. It writes a log that consists of one snapshot, and the objects that the job
+// Save saves the job in a store. It writes a log that consists of one snapshot, and the objects that the job
 // needs. The store must be empty, or be the job's own store. If the process dies during Write, the store has
 // either the old state or the new state.
-func (s *Stored) Write(ctx context.Context, to store.Store) error {
+func (s *StoredJob) Save(ctx context.Context, to store.Store) error {
 	// Skip one entry number, because an entry with that number may exist although its write was never
 	// acknowledged.
-	s.place.Number += 2
-	snapshot := &consensus.Snapshot{Cursor: s.place, State: s.state.EncodeSnapshot()}
+	s.logPosition.Number += 2
+	snapshot := &consensus.Snapshot{Cursor: s.logPosition, State: s.ledgerState.EncodeSnapshot()}
 	needed := map[string]bool{snapshot.SnapshotRef().ObjectName(): true}
 	for o := range s.job.NeededObjects() {
 		needed[o.GetObject()] = true

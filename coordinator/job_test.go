@@ -20,8 +20,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-func TestJobRunsToItsEnd(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
+func TestSubmitJob_RunsToCompletion(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		f := w.attach("w1", 1)
 		job := w.runJob(f, 10, func(i int64) string { return fmt.Sprintf("batch %d\n", i) })
 		r, err := w.client.Result(w.ctx, job.GetId())
@@ -49,17 +49,17 @@ func TestJobRunsToItsEnd(t *testing.T) {
 	})
 }
 
-func TestLeaseCarriesContextSplitsAndLimits(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
+func TestGrant_CarriesContextSplitsAndLimits(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		f := w.attach("w1", 1)
-		job := w.submit("", func(s *pb.JobSpec) {
+		job := w.submitReadOnce("", func(s *pb.JobSpec) {
 			s.Limits = &pb.Limits{BatchTimeout: durationpb.New(time.Minute), MaxBad: jobspec.BadRecords(7)}
 		})
-		f.credit(10)
-		p := planOf(3)
+		f.sendCredit(10)
+		p := newPlan(3)
 		p.Fragments[0].Path, p.Fragments[0].Cuts = "/data/a", []int64{1, 2}
-		f.plan(p)
-		for i, l := range f.grants(3) {
+		f.reportPlan(p)
+		for i, l := range f.nextGrants(3) {
 			c, s := f.contexts[l.GetContext()], l.GetSplits()
 			if c.GetJobId() != job.GetId() || c.GetStage().GetName() != "cat" || c.GetSpec().GetName() != "test" ||
 				c.GetPlan().GetResultFormat() != pb.Format_FORMAT_LINES || len(c.GetPlan().GetFragments()) > 0 {
@@ -79,14 +79,14 @@ func TestLeaseCarriesContextSplitsAndLimits(t *testing.T) {
 	})
 }
 
-func TestSubmissionIsIdempotentByItsKey(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
+func TestJobKey_MakesSubmissionIdempotent(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		labels := func(s *pb.JobSpec) { s.Labels = map[string]string{"a": "1", "b": "2", "c": "3"} }
-		first, again, other := w.submit("k", labels), w.submit("k", labels), w.submit("", labels)
+		first, again, other := w.submitReadOnce("k", labels), w.submitReadOnce("k", labels), w.submitReadOnce("", labels)
 		if first.GetId() != again.GetId() || first.GetId() == other.GetId() {
 			t.Errorf("got the jobs %s, %s and %s, want only the first two to be equal", first.GetId(), again.GetId(), other.GetId())
 		}
-		_, err := w.client.Submit(w.ctx, spec(program("")), "k")
+		_, err := w.client.Submit(w.ctx, newSpec(withTokenProgram("")), "k")
 		if e := w.wantError("another job with the same key", err, api.Invalid); !strings.Contains(e.Message, first.GetId()) {
 			t.Errorf("the refusal does not name the job: %v", e)
 		}
@@ -103,23 +103,23 @@ func TestSubmissionIsIdempotentByItsKey(t *testing.T) {
 	})
 }
 
-func TestBadRequestsAreRefused(t *testing.T) {
-	inWorld(t, Config{MaxJobs: 1}, func(w *world) {
+func TestJobService_RefusesBadRequests(t *testing.T) {
+	withCoordinator(t, Config{MaxJobs: 1}, func(w *testCoordinator) {
 		faulty := func(s *pb.JobSpec) { s.Stages, s.Source = nil, nil }
-		_, err := w.client.Submit(w.ctx, spec(faulty), "")
+		_, err := w.client.Submit(w.ctx, newSpec(faulty), "")
 		e := w.wantError("a job without stages and source", err, api.Invalid)
 		if !strings.Contains(e.Message, "stages") || !strings.Contains(e.Message, "source") {
 			t.Errorf("got %v, want it to name stages and source", e)
 		}
 		_, err = w.client.Submit(w.ctx, nil, "")
 		w.wantError("no job", err, api.Invalid)
-		_, err = w.client.Submit(w.ctx, spec(), strings.Repeat("k", 201))
+		_, err = w.client.Submit(w.ctx, newSpec(), strings.Repeat("k", 201))
 		w.wantError("a long key", err, api.Invalid)
-		_, err = w.client.Submit(w.ctx, spec(func(s *pb.JobSpec) { s.Source = &pb.Source{Stdin: true} }), "")
+		_, err = w.client.Submit(w.ctx, newSpec(func(s *pb.JobSpec) { s.Source = &pb.Source{Stdin: true} }), "")
 		w.wantError("standard input", err, api.Invalid)
 
-		job := w.submit("")
-		_, err = w.client.Submit(w.ctx, spec(), "")
+		job := w.submitReadOnce("")
+		_, err = w.client.Submit(w.ctx, newSpec(), "")
 		w.wantError("a job over the limit", err, api.Full)
 
 		for _, id := range []string{"", "nonsense", "1", job.GetId() + "1", "0" + job.GetId(), strings.ToUpper(job.GetId())} {
@@ -138,14 +138,14 @@ func TestBadRequestsAreRefused(t *testing.T) {
 	})
 }
 
-func TestCancelRevokesLeasesAndEndsTheJob(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
+func TestJobService_CancelRevokesLeasesAndEndsJob(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		f := w.attach("w1", 1)
-		job := w.submit("")
-		f.credit(10)
-		f.plan(planOf(5))
-		leases := f.grants(5)
-		f.done(leases[0], "x")
+		job := w.submitReadOnce("")
+		f.sendCredit(10)
+		f.reportPlan(newPlan(5))
+		leases := f.nextGrants(5)
+		f.completeLease(leases[0], "x")
 		r, err := w.client.Result(w.ctx, job.GetId())
 		must.OK(w, err)
 		defer r.Close()
@@ -163,26 +163,26 @@ func TestCancelRevokesLeasesAndEndsTheJob(t *testing.T) {
 		must.OK(w, err) // cancelling twice is no error
 		_, err = w.client.Pause(w.ctx, job.GetId())
 		w.wantError("a pause after the end", err, api.Conflict)
-		f.report(outcome(leases[1], ""))
-		if a := f.ack(); a.GetRefused() == "" {
+		f.report(newOutcome(leases[1], ""))
+		if a := f.nextAck(); a.GetRefused() == "" {
 			t.Error("an outcome of a cancelled job was accepted")
 		}
 	})
 }
 
-func TestPauseAndResume(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
+func TestJobService_PauseStopsGrantsUntilResume(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		f := w.attach("w1", 1)
-		job := w.submit("")
-		f.credit(3)
-		f.plan(planOf(5))
-		f.grants(2)
+		job := w.submitReadOnce("")
+		f.sendCredit(3)
+		f.reportPlan(newPlan(5))
+		f.nextGrants(2)
 		paused, err := w.client.Pause(w.ctx, job.GetId())
 		must.OK(w, err)
 		if !paused.GetPaused() {
 			t.Error("the job is not paused")
 		}
-		f.credit(2)
+		f.sendCredit(2)
 		explained, err := rpc.Explain(w.ctx, w.client, job.GetId())
 		must.OK(w, err)
 		if len(explained.GetWaiting()) == 0 || !strings.Contains(explained.GetWaiting()[0], "paused") {
@@ -197,22 +197,22 @@ func TestPauseAndResume(t *testing.T) {
 		if resumed.GetPaused() || len(f.received.Grants) != 0 {
 			t.Errorf("paused: %v; leases granted meanwhile: %v", resumed.GetPaused(), f.received.Grants)
 		}
-		f.grants(2)
+		f.nextGrants(2)
 	})
 }
 
-func TestFailureDetailsReachTheClient(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
+func TestJobService_ReportsFailureDetails(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		f := w.attach("w1", 1)
-		job := w.submit("")
-		f.credit(10)
-		f.plan(planOf(2))
-		l := f.grants(2)[0]
+		job := w.submitReadOnce("")
+		f.sendCredit(10)
+		f.reportPlan(newPlan(2))
+		l := f.nextGrants(2)[0]
 		r, err := w.client.Result(w.ctx, job.GetId())
 		must.OK(w, err)
 		defer r.Close()
 		bad := &pb.BadRecord{File: "/data/a", Offset: 17, Record: "x", Reason: "not a number"}
-		o := outcome(l, "")
+		o := newOutcome(l, "")
 		o.Class, o.Failure = pb.OutcomeClass_OUTCOME_CLASS_FATAL, &pb.Failure{Message: "no such column", ExitStatus: 3, BadRecords: []*pb.BadRecord{bad}}
 		f.report(o)
 		var last *pb.Job
@@ -232,27 +232,27 @@ func TestFailureDetailsReachTheClient(t *testing.T) {
 	})
 }
 
-func TestInvalidPlanFailsItsJob(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
+func TestPlanning_InvalidPlanFailsJob(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		f := w.attach("w1", 1)
-		job := w.submit("")
-		f.credit(1)
-		p := planOf(3)
+		job := w.submitReadOnce("")
+		f.sendCredit(1)
+		p := newPlan(3)
 		p.Fragments[0].Cuts = []int64{2, 1}
-		f.plan(p)
+		f.reportPlan(p)
 		if failed := w.waitForState(job.GetId(), pb.JobState_JOB_STATE_FAILED); !strings.Contains(failed.GetFailure().GetMessage(), "cut") {
 			t.Errorf("got the failure %v, want it to name the cut", failed.GetFailure())
 		}
 	})
 }
 
-func TestPlanOnlyStopsAtThePlan(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
+func TestPlanning_PlanOnlyJobEndsWithoutResult(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		f := w.attach("w1", 1)
-		job, err := w.client.Plan(w.ctx, spec())
+		job, err := w.client.Plan(w.ctx, newSpec())
 		must.OK(w, err)
-		f.credit(1)
-		f.plan(planOf(3))
+		f.sendCredit(1)
+		f.reportPlan(newPlan(3))
 		w.waitForState(job.GetId(), pb.JobState_JOB_STATE_DONE)
 		explained, err := rpc.Explain(w.ctx, w.client, job.GetId())
 		must.OK(w, err)
@@ -264,14 +264,14 @@ func TestPlanOnlyStopsAtThePlan(t *testing.T) {
 	})
 }
 
-func TestWatchCoalesces(t *testing.T) {
-	inWorld(t, Config{MaxWatchers: 1}, func(w *world) {
+func TestWatchJob_CoalescesUpdates(t *testing.T) {
+	withCoordinator(t, Config{MaxWatchers: 1}, func(w *testCoordinator) {
 		const batches = 100
 		f := w.attach("w1", 1)
-		job := w.submit("")
-		f.credit(batches + 1)
-		f.plan(planOf(batches))
-		leases := f.grants(batches)
+		job := w.submitReadOnce("")
+		f.sendCredit(batches + 1)
+		f.reportPlan(newPlan(batches))
+		leases := f.nextGrants(batches)
 		states := make(chan *pb.Job, 1000)
 		go func() {
 			defer close(states)
@@ -289,14 +289,14 @@ func TestWatchCoalesces(t *testing.T) {
 		}
 		started := time.Now()
 		for _, l := range leases[:batches-1] {
-			f.done(l, "")
+			f.completeLease(l, "")
 			<-time.After(10 * time.Millisecond) // fake time
 		}
-		if n, most := len(states), int(time.Since(started)/watchEvery)+2; n < 5 || n > most {
+		if n, most := len(states), int(time.Since(started)/minWatchUpdateInterval)+2; n < 5 || n > most {
 			t.Errorf("got %d updates in %v, want 5 to %d", n, time.Since(started), most)
 		}
 		<-time.After(time.Second)
-		f.done(leases[batches-1], "")
+		f.completeLease(leases[batches-1], "")
 		ended := time.Now()
 		var last *pb.Job
 		for view := range states {
@@ -308,7 +308,7 @@ func TestWatchCoalesces(t *testing.T) {
 	})
 }
 
-func TestAStreamOnAClusterNeedsASink(t *testing.T) {
+func TestSubmitJob_StreamOnClusterNeedsSink(t *testing.T) {
 	for name, c := range map[string]struct {
 		sink                               *pb.Sink
 		inProcessWorker, planOnly, refused bool
@@ -319,7 +319,7 @@ func TestAStreamOnAClusterNeedsASink(t *testing.T) {
 		"millrace run":  {inProcessWorker: true},
 		"only the plan": {planOnly: true},
 	} {
-		stream := spec(func(s *pb.JobSpec) {
+		stream := newSpec(func(s *pb.JobSpec) {
 			s.Source, s.Follow, s.Sink = &pb.Source{Files: []string{"/in"}}, &pb.Follow{}, c.sink
 		})
 		err := checkSubmission(&pb.SubmitJobRequest{Spec: stream, PlanOnly: c.planOnly}, c.inProcessWorker)
@@ -329,7 +329,7 @@ func TestAStreamOnAClusterNeedsASink(t *testing.T) {
 	}
 }
 
-func TestAStreamThatEndsInAFunctionNeedsNoSink(t *testing.T) {
+func TestSubmitJob_StreamEndingInFunctionNeedsNoSink(t *testing.T) {
 	function := &pb.Stage{Processor: &pb.Stage_Function{Function: "insert"}}
 	query := &pb.Stage{Processor: &pb.Stage_Sql{Sql: "FROM input"}}
 	for refused, stages := range map[bool][]*pb.Stage{false: {query, function}, true: {function, query}} {
@@ -340,7 +340,7 @@ func TestAStreamThatEndsInAFunctionNeedsNoSink(t *testing.T) {
 	}
 }
 
-func TestARefusedSubmissionNamesItsField(t *testing.T) {
+func TestSubmitJob_ErrorNamesInvalidField(t *testing.T) {
 	long := strings.Repeat("x", jobspec.MaxKeyBytes+1)
 	for field, r := range map[string]*pb.SubmitJobRequest{
 		"key":        {Key: long},
@@ -357,11 +357,11 @@ func TestARefusedSubmissionNamesItsField(t *testing.T) {
 	}
 }
 
-func TestOnlyAMadeUpKeyIsTemporary(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
-		w.submit("")
-		w.submit("chosen")
-		got, err := inspect(w.ctx, w.c, func(o *owner) [2]bool {
+func TestJobKey_OnlyGeneratedKeyIsTemporary(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
+		w.submitReadOnce("")
+		w.submitReadOnce("chosen")
+		got, err := callInAnyTerm(w.ctx, w.c, func(o *eventLoop) [2]bool {
 			keys := o.leader.ledger.State().SubmissionKeys
 			return [2]bool{keys[0].IsTemporary, keys[1].IsTemporary}
 		})

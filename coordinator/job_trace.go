@@ -15,23 +15,23 @@ import (
 // jobTrace holds a job's trace span, which is the parent of the spans of the job's leases. The span lasts from the
 // submission until the job or the leader's term ends.
 type jobTrace struct {
-	span trace.Span // nil without tracing
-	name string     // the span's ID in the form that is sent to workers
+	span        trace.Span // nil without tracing
+	traceParent string     // the span's ID in the form that is sent to workers
 }
 
-// traced starts the trace span of a new job, and then calls the function step, which adds the job. The span must
+// withNewJobSpan starts the trace span of a new job, and then calls the function step, which adds the job. The span must
 // start first, because adding the job may already grant leases. If the client has sent a trace, the span becomes
 // part of it.
-func (l *leader) traced(ctx context.Context, step func()) {
+func (l *leader) withNewJobSpan(ctx context.Context, addJob func()) {
 	next := l.ledger.State().LastJobID + 1
 	for _, name := range metadata.ValueFromIncomingContext(ctx, telemetry.Header) {
 		ctx = telemetry.WithTraceParent(ctx, name)
 	}
-	ctx, span := telemetry.StartSpan(ctx, "job", attribute.String("millrace.job", l.names.name(next)))
+	ctx, span := telemetry.StartSpan(ctx, "job", attribute.String("millrace.job", l.jobIDs.format(next)))
 	if name := telemetry.TraceParent(ctx); name != "" {
-		l.job(next).trace = jobTrace{span, name}
+		l.getOrCreateJobEntry(next).trace = jobTrace{span, name}
 	}
-	step()
+	addJob()
 	// No job was added, because the job already existed or was rejected.
 	if l.ledger.State().Job(next) == nil {
 		delete(l.jobs, next)
@@ -42,7 +42,7 @@ func (t jobTrace) end(view *pb.Job) {
 	if t.span == nil {
 		return
 	}
-	t.span.SetAttributes(attribute.String("millrace.state", shown(view.GetState())), attribute.Int64("millrace.batches", view.GetStats().GetBatchesDone()))
+	t.span.SetAttributes(attribute.String("millrace.state", formatEnum(view.GetState())), attribute.Int64("millrace.batches", view.GetStats().GetBatchesDone()))
 	if view.GetState() == pb.JobState_JOB_STATE_FAILED {
 		t.span.SetStatus(codes.Error, view.GetFailure().GetMessage())
 	}

@@ -19,9 +19,9 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-// filesOf writes a file for each text, and returns their uploads. It appends an extra upload that duplicates the
+// writeUploadFiles writes a file for each text, and returns their uploads. It appends an extra upload that duplicates the
 // first file.
-func filesOf(t *testing.T, texts ...string) []*pb.Upload {
+func writeUploadFiles(t *testing.T, texts ...string) []*pb.Upload {
 	t.Helper()
 	var files []*pb.Upload
 	for i, text := range texts {
@@ -40,19 +40,19 @@ func filesOf(t *testing.T, texts ...string) []*pb.Upload {
 }
 
 // A job waits for its uploaded files. Each file is stored once, and is deleted with the job.
-func TestJobWaitsForItsUploads(t *testing.T) {
-	files := filesOf(t, "first", strings.Repeat("second", 100_000), "")
-	inWorld(t, Config{}, func(w *world) {
+func TestUpload_JobWaitsForAllFiles(t *testing.T) {
+	files := writeUploadFiles(t, "first", strings.Repeat("second", 100_000), "")
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		f := w.attach("w1", 1)
-		f.credit(10)
-		job, err := w.client.Submit(w.ctx, spec(), "k", api.With(files))
+		f.sendCredit(10)
+		job, err := w.client.Submit(w.ctx, newSpec(), "k", api.With(files))
 		must.OK(w, err)
 		if !job.GetUploading() {
 			t.Errorf("the job does not wait for its uploads: %v", job)
 		}
 		_, err = pb.NewJobServiceClient(w.conn).StartJob(w.ctx, &pb.StartJobRequest{Id: job.GetId()})
 		w.wantError("a start without files", err, api.Conflict)
-		again, err := w.client.Submit(w.ctx, spec(), "k", api.With(files))
+		again, err := w.client.Submit(w.ctx, newSpec(), "k", api.With(files))
 		if must.OK(w, err); again.GetId() != job.GetId() {
 			t.Errorf("the repeated submission got job %s, want %s", again.GetId(), job.GetId())
 		}
@@ -69,33 +69,33 @@ func TestJobWaitsForItsUploads(t *testing.T) {
 		if total != 600_005 {
 			t.Errorf("sent %d bytes, want 600,005", total)
 		}
-		f.plan(planOf(1))
-		f.grants(1)
+		f.reportPlan(newPlan(1))
+		f.nextGrants(1)
 		for _, c := range f.contexts {
 			if len(c.GetUploads()) != len(files) || c.GetUploads()[3].GetSameAs() != 1 {
 				t.Errorf("the worker got the uploads %v", c.GetUploads())
 			}
 		}
 		id := "jobs/1/upload/"
-		if got := w.objects(); !slices.Equal(got, []string{id + "0", id + "1", id + "2"}) {
+		if got := w.listJobObjects(); !slices.Equal(got, []string{id + "0", id + "1", id + "2"}) {
 			t.Errorf("got the objects %v, want 3 uploads", got)
 		}
 		_, err = w.client.Cancel(w.ctx, job.GetId(), "enough")
 		must.OK(w, err)
 		w.wantError("a file for a job that has ended", w.client.Upload(w.ctx, job.GetId(), files, nil), api.Conflict)
 		must.OK(w, w.client.Remove(w.ctx, job.GetId()))
-		advance(time.Second)
-		if got := w.objects(); len(got) > 0 {
+		advanceTime(time.Second)
+		if got := w.listJobObjects(); len(got) > 0 {
 			t.Errorf("objects of the removed job remain: %v", got)
 		}
 	})
 }
 
 // A slow upload keeps its job alive. An abandoned upload fails the job, and the job's files are deleted.
-func TestAbandonedUploadFailsItsJob(t *testing.T) {
-	files := filesOf(t, "first", "second")
-	inWorld(t, Config{}, func(w *world) {
-		job, err := w.client.Submit(w.ctx, spec(), "", api.With(files))
+func TestUpload_InactivityFailsJob(t *testing.T) {
+	files := writeUploadFiles(t, "first", "second")
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
+		job, err := w.client.Submit(w.ctx, newSpec(), "", api.With(files))
 		must.OK(w, err)
 		service := pb.NewJobServiceClient(w.conn)
 		stream, err := service.UploadFile(w.ctx)
@@ -103,32 +103,32 @@ func TestAbandonedUploadFailsItsJob(t *testing.T) {
 		// Send the file slowly, in five steps.
 		for range 5 {
 			must.OK(w, stream.Send(&pb.UploadFileRequest{Id: job.GetId(), Data: []byte("f")}))
-			advance(8 * time.Minute)
+			advanceTime(8 * time.Minute)
 		}
 		if now, err := w.client.Get(w.ctx, job.GetId()); err != nil || !now.GetUploading() {
 			t.Errorf("after a slow upload: got the job %v, %v, want it still uploading", now, err)
 		}
 		last := w.client.Upload(w.ctx, job.GetId(), files[:1], nil)
 		w.wantError("a start without all files", last, api.Conflict)
-		if len(w.objects()) != 1 {
-			t.Errorf("got the objects %v, want one", w.objects())
+		if len(w.listJobObjects()) != 1 {
+			t.Errorf("got the objects %v, want one", w.listJobObjects())
 		}
-		advance(20 * time.Minute)
+		advanceTime(20 * time.Minute)
 		failed, err := w.client.Get(w.ctx, job.GetId())
 		if must.OK(w, err); !strings.Contains(failed.GetFailure().GetMessage(), "uploaded nothing for 10m0s") {
 			t.Errorf("got the job %v, want it failed by the upload timeout", failed)
 		}
 		_, err = stream.CloseAndRecv()
 		w.wantError("the rest of a file", err, api.Conflict)
-		if got := w.objects(); len(got) > 0 {
+		if got := w.listJobObjects(); len(got) > 0 {
 			t.Errorf("objects of the failed job remain: %v", got)
 		}
 	})
 }
 
-func TestInvalidUploadsAreRefused(t *testing.T) {
-	files := filesOf(t, "first", "second")
-	inWorld(t, Config{MaxUpload: 11}, func(w *world) {
+func TestUpload_RefusesInvalidFiles(t *testing.T) {
+	files := writeUploadFiles(t, "first", "second")
+	withCoordinator(t, Config{MaxUploadBytes: 11}, func(w *testCoordinator) {
 		for what, change := range map[string]func([]*pb.Upload) []*pb.Upload{
 			"too many bytes": func(f []*pb.Upload) []*pb.Upload { return append(f, &pb.Upload{Path: "/x", Name: "x", SizeBytes: 1}) },
 			"a sum that overflows": func(f []*pb.Upload) []*pb.Upload {
@@ -140,10 +140,10 @@ func TestInvalidUploadsAreRefused(t *testing.T) {
 			"a copy of a copy":       func(f []*pb.Upload) []*pb.Upload { f[1].SameAs, f[2].SameAs = 1, 2; return f },
 			"a program name with ..": func(f []*pb.Upload) []*pb.Upload { f[0].Program, f[0].Name = true, "../x"; return f },
 		} {
-			_, err := pb.NewJobServiceClient(w.conn).SubmitJob(w.ctx, &pb.SubmitJobRequest{Spec: spec(), Uploads: change(filesOf(t, "first", "second"))})
+			_, err := pb.NewJobServiceClient(w.conn).SubmitJob(w.ctx, &pb.SubmitJobRequest{Spec: newSpec(), Uploads: change(writeUploadFiles(t, "first", "second"))})
 			w.wantError(what, err, api.Invalid)
 		}
-		job, err := w.client.Submit(w.ctx, spec(), "", api.With(files))
+		job, err := w.client.Submit(w.ctx, newSpec(), "", api.With(files))
 		must.OK(w, err)
 		for what, text := range map[string]string{"a file that grew": "first and more", "a file that shrank": "fir"} {
 			stream, err := pb.NewJobServiceClient(w.conn).UploadFile(w.ctx)
@@ -160,10 +160,10 @@ func TestInvalidUploadsAreRefused(t *testing.T) {
 	})
 }
 
-func TestAnUploadMustMatchItsHash(t *testing.T) {
-	files := filesOf(t, "good")
-	inWorld(t, Config{}, func(w *world) {
-		job, err := w.client.Submit(w.ctx, spec(), "", api.With(files))
+func TestUpload_MustMatchDeclaredHash(t *testing.T) {
+	files := writeUploadFiles(t, "good")
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
+		job, err := w.client.Submit(w.ctx, newSpec(), "", api.With(files))
 		must.OK(w, err)
 		stream, err := pb.NewJobServiceClient(w.conn).UploadFile(w.ctx)
 		must.OK(w, err)
@@ -179,27 +179,27 @@ func TestAnUploadMustMatchItsHash(t *testing.T) {
 	})
 }
 
-// uploadLists is a store that counts how often the uploads are listed. Such listings are costly, because in a
+// listCountingStore is a store that counts how often the uploads are listed. Such listings are costly, because in a
 // local folder each listing reads all entries.
-type uploadLists struct {
+type listCountingStore struct {
 	store.Store
-	n atomic.Int32
+	uploadListings atomic.Int32
 }
 
-func (s *uploadLists) List(ctx context.Context, prefix, after string) iter.Seq2[store.Object, error] {
+func (s *listCountingStore) List(ctx context.Context, prefix, after string) iter.Seq2[store.Object, error] {
 	if strings.Contains(prefix, "upload") {
-		s.n.Add(1)
+		s.uploadListings.Add(1)
 	}
 	return s.Store.List(ctx, prefix, after)
 }
 
-func TestUploadsAreListedOnce(t *testing.T) {
-	files, lists := filesOf(t, make([]string, 20)...), &uploadLists{Store: store.NewMemory()}
-	inWorld(t, Config{Store: lists}, func(w *world) {
-		job, err := w.client.Submit(w.ctx, spec(), "", api.With(files))
+func TestUpload_ListsStoreOnlyOnce(t *testing.T) {
+	files, lists := writeUploadFiles(t, make([]string, 20)...), &listCountingStore{Store: store.NewMemory()}
+	withCoordinator(t, Config{Store: lists}, func(w *testCoordinator) {
+		job, err := w.client.Submit(w.ctx, newSpec(), "", api.With(files))
 		must.OK(w, err)
 		must.OK(w, w.client.Upload(w.ctx, job.GetId(), files, nil))
-		if n := lists.n.Load(); n != 1 {
+		if n := lists.uploadListings.Load(); n != 1 {
 			t.Errorf("the uploads were listed %d times, want once", n)
 		}
 	})

@@ -16,46 +16,46 @@ import (
 	"github.com/millrace/millrace/coordinator/rawproto"
 )
 
-// watchEvery is the shortest time between two updates of a job. A watcher's first update and the job's final
+// minWatchUpdateInterval is the shortest time between two updates of a job. A watcher's first update and the job's final
 // update are sent without delay.
-const watchEvery = 100 * time.Millisecond
+const minWatchUpdateInterval = 100 * time.Millisecond
 
-// update is a WatchJobResponse that all watchers of a job share. It is encoded only once, by the first watcher
+// watchUpdate is a WatchJobResponse that all watchers of a job share. It is encoded only once, by the first watcher
 // that sends it.
-type update struct {
-	encode func() ([]byte, error)
-	last   bool // the job has ended
+type watchUpdate struct {
+	encode  func() ([]byte, error)
+	isFinal bool // the job has ended
 }
 
-// watchers are the WatchJob streams of one job. Only the owner goroutine uses them.
-type watchers struct {
+// jobWatchers are the WatchJob streams of one job. Only the owner goroutine uses them.
+type jobWatchers struct {
 	// streams has a channel for each stream. The channel holds the newest update that the stream has not sent yet.
-	streams   map[chan update]struct{}
-	notBefore model.Time // the earliest time of the next update
-	scheduled bool       // a timer will publish the next update
+	streams           map[chan watchUpdate]struct{}
+	earliestUpdateAt  model.Time // the earliest time of the next update
+	isUpdateScheduled bool       // a timer will publish the next update
 }
 
-// watch sends a job's updates until the job has ended.
-func (l *leader) watch(ctx context.Context, id model.JobID, stream grpc.ServerStream) error {
+// streamJobUpdates sends a job's updates until the job has ended.
+func (l *leader) streamJobUpdates(ctx context.Context, id model.JobID, stream grpc.ServerStream) error {
 	caller := admission.CallerName(ctx)
-	if !l.watchers.TryAcquire(caller, 1) {
-		return l.watchers.ExhaustedError()
+	if !l.watcherBudget.TryAcquire(caller, 1) {
+		return l.watcherBudget.ExhaustedError()
 	}
-	defer l.watchers.Release(caller, 1)
-	updates := make(chan update, 1)
-	defer l.later(func() {
+	defer l.watcherBudget.Release(caller, 1)
+	updates := make(chan watchUpdate, 1)
+	defer l.enqueueUncancellable(func() {
 		if j := l.jobs[id]; j != nil {
 			delete(j.watchers.streams, updates)
 		}
 	})
-	u, err := ask(ctx, l, func() (update, error) {
-		if j, err := l.find(id); err == nil {
+	u, err := callLoop(ctx, l, func() (watchUpdate, error) {
+		if j, err := l.lookUpJobEntry(id); err == nil {
 			j.watchers.add(updates, l.now)
 		}
-		return l.update(id), nil
+		return l.buildWatchUpdate(id), nil
 	})
 	for err == nil {
-		if err = u.send(ctx, stream); err != nil || u.last {
+		if err = u.send(ctx, stream); err != nil || u.isFinal {
 			break
 		}
 		select {
@@ -69,7 +69,7 @@ func (l *leader) watch(ctx context.Context, id model.JobID, stream grpc.ServerSt
 
 // send sends the update, and blocks until it is written to the connection. So a client that doesn't read ties up
 // only one update, and a slow client skips to the newest update.
-func (u update) send(ctx context.Context, stream grpc.ServerStream) error {
+func (u watchUpdate) send(ctx context.Context, stream grpc.ServerStream) error {
 	data, err := u.encode()
 	if err != nil {
 		return err
@@ -86,54 +86,54 @@ func (u update) send(ctx context.Context, stream grpc.ServerStream) error {
 	}
 }
 
-func (w *watchers) add(stream chan update, now model.Time) {
+func (w *jobWatchers) add(stream chan watchUpdate, now model.Time) {
 	if len(w.streams) == 0 {
-		w.streams = map[chan update]struct{}{}
-		w.notBefore = now.Add(watchEvery)
+		w.streams = map[chan watchUpdate]struct{}{}
+		w.earliestUpdateAt = now.Add(minWatchUpdateInterval)
 	}
 	w.streams[stream] = struct{}{}
 }
 
-// update returns the current view of a job.
-func (l *leader) update(id model.JobID) update {
-	view, err := l.advisedView(id)
+// buildWatchUpdate returns the current view of a job.
+func (l *leader) buildWatchUpdate(id model.JobID) watchUpdate {
+	view, err := l.prepareViewWithAdvice(id)
 	if err != nil {
-		return update{encode: func() ([]byte, error) { return nil, err }}
+		return watchUpdate{encode: func() ([]byte, error) { return nil, err }}
 	}
 	encode := func() ([]byte, error) { return proto.Marshal(&pb.WatchJobResponse{Job: view()}) }
-	return update{sync.OnceValues(encode), l.ledger.State().Job(id).Phase.HasEnded()}
+	return watchUpdate{sync.OnceValues(encode), l.ledger.State().Job(id).Phase.HasEnded()}
 }
 
-// publishSoon schedules an update for a job that has changed. Updates are at least watchEvery apart.
-func (l *leader) publishSoon(j *job) {
+// scheduleWatchUpdate schedules an update for a job that has changed. Updates are at least minWatchUpdateInterval apart.
+func (l *leader) scheduleWatchUpdate(j *jobEntry) {
 	w := &j.watchers
-	if len(w.streams) == 0 || w.scheduled {
+	if len(w.streams) == 0 || w.isUpdateScheduled {
 		return
 	}
-	w.scheduled = true
-	time.AfterFunc(w.notBefore.Sub(l.now), func() {
-		l.later(func() {
-			w.scheduled = false
-			l.publish(j)
+	w.isUpdateScheduled = true
+	time.AfterFunc(w.earliestUpdateAt.Sub(l.now), func() {
+		l.enqueueUncancellable(func() {
+			w.isUpdateScheduled = false
+			l.publishWatchUpdate(j)
 		})
 	})
 }
 
-// publish sends a job's current view to its watchers, as soon as the facts behind the view are durable. A watcher
+// publishWatchUpdate sends a job's current view to its watchers, as soon as the facts behind the view are durable. A watcher
 // that arrives in the meantime doesn't get this update, because its first view is newer.
-func (l *leader) publish(j *job) {
+func (l *leader) publishWatchUpdate(j *jobEntry) {
 	if len(j.watchers.streams) == 0 {
 		return
 	}
-	j.watchers.notBefore = l.now.Add(watchEvery)
-	u := l.update(j.id)
+	j.watchers.earliestUpdateAt = l.now.Add(minWatchUpdateInterval)
+	u := l.buildWatchUpdate(j.id)
 	streams := slices.Collect(maps.Keys(j.watchers.streams))
 	l.dispatcher.WhenDurable(func() {
 		for _, stream := range streams {
 			next := u
 			select {
 			case unsent := <-stream:
-				if unsent.last { // keep the final update, even if the job is then removed or retried
+				if unsent.isFinal { // keep the final update, even if the job is then removed or retried
 					next = unsent
 				}
 			default:

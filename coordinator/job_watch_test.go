@@ -17,7 +17,7 @@ import (
 
 // With the smallest --max-memory, one caller may use 8 MiB for open calls. That allows 32 ordinary calls of 256
 // KiB each. A watch is charged only 48 KiB once its client has closed its side of the stream, so more watches fit.
-func TestWatchersCountAgainstTheCallersMemory(t *testing.T) {
+func TestWatchJob_CountsAgainstCallersMemory(t *testing.T) {
 	for _, c := range []struct {
 		name    string
 		closes  bool
@@ -30,8 +30,8 @@ func TestWatchersCountAgainstTheCallersMemory(t *testing.T) {
 		{"a large request", true, 60_000, 32},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			inWorld(t, Config{MaxMemory: minMemory}, func(w *world) {
-				request := &pb.WatchJobRequest{Id: w.submit("").GetId()}
+			withCoordinator(t, Config{MaxMemoryBytes: minMemoryBytes}, func(w *testCoordinator) {
+				request := &pb.WatchJobRequest{Id: w.submitReadOnce("").GetId()}
 				// Pad the request by repeating an unknown protobuf field (number 15, value 0).
 				request.ProtoReflect().SetUnknown([]byte(strings.Repeat("\x78\x00", c.padding/2)))
 				for range 2 { // twice, to check that ended calls release all their memory
@@ -47,7 +47,7 @@ func TestWatchersCountAgainstTheCallersMemory(t *testing.T) {
 }
 
 // openWatchers opens WatchJob calls until one is rejected, and returns how many are open.
-func (w *world) openWatchers(ctx context.Context, request *pb.WatchJobRequest, closes bool) int {
+func (w *testCoordinator) openWatchers(ctx context.Context, request *pb.WatchJobRequest, closes bool) int {
 	for n := 0; ; n++ {
 		synctest.Wait()
 		stream, err := w.conn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true, ClientStreams: !closes}, pb.JobService_WatchJob_FullMethodName)
@@ -69,15 +69,15 @@ func (w *world) openWatchers(ctx context.Context, request *pb.WatchJobRequest, c
 }
 
 // A watcher that doesn't read delays no other watcher. When it reads again, it skips to the newest update.
-func TestSlowWatcherSkipsUpdates(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
+func TestWatchJob_SlowWatcherSkipsUpdates(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		// With this many batches, the updates overflow the stream's flow-control window.
 		const batches = 1_000
 		f := w.attach("w1", 1)
-		id := w.submit("").GetId()
-		f.credit(batches + 1)
-		f.plan(planOf(batches))
-		slow, err := grpc.NewClient("passthrough:///"+one, append(w.c.config.Peers, grpc.WithStaticStreamWindowSize(64<<10))...)
+		id := w.submitReadOnce("").GetId()
+		f.sendCredit(batches + 1)
+		f.reportPlan(newPlan(batches))
+		slow, err := grpc.NewClient("passthrough:///"+firstAddress, append(w.c.config.PeerDialOptions, grpc.WithStaticStreamWindowSize(64<<10))...)
 		must.OK(w, err)
 		defer slow.Close()
 		stream, err := pb.NewJobServiceClient(slow).WatchJob(w.ctx, &pb.WatchJobRequest{Id: id})
@@ -90,9 +90,9 @@ func TestSlowWatcherSkipsUpdates(t *testing.T) {
 			}
 			seen <- n
 		}()
-		for _, l := range f.grants(batches) {
-			advance(2 * watchEvery)
-			f.done(l, "")
+		for _, l := range f.nextGrants(batches) {
+			advanceTime(2 * minWatchUpdateInterval)
+			f.completeLease(l, "")
 		}
 		if n := <-seen; n <= batches {
 			t.Errorf("the fast watcher got %d updates of %d batches", n, batches)
@@ -110,9 +110,9 @@ func TestSlowWatcherSkipsUpdates(t *testing.T) {
 }
 
 // Many watches that start at once can use up the budget of open calls for a moment.
-func TestWatchRetriesWhenFull(t *testing.T) {
-	inWorld(t, Config{MaxWatchers: 1}, func(w *world) {
-		id := w.submit("").GetId()
+func TestWatchJob_ClientRetriesAtWatcherLimit(t *testing.T) {
+	withCoordinator(t, Config{MaxWatchers: 1}, func(w *testCoordinator) {
+		id := w.submitReadOnce("").GetId()
 		ctx, cancel := context.WithTimeout(w.ctx, time.Second)
 		defer cancel()
 		_, err := pb.NewJobServiceClient(w.conn).WatchJob(ctx, &pb.WatchJobRequest{Id: id})

@@ -31,88 +31,88 @@ import (
 type leader struct {
 	c      *Coordinator
 	logger *slog.Logger
-	// ctx is cancelled when the term ends. Its cause is the error to return to calls.
-	ctx       context.Context
-	end       context.CancelCauseFunc
-	names     jobNames
+	// termCtx is cancelled when the term ends. Its cause is the error to return to calls.
+	termCtx   context.Context
+	endTerm   context.CancelCauseFunc
+	jobIDs    jobIDCodec
 	jobOwners sync.Map // maps each model.JobID to its ownership
 	// bookmarkOwners caches the owners of the bookmarks that workers have accessed, by bookmark ID.
 	bookmarkOwners sync.Map
 	// jobSecrets maps a model.JobID to its mask.Secrets. It caches the secrets of the jobs that a web page has
 	// shown.
-	jobSecrets   sync.Map
-	housekeeping *housekeeping
-	fence        model.Fence // this log and term, with no lease number
-	logName      gossip.LogName
-	healthy      atomic.Pointer[healthyPeriod]
-	relayed      relay.Pairs
+	jobSecrets    sync.Map
+	housekeeper   *housekeeper
+	termFence     model.Fence // this log and term, with no lease number
+	logName       gossip.LogName
+	healthyPeriod atomic.Pointer[healthyPeriod]
+	relayPairs    relay.Pairs
 
-	ledger *ledger.Ledger
-	now    model.Time // the ledger's time
-	ticked time.Time  // the clock reading when the field now was last advanced
-	timer  *time.Timer
-	wake   model.Time // when the timer fires
+	ledger          *ledger.Ledger
+	now             model.Time // the ledger's time
+	clockAdvancedAt time.Time  // the clock reading when the field now was last advanced
+	wakeTimer       *time.Timer
+	wakeAt          model.Time // when the timer fires
 
 	dispatcher *dispatch.Dispatcher
 
 	sessions map[model.WorkerID]*session
-	// arriving is the session that is being attached. It is set while the ledger handles the Attach message.
-	arriving *session
-	dirty    []*session // the sessions with unsent orders
-	fleet    workerTable
-	hosts    hostAddresses
-	history  usageHistory
-	crashes  int64                    // worker crashes in this term
-	refusals connlimit.LogLimit       // limits log lines, since a refused worker keeps retrying
-	members  map[string]gossip.Member // shared with the owner
+	// attachingSession is the session that is being attached. It is set while the ledger handles the Attach message.
+	attachingSession *session
+	sessionsToFlush  []*session // the sessions with unsent orders
+	workerInfos      workerTable
+	hostMachines     hostMachines
+	usageHistory     usageHistory
+	workerCrashCount int64                    // worker crashes in this term
+	refusalLogLimit  connlimit.LogLimit       // limits log lines, since a refused worker keeps retrying
+	gossipMembers    map[string]gossip.Member // shared with the owner
 
-	jobs map[model.JobID]*job
+	jobs map[model.JobID]*jobEntry
 	// Limits for streams that watch jobs, read results and upload files.
-	watchers, readers, uploaders *admission.Budget
+	watcherBudget, readerBudget, uploaderBudget *admission.Budget
 }
 
-func newLeader(o *owner, n consensus.BecameLeader) *leader {
+func newLeader(loop *eventLoop, leading consensus.BecameLeader) *leader {
 	l := &leader{
-		c: o.c, logger: o.logger, timer: o.timer, names: jobNames{cmp.Or(o.c.config.JobPrefix, namesOf(n.LogName).prefix)}, logName: n.LogName,
-		sessions: make(map[model.WorkerID]*session),
-		jobs:     make(map[model.JobID]*job),
-		fleet:    workerTable{},
-		members:  o.members,
+		c: loop.c, logger: loop.logger, wakeTimer: loop.wakeTimer, jobIDs: jobIDCodec{cmp.Or(loop.c.config.JobIDPrefix, newJobIDCodec(leading.LogName).prefix)}, logName: leading.LogName,
+		sessions:      make(map[model.WorkerID]*session),
+		jobs:          make(map[model.JobID]*jobEntry),
+		workerInfos:   workerTable{},
+		gossipMembers: loop.gossipMembers,
 
-		watchers:  admission.NewBudget(int64(o.c.config.MaxWatchers), "too many calls watch jobs"),
-		readers:   admission.NewBudget(int64(o.c.config.MaxReaders), "too many calls read results"),
-		uploaders: admission.NewBudget(int64(o.c.config.MaxReaders), "too many calls upload files"),
+		watcherBudget:  admission.NewBudget(int64(loop.c.config.MaxWatchers), "too many calls watch jobs"),
+		readerBudget:   admission.NewBudget(int64(loop.c.config.MaxReaders), "too many calls read results"),
+		uploaderBudget: admission.NewBudget(int64(loop.c.config.MaxReaders), "too many calls upload files"),
 	}
-	for _, j := range o.replica.State.Jobs {
-		l.jobOwners.Store(j.ID, ownershipOf(j.Settings))
+	for _, j := range loop.replica.State.Jobs {
+		l.jobOwners.Store(j.ID, ownershipFromSettings(j.Settings))
 	}
-	l.ctx, l.end = context.WithCancelCause(context.Background())
-	l.fence = model.Fence{LogID: model.LogID(binary.BigEndian.Uint64(n.LogName[:])), Term: model.Term(n.Term)}
-	l.housekeeping = newHousekeeping(l)
-	l.healthy.Store(newHealthyPeriod(l.ctx))
-	durable := o.replica.State.FactCount
-	l.ledger = ledger.New(o.c.config.ledger(), o.replica.State, l.fence.LogID, l.fence.Term, o.c.cautiousWallTime())
-	var lasting dispatch.Log
-	if o.log != nil {
-		lasting = o.log
+	l.termCtx, l.endTerm = context.WithCancelCause(context.Background())
+	l.termFence = model.Fence{LogID: model.LogID(binary.BigEndian.Uint64(leading.LogName[:])), Term: model.Term(leading.Term)}
+	l.housekeeper = newHousekeeper(l)
+	l.healthyPeriod.Store(newHealthyPeriod(l.termCtx))
+	durableFacts := loop.replica.State.FactCount
+	l.ledger = ledger.New(loop.c.config.ledgerConfig(), loop.replica.State, l.termFence.LogID, l.termFence.Term, loop.c.wallTimeIgnoringForwardJumps())
+	var durableLog dispatch.Log
+	if loop.log != nil {
+		durableLog = loop.log
 	}
-	l.dispatcher = dispatch.New(l.ledger, durable, lasting, l)
+	l.dispatcher = dispatch.New(l.ledger, durableFacts, durableLog, l)
 	l.now = l.ledger.Now()
-	l.ticked = awake.Now()
-	l.tick()
-	l.step(ledger.Ticked{})
-	l.housekeeping.sweep()
+	l.clockAdvancedAt = awake.Now()
+	l.advanceClock()
+	l.applyEvent(ledger.Ticked{})
+	l.housekeeper.sweepMissedDeletions()
 	return l
 }
 
-// tick advances the ledger's time by the time that has elapsed since the last tick. It runs once for each round of
+// advanceClock advances the ledger's time by the time that has elapsed since the last tick. It runs once for each round of
 // calls. A change of the wall clock doesn't affect the ledger's time, only the times shown to users.
-func (l *leader) tick() {
+func (l *leader) advanceClock() {
 	now := awake.Now()
-	l.now = l.now.Add(now.Sub(l.ticked))
-	l.ticked = now
+	l.now = l.now.Add(now.Sub(l.clockAdvancedAt))
+	l.clockAdvancedAt = now
 	if wall := l.c.config.wallTime(time.Now()); l.ledger.HasWallClockJumped(l.now, wall) {
-		l.step(ledger.WallClockRead{WallTime: wall})
+		l.applyEvent(ledger.WallClockRead{WallTime: wall})
 		// Don't warn in a local run, where suspending the process with Ctrl-Z also looks like a clock change.
 		if l.c.config.InProcessWorker {
 			return
@@ -122,15 +122,15 @@ func (l *leader) tick() {
 	}
 }
 
-// cautiousWallTime returns the wall-clock time, but ignores any forward jump of the clock since the process
+// wallTimeIgnoringForwardJumps returns the wall-clock time, but ignores any forward jump of the clock since the process
 // started.
-func (c *Coordinator) cautiousWallTime() model.Time {
+func (c *Coordinator) wallTimeIgnoringForwardJumps() model.Time {
 	now := time.Now()
-	return min(c.config.wallTime(now), c.startedWall.Add(now.Sub(c.started)))
+	return min(c.config.wallTime(now), c.startedAtWallTime.Add(now.Sub(c.startedAt)))
 }
 
-// step is the only way to pass an event to the ledger. It must not be called while an order is being carried out.
-func (l *leader) step(e ledger.Event) *ledger.Response { return l.dispatcher.HandleEvent(e) }
+// applyEvent is the only way to pass an event to the ledger. It must not be called while an order is being carried out.
+func (l *leader) applyEvent(e ledger.Event) *ledger.Response { return l.dispatcher.HandleEvent(e) }
 
 // StepLedger passes an event from the dispatcher to the ledger, and sets the timer for the next tick.
 func (l *leader) StepLedger(e ledger.Event) ledger.Decision {
@@ -138,136 +138,136 @@ func (l *leader) StepLedger(e ledger.Event) ledger.Decision {
 	_, ticked := e.(ledger.Ticked)
 	// Also reset the timer if it fired too early for the ledger. That happens after Ctrl-Z, because the timer
 	// keeps running while the process is suspended.
-	if cameEarly := ticked && d.WakeAt > l.now; cameEarly || d.WakeAt != l.wake {
-		l.wake = d.WakeAt
-		l.timer.Reset(max(0, d.WakeAt.Sub(l.now)))
+	if cameEarly := ticked && d.WakeAt > l.now; cameEarly || d.WakeAt != l.wakeAt {
+		l.wakeAt = d.WakeAt
+		l.wakeTimer.Reset(max(0, d.WakeAt.Sub(l.now)))
 	}
 	return d
 }
 
-// settle ends a round of steps: it starts the log write and sends the workers' messages.
-func (l *leader) settle() {
+// flushLogAndSessions ends a round of steps: it starts the log write and sends the workers' messages.
+func (l *leader) flushLogAndSessions() {
 	l.dispatcher.FlushDeferredOrders()
-	l.flush()
+	l.flushSessions()
 }
 
 // ExecuteOrder carries out an order for the dispatcher.
 func (l *leader) ExecuteOrder(order ledger.Order) {
 	switch e := order.(type) {
 	case ledger.Grant:
-		l.grant(e)
+		l.sendGrant(e)
 	case ledger.AcknowledgeOutcome:
-		if out := l.to(e.Worker, e.Session); out != nil {
+		if out := l.pendingMessageFor(e.Worker, e.Session); out != nil {
 			out.Acks = append(out.Acks, &workpb.OutcomeAck{Fence: e.Fence.Proto(), Refused: e.RefusalReason})
 		}
 	case ledger.NotifyJobChanged:
-		l.changed(e.Job)
+		l.handleJobChanged(e.Job)
 	case ledger.AcknowledgeHeartbeat:
-		l.renewed(e)
+		l.acknowledgeHeartbeat(e)
 	case ledger.Revoke:
-		if out := l.to(e.Worker, e.Session); out != nil {
+		if out := l.pendingMessageFor(e.Worker, e.Session); out != nil {
 			out.Revokes = append(out.Revokes, &workpb.Revoke{Fence: e.Fence.Proto(), IfWaiting: e.OnlyIfQueued, Reason: e.Reason})
 		}
 	case ledger.AcceptSession:
-		l.attached(e)
+		l.handleAttached(e)
 	case ledger.RefuseSession:
-		l.refused(e)
+		l.refuseSession(e)
 	case ledger.PermitCalls:
-		if out := l.to(e.Worker, e.Session); out != nil {
+		if out := l.pendingMessageFor(e.Worker, e.Session); out != nil {
 			out.Permits = append(out.Permits, &workpb.Permits{Job: uint64(e.Job), Step: e.Step, Calls: uint32(e.Calls)})
 		}
 	case ledger.MigrateOutputs:
 		l.logger.Warn("a worker can't exchange outputs with another worker, which moves them to the store: check --exchange-port and the firewalls of both",
-			"reporter", string(e.ReportedBy), "worker", string(e.Worker), "job", l.names.name(e.Job))
-		if out := l.to(e.Worker, e.Session); out != nil {
+			"reporter", string(e.ReportedBy), "worker", string(e.Worker), "job", l.jobIDs.format(e.Job))
+		if out := l.pendingMessageFor(e.Worker, e.Session); out != nil {
 			out.Migrate = append(out.Migrate, uint64(e.Job))
 		}
 	case ledger.RepairOutput:
-		if out := l.to(e.Worker, e.Session); out != nil {
+		if out := l.pendingMessageFor(e.Worker, e.Session); out != nil {
 			out.Repair = append(out.Repair, e.Object)
 		}
 	case ledger.DropShuffleCopy:
 		l.ExecuteOrder(ledger.DropLocalOutputs{Worker: e.Worker, Objects: []string{output.Name(e.Range.Proto(), e.Fence.Proto())}})
 	case ledger.DropLocalOutputs:
 		if s := l.sessions[e.Worker]; s != nil {
-			out := l.to(e.Worker, s.number)
+			out := l.pendingMessageFor(e.Worker, s.id)
 			out.DropHeld = append(out.DropHeld, e.Objects...)
 		}
 	case ledger.AnnounceStageEnded:
-		l.stageEnded(e)
+		l.handleStageEnded(e)
 	case ledger.DrainWorker:
-		l.drainWorker(e)
+		l.sendDrainOrder(e)
 	case ledger.NotifyWorkerChanged:
-		l.workerChanged(e.Worker)
+		l.handleWorkerChanged(e.Worker)
 	case ledger.ReportLostBatch:
-		l.logger.Warn("batch lost", "job", l.names.name(e.Job), "batch", e.Batch, "attempt", e.Attempt,
+		l.logger.Warn("batch lost", "job", l.jobIDs.format(e.Job), "batch", e.Batch, "attempt", e.Attempt,
 			"worker", string(e.Worker), "reason", e.Reason)
 	case ledger.AnnounceJobEnded:
-		l.jobEnded(e)
+		l.handleJobEnded(e)
 	case ledger.AnnounceJobForgotten:
-		l.jobForgotten(e)
+		l.handleJobForgotten(e)
 	case ledger.SpillOutputs:
-		l.housekeeping.spill(e)
+		l.housekeeper.spillOutputs(e)
 	default:
-		l.housekeeping.cleanUp(order)
+		l.housekeeper.handleCleanupOrder(order)
 	}
 }
 
-// to returns the message that collects a session's next orders, or nil if the session has ended. Orders for an
+// pendingMessageFor returns the message that collects a session's next orders, or nil if the session has ended. Orders for an
 // ended session can be dropped, because the worker catches up when it attaches again.
-func (l *leader) to(worker model.WorkerID, number model.SessionID) *workpb.SessionResponse {
+func (l *leader) pendingMessageFor(worker model.WorkerID, sessionID model.SessionID) *workpb.SessionResponse {
 	s := l.sessions[worker]
-	if s == nil || s.number != number {
+	if s == nil || s.id != sessionID {
 		return nil
 	}
-	if s.out == nil {
-		s.out = &workpb.SessionResponse{}
-		l.dirty = append(l.dirty, s)
+	if s.pendingMessage == nil {
+		s.pendingMessage = &workpb.SessionResponse{}
+		l.sessionsToFlush = append(l.sessionsToFlush, s)
 	}
-	return s.out
+	return s.pendingMessage
 }
 
-// flush moves each session's next message into its outbox.
-func (l *leader) flush() {
-	for i, s := range l.dirty {
-		if err := s.box.Put(s.out); err != nil {
-			s.end(rpc.Errorf(api.Full, "worker %s: %v", s.worker, err))
+// flushSessions moves each session's next message into its outbox.
+func (l *leader) flushSessions() {
+	for i, s := range l.sessionsToFlush {
+		if err := s.outbox.Put(s.pendingMessage); err != nil {
+			s.endWithError(rpc.Errorf(api.Full, "worker %s: %v", s.worker, err))
 		}
-		s.out = nil
-		l.dirty[i] = nil
+		s.pendingMessage = nil
+		l.sessionsToFlush[i] = nil
 	}
-	l.dirty = l.dirty[:0]
+	l.sessionsToFlush = l.sessionsToFlush[:0]
 }
 
-// grant sends a lease to a worker. It omits the job context and the inputs if the worker already has them; see
-// sentData.
-func (l *leader) grant(e ledger.Grant) {
+// sendGrant sends a lease to a worker. It omits the job context and the inputs if the worker already has them; see
+// sentJobData.
+func (l *leader) sendGrant(e ledger.Grant) {
 	lease := e.Lease
 	l.notifyPartner(lease)
-	out := l.to(e.Worker, e.Session)
+	out := l.pendingMessageFor(e.Worker, e.Session)
 	sj := l.ledger.State().Job(model.JobID(lease.Range.Job))
 	if out == nil {
 		return
 	}
 	s := l.sessions[e.Worker]
-	j := l.job(sj.ID)
-	shared := j.sharedContext(int(lease.Range.Stage), sj, l.ledger.State().Job(model.JobID(sj.Settings.Replaces)))
-	sent := l.hold(s, sj.ID)
+	j := l.getOrCreateJobEntry(sj.ID)
+	shared := j.cachedStageContext(int(lease.Range.Stage), sj, l.ledger.State().Job(model.JobID(sj.Settings.Replaces)))
+	sent := l.trackJobInSession(s, sj.ID)
 	hasContext := sent.hasContext(shared.Digest)
 	if !hasContext {
 		// The pending message announces the end of this job, which has been retried since. Flush that message, so
 		// that it arrives before the new grant.
 		if slices.Contains(out.EndedJobs, uint64(sj.ID)) {
-			l.flush()
-			out = l.to(e.Worker, e.Session)
+			l.flushSessions()
+			out = l.pendingMessageFor(e.Worker, e.Session)
 		}
 		out.Jobs = append(out.Jobs, shared)
 	}
-	sent.contexts[lease.Range.Stage] = shared.Digest
+	sent.contextDigestsByStage[lease.Range.Stage] = shared.Digest
 	lease.Context = shared.Digest
-	inputs := sharedInputsOf(lease, sj)
-	lease.SameInputs = hasContext && inputs == sent.inputs && inputs != sharedInputs{}
-	sent.inputs = inputs
+	inputs := newSharedInputsKey(lease, sj)
+	lease.SameInputs = hasContext && inputs == sent.lastSharedInputs && inputs != sharedInputsKey{}
+	sent.lastSharedInputs = inputs
 	if lease.SameInputs {
 		lease.Inputs = nil
 		lease.Tables = nil
@@ -286,15 +286,15 @@ func (l *leader) notifyPartner(lease *workpb.Lease) {
 		return
 	}
 	job := lease.Range.Job
-	sent := l.hold(s, model.JobID(job))
+	sent := l.trackJobInSession(s, model.JobID(job))
 	if sent.isPartner {
 		return
 	}
 
 	sent.isPartner = true
-	if slices.Contains(s.out.GetEndedJobs(), job) { // the job has been retried since; see reopensJob
-		l.flush()
+	if slices.Contains(s.pendingMessage.GetEndedJobs(), job) { // the job has been retried since; see reopensEndedJob
+		l.flushSessions()
 	}
-	out := l.to(s.worker, s.number)
+	out := l.pendingMessageFor(s.worker, s.id)
 	out.PartnerJobs = append(out.PartnerJobs, job)
 }

@@ -12,88 +12,88 @@ import (
 
 // inPartition runs a leader and a standby that share a store, but cannot reach each other. The leader has noticed
 // the standby.
-func inPartition(t *testing.T, s store.Store, test func(leader, standby *world)) {
-	inWorld(t, lasting(s, one), func(leader *world) {
-		leader.c.Observe(peerAt(two, 0, gossip.Alive))
-		advance(time.Second)
-		standby := newWorld(leader.TB, &network{}, lasting(s, two))
+func inPartition(t *testing.T, s store.Store, test func(leader, standby *testCoordinator)) {
+	withCoordinator(t, durableConfig(s, firstAddress), func(leader *testCoordinator) {
+		leader.c.ObserveMember(coordinatorMember(secondAddress, 0, gossip.Alive))
+		advanceTime(time.Second)
+		standby := newTestCoordinator(leader.TB, &fakeNetwork{}, durableConfig(s, secondAddress))
 		defer standby.close()
-		advance(time.Second)
+		advanceTime(time.Second)
 		test(leader, standby)
 	})
 }
 
-func (w *world) wantLeaderOfTerm(term uint64) {
+func (w *testCoordinator) wantLeaderOfTerm(term uint64) {
 	w.Helper()
 	if got := must.Get(w.client.DescribeCoordinator(w.ctx)); !got.GetIsLeader() || got.GetTerm() != term {
 		w.Errorf("got %v, want the leader of term %d", got, term)
 	}
 }
 
-func (w *world) wantEntriesPerSecond(want uint64) {
+func (w *testCoordinator) wantEntriesPerSecond(want uint64) {
 	w.Helper()
-	advance(5*time.Second + time.Millisecond)
+	advanceTime(5*time.Second + time.Millisecond)
 	before := must.Get(w.client.DescribeCoordinator(w.ctx)).GetEntry()
-	advance(10 * time.Second)
+	advanceTime(10 * time.Second)
 	if got := must.Get(w.client.DescribeCoordinator(w.ctx)).GetEntry() - before; got != 10*want {
 		w.Errorf("got %d entries in 10s, want %d", got, 10*want)
 	}
 }
 
 func TestElection_IsolatedStandbyWaitsUntilLeaderDies(t *testing.T) {
-	inPartition(t, store.NewMemory(), func(leader, standby *world) {
-		leader.c.Observe(peerAt(two, 0, gossip.Dead))
-		leader.c.Observe(peerAt(two, 0, gossip.Unknown))
-		standby.c.Observe(peerAt(one, 1, gossip.Dead))
-		advance(time.Minute)
+	inPartition(t, store.NewMemory(), func(leader, standby *testCoordinator) {
+		leader.c.ObserveMember(coordinatorMember(secondAddress, 0, gossip.Dead))
+		leader.c.ObserveMember(coordinatorMember(secondAddress, 0, gossip.Unknown))
+		standby.c.ObserveMember(coordinatorMember(firstAddress, 1, gossip.Dead))
+		advanceTime(time.Minute)
 		leader.wantLeaderOfTerm(1)
 
 		leader.kill()
-		advance(2 * time.Second)
+		advanceTime(2 * time.Second)
 		standby.wantLeaderOfTerm(2)
 	})
 }
 
-func TestElection_StoreOutageIsNoSilence(t *testing.T) {
-	s := &unreachable{gated{Store: store.NewMemory()}}
-	inPartition(t, s, func(leader, _ *world) {
-		s.closed.Store(true)
-		advance(30 * time.Second) // the outage ends just as the leader's blocked write times out
-		s.closed.Store(false)
-		advance(time.Minute)
+func TestElection_StoreOutageDoesNotDeposeLeader(t *testing.T) {
+	s := &unreachableStore{gatedStore{Store: store.NewMemory()}}
+	inPartition(t, s, func(leader, _ *testCoordinator) {
+		s.isBlocked.Store(true)
+		advanceTime(30 * time.Second) // the outage ends just as the leader's blocked write times out
+		s.isBlocked.Store(false)
+		advanceTime(time.Minute)
 		leader.wantLeaderOfTerm(1)
 	})
 }
 
 func TestElection_IsolatedLeaderIsReplacedOnce(t *testing.T) {
 	for _, isStoreSlow := range []bool{false, true} {
-		s := &gated{Store: store.NewMemory()}
-		inPartition(t, s, func(leader, standby *world) {
+		s := &gatedStore{Store: store.NewMemory()}
+		inPartition(t, s, func(leader, standby *testCoordinator) {
 			leader.attach("w1", 1) // the session stays open, but falls silent
-			s.slow.Store(isStoreSlow)
+			s.isSlow.Store(isStoreSlow)
 			for range 15 {
-				if standby.c.routing.Load().reject != nil {
-					standby.dial()
+				if standby.c.routing.Load().rejectErr != nil {
+					standby.openSession()
 				}
-				advance(time.Second)
+				advanceTime(time.Second)
 			}
-			s.slow.Store(false)
+			s.isSlow.Store(false)
 			standby.wantLeaderOfTerm(2)
-			advance(time.Minute)
+			advanceTime(time.Minute)
 			standby.wantLeaderOfTerm(2)
 		})
 	}
 }
 
-func TestElection_UnknownStandbyCausesOneChangeAndOneBack(t *testing.T) {
+func TestElection_UnknownStandbyCausesOnlyTwoTakeovers(t *testing.T) {
 	s := store.NewMemory()
-	inWorld(t, lasting(s, one), func(leader *world) {
-		leader.submit("")
-		standby := newWorld(leader.TB, &network{}, lasting(s, two))
+	withCoordinator(t, durableConfig(s, firstAddress), func(leader *testCoordinator) {
+		leader.submitReadOnce("")
+		standby := newTestCoordinator(leader.TB, &fakeNetwork{}, durableConfig(s, secondAddress))
 		defer standby.close()
 		for range 10 {
-			advance(5 * time.Second)
-			for _, w := range []*world{leader, standby} {
+			advanceTime(5 * time.Second)
+			for _, w := range []*testCoordinator{leader, standby} {
 				_, _ = w.client.List(w.ctx, 0) // a deposed leader finds out when it writes
 			}
 		}
@@ -104,34 +104,34 @@ func TestElection_UnknownStandbyCausesOneChangeAndOneBack(t *testing.T) {
 func TestHeartbeats_LastUntilStandbyLeaves(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := store.NewMemory()
-		w := newWorld(t, &network{}, lasting(s, two))
+		w := newTestCoordinator(t, &fakeNetwork{}, durableConfig(s, secondAddress))
 		w.wantEntriesPerSecond(0)
 		w.close()
 
 		// The coordinator moves, and gossip still remembers its old process.
-		w = newWorld(t, &network{}, lasting(s, one))
-		w.c.Observe(peerAt(two, 1, gossip.Alive))
+		w = newTestCoordinator(t, &fakeNetwork{}, durableConfig(s, firstAddress))
+		w.c.ObserveMember(coordinatorMember(secondAddress, 1, gossip.Alive))
 		w.wantEntriesPerSecond(0)
-		w.c.Observe(peerAt(two, 0, gossip.Alive))
+		w.c.ObserveMember(coordinatorMember(secondAddress, 0, gossip.Alive))
 		w.wantEntriesPerSecond(2)
 		w.close()
 
-		w = newWorld(t, &network{}, lasting(s, one))
+		w = newTestCoordinator(t, &fakeNetwork{}, durableConfig(s, firstAddress))
 		defer w.close()
 		w.wantEntriesPerSecond(2)
 		const three = "10.0.0.3:7400"
-		w.c.Observe(peerAt(three, 0, gossip.Alive))
-		w.c.Observe(peerAt(two, 0, gossip.Left))
+		w.c.ObserveMember(coordinatorMember(three, 0, gossip.Alive))
+		w.c.ObserveMember(coordinatorMember(secondAddress, 0, gossip.Left))
 		w.wantEntriesPerSecond(2)
-		w.c.Observe(peerAt(three, 0, gossip.Left))
+		w.c.ObserveMember(coordinatorMember(three, 0, gossip.Left))
 		w.wantEntriesPerSecond(0)
 	})
 }
 
 func TestHeartbeats_EndAfterHandover(t *testing.T) {
-	inPartition(t, store.NewMemory(), func(leader, standby *world) {
+	inPartition(t, store.NewMemory(), func(leader, standby *testCoordinator) {
 		leader.stop()
-		standby.c.Observe(peerAt(one, 1, gossip.Left))
+		standby.c.ObserveMember(coordinatorMember(firstAddress, 1, gossip.Left))
 		synctest.Wait()
 		standby.wantLeaderOfTerm(2)
 		standby.wantEntriesPerSecond(0)

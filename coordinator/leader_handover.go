@@ -18,8 +18,8 @@ import (
 // A leader hands over only to a standby that has read the leader's latest log entry. Comparing the log names is
 // not enough, because the standby may be using a copy of the store, which has the same log name.
 
-// catchUpWithin is how long a standby may take to read the leader's latest entry.
-const catchUpWithin = 15 * time.Second
+// standbyCatchUpTimeout is how long a standby may take to read the leader's latest entry.
+const standbyCatchUpTimeout = 15 * time.Second
 
 // DrainCoordinator ends this coordinator's process, provided that a standby has caught up with the log.
 func (s *fleetService) DrainCoordinator(ctx context.Context, r *pb.DrainCoordinatorRequest) (*pb.DrainCoordinatorResponse, error) {
@@ -27,12 +27,12 @@ func (s *fleetService) DrainCoordinator(ctx context.Context, r *pb.DrainCoordina
 		return nil, rpc.Errorf(api.Invalid, "the request names no leader: give the address and the term that DescribeCoordinator reports")
 	}
 	c := s.c
-	// askLeader also writes a log entry, which the standby must then read.
-	peers, err := askLeader(ctx, c, func(*leader) ([]string, error) { return c.owner.peers(), nil })
+	// callLoopAsLeader also writes a log entry, which the standby must then read.
+	peers, err := callLoopAsLeader(ctx, c, func(*leader) ([]string, error) { return c.loop.livePeerAddresses(), nil })
 	if err != nil {
 		return nil, err
 	}
-	own, err := c.describeLeader(ctx)
+	own, err := c.confirmedLeaderStatus(ctx)
 	switch named := r.GetAddress() == own.GetAddress(); {
 	case err != nil:
 		return nil, err
@@ -42,43 +42,43 @@ func (s *fleetService) DrainCoordinator(ctx context.Context, r *pb.DrainCoordina
 		return nil, rpc.Errorf(api.Conflict, "the leader has changed: %s leads in term %d, and was not drained; check with millrace admin coordinators, and drain it if you still want to",
 			own.GetAddress(), own.GetTerm())
 	}
-	next, err := c.findFollower(ctx, peers, own)
+	next, err := c.findCaughtUpStandby(ctx, peers, own)
 	if err != nil {
 		return nil, err
 	}
 	c.config.Logger.Info("this coordinator is drained", "next", next)
 	// Leave lets running calls finish, so the client still gets the answer.
-	c.config.Leave()
+	c.config.OnDrained()
 	return &pb.DrainCoordinatorResponse{Ends: own.GetAddress(), Next: next}, nil
 }
 
-// handover lets monitoring tell a drained leader from a dead one, since both leave the cluster with one standby
+// handoverStatus lets monitoring tell a drained leader from a dead one, since both leave the cluster with one standby
 // fewer. No decision depends on it.
-type handover struct {
-	from     string // the address of the leader that this coordinator last stood by for
-	isLatest bool   // that leader's orderly exit is the latest change among the coordinators
+type handoverStatus struct {
+	previousLeaderAddress string // the address of the leader that this coordinator last stood by for
+	isLatestChange        bool   // that leader's orderly exit is the latest change among the coordinators
 }
 
-// noteHandover updates o.handover with news from gossip. Call it before the news is saved in o.members.
-func (o *owner) noteHandover(m gossip.Member) {
-	known := o.members[m.Name].Incarnation
+// recordHandover updates o.handover with news from gossip. Call it before the news is saved in o.members.
+func (loop *eventLoop) recordHandover(m gossip.Member) {
+	known := loop.gossipMembers[m.Name].Incarnation
 	if m.Role != gossip.Coordinator || m.Incarnation < known {
 		return
 	}
 	switch joined := m.State == gossip.Alive && m.Incarnation > known; {
 	case m.State == gossip.Left:
-		o.handover.isLatest = slices.Contains(m.Addresses, o.handover.from)
-	case joined && o.leader != nil:
-		o.handover = handover{} // if the previous leader has returned, it is now an ordinary standby
+		loop.handover.isLatestChange = slices.Contains(m.Addresses, loop.handover.previousLeaderAddress)
+	case joined && loop.leader != nil:
+		loop.handover = handoverStatus{} // if the previous leader has returned, it is now an ordinary standby
 	case joined || m.State == gossip.Dead:
-		o.handover.isLatest = false
+		loop.handover.isLatestChange = false
 	}
 }
 
-// peers returns the addresses of the other live coordinators.
-func (o *owner) peers() (addresses []string) {
-	for _, name := range slices.Sorted(maps.Keys(o.members)) {
-		if m := o.members[name]; isLiveCoordinator(m) && !slices.Contains(m.Addresses, o.c.config.Address) {
+// livePeerAddresses returns the addresses of the other live coordinators.
+func (loop *eventLoop) livePeerAddresses() (addresses []string) {
+	for _, name := range slices.Sorted(maps.Keys(loop.gossipMembers)) {
+		if m := loop.gossipMembers[name]; isLiveCoordinator(m) && !slices.Contains(m.Addresses, loop.c.config.Address) {
 			addresses = append(addresses, m.Addresses[0])
 		}
 	}
@@ -89,10 +89,10 @@ func isLiveCoordinator(m gossip.Member) bool {
 	return m.Role == gossip.Coordinator && m.State == gossip.Alive && len(m.Addresses) > 0
 }
 
-// findFollower returns the first peer that has caught up with the leader's log. If there is none, the error says
+// findCaughtUpStandby returns the first peer that has caught up with the leader's log. If there is none, the error says
 // for each peer why it can't take over.
-func (c *Coordinator) findFollower(ctx context.Context, peers []string, leader *pb.DescribeCoordinatorResponse) (string, error) {
-	ctx, cancel := context.WithTimeout(ctx, catchUpWithin)
+func (c *Coordinator) findCaughtUpStandby(ctx context.Context, peers []string, leader *pb.DescribeCoordinatorResponse) (string, error) {
+	ctx, cancel := context.WithTimeout(ctx, standbyCatchUpTimeout)
 	defer cancel()
 	type verdict struct {
 		address string
@@ -100,7 +100,7 @@ func (c *Coordinator) findFollower(ctx context.Context, peers []string, leader *
 	}
 	verdicts := make(chan verdict, len(peers))
 	for _, address := range peers {
-		if !c.work.run(func() { verdicts <- verdict{address, c.awaitFollower(ctx, address, leader)} }) {
+		if !c.goroutines.tryGo(func() { verdicts <- verdict{address, c.awaitStandbyCatchUp(ctx, address, leader)} }) {
 			return "", errStopped
 		}
 	}
@@ -112,40 +112,40 @@ func (c *Coordinator) findFollower(ctx context.Context, peers []string, leader *
 				return v.address, nil
 			}
 			fmt.Fprintf(&reasons, "; the one at %s %v", v.address, v.err)
-		case <-c.ended:
+		case <-c.loopStopped:
 			return "", errStopped
 		}
 	}
 	return "", rpc.Errorf(api.Conflict, "no other coordinator can take over%s: start one with the same store (--store, --join), or stop this one, and its jobs will wait until it restarts", &reasons)
 }
 
-// awaitFollower waits until the coordinator at an address has read the log as far as the leader has. The error's
+// awaitStandbyCatchUp waits until the coordinator at an address has read the log as far as the leader has. The error's
 // text has no subject ("does not answer"), so that the caller can put the coordinator's name in front of it.
-func (c *Coordinator) awaitFollower(ctx context.Context, address string, leader *pb.DescribeCoordinatorResponse) error {
-	conn, err := dialPeer(address, c.config.Peers)
+func (c *Coordinator) awaitStandbyCatchUp(ctx context.Context, address string, leader *pb.DescribeCoordinatorResponse) error {
+	conn, err := dialPeer(address, c.config.PeerDialOptions)
 	if err != nil {
 		return fmt.Errorf("has an invalid address (%w)", err)
 	}
 	defer conn.Close()
-	why := errors.New("does not answer")
+	lastErr := errors.New("does not answer")
 	for {
 		switch peer, err := pb.NewFleetServiceClient(conn).DescribeCoordinator(ctx, &pb.DescribeCoordinatorRequest{}); {
 		// Check for the code Timeout too, because gRPC may notice the deadline before ctx does.
 		case err != nil && ctx.Err() == nil && api.CodeOf(err) != api.Timeout:
 			return fmt.Errorf("does not answer (%w)", api.AsError(err))
 		case err != nil:
-			return why
+			return lastErr
 		case peer.GetIsLeader() || peer.GetLog() != "" && peer.GetLog() != leader.GetLog():
 			return errors.New("uses a different store")
 		case peer.GetTerm() == leader.GetTerm() && peer.GetEntry() >= leader.GetEntry():
 			return nil
 		default:
-			why = fmt.Errorf("has read the log to entry %d of %d, so its store fails or is a copy", peer.GetEntry(), leader.GetEntry())
+			lastErr = fmt.Errorf("has read the log to entry %d of %d, so its store fails or is a copy", peer.GetEntry(), leader.GetEntry())
 		}
 		select {
-		case <-time.After(askEvery):
+		case <-time.After(peerPollInterval):
 		case <-ctx.Done():
-			return why
+			return lastErr
 		}
 	}
 }

@@ -20,8 +20,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-// copyOf returns a copy of a store.
-func (w *world) copyOf(s store.Store) store.Store {
+// copyStore returns a copy of a store.
+func (w *testCoordinator) copyStore(s store.Store) store.Store {
 	copied := store.NewMemory()
 	for o, err := range s.List(w.ctx, "", "") {
 		must.OK(w, err)
@@ -32,111 +32,116 @@ func (w *world) copyOf(s store.Store) store.Store {
 	return copied
 }
 
-func TestDrainNeedsAStandbyThatFollowsTheLog(t *testing.T) {
-	for want, startPeer := range map[string]func(first *world, start func(store.Store) *world){
-		"uses a different store": func(_ *world, start func(store.Store) *world) { start(store.NewMemory()) },
-		"is a copy":              func(first *world, start func(store.Store) *world) { start(first.copyOf(first.store)) },
-		"does not answer":        func(first *world, start func(store.Store) *world) { start(first.store).kill() },
+func TestDrainCoordinator_NeedsCaughtUpStandby(t *testing.T) {
+	for want, startPeer := range map[string]func(first *testCoordinator, start func(store.Store) *testCoordinator){
+		"uses a different store": func(_ *testCoordinator, start func(store.Store) *testCoordinator) { start(store.NewMemory()) },
+		"is a copy": func(first *testCoordinator, start func(store.Store) *testCoordinator) {
+			start(first.copyStore(first.store))
+		},
+		"does not answer": func(first *testCoordinator, start func(store.Store) *testCoordinator) { start(first.store).kill() },
 	} {
 		t.Run(want, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				net, config := &network{}, lasting(store.NewMemory(), one)
-				config.Leave = func() { t.Error("the leader left") }
-				first := newWorld(t, net, config)
+				net, config := &fakeNetwork{}, durableConfig(store.NewMemory(), firstAddress)
+				config.OnDrained = func() { t.Error("the leader left") }
+				first := newTestCoordinator(t, net, config)
 				defer first.close()
-				first.submit("")
-				var second *world
-				startPeer(first, func(s store.Store) *world { second = newWorld(t, net, lasting(s, two)); return second })
+				first.submitReadOnce("")
+				var second *testCoordinator
+				startPeer(first, func(s store.Store) *testCoordinator {
+					second = newTestCoordinator(t, net, durableConfig(s, secondAddress))
+					return second
+				})
 				defer second.close()
-				first.c.Observe(peerAt(two, 0, gossip.Alive))
+				first.c.ObserveMember(coordinatorMember(secondAddress, 0, gossip.Alive))
 				_, _, err := first.client.DrainCoordinator(first.ctx)
-				if e := first.wantError("the drain", err, api.Conflict); !strings.Contains(e.Message, two) || !strings.Contains(e.Message, want) {
-					t.Errorf("got %q, want it to say that %s %s", e.Message, two, want)
+				if e := first.wantError("the drain", err, api.Conflict); !strings.Contains(e.Message, secondAddress) || !strings.Contains(e.Message, want) {
+					t.Errorf("got %q, want it to say that %s %s", e.Message, secondAddress, want)
 				}
 			})
 		})
 	}
 }
 
-func TestARepeatedDrainSparesTheSuccessor(t *testing.T) {
+func TestDrainCoordinator_ResendDoesNotDrainSuccessor(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s, net := store.NewMemory(), &network{}
-		first := newWorld(t, net, lasting(s, one))
+		s, net := store.NewMemory(), &fakeNetwork{}
+		first := newTestCoordinator(t, net, durableConfig(s, firstAddress))
 		defer first.close()
-		first.submit("")
-		config := lasting(s, two)
-		config.Leave = func() { t.Error("the successor was drained too") }
-		second := newWorld(t, net, config)
+		first.submitReadOnce("")
+		config := durableConfig(s, secondAddress)
+		config.OnDrained = func() { t.Error("the successor was drained too") }
+		second := newTestCoordinator(t, net, config)
 		defer second.close()
-		first.c.Observe(peerAt(two, 0, gossip.Alive))
+		first.c.ObserveMember(coordinatorMember(secondAddress, 0, gossip.Alive))
 		loseAnswer := func(ctx context.Context, method string, in, out any, conn *grpc.ClientConn, call grpc.UnaryInvoker, options ...grpc.CallOption) error {
 			err := call(ctx, method, in, out, conn, options...)
-			if err != nil || method != pb.FleetService_DrainCoordinator_FullMethodName || conn.Target() != one {
+			if err != nil || method != pb.FleetService_DrainCoordinator_FullMethodName || conn.Target() != firstAddress {
 				return err
 			}
 			first.kill()
 			return rpc.Errorf(api.Unavailable, "the answer is lost")
 		}
-		client, err := api.Dial(one+","+two, api.WithGRPC(net.options()...), api.WithGRPC(grpc.WithUnaryInterceptor(loseAnswer)))
+		client, err := api.Dial(firstAddress+","+secondAddress, api.WithGRPC(net.options()...), api.WithGRPC(grpc.WithUnaryInterceptor(loseAnswer)))
 		must.OK(first, err)
 		defer client.Close()
-		if ends, next, err := client.DrainCoordinator(first.ctx); err != nil || ends != one || next != two {
-			t.Errorf("got %q, %q, %v, want a handover from %s to %s", ends, next, err, one, two)
+		if ends, next, err := client.DrainCoordinator(first.ctx); err != nil || ends != firstAddress || next != secondAddress {
+			t.Errorf("got %q, %q, %v, want a handover from %s to %s", ends, next, err, firstAddress, secondAddress)
 		}
-		_, err = pb.NewFleetServiceClient(second.conn).DrainCoordinator(second.ctx, &pb.DrainCoordinatorRequest{Address: two, Term: 1})
+		_, err = pb.NewFleetServiceClient(second.conn).DrainCoordinator(second.ctx, &pb.DrainCoordinatorRequest{Address: secondAddress, Term: 1})
 		second.wantError("draining an earlier term of the same address", err, api.Conflict)
 	})
 }
 
 // The old leader is idle, so it doesn't know yet that it is deposed. A request to drain the leader must reach the
 // real leader. It must not treat the earlier takeover as proof that the drain has succeeded.
-func TestADrainFindsTheRealLeader(t *testing.T) {
+func TestDrainCoordinator_SkipsDeposedLeader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s, net := store.NewMemory(), &network{}
-		first := newWorld(t, net, lasting(s, one))
+		s, net := store.NewMemory(), &fakeNetwork{}
+		first := newTestCoordinator(t, net, durableConfig(s, firstAddress))
 		defer first.close()
-		first.submit("")
-		config, left := lasting(s, two), false
-		config.Leave = func() { left = true }
-		second := newWorld(t, net, config)
+		first.submitReadOnce("")
+		config, left := durableConfig(s, secondAddress), false
+		config.OnDrained = func() { left = true }
+		second := newTestCoordinator(t, net, config)
 		defer second.close()
-		second.c.Observe(peerAt(one, 0, gossip.Alive))
+		second.c.ObserveMember(coordinatorMember(firstAddress, 0, gossip.Alive))
 		synctest.Wait()
-		second.c.post(second.c.owner.takeOver)
-		second.submit("")
-		client, err := api.Dial(one+","+two, api.WithGRPC(net.options()...))
+		second.c.enqueueInAnyTerm(second.c.loop.claimNextTerm)
+		second.submitReadOnce("")
+		client, err := api.Dial(firstAddress+","+secondAddress, api.WithGRPC(net.options()...))
 		must.OK(first, err)
 		defer client.Close()
-		if ends, _, err := client.DrainCoordinator(first.ctx); err != nil || ends != two || !left {
-			t.Errorf("got %q, %v, and the leader left: %v; want %s to leave", ends, err, left, two)
+		if ends, _, err := client.DrainCoordinator(first.ctx); err != nil || ends != secondAddress || !left {
+			t.Errorf("got %q, %v, and the leader left: %v; want %s to leave", ends, err, left, secondAddress)
 		}
 	})
 }
 
-func TestALeaderNamesACoordinatorWithAnotherStore(t *testing.T) {
+func TestLogging_WarnsOfCoordinatorWithDifferentStore(t *testing.T) {
 	for name, c := range map[string]struct {
-		store func(first *world) store.Store
+		store func(first *testCoordinator) store.Store
 		warns bool
 	}{
-		"a new store":    {func(*world) store.Store { return store.NewMemory() }, true},
-		"a copy":         {func(first *world) store.Store { return first.copyOf(first.store) }, true},
-		"the same store": {func(first *world) store.Store { return first.store }, false},
+		"a new store":    {func(*testCoordinator) store.Store { return store.NewMemory() }, true},
+		"a copy":         {func(first *testCoordinator) store.Store { return first.copyStore(first.store) }, true},
+		"the same store": {func(first *testCoordinator) store.Store { return first.store }, false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			var lines bytes.Buffer
-			config := lasting(store.NewMemory(), one)
+			config := durableConfig(store.NewMemory(), firstAddress)
 			config.Logger = slog.New(slog.NewTextHandler(&lines, nil))
-			inWorld(t, config, func(first *world) {
-				first.submit("")
+			withCoordinator(t, config, func(first *testCoordinator) {
+				first.submitReadOnce("")
 				var other atomic.Pointer[gossip.Member]
 				// The second coordinator has its own network, so it can't reach the first.
-				second := newWorld(first.TB, &network{}, announce(lasting(c.store(first), two), &other))
+				second := newTestCoordinator(first.TB, &fakeNetwork{}, withLeaderAnnouncement(durableConfig(c.store(first), secondAddress), &other))
 				defer second.close()
-				advance(10 * time.Second)
-				first.c.Observe(*other.Load())
+				advanceTime(10 * time.Second)
+				first.c.ObserveMember(*other.Load())
 				synctest.Wait()
 			})
-			if warns := strings.Contains(lines.String(), "the same --store\" name="+two); warns != c.warns {
+			if warns := strings.Contains(lines.String(), "the same --store\" name="+secondAddress); warns != c.warns {
 				t.Errorf("want a warning: %v; the log has\n%s", c.warns, &lines)
 			}
 		})

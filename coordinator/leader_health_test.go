@@ -16,26 +16,26 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-// hang blocks the owner goroutine until the returned function is called.
-func (w *world) hang() (wake func()) {
+// hangEventLoop blocks the owner goroutine until the returned function is called.
+func (w *testCoordinator) hangEventLoop() (wake func()) {
 	hanging, wake := context.WithCancel(w.ctx)
-	w.c.post(func() { <-hanging.Done() })
+	w.c.enqueueInAnyTerm(func() { <-hanging.Done() })
 	synctest.Wait()
 	return wake
 }
 
-// serves reports whether a health check of a service succeeds.
-func (w *world) serves(service string) bool {
+// isServing reports whether a health check of a service succeeds.
+func (w *testCoordinator) isServing(service string) bool {
 	w.Helper()
 	h, err := healthpb.NewHealthClient(w.conn).Check(w.ctx, &healthpb.HealthCheckRequest{Service: service})
 	must.OK(w, err)
 	return h.GetStatus() == healthpb.HealthCheckResponse_SERVING
 }
 
-// announce makes a coordinator publish its leadership as gossip would.
-func announce(config Config, to *atomic.Pointer[gossip.Member]) Config {
-	config.Leads = func(term uint64, log gossip.LogName) {
-		m := peerAt(config.Address, term, gossip.Alive)
+// withLeaderAnnouncement makes a coordinator publish its leadership as gossip would.
+func withLeaderAnnouncement(config Config, to *atomic.Pointer[gossip.Member]) Config {
+	config.OnLeadershipChange = func(term uint64, log gossip.LogName) {
+		m := coordinatorMember(config.Address, term, gossip.Alive)
 		m.Log = log
 		to.Store(&m)
 	}
@@ -44,29 +44,29 @@ func announce(config Config, to *atomic.Pointer[gossip.Member]) Config {
 
 // Clients move to the standby, even if they know only the hung leader's address and that leader's inbox is full.
 // When the hung leader resumes, it grants no leases and becomes a standby.
-func TestAHungLeaderIsReplaced(t *testing.T) {
+func TestWatchdog_HungLeaderIsReplaced(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s, net := store.NewMemory(), &network{}
+		s, net := store.NewMemory(), &fakeNetwork{}
 		var next atomic.Pointer[gossip.Member]
-		config := lasting(s, one)
+		config := durableConfig(s, firstAddress)
 		// Use long leases, so that the worker's silence can't explain a missing grant.
-		config.Lease = time.Minute
-		config.Members = func() []gossip.Member {
+		config.LeaseDuration = time.Minute
+		config.GossipMembers = func() []gossip.Member {
 			if m := next.Load(); m != nil {
 				return []gossip.Member{*m}
 			}
 			return nil
 		}
-		first := newWorld(t, net, config)
+		first := newTestCoordinator(t, net, config)
 		defer first.close()
 		f := first.attach("w1", 1)
-		id := first.submit("").GetId()
-		f.credit(2)
-		f.plan(planOf(3))
-		f.grant()
-		second := newWorld(t, net, announce(lasting(s, two), &next))
+		id := first.submitReadOnce("").GetId()
+		f.sendCredit(2)
+		f.reportPlan(newPlan(3))
+		f.nextGrant()
+		second := newTestCoordinator(t, net, withLeaderAnnouncement(durableConfig(s, secondAddress), &next))
 		defer second.close()
-		client, err := api.Dial(one, api.WithGRPC(net.options()...))
+		client, err := api.Dial(firstAddress, api.WithGRPC(net.options()...))
 		must.OK(first, err)
 		defer client.Close()
 		_, err = client.Get(first.ctx, id)
@@ -78,24 +78,24 @@ func TestAHungLeaderIsReplaced(t *testing.T) {
 			}
 			logs <- err
 		}()
-		advance(time.Second)
+		advanceTime(time.Second)
 
-		wake := first.hang()
+		wake := first.hangEventLoop()
 		defer wake()
-		f.credit(1)
+		f.sendCredit(1)
 		synctest.Wait()
-		for len(first.c.inbox) < inboxItems-1 {
-			first.c.post(func() {})
+		for len(first.c.inbox) < inboxCapacity-1 {
+			first.c.enqueueInAnyTerm(func() {})
 		}
 		_, err = client.Pause(first.ctx, id)
 		must.OK(first, err)
 		if job, err := second.client.Get(second.ctx, id); err != nil || !job.GetPaused() {
 			t.Errorf("the standby has the job %v, %v, want it paused", job, err)
 		}
-		if got, err := first.client.DescribeCoordinator(first.ctx); err != nil || got.GetReason() != errHung.Message {
+		if got, err := first.client.DescribeCoordinator(first.ctx); err != nil || got.GetReason() != errEventLoopHung.Message {
 			t.Errorf("the hung leader describes itself as %v, %v", got, err)
 		}
-		fresh, err := api.Dial(one, api.WithGRPC(net.options()...))
+		fresh, err := api.Dial(firstAddress, api.WithGRPC(net.options()...))
 		must.OK(first, err)
 		defer fresh.Close()
 		_, err = fresh.Cancel(first.ctx, id, "")
@@ -103,32 +103,32 @@ func TestAHungLeaderIsReplaced(t *testing.T) {
 		must.OK(first, <-logs)
 
 		wake()
-		first.wantError("the old session", f.ended(), api.Unavailable)
+		first.wantError("the old session", f.awaitSessionEnd(), api.Unavailable)
 		if len(f.received.Grants) > 0 {
 			t.Errorf("the deposed leader granted %v", f.received.Grants)
 		}
-		advance(time.Minute)
+		advanceTime(time.Minute)
 		_, err = first.client.AllowStale().Get(first.ctx, id)
-		if e := first.wantError("a call to the old leader", err, api.NotLeader); e.Leader != two || !first.serves("") {
-			t.Errorf("got the leader %q, want %q from a healthy standby", e.Leader, two)
+		if e := first.wantError("a call to the old leader", err, api.NotLeader); e.Leader != secondAddress || !first.isServing("") {
+			t.Errorf("got the leader %q, want %q from a healthy standby", e.Leader, secondAddress)
 		}
 	})
 }
 
-func TestAHungLeaderWithoutAStandbyRecovers(t *testing.T) {
-	inWorld(t, lasting(store.NewMemory(), one), func(w *world) {
-		id := w.submit("").GetId()
-		wake := w.hang()
+func TestWatchdog_HungLeaderWithoutStandbyRecovers(t *testing.T) {
+	withCoordinator(t, durableConfig(store.NewMemory(), firstAddress), func(w *testCoordinator) {
+		id := w.submitReadOnce("").GetId()
+		wake := w.hangEventLoop()
 		defer wake()
 		_, err := w.client.Cancel(w.ctx, id, "")
 		w.wantError("a call", err, api.Unavailable)
-		if w.serves(leadership) || w.serves("") {
+		if w.isServing(leaderHealthService) || w.isServing("") {
 			t.Error("the hung leader reports that it serves")
 		}
 		wake()
 		synctest.Wait()
 		job, err := w.client.Get(w.ctx, id)
-		if must.OK(w, err); job.GetState() == pb.JobState_JOB_STATE_CANCELLED || !w.serves(leadership) || !w.serves("") {
+		if must.OK(w, err); job.GetState() == pb.JobState_JOB_STATE_CANCELLED || !w.isServing(leaderHealthService) || !w.isServing("") {
 			t.Errorf("got the job %v, want a healthy leader that has dropped the refused call", job)
 		}
 	})
@@ -136,20 +136,20 @@ func TestAHungLeaderWithoutAStandbyRecovers(t *testing.T) {
 
 // A leader that resumes after a hang may have been deposed. It must not give even a stale answer until it has
 // written a log entry.
-func TestAWokenLeaderServesOnlyAfterALogEntry(t *testing.T) {
-	s := &gated{Store: store.NewMemory()}
-	inWorld(t, lasting(s, one), func(w *world) {
-		id := w.submit("").GetId()
-		wake := w.hang()
+func TestWatchdog_ResumedLeaderServesOnlyAfterLogWrite(t *testing.T) {
+	s := &gatedStore{Store: store.NewMemory()}
+	withCoordinator(t, durableConfig(s, firstAddress), func(w *testCoordinator) {
+		id := w.submitReadOnce("").GetId()
+		wake := w.hangEventLoop()
 		defer wake()
-		advance(time.Minute)
-		s.closed.Store(true)
+		advanceTime(time.Minute)
+		s.isBlocked.Store(true)
 		wake()
 		synctest.Wait()
 		_, err := w.client.AllowStale().Get(w.ctx, id)
 		w.wantError("a call before the entry", err, api.Unavailable)
-		s.closed.Store(false)
-		advance(time.Minute)
+		s.isBlocked.Store(false)
+		advanceTime(time.Minute)
 		_, err = w.client.Get(w.ctx, id)
 		must.OK(w, err)
 	})
@@ -157,41 +157,41 @@ func TestAWokenLeaderServesOnlyAfterALogEntry(t *testing.T) {
 
 // A leader is not replaced when it is idle, or when it has a long queue of slow calls. A standby stays healthy
 // while it is busy, for example during a long restore.
-func TestSlowCoordinatorsStayHealthy(t *testing.T) {
+func TestWatchdog_SlowCoordinatorsStayHealthy(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s, net := store.NewMemory(), &network{}
-		first := newWorld(t, net, lasting(s, one))
+		s, net := store.NewMemory(), &fakeNetwork{}
+		first := newTestCoordinator(t, net, durableConfig(s, firstAddress))
 		defer first.close()
-		first.submit("")
-		second := newWorld(t, net, lasting(s, two))
+		first.submitReadOnce("")
+		second := newTestCoordinator(t, net, durableConfig(s, secondAddress))
 		defer second.close()
-		advance(time.Minute)
-		wake := second.hang()
-		advance(time.Minute)
-		healthy := second.serves("")
+		advanceTime(time.Minute)
+		wake := second.hangEventLoop()
+		advanceTime(time.Minute)
+		healthy := second.isServing("")
 		wake()
 		for range 10 {
-			first.c.post(func() { advance(8 * time.Second) })
+			first.c.enqueueInAnyTerm(func() { advanceTime(8 * time.Second) })
 		}
-		first.submit("")
+		first.submitReadOnce("")
 		if got, err := first.client.DescribeCoordinator(first.ctx); err != nil || !got.GetIsLeader() || got.GetTerm() != 1 || !healthy {
 			t.Errorf("got %v, %v, want the leader of term 1; the busy standby was healthy: %v", got, err, healthy)
 		}
 	})
 }
 
-func TestWorkersCannotCrowdClientsOutOfTheInbox(t *testing.T) {
+func TestEventLoop_WorkersCannotStarveClients(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newWorld(t, &network{}, lasting(store.NewMemory(), one))
+		w := newTestCoordinator(t, &fakeNetwork{}, durableConfig(store.NewMemory(), firstAddress))
 		defer w.close()
-		l := must.Get(w.c.leading(w.ctx))
-		wake := w.hang()
+		l := must.Get(w.c.requireLeader(w.ctx))
+		wake := w.hangEventLoop()
 		flood, stop := context.WithCancel(w.ctx)
 		defer stop()
 		for range 1000 {
 			go func() {
 				for flood.Err() == nil {
-					_ = l.post(flood, func() {})
+					_ = l.enqueue(flood, func() {})
 				}
 			}()
 		}
@@ -199,7 +199,7 @@ func TestWorkersCannotCrowdClientsOutOfTheInbox(t *testing.T) {
 		answers := make(chan error, maxQueuedCalls)
 		for range maxQueuedCalls {
 			go func() {
-				_, err := ask(allowingStale(w.ctx, true), l, func() (bool, error) { return true, nil })
+				_, err := callLoop(withAllowStale(w.ctx, true), l, func() (bool, error) { return true, nil })
 				answers <- err
 			}()
 		}

@@ -16,11 +16,11 @@ import (
 )
 
 const (
-	// firstAnswerWithin is how long another coordinator may take to answer on a new connection. It
+	// peerFirstResponseTimeout is how long another coordinator may take to answer on a new connection. It
 	// includes the name lookup and the TLS handshake. A refused connection fails at once.
-	firstAnswerWithin = 5 * time.Second
-	// askEvery is how long a standby pauses before it asks the leader about its health again.
-	askEvery = 200 * time.Millisecond
+	peerFirstResponseTimeout = 5 * time.Second
+	// peerPollInterval is how long a standby pauses before it asks the leader about its health again.
+	peerPollInterval = 200 * time.Millisecond
 )
 
 // dialPeer makes a connection to another coordinator. It ignores https_proxy, which is meant for traffic that
@@ -30,10 +30,10 @@ func dialPeer(address string, options []grpc.DialOption) (*grpc.ClientConn, erro
 		grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithDisableServiceConfig(), grpc.WithNoProxy(),
 		// By default, gRPC would wait for up to two minutes to reconnect after a long partition.
 		grpc.WithConnectParams(grpc.ConnectParams{
-			Backoff: backoff.Config{BaseDelay: askEvery, Multiplier: 1, MaxDelay: askEvery}, MinConnectTimeout: firstAnswerWithin,
+			Backoff: backoff.Config{BaseDelay: peerPollInterval, Multiplier: 1, MaxDelay: peerPollInterval}, MinConnectTimeout: peerFirstResponseTimeout,
 		}),
 		// Send keepalive pings to detect a frozen peer.
-		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: keepaliveAnswer, Timeout: keepaliveMin}),
+		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: keepaliveTimeout, Timeout: minPeerPingInterval}),
 	}, options...)...)
 }
 
@@ -44,33 +44,33 @@ func CheckAddressFree(ctx context.Context, address string, options []grpc.DialOp
 		return fmt.Errorf("--advertise %s: %w", address, err)
 	}
 	defer conn.Close()
-	if _, err := checkLeadership(ctx, conn, firstAnswerWithin); err == nil {
-		return errAddressTaken(address)
+	if _, err := queryLeadership(ctx, conn, peerFirstResponseTimeout); err == nil {
+		return addressTakenError(address)
 	}
 	return nil
 }
 
-func errAddressTaken(address string) error {
+func addressTakenError(address string) error {
 	return fmt.Errorf("another running coordinator has the address %s: give each coordinator its own with --advertise", address)
 }
 
-// checkLeadership asks a coordinator whether it serves as the leader. It returns an error if none answers in time.
-func checkLeadership(ctx context.Context, conn *grpc.ClientConn, timeout time.Duration) (leads bool, err error) {
+// queryLeadership asks a coordinator whether it serves as the leader. It returns an error if none answers in time.
+func queryLeadership(ctx context.Context, conn *grpc.ClientConn, timeout time.Duration) (leads bool, err error) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	response, err := healthpb.NewHealthClient(conn).Check(ctx, &healthpb.HealthCheckRequest{Service: leadership})
+	response, err := healthpb.NewHealthClient(conn).Check(ctx, &healthpb.HealthCheckRequest{Service: leaderHealthService})
 	return response.GetStatus() == healthpb.HealthCheckResponse_SERVING, err
 }
 
-// checkLeaderHealth keeps asking the coordinator at an address whether it leads, until the context ends. It calls
+// pollLeaderHealth keeps asking the coordinator at an address whether it leads, until the context ends. It calls
 // report with each result.
-func (c *Coordinator) checkLeaderHealth(ctx context.Context, address string, report func(passed bool)) {
+func (c *Coordinator) pollLeaderHealth(ctx context.Context, address string, report func(passed bool)) {
 	// The leader has no real address to dial if the log comes from "millrace run" or from a backup.
 	if _, _, err := net.SplitHostPort(address); err != nil {
 		report(false)
 		return
 	}
-	conn, err := dialPeer(address, c.config.Peers)
+	conn, err := dialPeer(address, c.config.PeerDialOptions)
 	if err != nil {
 		c.config.Logger.Error("the leader's address is invalid", "leader", address, "error", err)
 		report(false)
@@ -78,11 +78,11 @@ func (c *Coordinator) checkLeaderHealth(ctx context.Context, address string, rep
 	}
 	defer conn.Close()
 
-	for timeout := firstAnswerWithin; ; timeout = election.LeaderSilenceTimeout {
-		leads, _ := checkLeadership(ctx, conn, timeout)
+	for timeout := peerFirstResponseTimeout; ; timeout = election.LeaderSilenceTimeout {
+		leads, _ := queryLeadership(ctx, conn, timeout)
 		report(leads)
 		select {
-		case <-time.After(askEvery):
+		case <-time.After(peerPollInterval):
 		case <-ctx.Done():
 			return
 		}

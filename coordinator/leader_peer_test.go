@@ -17,7 +17,7 @@ import (
 // Go reads the proxy variables once per process, so t.Setenv might come too late.
 func init() { os.Setenv("HTTPS_PROXY", "http://127.0.0.1:1") }
 
-func TestPeersIgnoreTheProxy(t *testing.T) {
+func TestDialPeer_IgnoresHTTPSProxy(t *testing.T) {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -38,10 +38,10 @@ func TestPeersIgnoreTheProxy(t *testing.T) {
 }
 
 // A coordinator redirects only to a leader of its own log, and to none before it has read the log's name.
-func TestNewerLeaderHasTheSameLog(t *testing.T) {
-	members := []gossip.Member{{Role: gossip.Coordinator, State: gossip.Alive, Log: gossip.LogName{1}, Term: 9, Addresses: []string{two}}}
-	for log, want := range map[gossip.LogName]string{{}: "", {1}: two, {2}: ""} {
-		if got := newerLeader(slices.Values(members), log, 0); got != want {
+func TestFailover_RedirectsOnlyToLeaderOfSameLog(t *testing.T) {
+	members := []gossip.Member{{Role: gossip.Coordinator, State: gossip.Alive, Log: gossip.LogName{1}, Term: 9, Addresses: []string{secondAddress}}}
+	for log, want := range map[gossip.LogName]string{{}: "", {1}: secondAddress, {2}: ""} {
+		if got := findNewerLeader(slices.Values(members), log, 0); got != want {
 			t.Errorf("log %x: got %q, want %q", log, got, want)
 		}
 	}

@@ -25,51 +25,51 @@ func newHealthyPeriod(term context.Context) *healthyPeriod {
 	return &healthyPeriod{ctx, end}
 }
 
-// stall records that the store is failing. A nil error records that it works again.
-func (l *leader) stall(why error) {
-	if why == nil && !l.dispatcher.IsStoreStalled {
+// setStallError records that the store is failing. A nil error records that it works again.
+func (l *leader) setStallError(cause error) {
+	if cause == nil && !l.dispatcher.IsStoreStalled {
 		return
 	}
-	l.dispatcher.IsStoreStalled = why != nil
-	l.resetHealthyPeriod(why)
+	l.dispatcher.IsStoreStalled = cause != nil
+	l.resetHealthyPeriod(cause)
 }
 
 // resetHealthyPeriod ends the healthy period with an error. A nil error begins the next period. Any goroutine may
 // call it.
-func (l *leader) resetHealthyPeriod(why error) {
-	next := newHealthyPeriod(l.ctx)
-	if why != nil {
-		next.end(why)
+func (l *leader) resetHealthyPeriod(cause error) {
+	next := newHealthyPeriod(l.termCtx)
+	if cause != nil {
+		next.end(cause)
 	}
-	l.healthy.Swap(next).end(why)
+	l.healthyPeriod.Swap(next).end(cause)
 }
 
-// stall records that the store is failing. A nil error records that it works again.
-func (o *owner) stall(why error) {
-	if why != nil {
-		redirect := *api.AsError(why)
-		redirect.Leader = o.newerLeader()
-		why = &redirect
+// setStallError records that the store is failing. A nil error records that it works again.
+func (loop *eventLoop) setStallError(cause error) {
+	if cause != nil {
+		redirect := *api.AsError(cause)
+		redirect.Leader = loop.newerLeaderAddress()
+		cause = &redirect
 	}
-	o.stalled = why
-	if o.leader != nil {
-		o.leader.stall(why)
-		o.c.setHealth(leadership, why == nil)
-	} else if o.standby.stop == nil {
-		o.c.route(nil, why)
+	loop.stallErr = cause
+	if loop.leader != nil {
+		loop.leader.setStallError(cause)
+		loop.c.setHealth(leaderHealthService, cause == nil)
+	} else if loop.election.stopWatching == nil {
+		loop.c.routeCalls(nil, cause)
 	}
 }
 
-// newerLeader returns the address of a newer leader that gossip knows, or "" if there is none. A leader is newer if
+// newerLeaderAddress returns the address of a newer leader that gossip knows, or "" if there is none. A leader is newer if
 // its term is higher than every term that this coordinator has seen in the log.
-func (o *owner) newerLeader() string {
-	log, _ := o.position()
-	return newerLeader(maps.Values(o.members), log, uint64(max(o.standby.term, o.standby.led)))
+func (loop *eventLoop) newerLeaderAddress() string {
+	log, _ := loop.logPosition()
+	return findNewerLeader(maps.Values(loop.gossipMembers), log, uint64(max(loop.election.latestTerm, loop.election.lastLedTerm)))
 }
 
-// newerLeader finds the members that lead the given log in a term after the given term. It returns the address of
+// findNewerLeader finds the members that lead the given log in a term after the given term. It returns the address of
 // the member with the highest term, or "" if there is none.
-func newerLeader(members iter.Seq[gossip.Member], log gossip.LogName, term uint64) (address string) {
+func findNewerLeader(members iter.Seq[gossip.Member], log gossip.LogName, term uint64) (address string) {
 	for m := range members {
 		if isLiveCoordinator(m) && m.Log == log && m.Term > term {
 			address = m.Addresses[0]
@@ -79,14 +79,14 @@ func newerLeader(members iter.Seq[gossip.Member], log gossip.LogName, term uint6
 	return address
 }
 
-// checkNewerLeader checks whether another coordinator has taken over. It runs when gossip has news about a
+// recheckLeadership checks whether another coordinator has taken over. It runs when gossip has news about a
 // coordinator. An idle leader that writes no heartbeats would not otherwise notice that it is deposed or has lost
 // its store.
-func (o *owner) checkNewerLeader() {
+func (loop *eventLoop) recheckLeadership() {
 	switch {
-	case o.stalled != nil:
-		o.stall(o.stalled)
-	case o.log != nil && o.newerLeader() != "":
-		o.log.CheckForNewEntries()
+	case loop.stallErr != nil:
+		loop.setStallError(loop.stallErr)
+	case loop.log != nil && loop.newerLeaderAddress() != "":
+		loop.log.CheckForNewEntries()
 	}
 }

@@ -17,143 +17,143 @@ import (
 
 // This file is the shell around package election, which explains when a standby takes over.
 
-// standby is what a coordinator knows about the leadership.
-type standby struct {
-	term     consensus.Term // the latest term in the log
-	leader   string
-	since    time.Time // when this coordinator learned of that term
-	detector election.FailureDetector
-	stop     context.CancelFunc // stops watching the leader; nil while none is watched
-	peerNews election.PeerChange
+// electionState is what a coordinator knows about the leadership.
+type electionState struct {
+	latestTerm      consensus.Term // the latest term in the log
+	leaderAddress   string
+	termSeenAt      time.Time // when this coordinator learned of that term
+	failureDetector election.FailureDetector
+	stopWatching    context.CancelFunc // stops watching the leader; nil while none is watched
+	peerChange      election.PeerChange
 
-	led   consensus.Term // the last term in which this process led
-	asked consensus.Term // the highest term that this process has tried to take over
+	lastLedTerm         consensus.Term // the last term in which this process led
+	highestCampaignTerm consensus.Term // the highest term that this process has tried to take over
 }
 
-// led handles the news that a coordinator leads a term. It returns an error if another live coordinator uses this
+// handleTermStarted handles the news that a coordinator leads a term. It returns an error if another live coordinator uses this
 // coordinator's address. Each of the two would mistake the other for its own dead predecessor, and depose it.
-func (o *owner) led(n consensus.LeaderChanged) error {
-	s := &o.standby
-	s.term = n.Term
-	s.leader = n.Leader
-	s.since = time.Now()
-	s.detector = election.FailureDetector{}
+func (loop *eventLoop) handleTermStarted(n consensus.LeaderChanged) error {
+	s := &loop.election
+	s.latestTerm = n.Term
+	s.leaderAddress = n.Leader
+	s.termSeenAt = time.Now()
+	s.failureDetector = election.FailureDetector{}
 	switch {
 	// This process was deposed and is rereading old log entries. Wait for the later term, which follows in the
 	// log.
-	case n.Term <= s.led:
-		o.unwatch()
-		o.c.route(nil, o.stalled)
-	case n.Leader != o.c.config.Address:
-		o.logger.Info("another coordinator leads", "leader", n.Leader, "term", uint64(n.Term))
-		if s.led > 0 || s.peerNews == election.LastPeerLeft { // that coordinator has won against this process
-			s.peerNews = election.PeerDiscovered
+	case n.Term <= s.lastLedTerm:
+		loop.stopWatchingLeader()
+		loop.c.routeCalls(nil, loop.stallErr)
+	case n.Leader != loop.c.config.Address:
+		loop.logger.Info("another coordinator leads", "leader", n.Leader, "term", uint64(n.Term))
+		if s.lastLedTerm > 0 || s.peerChange == election.LastPeerLeft { // that coordinator has won against this process
+			s.peerChange = election.PeerDiscovered
 		}
-		o.watch()
-	case s.led > 0 && n.Term > s.asked:
-		return errAddressTaken(n.Leader)
+		loop.startWatchingLeader()
+	case s.lastLedTerm > 0 && n.Term > s.highestCampaignTerm:
+		return addressTakenError(n.Leader)
 	// The leader was an earlier process at this same address. That process must be dead, so take over.
 	default:
-		o.takeOver()
+		loop.claimNextTerm()
 	}
 	return nil
 }
 
-// takeOver asks the log to begin the next term with this coordinator as the leader.
-func (o *owner) takeOver() {
-	o.becomeCandidate()
-	o.log.RequestLeadership(o.standby.term + 1)
+// claimNextTerm asks the log to begin the next term with this coordinator as the leader.
+func (loop *eventLoop) claimNextTerm() {
+	loop.becomeCandidate()
+	loop.log.RequestLeadership(loop.election.latestTerm + 1)
 }
 
 // becomeCandidate makes calls wait until the outcome of a campaign is known, unless the store fails.
-func (o *owner) becomeCandidate() {
-	o.unwatch()
-	o.c.route(nil, o.stalled)
-	o.standby.asked = max(o.standby.asked, o.standby.term+1)
+func (loop *eventLoop) becomeCandidate() {
+	loop.stopWatchingLeader()
+	loop.c.routeCalls(nil, loop.stallErr)
+	loop.election.highestCampaignTerm = max(loop.election.highestCampaignTerm, loop.election.latestTerm+1)
 }
 
-func (o *owner) unwatch() {
-	if o.standby.stop != nil {
-		o.standby.stop()
-		o.standby.stop = nil
+func (loop *eventLoop) stopWatchingLeader() {
+	if loop.election.stopWatching != nil {
+		loop.election.stopWatching()
+		loop.election.stopWatching = nil
 	}
 }
 
-// watch redirects calls to the leader, and starts a goroutine that watches the leader's health.
-func (o *owner) watch() {
-	o.unwatch()
-	o.c.route(nil, &api.Error{
-		Code: api.NotLeader, Leader: o.standby.leader, Message: "this coordinator stands by; the one at " + o.standby.leader + " leads: ask that one",
+// startWatchingLeader redirects calls to the leader, and starts a goroutine that watches the leader's health.
+func (loop *eventLoop) startWatchingLeader() {
+	loop.stopWatchingLeader()
+	loop.c.routeCalls(nil, &api.Error{
+		Code: api.NotLeader, Leader: loop.election.leaderAddress, Message: "this coordinator stands by; the one at " + loop.election.leaderAddress + " leads: ask that one",
 	})
 	ctx, cancel := context.WithCancel(context.Background())
-	o.handover.from = o.standby.leader
-	o.standby.stop = cancel
+	loop.handover.previousLeaderAddress = loop.election.leaderAddress
+	loop.election.stopWatching = cancel
 
-	address := o.standby.leader
+	address := loop.election.leaderAddress
 	report := func(passed bool) {
-		o.c.post(func() {
+		loop.c.enqueueInAnyTerm(func() {
 			if ctx.Err() == nil {
-				o.standby.detector.RecordHealthCheck(time.Since(o.standby.since), passed)
-				o.challengeLostLeader()
+				loop.election.failureDetector.RecordHealthCheck(time.Since(loop.election.termSeenAt), passed)
+				loop.campaignIfLeaderLost()
 			}
 		})
 	}
-	o.c.work.run(func() { o.c.checkLeaderHealth(ctx, address, report) })
+	loop.c.goroutines.tryGo(func() { loop.c.pollLeaderHealth(ctx, address, report) })
 }
 
-// recordWorkerCall records that a worker has tried to attach while this coordinator stood by.
-func (o *owner) recordWorkerCall() {
-	o.standby.detector.RecordWorkerCall(time.Since(o.standby.since), o.replica.State.LeaderLiveness)
+// recordWorkerAttachAttempt records that a worker has tried to attach while this coordinator stood by.
+func (loop *eventLoop) recordWorkerAttachAttempt() {
+	loop.election.failureDetector.RecordWorkerCall(time.Since(loop.election.termSeenAt), loop.replica.State.LeaderLiveness)
 }
 
-// challengeLostLeader starts a campaign if the watched leader is silent or isolated.
-func (o *owner) challengeLostLeader() {
-	s := &o.standby
-	verdict := s.detector.JudgeLeader(time.Since(s.since), o.log.LeaderSilence(), o.replica.State.LeaderLiveness)
-	if s.stop == nil || verdict == election.LeaderHealthy {
+// campaignIfLeaderLost starts a campaign if the watched leader is silent or isolated.
+func (loop *eventLoop) campaignIfLeaderLost() {
+	s := &loop.election
+	verdict := s.failureDetector.JudgeLeader(time.Since(s.termSeenAt), loop.log.LeaderSilence(), loop.replica.State.LeaderLiveness)
+	if s.stopWatching == nil || verdict == election.LeaderHealthy {
 		return
 	}
-	o.logger.Info("the leader is lost: this coordinator tries to take over", "leader", s.leader, "term", uint64(s.term), "reason", string(verdict))
-	o.becomeCandidate()
-	o.log.ChallengeLeader()
+	loop.logger.Info("the leader is lost: this coordinator tries to take over", "leader", s.leaderAddress, "term", uint64(s.latestTerm), "reason", string(verdict))
+	loop.becomeCandidate()
+	loop.log.ChallengeLeader()
 }
 
 // recordLiveness brings the leader's heartbeats, and what the log says about the leader, up to date.
-func (o *owner) recordLiveness() {
-	l := o.leader
-	if l == nil || o.log == nil {
+func (loop *eventLoop) recordLiveness() {
+	l := loop.leader
+	if l == nil || loop.log == nil {
 		return
 	}
-	l.tick()
+	l.advanceClock()
 	logged := l.ledger.State().LeaderLiveness
-	next := election.NextLiveness(logged, o.standby.peerNews, l.ledger.HasHeartbeatingWorker(l.now))
-	o.log.SetHeartbeats(next.HasStandby)
+	next := election.NextLiveness(logged, loop.election.peerChange, l.ledger.HasHeartbeatingWorker(l.now))
+	loop.log.SetHeartbeats(next.HasStandby)
 	if next != logged {
-		l.step(ledger.LivenessChanged{LeaderLiveness: next})
+		l.applyEvent(ledger.LivenessChanged{LeaderLiveness: next})
 	}
 }
 
-// observeCoordinator handles gossip about another coordinator, and takes over if the leader has left. It ignores a
+// handleCoordinatorGossip handles gossip about another coordinator, and takes over if the leader has left. It ignores a
 // reported death, because this coordinator may be the one that is cut off.
-func (o *owner) observeCoordinator(m gossip.Member) {
-	if m.Incarnation < o.members[m.Name].Incarnation {
+func (loop *eventLoop) handleCoordinatorGossip(m gossip.Member) {
+	if m.Incarnation < loop.gossipMembers[m.Name].Incarnation {
 		return
 	}
-	s := &o.standby
-	hasLeaderLeft := m.State == gossip.Left && s.stop != nil && slices.Contains(m.Addresses, s.leader)
-	hasStandbyLeft := m.State == gossip.Left && o.leader != nil
+	s := &loop.election
+	hasLeaderLeft := m.State == gossip.Left && s.stopWatching != nil && slices.Contains(m.Addresses, s.leaderAddress)
+	hasStandbyLeft := m.State == gossip.Left && loop.leader != nil
 
 	switch {
 	case isLiveCoordinator(m) && m.Term == 0:
-		s.peerNews = election.PeerDiscovered
-	case (hasLeaderLeft || hasStandbyLeft) && len(o.peers()) == 0:
-		s.peerNews = election.LastPeerLeft
+		s.peerChange = election.PeerDiscovered
+	case (hasLeaderLeft || hasStandbyLeft) && len(loop.livePeerAddresses()) == 0:
+		s.peerChange = election.LastPeerLeft
 	}
-	o.recordLiveness()
+	loop.recordLiveness()
 
 	if hasLeaderLeft {
-		o.logger.Info("the leader has left: this coordinator tries to take over", "leader", s.leader, "term", uint64(s.term))
-		o.takeOver()
+		loop.logger.Info("the leader has left: this coordinator tries to take over", "leader", s.leaderAddress, "term", uint64(s.latestTerm))
+		loop.claimNextTerm()
 	}
 }
 
@@ -164,50 +164,50 @@ func (s *fleetService) DescribeCoordinator(ctx context.Context, r *pb.DescribeCo
 		return nil, err
 	}
 	if r.GetLeader() {
-		return s.c.describeLeader(ctx)
+		return s.c.confirmedLeaderStatus(ctx)
 	}
-	if l := s.c.routing.Load().leader; l != nil && s.c.watchdog.expired.Load() {
+	if l := s.c.routing.Load().leader; l != nil && s.c.watchdog.hangDetected.Load() {
 		c := &s.c.config
 		return &pb.DescribeCoordinatorResponse{
 			IsLeader: true,
-			Term:     uint64(l.fence.Term),
-			Reason:   errHung.Message,
+			Term:     uint64(l.termFence.Term),
+			Reason:   errEventLoopHung.Message,
 			Version:  c.Version,
 			Address:  c.Address,
 		}, nil
 	}
-	state, err := inspect(ctx, s.c, (*owner).describe)
-	return state, clientError(err)
+	state, err := callInAnyTerm(ctx, s.c, (*eventLoop).coordinatorStatus)
+	return state, toClientError(err)
 }
 
-// describeLeader returns this coordinator's state once the log has confirmed that it leads, and an error
+// confirmedLeaderStatus returns this coordinator's state once the log has confirmed that it leads, and an error
 // otherwise. The confirmation is needed because an idle leader may be deposed without knowing it.
-func (c *Coordinator) describeLeader(ctx context.Context) (*pb.DescribeCoordinatorResponse, error) {
-	return askLeader(ctx, c, func(*leader) (*pb.DescribeCoordinatorResponse, error) { return c.owner.describe(), nil })
+func (c *Coordinator) confirmedLeaderStatus(ctx context.Context) (*pb.DescribeCoordinatorResponse, error) {
+	return callLoopAsLeader(ctx, c, func(*leader) (*pb.DescribeCoordinatorResponse, error) { return c.loop.coordinatorStatus(), nil })
 }
 
-// describe returns this coordinator's state: whether it leads, and if not, why it doesn't take over.
-func (o *owner) describe() *pb.DescribeCoordinatorResponse {
-	s := &o.standby
+// coordinatorStatus returns this coordinator's state: whether it leads, and if not, why it doesn't take over.
+func (loop *eventLoop) coordinatorStatus() *pb.DescribeCoordinatorResponse {
+	s := &loop.election
 	state := &pb.DescribeCoordinatorResponse{
-		IsLeader: o.leader != nil,
-		Term:     uint64(max(s.term, s.led)),
-		Version:  o.c.config.Version,
-		Address:  o.c.config.Address,
+		IsLeader: loop.leader != nil,
+		Term:     uint64(max(s.latestTerm, s.lastLedTerm)),
+		Version:  loop.c.config.Version,
+		Address:  loop.c.config.Address,
 	}
-	if log, entry := o.position(); entry > 0 {
+	if log, entry := loop.logPosition(); entry > 0 {
 		state.Log = log.String()
 		state.Entry = uint64(entry)
 	}
 	switch {
-	case o.stalled != nil:
-		state.Reason = api.AsError(o.stalled).Message
-	case o.leader != nil:
-	case s.stop == nil:
+	case loop.stallErr != nil:
+		state.Reason = api.AsError(loop.stallErr).Message
+	case loop.leader != nil:
+	case s.stopWatching == nil:
 		state.Reason = "it is reading the log, and takes over unless another coordinator leads"
 	default:
-		state.Reason = fmt.Sprintf("%s leads; this standby takes over if the leader is silent for %v", s.leader, election.LeaderSilenceTimeout)
-		if !o.replica.State.LeaderLiveness.HasStandby {
+		state.Reason = fmt.Sprintf("%s leads; this standby takes over if the leader is silent for %v", s.leaderAddress, election.LeaderSilenceTimeout)
+		if !loop.replica.State.LeaderLiveness.HasStandby {
 			state.Reason += ". The leader has not noticed this standby: connect them with --join"
 		}
 	}

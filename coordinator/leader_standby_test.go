@@ -19,14 +19,14 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-// lasting returns the config of a coordinator that keeps its log in a store.
-func lasting(s store.Store, address string) Config {
-	return Config{Store: s, Lasting: true, Address: address}
+// durableConfig returns the config of a coordinator that keeps its log in a store.
+func durableConfig(s store.Store, address string) Config {
+	return Config{Store: s, Durable: true, Address: address}
 }
 
 // dialBoth returns a client that knows both coordinators.
-func (n *network) dialBoth(t *testing.T) *api.Client {
-	client, err := api.Dial(one+","+two, api.WithGRPC(n.options()...))
+func (n *fakeNetwork) dialBoth(t *testing.T) *api.Client {
+	client, err := api.Dial(firstAddress+","+secondAddress, api.WithGRPC(n.options()...))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -34,81 +34,81 @@ func (n *network) dialBoth(t *testing.T) *api.Client {
 }
 
 // A killed coordinator restarts with its jobs, their progress, keys, cordons and results.
-func TestJobsOutliveTheirCoordinator(t *testing.T) {
+func TestFailover_JobsSurviveCoordinatorRestart(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s, net := store.NewMemory(), &network{}
-		w := newWorld(t, net, lasting(s, one))
+		s, net := store.NewMemory(), &fakeNetwork{}
+		w := newTestCoordinator(t, net, durableConfig(s, firstAddress))
 		f := w.attach("w1", 1)
 		done := w.runJob(f, 2, func(i int64) string { return fmt.Sprint("kept ", i, "\n") })
-		job, err := w.client.Submit(w.ctx, spec(), "key")
+		job, err := w.client.Submit(w.ctx, newSpec(), "key")
 		must.OK(w, err)
-		f.credit(4)
-		f.plan(planOf(3))
-		leases := f.grants(3)
-		f.done(leases[0], "a")
-		_, err = w.client.Cordon(w.ctx, named("w1"))
+		f.sendCredit(4)
+		f.reportPlan(newPlan(3))
+		leases := f.nextGrants(3)
+		f.completeLease(leases[0], "a")
+		_, err = w.client.Cordon(w.ctx, selectorByName("w1"))
 		must.OK(w, err)
 		w.kill()
 		w.close()
 
-		w = newWorld(t, net, lasting(s, one))
+		w = newTestCoordinator(t, net, durableConfig(s, firstAddress))
 		defer w.close()
-		if got := w.read(done.GetId()); got != "kept 0\nkept 1\n" {
+		if got := w.readResult(done.GetId()); got != "kept 0\nkept 1\n" {
 			t.Errorf("the finished job's result is %q", got)
 		}
-		if again, err := w.client.Submit(w.ctx, spec(), "key"); err != nil || again.GetId() != job.GetId() || again.GetStats().GetBatchesDone() != 1 {
+		if again, err := w.client.Submit(w.ctx, newSpec(), "key"); err != nil || again.GetId() != job.GetId() || again.GetStats().GetBatchesDone() != 1 {
 			t.Errorf("the repeated submission got %v, %v, want the same job with one batch done", again, err)
 		}
 		if got := w.workers()["w1"]; got.GetState() != pb.WorkerState_WORKER_STATE_DISCONNECTED {
 			t.Errorf("got the worker %v, want it disconnected", got)
 		}
 		// The worker reconnects. It has finished one lease, and is still running the other lease.
-		back := w.dial()
+		back := w.openSession()
 		back.handshake(&workpb.Attach{
 			Protocol: protocol.Version, Worker: "w1", Session: 2, Slots: 4, Processors: []string{"command:*"},
-			Leases: []*workpb.HeldLease{heldOf(leases[2])}, Outcomes: []*workpb.Outcome{outcome(leases[1], "b")},
+			Leases: []*workpb.HeldLease{newHeldLease(leases[2])}, Outcomes: []*workpb.Outcome{newOutcome(leases[1], "b")},
 		})
 		if kept := back.received.Attached.GetKeep(); len(kept) != 1 {
 			t.Errorf("got %v, want one lease kept", back.received.Attached)
 		}
-		if a := back.ack(); a.GetRefused() != "" {
+		if a := back.nextAck(); a.GetRefused() != "" {
 			t.Errorf("the finished lease was refused: %s", a.GetRefused())
 		}
 		if got := w.workers()["w1"]; got.GetState() != pb.WorkerState_WORKER_STATE_CORDONED {
 			t.Errorf("got the worker %v, want it still cordoned", got)
 		}
-		back.done(leases[2], "c")
+		back.completeLease(leases[2], "c")
 		w.waitForState(job.GetId(), pb.JobState_JOB_STATE_DONE)
-		if got := w.read(job.GetId()); got != "a\nb\nc" {
+		if got := w.readResult(job.GetId()); got != "a\nb\nc" {
 			t.Errorf("got the result %q, want abc", got)
 		}
 	})
 }
 
 // The standby takes over from a killed leader. Clients see no error, and no batch runs twice.
-func TestStandbyTakesOver(t *testing.T) {
+func TestStandby_TakesOverFromKilledLeader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s, net := store.NewMemory(), &network{}
-		first := newWorld(t, net, lasting(s, one))
+		s, net := store.NewMemory(), &fakeNetwork{}
+		first := newTestCoordinator(t, net, durableConfig(s, firstAddress))
 		defer first.close()
 		f := first.attach("w1", 1)
-		second := newWorld(t, net, lasting(s, two))
+		second := newTestCoordinator(t, net, durableConfig(s, secondAddress))
 		defer second.close()
-		advance(10 * time.Second)
+		advanceTime(10 * time.Second)
 		_, err := second.client.List(second.ctx, 0)
-		if e := second.wantError("a call to the standby", err, api.NotLeader); e.Leader != one {
-			t.Errorf("got the leader %q, want %q", e.Leader, one)
+		if e := second.wantError("a call to the standby", err, api.NotLeader); e.Leader != firstAddress {
+			t.Errorf("got the leader %q, want %q", e.Leader, firstAddress)
 		}
-		second.wantError("a session with the standby", second.dial().ended(), api.NotLeader)
+		second.wantError("a session with the standby", second.openSession().awaitSessionEnd(), api.NotLeader)
 
 		client := net.dialBoth(t)
 		defer client.Close()
-		job, err := client.Submit(first.ctx, spec(), "")
+		job, err := client.Submit(first.ctx, newSpec(), "")
 		must.OK(first, err)
-		f.credit(3)
-		f.plan(planOf(2))
-		leases := f.grants(2)
-		f.done(leases[0], "a")
+		f.sendCredit(3)
+		f.reportPlan(newPlan(2))
+		leases := f.nextGrants(2)
+		f.completeLease(leases[0], "a")
 		states := make(chan *pb.Job, 100)
 		go func() {
 			defer close(states)
@@ -119,15 +119,15 @@ func TestStandbyTakesOver(t *testing.T) {
 				states <- view
 			}
 		}()
-		read := make(chan result, 1)
+		read := make(chan readOutcome, 1)
 		go func() {
 			r, err := client.Result(first.ctx, job.GetId())
 			if err != nil {
-				read <- result{"", err}
+				read <- readOutcome{"", err}
 				return
 			}
 			data, err := io.ReadAll(r)
-			read <- result{string(data), err}
+			read <- readOutcome{string(data), err}
 		}()
 		synctest.Wait()
 		first.kill()
@@ -137,14 +137,14 @@ func TestStandbyTakesOver(t *testing.T) {
 		if took := time.Since(killed); took > 3*time.Second { // includes a pause of the client
 			t.Errorf("the failover took %v, want at most 3s", took)
 		}
-		back := second.dial()
+		back := second.openSession()
 		back.handshake(&workpb.Attach{
-			Protocol: protocol.Version, Worker: "w1", Session: 2, Slots: 4, Processors: []string{"command:*"}, Leases: []*workpb.HeldLease{heldOf(leases[1])},
+			Protocol: protocol.Version, Worker: "w1", Session: 2, Slots: 4, Processors: []string{"command:*"}, Leases: []*workpb.HeldLease{newHeldLease(leases[1])},
 		})
 		if kept := back.received.Attached.GetKeep(); len(kept) != 1 {
 			t.Errorf("got %v, want one lease kept", back.received.Attached)
 		}
-		back.done(leases[1], "b")
+		back.completeLease(leases[1], "b")
 		if r := <-read; r.err != nil || r.data != "a\nb" {
 			t.Errorf("got the result %q, %v, want a and b", r.data, r.err)
 		}
@@ -158,17 +158,17 @@ func TestStandbyTakesOver(t *testing.T) {
 	})
 }
 
-// gated is a store with a gate. Its writes block while the gate is closed, and take 600 ms each while the store
+// gatedStore is a store with a gate. Its writes block while the gate is closed, and take 600 ms each while the store
 // is set to be slow.
-type gated struct {
+type gatedStore struct {
 	store.Store
-	closed, slow atomic.Bool
+	isBlocked, isSlow atomic.Bool
 }
 
-func (g *gated) Create(ctx context.Context, name string, content io.Reader) error {
-	if g.closed.Load() {
+func (g *gatedStore) Create(ctx context.Context, name string, content io.Reader) error {
+	if g.isBlocked.Load() {
 		<-ctx.Done()
-	} else if g.slow.Load() {
+	} else if g.isSlow.Load() {
 		select {
 		case <-ctx.Done():
 		case <-time.After(600 * time.Millisecond):
@@ -182,34 +182,34 @@ func (g *gated) Create(ctx context.Context, name string, content io.Reader) erro
 
 // Before a leader stops, it writes its remaining facts to the log, even if the store is slow. It doesn't wait if
 // the store is failing.
-func TestStoppingLeaderFlushesItsLog(t *testing.T) {
-	for name, set := range map[string]func(*gated){
-		"slow store":    func(s *gated) { s.slow.Store(true) },
-		"failing store": func(s *gated) { s.closed.Store(true) },
+func TestShutdown_LeaderFlushesLog(t *testing.T) {
+	for name, set := range map[string]func(*gatedStore){
+		"slow store":    func(s *gatedStore) { s.isSlow.Store(true) },
+		"failing store": func(s *gatedStore) { s.isBlocked.Store(true) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				s, net := &gated{Store: store.NewMemory()}, &network{}
-				first := newWorld(t, net, lasting(s, one))
+				s, net := &gatedStore{Store: store.NewMemory()}, &fakeNetwork{}
+				first := newTestCoordinator(t, net, durableConfig(s, firstAddress))
 				defer first.close()
 				f := first.attach("w1", 1)
-				job, err := first.client.Submit(first.ctx, spec(), "")
+				job, err := first.client.Submit(first.ctx, newSpec(), "")
 				must.OK(first, err)
-				f.credit(2)
-				f.plan(planOf(3))
-				lease := f.grant()
+				f.sendCredit(2)
+				f.reportPlan(newPlan(3))
+				lease := f.nextGrant()
 				set(s)
-				f.report(outcome(lease, "a"))
+				f.report(newOutcome(lease, "a"))
 				synctest.Wait()
 				stopped := time.Now()
 				first.kill()
 				if took := time.Since(stopped); took > 10*time.Second {
 					t.Errorf("stopping took %v, want at most 10s", took)
 				}
-				written := !s.closed.Swap(false)
-				second := newWorld(t, net, lasting(s, two))
+				written := !s.isBlocked.Swap(false)
+				second := newTestCoordinator(t, net, durableConfig(s, secondAddress))
 				defer second.close()
-				advance(time.Minute)
+				advanceTime(time.Minute)
 				got, err := second.client.Get(second.ctx, job.GetId())
 				must.OK(second, err)
 				if done := got.GetStats().GetBatchesDone(); (done == 1) != written {
@@ -222,22 +222,22 @@ func TestStoppingLeaderFlushesItsLog(t *testing.T) {
 
 // A leader that can't write delivers no deferred orders and makes no new grants. A standby takes over, and the old
 // leader becomes a standby when its store recovers.
-func TestLeaderWithoutItsStoreIsReplaced(t *testing.T) {
+func TestFailover_ReplacesLeaderWithFailedStore(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s, net := store.NewMemory(), &network{}
-		own := &gated{Store: s}
-		first := newWorld(t, net, lasting(own, one))
+		s, net := store.NewMemory(), &fakeNetwork{}
+		own := &gatedStore{Store: s}
+		first := newTestCoordinator(t, net, durableConfig(own, firstAddress))
 		defer first.close()
 		f := first.attach("w1", 1)
-		job, err := first.client.Submit(first.ctx, spec(), "")
+		job, err := first.client.Submit(first.ctx, newSpec(), "")
 		must.OK(first, err)
-		f.credit(3)
-		f.plan(planOf(3))
-		leases := f.grants(2)
-		own.closed.Store(true)
+		f.sendCredit(3)
+		f.reportPlan(newPlan(3))
+		leases := f.nextGrants(2)
+		own.isBlocked.Store(true)
 
-		f.report(outcome(leases[0], "a"))
-		f.credit(1)
+		f.report(newOutcome(leases[0], "a"))
+		f.sendCredit(1)
 		lost := make(chan error, 1)
 		go func() {
 			_, err := first.client.Cancel(first.ctx, job.GetId(), "")
@@ -248,7 +248,7 @@ func TestLeaderWithoutItsStoreIsReplaced(t *testing.T) {
 			_, err := first.client.Get(first.ctx, job.GetId())
 			waiting <- err
 		}()
-		advance(7 * time.Second)
+		advanceTime(7 * time.Second)
 		if f.catchUp(); len(f.received.Acks) > 0 {
 			t.Errorf("the leader acknowledged an outcome without its store: %v", &f.received)
 		}
@@ -262,58 +262,58 @@ func TestLeaderWithoutItsStoreIsReplaced(t *testing.T) {
 			}
 		}
 
-		second := newWorld(t, net, lasting(s, two))
+		second := newTestCoordinator(t, net, durableConfig(s, secondAddress))
 		defer second.close()
-		advance(2 * time.Second)
+		advanceTime(2 * time.Second)
 		j, err := second.client.Get(second.ctx, job.GetId())
 		must.OK(second, err)
 		if j.GetState() != pb.JobState_JOB_STATE_RUNNING {
 			t.Errorf("after a cancel that was never durable: got the state %v, want RUNNING", j.GetState())
 		}
-		own.closed.Store(false)
-		first.wantError("the worker", f.ended(), api.Unavailable)
-		advance(time.Second)
+		own.isBlocked.Store(false)
+		first.wantError("the worker", f.awaitSessionEnd(), api.Unavailable)
+		advanceTime(time.Second)
 		_, err = first.client.Get(first.ctx, job.GetId())
-		if e := first.wantError("a call to the old leader", err, api.NotLeader); e.Leader != two {
-			t.Errorf("got the leader %q, want %q", e.Leader, two)
+		if e := first.wantError("a call to the old leader", err, api.NotLeader); e.Leader != secondAddress {
+			t.Errorf("got the leader %q, want %q", e.Leader, secondAddress)
 		}
 	})
 }
 
 // A standby that can't take over reports the store's failure, and takes over when the store recovers.
-func TestTakeoverWaitsForTheStore(t *testing.T) {
+func TestStandby_TakesOverOnceStoreRecovers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s, net := &gated{Store: store.NewMemory()}, &network{}
-		first, second := newWorld(t, net, lasting(s, one)), newWorld(t, net, lasting(s, two))
+		s, net := &gatedStore{Store: store.NewMemory()}, &fakeNetwork{}
+		first, second := newTestCoordinator(t, net, durableConfig(s, firstAddress)), newTestCoordinator(t, net, durableConfig(s, secondAddress))
 		defer first.close()
 		defer second.close()
-		s.closed.Store(true)
+		s.isBlocked.Store(true)
 		first.kill()
-		advance(10 * time.Second)
+		advanceTime(10 * time.Second)
 		_, err := second.client.List(second.ctx, 0)
 		if e := second.wantError("a call", err, api.Unavailable); !strings.Contains(e.Message, "store") {
 			t.Errorf("got %q, want it to name the store", e.Message)
 		}
-		s.closed.Store(false)
-		advance(time.Minute)
+		s.isBlocked.Store(false)
+		advanceTime(time.Minute)
 		_, err = second.client.List(second.ctx, 0)
 		must.OK(second, err)
 	})
 }
 
-func TestStartReportsAFailingStore(t *testing.T) {
+func TestStoreOutage_IsReportedAtStartup(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		own := &gated{Store: store.NewMemory()}
-		own.closed.Store(true)
-		w := newWorld(t, &network{}, lasting(own, one))
+		own := &gatedStore{Store: store.NewMemory()}
+		own.isBlocked.Store(true)
+		w := newTestCoordinator(t, &fakeNetwork{}, durableConfig(own, firstAddress))
 		defer w.close()
 		began := time.Now()
 		_, err := w.client.List(w.ctx, 0)
 		if e := w.wantError("a call", err, api.Unavailable); !strings.Contains(e.Message, "store") || time.Since(began) > 10*time.Second {
 			t.Errorf("got %q after %v, want it to name the store within 10s", e.Message, time.Since(began))
 		}
-		own.closed.Store(false)
-		advance(time.Minute)
+		own.isBlocked.Store(false)
+		advanceTime(time.Minute)
 		_, err = w.client.List(w.ctx, 0)
 		must.OK(w, err)
 	})

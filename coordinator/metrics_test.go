@@ -11,7 +11,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-func (w *world) wantMetric(name string, want float64) {
+func (w *testCoordinator) wantMetric(name string, want float64) {
 	w.Helper()
 	synctest.Wait()
 	all, err := w.c.Metrics()
@@ -23,34 +23,34 @@ func (w *world) wantMetric(name string, want float64) {
 	}
 }
 
-func TestMetricsTellAHandoverFromALostCoordinator(t *testing.T) {
+func TestMetrics_DistinguishHandoverFromCrash(t *testing.T) {
 	for _, end := range []gossip.State{gossip.Left, gossip.Dead} {
 		synctest.Test(t, func(t *testing.T) {
-			s, net := store.NewMemory(), &network{}
-			first := newWorld(t, net, lasting(s, one))
+			s, net := store.NewMemory(), &fakeNetwork{}
+			first := newTestCoordinator(t, net, durableConfig(s, firstAddress))
 			defer first.close()
-			first.submit("")
+			first.submitReadOnce("")
 			first.wantMetric("standbys", 0)
-			second := newWorld(t, net, lasting(s, two))
+			second := newTestCoordinator(t, net, durableConfig(s, secondAddress))
 			defer second.close()
-			second.c.Observe(peerAt(one, 0, gossip.Alive))
-			advance(time.Minute)
+			second.c.ObserveMember(coordinatorMember(firstAddress, 0, gossip.Alive))
+			advanceTime(time.Minute)
 			first.kill()
-			advance(time.Minute) // the takeover can precede the news from gossip
+			advanceTime(time.Minute) // the takeover can precede the news from gossip
 			for _, step := range []struct {
 				incarnation          uint64
 				state                gossip.State
 				standbys, handedOver float64
 			}{
-				{1, end, 0, oneIf(end == gossip.Left)},
-				{1, gossip.Unknown, 0, oneIf(end == gossip.Left)},
+				{1, end, 0, boolToFloat(end == gossip.Left)},
+				{1, gossip.Unknown, 0, boolToFloat(end == gossip.Left)},
 				{2, gossip.Alive, 1, 0},
 				{1, gossip.Left, 1, 0}, // late news of the earlier process
 				{2, gossip.Left, 0, 0}, // a standby that is stopped hands nothing over
 			} {
-				m := peerAt(one, 0, step.state)
+				m := coordinatorMember(firstAddress, 0, step.state)
 				m.Incarnation = step.incarnation
-				second.c.Observe(m)
+				second.c.ObserveMember(m)
 				second.wantMetric("standbys", step.standbys)
 				second.wantMetric("handed_over", step.handedOver)
 			}

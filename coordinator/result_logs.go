@@ -17,42 +17,42 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/output"
 )
 
-// pollEvery is how often the store is checked for new log pages while a job is running.
-const pollEvery = time.Second
+// logPagePollInterval is how often the store is checked for new log pages while a job is running.
+const logPagePollInterval = time.Second
 
-// flushWithin limits how long after a job's end a reader waits for the last log pages, so that a frozen or
+// logFlushTimeout limits how long after a job's end a reader waits for the last log pages, so that a frozen or
 // disconnected worker can't block the job's client.
-const flushWithin = time.Second
+const logFlushTimeout = time.Second
 
-// maxLogPage is the size of the largest log page, in bytes.
-const maxLogPage = 1 << 20
+// maxLogPageBytes is the size of the largest log page, in bytes.
+const maxLogPageBytes = 1 << 20
 
 // ReadLogs streams the standard error of a job's programs.
 func (s *jobService) ReadLogs(r *pb.ReadLogsRequest, stream grpc.ServerStreamingServer[pb.ReadLogsResponse]) error {
-	ctx := allowingStale(stream.Context(), r.GetAllowStale())
-	l, id, err := s.c.jobOf(ctx, r.GetId(), toRead)
+	ctx := withAllowStale(stream.Context(), r.GetAllowStale())
+	l, id, err := s.c.resolveAndAuthorizeJob(ctx, r.GetId(), actionView)
 	if err != nil {
 		return err
 	}
-	return l.subscribe(ctx, id, l.readers, func(ctx context.Context, w *subscriber) error {
-		return l.readLogs(ctx, id, w, r.GetFollow(), forDisplay(ctx, l, id, stream.Send))
+	return l.serveJobStream(ctx, id, l.readerBudget, func(ctx context.Context, sub *jobSubscriber) error {
+		return l.streamJobLogs(ctx, id, sub, r.GetFollow(), maskSecretsIfStale(ctx, l, id, stream.Send))
 	})
 }
 
-// readLogs sends the log pages that workers have stored. It remembers the name of every page that it has sent.
+// streamJobLogs sends the log pages that workers have stored. It remembers the name of every page that it has sent.
 // Remembering only the last name would not work, because workers' clocks differ and a new page may sort before an
 // old page.
-func (l *leader) readLogs(ctx context.Context, id model.JobID, w *subscriber, follow bool, pass func(*pb.ReadLogsResponse) error) error {
-	over, err := askJob(ctx, l, id, func(sj *state.Job) (bool, error) { return sj.Phase.HasEnded(), nil })
-	passed := make(map[string]bool)
-	for follow && !over && err == nil {
-		if err = l.passLogs(ctx, id, passed, pass); err != nil {
+func (l *leader) streamJobLogs(ctx context.Context, id model.JobID, sub *jobSubscriber, follow bool, send func(*pb.ReadLogsResponse) error) error {
+	hasEnded, err := callLoopWithJob(ctx, l, id, func(sj *state.Job) (bool, error) { return sj.Phase.HasEnded(), nil })
+	sentPages := make(map[string]bool)
+	for follow && !hasEnded && err == nil {
+		if err = l.sendNewLogPages(ctx, id, sentPages, send); err != nil {
 			break
 		}
 		select {
-		case <-time.After(pollEvery):
-		case <-w.ended:
-			over = true
+		case <-time.After(logPagePollInterval):
+		case <-sub.jobEnded:
+			hasEnded = true
 		case <-ctx.Done():
 			err = context.Cause(ctx)
 		}
@@ -61,24 +61,24 @@ func (l *leader) readLogs(ctx context.Context, id model.JobID, w *subscriber, fo
 		err = l.awaitLogFlush(ctx, id)
 	}
 	if err == nil {
-		err = l.passLogs(ctx, id, passed, pass)
+		err = l.sendNewLogPages(ctx, id, sentPages, send)
 	}
 	// Check that the job still exists. If it was removed, pages may have been skipped without an error.
-	return l.orChanged(ctx, err, func() error {
-		_, err := l.find(id)
+	return l.explainReadError(ctx, err, func() error {
+		_, err := l.lookUpJobEntry(id)
 		return err
 	})
 }
 
-// logFlush tracks the workers that may still write log pages of an ended job.
+// jobLogFlush tracks the workers that may still write log pages of an ended job.
 //
 // Workers buffer their logs, and programs may print while they exit, so the log is incomplete when the job ends. Each
 // worker that is notified of the end closes the job's steps, writes its last page if it has one, and then confirms
 // with SessionRequest.flushed_logs. This state is not durable, which means that a new leader waits for no worker.
-type logFlush struct {
-	pending map[model.WorkerID]bool
-	done    chan struct{} // closed when pending becomes empty
-	began   time.Time
+type jobLogFlush struct {
+	pendingWorkers map[model.WorkerID]bool
+	done           chan struct{} // closed when pending becomes empty
+	startedAt      time.Time
 }
 
 // expectLogFlush starts to track the connected workers of a job that has just ended.
@@ -88,34 +88,34 @@ func (l *leader) expectLogFlush(id model.JobID) {
 		return
 	}
 	pending := map[model.WorkerID]bool{}
-	for _, s := range j.sessions {
+	for _, s := range j.sessionsWithData {
 		if l.sessions[s.worker] == s {
 			pending[s.worker] = true
 		}
 	}
 	if len(pending) > 0 {
-		j.logFlush = &logFlush{pending: pending, done: make(chan struct{}), began: time.Now()}
+		j.logFlush = &jobLogFlush{pendingWorkers: pending, done: make(chan struct{}), startedAt: time.Now()}
 	}
 }
 
-// logFlushed records that a worker has written all its log pages of a job.
-func (l *leader) logFlushed(worker model.WorkerID, id model.JobID) {
+// recordLogFlushed records that a worker has written all its log pages of a job.
+func (l *leader) recordLogFlushed(worker model.WorkerID, id model.JobID) {
 	j := l.jobs[id]
 	if j == nil || j.logFlush == nil {
 		return
 	}
-	delete(j.logFlush.pending, worker)
-	if len(j.logFlush.pending) == 0 {
+	delete(j.logFlush.pendingWorkers, worker)
+	if len(j.logFlush.pendingWorkers) == 0 {
 		close(j.logFlush.done)
 		j.logFlush = nil
 	}
 }
 
-// awaitLogFlush waits until the log of an ended job is complete, or flushWithin has passed since the job's end.
+// awaitLogFlush waits until the log of an ended job is complete, or logFlushTimeout has passed since the job's end.
 func (l *leader) awaitLogFlush(ctx context.Context, id model.JobID) error {
 	// The caller has already seen the job's end, so this question needn't wait for the coordinator's log.
-	flush, err := askAgain(allowingStale(ctx, true), l, func() (*logFlush, error) {
-		j, err := l.find(id)
+	flush, err := callLoopUnthrottled(withAllowStale(ctx, true), l, func() (*jobLogFlush, error) {
+		j, err := l.lookUpJobEntry(id)
 		if err != nil {
 			return nil, err
 		}
@@ -126,46 +126,46 @@ func (l *leader) awaitLogFlush(ctx context.Context, id model.JobID) error {
 	}
 	select {
 	case <-flush.done:
-	case <-time.After(flushWithin - time.Since(flush.began)):
+	case <-time.After(logFlushTimeout - time.Since(flush.startedAt)):
 	case <-ctx.Done():
 		return context.Cause(ctx)
 	}
 	return nil
 }
 
-// passLogs sends the pages that were not sent yet.
-func (l *leader) passLogs(ctx context.Context, id model.JobID, passed map[string]bool, pass func(*pb.ReadLogsResponse) error) error {
+// sendNewLogPages sends the pages that were not sent yet.
+func (l *leader) sendNewLogPages(ctx context.Context, id model.JobID, sentPages map[string]bool, send func(*pb.ReadLogsResponse) error) error {
 	for object, err := range l.c.config.Store.List(ctx, output.LogPrefix(uint64(id)), "") {
 		if err != nil {
-			return unread(err)
+			return storeReadError(err)
 		}
-		if passed[object.Name] {
+		if sentPages[object.Name] {
 			continue
 		}
-		passed[object.Name] = true
-		page, err := l.logPage(ctx, object.Name)
+		sentPages[object.Name] = true
+		page, err := l.readLogPage(ctx, object.Name)
 		if err != nil {
 			return err
 		}
-		if err := pass(&pb.ReadLogsResponse{Page: page, Name: path.Base(object.Name)}); err != nil {
+		if err := send(&pb.ReadLogsResponse{Page: page, Name: path.Base(object.Name)}); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func (l *leader) logPage(ctx context.Context, name string) (*pb.LogPage, error) {
-	b, err := output.ReadSingle(ctx, l.c.config.Store, name, maxLogPage)
+func (l *leader) readLogPage(ctx context.Context, name string) (*pb.LogPage, error) {
+	b, err := output.ReadSingle(ctx, l.c.config.Store, name, maxLogPageBytes)
 	if errors.Is(err, store.ErrMissing) {
-		// Treat a missing page as empty. The job was removed, and readLogs reports the removal.
+		// Treat a missing page as empty. The job was removed, and streamJobLogs reports the removal.
 		return &pb.LogPage{}, nil
 	}
 	if err != nil {
-		return nil, unread(err)
+		return nil, storeReadError(err)
 	}
 	page := &pb.LogPage{}
 	if err := proto.Unmarshal(b, page); err != nil {
-		return nil, damaged(&workpb.Output{Object: name}, err)
+		return nil, damagedOutputError(&workpb.Output{Object: name}, err)
 	}
 	return page, nil
 }

@@ -11,7 +11,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-func (w *world) wantIncomplete(err error, reason string) {
+func (w *testCoordinator) wantIncomplete(err error, reason string) {
 	w.Helper()
 	refusal := w.wantError("an incomplete result", err, api.Conflict)
 	if !note.ResultIncomplete.Is(refusal.Note) || !strings.Contains(refusal.Message, reason) {
@@ -20,8 +20,8 @@ func (w *world) wantIncomplete(err error, reason string) {
 }
 
 func TestReadResult_RefusesSkippedInput(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
-		id := w.runWithChange(w.attach("w1", 1), "").Id
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
+		id := w.runJobWithBookmarkChange(w.attach("w1", 1), "").Id
 		_, err := w.client.Result(w.ctx, id)
 		w.wantIncomplete(err, "because the job has skipped input")
 
@@ -34,19 +34,19 @@ func TestReadResult_RefusesSkippedInput(t *testing.T) {
 }
 
 func TestReadResult_ErrorReplacesEndOfStream(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		worker := w.attach("w1", 1)
-		id := w.submit("").Id
-		plan := planOf(2)
+		id := w.submitReadOnce("").Id
+		plan := newPlan(2)
 		plan.LeavesInput = true
-		worker.credit(3)
-		worker.plan(plan)
-		worker.done(worker.grant(), "first\n")
+		worker.sendCredit(3)
+		worker.reportPlan(plan)
+		worker.completeLease(worker.nextGrant(), "first\n")
 		result := must.Get(w.client.Result(w.ctx, id))
 		defer result.Close()
 		must.Get(result.Read(make([]byte, 1)))
 
-		worker.done(worker.grant(), "second\n")
+		worker.completeLease(worker.nextGrant(), "second\n")
 		w.waitForState(id, pb.JobState_JOB_STATE_PARTIAL)
 		_, err := io.ReadAll(result)
 		w.wantIncomplete(err, "allow_partial")

@@ -12,84 +12,84 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// unordered tracks a client's progress in an unordered result, whose parts are sent as soon as they are done. The
+// unorderedProgress tracks a client's progress in an unordered result, whose parts are sent as soon as they are done. The
 // ledger doesn't know in which order the parts were sent, so the client's resume token lists the ranges that the
 // client has received.
-type unordered struct {
-	has   batching.PositionSet
-	token *workpb.ResumeToken
+type unorderedProgress struct {
+	receivedRanges batching.PositionSet
+	resumeToken    *workpb.ResumeToken
 }
 
-func newUnordered(token *workpb.ResumeToken) *unordered {
-	u := &unordered{token: token}
+func newUnorderedProgress(token *workpb.ResumeToken) *unorderedProgress {
+	u := &unorderedProgress{resumeToken: token}
 	for r := range slices.Chunk(token.Ranges, 2) {
-		u.has.Add(model.Position(r[0]), model.Position(r[1]))
+		u.receivedRanges.Add(model.Position(r[0]), model.Position(r[1]))
 	}
 	return u
 }
 
-// hasValidRanges reports whether the ranges in a client's resume token are well formed, as newUnordered requires.
+// hasValidRanges reports whether the ranges in a client's resume token are well formed, as newUnorderedProgress requires.
 func hasValidRanges(token *workpb.ResumeToken) bool {
 	r := token.Ranges
 	return token.PartOutputs >= 0 && len(r)%2 == 0 && slices.IsSorted(append([]int64{0}, r...))
 }
 
-// gapFrom returns the first position that the client doesn't have yet. The search starts at the given position.
-func (u *unordered) gapFrom(at model.Position) model.Position {
-	if u.has.Overlaps(at, at+1) {
-		return u.has.List[u.has.FirstEndingAfter(at)].To
+// firstMissingFrom returns the first position that the client doesn't have yet. The search starts at the given position.
+func (u *unorderedProgress) firstMissingFrom(at model.Position) model.Position {
+	if u.receivedRanges.Overlaps(at, at+1) {
+		return u.receivedRanges.List[u.receivedRanges.FirstEndingAfter(at)].To
 	}
 	return at
 }
 
-// next returns finished parts that the reader doesn't have yet. A partly sent part comes first.
-func (u *unordered) next(g *state.Stage) (parts []part, _ error) {
-	at := u.gapFrom(0)
-	most := partsAtOnce
-	if begun := model.Position(u.token.PartFrom); u.gapFrom(begun) == begun && g.DoneRanges.Overlaps(begun, begun+1) {
+// unsentParts returns finished parts that the reader doesn't have yet. A partly sent part comes first.
+func (u *unorderedProgress) unsentParts(stage *state.Stage) (parts []resultPart, _ error) {
+	at := u.firstMissingFrom(0)
+	maxParts := maxPartsPerGroup
+	if begun := model.Position(u.resumeToken.PartFrom); u.firstMissingFrom(begun) == begun && stage.DoneRanges.Overlaps(begun, begun+1) {
 		at = begun
-		most = 1
+		maxParts = 1
 	}
-	for i := g.DoneRanges.FirstEndingAfter(at); i < len(g.DoneRanges.List) && len(parts) < most; i = g.DoneRanges.FirstEndingAfter(at) {
-		x := g.DoneRanges.List[i]
-		at = u.gapFrom(x.To)
-		if u.gapFrom(x.From) >= x.To {
+	for i := stage.DoneRanges.FirstEndingAfter(at); i < len(stage.DoneRanges.List) && len(parts) < maxParts; i = stage.DoneRanges.FirstEndingAfter(at) {
+		span := stage.DoneRanges.List[i]
+		at = u.firstMissingFrom(span.To)
+		if u.firstMissingFrom(span.From) >= span.To {
 			continue
 		}
 		// The client has only some of this part, so the read can't resume. That happens if outputs were merged
 		// after another reader had read past them.
-		if x.Value != nil && u.has.Overlaps(x.From, x.To) {
+		if span.Value != nil && u.receivedRanges.Overlaps(span.From, span.To) {
 			return nil, rpc.Errorf(api.Conflict, "an unordered result can't be resumed from this place: read it again from its beginning")
 		}
-		parts = append(parts, part{x.Value, x.From, x.To})
+		parts = append(parts, resultPart{span.Value, span.From, span.To})
 	}
 	return parts, nil
 }
 
-// add records that the client has received a part.
-func (u *unordered) add(p part) {
-	u.has.Add(p.from, p.to)
-	u.token.Ranges = u.token.Ranges[:0]
-	u.token.PartOutputs = 0
-	for _, x := range u.has.List {
-		u.token.Ranges = append(u.token.Ranges, int64(x.From), int64(x.To))
+// markReceived records that the client has received a part.
+func (u *unorderedProgress) markReceived(p resultPart) {
+	u.receivedRanges.Add(p.from, p.to)
+	u.resumeToken.Ranges = u.resumeToken.Ranges[:0]
+	u.resumeToken.PartOutputs = 0
+	for _, x := range u.receivedRanges.List {
+		u.resumeToken.Ranges = append(u.resumeToken.Ranges, int64(x.From), int64(x.To))
 	}
 }
 
-// passUnordered is like passPart, but for an unordered result. The resume token is sent at the end of each output,
-// so passUnordered updates the token just before that.
-func (r *reading) passUnordered(ctx context.Context, p part) error {
+// sendUnorderedPart is like sendPartOutputs, but for an unordered result. The resume token is sent at the end of each output,
+// so sendUnorderedPart updates the token just before that.
+func (r *resultStream) sendUnorderedPart(ctx context.Context, p resultPart) error {
 	u := r.unordered
-	if u.token.PartOutputs >= p.GetCount() {
-		u.add(p)
+	if u.resumeToken.PartOutputs >= p.GetCount() {
+		u.markReceived(p)
 		return nil
 	}
-	u.token.PartFrom = int64(p.from)
-	r.skip = u.token.PartOutputs
-	return r.passPart(ctx, p, func() {
-		u.token.PartOutputs++
-		if u.token.PartOutputs == p.Count {
-			u.add(p)
+	u.resumeToken.PartFrom = int64(p.from)
+	r.outputsToSkip = u.resumeToken.PartOutputs
+	return r.sendPartOutputs(ctx, p, func() {
+		u.resumeToken.PartOutputs++
+		if u.resumeToken.PartOutputs == p.Count {
+			u.markReceived(p)
 		}
 	})
 }

@@ -11,25 +11,25 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-func TestUnorderedResultResumesAfterEachChunk(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
-		f := w.dial()
+func TestReadResult_UnorderedResumesAfterEachChunk(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
+		f := w.openSession()
 		f.handshake(&workpb.Attach{Worker: "w1", Session: 1, Incarnation: 1, Protocol: protocol.Version, Slots: 4, Processors: []string{"sql", "command:*"}})
-		id := w.submit("", func(s *pb.JobSpec) {
+		id := w.submitReadOnce("", func(s *pb.JobSpec) {
 			s.Sink, s.Stages = &pb.Sink{Unordered: true}, []*pb.Stage{{Processor: &pb.Stage_Command{Command: "cat"}}}
 		}).GetId()
-		outputs := []string{"a\n", strings.Repeat("b", maxData+10) + "\n", "c\n", "d\n"}
-		p := planOf(4)
+		outputs := []string{"a\n", strings.Repeat("b", maxChunkBytes+10) + "\n", "c\n", "d\n"}
+		p := newPlan(4)
 		p.ResultFormat, p.Stages[0].Requires = pb.Format_FORMAT_LINES, []string{"command:cat"}
-		f.credit(10)
-		f.plan(p)
-		leases := f.grants(4)
+		f.sendCredit(10)
+		f.reportPlan(p)
+		leases := f.nextGrants(4)
 		stream, err := pb.NewJobServiceClient(w.conn).ReadResult(w.ctx, &pb.ReadResultRequest{Id: id})
 		must.OK(w, err)
 		var all []*pb.ReadResultResponse
 		want := ""
 		for _, i := range []int{3, 1, 0, 2} {
-			f.report(f.stored(leases[i], outputs[i]))
+			f.report(f.storedOutcome(leases[i], outputs[i]))
 			for want += outputs[i]; len(joinChunks(all)) < len(want); {
 				m, err := stream.Recv()
 				must.OK(w, err)
@@ -40,7 +40,7 @@ func TestUnorderedResultResumesAfterEachChunk(t *testing.T) {
 			t.Fatal("the outputs are not in the order of their ends")
 		}
 		for i, last := range all {
-			rest, err := w.chunks(id, last.GetResumeToken())
+			rest, err := w.readChunks(id, last.GetResumeToken())
 			got := slices.Sorted(strings.Lines(joinChunks(all[:i+1]) + joinChunks(rest)))
 			if err != nil || !slices.Equal(got, outputs) {
 				t.Errorf("resumed after chunk %d: got %.20q, %v", i, got, err)

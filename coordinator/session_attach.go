@@ -20,34 +20,34 @@ import (
 
 // Limits for a worker's Attach message: list lengths in entries, and string lengths in bytes.
 const (
-	maxName         = 63
-	maxSlots        = 4_096
-	maxVersion      = 200
-	maxProcessors   = 1_000
-	maxProcessor    = 4_200 // room for a prefix and a file path
-	maxRoots        = 64
-	maxRoot         = 4_096
-	maxJobsReported = 1_000_000
+	maxNameBytes          = 63
+	maxWorkerSlots        = 4_096
+	maxVersionBytes       = 200
+	maxProcessors         = 1_000
+	maxProcessorNameBytes = 4_200 // room for a prefix and a file path
+	maxDataRoots          = 64
+	maxDataRootBytes      = 4_096
+	maxJobsReported       = 1_000_000
 )
 
-// workerIntro holds the fields of an Attach message that are used only to display and probe the worker.
-type workerIntro struct {
-	incarnation uint64
-	version     string
-	roots       []string
-	peer        string // the remote address of the worker's session
-	host        string
-	machine     string // see machineOf
+// attachInfo holds the fields of an Attach message that are used only to display and probe the worker.
+type attachInfo struct {
+	incarnation    uint64
+	version        string
+	dataRoots      []string
+	remoteAddress  string // the remote address of the worker's session
+	hostName       string
+	machineAddress string // see peerMachineAddress
 }
 
-func introOf(ctx context.Context, a *workpb.Attach) workerIntro {
-	i := workerIntro{incarnation: a.GetIncarnation(), version: a.GetVersion(), roots: a.GetDataRoots(), peer: "an unknown address"}
+func newAttachInfo(ctx context.Context, a *workpb.Attach) attachInfo {
+	info := attachInfo{incarnation: a.GetIncarnation(), version: a.GetVersion(), dataRoots: a.GetDataRoots(), remoteAddress: "an unknown address"}
 	if p, ok := peer.FromContext(ctx); ok {
-		i.peer = p.Addr.String()
-		i.host = a.GetHost()
-		i.machine = machineOf(p)
+		info.remoteAddress = p.Addr.String()
+		info.hostName = a.GetHost()
+		info.machineAddress = peerMachineAddress(p)
 	}
-	return i
+	return info
 }
 
 // checkAttach validates a worker's Attach message.
@@ -55,15 +55,15 @@ func checkAttach(a *workpb.Attach, version string) error {
 	switch {
 	case a == nil:
 		return rpc.Errorf(api.Invalid, "the first message of a session must be an attach")
-	case a.GetWorker() == "" || len(a.GetWorker()) > maxName:
-		return rpc.Errorf(api.Invalid, "a worker's name has 1 to %d bytes, not %d", maxName, len(a.GetWorker()))
-	case strings.ContainsFunc(a.GetWorker(), badNameRune):
+	case a.GetWorker() == "" || len(a.GetWorker()) > maxNameBytes:
+		return rpc.Errorf(api.Invalid, "a worker's name has 1 to %d bytes, not %d", maxNameBytes, len(a.GetWorker()))
+	case strings.ContainsFunc(a.GetWorker(), isInvalidNameRune):
 		return rpc.Errorf(api.Invalid, "the worker's name %q contains a slash, a space or an unprintable character; choose another --name", a.GetWorker())
 	}
-	if err := checkProtocol(a, protocol.Version, version); err != nil {
+	if err := checkProtocolVersion(a, protocol.Version, version); err != nil {
 		return err
 	}
-	for _, check := range []func(*workpb.Attach) error{checkCapacity, checkLabels} {
+	for _, check := range []func(*workpb.Attach) error{checkAttachLimits, checkLabels} {
 		if err := check(a); err != nil {
 			return rpc.Errorf(api.Invalid, "worker %s: %v", a.GetWorker(), err)
 		}
@@ -71,9 +71,9 @@ func checkAttach(a *workpb.Attach, version string) error {
 	return nil
 }
 
-// checkLog refuses a worker that belongs to another cluster. The refusal is temporary, so that the worker keeps its
+// checkRequiredLog refuses a worker that belongs to another cluster. The refusal is temporary, so that the worker keeps its
 // leases and continues to look for its own coordinator.
-func (l *leader) checkLog(a *workpb.Attach) error {
+func (l *leader) checkRequiredLog(a *workpb.Attach) error {
 	if required := a.GetRequiredLog(); len(required) > 0 && !bytes.Equal(required, l.logName[:]) {
 		return rpc.Errorf(api.Unavailable, "the coordinator at %s uses a different store than this worker's cluster; "+
 			"to move the worker there, restart it with that coordinator's --join or --token", l.c.config.Address)
@@ -91,12 +91,12 @@ func (c Config) checkStoreAccess(a *workpb.Attach) error {
 	return nil
 }
 
-// badNameRune reports whether r is forbidden in a worker's name. Names are used in file names, addresses and logs.
-func badNameRune(r rune) bool { return r == '/' || unicode.IsSpace(r) || !unicode.IsPrint(r) }
+// isInvalidNameRune reports whether r is forbidden in a worker's name. Names are used in file names, addresses and logs.
+func isInvalidNameRune(r rune) bool { return r == '/' || unicode.IsSpace(r) || !unicode.IsPrint(r) }
 
-// checkProtocol returns an error unless the worker uses the coordinator's protocol version, or the previous
+// checkProtocolVersion returns an error unless the worker uses the coordinator's protocol version, or the previous
 // version if that is still readable.
-func checkProtocol(a *workpb.Attach, own uint32, version string) error {
+func checkProtocolVersion(a *workpb.Attach, own uint32, version string) error {
 	theirs := a.GetProtocol()
 	if theirs == own || theirs == own-1 && theirs >= protocol.OldestVersion {
 		return nil
@@ -107,30 +107,30 @@ func checkProtocol(a *workpb.Attach, own uint32, version string) error {
 		behind, ahead = ahead, behind
 	}
 	return rpc.Errorf(api.Invalid, "worker %s (version %s) speaks protocol %d, and its coordinator (version %s) protocol %d: upgrade the %s to the version of the %s",
-		a.GetWorker(), cmp.Or(protocol.Clip(a.GetVersion(), maxVersion), "unknown"), theirs, cmp.Or(version, "unknown"), own, behind, ahead)
+		a.GetWorker(), cmp.Or(protocol.Clip(a.GetVersion(), maxVersionBytes), "unknown"), theirs, cmp.Or(version, "unknown"), own, behind, ahead)
 }
 
-func checkCapacity(a *workpb.Attach) error {
+func checkAttachLimits(a *workpb.Attach) error {
 	switch {
 	case a.GetSession() == 0:
 		return fmt.Errorf("sessions count from 1")
-	case a.GetSlots() < 1 || a.GetSlots() > maxSlots:
-		return fmt.Errorf("it has %d slots; it must be 1 to %d", a.GetSlots(), maxSlots)
+	case a.GetSlots() < 1 || a.GetSlots() > maxWorkerSlots:
+		return fmt.Errorf("it has %d slots; it must be 1 to %d", a.GetSlots(), maxWorkerSlots)
 	case a.GetGpus() > needs.MaxGPUs:
 		return fmt.Errorf("it has %d GPUs; at most %d are allowed", a.GetGpus(), needs.MaxGPUs)
 	case a.GetMemoryBytes() < 0:
 		return fmt.Errorf("its memory is %d bytes", a.GetMemoryBytes())
-	case len(a.GetVersion()) > maxVersion:
-		return fmt.Errorf("its version has %d bytes; at most %d are allowed", len(a.GetVersion()), maxVersion)
+	case len(a.GetVersion()) > maxVersionBytes:
+		return fmt.Errorf("its version has %d bytes; at most %d are allowed", len(a.GetVersion()), maxVersionBytes)
 	// Restrict the host name, because it is later passed to a pool's launcher.
-	case len(a.GetHost()) > protocol.MaxHostBytes || strings.ContainsFunc(a.GetHost(), badNameRune):
+	case len(a.GetHost()) > protocol.MaxHostBytes || strings.ContainsFunc(a.GetHost(), isInvalidNameRune):
 		return fmt.Errorf("its host must have at most %d bytes, without slashes and spaces", protocol.MaxHostBytes)
-	case len(a.GetZone()) > maxName:
-		return fmt.Errorf("its zone has %d bytes; at most %d are allowed", len(a.GetZone()), maxName)
+	case len(a.GetZone()) > maxNameBytes:
+		return fmt.Errorf("its zone has %d bytes; at most %d are allowed", len(a.GetZone()), maxNameBytes)
 	case len(a.GetJobs()) > maxJobsReported:
 		return fmt.Errorf("it caches data of %d jobs; at most %d are allowed", len(a.GetJobs()), maxJobsReported)
 	}
-	return cmp.Or(bounded("processors", a.GetProcessors(), maxProcessors, maxProcessor), bounded("data roots", a.GetDataRoots(), maxRoots, maxRoot))
+	return cmp.Or(checkListLimits("processors", a.GetProcessors(), maxProcessors, maxProcessorNameBytes), checkListLimits("data roots", a.GetDataRoots(), maxDataRoots, maxDataRootBytes))
 }
 
 func checkLabels(a *workpb.Attach) error {
@@ -139,20 +139,20 @@ func checkLabels(a *workpb.Attach) error {
 	}
 	for key, value := range a.GetLabels() {
 		if key == "" || max(len(key), len(value)) > jobspec.MaxLabelBytes {
-			return fmt.Errorf("label %q: a name has 1 to %d bytes, a value at most as many", protocol.Clip(key+"="+value, maxNameShown), jobspec.MaxLabelBytes)
+			return fmt.Errorf("label %q: a name has 1 to %d bytes, a value at most as many", protocol.Clip(key+"="+value, maxQuotedNameBytes), jobspec.MaxLabelBytes)
 		}
 	}
 	return nil
 }
 
-// bounded returns an error if a list has too many entries, or if an entry is too long.
-func bounded(what string, list []string, most, bytes int) error {
-	if len(list) > most {
-		return fmt.Errorf("it has %d %s; at most %d are allowed", len(list), what, most)
+// checkListLimits returns an error if a list has too many entries, or if an entry is too long.
+func checkListLimits(what string, list []string, maxEntries, maxEntryBytes int) error {
+	if len(list) > maxEntries {
+		return fmt.Errorf("it has %d %s; at most %d are allowed", len(list), what, maxEntries)
 	}
 	for _, entry := range list {
-		if len(entry) > bytes {
-			return fmt.Errorf("one of its %s has %d bytes; at most %d are allowed", what, len(entry), bytes)
+		if len(entry) > maxEntryBytes {
+			return fmt.Errorf("one of its %s has %d bytes; at most %d are allowed", what, len(entry), maxEntryBytes)
 		}
 	}
 	return nil

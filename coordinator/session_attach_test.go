@@ -10,8 +10,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// attachOf returns a valid Attach message, after applying the given changes to it.
-func attachOf(change ...func(*workpb.Attach)) *workpb.Attach {
+// newAttach returns a valid Attach message, after applying the given changes to it.
+func newAttach(change ...func(*workpb.Attach)) *workpb.Attach {
 	a := &workpb.Attach{
 		Worker: "w", Session: 1, Slots: 2, Protocol: protocol.Version, Incarnation: 1, Version: "1.0.0", Zone: "z",
 		Labels: map[string]string{"disk": "fast"}, Processors: []string{"sql", "command:*"},
@@ -23,8 +23,8 @@ func attachOf(change ...func(*workpb.Attach)) *workpb.Attach {
 	return a
 }
 
-func TestAttachHasLimits(t *testing.T) {
-	if err := checkAttach(attachOf(), ""); err != nil {
+func TestAttach_RefusesInvalidOrOversizedFields(t *testing.T) {
+	if err := checkAttach(newAttach(), ""); err != nil {
 		t.Fatalf("a valid attach is refused: %v", err)
 	}
 	many := func(n int) []string { return make([]string, n) }
@@ -49,7 +49,7 @@ func TestAttachHasLimits(t *testing.T) {
 		"too many slots":        func(a *workpb.Attach) { a.Slots = 4097 },
 		"very many jobs":        func(a *workpb.Attach) { a.Jobs = make([]uint64, 1_000_001) },
 	} {
-		err := checkAttach(attachOf(damage), "")
+		err := checkAttach(newAttach(damage), "")
 		if err == nil || api.CodeOf(err) != api.Invalid {
 			t.Errorf("%s: got %v, want an INVALID error", what, err)
 			continue
@@ -60,7 +60,7 @@ func TestAttachHasLimits(t *testing.T) {
 	}
 }
 
-func TestVersionsMayDifferByOne(t *testing.T) {
+func TestAttach_AcceptsPreviousProtocolVersion(t *testing.T) {
 	for _, c := range []struct {
 		theirs, own uint32
 		upgrade     string // which side must be upgraded; empty if the versions are compatible
@@ -74,7 +74,7 @@ func TestVersionsMayDifferByOne(t *testing.T) {
 		{0, 5, "upgrade the worker"},
 		{1<<32 - 1, 5, "upgrade the coordinator"},
 	} {
-		err := checkProtocol(attachOf(func(a *workpb.Attach) { a.Protocol, a.Version = c.theirs, "7.8.9" }), c.own, "4.5.6")
+		err := checkProtocolVersion(newAttach(func(a *workpb.Attach) { a.Protocol, a.Version = c.theirs, "7.8.9" }), c.own, "4.5.6")
 		switch {
 		case c.upgrade == "" && err != nil:
 			t.Errorf("worker protocol %d, coordinator protocol %d: got %v, want no error", c.theirs, c.own, err)
@@ -88,51 +88,51 @@ func TestVersionsMayDifferByOne(t *testing.T) {
 }
 
 // The coordinator reports its version. After a protocol mismatch, the error names the side to upgrade.
-func TestAttachReportsVersions(t *testing.T) {
-	inWorld(t, Config{Version: "4.5.6"}, func(w *world) {
-		f := w.dial()
-		f.handshake(attachOf())
+func TestAttach_ReportsVersions(t *testing.T) {
+	withCoordinator(t, Config{Version: "4.5.6"}, func(w *testCoordinator) {
+		f := w.openSession()
+		f.handshake(newAttach())
 		if a := f.received.Attached; a.GetVersion() != "4.5.6" || a.GetProtocol() != protocol.Version {
 			t.Errorf("got %v, want the coordinator's version and protocol", a)
 		}
-		newer := w.dial()
-		newer.send(&workpb.SessionRequest{Attach: attachOf(func(a *workpb.Attach) { a.Worker, a.Protocol = "newer", protocol.Version+1 })})
-		if err := w.wantError("a newer worker", newer.ended(), api.Invalid); !strings.Contains(err.Message, "upgrade the coordinator") {
+		newer := w.openSession()
+		newer.send(&workpb.SessionRequest{Attach: newAttach(func(a *workpb.Attach) { a.Worker, a.Protocol = "newer", protocol.Version+1 })})
+		if err := w.wantError("a newer worker", newer.awaitSessionEnd(), api.Invalid); !strings.Contains(err.Message, "upgrade the coordinator") {
 			t.Errorf("got %q, want advice to upgrade the coordinator", err.Message)
 		}
 	})
 }
 
-func TestNameConflictShowsBothAddresses(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
-		first := w.dial()
-		first.handshake(attachOf(func(a *workpb.Attach) { a.Session, a.Incarnation = 10, 10 }))
-		second := w.dial()
-		second.send(&workpb.SessionRequest{Attach: attachOf(func(a *workpb.Attach) { a.Session, a.Incarnation = 20, 20 })})
-		err := w.wantError("a second process with the same name", second.ended(), api.Conflict)
+func TestAttach_NameConflictShowsBothAddresses(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
+		first := w.openSession()
+		first.handshake(newAttach(func(a *workpb.Attach) { a.Session, a.Incarnation = 10, 10 }))
+		second := w.openSession()
+		second.send(&workpb.SessionRequest{Attach: newAttach(func(a *workpb.Attach) { a.Session, a.Incarnation = 20, 20 })})
+		err := w.wantError("a second process with the same name", second.awaitSessionEnd(), api.Conflict)
 		if strings.Count(err.Message, "bufconn") != 2 {
 			t.Errorf("got %q, want the addresses of both processes", err.Message)
 		}
-		first.credit(1)
-		w.submit("")
-		first.grant() // the first process keeps its session
+		first.sendCredit(1)
+		w.submitReadOnce("")
+		first.nextGrant() // the first process keeps its session
 	})
 }
 
-func TestWorkerOfAnotherLogIsRefused(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
-		stranger := w.dial()
-		stranger.send(&workpb.SessionRequest{Attach: attachOf(func(a *workpb.Attach) {
+func TestAttach_RefusesWorkerOfAnotherLog(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
+		stranger := w.openSession()
+		stranger.send(&workpb.SessionRequest{Attach: newAttach(func(a *workpb.Attach) {
 			a.RequiredLog = []byte("some other store")
 			a.Protocol++ // this must not make the refusal permanent
 		})})
-		w.wantError("a worker of another log", stranger.ended(), api.Unavailable)
-		first := w.dial()
-		first.handshake(attachOf())
+		w.wantError("a worker of another log", stranger.awaitSessionEnd(), api.Unavailable)
+		first := w.openSession()
+		first.handshake(newAttach())
 		log := first.received.Attached.GetLog()
 		if len(log) != 16 {
 			t.Errorf("got the log name %x, want 16 bytes", log)
 		}
-		w.dial().handshake(attachOf(func(a *workpb.Attach) { a.Session, a.RequiredLog = 2, log }))
+		w.openSession().handshake(newAttach(func(a *workpb.Attach) { a.Session, a.RequiredLog = 2, log }))
 	})
 }

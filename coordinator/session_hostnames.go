@@ -8,15 +8,15 @@ import (
 	"github.com/millrace/millrace/internal/base/connlimit"
 )
 
-// hostAddresses records the machines from which each host name is attached. It serves only to warn about machines
+// hostMachines records the machines from which each host name is attached. It serves only to warn about machines
 // that share a name, which the ledger treats as one host. The zero value is ready to use.
-type hostAddresses struct {
-	sessions map[string]map[string]int // the number of current sessions, by host name and machine
-	warnings connlimit.LogLimit
+type hostMachines struct {
+	sessionCounts map[string]map[string]int // the number of current sessions, by host name and machine
+	warningLimit  connlimit.LogLimit
 }
 
-// machineOf returns the IP address of a peer, or one fixed text for all addresses of the coordinator's own machine.
-func machineOf(p *peer.Peer) string {
+// peerMachineAddress returns the IP address of a peer, or one fixed text for all addresses of the coordinator's own machine.
+func peerMachineAddress(p *peer.Peer) string {
 	remote, _ := p.Addr.(*net.TCPAddr)
 	local, _ := p.LocalAddr.(*net.TCPAddr)
 	if remote == nil || remote.IP.IsLoopback() || local != nil && remote.IP.Equal(local.IP) {
@@ -25,46 +25,46 @@ func machineOf(p *peer.Peer) string {
 	return remote.IP.String()
 }
 
-// add records a session. If it is the first from its machine, add returns another machine with the same host name,
+// addSession records a session. If it is the first from its machine, add returns another machine with the same host name,
 // if there is one.
-func (h *hostAddresses) add(s *session) (other string) {
-	host, machine := s.intro.host, s.intro.machine
-	if h.sessions == nil {
-		h.sessions = map[string]map[string]int{}
+func (h *hostMachines) addSession(s *session) (otherMachine string) {
+	host, machine := s.attachInfo.hostName, s.attachInfo.machineAddress
+	if h.sessionCounts == nil {
+		h.sessionCounts = map[string]map[string]int{}
 	}
-	if h.sessions[host] == nil {
-		h.sessions[host] = map[string]int{}
+	if h.sessionCounts[host] == nil {
+		h.sessionCounts[host] = map[string]int{}
 	}
-	machines := h.sessions[host]
+	machines := h.sessionCounts[host]
 	if machines[machine] == 0 && host != "" {
-		for other = range machines {
+		for otherMachine = range machines {
 			break
 		}
 	}
 	machines[machine]++
-	return other
+	return otherMachine
 }
 
-// remove forgets a session that was added.
-func (h *hostAddresses) remove(s *session) {
-	machines := h.sessions[s.intro.host]
-	machines[s.intro.machine]--
-	if machines[s.intro.machine] == 0 {
-		delete(machines, s.intro.machine)
+// removeSession forgets a session that was added.
+func (h *hostMachines) removeSession(s *session) {
+	machines := h.sessionCounts[s.attachInfo.hostName]
+	machines[s.attachInfo.machineAddress]--
+	if machines[s.attachInfo.machineAddress] == 0 {
+		delete(machines, s.attachInfo.machineAddress)
 	}
 	if len(machines) == 0 {
-		delete(h.sessions, s.intro.host)
+		delete(h.sessionCounts, s.attachInfo.hostName)
 	}
 }
 
-// checkHostName records a new session, and warns if another machine uses the same host name.
-func (l *leader) checkHostName(s *session) {
-	other := l.hosts.add(s)
+// recordHostName records a new session, and warns if another machine uses the same host name.
+func (l *leader) recordHostName(s *session) {
+	other := l.hostMachines.addSession(s)
 	if other == "" {
 		return
 	}
-	if _, ok := l.hosts.warnings.Allow(s.intro.host, l.ticked); ok {
+	if _, ok := l.hostMachines.warningLimit.Allow(s.attachInfo.hostName, l.clockAdvancedAt); ok {
 		l.logger.Warn("workers at two addresses use the same host name, so a batch that fails on one may not be retried on the other; "+
-			"if these are different machines, give each its own --host", "host", s.intro.host, "address", s.intro.machine, "other", other)
+			"if these are different machines, give each its own --host", "host", s.attachInfo.hostName, "address", s.attachInfo.machineAddress, "other", other)
 	}
 }

@@ -12,27 +12,27 @@ import (
 // errSlowWorker ends the session of a worker that reads its messages too slowly.
 var errSlowWorker = errors.New("outbox: the worker reads its messages too slowly")
 
-// maxMessageBytes is the approximate size limit of a message to a worker. With larger messages, the answers to
+// targetWorkerMessageBytes is the approximate size limit of a message to a worker. With larger messages, the answers to
 // heartbeats would be delayed.
-const maxMessageBytes = 256 << 10
+const targetWorkerMessageBytes = 256 << 10
 
 // outbox collects the orders for one worker while the previous message is being written. If the writer is idle, an
 // order is sent at once; otherwise orders are batched into one message. Only one goroutine may call Take, but any
 // may call Put.
 type outbox struct {
-	limit int
+	maxItems int
 
-	mu    sync.Mutex
-	queue []*workpb.SessionResponse // new orders are merged into the last message
-	slow  bool                      // the limit was exceeded; never reset
+	mu            sync.Mutex
+	queue         []*workpb.SessionResponse // new orders are merged into the last message
+	hasOverflowed bool                      // the limit was exceeded; never reset
 
-	signal chan struct{} // holds a token when Take should check the queue again
+	wakeUp chan struct{} // holds a token when Take should check the queue again
 }
 
 // newOutbox returns an empty outbox. Put fails if the queue already holds more than the given number of items. The
 // new message doesn't count toward that limit, because a single ledger step can produce a larger message.
 func newOutbox(limit int) *outbox {
-	return &outbox{limit: limit, signal: make(chan struct{}, 1)}
+	return &outbox{maxItems: limit, wakeUp: make(chan struct{}, 1)}
 }
 
 // Put adds a message. The outbox owns it afterwards.
@@ -40,19 +40,19 @@ func (b *outbox) Put(m *workpb.SessionResponse) error {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	select {
-	case b.signal <- struct{}{}:
+	case b.wakeUp <- struct{}{}:
 	default:
 	}
 	queued := 0
 	for _, waiting := range b.queue {
 		queued += countItems(waiting)
 	}
-	b.slow = b.slow || queued > b.limit
-	if b.slow {
+	b.hasOverflowed = b.hasOverflowed || queued > b.maxItems
+	if b.hasOverflowed {
 		return errSlowWorker
 	}
-	if n := len(b.queue); n > 0 && !reopensJob(b.queue[n-1], m) {
-		joinMessages(b.queue[n-1], m)
+	if n := len(b.queue); n > 0 && !reopensEndedJob(b.queue[n-1], m) {
+		mergeMessages(b.queue[n-1], m)
 	} else {
 		b.queue = append(b.queue, m)
 	}
@@ -62,28 +62,28 @@ func (b *outbox) Put(m *workpb.SessionResponse) error {
 // Take waits for the next message.
 func (b *outbox) Take(ctx context.Context) (*workpb.SessionResponse, error) {
 	for {
-		m, err := b.take()
+		m, err := b.tryTake()
 		if m != nil || err != nil {
 			return m, err
 		}
 		select {
-		case <-b.signal:
+		case <-b.wakeUp:
 		case <-ctx.Done():
 			return nil, context.Cause(ctx)
 		}
 	}
 }
 
-func (b *outbox) take() (*workpb.SessionResponse, error) {
+func (b *outbox) tryTake() (*workpb.SessionResponse, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if b.slow {
+	if b.hasOverflowed {
 		return nil, errSlowWorker
 	}
 	if len(b.queue) == 0 {
 		return nil, nil
 	}
-	m := splitMessage(b.queue[0], maxMessageBytes)
+	m := takeMessagePrefix(b.queue[0], targetWorkerMessageBytes)
 	if countItems(b.queue[0]) == 0 {
 		b.queue = slices.Delete(b.queue, 0, 1)
 	}

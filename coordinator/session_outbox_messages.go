@@ -24,17 +24,17 @@ func countItems(m *workpb.SessionResponse) int {
 	return n
 }
 
-// reopensJob reports whether m announces the end of a job, and the later message gives the worker a part in that
+// reopensEndedJob reports whether m announces the end of a job, and the later message gives the worker a part in that
 // job. Two such messages can't be merged: a worker handles a message's ended jobs last, so it would drop the
 // reopened job.
-func reopensJob(m, later *workpb.SessionResponse) bool {
+func reopensEndedJob(m, later *workpb.SessionResponse) bool {
 	hasEnded := func(job uint64) bool { return slices.Contains(m.EndedJobs, job) }
 	return slices.ContainsFunc(later.PartnerJobs, hasEnded) ||
 		slices.ContainsFunc(later.Jobs, func(c *workpb.JobContext) bool { return hasEnded(c.GetJob()) })
 }
 
-// joinMessages appends a later message to m.
-func joinMessages(m, later *workpb.SessionResponse) {
+// mergeMessages appends a later message to m.
+func mergeMessages(m, later *workpb.SessionResponse) {
 	if later.Attached != nil {
 		m.Attached = later.Attached
 	}
@@ -62,15 +62,15 @@ func joinMessages(m, later *workpb.SessionResponse) {
 
 // Estimated sizes of items in bytes, without their variable parts.
 const (
-	fixedBytes = 64
-	leaseBytes = 160
-	splitBytes = 96
+	itemOverheadBytes   = 64
+	estimatedLeaseBytes = 160
+	estimatedSplitBytes = 96
 )
 
-// splitMessage removes items from the front of m, and returns them as a new message. The argument room is the
+// takeMessagePrefix removes items from the front of m, and returns them as a new message. The argument room is the
 // approximate size of that message in bytes. Contexts are taken before their grants, grants before their
 // revocations, and ended jobs last.
-func splitMessage(m *workpb.SessionResponse, room int) (first *workpb.SessionResponse) {
+func takeMessagePrefix(m *workpb.SessionResponse, budgetBytes int) (first *workpb.SessionResponse) {
 	first = &workpb.SessionResponse{Attached: m.Attached, Heartbeat: m.Heartbeat, Drain: m.Drain, DrainWithin: m.DrainWithin}
 	m.Attached = nil
 	m.Heartbeat = 0
@@ -88,49 +88,49 @@ func splitMessage(m *workpb.SessionResponse, room int) (first *workpb.SessionRes
 	m.EndedStages = nil
 	first.Migrate = m.Migrate
 	m.Migrate = nil
-	first.Acks, m.Acks = takeFront(&room, m.Acks, ackSize)
+	first.Acks, m.Acks = takeWithinBudget(&budgetBytes, m.Acks, ackSize)
 	// Take the stopped jobs before the grants, because a job's stop must arrive before the grants of its retry.
-	first.StoppedJobs, m.StoppedJobs = takeFront(&room, m.StoppedJobs, jobSize)
-	first.PartnerJobs, m.PartnerJobs = takeFront(&room, m.PartnerJobs, jobSize)
-	first.Jobs, m.Jobs = takeFront(&room, m.Jobs, contextSize)
-	first.Grants, m.Grants = takeFront(&room, m.Grants, leaseSize)
-	first.Revokes, m.Revokes = takeFront(&room, m.Revokes, revokeSize)
-	first.EndedJobs, m.EndedJobs = takeFront(&room, m.EndedJobs, jobSize)
-	first.DropHeld, m.DropHeld = takeFront(&room, m.DropHeld, nameSize)
-	first.Repair, m.Repair = takeFront(&room, m.Repair, nameSize)
+	first.StoppedJobs, m.StoppedJobs = takeWithinBudget(&budgetBytes, m.StoppedJobs, jobIDSize)
+	first.PartnerJobs, m.PartnerJobs = takeWithinBudget(&budgetBytes, m.PartnerJobs, jobIDSize)
+	first.Jobs, m.Jobs = takeWithinBudget(&budgetBytes, m.Jobs, contextSize)
+	first.Grants, m.Grants = takeWithinBudget(&budgetBytes, m.Grants, leaseSize)
+	first.Revokes, m.Revokes = takeWithinBudget(&budgetBytes, m.Revokes, revokeSize)
+	first.EndedJobs, m.EndedJobs = takeWithinBudget(&budgetBytes, m.EndedJobs, jobIDSize)
+	first.DropHeld, m.DropHeld = takeWithinBudget(&budgetBytes, m.DropHeld, objectNameSize)
+	first.Repair, m.Repair = takeWithinBudget(&budgetBytes, m.Repair, objectNameSize)
 	return first
 }
 
-// takeFront takes items from the front of a list until the byte budget *room is used up. If a list doesn't fit
+// takeWithinBudget takes items from the front of a list until the byte budget *room is used up. If a list doesn't fit
 // completely, later calls with the same budget take nothing.
-func takeFront[T any](room *int, list []T, size func(T) int) (first, rest []T) {
+func takeWithinBudget[T any](budgetBytes *int, list []T, size func(T) int) (first, rest []T) {
 	for i := range list {
-		if *room <= 0 {
+		if *budgetBytes <= 0 {
 			return list[:i:i], list[i:]
 		}
-		*room -= size(list[i])
+		*budgetBytes -= size(list[i])
 	}
 	return list, nil
 }
 
-func ackSize(a *workpb.OutcomeAck) int { return fixedBytes + len(a.Refused) }
+func ackSize(a *workpb.OutcomeAck) int { return itemOverheadBytes + len(a.Refused) }
 
 // contextSize returns the size of a context. It computes the size only once, because many messages share the
 // context and it never changes.
 func contextSize(c *workpb.JobContext) int {
-	return fixedBytes + proto.MarshalOptions{UseCachedSize: true}.Size(c)
+	return itemOverheadBytes + proto.MarshalOptions{UseCachedSize: true}.Size(c)
 }
 
 func leaseSize(l *workpb.Lease) int {
 	// A typical lease is small, so skip measuring it.
 	if len(l.Splits) <= 1 && len(l.Inputs)+len(l.Tables) == 0 {
-		return leaseBytes + len(l.Splits)*splitBytes
+		return estimatedLeaseBytes + len(l.Splits)*estimatedSplitBytes
 	}
 	return proto.Size(l)
 }
 
-func revokeSize(r *workpb.Revoke) int { return fixedBytes + len(r.Reason) }
+func revokeSize(r *workpb.Revoke) int { return itemOverheadBytes + len(r.Reason) }
 
-func jobSize(uint64) int { return 10 }
+func jobIDSize(uint64) int { return 10 }
 
-func nameSize(object string) int { return len(object) }
+func objectNameSize(object string) int { return len(object) }

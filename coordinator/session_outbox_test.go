@@ -13,7 +13,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-func TestQueuedOrdersShareOneMessage(t *testing.T) {
+func TestOutbox_MergesQueuedOrders(t *testing.T) {
 	b := newOutbox(100)
 	putOrders(t, b, &workpb.SessionResponse{Grants: numberedLeases(0, 2), Heartbeat: 3})
 	putOrders(t, b, &workpb.SessionResponse{Grants: numberedLeases(2, 3), Acks: []*workpb.OutcomeAck{{}}, Heartbeat: 4})
@@ -25,7 +25,7 @@ func TestQueuedOrdersShareOneMessage(t *testing.T) {
 	}
 }
 
-func TestSingleOrderIsTakenAtOnce(t *testing.T) {
+func TestOutbox_DeliversSingleOrderImmediately(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := newOutbox(100)
 		taken := make(chan *workpb.SessionResponse, 1)
@@ -42,7 +42,7 @@ func TestSingleOrderIsTakenAtOnce(t *testing.T) {
 	})
 }
 
-func TestManyGrantsAreSplitInOrder(t *testing.T) {
+func TestOutbox_SplitsLargeMessageInOrder(t *testing.T) {
 	const n = 10_000
 	b := newOutbox(2 * n)
 	jobs := []*workpb.JobContext{{Digest: "a"}}
@@ -54,7 +54,7 @@ func TestManyGrantsAreSplitInOrder(t *testing.T) {
 		if first := i == 0; first != (m.Heartbeat == 9) || first != (len(m.Jobs) == 1) {
 			t.Fatalf("message %d: %d contexts, heartbeat %d", i, len(m.Jobs), m.Heartbeat)
 		}
-		if size := leaseSize(m.Grants[0]) * len(m.Grants); size > maxMessageBytes+leaseBytes {
+		if size := leaseSize(m.Grants[0]) * len(m.Grants); size > targetWorkerMessageBytes+estimatedLeaseBytes {
 			t.Fatalf("message %d holds about %d bytes", i, size)
 		}
 		if len(m.EndedJobs) > 0 {
@@ -66,7 +66,7 @@ func TestManyGrantsAreSplitInOrder(t *testing.T) {
 	}
 }
 
-func TestSlowWorkerGetsErrSlow(t *testing.T) {
+func TestOutbox_FailsWhenLimitIsExceeded(t *testing.T) {
 	b := newOutbox(16)
 	putOrders(t, b, &workpb.SessionResponse{Grants: numberedLeases(0, 100)})
 	if err := b.Put(&workpb.SessionResponse{Grants: numberedLeases(100, 101)}); !errors.Is(err, errSlowWorker) {
@@ -77,7 +77,7 @@ func TestSlowWorkerGetsErrSlow(t *testing.T) {
 	}
 }
 
-func TestRetriedJobsCountTowardTheLimit(t *testing.T) {
+func TestOutbox_UnmergedMessagesCountTowardLimit(t *testing.T) {
 	b := newOutbox(16)
 	for range 16 {
 		if b.Put(&workpb.SessionResponse{Jobs: []*workpb.JobContext{{Job: 1}}, EndedJobs: []uint64{1}}) != nil {
@@ -87,7 +87,7 @@ func TestRetriedJobsCountTowardTheLimit(t *testing.T) {
 	t.Error("32 items were queued, want errSlowWorker after 16")
 }
 
-func TestTakenItemsMakeRoom(t *testing.T) {
+func TestOutbox_TakeFreesCapacity(t *testing.T) {
 	b := newOutbox(2)
 	for range 10 {
 		putOrders(t, b, &workpb.SessionResponse{Grants: numberedLeases(0, 2)})
@@ -95,7 +95,7 @@ func TestTakenItemsMakeRoom(t *testing.T) {
 	}
 }
 
-func TestTakeEndsWithItsContext(t *testing.T) {
+func TestOutbox_TakeEndsOnCancellation(t *testing.T) {
 	b := newOutbox(2)
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
@@ -106,7 +106,7 @@ func TestTakeEndsWithItsContext(t *testing.T) {
 
 // All queued answers to heartbeats count as one item. Otherwise they would fill the outbox, and the worker would
 // be disconnected as too slow.
-func TestQueuedHeartbeatsCountOnce(t *testing.T) {
+func TestOutbox_QueuedHeartbeatsCountOnce(t *testing.T) {
 	b := newOutbox(16)
 	for i := range uint64(1000) {
 		putOrders(t, b, &workpb.SessionResponse{Heartbeat: 2*i + 1})
@@ -147,7 +147,7 @@ func leaseNumbers(m *workpb.SessionResponse) []uint64 {
 	return ids
 }
 
-func TestJobEndIsSentBeforeItsNewContext(t *testing.T) {
+func TestOutbox_SendsJobEndBeforeNewContext(t *testing.T) {
 	b := newOutbox(100)
 	one, two := &workpb.JobContext{Job: 7, Digest: "one"}, &workpb.JobContext{Job: 7, Digest: "two"}
 	putOrders(t, b, &workpb.SessionResponse{Jobs: []*workpb.JobContext{one}, Grants: numberedLeases(0, 1)})

@@ -15,48 +15,48 @@ import (
 // nothing.
 
 const (
-	// probeTimeout is the timeout of one connection attempt.
-	probeTimeout = time.Second
-	// firstProbe is the pause before the second connection attempt. Each later pause is twice as long. One attempt
+	// portProbeTimeout is the timeout of one connection attempt.
+	portProbeTimeout = time.Second
+	// initialPortProbeBackoff is the pause before the second connection attempt. Each later pause is twice as long. One attempt
 	// is not enough, because a dying process closes its sockets one by one.
-	firstProbe = 50 * time.Millisecond
-	// maxProbes is how many workers are probed at one time.
-	maxProbes = 64
+	initialPortProbeBackoff = 50 * time.Millisecond
+	// maxConcurrentPortProbes is how many workers are probed at one time.
+	maxConcurrentPortProbes = 64
 )
 
-// probe checks whether a disconnected worker refuses connections. It stops after one lease time,
+// startPortProbe checks whether a disconnected worker refuses connections. It stops after one lease time,
 // because the worker's leases have expired by then.
-func (l *leader) probe(s *session) {
-	member := l.members[string(s.worker)]
-	if member.Gossip == "" || member.Incarnation != s.intro.incarnation {
+func (l *leader) startPortProbe(s *session) {
+	member := l.gossipMembers[string(s.worker)]
+	if member.Gossip == "" || member.Incarnation != s.attachInfo.incarnation {
 		return
 	}
-	k := l.fleet.of(s.worker)
-	k.stopProbe()
-	ctx, cancel := context.WithTimeout(l.ctx, l.c.config.Lease)
-	k.probe = cancel
-	l.c.work.run(func() {
+	info := l.workerInfos.getOrCreate(s.worker)
+	info.stopPortProbe()
+	ctx, cancel := context.WithTimeout(l.termCtx, l.c.config.LeaseDuration)
+	info.cancelPortProbe = cancel
+	l.c.goroutines.tryGo(func() {
 		defer cancel()
-		if l.c.waitForRefusal(ctx, member.Gossip) {
-			l.later(func() {
-				l.logger.Warn("worker refuses connections", "worker", string(s.worker), "session", uint64(s.number), "address", member.Gossip)
-				l.step(ledger.WorkerPortClosed{Worker: s.worker, Session: s.number})
+		if l.c.dialUntilRefused(ctx, member.Gossip) {
+			l.enqueueUncancellable(func() {
+				l.logger.Warn("worker refuses connections", "worker", string(s.worker), "session", uint64(s.id), "address", member.Gossip)
+				l.applyEvent(ledger.WorkerPortClosed{Worker: s.worker, Session: s.id})
 			})
 		}
 	})
 }
 
-// waitForRefusal dials an address until it refuses the connection. It returns false if the context
+// dialUntilRefused dials an address until it refuses the connection. It returns false if the context
 // ends first.
-func (c *Coordinator) waitForRefusal(ctx context.Context, address string) bool {
-	for pause := firstProbe; ; pause *= 2 {
+func (c *Coordinator) dialUntilRefused(ctx context.Context, address string) bool {
+	for pause := initialPortProbeBackoff; ; pause *= 2 {
 		select {
-		case c.probes <- struct{}{}:
+		case c.portProbeSemaphore <- struct{}{}:
 		case <-ctx.Done():
 			return false
 		}
-		refused := connectionRefused(ctx, c.dial, address)
-		<-c.probes
+		refused := isConnectionRefused(ctx, c.dialWorker, address)
+		<-c.portProbeSemaphore
 		if refused {
 			return true
 		}
@@ -68,12 +68,12 @@ func (c *Coordinator) waitForRefusal(ctx context.Context, address string) bool {
 	}
 }
 
-// dialer opens a connection.
-type dialer func(ctx context.Context, network, address string) (net.Conn, error)
+// dialFunc opens a connection.
+type dialFunc func(ctx context.Context, network, address string) (net.Conn, error)
 
-// connectionRefused dials an address once, and reports whether it got ECONNREFUSED.
-func connectionRefused(ctx context.Context, dial dialer, address string) bool {
-	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+// isConnectionRefused dials an address once, and reports whether it got ECONNREFUSED.
+func isConnectionRefused(ctx context.Context, dial dialFunc, address string) bool {
+	ctx, cancel := context.WithTimeout(ctx, portProbeTimeout)
 	defer cancel()
 	conn, err := dial(ctx, "tcp", address)
 	if err == nil {

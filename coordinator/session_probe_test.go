@@ -18,53 +18,53 @@ func connRefusedError() error {
 	return &net.OpError{Op: "dial", Err: os.NewSyscallError("connect", syscall.ECONNREFUSED)}
 }
 
-func TestProbeCountsOnlyRefusedConnections(t *testing.T) {
+func TestPortProbe_CountsOnlyRefusedConnections(t *testing.T) {
 	answers := map[string]error{"refuses": connRefusedError(), "silent": context.DeadlineExceeded, "unreachable": errors.New("no route"), "lives": nil}
 	dial := func(_ context.Context, _, address string) (net.Conn, error) {
 		ours, _ := net.Pipe()
 		return ours, answers[address]
 	}
 	for address := range answers {
-		if got := connectionRefused(t.Context(), dial, address); got != (address == "refuses") {
+		if got := isConnectionRefused(t.Context(), dial, address); got != (address == "refuses") {
 			t.Errorf("%s: connectionRefused returned %v", address, got)
 		}
 	}
 }
 
-func TestProbeDetectsAClosedPort(t *testing.T) {
+func TestPortProbe_DetectsClosedPort(t *testing.T) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
 	address := l.Addr().String()
 	dial := (&net.Dialer{}).DialContext
-	if connectionRefused(t.Context(), dial, address) {
+	if isConnectionRefused(t.Context(), dial, address) {
 		t.Error("connectionRefused returned true for an open port")
 	}
 	if err := l.Close(); err != nil {
 		t.Fatal(err)
 	}
-	if !connectionRefused(t.Context(), dial, address) {
+	if !isConnectionRefused(t.Context(), dial, address) {
 		t.Error("connectionRefused returned false for a closed port")
 	}
 }
 
 // disconnectWithLease attaches a worker, gives it a lease, and breaks its session.
-func (w *world) disconnectWithLease(name string) {
-	f := w.dial()
-	f.handshake(attachOf(func(a *workpb.Attach) { a.Worker, a.Processors = name, []string{"command:*"} }))
-	w.c.Observe(gossip.Member{Name: name, Incarnation: 1, Role: gossip.Worker, State: gossip.Alive, Gossip: "10.0.0.1:7071"})
-	w.submit("")
-	f.credit(1)
-	f.grant()
+func (w *testCoordinator) disconnectWithLease(name string) {
+	f := w.openSession()
+	f.handshake(newAttach(func(a *workpb.Attach) { a.Worker, a.Processors = name, []string{"command:*"} }))
+	w.c.ObserveMember(gossip.Member{Name: name, Incarnation: 1, Role: gossip.Worker, State: gossip.Alive, Gossip: "10.0.0.1:7071"})
+	w.submitReadOnce("")
+	f.sendCredit(1)
+	f.nextGrant()
 	f.hangUp()
 }
 
 // A killed worker's port refuses connections, so its leases are reassigned long before they expire.
-func TestKilledWorkerLosesItsLeasesAtOnce(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
+func TestPortProbe_RefusalReassignsLeasesEarly(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		var tries atomic.Int32
-		w.c.dial = func(context.Context, string, string) (net.Conn, error) {
+		w.c.dialWorker = func(context.Context, string, string) (net.Conn, error) {
 			// The first attempts are not refused, as if the dying worker were still closing its sockets.
 			if tries.Add(1) < 3 {
 				ours, _ := net.Pipe()
@@ -75,8 +75,8 @@ func TestKilledWorkerLosesItsLeasesAtOnce(t *testing.T) {
 		w.disconnectWithLease("killed")
 		began := time.Now()
 		other := w.attach("other", 1)
-		other.credit(1)
-		other.grant()
+		other.sendCredit(1)
+		other.nextGrant()
 		if took := time.Since(began); took > 2*time.Second {
 			t.Errorf("the lease was reassigned after %v, want at most 2s", took)
 		}
@@ -84,17 +84,17 @@ func TestKilledWorkerLosesItsLeasesAtOnce(t *testing.T) {
 }
 
 // A probe that times out proves nothing, so the lease runs until it expires.
-func TestAnUnreachableWorkerKeepsItsLeases(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
-		w.c.dial = func(ctx context.Context, _, _ string) (net.Conn, error) {
+func TestPortProbe_TimeoutKeepsLeasesUntilExpiry(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
+		w.c.dialWorker = func(ctx context.Context, _, _ string) (net.Conn, error) {
 			<-ctx.Done()
 			return nil, ctx.Err()
 		}
 		w.disconnectWithLease("cut-off")
 		began := time.Now()
 		other := w.attach("other", 1)
-		other.credit(1)
-		other.grant()
+		other.sendCredit(1)
+		other.nextGrant()
 		if took := time.Since(began); took < 9*time.Second {
 			t.Errorf("the lease was reassigned after %v, want at least 9s", took)
 		}

@@ -14,12 +14,12 @@ import (
 )
 
 const (
-	// pairBytes is the memory needed for a pair of relay calls: an executor's call and the matching call from the
+	// relayPairMemoryBytes is the memory needed for a pair of relay calls: an executor's call and the matching call from the
 	// stream's driver.
-	pairBytes = 2 * (streamWindow + relay.CallBytes)
-	// relayCheckEvery is how often an executor's lease is checked. So an executor may still receive records for
+	relayPairMemoryBytes = 2 * (streamWindowBytes + relay.CallBytes)
+	// relayLeaseCheckInterval is how often an executor's lease is checked. So an executor may still receive records for
 	// this long after its lease has ended.
-	relayCheckEvery = 5 * time.Second
+	relayLeaseCheckInterval = 5 * time.Second
 )
 
 // relayService connects the drivers of streams with their executors. The relayed data doesn't pass through the
@@ -33,38 +33,38 @@ type relayService struct {
 func (s *relayService) Relay(stream workpb.RelayService_RelayServer) error {
 	ctx, end := context.WithCancelCause(stream.Context())
 	defer end(nil)
-	l, err := s.c.leading(ctx)
+	l, err := s.c.requireLeader(ctx)
 	if err != nil {
 		return err
 	}
-	defer context.AfterFunc(l.ctx, func() { end(context.Cause(l.ctx)) })()
+	defer context.AfterFunc(l.termCtx, func() { end(context.Cause(l.termCtx)) })()
 	first, err := stream.Recv()
 	if err != nil {
 		return err
 	}
 	lease := first.GetProof()
-	if !s.c.leaseSigner(ctx, lease.GetWorker()).valid(lease) {
+	if !s.c.signerForCaller(ctx, lease.GetWorker()).hasValidSignature(lease) {
 		return rpc.Errorf(api.Forbidden, "the relay needs a lease with a valid signature; all coordinators must have the same --lease-key-file")
 	}
-	if err := l.permitRelay(ctx, lease); err != nil {
+	if err := l.authorizeRelay(ctx, lease); err != nil {
 		return err
 	}
 	// Reserve the memory for both the executor's and the driver's call when the executor calls. Otherwise waiting
 	// executors could use up the memory that their driver needs.
 	if lease.GetKind() == pb.LeaseKind_LEASE_KIND_EXECUTE {
 		payer := fmt.Sprint("stream ", lease.GetRange().GetJob())
-		if err := s.c.results.Acquire(ctx, payer, pairBytes); err != nil {
-			return clientError(err)
+		if err := s.c.transitMemory.Acquire(ctx, payer, relayPairMemoryBytes); err != nil {
+			return toClientError(err)
 		}
-		defer s.c.results.Release(payer, pairBytes)
-		s.c.work.run(func() { end(l.awaitLeaseEnd(ctx, lease)) })
+		defer s.c.transitMemory.Release(payer, relayPairMemoryBytes)
+		s.c.goroutines.tryGo(func() { end(l.awaitLeaseEnd(ctx, lease)) })
 	}
-	return clientError(l.relayed.Serve(ctx, lease, stream))
+	return toClientError(l.relayPairs.Serve(ctx, lease, stream))
 }
 
-// permitRelay returns an error unless the given lease belongs to a stream, and the worker currently holds it.
-func (l *leader) permitRelay(ctx context.Context, lease *workpb.LeaseProof) error {
-	return l.authorize(ctx, func() error {
+// authorizeRelay returns an error unless the given lease belongs to a stream, and the worker currently holds it.
+func (l *leader) authorizeRelay(ctx context.Context, lease *workpb.LeaseProof) error {
+	return l.checkOnEventLoop(ctx, func() error {
 		job, kind, held := l.ledger.LookupStreamLease(model.WorkerID(lease.GetWorker()), model.FenceFromProto(lease.GetFence()))
 		if !held || uint64(job) != lease.GetRange().GetJob() || kind != lease.GetKind() {
 			return rpc.Errorf(api.NotFound, "the lease has ended, or is not a stream's")
@@ -79,9 +79,9 @@ func (l *leader) awaitLeaseEnd(ctx context.Context, lease *workpb.LeaseProof) er
 		select {
 		case <-ctx.Done():
 			return context.Cause(ctx)
-		case <-time.After(relayCheckEvery):
+		case <-time.After(relayLeaseCheckInterval):
 		}
-		if err := l.permitRelay(ctx, lease); err != nil {
+		if err := l.authorizeRelay(ctx, lease); err != nil {
 			return err
 		}
 	}

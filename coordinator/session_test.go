@@ -20,8 +20,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
-func TestSessionMustBeginWithAnAttach(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
+func TestSession_MustBeginWithValidAttach(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		good := func(change func(*workpb.Attach)) *workpb.SessionRequest {
 			a := &workpb.Attach{Protocol: protocol.Version, Worker: "w", Session: 1, Slots: 1}
 			change(a)
@@ -36,23 +36,23 @@ func TestSessionMustBeginWithAnAttach(t *testing.T) {
 			"too many slots":   good(func(a *workpb.Attach) { a.Slots = 5000 }),
 			"a long label":     good(func(a *workpb.Attach) { a.Labels = map[string]string{"a": string(make([]byte, 64))} }),
 		} {
-			f := w.dial()
+			f := w.openSession()
 			f.send(first)
-			w.wantError(what, f.ended(), api.Invalid)
+			w.wantError(what, f.awaitSessionEnd(), api.Invalid)
 		}
 		f := w.attach("w", 1)
 		f.send(good(func(*workpb.Attach) {}))
-		w.wantError("a second attach", f.ended(), api.Invalid)
+		w.wantError("a second attach", f.awaitSessionEnd(), api.Invalid)
 	})
 }
 
-// heldOf returns the message with which a worker reports that it is running a lease.
-func heldOf(l *workpb.Lease) *workpb.HeldLease {
+// newHeldLease returns the message with which a worker reports that it is running a lease.
+func newHeldLease(l *workpb.Lease) *workpb.HeldLease {
 	return &workpb.HeldLease{Fence: l.GetFence(), Kind: l.GetKind(), Range: l.GetRange(), Slots: l.GetSlots(), Started: true}
 }
 
-func TestHeartbeatIsAnswered(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
+func TestSession_AcknowledgesHeartbeats(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		f := w.attach("w", 1)
 		if a := f.received.Attached; a.GetLease().AsDuration() != 10*time.Second || a.GetHeartbeat().AsDuration() != time.Second || a.GetTerm() == 0 {
 			t.Errorf("got %v, want the default lease and heartbeat, and a term", a)
@@ -64,47 +64,47 @@ func TestHeartbeatIsAnswered(t *testing.T) {
 	})
 }
 
-func TestNewerSessionTakesOver(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
+func TestSession_NewerReplacesOlderAndKeepsLeases(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		old := w.attach("w", 1)
-		w.submit("")
-		old.credit(1)
-		held := old.grant()
+		w.submitReadOnce("")
+		old.sendCredit(1)
+		held := old.nextGrant()
 
-		newer := w.dial()
+		newer := w.openSession()
 		newer.handshake(&workpb.Attach{
 			Protocol: protocol.Version, Worker: "w", Session: 2, Slots: 1, Processors: []string{"command:*"},
-			Leases: []*workpb.HeldLease{heldOf(held)},
+			Leases: []*workpb.HeldLease{newHeldLease(held)},
 		})
-		w.wantError("the previous session", old.ended(), api.Stale)
+		w.wantError("the previous session", old.awaitSessionEnd(), api.Stale)
 		if keep := newer.received.Attached.GetKeep(); len(keep) != 1 || keep[0].GetLease() != held.GetFence().GetLease() {
 			t.Errorf("the lease that the worker holds is not kept: %v", newer.received.Attached)
 		}
-		stale := w.dial()
+		stale := w.openSession()
 		stale.send(&workpb.SessionRequest{Attach: &workpb.Attach{Protocol: protocol.Version, Worker: "w", Session: 1, Slots: 1}})
-		w.wantError("an older session", stale.ended(), api.Stale)
+		w.wantError("an older session", stale.awaitSessionEnd(), api.Stale)
 
-		o := outcome(held, "")
-		o.Plan = planOf(1)
+		o := newOutcome(held, "")
+		o.Plan = newPlan(1)
 		newer.report(o)
-		if a := newer.ack(); a.GetRefused() != "" {
+		if a := newer.nextAck(); a.GetRefused() != "" {
 			t.Errorf("the plan was refused: %v", a)
 		}
-		newer.credit(1)
-		newer.grant() // the new session gets the context again
+		newer.sendCredit(1)
+		newer.nextGrant() // the new session gets the context again
 	})
 }
 
-func TestSilentWorkersLeaseGoesToAnother(t *testing.T) {
-	inWorld(t, Config{Lease: 2 * time.Second}, func(w *world) {
+func TestSession_SilentWorkersLeaseIsReassigned(t *testing.T) {
+	withCoordinator(t, Config{LeaseDuration: 2 * time.Second}, func(w *testCoordinator) {
 		silent := w.attach("silent", 1)
-		w.submit("")
-		silent.credit(1)
-		first := silent.grant()
+		w.submitReadOnce("")
+		silent.sendCredit(1)
+		first := silent.nextGrant()
 		started := time.Now()
 		other := w.attach("other", 1)
-		other.credit(1)
-		second := other.grant() // only the ledger's timer causes this grant
+		other.sendCredit(1)
+		second := other.nextGrant() // only the ledger's timer causes this grant
 		if first.GetAttempt() != 1 || second.GetAttempt() != 2 {
 			t.Errorf("got the attempts %d and %d, want 1 and 2", first.GetAttempt(), second.GetAttempt())
 		}
@@ -114,13 +114,13 @@ func TestSilentWorkersLeaseGoesToAnother(t *testing.T) {
 	})
 }
 
-func TestWorkerThatDoesNotReadIsDisconnected(t *testing.T) {
-	inWorld(t, Config{SessionQueue: 64}, func(w *world) {
+func TestSession_EndsIfWorkerStopsReading(t *testing.T) {
+	withCoordinator(t, Config{MaxQueuedOrders: 64}, func(w *testCoordinator) {
 		f := w.attach("w", 1)
-		job := w.submit("")
-		f.credit(1)
-		f.plan(planOf(200_000))
-		f.credit(4_000)
+		job := w.submitReadOnce("")
+		f.sendCredit(1)
+		f.reportPlan(newPlan(200_000))
+		f.sendCredit(4_000)
 		// The worker stops reading, and each heartbeat queues another answer.
 		for i := range 200 {
 			if f.stream.Send(&workpb.SessionRequest{Heartbeat: &workpb.Heartbeat{Sequence: uint64(i)}}) != nil {
@@ -128,14 +128,14 @@ func TestWorkerThatDoesNotReadIsDisconnected(t *testing.T) {
 			}
 			synctest.Wait()
 		}
-		w.wantError("a worker that does not read", f.ended(), api.Full)
+		w.wantError("a worker that does not read", f.awaitSessionEnd(), api.Full)
 		_, err := w.client.Get(w.ctx, job.GetId())
 		must.OK(w, err)
 	})
 }
 
-func TestHealthAndReflection(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
+func TestGRPCServer_ServesHealthAndReflection(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		synctest.Wait()
 		h, err := healthpb.NewHealthClient(w.conn).Check(w.ctx, &healthpb.HealthCheckRequest{})
 		must.OK(w, err)
@@ -160,10 +160,10 @@ func TestHealthAndReflection(t *testing.T) {
 	})
 }
 
-func TestStopEndsSessionsAndCalls(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
+func TestShutdown_EndsSessionsAndCalls(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		f := w.attach("w", 1)
-		job := w.submit("")
+		job := w.submitReadOnce("")
 		watched := make(chan error, 1)
 		go func() {
 			stream, err := pb.NewJobServiceClient(w.conn).WatchJob(w.ctx, &pb.WatchJobRequest{Id: job.GetId()})
@@ -182,7 +182,7 @@ func TestStopEndsSessionsAndCalls(t *testing.T) {
 		if n := len(w.c.inbox); n > 0 {
 			t.Logf("%d calls were left", n)
 		}
-		w.wantError("the session", f.ended(), api.Unavailable)
+		w.wantError("the session", f.awaitSessionEnd(), api.Unavailable)
 		w.wantError("the watcher", <-watched, api.Unavailable)
 		w.wantError("the reader", <-read, api.Unavailable)
 		_, err := w.client.Get(w.ctx, job.GetId())
@@ -194,10 +194,10 @@ func TestStopEndsSessionsAndCalls(t *testing.T) {
 	})
 }
 
-// A message may not be larger than 1 MiB. The only exception is a submission, which TestALargeSpecIsAnObject
+// A message may not be larger than 1 MiB. The only exception is a submission, which TestOverflow_LargeSpecGoesToStore
 // covers.
-func TestMessagesHaveALimit(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
+func TestGRPCServer_RefusesOversizedMessage(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		_, err := w.client.Get(w.ctx, string(make([]byte, 1<<20)))
 		w.wantError("a message within the limit", err, api.NotFound)
 		_, err = w.client.Get(w.ctx, string(make([]byte, 2<<20)))
@@ -206,19 +206,19 @@ func TestMessagesHaveALimit(t *testing.T) {
 }
 
 // A returning worker learns which of its jobs ended while it was disconnected. Unknown jobs count as ended.
-func TestReturningWorkerLearnsOfEndedJobs(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
+func TestSession_ReconnectReportsEndedJobs(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		old := w.attach("w", 1)
-		ended, lives := w.submit(""), w.submit("")
-		old.credit(2)
-		first, second := old.grant().GetRange().GetJob(), old.grant().GetRange().GetJob()
+		ended, lives := w.submitReadOnce(""), w.submitReadOnce("")
+		old.sendCredit(2)
+		first, second := old.nextGrant().GetRange().GetJob(), old.nextGrant().GetRange().GetJob()
 		if first > second {
 			first, second = second, first
 		}
 		old.hangUp()
 		_, err := w.client.Cancel(w.ctx, ended.GetId(), "")
 		must.OK(w, err)
-		back := w.dial()
+		back := w.openSession()
 		back.handshake(&workpb.Attach{Protocol: protocol.Version, Worker: "w", Session: 2, Slots: 1, Jobs: []uint64{first, second, 99}})
 		back.receiveUntil(func() bool { return len(back.received.EndedJobs) > 1 })
 		if got := back.received.EndedJobs; !slices.Equal(got, []uint64{first, 99}) {
@@ -228,15 +228,15 @@ func TestReturningWorkerLearnsOfEndedJobs(t *testing.T) {
 }
 
 // A job's end is announced only to the workers that hold its data, including data from an earlier session.
-func TestJobEndGoesOnlyToWorkersWithItsData(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
+func TestSession_JobEndGoesOnlyToWorkersWithItsData(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		had := w.attach("had", 1)
-		job := w.submit("")
-		had.credit(1)
-		number := had.grant().GetRange().GetJob()
+		job := w.submitReadOnce("")
+		had.sendCredit(1)
+		number := had.nextGrant().GetRange().GetJob()
 		had.hangUp()
 		synctest.Wait()
-		back := w.dial()
+		back := w.openSession()
 		back.handshake(&workpb.Attach{Protocol: protocol.Version, Worker: "had", Session: 2, Slots: 1, Jobs: []uint64{number}})
 		idle := w.attach("idle", 1)
 		_, err := w.client.Cancel(w.ctx, job.GetId(), "")
@@ -250,11 +250,11 @@ func TestJobEndGoesOnlyToWorkersWithItsData(t *testing.T) {
 	})
 }
 
-func TestALargePlanArrivesInPieces(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
-		job, f := w.submit(""), w.attachWithCredit()
-		o := outcome(f.grant(), "")
-		o.Plan = planOf(1)
+func TestChunkedRequest_DeliversLargePlan(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
+		job, f := w.submitReadOnce(""), w.attachWithCredit()
+		o := newOutcome(f.nextGrant(), "")
+		o.Plan = newPlan(1)
 		// Make the plan larger than gRPC's limit for one message.
 		o.Plan.Stages[0].Reason = strings.Repeat("r", 5<<20)
 		encoded, err := proto.Marshal(&workpb.SessionRequest{Outcomes: []*workpb.Outcome{o}})
@@ -265,56 +265,56 @@ func TestALargePlanArrivesInPieces(t *testing.T) {
 		w.waitForState(job.GetId(), pb.JobState_JOB_STATE_RUNNING)
 
 		f.send(&workpb.SessionRequest{Piece: encoded[:1]})
-		f.credit(1)
-		w.wantError("a request between pieces", f.ended(), api.Invalid)
+		f.sendCredit(1)
+		w.wantError("a request between pieces", f.awaitSessionEnd(), api.Invalid)
 	})
 }
 
-func TestPiecesAreLimited(t *testing.T) {
+func TestChunkedRequest_HasSizeLimit(t *testing.T) {
 	piece := &workpb.SessionRequest{Piece: make([]byte, protocol.MaxPieceBytes)}
-	if _, err := (&requests{sessionStream: repeating{request: piece}}).Recv(); err == nil || api.CodeOf(err) != api.Full {
+	if _, err := (&requestReassembler{sessionStream: repeatingStream{request: piece}}).Recv(); err == nil || api.CodeOf(err) != api.Full {
 		t.Errorf("endless pieces: got %v, want Full", err)
 	}
 }
 
-// repeating is a fake session stream whose worker sends the same request again and again.
-type repeating struct {
+// repeatingStream is a fake session stream whose worker sends the same request again and again.
+type repeatingStream struct {
 	sessionStream
 	request *workpb.SessionRequest
 }
 
-func (r repeating) Recv() (*workpb.SessionRequest, error) { return r.request, nil }
+func (r repeatingStream) Recv() (*workpb.SessionRequest, error) { return r.request, nil }
 
 // On a slow link, sending a large outcome takes longer than a lease lasts, and all heartbeats wait behind the
 // outcome. The arriving pieces must renew the worker's leases.
-func TestPiecesRenewLeases(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
-		w.submit("")
+func TestChunkedRequest_RenewsLeasesWhileArriving(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
+		w.submitReadOnce("")
 		f := w.attachWithCredit()
-		o := outcome(f.grant(), "")
-		o.Plan = planOf(1)
+		o := newOutcome(f.nextGrant(), "")
+		o.Plan = newPlan(1)
 		o.Plan.Stages[0].Reason = strings.Repeat("r", 30_000)
 		encoded, err := proto.Marshal(&workpb.SessionRequest{Outcomes: []*workpb.Outcome{o}})
 		must.OK(w, err)
 		for piece := range slices.Chunk(encoded, 1000) {
-			advance(time.Second)
+			advanceTime(time.Second)
 			f.send(&workpb.SessionRequest{Piece: piece, LastPiece: len(piece) < 1000})
 		}
-		if a := f.ack(); a.GetRefused() != "" || len(f.received.Revokes) > 0 {
+		if a := f.nextAck(); a.GetRefused() != "" || len(f.received.Revokes) > 0 {
 			t.Errorf("the lease has ended: %v, %v", a, f.received.Revokes)
 		}
 	})
 }
 
-func TestALateProbeReachesAttachedWorkers(t *testing.T) {
+func TestStoreProbe_CreatedLateReachesAttachedWorkers(t *testing.T) {
 	failing := storetest.NewFaults(store.NewMemory(), 1, storetest.Odds{Fail: 1})
-	inWorld(t, Config{Store: failing, StoreURL: "s3://store"}, func(w *world) {
+	withCoordinator(t, Config{Store: failing, StoreURL: "s3://store"}, func(w *testCoordinator) {
 		early := w.attach("early", 1)
 		if probe := early.received.Attached.GetStoreProbe(); probe != "" {
 			t.Errorf("the probe %s is named before it exists", probe)
 		}
 		failing.Set(storetest.Odds{})
-		advance(time.Second)
+		advanceTime(time.Second)
 		early.send(&workpb.SessionRequest{Heartbeat: &workpb.Heartbeat{Sequence: 1}})
 		early.receiveUntil(func() bool { return early.received.Heartbeat == 1 })
 		probe := early.received.GetStoreProbe()

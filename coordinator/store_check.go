@@ -23,24 +23,24 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/overflow"
 )
 
-// checksAtOnce is how many objects Check reads at a time.
-const checksAtOnce = 16
+// maxConcurrentObjectChecks is how many objects Check reads at a time.
+const maxConcurrentObjectChecks = 16
 
-// Check verifies the log, its snapshots, and the checksums of all other objects. It also verifies that the jobs'
+// CheckStore verifies the log, its snapshots, and the checksums of all other objects. It also verifies that the jobs'
 // objects exist and have the expected sizes. It changes nothing. An error means that the store could not be read.
-func Check(ctx context.Context, s store.Store) (report log.CheckReport, err error) {
+func CheckStore(ctx context.Context, s store.Store) (report log.CheckReport, err error) {
 	var logged *state.State
 	// If there are findings, try again: a running coordinator may have deleted objects during the check.
 	for range 3 {
 		if report, logged, err = replayLog(ctx, s); err == nil {
-			err = findMissing(ctx, s, logged.Jobs, &report)
+			err = reportMissingObjects(ctx, s, logged.Jobs, &report)
 		}
 		if err != nil || len(report.Findings) == 0 {
 			break
 		}
 	}
 	if err == nil {
-		err = findDamaged(ctx, s, logged.Jobs, &report)
+		err = reportDamagedObjects(ctx, s, logged.Jobs, &report)
 	}
 	return report, err
 }
@@ -80,9 +80,9 @@ func replayLog(ctx context.Context, s store.Store) (log.CheckReport, *state.Stat
 	return report, replica.State, nil
 }
 
-// findMissing checks the objects that the jobs need. It adds a finding to the report for each object that is
+// reportMissingObjects checks the objects that the jobs need. It adds a finding to the report for each object that is
 // missing or has the wrong size.
-func findMissing(ctx context.Context, s store.Store, jobs []*state.Job, report *log.CheckReport) error {
+func reportMissingObjects(ctx context.Context, s store.Store, jobs []*state.Job, report *log.CheckReport) error {
 	sizes := make(map[string]int64)
 	for object, err := range s.List(ctx, output.Root, "") {
 		if err != nil {
@@ -91,8 +91,8 @@ func findMissing(ctx context.Context, s store.Store, jobs []*state.Job, report *
 		sizes[object.Name] = object.Size
 	}
 	for _, job := range jobs {
-		uploads, err := neededUploads(ctx, s, job)
-		// Ignore a damaged spec here, because findDamaged reports it.
+		uploads, err := neededUploadObjects(ctx, s, job)
+		// Ignore a damaged spec here, because reportDamagedObjects reports it.
 		if err != nil && !errors.Is(err, store.ErrDamaged) {
 			return fmt.Errorf("read the spec of job %d: %w", job.ID, err)
 		}
@@ -110,9 +110,9 @@ func findMissing(ctx context.Context, s store.Store, jobs []*state.Job, report *
 	return nil
 }
 
-// findDamaged reads the store probes and the jobs' objects, and adds a finding to the report for each damaged
+// reportDamagedObjects reads the store probes and the jobs' objects, and adds a finding to the report for each damaged
 // object.
-func findDamaged(ctx context.Context, s store.Store, jobs []*state.Job, report *log.CheckReport) error {
+func reportDamagedObjects(ctx context.Context, s store.Store, jobs []*state.Job, report *log.CheckReport) error {
 	lists := map[string]*workpb.FileList{}
 	reported := map[string]bool{}
 	for _, job := range jobs {
@@ -126,8 +126,8 @@ func findDamaged(ctx context.Context, s store.Store, jobs []*state.Job, report *
 	var mu sync.Mutex
 	var found []log.Finding
 	group, ctx := errgroup.WithContext(ctx)
-	group.SetLimit(checksAtOnce)
-	for _, prefix := range []string{output.Root, probes} {
+	group.SetLimit(maxConcurrentObjectChecks)
+	for _, prefix := range []string{output.Root, storeProbePrefix} {
 		for object, err := range s.List(ctx, prefix, "") {
 			if err != nil {
 				return cmp.Or(group.Wait(), fmt.Errorf("list the store: %w", err))
@@ -136,7 +136,7 @@ func findDamaged(ctx context.Context, s store.Store, jobs []*state.Job, report *
 				continue
 			}
 			group.Go(func() error {
-				problem, err := problemOf(ctx, s, object, lists[object.Name])
+				problem, err := diagnoseObject(ctx, s, object, lists[object.Name])
 				if problem != "" {
 					mu.Lock()
 					defer mu.Unlock()
@@ -152,9 +152,9 @@ func findDamaged(ctx context.Context, s store.Store, jobs []*state.Job, report *
 	return err
 }
 
-// problemOf describes the damage to an object. It returns "" if the object is intact or was deleted meanwhile.
-func problemOf(ctx context.Context, s store.Store, object store.Object, list *workpb.FileList) (string, error) {
-	err := verify(ctx, s, object, list)
+// diagnoseObject describes the damage to an object. It returns "" if the object is intact or was deleted meanwhile.
+func diagnoseObject(ctx context.Context, s store.Store, object store.Object, list *workpb.FileList) (string, error) {
+	err := verifyObject(ctx, s, object, list)
 	damage, damaged := errors.AsType[*store.Damage](err)
 	if damaged {
 		_, err = store.ReadAll(ctx, s, object.Name, 0, 1)
@@ -168,11 +168,11 @@ func problemOf(ctx context.Context, s store.Store, object store.Object, list *wo
 	return "", err
 }
 
-// verify reads an object and checks it according to its kind. If the object is a plan's file list, the argument
+// verifyObject reads an object and checks it according to its kind. If the object is a plan's file list, the argument
 // list holds the plan's description of that list.
-func verify(ctx context.Context, s store.Store, object store.Object, list *workpb.FileList) error {
+func verifyObject(ctx context.Context, s store.Store, object store.Object, list *workpb.FileList) error {
 	switch name := object.Name; {
-	case strings.HasPrefix(name, probes): // a store probe must contain its own name
+	case strings.HasPrefix(name, storeProbePrefix): // a store probe must contain its own name
 		_, err := store.ReadIntact(ctx, s, name, 0, int64(len(name))+1, func(content []byte) bool { return string(content) == name })
 		return err
 	case output.OverflowSum(name) != nil:
@@ -191,14 +191,14 @@ func verify(ctx context.Context, s store.Store, object store.Object, list *workp
 	}
 }
 
-// neededUploads returns the store objects that hold a job's uploaded files. If the job has many uploads, it reads
+// neededUploadObjects returns the store objects that hold a job's uploaded files. If the job has many uploads, it reads
 // their list from the job's spec in the store.
-func neededUploads(ctx context.Context, s store.Store, job *state.Job) (objects []*workpb.Output, err error) {
+func neededUploadObjects(ctx context.Context, s store.Store, job *state.Job) (objects []*workpb.Output, err error) {
 	if !job.NeedsUploads() {
 		return nil, nil
 	}
 	listed, err := overflow.NewReader(s).Context(ctx, &workpb.JobContext{Uploads: wire.DecodeUploads(job.EncodedUploads), Overflow: job.SpecOverflow()})
-	for _, i := range usedUploads(listed.GetUploads()) {
+	for _, i := range usedUploadIndexes(listed.GetUploads()) {
 		objects = append(objects, &workpb.Output{
 			Object:      output.UploadName(uint64(job.ID), i),
 			ObjectBytes: output.UploadObjectBytes(listed.Uploads[i].GetSizeBytes()),

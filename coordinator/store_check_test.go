@@ -14,10 +14,10 @@ import (
 )
 
 // wantFindings fails the test unless Check names exactly these objects.
-func (w *world) wantFindings(when string, objects ...string) {
+func (w *testCoordinator) wantFindings(when string, objects ...string) {
 	w.Helper()
 	synctest.Wait()
-	report, err := Check(w.ctx, w.store)
+	report, err := CheckStore(w.ctx, w.store)
 	must.OK(w, err)
 	var got []string
 	for _, f := range report.Findings {
@@ -28,20 +28,20 @@ func (w *world) wantFindings(when string, objects ...string) {
 	}
 }
 
-func TestCheckFindsLostUploads(t *testing.T) {
-	short := filesOf(t, "first", "second")
+func TestCheckStore_FindsLostUploads(t *testing.T) {
+	short := writeUploadFiles(t, "first", "second")
 	// This list is so long that it is kept in the job's spec in the store.
 	long := append(slices.Clone(short), slices.Repeat(short[2:], 2_000)...)
 	for _, files := range [][]*pb.Upload{short, long} {
 		synctest.Test(t, func(t *testing.T) {
-			w := newWorld(t, &network{}, lasting(store.NewMemory(), one))
+			w := newTestCoordinator(t, &fakeNetwork{}, durableConfig(store.NewMemory(), firstAddress))
 			defer w.close()
-			abandoned, err := w.client.Submit(w.ctx, spec(), "", api.With(files))
+			abandoned, err := w.client.Submit(w.ctx, newSpec(), "", api.With(files))
 			must.OK(w, err)
 			w.wantFindings("before the upload")
 			_, err = w.client.Cancel(w.ctx, abandoned.GetId(), "")
 			must.OK(w, err)
-			job, err := w.client.Submit(w.ctx, spec(), "", api.With(files))
+			job, err := w.client.Submit(w.ctx, newSpec(), "", api.With(files))
 			must.OK(w, err)
 			must.OK(w, w.client.Upload(w.ctx, job.GetId(), files, nil))
 			w.wantFindings("after the upload")
@@ -60,13 +60,13 @@ func TestCheckFindsLostUploads(t *testing.T) {
 	}
 }
 
-func TestCheckFindsADamagedSpec(t *testing.T) {
+func TestCheckStore_FindsDamagedSpec(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newWorld(t, &network{}, lasting(store.NewMemory(), one))
+		w := newTestCoordinator(t, &fakeNetwork{}, durableConfig(store.NewMemory(), firstAddress))
 		defer w.close()
 		_, err := w.client.Submit(w.ctx, largeSpec(), "")
 		must.OK(w, err)
-		name := w.objects()[0]
+		name := w.listJobObjects()[0]
 		content, err := store.ReadAll(w.ctx, w.store, name, 0, -1)
 		must.OK(w, err)
 		must.OK(w, w.store.Delete(w.ctx, name))

@@ -26,7 +26,7 @@ import (
 //	jobs/N/log/…                  a worker                when the job is forgotten
 //	bookmarks/ID/…                a worker, ConfirmResult by a later commit, or RemoveBookmark
 //	log/…                         the leader's log        by log's sweep, two snapshots later
-//	probe/…                       createProbe             by createProbe, at the next start
+//	probe/…                       createStoreProbe             by createStoreProbe, at the next start
 //
 // A job that can be retried keeps its outputs until it is forgotten (state.Job.Keeps).
 //
@@ -37,9 +37,9 @@ import (
 // A creator may delete an object that the ledger never accepted: a worker deletes a rejected
 // output, and UploadFile replaces an upload with the wrong content.
 
-// maxDeletions limits the queue of deletions. Deletions that don't fit, or that keep failing, are left to the next
+// maxQueuedDeletions limits the queue of deletions. Deletions that don't fit, or that keep failing, are left to the next
 // leader's sweep.
-const maxDeletions = 100_000
+const maxQueuedDeletions = 100_000
 
 // deletion names objects to delete.
 type deletion struct {
@@ -51,56 +51,56 @@ type deletion struct {
 
 // jobCleanup counts the unfinished deletions of a job.
 type jobCleanup struct {
-	left int
-	done chan struct{} // closed when the job's last deletion has finished
+	pendingDeletions int
+	done             chan struct{} // closed when the job's last deletion has finished
 }
 
-// cleanUp carries out an order to delete.
-func (c *housekeeping) cleanUp(order ledger.Order) {
+// handleCleanupOrder carries out an order to delete.
+func (h *housekeeper) handleCleanupOrder(order ledger.Order) {
 	switch e := order.(type) {
 	case ledger.DropObjects:
-		c.remove(deletion{objects: e.Objects})
+		h.enqueueDeletion(deletion{objects: e.Objects})
 	case ledger.DropStageOutputs:
-		c.remove(deletion{job: e.Job, prefix: output.StagePrefix(uint64(e.Job), e.Stage)})
+		h.enqueueDeletion(deletion{job: e.Job, prefix: output.StagePrefix(uint64(e.Job), e.Stage)})
 	case ledger.AnnounceJobEnded:
 		// Delete the job's outputs and uploads, but keep the logs of its programs.
 		if e.DropOutputs {
-			c.remove(deletion{job: e.Job, prefix: output.BatchPrefix(uint64(e.Job))})
-			c.remove(deletion{job: e.Job, prefix: output.UploadPrefix(uint64(e.Job))})
+			h.enqueueDeletion(deletion{job: e.Job, prefix: output.BatchPrefix(uint64(e.Job))})
+			h.enqueueDeletion(deletion{job: e.Job, prefix: output.UploadPrefix(uint64(e.Job))})
 		}
 	case ledger.AnnounceJobForgotten:
-		c.remove(deletion{job: e.Job, prefix: output.JobPrefix(uint64(e.Job))})
+		h.enqueueDeletion(deletion{job: e.Job, prefix: output.JobPrefix(uint64(e.Job))})
 	default:
 		panic(fmt.Sprintf("coordinator: unknown order %T", order))
 	}
 }
 
-// remove deletes objects in the background. It is called by the owner.
-func (c *housekeeping) remove(d deletion) {
-	c.mu.Lock()
-	full := len(c.deletions.waiting)+c.deletions.pausing >= maxDeletions
-	c.mu.Unlock()
+// enqueueDeletion deletes objects in the background. It is called by the owner.
+func (h *housekeeper) enqueueDeletion(d deletion) {
+	h.mu.Lock()
+	full := len(h.deletionQueue.pendingOps)+h.deletionQueue.opsInBackoff >= maxQueuedDeletions
+	h.mu.Unlock()
 	if full {
 		return
 	}
-	c.countDeletions(d.job, 1)
-	c.add(&c.deletions, storeOp{
-		do: func(ctx context.Context) error {
-			err := d.carryOut(ctx, c.store)
+	h.addPendingDeletions(d.job, 1)
+	h.enqueueOp(&h.deletionQueue, storeOp{
+		run: func(ctx context.Context) error {
+			err := d.deleteObjects(ctx, h.store)
 			if err == nil {
-				c.countDeletions(d.job, -1)
+				h.addPendingDeletions(d.job, -1)
 			}
 			return err
 		},
-		abandon: func(err error) {
-			c.l.logger.Error("objects can't be deleted, and stay in the store until the next leader tries again; check the store's permissions", "error", err)
-			c.countDeletions(d.job, -1)
+		onAbandon: func(err error) {
+			h.l.logger.Error("objects can't be deleted, and stay in the store until the next leader tries again; check the store's permissions", "error", err)
+			h.addPendingDeletions(d.job, -1)
 		},
 	})
 }
 
-// carryOut deletes as many of the objects as it can, and returns the first error.
-func (d deletion) carryOut(ctx context.Context, s store.Store) (err error) {
+// deleteObjects deletes as many of the objects as it can, and returns the first error.
+func (d deletion) deleteObjects(ctx context.Context, s store.Store) (err error) {
 	for _, object := range d.objects {
 		err = cmp.Or(err, s.Delete(ctx, object))
 	}
@@ -110,52 +110,52 @@ func (d deletion) carryOut(ctx context.Context, s store.Store) (err error) {
 	return err
 }
 
-func (c *housekeeping) countDeletions(id model.JobID, n int) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	j := c.cleanups[id]
+func (h *housekeeper) addPendingDeletions(id model.JobID, delta int) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	j := h.cleanupsByJob[id]
 	if j == nil {
 		j = &jobCleanup{done: make(chan struct{})}
-		c.cleanups[id] = j
+		h.cleanupsByJob[id] = j
 	}
-	j.left += n
-	if j.left == 0 {
+	j.pendingDeletions += delta
+	if j.pendingDeletions == 0 {
 		close(j.done)
-		delete(c.cleanups, id)
+		delete(h.cleanupsByJob, id)
 	}
 }
 
-// deleting returns a channel that closes when a job's deletions are done, or nil if it has none.
-func (c *housekeeping) deleting(id model.JobID) <-chan struct{} {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if j := c.cleanups[id]; j != nil {
+// deletionsDone returns a channel that closes when a job's deletions are done, or nil if it has none.
+func (h *housekeeper) deletionsDone(id model.JobID) <-chan struct{} {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if j := h.cleanupsByJob[id]; j != nil {
 		return j.done
 	}
 	return nil
 }
 
-// sweep repeats the deletions that an earlier leader may have missed. It calls review for every job that has
+// sweepMissedDeletions repeats the deletions that an earlier leader may have missed. It calls review for every job that has
 // objects in the store.
-func (c *housekeeping) sweep() {
-	c.add(&c.deletions, storeOp{do: func(ctx context.Context) error {
+func (h *housekeeper) sweepMissedDeletions() {
+	h.enqueueOp(&h.deletionQueue, storeOp{run: func(ctx context.Context) error {
 		for after := output.Root; ; {
-			id, err := c.jobAfter(ctx, after)
+			id, err := h.nextJobInStore(ctx, after)
 			if err != nil || id == 0 {
 				return err
 			}
 			after = output.JobPrefix(id) + "~" // sorts after all of this job's objects
-			if err := c.l.post(ctx, func() { c.review(model.JobID(id)) }); err != nil {
+			if err := h.l.enqueue(ctx, func() { h.repeatJobDeletions(model.JobID(id)) }); err != nil {
 				return err
 			}
 		}
 	}})
 }
 
-// jobAfter finds the first object that sorts after the given name, and returns the number of the job that owns it.
+// nextJobInStore finds the first object that sorts after the given name, and returns the number of the job that owns it.
 // It returns 0 if there is no such object.
-func (c *housekeeping) jobAfter(ctx context.Context, name string) (uint64, error) {
-	for object, err := range c.store.List(ctx, output.Root, name) {
+func (h *housekeeper) nextJobInStore(ctx context.Context, name string) (uint64, error) {
+	for object, err := range h.store.List(ctx, output.Root, name) {
 		if err != nil {
 			return 0, err
 		}
@@ -166,21 +166,21 @@ func (c *housekeeping) jobAfter(ctx context.Context, name string) (uint64, error
 	return 0, nil
 }
 
-// review repeats the deletions for a job that has ended or is forgotten. It is called by the owner.
-func (c *housekeeping) review(id model.JobID) {
-	s := c.l.ledger.State()
+// repeatJobDeletions repeats the deletions for a job that has ended or is forgotten. It is called by the owner.
+func (h *housekeeper) repeatJobDeletions(id model.JobID) {
+	s := h.l.ledger.State()
 	j := s.Job(id)
 	if j == nil && id <= s.LastJobID {
-		c.cleanUp(ledger.AnnounceJobForgotten{Job: id})
+		h.handleCleanupOrder(ledger.AnnounceJobForgotten{Job: id})
 	}
 	if j == nil || !j.Phase.HasEnded() {
 		return
 	}
-	result, letters := j.NeedsResultOrDeadLetters()
-	if letters && !result {
+	keepsResult, keepsDeadLetters := j.NeedsResultOrDeadLetters()
+	if keepsDeadLetters && !keepsResult {
 		for i := range j.Stages {
-			c.cleanUp(ledger.DropStageOutputs{Job: id, Stage: i})
+			h.handleCleanupOrder(ledger.DropStageOutputs{Job: id, Stage: i})
 		}
 	}
-	c.cleanUp(ledger.AnnounceJobEnded{Job: id, DropOutputs: !result && !letters})
+	h.handleCleanupOrder(ledger.AnnounceJobEnded{Job: id, DropOutputs: !keepsResult && !keepsDeadLetters})
 }

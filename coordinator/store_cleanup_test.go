@@ -16,13 +16,13 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-// lockedObjects is a store that refuses to delete the objects whose names end in "locked".
-type lockedObjects struct {
+// lockedObjectStore is a store that refuses to delete the objects whose names end in "locked".
+type lockedObjectStore struct {
 	store.Store
 	refusals atomic.Int64
 }
 
-func (s *lockedObjects) Delete(ctx context.Context, name string) error {
+func (s *lockedObjectStore) Delete(ctx context.Context, name string) error {
 	if strings.HasSuffix(name, "locked") {
 		s.refusals.Add(1)
 		return errors.New("permission denied")
@@ -30,23 +30,23 @@ func (s *lockedObjects) Delete(ctx context.Context, name string) error {
 	return errors.Join(ctx.Err(), s.Store.Delete(ctx, name))
 }
 
-func TestADeletionContinuesAfterALockedObject(t *testing.T) {
-	s := &lockedObjects{Store: store.NewMemory()}
+func TestDeletion_ContinuesAfterFailedObject(t *testing.T) {
+	s := &lockedObjectStore{Store: store.NewMemory()}
 	if err := s.Create(t.Context(), "other", strings.NewReader("")); err != nil {
 		t.Fatal(err)
 	}
-	err := deletion{objects: []string{"locked", "other"}}.carryOut(t.Context(), s)
+	err := deletion{objects: []string{"locked", "other"}}.deleteObjects(t.Context(), s)
 	if _, read := store.ReadAll(t.Context(), s, "other", 0, -1); err == nil || !errors.Is(read, store.ErrMissing) {
 		t.Errorf("the deletion returned %v, and reading the other object %v; want an error, and that object gone", err, read)
 	}
 }
 
-func TestFailingDeletionsBlockNothingAndEnd(t *testing.T) {
-	s := &lockedObjects{Store: store.NewMemory()}
-	inWorld(t, Config{Store: s}, func(w *world) {
+func TestDeletion_FailuresBlockNoOthersAndAreAbandoned(t *testing.T) {
+	s := &lockedObjectStore{Store: store.NewMemory()}
+	withCoordinator(t, Config{Store: s}, func(w *testCoordinator) {
 		var locked []string
-		for job := range uint64(2 * storeOpsAtOnce) {
-			id, prefix := w.endedJob(), output.LogPrefix(job+1)
+		for job := range uint64(2 * maxConcurrentStoreOps) {
+			id, prefix := w.submitAndCancel(), output.LogPrefix(job+1)
 			locked = append(locked, prefix+"0-locked")
 			must.OK(w, s.Create(w.ctx, prefix+"0-locked", strings.NewReader("")))
 			for i := range 50 {
@@ -54,15 +54,15 @@ func TestFailingDeletionsBlockNothingAndEnd(t *testing.T) {
 			}
 			must.OK(w, w.client.Remove(w.ctx, id))
 		}
-		advance(time.Second)
+		advanceTime(time.Second)
 		slices.Sort(locked)
-		if got := w.objects(); !slices.Equal(got, locked) {
+		if got := w.listJobObjects(); !slices.Equal(got, locked) {
 			t.Errorf("the store has %d objects, want only the %d locked ones", len(got), len(locked))
 		}
-		advance(abandonAfter + lastRetry)
+		advanceTime(abandonStoreOpAfter + maxStoreBackoff)
 		refusals := s.refusals.Load()
-		advance(time.Hour)
-		if more := s.refusals.Load() - refusals; more > 0 || w.c.routing.Load().leader.housekeeping.deleting(model.JobID(1)) != nil {
+		advanceTime(time.Hour)
+		if more := s.refusals.Load() - refusals; more > 0 || w.c.routing.Load().leader.housekeeper.deletionsDone(model.JobID(1)) != nil {
 			t.Errorf("the deletions continue: %d more attempts", more)
 		}
 	})

@@ -40,21 +40,21 @@ func (c *delayedConn) Write(data []byte) (int, error) {
 func TestCreateObject_NeedsFewRoundTrips(t *testing.T) {
 	const roundTrip = 500 * time.Millisecond
 	synctest.Test(t, func(t *testing.T) {
-		links := &network{}
-		w := newWorld(t, links, Config{})
+		links := &fakeNetwork{}
+		w := newTestCoordinator(t, links, Config{})
 		defer w.close()
 		delayed := grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
 			conn, err := links.dial(ctx, address)
 			return &delayedConn{Conn: conn, delay: roundTrip}, err
 		})
-		conn := must.Get(grpc.NewClient("passthrough:///"+one, append(links.options(), delayed)...))
+		conn := must.Get(grpc.NewClient("passthrough:///"+firstAddress, append(links.options(), delayed)...))
 		defer conn.Close()
-		w.submit("first")
+		w.submitReadOnce("first")
 		content := make([]byte, 8_000_000)
 		rand.Read(content)
 
 		started := time.Now()
-		must.OK(t, remote.New(t.TempDir(), remote.LinkOver(conn, one)).Create(w.ctx, "jobs/1/o", bytes.NewReader(content)))
+		must.OK(t, remote.New(t.TempDir(), remote.LinkOver(conn, firstAddress)).Create(w.ctx, "jobs/1/o", bytes.NewReader(content)))
 		trips := time.Since(started) / roundTrip
 		t.Logf("the upload took %d round trips", trips)
 		if trips > 8 {

@@ -7,19 +7,19 @@ import (
 	"github.com/millrace/millrace/internal/contract/rpc"
 )
 
-// awaitLog implements remote.AwaitLog. Unlike ask, it keeps waiting while the log is stalled. Because it forces a
+// awaitLogWrite implements remote.AwaitLog. Unlike ask, it keeps waiting while the log is stalled. Because it forces a
 // write, even an idle leader notices the outage, and reports it to the job's clients.
-func (c *Coordinator) awaitLog(ctx context.Context) (stalled bool, err error) {
-	l, err := c.leading(ctx)
+func (c *Coordinator) awaitLogWrite(ctx context.Context) (stalled bool, err error) {
+	l, err := c.requireLeader(ctx)
 	if err != nil {
 		return false, err
 	}
-	period := l.healthy.Load()
-	ctx, stop := during(ctx, l.ctx)
+	period := l.healthyPeriod.Load()
+	ctx, stop := withCancelOn(ctx, l.termCtx)
 	defer stop()
 
 	durable := make(chan struct{})
-	if err := l.post(ctx, func() { l.dispatcher.WhenDurable(func() { close(durable) }) }); err != nil {
+	if err := l.enqueue(ctx, func() { l.dispatcher.WhenDurable(func() { close(durable) }) }); err != nil {
 		return false, err
 	}
 	select {
@@ -34,7 +34,7 @@ func (c *Coordinator) awaitLog(ctx context.Context) (stalled bool, err error) {
 // nil and errors that already have a code unchanged.
 func retryableStoreError(err error) error {
 	if api.CodeOf(err) != api.Internal {
-		return clientError(err)
+		return toClientError(err)
 	}
 	return rpc.Errorf(api.Unavailable, "the coordinator's store fails: %v", err)
 }

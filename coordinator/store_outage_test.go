@@ -22,20 +22,20 @@ import (
 // outageStore fails to create and read the objects below a prefix, until some time.
 type outageStore struct {
 	store.Store
-	prefix string
-	until  atomic.Int64 // in Unix nanoseconds
-	// relapses is the number of outages of a minute that still begin when a job's object is created.
-	relapses atomic.Int32
+	prefix     string
+	failsUntil atomic.Int64 // in Unix nanoseconds
+	// remainingOutages is the number of outages of a minute that still begin when a job's object is created.
+	remainingOutages atomic.Int32
 }
 
-func (s *outageStore) failFor(d time.Duration) { s.until.Store(time.Now().Add(d).UnixNano()) }
+func (s *outageStore) failFor(d time.Duration) { s.failsUntil.Store(time.Now().Add(d).UnixNano()) }
 
 func (s *outageStore) fails(name string) bool {
-	return strings.HasPrefix(name, s.prefix) && time.Now().UnixNano() < s.until.Load()
+	return strings.HasPrefix(name, s.prefix) && time.Now().UnixNano() < s.failsUntil.Load()
 }
 
 func (s *outageStore) Create(ctx context.Context, name string, content io.Reader) error {
-	if strings.HasPrefix(name, "jobs/") && s.relapses.Add(-1) >= 0 {
+	if strings.HasPrefix(name, "jobs/") && s.remainingOutages.Add(-1) >= 0 {
 		s.failFor(time.Minute)
 	}
 	if s.fails(name) {
@@ -52,22 +52,22 @@ func (s *outageStore) Read(ctx context.Context, name string, offset, length int6
 }
 
 // withOutageStore runs a test with an idle leader that has one job, and a client that has made no call yet.
-func withOutageStore(t *testing.T, prefix string, test func(*world, *outageStore, *api.Client), options ...api.DialOption) {
+func withOutageStore(t *testing.T, prefix string, test func(*testCoordinator, *outageStore, *api.Client), options ...api.DialOption) {
 	synctest.Test(t, func(t *testing.T) {
-		s, net := &outageStore{Store: store.NewMemory(), prefix: prefix}, &network{}
-		w := newWorld(t, net, lasting(s, one))
+		s, net := &outageStore{Store: store.NewMemory(), prefix: prefix}, &fakeNetwork{}
+		w := newTestCoordinator(t, net, durableConfig(s, firstAddress))
 		defer w.close()
-		w.submit("first")
-		client := must.Get(api.Dial(one, append(options, api.WithGRPC(net.options()...))...))
+		w.submitReadOnce("first")
+		client := must.Get(api.Dial(firstAddress, append(options, api.WithGRPC(net.options()...))...))
 		defer client.Close()
 		test(w, s, client)
 	})
 }
 
 func TestStoreOutage_TransfersWaitForTheLog(t *testing.T) {
-	withOutageStore(t, "", func(w *world, s *outageStore, _ *api.Client) {
-		objects, want := remote.New(w.TempDir(), remote.LinkOver(w.conn, one)), strings.Repeat("abc", 500_000)
-		s.relapses.Store(4)
+	withOutageStore(t, "", func(w *testCoordinator, s *outageStore, _ *api.Client) {
+		objects, want := remote.New(w.TempDir(), remote.LinkOver(w.conn, firstAddress)), strings.Repeat("abc", 500_000)
+		s.remainingOutages.Store(4)
 		must.OK(w, objects.Create(w.ctx, "jobs/1/o", strings.NewReader(want)))
 		for _, outage := range []time.Duration{3 * time.Second, 2 * time.Minute} {
 			s.failFor(outage)
@@ -82,36 +82,36 @@ func TestStoreOutage_TransfersWaitForTheLog(t *testing.T) {
 }
 
 func TestStoreOutage_TransfersEndWhileTheLogWorks(t *testing.T) {
-	files := filesOf(t, "text")
-	withOutageStore(t, "jobs/", func(w *world, s *outageStore, client *api.Client) {
+	files := writeUploadFiles(t, "text")
+	withOutageStore(t, "jobs/", func(w *testCoordinator, s *outageStore, client *api.Client) {
 		s.failFor(time.Hour)
-		_, err := remote.New(w.TempDir(), remote.LinkOver(w.conn, one)).Read(w.ctx, "jobs/1/o", 0, -1)
+		_, err := remote.New(w.TempDir(), remote.LinkOver(w.conn, firstAddress)).Read(w.ctx, "jobs/1/o", 0, -1)
 		if !errors.Is(err, remote.ErrTransferAbandoned) || !strings.Contains(err.Error(), "--store") {
 			t.Errorf("got %v, want ErrTransferAbandoned with advice about the store", err)
 		}
-		job := must.Get(client.Submit(w.ctx, spec(), "", api.With(files)))
+		job := must.Get(client.Submit(w.ctx, newSpec(), "", api.With(files)))
 		w.wantError("the upload", client.Upload(w.ctx, job.GetId(), files, nil), api.Unavailable)
 	})
 }
 
 func TestStoreOutage_WaitingClientSubmitsOnce(t *testing.T) {
-	files := filesOf(t, "text")
+	files := writeUploadFiles(t, "text")
 	var reports atomic.Int32
-	withOutageStore(t, "", func(w *world, s *outageStore, client *api.Client) {
+	withOutageStore(t, "", func(w *testCoordinator, s *outageStore, client *api.Client) {
 		s.failFor(2 * time.Minute)
-		job, err := client.Submit(api.WithRetryTimeout(w.ctx, api.RetryForever), spec(), "", api.With(files))
+		job, err := client.Submit(api.WithRetryTimeout(w.ctx, api.RetryForever), newSpec(), "", api.With(files))
 		must.OK(w, err)
 		if jobs := must.Get(client.List(w.ctx, 0)); len(jobs) != 2 || reports.Load() != 1 {
 			t.Errorf("got %d jobs and %d reports of the wait, want 2 and 1", len(jobs), reports.Load())
 		}
-		s.relapses.Store(2)
+		s.remainingOutages.Store(2)
 		must.OK(w, client.Upload(w.ctx, job.GetId(), files, nil))
 	}, api.OnWait(func(error) { reports.Add(1) }))
 }
 
 func TestStoreOutage_OtherCallsTimeOut(t *testing.T) {
-	withOutageStore(t, "", func(w *world, s *outageStore, client *api.Client) {
-		id := w.submit("first").GetId()
+	withOutageStore(t, "", func(w *testCoordinator, s *outageStore, client *api.Client) {
+		id := w.submitReadOnce("first").GetId()
 		check := func(call string, err error, wantsWarning bool) {
 			if e := w.wantError(call, err, api.Unavailable); strings.Contains(e.Message, protocol.MayTakeEffect) != wantsWarning {
 				t.Errorf("%s: got %q, want a warning: %v", call, e.Message, wantsWarning)
@@ -127,18 +127,18 @@ func TestStoreOutage_OtherCallsTimeOut(t *testing.T) {
 		check("Logs", err, false)
 		killed := make(chan struct{})
 		time.AfterFunc(time.Second, func() { w.kill(); close(killed) })
-		_, err = client.Submit(w.ctx, spec(), "")
+		_, err = client.Submit(w.ctx, newSpec(), "")
 		check("Submit to a coordinator that dies", err, true)
 		<-killed
-		_, err = client.Submit(w.ctx, spec(), "")
+		_, err = client.Submit(w.ctx, newSpec(), "")
 		check("Submit to a dead coordinator", err, false)
 	})
 }
 
 func TestStoreOutage_WaitingCallGivesUpWhileLogWorks(t *testing.T) {
-	withOutageStore(t, "jobs/", func(w *world, s *outageStore, client *api.Client) {
+	withOutageStore(t, "jobs/", func(w *testCoordinator, s *outageStore, client *api.Client) {
 		s.failFor(10 * time.Minute)
-		large := spec(func(s *pb.JobSpec) {
+		large := newSpec(func(s *pb.JobSpec) {
 			s.Stages[0].Processor = &pb.Stage_Command{Command: "echo " + strings.Repeat("x", 70_000)}
 		})
 		_, err := client.Submit(api.WithRetryTimeout(w.ctx, api.RetryForever), large, "")

@@ -14,14 +14,14 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
-// PrepareRestored makes a copy of a backup safe to serve. It pauses every unfinished job, because the job may have
+// PrepareRestoredStore makes a copy of a backup safe to serve. It pauses every unfinished job, because the job may have
 // finished or been cancelled after the backup, and then renames the log. It returns the new name and the number of
 // paused jobs. No coordinator may use the store meanwhile.
 //
 // The pauses are ordinary facts, so coordinators need no rule for restores: every leader reads the pauses before it
 // grants a lease, and a resumed job stays resumed. The rename comes last, so a log that has its new name also has all
-// the pauses. After a crash or an error, call PrepareRestored again.
-func PrepareRestored(ctx context.Context, s store.Store) (name consensus.LogName, paused int, err error) {
+// the pauses. After a crash or an error, call PrepareRestoredStore again.
+func PrepareRestoredStore(ctx context.Context, s store.Store) (name consensus.LogName, paused int, err error) {
 	err = log.AppendOffline(ctx, s, func() (pauses [][]byte, _ error) {
 		report, logged, err := replayLog(ctx, s)
 		if err != nil {

@@ -17,19 +17,19 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-// backupOf returns the store of a coordinator that was killed after it had finished one job and begun another. If
+// makeBackup returns the store of a coordinator that was killed after it had finished one job and begun another. If
 // the plan is not nil, the second job has a running batch.
-func backupOf(t *testing.T, change func(*pb.JobSpec), p *workpb.Plan) store.Store {
-	w := newWorld(t, &network{}, lasting(store.NewMemory(), one))
+func makeBackup(t *testing.T, change func(*pb.JobSpec), p *workpb.Plan) store.Store {
+	w := newTestCoordinator(t, &fakeNetwork{}, durableConfig(store.NewMemory(), firstAddress))
 	defer w.close()
 	f := w.attach("old", 1)
 	w.runJob(f, 1, func(int64) string { return "done" })
-	_, err := w.client.Submit(w.ctx, spec(change), "")
+	_, err := w.client.Submit(w.ctx, newSpec(change), "")
 	must.OK(t, err)
 	if p != nil {
-		f.credit(2)
-		f.plan(p)
-		f.grant()
+		f.sendCredit(2)
+		f.reportPlan(p)
+		f.nextGrant()
 	}
 	synctest.Wait()
 	w.kill()
@@ -38,11 +38,11 @@ func backupOf(t *testing.T, change func(*pb.JobSpec), p *workpb.Plan) store.Stor
 
 // wantPaused checks that the newest job stays paused beyond the grace period for the previous leader's workers, and
 // that an idle worker receives no lease. It returns the job's ID and the worker.
-func (w *world) wantPaused() (string, *fakeWorker) {
+func (w *testCoordinator) wantPaused() (string, *fakeWorker) {
 	w.Helper()
-	advance(2 * time.Minute)
+	advanceTime(2 * time.Minute)
 	f := w.attachWithCredit()
-	advance(time.Second)
+	advanceTime(time.Second)
 	f.catchUp()
 	jobs, err := w.client.List(w.ctx, 0)
 	must.OK(w, err)
@@ -52,19 +52,19 @@ func (w *world) wantPaused() (string, *fakeWorker) {
 	return jobs[0].GetId(), f
 }
 
-func TestRestoredJobsWaitUntilResumed(t *testing.T) {
-	program := planOf(3)
+func TestRestore_PausesJobsUntilResumed(t *testing.T) {
+	program := newPlan(3)
 	program.Stages[0].Requires = []string{"command:cat"}
 	for name, c := range map[string]struct {
 		change func(*pb.JobSpec)
 		plan   *workpb.Plan
 	}{
-		"queued":          {sqlOnly, nil},
-		"running":         {sqlOnly, planOf(3)},
+		"queued":          {withSQLOnly, nil},
+		"running":         {withSQLOnly, newPlan(3)},
 		"delayed":         {func(s *pb.JobSpec) { s.Delay = durationpb.New(time.Minute) }, nil},
 		"without retries": {func(s *pb.JobSpec) { s.Retries = new(uint32(0)) }, program},
 		"stream": {func(s *pb.JobSpec) {
-			sqlOnly(s)
+			withSQLOnly(s)
 			s.Source = &pb.Source{Files: []string{"/in"}}
 			s.Follow = &pb.Follow{}
 			s.Sink = &pb.Sink{Files: &pb.FileSink{Folder: "/out"}}
@@ -72,72 +72,72 @@ func TestRestoredJobsWaitUntilResumed(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				s := backupOf(t, c.change, c.plan)
+				s := makeBackup(t, c.change, c.plan)
 				restore := func() {
-					if _, paused, err := PrepareRestored(t.Context(), s); err != nil || paused != 1 {
+					if _, paused, err := PrepareRestoredStore(t.Context(), s); err != nil || paused != 1 {
 						t.Fatalf("got %d paused jobs and %v, want 1", paused, err)
 					}
 				}
-				serve := func(address string, do func(*world)) {
-					w := newWorld(t, &network{}, lasting(s, address))
+				serve := func(address string, do func(*testCoordinator)) {
+					w := newTestCoordinator(t, &fakeNetwork{}, durableConfig(s, address))
 					defer w.close()
 					synctest.Wait() // until the coordinator has read the log
 					do(w)
 					w.kill()
 				}
 				restore()
-				serve(one, func(w *world) { w.wantPaused() })
+				serve(firstAddress, func(w *testCoordinator) { w.wantPaused() })
 				var id string
-				serve(two, func(w *world) {
+				serve(secondAddress, func(w *testCoordinator) {
 					var f *fakeWorker
 					id, f = w.wantPaused()
 					_, err := w.client.Resume(w.ctx, id)
 					must.OK(t, err)
-					f.grant()
+					f.nextGrant()
 				})
-				serve(two, func(w *world) {
+				serve(secondAddress, func(w *testCoordinator) {
 					if job, err := w.client.Get(w.ctx, id); err != nil || job.GetPaused() {
 						t.Fatalf("after a restart, the resumed job has paused=%v: %v", job.GetPaused(), err)
 					}
 				})
 				restore()
-				serve(one, func(w *world) { w.wantPaused() })
+				serve(firstAddress, func(w *testCoordinator) { w.wantPaused() })
 			})
 		})
 	}
 }
 
-// limitedWrites is a store that fails after a number of writes.
-type limitedWrites struct {
+// writeLimitedStore is a store that fails after a number of writes.
+type writeLimitedStore struct {
 	store.Store
-	left atomic.Int32
+	remainingWrites atomic.Int32
 }
 
-func (s *limitedWrites) Create(ctx context.Context, name string, content io.Reader) error {
-	if s.left.Add(-1) < 0 {
+func (s *writeLimitedStore) Create(ctx context.Context, name string, content io.Reader) error {
+	if s.remainingWrites.Add(-1) < 0 {
 		return io.ErrClosedPipe
 	}
 	return s.Store.Create(ctx, name, content)
 }
 
-func TestAnInterruptedRestoreCanBeRepeated(t *testing.T) {
+func TestRestore_CanBeRepeatedAfterInterruption(t *testing.T) {
 	for writes, finished := int32(0), false; !finished && !t.Failed(); writes++ {
 		synctest.Test(t, func(t *testing.T) {
-			s := backupOf(t, sqlOnly, planOf(3))
+			s := makeBackup(t, withSQLOnly, newPlan(3))
 			before, err := CheckLog(t.Context(), s)
 			must.OK(t, err)
-			failing := &limitedWrites{Store: s}
-			failing.left.Store(writes)
-			_, _, err = PrepareRestored(t.Context(), failing)
+			failing := &writeLimitedStore{Store: s}
+			failing.remainingWrites.Store(writes)
+			_, _, err = PrepareRestoredStore(t.Context(), failing)
 			finished = err == nil
 			if after, err := CheckLog(t.Context(), s); err != nil || finished != (after.LogName != before.LogName) {
 				t.Fatalf("after %d writes, finished=%v, and the log %v is named %v: %v", writes, finished, before.LogName, after.LogName, err)
 			}
 			if !finished {
-				_, _, err = PrepareRestored(t.Context(), s)
+				_, _, err = PrepareRestoredStore(t.Context(), s)
 				must.OK(t, err)
 			}
-			w := newWorld(t, &network{}, lasting(s, one))
+			w := newTestCoordinator(t, &fakeNetwork{}, durableConfig(s, firstAddress))
 			defer w.close()
 			w.wantPaused()
 		})

@@ -12,19 +12,21 @@ import (
 var errStoreFull = rpc.Errorf(api.Full, "there is no room for this job in the coordinator's store (--store): "+
 	"remove jobs (millrace cancel, then millrace rm), or free space on its disk")
 
-// isFull reports whether an error comes from a full disk.
-func isFull(err error) bool { return errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT) }
-
-// reserveSpace reserves room in the store for a submission of the given size, and reports whether the submission
-// fits. It leaves room for the log, and for other submissions that are not yet written. The caller must call
-// release even if the submission doesn't fit.
-func (c *Coordinator) reserveSpace(bytes int) (fits bool, release func()) {
-	fits = c.reserved.Add(int64(bytes)) <= store.Spare(c.config.Store)
-	return fits, func() { c.reserved.Add(-int64(bytes)) }
+// isDiskFullError reports whether an error comes from a full disk.
+func isDiskFullError(err error) bool {
+	return errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT)
 }
 
-// stalledBy returns the error for calls while the log can't be written.
-func stalledBy(err error) error {
+// reserveStoreSpace reserves room in the store for a submission of the given size, and reports whether the submission
+// fits. It leaves room for the log, and for other submissions that are not yet written. The caller must call
+// release even if the submission doesn't fit.
+func (c *Coordinator) reserveStoreSpace(bytes int) (fits bool, release func()) {
+	fits = c.reservedStoreBytes.Add(int64(bytes)) <= store.Spare(c.config.Store)
+	return fits, func() { c.reservedStoreBytes.Add(-int64(bytes)) }
+}
+
+// logStalledError returns the error for calls while the log can't be written.
+func logStalledError(err error) error {
 	if full, ok := errors.AsType[store.FullError](err); ok {
 		return rpc.Errorf(api.Unavailable, "the store's disk is full (--store), so the coordinator can't write its log, and all jobs wait for room: %v", full)
 	}

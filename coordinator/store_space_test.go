@@ -17,14 +17,14 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-// smallDisk is a store with the limits of a folder on a small disk.
-type smallDisk struct{ store.Store }
+// smallDiskStore is a store with the limits of a folder on a small disk.
+type smallDiskStore struct{ store.Store }
 
-var diskWrites sync.Mutex
+var diskWriteMu sync.Mutex
 
 const diskBytes, diskReserve, diskBlock = 4 << 20, 1 << 20, 4 << 10
 
-func (d smallDisk) Spare() int64 {
+func (d smallDiskStore) Spare() int64 {
 	spare := int64(diskBytes - diskReserve)
 	for object := range d.List(context.Background(), "", "") {
 		spare -= object.Size + diskBlock
@@ -32,15 +32,15 @@ func (d smallDisk) Spare() int64 {
 	return spare
 }
 
-func (d smallDisk) Create(ctx context.Context, name string, content io.Reader) error {
+func (d smallDiskStore) Create(ctx context.Context, name string, content io.Reader) error {
 	data, err := io.ReadAll(content)
 	if err != nil {
 		return err
 	}
 	// Serialize the writes. Otherwise log entries could use up the free space between a snapshot's check for space
 	// and its write.
-	diskWrites.Lock()
-	defer diskWrites.Unlock()
+	diskWriteMu.Lock()
+	defer diskWriteMu.Unlock()
 	needs := int64(len(data))
 	if strings.Contains(name, "snapshot") {
 		needs += min(needs, diskReserve)
@@ -51,9 +51,9 @@ func (d smallDisk) Create(ctx context.Context, name string, content io.Reader) e
 	return d.Store.Create(ctx, name, bytes.NewReader(data))
 }
 
-func TestAFullStoreRefusesOnlySubmissions(t *testing.T) {
-	inWorld(t, lasting(smallDisk{store.NewMemory()}, one), func(w *world) {
-		large := spec(func(s *pb.JobSpec) { s.Source = &pb.Source{Records: []string{strings.Repeat("x", 200<<10)}} })
+func TestFullStore_RefusesOnlyNewSubmissions(t *testing.T) {
+	withCoordinator(t, durableConfig(smallDiskStore{store.NewMemory()}, firstAddress), func(w *testCoordinator) {
+		large := newSpec(func(s *pb.JobSpec) { s.Source = &pb.Source{Records: []string{strings.Repeat("x", 200<<10)}} })
 		var err error
 		for i := 0; err == nil; i++ {
 			_, err = w.client.Submit(w.ctx, large, fmt.Sprint(i))
@@ -69,7 +69,7 @@ func TestAFullStoreRefusesOnlySubmissions(t *testing.T) {
 			must.OK(w, err)
 			must.OK(w, w.client.Remove(w.ctx, job.GetId()))
 		}
-		advance(10 * time.Second)
+		advanceTime(10 * time.Second)
 		_, err = w.client.Submit(w.ctx, large, "")
 		must.OK(w, err)
 	})
@@ -77,13 +77,13 @@ func TestAFullStoreRefusesOnlySubmissions(t *testing.T) {
 
 // Every call writes a log entry, which takes a block of the disk. Even many calls must not use up the space that
 // is reserved for the log.
-func TestCallsDoNotUseUpTheReserve(t *testing.T) {
-	inWorld(t, lasting(smallDisk{store.NewMemory()}, one), func(w *world) {
+func TestFullStore_CallsDoNotExhaustLogReserve(t *testing.T) {
+	withCoordinator(t, durableConfig(smallDiskStore{store.NewMemory()}, firstAddress), func(w *testCoordinator) {
 		must.OK(w, w.store.Create(w.ctx, "other", bytes.NewReader(make([]byte, diskBytes-diskReserve))))
 		for range 2 * diskReserve / diskBlock {
 			_, err := w.client.List(w.ctx, 0)
 			must.OK(w, err)
-			advance(time.Millisecond)
+			advanceTime(time.Millisecond)
 		}
 	})
 }

@@ -16,19 +16,19 @@ import (
 
 // The fixture's snapshot contains the request ID of a removed job. It was stored without a hash of the request, so any
 // submission under that ID counts as a resend until the ID expires.
-func TestUpgradeFromAStoredRequestID(t *testing.T) {
+func TestUpgrade_RequestIDWithoutHashCountsAsResend(t *testing.T) {
 	const folder, removedJob = "../internal/tests/e2e/testdata/v0.1.0/snapshot/store/", "5fdto-2"
 	writtenAt := time.Date(2027, time.January, 2, 20, 40, 0, 0, time.UTC)
 	synctest.Test(t, func(t *testing.T) {
-		advance(time.Until(writtenAt))
+		advanceTime(time.Until(writtenAt))
 		s := store.NewMemory()
 		for _, file := range must.Get(os.ReadDir(folder + "log")) {
 			name := "log/" + file.Name()
 			must.OK(t, s.Create(t.Context(), name, bytes.NewReader(must.Get(os.ReadFile(folder+name)))))
 		}
-		w := newWorld(t, &network{}, lasting(s, one))
+		w := newTestCoordinator(t, &fakeNetwork{}, durableConfig(s, firstAddress))
 		defer w.close()
-		advance(time.Minute) // long enough to replace the leader that wrote the fixture
+		advanceTime(time.Minute) // long enough to replace the leader that wrote the fixture
 
 		for _, record := range []string{"a", "not the original record"} {
 			request := &pb.SubmitJobRequest{}

@@ -65,7 +65,7 @@
 //   - A term has at most one leader, so the fences of two leaders differ. TestSeeds, TestFailover_CandidateForTakenTermFollows.
 //   - All replicas apply the same facts in the same order. A deposed leader forgets the facts that it failed to write.
 //     TestSeeds, TestFailover_DeposedLeaderDropsUnwrittenFacts; "a deposed leader keeps the facts that it applied".
-//   - A deferred order is delivered only when all earlier facts are durable. TestLeaderWithoutItsStoreIsReplaced in
+//   - A deferred order is delivered only when all earlier facts are durable. TestFailover_ReplacesLeaderWithFailedStore in
 //     package coordinator; "a missing entry counts as created".
 //   - A deferred order proves that its coordinator still led after deferring it, so an answer that waits for the log is never
 //     stale. TestSeeds; "a deferred order uses the entry that is already being written".

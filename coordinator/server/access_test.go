@@ -220,7 +220,7 @@ func TestAudit_LogsAcceptedAndRejectedChanges(t *testing.T) {
 func discardValue[T any](_ T, err error) error { return err }
 
 func TestOverload_SubmissionFloodDoesNotBlockOtherClients(t *testing.T) {
-	s, dir := startWithTLS(t, func(c *Config) { c.Coordinator.MaxMemory = 256 << 20 })
+	s, dir := startWithTLS(t, func(c *Config) { c.Coordinator.MaxMemoryBytes = 256 << 20 })
 	ctx := testContext(t)
 	conns := dialAs(t, s, dir, map[string]identity.Role{"mallory": identity.Client, "anna": identity.Client})
 	var flood sync.WaitGroup

@@ -36,7 +36,7 @@ func (s *identityService) RenewCertificate(ctx context.Context, r *pb.RenewCerti
 	if s.signer == nil {
 		return nil, errNoCAKey
 	}
-	if err := s.server.coordinator.Confirm(ctx); err != nil {
+	if err := s.server.coordinator.CheckLeaderAndBans(ctx); err != nil {
 		return nil, err
 	}
 	cert, caller, err := s.signer.Renew(ctx, r.GetSigningRequest())
@@ -62,7 +62,7 @@ func (s *identityService) CreateToken(ctx context.Context, r *pb.CreateTokenRequ
 	if s.signer == nil {
 		return nil, errNoCAKey
 	}
-	if err := s.server.coordinator.Confirm(ctx); err != nil {
+	if err := s.server.coordinator.CheckLeaderAndBans(ctx); err != nil {
 		return nil, err
 	}
 	if err := s.server.certReloader.Bans().Check(identity.Peer{Name: r.GetName()}); err != nil {

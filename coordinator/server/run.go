@@ -44,7 +44,7 @@ func (s *Server) Run(ctx context.Context) error {
 		stopServing()
 		return errors.Join(err, leaveErr, components.Wait(), s.close())
 	}
-	memberUpdates := newMemberUpdateQueue(s.gossipID.name, s.coordinator.Observe)
+	memberUpdates := newMemberUpdateQueue(s.gossipID.name, s.coordinator.ObserveMember)
 	start("coordinator", func() error { defer close(coordinatorDone); return s.coordinator.Run(coordinatorCtx) })
 	start("server", func() error { return s.grpcServer.Serve(s.listener) })
 	start("members", func() error { return memberUpdates.deliverUpdates(serveCtx) })

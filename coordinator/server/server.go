@@ -159,16 +159,16 @@ func (s *Server) open() error {
 	c := s.config.Coordinator
 	c.Store = logLatencyStore{s.store, s.logWriteLatency}
 	c.StoreURL = s.config.StoreURL
-	c.Lasting = true
+	c.Durable = true
 	c.Address = s.advertisedAddr
-	c.Peers = peerDialOptions
-	c.Secured = s.config.TLS.Set()
-	c.Leads = func(term uint64, log gossip.LogName) {
+	c.PeerDialOptions = peerDialOptions
+	c.UsesCertificates = s.config.TLS.Set()
+	c.OnLeadershipChange = func(term uint64, log gossip.LogName) {
 		s.announcedLogName.Store(log)
 		s.gossip.Lead(term, log)
 	}
-	c.Members = func() []gossip.Member { return s.gossip.Members() }
-	c.Leave = func() { s.stopAfterDrain() }
+	c.GossipMembers = func() []gossip.Member { return s.gossip.Members() }
+	c.OnDrained = func() { s.stopAfterDrain() }
 	s.coordinator, err = coordinator.New(c)
 	if err != nil {
 		return err
@@ -267,7 +267,7 @@ func (s *Server) setUpCredentials() ([]grpc.ServerOption, []grpc.DialOption, *id
 	reloader.LogTo(s.config.Logger)
 	s.certReloader = reloader
 	s.config.Coordinator.Bans = reloader.Bans()
-	s.config.Coordinator.CertificateExpires = reloader.Expires
+	s.config.Coordinator.CertificateExpiry = reloader.Expires
 	var signer *identity.Signer
 	if s.config.CAKeyFile != "" {
 		if signer, err = reloader.Signer(s.config.CAKeyFile, s.config.CertValidity); err != nil {

@@ -37,7 +37,7 @@ func TestStartup_RefusesTLSStoreWithoutTLS(t *testing.T) {
 	s, dir := startWithTLS(t, func(c *Config) { c.StoreURL, c.OpenStore = original, openFullStore })
 	_, err := api.NewClient(dialAs(t, s, dir, map[string]identity.Role{"ann": identity.Client})["ann"]).List(testContext(t), 0)
 	noError(t, err)
-	if report, err := coordinator.Check(testContext(t), s.store); err != nil || len(report.Findings) > 0 {
+	if report, err := coordinator.CheckStore(testContext(t), s.store); err != nil || len(report.Findings) > 0 {
 		t.Errorf("Check: got %v, %v, want no findings", report.Findings, err)
 	}
 	noError(t, os.CopyFS(filepath.Join(backup, "log"), os.DirFS(filepath.Join(original, "log"))))

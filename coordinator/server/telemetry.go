@@ -47,8 +47,8 @@ func (c metricsCollector) Collect(to chan<- prometheus.Metric) {
 		if strings.HasSuffix(m.Name, "_total") {
 			kind = prometheus.CounterValue
 		}
-		names := m.Label[:len(m.Label)/2]
-		values := m.Label[len(m.Label)/2:]
+		names := m.LabelPair[:len(m.LabelPair)/2]
+		values := m.LabelPair[len(m.LabelPair)/2:]
 		to <- prometheus.MustNewConstMetric(prometheus.NewDesc("millrace_"+m.Name, m.Help, names, nil), kind, m.Value, values...)
 	}
 }

@@ -49,7 +49,7 @@ func TestStartup_TLSRequiresLeaseKey(t *testing.T) {
 
 // useLongLeases makes leases so long that they don't expire during a test, even without heartbeats.
 func useLongLeases(c *Config) {
-	c.Coordinator.Lease, c.Coordinator.Heartbeat = 10*testTimeout, testTimeout
+	c.Coordinator.LeaseDuration, c.Coordinator.HeartbeatInterval = 10*testTimeout, testTimeout
 }
 
 func TestWorkerAccess_NameIsBoundToOneCertificate(t *testing.T) {

@@ -21,7 +21,7 @@ import (
 // memory.
 func (b *bench) startWithoutLog() (*cluster, error) {
 	var member *gossip.Gossip
-	coord, err := coordinator.New(coordinator.Config{Leads: func(term uint64, log gossip.LogName) { member.Lead(term, log) }})
+	coord, err := coordinator.New(coordinator.Config{OnLeadershipChange: func(term uint64, log gossip.LogName) { member.Lead(term, log) }})
 	if err != nil {
 		return nil, err
 	}

@@ -115,19 +115,19 @@ func (o *coordinatorOptions) jobFlags(f settings.Flags) {
 	f.Text(&o.config.StoreURL, "store", "url", "one folder per port in $XDG_STATE_HOME/millrace", "where to keep jobs and results: a folder, s3://…, gs://… or az://…")
 	defaults := ledger.DefaultConfig()
 	c := &o.config.Coordinator
-	c.KeepFor = time.Hour
-	c.KeepJobs = defaults.MaxEndedJobs
+	c.JobRetention = time.Hour
+	c.MaxEndedJobs = defaults.MaxEndedJobs
 	c.MaxJobs = defaults.MaxLiveJobs
-	c.MaxUpload = coordinator.DefaultMaxUpload
-	c.WaitForWorker = defaults.UnschedulableTimeout
-	f.Duration(&c.KeepFor, "keep-for", "", time.Millisecond, "how long to keep a job and its result after the job ends, unless it was submitted with --keep or is a failed stream; a job that can be retried stays for at least 7d")
-	f.Count(&c.KeepJobs, "keep-jobs", "", 1, "the maximum number of ended jobs to keep, not counting jobs submitted with --keep")
+	c.MaxUploadBytes = coordinator.DefaultMaxUploadBytes
+	c.WorkerWaitTimeout = defaults.UnschedulableTimeout
+	f.Duration(&c.JobRetention, "keep-for", "", time.Millisecond, "how long to keep a job and its result after the job ends, unless it was submitted with --keep or is a failed stream; a job that can be retried stays for at least 7d")
+	f.Count(&c.MaxEndedJobs, "keep-jobs", "", 1, "the maximum number of ended jobs to keep, not counting jobs submitted with --keep")
 	f.Count(&c.MaxJobs, "max-jobs", "", 1, "the maximum number of unfinished jobs; one user can use at most half of the capacity that other users leave free")
-	f.Bytes(&c.MaxMemory, "max-memory", "70% of free memory", 64<<20, "memory for requests, jobs and results; one user can use at most half of the memory that other users leave free")
-	f.Bytes(&c.MaxUpload, "max-upload", "", 1, "the maximum size of a job's uploaded files")
+	f.Bytes(&c.MaxMemoryBytes, "max-memory", "70% of free memory", 64<<20, "memory for requests, jobs and results; one user can use at most half of the memory that other users leave free")
+	f.Bytes(&c.MaxUploadBytes, "max-upload", "", 1, "the maximum size of a job's uploaded files")
 	f.Choice((*string)(&c.Access), "access", "own", "with TLS, the access that users have to other users' jobs",
 		string(coordinator.AccessOwn), string(coordinator.AccessRead), string(coordinator.AccessAll))
-	f.Duration(&c.WaitForWorker, "wait-for-worker", "", time.Second, "fail a job if no worker is able to run it for this long")
+	f.Duration(&c.WorkerWaitTimeout, "wait-for-worker", "", time.Second, "fail a job if no worker is able to run it for this long")
 	f.Duration(&c.MaxBatchTime, "max-batch-time", "no limit", time.Millisecond, "stop any batch that runs longer than this, regardless of its job's --timeout")
 	f.Pairs(&o.quotas, "quota", "user=slots", "limit the slots that a user can use at once; * means every other user", func(user, slots string) error {
 		if n, err := strconv.Atoi(slots); err != nil || n < 1 {
@@ -140,13 +140,13 @@ func (o *coordinatorOptions) jobFlags(f settings.Flags) {
 func (o *coordinatorOptions) workerFlags(f settings.Flags) {
 	defaults := ledger.DefaultConfig()
 	c := &o.config.Coordinator
-	c.Lease = defaults.Fleet.LeaseDuration
-	c.TargetLease = defaults.BatchSizing.TargetDuration
+	c.LeaseDuration = defaults.Fleet.LeaseDuration
+	c.TargetBatchTime = defaults.BatchSizing.TargetDuration
 	c.MaxSessions = defaults.Fleet.MaxWorkers
-	f.Duration(&c.Lease, "lease", "", 100*time.Millisecond, "reassign a batch if its worker sends no heartbeat for this long")
-	f.Duration(&c.Heartbeat, "heartbeat", "1s, or a third of --lease", 10*time.Millisecond, "how often workers send a heartbeat")
-	f.Duration(&c.WorkerGone, "worker-gone", "30s, or three times --lease", time.Millisecond, "treat a worker as gone after it is disconnected for this long")
-	f.Duration(&c.TargetLease, "target-lease", "", time.Millisecond, "size batches so that each takes about this long")
+	f.Duration(&c.LeaseDuration, "lease", "", 100*time.Millisecond, "reassign a batch if its worker sends no heartbeat for this long")
+	f.Duration(&c.HeartbeatInterval, "heartbeat", "1s, or a third of --lease", 10*time.Millisecond, "how often workers send a heartbeat")
+	f.Duration(&c.WorkerGoneTimeout, "worker-gone", "30s, or three times --lease", time.Millisecond, "treat a worker as gone after it is disconnected for this long")
+	f.Duration(&c.TargetBatchTime, "target-lease", "", time.Millisecond, "size batches so that each takes about this long")
 	f.Count(&c.MaxSessions, "max-workers", "", 1, "the maximum number of workers")
 }
 
@@ -176,8 +176,8 @@ func (o *coordinatorOptions) finish() error {
 	if err := o.checkTimes(); err != nil {
 		return err
 	}
-	if c.Coordinator.MaxMemory == 0 {
-		c.Coordinator.MaxMemory = embedded.FreeMemory()
+	if c.Coordinator.MaxMemoryBytes == 0 {
+		c.Coordinator.MaxMemoryBytes = embedded.FreeMemory()
 	}
 	c.Coordinator.Quotas = map[string]int{}
 	for user, slots := range o.quotas {
@@ -195,12 +195,12 @@ func (o *coordinatorOptions) finish() error {
 // set to less than --lease.
 func (o *coordinatorOptions) checkTimes() error {
 	c := &o.config.Coordinator
-	if c.Heartbeat > c.Lease/3 {
+	if c.HeartbeatInterval > c.LeaseDuration/3 {
 		return usage("--heartbeat %s is more than a third of --lease %s: two lost heartbeats would end a lease",
-			jobspec.FormatDuration(c.Heartbeat), jobspec.FormatDuration(c.Lease))
+			jobspec.FormatDuration(c.HeartbeatInterval), jobspec.FormatDuration(c.LeaseDuration))
 	}
-	if c.WorkerGone > 0 && c.WorkerGone < c.Lease {
-		return usage("--worker-gone %s is less than --lease %s", jobspec.FormatDuration(c.WorkerGone), jobspec.FormatDuration(c.Lease))
+	if c.WorkerGoneTimeout > 0 && c.WorkerGoneTimeout < c.LeaseDuration {
+		return usage("--worker-gone %s is less than --lease %s", jobspec.FormatDuration(c.WorkerGoneTimeout), jobspec.FormatDuration(c.LeaseDuration))
 	}
 	return nil
 }
@@ -234,7 +234,7 @@ func (a *app) runCoordinator(ctx context.Context, o *coordinatorOptions) error {
 	o.config.Logger = logger
 	o.config.OpenStore = open.Store
 	if os.Getenv("GOMEMLIMIT") == "" {
-		debug.SetMemoryLimit(o.config.Coordinator.MaxMemory)
+		debug.SetMemoryLimit(o.config.Coordinator.MaxMemoryBytes)
 	}
 	s, err := server.New(o.config)
 	if err != nil {

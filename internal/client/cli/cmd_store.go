@@ -104,7 +104,7 @@ func storeSubcommand(
 // checkStore looks for damaged and missing objects in a store, and prints a report. It checks a
 // coordinator's data, and also any jobs that `millrace run --store` saved.
 func (a *app) checkStore(ctx context.Context, s store.Store) error {
-	report, err := coordinator.Check(ctx, s)
+	report, err := coordinator.CheckStore(ctx, s)
 	if err != nil {
 		return failed(err)
 	}
@@ -145,7 +145,7 @@ func checkRuns(ctx context.Context, s store.Store) (runs int, findings []log.Fin
 				return 0, nil, err
 			}
 		case run != checked:
-			report, err := coordinator.Check(ctx, store.Under(s, store.RunsPrefix+run))
+			report, err := coordinator.CheckStore(ctx, store.Under(s, store.RunsPrefix+run))
 			if err != nil {
 				return 0, nil, fmt.Errorf("%s: %w", store.RunsPrefix+run, err)
 			}
@@ -215,7 +215,7 @@ func newStoreJSON(r log.CheckReport, runs, bookmarks int) storeJSON {
 func (a *app) printStoreReport(r log.CheckReport, runs, bookmarks int) error {
 	for _, f := range r.Findings {
 		line := view.Plain(f.String())
-		if job := coordinator.JobOfObject(r.LogName, f.Object); job != "" {
+		if job := coordinator.JobIDForObject(r.LogName, f.Object); job != "" {
 			line += " (job " + job + ")"
 		}
 		if err := a.print("%s\n", line); err != nil {
@@ -260,7 +260,7 @@ func (a *app) prepareRestored(ctx context.Context, s store.Store, force bool) er
 			return failed(fmt.Errorf("the coordinator at %s wrote this log and is still running; if this store is a copy, add --force", view.Plain(report.Leader)))
 		}
 	}
-	name, paused, err := coordinator.PrepareRestored(ctx, s)
+	name, paused, err := coordinator.PrepareRestoredStore(ctx, s)
 	if err != nil {
 		return failed(err)
 	}

@@ -74,7 +74,7 @@ type Config struct {
 	// Logged keeps the coordinator's log in Store, so that another process can continue the job.
 	Logged bool
 	// Shows is a stored job that the coordinator starts with, or nil. See coordinator.Config.Shows.
-	Shows *coordinator.Stored
+	Shows *coordinator.StoredJob
 	// JobID is the ID of the cluster's only job, and must end in "-1". It may be empty. If it is set, the caller
 	// must make sure that no other cluster writes to Store.
 	JobID string
@@ -176,15 +176,15 @@ func Start(config Config) (*Cluster, error) {
 	c := &Cluster{listener: bufconn.Listen(pipeBytes), leads: make(chan struct{}), ended: make(chan error, 4)}
 	c.alive, c.cancel = context.WithCancelCause(context.Background())
 	coordinatorConfig := coordinator.Config{
-		Logger: config.Logger, InProcessWorker: true, Cores: config.Cores, RetainBytes: config.RetainBytes, Shows: config.Shows,
-		JobPrefix: strings.TrimSuffix(config.JobID, "1"), KeepFor: KeepFor, WaitForWorker: config.WaitForWorker,
+		Logger: config.Logger, InProcessWorker: true, Cores: config.Cores, MaxRetainedResultBytes: config.RetainBytes, PreloadedJob: config.Shows,
+		JobIDPrefix: strings.TrimSuffix(config.JobID, "1"), JobRetention: KeepFor, WorkerWaitTimeout: config.WaitForWorker,
 		// Use the job's ID as the address. A coordinator that continues the job then has the same address as the
 		// previous leader, and so can take over without waiting.
 		Address: cmp.Or(config.JobID, "run-"+rand.Text()),
 	}
 	if config.Origin != nil {
-		coordinatorConfig.Planner = workerName
-		coordinatorConfig.Lease = hostLease
+		coordinatorConfig.PlanningWorkerName = workerName
+		coordinatorConfig.LeaseDuration = hostLease
 		// Protect the leases with a random key. Otherwise a remote host could forge the outcome of the job's
 		// commit.
 		keys := [][]byte{[]byte(rand.Text())}
@@ -237,7 +237,7 @@ func (c *Cluster) listen(socket string) {
 
 // Stored returns the job that remains after the cluster was closed, or nil if there is none. Some of the job's
 // objects may be in Config.Folder.
-func (c *Cluster) Stored() *coordinator.Stored { return c.coordinator.Stored() }
+func (c *Cluster) Stored() *coordinator.StoredJob { return c.coordinator.AwaitStoredJob() }
 
 // keepsFiles reports whether the worker must leave the job's uncommitted output files in place when it stops.
 func (c *Cluster) keepsFiles() bool {
@@ -246,7 +246,7 @@ func (c *Cluster) keepsFiles() bool {
 		return true
 	}
 	stored := c.Stored()
-	return stored != nil && stored.KeepsFiles()
+	return stored != nil && stored.KeepsUncommittedFiles()
 }
 
 // KeepFor is how long the coordinator keeps an ended job. In practice, the job stays until its store is removed.
@@ -295,15 +295,15 @@ func addScratchStore(config *Config) error {
 // persist configures the coordinator to keep its job log in the store. The cluster stops if another
 // process takes that log over, or if the log is damaged.
 func (c *Cluster) persist(config *coordinator.Config) {
-	config.Lasting = true
-	config.Leads = func(term uint64, _ gossip.LogName) {
+	config.Durable = true
+	config.OnLeadershipChange = func(term uint64, _ gossip.LogName) {
 		if term == 0 {
 			c.cancel(ErrTakenOver)
 		} else {
 			close(c.leads)
 		}
 	}
-	config.Damaged = func(err error) {
+	config.OnLogDamaged = func(err error) {
 		c.cancel(fmt.Errorf("the job's log in the store is damaged: %w; use another --store", err))
 	}
 }

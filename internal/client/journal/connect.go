@@ -184,5 +184,5 @@ func (r *Journal) dropLetters(ctx context.Context) error {
 		r.Complete = true
 		return r.giveUp(ctx, "")
 	}
-	return errors.Join(cluster.Stored().Write(ctx, r.Objects()), r.write(ctx))
+	return errors.Join(cluster.Stored().Save(ctx, r.Objects()), r.write(ctx))
 }

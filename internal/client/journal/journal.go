@@ -56,8 +56,8 @@ func (r *Journal) RanIn(folder string) bool {
 }
 
 // Stored reads the job's log. It returns nil if there is none.
-func (r *Journal) Stored(ctx context.Context) (*coordinator.Stored, error) {
-	stored, err := coordinator.ReadStored(ctx, r.Objects())
+func (r *Journal) Stored(ctx context.Context) (*coordinator.StoredJob, error) {
+	stored, err := coordinator.ReadStoredJob(ctx, r.Objects())
 	if errors.Is(err, store.ErrDamaged) {
 		return nil, fmt.Errorf("the journal of job %s can't be used: %w; start a new job", r.id(), err)
 	}
@@ -187,7 +187,7 @@ func (r *Journal) write(ctx context.Context) error {
 // Ending holds the data that a run saves in its journal, in addition to the header.
 type Ending struct {
 	// Stored is the job's state, taken from the run's stopped coordinator.
-	Stored *coordinator.Stored
+	Stored *coordinator.StoredJob
 	// Detail is the job's last JobDetail, or nil.
 	Detail *pb.JobDetail
 	// Printed means that the result went to standard output.
@@ -205,12 +205,12 @@ func (r *Journal) End(ctx context.Context, e Ending) (err error) {
 	case !r.Job.Retriable && hasLog:
 		r.SizeBytes = 0 // tells FinishCleanup that the release hasn't ended
 		if err = r.Save(ctx); err == nil {
-			err = r.release(ctx, e.Stored, e.Printed && r.keepsResult() && !e.Stored.Consumed())
+			err = r.release(ctx, e.Stored, e.Printed && r.keepsResult() && !e.Stored.IsResultConsumed())
 		}
 	case !r.Job.Retriable:
 		err = r.release(ctx, e.Stored, false)
 	case !hasLog:
-		if err = e.Stored.Write(ctx, r.Objects()); err != nil {
+		if err = e.Stored.Save(ctx, r.Objects()); err != nil {
 			r.Job.Retriable = false
 			r.Obstacle = "its finished batches could not be saved"
 			err = errors.Join(err, r.discardOutput(ctx, e.Stored), store.DeleteAll(ctx, r.Objects(), ""))

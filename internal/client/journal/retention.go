@@ -153,7 +153,7 @@ func (r *Journal) finishRelease(ctx context.Context) error {
 		return err
 	}
 	mayBePrinted := stored != nil && r.Identity.GetOutput() == 0
-	if err := r.release(ctx, stored, mayBePrinted && r.keepsResult() && !stored.Consumed()); err != nil {
+	if err := r.release(ctx, stored, mayBePrinted && r.keepsResult() && !stored.IsResultConsumed()); err != nil {
 		return err
 	}
 	r.measure(ctx)
@@ -162,13 +162,13 @@ func (r *Journal) finishRelease(ctx context.Context) error {
 
 // release rewrites the stored job without its batches and environment variables, and deletes the job's uncommitted
 // output. The parameter stored may be nil.
-func (r *Journal) release(ctx context.Context, stored *coordinator.Stored, keepsResult bool) error {
+func (r *Journal) release(ctx context.Context, stored *coordinator.StoredJob, keepsResult bool) error {
 	left := r.discardOutput(ctx, stored)
 	if stored != nil {
 		if err := stored.ForgetBatches(ctx, keepsResult); err != nil {
 			return err
 		}
-		if err := stored.Write(ctx, r.Objects()); err != nil {
+		if err := stored.Save(ctx, r.Objects()); err != nil {
 			return err
 		}
 	}
@@ -180,13 +180,13 @@ func (r *Journal) release(ctx context.Context, stored *coordinator.Stored, keeps
 }
 
 // discardOutput deletes the job's uncommitted output, unless its worker has done that.
-func (r *Journal) discardOutput(ctx context.Context, stored *coordinator.Stored) error {
+func (r *Journal) discardOutput(ctx context.Context, stored *coordinator.StoredJob) error {
 	job := &workpb.JobContext{JobId: r.id(), Spec: &pb.JobSpec{}}
 	if stored != nil {
-		if !stored.KeepsFiles() && !r.killed {
+		if !stored.KeepsUncommittedFiles() && !r.killed {
 			return nil
 		}
-		job.Spec.Sink, job.Retry = stored.Staging()
+		job.Spec.Sink, job.Retry = stored.SinkAndRetryNumber()
 	}
 	if r.Folder != "" {
 		job.Spec.Sink = &pb.Sink{Files: &pb.FileSink{Folder: r.Folder}, Format: job.Spec.Sink.GetFormat()}

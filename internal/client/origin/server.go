@@ -126,7 +126,7 @@ func newServer(config Config, c *coordinator.Coordinator, objects store.Store) *
 	}
 	s.grpc = grpc.NewServer(grpc.MaxRecvMsgSize(protocol.MaxMessageBytes), grpc.MaxConcurrentStreams(maxCalls), grpc.WaitForHandlers(true))
 	originpb.RegisterOriginServiceServer(s.grpc, s)
-	workpb.RegisterWorkerServiceServer(s.grpc, c.HostService(s.checkRequest))
+	workpb.RegisterWorkerServiceServer(s.grpc, c.RemoteHostService(s.checkRequest))
 	remote.Register(s.grpc, objects, s.permit, s.checkReader, nil)
 	return s
 }
@@ -184,7 +184,7 @@ func (s *Server) caller(ctx context.Context) *host {
 
 // observe tells the coordinator whether a host is alive. In a cluster, gossip does this.
 func (s *Server) observe(h *host, state gossip.State) {
-	s.coordinator.Observe(gossip.Member{Name: h.worker, Role: gossip.Worker, Incarnation: h.incarnation, State: state})
+	s.coordinator.ObserveMember(gossip.Member{Name: h.worker, Role: gossip.Worker, Incarnation: h.incarnation, State: state})
 }
 
 // changed handles a change of a host's state. The batches of a lost host are rescheduled at once.
@@ -269,7 +269,7 @@ func (s *Server) permit(ctx context.Context, op remote.Op, object string, lease 
 	if lease != nil && lease.GetWorker() != s.caller(ctx).worker {
 		return errOthersLease
 	}
-	return s.coordinator.PermitHost(ctx, op, object, lease)
+	return s.coordinator.AuthorizeHost(ctx, op, object, lease)
 }
 
 // checkReader authorizes a host's read from another host.
@@ -277,7 +277,7 @@ func (s *Server) checkReader(ctx context.Context, r *workpb.CheckReaderRequest) 
 	if r.GetLease().GetWorker() != r.GetCertificate() || r.GetLease().GetFence() == nil {
 		return errOthersLease
 	}
-	return s.coordinator.PermitHost(ctx, remote.Read, r.GetName(), r.GetLease())
+	return s.coordinator.AuthorizeHost(ctx, remote.Read, r.GetName(), r.GetLease())
 }
 
 // Tell implements OriginService.

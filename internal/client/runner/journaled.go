@@ -331,7 +331,7 @@ func (c *journaledRun) end(ctx context.Context, e journal.Ending) error {
 	if c.local.Store == "" && note.StoreFull.Caused(job.GetFailure()) {
 		c.notef("the state folder has no room for this job's batches: run it with --store FOLDER on a larger disk, or with --keep 0")
 	}
-	lacksRecords := job.GetRetriable() || e.Stored.Consumed() && recordsDeadLettered(job) > 0
+	lacksRecords := job.GetRetriable() || e.Stored.IsResultConsumed() && recordsDeadLettered(job) > 0
 	h.Complete = delivered && !lacksRecords
 	if !h.Complete {
 		h.Obstacle = cmp.Or(h.Obstacle, c.obstacle(job, e.Stored, interrupted))
@@ -364,9 +364,9 @@ func (r *run) pipeIsClosed() bool { return errors.Is(r.Output.Err(), syscall.EPI
 const resultNotKept = "its result was too large to keep (a job with --store or -o FOLDER/ has no such limit)"
 
 // obstacle returns why an incomplete job can't be retried, or "".
-func (c *journaledRun) obstacle(job *pb.Job, stored *coordinator.Stored, interrupted bool) string {
+func (c *journaledRun) obstacle(job *pb.Job, stored *coordinator.StoredJob, interrupted bool) string {
 	switch {
-	case stored.Consumed():
+	case stored.IsResultConsumed():
 		return resultNotKept
 	case note.BookmarkMovedOn.Caused(job.GetFailure()) && !job.GetHasEarlierResult():
 		return "another job has changed its bookmark"
@@ -378,7 +378,7 @@ func (c *journaledRun) obstacle(job *pb.Job, stored *coordinator.Stored, interru
 	// After Ctrl-C, a closed pipe is no obstacle, because Ctrl-C also ends the pipe's reader.
 	case c.pipeIsClosed() && !interrupted:
 		return "the reader of its output had read enough"
-	case stored.Bytes() > maxKeptBytes:
+	case stored.SizeBytes() > maxKeptBytes:
 		return fmt.Sprintf("its finished batches exceed %d GiB (a job with --store has no such limit)", maxKeptBytes>>30)
 	}
 	return ""

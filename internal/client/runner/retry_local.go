@@ -125,7 +125,7 @@ func examine(ctx context.Context, past *journal.Journal, job *retries.Job) (_ *p
 		job.Obstacle = "its log is gone"
 	case stored == nil:
 		job.NeverBegan = true
-	case stored.Consumed():
+	case stored.IsResultConsumed():
 		job.Obstacle = resultNotKept
 	default:
 		return stored.Spec(ctx)

@@ -33,7 +33,7 @@
 //     TestOneOfTwoStoresCommits.
 //   - An output that doesn't match its bookmark is refused, such as a restored backup, or an output whose store was
 //     lost. TestRefusedOutputs.
-//   - A client's result counts only when it is confirmed. TestOnlyAConfirmedResultCounts.
+//   - A client's result counts only when it is confirmed. TestConfirmResult_CommitsBookmarkOnlyIfValid.
 //   - A damaged state or data object gives an error. TestDamageIsNoticedAndCanBeRemoved.
 //
 // After a crash:

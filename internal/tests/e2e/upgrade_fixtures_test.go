@@ -68,7 +68,7 @@ func TestUpgradeFromAStoredBookmark(t *testing.T) {
 // finished the values 1 and 2 of 4, and the partial job, which has the key nightly, has failed for 2 and 3.
 //
 // The partial job has the longest possible --keep, and expires in December 2036. The store's request ID lasts only ten
-// minutes, so TestUpgradeFromAStoredRequestID in package coordinator tests it with a simulated clock.
+// minutes, so TestUpgrade_RequestIDWithoutHashCountsAsResend in package coordinator tests it with a simulated clock.
 func TestUpgradeFromAStoredSnapshot(t *testing.T) {
 	const partial, running = "5fdto-1", "5fdto-3"
 	c := fixtureWorld(t, "snapshot").newCluster(0, "--lease", "3s")

@@ -22,39 +22,39 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-// largeOutput is larger than the buffers of a narrow connection (see dialNarrow).
+// largeOutput is larger than the buffers of a narrow connection (see dialWithSmallWindow).
 var largeOutput = strings.Repeat("x", 399_999) + "\n"
 
 const largeBatches = 4
 
-// dialNarrow returns a client that knows both coordinators. Its connections have small buffers, which hold little
+// dialWithSmallWindow returns a client that knows both coordinators. Its connections have small buffers, which hold little
 // unread data.
-func (w *world) dialNarrow(net *network) *api.Client {
-	client, err := api.Dial(one+","+two, api.WithGRPC(net.options()...), api.WithGRPC(grpc.WithStaticStreamWindowSize(64<<10)))
+func (w *testCoordinator) dialWithSmallWindow(net *fakeNetwork) *api.Client {
+	client, err := api.Dial(firstAddress+","+secondAddress, api.WithGRPC(net.options()...), api.WithGRPC(grpc.WithStaticStreamWindowSize(64<<10)))
 	must.OK(w, err)
 	return client
 }
 
 // runLargeJob runs a job that expires two seconds after its end. Its result and its dead letters
 // are objects in the store, and its last batch can be retried.
-func (w *world) runLargeJob(f *fakeWorker) (id string) {
-	job, err := w.client.Submit(w.ctx, spec(func(s *pb.JobSpec) { s.Limits = &pb.Limits{MaxBad: jobspec.BadRecords(99)} }), "", api.KeepFor(2*time.Second))
+func (w *testCoordinator) runLargeJob(f *fakeWorker) (id string) {
+	job, err := w.client.Submit(w.ctx, newSpec(func(s *pb.JobSpec) { s.Limits = &pb.Limits{MaxBad: jobspec.BadRecords(99)} }), "", api.KeepFor(2*time.Second))
 	must.OK(w, err)
-	f.credit(20)
-	f.plan(planOf(2*largeBatches + 1))
-	leases := f.grants(2*largeBatches + 1)
+	f.sendCredit(20)
+	f.reportPlan(newPlan(2*largeBatches + 1))
+	leases := f.nextGrants(2*largeBatches + 1)
 	for i := range largeBatches {
-		f.report(f.stored(leases[2*i], largeOutput))
-		f.ack()
-		f.deadLetter(leases[2*i+1], 2*i, largeOutput, largeOutput)
+		f.report(f.storedOutcome(leases[2*i], largeOutput))
+		f.nextAck()
+		f.reportDeadLetters(leases[2*i+1], 2*i, largeOutput, largeOutput)
 	}
-	broken := outcome(leases[2*largeBatches], "")
+	broken := newOutcome(leases[2*largeBatches], "")
 	broken.Class = pb.OutcomeClass_OUTCOME_CLASS_BAD_DATA
 	f.report(broken)
-	f.ack()
+	f.nextAck()
 	// Answer the lease for bisection without any cuts, so the batch can't be split.
-	f.done(f.grant(), "")
-	f.deadLetter(f.grant(), 2*largeBatches, "breaks the stage")
+	f.completeLease(f.nextGrant(), "")
+	f.reportDeadLetters(f.nextGrant(), 2*largeBatches, "breaks the stage")
 	w.waitForState(job.GetId(), pb.JobState_JOB_STATE_PARTIAL)
 	return job.GetId()
 }
@@ -89,44 +89,44 @@ var slowReads = map[string]func(ctx context.Context, client *api.Client, id stri
 	},
 }
 
-func TestASlowReaderGetsItsResultOrAClearError(t *testing.T) {
+func TestReadResult_SlowReaderGetsDataOrClearError(t *testing.T) {
 	type cluster struct {
-		first, second *world
+		first, second *testCoordinator
 		worker        *fakeWorker
 		id            string
 	}
 	retry := func(c cluster) {
 		_, err := c.first.client.Retry(c.first.ctx, c.id)
 		must.OK(c.first, err)
-		c.worker.done(c.worker.grant(), "mended")
+		c.worker.completeLease(c.worker.nextGrant(), "mended")
 	}
 	for name, test := range map[string]struct {
 		meanwhile func(cluster)
 		want      string // text expected in the error; empty if there must be no error
 	}{
-		"the keep time ends":     {func(cluster) { advance(30 * time.Minute) }, ""},
-		"a failover":             {func(c cluster) { advance(30 * time.Minute); c.first.kill(); advance(10 * time.Minute) }, ""},
+		"the keep time ends":     {func(cluster) { advanceTime(30 * time.Minute) }, ""},
+		"a failover":             {func(c cluster) { advanceTime(30 * time.Minute); c.first.kill(); advanceTime(10 * time.Minute) }, ""},
 		"a retry and a failover": {func(c cluster) { retry(c); c.first.kill() }, "while you were reading"},
 		"a removal":              {func(c cluster) { must.OK(c.first, c.first.client.Remove(c.first.ctx, c.id)) }, "it was removed"},
 	} {
 		for way, read := range slowReads {
 			t.Run(name+"/"+way, func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
-					s, net := store.NewMemory(), &network{}
-					c := cluster{first: newWorld(t, net, lasting(s, one))}
+					s, net := store.NewMemory(), &fakeNetwork{}
+					c := cluster{first: newTestCoordinator(t, net, durableConfig(s, firstAddress))}
 					defer c.first.close()
 					c.worker = c.first.attach("w1", 1)
 					c.id = c.first.runLargeJob(c.worker)
-					c.second = newWorld(t, net, lasting(s, two))
+					c.second = newTestCoordinator(t, net, durableConfig(s, secondAddress))
 					defer c.second.close()
-					client := c.first.dialNarrow(net)
+					client := c.first.dialWithSmallWindow(net)
 					defer client.Close()
 					err := read(c.first.ctx, client, c.id, func() { synctest.Wait(); test.meanwhile(c); synctest.Wait() })
 					if (err == nil) != (test.want == "") || err != nil && !strings.Contains(err.Error(), test.want) {
 						t.Errorf("got the error %v, want %q", err, test.want)
 					}
-					advance(16 * time.Minute)
-					if left := c.second.objects(); len(left) > 0 {
+					advanceTime(16 * time.Minute)
+					if left := c.second.listJobObjects(); len(left) > 0 {
 						t.Errorf("long after the read, the store has %v", left)
 					}
 				})
@@ -135,12 +135,12 @@ func TestASlowReaderGetsItsResultOrAClearError(t *testing.T) {
 	}
 }
 
-func TestDroppedLettersEndTheirReadWithAnError(t *testing.T) {
+func TestDeadLetters_DropFailsOngoingRead(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		net := &network{}
-		w := newWorld(t, net, Config{})
+		net := &fakeNetwork{}
+		w := newTestCoordinator(t, net, Config{})
 		defer w.close()
-		id, client := w.runLargeJob(w.attach("w1", 1)), w.dialNarrow(net)
+		id, client := w.runLargeJob(w.attach("w1", 1)), w.dialWithSmallWindow(net)
 		defer client.Close()
 		err := slowReads["dead letters"](w.ctx, client, id, func() {
 			must.OK(w, w.client.DropDeadLetters(w.ctx, id))
@@ -150,72 +150,72 @@ func TestDroppedLettersEndTheirReadWithAnError(t *testing.T) {
 	})
 }
 
-func TestAResumedReaderLearnsOfARestart(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
+func TestJobRestart_FailsResumedRead(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		f := w.attachWithCredit()
-		job, err := w.client.Submit(w.ctx, spec(sqlOnly), "", api.ReadOnce(), jobspec.WithClientOptions(&workpb.ClientOptions{Rereads: true}))
+		job, err := w.client.Submit(w.ctx, newSpec(withSQLOnly), "", api.ReadOnce(), jobspec.WithClientOptions(&workpb.ClientOptions{Rereads: true}))
 		must.OK(w, err)
-		f.plan(typedPlan("BIGINT"))
-		leases := f.grants(2)
+		f.reportPlan(planWithColumnType("BIGINT"))
+		leases := f.nextGrants(2)
 		stream, err := pb.NewJobServiceClient(w.conn).ReadResult(w.ctx, &pb.ReadResultRequest{Id: job.GetId()})
 		must.OK(w, err)
 		header, err := stream.Recv()
 		must.OK(w, err)
-		f.requestWidening(leases[1], zipAsText)
-		_, err = w.chunks(job.GetId(), header.GetResumeToken())
+		f.requestWidening(leases[1], zipToTextWidening)
+		_, err = w.readChunks(job.GetId(), header.GetResumeToken())
 		w.wantError("the resumed read", err, api.Stale)
 	})
 }
 
 // A read-once result was sent in full, and its client then reads it again, slowly. The result must stay until the
 // second read has ended.
-func TestAReadOnceResultStaysForItsResumedReader(t *testing.T) {
+func TestReadOnceResult_IsKeptDuringSecondRead(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		net := &network{}
-		w := newWorld(t, net, Config{})
+		net := &fakeNetwork{}
+		w := newTestCoordinator(t, net, Config{})
 		defer w.close()
-		f, client := w.attachWithCredit(), w.dialNarrow(net)
+		f, client := w.attachWithCredit(), w.dialWithSmallWindow(net)
 		defer client.Close()
-		job, err := w.client.Submit(w.ctx, spec(), "", api.ReadOnce())
+		job, err := w.client.Submit(w.ctx, newSpec(), "", api.ReadOnce())
 		must.OK(w, err)
 		f.runLargeBatches()
-		w.read(job.GetId())
-		must.OK(w, slowReads["result"](w.ctx, client, job.GetId(), func() { advance(2 * resumeWithin) }))
+		w.readResult(job.GetId())
+		must.OK(w, slowReads["result"](w.ctx, client, job.GetId(), func() { advanceTime(2 * resumeGracePeriod) }))
 	})
 }
 
 // runLargeBatches plans a job, and finishes each of its batches with a large output.
 func (f *fakeWorker) runLargeBatches() {
-	f.plan(planOf(largeBatches))
-	for _, lease := range f.grants(largeBatches) {
-		f.report(f.stored(lease, largeOutput))
-		f.ack()
+	f.reportPlan(newPlan(largeBatches))
+	for _, lease := range f.nextGrants(largeBatches) {
+		f.report(f.storedOutcome(lease, largeOutput))
+		f.nextAck()
 	}
 }
 
 // A client starts to wait for the result, and the job then restarts with wider types. The waiting reader must
 // still keep the job from expiring.
-func TestAReaderKeepsAJobThatRestarted(t *testing.T) {
+func TestJobRestart_WaitingReaderStillDelaysExpiry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		net := &network{}
-		w := newWorld(t, net, Config{})
+		net := &fakeNetwork{}
+		w := newTestCoordinator(t, net, Config{})
 		defer w.close()
-		f, client := w.attachWithCredit(), w.dialNarrow(net)
+		f, client := w.attachWithCredit(), w.dialWithSmallWindow(net)
 		defer client.Close()
-		job, err := w.client.Submit(w.ctx, spec(sqlOnly), "", api.KeepFor(2*time.Second))
+		job, err := w.client.Submit(w.ctx, newSpec(withSQLOnly), "", api.KeepFor(2*time.Second))
 		must.OK(w, err)
 		read := make(chan error, 1)
-		go func() { read <- slowReads["result"](w.ctx, client, job.GetId(), func() { advance(time.Hour) }) }()
+		go func() { read <- slowReads["result"](w.ctx, client, job.GetId(), func() { advanceTime(time.Hour) }) }()
 		synctest.Wait()
-		f.plan(typedPlan("BIGINT"))
-		f.requestWidening(f.grants(2)[1], zipAsText)
+		f.reportPlan(planWithColumnType("BIGINT"))
+		f.requestWidening(f.nextGrants(2)[1], zipToTextWidening)
 		f.runLargeBatches()
 		must.OK(w, <-read)
 	})
 }
 
 // The durations below are exact, because the test's clock advances only while every goroutine is blocked.
-func TestFollowedLogsEndWhenTheWorkersHaveFlushed(t *testing.T) {
+func TestReadLogs_FollowEndsAfterWorkersFlush(t *testing.T) {
 	for _, c := range []struct {
 		name         string
 		followsEarly bool
@@ -224,14 +224,14 @@ func TestFollowedLogsEndWhenTheWorkersHaveFlushed(t *testing.T) {
 	}{
 		{"follows a running job", true, "w1", 0},
 		{"follows an ended job", false, "w1", 0},
-		{"only an uninvolved worker confirms", true, "idle", flushWithin},
+		{"only an uninvolved worker confirms", true, "idle", logFlushTimeout},
 	} {
-		inWorld(t, Config{}, func(w *world) {
+		withCoordinator(t, Config{}, func(w *testCoordinator) {
 			fleet := map[string]*fakeWorker{"w1": w.attach("w1", 1), "idle": w.attach("idle", 1)}
 			f := fleet["w1"]
-			id := w.submit("").GetId()
-			f.credit(2)
-			f.plan(planOf(1))
+			id := w.submitReadOnce("").GetId()
+			f.sendCredit(2)
+			f.reportPlan(newPlan(1))
 			read := make(chan int, 1)
 			follow := func() {
 				pages := 0
@@ -247,7 +247,7 @@ func TestFollowedLogsEndWhenTheWorkersHaveFlushed(t *testing.T) {
 				go follow()
 				synctest.Wait()
 			}
-			f.done(f.grant(), "a")
+			f.completeLease(f.nextGrant(), "a")
 			w.waitForState(id, pb.JobState_JOB_STATE_DONE)
 			ended := time.Now()
 			if !c.followsEarly {
@@ -264,13 +264,13 @@ func TestFollowedLogsEndWhenTheWorkersHaveFlushed(t *testing.T) {
 	}
 }
 
-func TestRemovedLogsEndTheirReadWithAnError(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
-		id := w.submit("").GetId()
+func TestReadLogs_JobRemovalFailsOngoingRead(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
+		id := w.submitReadOnce("").GetId()
 		// This worker never flushes its log, so the read is still open when the job is removed.
 		f := w.attach("w1", 1)
-		f.credit(1)
-		f.grant()
+		f.sendCredit(1)
+		f.nextGrant()
 		page := output.Single(model.MustMarshal(&pb.LogPage{Entries: []*pb.LogEntry{{Worker: "w1"}}}))
 		must.OK(w, w.store.Create(w.ctx, output.LogPrefix(1)+"page", bytes.NewReader(page)))
 		var last error
@@ -285,9 +285,9 @@ func TestRemovedLogsEndTheirReadWithAnError(t *testing.T) {
 	})
 }
 
-func TestStaleReadsWriteNoLogEntry(t *testing.T) {
-	inWorld(t, lasting(store.NewMemory(), one), func(w *world) {
-		id := w.submit("").GetId()
+func TestStaleRead_WritesNoLogEntry(t *testing.T) {
+	withCoordinator(t, durableConfig(store.NewMemory(), firstAddress), func(w *testCoordinator) {
+		id := w.submitReadOnce("").GetId()
 		for name, read := range map[string]func(*api.Client) (any, error){
 			"Get":  func(c *api.Client) (any, error) { return c.Get(w.ctx, id) },
 			"List": func(c *api.Client) (any, error) { return c.List(w.ctx, 0) },
@@ -300,10 +300,10 @@ func TestStaleReadsWriteNoLogEntry(t *testing.T) {
 			"Fleet": func(c *api.Client) (any, error) { return c.Fleet(w.ctx) },
 		} {
 			for client, want := range map[*api.Client]int{w.client: 1, w.client.AllowStale(): 0} {
-				before := w.logEntries()
+				before := w.countLogEntries()
 				_, err := read(client)
 				must.OK(w, err)
-				if got := w.logEntries() - before; got != want {
+				if got := w.countLogEntries() - before; got != want {
 					t.Errorf("%s wrote %d log entries, want %d", name, got, want)
 				}
 			}

@@ -13,9 +13,9 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-// twoScans is a plan whose second scan reads the last two of three files.
-func twoScans(later ...*workpb.StagePlan) *workpb.Plan {
-	p := planOf(1)
+// planWithTwoScans is a plan whose second scan reads the last two of three files.
+func planWithTwoScans(later ...*workpb.StagePlan) *workpb.Plan {
+	p := newPlan(1)
 	p.Fragments = nil
 	for i := range 3 {
 		p.Fragments = append(p.Fragments, &workpb.Fragment{Path: "/in/" + strconv.Itoa(i), Extent: 10, SizeBytes: 10})
@@ -27,33 +27,33 @@ func twoScans(later ...*workpb.StagePlan) *workpb.Plan {
 }
 
 // A client starts to read the result before the job replans. It gets the outputs of the new plan's last stage.
-func TestAReplannedResultIsStreamed(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
+func TestReadResult_StreamsLastStageOfReplannedJob(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		f := w.attachWithCredit()
-		job, err := w.client.Submit(w.ctx, spec(), "", api.ReadOnce())
+		job, err := w.client.Submit(w.ctx, newSpec(), "", api.ReadOnce())
 		must.OK(w, err)
 		reads := []*workpb.Read{{Stages: []uint32{2}, Mode: workpb.ReadMode_READ_MODE_HASH}, {Stages: []uint32{1, 2}, Table: "t"}}
-		f.plan(twoScans(
+		f.reportPlan(planWithTwoScans(
 			&workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_COLLECT, Replans: true},
 			&workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_COLLECT, Reads: reads, Output: workpb.OutputKind_OUTPUT_KIND_ARROW}))
-		read := w.readAll(job.GetId())
+		read := w.readResultAsync(job.GetId())
 		synctest.Wait()
-		f.done(f.grant(), "a")
-		f.done(f.grant(), "bb")
+		f.completeLease(f.nextGrant(), "a")
+		f.completeLease(f.nextGrant(), "bb")
 
-		replan := f.grant()
+		replan := f.nextGrant()
 		if stages := f.contexts[replan.GetContext()].GetPlan().GetStages(); len(stages) != 4 || replan.GetFleetSlots() != 4096 {
 			t.Errorf("the replanning lease has %d stages and %d slots", len(stages), replan.GetFleetSlots())
 		}
-		o := outcome(replan, "")
+		o := newOutcome(replan, "")
 		o.Plan = &workpb.Plan{Stages: []*workpb.StagePlan{{
 			Name: "join", Input: workpb.StageInput_STAGE_INPUT_PARTITIONS, Partitions: 8, Reads: reads,
 			Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_BATCHES, Size: 2}, Output: workpb.OutputKind_OUTPUT_KIND_BYTES,
 		}}}
 		f.report(o)
-		f.ack()
+		f.nextAck()
 
-		leases := f.grants(2)
+		leases := f.nextGrants(2)
 		// The second lease shares the inputs of the first, so check the inputs only in the first.
 		first, last := leases[0], leases[1]
 		table := first.GetTables()[0].GetOutputs()
@@ -61,20 +61,20 @@ func TestAReplannedResultIsStreamed(t *testing.T) {
 		if got != "join 4 2 1 2" {
 			t.Errorf("the second batch's stage, start and input sizes: got %s, want join 4 2 1 2", got)
 		}
-		f.done(last, "y")
-		f.done(leases[0], "x")
+		f.completeLease(last, "y")
+		f.completeLease(leases[0], "x")
 		if r := <-read; r.data != "x\ny" || r.err != nil {
 			t.Errorf("got the result %q, %v, want x and y", r.data, r.err)
 		}
 	})
 }
 
-func TestABatchOfALaterScanIsReplayed(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
-		f, id := w.attachWithCredit(), w.submit("").GetId()
-		f.plan(twoScans())
-		f.done(f.grant(), "a")
-		o := outcome(f.grant(), "")
+func TestGetBatch_FindsBatchOfLaterScanStage(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
+		f, id := w.attachWithCredit(), w.submitReadOnce("").GetId()
+		f.reportPlan(planWithTwoScans())
+		f.completeLease(f.nextGrant(), "a")
+		o := newOutcome(f.nextGrant(), "")
 		o.Class = pb.OutcomeClass_OUTCOME_CLASS_FATAL
 		f.report(o)
 		w.waitForState(id, pb.JobState_JOB_STATE_FAILED)
@@ -85,7 +85,7 @@ func TestABatchOfALaterScanIsReplayed(t *testing.T) {
 			"1 [0 /in/0 0-10]":               {Id: id, Place: &pb.Place{File: "/in/0"}},
 		} {
 			batch, err := rpc.Batch(w.ctx, w.client, request)
-			if got := fmt.Sprint(batch.GetLease().GetRange().GetStage(), " ", describeSplits(batch.GetLease())); got != want {
+			if got := fmt.Sprint(batch.GetLease().GetRange().GetStage(), " ", formatSplits(batch.GetLease())); got != want {
 				t.Errorf("%v: got %s, %v, want %s", request, got, err, want)
 			}
 		}
@@ -95,7 +95,7 @@ func TestABatchOfALaterScanIsReplayed(t *testing.T) {
 }
 
 // The outputs that every batch of a stage reads are sent to a worker only once.
-func TestSharedInputsAreSentOnce(t *testing.T) {
+func TestGrant_SendsSharedInputsOnce(t *testing.T) {
 	for _, c := range []struct {
 		mode workpb.ReadMode
 		want string // for each grant, its same_inputs flag and its number of inputs
@@ -103,22 +103,22 @@ func TestSharedInputsAreSentOnce(t *testing.T) {
 		{workpb.ReadMode_READ_MODE_HASH, "false 2, true 0, "},
 		{workpb.ReadMode_READ_MODE_FORWARD, "false 1, false 1, "},
 	} {
-		inWorld(t, Config{}, func(w *world) {
+		withCoordinator(t, Config{}, func(w *testCoordinator) {
 			f := w.attach("w1", 1)
-			f.credit(10)
-			w.submit("")
+			f.sendCredit(10)
+			w.submitReadOnce("")
 			reader := &workpb.StagePlan{
 				Input: workpb.StageInput_STAGE_INPUT_PARTITIONS, Partitions: 8, Reads: []*workpb.Read{{Stages: []uint32{1, 2}, Mode: c.mode}},
 				Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_BATCHES, Size: 2},
 			}
-			f.plan(twoScans(reader, reader))
-			f.done(f.grant(), "a")
-			f.done(f.grant(), "b")
+			f.reportPlan(planWithTwoScans(reader, reader))
+			f.completeLease(f.nextGrant(), "a")
+			f.completeLease(f.nextGrant(), "b")
 			for stage := 3; stage <= 4; stage++ {
 				got := ""
-				for _, l := range f.grants(2) {
+				for _, l := range f.nextGrants(2) {
 					got += fmt.Sprint(l.GetSameInputs(), len(l.GetInputs()), ", ")
-					f.done(l, "c")
+					f.completeLease(l, "c")
 				}
 				if got != c.want {
 					t.Errorf("%+v: the grants of stage %d have %s", c, stage, got)
@@ -129,16 +129,16 @@ func TestSharedInputsAreSentOnce(t *testing.T) {
 }
 
 // The fake worker fails the test if a context arrives twice in a session, or after its lease.
-func TestEachStagesContextIsSentOncePerSession(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
+func TestGrant_SendsStageContextOncePerSession(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		f := w.attachWithCredit()
-		w.submit("")
-		f.plan(twoScans(&workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_COLLECT, Reads: []*workpb.Read{{Stages: []uint32{1, 2}}}}))
-		for _, l := range f.grants(2) {
-			o := outcome(l, "")
+		w.submitReadOnce("")
+		f.reportPlan(planWithTwoScans(&workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_COLLECT, Reads: []*workpb.Read{{Stages: []uint32{1, 2}}}}))
+		for _, l := range f.nextGrants(2) {
+			o := newOutcome(l, "")
 			o.Class = pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE
 			f.report(o)
-			if again := f.grant(); again.GetContext() != l.GetContext() {
+			if again := f.nextGrant(); again.GetContext() != l.GetContext() {
 				t.Errorf("the retry of %v has another context", l.GetRange())
 			}
 		}
@@ -146,7 +146,7 @@ func TestEachStagesContextIsSentOncePerSession(t *testing.T) {
 			t.Errorf("got %d contexts, want one for planning and one for each scan", len(f.contexts))
 		}
 		f = w.attach("w1", 2)
-		f.credit(20)
-		f.grants(2)
+		f.sendCredit(20)
+		f.nextGrants(2)
 	})
 }

@@ -20,7 +20,7 @@ import (
 // fakeWorker is the worker's end of a session, driven by a test. It collects the coordinator's orders in the field
 // received until the test takes them.
 type fakeWorker struct {
-	*world
+	*testCoordinator
 	name     string
 	stream   grpc.BidiStreamingClient[workpb.SessionRequest, workpb.SessionResponse]
 	hangUp   func()
@@ -28,19 +28,19 @@ type fakeWorker struct {
 	contexts map[string]*workpb.JobContext
 }
 
-// dial opens a session, and sends nothing.
-func (w *world) dial() *fakeWorker {
+// openSession opens a session, and sends nothing.
+func (w *testCoordinator) openSession() *fakeWorker {
 	w.Helper()
 	ctx, cancel := context.WithCancel(w.ctx)
 	stream, err := workpb.NewWorkerServiceClient(w.conn).Session(ctx)
 	must.OK(w, err)
-	return &fakeWorker{world: w, stream: stream, hangUp: cancel, contexts: make(map[string]*workpb.JobContext)}
+	return &fakeWorker{testCoordinator: w, stream: stream, hangUp: cancel, contexts: make(map[string]*workpb.JobContext)}
 }
 
 // attach opens a session for a worker that can run every job.
-func (w *world) attach(name string, session uint64) *fakeWorker {
+func (w *testCoordinator) attach(name string, session uint64) *fakeWorker {
 	w.Helper()
-	f := w.dial()
+	f := w.openSession()
 	f.handshake(&workpb.Attach{Protocol: protocol.Version, Worker: name, Session: session, Slots: 4096, MemoryBytes: 1 << 30, Processors: []string{"sql", "command:*"}})
 	return f
 }
@@ -57,7 +57,7 @@ func (f *fakeWorker) send(r *workpb.SessionRequest) {
 	must.OK(f, f.stream.Send(r))
 }
 
-func (f *fakeWorker) credit(leases uint32) {
+func (f *fakeWorker) sendCredit(leases uint32) {
 	f.Helper()
 	f.send(&workpb.SessionRequest{Credit: &workpb.Credit{Leases: leases}})
 }
@@ -106,8 +106,8 @@ func (f *fakeWorker) record(m *workpb.SessionResponse) {
 	f.received.EndedJobs = append(f.received.EndedJobs, m.EndedJobs...)
 }
 
-// grant takes the next lease.
-func (f *fakeWorker) grant() *workpb.Lease {
+// nextGrant takes the next lease.
+func (f *fakeWorker) nextGrant() *workpb.Lease {
 	f.Helper()
 	f.receiveUntil(func() bool { return len(f.received.Grants) > 0 })
 	l := f.received.Grants[0]
@@ -118,18 +118,18 @@ func (f *fakeWorker) grant() *workpb.Lease {
 	return l
 }
 
-// grants takes the next n leases.
-func (f *fakeWorker) grants(n int) []*workpb.Lease {
+// nextGrants takes the next n leases.
+func (f *fakeWorker) nextGrants(n int) []*workpb.Lease {
 	f.Helper()
 	var leases []*workpb.Lease
 	for range n {
-		leases = append(leases, f.grant())
+		leases = append(leases, f.nextGrant())
 	}
 	return leases
 }
 
-// ack takes the next acknowledgement.
-func (f *fakeWorker) ack() *workpb.OutcomeAck {
+// nextAck takes the next acknowledgement.
+func (f *fakeWorker) nextAck() *workpb.OutcomeAck {
 	f.Helper()
 	f.receiveUntil(func() bool { return len(f.received.Acks) > 0 })
 	a := f.received.Acks[0]
@@ -137,11 +137,11 @@ func (f *fakeWorker) ack() *workpb.OutcomeAck {
 	return a
 }
 
-// done reports a lease as done, and waits for the acknowledgement.
-func (f *fakeWorker) done(l *workpb.Lease, content string) {
+// completeLease reports a lease as done, and waits for the acknowledgement.
+func (f *fakeWorker) completeLease(l *workpb.Lease, content string) {
 	f.Helper()
-	f.report(outcome(l, content))
-	if a := f.ack(); a.GetRefused() != "" {
+	f.report(newOutcome(l, content))
+	if a := f.nextAck(); a.GetRefused() != "" {
 		f.Fatalf("the outcome was refused: %s", a.GetRefused())
 	}
 }
@@ -151,8 +151,8 @@ func (f *fakeWorker) report(o ...*workpb.Outcome) {
 	f.send(&workpb.SessionRequest{Outcomes: o})
 }
 
-// outcome returns a successful outcome for a lease. The outcome has an inline output, unless the content is empty.
-func outcome(l *workpb.Lease, content string) *workpb.Outcome {
+// newOutcome returns a successful outcome for a lease. The outcome has an inline output, unless the content is empty.
+func newOutcome(l *workpb.Lease, content string) *workpb.Outcome {
 	o := &workpb.Outcome{
 		Fence: l.GetFence(), Kind: l.GetKind(), Range: l.GetRange(),
 		Class: pb.OutcomeClass_OUTCOME_CLASS_DONE, Elapsed: durationpb.New(1e6),
@@ -160,14 +160,14 @@ func outcome(l *workpb.Lease, content string) *workpb.Outcome {
 	}
 	if content != "" {
 		o.Output = &workpb.Output{
-			Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Bytes: int64(len(content)), Records: 1, Count: 1, Data: framed(content),
+			Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Bytes: int64(len(content)), Records: 1, Count: 1, Data: encodeFrames(content),
 		}
 	}
 	return o
 }
 
-// framed encodes an output in frames of at most 1,000 bytes.
-func framed(content string) []byte {
+// encodeFrames encodes an output in frames of at most 1,000 bytes.
+func encodeFrames(content string) []byte {
 	var b []byte
 	for len(content) > 1000 {
 		b = output.Append(b, []byte(content[:1000]))
@@ -176,33 +176,33 @@ func framed(content string) []byte {
 	return output.Append(output.Append(b, []byte(content)))
 }
 
-// stored is like outcome, but writes the output to the store.
-func (f *fakeWorker) stored(l *workpb.Lease, content string) *workpb.Outcome {
+// storedOutcome is like outcome, but writes the output to the store.
+func (f *fakeWorker) storedOutcome(l *workpb.Lease, content string) *workpb.Outcome {
 	f.Helper()
-	o := outcome(l, content)
+	o := newOutcome(l, content)
 	name := output.Name(l.GetRange(), l.GetFence())
 	must.OK(f, f.store.Create(f.ctx, name, bytes.NewReader(o.Output.Data)))
 	o.Output.Object, o.Output.ObjectBytes, o.Output.Data = name, int64(len(o.Output.Data)), nil
 	return o
 }
 
-// plan answers a planning lease.
-func (f *fakeWorker) plan(p *workpb.Plan) {
+// reportPlan answers a planning lease.
+func (f *fakeWorker) reportPlan(p *workpb.Plan) {
 	f.Helper()
-	l := f.grant()
+	l := f.nextGrant()
 	if l.GetKind() != pb.LeaseKind_LEASE_KIND_PLAN {
 		f.Fatalf("got a lease of kind %s, want a planning lease", l.GetKind())
 	}
-	o := outcome(l, "")
+	o := newOutcome(l, "")
 	o.Plan = p
 	f.report(o)
-	if a := f.ack(); a.GetRefused() != "" {
+	if a := f.nextAck(); a.GetRefused() != "" {
 		f.Fatalf("the plan was refused: %s", a.GetRefused())
 	}
 }
 
-// ended waits for the session to end, and returns its error.
-func (f *fakeWorker) ended() error {
+// awaitSessionEnd waits for the session to end, and returns its error.
+func (f *fakeWorker) awaitSessionEnd() error {
 	for {
 		m, err := f.stream.Recv()
 		if errors.Is(err, io.EOF) {
@@ -216,15 +216,15 @@ func (f *fakeWorker) ended() error {
 }
 
 // runJob runs a whole job on one worker. Batch i yields output(i).
-func (w *world) runJob(f *fakeWorker, batches int64, output func(i int64) string, options ...api.SubmitOption) *pb.Job {
+func (w *testCoordinator) runJob(f *fakeWorker, batches int64, output func(i int64) string, options ...api.SubmitOption) *pb.Job {
 	w.Helper()
-	job, err := w.client.Submit(w.ctx, spec(), "", options...)
+	job, err := w.client.Submit(w.ctx, newSpec(), "", options...)
 	must.OK(w, err)
-	f.credit(uint32(batches) + 1)
-	f.plan(planOf(batches))
+	f.sendCredit(uint32(batches) + 1)
+	f.reportPlan(newPlan(batches))
 	for range batches {
-		l := f.grant()
-		f.done(l, output(l.GetRange().GetFrom()))
+		l := f.nextGrant()
+		f.completeLease(l, output(l.GetRange().GetFrom()))
 	}
 	return w.waitForState(job.GetId(), pb.JobState_JOB_STATE_DONE)
 }

@@ -11,43 +11,43 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// repeatBeatAfter is the time without a heartbeat after which any other message from the worker counts as a
+// repeatHeartbeatAfter is the time without a heartbeat after which any other message from the worker counts as a
 // heartbeat.
-const repeatBeatAfter = 2 * time.Second
+const repeatHeartbeatAfter = 2 * time.Second
 
-// requests wraps a session's stream, and reassembles large requests from their pieces. On a slow link, the
+// requestReassembler wraps a session's stream, and reassembles large requests from their pieces. On a slow link, the
 // worker's heartbeats are delayed behind the pieces. But each piece proves that the worker is alive, so the
 // wrapper repeats the worker's last heartbeat while pieces arrive.
-type requests struct {
+type requestReassembler struct {
 	sessionStream
-	joined []byte // the pieces so far
-	// beat is the last heartbeat without its progress reports, ready to be repeated. It is nil until the worker
+	partialRequest []byte // the pieces so far
+	// lastHeartbeat is the last heartbeat without its progress reports, ready to be repeated. It is nil until the worker
 	// has attached.
-	beat   *workpb.Heartbeat
-	beatAt time.Time
+	lastHeartbeat   *workpb.Heartbeat
+	lastHeartbeatAt time.Time
 }
 
 // Recv returns the next whole request.
-func (r *requests) Recv() (*workpb.SessionRequest, error) {
+func (r *requestReassembler) Recv() (*workpb.SessionRequest, error) {
 	for {
 		m, err := r.sessionStream.Recv()
 		if err == nil {
-			m, err = r.join(m)
+			m, err = r.addChunk(m)
 		}
 		if err != nil {
 			return nil, err
 		}
-		if m.GetHeartbeat() == nil && r.beat != nil && time.Since(r.beatAt) >= repeatBeatAfter {
+		if m.GetHeartbeat() == nil && r.lastHeartbeat != nil && time.Since(r.lastHeartbeatAt) >= repeatHeartbeatAfter {
 			if m == nil {
 				m = &workpb.SessionRequest{}
 			}
-			m.Heartbeat = r.beat
+			m.Heartbeat = r.lastHeartbeat
 		}
 		if h := m.GetHeartbeat(); h != nil || m.GetAttach() != nil {
-			r.beat = &workpb.Heartbeat{
+			r.lastHeartbeat = &workpb.Heartbeat{
 				Sequence: h.GetSequence(), UsedCores: h.GetUsedCores(), UsedMemoryBytes: h.GetUsedMemoryBytes(), DiskFull: h.GetDiskFull(),
 			}
-			r.beatAt = time.Now()
+			r.lastHeartbeatAt = time.Now()
 		}
 		if m != nil {
 			return m, nil
@@ -55,24 +55,24 @@ func (r *requests) Recv() (*workpb.SessionRequest, error) {
 	}
 }
 
-// join adds a message to the pieces so far. It returns the complete request, or nil if more pieces follow.
-func (r *requests) join(m *workpb.SessionRequest) (*workpb.SessionRequest, error) {
+// addChunk adds a message to the pieces so far. It returns the complete request, or nil if more pieces follow.
+func (r *requestReassembler) addChunk(m *workpb.SessionRequest) (*workpb.SessionRequest, error) {
 	switch {
-	case r.joined == nil && len(m.GetPiece()) == 0:
+	case r.partialRequest == nil && len(m.GetPiece()) == 0:
 		return m, nil
 	case len(m.GetPiece()) == 0:
 		return nil, rpc.Errorf(api.Invalid, "the worker sent a request between the pieces of another one")
-	case len(r.joined)+len(m.GetPiece()) > protocol.MaxMessageBytes:
+	case len(r.partialRequest)+len(m.GetPiece()) > protocol.MaxMessageBytes:
 		return nil, rpc.Errorf(api.Full, "the worker sent a request of more than %d bytes", protocol.MaxMessageBytes)
 	}
-	r.joined = append(r.joined, m.GetPiece()...)
+	r.partialRequest = append(r.partialRequest, m.GetPiece()...)
 	if !m.GetLastPiece() {
 		return nil, nil
 	}
 	whole := &workpb.SessionRequest{}
-	if err := proto.Unmarshal(r.joined, whole); err != nil {
+	if err := proto.Unmarshal(r.partialRequest, whole); err != nil {
 		return nil, rpc.Errorf(api.Internal, "decode the pieces of a worker's request: %v", err)
 	}
-	r.joined = nil
+	r.partialRequest = nil
 	return whole, nil
 }

@@ -23,12 +23,12 @@ import (
 )
 
 // Addresses of coordinators in the in-memory network.
-const one, two = "10.0.0.1:7400", "10.0.0.2:7400"
+const firstAddress, secondAddress = "10.0.0.1:7400", "10.0.0.2:7400"
 
-// network maps each coordinator's address to its *bufconn.Listener. It is safe for concurrent use.
-type network struct{ listeners sync.Map }
+// fakeNetwork maps each coordinator's address to its *bufconn.Listener. It is safe for concurrent use.
+type fakeNetwork struct{ listeners sync.Map }
 
-func (n *network) dial(ctx context.Context, address string) (net.Conn, error) {
+func (n *fakeNetwork) dial(ctx context.Context, address string) (net.Conn, error) {
 	listener, ok := n.listeners.Load(address)
 	if !ok {
 		return nil, fmt.Errorf("no listener at %s", address)
@@ -36,7 +36,7 @@ func (n *network) dial(ctx context.Context, address string) (net.Conn, error) {
 	return listener.(*bufconn.Listener).DialContext(ctx)
 }
 
-func (n *network) options() []grpc.DialOption {
+func (n *fakeNetwork) options() []grpc.DialOption {
 	return []grpc.DialOption{
 		grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithContextDialer(n.dial),
 		grpc.WithResolvers(noDNS{resolver.Get("passthrough")}),
@@ -49,9 +49,9 @@ type noDNS struct{ resolver.Builder }
 
 func (noDNS) Scheme() string { return "dns" }
 
-// world is a coordinator that serves over an in-memory connection. In a synctest bubble, its time is
+// testCoordinator is a coordinator that serves over an in-memory connection. In a synctest bubble, its time is
 // fake, and a leaked goroutine fails the test.
-type world struct {
+type testCoordinator struct {
 	testing.TB
 	ctx    context.Context
 	c      *Coordinator
@@ -63,34 +63,34 @@ type world struct {
 	close  func()
 }
 
-// worldTimeout limits how long a world may exist.
-const worldTimeout = 100 * time.Minute
+// testCoordinatorTimeout limits how long a world may exist.
+const testCoordinatorTimeout = 100 * time.Minute
 
-func inWorld(t *testing.T, config Config, test func(w *world)) {
+func withCoordinator(t *testing.T, config Config, test func(w *testCoordinator)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
-		w := newWorld(t, &network{}, config)
+		w := newTestCoordinator(t, &fakeNetwork{}, config)
 		defer w.close()
 		test(w)
 	})
 }
 
-func newWorld(t testing.TB, net *network, config Config) *world {
+func newTestCoordinator(t testing.TB, net *fakeNetwork, config Config) *testCoordinator {
 	t.Helper()
 	if config.Store == nil {
 		config.Store = store.NewMemory()
 	}
 	if config.Address == "" {
-		config.Address = one
+		config.Address = firstAddress
 	}
-	config.Peers = net.options()
+	config.PeerDialOptions = net.options()
 	c, err := New(config)
 	if err != nil {
 		t.Fatal(err)
 	}
-	w := &world{c: c, store: config.Store}
+	w := &testCoordinator{c: c, store: config.Store}
 	w.TB = t
-	ctx, cancel := context.WithTimeout(context.Background(), worldTimeout)
+	ctx, cancel := context.WithTimeout(context.Background(), testCoordinatorTimeout)
 	w.ctx = ctx
 	running, ended := make(chan error, 1), false
 	runCtx, stop := context.WithCancel(ctx)
@@ -130,15 +130,15 @@ func newWorld(t testing.TB, net *network, config Config) *world {
 	return w
 }
 
-// submit submits the default spec, after applying the given changes to it. The job's result can be read only once.
-func (w *world) submit(key string, change ...func(*pb.JobSpec)) *pb.Job {
+// submitReadOnce submits the default spec, after applying the given changes to it. The job's result can be read only once.
+func (w *testCoordinator) submitReadOnce(key string, change ...func(*pb.JobSpec)) *pb.Job {
 	w.Helper()
-	job, err := w.client.Submit(w.ctx, spec(change...), key, api.ReadOnce())
+	job, err := w.client.Submit(w.ctx, newSpec(change...), key, api.ReadOnce())
 	must.OK(w, err)
 	return job
 }
 
-func spec(change ...func(*pb.JobSpec)) *pb.JobSpec {
+func newSpec(change ...func(*pb.JobSpec)) *pb.JobSpec {
 	s := &pb.JobSpec{
 		Name:   "test",
 		Source: &pb.Source{Range: &pb.IntegerRange{From: 0, To: 100}},
@@ -150,8 +150,8 @@ func spec(change ...func(*pb.JobSpec)) *pb.JobSpec {
 	return s
 }
 
-// planOf returns a one-stage plan with one position in each batch.
-func planOf(batches int64) *workpb.Plan {
+// newPlan returns a one-stage plan with one position in each batch.
+func newPlan(batches int64) *workpb.Plan {
 	return &workpb.Plan{
 		Fragments: []*workpb.Fragment{{Unit: workpb.Unit_UNIT_RECORDS, Extent: batches, Records: batches}},
 		Stages: []*workpb.StagePlan{{
@@ -166,11 +166,11 @@ func planOf(batches int64) *workpb.Plan {
 	}
 }
 
-// advance lets fake time pass.
-func advance(d time.Duration) { <-time.After(d) }
+// advanceTime lets fake time pass.
+func advanceTime(d time.Duration) { <-time.After(d) }
 
 // wantError fails the test unless err has the code.
-func (w *world) wantError(what string, err error, code api.Code) *api.Error {
+func (w *testCoordinator) wantError(what string, err error, code api.Code) *api.Error {
 	w.Helper()
 	if err == nil {
 		w.Fatalf("%s: got no error, want %s", what, code)
@@ -182,7 +182,7 @@ func (w *world) wantError(what string, err error, code api.Code) *api.Error {
 }
 
 // waitForState watches a job until it has a state.
-func (w *world) waitForState(id string, state pb.JobState) *pb.Job {
+func (w *testCoordinator) waitForState(id string, state pb.JobState) *pb.Job {
 	w.Helper()
 	for job, err := range w.client.Watch(w.ctx, id) {
 		must.OK(w, err)
@@ -197,8 +197,8 @@ func (w *world) waitForState(id string, state pb.JobState) *pb.Job {
 	return nil
 }
 
-// objects returns the names of all jobs' objects in the store.
-func (w *world) objects() (names []string) {
+// listJobObjects returns the names of all jobs' objects in the store.
+func (w *testCoordinator) listJobObjects() (names []string) {
 	w.Helper()
 	for o, err := range w.store.List(w.ctx, "jobs/", "") {
 		must.OK(w, err)

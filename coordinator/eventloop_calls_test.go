@@ -12,17 +12,17 @@ import (
 
 // A leader whose store fails may be deposed before a waiting call wakes up. The call's facts may still have
 // reached the log, so its outcome is unknown.
-func TestCallIsUnsureAfterAStoreFailureThatEndsTheTerm(t *testing.T) {
+func TestStoreOutage_DeposedLeaderWarnsCallMayTakeEffect(t *testing.T) {
 	l := &leader{dispatcher: &dispatch.Dispatcher{}}
-	l.ctx, l.end = context.WithCancelCause(t.Context())
-	l.healthy.Store(newHealthyPeriod(l.ctx))
+	l.termCtx, l.endTerm = context.WithCancelCause(t.Context())
+	l.healthyPeriod.Store(newHealthyPeriod(l.termCtx))
 	owner := func(_ context.Context, call func()) error {
 		call()
-		l.stall(rpc.Errorf(api.Unavailable, "the store fails"))
-		l.end(errDeposed)
+		l.setStallError(rpc.Errorf(api.Unavailable, "the store fails"))
+		l.endTerm(errDeposed)
 		return nil
 	}
-	_, err := answered(t.Context(), l, owner, func() (bool, error) { return true, nil })
+	_, err := enqueueAndAwait(t.Context(), l, owner, func() (bool, error) { return true, nil })
 	if err == nil || !strings.Contains(err.Error(), "may still take effect") {
 		t.Errorf("got %v, want an error that says that the request may still take effect", err)
 	}

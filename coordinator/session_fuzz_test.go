@@ -24,65 +24,65 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/output"
 )
 
-// hostile is a worker that sends arbitrary messages: real leases with changed fields, and invented leases. It
+// hostileWorker is a worker that sends arbitrary messages: real leases with changed fields, and invented leases. It
 // calls the leader directly and not through gRPC, so that a test failure occurs at the message that has caused it.
-type hostile struct {
+type hostileWorker struct {
 	t *testing.T
 	*leader
-	choices []byte
-	number  uint64
-	active  *session
-	leases  []*workpb.Lease // all leases granted so far
+	fuzzInput     []byte
+	lastSessionID uint64
+	activeSession *session
+	grantedLeases []*workpb.Lease // all leases granted so far
 }
 
-func newHostile(t *testing.T, choices []byte) *hostile {
+func newHostileWorker(t *testing.T, choices []byte) *hostileWorker {
 	t.Helper()
-	c, err := New(Config{SessionQueue: 1000})
+	c, err := New(Config{MaxQueuedOrders: 1000})
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := c.owner.begin(); err != nil {
+	if _, err := c.loop.openLogOrLead(); err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(func() { c.owner.close(); close(c.ended); c.work.close() })
-	return &hostile{t: t, leader: c.owner.leader, choices: choices}
+	t.Cleanup(func() { c.loop.close(); close(c.loopStopped); c.goroutines.closeAndWait() })
+	return &hostileWorker{t: t, leader: c.loop.leader, fuzzInput: choices}
 }
 
 // pick returns a number below n.
-func (h *hostile) pick(n int) int {
-	if len(h.choices) == 0 {
+func (h *hostileWorker) pick(n int) int {
+	if len(h.fuzzInput) == 0 {
 		return 0
 	}
-	b := int(h.choices[0])
-	h.choices = h.choices[1:]
+	b := int(h.fuzzInput[0])
+	h.fuzzInput = h.fuzzInput[1:]
 	return b % n
 }
 
 // edgeValue returns a small or an extreme number.
-func (h *hostile) edgeValue() int64 {
+func (h *hostileWorker) edgeValue() int64 {
 	return []int64{0, 1, 2, 3, 7, -1, 1 << 20, 1 << 40, -1 << 63, 1<<63 - 1}[h.pick(10)]
 }
 
-func (h *hostile) id() string { return []string{"", "a", "b", "c", "d"}[h.pick(5)] }
+func (h *hostileWorker) randomName() string { return []string{"", "a", "b", "c", "d"}[h.pick(5)] }
 
-// granted returns a lease that was granted earlier, or sometimes nil.
-func (h *hostile) granted() *workpb.Lease {
-	if len(h.leases) == 0 || h.pick(4) == 0 {
+// randomGrantedLease returns a lease that was granted earlier, or sometimes nil.
+func (h *hostileWorker) randomGrantedLease() *workpb.Lease {
+	if len(h.grantedLeases) == 0 || h.pick(4) == 0 {
 		return nil
 	}
-	return h.leases[h.pick(len(h.leases))]
+	return h.grantedLeases[h.pick(len(h.grantedLeases))]
 }
 
-func (h *hostile) fence() *workpb.Fence {
-	if l := h.granted(); l != nil {
+func (h *hostileWorker) randomFence() *workpb.Fence {
+	if l := h.randomGrantedLease(); l != nil {
 		return l.GetFence()
 	}
-	return &workpb.Fence{Log: uint64(h.leader.fence.LogID) + uint64(h.pick(2)), Term: uint64(h.edgeValue()), Lease: uint64(h.edgeValue())}
+	return &workpb.Fence{Log: uint64(h.leader.termFence.LogID) + uint64(h.pick(2)), Term: uint64(h.edgeValue()), Lease: uint64(h.edgeValue())}
 }
 
-func (h *hostile) batchRange() *pb.Range {
+func (h *hostileWorker) randomRange() *pb.Range {
 	r := &pb.Range{Job: uint64(1 + h.pick(3)), Stage: uint32(h.pick(3)), To: 1}
-	if l := h.granted(); l != nil {
+	if l := h.randomGrantedLease(); l != nil {
 		r = proto.CloneOf(l.GetRange())
 	}
 	switch h.pick(8) {
@@ -96,44 +96,44 @@ func (h *hostile) batchRange() *pb.Range {
 	return r
 }
 
-func (h *hostile) held() *workpb.HeldLease {
-	held := &workpb.HeldLease{Fence: h.fence(), Kind: pb.LeaseKind(h.pick(6)), Range: h.batchRange(), Slots: uint32(h.edgeValue()), Started: h.pick(2) == 0}
-	h.omit(held)
+func (h *hostileWorker) randomHeldLease() *workpb.HeldLease {
+	held := &workpb.HeldLease{Fence: h.randomFence(), Kind: pb.LeaseKind(h.pick(6)), Range: h.randomRange(), Slots: uint32(h.edgeValue()), Started: h.pick(2) == 0}
+	h.clearRandomField(held)
 	return held
 }
 
-// output returns an output that may be invalid or nil.
-func (h *hostile) output(r *pb.Range, f *workpb.Fence) *workpb.Output {
+// randomOutput returns an output that may be invalid or nil.
+func (h *hostileWorker) randomOutput(r *pb.Range, f *workpb.Fence) *workpb.Output {
 	o := &workpb.Output{Kind: workpb.OutputKind(h.edgeValue()), Bytes: h.edgeValue(), Records: h.edgeValue(), Count: h.edgeValue(), ObjectBytes: h.edgeValue()}
 	switch h.pick(5) {
 	case 0:
 		return nil
 	case 1:
-		o.Object = h.id()
+		o.Object = h.randomName()
 	case 2:
 		o.Object = output.Name(r, f)
 	case 3:
-		o.Data = framed("abc")
+		o.Data = encodeFrames("abc")
 	case 4:
 		o.Data = []byte("nonsense")
 	}
 	return o
 }
 
-func (h *hostile) outcome() *workpb.Outcome {
-	o := &workpb.Outcome{Fence: h.fence(), Kind: pb.LeaseKind(h.pick(6)), Range: h.batchRange(), Class: pb.OutcomeClass(h.pick(14) - 1)}
-	if l := h.granted(); l != nil {
+func (h *hostileWorker) randomOutcome() *workpb.Outcome {
+	o := &workpb.Outcome{Fence: h.randomFence(), Kind: pb.LeaseKind(h.pick(6)), Range: h.randomRange(), Class: pb.OutcomeClass(h.pick(14) - 1)}
+	if l := h.randomGrantedLease(); l != nil {
 		o.Fence, o.Kind, o.Range = l.GetFence(), l.GetKind(), l.GetRange()
 	}
 	o.Elapsed = &durationpb.Duration{Seconds: h.edgeValue()}
 	o.RateWait, o.RetryTime, o.StepTimes = o.Elapsed, o.Elapsed, []*durationpb.Duration{o.Elapsed, o.Elapsed}
-	o.Counters = &pb.Counters{RecordsIn: h.edgeValue(), RecordsSkipped: h.edgeValue(), Custom: map[string]int64{h.id(): h.edgeValue()}}
-	o.Output = h.output(o.Range, o.Fence)
+	o.Counters = &pb.Counters{RecordsIn: h.edgeValue(), RecordsSkipped: h.edgeValue(), Custom: map[string]int64{h.randomName(): h.edgeValue()}}
+	o.Output = h.randomOutput(o.Range, o.Fence)
 	if h.pick(2) == 0 {
 		o.Class = pb.OutcomeClass_OUTCOME_CLASS_DONE
 	}
 	if o.Kind == pb.LeaseKind_LEASE_KIND_PLAN && h.pick(4) > 0 || h.pick(8) == 0 {
-		o.Plan = h.plan()
+		o.Plan = h.randomPlan()
 	}
 	for n := int64(0); h.pick(3) > 0; {
 		n += int64(h.pick(3))
@@ -142,24 +142,24 @@ func (h *hostile) outcome() *workpb.Outcome {
 	if h.pick(3) == 0 {
 		o.Failure = &pb.Failure{Message: "broken", BadRecords: []*pb.BadRecord{{}}}
 		if h.pick(2) == 1 {
-			o.Class, o.Failure.Widenings = pb.OutcomeClass_OUTCOME_CLASS_FATAL, []*pb.Widening{{Column: h.id(), Wider: h.id()}}
+			o.Class, o.Failure.Widenings = pb.OutcomeClass_OUTCOME_CLASS_FATAL, []*pb.Widening{{Column: h.randomName(), Wider: h.randomName()}}
 		}
 	}
-	h.omit(o)
+	h.clearRandomField(o)
 	return o
 }
 
-// omit clears one field of a message, or sometimes leaves the message unchanged.
-func (h *hostile) omit(m proto.Message) {
+// clearRandomField clears one field of a message, or sometimes leaves the message unchanged.
+func (h *hostileWorker) clearRandomField(m proto.Message) {
 	fields := m.ProtoReflect().Descriptor().Fields()
 	if i := h.pick(2 * fields.Len()); i >= fields.Len() {
 		m.ProtoReflect().Clear(fields.Get(i - fields.Len()))
 	}
 }
 
-func (h *hostile) plan() *workpb.Plan {
-	p := planOf(int64(1 + h.pick(5)))
-	h.omit(p.Stages[0])
+func (h *hostileWorker) randomPlan() *workpb.Plan {
+	p := newPlan(int64(1 + h.pick(5)))
+	h.clearRandomField(p.Stages[0])
 	switch h.pick(7) {
 	case 0:
 		p.Fragments[0].Extent = h.edgeValue()
@@ -178,32 +178,32 @@ func (h *hostile) plan() *workpb.Plan {
 }
 
 // attach begins another session.
-func (h *hostile) attach() {
+func (h *hostileWorker) attach() {
 	a := &workpb.Attach{Protocol: protocol.Version, Worker: []string{"w", "x"}[h.pick(2)], Slots: uint32(1 + h.pick(8)), Processors: []string{"command:*"}}
 	if h.pick(2) == 0 {
-		a.Incarnation, a.Zone = uint64(h.edgeValue()), h.id()
+		a.Incarnation, a.Zone = uint64(h.edgeValue()), h.randomName()
 	}
-	if h.number++; h.pick(5) > 0 {
-		a.Session = h.number
+	if h.lastSessionID++; h.pick(5) > 0 {
+		a.Session = h.lastSessionID
 	}
 	for range h.pick(4) {
-		a.Leases = append(a.Leases, h.held())
-		a.Outcomes = append(a.Outcomes, h.outcome())
+		a.Leases = append(a.Leases, h.randomHeldLease())
+		a.Outcomes = append(a.Outcomes, h.randomOutcome())
 	}
 	if checkAttach(a, "") != nil {
 		return
 	}
 	e := wire.BuildAttachedEvent(roundTrip(h.t, a))
-	h.active = &session{
-		worker: e.ID, number: e.Session, end: func(error) {},
-		box: newOutbox(1000), known: make(knownJobs),
+	h.activeSession = &session{
+		worker: e.ID, id: e.Session, endWithError: func(error) {},
+		outbox: newOutbox(1000), knownJobs: make(sentJobDataByID),
 	}
-	h.leader.attach(h.active, e)
+	h.leader.attachSession(h.activeSession, e)
 }
 
 // sendRequest sends one message in the active session.
-func (h *hostile) sendRequest() {
-	if h.active == nil {
+func (h *hostileWorker) sendRequest() {
+	if h.activeSession == nil {
 		return
 	}
 	r := &workpb.SessionRequest{Drain: h.pick(30) == 1}
@@ -211,17 +211,17 @@ func (h *hostile) sendRequest() {
 		r.Credit = &workpb.Credit{Leases: uint32(h.edgeValue()), Ahead: &durationpb.Duration{Seconds: h.edgeValue()}}
 	}
 	if h.pick(3) == 0 {
-		r.Heartbeat = &workpb.Heartbeat{Sequence: uint64(h.edgeValue()), Progress: []*workpb.Progress{{Fence: h.fence(), Records: h.edgeValue()}}}
+		r.Heartbeat = &workpb.Heartbeat{Sequence: uint64(h.edgeValue()), Progress: []*workpb.Progress{{Fence: h.randomFence(), Records: h.edgeValue()}}}
 		p := r.Heartbeat.Progress[0]
 		p.ShareDone = math.Float32frombits(uint32(p.Records)) // the bit pattern of -1 is a NaN
 		p.Stream = &pb.StreamStatus{Lag: &durationpb.Duration{Seconds: p.Records}, EpochRecords: p.ShareDone}
-		h.omit(p)
+		h.clearRandomField(p)
 	}
 	for range h.pick(3) {
-		r.Outcomes = append(r.Outcomes, h.outcome())
+		r.Outcomes = append(r.Outcomes, h.randomOutcome())
 	}
-	for _, e := range wire.EventsFromSessionRequest(h.active.worker, h.active.number, roundTrip(h.t, r)) {
-		h.step(e)
+	for _, e := range wire.EventsFromSessionRequest(h.activeSession.worker, h.activeSession.id, roundTrip(h.t, r)) {
+		h.applyEvent(e)
 	}
 }
 
@@ -242,8 +242,8 @@ func roundTrip[M any, P interface {
 	return arrived
 }
 
-// act performs one action, and then lets the leader send the resulting orders.
-func (h *hostile) act() {
+// performRandomAction performs one action, and then lets the leader send the resulting orders.
+func (h *hostileWorker) performRandomAction() {
 	switch h.pick(10) {
 	case 0:
 		h.submit()
@@ -251,66 +251,66 @@ func (h *hostile) act() {
 		h.attach()
 	case 3:
 		h.now = h.now.Add(time.Duration(h.pick(20)) * time.Second)
-		h.step(ledger.Ticked{})
+		h.applyEvent(ledger.Ticked{})
 	case 4, 5:
-		h.outsideEvent()
+		h.applyExternalEvent()
 	case 6:
-		if h.active != nil && h.pick(4) == 0 {
-			h.detach(h.active)
-			h.active = nil
+		if h.activeSession != nil && h.pick(4) == 0 {
+			h.detachSession(h.activeSession)
+			h.activeSession = nil
 		}
 	default:
 		h.sendRequest()
 	}
-	h.settle()
+	h.flushLogAndSessions()
 	h.collectGrants()
 }
 
-func (h *hostile) submit() {
-	r := &pb.SubmitJobRequest{Spec: spec()}
+func (h *hostileWorker) submit() {
+	r := &pb.SubmitJobRequest{Spec: newSpec()}
 	if h.pick(2) == 0 {
 		r.KeepFor = durationpb.New(0)
 	}
-	e := wire.BuildSubmittedEvent(r, nil, h.id())
+	e := wire.BuildSubmittedEvent(r, nil, h.randomName())
 	e.Settings.Restartable = true
-	h.step(e)
+	h.applyEvent(e)
 }
 
-// outsideEvent applies an event from gossip, an operator, a client or a probe.
-func (h *hostile) outsideEvent() {
+// applyExternalEvent applies an event from gossip, an operator, a client or a probe.
+func (h *hostileWorker) applyExternalEvent() {
 	id := model.JobID(1 + h.pick(3))
 	name := []string{"w", "x", "y"}[h.pick(3)]
 	switch h.pick(7) {
 	case 0, 1:
-		h.c.owner.observe(gossip.Member{Name: name, Incarnation: uint64(h.edgeValue()), Role: gossip.Worker, State: gossip.State(h.pick(6)), Slots: int(h.edgeValue())})
+		h.c.loop.handleMemberUpdate(gossip.Member{Name: name, Incarnation: uint64(h.edgeValue()), Role: gossip.Worker, State: gossip.State(h.pick(6)), Slots: int(h.edgeValue())})
 	case 2:
-		h.step(ledger.WorkersCordoned{Workers: []model.WorkerID{model.WorkerID(name)}, Cordoned: h.pick(2) == 0})
+		h.applyEvent(ledger.WorkersCordoned{Workers: []model.WorkerID{model.WorkerID(name)}, Cordoned: h.pick(2) == 0})
 	case 3:
-		h.step(ledger.WorkerDrainRequested{Workers: []model.WorkerID{model.WorkerID(name)}, Timeout: time.Duration(h.edgeValue())})
+		h.applyEvent(ledger.WorkerDrainRequested{Workers: []model.WorkerID{model.WorkerID(name)}, Timeout: time.Duration(h.edgeValue())})
 	case 4:
-		h.step(ledger.JobRemoved{Job: id})
+		h.applyEvent(ledger.JobRemoved{Job: id})
 	case 5:
-		h.step(ledger.ResultConsumed{Job: id, To: model.Position(h.edgeValue())})
+		h.applyEvent(ledger.ResultConsumed{Job: id, To: model.Position(h.edgeValue())})
 	case 6:
-		if h.active != nil {
-			h.step(ledger.WorkerPortClosed{Worker: h.active.worker, Session: h.active.number})
+		if h.activeSession != nil {
+			h.applyEvent(ledger.WorkerPortClosed{Worker: h.activeSession.worker, Session: h.activeSession.id})
 		}
 	}
 }
 
 // collectGrants empties the session's outbox, and remembers the leases that were in it.
-func (h *hostile) collectGrants() {
-	if h.active == nil {
+func (h *hostileWorker) collectGrants() {
+	if h.activeSession == nil {
 		return
 	}
 	over, cancel := context.WithCancel(context.Background())
 	cancel()
 	for {
-		m, err := h.active.box.Take(over)
+		m, err := h.activeSession.outbox.Take(over)
 		if err != nil {
 			return
 		}
-		h.leases = append(h.leases, m.GetGrants()...)
+		h.grantedLeases = append(h.grantedLeases, m.GetGrants()...)
 	}
 }
 
@@ -326,27 +326,27 @@ func FuzzHostileWorker(f *testing.F) {
 		f.Add(choices)
 	}
 	f.Fuzz(func(t *testing.T, choices []byte) {
-		h := newHostile(t, choices)
+		h := newHostileWorker(t, choices)
 		h.submit()
-		for len(h.choices) > 0 {
-			h.act()
+		for len(h.fuzzInput) > 0 {
+			h.performRandomAction()
 		}
 		for _, j := range h.ledger.State().Jobs {
 			v, _ := h.ledger.JobView(j.ID, h.now)
 			wire.JobToProto(v, fmt.Sprint(v.ID))
 			h.ledger.JobDetail(j.ID, h.now)
 			wire.BuildExplainResponse(v, h.ledger.WaitReasons(v.ID))
-			wire.RunningBatchesToProto(v.Plan, h.ledger.JobLeaseViews(v.ID, maxRunning, h.now))
-			if _, err := (&replay{l: h.leader, job: v.Job}).batch(nil); err != nil && api.CodeOf(err) == api.Internal {
+			wire.RunningBatchesToProto(v.Plan, h.ledger.JobLeaseViews(v.ID, maxExplainedBatches, h.now))
+			if _, err := (&replayFinder{l: h.leader, job: v.Job}).findBatch(nil); err != nil && api.CodeOf(err) == api.Internal {
 				t.Errorf("replaying the failed batch: %v", err)
 			}
-			r := &reading{l: h.leader, id: v.ID}
-			if _, err := r.find(); err != nil && api.CodeOf(err) == api.Internal {
+			r := &resultStream{l: h.leader, jobID: v.ID}
+			if _, err := r.takeNextSegment(); err != nil && api.CodeOf(err) == api.Internal {
 				t.Errorf("reading the result: %v", err)
 			}
 		}
 		for _, v := range h.ledger.WorkerViews(h.now) {
-			if _, err := proto.Marshal(h.worker(v)); err != nil {
+			if _, err := proto.Marshal(h.buildWorkerView(v)); err != nil {
 				t.Errorf("encoding the view of worker %s: %v", v.Worker.ID, err)
 			}
 		}
@@ -355,7 +355,7 @@ func FuzzHostileWorker(f *testing.F) {
 }
 
 // checkSnapshot checks that the state survives a snapshot and a restore.
-func (h *hostile) checkSnapshot() {
+func (h *hostileWorker) checkSnapshot() {
 	before := h.ledger.State().EncodeSnapshot()
 	restored, err := state.FromSnapshot(before)
 	if err != nil {
@@ -368,7 +368,7 @@ func (h *hostile) checkSnapshot() {
 
 // Every submission is either refused as invalid, or accepted with its spec unchanged.
 func FuzzSubmission(f *testing.F) {
-	for _, s := range []*pb.JobSpec{spec(), {Labels: map[string]string{"": "a"}}, {Source: &pb.Source{Files: []string{""}}}} {
+	for _, s := range []*pb.JobSpec{newSpec(), {Labels: map[string]string{"": "a"}}, {Source: &pb.Source{Files: []string{""}}}} {
 		b, err := proto.Marshal(&pb.SubmitJobRequest{Spec: s, Key: "k"})
 		if err != nil {
 			f.Fatal(err)

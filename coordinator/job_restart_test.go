@@ -13,41 +13,41 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-func sqlOnly(s *pb.JobSpec) { s.Stages[0].Processor = &pb.Stage_Sql{Sql: "FROM input"} }
+func withSQLOnly(s *pb.JobSpec) { s.Stages[0].Processor = &pb.Stage_Sql{Sql: "FROM input"} }
 
-func (w *world) attachWithCredit() *fakeWorker {
+func (w *testCoordinator) attachWithCredit() *fakeWorker {
 	f := w.attach("w1", 1)
-	f.credit(20)
+	f.sendCredit(20)
 	return f
 }
 
-// typedPlan returns a plan with two batches, whose result has one column of the given type.
-func typedPlan(typ string) *workpb.Plan {
-	p := planOf(2)
+// planWithColumnType returns a plan with two batches, whose result has one column of the given type.
+func planWithColumnType(typ string) *workpb.Plan {
+	p := newPlan(2)
 	p.ResultColumns[0].Type = typ
 	return p
 }
 
-var zipAsText = &pb.Widening{Column: "zip", Guessed: "BIGINT", Wider: "VARCHAR", Value: "01220", File: "z.csv"}
+var zipToTextWidening = &pb.Widening{Column: "zip", Guessed: "BIGINT", Wider: "VARCHAR", Value: "01220", File: "z.csv"}
 
 func (f *fakeWorker) requestWidening(l *workpb.Lease, list ...*pb.Widening) {
 	f.Helper()
-	o := outcome(l, "")
+	o := newOutcome(l, "")
 	o.Class, o.Failure = pb.OutcomeClass_OUTCOME_CLASS_FATAL, &pb.Failure{Message: "misfit", Widenings: list}
 	f.report(o)
-	f.ack()
+	f.nextAck()
 }
 
 // A client waits for the result while the job restarts. It sees only the second run, both in the header and in the
 // data.
-func TestARestartIsHiddenFromTheReader(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
-		f, id := w.attachWithCredit(), w.submit("", sqlOnly).GetId()
+func TestJobRestart_ReaderSeesOnlySecondRun(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
+		f, id := w.attachWithCredit(), w.submitReadOnce("", withSQLOnly).GetId()
 		plan := func(typ string) []*workpb.Lease {
-			p := typedPlan(typ)
+			p := planWithColumnType(typ)
 			p.Stages = append(p.Stages, &workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_COLLECT, Output: workpb.OutputKind_OUTPUT_KIND_BYTES})
-			f.plan(p)
-			return f.grants(2)
+			f.reportPlan(p)
+			return f.nextGrants(2)
 		}
 		first := plan("BIGINT")
 		header := make(chan *pb.ResultHeader, 1)
@@ -58,9 +58,9 @@ func TestARestartIsHiddenFromTheReader(t *testing.T) {
 			header <- r.Header()
 		}()
 		synctest.Wait()
-		f.report(f.stored(first[0], "old"))
-		f.ack()
-		f.requestWidening(first[1], zipAsText)
+		f.report(f.storedOutcome(first[0], "old"))
+		f.nextAck()
+		f.requestWidening(first[1], zipToTextWidening)
 		f.receiveUntil(func() bool { return len(f.received.Grants) > 0 })
 		if got := f.contexts[f.received.Grants[0].GetContext()].GetWidenings(); len(got) != 1 || got[0].GetWider() != "VARCHAR" {
 			t.Errorf("the planner got the widenings %v, want one to VARCHAR", got)
@@ -69,10 +69,10 @@ func TestARestartIsHiddenFromTheReader(t *testing.T) {
 			if typ := f.contexts[l.GetContext()].GetPlan().GetResultColumns()[0].GetType(); typ != "VARCHAR" || l.GetMayRestart() {
 				t.Errorf("a lease of the second run has the type %s, and may_restart %v", typ, l.GetMayRestart())
 			}
-			f.done(l, "partial")
+			f.completeLease(l, "partial")
 		}
-		f.done(f.grant(), "new")
-		if typ := (<-header).GetColumns()[0].GetType(); typ != "VARCHAR" || w.read(id) != "new" {
+		f.completeLease(f.nextGrant(), "new")
+		if typ := (<-header).GetColumns()[0].GetType(); typ != "VARCHAR" || w.readResult(id) != "new" {
 			t.Errorf("the header has the type %s", typ)
 		}
 		const note = `started again: column zip has "01220" in z.csv, so it is VARCHAR, not BIGINT; --types 'zip VARCHAR' avoids the second run`
@@ -80,37 +80,37 @@ func TestARestartIsHiddenFromTheReader(t *testing.T) {
 			t.Errorf("got the notes %q, want %q among them", notes, note)
 		}
 		synctest.Wait()
-		if left := w.objects(); len(left) > 0 {
+		if left := w.listJobObjects(); len(left) > 0 {
 			t.Errorf("objects remain in the store: %v", left)
 		}
 	})
 }
 
-func TestRereadingClientLearnsOfARestart(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
+func TestJobRestart_RereadingClientGetsStaleError(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		f := w.attachWithCredit()
-		job, err := w.client.Submit(w.ctx, spec(sqlOnly), "", api.ReadOnce(), jobspec.WithClientOptions(&workpb.ClientOptions{Rereads: true}))
+		job, err := w.client.Submit(w.ctx, newSpec(withSQLOnly), "", api.ReadOnce(), jobspec.WithClientOptions(&workpb.ClientOptions{Rereads: true}))
 		must.OK(w, err)
-		f.plan(typedPlan("BIGINT"))
-		first := f.grants(2)
-		f.done(first[0], "old")
+		f.reportPlan(planWithColumnType("BIGINT"))
+		first := f.nextGrants(2)
+		f.completeLease(first[0], "old")
 		r, err := w.client.Result(w.ctx, job.GetId())
 		must.OK(w, err)
 		defer r.Close()
-		f.requestWidening(first[1], zipAsText)
+		f.requestWidening(first[1], zipToTextWidening)
 		_, err = io.ReadAll(r)
 		w.wantError("the first run's result", err, api.Stale)
-		f.plan(typedPlan("VARCHAR"))
-		for _, l := range f.grants(2) {
-			f.done(l, "new")
+		f.reportPlan(planWithColumnType("VARCHAR"))
+		for _, l := range f.nextGrants(2) {
+			f.completeLease(l, "new")
 		}
-		if got := w.read(job.GetId()); got != "new\nnew" {
+		if got := w.readResult(job.GetId()); got != "new\nnew" {
 			t.Errorf("got the result %q, want newnew", got)
 		}
 	})
 }
 
-func TestAWorkerCantForceARestart(t *testing.T) {
+func TestJobRestart_DisallowedWideningFailsJob(t *testing.T) {
 	withProgram := func(s *pb.JobSpec) {
 		s.Stages = append([]*pb.Stage{{Processor: &pb.Stage_Sql{Sql: "FROM input"}}}, s.Stages...)
 	}
@@ -120,16 +120,16 @@ func TestAWorkerCantForceARestart(t *testing.T) {
 		wider   string
 	}{
 		"a program":     {withProgram, nil, "VARCHAR"},
-		"streamed rows": {sqlOnly, []api.SubmitOption{api.ReadOnce()}, "VARCHAR"},
-		"a huge type":   {sqlOnly, nil, strings.Repeat("x", 1<<20)},
+		"streamed rows": {withSQLOnly, []api.SubmitOption{api.ReadOnce()}, "VARCHAR"},
+		"a huge type":   {withSQLOnly, nil, strings.Repeat("x", 1<<20)},
 	} {
 		t.Run(name, func(t *testing.T) {
-			inWorld(t, Config{}, func(w *world) {
+			withCoordinator(t, Config{}, func(w *testCoordinator) {
 				f := w.attachWithCredit()
-				job, err := w.client.Submit(w.ctx, spec(c.change), "", c.options...)
+				job, err := w.client.Submit(w.ctx, newSpec(c.change), "", c.options...)
 				must.OK(w, err)
-				f.plan(typedPlan("BIGINT"))
-				f.requestWidening(f.grant(), &pb.Widening{Column: "zip", Wider: c.wider})
+				f.reportPlan(planWithColumnType("BIGINT"))
+				f.requestWidening(f.nextGrant(), &pb.Widening{Column: "zip", Wider: c.wider})
 				job, err = w.client.Get(w.ctx, job.GetId())
 				if err != nil || job.GetState() != pb.JobState_JOB_STATE_FAILED {
 					t.Errorf("got the state %s, %v, want FAILED", job.GetState(), err)

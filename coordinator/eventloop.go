@@ -1,0 +1,262 @@
+package coordinator
+
+import (
+	"context"
+	"crypto/rand"
+	"fmt"
+	"log/slog"
+	"time"
+
+	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/coordinator/dispatch"
+	"github.com/millrace/millrace/coordinator/ledger"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/coordinator/log"
+	"github.com/millrace/millrace/coordinator/log/consensus"
+	"github.com/millrace/millrace/internal/cluster/gossip"
+	"github.com/millrace/millrace/internal/contract/rpc"
+)
+
+// maxCallsPerRound is how many queued calls the owner serves before it sends the resulting messages.
+const maxCallsPerRound = 64
+
+// eventLoop is the state of the owner goroutine, which is the goroutine that calls Run. It holds the log, and either
+// the leader's state or a standby's replica of the ledger.
+type eventLoop struct {
+	c         *Coordinator
+	logger    *slog.Logger
+	log       *log.Log // nil without Config.Durable
+	wakeTimer *time.Timer
+
+	ephemeralLogName consensus.LogName // stands in for the log's name without Config.Durable
+
+	leader   *leader          // nil while this coordinator does not lead
+	replica  dispatch.Replica // follows the log while another coordinator leads
+	election electionState
+	handover handoverStatus
+	stallErr error // the error for calls while the store fails
+
+	// gossipMembers holds the gossip members by name. If several processes have used a name, it holds the newest.
+	gossipMembers map[string]gossip.Member
+}
+
+func newEventLoop(c *Coordinator) *eventLoop {
+	return &eventLoop{
+		// The timer's duration is a placeholder, which the leader resets.
+		c: c, logger: c.config.Logger, wakeTimer: time.NewTimer(time.Hour),
+		replica: dispatch.Replica{State: state.New()}, gossipMembers: make(map[string]gossip.Member),
+	}
+}
+
+// openLogOrLead opens the log, and returns the channel that signals log events. Without a log, this coordinator becomes
+// the leader at once.
+func (loop *eventLoop) openLogOrLead() (logReady <-chan struct{}, err error) {
+	if !loop.c.config.Durable {
+		leading := consensus.BecameLeader{Term: 1}
+		rand.Read(leading.LogName[:])
+		if s := loop.c.config.PreloadedJob; s != nil {
+			loop.replica.State = s.ledgerState
+			leading.LogName = s.logPosition.LogName
+			leading.Term = s.logPosition.Term + 1
+		}
+		loop.ephemeralLogName = leading.LogName
+		loop.becomeLeader(leading)
+		return nil, nil
+	}
+	loop.log, err = log.Open(loop.c.config.Store, log.Options{WriterAddress: loop.c.config.Address, UsesTLS: loop.c.config.UsesCertificates, Logger: loop.logger})
+	if err != nil {
+		return nil, err
+	}
+	return loop.log.Ready(), nil
+}
+
+// run serves calls until the context ends.
+func (loop *eventLoop) run(ctx context.Context) error {
+	defer loop.close()
+	logReady, err := loop.openLogOrLead()
+	if err != nil {
+		return err
+	}
+	usageTicker := time.NewTicker(usageMeasureInterval)
+	defer usageTicker.Stop()
+	for {
+		select {
+		case item := <-loop.c.inbox:
+			loop.serveInbox(item)
+		case <-loop.wakeTimer.C:
+			if loop.leader != nil {
+				loop.leader.advanceClock()
+				loop.leader.applyEvent(ledger.Ticked{})
+			}
+		case <-usageTicker.C:
+			if loop.leader != nil {
+				loop.leader.recordUsage()
+			}
+		case <-logReady:
+			if err := loop.processLogEvents(); err != nil {
+				return err
+			}
+		case <-loop.c.watchdog.pulse:
+		case <-ctx.Done():
+			return loop.flushLogBeforeExit(logReady)
+		}
+		loop.resetWatchdog()
+		if loop.leader != nil {
+			loop.leader.flushLogAndSessions()
+		}
+	}
+}
+
+// flushLogBeforeExit waits until all facts are durable, so that the next leader doesn't repeat finished work. It gives up if
+// the store fails.
+func (loop *eventLoop) flushLogBeforeExit(logReady <-chan struct{}) error {
+	if loop.log == nil || loop.leader == nil {
+		return nil
+	}
+	written := false
+	loop.leader.dispatcher.WhenDurable(func() { written = true })
+	for {
+		loop.leader.flushLogAndSessions()
+		if written || loop.stallErr != nil {
+			return nil
+		}
+		<-logReady
+		if err := loop.processLogEvents(); err != nil || loop.leader == nil {
+			return err
+		}
+	}
+}
+
+func (loop *eventLoop) close() {
+	loop.wakeTimer.Stop()
+	loop.stopWatchingLeader()
+	loop.stepDown(errStopped)
+	if loop.log != nil {
+		loop.log.Close()
+	}
+}
+
+// serveInbox runs an inbox item, followed by further items that are already queued.
+func (loop *eventLoop) serveInbox(item inboxItem) {
+	if loop.leader != nil {
+		loop.leader.advanceClock()
+	}
+	for served := 1; ; served++ {
+		if item.leader == nil || item.leader == loop.leader {
+			item.run()
+		}
+		if item.caller != "" {
+			loop.c.queuedCallBudget.Release(item.caller, 1)
+		}
+		loop.resetWatchdog()
+		if served == maxCallsPerRound {
+			return
+		}
+		select {
+		case item = <-loop.c.inbox:
+		default:
+			return
+		}
+	}
+}
+
+// processLogEvents handles new events from the log, applies the election rule, and starts a snapshot when one is due.
+func (loop *eventLoop) processLogEvents() error {
+	for _, n := range loop.log.Advance() {
+		if err := loop.handleLogEvent(n); err != nil {
+			return fmt.Errorf("follow the log: %w", err)
+		}
+		if loop.leader == nil {
+			loop.c.config.Bans.Set(loop.replica.State.BannedCredentials)
+		}
+	}
+	loop.campaignIfLeaderLost()
+	loop.recordLiveness()
+	if loop.log.WantsSnapshot() {
+		loop.log.RequestSnapshot(loop.leader.ledger.State().CaptureSnapshot())
+	}
+	return nil
+}
+
+func (loop *eventLoop) handleLogEvent(n consensus.Notification) error {
+	switch n := n.(type) {
+	case consensus.StateRestored:
+		// Without a snapshot, the log may be empty, so try to lead the first term.
+		if len(n.State) == 0 {
+			loop.log.RequestLeadership(1)
+		}
+		return loop.replica.RestoreSnapshot(n.State)
+	case consensus.Facts:
+		return loop.replica.ApplyFacts(n)
+	case consensus.LeaderChanged:
+		return loop.handleTermStarted(n)
+	case consensus.BecameLeader:
+		loop.becomeLeader(n)
+	case consensus.EntryDurable:
+		loop.leader.dispatcher.HandleEntryDurable(n.Number)
+	case consensus.Deposed:
+		loop.stepDown(errDeposed)
+		// Watch the last known leader again, because it may have died by now.
+		if loop.election.leaderAddress != "" {
+			loop.startWatchingLeader()
+		}
+	case consensus.StoreStalled:
+		loop.logger.Error("the store fails: no new batches or jobs start until it recovers", "error", n.Err)
+		loop.setStallError(logStalledError(n.Err))
+	case consensus.LogResumed:
+		loop.logger.Info("the store works again")
+		loop.setStallError(nil)
+	case consensus.DamagedSnapshotSkipped:
+		if err := log.ExplainFormatError(n.Err); err != nil {
+			return err
+		}
+		loop.logger.Warn("a snapshot is damaged; reading the entries that it covers", "error", n.Err)
+	case consensus.LogDamaged:
+		if err := log.ExplainFormatError(n.Err); err != nil {
+			return err
+		}
+		loop.logger.Error("the log is damaged; later entries are not read", "error", n.Err)
+		loop.setStallError(rpc.Errorf(api.Internal, "the coordinator's log is damaged: %v; run millrace admin store check, and restore a backup", n.Err))
+		loop.c.config.OnLogDamaged(n.Err)
+	}
+	return nil
+}
+
+// logPosition returns the log's name, and the number of the last entry that this coordinator has read or written.
+// Both are zero before the first entry.
+func (loop *eventLoop) logPosition() (consensus.LogName, consensus.EntryNumber) {
+	if loop.log == nil {
+		return consensus.LogName{}, 0
+	}
+	return loop.log.Position()
+}
+
+// errDeposed is the error for calls when another coordinator takes over.
+var errDeposed = rpc.Errorf(api.Unavailable, "another coordinator has taken over; ask again")
+
+// becomeLeader begins a term.
+func (loop *eventLoop) becomeLeader(n consensus.BecameLeader) {
+	loop.stopWatchingLeader()
+	loop.election.lastLedTerm = n.Term
+	loop.leader = newLeader(loop, n)
+	for _, m := range loop.gossipMembers {
+		loop.leader.handleGossip(m)
+	}
+	loop.logger.Info("this coordinator leads", "term", uint64(n.Term), "log", n.LogName.String())
+	loop.c.routeCalls(loop.leader, nil)
+	loop.c.config.OnLeadershipChange(uint64(n.Term), n.LogName)
+}
+
+// stepDown ends the term, and fails the term's calls and sessions with the given error. The ledger's state becomes
+// the starting state of the replica, unless the log restores a different state.
+func (loop *eventLoop) stepDown(cause error) {
+	if loop.leader == nil {
+		return
+	}
+	loop.replica.State = loop.leader.ledger.State()
+	loop.leader.endTerm(cause)
+	loop.leader.endTraces()
+	loop.leader = nil
+	loop.c.routeCalls(nil, nil)
+	loop.c.config.OnLeadershipChange(0, gossip.LogName{})
+}

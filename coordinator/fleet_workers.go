@@ -1,0 +1,204 @@
+package coordinator
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"log/slog"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
+	"github.com/millrace/millrace/coordinator/wire"
+	"github.com/millrace/millrace/internal/cluster/gossip"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// ObserveMember passes gossip's current view of a member to the coordinator. Call it for every change, in order. It may
+// block.
+func (c *Coordinator) ObserveMember(m gossip.Member) {
+	c.enqueueInAnyTerm(func() { c.loop.handleMemberUpdate(m) })
+}
+
+func (loop *eventLoop) handleMemberUpdate(m gossip.Member) {
+	loop.recordHandover(m)
+	switch newest := m.Incarnation >= loop.gossipMembers[m.Name].Incarnation; {
+	case newest && m.State == gossip.Unknown:
+		delete(loop.gossipMembers, m.Name)
+	case newest:
+		loop.gossipMembers[m.Name] = m
+	}
+	if m.Role == gossip.Coordinator {
+		loop.handleCoordinatorGossip(m)
+		loop.recheckLeadership()
+	}
+	if loop.leader != nil {
+		loop.leader.handleGossip(m)
+	}
+}
+
+// handleGossip handles news from gossip about a member. For a worker, it passes the gossip state to the ledger. For a
+// coordinator that leads with a different store, it logs a warning.
+func (l *leader) handleGossip(m gossip.Member) {
+	if l.leadsAnotherLog(m) {
+		l.dispatcher.WhenDurable(func() {
+			l.logger.Warn("another coordinator of this cluster uses a different store: jobs and workers are split between the two; "+
+				"stop one of them and restart its workers, or give both the same --store", "name", m.Name, "addresses", m.Addresses)
+		})
+	}
+	if m.Role == gossip.Worker {
+		l.applyEvent(ledger.GossipStateChanged{Worker: model.WorkerID(m.Name), Incarnation: m.Incarnation, State: gossipStateToProto[m.State]})
+	}
+}
+
+// leadsAnotherLog reports whether a member is the leader of a different store. Usually the log names differ, but a
+// copy of this store has the same log name. The leader of a copy is recognized by its term: in the same store, an
+// equal or higher term would have deposed this leader. So the answer is reliable only after the log has confirmed
+// that this coordinator still leads.
+func (l *leader) leadsAnotherLog(m gossip.Member) bool {
+	return isLiveCoordinator(m) && m.Term > 0 && (m.Log != l.logName || m.Term >= uint64(l.termFence.Term))
+}
+
+// gossipStateToProto maps the gossip states of a member to the enum that the ledger uses.
+var gossipStateToProto = map[gossip.State]pb.GossipState{
+	gossip.Alive: pb.GossipState_GOSSIP_STATE_ALIVE, gossip.Suspect: pb.GossipState_GOSSIP_STATE_SUSPECT,
+	gossip.Dead: pb.GossipState_GOSSIP_STATE_DEAD, gossip.Left: pb.GossipState_GOSSIP_STATE_LEFT,
+}
+
+// workerInfo is the information about a worker that the leader keeps outside the ledger.
+type workerInfo struct {
+	attachInfo       attachInfo         // from the worker's last session
+	cancelPortProbe  context.CancelFunc // cancels the probe of the worker's address; nil if none runs
+	lastLoggedState  pb.WorkerState     // the worker's state in the last log line about it
+	lastLoggedReason string
+	diskFullAt       model.Time // when the worker last reported a full disk; 0 for never
+}
+
+// diskFullDisplayPeriod is how long a worker's full disk is shown after its last report.
+const diskFullDisplayPeriod = 10 * time.Minute
+
+func (w *workerInfo) wasDiskFullRecently(now model.Time) bool {
+	return w.diskFullAt > 0 && now.Sub(w.diskFullAt) < diskFullDisplayPeriod
+}
+
+// explainState returns the text that explains a worker's state, extended if the worker has recently reported a
+// full disk. It doesn't quote the worker's error, because all clients can see the text.
+func (w *workerInfo) explainState(v placement.WorkerView, now model.Time) string {
+	if !w.wasDiskFullRecently(now) || v.IsDiskFull {
+		return v.StateReason
+	}
+	return strings.TrimSuffix(fmt.Sprintf("its disk was full %v ago (see its log); %s", now.Sub(w.diskFullAt).Round(time.Second), v.StateReason), "; ")
+}
+
+// recordFullDisk records a full disk that a worker reports with its outcomes.
+func (l *leader) recordFullDisk(id model.WorkerID, outcomes []*workpb.Outcome) {
+	info := l.workerInfos[id]
+	if info == nil || !slices.ContainsFunc(outcomes, (*workpb.Outcome).GetDiskFull) {
+		return
+	}
+	if !info.wasDiskFullRecently(l.now) {
+		l.logger.Warn("worker has a full disk", "worker", string(id))
+	}
+	info.diskFullAt = l.now
+}
+
+func (w *workerInfo) stopPortProbe() {
+	if w.cancelPortProbe != nil {
+		w.cancelPortProbe()
+		w.cancelPortProbe = nil
+	}
+}
+
+// workerTable holds the workers that have attached.
+type workerTable map[model.WorkerID]*workerInfo
+
+// getOrCreate returns a worker's entry, and creates it if necessary.
+func (t workerTable) getOrCreate(id model.WorkerID) *workerInfo {
+	if t[id] == nil {
+		t[id] = &workerInfo{}
+	}
+	return t[id]
+}
+
+// handleWorkerChanged writes a log line if a worker's state has changed, or if the reason for its absence has changed. A
+// worker's first attach is logged elsewhere.
+func (l *leader) handleWorkerChanged(id model.WorkerID) {
+	info := l.workerInfos[id]
+	if info == nil {
+		return
+	}
+	v, ok := l.ledger.WorkerView(id, l.now)
+	if !ok {
+		info.stopPortProbe()
+		delete(l.workerInfos, id)
+		return
+	}
+	previousState := info.lastLoggedState
+	previousReason := info.lastLoggedReason
+	info.lastLoggedState = v.State
+	info.lastLoggedReason = v.StateReason
+	hasChanged := v.State != previousState || v.State == pb.WorkerState_WORKER_STATE_DISCONNECTED && v.StateReason != previousReason
+	if !hasChanged || previousState == pb.WorkerState_WORKER_STATE_UNSPECIFIED && v.State == pb.WorkerState_WORKER_STATE_READY {
+		return
+	}
+	v.StateReason = info.explainState(v, l.now)
+	if v.State == pb.WorkerState_WORKER_STATE_DISK_PRESSURE {
+		if out := l.pendingMessageFor(id, v.Worker.Session); out != nil {
+			out.Warning = "this worker is under disk pressure: " + v.StateReason
+		}
+	}
+	level := slog.LevelInfo
+	if v.State == pb.WorkerState_WORKER_STATE_DISK_PRESSURE || v.State == pb.WorkerState_WORKER_STATE_SUSPECTED {
+		level = slog.LevelWarn
+	}
+	l.logger.Log(context.Background(), level, "worker "+formatEnum(v.State), "worker", string(id),
+		"before", formatEnum(previousState), "reason", v.StateReason,
+		"session", formatEnum(v.Session), "gossip", formatEnum(v.GossipState()))
+}
+
+// formatEnum returns the short name of an enum value.
+func formatEnum(value protoreflect.Enum) string { return cmp.Or(jobspec.ShortName(value), "unknown") }
+
+// buildWorkerView returns the view of a worker for clients.
+func (l *leader) buildWorkerView(v placement.WorkerView) *pb.Worker {
+	m := wire.WorkerToProto(v, l.ledger.State().ClockSkew)
+	if info := l.workerInfos[v.Worker.ID]; info != nil {
+		m.Version = info.attachInfo.version
+		m.DataRoots = info.attachInfo.dataRoots
+		m.Reason = info.explainState(v, l.now)
+	}
+	member := l.gossipMembers[m.GetName()]
+	if m.GetAttached() == nil && m.GetDied() == nil && member.Name != "" {
+		m.Version = member.Version
+		m.Zone = member.Zone
+		m.Slots = uint32(max(member.Slots, 0))
+		m.Incarnation = member.Incarnation
+	}
+	if v.State == pb.WorkerState_WORKER_STATE_UNATTACHED && member.State == gossip.Alive {
+		m.Reason = cmp.Or(m.Reason, l.otherLeaderHint(), "it has not attached: its log says why")
+	}
+	return m
+}
+
+// otherLeaderHint returns a hint for the user that a live worker may be attached to another leader. It returns "" if
+// gossip knows no other leader.
+func (l *leader) otherLeaderHint() string {
+	var where []string
+	for _, name := range slices.Sorted(maps.Keys(l.gossipMembers)) {
+		if m := l.gossipMembers[name]; l.leadsAnotherLog(m) {
+			where = append(where, m.Addresses...)
+		}
+	}
+	if len(where) == 0 {
+		return ""
+	}
+	return fmt.Sprintf("it may be attached to the coordinator at %s, which is in this cluster but uses a different store: stop one of the two, and restart its workers", strings.Join(where, ", "))
+}

@@ -1,0 +1,164 @@
+package coordinator
+
+import (
+	"context"
+	"fmt"
+	"hash/fnv"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/batching"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/internal/contract/rpc"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// deadLetterStream is one client's read of a job's dead letters. It covers the letters that existed when the read
+// began.
+type deadLetterStream struct {
+	l     *leader
+	jobID model.JobID
+	// listVersion is the deadLetterListVersion of the letters sent so far. It is nil until the first letter is sent.
+	listVersion      *uint64
+	startPosition    model.Position       // the start of the read
+	nextPosition     model.Position       // the end of the parts found so far
+	endPosition      model.Position       // the end of the read
+	retriedPositions batching.PositionSet // letters that were retried
+	send             func(*pb.ReadDeadLettersResponse) error
+
+	pendingResponse *pb.ReadDeadLettersResponse
+	pendingBytes    int // the size of the message in the field waiting
+	buffer          frameBuffer
+}
+
+// deadLetterPart is an output that contains dead letters. Its field named from holds the number of its first letter.
+type deadLetterPart struct {
+	*workpb.Output
+	firstPosition model.Position
+}
+
+// streamDeadLetters streams a job's dead letters.
+func (l *leader) streamDeadLetters(
+	ctx context.Context,
+	id model.JobID,
+	request *pb.ReadDeadLettersRequest,
+	send func(*pb.ReadDeadLettersResponse) error,
+) error {
+	from := model.Position(max(request.GetFrom(), 0))
+	r := &deadLetterStream{
+		l:               l,
+		jobID:           id,
+		listVersion:     request.Version,
+		startPosition:   from,
+		nextPosition:    from,
+		send:            send,
+		pendingResponse: &pb.ReadDeadLettersResponse{},
+	}
+	r.buffer = l.c.newFrameBuffer(ctx)
+	defer r.buffer.release()
+	parts, err := callLoopWithJob(ctx, l, id, func(sj *state.Job) ([]deadLetterPart, error) {
+		r.endPosition = sj.DeadLetters.PositionCount
+		r.retriedPositions.List = slices.Clone(sj.RetriedDeadLetters.List)
+		if r.listVersion == nil {
+			r.listVersion = proto.Uint64(deadLetterListVersion(sj))
+		}
+		return r.takeNextParts()
+	})
+	for err == nil && len(parts) > 0 {
+		for _, part := range parts {
+			if err := r.sendPart(ctx, part); err != nil {
+				return l.explainReadError(ctx, err, r.checkListUnchanged)
+			}
+		}
+		parts, err = callLoopUnthrottled(ctx, l, r.takeNextParts)
+	}
+	if err != nil {
+		return err
+	}
+	return r.flush()
+}
+
+// deadLetterListVersion returns a version number for a job's list of dead letters. The version changes when letters leave
+// the list or return to it, but not when new letters are appended.
+func deadLetterListVersion(sj *state.Job) uint64 {
+	h := fnv.New64a()
+	dropped := sj.DeadLetters.PositionCount - sj.DeadLetters.DoneRanges.PositionCount
+	fmt.Fprintln(h, sj.ReopenedAt, sj.DeadLetterRetryCount, sj.TypeWideningFailure != nil, dropped, sj.RetriedDeadLetters.List)
+	return h.Sum64()
+}
+
+// checkListUnchanged returns an error if the dead letters have been deleted or changed since the client began to read them. It
+// runs in the owner goroutine.
+func (r *deadLetterStream) checkListUnchanged() error {
+	switch sj := r.l.ledger.State().Job(r.jobID); {
+	case sj == nil:
+		return r.l.jobNotFoundError(r.jobID)
+	case deadLetterListVersion(sj) != *r.listVersion:
+		return rpc.Errorf(api.Conflict, "the dead letters of job %s were retried or dropped while you were reading them; read them again", r.l.jobIDs.format(r.jobID))
+	}
+	return nil
+}
+
+// takeNextParts returns the next outputs that contain dead letters, or an empty list at the end of the read. It runs in the
+// owner goroutine. It never returns an output twice, because only the job's last such output can still grow.
+func (r *deadLetterStream) takeNextParts() (parts []deadLetterPart, err error) {
+	if err := r.checkListUnchanged(); err != nil {
+		return nil, err
+	}
+	sj := r.l.ledger.State().Job(r.jobID)
+	list := sj.DeadLetters.DoneRanges.List
+	for i := sj.DeadLetters.DoneRanges.FirstEndingAfter(r.nextPosition); r.nextPosition < r.endPosition && i < len(list) && list[i].From < r.endPosition && len(parts) < maxPartsPerGroup; i++ {
+		parts = append(parts, deadLetterPart{list[i].Value, list[i].From})
+		r.nextPosition = list[i].To
+	}
+	return parts, nil
+}
+
+// sendPart sends the letters of a part. It skips letters that were retried, and letters that the client already has.
+func (r *deadLetterStream) sendPart(ctx context.Context, p deadLetterPart) error {
+	number := p.firstPosition
+	return r.l.c.forEachFrame(ctx, p.Output, &r.buffer, func(frame []byte) error {
+		if frame == nil {
+			return nil
+		}
+		number++
+		if number <= r.startPosition || r.retriedPositions.Overlaps(number-1, number) {
+			return nil
+		}
+		letter := &pb.DeadLetter{}
+		if err := proto.Unmarshal(frame, letter); err != nil {
+			return damagedOutputError(p.Output, err)
+		}
+		err := r.bufferDeadLetter(letter, len(frame))
+		r.pendingResponse.Next = int64(number)
+		return err
+	})
+}
+
+// bufferDeadLetter adds a dead letter to the pending message. If that message is full, add first sends it and starts a new
+// message.
+func (r *deadLetterStream) bufferDeadLetter(letter *pb.DeadLetter, size int) error {
+	if r.pendingBytes > 0 && r.pendingBytes+size > maxChunkBytes {
+		if err := r.flush(); err != nil {
+			return err
+		}
+	}
+	r.pendingResponse.Letters = append(r.pendingResponse.Letters, letter)
+	r.pendingBytes += size
+	return nil
+}
+
+func (r *deadLetterStream) flush() error {
+	if len(r.pendingResponse.GetLetters()) == 0 {
+		return nil
+	}
+	r.pendingResponse.Version = *r.listVersion
+	err := r.send(r.pendingResponse)
+	r.pendingResponse = &pb.ReadDeadLettersResponse{}
+	r.pendingBytes = 0
+	return err
+}

@@ -1,0 +1,208 @@
+package coordinator
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"encoding/csv"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/contract/rpc"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// maxChunkBytes is the maximum number of result bytes in one message.
+const maxChunkBytes = 1 << 20
+
+// streamResultAsFile sends a job's result as the chunks of one file.
+func (l *leader) streamResultAsFile(ctx context.Context, id model.JobID, r *pb.ReadResultRequest, send func(*pb.ReadResultResponse) error) error {
+	f := &resultFileWriter{chunks: chunkWriter{send: send}, acceptsRowGroups: r.GetAcceptsPieces()}
+	position := &f.chunks.resumeToken
+	if token := r.GetResumeToken(); len(token) > 0 {
+		isToken := proto.Unmarshal(token, position) == nil && position.Version != nil
+		if !isToken || min(position.Outputs, position.Bytes) < 0 || !hasValidRanges(position) {
+			return rpc.Errorf(api.Invalid, "resume_token is not valid: send that of the last chunk, unchanged")
+		}
+		if position.Job != uint64(id) {
+			return rpc.Errorf(api.Invalid, "resume_token belongs to another job: clear it to read this result from its start")
+		}
+		f.chunks.bytesToSkip = position.Bytes
+	}
+	position.Job = uint64(id)
+	if err := l.streamResult(ctx, id, position, f, r.GetAllowPartial()); err != nil {
+		return err
+	}
+	return f.close()
+}
+
+// resultFileWriter joins the outputs of a result into one file. The bytes written for an output depend only on the
+// output itself and on the resume token at its start. So a resumed read produces the same bytes as the first read.
+type resultFileWriter struct {
+	*resultInfo
+	chunks           chunkWriter
+	pendingCSVHeader []byte // a CSV header that is still to be written
+	textJoiner       *protocol.Joiner
+	arrowJoiner      arrowStreamJoiner
+
+	acceptsRowGroups bool
+}
+
+func (f *resultFileWriter) writeHeader(info *resultInfo) error {
+	if info.hasParquetRowGroups && !f.acceptsRowGroups {
+		return rpc.Errorf(api.Conflict, "the result is in pieces of a Parquet file: read it with millrace result; or set accepts_pieces")
+	}
+	at := &f.chunks.resumeToken
+	f.resultInfo = info
+	at.Version = &info.version
+	f.textJoiner = protocol.JoinAfter(at.Carried, &f.chunks)
+	f.arrowJoiner.firstColumnsHash = at.Carried
+	if at.Outputs == 0 {
+		f.pendingCSVHeader = csvHeader(info.ResultHeader)
+	}
+	return f.chunks.send(&pb.ReadResultResponse{Header: info.ResultHeader, ResumeToken: model.MustMarshal(at)})
+}
+
+// csvHeader returns the header line of a CSV result. If the columns are not known in advance, it returns nothing,
+// and the job writes the header itself.
+func csvHeader(h *pb.ResultHeader) []byte {
+	if h.GetFormat() != pb.Format_FORMAT_CSV || len(h.GetColumns()) == 0 {
+		return nil
+	}
+	var names []string
+	for _, c := range h.GetColumns() {
+		names = append(names, c.GetName())
+	}
+	var line bytes.Buffer
+	csv.NewWriter(&line).WriteAll([][]string{names}) //nolint:errcheck // a buffer takes everything
+	return line.Bytes()
+}
+
+func (f *resultFileWriter) writeFrame(frame []byte) error {
+	if f.hasArrowFrames {
+		return f.writeArrowFrame(frame)
+	}
+	// Write the header only when the first output arrives, so that a job that fails before its first record prints
+	// nothing.
+	if err := f.chunks.writeAll(f.pendingCSVHeader); err != nil {
+		return err
+	}
+	f.pendingCSVHeader = nil
+	if frame == nil {
+		tail := f.textJoiner.Tail()
+		f.textJoiner = protocol.JoinAfter(tail, &f.chunks)
+		return f.chunks.endOutput(tail)
+	}
+	_, err := f.textJoiner.Write(frame)
+	return err
+}
+
+func (f *resultFileWriter) writeArrowFrame(frame []byte) error {
+	kept, err := f.arrowJoiner.dropRepeatedSchema(frame)
+	switch {
+	case frame == nil:
+		return f.chunks.endOutput(f.arrowJoiner.firstColumnsHash)
+	case kept == nil:
+		return err
+	}
+	head, body, err := frameToIPCMessage(kept)
+	if err != nil {
+		return rpc.Errorf(api.Internal, "%v", err)
+	}
+	return f.chunks.writeAll(head, body)
+}
+
+// close sends the end of the file, which follows the last output.
+func (f *resultFileWriter) close() (err error) {
+	switch {
+	case f.chunks.resumeToken.Outputs == 0:
+		err = f.chunks.writeAll(f.pendingCSVHeader, f.emptyResultFile)
+	case f.hasArrowFrames:
+		err = f.chunks.writeAll(ipcEndOfStream)
+	}
+	if err != nil || len(f.chunks.unsentData) == 0 {
+		return err
+	}
+	return f.chunks.flush()
+}
+
+// chunkWriter cuts a file into messages. Each message carries a token with which the client can resume the read after
+// that message.
+type chunkWriter struct {
+	send func(*pb.ReadResultResponse) error
+	// resumeToken is the position in the file that follows the buffered, unsent bytes.
+	resumeToken workpb.ResumeToken
+	bytesToSkip int64 // bytes that a resumed reader already has
+	unsentData  []byte
+}
+
+// Write adds bytes to the file.
+func (c *chunkWriter) Write(p []byte) (int, error) { return len(p), c.writeAll(p) }
+
+func (c *chunkWriter) writeAll(buffers ...[]byte) error {
+	for _, p := range buffers {
+		skipped := min(c.bytesToSkip, int64(len(p)))
+		c.bytesToSkip -= skipped
+		for data := range slices.Chunk(p[skipped:], maxChunkBytes) {
+			if len(c.unsentData)+len(data) > maxChunkBytes {
+				if err := c.flush(); err != nil {
+					return err
+				}
+			}
+			c.unsentData = append(c.unsentData, data...)
+			c.resumeToken.Bytes += int64(len(data))
+		}
+	}
+	return nil
+}
+
+// endOutput ends the current output. It sends a message even if there is no data, so that the client's token moves
+// past the output before the output is deleted.
+func (c *chunkWriter) endOutput(carried []byte) error {
+	c.resumeToken.Outputs++
+	c.resumeToken.Bytes = 0
+	c.resumeToken.Carried = carried
+	return c.flush()
+}
+
+func (c *chunkWriter) flush() error {
+	data := c.unsentData
+	c.unsentData = c.unsentData[:0]
+	return c.send(&pb.ReadResultResponse{Data: data, ResumeToken: model.MustMarshal(&c.resumeToken)})
+}
+
+// arrowStreamJoiner joins Arrow outputs into one Arrow stream. Each output starts with a schema, and only the first schema
+// is kept. An output's dictionaries replace the earlier dictionaries, which the Arrow stream format allows.
+type arrowStreamJoiner struct {
+	firstColumnsHash []byte // the hash of the first output's columns
+	firstColumnsText string // the first output's columns, for error messages; empty in a resumed read
+	isInsideOutput   bool   // the current output has begun, so its next frame is not a schema
+}
+
+// dropRepeatedSchema converts a frame for the joined stream. It returns nil if the frame must be skipped.
+func (s *arrowStreamJoiner) dropRepeatedSchema(frame []byte) ([]byte, error) {
+	isSchema := !s.isInsideOutput && frame != nil
+	s.isInsideOutput = frame != nil
+	if !isSchema {
+		return frame, nil
+	}
+	columns, schema := splitColumnsAndSchema(frame)
+	sum := sha256.Sum256(columns)
+	columnsText := protocol.Clip(string(columns), protocol.MaxReasonBytes)
+	switch {
+	case len(s.firstColumnsHash) == 0:
+		s.firstColumnsHash = sum[:]
+		s.firstColumnsText = columnsText
+		return schema, nil
+	case bytes.Equal(s.firstColumnsHash, sum[:]):
+		return nil, nil
+	}
+	return nil, rpc.Errorf(api.Conflict, "can't combine batches that have different columns: first (%s), then (%s); declare the columns with --columns",
+		cmp.Or(s.firstColumnsText, "…"), columnsText)
+}
